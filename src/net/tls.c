@@ -46,11 +46,11 @@ struct tls_stream {
 
 static int descriptor_read(BIO *b, char *out, int size)
 {
-    struct tls_stream *s = openssl.BIO_get_data(b);
-    openssl.BIO_clear_flags(b, BIO_FLAGS_RWS | BIO_FLAGS_SHOULD_RETRY);
+    struct tls_stream *s = BIO_get_data(b);
+    BIO_clear_retry_flags(b);
     ssize_t got = recv(s->fd, out, (size_t)size, 0);
     if (got < 0 && (errno == EAGAIN || errno == EINTR)) {
-        openssl.BIO_set_flags(b, BIO_FLAGS_READ | BIO_FLAGS_SHOULD_RETRY);
+        BIO_set_retry_read(b);
         s->dry = true;
     } else if (got < 0) {
         s->number = errno;
@@ -67,8 +67,8 @@ static int descriptor_read(BIO *b, char *out, int size)
 /* All records of a write leave in one system call. */
 static int descriptor_write(BIO *b, const char *data, int size)
 {
-    struct tls_stream *s = openssl.BIO_get_data(b);
-    openssl.BIO_clear_flags(b, BIO_FLAGS_RWS | BIO_FLAGS_SHOULD_RETRY);
+    struct tls_stream *s = BIO_get_data(b);
+    BIO_clear_retry_flags(b);
     if (s->out.size > UNSENT_BYTES_MAX) { /* it asks for answers, and reads none */
         return -1;
     }
@@ -105,7 +105,7 @@ static bool send_out(struct tls_stream *s)
 static void fail(struct tls_stream *s)
 {
     s->failed = true;
-    s->trouble = s->trouble != NULL ? s->trouble : openssl_trouble();
+    s->trouble = s->trouble != NULL ? s->trouble : tls_pop_error();
 }
 
 /* The result of a call that has moved no bytes: -1 and errno, or 0 at the end of the stream. */
@@ -115,7 +115,7 @@ static ssize_t outcome_of(struct tls_stream *s, int returned)
         errno = EAGAIN;
         return -1;
     }
-    if (openssl.SSL_get_error(s->ssl, returned) == SSL_ERROR_ZERO_RETURN) {
+    if (SSL_get_error(s->ssl, returned) == SSL_ERROR_ZERO_RETURN) {
         return 0;
     }
     fail(s);
@@ -133,14 +133,14 @@ const char *tls_stream_trouble(const struct tls_stream *s)
 enum err tls_stream_greet(struct tls_stream *s, struct why *why)
 {
     s->dry = false;
-    int done = s->failed ? -1 : openssl.SSL_do_handshake(s->ssl);
+    int done = s->failed ? -1 : SSL_do_handshake(s->ssl);
     ssize_t outcome = done == 1 ? 1 : outcome_of(s, done);
     int number = errno;
     if (!send_out(s)) {
         return err_why(why, ERR_UNREACHABLE, "%s", strerror(errno));
     }
     if (outcome == 1) {
-        s->more = openssl.SSL_has_pending(s->ssl) == 1; /* it came right behind */
+        s->more = SSL_has_pending(s->ssl) == 1; /* it came right behind */
         return ERR_OK;
     }
     if (outcome < 0 && number == EAGAIN) {
@@ -155,37 +155,35 @@ enum err tls_stream_greet(struct tls_stream *s, struct why *why)
 
 bool tls_stream_is_up(const struct tls_stream *s)
 {
-    return openssl.SSL_is_init_finished(s->ssl) == 1;
+    return SSL_is_init_finished(s->ssl) == 1;
 }
 
 bool tls_stream_key(const struct tls_stream *s, uint8_t out[TLS_HASH_BYTES])
 {
-    X509 *certificate = openssl.SSL_get0_peer_certificate(s->ssl);
+    X509 *certificate = SSL_get0_peer_certificate(s->ssl);
     return certificate != NULL && tls_hash_of(certificate, out);
 }
 
 bool tls_stream_authority(const struct tls_stream *s, struct buffer *pem)
 {
-    const STACK_OF(X509) *chain = openssl.SSL_get_peer_cert_chain(s->ssl);
-    const OPENSSL_STACK *all = (const OPENSSL_STACK *)chain;
-    BIO *text = openssl.BIO_new(openssl.BIO_s_mem());
+    const STACK_OF(X509) *chain = SSL_get_peer_cert_chain(s->ssl);
+    BIO *text = BIO_new(BIO_s_mem());
     char *data = NULL;
-    bool found = chain != NULL && text != NULL && openssl.OPENSSL_sk_num(all) > 1 &&
-                 openssl.PEM_write_bio_X509(
-                     text, openssl.OPENSSL_sk_value(all, openssl.OPENSSL_sk_num(all) - 1)) == 1;
+    bool found = chain != NULL && text != NULL && sk_X509_num(chain) > 1 &&
+                 PEM_write_bio_X509(text, sk_X509_value(chain, sk_X509_num(chain) - 1)) == 1;
     if (found) {
-        long size = openssl.BIO_ctrl(text, BIO_CTRL_INFO, 0, &data);
+        long size = BIO_get_mem_data(text, &data);
         buffer_add(pem, data, (size_t)size);
     }
-    openssl.BIO_free(text);
+    BIO_free(text);
     return found;
 }
 
 bool tls_stream_binding(const struct tls_stream *s, uint8_t out[TLS_HASH_BYTES])
 {
     static const char label[] = "EXPORTER-moonkeeper-binding";
-    return openssl.SSL_export_keying_material(s->ssl, out, TLS_HASH_BYTES, label, sizeof label - 1,
-                                              NULL, 0, 0) == 1;
+    return SSL_export_keying_material(s->ssl, out, TLS_HASH_BYTES, label, sizeof label - 1, NULL, 0,
+                                      0) == 1;
 }
 
 bool tls_stream_prove(const struct tls_stream *s, const char *secret, struct bytes text,
@@ -198,8 +196,8 @@ bool tls_stream_prove(const struct tls_stream *s, const char *secret, struct byt
     }
     buffer_add(&all, binding, sizeof binding);
     buffer_add_bytes(&all, text);
-    bool made = openssl.HMAC(openssl.EVP_sha256(), secret, (int)strlen(secret), all.data, all.size,
-                             out, NULL) != NULL;
+    bool made =
+        HMAC(EVP_sha256(), secret, (int)strlen(secret), all.data, all.size, out, NULL) != NULL;
     buffer_close(&all);
     return made;
 }
@@ -213,8 +211,8 @@ static size_t read_part(struct tls_stream *s, struct iovec part, bool *waits, ss
     while (filled < part.iov_len && !*waits) {
         size_t left = part.iov_len - filled;
         s->dry = false;
-        int got = openssl.SSL_read(s->ssl, (uint8_t *)part.iov_base + filled,
-                                   left > INT_MAX ? INT_MAX : (int)left);
+        int got = SSL_read(s->ssl, (uint8_t *)part.iov_base + filled,
+                           left > INT_MAX ? INT_MAX : (int)left);
         if (got <= 0) {
             *outcome = outcome_of(s, got);
             *waits = true;
@@ -222,7 +220,7 @@ static size_t read_part(struct tls_stream *s, struct iovec part, bool *waits, ss
         }
         filled += (size_t)got;
         /* If nothing is pending here, the descriptor reports when more comes. */
-        *waits = openssl.SSL_has_pending(s->ssl) == 0;
+        *waits = SSL_has_pending(s->ssl) == 0;
     }
     return filled;
 }
@@ -300,7 +298,7 @@ static bool encrypt(struct tls_stream *s, const struct iovec *parts, int count)
     while (at.count > 0 && s->owed < WRITE_BYTES) {
         struct bytes record = next_record(&at, s->tls->scratch);
         if (record.size > 0 &&
-            openssl.SSL_write(s->ssl, record.data, (int)record.size) != (int)record.size) {
+            SSL_write(s->ssl, record.data, (int)record.size) != (int)record.size) {
             fail(s);
             errno = EPROTO;
             return false;
@@ -339,7 +337,7 @@ bool tls_stream_wants_room(const struct tls_stream *s)
 void tls_stream_end(struct tls_stream *s)
 {
     if (!s->failed && tls_stream_is_up(s)) {
-        if (openssl.SSL_shutdown(s->ssl) < 0) {
+        if (SSL_shutdown(s->ssl) < 0) {
             fail(s);
         }
         (void)send_out(s);
@@ -360,35 +358,32 @@ static bool set_up(struct tls *t, const struct tls_key *key)
 {
     SSL_CTX *c = t->context;
     char algorithms[] = "ECDSA+SHA256", groups[] = "X25519:P-256";
-    openssl.SSL_CTX_set_cert_verify_callback(c, take_any, NULL);
-    openssl.SSL_CTX_ctrl(c, SSL_CTRL_MODE, SSL_MODE_ACCEPT_MOVING_WRITE_BUFFER, NULL);
-    openssl.SSL_CTX_ctrl(c, SSL_CTRL_SET_SESS_CACHE_MODE, SSL_SESS_CACHE_OFF, NULL);
-    openssl.SSL_CTX_ctrl(c, SSL_CTRL_SET_MAX_CERT_LIST, CERTIFICATES_BYTES_MAX, NULL);
-    return openssl.SSL_CTX_ctrl(c, SSL_CTRL_SET_MIN_PROTO_VERSION, TLS1_3_VERSION, NULL) == 1 &&
-           openssl.SSL_CTX_ctrl(c, SSL_CTRL_SET_SIGALGS_LIST, 0, algorithms) == 1 &&
-           openssl.SSL_CTX_ctrl(c, SSL_CTRL_SET_GROUPS_LIST, 0, groups) == 1 &&
-           openssl.SSL_CTX_set_ciphersuites(
-               c, "TLS_AES_128_GCM_SHA256:TLS_CHACHA20_POLY1305_SHA256") == 1 &&
-           openssl.SSL_CTX_set_num_tickets(c, 0) == 1 && (key == NULL || tls_key_use(key, c));
+    SSL_CTX_set_cert_verify_callback(c, take_any, NULL);
+    SSL_CTX_set_mode(c, SSL_MODE_ACCEPT_MOVING_WRITE_BUFFER);
+    SSL_CTX_set_session_cache_mode(c, SSL_SESS_CACHE_OFF);
+    SSL_CTX_set_max_cert_list(c, CERTIFICATES_BYTES_MAX);
+    return SSL_CTX_set_min_proto_version(c, TLS1_3_VERSION) == 1 &&
+           SSL_CTX_set1_sigalgs_list(c, algorithms) == 1 &&
+           SSL_CTX_set1_groups_list(c, groups) == 1 &&
+           SSL_CTX_set_ciphersuites(c, "TLS_AES_128_GCM_SHA256:TLS_CHACHA20_POLY1305_SHA256") ==
+               1 &&
+           SSL_CTX_set_num_tickets(c, 0) == 1 && (key == NULL || tls_key_use(key, c));
 }
 
 enum err tls_new(const struct tls_key *key, struct tls **out, struct why *why)
 {
-    enum err e = openssl_load(why);
-    if (e != ERR_OK) {
-        return e;
-    }
+    enum err e = ERR_OK;
     struct tls *t = NEW(struct tls);
-    t->context = openssl.SSL_CTX_new(openssl.TLS_method());
-    t->descriptor = openssl.BIO_meth_new(BIO_TYPE_SOURCE_SINK, "descriptor");
+    t->context = SSL_CTX_new(TLS_method());
+    t->descriptor = BIO_meth_new(BIO_TYPE_SOURCE_SINK, "descriptor");
     if (t->context == NULL || t->descriptor == NULL || !set_up(t, key)) {
-        e = err_why(why, ERR_IO, "cannot set up TLS: %s", openssl_trouble());
+        e = err_why(why, ERR_IO, "cannot set up TLS: %s", tls_pop_error());
         tls_free(t);
         return e;
     }
-    openssl.BIO_meth_set_read(t->descriptor, descriptor_read);
-    openssl.BIO_meth_set_write(t->descriptor, descriptor_write);
-    openssl.BIO_meth_set_ctrl(t->descriptor, descriptor_control);
+    BIO_meth_set_read(t->descriptor, descriptor_read);
+    BIO_meth_set_write(t->descriptor, descriptor_write);
+    BIO_meth_set_ctrl(t->descriptor, descriptor_control);
     *out = t;
     return ERR_OK;
 }
@@ -398,8 +393,8 @@ void tls_free(struct tls *t)
     if (t == NULL) {
         return;
     }
-    openssl.SSL_CTX_free(t->context);
-    openssl.BIO_meth_free(t->descriptor);
+    SSL_CTX_free(t->context);
+    BIO_meth_free(t->descriptor);
     free(t);
 }
 
@@ -408,24 +403,24 @@ struct tls_stream *tls_stream_new(struct tls *t, int fd, enum tls_role role)
     struct tls_stream *s = NEW(struct tls_stream);
     s->tls = t;
     s->fd = fd;
-    s->ssl = openssl.SSL_new(t->context);
-    BIO *b = openssl.BIO_new(t->descriptor);
+    s->ssl = SSL_new(t->context);
+    BIO *b = BIO_new(t->descriptor);
     ASSERT(s->ssl != NULL && b != NULL); /* as for any memory */
-    openssl.BIO_set_data(b, s);
-    openssl.BIO_set_init(b, 1);
-    openssl.SSL_set_bio(s->ssl, b, b);
-    openssl.SSL_set_read_ahead(s->ssl, 1);
-    openssl.SSL_set_default_read_buffer_len(s->ssl, READ_BYTES);
+    BIO_set_data(b, s);
+    BIO_set_init(b, 1);
+    SSL_set_bio(s->ssl, b, b);
+    SSL_set_read_ahead(s->ssl, 1);
+    SSL_set_default_read_buffer_len(s->ssl, READ_BYTES);
     if (role == TLS_CONNECTS) {
-        openssl.SSL_set_connect_state(s->ssl);
+        SSL_set_connect_state(s->ssl);
     } else {
         int must = role == TLS_ACCEPTS_KEYS ? SSL_VERIFY_FAIL_IF_NO_PEER_CERT : 0;
         /* Peers are few, and keep their 80 KB: making them anew takes a tenth of the time of a
          * small record. */
         long mode = role == TLS_ACCEPTS_KEYS ? 0 : SSL_MODE_RELEASE_BUFFERS;
-        openssl.SSL_ctrl(s->ssl, SSL_CTRL_MODE, mode, NULL);
-        openssl.SSL_set_accept_state(s->ssl);
-        openssl.SSL_set_verify(s->ssl, SSL_VERIFY_PEER | must, NULL);
+        SSL_set_mode(s->ssl, mode);
+        SSL_set_accept_state(s->ssl);
+        SSL_set_verify(s->ssl, SSL_VERIFY_PEER | must, NULL);
     }
     return s;
 }
@@ -436,7 +431,7 @@ void tls_stream_free(struct tls_stream *s)
         return;
     }
     tls_stream_end(s);
-    openssl.SSL_free(s->ssl);
+    SSL_free(s->ssl);
     buffer_close(&s->out);
     free(s);
 }

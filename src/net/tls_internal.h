@@ -2,7 +2,17 @@
 #ifndef MK_NET_TLS_INTERNAL_H
 #define MK_NET_TLS_INTERNAL_H
 
-#include "net/openssl.h"
+#include <event2/bufferevent.h>
+#include <event2/bufferevent_ssl.h>
+#include <openssl/bio.h>
+#include <openssl/err.h>
+#include <openssl/evp.h>
+#include <openssl/hmac.h>
+#include <openssl/pem.h>
+#include <openssl/ssl.h>
+#include <openssl/x509.h>
+#include <openssl/x509v3.h>
+
 #include "net/tls_key.h"
 
 struct tls_key {
@@ -16,5 +26,8 @@ struct tls_key {
 bool tls_key_use(const struct tls_key *k, SSL_CTX *context);
 /* The hash of the key in a certificate. */
 bool tls_hash_of(X509 *certificate, uint8_t out[TLS_HASH_BYTES]);
+/* Returns the calling thread's oldest OpenSSL error as a static string and clears the error queue.
+ * Call it after every failure; otherwise the next failure reports a stale error. */
+const char *tls_pop_error(void);
 
 #endif

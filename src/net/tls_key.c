@@ -22,21 +22,21 @@ static bool hash_der(unsigned char *der, int size, uint8_t out[TLS_HASH_BYTES])
     SHA256Init(&sha);
     SHA256Update(&sha, der, (size_t)size);
     SHA256Final(out, &sha);
-    openssl.CRYPTO_free(der, __FILE__, __LINE__);
+    OPENSSL_free(der);
     return true;
 }
 
 static bool hash_pair(EVP_PKEY *pair, uint8_t out[TLS_HASH_BYTES])
 {
     unsigned char *der = NULL;
-    int size = openssl.i2d_PUBKEY(pair, &der);
+    int size = i2d_PUBKEY(pair, &der);
     return hash_der(der, size, out);
 }
 
 bool tls_hash_of(X509 *certificate, uint8_t out[TLS_HASH_BYTES])
 {
     unsigned char *der = NULL;
-    int size = openssl.i2d_X509_PUBKEY(openssl.X509_get_X509_PUBKEY(certificate), &der);
+    int size = i2d_X509_PUBKEY(X509_get_X509_PUBKEY(certificate), &der);
     return hash_der(der, size, out);
 }
 
@@ -117,37 +117,33 @@ static void alternative_names(const char *hosts, struct buffer *out)
 static bool add_extension(X509 *certificate, X509 *issuer, int kind, const char *value)
 {
     X509V3_CTX about = {0};
-    openssl.X509V3_set_ctx(&about, issuer, certificate, NULL, NULL, 0);
-    X509_EXTENSION *extension = openssl.X509V3_EXT_conf_nid(NULL, &about, kind, value);
-    bool added = extension != NULL && openssl.X509_add_ext(certificate, extension, -1) == 1;
-    openssl.X509_EXTENSION_free(extension);
+    X509V3_set_ctx(&about, issuer, certificate, NULL, NULL, 0);
+    X509_EXTENSION *extension = X509V3_EXT_conf_nid(NULL, &about, kind, value);
+    bool added = extension != NULL && X509_add_ext(certificate, extension, -1) == 1;
+    X509_EXTENSION_free(extension);
     return added;
 }
 
 /* For ever, and from before any clock begins. */
 static bool set_dates(X509 *certificate)
 {
-    return openssl.ASN1_TIME_set_string(openssl.X509_getm_notBefore(certificate),
-                                        "19700101000000Z") == 1 &&
-           openssl.ASN1_TIME_set_string(openssl.X509_getm_notAfter(certificate),
-                                        "99991231235959Z") == 1;
+    return ASN1_TIME_set_string(X509_getm_notBefore(certificate), "19700101000000Z") == 1 &&
+           ASN1_TIME_set_string(X509_getm_notAfter(certificate), "99991231235959Z") == 1;
 }
 
 /* issuer: NULL, it issues itself. */
 static X509 *new_certificate(const struct tls_key *k, const char *name, X509 *issuer)
 {
-    X509 *c = openssl.X509_new();
-    bool made =
-        c != NULL && openssl.X509_set_version(c, X509_VERSION_3) == 1 &&
-        openssl.ASN1_INTEGER_set(openssl.X509_get_serialNumber(c), issuer == NULL) == 1 &&
-        set_dates(c) && openssl.X509_set_pubkey(c, k->pair) == 1 &&
-        openssl.X509_NAME_add_entry_by_txt(openssl.X509_get_subject_name(c), "CN", MBSTRING_ASC,
+    X509 *c = X509_new();
+    bool made = c != NULL && X509_set_version(c, X509_VERSION_3) == 1 &&
+                ASN1_INTEGER_set(X509_get_serialNumber(c), issuer == NULL) == 1 && set_dates(c) &&
+                X509_set_pubkey(c, k->pair) == 1 &&
+                X509_NAME_add_entry_by_txt(X509_get_subject_name(c), "CN", MBSTRING_ASC,
                                            (const unsigned char *)name, -1, -1, 0) == 1 &&
-        openssl.X509_set_issuer_name(
-            c, openssl.X509_get_subject_name(issuer != NULL ? issuer : c)) == 1 &&
-        add_extension(c, c, NID_subject_key_identifier, "hash");
+                X509_set_issuer_name(c, X509_get_subject_name(issuer != NULL ? issuer : c)) == 1 &&
+                add_extension(c, c, NID_subject_key_identifier, "hash");
     if (!made) {
-        openssl.X509_free(c);
+        X509_free(c);
         return NULL;
     }
     return c;
@@ -163,7 +159,7 @@ static bool make_authority(struct tls_key *k)
            add_extension(k->authority, k->authority, NID_basic_constraints, "critical,CA:TRUE") &&
            add_extension(k->authority, k->authority, NID_key_usage,
                          "critical,keyCertSign,digitalSignature") &&
-           openssl.X509_sign(k->authority, k->pair, openssl.EVP_sha256()) > 0;
+           X509_sign(k->authority, k->pair, EVP_sha256()) > 0;
 }
 
 static bool make_certificate(struct tls_key *k, const char *hosts)
@@ -177,57 +173,59 @@ static bool make_certificate(struct tls_key *k, const char *hosts)
         add_extension(k->certificate, k->authority, NID_basic_constraints, "critical,CA:FALSE") &&
         (names.size == 0 ||
          add_extension(k->certificate, k->authority, NID_subject_alt_name, buffer_text(&names))) &&
-        openssl.X509_sign(k->certificate, k->pair, openssl.EVP_sha256()) > 0;
+        X509_sign(k->certificate, k->pair, EVP_sha256()) > 0;
     buffer_close(&names);
     return made;
 }
 
 bool tls_key_use(const struct tls_key *k, SSL_CTX *context)
 {
-    return openssl.SSL_CTX_use_certificate(context, k->certificate) == 1 &&
-           openssl.SSL_CTX_use_PrivateKey(context, k->pair) == 1 &&
-           openssl.SSL_CTX_ctrl(context, SSL_CTRL_CHAIN_CERT, 1, k->authority) == 1;
+    return SSL_CTX_use_certificate(context, k->certificate) == 1 &&
+           SSL_CTX_use_PrivateKey(context, k->pair) == 1 &&
+           SSL_CTX_add1_chain_cert(context, k->authority) == 1;
 }
 
 /* ---- keys ----------------------------------------------------------------------------------- */
 
+const char *tls_pop_error(void)
+{
+    unsigned long error = ERR_peek_error();
+    const char *text = ERR_reason_error_string(error);
+    ERR_clear_error();
+    return text != NULL ? text : error == 0 ? "the connection was closed" : "unknown error";
+}
+
 enum err tls_key_make(struct buffer *pem, struct why *why)
 {
-    enum err e = openssl_load(why);
-    if (e != ERR_OK) {
-        return e;
-    }
-    EVP_PKEY *pair = openssl.EVP_PKEY_Q_keygen(NULL, NULL, "EC", "P-256");
-    BIO *text = openssl.BIO_new(openssl.BIO_s_mem());
+    enum err e = ERR_OK;
+    EVP_PKEY *pair = EVP_PKEY_Q_keygen(NULL, NULL, "EC", "P-256");
+    BIO *text = BIO_new(BIO_s_mem());
     char *data = NULL;
     if (pair != NULL && text != NULL &&
-        openssl.PEM_write_bio_PKCS8PrivateKey(text, pair, NULL, NULL, 0, NULL, NULL) == 1) {
-        long size = openssl.BIO_ctrl(text, BIO_CTRL_INFO, 0, &data);
+        PEM_write_bio_PKCS8PrivateKey(text, pair, NULL, NULL, 0, NULL, NULL) == 1) {
+        long size = BIO_get_mem_data(text, &data);
         buffer_add(pem, data, (size_t)size);
         explicit_bzero(data, (size_t)size);
     } else {
-        e = err_why(why, ERR_IO, "cannot make a key: %s", openssl_trouble());
+        e = err_why(why, ERR_IO, "cannot make a key: %s", tls_pop_error());
     }
-    openssl.BIO_free(text);
-    openssl.EVP_PKEY_free(pair);
+    BIO_free(text);
+    EVP_PKEY_free(pair);
     return e;
 }
 
 enum err tls_key_open(struct bytes pem, const char *hosts, struct tls_key **out, struct why *why)
 {
-    enum err e = openssl_load(why);
-    if (e != ERR_OK) {
-        return e;
-    }
+    enum err e = ERR_OK;
     struct tls_key *k = NEW(struct tls_key);
-    BIO *text = openssl.BIO_new_mem_buf(pem.data, (int)pem.size);
+    BIO *text = BIO_new_mem_buf(pem.data, (int)pem.size);
     char no_password[] = "";
-    k->pair = openssl.PEM_read_bio_PrivateKey(text, NULL, NULL, no_password);
-    openssl.BIO_free(text);
+    k->pair = PEM_read_bio_PrivateKey(text, NULL, NULL, no_password);
+    BIO_free(text);
     if (k->pair == NULL || !hash_pair(k->pair, k->hash)) {
-        e = err_why(why, ERR_CORRUPT, "it has no private key: %s", openssl_trouble());
+        e = err_why(why, ERR_CORRUPT, "it has no private key: %s", tls_pop_error());
     } else if (!make_authority(k) || !make_certificate(k, hosts)) {
-        e = err_why(why, ERR_IO, "cannot make a certificate: %s", openssl_trouble());
+        e = err_why(why, ERR_IO, "cannot make a certificate: %s", tls_pop_error());
     }
     if (e != ERR_OK) {
         tls_key_free(k);
@@ -242,9 +240,9 @@ void tls_key_free(struct tls_key *k)
     if (k == NULL) {
         return;
     }
-    openssl.X509_free(k->certificate);
-    openssl.X509_free(k->authority);
-    openssl.EVP_PKEY_free(k->pair);
+    X509_free(k->certificate);
+    X509_free(k->authority);
+    EVP_PKEY_free(k->pair);
     free(k);
 }
 

@@ -50,36 +50,35 @@ static struct version version_of(const char *path)
 static enum err use_files(const struct tls_site_options *o, SSL_CTX *context, struct why *why)
 {
     const char *wrong = NULL;
-    if (openssl.SSL_CTX_use_certificate_chain_file(context, o->certificate_file) != 1) {
+    if (SSL_CTX_use_certificate_chain_file(context, o->certificate_file) != 1) {
         wrong = o->certificate_file;
-    } else if (openssl.SSL_CTX_use_PrivateKey_file(context, o->private_key_file,
-                                                   SSL_FILETYPE_PEM) != 1) {
+    } else if (SSL_CTX_use_PrivateKey_file(context, o->private_key_file, SSL_FILETYPE_PEM) != 1) {
         wrong = o->private_key_file;
     }
-    return wrong == NULL ? ERR_OK : err_why(why, ERR_INVALID, "%s: %s", wrong, openssl_trouble());
+    return wrong == NULL ? ERR_OK : err_why(why, ERR_INVALID, "%s: %s", wrong, tls_pop_error());
 }
 
 static enum err set_up(const struct tls_site_options *o, SSL_CTX *c, struct why *why)
 {
-    openssl.SSL_CTX_set_options(c, SSL_OP_NO_RENEGOTIATION | SSL_OP_NO_TICKET);
-    openssl.SSL_CTX_ctrl(c, SSL_CTRL_MODE, SSL_MODE_RELEASE_BUFFERS, NULL);
-    openssl.SSL_CTX_ctrl(c, SSL_CTRL_SET_SESS_CACHE_MODE, SSL_SESS_CACHE_OFF, NULL);
-    if (openssl.SSL_CTX_ctrl(c, SSL_CTRL_SET_MIN_PROTO_VERSION, TLS1_2_VERSION, NULL) != 1 ||
-        openssl.SSL_CTX_set_num_tickets(c, 0) != 1 ||
+    SSL_CTX_set_options(c, SSL_OP_NO_RENEGOTIATION | SSL_OP_NO_TICKET);
+    SSL_CTX_set_mode(c, SSL_MODE_RELEASE_BUFFERS);
+    SSL_CTX_set_session_cache_mode(c, SSL_SESS_CACHE_OFF);
+    if (SSL_CTX_set_min_proto_version(c, TLS1_2_VERSION) != 1 ||
+        SSL_CTX_set_num_tickets(c, 0) != 1 ||
         (o->certificate_file == NULL && !tls_key_use(o->key, c))) {
-        return err_why(why, ERR_IO, "cannot set up TLS for HTTP: %s", openssl_trouble());
+        return err_why(why, ERR_IO, "cannot set up TLS for HTTP: %s", tls_pop_error());
     }
     return o->certificate_file != NULL ? use_files(o, c, why) : ERR_OK;
 }
 
 static enum err new_context(const struct tls_site_options *o, SSL_CTX **out, struct why *why)
 {
-    openssl.ERR_clear_error();
-    SSL_CTX *c = openssl.SSL_CTX_new(openssl.TLS_method());
+    ERR_clear_error();
+    SSL_CTX *c = SSL_CTX_new(TLS_method());
     ASSERT(c != NULL); /* as for any memory */
     enum err e = set_up(o, c, why);
     if (e != ERR_OK) {
-        openssl.SSL_CTX_free(c);
+        SSL_CTX_free(c);
         return e;
     }
     *out = c;
@@ -115,7 +114,7 @@ static void look_again(struct tls_site *s)
                   log_text("err", why.text));
         return;
     }
-    openssl.SSL_CTX_free(s->context); /* connections have a reference */
+    SSL_CTX_free(s->context); /* connections have a reference */
     s->context = context;
     log_info(s->options.log, "the certificate for HTTP was read again",
              log_text("file", s->options.certificate_file));
@@ -129,10 +128,10 @@ static void on_head(int written, int version, int type, const void *data, size_t
 {
     (void)version;
     if (written == 0 && type == SSL3_RT_HEADER) {
-        const struct tls_site *site = openssl.SSL_get_ex_data(ssl, 0);
+        const struct tls_site *site = SSL_get_ex_data(ssl, 0);
         const struct tls_stranger *s = site->stranger;
         struct bytes first = bytes_of(data, size);
-        openssl.SSL_set_msg_callback(ssl, NULL);
+        SSL_set_msg_callback(ssl, NULL);
         if (!tls_begins(first.data[0])) {
             s->told(s->ctx, stream, first);
         }
@@ -150,15 +149,15 @@ on_descriptor(BIO *b, int operation, const char *data, size_t size, int number, 
     if (operation != BIO_CB_READ && operation != BIO_CB_WRITE) {
         return outcome; /* of its end too, when ssl is half gone */
     }
-    SSL *ssl = (SSL *)(void *)openssl.BIO_get_callback_arg(b);
-    struct tls_site *s = openssl.SSL_get_ex_data(ssl, 0);
+    SSL *ssl = (SSL *)(void *)BIO_get_callback_arg(b);
+    struct tls_site *s = SSL_get_ex_data(ssl, 0);
     uint64_t now_us = clock_now_us(&s->clock);
-    if (openssl.SSL_is_init_finished(ssl) == 1) {
-        openssl.BIO_set_callback_ex(b, NULL);
+    if (SSL_is_init_finished(ssl) == 1) {
+        BIO_set_callback_ex(b, NULL);
     } else if (operation == BIO_CB_WRITE) {
         s->turn_us = now_us + (now_us - s->greeting_us);
     } else if (now_us < s->turn_us) {
-        openssl.BIO_set_flags(b, BIO_FLAGS_READ | BIO_FLAGS_SHOULD_RETRY);
+        BIO_set_retry_read(b);
         return -1;
     } else {
         s->greeting_us = now_us;
@@ -168,24 +167,24 @@ on_descriptor(BIO *b, int operation, const char *data, size_t size, int number, 
 
 void tls_site_take_turns(struct bufferevent *stream)
 {
-    SSL *ssl = openssl.bufferevent_openssl_get_ssl(stream);
-    BIO *b = openssl.SSL_get_rbio(ssl);
-    openssl.BIO_set_callback_arg(b, (char *)ssl);
-    openssl.BIO_set_callback_ex(b, on_descriptor);
+    SSL *ssl = bufferevent_openssl_get_ssl(stream);
+    BIO *b = SSL_get_rbio(ssl);
+    BIO_set_callback_arg(b, (char *)ssl);
+    BIO_set_callback_ex(b, on_descriptor);
 }
 
 struct bufferevent *tls_site_stream(struct tls_site *s, struct event_base *base,
                                     const struct tls_stranger *stranger)
 {
     look_again(s);
-    SSL *ssl = openssl.SSL_new(s->context);
-    ASSERT(ssl != NULL && openssl.SSL_set_ex_data(ssl, 0, s) == 1);
+    SSL *ssl = SSL_new(s->context);
+    ASSERT(ssl != NULL && SSL_set_ex_data(ssl, 0, s) == 1);
     s->stranger = stranger;
-    struct bufferevent *stream = openssl.bufferevent_openssl_socket_new(
+    struct bufferevent *stream = bufferevent_openssl_socket_new(
         base, -1, ssl, BUFFEREVENT_SSL_ACCEPTING, BEV_OPT_CLOSE_ON_FREE);
     ASSERT(stream != NULL);
-    openssl.SSL_set_msg_callback(ssl, on_head);
-    openssl.SSL_ctrl(ssl, SSL_CTRL_SET_MSG_CALLBACK_ARG, 0, stream);
+    SSL_set_msg_callback(ssl, on_head);
+    SSL_set_msg_callback_arg(ssl, stream);
     return stream;
 }
 
@@ -194,10 +193,7 @@ struct bufferevent *tls_site_stream(struct tls_site *s, struct event_base *base,
 enum err tls_site_new(const struct tls_site_options *options, struct tls_site **out,
                       struct why *why)
 {
-    enum err e = openssl_load(why);
-    if (e != ERR_OK) {
-        return e;
-    }
+    enum err e = ERR_OK;
     struct tls_site *s = NEW(struct tls_site);
     s->options = *options;
     s->clock = loop_clock();
@@ -216,7 +212,7 @@ enum err tls_site_new(const struct tls_site_options *options, struct tls_site **
 void tls_site_free(struct tls_site *s)
 {
     if (s != NULL) {
-        openssl.SSL_CTX_free(s->context);
+        SSL_CTX_free(s->context);
         free(s);
     }
 }

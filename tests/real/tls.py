@@ -266,12 +266,6 @@ class Memory(unittest.TestCase):
             cluster.wait_settled()
             self.assertLess(max(x.private_kib() for x in cluster.nodes), 4096)
 
-    def test_who_is_on_loopback_has_no_openssl(self):
-        with Cluster(BINARY, n=1) as cluster:
-            cluster.wait_leader()
-            with open(f"/proc/{cluster.nodes[0].node_pid()}/maps") as f:
-                self.assertNotIn("libcrypto", f.read())
-
 
 class Renewal(unittest.TestCase):
     """Certificates that others make and renew, as certbot does."""
