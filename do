@@ -33,7 +33,8 @@ say() {
 # As Debian 12 and 13 and Ubuntu LTS call them. Either of NAME|NAME will do; the last is known to apt
 # everywhere, at least as what another one provides.
 build_packages="gcc libc6-dev cmake ninja-build pkgconf|pkg-config liblua5.4-dev libevent-dev
-    libmsgpack-c-dev|libmsgpack-dev libxxhash-dev libjansson-dev libmd-dev uthash-dev libssl-dev"
+    libmsgpack-c-dev|libmsgpack-dev libxxhash-dev libjansson-dev libmd-dev uthash-dev libssl-dev
+    libcurl4-openssl-dev"
 test_packages="etcd-server iproute2 libcmocka-dev patroni postgresql procps python3 python3-etcd python3-etcd3gw python3-pynvim openssl tzdata"
 lint_packages="clang clang-format clang-tidy lua-check shellcheck git"
 package_packages="debhelper dpkg-dev fakeroot"

@@ -117,7 +117,7 @@ static void begin(struct http_calls *all, const struct order *o)
     all->count++;
     c->bytes_max = bytes_max;
     all->bytes_max += bytes_max;
-    c->exchange = http_client_ask(all->client, &o->spec, on_done, c);
+    c->exchange = http_client_send(all->client, &o->spec, on_done, c);
 }
 
 static void cancel(struct http_calls *all, uint64_t number)
@@ -167,7 +167,7 @@ static bool start(struct http_calls *all)
     all->loop = loop_new();
     all->client = http_client_new(&(struct http_client_options){.loop = all->loop,
                                                                 .agent = all->agent,
-                                                                .instead = all->options.instead,
+                                                                .connect_to = all->options.instead,
                                                                 .proxies = all->options.proxies});
     loop_on_wake(all->loop, carry_out_orders, all);
     sigfillset(&every);
@@ -224,6 +224,7 @@ struct http_calls *http_calls_new(const struct http_calls_options *options)
     if (options->instead != NULL) {
         all->instead = *options->instead;
         all->options.instead = &all->instead;
+        all->options.proxies.no_proxy = "*";
     }
     all->port = (struct http_port){.ctx = all, .request = port_request, .cancel = port_cancel};
     pthread_mutex_init(&all->lock, NULL);

@@ -1,49 +1,35 @@
 #include "net/http_client.h"
 
-#include <netdb.h>
-#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <strings.h>
 #include <sys/queue.h>
 
-#include <event2/buffer.h>
-#include <event2/bufferevent.h>
 #include <event2/event.h>
-#include <event2/http.h>
-#include <event2/keyvalq_struct.h>
 
 #include "base/alloc.h"
 #include "base/assert.h"
-#include "net/http_tunnel.h"
-#include "net/resolver.h"
-#include "net/tls_client.h"
+#include "net/http_libcurl.h"
 #include "wire/http_answer.h"
 
 enum { HEADER_BYTES_MAX = 64 << 10 };
 
-/* evhttp's objects are never freed from inside a callback of theirs: an exchange that is over waits
- * for its timer, and everything ends there. */
 struct http_exchange {
     struct http_client *client;
-    struct url url;
-    struct http_proxy proxy; /* who is asked for it */
-    bool has_proxy;
-    struct http_tunnel *tunnel; /* through the proxy; NULL: none */
-    size_t answer_bytes_max;
-    struct loop_timer *timer; /* its time is up; or it is over */
-    struct resolver *resolver;
-    struct evhttp_connection *connection;
-    struct evhttp_request *request; /* until the connection has it; then the connection's */
-    enum evhttp_cmd_type method;
-    enum evhttp_request_error trouble; /* the last that evhttp told */
-    bool in_trouble;
-    long tls_trouble;
+    char *host; /* Host and port, for error messages. */
+    CURL *easy; /* NULL if libcurl could not be loaded. */
+    struct curl_slist *headers, *connect_to;
+    /* Fires at the timeout, or immediately after completion. The callback always runs from this
+     * timer, so that it can safely start or cancel other requests. */
+    struct loop_timer *timer;
 
-    bool over;
-    enum err err;
+    size_t header_bytes;
+    struct buffer body;
+    size_t body_bytes_max;
+    enum err err; /* ERR_TIMEOUT until the transfer completes. */
     struct why why;
-    struct buffer answer;
+    char curl_error[CURL_ERROR_SIZE];
+
     http_client_done *done;
     void *ctx;
     LIST_ENTRY(http_exchange) link;
@@ -52,327 +38,331 @@ struct http_exchange {
 struct http_client {
     struct loop *loop;
     char *agent;
-    struct address instead;
-    bool has_instead;
+    struct buffer connect_to; /* Rule for CURLOPT_CONNECT_TO, or empty. */
     struct http_proxy_settings proxies;
-    struct tls_client *tls; /* NULL: not needed so far */
+    CURLM *multi;             /* NULL before the first request. */
+    struct loop_timer *timer; /* Drives libcurl's internal timeouts. */
     LIST_HEAD(, http_exchange) exchanges;
 };
 
-/* ---- the end --------------------------------------------------------------------------------- */
+/* ---- Responses ------------------------------------------------------------------------------- */
 
-static void close_exchange(struct http_exchange *x)
+static size_t on_header(char *data, size_t size, size_t count, void *ctx)
 {
-    LIST_REMOVE(x, link);
-    resolver_cancel(x->resolver);
-    if (x->connection != NULL) {
-        evhttp_connection_free(x->connection);
-    }
-    if (x->request != NULL) {
-        evhttp_request_free(x->request);
-    }
-    http_tunnel_free(x->tunnel);
-    loop_timer_free(x->timer);
-    buffer_close(&x->answer);
-    free(x);
+    (void)data;
+    struct http_exchange *x = ctx;
+    x->header_bytes += size * count;
+    return x->header_bytes <= HEADER_BYTES_MAX ? size * count : CURL_WRITEFUNC_ERROR;
 }
 
-/* The first outcome counts. */
-static void end_soon(struct http_exchange *x, enum err err)
-{
-    if (!x->over) {
-        x->over = true;
-        x->err = err;
-        loop_timer_set(x->timer, 0);
-    }
-}
-
-static void on_timer(void *ctx)
+static size_t on_body(char *data, size_t size, size_t count, void *ctx)
 {
     struct http_exchange *x = ctx;
-    if (!x->over) {
-        x->err = err_why(&x->why, ERR_TIMEOUT, "%s did not answer in time", x->url.host);
+    if (size * count > x->body_bytes_max - x->body.size) {
+        return CURL_WRITEFUNC_ERROR;
     }
-    const char *message = x->err != ERR_OK && x->why.text[0] != 0 ? x->why.text : NULL;
-    struct bytes answer = x->err == ERR_OK ? buffer_bytes(&x->answer) : (struct bytes){0};
-    x->done(x->ctx, x->err, message, answer);
-    close_exchange(x);
+    buffer_add(&x->body, data, size * count);
+    return size * count;
 }
 
-void http_client_cancel(struct http_exchange *x)
+static void encode_response(const struct http_exchange *x, struct buffer *out)
 {
-    close_exchange(x);
-}
-
-/* ---- what evhttp tells ----------------------------------------------------------------------- */
-
-static void write_answer(struct http_exchange *x, struct evhttp_request *request)
-{
-    struct buffer fields = {0};
-    const struct evkeyvalq *headers = evhttp_request_get_input_headers(request);
-    const struct evkeyval *header;
+    struct buffer pairs = {0}, fields = {0};
     uint32_t count = 0;
-    TAILQ_FOREACH (header, headers, next) {
-        count++;
+    struct curl_header *header = NULL;
+    while ((header = libcurl.easy_nextheader(x->easy, CURLH_HEADER, -1, header)) != NULL) {
+        write_text(&pairs, header->name);
+        /* Some libcurl versions leave the line terminator in an empty value. */
+        write_str(&pairs, bytes_of(header->value, strcspn(header->value, "\r\n")));
+        count += 2;
     }
-    write_array(&fields, count * 2);
-    TAILQ_FOREACH (header, headers, next) {
-        write_text(&fields, header->key);
-        write_text(&fields, header->value);
-    }
-    struct evbuffer *body = evhttp_request_get_input_buffer(request);
-    size_t size = evbuffer_get_length(body);
-    const struct http_answer answer = {
-        .status = evhttp_request_get_response_code(request),
-        .fields = buffer_bytes(&fields),
-        .body = bytes_of(size > 0 ? evbuffer_pullup(body, -1) : NULL, size),
-    };
-    write_http_answer(&x->answer, &answer);
+    write_array(&fields, count);
+    buffer_add_bytes(&fields, buffer_bytes(&pairs));
+    long status = 0;
+    libcurl.easy_getinfo(x->easy, CURLINFO_RESPONSE_CODE, &status);
+    write_http_answer(out, &(struct http_answer){.status = (int)status,
+                                                 .fields = buffer_bytes(&fields),
+                                                 .body = buffer_bytes(&x->body)});
+    buffer_close(&pairs);
     buffer_close(&fields);
 }
 
-static enum err trouble_of(struct http_exchange *x)
+static enum err translate_result(struct http_exchange *x, CURLcode code)
 {
-    char host[URL_TEXT_MAX];
-    url_host_text(&x->url, host);
-    switch (x->trouble) {
-    case EVREQ_HTTP_TIMEOUT:
-        return err_why(&x->why, ERR_TIMEOUT, "%.300s did not answer in time", host);
-    case EVREQ_HTTP_INVALID_HEADER:
-        return err_why(&x->why, ERR_IO, "%.300s answered with something that is not HTTP", host);
-    case EVREQ_HTTP_DATA_TOO_LONG:
-        return err_why(&x->why, ERR_TOO_LARGE, "the answer of %.300s has more than %zu bytes", host,
-                       x->answer_bytes_max);
+    const char *detail = x->curl_error[0] != 0 ? x->curl_error : libcurl.easy_strerror(code);
+    if (x->header_bytes > HEADER_BYTES_MAX) {
+        return err_why(&x->why, ERR_TOO_LARGE, "response headers from %s exceed %d bytes", x->host,
+                       HEADER_BYTES_MAX);
+    }
+    switch (code) {
+    case CURLE_OK:
+        return ERR_OK;
+    case CURLE_OPERATION_TIMEDOUT:
+        return ERR_TIMEOUT;
+    case CURLE_WRITE_ERROR:
+    case CURLE_FILESIZE_EXCEEDED:
+        return err_why(&x->why, ERR_TOO_LARGE, "response from %s exceeds %zu bytes", x->host,
+                       x->body_bytes_max);
+    case CURLE_UNSUPPORTED_PROTOCOL:
+    case CURLE_WEIRD_SERVER_REPLY:
+        return err_why(&x->why, ERR_IO, "response from %s is not HTTP: %s", x->host, detail);
+    case CURLE_GOT_NOTHING:
+    case CURLE_PARTIAL_FILE:
+    case CURLE_RECV_ERROR:
+    case CURLE_SEND_ERROR:
+        return err_why(&x->why, ERR_UNREACHABLE, "connection to %s was lost: %s", x->host, detail);
+    case CURLE_PEER_FAILED_VERIFICATION:
+        return err_why(&x->why, ERR_UNREACHABLE, "cannot verify the certificate of %s: %s", x->host,
+                       detail);
     default:
-        return err_why(&x->why, ERR_UNREACHABLE,
-                       "the connection to %.300s broke before the whole answer was there", host);
-    }
-}
-
-/* The connection was refused, or the server's certificate was. */
-static enum err not_connected(struct http_exchange *x)
-{
-    char host[URL_TEXT_MAX];
-    const char *refusal = tls_client_trouble(x->tls_trouble);
-    url_host_text(&x->url, host);
-    return err_why(&x->why, ERR_UNREACHABLE, "cannot connect to %s%.250s%s%s",
-                   x->has_proxy && !x->url.tls ? "the proxy for " : "", host,
-                   refusal != NULL ? ": its certificate is refused: " : "",
-                   refusal != NULL ? refusal : "");
-}
-
-static void on_trouble(enum evhttp_request_error trouble, void *ctx)
-{
-    struct http_exchange *x = ctx;
-    x->trouble = trouble;
-    x->in_trouble = true;
-}
-
-static void on_answer(struct evhttp_request *request, void *ctx)
-{
-    struct http_exchange *x = ctx;
-    if (x->in_trouble && x->tls_trouble == 0) {
-        end_soon(x, trouble_of(x));
-    } else if (request == NULL || evhttp_request_get_response_code(request) == 0) {
-        end_soon(x, not_connected(x));
-    } else {
-        write_answer(x, request);
-        end_soon(x, ERR_OK);
-    }
-}
-
-/* ---- the beginning --------------------------------------------------------------------------- */
-
-static enum err new_stream(struct http_exchange *x, struct bufferevent **out)
-{
-    struct http_client *c = x->client;
-    struct event_base *base = loop_base(c->loop);
-    *out = NULL;
-    if (x->url.tls) {
-        enum err e = c->tls == NULL ? tls_client_new(&c->tls, &x->why) : ERR_OK;
-        if (e != ERR_OK) {
-            return e;
+        /* libcurl quotes a malformed proxy URL in full, including its password. */
+        if (code == CURLE_COULDNT_RESOLVE_PROXY || strstr(detail, "Unsupported proxy") != NULL) {
+            detail = "invalid or unresolvable proxy; check http_proxy and https_proxy";
         }
-        *out = tls_client_stream(c->tls, base, x->url.host, &x->tls_trouble);
-    } else {
-        *out = bufferevent_socket_new(base, -1, BEV_OPT_CLOSE_ON_FREE);
+        return err_why(&x->why, ERR_UNREACHABLE, "cannot connect to %s: %s", x->host, detail);
     }
-    return *out != NULL ? ERR_OK : err_why(&x->why, ERR_IO, "cannot make a connection");
 }
 
-/* To a number: evhttp would wait for a name server. */
-static void connect_to(struct http_exchange *x, const struct socket_address *to)
+static void complete_exchange(struct http_exchange *x, enum err err)
 {
-    char host[NI_MAXHOST], port[NI_MAXSERV];
-    struct bufferevent *stream;
-    enum err e = new_stream(x, &stream);
+    x->err = err;
+    loop_timer_set(x->timer, 0);
+}
+
+static void on_exchange_timer(void *ctx)
+{
+    struct http_exchange *x = ctx;
+    struct buffer response = {0};
+    if (x->err == ERR_OK) {
+        encode_response(x, &response);
+    } else if (x->err == ERR_TIMEOUT) {
+        x->err = err_why(&x->why, ERR_TIMEOUT, "request to %s timed out", x->host);
+    }
+    x->done(x->ctx, x->err, x->err != ERR_OK ? x->why.text : NULL, buffer_bytes(&response));
+    buffer_close(&response);
+    http_client_cancel(x);
+}
+
+/* ---- Event loop integration ------------------------------------------------------------------ */
+
+static void run_transfers(struct http_client *c, curl_socket_t fd, int ready)
+{
+    int remaining;
+    libcurl.multi_socket_action(c->multi, fd, ready, &remaining);
+    for (CURLMsg *m; (m = libcurl.multi_info_read(c->multi, &remaining)) != NULL;) {
+        void *x = NULL;
+        libcurl.easy_getinfo(m->easy_handle, CURLINFO_PRIVATE, &x);
+        complete_exchange(x, translate_result(x, m->data.result));
+    }
+}
+
+static void on_socket_ready(evutil_socket_t fd, short events, void *ctx)
+{
+    run_transfers(ctx, fd,
+                  ((events & EV_READ) != 0 ? CURL_CSELECT_IN : 0) |
+                      ((events & EV_WRITE) != 0 ? CURL_CSELECT_OUT : 0));
+}
+
+static void on_multi_timer(void *ctx)
+{
+    run_transfers(ctx, CURL_SOCKET_TIMEOUT, 0);
+}
+
+static int watch_socket(CURL *easy, curl_socket_t fd, int wanted, void *ctx, void *old_event)
+{
+    (void)easy;
+    struct http_client *c = ctx;
+    if (old_event != NULL) {
+        event_free(old_event);
+    }
+    if (wanted != CURL_POLL_REMOVE) {
+        int events = EV_PERSIST | ((wanted & CURL_POLL_IN) != 0 ? EV_READ : 0) |
+                     ((wanted & CURL_POLL_OUT) != 0 ? EV_WRITE : 0);
+        struct event *event = event_new(loop_base(c->loop), fd, (short)events, on_socket_ready, c);
+        ASSERT(event != NULL);
+        event_add(event, NULL);
+        libcurl.multi_assign(c->multi, fd, event);
+    }
+    return 0;
+}
+
+static int set_multi_timer(CURLM *multi, long delay_ms, void *ctx)
+{
+    (void)multi;
+    struct http_client *c = ctx;
+    if (delay_ms < 0) {
+        loop_timer_stop(c->timer);
+    } else {
+        loop_timer_set(c->timer, (uint64_t)delay_ms * 1000);
+    }
+    return 0;
+}
+
+static enum err open_multi(struct http_client *c, struct why *why)
+{
+    enum err e = libcurl_load(why);
     if (e != ERR_OK) {
-        end_soon(x, e);
-        return;
+        return e;
     }
-    int failed = getnameinfo((const struct sockaddr *)&to->storage, to->size, host, sizeof host,
-                             port, sizeof port, NI_NUMERICHOST | NI_NUMERICSERV);
-    ASSERT(failed == 0); /* an address that was looked up */
-    x->connection = evhttp_connection_base_bufferevent_new(
-        loop_base(x->client->loop), NULL, stream, host, (unsigned short)strtoul(port, NULL, 10));
-    ASSERT(x->connection != NULL);
-    evhttp_connection_set_max_headers_size(x->connection, HEADER_BYTES_MAX);
-    evhttp_connection_set_max_body_size(x->connection, (ev_ssize_t)x->answer_bytes_max);
-    evhttp_connection_set_timeout(x->connection, INT32_MAX / 2); /* x->timer sees to that */
-    struct evhttp_request *request = x->request;
-    char whole[URL_TEXT_MAX]; /* a proxy is told all of it */
-    const char *target = x->has_proxy && !x->url.tls ? url_text(&x->url, whole) : x->url.target;
-    x->request = NULL;
-    if (evhttp_make_request(x->connection, request, x->method, target) != 0) {
-        end_soon(x, not_connected(x));
-    } else if (x->tunnel != NULL) {
-        http_tunnel_expect(x->tunnel, stream);
+    c->multi = libcurl.multi_init();
+    if (c->multi == NULL) {
+        return err_why(why, ERR_IO, "cannot initialize libcurl: out of memory or file descriptors");
     }
+    libcurl.multi_setopt(c->multi, CURLMOPT_SOCKETFUNCTION, watch_socket);
+    libcurl.multi_setopt(c->multi, CURLMOPT_SOCKETDATA, c);
+    libcurl.multi_setopt(c->multi, CURLMOPT_TIMERFUNCTION, set_multi_timer);
+    libcurl.multi_setopt(c->multi, CURLMOPT_TIMERDATA, c);
+    return ERR_OK;
 }
 
-static void on_tunnel(void *ctx, const struct socket_address *entry, const char *why)
+/* ---- Requests -------------------------------------------------------------------------------- */
+
+static void append_line(struct curl_slist **list, const char *line)
 {
-    struct http_exchange *x = ctx;
-    char host[URL_TEXT_MAX];
-    if (entry != NULL) {
-        connect_to(x, entry);
-        return;
-    }
-    url_host_text(&x->url, host);
-    end_soon(x, err_why(&x->why, ERR_UNREACHABLE, "cannot connect to %.250s: %s", host, why));
+    *list = libcurl.slist_append(*list, line);
+    ASSERT(*list != NULL);
 }
 
-/* The server, or its proxy, was found. */
-static void on_found(struct http_exchange *x, const struct socket_address *address)
-{
-    if (!x->has_proxy || !x->url.tls) {
-        connect_to(x, address);
-        return;
-    }
-    x->tunnel = http_tunnel_new(&(struct http_tunnel_options){.loop = x->client->loop,
-                                                              .proxy = address,
-                                                              .url = &x->url,
-                                                              .login = x->proxy.login,
-                                                              .open = on_tunnel,
-                                                              .ctx = x});
-}
-
-static void on_resolved(void *ctx, const struct socket_address *address, const struct why *why)
-{
-    struct http_exchange *x = ctx;
-    x->resolver = NULL;
-    if (address != NULL) {
-        on_found(x, address);
-    } else {
-        end_soon(x, err_why(&x->why, ERR_UNREACHABLE, "%s", why->text));
-    }
-}
-
-static void look_up(struct http_exchange *x)
-{
-    const struct http_client *c = x->client;
-    struct address address = {.port = x->url.port};
-    struct socket_address found;
-    memcpy(address.host, x->url.host, sizeof x->url.host);
-    if (c->has_instead) {
-        address = c->instead;
-    } else if (x->has_proxy) {
-        address = x->proxy.address;
-    }
-    if (address_resolve_numeric(&address, &found) == ERR_OK) {
-        on_found(x, &found);
-    } else {
-        x->resolver = resolver_start(c->loop, &address, on_resolved, x);
-    }
-}
-
-static const struct {
-    const char *name;
-    enum evhttp_cmd_type type;
-} methods[] = {
-    {"GET", EVHTTP_REQ_GET},     {"HEAD", EVHTTP_REQ_HEAD},     {"POST", EVHTTP_REQ_POST},
-    {"PUT", EVHTTP_REQ_PUT},     {"DELETE", EVHTTP_REQ_DELETE}, {"OPTIONS", EVHTTP_REQ_OPTIONS},
-    {"PATCH", EVHTTP_REQ_PATCH},
-};
-enum { METHODS = sizeof methods / sizeof methods[0] };
-
-static enum evhttp_cmd_type method_of(const char *name)
-{
-    size_t i = 0;
-    while (i < METHODS && strcmp(methods[i].name, name) != 0) {
-        i++;
-    }
-    ASSERT(i < METHODS);
-    return methods[i].type;
-}
-
-static void set_default(struct evkeyvalq *headers, const char *name, const char *value)
-{
-    if (evhttp_find_header(headers, name) == NULL) {
-        evhttp_add_header(headers, name, value);
-    }
-}
-
-/* How a connection is used and a body ends is not a script's to say. */
-static bool is_ours(const char *name)
+/* Scripts cannot override the headers that control message framing. */
+static bool is_framing_header(const char *name)
 {
     return strcasecmp(name, "connection") == 0 || strcasecmp(name, "content-length") == 0 ||
            strcasecmp(name, "transfer-encoding") == 0;
 }
 
-static struct evhttp_request *new_request(struct http_exchange *x, const struct http_spec *spec)
+static void set_headers(struct http_exchange *x, const struct http_spec *spec)
 {
-    char text[URL_TEXT_MAX];
-    struct evhttp_request *request = evhttp_request_new(on_answer, x);
-    ASSERT(request != NULL);
-    evhttp_request_set_error_cb(request, on_trouble);
-    struct evkeyvalq *headers = evhttp_request_get_output_headers(request);
+    struct buffer line = {0};
     for (size_t i = 0; i < spec->fields_count; i++) {
-        if (!is_ours(spec->fields[i].name)) {
-            evhttp_add_header(headers, spec->fields[i].name, spec->fields[i].value);
+        const struct http_field *field = &spec->fields[i];
+        if (!is_framing_header(field->name)) {
+            buffer_clear(&line);
+            /* In libcurl, "Name;" sends an empty value and "Name:" suppresses a default header. */
+            buffer_add_format(&line, "%s%s%s", field->name, field->value[0] != 0 ? ": " : ";",
+                              field->value);
+            append_line(&x->headers, buffer_text(&line));
         }
     }
-    set_default(headers, "Host", url_host_text(spec->url, text));
-    set_default(headers, "User-Agent", x->client->agent);
-    evhttp_add_header(headers, "Connection", "close");
-    if (x->has_proxy && !x->url.tls && x->proxy.login[0] != 0) {
-        evhttp_add_header(headers, "Proxy-Authorization", x->proxy.login);
-    }
-    bool has_body = spec->body.size > 0 || x->method == EVHTTP_REQ_POST ||
-                    x->method == EVHTTP_REQ_PUT || x->method == EVHTTP_REQ_PATCH;
-    if (has_body) {
-        snprintf(text, sizeof text, "%zu", spec->body.size);
-        evhttp_add_header(headers, "Content-Length", text);
-    }
-    evbuffer_add(evhttp_request_get_output_buffer(request), spec->body.data, spec->body.size);
-    return request;
+    buffer_close(&line);
+    append_line(&x->headers, "Connection: close");
+    append_line(&x->headers, "Content-Type:");
+    append_line(&x->headers, "Expect:");
+    libcurl.easy_setopt(x->easy, CURLOPT_HTTPHEADER, x->headers);
+    libcurl.easy_setopt(x->easy, CURLOPT_USERAGENT, x->client->agent);
 }
 
-struct http_exchange *http_client_ask(struct http_client *c, const struct http_spec *spec,
-                                      http_client_done *done, void *ctx)
+static void set_method_and_body(CURL *easy, const struct http_spec *spec)
 {
+    if (strcmp(spec->method, "HEAD") == 0) {
+        libcurl.easy_setopt(easy, CURLOPT_NOBODY, 1L);
+        return;
+    }
+    libcurl.easy_setopt(easy, CURLOPT_CUSTOMREQUEST, spec->method);
+    libcurl.easy_setopt(easy, CURLOPT_MAXFILESIZE_LARGE, (curl_off_t)spec->answer_bytes_max);
+    if (spec->body.size > 0 || strcmp(spec->method, "POST") == 0 ||
+        strcmp(spec->method, "PUT") == 0 || strcmp(spec->method, "PATCH") == 0) {
+        libcurl.easy_setopt(easy, CURLOPT_POSTFIELDSIZE_LARGE, (curl_off_t)spec->body.size);
+        CURLcode code = libcurl.easy_setopt(
+            easy, CURLOPT_COPYPOSTFIELDS, spec->body.size > 0 ? (const char *)spec->body.data : "");
+        ASSERT(code == CURLE_OK);
+    }
+}
+
+static void set_destination(struct http_exchange *x, const struct url *url)
+{
+    struct http_client *c = x->client;
+    char text[URL_TEXT_MAX];
+    libcurl.easy_setopt(x->easy, CURLOPT_URL, url_text(url, text));
+    libcurl.easy_setopt(x->easy, CURLOPT_PATH_AS_IS, 1L);
+    libcurl.easy_setopt(x->easy, CURLOPT_PROXY, http_proxy_select(&c->proxies, url));
+    libcurl.easy_setopt(x->easy, CURLOPT_NOPROXY, "");
+    if (c->connect_to.size > 0) {
+        append_line(&x->connect_to, buffer_text(&c->connect_to));
+        libcurl.easy_setopt(x->easy, CURLOPT_CONNECT_TO, x->connect_to);
+    }
+}
+
+static curl_socket_t open_socket(void *ctx, curlsocktype purpose, struct curl_sockaddr *address)
+{
+    (void)ctx, (void)purpose;
+    return socket(address->family, address->socktype | SOCK_CLOEXEC, address->protocol);
+}
+
+static void set_connection_options(CURL *easy)
+{
+    libcurl.easy_setopt(easy, CURLOPT_HTTP_VERSION, (long)CURL_HTTP_VERSION_1_1);
+    libcurl.easy_setopt(easy, CURLOPT_FORBID_REUSE, 1L);
+    libcurl.easy_setopt(easy, CURLOPT_DNS_CACHE_TIMEOUT, 0L);
+    libcurl.easy_setopt(easy, CURLOPT_NOSIGNAL, 1L);
+    libcurl.easy_setopt(easy, CURLOPT_OPENSOCKETFUNCTION, open_socket);
+    /* Without this option, canceling a request blocks until its DNS lookup finishes. */
+    libcurl.easy_setopt(easy, CURLOPT_QUICK_EXIT, 1L);
+    libcurl.easy_setopt(easy, CURLOPT_SSLVERSION, (long)CURL_SSLVERSION_TLSv1_2);
+    const char *ca_file = getenv("SSL_CERT_FILE"), *ca_dir = getenv("SSL_CERT_DIR");
+    if (ca_file != NULL) {
+        libcurl.easy_setopt(easy, CURLOPT_CAINFO, ca_file);
+    }
+    /* Clearing the default CA directory lets libcurl cache the parsed CA bundle. */
+    if (ca_dir != NULL || ca_file == NULL) {
+        libcurl.easy_setopt(easy, CURLOPT_CAPATH, ca_dir);
+    }
+}
+
+static void start_transfer(struct http_exchange *x, const struct http_spec *spec)
+{
+    x->easy = libcurl.easy_init();
+    ASSERT(x->easy != NULL);
+    libcurl.easy_setopt(x->easy, CURLOPT_PRIVATE, x);
+    libcurl.easy_setopt(x->easy, CURLOPT_ERRORBUFFER, x->curl_error);
+    libcurl.easy_setopt(x->easy, CURLOPT_HEADERFUNCTION, on_header);
+    libcurl.easy_setopt(x->easy, CURLOPT_HEADERDATA, x);
+    libcurl.easy_setopt(x->easy, CURLOPT_WRITEFUNCTION, on_body);
+    libcurl.easy_setopt(x->easy, CURLOPT_WRITEDATA, x);
+    set_connection_options(x->easy);
+    set_destination(x, spec->url);
+    set_headers(x, spec);
+    set_method_and_body(x->easy, spec);
+    CURLMcode code = libcurl.multi_add_handle(x->client->multi, x->easy);
+    ASSERT(code == CURLM_OK);
+}
+
+struct http_exchange *http_client_send(struct http_client *c, const struct http_spec *spec,
+                                       http_client_done *done, void *ctx)
+{
+    char host[URL_TEXT_MAX];
     struct http_exchange *x = NEW(struct http_exchange);
     x->client = c;
-    x->url = *spec->url;
-    x->answer_bytes_max = spec->answer_bytes_max;
-    x->method = method_of(spec->method);
+    x->host = alloc_string(url_host_text(spec->url, host));
+    x->body_bytes_max = spec->answer_bytes_max;
+    x->err = ERR_TIMEOUT;
     x->done = done;
     x->ctx = ctx;
-    x->timer = loop_timer_new(c->loop, on_timer, x);
+    x->timer = loop_timer_new(c->loop, on_exchange_timer, x);
     LIST_INSERT_HEAD(&c->exchanges, x, link);
-    loop_timer_set(x->timer, spec->timeout_us);
-    enum err e = ERR_OK;
-    x->has_proxy = !c->has_instead && http_proxy_find(&c->proxies, &x->url, &x->proxy, &e, &x->why);
+    enum err e = c->multi != NULL ? ERR_OK : open_multi(c, &x->why);
     if (e == ERR_OK) {
-        x->request = new_request(x, spec);
-        look_up(x);
+        loop_timer_set(x->timer, spec->timeout_us);
+        start_transfer(x, spec);
     } else {
-        end_soon(x, e);
+        complete_exchange(x, e);
     }
     return x;
 }
 
-/* ---- life ------------------------------------------------------------------------------------ */
+void http_client_cancel(struct http_exchange *x)
+{
+    LIST_REMOVE(x, link);
+    if (x->easy != NULL) {
+        libcurl.multi_remove_handle(x->client->multi, x->easy);
+        libcurl.easy_cleanup(x->easy);
+        libcurl.slist_free_all(x->headers);
+        libcurl.slist_free_all(x->connect_to);
+    }
+    loop_timer_free(x->timer);
+    buffer_close(&x->body);
+    free(x->host);
+    free(x);
+}
 
 struct http_client *http_client_new(const struct http_client_options *options)
 {
@@ -380,9 +370,10 @@ struct http_client *http_client_new(const struct http_client_options *options)
     c->loop = options->loop;
     c->agent = alloc_string(options->agent);
     c->proxies = options->proxies;
-    c->has_instead = options->instead != NULL;
-    if (c->has_instead) {
-        c->instead = *options->instead;
+    c->timer = loop_timer_new(c->loop, on_multi_timer, c);
+    if (options->connect_to != NULL) {
+        char text[ADDRESS_TEXT_MAX];
+        buffer_add_format(&c->connect_to, "::%s", address_text(options->connect_to, text));
     }
     LIST_INIT(&c->exchanges);
     return c;
@@ -395,9 +386,13 @@ void http_client_free(struct http_client *c)
     }
     for (struct http_exchange *x = LIST_FIRST(&c->exchanges), *next; x != NULL; x = next) {
         next = LIST_NEXT(x, link);
-        close_exchange(x);
+        http_client_cancel(x);
     }
-    tls_client_free(c->tls);
+    if (c->multi != NULL) {
+        libcurl.multi_cleanup(c->multi);
+    }
+    loop_timer_free(c->timer);
+    buffer_close(&c->connect_to);
     free(c->agent);
     free(c);
 }

@@ -1,6 +1,8 @@
-/* HTTP/1.1 requests, by libevent's evhttp, on a loop. A connection of its own for each, closed
- * after it; redirects are answers like any other; https is verified against the certificates of the
- * system and the name of the host (net/tls_client.h). */
+/* Asynchronous HTTP/1.1 client: runs libcurl's multi interface on an event loop.
+ *
+ * Each request uses a new connection, because libcurl may resend a POST when a reused connection
+ * fails. Redirects are returned to the caller. HTTPS certificates are verified against the host
+ * name and the system trust store, which SSL_CERT_FILE and SSL_CERT_DIR override. */
 #ifndef MK_NET_HTTP_CLIENT_H
 #define MK_NET_HTTP_CLIENT_H
 
@@ -14,25 +16,25 @@ struct http_exchange;
 
 struct http_client_options {
     struct loop *loop;
-    const char *agent; /* the User-Agent unless a request has one; copied */
-    /* For tests: connect there, whatever the host of a URL. NULL: to the host. Copied. */
-    const struct address *instead;
-    struct http_proxy_settings proxies; /* borrowed as long as the client lives */
+    const char *agent; /* Default User-Agent header. Copied. */
+    /* Address that replaces the host and port of every URL in tests, or NULL. Copied. */
+    const struct address *connect_to;
+    struct http_proxy_settings proxies; /* Borrowed for the lifetime of the client. */
 };
 
 struct http_client *http_client_new(const struct http_client_options *options);
-/* Ends what is under way; nobody is told. Accepts NULL. */
+/* Cancels all requests without calling their callbacks. Accepts NULL. */
 void http_client_free(struct http_client *c);
 
-/* Called once, on the loop, never from inside http_client_ask(). answer is as in wire/http_answer.h
- * when err is OK; message says more when it is not. Both are borrowed. Errors: those of port/http.h
- * but BUSY. */
-typedef void http_client_done(void *ctx, enum err err, const char *message, struct bytes answer);
+/* Completion callback. Called once from the loop, never from inside http_client_send(). On success,
+ * response is encoded as in wire/http_answer.h; on failure, message describes the error. Both are
+ * borrowed. Errors: as in port/http.h, except BUSY. */
+typedef void http_client_done(void *ctx, enum err err, const char *message, struct bytes response);
 
-/* spec is borrowed for the call; the exchange is valid until done is called. */
-struct http_exchange *http_client_ask(struct http_client *c, const struct http_spec *spec,
-                                      http_client_done *done, void *ctx);
-/* done is not called. */
+/* Starts a request. spec is borrowed for the call. The exchange is valid until done is called. */
+struct http_exchange *http_client_send(struct http_client *c, const struct http_spec *spec,
+                                       http_client_done *done, void *ctx);
+/* Closes the connection and frees the exchange without calling its callback. */
 void http_client_cancel(struct http_exchange *x);
 
 #endif

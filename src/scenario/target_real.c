@@ -387,7 +387,7 @@ static enum err real_open(struct stage *stage, const struct target_options *opti
     t->http_servers = http_servers_new();
     LIST_INIT(&t->http_asks);
     t->http_client = http_client_new(&(struct http_client_options){
-        .loop = s->loop, .agent = "moonkeeper-test", .proxies = {.none = "*"}});
+        .loop = s->loop, .agent = "moonkeeper-test", .proxies = {.no_proxy = "*"}});
     rng_seed(&t->rng, ~options->seed);
     snprintf(t->directory, sizeof t->directory, "%s/moonkeeper-XXXXXX", s->directory);
     uint64_t now_us = clock_now_us(&s->clock) - s->started_us;

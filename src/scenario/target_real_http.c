@@ -208,15 +208,15 @@ void target_real_http(struct target *target, uint32_t node, const struct target_
     struct real_http_ask *a = NEW(struct real_http_ask);
     *a = (struct real_http_ask){.target = t, .reply = reply, .ctx = ctx};
     LIST_INSERT_HEAD(&t->http_asks, a, link);
-    a->exchange = http_client_ask(t->http_client,
-                                  &(struct http_spec){.method = request->method,
-                                                      .url = &url,
-                                                      .fields = request->fields,
-                                                      .fields_count = request->fields_count,
-                                                      .body = request->body,
-                                                      .timeout_us = request->timeout_us,
-                                                      .answer_bytes_max = ANSWER_BYTES_MAX},
-                                  on_answered, a);
+    a->exchange = http_client_send(t->http_client,
+                                   &(struct http_spec){.method = request->method,
+                                                       .url = &url,
+                                                       .fields = request->fields,
+                                                       .fields_count = request->fields_count,
+                                                       .body = request->body,
+                                                       .timeout_us = request->timeout_us,
+                                                       .answer_bytes_max = ANSWER_BYTES_MAX},
+                                   on_answered, a);
 }
 
 void target_real_http_give_up(struct target_real *t)

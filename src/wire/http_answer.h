@@ -18,8 +18,4 @@ enum err read_http_answer(struct bytes from, struct http_answer *out);
 /* How many fields there are; *out reads them: a name and a value (str or bin) each. */
 uint32_t http_answer_fields(const struct http_answer *answer, struct reader *out);
 
-/* What a proxy answers to CONNECT: its status, once all of its head is there; 0 before that, -1 if
- * it is none. What follows the head is of the other side's server. */
-int http_connect_status(struct bytes in, size_t *head_bytes);
-
 #endif

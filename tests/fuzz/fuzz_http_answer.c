@@ -1,5 +1,4 @@
-/* HTTP answers: of scripts, on their way to who has asked (MessagePack), and of a proxy to CONNECT.
- */
+/* Fuzzes the MessagePack encoding of HTTP responses. */
 #include <stddef.h>
 #include <stdint.h>
 
@@ -28,21 +27,8 @@ static void read_answer(struct bytes in)
     buffer_close(&copy);
 }
 
-/* It says the same however the bytes arrive. */
-static void read_status(struct bytes in)
-{
-    size_t head = 0, head_of_part = 0;
-    int status = http_connect_status(in, &head);
-    ASSERT(status <= 0 || (status >= 100 && status <= 999 && head <= in.size));
-    for (size_t size = 0; size < in.size && size < 64; size++) {
-        int part = http_connect_status(bytes_of(in.data, size), &head_of_part);
-        ASSERT(part == 0 || (part == status && (status < 0 || head_of_part == head)));
-    }
-}
-
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
     read_answer(bytes_of(data, size));
-    read_status(bytes_of(data, size));
     return 0;
 }

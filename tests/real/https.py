@@ -122,12 +122,12 @@ class Https(unittest.TestCase):
     def test_a_certificate_of_a_stranger_is_refused_in_words(self):
         got = self.ask("localhost")
         self.assertIn("unreachable", got["localhost"])
-        self.assertIn("its certificate is refused: self", got["localhost"])
+        self.assertRegex(got["localhost"], "cannot verify the certificate .* self-signed")
 
     def test_a_certificate_that_is_trusted_is_for_its_host_alone(self):
         got = self.ask("localhost", "127.0.0.1", SSL_CERT_FILE=self.cert)
         self.assertIn("200 hello", got["localhost"])
-        self.assertIn("its certificate is refused: IP address mismatch", got["127.0.0.1"])
+        self.assertRegex(got["127.0.0.1"], "cannot verify the certificate .* subject name")
 
 
     def test_a_proxy_of_the_environment_is_asked(self):
@@ -148,7 +148,7 @@ class Https(unittest.TestCase):
         self.assertIn("in.side.example", got["http://in.side.example/"])
         self.assertIn("unreachable", got["http://in.side.example/"])
         proxy.target = None
-        self.assertIn("with status 403", self.ask("localhost", https_proxy=url)["localhost"])
+        self.assertIn("response 403", self.ask("localhost", https_proxy=url)["localhost"])
 
 
 if __name__ == "__main__":

@@ -69,7 +69,7 @@ static int begin(void **state)
     const struct http_server_callbacks callbacks = {.on_request = on_request};
     assert_int_equal(http_server_open(loop, &options, &callbacks, NULL, &server, NULL), ERR_OK);
     client = http_client_new(
-        &(struct http_client_options){.loop = loop, .agent = "us/1", .proxies = {.none = "*"}});
+        &(struct http_client_options){.loop = loop, .agent = "us/1", .proxies = {.no_proxy = "*"}});
     return 0;
 }
 
@@ -101,15 +101,15 @@ static struct http_exchange *ask(const char *method, const char *text, const cha
     assert_int_equal(url_parse(text, &url, NULL), ERR_OK);
     const struct http_field fields[] = {{"Color", "blue"}, {"Connection", "keep-alive"}};
     forget_outcome();
-    return http_client_ask(client,
-                           &(struct http_spec){.method = method,
-                                               .url = &url,
-                                               .fields = fields,
-                                               .fields_count = 2,
-                                               .body = bytes_of_string(body),
-                                               .timeout_us = timeout_us,
-                                               .answer_bytes_max = 1000},
-                           on_done, &outcome);
+    return http_client_send(client,
+                            &(struct http_spec){.method = method,
+                                                .url = &url,
+                                                .fields = fields,
+                                                .fields_count = 2,
+                                                .body = bytes_of_string(body),
+                                                .timeout_us = timeout_us,
+                                                .answer_bytes_max = 1000},
+                            on_done, &outcome);
 }
 
 static const char *url_of(const char *host, uint16_t port, const char *target)
@@ -181,7 +181,7 @@ static void a_connection_that_breaks_is_unreachable(void **state)
     ask("GET", server_url("/break"), "", PATIENCE_US);
     run_until(loop, outcome.done);
     assert_int_equal(outcome.err, ERR_UNREACHABLE);
-    assert_non_null(strstr(outcome.message, "broke"));
+    assert_non_null(strstr(outcome.message, "was lost"));
 }
 
 static void silence_ends_with_the_timeout(void **state)
@@ -281,6 +281,99 @@ static void a_redirect_is_an_answer(void **state)
     assert_int_equal(outcome.status, 302);
 }
 
+static void interim_responses_are_skipped(void **state)
+{
+    (void)state;
+    answer_raw("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n"
+               "HTTP/1.1 200 OK\r\nEmpty:\r\nContent-Length: 2\r\n\r\nok",
+               false);
+    assert_int_equal(outcome.status, 200);
+    assert_string_equal(buffer_text(&outcome.fields), "Empty;;Content-Length;2;");
+}
+
+static void chunk_extensions_are_ignored(void **state)
+{
+    (void)state;
+    answer_raw("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2;a=b\r\nok\r\n0\r\n\r\n",
+               false);
+    assert_string_equal(buffer_text(&outcome.body), "ok");
+}
+
+static void body_limit_applies_without_content_length(void **state)
+{
+    (void)state;
+    char response[1100];
+    snprintf(response, sizeof response, "HTTP/1.1 200 OK\r\n\r\n%01001d", 0);
+    answer_raw(response, false);
+    assert_int_equal(outcome.err, ERR_TOO_LARGE);
+}
+
+/* ---- Proxies ---- */
+
+/* Sends a request that reaches the test server unless it is routed through the proxy. */
+static void get_with_proxy(struct http_proxy_settings proxies, const char *url)
+{
+    http_client_free(client);
+    client =
+        http_client_new(&(struct http_client_options){.loop = loop,
+                                                      .agent = "us/1",
+                                                      .proxies = proxies,
+                                                      .connect_to = http_server_address(server)});
+    ask("GET", url, "", PATIENCE_US);
+    run_until(loop, outcome.done);
+}
+
+static void invalid_proxy_is_reported_without_its_password(void **state)
+{
+    (void)state;
+    static const char *const proxies[] = {"gopher://me:secret@127.0.0.1:1",
+                                          "me:secret@127.0.0.1:port"};
+    for (size_t i = 0; i < sizeof proxies / sizeof *proxies; i++) {
+        get_with_proxy((struct http_proxy_settings){.http = proxies[i], .no_proxy = ""},
+                       "http://a/");
+        assert_non_null(strstr(outcome.message, "check http_proxy"));
+        assert_null(strstr(outcome.message, "secret"));
+    }
+}
+
+static void no_proxy_matches_domains_networks_and_ports(void **state)
+{
+    (void)state;
+    static const struct {
+        const char *no_proxy, *url;
+        bool direct;
+    } cases[] = {
+        {"*", "http://a.example/", true},
+        {"example", "http://a.example/", true},
+        {".example", "http://a.example/", true},
+        {".example", "http://example/", true},
+        {"ample", "http://a.example/", false},
+        {"b, A.Example", "http://a.example/", true},
+        {"a.example:80", "http://a.example/", true},
+        {"a.example:81", "http://a.example/", false},
+        {"a.example:81", "http://a.example:81/", true},
+        {"127.0.0.1", "http://127.0.0.1:9/", true},
+        {"0.0.1", "http://127.0.0.1:9/", false},
+        {"127.0.0.0/8", "http://127.1.2.3/", true},
+        {"10.0.0.0/9", "http://10.128.0.1/", false},
+        {"10.0.0.0/33", "http://10.0.0.0/", false},
+        {"::1", "http://[::1]/", true},
+        {"[::1]:80", "http://[::1]/", true},
+        {"[::1]:81", "http://[::1]/", false},
+        {"fd00::/8", "http://[fd12::1]/", true},
+        {"", "http://a/", false},
+        {" , ", "http://a/", false},
+    };
+    for (size_t i = 0; i < sizeof cases / sizeof *cases; i++) {
+        get_with_proxy(
+            (struct http_proxy_settings){.http = "127.0.0.1:1", .no_proxy = cases[i].no_proxy},
+            cases[i].url);
+        if ((outcome.err == ERR_OK) != cases[i].direct) {
+            fail_msg("no_proxy=%s %s", cases[i].no_proxy, cases[i].url);
+        }
+    }
+}
+
 /* ---- the port ---- */
 
 static _Atomic unsigned answers;
@@ -300,7 +393,7 @@ static void the_port_answers_what_is_not_cancelled_and_can_be_stopped(void **sta
 {
     (void)state;
     struct http_calls *calls = http_calls_new(&(struct http_calls_options){
-        .agent = "us/1", .proxies = {.none = "*"}, .answer = on_call_answered});
+        .agent = "us/1", .proxies = {.no_proxy = "*"}, .answer = on_call_answered});
     const struct http_port *port = http_calls_port(calls);
     struct url url;
     struct http_spec spec = {
@@ -343,7 +436,7 @@ static void what_requests_may_hold_of_memory_is_bounded(void **state)
 {
     (void)state;
     struct http_calls *calls = http_calls_new(&(struct http_calls_options){
-        .agent = "us/1", .proxies = {.none = "*"}, .answer = on_refused});
+        .agent = "us/1", .proxies = {.no_proxy = "*"}, .answer = on_refused});
     const struct http_port *port = http_calls_port(calls);
     struct url url;
     assert_int_equal(url_parse(server_url("/hold"), &url, NULL), ERR_OK);
@@ -380,6 +473,11 @@ int main(void)
         TEST(an_answer_that_is_too_large_is_refused),
         TEST(what_is_not_http_is_told_so),
         TEST(a_redirect_is_an_answer),
+        TEST(interim_responses_are_skipped),
+        TEST(chunk_extensions_are_ignored),
+        TEST(body_limit_applies_without_content_length),
+        TEST(invalid_proxy_is_reported_without_its_password),
+        TEST(no_proxy_matches_domains_networks_and_ports),
         TEST(what_requests_may_hold_of_memory_is_bounded),
         TEST(the_port_answers_what_is_not_cancelled_and_can_be_stopped),
     };
