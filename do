@@ -1,55 +1,61 @@
 #!/bin/sh
-# One entry for everything one does with a checkout: ./do help
+# Entry point for building, testing and packaging. Run ./do help for the list of commands.
 set -eu
 cd "$(dirname "$0")"
 
 usage() {
     cat <<'TEXT'
-Usage: ./do VERB
+Usage: ./do COMMAND
 
-  build            build/moonkeeper, the release binary
-  demo [--for 1m]  build it, and see an election, commands, and the death of a leader
-  test [REGEX]     build and run all tests (or those whose names match)
-  lint [CHECK...]  formatting, clang-tidy, luacheck, shellcheck, the order of the folders
-  bench [--json]   compare with etcd and Redis on this machine
-  bench NAME [...] one of the benchmarks in tests/bench/, e.g. elections, simulator, growth
-  swarm [--seeds N]  random clusters in simulation, under all kinds of faults
-  reference        write the generated parts of the references anew
-  mutate [RULE...]   take each protecting rule out in turn: does a test miss it?
-  package          a Debian package for this release, in build/package/
-  clean            remove what was built
-  help             this
+  build                 Build the release binary, build/moonkeeper
+  demo [--for 1m]       Build, then demonstrate an election, writes and a failover
+  test [OPTION] [REGEX] Build and run the tests, or only the tests whose names match
+      --quick           Run only the unit tests, Raft traces and fuzz corpora
+      --interop         Run the interoperability tests; installs etcd, Patroni and PostgreSQL
+      --preset NAME     Use another CMake preset, such as asan or clang
+  coverage [...]        Like test, and write a line coverage report to build-coverage/report/
+  lint [CHECK...]       Check formatting and layering; run clang-tidy, luacheck and shellcheck
+  bench [--json]        Compare with etcd and Redis; installs both, Patroni and PostgreSQL
+  bench NAME [...]      Run one benchmark from tests/bench/, such as elections or simulator
+  swarm [--seeds N]     Run randomized fault-injection simulations
+  reference             Regenerate the reference documentation
+  mutate [RULE...]      Disable each safety rule in turn and verify that a test fails
+  package               Build a Debian package in build/package/
+  clean                 Remove all build directories
+  help                  Show this message
 
-What a verb needs is installed with apt-get if it is missing (as root, or through sudo).
+Missing dependencies are installed with apt-get, as root or through sudo. Only test --interop and
+bench install packages that contain services.
 TEXT
 }
 
-say() {
+log() {
     printf '%s\n' "$*" >&2
 }
 
 # ---- packages -----------------------------------------------------------------------------------
 
-# As Debian 12 and 13 and Ubuntu LTS call them. Either of NAME|NAME will do; the last is known to apt
-# everywhere, at least as what another one provides.
+# Package names for Debian 12 and 13. For NAME|NAME name package is sufficient, and the last one
+# is installed if both are missing.
 build_packages="gcc libc6-dev cmake ninja-build pkgconf|pkg-config liblua5.4-dev libevent-dev
     libmsgpack-c-dev|libmsgpack-dev libxxhash-dev libjansson-dev libmd-dev uthash-dev libssl-dev
     libcurl4-openssl-dev"
-test_packages="etcd-server iproute2 libcmocka-dev patroni postgresql procps python3 python3-etcd python3-etcd3gw python3-pynvim openssl tzdata"
+test_packages="git iproute2 libcmocka-dev procps python3 python3-pynvim openssl tzdata"
+interop_packages="etcd-server patroni postgresql python3-etcd python3-etcd3gw"
 lint_packages="clang clang-format clang-tidy lua-check shellcheck git"
 package_packages="debhelper dpkg-dev fakeroot"
 bench_packages="python3 procps etcd-server nghttp2-client patroni postgresql python3-etcd redis-server"
 
 is_installed() {
-    for either in $(echo "$1" | tr '|' ' '); do
-        [ "$(dpkg-query -W -f '${Status}' "$either" 2>/dev/null)" != "install ok installed" ] || return 0
+    for name in $(echo "$1" | tr '|' ' '); do
+        [ "$(dpkg-query -W -f '${Status}' "$name" 2>/dev/null)" != "install ok installed" ] || return 0
     done
     return 1
 }
 
-# Install those of the packages that are missing.
-need() {
-    command -v dpkg-query >/dev/null || return 0 # not Debian: the build will say what it lacks
+# Installs the given packages unless they are already present.
+install_packages() {
+    command -v dpkg-query >/dev/null || return 0 # On other systems, CMake reports missing libraries.
     missing=
     for package in "$@"; do
         is_installed "$package" || missing="$missing ${package##*|}"
@@ -58,21 +64,28 @@ need() {
     root=
     if [ "$(id -u)" -ne 0 ]; then
         command -v sudo >/dev/null || {
-            say "missing packages:$missing"
-            say "install them as root: apt-get install$missing"
+            log "missing packages:$missing"
+            log "install them as root: apt-get install$missing"
             exit 1
         }
         root=sudo
     fi
-    say "installing:$missing"
-    $root apt-get update -q >&2 || say "apt-get update failed; trying with what is known"
+    log "installing:$missing"
+    $root apt-get update -q >&2 || log "apt-get update failed; using the existing package lists"
     # shellcheck disable=SC2086 # a list of words
     $root env DEBIAN_FRONTEND=noninteractive apt-get install -q -y --no-install-recommends \
         $missing >&2 || {
-        say "apt-get could not install:$missing"
-        say "./do $verb needs them: install them in another way, or see above what apt-get lacks"
+        log "apt-get could not install:$missing"
+        log "./do $subcommand requires them; correct the apt-get error above or install them manually"
         exit 1
     }
+}
+
+install_servers() {
+    log "This command requires the following packages and installs any that are missing:"
+    log "    $*"
+    log "Debian starts the servers in these packages and enables them at boot."
+    install_packages "$@"
 }
 
 # ---- building -----------------------------------------------------------------------------------
@@ -89,51 +102,24 @@ build_preset() {
 
 build_binary() {
     # shellcheck disable=SC2086
-    need $build_packages
+    install_packages $build_packages
     build_preset release
     cmake --build build --parallel "$(jobs)" --target moonkeeper
 }
 
-# build_tests PRESET FOLDER
+# build_tests PRESET DIRECTORY
 build_tests() {
     # shellcheck disable=SC2086
-    need $build_packages $test_packages
+    install_packages $build_packages $test_packages
     build_preset "$1" -DMK_TESTS=ON
     cmake --build "$2" --parallel "$(jobs)"
 }
 
-# ---- verbs --------------------------------------------------------------------------------------
-
-# run_tests FOLDER [CTEST FLAG...]: ends with "N passed, N failed".
-run_tests() {
-    folder=$1
-    shift
-    log=$folder/Testing/do-test.log
-    mkdir -p "$folder/Testing"
-    status=0
-    # One more than there are processors: tests on real processes mostly wait.
-    # A pipe would hide the status of ctest: keep it in a file.
-    { ctest --test-dir "$folder" --output-on-failure --parallel "$(($(jobs) + 1))" "$@" || echo "$?" \
-        >"$log.status"; } 2>&1 | tee "$log"
-    if [ -f "$log.status" ]; then
-        status=$(cat "$log.status")
-        rm -f "$log.status"
-    fi
-    summary=$(sed -n 's/^.*% tests passed, \([0-9]*\) tests failed out of \([0-9]*\).*/\1 \2/p' "$log")
-    if [ -z "$summary" ]; then
-        say "no tests ran"
-        exit 1
-    fi
-    failed=${summary% *}
-    total=${summary#* }
-    [ "$failed" -eq 0 ] || tests/lib/last_words.sh "$folder"
-    echo "$((total - failed)) passed, $failed failed"
-    return "$status"
-}
+# ---- commands -----------------------------------------------------------------------------------
 
 do_build() {
     build_binary
-    say "built: build/moonkeeper"
+    log "built: build/moonkeeper"
 }
 
 do_demo() {
@@ -142,42 +128,60 @@ do_demo() {
 }
 
 do_test() {
-    preset=release folder=build
+    preset=release dir=build pattern=. label_option=--label-exclude
     while [ $# -gt 0 ]; do
         case $1 in
         --preset)
-            preset=$2 folder=build-$2
-            [ "$2" = release ] && folder=build
-            shift 2
+            preset=${2:?--preset requires a name}
+            [ "$preset" = release ] || dir=build-$preset
+            shift
             ;;
-        *) break ;;
+        --quick) pattern='^(unit|traces|fuzz)/' ;;
+        --interop) label_option=--label-regex ;;
+        -*)
+            log "./do $subcommand: unknown option \"$1\"; see ./do help"
+            exit 2
+            ;;
+        *) pattern=$1 ;;
         esac
+        shift
     done
-    build_tests "$preset" "$folder"
-    if [ $# -gt 0 ]; then
-        run_tests "$folder" -R "$@"
-    else
-        run_tests "$folder"
-    fi
+    # shellcheck disable=SC2086
+    [ "$label_option" = --label-exclude ] || install_servers $interop_packages
+    build_tests "$preset" "$dir"
+    # Tests on real processes are mostly idle, so run more tests than there are CPUs.
+    tests/run.py "$dir" --parallel "$(($(jobs) + 1))" "$label_option" interop -R "$pattern"
+}
+
+do_coverage() {
+    install_packages gcovr
+    mkdir -p build-coverage/report
+    find build-coverage -name '*.gcda' -delete
+    status=0
+    ./do test --preset coverage "$@" || status=$?
+    gcovr --filter src/ --gcov-ignore-parse-errors --print-summary \
+        --html-details build-coverage/report/index.html build-coverage/CMakeFiles
+    log "coverage report: build-coverage/report/index.html"
+    return "$status"
 }
 
 do_lint() {
     # shellcheck disable=SC2086
-    need $build_packages $test_packages $lint_packages
+    install_packages $build_packages $test_packages $lint_packages
     build_preset release -DMK_TESTS=ON
     cmake --build build --parallel "$(jobs)" --target mk_script >/dev/null # generated sources
     exec tests/lint/all.sh build "$@"
 }
 
-# build_benches TARGET...: in a folder of their own, optimised like the binary that people get.
+# build_benches TARGET...: builds benchmarks with the optimizations of the release binary.
 build_benches() {
     # shellcheck disable=SC2086
-    need $build_packages $test_packages
+    install_packages $build_packages $test_packages
     build_preset bench
     cmake --build build-bench --parallel "$(jobs)" --target "$@" >&2
 }
 
-# One program of tests/bench/.
+# Runs one benchmark from tests/bench/.
 do_bench_program() {
     name=$1
     shift
@@ -186,7 +190,7 @@ do_bench_program() {
         exec "build-bench/tests/bench/bench_$name" "$@"
     fi
     if [ ! -f "tests/bench/$name.py" ]; then
-        say "./do bench: there is no tests/bench/$name.c or $name.py"
+        log "./do bench: cannot find tests/bench/$name.c or $name.py"
         exit 2
     fi
     build_benches moonkeeper bench_load
@@ -199,14 +203,14 @@ do_bench() {
     *) do_bench_program "$@" ;;
     esac
     # shellcheck disable=SC2086
-    need $bench_packages
+    install_servers $bench_packages
     build_benches moonkeeper bench_load bench_floor bench_redis_load
     exec python3 tests/bench/compare.py --build build-bench "$@"
 }
 
 do_swarm() {
     # shellcheck disable=SC2086
-    need $build_packages $test_packages
+    install_packages $build_packages $test_packages
     build_preset release
     cmake --build build --parallel "$(jobs)" --target moonkeeper >&2
     if [ $# -eq 0 ]; then
@@ -217,7 +221,7 @@ do_swarm() {
 
 do_mutate() {
     # shellcheck disable=SC2086
-    need $build_packages $test_packages
+    install_packages $build_packages $test_packages
     exec tests/mutate/mutate.py "$@"
 }
 
@@ -226,15 +230,15 @@ do_reference() {
     exec python3 tests/lint/reference.py build/moonkeeper
 }
 
-# A copy of what is checked in, with conf/debian/ where the tools want it.
+# Builds from a copy of the sources because dpkg-buildpackage requires debian/ at the top level.
 do_package() {
     # shellcheck disable=SC2086
-    need $build_packages $package_packages
-    folder=build/package tree=build/package/source
+    install_packages $build_packages $package_packages
+    dir=build/package tree=build/package/source
     version=$(sed -n 's/^project(moonkeeper VERSION \([0-9.]*\).*/\1/p' CMakeLists.txt)
     revision=$(git rev-list --count HEAD 2>/dev/null || echo 1) # a later commit is an upgrade
     maintainer="${DEBFULLNAME:-moonkeeper} <${DEBEMAIL:-moonkeeper@$(uname -n)}>"
-    rm -rf "$folder"
+    rm -rf "$dir"
     mkdir -p "$tree"
     mkdir -p "$tree/tests"
     cp -R CMakeLists.txt CMakePresets.json README.md CHANGELOG.md ARCHITECTURE.md LICENSE src lua scripts conf "$tree"
@@ -246,15 +250,16 @@ do_package() {
         "$version-$revision" "$maintainer" "$(date -R)" >"$tree/debian/changelog"
     (cd "$tree" && dpkg-buildpackage --build=binary --no-sign --no-check-builddeps >&2)
     rm -rf "$tree"
-    ls "$folder"/moonkeeper_*.deb
+    ls "$dir"/moonkeeper_*.deb
 }
 
-verb=${1:-help}
+subcommand=${1:-help}
 [ $# -eq 0 ] || shift
-case $verb in
+case $subcommand in
 build) do_build ;;
 demo) do_demo "$@" ;;
 test) do_test "$@" ;;
+coverage) do_coverage "$@" ;;
 lint) do_lint "$@" ;;
 bench) do_bench "$@" ;;
 swarm) do_swarm "$@" ;;
@@ -264,7 +269,7 @@ package) do_package ;;
 clean) rm -rf build build-* ;;
 help | -h | --help) usage ;;
 *)
-    say "./do: there is no verb \"$verb\""
+    log "./do: unknown command \"$subcommand\""
     usage >&2
     exit 2
     ;;

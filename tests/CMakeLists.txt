@@ -34,7 +34,7 @@ if(MK_SANITIZE)
 endif()
 
 # Each of these folders lists its own targets.
-foreach(part fuzz bench real traces scenarios swarm mutate lint)
+foreach(part fuzz bench real interop traces scenarios swarm mutate lint)
     if(EXISTS ${CMAKE_CURRENT_SOURCE_DIR}/${part}/CMakeLists.txt)
         add_subdirectory(${part})
     endif()

@@ -11,7 +11,7 @@ Usage: tests/patroni.sh RELEASE [PACKAGE]
 
 Installs a minimal RELEASE (trixie, ...) into a temporary folder, and there its own Patroni and PostgreSQL and PACKAGE (that
 of ./do package, which is made if there is none). Starts systemd in it, and does what conf/patroni/README.md says; then runs
-tests/real/etcd.py, patroni.py and patroni_hosts.py with what the release has. Only root can do this; nothing of it is left behind.
+tests/interop/etcd.py, patroni.py and patroni_hosts.py with what the release has. Only root can do this; nothing of it is left behind.
 TEXT
 }
 
@@ -85,8 +85,8 @@ operate() {
 
     must "etcd and its client are there" apt-get install -q -y etcd-server python3-etcd3gw
     for test in etcd patroni patroni_hosts; do
-        say "tests/real/$test.py"
-        python3 "/srv/test/tests/real/$test.py" /usr/bin/moonkeeper
+        say "tests/interop/$test.py"
+        python3 "/srv/test/tests/interop/$test.py" /usr/bin/moonkeeper
     done
 }
 
@@ -97,7 +97,7 @@ inside() {
     cp "$4" "$top/package.deb" # another one may be made meanwhile
     install_release ca-certificates,systemd-sysv,procps
     bring "$top/package.deb"
-    cp -R tests/real "$root/srv/test/tests"
+    cp -R tests/interop "$root/srv/test/tests"
     ln -s /usr/share/doc/moonkeeper/conf "$root/srv/test/conf"
     say "fetching packages" # once it runs, it has no network
     chroot "$root" apt-get install -q -y --download-only \

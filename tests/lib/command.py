@@ -31,4 +31,8 @@ def failure(test):
 
 
 def main():
-    unittest.main(argv=[sys.argv[0]] + sys.argv[2:], verbosity=2)
+    """Runs the test cases. Exits with 1 if any failed, otherwise with 77 if any were skipped."""
+    result = unittest.main(argv=[sys.argv[0]] + sys.argv[2:], verbosity=2, exit=False).result
+    for test, reason in result.skipped:
+        print(f"skipped: {test.id().removeprefix('__main__.')}: {reason}")
+    sys.exit(1 if not result.wasSuccessful() else 77 if result.skipped else 0)

@@ -31,7 +31,7 @@ def in_namespaces():
         why = "this machine allows no namespaces"
     if why:
         print(f"skipped: {why}")
-        sys.exit(0)
+        sys.exit(77)
     os.environ[INSIDE] = "1"
     # The first process there is to reap what others leave: a shell does.
     os.execvp(unshare[0], [*unshare, "sh", "-c", '"$@"; exit $?', "sh", sys.executable, *sys.argv])

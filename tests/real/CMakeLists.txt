@@ -2,13 +2,14 @@
 # run beside something else; but those that measure how long something takes run alone.
 set(mind_the_time clients http_clients planned_stop scripts)
 # These wait for seconds at a time, and mind nobody: one of them may run beside one of the others.
-set(patient etcd hosts patroni patroni_hosts)
+set(patient etcd hosts)
 file(GLOB real_tests CONFIGURE_DEPENDS *.py)
 foreach(source ${real_tests})
     get_filename_component(name ${source} NAME_WE)
     add_test(NAME real/${name} COMMAND python3 ${source} $<TARGET_FILE:moonkeeper>)
     # COST: they begin first, so that there is something to run beside.
-    set_tests_properties(real/${name} PROPERTIES TIMEOUT 600 RESOURCE_LOCK real COST 100 LABELS real)
+    set_tests_properties(real/${name} PROPERTIES TIMEOUT 600 RESOURCE_LOCK real COST 100 LABELS real
+                                                 SKIP_RETURN_CODE 77)
     if(name IN_LIST patient)
         set_tests_properties(real/${name} PROPERTIES RESOURCE_LOCK patient COST 200)
     endif()

@@ -17,7 +17,8 @@ local mk = require "moonkeeper"
 for _, name in ipairs { "leader_elected", "leader_ready", "leader_lost", "term_change", "role_change",
     "step_down", "election_started", "commit", "shutdown" } do
   mk.on(name, function(ev) mk.log.info("event", { text = mk.json.encode(ev) }) end,
-    { replay = name == "leader_elected" }) -- whom others have elected may be known before there is a hook
+    -- The first election and commits may precede the registration of the hooks.
+    { replay = name == "leader_elected", from_index = name == "commit" and 1 or nil })
 end
 mk.log.info("run")
 """

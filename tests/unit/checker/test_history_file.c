@@ -228,6 +228,8 @@ static void known_verdicts_agree_where_there_are_any(void **state)
     (void)state;
     DIR *folder = opendir(FOLDER);
     if (folder == NULL) {
+        print_message("skipped: the optional reference histories are not in " FOLDER "\n");
+        skip();
         return;
     }
     struct buffer verdicts = read_file("verdicts.tsv");

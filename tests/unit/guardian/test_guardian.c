@@ -379,6 +379,7 @@ static void the_death_of_a_node_is_known_before_its_memory_is_free(void **state)
 {
     (void)state;
 #ifdef HEIR_NONE
+    print_message("skipped: sanitizers do not support the CLONE_VM process\n");
     skip();
 #endif
     pid_t guardian = run(killed_once_with_much_memory);
@@ -396,6 +397,7 @@ static void who_kills_the_heir_kills_the_node(void **state)
 {
     (void)state;
 #ifdef HEIR_NONE
+    print_message("skipped: sanitizers do not support the CLONE_VM process\n");
     skip();
 #endif
     pid_t guardian = run(killed_once_with_much_memory);

@@ -231,7 +231,8 @@ static void the_deadline_counts_time_asleep(void **state)
     FILE *timers = fopen(path, "re");
     if (timers == NULL) {
         supervisor_free(s);
-        skip(); /* a kernel without CONFIG_CHECKPOINT_RESTORE */
+        print_message("skipped: the kernel lacks CONFIG_CHECKPOINT_RESTORE\n");
+        skip();
     }
     assert_true(fread(text, 1, sizeof text - 1, timers) > 0);
     fclose(timers);

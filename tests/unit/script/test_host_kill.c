@@ -209,6 +209,7 @@ static void a_close_handler_of_a_killed_task_cannot_wait(void **state)
 static void skip_under_tsan(void)
 {
     if (UNDER_TSAN) {
+        print_message("skipped: ThreadSanitizer defers the preemption signal\n");
         skip();
     }
 }
