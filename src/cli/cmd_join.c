@@ -13,13 +13,28 @@
 #include "rights/token.h"
 #include "wire/membership.h"
 
+/* Finds the local address that the kernel would use to reach a destination. Sends no packets. */
+static bool find_source_address(const struct socket_address *to, struct socket_address *from)
+{
+    int fd = socket(to->storage.ss_family, SOCK_DGRAM | SOCK_CLOEXEC, 0);
+    if (fd < 0) {
+        return false;
+    }
+    from->size = sizeof from->storage;
+    bool found = connect(fd, (const struct sockaddr *)&to->storage, to->size) == 0 &&
+                 getsockname(fd, (struct sockaddr *)&from->storage, &from->size) == 0;
+    close(fd);
+    return found;
+}
+
 /* The address that this host has on the way to the first node of the token. */
 static enum err find_own_address(const char *token, char out[ADDRESS_TEXT_MAX], struct why *why)
 {
     struct bytes nodes = token_nodes(bytes_of_string(token));
     char text[ADDRESS_TEXT_MAX];
     struct address other, own;
-    struct socket_address to, from;
+    struct address_list to;
+    struct socket_address from;
     const uint8_t *comma = nodes.size > 0 ? memchr(nodes.data, ',', nodes.size) : NULL;
     snprintf(text, sizeof text, "%.*s",
              (int)(comma != NULL ? (size_t)(comma - nodes.data) : nodes.size),
@@ -29,12 +44,9 @@ static enum err find_own_address(const char *token, char out[ADDRESS_TEXT_MAX], 
     if (e != ERR_OK) {
         return e;
     }
-    int fd = socket(to.storage.ss_family, SOCK_DGRAM | SOCK_CLOEXEC, 0);
-    from.size = sizeof from.storage;
-    bool found = fd >= 0 && connect(fd, (struct sockaddr *)&to.storage, to.size) == 0 &&
-                 getsockname(fd, (struct sockaddr *)&from.storage, &from.size) == 0;
-    if (fd >= 0) {
-        close(fd);
+    bool found = false;
+    for (uint32_t i = 0; i < to.count && !found; i++) {
+        found = find_source_address(&to.at[i], &from);
     }
     if (!found) {
         return err_why(

@@ -42,6 +42,7 @@ struct target {
 struct line {
     struct stream stream;
     struct target to;
+    struct address_list addresses;
     enum { CONNECTING, GREETING, OPEN } state;
     uint64_t give_up_us; /* unless it is open then */
 };
@@ -98,19 +99,24 @@ static void hang_up(struct line *l)
     l->stream = (struct stream){.fd = -1};
 }
 
-static bool dial(struct line *l, const struct target *to)
+static bool connect_next(struct line *l)
 {
-    struct address address;
-    struct socket_address where;
     hang_up(l);
-    if (address_parse(to->address, 0, &address, NULL) == ERR_OK &&
-        address_resolve(&address, &where, NULL) == ERR_OK) {
-        l->stream.fd = socket_connect(&where);
-    }
-    l->to = *to;
+    l->stream.fd = socket_connect_next(&l->addresses);
     l->state = CONNECTING;
     l->give_up_us = retry_now_us() + CONNECT_US;
     return l->stream.fd >= 0;
+}
+
+static bool dial(struct line *l, const struct target *to)
+{
+    struct address address;
+    if (address_parse(to->address, 0, &address, NULL) != ERR_OK ||
+        address_resolve(&address, &l->addresses, NULL) != ERR_OK) {
+        l->addresses = (struct address_list){0};
+    }
+    l->to = *to;
+    return connect_next(l);
 }
 
 /* Only the node itself has this key. */
@@ -147,7 +153,8 @@ static enum err go_on_connecting(const struct run_proxy *r, struct line *l, bool
     if (e == ERR_OK) {
         l->state = OPEN;
     }
-    return e == ERR_BUSY && retry_now_us() >= l->give_up_us ? ERR_TIMEOUT : e;
+    e = e == ERR_BUSY && retry_now_us() >= l->give_up_us ? ERR_TIMEOUT : e;
+    return e != ERR_OK && e != ERR_BUSY && connect_next(l) ? ERR_BUSY : e;
 }
 
 static short line_events(const struct line *l)

@@ -156,23 +156,34 @@ static void look_at_own_node(void)
     }
 }
 
+static bool have_common_address(const struct address_list *a, const struct address_list *b)
+{
+    for (uint32_t i = 0; i < a->count; i++) {
+        for (uint32_t j = 0; j < b->count; j++) {
+            if (bytes_equal(bytes_of(&a->at[i].storage, a->at[i].size),
+                            bytes_of(&b->at[j].storage, b->at[j].size))) {
+                return true;
+            }
+        }
+    }
+    return false;
+}
+
 /* Does a member answer there by TLS? */
 static bool is_member(const struct address *to)
 {
     struct bytes status = buffer_bytes(&own.status), members = view_get(status, "members");
-    struct socket_address wanted, there;
-    char wanted_text[ADDRESS_TEXT_MAX], text[ADDRESS_TEXT_MAX];
+    struct address_list wanted, there;
+    char text[ADDRESS_TEXT_MAX];
     bool found = false;
     if (own.members.all.size == 0 || address_resolve(to, &wanted, NULL) != ERR_OK) {
         return false;
     }
-    socket_address_text(&wanted, wanted_text);
     for (uint32_t i = 0; i < view_count(members) && !found; i++) {
         struct address a;
         view_text(view_at(members, i), "client", text, sizeof text);
         found = address_parse(text, 0, &a, NULL) == ERR_OK &&
-                address_resolve(&a, &there, NULL) == ERR_OK &&
-                strcmp(socket_address_text(&there, text), wanted_text) == 0;
+                address_resolve(&a, &there, NULL) == ERR_OK && have_common_address(&wanted, &there);
     }
     return found;
 }

@@ -136,10 +136,11 @@ static int look_up_path(const struct address *a, struct socket_address *out)
     return 0;
 }
 
-static int look_up(const struct address *a, int flags, struct socket_address *out)
+static int look_up(const struct address *a, int flags, struct address_list *out)
 {
+    *out = (struct address_list){0};
     if (is_path(a)) {
-        return look_up_path(a, out);
+        return look_up_path(a, &out->at[out->count++]);
     }
     char port[8];
     snprintf(port, sizeof port, "%u", a->port);
@@ -147,8 +148,12 @@ static int look_up(const struct address *a, int flags, struct socket_address *ou
     struct addrinfo *found = NULL;
     int failed = getaddrinfo(a->host, port, &hints, &found);
     if (failed == 0) {
-        out->size = found->ai_addrlen;
-        memcpy(&out->storage, found->ai_addr, found->ai_addrlen);
+        for (struct addrinfo *i = found; i != NULL && out->count < ADDRESS_LIST_MAX;
+             i = i->ai_next) {
+            struct socket_address *address = &out->at[out->count++];
+            address->size = i->ai_addrlen;
+            memcpy(&address->storage, i->ai_addr, i->ai_addrlen);
+        }
         freeaddrinfo(found);
     }
     return failed;
@@ -160,12 +165,18 @@ enum err address_resolve_numeric(const struct address *a, struct socket_address 
     if (strcmp(a->host, "localhost") == 0) {
         snprintf(number.host, sizeof number.host, "127.0.0.1");
     }
-    return look_up(&number, AI_NUMERICHOST, out) == 0 ? ERR_OK : ERR_NOT_FOUND;
+    struct address_list list;
+    if (look_up(&number, AI_NUMERICHOST, &list) != 0) {
+        return ERR_NOT_FOUND;
+    }
+    *out = list.at[0];
+    return ERR_OK;
 }
 
-enum err address_resolve(const struct address *a, struct socket_address *out, struct why *why)
+enum err address_resolve(const struct address *a, struct address_list *out, struct why *why)
 {
-    if (address_resolve_numeric(a, out) == ERR_OK) {
+    *out = (struct address_list){.count = 1};
+    if (address_resolve_numeric(a, &out->at[0]) == ERR_OK) {
         return ERR_OK;
     }
     int failed = look_up(a, 0, out);
@@ -234,11 +245,12 @@ static void fill_bound(int fd, const struct address *a, struct address *bound)
 
 enum err address_listen(const struct address *a, int *fd, struct address *bound, struct why *why)
 {
-    struct socket_address where = {0};
-    enum err e = address_resolve(a, &where, why);
+    struct address_list list;
+    enum err e = address_resolve(a, &list, why);
     if (e != ERR_OK) {
         return e;
     }
+    const struct socket_address where = list.at[0];
     int s = socket(where.storage.ss_family, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
     if (s < 0) {
         return explain_bind(a, errno, why);

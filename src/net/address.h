@@ -35,8 +35,24 @@ struct socket_address {
 
 /* Numbers and "localhost" only: never waits. ERR_NOT_FOUND if it takes a name server. */
 enum err address_resolve_numeric(const struct address *a, struct socket_address *out);
-/* May wait for a name server: not on the loop's thread. Errors: UNREACHABLE. */
-enum err address_resolve(const struct address *a, struct socket_address *out, struct why *why);
+
+enum { ADDRESS_LIST_MAX = 16 };
+
+/* The addresses of one host in order of preference, with a cursor for trying them in turn. */
+struct address_list {
+    struct socket_address at[ADDRESS_LIST_MAX];
+    uint32_t count;
+    uint32_t tried; /* Number of addresses that socket_connect_next() has consumed. */
+};
+
+static inline uint32_t address_list_remaining(const struct address_list *list)
+{
+    return list->count - list->tried;
+}
+
+/* Resolves a host to its first ADDRESS_LIST_MAX addresses. May block on DNS, so it must not be
+ * called on an event loop thread. Errors: UNREACHABLE. */
+enum err address_resolve(const struct address *a, struct address_list *out, struct why *why);
 /* "127.0.0.1:7117" */
 const char *socket_address_text(const struct socket_address *a, char out[ADDRESS_TEXT_MAX]);
 

@@ -27,9 +27,8 @@ struct line {
     uint64_t id;
     char name[ADDRESS_TEXT_MAX];
     char address[ADDRESS_TEXT_MAX];
-    bool known; /* to, from the address itself or by looking it up */
-    struct socket_address to;
-    int look_up_fd; /* -1: none under way */
+    struct address_list to; /* Empty until the host name has been resolved. */
+    int look_up_fd;         /* -1: none under way */
     uint64_t look_up_us;
     bool told;       /* of the last death */
     int fd;          /* a connection that comes about; -1: none */
@@ -148,8 +147,8 @@ static void look_up(struct death_notices *d, struct line *l, uint64_t now_us)
     if (address_parse(l->address, 0, &address, &why) != ERR_OK) {
         log_warn(d->log, "guardian cannot find peer", log_text("peer", l->name),
                  log_text("address", l->address), log_text("reason", why.text));
-    } else if (address_resolve_numeric(&address, &l->to) == ERR_OK) {
-        l->known = true;
+    } else if (address_resolve_numeric(&address, &l->to.at[0]) == ERR_OK) {
+        l->to.count = 1;
         l->look_up_us = UINT64_MAX;
     } else {
         l->look_up_fd = look_up_start(&address, d->options.look_up);
@@ -160,10 +159,9 @@ static void look_up(struct death_notices *d, struct line *l, uint64_t now_us)
 /* If the look-up has failed, the old address is kept. */
 static void looked_up(struct line *l, uint64_t now_us)
 {
-    struct socket_address to;
+    struct address_list to;
     if (look_up_take(l->look_up_fd, &to, NULL) == ERR_OK) {
         l->to = to;
-        l->known = true;
     }
     close_fd(&l->look_up_fd);
     l->look_up_us = now_us + LOOK_UP_AGAIN_US;
@@ -187,10 +185,10 @@ static void dial(struct death_notices *d, struct line *l, uint64_t now_us)
 {
     close_fd(&l->fd);
     l->due_us = now_us + RETRY_US;
-    if (!l->known) {
-        return;
+    if (address_list_remaining(&l->to) == 0) {
+        l->to.tried = 0;
     }
-    l->fd = socket_connect(&l->to);
+    l->fd = socket_connect_next(&l->to);
     if (l->fd >= 0) {
         l->due_us = now_us + CONNECT_TIMEOUT_US;
         tell(d, l, now_us); /* on this host, and on a quick network, it is there already */
@@ -211,6 +209,7 @@ void death_notices_send(struct death_notices *d, const struct death *death, uint
     d->until_us = now_us + keep_us;
     for (uint32_t i = 0; i < d->count; i++) {
         d->lines[i].told = false;
+        d->lines[i].to.tried = 0;
         dial(d, &d->lines[i], now_us);
     }
 }

@@ -107,7 +107,7 @@ static uint32_t next_backoff_us(struct link_out *o)
 static void retry_later(struct link_out *o)
 {
     disconnect(o);
-    loop_timer_set(o->timer, next_backoff_us(o));
+    loop_timer_set(o->timer, address_list_remaining(&o->candidates) > 0 ? 0 : next_backoff_us(o));
 }
 
 /* A peer that starts a moment later is no news; one that stays away is, once. */
@@ -152,6 +152,7 @@ void link_out_set_address(struct link_out *o, const char *address)
 {
     free(o->address);
     o->address = alloc_string(address);
+    o->candidates = (struct address_list){0};
     o->told_missed = false;
     disconnect(o);
     o->backoff_us = 0;
@@ -178,9 +179,9 @@ static void complain(struct link_out *o, const char *message, enum err e, const 
     }
 }
 
-static void connect_to(struct link_out *o, const struct socket_address *to)
+static void connect_next(struct link_out *o)
 {
-    int fd = socket_connect(to);
+    int fd = socket_connect_next(&o->candidates);
     if (fd < 0) {
         complain(o, "cannot dial peer", ERR_UNREACHABLE, strerror(errno));
         retry_later(o);
@@ -196,7 +197,7 @@ static void connect_to(struct link_out *o, const struct socket_address *to)
     loop_timer_set(o->timer, (uint64_t)o->links->options.handshake_timeout_ms * 1000);
 }
 
-static void on_resolved(void *ctx, const struct socket_address *to, const struct why *why)
+static void on_resolved(void *ctx, const struct address_list *to, const struct why *why)
 {
     struct link_out *o = ctx;
     o->resolver = NULL;
@@ -204,7 +205,8 @@ static void on_resolved(void *ctx, const struct socket_address *to, const struct
         complain(o, "cannot dial peer", ERR_UNREACHABLE, why->text);
         retry_later(o);
     } else {
-        connect_to(o, to);
+        o->candidates = *to;
+        connect_next(o);
     }
 }
 
@@ -213,11 +215,14 @@ static void dial(struct link_out *o)
     struct address address;
     struct why why = {0};
     struct socket_address to;
-    if (address_parse(o->address, 0, &address, &why) != ERR_OK) {
+    if (address_list_remaining(&o->candidates) > 0) {
+        connect_next(o);
+    } else if (address_parse(o->address, 0, &address, &why) != ERR_OK) {
         complain(o, "cannot dial peer", ERR_INVALID, why.text);
         retry_later(o);
     } else if (address_resolve_numeric(&address, &to) == ERR_OK) {
-        connect_to(o, &to);
+        o->candidates = (struct address_list){.at = {to}, .count = 1};
+        connect_next(o);
     } else {
         o->state = LINK_RESOLVING; /* takes as long as it takes: no timer */
         o->resolver = resolver_start(o->links->loop, &address, on_resolved, o);
@@ -347,6 +352,7 @@ static void refuse(struct link_out *o, enum err e, const char *reason)
 static void come_up(struct link_out *o)
 {
     o->state = LINK_UP;
+    o->candidates = (struct address_list){0};
     o->missed_us = 0;
     o->told_missed = false;
     o->stats.refused = ERR_OK;

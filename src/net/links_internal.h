@@ -42,6 +42,7 @@ struct link_out {
     struct event *readable;
     struct event *writable;
     struct resolver *resolver;
+    struct address_list candidates; /* Resolved addresses for the current series of attempts. */
     struct loop_timer *timer; /* back-off, handshake timeout, pings: never two of them at a time */
     struct frame_reader reader;
     struct frame_queue queue;

@@ -10,7 +10,7 @@
 /* Written at once, so it comes whole or not at all. */
 struct answer {
     enum err err;
-    struct socket_address found;
+    struct address_list found;
     struct why why;
 };
 _Static_assert(sizeof(struct answer) <= PIPE_BUF, "an answer comes in one piece");
@@ -53,7 +53,7 @@ int look_up_start(const struct address *a, look_up_fn *how)
     return fds[0];
 }
 
-enum err look_up_take(int fd, struct socket_address *out, struct why *why)
+enum err look_up_take(int fd, struct address_list *out, struct why *why)
 {
     struct answer answer;
     if (read(fd, &answer, sizeof answer) != (ssize_t)sizeof answer) {

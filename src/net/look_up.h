@@ -10,12 +10,12 @@
 enum { LOOK_UP_S = 10 };
 
 /* As address_resolve(). */
-typedef enum err look_up_fn(const struct address *a, struct socket_address *out, struct why *why);
+typedef enum err look_up_fn(const struct address *a, struct address_list *out, struct why *why);
 
 /* Begins one. A descriptor that becomes readable once the answer is there, and is the caller's to
  * close, at any time; -1, with errno set, if no process can be had. */
 int look_up_start(const struct address *a, look_up_fn *how);
 /* The answer. Errors: those of how, and UNREACHABLE if the process ended without any. */
-enum err look_up_take(int fd, struct socket_address *out, struct why *why);
+enum err look_up_take(int fd, struct address_list *out, struct why *why);
 
 #endif

@@ -15,7 +15,7 @@ struct resolver {
     bool finished;  /* by the thread: the result is there */
     bool abandoned; /* by the loop: nobody wants it */
     enum err err;
-    struct socket_address found;
+    struct address_list found;
     struct why why;
 
     struct loop *loop;
@@ -32,7 +32,7 @@ static void free_resolver(struct resolver *r)
 static void *look_up(void *arg)
 {
     struct resolver *r = arg;
-    struct socket_address found;
+    struct address_list found;
     struct why why = {0};
     enum err e = address_resolve(&r->address, &found, &why);
 

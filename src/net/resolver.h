@@ -10,7 +10,7 @@
 struct resolver;
 
 /* address is NULL on failure; why says what. Called once, on the loop. */
-typedef void resolver_done(void *ctx, const struct socket_address *address, const struct why *why);
+typedef void resolver_done(void *ctx, const struct address_list *address, const struct why *why);
 
 struct resolver *resolver_start(struct loop *l, const struct address *address, resolver_done *done,
                                 void *ctx);

@@ -95,6 +95,43 @@ static enum err greet(struct rpc_client *c, struct rpc_client_keys keys, uint64_
     return ERR_OK;
 }
 
+static enum err connect_next(struct rpc_client *c, struct address_list *list, uint64_t deadline_us,
+                             struct why *why)
+{
+    stream_close(&c->stream);
+    c->stream.fd = socket_connect_next(list);
+    int number = errno;
+    if (c->stream.fd >= 0) {
+        /* Divide the remaining time so that an unresponsive address cannot use all of it. */
+        uint64_t now_us = clock_now_us(&c->clock);
+        uint64_t left_us = deadline_us > now_us ? deadline_us - now_us : 0;
+        enum err e =
+            wait_for(c, POLLOUT, now_us + left_us / (address_list_remaining(list) + 1), why);
+        if (e != ERR_OK) {
+            return e;
+        }
+        number = socket_connect_result(c->stream.fd);
+    }
+    return number == 0
+               ? ERR_OK
+               : err_why(why, ERR_UNREACHABLE, "cannot reach %s: %s", c->address, strerror(number));
+}
+
+/* Tries each address of the host until one accepts the connection. */
+static enum err connect_to_host(struct rpc_client *c, const struct address *host,
+                                uint64_t deadline_us, struct why *why)
+{
+    struct address_list list;
+    enum err e = address_resolve(host, &list, why);
+    if (e != ERR_OK) {
+        return e;
+    }
+    do {
+        e = connect_next(c, &list, deadline_us, why);
+    } while (e != ERR_OK && address_list_remaining(&list) > 0);
+    return e;
+}
+
 enum err rpc_client_open(const struct address *address, struct rpc_client_keys keys,
                          uint64_t timeout_us, struct rpc_client **out, struct why *why)
 {
@@ -103,22 +140,8 @@ enum err rpc_client_open(const struct address *address, struct rpc_client_keys k
     c->stream.fd = c->give_up_fd = -1;
     address_text(address, c->address);
     uint64_t deadline_us = deadline_after(c, timeout_us);
-    struct socket_address to = {0};
-    enum err e = address_resolve(address, &to, why);
+    enum err e = connect_to_host(c, address, deadline_us, why);
     if (e != ERR_OK) {
-        goto fail;
-    }
-    c->stream.fd = socket_connect(&to);
-    int number = c->stream.fd < 0 ? errno : 0;
-    if (c->stream.fd >= 0) {
-        e = wait_for(c, POLLOUT, deadline_us, why);
-        if (e != ERR_OK) {
-            goto fail;
-        }
-        number = socket_connect_result(c->stream.fd);
-    }
-    if (number != 0) {
-        e = err_why(why, ERR_UNREACHABLE, "cannot reach %s: %s", c->address, strerror(number));
         goto fail;
     }
     if (keys.trusted != NULL && keys.trusted->all.size > 0 &&

@@ -47,6 +47,15 @@ int socket_connect(const struct socket_address *to)
     return fd;
 }
 
+int socket_connect_next(struct address_list *list)
+{
+    int fd = -1;
+    while (fd < 0 && address_list_remaining(list) > 0) {
+        fd = socket_connect(&list->at[list->tried++]);
+    }
+    return fd;
+}
+
 int socket_connect_result(int fd)
 {
     int number = 0;

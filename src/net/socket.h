@@ -16,6 +16,9 @@ void socket_probe_peer(int fd, int silence_s);
 void socket_set_unsent_low(int fd, uint32_t size_bytes);
 /* Begin to connect. -1, with errno set, if that fails at once. */
 int socket_connect(const struct socket_address *to);
+/* Starts connecting to the next untried address, skipping addresses that fail immediately. Returns
+ * -1 when the list is exhausted; errno then describes the last failed attempt, if there was one. */
+int socket_connect_next(struct address_list *list);
 /* Whether a connection begun has come about, once the socket is writable: 0, or an errno. */
 int socket_connect_result(int fd);
 

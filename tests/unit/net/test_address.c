@@ -110,7 +110,7 @@ struct answer {
     char reason[600];
 };
 
-static void take_answer(void *ctx, const struct socket_address *address, const struct why *why)
+static void take_answer(void *ctx, const struct address_list *address, const struct why *why)
 {
     struct answer *a = ctx;
     a->came = true;

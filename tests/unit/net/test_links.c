@@ -841,14 +841,16 @@ static void a_peer_that_returns_in_time_gets_the_certificate(void **state)
 
 static uint16_t looked_up_port;
 
-static enum err find_itself(const struct address *a, struct socket_address *out, struct why *why)
+static enum err find_itself(const struct address *a, struct address_list *out, struct why *why)
 {
     (void)a;
-    struct address self = loopback(looked_up_port);
-    return address_resolve(&self, out, why);
+    /* Only the second address accepts connections. */
+    struct address closed = loopback(1), self = loopback(looked_up_port);
+    enum err e = address_resolve(&closed, out, why);
+    return e != ERR_OK ? e : address_resolve_numeric(&self, &out->at[out->count++]);
 }
 
-static enum err never_answer(const struct address *a, struct socket_address *out, struct why *why)
+static enum err never_answer(const struct address *a, struct address_list *out, struct why *why)
 {
     (void)a, (void)out, (void)why;
     pause();

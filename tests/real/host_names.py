@@ -1,0 +1,36 @@
+#!/usr/bin/env python3
+"""Peers and clients try every address of a host name."""
+import os
+import pathlib
+import sys
+import unittest
+
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
+from command import BINARY, main  # noqa: E402
+from hosts import CLIENT, PEER, Hosts, in_namespaces  # noqa: E402
+
+
+class HostNames(unittest.TestCase):
+    def test_cluster_forms_when_the_first_address_of_each_peer_is_closed(self):
+        with Hosts(BINARY) as hosts:
+            hosts.configure()
+            for node in hosts.nodes:
+                # The resolver prefers the loopback address, where no node listens.
+                table = pathlib.Path(node.etc, "hosts")
+                table.write_text("".join([f"127.0.0.1 {x.name}.test\n" for x in hosts.others(node)] +
+                                         [f"{x.host} {x.name}.test\n" for x in hosts.nodes]))
+                node.run(["mount", "--bind", table, "/etc/hosts"], check=True)
+                config = pathlib.Path(node.config)
+                for x in hosts.nodes:
+                    config.write_text(config.read_text().replace(f"{x.host}:{PEER}", f"{x.name}.test:{PEER}"))
+            hosts.start()
+
+            client = hosts.nodes[0]
+            pathlib.Path(client.etc, "hosts").write_text(f"127.0.0.2 any.test\n{hosts.nodes[1].host} any.test\n")
+            result = client.moonkeeper("kv", "put", "key", "value", "-e", f"any.test:{CLIENT}")
+            self.assertEqual(result.returncode, 0, result.stderr)
+
+
+if __name__ == "__main__":
+    in_namespaces()
+    main()
