@@ -268,7 +268,9 @@ struct machines *machine_host_new(const struct machines_options *options, struct
         return m;
     }
     if (e == ERR_VERSION) {
-        err_why(why, e, "the Lua library (%s) compiles to a format that cannot be checked",
+        err_why(why, e,
+                "cannot run state machines: %s has an unsupported bytecode format or call frame "
+                "layout. Rebuild moonkeeper with an unmodified Lua 5.4",
                 LUA_RELEASE);
     }
     machines_free(m);

@@ -6,6 +6,12 @@
 
 #include <stdint.h>
 
+#include <lua.h>
+
+#if LUA_VERSION_NUM != 504
+#error "moonkeeper requires Lua 5.4: the state machine sandbox reads its bytecode and call frames"
+#endif
+
 enum opcode {
     OPCODE_LOADI = 1,
     OPCODE_LOADNIL = 8, /* A B: B + 1 registers */
