@@ -36,11 +36,6 @@ const char *log_line_text(const struct log_line *line, const char *key)
     return text != NULL ? text : "";
 }
 
-long long log_line_number(const struct log_line *line, const char *key)
-{
-    return json_integer_value(json_object_get(line->object, key));
-}
-
 /* Plain enough to stand without quotes; control characters never are. */
 static bool is_plain(const char *text)
 {

@@ -84,16 +84,6 @@ static int without_verb(struct cli *cli, int argc, char **argv)
     return cli_misuse(cli, "which verb? see moonkeeper help");
 }
 
-/* Where stdin, stdout or stderr is closed, the next file that is opened would take its place. */
-static void open_standard_files(void)
-{
-    int fd;
-    do {
-        fd = open("/dev/null", O_RDWR);
-    } while (fd >= 0 && fd <= STDERR_FILENO);
-    close(fd);
-}
-
 /* One that is closed would be the next file that is opened: log lines would be written into the log
  * of the cluster. */
 static void open_missing_descriptors(void)
@@ -108,7 +98,6 @@ int main(int argc, char **argv)
 {
     open_missing_descriptors();
     static struct buffer program; /* until the end */
-    open_standard_files();
     shell_word_add(&program, argv[0]);
     struct cli cli = {
         .program = buffer_text(&program),

@@ -300,11 +300,6 @@ enum err metric_open(struct app *app, const struct metric_spec *spec, struct met
 
 /* ---- values ---------------------------------------------------------------------------------- */
 
-enum metrics_kind metric_kind(const struct metric *m)
-{
-    return m->kind;
-}
-
 void metric_add(struct metric *m, double value)
 {
     m->value += value;

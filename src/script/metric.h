@@ -44,7 +44,6 @@ enum err metric_open(struct app *app, const struct metric_spec *spec, struct met
                      struct why *why);
 void metric_release(struct metric *m);
 
-enum metrics_kind metric_kind(const struct metric *m);
 /* Of a counter, a gauge. */
 void metric_add(struct metric *m, double value);
 void metric_set(struct metric *m, double value);

@@ -47,11 +47,6 @@ void world_free(struct world *w)
     }
 }
 
-uint64_t world_seed(const struct world *w)
-{
-    return w->seed;
-}
-
 uint64_t world_now_us(const struct world *w)
 {
     return w->now_us;

@@ -26,7 +26,6 @@ struct world *world_new(uint64_t seed);
 /* Calls not yet made are dropped. Accepts NULL. */
 void world_free(struct world *w);
 
-uint64_t world_seed(const struct world *w);
 uint64_t world_now_us(const struct world *w);
 /* A seed for a generator of the caller's own, so that the parts do not disturb each other's luck.
  */
