@@ -284,6 +284,12 @@ static struct node_peer peer_of(const struct handshake *h)
                               .key = h->key};
 }
 
+static enum err check_key(void *ctx, uint64_t member, const uint8_t key[HANDSHAKE_KEY_BYTES])
+{
+    const struct daemon *d = ctx;
+    return node_check_key(d->node, member, key);
+}
+
 static enum err check_peer(void *ctx, const struct handshake *h, struct why *why)
 {
     struct daemon *d = ctx;
@@ -429,6 +435,7 @@ static enum err open_links(struct daemon *d, struct why *why)
         .on_frame = on_frame,
         .on_up = on_link_up,
         .on_down = on_link_down,
+        .check_key = check_key,
         .check_peer = check_peer,
         .refresh = refresh,
         .on_met = on_met,

@@ -8,6 +8,7 @@
 #include "daemon/keys.h"
 #include "guardian/notify.h"
 #include "net/rpc_client.h"
+#include "node/node.h"
 #include "os/disk_thread.h"
 #include "os/loop.h"
 #include "os/posix_fs.h"
@@ -167,6 +168,8 @@ static void compose_first(const struct config *c, const struct membership_invita
     }
     if (invitation != NULL) {
         first.invited[first.invited_count++] = *invitation;
+        /* This host has seen the token, so removing it must revoke the token. */
+        memcpy(self->token, invitation->token, sizeof self->token);
     }
     membership_encode(&first, &out->founding);
 }
@@ -334,8 +337,7 @@ static enum err take_answer(struct directory *d, struct bytes answer, struct why
     struct store_identity joined = {0};
     view_text(answer, "cluster", joined.cluster_name, sizeof joined.cluster_name);
     view_text(answer, "name", joined.node_name, sizeof joined.node_name);
-    enum err e =
-        founding_decode(view_get(answer, "founding"), &joined.cluster_id, &joined.founding);
+    enum err e = node_decode_join_data(view_get(answer, "founding"), &joined);
     e = e == ERR_OK ? store_join(d->store, &joined, why)
                     : err_why(why, e, "what the cluster has answered cannot be understood");
     identity_close(&joined);

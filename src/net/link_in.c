@@ -1,7 +1,8 @@
-/* A connection that we accepted: first a hello and our answer, then frames; or a single death
- * certificate. */
+/* Inbound peer connections: authentication, handshake, then frames. A connection from a guardian
+ * carries a single exit notice instead. */
 #include "net/links_internal.h"
 
+#include <netinet/in.h>
 #include <stdlib.h>
 #include <string.h>
 #include <unistd.h>
@@ -16,28 +17,50 @@ static void on_readable(evutil_socket_t fd, short what, void *ctx);
 static void on_writable(evutil_socket_t fd, short what, void *ctx);
 static void on_timer(void *ctx);
 
-/* Strangers keep no peer out: the one that has said nothing for longest makes room. */
-static bool make_room(struct links *l)
+static bool is_authenticated(const struct link_in *i)
 {
-    struct link_in *i;
-    TAILQ_FOREACH (i, &l->ins, entry) {
-        if (!i->greeted) {
-            link_in_close(i);
-            return true;
-        }
-    }
-    return false;
+    return i->state > LINK_IN_AUTHENTICATING;
 }
 
-void link_in_new(struct links *l, int fd)
+static struct bytes host_of(const struct socket_address *a)
 {
-    if (l->ins_count >= l->options.connections_max && !make_room(l)) {
+    const struct sockaddr_in *v4 = (const void *)&a->storage;
+    const struct sockaddr_in6 *v6 = (const void *)&a->storage;
+    return a->storage.ss_family == AF_INET6 ? bytes_of(&v6->sin6_addr, sizeof v6->sin6_addr)
+                                            : bytes_of(&v4->sin_addr, sizeof v4->sin_addr);
+}
+
+/* Closes the oldest unauthenticated connection, preferably one from the same host, so that a flood
+ * displaces its own connections and not a member's handshake. Returns false if there is none. */
+static bool make_room(struct links *l, const struct socket_address *source)
+{
+    struct link_in *i, *victim = NULL;
+    TAILQ_FOREACH (i, &l->ins, entry) {
+        if (is_authenticated(i)) {
+            continue;
+        }
+        if (bytes_equal(host_of(&i->source), host_of(source))) {
+            victim = i;
+            break;
+        }
+        victim = victim != NULL ? victim : i;
+    }
+    if (victim != NULL) {
+        link_in_close(victim);
+    }
+    return victim != NULL;
+}
+
+void link_in_new(struct links *l, int fd, const struct socket_address *source)
+{
+    if (l->ins_count >= l->options.connections_max && !make_room(l, source)) {
         close(fd);
         return;
     }
     struct link_in *i = NEW(struct link_in);
     i->links = l;
     i->stream.fd = fd;
+    i->source = *source;
     i->readable = links_event(l, fd, EV_READ | EV_PERSIST, on_readable, i);
     i->writable = links_event(l, fd, EV_WRITE, on_writable, i);
     i->timer = loop_timer_new(l->loop, on_timer, i);
@@ -75,7 +98,9 @@ static void complain(struct link_in *i, const char *message, enum err e, const c
 {
     struct links *l = i->links;
     if (log_limit_allows(&l->complaints, links_now_us(l))) {
+        char source[ADDRESS_TEXT_MAX];
         log_warn(l->log, message, log_text("peer", i->peer.node[0] != 0 ? i->peer.node : "?"),
+                 log_text("source", socket_address_text(&i->source, source)),
                  log_text("err", err_name(e)), log_text("reason", reason),
                  log_u64("not_logged", l->complaints.mentioned));
     }
@@ -91,15 +116,26 @@ static void write_queue(struct link_in *i)
     }
 }
 
-/* A peer that does not know the cluster's id learns neither that nor our node id: with them it
- * could pretend to be a member. The full reason is in this node's log. */
+static void send_answer(struct link_in *i, const struct handshake_answer *a)
+{
+    struct buffer encoded = {0};
+    handshake_answer_encode(a, &encoded);
+    struct slice frame = slice_copy(buffer_bytes(&encoded));
+    buffer_close(&encoded);
+    frame_queue_push(&i->queue, frame);
+    slice_close(&frame);
+    write_queue(i);
+}
+
+/* Answers a hello. A node of another cluster receives no details; they are in this node's log. */
 static void answer(struct link_in *i, enum err verdict, const struct why *why)
 {
+    ASSERT(is_authenticated(i));
     const struct handshake *self = &i->links->options.self;
     struct handshake_answer a = {.verdict = verdict};
     const char *sentence = why->text;
     if (verdict == ERR_OK || verdict == ERR_NO_CLUSTER) {
-        a.self = links_shown(i->links, &i->stream, false);
+        a.self = *links_self(i->links);
     } else if (i->peer.cluster_id == self->cluster_id) {
         a.self.node_id = self->node_id; /* a verdict counts if it is a member's */
     } else if (verdict == ERR_WRONG_CLUSTER) {
@@ -107,13 +143,7 @@ static void answer(struct link_in *i, enum err verdict, const struct why *why)
                    "this data directory and join it (moonkeeper invite)";
     }
     memcpy(a.sentence, sentence, strnlen(sentence, HANDSHAKE_SENTENCE_MAX));
-    struct buffer encoded = {0};
-    handshake_answer_encode(&a, &encoded);
-    struct slice frame = slice_copy(buffer_bytes(&encoded));
-    buffer_close(&encoded);
-    frame_queue_push(&i->queue, frame);
-    slice_close(&frame);
-    write_queue(i);
+    send_answer(i, &a);
 }
 
 /* A peer has one process, which dials us once: an older connection is a dead one that nobody told
@@ -123,7 +153,7 @@ static void close_predecessor(struct link_in *i)
     struct link_in *other, *next;
     for (other = TAILQ_FIRST(&i->links->ins); other != NULL; other = next) {
         next = TAILQ_NEXT(other, entry);
-        if (other != i && other->greeted && other->peer.node_id == i->peer.node_id) {
+        if (other != i && other->state == LINK_IN_UP && other->peer.node_id == i->peer.node_id) {
             link_in_close(other);
         }
     }
@@ -132,8 +162,7 @@ static void close_predecessor(struct link_in *i)
 /* The handshake is over: from now on the peer sends frames. */
 static void let_in(struct link_in *i)
 {
-    i->greeted = true;
-    i->founding = false;
+    i->state = LINK_IN_UP;
     close_predecessor(i);
     loop_timer_set(i->timer, (uint64_t)i->links->options.dead_after_ms * 1000);
     answer(i, ERR_OK, &(struct why){""});
@@ -154,7 +183,7 @@ static void take_hello(struct link_in *i, struct bytes frame)
 {
     struct why why = {0};
     enum err e = handshake_decode(frame, &i->peer);
-    links_examine(i->links, &i->stream, true, &i->peer);
+    link_auth_copy_key(&i->stream, &i->peer);
     if (e == ERR_VERSION) {
         err_why(
             &why, e,
@@ -164,11 +193,6 @@ static void take_hello(struct link_in *i, struct bytes frame)
         complain(i, "connection closed: not a node's greeting", e, err_message(e));
         link_in_close(i);
         return;
-    } else if (i->links->options.tls != NULL && i->stream.tls == NULL) {
-        e = err_why(&why, ERR_INVALID,
-                    "%s speaks TLS with other nodes, and %s does not: is insecure set on one of "
-                    "them?",
-                    i->links->options.self.node, i->peer.node);
     } else {
         e = links_judge(i->links, &i->peer, &why);
     }
@@ -176,7 +200,7 @@ static void take_hello(struct link_in *i, struct bytes frame)
         let_in(i);
     } else if (e == ERR_NO_CLUSTER) {
         answer(i, e, &why);
-        i->founding = i->peer.cluster_id != 0;
+        i->state = i->peer.cluster_id != 0 ? LINK_IN_JOINING : LINK_IN_GREETING;
     } else {
         refuse(i, e, &why);
     }
@@ -187,14 +211,6 @@ static void take_founding(struct link_in *i, struct bytes frame)
 {
     const struct links_callbacks *callbacks = &i->links->callbacks;
     struct why why = {0};
-    if (!i->peer.is_trusted) {
-        err_why(&why, ERR_DENIED,
-                "%s says that %s is part of its cluster, and does not prove it: have it join with "
-                "a token (moonkeeper invite), or give both the same secret",
-                i->peer.node, i->links->options.self.node);
-        refuse(i, ERR_DENIED, &why);
-        return;
-    }
     enum err e = callbacks->on_join == NULL ? ERR_NO_CLUSTER
                                             : callbacks->on_join(callbacks->ctx, frame, &why);
     e = e != ERR_OK ? e : links_judge(i->links, &i->peer, &why);
@@ -215,34 +231,104 @@ static void take_death(struct link_in *i, const struct death *death)
     }
 }
 
+/* Rejects an unauthenticated peer with a fixed text that discloses nothing about this node. */
+static void deny(struct link_in *i, enum err verdict, const char *reason)
+{
+    struct handshake_answer a = {.verdict = verdict};
+    memcpy(a.sentence, reason, strnlen(reason, HANDSHAKE_SENTENCE_MAX));
+    complain(i, "cannot authenticate peer", verdict, reason);
+    send_answer(i, &a);
+    link_in_close(i);
+}
+
+/* The bootstrap secret authenticates a peer only while this node has no cluster. */
+static void authenticate(struct link_in *i, struct bytes frame)
+{
+    struct links *l = i->links;
+    enum err e = link_auth_check_key(l, &i->stream, 0);
+    enum link_proof proof = link_auth_check_proof(l, &i->stream, LINK_DIALER, frame);
+    if (e == ERR_NOT_FOUND) {
+        deny(i, e, "the connecting node was removed from the cluster");
+        return;
+    }
+    if (e != ERR_OK && (proof != LINK_PROOF_VALID || links_self(l)->cluster_id != 0)) {
+        deny(i, ERR_DENIED,
+             "unknown key. If the accepting node missed membership changes, run moonkeeper join "
+             "--refresh there. New nodes need the same secret. After restore or recover, empty "
+             "the other data directories and join again (moonkeeper invite)");
+        return;
+    }
+    i->state = LINK_IN_GREETING;
+    tls_stream_limit_input(i->stream.tls, SIZE_MAX);
+    if (proof == LINK_PROOF_ABSENT) {
+        take_hello(i, frame);
+    } else {
+        link_auth_queue_proof(l, &i->stream, LINK_ACCEPTOR, &i->queue);
+        write_queue(i);
+    }
+}
+
+/* Handles the only frame that an unauthenticated peer can send. */
+static void take_first_frame(struct link_in *i, struct bytes frame)
+{
+    struct death death;
+    if (i->stream.tls != NULL) {
+        authenticate(i, frame);
+    } else if (death_decode(frame, &death)) {
+        take_death(i, &death);
+    } else if (i->links->options.tls != NULL) {
+        deny(i, ERR_INVALID,
+             "the peer port requires TLS. Use the same insecure setting on all nodes");
+    } else {
+        i->state = LINK_IN_GREETING; /* Without TLS, the network is trusted. */
+        take_hello(i, frame);
+    }
+}
+
+static void answer_ping(struct link_in *i)
+{
+    if (i->queue.count >= PONGS_MAX) { /* The peer does not read the replies. */
+        link_in_close(i);
+    } else {
+        frame_queue_push(&i->queue, (struct slice){0});
+        write_queue(i);
+    }
+}
+
+static void deliver(struct link_in *i, struct slice frame)
+{
+    struct links *l = i->links;
+    struct link_out *back = links_find(l, i->peer.node_id);
+    if (back != NULL) {
+        back->stats.received_frames++;
+        back->stats.received_bytes += frame.size;
+    }
+    if (!l->callbacks.on_frame(l->callbacks.ctx, i->peer.node_id, &i->peer.incarnation, frame)) {
+        link_in_close(i);
+    }
+}
+
 static bool take_frame(void *ctx, struct slice frame)
 {
     struct link_in *i = ctx;
-    struct links *l = i->links;
-    struct death death;
-    if (i->founding) {
-        take_founding(i, slice_bytes(frame));
-    } else if (!i->greeted && death_decode(slice_bytes(frame), &death)) {
-        take_death(i, &death);
-    } else if (!i->greeted) {
+    switch (i->state) {
+    case LINK_IN_ACCEPTED:
+    case LINK_IN_AUTHENTICATING:
+        take_first_frame(i, slice_bytes(frame));
+        break;
+    case LINK_IN_GREETING:
         take_hello(i, slice_bytes(frame));
-    } else if (frame.size == 0) {
-        if (i->queue.count >= PONGS_MAX) { /* it pings without listening */
-            link_in_close(i);
+        break;
+    case LINK_IN_JOINING:
+        take_founding(i, slice_bytes(frame));
+        break;
+    case LINK_IN_UP:
+        if (frame.size == 0) {
+            answer_ping(i);
         } else {
-            frame_queue_push(&i->queue, (struct slice){0});
-            write_queue(i);
+            deliver(i, frame);
         }
-    } else {
-        struct link_out *back = links_find(l, i->peer.node_id);
-        if (back != NULL) {
-            back->stats.received_frames++;
-            back->stats.received_bytes += frame.size;
-        }
-        if (!l->callbacks.on_frame(l->callbacks.ctx, i->peer.node_id, &i->peer.incarnation,
-                                   frame)) {
-            link_in_close(i);
-        }
+        break;
     }
     return !i->closed;
 }
@@ -256,9 +342,9 @@ static bool begin(struct link_in *i)
     if (stream_peek(&i->stream, first, &size) == ERR_BUSY) {
         return false;
     }
-    i->begun = true;
+    i->state = LINK_IN_AUTHENTICATING;
     if (tls != NULL && size > 0 && tls_begins(first[0])) {
-        i->stream.tls = tls_stream_new(tls, i->stream.fd, TLS_ACCEPTS_KEYS);
+        link_auth_start_tls(i->links, &i->stream, TLS_ACCEPTS_KEYS);
     }
     return true;
 }
@@ -268,23 +354,24 @@ static void on_readable(evutil_socket_t fd, short what, void *ctx)
     (void)fd, (void)what;
     struct link_in *i = ctx;
     i->heard_us = links_now_us(i->links);
-    if (!i->begun && !begin(i)) {
+    if (i->state == LINK_IN_ACCEPTED && !begin(i)) {
         return;
     }
-    if (!i->greeted && i->stream.tls != NULL && i->heard_us < i->links->turn_us) {
+    bool throttled = !is_authenticated(i) && i->stream.tls != NULL;
+    if (throttled && i->heard_us < i->links->turn_us) {
         return; /* it is readable again in the next round */
     }
-    size_t limit = i->founding  ? HANDSHAKE_FOUNDING_BYTES_MAX
-                   : i->greeted ? i->links->options.frame_bytes_max
-                                : HANDSHAKE_BYTES_MAX;
+    size_t limit = i->state == LINK_IN_JOINING ? HANDSHAKE_FOUNDING_BYTES_MAX
+                   : i->state == LINK_IN_UP    ? i->links->options.frame_bytes_max
+                                               : HANDSHAKE_BYTES_MAX;
     enum err e = frame_reader_take(&i->reader, &i->stream, i->links->scratch, limit, take_frame, i);
-    if (!i->greeted && i->stream.tls != NULL) {
+    if (throttled) {
         uint64_t now_us = links_now_us(i->links);
         i->links->turn_us = now_us + (now_us - i->heard_us);
     }
     if (e == ERR_TOO_LARGE) {
         struct bytes head = bytes_of(i->reader.head, sizeof i->reader.head);
-        bool stranger = !i->greeted; /* its first bytes are no length */
+        bool stranger = i->state != LINK_IN_UP; /* its first bytes are no length */
         complain(i, "connection closed: oversized frame", e,
                  stranger ? wrong_port_guess(head, err_message(e)) : err_message(e));
         if (stranger) {
@@ -293,7 +380,7 @@ static void on_readable(evutil_socket_t fd, short what, void *ctx)
                             "HTTP have ports of their own");
         }
     }
-    if (e == ERR_UNREACHABLE && !i->greeted && i->stream.tls != NULL) {
+    if (e == ERR_UNREACHABLE && !is_authenticated(i) && i->stream.tls != NULL) {
         complain(i, "connection closed: no greeting", e, tls_stream_trouble(i->stream.tls));
     }
     if (e != ERR_OK) {
@@ -317,11 +404,11 @@ static void on_timer(void *ctx)
     struct link_in *i = ctx;
     uint64_t dead_us = (uint64_t)i->links->options.dead_after_ms * 1000;
     uint64_t silent_us = links_now_us(i->links) - i->heard_us;
-    if (i->greeted && silent_us < dead_us) {
+    if (i->state == LINK_IN_UP && silent_us < dead_us) {
         loop_timer_set(i->timer, dead_us - silent_us);
         return;
     }
-    if (!i->greeted) {
+    if (i->state != LINK_IN_UP) {
         complain(i, "connection closed: no greeting", ERR_TIMEOUT, "it said nothing in time");
     }
     link_in_close(i);

@@ -265,8 +265,7 @@ static void write_queue(struct link_out *o)
 static void say_hello(struct link_out *o)
 {
     struct buffer hello = {0};
-    const struct handshake self = links_shown(o->links, &o->stream, true);
-    handshake_encode(&self, &hello);
+    handshake_encode(links_self(o->links), &hello);
     struct slice frame = slice_copy(buffer_bytes(&hello));
     buffer_close(&hello);
     frame_queue_push(&o->queue, frame);
@@ -275,13 +274,52 @@ static void say_hello(struct link_out *o)
     write_queue(o);
 }
 
-/* Any key will do here: the answer to the hello says whose it should be. */
+/* A node that does not want us, or that we do not want, gets time to change its mind. */
+static void refuse(struct link_out *o, enum err e, const char *reason)
+{
+    o->stats.refused = e;
+    o->backoff_us = o->links->options.backoff_max_ms * 1000;
+    complain(o, "no link to peer: handshake refused", e, reason);
+    retry_later(o);
+}
+
+static void finish_authentication(struct link_out *o)
+{
+    tls_stream_limit_input(o->stream.tls, SIZE_MAX);
+    say_hello(o);
+}
+
+/* Runs after the TLS handshake. An unknown key receives nothing, except for a proof of the
+ * bootstrap secret at an address where a new node is expected. A known member also receives the
+ * proof, because it may not have the join data yet and then knows no keys. */
+static void authenticate(struct link_out *o)
+{
+    enum err e = link_auth_check_key(o->links, &o->stream, o->peer);
+    bool may_be_new = e == ERR_DENIED && o->peer == 0;
+    if (o->links->options.secret != NULL && (e == ERR_OK || may_be_new)) {
+        o->state = LINK_AUTHENTICATING;
+        link_auth_queue_proof(o->links, &o->stream, LINK_DIALER, &o->queue);
+        write_queue(o);
+    } else if (e == ERR_OK) {
+        finish_authentication(o);
+    } else if (o->peer == 0) {
+        refuse(o, ERR_DENIED,
+               "cannot authenticate the new node. Join it with an empty data directory and a token "
+               "(moonkeeper invite)");
+    } else {
+        refuse(o, ERR_DENIED,
+               "the process at this address does not have the member's key. If the member lost its "
+               "data directory or key.pem, run moonkeeper members replace. If this node missed "
+               "membership changes, run moonkeeper join --refresh");
+    }
+}
+
 static void secure(struct link_out *o)
 {
     struct why why = {0};
     enum err e = tls_stream_greet(o->stream.tls, &why);
     if (e == ERR_OK) {
-        say_hello(o);
+        authenticate(o);
     } else if (e != ERR_BUSY) {
         lose(o, why.text);
     } else if (stream_wants_room(&o->stream)) {
@@ -301,7 +339,7 @@ static void greet(struct link_out *o)
         say_hello(o);
         return;
     }
-    o->stream.tls = tls_stream_new(o->links->options.tls, o->stream.fd, TLS_CONNECTS);
+    link_auth_start_tls(o->links, &o->stream, TLS_CONNECTS);
     o->state = LINK_SECURING;
     secure(o);
 }
@@ -323,11 +361,20 @@ static bool tell_newcomer(struct link_out *o, const struct handshake *newcomer)
     return told;
 }
 
+static bool is_from_dialed_member(const struct link_out *o, const struct handshake_answer *answer)
+{
+    if (o->peer == 0) {
+        return false;
+    }
+    return o->stream.tls != NULL ? link_auth_check_key(o->links, &o->stream, o->peer) == ERR_OK
+                                 : answer->self.node_id == o->peer;
+}
+
 static enum err judge(struct link_out *o, const struct handshake_answer *answer, struct why *why)
 {
     const struct links_callbacks *callbacks = &o->links->callbacks;
     if (answer->verdict != ERR_OK) {
-        if (callbacks->on_refused != NULL && answer->self.node_id == o->peer && o->peer != 0) {
+        if (callbacks->on_refused != NULL && is_from_dialed_member(o, answer)) {
             callbacks->on_refused(callbacks->ctx, answer->verdict);
         }
         return err_why(why, answer->verdict, "%s", answer->sentence);
@@ -338,15 +385,6 @@ static enum err judge(struct link_out *o, const struct handshake_answer *answer,
                                     : "and has another data directory than the member there");
     }
     return links_judge(o->links, &answer->self, why);
-}
-
-/* A node that does not want us, or that we do not want, gets time to change its mind. */
-static void refuse(struct link_out *o, enum err e, const char *reason)
-{
-    o->stats.refused = e;
-    o->backoff_us = o->links->options.backoff_max_ms * 1000;
-    complain(o, "no link to peer: handshake refused", e, reason);
-    retry_later(o);
 }
 
 static void come_up(struct link_out *o)
@@ -381,28 +419,15 @@ static void take_pong(struct link_out *o)
     o->ping_us = 0;
 }
 
-static bool take_frame(void *ctx, struct slice frame)
+/* Handles the answer of an authenticated peer. Returns false if the connection was closed. */
+static bool take_answer(struct link_out *o, struct bytes frame)
 {
-    struct link_out *o = ctx;
-    if (o->state == LINK_UP) {
-        if (frame.size == 0) {
-            take_pong(o);
-            return true;
-        }
-        lose(o, "it sent a frame on a link of ours");
-        return false;
-    }
     struct why why = {0};
     struct handshake_answer answer;
-    enum err e = handshake_answer_decode(slice_bytes(frame), &answer);
-    links_examine(o->links, &o->stream, false, &answer.self);
+    enum err e = handshake_answer_decode(frame, &answer);
+    link_auth_copy_key(&o->stream, &answer.self);
     if (e != ERR_OK) {
         err_why(&why, e, "it does not answer like a node of this version");
-    } else if (answer.verdict == ERR_NO_CLUSTER && !answer.self.is_trusted) {
-        e = err_why(&why, ERR_DENIED,
-                    "%s is in no cluster yet, and does not prove that it is to be in this one: "
-                    "have it join with a token (moonkeeper invite), or give both the same secret",
-                    answer.self.node);
     } else if (answer.verdict == ERR_NO_CLUSTER && tell_newcomer(o, &answer.self)) {
         write_queue(o);
         return o->state == LINK_GREETING;
@@ -418,6 +443,42 @@ static bool take_frame(void *ctx, struct slice frame)
     }
     come_up(o);
     return o->state == LINK_UP;
+}
+
+/* Handles the reply to this node's proof. Returns false if the connection was closed. */
+static bool take_proof(struct link_out *o, struct bytes frame)
+{
+    bool is_member = link_auth_check_key(o->links, &o->stream, o->peer) == ERR_OK;
+    enum link_proof proof = link_auth_check_proof(o->links, &o->stream, LINK_ACCEPTOR, frame);
+    if (is_member && proof == LINK_PROOF_ABSENT) {
+        return take_answer(o, frame); /* The member rejected this node. */
+    }
+    if (is_member || (o->peer == 0 && proof == LINK_PROOF_VALID)) {
+        finish_authentication(o);
+    } else {
+        refuse(o, ERR_DENIED,
+               "the peer did not prove the bootstrap secret. Configure the same secret on both "
+               "nodes. If the cluster already exists, use moonkeeper invite or moonkeeper members "
+               "replace");
+    }
+    return o->state == LINK_GREETING;
+}
+
+static bool take_frame(void *ctx, struct slice frame)
+{
+    struct link_out *o = ctx;
+    if (o->state == LINK_AUTHENTICATING) {
+        return take_proof(o, slice_bytes(frame));
+    }
+    if (o->state == LINK_GREETING) {
+        return take_answer(o, slice_bytes(frame));
+    }
+    if (frame.size > 0) {
+        lose(o, "it sent a frame on a link of ours");
+        return false;
+    }
+    take_pong(o);
+    return true;
 }
 
 static void on_readable(evutil_socket_t fd, short what, void *ctx)
@@ -490,6 +551,7 @@ static void on_timer(void *ctx)
         break;
     case LINK_CONNECTING:
     case LINK_SECURING:
+    case LINK_AUTHENTICATING:
     case LINK_GREETING:
         complain(o, "cannot reach peer", ERR_TIMEOUT, "no answer");
         retry_later(o);

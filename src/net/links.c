@@ -39,47 +39,6 @@ const struct handshake *links_self(struct links *l)
     return &l->options.self;
 }
 
-/* Proof of knowing both the secret and the founders, which is sent instead of them. 64 bits are
- * enough: each guess takes a connection. 0: there is no proof. */
-static uint64_t prove(const struct links *l, const struct stream *s, bool is_dialler,
-                      uint64_t founders)
-{
-    uint8_t text[1 + sizeof founders] = {is_dialler}, proof[TLS_HASH_BYTES];
-    uint64_t value = 0;
-    memcpy(text + 1, &founders, sizeof founders);
-    if (tls_stream_prove(s->tls, l->options.secret, bytes_of(text, sizeof text), proof)) {
-        memcpy(&value, proof, sizeof value);
-    }
-    return value;
-}
-
-struct handshake links_shown(struct links *l, const struct stream *s, bool is_dialler)
-{
-    struct handshake self = *links_self(l);
-    if (s->tls != NULL && l->options.secret != NULL) {
-        self.founders = prove(l, s, is_dialler, self.founders);
-    }
-    return self;
-}
-
-void links_examine(struct links *l, const struct stream *s, bool is_dialler, struct handshake *peer)
-{
-    memset(peer->key, 0, sizeof peer->key);
-    peer->is_trusted = s->tls == NULL;
-    if (s->tls == NULL) {
-        return;
-    }
-    (void)tls_stream_key(s->tls, peer->key);
-    uint64_t told = peer->founders;
-    const uint64_t known[] = {links_self(l)->founders, 0};
-    peer->founders = 0;
-    for (unsigned i = 0; i < 2 && l->options.secret != NULL && !peer->is_trusted; i++) {
-        uint64_t proof = prove(l, s, is_dialler, known[i]);
-        peer->is_trusted = proof != 0 && proof == told;
-        peer->founders = peer->is_trusted ? known[i] : 0;
-    }
-}
-
 enum err links_judge(struct links *l, const struct handshake *peer, struct why *why)
 {
     const struct handshake *self = links_self(l);
@@ -149,7 +108,7 @@ static void review_ins(struct links *l)
         struct why why = {0};
         struct handshake peer = i->peer;
         peer.last = (struct raft_pos){0}; /* what it knew then it has to show anew */
-        if (i->greeted && links_judge(l, &peer, &why) != ERR_OK) {
+        if (i->state == LINK_IN_UP && links_judge(l, &peer, &why) != ERR_OK) {
             link_in_close(i);
         }
     }
@@ -239,8 +198,7 @@ static void flush(void *ctx)
 
 static void on_accept(void *ctx, int fd, const struct socket_address *from)
 {
-    (void)from;
-    link_in_new(ctx, fd);
+    link_in_new(ctx, fd, from);
 }
 
 static void set_default(uint32_t *option, uint32_t value)
@@ -266,6 +224,7 @@ enum err links_open(struct loop *loop, const struct links_options *options,
                     const struct links_callbacks *callbacks, const struct log *log,
                     struct links **out, struct why *why)
 {
+    ASSERT(options->tls == NULL || callbacks->check_key != NULL);
     struct links *l = NEW(struct links);
     l->loop = loop;
     l->clock = loop_clock();

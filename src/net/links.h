@@ -59,11 +59,14 @@ struct links_callbacks {
     /* The link to peer is up, or down: what is sent to it then is lost. */
     void (*on_up)(void *ctx, uint64_t peer);
     void (*on_down)(void *ctx, uint64_t peer);
+    /* Authenticates a TLS key as that of the given member (0: any member). Required with TLS.
+     * Errors: NOT_FOUND (the key of a removed member), DENIED. */
+    enum err (*check_key)(void *ctx, uint64_t member, const uint8_t key[HANDSHAKE_KEY_BYTES]);
     /* May this node connect? Its protocol version, the name of its cluster and (when we dialled it)
      * its node id were checked before. Any error refuses it; why goes to its log. NULL: all nodes
      * of our cluster may. */
     enum err (*check_peer)(void *ctx, const struct handshake *peer, struct why *why);
-    /* A member has refused us, with this error. Called after every attempt. May be NULL. */
+    /* Reports each rejection of this node by an authenticated member. May be NULL. */
     void (*on_refused)(void *ctx, enum err verdict);
     /* Update this node's own handshake before it is sent. NULL: it stays as in options. */
     void (*refresh)(void *ctx, struct handshake *self);

@@ -14,14 +14,33 @@
 #include "net/listener.h"
 #include "net/resolver.h"
 
+/* ---- authentication (link_auth.c) ---- */
+
+enum link_side { LINK_DIALER, LINK_ACCEPTOR };
+enum link_proof { LINK_PROOF_ABSENT, LINK_PROOF_INVALID, LINK_PROOF_VALID };
+
+/* Starts TLS with an input limit, which the caller removes once the peer is authenticated. */
+void link_auth_start_tls(const struct links *l, struct stream *s, enum tls_role role);
+/* Checks the key from a completed TLS handshake. Errors: as links_callbacks.check_key. */
+enum err link_auth_check_key(const struct links *l, const struct stream *s, uint64_t member);
+/* Queues a proof of the bootstrap secret. The proof is all zeros if this node has no secret. */
+void link_auth_queue_proof(const struct links *l, const struct stream *s, enum link_side sender,
+                           struct frame_queue *queue);
+/* Returns LINK_PROOF_ABSENT if the frame is of another type. */
+enum link_proof link_auth_check_proof(const struct links *l, const struct stream *s,
+                                      enum link_side sender, struct bytes frame);
+/* Sets peer->key to the hash of the TLS key, or to zeros without TLS. */
+void link_auth_copy_key(const struct stream *s, struct handshake *peer);
+
 /* ---- a connection that we dialled: frames go out on it ---- */
 
 enum link_out_state {
-    LINK_WAITING,    /* for the timer: back-off, or 0 to dial at once */
-    LINK_RESOLVING,  /* the host's name */
-    LINK_CONNECTING, /* TCP */
-    LINK_SECURING,   /* TLS */
-    LINK_GREETING,   /* hello sent, no answer yet */
+    LINK_WAITING,        /* for the timer: back-off, or 0 to dial at once */
+    LINK_RESOLVING,      /* the host's name */
+    LINK_CONNECTING,     /* TCP */
+    LINK_SECURING,       /* TLS */
+    LINK_AUTHENTICATING, /* Proof sent; waiting for the peer's proof. */
+    LINK_GREETING,       /* Peer authenticated and hello sent; waiting for the answer. */
     LINK_UP,
 };
 
@@ -72,14 +91,22 @@ void link_out_flush(struct link_out *o);
 
 /* ---- a connection that we accepted: frames come in on it ---- */
 
+/* States only advance. Each has its own frame handler, and only LINK_IN_UP delivers frames. */
+enum link_in_state {
+    LINK_IN_ACCEPTED,       /* Waiting for the first byte, which shows whether the peer uses TLS. */
+    LINK_IN_AUTHENTICATING, /* TLS handshake and first frame. */
+    LINK_IN_GREETING,       /* Authenticated; waiting for the hello. */
+    LINK_IN_JOINING,        /* This node has no cluster; waiting for the join data. */
+    LINK_IN_UP,             /* Admitted as the member that `peer` describes. */
+};
+
 struct link_in {
     TAILQ_ENTRY(link_in) entry;
     struct links *links;
     struct stream stream;
-    bool begun;    /* it is known whether it speaks TLS */
-    bool founding; /* this node is in no cluster: the next frame may say which one it is part of */
-    bool greeted;  /* the handshake is done: peer is valid */
-    bool closed;   /* freed at the end of the round */
+    struct socket_address source;
+    enum link_in_state state;
+    bool closed; /* freed at the end of the round */
     struct handshake peer;
     struct event *readable;
     struct event *writable;   /* answers to pings that the descriptor did not take at once */
@@ -89,7 +116,7 @@ struct link_in {
     uint64_t heard_us;
 };
 
-void link_in_new(struct links *l, int fd);
+void link_in_new(struct links *l, int fd, const struct socket_address *source);
 void link_in_close(struct link_in *i);
 void link_in_free(struct link_in *i);
 
@@ -105,11 +132,6 @@ static inline void links_read_on(const struct stream *s, struct event *readable)
 }
 /* What this node says of itself, as of now. */
 const struct handshake *links_self(struct links *l);
-/* The same as it is to go out on s. */
-struct handshake links_shown(struct links *l, const struct stream *s, bool is_dialler);
-/* The other side of s has said this. Add what it has proved: its key, and whether it is trusted. */
-void links_examine(struct links *l, const struct stream *s, bool is_dialler,
-                   struct handshake *peer);
 
 struct links {
     struct loop *loop;

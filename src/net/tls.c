@@ -39,7 +39,8 @@ struct tls_stream {
     bool filled; /* the last read of the descriptor has filled its buffer: there may be more */
     struct buffer out; /* encrypted; what the descriptor did not take yet */
     size_t out_sent;
-    size_t owed; /* plain bytes of out that no write has returned yet */
+    size_t input_left_bytes; /* SIZE_MAX: unlimited. */
+    size_t owed;             /* plain bytes of out that no write has returned yet */
 };
 
 /* ---- the descriptor, as OpenSSL sees it ----------------------------------------------------- */
@@ -48,7 +49,15 @@ static int descriptor_read(BIO *b, char *out, int size)
 {
     struct tls_stream *s = BIO_get_data(b);
     BIO_clear_retry_flags(b);
+    if (s->input_left_bytes == 0) {
+        s->trouble = "too much data before authentication";
+        return -1;
+    }
+    size = (size_t)size < s->input_left_bytes ? size : (int)s->input_left_bytes;
     ssize_t got = recv(s->fd, out, (size_t)size, 0);
+    if (got > 0 && s->input_left_bytes != SIZE_MAX) {
+        s->input_left_bytes -= (size_t)got;
+    }
     if (got < 0 && (errno == EAGAIN || errno == EINTR)) {
         BIO_set_retry_read(b);
         s->dry = true;
@@ -105,7 +114,8 @@ static bool send_out(struct tls_stream *s)
 static void fail(struct tls_stream *s)
 {
     s->failed = true;
-    s->trouble = s->trouble != NULL ? s->trouble : tls_pop_error();
+    const char *error = tls_pop_error();
+    s->trouble = s->trouble != NULL ? s->trouble : error;
 }
 
 /* The result of a call that has moved no bytes: -1 and errno, or 0 at the end of the stream. */
@@ -244,6 +254,11 @@ ssize_t tls_stream_read(struct tls_stream *s, const struct iovec *parts, int cou
     }
     errno = number;
     return total > 0 || outcome == 1 ? total : outcome;
+}
+
+void tls_stream_limit_input(struct tls_stream *s, size_t size_bytes)
+{
+    s->input_left_bytes = size_bytes;
 }
 
 bool tls_stream_has_more(const struct tls_stream *s)
@@ -403,6 +418,7 @@ struct tls_stream *tls_stream_new(struct tls *t, int fd, enum tls_role role)
     struct tls_stream *s = NEW(struct tls_stream);
     s->tls = t;
     s->fd = fd;
+    s->input_left_bytes = SIZE_MAX;
     s->ssl = SSL_new(t->context);
     BIO *b = BIO_new(t->descriptor);
     ASSERT(s->ssl != NULL && b != NULL); /* as for any memory */

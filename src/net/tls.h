@@ -32,6 +32,10 @@ struct tls_stream *tls_stream_new(struct tls *t, int fd, enum tls_role role);
 /* Says goodbye, as far as the descriptor takes it at once. Accepts NULL. */
 void tls_stream_free(struct tls_stream *s);
 
+/* Breaks the connection if the peer sends more than size_bytes from now on, including handshake
+ * messages and record overhead. SIZE_MAX, the default, removes the limit. */
+void tls_stream_limit_input(struct tls_stream *s, size_t size_bytes);
+
 /* The handshake. Errors: BUSY, it goes on when the descriptor is readable; UNREACHABLE, why says
  * what is wrong. Reading does it too, for who need not know the other side first. */
 enum err tls_stream_greet(struct tls_stream *s, struct why *why);

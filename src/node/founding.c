@@ -7,6 +7,7 @@
 
 #include "base/assert.h"
 #include "node/node_internal.h"
+#include "store/identity.h"
 #include "wire/writer.h"
 
 /* Independent of the order in which a configuration lists them. */
@@ -98,6 +99,7 @@ static enum err join(struct node *n, const struct store_identity *joined, struct
         return e;
     }
     n->cluster_id = joined->cluster_id;
+    roster_load(n);
     members_replace(n, 0, &first);
     node_begin(n);
     sender_follow_members(n);
@@ -117,7 +119,7 @@ static void found(struct node *n)
     } else {
         log_error(n->ports.log, "the cluster cannot be founded", log_text("reason", why.text));
     }
-    buffer_close(&joined.founding);
+    identity_close(&joined);
 }
 
 /* One of those that this node is to found a cluster with. */
@@ -142,13 +144,38 @@ static void meet(struct node *n, const struct node_peer *peer)
     }
 }
 
+static void write_join_data(const struct node *n, struct buffer *out)
+{
+    struct buffer roster = {0};
+    roster_write(n, &roster);
+    const struct join_data data = {
+        .cluster_id = n->cluster_id,
+        .initial_members = buffer_bytes(&store_identity(n->store)->founding),
+        .roster = buffer_bytes(&roster),
+    };
+    join_data_encode(&data, out);
+    buffer_close(&roster);
+}
+
+enum err node_decode_join_data(struct bytes encoded, struct store_identity *out)
+{
+    struct join_data data;
+    enum err e = join_data_decode(encoded, &data);
+    if (e == ERR_OK) {
+        out->cluster_id = data.cluster_id;
+        buffer_add_bytes(&out->founding, data.initial_members);
+        buffer_add_bytes(&out->roster, data.roster);
+    }
+    return e;
+}
+
 void founding_answer(const struct node *n, raft_id newcomer, struct buffer *out)
 {
     write_map(out, 3);
     write_text_field(out, "cluster", n->cluster);
     write_text_field(out, "name", members_name(n, newcomer));
     write_text(out, "founding");
-    founding_encode(n->cluster_id, buffer_bytes(&store_identity(n->store)->founding), out);
+    write_join_data(n, out);
 }
 
 bool node_met(struct node *n, const struct node_peer *peer, struct buffer *out)
@@ -157,19 +184,22 @@ bool node_met(struct node *n, const struct node_peer *peer, struct buffer *out)
         meet(n, peer);
         return false;
     }
-    const struct membership *members = members_now(n);
-    if (membership_find(members, peer->id) == NULL) {
+    const struct membership_member *member = membership_find(members_now(n), peer->id);
+    if (member == NULL) {
         own_changes_met(n, peer);
         return false;
     }
-    founding_encode(n->cluster_id, buffer_bytes(&store_identity(n->store)->founding), out);
+    if (!membership_has_key(member, peer->key)) {
+        return false;
+    }
+    write_join_data(n, out);
     return true;
 }
 
 enum err node_join(struct node *n, struct bytes founding, struct why *why)
 {
     struct store_identity joined = {0};
-    enum err e = founding_decode(founding, &joined.cluster_id, &joined.founding);
+    enum err e = node_decode_join_data(founding, &joined);
     if (e != ERR_OK) {
         err_why(why, e, "what the cluster says of its founding is malformed");
     } else if (n->cluster_id == 0) {
@@ -181,7 +211,7 @@ enum err node_join(struct node *n, struct bytes founding, struct why *why)
     } else if (n->cluster_id != joined.cluster_id) {
         e = err_why(why, ERR_WRONG_CLUSTER, "%s has become part of another cluster", n->name);
     }
-    buffer_close(&joined.founding);
+    identity_close(&joined);
     return e;
 }
 
@@ -229,8 +259,9 @@ const char *founding_reason(struct node *n)
     } else if (f->first.count > 0) {
         buffer_add_format(&n->scratch,
                           "this data directory is new; it waits for the other first members to "
-                          "found the cluster, or to be added: moonkeeper members add %s %s",
-                          n->name, n->peer_address);
+                          "found the cluster, or to be added: moonkeeper members add %s %s. "
+                          "If it replaces a lost directory, run moonkeeper members replace %s",
+                          n->name, n->peer_address, n->name);
     } else {
         buffer_add_format(
             &n->scratch,

@@ -7,8 +7,8 @@
  *     of them, never a majority: new disks must not outvote one that has data;
  *   - or a member of a cluster dials it that has its id in the membership.
  *
- * What it is then told, and keeps in its directory, is [cluster id, first members]: these are in
- * effect until the log says otherwise. The configuration's list is never looked at again. */
+ * The node then persists the cluster ID, the initial members and a roster (roster.h). The initial
+ * members apply until the log replaces them. The list in the configuration is not used again. */
 #ifndef MK_NODE_FOUNDING_H
 #define MK_NODE_FOUNDING_H
 

@@ -134,7 +134,7 @@ void members_applied(struct node *n, raft_index index)
     forget_before(m, at);
     if (n->started) {
         sender_follow_members(n);
-        vouching_tell_all(n);
+        roster_broadcast(n);
     }
 }
 
@@ -153,11 +153,8 @@ const struct membership *members_committed(const struct node *n)
 const char *members_name(const struct node *n, raft_id id)
 {
     const struct membership_member *m = membership_find(members_now(n), id);
-    const char *name = m != NULL ? m->name : "";
-    for (uint32_t i = 0; i < n->sender.guests_count && m == NULL; i++) {
-        name = n->sender.guests[i].id == id ? n->sender.guests[i].name : name;
-    }
-    return name;
+    m = m != NULL ? m : membership_find(&n->roster.received.members, id);
+    return m != NULL ? m->name : "";
 }
 
 const char *members_address(const struct node *n, raft_id id)
@@ -173,5 +170,5 @@ bool node_has_member_key(const struct node *n, const uint8_t key[MEMBER_KEY_BYTE
     for (uint32_t i = 0; i < members->count; i++) {
         found = found || membership_has_key(&members->at[i], key);
     }
-    return found;
+    return found && node_check_key(n, 0, key) == ERR_OK;
 }

@@ -287,9 +287,9 @@ void node_link_up(struct node *n, raft_id peer)
     struct raft_event event = {
         .type = RAFT_EVENT_PEER_REACHABLE, .now_us = node_now(n), .peer_reachable = {.id = peer}};
     node_turn(n, &event);
+    roster_send(n, peer); /* First, because the peer may not know this node yet. */
     relay_introduce(n, peer);
     relay_tell_moved(n, peer);
-    vouching_tell(n, peer);
     proposals_link_up(n, peer);
     snapshot_send_link_up(n, peer);
     presence_link_up(n, peer);
@@ -374,14 +374,13 @@ enum err node_check_peer(struct node *n, const struct node_peer *peer, struct wh
                        "has the wrong data directory?",
                        peer->name, n->name);
     }
-    /* An id that we do not know may be of a later configuration than ours (thesis §4.1). One that
-     * was removed never comes back. */
-    if (membership_was_removed(members_committed(n), peer->id)) {
+    if (roster_was_removed(n, peer->id)) {
         return err_why(why, ERR_NOT_FOUND, "node \"%s\" was removed from cluster \"%s\"",
                        peer->name, n->cluster);
     }
-    const struct membership_member *member = membership_find(members_now(n), peer->id);
-    if (member == NULL && !vouching_has(n, peer)) {
+    /* Without TLS an unknown ID is accepted: it may be in a later configuration (thesis §4.1). */
+    const struct membership_member *member = roster_find(n, peer->id);
+    if (member == NULL && n->options.key != NULL) {
         return err_why(why, ERR_WRONG_NODE, "no member that %s knows of has the key of node \"%s\"",
                        n->name, peer->name);
     }
@@ -558,6 +557,7 @@ void node_round_end(struct node *n)
     store_gather(n->store, true); /* first to the others: their disks are what all wait for */
     batch_round(n);
     change_round(n);
+    roster_round(n);
     reads_round(n);
     flush(n);
     store_gather(n->store, false);

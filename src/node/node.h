@@ -156,6 +156,9 @@ struct node_peer {
 };
 /* This node. Borrowed. */
 struct node_peer node_about(const struct node *n);
+/* Authenticates the hash of a TLS key as that of the given member (0: any member).
+ * Errors: NOT_FOUND (the removal of the key's owner is committed), DENIED. */
+enum err node_check_key(const struct node *n, raft_id member, const uint8_t key[32]);
 /* May this peer connect? Errors, with why:
  *   NO_CLUSTER     this node is in no cluster yet
  *   EXISTS         the peer is in no cluster, and was not added to this one
@@ -170,6 +173,10 @@ bool node_met(struct node *n, const struct node_peer *peer, struct buffer *out);
 /* Makes this node, which has no cluster, part of one. founding comes from a member's node_met().
  * Blocking: it is written to disk first. Errors, with why: INVALID, WRONG_CLUSTER, IO, NO_SPACE. */
 enum err node_join(struct node *n, struct bytes founding, struct why *why);
+struct store_identity;
+/* Copies encoded join data into an identity, which the caller closes. Errors: as
+ * join_data_decode(). */
+enum err node_decode_join_data(struct bytes encoded, struct store_identity *out);
 /* Why this node is in no cluster, and what to do: for people. NULL: it is in one. Valid until the
  * next call. */
 const char *node_waits(struct node *n);

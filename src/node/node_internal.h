@@ -37,6 +37,7 @@
 #include "node/proposals.h"
 #include "node/reads.h"
 #include "node/relay.h"
+#include "node/roster.h"
 #include "node/rules.h"
 #include "node/sender.h"
 #include "node/sessions.h"
@@ -47,7 +48,6 @@
 #include "node/stop.h"
 #include "node/stuck.h"
 #include "node/users.h"
-#include "node/vouching.h"
 #include "script/script.h"
 #include "store/store.h"
 #include "wire/raft_codec.h"
@@ -83,7 +83,7 @@ struct node {
     struct proposals proposals;
     struct reads reads;
     struct relay relay;
-    struct vouching vouching;
+    struct roster_state roster;
     struct messages messages;
     struct presence presence;
     struct apply apply;

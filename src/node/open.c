@@ -283,6 +283,7 @@ enum err node_open(const struct node_options *options, const struct node_ports *
     n->compacted_index = recovered.base.index;
     start_core(n, &recovered, &recovery);
     members_recovered(n, recovered.snapshot.index);
+    roster_load(n);
     free(recovery.entries);
     *out = n;
     return ERR_OK;

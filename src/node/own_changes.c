@@ -47,8 +47,9 @@ static bool admit(struct node *n, struct membership *m)
     while (c->newcomers_count > 0) {
         const struct membership_member *newcomer = &c->newcomers[c->newcomers_count - 1];
         const struct membership_invitation *invited = membership_find_invitation(m, newcomer->name);
-        if (invited != NULL && membership_find(m, newcomer->id) == NULL &&
-            !membership_was_removed(m, newcomer->id)) {
+        if (invited != NULL && !membership_has_token(invited) &&
+            membership_find(m, newcomer->id) == NULL && !membership_was_removed(m, newcomer->id) &&
+            !membership_key_was_removed(m, newcomer->key)) {
             struct membership_member member = {.id = newcomer->id, .will_vote = invited->will_vote};
             memcpy(member.name, invited->name, sizeof member.name);
             memcpy(member.address, invited->address, sizeof member.address);

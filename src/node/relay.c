@@ -139,10 +139,9 @@ void relay_introduce(struct node *n, raft_id peer)
 {
     struct buffer params = {0};
     const char *address = members_address(n, n->id);
-    write_array(&params, 5);
+    write_array(&params, 4);
     write_text(&params, n->client_address);
     write_text(&params, n->http_address);
-    write_text(&params, n->name);
     write_text(&params, n->peer_address[0] != 0 ? n->peer_address : address);
     write_u64(&params, rules_known(n));
     relay_notify(n, peer, "about", buffer_bytes(&params));
@@ -216,27 +215,23 @@ static void learn_about(struct node *n, raft_id from, struct bytes params)
 {
     struct outlet *o;
     char client[sizeof o->client_address], http[sizeof o->http_address];
-    struct guest guest = {.id = from};
+    char address[MEMBER_ADDRESS_MAX + 1] = "";
     struct reader r = reader_of(params);
-    read_array_of(&r, 5);
+    read_array_of(&r, 4);
     read_text(&r, client, sizeof client);
     read_text(&r, http, sizeof http);
-    read_text(&r, guest.name, sizeof guest.name);
-    read_text(&r, guest.address, sizeof guest.address);
+    read_text(&r, address, sizeof address);
     uint32_t rules = read_u32_max(&r, UINT32_MAX);
     if (reader_end(&r) != ERR_OK) {
         return;
-    }
-    if (membership_find(members_now(n), from) == NULL && guest.name[0] != 0) {
-        sender_welcome(n, &guest);
     }
     o = sender_outlet(n, from);
     if (o != NULL) {
         memcpy(o->client_address, client, sizeof client);
         memcpy(o->http_address, http, sizeof http);
         o->rules = rules;
-        if (strcmp(o->peer_address, guest.address) != 0) {
-            memcpy(o->peer_address, guest.address, sizeof guest.address);
+        if (strcmp(o->peer_address, address) != 0) {
+            memcpy(o->peer_address, address, sizeof address);
             sender_follow_members(n);
             tell_others(n, from);
         }
@@ -380,7 +375,7 @@ void relay_receive(struct node *n, raft_id from, struct slice frame)
         } else if (bytes_is(m.method, "moved")) {
             learn_moved(n, m.params);
         } else if (bytes_is(m.method, "members")) {
-            vouching_take(n, m.params);
+            roster_receive(n, from, m.params);
         } else if (bytes_is(m.method, "append")) {
             take_entries(n, from, m.params);
         } else if (bytes_is(m.method, "refused")) {

@@ -171,6 +171,7 @@ static void keep_invitations(const struct revived *v, struct membership *members
     members->invited_count = first.invited_count;
     for (uint32_t i = 0; i < first.invited_count; i++) {
         members->invited[i] = first.invited[i];
+        memcpy(members->at[0].token, first.invited[i].token, MEMBER_KEY_BYTES);
         members->invited[i].end_ms += v->about.elapsed_ms;
     }
 }

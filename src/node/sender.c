@@ -72,52 +72,6 @@ static void open_outlet(struct node *n, raft_id id)
     }
 }
 
-/* Its place among the guests; their number if it is none. */
-static uint32_t find_guest(const struct sender *s, raft_id id)
-{
-    uint32_t at = 0;
-    while (at < s->guests_count && s->guests[at].id != id) {
-        at++;
-    }
-    return at;
-}
-
-static void drop_guest(struct sender *s, uint32_t at)
-{
-    s->guests_count--;
-    memmove(s->guests + at, s->guests + at + 1, (s->guests_count - at) * sizeof *s->guests);
-}
-
-/* Drop the guests that have become members or were removed. */
-static void review_guests(struct node *n)
-{
-    for (uint32_t i = n->sender.guests_count; i-- > 0;) {
-        raft_id id = n->sender.guests[i].id;
-        if (membership_find(members_now(n), id) != NULL ||
-            membership_find(members_committed(n), id) != NULL ||
-            membership_was_removed(members_committed(n), id)) {
-            drop_guest(&n->sender, i);
-        }
-    }
-}
-
-void sender_welcome(struct node *n, const struct guest *guest)
-{
-    struct sender *s = &n->sender;
-    uint32_t known = find_guest(s, guest->id);
-    if (known < s->guests_count && strcmp(s->guests[known].address, guest->address) == 0) {
-        s->guests[known] = *guest;
-        return;
-    }
-    if (known < s->guests_count) {
-        drop_guest(s, known);
-    } else if (s->guests_count == GUESTS_MAX) {
-        drop_guest(s, 0);
-    }
-    s->guests[s->guests_count++] = *guest;
-    sender_follow_members(n);
-}
-
 /* The peers to connect to. id 0: not known yet; the peer says it when it answers. */
 struct reach {
     struct transport_peer peers[OUTLETS_MAX];
@@ -176,24 +130,27 @@ static void reach_new_ones(const struct node *n, struct reach *r)
     }
 }
 
+/* Call with the newest membership first: the first address added for a member is used. */
+static void reach_members(struct node *n, struct reach *r, const struct membership *members)
+{
+    for (uint32_t i = 0; i < members->count; i++) {
+        const struct membership_member *m = &members->at[i];
+        if (!is_reached(r, m->id) && !roster_was_removed(n, m->id)) {
+            reach(n, r, m->id, m->name, address_of(n, m));
+        }
+    }
+}
+
 void sender_follow_members(struct node *n)
 {
     struct reach r = {.count = 0};
-    review_guests(n);
+    if (roster_members(n) != NULL) {
+        reach_members(n, &r, roster_members(n));
+    }
     /* Keep the members of all configurations since the last committed one. A removed node may still
      * lead, and it needs our acknowledgements to commit its own removal. */
     for (size_t i = n->members.count; i-- > 0;) {
-        const struct membership *members = &n->members.stack[i].members;
-        for (uint32_t j = 0; j < members->count; j++) {
-            const struct membership_member *m = &members->at[j];
-            if (!is_reached(&r, m->id)) { /* the latest configuration counts */
-                reach(n, &r, m->id, m->name, address_of(n, m));
-            }
-        }
-    }
-    for (uint32_t i = 0; i < n->sender.guests_count; i++) {
-        const struct guest *g = &n->sender.guests[i];
-        reach(n, &r, g->id, g->name, g->address);
+        reach_members(n, &r, &n->members.stack[i].members);
     }
     reach_new_ones(n, &r);
     /* One that has left goes, unless a read of it is still on the disk thread. */

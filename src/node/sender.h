@@ -43,19 +43,10 @@ struct outlet { /* to one peer */
     struct snapshot_stream stream;
 };
 
-enum { GUESTS_MAX = 4, OUTLETS_MAX = RAFT_MEMBERS_MAX + GUESTS_MAX };
-
-/* A member that has connected but is not in our configuration, which must be an old one. We have to
- * answer it. */
-struct guest {
-    raft_id id;
-    char name[MEMBER_NAME_MAX + 1];
-    char address[MEMBER_ADDRESS_MAX + 1];
-};
+/* The members in the log and those in the roster can be disjoint. */
+enum { OUTLETS_MAX = 2 * RAFT_MEMBERS_MAX };
 
 struct sender {
-    struct guest guests[GUESTS_MAX]; /* the oldest first */
-    uint32_t guests_count;
     uint32_t outlets_count;
     struct outlet *outlets[OUTLETS_MAX];
     struct wire_entry *entries; /* scratch, for a message */
@@ -79,7 +70,5 @@ struct outlet *sender_outlet(struct node *n, raft_id id);
 struct store_entry *sender_store_entries(struct node *n, raft_index lo, raft_index hi);
 /* Peers as the membership in effect has them. */
 void sender_follow_members(struct node *n);
-/* A node that is no member as far as we know says where it is. */
-void sender_welcome(struct node *n, const struct guest *guest);
 
 #endif

@@ -4,6 +4,7 @@
 #include <string.h>
 
 #include "base/nearest.h"
+#include "rights/token.h"
 
 static struct membership_member *find_name(struct membership *m, const char *name)
 {
@@ -87,12 +88,30 @@ static uint32_t count_voters(const struct membership *m)
     return voters;
 }
 
+/* Withdraws the invitation with this token hash, and ends the retries of members that used it.
+ * token may point into m. */
+static void revoke_token(struct membership *m, const uint8_t token[MEMBER_KEY_BYTES])
+{
+    uint8_t revoked[MEMBER_KEY_BYTES];
+    memcpy(revoked, token, sizeof revoked);
+    const struct membership_invitation *invited = membership_find_token(m, revoked);
+    if (invited != NULL) {
+        membership_withdraw(m, invited);
+    }
+    for (uint32_t i = 0; i < m->count; i++) {
+        if (token_hash_equal(m->at[i].token, revoked)) {
+            memset(m->at[i].token, 0, sizeof m->at[i].token);
+        }
+    }
+}
+
 static enum err drop(struct membership *m, struct membership_member *member, struct why *why)
 {
     if (member->voter && count_voters(m) == 1) {
         return err_why(why, ERR_INVALID, "%s is the only voter: promote another member first",
                        member->name);
     }
+    revoke_token(m, member->token);
     membership_remove(m, member);
     return ERR_OK;
 }
@@ -162,29 +181,42 @@ static void next_name(const struct membership *m, char out[MEMBER_NAME_MAX + 1])
     } while (membership_find_name(m, out) != NULL || membership_find_invitation(m, out) != NULL);
 }
 
-static enum err join(struct membership *m, const struct wish *w, int64_t now_ms, struct why *why)
+static bool is_key_in_use(const struct membership *m, const uint8_t key[MEMBER_KEY_BYTES])
 {
-    if (membership_find(m, w->id) != NULL) {
-        return ERR_EXISTS; /* who had no answer asks again */
+    for (uint32_t i = 0; i < m->count; i++) {
+        if (membership_has_key(&m->at[i], key) && !membership_has_key(&m->at[i], NULL)) {
+            return true;
+        }
     }
-    struct membership_invitation *invited = find_invitation_of_token(m, w);
-    if (invited == NULL || now_ms >= invited->end_ms) {
-        return err_why(
-            why, ERR_DENIED,
-            "this token is not known here, or was used as often as it may be, or its time "
-            "is over: moonkeeper invite, on a member, makes another");
-    }
+    return false;
+}
+
+static enum err check_new_member(const struct membership *m, const struct wish *w, struct why *why)
+{
     if (w->name[0] != 0 && membership_check_name(w->name, why) != ERR_OK) {
         return ERR_INVALID;
     }
-    if (membership_was_removed(m, w->id)) {
-        return err_why(why, ERR_NOT_FOUND,
-                       "the member with this data directory was removed: give it an empty one");
+    if (membership_was_removed(m, w->id) || membership_key_was_removed(m, w->key)) {
+        return err_why(
+            why, ERR_NOT_FOUND,
+            "cannot join: this ID or key belongs to a removed member. Use an empty data directory");
     }
+    if (membership_find(m, w->id) != NULL || is_key_in_use(m, w->key)) {
+        return err_why(
+            why, ERR_CONFLICT,
+            "cannot join: this ID or key belongs to another member. Use an empty data directory");
+    }
+    return ERR_OK;
+}
+
+static enum err add_member(struct membership *m, struct membership_invitation *invited,
+                           const struct wish *w, struct why *why)
+{
     struct membership_member member = {.id = w->id, .will_vote = invited->will_vote};
     memcpy(member.name, w->name, sizeof member.name);
     memcpy(member.address, w->address, sizeof member.address);
     memcpy(member.key, w->key, sizeof member.key);
+    memcpy(member.token, w->token, sizeof member.token);
     bool takes_a_place = invited->address[0] != 0;
     if (takes_a_place) {
         memcpy(member.name, invited->name, sizeof member.name);
@@ -217,6 +249,49 @@ static enum err join(struct membership *m, const struct wish *w, int64_t now_ms,
     }
     m->at[m->count++] = member;
     return ERR_OK;
+}
+
+/* An existing member uses an invitation to fetch the current roster. Only one token is recorded per
+ * member, so its previous token is revoked now instead of at its removal. */
+static enum err refresh_member(struct membership *m, struct membership_invitation *invited,
+                               struct membership_member *member, struct why *why)
+{
+    const struct membership_invitation used = *invited;
+    if (used.address[0] != 0) {
+        return err_why(why, ERR_CONFLICT,
+                       "cannot refresh %s: this token is reserved for replacing %s. Create another "
+                       "with moonkeeper invite",
+                       member->name, used.name);
+    }
+    if (--invited->uses == 0) {
+        membership_withdraw(m, invited);
+    }
+    if (!token_hash_equal(member->token, used.token)) {
+        revoke_token(m, member->token);
+        memcpy(member->token, used.token, sizeof member->token);
+    }
+    return ERR_OK;
+}
+
+/* IDs and key hashes are public, so every outcome other than ERR_DENIED requires a token. */
+static enum err join(struct membership *m, const struct wish *w, int64_t now_ms, struct why *why)
+{
+    const struct membership_member *known = membership_find(m, w->id);
+    bool is_member = known != NULL && membership_has_key(known, w->key);
+    if (is_member && !known->voter && token_hash_equal(known->token, w->token)) {
+        return ERR_EXISTS; /* A retry. The first attempt may have used up the invitation. */
+    }
+    struct membership_invitation *invited = find_invitation_of_token(m, w);
+    if (invited == NULL || now_ms >= invited->end_ms) {
+        return err_why(why, ERR_DENIED,
+                       "cannot join: the token is unknown, used up, expired or revoked. Run "
+                       "moonkeeper invite on a member to create another");
+    }
+    if (is_member) {
+        return refresh_member(m, invited, &m->at[known - m->at], why);
+    }
+    enum err e = check_new_member(m, w, why);
+    return e != ERR_OK ? e : add_member(m, invited, w, why);
 }
 
 static enum err promote(struct membership_member *member)
@@ -280,7 +355,9 @@ static enum err apply_to_known(struct membership *m, const struct wish *w, struc
         return removes ? drop(m, member, why) : promote(member);
     }
     if (invited != NULL && removes) {
+        const struct membership_invitation withdrawn = *invited;
         membership_withdraw(m, invited);
+        revoke_token(m, withdrawn.token);
         return ERR_OK;
     }
     if (invited != NULL) {

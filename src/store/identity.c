@@ -54,6 +54,7 @@ void identity_of_options(const struct store_options *options, const uint8_t uuid
 void identity_close(struct store_identity *id)
 {
     buffer_close(&id->founding);
+    buffer_close(&id->roster);
 }
 
 /* ---- the file ------------------------------------------------------------------------------- */
@@ -74,6 +75,10 @@ static void format(const struct store_identity *id, struct buffer *text)
     format_hex(bytes_of(id->uuid, sizeof id->uuid), text);
     buffer_add_format(text, "\nfounding ");
     format_hex(buffer_bytes(&id->founding), text);
+    if (id->roster.size > 0) {
+        buffer_add_format(text, "\nroster ");
+        format_hex(buffer_bytes(&id->roster), text);
+    }
     buffer_add_format(text, "\n");
 }
 
@@ -92,6 +97,17 @@ static size_t parse_hex(const char *text, uint8_t *out, size_t size_max)
     return size;
 }
 
+/* Leaves out empty if text does not contain the label. */
+static void parse_hex_line(const char *text, const char *label, struct buffer *out)
+{
+    const char *line = strstr(text, label);
+    if (line != NULL) {
+        const char *digits = line + strlen(label);
+        size_t size_max = strlen(digits) / 2;
+        out->size = parse_hex(digits, buffer_reserve(out, size_max), size_max);
+    }
+}
+
 /* Exactly what format() makes of it, or false. */
 static bool parse(struct buffer *text, struct store_identity *id)
 {
@@ -106,13 +122,8 @@ static bool parse(struct buffer *text, struct store_identity *id)
         at == 0 || parse_hex(from + at, id->uuid, sizeof id->uuid) != sizeof id->uuid) {
         return false;
     }
-    const char *founding = strstr(from + at, "\nfounding ");
-    if (founding == NULL) {
-        return false;
-    }
-    founding += strlen("\nfounding ");
-    size_t size_max = strlen(founding) / 2;
-    id->founding.size = parse_hex(founding, buffer_reserve(&id->founding, size_max), size_max);
+    parse_hex_line(from + at, "\nfounding ", &id->founding);
+    parse_hex_line(from + at, "\nroster ", &id->roster);
     struct buffer again = {0};
     format(id, &again);
     bool same = bytes_equal(buffer_bytes(&again), buffer_bytes(text));

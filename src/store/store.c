@@ -344,6 +344,8 @@ enum err store_join(struct store *s, const struct store_identity *joined, struct
     now.cluster_id = joined->cluster_id;
     now.founding = (struct buffer){0};
     buffer_add_bytes(&now.founding, buffer_bytes(&joined->founding));
+    now.roster = (struct buffer){0};
+    buffer_add_bytes(&now.roster, buffer_bytes(&joined->roster));
     if (joined->cluster_name[0] != 0) {
         memcpy(now.cluster_name, joined->cluster_name, sizeof now.cluster_name);
     }

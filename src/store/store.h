@@ -62,6 +62,7 @@ struct store_identity {
     uint64_t cluster_id;            /* 0: it belongs to no cluster yet */
     char cluster_name[STORE_NAME_BYTES];
     struct buffer founding; /* what the node has to know of how the cluster began; opaque here */
+    struct buffer roster;   /* Members at the time of joining; opaque here. May be empty. */
 };
 
 struct store_options {
@@ -213,9 +214,8 @@ void store_compact(struct store *s, struct store_pos upto);
 /* ---- identity ------------------------------------------------------------------------------- */
 
 const struct store_identity *store_identity(const struct store *s);
-/* Makes a directory that belongs to no cluster part of one. Takes the cluster's id and founding
- * from joined, and the names that are not "". Blocking: a node without a cluster has nothing else
- * to do. Errors, with why: ERR_IO, ERR_NO_SPACE. */
+/* Assigns a directory without a cluster to one. Copies the cluster ID, founding, roster and any
+ * nonempty names from joined. Blocks until they are durable. Errors: ERR_IO, ERR_NO_SPACE. */
 enum err store_join(struct store *s, const struct store_identity *joined, struct why *why);
 
 /* ---- looking -------------------------------------------------------------------------------- */

@@ -6,8 +6,14 @@
 #include "wire/writer.h"
 
 static const char magic[] = "moonkeeper";
+static const char proof_tag[] = "proof";
 
-enum { SELF_FIELDS = 8, HELLO_FIELDS = 2 + SELF_FIELDS, ANSWER_FIELDS = 4 + SELF_FIELDS };
+enum {
+    PROOF_FIELDS = 4,
+    SELF_FIELDS = 8,
+    HELLO_FIELDS = 2 + SELF_FIELDS,
+    ANSWER_FIELDS = 4 + SELF_FIELDS
+};
 
 static void write_preamble(struct buffer *out, uint32_t fields)
 {
@@ -57,6 +63,24 @@ static void read_self(struct reader *r, struct handshake *out)
     read_fixed_bin(r, out->incarnation.hash, sizeof out->incarnation.hash);
     out->last.term = read_u64(r);
     out->last.index = read_u64(r);
+}
+
+void handshake_proof_encode(const uint8_t proof[HANDSHAKE_PROOF_BYTES], struct buffer *out)
+{
+    write_preamble(out, PROOF_FIELDS);
+    write_text(out, proof_tag);
+    write_bin(out, bytes_of(proof, HANDSHAKE_PROOF_BYTES));
+}
+
+enum err handshake_proof_decode(struct bytes frame, uint8_t out[HANDSHAKE_PROOF_BYTES])
+{
+    struct reader r = reader_of(frame);
+    read_preamble(&r, PROOF_FIELDS);
+    if (!bytes_is(read_str(&r, sizeof proof_tag - 1), proof_tag)) {
+        reader_fail(&r, ERR_INVALID);
+    }
+    read_fixed_bin(&r, out, HANDSHAKE_PROOF_BYTES);
+    return reader_end(&r);
 }
 
 void handshake_encode(const struct handshake *h, struct buffer *out)

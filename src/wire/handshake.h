@@ -1,16 +1,16 @@
-/* What both ends of a connection between nodes say first, each as one frame.
+/* Frames that open a peer connection. net/README.md describes authentication.
  *
+ *     proof   ["moonkeeper", version, "proof", HMAC]
  *     hello   ["moonkeeper", version, <self>]
  *     answer  ["moonkeeper", version, verdict, sentence, <self>]
  *     <self>   cluster_id, cluster, node_id, node, founders, incarnation, last term, last index
  *
- * The one that dialled says hello, the other answers with who it is and whether it goes on: "ok",
- * or the name of an error and a sentence for the other side's log. Who is refused is told no ids
- * but, if it knows the cluster's, the node's: <self> is zeros and empty texts otherwise.
+ * Proofs are exchanged only over TLS, when the dialer has a bootstrap secret. The dialer then sends
+ * a hello. The verdict in the answer is "ok" or an error name; the sentence explains an error. In a
+ * rejection <self> is empty, except that a peer of the same cluster receives node_id.
  *
- * A node that is in no cluster yet (cluster_id 0) answers "no_cluster" and who it is. If it is a
- * member, the dialler tells it so in one more frame, as node/founding.h has it, and is answered
- * again. */
+ * A node without a cluster (cluster_id 0) answers "no_cluster" and identifies itself. If it is a
+ * member, the dialer sends the join data (node/founding.h) and receives a second answer. */
 #ifndef MK_WIRE_HANDSHAKE_H
 #define MK_WIRE_HANDSHAKE_H
 
@@ -26,6 +26,7 @@ enum {
     HANDSHAKE_FOUNDING_BYTES_MAX = 32768, /* what a node is told that is in no cluster yet */
     HANDSHAKE_NAME_MAX = 63,
     HANDSHAKE_KEY_BYTES = 32,
+    HANDSHAKE_PROOF_BYTES = 32,
     HANDSHAKE_SENTENCE_MAX = 255,
 };
 
@@ -39,7 +40,6 @@ struct handshake {
     struct raft_pos last;                /* of its log */
     /* Not told, but proved by TLS: the hash of its public key. Zeros in plain. */
     uint8_t key[HANDSHAKE_KEY_BYTES];
-    bool is_trusted; /* not told either: it has the founders' secret, or all speak in plain */
 };
 
 struct handshake_answer {
@@ -47,6 +47,10 @@ struct handshake_answer {
     char sentence[HANDSHAKE_SENTENCE_MAX + 1];
     struct handshake self; /* who answers */
 };
+
+void handshake_proof_encode(const uint8_t proof[HANDSHAKE_PROOF_BYTES], struct buffer *out);
+/* Errors: VERSION, TRUNCATED, INVALID, TOO_LARGE. */
+enum err handshake_proof_decode(struct bytes frame, uint8_t out[HANDSHAKE_PROOF_BYTES]);
 
 void handshake_encode(const struct handshake *h, struct buffer *out);
 /* Errors: VERSION, it speaks another version; TRUNCATED, INVALID, TOO_LARGE. */

@@ -1,6 +1,7 @@
 #include "wire/membership.h"
 
 #include <ctype.h>
+#include <endian.h>
 #include <string.h>
 
 #include <xxhash.h>
@@ -10,11 +11,11 @@
 #include "wire/writer.h"
 
 enum {
-    MEMBERSHIP_VERSION = 2,
+    MEMBERSHIP_VERSION = 3,
     MEMBERSHIP_FIELDS = 4,
-    MEMBER_FIELDS = 5,
+    MEMBER_FIELDS = 6,
     INVITATION_FIELDS = 6,
-    REMOVED_FIELDS = 2
+    REMOVED_FIELDS = 3
 };
 enum vote { VOTE_NONE, VOTE_LATER, VOTE_NOW };
 
@@ -35,6 +36,7 @@ static void write_member(struct buffer *out, const struct membership_member *mem
     write_text(out, member->address);
     write_u64(out, member->voter ? VOTE_NOW : member->will_vote ? VOTE_LATER : VOTE_NONE);
     write_hash(out, member->key);
+    write_hash(out, member->token);
 }
 
 static void write_invitation(struct buffer *out, const struct membership_invitation *invitation)
@@ -67,6 +69,7 @@ void membership_encode(const struct membership *m, struct buffer *out)
         write_array(out, REMOVED_FIELDS);
         write_u64(out, m->removed[i].id);
         write_u64(out, m->removed[i].name);
+        write_u64(out, m->removed[i].key);
     }
 }
 
@@ -92,6 +95,7 @@ static void read_member(struct reader *r, struct membership_member *out)
     out->voter = vote == VOTE_NOW;
     out->will_vote = vote == VOTE_LATER;
     read_hash(r, out->key);
+    read_hash(r, out->token);
 }
 
 static void read_members(struct reader *r, struct membership *out)
@@ -149,6 +153,7 @@ static void read_removed(struct reader *r, struct membership *out)
         struct membership_removed removed;
         removed.id = read_u64(r);
         removed.name = read_u64(r);
+        removed.key = read_u64(r);
         if (r->err == ERR_OK && (removed.id == 0 || membership_find(out, removed.id) != NULL ||
                                  membership_was_removed(out, removed.id))) {
             reader_fail(r, ERR_INVALID);
@@ -181,29 +186,45 @@ enum err membership_decode(struct bytes payload, struct membership *out)
 
 /* ---- founding ------------------------------------------------------------------------------- */
 
-void founding_encode(uint64_t cluster_id, struct bytes members, struct buffer *out)
+void roster_encode(const struct roster *roster, struct buffer *out)
 {
-    write_array(out, 2);
-    write_u64(out, cluster_id);
-    write_raw(out, members);
+    write_array(out, 3);
+    write_u64(out, roster->pos.term);
+    write_u64(out, roster->pos.index);
+    membership_encode(&roster->members, out);
 }
 
-enum err founding_decode(struct bytes founding, uint64_t *cluster_id, struct buffer *members)
+enum err roster_decode(struct bytes encoded, struct roster *out)
 {
-    struct reader r = reader_of(founding);
-    struct membership first;
-    read_array_of(&r, 2);
-    *cluster_id = read_u64(&r);
-    struct bytes encoded = read_raw(&r);
+    struct reader r = reader_of(encoded);
+    read_array_of(&r, 3);
+    out->pos.term = read_u64(&r);
+    out->pos.index = read_u64(&r);
+    struct bytes members = read_raw(&r);
     enum err e = reader_end(&r);
-    e = e != ERR_OK ? e : membership_decode(encoded, &first);
-    if (e == ERR_OK && *cluster_id == 0) {
-        e = ERR_INVALID;
-    }
-    if (e == ERR_OK) {
-        buffer_add_bytes(members, encoded);
-    }
-    return e;
+    return e != ERR_OK ? e : membership_decode(members, &out->members);
+}
+
+void join_data_encode(const struct join_data *data, struct buffer *out)
+{
+    write_array(out, 3);
+    write_u64(out, data->cluster_id);
+    write_raw(out, data->initial_members);
+    write_raw(out, data->roster);
+}
+
+enum err join_data_decode(struct bytes encoded, struct join_data *out)
+{
+    struct reader r = reader_of(encoded);
+    struct roster scratch;
+    read_array_of(&r, 3);
+    out->cluster_id = read_u64(&r);
+    out->initial_members = read_raw(&r);
+    out->roster = read_raw(&r);
+    enum err e = reader_end(&r);
+    e = e != ERR_OK ? e : membership_decode(out->initial_members, &scratch.members);
+    e = e != ERR_OK ? e : roster_decode(out->roster, &scratch);
+    return e == ERR_OK && out->cluster_id == 0 ? ERR_INVALID : e;
 }
 
 /* ---- looking -------------------------------------------------------------------------------- */
@@ -302,6 +323,24 @@ bool membership_was_removed(const struct membership *m, raft_id id)
     return false;
 }
 
+static uint64_t key_fingerprint(const uint8_t key[MEMBER_KEY_BYTES])
+{
+    uint64_t prefix;
+    memcpy(&prefix, key, sizeof prefix);
+    return be64toh(prefix);
+}
+
+bool membership_key_was_removed(const struct membership *m, const uint8_t key[MEMBER_KEY_BYTES])
+{
+    uint64_t fingerprint = key_fingerprint(key);
+    for (uint32_t i = 0; i < m->removed_count && fingerprint != 0; i++) {
+        if (m->removed[i].key == fingerprint) {
+            return true;
+        }
+    }
+    return false;
+}
+
 static uint64_t hash_name(const char *name)
 {
     return XXH3_64bits(name, strlen(name));
@@ -319,16 +358,28 @@ bool membership_name_was_removed(const struct membership *m, const char *name)
 
 /* ---- changing ------------------------------------------------------------------------------- */
 
-void membership_remove(struct membership *m, const struct membership_member *member)
+void membership_record_removal(struct membership *m, struct membership_removed removed)
 {
+    const struct membership_member *member = membership_find(m, removed.id);
+    if (member != NULL) {
+        m->at[member - m->at] = m->at[m->count - 1];
+        m->count--;
+    }
+    if (membership_was_removed(m, removed.id)) {
+        return;
+    }
     if (m->removed_count == MEMBERSHIP_REMOVED_MAX) {
         m->removed_count--;
         memmove(m->removed, m->removed + 1, m->removed_count * sizeof *m->removed);
     }
-    m->removed[m->removed_count++] =
-        (struct membership_removed){.id = member->id, .name = hash_name(member->name)};
-    m->at[member - m->at] = m->at[m->count - 1];
-    m->count--;
+    m->removed[m->removed_count++] = removed;
+}
+
+void membership_remove(struct membership *m, const struct membership_member *member)
+{
+    const struct membership_removed removed = {
+        .id = member->id, .name = hash_name(member->name), .key = key_fingerprint(member->key)};
+    membership_record_removal(m, removed);
 }
 
 void membership_withdraw(struct membership *m, const struct membership_invitation *invitation)

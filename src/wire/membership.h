@@ -1,12 +1,13 @@
 /* Who is in the cluster, who may come, and who has left: the payload of an ENTRY_CONFIG, and part of
  * every snapshot.
  *
- *     [2, [member, ...], [invitation, ...], [removed, ...]]       2 is the version of the format
- *     member      [id, name, address, vote, key]    vote: 0 learner, 1 learner that is to vote, 2 voter;
- *                                                   key: SHA-256 of its public key, or empty
+ *     [3, [member, ...], [invitation, ...], [removed, ...]]       3 is the version of the format
+ *     member      [id, name, address, vote, key, token]
+ *                     vote: 0 learner, 1 learner awaiting promotion, 2 voter
+ *                     key, token: SHA-256 of its public key and of its join token, or empty
  *     invitation  [name, address, will_vote, token, uses, end]   token: SHA-256 of the secret, or empty;
  *                                                   end: elapsed time of the cluster, in ms
- *     removed     [id, hash of the name]
+ *     removed     [id, hash of the name, key fingerprint]
  *
  * An id is a data directory's: it is random, and a removed one never comes back. */
 #ifndef MK_WIRE_MEMBERSHIP_H
@@ -32,8 +33,9 @@ struct membership_member {
     char name[MEMBER_NAME_MAX + 1];       /* "n1"; not empty */
     char address[MEMBER_ADDRESS_MAX + 1]; /* of its peer listener, "host:port"; may be empty */
     bool voter;
-    bool will_vote;                /* a learner that the leader promotes by itself */
-    uint8_t key[MEMBER_KEY_BYTES]; /* all zero: none */
+    bool will_vote;                  /* a learner that the leader promotes by itself */
+    uint8_t key[MEMBER_KEY_BYTES];   /* all zero: none */
+    uint8_t token[MEMBER_KEY_BYTES]; /* Hash of the join token it used. All zero: none. */
 };
 
 /* Whoever answers there under this name with a new data directory becomes a member; or, if there is a
@@ -50,6 +52,7 @@ struct membership_invitation {
 struct membership_removed {
     raft_id id;
     uint64_t name; /* XXH3 */
+    uint64_t key;  /* First 64 bits of the key hash; used only to deny access. 0: no key. */
 };
 
 struct membership {
@@ -67,10 +70,24 @@ void membership_encode(const struct membership *m, struct buffer *out);
  * than RAFT_MEMBERS_MAX members); TOO_LARGE (a name or address); VERSION. */
 enum err membership_decode(struct bytes payload, struct membership *out);
 
-/* What a node has to know that becomes part of a cluster: [cluster id, first members]. */
-void founding_encode(uint64_t cluster_id, struct bytes members, struct buffer *out);
-/* Appends the encoded members. Errors: as membership_decode(). */
-enum err founding_decode(struct bytes founding, uint64_t *cluster_id, struct buffer *members);
+/* The members as of a log position, encoded as [term, index, membership]. It lists no invitations,
+ * and only committed removals. See node/roster.h. */
+struct roster {
+    struct raft_pos pos;
+    struct membership members;
+};
+void roster_encode(const struct roster *roster, struct buffer *out);
+/* Errors: as membership_decode(). */
+enum err roster_decode(struct bytes encoded, struct roster *out);
+
+/* The data that a joining node persists, encoded as [cluster ID, initial members, roster]. */
+struct join_data {
+    uint64_t cluster_id;
+    struct bytes initial_members, roster; /* Encoded; borrowed. */
+};
+void join_data_encode(const struct join_data *data, struct buffer *out);
+/* Validates all parts. The result points into encoded. Errors: as membership_decode(). */
+enum err join_data_decode(struct bytes encoded, struct join_data *out);
 
 /* May a node have this name? Errors: INVALID, with the rule in why. */
 enum err membership_check_name(const char *name, struct why *why);
@@ -88,11 +105,14 @@ const struct membership_invitation *membership_find_token(const struct membershi
                                                           const uint8_t hash[MEMBER_KEY_BYTES]);
 bool membership_has_token(const struct membership_invitation *invitation);
 bool membership_was_removed(const struct membership *m, raft_id id);
+bool membership_key_was_removed(const struct membership *m, const uint8_t key[MEMBER_KEY_BYTES]);
 /* Was somebody of this name? */
 bool membership_name_was_removed(const struct membership *m, const char *name);
 /* Take out the member or the invitation, which points into m. The member's id is remembered; of too
  * many, the oldest is forgotten. */
 void membership_remove(struct membership *m, const struct membership_member *member);
 void membership_withdraw(struct membership *m, const struct membership_invitation *invitation);
+/* Adds a removal record unless it is present, and drops the member if it is listed. */
+void membership_record_removal(struct membership *m, struct membership_removed removed);
 
 #endif

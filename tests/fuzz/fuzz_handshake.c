@@ -57,27 +57,33 @@ static void check_death(struct bytes input)
     }
 }
 
-/* What a node is told that is in no cluster yet. */
-static void check_founding(struct bytes input)
+static void check_join_data(struct bytes input)
 {
-    uint64_t cluster_id;
-    struct buffer members = {0}, again = {0};
-    if (founding_decode(input, &cluster_id, &members) == ERR_OK) {
-        struct membership first;
-        ASSERT(cluster_id != 0);
-        ASSERT(membership_decode(buffer_bytes(&members), &first) == ERR_OK);
-        founding_encode(cluster_id, buffer_bytes(&members), &again);
+    struct join_data data;
+    if (join_data_decode(input, &data) == ERR_OK) {
+        struct roster roster;
+        struct buffer again = {0};
+        ASSERT(data.cluster_id != 0);
+        ASSERT(membership_decode(data.initial_members, &roster.members) == ERR_OK);
+        ASSERT(roster_decode(data.roster, &roster) == ERR_OK);
+        join_data_encode(&data, &again);
         ASSERT(again.size <= input.size);
-    } else {
-        ASSERT(members.size == 0);
+        buffer_close(&again);
     }
-    buffer_close(&members);
-    buffer_close(&again);
+}
+
+static void check_proof(struct bytes input)
+{
+    uint8_t proof[HANDSHAKE_PROOF_BYTES];
+    if (handshake_proof_decode(input, proof) == ERR_OK) {
+        ASSERT(memcmp(proof, input.data + input.size - sizeof proof, sizeof proof) == 0);
+    }
 }
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
-    check_founding(bytes_of(data, size));
+    check_join_data(bytes_of(data, size));
+    check_proof(bytes_of(data, size));
     check_death(bytes_of(data, size));
     check_hello(bytes_of(data, size));
     check_answer(bytes_of(data, size));

@@ -154,7 +154,7 @@ class Joining(unittest.TestCase):
         self.wait_members(first, {"n1": True, "n2": False})
         other = self.join(token)
         self.assertEqual(other.process.wait(20), ERROR)
-        self.assertIn("used as often as it may be", other.log())
+        self.assertIn("used up", other.log())
 
     def test_a_lost_disk_is_replaced_under_its_old_name_and_address(self):
         first, token = self.found()

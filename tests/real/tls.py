@@ -118,7 +118,7 @@ class Tls(unittest.TestCase):
         os.remove(os.path.join(node.data, "key.pem"))
         node.start()
         others = self.cluster.nodes[1:]
-        wait_until(lambda: any("shows another key than the member has" in log_of(x) for x in others), 20, "the line")
+        wait_until(lambda: any("does not have the member's key" in log_of(x) for x in others), 20, "the line")
         self.assertFalse(wait_until(node.status, 20, "its answer")["leader"])
 
     def test_strangers_are_a_burden_to_nobody(self):
@@ -230,7 +230,7 @@ class Founding(unittest.TestCase):
         with open(odd.config, "w") as f:
             f.write(text.replace(SECRET, "fedcba9876543210"))
         with cluster:
-            wait_until(lambda: "does not prove that it is to be in this one" in log_of(cluster.nodes[0]), 20, "the line")
+            wait_until(lambda: "did not prove the bootstrap secret" in log_of(cluster.nodes[0]), 20, "the line")
             self.assertIsNone(cluster.leader())
             self.assertNotIn(SECRET, "".join(map(log_of, cluster.nodes)))
             odd.stop()

@@ -13,6 +13,18 @@ local function names(members)
 end
 
 t.describe("members", function()
+  t.it("a joining node catches up under a leader that is not an initial member", function(mode)
+    local c <close> = t.cluster { n = 1, spares = 8, mode = mode }
+    c:start()
+    c:wait_leader()
+    for id = 2, 9 do
+      t.ok(c:add(id, { timeout_ms = 20000 }))
+      if id == 3 then t.ok(c:transfer(2)) end
+      c:run_for(300)
+    end
+    lab.one(c, "on all nodes", 9)
+  end, SEEDS)
+
   t.it("a spare learns, then votes; a member that is removed does neither", function(mode)
     local c <close> = t.cluster { n = 3, spares = 1, mode = mode }
     c:start()

@@ -1,6 +1,7 @@
 /* Links between nodes, over real sockets on loopback. All nodes of a test share one loop. */
 #include "check.h"
 
+#include <netinet/in.h>
 #include <sys/wait.h>
 
 #include "net/death_notices.h"
@@ -21,7 +22,8 @@ struct test_node {
     struct buffer last_frame;
     uint8_t revealed[16];
     uint64_t dead;
-    enum err refuse; /* what check_peer answers */
+    enum err refuse;      /* what check_peer answers */
+    enum err key_verdict; /* Result of check_key. */
     unsigned refusals;
     enum err refused; /* the last verdict on this node */
     bool lets_go;     /* of all its peers, from inside the next callback */
@@ -70,6 +72,22 @@ static void on_down(void *ctx, uint64_t peer)
     n->downs++;
     n->last_peer = peer;
     let_go(n);
+}
+
+static enum err check_key(void *ctx, uint64_t member, const uint8_t hash[HANDSHAKE_KEY_BYTES])
+{
+    (void)member;
+    const struct test_node *n = ctx;
+    assert_memory_equal(hash, tls_key_hash(key), HANDSHAKE_KEY_BYTES);
+    return n->refuse == ERR_NO_CLUSTER ? ERR_DENIED : n->key_verdict;
+}
+
+static void refresh(void *ctx, struct handshake *self)
+{
+    const struct test_node *n = ctx;
+    if (n->refuse == ERR_NO_CLUSTER) {
+        self->cluster_id = 0;
+    }
 }
 
 static enum err check_peer(void *ctx, const struct handshake *peer, struct why *why)
@@ -122,6 +140,8 @@ static void open_with(uint64_t id, const struct links_options *options)
                                               .on_frame = on_frame,
                                               .on_up = on_up,
                                               .on_down = on_down,
+                                              .check_key = check_key,
+                                              .refresh = refresh,
                                               .check_peer = check_peer,
                                               .on_refused = on_refused,
                                               .on_certificate = on_certificate};
@@ -940,7 +960,7 @@ static void who_speaks_no_tls_is_refused_and_told_so(void **state)
     open_with(2, &plain);
     dial(2, 1, port_of(1));
     run_until(loop, nodes[2].log.lines > 0);
-    assert_non_null(strstr(nodes[2].log.last, "n1 speaks TLS with other nodes, and n2 does not"));
+    assert_non_null(strstr(nodes[2].log.last, "the peer port requires TLS"));
     dial(1, 2, port_of(2));
     nodes[1].log.lines = 0;
     run_until(loop, nodes[1].log.lines > 0);
@@ -959,8 +979,68 @@ static void who_lacks_the_secret_founds_nothing(void **state)
     nodes[2].refuse = ERR_NO_CLUSTER;
     dial(1, 2, port_of(2));
     run_until(loop, stats_of(1, 2).refused == ERR_DENIED);
-    assert_non_null(strstr(nodes[1].log.last, "does not prove that it is to be in this one"));
+    assert_non_null(strstr(nodes[1].log.last, "need the same secret"));
     more_callbacks = (struct links_callbacks){.ctx = NULL};
+}
+
+static void the_secret_does_not_replace_a_member_key(void **state)
+{
+    (void)state;
+    open_node(1);
+    open_node(2);
+    nodes[1].key_verdict = ERR_DENIED;
+    dial(1, 2, port_of(2));
+    dial(2, 1, port_of(1));
+    run_until(loop, stats_of(1, 2).refused == ERR_DENIED && stats_of(2, 1).refused == ERR_DENIED);
+    assert_int_equal(nodes[1].ups + nodes[2].ups, 0);
+}
+
+static void only_a_member_can_report_a_removal(void **state)
+{
+    (void)state;
+    open_node(1);
+    open_node(2);
+    nodes[1].key_verdict = ERR_DENIED;
+    nodes[2].key_verdict = ERR_NOT_FOUND;
+    dial(1, 2, port_of(2));
+    run_until(loop, stats_of(1, 2).refused == ERR_DENIED);
+    assert_int_equal(nodes[1].refusals, 0);
+    nodes[1].key_verdict = ERR_OK;
+    run_until(loop, nodes[1].refused == ERR_NOT_FOUND);
+}
+
+static void a_flood_displaces_its_own_connections(void **state)
+{
+    (void)state;
+    struct links_options o = options_of(1);
+    o.connections_max = 2;
+    open_with(1, &o);
+    struct sockaddr_in address = {.sin_family = AF_INET, .sin_addr = {htonl(INADDR_LOOPBACK + 1)}};
+    int member = socket(AF_INET, SOCK_STREAM | SOCK_NONBLOCK, 0);
+    assert_int_equal(bind(member, (struct sockaddr *)&address, sizeof address), 0);
+    address.sin_addr.s_addr = htonl(INADDR_LOOPBACK);
+    address.sin_port = htons(port_of(1));
+    run_until(loop, connect(member, (struct sockaddr *)&address, sizeof address) == 0 ||
+                        errno == EISCONN);
+    int first = connect_raw(port_of(1)), second = connect_raw(port_of(1));
+    run_until(loop, is_closed(first, NULL));
+    assert_false(is_closed(member, NULL));
+    close(member);
+    close(first);
+    close(second);
+}
+
+static void input_before_authentication_is_limited(void **state)
+{
+    (void)state;
+    /* A full TLS record that starts a 64 KiB ClientHello, and one more byte. */
+    static const uint8_t record[5 + 16384 + 1] = {0x16, 3, 1, 0x40, 0, 1, 1, 0, 0};
+    open_node(1);
+    int fd = connect_raw(port_of(1));
+    send_raw(fd, record, sizeof record);
+    run_until(loop, nodes[1].log.lines > 0);
+    assert_non_null(strstr(nodes[1].log.last, "too much data before authentication"));
+    close(fd);
 }
 
 static void push_copy(struct frame_queue *q, struct bytes data)
@@ -988,7 +1068,7 @@ static void nobody_without_the_secret_takes_a_new_node(void **state)
     push_copy(&q, bytes_of_string("n2 is one of us"));
     assert_int_equal(frame_queue_send(&q, &s), ERR_OK);
     run_until(loop, nodes[2].log.lines > 0);
-    assert_non_null(strstr(nodes[2].log.last, "does not prove it"));
+    assert_non_null(strstr(nodes[2].log.last, "cannot authenticate peer"));
     assert_int_equal(nodes[2].refuse, ERR_NO_CLUSTER);
     buffer_close(&hello);
     frame_queue_close(&q);
@@ -1056,6 +1136,10 @@ int main(void)
         TEST(a_newcomer_is_told_what_it_is_part_of),
         TEST(who_speaks_no_tls_is_refused_and_told_so),
         TEST(who_lacks_the_secret_founds_nothing),
+        TEST(the_secret_does_not_replace_a_member_key),
+        TEST(only_a_member_can_report_a_removal),
+        TEST(a_flood_displaces_its_own_connections),
+        TEST(input_before_authentication_is_limited),
         TEST(nobody_without_the_secret_takes_a_new_node),
     };
     int failed = cmocka_run_group_tests(tests, NULL, NULL);

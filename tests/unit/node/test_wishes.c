@@ -30,7 +30,7 @@ static enum err invite(struct membership *m, uint8_t token, uint32_t uses)
 
 static enum err join_at(struct membership *m, uint8_t token, raft_id id, int64_t now_ms)
 {
-    struct wish w = {.kind = WISH_JOIN, .token = {token}, .id = id, .key = {7}};
+    struct wish w = {.kind = WISH_JOIN, .token = {token}, .id = id, .key = {7, (uint8_t)id}};
     snprintf(w.address, sizeof w.address, "a:%u", (unsigned)id);
     return wish_apply(m, &w, now_ms, &why);
 }
@@ -88,7 +88,40 @@ static void a_removed_directory_stays_out_whatever_it_shows(void **state)
     assert_int_equal(join(&m, 5, 2), ERR_OK);
     assert_int_equal(ask(&m, WISH_REMOVE, "n2"), ERR_OK);
     assert_int_equal(ask(&m, WISH_REMOVE, "n2"), ERR_EXISTS); /* a retry */
-    assert_int_equal(join(&m, 5, 2), ERR_NOT_FOUND);
+    assert_int_equal(invite(&m, 6, 9), ERR_OK);
+    assert_int_equal(join(&m, 6, 2), ERR_NOT_FOUND);
+    const struct wish old_key = {
+        .kind = WISH_JOIN, .token = {6}, .id = 3, .key = {7, 2}, .address = "a:3"};
+    assert_int_equal(wish_apply(&m, &old_key, NOW_MS, &why), ERR_NOT_FOUND);
+}
+
+static void removal_revokes_the_invitation(void **state)
+{
+    (void)state;
+    struct membership m = one();
+    assert_int_equal(invite(&m, 5, 9), ERR_OK);
+    assert_int_equal(join(&m, 5, 2), ERR_OK);
+    assert_int_equal(join(&m, 5, 3), ERR_OK);
+    assert_int_equal(ask(&m, WISH_REMOVE, "n2"), ERR_OK);
+    assert_int_equal(join(&m, 5, 4), ERR_DENIED);
+    assert_int_equal(join(&m, 5, 3), ERR_DENIED);
+}
+
+static void a_member_id_does_not_replace_the_token(void **state)
+{
+    (void)state;
+    struct membership m = one();
+    assert_int_equal(invite(&m, 5, 1), ERR_OK);
+    assert_int_equal(join(&m, 5, 2), ERR_OK);
+    assert_int_equal(join(&m, 6, 2), ERR_DENIED);
+    assert_int_equal(join(&m, 5, 2), ERR_EXISTS);
+    assert_int_equal(ask(&m, WISH_PROMOTE, "n2"), ERR_OK);
+    assert_int_equal(join(&m, 5, 2), ERR_DENIED);
+    assert_int_equal(invite(&m, 6, 1), ERR_OK);
+    assert_int_equal(join(&m, 6, 1), ERR_CONFLICT); /* n1 has another key. */
+    assert_int_equal(join(&m, 6, 2), ERR_OK);       /* A refresh. */
+    assert_int_equal(m.count, 2);
+    assert_int_equal(m.invited_count, 0);
 }
 
 static void another_directory_takes_the_place_of_a_member(void **state)
@@ -126,6 +159,7 @@ static void a_place_can_have_another_token(void **state)
     assert_int_equal(join(&m, 9, 3), ERR_DENIED);
     assert_int_equal(join_at(&m, 8, 3, LATER_MS), ERR_OK);
     assert_string_equal(m.at[1].name, "n2");
+    assert_int_equal(invite(&m, 6, 1), ERR_OK);
     assert_int_equal(ask(&m, WISH_REPLACE, "others"), ERR_NOT_FOUND); /* a token has no place */
 }
 
@@ -245,6 +279,8 @@ int main(void)
         cmocka_unit_test(another_directory_takes_the_place_of_a_member),
         cmocka_unit_test(a_place_can_have_another_token),
         cmocka_unit_test(two_are_never_at_one_address_nor_under_one_name),
+        cmocka_unit_test(removal_revokes_the_invitation),
+        cmocka_unit_test(a_member_id_does_not_replace_the_token),
         cmocka_unit_test(the_name_of_an_invitation_is_taken),
         cmocka_unit_test(the_outcome_of_any_wish_can_be_decoded),
         cmocka_unit_test(a_name_that_no_node_may_have_is_refused),

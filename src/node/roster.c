@@ -1,0 +1,153 @@
+#include "node/roster.h"
+
+#include "node/node_internal.h"
+
+/* Compares log positions as elections do. Raft §5.4.1. */
+static bool is_newer(struct raft_pos a, struct raft_pos b)
+{
+    return a.term != b.term ? a.term > b.term : a.index > b.index;
+}
+
+/* Returns the newest configuration in the log that must be committed, even if it has not been
+ * applied: a leader appends a configuration only after committing the previous one. */
+static const struct membership *settled_members(const struct node *n)
+{
+    return &n->members.stack[n->members.count > 1 ? n->members.count - 2 : 0].members;
+}
+
+/* Returns the previous configuration while a change is in progress, otherwise NULL. A leader that
+ * removes itself needs its links until the change commits. A change recovered from disk does not
+ * count: it may have committed long ago, and a restart must not readmit the removed member. */
+static const struct membership *outgoing_members(const struct node *n)
+{
+    const struct members *m = &n->members;
+    bool in_progress = m->count > 1 && m->stack[m->count - 1].index > n->roster.recovered_index;
+    return in_progress ? settled_members(n) : NULL;
+}
+
+const struct membership *roster_members(const struct node *n)
+{
+    const struct raft_pos committed = {.index = n->commit_index,
+                                       .term = raft_term_at(n->raft, n->commit_index)};
+    return is_newer(n->roster.received.pos, committed) ? &n->roster.received.members : NULL;
+}
+
+bool roster_was_removed(const struct node *n, raft_id id)
+{
+    return membership_was_removed(settled_members(n), id) ||
+           membership_was_removed(&n->roster.received.members, id);
+}
+
+/* Finds a trusted member by ID (0: any) and key (NULL: any). */
+static const struct membership_member *find_trusted(const struct node *n, raft_id id,
+                                                    const uint8_t *key)
+{
+    const struct membership *sources[] = {roster_members(n), members_now(n), outgoing_members(n)};
+    for (size_t s = 0; s < sizeof sources / sizeof sources[0]; s++) {
+        for (uint32_t i = 0; sources[s] != NULL && i < sources[s]->count; i++) {
+            const struct membership_member *m = &sources[s]->at[i];
+            if ((id == 0 || m->id == id) && (key == NULL || membership_has_key(m, key)) &&
+                !roster_was_removed(n, m->id)) {
+                return m;
+            }
+        }
+    }
+    return NULL;
+}
+
+const struct membership_member *roster_find(const struct node *n, raft_id id)
+{
+    return id != 0 ? find_trusted(n, id, NULL) : NULL;
+}
+
+enum err node_check_key(const struct node *n, raft_id member, const uint8_t key[MEMBER_KEY_BYTES])
+{
+    if (find_trusted(n, member, key) != NULL) {
+        return ERR_OK;
+    }
+    bool removed = membership_key_was_removed(settled_members(n), key) ||
+                   membership_key_was_removed(&n->roster.received.members, key);
+    return removed ? ERR_NOT_FOUND : ERR_DENIED;
+}
+
+/* ---- sending -------------------------------------------------------------------------------- */
+
+static void add_members(const struct membership *from, struct membership *to)
+{
+    for (uint32_t i = 0; from != NULL && i < from->count && to->count < RAFT_MEMBERS_MAX; i++) {
+        const struct membership_member *m = &from->at[i];
+        if (membership_find(to, m->id) == NULL && membership_find_name(to, m->name) == NULL) {
+            to->at[to->count++] = *m;
+        }
+    }
+}
+
+void roster_write(const struct node *n, struct buffer *out)
+{
+    if (is_newer(n->roster.received.pos, node_last(n))) {
+        roster_encode(&n->roster.received, out);
+        return;
+    }
+    struct roster own = {.pos = node_last(n), .members = *settled_members(n)};
+    own.members.count = own.members.invited_count = 0; /* Keep only the committed removals. */
+    add_members(members_now(n), &own.members);
+    add_members(outgoing_members(n), &own.members);
+    roster_encode(&own, out);
+}
+
+void roster_send(struct node *n, raft_id peer)
+{
+    struct buffer encoded = {0};
+    roster_write(n, &encoded);
+    relay_notify(n, peer, "members", buffer_bytes(&encoded));
+    buffer_close(&encoded);
+}
+
+void roster_broadcast(struct node *n)
+{
+    n->roster.broadcast_term = node_last(n).term;
+    for (uint32_t i = 0; i < n->sender.outlets_count; i++) {
+        if (n->sender.outlets[i]->up) {
+            roster_send(n, n->sender.outlets[i]->id);
+        }
+    }
+}
+
+void roster_round(struct node *n)
+{
+    if (n->roster.broadcast_term != node_last(n).term) {
+        roster_broadcast(n);
+    }
+}
+
+/* ---- receiving ------------------------------------------------------------------------------ */
+
+void roster_load(struct node *n)
+{
+    struct roster stored;
+    n->roster.recovered_index = node_last(n).index;
+    if (roster_decode(buffer_bytes(&store_identity(n->store)->roster), &stored) == ERR_OK &&
+        is_newer(stored.pos, node_last(n))) {
+        n->roster.received = stored;
+    }
+}
+
+void roster_receive(struct node *n, raft_id from, struct bytes encoded)
+{
+    struct roster next, *current = &n->roster.received;
+    enum err e = roster_decode(encoded, &next);
+    if (e != ERR_OK) {
+        node_dropped(n, from, "malformed member list", e);
+        return;
+    }
+    if (!is_newer(next.pos, node_last(n)) || is_newer(current->pos, next.pos)) {
+        return;
+    }
+    /* The sender may not know yet that the latest removal is committed. */
+    if (current->members.removed_count > 0) {
+        membership_record_removal(&next.members,
+                                  current->members.removed[current->members.removed_count - 1]);
+    }
+    *current = next;
+    sender_follow_members(n);
+}
