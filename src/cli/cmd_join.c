@@ -8,6 +8,8 @@
 
 #include "cli/cli.h"
 #include "cli/first_config.h"
+#include "cli/node_config.h"
+#include "cli/paths.h"
 #include "daemon/first_start.h"
 #include "net/address.h"
 #include "rights/token.h"
@@ -61,10 +63,46 @@ static enum err find_own_address(const char *token, char out[ADDRESS_TEXT_MAX], 
     return known;
 }
 
+static enum err prepare_new_node(struct first_config f, const char *token, const char *name,
+                                 struct why *why)
+{
+    struct config config = {0};
+    char own[ADDRESS_TEXT_MAX];
+    enum err e = name != NULL ? membership_check_name(name, why) : ERR_OK;
+    if (e == ERR_OK && f.address == NULL) {
+        e = find_own_address(token, own, why);
+        f.address = own;
+    }
+    e = e != ERR_OK ? e : first_config_write(&f, &config, why);
+    e = e != ERR_OK ? e : first_expect(f.data_dir, token, name, why);
+    if (e == ERR_OK) {
+        printf("This host joins the cluster when its node starts for the first time.\n"
+               "Its settings: %s\nIts data:     %s\n\n",
+               f.path, f.data_dir);
+        first_config_say_how_to_start(&f);
+    }
+    config_close(&config);
+    return e;
+}
+
+static enum err refresh_member(const struct first_config *f, const char *token, struct why *why)
+{
+    struct config config = {0};
+    enum err e = node_config_load(f->path, f->data_dir, &config, why);
+    e = e != ERR_OK ? e : paths_become_owner(config.data_dir, why);
+    e = e != ERR_OK ? e : first_refresh(&config, token, why);
+    if (e == ERR_OK) {
+        printf("Updated the member list of %s. Start the node.\n", config.id);
+    }
+    config_close(&config);
+    return e;
+}
+
 int cmd_join(struct cli *cli, int argc, char **argv)
 {
     struct first_config f = {.port = FIRST_PORT};
     const char *name = NULL, *port = NULL;
+    bool refresh = false;
     const struct flag flags[] = {
         {"address", 'a', "IP", "by which the others reach this host, if it has several", &f.address,
          NULL},
@@ -74,6 +112,8 @@ int cmd_join(struct cli *cli, int argc, char **argv)
         {"config", 'c', "FILE", "what to write; else /etc/moonkeeper/node.lua", &f.path, NULL},
         {"data-dir", 0, "DIR", "where the data is; else /var/lib/moonkeeper", &f.data_dir, NULL},
         {"insecure", 0, NULL, "without TLS and tokens, as the others", NULL, &f.insecure},
+        {"refresh", 0, NULL, "Update the member list of a stopped member, keeping its data", NULL,
+         &refresh},
     };
     const struct usage usage = {
         .synopsis = "join TOKEN",
@@ -96,11 +136,12 @@ int cmd_join(struct cli *cli, int argc, char **argv)
     if (port != NULL && (!cli_parse_number(port, FIRST_PORT_MAX, &number) || number == 0)) {
         return cli_misuse(cli, "--port: %s is none", port);
     }
+    if (refresh && (f.address != NULL || name != NULL || port != NULL || f.insecure)) {
+        return cli_misuse(cli, "--refresh can be combined only with --config and --data-dir");
+    }
     f.port = (uint16_t)number;
     struct buffer token = {0};
-    struct config config = {0};
     struct why why = {""};
-    char own[ADDRESS_TEXT_MAX];
     if ((exit_code = cli_argument(cli, argv[0], &token)) != EXIT_OK) {
         return exit_code;
     }
@@ -112,21 +153,11 @@ int cmd_join(struct cli *cli, int argc, char **argv)
             ? ERR_OK
             : err_why(&why, ERR_INVALID,
                       "that is no token of moonkeeper invite, which names the nodes to ask");
-    e = e == ERR_OK && name != NULL ? membership_check_name(name, &why) : e;
-    if (e == ERR_OK && f.address == NULL) {
-        e = find_own_address(buffer_text(&token), own, &why);
-        f.address = own;
-    }
-    e = e != ERR_OK ? e : first_config_write(&f, &config, &why);
-    e = e != ERR_OK ? e : first_expect(f.data_dir, buffer_text(&token), name, &why);
     if (e == ERR_OK) {
-        printf("This host joins the cluster when its node starts for the first time.\n"
-               "Its settings: %s\nIts data:     %s\n\n",
-               f.path, f.data_dir);
-        first_config_say_how_to_start(&f);
+        e = refresh ? refresh_member(&f, buffer_text(&token), &why)
+                    : prepare_new_node(f, buffer_text(&token), name, &why);
     }
     exit_code = e == ERR_OK ? EXIT_OK : cli_fail(cli, e, why.text, NULL);
     buffer_close(&token);
-    config_close(&config);
     return exit_code;
 }

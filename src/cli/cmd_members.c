@@ -100,6 +100,8 @@ static int replace(struct cli *cli, const char *name)
         exit_code = client_request(cli, "members_replace", buffer_bytes(&params), &members);
     }
     if (exit_code == EXIT_OK && needs_token(buffer_bytes(&members), name)) {
+        /* The new node must not trust the replaced member with the token. */
+        token_text_set_nodes(buffer_bytes(&members), &token);
         printf("moonkeeper join %s\n", buffer_text(&token));
         fflush(stdout);
         fprintf(

@@ -6,15 +6,14 @@
 #include "os/system_entropy.h"
 #include "wire/view.h"
 
-/* Behind the secret: where the nodes are, and their keys. */
-static int add_nodes(const struct cli *cli, struct buffer *token)
+void token_text_set_nodes(struct bytes members, struct buffer *token)
 {
-    struct buffer members = {0}, keys = {0};
-    int exit_code = client_request(cli, "members", bytes_of(NULL, 0), &members);
+    struct buffer keys = {0};
+    token->size = strcspn(buffer_text(token), "@#");
     char mark = '@';
-    for (uint32_t i = 0; i < view_count(buffer_bytes(&members)); i++) {
+    for (uint32_t i = 0; i < view_count(members); i++) {
         char client[300], key[80];
-        struct bytes m = view_at(buffer_bytes(&members), i);
+        struct bytes m = view_at(members, i);
         if (*view_text(m, "client", client, sizeof client) != 0) {
             buffer_add_format(token, "%c%s", mark, client);
             mark = ',';
@@ -24,8 +23,15 @@ static int add_nodes(const struct cli *cli, struct buffer *token)
         }
     }
     buffer_add_bytes(token, buffer_bytes(&keys));
-    buffer_close(&members);
     buffer_close(&keys);
+}
+
+static int add_nodes(const struct cli *cli, struct buffer *token)
+{
+    struct buffer members = {0};
+    int exit_code = client_request(cli, "members", bytes_of(NULL, 0), &members);
+    token_text_set_nodes(buffer_bytes(&members), token);
+    buffer_close(&members);
     return exit_code;
 }
 

@@ -13,4 +13,7 @@ int token_text_make(const struct cli *cli, struct buffer *out, uint8_t hash[TOKE
 /* The caller's own, with the nodes that there are now; without a secret if the caller has no token. */
 int token_text_refresh(const struct cli *cli, struct buffer *out);
 
+/* Replaces the addresses and keys in token with those in a `members` response. */
+void token_text_set_nodes(struct bytes members, struct buffer *token);
+
 #endif

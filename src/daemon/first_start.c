@@ -140,13 +140,15 @@ static enum err check_new(const char *path, struct why *why)
             "empty the directory if nobody needs it",
             path);
     }
-    return used ? err_why(why, ERR_EXISTS,
-                          "%s has the data of a node already: start that (moonkeeper start; "
-                          "moonkeeper invite then prints a token for others); if nobody needs it, "
-                          "remove the directory, or choose another with "
-                          "--data-dir",
-                          path)
-                : ERR_OK;
+    return used
+               ? err_why(
+                     why, ERR_EXISTS,
+                     "%s has the data of a node already: start that (moonkeeper start; "
+                     "moonkeeper invite then prints a token for others); if nobody needs it, "
+                     "remove the directory, or choose another with "
+                     "--data-dir. To update an outdated member list, use moonkeeper join --refresh",
+                     path)
+               : ERR_OK;
 }
 
 /* ---- a new cluster -------------------------------------------------------------------------- */
@@ -239,6 +241,7 @@ struct joining {
     struct bytes token, name;
     uint64_t node_id;
     const uint8_t *key; /* hash; NULL: none */
+    bool refresh;
 };
 
 static void write_params(const struct joining *j, struct buffer *out)
@@ -246,7 +249,11 @@ static void write_params(const struct joining *j, struct buffer *out)
     write_array(out, 6);
     write_str(out, j->token);
     write_u64(out, j->node_id);
-    write_text(out, j->config->address);
+    if (j->refresh) {
+        write_nil(out);
+    } else {
+        write_text(out, j->config->address);
+    }
     if (j->key != NULL) {
         write_bin(out, bytes_of(j->key, TLS_HASH_BYTES));
     } else {
@@ -344,11 +351,20 @@ static enum err take_answer(struct directory *d, struct bytes answer, struct why
     return e;
 }
 
+static enum err trust_token_keys(struct joining *j, struct why *why)
+{
+    struct buffer hashes = {0};
+    buffer_add_bytes(&hashes, token_keys(j->token));
+    enum err e = hashes.size == 0 ? ERR_OK : tls_hashes_add(&j->trusted, buffer_text(&hashes), why);
+    buffer_close(&hashes);
+    return e;
+}
+
 /* key: this node's; NULL: it has none. */
 static enum err join(const struct config *c, struct directory *d, const struct tls_key *key,
                      const struct log *log, struct buffer *text, struct why *why)
 {
-    struct buffer result = {0}, hashes = {0};
+    struct buffer result = {0};
     const char *token = buffer_text(text), *name = strchr(token, '\n');
     struct joining j = {.config = c,
                         .node_id = store_identity(d->store)->node_id,
@@ -359,12 +375,10 @@ static enum err join(const struct config *c, struct directory *d, const struct t
     }
     j.token = bytes_of(token, (size_t)(name - token));
     j.name = bytes_of(name + 1, strcspn(name + 1, "\n"));
-    buffer_add_bytes(&hashes, token_keys(j.token));
-    enum err e = hashes.size == 0 ? ERR_OK : tls_hashes_add(&j.trusted, buffer_text(&hashes), why);
+    enum err e = trust_token_keys(&j, why);
     e = e != ERR_OK ? e : ask_until_answered(&j, log, &result, why);
     e = e != ERR_OK ? e : take_answer(d, buffer_bytes(&result), why);
     buffer_close(&result);
-    buffer_close(&hashes);
     tls_hashes_close(&j.trusted);
     return e;
 }
@@ -395,5 +409,76 @@ enum err first_join(const struct config *c, const struct log *log, struct why *w
     buffer_close(&text);
     close_directory(&d);
     daemon_keys_close(&keys);
+    return e;
+}
+
+/* ---- refreshing an outdated member list ----------------------------------------------------- */
+
+static enum err fetch_roster(struct joining *j, struct store_identity *identity, struct why *why)
+{
+    struct buffer result = {0};
+    struct join_data data = {0};
+    enum err e = trust_token_keys(j, why);
+    e = e != ERR_OK ? e : ask_all(j, &result, why);
+    if (e == ERR_OK &&
+        join_data_decode(view_get(buffer_bytes(&result), "founding"), &data) != ERR_OK) {
+        e = err_why(why, ERR_INVALID, "cannot refresh the member list: malformed response");
+    } else if (e == ERR_OK && data.cluster_id != identity->cluster_id) {
+        e = err_why(why, ERR_WRONG_CLUSTER,
+                    "cannot refresh the member list: the token is for another cluster");
+    } else if (e == ERR_OK) {
+        buffer_clear(&identity->roster);
+        buffer_add_bytes(&identity->roster, data.roster);
+    }
+    buffer_close(&result);
+    tls_hashes_close(&j->trusted);
+    return e;
+}
+
+/* The caller holds the lock on the data directory. */
+static enum err refresh_identity(const struct config *c, const struct fs_port *fs,
+                                 const char *token, struct why *why)
+{
+    struct store_identity identity;
+    struct daemon_keys keys = {.key = NULL};
+    enum err e = identity_read(fs, &identity, why);
+    if (e == ERR_NOT_FOUND || (e == ERR_OK && identity.cluster_id == 0)) {
+        e = err_why(why, ERR_NOT_FOUND,
+                    "cannot refresh %s: it is not a member's data directory. Omit --refresh",
+                    c->data_dir);
+    }
+    e = e != ERR_OK ? e : open_keys(c, NULL, &keys, why);
+    struct joining j = {.config = c,
+                        .token = bytes_of_string(token),
+                        .node_id = identity.node_id,
+                        .key = keys.key != NULL ? tls_key_hash(keys.key) : NULL,
+                        .refresh = true};
+    e = e != ERR_OK ? e : fetch_roster(&j, &identity, why);
+    e = e != ERR_OK ? e : identity_write(fs, &identity, why);
+    daemon_keys_close(&keys);
+    identity_close(&identity);
+    return e;
+}
+
+enum err first_refresh(const struct config *c, const char *token, struct why *why)
+{
+    struct posix_fs *directory;
+    enum err e = posix_fs_open_existing(c->data_dir, &directory, why);
+    if (e != ERR_OK) {
+        return e;
+    }
+    const struct fs_port *fs = posix_fs_port(directory);
+    struct fs_file *lock;
+    e = fs->v->open(fs->ctx, "lock", FS_WRITE | FS_CREATE, &lock);
+    if (e == ERR_OK) {
+        e = fs->v->lock(lock);
+        e = e == ERR_OK ? refresh_identity(c, fs, token, why)
+                        : err_why(why, e, "cannot refresh %s: it is in use. Stop the node first",
+                                  c->data_dir);
+        fs->v->close(lock);
+    } else {
+        err_why(why, e, "cannot lock %s: %s", c->data_dir, err_message(e));
+    }
+    posix_fs_close(directory);
     return e;
 }

@@ -35,4 +35,9 @@ enum err first_expect(const char *data_dir, const char *token, const char *name,
  * Errors: DENIED, CONFLICT, NOT_FOUND, TOO_LARGE and the like, which asking again would not change; IO. */
 enum err first_join(const struct config *config, const struct log *log, struct why *why);
 
+/* Uses an invitation to fetch and persist the current members and keys for a stopped member. Tries
+ * each node in the token once. Errors: LOCKED (the node is running), NOT_FOUND (not a member),
+ * WRONG_CLUSTER, UNREACHABLE, and those of first_join(). */
+enum err first_refresh(const struct config *config, const char *token, struct why *why);
+
 #endif

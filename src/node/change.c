@@ -192,20 +192,35 @@ static bool comes_from_a_stranger(const struct node *n, const struct wish *w, st
     return !known;
 }
 
+/* Only a leader with a lease knows every invitation. A follower forwards the request while few others
+ * are pending, so that unauthenticated clients cannot fill the relay queue. */
+static void handle_unknown_token(struct node *n, const struct change_request *q,
+                                 const struct why *why)
+{
+    enum { PENDING_MAX = 16 };
+    const struct outlet *leader = sender_outlet(n, raft_leader(n->raft));
+    bool running = !n->failed && n->stop.stage < STOP_DRAIN;
+    if (node_is_leader(n) && raft_has_lease(n->raft, node_now(n))) {
+        refuse(n, q, ERR_DENIED, why->text);
+    } else if (running && leader != NULL && leader->up && n->relay.count < PENDING_MAX) {
+        ask_leader(n, q);
+    } else {
+        refuse(n, q, ERR_BUSY, "cannot verify the token: no leader is available. Try again");
+    }
+}
+
 void change_begin(struct node *n, const struct change_request *q)
 {
     struct why why = {""};
-    if (q->wish.address[0] != 0 && n->options.check_address != NULL &&
-        n->options.check_address(q->wish.address, &why) != ERR_OK) {
+    if (comes_from_a_stranger(n, &q->wish, &why)) {
+        handle_unknown_token(n, q, &why);
+    } else if (q->wish.address[0] != 0 && n->options.check_address != NULL &&
+               n->options.check_address(q->wish.address, &why) != ERR_OK) {
         refuse(n, q, ERR_INVALID, why.text);
     } else if (n->failed || n->stop.stage >= STOP_DRAIN) {
         refuse(n, q, ERR_SHUTDOWN, NULL);
     } else if (!node_is_leader(n)) {
         ask_leader(n, q);
-    } else if (comes_from_a_stranger(n, &q->wish, &why)) {
-        /* Without a lease another one may lead, and know more. */
-        bool is_sure = raft_has_lease(n->raft, node_now(n));
-        refuse(n, q, is_sure ? ERR_DENIED : ERR_BUSY, why.text);
     } else if (n->change.active) {
         refuse(n, q, ERR_BUSY, "another change of the membership is under way: one at a time");
     } else {

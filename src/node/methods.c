@@ -462,7 +462,9 @@ static void call_members_join(const struct call *c, struct params *p)
     struct wish wish = {.kind = WISH_JOIN};
     struct bytes token = params_text(p, TOKEN_TEXT_MAX);
     wish.id = params_next(p) ? read_u64(&p->r) : 0;
-    next_name(p, wish.address, sizeof wish.address);
+    if (params_next(p)) {
+        read_text(&p->r, wish.address, sizeof wish.address);
+    }
     next_hash(p, wish.key);
     struct bytes name =
         params_next(p) ? read_str_or_bin(&p->r, MEMBER_NAME_MAX) : (struct bytes){0};
@@ -608,9 +610,10 @@ const struct node_method node_methods[] = {
     {"members_invite", "admin", "name, hash of a token, [how many], [minutes], [timeout_ms]",
      "the members", "let so many nodes join that show the token", call_members_invite,
      METHOD_FOR_LEADER},
-    {"members_join", NULL, "token, id, peer address, [hash of the key], [name], [timeout_ms]",
-     "{cluster, name, founding}", "become a member: for a node with a new data directory",
-     call_members_join, METHOD_FOR_LEADER},
+    {"members_join", NULL, "token, id, [peer address], [hash of the key], [name], [timeout_ms]",
+     "{cluster, name, founding}",
+     "Join the cluster, or without an address, refresh a member's list of peers", call_members_join,
+     METHOD_FOR_LEADER},
     {"machines", "observe", "", "[{name, version, hash}, ...]", "the state machines of the cluster",
      call_machines, 0},
     {"load", "admin", "source, [options]", "{name, version}",

@@ -201,6 +201,11 @@ static enum err check_new_member(const struct membership *m, const struct wish *
             why, ERR_NOT_FOUND,
             "cannot join: this ID or key belongs to a removed member. Use an empty data directory");
     }
+    if (w->address[0] == 0) {
+        return err_why(why, ERR_NOT_FOUND,
+                       "cannot refresh the member list: no member of this cluster has this ID and "
+                       "key. Join with an empty data directory");
+    }
     if (membership_find(m, w->id) != NULL || is_key_in_use(m, w->key)) {
         return err_why(
             why, ERR_CONFLICT,

@@ -16,7 +16,7 @@ struct wish {
                          It shows the token if the member has a key; else it answers at the same
                          address */
         WISH_INVITE,  /* name, token, uses, end_ms: a node that shows the token becomes a voter */
-        WISH_JOIN,    /* token, id, address, key, and a name, or "" for the next free one */
+        WISH_JOIN,    /* token, id, key, address ("": refresh only), name ("": the next free one) */
     } kind;
     char name[MEMBER_NAME_MAX + 1];
     char address[MEMBER_ADDRESS_MAX + 1]; /* of the peer listener */

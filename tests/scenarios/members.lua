@@ -22,8 +22,9 @@ t.describe("members", function()
       if id == 3 then t.ok(c:transfer(2)) end
       c:run_for(300)
     end
+    t.ok(c:transfer(1)) -- lab.one() submits only to initial members.
     lab.one(c, "on all nodes", 9)
-  end, SEEDS)
+  end, { seeds = 10, modes = { "sim" } })
 
   t.it("a spare learns, then votes; a member that is removed does neither", function(mode)
     local c <close> = t.cluster { n = 3, spares = 1, mode = mode }

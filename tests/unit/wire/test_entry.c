@@ -111,6 +111,7 @@ static void a_machine_name_or_session_of_another_size_is_refused(void **state)
             write_u64(&b, 0);
         }
         write_bin(&b, bytes_of("", 0));
+        write_bin(&b, bytes_of("", 0));
         assert_int_equal(decode_entry(buffer_bytes(&b)), verdicts[i]);
     }
     buffer_clear(&b);
@@ -251,12 +252,12 @@ static void too_many_members_and_other_versions_are_refused(void **state)
     (void)state;
     struct buffer b = {0};
     write_array(&b, 4);
-    write_u64(&b, 2);
+    write_u64(&b, 3);
     write_array(&b, RAFT_MEMBERS_MAX + 1);
     for (unsigned i = 0; i <= RAFT_MEMBERS_MAX; i++) {
         char name[16];
         snprintf(name, sizeof name, "n%u", i);
-        write_array(&b, 5);
+        write_array(&b, 6);
         write_u64(&b, i + 1);
         write_text(&b, name);
         write_text(&b, "");
