@@ -71,7 +71,8 @@ enum err segment_header_decode(const uint8_t in[SEGMENT_HEADER_BYTES], struct se
     from = get_u64(from, &out->last.term);
     from = get_u64(from, &out->base.index);
     get_u64(from, &out->base.term);
-    return ERR_OK;
+    bool in_range = out->last.index <= SEGMENT_INDEX_MAX && out->base.index <= SEGMENT_INDEX_MAX;
+    return in_range ? ERR_OK : ERR_CORRUPT;
 }
 
 /* A record's header: checksum of the header, checksum of the body, batch, index, term, and a word

@@ -13,6 +13,9 @@
 #include "base/err.h"
 #include "store/store.h"
 
+/* Largest log index accepted from disk. The margin keeps index arithmetic from wrapping around. */
+#define SEGMENT_INDEX_MAX ((uint64_t)INT64_MAX)
+
 enum {
     SEGMENT_HEADER_BYTES = 4096, /* where the records begin */
     RECORD_HEADER_BYTES = 48,
