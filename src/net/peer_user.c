@@ -6,6 +6,7 @@
 #include <linux/netlink.h>
 #include <linux/sock_diag.h>
 #include <netinet/in.h>
+#include <netinet/tcp.h>
 #include <stdio.h>
 #include <string.h>
 #include <sys/socket.h>
@@ -38,10 +39,13 @@ static bool end_of(const struct sockaddr_storage *from, struct end *out)
     return out->port != 0;
 }
 
-/* A socket that its process has closed has no inode any more, and says that root has it. */
-static bool is_owned(uint32_t inode)
+/* Returns true if a socket is the client end of an established, possibly half-closed, connection.
+ * For a remote client, the kernel's lookup falls back to a local listener on the client's source
+ * port. A socket that its process has closed has no inode and reports root as its owner. */
+static bool identifies_client(unsigned state, uint32_t inode)
 {
-    return inode != 0;
+    return inode != 0 &&
+           (state == TCP_ESTABLISHED || state == TCP_FIN_WAIT1 || state == TCP_FIN_WAIT2);
 }
 
 /* sock_diag(7). False: the kernel cannot be asked so. */
@@ -84,7 +88,7 @@ static bool ask_kernel(const struct end *theirs, const struct end *ours, bool *f
         return error->error == -ENOENT;
     }
     const struct inet_diag_msg *socket = NLMSG_DATA(&answer.head);
-    *found = is_owned(socket->idiag_inode);
+    *found = identifies_client(socket->idiag_state, socket->idiag_inode);
     *user = socket->idiag_uid;
     return true;
 }
@@ -106,15 +110,16 @@ static bool look_in(const char *path, bool is_tcp6, const struct end *theirs,
 {
     char line[512], from[END_BYTES], to[END_BYTES], line_from[END_BYTES], line_to[END_BYTES];
     unsigned long uid, inode;
+    unsigned state;
     bool found = false;
     FILE *file = fopen(path, "re");
     write_end(theirs, is_tcp6, from);
     write_end(ours, is_tcp6, to);
     while (file != NULL && !found && fgets(line, sizeof line, file) != NULL) {
-        found = sscanf(line, "%*s %47s %47s %*s %*s %*s %*s %lu %*s %lu", line_from, line_to, &uid,
-                       &inode) == 4 &&
+        found = sscanf(line, "%*s %47s %47s %x %*s %*s %*s %lu %*s %lu", line_from, line_to, &state,
+                       &uid, &inode) == 5 &&
                 strcmp(line_from, from) == 0 && strcmp(line_to, to) == 0 &&
-                is_owned((uint32_t)inode);
+                identifies_client(state, (uint32_t)inode);
     }
     if (file != NULL) {
         fclose(file);
