@@ -1,8 +1,12 @@
 /* moonkeeper backup: the state of the cluster in a file, which is verified before it has its name. */
+#include <errno.h>
 #include <inttypes.h>
+#include <limits.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
+#include <unistd.h>
 
 #include "base/alloc.h"
 #include "cli/cli.h"
@@ -82,11 +86,29 @@ static enum err publish(const struct fs_port *fs, struct fs_file *file, struct p
     return err;
 }
 
+/* Checks that name is absent or a regular file. rename(2) would replace a device, pipe or symbolic
+ * link instead of writing to it. Errors: INVALID. */
+static enum err check_replaceable(const struct place *place, const char *name, struct why *why)
+{
+    char path[sizeof place->final.directory + PATHS_NAME_BYTES];
+    struct stat status;
+    snprintf(path, sizeof path, "%s/%s", place->final.directory, name);
+    if (*name == 0 || lstat(path, &status) != 0 || S_ISREG(status.st_mode)) {
+        return ERR_OK;
+    }
+    return err_why(why, ERR_INVALID,
+                   "cannot replace %s: not a regular file. Use \"moonkeeper backup -\" to write to "
+                   "standard output",
+                   name);
+}
+
 static enum err make(const struct cli *cli, bool local, const struct fs_port *fs,
                      struct place *place, struct backup_found *found, struct why *why)
 {
-    struct fs_file *file;
-    enum err err = create(fs, place->new_name, &file, why);
+    struct fs_file *file = NULL;
+    enum err err = check_replaceable(place, place->final.name, why);
+    err = err != ERR_OK ? err : check_replaceable(place, place->new_name, why);
+    err = err != ERR_OK ? err : create(fs, place->new_name, &file, why);
     if (err != ERR_OK) {
         return err;
     }
@@ -98,6 +120,70 @@ static enum err make(const struct cli *cli, bool local, const struct fs_port *fs
         fs->v->remove(fs->ctx, place->new_name);
     }
     fs->v->close(file);
+    return err;
+}
+
+/* ---- standard output ------------------------------------------------------------------------ */
+
+static enum err copy_to_stdout(const struct fs_port *fs, struct fs_file *file, struct why *why)
+{
+    uint8_t block[64 << 10];
+    size_t size = sizeof block;
+    for (uint64_t offset = 0; size > 0; offset += size) {
+        enum err err = fs->v->read(file, offset, block, sizeof block, &size);
+        if (err != ERR_OK) {
+            return err_why(why, err, "cannot read the temporary file: %s", err_message(err));
+        }
+        if (fwrite(block, 1, size, stdout) != size || fflush(stdout) != 0) {
+            return err_why(why, ERR_IO, "cannot write to standard output: %s", strerror(errno));
+        }
+    }
+    return ERR_OK;
+}
+
+/* Downloads and verifies a backup. The caller closes *out, an unlinked file, unless it is NULL. */
+static enum err fetch_unlinked(const struct cli *cli, bool local, const struct fs_port *fs,
+                               struct fs_file **out, struct why *why)
+{
+    static const char name[] = "state" SUFFIX;
+    struct backup_found found = {0};
+    enum err err = create(fs, name, out, why);
+    if (err != ERR_OK) {
+        *out = NULL;
+        return err;
+    }
+    err = fetch_snapshot(cli, local, fs, *out, why);
+    err = err != ERR_OK ? err : backup_check(fs, name, &found, why);
+    fs->v->remove(fs->ctx, name);
+    return err;
+}
+
+/* A download can restart or fail verification, so it is staged in a temporary file. */
+static enum err save_to_stdout(const struct cli *cli, bool local, struct why *why)
+{
+    const char *parent = getenv("TMPDIR");
+    char directory[PATH_MAX];
+    struct posix_fs *fs;
+    struct fs_file *file = NULL;
+    parent = parent != NULL && *parent != 0 ? parent : "/tmp";
+    snprintf(directory, sizeof directory, "%s/moonkeeper-backup-XXXXXX", parent);
+    if (mkdtemp(directory) == NULL) {
+        return err_why(why, ERR_IO, "cannot create a directory in %s: %s. Set TMPDIR", parent,
+                       strerror(errno));
+    }
+    enum err err = posix_fs_open_existing(directory, &fs, why);
+    if (err != ERR_OK) {
+        rmdir(directory);
+        return err;
+    }
+    const struct fs_port *port = posix_fs_port(fs);
+    err = fetch_unlinked(cli, local, port, &file, why);
+    rmdir(directory); /* before the first write, which may raise SIGPIPE */
+    err = err != ERR_OK ? err : copy_to_stdout(port, file, why);
+    if (file != NULL) {
+        port->v->close(file);
+    }
+    posix_fs_close(fs);
     return err;
 }
 
@@ -241,6 +327,22 @@ static int save_at(struct cli *cli, const char *path, bool local, uint64_t keep)
     return save_there(cli, local, &place, keep);
 }
 
+static int save(struct cli *cli, const char *destination, bool local, uint64_t keep)
+{
+    struct why why = {""};
+    if (strcmp(destination, "-") != 0) {
+        return save_at(cli, destination, local, keep);
+    }
+    if (keep > 0) {
+        return cli_misuse(cli, "cannot use --keep with standard output: it requires a directory");
+    }
+    if (isatty(STDOUT_FILENO)) {
+        return cli_misuse(cli, "cannot write a backup to a terminal: redirect standard output");
+    }
+    enum err err = save_to_stdout(cli, local, &why);
+    return err == ERR_OK ? EXIT_OK : cli_fail(cli, err, why.text, NULL);
+}
+
 static int verify(struct cli *cli, const char *path)
 {
     struct paths_place place;
@@ -268,11 +370,13 @@ int cmd_backup(struct cli *cli, int argc, char **argv)
         {"local", 0, NULL, "save what the node has, though there is no leader", NULL, &local},
     };
     const struct usage usage = {
-        .synopsis = "backup FILE|DIRECTORY",
+        .synopsis = "backup FILE|DIRECTORY|-",
         .about = "Save the state of the cluster in FILE: all that was written before the backup\n"
                  "began, as of one moment, with what scripts keep and who is a member. FILE has\n"
                  "its name when all of it is there, verified and on the disk; an older one stays\n"
                  "until then. In a DIRECTORY, each backup has a name with its time.\n\n"
+                 "With -, the backup is verified in TMPDIR and then written to standard output.\n"
+                 "A device, pipe or symbolic link is never replaced.\n\n"
                  "The cluster goes on meanwhile. Any node can be asked; with several --endpoints,\n"
                  "another one when the first is gone.\n\n"
                  "Whoever can read FILE can read all that is in the cluster: its mode is 0600.",
@@ -293,5 +397,5 @@ int cmd_backup(struct cli *cli, int argc, char **argv)
         return verify(cli, argv[0]);
     }
     exit_code = client_check_endpoints(cli);
-    return exit_code == EXIT_OK ? save_at(cli, argv[0], local, keep) : exit_code;
+    return exit_code == EXIT_OK ? save(cli, argv[0], local, keep) : exit_code;
 }

@@ -8,13 +8,14 @@ import os
 import re
 import socket
 import stat
+import subprocess
 import sys
 import threading
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import Cluster, wait_until  # noqa: E402
-from command import BINARY, failure, main, moonkeeper  # noqa: E402
+from command import BINARY, environment, failure, main, moonkeeper  # noqa: E402
 from msgpack_rpc import Client  # noqa: E402
 
 VALUE = "v" * 50000
@@ -72,6 +73,27 @@ class Backup(unittest.TestCase):
         saved = client.call("snapshot", 10000, timeout=10.0)
         client.close()
         return saved["index"]
+
+    def test_special_files_are_not_replaced(self):
+        for path in self.file, self.file + ".new":
+            for create in os.mkfifo, lambda name: os.symlink(os.devnull, name):
+                create(path)
+                mode = os.lstat(path).st_mode
+                result = self.backup()
+                self.assertNotEqual(result.returncode, 0)
+                self.assertIn("not a regular file", result.stderr)
+                self.assertEqual(os.lstat(path).st_mode, mode)
+                os.remove(path)
+
+    def test_dash_writes_to_standard_output(self):
+        staging = os.path.join(self.cluster.folder, "staging")
+        os.mkdir(staging)
+        with open(self.file, "wb") as f:
+            f.write(subprocess.check_output([BINARY, "backup", "-", "-e", self.leader.address()],
+                                            env=environment({"TMPDIR": staging}), cwd=staging))
+        result = self.backup("--verify")
+        self.assertEqual(result.returncode, 0, result.stderr)
+        self.assertEqual(os.listdir(staging), [])
 
     def test_holds_all_that_was_written_before(self):
         for node in self.cluster.nodes:
