@@ -10,9 +10,12 @@
 #include "cli/who.h"
 #include "lua/json.h"
 #include "net/address.h"
+#include "net/login.h"
 #include "net/rpc_client.h"
+#include "net/stream.h"
 #include "os/loop.h"
 #include "os/system_entropy.h"
+#include "rights/token.h"
 #include "wire/membership.h"
 #include "wire/view.h"
 #include "wire/writer.h"
@@ -21,6 +24,7 @@ enum {
     DEFAULT_PORT = 7117,
     CONNECT_MAX_US = 2000000,
     AGAIN_US = 50000,
+    ROTATION_WAIT_US = 2000000,
     ANSWER_GRACE_US = 500000, /* the node answers when its time is over; let that arrive */
 };
 
@@ -37,16 +41,55 @@ static enum err explain(enum err e, const struct rpc_outcome *outcome, struct wh
                             : e;
 }
 
+/* Over TLS the token itself is never sent, whatever the server replies. */
+static enum err write_login(struct rpc_client *client, const char *token, struct buffer *params,
+                            struct why *why)
+{
+    const struct tls_stream *session = rpc_client_stream(client)->tls;
+    struct bytes secret = token_secret(bytes_of_string(token));
+    struct login_proof proof;
+    if (session == NULL) {
+        write_array(params, 1);
+        write_str(params, secret);
+        return ERR_OK;
+    }
+    enum err e = login_prove(session, secret, &proof, why);
+    if (e == ERR_OK) {
+        write_array(params, 2);
+        write_bin(params, bytes_of(proof.key, sizeof proof.key));
+        write_bin(params, bytes_of(proof.signature, sizeof proof.signature));
+    }
+    return e;
+}
+
+/* Reports a rejected login as BUSY for a short time if the token file worked earlier. After a
+ * rotation, the file may be about to be replaced, or this node may not have the new token yet. */
+static enum err tolerate_rotation(enum err e)
+{
+    static bool has_logged_in;
+    static uint64_t give_up_us; /* 0: no login was rejected since the last success */
+    if (e == ERR_OK) {
+        has_logged_in = true;
+        give_up_us = 0;
+    }
+    if (e != ERR_DENIED || !has_logged_in || !who_has_token_file()) {
+        return e;
+    }
+    give_up_us = give_up_us != 0 ? give_up_us : retry_now_us() + ROTATION_WAIT_US;
+    return retry_now_us() < give_up_us ? ERR_BUSY : e;
+}
+
 static enum err log_in(struct rpc_client *client, const char *token, uint64_t timeout_us,
                        struct why *why)
 {
     struct buffer params = {0};
     struct rpc_outcome outcome = {0};
-    write_array(&params, 1);
-    write_text(&params, token);
-    enum err e = rpc_client_call(client, "login", buffer_bytes(&params), timeout_us, &outcome, why);
+    enum err e = write_login(client, token, &params, why);
+    if (e == ERR_OK) {
+        e = rpc_client_call(client, "login", buffer_bytes(&params), timeout_us, &outcome, why);
+    }
     buffer_close(&params);
-    return e != ERR_OK ? explain(e, &outcome, why) : ERR_OK;
+    return tolerate_rotation(e != ERR_OK ? explain(e, &outcome, why) : ERR_OK);
 }
 
 enum err client_open(const struct cli *cli, const char *endpoint, uint64_t timeout_us,
@@ -185,6 +228,7 @@ static bool may_ask_next(enum err e, const char *method, uint64_t give_up_us)
 static enum err try_each(const struct cli *cli, const char *method, struct bytes params,
                          uint64_t give_up_us, struct buffer *out, enum err *lost, struct why *why)
 {
+    who_reload_token();
     const char *rest = who_endpoints(cli);
     struct why last_why = {""};
     enum err e = ERR_UNREACHABLE, last = ERR_UNREACHABLE;
@@ -211,6 +255,9 @@ enum err client_try(const struct cli *cli, const char *method, struct bytes para
     uint64_t give_up_us = retry_now_us() + cli->timeout_ms * 1000;
     enum err lost = ERR_OK;
     enum err e = try_each(cli, method, params, give_up_us, out, &lost, why);
+    if (e == ERR_DENIED && who_has_token_file()) { /* the token may have been rotated meanwhile */
+        e = try_each(cli, method, params, give_up_us, out, &lost, why);
+    }
     while ((e == ERR_BUSY || (lost != ERR_OK && may_be_repeated(method) && retry_passes(e))) &&
            retry_now_us() + AGAIN_US < give_up_us) {
         usleep(AGAIN_US);

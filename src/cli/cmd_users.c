@@ -10,6 +10,7 @@
 #include "cli/table.h"
 #include "cli/token_text.h"
 #include "lua/embed.h"
+#include "net/login.h"
 #include "rights/rights.h"
 #include "wire/reader.h"
 #include "wire/view.h"
@@ -130,6 +131,26 @@ static void print_token(const struct cli *cli, const char *name, const char *tok
     }
 }
 
+/* Generates a token and appends its two verifier fields to the map in args. Returns the exit code. */
+static int issue_token(const struct cli *cli, struct buffer *token, struct buffer *args)
+{
+    uint8_t hash[TOKEN_HASH_BYTES], key[LOGIN_KEY_BYTES];
+    struct why why = {""};
+    int exit_code = token_text_make(cli, token, hash);
+    if (exit_code != EXIT_OK) {
+        return exit_code;
+    }
+    enum err e = login_public_key(token_secret(buffer_bytes(token)), key, &why);
+    if (e != ERR_OK) {
+        return cli_fail(cli, e, why.text, NULL);
+    }
+    write_text(args, "hash");
+    write_bin(args, bytes_of(hash, sizeof hash));
+    write_text(args, "login_key");
+    write_bin(args, bytes_of(key, sizeof key));
+    return EXIT_OK;
+}
+
 static int users_add(struct cli *cli, int argc, char **argv)
 {
     struct flag flags[WORDS_MAX];
@@ -162,33 +183,86 @@ static int users_add(struct cli *cli, int argc, char **argv)
     if (given.count == 0) {
         return cli_misuse(cli, "what may %s do? see moonkeeper users add --help", argv[0]);
     }
-    uint8_t hash[TOKEN_HASH_BYTES];
     struct buffer token = {0}, args = {0}, result = {0};
     struct why why = {""};
-    if ((exit_code = token_text_make(cli, &token, hash)) == EXIT_OK &&
+    write_map(&args, 4);
+    if ((exit_code = issue_token(cli, &token, &args)) == EXIT_OK &&
         (exit_code = install(cli)) == EXIT_OK) {
-        write_map(&args, 3);
         write_text_field(&args, "name", argv[0]);
-        write_text(&args, "hash");
-        write_bin(&args, bytes_of(hash, sizeof hash));
         write_text(&args, "rights");
         write_rights(&given, &args);
         enum err e = ask(cli, "propose", "add", &args, &result, &why);
-        exit_code = e == ERR_EXISTS
-                        ? cli_fail(cli, e, why.text,
-                                   "moonkeeper users remove NAME, if its token is lost; then this "
-                                   "again")
-                        : client_failed(cli, "propose", e, &why);
+        exit_code = e == ERR_EXISTS ? cli_fail(cli, e, why.text,
+                                               "moonkeeper users rotate NAME for a new token, or "
+                                               "moonkeeper users remove NAME")
+                                    : client_failed(cli, "propose", e, &why);
     }
     if (exit_code == EXIT_OK) {
         print_token(cli, argv[0], buffer_text(&token));
     }
     buffer_close(&token);
+    buffer_close(&args);
     buffer_close(&result);
     return exit_code;
 }
 
 /* ---- the others ----------------------------------------------------------------------------- */
+
+static int rotate_token(const struct cli *cli, const char *name, uint64_t grace_ms)
+{
+    struct buffer token = {0}, args = {0}, result = {0};
+    struct why why = {""};
+    write_map(&args, 4);
+    write_text_field(&args, "name", name);
+    write_u64_field(&args, "grace_ms", grace_ms);
+    int exit_code = issue_token(cli, &token, &args);
+    if (exit_code == EXIT_OK) {
+        enum err e = ask(cli, "propose", "rotate", &args, &result, &why);
+        exit_code = client_failed(cli, "propose", e, &why);
+    }
+    if (exit_code == EXIT_OK) {
+        print_token(cli, name, buffer_text(&token));
+    }
+    buffer_close(&token);
+    buffer_close(&args);
+    buffer_close(&result);
+    return exit_code;
+}
+
+static int users_rotate(struct cli *cli, int argc, char **argv)
+{
+    const char *grace = NULL;
+    const struct flag flags[] = {
+        {"grace", 0, "TIME", "how long the old token stays valid (default: 1h)", &grace, NULL},
+    };
+    const struct usage usage = {
+        .synopsis = "users rotate NAME [--grace TIME]",
+        .about = "Issue and print a new token for NAME. The user keeps its permissions, locks and\n"
+                 "leases. Running commands pick up the new token from their --token-file.\n"
+                 "Use --grace 0 if the old token has leaked.\n"
+                 "\n"
+                 "    moonkeeper users rotate deploy > token.new && mv token.new token",
+        .flags = flags,
+        .flags_count = sizeof flags / sizeof flags[0],
+        .arguments_min = 1,
+        .arguments_max = 1,
+    };
+    int exit_code;
+    uint64_t grace_ms = 0;
+    if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
+        return exit_code;
+    }
+    grace = grace != NULL ? grace : "1h";
+    if (!cli_parse_duration(grace, &grace_ms)) {
+        return cli_misuse(cli, "cannot parse --grace \"%s\": use a time such as 0, 30s or 10m",
+                          grace);
+    }
+    exit_code = rotate_token(cli, argv[0], grace_ms);
+    if (exit_code == EXIT_OK && cli->output == OUTPUT_TABLE && grace_ms > 0) {
+        fprintf(stderr, "The old token stays valid for %s.\n", grace);
+    }
+    return exit_code;
+}
 
 static int users_remove(struct cli *cli, int argc, char **argv)
 {
@@ -320,9 +394,10 @@ int cmd_users(struct cli *cli, int argc, char **argv)
         {"list", "users list", users_list, "", "who there is, and what they may do"},
         {"refresh", "users refresh", users_refresh, "", "your token, with the nodes of today"},
         {"remove", "users remove", users_remove, "NAME", "its token is good for nothing any more"},
+        {"rotate", "users rotate", users_rotate, "NAME [--grace TIME]", "issue a new token"},
     };
     const struct usage usage = {
-        .synopsis = "users add|list|refresh|remove ...",
+        .synopsis = "users add|list|refresh|remove|rotate ...",
         .about = "Who may use the cluster from elsewhere, and what for. On the host of a node, "
                  "root and\n"
                  "the node's own user need no token: that is the way back when tokens are lost.",

@@ -22,7 +22,7 @@ struct retry {
     const struct cli *cli;
     int give_up_fd;
     struct rpc_client *client; /* NULL: not connected */
-    size_t endpoint;           /* where the present one begins in the list */
+    size_t endpoint;           /* Position in the endpoint list, which changes with the token. */
 };
 
 uint64_t retry_now_us(void)
@@ -71,9 +71,22 @@ static void drop(struct retry *s)
 {
     rpc_client_close(s->client);
     s->client = NULL;
-    const char *list = who_endpoints(s->cli);
-    s->endpoint += strcspn(list + s->endpoint, ",");
-    s->endpoint = list[s->endpoint] == ',' ? s->endpoint + 1 : 0;
+    s->endpoint++;
+}
+
+/* Returns the current endpoint, followed by the rest of the list. Wraps around at the end. */
+static const char *current_endpoint(struct retry *s)
+{
+    const char *list = who_endpoints(s->cli), *at = list;
+    for (size_t i = 0; i < s->endpoint; i++) {
+        at = strchr(at, ',');
+        if (at == NULL) {
+            s->endpoint = 0;
+            return list;
+        }
+        at++;
+    }
+    return at;
 }
 
 static uint64_t time_for(uint64_t deadline_us, uint64_t most_us)
@@ -86,7 +99,8 @@ static uint64_t time_for(uint64_t deadline_us, uint64_t most_us)
 static enum err connect_to(struct retry *s, uint64_t deadline_us, struct why *why)
 {
     char text[ADDRESS_TEXT_MAX];
-    const char *at = who_endpoints(s->cli) + s->endpoint;
+    who_reload_token();
+    const char *at = current_endpoint(s);
     snprintf(text, sizeof text, "%.*s", (int)strcspn(at, ","), at);
     enum err e = client_open(s->cli, text, time_for(deadline_us, CONNECT_US), &s->client, why);
     if (e == ERR_OK) {
@@ -105,8 +119,8 @@ struct attempt {
 };
 
 /* *answered: what went wrong is what a node has told. */
-static enum err attempt(struct retry *s, const struct attempt *a, struct buffer *out,
-                        bool *answered, struct why *why)
+static enum err send_request(struct retry *s, const struct attempt *a, struct buffer *out,
+                             bool *answered, struct why *why)
 {
     enum err e = s->client != NULL ? ERR_OK : connect_to(s, a->deadline_us, why);
     struct rpc_outcome outcome = {0};
@@ -121,6 +135,19 @@ static enum err attempt(struct retry *s, const struct attempt *a, struct buffer 
         buffer_add_bytes(out, outcome.result);
     } else if (!*answered || (retry_passes(e) && !(a->may_find_nothing && e == ERR_TIMEOUT))) {
         drop(s); /* this was no answer of the cluster, or another node may have a better one */
+    }
+    return e;
+}
+
+/* A connection loses its access when its token is rotated out. Logs in again in that case. */
+static enum err attempt(struct retry *s, const struct attempt *a, struct buffer *out,
+                        bool *answered, struct why *why)
+{
+    enum err e = send_request(s, a, out, answered, why);
+    if (e == ERR_DENIED && s->client != NULL && who_has_token_file()) {
+        rpc_client_close(s->client);
+        s->client = NULL;
+        e = send_request(s, a, out, answered, why);
     }
     return e;
 }

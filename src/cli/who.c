@@ -1,8 +1,10 @@
 #include "cli/who.h"
 
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/socket.h>
+#include <sys/stat.h>
 #include <sys/un.h>
 #include <unistd.h>
 
@@ -27,41 +29,90 @@ static char *text_of(struct bytes from)
     return copy;
 }
 
+/* The token of this process. Every struct cli points into it, so a reload updates it in place. */
+static struct {
+    char text[TOKEN_BYTES_MAX + 1];
+    char *nodes;
+    struct tls_hashes keys;
+    char *file; /* NULL unless the token came from a regular file */
+} token;
+
+/* Replaces the token, or leaves it unchanged on error. Errors: INVALID. */
+static enum err set_token(struct bytes text, struct why *why)
+{
+    struct tls_hashes keys = {{0}};
+    while (text.size > 0 && strchr(" \n\r\t", text.data[text.size - 1]) != NULL) {
+        text.size--;
+    }
+    if (text.size == 0 || text.size > TOKEN_BYTES_MAX) {
+        return err_why(why, ERR_INVALID, "it is %s", text.size == 0 ? "empty" : "too long");
+    }
+    char *list = text_of(token_keys(text));
+    enum err e = *list != 0 ? tls_hashes_add(&keys, list, why) : ERR_OK;
+    free(list);
+    if (e == ERR_OK && keys.all.size == 0 && token.keys.all.size > 0) {
+        /* A partially written file must not turn off TLS. */
+        e = err_why(why, ERR_INVALID, "it has no node keys");
+    }
+    if (e != ERR_OK) {
+        tls_hashes_close(&keys);
+        return e;
+    }
+    memcpy(token.text, text.data, text.size);
+    token.text[text.size] = 0;
+    free(token.nodes);
+    token.nodes = text_of(token_nodes(text));
+    tls_hashes_close(&token.keys);
+    token.keys = keys;
+    return ERR_OK;
+}
+
+static enum err load_token(const char *file, struct why *why)
+{
+    struct buffer text = {0};
+    enum err e = read_file(file, TOKEN_BYTES_MAX, &text, why);
+    e = e != ERR_OK ? e : set_token(buffer_bytes(&text), why);
+    buffer_close(&text);
+    return e;
+}
+
 int who_read_token(struct cli *cli, const char *file)
 {
-    static struct buffer token; /* these three: until the end */
-    static struct tls_hashes trusted;
-    static char *keys;
     const char *text = cli_environment("token");
     struct why why = {""};
-    if (token.size == 0 && text != NULL && file == NULL) {
-        buffer_add_bytes(&token, bytes_of_string(text));
-    } else if (token.size == 0 && file != NULL) {
-        enum err e = read_file(file, TOKEN_BYTES_MAX, &token, &why);
+    struct stat status;
+    if (token.text[0] == 0 && (file != NULL || text != NULL)) {
+        enum err e = file != NULL ? load_token(file, &why) : set_token(bytes_of_string(text), &why);
+        if (e == ERR_INVALID) {
+            return cli_misuse(cli, "cannot use the token in %s: %s",
+                              file != NULL ? file : "MOONKEEPER_TOKEN", why.text);
+        }
         if (e != ERR_OK) {
             return cli_fail(cli, e, why.text, NULL);
         }
-    }
-    while (token.size > 0 && strchr(" \n\r\t", token.data[token.size - 1]) != NULL) {
-        token.size--;
-    }
-    if (token.size == 0) {
-        return file == NULL ? EXIT_OK
-                            : cli_misuse(cli, "%s is empty; --token-file has a token", file);
-    }
-    cli->token = buffer_text(&token);
-    struct bytes known = token_keys(buffer_bytes(&token));
-    if (cli->trusted != NULL || known.size == 0) {
-        return EXIT_OK;
-    }
-    if (keys == NULL) {
-        keys = text_of(known);
-        if (tls_hashes_add(&trusted, keys, &why) != ERR_OK) {
-            return cli_misuse(cli, "the keys in the token: %s", why.text);
+        if (file != NULL && stat(file, &status) == 0 && S_ISREG(status.st_mode)) {
+            token.file = alloc_string(file);
         }
     }
-    cli->trusted = &trusted;
+    if (token.text[0] != 0) {
+        cli->token = token.text;
+    }
+    if (cli->trusted == NULL && token.keys.all.size > 0) {
+        cli->trusted = &token.keys;
+    }
     return EXIT_OK;
+}
+
+bool who_has_token_file(void)
+{
+    return token.file != NULL;
+}
+
+void who_reload_token(void)
+{
+    if (token.file != NULL) {
+        (void)load_token(token.file, NULL);
+    }
 }
 
 /* ---- the node of this host ------------------------------------------------------------------ */
@@ -104,13 +155,11 @@ static const char *find_socket(void)
 
 const char *who_endpoints(const struct cli *cli)
 {
-    static char *nodes; /* until the end */
     if (cli->endpoints != NULL) {
         return cli->endpoints;
     }
     if (cli->token != NULL) {
-        nodes = nodes != NULL ? nodes : text_of(token_nodes(bytes_of_string(cli->token)));
-        return *nodes != 0 ? nodes : CLIENT_DEFAULT_ENDPOINT;
+        return *token.nodes != 0 ? token.nodes : CLIENT_DEFAULT_ENDPOINT;
     }
     return *find_socket() != 0 ? find_socket() : CLIENT_DEFAULT_ENDPOINT;
 }

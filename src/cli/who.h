@@ -11,6 +11,11 @@
 /* From MOONKEEPER_TOKEN, or the file of --token-file, into cli->token and, unless --keys has named
  * others, cli->trusted. Returns the exit code; what is wrong is reported. */
 int who_read_token(struct cli *cli, const char *file);
+/* Returns true if the token came from a file that can be reread, as opposed to a pipe. */
+bool who_has_token_file(void);
+/* Rereads the token file. Keeps the current token if the file is missing or invalid. Invalidates
+ * an endpoint list that who_endpoints() took from the token. */
+void who_reload_token(void);
 /* Of --endpoints; of the token; the socket; else that of `moonkeeper dev`. */
 const char *who_endpoints(const struct cli *cli);
 /* For a connection to this address: --keys or those of the token; else, for who may use the socket

@@ -1,9 +1,11 @@
 #include "daemon/access.h"
 
+#include <string.h>
 #include <xxhash.h>
 
 #include "rights/token.h"
 #include "wire/http_page.h"
+#include "wire/reader.h"
 
 _Static_assert((int)RPC_MARK_BYTES == (int)TOKEN_HASH_BYTES,
                "connections are marked with hashes of tokens");
@@ -17,14 +19,48 @@ void daemon_access_refused(struct daemon_access *a, const char *client)
     }
 }
 
-enum err daemon_access_log_in(struct daemon_access *a, struct rpc_call *call, struct bytes token,
-                              struct user *out, struct why *why)
+static enum err check_signature(struct daemon_access *a, struct rpc_call *call,
+                                struct reader *params, struct user *out, struct why *why)
+{
+    struct login_proof proof;
+    struct bytes key = read_bin(params, sizeof proof.key);
+    struct bytes signature = read_bin(params, sizeof proof.signature);
+    if (reader_end(params) != ERR_OK || key.size != sizeof proof.key ||
+        signature.size != sizeof proof.signature) {
+        return err_why(why, ERR_INVALID, "cannot log in: malformed public key or signature");
+    }
+    memcpy(proof.key, key.data, key.size);
+    memcpy(proof.signature, signature.data, signature.size);
+    enum err e = node_find_login_key(a->node, key, out, why);
+    if (e == ERR_OK && !rpc_call_verify_login(call, &proof)) {
+        return err_why(why, ERR_DENIED,
+                       "cannot log in: the signature is not valid for this TLS session");
+    }
+    return e;
+}
+
+static enum err check_credentials(struct daemon_access *a, struct rpc_call *call,
+                                  struct bytes params, struct user *out, struct why *why)
 {
     uint8_t hash[TOKEN_HASH_BYTES];
+    struct reader r = reader_of(params);
+    if (read_array(&r) == 2) {
+        return check_signature(a, call, &r, out, why);
+    }
+    struct bytes token = read_str_or_bin(&r, SIZE_MAX);
+    if (reader_end(&r) != ERR_OK) {
+        return err_why(why, ERR_INVALID, "login takes a token, or a public key and a signature");
+    }
     token_hash(token, hash);
-    enum err e = node_find_user(a->node, hash, out, why);
+    return node_find_user(a->node, hash, out, why);
+}
+
+enum err daemon_access_log_in(struct daemon_access *a, struct rpc_call *call, struct bytes params,
+                              struct user *out, struct why *why)
+{
+    enum err e = check_credentials(a, call, params, out, why);
     if (e == ERR_OK) {
-        rpc_call_set_mark(call, hash);
+        rpc_call_set_mark(call, out->token.data);
     } else if (e == ERR_DENIED) {
         daemon_access_refused(a, rpc_call_client(call));
     }

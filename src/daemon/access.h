@@ -49,8 +49,9 @@ bool daemon_access_is_same(struct daemon_access *a, struct http_call *call,
 /* Somebody was refused for a token that is not known. Who tries many does not fill the log, and no
  * token is ever in it. */
 void daemon_access_refused(struct daemon_access *a, const char *client);
-/* The connection of this call is the user's whose token it is. Errors: as above. */
-enum err daemon_access_log_in(struct daemon_access *a, struct rpc_call *call, struct bytes token,
+/* Authenticates the call's connection. params is [token] or [public key, signature] (net/login.h).
+ * Errors: INVALID, DENIED, those of node_find_user(). */
+enum err daemon_access_log_in(struct daemon_access *a, struct rpc_call *call, struct bytes params,
                               struct user *out, struct why *why);
 
 #endif

@@ -2,12 +2,12 @@
 
 #include <string.h>
 
-#include "wire/reader.h"
 #include "wire/writer.h"
 
 const struct node_method daemon_methods[] = {
-    {"login", NULL, "token", "{user, rights}",
-     "what follows on this connection is asked by the user whose token it is", NULL, 0},
+    {"login", NULL, "token; or public key, signature", "{user, rights}",
+     "authenticate this connection with a bearer token, or with a signature of the TLS session",
+     NULL, 0},
     {"reload", "admin", "", "{apps, restart}", "load the scripts of this node anew", NULL, 0},
     {0},
 };
@@ -39,14 +39,9 @@ static void refuse(struct rpc_call *call, enum err e, const char *message)
 
 static void log_in(struct daemon_clients *c, struct rpc_call *call, struct bytes params)
 {
-    struct reader r = reader_of(params);
     struct user user = {0};
     struct why why = {""};
-    read_array_of(&r, 1);
-    struct bytes token = read_str_or_bin(&r, SIZE_MAX);
-    enum err e = reader_end(&r) == ERR_OK
-                     ? daemon_access_log_in(c->access, call, token, &user, &why)
-                     : err_why(&why, ERR_INVALID, "login takes a token");
+    enum err e = daemon_access_log_in(c->access, call, params, &user, &why);
     if (e != ERR_OK) {
         refuse(call, e, why.text);
         return;

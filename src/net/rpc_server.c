@@ -143,6 +143,16 @@ bool rpc_call_is_of_owner(struct rpc_call *call)
     return c->is_of_owner;
 }
 
+bool rpc_call_verify_login(struct rpc_call *call, const struct login_proof *proof)
+{
+    struct rpc_connection *c = call->connection;
+    if (c->stream.tls == NULL || c->login_checked) {
+        return false;
+    }
+    c->login_checked = true;
+    return login_verify(c->stream.tls, proof);
+}
+
 bool rpc_call_key(const struct rpc_call *call, uint8_t out[TLS_HASH_BYTES])
 {
     const struct tls_stream *s = call->connection->stream.tls;

@@ -14,6 +14,7 @@
 #include "base/err.h"
 #include "base/log.h"
 #include "net/address.h"
+#include "net/login.h"
 #include "net/tls.h"
 #include "os/loop.h"
 
@@ -88,6 +89,9 @@ void rpc_call_on_disconnect(struct rpc_call *call, void (*cb)(void *ctx, struct 
 bool rpc_call_notify(struct rpc_call *call, struct bytes method, struct bytes params);
 /* Is the client a process of root or of this node's own user, on this machine? (net/peer_user.h) */
 bool rpc_call_is_of_owner(struct rpc_call *call);
+/* Verifies a login proof against the connection's TLS session. Returns false without TLS. Only one
+ * signature is checked per connection, because each check occupies the event loop. */
+bool rpc_call_verify_login(struct rpc_call *call, const struct login_proof *proof);
 /* The hash of the key that the client has proved to hold. False: it showed none. */
 bool rpc_call_key(const struct rpc_call *call, uint8_t out[TLS_HASH_BYTES]);
 /* A mark that the server's owner has put on the connection, such as its user. NULL: none. */

@@ -38,6 +38,7 @@ struct rpc_connection {
     char *client; /* text of from, made when asked for */
 
     struct stream stream;
+    bool login_checked;            /* A login signature was checked, successfully or not. */
     bool knows_owner, is_of_owner; /* whose process the client is, once it was asked for */
     bool has_mark;
     uint8_t mark[RPC_MARK_BYTES];

@@ -82,7 +82,7 @@ static enum err run_command(struct node *n, struct raft_pos pos, const struct en
     struct entry_origin origin;
     command.payload = entry_command(e->payload, &origin);
     command.fence = origin.fence;
-    command.user = origin.user;
+    command.user = origin.is_admin ? (struct bytes){0} : origin.user;
     if (command.fence != 0 && command.fence != n->apply.scope_index) {
         return err_why(why, ERR_FENCED, "the fencing token is not that of the newest leadership");
     }
@@ -90,6 +90,9 @@ static enum err run_command(struct node *n, struct raft_pos pos, const struct en
     enum err err = machines_apply(n->machines, &command, &n->apply.result, why);
     state_compare_changed(n, e->machine, before);
     users_machine_changed(n, e->machine);
+    if (err == ERR_OK) {
+        users_log_change(n, &command, origin.user);
+    }
     machine_timers_applied(n, &command, err, why);
     return err;
 }

@@ -133,7 +133,10 @@ static void call_propose(const struct call *c, struct params *p)
         return;
     }
     struct buffer payload = {0};
-    const struct entry_origin origin = {.fence = o.fence, .user = user_name(c)};
+    const struct user *user = c->caller->user != NULL ? c->caller->user : &user_owner;
+    const struct entry_origin origin = {.fence = o.fence,
+                                        .user = user->name,
+                                        .is_admin = user_has(user, "admin", (struct bytes){0})};
     entry_begin_command(&origin, &payload);
     write_array(&payload, 2);
     write_str(&payload, command);
@@ -681,6 +684,20 @@ static enum err may_call(const struct call *c, struct why *why)
     return user_require(c->caller->user, right, (struct bytes){0}, why);
 }
 
+/* Records which client requested an administrative method. The resulting log entries, such as
+ * membership changes, are created by the leader and carry no user name. */
+static void log_admin_request(const struct call *c, struct params p)
+{
+    const struct node_method *m = c->method;
+    if (c->caller->user == NULL || m->right == NULL || strcmp(m->right, "admin") != 0) {
+        return;
+    }
+    bool names_member = strncmp(m->name, "members_", strlen("members_")) == 0;
+    struct bytes member = names_member ? params_text(&p, MEMBER_NAME_MAX) : bytes_of_string("");
+    log_info(c->n->ports.log, "administrative request", log_text("method", m->name),
+             log_raw("member", member), users_log_actor(c->caller->user->name));
+}
+
 void node_call_from(struct node *n, struct bytes method, struct bytes params,
                     const struct node_caller *caller)
 {
@@ -699,6 +716,7 @@ void node_call_from(struct node *n, struct bytes method, struct bytes params,
     } else if (*c.method->params == 0 && !params_end(&p)) {
         refuse(&c, NULL);
     } else {
+        log_admin_request(&c, p);
         c.method->call(&c, &p);
     }
 }

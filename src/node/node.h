@@ -218,6 +218,9 @@ void node_drained(struct node *n);
  * Errors: DENIED (there is none); BUSY (this node has just started); those of machines_query(). */
 enum err node_find_user(struct node *n, const uint8_t token_hash[32], struct user *out,
                         struct why *why);
+/* Like node_find_user(), but by the token's public login key (net/login.h). The caller must verify
+ * that the client holds the private key. */
+enum err node_find_login_key(struct node *n, struct bytes key, struct user *out, struct why *why);
 /* A number that changes whenever users may have changed. While it is the same, the result of an
  * earlier node_find_user() still holds. */
 uint64_t node_users_changes(const struct node *n);

@@ -12,8 +12,10 @@
 
 enum { PAGES_MAX = 64 };
 
+/* One valid token. A user has two during the grace period of a rotation. */
 struct known_user {
     uint8_t hash[TOKEN_HASH_BYTES];
+    struct bytes login_key; /* Public key (net/login.h); empty for a bearer-only token. */
     struct user user;
 };
 
@@ -61,19 +63,48 @@ static struct bytes text_of(struct bytes encoded)
     return read_str_or_bin(&r, SIZE_MAX);
 }
 
+struct log_field users_log_actor(struct bytes name)
+{
+    return name.size > 0 ? log_raw("by", name) : log_text("by", "(host)");
+}
+
+void users_log_change(struct node *n, const struct machine_command *command, struct bytes actor)
+{
+    if (!bytes_is(command->machine, RIGHTS_USERS_MACHINE)) {
+        return;
+    }
+    struct bytes change = text_of(view_at(command->payload, 0));
+    struct bytes name = text_of(view_get(buffer_bytes(&n->apply.result), "name"));
+    if (name.size > 0) {
+        log_info(
+            n->ports.log, "user changed",
+            log_raw("change", bytes_is(change, "wake") ? bytes_of_string("grace_ended") : change),
+            log_raw("user", name), users_log_actor(actor), log_u64("index", command->at.index));
+    }
+}
+
+static void add_token(struct users *u, struct user user, struct bytes token)
+{
+    struct bytes hash = text_of(view_get(token, "hash"));
+    if (hash.size == TOKEN_HASH_BYTES) {
+        struct known_user *known = &u->all[u->count++];
+        *known =
+            (struct known_user){.login_key = text_of(view_get(token, "login_key")), .user = user};
+        memcpy(known->hash, hash.data, hash.size);
+    }
+}
+
 static void take_page(struct users *u, struct bytes page)
 {
     struct reader r = reader_of(view_get(page, "users"));
     uint32_t count = read_array(&r);
-    u->all = alloc_resize(u->all, u->count + count + 1, sizeof *u->all);
+    u->all = alloc_resize(u->all, u->count + 2 * count + 1, sizeof *u->all);
     for (uint32_t i = 0; i < count; i++) {
-        struct bytes row = read_raw(&r), hash = text_of(view_get(row, "hash"));
-        if (hash.size == TOKEN_HASH_BYTES) {
-            struct known_user *known = &u->all[u->count++];
-            memcpy(known->hash, hash.data, hash.size);
-            known->user = (struct user){.name = text_of(view_get(row, "name")),
-                                        .rights = view_get(row, "rights")};
-        }
+        struct bytes row = read_raw(&r);
+        const struct user user = {.name = text_of(view_get(row, "name")),
+                                  .rights = view_get(row, "rights")};
+        add_token(u, user, view_get(row, "token"));
+        add_token(u, user, view_get(row, "old_token"));
     }
 }
 
@@ -111,8 +142,25 @@ static bool knows_all(const struct node *n)
            raft_term_at(n->raft, n->apply.last_applied) == raft_current_term(n->raft);
 }
 
-enum err node_find_user(struct node *n, const uint8_t token_hash[32], struct user *out,
-                        struct why *why)
+typedef bool user_match_fn(const struct known_user *known, struct bytes wanted);
+
+static bool has_hash(const struct known_user *known, struct bytes hash)
+{
+    return token_hash_equal(known->hash, hash.data);
+}
+
+static bool has_login_key(const struct known_user *known, struct bytes key)
+{
+    return key.size > 0 && bytes_equal(known->login_key, key);
+}
+
+static bool has_name(const struct known_user *known, struct bytes name)
+{
+    return bytes_equal(known->user.name, name);
+}
+
+static enum err find_user(struct node *n, user_match_fn *matches, struct bytes wanted,
+                          struct user *out, struct why *why)
 {
     enum err e = ERR_OK;
     if (!n->users.is_current) {
@@ -122,7 +170,7 @@ enum err node_find_user(struct node *n, const uint8_t token_hash[32], struct use
     }
     const struct known_user *found = NULL;
     for (uint32_t i = 0; i < n->users.count; i++) { /* all of them, whichever it is */
-        if (token_hash_equal(n->users.all[i].hash, token_hash)) {
+        if (matches(&n->users.all[i], wanted)) {
             found = &n->users.all[i];
         }
     }
@@ -136,6 +184,24 @@ enum err node_find_user(struct node *n, const uint8_t token_hash[32], struct use
                     "whose token this is the node cannot tell yet: it has heard of no leader, or "
                     "is catching up with it");
     }
+    return e;
+}
+
+enum err node_find_user(struct node *n, const uint8_t token_hash[32], struct user *out,
+                        struct why *why)
+{
+    return find_user(n, has_hash, bytes_of(token_hash, TOKEN_HASH_BYTES), out, why);
+}
+
+enum err node_find_login_key(struct node *n, struct bytes key, struct user *out, struct why *why)
+{
+    return find_user(n, has_login_key, key, out, why);
+}
+
+enum err users_find_by_name(struct node *n, struct bytes name, struct user *out, struct why *why)
+{
+    enum err e = find_user(n, has_name, name, out, why);
+    out->token = (struct bytes){0}; /* the identity must outlast a token rotation */
     return e;
 }
 

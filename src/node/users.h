@@ -4,10 +4,12 @@
 #define MK_NODE_USERS_H
 
 #include "base/bytes.h"
+#include "base/log.h"
 #include "rights/rights.h"
 
 struct node;
 struct known_user;
+struct machine_command;
 
 struct users {
     bool is_current;
@@ -24,5 +26,13 @@ enum err users_may_still_ask(struct node *n, struct bytes id, const struct machi
                              struct why *why);
 /* This machine's state has changed; empty: perhaps that of each. */
 void users_machine_changed(struct node *n, struct bytes machine);
+/* Returns the log field that names the user responsible for a change. An empty name stands for a
+ * member's host or a script. */
+struct log_field users_log_actor(struct bytes name);
+/* Logs a successfully applied command if it belongs to the users state machine. */
+void users_log_change(struct node *n, const struct machine_command *command, struct bytes actor);
+/* Finds a user by name. out is valid until the user table changes.
+ * Errors: as node_find_user(). */
+enum err users_find_by_name(struct node *n, struct bytes name, struct user *out, struct why *why);
 
 #endif

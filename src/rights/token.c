@@ -32,9 +32,15 @@ static struct bytes before(struct bytes text, char mark, struct bytes *rest)
     return bytes_of(text.data, size);
 }
 
+struct bytes token_secret(struct bytes text)
+{
+    struct bytes rest;
+    return before(text, '@', &rest);
+}
+
 void token_hash(struct bytes text, uint8_t out[TOKEN_HASH_BYTES])
 {
-    struct bytes rest, secret = before(text, '@', &rest);
+    struct bytes secret = token_secret(text);
     SHA2_CTX sha;
     SHA256Init(&sha);
     SHA256Update(&sha, secret.data, secret.size);

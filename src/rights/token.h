@@ -20,6 +20,8 @@ enum {
 
 /* "mk_", and 43 letters, digits, '-' and '_'. */
 void token_make(const uint8_t random[TOKEN_RANDOM_BYTES], char out[TOKEN_SECRET_MAX]);
+/* Returns the secret part of a token, borrowed from text. */
+struct bytes token_secret(struct bytes text);
 /* SHA-256 of the secret: 256 random bits need nothing slower. */
 void token_hash(struct bytes text, uint8_t out[TOKEN_HASH_BYTES]);
 /* The addresses, and the keys; empty if there are none. */

@@ -94,7 +94,7 @@ void entry_begin_command(const struct entry_origin *origin, struct buffer *out)
 {
     bool has_user = origin->user.size > 0;
     if (has_user || origin->fence != 0) {
-        write_array(out, 2u + has_user);
+        write_array(out, has_user ? 4 : 2);
         write_u64(out, origin->fence);
     }
 }
@@ -103,6 +103,7 @@ void entry_end_command(const struct entry_origin *origin, struct buffer *out)
 {
     if (origin->user.size > 0) {
         write_str(out, origin->user);
+        write_bool(out, origin->is_admin);
     }
 }
 
@@ -111,13 +112,14 @@ struct bytes entry_command(struct bytes payload, struct entry_origin *out)
     *out = (struct entry_origin){0};
     struct reader r = reader_of(payload);
     uint32_t count = read_array(&r);
-    if (count < 2 || count > 3 || reader_peek(&r) != WIRE_UINT) {
+    if ((count != 2 && count != 4) || reader_peek(&r) != WIRE_UINT) {
         return payload;
     }
     out->fence = read_u64(&r);
     struct bytes command = read_raw(&r);
-    if (count == 3) {
+    if (count == 4) {
         out->user = read_str_or_bin(&r, SIZE_MAX);
+        out->is_admin = read_bool(&r);
     }
     return command;
 }

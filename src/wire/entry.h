@@ -50,10 +50,11 @@ enum err entry_decode(struct bytes body, struct entry *out);
 /* Under what a command was proposed. */
 struct entry_origin {
     uint64_t fence;    /* a fencing token; 0: none */
-    struct bytes user; /* who could do it, but not everything; empty: an admin, a script, anybody */
+    struct bytes user; /* Name of the proposing user; empty if no token was used. */
+    bool is_admin;     /* The name is for auditing only: state machines do not see it. */
 };
-/* The payload of an ENTRY_COMMAND: [cmd, args], or [fence, [cmd, args]], or
- * [fence, [cmd, args], user]. The caller writes [cmd, args] in between. */
+/* Encode the payload of an ENTRY_COMMAND: [cmd, args], [fence, [cmd, args]] or
+ * [fence, [cmd, args], user, is_admin]. The caller writes [cmd, args] between the two calls. */
 void entry_begin_command(const struct entry_origin *origin, struct buffer *out);
 void entry_end_command(const struct entry_origin *origin, struct buffer *out);
 /* [cmd, args] of it. */

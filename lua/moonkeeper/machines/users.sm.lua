@@ -1,10 +1,13 @@
--- Who may use the cluster, and what for. `moonkeeper users add` installs it when it is first used.
+-- Users and their permissions. Installed by the first `moonkeeper users add`.
 --
---   st.users[name]   { hash, rights, added_ms }
---   st.count         how many there are
+--   st.users[name]        { token, rights, added_ms }
+--   st.count              number of users
+--   st.old_tokens[name]   { token, deadline }: a rotated token during its grace period
+--   st.deadlines[key]     user names, ordered by the deadline of their old token (elapsed time)
 --
--- hash: SHA-256 of the user's token, which is nowhere in the cluster. rights: texts that the nodes
--- understand (src/rights/rights.h); what one does not know gives nothing there.
+-- A token is stored as { hash, login_key }: its SHA-256 and its public key (src/net/login.h).
+-- Neither is sufficient to authenticate. Permissions are defined in src/rights/rights.h; unknown
+-- ones grant nothing.
 --
 -- Once it was in a release it does not change any more, not even in a comment: a new version does.
 
@@ -12,7 +15,8 @@ local error, type = error, type
 local format, only = string.format, mk.only
 
 local USERS_MAX, PAGE = 1000, 100
-local NAME_BYTES_MAX, HASH_BYTES = 64, 32
+local NAME_BYTES_MAX, HASH_BYTES, KEY_BYTES = 64, 32, 32
+local GRACE_MS_MAX = 366 * 24 * 3600 * 1000
 local RIGHTS_MAX, RIGHTS_BYTES_MAX = 64, 4096 -- of one user
 
 local function reject(message)
@@ -41,22 +45,49 @@ local function check_rights(rights)
   end
 end
 
--- { name =, hash =, rights = { "write a/", ... } }
-local function add(st, args, meta)
-  only(args, "name hash rights")
-  local name, hash = args.name, args.hash
-  check_name(name)
-  check_rights(args.rights)
+-- Without a login key, the token works only as a bearer token.
+local function read_token(args)
+  local hash, key = args.hash, args.login_key
   if type(hash) ~= "string" or #hash ~= HASH_BYTES then
     reject(format("hash must have %d bytes", HASH_BYTES))
   end
+  if key ~= nil and (type(key) ~= "string" or #key ~= KEY_BYTES) then
+    reject(format("login_key must have %d bytes", KEY_BYTES))
+  end
+  return { hash = hash, login_key = key }
+end
+
+local function require_user(st, name)
+  check_name(name)
+  return st.users[name] or error({ code = "not_found", message = format("there is no user %s", name) })
+end
+
+local function deadline_key(deadline, name)
+  return format("%016x%s", deadline, name)
+end
+
+local function revoke_old_token(st, name)
+  local old = st.old_tokens[name]
+  if old then
+    st.deadlines[deadline_key(old[2], name)] = nil
+    st.old_tokens[name] = nil
+  end
+end
+
+-- { name =, hash =, login_key =, rights = { "write a/", ... } }
+local function add(st, args, meta)
+  only(args, "name hash login_key rights")
+  local name = args.name
+  check_name(name)
+  check_rights(args.rights)
+  local token = read_token(args)
   if st.users[name] then
     error({ code = "exists", message = format("there is a user %s already", name) })
   end
   if st.count >= USERS_MAX then
     reject(format("there are %d users, and no room for more", USERS_MAX))
   end
-  st.users[name] = { hash, args.rights, meta.wall_ms }
+  st.users[name] = { token, args.rights, meta.wall_ms }
   st.count = st.count + 1
   return { name = name }
 end
@@ -64,13 +95,53 @@ end
 -- { name = }
 local function remove(st, args)
   only(args, "name")
-  check_name(args.name)
-  if not st.users[args.name] then
-    error({ code = "not_found", message = format("there is no user %s", args.name) })
-  end
+  require_user(st, args.name)
+  revoke_old_token(st, args.name)
   st.users[args.name] = nil
   st.count = st.count - 1
   return { name = args.name }
+end
+
+-- { name =, hash =, login_key =, grace_ms = }: replaces the user's token. The replaced token stays
+-- valid for grace_ms. A token left from an earlier rotation is revoked immediately.
+local function rotate(st, args, meta)
+  only(args, "name hash login_key grace_ms")
+  local name, grace_ms = args.name, args.grace_ms
+  local user, token = require_user(st, name), read_token(args)
+  if math.type(grace_ms) ~= "integer" or grace_ms < 0 or grace_ms > GRACE_MS_MAX then
+    reject("cannot rotate the token: the grace period must be between 0 and 366 days")
+  end
+  revoke_old_token(st, name)
+  if grace_ms > 0 then
+    local deadline = meta.elapsed_ms + grace_ms
+    st.old_tokens[name] = { mk.copy(user[1]), deadline }
+    st.deadlines[deadline_key(deadline, name)] = name
+  end
+  user[1] = token
+  return { name = name }
+end
+
+local function next_to_expire(st)
+  local step, deadlines, start = mk.range(st.deadlines, "")
+  local _, name = step(deadlines, start)
+  return name
+end
+
+-- Returns the time in milliseconds until the next grace period ends, or nil.
+local function wake(st, meta)
+  local name = next_to_expire(st)
+  return name and st.old_tokens[name][2] - meta.elapsed_ms
+end
+
+-- Revokes one token whose grace period has ended. Proposed by the leader when wake() is due.
+local function expire(st, _, meta)
+  local left_ms = wake(st, meta)
+  if not left_ms or left_ms > 0 then
+    return {}
+  end
+  local name = next_to_expire(st)
+  revoke_old_token(st, name)
+  return { name = name }
 end
 
 -- { after =, hashes = }: a page of users in the order of their names. `next` is there when there are more:
@@ -87,9 +158,12 @@ local function list(st, args)
         return { users = users, next = users[count].name }
       end
       count = count + 1
-      users[count] = {
-        name = name, hash = args.hashes and user[1] or nil, rights = mk.copy(user[2]), added_ms = user[3],
-      }
+      local row = { name = name, rights = mk.copy(user[2]), added_ms = user[3] }
+      if args.hashes then
+        local old = st.old_tokens[name]
+        row.token, row.old_token = mk.copy(user[1]), old and mk.copy(old[1])
+      end
+      users[count] = row
     end
   end
   return { users = users }
@@ -99,8 +173,9 @@ return {
   name = "mk.users",
   version = 1,
   init = function(st)
-    st.users, st.count = {}, 0
+    st.users, st.count, st.old_tokens, st.deadlines = {}, 0, {}, {}
   end,
-  apply = { add = add, remove = remove },
+  apply = { add = add, remove = remove, rotate = rotate, wake = expire },
   query = { list = list },
+  wake = wake,
 }

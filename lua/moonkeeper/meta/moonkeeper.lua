@@ -27,7 +27,7 @@ local mk = {}
 ---@field sm string? the machine it is for
 ---@field cmd string?
 ---@field args any
----@field user string? whose token was shown, unless that one is an admin
+---@field user string? name of the user who proposed the command, if a token was used
 ---@field size integer
 ---@field id string the same on every node and after every restart
 ---@field result any while it is in the recent ring
