@@ -174,8 +174,7 @@ static const char *advice(const struct cli *cli, enum err e, const char *method)
     }
 }
 
-/* Takes the next of "a:1,b:2" off *rest. False: there is none. */
-static bool next_endpoint(const char **rest, char address[ADDRESS_TEXT_MAX])
+bool client_next_endpoint(const char **rest, char address[ADDRESS_TEXT_MAX])
 {
     size_t size = strcspn(*rest, ",");
     snprintf(address, ADDRESS_TEXT_MAX, "%.*s", (int)size, *rest);
@@ -190,7 +189,7 @@ int client_check_endpoints(const struct cli *cli)
         char address[ADDRESS_TEXT_MAX];
         struct address parsed;
         struct why why = {""};
-        if (!next_endpoint(&rest, address)) {
+        if (!client_next_endpoint(&rest, address)) {
             return cli_misuse(cli,
                               "--endpoints is \"%s\"; it must be HOST:PORT, or several separated "
                               "by commas",
@@ -234,7 +233,8 @@ static enum err try_each(const struct cli *cli, const char *method, struct bytes
     enum err e = ERR_UNREACHABLE, last = ERR_UNREACHABLE;
     unsigned tried = 0;
     char address[ADDRESS_TEXT_MAX];
-    while (may_ask_next(last, method, give_up_us) && *rest != 0 && next_endpoint(&rest, address)) {
+    while (may_ask_next(last, method, give_up_us) && *rest != 0 &&
+           client_next_endpoint(&rest, address)) {
         last = client_ask(cli, address, method, params, cli->timeout_ms * 1000, out, &last_why);
         if (last == ERR_OUTCOME_UNKNOWN || (last == ERR_SHUTDOWN && *lost == ERR_OK)) {
             *lost = last;

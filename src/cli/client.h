@@ -22,6 +22,8 @@ enum err client_open(const struct cli *cli, const char *endpoint, uint64_t timeo
 enum err client_ask(const struct cli *cli, const char *endpoint, const char *method,
                     struct bytes params, uint64_t timeout_us, struct buffer *out, struct why *why);
 
+/* Removes the first endpoint from the comma-separated list *rest. Returns false if it is empty. */
+bool client_next_endpoint(const char **rest, char address[ADDRESS_TEXT_MAX]);
 /* EXIT_OK if --endpoints makes sense; else it is reported. */
 int client_check_endpoints(const struct cli *cli);
 /* A request to the first endpoint that can be reached. A failure is reported on stderr. Returns the

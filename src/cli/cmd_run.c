@@ -15,6 +15,7 @@
 #include "cli/cli.h"
 #include "cli/client.h"
 #include "cli/hold.h"
+#include "cli/member_check.h"
 #include "cli/read_file.h"
 #include "cli/run_proxy.h"
 #include "os/system_entropy.h"
@@ -49,6 +50,7 @@ struct watchdog {
 struct run {
     struct hold hold;
     struct run_proxy *proxy;
+    struct member_check member_check;
     struct watchdog watchdog;
     uint64_t look_us;
     bool has_met; /* a node has answered: there may be leases */
@@ -155,8 +157,9 @@ static enum err look(struct run *r, uint64_t time_us, struct why *why)
     enum err e = retry_call(r->hold.retry, "members", bytes_of(NULL, 0), now_us + time_us, &members,
                             NULL, why);
     if (e == ERR_OK) {
-        if (!run_proxy_set_members(r->proxy, buffer_bytes(&members)) && !r->has_met &&
-            hold_may_talk()) {
+        struct bytes confirmed =
+            member_check_filter(&r->member_check, r->hold.cli, buffer_bytes(&members));
+        if (!run_proxy_set_members(r->proxy, confirmed) && !r->has_met && hold_may_talk()) {
             fprintf(stderr, "moonkeeper: no node has an HTTP address that other hosts reach; set "
                             "http in their configuration, as in http = \"10.0.0.1:7119\"\n");
         }
@@ -383,6 +386,7 @@ int cmd_run(struct cli *cli, int argc, char **argv)
         exit_code = hold_run(&r.hold, argv);
     }
     run_proxy_stop(r.proxy);
+    member_check_close(&r.member_check);
     if (r.watchdog.fd >= 0) {
         close(r.watchdog.fd);
         close(r.watchdog.writer);

@@ -444,6 +444,9 @@ static void await(const struct pair *p, struct pollfd fds[OF_PAIR])
 static bool go_on(struct run_proxy *r, struct pair *p, const struct pollfd fds[OF_PAIR])
 {
     const short readable = POLLIN | POLLHUP | POLLERR;
+    if (!p->ended && find_node(r, &p->node.to) == r->nodes_count) {
+        return recover(r, p); /* a removed member must not receive further bearer tokens */
+    }
     if (!p->ended && p->down.size == 0 && is_better_elsewhere(r, p)) {
         return recover(r, p);
     }

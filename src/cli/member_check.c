@@ -1,0 +1,76 @@
+#include "cli/member_check.h"
+
+#include "cli/client.h"
+#include "cli/retry.h"
+#include "cli/who.h"
+#include "wire/view.h"
+#include "wire/writer.h"
+
+enum { QUERY_TIMEOUT_US = 500000, VALID_US = 10000000 };
+
+static bool lists_key(struct bytes members, struct bytes key)
+{
+    for (uint32_t i = 0; i < view_count(members); i++) {
+        if (bytes_equal(view_get(view_at(members, i), "key"), key)) {
+            return !view_is_nil(key);
+        }
+    }
+    return false;
+}
+
+/* Removes the members whose key is missing from other. */
+static void intersect(struct buffer *members, struct bytes other)
+{
+    struct buffer kept = {0};
+    uint32_t count = 0;
+    for (uint32_t i = 0; i < view_count(buffer_bytes(members)); i++) {
+        struct bytes member = view_at(buffer_bytes(members), i);
+        if (lists_key(other, view_get(member, "key"))) {
+            write_raw(&kept, member);
+            count++;
+        }
+    }
+    buffer_clear(members);
+    write_array(members, count);
+    buffer_add_bytes(members, buffer_bytes(&kept));
+    buffer_close(&kept);
+}
+
+static void intersect_with_endpoints(struct buffer *members, const struct cli *cli)
+{
+    const char *rest = who_endpoints(cli);
+    char endpoint[ADDRESS_TEXT_MAX];
+    while (client_next_endpoint(&rest, endpoint)) {
+        struct buffer other = {0};
+        struct why why = {""};
+        enum err e =
+            client_ask(cli, endpoint, "members", (struct bytes){0}, QUERY_TIMEOUT_US, &other, &why);
+        if (e == ERR_OK && view_count(buffer_bytes(&other)) > 0) {
+            intersect(members, buffer_bytes(&other));
+        }
+        buffer_close(&other);
+    }
+}
+
+struct bytes member_check_filter(struct member_check *check, const struct cli *cli,
+                                 struct bytes members)
+{
+    if (cli->trusted == NULL) {
+        return members;
+    }
+    if (!bytes_equal(members, buffer_bytes(&check->claimed)) ||
+        retry_now_us() >= check->expires_us) {
+        member_check_close(check);
+        buffer_add_bytes(&check->claimed, members);
+        buffer_add_bytes(&check->confirmed, members);
+        intersect_with_endpoints(&check->confirmed, cli);
+        check->expires_us = retry_now_us() + VALID_US;
+    }
+    return buffer_bytes(&check->confirmed);
+}
+
+void member_check_close(struct member_check *check)
+{
+    buffer_close(&check->claimed);
+    buffer_close(&check->confirmed);
+}

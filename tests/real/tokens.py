@@ -1,0 +1,159 @@
+#!/usr/bin/env python3
+"""Token rotation, session-bound login and audit records."""
+import os
+import socket
+import ssl
+import subprocess
+import sys
+import threading
+import unittest
+
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
+import node_log  # noqa: E402
+from cluster import Cluster, wait_until  # noqa: E402
+from command import BINARY, environment, failure, main, moonkeeper  # noqa: E402
+from msgpack_rpc import Client, RpcError, pack, unpack_first  # noqa: E402
+
+SETTINGS = 'secret = "0123456789abcdef", tls = { loopback = true }, tokens = true,'
+
+
+class TokenTest(unittest.TestCase):
+    nodes = 1
+
+    def setUp(self):
+        self.cluster = Cluster(BINARY, n=self.nodes, extra=SETTINGS).__enter__()
+        self.node = self.cluster.wait_settled()
+        self.token_file = os.path.join(self.cluster.folder, "token")
+
+    def tearDown(self):
+        self.cluster.__exit__(*failure(self))
+
+    def cli(self, *args, token=None):
+        """Runs a command as the owner of the node, or with a token. Returns its output."""
+        done = moonkeeper(*args, env={"MOONKEEPER_TOKEN": token} if token else {"MOONKEEPER_DATA_DIR": self.node.data})
+        self.assertEqual(done.returncode, 0, done.stderr)
+        return done.stdout.strip()
+
+    def write_token(self, token):
+        with open(self.token_file, "w") as f:
+            f.write(token)
+
+    def start(self, *args):
+        process = subprocess.Popen([BINARY, *args], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
+                                   env=environment({"MOONKEEPER_TOKEN_FILE": self.token_file}))
+        self.addCleanup(process.__exit__, None, None, None)
+        self.addCleanup(process.terminate)
+        return process
+
+    def can_log_in(self, *credentials):
+        client = Client(f"127.0.0.1:{self.node.client}", tls=True)
+        try:
+            return bool(client.call("login", *credentials))
+        except RpcError as e:
+            self.assertEqual(e.code, "denied")
+            return False
+        finally:
+            client.close()
+
+
+class Rotation(TokenTest):
+    def test_old_token_is_valid_only_during_the_grace_period(self):
+        first = self.cli("users", "add", "app", "--write", "a/")
+        second = self.cli("users", "rotate", "app")
+        for token in first, second:
+            self.cli("kv", "put", "a/1", "x", token=token)
+        third = self.cli("users", "rotate", "app", "--grace", "200ms")
+        self.assertFalse(self.can_log_in(first))
+        wait_until(lambda: not self.can_log_in(second), 20, "the grace period ends")
+        fourth = self.cli("users", "rotate", "app")
+        self.assertTrue(self.can_log_in(third))
+        self.cli("users", "remove", "app")
+        self.cli("users", "add", "app", "--observe")
+        self.assertFalse(self.can_log_in(third) or self.can_log_in(fourth))
+
+    def test_running_commands_reread_the_token_file(self):
+        self.write_token(self.cli("users", "add", "app", "--lock", "l"))
+        holder = self.start("lock", "l", "--ttl", "6s", "--", "sh", "-c", "echo held; read line")
+        watcher = self.start("kv", "watch", "lock/l/", "--from", "1")
+        self.assertEqual(holder.stdout.readline(), "held\n")
+        self.assertIn('"after"', watcher.stdout.readline())
+        self.write_token(self.cli("users", "rotate", "app", "--grace", "0"))
+        wait_until(lambda: "lease_keep" in self.cli("log", self.node.data).split("rotate app")[1], 20,
+                   "the lease is renewed with the new token")
+        holder.communicate("done\n", timeout=20)
+        self.assertEqual(holder.returncode, 0)
+        self.assertIn('"before"', watcher.stdout.readline())
+
+
+class Audit(TokenTest):
+    def test_administrators_are_named(self):
+        token = self.cli("users", "add", "boss", "--admin")
+        self.cli("kv", "put", "marker", "1", token=token)
+        self.cli("users", "add", "marker", "--observe", token=token)
+        self.cli("users", "remove", "marker", token=token)
+        moonkeeper("members", "remove", "n1", env={"MOONKEEPER_TOKEN": token})
+        entries = [line for line in self.cli("log", self.node.data).splitlines() if "marker" in line]
+        self.assertEqual([" boss " in line for line in entries], [True] * 3)
+        self.assertEqual([(x["change"], x["user"], x["by"]) for x in node_log.lines(self.node, "user changed")],
+                         [("add", "boss", "(host)"), ("add", "marker", "boss"), ("remove", "marker", "boss")])
+        request = node_log.lines(self.node, "administrative request")[-1]
+        self.assertEqual((request["method"], request["member"], request["by"]), ("members_remove", "n1", "boss"))
+
+
+class Impostor:
+    """A TLS server that uses a node's key. Records what it receives and replies with respond(data)."""
+
+    def __init__(self, node, respond):
+        key, certificate = os.path.join(node.data, "key.pem"), node.data + ".pem"
+        subprocess.run(["openssl", "req", "-x509", "-new", "-key", key, "-subj", "/CN=x", "-out", certificate], check=True)
+        self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self.context.load_cert_chain(certificate, key)
+        self.listener = socket.create_server(("127.0.0.1", 0))
+        self.address = f"127.0.0.1:{self.listener.getsockname()[1]}"
+        self.respond, self.received = respond, []
+        threading.Thread(target=self.accept, daemon=True).start()
+
+    def accept(self):
+        while True:
+            threading.Thread(target=self.serve, args=self.listener.accept()[:1], daemon=True).start()
+
+    def serve(self, connection):
+        try:
+            with self.context.wrap_socket(connection, server_side=True) as session:
+                while data := session.recv(65536):
+                    self.received.append(data)
+                    session.sendall(self.respond(data))
+        except OSError:
+            pass
+
+
+class RemovedMember(TokenTest):
+    nodes = 3
+
+    def test_receives_no_reusable_secret(self):
+        token = self.cli("users", "add", "boss", "--admin")
+        secret = token.split("@")[0]
+        removed = next(x for x in self.cluster.nodes if x is not self.node)
+        owner = Client(self.node.address())
+        self.addCleanup(owner.close)
+        members = sorted(owner.call("members"), key=lambda m: m["id"] != removed.name)
+        self.cli("members", "remove", removed.name)
+
+        def answer_rpc(data):
+            _, msgid, method, _ = unpack_first(data)[0]
+            return pack([1, msgid, None, members if method == "members" else {"ended": True}])
+
+        http = Impostor(removed, lambda _: b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+        rpc = Impostor(removed, answer_rpc)
+        members[0]["http"] = http.address
+        status = self.cli("run", "-e", f"{rpc.address},127.0.0.1:{self.node.client}", "--", "curl", "-sS",
+                          "-H", f"Authorization: Bearer {secret}", "http://{http}/status", token=token)
+        self.assertNotIn(secret.encode(), b"".join(rpc.received + http.received))
+        self.assertIn("commit_index", status)
+        _, _, method, credentials = unpack_first(rpc.received[0])[0]
+        self.assertEqual(method, "login")
+        self.assertFalse(self.can_log_in(*credentials))
+
+
+if __name__ == "__main__":
+    main()
