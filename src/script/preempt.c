@@ -72,6 +72,13 @@ static void raise_killed(struct task *task, lua_State *L, lua_Hook hook)
     lua_error(L);
 }
 
+static bool must_kill(const struct task *task, uint64_t used_us)
+{
+    const struct script_limits *limits = &task->app->host->options.limits;
+    bool over = used_us >= (task->closing ? limits->budget_us / 5 : limits->budget_us);
+    return over || (task->kill_asked && !task->closing);
+}
+
 static void on_count(lua_State *L, lua_Debug *ar)
 {
     (void)ar;
@@ -93,8 +100,7 @@ static void on_count(lua_State *L, lua_Debug *ar)
     const struct script_limits *limits = &host->options.limits;
     uint64_t used_us = preempt_used_us(task);
     bool can_yield = task->blocked == 0 && lua_isyieldable(L);
-    bool over = used_us >= (task->closing ? limits->budget_us / 5 : limits->budget_us);
-    if (over || (task->kill_asked && !task->closing)) {
+    if (must_kill(task, used_us)) {
         if (!can_yield) {
             raise_killed(task, L, on_count);
         }
@@ -175,6 +181,19 @@ void preempt_end(struct task *task)
     task->burst_us = preempt_used_us(task);
     set_running(host, NULL);
     host->current = NULL;
+}
+
+void preempt_check_budget(lua_State *L, uint64_t instructions)
+{
+    struct script_host *host = thread_app(L)->host;
+    struct task *task = host->current;
+    if (task == NULL) {
+        return;
+    }
+    host->slice_instructions += instructions;
+    if (task->raising || must_kill(task, preempt_used_us(task))) {
+        raise_killed(task, L, on_count);
+    }
 }
 
 void preempt_charge_error(struct task *task)

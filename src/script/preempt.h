@@ -29,6 +29,10 @@ void preempt_enter(struct task *task, lua_State *L);
 /* Processor time since the task last waited. */
 uint64_t preempt_used_us(const struct task *task);
 
+/* Kills the running task, by raising an error, if it has exceeded its budget. For long C functions.
+ * instructions is the cost charged in simulation. Stack: [-0, +0]. */
+void preempt_check_budget(lua_State *L, uint64_t instructions);
+
 /* The task has caught an error. To unwind a deep stack takes long, and no instructions: where these
  * are counted, it is charged. */
 void preempt_charge_error(struct task *task);

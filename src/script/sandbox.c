@@ -8,17 +8,66 @@
 #include "script/coroutine.h"
 #include "script/host.h"
 #include "script/ordered.h"
+#include "script/preempt.h"
 #include "script/report.h"
 #include "script/thread.h"
 
 /* ---- base ------------------------------------------------------------------------------------ */
 
-/* load(chunk, name?, mode?, env?): whatever the mode says, text only. Binary code is not checked by
- * Lua and can crash it. Upvalue: Lua's load. */
+/* Compile time can be quadratic in the source size, and hooks do not run in the compiler. The source
+ * is therefore passed in small pieces, with a budget check before each one. */
+enum { LOAD_PIECE_BYTES = 256, LOAD_INSTRUCTIONS_PER_BYTE = 40 };
+
+/* Reader for Lua's load. Upvalues: the script's chunk (a string or a reader), the current text, the
+ * offset in that text. Stack: [-0, +1]. */
+static int read_piece(lua_State *L)
+{
+    const int chunk = lua_upvalueindex(1), text = lua_upvalueindex(2), at = lua_upvalueindex(3);
+    size_t size = 0, offset = (size_t)lua_tointeger(L, at);
+    const char *data = lua_tolstring(L, text, &size);
+    if (offset == size && lua_isfunction(L, chunk)) {
+        lua_pushvalue(L, chunk);
+        lua_call(L, 0, 1);
+        if (!lua_isstring(L, -1)) {
+            return 1;
+        }
+        lua_replace(L, text);
+        data = lua_tolstring(L, text, &size);
+        offset = 0;
+    }
+    size_t piece = size - offset < LOAD_PIECE_BYTES ? size - offset : LOAD_PIECE_BYTES;
+    preempt_check_budget(L, piece * LOAD_INSTRUCTIONS_PER_BYTE);
+    lua_pushinteger(L, (lua_Integer)(offset + piece));
+    lua_replace(L, at);
+    lua_pushlstring(L, data + offset, piece);
+    return 1;
+}
+
+/* Replaces the chunk at index 1 with a read_piece() closure. Stack: [-0, +0]. */
+static void wrap_chunk(lua_State *L)
+{
+    lua_pushvalue(L, 1);
+    if (lua_isstring(L, 1)) {
+        lua_pushvalue(L, 1);
+        if (lua_isnil(L, 2)) {
+            lua_copy(L, 1, 2); /* a string is its own default name */
+        }
+    } else {
+        luaL_checktype(L, 1, LUA_TFUNCTION);
+        lua_pushliteral(L, "");
+    }
+    lua_pushinteger(L, 0);
+    lua_pushcclosure(L, read_piece, 3);
+    lua_replace(L, 1);
+}
+
+/* load(chunk, name?, mode?, env?): compiles within the task's budget. Accepts only text, because
+ * Lua does not verify bytecode. Upvalue: Lua's load. */
 static int text_load(lua_State *L)
 {
     bool has_env = !lua_isnone(L, 4);
     lua_settop(L, 4);
+    wrap_chunk(L);
     lua_pushliteral(L, "t");
     lua_replace(L, 3);
     if (!has_env) {
@@ -27,6 +76,7 @@ static int text_load(lua_State *L)
     lua_pushvalue(L, lua_upvalueindex(1));
     lua_insert(L, 1);
     lua_call(L, lua_gettop(L) - 1, LUA_MULTRET);
+    preempt_check_budget(L, 0); /* Lua's load catches the error that kills the task */
     return lua_gettop(L);
 }
 

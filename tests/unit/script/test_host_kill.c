@@ -286,10 +286,30 @@ static void a_pattern_means_the_same_at_any_length(void **state)
                   "all the same");
 }
 
+static void load_is_subject_to_the_budget(void **state)
+{
+    (void)state;
+    expect_killed("load(('a = 1 '):rep(100000))", KILLED);
+    expect_killed("pcall(load, ('a = 1 '):rep(100000):gmatch('.+'))", KILLED);
+}
+
+static void load_accepts_strings_and_readers(void **state)
+{
+    (void)state;
+    expect_killed("local source = 'return 0' .. (' + 1'):rep(500)\n"
+                  "assert(load(source)() == 500 and load(source:gmatch('.+'))() == 500)\n"
+                  "assert(load(source:gmatch('.'))() == 500 and load('')() == nil)\n"
+                  "assert(select(2, load('x x')):find('[string \"x x\"]', 1, true))\n"
+                  "error('all passed')",
+                  "all passed");
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(a_loop_is_killed),
+        cmocka_unit_test(load_is_subject_to_the_budget),
+        cmocka_unit_test(load_accepts_strings_and_readers),
         cmocka_unit_test(a_kill_names_the_line_that_ran),
         cmocka_unit_test(what_cannot_be_interrupted_is_bounded),
         cmocka_unit_test(a_kill_passes_pcall),
