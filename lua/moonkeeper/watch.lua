@@ -192,7 +192,7 @@ local function add(watch, from)
   put_under(by_prefix, watch.prefix, watch)
   if watch.owner then put_under(by_owner, watch.owner, watch) end
   lengths[#watch.prefix] = (lengths[#watch.prefix] or 0) + 1
-  if is_first then core.spawn_lasting(follow, follower) end
+  if is_first then core.spawn_shared(follow, follower) end
 end
 
 -- What a task watches goes with it. This task runs from when the script has begun to work: while another
@@ -355,7 +355,7 @@ local function watch(prefix, opts)
     local seen, err = core.request("changes", prefix, core.next_index(), 0)
     if not seen then return nil, err end
   end
-  keeper = keeper or core.spawn_lasting(keep)
+  keeper = keeper or core.spawn_shared(keep)
   keeps:wait()
   core.advance()
   local self = setmetatable({

@@ -52,22 +52,26 @@ static void find_user(struct node *n, const struct script_request *request)
     buffer_close(&name);
 }
 
-/* The user for whom the script asks. False: there is none, and the script may do everything. */
-static bool read_asker(const struct script_request *request, struct user *out)
+/* Finds the user whose permissions apply to a request. A named user is looked up every time, because
+ * a timer can outlive it. Errors: DENIED, those of users_find_by_name(). */
+static enum err authorize(struct node *n, const struct script_request *request, struct user *out,
+                          struct why *why)
 {
     struct reader r = reader_of(slice_bytes(request->asker));
-    if (request->asker.size == 0) {
-        return false;
-    }
     read_array_of(&r, 2);
     *out = (struct user){.name = read_str_or_bin(&r, SIZE_MAX)};
     out->rights = read_raw(&r);
-    return true;
+    enum err e = out->name.size > 0 ? users_find_by_name(n, out->name, out, why) : ERR_OK;
+    if (e == ERR_OK && strcmp(request->method, "shutdown") == 0) {
+        e = user_require(out, "admin", (struct bytes){0}, why);
+    }
+    return e;
 }
 
-static void ask_for_script(struct node *n, const struct script_request *request)
+/* user is NULL for a request with the script's own, unrestricted permissions. */
+static void ask_for_script(struct node *n, const struct script_request *request,
+                           const struct user *user)
 {
-    struct user user = {0};
     struct asking *c = NEW(struct asking);
     *c = (struct asking){.host = n->scripts, .id = request->id};
     struct bytes params = slice_bytes(request->params);
@@ -77,20 +81,24 @@ static void ask_for_script(struct node *n, const struct script_request *request)
         messages_send(n, params, answer_script, c);
     } else {
         node_call_from(n, bytes_of_string(request->method), params,
-                       &(struct node_caller){.reply = answer_script,
-                                             .ctx = c,
-                                             .user = read_asker(request, &user) ? &user : NULL});
+                       &(struct node_caller){.reply = answer_script, .ctx = c, .user = user});
     }
 }
 
 void node_script_request(struct node *n, struct script_request *request_take)
 {
     struct script_request *request = request_take;
+    struct user user = {0};
+    struct why why = {""};
+    bool as_user = request->asker.size > 0;
+    enum err e = as_user ? authorize(n, request, &user, &why) : ERR_OK;
     if (strcmp(request->method, "commit_resume") == 0) {
         resume_feed(n, request);
     } else if (strcmp(request->method, "leader_idle") == 0) {
         transfer_leader_idle(n);
         script_host_reply(n->scripts, request->id, ERR_OK, NULL, (struct slice){0});
+    } else if (e != ERR_OK) {
+        script_host_reply(n->scripts, request->id, e, why.text, (struct slice){0});
     } else if (strcmp(request->method, "shutdown") == 0) {
         if (n->ports.want_shutdown != NULL) {
             n->ports.want_shutdown(n->ports.ctx);
@@ -101,7 +109,7 @@ void node_script_request(struct node *n, struct script_request *request_take)
     } else if (strcmp(request->method, "user_of") == 0) {
         find_user(n, request);
     } else {
-        ask_for_script(n, request);
+        ask_for_script(n, request, as_user ? &user : NULL);
     }
     script_request_free(request);
 }

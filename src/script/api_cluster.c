@@ -113,6 +113,7 @@ static int core_handle(lua_State *L)
     const char *topic = check_name(L, 1, SCRIPT_TOPIC_MAX);
     luaL_checktype(L, 2, LUA_TFUNCTION);
     lua_settop(L, 2);
+    task_require_script_rights(L, "register a message handler");
     handler_add(L, topic);
     return 1;
 }

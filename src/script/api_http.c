@@ -177,6 +177,7 @@ static int core_http_route(lua_State *L)
     luaL_checktype(L, 3, LUA_TFUNCTION);
     lua_Integer timeout_ms = luaL_checkinteger(L, 4);
     luaL_argcheck(L, timeout_ms >= 1 && timeout_ms <= INT32_MAX, 4, "timeout_ms is 1 or more");
+    task_require_script_rights(L, "register a route");
     uint64_t id, replaced;
     struct why why = {""};
     const struct route spec = {.method = (char *)(uintptr_t)method,

@@ -43,7 +43,10 @@ static struct task *parent_for(lua_State *L)
 static int spawn(lua_State *L, struct task *parent, const char *where)
 {
     luaL_checktype(L, 1, LUA_TFUNCTION);
-    struct task_spec spec = {.kind = TASK_SPAWNED, .parent = parent, .where = where};
+    struct task_spec spec = {.kind = TASK_SPAWNED,
+                             .parent = parent,
+                             .creator = thread_app(L)->host->current,
+                             .where = where};
     task_spawn(L, &spec, lua_gettop(L) - 1);
     return 1;
 }
@@ -94,14 +97,28 @@ static int core_spawn_in_scope(lua_State *L)
     return as_work(L);
 }
 
+static int spawn_lasting(lua_State *L, const struct task *creator)
+{
+    luaL_checktype(L, 1, LUA_TFUNCTION);
+    const struct task_spec spec = {.kind = TASK_SPAWNED,
+                                   .creator = creator,
+                                   .where = where_of(parent_for(L)),
+                                   .lasting = true};
+    task_spawn(L, &spec, lua_gettop(L) - 1);
+    return 1;
+}
+
 /* spawn_lasting(fn, ...) -> Task of the app: nobody's child, and the last to be ended */
 static int core_spawn_lasting(lua_State *L)
 {
-    luaL_checktype(L, 1, LUA_TFUNCTION);
-    const struct task_spec spec = {
-        .kind = TASK_SPAWNED, .where = where_of(parent_for(L)), .lasting = true};
-    task_spawn(L, &spec, lua_gettop(L) - 1);
-    return 1;
+    return spawn_lasting(L, thread_app(L)->host->current);
+}
+
+/* spawn_shared(fn, ...) -> Task, like spawn_lasting but always with the script's permissions. For
+ * library tasks that serve several users. */
+static int core_spawn_shared(lua_State *L)
+{
+    return spawn_lasting(L, NULL);
 }
 
 /* spawn_scope(fn, ...) -> Task that is a scope, and fails when one of its children does */
@@ -538,6 +555,7 @@ void api_task_add(lua_State *L)
         {"spawn_named", core_spawn_named},
         {"spawn_in_scope", core_spawn_in_scope},
         {"spawn_lasting", core_spawn_lasting},
+        {"spawn_shared", core_spawn_shared},
         {"spawn_scope", core_spawn_scope},
         {"current", core_current},
         {"nearest", core_nearest},

@@ -273,6 +273,12 @@ struct hook *hook_add(lua_State *L, const struct hook_spec *spec, enum hook_kind
     luaL_setmetatable(L, HOOK_TYPE);
     lua_insert(L, -2);
     lua_setiuservalue(L, -2, HOOK_UV_FUNCTION);
+    const struct task *creator = app->host->current;
+    if (creator != NULL && creator->asker.size > 0) {
+        struct bytes asker = slice_bytes(creator->asker);
+        lua_pushlstring(L, (const char *)asker.data, asker.size);
+        lua_setiuservalue(L, -2, HOOK_UV_ASKER);
+    }
     lua_rawgetp(L, LUA_REGISTRYINDEX, &anchors_key);
     lua_pushvalue(L, -2);
     lua_rawsetp(L, -2, hook);
@@ -293,6 +299,15 @@ struct hook *hook_add(lua_State *L, const struct hook_spec *spec, enum hook_kind
         begin_to_be_told(hook, old == NULL);
     }
     return hook;
+}
+
+void hook_restrict_call(lua_State *L, struct hook *hook)
+{
+    hook_push(L, hook);
+    if (lua_getiuservalue(L, -1, HOOK_UV_ASKER) == LUA_TSTRING) {
+        hook->call->asker = slice_copy(bytes_of(lua_tostring(L, -1), lua_rawlen(L, -1)));
+    }
+    lua_pop(L, 2);
 }
 
 /* Counters survive a reload. */

@@ -15,7 +15,7 @@
 #include "script/task.h"
 
 #define HOOK_TYPE "moonkeeper.hook"
-enum { HOOK_UV_FUNCTION = 1, HOOK_UV_COUNT = 1 };
+enum { HOOK_UV_FUNCTION = 1, HOOK_UV_ASKER, HOOK_UV_COUNT = 2 };
 
 /* An event on its way to several hooks; the host's thread only. */
 struct queued_event {
@@ -132,5 +132,8 @@ uint64_t hook_lag(const struct hook *hook);
 const char *hook_state_name(enum hook_state state);
 /* All hooks of an app whose state is about to be closed. */
 void hooks_drop_all(struct app *app);
+
+/* Gives hook->call the permissions of the task that registered the hook. Stack: [-0, +0]. */
+void hook_restrict_call(lua_State *L, struct hook *hook);
 
 #endif

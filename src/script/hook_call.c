@@ -172,6 +172,7 @@ static int start_call(lua_State *L)
                              .ended = hook_ended,
                              .owner = hook};
     hook->call = task_spawn(L, &spec, 1);
+    hook_restrict_call(L, hook);
     hook->call->event_term = term;
     hook->call->event_index = index;
     return 0;

@@ -141,6 +141,7 @@ static int start_run(lua_State *L)
     struct task_spec spec = {
         .kind = TASK_LEAD, .lead = hook, .where = where, .ended = hook_ended, .owner = hook};
     hook->call = task_spawn(L, &spec, 1);
+    hook_restrict_call(L, hook);
     hook->call->is_scope = true;
     return 0;
 }

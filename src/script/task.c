@@ -243,8 +243,8 @@ static void link_task(struct task *task, const struct task_spec *spec)
     task->owner = spec->owner;
     task->lasting = spec->lasting;
     task->parent = spec->parent;
-    if (spec->parent != NULL) {
-        task->asker = slice_ref(spec->parent->asker);
+    if (spec->creator != NULL) {
+        task->asker = slice_ref(spec->creator->asker);
     }
     lead_count(task, spec->parent != NULL ? spec->parent->lead : spec->lead);
     task->alarm.fire = on_alarm;
@@ -267,6 +267,18 @@ static void link_task(struct task *task, const struct task_spec *spec)
         task->held = true;
     }
     task_make_ready(task);
+}
+
+void task_require_script_rights(lua_State *L, const char *action)
+{
+    const struct task *task = thread_app(L)->host->current;
+    if (task != NULL && task->asker.size > 0) {
+        report_raise(
+            L, ERR_DENIED,
+            lua_pushfstring(
+                L, "cannot %s in an as_user route: it would run with the script's permissions",
+                action));
+    }
 }
 
 struct task *task_spawn(lua_State *L, const struct task_spec *spec, int arguments)

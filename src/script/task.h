@@ -130,8 +130,9 @@ struct task {
 struct task_spec {
     enum task_kind kind;
     struct task *parent;
-    struct hook *lead; /* where there is no parent to take it from */
-    const char *where; /* copied, cut */
+    const struct task *creator; /* Task whose permissions are inherited; NULL: the script's. */
+    struct hook *lead;          /* where there is no parent to take it from */
+    const char *where;          /* copied, cut */
     void (*ended)(struct task *task);
     void *owner;
     bool lasting; /* as in struct task */
@@ -145,6 +146,10 @@ bool task_push(lua_State *L, const struct task *task);
 /* Start a task that runs the function below the arguments on top of L, in its turn.
  * Stack: [-(1 + arguments), +1 (the task)]. Raises: out of memory, too many tasks. */
 struct task *task_spawn(lua_State *L, const struct task_spec *spec, int arguments);
+
+/* Raises `denied` if the running task has a user's permissions. action completes "cannot ...".
+ * Stack: [-0, +0]. */
+void task_require_script_rights(lua_State *L, const char *action);
 
 /* Can L wait? Not in a sort comparator, while a chunk is loaded by require, ... Stack: [-0, +0]. */
 bool task_can_wait(lua_State *L);

@@ -37,6 +37,21 @@ mk.http.route("GET", "/r/as_user", function()
   end
   return { body = read() .. " " .. mk.task.spawn(read):join() }
 end, { right = "public", as_user = true })
+local writes = mk.task.channel()
+local function write()
+  local _, err = mk.kv.set("a/deferred", 1)
+  writes:send(err and err.code or "written")
+end
+mk.http.route("GET", "/r/deferred", function()
+  mk.timer.after(0, write)
+  mk.on("test.write", write, { once = true })
+  assert(not pcall(mk.http.route, "GET", "/r/new", write) and not pcall(mk.cluster.handle, "new", write))
+  return { body = writes:recv() }
+end, { right = "public", as_user = true })
+mk.http.route("GET", "/r/emit", function()
+  mk.emit "test.write"
+  return { body = writes:recv() }
+end, { right = "public" })
 mk.http.route("GET", "/r/watch", function()
   return { body = function(send)
     local changes = mk.kv.watch "a/"
@@ -327,6 +342,15 @@ class Tokens(unittest.TestCase):
         for right in [None] + RIGHTS:
             may = right in ("admin", "read a/", "write a/")
             self.assertEqual(self.get("/r/as_user", right).read(), b"read read" if may else b"denied denied", right)
+
+    def test_timers_and_hooks_keep_the_permissions_of_the_user(self):
+        for right, expected in ("read a/", b"denied"), ("write a/", b"written"):
+            self.assertEqual(self.get("/r/deferred", right).read(), expected)
+            self.assertEqual(self.get("/r/emit").read(), expected)
+        token = add_user(self.owner, "temporary", "write a/")
+        self.assertEqual(self.get("/r/deferred", header=f"Bearer {token}").read(), b"written")
+        self.owner.call("propose", "mk.users", "remove", {"name": "temporary"})
+        self.assertEqual(self.get("/r/emit").read(), b"denied")
 
     def test_watches_of_routes_have_the_rights_of_who_asks(self):
         index = self.owner.call("propose", "kv", "set", {"key": "a/watch", "value": 0})["index"]

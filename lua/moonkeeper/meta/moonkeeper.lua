@@ -703,7 +703,7 @@ function mk.http.post(url, o) end
 ---@field timeout_ms number? then whoever asks gets 504; 30000. It counts until a body that is a function begins
 ---@field other_pages boolean? requests that a browser makes for other web pages. true: let all in; false: none; nil: GET and HEAD
 ---@field right string? what who asks needs where the node asks for tokens: "observe", "write a/", ... (moonkeeper help rights); "public": nothing; nil: "route PATH"
----@field as_user boolean? what the function, and tasks that it spawns, ask of the node is refused where whoever has sent the request may not ask it
+---@field as_user boolean? check requests to the node against the caller's permissions. Tasks, timers and hooks created by the function inherit them; it cannot register routes or message handlers
 
 ---@class mk.Route
 local Route = {}
