@@ -123,17 +123,32 @@ local function take(ev)
   known.changed:set()
 end
 
-mk.task.spawn(function()
-  local announcer
+local function forget_all()
+  known.book:forget_all()
+  known.offers = {}
+end
+
+local announcer
+
+local function follow()
   for ev in mk.kv.watch(settings.prefix .. "/", { initial = true }) do
     if ev.type == "synced" then
       if not announcer then announcer = mk.task.spawn(keep_announced) end
       offer_heard:set()
     elseif ev.type == "gap" then
-      known.book:forget_all()
-      known.offers = {}
+      forget_all()
     else
       take(ev)
     end
+  end
+end
+
+mk.task.spawn(function()
+  while true do
+    local closed, err = pcall(follow)
+    if closed then return end
+    mk.task.sleep(AGAIN_MS) -- raises if this task was canceled
+    mk.log.error("tasks: restarting a failed watch", { err = tostring(err) })
+    forget_all()
   end
 end)

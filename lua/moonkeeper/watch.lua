@@ -1,20 +1,22 @@
--- mk.kv.watch: what changes under a prefix, in order and without holes.
+-- mk.kv.watch: an ordered, complete stream of the changes under a prefix.
 --
--- All watches of a script have one follower, a task that asks the node for whatever has changed and tells
--- those watches whose prefix the changed key begins with: the others cost nothing. What there is to begin
--- with is read from this node's own state, and what had changed before the follower came from the changes
--- that the node keeps. An entry that the list already knew of is not told again. When changes are forgotten
--- (a snapshot came, the reader is far behind), the watch says so with a "gap" and begins anew with a list.
--- What one entry has changed is there at once: whoever has the first of it need not wait for the rest.
+-- The watches of a script share one follower task. It fetches changes from the node, matches their keys in C
+-- and queues them still encoded. Only the task that reads a watch decodes values, so an oversized value fails
+-- only the watches of its key. A failed watch is closed and reports the error to its reader.
 --
--- A task can lose the processor anywhere in here. What several of them change is changed by core.undivided().
+-- Initial keys come from the local state, and changes older than the follower from the node's history. A
+-- change that the listing already reflects is skipped. If changes are lost (a snapshot was installed or the
+-- reader is too slow), the watch emits a "gap" and lists the keys again. All changes of one log entry become
+-- readable together.
+--
+-- Tasks can be preempted anywhere in this module, so shared state is changed inside core.undivided().
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
 local raft = require "moonkeeper.raft"
 local task = require "moonkeeper.task"
 
 local QUEUE_MAX = 4096
-local QUEUES_BYTES_MAX = 16 << 20 -- of values that wait, in all queues
+local QUEUES_BYTES_MAX = 16 << 20 -- encoded changes in all queues
 local WAIT_MS = 60000
 
 local Watch = {}
@@ -28,22 +30,13 @@ local by_prefix, by_owner = {}, {}
 local lengths = {} -- of their prefixes: how many have this one
 local follower -- nil while there is no watch
 
-local queued = 0 -- bytes of values
+local queued = 0 -- bytes in all queues
 
-local function new_queue() return { first = 1, last = 0, sizes = {}, bytes = 0 } end
+local function new_queue() return { first = 1, last = 0, bytes = 0 } end
 
 local function drop_queue(watch)
   queued = queued - watch.queue.bytes
   watch.queue = new_queue()
-end
-
--- About what a value takes.
-local function weight(value)
-  if type(value) == "string" then return #value end
-  if type(value) ~= "table" then return 16 end
-  local sum = 64
-  for key, field in next, value do sum = sum + weight(key) + weight(field) end
-  return sum
 end
 
 -- A bag is an array in any order, where each item knows its place.
@@ -97,93 +90,104 @@ local function lose_all(index)
   for _, watch in ipairs(core.undivided(copy_bag, all)) do core.undivided(lose, watch, index) end
 end
 
-local function give(watch, event)
-  if watch.lost or event.index < watch.from then return end
-  local queue, bytes = watch.queue, weight(event.value) + weight(event.previous)
-  if queue.last - queue.first >= watch.room or queued + bytes > QUEUES_BYTES_MAX then
-    lose(watch, event.index)
-    return
+-- Makes room in the shared budget. A watch within its fair share displaces the largest queue.
+local function make_room(watch, bytes, index)
+  while queued + bytes > QUEUES_BYTES_MAX and not watch.lost do
+    local victim = watch
+    if watch.queue.bytes + bytes <= QUEUES_BYTES_MAX // #all then
+      for _, other in ipairs(all) do
+        if other.queue.bytes > victim.queue.bytes then victim = other end
+      end
+    end
+    lose(victim, index)
   end
-  queue[queue.last + 1] = event
+end
+
+-- change: { index, encoded }, shared between watches.
+local function give(watch, change)
+  if watch.closed or watch.failure or change.index < watch.from then return end
+  local queue, bytes = watch.queue, #change.encoded
+  if queue.last - queue.first >= watch.room then lose(watch, change.index) end
+  make_room(watch, bytes, change.index)
+  if watch.lost then return end
+  queue[queue.last + 1] = change
   queue.last = queue.last + 1
-  queue.sizes[queue.last] = bytes
   queue.bytes, queued = queue.bytes + bytes, queued + bytes
-end
-
-local function matching(key)
-  local found = {}
-  for length in pairs(lengths) do
-    local watches = length <= #key and by_prefix[key:sub(1, length)]
-    if watches then table.move(watches, 1, #watches, #found + 1, found) end
-  end
-  return found
-end
-
--- Each may do with its event what it likes.
-local function copy(value)
-  if type(value) ~= "table" then return value end
-  local same = {}
-  for key, field in next, value do same[key] = copy(field) end
-  return setmetatable(same, getmetatable(value))
-end
-
--- A change as the node tells it.
-local function event_of(change)
-  local event, previous = change.after or {}, change.before
-  event.type = change.after and "set" or "delete"
-  event.key, event.index, event.previous = change.key, change.index, previous
-  return event
 end
 
 -- ---- the follower --------------------------------------------------------------------------------
 
 local telling -- the entry whose changes are on their way into the queues
 
-local function tell(change, told)
-  local event = event_of(change)
-  for i, watch in ipairs(core.undivided(matching, event.key)) do
+local function tell(change, watches, told)
+  for _, watch in ipairs(watches) do
     core.advance()
-    core.undivided(give, watch, i == 1 and event or copy(event))
+    core.undivided(give, watch, change)
     told[#told + 1] = watch
   end
 end
 
-local function tell_all(changes)
+local function tell_all(batch)
   local told = {}
-  for i, change in ipairs(changes) do
-    telling = change.index
-    tell(change, told)
-    if not changes[i + 1] or changes[i + 1].index ~= telling then
-      telling = nil
-      for _, watch in ipairs(told) do watch.ready:set() end
-      told = {}
+  repeat
+    local index = batch:next()
+    core.advance()
+    if index ~= telling then
+      telling = index
+      for i = 1, #told do
+        core.advance()
+        told[i].ready:set()
+        told[i] = nil
+      end
     end
+    local watches = index and batch:match(by_prefix, lengths)
+    if watches then tell({ index = index, encoded = batch:encoded() }, watches, told) end
+  until not index
+end
+
+local FOLLOWER_FAILED = core.error("cancelled", "cannot follow changes: the script's watch task failed")
+
+-- Fails all watches unless the follower ended normally. Allocates no objects, because the usual cause is
+-- the memory limit. The next new watch starts another follower.
+local function abandon(self)
+  if follower ~= self then return end
+  follower, telling = nil, nil
+  for i = 1, #all do
+    all[i].failure = FOLLOWER_FAILED
+    all[i].ready:set()
   end
 end
 
--- Who begins to watch from here on is told what comes after this answer.
-local function take_answer(self, answer)
-  local known = self.next_index - 1
-  self.next_index = answer.next or answer.compacted
-  if answer.compacted then lose_all(known) end
+local Follower = { __close = function(self) core.undivided(abandon, self) end }
+
+local function retire_if_idle()
+  if #all == 0 then follower = nil end
+  return not follower
 end
 
 local function follow(self)
-  while #all > 0 do
-    local answer = core.request("changes", "", self.next_index, WAIT_MS)
-    if answer then
-      take_answer(self, answer)
-      tell_all(answer.changes or {})
+  local _ <close> = self
+  while not core.undivided(retire_if_idle) do
+    local from = self.next_index
+    local batch <close>, next_index, compacted = core.changes("", from, WAIT_MS)
+    if batch then
+      self.next_index = next_index -- watches added from now on start after this batch
+      if compacted then lose_all(from - 1) end
+      tell_all(batch)
     else -- the node is stopping, or has too much to do
       task.sleep(100)
     end
   end
-  follower = nil
+end
+
+local function start_follower()
+  local self = setmetatable({ next_index = core.next_index() }, Follower)
+  core.spawn_shared(follow, self)
+  return self
 end
 
 local function add(watch, from)
-  local is_first = not follower
-  follower = follower or { next_index = core.next_index() }
+  follower = follower or start_follower()
   watch.from = math.max(from or core.next_index(), follower.next_index)
   watch.past = from and from < watch.from and from or nil
   watch.gap_index = (watch.past or watch.from) - 1
@@ -192,7 +196,6 @@ local function add(watch, from)
   put_under(by_prefix, watch.prefix, watch)
   if watch.owner then put_under(by_owner, watch.owner, watch) end
   lengths[#watch.prefix] = (lengths[#watch.prefix] or 0) + 1
-  if is_first then core.spawn_shared(follow, follower) end
 end
 
 -- What a task watches goes with it. This task runs from when the script has begun to work: while another
@@ -211,14 +214,39 @@ local function keep()
   end
 end
 
+local function start_keeper()
+  if not keeper or keeper:done() then keeper = core.spawn_shared(keep) end
+end
+
 -- ---- reading -------------------------------------------------------------------------------------
+
+local PERMANENT = { denied = true, invalid = true, rejected = true, too_large = true }
+
+-- Fails the watch if repeating the request cannot help.
+local function note_error(watch, err)
+  if PERMANENT[err.code] then watch.failure = err end
+end
+
+-- Returns the event for a queued change, or fails the watch and returns nil.
+local function decode(watch, queued_change)
+  local ok, change, err = pcall(core.decode_change, queued_change.encoded)
+  if not ok or not change then
+    watch.failure = err or core.error("too_large", "cannot decode a change: " .. tostring(change))
+    return nil
+  end
+  local event = change.after or {}
+  event.type = change.after and "set" or "delete"
+  event.key, event.index, event.previous = change.key, change.index, change.before
+  return event
+end
 
 -- The next page of all that there is; it is told before what has come meanwhile. False: try again.
 function Watch:read_page()
   local pages = self.pages or {}
   local after = pages[1] and pages[#pages].upto
-  local page = raft.query("kv", "list", { prefix = self.prefix, after = after, limit = 1000 },
+  local page, err = raft.query("kv", "list", { prefix = self.prefix, after = after, limit = 1000 },
     { read = "local" })
+  if not page then note_error(self, err) end
   if not page or self.lost then return false end
   pages[#pages + 1] = { index = page.index, upto = page.next }
   self.room = self.room + #page.items -- a list of any length is no reason to begin anew
@@ -228,18 +256,19 @@ end
 
 -- What changed before the follower came to it; it is told before what has come meanwhile. False: try again.
 function Watch:read_past()
-  local answer = core.request("changes", self.prefix, self.past, 0)
-  if not answer or self.lost then return false end
-  if answer.compacted then
+  local batch <close>, next_or_err, compacted = core.changes(self.prefix, self.past, 0)
+  if not batch then note_error(self, next_or_err) end
+  if not batch or self.lost then return false end
+  if compacted then
     core.undivided(lose, self, self.past - 1)
     return false
   end
   local events = {}
-  for i, change in ipairs(answer.changes) do
-    if change.index >= self.from then break end
-    events[i] = event_of(change)
+  for index in batch.next, batch do
+    if index >= self.from then break end
+    events[#events + 1] = { index = index, encoded = batch:encoded() }
   end
-  self.past = answer.next < self.from and answer.next or nil
+  self.past = next_or_err < self.from and next_or_err or nil
   self.earlier = events[1] and { first = 1, events = events }
   return true
 end
@@ -273,7 +302,7 @@ function Watch:is_listed(event)
   end
 end
 
--- What waits first, or nil; and whether the list may have known of it.
+-- Returns the next event of the listing, or the next encoded change and true, or nil.
 local function pop(watch)
   local listed, earlier, queue = watch.listed, watch.earlier, watch.queue
   if earlier then
@@ -291,27 +320,30 @@ local function pop(watch)
     listed.first = listed.first + 1
     return { type = "set", key = item.key, value = item.value, version = item.version, index = item.version }
   elseif queue.first <= queue.last and queue[queue.first].index ~= telling then
-    local event, bytes = queue[queue.first], queue.sizes[queue.first]
-    queue[queue.first], queue.sizes[queue.first] = nil, nil
-    queue.bytes, queued = queue.bytes - bytes, queued - bytes
+    local change = queue[queue.first]
+    queue[queue.first] = nil
+    queue.bytes, queued = queue.bytes - #change.encoded, queued - #change.encoded
     queue.first = queue.first + 1
-    return event, true
+    return change, true
   end
 end
 
--- The next event; waits for it. With ms: nil and a timeout when there was none for so long.
+-- Waits for the next event. Returns nil if the watch is closed, and nil, err after ms or if it has failed.
 function Watch:next(ms)
   local until_ms = core.until_ms(ms)
   core.advance()
   while not self.closed do
     self.ready:clear()
-    if self.lost then
+    if self.failure then
+      self:close()
+      break
+    elseif self.lost then
       self.pages, self.listed, self.must_list, self.room = nil, nil, true, QUEUE_MAX
       self.lost = false
       return { type = "gap", index = self.gap_index }
     end
     local is_read = self:read_ahead()
-    if is_read == false and not self.lost then -- a node that is still starting
+    if is_read == false and not self.lost and not self.failure then -- a node that is still starting
       if until_ms and core.now_ms() >= until_ms then
         return nil, core.error("timeout", "the state of this node cannot be read yet")
       end
@@ -322,14 +354,24 @@ function Watch:next(ms)
         if not self.ready:wait(until_ms and math.max(0, until_ms - core.now_ms())) and until_ms then
           return nil, core.error("timeout", "nothing changed in time")
         end
-      elseif not is_change or not self:is_listed(event) then
+      elseif not is_change then
         return event
+      else
+        event = decode(self, event)
+        if event and not self:is_listed(event) then return event end
       end
     end
   end
+  return nil, self.failure or nil
 end
 
-Watch.__call = Watch.next
+-- The iterator raises a failure, which a for loop would otherwise mistake for the end of the watch.
+function Watch:__call(ms)
+  local event, err = self:next(ms)
+  if event then return event end
+  if self.failure then error(self.failure, 0) end
+  return nil, err
+end
 
 function Watch:close()
   core.undivided(remove, self)
@@ -352,14 +394,14 @@ local function watch(prefix, opts)
   check(prefix, opts)
   core.ticket() -- raises where nothing can wait, even if it need not
   if core.asks_as_user() then -- the follower may see everything
-    local seen, err = core.request("changes", prefix, core.next_index(), 0)
+    local seen <close>, err = core.changes(prefix, core.next_index(), 0)
     if not seen then return nil, err end
   end
-  keeper = keeper or core.spawn_shared(keep)
+  core.undivided(start_keeper)
   keeps:wait()
   core.advance()
   local self = setmetatable({
-    prefix = prefix, queue = new_queue(), room = QUEUE_MAX,
+    prefix = prefix, queue = new_queue(), room = QUEUE_MAX, failure = false,
     ready = task.event(), must_list = opts.initial and true or false,
   }, Watch)
   core.undivided(add, self, opts.from)

@@ -60,7 +60,7 @@ function watch.answer(request)
     end
     local changes <close> = mk.kv.watch(prefix, { from = from })
     say(now, { created = true })
-    local event = changes()
+    local event, err = changes:next()
     while event and event.type ~= "gap" do
       local index, events = event.index, {}
       repeat -- all that one entry has changed is there at once
@@ -68,8 +68,9 @@ function watch.answer(request)
         event = changes:next(0)
       until not event or event.type == "gap" or event.index ~= index
       if events[1] then say(index, { events = events }) end
-      event = event or changes()
+      if not event then event, err = changes:next() end
     end
+    if err then return say(now, { canceled = true, cancel_reason = tostring(err) }) end
     local known = mk.raft.status().last_applied -- clients read then, and watch from the revision of that
     say(known, { canceled = true, compact_revision = messages.int(known + 1) })
   end

@@ -26,6 +26,7 @@ bool api_push_on_reload(lua_State *L);
 bool api_push_on_end(lua_State *L);
 
 /* Each adds its functions to the table on top. Stack: [-0, +0]. Raises: out of memory. */
+void api_changes_add(lua_State *L);
 void api_cluster_add(lua_State *L);
 void api_cron_add(lua_State *L);
 void api_exec_add(lua_State *L);

@@ -79,13 +79,18 @@ int request_await(lua_State *L, uint64_t until_us, lua_KFunction k)
 
 int request_wait(lua_State *L, const char *method, struct buffer *params)
 {
+    return request_wait_then(L, method, params, answered);
+}
+
+int request_wait_then(lua_State *L, const char *method, struct buffer *params, lua_KFunction k)
+{
     uint64_t id = request_begin(L);
     if (id == 0) {
         buffer_close(params);
         return report_fail(L, ERR_BUSY, "too many requests are unanswered");
     }
     send(thread_app(L)->host, id, method, params);
-    return request_await(L, UINT64_MAX, answered);
+    return request_await(L, UINT64_MAX, k);
 }
 
 void request_answered(struct script_host *host, uint64_t id, enum err err, char *message_take,

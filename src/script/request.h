@@ -14,6 +14,8 @@ uint64_t request_own_id(struct script_host *host);
  * The caller has called task_that_waits() and nothing since that can raise. Takes over the contents
  * of params. Only as `return request_wait(...)`. */
 int request_wait(lua_State *L, const char *method, struct buffer *params);
+/* Like request_wait(), but continues in k, which finds the undecoded reply in the task. */
+int request_wait_then(lua_State *L, const char *method, struct buffer *params, lua_KFunction k);
 
 /* The same in parts, for what is asked of others than the node: a number for the running task to be
  * answered under (script_host_reply), 0 if there are too many; wait for the answer, or until_us,

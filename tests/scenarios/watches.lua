@@ -27,6 +27,36 @@ t.describe("watches", function()
     return agree
   end
 
+  t.it("an oversized value fails only the watches of its key", function(mode)
+    local c <close> = t.cluster { mode = mode }
+    c:start()
+    local result = t.ok(c:wait_leader():eval [[
+      local affected, other, value, empty = mk.kv.watch "big/", mk.kv.watch "small/", {}, {}
+      for i = 1, 400000 do value[i] = empty end
+      for _ = 1, 2 do assert(mk.kv.set("big/x", value)) end
+      assert(mk.kv.set("small/x", 1))
+      local event, _, err = other:next(1000), affected:next(1000)
+      return { event and event.key, err and err.code, (pcall(affected, 0)) }
+    ]])
+    t.eq(result, { "small/x", "too_large", false })
+  end, { modes = { "sim" } })
+
+  t.it("a failure of the shared task is reported, and new watches work", function(mode)
+    local c <close> = t.cluster { mode = mode }
+    c:start()
+    local result = t.ok(c:wait_leader():eval [[
+      local core = require "moonkeeper.core"
+      local changes = core.changes
+      core.changes = function() error "injected" end
+      local _, err = mk.kv.watch("a"):next(1000)
+      core.changes = changes
+      local watch = mk.kv.watch "a"
+      assert(mk.kv.set("a", 1))
+      return { err.code, watch:next(1000).key }
+    ]])
+    t.eq(result, { "cancelled", "a" })
+  end, { modes = { "sim" } })
+
   t.it("a slow reader of a long list is told it once", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:start()

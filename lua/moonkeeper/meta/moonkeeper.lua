@@ -421,7 +421,9 @@ function mk.raft.snapshot(ms) end
 ---@class mk.Watch
 ---@operator call: mk.KvEvent?
 local Watch = {}
--- The next change; waits for it. nil and a timeout after ms, nil when the watch is closed.
+-- Wait for the next change. Returns nil if the watch is closed, and nil and an error after ms (timeout) or if the
+-- watch has failed, for example on a change that needs more than a quarter of the script's memory (too_large).
+-- A failed watch is closed. A for loop over the watch raises the failure.
 ---@async
 ---@param ms number?
 ---@return mk.KvEvent? event, mk.Error? err
