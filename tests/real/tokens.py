@@ -83,6 +83,7 @@ class Rotation(TokenTest):
         holder.communicate("done\n", timeout=20)
         self.assertEqual(holder.returncode, 0)
         self.assertIn('"before"', watcher.stdout.readline())
+        watcher.terminate()
 
 
 class Audit(TokenTest):
@@ -136,6 +137,7 @@ class RemovedMember(TokenTest):
         removed = next(x for x in self.cluster.nodes if x is not self.node)
         owner = Client(self.node.address())
         self.addCleanup(owner.close)
+        wait_until(lambda: all(m.get("http") for m in owner.call("members")), 20, "all HTTP addresses are known")
         members = sorted(owner.call("members"), key=lambda m: m["id"] != removed.name)
         self.cli("members", "remove", removed.name)
 
