@@ -161,7 +161,8 @@ static enum err look(struct run *r, uint64_t time_us, struct why *why)
             member_check_filter(&r->member_check, r->hold.cli, buffer_bytes(&members));
         if (!run_proxy_set_members(r->proxy, confirmed) && !r->has_met && hold_may_talk()) {
             fprintf(stderr, "moonkeeper: no node has an HTTP address that other hosts reach; set "
-                            "http in their configuration, as in http = \"10.0.0.1:7119\"\n");
+                            "http in their configuration, as in http = \"10.0.0.1:7119\"\n"
+                            "moonkeeper: if a member was removed, run moonkeeper users refresh\n");
         }
         r->has_met = true;
     }

@@ -3,16 +3,24 @@
 #include "cli/client.h"
 #include "cli/retry.h"
 #include "cli/who.h"
+#include "wire/reader.h"
 #include "wire/view.h"
 #include "wire/writer.h"
 
 enum { QUERY_TIMEOUT_US = 500000, VALID_US = 10000000 };
 
+/* Returns an empty key for an invitation. */
+static struct bytes key_of(struct bytes member)
+{
+    struct reader r = reader_of(view_get(member, "key"));
+    return read_str(&r, SIZE_MAX);
+}
+
 static bool lists_key(struct bytes members, struct bytes key)
 {
     for (uint32_t i = 0; i < view_count(members); i++) {
-        if (bytes_equal(view_get(view_at(members, i), "key"), key)) {
-            return !view_is_nil(key);
+        if (bytes_equal(key_of(view_at(members, i)), key)) {
+            return key.size > 0;
         }
     }
     return false;
@@ -25,7 +33,7 @@ static void intersect(struct buffer *members, struct bytes other)
     uint32_t count = 0;
     for (uint32_t i = 0; i < view_count(buffer_bytes(members)); i++) {
         struct bytes member = view_at(buffer_bytes(members), i);
-        if (lists_key(other, view_get(member, "key"))) {
+        if (lists_key(other, key_of(member))) {
             write_raw(&kept, member);
             count++;
         }
@@ -58,11 +66,15 @@ struct bytes member_check_filter(struct member_check *check, const struct cli *c
     if (cli->trusted == NULL) {
         return members;
     }
-    if (!bytes_equal(members, buffer_bytes(&check->claimed)) ||
-        retry_now_us() >= check->expires_us) {
-        member_check_close(check);
-        buffer_add_bytes(&check->claimed, members);
-        buffer_add_bytes(&check->confirmed, members);
+    struct buffer claimed = {0};
+    buffer_add_bytes(&claimed, members);
+    intersect(&claimed, members); /* drops invitations, whose remaining time always changes */
+    bool changed = !bytes_equal(buffer_bytes(&claimed), buffer_bytes(&check->claimed));
+    buffer_close(&check->claimed);
+    check->claimed = claimed;
+    if (changed || retry_now_us() >= check->expires_us) {
+        buffer_clear(&check->confirmed);
+        buffer_add_bytes(&check->confirmed, buffer_bytes(&claimed));
         intersect_with_endpoints(&check->confirmed, cli);
         check->expires_us = retry_now_us() + VALID_US;
     }
