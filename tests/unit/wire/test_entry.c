@@ -111,7 +111,6 @@ static void a_machine_name_or_session_of_another_size_is_refused(void **state)
             write_u64(&b, 0);
         }
         write_bin(&b, bytes_of("", 0));
-        write_bin(&b, bytes_of("", 0));
         assert_int_equal(decode_entry(buffer_bytes(&b)), verdicts[i]);
     }
     buffer_clear(&b);
@@ -262,6 +261,7 @@ static void too_many_members_and_other_versions_are_refused(void **state)
         write_text(&b, name);
         write_text(&b, "");
         write_u64(&b, 2);
+        write_bin(&b, bytes_of("", 0));
         write_bin(&b, bytes_of("", 0));
     }
     write_array(&b, 0);
