@@ -108,6 +108,22 @@ static void end_large(struct large *x)
     end(x->c);
 }
 
+static bool victim_knows_leader(struct cluster *c, void *arg)
+{
+    const struct large *x = arg;
+    const struct node *n = sim_process_node(cluster_host(c, x->victim));
+    return n != NULL && raft_leader(n->raft) != 0;
+}
+
+/* A power loss does not close connections, so the leader retransmits until it detects the dead link.
+ * Waits for the new link and returns the bytes sent meanwhile, which depend only on that delay. */
+static uint64_t wait_for_reconnect(struct large *x)
+{
+    uint64_t before = chunk_bytes_sent(x);
+    assert_true(until(x->c, victim_knows_leader, x, 20 * SECOND));
+    return chunk_bytes_sent(x) - before;
+}
+
 static void restart_at_each_chunk(enum sim_end how, uint64_t wasted_bytes_max)
 {
     for (uint64_t chunk = 1; chunk <= 18; chunk++) {
@@ -117,8 +133,10 @@ static void restart_at_each_chunk(enum sim_end how, uint64_t wasted_bytes_max)
         assert_false(has_it_all(x.c, &x));
         sim_process_end(cluster_host(x.c, x.victim), how);
         cluster_boot_all(x.c);
+        uint64_t undelivered = how == SIM_END_HOST ? wait_for_reconnect(&x) : 0;
         assert_true(until(x.c, has_it_all, &x, 20 * SECOND));
-        assert_in_range(chunk_bytes_sent(&x), 0, (x.chunks + 1) * CHUNK_BYTES + wasted_bytes_max);
+        assert_in_range(chunk_bytes_sent(&x) - undelivered, 0,
+                        (x.chunks + 1) * CHUNK_BYTES + wasted_bytes_max);
         end_large(&x);
     }
 }
@@ -133,7 +151,7 @@ static void a_follower_that_restarts_at_any_chunk_goes_on_from_there(void **stat
 static void a_follower_that_loses_power_at_any_chunk_still_gets_it_all(void **state)
 {
     (void)state;
-    restart_at_each_chunk(SIM_END_HOST, WASTED_BYTES + (1 << 20));
+    restart_at_each_chunk(SIM_END_HOST, 4 * CHUNK_BYTES + (1 << 20));
 }
 
 /* The next leader has the same snapshot: what came in of it counts. */
