@@ -163,7 +163,7 @@ static const char *advice(const struct cli *cli, enum err e, const char *method)
         return "moonkeeper status, for whose disk is full: make room there, or ask another node "
                "with --endpoints HOST:PORT";
     case ERR_STUCK:
-        return "moonkeeper status, for which entry it is; or another node with --endpoints "
+        return "moonkeeper status, for the cause; or another node with --endpoints "
                "HOST:PORT";
     case ERR_DENIED:
         return "MOONKEEPER_TOKEN or --token-file, with a token that has the right; or as root on "

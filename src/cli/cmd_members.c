@@ -5,6 +5,7 @@
 
 #include "cli/cli.h"
 #include "cli/client.h"
+#include "cli/members_offline.h"
 #include "cli/table.h"
 #include "cli/token_text.h"
 #include "net/address.h"
@@ -68,6 +69,7 @@ static const struct verb {
 } verbs[] = {
     {"list", "members", 0, "nothing"},
     {"add", "members_add", 2, "ID ADDRESS: the new node's name, and where its peers reach it"},
+    {"update", "members_update", 2, "ID ADDRESS: the member's name and its new peer address"},
     {"promote", "members_promote", 1, "ID"},
     {"remove", "members_remove", 1, "ID"},
     {"replace", NULL, 1, "ID"},
@@ -164,18 +166,29 @@ static const struct verb *find_verb(const char *name)
 
 int cmd_members(struct cli *cli, int argc, char **argv)
 {
+    bool offline = false;
+    struct offline_update update = {0};
+    const struct flag flags[] = {
+        {"offline", 0, NULL, "update the data directory of a stopped node", NULL, &offline},
+        {"data-dir", 0, "DIR", "data directory for --offline", &update.data_dir, NULL},
+        {"config", 'c', "FILE", "configuration file for --offline", &update.config_path, NULL},
+    };
     const struct usage usage = {
-        .synopsis = "members [list | add ID ADDRESS | promote|remove|replace ID]",
+        .synopsis = "members [list|add|update|promote|remove|replace] [ID] [ADDR]",
         .about = "The members of the cluster, as the node that is asked has them; or change them,\n"
                  "one at a time, and print them when that is committed.\n"
                  "\n"
-                 "  add      ID becomes a learner when it starts there with an empty data\n"
+                 "  add      ID becomes a learner when it starts at ADDR with an empty data\n"
                  "           directory: it receives the log and does not vote. Where nodes have\n"
                  "           keys, hosts join by a token instead: moonkeeper invite.\n"
+                 "  update   Change the peer address of ID to ADDR. Without a quorum, stop\n"
+                 "           the nodes and run it with --offline on every host.\n"
                  "  promote  The learner ID votes. Waits until it has caught up.\n"
                  "  remove   ID is no member any more and is refused from then on.\n"
                  "  replace  A machine or its disk is lost: another one becomes ID, and votes if\n"
                  "           the old one did. Says what to type there.",
+        .flags = flags,
+        .flags_count = sizeof flags / sizeof flags[0],
         .arguments_max = 3,
     };
     int exit_code;
@@ -185,11 +198,20 @@ int cmd_members(struct cli *cli, int argc, char **argv)
     }
     const struct verb *verb = find_verb(count == 0 ? "list" : argv[0]);
     if (verb == NULL) {
-        return cli_misuse(cli, "members knows list, add, promote, remove and replace, not \"%s\"",
-                          argv[0]);
+        return cli_misuse(
+            cli, "members knows list, add, update, promote, remove and replace, not \"%s\"",
+            argv[0]);
     }
     if (count > 0 && count - 1 != verb->arguments) {
         return cli_misuse(cli, "members %s takes %s", verb->name, verb->takes);
+    }
+    if (offline && strcmp(verb->name, "update") == 0) {
+        update.name = argv[1];
+        update.address = argv[2];
+        return members_update_offline(cli, &update);
+    }
+    if (offline) {
+        return cli_misuse(cli, "--offline applies only to members update");
     }
     if (verb->method == NULL) {
         return replace(cli, argv[1]);
@@ -197,7 +219,7 @@ int cmd_members(struct cli *cli, int argc, char **argv)
     struct address peer;
     struct why why = {""};
     if (verb->arguments == 2 && address_parse(argv[2], 0, &peer, &why) != ERR_OK) {
-        return cli_misuse(cli, "members add: %s", why.text);
+        return cli_misuse(cli, "members %s: %s", verb->name, why.text);
     }
     struct buffer params = {0}, result = {0};
     if (verb->arguments > 0) {

@@ -333,6 +333,30 @@ static void print_stuck(const struct cli *cli, struct bytes status)
     }
 }
 
+static void print_quarantine(const struct cli *cli, struct bytes status)
+{
+    char id[64], message[1024];
+    struct bytes quarantine = view_get(status, "quarantine");
+    if (!view_is_nil(quarantine)) {
+        printf("%s%s is quarantined: %s%s\n", cli->colour ? "\033[31m" : "",
+               view_text(status, "id", id, sizeof id),
+               view_text(quarantine, "message", message, sizeof message),
+               cli->colour ? "\033[0m" : "");
+    }
+}
+
+static void print_duplicates(const struct cli *cli, const struct row *row)
+{
+    struct bytes peers = view_get(buffer_bytes(&row->status), "peers");
+    for (uint32_t i = 0; i < view_count(peers); i++) {
+        char report[1024];
+        if (*view_text(view_at(peers, i), "duplicate", report, sizeof report) != 0) {
+            printf("%s%s rejected a clone: %s%s\n", cli->colour ? "\033[33m" : "", row->id, report,
+                   cli->colour ? "\033[0m" : "");
+        }
+    }
+}
+
 /* Nodes have different states. */
 static void print_differs(const struct cli *cli, struct bytes status)
 {
@@ -367,6 +391,8 @@ static void print_table(const struct cli *cli, struct bytes own, const struct ov
         if (o->rows[i].answered) {
             print_waits(cli, buffer_bytes(&o->rows[i].status));
             print_disk(cli, buffer_bytes(&o->rows[i].status));
+            print_quarantine(cli, buffer_bytes(&o->rows[i].status));
+            print_duplicates(cli, &o->rows[i]);
             print_stuck(cli, buffer_bytes(&o->rows[i].status));
             buffer_add_bytes(&statuses, buffer_bytes(&o->rows[i].status));
         }
@@ -425,7 +451,8 @@ static bool all_take_part(const struct overview *o)
     for (uint32_t i = 0; i < o->rows_count; i++) {
         const struct row *row = &o->rows[i];
         struct bytes status = buffer_bytes(&row->status);
-        if (!row->answered || !view_is_nil(view_get(status, "waits")) || has_full_disk(status)) {
+        if (!row->answered || !view_is_nil(view_get(status, "waits")) || has_full_disk(status) ||
+            !view_is_nil(view_get(status, "quarantine"))) {
             return false;
         }
     }
@@ -438,7 +465,8 @@ int cmd_status(struct cli *cli, int argc, char **argv)
         .synopsis = "status",
         .about = "Show all nodes: role, term, log positions, lag, round trip and lease. Any node\n"
                  "can be asked; it names the others, and why one does not take part. Exits with\n"
-                 "3 when there is no leader, with 1 when a member is missing or its disk is full.",
+                 "3 when there is no leader, with 1 when a member is missing, quarantined or\n"
+                 "out of disk space.",
     };
     int exit_code;
     if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {

@@ -84,6 +84,16 @@ enum err addresses_of(const struct config *c, struct addresses *out, struct why 
     return e != ERR_OK ? e : check_founders(c, out, why);
 }
 
+enum err addresses_check_peer(const char *peer_address, struct why *why)
+{
+    struct address peer;
+    enum err e = address_parse(peer_address, 0, &peer, why);
+    if (e == ERR_OK && peer.port == 0) {
+        e = err_why(why, ERR_INVALID, "\"%s\" cannot be connected to: its port is 0", peer_address);
+    }
+    return e;
+}
+
 bool addresses_ask_tokens(const struct config *c, const struct addresses *a)
 {
     bool is_reached =

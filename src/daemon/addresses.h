@@ -23,6 +23,8 @@ struct addresses {
  * cannot work: two listeners on one port, or (unless `insecure`) one for peers that others than this
  * machine can reach. Errors: INVALID. */
 enum err addresses_of(const struct config *c, struct addresses *out, struct why *why);
+/* Checks that other members can dial this address. Errors: INVALID. */
+enum err addresses_check_peer(const char *peer_address, struct why *why);
 /* Must clients show tokens? Where other machines can ask, unless `insecure`; and by `tokens`. */
 bool addresses_ask_tokens(const struct config *c, const struct addresses *a);
 

@@ -95,6 +95,12 @@ static bool transport_trouble(void *ctx, uint64_t peer, struct transport_trouble
     return transport_find_trouble(&d->links_transport, peer, out);
 }
 
+static const char *transport_duplicate(void *ctx, uint64_t peer)
+{
+    const struct daemon *d = ctx;
+    return d->links_transport.duplicate(d->links_transport.ctx, peer);
+}
+
 static void want_round_end(void *ctx)
 {
     struct daemon *d = ctx;
@@ -225,6 +231,7 @@ static void on_round_end(void *ctx)
 {
     struct daemon *d = ctx;
     node_round_end(d->node);
+    daemon_reload_suspend(d->reload, node_quarantine(d->node) != NULL);
     loop_set_deadline(d->loop, node_deadline(d->node));
 }
 
@@ -335,16 +342,6 @@ static void on_certificate(void *ctx, uint64_t dead, const uint8_t revealed[16])
 
 /* ---- putting it together -------------------------------------------------------------------- */
 
-static enum err check_peer_address(const char *peer_address, struct why *why)
-{
-    struct address peer;
-    enum err e = address_parse(peer_address, 0, &peer, why);
-    if (e == ERR_OK && peer.port == 0) {
-        e = err_why(why, ERR_INVALID, "\"%s\" cannot be connected to: its port is 0", peer_address);
-    }
-    return e;
-}
-
 /* HTTP that only this host reaches, though the other nodes are elsewhere, is nothing to tell them. */
 static bool others_reach_http(const struct addresses *a)
 {
@@ -362,7 +359,7 @@ static enum err open_node(struct daemon *d, struct why *why)
     options.http_address =
         others_reach_http(&d->addresses) ? address_for_others(c, &d->addresses.http, http) : NULL;
     options.peer_address = config_listens_everywhere(c->address) ? NULL : c->address;
-    options.check_address = check_peer_address;
+    options.check_address = addresses_check_peer;
     options.key = d->addresses.peer_has_tls ? tls_key_hash(d->keys.key) : NULL;
     options.observer = (struct node_observer){.ctx = d, .stepped = log_votes, .event = tell_event};
     if (d->test->control) {
@@ -381,6 +378,7 @@ static enum err open_node(struct daemon *d, struct why *why)
                                            .send_behind = transport_send_behind_raft,
                                            .set_peers = transport_set_peers,
                                            .round_trip_us = transport_round_trip,
+                                           .duplicate = transport_duplicate,
                                            .trouble = transport_trouble};
     const struct node_ports ports = {
         .clock = &d->clock,
@@ -570,6 +568,7 @@ static void share_descriptors(struct daemon *d)
 static enum err open_scripts(struct daemon *d, struct why *why)
 {
     const struct daemon_scripts_options options = {.config = d->config,
+                                                   .suspended = node_quarantine(d->node) != NULL,
                                                    .clock = &d->clock,
                                                    .loop = d->loop,
                                                    .log = d->log,
@@ -584,15 +583,15 @@ static enum err open_all(struct daemon *d, struct why *why)
     enum err e = addresses_of(d->config, &d->addresses, why);
     d->clock = loop_clock();
     d->loop = loop_new();
-    if (e == ERR_OK && (d->config->apps_count > 0 || d->test->control)) {
-        e = open_scripts(d, why);
-    }
     e = e != ERR_OK ? e : posix_fs_open(d->config->data_dir, &d->fs, why);
     if (e == ERR_OK && disk_thread_start(wake_loop, d, &d->disk) != ERR_OK) {
         e = err_why(why, ERR_IO, "cannot start the disk thread");
     }
     e = e != ERR_OK ? e : open_with_retries(d, open_keys, why);
     e = e != ERR_OK ? e : open_with_retries(d, open_node, why);
+    if (e == ERR_OK && (d->config->apps_count > 0 || d->test->control)) {
+        e = open_scripts(d, why);
+    }
     d->access =
         (struct daemon_access){.node = d->node,
                                .log = d->log,
@@ -645,6 +644,7 @@ static void start_all(struct daemon *d)
                                                                   .ctx = d,
                                                                   .log = d->log});
     d->clients.reload = d->local_clients.reload = d->reload;
+    daemon_reload_suspend(d->reload, node_quarantine(d->node) != NULL);
     loop_on_signal(d->loop, SIGTERM, on_terminate, d);
     loop_on_signal(d->loop, SIGHUP, on_hangup, d);
     loop_on_wake(d->loop, on_wake, d);

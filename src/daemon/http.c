@@ -132,6 +132,8 @@ static void find_unready(const struct daemon_http *h, struct buffer *out)
 {
     if (node_waits(h->node) != NULL) {
         buffer_add_format(out, "%s\n", node_waits(h->node));
+    } else if (node_quarantine(h->node) != NULL) {
+        buffer_add_format(out, "%s\n", node_quarantine(h->node));
     } else if (raft_leader(node_raft(h->node)) == 0) {
         buffer_add_format(out, "no leader is known\n");
     } else if (node_stuck(h->node) != NULL) {
@@ -180,7 +182,8 @@ static void get_follower(struct daemon_http *h, struct http_call *call,
     if (!daemon_http_number(call, request, "lag", &lag_max)) {
         return;
     }
-    bool follows = raft_role(raft) == RAFT_FOLLOWER && raft_leader(raft) != 0;
+    bool follows = raft_role(raft) == RAFT_FOLLOWER && raft_leader(raft) != 0 &&
+                   node_quarantine(h->node) == NULL;
     daemon_http_text(call, follows && lag <= lag_max ? 200 : 503,
                      !follows         ? "not a follower\n"
                      : lag <= lag_max ? "follower\n"

@@ -87,6 +87,8 @@ static void raft_metrics(struct metrics *m, struct bytes s, const struct node *n
     counter(m, "raft_applied_index", "Last applied entry.", number(s, "last_applied"));
     gauge(m, "stuck_entry", "The entry that this node cannot apply; 0: it applies the log.",
           number(view_get(s, "stuck"), "index"));
+    gauge(m, "quarantined", "1 if this node is quarantined; status reports the reason.",
+          node_quarantine(node) != NULL);
     gauge(m, "state_differs_entry",
           "The entry after which nodes were seen to have different states; 0: they have the same.",
           number(view_get(s, "differs"), "index"));

@@ -19,6 +19,8 @@ struct asked {
 struct daemon_reload {
     struct daemon_reload_options options;
     struct mailbox *answers; /* of the host */
+    uint32_t pending;        /* Reloads that the host has not answered yet. */
+    bool suspended;          /* All applications are unloaded, or being unloaded. */
 };
 
 static void free_asked(struct asked *a)
@@ -68,6 +70,7 @@ static void take(void *ctx, struct letter *letter_take)
 {
     struct daemon_reload *r = ctx;
     struct asked *a = (struct asked *)letter_take;
+    r->pending--;
     answer(r, a);
     free_asked(a);
 }
@@ -112,13 +115,39 @@ static void find_changes(struct daemon_reload *r, const struct config *fresh, st
     }
 }
 
+static void submit(struct daemon_reload *r, const struct config *config, struct asked *asked_take)
+{
+    r->pending++;
+    mailbox_expect(r->answers, &asked_take->letter);
+    daemon_scripts_reload(r->options.scripts, config, on_done, asked_take);
+}
+
+void daemon_reload_suspend(struct daemon_reload *r, bool suspended)
+{
+    if (suspended == r->suspended || r->pending > 0) {
+        return;
+    }
+    r->suspended = suspended;
+    if (r->options.scripts == NULL) {
+        return;
+    }
+    if (suspended) {
+        submit(r, &(struct config){.apps_count = 0}, NEW(struct asked));
+    } else {
+        daemon_reload_ask(r, NULL);
+    }
+}
+
 void daemon_reload_ask(struct daemon_reload *r, struct rpc_call *call)
 {
     struct asked *a = NEW(struct asked);
     struct config fresh = {0};
     struct why why = {""};
     a->call = call;
-    a->err = r->options.source->read(r->options.source->ctx, &fresh, &why);
+    a->err = r->suspended
+                 ? err_why(&why, ERR_STUCK,
+                           "cannot reload scripts: the node is quarantined. See moonkeeper status")
+                 : r->options.source->read(r->options.source->ctx, &fresh, &why);
     if (a->err == ERR_OK && r->options.scripts == NULL && fresh.apps_count > 0) {
         a->err = r->options.begin_scripts(r->options.ctx, &r->options.scripts, &why);
     }
@@ -128,8 +157,7 @@ void daemon_reload_ask(struct daemon_reload *r, struct rpc_call *call)
         a->message = alloc_string(why.text);
     }
     if (a->err == ERR_OK && r->options.scripts != NULL) {
-        mailbox_expect(r->answers, &a->letter);
-        daemon_scripts_reload(r->options.scripts, &fresh, on_done, a);
+        submit(r, &fresh, a);
     } else {
         write_array(&a->apps, 0);
         answer(r, a);

@@ -31,5 +31,8 @@ void daemon_reload_free(struct daemon_reload *r);
  * ...}}, the latter being settings that only a restart brings into effect; NULL: nobody asked but a
  * signal. What went wrong is logged in any case. */
 void daemon_reload_ask(struct daemon_reload *r, struct rpc_call *call);
+/* Unloads all applications and rejects reloads, or loads the configured applications again. Call it
+ * in every round: a change is deferred while a reload is in progress. */
+void daemon_reload_suspend(struct daemon_reload *r, bool suspended);
 
 #endif

@@ -212,7 +212,9 @@ enum err daemon_scripts_open(const struct daemon_scripts_options *o, struct daem
         .ctx = s,
     };
     s->host = script_host_new(&options);
-    load_apps(s, config);
+    if (!o->suspended) {
+        load_apps(s, config);
+    }
     *out = s;
     return ERR_OK;
 }

@@ -16,6 +16,7 @@ struct daemon_scripts_options {
     const struct clock_port *clock;
     struct loop *loop;
     const struct log *log;
+    bool suspended;                     /* Load no applications until the next reload. */
     const struct address *http_instead; /* for tests: daemon_test.http; NULL: none */
 };
 

@@ -159,17 +159,31 @@ static void close_predecessor(struct link_in *i)
     }
 }
 
-/* The handshake is over: from now on the peer sends frames. */
-static void let_in(struct link_in *i)
+void link_in_admit(struct link_in *i)
 {
     i->state = LINK_IN_UP;
+    i->heard_us = links_now_us(i->links);
     close_predecessor(i);
+    event_add(i->readable, NULL);
     loop_timer_set(i->timer, (uint64_t)i->links->options.dead_after_ms * 1000);
-    answer(i, ERR_OK, &(struct why){""});
+}
+
+/* Completes the handshake. The peer may send frames from now on. */
+static void let_in(struct link_in *i)
+{
     struct link_out *back = links_find(i->links, i->peer.node_id);
-    if (back != NULL) {
-        link_out_hurry(back);
+    if (dial_back_is_required(i)) {
+        i->state = LINK_IN_VERIFYING;
+        event_del(i->readable);
+        loop_timer_set(i->timer, (uint64_t)i->links->options.dead_after_ms * 1000);
+        link_out_probe(back);
+    } else {
+        link_in_admit(i);
+        if (back != NULL) {
+            link_out_hurry(back);
+        }
     }
+    answer(i, ERR_OK, &(struct why){""});
 }
 
 static void refuse(struct link_in *i, enum err e, const struct why *why)
@@ -194,7 +208,7 @@ static void take_hello(struct link_in *i, struct bytes frame)
         link_in_close(i);
         return;
     } else {
-        e = links_judge(i->links, &i->peer, &why);
+        e = dial_back_judge(i, links_judge(i->links, &i->peer, &why), &why);
     }
     if (e == ERR_OK) {
         let_in(i);
@@ -322,6 +336,9 @@ static bool take_frame(void *ctx, struct slice frame)
     case LINK_IN_JOINING:
         take_founding(i, slice_bytes(frame));
         break;
+    case LINK_IN_VERIFYING: /* The peer did not wait for the answer to its hello. */
+        link_in_close(i);
+        break;
     case LINK_IN_UP:
         if (frame.size == 0) {
             answer_ping(i);
@@ -408,7 +425,11 @@ static void on_timer(void *ctx)
         loop_timer_set(i->timer, dead_us - silent_us);
         return;
     }
-    if (i->state != LINK_IN_UP) {
+    if (i->state == LINK_IN_VERIFYING) {
+        complain(i, "cannot verify peer", ERR_UNREACHABLE,
+                 "dialing its registered address does not reach this process. If the member has "
+                 "moved, run moonkeeper members update");
+    } else if (i->state != LINK_IN_UP) {
         complain(i, "connection closed: no greeting", ERR_TIMEOUT, "it said nothing in time");
     }
     link_in_close(i);

@@ -22,6 +22,9 @@ enum {
     BEHIND_UNSENT_BYTES = 64 * 1024,
     BEHIND_BATCH_BYTES = 16 * 1024,
     MISSED_US = 2000000,
+    /* A link outlives an address change by this long, so that the member at the previous address
+     * can help to commit the change. */
+    ADDRESS_GRACE_US = 1000000,
     ROUND_TRIP_WEIGHT = 8, /* each new measurement counts for one in so many */
 };
 
@@ -64,6 +67,7 @@ static void disconnect(struct link_out *o)
     frame_reader_close(&o->reader);
     o->blocked = false;
     o->ping_us = 0;
+    o->redial_us = 0;
     o->state = LINK_WAITING;
 }
 
@@ -148,15 +152,24 @@ static void lose(struct link_out *o, const char *reason)
     report_down(o);
 }
 
+static void redial(struct link_out *o)
+{
+    disconnect(o);
+    o->backoff_us = 0;
+    loop_timer_set(o->timer, 0); /* which also reports it down, from the loop */
+}
+
 void link_out_set_address(struct link_out *o, const char *address)
 {
     free(o->address);
     o->address = alloc_string(address);
     o->candidates = (struct address_list){0};
     o->told_missed = false;
-    disconnect(o);
-    o->backoff_us = 0;
-    loop_timer_set(o->timer, 0); /* which also reports it down, from the loop */
+    if (o->state == LINK_UP) {
+        o->redial_us = links_now_us(o->links) + ADDRESS_GRACE_US;
+    } else {
+        redial(o);
+    }
 }
 
 void link_out_hurry(struct link_out *o)
@@ -411,6 +424,7 @@ static void take_pong(struct link_out *o)
     if (o->ping_us == 0) {
         return;
     }
+    dial_back_ping_answered(o);
     uint64_t took_us = links_now_us(o->links) - o->ping_us;
     uint64_t *smoothed = &o->stats.round_trip_us;
     *smoothed = *smoothed == 0
@@ -441,6 +455,7 @@ static bool take_answer(struct link_out *o, struct bytes frame)
         refuse(o, e, why.text);
         return false;
     }
+    dial_back_connected(o, &answer.self.incarnation);
     come_up(o);
     return o->state == LINK_UP;
 }
@@ -527,6 +542,10 @@ static void look_after(struct link_out *o)
 {
     const struct links_options *options = &o->links->options;
     uint64_t now_us = links_now_us(o->links);
+    if (o->redial_us != 0 && now_us >= o->redial_us) {
+        redial(o);
+        return;
+    }
     if (o->ping_us != 0 && now_us - o->ping_us >= (uint64_t)options->dead_after_ms * 1000) {
         lose(o, "silent");
         return;
@@ -537,6 +556,17 @@ static void look_after(struct link_out *o)
         mark_dirty(o);
     }
     loop_timer_set(o->timer, (uint64_t)options->ping_after_ms * 1000);
+}
+
+void link_out_probe(struct link_out *o)
+{
+    if (o->redial_us != 0) {
+        redial(o);
+    } else if (o->state == LINK_UP) {
+        loop_timer_set(o->timer, 0);
+    } else {
+        link_out_hurry(o);
+    }
 }
 
 static void on_timer(void *ctx)

@@ -157,6 +157,12 @@ static bool find_trouble(void *ctx, uint64_t peer, struct transport_trouble *out
     return true;
 }
 
+static const char *find_duplicate(void *ctx, uint64_t peer)
+{
+    const struct link_out *o = links_find(ctx, peer);
+    return o != NULL ? dial_back_report(o) : NULL;
+}
+
 struct transport_port links_transport(struct links *l)
 {
     return (struct transport_port){.ctx = l,
@@ -164,6 +170,7 @@ struct transport_port links_transport(struct links *l)
                                    .send_behind = send_frame_behind,
                                    .set_peers = set_peers,
                                    .round_trip_us = round_trip_us,
+                                   .duplicate = find_duplicate,
                                    .trouble = find_trouble};
 }
 

@@ -44,6 +44,13 @@ enum link_out_state {
     LINK_UP,
 };
 
+struct dial_back {
+    struct raft_incarnation verified;  /* Process that last answered at the registered address. */
+    struct raft_incarnation duplicate; /* Process that connected while that one was alive. */
+    struct why report;
+    uint64_t report_until_us;
+};
+
 struct link_out {
     TAILQ_ENTRY(link_out) entry;
     TAILQ_ENTRY(link_out) dirty_entry;
@@ -73,6 +80,8 @@ struct link_out {
     uint64_t up_us;
     uint64_t ping_us; /* when the ping that is under way was sent; 0: none */
     struct log_limit complaints;
+    uint64_t redial_us; /* When to leave the previous address; 0: the address is current. */
+    struct dial_back dial_back;
     struct links_peer_stats stats;
 };
 
@@ -83,6 +92,8 @@ void link_out_free(struct link_out *o);
 /* hurry: connect at once, since the peer has just connected to us. */
 void link_out_set_address(struct link_out *o, const char *address);
 void link_out_hurry(struct link_out *o);
+/* Finds out promptly which process is at the address, by dialing or pinging it. */
+void link_out_probe(struct link_out *o);
 void link_out_send(struct link_out *o, struct slice frame);
 /* False: it was dropped. */
 bool link_out_send_behind(struct link_out *o, struct slice frame);
@@ -97,6 +108,7 @@ enum link_in_state {
     LINK_IN_AUTHENTICATING, /* TLS handshake and first frame. */
     LINK_IN_GREETING,       /* Authenticated; waiting for the hello. */
     LINK_IN_JOINING,        /* This node has no cluster; waiting for the join data. */
+    LINK_IN_VERIFYING,      /* Hello answered; not read until the dial-back succeeds. */
     LINK_IN_UP,             /* Admitted as the member that `peer` describes. */
 };
 
@@ -119,6 +131,20 @@ struct link_in {
 void link_in_new(struct links *l, int fd, const struct socket_address *source);
 void link_in_close(struct link_in *i);
 void link_in_free(struct link_in *i);
+/* Starts delivering frames, and closes the peer's previous connection. */
+void link_in_admit(struct link_in *i);
+
+/* ---- duplicate detection (dial_back.c) ---- */
+
+bool dial_back_is_required(const struct link_in *i);
+/* Amends the verdict of links_judge() on a hello. Returns WRONG_NODE for a proven duplicate. */
+enum err dial_back_judge(const struct link_in *i, enum err verdict, struct why *why);
+/* Records the process that completed the outbound handshake, and admits its held connection. */
+void dial_back_connected(struct link_out *o, const struct raft_incarnation *incarnation);
+/* Closes the connections that were already held when the answered ping was sent. */
+void dial_back_ping_answered(struct link_out *o);
+/* Describes a recently rejected duplicate, or returns NULL. Borrowed until the next event. */
+const char *dial_back_report(const struct link_out *o);
 
 /* ---- all of them ---- */
 

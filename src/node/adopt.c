@@ -130,8 +130,8 @@ static void ask(struct node *n)
 void adopt_begin(struct node *n, raft_id from)
 {
     struct adopt *a = &n->adopt;
-    if (a->active || snapshot_install_busy(n) || node_now(n) < a->not_before_us ||
-        a->receive.bytes.owner != NULL) {
+    if (a->active || quarantine_isolates(n) || snapshot_install_busy(n) ||
+        node_now(n) < a->not_before_us || a->receive.bytes.owner != NULL) {
         return;
     }
     a->active = true;

@@ -106,6 +106,7 @@ static void propose(struct node *n)
         return;
     }
     struct membership members = *members_now(n);
+    address_book_apply(&n->address_book, &members);
     c->why = (struct why){""};
     enum err err = replaces_the_living(n, &c->request.wish, &c->why) ||
                            removes_the_majority(n, &c->request.wish, &c->why)

@@ -182,6 +182,11 @@ bool config_listens_everywhere(const char *address)
     return strncmp(address, "0.0.0.0:", 8) == 0 || strncmp(address, "[::]:", 5) == 0;
 }
 
+static bool has_dns_name(const char *address)
+{
+    return address[0] != '[' && address[strspn(address, "0123456789.:")] != 0;
+}
+
 /* Where it listens for the others, and how they reach it. */
 static enum err settle_peer(struct config *c, struct why *why)
 {
@@ -214,7 +219,8 @@ static enum err settle_peer(struct config *c, struct why *why)
     }
     struct buffer address = {0};
     if (c->host == NULL) {
-        bool is_listed = config_listens_everywhere(c->peer) && self != NULL;
+        bool is_listed =
+            self != NULL && (config_listens_everywhere(c->peer) || has_dns_name(self->peer));
         buffer_add_format(&address, "%s", is_listed ? self->peer : c->peer);
     } else {
         buffer_add_format(&address, strchr(c->host, ':') != NULL ? "[%s]%s" : "%s%s", c->host,
@@ -399,6 +405,8 @@ void config_membership(const struct config *c, struct membership *out)
         ASSERT(strlen(c->members[i].peer) <= MEMBER_ADDRESS_MAX);
         m->voter = true;
         snprintf(m->name, sizeof m->name, "%s", c->members[i].id);
-        snprintf(m->address, sizeof m->address, "%s", c->members[i].peer);
+        bool is_sole_member = c->members_count == 1 && find_self(c) != NULL;
+        snprintf(m->address, sizeof m->address, "%s",
+                 is_sole_member ? c->address : c->members[i].peer);
     }
 }

@@ -274,6 +274,9 @@ void hook_events_note(struct node *n, const struct raft_note *note)
                  log_text("target", members_name(n, note->transfer.target)));
         transfer_aborted(n);
         break;
+    case RAFT_NOTE_LOG_CONFLICT:
+        quarantine_record_conflict(n);
+        break;
     case RAFT_NOTE_PROMISE_VOIDED:
         log_debug(n->ports.log, "promise to a dead or resigning leader is void");
         break;

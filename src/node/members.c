@@ -160,7 +160,7 @@ const char *members_name(const struct node *n, raft_id id)
 const char *members_address(const struct node *n, raft_id id)
 {
     const struct membership_member *m = membership_find(members_now(n), id);
-    return m != NULL ? m->address : "";
+    return m != NULL ? address_book_resolve(&n->address_book, m) : "";
 }
 
 bool node_has_member_key(const struct node *n, const uint8_t key[MEMBER_KEY_BYTES])

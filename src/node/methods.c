@@ -412,6 +412,14 @@ static void call_members_add(const struct call *c, struct params *p)
     change_members(c, p, &wish);
 }
 
+static void call_members_update(const struct call *c, struct params *p)
+{
+    struct wish wish = {.kind = WISH_UPDATE};
+    next_name(p, wish.name, sizeof wish.name);
+    next_name(p, wish.address, sizeof wish.address);
+    change_members(c, p, &wish);
+}
+
 static void call_members_promote(const struct call *c, struct params *p)
 {
     struct wish wish = {.kind = WISH_PROMOTE};
@@ -598,11 +606,13 @@ const struct node_method node_methods[] = {
      "is forgotten, and this is the first entry from which nothing is",
      call_changes, 0},
     {"status", "observe", "[id of a member]", "a map", "of this node, or of that member",
-     call_status, 0},
+     call_status, METHOD_DIAGNOSTIC},
     {"members", "any", "", "[{id, peer, client, http, voter}, ...]", "who is in the cluster",
-     call_members, 0},
+     call_members, METHOD_DIAGNOSTIC},
     {"members_add", "admin", "id, peer address, [timeout_ms]", "the members",
      "add a member, which does not vote yet", call_members_add, METHOD_FOR_LEADER},
+    {"members_update", "admin", "id, peer address, [timeout_ms]", "the members",
+     "change the peer address of a member", call_members_update, METHOD_FOR_LEADER},
     {"members_promote", "admin", "id, [timeout_ms]", "the members",
      "let a member vote, once it has caught up", call_members_promote, METHOD_FOR_LEADER},
     {"members_remove", "admin", "id, [timeout_ms]", "the members", "remove a member",
@@ -643,7 +653,7 @@ const struct node_method node_methods[] = {
      "have all nodes refuse an entry that none of them can apply", call_log_skip,
      METHOD_FOR_LEADER},
     {"hooks", "observe", "", "[{app, event, name, state, ...}, ...]",
-     "what the scripts of this node listen to", call_hooks, 0},
+     "what the scripts of this node listen to", call_hooks, METHOD_DIAGNOSTIC},
     {0},
 };
 
@@ -713,6 +723,8 @@ void node_call_from(struct node *n, struct bytes method, struct bytes params,
         fail(&c, ERR_INVALID, "params must be an array");
     } else if (c.method == NULL) {
         refuse_unknown(&c);
+    } else if (node_quarantine(n) != NULL && (c.method->traits & METHOD_DIAGNOSTIC) == 0) {
+        fail(&c, ERR_STUCK, node_quarantine(n));
     } else if (*c.method->params == 0 && !params_end(&p)) {
         refuse(&c, NULL);
     } else {

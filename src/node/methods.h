@@ -15,6 +15,8 @@ enum {
     /* Only the leader can answer. No node passes it on for another one: two that take each other
      * for the leader would send it to and fro. */
     METHOD_FOR_LEADER = 1,
+    /* Available on a quarantined node. */
+    METHOD_DIAGNOSTIC = 2,
 };
 
 struct node_method {

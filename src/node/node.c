@@ -94,6 +94,7 @@ void node_turn(struct node *n, const struct raft_event *event)
         n->view_stale = true;
         node_want_round(n);
     }
+    rollback_record_progress(n);
     for (uint32_t i = 0; i < fx.reads_count; i++) {
         reads_answered(n, &fx.reads[i]);
     }
@@ -266,7 +267,7 @@ bool node_receive(struct node *n, raft_id peer, const uint8_t incarnation[32], s
     }
     switch (peer_frame_of(slice_bytes(frame))) {
     case PEER_FRAME_RAFT:
-        return receive_raft(n, peer, incarnation, frame);
+        return quarantine_isolates(n) || receive_raft(n, peer, incarnation, frame);
     case PEER_FRAME_RPC:
         relay_receive(n, peer, frame);
         break;
@@ -289,7 +290,7 @@ void node_link_up(struct node *n, raft_id peer)
     node_turn(n, &event);
     roster_send(n, peer); /* First, because the peer may not know this node yet. */
     relay_introduce(n, peer);
-    relay_tell_moved(n, peer);
+    rollback_send_evidence(n, peer);
     proposals_link_up(n, peer);
     snapshot_send_link_up(n, peer);
     presence_link_up(n, peer);
@@ -316,6 +317,10 @@ void node_link_down(struct node *n, raft_id peer)
 
 void node_refused(struct node *n, enum err verdict)
 {
+    if (verdict == ERR_CORRUPT) {
+        n->rollback.rejected = true;
+        quarantine_review(n);
+    }
     if (verdict == ERR_NOT_FOUND) { /* it knows that to be committed, and an id never comes back */
         node_fail(n, ERR_NOT_FOUND,
                   "this node was removed from the cluster; to have it back, give it an empty data "
@@ -393,11 +398,12 @@ enum err node_check_peer(struct node *n, const struct node_peer *peer, struct wh
             peer->name, peer->name);
     }
     if (lacks_what_it_had(n, peer)) {
-        return err_why(why, ERR_CORRUPT,
-                       "node \"%s\" came back without entries that it had acknowledged: its data "
-                       "directory is an older copy; restore the newest one, or give it an empty "
-                       "directory and have it replaced: moonkeeper members replace %s",
-                       peer->name, peer->name);
+        return err_why(
+            why, ERR_CORRUPT,
+            "cannot accept %s: its data directory is an older copy that lacks acknowledged "
+            "entries. Restore the latest copy, or run moonkeeper transfer so that it can catch up "
+            "from a new leader",
+            peer->name);
     }
     return ERR_OK;
 }
@@ -433,6 +439,7 @@ uint64_t node_deadline(const struct node *n)
     at = earliest(at, stuck_deadline(n));
     at = earliest(at, adopt_deadline(n));
     at = earliest(at, state_compare_deadline(n));
+    at = earliest(at, quarantine_deadline(n));
     at = earliest(at, rules_deadline(n));
     at = earliest(at, skip_deadline(n));
     return earliest(at, disk_full_deadline(n));
@@ -462,6 +469,7 @@ void node_tick(struct node *n)
     stuck_tick(n, now);
     adopt_tick(n, now);
     state_compare_tick(n, now);
+    quarantine_tick(n, now);
     rules_tick(n, now);
     skip_tick(n, now);
     disk_full_tick(n, now);
@@ -564,6 +572,7 @@ void node_round_end(struct node *n)
     bool more = snapshot_install_slice(n);
     more |= apply_slice(n);
     catch_up_round(n);
+    quarantine_review(n);
     stuck_round(n);
     adopt_round(n);
     machine_timers_round(n);

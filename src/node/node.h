@@ -296,6 +296,9 @@ struct node_load node_load(const struct node *n);
 bool node_disk_is_full(const struct node *n);
 /* Why this node cannot apply the log any further, and what to do: for people. NULL: it can. */
 const char *node_stuck(const struct node *n);
+/* Returns why this node is quarantined (quarantine.h) and the remedy, or NULL if it is not. The
+ * driver must not run scripts on a quarantined node. Valid until the next event. */
+const char *node_quarantine(const struct node *n);
 /* Which nodes have a different state than the others: for people. NULL: all agree. */
 const char *node_differs(const struct node *n);
 /* Where people reach the leader by HTTP; NULL if that, or the leader, is not known. */

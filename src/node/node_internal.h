@@ -15,6 +15,7 @@
 #include <sys/queue.h>
 
 #include "base/log_limit.h"
+#include "node/address_book.h"
 #include "node/adopt.h"
 #include "node/apply.h"
 #include "node/catch_up.h"
@@ -35,8 +36,10 @@
 #include "node/page.h"
 #include "node/presence.h"
 #include "node/proposals.h"
+#include "node/quarantine.h"
 #include "node/reads.h"
 #include "node/relay.h"
+#include "node/rollback.h"
 #include "node/roster.h"
 #include "node/rules.h"
 #include "node/sender.h"
@@ -79,6 +82,9 @@ struct node {
     struct log_cache log;
     struct founding founding;
     struct members members;
+    struct address_book address_book;
+    struct rollback rollback;
+    struct quarantine quarantine;
     struct sender sender;
     struct proposals proposals;
     struct reads reads;

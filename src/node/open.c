@@ -285,6 +285,12 @@ enum err node_open(const struct node_options *options, const struct node_ports *
     members_recovered(n, recovered.snapshot.index);
     roster_load(n);
     free(recovery.entries);
+    e = address_book_load(ports->fs, &n->address_book, why);
+    e = e != ERR_OK ? e : quarantine_open(n, why);
+    if (e != ERR_OK) {
+        node_free(n);
+        return e;
+    }
     *out = n;
     return ERR_OK;
 }
@@ -303,6 +309,7 @@ void node_start(struct node *n)
     page_write_identity(n);
     page_write_peers(n);
     sender_follow_members(n);
+    quarantine_review(n);
     hook_events_view(
         n); /* before any script runs: a commit hook begins after what it shows as applied */
     node_want_round(n);

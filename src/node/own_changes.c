@@ -98,20 +98,6 @@ static bool promote(struct node *n, struct membership *m)
     return true;
 }
 
-static bool follow_address(struct node *n, struct membership *m)
-{
-    for (uint32_t i = 0; i < m->count; i++) {
-        struct membership_member *member = &m->at[i];
-        const struct outlet *o = sender_outlet(n, member->id);
-        const char *told = member->id == n->id ? n->peer_address : o != NULL ? o->peer_address : "";
-        if (told[0] != 0 && strcmp(told, member->address) != 0) {
-            snprintf(member->address, sizeof member->address, "%s", told);
-            return true;
-        }
-    }
-    return false;
-}
-
 static bool has_some_to_promote(const struct membership *m)
 {
     for (uint32_t i = 0; i < m->count; i++) {
@@ -136,7 +122,8 @@ void own_changes_tick(struct node *n, uint64_t now_us)
         return;
     }
     struct membership members = *members_now(n);
-    if (admit(n, &members) || promote(n, &members) || follow_address(n, &members)) {
+    if (admit(n, &members) || promote(n, &members) ||
+        address_book_apply(&n->address_book, &members)) {
         struct raft_pos at;
         batch_config(n, &members, &at); /* fails while another change is under way */
         c->due_us = now_us + RETRY_US;

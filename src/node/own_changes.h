@@ -1,7 +1,7 @@
 /* Changes of the membership that the leader makes by itself. Private to this folder.
  *   - an invited node that has come becomes a member
  *   - a learner that is meant to vote becomes a voter when it has caught up
- *   - the address of a member that has moved is corrected */
+ *   - an address set by `members update --offline` is written to the log */
 #ifndef MK_NODE_OWN_CHANGES_H
 #define MK_NODE_OWN_CHANGES_H
 

@@ -80,7 +80,7 @@ void page_write_peers(struct node *n)
         struct guardian_peer *peer = &page->peers[page->peers_count++];
         peer->id = m->id;
         copy_text(peer->name, sizeof peer->name, m->name);
-        copy_text(peer->address, sizeof peer->address, m->address);
+        copy_text(peer->address, sizeof peer->address, address_book_resolve(&n->address_book, m));
     }
     end_write(&page->peers_seq);
 }

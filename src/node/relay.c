@@ -1,8 +1,8 @@
 /* Requests from node to node, as MessagePack-RPC in frames of the peer links. They ask what a
  * client could ask (the receiver answers with its node_call()), and what only nodes say:
  *
- *     notify  about   [client_address, http_address, name, peer_address, rules]   on each new link
- *     notify  moved   [[id, peer_address], ...]          of others, to those that may not reach them
+ *     notify  about   [client_address, http_address, name, rules]   on each new link
+ *     notify  acknowledged [index, term]                 rollback.h
  *     notify  append  [entry, ...]                       commands for the leader's log
  *     notify  refused [session, seq, error]              the leader will not take that one
  *     notify  disk_full []                               the sender's is: disk_full.c
@@ -138,89 +138,24 @@ void relay_notify(struct node *n, raft_id to, const char *method, struct bytes p
 void relay_introduce(struct node *n, raft_id peer)
 {
     struct buffer params = {0};
-    const char *address = members_address(n, n->id);
-    write_array(&params, 4);
+    write_array(&params, 3);
     write_text(&params, n->client_address);
     write_text(&params, n->http_address);
-    write_text(&params, n->peer_address[0] != 0 ? n->peer_address : address);
     write_u64(&params, rules_known(n));
     relay_notify(n, peer, "about", buffer_bytes(&params));
     buffer_close(&params);
 }
 
-static bool has_moved(const struct node *n, const struct outlet *o)
-{
-    const struct membership_member *m = membership_find(members_now(n), o->id);
-    return m != NULL && o->peer_address[0] != 0 && strcmp(o->peer_address, m->address) != 0;
-}
-
-void relay_tell_moved(struct node *n, raft_id peer)
-{
-    const struct sender *s = &n->sender;
-    struct buffer params = {0};
-    uint32_t count = 0;
-    for (uint32_t i = 0; i < s->outlets_count; i++) {
-        count += s->outlets[i]->id != peer && has_moved(n, s->outlets[i]);
-    }
-    write_array(&params, count);
-    for (uint32_t i = 0; i < s->outlets_count; i++) {
-        const struct outlet *o = s->outlets[i];
-        if (o->id != peer && has_moved(n, o)) {
-            write_array(&params, 2);
-            write_u64(&params, o->id);
-            write_text(&params, o->peer_address);
-        }
-    }
-    if (count > 0) {
-        relay_notify(n, peer, "moved", buffer_bytes(&params));
-    }
-    buffer_close(&params);
-}
-
 /* ---- receiving ------------------------------------------------------------------------------ */
-
-/* Two that have moved at once know only of those that have not where the other is. */
-static void tell_others(struct node *n, raft_id moved)
-{
-    for (uint32_t i = 0; i < n->sender.outlets_count; i++) {
-        const struct outlet *o = n->sender.outlets[i];
-        if (o->up && o->id != moved) {
-            relay_tell_moved(n, o->id);
-        }
-    }
-}
-
-static void learn_moved(struct node *n, struct bytes params)
-{
-    struct reader r = reader_of(params);
-    uint32_t count = read_array(&r);
-    bool news = false;
-    for (uint32_t i = 0; i < count && r.err == ERR_OK; i++) {
-        char address[MEMBER_ADDRESS_MAX + 1] = "";
-        read_array_of(&r, 2);
-        struct outlet *o = sender_outlet(n, read_u64(&r));
-        read_text(&r, address, sizeof address);
-        if (r.err == ERR_OK && o != NULL && !o->up && strcmp(o->peer_address, address) != 0) {
-            memcpy(o->peer_address, address, sizeof address);
-            news = true;
-        }
-    }
-    if (news) {
-        sender_follow_members(n);
-        own_changes_review(n);
-    }
-}
 
 static void learn_about(struct node *n, raft_id from, struct bytes params)
 {
     struct outlet *o;
     char client[sizeof o->client_address], http[sizeof o->http_address];
-    char address[MEMBER_ADDRESS_MAX + 1] = "";
     struct reader r = reader_of(params);
-    read_array_of(&r, 4);
+    read_array_of(&r, 3);
     read_text(&r, client, sizeof client);
     read_text(&r, http, sizeof http);
-    read_text(&r, address, sizeof address);
     uint32_t rules = read_u32_max(&r, UINT32_MAX);
     if (reader_end(&r) != ERR_OK) {
         return;
@@ -230,11 +165,6 @@ static void learn_about(struct node *n, raft_id from, struct bytes params)
         memcpy(o->client_address, client, sizeof client);
         memcpy(o->http_address, http, sizeof http);
         o->rules = rules;
-        if (strcmp(o->peer_address, address) != 0) {
-            memcpy(o->peer_address, address, sizeof address);
-            sender_follow_members(n);
-            tell_others(n, from);
-        }
         own_changes_review(n);
     }
 }
@@ -372,8 +302,8 @@ void relay_receive(struct node *n, raft_id from, struct slice frame)
     case RPC_NOTIFY:
         if (bytes_is(m.method, "about")) {
             learn_about(n, from, m.params);
-        } else if (bytes_is(m.method, "moved")) {
-            learn_moved(n, m.params);
+        } else if (bytes_is(m.method, "acknowledged")) {
+            rollback_receive_evidence(n, from, m.params);
         } else if (bytes_is(m.method, "members")) {
             roster_receive(n, from, m.params);
         } else if (bytes_is(m.method, "append")) {

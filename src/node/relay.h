@@ -50,8 +50,6 @@ void relay_receive(struct node *n, raft_id from, struct slice frame);
 void relay_link_down(struct node *n, raft_id peer);
 /* Tell a peer how clients reach this node. */
 void relay_introduce(struct node *n, raft_id peer);
-/* Tell it where members are whose address has changed, and the configuration does not know yet. */
-void relay_tell_moved(struct node *n, raft_id peer);
 void relay_tick(struct node *n, uint64_t now_us);
 uint64_t relay_deadline(const struct node *n);
 

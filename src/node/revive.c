@@ -443,6 +443,10 @@ enum err revive_look(const struct revive *r, struct survivor *out, struct why *w
         ERR_OK) { /* before its first start, a new cluster still has the log of the old one */
         err = inspect_entries(i, out->snapshot_index + 1, UINT64_MAX, see_entry, out, why);
     }
+    struct address_book book;
+    if (err == ERR_OK && (err = address_book_load(r->fs, &book, why)) == ERR_OK) {
+        address_book_apply(&book, &out->members);
+    }
     inspect_close(i);
     return err;
 }

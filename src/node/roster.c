@@ -2,12 +2,6 @@
 
 #include "node/node_internal.h"
 
-/* Compares log positions as elections do. Raft §5.4.1. */
-static bool is_newer(struct raft_pos a, struct raft_pos b)
-{
-    return a.term != b.term ? a.term > b.term : a.index > b.index;
-}
-
 /* Returns the newest configuration in the log that must be committed, even if it has not been
  * applied: a leader appends a configuration only after committing the previous one. */
 static const struct membership *settled_members(const struct node *n)
@@ -29,7 +23,7 @@ const struct membership *roster_members(const struct node *n)
 {
     const struct raft_pos committed = {.index = n->commit_index,
                                        .term = raft_term_at(n->raft, n->commit_index)};
-    return is_newer(n->roster.received.pos, committed) ? &n->roster.received.members : NULL;
+    return raft_pos_before(committed, n->roster.received.pos) ? &n->roster.received.members : NULL;
 }
 
 bool roster_was_removed(const struct node *n, raft_id id)
@@ -84,14 +78,17 @@ static void add_members(const struct membership *from, struct membership *to)
 
 void roster_write(const struct node *n, struct buffer *out)
 {
-    if (is_newer(n->roster.received.pos, node_last(n))) {
-        roster_encode(&n->roster.received, out);
+    if (raft_pos_before(node_last(n), n->roster.received.pos)) {
+        struct roster received = n->roster.received;
+        address_book_apply(&n->address_book, &received.members);
+        roster_encode(&received, out);
         return;
     }
     struct roster own = {.pos = node_last(n), .members = *settled_members(n)};
     own.members.count = own.members.invited_count = 0; /* Keep only the committed removals. */
     add_members(members_now(n), &own.members);
     add_members(outgoing_members(n), &own.members);
+    address_book_apply(&n->address_book, &own.members);
     roster_encode(&own, out);
 }
 
@@ -113,8 +110,22 @@ void roster_broadcast(struct node *n)
     }
 }
 
+/* Addresses have their own versions (address_book.h), so even an outdated roster can update them. */
+static void learn_addresses(struct node *n, const struct membership *source)
+{
+    if (address_book_merge(&n->address_book, members_now(n), source)) {
+        sender_follow_members(n);
+        roster_broadcast(n);
+        own_changes_review(n);
+        node_want_round(n);
+    }
+}
+
 void roster_round(struct node *n)
 {
+    if (roster_members(n) != NULL) { /* The log may have added members since the roster arrived. */
+        learn_addresses(n, roster_members(n));
+    }
     if (n->roster.broadcast_term != node_last(n).term) {
         roster_broadcast(n);
     }
@@ -127,7 +138,7 @@ void roster_load(struct node *n)
     struct roster stored;
     n->roster.recovered_index = node_last(n).index;
     if (roster_decode(buffer_bytes(&store_identity(n->store)->roster), &stored) == ERR_OK &&
-        is_newer(stored.pos, node_last(n))) {
+        raft_pos_before(node_last(n), stored.pos)) {
         n->roster.received = stored;
     }
 }
@@ -140,7 +151,8 @@ void roster_receive(struct node *n, raft_id from, struct bytes encoded)
         node_dropped(n, from, "malformed member list", e);
         return;
     }
-    if (!is_newer(next.pos, node_last(n)) || is_newer(current->pos, next.pos)) {
+    learn_addresses(n, &next.members);
+    if (!raft_pos_before(node_last(n), next.pos) || raft_pos_before(next.pos, current->pos)) {
         return;
     }
     /* The sender may not know yet that the latest removal is committed. */

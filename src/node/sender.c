@@ -97,22 +97,6 @@ static void reach(const struct node *n, struct reach *r, raft_id id, const char 
     }
 }
 
-/* A member that has moved tells its new address to all that it reaches, and they use it before the
- * membership has it: its vote may be needed to elect the leader that corrects the membership. */
-static const char *address_of(struct node *n, const struct membership_member *m)
-{
-    struct outlet *o = sender_outlet(n, m->id);
-    if (o == NULL) {
-        return m->address;
-    }
-    if (strcmp(o->member_address, m->address) != 0) {
-        bool is_new = o->member_address[0] != 0;
-        memcpy(o->member_address, m->address, sizeof o->member_address);
-        o->peer_address[0] = is_new ? 0 : o->peer_address[0];
-    }
-    return o->peer_address[0] != 0 ? o->peer_address : m->address;
-}
-
 /* Also connect to nodes whose id is not known yet: the other founders of a new cluster, and invited
  * nodes. */
 static void reach_new_ones(const struct node *n, struct reach *r)
@@ -136,7 +120,7 @@ static void reach_members(struct node *n, struct reach *r, const struct membersh
     for (uint32_t i = 0; i < members->count; i++) {
         const struct membership_member *m = &members->at[i];
         if (!is_reached(r, m->id) && !roster_was_removed(n, m->id)) {
-            reach(n, r, m->id, m->name, address_of(n, m));
+            reach(n, r, m->id, m->name, address_book_resolve(&n->address_book, m));
         }
     }
 }

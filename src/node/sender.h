@@ -32,10 +32,7 @@ struct outlet { /* to one peer */
     uint32_t rules;            /* the latest version that it knows: rules.h */
     char client_address[MEMBER_ADDRESS_MAX + 1]; /* of its client listener; "" until it told us */
     char http_address[MEMBER_ADDRESS_MAX + 1];   /* likewise; "" also if it has none */
-    /* Its peer address as it said itself. Cleared when the address in the membership changes from
-     * member_address, the one at that time. */
-    char peer_address[MEMBER_ADDRESS_MAX + 1];
-    char member_address[MEMBER_ADDRESS_MAX + 1];
+    struct raft_pos acknowledged; /* Last committed entry that it acknowledged: rollback.h. */
     STAILQ_HEAD(, held_append) held;
     uint32_t held_count;
     bool reading;

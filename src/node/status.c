@@ -66,7 +66,7 @@ static void put_member(struct node *n, struct buffer *out, const struct membersh
     char key[2 * MEMBER_KEY_BYTES + 1];
     write_map(out, 7);
     write_text_field(out, "id", m->name);
-    write_text_field(out, "peer", m->address);
+    write_text_field(out, "peer", address_book_resolve(&n->address_book, m));
     write_text_field(out, "client", client_address(n, m->id));
     write_text_field(out, "http", status_http_address(n, m->id));
     write_bool_field(out, "voter", m->voter);
@@ -141,6 +141,18 @@ static void put_trouble(const struct node *n, struct buffer *out, raft_id peer)
     write_text(out, text.text);
 }
 
+static void put_duplicate(const struct node *n, struct buffer *out, raft_id peer)
+{
+    const struct transport_port *t = n->ports.transport;
+    const char *report = t->duplicate != NULL ? t->duplicate(t->ctx, peer) : NULL;
+    write_text(out, "duplicate");
+    if (report != NULL) {
+        write_text(out, report);
+    } else {
+        write_nil(out);
+    }
+}
+
 /* How far a peer is, only its leader knows. The round trip of appends is the leader's too; else
  * that of the link's pings, once one was answered. */
 static void put_peers(struct node *n, struct buffer *out, const struct raft_status *s)
@@ -154,7 +166,7 @@ static void put_peers(struct node *n, struct buffer *out, const struct raft_stat
         uint64_t round_trip_us = leads && p->round_trip_us > 0
                                      ? p->round_trip_us
                                      : transport_round_trip_us(n->ports.transport, p->id);
-        write_map(out, 8);
+        write_map(out, 9);
         write_text_field(out, "id", members_name(n, p->id));
         put_u64_or_nil(out, "match", leads, p->match);
         put_u64_or_nil(out, "next", leads, p->next);
@@ -168,6 +180,7 @@ static void put_peers(struct node *n, struct buffer *out, const struct raft_stat
         }
         write_bool_field(out, "online", o != NULL && o->up);
         put_trouble(n, out, p->id);
+        put_duplicate(n, out, p->id);
     }
 }
 
@@ -336,7 +349,7 @@ void node_status(struct node *n, struct buffer *out)
     const struct raft_status *s = &n->status;
     uint64_t lease_us = s->lease_until_us > now ? s->lease_until_us - now : 0;
 
-    write_map(out, 28);
+    write_map(out, 29);
     write_text_field(out, "id", n->name);
     const char *address = members_address(n, n->id);
     write_text_field(out, "addr",
@@ -364,6 +377,8 @@ void node_status(struct node *n, struct buffer *out)
     write_u64_field(out, "rules", n->rules.now);
     put_waits(n, out);
     put_stuck(n, out);
+    write_text(out, "quarantine");
+    quarantine_write_status(n, out);
     put_differs(n, out);
     put_disk(n, out);
     put_snapshot(n, out);

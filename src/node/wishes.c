@@ -55,8 +55,9 @@ static enum err invite(struct membership *m, const struct wish *w, struct why *w
         return strcmp(known->address, w->address) == 0
                    ? ERR_EXISTS
                    : err_why(why, ERR_CONFLICT,
-                             "%s is a member with another address, %s: remove it first", w->name,
-                             known->address);
+                             "cannot add %s: it is already a member at %s. To change its address, "
+                             "use moonkeeper members update",
+                             w->name, known->address);
     }
     const char *neighbour = who_listens_at(m, w->address);
     if (neighbour != NULL) {
@@ -350,6 +351,26 @@ static enum err replace(struct membership *m, const struct wish *w, struct why *
     return ERR_OK;
 }
 
+static enum err update_address(struct membership *m, const struct wish *w, struct why *why)
+{
+    struct membership_member *member = find_name(m, w->name);
+    if (member == NULL) {
+        return is_no_member(m, w->name, why);
+    }
+    if (strcmp(member->address, w->address) == 0) {
+        return ERR_EXISTS;
+    }
+    const char *owner = who_listens_at(m, w->address);
+    if (owner != NULL) {
+        return err_why(why, ERR_CONFLICT,
+                       "cannot update %s: %s is the address of %s. Update or remove %s first",
+                       w->name, w->address, owner, owner);
+    }
+    memcpy(member->address, w->address, sizeof member->address);
+    member->address_version++;
+    return ERR_OK;
+}
+
 /* Promote or remove a member or an invitation. */
 static enum err apply_to_known(struct membership *m, const struct wish *w, struct why *why)
 {
@@ -383,6 +404,8 @@ enum err wish_apply(struct membership *m, const struct wish *w, int64_t now_ms, 
         return join(m, w, now_ms, why);
     case WISH_REPLACE:
         return replace(m, w, why);
+    case WISH_UPDATE:
+        return update_address(m, w, why);
     case WISH_PROMOTE:
     case WISH_REMOVE:
         break;

@@ -11,6 +11,7 @@ struct wish {
     enum wish_kind {
         WISH_ADD,     /* name, address: the new node that answers there becomes a learner */
         WISH_PROMOTE, /* name */
+        WISH_UPDATE,  /* name, address: changes the peer address of a member */
         WISH_REMOVE,  /* name, of a member or an invitation */
         WISH_REPLACE, /* name, token, end_ms: a new data directory takes the place of this member.
                          It shows the token if the member has a key; else it answers at the same

@@ -29,6 +29,9 @@ struct transport_port {
     uint64_t (*round_trip_us)(void *ctx, uint64_t peer);
     /* Why there is no link to peer, for people, and for how long; false: there is one. May be NULL. */
     bool (*trouble)(void *ctx, uint64_t peer, struct transport_trouble *out);
+    /* Describes a second process that claims to be peer, or returns NULL. The text is borrowed
+     * until the next event. May be NULL. */
+    const char *(*duplicate)(void *ctx, uint64_t peer);
 };
 
 struct transport_trouble {

@@ -240,6 +240,9 @@ void raft_describe_event(const struct raft_event *e, struct buffer *out)
         buffer_add_format(out, e->snapshot_installed.ok ? " ok" : " failed");
         describe_members(e->snapshot_installed.members, out);
         break;
+    case RAFT_EVENT_VOTE_FLOOR:
+        add_pos(out, "floor", e->vote_floor);
+        break;
     case RAFT_EVENT_PEER_UNREACHABLE:
     case RAFT_EVENT_PEER_REACHABLE:
         add_u64(out, "peer", e->peer_unreachable.id);
@@ -266,6 +269,7 @@ static const char *note_name(enum raft_note_type type)
         [RAFT_NOTE_QUORUM_REGAINED] = "quorum_regained",
         [RAFT_NOTE_TRANSFER_ABORTED] = "transfer_aborted",
         [RAFT_NOTE_PROMISE_VOIDED] = "promise_voided",
+        [RAFT_NOTE_LOG_CONFLICT] = "log_conflict",
     };
     return names[type];
 }
@@ -308,6 +312,7 @@ static void describe_note(const struct raft_note *n, struct buffer *out)
         add_u64(out, "target", n->transfer.target);
         break;
     case RAFT_NOTE_PROMISE_VOIDED:
+    case RAFT_NOTE_LOG_CONFLICT:
         break;
     }
 }

@@ -80,10 +80,23 @@ static bool disk_stalled(const struct raft *r)
     return oldest != NULL && r->now_us - oldest->asked_us >= raft_patience_us(&r->options);
 }
 
+bool election_below_floor(const struct raft *r)
+{
+    return raft_pos_before(trail_last(&r->trail), r->vote_floor);
+}
+
+void election_set_floor(struct raft *r, struct raft_pos floor)
+{
+    r->vote_floor = floor;
+    if (election_below_floor(r)) {
+        raft_become_follower(r, r->term, RAFT_STEP_DOWN_REQUESTED);
+    }
+}
+
 static bool may_campaign(const struct raft *r)
 {
     return membership_may_stand(r) && !r->disk_failed && !disk_stalled(r) &&
-           r->now_us >= own_word_until(r) && !r->installing.done;
+           r->now_us >= own_word_until(r) && !r->installing.done && !election_below_floor(r);
 }
 
 void election_stand_again(struct raft *r)
@@ -231,6 +244,9 @@ void election_vote_durable(struct raft *r)
 /* §5.4.1 */
 static bool up_to_date(const struct raft *r, struct raft_pos candidate)
 {
+    if (raft_pos_before(candidate, r->vote_floor)) {
+        return false;
+    }
     struct raft_pos mine = trail_last(&r->trail);
     return candidate.term > mine.term ||
            (candidate.term == mine.term && candidate.index >= mine.index);

@@ -71,6 +71,37 @@ bool follower_accept_leader(struct raft *r, const struct raft_event *event, uint
 
 /* ---- the log ------------------------------------------------------------------------------- */
 
+static bool contradicts_committed(const struct raft *r, struct raft_pos pos)
+{
+    /* Where the entries cannot be compared, rely on terms never decreasing along a log. */
+    if (pos.index > r->commit_index) {
+        return pos.term < trail_term(&r->trail, r->commit_index);
+    }
+    if (pos.index < r->trail.base.index) {
+        return pos.term > r->trail.base.term;
+    }
+    return pos.term != trail_term(&r->trail, pos.index);
+}
+
+bool follower_detect_conflict(struct raft *r, struct raft_pos pos)
+{
+    bool conflict = contradicts_committed(r, pos);
+    if (conflict) {
+        outbox_note(r, RAFT_NOTE_LOG_CONFLICT);
+    }
+    return conflict;
+}
+
+static bool detect_append_conflict(struct raft *r, const struct raft_append *a)
+{
+    bool conflict = follower_detect_conflict(r, a->prev);
+    for (uint32_t i = 0; !conflict && i < a->count && a->prev.index + i < r->commit_index; i++) {
+        struct raft_pos pos = {.index = a->prev.index + 1 + i, .term = a->entries[i].term};
+        conflict = follower_detect_conflict(r, pos);
+    }
+    return conflict;
+}
+
 static void truncate_log(struct raft *r, raft_index from)
 {
     ASSERT(from > r->commit_index);
@@ -218,12 +249,15 @@ void follower_receive_append(struct raft *r, const struct raft_event *event)
         acknowledge(r);
         return;
     }
+    if (detect_append_conflict(r, a)) {
+        return;
+    }
     bool compacted = a->prev.index < r->trail.base.index;
     if (compacted || trail_has(&r->trail, a->prev)) {
         if (take_entries(r, event)) {
             accept(r, a);
         }
-    } else if (a->prev.index > r->commit_index) {
+    } else {
         reject(r, a);
     }
 }

@@ -425,6 +425,9 @@ static void handle(struct raft *r, const struct raft_event *e)
     case RAFT_EVENT_PEER_REACHABLE:
         election_peer_reachable(r);
         break;
+    case RAFT_EVENT_VOTE_FLOOR:
+        election_set_floor(r, e->vote_floor);
+        break;
     case RAFT_EVENT_CAMPAIGN:
         if (r->role != RAFT_LEADER) {
             election_timeout(r);

@@ -41,6 +41,14 @@ struct raft_pos {
     raft_term term;
 };
 
+#define RAFT_POS_MAX ((struct raft_pos){.index = UINT64_MAX, .term = UINT64_MAX})
+
+/* Returns true if a log that ends at a is less up to date than one that ends at b (§5.4.1). */
+static inline bool raft_pos_before(struct raft_pos a, struct raft_pos b)
+{
+    return a.term < b.term || (a.term == b.term && a.index < b.index);
+}
+
 /* What the core knows of an entry. */
 struct raft_entry {
     raft_term term;
@@ -261,6 +269,7 @@ struct raft_message {
     X(SNAPSHOT_INSTALLED, snapshot_installed) /* follower: state and log were replaced */          \
     X(PEER_UNREACHABLE, peer_unreachable)     /* the link broke: messages in flight are lost */    \
     X(PEER_REACHABLE, peer_reachable)         /* messages to it leave from now on */               \
+    X(VOTE_FLOOR, vote_floor)                                                                      \
     X(CAMPAIGN, campaign)       /* tests: time out now */
 /* clang-format on */
 
@@ -345,6 +354,9 @@ struct raft_event {
         struct {
             raft_id id;
         } peer_unreachable, peer_reachable;
+        /* This node supports no candidate, including itself, whose log ends before this position.
+         * {0} removes the restriction; RAFT_POS_MAX disables voting and campaigning. */
+        struct raft_pos vote_floor;
     };
 };
 
@@ -372,6 +384,7 @@ struct raft_note {
         RAFT_NOTE_QUORUM_REGAINED,
         RAFT_NOTE_TRANSFER_ABORTED,
         RAFT_NOTE_PROMISE_VOIDED, /* by a certificate or transfer */
+        RAFT_NOTE_LOG_CONFLICT,   /* The leader contradicted a committed entry and was ignored. */
     } type;
     raft_term term;
     union {

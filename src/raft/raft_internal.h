@@ -80,6 +80,7 @@ struct raft {
 
     struct raft_promise promise;
     uint64_t quiet_until_us;
+    struct raft_pos vote_floor; /* See RAFT_EVENT_VOTE_FLOOR. */
 
     /* Not leader: when to campaign. */
     uint64_t election_due_us;
@@ -169,6 +170,9 @@ void election_in_turn(struct raft *r);
 void election_peer_reachable(struct raft *r);
 /* Campaign in wait_us, unless this node's own word forbids it for longer. */
 void election_hurry(struct raft *r, uint64_t wait_us);
+/* Returns true if the vote floor forbids this node to campaign. */
+bool election_below_floor(const struct raft *r);
+void election_set_floor(struct raft *r, struct raft_pos floor);
 /* The timer ran out. */
 void election_timeout(struct raft *r);
 /* A candidate by request: TimeoutNow, or a test. */
@@ -200,6 +204,9 @@ void lease_keep_word(struct raft *r);
 /* The sender of m claims to lead its term. True if it does so far as this node can tell: it is
  * followed from now on, its promise made. False: the message is not to be handled. */
 bool follower_accept_leader(struct raft *r, const struct raft_event *event, uint64_t lease_us);
+/* Returns true, and emits RAFT_NOTE_LOG_CONFLICT, if a leader's log that contains pos cannot also
+ * contain this node's committed entries. That violates Leader Completeness (§5.4.3). */
+bool follower_detect_conflict(struct raft *r, struct raft_pos pos);
 /* Remember what to echo: the latest. */
 void follower_note_round(struct raft *r, uint64_t round, uint64_t sent_us);
 void follower_receive_append(struct raft *r, const struct raft_event *event);

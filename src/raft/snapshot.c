@@ -143,6 +143,9 @@ void snapshot_receive(struct raft *r, const struct raft_event *event)
     if (r->installing.done) {
         return; /* it cannot be stopped any more */
     }
+    if (follower_detect_conflict(r, s->last)) {
+        return;
+    }
     bool held = s->last.index <= r->commit_index || trail_has(&r->trail, s->last);
     if (!held) {
         take_chunk(r, s);

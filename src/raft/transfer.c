@@ -87,6 +87,9 @@ void transfer_abort(struct raft *r)
 
 void transfer_receive_timeout_now(struct raft *r, const struct raft_message *m)
 {
+    if (election_below_floor(r)) {
+        return;
+    }
     struct raft_pos last = trail_last(&r->trail);
     bool current = r->role == RAFT_FOLLOWER && m->term == r->term && m->from == r->leader;
     /* A late one, of a transfer that was aborted, finds a longer log and does nothing. */

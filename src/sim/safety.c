@@ -179,6 +179,9 @@ static void on_stepped(void *ctx, uint32_t host, const struct raft_event *event,
     follow_step(s, host, core);
     follow_snapshots(s, host, event, effects);
     raft_check(core);
+    if (node_quarantine(h->node) != NULL) { /* No simulated fault clones or rolls back a disk. */
+        safety_fail(s, host, "no false quarantine", "%s", node_quarantine(h->node));
+    }
     safety_time_passed(s, host);
     if (effects->persist.write_seq != 0) {
         if (effects->persist.truncate_from != 0) {

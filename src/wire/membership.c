@@ -13,7 +13,7 @@
 enum {
     MEMBERSHIP_VERSION = 3,
     MEMBERSHIP_FIELDS = 4,
-    MEMBER_FIELDS = 6,
+    MEMBER_FIELDS = 7,
     INVITATION_FIELDS = 6,
     REMOVED_FIELDS = 3
 };
@@ -34,6 +34,7 @@ static void write_member(struct buffer *out, const struct membership_member *mem
     write_u64(out, member->id);
     write_text(out, member->name);
     write_text(out, member->address);
+    write_u64(out, member->address_version);
     write_u64(out, member->voter ? VOTE_NOW : member->will_vote ? VOTE_LATER : VOTE_NONE);
     write_hash(out, member->key);
     write_hash(out, member->token);
@@ -91,6 +92,7 @@ static void read_member(struct reader *r, struct membership_member *out)
     out->id = read_u64(r);
     read_text(r, out->name, sizeof out->name);
     read_text(r, out->address, sizeof out->address);
+    out->address_version = read_u64(r);
     uint32_t vote = read_u32_max(r, VOTE_NOW);
     out->voter = vote == VOTE_NOW;
     out->will_vote = vote == VOTE_LATER;

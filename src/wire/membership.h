@@ -2,7 +2,7 @@
  * every snapshot.
  *
  *     [3, [member, ...], [invitation, ...], [removed, ...]]       3 is the version of the format
- *     member      [id, name, address, vote, key, token]
+ *     member      [id, name, address, address version, vote, key, token]
  *                     vote: 0 learner, 1 learner awaiting promotion, 2 voter
  *                     key, token: SHA-256 of its public key and of its join token, or empty
  *     invitation  [name, address, will_vote, token, uses, end]   token: SHA-256 of the secret, or empty;
@@ -32,6 +32,7 @@ struct membership_member {
     raft_id id;                           /* of its data directory; 0: not known yet */
     char name[MEMBER_NAME_MAX + 1];       /* "n1"; not empty */
     char address[MEMBER_ADDRESS_MAX + 1]; /* of its peer listener, "host:port"; may be empty */
+    uint64_t address_version;             /* Incremented by each `members update`. */
     bool voter;
     bool will_vote;                  /* a learner that the leader promotes by itself */
     uint8_t key[MEMBER_KEY_BYTES];   /* all zero: none */

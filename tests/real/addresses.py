@@ -7,7 +7,7 @@ import time
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import Cluster, free_ports, wait_until  # noqa: E402
+from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 
 
@@ -36,45 +36,6 @@ class Addresses(unittest.TestCase):
         line, = self.lines(stays, "cannot reach peer")
         self.assertIn("peer=" + gone.name, line)
         self.assertIn("refused", line)
-
-    def move(self, node):
-        """Stop it, and have it start with another port for its peers, which is returned."""
-        new = free_ports(1)[0]
-        node.stop()
-        with open(node.config) as f:
-            text = f.read()
-        with open(node.config, "w") as f:
-            f.write(text.replace(f":{node.peer}\"", f":{new}\""))
-        return new
-
-    def test_a_node_that_has_moved_is_found_by_the_others(self):
-        node, other = self.cluster.nodes[:2]
-        self.cluster.wait_settled()
-        new = self.move(node)
-        node.start()
-        moved = {"id": node.name, "peer": f"127.0.0.1:{new}"}
-        wait_until(lambda: any(moved.items() <= m.items() for m in other.status()["members"]), 20, "its new address")
-        self.cluster.wait_settled()
-
-    def test_a_majority_that_has_moved_finds_a_leader(self):
-        """Nobody can tell them where the others are but they themselves."""
-        self.cluster.wait_settled()
-        stays, *moving = self.cluster.nodes
-        for node in moving:
-            self.move(node)
-        wait_until(lambda: not (stays.status() or {"leader": "?"})["leader"], 20, "the end of a leader alone")
-        for node in moving:
-            node.start()
-        self.cluster.wait_settled()
-
-    def test_who_has_moved_is_answered_when_the_leader_is_dead(self):
-        self.cluster.wait_settled()
-        dead, stays, moving = self.cluster.nodes
-        dead.kill(guardian=True)
-        self.move(moving)
-        moving.start()
-        wait_until(lambda: all((x.status() or {"leader": ""})["leader"] in (stays.name, moving.name)
-                               for x in (stays, moving)), 20, "a leader of the two")
 
     def test_the_last_of_a_majority_cannot_be_removed(self):
         """Else the cluster would stop, and with it every way to mend that."""

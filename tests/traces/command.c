@@ -297,6 +297,9 @@ static void run_simple(struct cluster *c, const struct words *w)
     } else if (strcmp(w->at[0], "unreachable") == 0) {
         event.type = RAFT_EVENT_PEER_UNREACHABLE;
         event.peer_unreachable.id = operand(w, 2);
+    } else if (strcmp(w->at[0], "vote_floor") == 0) {
+        event.type = RAFT_EVENT_VOTE_FLOOR;
+        event.vote_floor = pos_of(w, "floor");
     } else if (strcmp(w->at[0], "reachable") == 0) {
         event.type = RAFT_EVENT_PEER_REACHABLE;
         event.peer_reachable.id = operand(w, 2);
@@ -662,6 +665,7 @@ static const struct {
     {"transfer", run_simple},
     {"unreachable", run_simple},
     {"reachable", run_simple},
+    {"vote_floor", run_simple},
     {"wait", run_wait},
 };
 

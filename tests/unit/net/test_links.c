@@ -431,6 +431,41 @@ static void a_new_address_is_dialled_and_the_old_link_reported_down(void **state
     assert_int_equal(nodes[2].frames, 0);
 }
 
+static void a_clone_is_never_heard_and_does_not_displace_the_member(void **state)
+{
+    (void)state;
+    link_two();
+    struct links_options o = options_of(2);
+    memset(o.self.incarnation.hash, 77, sizeof o.self.incarnation.hash);
+    open_with(3, &o);
+    dial(3, 1, port_of(1));
+    run_until(loop, nodes[3].ups == 1);
+    send_bytes(3, 1, "clone", 5);
+    run_until(loop, nodes[3].refused == ERR_WRONG_NODE);
+    assert_non_null(nodes[1].transport.duplicate(nodes[1].transport.ctx, 2));
+    send_bytes(2, 1, "member", 6);
+    run_until(loop, nodes[1].frames > 0);
+    assert_int_equal(nodes[1].bytes, 6);
+    assert_int_equal(nodes[2].downs, 0);
+}
+
+static void frames_are_held_until_the_registered_address_reaches_their_sender(void **state)
+{
+    (void)state;
+    open_node(1);
+    open_node(2);
+    open_node(3);
+    dial(1, 2, port_of(3));
+    dial(2, 1, port_of(1));
+    run_until(loop, nodes[2].ups == 1);
+    send_bytes(2, 1, "held", 4);
+    dial(3, 1, port_of(1)); /* This handshake takes longer than delivering the frame would. */
+    run_until(loop, nodes[3].ups == 1);
+    assert_int_equal(nodes[1].frames, 0);
+    dial(1, 2, port_of(2));
+    run_until(loop, nodes[1].frames == 1);
+}
+
 static void a_peer_that_is_none_any_more_is_let_go(void **state)
 {
     (void)state;
@@ -1092,6 +1127,8 @@ int main(void)
         TEST(a_dialler_judges_who_answers),
         TEST(a_node_with_our_own_name_is_refused),
         TEST(a_new_address_is_dialled_and_the_old_link_reported_down),
+        TEST(a_clone_is_never_heard_and_does_not_displace_the_member),
+        TEST(frames_are_held_until_the_registered_address_reaches_their_sender),
         TEST(a_peer_that_is_none_any_more_is_let_go),
         TEST(the_peers_may_change_from_inside_a_frame),
         TEST(the_peers_may_change_when_a_link_comes_up_or_breaks),
@@ -1125,6 +1162,8 @@ int main(void)
         TEST(a_peer_that_dials_us_is_dialled_at_once),
         TEST(another_cluster_is_refused_and_told_so),
         TEST(a_refusal_by_the_node_reaches_the_other_sides_log_and_can_end),
+        TEST(a_clone_is_never_heard_and_does_not_displace_the_member),
+        TEST(frames_are_held_until_the_registered_address_reaches_their_sender),
         TEST(a_peer_that_is_none_any_more_is_let_go),
         TEST(the_peers_may_change_from_inside_a_frame),
         TEST(the_peers_may_change_when_a_link_comes_up_or_breaks),

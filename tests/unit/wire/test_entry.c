@@ -256,10 +256,11 @@ static void too_many_members_and_other_versions_are_refused(void **state)
     for (unsigned i = 0; i <= RAFT_MEMBERS_MAX; i++) {
         char name[16];
         snprintf(name, sizeof name, "n%u", i);
-        write_array(&b, 6);
+        write_array(&b, 7);
         write_u64(&b, i + 1);
         write_text(&b, name);
         write_text(&b, "");
+        write_u64(&b, 0);
         write_u64(&b, 2);
         write_bin(&b, bytes_of("", 0));
         write_bin(&b, bytes_of("", 0));
