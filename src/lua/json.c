@@ -1,8 +1,11 @@
 /* JSON to MessagePack: jansson parses, after a look at how deep and how many. */
 #include "lua/json.h"
 
+#include <ctype.h>
 #include <jansson.h>
 #include <stdint.h>
+#include <stdlib.h>
+#include <string.h>
 
 #include "wire/writer.h"
 
@@ -102,6 +105,98 @@ static void add_json(const json_t *json, struct buffer *out)
     }
 }
 
+/* ---- valid JSON that jansson rejects ---- */
+
+enum { ESCAPE_BYTES = 6, SURROGATE_MASK = 0xfc00, SURROGATE_HIGH = 0xd800, SURROGATE_LOW = 0xdc00 };
+
+/* Returns true if a Unicode escape for a surrogate of the given kind starts at offset. */
+static bool is_surrogate(struct bytes text, size_t offset, unsigned kind)
+{
+    char digits[5] = "";
+    if (offset + ESCAPE_BYTES > text.size || memcmp(text.data + offset, "\\u", 2) != 0) {
+        return false;
+    }
+    memcpy(digits, text.data + offset + 2, 4);
+    return isxdigit((uint8_t)digits[0]) && (strtoul(digits, NULL, 16) & SURROGATE_MASK) == kind;
+}
+
+/* Copies the string literal at the start of text, replacing unpaired surrogates with U+FFFD.
+ * Returns the number of bytes consumed. */
+static size_t normalize_string(struct bytes text, struct buffer *out)
+{
+    size_t quote = skip_string(text, 0), start = out->size;
+    text.size = quote < text.size ? quote + 1 : text.size;
+    buffer_add_bytes(out, text);
+    for (size_t i = 0; i < text.size; i += text.data[i] == '\\' ? 2 : 1) {
+        bool is_high = is_surrogate(text, i, SURROGATE_HIGH);
+        if (is_high && is_surrogate(text, i + ESCAPE_BYTES, SURROGATE_LOW)) {
+            i += ESCAPE_BYTES;
+        } else if (is_high || is_surrogate(text, i, SURROGATE_LOW)) {
+            memcpy(out->data + start + i, "\\ufffd", ESCAPE_BYTES);
+        }
+    }
+    return text.size;
+}
+
+/* Copies the number at the start of text, turning an integer outside int64_t into a float.
+ * Returns the number of bytes consumed. */
+static size_t normalize_number(struct bytes text, struct buffer *out)
+{
+    size_t sign = text.data[0] == '-', size = sign;
+    bool is_integer = true;
+    while (size < text.size && text.data[size] != 0 &&
+           strchr("0123456789+-.eE", text.data[size]) != NULL) {
+        is_integer = is_integer && isdigit(text.data[size]);
+        size++;
+    }
+    struct bytes digits = bytes_of(text.data + sign, size - sign);
+    struct bytes limit = bytes_of_string(sign ? "9223372036854775808" : "9223372036854775807");
+    buffer_add(out, text.data, size);
+    if (is_integer && (digits.size > limit.size ||
+                       (digits.size == limit.size && bytes_compare(digits, limit) > 0))) {
+        buffer_add(out, ".0", 2);
+    }
+    return size;
+}
+
+static void normalize(struct bytes text, struct buffer *out)
+{
+    while (text.size > 0) {
+        size_t size = 1;
+        if (text.data[0] == '"') {
+            size = normalize_string(text, out);
+        } else if (text.data[0] == '-' || isdigit(text.data[0])) {
+            size = normalize_number(text, out);
+        } else {
+            buffer_add_u8(out, text.data[0]);
+        }
+        text = bytes_of(text.data + size, text.size - size);
+    }
+}
+
+/* ---- parsing ---- */
+
+static json_t *parse(struct bytes text, json_error_t *error)
+{
+    return json_loadb(text.size > 0 ? (const char *)text.data : "", text.size,
+                      JSON_DECODE_ANY | JSON_REJECT_DUPLICATES | JSON_ALLOW_NUL, error);
+}
+
+/* Few documents need normalization, so it is attempted only after a failure. */
+static json_t *parse_normalized(struct bytes text, json_error_t *error)
+{
+    json_t *json = parse(text, error);
+    if (json == NULL) {
+        struct buffer normalized = {0};
+        normalize(text, &normalized);
+        if (!bytes_equal(text, buffer_bytes(&normalized))) {
+            json = parse(buffer_bytes(&normalized), error);
+        }
+        buffer_close(&normalized);
+    }
+    return json;
+}
+
 enum err json_to_msgpack(struct bytes text, struct buffer *out, struct why *why)
 {
     if (text.size > JSON_BYTES_MAX) {
@@ -113,9 +208,7 @@ enum err json_to_msgpack(struct bytes text, struct buffer *out, struct why *why)
         return e;
     }
     json_error_t error;
-    const char *start = text.size > 0 ? (const char *)text.data : "";
-    json_t *json = json_loadb(start, text.size,
-                              JSON_DECODE_ANY | JSON_REJECT_DUPLICATES | JSON_ALLOW_NUL, &error);
+    json_t *json = parse_normalized(text, &error);
     if (json == NULL) {
         return err_why(why, ERR_INVALID, "JSON, line %d, column %d: %s", error.line, error.column,
                        error.text);

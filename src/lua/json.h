@@ -1,10 +1,10 @@
 /* JSON text <-> MessagePack. Together with value.h that is JSON <-> Lua; the HTTP interface needs
  * no Lua for it.
  *
- * Integers stay exact within 64 bits, and a float stays a float (1.0 is written 1.0, and the
- * shortest text that reads back as the same number). null is nil, both ways. Decoding is jansson's
- * (RFC 8259: UTF-8 only), with duplicate keys, zero bytes in keys and integers beyond 64 bits
- * refused. */
+ * Integers in the range of int64_t are exact; larger ones are decoded as floats. A float remains a
+ * float (1.0 is written as 1.0) and survives a round trip. null maps to nil. The decoder requires
+ * UTF-8 (RFC 8259), replaces an unpaired surrogate escape with U+FFFD, and rejects duplicate keys
+ * and keys that contain a zero byte. */
 #ifndef MK_LUA_JSON_H
 #define MK_LUA_JSON_H
 

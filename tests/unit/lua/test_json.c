@@ -73,6 +73,26 @@ static void what_goes_in_comes_back(void **ctx)
     assert_comes_back("3.141592653589793", "3.141592653589793");
 }
 
+static void large_integers_become_floats(void **ctx)
+{
+    (void)ctx;
+    assert_comes_back("[9223372036854775808,9223372036854775807]",
+                      "[9.223372036854776e+18,9223372036854775807]");
+    assert_comes_back("[-9223372036854775809,-9223372036854775808]",
+                      "[-9.223372036854776e+18,-9223372036854775808]");
+    assert_comes_back("[100000000000000000000,0.500000000000000000000,\"100000000000000000000\"]",
+                      "[1e+20,0.5,\"100000000000000000000\"]");
+}
+
+static void unpaired_surrogates_are_replaced(void **ctx)
+{
+    (void)ctx;
+    assert_comes_back("{\"\\ud83d\":\"\\uDE00x\"}", "{\"\ufffd\":\"\ufffdx\"}");
+    assert_comes_back("\"\\ud83d\\ud83d\\ude00\\\\ud83d\"", "\"\ufffd\U0001f600\\\\ud83d\"");
+    assert_refused(bytes_of_string("\"\\ud83"), ERR_INVALID, "line 1");
+    assert_refused(bytes_of_string("\"\\ud83d\\"), ERR_INVALID, "line 1");
+}
+
 static void errors_say_where(void **ctx)
 {
     (void)ctx;
@@ -80,7 +100,6 @@ static void errors_say_where(void **ctx)
     assert_refused(bytes_of_string(""), ERR_INVALID, "line 1");
     assert_refused(bytes_of_string("[1] 2"), ERR_INVALID, "end of file expected");
     assert_refused(bytes_of_string("{\"a\":1,\"a\":2}"), ERR_INVALID, "duplicate");
-    assert_refused(bytes_of_string("9223372036854775808"), ERR_INVALID, "integer");
     assert_refused(bytes_of_string("1e999"), ERR_INVALID, "overflow");
     assert_refused(bytes_of_string("NaN"), ERR_INVALID, "line 1");
     assert_refused(bytes_of_string("\"\xff\""), ERR_INVALID, "decode byte 0xff");
@@ -177,6 +196,8 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(what_goes_in_comes_back),
+        cmocka_unit_test(large_integers_become_floats),
+        cmocka_unit_test(unpaired_surrogates_are_replaced),
         cmocka_unit_test(errors_say_where),
         cmocka_unit_test(a_bomb_is_refused_before_memory_is_taken),
         cmocka_unit_test(what_json_cannot_say_is_refused),
