@@ -18,12 +18,15 @@ local watch = require "etcd.watch"
 
 local VERSION = "3.4.0" -- whose API this is: clients look which paths and fields there are
 
--- The program of `moonkeeper run` is to see no other address than the one that it has from there.
+-- The program of `moonkeeper run` must see only the address that it already uses. The same goes for
+-- an unauthenticated client: Patroni lists the members before it authenticates.
 local function list_members(_, req)
   local members = {}
-  if req.headers["moonkeeper-run"] then
-    members[1] = { ID = messages.id_of "run", name = "run",
-      clientURLs = { "http://" .. (req.headers.host or "") } }
+  local is_run = req.headers["moonkeeper-run"] ~= nil
+  local url = (is_run and "http" or req.scheme) .. "://" .. (req.headers.host or "")
+  if not req.authenticated then return { members = { { clientURLs = { url } } } } end
+  if is_run then
+    members[1] = { ID = messages.id_of "run", name = "run", clientURLs = { url } }
     return { header = messages.header(), members = members }
   end
   for i, member in ipairs(mk.cluster.members()) do
@@ -76,6 +79,10 @@ end
 local function answer(req)
   local call = calls[req.params.call]
   if not call then return { status = 404, body = "Not Found\n" } end
+  if not req.authenticated and call[2] ~= authenticate then -- the body is not parsed
+    if call[2] == list_members then return messages.json(200, list_members(nil, req)) end
+    return messages.unauthenticated()
+  end
   return (call.is_stream and messages.answer_each or messages.answer)(req, call[1], call[2])
 end
 

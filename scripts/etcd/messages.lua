@@ -169,6 +169,13 @@ function messages.json(status, value)
   return { status = status, headers = headers, body = body }
 end
 
+local function failure(code, message)
+  return messages.json(STATUS[code], { error = message, message = message, code = code })
+end
+
+-- Returns the response that makes etcd clients authenticate and retry.
+function messages.unauthenticated() return failure(3, "etcdserver: user name is empty") end
+
 -- Answer a request of that kind by fn(request, req).
 function messages.answer(req, fields, fn)
   local done, result = pcall(function()
@@ -179,21 +186,20 @@ function messages.answer(req, fields, fn)
   end)
   if done then return messages.json(200, result) end
   if type(result) ~= "table" or not result.grpc_code then error(result, 0) end
-  local code, message = result.grpc_code, result.message
-  if code == 7 and not req.user then -- clients authenticate then, and ask again
-    code, message = 3, "etcdserver: user name is empty"
-  end
-  return messages.json(STATUS[code], { error = message, message = message, code = code })
+  if result.grpc_code == 7 and not req.user then return messages.unauthenticated() end
+  return failure(result.grpc_code, result.message)
 end
 
 -- The same where etcd takes a stream of requests: flat objects, one after the other. So are the answers.
 function messages.answer_each(req, fields, fn)
   local requests, answers = {}, {}
-  local rest = req.body:gsub("%b{}", function(request)
-    requests[#requests + 1] = request
-    return ""
-  end)
-  if #requests < 2 or rest:find "%S" then return messages.answer(req, fields, fn) end
+  local position = 1
+  while true do -- an unanchored search would take quadratic time on unbalanced input
+    local request, after = req.body:match("^%s*(%b{})()", position)
+    if not request then break end
+    requests[#requests + 1], position = request, after
+  end
+  if #requests < 2 or req.body:find("%S", position) then return messages.answer(req, fields, fn) end
   for i, request in ipairs(requests) do
     local one = messages.answer({ body = request, user = req.user, headers = req.headers }, fields, fn)
     if one.status ~= 200 then return one end

@@ -101,14 +101,12 @@ bool daemon_access_is_foreign(const struct http_call *call)
     return http_page_is_foreign(&page);
 }
 
-enum err daemon_access_http(struct daemon_access *a, struct http_call *call, struct user *out,
+/* Sets *out only if header, which may be NULL, contains a known token. */
+static enum err find_bearer(struct daemon_access *a, const char *header, struct user *out,
                             struct why *why)
 {
-    bool is_foreign = daemon_access_is_foreign(call);
-    const char *header = is_foreign ? NULL : http_header(call, "Authorization");
     struct buffer token = {0};
     enum err e = ERR_OK;
-    *out = without_token(a, false, !a->asks_tokens && !is_foreign && http_is_of_owner(call));
     if (header != NULL && token_of_authorization(header, &token)) {
         uint8_t hash[TOKEN_HASH_BYTES];
         struct user user;
@@ -122,6 +120,43 @@ enum err daemon_access_http(struct daemon_access *a, struct http_call *call, str
     }
     buffer_close(&token);
     return e;
+}
+
+enum err daemon_access_http(struct daemon_access *a, struct http_call *call, struct user *out,
+                            struct why *why)
+{
+    bool is_foreign = daemon_access_is_foreign(call);
+    *out = without_token(a, false, !a->asks_tokens && !is_foreign && http_is_of_owner(call));
+    return find_bearer(a, is_foreign ? NULL : http_header(call, "Authorization"), out, why);
+}
+
+static share_id identify_rpc(void *ctx, struct rpc_call *call)
+{
+    struct user user;
+    return daemon_access_rpc(ctx, call, false, &user, NULL) == ERR_OK ? share_id_of(&user)
+                                                                      : SHARE_UNAUTHENTICATED;
+}
+
+static share_id identify_http(void *ctx, const char *authorization)
+{
+    struct user user = user_nobody;
+    (void)find_bearer(ctx, authorization, &user, NULL);
+    return share_id_of(&user);
+}
+
+static uint64_t users_version(void *ctx)
+{
+    const struct daemon_access *a = ctx;
+    return node_users_changes(a->node);
+}
+
+const struct authenticator *daemon_access_authenticator(struct daemon_access *a)
+{
+    a->authenticator = (struct authenticator){.ctx = a,
+                                              .identify_rpc = identify_rpc,
+                                              .identify_http = identify_http,
+                                              .version = users_version};
+    return a->asks_tokens ? &a->authenticator : NULL;
 }
 
 struct daemon_guest daemon_access_guest(const struct daemon_access *a, const struct user *user)

@@ -21,6 +21,7 @@ struct daemon_access {
     bool asks_tokens;
     bool has_open_metrics; /* /metrics needs none */
     struct log_limit complaints;
+    struct authenticator authenticator;
     uint8_t member_key[TLS_HASH_BYTES]; /* that the call at hand shows */
 };
 
@@ -28,6 +29,8 @@ struct daemon_access {
  * has shown a token that is not known; those of node_find_user(). */
 enum err daemon_access_rpc(struct daemon_access *a, struct rpc_call *call, bool is_local,
                            struct user *out, struct why *why);
+/* Returns the authenticator for the client listeners, owned by a. NULL: no tokens are required. */
+const struct authenticator *daemon_access_authenticator(struct daemon_access *a);
 /* Empty: it is not there. */
 struct bytes daemon_http_header(const struct http_call *call, const char *name);
 /* Does a browser make this request for another web page? */

@@ -5,6 +5,7 @@
 #include "daemon/changes.h"
 
 #include <inttypes.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/queue.h>
@@ -33,7 +34,7 @@ struct stream {
     size_t prefix_bytes;
     raft_index from; /* what was before is sent */
     bool begun;
-    bool asked; /* the node, which will answer */
+    bool asked; /* a reply from the node or the converter is outstanding */
     bool sending;
     bool gone; /* its reader has left */
 };
@@ -80,6 +81,11 @@ static bool is_gone(void *ctx)
     return ((struct stream *)ctx)->gone;
 }
 
+static bool takes_answer(void *ctx)
+{
+    return daemon_http_takes_answer(((struct stream *)ctx)->call);
+}
+
 static void write_params(const char *prefix, raft_index from, uint32_t wait_ms, struct buffer *out)
 {
     write_array(out, 3);
@@ -94,7 +100,7 @@ static void ask(struct stream *s)
     struct buffer params = {0};
     (void)daemon_access_http(s->owner->access, s->call, &user, NULL); /* then it is a stranger */
     const struct node_caller caller = {
-        .reply = on_answer, .ctx = s, .is_gone = is_gone, .user = &user};
+        .reply = on_answer, .ctx = s, .takes = takes_answer, .is_gone = is_gone, .user = &user};
     s->asked = true;
     write_params(s->prefix, s->from, 0, &params);
     node_call_from(s->owner->node, bytes_of_string("changes"), buffer_bytes(&params), &caller);
@@ -154,26 +160,49 @@ static void add_changes(struct buffer *out, struct bytes changes)
     }
 }
 
-static void send_answer(struct stream *s, struct bytes answer)
+static enum err encode_events(struct bytes answer, struct buffer *out, struct why *why)
 {
-    struct buffer out = {0};
-    raft_index compacted = view_u64(answer, "compacted"), next = view_u64(answer, "next");
+    (void)why;
+    raft_index compacted = view_u64(answer, "compacted");
     if (compacted > 0) {
-        s->from = compacted;
-        buffer_add_format(&out, "event: compacted\nid: %" PRIu64 "\n", compacted - 1);
-        add_data(&out, answer);
+        buffer_add_format(out, "event: compacted\nid: %" PRIu64 "\n", compacted - 1);
+        add_data(out, answer);
     } else {
-        s->from = next > s->from ? next : s->from;
-        add_changes(&out, view_get(answer, "changes"));
+        add_changes(out, view_get(answer, "changes"));
     }
-    if (out.size == 0) {
-        buffer_add_format(&out, "id: %" PRIu64 "\n\n", s->from - 1);
+    return ERR_OK;
+}
+
+static void send_events(void *ctx, const struct node_reply *encoded)
+{
+    struct stream *s = ctx;
+    if (s->owner == NULL) {
+        free_stream(s);
+        return;
     }
+    char position[32];
+    snprintf(position, sizeof position, "id: %" PRIu64 "\n\n", s->from - 1);
+    struct bytes events = encoded->result.size > 0 ? encoded->result : bytes_of_string(position);
+    s->asked = false;
     s->sending = true;
-    if (!http_stream_write(s->call, buffer_bytes(&out))) {
+    if (encoded->err != ERR_OK || !http_stream_write(s->call, events)) {
         end(s);
     }
-    buffer_close(&out);
+}
+
+static void send_answer(struct stream *s, struct bytes answer)
+{
+    const struct daemon_http *h = http_context(s->call);
+    raft_index next = view_u64(answer, "next");
+    next = next > 0 ? next : view_u64(answer, "compacted");
+    s->from = next > s->from ? next : s->from;
+    s->asked = true;
+    const struct conversion conversion = {.user = http_user(s->call),
+                                          .input = answer,
+                                          .convert = encode_events,
+                                          .done = send_events,
+                                          .ctx = s};
+    converter_run(h->converter, &conversion);
 }
 
 static void begin(struct stream *s)

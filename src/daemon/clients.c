@@ -32,6 +32,17 @@ static bool is_gone(void *ctx)
     return !rpc_call_connected(ctx);
 }
 
+static bool is_closing(void *ctx)
+{
+    return rpc_call_is_closing(ctx);
+}
+
+static void on_disconnect(void *ctx, struct rpc_call *call)
+{
+    (void)call;
+    node_review_reads(ctx);
+}
+
 static void refuse(struct rpc_call *call, enum err e, const char *message)
 {
     rpc_fail(call, e, message, NULL, (struct bytes){0});
@@ -44,6 +55,10 @@ static void log_in(struct daemon_clients *c, struct rpc_call *call, struct bytes
     enum err e = daemon_access_log_in(c->access, call, params, &user, &why);
     if (e != ERR_OK) {
         refuse(call, e, why.text);
+        return;
+    }
+    if (!rpc_call_admit(call)) {
+        refuse(call, ERR_BUSY, SHARE_EXCEEDED("connections"));
         return;
     }
     struct buffer result = {0};
@@ -79,7 +94,9 @@ void daemon_clients_ask(void *ctx, struct rpc_call *call, struct bytes method, s
                                            .ctx = call,
                                            .takes = takes_answer,
                                            .is_gone = is_gone,
+                                           .is_closing = is_closing,
                                            .user = &user};
+        rpc_call_on_disconnect(call, on_disconnect, c->access->node);
         node_call_from(c->access->node, method, params, &caller);
     }
 }

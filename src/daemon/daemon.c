@@ -463,7 +463,7 @@ static enum err open_rpc(struct daemon *d, struct why *why)
         .tls = d->addresses.client_has_tls ? d->keys.own : NULL,
         .frame_bytes_max = message_bytes_max(d),
         .connections_max = d->descriptors.clients,
-        .wants_marks = d->access.asks_tokens,
+        .authenticator = daemon_access_authenticator(&d->access),
     };
     const struct rpc_server_callbacks callbacks = {
         .ctx = &d->clients, .on_request = daemon_clients_ask, .on_drain = daemon_clients_drained};
@@ -513,6 +513,7 @@ static enum err open_http(struct daemon *d, struct why *why)
         .listen = &d->addresses.http,
         .tls = d->keys.http,
         .body_bytes_max = message_bytes_max(d),
+        .public_bytes_max = (uint32_t)d->config->limits.public_body_bytes,
         .connections_max = d->descriptors.http,
         .clients = d->rpc,
         .names = d->config->http_names,

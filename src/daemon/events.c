@@ -21,6 +21,7 @@ struct stream {
     struct daemon_events *events;
     struct http_call *call;
     struct daemon_guest guest;
+    struct share_claim slot;
     bool gone; /* its reader has left */
 };
 
@@ -46,6 +47,7 @@ struct daemon_events {
     struct loop_timer *timer;
     LIST_HEAD(, stream) streams;
     unsigned streams_count;
+    struct share_pool slots;      /* streams per user */
     struct look *look;            /* under way; NULL: none */
     uint64_t first_id, next_id;   /* they ascend over restarts */
     struct buffer kept[KEPT_MAX]; /* the newest events as they were sent, by id */
@@ -57,6 +59,7 @@ static void end_stream(struct stream *s)
 {
     LIST_REMOVE(s, entry);
     s->events->streams_count--;
+    share_release(&s->slot);
     http_stream_end(s->call);
     free(s);
 }
@@ -244,11 +247,17 @@ void daemon_events_stream(struct daemon_events *e, struct http_call *call, const
         http_fail(call, 503, ERR_BUSY, "too many are watching events; the limit is 64");
         return;
     }
+    struct share_claim slot = {0};
+    if (!share_acquire(&e->slots, http_user(call), 1, &slot)) {
+        http_fail(call, 503, ERR_BUSY, SHARE_EXCEEDED("event streams"));
+        return;
+    }
     const char *last = http_header(call, "Last-Event-ID");
     uint64_t from = last != NULL ? strtoull(last, NULL, 10) + 1 : 0;
     struct stream *s = NEW(struct stream);
     s->events = e;
     s->call = call;
+    s->slot = slot;
     s->guest = daemon_access_guest(e->access, user);
     LIST_INSERT_HEAD(&e->streams, s, entry);
     e->streams_count++;
@@ -263,6 +272,7 @@ struct daemon_events *daemon_events_new(struct loop *loop, struct node *node,
 {
     struct daemon_events *e = NEW(struct daemon_events);
     e->access = access;
+    e->slots.capacity = STREAMS_MAX;
     e->node = node;
     snprintf(e->id, sizeof e->id, "%s", node_name(node)); /* it need not be a member */
     struct clock_port clock = loop_clock();

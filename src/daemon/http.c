@@ -63,19 +63,53 @@ void daemon_http_text(struct http_call *call, int status, const char *text)
     http_reply(call, status, text_type, bytes_of_string(text));
 }
 
+/* Large values are not indented, because indentation can multiply their size by 50. */
+static enum err encode_value(struct bytes value, struct buffer *text, struct why *why)
+{
+    enum { INDENTED_BYTES_MAX = 64 << 10 };
+    static const uint8_t nil = 0xc0;
+    const struct json_style style = {.indent = value.size <= INDENTED_BYTES_MAX ? 2 : 0,
+                                     .lenient = true};
+    enum err e = json_from_msgpack(value.size > 0 ? value : bytes_of(&nil, 1), &style, text, why);
+    buffer_add_u8(text, '\n');
+    return e;
+}
+
+static void send_value(void *ctx, const struct node_reply *encoded)
+{
+    if (encoded->err == ERR_OK) {
+        http_reply(ctx, 200, json_type, encoded->result);
+    } else { /* a command has been applied by now, so the error must not invite a retry */
+        http_fail(ctx, 500, ERR_OUTCOME_UNKNOWN, encoded->message);
+    }
+}
+
 void daemon_http_value(struct http_call *call, struct bytes value)
 {
-    static const uint8_t nil = 0xc0;
-    struct buffer text = {0};
-    const struct json_style style = {.indent = 2, .lenient = true};
-    enum err e = json_from_msgpack(value.size > 0 ? value : bytes_of(&nil, 1), &style, &text, NULL);
-    buffer_add_u8(&text, '\n');
-    if (e == ERR_OK) {
-        http_reply(call, 200, json_type, buffer_bytes(&text));
-    } else {
-        http_fail(call, 500, e, NULL);
-    }
-    buffer_close(&text);
+    const struct daemon_http *h = http_context(call);
+    const struct conversion conversion = {.user = http_user(call),
+                                          .input = value,
+                                          .convert = encode_value,
+                                          .done = send_value,
+                                          .ctx = call};
+    converter_run(h->converter, &conversion);
+}
+
+bool daemon_http_takes_answer(void *ctx)
+{
+    const struct daemon_http *h = http_context(ctx);
+    return converter_has_room(h->converter, http_user(ctx));
+}
+
+static bool is_closing(void *ctx)
+{
+    return http_is_closing(ctx);
+}
+
+static void on_closing(void *ctx)
+{
+    const struct daemon_http *h = ctx;
+    node_review_reads(h->node);
 }
 
 void daemon_http_answer(void *ctx, const struct node_reply *reply)
@@ -91,7 +125,11 @@ void daemon_http_answer(void *ctx, const struct node_reply *reply)
 void daemon_http_ask(struct daemon_http *h, struct http_call *call, const char *method,
                      struct buffer *params, node_reply_fn reply)
 {
-    const struct node_caller caller = {.reply = reply, .ctx = call, .user = &h->user};
+    const struct node_caller caller = {.reply = reply,
+                                       .ctx = call,
+                                       .takes = daemon_http_takes_answer,
+                                       .is_closing = is_closing,
+                                       .user = &h->user};
     node_call_from(h->node, bytes_of_string(method), buffer_bytes(params), &caller);
     buffer_close(params);
 }
@@ -483,6 +521,8 @@ static void on_request(void *ctx, struct http_call *call, const struct http_requ
     }
     if (e != ERR_OK) {
         refuse(h, call, e, why.text);
+    } else if (!is_open && !http_admit(call, share_id_of(&h->user))) {
+        http_fail(call, 503, ERR_BUSY, SHARE_EXCEEDED("HTTP connections or request bytes"));
     } else if (route != NULL) {
         if (is_open || daemon_http_may(h, call, route->right)) {
             take_route(h, call, request, route);
@@ -523,15 +563,20 @@ enum err daemon_http_open(const struct daemon_http_options *o, struct daemon_htt
     h->names = find_names(o);
     const struct http_server_options options = {.listen = *o->listen,
                                                 .tls = o->tls,
+                                                .authenticator =
+                                                    daemon_access_authenticator(o->access),
+                                                .public_bytes_max = o->public_bytes_max,
                                                 .body_bytes_max = o->body_bytes_max,
                                                 .connections_max = o->connections_max};
-    const struct http_server_callbacks callbacks = {.ctx = h, .on_request = on_request};
+    const struct http_server_callbacks callbacks = {
+        .ctx = h, .on_request = on_request, .on_closing = on_closing};
     enum err e = http_server_open(o->loop, &options, &callbacks, o->log, &h->server, why);
     if (e != ERR_OK) {
         free(h->names);
         free(h);
         return e;
     }
+    h->converter = converter_new(o->loop, o->node);
     h->events = daemon_events_new(o->loop, o->node, o->access);
     h->changes = daemon_changes_new(o->loop, o->node, o->access);
     *out = h;
@@ -551,6 +596,7 @@ void daemon_http_close(struct daemon_http *h)
     if (h != NULL) {
         daemon_events_close(h->events);
         daemon_changes_close(h->changes);
+        converter_free(h->converter);
         daemon_routes_free(h->routes);
         http_server_close(h->server);
         free(h->names);

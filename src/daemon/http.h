@@ -19,8 +19,9 @@ struct daemon_http;
 struct daemon_http_options {
     struct loop *loop;
     const struct address *listen;
-    struct tls_site *tls;    /* NULL: plain */
-    uint32_t body_bytes_max; /* of a request */
+    struct tls_site *tls;      /* NULL: plain */
+    uint32_t body_bytes_max;   /* of a request */
+    uint32_t public_bytes_max; /* of a request without a token */
     uint32_t connections_max;
     const struct rpc_server *clients; /* for /metrics */
     const char *names; /* what else than its machine's it is called, by spaces; NULL: nothing */

@@ -2,6 +2,7 @@
 #ifndef MK_DAEMON_HTTP_INTERNAL_H
 #define MK_DAEMON_HTTP_INTERNAL_H
 
+#include "daemon/converter.h"
 #include "daemon/http.h"
 #include "net/http_server.h"
 
@@ -18,6 +19,7 @@ struct daemon_http {
     const struct rpc_server *clients;
     struct daemon_events *events;
     struct daemon_changes *changes;
+    struct converter *converter;
     struct http_server *server;
     const char *scheme; /* of the URLs of all nodes */
     char *names;        /* that it answers to */
@@ -30,6 +32,8 @@ struct daemon_http {
 void daemon_http_text(struct http_call *call, int status, const char *text);
 /* MessagePack, as JSON. */
 void daemon_http_value(struct http_call *call, struct bytes value);
+/* Implements node_caller.takes for a struct http_call. */
+bool daemon_http_takes_answer(void *ctx);
 /* Of a node_call; ctx: the struct http_call. */
 void daemon_http_answer(void *ctx, const struct node_reply *reply);
 

@@ -9,6 +9,7 @@
 #include "lua/json.h"
 #include "wire/fence.h"
 #include "wire/reader.h"
+#include "wire/rpc.h"
 #include "wire/run_header.h"
 #include "wire/view.h"
 #include "wire/writer.h"
@@ -420,42 +421,91 @@ static enum err write_question(struct bytes body, const char *name, struct buffe
 }
 
 /* Those are for `moonkeeper run` to count, which does not look into commands. */
-static bool is_lease_of_run(struct http_call *call, struct bytes body)
+static bool is_lease_of_run(struct http_call *call, struct bytes params)
 {
     char command[16] = "";
-    view_text(body, "command", command, sizeof command);
+    view_as_text(view_at(params, 1), command, sizeof command);
     return http_header(call, RUN_HEADER) != NULL && strcmp(command, "lease_grant") == 0;
 }
 
-static void ask_machine(struct daemon_http *h, struct http_call *call,
-                        const struct http_request *request, const char *method, const char *name)
+/* Converts a JSON request body to RPC parameters. Errors: INVALID, TOO_LARGE. */
+static enum err decode_body(struct bytes text, const char *name, struct buffer *params,
+                            struct why *why)
 {
-    struct buffer body = {0}, params = {0};
-    struct why why = {""};
-    if (json_to_msgpack(request->body, &body, &why) == ERR_OK &&
-        !is_lease_of_run(call, buffer_bytes(&body)) &&
-        write_question(buffer_bytes(&body), name, &params, &why) == ERR_OK) {
-        daemon_http_ask(h, call, method, &params, daemon_http_answer);
-    } else {
-        http_fail(call, 400, ERR_INVALID,
-                  why.text[0] != 0 ? why.text
-                                   : "at the address of `moonkeeper run` a lease comes from POST "
-                                     "/lease or /v3/lease/grant: only such end with the program");
-        buffer_close(&params);
+    struct buffer body = {0};
+    enum err e = json_to_msgpack(text, &body, why);
+    struct reader r = reader_of(buffer_bytes(&body));
+    if (e == ERR_OK && read_skip(&r) > RPC_VALUES_MAX) {
+        e = err_why(why, ERR_TOO_LARGE, "cannot accept the request: it has more than %d values",
+                    RPC_VALUES_MAX);
     }
+    e = e != ERR_OK ? e : write_question(buffer_bytes(&body), name, params, why);
     buffer_close(&body);
+    return e;
+}
+
+static enum err decode_command(struct bytes text, struct buffer *params, struct why *why)
+{
+    return decode_body(text, "command", params, why);
+}
+
+static enum err decode_query(struct bytes text, struct buffer *params, struct why *why)
+{
+    return decode_body(text, "query", params, why);
+}
+
+static void ask_machine(struct http_call *call, const char *method,
+                        const struct node_reply *decoded)
+{
+    if (decoded->err != ERR_OK) {
+        daemon_http_answer(call, decoded);
+        return;
+    }
+    /* Look up the user again: other requests may have run during the conversion. An unknown token
+     * yields a user without permissions. */
+    struct daemon_http *h = http_context(call);
+    (void)daemon_access_http(h->access, call, &h->user, NULL);
+    struct buffer params = {0};
+    buffer_add_bytes(&params, decoded->result);
+    daemon_http_ask(h, call, method, &params, daemon_http_answer);
+}
+
+static void submit_command(void *ctx, const struct node_reply *decoded)
+{
+    if (is_lease_of_run(ctx, decoded->result)) {
+        http_fail(ctx, 400, ERR_INVALID,
+                  "at the address of `moonkeeper run` a lease comes from POST "
+                  "/lease or /v3/lease/grant: only such end with the program");
+    } else {
+        ask_machine(ctx, "propose", decoded);
+    }
+}
+
+static void submit_query(void *ctx, const struct node_reply *decoded)
+{
+    ask_machine(ctx, "query", decoded);
 }
 
 void daemon_http_propose(struct daemon_http *h, struct http_call *call,
                          const struct http_request *request)
 {
     if (may_write(h, call, request, false)) {
-        ask_machine(h, call, request, "propose", "command");
+        const struct conversion conversion = {.user = http_user(call),
+                                              .input = request->body,
+                                              .convert = decode_command,
+                                              .done = submit_command,
+                                              .ctx = call};
+        converter_run(h->converter, &conversion);
     }
 }
 
 void daemon_http_query(struct daemon_http *h, struct http_call *call,
                        const struct http_request *request)
 {
-    ask_machine(h, call, request, "query", "query");
+    const struct conversion conversion = {.user = http_user(call),
+                                          .input = request->body,
+                                          .convert = decode_query,
+                                          .done = submit_query,
+                                          .ctx = call};
+    converter_run(h->converter, &conversion);
 }

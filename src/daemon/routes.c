@@ -15,6 +15,9 @@
 /* What is taken of a stream is told to its script in steps, not for each piece. */
 enum { NAME_BYTES_MAX = 256, TOLD_BYTES = 8 << 10, LOOK_EVERY_US = 1000000 };
 
+/* Pending requests that users share. A request stops counting when it becomes a stream. */
+enum { USER_REQUESTS_MAX = 512 };
+
 /* A request on its way. The script thread has it until it is done, the loop until it has taken
  * that. */
 struct asked {
@@ -32,6 +35,7 @@ struct asked {
     /* The loop's. */
     struct http_call *call; /* NULL: it is over for who asked */
     struct daemon_guest guest;
+    struct share_claim slot;
     bool streaming;
     LIST_ENTRY(asked) link; /* then, on streams */
     size_t sent_bytes;      /* of a stream, and not yet told */
@@ -42,6 +46,7 @@ struct daemon_routes {
     struct mailbox *answers; /* of the host */
     struct daemon_access *access;
     LIST_HEAD(, asked) streams;
+    struct share_pool slots;  /* pending requests per user */
     struct loop_timer *timer; /* while there are streams */
 };
 
@@ -254,6 +259,7 @@ static void take(void *ctx, struct letter *letter_take)
 {
     struct daemon_routes *d = ctx;
     struct asked *a = (struct asked *)letter_take;
+    share_release(&a->slot);
     pthread_mutex_lock(&a->lock);
     bool done = a->done;
     struct buffer pieces = a->pieces;
@@ -280,6 +286,7 @@ static void give_up(void *ctx, struct letter *letter)
 {
     (void)ctx;
     struct asked *a = (struct asked *)letter;
+    share_release(&a->slot);
     if (a->streaming) {
         drop(a);
     } else if (a->call != NULL) {
@@ -296,6 +303,7 @@ struct daemon_routes *daemon_routes_new(struct loop *loop, struct script_host *h
     struct daemon_routes *d = NEW(struct daemon_routes);
     d->host = host;
     d->access = access;
+    d->slots.capacity = USER_REQUESTS_MAX;
     d->timer = loop_timer_new(loop, end_those_changed, d);
     LIST_INIT(&d->streams);
     d->answers =
@@ -315,12 +323,18 @@ void daemon_routes_free(struct daemon_routes *d)
 void daemon_routes_ask(struct daemon_routes *d, struct http_call *call,
                        const struct http_request *request, const struct user *user, bool has_tls)
 {
+    struct share_claim slot = {0};
+    if (!share_acquire(&d->slots, http_user(call), 1, &slot)) {
+        http_fail(call, 503, ERR_BUSY, SHARE_EXCEEDED("pending requests to scripts"));
+        return;
+    }
     char remote[ADDRESS_TEXT_MAX];
     struct buffer fields = {0};
     http_write_headers(call, &fields);
     struct asked *a = NEW(struct asked);
     a->routes = d;
     a->call = call;
+    a->slot = slot;
     a->guest = daemon_access_guest(d->access, user);
     pthread_mutex_init(&a->lock, NULL);
     mailbox_expect(d->answers, &a->letter);
@@ -340,6 +354,7 @@ void daemon_routes_ask(struct daemon_routes *d, struct http_call *call,
     buffer_close(&fields);
     if (a->number == 0) {
         mailbox_forget(&a->letter);
+        share_release(&a->slot);
         free_asked(a);
         http_fail(call, 503, ERR_BUSY, "the scripts of this node have too many requests to answer");
     }

@@ -98,6 +98,14 @@ static void end_call(struct http_call *call)
     free(call);
 }
 
+static void on_closing(void *ctx)
+{
+    const struct http_server *s = ctx;
+    if (!s->closing && s->callbacks.on_closing != NULL) {
+        s->callbacks.on_closing(s->callbacks.ctx);
+    }
+}
+
 static void on_gone(void *ctx, void *gone)
 {
     struct http_server *s = ctx;
@@ -108,6 +116,7 @@ static void on_gone(void *ctx, void *gone)
         evhttp_request_free(call->request);
     }
     call->request = NULL;
+    on_closing(s);
     if (call->streaming && call->on_disconnect != NULL) {
         call->on_disconnect(call->ctx, call);
     }
@@ -258,6 +267,29 @@ bool http_is_open(const struct http_call *call)
                                          MSG_PEEK | MSG_DONTWAIT) != 0;
 }
 
+bool http_is_closing(const struct http_call *call)
+{
+    return call->request == NULL ||
+           http_streams_is_closing(call->server->streams, stream_of(call->request));
+}
+
+void *http_context(const struct http_call *call)
+{
+    return call->server->callbacks.ctx;
+}
+
+bool http_admit(struct http_call *call, share_id user)
+{
+    return http_streams_admit(call->server->streams, stream_of(call->request), user);
+}
+
+share_id http_user(const struct http_call *call)
+{
+    return call->request == NULL
+               ? SHARE_UNAUTHENTICATED
+               : http_streams_user(call->server->streams, stream_of(call->request));
+}
+
 /* ---- answers ---- */
 
 /* The connection may serve another request from here on: it must not tell this call that it closes.
@@ -344,6 +376,9 @@ bool http_may_stream(const struct http_call *call)
     uint32_t count = 0;
     if (s == NULL) {
         return false;
+    }
+    if (s->options.authenticator != NULL && http_user(call) == SHARE_EXEMPT) {
+        return true;
     }
     LIST_FOREACH (other, &s->calls, entry) {
         count += other->streaming;
@@ -483,6 +518,10 @@ static struct http_streams *new_streams(struct loop *loop, struct http_server *s
         .unsent_bytes_max = s->options.unsent_bytes_max,
         .request_ms = s->options.request_ms,
         .encrypted = s->options.tls != NULL,
+        .authenticator = s->options.authenticator,
+        .body_bytes_max = s->options.body_bytes_max,
+        .public_bytes_max = s->options.public_bytes_max,
+        .closing = on_closing,
         .accept = want_connections,
         .gone = on_gone,
         .ctx = s,
@@ -522,6 +561,7 @@ enum err http_server_open(struct loop *loop, const struct http_server_options *o
     s->options = *options;
     set_default(&s->options.header_bytes_max, 16u << 10);
     set_default(&s->options.body_bytes_max, 4u << 20);
+    set_default(&s->options.public_bytes_max, 8u << 10);
     set_default(&s->options.timeout_s, 60);
     set_default(&s->options.connections_max, 2048);
     set_default(&s->options.received_bytes_max, 32u << 20);

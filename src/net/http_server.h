@@ -13,6 +13,7 @@
 #include "base/err.h"
 #include "base/log.h"
 #include "net/address.h"
+#include "net/authenticator.h"
 #include "net/tls_site.h"
 #include "os/loop.h"
 
@@ -22,9 +23,12 @@ struct http_call;
 struct http_server_options {
     struct address listen; /* port 0: any */
     struct tls_site *tls;  /* NULL: plain */
+    /* Borrowed. NULL: clients need not authenticate, and no per-user limits apply. */
+    const struct authenticator *authenticator;
     /* 0 stands for the default in brackets. */
     uint32_t header_bytes_max; /* [16 KiB] */
     uint32_t body_bytes_max;   /* [4 MiB] */
+    uint32_t public_bytes_max; /* [8 KiB] body size limit for unauthenticated clients */
     uint32_t timeout_s;        /* [60] without a byte */
     uint32_t request_ms;       /* [30000] for a request to arrive as a whole */
     /* Of all connections together: http_streams.h says who goes when there is more. */
@@ -57,6 +61,8 @@ struct http_request {
 struct http_server_callbacks {
     void *ctx;
     void (*on_request)(void *ctx, struct http_call *call, const struct http_request *request);
+    /* http_is_closing() has become true for some call. May be NULL. */
+    void (*on_closing)(void *ctx);
 };
 
 /* Errors: as address_listen(). */
@@ -87,6 +93,16 @@ bool http_is_of_owner(const struct http_call *call);
 const char *http_remote(const struct http_call *call, char out[ADDRESS_TEXT_MAX]);
 /* Is there still anybody to answer? Who has closed one half of a connection counts as gone. */
 bool http_is_open(const struct http_call *call);
+/* Returns true, at most a second late, if the client has closed or half-closed the connection. */
+bool http_is_closing(const struct http_call *call);
+/* Returns the ctx of the server's callbacks. The server must be open. */
+void *http_context(const struct http_call *call);
+
+/* Charges the connection and the request body to a user. Call it at most once, from on_request.
+ * Returns false if the user is at its limit; the caller must then reject the request. */
+bool http_admit(struct http_call *call, share_id user);
+/* Returns the user to whom the connection is charged. */
+share_id http_user(const struct http_call *call);
 
 /* Before the answer: the one value of a header, or one more of it. */
 void http_set_header(struct http_call *call, const char *name, const char *value);
@@ -98,7 +114,7 @@ void http_break(struct http_call *call);
 /* {"error":{"code":...,"message":...}}. message: NULL stands for err_message(e). Ends the call. */
 void http_fail(struct http_call *call, int status, enum err e, const char *message);
 
-/* Streams may take three quarters of all connections: others get an answer whatever they do. */
+/* Returns false if streams use 3/4 of all connections and the client is not an administrator. */
 bool http_may_stream(const struct http_call *call);
 /* An answer in pieces (server-sent events). on_disconnect may be NULL; after it, http_stream_end()
  * is still due. */

@@ -22,6 +22,8 @@
 
 enum {
     SWEEP_US = 1000000,
+    SMALL_REQUEST_BYTES = 4 << 10, /* bounded by the number of connections alone */
+    READ_AHEAD_BYTES = 32 << 10,   /* request headers and one TLS record */
     ARRIVALS_MAX =
         32, /* in one round of the loop: evhttp would accept for as long as others come */
 };
@@ -35,6 +37,13 @@ struct connection {
     bool ended;              /* by us: its bytes do not count any more */
     bool refused;            /* what came since is not looked at */
     struct http_framing framing;
+    struct buffer authorization;    /* filled by framing */
+    struct evhttp_connection *http; /* set on adoption */
+    share_id user;
+    struct share_claim slot;       /* in set->slots */
+    struct share_claim body;       /* in set->bodies, while a request is pending */
+    bool revoked;                  /* the user was removed while a request was pending */
+    bool closing;                  /* the client has sent EOF while a request was pending */
     bool knows_owner, is_of_owner; /* whose process it is, once that was asked for */
     uint64_t since_us;             /* since when it is idle, or its request incomplete */
     uint64_t stands_us;            /* since when nothing of its answer was taken */
@@ -47,6 +56,11 @@ struct http_streams {
     struct clock_port clock;
     const struct log *log;
     struct connection *streams;
+    struct loop *loop;
+    struct share_pool slots;  /* connections per user */
+    struct share_pool bodies; /* bytes of pending requests per user */
+    uint64_t users_version;   /* authenticator version at the last sweep */
+    uint64_t sweep_us;        /* earliest time of the next sweep */
     struct loop_timer *timer;
     struct event *adoption;
     uint32_t arrivals;           /* since it ran */
@@ -73,6 +87,96 @@ static struct connection *find(struct http_streams *set, struct bufferevent *bev
     return s;
 }
 
+/* ---- users ---------------------------------------------------------------------------------- */
+
+static void set_user(struct connection *s, share_id user)
+{
+    const struct http_streams_options *o = &s->set->options;
+    size_t body_bytes_max = user == SHARE_UNAUTHENTICATED ? o->public_bytes_max : o->body_bytes_max;
+    share_release(&s->slot);
+    s->user = user;
+    evhttp_connection_set_max_body_size(s->http, (ev_ssize_t)body_bytes_max);
+}
+
+/* Returns false and leaves the connection unauthenticated if the user has too many. */
+static bool charge_connection(struct connection *s, share_id user)
+{
+    if (s->user == user && user != SHARE_UNAUTHENTICATED) {
+        return true;
+    }
+    set_user(s, user);
+    bool admitted = share_acquire(&s->set->slots, user, 1, &s->slot);
+    if (!admitted) {
+        set_user(s, SHARE_UNAUTHENTICATED);
+    }
+    return admitted;
+}
+
+static share_id identify(struct connection *s)
+{
+    const struct authenticator *a = s->set->options.authenticator;
+    return a->identify_http(a->ctx, buffer_text(&s->authorization));
+}
+
+/* Raises the body size limit if the request carries a valid token. This runs before evhttp sees
+ * the end of the headers, where it would reject a large body with 413. */
+static void authenticate_early(struct connection *s)
+{
+    if (s->user == SHARE_UNAUTHENTICATED && s->call == NULL &&
+        s->received_bytes + s->framing.left > s->set->options.public_bytes_max) {
+        share_id user = identify(s);
+        if (user != SHARE_UNAUTHENTICATED) {
+            (void)charge_connection(s, user);
+        }
+    }
+}
+
+/* Treats the connections of removed users as unauthenticated. */
+static void revalidate_users(struct http_streams *set)
+{
+    const struct authenticator *a = set->options.authenticator;
+    if (a == NULL || a->version(a->ctx) == set->users_version) {
+        return;
+    }
+    set->users_version = a->version(a->ctx);
+    for (struct connection *s = set->streams; s != NULL; s = s->hh.next) {
+        if (s->adopted && s->user != SHARE_UNAUTHENTICATED && identify(s) != s->user) {
+            set_user(s, SHARE_UNAUTHENTICATED);
+            s->revoked = s->call != NULL;
+            s->since_us = now_us(set);
+        }
+    }
+}
+
+static bool missed_authentication_deadline(const struct connection *s, uint64_t now)
+{
+    uint64_t active_us = s->stands_us > s->since_us ? s->stands_us : s->since_us;
+    return s->user == SHARE_UNAUTHENTICATED && (s->call == NULL || s->revoked) &&
+           now - active_us > AUTHENTICATION_TIMEOUT_US;
+}
+
+bool http_streams_admit(struct http_streams *set, struct bufferevent *bev, share_id user)
+{
+    struct connection *s = find(set, bev);
+    if (s == NULL || set->options.authenticator == NULL) {
+        return true;
+    }
+    size_t bytes = s->received_bytes > SMALL_REQUEST_BYTES ? s->received_bytes : 0;
+    return charge_connection(s, user) && share_acquire(&set->bodies, user, bytes, &s->body);
+}
+
+share_id http_streams_user(struct http_streams *set, struct bufferevent *bev)
+{
+    const struct connection *s = find(set, bev);
+    return s != NULL ? s->user : SHARE_UNAUTHENTICATED;
+}
+
+bool http_streams_is_closing(struct http_streams *set, struct bufferevent *bev)
+{
+    const struct connection *s = find(set, bev);
+    return s == NULL || s->closing;
+}
+
 /* ---- ending them ---------------------------------------------------------------------------- */
 
 static void forget_bytes(struct connection *s)
@@ -82,12 +186,17 @@ static void forget_bytes(struct connection *s)
     s->received_bytes = s->unsent_bytes = 0;
 }
 
-static void end(struct connection *s, const char *why)
+static void shut_down(struct connection *s)
 {
-    struct http_streams *set = s->set;
     forget_bytes(s);
     s->ended = true;
     shutdown(bufferevent_getfd(s->bev), SHUT_RDWR);
+}
+
+static void end(struct connection *s, const char *why)
+{
+    struct http_streams *set = s->set;
+    shut_down(s);
     if (log_limit_allows(&set->complaints, now_us(set))) {
         log_warn(set->log, "closed an HTTP connection", log_text("reason", why),
                  log_u64("connections", stream_count(set)),
@@ -95,18 +204,25 @@ static void end(struct connection *s, const char *why)
     }
 }
 
-/* The one that has waited for longest, by the time that since() gives; 0: not this one. */
+/* Returns the connection with the earliest since(), ignoring those for which it is 0.
+ * Administrators are chosen last. */
 static struct connection *oldest(struct http_streams *set,
                                  uint64_t (*since)(const struct connection *s))
 {
-    struct connection *found = NULL;
+    struct connection *found[2] = {NULL, NULL};
     for (struct connection *s = set->streams; s != NULL; s = s->hh.next) {
+        struct connection **best = &found[s->user == SHARE_EXEMPT];
         uint64_t at = s->ended || !s->adopted ? 0 : since(s);
-        if (at != 0 && (found == NULL || at < since(found))) {
-            found = s;
+        if (at != 0 && (*best == NULL || at < since(*best))) {
+            *best = s;
         }
     }
-    return found;
+    return found[0] != NULL ? found[0] : found[1];
+}
+
+static uint64_t unauthenticated_since(const struct connection *s)
+{
+    return s->call != NULL || s->user != SHARE_UNAUTHENTICATED ? 0 : s->since_us;
 }
 
 static uint64_t unserved_since(const struct connection *s)
@@ -119,6 +235,14 @@ static uint64_t incomplete_since(const struct connection *s)
     return s->call != NULL || s->received_bytes == 0 ? 0 : s->since_us;
 }
 
+/* Selects connections that buffer a large incomplete request, or input behind a pending one. */
+static uint64_t buffering_since(const struct connection *s)
+{
+    size_t bytes =
+        s->call == NULL ? s->received_bytes : evbuffer_get_length(bufferevent_get_input(s->bev));
+    return bytes > SMALL_REQUEST_BYTES ? s->since_us : 0;
+}
+
 static uint64_t unread_since(const struct connection *s)
 {
     return s->unsent_bytes == 0 ? 0 : s->stands_us;
@@ -128,7 +252,7 @@ static void shed(struct http_streams *set)
 {
     struct connection *s;
     while (set->received_bytes > set->options.received_bytes_max &&
-           (s = oldest(set, incomplete_since)) != NULL) {
+           (s = oldest(set, buffering_since)) != NULL) {
         end(s, "incomplete requests take too much memory");
     }
     while (set->unsent_bytes > set->options.unsent_bytes_max &&
@@ -230,6 +354,7 @@ static void check_framing(struct connection *s, struct evbuffer *in, size_t new_
 static void on_input(struct evbuffer *in, const struct evbuffer_cb_info *info, void *ctx)
 {
     struct connection *s = ctx;
+    loop_limit_client_events(s->set->loop);
     if (s->ended || s->refused || info->n_added == 0) {
         return;
     }
@@ -239,6 +364,11 @@ static void on_input(struct evbuffer *in, const struct evbuffer_cb_info *info, v
     }
     s->received_bytes += info->n_added;
     s->set->received_bytes += info->n_added;
+    authenticate_early(s);
+    if (s->user == SHARE_UNAUTHENTICATED &&
+        s->received_bytes > s->set->options.public_bytes_max + READ_AHEAD_BYTES) {
+        end(s, "too much data before authentication");
+    }
     shed(s->set);
 }
 
@@ -246,6 +376,7 @@ static void on_output(struct evbuffer *out, const struct evbuffer_cb_info *info,
 {
     struct connection *s = ctx;
     struct http_streams *set = s->set;
+    loop_limit_client_events(set->loop);
     if (s->ended) {
         return;
     }
@@ -263,6 +394,9 @@ static void on_output(struct evbuffer *out, const struct evbuffer_cb_info *info,
 static void forget(struct connection *s)
 {
     forget_bytes(s);
+    share_release(&s->slot);
+    share_release(&s->body);
+    buffer_close(&s->authorization);
     HASH_DEL(s->set->streams, s);
     free(s);
 }
@@ -303,6 +437,8 @@ static void adopt(evutil_socket_t fd, short what, void *ctx)
             if (set->options.encrypted) {
                 tls_site_take_turns(s->bev);
             }
+            s->http = connection;
+            set_user(s, set->options.authenticator != NULL ? SHARE_UNAUTHENTICATED : SHARE_EXEMPT);
             s->adopted = true;
         }
     }
@@ -318,19 +454,36 @@ void http_streams_look_for_room(struct http_streams *set)
     set->options.accept(set->options.ctx, room);
 }
 
+static void check_connection(struct connection *s, uint64_t now)
+{
+    const struct http_streams_options *o = &s->set->options;
+    uint64_t since_us = incomplete_since(s);
+    if (since_us != 0 && now - since_us > (uint64_t)o->request_ms * 1000) {
+        end(s, "a request took too long to arrive");
+    } else if (missed_authentication_deadline(s, now)) {
+        shut_down(s); /* not logged: idle health check connections end this way */
+    } else if (s->call != NULL && !s->closing && (bufferevent_get_enabled(s->bev) & EV_READ) == 0 &&
+               socket_peer_closed(bufferevent_getfd(s->bev))) {
+        s->closing = true; /* evhttp does not read while a request is pending */
+        o->closing(o->ctx);
+    }
+}
+
+/* Runs periodically, and whenever a connection has closed. */
 static void sweep(void *ctx)
 {
     struct http_streams *set = ctx;
-    uint64_t now = now_us(set), patience_us = (uint64_t)set->options.request_ms * 1000;
-    for (struct connection *s = set->streams; s != NULL; s = s->hh.next) {
-        uint64_t since_us = incomplete_since(s);
-        if (since_us != 0 && now - since_us > patience_us) {
-            end(s, "a request took too long to arrive");
+    revalidate_users(set);
+    uint64_t now = now_us(set);
+    if (now >= set->sweep_us) {
+        set->sweep_us = now + SWEEP_US;
+        for (struct connection *s = set->streams; s != NULL; s = s->hh.next) {
+            check_connection(s, now);
         }
     }
     http_streams_look_for_room(set);
     if (stream_count(set) > 0) {
-        loop_timer_set(set->timer, SWEEP_US);
+        loop_timer_set(set->timer, set->sweep_us - now);
     }
 }
 
@@ -342,11 +495,13 @@ void http_streams_add(struct http_streams *set, struct bufferevent *bev)
     struct connection *s = NEW(struct connection);
     s->set = set;
     s->bev = bev;
+    s->framing.authorization = &s->authorization;
     s->since_us = now_us(set);
     evbuffer_add_cb(bufferevent_get_input(bev), on_input, s);
     evbuffer_add_cb(bufferevent_get_output(bev), on_output, s);
     if (stream_count(set) >= set->options.connections_max) {
-        struct connection *old = oldest(set, unserved_since);
+        struct connection *old = oldest(set, unauthenticated_since);
+        old = old != NULL ? old : oldest(set, unserved_since);
         if (old != NULL) {
             end(old, "there are too many connections");
         }
@@ -379,6 +534,7 @@ void http_streams_release(struct http_streams *set, struct bufferevent *bev)
 {
     struct connection *s = find(set, bev);
     if (s != NULL) {
+        share_release(&s->body);
         set->received_bytes -= s->received_bytes;
         s->received_bytes = 0;
     }
@@ -391,6 +547,11 @@ void http_streams_answered(struct http_streams *set, struct bufferevent *bev)
         return;
     }
     s->call = NULL;
+    s->revoked = s->closing = false;
+    share_release(&s->body);
+    if (s->user == SHARE_UNAUTHENTICATED) {
+        share_release(&s->slot);
+    }
     s->since_us = now_us(set);
     if (!s->ended) { /* what is there already is of its next request */
         size_t next = evbuffer_get_length(bufferevent_get_input(bev));
@@ -408,6 +569,9 @@ struct http_streams *http_streams_new(struct loop *loop, const struct http_strea
     set->options = *options;
     set->clock = loop_clock();
     set->log = log;
+    set->loop = loop;
+    set->slots.capacity = options->connections_max;
+    set->bodies.capacity = options->received_bytes_max;
     set->timer = loop_timer_new(loop, sweep, set);
     set->lingering = lingering_new(loop);
     set->adoption = event_new(loop_base(loop), -1, 0, adopt, set);

@@ -7,6 +7,9 @@
  *     too much unsent           close those that do not read, the longest stalled first
  *     a request takes too long  close its connection
  *
+ * With an authenticator, a connection is charged to the user of its latest request. Without a valid
+ * token, a client gets public_bytes_max and AUTHENTICATION_TIMEOUT_US for each request.
+ *
  * Also, requests are checked for correct framing (wire/http_framing.h) before evhttp sees them.
  *
  * A connection belongs to evhttp. It is closed here by shutting down its socket: evhttp notices
@@ -22,6 +25,7 @@
 
 #include "base/bytes.h"
 #include "base/log.h"
+#include "net/authenticator.h"
 #include "os/loop.h"
 
 struct http_streams;
@@ -32,6 +36,11 @@ struct http_streams_options {
     size_t unsent_bytes_max;   /* of all answers */
     uint32_t request_ms;       /* for a request to arrive as a whole */
     bool encrypted;            /* with TLS: nothing may be written to the socket directly */
+    const struct authenticator *authenticator; /* may be NULL */
+    size_t body_bytes_max;
+    size_t public_bytes_max; /* body size limit for unauthenticated clients */
+    /* Reports that a client with a pending request has closed its connection. */
+    void (*closing)(void *ctx);
     /* Are more connections wanted? May be called repeatedly. */
     void (*accept)(void *ctx, bool wanted);
     /* The connection of this call was closed before the answer. */
@@ -52,6 +61,10 @@ void http_streams_add(struct http_streams *set, struct bufferevent *stream);
 void http_streams_refuse(struct http_streams *set, struct bufferevent *stream, struct bytes first);
 /* The request is complete, and waits for its answer. */
 void http_streams_asked(struct http_streams *set, struct bufferevent *stream, void *call);
+/* These implement http_admit(), http_user() and http_is_closing(). */
+bool http_streams_admit(struct http_streams *set, struct bufferevent *stream, share_id user);
+share_id http_streams_user(struct http_streams *set, struct bufferevent *stream);
+bool http_streams_is_closing(struct http_streams *set, struct bufferevent *stream);
 /* Is the client a process of root or of this node's own user? (net/peer_user.h) */
 bool http_streams_is_of_owner(struct http_streams *set, struct bufferevent *stream);
 /* A long answer has begun: the request no longer counts, for it was freed. */

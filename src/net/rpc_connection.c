@@ -10,13 +10,18 @@
 #include "net/rpc_server_internal.h"
 #include "net/wrong_port.h"
 
-enum { BUFFER_KEEP_BYTES = 64 * 1024 };
+enum {
+    BUFFER_KEEP_BYTES = 64 * 1024,
+    UNAUTHENTICATED_BYTES_MAX = 8 * 1024, /* of one request, and of unsent responses */
+    UNAUTHENTICATED_CALLS_MAX = 16,
+    REQUESTS_PER_CLOCK_CHECK = 16,
+};
 
 static void mark_ready(struct rpc_connection *c)
 {
-    if (!c->ready) {
-        c->ready = true;
-        TAILQ_INSERT_TAIL(&c->server->ready, c, ready_entry);
+    if (c->ready == NULL) {
+        c->ready = &c->server->ready[c->class];
+        TAILQ_INSERT_TAIL(c->ready, c, ready_entry);
         loop_want(c->server->loop, LOOP_INTAKE);
     }
 }
@@ -32,6 +37,7 @@ static void on_writable(evutil_socket_t fd, short what, void *ctx)
     (void)fd, (void)what;
     struct rpc_connection *c = ctx;
     c->blocked = false;
+    loop_limit_client_events(c->server->loop);
     rpc_connection_flush(c);
 }
 
@@ -42,6 +48,8 @@ void rpc_connection_new(struct rpc_server *s, int fd, const struct socket_addres
     c->stream.fd = fd;
     c->from = *from;
     c->active_us = c->begun_us = clock_now_us(&s->clock);
+    c->class = s->options.authenticator != NULL ? RPC_CLASS_UNAUTHENTICATED : RPC_CLASS_EXEMPT;
+    c->login_deadline_us = c->begun_us + AUTHENTICATION_TIMEOUT_US;
     LIST_INIT(&c->calls);
     c->readable = event_new(loop_base(s->loop), fd, EV_READ | EV_PERSIST, on_readable, c);
     c->writable = event_new(loop_base(s->loop), fd, EV_WRITE, on_writable, c);
@@ -77,8 +85,9 @@ void rpc_connection_close(struct rpc_connection *c)
     rpc_server_count(c);
     c->server->held -= c->held;
     c->held = 0;
-    if (c->ready) {
-        TAILQ_REMOVE(&c->server->ready, c, ready_entry);
+    share_release(&c->slot);
+    if (c->ready != NULL) {
+        TAILQ_REMOVE(c->ready, c, ready_entry);
     }
     if (c->dirty) {
         TAILQ_REMOVE(&c->server->dirty, c, dirty_entry);
@@ -131,7 +140,16 @@ static bool refuse_request(struct rpc_connection *c, enum err e, struct bytes in
     if (!rpc_request_begins(input, &msgid)) {
         return false;
     }
-    if (e == ERR_TOO_LARGE) {
+    if (e == ERR_TOO_LARGE && c->class == RPC_CLASS_UNAUTHENTICATED) {
+        e = ERR_DENIED;
+        snprintf(
+            text, sizeof text,
+            "cannot accept more than %d bytes before authentication. Log in with a token first.",
+            UNAUTHENTICATED_BYTES_MAX);
+    } else if (e == ERR_TOO_LARGE && c->scan.values > RPC_VALUES_MAX) {
+        snprintf(text, sizeof text, "cannot accept the request: it has more than %d values",
+                 RPC_VALUES_MAX);
+    } else if (e == ERR_TOO_LARGE) {
         snprintf(text, sizeof text, "a request has at most %u bytes",
                  c->server->options.frame_bytes_max);
     } else {
@@ -152,7 +170,7 @@ bool rpc_connection_has_room(struct rpc_connection *c)
 {
     struct rpc_server *s = c->server;
     size_t unsent = rpc_connection_unsent(c);
-    if (rpc_server_is_full(s)) {
+    if (rpc_server_is_full(c)) {
         s->full = s->crowded = true;
         return false;
     }
@@ -165,6 +183,10 @@ bool rpc_connection_has_room(struct rpc_connection *c)
 
 static bool has_room(struct rpc_connection *c)
 {
+    if (c->class == RPC_CLASS_UNAUTHENTICATED) { /* logging in must work on a full server */
+        return c->in_flight < UNAUTHENTICATED_CALLS_MAX &&
+               rpc_connection_unsent(c) < UNAUTHENTICATED_BYTES_MAX;
+    }
     return c->in_flight < c->server->options.in_flight_max && rpc_connection_has_room(c);
 }
 
@@ -182,7 +204,7 @@ void rpc_connection_resume(struct rpc_connection *c)
     }
     /* Not before half of it is free: turning reading on and off costs system calls. */
     if (c->in_flight > o->in_flight_max / 2 || rpc_connection_unsent(c) > o->output_bytes_max / 2 ||
-        !rpc_connection_has_room(c)) {
+        !has_room(c)) {
         return;
     }
     c->paused = false;
@@ -194,11 +216,29 @@ void rpc_connection_resume(struct rpc_connection *c)
     }
 }
 
+/* Finds the end of the next request and enforces the size limits. Errors: as rpc_scan(). */
+static enum err scan_request(struct rpc_connection *c, struct bytes input, size_t *size)
+{
+    if (c->class == RPC_CLASS_UNAUTHENTICATED) {
+        rpc_server_identify(c); /* a member's TLS key needs no login */
+    }
+    size_t bytes_max = c->class == RPC_CLASS_UNAUTHENTICATED ? UNAUTHENTICATED_BYTES_MAX
+                                                             : c->server->options.frame_bytes_max;
+    enum err e = rpc_scan(&c->scan, input, bytes_max, READER_DEPTH_MAX, size);
+    return c->scan.values > RPC_VALUES_MAX ? ERR_TOO_LARGE : e;
+}
+
 /* Hand on the whole messages of input; returns the bytes that they took. */
 static size_t parse(struct rpc_connection *c, struct bytes input)
 {
     size_t used = 0;
-    while (!c->closed && used < input.size) {
+    for (uint32_t count = 1; !c->closed && used < input.size; count++) {
+        if (count % REQUESTS_PER_CLOCK_CHECK == 0 &&
+            clock_now_us(&c->server->clock) >= c->server->intake_end_us) {
+            c->backlog = true;
+            mark_ready(c);
+            break;
+        }
         if (!has_room(c) || c->server->draining) {
             pause_reading(c);
             break;
@@ -206,8 +246,7 @@ static size_t parse(struct rpc_connection *c, struct bytes input)
         struct bytes rest = bytes_of(input.data + used, input.size - used);
         size_t size = 0;
         struct rpc_message m;
-        enum err e =
-            rpc_scan(&c->scan, rest, c->server->options.frame_bytes_max, READER_DEPTH_MAX, &size);
+        enum err e = scan_request(c, rest, &size);
         if (e == ERR_TRUNCATED) {
             break;
         }
@@ -252,6 +291,12 @@ static void take_end(struct rpc_connection *c)
 {
     c->ended = true;
     event_del(c->readable);
+    rpc_connection_report_eof(c);
+}
+
+void rpc_connection_report_eof(struct rpc_connection *c)
+{
+    c->closing = true;
     c->busy++;
     struct rpc_call *next;
     for (struct rpc_call *call = LIST_FIRST(&c->calls); call != NULL; call = next) {
@@ -342,6 +387,9 @@ static void take_input(struct rpc_connection *c)
     }
     if (c->backlog) {
         c->backlog = false;
+        if (stream_has_more(&c->stream)) { /* epoll does not report what TLS has read ahead */
+            mark_ready(c);
+        }
     } else {
         size_t got = read_some(c);
         if (got == 0) {

@@ -8,6 +8,7 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "net/rpc_server_internal.h"
+#include "net/socket.h"
 
 enum {
     INTAKE_US =
@@ -67,6 +68,70 @@ static void end_call(struct rpc_call *call)
     rpc_connection_close_if_served(c);
 }
 
+/* ---- users ---- */
+
+static bool is_administrator(const struct rpc_connection *c)
+{
+    return c->server->options.authenticator != NULL && c->class == RPC_CLASS_EXEMPT;
+}
+
+void rpc_server_identify(struct rpc_connection *c)
+{
+    struct rpc_server *s = c->server;
+    const struct authenticator *a = s->options.authenticator;
+    share_id user = a->identify_rpc(a->ctx, &(struct rpc_call){.connection = c});
+    if (c->class != RPC_CLASS_UNAUTHENTICATED) {
+        c->login_deadline_us = clock_now_us(&s->clock) + AUTHENTICATION_TIMEOUT_US;
+    }
+    if (c->class == RPC_CLASS_USER && c->user == user) {
+        return;
+    }
+    share_release(&c->slot);
+    c->user = user;
+    c->class = RPC_CLASS_UNAUTHENTICATED;
+    if (user == SHARE_UNAUTHENTICATED) {
+        return;
+    }
+    if (share_acquire(&s->slots, user, 1, &c->slot)) {
+        c->class = user == SHARE_EXEMPT ? RPC_CLASS_EXEMPT : RPC_CLASS_USER;
+    } else {
+        c->has_mark = false;
+        s->refused_total++;
+    }
+}
+
+bool rpc_call_admit(struct rpc_call *call)
+{
+    struct rpc_connection *c = call->connection;
+    if (c->server->options.authenticator != NULL) {
+        rpc_server_identify(c);
+    }
+    return c->class != RPC_CLASS_UNAUTHENTICATED;
+}
+
+/* Treats the connections of removed users as unauthenticated. */
+static void revalidate_users(struct rpc_server *s)
+{
+    const struct authenticator *a = s->options.authenticator;
+    if (a == NULL || a->version(a->ctx) == s->users_version) {
+        return;
+    }
+    s->users_version = a->version(a->ctx);
+    struct rpc_connection *c;
+    TAILQ_FOREACH (c, &s->connections, entry) {
+        if (!c->closed && c->class != RPC_CLASS_UNAUTHENTICATED) {
+            rpc_server_identify(c);
+        }
+    }
+}
+
+/* A pending call extends the deadline, because members_join carries its own token. */
+static bool missed_login_deadline(const struct rpc_connection *c, uint64_t now_us)
+{
+    return c->class == RPC_CLASS_UNAUTHENTICATED && c->in_flight == 0 &&
+           now_us >= c->login_deadline_us;
+}
+
 /* ---- how much waits to be read ---- */
 
 /* Resume the connections that were paused because all together held too much. */
@@ -79,9 +144,10 @@ static void resume_all(struct rpc_server *s)
     }
 }
 
-bool rpc_server_is_full(const struct rpc_server *s)
+bool rpc_server_is_full(const struct rpc_connection *c)
 {
-    return s->unsent >= (uint64_t)FULL * s->options.output_bytes_all;
+    uint64_t factor = is_administrator(c) ? FULL + 1 : FULL;
+    return c->server->unsent >= factor * c->server->options.output_bytes_all;
 }
 
 /* Many took one answer each, and read none of it: their silence is not to keep others waiting. */
@@ -182,7 +248,7 @@ static bool is_flooded(const struct rpc_call *call, size_t size)
 {
     const struct rpc_connection *c = call->connection;
     return size > SMALL_BYTES &&
-           (rpc_server_is_full(c->server) ||
+           (rpc_server_is_full(c) ||
             rpc_connection_unsent(c) > (size_t)FLOOD * c->server->options.output_bytes_max);
 }
 
@@ -228,6 +294,11 @@ bool rpc_call_connected(const struct rpc_call *call)
     return !call->connection->closed;
 }
 
+bool rpc_call_is_closing(const struct rpc_call *call)
+{
+    return call->connection->closed || call->connection->closing;
+}
+
 void rpc_call_on_disconnect(struct rpc_call *call, void (*cb)(void *ctx, struct rpc_call *call),
                             void *ctx)
 {
@@ -258,14 +329,16 @@ const char *rpc_call_client(const struct rpc_call *call)
 
 /* ---- requests that have not come whole ---- */
 
-/* The one that has been silent for longest of those that are to send more; not c itself, of which
- * something has just come. */
+/* Returns the connection other than c whose incomplete request has been stalled the longest.
+ * Administrators are chosen last. */
 static struct rpc_connection *most_silent(const struct rpc_connection *c)
 {
     struct rpc_connection *x, *found = NULL;
     TAILQ_FOREACH (x, &c->server->connections, entry) {
         if (x != c && !x->closed && !x->paused && x->held > 0 &&
-            (found == NULL || x->active_us < found->active_us)) {
+            (found == NULL ||
+             (is_administrator(x) == is_administrator(found) ? x->active_us < found->active_us
+                                                             : is_administrator(found)))) {
             found = x;
         }
     }
@@ -299,24 +372,30 @@ static bool takes_too_long(const struct rpc_connection *c, uint64_t now_us)
 
 /* ---- rounds ---- */
 
-static void intake(void *ctx)
+static void intake_queue(struct rpc_server *s, struct rpc_queue *ready)
 {
-    struct rpc_server *s = ctx;
-    if (TAILQ_EMPTY(&s->ready)) {
-        return;
-    }
-    uint64_t end_us = clock_now_us(&s->clock) + INTAKE_US;
+    s->intake_end_us = clock_now_us(&s->clock) + INTAKE_US;
     struct rpc_connection *c;
-    while ((c = TAILQ_FIRST(&s->ready)) != NULL) {
-        TAILQ_REMOVE(&s->ready, c, ready_entry);
-        c->ready = false;
+    while ((c = TAILQ_FIRST(ready)) != NULL) {
+        TAILQ_REMOVE(ready, c, ready_entry);
+        c->ready = NULL;
         rpc_connection_intake(c);
-        if (clock_now_us(&s->clock) >= end_us) {
+        if (clock_now_us(&s->clock) >= s->intake_end_us) {
             break;
         }
     }
-    if (!TAILQ_EMPTY(&s->ready)) { /* they keep their place: first come, first served */
+    if (!TAILQ_EMPTY(ready)) { /* they keep their place: first come, first served */
         loop_again(s->loop);
+    }
+}
+
+static void intake(void *ctx)
+{
+    struct rpc_server *s = ctx;
+    for (int i = 0; i < RPC_CLASSES; i++) {
+        if (!TAILQ_EMPTY(&s->ready[i])) {
+            intake_queue(s, &s->ready[i]);
+        }
     }
 }
 
@@ -347,12 +426,19 @@ static bool is_stale(const struct rpc_connection *c, uint64_t silent_us)
 static void tick(void *ctx)
 {
     struct rpc_server *s = ctx;
+    revalidate_users(s);
     uint64_t now_us = clock_now_us(&s->clock);
     struct rpc_connection *next;
     for (struct rpc_connection *c = TAILQ_FIRST(&s->connections); c != NULL; c = next) {
         next = TAILQ_NEXT(c, entry);
-        if (!c->closed && (is_stale(c, now_us - c->active_us) || takes_too_long(c, now_us))) {
+        if (c->closed) {
+            continue;
+        }
+        if (is_stale(c, now_us - c->active_us) || takes_too_long(c, now_us) ||
+            missed_login_deadline(c, now_us)) {
             rpc_connection_close(c);
+        } else if (c->paused && socket_peer_closed(c->stream.fd)) {
+            rpc_connection_report_eof(c); /* a paused connection is not read */
         }
     }
     if (s->full) {
@@ -367,7 +453,7 @@ static void make_room(struct rpc_server *s)
 {
     struct rpc_connection *c = TAILQ_FIRST(&s->connections);
     while (c != NULL && (c->closed || (!rpc_connection_is_greeting(c) &&
-                                       (c->has_mark || !s->options.wants_marks)))) {
+                                       c->class != RPC_CLASS_UNAUTHENTICATED))) {
         c = TAILQ_NEXT(c, entry);
     }
     if (c != NULL) {
@@ -422,10 +508,13 @@ enum err rpc_server_open(struct loop *loop, const struct rpc_server_options *opt
     }
     set_default(&s->options.request_ms, 30000);
     set_default(&s->options.stall_timeout_ms, 30000);
+    s->slots.capacity = s->options.connections_max;
     s->callbacks = *callbacks;
     s->log = log;
     TAILQ_INIT(&s->connections);
-    TAILQ_INIT(&s->ready);
+    for (int i = 0; i < RPC_CLASSES; i++) {
+        TAILQ_INIT(&s->ready[i]);
+    }
     TAILQ_INIT(&s->dirty);
     LIST_INIT(&s->spare);
     enum err e = listener_open(loop, &options->listen, on_accept, s, log, &s->listener, why);

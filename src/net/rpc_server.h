@@ -14,6 +14,7 @@
 #include "base/err.h"
 #include "base/log.h"
 #include "net/address.h"
+#include "net/authenticator.h"
 #include "net/login.h"
 #include "net/tls.h"
 #include "os/loop.h"
@@ -24,6 +25,8 @@ struct rpc_call;
 struct rpc_server_options {
     struct address listen; /* port 0: any */
     struct tls *tls;       /* spoken to all clients; NULL: plain */
+    /* Borrowed. NULL: clients need not authenticate, and no per-user limits apply. */
+    const struct authenticator *authenticator;
     /* 0 stands for the default in brackets. */
     uint32_t frame_bytes_max;  /* [4 MiB] a larger request is refused, and ends its connection */
     uint32_t in_flight_max;    /* [4096] unanswered requests per connection; then it is not read */
@@ -35,7 +38,6 @@ struct rpc_server_options {
                                   connections; beyond it, the ones silent for longest are closed */
     uint32_t request_ms;       /* [30000] for a request to arrive, plus a second for each 16 KiB */
     uint32_t connections_max;  /* [1024] in all; the next one is closed at once */
-    bool wants_marks;          /* those without (rpc_call_set_mark) make room for the next one */
     uint32_t stall_timeout_ms; /* [30000] a client that takes no bytes for so long is dropped */
     uint32_t idle_timeout_ms;  /* [0: never] without a request, an open call or output */
 };
@@ -98,6 +100,11 @@ bool rpc_call_key(const struct rpc_call *call, uint8_t out[TLS_HASH_BYTES]);
 enum { RPC_MARK_BYTES = 32 };
 const uint8_t *rpc_call_mark(const struct rpc_call *call);
 void rpc_call_set_mark(struct rpc_call *call, const uint8_t mark[RPC_MARK_BYTES]);
+/* Charges the connection to the user who has just logged in. Returns false and removes the mark if
+ * that user has too many connections. */
+bool rpc_call_admit(struct rpc_call *call);
+/* Returns true if the client has closed or half-closed the connection. */
+bool rpc_call_is_closing(const struct rpc_call *call);
 /* "127.0.0.1:53412" */
 const char *rpc_call_client(const struct rpc_call *call);
 

@@ -20,6 +20,10 @@ enum { RPC_SCRATCH_BYTES = 32 * 1024 };
 
 struct rpc_connection;
 
+/* Each class of clients has its own intake queue and time slice, so none can starve another. */
+enum rpc_class { RPC_CLASS_EXEMPT, RPC_CLASS_USER, RPC_CLASS_UNAUTHENTICATED, RPC_CLASSES };
+TAILQ_HEAD(rpc_queue, rpc_connection);
+
 struct rpc_call {
     LIST_ENTRY(rpc_call) entry;
     struct rpc_connection *connection;
@@ -42,9 +46,14 @@ struct rpc_connection {
     bool knows_owner, is_of_owner; /* whose process the client is, once it was asked for */
     bool has_mark;
     uint8_t mark[RPC_MARK_BYTES];
+    share_id user;
+    enum rpc_class class;
+    struct share_claim slot;    /* in server->slots */
+    uint64_t login_deadline_us; /* applies while the client is unauthenticated */
+    struct rpc_queue *ready;    /* intake queue that holds this connection, or NULL */
+    bool closing; /* the client has sent EOF, possibly after requests that are still unread */
     bool closed;
     bool ended;   /* the client says no more, and may wait for answers */
-    bool ready;   /* on server->ready: has something to say */
     bool dirty;   /* on server->dirty: has output for the end of this round */
     bool blocked; /* waits for the descriptor to take more */
     bool paused;  /* not read: too many calls open, or too much output waiting */
@@ -79,7 +88,10 @@ struct rpc_server {
     bool closed;
     bool draining;
     TAILQ_HEAD(, rpc_connection) connections;
-    TAILQ_HEAD(, rpc_connection) ready;
+    struct rpc_queue ready[RPC_CLASSES];
+    uint64_t intake_end_us;  /* end of the current time slice */
+    struct share_pool slots; /* connections per user */
+    uint64_t users_version;  /* authenticator version at the last tick */
     TAILQ_HEAD(, rpc_connection) dirty;
     uint32_t connections_count; /* open */
     uint32_t in_flight;
@@ -113,6 +125,8 @@ bool rpc_connection_has_room(struct rpc_connection *c);
 /* Read it again if it was paused and there is room. */
 void rpc_connection_resume(struct rpc_connection *c);
 void rpc_connection_close(struct rpc_connection *c);
+/* Notifies the open calls that the client has sent EOF. May free the connection. */
+void rpc_connection_report_eof(struct rpc_connection *c);
 /* Is its TLS not up yet? */
 bool rpc_connection_is_greeting(const struct rpc_connection *c);
 /* Close it if its client says no more and has all its answers; and free it if it is unused. */
@@ -129,7 +143,9 @@ void rpc_server_dispatch(struct rpc_connection *c, const struct rpc_message *m);
 void rpc_server_free_if_unused(struct rpc_server *s);
 /* The unsent bytes of c have changed. */
 void rpc_server_count(struct rpc_connection *c);
-/* Is there no room for anybody's answers? */
-bool rpc_server_is_full(const struct rpc_server *s);
+/* Returns true if the server buffers too much output to accept more for this connection. */
+bool rpc_server_is_full(const struct rpc_connection *c);
+/* Determines the connection's user and class. Requires an authenticator. */
+void rpc_server_identify(struct rpc_connection *c);
 
 #endif

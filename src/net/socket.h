@@ -22,4 +22,7 @@ int socket_connect_next(struct address_list *list);
 /* Whether a connection begun has come about, once the socket is writable: 0, or an errno. */
 int socket_connect_result(int fd);
 
+/* Returns true if the peer has closed or half-closed the connection, even if data is unread. */
+bool socket_peer_closed(int fd);
+
 #endif

@@ -148,6 +148,7 @@ static void call_propose(const struct call *c, struct params *p)
     proposals_add(c->n, &(struct proposal){.kind = ENTRY_COMMAND,
                                            .machine = machine,
                                            .payload = buffer_bytes(&payload),
+                                           .user = c->caller->user,
                                            .key = o.keyed ? o.key : NULL,
                                            .timeout_us = o.timeout_us,
                                            .forward = o.forward,
@@ -323,7 +324,7 @@ static void call_status(const struct call *c, struct params *p)
         fail(c, ERR_UNREACHABLE, "there is no link to that node");
         return;
     }
-    if (relay_is_full(n)) {
+    if (share_id_of(c->caller->user) == SHARE_EXEMPT ? relay_is_full(n) : relay_is_half_full(n)) {
         fail(c, ERR_BUSY, NULL);
         return;
     }

@@ -206,6 +206,9 @@ struct node_caller {
     bool (*takes)(void *ctx);
     /* Has the caller left? Asked before a query is run: then it is not run. NULL: never. */
     bool (*is_gone)(void *ctx);
+    /* Returns true if the client has sent EOF. It may still be reading, so only reads that wait for
+     * a future write are canceled. NULL: never. */
+    bool (*is_closing)(void *ctx);
     /* Whose rights count; borrowed for the call of node_call_from(). NULL: a script of this node or
      * another node, which may do everything. */
     const struct user *user;
@@ -214,6 +217,9 @@ void node_call_from(struct node *n, struct bytes method, struct bytes params,
                     const struct node_caller *caller);
 /* A caller's takes() may have become true. */
 void node_drained(struct node *n);
+/* Schedules cancellation of the reads of disconnected callers and removed users. Call it when
+ * is_gone() or is_closing() may have become true. */
+void node_review_reads(struct node *n);
 /* Find the user whose token has this hash (rights/token.h). out is valid until the next call.
  * Errors: DENIED (there is none); BUSY (this node has just started); those of machines_query(). */
 enum err node_find_user(struct node *n, const uint8_t token_hash[32], struct user *out,

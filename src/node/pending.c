@@ -86,6 +86,8 @@ static void end(struct node *n, struct pending *x, const struct node_reply *repl
     struct proposals *p = &n->proposals;
     wheel_clear(&p->deadlines, &x->deadline);
     p->count--;
+    share_release(&x->bytes_claim);
+    share_release(&x->instructions_claim);
     p->bytes -= x->content.size;
     p->instructions -= x->instructions;
     n->counters.proposals[reply->err]++;

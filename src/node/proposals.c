@@ -18,6 +18,7 @@ enum {
     LONG_INSTRUCTIONS = 150000,
     FORWARDED_MAX = 65536,
     FORWARDED_BYTES_MAX = 32 << 20,
+    READER_COMMANDS_MAX = 32, /* shared by users without write permission */
     PATIENCE_DOUBLINGS = 4,
     GATHER_US = 1000000,
 };
@@ -34,6 +35,8 @@ void proposals_init(struct node *n)
     TAILQ_INIT(&n->proposals.queued);
     TAILQ_INIT(&n->proposals.sent);
     STAILQ_INIT(&n->proposals.forwarded);
+    n->proposals.bytes_pool.capacity = PENDING_BYTES_MAX;
+    n->proposals.instructions_pool.capacity = 2 * (uint64_t)PENDING_INSTRUCTIONS_MAX;
     wheel_init(&n->proposals.deadlines, node_now(n));
     n->proposals.patience_us = patience_us(n);
 }
@@ -88,11 +91,34 @@ static void refuse(struct node *n, const struct proposal *q, enum err err)
     refuse_saying(n, q, err, err == ERR_STUCK ? n->stuck.text : NULL);
 }
 
-/* Long commands wait here, before they are in the log. In the log, all others would wait behind
- * them. */
+/* Long commands are rejected before they enter the log, where they would delay all others. Those
+ * of ordinary users are limited by charge() instead, so that they cannot block an administrator. */
 static bool is_too_much(const struct node *n, uint64_t instructions)
 {
-    return instructions > LONG_INSTRUCTIONS && n->proposals.instructions > PENDING_INSTRUCTIONS_MAX;
+    const struct proposals *p = &n->proposals;
+    return instructions > LONG_INSTRUCTIONS &&
+           p->instructions - p->instructions_pool.used > PENDING_INSTRUCTIONS_MAX;
+}
+
+/* Charges the command to its user. The minimum weight makes one pool limit both count and size.
+ * A user without write permission can still propose read-only transactions, but only a few. */
+static bool charge(struct node *n, const struct proposal *q, struct pending *x)
+{
+    struct proposals *p = &n->proposals;
+    share_id user = share_id_of(q->user);
+    if (user == SHARE_EXEMPT) {
+        return true;
+    }
+    uint32_t count_max = user_is_read_only(q->user) ? READER_COMMANDS_MAX : n->options.pending_max;
+    uint64_t weight_min = PENDING_BYTES_MAX / count_max;
+    uint64_t weight = x->content.size > weight_min ? x->content.size : weight_min;
+    if (share_acquire(&p->bytes_pool, user, weight, &x->bytes_claim) &&
+        (x->instructions <= LONG_INSTRUCTIONS ||
+         share_acquire(&p->instructions_pool, user, x->instructions, &x->instructions_claim))) {
+        return true;
+    }
+    share_release(&x->bytes_claim);
+    return false;
 }
 
 static struct pending *pending_new(const struct proposal *q)
@@ -152,6 +178,12 @@ void proposals_add(struct node *n, const struct proposal *q)
     }
     struct pending *x = pending_new(q);
     x->instructions = instructions;
+    if (!charge(n, q, x)) {
+        refuse_saying(n, q, ERR_BUSY, SHARE_EXCEEDED("pending commands"));
+        slice_close(&x->content);
+        free(x);
+        return;
+    }
     p->instructions += instructions;
     p->count++;
     p->bytes += x->content.size;

@@ -9,6 +9,7 @@
 #include "base/wheel.h"
 #include "node/node.h"
 #include "node/sessions.h"
+#include "rights/share.h"
 #include "wire/entry.h"
 #include "wire/membership.h"
 
@@ -25,7 +26,8 @@ struct pending {
     uint64_t seq;
     struct slice content; /* the machine's name, then the payload */
     size_t machine_size;
-    uint64_t instructions; /* that it may take */
+    uint64_t instructions;                              /* that it may take */
+    struct share_claim bytes_claim, instructions_claim; /* in the pools of struct proposals */
     struct wheel_timer deadline;
     uint64_t sent_us;
     uint32_t sends;     /* 0: it cannot have been committed */
@@ -73,9 +75,11 @@ struct proposals {
     uint64_t gather_until_us;   /* patient ones in it wait so long for others; 0: not */
     struct pending_list sent;   /* in the leader's log or on their way there, oldest first */
     struct wheel deadlines;
-    uint32_t count;        /* calls that wait for an answer */
-    uint64_t bytes;        /* of their contents */
-    uint64_t instructions; /* that they may take */
+    uint32_t count;                      /* calls that wait for an answer */
+    uint64_t bytes;                      /* of their contents */
+    uint64_t instructions;               /* that they may take */
+    struct share_pool bytes_pool;        /* commands of users, weighted by size */
+    struct share_pool instructions_pool; /* long commands of users */
     STAILQ_HEAD(, forwarded) forwarded;
     uint32_t forwarded_count;
     uint64_t forwarded_bytes;
@@ -92,7 +96,8 @@ struct proposal {
     enum entry_kind kind;
     struct bytes machine;
     struct bytes payload;
-    const uint8_t *key; /* a user's key, ENTRY_SESSION_BYTES; or NULL */
+    const struct user *user; /* whose limits apply; NULL: none */
+    const uint8_t *key;      /* a user's key, ENTRY_SESSION_BYTES; or NULL */
     uint64_t timeout_us;
     bool forward;
     bool patient; /* it may wait for others, so that they share a write to the disk */

@@ -9,6 +9,7 @@
  *              comes next asks for the index after the last one it has seen
  *     starting a local one, without an index: it waits until this process has caught up
  *     ready    it can be served
+ *     (a lane) the ready reads of one user; lanes take turns, so a backlog delays only its owner
  *     held     whoever asked has answers enough to take (node_caller.takes)
  *     same     the answer is the one that is known already: it waits until something that the query
  *              has looked at is written. Meanwhile it costs next to nothing */
@@ -27,7 +28,7 @@ enum {
     HELD_US = 1000000,
     SLICE_US = 1000,
     QUERY_BYTES_MAX = 64 << 20, /* of all that wait */
-    LOOK_US = 1000000,
+    FUTURE_READS_MAX = 1024,    /* shared by users; bounds the cost of keeping indexed sorted */
 };
 
 struct read_batch {
@@ -38,6 +39,12 @@ struct read_batch {
     uint64_t token;   /* asked: of the question */
     raft_index index; /* what its reads must see: in fresh and asked, as far as they say so */
     TAILQ_HEAD(, pending_read) reads;
+};
+
+struct read_lane {
+    TAILQ_ENTRY(read_lane) link;
+    share_id user;
+    struct read_queue ready;
 };
 
 /* ---- batches -------------------------------------------------------------------------------- */
@@ -52,6 +59,10 @@ void reads_init(struct node *n)
     TAILQ_INIT(&r->ready);
     TAILQ_INIT(&r->held);
     TAILQ_INIT(&r->same);
+    TAILQ_INIT(&r->lanes);
+    TAILQ_INIT(&r->all);
+    r->bytes_pool.capacity = QUERY_BYTES_MAX;
+    r->future_pool.capacity = FUTURE_READS_MAX;
     wheel_init(&r->deadlines, node_now(n));
 }
 
@@ -106,8 +117,8 @@ static struct read_batch *batch_asked(struct reads *r, uint64_t token)
 {
     struct read_batch *b;
     TAILQ_FOREACH (b, &r->asked, link) {
-        if (b->token == token) {
-            return b;
+        if (b->token >= token) { /* tokens ascend */
+            return b->token == token ? b : NULL;
         }
     }
     return NULL;
@@ -120,6 +131,9 @@ static void answer(struct node *n, struct pending_read *x, const struct node_rep
     batch_remove(x);
     wheel_clear(&n->reads.deadlines, &x->deadline);
     n->reads.count--;
+    TAILQ_REMOVE(&n->reads.all, x, review_link);
+    share_release(&x->bytes_claim);
+    share_release(&x->future_claim);
     n->reads.query_bytes -= x->query.size;
     node_answer(n, x->caller.reply, x->caller.ctx, reply);
     slice_close(&x->query);
@@ -138,15 +152,16 @@ static bool is_gone(const struct pending_read *x)
 void reads_give_up(struct node *n)
 {
     struct reads *r = &n->reads;
-    struct read_queue *queues[] = {&r->fresh, &r->asked, &r->indexed, &r->starting,
-                                   &r->held,  &r->same,  &r->ready};
-    for (size_t i = 0; i < sizeof queues / sizeof queues[0]; i++) {
-        struct read_batch *b;
-        while ((b = TAILQ_FIRST(queues[i])) != NULL) {
-            answer(n, TAILQ_FIRST(&b->reads), &(struct node_reply){.err = ERR_SHUTDOWN});
-        }
+    struct pending_read *x;
+    while ((x = TAILQ_FIRST(&r->all)) != NULL) {
+        answer(n, x, &(struct node_reply){.err = ERR_SHUTDOWN});
     }
-    ASSERT(r->count == 0); /* an answer may have moved what was held: to ready, the last one */
+    ASSERT(r->count == 0);
+    struct read_lane *lane;
+    while ((lane = TAILQ_FIRST(&r->lanes)) != NULL) {
+        TAILQ_REMOVE(&r->lanes, lane, link);
+        free(lane);
+    }
 }
 
 static struct read_queue *queue_for(struct node *n, const struct read_request *q)
@@ -174,23 +189,6 @@ static struct read_batch *batch_for(struct node *n, const struct read_request *q
     return b;
 }
 
-/* Drop the reads that wait for a change and whose callers have left. */
-static void forget_gone(struct node *n)
-{
-    struct reads *r = &n->reads;
-    struct read_batch *next_batch;
-    for (struct read_batch *b = TAILQ_FIRST(&r->same); b != NULL; b = next_batch) {
-        next_batch = TAILQ_NEXT(b, link);
-        struct pending_read *next;
-        for (struct pending_read *x = TAILQ_FIRST(&b->reads); x != NULL; x = next) {
-            next = TAILQ_NEXT(x, link);
-            if (is_gone(x)) {
-                answer(n, x, &(struct node_reply){.err = ERR_TIMEOUT});
-            }
-        }
-    }
-}
-
 static bool has_room(struct node *n, const struct read_request *q)
 {
     const struct reads *r = &n->reads;
@@ -205,11 +203,23 @@ static enum err may_add(struct node *n, const struct read_request *q)
     if (n->stuck.at != 0 && q->kind != READ_INDEX && q->level != READ_LOCAL) {
         return ERR_STUCK; /* what it must see is not applied here */
     }
-    if (!has_room(n, q) && node_now(n) >= n->reads.look_us) {
-        forget_gone(n);
-        n->reads.look_us = node_now(n) + LOOK_US;
-    }
     return has_room(n, q) ? ERR_OK : ERR_BUSY;
+}
+
+/* Charges the read to its user. The minimum weight makes one pool limit both count and size. */
+static bool charge(struct node *n, const struct read_request *q, struct pending_read *x)
+{
+    struct reads *r = &n->reads;
+    uint64_t weight_min = QUERY_BYTES_MAX / n->options.pending_max;
+    uint64_t weight = q->query.size > weight_min ? q->query.size : weight_min;
+    x->user = share_id_of(q->caller.user);
+    if (share_acquire(&r->bytes_pool, x->user, weight, &x->bytes_claim) &&
+        (q->index <= node_last(n).index + 1 ||
+         share_acquire(&r->future_pool, x->user, 1, &x->future_claim))) {
+        return true;
+    }
+    share_release(&x->bytes_claim);
+    return false;
 }
 
 void reads_add(struct node *n, const struct read_request *q)
@@ -224,6 +234,15 @@ void reads_add(struct node *n, const struct read_request *q)
     }
     uint64_t now_us = node_now(n);
     struct pending_read *x = NEW(struct pending_read);
+    if (!charge(n, q, x)) {
+        const struct node_reply busy = {.err = ERR_BUSY,
+                                        .message = SHARE_EXCEEDED("pending reads")};
+        node_answer_later(n, q->caller.reply, q->caller.ctx, &busy);
+        free(x);
+        return;
+    }
+    TAILQ_INSERT_TAIL(&r->all, x, review_link);
+    x->users_version = node_users_changes(n);
     x->kind = q->kind;
     x->awaits_news = q->awaits_news;
     x->query = q->query.size > 0 ? slice_copy(q->query) : (struct slice){0};
@@ -233,6 +252,7 @@ void reads_add(struct node *n, const struct read_request *q)
         x->seen->reader = x;
     }
     x->version = q->version;
+    x->min_index = q->index;
     x->batch = batch_for(n, q);
     TAILQ_INSERT_TAIL(&x->batch->reads, x, link);
     bool starting = x->batch->queue == &r->starting; /* leave time to ask another node */
@@ -244,53 +264,56 @@ void reads_add(struct node *n, const struct read_request *q)
 
 /* ---- asking which index --------------------------------------------------------------------- */
 
-/* The question of the batch that has waited longest is under way from here. */
-static struct read_batch *ask(struct reads *r)
+/* Moves all fresh batches of a level to asked. They share one ReadIndex request, whose token is
+ * returned; 0 if there are none. */
+static uint64_t ask(struct reads *r, enum read_level level)
 {
-    struct read_batch *b = TAILQ_FIRST(&r->fresh);
-    b->token = ++r->next_token;
-    batch_move(b, &r->asked);
-    return b;
+    uint64_t token = 0;
+    struct read_batch *next;
+    for (struct read_batch *b = TAILQ_FIRST(&r->fresh); b != NULL; b = next) {
+        next = TAILQ_NEXT(b, link);
+        if (b->level == level) {
+            token = token != 0 ? token : ++r->next_token;
+            b->token = token;
+            batch_move(b, &r->asked);
+        }
+    }
+    return token;
 }
 
-static void ask_core(struct node *n)
+static void ask_core(struct node *n, enum read_level level)
 {
-    struct reads *r = &n->reads;
-    /* Reads that the core refuses are queued behind this one, for the next round. */
-    const struct read_batch *last = TAILQ_LAST(&r->fresh, read_queue);
-    const struct read_batch *b;
-    do {
-        b = ask(r);
+    uint64_t token = ask(&n->reads, level);
+    if (token != 0) {
         struct raft_event event = {
             .type = RAFT_EVENT_READ,
             .now_us = node_now(n),
-            .read = {.token = b->token, .allow_lease = b->level == READ_LEASE},
+            .read = {.token = token, .allow_lease = level == READ_LEASE},
         };
         node_turn(n, &event);
-    } while (b != last);
+    }
 }
 
 static void index_known(struct node *n, uint64_t token, raft_index index)
 {
     struct reads *r = &n->reads;
-    struct read_batch *b = batch_asked(r, token);
-    if (b == NULL) {
-        return; /* the time of all its reads was over */
+    struct read_batch *b;
+    while ((b = batch_asked(r, token)) != NULL) {
+        b->index = b->index < index ? index : b->index;
+        if (b->index_only) {
+            batch_move(b, &r->ready);
+        } else {
+            batch_move_in_order(b, &r->indexed);
+        }
+        node_want_round(n);
     }
-    b->index = b->index < index ? index : b->index;
-    if (b->index_only) {
-        batch_move(b, &r->ready);
-    } else {
-        batch_move_in_order(b, &r->indexed);
-    }
-    node_want_round(n);
 }
 
-/* Ask again for the reads of this batch. */
+/* Queues the batches of a failed ReadIndex request for another attempt. */
 static void index_refused(struct node *n, uint64_t token)
 {
-    struct read_batch *b = batch_asked(&n->reads, token);
-    if (b != NULL) {
+    struct read_batch *b;
+    while ((b = batch_asked(&n->reads, token)) != NULL) {
         batch_move(b, &n->reads.fresh);
     }
 }
@@ -333,8 +356,8 @@ static void ask_leader(struct node *n)
     if (r->asked_token != 0 || o == NULL || !o->up) {
         return;
     }
-    const struct read_batch *b = ask(r);
-    r->asked_token = b->token;
+    const struct read_batch *b = TAILQ_FIRST(&r->fresh);
+    r->asked_token = ask(r, b->level);
     struct buffer params = {0};
     write_array(&params, 2);
     write_u64(&params, ASK_TIMEOUT_US / 1000);
@@ -353,7 +376,8 @@ void reads_round(struct node *n)
     }
     if (node_is_leader(n)) {
         if (!proposals_kv_awaited(n)) {
-            ask_core(n);
+            ask_core(n, READ_LINEARIZABLE);
+            ask_core(n, READ_LEASE);
         }
     } else if (n->leader != 0) {
         ask_leader(n);
@@ -533,18 +557,17 @@ static void serve(struct node *n, struct pending_read *x)
     buffer_close(&index);
 }
 
-static void hold(struct reads *r, struct pending_read *x)
+/* Moves a servable read to another queue and keeps its index, which is the result of a barrier. */
+static void defer(struct pending_read *x, struct read_queue *to)
 {
-    raft_index index = x->batch->index; /* a barrier's answer: kept apart from others */
-    struct read_batch *held = TAILQ_LAST(&r->held, read_queue);
-    if (held == NULL || held->index != index) {
-        held = batch_new(&r->held, x->batch->level, x->batch->index_only);
-        held->index = index;
+    struct read_batch *b = TAILQ_LAST(to, read_queue);
+    if (b == NULL || b->index != x->batch->index) {
+        b = batch_new(to, x->batch->level, x->batch->index_only);
+        b->index = x->batch->index;
     }
     batch_remove(x);
-    TAILQ_INSERT_TAIL(&held->reads, x, link);
-    x->batch = held;
-    x->was_held = true;
+    TAILQ_INSERT_TAIL(&b->reads, x, link);
+    x->batch = b;
 }
 
 void node_drained(struct node *n)
@@ -580,28 +603,109 @@ static void refuse_for_space(struct node *n)
     }
 }
 
-/* True if there is more to serve at once. */
-static bool serve_ready(struct node *n)
+static void serve_or_hold(struct node *n, struct pending_read *x)
 {
-    struct reads *r = &n->reads;
-    struct read_batch *b;
-    uint64_t end_us = node_now(n) + SLICE_US;
-    while ((b = TAILQ_FIRST(&r->ready)) != NULL) {
-        struct pending_read *x = TAILQ_FIRST(&b->reads);
-        if (is_gone(x)) {
-            answer(n, x, &(struct node_reply){.err = ERR_TIMEOUT});
-        } else if (x->caller.takes == NULL || x->caller.takes(x->caller.ctx)) {
-            serve(n, x);
-        } else if (n->stop.stage >= STOP_DRAIN) {
-            answer(n, x, &(struct node_reply){.err = ERR_SHUTDOWN});
-        } else {
-            hold(r, x);
-        }
-        if (node_now(n) > end_us) {
-            return !TAILQ_EMPTY(&r->ready);
+    if (is_gone(x)) {
+        answer(n, x, &(struct node_reply){.err = ERR_TIMEOUT});
+    } else if (x->caller.takes == NULL || x->caller.takes(x->caller.ctx)) {
+        serve(n, x);
+    } else if (n->stop.stage >= STOP_DRAIN) {
+        answer(n, x, &(struct node_reply){.err = ERR_SHUTDOWN});
+    } else {
+        defer(x, &n->reads.held);
+        x->was_held = true;
+    }
+}
+
+static struct read_lane *lane_for(struct reads *r, share_id user)
+{
+    struct read_lane *lane;
+    TAILQ_FOREACH (lane, &r->lanes, link) {
+        if (lane->user == user) {
+            return lane;
         }
     }
-    return false;
+    lane = NEW(struct read_lane);
+    lane->user = user;
+    TAILQ_INIT(&lane->ready);
+    TAILQ_INSERT_TAIL(&r->lanes, lane, link);
+    return lane;
+}
+
+/* For one time slice, serves the ready reads of exempt callers and sorts the rest into lanes. */
+static void serve_ready(struct node *n)
+{
+    struct reads *r = &n->reads;
+    uint64_t end_us = node_now(n) + SLICE_US;
+    while (!TAILQ_EMPTY(&r->ready) && node_now(n) <= end_us) {
+        struct pending_read *x = TAILQ_FIRST(&TAILQ_FIRST(&r->ready)->reads);
+        if (x->user == SHARE_EXEMPT) {
+            serve_or_hold(n, x);
+        } else {
+            defer(x, &lane_for(r, x->user)->ready);
+        }
+    }
+}
+
+/* For one time slice, serves one read from each lane in turn. */
+static void serve_lanes(struct node *n)
+{
+    struct reads *r = &n->reads;
+    struct read_lane *lane;
+    uint64_t end_us = node_now(n) + SLICE_US;
+    while ((lane = TAILQ_FIRST(&r->lanes)) != NULL && node_now(n) <= end_us) {
+        TAILQ_REMOVE(&r->lanes, lane, link);
+        if (TAILQ_EMPTY(&lane->ready)) {
+            free(lane);
+        } else {
+            TAILQ_INSERT_TAIL(&r->lanes, lane, link);
+            serve_or_hold(n, TAILQ_FIRST(&TAILQ_FIRST(&lane->ready)->reads));
+        }
+    }
+}
+
+/* Cancels the read if its caller has disconnected or lost the permission. */
+static void review(struct node *n, struct pending_read *x)
+{
+    bool awaits_write = x->seen != NULL || x->awaits_news || x->min_index > node_last(n).index;
+    if (is_gone(x) ||
+        (awaits_write && x->caller.is_closing != NULL && x->caller.is_closing(x->caller.ctx))) {
+        answer(n, x, &(struct node_reply){.err = ERR_TIMEOUT});
+    } else if (x->query.size > 0 && x->users_version != node_users_changes(n)) {
+        struct why why = {""};
+        struct machine_query query;
+        x->users_version = node_users_changes(n);
+        if (read_query(n, x, &query, &why) == ERR_DENIED) {
+            answer(n, x, &(struct node_reply){.err = ERR_DENIED, .message = why.text});
+        }
+    }
+}
+
+static void review_slice(struct node *n)
+{
+    struct reads *r = &n->reads;
+    uint64_t end_us = node_now(n) + SLICE_US;
+    for (; r->unreviewed > 0 && node_now(n) <= end_us; r->unreviewed--) {
+        struct pending_read *x = TAILQ_FIRST(&r->all);
+        if (x != NULL) {
+            TAILQ_REMOVE(&r->all, x, review_link);
+            TAILQ_INSERT_TAIL(&r->all, x, review_link);
+            review(n, x);
+        }
+    }
+}
+
+void node_review_reads(struct node *n)
+{
+    if (n->reads.count > 0) {
+        n->reads.unreviewed = n->reads.count;
+        node_want_round(n);
+    }
+}
+
+static bool has_work(const struct reads *r)
+{
+    return !TAILQ_EMPTY(&r->ready) || !TAILQ_EMPTY(&r->lanes) || r->unreviewed > 0;
 }
 
 bool reads_serve(struct node *n)
@@ -622,13 +726,15 @@ bool reads_serve(struct node *n)
         answer(n, TAILQ_FIRST(&b->reads),
                &(struct node_reply){.err = ERR_STUCK, .message = n->stuck.text});
     }
-    if (TAILQ_EMPTY(&r->ready)) {
+    if (!has_work(r)) {
         return false;
     }
     page_work_begins(n, GUARDIAN_WORK_QUERY);
-    bool more = serve_ready(n);
+    serve_ready(n);
+    serve_lanes(n);
+    review_slice(n);
     page_work_begins(n, GUARDIAN_WORK_NONE);
-    return more;
+    return has_work(r);
 }
 
 /* ---- time ----------------------------------------------------------------------------------- */

@@ -7,6 +7,7 @@
 #include "base/wheel.h"
 #include "node/node.h"
 #include "raft/raft.h"
+#include "rights/share.h"
 #include "state/state.h"
 
 enum read_level { READ_LINEARIZABLE, READ_LEASE, READ_LOCAL };
@@ -34,6 +35,11 @@ struct pending_read {
     bool awaits_news; /* READ_CHANGES: there need not be any yet */
     bool was_held;    /* since then it is the caller that is late, not this node */
     struct node_caller caller;
+    raft_index min_index; /* read_request.index */
+    share_id user;
+    struct share_claim bytes_claim, future_claim; /* in the pools of struct reads */
+    uint64_t users_version; /* node_users_changes() at the last permission check */
+    TAILQ_ENTRY(pending_read) review_link;
 };
 
 struct reads {
@@ -45,7 +51,11 @@ struct reads {
     uint64_t next_token;
     uint64_t asked_token; /* the leader was asked for this one and has not answered; 0: none */
     uint64_t ask_us;      /* when fresh ones are looked at again, whatever happens */
-    uint64_t look_us;     /* not before, for those whose askers have left */
+    struct share_pool bytes_pool;   /* all reads, weighted by size */
+    struct share_pool future_pool;  /* reads that wait for an index beyond the next log entry */
+    TAILQ_HEAD(, read_lane) lanes;  /* users with servable reads, in round-robin order */
+    TAILQ_HEAD(, pending_read) all; /* least recently reviewed first */
+    uint32_t unreviewed;            /* number of reads at the front of all that need a review */
 };
 
 struct read_request {

@@ -63,6 +63,11 @@ bool relay_is_full(const struct node *n)
     return n->relay.count >= WAITING_MAX;
 }
 
+bool relay_is_half_full(const struct node *n)
+{
+    return n->relay.count >= WAITING_MAX / 2;
+}
+
 /* Await the answer; the request is in scratch. */
 static void await(struct node *n, const struct relay_question *q, struct bytes params)
 {

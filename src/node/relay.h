@@ -36,6 +36,8 @@ void relay_init(struct node *n);
 void relay_close(struct node *n);
 /* Do so many wait for answers of other nodes that a client's question is one too many? */
 bool relay_is_full(const struct node *n);
+/* The limit for ordinary users; the other half is reserved for administrators. */
+bool relay_is_half_full(const struct node *n);
 /* Ask another node; the reply comes from its node_call(), or TIMEOUT, or UNREACHABLE. */
 void relay_request(struct node *n, raft_id to, const char *method, struct bytes params,
                    uint64_t timeout_us, node_reply_fn reply, void *ctx);

@@ -31,6 +31,7 @@ void users_machine_changed(struct node *n, struct bytes machine)
     if (machine.size == 0 || bytes_is(machine, RIGHTS_USERS_MACHINE)) {
         n->users.is_current = false;
         n->users.changes++;
+        node_review_reads(n);
     }
 }
 

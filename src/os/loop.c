@@ -11,7 +11,7 @@
 #include "base/assert.h"
 #include "os/alarm.h"
 
-enum { SIGNALS_MAX = 8 };
+enum { SIGNALS_MAX = 8, CLIENT_EVENTS_US = 2000 };
 
 struct hook {
     loop_callback *cb; /* NULL: removed */
@@ -41,6 +41,7 @@ struct loop {
     uint64_t deadline_us;
 
     bool again;
+    uint64_t client_events_end_us; /* 0: no client event has run in this round */
     enum loop_phase phase; /* hooks of this phase and later ones are still to come in this round */
     struct hooks on_wake;
     struct hooks at_round_end[LOOP_PHASES];
@@ -205,6 +206,7 @@ static void wait_for_events(struct loop *l, uint64_t max_wait_us)
     uint64_t now_us = clock_now_us(&l->clock);
     uint64_t until_us = l->again ? 0 : wait_until(l, now_us, max_wait_us);
     l->again = false;
+    l->client_events_end_us = 0;
     l->phase = LOOP_INTAKE;
     if (until_us <= now_us) {
         event_base_loop(l->base, EVLOOP_ONCE | EVLOOP_NONBLOCK);
@@ -246,6 +248,19 @@ void loop_stop(struct loop *l)
 void loop_again(struct loop *l)
 {
     l->again = true;
+}
+
+void loop_limit_client_events(struct loop *l)
+{
+    if (l->phase != LOOP_INTAKE) {
+        return; /* called from a hook, not from an event */
+    }
+    uint64_t now_us = clock_now_us(&l->clock);
+    if (l->client_events_end_us == 0) {
+        l->client_events_end_us = now_us + CLIENT_EVENTS_US;
+    } else if (now_us >= l->client_events_end_us) {
+        event_base_loopbreak(l->base);
+    }
 }
 
 void loop_want(struct loop *l, enum loop_phase phase)

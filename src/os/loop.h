@@ -50,6 +50,9 @@ void loop_at_round_end(struct loop *l, enum loop_phase phase, loop_callback *cb,
 void loop_at_round_end_remove(struct loop *l, enum loop_phase phase, loop_callback *cb, void *ctx);
 /* Do not wait in the next round: there is more to do (a slice of work was cut short). */
 void loop_again(struct loop *l);
+/* Called from event callbacks that work for clients. Once these have run for 2 ms in a round, the
+ * remaining events are deferred to the next round, in order, so that heartbeats are not delayed. */
+void loop_limit_client_events(struct loop *l);
 /* Have the hooks of this phase run: in this round if they are still to come, else in one that
  * starts without waiting. */
 void loop_want(struct loop *l, enum loop_phase phase);

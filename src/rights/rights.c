@@ -172,6 +172,12 @@ bool user_has_some(const struct user *u, const char *word)
     return found;
 }
 
+bool user_is_read_only(const struct user *u)
+{
+    return !user_has_some(u, "write") && !user_has_some(u, "lock") &&
+           !user_has_some(u, "command") && !user_has_some(u, "programs");
+}
+
 /* ---- refusals ------------------------------------------------------------------------------- */
 
 /* The right that would do, where that is another one than what was looked for: for a ticket, for

@@ -37,6 +37,8 @@ enum err right_check(const char *right, struct why *why);
 
 /* Has the user this right? argument may also be what many keys or paths begin with. */
 bool user_has(const struct user *u, const char *word, struct bytes argument);
+/* Returns true if none of the user's permissions allows a change to replicated state. */
+bool user_is_read_only(const struct user *u);
 /* Errors: DENIED, why names the right. */
 enum err user_require(const struct user *u, const char *word, struct bytes argument,
                       struct why *why);

@@ -459,6 +459,8 @@ static int start(lua_State *L)
     if (s->user.size > 0) {
         set_bytes(L, "user", slice_bytes(s->user));
     }
+    lua_pushboolean(L, s->rights.size > 0);
+    lua_setfield(L, -2, "authenticated");
     set_parts(L, s);
     const struct task_spec spec = {
         .kind = TASK_SPAWNED, .where = where, .ended = task_ended, .owner = s};

@@ -29,6 +29,9 @@ static const char *end_request_line(struct http_framing *f)
     f->may_have_body = strncmp(f->line, "POST ", 5) == 0 || strncmp(f->line, "PUT ", 4) == 0 ||
                        strncmp(f->line, "PATCH ", 6) == 0 || strncmp(f->line, "GET ", 4) == 0;
     f->has_length = f->is_chunked = f->has_host = false;
+    if (f->authorization != NULL) {
+        buffer_clear(f->authorization);
+    }
     f->left = 0;
     f->state = FRAMING_HEADER;
     return NULL;
@@ -169,6 +172,10 @@ static const char *add_to_line(struct http_framing *f, char c)
             return in_method ? "a method that is none" : "a header's name that is none";
         }
         f->has_name = in_name;
+        f->in_authorization = in_name && f->authorization != NULL && f->authorization->size == 0 &&
+                              strcasecmp(f->line, "authorization") == 0;
+    } else if (f->in_authorization && (c != ' ' || f->authorization->size > 0)) {
+        buffer_add_u8(f->authorization, byte);
     }
     if (f->line_bytes < sizeof f->line - 1) {
         f->line[f->line_bytes] = c;
@@ -185,7 +192,7 @@ static void begin_line(struct http_framing *f)
     memset(f->line, 0, sizeof f->line);
     f->line_bytes = f->spaces = f->last_word_bytes = 0;
     f->last_word = 0;
-    f->has_cr = f->has_name = false;
+    f->has_cr = f->has_name = f->in_authorization = false;
 }
 
 static const char *take_byte(struct http_framing *f, char c)

@@ -37,6 +37,10 @@ struct http_framing {
     bool has_name; /* a header's: its colon was there */
     /* The request. */
     bool is_1_0, may_have_body, has_length, is_chunked, has_host;
+    /* Optional, owned by the caller. Receives the value of the latest request's Authorization
+     * header, so that it is available before the body arrives. */
+    struct buffer *authorization;
+    bool in_authorization; /* the current line is that header */
 };
 
 /* Take the next bytes. NULL, or what is wrong with them: then nothing may be taken any more. The

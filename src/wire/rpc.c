@@ -37,6 +37,7 @@ static enum err descend(struct rpc_scan *s, const struct head *h, size_t max_byt
     if (children > 0 && s->depth == max_depth) {
         return ERR_INVALID;
     }
+    s->values = (s->position == 0 ? 1 : s->values) + children;
     s->position += h->head_bytes + (size_t)body;
     if (s->depth > 0) {
         s->remaining[s->depth - 1]--;

@@ -17,11 +17,15 @@
 #include "wire/reader.h"
 
 enum { RPC_METHOD_MAX = 128 };
+/* Maximum number of values in a client's request, including nested values and map keys. The cost of
+ * validating a request depends on this number, not on its size. */
+enum { RPC_VALUES_MAX = 150000 };
 
 /* Where a scan of an incomplete message stands. Zeroed: at its start. */
 struct rpc_scan {
     size_t position; /* bytes looked at */
     uint32_t depth;
+    uint64_t values; /* values declared so far; remains valid when the message is complete */
     uint32_t remaining[READER_DEPTH_MAX]; /* values to come, per level */
 };
 

@@ -694,6 +694,7 @@ function mk.http.post(url, o) end
 ---@field body string
 ---@field remote string who asks: "192.0.2.1:43210"
 ---@field user string? whose token was shown
+---@field authenticated boolean false if the node requires tokens and the request has no valid one
 ---@field scheme "http"|"https" by which it came
 
 ---@class mk.RouteAnswer

@@ -1,0 +1,116 @@
+#include "daemon/converter.h"
+
+#include <stdatomic.h>
+#include <stdlib.h>
+#include <sys/queue.h>
+
+#include "base/alloc.h"
+#include "os/disk_thread.h"
+
+enum {
+    INLINE_BYTES_MAX = 8 << 10, /* a few milliseconds at worst */
+    USER_BYTES_MAX = 1 << 20,
+};
+
+struct job {
+    struct executor_job base; /* must be first */
+    LIST_ENTRY(job) link;
+    struct converter *converter;
+    struct conversion conversion;
+    struct slice input; /* owns conversion.input while the job is queued */
+    struct buffer output;
+    enum err err;
+    struct why why;
+};
+
+struct converter {
+    struct loop *loop;
+    struct node *node;
+    struct disk_thread *thread; /* a private executor, not the one that writes the log */
+    LIST_HEAD(, job) jobs;
+    atomic_bool closing;
+};
+
+static void run(struct executor_job *base)
+{
+    struct job *j = (struct job *)base;
+    if (!atomic_load(&j->converter->closing)) {
+        j->err = j->conversion.convert(j->conversion.input, &j->output, &j->why);
+    }
+}
+
+static void finish(struct executor_job *base)
+{
+    struct job *j = (struct job *)base;
+    struct node_reply reply = {.result = buffer_bytes(&j->output)};
+    if (atomic_load(&j->converter->closing)) {
+        reply = (struct node_reply){.err = ERR_SHUTDOWN};
+    } else if (j->err != ERR_OK) {
+        reply = (struct node_reply){.err = j->err, .message = j->why.text};
+    }
+    LIST_REMOVE(j, link);
+    j->conversion.done(j->conversion.ctx, &reply);
+    slice_close(&j->input);
+    buffer_close(&j->output);
+    free(j);
+}
+
+static void wake(void *ctx)
+{
+    loop_wake(ctx);
+}
+
+static void drain(void *ctx)
+{
+    struct converter *c = ctx;
+    if (!LIST_EMPTY(&c->jobs) && disk_thread_drain(c->thread)) {
+        node_drained(c->node);
+    }
+}
+
+void converter_run(struct converter *c, const struct conversion *conversion)
+{
+    struct job *j = NEW(struct job);
+    j->base = (struct executor_job){.run = run, .done = finish};
+    j->converter = c;
+    j->conversion = *conversion;
+    LIST_INSERT_HEAD(&c->jobs, j, link);
+    if (conversion->input.size <= INLINE_BYTES_MAX) {
+        run(&j->base);
+        finish(&j->base);
+    } else if (c->thread == NULL && disk_thread_start(wake, c->loop, &c->thread) != ERR_OK) {
+        j->err = err_why(&j->why, ERR_BUSY, "cannot convert JSON: no thread is available");
+        finish(&j->base);
+    } else {
+        j->input = slice_copy(conversion->input);
+        j->conversion.input = slice_bytes(j->input);
+        executor_submit(disk_thread_port(c->thread), &j->base);
+    }
+}
+
+bool converter_has_room(const struct converter *c, share_id user)
+{
+    size_t bytes = 0;
+    const struct job *j;
+    LIST_FOREACH (j, &c->jobs, link) {
+        bytes += j->conversion.user == user ? j->input.size : 0;
+    }
+    return bytes < USER_BYTES_MAX;
+}
+
+struct converter *converter_new(struct loop *loop, struct node *node)
+{
+    struct converter *c = NEW(struct converter);
+    c->loop = loop;
+    c->node = node;
+    loop_on_wake(loop, drain, c);
+    return c;
+}
+
+void converter_free(struct converter *c)
+{
+    atomic_store(&c->closing, true);
+    disk_thread_stop(c->thread);
+    loop_on_wake_remove(c->loop, drain, c);
+    free(c);
+}

@@ -1,0 +1,33 @@
+/* Runs large JSON conversions on a separate thread. A megabyte can take hundreds of milliseconds,
+ * which would delay heartbeats. The thread starts on first use. Call everything on the loop. */
+#ifndef MK_DAEMON_CONVERTER_H
+#define MK_DAEMON_CONVERTER_H
+
+#include "base/bytes.h"
+#include "node/node.h"
+#include "os/loop.h"
+#include "rights/share.h"
+
+struct converter;
+
+struct conversion {
+    share_id user;
+    struct bytes input; /* borrowed for the call of converter_run() */
+    /* Runs on either thread, so it must use only its arguments. */
+    enum err (*convert)(struct bytes input, struct buffer *output, struct why *why);
+    /* Receives the output or the error, exactly once, on the loop. Additional errors: BUSY (cannot
+     * start the thread), SHUTDOWN (the node may already be freed). */
+    node_reply_fn done;
+    void *ctx;
+};
+
+struct converter *converter_new(struct loop *loop, struct node *node);
+/* Fails all unfinished conversions with ERR_SHUTDOWN. */
+void converter_free(struct converter *c);
+/* Starts a conversion. A small one completes before this function returns. */
+void converter_run(struct converter *c, const struct conversion *conversion);
+/* For node_caller.takes: returns false while the user has too much input queued. The converter
+ * calls node_drained() when that may have changed. */
+bool converter_has_room(const struct converter *c, share_id user);
+
+#endif
