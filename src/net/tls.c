@@ -2,6 +2,7 @@
 
 #include <errno.h>
 #include <limits.h>
+#include <pthread.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/socket.h>
@@ -14,6 +15,8 @@ enum {
     RECORD_BYTES = 16 * 1024, /* of plain text, as TLS has it */
     WRITE_BYTES = 8 * RECORD_BYTES,
     READ_BYTES = 64 * 1024,
+    RECORDS_PER_READ_MAX = 512, /* a record may hold a single byte */
+    KEY_UPDATES_MAX = 128,      /* per connection; a key lasts for hundreds of gigabytes */
     UNSENT_BYTES_MAX = 1 << 20,
     CERTIFICATES_BYTES_MAX = 16 * 1024,
 };
@@ -218,7 +221,7 @@ bool tls_stream_prove(const struct tls_stream *s, const char *secret, struct byt
 static size_t read_part(struct tls_stream *s, struct iovec part, bool *waits, ssize_t *outcome)
 {
     size_t filled = 0;
-    while (filled < part.iov_len && !*waits) {
+    for (int i = 0; i < RECORDS_PER_READ_MAX && filled < part.iov_len && !*waits; i++) {
         size_t left = part.iov_len - filled;
         s->dry = false;
         int got = SSL_read(s->ssl, (uint8_t *)part.iov_base + filled,
@@ -244,7 +247,11 @@ ssize_t tls_stream_read(struct tls_stream *s, const struct iovec *parts, int cou
         return -1;
     }
     for (int i = 0; i < count && !waits; i++) {
-        total += (ssize_t)read_part(s, parts[i], &waits, &outcome);
+        size_t filled = read_part(s, parts[i], &waits, &outcome);
+        total += (ssize_t)filled;
+        if (filled < parts[i].iov_len) {
+            break;
+        }
     }
     int number = outcome < 0 ? errno : 0;
     /* An end that came with the last bytes is not reported by the descriptor either. */
@@ -359,6 +366,37 @@ void tls_stream_end(struct tls_stream *s)
     }
 }
 
+/* ---- key updates ---------------------------------------------------------------------------- */
+
+static int key_updates_index; /* of the counter in each connection's ex_data */
+
+static void allocate_key_updates_index(void)
+{
+    key_updates_index = SSL_get_ex_new_index(0, NULL, NULL, NULL, NULL);
+    ASSERT(key_updates_index > 0);
+}
+
+static void count_key_update(const SSL *connection, int where, int value)
+{
+    (void)value;
+    if ((where & SSL_CB_LOOP) == 0 || (SSL_get_state(connection) != TLS_ST_SR_KEY_UPDATE &&
+                                       SSL_get_state(connection) != TLS_ST_CR_KEY_UPDATE)) {
+        return;
+    }
+    SSL *ssl = (SSL *)(uintptr_t)connection;
+    uintptr_t count = (uintptr_t)SSL_get_ex_data(ssl, key_updates_index) + 1;
+    if (count > KEY_UPDATES_MAX || SSL_set_ex_data(ssl, key_updates_index, (void *)count) != 1) {
+        SSL_set_shutdown(ssl, SSL_RECEIVED_SHUTDOWN);
+    }
+}
+
+void tls_limit_key_updates(SSL_CTX *context)
+{
+    static pthread_once_t once = PTHREAD_ONCE_INIT;
+    pthread_once(&once, allocate_key_updates_index);
+    SSL_CTX_set_info_callback(context, count_key_update);
+}
+
 /* ---- life ----------------------------------------------------------------------------------- */
 
 /* Accept any certificate: the caller checks whose key it is. That the other side holds the key is
@@ -373,6 +411,7 @@ static bool set_up(struct tls *t, const struct tls_key *key)
 {
     SSL_CTX *c = t->context;
     char algorithms[] = "ECDSA+SHA256", groups[] = "X25519:P-256";
+    tls_limit_key_updates(c);
     SSL_CTX_set_cert_verify_callback(c, take_any, NULL);
     SSL_CTX_set_mode(c, SSL_MODE_ACCEPT_MOVING_WRITE_BUFFER);
     SSL_CTX_set_session_cache_mode(c, SSL_SESS_CACHE_OFF);

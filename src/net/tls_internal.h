@@ -29,5 +29,8 @@ bool tls_hash_of(X509 *certificate, uint8_t out[TLS_HASH_BYTES]);
 /* Returns the calling thread's oldest OpenSSL error as a static string and clears the error queue.
  * Call it after every failure; otherwise the next failure reports a stale error. */
 const char *tls_pop_error(void);
+/* Ends a connection whose peer requests too many key updates. OpenSSL processes them inside one
+ * SSL_read() call for as long as they keep arriving, which would block the loop. */
+void tls_limit_key_updates(SSL_CTX *context);
 
 #endif

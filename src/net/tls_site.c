@@ -61,6 +61,7 @@ static enum err use_files(const struct tls_site_options *o, SSL_CTX *context, st
 static enum err set_up(const struct tls_site_options *o, SSL_CTX *c, struct why *why)
 {
     SSL_CTX_set_options(c, SSL_OP_NO_RENEGOTIATION | SSL_OP_NO_TICKET);
+    tls_limit_key_updates(c);
     SSL_CTX_set_mode(c, SSL_MODE_RELEASE_BUFFERS);
     SSL_CTX_set_session_cache_mode(c, SSL_SESS_CACHE_OFF);
     if (SSL_CTX_set_min_proto_version(c, TLS1_2_VERSION) != 1 ||

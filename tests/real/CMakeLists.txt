@@ -1,6 +1,6 @@
 # Every *.py here is one test on real processes; it is given the binary. They mostly wait, so one of them may
 # run beside something else; but those that measure how long something takes run alone.
-set(mind_the_time clients http_clients planned_stop scripts)
+set(mind_the_time attack clients http_clients planned_stop scripts)
 # These wait for seconds at a time, and mind nobody: one of them may run beside one of the others.
 set(patient etcd hosts)
 file(GLOB real_tests CONFIGURE_DEPENDS *.py)

@@ -3,6 +3,8 @@
 
 #include <sys/uio.h>
 
+#include <openssl/ssl.h>
+
 #include "net/tls.h"
 
 enum { SIDES_ROUNDS = 20 };
@@ -282,11 +284,58 @@ static void random_bytes_end_a_stream(void **state)
     }
 }
 
+static void a_flood_of_key_updates_ends_the_connection(void **state)
+{
+    (void)state;
+    struct pair p;
+    char byte;
+    open_pair(&p, keyless, TLS_ACCEPTS);
+    SSL_CTX *context = SSL_CTX_new(TLS_client_method());
+    SSL *client = SSL_new(context);
+    SSL_set_fd(client, p.fds[0]);
+    for (int i = 0; i < SIDES_ROUNDS && !tls_stream_is_up(p.streams[1]); i++) {
+        (void)SSL_connect(client);
+        (void)tls_stream_greet(p.streams[1], NULL);
+    }
+    int accepted = 0;
+    do {
+        assert_int_equal(SSL_key_update(client, SSL_KEY_UPDATE_NOT_REQUESTED), 1);
+        assert_int_equal(SSL_write(client, "x", 1), 1);
+    } while (read_some(p.streams[1], &byte, 1) == 1 && ++accepted < 1000);
+    assert_in_range(accepted, 32, 128);
+    SSL_free(client);
+    SSL_CTX_free(context);
+    close_pair(&p);
+}
+
+static void one_read_decrypts_a_bounded_number_of_records(void **state)
+{
+    (void)state;
+    enum { RECORDS = 600 };
+    struct pair p;
+    char data[64 * RECORDS];
+    size_t size = 0;
+    open_pair(&p, keyless, TLS_ACCEPTS);
+    greet(&p);
+    for (int i = 0; i < RECORDS; i++) { /* collect the records, then deliver them together */
+        assert_int_equal(write_some(p.streams[0], "x", 1), 1);
+        size += (size_t)read(p.fds[1], data + size, sizeof data - size);
+    }
+    assert_int_equal(write(p.fds[0], data, size), size);
+    ssize_t first = read_some(p.streams[1], data, sizeof data);
+    assert_in_range(first, 1, RECORDS - 1);
+    assert_true(tls_stream_has_more(p.streams[1]));
+    assert_int_equal(read_some(p.streams[1], data, sizeof data), RECORDS - first);
+    close_pair(&p);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(both_sides_know_the_key_of_the_other),
         cmocka_unit_test(who_has_no_key_is_refused_where_one_is_asked_for),
+        cmocka_unit_test(a_flood_of_key_updates_ends_the_connection),
+        cmocka_unit_test(one_read_decrypts_a_bounded_number_of_records),
         cmocka_unit_test(a_client_needs_no_key),
         cmocka_unit_test(a_key_is_the_same_from_its_text),
         cmocka_unit_test(parts_of_all_sizes_arrive_whole_at_a_slow_reader),

@@ -1,0 +1,135 @@
+#!/usr/bin/env python3
+"""Per-user limits, limits before authentication, and cancellation of pending reads."""
+import contextlib
+import json
+import os
+import re
+import sys
+import unittest
+
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
+from cluster import wait_until  # noqa: E402
+from command import main  # noqa: E402
+from msgpack_rpc import RpcError, pack  # noqa: E402
+from secured import ENDLESS_QUERY, TIMEOUT, bearer, https, request, rpc, secured_cluster, users  # noqa: E402
+
+CONNECTIONS, PENDING = 16, 16384
+WAITING_QUERY = ["kv", "get", {"key": "app/x"}, {"changed_from": 0, "timeout_ms": 600000}]
+
+
+class Limits(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        stack = contextlib.ExitStack()
+        cls.addClassCleanup(stack.close)
+        limits = f"limits = {{ clients = {CONNECTIONS}, pending = {PENDING} }},"
+        cls.node = stack.enter_context(secured_cluster(limits, n=1)).wait_leader()
+        cls.admin = users(cls.node, "add", "boss", "--admin")
+
+    def setUp(self):
+        self.token = users(self.node, "add", "reader", "--read", "app/", "--observe")
+        self.addCleanup(users, self.node, "remove", "reader")
+        self.wait_for_metric("clients", 0)
+
+    def closing(self, connection):
+        self.addCleanup(connection.close)
+        return connection
+
+    def connect(self, token=None):
+        return self.closing(rpc(self.node, token))
+
+    def send_http(self, method, path, body, token):
+        connection = self.closing(https(self.node))
+        connection.request(method, path, body, bearer(token))
+        return connection
+
+    def wait_for_metric(self, suffix, value):
+        def current():
+            page = request(self.node, "GET", "/metrics", token=self.admin)[1].decode()
+            return int(re.search(rf"^moonkeeper_\w*{suffix} (\d+)$", page, re.M)[1])
+        wait_until(lambda: current() == value, TIMEOUT, f"{suffix} to be {value}")
+
+    def assert_fails(self, code, function, *arguments):
+        with self.assertRaises(RpcError) as caught:
+            function(*arguments)
+        self.assertEqual(caught.exception.code, code)
+
+    def test_a_user_gets_half_of_the_connections(self):
+        for _ in range(CONNECTIONS // 2):
+            self.connect(self.token)
+        extra = self.connect()
+        self.assert_fails("busy", extra.call, "login", self.token)
+        self.assert_fails("denied", extra.call, "members")
+        for _ in range(CONNECTIONS):
+            self.connect()
+        self.connect(self.admin).call("members")
+
+    def test_a_user_gets_half_of_the_event_streams(self):
+        statuses = [self.send_http("GET", "/events", None, token).getresponse().status
+                    for token in [self.token] * 33 + [self.admin]]
+        self.assertEqual(statuses, [200] * 32 + [503, 200])
+
+    def test_a_user_gets_half_of_the_pending_reads_until_it_disconnects(self):
+        clients = [self.connect(self.token) for _ in range(2)]
+        for client in clients:  # The last request exceeds the per-connection limit and is not read.
+            client.sock.sendall(pack([0, 0, "query", WAITING_QUERY]) * (PENDING // 4 + 1))
+        self.wait_for_metric("pending", PENDING // 2)
+        self.assert_fails("busy", self.connect(self.token).call, "query", "kv", "get", {"key": "app/x"})
+        self.connect(self.admin).call("query", "kv", "get", {"key": "app/x"})
+        for client in clients:
+            client.close()
+        self.wait_for_metric("pending", 0)
+
+    def test_closing_an_http_connection_cancels_its_read(self):
+        body = json.dumps(dict(zip(("machine", "query", "args", "options"), ENDLESS_QUERY)))
+        connection = self.send_http("POST", "/query", body, self.token)
+        self.wait_for_metric("pending", 1)
+        connection.close()
+        self.wait_for_metric("pending", 0)
+
+    def test_removed_users_and_unauthenticated_clients_are_disconnected(self):
+        token = users(self.node, "add", "temporary", "--read", "app/")
+        removed, unauthenticated = self.connect(token), self.connect()
+        read = removed.send("query", *ENDLESS_QUERY)
+        self.wait_for_metric("pending", 1)
+        idle = [self.send_http("GET", "/kv/app/x", None, shown) for shown in (token, None)]
+        for connection in idle:
+            connection.getresponse().read()
+        users(self.node, "remove", "temporary")
+        self.assert_fails("denied", removed.wait, read)
+        for connection in removed, unauthenticated, *idle:
+            connection.sock.settimeout(TIMEOUT)
+            self.assertEqual(connection.sock.recv(1), b"")
+
+    def test_large_requests_require_a_token(self):
+        self.assert_fails("denied", self.connect().call, "members_join", *[None] * 9000)
+        for token in None, "unknown":
+            connection = self.closing(https(self.node))
+            connection.request("POST", "/v3/kv/put", headers={"Content-Length": "9000", **bearer(token)})
+            self.assertEqual(connection.getresponse().status, 413)  # No body was sent.
+        self.assertEqual(request(self.node, "PUT", "/kv/large", "x" * 200000, self.admin)[0], 200)
+
+    def test_the_gateway_neither_parses_nor_reveals_anything_without_a_token(self):
+        for call in "kv/range", "lease/keepalive", "maintenance/status", "watch":
+            self.assertIn(b"user name is empty", request(self.node, "POST", f"/v3/{call}", "{" * 100)[1])
+        members = json.loads(request(self.node, "POST", "/v3/cluster/member/list", "{")[1])
+        self.assertEqual(members, {"members": [{"clientURLs": [f"https://127.0.0.1:{self.node.http}"]}]})
+
+    def test_the_number_of_values_in_a_request_is_limited(self):
+        args = {"key": "app/x", "value": [0] * 150000}
+        self.assert_fails("too_large", self.connect(self.token).call, "query", "kv", "get", args)
+        body = json.dumps({"machine": "kv", "query": "get", "args": args})
+        self.assertEqual(request(self.node, "POST", "/query", body, self.token)[0], 413)
+
+    def test_large_json_is_converted_with_the_permissions_of_its_sender(self):
+        value = [i / 7 for i in range(20000)]
+        body = json.dumps({"machine": "kv", "command": "set", "args": {"key": "app/list", "value": value}})
+        writes = [self.send_http("POST", "/propose", body, token) for token in (self.token, self.admin)]
+        self.assertEqual([write.getresponse().status for write in writes], [403, 200])
+        reads = [self.send_http("GET", "/kv/app/list", None, self.token) for _ in range(10)]
+        for read in reads:
+            self.assertEqual(json.load(read.getresponse())["value"], value)
+
+
+if __name__ == "__main__":
+    main()
