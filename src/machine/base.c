@@ -328,6 +328,7 @@ static int mk_size(lua_State *L)
 /* copy(value): what a part of st is now, which later writes do not change. */
 static int mk_copy(lua_State *L)
 {
+    enum { LARGE_BYTES = 4096, UNITS_PER_VALUE = 2 };
     if (!lua_istable(L, 1) && !st_is(L, 1)) {
         lua_settop(L, 1);
         return 1;
@@ -337,6 +338,10 @@ static int mk_copy(lua_State *L)
     struct reader r = reader_of(buffer_bytes(packed));
     size_t memory_bytes = 0;
     machine_spend_bytes(L, packed->size);
+    if (packed->size > LARGE_BYTES) { /* many small values cost far more than their bytes suggest */
+        struct reader values = r;
+        machine_spend(L, UNITS_PER_VALUE * read_skip(&values));
+    }
     enum err e = value_read(L, &r, &limits, &memory_bytes);
     buffer_close(packed);
     return e == ERR_OK ? 1 : luaL_error(L, "the copy needs too much memory");

@@ -231,18 +231,17 @@ static int proxy_equal(lua_State *L)
 
 /* ---- writing ------------------------------------------------------------------------------- */
 
-/* Levels of tables in an encoded value. */
-static uint32_t depth_of(struct bytes value)
+/* Consumes one value and returns its number of table levels. */
+static uint32_t read_depth(struct reader *r)
 {
-    if (!st_inline_is_table(value)) {
+    enum wire_type type = reader_peek(r);
+    if (type != WIRE_ARRAY && type != WIRE_MAP) {
+        read_skip(r);
         return 0;
     }
     uint32_t deepest = 0;
-    struct st_elements e = st_elements_of(value);
-    struct value_key key;
-    struct bytes element;
-    while (st_elements_next(&e, &key, &element)) {
-        uint32_t depth = depth_of(element);
+    for (uint32_t left = type == WIRE_MAP ? 2 * read_map(r) : read_array(r); left > 0; left--) {
+        uint32_t depth = read_depth(r);
         deepest = depth > deepest ? depth : deepest;
     }
     return deepest + 1;
@@ -263,8 +262,8 @@ enum err st_write(struct value_writer *w, int index, void *ctx)
     if (e != ERR_OK) {
         return err_why(w->why, e, "the value is too large");
     }
-    struct bytes written = bytes_of(w->out->data + start, w->out->size - start);
-    if (w->depth + depth_of(written) > VALUE_DEPTH_MAX) {
+    struct reader written = reader_of(bytes_of(w->out->data + start, w->out->size - start));
+    if (w->depth + read_depth(&written) > VALUE_DEPTH_MAX) {
         return err_why(w->why, ERR_INVALID, "a table is nested too deep");
     }
     return ERR_OK;

@@ -14,7 +14,7 @@ enum {
     PART_BYTES = 64 << 10,
     /* Of one answer; the changes of one entry stay together. */
     ANSWER_CHANGES_MAX = 1000,
-    ANSWER_BYTES_MAX = 1 << 20,
+    ANSWER_BYTES_MAX = 256 << 10,
     LAST_BYTES_MAX = 4 << 20, /* of a snapshot's last entry */
 };
 

@@ -114,6 +114,25 @@ static void call_hooks(const struct call *c, struct params *p)
     slice_close(&hooks);
 }
 
+/* A read-only user can only propose a transaction that changes nothing. It runs as a linearizable
+ * read, so that such a user cannot fill the log or delay the commands of others. */
+static void propose_as_read(const struct call *c, const struct machine_question *q,
+                            const struct options *o)
+{
+    if (o->fenced) {
+        fail(c, ERR_DENIED, "cannot use the fence option: the user has no write permission");
+        return;
+    }
+    struct buffer query = {0};
+    write_query(c, q, &query);
+    reads_add(c->n, &(struct read_request){.kind = READ_QUERY,
+                                           .level = READ_LINEARIZABLE,
+                                           .query = buffer_bytes(&query),
+                                           .timeout_us = o->timeout_us,
+                                           .caller = *c->caller});
+    buffer_close(&query);
+}
+
 static void call_propose(const struct call *c, struct params *p)
 {
     struct bytes machine = params_text(p, ENTRY_MACHINE_NAME_MAX);
@@ -128,8 +147,12 @@ static void call_propose(const struct call *c, struct params *p)
         fail(c, ERR_FENCED, "0 is the fencing token of no leadership");
         return;
     }
-    if (!may_ask(c,
-                 &(struct machine_question){.machine = machine, .name = command, .args = args})) {
+    const struct machine_question q = {.machine = machine, .name = command, .args = args};
+    if (!may_ask(c, &q)) {
+        return;
+    }
+    if (c->caller->user != NULL && user_is_read_only(c->caller->user)) {
+        propose_as_read(c, &q, &o);
         return;
     }
     struct buffer payload = {0};

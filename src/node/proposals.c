@@ -18,7 +18,6 @@ enum {
     LONG_INSTRUCTIONS = 150000,
     FORWARDED_MAX = 65536,
     FORWARDED_BYTES_MAX = 32 << 20,
-    READER_COMMANDS_MAX = 32, /* shared by users without write permission */
     PATIENCE_DOUBLINGS = 4,
     GATHER_US = 1000000,
 };
@@ -100,8 +99,7 @@ static bool is_too_much(const struct node *n, uint64_t instructions)
            p->instructions - p->instructions_pool.used > PENDING_INSTRUCTIONS_MAX;
 }
 
-/* Charges the command to its user. The minimum weight makes one pool limit both count and size.
- * A user without write permission can still propose read-only transactions, but only a few. */
+/* Charges the command to its user. The minimum weight makes one pool limit both count and size. */
 static bool charge(struct node *n, const struct proposal *q, struct pending *x)
 {
     struct proposals *p = &n->proposals;
@@ -109,8 +107,7 @@ static bool charge(struct node *n, const struct proposal *q, struct pending *x)
     if (user == SHARE_EXEMPT) {
         return true;
     }
-    uint32_t count_max = user_is_read_only(q->user) ? READER_COMMANDS_MAX : n->options.pending_max;
-    uint64_t weight_min = PENDING_BYTES_MAX / count_max;
+    uint64_t weight_min = PENDING_BYTES_MAX / n->options.pending_max;
     uint64_t weight = x->content.size > weight_min ? x->content.size : weight_min;
     if (share_acquire(&p->bytes_pool, user, weight, &x->bytes_claim) &&
         (x->instructions <= LONG_INSTRUCTIONS ||

@@ -43,9 +43,14 @@ struct arguments {
     struct bytes at[FIELDS_KNOWN]; /* each encoded; empty: not given */
 };
 
+/* Bounds the time of one check. A value costs one unit each time it is scanned, which happens twice
+ * for every transaction that encloses it. */
+enum { WORK_MAX = 600000, WORK_PER_MAP = 200 };
+
 struct check {
     const struct user *user;
     struct why *why;
+    uint64_t *work; /* units spent so far */
 };
 
 static enum err refuse(const struct check *c, const char *what)
@@ -53,18 +58,25 @@ static enum err refuse(const struct check *c, const char *what)
     return err_why(c->why, ERR_DENIED, "%s; only who has the right \"admin\" may send that", what);
 }
 
-/* Errors: DENIED, it can be read in two ways, or has something that is not known here. */
+/* Errors: DENIED (an unknown or duplicate argument), TOO_LARGE (WORK_MAX is exceeded). */
 static enum err read_arguments(const struct check *c, struct bytes encoded, struct arguments *a)
 {
     struct reader r = reader_of(encoded);
     enum wire_type type = reader_peek(&r);
     *a = (struct arguments){0};
+    *c->work += WORK_PER_MAP;
+    if (*c->work > WORK_MAX) {
+        return err_why(c->why, ERR_TOO_LARGE,
+                       "cannot check permissions: the transaction is too complex. Split it.");
+    }
     if (type == WIRE_NIL || type == WIRE_NONE || (type == WIRE_ARRAY && read_array(&r) == 0)) {
         return ERR_OK; /* an empty Lua table looks like an array */
     }
     uint32_t count = type == WIRE_MAP ? read_map(&r) : 0;
     for (uint32_t i = 0; i < count; i++) {
-        struct bytes name = read_str_or_bin(&r, SIZE_MAX), value = read_raw(&r);
+        struct bytes name = read_str_or_bin(&r, SIZE_MAX);
+        const uint8_t *value = r.at;
+        *c->work += read_skip(&r);
         size_t field = 0;
         while (field < FIELDS_KNOWN && !bytes_is(name, fields[field])) {
             field++;
@@ -72,7 +84,7 @@ static enum err read_arguments(const struct check *c, struct bytes encoded, stru
         if (r.err != ERR_OK || field == FIELDS_KNOWN || a->at[field].size > 0) {
             return refuse(c, "an argument is not known here, or is there twice");
         }
-        a->at[field] = value;
+        a->at[field] = bytes_of(value, (size_t)(r.at - value));
     }
     return type == WIRE_MAP ? ERR_OK : refuse(c, "the arguments are no map");
 }
@@ -252,5 +264,6 @@ static enum err check_operation(const struct check *c, struct bytes name, struct
 
 enum err kv_check(const struct user *u, const struct machine_question *q, struct why *why)
 {
-    return check_operation(&(struct check){.user = u, .why = why}, q->name, q->args);
+    uint64_t work = 0;
+    return check_operation(&(struct check){.user = u, .why = why, .work = &work}, q->name, q->args);
 }

@@ -174,7 +174,7 @@ bool user_has_some(const struct user *u, const char *word)
 
 bool user_is_read_only(const struct user *u)
 {
-    return !user_has_some(u, "write") && !user_has_some(u, "lock") &&
+    return !u->is_owner && !user_has_some(u, "write") && !user_has_some(u, "lock") &&
            !user_has_some(u, "command") && !user_has_some(u, "programs");
 }
 

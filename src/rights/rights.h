@@ -53,7 +53,7 @@ struct machine_question {
     bool is_query;
 };
 /* Of kv, each key, range and fence is looked at, also in nested transactions. What is not
- * understood is refused. Errors: DENIED. */
+ * understood is refused. Errors: DENIED, TOO_LARGE. */
 enum err user_may_ask(const struct user *u, const struct machine_question *q, struct why *why);
 
 #endif

@@ -121,6 +121,18 @@ class Limits(unittest.TestCase):
         body = json.dumps({"machine": "kv", "query": "get", "args": args})
         self.assertEqual(request(self.node, "POST", "/query", body, self.token)[0], 413)
 
+    def test_a_read_only_user_adds_nothing_to_the_log(self):
+        client, transaction = self.connect(self.token), {"ops": [{"op": "get", "key": "app/x"}]}
+        committed = self.connect(self.admin).call("propose", "kv", "txn", transaction)
+        self.assertEqual(client.call("propose", "kv", "txn", transaction), committed)  # Includes the index.
+
+    def test_the_work_of_a_transaction_is_limited(self):
+        client, get = self.connect(self.token), {"op": "get", "key": "app/zeros"}
+        self.connect(self.admin).call("propose", "kv", "set", {"key": "app/zeros", "value": [0] * 50000})
+        client.call("query", "kv", "txn", {"ops": [get]})
+        self.assert_fails("rejected", client.call, "query", "kv", "txn", {"ops": [get] * 20})
+        self.assert_fails("too_large", client.call, "query", "kv", "txn", {"ops": [get] * 5000})
+
     def test_large_json_is_converted_with_the_permissions_of_its_sender(self):
         value = [i / 7 for i in range(20000)]
         body = json.dumps({"machine": "kv", "command": "set", "args": {"key": "app/list", "value": value}})

@@ -253,8 +253,11 @@ static void who_has_left_makes_room_for_others(void **ctx)
     assert_int_equal(a[0].count, 0);
     assert_int_equal(a[PLACES].err, ERR_BUSY);
     have_left = true;
-    ask_for_news(c, &a[PLACES + 1]);
+    node_review_reads(node_of(c, 0));
+    sim_process_disturbed(cluster_host(c, 0));
+    assert_true(cluster_run(c, SECOND));
     have_left = false;
+    ask_for_news(c, &a[PLACES + 1]);
     assert_int_equal(a[0].count, 1);
     assert_int_equal(a[PLACES - 1].count, 1);
     sim_process_disturbed(cluster_host(c, 0));
