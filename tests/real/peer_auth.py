@@ -133,6 +133,7 @@ class PeerAuthentication(unittest.TestCase):
         return done.stdout.strip()
 
     def invite(self, member):
+        self.cluster.wait_leader(TIMEOUT, among=[member])
         return self.cli(member, "invite").split()[2]
 
     def join(self, node, member, reachable=True):
