@@ -22,7 +22,7 @@ SOURCE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..")
 NOBODY = 65534
 
 # The first commit whose data and messages today's program understands.
-OLDEST = "22815c9"
+OLDEST = "28c8a3b"
 
 
 def older():
