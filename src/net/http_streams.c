@@ -148,11 +148,21 @@ static void revalidate_users(struct http_streams *set)
     }
 }
 
-static bool missed_authentication_deadline(const struct connection *s, uint64_t now)
+/* Unread input means that the node is slow, not the client. It extends the deadline, but not beyond
+ * the time allowed for any request. */
+static bool missed_authentication_deadline(struct connection *s, uint64_t now)
 {
+    char byte;
+    if (s->user != SHARE_UNAUTHENTICATED || (s->call != NULL && !s->revoked)) {
+        return false;
+    }
+    if (s->call == NULL && s->unsent_bytes == 0 &&
+        now - s->since_us < (uint64_t)s->set->options.request_ms * 1000 &&
+        recv(bufferevent_getfd(s->bev), &byte, 1, MSG_PEEK | MSG_DONTWAIT) > 0) {
+        s->stands_us = now;
+    }
     uint64_t active_us = s->stands_us > s->since_us ? s->stands_us : s->since_us;
-    return s->user == SHARE_UNAUTHENTICATED && (s->call == NULL || s->revoked) &&
-           now - active_us > AUTHENTICATION_TIMEOUT_US;
+    return now - active_us > AUTHENTICATION_TIMEOUT_US;
 }
 
 bool http_streams_admit(struct http_streams *set, struct bufferevent *bev, share_id user)
@@ -407,6 +417,7 @@ static void on_closed(struct evhttp_connection *connection, void *ctx)
     struct connection *s = ctx;
     struct http_streams *set = s->set;
     void *call = s->call;
+    loop_limit_client_events(set->loop);
     int rest = s->refused ? fcntl(bufferevent_getfd(s->bev), F_DUPFD_CLOEXEC, 0) : -1;
     if (rest >= 0) { /* it may be in the midst of what we refuse */
         lingering_add(set->lingering, rest);

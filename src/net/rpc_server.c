@@ -434,6 +434,9 @@ static void tick(void *ctx)
         if (c->closed) {
             continue;
         }
+        if (c->ready != NULL && rpc_connection_is_greeting(c)) { /* the delay is the node's */
+            c->login_deadline_us = now_us + AUTHENTICATION_TIMEOUT_US;
+        }
         if (is_stale(c, now_us - c->active_us) || takes_too_long(c, now_us) ||
             missed_login_deadline(c, now_us)) {
             rpc_connection_close(c);

@@ -27,6 +27,7 @@ enum {
     ASK_TIMEOUT_US = 1000000, /* then the leader is asked again */
     HELD_US = 1000000,
     SLICE_US = 1000,
+    PAUSE_US_MAX = 100000,
     QUERY_BYTES_MAX = 64 << 20, /* of all that wait */
     FUTURE_READS_MAX = 1024,    /* shared by users; bounds the cost of keeping indexed sorted */
 };
@@ -647,13 +648,19 @@ static void serve_ready(struct node *n)
     }
 }
 
-/* For one time slice, serves one read from each lane in turn. */
+static bool lanes_are_due(const struct reads *r)
+{
+    return !TAILQ_EMPTY(&r->lanes) && r->lanes_resume_us == 0;
+}
+
+/* For one time slice, serves one read from each lane in turn. If a read overruns the slice by far,
+ * the lanes pause for as long, which leaves half of the loop's time to everything else. */
 static void serve_lanes(struct node *n)
 {
     struct reads *r = &n->reads;
-    struct read_lane *lane;
     uint64_t end_us = node_now(n) + SLICE_US;
-    while ((lane = TAILQ_FIRST(&r->lanes)) != NULL && node_now(n) <= end_us) {
+    while (lanes_are_due(r) && node_now(n) <= end_us) {
+        struct read_lane *lane = TAILQ_FIRST(&r->lanes);
         TAILQ_REMOVE(&r->lanes, lane, link);
         if (TAILQ_EMPTY(&lane->ready)) {
             free(lane);
@@ -661,6 +668,11 @@ static void serve_lanes(struct node *n)
             TAILQ_INSERT_TAIL(&r->lanes, lane, link);
             serve_or_hold(n, TAILQ_FIRST(&TAILQ_FIRST(&lane->ready)->reads));
         }
+    }
+    uint64_t now_us = node_now(n);
+    if (now_us > end_us + SLICE_US) {
+        uint64_t overrun_us = now_us - end_us;
+        r->lanes_resume_us = now_us + (overrun_us < PAUSE_US_MAX ? overrun_us : PAUSE_US_MAX);
     }
 }
 
@@ -705,7 +717,7 @@ void node_review_reads(struct node *n)
 
 static bool has_work(const struct reads *r)
 {
-    return !TAILQ_EMPTY(&r->ready) || !TAILQ_EMPTY(&r->lanes) || r->unreviewed > 0;
+    return !TAILQ_EMPTY(&r->ready) || lanes_are_due(r) || r->unreviewed > 0;
 }
 
 bool reads_serve(struct node *n)
@@ -770,6 +782,10 @@ void reads_tick(struct node *n, uint64_t now_us)
         enum err err = n->leader == 0 ? ERR_NOT_LEADER : ERR_TIMEOUT;
         answer(n, x, &(struct node_reply){.err = err});
     }
+    if (r->lanes_resume_us != 0 && now_us >= r->lanes_resume_us) {
+        r->lanes_resume_us = 0;
+        node_want_round(n);
+    }
     if (!TAILQ_EMPTY(&r->fresh) && now_us >= r->ask_us) {
         r->ask_us = now_us + ASK_AGAIN_US;
         node_want_round(n);
@@ -780,5 +796,8 @@ uint64_t reads_deadline(const struct node *n)
 {
     const struct reads *r = &n->reads;
     uint64_t at = wheel_deadline(&r->deadlines);
+    if (r->lanes_resume_us != 0 && r->lanes_resume_us < at) {
+        at = r->lanes_resume_us;
+    }
     return TAILQ_EMPTY(&r->fresh) || r->ask_us > at ? at : r->ask_us;
 }

@@ -55,6 +55,7 @@ struct reads {
     struct share_pool future_pool;  /* reads that wait for an index beyond the next log entry */
     TAILQ_HEAD(, read_lane) lanes;  /* users with servable reads, in round-robin order */
     TAILQ_HEAD(, pending_read) all; /* least recently reviewed first */
+    uint64_t lanes_resume_us;       /* lanes are paused until this time; 0: not paused */
     uint32_t unreviewed;            /* number of reads at the front of all that need a review */
 };
 

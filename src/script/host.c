@@ -77,6 +77,7 @@ struct script_host *script_host_new(const struct script_options *options)
     TAILQ_INIT(&host->hooks);
     TAILQ_INIT(&host->due_hooks);
     TAILQ_INIT(&host->ready);
+    TAILQ_INIT(&host->users_ready);
     STAILQ_INIT(&host->held_served);
     TAILQ_INIT(&host->metrics);
     inbox_init(&host->inbox, &host->options);
@@ -271,9 +272,42 @@ static void run_round(struct script_host *host)
     } while (task != last && !TAILQ_EMPTY(&host->ready) && !has_spent_much(host));
 }
 
+static void move_to_back(struct task_list *queue, share_id user)
+{
+    struct task_list moved = TAILQ_HEAD_INITIALIZER(moved);
+    for (struct task *task = TAILQ_FIRST(queue), *next; task != NULL; task = next) {
+        next = TAILQ_NEXT(task, run_link);
+        if (task->user == user) {
+            TAILQ_REMOVE(queue, task, run_link);
+            TAILQ_INSERT_TAIL(&moved, task, run_link);
+        }
+    }
+    TAILQ_CONCAT(queue, &moved, run_link);
+}
+
+/* Runs users' tasks for a bounded time, so that their number does not delay other tasks. The user
+ * whose task exhausts that time waits behind all other users. */
+static void run_users_round(struct script_host *host)
+{
+    enum { USERS_ROUND_US = 2000, USERS_ROUND_TASKS = 256 };
+    uint64_t end_us = host_now_us(host) + USERS_ROUND_US;
+    for (int i = 0; i < USERS_ROUND_TASKS && !TAILQ_EMPTY(&host->users_ready); i++) {
+        struct task *task = TAILQ_FIRST(&host->users_ready);
+        share_id user = task->user;
+        TAILQ_REMOVE(&host->users_ready, task, run_link);
+        task->queued = false;
+        task_run(task);
+        if (host_now_us(host) >= end_us || has_spent_much(host)) {
+            move_to_back(&host->users_ready, user);
+            return;
+        }
+    }
+}
+
 static bool has_work(const struct script_host *host)
 {
-    return !TAILQ_EMPTY(&host->ready) || !TAILQ_EMPTY(&host->due_hooks);
+    return !TAILQ_EMPTY(&host->ready) || !TAILQ_EMPTY(&host->users_ready) ||
+           !TAILQ_EMPTY(&host->due_hooks);
 }
 
 static void run_rounds(struct script_host *host)
@@ -295,6 +329,9 @@ static void run_rounds(struct script_host *host)
         }
         if (!TAILQ_EMPTY(&host->ready)) {
             run_round(host);
+        }
+        if (!TAILQ_EMPTY(&host->users_ready)) {
+            run_users_round(host);
         }
     }
     if (ticking) {

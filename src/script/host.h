@@ -119,7 +119,8 @@ struct script_host {
     struct hook_list hooks;     /* of all apps: priority desc, then order of registration */
     struct hook_list due_hooks; /* hook_next() has to look at these */
     uint64_t hooks_order;
-    struct task_list ready; /* tasks that can run, first come first served */
+    struct task_list ready;       /* tasks that can run, first come first served */
+    struct task_list users_ready; /* ready tasks that serve clients with per-user limits */
     struct deadlines deadlines;
     struct inbox inbox;
     struct request_table requests; /* of tasks */

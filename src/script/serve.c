@@ -462,8 +462,12 @@ static int start(lua_State *L)
     lua_pushboolean(L, s->rights.size > 0);
     lua_setfield(L, -2, "authenticated");
     set_parts(L, s);
-    const struct task_spec spec = {
-        .kind = TASK_SPAWNED, .where = where, .ended = task_ended, .owner = s};
+    const struct user user = {.name = slice_bytes(s->user), .rights = slice_bytes(s->rights)};
+    const struct task_spec spec = {.user = share_id_of(&user),
+                                   .kind = TASK_SPAWNED,
+                                   .where = where,
+                                   .ended = task_ended,
+                                   .owner = s};
     s->task = task_spawn(L, &spec, 1);
     s->task->is_call = true;
     s->task->awaits_work = true;

@@ -197,12 +197,18 @@ static void on_end_by(struct deadline *d)
     }
 }
 
+struct task_list *task_ready_queue(const struct task *task)
+{
+    struct script_host *host = task->app->host;
+    return task->user == SHARE_EXEMPT ? &host->ready : &host->users_ready;
+}
+
 void task_make_ready(struct task *task)
 {
     task->state = TASK_READY;
     if (!task->queued && !task->held) {
         task->queued = true;
-        TAILQ_INSERT_TAIL(&task->app->host->ready, task, run_link);
+        TAILQ_INSERT_TAIL(task_ready_queue(task), task, run_link);
     }
 }
 
@@ -243,6 +249,7 @@ static void link_task(struct task *task, const struct task_spec *spec)
     task->owner = spec->owner;
     task->lasting = spec->lasting;
     task->parent = spec->parent;
+    task->user = spec->parent != NULL ? spec->parent->user : spec->user;
     if (spec->creator != NULL) {
         task->asker = slice_ref(spec->creator->asker);
     }

@@ -14,6 +14,7 @@
 #ifndef MK_SCRIPT_TASK_H
 #define MK_SCRIPT_TASK_H
 
+#include "rights/share.h"
 #include "script/host.h"
 
 enum task_kind { TASK_MAIN, TASK_SPAWNED, TASK_HOOK, TASK_LEAD, TASK_EVAL, TASK_CALL };
@@ -58,6 +59,7 @@ struct task {
     struct hook *lead; /* the while_leader that it works for; NULL: none */
     /* The user whose rights it has: [name, rights]; empty: all rights. */
     struct slice asker;
+    share_id user; /* for scheduling: the client whose HTTP request it serves */
     struct task *parent;
     struct task_list children;
     bool is_scope;         /* timers made below belong to it */
@@ -76,7 +78,7 @@ struct task {
     TAILQ_ENTRY(task) sibling;
     TAILQ_ENTRY(task) app_link;
     TAILQ_ENTRY(task) run_link;
-    bool queued; /* on host->ready */
+    bool queued; /* on task_ready_queue() */
     bool held;   /* ready, but its app is staged: it runs when that takes over (reload.h) */
 
     /* Waiting. */
@@ -128,6 +130,7 @@ struct task {
 };
 
 struct task_spec {
+    share_id user; /* see struct task */
     enum task_kind kind;
     struct task *parent;
     const struct task *creator; /* Task whose permissions are inherited; NULL: the script's. */
@@ -196,6 +199,8 @@ void task_let_go(struct task *task);
 void task_tell_end(struct task *task);
 /* Queue it for its next slice. */
 void task_make_ready(struct task *task);
+/* Returns the queue that holds the task while it is ready. */
+struct task_list *task_ready_queue(const struct task *task);
 /* It waits for nothing any more. */
 void task_leave_wait(struct task *task);
 

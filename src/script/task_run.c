@@ -172,7 +172,7 @@ static void drop_resources(struct task *task)
     task_leave_wait(task);
     deadline_clear(&host->deadlines, &task->end_by);
     if (task->queued) {
-        TAILQ_REMOVE(&host->ready, task, run_link);
+        TAILQ_REMOVE(task_ready_queue(task), task, run_link);
         task->queued = false;
     }
     slice_close(&task->reply);
