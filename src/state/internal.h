@@ -15,10 +15,19 @@ struct undo {
 enum { STATE_PLACES = 1024 };
 LIST_HEAD(seen_keys, state_seen_key);
 
+/* Progress of state_defragment(). */
+struct defragment {
+    bool is_running;
+    uint64_t baseline_bytes; /* lowest amount of unused slab memory since the last pass began */
+    size_t next_size;
+    uint8_t next[STATE_KEY_BYTES_MAX]; /* a key in the range of the next leaf to visit */
+};
+
 struct state {
     struct tree present;
     uint64_t writes; /* changes whenever the tree may have: cursors compare it */
     struct lifetime lifetime;
+    struct defragment defragment;
 
     struct state_seen *seen; /* of who reads now; NULL: nobody wants to know */
     /* seen.c: each that is awaited is on one of these, */

@@ -105,6 +105,7 @@ static struct size_class class_of(uint32_t size_bytes)
 void pool_init(struct pool *p)
 {
     LIST_INIT(&p->empty);
+    p->unused_bytes = 0;
     ASSERT(class_of(POOL_PIECE_BYTES_MAX).number == POOL_CLASSES - 1);
     for (size_t i = 0; i < POOL_CLASSES; i++) {
         LIST_INIT(&p->classes[i].open);
@@ -118,6 +119,7 @@ static void retire_slab(struct pool *p, uint32_t class_number, struct slab *s)
     ASSERT(s->live == 0);
     LIST_REMOVE(s, link);
     p->classes[class_number].slab_count--;
+    p->unused_bytes -= (uint64_t)s->capacity * s->cell_bytes;
     ASAN_UNPOISON_MEMORY_REGION(s->cells, (size_t)s->capacity * s->cell_bytes);
     LIST_INSERT_HEAD(&p->empty, s, link);
 }
@@ -165,6 +167,7 @@ static struct slab *add_slab(struct pool *p, struct size_class c)
     s->touched = 0;
     s->live = 0;
     s->cell_bytes = c.cell_bytes;
+    p->unused_bytes += (uint64_t)s->capacity * s->cell_bytes;
     ASSERT(s->capacity >= SLAB_CELLS_MIN);
     LIST_INSERT_HEAD(&p->classes[c.number].open, s, link);
     ASAN_POISON_MEMORY_REGION(s->cells, (size_t)s->capacity * c.cell_bytes);
@@ -201,11 +204,29 @@ struct object *pool_alloc(struct pool *p, uint32_t size_bytes)
         s = add_slab(p, c);
     }
     struct object *o = take_cell(s);
+    p->unused_bytes -= c.cell_bytes;
     o->size_bytes = size_bytes;
     if (++s->live == s->capacity) {
         LIST_REMOVE(s, link);
     }
     return o;
+}
+
+static struct slab *slab_of(struct object *o, struct size_class c)
+{
+    uint8_t *cells = (uint8_t *)o - (size_t)o->cell * c.cell_bytes;
+    return (struct slab *)(void *)(cells - offsetof(struct slab, cells));
+}
+
+bool pool_should_move(const struct pool *p, struct object *o)
+{
+    if (o->size_bytes > POOL_PIECE_BYTES_MAX) {
+        return false;
+    }
+    struct size_class c = class_of(o->size_bytes);
+    const struct slab *s = slab_of(o, c);
+    bool is_being_filled = s == LIST_FIRST(&p->classes[c.number].open);
+    return !is_being_filled && 4 * s->live < 3 * s->capacity;
 }
 
 void pool_free(struct pool *p, struct object *o)
@@ -216,14 +237,14 @@ void pool_free(struct pool *p, struct object *o)
     }
     struct size_class c = class_of(o->size_bytes);
     uint8_t *at = (uint8_t *)o;
-    struct slab *s =
-        (struct slab *)(void *)(at - (size_t)o->cell * c.cell_bytes - offsetof(struct slab, cells));
+    struct slab *s = slab_of(o, c);
     ASSERT(o->cell < s->touched);
     ASSERT(s->live > 0);
 
     struct free_cell *cell = (struct free_cell *)(void *)at;
     cell->next = s->free;
     s->free = cell;
+    p->unused_bytes += c.cell_bytes;
     ASAN_POISON_MEMORY_REGION(at, c.cell_bytes);
     struct slab_list *open = &p->classes[c.number].open;
     if (s->live-- == s->capacity) {

@@ -29,6 +29,7 @@ struct slab;
 LIST_HEAD(slab_list, slab);
 
 struct pool {
+    uint64_t unused_bytes;  /* free cells in slabs that belong to a size class */
     struct slab_list empty; /* to use again or to give back to the system */
     struct {
         struct slab_list open; /* slabs with room */
@@ -42,6 +43,8 @@ void pool_close(struct pool *p);
 /* size_bytes includes the struct object, of which size_bytes and cell are filled in. */
 struct object *pool_alloc(struct pool *p, uint32_t size_bytes);
 void pool_free(struct pool *p, struct object *o);
+/* Returns true if reallocating the object would help to empty a sparsely used slab. */
+bool pool_should_move(const struct pool *p, struct object *o);
 static inline bool pool_has_empty(const struct pool *p)
 {
     return !LIST_EMPTY(&p->empty);

@@ -73,6 +73,11 @@ uint64_t state_bytes(const struct state *s)
     return s->present.bytes;
 }
 
+uint64_t state_charged_bytes(const struct state *s)
+{
+    return s->present.charged_bytes;
+}
+
 uint64_t state_memory_bytes(const struct state *s)
 {
     return s->lifetime.object_bytes + s->lifetime.other_bytes + sizeof *s +

@@ -131,6 +131,11 @@ struct state_hash state_hash_with(struct state_hash sum, struct bytes key, struc
 uint64_t state_count(const struct state *s);
 /* Keys and values, without what it takes to hold them. */
 uint64_t state_bytes(const struct state *s);
+/* Bytes charged per entry for its header and its share of a tree whose nodes are a quarter full. */
+#define STATE_ENTRY_OVERHEAD_BYTES 96
+/* Returns the size that counts against the quota: keys, values and the overhead per entry. It
+ * depends only on the contents. System entries, whose keys begin with a zero byte, are excluded. */
+uint64_t state_charged_bytes(const struct state *s);
 /* Allocated in all: the contents, the tree, and what snapshots keep or wait to be reclaimed. An
  * estimate (the allocator's own overhead is left out): for metrics, not for decisions that must be
  * the same on every node. */
@@ -192,6 +197,11 @@ uint64_t state_snapshot_bytes(const struct state_snapshot *snapshot);
  * another). False when nothing is left to do. Every write does a few by itself; the loop calls this
  * in slices when idle: 256 take some 25 us, and 0.2 ms where pages go back to the system. */
 bool state_reclaim(struct state *s, size_t nodes_max);
+
+/* Does one step of defragmentation, if deletions have left much memory unused. The contents do not
+ * change, but borrowed keys and values become invalid. No transaction may be open. Returns true if
+ * more steps are needed. */
+bool state_defragment(struct state *s);
 
 /* --- Replacing everything: a snapshot that came from disk or from the leader --- */
 

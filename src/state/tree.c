@@ -95,11 +95,58 @@ static void own_path(struct tree *t, struct lifetime *l, struct tree_path *path)
     }
 }
 
+/* --- Defragmenting --- */
+
+/* Returns the new address of the object, which is the old one if its slab is well used. */
+static void *relocate(struct lifetime *l, struct object *o, size_t *copied_bytes)
+{
+    if (!pool_should_move(&l->pool, o)) {
+        return o;
+    }
+    struct object *copy = lifetime_alloc(l, o->size_bytes);
+    memcpy(copy + 1, o + 1, o->size_bytes - sizeof *o);
+    *copied_bytes += o->size_bytes;
+    lifetime_retire(l, o);
+    return copy;
+}
+
+size_t tree_defragment(struct tree *t, struct lifetime *l, struct tree_path *path)
+{
+    size_t copied_bytes = 0;
+    struct state_node **link = &t->root;
+    own_path(t, l, path);
+    for (size_t i = 0; i < path->depth; i++) {
+        struct state_node *node = relocate(l, &(*link)->object, &copied_bytes);
+        size_t at = path->step[i].at;
+        *link = path->step[i].node = node;
+        if (node->level == 0) {
+            for (size_t k = 0; k < node->count; k++) {
+                node->keys[k] = relocate(l, &node->keys[k]->object, &copied_bytes);
+            }
+            break;
+        }
+        if (at > 0) {
+            node->keys[at] = relocate(l, &node->keys[at]->object, &copied_bytes);
+        }
+        link = &node->children[at];
+    }
+    return copied_bytes;
+}
+
 /* --- Inserting --- */
+
+static uint64_t charge_of(const struct record *r)
+{
+    if (r->key_size > 0 && r->bytes[0] == 0) {
+        return 0;
+    }
+    return r->object.size_bytes - offsetof(struct record, bytes) + STATE_ENTRY_OVERHEAD_BYTES;
+}
 
 static void account(struct tree *t, const struct record *r)
 {
     t->count++;
+    t->charged_bytes += charge_of(r);
     t->bytes += r->object.size_bytes - offsetof(struct record, bytes);
     t->hash = state_hash_add(t->hash, record_hash(r));
 }
@@ -107,6 +154,7 @@ static void account(struct tree *t, const struct record *r)
 static void discount(struct tree *t, const struct record *r)
 {
     t->count--;
+    t->charged_bytes -= charge_of(r);
     t->bytes -= r->object.size_bytes - offsetof(struct record, bytes);
     t->hash = state_hash_subtract(t->hash, record_hash(r));
 }

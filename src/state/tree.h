@@ -18,6 +18,7 @@ struct tree {
     struct state_node *root; /* NULL when empty */
     uint64_t count;
     uint64_t bytes;
+    uint64_t charged_bytes; /* see state_charged_bytes() */
     struct state_hash hash;
 };
 
@@ -45,5 +46,8 @@ void tree_insert(struct tree *t, struct lifetime *l, struct tree_path *path, str
 struct record *tree_replace(struct tree *t, struct lifetime *l, struct tree_path *path,
                             struct record *r);
 struct record *tree_remove(struct tree *t, struct lifetime *l, struct tree_path *path);
+/* Moves the nodes and separators on the path, and the records of its leaf, out of sparse slabs. The
+ * path remains valid. Returns the number of bytes copied. */
+size_t tree_defragment(struct tree *t, struct lifetime *l, struct tree_path *path);
 
 #endif
