@@ -72,7 +72,7 @@ local function look_up(lead, now_ms)
   last = last or {}
   if not last.at_ms or last.at_ms > now_ms + LOOK_MS then
     last.at_ms = now_ms
-    assert(mk.kv.set(KEY, last, { fence = lead.token }))
+    assert(mk.kv.set(KEY, last, { fence = lead.token, reserve = true }))
   end
   return last
 end
@@ -83,6 +83,7 @@ mk.on("role_change", function(ev)
 end, { name = "backup" })
 
 mk.while_leader("backup", function(lead)
+  if settings.prefix ~= "backup" then assert(mk.kv.protect(settings.prefix .. "/")) end
   local again_ms = AGAIN_MS
   while true do
     local now_ms = mk.time.wall_ms()
@@ -94,7 +95,8 @@ mk.while_leader("backup", function(lead)
     else
       local file, why = make()
       if file then
-        assert(mk.kv.set(KEY, { at_ms = now_ms, file = file, node = mk.info().id }, { fence = lead.token }))
+        assert(mk.kv.set(KEY, { at_ms = now_ms, file = file, node = mk.info().id },
+          { fence = lead.token, reserve = true }))
         made:add()
         mk.alert "backup"
         mk.log.info("backup: made", { file = file })

@@ -82,6 +82,7 @@ local function take_requests(lead, jobs)
 end
 
 mk.while_leader("cron", function(lead)
+  if settings.prefix ~= "cron" then assert(mk.kv.protect(settings.prefix .. "/")) end
   local jobs = {}
   for _, options in ipairs(settings.jobs) do jobs[options.name] = job.new(lead, settings, options) end
   retire_others(lead, jobs)

@@ -125,6 +125,7 @@ function Teller:step()
 end
 
 mk.while_leader("notify", function(lead)
+  if settings.prefix ~= "notify" then assert(mk.kv.protect(settings.prefix .. "/")) end
   local changed = mk.task.event()
   local teller = setmetatable({ lead = lead, book = book.new(lead, settings, keys),
     held = false, -- as many were told as may be: what waits now is summed up

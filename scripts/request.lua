@@ -71,6 +71,8 @@ local function take(req)
     return refusal(503, err.code, "there is no leader: fewer than a majority of the nodes are in touch")
   elseif err.code == "conflict" then
     return refusal(409, err.code, "another request was stored under this idempotency-key")
+  elseif err.code == "quota_exceeded" then
+    return refusal(507, err.code, err.message)
   elseif err.code == "rejected" or err.code == "too_large" then
     return refusal(err.code == "rejected" and 422 or 413, err.code, err.message)
   end

@@ -78,7 +78,8 @@ end, { replay = true })
 mk.on("shutdown", function()
   own:close()
   if known.offers[me] then
-    mk.kv.set(node_prefix .. me, tables.with(known.offers[me], { slots = 0 }), { timeout_ms = 1000 })
+    mk.kv.set(node_prefix .. me, tables.with(known.offers[me], { slots = 0 }),
+      { timeout_ms = 1000, reserve = true })
   end
   own:give_all_back()
 end, { timeout_ms = settings.stop_ms + 2000 })
@@ -93,7 +94,9 @@ local function announce()
   }
   local there = known.offers[me]
   if there and mk.json.encode(there) == mk.json.encode(offer) then return end
-  while not own.stopping and not mk.kv.set(node_prefix .. me, offer) do mk.task.sleep(AGAIN_MS) end
+  while not own.stopping and not mk.kv.set(node_prefix .. me, offer, { reserve = true }) do
+    mk.task.sleep(AGAIN_MS)
+  end
 end
 
 -- Again when the log has another offer: the last one of the process before, or a person's.

@@ -56,7 +56,7 @@ end
 -- task too.
 local function hand_on(lead, worker, why)
   mk.kv.set(given_up_key(me), { worker = worker.name, why = why, at_ms = mk.time.wall_ms() },
-    { fence = lead.token })
+    { fence = lead.token, reserve = true })
   local other = find_better_node()
   if not other then
     mk.log.error("worker: it fails, and there is no better node", { worker = worker.name, why = why })
@@ -149,6 +149,7 @@ local function rest(worker, log)
 end
 
 local function supervise(lead, worker)
+  if settings.prefix ~= "worker" then assert(mk.kv.protect(settings.prefix .. "/")) end
   trials.over(worker.name) -- one that was killed with the lease has not said so
   local log = attempts.new(lead, settings.prefix, worker)
   if worker.give_up_after > 0 and log.losses >= worker.give_up_after then

@@ -16,12 +16,12 @@ end
 
 -- Those that are arguments of the command; the others are the proposal's.
 local arguments = { if_version = "number", lease = true, previous = "boolean", keep_lease = "boolean",
-  limit = "number", compare = "table", otherwise = "table" }
+  limit = "number", compare = "table", otherwise = "table", reserve = "boolean" }
 local changing = with(options.proposing, { fence = true, if_version = "number", previous = "boolean" })
-local setting = with(changing, { lease = true, keep_lease = "boolean" })
+local setting = with(changing, { lease = true, keep_lease = "boolean", reserve = "boolean" })
 local creating = with(options.proposing, { fence = true, lease = true })
 local clearing = with(options.proposing, { fence = true, previous = "boolean", limit = "number" })
-local trying = with(options.proposing, { compare = "table", otherwise = "table" })
+local trying = with(options.proposing, { compare = "table", otherwise = "table", reserve = "boolean" })
 local listing = with(options.reading, { keys_only = "boolean" })
 
 local function check_key(key)
@@ -91,6 +91,15 @@ function kv.fence(name, token, opts)
   if type(name) ~= "string" then error("fence(name, token): a name is a string", 2) end
   names.check_options(opts, options.proposing, 2)
   local done, err = raft.propose("kv", "fence", { name = name, token = token }, opts)
+  if not done then return nil, err end
+  return true
+end
+
+-- Requires the "programs" permission for writes under a prefix.
+function kv.protect(prefix, opts)
+  check_key(prefix)
+  names.check_options(opts, options.proposing, 2)
+  local done, err = raft.propose("kv", "protect", { prefix = prefix }, opts)
   if not done then return nil, err end
   return true
 end

@@ -41,7 +41,7 @@ function Records:commit(changed, request, void)
   end
   if request then ops[#ops + 1] = { op = "delete", key = request.key, if_version = request.version } end
   repeat
-    local done, err = mk.kv.txn(ops, { fence = self.lead.token })
+    local done, err = mk.kv.txn(ops, { fence = self.lead.token, reserve = true })
     local version = done and done[1].version
     if not version then
       self.lead:check()
@@ -70,9 +70,10 @@ function Records:take_oldest()
   return taken
 end
 
--- Anybody may write there.
+-- Records can be edited by hand. The slot is substituted into commands, so it must be safe in a shell.
 local function is_record(value)
   return type(value) == "table" and type(value.slot) == "string" and type(value.state) == "string"
+    and value.slot:find "^%w[%w:+_.-]*$"
     and math.type(value.slot_ms) == "integer" and math.type(value.attempt) == "integer"
     and math.type(value.not_before_ms or 0) == "integer"
 end
@@ -159,7 +160,7 @@ end
 
 -- The record of a slot, or of a run that was requested besides.
 function Records:add(slot_ms, state, request)
-  local id = text_of(slot_ms) .. (request and "+" .. request.key:match "[^/]*$" or "")
+  local id = text_of(slot_ms) .. (request and "+" .. request.key:match("[^/]*$"):gsub("[^%w.-]", "_") or "")
   local record = { key = self.runs_prefix .. id,
     value = { slot = id, slot_ms = slot_ms, state = "queued", attempt = 0 } }
   self.all[#self.all + 1], self.open[#self.open + 1], self.known[record.key] = record, record, true

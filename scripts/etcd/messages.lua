@@ -20,6 +20,7 @@ local REFUSALS = {
   shutdown = { 14, "etcdserver: server stopped" },
   busy = { 8, "etcdserver: too many requests" },
   no_space = { 8, "etcdserver: mvcc: database space exceeded" },
+  quota_exceeded = { 8, "etcdserver: mvcc: database space exceeded" },
   too_large = { 3, "etcdserver: request is too large" },
   exists = { 9, "etcdserver: lease already exists" },
   denied = { 7, "etcdserver: permission denied" },

@@ -89,7 +89,7 @@ end
 -- something that this node has not heard of yet, and the next look may know.
 function Book:commit(ops)
   while true do
-    local done, err = mk.kv.txn(ops, { fence = self.lead.token })
+    local done, err = mk.kv.txn(ops, { fence = self.lead.token, reserve = true })
     if done then
       for i, op in ipairs(ops) do
         if op.op == "set" and op.key ~= self.keys.trimmed then

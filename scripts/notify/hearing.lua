@@ -14,7 +14,7 @@ local function record(settings, keys, event)
     local number = event.about.index or event.term
     if trimmed and number <= (event.about.index and trimmed.index or trimmed.term) then return end
     if trimmed or not err then
-      local _, why = mk.kv.set(keys.events .. event.id, event, { if_version = 0 })
+      local _, why = mk.kv.set(keys.events .. event.id, event, { if_version = 0, reserve = true })
       if not why or why.code == "conflict" then return end
     end
     mk.task.sleep(settings.retry_ms)

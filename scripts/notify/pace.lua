@@ -47,7 +47,7 @@ end
 function Pace:write(state, wait_ms)
   local record = { state = state, id = self.id, lost = self.lost, pause_ms = self.pause_ms,
     until_ms = mk.time.elapsed_ms() + wait_ms, process = self.process }
-  while not mk.kv.set(self.key, record, { fence = self.lead.token, timeout_ms = 2000 }) do
+  while not mk.kv.set(self.key, record, { fence = self.lead.token, reserve = true, timeout_ms = 2000 }) do
     self.lead:check()
     mk.task.sleep(AGAIN_MS)
   end

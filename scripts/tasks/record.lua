@@ -4,6 +4,8 @@ local tables = require "tasks.tables"
 
 local record = {}
 
+local RESERVE_PAYLOAD_MAX = 1024 -- bytes of result and output that may use the quota reserve
+
 record.FINISHED = { done = true, failed = true, cancelled = true }
 
 local fields = {
@@ -90,6 +92,15 @@ local function remains(value)
   })
 end
 
+-- The quota reserve is for state changes. Large results would exhaust it and stop every bundled script.
+local function fit_for_reserve(value)
+  if #mk.msgpack.encode { result = value.result, output = value.output } <= RESERVE_PAYLOAD_MAX then
+    return value
+  end
+  return tables.with(value, { result = mk.null, output = mk.null,
+    error = "cannot store the result and output: the state quota is exhausted" })
+end
+
 -- Write what a task is to be, if nobody else has written meanwhile. Returns what was written: a task that
 -- has become too large has failed.
 function Book:write(id, value, version, fence)
@@ -98,6 +109,10 @@ function Book:write(id, value, version, fence)
   if err and err.code == "too_large" then
     mk.log.warn("tasks: a task has become too large", { id = id })
     value = remains(value)
+    done, err = mk.kv.set(self.prefix .. id, value, options)
+  end
+  if err and err.code == "quota_exceeded" then
+    value, options.reserve = fit_for_reserve(value), true
     done, err = mk.kv.set(self.prefix .. id, value, options)
   end
   if not done then return nil, err end

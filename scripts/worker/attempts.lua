@@ -70,7 +70,8 @@ function Attempts:write(state, more)
     at_ms = mk.time.wall_ms(), command = self.command, failures = self.failures, losses = self.losses }
   for name, value in pairs(more or {}) do record[name] = value end
   while true do
-    local done, err = mk.kv.set(self.key, record, { fence = self.lead.token, timeout_ms = 2000 })
+    local done, err = mk.kv.set(self.key, record,
+      { fence = self.lead.token, reserve = true, timeout_ms = 2000 })
     if done then return end
     self.lead:check()
     mk.log.debug("worker: trying again", { err = tostring(err) })

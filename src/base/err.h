@@ -36,7 +36,8 @@
     X(EXPIRED, "expired", "the session has expired")                                               \
     X(STUCK, "stuck", "this node cannot apply the log any further")                                \
     X(DENIED, "denied", "a right is missing")                                                      \
-    X(NO_CLUSTER, "no_cluster", "this node is in no cluster yet")
+    X(NO_CLUSTER, "no_cluster", "this node is in no cluster yet")                              \
+    X(QUOTA_EXCEEDED, "quota_exceeded", "a quota is exhausted")
 /* clang-format on */
 
 enum err {

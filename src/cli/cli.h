@@ -108,8 +108,8 @@ cli_verb_fn cmd_init, cmd_join, cmd_invite;
 cli_verb_fn cmd_start, cmd_dev, cmd_demo, cmd_status, cmd_kv, cmd_propose, cmd_query;
 cli_verb_fn cmd_lock, cmd_lead, cmd_run, cmd_tasks, cmd_users, cmd_backup, cmd_restore, cmd_recover,
     cmd_certificates;
-cli_verb_fn cmd_members, cmd_transfer, cmd_snapshot, cmd_machines, cmd_cron, cmd_hooks, cmd_reload,
-    cmd_log;
+cli_verb_fn cmd_members, cmd_transfer, cmd_snapshot, cmd_machines, cmd_cron, cmd_quota, cmd_hooks,
+    cmd_reload, cmd_log;
 cli_verb_fn cmd_bench, cmd_lint, cmd_test, cmd_check_history, cmd_completion, cmd_version, cmd_help;
 
 struct cli_verb {

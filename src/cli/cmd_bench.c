@@ -49,6 +49,13 @@ static void tell(const struct bench *b, const char *what)
 
 /* ---- load ----------------------------------------------------------------------------------- */
 
+/* Uses fewer keys for large values, so that the data fits the default state quota. */
+static uint32_t key_count(const struct bench *b)
+{
+    enum { KEYS_MAX = 10000, DATA_BYTES_MAX = 16 << 20 };
+    return b->value_bytes > DATA_BYTES_MAX / KEYS_MAX ? DATA_BYTES_MAX / b->value_bytes : KEYS_MAX;
+}
+
 static enum err load(const struct bench *b, uint32_t connections, uint32_t depth,
                      uint64_t duration_us, struct load_result *out, struct why *why)
 {
@@ -59,7 +66,7 @@ static enum err load(const struct bench *b, uint32_t connections, uint32_t depth
         .depth = depth,
         .duration_us = duration_us,
         .value_bytes = b->value_bytes,
-        .keys = 10000,
+        .keys = key_count(b),
     };
     enum err e = load_run(&options, out, why);
     if (e == ERR_OK && out->done == 0) {

@@ -1,9 +1,14 @@
-/* moonkeeper tasks, moonkeeper cron: the bundled scripts of these names bring their verbs. */
+/* Subcommands implemented in Lua, in scripts/NAME/verbs.lua. */
 #include "cli/lua_verb.h"
 
 int cmd_tasks(struct cli *cli, int argc, char **argv)
 {
     return lua_verb_run(cli, "tasks", argc, argv);
+}
+
+int cmd_quota(struct cli *cli, int argc, char **argv)
+{
+    return lua_verb_run(cli, "quota", argc, argv);
 }
 
 int cmd_cron(struct cli *cli, int argc, char **argv)

@@ -12,6 +12,7 @@
 #include "cli/table.h"
 #include "cli/who.h"
 #include "wire/membership.h"
+#include "wire/reader.h"
 #include "wire/view.h"
 #include "wire/writer.h"
 
@@ -220,6 +221,19 @@ static void print_disk(const struct cli *cli, struct bytes status)
     }
 }
 
+static void print_quota_warnings(const struct cli *cli, struct bytes status)
+{
+    struct bytes warnings = view_get(view_get(view_get(status, "state"), "quota"), "warnings");
+    for (uint32_t i = 0; i < view_count(warnings); i++) {
+        char id[64];
+        struct reader r = reader_of(view_at(warnings, i));
+        struct bytes text = read_str(&r, SIZE_MAX);
+        printf("%s%s: %.*s%s\n", cli->colour ? "\033[33m" : "",
+               view_text(status, "id", id, sizeof id), (int)text.size, (const char *)text.data,
+               cli->colour ? "\033[0m" : "");
+    }
+}
+
 static int by_clock(const void *a, const void *b)
 {
     int64_t left = *(const int64_t *)a, right = *(const int64_t *)b;
@@ -393,6 +407,7 @@ static void print_table(const struct cli *cli, struct bytes own, const struct ov
             print_disk(cli, buffer_bytes(&o->rows[i].status));
             print_quarantine(cli, buffer_bytes(&o->rows[i].status));
             print_duplicates(cli, &o->rows[i]);
+            print_quota_warnings(cli, buffer_bytes(&o->rows[i].status));
             print_stuck(cli, buffer_bytes(&o->rows[i].status));
             buffer_add_bytes(&statuses, buffer_bytes(&o->rows[i].status));
         }

@@ -64,16 +64,29 @@ static struct buffer *push_request(lua_State *L, const char *method)
     return params;
 }
 
-static int request(lua_State *L, const char *method)
+static int call(lua_State *L, const char *method, const struct buffer *params)
 {
-    lua_settop(L, 3);
-    struct buffer *params = push_request(L, method), *result = value_buffer_push(L);
+    struct buffer *result = value_buffer_push(L);
     int exit_code = client_request(verb.cli, method, buffer_bytes(params), result);
     if (exit_code != EXIT_OK) {
         return leave(L, exit_code);
     }
     push_value(L, buffer_bytes(result));
     return 1;
+}
+
+static int request(lua_State *L, const char *method)
+{
+    lua_settop(L, 3);
+    return call(L, method, push_request(L, method));
+}
+
+/* status() -> the status of the contacted node. A failure is reported and ends the subcommand. */
+static int cli_status(lua_State *L)
+{
+    struct buffer *params = value_buffer_push(L);
+    write_array(params, 0);
+    return call(L, "status", params);
 }
 
 /* query(machine, name, args) -> result. A failure is reported, and ends the verb. */
@@ -352,14 +365,23 @@ static int schedule_gc(lua_State *L)
 static int open_cli(lua_State *L)
 {
     static const luaL_Reg functions[] = {
-        {"query", cli_query},       {"list", cli_list},
-        {"note", cli_note},         {"propose", cli_propose},
-        {"try", cli_try},           {"print", cli_print},
-        {"table", cli_table},       {"fail", cli_lua_fail},
-        {"misuse", cli_lua_misuse}, {"nearest", cli_nearest},
-        {"json", cli_json},         {"duration", cli_duration},
-        {"now_ms", cli_now_ms},     {"applications", cli_applications},
-        {"schedule", cli_schedule}, {NULL, NULL},
+        {"query", cli_query},
+        {"list", cli_list},
+        {"note", cli_note},
+        {"propose", cli_propose},
+        {"try", cli_try},
+        {"print", cli_print},
+        {"table", cli_table},
+        {"fail", cli_lua_fail},
+        {"misuse", cli_lua_misuse},
+        {"nearest", cli_nearest},
+        {"json", cli_json},
+        {"duration", cli_duration},
+        {"now_ms", cli_now_ms},
+        {"applications", cli_applications},
+        {"schedule", cli_schedule},
+        {"status", cli_status},
+        {NULL, NULL},
     };
     static const luaL_Reg methods[] = {
         {"next", schedule_next},   {"text", schedule_text}, {"clock_change", schedule_clock_change},

@@ -28,6 +28,7 @@ const struct cli_verb cli_verbs[] = {
     {"run", "run -- COMMAND", "run a service whose leases end with it", cmd_run},
     {"certificates", "certificates", "for programs that speak https to the nodes",
      cmd_certificates},
+    {"quota", "quota show|set ...", "show or change the state quota", cmd_quota},
     {"transfer", "transfer [ID]", "have another node lead", cmd_transfer},
     {"snapshot", "snapshot save|status|adopt", "save the state, or take over another",
      cmd_snapshot},

@@ -26,6 +26,7 @@
 #include "os/descriptors.h"
 #include "os/disk_thread.h"
 #include "os/loop.h"
+#include "os/memory_limit.h"
 #include "os/posix_fs.h"
 #include "os/system_entropy.h"
 
@@ -372,6 +373,7 @@ static enum err open_node(struct daemon *d, struct why *why)
     ASSERT(kv.data != NULL);
     options.kv_source = (const char *)kv.data;
     options.kv_source_size = kv.size;
+    options.memory_bytes = memory_limit_bytes();
     config_membership(c, &options.members);
     d->transport = (struct transport_port){.ctx = d,
                                            .send = transport_send,

@@ -53,6 +53,8 @@ static int status_code_of(enum err e)
     case ERR_TIMEOUT:
     case ERR_OUTCOME_UNKNOWN:
         return 504;
+    case ERR_QUOTA_EXCEEDED:
+        return 507;
     default:
         return 500;
     }

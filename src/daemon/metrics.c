@@ -89,6 +89,10 @@ static void raft_metrics(struct metrics *m, struct bytes s, const struct node *n
           number(view_get(s, "stuck"), "index"));
     gauge(m, "quarantined", "1 if this node is quarantined; status reports the reason.",
           node_quarantine(node) != NULL);
+    struct bytes quota = view_get(view_get(s, "state"), "quota");
+    gauge(m, "quota_limit_bytes", "State quota.", number(quota, "limit_bytes"));
+    gauge(m, "quota_used_bytes", "State size that counts against the quota.",
+          number(quota, "used_bytes"));
     gauge(m, "state_differs_entry",
           "The entry after which nodes were seen to have different states; 0: they have the same.",
           number(view_get(s, "differs"), "index"));

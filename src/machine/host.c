@@ -120,9 +120,9 @@ static int enter(lua_State *L)
 /* Codes that error{code=...} may ask for. Those of the node's own doing are not among them. */
 static enum err code_of(const char *name)
 {
-    static const enum err allowed[] = {ERR_CONFLICT,  ERR_FENCED, ERR_NOT_FOUND, ERR_REJECTED,
-                                       ERR_TOO_LARGE, ERR_BUSY,   ERR_INVALID,   ERR_EXISTS,
-                                       ERR_EXPIRED,   ERR_DENIED};
+    static const enum err allowed[] = {ERR_CONFLICT,  ERR_FENCED, ERR_NOT_FOUND,     ERR_REJECTED,
+                                       ERR_TOO_LARGE, ERR_BUSY,   ERR_INVALID,       ERR_EXISTS,
+                                       ERR_EXPIRED,   ERR_DENIED, ERR_QUOTA_EXCEEDED};
     enum err code = err_from_name(name);
     for (size_t i = 0; i < sizeof allowed / sizeof *allowed; i++) {
         if (allowed[i] == code) {

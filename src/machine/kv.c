@@ -217,6 +217,10 @@ static bool put(struct turn *t, struct bytes path, const struct record *old, str
     write_u64(record, index);
     write_u64(record, old->version != 0 ? old->created : index);
     write_u64(record, old->changes + 1);
+    uint64_t growth_bytes_max = path.size + record->size + STATE_ENTRY_OVERHEAD_BYTES;
+    if (state_charged_bytes(t->call->state) + growth_bytes_max > t->call->limit_bytes) {
+        return false;
+    }
     return state_set(t->call->state, path, buffer_bytes(record)) == ERR_OK;
 }
 
@@ -590,8 +594,21 @@ bool machine_kv_query(struct machine_kv *kv, const struct machine_kv_call *call,
     return read_range(&r, &range) && list(&t, &range);
 }
 
+struct bytes machines_protected_prefixes(struct machines *m)
+{
+    struct buffer *path = &m->kv.protected_path;
+    if (path->size == 0) {
+        machine_data_prefix(path, "kv");
+        st_path_add(path, &(struct value_key){.kind = VALUE_KEY_STRING,
+                                              .string = bytes_of_string("protected")});
+    }
+    struct bytes prefixes;
+    return state_get(m->state, buffer_bytes(path), &prefixes) ? prefixes : (struct bytes){0};
+}
+
 void machine_kv_close(struct machine_kv *kv)
 {
+    buffer_close(&kv->protected_path);
     buffer_close(&kv->path);
     buffer_close(&kv->record);
     buffer_close(&kv->items);

@@ -23,7 +23,8 @@ struct machine_kv {
     struct buffer path; /* begins with table_bytes that never change */
     size_t table_bytes;
     struct buffer record;
-    struct buffer items, from; /* of a list */
+    struct buffer items, from;    /* of a list */
+    struct buffer protected_path; /* key of st.protected, built on first use */
 };
 void machine_kv_close(struct machine_kv *kv);
 
@@ -45,6 +46,7 @@ struct machine_kv_call {
     uint64_t index; /* of the entry; for a query, of the last one applied */
     struct bytes name;
     struct bytes args;
+    uint64_t limit_bytes; /* state quota; a write that might exceed it is left to Lua */
 };
 bool machine_kv_apply(struct machine_kv *kv, const struct machine_kv_call *call,
                       struct buffer *result);

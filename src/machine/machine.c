@@ -1,5 +1,6 @@
 #include "machine/machine.h"
 
+#include <inttypes.h>
 #include <lauxlib.h>
 #include <string.h>
 
@@ -158,15 +159,34 @@ static struct machine_kv_call kv_call_of(const struct invocation *in, uint64_t i
                                     .args = bytes_of(r->at, reader_left(r))};
 }
 
-static bool apply_in_c(const struct invocation *in, uint64_t index)
+static bool apply_in_c(const struct invocation *in, const struct machine_command *command)
 {
-    const struct machine_kv_call call = kv_call_of(in, index);
+    struct machine_kv_call call = kv_call_of(in, command->at.index);
+    call.limit_bytes = command->quota != NULL ? command->quota->limit_bytes : UINT64_MAX;
     if (!in->machine->is_shipped_kv || !machine_kv_apply(&in->m->kv, &call, in->result)) {
         return false;
     }
     in->m->spent = 0;
     expect(in->machine, 0, 0);
     return true;
+}
+
+/* Checks the net effect of the command that has just run. Errors: QUOTA_EXCEEDED. */
+static enum err check_quota(const struct machines *m, const struct machine_quota *quota,
+                            uint64_t before_bytes, struct why *why)
+{
+    uint64_t after_bytes = state_charged_bytes(m->state);
+    if (quota == NULL || after_bytes <= before_bytes || m->run.quota_class == QUOTA_EXEMPT) {
+        return ERR_OK;
+    }
+    bool uses_reserve = m->run.quota_class == QUOTA_RESERVE;
+    if (after_bytes <= (uses_reserve ? quota->reserve_limit_bytes : quota->limit_bytes)) {
+        return ERR_OK;
+    }
+    return err_why(why, ERR_QUOTA_EXCEEDED,
+                   "cannot grow the state: the quota of %" PRIu64 " bytes is exhausted. "
+                   "Delete data or run \"moonkeeper quota set SIZE\"",
+                   quota->limit_bytes);
 }
 
 enum err machines_apply(struct machines *m, const struct machine_command *command,
@@ -182,17 +202,26 @@ enum err machines_apply(struct machines *m, const struct machine_command *comman
         write_nil(result);
         return e;
     }
-    if (apply_in_c(&in, command->at.index)) {
+    if (apply_in_c(&in, command)) {
         return ERR_OK;
     }
     m->run.at = command->at;
     m->run.fence = command->fence;
     m->run.user = command->user;
+    m->run.admin = command->admin;
     in.functions_ref = in.machine->apply_ref;
     size_t start = result->size;
     st_set_writable(in.machine->st, true);
+    m->run.quota_class = QUOTA_NORMAL;
+    uint64_t before_bytes = state_charged_bytes(m->state);
     state_begin(m->state);
     e = run(&in);
+    if (e == ERR_OK && check_quota(m, command->quota, before_bytes, why) != ERR_OK) {
+        e = ERR_QUOTA_EXCEEDED;
+        result->size = start;
+        write_nil(result);
+    }
+    m->run.admin = (struct bytes){0};
     expect(in.machine, m->spent, in.taken_in);
     if (e == ERR_OK) {
         state_commit(m->state);

@@ -105,12 +105,20 @@ enum err machines_install(struct machines *m, const struct machine_at *at, struc
  * Errors: ERR_CORRUPT: a source in the state does not load. ERR_IO. */
 enum err machines_reload(struct machines *m, struct why *why);
 
+/* Limits on state_charged_bytes() after a command that grows the state. */
+struct machine_quota {
+    uint64_t limit_bytes;
+    uint64_t reserve_limit_bytes; /* applies instead after meta.quota("reserve") */
+};
+
 struct machine_command {
     struct bytes machine; /* name */
     struct bytes payload; /* MessagePack [cmd, args], or [cmd] */
     struct machine_at at;
-    uint64_t fence;    /* the token it was proposed under, 0 for none; in meta.fence */
-    struct bytes user; /* who proposed it, unless that one may do everything; in meta.user */
+    uint64_t fence;     /* the token it was proposed under, 0 for none; in meta.fence */
+    struct bytes user;  /* who proposed it, unless that one may do everything; in meta.user */
+    struct bytes admin; /* name of the proposer if it is an administrator; in meta.admin */
+    const struct machine_quota *quota; /* NULL: unlimited */
 };
 
 /* Apply a committed command. result is appended to: the MessagePack of what the command returned
@@ -119,6 +127,7 @@ struct machine_command {
  * Errors: ERR_NOT_FOUND: no such machine or command. ERR_INVALID: malformed payload.
  * ERR_REJECTED: error() or the instruction limit. ERR_CONFLICT, ERR_FENCED, ERR_NOT_FOUND,
  * ERR_TOO_LARGE, ERR_BUSY, ERR_EXPIRED, ERR_EXISTS, ERR_DENIED: as error{code="conflict"} etc. asks.
+ * ERR_QUOTA_EXCEEDED: the command would grow the state beyond its quota.
  * ERR_IO: see above. */
 enum err machines_apply(struct machines *m, const struct machine_command *command,
                         struct buffer *result, struct why *why);
@@ -150,6 +159,10 @@ enum err machines_query(struct machines *m, const struct machine_query *query,
  * limit is far below a command's, for the leader asks again and again: 100,000 instructions. */
 bool machines_wake(struct machines *m, size_t i, const struct machine_at *now, int64_t *in_ms,
                    struct why *why);
+
+/* Returns the prefixes registered with the kv command "protect" as a MessagePack array, or empty
+ * bytes if there are none. The result is borrowed until the next write to the state. */
+struct bytes machines_protected_prefixes(struct machines *m);
 
 /* The i-th installed machine, in order of names. False when there are no more. */
 bool machines_list(const struct machines *m, size_t i, struct machine_info *out);

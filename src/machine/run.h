@@ -19,6 +19,9 @@ enum {
     MACHINE_VALUES_MAX = 8000, /* that a library function returns */
 };
 
+/* The limit that applies to the running command, selected with meta.quota(). */
+enum quota_class { QUOTA_NORMAL, QUOTA_RESERVE, QUOTA_EXEMPT };
+
 struct machine_run {
     struct machines *machines;
     struct meter meter;
@@ -28,8 +31,10 @@ struct machine_run {
     uint64_t error_units;
     bool has_long_string; /* it had one in its hands: machine/weigh.h */
     struct machine_at at;
+    enum quota_class quota_class;
     uint64_t fence;
     struct bytes user;     /* borrowed for the run; empty: none */
+    struct bytes admin;    /* likewise */
     struct buffer packing; /* scratch: machine/packed.h */
     struct rng random;     /* seeded from at on first use */
     bool random_is_seeded;

@@ -116,6 +116,18 @@ static int meta_random(lua_State *L)
     return 1;
 }
 
+/* meta.quota(class) [-0, +0, e] */
+static int meta_quota(lua_State *L)
+{
+    const char *name = lua_type(L, 1) == LUA_TSTRING ? lua_tostring(L, 1) : "";
+    bool is_exempt = strcmp(name, "exempt") == 0;
+    if (!is_exempt && strcmp(name, "reserve") != 0) {
+        return luaL_error(L, "meta.quota expects \"reserve\" or \"exempt\"");
+    }
+    machine_run_of(L)->quota_class = is_exempt ? QUOTA_EXEMPT : QUOTA_RESERVE;
+    return 0;
+}
+
 static int meta_index(lua_State *L)
 {
     const struct machine_run *run = machine_run_of(L);
@@ -132,8 +144,12 @@ static int meta_index(lua_State *L)
         lua_pushinteger(L, (lua_Integer)run->fence);
     } else if (strcmp(name, "user") == 0 && run->user.size > 0) {
         lua_pushlstring(L, (const char *)run->user.data, run->user.size);
+    } else if (strcmp(name, "admin") == 0 && run->admin.size > 0) {
+        lua_pushlstring(L, (const char *)run->admin.data, run->admin.size);
     } else if (strcmp(name, "random") == 0) {
         lua_pushcfunction(L, meta_random);
+    } else if (strcmp(name, "quota") == 0) {
+        lua_pushcfunction(L, meta_quota);
     } else {
         lua_pushnil(L);
     }

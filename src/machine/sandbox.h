@@ -34,9 +34,8 @@ void machine_utf8_push(lua_State *L);
  * for that. [-0, +0, m] */
 void machine_string_charge_arithmetic(lua_State *L);
 
-/* Push what meta is: {index, term, elapsed_ms, wall_ms, fence, user, random(m?, n?)} of the run,
- * unchangeable.
- * [-0, +1, m] */
+/* Pushes the read-only meta object of the current run. Its fields are index, term, elapsed_ms,
+ * wall_ms, fence, user, admin, random(m?, n?) and quota(class). [-0, +1, m] */
 void machine_meta_push(lua_State *L);
 
 #endif

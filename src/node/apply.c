@@ -55,6 +55,7 @@ void apply_replaced(struct node *n, raft_index last_applied, const struct snapsh
 {
     sessions_replaced(&n->sessions);
     rules_replaced(n);
+    quota_load(n);
     users_machine_changed(n, (struct bytes){0});
     n->apply.last_applied = last_applied;
     history_replaced(n);
@@ -83,9 +84,16 @@ static enum err run_command(struct node *n, struct raft_pos pos, const struct en
     command.payload = entry_command(e->payload, &origin);
     command.fence = origin.fence;
     command.user = origin.is_admin ? (struct bytes){0} : origin.user;
+    command.admin = origin.is_admin ? origin.user : (struct bytes){0};
     if (command.fence != 0 && command.fence != n->apply.scope_index) {
         return err_why(why, ERR_FENCED, "the fencing token is not that of the newest leadership");
     }
+    if (bytes_is(e->machine, RIGHTS_QUOTA_MACHINE)) {
+        return quota_apply(n, command.payload, why);
+    }
+    /* User administration must work at the quota. That machine bounds its own size. */
+    bool changes_users = bytes_is(e->machine, RIGHTS_USERS_MACHINE);
+    command.quota = changes_users ? NULL : &n->quota.limits;
     struct state_hash before = state_hash(n->state);
     enum err err = machines_apply(n->machines, &command, &n->apply.result, why);
     state_compare_changed(n, e->machine, before);
@@ -94,6 +102,9 @@ static enum err run_command(struct node *n, struct raft_pos pos, const struct en
         users_log_change(n, &command, origin.user);
     }
     machine_timers_applied(n, &command, err, why);
+    if (changes_users && err == ERR_OK) {
+        return users_update_leases(n, &command, why);
+    }
     return err;
 }
 

@@ -83,7 +83,8 @@ static void write_query(const struct call *c, const struct machine_question *q, 
 static bool may_ask(const struct call *c, const struct machine_question *q)
 {
     struct why why = {""};
-    enum err err = c->caller->user != NULL ? user_may_ask(c->caller->user, q, &why) : ERR_OK;
+    enum err err =
+        c->caller->user != NULL ? users_authorize(c->n, c->caller->user, q, &why) : ERR_OK;
     if (err != ERR_OK) {
         fail(c, err, why.text);
     }

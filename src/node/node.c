@@ -571,6 +571,7 @@ void node_round_end(struct node *n)
     store_gather(n->store, false);
     bool more = snapshot_install_slice(n);
     more |= apply_slice(n);
+    quota_log_warnings(n);
     catch_up_round(n);
     quarantine_review(n);
     stuck_round(n);
@@ -579,6 +580,7 @@ void node_round_end(struct node *n)
     more |= reads_serve(n);
     node_give_ready_answers(n);
     flush(n); /* clients wait for nothing of what follows */
+    more |= state_defragment(n->state);
     more |= state_reclaim(n->state, RECLAIM_PIECES);
     feed_pump(n);
     snapshot_take_round(n);

@@ -104,6 +104,7 @@ struct node_options {
     uint32_t pending_max;     /* unanswered proposals and reads of this node; 0: 65,536 */
     uint32_t proposal_bytes_max; /* 0: 1 MiB */
     uint64_t cache_bytes_max;    /* log bodies kept in memory for followers; 0: 16 MiB */
+    uint64_t memory_bytes;       /* memory available to the process, for warnings; 0: unknown */
     uint64_t session_ttl_ms;     /* for tests: it decides outcomes, so all nodes need the same.
                                     0: one hour */
     struct node_snapshot_options snapshot; /* zeroed: only on demand, and the log is not kept */

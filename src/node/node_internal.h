@@ -37,6 +37,7 @@
 #include "node/presence.h"
 #include "node/proposals.h"
 #include "node/quarantine.h"
+#include "node/quota.h"
 #include "node/reads.h"
 #include "node/relay.h"
 #include "node/rollback.h"
@@ -102,6 +103,7 @@ struct node {
     struct machine_timers machine_timers;
     struct disk_full disk_full;
     struct rules rules;
+    struct quota quota;
     struct stuck stuck;
     struct state_compare state_compare;
     struct adopt adopt;

@@ -82,6 +82,7 @@ static enum err recovered_state(void *ctx, struct why *why)
     r->elapsed_ms = r->about.elapsed_ms;
     apply_find_scope(n);
     rules_replaced(n);
+    quota_load(n);
     return machines_reload(n->machines, why);
 }
 
@@ -191,6 +192,7 @@ static enum err open_machines(struct node *n, struct why *why)
     n->sessions =
         (struct sessions){.state = n->state, .ttl_ms = (int64_t)n->options.session_ttl_ms};
     rules_replaced(n);
+    quota_load(n);
     struct machines_options options = {.state = n->state, .log = n->ports.log};
     n->machines = machines_new(&options, why);
     return n->machines != NULL ? ERR_OK : ERR_INVALID;

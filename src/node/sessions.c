@@ -169,9 +169,11 @@ static void session_add(struct session_record *r, uint64_t seq)
 
 /* ---- users' keys ---------------------------------------------------------------------------- */
 
-static uint64_t keys_count(const struct sessions *s)
+enum counter { COUNTER_KEYS = 'n', COUNTER_LARGE_BYTES = 'b' };
+
+static uint64_t get_counter(const struct sessions *s, enum counter counter)
 {
-    static const uint8_t name[] = {MACHINES_KEY_SYSTEM, 'n'};
+    const uint8_t name[] = {MACHINES_KEY_SYSTEM, (uint8_t)counter};
     struct bytes value;
     if (!state_get(s->state, bytes_of(name, sizeof name), &value)) {
         return 0;
@@ -180,11 +182,11 @@ static uint64_t keys_count(const struct sessions *s)
     return read_u64(&r);
 }
 
-static void set_keys_count(struct sessions *s, uint64_t count)
+static void set_counter(struct sessions *s, enum counter counter, uint64_t count)
 {
     struct buffer value = {0};
     write_u64(&value, count);
-    struct key_text key = {.text = {MACHINES_KEY_SYSTEM, 'n'}, .size = 2};
+    struct key_text key = {.text = {MACHINES_KEY_SYSTEM, (uint8_t)counter}, .size = 2};
     put(s, &key, buffer_bytes(&value));
     buffer_close(&value);
 }
@@ -219,8 +221,8 @@ static bool may_be_forgotten(const struct sessions *s, const struct entry *e)
     }
     int64_t expiry_ms;
     struct key_text oldest;
-    return keys_count(s) >= SESSIONS_KEYS_MAX && first_expiry(s, 'k', &expiry_ms, &oldest) &&
-           expiry_ms - s->ttl_ms > e->offered_ms;
+    return get_counter(s, COUNTER_KEYS) >= SESSIONS_KEYS_MAX &&
+           first_expiry(s, 'k', &expiry_ms, &oldest) && expiry_ms - s->ttl_ms > e->offered_ms;
 }
 
 static enum session_verdict check_key(const struct sessions *s, const struct entry *e,
@@ -242,29 +244,64 @@ static enum session_verdict check_key(const struct sessions *s, const struct ent
     return SESSION_DUPLICATE;
 }
 
+static void encode_outcome(const struct entry *e, const struct outcome *outcome, struct buffer *out)
+{
+    write_array(out, 4);
+    write_i64(out, e->elapsed_ms);
+    write_u64(out, outcome->err);
+    write_str(out, outcome->message);
+    if (outcome->result_forgotten || outcome->result.size > SESSIONS_RESULT_BYTES_MAX) {
+        /* fixext 1, type 0: told apart from anything a machine can return */
+        static const uint8_t forgotten[] = {0xd4, 0, 0};
+        write_raw(out, bytes_of(forgotten, sizeof forgotten));
+    } else if (outcome->result.size == 0) {
+        write_nil(out);
+    } else {
+        write_raw(out, outcome->result);
+    }
+}
+
+/* Charges an outcome record to the budget. Returns false if it does not fit. */
+static bool charge_outcome(struct sessions *s, size_t size_bytes)
+{
+    if (size_bytes <= SESSIONS_SMALL_RECORD_BYTES) {
+        return true;
+    }
+    uint64_t total_bytes = get_counter(s, COUNTER_LARGE_BYTES) + size_bytes;
+    if (total_bytes > SESSIONS_LARGE_RECORDS_BYTES_MAX) {
+        return false;
+    }
+    set_counter(s, COUNTER_LARGE_BYTES, total_bytes);
+    return true;
+}
+
+static void refund_outcome(struct sessions *s, const struct key_text *key)
+{
+    struct bytes record;
+    if (state_get(s->state, key_bytes(key), &record) && record.size > SESSIONS_SMALL_RECORD_BYTES) {
+        set_counter(s, COUNTER_LARGE_BYTES, get_counter(s, COUNTER_LARGE_BYTES) - record.size);
+    }
+}
+
 static void record_key_outcome(struct sessions *s, const struct entry *e,
                                const struct outcome *outcome)
 {
     struct buffer value = {0};
-    write_array(&value, 4);
-    write_i64(&value, e->elapsed_ms);
-    write_u64(&value, outcome->err);
-    write_str(&value, outcome->message);
-    if (outcome->result.size > SESSIONS_RESULT_BYTES_MAX) {
-        /* fixext 1, type 0: told apart from anything a machine can return */
-        static const uint8_t forgotten[] = {0xd4, 0, 0};
-        write_raw(&value, bytes_of(forgotten, sizeof forgotten));
-    } else if (outcome->result.size == 0) {
-        write_nil(&value);
-    } else {
-        write_raw(&value, outcome->result);
+    encode_outcome(e, outcome, &value);
+    if (!charge_outcome(s, value.size)) {
+        const struct outcome brief = {.err = outcome->err,
+                                      .message = bytes_of_string(err_message(outcome->err)),
+                                      .result_forgotten = outcome->err == ERR_OK};
+        buffer_clear(&value);
+        encode_outcome(e, &brief, &value);
+        ASSERT(value.size <= SESSIONS_SMALL_RECORD_BYTES);
     }
     struct key_text key = record_key('k', e->session);
     put(s, &key, buffer_bytes(&value));
     put_expiry(s, e->elapsed_ms + s->ttl_ms, 'k', e->session);
     buffer_close(&value);
-    uint64_t keys = keys_count(s) + 1;
-    set_keys_count(s, keys);
+    uint64_t keys = get_counter(s, COUNTER_KEYS) + 1;
+    set_counter(s, COUNTER_KEYS, keys);
     if (keys > SESSIONS_KEYS_MAX) {
         s->quiet_until_ms = 0; /* the oldest has to go, due or not */
     }
@@ -363,6 +400,9 @@ static uint64_t expire(struct sessions *s, char kind, int64_t time_ms, uint64_t 
             break;
         }
         struct key_text record = record_key(kind, expiry.text + 11);
+        if (kind == 'k') {
+            refund_outcome(s, &record);
+        }
         bool existed = state_delete(s->state, key_bytes(&record));
         ASSERT(existed);
         state_delete(s->state, key_bytes(&expiry));
@@ -394,13 +434,13 @@ void sessions_expire(struct sessions *s, int64_t time_ms, uint32_t records_max)
     }
     sessions_settle(s);
     expire(s, 's', time_ms, 0, records_max);
-    uint64_t keys = keys_count(s);
+    uint64_t keys = get_counter(s, COUNTER_KEYS);
     if (keys > 0) {
         uint64_t excess = keys > SESSIONS_KEYS_MAX ? keys - SESSIONS_KEYS_MAX : 0;
         uint64_t gone = expire(s, 'k', time_ms, excess, records_max);
         if (gone > 0) {
             keys -= gone;
-            set_keys_count(s, keys);
+            set_counter(s, COUNTER_KEYS, keys);
         }
     }
     s->quiet_until_ms = next_due_ms(s, keys);

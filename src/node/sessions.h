@@ -16,7 +16,8 @@
  *     00 's' session               last_ms, low, [from, to) ...; these numbers are done
  *     00 'k' key                   elapsed_ms, error, message, result
  *     00 'e' 's'|'k' expiry_ms id  nothing; in order of expiry
- *     00 'n'                       how many keys there are */
+ *     00 'n'                       number of keys
+ *     00 'b'                       total size of the large 'k' records, in bytes */
 #ifndef MK_NODE_SESSIONS_H
 #define MK_NODE_SESSIONS_H
 
@@ -33,6 +34,10 @@ enum {
     SESSIONS_RANGES_MAX = 128,  /* gaps remembered in one session; the oldest is closed beyond it */
     SESSIONS_KEYS_MAX = 100000, /* user's keys remembered */
     SESSIONS_RESULT_BYTES_MAX = 4096, /* of a key's outcome; a longer result is forgotten */
+    /* Outcome records above the first size share a budget of the second size. When it is exhausted,
+     * only the error code is kept. Together with SESSIONS_KEYS_MAX this bounds memory use. */
+    SESSIONS_SMALL_RECORD_BYTES = 128,
+    SESSIONS_LARGE_RECORDS_BYTES_MAX = 8 << 20,
     SESSIONS_EXPIRE_PER_ENTRY = 4,
     SESSIONS_EXPIRE_PER_TIME = 256, /* with an ENTRY_TIME: a quiet cluster gets rid of them too */
 };

@@ -191,10 +191,12 @@ static void put_state(struct node *n, struct buffer *out)
     snprintf(text, sizeof text, "%016llx%016llx", (unsigned long long)hash.hi,
              (unsigned long long)hash.lo);
     write_text(out, "state");
-    write_map(out, 3);
+    write_map(out, 4);
     write_u64_field(out, "entries", state_count(n->state));
     write_u64_field(out, "bytes", state_bytes(n->state));
     write_text_field(out, "hash", text);
+    write_text(out, "quota");
+    quota_write_status(n, out);
 }
 
 void status_machines(const struct node *n, struct buffer *out)

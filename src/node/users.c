@@ -206,6 +206,46 @@ enum err users_find_by_name(struct node *n, struct bytes name, struct user *out,
     return e;
 }
 
+enum err users_authorize(struct node *n, const struct user *user, const struct machine_question *q,
+                         struct why *why)
+{
+    struct user subject = *user;
+    if (!user->is_owner) {
+        subject.protected_prefixes = machines_protected_prefixes(n->machines);
+    }
+    return user_may_ask(&subject, q, why);
+}
+
+enum err users_update_leases(struct node *n, const struct machine_command *applied, struct why *why)
+{
+    struct bytes name = text_of(view_at(applied->payload, 0));
+    if (!bytes_is(name, "add") && !bytes_is(name, "remove")) {
+        return ERR_OK;
+    }
+    struct buffer payload = {0}, result = {0};
+    write_array(&payload, 2);
+    write_text(&payload, bytes_is(name, "add") ? "user_added" : "user_removed");
+    write_map(&payload, 1);
+    write_text(&payload, "name");
+    write_str(&payload, text_of(view_get(view_at(applied->payload, 1), "name")));
+    const struct machine_command command = {
+        .machine = bytes_of_string("kv"), .payload = buffer_bytes(&payload), .at = applied->at};
+    struct state_hash before = state_hash(n->state);
+    struct why cause = {""};
+    enum err e = machines_apply(n->machines, &command, &result, &cause);
+    state_compare_changed(n, command.machine, before);
+    buffer_close(&payload);
+    buffer_close(&result);
+    if (e == ERR_IO) { /* The entry is half applied, so only a restart can retry it. */
+        apply_stop(n, e, cause.text);
+        return err_why(why, e, "%s", cause.text);
+    }
+    if (e != ERR_OK) {
+        log_warn(n->ports.log, "cannot update the leases of a user", log_text("why", cause.text));
+    }
+    return ERR_OK;
+}
+
 enum err users_may_still_ask(struct node *n, struct bytes id, const struct machine_question *q,
                              struct why *why)
 {
@@ -217,7 +257,7 @@ enum err users_may_still_ask(struct node *n, struct bytes id, const struct machi
         const struct known_user *known = &n->users.all[i];
         if (bytes_equal(known->user.name, id) ||
             bytes_equal(bytes_of(known->hash, sizeof known->hash), id)) {
-            return user_may_ask(&known->user, q, why);
+            return users_authorize(n, &known->user, q, why);
         }
     }
     return e != ERR_OK ? e : err_why(why, ERR_DENIED, "who asks has been removed");

@@ -20,6 +20,13 @@ struct users {
 };
 
 void users_close(struct node *n);
+/* Like user_may_ask(), but also enforces the prefixes that scripts have protected. */
+enum err users_authorize(struct node *n, const struct user *user, const struct machine_question *q,
+                         struct why *why);
+/* Notifies kv of a successful "add" or "remove" command of the users machine, as part of the same
+ * log entry, so that a removed user's leases are revoked. Errors: IO, as for machines_apply(). */
+enum err users_update_leases(struct node *n, const struct machine_command *applied,
+                             struct why *why);
 /* May this question, which has waited, still be asked? id: the name of a user, the hash of its token, or
  * that of a member's key. Errors: DENIED. */
 enum err users_may_still_ask(struct node *n, struct bytes id, const struct machine_question *q,

@@ -6,7 +6,7 @@
 /* Has the user such a right at all? */
 bool user_has_some(const struct user *u, const char *word);
 /* Are there keys that begin so which "write" is not enough for? */
-bool right_is_guarded_below(struct bytes prefix);
+bool right_is_guarded_below(const struct user *u, struct bytes prefix);
 
 /* Errors: DENIED. kv.c */
 enum err kv_check(const struct user *u, const struct machine_question *q, struct why *why);

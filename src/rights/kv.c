@@ -129,7 +129,7 @@ static enum err check_range(const struct check *c, const struct arguments *a, co
         return e;
     }
     struct bytes all = prefix.size > 0 ? prefix : common_prefix(from, to);
-    bool has_guarded = strcmp(right, "write") == 0 && right_is_guarded_below(all);
+    bool has_guarded = strcmp(right, "write") == 0 && right_is_guarded_below(c->user, all);
     return user_require(c->user, has_guarded ? "admin" : right, all, c->why);
 }
 

@@ -13,10 +13,10 @@ const struct right_about rights_known[] = {
     {"observe", "", "status, members, events, hooks, metrics"},
     {"lead", "", "move leadership, and run programs for it (moonkeeper lead)"},
     {"programs", "",
-     "write and read keys that begin with \"tasks\": the script of that name runs programs for "
-     "whoever writes there"},
+     "read and write the keys that control bundled scripts: tasks*, cron/, worker/, notify/, "
+     "backup/ and their custom prefixes"},
     {"read", "PREFIX", "keys of kv that begin so; \"\" is all of them"},
-    {"write", "PREFIX", "write and read them; of tasks and of locks (lock/) it only reads"},
+    {"write", "PREFIX", "read and write them; keys of bundled scripts and locks are read-only"},
     {"lock", "NAME", "the lock NAME and those below it (NAME/...), and raising their fences"},
     {"command", "MACHINE", "commands and queries of a state machine other than kv"},
     {"query", "MACHINE", "its queries"},
@@ -36,7 +36,6 @@ const struct user user_anybody = {
     .rights = {.data = (const uint8_t *)anybody_rights, .size = sizeof anybody_rights - 1}};
 const struct user user_nobody = {0};
 
-#define TASKS "tasks" /* the keys of the bundled script begin so */
 #define LOCKS "lock/"
 
 /* ---- texts ---------------------------------------------------------------------------------- */
@@ -96,42 +95,80 @@ static bool is_below(struct bytes text, struct bytes name)
            (text.size > name.size && begins(text, name) && text.data[name.size] == '/');
 }
 
-static bool covers_key(const struct right *given, bool writes, struct bytes key)
+/* Returns true if matches(text, prefix) holds for any prefix that requires "programs". The default
+ * prefixes are always protected, so records cannot be planted before a script is enabled. */
+static bool match_protected(const struct user *u, struct bytes text,
+                            bool (*matches)(struct bytes text, struct bytes prefix))
+{
+    static const char *const defaults[] = {"tasks", "cron/", "worker/", "notify/", "backup/"};
+    for (size_t i = 0; i < sizeof defaults / sizeof *defaults; i++) {
+        if (matches(text, bytes_of_string(defaults[i]))) {
+            return true;
+        }
+    }
+    struct reader r = reader_of(u->protected_prefixes);
+    uint32_t count = u->protected_prefixes.size > 0 ? read_array(&r) : 0;
+    for (uint32_t i = 0; i < count; i++) {
+        if (matches(text, read_str_or_bin(&r, SIZE_MAX))) {
+            return true;
+        }
+    }
+    return false;
+}
+
+static bool is_protected(const struct user *u, struct bytes key)
+{
+    return match_protected(u, key, begins);
+}
+
+static bool is_proper_prefix(struct bytes start, struct bytes whole)
+{
+    return start.size < whole.size && begins(whole, start);
+}
+
+static bool covers_key(const struct user *u, const struct right *given, bool writes,
+                       struct bytes key)
 {
     if (bytes_is(given->word, "programs")) {
-        return begins_with(key, TASKS);
+        return is_protected(u, key);
     }
     if (bytes_is(given->word, "lock")) { /* its tickets are lock/NAME/<index> */
         return begins_with(key, LOCKS) &&
                is_below(bytes_of(key.data + strlen(LOCKS), key.size - strlen(LOCKS)),
                         given->argument);
     }
-    if (writes && (begins_with(key, TASKS) || begins_with(key, LOCKS))) {
+    if (writes && (is_protected(u, key) || begins_with(key, LOCKS))) {
         return false;
     }
     return (bytes_is(given->word, "write") || (!writes && bytes_is(given->word, "read"))) &&
            begins(key, given->argument);
 }
 
-bool right_is_guarded_below(struct bytes prefix)
+bool right_is_guarded_below(const struct user *u, struct bytes prefix)
 {
-    return begins(bytes_of_string(TASKS), prefix) || begins(bytes_of_string(LOCKS), prefix);
+    return match_protected(u, prefix, is_proper_prefix) || begins(bytes_of_string(LOCKS), prefix);
+}
+
+static bool is_admin_machine(struct bytes machine)
+{
+    return bytes_is(machine, RIGHTS_USERS_MACHINE) || bytes_is(machine, RIGHTS_QUOTA_MACHINE);
 }
 
 static bool covers_machine(const struct right *given, const char *word, struct bytes machine)
 {
     return (bytes_is(given->word, "command") || bytes_is(given->word, word)) &&
-           !bytes_is(machine, RIGHTS_USERS_MACHINE) &&
+           !is_admin_machine(machine) &&
            (given->argument.size == 0 || bytes_equal(given->argument, machine));
 }
 
-static bool covers(const struct right *given, const char *word, struct bytes argument)
+static bool covers(const struct user *u, const struct right *given, const char *word,
+                   struct bytes argument)
 {
     if (bytes_is(given->word, "admin") || strcmp(word, "any") == 0) {
         return true;
     }
     if (strcmp(word, "read") == 0 || strcmp(word, "write") == 0) {
-        return covers_key(given, strcmp(word, "write") == 0, argument);
+        return covers_key(u, given, strcmp(word, "write") == 0, argument);
     }
     if (strcmp(word, "command") == 0 || strcmp(word, "query") == 0) {
         return covers_machine(given, word, argument);
@@ -153,7 +190,7 @@ bool user_has(const struct user *u, const char *word, struct bytes argument)
     uint32_t count = u->rights.size > 0 ? read_array(&r) : 0;
     for (uint32_t i = 0; i < count; i++) {
         struct right given = right_of(read_str_or_bin(&r, SIZE_MAX));
-        if (r.err == ERR_OK && covers(&given, word, argument)) {
+        if (r.err == ERR_OK && covers(u, &given, word, argument)) {
             return true;
         }
     }
@@ -182,7 +219,7 @@ bool user_is_read_only(const struct user *u)
 
 /* The right that would do, where that is another one than what was looked for: for a ticket, for
  * keys that make nodes run programs, for the list of users. */
-static struct right nameable(const char *word, struct bytes argument)
+static struct right nameable(const struct user *u, const char *word, struct bytes argument)
 {
     if (strcmp(word, "write") == 0 && begins_with(argument, LOCKS)) {
         struct bytes lock = bytes_of(argument.data + strlen(LOCKS), argument.size - strlen(LOCKS));
@@ -190,10 +227,10 @@ static struct right nameable(const char *word, struct bytes argument)
         lock.size = slash != NULL ? (size_t)(slash - lock.data) : lock.size;
         return (struct right){.word = bytes_of_string("lock"), .argument = lock};
     }
-    if (strcmp(word, "write") == 0 && begins_with(argument, TASKS)) {
+    if (strcmp(word, "write") == 0 && is_protected(u, argument)) {
         return (struct right){.word = bytes_of_string("programs")};
     }
-    if (strcmp(word, "admin") == 0 || bytes_is(argument, RIGHTS_USERS_MACHINE)) {
+    if (strcmp(word, "admin") == 0 || is_admin_machine(argument)) {
         return (struct right){.word = bytes_of_string("admin")};
     }
     return (struct right){.word = bytes_of_string(word), .argument = argument};
@@ -210,7 +247,7 @@ enum err user_require(const struct user *u, const char *word, struct bytes argum
         return err_why(why, ERR_DENIED,
                        "this node wants a token; moonkeeper users add, on its host, makes one");
     }
-    struct right missing = nameable(word, argument);
+    struct right missing = nameable(u, word, argument);
     size_t size = missing.argument.size < SHOWN_MAX ? missing.argument.size : SHOWN_MAX;
     return err_why(why, ERR_DENIED, "%s%.*s%s needs the right \"%.*s%s%.*s\"",
                    u->name.size > 0 ? "user \"" : "this", (int)u->name.size,

@@ -10,6 +10,7 @@
 #include "base/err.h"
 
 #define RIGHTS_USERS_MACHINE "mk.users" /* only an admin may ask it, whatever else is given */
+#define RIGHTS_QUOTA_MACHINE "mk.quota" /* built into the node; also restricted to administrators */
 
 /* One without a name ends them. */
 extern const struct right_about {
@@ -23,6 +24,9 @@ struct user {
     struct bytes rights; /* MessagePack array of texts */
     struct bytes token;  /* its hash, or a member's key's; empty: it is known by its name alone */
     bool is_owner;       /* of the node: may do everything, and is not looked at any further */
+    /* Key prefixes that require "programs" in addition to the built-in ones. A MessagePack array of
+     * strings, or empty. */
+    struct bytes protected_prefixes;
 };
 
 /* Whoever owns the node, or its host. */

@@ -262,6 +262,7 @@ static enum history_outcome outcome_of(enum err err)
     case ERR_BUSY:
     case ERR_TOO_LARGE:
     case ERR_NO_SPACE:
+    case ERR_QUOTA_EXCEEDED:
     case ERR_INVALID:
         return HISTORY_FAILED;
     default:

@@ -51,7 +51,7 @@ enum err entry_decode(struct bytes body, struct entry *out);
 struct entry_origin {
     uint64_t fence;    /* a fencing token; 0: none */
     struct bytes user; /* Name of the proposing user; empty if no token was used. */
-    bool is_admin;     /* The name is for auditing only: state machines do not see it. */
+    bool is_admin;     /* State machines see the name as meta.admin instead of meta.user. */
 };
 /* Encode the payload of an ENTRY_COMMAND: [cmd, args], [fence, [cmd, args]] or
  * [fence, [cmd, args], user, is_admin]. The caller writes [cmd, args] between the two calls. */

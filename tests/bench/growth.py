@@ -51,6 +51,7 @@ def first_write(node, seconds=120):
 def leader_of(cluster):
     leader = cluster.wait_leader()
     first_write(leader)
+    leader.set_quota(4 << 30)
     return leader
 
 

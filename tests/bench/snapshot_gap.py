@@ -42,6 +42,7 @@ class Load(threading.Thread):
 
 
 def fill(leader, megabytes):
+    leader.set_quota((2 * megabytes + 64) << 20)
     count = megabytes * 1000000 // len(VALUE)
     threads = []
 

@@ -135,6 +135,12 @@ class Node:
         finally:
             client.close()
 
+    def set_quota(self, size_bytes):
+        """Sets the state quota of the cluster."""
+        client = Client(self.address(), 10.0, self.cluster.tls)
+        client.call("propose", "mk.quota", "set", {"bytes": size_bytes})
+        client.close()
+
     def ask_http(self, method, path, body=None):
         """The status and the text of the answer, on a connection of its own."""
         connection = http.client.HTTPConnection("127.0.0.1", self.http, timeout=20)

@@ -17,6 +17,19 @@ t.describe("tasks", function()
     for _, run in ipairs(runs) do t.ne(run.node, leader.id, "the leader has nothing while others can") end
   end, { seeds = 4, modes = { "sim" } })
 
+  t.it("finish when the state quota is exhausted, but cannot be submitted", function(mode)
+    local c <close> = tasks.cluster(mode)
+    tasks.start(c)
+    c:program("verbose", { run_ms = 1000, stdout = ("x"):rep(3000) })
+    t.ok(c:propose("kv", "set", { key = "large", value = ("x"):rep(70000) }))
+    local ids = {}
+    for i = 1, 20 do ids[i] = tasks.submit(c, { argv = { "verbose" }, exclusive = true }) end
+    t.ok(c:propose("mk.quota", "set", { bytes = 65536 }))
+    t.err("quota_exceeded", c:propose("kv", "create", { prefix = "tasks/task/", value = {} }))
+    for _, id in ipairs(ids) do tasks.wait(c, id, "done") end
+    t.match(tasks.wait(c, ids[20], "done").error, "quota is exhausted")
+  end, { seeds = 2, modes = { "sim" } })
+
   t.it("fill the slots of nodes evenly, and wait for room", function(mode)
     local c <close> = tasks.cluster(mode, { slots = 2 })
     tasks.start(c)

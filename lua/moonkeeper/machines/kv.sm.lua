@@ -1,10 +1,14 @@
 -- The replicated key-value store behind mk.kv: a state machine like any other.
 --
 --   st.keys[key]           the record { value, version, created, changes, lease }
---   st.leases[id]          { ttl_ms, deadline, keys = how many, owner = the user who made it, member }
+--   st.leases[id]          { ttl_ms, deadline, keys = how many, owner = user name, account, member }
 --   st.groups[member]      id: the leases of one group stand together
 --   st.deadlines[text]     id: the leases in the order in which they end
---   st.attached[text]      key: what goes when a lease ends
+--   st.attached[text]      one row per leased key: true if the lease owner attached it, else false
+--   st.accounts[user]      { id, leases = count } while the user has leases; false after the user's removal
+--   st.owned[text]         id: the leases ordered by account
+--   st.revoked[account]    true while a removed user still has leases; the table is nil when empty
+--   st.protected           list of prefixes that require the "programs" permission; nil when empty
 --   st.fences[name]        the newest token shown
 --
 -- The version of a key is the index of the log entry that changed it last, created that of the one that
@@ -33,6 +37,13 @@ local TTL_MIN_MS, TTL_MAX_MS = 100, 9000000000000 -- 285 years
 local LEASE_KEYS_MAX = 1024
 local ENDED_MAX = 128 -- leases that end with one command
 local NAME_BYTES_MAX = 256
+local USER_LEASES_MAX = 4096 -- per user; administrators and scripts have no limit
+local RESERVE_LEASES_MAX = 1024 -- leases that an administrator can obtain from the quota reserve
+local PROTECTED_MAX = 64 -- prefixes
+local TICKET_SCAN_MAX = 32 -- keys examined to find the holder of a lock
+-- Clients cannot choose lease IDs in this range, so SPARE_IDS + index is always free. JSON numbers
+-- represent the range exactly.
+local SPARE_IDS, SPARE_IDS_COUNT = 3 << 51, 1 << 44
 
 -- The fields of a record.
 local VALUE <const>, VERSION <const>, CREATED <const>, CHANGES <const>, LEASE <const> = 1, 2, 3, 4, 5
@@ -80,6 +91,13 @@ local function flag(args, name)
   return value
 end
 
+-- Handles the argument `reserve`, which nodes accept only from administrators and scripts.
+local function select_quota(args, meta)
+  if flag(args, "reserve") then
+    meta.quota("reserve")
+  end
+end
+
 local function check_limit(limit, default, max)
   if limit == nil then
     return default
@@ -114,16 +132,69 @@ local function check_lease_id(id)
   end
 end
 
--- End a lease: its keys go with it, into the list of deleted keys.
-local function end_lease(st, id, lease, deleted)
+local function first_row(rows, from)
+  local step, state, start = mk.range(rows, from)
+  return step(state, start)
+end
+
+local function owned_key(account_id, id)
+  return format("%016x%016x", account_id, id)
+end
+
+-- Returns the account of a lease, or nil if its owner was removed. A new user with the same name has
+-- another account and inherits nothing.
+local function account_of(st, lease)
+  local account = st.accounts[lease.owner]
+  return account and account.id == lease.account and account or nil
+end
+
+-- Administrators and scripts have no meta.user and can access every lease.
+local function can_access(st, lease, meta)
+  return not meta.user or (lease.owner == meta.user and account_of(st, lease) ~= nil)
+end
+
+-- Counts a new lease against its owner's limit and returns the account ID.
+local function charge_account(st, owner, id, meta)
+  local account = st.accounts[owner]
+  if account == false then -- The request was already in flight when the user was removed.
+    error({ code = "denied", message = format("cannot grant a lease: user %s was removed", owner) })
+  end
+  local account_id, count = account and account.id or meta.index, account and account.leases or 0
+  if meta.user and count >= USER_LEASES_MAX then
+    local message = "cannot grant a lease: user %s has reached the limit of %d. Revoke unused leases"
+    error({ code = "quota_exceeded", message = format(message, owner, USER_LEASES_MAX) })
+  elseif not meta.user and count < RESERVE_LEASES_MAX then
+    meta.quota("reserve")
+  end
+  st.accounts[owner] = { id = account_id, leases = count + 1 }
+  st.owned[owned_key(account_id, id)] = id
+  return account_id
+end
+
+local function refund_account(st, id, lease)
+  local account = account_of(st, lease)
+  if account and account.leases == 1 then
+    st.accounts[lease.owner] = nil
+  elseif account then
+    account.leases = account.leases - 1
+  end
+  st.owned[owned_key(lease.account, id)] = nil
+end
+
+-- Ends a lease and deletes its keys. Appends the keys that the caller may see to `deleted`.
+local function end_lease(st, id, lease, meta, deleted)
   local prefix, keys, rows = format("%016x", id), st.keys, {}
-  for row, key in mk.range(st.attached, prefix) do
+  local sees_all, sees_own = not meta.user, can_access(st, lease, meta)
+  for row, by_owner in mk.range(st.attached, prefix) do
     if row:sub(1, 16) ~= prefix then
       break
     end
+    local key = row:sub(17)
     rows[#rows + 1] = row
     keys[key] = nil
-    deleted[#deleted + 1] = key
+    if sees_all or (sees_own and by_owner) then
+      deleted[#deleted + 1] = key
+    end
   end
   for i = 1, #rows do
     st.attached[rows[i]] = nil
@@ -132,12 +203,13 @@ local function end_lease(st, id, lease, deleted)
   if lease.member then
     st.groups[lease.member] = nil
   end
+  refund_account(st, id, lease)
   st.leases[id] = nil
 end
 
 -- Leases end, from the first of these rows on and as long as ends(row, lease): as many as fit one command,
 -- the others with the next. Returns how many, and whether others are left.
-local function end_some(st, rows, first, ends, deleted)
+local function end_some(st, rows, first, ends, meta, deleted)
   local keys, ended, more = 0, {}, false
   for row, id in mk.range(rows, first) do
     local lease = st.leases[id]
@@ -152,21 +224,34 @@ local function end_some(st, rows, first, ends, deleted)
     ended[#ended + 1] = id
   end
   for i = 1, #ended do
-    end_lease(st, ended[i], st.leases[ended[i]], deleted)
+    end_lease(st, ended[i], st.leases[ended[i]], meta, deleted)
   end
   return #ended, more
 end
 
 -- Those whose time is over.
 local function end_due(st, meta, deleted)
-  end_some(st, st.deadlines, "", function(_, lease)
+  return end_some(st, st.deadlines, "", function(_, lease)
     return lease.deadline <= meta.elapsed_ms
-  end, deleted)
+  end, meta, deleted)
 end
 
--- A lease belongs to who made it. Whoever may do everything has no name here.
-local function check_owner(lease, meta)
-  if lease and meta.user and lease.owner ~= meta.user then
+-- Ends one batch of the leases of removed users.
+local function end_revoked(st, meta, deleted)
+  local account_id = first_row(st.revoked, 0)
+  local _, more = end_some(st, st.owned, owned_key(account_id, 0), function(_, lease)
+    return lease.account == account_id
+  end, meta, deleted)
+  if not more then
+    st.revoked[account_id] = nil
+  end
+  if not first_row(st.revoked, 0) then
+    st.revoked = nil
+  end
+end
+
+local function check_owner(st, lease, meta)
+  if lease and not can_access(st, lease, meta) then
     error({ code = "denied", message = "the lease belongs to another user" })
   end
 end
@@ -179,12 +264,12 @@ local function attach(st, id, key, meta)
     error({ code = "not_found", message = "the lease has ended, or there never was one", lease = id })
   end
   local row = attached_key(id, key)
-  if not st.attached[row] then
-    check_owner(lease, meta)
+  if st.attached[row] == nil then
+    check_owner(st, lease, meta)
     if lease.keys >= LEASE_KEYS_MAX then
       reject(format("a lease holds %d keys at most", LEASE_KEYS_MAX))
     end
-    st.attached[row] = key
+    st.attached[row] = lease.owner == meta.user
     lease.keys = lease.keys + 1
   end
   return id
@@ -206,32 +291,34 @@ local function check_ttl(ttl_ms)
   end
 end
 
--- { ttl_ms =, id =, group = }: a lease that ends when it is not kept alive for so long. Without an id it is
--- named by the index of this entry, or by the next number that no lease has. The leases of a group can be
--- ended together by whoever knows its name, which no answer tells.
+-- { ttl_ms =, id =, group = }: creates a lease that expires unless it is renewed within ttl_ms. The default
+-- ID is the index of this entry or, if that is taken, an ID from a reserved range. Anyone who knows the name
+-- of a group can revoke its leases; no response contains that name.
 local function lease_grant(st, args, meta)
   only(args, "ttl_ms id group")
   local ttl_ms, id, member = args.ttl_ms, args.id, args.group ~= nil and group_prefix(args.group) or nil
   check_ttl(ttl_ms)
   if id ~= nil then
     check_lease_id(id)
+    if id >= SPARE_IDS and id < SPARE_IDS + SPARE_IDS_COUNT then
+      reject(format("cannot grant lease %d: the ID is reserved. Choose another ID or omit it", id))
+    end
   end
   local deleted = mk.array({})
   end_due(st, meta, deleted)
   if id ~= nil and st.leases[id] then
     error({ code = "exists", message = format("there is a lease %d already", id), lease = id })
   end
-  id = id or meta.index
-  while st.leases[id] do
-    id = id + 1
-  end
+  id = id or (st.leases[meta.index] and SPARE_IDS + meta.index) or meta.index
+  local owner = meta.user or meta.admin or ""
+  local account = charge_account(st, owner, id, meta)
   local deadline = meta.elapsed_ms + ttl_ms
   if member then
     member = member .. format("%016x", id)
     st.groups[member] = id
   end
   st.leases[id] = {
-    ttl_ms = ttl_ms, deadline = deadline, keys = 0, owner = meta.user or "", member = member,
+    ttl_ms = ttl_ms, deadline = deadline, keys = 0, owner = owner, account = account, member = member,
   }
   st.deadlines[deadline_key(deadline, id)] = id
   return { id = id, ttl_ms = ttl_ms, index = meta.index, deleted = deleted }
@@ -241,6 +328,7 @@ end
 -- over, and its keys are gone.
 local function lease_keep(st, args, meta)
   only(args, "id ttl_ms")
+  meta.quota("exempt") -- The new deadline can take a few more bytes to encode.
   local id, ttl_ms = args.id, args.ttl_ms
   check_lease_id(id)
   if ttl_ms ~= nil then
@@ -249,7 +337,7 @@ local function lease_keep(st, args, meta)
   local deleted = mk.array({})
   end_due(st, meta, deleted)
   local lease = st.leases[id]
-  check_owner(lease, meta)
+  check_owner(st, lease, meta)
   if lease then
     st.deadlines[deadline_key(lease.deadline, id)] = nil
     lease.ttl_ms = ttl_ms or lease.ttl_ms
@@ -263,7 +351,7 @@ local function revoke_group(st, group, meta)
   local prefix, deleted = group_prefix(group), mk.array({})
   local count, more = end_some(st, st.groups, prefix, function(row)
     return row:sub(1, #prefix) == prefix
-  end, deleted)
+  end, meta, deleted)
   return { ended = not more, revoked = count > 0, index = meta.index, deleted = deleted }
 end
 
@@ -279,23 +367,50 @@ local function lease_revoke(st, args, meta)
   local deleted = mk.array({})
   end_due(st, meta, deleted)
   local lease = st.leases[id]
-  check_owner(lease, meta)
+  check_owner(st, lease, meta)
   if lease then
-    end_lease(st, id, lease, deleted)
+    end_lease(st, id, lease, meta, deleted)
   end
   return { ended = true, revoked = lease ~= nil, index = meta.index, deleted = deleted }
+end
+
+-- { name = }: revokes the leases of a user, in batches. Nodes apply it when the user is removed.
+local function user_removed(st, args, meta)
+  only(args, "name")
+  local account = st.accounts[args.name]
+  local account_id = account and account.id
+  st.accounts[args.name] = false
+  if account_id then
+    if not st.revoked then
+      st.revoked = {}
+    end
+    st.revoked[account_id] = true
+    end_revoked(st, meta, {})
+  end
+end
+
+-- { name = }: allows a previously removed user name to own leases. Nodes apply it when the user is added.
+local function user_added(st, args)
+  only(args, "name")
+  if st.accounts[args.name] == false then
+    st.accounts[args.name] = nil
+  end
 end
 
 -- Proposed by the leader when wake() says so.
 local function wake_up(st, _, meta)
   local deleted = mk.array({})
-  end_due(st, meta, deleted)
+  if end_due(st, meta, deleted) == 0 and st.revoked then
+    end_revoked(st, meta, deleted)
+  end
   return { index = meta.index, deleted = deleted }
 end
 
 local function wake(st, meta)
-  local step, keys, start = mk.range(st.deadlines, "")
-  local _, id = step(keys, start)
+  if st.revoked then
+    return 0
+  end
+  local _, id = first_row(st.deadlines, "")
   return id and st.leases[id].deadline - meta.elapsed_ms
 end
 
@@ -309,16 +424,18 @@ local function lease_show(st, args, meta)
   if not lease then
     return { index = meta.index }
   end
-  check_owner(lease, meta)
+  check_owner(st, lease, meta)
   local left, keys = lease.deadline - meta.elapsed_ms, nil
   if flag(args, "keys") then
     keys = mk.array({})
     local first = attached_key(id, "")
-    for row, key in mk.range(st.attached, first) do
+    for row, by_owner in mk.range(st.attached, first) do
       if row:sub(1, #first) ~= first then
         break
       end
-      keys[#keys + 1] = key
+      if by_owner or not meta.user then
+        keys[#keys + 1] = row:sub(#first + 1)
+      end
     end
   end
   return {
@@ -349,7 +466,22 @@ end
 
 -- ---- fences --------------------------------------------------------------------------------------
 
-local function check_fence(st, fence)
+-- Tokens are log indexes, so a future index has not been issued. Neither has a token above that of the
+-- current holder of the lock with this name, who has the oldest ticket.
+local function is_issued(st, name, token, meta)
+  local prefix, scanned = "lock/" .. name .. "/", 0
+  for key, record in mk.range(st.keys, prefix .. "0", prefix .. format("%016x", token)) do
+    scanned = scanned + 1
+    if key == prefix .. format("%016x", record[CREATED]) then
+      return false
+    elseif scanned == TICKET_SCAN_MAX then
+      break
+    end
+  end
+  return token < meta.index
+end
+
+local function check_fence(st, fence, meta)
   only(fence, "name token")
   local name, token = fence.name, fence.token
   if type(name) ~= "string" or #name == 0 or #name > NAME_BYTES_MAX then
@@ -367,13 +499,16 @@ local function check_fence(st, fence)
     })
   end
   if newest ~= token then
+    if not is_issued(st, name, token, meta) then
+      reject(format("cannot raise fence %s: token %d has not been issued", name, token))
+    end
     st.fences[name] = token
   end
 end
 
 -- { name =, token = }: from now on, older tokens under this name are refused.
 local function fence(st, args, meta)
-  check_fence(st, args)
+  check_fence(st, args, meta)
   return { index = meta.index }
 end
 
@@ -409,7 +544,7 @@ local function put(st, key, old, args, meta, changed)
     reject("value is missing; to remove a key, delete it")
   end
   if args.fence ~= nil then
-    check_fence(st, args.fence)
+    check_fence(st, args.fence, meta)
   end
   change_once(changed, key)
   if old and old[LEASE] ~= lease then
@@ -442,7 +577,8 @@ end
 -- { key =, value =, if_version =, lease =, fence =, keep_value =, keep_lease =, previous = }: previous = true
 -- asks for what there was before. With keep_value the answer has the value.
 local function set(st, args, meta, changed)
-  only(args, "key value if_version lease fence keep_value keep_lease previous")
+  only(args, "key value if_version lease fence keep_value keep_lease previous reserve")
+  select_quota(args, meta)
   local key = args.key
   check_key(key)
   local old, index = st.keys[key], meta.index
@@ -462,6 +598,12 @@ local function set(st, args, meta, changed)
   return answer
 end
 
+-- Administrators and scripts can take locks at the quota: one small ticket per lease uses the reserve.
+local function is_reserve_ticket(st, args, meta)
+  return not meta.user and args.lease ~= nil and args.prefix:sub(1, 5) == "lock/"
+    and st.leases[args.lease].keys == 1 and type(args.value) == "string" and #args.value <= NAME_BYTES_MAX
+end
+
 -- { prefix =, value =, lease =, fence = }: a new key after all others under the prefix, which ends in the
 -- index of this entry as 16 hexadecimal digits. What queues are made of.
 local function create(st, args, meta, changed)
@@ -475,6 +617,9 @@ local function create(st, args, meta, changed)
     reject(format("there is a key '%s' already; a transaction creates one key under a prefix", key))
   end
   put(st, key, nil, args, meta, changed)
+  if not changed and is_reserve_ticket(st, args, meta) then
+    meta.quota("reserve")
+  end
   return { key = key, version = index, index = index }
 end
 
@@ -490,7 +635,7 @@ local function delete(st, args, meta, changed)
   local key = args.key
   check_key(key)
   if args.fence ~= nil then
-    check_fence(st, args.fence)
+    check_fence(st, args.fence, meta)
   end
   local old = st.keys[key]
   check_version(old, args)
@@ -595,7 +740,7 @@ local function delete_range(st, args, meta, changed)
   end
   local limit = check_limit(args.limit, DELETE_MAX, DELETE_MAX)
   if args.fence ~= nil then
-    check_fence(st, args.fence)
+    check_fence(st, args.fence, meta)
   end
   local deleted, found, more = mk.array({}), 0, false
   local previous = flag(args, "previous") and mk.array({}) or nil
@@ -778,6 +923,10 @@ end
 -- refused. When one of them is refused, none is done. Later ones see what earlier ones did; the results are
 -- in the same order.
 local function txn(st, args, meta)
+  if type(args) == "table" and args.reserve ~= nil then
+    select_quota(args, meta)
+    args.reserve = nil
+  end
   return transact(st, args, meta, ALL)
 end
 
@@ -786,8 +935,30 @@ local function txn_read(st, args, meta)
   return transact(st, args, meta, READING)
 end
 
+-- { prefix =, remove = }: requires the permission "programs" for writes under a prefix that ends in "/".
+-- remove = true lifts the requirement. Only administrators and scripts can use this command.
+local function protect(st, args, meta)
+  only(args, "prefix remove")
+  check_key(args.prefix)
+  if args.prefix:sub(-1) ~= "/" then
+    reject("cannot protect the prefix: it must end in '/'")
+  end
+  local prefixes = flag(args, "remove") and {} or { args.prefix }
+  for _, prefix in ipairs(st.protected or {}) do
+    if prefix ~= args.prefix then
+      prefixes[#prefixes + 1] = prefix
+    end
+  end
+  if #prefixes > PROTECTED_MAX then
+    reject(format("cannot protect more than %d prefixes. Remove an unused one", PROTECTED_MAX))
+  end
+  meta.quota("exempt")
+  st.protected = prefixes[1] and prefixes -- Assigned whole, so that kv.c can read it as one entry.
+  return { index = meta.index }
+end
+
 local function init(st)
-  st.keys = {}
+  st.keys, st.accounts, st.owned = {}, {}, {}
   st.leases, st.groups, st.deadlines, st.attached, st.fences = {}, {}, {}, {}, {}
 end
 
@@ -805,6 +976,9 @@ return {
     lease_grant = lease_grant,
     lease_keep = lease_keep,
     lease_revoke = lease_revoke,
+    protect = protect,
+    user_added = user_added,
+    user_removed = user_removed,
     wake = wake_up,
   },
   query = { get = get, list = list, txn = txn_read, lease = lease_show, leases = leases },

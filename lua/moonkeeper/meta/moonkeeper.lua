@@ -9,7 +9,7 @@
 local mk = {}
 
 ---@class mk.Error
----@field code "not_leader"|"outcome_unknown"|"timeout"|"conflict"|"fenced"|"not_found"|"rejected"|"busy"|"too_large"|"unreachable"|"shutdown"|"no_space"|"stuck"|"io"|"cancelled"|"invalid"
+---@field code "not_leader"|"outcome_unknown"|"timeout"|"conflict"|"fenced"|"not_found"|"rejected"|"busy"|"too_large"|"unreachable"|"shutdown"|"no_space"|"quota_exceeded"|"stuck"|"io"|"cancelled"|"invalid"
 ---@field message string
 
 -- Events ------------------------------------------------------------------------------------------
@@ -375,6 +375,7 @@ function mk.raft.snapshot(ms) end
 ---@class mk.KvSetOptions: mk.KvDeleteOptions
 ---@field lease (mk.Lease|integer)? the key goes when this lease ends
 ---@field keep_lease boolean? the key keeps the lease that it has
+---@field reserve boolean? allow the write to use the quota reserve; for small bookkeeping records
 
 ---@class mk.KvCreateOptions: mk.ProposeOptions
 ---@field lease (mk.Lease|integer)? the key goes when this lease ends
@@ -400,6 +401,7 @@ function mk.raft.snapshot(ms) end
 ---@field lease integer?
 
 ---@class mk.KvTxnOptions: mk.ProposeOptions
+---@field reserve boolean? allow the write to use the quota reserve; for small bookkeeping records
 ---@field compare mk.KvComparison[]? all of them must hold, looked at before anything changes
 ---@field otherwise table[]? what is done if one does not; without it, that is a conflict
 
@@ -492,6 +494,13 @@ function mk.kv.create(prefix, value, opts) end
 ---@param opts mk.ProposeOptions?
 ---@return boolean? done, mk.Error? err
 function mk.kv.fence(name, token, opts) end
+
+-- Require the permission `programs` for writes under a prefix that ends in "/". Existing keys are kept.
+---@async
+---@param prefix string
+---@param opts mk.ProposeOptions?
+---@return boolean? done, mk.Error? err
+function mk.kv.protect(prefix, opts) end
 -- Follow the changes of all keys with a prefix.
 ---@async
 ---@param prefix string

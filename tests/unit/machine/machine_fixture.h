@@ -30,7 +30,9 @@ struct host {
     uint64_t term;     /* of the next one */
     int64_t passed_ms; /* beyond the millisecond from entry to entry */
     int64_t wall_ms;
-    lua_State *L; /* for arguments, apart from the machines' */
+    struct bytes user;                 /* sender of commands and queries; empty: an administrator */
+    const struct machine_quota *quota; /* NULL: unlimited */
+    lua_State *L;                      /* for arguments, apart from the machines' */
     struct buffer result;
     struct buffer shown;
     struct why why;
@@ -215,6 +217,8 @@ static inline enum err apply(struct host *h, const char *machine, const char *co
         .machine = bytes_of_string(machine),
         .payload = buffer_bytes(&payload),
         .at = next_entry(h),
+        .user = h->user,
+        .quota = h->quota,
     };
     buffer_clear(&h->result);
     h->why.text[0] = 0;
@@ -233,6 +237,7 @@ static inline enum err query(struct host *h, const char *machine, const char *na
         .machine = bytes_of_string(machine),
         .name = bytes_of_string(name),
         .args = buffer_bytes(&args),
+        .user = h->user,
         .at = {.index = h->index,
                .term = h->term,
                .elapsed_ms = elapsed_ms(h),

@@ -176,17 +176,18 @@ static void a_lease_holds_so_many_keys_and_no_more(void **ctx)
 static void only_the_newest_token_passes_a_fence(void **ctx)
 {
     struct host *h = *ctx;
-    assert_applies(h, "kv", "fence", "{name='disk', token=10}", "{index=2}");
+    h->index += 20; /* tokens are past log indexes */
+    assert_applies(h, "kv", "fence", "{name='disk', token=10}", "{index=22}");
     assert_applies(h, "kv", "set", "{key='a', value=1, fence={name='disk', token=10}}",
-                   "{index=3,version=3}");
+                   "{index=23,version=23}");
     assert_applies(h, "kv", "set", "{key='a', value=2, fence={name='disk', token=12}}",
-                   "{index=4,version=4}");
+                   "{index=24,version=24}");
     assert_refused(h, "kv", "set", "{key='a', value=3, fence={name='disk', token=10}}", ERR_FENCED,
                    "the token 10 of disk is not the newest: 12 is");
     assert_refused(h, "kv", "delete", "{key='a', fence={name='disk', token=11}}", ERR_FENCED,
                    "not the newest");
     assert_refused(h, "kv", "fence", "{name='disk', token=11}", ERR_FENCED, "not the newest");
-    assert_applies(h, "kv", "fence", "{name='other', token=1}", "{index=8}");
+    assert_applies(h, "kv", "fence", "{name='other', token=1}", "{index=28}");
     assert_refused(h, "kv", "txn",
                    "{ops={{op='set', key='b', value=1}, {op='delete', key='a', "
                    "fence={name='disk', token=1}}}}",
@@ -241,15 +242,15 @@ static void a_lease_may_be_given_its_id(void **ctx)
     assert_refused(h, "kv", "lease_grant", "{ttl_ms=60000, id=4}", ERR_EXISTS,
                    "there is a lease 4 already");
     assert_applies(h, "kv", "lease_grant", "{ttl_ms=60000}",
-                   "{deleted=[],id=5,index=4,ttl_ms=60000}");
+                   "{deleted=[],id=6755399441055748,index=4,ttl_ms=60000}");
     assert_applies(h, "kv", "lease_grant", "{ttl_ms=60000}",
-                   "{deleted=[],id=6,index=5,ttl_ms=60000}");
+                   "{deleted=[],id=5,index=5,ttl_ms=60000}");
     assert_int_equal(
         apply(h, "kv", "lease_grant", "{ttl_ms=9000000000000, id=-9223372036854775807 - 1}"),
         ERR_OK);
     assert_int_equal(apply(h, "kv", "set", "{key='a', value=1, lease=math.mininteger}"), ERR_OK);
     assert_answers(h, "kv", "leases", "{limit=2}", "{ids=[-9223372036854775808,4],index=7,next=4}");
-    assert_answers(h, "kv", "leases", "{after=4}", "{ids=[5,6],index=7}");
+    assert_answers(h, "kv", "leases", "{after=4}", "{ids=[5,6755399441055748],index=7}");
     assert_applies(h, "kv", "lease_revoke", "{id=math.mininteger}",
                    "{deleted=[\"a\"],ended=true,index=8,revoked=true}");
 }

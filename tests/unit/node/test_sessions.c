@@ -198,6 +198,31 @@ static void a_long_result_of_a_key_is_known_to_be_forgotten(void **context)
     buffer_close(&result);
 }
 
+/* Applies a command with a large result twice. Returns true if the result was kept. */
+static bool keeps_large_result(struct world *w, uint32_t id, int64_t now_ms)
+{
+    static const uint8_t result[3 + 0xf00] = {0xc5, 0x0f, 0x00}; /* bin 16 */
+    struct entry e = command(0, 0, now_ms);
+    memcpy(e.session, &id, sizeof id);
+    struct outcome outcome = {.result = bytes_of(result, sizeof result)};
+    assert_int_equal(apply(w, &e, &outcome), SESSION_FRESH);
+    assert_int_equal(apply(w, &e, &outcome), SESSION_DUPLICATE);
+    return !outcome.result_forgotten;
+}
+
+static void large_outcomes_share_a_budget(void **context)
+{
+    struct world *w = *context;
+    uint32_t kept = 0;
+    for (uint32_t id = 1; id <= 4000; id++) {
+        kept += keeps_large_result(w, id, start_ms);
+    }
+    assert_in_range(kept, 2000, SESSIONS_LARGE_RECORDS_BYTES_MAX / 0xf00);
+    assert_int_equal(state_charged_bytes(w->sessions.state), 0);
+    sessions_expire(&w->sessions, start_ms + ttl_ms, UINT32_MAX);
+    assert_true(keeps_large_result(w, 1, start_ms + ttl_ms));
+}
+
 static void the_number_of_keys_is_bounded(void **context)
 {
     struct world *w = *context;
@@ -291,6 +316,7 @@ int main(void)
         TEST(a_users_key_gives_back_the_first_outcome),
         TEST(a_long_result_of_a_key_is_known_to_be_forgotten),
         TEST(the_number_of_keys_is_bounded),
+        TEST(large_outcomes_share_a_budget),
         TEST(what_is_known_beside_the_state_changes_nothing),
         TEST(a_state_that_is_replaced_is_looked_at_again),
         TEST(without_a_session_nothing_is_remembered),

@@ -1,0 +1,53 @@
+-- moonkeeper quota: shows and changes the replicated state quota (src/node/quota.h).
+local cli = require "cli"
+
+local UNITS = {
+  [""] = 1, B = 1, KB = 1e3, MB = 1e6, GB = 1e9, TB = 1e12,
+  KIB = 2 ^ 10, MIB = 2 ^ 20, GIB = 2 ^ 30, TIB = 2 ^ 40, K = 2 ^ 10, M = 2 ^ 20, G = 2 ^ 30, T = 2 ^ 40,
+}
+
+-- Returns the size in bytes, or nil if the text is not a size.
+local function parse_size(text)
+  local digits, unit = text:upper():match "^(%d+%.?%d*) ?(%a*)$"
+  return UNITS[unit] and math.tointeger((tonumber(digits) + 0.0) * UNITS[unit] // 1)
+end
+
+local function format_size(bytes) return ("%.2f MiB"):format(bytes / UNITS.MIB) end
+
+local function print_quota(quota)
+  if cli.output == "table" then
+    local percent = ("%.0f%%"):format(100 * quota.used_bytes / quota.limit_bytes)
+    local row = { format_size(quota.limit_bytes), format_size(quota.used_bytes), percent }
+    cli.table("QUOTA|USED|USE%", { row })
+    for _, warning in ipairs(quota.warnings) do cli.note("warning: " .. warning) end
+  else
+    cli.print(cli.output == "json" and quota or quota.limit_bytes)
+  end
+end
+
+local function show() print_quota(cli.status().state.quota) end
+
+local function set(args)
+  local bytes = parse_size(args[1])
+  if not bytes then cli.misuse(("invalid size %q: use a value such as 256MiB or 2GiB"):format(args[1])) end
+  cli.propose("mk.quota", "set", { bytes = bytes })
+  show()
+end
+
+return {
+  synopsis = "quota show|set ...",
+  about = "Show or change the limit on the total size of all state machines.",
+  {
+    name = "show", full = "quota show", arguments = "", run = show,
+    summary = "show the quota and its usage",
+    synopsis = "quota show",
+    about = "Show the state quota, its usage and the warnings of the contacted node.",
+  },
+  {
+    name = "set", full = "quota set", arguments = "SIZE", min = 1, run = set,
+    summary = "change the quota",
+    synopsis = "quota set SIZE",
+    about = "Set the state quota of the cluster, for example to 256MiB. Each node needs three times the "
+      .. "quota plus 280 MiB of memory. Lowering the quota never deletes data.",
+  },
+}

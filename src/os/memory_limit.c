@@ -1,0 +1,78 @@
+#include "os/memory_limit.h"
+
+#include <limits.h>
+#include <stdbool.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/resource.h>
+#include <unistd.h>
+
+static uint64_t smaller(uint64_t a, uint64_t b)
+{
+    return a < b ? a : b;
+}
+
+/* Returns UINT64_MAX if the file is missing or contains "max". */
+static uint64_t read_limit(const char *path)
+{
+    FILE *file = fopen(path, "re");
+    if (file == NULL) {
+        return UINT64_MAX;
+    }
+    char text[32];
+    uint64_t limit = fgets(text, sizeof text, file) != NULL ? strtoull(text, NULL, 10) : 0;
+    fclose(file);
+    return limit != 0 ? limit : UINT64_MAX;
+}
+
+/* Returns the lowest limit from group up to the root. Overwrites group. */
+static uint64_t hierarchy_limit(const char *mount, char *group, const char *file)
+{
+    uint64_t limit = UINT64_MAX;
+    for (char *end = group + strcspn(group, "\n"); end != NULL; end = strrchr(group, '/')) {
+        char path[2 * PATH_MAX];
+        *end = '\0';
+        snprintf(path, sizeof path, "%s%s/%s", mount, group, file);
+        limit = smaller(limit, read_limit(path));
+    }
+    return limit;
+}
+
+static uint64_t cgroup_limit(void)
+{
+    static const char v1[] = ":memory:", v2[] = "0::";
+    FILE *file = fopen("/proc/self/cgroup", "re");
+    if (file == NULL) {
+        return UINT64_MAX;
+    }
+    uint64_t limit = UINT64_MAX;
+    char line[PATH_MAX];
+    while (fgets(line, sizeof line, file) != NULL) {
+        char *controller = strstr(line, v1);
+        if (strncmp(line, v2, strlen(v2)) == 0) {
+            limit =
+                smaller(limit, hierarchy_limit("/sys/fs/cgroup", line + strlen(v2), "memory.max"));
+        } else if (controller != NULL) {
+            limit = smaller(limit, hierarchy_limit("/sys/fs/cgroup/memory", controller + strlen(v1),
+                                                   "memory.limit_in_bytes"));
+        }
+    }
+    fclose(file);
+    return limit;
+}
+
+static uint64_t resource_limit(unsigned resource)
+{
+    struct rlimit limit;
+    bool is_limited = getrlimit(resource, &limit) == 0 && limit.rlim_cur != RLIM_INFINITY;
+    return is_limited ? limit.rlim_cur : UINT64_MAX;
+}
+
+uint64_t memory_limit_bytes(void)
+{
+    long pages = sysconf(_SC_PHYS_PAGES);
+    uint64_t physical = pages > 0 ? (uint64_t)pages * (uint64_t)sysconf(_SC_PAGESIZE) : UINT64_MAX;
+    return smaller(smaller(physical, cgroup_limit()),
+                   smaller(resource_limit(RLIMIT_DATA), resource_limit(RLIMIT_AS)));
+}

@@ -1,0 +1,11 @@
+/* The amount of memory that this process may use. */
+#ifndef MK_OS_MEMORY_LIMIT_H
+#define MK_OS_MEMORY_LIMIT_H
+
+#include <stdint.h>
+
+/* Returns the minimum of physical memory, RLIMIT_DATA, RLIMIT_AS and the limits of the process's
+ * cgroup (v1 or v2) and its ancestors. Limits that cannot be read are ignored. Blocking. */
+uint64_t memory_limit_bytes(void);
+
+#endif

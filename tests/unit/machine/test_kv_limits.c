@@ -1,0 +1,170 @@
+/* The state quota, and the isolation of users in the kv machine. */
+#include "machine_fixture.h"
+
+static int set_up(void **ctx)
+{
+    *ctx = host_new();
+    install_kv(*ctx); /* entry 1 */
+    return 0;
+}
+
+static int tear_down(void **ctx)
+{
+    host_free(*ctx);
+    return 0;
+}
+
+static void become(struct host *h, const char *user)
+{
+    h->user = bytes_of_string(user);
+}
+
+/* Applies a kv command that must succeed. */
+__attribute__((format(printf, 3, 4))) static void run(struct host *h, const char *command,
+                                                      const char *format, ...)
+{
+    char arguments[256];
+    va_list values;
+    va_start(values, format);
+    vsnprintf(arguments, sizeof arguments, format, values);
+    va_end(values);
+    if (apply(h, "kv", command, arguments) != ERR_OK) {
+        fail_msg("%s %s: %s", command, arguments, h->why.text);
+    }
+}
+
+static void growth_stops_at_the_quota(void **ctx)
+{
+    struct host *h = *ctx;
+    const struct machine_quota quota = {.limit_bytes = 20000, .reserve_limit_bytes = 22000};
+    h->quota = &quota;
+    install_m(h, "apply = { add = function(st, _, meta) st[meta.index] = ('x'):rep(99) end }");
+    int count = 0;
+    while (count < 1000 && apply(h, "kv", "create", "{prefix='', value=1}") == ERR_OK) {
+        count++;
+    }
+    assert_in_range(count, 100, 20000 / STATE_ENTRY_OVERHEAD_BYTES);
+    assert_in_range(state_charged_bytes(h->state), 19800, 20000);
+    assert_refused(h, "m", "add", "{}", ERR_QUOTA_EXCEEDED, "quota set");
+    assert_refused(h, "kv", "txn", "{ops={{op='create', prefix='', value=1}}}", ERR_QUOTA_EXCEEDED,
+                   "quota");
+    run(h, "set", "{key='r', value=('x'):rep(1500), reserve=true}");
+    assert_refused(h, "kv", "set", "{key='s', value=('x'):rep(1500), reserve=true}",
+                   ERR_QUOTA_EXCEEDED, "quota");
+    run(h, "set", "{key='r', value=('x'):rep(1400)}");
+    run(h, "delete_range", "{prefix='0'}");
+    run(h, "create", "{prefix='', value=1}");
+}
+
+static void renewals_work_when_the_reserve_is_exhausted(void **ctx)
+{
+    struct host *h = *ctx;
+    become(h, "a");
+    run(h, "lease_grant", "{id=1, ttl_ms=100}");
+    h->quota = &(struct machine_quota){0};
+    run(h, "lease_keep", "{id=1, ttl_ms=9000000000000}");
+    run(h, "lease_revoke", "{id=1}");
+}
+
+static void one_user_cannot_block_the_leases_of_others(void **ctx)
+{
+    struct host *h = *ctx;
+    become(h, "a");
+    for (int i = 0; i < 4096; i++) { /* the IDs that would be allocated next */
+        run(h, "lease_grant", "{ttl_ms=1000000, id=%d}", 4096 + i);
+    }
+    assert_refused(h, "kv", "lease_grant", "{ttl_ms=1000}", ERR_QUOTA_EXCEEDED, "4096");
+    assert_refused(h, "kv", "lease_grant", "{ttl_ms=1000, id=(3 << 51) + 5000}", ERR_REJECTED,
+                   "reserved");
+    run(h, "lease_revoke", "{id=4096}");
+    run(h, "lease_grant", "{ttl_ms=1000}");
+    become(h, "b");
+    run(h, "lease_grant", "{ttl_ms=1000}");
+    assert_in_range(machines_spent(h->machines), 0, 10000);
+}
+
+static void a_removed_user_loses_all_leases(void **ctx)
+{
+    struct host *h = *ctx;
+    become(h, "a");
+    for (int i = 1; i <= 300; i++) {
+        run(h, "lease_grant", "{ttl_ms=1000000, id=%d}", i);
+    }
+    become(h, "");
+    run(h, "user_removed", "{name='a'}");
+    become(h, "a");
+    assert_refused(h, "kv", "lease_grant", "{ttl_ms=1000}", ERR_DENIED, "was removed");
+    run(h, "user_added", "{name='a'}");
+    run(h, "lease_grant", "{ttl_ms=1000000, id=999}");
+    assert_refused(h, "kv", "lease_keep", "{id=300}", ERR_DENIED, "another user");
+    become(h, "");
+    run(h, "wake", "nil");
+    run(h, "wake", "nil");
+    assert_answers(h, "kv", "leases", "{}", "{ids=[999],index=308}");
+}
+
+static void the_largest_leases_can_expire(void **ctx)
+{
+    struct host *h = *ctx;
+    for (int id = 1; id <= 128; id++) {
+        run(h, "lease_grant", "{ttl_ms=10000, id=%d, group=('\\0'):rep(256)}", id);
+    }
+    for (int i = 0; i < 1024; i++) {
+        run(h, "set", "{key=('\\0'):rep(1020) .. %d, value=1, lease=%d}", i, 1 + i % 128);
+    }
+    h->passed_ms += 20000;
+    run(h, "wake", "nil");
+}
+
+static void lease_responses_hide_the_keys_of_others(void **ctx)
+{
+    struct host *h = *ctx;
+    become(h, "a");
+    run(h, "lease_grant", "{id=1, ttl_ms=100}");
+    run(h, "set", "{key='a/1', value=1, lease=1}");
+    run(h, "lease_grant", "{id=2, ttl_ms=9000, group='g'}");
+    run(h, "set", "{key='a/2', value=1, lease=2}");
+    h->passed_ms += 200;
+    become(h, "b");
+    assert_applies(h, "kv", "lease_grant", "{id=3, ttl_ms=100}",
+                   "{deleted=[],id=3,index=6,ttl_ms=100}");
+    assert_applies(h, "kv", "lease_revoke", "{group='g'}",
+                   "{deleted=[],ended=true,index=7,revoked=true}");
+    run(h, "set", "{key='b/1', value=1, lease=3}");
+    become(h, "");
+    run(h, "set", "{key='secret', value=1, lease=3}");
+    become(h, "b");
+    assert_int_equal(query(h, "kv", "lease", "{id=3, keys=true}"), ERR_OK);
+    assert_non_null(strstr(show(h, buffer_bytes(&h->result)), "keys=[\"b/1\"]"));
+    assert_applies(h, "kv", "lease_revoke", "{id=3}",
+                   "{deleted=[\"b/1\"],ended=true,index=10,revoked=true}");
+    assert_value(h, "secret", NULL, 0);
+}
+
+static void a_fence_accepts_only_issued_tokens(void **ctx)
+{
+    struct host *h = *ctx;
+    run(h, "create", "{prefix='lock/a/', value=1}"); /* token 2 holds the lock */
+    run(h, "create", "{prefix='lock/a/', value=1}"); /* token 3 waits */
+    assert_refused(h, "kv", "fence", "{name='b', token=1 << 62}", ERR_REJECTED, "not been issued");
+    assert_refused(h, "kv", "delete", "{key='k', fence={name='a', token=3}}", ERR_REJECTED,
+                   "not been issued");
+    run(h, "fence", "{name='a', token=2}");
+    run(h, "delete", "{key='lock/a/0000000000000002'}");
+    run(h, "fence", "{name='a', token=3}");
+}
+
+int main(void)
+{
+#define TEST(name) cmocka_unit_test_setup_teardown(name, set_up, tear_down)
+    const struct CMUnitTest tests[] = {
+        TEST(growth_stops_at_the_quota),
+        TEST(renewals_work_when_the_reserve_is_exhausted),
+        TEST(one_user_cannot_block_the_leases_of_others),
+        TEST(a_removed_user_loses_all_leases),
+        TEST(the_largest_leases_can_expire),
+        TEST(lease_responses_hide_the_keys_of_others),
+        TEST(a_fence_accepts_only_issued_tokens),
+    };
+    return cmocka_run_group_tests(tests, NULL, NULL);
+}
