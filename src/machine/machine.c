@@ -14,6 +14,7 @@ enum {
     RESULT_BYTES_MAX = 4 * 1024 * 1024,
     /* The leader asks each machine after each batch of entries: a millisecond or so. */
     WAKE_INSTRUCTIONS_MAX = 100000,
+    UNTRUSTED_TXN_INSTRUCTIONS_MAX = 400000, /* about 20 ms */
 };
 
 /* A command or query on its way through Lua. */
@@ -24,7 +25,8 @@ struct invocation {
     const char *kind; /* "command" or "query" */
     struct bytes name;
     struct reader arguments;
-    uint64_t taken_in; /* instructions that the arguments are worth */
+    uint64_t instructions_max; /* 0: the replicated limit plus taken_in */
+    uint64_t taken_in;         /* instructions that the arguments are worth */
     struct buffer *result;
     struct why *why;
 };
@@ -105,7 +107,9 @@ static enum err run(struct invocation *in)
     in->taken_in = reader_left(&in->arguments) / ARGUMENT_BYTES_PER_INSTRUCTION;
     struct machine_call call = {.body = invoke,
                                 .ctx = in,
-                                .instructions_max = in->m->instructions_max + in->taken_in,
+                                .instructions_max = in->instructions_max != 0
+                                                        ? in->instructions_max
+                                                        : in->m->instructions_max + in->taken_in,
                                 .weighed = in->machine->weighed,
                                 .source_bytes = in->machine->source_bytes,
                                 .result = in->result,
@@ -266,6 +270,9 @@ enum err machines_query(struct machines *m, const struct machine_query *query,
     const struct machine_kv_call in_c = kv_call_of(&in, query->at.index);
     if (in.machine->is_shipped_kv && machine_kv_query(&m->kv, &in_c, result)) {
         return ERR_OK;
+    }
+    if (query->is_untrusted && in.machine->is_shipped_kv && bytes_is(query->name, "txn")) {
+        in.instructions_max = UNTRUSTED_TXN_INSTRUCTIONS_MAX;
     }
     m->run.at = query->at;
     m->run.fence = 0;

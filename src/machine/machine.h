@@ -138,6 +138,8 @@ struct machine_query {
     struct bytes args;    /* MessagePack; empty: none */
     struct machine_at at; /* last applied: meta of the query */
     struct bytes user;    /* as of a command */
+    /* A kv transaction gets a lower instruction limit, regardless of the size of its arguments. */
+    bool is_untrusted;
 };
 
 /* The instructions that the last command took. */

@@ -399,25 +399,6 @@ void reads_leader_changed(struct node *n)
 
 /* ---- waiting for another answer ------------------------------------------------------------- */
 
-/* The field `version` of an answer that is a map; 0 without one. */
-static uint64_t version_of(struct bytes answer)
-{
-    struct reader r = reader_of(answer);
-    if (answer.size == 0 || reader_peek(&r) != WIRE_MAP) {
-        return 0;
-    }
-    uint32_t count = read_map(&r);
-    for (uint32_t i = 0; i < count && r.err == ERR_OK; i++) {
-        bool found = reader_peek(&r) == WIRE_STR &&
-                     bytes_equal(read_str_or_bin(&r, SIZE_MAX), bytes_of_string("version"));
-        if (found) {
-            return read_u64(&r);
-        }
-        read_skip(&r);
-    }
-    return 0;
-}
-
 static void move(struct pending_read *x, struct read_queue *to)
 {
     struct read_batch *b = TAILQ_LAST(to, read_queue);
@@ -450,6 +431,7 @@ static enum err read_query(struct node *n, const struct pending_read *x, struct 
         .name = read_str_or_bin(&r, SIZE_MAX),
         .args = read_raw(&r),
         .user = read_str_or_bin(&r, SIZE_MAX),
+        .is_untrusted = x->user != SHARE_EXEMPT,
         .at = {.index = n->apply.last_applied,
                .term = raft_term_at(n->raft, n->apply.last_applied),
                .elapsed_ms = node_elapsed_ms(n),
@@ -517,7 +499,7 @@ static void serve_query(struct node *n, struct pending_read *x)
         state_note_reads(n->state, NULL);
     }
     if (err == ERR_OK && x->seen != NULL && !stop_refuses(n) &&
-        version_of(buffer_bytes(&n->apply.result)) == x->version) {
+        view_u64(buffer_bytes(&n->apply.result), "version") == x->version) {
         state_await(n->state, x->seen);
         move(x, &n->reads.same);
         return;

@@ -130,7 +130,10 @@ class Limits(unittest.TestCase):
         client, get = self.connect(self.token), {"op": "get", "key": "app/zeros"}
         self.connect(self.admin).call("propose", "kv", "set", {"key": "app/zeros", "value": [0] * 50000})
         client.call("query", "kv", "txn", {"ops": [get]})
-        self.assert_fails("rejected", client.call, "query", "kv", "txn", {"ops": [get] * 20})
+        self.assert_fails("rejected", client.call, "query", "kv", "txn", {"ops": [get] * 3})
+        admin = self.connect(self.admin)
+        admin.call("query", "kv", "txn", {"ops": [get] * 3})
+        self.assert_fails("rejected", admin.call, "query", "kv", "txn", {"ops": [get] * 20})
         self.assert_fails("too_large", client.call, "query", "kv", "txn", {"ops": [get] * 5000})
 
     def test_large_json_is_converted_with_the_permissions_of_its_sender(self):
