@@ -446,7 +446,7 @@ static void adopt(evutil_socket_t fd, short what, void *ctx)
             /* With TLS an answer is written piece by piece, and the next would wait for 40 ms. */
             socket_set_no_delay(bufferevent_getfd(s->bev));
             if (set->options.encrypted) {
-                tls_site_take_turns(s->bev);
+                tls_site_take_turns(s->bev, set->loop);
             }
             s->http = connection;
             set_user(s, set->options.authenticator != NULL ? SHARE_UNAUTHENTICATED : SHARE_EXEMPT);

@@ -27,8 +27,7 @@ struct tls_site {
     struct version certificate, private_key; /* of the files that were read last, good or not */
     uint64_t looked_us;
     const struct tls_stranger *stranger;
-    uint64_t greeting_us; /* when the last greeting was read ... */
-    uint64_t turn_us;     /* ... and when the next may be */
+    struct loop *loop; /* on which handshakes run */
 };
 
 /* ---- certificates --------------------------------------------------------------------------- */
@@ -139,8 +138,7 @@ static void on_head(int written, int version, int type, const void *data, size_t
     }
 }
 
-/* Called before and after the descriptor is read and written. What costs is between reading a
- * greeting and writing the answer. */
+/* OpenSSL calls this around each read and write until the handshake is complete. */
 static long
 on_descriptor(BIO *b, int operation, const char *data, size_t size, int number, long more,
               int outcome,
@@ -152,24 +150,19 @@ on_descriptor(BIO *b, int operation, const char *data, size_t size, int number, 
     }
     SSL *ssl = (SSL *)(void *)BIO_get_callback_arg(b);
     struct tls_site *s = SSL_get_ex_data(ssl, 0);
-    uint64_t now_us = clock_now_us(&s->clock);
+    loop_limit_client_events(s->loop);
     if (SSL_is_init_finished(ssl) == 1) {
         BIO_set_callback_ex(b, NULL);
-    } else if (operation == BIO_CB_WRITE) {
-        s->turn_us = now_us + (now_us - s->greeting_us);
-    } else if (now_us < s->turn_us) {
-        BIO_set_retry_read(b);
-        return -1;
-    } else {
-        s->greeting_us = now_us;
     }
     return outcome;
 }
 
-void tls_site_take_turns(struct bufferevent *stream)
+void tls_site_take_turns(struct bufferevent *stream, struct loop *loop)
 {
     SSL *ssl = bufferevent_openssl_get_ssl(stream);
     BIO *b = SSL_get_rbio(ssl);
+    struct tls_site *s = SSL_get_ex_data(ssl, 0);
+    s->loop = loop;
     BIO_set_callback_arg(b, (char *)ssl);
     BIO_set_callback_ex(b, on_descriptor);
 }

@@ -11,6 +11,7 @@
 #include "base/log.h"
 #include "net/tls_key.h"
 
+struct loop;
 struct tls_site;
 
 struct tls_site_options {
@@ -36,8 +37,7 @@ struct tls_stranger {
 struct bufferevent *tls_site_stream(struct tls_site *s, struct event_base *base,
                                     const struct tls_stranger *stranger);
 
-/* For such a stream, once it has its descriptor, and before anything is read: a greeting takes a
- * millisecond or more, and no crowd of them shall hold up the loop. They get half of its time. */
-void tls_site_take_turns(struct bufferevent *stream);
+/* Subjects the handshake to loop_limit_client_events(). Call it once the stream has its socket. */
+void tls_site_take_turns(struct bufferevent *stream, struct loop *loop);
 
 #endif
