@@ -6,31 +6,31 @@
 
 #include "base/assert.h"
 
-static void *checked(void *memory, size_t size_bytes)
+static void *check_allocation(void *memory, size_t size_bytes)
 {
     if (memory == NULL && size_bytes > 0) {
-        crash_with("moonkeeper: out of memory asking for %zu bytes\n", size_bytes);
+        crash_with("moonkeeper: out of memory allocating %zu bytes\n", size_bytes);
     }
     return memory;
 }
 
 void *alloc_bytes(size_t size_bytes)
 {
-    return checked(malloc(size_bytes), size_bytes);
+    return check_allocation(malloc(size_bytes), size_bytes);
 }
 
 void *alloc_zeroed(size_t count, size_t size_bytes)
 {
-    return checked(calloc(count, size_bytes), size_bytes);
+    return check_allocation(calloc(count, size_bytes), size_bytes);
 }
 
 void *alloc_resize(void *old, size_t count, size_t size_bytes)
 {
     size_t total;
     if (__builtin_mul_overflow(count, size_bytes, &total)) {
-        checked(NULL, SIZE_MAX);
+        check_allocation(NULL, SIZE_MAX);
     }
-    return checked(realloc(old, total), total);
+    return check_allocation(realloc(old, total), total);
 }
 
 char *alloc_string(const char *text)

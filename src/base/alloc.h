@@ -1,5 +1,5 @@
-/* Allocation that does not fail: sizes are checked against limits before memory is asked for, so a
- * refusal by the system ends the process with one line. Free with free(). */
+/* Allocation functions that never fail. Callers check sizes against limits first, so running out of
+ * memory aborts the process. Release the memory with free(). */
 #ifndef MK_BASE_ALLOC_H
 #define MK_BASE_ALLOC_H
 
@@ -7,7 +7,7 @@
 
 void *alloc_bytes(size_t size_bytes);
 void *alloc_zeroed(size_t count, size_t size_bytes);
-/* Resize an array to count elements. */
+/* Resizes an array to count elements. */
 void *alloc_resize(void *old, size_t count, size_t size_bytes);
 char *alloc_string(const char *text);
 

@@ -6,8 +6,8 @@
 #include <stdlib.h>
 #include <unistd.h>
 
-/* Nobody may read stderr: then SIGALRM ends the process instead. */
-static void end_within_a_second(void)
+/* Schedules a fatal SIGALRM in case the write to stderr blocks. */
+static void arm_abort_timer(void)
 {
     sigset_t set;
     sigemptyset(&set);
@@ -24,7 +24,7 @@ void crash_with(const char *format, ...)
     va_start(args, format);
     int size = vsnprintf(text, sizeof text, format, args);
     va_end(args);
-    end_within_a_second();
+    arm_abort_timer();
     ssize_t written =
         write(STDERR_FILENO, text, size < (int)sizeof text ? (size_t)size : sizeof text);
     (void)written;
@@ -33,5 +33,5 @@ void crash_with(const char *format, ...)
 
 void assert_failed(const char *condition, const char *file, int line)
 {
-    crash_with("moonkeeper: internal error: %s:%d: %s does not hold\n", file, line, condition);
+    crash_with("moonkeeper: internal error: %s:%d: assertion failed: %s\n", file, line, condition);
 }

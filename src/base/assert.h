@@ -1,9 +1,10 @@
-/* ASSERT: programmer errors only, always on, one condition each. What comes from disk, wire or Lua
- * never reaches an ASSERT: it gets an enum err. */
+/* Assertions detect programming errors and are always enabled. Use one condition per ASSERT.
+ * Invalid input from disk, the network or Lua must produce an enum err instead. */
 #ifndef MK_BASE_ASSERT_H
 #define MK_BASE_ASSERT_H
 
-/* Abort with a line on stderr. Should nobody read that, the process ends a second later. */
+/* Prints a message to stderr and aborts. If the write blocks, the process terminates after one
+ * second. */
 _Noreturn void crash_with(const char *format, ...) __attribute__((format(printf, 1, 2)));
 _Noreturn void assert_failed(const char *condition, const char *file, int line);
 

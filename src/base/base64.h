@@ -7,7 +7,8 @@
 #include "base/bytes.h"
 
 void base64_add(struct buffer *out, struct bytes data);
-/* Appended to out. False: it is none, and out is as before. */
+/* Decodes text and appends the result to out. Returns false and leaves out unchanged if the input
+ * is invalid. */
 bool base64_read(struct bytes text, struct buffer *out);
 
 #endif

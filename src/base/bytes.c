@@ -139,14 +139,14 @@ void buffer_add_format(struct buffer *b, const char *format, ...)
 {
     va_list args;
     va_start(args, format);
-    va_list again;
-    va_copy(again, args);
+    va_list args_copy;
+    va_copy(args_copy, args);
     int length = vsnprintf(NULL, 0, format, args);
     va_end(args);
     ASSERT(length >= 0);
-    char *place = (char *)buffer_reserve(b, (size_t)length + 1);
-    vsnprintf(place, (size_t)length + 1, format, again);
-    va_end(again);
+    char *dest = (char *)buffer_reserve(b, (size_t)length + 1);
+    vsnprintf(dest, (size_t)length + 1, format, args_copy);
+    va_end(args_copy);
     b->size += (size_t)length;
 }
 

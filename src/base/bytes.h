@@ -1,12 +1,12 @@
-/* Bytes and who owns them.
+/* Byte string types and their ownership.
  *
- *   struct bytes   a borrowed view: valid as long as whatever it looks at
- *   struct blob    immutable bytes shared by reference count (across threads)
- *   struct slice   a view that holds a reference to its blob: owned, cheap to copy
- *   struct buffer  a growing array, for building
+ *   struct bytes   borrowed view, valid as long as the underlying memory
+ *   struct blob    immutable bytes with a thread-safe reference count
+ *   struct slice   view that owns a reference to its blob
+ *   struct buffer  growable array
  *
- * A received frame is one blob; the log entries in it are slices of it, and so are the log cache,
- * the write to disk and what goes to a slow follower: the body of an entry is not copied again. */
+ * A received frame is a single blob. The log cache, disk writes and outgoing messages hold slices
+ * of that blob, so entry bodies are not copied. */
 #ifndef MK_BASE_BYTES_H
 #define MK_BASE_BYTES_H
 
@@ -25,9 +25,9 @@ static inline struct bytes bytes_of(const void *data, size_t size_bytes)
 }
 struct bytes bytes_of_string(const char *text);
 bool bytes_equal(struct bytes a, struct bytes b);
-/* Is it this word? */
+/* Returns true if b equals the C string text. */
 bool bytes_is(struct bytes b, const char *text);
-/* Order by unsigned bytes, then by length: <0, 0, >0. */
+/* Compares lexicographically as unsigned bytes. Returns <0, 0 or >0. */
 int bytes_compare(struct bytes a, struct bytes b);
 
 struct blob {
@@ -36,23 +36,23 @@ struct blob {
     uint8_t data[];
 };
 
-/* One reference, contents undefined. */
+/* Allocates an uninitialized blob with a reference count of 1. */
 struct blob *blob_new(size_t size_bytes);
 struct blob *blob_copy(struct bytes from);
 struct blob *blob_ref(struct blob *b);
 /* Accepts NULL. */
 void blob_unref(struct blob *b);
 
-/* Zeroed: empty, owns nothing. */
+/* A zero-initialized slice is empty and holds no reference. */
 struct slice {
     struct blob *owner;
     const uint8_t *data;
     size_t size;
 };
 
-/* A slice of b; takes a further reference. [offset, offset + size) must lie within b. */
+/* Returns a slice holding a new reference to b. [offset, offset + size) must lie within b. */
 struct slice slice_of(struct blob *b, size_t offset_bytes, size_t size_bytes);
-/* The whole of b; takes over the caller's reference. */
+/* Returns a slice of the entire blob, taking over the caller's reference. */
 struct slice slice_of_take(struct blob *b);
 struct slice slice_copy(struct bytes from);
 struct slice slice_ref(struct slice s);
@@ -63,7 +63,7 @@ static inline struct bytes slice_bytes(struct slice s)
     return (struct bytes){.data = s.data, .size = s.size};
 }
 
-/* Zeroed: empty. Owned by whoever declared it; buffer_close frees. */
+/* A zero-initialized buffer is empty. Free it with buffer_close(). */
 struct buffer {
     uint8_t *data;
     size_t size;
@@ -71,14 +71,15 @@ struct buffer {
 };
 
 void buffer_close(struct buffer *b);
-/* Room for size_bytes more, at the returned place; size is not changed. */
+/* Reserves size_bytes at the end of the buffer and returns a pointer to that space. Does not change
+ * size. */
 uint8_t *buffer_reserve(struct buffer *b, size_t size_bytes);
 void buffer_add(struct buffer *b, const void *data, size_t size_bytes);
 void buffer_add_bytes(struct buffer *b, struct bytes from);
 void buffer_add_u8(struct buffer *b, uint8_t value);
 void buffer_add_format(struct buffer *b, const char *format, ...)
     __attribute__((format(printf, 2, 3)));
-/* Drop the first size_bytes. */
+/* Removes the first size_bytes bytes. */
 void buffer_consume(struct buffer *b, size_t size_bytes);
 static inline void buffer_clear(struct buffer *b)
 {
@@ -88,7 +89,7 @@ static inline struct bytes buffer_bytes(const struct buffer *b)
 {
     return (struct bytes){.data = b->data, .size = b->size};
 }
-/* The contents terminated by a zero byte that does not count. Borrowed. */
+/* Returns the contents as a borrowed C string. The terminator is not included in size. */
 const char *buffer_text(struct buffer *b);
 
 #endif

@@ -38,7 +38,7 @@ enum err err_from_name(const char *name)
     return ERR_COUNT;
 }
 
-bool err_passes(enum err e)
+bool err_is_transient(enum err e)
 {
     return e == ERR_NO_SPACE || e == ERR_BUSY;
 }
@@ -55,7 +55,7 @@ enum err err_from_errno(int number)
         return ERR_NOT_FOUND;
     case EEXIST:
         return ERR_EXISTS;
-    case EMFILE: /* nothing is wrong with what was to be opened */
+    case EMFILE: /* Resource exhaustion is transient. */
     case ENFILE:
     case ENOMEM:
         return ERR_BUSY;
@@ -67,7 +67,7 @@ enum err err_from_errno(int number)
     }
 }
 
-enum err err_why(struct why *w, enum err e, const char *format, ...)
+enum err err_format(struct errmsg *w, enum err e, const char *format, ...)
 {
     if (w != NULL) {
         va_list args;

@@ -1,4 +1,4 @@
-/* What the program ends with. Part of the interface: scripts depend on them. */
+/* Process exit codes. These are part of the public interface. */
 #ifndef MK_BASE_EXIT_CODES_H
 #define MK_BASE_EXIT_CODES_H
 
@@ -9,9 +9,9 @@ enum exit_code {
     EXIT_NO_LEADER = 3,
     EXIT_UNREACHABLE = 4,
     EXIT_OUTCOME_UNKNOWN = 5,
-    EXIT_CONFLICT = 6, /* or fenced */
-    EXIT_LOST = 7,     /* the lock or the leadership */
-    EXIT_STORAGE = 8,  /* start: the disk failed */
+    EXIT_CONFLICT = 6, /* Version conflict or stale fencing token. */
+    EXIT_LOST = 7,     /* Lock or leadership lost. */
+    EXIT_STORAGE = 8,  /* Disk failure (start subcommand only). */
 };
 
 #endif

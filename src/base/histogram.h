@@ -1,20 +1,19 @@
-/* How long something took, counted in fixed buckets: a few additions per measurement, and
- * histograms of several nodes can be added up (Prometheus' cumulative histogram). */
+/* Latency histogram. The buckets are fixed, so Prometheus can aggregate histograms across nodes. */
 #ifndef MK_BASE_HISTOGRAM_H
 #define MK_BASE_HISTOGRAM_H
 
 #include <stdint.h>
 
 enum { HISTOGRAM_BOUNDS = 19 };
-/* Upper bounds of the buckets, inclusive, in µs: 10 µs to 10 s. Beyond is one bucket more. */
+/* Inclusive upper bounds, from 10 µs to 10 s. An extra bucket counts larger values. */
 extern const uint64_t histogram_bounds_us[HISTOGRAM_BOUNDS];
 
-/* Zeroed: empty. */
+/* A zero-initialized histogram is empty. */
 struct histogram {
-    uint64_t counts[HISTOGRAM_BOUNDS + 1]; /* each bucket by itself */
+    uint64_t counts[HISTOGRAM_BOUNDS + 1]; /* Not cumulative. */
     uint64_t sum_us;
 };
 
-void histogram_add(struct histogram *h, uint64_t took_us);
+void histogram_add(struct histogram *h, uint64_t duration_us);
 
 #endif

@@ -2,24 +2,24 @@
 
 #include <string.h>
 
-/* How many bytes from at on are ASCII. */
-static size_t ascii_size(const uint8_t *at, const uint8_t *end)
+/* Returns the length of the ASCII prefix. */
+static size_t ascii_prefix_size(const uint8_t *at, const uint8_t *end)
 {
     const uint8_t *start = at;
-    uint64_t eight[4];
-    while ((size_t)(end - at) >= sizeof eight) {
-        memcpy(eight, at, sizeof eight);
-        if (((eight[0] | eight[1] | eight[2] | eight[3]) & 0x8080808080808080u) != 0) {
+    uint64_t words[4];
+    while ((size_t)(end - at) >= sizeof words) {
+        memcpy(words, at, sizeof words);
+        if (((words[0] | words[1] | words[2] | words[3]) & 0x8080808080808080u) != 0) {
             break;
         }
-        at += sizeof eight;
+        at += sizeof words;
     }
-    while ((size_t)(end - at) >= sizeof eight[0]) {
-        memcpy(eight, at, sizeof eight[0]);
-        if ((eight[0] & 0x8080808080808080u) != 0) {
+    while ((size_t)(end - at) >= sizeof words[0]) {
+        memcpy(words, at, sizeof words[0]);
+        if ((words[0] & 0x8080808080808080u) != 0) {
             break;
         }
-        at += sizeof eight[0];
+        at += sizeof words[0];
     }
     while (at < end && *at < 0x80) {
         at++;
@@ -32,7 +32,7 @@ bool text_is_utf8(struct bytes text)
     const uint8_t *at = text.data;
     const uint8_t *end = text.data + text.size;
     while (at < end) {
-        at += ascii_size(at, end);
+        at += ascii_prefix_size(at, end);
         if (at == end) {
             return true;
         }
@@ -66,7 +66,7 @@ static void add_escaped(struct buffer *out, uint8_t c)
     }
 }
 
-/* The length of the UTF-8 sequence at text, 0 if it is none. */
+/* Returns the length of the first UTF-8 sequence, or 0 if it is invalid. */
 static size_t sequence_size(struct bytes text)
 {
     uint8_t first = text.data[0];
@@ -74,8 +74,9 @@ static size_t sequence_size(struct bytes text)
     return size <= text.size && text_is_utf8(bytes_of(text.data, size)) ? size : 0;
 }
 
-/* How many bytes at the beginning of text stand in JSON as they are. valid: all of it is UTF-8. */
-static size_t plain_size(struct bytes text, bool valid)
+/* Returns the length of the prefix that needs no escaping. valid indicates that text is known to be
+ * UTF-8. */
+static size_t unescaped_prefix_size(struct bytes text, bool valid)
 {
     size_t size = 0;
     while (size < text.size) {
@@ -93,7 +94,7 @@ void json_add_text(struct buffer *out, struct bytes text)
     bool valid = text_is_utf8(text);
     buffer_add_u8(out, '"');
     while (text.size > 0) {
-        size_t size = plain_size(text, valid);
+        size_t size = unescaped_prefix_size(text, valid);
         if (size > 0) {
             buffer_add(out, text.data, size);
         } else if (text.data[0] < 0x80) {

@@ -1,4 +1,4 @@
-/* Text: is it UTF-8, and how it stands in JSON. */
+/* UTF-8 validation and JSON string escaping. */
 #ifndef MK_BASE_JSON_TEXT_H
 #define MK_BASE_JSON_TEXT_H
 
@@ -6,10 +6,10 @@
 
 #include "base/bytes.h"
 
-/* Are the bytes valid UTF-8 (no surrogates, shortest form)? */
+/* Returns true if text is valid UTF-8. Surrogates and overlong forms are invalid. */
 bool text_is_utf8(struct bytes text);
 
-/* Append text as a JSON string. Bytes that are not UTF-8 become U+FFFD. */
+/* Appends text as a JSON string, replacing invalid UTF-8 with U+FFFD. */
 void json_add_text(struct buffer *out, struct bytes text);
 
 #endif

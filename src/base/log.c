@@ -11,7 +11,7 @@
 
 static const char *const level_names[] = {"debug", "info", "warn", "error", "off"};
 
-uint64_t log_lost(const struct log *log)
+uint64_t log_dropped_count(const struct log *log)
 {
     return log != NULL && log->lost != NULL ? log->lost(log->sink) : 0;
 }
@@ -54,7 +54,7 @@ static void add_timestamp(struct buffer *line, int64_t wall_ms, bool date)
                       (int)(wall_ms % 1000), date ? "Z" : "");
 }
 
-/* May it stand without quotes? */
+/* Returns true if text needs no quoting. */
 static bool is_bare(struct bytes text)
 {
     for (size_t i = 0; i < text.size; i++) {
@@ -88,16 +88,16 @@ static void add_value(struct buffer *line, const struct log_field *field, bool j
         buffer_add_format(line, "%" PRId64, field->i64);
         break;
     case LOG_FIELD_F64:
-        /* JSON has no word for infinity, and none for what is no number. */
+        /* JSON numbers cannot represent infinity or NaN. */
         buffer_add_format(line, json && !isfinite(field->f64) ? "\"%g\"" : "%g", field->f64);
         break;
     case LOG_FIELD_BOOL:
-        buffer_add_format(line, "%s", field->truth ? "true" : "false");
+        buffer_add_format(line, "%s", field->boolean ? "true" : "false");
         break;
     }
 }
 
-/* Scripts name fields, too: whatever they are called, a line stays one that a parser takes. */
+/* Appends a field name. The name is sanitized because it may come from a script. */
 static void add_key(struct buffer *line, const char *key, bool json)
 {
     if (json) {
@@ -139,7 +139,7 @@ static void format_logfmt(struct buffer *line, const struct log *log, enum log_l
     }
 }
 
-/* For people: as it is, unless it has what would disturb a terminal. */
+/* Appends a console message, escaping it only if it is unsafe for a terminal. */
 static void add_message(struct buffer *line, struct bytes message)
 {
     bool plain = text_is_utf8(message);
@@ -157,11 +157,11 @@ static void add_message(struct buffer *line, struct bytes message)
 static void format_console(struct buffer *line, const struct log *log, enum log_level level,
                            struct bytes message)
 {
-    static const char *const colours[] = {"\033[2m", "\033[32m", "\033[33m", "\033[31m", ""};
-    bool colour = log->format == LOG_CONSOLE_COLOUR;
+    static const char *const colors[] = {"\033[2m", "\033[32m", "\033[33m", "\033[31m", ""};
+    bool color = log->format == LOG_CONSOLE_COLOR;
     add_timestamp(line, log->wall_ms(log->clock), false);
-    buffer_add_format(line, " %s%-5s%s ", colour ? colours[level] : "", level_names[level],
-                      colour ? "\033[0m" : "");
+    buffer_add_format(line, " %s%-5s%s ", color ? colors[level] : "", level_names[level],
+                      color ? "\033[0m" : "");
     if (log->node != NULL) {
         buffer_add_format(line, "%s ", log->node);
     }

@@ -1,10 +1,10 @@
-/* Structured logging: a message and typed fields.
+/* Structured logging with typed fields.
  *
  *   log_info(log, "leader elected", log_text("leader", name), log_u64("term", term));
  *
- * A struct log is a sink with a level, a format and a few fixed fields ("node"). It is a value that
- * others borrow; a NULL log is silent. Lines are written whole, so threads may share one sink.
- * Time comes from the sink's clock, so a simulated node logs simulated time. */
+ * A struct log combines a sink, a level and a format. Logging to a NULL log does nothing. Lines are
+ * written atomically, so threads may share a sink. Timestamps come from the log's clock, which may
+ * be simulated. */
 #ifndef MK_BASE_LOG_H
 #define MK_BASE_LOG_H
 
@@ -15,7 +15,7 @@
 #include "base/bytes.h"
 
 enum log_level { LOG_LEVEL_DEBUG, LOG_LEVEL_INFO, LOG_LEVEL_WARN, LOG_LEVEL_ERROR, LOG_LEVEL_OFF };
-enum log_format { LOG_CONSOLE, LOG_CONSOLE_COLOUR, LOG_LOGFMT, LOG_JSON };
+enum log_format { LOG_CONSOLE, LOG_CONSOLE_COLOR, LOG_LOGFMT, LOG_JSON };
 
 struct log_field {
     const char *key;
@@ -25,7 +25,7 @@ struct log_field {
         uint64_t u64;
         int64_t i64;
         double f64;
-        bool truth;
+        bool boolean;
     };
 };
 
@@ -51,32 +51,32 @@ static inline struct log_field log_f64(const char *key, double value)
 }
 static inline struct log_field log_bool(const char *key, bool value)
 {
-    return (struct log_field){.key = key, .kind = LOG_FIELD_BOOL, .truth = value};
+    return (struct log_field){.key = key, .kind = LOG_FIELD_BOOL, .boolean = value};
 }
 
 struct log {
     enum log_level level;
     enum log_format format;
-    /* Wall clock in ms since 1970, for the ts field. Must be callable from any thread. */
+    /* Returns Unix time in milliseconds. Must be thread-safe. */
     int64_t (*wall_ms)(void *clock);
     void *clock;
-    /* Takes one whole line with its newline. Must be callable from any thread. */
+    /* Writes a complete line, including the newline. Must be thread-safe. */
     void (*write)(void *sink, const char *line, size_t size_bytes);
-    /* Lines that the sink had to drop so far. NULL: it never does. */
+    /* Returns the number of dropped lines. NULL if the sink never drops lines. */
     uint64_t (*lost)(void *sink);
     void *sink;
     /* Printed on every line as node=...; NULL for none. Borrowed. */
     const char *node;
 };
 
-/* 0 for a NULL log. */
-uint64_t log_lost(const struct log *log);
-/* Errors: false if there is no such level or format. */
+/* Returns the number of dropped lines, or 0 if log is NULL. */
+uint64_t log_dropped_count(const struct log *log);
+/* These return false if the name is unknown. */
 bool log_level_parse(const char *text, enum log_level *out);
 bool log_format_parse(const char *text, enum log_format *out);
 
-/* Message and fields may be any bytes: the line is valid UTF-8, and JSON or logfmt, all the same.
- * What is not UTF-8 becomes U+FFFD, control characters are escaped. */
+/* Writes a log line. The message and fields may contain arbitrary bytes: control characters are
+ * escaped and invalid UTF-8 is replaced with U+FFFD. */
 void log_write(const struct log *log, enum log_level level, struct bytes message,
                const struct log_field *fields, size_t fields_count);
 

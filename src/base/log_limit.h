@@ -1,4 +1,4 @@
-/* Says when a line may be logged again, so that hostile or broken peers cannot fill a disk. */
+/* Log rate limiter. Prevents malicious or faulty peers from filling the disk. */
 #ifndef MK_BASE_LOG_LIMIT_H
 #define MK_BASE_LOG_LIMIT_H
 
@@ -7,11 +7,11 @@
 
 enum { LOG_LIMIT_US = 10000000 };
 
-/* Zeroed: allows the next one. */
+/* A zero-initialized limiter allows the next line. */
 struct log_limit {
     uint64_t until_us;
-    uint64_t suppressed; /* since the last line; for the caller to mention in the next */
-    uint64_t mentioned;  /* how many the line that is allowed now stands for */
+    uint64_t suppressed;      /* Lines suppressed since the last allowed line. */
+    uint64_t last_suppressed; /* Suppressed count to report in the current line. */
 };
 
 static inline bool log_limit_allows(struct log_limit *q, uint64_t now_us)
@@ -20,7 +20,7 @@ static inline bool log_limit_allows(struct log_limit *q, uint64_t now_us)
         q->suppressed++;
         return false;
     }
-    q->mentioned = q->suppressed;
+    q->last_suppressed = q->suppressed;
     q->suppressed = 0;
     q->until_us = now_us + LOG_LIMIT_US;
     return true;

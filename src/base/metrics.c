@@ -3,10 +3,10 @@
 #include <inttypes.h>
 #include <math.h>
 
-/* Whole numbers up to here are exact in a double. */
-static const double WHOLE_MAX = 9007199254740992.0;
+/* A double represents all integers up to this value exactly. */
+static const double EXACT_INTEGER_MAX = 9007199254740992.0;
 
-/* Text inside a line: the format knows three escapes, the last only between quotes. */
+/* Appends text, escaping newlines, backslashes and, if quoted is set, double quotes. */
 static void add_escaped(struct buffer *out, const char *text, bool quoted)
 {
     for (const char *c = text; *c != 0; c++) {
@@ -23,17 +23,17 @@ static void add_escaped(struct buffer *out, const char *text, bool quoted)
 static void add_labels(struct buffer *out, const struct metrics_label *labels, uint32_t count,
                        const char *le)
 {
-    const char *before = "{";
-    for (uint32_t i = 0; i < count; i++, before = ",") {
-        buffer_add_format(out, "%s%s=\"", before, labels[i].name);
+    const char *separator = "{";
+    for (uint32_t i = 0; i < count; i++, separator = ",") {
+        buffer_add_format(out, "%s%s=\"", separator, labels[i].name);
         add_escaped(out, labels[i].value, true);
         buffer_add_u8(out, '"');
     }
     if (le != NULL) {
-        buffer_add_format(out, "%sle=\"%s\"", before, le);
-        before = ",";
+        buffer_add_format(out, "%sle=\"%s\"", separator, le);
+        separator = ",";
     }
-    if (before[0] == ',') {
+    if (separator[0] == ',') {
         buffer_add_u8(out, '}');
     }
 }
@@ -44,7 +44,7 @@ static void add_number(struct buffer *out, double value)
         buffer_add_format(out, " NaN\n");
     } else if (isinf(value)) {
         buffer_add_format(out, " %sInf\n", value > 0 ? "+" : "-");
-    } else if (fabs(value) <= WHOLE_MAX && (double)(int64_t)value == value) {
+    } else if (fabs(value) <= EXACT_INTEGER_MAX && (double)(int64_t)value == value) {
         buffer_add_format(out, " %.0f\n", value);
     } else {
         buffer_add_format(out, " %.9g\n", value);
@@ -69,32 +69,32 @@ void metrics_sample(struct metrics *m, const struct metrics_label *labels, uint3
 }
 
 static void add_bucket(struct metrics *m, const struct metrics_label *labels, uint32_t labels_count,
-                       const char *le, uint64_t below)
+                       const char *le, uint64_t cumulative)
 {
     buffer_add_format(&m->out, "%s%s_bucket", m->prefix, m->family);
     add_labels(&m->out, labels, labels_count, le);
-    buffer_add_format(&m->out, " %" PRIu64 "\n", below);
+    buffer_add_format(&m->out, " %" PRIu64 "\n", cumulative);
 }
 
 void metrics_buckets(struct metrics *m, const struct metrics_label *labels, uint32_t labels_count,
                      const struct metrics_buckets *b)
 {
-    uint64_t below = 0;
+    uint64_t cumulative = 0;
     for (uint32_t i = 0; i < b->bounds_count; i++) {
         struct buffer le = {0};
         buffer_add_format(&le, "%.9g", b->bounds[i]);
-        below += b->counts[i];
-        add_bucket(m, labels, labels_count, buffer_text(&le), below);
+        cumulative += b->counts[i];
+        add_bucket(m, labels, labels_count, buffer_text(&le), cumulative);
         buffer_close(&le);
     }
-    below += b->counts[b->bounds_count];
-    add_bucket(m, labels, labels_count, "+Inf", below);
+    cumulative += b->counts[b->bounds_count];
+    add_bucket(m, labels, labels_count, "+Inf", cumulative);
     buffer_add_format(&m->out, "%s%s_sum", m->prefix, m->family);
     add_labels(&m->out, labels, labels_count, NULL);
     add_number(&m->out, b->sum);
     buffer_add_format(&m->out, "%s%s_count", m->prefix, m->family);
     add_labels(&m->out, labels, labels_count, NULL);
-    buffer_add_format(&m->out, " %" PRIu64 "\n", below);
+    buffer_add_format(&m->out, " %" PRIu64 "\n", cumulative);
 }
 
 void metrics_histogram(struct metrics *m, const struct metrics_label *labels, uint32_t labels_count,

@@ -1,13 +1,12 @@
-/* Writing a page of metrics: Prometheus' text exposition format, version 0.0.4.
+/* Writer for the Prometheus text exposition format, version 0.0.4.
  *
- *     metrics_value(&m, "raft_term", METRICS_GAUGE, "Current term.", 7);
+ *   metrics_value(&m, "raft_term", METRICS_GAUGE, "Current term.", 7);
  *
- *     metrics_family(&m, "peer_rtt_seconds", METRICS_GAUGE, "Round trip to a peer.");
- *     for each peer:
- *         metrics_sample(&m, (struct metrics_label[]){{"peer", name}}, 1, seconds);
+ *   metrics_family(&m, "peer_rtt_seconds", METRICS_GAUGE, "Peer round-trip time.");
+ *   metrics_sample(&m, (struct metrics_label[]){{"peer", name}}, 1, seconds);
  *
- * The samples of a family stand together; a family without samples may be left out or not. Names
- * are the caller's to keep to [a-zA-Z_][a-zA-Z0-9_]*; help and label values may be any text. */
+ * The samples of a family must be written consecutively. Empty families are allowed. Names must
+ * match [a-zA-Z_][a-zA-Z0-9_]*; help text and label values are escaped. */
 #ifndef MK_BASE_METRICS_H
 #define MK_BASE_METRICS_H
 
@@ -18,11 +17,11 @@
 
 enum metrics_kind { METRICS_COUNTER, METRICS_GAUGE, METRICS_HISTOGRAM };
 
-/* Borrowed: both strings outlive the page's writing. */
+/* Both strings are borrowed and must outlive the writer. */
 struct metrics {
     struct buffer out;
-    const char *prefix; /* before every name: "moonkeeper_" */
-    const char *family; /* the one whose samples come next */
+    const char *prefix; /* Name prefix, such as "moonkeeper_". */
+    const char *family; /* Name of the current family. */
 };
 
 struct metrics_label {
@@ -30,24 +29,24 @@ struct metrics_label {
     const char *value;
 };
 
-/* Begin a family. */
+/* Starts a metric family. */
 void metrics_family(struct metrics *m, const char *name, enum metrics_kind kind, const char *help);
-/* One number of the family. */
+/* Writes a sample of the current family. */
 void metrics_sample(struct metrics *m, const struct metrics_label *labels, uint32_t labels_count,
                     double value);
-/* One histogram of the family, in seconds: its buckets, sum and count. */
+/* Writes the buckets, sum and count of a histogram, in seconds. */
 void metrics_histogram(struct metrics *m, const struct metrics_label *labels, uint32_t labels_count,
                        const struct histogram *h);
-/* The same in buckets of any kind. */
+/* Histogram with custom buckets. */
 struct metrics_buckets {
-    const double *bounds;   /* upper ones, inclusive, ascending */
-    const uint64_t *counts; /* each bucket by itself; one more than bounds: beyond the last */
+    const double *bounds;   /* Inclusive upper bounds in ascending order. */
+    const uint64_t *counts; /* Non-cumulative counts, followed by the overflow count. */
     uint32_t bounds_count;
     double sum;
 };
 void metrics_buckets(struct metrics *m, const struct metrics_label *labels, uint32_t labels_count,
                      const struct metrics_buckets *b);
-/* A family of one number without labels. */
+/* Writes a family with a single unlabeled sample. */
 void metrics_value(struct metrics *m, const char *name, enum metrics_kind kind, const char *help,
                    double value);
 

@@ -14,12 +14,12 @@ static unsigned min_of(unsigned a, unsigned b)
     return a < b ? a : b;
 }
 
-static bool same_letter(char a, char b)
+static bool chars_equal_nocase(char a, char b)
 {
     return tolower((unsigned char)a) == tolower((unsigned char)b);
 }
 
-/* Optimal string alignment: Levenshtein with swaps, three rows at a time. */
+/* Computes the optimal string alignment distance, keeping only three matrix rows. */
 unsigned nearest_distance(const char *a, const char *b)
 {
     unsigned rows[3][WORD_MAX + 1];
@@ -29,21 +29,22 @@ unsigned nearest_distance(const char *a, const char *b)
     }
     for (size_t i = 1; i <= a_size; i++) {
         unsigned *row = rows[i % 3];
-        const unsigned *above = rows[(i + 2) % 3], *above_that = rows[(i + 1) % 3];
+        const unsigned *prev = rows[(i + 2) % 3], *prev2 = rows[(i + 1) % 3];
         row[0] = (unsigned)i;
         for (size_t j = 1; j <= b_size; j++) {
-            unsigned replace = above[j - 1] + !same_letter(a[i - 1], b[j - 1]);
-            row[j] = min_of(replace, min_of(above[j], row[j - 1]) + 1);
-            if (i > 1 && j > 1 && same_letter(a[i - 1], b[j - 2]) &&
-                same_letter(a[i - 2], b[j - 1])) {
-                row[j] = min_of(row[j], above_that[j - 2] + 1);
+            unsigned replace = prev[j - 1] + !chars_equal_nocase(a[i - 1], b[j - 1]);
+            row[j] = min_of(replace, min_of(prev[j], row[j - 1]) + 1);
+            if (i > 1 && j > 1 && chars_equal_nocase(a[i - 1], b[j - 2]) &&
+                chars_equal_nocase(a[i - 2], b[j - 1])) {
+                row[j] = min_of(row[j], prev2[j - 2] + 1);
             }
         }
     }
     return rows[a_size % 3][b_size];
 }
 
-static const char *only_completion(const char *word, const char *const *names, size_t names_count)
+static const char *find_unique_prefix_match(const char *word, const char *const *names,
+                                            size_t names_count)
 {
     const char *found = NULL;
     for (size_t i = 0; i < names_count; i++) {
@@ -72,9 +73,9 @@ const char *nearest_name(const char *word, const char *const *names, size_t name
             return names[i];
         }
         if (distance <= allowed) {
-            allowed = distance - 1; /* the first of equals stays */
+            allowed = distance - 1; /* The first match wins ties. */
             best = names[i];
         }
     }
-    return best != NULL ? best : only_completion(word, names, names_count);
+    return best != NULL ? best : find_unique_prefix_match(word, names, names_count);
 }

@@ -1,15 +1,15 @@
-/* "Did you mean ...?": the name that a mistyped word is closest to. */
+/* Spelling suggestions for "did you mean" hints. */
 #ifndef MK_BASE_NEAREST_H
 #define MK_BASE_NEAREST_H
 
 #include <stddef.h>
 
-/* Edits (insert, delete, replace, swap two neighbours) that turn a into b. Only the first 63 bytes
- * of each count. Case does not. */
+/* Returns the case-insensitive edit distance, counting a transposition as one edit. Compares only
+ * the first 63 bytes. */
 unsigned nearest_distance(const char *a, const char *b);
 
-/* The name that word is probably meant to be: at most a third of its letters wrong (one in short
- * words), or the only one that word is the beginning of. NULL if there is none. */
+/* Returns the closest name within an edit distance of one third of the word's length (1 for short
+ * words). Falls back to a unique prefix match, or NULL. */
 const char *nearest_name(const char *word, const char *const *names, size_t names_count);
 
 #endif

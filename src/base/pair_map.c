@@ -4,20 +4,20 @@
 
 #include "base/alloc.h"
 
-/* Keys that follow each other, as indexes do, are neighbours: what is asked for next is at hand. */
-enum { NEIGHBOURS = 8 };
+/* Consecutive keys map to adjacent slots for cache locality. */
+enum { GROUP_SIZE = 8 };
 
-static size_t place(const struct pair_map *m, struct pair_key key)
+static size_t home_slot(const struct pair_map *m, struct pair_key key)
 {
-    uint64_t h = key.a / NEIGHBOURS * UINT64_C(0x9e3779b97f4a7c15);
+    uint64_t h = key.a / GROUP_SIZE * UINT64_C(0x9e3779b97f4a7c15);
     h = (h ^ (h >> 31) ^ key.b) * UINT64_C(0xbf58476d1ce4e5b9);
-    return (size_t)((h ^ (h >> 32)) * NEIGHBOURS + key.a % NEIGHBOURS) & (m->capacity - 1);
+    return (size_t)((h ^ (h >> 32)) * GROUP_SIZE + key.a % GROUP_SIZE) & (m->capacity - 1);
 }
 
-/* The slot that holds key, or the free one where it belongs. */
-static struct pair_map_slot *find(const struct pair_map *m, struct pair_key key)
+/* Returns the slot containing key, or the free slot to insert it into. */
+static struct pair_map_slot *find_slot(const struct pair_map *m, struct pair_key key)
 {
-    size_t i = place(m, key);
+    size_t i = home_slot(m, key);
     while (m->slots[i].used && (m->slots[i].key.a != key.a || m->slots[i].key.b != key.b)) {
         i = (i + 1) & (m->capacity - 1);
     }
@@ -31,7 +31,7 @@ static void grow(struct pair_map *m)
     m->slots = alloc_zeroed(m->capacity, sizeof *m->slots);
     for (size_t i = 0; i < old.capacity; i++) {
         if (old.slots[i].used) {
-            *find(m, old.slots[i].key) = old.slots[i];
+            *find_slot(m, old.slots[i].key) = old.slots[i];
         }
     }
     free(old.slots);
@@ -48,7 +48,7 @@ uint64_t *pair_map_get(const struct pair_map *m, struct pair_key key)
     if (m->count == 0) {
         return NULL;
     }
-    struct pair_map_slot *slot = find(m, key);
+    struct pair_map_slot *slot = find_slot(m, key);
     return slot->used ? &slot->value : NULL;
 }
 
@@ -57,7 +57,7 @@ uint64_t pair_map_put(struct pair_map *m, struct pair_key key, uint64_t value)
     if (m->count * 2 >= m->capacity) {
         grow(m);
     }
-    struct pair_map_slot *slot = find(m, key);
+    struct pair_map_slot *slot = find_slot(m, key);
     if (!slot->used) {
         *slot = (struct pair_map_slot){.key = key, .value = value, .used = true};
         m->count++;

@@ -1,6 +1,5 @@
-/* A hash table from a pair of 64-bit numbers to a 64-bit number: what the checker remembers of a
- * whole run. One block of memory, no allocation per entry, nothing is ever removed.
- * In place; zeroed is empty. */
+/* Insert-only, open-addressing hash table that maps pairs of 64-bit integers to 64-bit values. A
+ * zero-initialized map is empty. */
 #ifndef MK_BASE_PAIR_MAP_H
 #define MK_BASE_PAIR_MAP_H
 
@@ -26,9 +25,9 @@ struct pair_map {
 };
 
 void pair_map_close(struct pair_map *m);
-/* NULL if there is none. Valid until the next pair_map_put. */
+/* Returns a pointer to the value, or NULL. The pointer is valid until the next pair_map_put(). */
 uint64_t *pair_map_get(const struct pair_map *m, struct pair_key key);
-/* The value kept under key: value itself if there was none before. */
+/* Inserts value if key is absent. Returns the stored value. */
 uint64_t pair_map_put(struct pair_map *m, struct pair_key key, uint64_t value);
 
 #endif

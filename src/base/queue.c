@@ -9,7 +9,7 @@ void queue_init(struct queue *q, size_t limit, void (*wake)(void *ctx), void *wa
 {
     *q = (struct queue){.limit = limit, .wake = wake, .wake_ctx = wake_ctx};
     pthread_mutex_init(&q->lock, NULL);
-    pthread_cond_init(&q->filled, NULL);
+    pthread_cond_init(&q->not_empty, NULL);
     q->capacity = 16;
     q->ring = alloc_zeroed(q->capacity, sizeof *q->ring);
 }
@@ -21,7 +21,7 @@ void queue_close(struct queue *q)
     }
     ASSERT(q->count == 0);
     pthread_mutex_destroy(&q->lock);
-    pthread_cond_destroy(&q->filled);
+    pthread_cond_destroy(&q->not_empty);
     free(q->ring);
     q->ring = NULL;
 }
@@ -55,15 +55,15 @@ bool queue_push(struct queue *q, void *item)
     if (!accepted || !was_empty) {
         return accepted;
     }
-    /* Not under the lock: who wakes up on this processor would only go to sleep again for it. */
-    pthread_cond_signal(&q->filled);
+    /* Signal after unlocking so that the consumer does not immediately block on the mutex. */
+    pthread_cond_signal(&q->not_empty);
     if (q->wake != NULL) {
         q->wake(q->wake_ctx);
     }
     return true;
 }
 
-static void *take(struct queue *q)
+static void *pop_locked(struct queue *q)
 {
     if (q->count == 0) {
         return NULL;
@@ -77,7 +77,7 @@ static void *take(struct queue *q)
 void *queue_pop(struct queue *q)
 {
     pthread_mutex_lock(&q->lock);
-    void *item = take(q);
+    void *item = pop_locked(q);
     pthread_mutex_unlock(&q->lock);
     return item;
 }
@@ -86,18 +86,18 @@ void *queue_wait(struct queue *q)
 {
     pthread_mutex_lock(&q->lock);
     while (q->count == 0 && !q->closed) {
-        pthread_cond_wait(&q->filled, &q->lock);
+        pthread_cond_wait(&q->not_empty, &q->lock);
     }
-    void *item = take(q);
+    void *item = pop_locked(q);
     pthread_mutex_unlock(&q->lock);
     return item;
 }
 
-void queue_end(struct queue *q)
+void queue_shutdown(struct queue *q)
 {
     pthread_mutex_lock(&q->lock);
     q->closed = true;
-    pthread_cond_broadcast(&q->filled);
+    pthread_cond_broadcast(&q->not_empty);
     pthread_mutex_unlock(&q->lock);
 }
 

@@ -2,12 +2,12 @@
 
 #include <string.h>
 
-static const char plain[] = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789"
-                            "_-+./:,@%=";
+static const char safe_chars[] = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789"
+                                 "_-+./:,@%=";
 
 void shell_word_add(struct buffer *out, const char *text)
 {
-    if (text[0] != 0 && text[strspn(text, plain)] == 0) {
+    if (text[0] != 0 && text[strspn(text, safe_chars)] == 0) {
         buffer_add_format(out, "%s", text);
         return;
     }

@@ -1,4 +1,4 @@
-/* Copying text into a field of fixed size, where snprintf("%s") would cost twenty times as much. */
+/* Bounded string copy, about 20 times faster than snprintf("%s"). */
 #ifndef MK_BASE_TEXT_H
 #define MK_BASE_TEXT_H
 
@@ -6,7 +6,8 @@
 
 #include "base/assert.h"
 
-/* What of text fits into capacity bytes (> 0), which do not overlap it, and always a final zero. */
+/* Copies text to out, truncating if necessary. The result is always NUL-terminated. The buffers
+ * must not overlap. */
 static inline void text_copy(char *out, size_t capacity, const char *text)
 {
     ASSERT(capacity > 0);

@@ -2,9 +2,9 @@
 
 #include "base/assert.h"
 
-static struct wheel_slot *slot_at(struct wheel *w, uint64_t turn)
+static struct wheel_slot *slot_at(struct wheel *w, uint64_t tick)
 {
-    return &w->slots[turn % WHEEL_SLOTS];
+    return &w->slots[tick % WHEEL_SLOTS];
 }
 
 void wheel_init(struct wheel *w, uint64_t now_us)
@@ -13,18 +13,18 @@ void wheel_init(struct wheel *w, uint64_t now_us)
         LIST_INIT(&w->slots[i]);
     }
     LIST_INIT(&w->due);
-    w->turned = now_us / WHEEL_SLOT_US;
+    w->next_tick = now_us / WHEEL_SLOT_US;
     w->count = 0;
 }
 
 void wheel_set(struct wheel *w, struct wheel_timer *t, uint64_t due_us)
 {
     ASSERT(!t->set);
-    uint64_t turn = due_us / WHEEL_SLOT_US;
+    uint64_t tick = due_us / WHEEL_SLOT_US;
     t->due_us = due_us;
     t->set = true;
     w->count++;
-    LIST_INSERT_HEAD(slot_at(w, turn > w->turned ? turn : w->turned), t, link);
+    LIST_INSERT_HEAD(slot_at(w, tick > w->next_tick ? tick : w->next_tick), t, link);
 }
 
 void wheel_clear(struct wheel *w, struct wheel_timer *t)
@@ -36,8 +36,9 @@ void wheel_clear(struct wheel *w, struct wheel_timer *t)
     }
 }
 
-/* Those of a slot that stay are for a later turn of the wheel. */
-static void look_at(struct wheel *w, struct wheel_slot *slot, uint64_t now_us)
+/* Moves a slot's expired timers to the due list. The remaining timers belong to a later
+ * revolution. */
+static void collect_expired(struct wheel *w, struct wheel_slot *slot, uint64_t now_us)
 {
     struct wheel_timer *next;
     for (struct wheel_timer *t = LIST_FIRST(slot); t != NULL; t = next) {
@@ -49,15 +50,15 @@ static void look_at(struct wheel *w, struct wheel_slot *slot, uint64_t now_us)
     }
 }
 
-struct wheel_timer *wheel_take(struct wheel *w, uint64_t now_us)
+struct wheel_timer *wheel_pop_expired(struct wheel *w, uint64_t now_us)
 {
-    uint64_t turn = now_us / WHEEL_SLOT_US;
-    if (turn > w->turned + WHEEL_SLOTS) { /* once around is all of it */
-        w->turned = turn - WHEEL_SLOTS;
+    uint64_t tick = now_us / WHEEL_SLOT_US;
+    if (tick > w->next_tick + WHEEL_SLOTS) { /* One revolution covers every slot. */
+        w->next_tick = tick - WHEEL_SLOTS;
     }
-    while (LIST_EMPTY(&w->due) && w->turned < turn) {
-        look_at(w, slot_at(w, w->turned), now_us);
-        w->turned++;
+    while (LIST_EMPTY(&w->due) && w->next_tick < tick) {
+        collect_expired(w, slot_at(w, w->next_tick), now_us);
+        w->next_tick++;
     }
     struct wheel_timer *t = LIST_FIRST(&w->due);
     if (t != NULL) {
@@ -71,5 +72,5 @@ uint64_t wheel_deadline(const struct wheel *w)
     if (w->count == 0) {
         return UINT64_MAX;
     }
-    return LIST_EMPTY(&w->due) ? (w->turned + 1) * WHEEL_SLOT_US : 0;
+    return LIST_EMPTY(&w->due) ? (w->next_tick + 1) * WHEEL_SLOT_US : 0;
 }

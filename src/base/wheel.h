@@ -1,11 +1,11 @@
-/* A timer wheel: very many deadlines, most of which are called off before they come. Setting and
- * calling off cost the same however many there are; looking costs what has come due.
+/* Timer wheel for large numbers of timers that are usually canceled before they expire. Setting and
+ * canceling a timer take constant time.
  *
- * A struct wheel_timer is a part of what waits; zeroed, it is not set. Times are in microseconds on
- * a clock that never goes back. A deadline is reported after it, by WHEEL_SLOT_US at most. One that
- * lies further ahead than the wheel reaches (8 s) is looked at once in each turn of the wheel.
+ * Embed a struct wheel_timer in the waiting object; a zeroed timer is inactive. Times are monotonic
+ * microseconds. A timer fires at most WHEEL_SLOT_US late. Timers beyond the wheel's range (8 s) are
+ * rechecked on each revolution.
  *
- * Varghese and Lauck, "Hashed and Hierarchical Timing Wheels", scheme 6. */
+ * See Varghese and Lauck, "Hashed and Hierarchical Timing Wheels", scheme 6. */
 #ifndef MK_BASE_WHEEL_H
 #define MK_BASE_WHEEL_H
 
@@ -24,19 +24,19 @@ struct wheel_timer {
 
 struct wheel {
     LIST_HEAD(wheel_slot, wheel_timer) slots[WHEEL_SLOTS];
-    struct wheel_slot due; /* come due, not taken yet */
-    uint64_t turned;       /* all slots before this one, counted since time 0, were looked at */
+    struct wheel_slot due; /* Expired timers that have not been popped yet. */
+    uint64_t next_tick;    /* Absolute number of the next slot to scan. */
     uint32_t count;
 };
 
 void wheel_init(struct wheel *w, uint64_t now_us);
-/* The timer must not be set. */
+/* Starts a timer, which must be inactive. */
 void wheel_set(struct wheel *w, struct wheel_timer *t, uint64_t due_us);
-/* To no effect if it is not set. */
+/* Cancels a timer. Does nothing if the timer is inactive. */
 void wheel_clear(struct wheel *w, struct wheel_timer *t);
-/* Takes out one that is due; NULL if none is. */
-struct wheel_timer *wheel_take(struct wheel *w, uint64_t now_us);
-/* When to look next; UINT64_MAX while no timer is set. */
+/* Removes and returns an expired timer, or NULL. */
+struct wheel_timer *wheel_pop_expired(struct wheel *w, uint64_t now_us);
+/* Returns the next time to poll the wheel, or UINT64_MAX if it is empty. */
 uint64_t wheel_deadline(const struct wheel *w);
 
 #endif

@@ -1,7 +1,7 @@
 #include "calendar/civil.h"
 
-/* The calendar repeats after 400 years. Years are counted from 1 March here, so that the day of a
- * leap year comes last in them. */
+/* The calendar repeats every 400 years. Years start on March 1 here, so that the leap day comes
+ * last. */
 enum {
     ERA_YEARS = 400,
     ERA_DAYS = 146097,
@@ -19,8 +19,8 @@ unsigned civil_month_days(int64_t year, unsigned month)
     return days[month - 1] + (month == 2 && civil_is_leap(year) ? 1u : 0u);
 }
 
-/* Days from 1 March to the first of a month; 0 is March. Five months have 153 days, again and
- * again. */
+/* Returns the days from March 1 to the start of a month (0 is March). Month lengths repeat every
+ * five months, or 153 days. */
 static int64_t days_before_month(int64_t month)
 {
     return (153 * month + 2) / 5;
@@ -36,12 +36,12 @@ int64_t civil_days(int64_t year, unsigned month, int64_t day)
            days_before_month(m) + day - 1;
 }
 
-struct civil_date civil_date_of(int64_t days)
+struct civil_date civil_from_days(int64_t days)
 {
     int64_t since = days - DAYS_0000_03_01;
     int64_t era = civil_floor_div(since, ERA_DAYS);
     int64_t d = since - era * ERA_DAYS;
-    /* Take the days of leap years out (one in 1460, not in 36524, the last of the era). */
+    /* Subtract leap days using the 4-, 100- and 400-year rules. */
     int64_t y = (d - d / 1460 + d / 36524 - d / (ERA_DAYS - 1)) / 365;
     int64_t in_year = d - (y * 365 + y / 4 - y / 100);
     int64_t m = (5 * in_year + 2) / 153;

@@ -3,14 +3,14 @@
 #include "base/assert.h"
 #include "calendar/civil.h"
 
-/* "Local" below: what clocks show, as seconds since 1970-01-01 00:00 on them. */
+/* Local times are wall clock seconds since 1970-01-01 00:00 in the zone. */
 
 enum {
     MINUTE_S = 60,
     HOURS_PER_DAY = 24,
     MINUTES_PER_HOUR = 60,
-    /* No two offsets of clocks are further apart. */
-    OFFSETS_APART_S = 2 * SECONDS_PER_DAY + 4 * 3600,
+    /* Maximum difference between two UTC offsets. */
+    OFFSET_RANGE_S = 2 * SECONDS_PER_DAY + 4 * 3600,
     YEARS_MAX = 9999,
     ALL_HOURS = (1 << 24) - 1,
 };
@@ -18,46 +18,46 @@ enum {
 
 /* ---- local times that match ------------------------------------------------------------------ */
 
-static bool is_in(uint64_t set, int64_t value)
+static bool has_bit(uint64_t set, int64_t value)
 {
     return (set >> value & 1) != 0;
 }
 
-/* The lowest member that is not below from; -1 if there is none. */
-static int64_t next_in(uint64_t set, int64_t from)
+/* Returns the lowest set bit at or above from, or -1. */
+static int64_t next_set_bit(uint64_t set, int64_t from)
 {
     uint64_t rest = from < 64 ? set >> from << from : 0;
     return rest != 0 ? (int64_t)__builtin_ctzll(rest) : -1;
 }
 
-/* The first time of day, in minutes, that is not before from; -1 if there is none. */
+/* Returns the first matching minute of the day at or after from, or -1. */
 static int64_t next_time_of_day(const struct cron *c, int64_t from)
 {
-    int64_t hour = next_in(c->hours, from / MINUTES_PER_HOUR);
+    int64_t hour = next_set_bit(c->hours, from / MINUTES_PER_HOUR);
     if (hour == from / MINUTES_PER_HOUR) {
-        int64_t minute = next_in(c->minutes, from % MINUTES_PER_HOUR);
+        int64_t minute = next_set_bit(c->minutes, from % MINUTES_PER_HOUR);
         if (minute >= 0) {
             return hour * MINUTES_PER_HOUR + minute;
         }
-        hour = next_in(c->hours, hour + 1);
+        hour = next_set_bit(c->hours, hour + 1);
     }
-    return hour >= 0 ? hour * MINUTES_PER_HOUR + next_in(c->minutes, 0) : -1;
+    return hour >= 0 ? hour * MINUTES_PER_HOUR + next_set_bit(c->minutes, 0) : -1;
 }
 
 static bool day_matches(const struct cron *c, int64_t days, unsigned day)
 {
-    bool by_date = is_in(c->days, day);
-    bool by_weekday = is_in(c->weekdays, civil_weekday(days));
+    bool by_date = has_bit(c->days, day);
+    bool by_weekday = has_bit(c->weekdays, civil_weekday(days));
     return c->either_day ? by_date || by_weekday : by_date && by_weekday;
 }
 
-/* The first day, from this one on, that matches; NEVER: none before the year 10000. */
+/* Returns the first matching day at or after days, or NEVER. */
 static int64_t next_day(const struct cron *c, int64_t days)
 {
-    struct civil_date date = civil_date_of(days);
+    struct civil_date date = civil_from_days(days);
     while (date.year <= YEARS_MAX) {
         unsigned last = civil_month_days(date.year, date.month);
-        for (; is_in(c->months, date.month) && date.day <= last; date.day++, days++) {
+        for (; has_bit(c->months, date.month) && date.day <= last; date.day++, days++) {
             if (day_matches(c, days, date.day)) {
                 return days;
             }
@@ -70,7 +70,7 @@ static int64_t next_day(const struct cron *c, int64_t days)
     return NEVER;
 }
 
-/* The first local time, from this one on, that matches. */
+/* Returns the first matching local time at or after from_s. */
 static int64_t next_local(const struct cron *c, int64_t from_s)
 {
     int64_t minutes = -civil_floor_div(-from_s, MINUTE_S);
@@ -87,33 +87,33 @@ static int64_t next_local(const struct cron *c, int64_t from_s)
     return day == NEVER ? NEVER : day * SECONDS_PER_DAY + next_time_of_day(c, 0) * MINUTE_S;
 }
 
-/* ---- and when clocks show them --------------------------------------------------------------- */
+/* ---- conversion to UTC ----------------------------------------------------------------------- */
 
-static int64_t later(int64_t a, int64_t b)
+static int64_t max_time(int64_t a, int64_t b)
 {
     return a > b ? a : b;
 }
 
-/* The latest time that clocks have shown up to and including this moment. */
-static int64_t latest_shown(const struct time_zone *zone, int64_t at_s)
+/* Returns the highest local time reached by at_s. */
+static int64_t max_local_time(const struct time_zone *zone, int64_t at_s)
 {
     struct time_zone_span span = time_zone_span(zone, at_s);
     int64_t latest = at_s + span.offset_s;
-    while (span.from_s != INT64_MIN && span.from_s > at_s - OFFSETS_APART_S) {
+    while (span.from_s != INT64_MIN && span.from_s > at_s - OFFSET_RANGE_S) {
         int64_t change_s = span.from_s;
         span = time_zone_span(zone, change_s - 1);
-        latest = later(latest, change_s - 1 + span.offset_s);
+        latest = max_time(latest, change_s - 1 + span.offset_s);
     }
     return latest;
 }
 
-/* The first moment after after_s at which clocks show local_s or more. */
-static int64_t first_shown(const struct time_zone *zone, int64_t after_s, int64_t local_s)
+/* Returns the first UTC time after after_s whose local time is at least local_s. */
+static int64_t local_to_utc_after(const struct time_zone *zone, int64_t after_s, int64_t local_s)
 {
-    int64_t at_s = later(after_s + 1, local_s - OFFSETS_APART_S);
+    int64_t at_s = max_time(after_s + 1, local_s - OFFSET_RANGE_S);
     for (;;) {
         struct time_zone_span span = time_zone_span(zone, at_s);
-        int64_t moment = later(local_s - span.offset_s, at_s);
+        int64_t moment = max_time(local_s - span.offset_s, at_s);
         if (moment < span.to_s) {
             return moment;
         }
@@ -121,15 +121,15 @@ static int64_t first_shown(const struct time_zone *zone, int64_t after_s, int64_
     }
 }
 
-/* Once for each time named. */
-static int64_t next_named(const struct cron *c, const struct time_zone *zone, int64_t after_s)
+/* Finds the next run, firing once per matching local time. */
+static int64_t next_fixed_run(const struct cron *c, const struct time_zone *zone, int64_t after_s)
 {
-    int64_t local_s = next_local(c, latest_shown(zone, after_s) + 1);
-    return local_s == NEVER ? NEVER : first_shown(zone, after_s, local_s);
+    int64_t local_s = next_local(c, max_local_time(zone, after_s) + 1);
+    return local_s == NEVER ? NEVER : local_to_utc_after(zone, after_s, local_s);
 }
 
-/* Whenever clocks show a time that matches. */
-static int64_t next_shown(const struct cron *c, const struct time_zone *zone, int64_t after_s)
+/* Finds the next run, firing at every occurrence of a matching local time. */
+static int64_t next_hourly_run(const struct cron *c, const struct time_zone *zone, int64_t after_s)
 {
     int64_t at_s = after_s + 1;
     for (;;) {
@@ -138,7 +138,7 @@ static int64_t next_shown(const struct cron *c, const struct time_zone *zone, in
         if (local_s == NEVER || local_s - span.offset_s < span.to_s) {
             return local_s == NEVER ? NEVER : local_s - span.offset_s;
         }
-        at_s = later(span.to_s, local_s - OFFSETS_APART_S);
+        at_s = max_time(span.to_s, local_s - OFFSET_RANGE_S);
     }
 }
 
@@ -148,8 +148,8 @@ bool cron_next(const struct cron *cron, const struct time_zone *zone, int64_t af
     ASSERT(after_ms >= CRON_TIME_MIN_MS);
     ASSERT(after_ms <= CRON_TIME_MAX_MS);
     int64_t after_s = civil_floor_div(after_ms, 1000);
-    int64_t next_s = cron->hours == ALL_HOURS ? next_shown(cron, zone, after_s)
-                                              : next_named(cron, zone, after_s);
+    int64_t next_s = cron->hours == ALL_HOURS ? next_hourly_run(cron, zone, after_s)
+                                              : next_fixed_run(cron, zone, after_s);
     if (next_s == NEVER) {
         return false;
     }

@@ -1,21 +1,15 @@
-/* Cron expressions: when is it due next?
+/* Cron expression parsing and scheduling.
  *
- *     minute (0-59)  hour (0-23)  day of month (1-31)  month (1-12, jan-dec)
- *     day of week (0-7, sun-sat; 0 and 7 are Sunday)
+ * The fields are minute (0-59), hour (0-23), day of month (1-31), month (1-12, jan-dec) and day of
+ * week (0-7, sun-sat; 0 and 7 are Sunday). Each is a list of values, ranges or *, the latter two
+ * with an optional step: "1,15", "mon-fri", "8-18/2". The aliases are @hourly, @daily (@midnight),
+ * @weekly, @monthly and @yearly (@annually).
  *
- * Each field is a list of *, values, ranges and either of the two with a step: "*", "1,15",
- * "mon-fri", "8-18/2". Instead of the five: @hourly, @daily (@midnight), @weekly, @monthly, @yearly
- * (@annually).
+ * As in crontab(5), if neither day field starts with *, either may match; otherwise both must.
  *
- * Days, as crontab(5) has it: where neither day field begins with *, either of them is enough;
- * otherwise both must hold.
- *
- * When clocks are changed:
- *   - An expression for every hour of the day goes by the time that has passed: what clocks leave
- *     out does not happen, what they show twice happens twice.
- *   - Any other is due once for each time that it names, as soon as a clock shows that time or a
- *     later one: what clocks leave out is due at the change (once, if it is several times), what
- *     they show twice is due the first time. */
+ * At a DST transition, an expression that matches every hour follows elapsed time: skipped times do
+ * not fire, and repeated times fire twice. For any other expression, skipped times fire once at the
+ * transition, and repeated times fire only on their first occurrence. */
 #ifndef MK_CALENDAR_CRON_H
 #define MK_CALENDAR_CRON_H
 
@@ -25,26 +19,26 @@
 #include "base/err.h"
 #include "calendar/time_zone.h"
 
-/* Sets of bits. */
+/* Each field is a bit set. */
 struct cron {
     uint64_t minutes;
     uint32_t hours;
-    uint32_t days;     /* bit 1 is the first */
+    uint32_t days;     /* bit 1 is the first of the month */
     uint32_t months;   /* bit 1 is January */
     uint32_t weekdays; /* bit 0 is Sunday */
-    bool either_day;   /* days or weekdays; else both */
+    bool either_day;   /* match days OR weekdays instead of AND */
 };
 
-/* Errors: INVALID; why names the field, what is wrong with it, and what would be right. An
- * expression that is never due ("0 0 30 2 *") is one of them. */
-enum err cron_parse(const char *text, struct cron *out, struct why *why);
+/* Parses an expression. Errors: INVALID, also for an expression that can never match, such as "0 0
+ * 30 2 *". */
+enum err cron_parse(const char *text, struct cron *out, struct errmsg *errmsg);
 
-/* The years that a time may be in: 0 to 9999. */
+/* Supported range: years 0 to 9999. */
 #define CRON_TIME_MIN_MS INT64_C(-62167219200000)
 #define CRON_TIME_MAX_MS INT64_C(253402300799999)
 
-/* The first time after after_ms (both since 1970) that it is due. False if that is after year
- * 9999. */
+/* Finds the first run after after_ms, in Unix milliseconds. Returns false if there is none through
+ * year 9999. */
 bool cron_next(const struct cron *cron, const struct time_zone *zone, int64_t after_ms,
                int64_t *next_ms);
 

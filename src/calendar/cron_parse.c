@@ -14,7 +14,7 @@ enum { FIELDS = 5, TEXT_MAX = 256 };
 struct field {
     const char *name;
     unsigned min, max;
-    const char *const *names; /* of min, min + 1, ...; NULL at the end; NULL: only numbers */
+    const char *const *names; /* NULL-terminated names starting at min; NULL if numeric only */
 };
 
 static const char *const month_names[] = {"jan", "feb", "mar", "apr", "may", "jun", "jul",
@@ -32,18 +32,18 @@ static const struct field fields[FIELDS] = {
 
 static const struct {
     const char *name, *text;
-} nicknames[] = {
+} aliases[] = {
     {"@hourly", "0 * * * *"},   {"@daily", "0 0 * * *"},   {"@midnight", "0 0 * * *"},
     {"@weekly", "0 0 * * 0"},   {"@monthly", "0 0 1 * *"}, {"@yearly", "0 0 1 1 *"},
     {"@annually", "0 0 1 1 *"},
 };
-enum { NICKNAMES = sizeof nicknames / sizeof nicknames[0] };
+enum { ALIASES = sizeof aliases / sizeof aliases[0] };
 
 struct parse {
     const char *whole; /* for messages */
     const struct field *field;
-    const char *at; /* in the field's own text */
-    struct why *why;
+    const char *at; /* position in the current field */
+    struct errmsg *errmsg;
 };
 
 /* "cron expression '61 * * * *': minute: ..." */
@@ -56,14 +56,14 @@ static enum err fail(const struct parse *p, const char *format, ...)
     va_start(arguments, format);
     vsnprintf(text, sizeof text, format, arguments);
     va_end(arguments);
-    return err_why(p->why, ERR_INVALID, "cron expression '%s': %s: %s", p->whole, p->field->name,
-                   text);
+    return err_format(p->errmsg, ERR_INVALID, "cron expression '%s': %s: %s", p->whole,
+                      p->field->name, text);
 }
 
 /* ---- one field ------------------------------------------------------------------------------- */
 
-/* 0 where there are no digits; more than any field has where there are too many. */
-static unsigned take_digits(struct parse *p)
+/* Parses digits, saturating above any valid value. Returns 0 if there are none. */
+static unsigned parse_digits(struct parse *p)
 {
     unsigned value = 0;
     for (; isdigit((unsigned char)*p->at); p->at++) {
@@ -75,7 +75,7 @@ static unsigned take_digits(struct parse *p)
 static enum err parse_number(struct parse *p, unsigned *out)
 {
     const char *begin = p->at;
-    unsigned value = take_digits(p);
+    unsigned value = parse_digits(p);
     if (value < p->field->min || value > p->field->max) {
         return fail(p, "%.*s is not in %u-%u", (int)(p->at - begin), begin, p->field->min,
                     p->field->max);
@@ -98,9 +98,9 @@ static enum err parse_name(struct parse *p, unsigned *out)
         }
     }
     if (p->field->names == NULL) {
-        return fail(p, "'%.*s' is no number", (int)size, p->at);
+        return fail(p, "'%.*s' is not a number", (int)size, p->at);
     }
-    return fail(p, "'%.*s' is not known; names are %s, %s, ...", (int)size, p->at,
+    return fail(p, "unknown name '%.*s'; valid names are %s, %s, ...", (int)size, p->at,
                 p->field->names[0], p->field->names[1]);
 }
 
@@ -115,10 +115,10 @@ static enum err parse_value(struct parse *p, unsigned *out)
     if (*p->at == 0 || *p->at == ',') {
         return fail(p, "a value is missing");
     }
-    return fail(p, "'%c' is not understood here", *p->at);
+    return fail(p, "unexpected character '%c'", *p->at);
 }
 
-/* "/5"; 1 where there is none. */
+/* Parses an optional step such as "/5". The default is 1. */
 static enum err parse_step(struct parse *p, unsigned *out)
 {
     *out = 1;
@@ -127,7 +127,7 @@ static enum err parse_step(struct parse *p, unsigned *out)
     }
     p->at++;
     const char *begin = p->at;
-    unsigned value = take_digits(p);
+    unsigned value = parse_digits(p);
     if (value == 0 || value > p->field->max) {
         return fail(p, "the step '%.*s' is not in 1-%u", (int)strcspn(begin, ","), begin,
                     p->field->max);
@@ -183,42 +183,41 @@ static enum err parse_field(struct parse *p, uint64_t *set)
             return e;
         }
         if (*p->at != ',') {
-            return fail(p, "'%c' is not understood here", *p->at);
+            return fail(p, "unexpected character '%c'", *p->at);
         }
         p->at++;
     }
 }
 
-/* ---- all of them ----------------------------------------------------------------------------- */
+/* ---- whole expression ------------------------------------------------------------------------ */
 
-/* The five fields that "@daily" stands for; text itself where it does not begin with @. */
-static enum err expand(const char **text, struct why *why)
+/* Expands an alias such as "@daily". Leaves other text unchanged. */
+static enum err expand_alias(const char **text, struct errmsg *errmsg)
 {
-    const char *whole = *text, *names[NICKNAMES];
+    const char *whole = *text, *names[ALIASES];
     if (whole[0] != '@') {
         return ERR_OK;
     }
-    for (size_t i = 0; i < NICKNAMES; i++) {
-        names[i] = nicknames[i].name;
+    for (size_t i = 0; i < ALIASES; i++) {
+        names[i] = aliases[i].name;
         if (strcasecmp(whole, names[i]) == 0) {
-            *text = nicknames[i].text;
+            *text = aliases[i].text;
             return ERR_OK;
         }
     }
     if (strcasecmp(whole, "@reboot") == 0) {
-        return err_why(why, ERR_INVALID,
-                       "cron expression '%s': it names no time; what is to be done at the start of "
-                       "a script stands in the script",
-                       whole);
+        return err_format(
+            errmsg, ERR_INVALID,
+            "cron expression '%s': not supported; put startup code in the script itself", whole);
     }
-    const char *nearest = nearest_name(whole, names, NICKNAMES);
-    return err_why(why, ERR_INVALID, "cron expression '%s': not known; %s%s", whole,
-                   nearest != NULL ? "did you mean "
-                                   : "there are @hourly, @daily, @weekly, @monthly and @yearly",
-                   nearest != NULL ? nearest : "");
+    const char *nearest = nearest_name(whole, names, ALIASES);
+    return err_format(errmsg, ERR_INVALID, "cron expression '%s': unknown alias; %s%s", whole,
+                      nearest != NULL ? "did you mean "
+                                      : "use @hourly, @daily, @weekly, @monthly or @yearly",
+                      nearest != NULL ? nearest : "");
 }
 
-/* Cut text into words, in place. Returns how many there are, also beyond FIELDS. */
+/* Splits text in place. Returns the word count, which may exceed FIELDS. */
 static unsigned split(char *text, char *words[FIELDS])
 {
     unsigned count = 0;
@@ -233,8 +232,8 @@ static unsigned split(char *text, char *words[FIELDS])
     return count;
 }
 
-/* Does a day of the month in the set ever come? */
-static bool comes(const struct cron *c)
+/* Returns true if a selected day exists in a selected month. */
+static bool has_valid_date(const struct cron *c)
 {
     for (unsigned month = 1; month <= 12; month++) {
         uint32_t all = (uint32_t)((UINT64_C(1) << (civil_month_days(2000, month) + 1)) - 1);
@@ -264,14 +263,14 @@ static enum err parse_fields(struct parse *p, char *words[FIELDS], struct cron *
         .weekdays = (uint32_t)((sets[WEEKDAY] | sets[WEEKDAY] >> 7) & 0x7f),
         .either_day = words[DAY][0] != '*' && words[WEEKDAY][0] != '*',
     };
-    if (!out->either_day && !comes(out)) {
+    if (!out->either_day && !has_valid_date(out)) {
         p->field = &fields[DAY];
-        return fail(p, "'%s' never comes in month '%s'", words[DAY], words[MONTH]);
+        return fail(p, "'%s' never occurs in month '%s'", words[DAY], words[MONTH]);
     }
     return ERR_OK;
 }
 
-/* A copy without white space around it; false if it is too long. */
+/* Copies text without surrounding whitespace. Returns false if it is too long. */
 static bool trim(const char *text, char out[TEXT_MAX])
 {
     text += strspn(text, SPACE);
@@ -287,28 +286,27 @@ static bool trim(const char *text, char out[TEXT_MAX])
     return true;
 }
 
-enum err cron_parse(const char *text, struct cron *out, struct why *why)
+enum err cron_parse(const char *text, struct cron *out, struct errmsg *errmsg)
 {
     char whole[TEXT_MAX], copy[TEXT_MAX], *words[FIELDS];
     if (!trim(text, whole)) {
-        return err_why(why, ERR_INVALID, "cron expression: longer than %d characters",
-                       TEXT_MAX - 1);
+        return err_format(errmsg, ERR_INVALID, "cron expression: longer than %d characters",
+                          TEXT_MAX - 1);
     }
     const char *body = whole;
-    enum err e = expand(&body, why);
+    enum err e = expand_alias(&body, errmsg);
     if (e != ERR_OK) {
         return e;
     }
     snprintf(copy, sizeof copy, "%s", body);
     unsigned count = split(copy, words);
     if (count != FIELDS) {
-        return err_why(
-            why, ERR_INVALID,
-            "cron expression '%s': it has %u field%s, not 5: minute, hour, day of month, "
-            "month, day of week%s",
-            whole, count, count == 1 ? "" : "s",
-            count == FIELDS + 1 ? " (there is none for seconds)" : "");
+        return err_format(errmsg, ERR_INVALID,
+                          "cron expression '%s': found %u field%s, expected 5: minute, hour, day "
+                          "of month, month, day of week%s",
+                          whole, count, count == 1 ? "" : "s",
+                          count == FIELDS + 1 ? " (seconds are not supported)" : "");
     }
-    struct parse p = {.whole = whole, .why = why};
+    struct parse p = {.whole = whole, .errmsg = errmsg};
     return parse_fields(&p, words, out);
 }

@@ -6,7 +6,7 @@ enum {
     HEADER_BYTES = 44,
     TYPE_BYTES = 6,
     TYPES_MAX = 256,
-    /* Twice what any place has ever had; RFC 8536 asks readers to refuse nothing below. */
+    /* Covers the offset range recommended by RFC 8536. */
     OFFSET_MAX_S = 26 * 3600,
 };
 
@@ -15,7 +15,7 @@ struct counts {
     uint32_t ut_marks, standard_marks, leaps, changes, types, name_bytes;
 };
 
-/* One of the two data blocks; the first has times of 32 bits. */
+/* A TZif data block. The first block has 32-bit times. */
 struct block {
     const uint8_t *data;
     struct counts counts;
@@ -36,7 +36,7 @@ static int64_t read_time(const uint8_t *at, size_t time_bytes)
     return (int64_t)((uint64_t)read_u32(at) << 32 | read_u32(at + 4));
 }
 
-/* The block whose header is at offset; false if it does not lie within the file. */
+/* Locates the block whose header is at offset. Returns false if it is invalid or truncated. */
 static bool find_block(struct bytes file, size_t offset, size_t time_bytes, struct block *out)
 {
     if (offset > file.size || file.size - offset < HEADER_BYTES ||
@@ -49,7 +49,7 @@ static bool find_block(struct bytes file, size_t offset, size_t time_bytes, stru
                                 &c->changes,  &c->types,          &c->name_bytes};
     for (size_t i = 0; i < 6; i++) {
         *fields[i] = read_u32(at + 4 * i);
-        if (*fields[i] > file.size) { /* also: the sum below cannot overflow */
+        if (*fields[i] > file.size) { /* This also prevents overflow below. */
             return false;
         }
     }
@@ -61,7 +61,7 @@ static bool find_block(struct bytes file, size_t offset, size_t time_bytes, stru
     return out->size <= file.size - offset - HEADER_BYTES;
 }
 
-/* The block to be used, and the rule behind it. */
+/* Locates the newest data block and the footer rule. */
 static bool find_data(struct bytes file, struct block *out, struct bytes *rule)
 {
     *rule = (struct bytes){0};
@@ -88,7 +88,7 @@ static bool find_data(struct bytes file, struct block *out, struct bytes *rule)
 
 static size_t size_for(uint32_t changes)
 {
-    return sizeof(struct time_zone) + (size_t)changes * sizeof(struct time_zone_change);
+    return sizeof(struct time_zone) + (size_t)changes * sizeof(struct time_zone_transition);
 }
 
 size_t time_zone_size(struct bytes file)
@@ -98,7 +98,7 @@ size_t time_zone_size(struct bytes file)
     return size_for(find_data(file, &block, &rule) ? block.counts.changes : 0);
 }
 
-/* Offset of a type; false if it is none that clocks have. */
+/* Reads a time type's UTC offset. Returns false if it is out of range. */
 static bool read_type(const struct block *b, uint32_t type, int32_t *out)
 {
     const uint8_t *types = b->data + (size_t)b->counts.changes * (b->time_bytes + 1);
@@ -109,21 +109,21 @@ static bool read_type(const struct block *b, uint32_t type, int32_t *out)
     return *out >= -OFFSET_MAX_S && *out <= OFFSET_MAX_S;
 }
 
-static bool read_changes(const struct block *b, struct time_zone *out)
+static bool read_transitions(const struct block *b, struct time_zone *out)
 {
     const uint8_t *types = b->data + (size_t)b->counts.changes * b->time_bytes;
     if (b->counts.types > TYPES_MAX || !read_type(b, 0, &out->first_offset_s)) {
         return false;
     }
     for (uint32_t i = 0; i < b->counts.changes; i++) {
-        struct time_zone_change *change = &out->changes[i];
+        struct time_zone_transition *change = &out->transitions[i];
         change->at_s = read_time(b->data + i * b->time_bytes, b->time_bytes);
         if ((i > 0 && change->at_s <= change[-1].at_s) ||
             !read_type(b, types[i], &change->offset_s)) {
             return false;
         }
     }
-    out->changes_count = b->counts.changes;
+    out->transitions_count = b->counts.changes;
     return true;
 }
 
@@ -132,51 +132,50 @@ void time_zone_utc(struct time_zone *out)
     *out = (struct time_zone){0};
 }
 
-enum err time_zone_read(const char *name, struct bytes file, struct time_zone *out, struct why *why)
+enum err time_zone_read(const char *name, struct bytes file, struct time_zone *out,
+                        struct errmsg *errmsg)
 {
     struct block block;
     struct bytes rule;
     time_zone_utc(out);
     if (!find_data(file, &block, &rule)) {
-        return err_why(why, ERR_INVALID,
-                       "time zone %s: this is not a file of the tz database (TZif), or only a part "
-                       "of one",
-                       name);
+        return err_format(errmsg, ERR_INVALID, "time zone %s: invalid or truncated TZif file",
+                          name);
     }
     if (block.counts.leaps > 0) {
-        return err_why(why, ERR_INVALID,
-                       "time zone %s counts leap seconds, which clocks do not; use the zone of the "
-                       "same name without \"right/\"",
-                       name);
+        return err_format(errmsg, ERR_INVALID,
+                          "time zone %s counts leap seconds, which is not supported; use the same "
+                          "name without \"right/\"",
+                          name);
     }
     out->has_rule = rule.size > 0;
-    if (!read_changes(&block, out) || (out->has_rule && !zone_rule_parse(rule, &out->rule))) {
-        return err_why(why, ERR_INVALID, "time zone %s: the file (TZif) is damaged", name);
+    if (!read_transitions(&block, out) || (out->has_rule && !zone_rule_parse(rule, &out->rule))) {
+        return err_format(errmsg, ERR_INVALID, "time zone %s: corrupt TZif file", name);
     }
     return ERR_OK;
 }
 
 struct time_zone_span time_zone_span(const struct time_zone *zone, int64_t at_s)
 {
-    uint32_t low = 0, high = zone->changes_count; /* of how many has the moment come? */
+    uint32_t low = 0, high = zone->transitions_count; /* Count the transitions at or before at_s. */
     while (low < high) {
         uint32_t middle = low + (high - low) / 2;
-        if (zone->changes[middle].at_s <= at_s) {
+        if (zone->transitions[middle].at_s <= at_s) {
             low = middle + 1;
         } else {
             high = middle;
         }
     }
-    const struct time_zone_change *last = low > 0 ? &zone->changes[low - 1] : NULL;
+    const struct time_zone_transition *last = low > 0 ? &zone->transitions[low - 1] : NULL;
     int64_t from_s = last != NULL ? last->at_s : INT64_MIN;
-    if (low == zone->changes_count && zone->has_rule) {
+    if (low == zone->transitions_count && zone->has_rule) {
         struct time_zone_span span = zone_rule_span(&zone->rule, at_s);
         span.from_s = span.from_s > from_s ? span.from_s : from_s;
         return span;
     }
     return (struct time_zone_span){
         .from_s = from_s,
-        .to_s = low < zone->changes_count ? zone->changes[low].at_s : INT64_MAX,
+        .to_s = low < zone->transitions_count ? zone->transitions[low].at_s : INT64_MAX,
         .offset_s = last != NULL ? last->offset_s : zone->first_offset_s,
     };
 }

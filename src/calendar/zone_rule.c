@@ -11,11 +11,11 @@ struct text {
     const uint8_t *at, *end;
 };
 
-static bool take(struct text *t, char c)
+static bool consume(struct text *t, char c)
 {
-    bool there = t->at < t->end && *t->at == (uint8_t)c;
-    t->at += there;
-    return there;
+    bool found = t->at < t->end && *t->at == (uint8_t)c;
+    t->at += found;
+    return found;
 }
 
 static bool is_digit(uint8_t c)
@@ -23,7 +23,7 @@ static bool is_digit(uint8_t c)
     return c >= '0' && c <= '9';
 }
 
-static bool take_number(struct text *t, unsigned max, unsigned *out)
+static bool parse_number(struct text *t, unsigned max, unsigned *out)
 {
     unsigned value = 0;
     const uint8_t *begin = t->at;
@@ -38,9 +38,9 @@ static bool take_number(struct text *t, unsigned max, unsigned *out)
 }
 
 /* "CET", or "<+03>". */
-static bool take_name(struct text *t)
+static bool parse_name(struct text *t)
 {
-    bool quoted = take(t, '<');
+    bool quoted = consume(t, '<');
     const uint8_t *begin = t->at;
     for (; t->at < t->end; t->at++) {
         uint8_t c = *t->at;
@@ -49,25 +49,25 @@ static bool take_name(struct text *t)
             break;
         }
     }
-    return t->at - begin >= NAME_MIN && (!quoted || take(t, '>'));
+    return t->at - begin >= NAME_MIN && (!quoted || consume(t, '>'));
 }
 
 /* "[+-]h[h[h]][:mm[:ss]]" */
-static bool take_time(struct text *t, unsigned hours_max, int32_t *out_s)
+static bool parse_time(struct text *t, unsigned hours_max, int32_t *out_s)
 {
-    bool negative = take(t, '-');
+    bool negative = consume(t, '-');
     if (!negative) {
-        take(t, '+');
+        consume(t, '+');
     }
     unsigned hours, minutes = 0, seconds = 0;
-    if (!take_number(t, hours_max, &hours)) {
+    if (!parse_number(t, hours_max, &hours)) {
         return false;
     }
-    if (take(t, ':')) {
-        if (!take_number(t, 59, &minutes)) {
+    if (consume(t, ':')) {
+        if (!parse_number(t, 59, &minutes)) {
             return false;
         }
-        if (take(t, ':') && !take_number(t, 59, &seconds)) {
+        if (consume(t, ':') && !parse_number(t, 59, &seconds)) {
             return false;
         }
     }
@@ -76,59 +76,59 @@ static bool take_time(struct text *t, unsigned hours_max, int32_t *out_s)
     return true;
 }
 
-static bool take_in(struct text *t, unsigned min, unsigned max, unsigned *out)
+static bool parse_in_range(struct text *t, unsigned min, unsigned max, unsigned *out)
 {
-    return take_number(t, max, out) && *out >= min;
+    return parse_number(t, max, out) && *out >= min;
 }
 
 /* ",M3.5.0/3" */
-static bool take_yearly(struct text *t, struct zone_yearly *out)
+static bool parse_transition(struct text *t, struct zone_yearly *out)
 {
     *out = (struct zone_yearly){.kind = ZONE_DAY_YEAR, .time_s = 2 * HOUR_S};
-    bool ok = take(t, ',');
-    if (take(t, 'M')) {
+    bool ok = consume(t, ',');
+    if (consume(t, 'M')) {
         out->kind = ZONE_DAY_MONTH;
-        ok = ok && take_in(t, 1, 12, &out->month) && take(t, '.') && take_in(t, 1, 5, &out->week) &&
-             take(t, '.') && take_in(t, 0, 6, &out->weekday);
-    } else if (take(t, 'J')) {
+        ok = ok && parse_in_range(t, 1, 12, &out->month) && consume(t, '.') &&
+             parse_in_range(t, 1, 5, &out->week) && consume(t, '.') &&
+             parse_in_range(t, 0, 6, &out->weekday);
+    } else if (consume(t, 'J')) {
         out->kind = ZONE_DAY_JULIAN;
-        ok = ok && take_in(t, 1, 365, &out->day);
+        ok = ok && parse_in_range(t, 1, 365, &out->day);
     } else {
-        ok = ok && take_in(t, 0, 365, &out->day);
+        ok = ok && parse_in_range(t, 0, 365, &out->day);
     }
-    return ok && (!take(t, '/') || take_time(t, HOURS_TIME_MAX, &out->time_s));
+    return ok && (!consume(t, '/') || parse_time(t, HOURS_TIME_MAX, &out->time_s));
 }
 
 bool zone_rule_parse(struct bytes text, struct zone_rule *out)
 {
     struct text t = {.at = text.data, .end = text.data + text.size};
     *out = (struct zone_rule){0};
-    /* POSIX counts offsets westwards. */
-    if (!take_name(&t) || !take_time(&t, HOURS_OFFSET_MAX, &out->standard_s)) {
+    /* POSIX offsets are positive west of UTC. */
+    if (!parse_name(&t) || !parse_time(&t, HOURS_OFFSET_MAX, &out->standard_s)) {
         return false;
     }
     out->standard_s = -out->standard_s;
     if (t.at == t.end) {
         return true;
     }
-    out->has_summer = true;
-    if (!take_name(&t)) {
+    out->has_dst = true;
+    if (!parse_name(&t)) {
         return false;
     }
-    out->summer_s = out->standard_s + HOUR_S;
+    out->dst_s = out->standard_s + HOUR_S;
     if (t.at < t.end && *t.at != ',') {
-        if (!take_time(&t, HOURS_OFFSET_MAX, &out->summer_s)) {
+        if (!parse_time(&t, HOURS_OFFSET_MAX, &out->dst_s)) {
             return false;
         }
-        out->summer_s = -out->summer_s;
+        out->dst_s = -out->dst_s;
     }
-    return take_yearly(&t, &out->begin) && take_yearly(&t, &out->end) && t.at == t.end;
+    return parse_transition(&t, &out->begin) && parse_transition(&t, &out->end) && t.at == t.end;
 }
 
-/* ---- the changes of a year
- * ----------------------------------------------------------------------- */
+/* transitions */
 
-static int64_t day_of(const struct zone_yearly *y, int64_t year)
+static int64_t transition_day(const struct zone_yearly *y, int64_t year)
 {
     int64_t first = civil_days(year, 1, 1);
     if (y->kind == ZONE_DAY_YEAR) {
@@ -142,18 +142,18 @@ static int64_t day_of(const struct zone_yearly *y, int64_t year)
     return day < month + civil_month_days(year, y->month) ? day : day - 7;
 }
 
-/* Clocks show offset_s before it. */
-static int64_t moment_of(const struct zone_yearly *y, int64_t year, int32_t offset_s)
+/* Returns a transition's UTC time, given the offset in effect before it. */
+static int64_t transition_time(const struct zone_yearly *y, int64_t year, int32_t offset_s)
 {
-    return day_of(y, year) * SECONDS_PER_DAY + y->time_s - offset_s;
+    return transition_day(y, year) * SECONDS_PER_DAY + y->time_s - offset_s;
 }
 
 struct change {
     int64_t at_s;
-    int32_t offset_s; /* from then on */
+    int32_t offset_s; /* offset after the transition */
 };
 
-/* Ascending; of two at one moment, the one of the later year counts, and is last. */
+/* Inserts in time order. On a tie, the later insertion sorts last and wins. */
 static void insert(struct change *all, unsigned *count, struct change change)
 {
     unsigned at = (*count)++;
@@ -166,18 +166,18 @@ static void insert(struct change *all, unsigned *count, struct change change)
 struct time_zone_span zone_rule_span(const struct zone_rule *rule, int64_t at_s)
 {
     struct time_zone_span span = {INT64_MIN, INT64_MAX, rule->standard_s};
-    if (!rule->has_summer) {
+    if (!rule->has_dst) {
         return span;
     }
     struct change changes[6];
     unsigned count = 0;
-    int64_t year = civil_date_of(civil_floor_div(at_s, SECONDS_PER_DAY)).year;
-    /* A change may fall into the neighbouring year by its time of day and offset. */
+    int64_t year = civil_from_days(civil_floor_div(at_s, SECONDS_PER_DAY)).year;
+    /* The time of day and offset can move a transition into an adjacent year. */
     for (int64_t y = year - 1; y <= year + 1; y++) {
         insert(changes, &count,
-               (struct change){moment_of(&rule->begin, y, rule->standard_s), rule->summer_s});
+               (struct change){transition_time(&rule->begin, y, rule->standard_s), rule->dst_s});
         insert(changes, &count,
-               (struct change){moment_of(&rule->end, y, rule->summer_s), rule->standard_s});
+               (struct change){transition_time(&rule->end, y, rule->dst_s), rule->standard_s});
     }
     for (unsigned i = 0; i < count; i++) {
         if (changes[i].at_s > at_s) {

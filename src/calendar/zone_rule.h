@@ -1,6 +1,5 @@
-/* The rule at the end of a TZif file, by which clocks are changed every year from then on: the TZ
- * environment variable of POSIX ("CET-1CEST,M3.5.0,M10.5.0/3") with the extensions of RFC 8536,
- * §3.3.1 (hours from -167 to 167). */
+/* Recurring DST rule from a TZif footer: a POSIX TZ string ("CET-1CEST,M3.5.0,M10.5.0/3") with the
+ * extensions of RFC 8536 §3.3.1 (hours from -167 to 167). */
 #ifndef MK_CALENDAR_ZONE_RULE_H
 #define MK_CALENDAR_ZONE_RULE_H
 
@@ -15,27 +14,27 @@ enum zone_day_kind {
     ZONE_DAY_YEAR, /* "n": day of the year, 0..365 */
 };
 
-/* A change of clocks, each year. */
+/* An annual transition. */
 struct zone_yearly {
     enum zone_day_kind kind;
     unsigned month, week, weekday;
     unsigned day;
-    int32_t time_s; /* after midnight of that day, by the clocks before the change */
+    int32_t time_s; /* local time of day, using the offset before the transition */
 };
 
-/* Offsets are to be added to UTC. */
+/* Offsets are seconds east of UTC. */
 struct zone_rule {
     int32_t standard_s;
-    bool has_summer;
-    int32_t summer_s;
-    struct zone_yearly begin, end; /* of summer time */
+    bool has_dst;
+    int32_t dst_s;
+    struct zone_yearly begin, end; /* DST start and end */
 };
 
-/* False if the text is no such rule. */
+/* Returns false if the rule is malformed. */
 bool zone_rule_parse(struct bytes text, struct zone_rule *out);
 
 struct time_zone_span;
-/* The span that this moment is in, if the rule always held. Years up to 10^9. */
+/* Returns the span that contains at_s according to the rule alone. Supports years up to 10^9. */
 struct time_zone_span zone_rule_span(const struct zone_rule *rule, int64_t at_s);
 
 #endif

@@ -13,19 +13,19 @@ struct value {
     size_t size;
 };
 
-struct history {
-    const char *places;
+struct kv_history {
+    const char *position_label;
     struct history_operation *operations;
     struct history_event *events;
     struct value *values;
     uint32_t operations_count, operations_capacity;
     uint32_t events_count, events_capacity;
     uint32_t values_count, values_capacity;
-    struct buffer bytes;     /* of all values, end to end */
-    struct pair_map numbers; /* hash of the bytes -> number */
+    struct buffer bytes;     /* concatenated values */
+    struct pair_map numbers; /* value hash -> ID */
 };
 
-/* Room for one more in an array that holds count. */
+/* Ensures capacity for one more element. */
 static void *grow(void *array, uint32_t count, uint32_t *capacity, size_t size_bytes)
 {
     if (count < *capacity) {
@@ -35,7 +35,7 @@ static void *grow(void *array, uint32_t count, uint32_t *capacity, size_t size_b
     return alloc_resize(array, *capacity, size_bytes);
 }
 
-static void add_value(struct history *h, struct bytes v)
+static void add_value(struct kv_history *h, struct bytes v)
 {
     h->values = grow(h->values, h->values_count, &h->values_capacity, sizeof *h->values);
     h->values[h->values_count++] = (struct value){.offset = h->bytes.size, .size = v.size};
@@ -44,15 +44,15 @@ static void add_value(struct history *h, struct bytes v)
     }
 }
 
-struct history *history_new(const char *places)
+struct kv_history *history_new(const char *position_label)
 {
-    struct history *h = NEW(struct history);
-    h->places = places;
+    struct kv_history *h = NEW(struct kv_history);
+    h->position_label = position_label;
     add_value(h, bytes_of(NULL, 0));
     return h;
 }
 
-void history_free(struct history *h)
+void history_free(struct kv_history *h)
 {
     if (h == NULL) {
         return;
@@ -65,24 +65,24 @@ void history_free(struct history *h)
     free(h);
 }
 
-struct bytes history_value(const struct history *h, uint32_t number)
+struct bytes history_value(const struct kv_history *h, uint32_t number)
 {
     ASSERT(number < h->values_count);
     if (number == HISTORY_NIL) {
         return bytes_of(NULL, 0);
     }
-    /* The empty value is not nil: it has an address. */
+    /* An empty value needs a non-NULL pointer to differ from nil. */
     const struct value *v = &h->values[number];
     return v->size == 0 ? bytes_of("", 0) : bytes_of(h->bytes.data + v->offset, v->size);
 }
 
-static enum err number_of(struct history *h, struct bytes v, uint32_t *number)
+static enum err intern_value(struct kv_history *h, struct bytes v, uint32_t *number)
 {
     *number = HISTORY_NIL;
     if (v.data == NULL) {
         return ERR_OK;
     }
-    /* Values whose hashes collide take the keys that follow. */
+    /* Resolve hash collisions by linear probing. */
     XXH128_hash_t hash = XXH3_128bits(v.data, v.size);
     struct pair_key key = {.a = hash.low64, .b = hash.high64};
     const uint64_t *found;
@@ -102,13 +102,14 @@ static enum err number_of(struct history *h, struct bytes v, uint32_t *number)
     return ERR_OK;
 }
 
-static void add_event(struct history *h, uint32_t operation, uint64_t place)
+static void add_event(struct kv_history *h, uint32_t operation, uint64_t position)
 {
     h->events = grow(h->events, h->events_count, &h->events_capacity, sizeof *h->events);
-    h->events[h->events_count++] = (struct history_event){.operation = operation, .place = place};
+    h->events[h->events_count++] =
+        (struct history_event){.operation = operation, .position = position};
 }
 
-enum err history_invoke(struct history *h, const struct history_call *call, uint32_t *operation)
+enum err history_invoke(struct kv_history *h, const struct history_call *call, uint32_t *operation)
 {
     struct history_operation o = {
         .client = call->client,
@@ -120,12 +121,12 @@ enum err history_invoke(struct history *h, const struct history_call *call, uint
     if (h->operations_count == HISTORY_OPERATIONS_MAX) {
         return ERR_TOO_LARGE;
     }
-    enum err e = number_of(h, call->key, &o.key);
+    enum err e = intern_value(h, call->key, &o.key);
     if (e == ERR_OK && call->function != HISTORY_READ) {
-        e = number_of(h, call->value, &o.value);
+        e = intern_value(h, call->value, &o.value);
     }
     if (e == ERR_OK && call->function == HISTORY_CAS) {
-        e = number_of(h, call->expected, &o.expected);
+        e = intern_value(h, call->expected, &o.expected);
     }
     if (e != ERR_OK) {
         return e;
@@ -133,44 +134,44 @@ enum err history_invoke(struct history *h, const struct history_call *call, uint
     h->operations = grow(h->operations, h->operations_count, &h->operations_capacity, sizeof o);
     *operation = h->operations_count++;
     h->operations[*operation] = o;
-    add_event(h, *operation, call->place);
+    add_event(h, *operation, call->position);
     return ERR_OK;
 }
 
-enum err history_return(struct history *h, uint32_t operation, enum history_outcome outcome,
-                        struct bytes value, uint64_t place)
+enum err history_return(struct kv_history *h, uint32_t operation, enum history_outcome outcome,
+                        struct bytes value, uint64_t position)
 {
     ASSERT(operation < h->operations_count);
     struct history_operation *o = &h->operations[operation];
-    if (o->heard) {
+    if (o->completed) {
         return ERR_INVALID;
     }
     if (o->function == HISTORY_READ && outcome == HISTORY_OK) {
-        enum err e = number_of(h, value, &o->value);
+        enum err e = intern_value(h, value, &o->value);
         if (e != ERR_OK) {
             return e;
         }
     }
-    o->heard = true;
+    o->completed = true;
     o->outcome = outcome;
     o->returned = outcome == HISTORY_UNKNOWN ? UINT32_MAX : h->events_count;
-    add_event(h, operation, place);
+    add_event(h, operation, position);
     return ERR_OK;
 }
 
-const struct history_operation *history_operations(const struct history *h, uint32_t *count)
+const struct history_operation *history_operations(const struct kv_history *h, uint32_t *count)
 {
     *count = h->operations_count;
     return h->operations;
 }
 
-const struct history_event *history_events(const struct history *h, uint32_t *count)
+const struct history_event *history_events(const struct kv_history *h, uint32_t *count)
 {
     *count = h->events_count;
     return h->events;
 }
 
-const char *history_places(const struct history *h)
+const char *history_position_label(const struct kv_history *h)
 {
-    return h->places;
+    return h->position_label;
 }

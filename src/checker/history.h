@@ -1,12 +1,11 @@
-/* What clients asked of a register or of a key-value store, and what they heard: the input of the
- * linearizability checker. Built by appending events in the order in which they happened; every
- * operation is one invocation and at most one return.
+/* A client history of a register or key-value store, the input to the linearizability checker.
+ * Events are appended in time order; each operation has one invocation and at most one return.
  *
- * An operation that failed did not happen. One whose outcome is unknown (or that has not returned)
- * may have happened, once, at any time after its invocation, or never.
+ * A failed operation had no effect. An unknown or pending operation may take effect at most once,
+ * at any time after its invocation.
  *
- * Keys and values are bytes, or nil: struct bytes whose data is NULL. The history keeps one copy of
- * each and numbers them; number HISTORY_NIL is nil. Equal numbers are equal bytes. */
+ * Keys and values are byte strings, or nil (NULL data). They are interned, so equal IDs mean equal
+ * bytes. HISTORY_NIL is the ID of nil. */
 #ifndef MK_CHECKER_HISTORY_H
 #define MK_CHECKER_HISTORY_H
 
@@ -30,50 +29,51 @@ struct history_operation {
     uint64_t client;
     enum history_function function;
     enum history_outcome outcome;
-    bool heard; /* of its outcome, even if that is that it is unknown */
+    bool completed; /* a return was recorded, possibly with an unknown outcome */
     uint32_t key;
-    uint32_t value;    /* what is written or appended; of a read that is OK: what it returned */
-    uint32_t expected; /* CAS: the value it replaces */
-    uint32_t invoked;  /* number of the event */
+    uint32_t value;    /* value written, appended or successfully read */
+    uint32_t expected; /* expected value for CAS */
+    uint32_t invoked;  /* event index */
     uint32_t returned; /* UINT32_MAX unless OK or FAILED */
 };
 
 struct history_event {
     uint32_t operation;
-    uint64_t place; /* the caller's name for the moment: a line, a time; only for explanations */
+    uint64_t position; /* line number or timestamp, used in explanations */
 };
 
-struct history;
+struct kv_history;
 
-/* places: what the places of events are, in explanations: "line". Borrowed for good. */
-struct history *history_new(const char *places);
+/* Creates a history. The label, such as "line", describes event positions and must outlive the
+ * history. */
+struct kv_history *history_new(const char *position_label);
 /* Accepts NULL. */
-void history_free(struct history *h);
+void history_free(struct kv_history *h);
 
 struct history_call {
     uint64_t client;
     enum history_function function;
     struct bytes key;
-    struct bytes value; /* not of a read */
+    struct bytes value; /* unused for reads */
     struct bytes expected;
-    uint64_t place;
+    uint64_t position;
 };
 
-/* An operation begins; *operation is its number, counting from 0.
- * Errors: ERR_TOO_LARGE beyond HISTORY_OPERATIONS_MAX or HISTORY_VALUES_MAX_BYTES. */
-enum err history_invoke(struct history *h, const struct history_call *call, uint32_t *operation);
+/* Records an invocation and stores its zero-based index in *operation. Errors: ERR_TOO_LARGE beyond
+ * HISTORY_OPERATIONS_MAX or HISTORY_VALUES_MAX_BYTES. */
+enum err history_invoke(struct kv_history *h, const struct history_call *call, uint32_t *operation);
 
-/* Its outcome is heard of. value: what a read that is OK returned; ignored otherwise.
- * Errors: ERR_INVALID if it has returned before, ERR_TOO_LARGE. */
-enum err history_return(struct history *h, uint32_t operation, enum history_outcome outcome,
-                        struct bytes value, uint64_t place);
+/* Records a return. value is used only for successful reads. Errors: ERR_INVALID if the operation
+ * already returned, ERR_TOO_LARGE. */
+enum err history_return(struct kv_history *h, uint32_t operation, enum history_outcome outcome,
+                        struct bytes value, uint64_t position);
 
-/* By number, which is by time of invocation. Borrowed until the next invocation. */
-const struct history_operation *history_operations(const struct history *h, uint32_t *count);
-/* By time. Borrowed until the next event. */
-const struct history_event *history_events(const struct history *h, uint32_t *count);
-/* The key or value with this number. Borrowed. */
-struct bytes history_value(const struct history *h, uint32_t number);
-const char *history_places(const struct history *h);
+/* Returns the operations in invocation order. Valid until the next invocation. */
+const struct history_operation *history_operations(const struct kv_history *h, uint32_t *count);
+/* Returns the events in time order. Valid until the next event. */
+const struct history_event *history_events(const struct kv_history *h, uint32_t *count);
+/* Returns a borrowed view of an interned key or value. */
+struct bytes history_value(const struct kv_history *h, uint32_t number);
+const char *history_position_label(const struct kv_history *h);
 
 #endif

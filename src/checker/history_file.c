@@ -8,7 +8,7 @@
 
 enum event_type { EVENT_INVOKE, EVENT_OK, EVENT_FAIL, EVENT_INFO };
 
-/* What one line says. The bytes are those of the line, or of the parser's scratch. */
+/* A parsed line. Its bytes point into the input or the scratch buffer. */
 struct event {
     bool skip;
     bool has_process, has_type, has_function;
@@ -20,15 +20,15 @@ struct event {
 };
 
 struct parser {
-    struct history *history;
-    struct buffer scratch; /* strings of one line without their escapes */
-    struct pair_map open;  /* process -> its operation + 1, or 0 between two */
+    struct kv_history *history;
+    struct buffer scratch; /* unescaped strings of the current line */
+    struct pair_map open;  /* process -> pending operation + 1, or 0 */
     uint64_t line;
-    const char *at, *end; /* what is left of the line */
-    struct why *why;
+    const char *at, *end; /* unparsed part of the line */
+    struct errmsg *errmsg;
 };
 
-/* ---- words ----------------------------------------------------------------------------------- */
+/* ---- tokens ---------------------------------------------------------------------------------- */
 
 static bool is_blank(char c)
 {
@@ -42,8 +42,8 @@ static void skip_blanks(struct parser *p)
     }
 }
 
-/* Step over c if it comes next. */
-static bool take(struct parser *p, char c)
+/* Consumes c if it is the next non-blank character. */
+static bool consume(struct parser *p, char c)
 {
     skip_blanks(p);
     if (p->at == p->end || *p->at != c) {
@@ -55,13 +55,13 @@ static bool take(struct parser *p, char c)
 
 static enum err malformed(const struct parser *p, const char *what)
 {
-    return err_why(p->why, ERR_INVALID, "line %llu: %s", (unsigned long long)p->line, what);
+    return err_format(p->errmsg, ERR_INVALID, "line %llu: %s", (unsigned long long)p->line, what);
 }
 
-/* A string: without its quotes and escapes. */
-static enum err take_string(struct parser *p, struct bytes *out)
+/* Parses and unescapes a quoted string. */
+static enum err parse_string(struct parser *p, struct bytes *out)
 {
-    /* Room for a whole line was made before: what was given out does not move. */
+    /* The scratch buffer is sized for the whole line, so earlier views stay valid. */
     uint8_t *start = p->scratch.data + p->scratch.size;
     size_t size = 0;
     for (p->at++; p->at < p->end && *p->at != '"'; p->at++) {
@@ -75,7 +75,7 @@ static enum err take_string(struct parser *p, struct bytes *out)
         start[size++] = (uint8_t)c;
     }
     if (p->at == p->end) {
-        return malformed(p, "a string does not end");
+        return malformed(p, "unterminated string");
     }
     p->at++;
     p->scratch.size += size;
@@ -83,12 +83,12 @@ static enum err take_string(struct parser *p, struct bytes *out)
     return ERR_OK;
 }
 
-/* A number, a keyword, a symbol or a string; nil is nil. */
-static enum err take_word(struct parser *p, struct bytes *out)
+/* Parses a number, keyword, symbol, string or nil. */
+static enum err parse_token(struct parser *p, struct bytes *out)
 {
     skip_blanks(p);
     if (p->at < p->end && *p->at == '"') {
-        return take_string(p, out);
+        return parse_string(p, out);
     }
     const char *start = p->at;
     while (p->at < p->end && !is_blank(*p->at) && strchr("[]{}\"", *p->at) == NULL) {
@@ -104,21 +104,21 @@ static enum err take_word(struct parser *p, struct bytes *out)
     return ERR_OK;
 }
 
-/* A word, or two in brackets. */
-static enum err take_value(struct parser *p, struct event *event)
+/* Parses a token or a bracketed pair. */
+static enum err parse_value(struct parser *p, struct event *event)
 {
-    if (!take(p, '[')) {
-        return take_word(p, &event->value);
+    if (!consume(p, '[')) {
+        return parse_token(p, &event->value);
     }
     event->has_pair = true;
-    enum err e = take_word(p, &event->expected);
+    enum err e = parse_token(p, &event->expected);
     if (e == ERR_OK) {
-        e = take_word(p, &event->value);
+        e = parse_token(p, &event->value);
     }
-    return e == ERR_OK && !take(p, ']') ? malformed(p, "a pair of values does not end") : e;
+    return e == ERR_OK && !consume(p, ']') ? malformed(p, "unterminated value pair") : e;
 }
 
-/* ---- what the words of both formats mean ----------------------------------------------------- */
+/* ---- fields common to both formats ----------------------------------------------------------- */
 
 static enum err read_process(const struct parser *p, struct bytes word, struct event *event)
 {
@@ -129,13 +129,13 @@ static enum err read_process(const struct parser *p, struct bytes word, struct e
     uint64_t n = 0;
     for (size_t i = 0; i < word.size; i++) {
         if (word.data[i] < '0' || word.data[i] > '9' || i >= 18) {
-            return malformed(p, "the process is no number");
+            return malformed(p, "process must be a number");
         }
         n = 10 * n + (uint64_t)(word.data[i] - '0');
     }
     event->process = n;
     event->has_process = true;
-    return word.size > 0 ? ERR_OK : malformed(p, "the process is no number");
+    return word.size > 0 ? ERR_OK : malformed(p, "process must be a number");
 }
 
 static enum err read_type(const struct parser *p, struct bytes word, struct event *event)
@@ -148,7 +148,7 @@ static enum err read_type(const struct parser *p, struct bytes word, struct even
             return ERR_OK;
         }
     }
-    return malformed(p, "the type of an event is :invoke, :ok, :fail or :info");
+    return malformed(p, "event type must be :invoke, :ok, :fail or :info");
 }
 
 static enum err read_function(const struct parser *p, struct bytes word, struct event *event)
@@ -165,7 +165,7 @@ static enum err read_function(const struct parser *p, struct bytes word, struct 
             return ERR_OK;
         }
     }
-    return malformed(p, "a function is :read, :write, :cas, :get, :put or :append");
+    return malformed(p, "function must be :read, :write, :cas, :get, :put or :append");
 }
 
 /* ---- the two formats ------------------------------------------------------------------------- */
@@ -177,27 +177,27 @@ static enum err parse_jepsen(struct parser *p, struct event *event)
     const char *dash =
         memmem(p->at, (size_t)(p->end - p->at), jepsen_prefix, sizeof jepsen_prefix - 1);
     if (dash == NULL) {
-        return malformed(p, "neither a line of Jepsen's log nor an EDN map");
+        return malformed(p, "expected a Jepsen log line or an EDN map");
     }
     p->at = dash + sizeof jepsen_prefix - 1;
     struct bytes word = {0};
-    enum err e = take_word(p, &word);
+    enum err e = parse_token(p, &word);
     if (e == ERR_OK) {
         e = read_process(p, word, event);
     }
     if (e != ERR_OK || event->skip) {
         return e;
     }
-    if ((e = take_word(p, &word)) != ERR_OK || (e = read_type(p, word, event)) != ERR_OK ||
-        (e = take_word(p, &word)) != ERR_OK || (e = read_function(p, word, event)) != ERR_OK ||
-        (e = take_value(p, event)) != ERR_OK) {
+    if ((e = parse_token(p, &word)) != ERR_OK || (e = read_type(p, word, event)) != ERR_OK ||
+        (e = parse_token(p, &word)) != ERR_OK || (e = read_function(p, word, event)) != ERR_OK ||
+        (e = parse_value(p, event)) != ERR_OK) {
         return e;
     }
     skip_blanks(p);
-    return p->at == p->end ? ERR_OK : malformed(p, "something follows the value");
+    return p->at == p->end ? ERR_OK : malformed(p, "trailing text after the value");
 }
 
-/* Over the value of a field that is not ours (:time, :error ...), whatever it holds. */
+/* Skips the value of an unused field such as :time or :error. */
 static enum err skip_form(struct parser *p)
 {
     struct bytes ignored = {0};
@@ -211,30 +211,30 @@ static enum err skip_form(struct parser *p)
         } else if (depth > 0 && p->at < p->end && (*p->at == ']' || *p->at == '}')) {
             p->at++;
             depth--;
-        } else if ((e = take_word(p, &ignored)) != ERR_OK) {
+        } else if ((e = parse_token(p, &ignored)) != ERR_OK) {
             return e;
         }
     } while (depth > 0);
     return ERR_OK;
 }
 
-static enum err take_field(struct parser *p, struct event *event)
+static enum err parse_field(struct parser *p, struct event *event)
 {
     struct bytes name = {0}, word = {0};
-    enum err e = take_word(p, &name);
+    enum err e = parse_token(p, &name);
     if (e != ERR_OK) {
         return e;
     }
     if (bytes_is(name, ":value")) {
-        return take_value(p, event);
+        return parse_value(p, event);
     }
     if (bytes_is(name, ":key")) {
-        return take_word(p, &event->key);
+        return parse_token(p, &event->key);
     }
     if (!bytes_is(name, ":process") && !bytes_is(name, ":type") && !bytes_is(name, ":f")) {
         return skip_form(p);
     }
-    e = take_word(p, &word);
+    e = parse_token(p, &word);
     if (e != ERR_OK) {
         return e;
     }
@@ -246,22 +246,22 @@ static enum err take_field(struct parser *p, struct event *event)
 static enum err parse_edn(struct parser *p, struct event *event)
 {
     p->at++;
-    while (!take(p, '}')) {
+    while (!consume(p, '}')) {
         skip_blanks(p);
         if (p->at == p->end) {
-            return malformed(p, "the map does not end");
+            return malformed(p, "unterminated map");
         }
-        enum err e = take_field(p, event);
+        enum err e = parse_field(p, event);
         if (e != ERR_OK || event->skip) {
             return e;
         }
     }
     skip_blanks(p);
     if (p->at != p->end) {
-        return malformed(p, "something follows the map");
+        return malformed(p, "trailing text after the map");
     }
     if (!event->has_process || !event->has_type || !event->has_function) {
-        return malformed(p, "an event has a :process, a :type and an :f");
+        return malformed(p, "event must have :process, :type and :f");
     }
     return ERR_OK;
 }
@@ -270,8 +270,8 @@ static enum err parse_edn(struct parser *p, struct event *event)
 
 static enum err too_large(const struct parser *p, enum err e)
 {
-    return err_why(p->why, e, "line %llu: more operations or longer values than are allowed",
-                   (unsigned long long)p->line);
+    return err_format(p->errmsg, e, "line %llu: too many operations or too much value data",
+                      (unsigned long long)p->line);
 }
 
 static enum err add_invocation(struct parser *p, const struct event *event)
@@ -282,10 +282,10 @@ static enum err add_invocation(struct parser *p, const struct event *event)
         .key = event->key,
         .value = event->value,
         .expected = event->expected,
-        .place = p->line,
+        .position = p->line,
     };
     if ((event->function == HISTORY_CAS) != event->has_pair) {
-        return malformed(p, "[expected value] belongs to :cas, and :cas to it");
+        return malformed(p, "[expected value] is required for :cas and invalid otherwise");
     }
     struct pair_key process = {.a = event->process};
     uint64_t *open = pair_map_get(&p->open, process);
@@ -311,15 +311,15 @@ static enum err add_return(struct parser *p, const struct event *event)
         [EVENT_OK] = HISTORY_OK, [EVENT_FAIL] = HISTORY_FAILED, [EVENT_INFO] = HISTORY_UNKNOWN};
     uint64_t *open = pair_map_get(&p->open, (struct pair_key){.a = event->process});
     if (open == NULL || *open == 0) {
-        return malformed(p, "the process returns from an operation that it did not begin");
+        return malformed(p, "return without a matching invocation");
     }
     if (event->function == HISTORY_READ && event->has_pair) {
-        return malformed(p, "a read returns one value");
+        return malformed(p, "a read must return a single value");
     }
     uint32_t operation = (uint32_t)(*open - 1), count;
     *open = 0;
     if (history_operations(p->history, &count)[operation].function != event->function) {
-        return malformed(p, "the process began another function than it returns from");
+        return malformed(p, "return does not match the invoked function");
     }
     enum err e =
         history_return(p->history, operation, outcomes[event->type], event->value, p->line);
@@ -327,7 +327,7 @@ static enum err add_return(struct parser *p, const struct event *event)
     return e == ERR_OK ? ERR_OK : too_large(p, e);
 }
 
-/* p->at and p->end are those of one line. */
+/* Parses the line between p->at and p->end. */
 static enum err parse_line(struct parser *p, bool *has_format, enum history_format *format)
 {
     skip_blanks(p);
@@ -336,7 +336,7 @@ static enum err parse_line(struct parser *p, bool *has_format, enum history_form
     }
     enum history_format this_format = *p->at == '{' ? HISTORY_EDN_MAPS : HISTORY_JEPSEN_LOG;
     if (*has_format && this_format != *format) {
-        return malformed(p, "the lines before were in another format");
+        return malformed(p, "format differs from the preceding lines");
     }
     buffer_clear(&p->scratch);
     buffer_reserve(&p->scratch, (size_t)(p->end - p->at));
@@ -350,10 +350,10 @@ static enum err parse_line(struct parser *p, bool *has_format, enum history_form
     return event.type == EVENT_INVOKE ? add_invocation(p, &event) : add_return(p, &event);
 }
 
-enum err history_parse(struct bytes text, struct history **out, enum history_format *format,
-                       struct why *why)
+enum err history_parse(struct bytes text, struct kv_history **out, enum history_format *format,
+                       struct errmsg *errmsg)
 {
-    struct parser p = {.history = history_new("line"), .why = why};
+    struct parser p = {.history = history_new("line"), .errmsg = errmsg};
     const char *at = (const char *)text.data, *end = at + text.size;
     bool has_format = false;
     enum err e = ERR_OK;
@@ -366,7 +366,7 @@ enum err history_parse(struct bytes text, struct history **out, enum history_for
         e = parse_line(&p, &has_format, format);
     }
     if (e == ERR_OK && !has_format) {
-        e = err_why(why, ERR_INVALID, "there is no event in it");
+        e = err_format(errmsg, ERR_INVALID, "history contains no events");
     }
     if (e == ERR_OK) {
         *out = p.history;

@@ -12,19 +12,20 @@ static const struct lin_limits default_limits = {
 };
 
 struct check {
-    const struct history *history;
+    const struct kv_history *history;
     const struct history_operation *operations;
     const struct lin_model *model;
     struct lin_budget budget;
     struct lin_verdict *verdict;
-    uint32_t *sorted; /* numbers of operations, by key, then by invocation */
+    uint32_t *sorted; /* operation indexes, sorted by key and then by invocation */
     bool gave_up;
 };
 
-/* ---- the shortest illegal prefix of a part --------------------------------------------------- */
+/* ---- prefix minimization --------------------------------------------------------------------- */
 
-/* Answer for the prefix of this many events. */
-static struct lin_outcome search_prefix(struct check *c, struct lin_part *part, uint32_t events)
+/* Checks the first `events` events. */
+static struct lin_outcome search_prefix(struct check *c, struct lin_partition *part,
+                                        uint32_t events)
 {
     struct lin_outcome outcome;
     part->events = events;
@@ -34,8 +35,9 @@ static struct lin_outcome search_prefix(struct check *c, struct lin_part *part, 
     return outcome;
 }
 
-/* The operation of the part whose return is the last of the events [0, events), or UINT32_MAX. */
-static uint32_t last_return(const struct check *c, const struct lin_part *part, uint32_t events)
+/* Returns the partition's last operation to return within [0, events), or UINT32_MAX. */
+static uint32_t last_return(const struct check *c, const struct lin_partition *part,
+                            uint32_t events)
 {
     uint32_t found = UINT32_MAX;
     for (uint32_t i = 0; i < part->operations_count; i++) {
@@ -48,19 +50,19 @@ static uint32_t last_return(const struct check *c, const struct lin_part *part, 
     return found;
 }
 
-/* Cut an illegal part down to its shortest illegal prefix; the operation whose return ends it.
- * Every longer prefix of an illegal one is illegal, too: narrow (legal, illegal) down. */
-static uint32_t find_shortest(struct check *c, struct lin_part *part, uint32_t frontier,
+/* Truncates a partition to its shortest illegal prefix and returns the operation that ends it.
+ * Binary search works because every extension of an illegal prefix is illegal. */
+static uint32_t find_shortest(struct check *c, struct lin_partition *part, uint32_t frontier,
                               bool *is_shortest)
 {
     uint32_t legal = frontier, illegal = part->events;
     bool gave_up = false;
-    /* Usually it is the frontier's return itself. */
+    /* The prefix usually ends at the frontier. */
     uint32_t guess = frontier + 1;
     while (legal + 1 < illegal && !gave_up) {
         struct lin_outcome o = search_prefix(c, part, guess);
-        gave_up = o.answer == LIN_GAVE_UP;
-        if (o.answer == LIN_ILLEGAL) {
+        gave_up = o.result == LIN_GAVE_UP;
+        if (o.result == LIN_ILLEGAL) {
             illegal = guess;
             legal = o.frontier > legal ? o.frontier : legal;
         } else {
@@ -68,7 +70,7 @@ static uint32_t find_shortest(struct check *c, struct lin_part *part, uint32_t f
         }
         guess = legal + (illegal - legal) / 2;
     }
-    /* Only a return of the part makes a difference. */
+    /* Only a return in this partition can change the result. */
     uint32_t operation = last_return(c, part, illegal);
     ASSERT(operation != UINT32_MAX);
     part->events = c->operations[operation].returned + 1;
@@ -76,7 +78,7 @@ static uint32_t find_shortest(struct check *c, struct lin_part *part, uint32_t f
     return operation;
 }
 
-/* ---- parts ----------------------------------------------------------------------------------- */
+/* ---- partitions ------------------------------------------------------------------------------ */
 
 struct by_key {
     uint32_t key, number;
@@ -91,8 +93,7 @@ static int compare_keys(const void *a, const void *b)
     return x->number < y->number ? -1 : x->number > y->number;
 }
 
-/* The key that an operation is told apart by. */
-static uint32_t key_of(const struct check *c, uint32_t operation)
+static uint32_t partition_key(const struct check *c, uint32_t operation)
 {
     return c->model->by_key ? c->operations[operation].key : 0;
 }
@@ -101,7 +102,7 @@ static void sort_by_key(struct check *c, uint32_t count)
 {
     struct by_key *all = alloc_zeroed((size_t)count + 1, sizeof *all);
     for (uint32_t i = 0; i < count; i++) {
-        all[i] = (struct by_key){.key = key_of(c, i), .number = i};
+        all[i] = (struct by_key){.key = partition_key(c, i), .number = i};
     }
     qsort(all, count, sizeof *all, compare_keys);
     c->sorted = alloc_zeroed((size_t)count + 1, sizeof *c->sorted);
@@ -111,33 +112,34 @@ static void sort_by_key(struct check *c, uint32_t count)
     free(all);
 }
 
-/* Look at one part, only as far as it can make the illegal prefix shorter. */
-static void check_part(struct check *c, struct lin_part *part, struct lin_part *worst)
+/* Checks a partition, stopping at the shortest illegal prefix found so far. */
+static void check_partition(struct check *c, struct lin_partition *part,
+                            struct lin_partition *worst)
 {
-    if (c->verdict->answer == LIN_ILLEGAL) {
+    if (c->verdict->result == LIN_ILLEGAL) {
         part->events = c->verdict->events;
     }
     struct lin_outcome outcome = search_prefix(c, part, part->events);
-    if (outcome.answer == LIN_GAVE_UP) {
+    if (outcome.result == LIN_GAVE_UP) {
         c->gave_up = true;
-    } else if (outcome.answer == LIN_ILLEGAL) {
-        c->verdict->answer = LIN_ILLEGAL;
+    } else if (outcome.result == LIN_ILLEGAL) {
+        c->verdict->result = LIN_ILLEGAL;
         c->verdict->operation = find_shortest(c, part, outcome.frontier, &c->verdict->is_shortest);
         c->verdict->events = part->events;
         *worst = *part;
     }
 }
 
-static void check_parts(struct check *c, uint32_t count, struct lin_part *worst)
+static void check_partitions(struct check *c, uint32_t count, struct lin_partition *worst)
 {
     uint32_t events;
     history_events(c->history, &events);
     for (uint32_t lo = 0, hi; lo < count; lo = hi) {
         hi = lo + 1;
-        while (hi < count && key_of(c, c->sorted[hi]) == key_of(c, c->sorted[lo])) {
+        while (hi < count && partition_key(c, c->sorted[hi]) == partition_key(c, c->sorted[lo])) {
             hi++;
         }
-        struct lin_part part = {
+        struct lin_partition part = {
             .history = c->history,
             .model = c->model,
             .operations = c->sorted + lo,
@@ -145,22 +147,22 @@ static void check_parts(struct check *c, uint32_t count, struct lin_part *worst)
             .events = events,
             .probe = UINT32_MAX,
         };
-        check_part(c, &part, worst);
+        check_partition(c, &part, worst);
     }
 }
 
 /* ---- the verdict ----------------------------------------------------------------------------- */
 
-/* While it is the failure of something that makes the part illegal, say so, and go on without it:
- * then something that others saw is what cannot be explained. */
-static void explain_operation(struct check *c, const struct lin_part *worst)
+/* Reports and removes failed operations that end the illegal prefix, then explains the operation
+ * that observed their effect. */
+static void explain_operation(struct check *c, const struct lin_partition *worst)
 {
     uint32_t *others = alloc_zeroed((size_t)worst->operations_count + 1, sizeof *others);
-    struct lin_part part = *worst;
-    struct lin_outcome outcome = {.answer = LIN_ILLEGAL};
+    struct lin_partition part = *worst;
+    struct lin_outcome outcome = {.result = LIN_ILLEGAL};
     uint32_t operation = c->verdict->operation;
-    while (outcome.answer == LIN_ILLEGAL && c->operations[operation].outcome == HISTORY_FAILED) {
-        lin_explain_failure(&part, operation, &c->verdict->words);
+    while (outcome.result == LIN_ILLEGAL && c->operations[operation].outcome == HISTORY_FAILED) {
+        lin_explain_failure(&part, operation, &c->verdict->explanation);
         uint32_t kept = 0;
         for (uint32_t i = 0; i < part.operations_count; i++) {
             if (part.operations[i] != operation) {
@@ -170,46 +172,48 @@ static void explain_operation(struct check *c, const struct lin_part *worst)
         part.operations = others;
         part.operations_count = kept;
         outcome = search_prefix(c, &part, part.events);
-        if (outcome.answer == LIN_ILLEGAL) {
+        if (outcome.result == LIN_ILLEGAL) {
             bool is_shortest;
             operation = find_shortest(c, &part, outcome.frontier, &is_shortest);
         }
     }
-    if (outcome.answer == LIN_ILLEGAL) {
-        lin_explain(&part, operation, &c->budget, &c->verdict->words);
+    if (outcome.result == LIN_ILLEGAL) {
+        lin_explain(&part, operation, &c->budget, &c->verdict->explanation);
     }
     free(others);
 }
 
-static void explain(struct check *c, const struct lin_part *worst)
+static void explain(struct check *c, const struct lin_partition *worst)
 {
     struct lin_verdict *v = c->verdict;
     explain_operation(c, worst);
     uint32_t count;
     const struct history_event *events = history_events(c->history, &count);
-    buffer_add_format(&v->words, "the %sillegal prefix has %u of %u events; it ends at %s %llu\n",
-                      v->is_shortest ? "shortest " : "", v->events, count,
-                      history_places(c->history), (unsigned long long)events[v->events - 1].place);
+    buffer_add_format(
+        &v->explanation, "the %sillegal prefix has %u of %u events; it ends at %s %llu\n",
+        v->is_shortest ? "shortest " : "", v->events, count, history_position_label(c->history),
+        (unsigned long long)events[v->events - 1].position);
 }
 
-static enum err refuse_unknown_functions(const struct check *c, uint32_t count)
+static enum err reject_unknown_functions(const struct check *c, uint32_t count)
 {
     static const char *const names[] = {"read", "write", "cas", "append"};
     uint32_t events_count;
     const struct history_event *events = history_events(c->history, &events_count);
     for (uint32_t i = 0; i < count; i++) {
         const struct history_operation *o = &c->operations[i];
-        if (!c->model->knows(o->function)) {
-            buffer_add_format(
-                &c->verdict->words, "%s %llu: the model %s knows no %s", history_places(c->history),
-                (unsigned long long)events[o->invoked].place, c->model->name, names[o->function]);
+        if (!c->model->supports(o->function)) {
+            buffer_add_format(&c->verdict->explanation, "%s %llu: the %s model does not support %s",
+                              history_position_label(c->history),
+                              (unsigned long long)events[o->invoked].position, c->model->name,
+                              names[o->function]);
             return ERR_INVALID;
         }
     }
     return ERR_OK;
 }
 
-enum err linearizable_check(const struct history *h, const struct lin_model *m,
+enum err linearizable_check(const struct kv_history *h, const struct lin_model *m,
                             const struct lin_limits *limits, struct lin_verdict *verdict)
 {
     uint32_t count;
@@ -222,22 +226,23 @@ enum err linearizable_check(const struct history *h, const struct lin_model *m,
     l->steps_max = l->steps_max != 0 ? l->steps_max : default_limits.steps_max;
     l->memory_max_bytes =
         l->memory_max_bytes != 0 ? l->memory_max_bytes : default_limits.memory_max_bytes;
-    *verdict = (struct lin_verdict){.answer = LIN_LEGAL};
-    enum err e = refuse_unknown_functions(&c, count);
+    *verdict = (struct lin_verdict){.result = LIN_LEGAL};
+    enum err e = reject_unknown_functions(&c, count);
     if (e != ERR_OK) {
         return e;
     }
-    struct lin_part worst = {0};
+    struct lin_partition worst = {0};
     sort_by_key(&c, count);
-    check_parts(&c, count, &worst);
-    if (verdict->answer == LIN_ILLEGAL) {
+    check_partitions(&c, count, &worst);
+    if (verdict->result == LIN_ILLEGAL) {
         verdict->is_shortest = verdict->is_shortest && !c.gave_up;
         explain(&c, &worst);
     } else if (c.gave_up) {
-        verdict->answer = LIN_GAVE_UP;
-        buffer_add_format(&verdict->words,
-                          "no answer within %llu steps and %zu MB: too much happened at once\n",
-                          (unsigned long long)l->steps_max, l->memory_max_bytes >> 20);
+        verdict->result = LIN_GAVE_UP;
+        buffer_add_format(
+            &verdict->explanation,
+            "no result within %llu steps and %zu MB: too many concurrent operations\n",
+            (unsigned long long)l->steps_max, l->memory_max_bytes >> 20);
     }
     verdict->steps = c.budget.steps;
     free(c.sorted);
@@ -246,6 +251,6 @@ enum err linearizable_check(const struct history *h, const struct lin_model *m,
 
 void lin_verdict_close(struct lin_verdict *v)
 {
-    buffer_close(&v->words);
+    buffer_close(&v->explanation);
     *v = (struct lin_verdict){0};
 }

@@ -1,9 +1,9 @@
-/* Is a history linearizable: is there one order of its operations that respects real time (what
- * returned before another was invoked comes before it) and in which each does what the model says?
- * Herlihy & Wing 1990. Failed operations are left out; unknown ones may be put anywhere after their
- * invocation, or be left out.
+/* Linearizability checker (Herlihy & Wing 1990). Searches for a sequential order that respects real
+ * time and the model. Failed operations are omitted; unknown operations may be omitted or placed
+ * anywhere after their invocation.
  *
- * The answer is exact. The question is NP-complete, so there are limits, and a third answer. */
+ * Results are exact, but the problem is NP-complete, so the search gives up at configurable
+ * limits. */
 #ifndef MK_CHECKER_LINEARIZABILITY_H
 #define MK_CHECKER_LINEARIZABILITY_H
 
@@ -17,41 +17,41 @@
 
 struct lin_model;
 
-/* One value, nil at first: read, write, compare-and-set. Keys are ignored. */
+/* A single register, initially nil, with read, write and compare-and-set. Keys are ignored. */
 extern const struct lin_model lin_register;
-/* A value for each key, empty at first (nil is the same): read, write, append, compare-and-set. */
+/* A key-value store with read, write, append and compare-and-set. Values start empty, and nil
+ * equals empty. */
 extern const struct lin_model lin_kv;
 
 const char *lin_model_name(const struct lin_model *m);
-/* NULL if there is none of that name: "register", "kv". */
-const struct lin_model *lin_model_of(const char *name);
+/* Returns the model named "register" or "kv", or NULL. */
+const struct lin_model *lin_model_find(const char *name);
 
-/* 0: the default. */
+/* Zero selects the default. */
 struct lin_limits {
     uint64_t steps_max; /* operations tried and configurations compared */
     size_t memory_max_bytes;
 };
 
-enum lin_answer { LIN_LEGAL, LIN_ILLEGAL, LIN_GAVE_UP };
+enum lin_result { LIN_LEGAL, LIN_ILLEGAL, LIN_GAVE_UP };
 
 struct lin_verdict {
-    enum lin_answer answer;
+    enum lin_result result;
     uint64_t steps;
-    /* LIN_ILLEGAL: the operation whose return cannot be explained, and how many events the shortest
-     * illegal prefix has; that return is the last of them. It is a read or a compare-and-set, or
-     * something that failed although others saw its effect. (Where the limits did not allow to
-     * find the shortest, is_shortest is false and the prefix is a longer illegal one.) */
+    /* For LIN_ILLEGAL: the length of the shortest illegal prefix and the operation whose return
+     * ends it. That is a read, a compare-and-set, or a failed operation whose effect was observed.
+     * is_shortest is false if the limits prevented minimization. */
     uint32_t operation;
     uint32_t events;
     bool is_shortest;
-    struct buffer words; /* for people, several lines; "" if legal */
+    struct buffer explanation; /* multi-line text; empty if legal */
 };
 
-/* limits may be NULL. The verdict is in place; close it whatever the answer was.
- * Errors: ERR_INVALID if the model does not know a function of the history (words says which). */
-enum err linearizable_check(const struct history *h, const struct lin_model *m,
+/* Checks a history. limits may be NULL. The caller must always close the verdict. Errors:
+ * ERR_INVALID if the model does not support an operation (see explanation). */
+enum err linearizable_check(const struct kv_history *h, const struct lin_model *m,
                             const struct lin_limits *limits, struct lin_verdict *verdict);
-/* Accepts a zeroed one. */
+/* Accepts a zeroed object. */
 void lin_verdict_close(struct lin_verdict *v);
 
 #endif

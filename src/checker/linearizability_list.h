@@ -1,6 +1,5 @@
-/* Lists over the numbers [0, nodes), from which any node can be taken and put back in constant time
- * as long as what was taken last is put back first: a node that was taken keeps its neighbours.
- * Each list has a head, a number from nodes on; a list ends where it comes back to its head. */
+/* Circular doubly linked lists over [0, nodes) with constant-time removal and LIFO restoration
+ * ("dancing links"). List heads are numbered from nodes upward. */
 #ifndef MK_CHECKER_LINEARIZABILITY_LIST_H
 #define MK_CHECKER_LINEARIZABILITY_LIST_H
 
@@ -29,24 +28,24 @@ static inline void lin_list_close(struct lin_list *l)
     free(l->prev);
 }
 
-static inline void lin_list_put_back(struct lin_list *l, uint32_t node)
+static inline void lin_list_restore(struct lin_list *l, uint32_t node)
 {
     l->next[l->prev[node]] = node;
     l->prev[l->next[node]] = node;
 }
 
-static inline void lin_list_take(struct lin_list *l, uint32_t node)
+static inline void lin_list_remove(struct lin_list *l, uint32_t node)
 {
     l->next[l->prev[node]] = l->next[node];
     l->prev[l->next[node]] = l->prev[node];
 }
 
-/* At the end of the list with this head. */
+/* Appends node to the list with the given head. */
 static inline void lin_list_add(struct lin_list *l, uint32_t head, uint32_t node)
 {
     l->prev[node] = l->prev[head];
     l->next[node] = head;
-    lin_list_put_back(l, node);
+    lin_list_restore(l, node);
 }
 
 #endif

@@ -1,5 +1,5 @@
-/* A hash table of configurations. Entries lie end to end in one arena, as long as their bits need;
- * those that differ only in which unknown operations they used hang on one chain. */
+/* Hash table of visited configurations, with variable-length entries in one arena. Entries that
+ * differ only in their unknown operations share a chain. */
 #include <stdlib.h>
 #include <string.h>
 #include <xxhash.h>
@@ -8,10 +8,10 @@
 #include "base/assert.h"
 #include "checker/linearizability_internal.h"
 
-/* An entry: this, then the words of known, then those of unknown. */
+/* Entry header, followed by the known and unknown bitmaps. */
 struct entry {
     uint64_t hash;
-    uint64_t next; /* with the same hash; offset in words, 0: none */
+    uint64_t next; /* word offset of the next entry in the chain, or 0 */
     lin_state state;
     uint32_t known_first;
     uint32_t known_words;
@@ -52,7 +52,7 @@ static struct entry *entry_at(const struct lin_memo *m, uint64_t offset)
     return (struct entry *)(void *)(m->arena + offset);
 }
 
-static uint64_t *slot_of(const struct lin_memo *m, uint64_t hash)
+static uint64_t *find_slot(const struct lin_memo *m, uint64_t hash)
 {
     size_t i = hash & (m->slots_count - 1);
     while (m->slots[i] != 0 && entry_at(m, m->slots[i])->hash != hash) {
@@ -75,14 +75,14 @@ static void double_slots(struct lin_memo *m)
     m->slots = alloc_zeroed(m->slots_count, sizeof *m->slots);
     for (size_t i = 0; i < old_count; i++) {
         if (old[i] != 0) {
-            *slot_of(m, entry_at(m, old[i])->hash) = old[i];
+            *find_slot(m, entry_at(m, old[i])->hash) = old[i];
         }
     }
     free(old);
 }
 
-/* Room for one more entry of this many words. False if that is beyond the limit. */
-static bool make_room(struct lin_memo *m, size_t words)
+/* Reserves space for an entry. Returns false at the memory limit. */
+static bool reserve_entry(struct lin_memo *m, size_t words)
 {
     if (m->words + words > m->words_capacity) {
         size_t more = m->words_capacity / 2 + words + SLOTS_MIN;
@@ -101,14 +101,15 @@ static bool make_room(struct lin_memo *m, size_t words)
     return true;
 }
 
-static uint64_t hash_of(const struct lin_configuration *c)
+static uint64_t hash_configuration(const struct lin_configuration *c)
 {
     uint64_t seed = c->state * UINT64_C(0x9e3779b97f4a7c15) ^ c->known_first;
     return XXH3_64bits_withSeed(c->known, c->known_words * sizeof *c->known, seed);
 }
 
-/* The same state and known operations, and no unknown operation that c has not used, too. */
-static bool covers(const struct entry *e, const struct lin_configuration *c)
+/* Returns true if e has the same state and known operations as c, and a subset of its unknown
+ * operations. */
+static bool subsumes(const struct entry *e, const struct lin_configuration *c)
 {
     const uint64_t *known = (const uint64_t *)(e + 1), *unknown = known + e->known_words;
     if (e->state != c->state || e->known_first != c->known_first ||
@@ -138,23 +139,23 @@ static uint64_t append(struct lin_memo *m, const struct lin_configuration *c, st
     return offset;
 }
 
-enum lin_memo_answer lin_memo_visit(struct lin_memo *m, const struct lin_configuration *c,
+enum lin_memo_result lin_memo_visit(struct lin_memo *m, const struct lin_configuration *c,
                                     uint64_t *steps)
 {
     struct entry head = {
-        .hash = hash_of(c),
+        .hash = hash_configuration(c),
         .state = c->state,
         .known_first = c->known_first,
         .known_words = c->known_words,
         .unknown_words = c->unknown_words,
     };
-    if (!make_room(m, (size_t)ENTRY_WORDS + c->known_words + c->unknown_words)) {
+    if (!reserve_entry(m, (size_t)ENTRY_WORDS + c->known_words + c->unknown_words)) {
         return LIN_MEMO_FULL;
     }
-    uint64_t *slot = slot_of(m, head.hash);
+    uint64_t *slot = find_slot(m, head.hash);
     for (uint64_t at = *slot; at != 0; at = entry_at(m, at)->next) {
         ++*steps;
-        if (covers(entry_at(m, at), c)) {
+        if (subsumes(entry_at(m, at), c)) {
             return LIN_MEMO_SEEN;
         }
     }

@@ -1,12 +1,10 @@
-/* The models register and kv: one value that is read, written, replaced if it is what is expected,
- * and (in kv) appended to.
+/* The register and kv models.
  *
- * States are numbered by what can still be observed. Let the observed values of a part be those
- * that its reads returned and its compare-and-sets expected, sorted. A value is a state of its own
- * only if some observed value begins with it (is it, where nothing is appended); all others are
- * LIN_DEAD: no read will ever return them, nor what becomes of them by appending. So a state is
- * (the first observed value that begins with it, its length), and there are never more states
- * than prefixes of observed values, however many orders the appends can be put in. */
+ * The observed values of a partition are those returned by reads or expected by compare-and-sets,
+ * in sorted order. A value gets its own state only if it is a prefix of an observed value (or
+ * equals one, without appends). All other values are LIN_DEAD. A state is encoded as the first
+ * observed value with that prefix and the prefix length, so the number of states does not depend on
+ * the number of append orders. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -18,7 +16,7 @@
 #define NOTHING UINT32_MAX
 
 struct register_part {
-    const struct history *history;
+    const struct kv_history *history;
     const struct lin_operation *operations;
     uint32_t count;
     bool nil_is_empty;
@@ -27,15 +25,15 @@ struct register_part {
     struct bytes *observed; /* sorted, distinct; nil first */
     uint32_t observed_count;
 
-    /* Of what is not placed: */
-    uint32_t *must; /* known operations that need an observed value, by value */
-    /* Lists. Where something is appended, the first two are one list each, otherwise (like the
-     * third) one for each observed value. */
-    struct lin_list musts;    /* known operations that need a value, by return */
-    struct lin_list makers;   /* those that leave a value that is not dead, by invocation */
-    struct lin_list needs;    /* all that need the value, by invocation */
-    struct lin_list changers; /* known ones that leave another value, by return */
-    uint32_t *seen_until;     /* by operation: nothing invoked later can see what it wrote */
+    /* The remaining fields track unplaced operations. */
+    uint32_t *reader_counts; /* number of known readers per observed value */
+    /* The first three have one list per observed value. With appends, the first two have a single
+     * list each. */
+    struct lin_list known_readers; /* known readers, by return */
+    struct lin_list writers;       /* writers of observable values, by invocation */
+    struct lin_list readers;       /* all readers, by invocation */
+    struct lin_list overwriters;   /* known writers, by return */
+    uint32_t *visible_until;       /* per operation: last event at which its write can be visible */
 };
 
 /* ---- values and states ----------------------------------------------------------------------- */
@@ -65,13 +63,13 @@ static lin_state state_at(uint32_t observed, size_t size)
     return (uint64_t)observed << 32 | size;
 }
 
-/* The value of a state that is not dead. */
+/* Returns the value of a live state. */
 static struct bytes bytes_of_state(const struct register_part *p, lin_state s)
 {
     return bytes_of(p->observed[s >> 32].data, (uint32_t)s);
 }
 
-/* The observed value that the state is, or NOTHING. */
+/* Returns the index of the observed value equal to the state, or NOTHING. */
 static uint32_t observed_at(const struct register_part *p, lin_state s)
 {
     if (s == LIN_DEAD || p->observed[s >> 32].size != (uint32_t)s) {
@@ -80,7 +78,7 @@ static uint32_t observed_at(const struct register_part *p, lin_state s)
     return (uint32_t)(s >> 32);
 }
 
-/* Order of v to the value that is prefix and rest. */
+/* Compares v with the concatenation of prefix and rest. */
 static int compare_joined(struct bytes v, struct bytes prefix, struct bytes rest)
 {
     if (v.size <= prefix.size) {
@@ -92,7 +90,7 @@ static int compare_joined(struct bytes v, struct bytes prefix, struct bytes rest
     return order != 0 ? order : bytes_compare(tail, rest);
 }
 
-/* The state of the value that is prefix and rest; observed values before lo begin otherwise. */
+/* Returns the state for prefix + rest, searching the observed values from lo. */
 static lin_state state_of_joined(const struct register_part *p, uint32_t lo, struct bytes prefix,
                                  struct bytes rest)
 {
@@ -131,7 +129,7 @@ static lin_state state_of(const struct register_part *p, struct bytes v)
     return found == NOTHING ? LIN_DEAD : state_at(found, v.size);
 }
 
-/* ---- the part -------------------------------------------------------------------------------- */
+/* ---- preparation ----------------------------------------------------------------------------- */
 
 static void collect_observed(struct register_part *p)
 {
@@ -155,46 +153,46 @@ static void collect_observed(struct register_part *p)
     p->observed_count = kept;
 }
 
-static void read_meaning(const struct register_part *p, struct lin_operation *o)
+static void compute_effect(const struct register_part *p, struct lin_operation *o)
 {
     o->reads = o->function == HISTORY_READ  ? find_observed(p, value_of(p, o->value))
                : o->function == HISTORY_CAS ? find_observed(p, value_of(p, o->expected))
                                             : NOTHING;
-    o->makes = o->function == HISTORY_WRITE || o->function == HISTORY_CAS
-                   ? state_of(p, value_of(p, o->value))
-                   : LIN_NO_STATE;
+    o->writes = o->function == HISTORY_WRITE || o->function == HISTORY_CAS
+                    ? state_of(p, value_of(p, o->value))
+                    : LIN_NO_STATE;
     o->pure = o->function == HISTORY_READ ||
-              (o->function == HISTORY_CAS && o->reads == observed_at(p, o->makes));
+              (o->function == HISTORY_CAS && o->reads == observed_at(p, o->writes));
 }
 
-/* Operations that are equal in these do the same in every state. */
-struct meaning {
+/* Fields that determine an operation's equivalence class. */
+struct effect {
     uint32_t function, reads;
     lin_state makes;
     uint32_t appended;
     uint32_t operation;
 };
 
-static int compare_meanings(const void *a, const void *b)
+static int compare_effects(const void *a, const void *b)
 {
-    return memcmp(a, b, offsetof(struct meaning, operation));
+    return memcmp(a, b, offsetof(struct effect, operation));
 }
 
-static void number_kinds(struct lin_operation *operations, uint32_t count)
+static void assign_kinds(struct lin_operation *operations, uint32_t count)
 {
-    struct meaning *all = alloc_zeroed((size_t)count + 1, sizeof *all);
+    struct effect *all = alloc_zeroed((size_t)count + 1, sizeof *all);
     for (uint32_t i = 0; i < count; i++) {
         const struct lin_operation *o = &operations[i];
-        all[i] = (struct meaning){.function = o->function,
-                                  .reads = o->reads,
-                                  .makes = o->makes,
-                                  .appended = o->function == HISTORY_APPEND ? o->value : 0,
-                                  .operation = i};
+        all[i] = (struct effect){.function = o->function,
+                                 .reads = o->reads,
+                                 .makes = o->writes,
+                                 .appended = o->function == HISTORY_APPEND ? o->value : 0,
+                                 .operation = i};
     }
-    qsort(all, count, sizeof *all, compare_meanings);
+    qsort(all, count, sizeof *all, compare_effects);
     uint32_t kind = 0;
     for (uint32_t i = 0; i < count; i++) {
-        kind += i > 0 && compare_meanings(&all[i - 1], &all[i]) != 0;
+        kind += i > 0 && compare_effects(&all[i - 1], &all[i]) != 0;
         operations[all[i].operation].kind = kind;
     }
     free(all);
@@ -210,56 +208,57 @@ static int compare_events(const void *a, const void *b)
     return x->event < y->event ? -1 : x->event > y->event;
 }
 
-static bool is_maker(const struct lin_operation *o)
+static bool is_writer(const struct lin_operation *o)
 {
-    return !o->pure && o->makes != LIN_NO_STATE && o->makes != LIN_DEAD;
+    return !o->pure && o->writes != LIN_NO_STATE && o->writes != LIN_DEAD;
 }
 
-/* Whatever it leaves, it is not what was there before, or there by its own doing. */
-static bool is_changer(const struct lin_operation *o)
+/* Returns true if the operation definitely overwrites the value. */
+static bool is_overwriter(const struct lin_operation *o)
 {
     return o->known && !o->pure && o->function != HISTORY_APPEND;
 }
 
-/* Its list among musts, and among makers. */
-static uint32_t musts_head(const struct register_part *p, const struct lin_operation *o)
+/* Returns the operation's list head in known_readers. */
+static uint32_t known_readers_head(const struct register_part *p, const struct lin_operation *o)
 {
     return p->count + (p->appends ? 0 : o->reads);
 }
 
-static uint32_t makers_head(const struct register_part *p, const struct lin_operation *o)
+static uint32_t writers_head(const struct register_part *p, const struct lin_operation *o)
 {
-    return p->count + (p->appends ? 0 : observed_at(p, o->makes));
+    return p->count + (p->appends ? 0 : observed_at(p, o->writes));
 }
 
-/* Add an operation to those lists that are sorted by what it is now the next in order of. */
+/* Appends an operation to the lists that are ordered by return. */
 static void list_by_return(struct register_part *p, uint32_t i)
 {
     const struct lin_operation *o = &p->operations[i];
     if (o->known && o->reads != NOTHING) {
-        lin_list_add(&p->musts, musts_head(p, o), i);
+        lin_list_add(&p->known_readers, known_readers_head(p, o), i);
     }
-    if (is_changer(o)) {
-        lin_list_add(&p->changers, p->count, i);
+    if (is_overwriter(o)) {
+        lin_list_add(&p->overwriters, p->count, i);
     }
 }
 
 static void list_by_invocation(struct register_part *p, uint32_t i)
 {
     const struct lin_operation *o = &p->operations[i];
-    if (is_maker(o)) {
-        lin_list_add(&p->makers, makers_head(p, o), i);
+    if (is_writer(o)) {
+        lin_list_add(&p->writers, writers_head(p, o), i);
     }
     if (o->reads != NOTHING) {
-        lin_list_add(&p->needs, p->count + o->reads, i);
+        lin_list_add(&p->readers, p->count + o->reads, i);
     }
 }
 
-/* The first return of a changer that was invoked after this one had returned. */
-static void find_what_is_seen(struct register_part *p, const struct by_event *invocations)
+/* For each operation, finds the earliest return of an overwriter invoked after the operation
+ * returned. */
+static void compute_visibility(struct register_part *p, const struct by_event *invocations)
 {
     uint32_t earliest = UINT32_MAX, later = p->count;
-    p->seen_until = alloc_zeroed((size_t)p->count + 1, sizeof *p->seen_until);
+    p->visible_until = alloc_zeroed((size_t)p->count + 1, sizeof *p->visible_until);
     struct by_event *returns = alloc_zeroed((size_t)p->count + 1, sizeof *returns);
     for (uint32_t i = 0; i < p->count; i++) {
         returns[i] = (struct by_event){p->operations[i].returned, i};
@@ -268,11 +267,11 @@ static void find_what_is_seen(struct register_part *p, const struct by_event *in
     for (uint32_t i = p->count; i-- > 0;) {
         for (; later > 0 && invocations[later - 1].event > returns[i].event; later--) {
             const struct lin_operation *o = &p->operations[invocations[later - 1].operation];
-            if (is_changer(o) && o->returned < earliest) {
+            if (is_overwriter(o) && o->returned < earliest) {
                 earliest = o->returned;
             }
         }
-        p->seen_until[returns[i].operation] = earliest;
+        p->visible_until[returns[i].operation] = earliest;
     }
     free(returns);
 }
@@ -280,10 +279,10 @@ static void find_what_is_seen(struct register_part *p, const struct by_event *in
 static void make_lists(struct register_part *p)
 {
     uint32_t n = p->count, heads = p->observed_count + 1;
-    lin_list_init(&p->musts, n, heads);
-    lin_list_init(&p->makers, n, heads);
-    lin_list_init(&p->needs, n, heads);
-    lin_list_init(&p->changers, n, 1);
+    lin_list_init(&p->known_readers, n, heads);
+    lin_list_init(&p->writers, n, heads);
+    lin_list_init(&p->readers, n, heads);
+    lin_list_init(&p->overwriters, n, 1);
     struct by_event *sorted = alloc_zeroed((size_t)n + 1, sizeof *sorted);
     for (uint32_t i = 0; i < n; i++) {
         sorted[i] = (struct by_event){p->operations[i].returned, i};
@@ -299,38 +298,39 @@ static void make_lists(struct register_part *p)
     for (uint32_t i = 0; i < n; i++) {
         list_by_invocation(p, sorted[i].operation);
     }
-    find_what_is_seen(p, sorted);
+    compute_visibility(p, sorted);
     free(sorted);
 }
 
-static void *prepare(const struct history *h, bool nil_is_empty, struct lin_operation *operations,
-                     uint32_t count)
+static void *prepare(const struct kv_history *h, bool nil_is_empty,
+                     struct lin_operation *operations, uint32_t count)
 {
     struct register_part *p = NEW(struct register_part);
     *p = (struct register_part){
         .history = h, .operations = operations, .count = count, .nil_is_empty = nil_is_empty};
     collect_observed(p);
     for (uint32_t i = 0; i < count; i++) {
-        read_meaning(p, &operations[i]);
+        compute_effect(p, &operations[i]);
     }
-    number_kinds(operations, count);
-    p->must = alloc_zeroed((size_t)p->observed_count + 1, sizeof *p->must);
+    assign_kinds(operations, count);
+    p->reader_counts = alloc_zeroed((size_t)p->observed_count + 1, sizeof *p->reader_counts);
     for (uint32_t i = 0; i < count; i++) {
         if (operations[i].known && operations[i].reads != NOTHING) {
-            p->must[operations[i].reads]++;
+            p->reader_counts[operations[i].reads]++;
         }
     }
     make_lists(p);
     return p;
 }
 
-static void *prepare_register(const struct history *h, struct lin_operation *operations,
+static void *prepare_register(const struct kv_history *h, struct lin_operation *operations,
                               uint32_t count)
 {
     return prepare(h, false, operations, count);
 }
 
-static void *prepare_kv(const struct history *h, struct lin_operation *operations, uint32_t count)
+static void *prepare_kv(const struct kv_history *h, struct lin_operation *operations,
+                        uint32_t count)
 {
     return prepare(h, true, operations, count);
 }
@@ -339,16 +339,16 @@ static void close_part(void *part)
 {
     struct register_part *p = part;
     free(p->observed);
-    free(p->must);
-    free(p->seen_until);
-    lin_list_close(&p->musts);
-    lin_list_close(&p->makers);
-    lin_list_close(&p->needs);
-    lin_list_close(&p->changers);
+    free(p->reader_counts);
+    free(p->visible_until);
+    lin_list_close(&p->known_readers);
+    lin_list_close(&p->writers);
+    lin_list_close(&p->readers);
+    lin_list_close(&p->overwriters);
     free(p);
 }
 
-/* ---- what the search asks -------------------------------------------------------------------- */
+/* ---- model callbacks ------------------------------------------------------------------------- */
 
 static lin_state initial(const void *part)
 {
@@ -379,7 +379,7 @@ static bool step(const void *part, lin_state from, const struct lin_operation *o
     }
     *to = o->function == HISTORY_READ     ? from
           : o->function == HISTORY_APPEND ? append(p, from, o->value)
-                                          : o->makes;
+                                          : o->writes;
     return true;
 }
 
@@ -388,40 +388,40 @@ static void place(void *part, uint32_t operation)
     struct register_part *p = part;
     const struct lin_operation *o = &p->operations[operation];
     if (o->reads != NOTHING) {
-        lin_list_take(&p->needs, operation);
+        lin_list_remove(&p->readers, operation);
         if (o->known) {
-            p->must[o->reads]--;
-            lin_list_take(&p->musts, operation);
+            p->reader_counts[o->reads]--;
+            lin_list_remove(&p->known_readers, operation);
         }
     }
-    if (is_maker(o)) {
-        lin_list_take(&p->makers, operation);
+    if (is_writer(o)) {
+        lin_list_remove(&p->writers, operation);
     }
-    if (is_changer(o)) {
-        lin_list_take(&p->changers, operation);
+    if (is_overwriter(o)) {
+        lin_list_remove(&p->overwriters, operation);
     }
 }
 
-static void lift(void *part, uint32_t operation)
+static void unplace(void *part, uint32_t operation)
 {
     struct register_part *p = part;
     const struct lin_operation *o = &p->operations[operation];
     if (o->reads != NOTHING) {
-        lin_list_put_back(&p->needs, operation);
+        lin_list_restore(&p->readers, operation);
         if (o->known) {
-            p->must[o->reads]++;
-            lin_list_put_back(&p->musts, operation);
+            p->reader_counts[o->reads]++;
+            lin_list_restore(&p->known_readers, operation);
         }
     }
-    if (is_maker(o)) {
-        lin_list_put_back(&p->makers, operation);
+    if (is_writer(o)) {
+        lin_list_restore(&p->writers, operation);
     }
-    if (is_changer(o)) {
-        lin_list_put_back(&p->changers, operation);
+    if (is_overwriter(o)) {
+        lin_list_restore(&p->overwriters, operation);
     }
 }
 
-/* The event at which the first of a list was invoked, or returned; UINT32_MAX if it is empty. */
+/* Returns the invocation event of a list's first operation, or UINT32_MAX if the list is empty. */
 static uint32_t first_invoked(const struct register_part *p, const struct lin_list *l,
                               uint32_t head)
 {
@@ -436,92 +436,91 @@ static uint32_t first_returned(const struct register_part *p, const struct lin_l
     return first == head ? UINT32_MAX : p->operations[first].returned;
 }
 
-/* Something needs this observed value before anything makes it again. */
-static bool is_out_of_reach(const struct register_part *p, uint32_t observed)
+/* Returns true if the value must be read before any operation can write it again. */
+static bool is_unreachable(const struct register_part *p, uint32_t observed)
 {
     uint32_t head = p->count + observed;
-    return first_invoked(p, &p->makers, head) > first_returned(p, &p->musts, head);
+    return first_invoked(p, &p->writers, head) > first_returned(p, &p->known_readers, head);
 }
 
-/* Where nothing is appended, a value is dead if nothing needs it, or only what comes after
- * something that is going to change it. (Not if that is going to miss it: leaving it would be
- * hopeless.) */
-static lin_state settle(const void *part, lin_state state)
+/* Without appends, a value is dead if it has no readers or is overwritten before any can run. It
+ * stays live if such a reader depends on it, so that is_dead_end() can prune. */
+static lin_state normalize(const void *part, lin_state state)
 {
     const struct register_part *p = part;
     uint32_t at = observed_at(p, state);
     if (p->appends || at == NOTHING) {
         return state;
     }
-    uint32_t needed = first_invoked(p, &p->needs, p->count + at);
-    uint32_t changed = first_returned(p, &p->changers, p->count);
-    return needed == UINT32_MAX || (changed < needed && !is_out_of_reach(p, at)) ? LIN_DEAD : state;
+    uint32_t needed = first_invoked(p, &p->readers, p->count + at);
+    uint32_t changed = first_returned(p, &p->overwriters, p->count);
+    return needed == UINT32_MAX || (changed < needed && !is_unreachable(p, at)) ? LIN_DEAD : state;
 }
 
-static bool leaves_no_trace(const void *part, uint32_t operation)
+static bool is_unobservable(const void *part, uint32_t operation)
 {
     const struct register_part *p = part;
     if (p->appends) {
         return false;
     }
-    uint32_t at = observed_at(p, p->operations[operation].makes);
-    uint32_t needed = at == NOTHING ? UINT32_MAX : first_invoked(p, &p->needs, p->count + at);
-    return needed == UINT32_MAX || needed > p->seen_until[operation];
+    uint32_t at = observed_at(p, p->operations[operation].writes);
+    uint32_t needed = at == NOTHING ? UINT32_MAX : first_invoked(p, &p->readers, p->count + at);
+    return needed == UINT32_MAX || needed > p->visible_until[operation];
 }
 
-static bool lacks_a_maker(const struct register_part *p, lin_state state)
+static bool has_unreachable_value(const struct register_part *p, lin_state state)
 {
     for (uint32_t i = 0; i < p->observed_count; i++) {
-        if (i != observed_at(p, state) && is_out_of_reach(p, i)) {
+        if (i != observed_at(p, state) && is_unreachable(p, i)) {
             return true;
         }
     }
     return false;
 }
 
-/* Can appending make this observed value of that state? */
-static bool grows_into(const struct register_part *p, lin_state state, uint32_t observed)
+/* Returns true if appends can turn the state into the observed value. */
+static bool is_prefix_state(const struct register_part *p, lin_state state, uint32_t observed)
 {
     return state != LIN_DEAD && begins_with(p->observed[observed], bytes_of_state(p, state));
 }
 
-/* Something must read before anything can reset the value, and will not find what it needs. */
-static bool has_outgrown(const struct register_part *p, lin_state left, lin_state state)
+/* Returns true if a required read can no longer be satisfied and no write can precede it. */
+static bool has_unsatisfiable_read(const struct register_part *p, lin_state left, lin_state state)
 {
-    uint32_t need = p->musts.next[p->count], reset = p->makers.next[p->count];
+    uint32_t need = p->known_readers.next[p->count], reset = p->writers.next[p->count];
     if (need == p->count) {
         return false;
     }
     if (reset == p->count) {
         uint32_t at = left == LIN_NO_STATE ? NOTHING : observed_at(p, left);
-        if (at != NOTHING && p->must[at] > 0 && !grows_into(p, state, at)) {
+        if (at != NOTHING && p->reader_counts[at] > 0 && !is_prefix_state(p, state, at)) {
             return true;
         }
     } else if (p->operations[reset].invoked < p->operations[need].returned) {
         return false;
     }
-    return !grows_into(p, state, p->operations[need].reads);
+    return !is_prefix_state(p, state, p->operations[need].reads);
 }
 
-static bool is_hopeless(const void *part, lin_state left, lin_state state)
+static bool is_dead_end(const void *part, lin_state left, lin_state state)
 {
     const struct register_part *p = part;
     if (p->appends) {
-        return has_outgrown(p, left, state);
+        return has_unsatisfiable_read(p, left, state);
     }
     if (left == LIN_NO_STATE) {
-        return lacks_a_maker(p, state);
+        return has_unreachable_value(p, state);
     }
     uint32_t at = observed_at(p, left);
-    return at != NOTHING && left != state && is_out_of_reach(p, at);
+    return at != NOTHING && left != state && is_unreachable(p, at);
 }
 
-static bool register_knows(enum history_function function)
+static bool register_supports(enum history_function function)
 {
     return function != HISTORY_APPEND;
 }
 
-static bool kv_knows(enum history_function function)
+static bool kv_supports(enum history_function function)
 {
     return function <= HISTORY_APPEND;
 }
@@ -529,31 +528,31 @@ static bool kv_knows(enum history_function function)
 const struct lin_model lin_register = {
     .name = "register",
     .by_key = false,
-    .knows = register_knows,
+    .supports = register_supports,
     .prepare = prepare_register,
     .close = close_part,
     .initial = initial,
     .step = step,
     .place = place,
-    .lift = lift,
-    .settle = settle,
-    .is_hopeless = is_hopeless,
-    .leaves_no_trace = leaves_no_trace,
+    .unplace = unplace,
+    .normalize = normalize,
+    .is_dead_end = is_dead_end,
+    .is_unobservable = is_unobservable,
 };
 
 const struct lin_model lin_kv = {
     .name = "kv",
     .by_key = true,
-    .knows = kv_knows,
+    .supports = kv_supports,
     .prepare = prepare_kv,
     .close = close_part,
     .initial = initial,
     .step = step,
     .place = place,
-    .lift = lift,
-    .settle = settle,
-    .is_hopeless = is_hopeless,
-    .leaves_no_trace = leaves_no_trace,
+    .unplace = unplace,
+    .normalize = normalize,
+    .is_dead_end = is_dead_end,
+    .is_unobservable = is_unobservable,
 };
 
 const char *lin_model_name(const struct lin_model *m)
@@ -561,7 +560,7 @@ const char *lin_model_name(const struct lin_model *m)
     return m->name;
 }
 
-const struct lin_model *lin_model_of(const char *name)
+const struct lin_model *lin_model_find(const char *name)
 {
     return strcmp(name, lin_register.name) == 0 ? &lin_register
            : strcmp(name, lin_kv.name) == 0     ? &lin_kv

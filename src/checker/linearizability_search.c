@@ -1,20 +1,14 @@
-/* The search for an order: Wing & Gong 1993, with the memory of Lowe 2017 ("Testing for
- * linearizability"): depth first, place any operation that may come next (invoked before the first
- * return that is not accounted for), take it back if that leads nowhere, and never go on from a
- * configuration (what is placed, what state that left) that has led nowhere before.
+/* Depth-first search for a linearization (Wing & Gong 1993) with memoization (Lowe 2017, "Testing
+ * for linearizability"). Any operation invoked before the earliest pending return may be placed
+ * next.
  *
- * What keeps the number of configurations small, all without losing an order if there is one:
- *
- *   - A pure operation that is legal now is placed at once: later it would be no easier.
- *   - Of operations of one kind the one that returns first goes first: in an order that has them
- *     the other way round they can be swapped.
- *   - An unknown operation is placed only for the sake of the next one: where that would do the
- *     same without it, the order without it is tried instead.
- *   - A configuration that used more unknown operations than another one can do no more.
- *   - A write and its reads that go from a dead state to a dead state, and of which nothing that
- *     comes later could see anything, are as well done now: nothing else need be tried instead.
- *   - The model tells states apart only as far as anything observes them, and says when something
- *     that must happen no longer can. */
+ * These pruning rules preserve completeness:
+ * - A legal pure operation is placed immediately.
+ * - Among equivalent operations, the first to return is placed first.
+ * - An unknown operation is placed only if it affects the next operation.
+ * - A configuration is skipped if one with a subset of its unknown operations was visited.
+ * - An unobservable write and its reads between two dead states need no alternatives.
+ * - The model merges indistinguishable states and detects dead ends. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -25,36 +19,36 @@
 
 #define NONE UINT32_MAX
 
-/* A step down: one operation, and the pure ones that could follow. */
+/* A search step: one operation and the pure operations placed after it. */
 struct frame {
     uint32_t operation;
     uint32_t placed_before; /* length of the order */
     lin_state state_before;
-    lin_state excused_before; /* see struct search */
-    bool is_final;            /* if this leads nowhere, nothing else does */
+    lin_state saved_pre_unknown; /* see struct search */
+    bool is_final;               /* skip alternatives when backtracking */
 };
 
 struct search {
     const struct lin_model *model;
     void *part;
-    struct lin_operation *operations; /* known ones by invocation, then unknown ones likewise */
+    struct lin_operation *operations; /* known, then unknown, each by invocation */
     uint32_t known_count, count;
 
-    /* Of those that are not placed: */
+    /* Unplaced operations: */
     struct lin_list waiting; /* by invocation; heads: known, unknown */
     struct lin_list returns; /* known ones by return */
     struct lin_list kinds;   /* one list for each kind, by return; unknown ones after known ones */
     uint32_t known_left;
 
-    /* How many were invoked before this one returned. By known operation. */
+    /* Per known operation, the number of operations invoked before it returned. */
     uint32_t *known_before, *unknown_before;
     uint64_t *placed;         /* bits, by known operation */
     uint64_t *placed_unknown; /* bits, by unknown operation, from 0 */
 
     lin_state state;
-    /* If the last operation was unknown and nothing has needed it yet: the state before it. What
-     * comes next must do something else from there. Otherwise LIN_NO_STATE. */
-    lin_state excused;
+    /* State before the last operation if that was unknown and is still unobserved; otherwise
+     * LIN_NO_STATE. The next operation must behave differently in this state. */
+    lin_state pre_unknown;
 
     uint32_t *order;
     uint32_t order_count;
@@ -69,8 +63,9 @@ struct search {
 
 /* ---- preparing ------------------------------------------------------------------------------- */
 
-/* What is to be searched of one operation of the history. False if it leaves no trace. */
-static bool view(const struct lin_part *part, uint32_t number, struct lin_operation *out)
+/* Converts a history operation for the search. Returns false if it can be omitted. */
+static bool convert_operation(const struct lin_partition *part, uint32_t number,
+                              struct lin_operation *out)
 {
     uint32_t count;
     const struct history_operation *o = &history_operations(part->history, &count)[number];
@@ -96,13 +91,13 @@ static bool view(const struct lin_part *part, uint32_t number, struct lin_operat
     return returned || o->function != HISTORY_READ;
 }
 
-static void collect(struct search *s, const struct lin_part *part)
+static void collect(struct search *s, const struct lin_partition *part)
 {
     s->operations = alloc_zeroed((size_t)part->operations_count + 1, sizeof *s->operations);
     for (int known = 1; known >= 0; known--) {
         for (uint32_t i = 0; i < part->operations_count; i++) {
             struct lin_operation o;
-            if (view(part, part->operations[i], &o) && o.known == known) {
+            if (convert_operation(part, part->operations[i], &o) && o.known == known) {
                 s->operations[s->count++] = o;
                 s->known_count += o.known;
             }
@@ -120,7 +115,7 @@ static int compare_returns(const void *a, const void *b)
     return x->returned < y->returned ? -1 : x->returned > y->returned;
 }
 
-/* How many of the operations [lo, hi), which are by invocation, were invoked before this event. */
+/* Counts the operations in the sorted range [lo, hi) that were invoked before event. */
 static uint32_t count_before(const struct search *s, uint32_t lo, uint32_t hi, uint32_t event)
 {
     uint32_t first = lo;
@@ -135,10 +130,10 @@ static uint32_t count_before(const struct search *s, uint32_t lo, uint32_t hi, u
     return lo - first;
 }
 
-/* An unknown operation that nothing can ever need. */
+/* Returns true for an unknown operation with no observable effect. */
 static bool is_useless(const struct lin_operation *o)
 {
-    return !o->known && (o->pure || o->makes == LIN_DEAD);
+    return !o->known && (o->pure || o->writes == LIN_DEAD);
 }
 
 static void make_lists(struct search *s)
@@ -165,9 +160,10 @@ static void make_lists(struct search *s)
     free(sorted);
 }
 
-static void search_init(struct search *s, const struct lin_part *part, struct lin_budget *budget)
+static void search_init(struct search *s, const struct lin_partition *part,
+                        struct lin_budget *budget)
 {
-    *s = (struct search){.model = part->model, .budget = budget, .excused = LIN_NO_STATE};
+    *s = (struct search){.model = part->model, .budget = budget, .pre_unknown = LIN_NO_STATE};
     collect(s, part);
     s->known_left = s->known_count;
     s->part = s->model->prepare(part->history, s->operations, s->count);
@@ -204,7 +200,7 @@ static void search_close(struct search *s)
     free(s->frames);
 }
 
-/* ---- placing and lifting --------------------------------------------------------------------- */
+/* ---- placement ------------------------------------------------------------------------------- */
 
 static void flip_bit(struct search *s, uint32_t operation)
 {
@@ -215,10 +211,10 @@ static void flip_bit(struct search *s, uint32_t operation)
 
 static void place(struct search *s, uint32_t operation)
 {
-    lin_list_take(&s->waiting, operation);
-    lin_list_take(&s->kinds, operation);
+    lin_list_remove(&s->waiting, operation);
+    lin_list_remove(&s->kinds, operation);
     if (operation < s->known_count) {
-        lin_list_take(&s->returns, operation);
+        lin_list_remove(&s->returns, operation);
         s->known_left--;
     }
     flip_bit(s, operation);
@@ -226,27 +222,27 @@ static void place(struct search *s, uint32_t operation)
     s->order[s->order_count++] = operation;
 }
 
-static void lift_last(struct search *s)
+static void unplace_last(struct search *s)
 {
     uint32_t operation = s->order[--s->order_count];
-    s->model->lift(s->part, operation);
+    s->model->unplace(s->part, operation);
     flip_bit(s, operation);
     if (operation < s->known_count) {
-        lin_list_put_back(&s->returns, operation);
+        lin_list_restore(&s->returns, operation);
         s->known_left++;
     }
-    lin_list_put_back(&s->kinds, operation);
-    lin_list_put_back(&s->waiting, operation);
+    lin_list_restore(&s->kinds, operation);
+    lin_list_restore(&s->waiting, operation);
 }
 
-/* The first return that is not accounted for: what comes next was invoked before it. */
+/* Returns the earliest pending return. The next operation must be invoked before it. */
 static uint32_t deadline(const struct search *s)
 {
     uint32_t first = s->returns.next[s->count];
     return first == s->count ? UINT32_MAX : s->operations[first].returned;
 }
 
-/* Place every pure operation that is legal now. Returns true if there was one. */
+/* Places all currently legal pure operations. Returns true if there were any. */
 static bool place_pure(struct search *s)
 {
     uint32_t before = s->order_count, next;
@@ -262,14 +258,14 @@ static bool place_pure(struct search *s)
             place(s, i);
         }
     }
-    s->state = s->model->settle(s->part, s->state);
+    s->state = s->model->normalize(s->part, s->state);
     return s->order_count > before;
 }
 
-/* ---- choosing -------------------------------------------------------------------------------- */
+/* ---- test selection -------------------------------------------------------------------------- */
 
-/* Another of its kind may come next and returns earlier. */
-static bool has_better(const struct search *s, uint32_t operation)
+/* Returns true if an equivalent candidate returns earlier. */
+static bool has_earlier_equivalent(const struct search *s, uint32_t operation)
 {
     uint32_t limit = deadline(s);
     uint32_t i = s->kinds.prev[operation];
@@ -281,45 +277,46 @@ static bool has_better(const struct search *s, uint32_t operation)
     return false;
 }
 
-/* Would the last operation, which was unknown, have been for nothing? */
-static bool leaves_no_excuse(const struct search *s, const struct lin_operation *o, lin_state to)
+/* Returns true if o has the same result without the preceding unknown operation. */
+static bool is_unknown_redundant(const struct search *s, const struct lin_operation *o,
+                                 lin_state to)
 {
     lin_state without;
-    return s->excused != LIN_NO_STATE && s->model->step(s->part, s->excused, o, &without) &&
+    return s->pre_unknown != LIN_NO_STATE && s->model->step(s->part, s->pre_unknown, o, &without) &&
            without == to;
 }
 
-/* Go down by one operation that may come next. False if that is illegal or of no use. */
+/* Tries to place an operation next. Returns false if it is illegal or pruned. */
 static bool try_operation(struct search *s, uint32_t operation)
 {
     const struct lin_operation *o = &s->operations[operation];
     const struct frame f = {.operation = operation,
                             .placed_before = s->order_count,
                             .state_before = s->state,
-                            .excused_before = s->excused};
+                            .saved_pre_unknown = s->pre_unknown};
     lin_state to;
     s->budget->steps++;
     if (!s->model->step(s->part, s->state, o, &to) || (!o->known && to == s->state) ||
-        leaves_no_excuse(s, o, to) || has_better(s, operation)) {
+        is_unknown_redundant(s, o, to) || has_earlier_equivalent(s, operation)) {
         return false;
     }
     place(s, operation);
-    if (s->model->is_hopeless(s->part, f.state_before, to) ||
-        (!o->known && s->model->settle(s->part, to) == LIN_DEAD)) {
-        lift_last(s);
+    if (s->model->is_dead_end(s->part, f.state_before, to) ||
+        (!o->known && s->model->normalize(s->part, to) == LIN_DEAD)) {
+        unplace_last(s);
         return false;
     }
     s->state = to;
     bool is_used = place_pure(s) || o->known;
-    s->excused = is_used ? LIN_NO_STATE : f.state_before;
+    s->pre_unknown = is_used ? LIN_NO_STATE : f.state_before;
     s->frames[s->depth] = f;
     s->frames[s->depth++].is_final = f.state_before == LIN_DEAD && s->state == LIN_DEAD &&
-                                     s->model->leaves_no_trace(s->part, operation);
+                                     s->model->is_unobservable(s->part, operation);
     return true;
 }
 
-/* Go down by the first operation after this one (NONE: by the first of all) with which one can. */
-static bool go_down(struct search *s, uint32_t after)
+/* Places the first viable candidate following `after` (NONE: from the start). */
+static bool descend(struct search *s, uint32_t after)
 {
     uint32_t limit = deadline(s), n = s->count;
     uint32_t i = after == NONE ? s->waiting.next[n] : s->waiting.next[after];
@@ -339,17 +336,17 @@ static bool go_down(struct search *s, uint32_t after)
     return false;
 }
 
-/* Go up until another way down is found. False if there is none. */
-static bool go_elsewhere(struct search *s)
+/* Backtracks to the next alternative. Returns false if the search is exhausted. */
+static bool backtrack(struct search *s)
 {
     while (s->depth > 0) {
         const struct frame f = s->frames[--s->depth];
         while (s->order_count > f.placed_before) {
-            lift_last(s);
+            unplace_last(s);
         }
         s->state = f.state_before;
-        s->excused = f.excused_before;
-        if (!f.is_final && go_down(s, f.operation)) {
+        s->pre_unknown = f.saved_pre_unknown;
+        if (!f.is_final && descend(s, f.operation)) {
             return true;
         }
     }
@@ -358,7 +355,7 @@ static bool go_elsewhere(struct search *s)
 
 /* ---- the search ------------------------------------------------------------------------------ */
 
-/* False if going on from here is known to lead nowhere. */
+/* Records the current configuration. Returns false if it was already explored. */
 static bool visit(struct search *s)
 {
     uint32_t first = s->waiting.next[s->count], due = s->returns.next[s->count];
@@ -374,17 +371,17 @@ static bool visit(struct search *s)
         .unknown_words = (unknown + 63) / 64,
         .unknown = s->placed_unknown,
     };
-    enum lin_memo_answer answer = lin_memo_visit(s->memo, &c, &s->budget->steps);
-    if (answer == LIN_MEMO_FULL || s->budget->steps > s->budget->limits.steps_max) {
+    enum lin_memo_result result = lin_memo_visit(s->memo, &c, &s->budget->steps);
+    if (result == LIN_MEMO_FULL || s->budget->steps > s->budget->limits.steps_max) {
         s->gave_up = true;
     }
-    return answer == LIN_MEMO_NEW;
+    return result == LIN_MEMO_NEW;
 }
 
-static enum lin_answer run(struct search *s)
+static enum lin_result run(struct search *s)
 {
     place_pure(s);
-    if (s->known_left > 0 && s->model->is_hopeless(s->part, LIN_NO_STATE, s->state)) {
+    if (s->known_left > 0 && s->model->is_dead_end(s->part, LIN_NO_STATE, s->state)) {
         return LIN_ILLEGAL;
     }
     while (s->known_left > 0) {
@@ -392,19 +389,20 @@ static enum lin_answer run(struct search *s)
         if (s->gave_up) {
             return LIN_GAVE_UP;
         }
-        if (!(is_new && go_down(s, NONE)) && !go_elsewhere(s)) {
+        if (!(is_new && descend(s, NONE)) && !backtrack(s)) {
             return LIN_ILLEGAL;
         }
     }
     return LIN_LEGAL;
 }
 
-void lin_search(const struct lin_part *part, struct lin_budget *budget, struct lin_outcome *out)
+void lin_search(const struct lin_partition *part, struct lin_budget *budget,
+                struct lin_outcome *out)
 {
     struct search s;
     search_init(&s, part, budget);
-    *out = (struct lin_outcome){.answer = run(&s), .frontier = s.frontier};
-    if (out->answer == LIN_LEGAL) {
+    *out = (struct lin_outcome){.result = run(&s), .frontier = s.frontier};
+    if (out->result == LIN_LEGAL) {
         out->order_count = s.order_count;
         out->order = alloc_zeroed((size_t)s.order_count + 1, sizeof *out->order);
         for (uint32_t i = 0; i < s.order_count; i++) {

@@ -1,13 +1,12 @@
-/* The applications of nodes, in their status. */
+/* Reports application errors found in node status replies. */
 #ifndef MK_CLI_APPS_H
 #define MK_CLI_APPS_H
 
 #include "base/bytes.h"
 #include "cli/cli.h"
 
-/* A line on stdout for each application whose main chunk did not come to its end, and for what
- * applications want to be known; one for all nodes that say the same. statuses: those of nodes, one
- * after the other. */
+/* Prints application load errors and alerts to stdout, merging identical messages from different
+ * nodes. statuses holds the concatenated status replies. */
 void apps_print_failed(const struct cli *cli, struct bytes statuses);
 
 #endif

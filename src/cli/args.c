@@ -1,4 +1,4 @@
-/* Flags, arguments and durations. */
+/* Command-line parsing. */
 #include <ctype.h>
 #include <errno.h>
 #include <stdio.h>
@@ -9,13 +9,13 @@
 #include "base/assert.h"
 #include "base/nearest.h"
 #include "cli/cli.h"
+#include "cli/credentials.h"
 #include "cli/help.h"
 #include "cli/read_file.h"
-#include "cli/who.h"
 
 enum { FLAGS_MAX = 48, STDIN_BYTES_MAX = 64 << 20 };
 
-/* The flags of a verb and those of all verbs, and where the latter go. */
+/* Subcommand and global flags, with storage for the global flag values. */
 struct parser {
     struct cli *cli;
     const struct usage *usage;
@@ -36,22 +36,23 @@ static void add_common_flags(struct parser *p)
 {
     struct cli *cli = p->cli;
     const struct flag common[] = {
-        {"endpoints", 'e', "HOST:PORT,...", "client addresses of nodes, tried in turn",
+        {"endpoints", 'e', "HOST:PORT,...", "node client addresses, tried in order",
          &cli->endpoints, NULL},
-        {"keys", 0, "HASH,...", "speak TLS, and only to nodes with these keys", &p->keys, NULL},
-        {"token-file", 0, "FILE", "has the token (MOONKEEPER_TOKEN) that says who you are",
+        {"keys", 0, "HASH,...", "use TLS and trust only these node key hashes", &p->keys, NULL},
+        {"token-file", 0, "FILE", "authentication token file (or set MOONKEEPER_TOKEN)",
          &p->token_file, NULL},
         {"output", 'o', "FORMAT", "table, json, or simple (bare values)", &p->output, NULL},
-        {"timeout", 0, "TIME", "how long to wait for an answer, as 500ms or 5s", &p->timeout, NULL},
-        {"log-level", 0, "LEVEL", "debug, info, warn, error or off", &cli->log_level, NULL},
+        {"timeout", 0, "TIME", "request timeout, e.g. 500ms or 5s", &p->timeout, NULL},
+        {"log-level", 0, "LEVEL", "minimum log level: debug, info, warn, error or off",
+         &cli->log_level, NULL},
         {"log-format", 0, "FORMAT", "console, logfmt or json", &cli->log_format, NULL},
         {"color", 0, "WHEN", "auto (on a terminal), always or never", &p->color, NULL},
-        {"help", 'h', NULL, "show this", NULL, &p->help},
+        {"help", 'h', NULL, "show this help", NULL, &p->help},
     };
     add_flags(p, common, sizeof common / sizeof common[0]);
 }
 
-const char *cli_environment(const char *key)
+const char *cli_getenv(const char *key)
 {
     char name[64] = "MOONKEEPER_";
     size_t at = strlen(name);
@@ -63,12 +64,13 @@ const char *cli_environment(const char *key)
     return value != NULL && *value != 0 ? value : NULL;
 }
 
-static void ask_environment(struct parser *p)
+static void read_environment(struct parser *p)
 {
     for (size_t i = 0; i < p->flags_count; i++) {
         const struct flag *f = &p->flags[i];
-        /* MOONKEEPER_FENCE is what lock and lead tell their program: the token alone. */
-        const char *value = strcmp(f->name, "fence") != 0 ? cli_environment(f->name) : NULL;
+        /* MOONKEEPER_FENCE is set by lock and lead and lacks the lock name, so it is not a default
+         * for --fence. */
+        const char *value = strcmp(f->name, "fence") != 0 ? cli_getenv(f->name) : NULL;
         if (f->help != NULL && f->value != NULL && value != NULL && *f->value == NULL) {
             *f->value = value;
         }
@@ -122,10 +124,10 @@ static int unknown_flag(const struct parser *p, const char *text, size_t size)
     snprintf(word, sizeof word, "%.*s", (int)size, text);
     const char *nearest = nearest_name(word, names, names_count);
     if (nearest != NULL) {
-        return cli_misuse(p->cli, "there is no flag --%s; did you mean --%s?", word, nearest);
+        return cli_usage_error(p->cli, "unknown flag --%s; did you mean --%s?", word, nearest);
     }
-    return cli_misuse(p->cli, "there is no flag --%s; see moonkeeper %s --help", word,
-                      p->cli->verb);
+    return cli_usage_error(p->cli, "unknown flag --%s; see moonkeeper %s --help", word,
+                           p->cli->subcommand);
 }
 
 static const struct flag *find_flag(const struct parser *p, const char *name, size_t size)
@@ -138,7 +140,7 @@ static const struct flag *find_flag(const struct parser *p, const char *name, si
     return NULL;
 }
 
-static const struct flag *find_letter(const struct parser *p, char letter)
+static const struct flag *find_short_flag(const struct parser *p, char letter)
 {
     for (size_t i = 0; i < p->flags_count; i++) {
         if (p->flags[i].letter == letter) {
@@ -148,8 +150,8 @@ static const struct flag *find_letter(const struct parser *p, char letter)
     return NULL;
 }
 
-/* The flag at argv[*at], which begins with '-'; moves *at over its value. */
-static int take_flag(const struct parser *p, int argc, char **argv, int *at)
+/* Parses the flag at argv[*at] and advances *at past its value. */
+static int parse_flag(const struct parser *p, int argc, char **argv, int *at)
 {
     char *text = argv[*at];
     const struct flag *f;
@@ -162,10 +164,10 @@ static int take_flag(const struct parser *p, int argc, char **argv, int *at)
         }
         value = text[2 + size] == '=' ? text + 2 + size + 1 : NULL;
     } else {
-        f = find_letter(p, text[1]);
+        f = find_short_flag(p, text[1]);
         if (f == NULL) {
-            return cli_misuse(p->cli, "there is no flag -%c; see moonkeeper %s --help", text[1],
-                              p->cli->verb);
+            return cli_usage_error(p->cli, "unknown flag -%c; see moonkeeper %s --help", text[1],
+                                   p->cli->subcommand);
         }
         value = text[2] != 0 ? text + 2 : NULL;
     }
@@ -173,33 +175,32 @@ static int take_flag(const struct parser *p, int argc, char **argv, int *at)
         *f->present = true;
     }
     if (f->value_name == NULL) {
-        return value == NULL ? EXIT_OK : cli_misuse(p->cli, "--%s takes no value", f->name);
+        return value == NULL ? EXIT_OK : cli_usage_error(p->cli, "--%s takes no value", f->name);
     }
     if (value == NULL && *at + 1 < argc) {
         value = argv[++*at];
     }
     if (value == NULL) {
-        return cli_misuse(p->cli, "--%s needs a value: %s", f->name, f->value_name);
+        return cli_usage_error(p->cli, "--%s requires a value: %s", f->name, f->value_name);
     }
     *f->value = value;
     return EXIT_OK;
 }
 
-/* Whoever answers is trusted by its key. */
-static int trust(struct cli *cli, const char *keys)
+static int set_trusted_keys(struct cli *cli, const char *keys)
 {
-    static struct tls_hashes trusted; /* until the end */
-    struct why why = {""};
+    static struct tls_hashes trusted; /* lives until process exit */
+    struct errmsg errmsg = {""};
     tls_hashes_close(&trusted);
-    if (tls_hashes_add(&trusted, keys, &why) != ERR_OK) {
-        return cli_misuse(cli, "--keys: %s", why.text);
+    if (tls_hashes_add(&trusted, keys, &errmsg) != ERR_OK) {
+        return cli_usage_error(cli, "--keys: %s", errmsg.text);
     }
     cli->trusted = &trusted;
     return EXIT_OK;
 }
 
-/* What names the cluster is for the programs, too, that lock and lead run: hold.c. */
-static void note_cluster(const struct parser *p)
+/* Exports the connection flags so that child processes of lock and lead inherit them. */
+static void export_connection_flags(const struct parser *p)
 {
     const char *const given[][2] = {{"MOONKEEPER_ENDPOINTS", p->cli->endpoints},
                                     {"MOONKEEPER_KEYS", p->keys},
@@ -211,7 +212,7 @@ static void note_cluster(const struct parser *p)
     }
 }
 
-static int finish_common(struct parser *p)
+static int apply_common_flags(struct parser *p)
 {
     static const char *const outputs[] = {"table", "json", "simple"};
     struct cli *cli = p->cli;
@@ -221,45 +222,46 @@ static int finish_common(struct parser *p)
             i++;
         }
         if (i == 3) {
-            return cli_misuse(cli, "--output is \"%s\"; it must be table, json or simple",
-                              p->output);
+            return cli_usage_error(cli, "invalid --output \"%s\": must be table, json or simple",
+                                   p->output);
         }
         cli->output = (enum output)i;
     }
     if (p->timeout != NULL && !cli_parse_duration(p->timeout, &cli->timeout_ms)) {
-        return cli_misuse(cli, "--timeout is \"%s\"; it must be a time like 500ms or 5s",
-                          p->timeout);
+        return cli_usage_error(
+            cli, "invalid --timeout \"%s\": must be a duration such as 500ms or 5s", p->timeout);
     }
     if (p->color != NULL && strcmp(p->color, "auto") != 0) {
         bool always = strcmp(p->color, "always") == 0;
         if (!always && strcmp(p->color, "never") != 0) {
-            return cli_misuse(cli, "--color is \"%s\"; it must be auto, always or never", p->color);
+            return cli_usage_error(cli, "invalid --color \"%s\": must be auto, always or never",
+                                   p->color);
         }
-        cli->colour = cli->colour_err = always;
+        cli->color = cli->color_err = always;
     }
-    note_cluster(p);
-    int exit_code = p->keys != NULL ? trust(cli, p->keys) : EXIT_OK;
-    return exit_code != EXIT_OK ? exit_code : who_read_token(cli, p->token_file);
+    export_connection_flags(p);
+    int exit_code = p->keys != NULL ? set_trusted_keys(cli, p->keys) : EXIT_OK;
+    return exit_code != EXIT_OK ? exit_code : credentials_read_token(cli, p->token_file);
 }
 
-/* ---- words ---------------------------------------------------------------------------------- */
+/* ---- positional arguments -------------------------------------------------------------------- */
 
-static const struct flag *flag_of_all_verbs(const struct parser *p, const char *text)
+static const struct flag *find_common_flag(const struct parser *p, const char *text)
 {
     return text[1] == '-' ? find_flag(p, text + 2, strcspn(text + 2, "="))
-                          : find_letter(p, text[1]);
+                          : find_short_flag(p, text[1]);
 }
 
-static bool takes_next_word(const struct flag *f, const char *text)
+static bool consumes_next_argument(const struct flag *f, const char *text)
 {
     bool has_value = text[1] == '-' ? strchr(text, '=') != NULL : text[2] != 0;
     return f->value_name != NULL && !has_value;
 }
 
-const char *cli_word_first(int argc, char **argv)
+const char *cli_hoist_subcommand(int argc, char **argv)
 {
-    struct cli nobody = {0};
-    struct parser p = {.cli = &nobody};
+    struct cli unused = {0};
+    struct parser p = {.cli = &unused};
     add_common_flags(&p);
     for (int i = 1; i < argc && strcmp(argv[i], "--") != 0; i++) {
         if (argv[i][0] != '-' || argv[i][1] == 0) {
@@ -268,11 +270,11 @@ const char *cli_word_first(int argc, char **argv)
             argv[1] = word;
             return word;
         }
-        const struct flag *f = flag_of_all_verbs(&p, argv[i]);
+        const struct flag *f = find_common_flag(&p, argv[i]);
         if (f == NULL) {
-            return NULL; /* whose value is the next word? */
+            return NULL; /* The next argument might be this flag's value. */
         }
-        i += takes_next_word(f, argv[i]);
+        i += consumes_next_argument(f, argv[i]);
     }
     return NULL;
 }
@@ -280,13 +282,13 @@ const char *cli_word_first(int argc, char **argv)
 int cli_run_action(struct cli *cli, int argc, char **argv, const struct usage *usage)
 {
     enum { ACTIONS_MAX = 16 };
-    const char *names[ACTIONS_MAX], *word = cli_word_first(argc, argv);
+    const char *names[ACTIONS_MAX], *word = cli_hoist_subcommand(argc, argv);
     ASSERT(usage->actions_count <= ACTIONS_MAX);
     for (size_t i = 0; i < usage->actions_count; i++) {
         const struct cli_action *action = &usage->actions[i];
         names[i] = action->name;
         if (word != NULL && strcmp(word, action->name) == 0) {
-            cli->verb = action->full;
+            cli->subcommand = action->full;
             return action->run(cli, argc - 1, argv + 1);
         }
     }
@@ -295,29 +297,31 @@ int cli_run_action(struct cli *cli, int argc, char **argv, const struct usage *u
         return exit_code;
     }
     const char *nearest = nearest_name(argv[0], names, usage->actions_count);
-    return nearest != NULL ? cli_misuse(cli, "%s knows no \"%s\"; did you mean %s %s?", cli->verb,
-                                        argv[0], cli->verb, nearest)
-                           : cli_misuse(cli, "%s knows no \"%s\"; usage: moonkeeper %s", cli->verb,
-                                        argv[0], usage->synopsis);
+    return nearest != NULL
+               ? cli_usage_error(cli, "unknown %s subcommand \"%s\"; did you mean %s %s?",
+                                 cli->subcommand, argv[0], cli->subcommand, nearest)
+               : cli_usage_error(cli, "unknown %s subcommand \"%s\"; usage: moonkeeper %s",
+                                 cli->subcommand, argv[0], usage->synopsis);
 }
 
-int cli_argument(const struct cli *cli, const char *argument, struct buffer *out)
+int cli_read_argument(const struct cli *cli, const char *argument, struct buffer *out)
 {
     if (strcmp(argument, "-") != 0) {
         buffer_add_bytes(out, bytes_of_string(argument));
         return EXIT_OK;
     }
-    struct why why = {""};
-    enum err e = read_file("-", STDIN_BYTES_MAX, out, &why);
-    return e == ERR_OK ? EXIT_OK : cli_fail(cli, e, why.text, NULL);
+    struct errmsg errmsg = {""};
+    enum err e = read_file("-", STDIN_BYTES_MAX, out, &errmsg);
+    return e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
 }
 
-static int count_is_wrong(const struct parser *p, int count)
+static int report_argument_count(const struct parser *p, int count)
 {
     if (count < p->usage->arguments_min) {
-        return cli_misuse(p->cli, "something is missing; usage: moonkeeper %s", p->usage->synopsis);
+        return cli_usage_error(p->cli, "missing argument; usage: moonkeeper %s",
+                               p->usage->synopsis);
     }
-    return cli_misuse(p->cli, "too many arguments; usage: moonkeeper %s", p->usage->synopsis);
+    return cli_usage_error(p->cli, "too many arguments; usage: moonkeeper %s", p->usage->synopsis);
 }
 
 int cli_parse(struct cli *cli, int argc, char **argv, const struct usage *usage, int *exit_code)
@@ -330,13 +334,13 @@ int cli_parse(struct cli *cli, int argc, char **argv, const struct usage *usage,
     for (int i = 1; i < argc && *exit_code == EXIT_OK; i++) {
         if (strcmp(argv[i], "--") == 0) {
             if (count < usage->before_min && !p.help) {
-                *exit_code = count_is_wrong(&p, count);
+                *exit_code = report_argument_count(&p, count);
             }
             while (++i < argc) {
                 argv[count++] = argv[i];
             }
         } else if (argv[i][0] == '-' && argv[i][1] != 0) {
-            *exit_code = take_flag(&p, argc, argv, &i);
+            *exit_code = parse_flag(&p, argc, argv, &i);
         } else {
             argv[count++] = argv[i];
         }
@@ -346,13 +350,13 @@ int cli_parse(struct cli *cli, int argc, char **argv, const struct usage *usage,
         help_usage(usage, p.flags + own, p.flags_count - own);
         return -1;
     }
-    ask_environment(&p);
+    read_environment(&p);
     if (*exit_code == EXIT_OK) {
-        *exit_code = finish_common(&p);
+        *exit_code = apply_common_flags(&p);
     }
     if (*exit_code == EXIT_OK && (count < usage->arguments_min || count > usage->arguments_max)) {
-        *exit_code = count_is_wrong(&p, count);
+        *exit_code = report_argument_count(&p, count);
     }
-    argv[count] = NULL; /* the verb itself has made room */
+    argv[count] = NULL; /* Dropping the subcommand name freed a slot. */
     return *exit_code == EXIT_OK ? count : -1;
 }

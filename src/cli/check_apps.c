@@ -13,8 +13,8 @@
 
 enum { FILE_BYTES_MAX = 16 << 20 };
 
-static void say_line(const struct cli *cli, enum err e, const char *path, const char *app,
-                     struct bytes line)
+static void report_error(const struct cli *cli, enum err e, const char *path, const char *app,
+                         struct bytes line)
 {
     struct buffer text = {0};
     buffer_add_format(&text, "%s: application %s: %.*s", path, app, (int)line.size,
@@ -23,42 +23,41 @@ static void say_line(const struct cli *cli, enum err e, const char *path, const 
     buffer_close(&text);
 }
 
-/* One error a line. */
-static void say(const struct cli *cli, enum err e, const char *path, const char *app,
-                const char *lines)
+/* Reports each line as a separate error. */
+static void report_errors(const struct cli *cli, enum err e, const char *path, const char *app,
+                          const char *lines)
 {
     while (lines != NULL) {
         const char *end = strchr(lines, '\n');
         size_t size = end != NULL ? (size_t)(end - lines) : strlen(lines);
-        say_line(cli, e, path, app, bytes_of(lines, size));
+        report_error(cli, e, path, app, bytes_of(lines, size));
         lines = end != NULL ? end + 1 : NULL;
     }
 }
 
-static void note(const struct config_app *app, const struct script_checked *checked,
-                 struct buffer *notes)
+static void add_unchecked_note(const struct config_app *app,
+                               const struct script_check_result *checked, struct buffer *notes)
 {
     if (checked->declared) {
         return;
     }
-    if (checked->waits) {
-        buffer_add_format(notes,
-                          "  %s: looked at up to its first wait%s; settings that it declares later "
-                          "are not checked here\n",
-                          app->name, checked->place);
+    if (checked->blocked) {
+        buffer_add_format(
+            notes,
+            "  %s: checked up to its first wait%s; settings declared later are not checked\n",
+            app->name, checked->location);
     } else if (buffer_bytes(&app->config).size > 0) {
-        buffer_add_format(notes,
-                          "  %s: nothing looks at its settings: it does not call "
-                          "mk.config.declare\n",
-                          app->name);
+        buffer_add_format(
+            notes, "  %s: settings not checked: the script does not call mk.config.declare\n",
+            app->name);
     }
 }
 
-static enum err run_alone(const struct script_app *app, const struct script_node *node,
-                          const struct script_limits *limits, struct script_checked *out)
+static enum err dry_run(const struct script_app *app, const struct script_node *node,
+                        const struct script_limits *limits, struct script_check_result *out)
 {
     const struct clock_port clock = loop_clock();
-    const struct script_check check = {
+    const struct script_check check_app = {
         .app = *app,
         .node = *node,
         .limits = *limits,
@@ -66,12 +65,12 @@ static enum err run_alone(const struct script_app *app, const struct script_node
         .entropy = system_entropy(),
         .zones = system_zones(),
     };
-    return script_check_app(&check, out);
+    return script_check_app(&check_app, out);
 }
 
-/* Names of mk that are not there, in the whole file: what a hook would stumble over at night. */
+/* Scans the whole file for unknown mk.* names, which would otherwise only fail at run time. */
 static enum err check_names(const struct script_app *app, const struct script_node *node,
-                            const struct script_limits *limits, struct script_checked *out)
+                            const struct script_limits *limits, struct script_check_result *out)
 {
     static const char source[] = "local text = require('moonkeeper').config.get('text')\n"
                                  "local wrong = require('moonkeeper.spelling')(text)\n"
@@ -80,8 +79,8 @@ static enum err check_names(const struct script_app *app, const struct script_no
         return ERR_OK;
     }
     struct buffer text = {0}, config = {0};
-    struct why why = {""};
-    enum err e = read_file(app->path, FILE_BYTES_MAX, &text, &why);
+    struct errmsg errmsg = {""};
+    enum err e = read_file(app->path, FILE_BYTES_MAX, &text, &errmsg);
     if (e == ERR_OK) {
         write_map(&config, 1);
         write_text(&config, "text");
@@ -90,8 +89,8 @@ static enum err check_names(const struct script_app *app, const struct script_no
                                            .path = app->path,
                                            .source = source,
                                            .config = buffer_bytes(&config)};
-        struct script_checked found;
-        e = run_alone(&checker, node, limits, &found);
+        struct script_check_result found;
+        e = dry_run(&checker, node, limits, &found);
         if (e != ERR_OK) {
             buffer_add_format(&out->error, "%s:%s", app->path, buffer_text(&found.error));
         }
@@ -102,10 +101,10 @@ static enum err check_names(const struct script_app *app, const struct script_no
     return e;
 }
 
-static enum err check(const struct script_app *app, const struct script_node *node,
-                      const struct script_limits *limits, struct script_checked *out)
+static enum err check_app(const struct script_app *app, const struct script_node *node,
+                          const struct script_limits *limits, struct script_check_result *out)
 {
-    enum err e = run_alone(app, node, limits, out);
+    enum err e = dry_run(app, node, limits, out);
     return e == ERR_OK ? check_names(app, node, limits, out) : e;
 }
 
@@ -123,14 +122,14 @@ int check_apps(const struct cli *cli, const char *path, const struct config *con
         const struct script_app spec = {.name = app->name,
                                         .path = app->script,
                                         .config = buffer_bytes(&app->config),
-                                        .lua_path_more = app->lua_path};
-        struct script_checked checked;
-        enum err e = check(&spec, &node, &limits, &checked);
+                                        .lua_path_extra = app->lua_path};
+        struct script_check_result checked;
+        enum err e = check_app(&spec, &node, &limits, &checked);
         if (e == ERR_OK) {
-            note(app, &checked, notes);
+            add_unchecked_note(app, &checked, notes);
         } else {
-            say(cli, e, path, app->name, buffer_text(&checked.error));
-            int code = checked.settings_wrong ? EXIT_USAGE : EXIT_ERROR;
+            report_errors(cli, e, path, app->name, buffer_text(&checked.error));
+            int code = checked.config_invalid ? EXIT_USAGE : EXIT_ERROR;
             exit_code = exit_code != EXIT_OK ? exit_code : code;
         }
         buffer_close(&checked.error);
@@ -138,45 +137,46 @@ int check_apps(const struct cli *cli, const char *path, const struct config *con
     return exit_code;
 }
 
-/* What `dev` states itself. */
-static const char of_dev[] = "return { cluster = 'dev', id = 'n1', client = '127.0.0.1:7117',\n"
-                             "  members = { { id = 'n1', peer = '127.0.0.1:7118' } } }";
+/* Settings that `dev` overrides. */
+static const char dev_overrides[] =
+    "return { cluster = 'dev', id = 'n1', client = '127.0.0.1:7117',\n"
+    "  members = { { id = 'n1', peer = '127.0.0.1:7118' } } }";
 
-/* What a start takes from the data directory, or from flags. */
-static enum err complete(struct config *c, struct why *why)
+/* Fills in placeholders for settings that normally come from flags or the data directory. */
+static enum err fill_placeholders(struct config *c, struct errmsg *errmsg)
 {
     enum err e = ERR_OK;
     if (c->cluster == NULL) {
         c->cluster = alloc_string("lint");
     }
     if (c->id == NULL) {
-        e = config_set(c, "id", c->members_count > 0 ? c->members[0].id : "n1", why);
+        e = config_set(c, "id", c->members_count > 0 ? c->members[0].id : "n1", errmsg);
     }
     if (e == ERR_OK && c->peer == NULL && c->members_count == 0) {
-        e = config_set(c, "peer", "127.0.0.1:7118", why);
+        e = config_set(c, "peer", "127.0.0.1:7118", errmsg);
     }
-    return e != ERR_OK ? e : config_set(c, "data_dir", ".", why);
+    return e != ERR_OK ? e : config_set(c, "data_dir", ".", errmsg);
 }
 
 int check_config(const struct cli *cli, const char *path, bool for_dev, struct buffer *notes)
 {
     struct config config;
-    struct why why = {""};
-    enum err e = (for_dev ? config_load_part : config_load)(path, &config, &why);
+    struct errmsg errmsg = {""};
+    enum err e = (for_dev ? config_load_partial : config_load)(path, &config, &errmsg);
     if (e == ERR_OK && for_dev) {
-        e = config_overlay_text(path, bytes_of_string(of_dev), &config, &why);
+        e = config_overlay_text(path, bytes_of_string(dev_overrides), &config, &errmsg);
     }
-    e = e != ERR_OK ? e : complete(&config, &why);
-    e = e != ERR_OK ? e : config_check(&config, &why);
+    e = e != ERR_OK ? e : fill_placeholders(&config, &errmsg);
+    e = e != ERR_OK ? e : config_check(&config, &errmsg);
     int exit_code =
-        e == ERR_OK ? check_apps(cli, path, &config, notes) : cli_fail(cli, e, why.text, NULL);
+        e == ERR_OK ? check_apps(cli, path, &config, notes) : cli_fail(cli, e, errmsg.text, NULL);
     config_close(&config);
     return e == ERR_INVALID ? EXIT_USAGE : exit_code;
 }
 
-enum err check_script(const char *path, struct buffer *notes, struct why *why)
+enum err check_script(const char *path, struct buffer *notes, struct errmsg *errmsg)
 {
-    enum err e = script_check(path, why);
+    enum err e = script_check(path, errmsg);
     if (e != ERR_OK) {
         return e;
     }
@@ -184,9 +184,9 @@ enum err check_script(const char *path, struct buffer *notes, struct why *why)
     script_default_name(path, name);
     const struct script_app app = {.name = name, .path = path};
     const struct script_node node = {.id = "n1", .addr = "", .version = MK_VERSION, .cluster = ""};
-    struct script_checked checked;
-    e = check(&app, &node, &(struct script_limits){0}, &checked);
-    if (e != ERR_OK && checked.lacks) {
+    struct script_check_result checked;
+    e = check_app(&app, &node, &(struct script_limits){0}, &checked);
+    if (e != ERR_OK && checked.config_incomplete) {
         buffer_add_format(notes, "%s", buffer_text(&checked.error));
         buffer_clear(&checked.error);
         e = check_names(&app, &node, &(struct script_limits){0}, &checked);
@@ -194,7 +194,7 @@ enum err check_script(const char *path, struct buffer *notes, struct why *why)
     if (e != ERR_OK) {
         const char *text = buffer_text(&checked.error);
         bool named = strncmp(text, path, strlen(path)) == 0;
-        err_why(why, e, "%s%s%s", named ? "" : path, named ? "" : ": ", text);
+        err_format(errmsg, e, "%s%s%s", named ? "" : path, named ? "" : ": ", text);
     }
     buffer_close(&checked.error);
     return e;

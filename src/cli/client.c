@@ -5,9 +5,10 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "auth/token.h"
 #include "base/min.h"
+#include "cli/credentials.h"
 #include "cli/retry.h"
-#include "cli/who.h"
 #include "lua/json.h"
 #include "net/address.h"
 #include "net/login.h"
@@ -15,7 +16,6 @@
 #include "net/stream.h"
 #include "os/loop.h"
 #include "os/system_entropy.h"
-#include "rights/token.h"
 #include "wire/membership.h"
 #include "wire/view.h"
 #include "wire/writer.h"
@@ -23,27 +23,29 @@
 enum {
     DEFAULT_PORT = 7117,
     CONNECT_MAX_US = 2000000,
-    AGAIN_US = 50000,
+    RETRY_DELAY_US = 50000,
     ROTATION_WAIT_US = 2000000,
-    ANSWER_GRACE_US = 500000, /* the node answers when its time is over; let that arrive */
+    REPLY_GRACE_US = 500000, /* extra time for the node's own timeout reply to arrive */
 };
 
-enum err client_address(const char *endpoint, struct address *out, struct why *why)
+enum err client_parse_endpoint(const char *endpoint, struct address *out, struct errmsg *errmsg)
 {
-    return endpoint[0] == '/' ? address_of_path(endpoint, out, why)
-                              : address_parse(endpoint, DEFAULT_PORT, out, why);
+    return endpoint[0] == '/' ? address_from_path(endpoint, out, errmsg)
+                              : address_parse(endpoint, DEFAULT_PORT, out, errmsg);
 }
 
-static enum err explain(enum err e, const struct rpc_outcome *outcome, struct why *why)
+static enum err copy_error_message(enum err e, const struct rpc_outcome *outcome,
+                                   struct errmsg *errmsg)
 {
     struct bytes message = outcome->error.message;
-    return message.size > 0 ? err_why(why, e, "%.*s", (int)message.size, (const char *)message.data)
-                            : e;
+    return message.size > 0
+               ? err_format(errmsg, e, "%.*s", (int)message.size, (const char *)message.data)
+               : e;
 }
 
 /* Over TLS the token itself is never sent, whatever the server replies. */
 static enum err write_login(struct rpc_client *client, const char *token, struct buffer *params,
-                            struct why *why)
+                            struct errmsg *errmsg)
 {
     const struct tls_stream *session = rpc_client_stream(client)->tls;
     struct bytes secret = token_secret(bytes_of_string(token));
@@ -53,7 +55,7 @@ static enum err write_login(struct rpc_client *client, const char *token, struct
         write_str(params, secret);
         return ERR_OK;
     }
-    enum err e = login_prove(session, secret, &proof, why);
+    enum err e = login_prove(session, secret, &proof, errmsg);
     if (e == ERR_OK) {
         write_array(params, 2);
         write_bin(params, bytes_of(proof.key, sizeof proof.key));
@@ -67,44 +69,44 @@ static enum err write_login(struct rpc_client *client, const char *token, struct
 static enum err tolerate_rotation(enum err e)
 {
     static bool has_logged_in;
-    static uint64_t give_up_us; /* 0: no login was rejected since the last success */
+    static uint64_t deadline_us; /* 0: no login was rejected since the last success */
     if (e == ERR_OK) {
         has_logged_in = true;
-        give_up_us = 0;
+        deadline_us = 0;
     }
     if (e != ERR_DENIED || !has_logged_in || !who_has_token_file()) {
         return e;
     }
-    give_up_us = give_up_us != 0 ? give_up_us : retry_now_us() + ROTATION_WAIT_US;
-    return retry_now_us() < give_up_us ? ERR_BUSY : e;
+    deadline_us = deadline_us != 0 ? deadline_us : retry_now_us() + ROTATION_WAIT_US;
+    return retry_now_us() < deadline_us ? ERR_BUSY : e;
 }
 
 static enum err log_in(struct rpc_client *client, const char *token, uint64_t timeout_us,
-                       struct why *why)
+                       struct errmsg *errmsg)
 {
     struct buffer params = {0};
     struct rpc_outcome outcome = {0};
-    enum err e = write_login(client, token, &params, why);
+    enum err e = write_login(client, token, &params, errmsg);
     if (e == ERR_OK) {
-        e = rpc_client_call(client, "login", buffer_bytes(&params), timeout_us, &outcome, why);
+        e = rpc_client_call(client, "login", buffer_bytes(&params), timeout_us, &outcome, errmsg);
     }
     buffer_close(&params);
-    return tolerate_rotation(e != ERR_OK ? explain(e, &outcome, why) : ERR_OK);
+    return tolerate_rotation(e != ERR_OK ? copy_error_message(e, &outcome, errmsg) : ERR_OK);
 }
 
 enum err client_open(const struct cli *cli, const char *endpoint, uint64_t timeout_us,
-                     struct rpc_client **out, struct why *why)
+                     struct rpc_client **out, struct errmsg *errmsg)
 {
     struct address address;
     bool is_local = endpoint[0] == '/';
-    enum err e = client_address(endpoint, &address, why);
+    enum err e = client_parse_endpoint(endpoint, &address, errmsg);
     struct rpc_client_keys keys = {0};
     if (e == ERR_OK && cli != NULL && !is_local) {
-        keys = who_keys(cli, &address);
+        keys = credentials_keys(cli, &address);
     }
-    e = e != ERR_OK ? e : rpc_client_open(&address, keys, timeout_us, out, why);
+    e = e != ERR_OK ? e : rpc_client_open(&address, keys, timeout_us, out, errmsg);
     if (e == ERR_OK && cli != NULL && cli->token != NULL) {
-        e = log_in(*out, cli->token, timeout_us, why);
+        e = log_in(*out, cli->token, timeout_us, errmsg);
         if (e != ERR_OK) {
             rpc_client_close(*out);
             *out = NULL;
@@ -113,62 +115,61 @@ enum err client_open(const struct cli *cli, const char *endpoint, uint64_t timeo
     return e == ERR_TIMEOUT ? ERR_UNREACHABLE : e;
 }
 
-enum err client_ask(const struct cli *cli, const char *endpoint, const char *method,
-                    struct bytes params, uint64_t timeout_us, struct buffer *out, struct why *why)
+enum err client_call(const struct cli *cli, const char *endpoint, const char *method,
+                     struct bytes params, uint64_t timeout_us, struct buffer *out,
+                     struct errmsg *errmsg)
 {
     struct rpc_client *client = NULL;
     struct rpc_outcome outcome = {0};
-    enum err e = client_open(cli, endpoint, min_u64(timeout_us, CONNECT_MAX_US), &client, why);
+    enum err e = client_open(cli, endpoint, min_u64(timeout_us, CONNECT_MAX_US), &client, errmsg);
     if (e != ERR_OK) {
         return e;
     }
-    e = rpc_client_call(client, method, params, timeout_us + ANSWER_GRACE_US, &outcome, why);
+    e = rpc_client_call(client, method, params, timeout_us + REPLY_GRACE_US, &outcome, errmsg);
     if (e == ERR_OK) {
         buffer_add_bytes(out, outcome.result);
     } else {
-        explain(e, &outcome, why);
+        copy_error_message(e, &outcome, errmsg);
     }
     rpc_client_close(client);
     return e;
 }
 
-/* ---- endpoints in turn ---------------------------------------------------------------------- */
+/* ---- endpoint failover ----------------------------------------------------------------------- */
 
-static const char *advice(const struct cli *cli, enum err e, const char *method)
+static const char *hint_for_error(const struct cli *cli, enum err e, const char *method)
 {
     bool changes = strcmp(method, "propose") == 0;
     switch (e) {
     case ERR_NOT_LEADER:
-        return "moonkeeper status; a leader needs more than half of the nodes to be up and to "
-               "reach each other";
+        return "moonkeeper status; electing a leader requires a majority of nodes to be up and "
+               "connected";
     case ERR_TIMEOUT:
     case ERR_OUTCOME_UNKNOWN:
         if (strcmp(method, "status") == 0) {
-            return "another node with --endpoints HOST:PORT. This one hangs, is overloaded or has "
-                   "just died: its log may say why, and a restart helps if it lasts";
+            return "another node with --endpoints HOST:PORT. This node is hung, overloaded or has "
+                   "crashed; check its log and restart it if the problem persists";
         }
-        return changes ? "reading the value back before doing it again: the command may have "
-                         "taken effect"
-                       : "moonkeeper status, and whether that is the client address of a node";
+        return changes
+                   ? "reading the value before retrying: the command may have taken effect"
+                   : "moonkeeper status, and check that the endpoint is a node's client address";
     case ERR_UNREACHABLE:
         return cli->node != NULL
-                   ? "starting it, and then this again; moonkeeper status says more"
+                   ? "again after starting the node; see moonkeeper status"
                    : "another node with --endpoints HOST:PORT, or start one: moonkeeper dev";
     case ERR_INVALID:
-        return strcmp(method, "reload") == 0
-                   ? "mending it, and then this again. The node runs on as before, but does not "
-                     "start again with such a file"
-                   : NULL;
+        return strcmp(method, "reload") == 0 ? "again after fixing the file. The node keeps "
+                                               "running, but cannot restart until the file is valid"
+                                             : NULL;
     case ERR_NO_SPACE:
-        return "moonkeeper status, for whose disk is full: make room there, or ask another node "
+        return "moonkeeper status to find the full disk, then free some space or use another node "
                "with --endpoints HOST:PORT";
     case ERR_STUCK:
         return "moonkeeper status, for the cause; or another node with --endpoints "
                "HOST:PORT";
     case ERR_DENIED:
-        return "MOONKEEPER_TOKEN or --token-file, with a token that has the right; or as root on "
-               "the "
-               "host of a node";
+        return "a token with the required permission (MOONKEEPER_TOKEN or --token-file), or run as "
+               "root on a node's host";
     default:
         return NULL;
     }
@@ -184,105 +185,107 @@ bool client_next_endpoint(const char **rest, char address[ADDRESS_TEXT_MAX])
 
 int client_check_endpoints(const struct cli *cli)
 {
-    const char *rest = who_endpoints(cli);
+    const char *rest = credentials_endpoints(cli);
     do {
         char address[ADDRESS_TEXT_MAX];
         struct address parsed;
-        struct why why = {""};
+        struct errmsg errmsg = {""};
         if (!client_next_endpoint(&rest, address)) {
-            return cli_misuse(cli,
-                              "--endpoints is \"%s\"; it must be HOST:PORT, or several separated "
-                              "by commas",
-                              cli->endpoints);
+            return cli_usage_error(
+                cli, "invalid --endpoints \"%s\": must be a comma-separated list of HOST:PORT",
+                cli->endpoints);
         }
-        if (client_address(address, &parsed, &why) != ERR_OK) {
-            return cli_misuse(cli, "--endpoints: %s", why.text);
+        if (client_parse_endpoint(address, &parsed, &errmsg) != ERR_OK) {
+            return cli_usage_error(cli, "--endpoints: %s", errmsg.text);
         }
     } while (*rest != 0);
     return EXIT_OK;
 }
 
-/* Commands have an id. */
-static bool may_be_repeated(const char *method)
+/* Proposals are idempotent because they carry a request ID. */
+static bool is_idempotent(const char *method)
 {
     return strcmp(method, "propose") == 0 || strcmp(method, "query") == 0 ||
            strcmp(method, "status") == 0 || strcmp(method, "members") == 0;
 }
 
-/* Nothing was done yet, or there is nothing to be done: one that died before it answered is asked
- * in vain, no more. One that knows of no leader (it has just started, or is cut off), whose disk is
- * full, or that is stuck, may not be alone in that; to find out may take no longer than one answer.
- * A snapshot is asked of one node, not of any. */
-static bool may_ask_next(enum err e, const char *method, uint64_t give_up_us)
+/* Returns true if the request can safely be sent to the next endpoint. Errors that may affect the
+ * whole cluster (no leader, full disk, stuck) fail over only until the deadline, and never for
+ * "snapshot", which targets a specific node. */
+static bool can_fail_over(enum err e, const char *method, uint64_t deadline_us)
 {
-    bool others_may_do =
+    bool is_unavailable =
         e == ERR_NOT_LEADER || e == ERR_NO_SPACE || e == ERR_BUSY || e == ERR_STUCK;
     bool is_gone = e == ERR_UNREACHABLE || e == ERR_SHUTDOWN ||
-                   (e == ERR_OUTCOME_UNKNOWN && may_be_repeated(method));
+                   (e == ERR_OUTCOME_UNKNOWN && is_idempotent(method));
     return is_gone ||
-           (others_may_do && strcmp(method, "snapshot") != 0 && retry_now_us() < give_up_us);
+           (is_unavailable && strcmp(method, "snapshot") != 0 && retry_now_us() < deadline_us);
 }
 
-/* *lost: OUTCOME_UNKNOWN if one has died before it answered, SHUTDOWN if one was about to stop. */
-static enum err try_each(const struct cli *cli, const char *method, struct bytes params,
-                         uint64_t give_up_us, struct buffer *out, enum err *lost, struct why *why)
+/* Tries the endpoints in order. Sets *lost to OUTCOME_UNKNOWN if a node failed before replying, or
+ * SHUTDOWN if a node was shutting down. */
+static enum err try_endpoints(const struct cli *cli, const char *method, struct bytes params,
+                              uint64_t deadline_us, struct buffer *out, enum err *lost,
+                              struct errmsg *errmsg)
 {
     who_reload_token();
-    const char *rest = who_endpoints(cli);
-    struct why last_why = {""};
+    const char *rest = credentials_endpoints(cli);
+    struct errmsg last_errmsg = {""};
     enum err e = ERR_UNREACHABLE, last = ERR_UNREACHABLE;
     unsigned tried = 0;
     char address[ADDRESS_TEXT_MAX];
-    while (may_ask_next(last, method, give_up_us) && *rest != 0 &&
+    while (can_fail_over(last, method, deadline_us) && *rest != 0 &&
            client_next_endpoint(&rest, address)) {
-        last = client_ask(cli, address, method, params, cli->timeout_ms * 1000, out, &last_why);
+        last = client_call(cli, address, method, params, cli->timeout_ms * 1000, out, &last_errmsg);
         if (last == ERR_OUTCOME_UNKNOWN || (last == ERR_SHUTDOWN && *lost == ERR_OK)) {
             *lost = last;
         }
         if (tried++ == 0 || last != ERR_UNREACHABLE) {
             e = last;
-            *why = last_why;
+            *errmsg = last_errmsg;
         }
     }
     return e;
 }
 
-/* Who is busy has done nothing, and asks for another try: it may just have started. One that died
- * before it answered is often there again at once. */
+/* Retries after ERR_BUSY, which has no side effects, and after a lost reply, because a crashed node
+ * usually restarts quickly. */
 enum err client_try(const struct cli *cli, const char *method, struct bytes params,
-                    struct buffer *out, struct why *why)
+                    struct buffer *out, struct errmsg *errmsg)
 {
-    uint64_t give_up_us = retry_now_us() + cli->timeout_ms * 1000;
+    uint64_t deadline_us = retry_now_us() + cli->timeout_ms * 1000;
     enum err lost = ERR_OK;
-    enum err e = try_each(cli, method, params, give_up_us, out, &lost, why);
+    enum err e = try_endpoints(cli, method, params, deadline_us, out, &lost, errmsg);
     if (e == ERR_DENIED && who_has_token_file()) { /* the token may have been rotated meanwhile */
-        e = try_each(cli, method, params, give_up_us, out, &lost, why);
+        e = try_endpoints(cli, method, params, deadline_us, out, &lost, errmsg);
     }
-    while ((e == ERR_BUSY || (lost != ERR_OK && may_be_repeated(method) && retry_passes(e))) &&
-           retry_now_us() + AGAIN_US < give_up_us) {
-        usleep(AGAIN_US);
-        e = try_each(cli, method, params, give_up_us, out, &lost, why);
+    while ((e == ERR_BUSY || (lost != ERR_OK && is_idempotent(method) && retry_is_transient(e))) &&
+           retry_now_us() + RETRY_DELAY_US < deadline_us) {
+        usleep(RETRY_DELAY_US);
+        e = try_endpoints(cli, method, params, deadline_us, out, &lost, errmsg);
     }
-    return lost != ERR_OK && retry_passes(e) ? lost : e;
+    return lost != ERR_OK && retry_is_transient(e) ? lost : e;
 }
 
-int client_failed(const struct cli *cli, const char *method, enum err e, const struct why *why)
+int client_report_error(const struct cli *cli, const char *method, enum err e,
+                        const struct errmsg *errmsg)
 {
-    const char *kept_out = e == ERR_UNREACHABLE ? who_advice(cli) : NULL;
+    const char *access_hint = e == ERR_UNREACHABLE ? credentials_hint(cli) : NULL;
     return e == ERR_OK
                ? EXIT_OK
-               : cli_fail(cli, e, why->text, kept_out != NULL ? kept_out : advice(cli, e, method));
+               : cli_fail(cli, e, errmsg->text,
+                          access_hint != NULL ? access_hint : hint_for_error(cli, e, method));
 }
 
 int client_request(const struct cli *cli, const char *method, struct bytes params,
                    struct buffer *out)
 {
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     int exit_code = client_check_endpoints(cli);
     if (exit_code != EXIT_OK) {
         return exit_code;
     }
-    return client_failed(cli, method, client_try(cli, method, params, out, &why), &why);
+    return client_report_error(cli, method, client_try(cli, method, params, out, &errmsg), &errmsg);
 }
 
 void client_add_keys(struct bytes status, struct tls_hashes *out)
@@ -298,9 +301,9 @@ void client_add_keys(struct bytes status, struct tls_hashes *out)
 
 void client_trust_members(struct cli *cli, struct bytes status)
 {
-    static struct tls_hashes all; /* until the end */
+    static struct tls_hashes all; /* lives until process exit */
     struct tls_hashes found = {{0}};
-    if (cli->trusted == NULL && !who_is_local(cli)) {
+    if (cli->trusted == NULL && !credentials_is_local(cli)) {
         return;
     }
     if (cli->trusted != NULL) {
@@ -313,25 +316,25 @@ void client_trust_members(struct cli *cli, struct bytes status)
 }
 
 int client_each_member(const struct cli *cli,
-                       int (*ask)(void *ctx, const struct cli *cli, const char *id), void *ctx)
+                       int (*callback)(void *ctx, const struct cli *cli, const char *id), void *ctx)
 {
     struct buffer status = {0};
     int exit_code = client_request(cli, "status", bytes_of(NULL, 0), &status);
     struct bytes members = view_get(buffer_bytes(&status), "members");
-    char asked[64];
-    view_text(buffer_bytes(&status), "id", asked, sizeof asked);
+    char contacted_id[64];
+    view_text(buffer_bytes(&status), "id", contacted_id, sizeof contacted_id);
     for (uint32_t i = 0; i < view_count(members); i++) {
         char id[MEMBER_NAME_MAX + 1], address[MEMBER_ADDRESS_MAX + 1];
-        struct cli of_member = *cli;
-        client_trust_members(&of_member, buffer_bytes(&status));
-        of_member.endpoints = view_text(view_at(members, i), "client", address, sizeof address);
-        of_member.node = view_text(view_at(members, i), "id", id, sizeof id);
-        if (who_is_local(cli) && strcmp(id, asked) == 0) {
-            of_member.endpoints = who_endpoints(cli);
+        struct cli member_cli = *cli;
+        client_trust_members(&member_cli, buffer_bytes(&status));
+        member_cli.endpoints = view_text(view_at(members, i), "client", address, sizeof address);
+        member_cli.node = view_text(view_at(members, i), "id", id, sizeof id);
+        if (credentials_is_local(cli) && strcmp(id, contacted_id) == 0) {
+            member_cli.endpoints = credentials_endpoints(cli);
         }
-        int code = address[0] != 0 ? ask(ctx, &of_member, id)
-                                   : cli_fail(&of_member, ERR_UNREACHABLE,
-                                              "its client address is not known yet", "starting it");
+        int code = address[0] != 0 ? callback(ctx, &member_cli, id)
+                                   : cli_fail(&member_cli, ERR_UNREACHABLE,
+                                              "client address not known yet", "starting the node");
         exit_code = exit_code != EXIT_OK ? exit_code : code;
     }
     buffer_close(&status);
@@ -360,7 +363,7 @@ void client_write_options(const struct cli *cli, uint32_t more, struct buffer *p
     write_u64(params, cli->timeout_ms);
 }
 
-void client_write_options_of(const struct cli *cli, const char *method, struct buffer *params)
+void client_write_method_options(const struct cli *cli, const char *method, struct buffer *params)
 {
     if (strcmp(method, "propose") == 0) {
         client_write_command_options(cli, 0, NULL, params);
@@ -391,5 +394,5 @@ int client_print(const struct cli *cli, struct bytes value)
         puts(buffer_text(&text));
     }
     buffer_close(&text);
-    return e == ERR_OK ? EXIT_OK : cli_fail(cli, e, "the node's answer cannot be read", NULL);
+    return e == ERR_OK ? EXIT_OK : cli_fail(cli, e, "malformed reply from node", NULL);
 }

@@ -1,4 +1,4 @@
-/* Asking a cluster from the command line: endpoints in turn, errors reported. */
+/* RPC client for subcommands, with endpoint failover and error reporting. */
 #ifndef MK_CLI_CLIENT_H
 #define MK_CLI_CLIENT_H
 
@@ -11,58 +11,61 @@
 
 struct rpc_client;
 
-/* HOST:PORT, or the path of a Unix socket. Errors: INVALID. */
-enum err client_address(const char *endpoint, struct address *out, struct why *why);
-/* A connection to one node, which knows who we are. cli: NULL, to a node of our own: in plain, and
- * without a token. Errors: UNREACHABLE; those of the node, if it does not take the token. */
+/* Parses HOST:PORT or a Unix socket path. Errors: INVALID. */
+enum err client_parse_endpoint(const char *endpoint, struct address *out, struct errmsg *errmsg);
+/* Connects and authenticates to one node. If cli is NULL, uses neither TLS nor a token. Errors:
+ * UNREACHABLE, or the node's error if it rejects the token. */
 enum err client_open(const struct cli *cli, const char *endpoint, uint64_t timeout_us,
-                     struct rpc_client **out, struct why *why);
-/* One request to one node. Appends the encoded result to out. Errors: as client_open(),
- * rpc_client_call(); why says what the node said. */
-enum err client_ask(const struct cli *cli, const char *endpoint, const char *method,
-                    struct bytes params, uint64_t timeout_us, struct buffer *out, struct why *why);
+                     struct rpc_client **out, struct errmsg *errmsg);
+/* Sends a request to one node and appends the encoded result to out. Errors: as client_open() and
+ * rpc_client_call(), with the node's message in errmsg. */
+enum err client_call(const struct cli *cli, const char *endpoint, const char *method,
+                     struct bytes params, uint64_t timeout_us, struct buffer *out,
+                     struct errmsg *errmsg);
 
 /* Removes the first endpoint from the comma-separated list *rest. Returns false if it is empty. */
 bool client_next_endpoint(const char **rest, char address[ADDRESS_TEXT_MAX]);
-/* EXIT_OK if --endpoints makes sense; else it is reported. */
+/* Validates --endpoints and reports any error. Returns the exit code. */
 int client_check_endpoints(const struct cli *cli);
-/* A request to the first endpoint that can be reached. A failure is reported on stderr. Returns the
- * exit code. */
+/* Sends a request to the first reachable endpoint and reports failures on stderr. Returns the exit
+ * code. */
 int client_request(const struct cli *cli, const char *method, struct bytes params,
                    struct buffer *out);
 
-/* The same in two steps, for who may try again: nothing is reported, why says what is wrong ... */
+/* Like client_request(), but returns the error without reporting it. */
 enum err client_try(const struct cli *cli, const char *method, struct bytes params,
-                    struct buffer *out, struct why *why);
-/* ... and that is reported. Returns the exit code. */
-int client_failed(const struct cli *cli, const char *method, enum err e, const struct why *why);
+                    struct buffer *out, struct errmsg *errmsg);
+/* Reports an error from client_try(). Returns the exit code. */
+int client_report_error(const struct cli *cli, const char *method, enum err e,
+                        const struct errmsg *errmsg);
 
-/* Adds the keys of all members that a status names. */
+/* Adds the keys of all members listed in a status reply. */
 void client_add_keys(struct bytes status, struct tls_hashes *out);
-/* Trust the members too that a trusted node names in its status: they may have come after the keys
- * were written down. */
+/* Extends trust to the members listed by a trusted node, which may have joined after the keys were
+ * configured. */
 void client_trust_members(struct cli *cli, struct bytes status);
 
-/* Call `ask` for each member of the cluster, as an own status names them: its id, and a cli whose
- * only endpoint it is. Returns the first exit code that is not EXIT_OK. */
+/* Invokes the callback for each member, passing its ID and a cli with that member as the only
+ * endpoint. Returns the first exit code other than EXIT_OK. */
 int client_each_member(const struct cli *cli,
-                       int (*ask)(void *ctx, const struct cli *cli, const char *id), void *ctx);
+                       int (*callback)(void *ctx, const struct cli *cli, const char *id),
+                       void *ctx);
 
-/* {timeout_ms = ...} with room for more pairs, and a read level if it is not NULL. */
+/* Writes an options map containing timeout_ms. The caller appends `more` additional pairs. */
 void client_write_options(const struct cli *cli, uint32_t more, struct buffer *params);
 
 enum { CLIENT_ID_BYTES = 33 };
-/* For a command: with the same one it takes effect once, however often it is sent. */
+/* Generates a request ID, which the cluster uses to deduplicate retried commands. */
 void client_make_id(char id[CLIENT_ID_BYTES]);
-/* The same for a command ("propose"), with an id, so that client_request() asks again when an answer is
- * lost. NULL: one is made. */
+/* Writes the options for "propose", including a request ID that makes retries safe. Generates an ID
+ * if id is NULL. */
 void client_write_command_options(const struct cli *cli, uint32_t more, const char *id,
                                   struct buffer *params);
 
-/* Whichever of these two the method takes. */
-void client_write_options_of(const struct cli *cli, const char *method, struct buffer *params);
+/* Writes command or query options, depending on the method. */
+void client_write_method_options(const struct cli *cli, const char *method, struct buffer *params);
 
-/* Print a result as -o has it: JSON; or bare text. */
+/* Prints a result in the format selected by --output. */
 int client_print(const struct cli *cli, struct bytes value);
 
 #endif

@@ -1,4 +1,4 @@
-/* moonkeeper backup: the state of the cluster in a file, which is verified before it has its name. */
+/* moonkeeper backup: saves the cluster state to a file, verifying it before the final rename. */
 #include <errno.h>
 #include <inttypes.h>
 #include <limits.h>
@@ -21,25 +21,26 @@
 
 #define SUFFIX ".backup"
 
-/* ---- into a file ---------------------------------------------------------------------------- */
+/* ---- writing --------------------------------------------------------------------------------- */
 
-struct place {
-    struct paths_place final;          /* without a name: it follows from what was saved */
-    char new_name[PATHS_NAME_BYTES];   /* until all of it is there */
-    char cluster[MEMBER_NAME_MAX + 1]; /* in a directory the name begins with this */
+struct destination {
+    struct paths_split final;          /* empty name: generated from the backup's metadata */
+    char temp_name[PATHS_NAME_BYTES];  /* temporary file name */
+    char cluster[MEMBER_NAME_MAX + 1]; /* prefix for generated names */
 };
 
-/* In a directory each backup has a name of its own. */
-static void name_it(struct place *place, const struct backup_found *found)
+static void generate_name(struct destination *destination, const struct backup_info *found)
 {
     char time[UTC_TEXT_BYTES];
-    snprintf(place->final.name, sizeof place->final.name, "%s-%s-%" PRIu64 SUFFIX, place->cluster,
-             utc_format(found->wall_ms, "%Y%m%dT%H%M%SZ", time), found->last.index);
+    snprintf(destination->final.name, sizeof destination->final.name, "%s-%s-%" PRIu64 SUFFIX,
+             destination->cluster, utc_format(found->wall_ms, "%Y%m%dT%H%M%SZ", time),
+             found->last.index);
 }
 
-/* One that was left there by a backup that was killed goes; one that is being written does not. */
-static enum err create(const struct fs_port *fs, const char *name, struct fs_file **out,
-                       struct why *why)
+/* Creates and locks the temporary file. Replaces a stale file, but fails if another backup holds
+ * the lock. */
+static enum err create_temp_file(const struct fs_port *fs, const char *name, struct fs_file **out,
+                                 struct errmsg *errmsg)
 {
     struct fs_file *old;
     enum err err = fs->v->open(fs->ctx, name, FS_WRITE, &old);
@@ -55,69 +56,73 @@ static enum err create(const struct fs_port *fs, const char *name, struct fs_fil
         fs->v->close(*out);
     }
     if (err != ERR_OK) {
-        err_why(why, err, "%s/%s cannot be written: %s", fs->v->path(fs->ctx), name,
-                err == ERR_LOCKED ? "another backup is writing it" : err_message(err));
+        err_format(errmsg, err, "cannot write %s/%s: %s", fs->v->path(fs->ctx), name,
+                   err == ERR_LOCKED ? "another backup is in progress" : err_message(err));
     }
     return err;
 }
 
-/* Gives the whole file its name, if it is sound. */
-static enum err publish(const struct fs_port *fs, struct fs_file *file, struct place *place,
-                        struct backup_found *found, struct why *why)
+/* Syncs and verifies the file, then renames it into place. */
+static enum err commit_file(const struct fs_port *fs, struct fs_file *file,
+                            struct destination *destination, struct backup_info *found,
+                            struct errmsg *errmsg)
 {
     enum err err = fs->v->sync(file);
     if (err == ERR_OK) {
-        err = backup_check(fs, place->new_name, found, why);
+        err = backup_check(fs, destination->temp_name, found, errmsg);
         if (err != ERR_OK) {
             return err;
         }
-        if (place->final.name[0] == 0) {
-            name_it(place, found);
+        if (destination->final.name[0] == 0) {
+            generate_name(destination, found);
         }
-        err = fs->v->rename(fs->ctx, place->new_name, place->final.name);
+        err = fs->v->rename(fs->ctx, destination->temp_name, destination->final.name);
     }
     if (err == ERR_OK) {
         err = fs->v->sync_dir(fs->ctx, ".");
     }
     if (err != ERR_OK) {
-        err_why(why, err, "writing %s/%s failed: %s", fs->v->path(fs->ctx), place->final.name,
-                err_message(err));
+        err_format(errmsg, err, "cannot write %s/%s: %s", fs->v->path(fs->ctx),
+                   destination->final.name, err_message(err));
     }
     return err;
 }
 
 /* Checks that name is absent or a regular file. rename(2) would replace a device, pipe or symbolic
  * link instead of writing to it. Errors: INVALID. */
-static enum err check_replaceable(const struct place *place, const char *name, struct why *why)
+static enum err check_replaceable(const struct destination *destination, const char *name,
+                                  struct errmsg *errmsg)
 {
-    char path[sizeof place->final.directory + PATHS_NAME_BYTES];
+    char path[sizeof destination->final.directory + PATHS_NAME_BYTES];
     struct stat status;
-    snprintf(path, sizeof path, "%s/%s", place->final.directory, name);
+    snprintf(path, sizeof path, "%s/%s", destination->final.directory, name);
     if (*name == 0 || lstat(path, &status) != 0 || S_ISREG(status.st_mode)) {
         return ERR_OK;
     }
-    return err_why(why, ERR_INVALID,
-                   "cannot replace %s: not a regular file. Use \"moonkeeper backup -\" to write to "
-                   "standard output",
-                   name);
+    return err_format(
+        errmsg, ERR_INVALID,
+        "cannot replace %s: not a regular file. Use \"moonkeeper backup -\" to write to "
+        "standard output",
+        name);
 }
 
-static enum err make(const struct cli *cli, bool local, const struct fs_port *fs,
-                     struct place *place, struct backup_found *found, struct why *why)
+static enum err write_backup(const struct cli *cli, bool local, const struct fs_port *fs,
+                             struct destination *destination, struct backup_info *found,
+                             struct errmsg *errmsg)
 {
     struct fs_file *file = NULL;
-    enum err err = check_replaceable(place, place->final.name, why);
-    err = err != ERR_OK ? err : check_replaceable(place, place->new_name, why);
-    err = err != ERR_OK ? err : create(fs, place->new_name, &file, why);
+    enum err err = check_replaceable(destination, destination->final.name, errmsg);
+    err = err != ERR_OK ? err : check_replaceable(destination, destination->temp_name, errmsg);
+    err = err != ERR_OK ? err : create_temp_file(fs, destination->temp_name, &file, errmsg);
     if (err != ERR_OK) {
         return err;
     }
-    err = fetch_snapshot(cli, local, fs, file, why);
+    err = fetch_snapshot(cli, local, fs, file, errmsg);
     if (err == ERR_OK) {
-        err = publish(fs, file, place, found, why);
+        err = commit_file(fs, file, destination, found, errmsg);
     }
     if (err != ERR_OK) {
-        fs->v->remove(fs->ctx, place->new_name);
+        fs->v->remove(fs->ctx, destination->temp_name);
     }
     fs->v->close(file);
     return err;
@@ -125,17 +130,19 @@ static enum err make(const struct cli *cli, bool local, const struct fs_port *fs
 
 /* ---- standard output ------------------------------------------------------------------------ */
 
-static enum err copy_to_stdout(const struct fs_port *fs, struct fs_file *file, struct why *why)
+static enum err copy_to_stdout(const struct fs_port *fs, struct fs_file *file,
+                               struct errmsg *errmsg)
 {
     uint8_t block[64 << 10];
     size_t size = sizeof block;
     for (uint64_t offset = 0; size > 0; offset += size) {
         enum err err = fs->v->read(file, offset, block, sizeof block, &size);
         if (err != ERR_OK) {
-            return err_why(why, err, "cannot read the temporary file: %s", err_message(err));
+            return err_format(errmsg, err, "cannot read the temporary file: %s", err_message(err));
         }
         if (fwrite(block, 1, size, stdout) != size || fflush(stdout) != 0) {
-            return err_why(why, ERR_IO, "cannot write to standard output: %s", strerror(errno));
+            return err_format(errmsg, ERR_IO, "cannot write to standard output: %s",
+                              strerror(errno));
         }
     }
     return ERR_OK;
@@ -143,23 +150,23 @@ static enum err copy_to_stdout(const struct fs_port *fs, struct fs_file *file, s
 
 /* Downloads and verifies a backup. The caller closes *out, an unlinked file, unless it is NULL. */
 static enum err fetch_unlinked(const struct cli *cli, bool local, const struct fs_port *fs,
-                               struct fs_file **out, struct why *why)
+                               struct fs_file **out, struct errmsg *errmsg)
 {
     static const char name[] = "state" SUFFIX;
-    struct backup_found found = {0};
-    enum err err = create(fs, name, out, why);
+    struct backup_info found = {0};
+    enum err err = create_temp_file(fs, name, out, errmsg);
     if (err != ERR_OK) {
         *out = NULL;
         return err;
     }
-    err = fetch_snapshot(cli, local, fs, *out, why);
-    err = err != ERR_OK ? err : backup_check(fs, name, &found, why);
+    err = fetch_snapshot(cli, local, fs, *out, errmsg);
+    err = err != ERR_OK ? err : backup_check(fs, name, &found, errmsg);
     fs->v->remove(fs->ctx, name);
     return err;
 }
 
 /* A download can restart or fail verification, so it is staged in a temporary file. */
-static enum err save_to_stdout(const struct cli *cli, bool local, struct why *why)
+static enum err save_to_stdout(const struct cli *cli, bool local, struct errmsg *errmsg)
 {
     const char *parent = getenv("TMPDIR");
     char directory[PATH_MAX];
@@ -168,18 +175,18 @@ static enum err save_to_stdout(const struct cli *cli, bool local, struct why *wh
     parent = parent != NULL && *parent != 0 ? parent : "/tmp";
     snprintf(directory, sizeof directory, "%s/moonkeeper-backup-XXXXXX", parent);
     if (mkdtemp(directory) == NULL) {
-        return err_why(why, ERR_IO, "cannot create a directory in %s: %s. Set TMPDIR", parent,
-                       strerror(errno));
+        return err_format(errmsg, ERR_IO, "cannot create a directory in %s: %s. Set TMPDIR", parent,
+                          strerror(errno));
     }
-    enum err err = posix_fs_open_existing(directory, &fs, why);
+    enum err err = posix_fs_open_existing(directory, &fs, errmsg);
     if (err != ERR_OK) {
         rmdir(directory);
         return err;
     }
     const struct fs_port *port = posix_fs_port(fs);
-    err = fetch_unlinked(cli, local, port, &file, why);
+    err = fetch_unlinked(cli, local, port, &file, errmsg);
     rmdir(directory); /* before the first write, which may raise SIGPIPE */
-    err = err != ERR_OK ? err : copy_to_stdout(port, file, why);
+    err = err != ERR_OK ? err : copy_to_stdout(port, file, errmsg);
     if (file != NULL) {
         port->v->close(file);
     }
@@ -187,9 +194,9 @@ static enum err save_to_stdout(const struct cli *cli, bool local, struct why *wh
     return err;
 }
 
-/* ---- older ones ----------------------------------------------------------------------------- */
+/* ---- retention ------------------------------------------------------------------------------- */
 
-struct older {
+struct backup_entry {
     uint64_t index;
     char name[PATHS_NAME_BYTES];
 };
@@ -197,18 +204,19 @@ struct older {
 struct listing {
     const struct fs_port *fs;
     uint64_t cluster_id;
-    struct older *at;
+    struct backup_entry *at;
     size_t count;
 };
 
-static void take_name(void *arg, const char *name)
+static void on_dir_entry(void *arg, const char *name)
 {
     struct listing *l = arg;
-    struct backup_found found;
+    struct backup_info found;
     size_t size = strlen(name);
     if (size < sizeof SUFFIX || size >= PATHS_NAME_BYTES ||
         strcmp(name + size - strlen(SUFFIX), SUFFIX) != 0 ||
-        backup_look(l->fs, name, &found, NULL) != ERR_OK || found.cluster_id != l->cluster_id) {
+        backup_read_header(l->fs, name, &found, NULL) != ERR_OK ||
+        found.cluster_id != l->cluster_id) {
         return;
     }
     l->at = alloc_resize(l->at, l->count + 1, sizeof *l->at);
@@ -216,33 +224,35 @@ static void take_name(void *arg, const char *name)
     memcpy(l->at[l->count++].name, name, size + 1);
 }
 
-static int newest_first(const void *a, const void *b)
+static int compare_newest_first(const void *a, const void *b)
 {
-    uint64_t left = ((const struct older *)a)->index, right = ((const struct older *)b)->index;
+    uint64_t left = ((const struct backup_entry *)a)->index,
+             right = ((const struct backup_entry *)b)->index;
     return (left < right) - (left > right);
 }
 
-/* Of this cluster's backups there, the newest stay. */
-static enum err remove_older(const struct fs_port *fs, uint64_t cluster_id, uint64_t keep,
-                             struct why *why)
+/* Removes all but the newest `keep` backups of this cluster. */
+static enum err prune_backups(const struct fs_port *fs, uint64_t cluster_id, uint64_t keep,
+                              struct errmsg *errmsg)
 {
     struct listing l = {.fs = fs, .cluster_id = cluster_id};
-    enum err err = fs->v->list(fs->ctx, ".", take_name, &l);
+    enum err err = fs->v->list(fs->ctx, ".", on_dir_entry, &l);
     if (l.count > 0) {
-        qsort(l.at, l.count, sizeof *l.at, newest_first);
+        qsort(l.at, l.count, sizeof *l.at, compare_newest_first);
     }
     for (size_t i = keep; err == ERR_OK && i < l.count; i++) {
         err = fs->v->remove(fs->ctx, l.at[i].name);
     }
     free(l.at);
-    return err == ERR_OK ? ERR_OK
-                         : err_why(why, err, "the backup is there; removing older ones failed: %s",
-                                   err_message(err));
+    return err == ERR_OK
+               ? ERR_OK
+               : err_format(errmsg, err, "backup saved, but cannot remove older backups: %s",
+                            err_message(err));
 }
 
-/* ---- the verb ------------------------------------------------------------------------------- */
+/* ---- subcommand ------------------------------------------------------------------------------ */
 
-static int print(const struct cli *cli, const char *path, const struct backup_found *found)
+static int print_summary(const struct cli *cli, const char *path, const struct backup_info *found)
 {
     char time[UTC_TEXT_BYTES];
     utc_text(found->wall_ms, time);
@@ -251,8 +261,8 @@ static int print(const struct cli *cli, const char *path, const struct backup_fo
         return EXIT_OK;
     }
     if (cli->output == OUTPUT_TABLE) {
-        printf("%s: the state of %s, up to entry %" PRIu64 " (term %" PRIu64 "); %" PRIu64
-               " keys, %" PRIu64 " bytes, all of it sound\n",
+        printf("%s: state as of %s, up to entry %" PRIu64 " (term %" PRIu64 "); %" PRIu64
+               " keys, %" PRIu64 " bytes, verified\n",
                path, time, found->last.index, found->last.term, found->pairs, found->bytes);
         return EXIT_OK;
     }
@@ -277,109 +287,116 @@ static int print(const struct cli *cli, const char *path, const struct backup_fo
     return exit_code;
 }
 
-static int save_there(const struct cli *cli, bool local, struct place *place, uint64_t keep)
+static int save_and_prune(const struct cli *cli, bool local, struct destination *destination,
+                          uint64_t keep)
 {
     struct posix_fs *fs;
-    struct backup_found found = {0};
-    struct why why = {""};
-    enum err err = posix_fs_open_existing(place->final.directory, &fs, &why);
+    struct backup_info found = {0};
+    struct errmsg errmsg = {""};
+    enum err err = posix_fs_open_existing(destination->final.directory, &fs, &errmsg);
     if (err != ERR_OK) {
-        return cli_fail(cli, err, why.text, NULL);
+        return cli_fail(cli, err, errmsg.text, NULL);
     }
-    err = make(cli, local, posix_fs_port(fs), place, &found, &why);
+    err = write_backup(cli, local, posix_fs_port(fs), destination, &found, &errmsg);
     if (err == ERR_OK && keep > 0) {
-        err = remove_older(posix_fs_port(fs), found.cluster_id, keep, &why);
+        err = prune_backups(posix_fs_port(fs), found.cluster_id, keep, &errmsg);
     }
     posix_fs_close(fs);
     if (err != ERR_OK) {
-        return cli_fail(cli, err, why.text,
-                        err == ERR_NOT_LEADER ? "--local saves what the node has that is asked; "
-                                                "what was written last may be missing"
-                                              : NULL);
+        return cli_fail(cli, err, errmsg.text,
+                        err == ERR_NOT_LEADER
+                            ? "--local to save this node's state, which may lack the latest writes"
+                            : NULL);
     }
-    char path[sizeof place->final.directory + PATHS_NAME_BYTES];
-    size_t size = strlen(place->final.directory);
-    snprintf(path, sizeof path, "%s%s%s", place->final.directory,
-             place->final.directory[size - 1] == '/' ? "" : "/", place->final.name);
-    return print(cli, strncmp(path, "./", 2) == 0 ? path + 2 : path, &found);
+    char path[sizeof destination->final.directory + PATHS_NAME_BYTES];
+    size_t size = strlen(destination->final.directory);
+    snprintf(path, sizeof path, "%s%s%s", destination->final.directory,
+             destination->final.directory[size - 1] == '/' ? "" : "/", destination->final.name);
+    return print_summary(cli, strncmp(path, "./", 2) == 0 ? path + 2 : path, &found);
 }
 
-static int save_at(struct cli *cli, const char *path, bool local, uint64_t keep)
+static int save_to_path(struct cli *cli, const char *path, bool local, uint64_t keep)
 {
-    struct place place = {0};
-    if (!paths_place(path, &place.final)) {
-        return cli_misuse(cli, "\"%s\" is not the name of a file or directory", path);
+    struct destination destination = {0};
+    if (!paths_split(path, &destination.final)) {
+        return cli_usage_error(cli, "invalid file or directory name \"%s\"", path);
     }
-    if (keep > 0 && place.final.name[0] != 0) {
-        return cli_misuse(cli, "--keep is for a directory, and \"%s\" is none", path);
+    if (keep > 0 && destination.final.name[0] != 0) {
+        return cli_usage_error(cli, "cannot use --keep: \"%s\" is not a directory", path);
     }
-    if (place.final.name[0] == 0) {
+    if (destination.final.name[0] == 0) {
         struct buffer status = {0};
         int exit_code = client_request(cli, "status", (struct bytes){0}, &status);
-        view_text(buffer_bytes(&status), "cluster", place.cluster, sizeof place.cluster);
+        view_text(buffer_bytes(&status), "cluster", destination.cluster,
+                  sizeof destination.cluster);
         buffer_close(&status);
         if (exit_code != EXIT_OK) {
             return exit_code;
         }
     }
-    const char *name = place.final.name[0] != 0 ? place.final.name : place.cluster;
-    snprintf(place.new_name, sizeof place.new_name, "%.*s.new", PATHS_NAME_BYTES - 5, name);
-    return save_there(cli, local, &place, keep);
+    const char *name =
+        destination.final.name[0] != 0 ? destination.final.name : destination.cluster;
+    snprintf(destination.temp_name, sizeof destination.temp_name, "%.*s.new", PATHS_NAME_BYTES - 5,
+             name);
+    return save_and_prune(cli, local, &destination, keep);
 }
 
 static int save(struct cli *cli, const char *destination, bool local, uint64_t keep)
 {
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     if (strcmp(destination, "-") != 0) {
-        return save_at(cli, destination, local, keep);
+        return save_to_path(cli, destination, local, keep);
     }
     if (keep > 0) {
-        return cli_misuse(cli, "cannot use --keep with standard output: it requires a directory");
+        return cli_usage_error(cli,
+                               "cannot use --keep with standard output: it requires a directory");
     }
     if (isatty(STDOUT_FILENO)) {
-        return cli_misuse(cli, "cannot write a backup to a terminal: redirect standard output");
+        return cli_usage_error(cli,
+                               "cannot write a backup to a terminal: redirect standard output");
     }
-    enum err err = save_to_stdout(cli, local, &why);
-    return err == ERR_OK ? EXIT_OK : cli_fail(cli, err, why.text, NULL);
+    enum err err = save_to_stdout(cli, local, &errmsg);
+    return err == ERR_OK ? EXIT_OK : cli_fail(cli, err, errmsg.text, NULL);
 }
 
 static int verify(struct cli *cli, const char *path)
 {
-    struct paths_place place;
+    struct paths_split destination;
     struct posix_fs *fs;
-    struct backup_found found = {0};
-    struct why why = {""};
-    if (!paths_place(path, &place) || place.name[0] == 0) {
-        return cli_misuse(cli, "\"%s\" is not the name of a file", path);
+    struct backup_info found = {0};
+    struct errmsg errmsg = {""};
+    if (!paths_split(path, &destination) || destination.name[0] == 0) {
+        return cli_usage_error(cli, "invalid file name \"%s\"", path);
     }
-    enum err err = posix_fs_open_existing(place.directory, &fs, &why);
+    enum err err = posix_fs_open_existing(destination.directory, &fs, &errmsg);
     if (err == ERR_OK) {
-        err = backup_check(posix_fs_port(fs), place.name, &found, &why);
+        err = backup_check(posix_fs_port(fs), destination.name, &found, &errmsg);
         posix_fs_close(fs);
     }
-    return err == ERR_OK ? print(cli, path, &found) : cli_fail(cli, err, why.text, NULL);
+    return err == ERR_OK ? print_summary(cli, path, &found) : cli_fail(cli, err, errmsg.text, NULL);
 }
 
 int cmd_backup(struct cli *cli, int argc, char **argv)
 {
     const char *keep_text = NULL;
-    bool verifies = false, local = false;
+    bool verify_only = false, local = false;
     const struct flag flags[] = {
-        {"keep", 0, "N", "of the backups in a directory, keep the N newest", &keep_text, NULL},
-        {"verify", 0, NULL, "read the FILE that is there, and say what it holds", NULL, &verifies},
-        {"local", 0, NULL, "save what the node has, though there is no leader", NULL, &local},
+        {"keep", 0, "N", "keep only the N newest backups in DIRECTORY", &keep_text, NULL},
+        {"verify", 0, NULL, "verify an existing FILE and print a summary", NULL, &verify_only},
+        {"local", 0, NULL, "save the node's local state; works without a leader", NULL, &local},
     };
     const struct usage usage = {
         .synopsis = "backup FILE|DIRECTORY|-",
-        .about = "Save the state of the cluster in FILE: all that was written before the backup\n"
-                 "began, as of one moment, with what scripts keep and who is a member. FILE has\n"
-                 "its name when all of it is there, verified and on the disk; an older one stays\n"
-                 "until then. In a DIRECTORY, each backup has a name with its time.\n\n"
-                 "With -, the backup is verified in TMPDIR and then written to standard output.\n"
-                 "A device, pipe or symbolic link is never replaced.\n\n"
-                 "The cluster goes on meanwhile. Any node can be asked; with several --endpoints,\n"
-                 "another one when the first is gone.\n\n"
-                 "Whoever can read FILE can read all that is in the cluster: its mode is 0600.",
+        .description =
+            "Save the state of the cluster in FILE: all that was written before the backup\n"
+            "began, as of one moment, with what scripts keep and who is a member. FILE has\n"
+            "its name when all of it is there, verified and on the disk; an older one stays\n"
+            "until then. In a DIRECTORY, each backup has a name with its time.\n\n"
+            "With -, the backup is verified in TMPDIR and then written to standard output.\n"
+            "A device, pipe or symbolic link is never replaced.\n\n"
+            "The cluster goes on meanwhile. Any node can be asked; with several --endpoints,\n"
+            "another one when the first is gone.\n\n"
+            "Whoever can read FILE can read all that is in the cluster: its mode is 0600.",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
         .arguments_min = 1,
@@ -391,9 +408,9 @@ int cmd_backup(struct cli *cli, int argc, char **argv)
         return exit_code;
     }
     if (keep_text != NULL && (!cli_parse_number(keep_text, UINT32_MAX, &keep) || keep == 0)) {
-        return cli_misuse(cli, "--keep is \"%s\"; it must be a number from 1 on", keep_text);
+        return cli_usage_error(cli, "invalid --keep \"%s\": must be a positive integer", keep_text);
     }
-    if (verifies) {
+    if (verify_only) {
         return verify(cli, argv[0]);
     }
     exit_code = client_check_endpoints(cli);

@@ -1,14 +1,14 @@
-/* moonkeeper completion: for shells. Verbs come from the table of verbs, their actions from the
- * synopses; flags are asked for when they are completed, so that there is one list of them. */
+/* moonkeeper completion: generates shell completion scripts. Subcommands and actions come from the
+ * subcommand table; flags are extracted from the help output at completion time. */
 #include <stdio.h>
 #include <string.h>
 
 #include "cli/cli.h"
 
-/* "get put del list" of "kv get|put|del|list ...": the second word, if it offers a choice. */
-static bool actions_of(const struct cli_verb *verb, char *out, size_t capacity)
+/* Extracts "get put del list" from a synopsis such as "kv get|put|del|list ...". */
+static bool extract_actions(const struct cli_subcommand *subcommand, char *out, size_t capacity)
 {
-    const char *word = strchr(verb->synopsis, ' ');
+    const char *word = strchr(subcommand->synopsis, ' ');
     size_t size = word != NULL ? strcspn(++word, " ") : 0;
     if (size == 0 || size >= capacity || memchr(word, '|', size) == NULL) {
         return false;
@@ -21,10 +21,10 @@ static bool actions_of(const struct cli_verb *verb, char *out, size_t capacity)
     return true;
 }
 
-static void print_verbs(const char *between)
+static void print_subcommands(const char *separator)
 {
-    for (size_t i = 0; i < cli_verbs_count; i++) {
-        printf("%s%s", i > 0 ? between : "", cli_verbs[i].name);
+    for (size_t i = 0; i < cli_subcommands_count; i++) {
+        printf("%s%s", i > 0 ? separator : "", cli_subcommands[i].name);
     }
 }
 
@@ -36,7 +36,7 @@ static void print_bash(void)
          "    COMPREPLY=()\n"
          "    if [ \"$COMP_CWORD\" -eq 1 ]; then");
     fputs("        COMPREPLY=($(compgen -W \"", stdout);
-    print_verbs(" ");
+    print_subcommands(" ");
     puts("\" -- \"$word\"))\n"
          "        return\n"
          "    fi\n"
@@ -46,22 +46,22 @@ static void print_bash(void)
          "        return\n"
          "    fi\n"
          "    case $COMP_CWORD,$verb in");
-    for (size_t i = 0; i < cli_verbs_count; i++) {
+    for (size_t i = 0; i < cli_subcommands_count; i++) {
         char actions[128];
-        if (actions_of(&cli_verbs[i], actions, sizeof actions)) {
+        if (extract_actions(&cli_subcommands[i], actions, sizeof actions)) {
             printf("    2,%s) COMPREPLY=($(compgen -W \"%s\" -- \"$word\")) ;;\n",
-                   cli_verbs[i].name, actions);
+                   cli_subcommands[i].name, actions);
         }
     }
     fputs("    2,help) COMPREPLY=($(compgen -W \"", stdout);
-    print_verbs(" ");
+    print_subcommands(" ");
     puts("\" -- \"$word\")) ;;\n"
          "    esac\n"
          "}\n"
          "complete -o default -F _moonkeeper moonkeeper");
 }
 
-/* In single quotes, as shells have them. */
+/* Prints text in shell single quotes. */
 static void print_quoted(const char *text)
 {
     putchar('\'');
@@ -82,9 +82,9 @@ static void print_zsh(void)
          "_moonkeeper() {\n"
          "    local -a verbs flags\n"
          "    verbs=(");
-    for (size_t i = 0; i < cli_verbs_count; i++) {
+    for (size_t i = 0; i < cli_subcommands_count; i++) {
         char line[160];
-        snprintf(line, sizeof line, "%s:%s", cli_verbs[i].name, cli_verbs[i].summary);
+        snprintf(line, sizeof line, "%s:%s", cli_subcommands[i].name, cli_subcommands[i].summary);
         fputs("        ", stdout);
         print_quoted(line);
         putchar('\n');
@@ -101,10 +101,10 @@ static void print_zsh(void)
          "        return\n"
          "    fi\n"
          "    case $CURRENT,$words[2] in");
-    for (size_t i = 0; i < cli_verbs_count; i++) {
+    for (size_t i = 0; i < cli_subcommands_count; i++) {
         char actions[128];
-        if (actions_of(&cli_verbs[i], actions, sizeof actions)) {
-            printf("    3,%s) compadd -- %s ;;\n", cli_verbs[i].name, actions);
+        if (extract_actions(&cli_subcommands[i], actions, sizeof actions)) {
+            printf("    3,%s) compadd -- %s ;;\n", cli_subcommands[i].name, actions);
         }
     }
     puts("    3,help) _describe verb verbs ;;\n"
@@ -118,8 +118,8 @@ int cmd_completion(struct cli *cli, int argc, char **argv)
 {
     const struct usage usage = {
         .synopsis = "completion bash|zsh",
-        .about = "Print a script that completes verbs and flags:\n"
-                 "  eval \"$(moonkeeper completion bash)\"",
+        .description = "Print a shell completion script:\n"
+                       "  eval \"$(moonkeeper completion bash)\"",
         .arguments_min = 1,
         .arguments_max = 1,
     };
@@ -132,7 +132,7 @@ int cmd_completion(struct cli *cli, int argc, char **argv)
     } else if (strcmp(argv[0], "zsh") == 0) {
         print_zsh();
     } else {
-        return cli_misuse(cli, "\"%s\" is not bash or zsh", argv[0]);
+        return cli_usage_error(cli, "unsupported shell \"%s\": must be bash or zsh", argv[0]);
     }
     return EXIT_OK;
 }

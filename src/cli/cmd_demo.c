@@ -1,5 +1,5 @@
-/* moonkeeper demo: three nodes on loopback, told as a story: an election, commands, the death of
- * the leader and of its machine, and how many milliseconds each of it took. */
+/* moonkeeper demo: a narrated three-node cluster on loopback that times an election, a leader crash
+ * and a host failure. */
 #include <inttypes.h>
 #include <stdarg.h>
 #include <stdio.h>
@@ -20,9 +20,9 @@
 enum {
     NODES = 3,
     STEP_TIMEOUT_US = 15000000,
-    ASK_TIMEOUT_US = 300000,
+    REQUEST_TIMEOUT_US = 300000,
     PUMP_MS = 2,
-    PAUSE_MS = 700, /* for the reader */
+    PAUSE_MS = 700, /* time to read the output */
     ROUND_MS = 4000,
     PORTS_STEP = 100,
     PORT_MAX = 65000,
@@ -35,60 +35,60 @@ struct demo {
     struct local_cluster *cluster;
     struct clock_port clock;
     bool stopping;
-    bool expected_end[LOCAL_NODES_MAX]; /* we killed its guardian */
-    const char *failed;                 /* the step that did not happen; NULL: all did */
-    bool told_all;                      /* a death of either kind was shown to its end */
+    bool exit_expected[LOCAL_NODES_MAX]; /* the demo killed this node's guardian */
+    const char *failed;                  /* first failure, or NULL */
+    bool completed;                      /* both kinds of failover were shown */
     uint64_t writes;
 };
 
-/* ---- telling -------------------------------------------------------------------------------- */
+/* ---- output ---------------------------------------------------------------------------------- */
 
-static const char *paint(const struct demo *d, const char *colour)
+static const char *color_code(const struct demo *d, const char *color)
 {
-    return d->cli->colour ? colour : "";
+    return d->cli->color ? color : "";
 }
 
-static void chapter(const struct demo *d, const char *format, ...)
+static void print_heading(const struct demo *d, const char *format, ...)
     __attribute__((format(printf, 2, 3)));
 
-static void chapter(const struct demo *d, const char *format, ...)
+static void print_heading(const struct demo *d, const char *format, ...)
 {
     va_list args;
     va_start(args, format);
-    printf("\n%s== ", paint(d, "\033[1m"));
+    printf("\n%s== ", color_code(d, "\033[1m"));
     vprintf(format, args);
-    printf("%s\n", paint(d, "\033[0m"));
+    printf("%s\n", color_code(d, "\033[0m"));
     va_end(args);
     fflush(stdout);
 }
 
-static void fact(const struct demo *d, const char *format, ...)
+static void print_result(const struct demo *d, const char *format, ...)
     __attribute__((format(printf, 2, 3)));
 
-static void fact(const struct demo *d, const char *format, ...)
+static void print_result(const struct demo *d, const char *format, ...)
 {
     va_list args;
     va_start(args, format);
-    printf("%s   -> ", paint(d, "\033[1;32m"));
+    printf("%s   -> ", color_code(d, "\033[1;32m"));
     vprintf(format, args);
-    printf("%s\n", paint(d, "\033[0m"));
+    printf("%s\n", color_code(d, "\033[0m"));
     va_end(args);
     fflush(stdout);
 }
 
-/* Lines of the nodes that belong to the story. The rest is left out unless it is a warning. */
-static bool is_of_interest(const struct log_line *line)
+/* Selects script output, election and lifecycle events, warnings and errors. */
+static bool should_show_line(const struct log_line *line)
 {
     static const char *const messages[] = {
         "pre-vote started", "election started",
-        "granted its vote", "this node leads",
+        "granted its vote", "became leader",
         "leader elected",   "leader lost",
         "stepped down",     "stopping",
         "stopped",          "ready",
         "term changed",
     };
     if (log_line_text(line, "app")[0] != 0) {
-        return true; /* a script said it */
+        return true; /* script output */
     }
     for (size_t i = 0; i < sizeof messages / sizeof messages[0]; i++) {
         if (strcmp(log_line_text(line, "msg"), messages[i]) == 0) {
@@ -103,15 +103,15 @@ static void on_line(void *ctx, unsigned node, const char *text)
 {
     struct demo *d = ctx;
     const char *id = local_cluster_id(d->cluster, node);
-    const char *colour = d->cli->colour ? local_cluster_colour(node) : NULL;
-    static const char *const left_out[] = {"app",      "hook",         "client",  "peer", "http",
-                                           "data_dir", "votes_needed", "attempt", NULL};
+    const char *color = d->cli->color ? local_cluster_color(node) : NULL;
+    static const char *const omitted[] = {"app",      "hook",         "client",  "peer", "http",
+                                          "data_dir", "votes_needed", "attempt", NULL};
     struct log_line *line = log_line_parse(text);
     if (line == NULL) {
         printf("   %s %s\n", id, text);
-    } else if (is_of_interest(line)) {
+    } else if (should_show_line(line)) {
         fputs("   ", stdout);
-        log_line_print(line, id, colour, left_out, stdout);
+        log_line_print(line, id, color, omitted, stdout);
     }
     log_line_free(line);
 }
@@ -123,23 +123,23 @@ static void fail(struct demo *d, const char *step)
     }
 }
 
-static void on_ended(void *ctx, unsigned node, int exit_status)
+static void on_node_exit(void *ctx, unsigned node, int exit_status)
 {
     struct demo *d = ctx;
     (void)exit_status;
-    if (!d->stopping && !d->expected_end[node]) {
-        fail(d, "a node ended although nobody had asked it to");
+    if (!d->stopping && !d->exit_expected[node]) {
+        fail(d, "a node exited unexpectedly");
     }
 }
 
-/* ---- looking -------------------------------------------------------------------------------- */
+/* ---- polling --------------------------------------------------------------------------------- */
 
 static uint64_t now_us(const struct demo *d)
 {
     return clock_now_us(&d->clock);
 }
 
-static bool is_over(const struct demo *d)
+static bool should_stop(const struct demo *d)
 {
     return d->failed != NULL || interrupt_count() > 0;
 }
@@ -147,34 +147,34 @@ static bool is_over(const struct demo *d)
 static void pause_ms(struct demo *d, uint64_t ms)
 {
     uint64_t until_us = now_us(d) + ms * 1000;
-    while (!is_over(d) && now_us(d) < until_us) {
+    while (!should_stop(d) && now_us(d) < until_us) {
         local_cluster_pump(d->cluster, PUMP_MS * 10);
         fflush(stdout);
     }
 }
 
-/* The role of a node; "" if it does not answer. */
-static void role_of(const struct demo *d, unsigned node, char out[32])
+/* Fetches a node's role, or "" if the node does not respond. */
+static void fetch_role(const struct demo *d, unsigned node, char out[32])
 {
     struct buffer status = {0};
-    struct why why;
+    struct errmsg errmsg;
     out[0] = 0;
-    if (client_ask(NULL, local_cluster_client(d->cluster, node), "status", bytes_of(NULL, 0),
-                   ASK_TIMEOUT_US, &status, &why) == ERR_OK) {
+    if (client_call(NULL, local_cluster_client(d->cluster, node), "status", bytes_of(NULL, 0),
+                    REQUEST_TIMEOUT_US, &status, &errmsg) == ERR_OK) {
         view_text(buffer_bytes(&status), "role", out, 32);
     }
     buffer_close(&status);
 }
 
-/* Wait until a node, other than `not`, says that it leads. NODES: none did in time. */
-static unsigned wait_for_leader(struct demo *d, unsigned not )
+/* Waits for a leader other than `excluded`. Returns NODES on timeout. */
+static unsigned wait_for_leader(struct demo *d, unsigned excluded)
 {
     uint64_t until_us = now_us(d) + STEP_TIMEOUT_US;
-    while (!is_over(d) && now_us(d) < until_us) {
+    while (!should_stop(d) && now_us(d) < until_us) {
         for (unsigned i = 0; i < NODES; i++) {
             char role[32];
-            if (i != not &&local_cluster_is_running(d->cluster, i)) {
-                role_of(d, i, role);
+            if (i != excluded && local_cluster_is_running(d->cluster, i)) {
+                fetch_role(d, i, role);
                 if (strcmp(role, "leader") == 0) {
                     return i;
                 }
@@ -190,42 +190,42 @@ static void wait_for_role(struct demo *d, unsigned node, const char *wanted, con
 {
     uint64_t until_us = now_us(d) + STEP_TIMEOUT_US;
     char role[32] = "";
-    while (!is_over(d) && strcmp(role, wanted) != 0) {
+    while (!should_stop(d) && strcmp(role, wanted) != 0) {
         if (now_us(d) > until_us) {
             fail(d, step);
         }
         local_cluster_pump(d->cluster, PUMP_MS);
-        role_of(d, node, role);
+        fetch_role(d, node, role);
     }
 }
 
-/* Write once through a node. The leader may be changing: it waits for the next one. */
-static bool write_through(struct demo *d, unsigned node)
+/* Writes one value via a node, waiting for an election if necessary. */
+static bool write_via_node(struct demo *d, unsigned node)
 {
     bool done = local_cluster_write(d->cluster, node, "demo/last", d->writes, STEP_TIMEOUT_US);
     d->writes += done;
     return done;
 }
 
-/* ---- what a user would type ------------------------------------------------------------------ */
+/* ---- example commands ------------------------------------------------------------------------ */
 
-/* Show and run "moonkeeper ARGS..."; its output goes where ours goes. */
-static void command(struct demo *d, const char *const *args, const char *step)
+/* Prints and runs "moonkeeper ARGS..." with inherited output. */
+static void run_command(struct demo *d, const char *const *args, const char *step)
 {
     const char *argv[12] = {"moonkeeper"};
     int count = 1;
-    printf("%s   $ moonkeeper", paint(d, "\033[1m"));
+    printf("%s   $ moonkeeper", color_code(d, "\033[1m"));
     for (; args[count - 1] != NULL && count < 8; count++) {
         argv[count] = args[count - 1];
         printf(" %s", argv[count]);
     }
-    printf("%s\n", paint(d, "\033[0m"));
+    printf("%s\n", color_code(d, "\033[0m"));
     fflush(stdout);
     argv[count++] = "-e";
     argv[count++] = local_cluster_client(d->cluster, 0);
     pid_t child = fork();
     if (child == 0) {
-        execv("/proc/self/exe", (char *const *)argv); /* it takes them as const */
+        execv("/proc/self/exe", (char *const *)argv); /* execv() does not modify argv. */
         _exit(EXIT_ERROR);
     }
     int status = -1;
@@ -235,26 +235,26 @@ static void command(struct demo *d, const char *const *args, const char *step)
     }
 }
 
-#define COMMAND(d, step, ...) command(d, (const char *const[]){__VA_ARGS__, NULL}, step)
+#define COMMAND(d, step, ...) run_command(d, (const char *const[]){__VA_ARGS__, NULL}, step)
 
-/* ---- chapters ------------------------------------------------------------------------------- */
+/* ---- demo steps ------------------------------------------------------------------------------ */
 
-static unsigned first_election(struct demo *d)
+static unsigned show_election(struct demo *d)
 {
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     uint64_t started_us = now_us(d);
-    chapter(d, "three nodes start");
+    print_heading(d, "starting three nodes");
     for (unsigned i = 0; i < NODES; i++) {
-        if (local_cluster_start(d->cluster, i, &why) != ERR_OK) {
-            fail(d, "a node could not be started");
+        if (local_cluster_start(d->cluster, i, &errmsg) != ERR_OK) {
+            fail(d, "cannot start a node");
         }
     }
     unsigned leader = wait_for_leader(d, NODES);
-    if (leader < NODES && write_through(d, leader)) {
+    if (leader < NODES && write_via_node(d, leader)) {
         uint64_t took_us = now_us(d) - started_us;
         pause_ms(d, PAUSE_MS / 2);
-        fact(d, "%s leads, and the first write is committed %.0f ms after the start",
-             local_cluster_id(d->cluster, leader), (double)took_us / 1e3);
+        print_result(d, "%s is the leader; the first write committed %.0f ms after startup",
+                     local_cluster_id(d->cluster, leader), (double)took_us / 1e3);
     } else {
         fail(d, "no command was committed");
     }
@@ -262,103 +262,104 @@ static unsigned first_election(struct demo *d)
     return leader;
 }
 
-static void commands(struct demo *d)
+static void show_commands(struct demo *d)
 {
-    chapter(d, "commands: any node takes them, a majority keeps them");
-    COMMAND(d, "a value was not written", "kv", "put", "greeting", "hello");
-    COMMAND(d, "a value was not read back", "kv", "get", "greeting");
+    print_heading(d, "commands: accepted by any node, replicated to a majority");
+    COMMAND(d, "kv put failed", "kv", "put", "greeting", "hello");
+    COMMAND(d, "kv get failed", "kv", "get", "greeting");
     if (!isatty(STDOUT_FILENO)) {
-        printf("\n"); /* the value came without */
+        printf("\n"); /* The value has no trailing newline. */
     }
-    COMMAND(d, "status was not shown", "status");
+    COMMAND(d, "status command failed", "status");
     pause_ms(d, PAUSE_MS);
 }
 
-/* Kill the leader, or leader and guardian, and time what follows. Returns the new leader. */
-static unsigned kill_leader(struct demo *d, unsigned leader, bool machine)
+/* Kills the leader, optionally with its guardian, and times the failover. Returns the new
+ * leader. */
+static unsigned kill_leader(struct demo *d, unsigned leader, bool whole_host)
 {
     const char *id = local_cluster_id(d->cluster, leader);
     unsigned survivor = (leader + 1) % NODES;
-    if (machine) {
-        chapter(d, "kill -9 %s and its guardian, as if the machine had lost power", id);
+    if (whole_host) {
+        print_heading(d, "kill -9 %s and its guardian, simulating a power failure", id);
     } else {
-        chapter(d, "kill -9 %s, the leader; its guardian lives", id);
+        print_heading(d, "kill -9 %s, the leader; its guardian keeps running", id);
     }
-    d->expected_end[leader] = machine;
+    d->exit_expected[leader] = whole_host;
     uint64_t killed_us = now_us(d);
-    local_cluster_kill(d->cluster, leader, machine);
-    bool written = write_through(d, survivor);
+    local_cluster_kill(d->cluster, leader, whole_host);
+    bool written = write_via_node(d, survivor);
     uint64_t written_us = now_us(d);
     unsigned next = wait_for_leader(d, NODES);
     if (!written || next == NODES) {
-        fail(d, "no write was accepted after the death of the leader");
+        fail(d, "no write succeeded after the leader was killed");
         return NODES;
     }
     pause_ms(d, PAUSE_MS / 2);
-    if (is_over(d)) {
+    if (should_stop(d)) {
         return next;
     }
-    fact(d, "%s leads; the next write was committed %.1f ms after the kill",
-         local_cluster_id(d->cluster, next), (double)(written_us - killed_us) / 1e3);
+    print_result(d, "%s is the leader; the next write committed %.1f ms after the kill",
+                 local_cluster_id(d->cluster, next), (double)(written_us - killed_us) / 1e3);
     return next;
 }
 
-static void bring_back(struct demo *d, unsigned node, bool machine)
+static void restart_node(struct demo *d, unsigned node, bool whole_host)
 {
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     const char *id = local_cluster_id(d->cluster, node);
     uint64_t started_us = now_us(d);
-    if (machine) {
-        chapter(d, "%s is started again", id);
-        while (!is_over(d) && local_cluster_is_running(d->cluster, node)) {
+    if (whole_host) {
+        print_heading(d, "restarting %s", id);
+        while (!should_stop(d) && local_cluster_is_running(d->cluster, node)) {
             local_cluster_pump(d->cluster, PUMP_MS);
         }
-        d->expected_end[node] = false;
-        if (local_cluster_start(d->cluster, node, &why) != ERR_OK) {
-            fail(d, "the old leader could not be started again");
+        d->exit_expected[node] = false;
+        if (local_cluster_start(d->cluster, node, &errmsg) != ERR_OK) {
+            fail(d, "cannot restart the old leader");
         }
     }
-    wait_for_role(d, node, "follower", "the old leader did not come back as a follower");
-    if (!is_over(d) && machine) {
+    wait_for_role(d, node, "follower", "the old leader did not rejoin as a follower");
+    if (!should_stop(d) && whole_host) {
         uint64_t took_us = now_us(d) - started_us;
         pause_ms(d, PAUSE_MS / 2);
-        fact(d, "%s is back as a follower after %.0f ms", id, (double)took_us / 1e3);
-    } else if (!is_over(d)) {
-        fact(d, "%s is back as a follower: its guardian has started it again", id);
+        print_result(d, "%s is back as a follower after %.0f ms", id, (double)took_us / 1e3);
+    } else if (!should_stop(d)) {
+        print_result(d, "%s is back as a follower, restarted by its guardian", id);
     }
     pause_ms(d, PAUSE_MS);
 }
 
-static void one_more_death(struct demo *d, unsigned *leader, bool machine)
+static void show_failover(struct demo *d, unsigned *leader, bool whole_host)
 {
     unsigned old = *leader;
-    unsigned next = kill_leader(d, old, machine);
-    if (!is_over(d) && next != old) {
-        bring_back(d, old, machine);
+    unsigned next = kill_leader(d, old, whole_host);
+    if (!should_stop(d) && next != old) {
+        restart_node(d, old, whole_host);
     }
     *leader = next;
 }
 
-static void story(struct demo *d, uint64_t until_us)
+static void run_demo(struct demo *d, uint64_t until_us)
 {
-    unsigned leader = first_election(d);
-    if (!is_over(d)) {
-        commands(d);
+    unsigned leader = show_election(d);
+    if (!should_stop(d)) {
+        show_commands(d);
     }
-    for (unsigned round = 0; !is_over(d) && (round < 2 || now_us(d) < until_us); round++) {
-        one_more_death(d, &leader, round % 2 == 1);
-        d->told_all |= round >= 1 && !is_over(d);
-        if (round >= 1 && !is_over(d)) {
-            COMMAND(d, "status was not shown", "status");
+    for (unsigned round = 0; !should_stop(d) && (round < 2 || now_us(d) < until_us); round++) {
+        show_failover(d, &leader, round % 2 == 1);
+        d->completed |= round >= 1 && !should_stop(d);
+        if (round >= 1 && !should_stop(d)) {
+            COMMAND(d, "status command failed", "status");
             uint64_t left_ms = until_us > now_us(d) ? (until_us - now_us(d)) / 1000 : 0;
             pause_ms(d, left_ms < ROUND_MS ? left_ms : ROUND_MS);
         }
     }
-    chapter(d, "all nodes stop");
+    print_heading(d, "stopping all nodes");
     d->stopping = true;
     local_cluster_stop(d->cluster);
-    uint64_t give_up_us = now_us(d) + STEP_TIMEOUT_US;
-    while (local_cluster_running(d->cluster) > 0 && now_us(d) < give_up_us) {
+    uint64_t deadline_us = now_us(d) + STEP_TIMEOUT_US;
+    while (local_cluster_running(d->cluster) > 0 && now_us(d) < deadline_us) {
         local_cluster_pump(d->cluster, PUMP_MS * 10);
     }
     if (local_cluster_running(d->cluster) > 0) {
@@ -371,15 +372,15 @@ int cmd_demo(struct cli *cli, int argc, char **argv)
     const char *duration = NULL, *port = NULL;
     const struct flag flags[] = {
         {"port", 'p', "PORT",
-         "of the first node's clients (7117, or free ones above); each node is 10 above", &port,
-         NULL},
-        {"for", 0, "TIME", "kill leaders for so long, as 1m, not only twice", &duration, NULL},
+         "first client port, +10 per node (default: 7117 or the next free range)", &port, NULL},
+        {"for", 0, "TIME", "keep killing leaders for this long, e.g. 1m (default: two kills)",
+         &duration, NULL},
     };
     const struct usage usage = {
         .synopsis = "demo [--for TIME] [SCRIPT.lua]",
-        .about =
-            "Three nodes on this machine: an election, commands, the death of a leader and of\n"
-            "its machine. Exits with 1 if anything did not happen as told.",
+        .description =
+            "Demonstrate an election, commands, a leader crash and a host failure on a local\n"
+            "three-node cluster. Exits with 1 if any step fails.",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
         .arguments_max = 1,
@@ -392,14 +393,15 @@ int cmd_demo(struct cli *cli, int argc, char **argv)
         return exit_code;
     }
     if (duration != NULL && !cli_parse_duration(duration, &duration_ms)) {
-        return cli_misuse(cli, "--for is \"%s\"; it must be a time like 10s", duration);
+        return cli_usage_error(cli, "invalid --for \"%s\": must be a duration such as 10s",
+                               duration);
     }
     if (port != NULL && !local_cluster_parse_port(port, &base_port)) {
-        return cli_misuse(cli, "--port is \"%s\"; it must be from 1024 to 65400", port);
+        return cli_usage_error(cli, "invalid --port \"%s\": must be between 1024 and 65400", port);
     }
     while (port == NULL && base_port < PORT_MAX &&
            !local_cluster_ports_are_free(base_port, NODES)) {
-        base_port += PORTS_STEP; /* there is a cluster already: leave it alone */
+        base_port += PORTS_STEP; /* Skip ports used by another cluster. */
     }
     char *script = count == 1 ? argv[0] : default_script;
     struct demo d = {.cli = cli, .clock = loop_clock()};
@@ -409,25 +411,27 @@ int cmd_demo(struct cli *cli, int argc, char **argv)
         .scripts = &script,
         .scripts_count = 1,
         .log_level = "info",
-        .line = on_line,
-        .ended = on_ended,
+        .on_line = on_line,
+        .on_exit = on_node_exit,
         .ctx = &d,
     };
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     uint64_t until_us = clock_now_us(&d.clock) + duration_ms * 1000;
     interrupt_watch();
-    if (local_cluster_open(&options, &d.cluster, &why) != ERR_OK) {
-        return cli_fail(cli, ERR_IO, why.text, NULL);
+    if (local_cluster_open(&options, &d.cluster, &errmsg) != ERR_OK) {
+        return cli_fail(cli, ERR_IO, errmsg.text, NULL);
     }
-    story(&d, until_us);
+    run_demo(&d, until_us);
     local_cluster_close(d.cluster);
     if (d.failed != NULL) {
-        return cli_fail(cli, ERR_IO, d.failed, "moonkeeper dev, to look at it by hand");
+        return cli_fail(cli, ERR_IO, d.failed, "moonkeeper dev to investigate manually");
     }
-    if (!d.told_all) {
-        printf("\nInterrupted before the end: what was shown happened, the rest was not tried.\n");
+    if (!d.completed) {
+        printf("\n"
+               "Interrupted; the remaining steps were skipped.\n");
         return EXIT_ERROR;
     }
-    printf("\nEverything happened as told. Next: moonkeeper dev my_script.lua\n");
+    printf("\n"
+           "Demo completed successfully. Next: moonkeeper dev my_script.lua\n");
     return EXIT_OK;
 }

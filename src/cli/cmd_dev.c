@@ -1,4 +1,4 @@
-/* moonkeeper dev: a local cluster in one terminal, to write scripts against. */
+/* moonkeeper dev: runs a local cluster in one terminal for script development. */
 #include <stdio.h>
 #include <string.h>
 
@@ -13,16 +13,16 @@
 #include "os/loop.h"
 #include "script/script.h"
 
-/* A machine that died is missing for long enough to see what the others do. */
-enum { PUMP_MS = 200, SCRIPTS_MAX = 16, AGAIN_US = 2000000 };
+/* The restart delay is long enough to observe how the other nodes react. */
+enum { PUMP_MS = 200, SCRIPTS_MAX = 16, RESTART_DELAY_US = 2000000 };
 
 struct dev {
     struct cli *cli;
     struct local_cluster *cluster;
-    bool raw; /* --log-format json: lines as they are, for machines */
+    bool raw; /* pass log lines through unchanged (--log-format json) */
     bool stopping;
     int exit_code;
-    uint64_t again_us[LOCAL_NODES_MAX]; /* when to start the node again; 0: it runs */
+    uint64_t restart_at_us[LOCAL_NODES_MAX]; /* scheduled restart time; 0 if running */
 };
 
 static void on_line(void *ctx, unsigned node, const char *text)
@@ -33,18 +33,17 @@ static void on_line(void *ctx, unsigned node, const char *text)
         return;
     }
     const char *id = local_cluster_id(d->cluster, node);
-    const char *colour = d->cli->colour ? local_cluster_colour(node) : NULL;
+    const char *color = d->cli->color ? local_cluster_color(node) : NULL;
     struct log_line *line = log_line_parse(text);
     if (line != NULL) {
-        log_line_print(line, id, colour, NULL, stdout);
+        log_line_print(line, id, color, NULL, stdout);
     } else {
-        printf("%s%s%s %s\n", colour != NULL ? colour : "", id, colour != NULL ? "\033[0m" : "",
-               text);
+        printf("%s%s%s %s\n", color != NULL ? color : "", id, color != NULL ? "\033[0m" : "", text);
     }
     log_line_free(line);
 }
 
-static void on_ended(void *ctx, unsigned node, int exit_status)
+static void on_node_exit(void *ctx, unsigned node, int exit_status)
 {
     struct dev *d = ctx;
     if (d->stopping) {
@@ -52,20 +51,21 @@ static void on_ended(void *ctx, unsigned node, int exit_status)
     }
     const char *id = local_cluster_id(d->cluster, node);
     if (exit_status > 0) {
-        char why[128];
-        snprintf(why, sizeof why, "%s ended (status %d); its last lines say why", id, exit_status);
-        d->exit_code = cli_fail(d->cli, ERR_IO, why, NULL);
+        char errmsg[128];
+        snprintf(errmsg, sizeof errmsg, "%s exited with status %d; see its log above", id,
+                 exit_status);
+        d->exit_code = cli_fail(d->cli, ERR_IO, errmsg, NULL);
         return;
     }
     fflush(stdout);
-    fprintf(stderr, "moonkeeper dev: %s was %s; it is started again in %d s\n", id,
-            exit_status == 0 ? "stopped" : "killed, guardian and all, as when its machine dies",
-            AGAIN_US / 1000000);
-    d->again_us[node] = retry_now_us() + AGAIN_US;
+    fprintf(stderr, "moonkeeper dev: %s was %s; restarting in %d s\n", id,
+            exit_status == 0 ? "stopped" : "killed along with its guardian",
+            RESTART_DELAY_US / 1000000);
+    d->restart_at_us[node] = retry_now_us() + RESTART_DELAY_US;
 }
 
-/* "kill": the node that leads; "kill n2": that one. */
-static void on_typed(void *ctx, const char *text)
+/* Handles console input: "kill" kills the leader and "kill n2" kills the named node. */
+static void on_input(void *ctx, const char *text)
 {
     struct dev *d = ctx;
     char id[16] = "";
@@ -80,38 +80,41 @@ static void on_typed(void *ctx, const char *text)
         fprintf(stderr, "moonkeeper dev: SIGKILL to %s\n", local_cluster_id(d->cluster, node));
         local_cluster_kill(d->cluster, node, false);
     } else if (is_kill) {
-        fprintf(stderr, "moonkeeper dev: %s runs now\n", id[0] != 0 ? "no such node" : "no leader");
+        fprintf(stderr, "moonkeeper dev: %s is running\n",
+                id[0] != 0 ? "no such node" : "no leader");
     } else if (text[0] != 0) {
         fprintf(stderr, "moonkeeper dev: type kill, or kill n2\n");
     }
 }
 
-static void start(struct dev *d, unsigned node)
+static void start_node(struct dev *d, unsigned node)
 {
-    struct why why = {""};
-    d->again_us[node] = 0;
-    if (local_cluster_start(d->cluster, node, &why) != ERR_OK) {
-        d->exit_code = cli_fail(d->cli, ERR_IO, why.text, NULL);
+    struct errmsg errmsg = {""};
+    d->restart_at_us[node] = 0;
+    if (local_cluster_start(d->cluster, node, &errmsg) != ERR_OK) {
+        d->exit_code = cli_fail(d->cli, ERR_IO, errmsg.text, NULL);
     }
 }
 
-static void start_again(struct dev *d)
+static void restart_due_nodes(struct dev *d)
 {
     for (unsigned i = 0; i < local_cluster_size(d->cluster); i++) {
-        if (d->again_us[i] != 0 && retry_now_us() >= d->again_us[i]) {
-            start(d, i);
+        if (d->restart_at_us[i] != 0 && retry_now_us() >= d->restart_at_us[i]) {
+            start_node(d, i);
         }
     }
 }
 
-static void print_head(const struct dev *d, bool keep)
+static void print_banner(const struct dev *d, bool keep)
 {
     const struct local_cluster *c = d->cluster;
     unsigned size = local_cluster_size(c);
     const char *program = d->cli->program;
     printf("moonkeeper dev: %u node%s, data in %s%s\n", size, size == 1 ? "" : "s",
            local_cluster_data_dir(c),
-           keep ? "" : "\n(thrown away at the end; keep it with --data-dir)");
+           keep ? ""
+                : "\n"
+                  "(deleted on exit; use --data-dir to keep it)");
     for (unsigned i = 0; i < size; i++) {
         printf("  %s  client %s  http://%s\n", local_cluster_id(c, i), local_cluster_client(c, i),
                local_cluster_http(c, i));
@@ -121,25 +124,27 @@ static void print_head(const struct dev *d, bool keep)
     if (strcmp(client, "127.0.0.1:7117") != 0) {
         snprintf(flag, sizeof flag, " -e %s", client);
     }
-    printf("\nIn another terminal:\n"
-           "  %s status%s\n"
-           "  %s kv put greeting hello%s\n"
-           "  %s kv get greeting%s\n"
-           "and in a browser: http://%s\n"
-           "Here: kill and Enter kills the leader, kill n2 that node; Ctrl-C stops all nodes.\n\n",
-           program, flag, program, flag, program, flag, local_cluster_http(c, 0));
+    printf(
+        "\n"
+        "In another terminal:\n"
+        "  %s status%s\n"
+        "  %s kv put greeting hello%s\n"
+        "  %s kv get greeting%s\n"
+        "and in a browser: http://%s\n"
+        "Type \"kill\" to kill the leader or \"kill n2\" to kill n2. Ctrl-C stops all nodes.\n\n",
+        program, flag, program, flag, program, flag, local_cluster_http(c, 0));
     fflush(stdout);
 }
 
 static void run(struct dev *d)
 {
     for (unsigned i = 0; i < local_cluster_size(d->cluster); i++) {
-        start(d, i);
+        start_node(d, i);
     }
     while (d->exit_code == EXIT_OK && interrupt_count() == 0) {
         local_cluster_pump(d->cluster, PUMP_MS);
         fflush(stdout);
-        start_again(d);
+        restart_due_nodes(d);
     }
     d->stopping = true;
     local_cluster_stop(d->cluster);
@@ -149,7 +154,7 @@ static void run(struct dev *d)
     }
 }
 
-/* Its data_dir is not the nodes'. */
+/* Validates the configuration file, ignoring its data_dir. */
 static int check_settings(const struct cli *cli, const char *path)
 {
     struct buffer notes = {0};
@@ -162,9 +167,9 @@ static int check_files(const struct cli *cli, const struct local_options *o)
 {
     int exit_code = o->config != NULL ? check_settings(cli, o->config) : EXIT_OK;
     for (unsigned i = 0; i < o->scripts_count && exit_code == EXIT_OK; i++) {
-        struct why why = {""};
-        enum err e = script_check(o->scripts[i], &why);
-        exit_code = e == ERR_OK ? EXIT_OK : cli_fail(cli, e, why.text, NULL);
+        struct errmsg errmsg = {""};
+        enum err e = script_check(o->scripts[i], &errmsg);
+        exit_code = e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
     }
     return exit_code;
 }
@@ -173,17 +178,16 @@ int cmd_dev(struct cli *cli, int argc, char **argv)
 {
     const char *nodes = NULL, *port = NULL, *data_dir = NULL, *config = NULL;
     const struct flag flags[] = {
-        {"config", 'c', "FILE",
-         "a configuration, for its apps and all else but ids, addresses and data_dir", &config,
-         NULL},
-        {"nodes", 'n', "N", "how many (3)", &nodes, NULL},
-        {"port", 'p', "PORT", "of the first node's clients (7117); each node is 10 above", &port,
-         NULL},
-        {"data-dir", 0, "DIR", "keep the data there", &data_dir, NULL},
+        {"config", 'c', "FILE", "configuration file; IDs, addresses and data_dir are ignored",
+         &config, NULL},
+        {"nodes", 'n', "N", "number of nodes (default: 3)", &nodes, NULL},
+        {"port", 'p', "PORT", "first client port, +10 per node (default: 7117)", &port, NULL},
+        {"data-dir", 0, "DIR", "persistent data directory (default: temporary)", &data_dir, NULL},
     };
     const struct usage usage = {
         .synopsis = "dev [--nodes N] [-c FILE] [SCRIPT.lua|bundled:NAME ...]",
-        .about = "Run a cluster on this machine, with the scripts on every node, in this terminal.",
+        .description =
+            "Run a local cluster in the foreground, with the given scripts on every node.",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
         .arguments_max = SCRIPTS_MAX,
@@ -195,11 +199,11 @@ int cmd_dev(struct cli *cli, int argc, char **argv)
     }
     unsigned nodes_count = 3, base_port = DEFAULT_CLIENT_PORT;
     if (nodes != NULL && !local_cluster_parse_nodes(nodes, &nodes_count)) {
-        return cli_misuse(cli, "--nodes is \"%s\"; it must be from 1 to %d", nodes,
-                          LOCAL_NODES_MAX);
+        return cli_usage_error(cli, "invalid --nodes \"%s\": must be between 1 and %d", nodes,
+                               LOCAL_NODES_MAX);
     }
     if (port != NULL && !local_cluster_parse_port(port, &base_port)) {
-        return cli_misuse(cli, "--port is \"%s\"; it must be from 1024 to 65400", port);
+        return cli_usage_error(cli, "invalid --port \"%s\": must be between 1024 and 65400", port);
     }
     struct dev d = {.cli = cli,
                     .raw = cli->log_format != NULL && strcmp(cli->log_format, "json") == 0};
@@ -211,9 +215,9 @@ int cmd_dev(struct cli *cli, int argc, char **argv)
         .scripts = argv,
         .scripts_count = (unsigned)count,
         .log_level = cli->log_level,
-        .line = on_line,
-        .ended = on_ended,
-        .typed = on_typed,
+        .on_line = on_line,
+        .on_exit = on_node_exit,
+        .on_input = on_input,
         .ctx = &d,
     };
     exit_code = check_files(cli, &options);
@@ -221,13 +225,13 @@ int cmd_dev(struct cli *cli, int argc, char **argv)
         return exit_code;
     }
     interrupt_watch();
-    struct why why = {""};
-    enum err e = local_cluster_open(&options, &d.cluster, &why);
+    struct errmsg errmsg = {""};
+    enum err e = local_cluster_open(&options, &d.cluster, &errmsg);
     if (e != ERR_OK) {
-        return cli_fail(cli, e, why.text, "another place with --data-dir");
+        return cli_fail(cli, e, errmsg.text, "a different --data-dir");
     }
     if (!d.raw) {
-        print_head(&d, data_dir != NULL);
+        print_banner(&d, data_dir != NULL);
     }
     run(&d);
     local_cluster_close(d.cluster);

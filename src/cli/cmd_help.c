@@ -8,39 +8,41 @@
 static void print_overview(void)
 {
     puts("moonkeeper: a coordination node that you script in Lua.\n\n"
-         "Usage: moonkeeper VERB [flags]\n");
-    for (size_t i = 0; i < cli_verbs_count; i++) {
-        printf("  %-34s %s\n", cli_verbs[i].synopsis, cli_verbs[i].summary);
-    }
-    puts("\nFlags of every verb:  -e HOST:PORT,...  -o table|json|simple  --timeout TIME\n"
-         "Each can come from the environment, as MOONKEEPER_ENDPOINTS and so on.\n"
-         "moonkeeper VERB --help says more.\n");
-    for (size_t i = 0; i < topics_count; i++) {
-        printf("moonkeeper help %-10s %s\n", topics[i].name, topics[i].about);
+         "Usage: moonkeeper COMMAND [flags]\n");
+    for (size_t i = 0; i < cli_subcommands_count; i++) {
+        printf("  %-34s %s\n", cli_subcommands[i].synopsis, cli_subcommands[i].summary);
     }
     puts("\n"
-         "A cluster to play with:  moonkeeper dev --nodes 3 [script.lua]\n"
-         "What it can do:          moonkeeper demo");
+         "Global flags:  -e HOST:PORT,...  -o table|json|simple  --timeout TIME\n"
+         "Flags can also be set in the environment, e.g. MOONKEEPER_ENDPOINTS.\n"
+         "Run moonkeeper COMMAND --help for details.\n");
+    for (size_t i = 0; i < topics_count; i++) {
+        printf("moonkeeper help %-10s %s\n", topics[i].name, topics[i].summary);
+    }
+    puts("\n"
+         "Start a local cluster:  moonkeeper dev --nodes 3 [script.lua]\n"
+         "Run a demonstration:    moonkeeper demo");
 }
 
 int cmd_help(struct cli *cli, int argc, char **argv)
 {
-    char *word = cli_word_first(argc, argv) != NULL ? argv[1] : NULL;
+    char *word = cli_hoist_subcommand(argc, argv) != NULL ? argv[1] : NULL;
     if (word != NULL) {
-        for (size_t i = 0; i < cli_verbs_count; i++) {
-            if (strcmp(cli_verbs[i].name, word) == 0 && cli_verbs[i].run != cmd_help) {
+        for (size_t i = 0; i < cli_subcommands_count; i++) {
+            if (strcmp(cli_subcommands[i].name, word) == 0 && cli_subcommands[i].run != cmd_help) {
                 char help[] = "--help";
                 char *args[] = {word, help, NULL};
-                cli->verb = cli_verbs[i].name;
-                return cli_verbs[i].run(cli, 2, args);
+                cli->subcommand = cli_subcommands[i].name;
+                return cli_subcommands[i].run(cli, 2, args);
             }
         }
         const struct topic *topic = topic_find(word);
-        const struct usage usage = {
-            .synopsis = "help [VERB|TOPIC]", .about = "Show what there is.", .arguments_max = 1};
+        const struct usage usage = {.synopsis = "help [COMMAND|TOPIC]",
+                                    .description = "Show help for a command or topic.",
+                                    .arguments_max = 1};
         int exit_code;
         if (topic == NULL && strcmp(word, "help") != 0) {
-            return cli_unknown_verb(cli, word);
+            return cli_unknown_subcommand(cli, word);
         }
         if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
             return exit_code;

@@ -1,4 +1,4 @@
-/* moonkeeper hooks: what the scripts listen to, and how they fare. */
+/* moonkeeper hooks: lists script hooks and their statistics. */
 #include <inttypes.h>
 #include <stdio.h>
 #include <string.h>
@@ -12,8 +12,8 @@
 struct listing {
     struct table *table;
     uint32_t hooks, apps, nodes;
-    struct buffer names;    /* of the nodes that answered: "n1, n2" */
-    struct buffer statuses; /* theirs, one after the other */
+    struct buffer names;    /* nodes that replied: "n1, n2" */
+    struct buffer statuses; /* concatenated status replies */
 };
 
 static void add_rows(struct listing *l, const char *node, struct bytes hooks)
@@ -28,14 +28,15 @@ static void add_rows(struct listing *l, const char *node, struct bytes hooks)
         for (size_t j = 0; j < 3; j++) {
             table_cell(t, TABLE_PLAIN, "%s", view_text(h, texts[j], text, sizeof text));
         }
-        bool is_work = strcmp(view_text(h, "event", text, sizeof text), "while_leader") == 0;
+        bool is_while_leader =
+            strcmp(view_text(h, "event", text, sizeof text), "while_leader") == 0;
         bool on = strcmp(view_text(h, "state", text, sizeof text), "on") == 0;
         uint64_t errors = view_u64(h, "errors");
         table_cell(t, on ? TABLE_GOOD : TABLE_BAD, "%s", text);
         table_cell(t, TABLE_PLAIN, "%" PRIu64, view_u64(h, "calls"));
         table_cell(t, errors > 0 ? TABLE_WARN : TABLE_PLAIN, "%" PRIu64, errors);
         table_cell(t, TABLE_PLAIN, "%" PRIu64, view_u64(h, "lag"));
-        if (is_work) { /* it lasts as long as the leadership */
+        if (is_while_leader) { /* This hook runs for the whole leadership, so it has no latency. */
             table_cell(t, TABLE_PLAIN, "-");
         } else {
             table_cell(t, TABLE_PLAIN, "%.1f", (double)view_u64(h, "p99_us") / 1e3);
@@ -44,11 +45,11 @@ static void add_rows(struct listing *l, const char *node, struct bytes hooks)
     }
 }
 
-/* Why there is nothing to list, and how to change that. */
-static void explain_none(struct listing *l)
+/* Explains why the list is empty and how to add a hook. */
+static void print_empty_hint(struct listing *l)
 {
     if (l->apps == 0) {
-        printf("%s run%s no scripts. Name one under apps in the configuration file:\n"
+        printf("%s run%s no scripts. Add one under apps in the configuration file:\n"
                "    apps = { { name = \"demo\", script = \"demo.lua\" } },\n"
                "or try one in a local cluster: moonkeeper dev demo.lua\n",
                buffer_text(&l->names), l->nodes == 1 ? "s" : "");
@@ -59,7 +60,7 @@ static void explain_none(struct listing *l)
     }
 }
 
-static int ask_node(void *ctx, const struct cli *cli, const char *id)
+static int query_node(void *ctx, const struct cli *cli, const char *id)
 {
     struct listing *l = ctx;
     struct buffer hooks = {0};
@@ -83,12 +84,12 @@ static int print_all(const struct cli *cli)
 {
     struct listing l = {
         .table = table_new("NODE|APP|EVENT|HOOK|STATE|>CALLS|>ERRORS|>LAG|>P99 MS|>DROPPED",
-                           cli->colour)};
-    int exit_code = client_each_member(cli, ask_node, &l);
+                           cli->color)};
+    int exit_code = client_each_member(cli, query_node, &l);
     if (l.hooks > 0) {
         table_print(l.table, stdout);
     } else if (l.nodes > 0) {
-        explain_none(&l);
+        print_empty_hint(&l);
     }
     apps_print_failed(cli, buffer_bytes(&l.statuses));
     table_free(l.table);
@@ -101,8 +102,9 @@ int cmd_hooks(struct cli *cli, int argc, char **argv)
 {
     const struct usage usage = {
         .synopsis = "hooks",
-        .about = "List the hooks of the scripts on all nodes, how often they ran and failed. With\n"
-                 "-o json: those of the node that is asked.",
+        .description =
+            "List the script hooks on all nodes, with call and error counts. With -o json,\n"
+            "list only the hooks on the contacted node.",
     };
     int exit_code;
     if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {

@@ -1,38 +1,39 @@
-/* moonkeeper init: the first node of a new cluster. It writes files and starts nothing. */
+/* moonkeeper init: writes the files for the first node of a new cluster, without starting it. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 
+#include "auth/token.h"
 #include "base/alloc.h"
 #include "cli/cli.h"
-#include "cli/first_config.h"
-#include "daemon/first_start.h"
+#include "cli/initial_config.h"
+#include "daemon/provision.h"
 #include "os/system_entropy.h"
-#include "rights/token.h"
 
 enum { DEFAULT_HOSTS = 2, HOURS = 24 };
 static const char invitation[] = "init";
 
-/* A token for the other hosts: the cluster begins with it. */
-static void invite_others(uint32_t hosts, char secret[TOKEN_SECRET_MAX],
-                          struct membership_invitation *out)
+/* Creates the join token included in the initial membership. */
+static void create_invitation(uint32_t hosts, char secret[TOKEN_SECRET_MAX],
+                              struct membership_invitation *out)
 {
     uint8_t random[TOKEN_RANDOM_BYTES];
     entropy_fill(system_entropy(), random, sizeof random);
     token_make(random, secret);
     *out = (struct membership_invitation){
-        .will_vote = true, .uses = hosts, .end_ms = HOURS * 3600 * 1000};
+        .will_vote = true, .uses = hosts, .expires_ms = HOURS * 3600 * 1000};
     memcpy(out->name, invitation, sizeof invitation);
     token_hash(bytes_of_string(secret), out->token);
 }
 
-static void say(const struct first_config *f, const struct config *c, const char *secret,
-                const char *key, uint32_t hosts)
+static void print_next_steps(const struct initial_config *f, const struct config *c,
+                             const char *secret, const char *key, uint32_t hosts)
 {
     printf("%s is the first node of the new cluster \"%s\".\n"
-           "Its settings: %s\nIts data:     %s\n\n",
+           "Configuration:  %s\n"
+           "Data directory: %s\n\n",
            c->id, c->cluster, f->path, f->data_dir);
-    first_config_say_how_to_start(f);
+    initial_config_print_start_hint(f);
     printf("On the other hosts, then the same:\n\n    moonkeeper join %s@%s%s%s\n\n"
            "The token admits %u host%s within %d hours. Use moonkeeper invite to add more.\n",
            secret, c->client, *key != 0 ? "#" : "", key, hosts, hosts == 1 ? "" : "s", HOURS);
@@ -40,69 +41,72 @@ static void say(const struct first_config *f, const struct config *c, const char
 
 int cmd_init(struct cli *cli, int argc, char **argv)
 {
-    struct first_config f = {.port = FIRST_PORT};
-    const char *name = FIRST_NODE, *cluster = FIRST_CLUSTER, *port = NULL, *hosts = NULL;
+    struct initial_config f = {.port = INITIAL_PORT};
+    const char *name = INITIAL_NODE, *cluster = INITIAL_CLUSTER, *port = NULL, *hosts = NULL;
     const struct flag flags[] = {
-        {"address", 'a', "IP", "by which the other hosts reach this one", &f.address, NULL},
-        {"name", 0, "NAME", "of this node; else " FIRST_NODE, &name, NULL},
-        {"cluster", 0, "NAME", "of the cluster; else " FIRST_CLUSTER, &cluster, NULL},
-        {"port", 0, "PORT", "for clients, and the next two for nodes and HTTP; else 7117", &port,
+        {"address", 'a', "IP", "address at which other hosts reach this host", &f.address, NULL},
+        {"name", 0, "NAME", "node name (default: " INITIAL_NODE ")", &name, NULL},
+        {"cluster", 0, "NAME", "cluster name (default: " INITIAL_CLUSTER ")", &cluster, NULL},
+        {"port", 0, "PORT", "client port; peers and HTTP use the next two (default: 7117)", &port,
          NULL},
         {"hosts", 0, "N", "Number of hosts that may join with the token. Default: 2", &hosts, NULL},
-        {"config", 'c', "FILE", "what to write; else /etc/moonkeeper/node.lua", &f.path, NULL},
-        {"data-dir", 0, "DIR", "where the data is; else /var/lib/moonkeeper", &f.data_dir, NULL},
-        {"insecure", 0, NULL, "without TLS and tokens: the network protects it", NULL, &f.insecure},
+        {"config", 'c', "FILE", "configuration file to write (default: /etc/moonkeeper/node.lua)",
+         &f.path, NULL},
+        {"data-dir", 0, "DIR", "data directory (default: /var/lib/moonkeeper)", &f.data_dir, NULL},
+        {"insecure", 0, NULL, "disable TLS and authentication (trusted networks only)", NULL,
+         &f.insecure},
     };
     const struct usage usage = {
         .synopsis = "init --address IP",
-        .about = "Make this host the first node of a new cluster: write its configuration and its\n"
-                 "data directory. Starts nothing, and says what to do next, also on other hosts.",
+        .description =
+            "Create the configuration and data directory for the first node of a new cluster,\n"
+            "and print the next steps. Does not start the node.",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
     };
     int exit_code;
-    uint64_t number = FIRST_PORT, hosts_count = DEFAULT_HOSTS;
+    uint64_t number = INITIAL_PORT, hosts_count = DEFAULT_HOSTS;
     if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
         return exit_code;
     }
     if (f.address == NULL) {
-        return cli_misuse(cli, "by which address do the other hosts reach this one? --address IP "
-                               "(127.0.0.1 for a node that stays alone)");
+        return cli_usage_error(cli, "--address IP is required: the address at which other hosts "
+                                    "reach this host (127.0.0.1 for a standalone node)");
     }
-    if (port != NULL && (!cli_parse_number(port, FIRST_PORT_MAX, &number) || number == 0)) {
-        return cli_misuse(cli, "--port: %s is none", port);
+    if (port != NULL && (!cli_parse_number(port, INITIAL_PORT_MAX, &number) || number == 0)) {
+        return cli_usage_error(cli, "invalid --port \"%s\"", port);
     }
     if (hosts != NULL &&
         (!cli_parse_number(hosts, RAFT_MEMBERS_MAX - 1, &hosts_count) || hosts_count == 0)) {
-        return cli_misuse(cli, "--hosts must be a number from 1 to %d", RAFT_MEMBERS_MAX - 1);
+        return cli_usage_error(cli, "--hosts must be a number from 1 to %d", RAFT_MEMBERS_MAX - 1);
     }
     if (strcmp(name, invitation) == 0) {
-        return cli_misuse(cli, "--name: %s is the name of the token for the other hosts", name);
+        return cli_usage_error(cli, "--name: %s is reserved for the initial join token", name);
     }
-    struct why why = {""};
-    if (membership_check_name(name, &why) != ERR_OK) {
-        return cli_misuse(cli, "--name is \"%s\"; %s", name, why.text);
+    struct errmsg errmsg = {""};
+    if (membership_check_name(name, &errmsg) != ERR_OK) {
+        return cli_usage_error(cli, "invalid --name \"%s\": %s", name, errmsg.text);
     }
-    if (membership_check_name(cluster, &why) != ERR_OK) {
-        return cli_misuse(cli, "--cluster is \"%s\"; %s", cluster, why.text);
+    if (membership_check_name(cluster, &errmsg) != ERR_OK) {
+        return cli_usage_error(cli, "invalid --cluster \"%s\": %s", cluster, errmsg.text);
     }
     f.port = (uint16_t)number;
     struct config config = {0};
     struct membership_invitation others;
     char secret[TOKEN_SECRET_MAX];
     struct buffer key = {0};
-    invite_others((uint32_t)hosts_count, secret, &others);
-    enum err e = first_config_write(&f, &config, &why);
+    create_invitation((uint32_t)hosts_count, secret, &others);
+    enum err e = initial_config_write(&f, &config, &errmsg);
     if (e == ERR_OK) {
         config.id = alloc_string(name);
         config.cluster = alloc_string(cluster);
-        e = config_check(&config, &why);
+        e = config_check(&config, &errmsg);
     }
-    e = e != ERR_OK ? e : first_found(&config, &others, &key, &why);
+    e = e != ERR_OK ? e : provision_cluster(&config, &others, &key, &errmsg);
     if (e == ERR_OK) {
-        say(&f, &config, secret, buffer_text(&key), others.uses);
+        print_next_steps(&f, &config, secret, buffer_text(&key), others.uses);
     }
-    exit_code = e == ERR_OK ? EXIT_OK : cli_fail(cli, e, why.text, NULL);
+    exit_code = e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
     buffer_close(&key);
     config_close(&config);
     return exit_code;

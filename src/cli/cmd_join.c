@@ -1,18 +1,18 @@
-/* moonkeeper join: this host is to be a node of a cluster that is there. It writes files; the first
- * start shows the token. */
+/* moonkeeper join: writes the files for joining an existing cluster. The node presents the token
+ * when it first starts. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/socket.h>
 #include <unistd.h>
 
+#include "auth/token.h"
 #include "cli/cli.h"
-#include "cli/first_config.h"
+#include "cli/initial_config.h"
 #include "cli/node_config.h"
 #include "cli/paths.h"
-#include "daemon/first_start.h"
+#include "daemon/provision.h"
 #include "net/address.h"
-#include "rights/token.h"
 #include "wire/membership.h"
 
 /* Finds the local address that the kernel would use to reach a destination. Sends no packets. */
@@ -29,8 +29,9 @@ static bool find_source_address(const struct socket_address *to, struct socket_a
     return found;
 }
 
-/* The address that this host has on the way to the first node of the token. */
-static enum err find_own_address(const char *token, char out[ADDRESS_TEXT_MAX], struct why *why)
+/* Finds the local address used to reach the first node listed in the token. */
+static enum err find_local_address(const char *token, char out[ADDRESS_TEXT_MAX],
+                                   struct errmsg *errmsg)
 {
     struct bytes nodes = token_nodes(bytes_of_string(token));
     char text[ADDRESS_TEXT_MAX];
@@ -41,8 +42,8 @@ static enum err find_own_address(const char *token, char out[ADDRESS_TEXT_MAX], 
     snprintf(text, sizeof text, "%.*s",
              (int)(comma != NULL ? (size_t)(comma - nodes.data) : nodes.size),
              (const char *)nodes.data);
-    enum err e = address_parse(text, FIRST_PORT, &other, why);
-    e = e != ERR_OK ? e : address_resolve(&other, &to, why);
+    enum err e = address_parse(text, INITIAL_PORT, &other, errmsg);
+    e = e != ERR_OK ? e : address_resolve(&other, &to, errmsg);
     if (e != ERR_OK) {
         return e;
     }
@@ -51,46 +52,45 @@ static enum err find_own_address(const char *token, char out[ADDRESS_TEXT_MAX], 
         found = find_source_address(&to.at[i], &from);
     }
     if (!found) {
-        return err_why(
-            why, ERR_UNREACHABLE,
-            "there is no way to %s from here; say by which address others reach this host: "
-            "--address IP",
-            text);
+        return err_format(errmsg, ERR_UNREACHABLE,
+                          "no route to %s; specify this host's address with --address IP", text);
     }
     char whole[ADDRESS_TEXT_MAX];
-    enum err known = address_parse(socket_address_text(&from, whole), 0, &own, why);
+    enum err known = address_parse(socket_address_text(&from, whole), 0, &own, errmsg);
     snprintf(out, ADDRESS_TEXT_MAX, "%s", own.host);
     return known;
 }
 
-static enum err prepare_new_node(struct first_config f, const char *token, const char *name,
-                                 struct why *why)
+static enum err prepare_new_node(struct initial_config f, const char *token, const char *name,
+                                 struct errmsg *errmsg)
 {
     struct config config = {0};
     char own[ADDRESS_TEXT_MAX];
-    enum err e = name != NULL ? membership_check_name(name, why) : ERR_OK;
+    enum err e = name != NULL ? membership_check_name(name, errmsg) : ERR_OK;
     if (e == ERR_OK && f.address == NULL) {
-        e = find_own_address(token, own, why);
+        e = find_local_address(token, own, errmsg);
         f.address = own;
     }
-    e = e != ERR_OK ? e : first_config_write(&f, &config, why);
-    e = e != ERR_OK ? e : first_expect(f.data_dir, token, name, why);
+    e = e != ERR_OK ? e : initial_config_write(&f, &config, errmsg);
+    e = e != ERR_OK ? e : provision_prepare_join(f.data_dir, token, name, errmsg);
     if (e == ERR_OK) {
-        printf("This host joins the cluster when its node starts for the first time.\n"
-               "Its settings: %s\nIts data:     %s\n\n",
+        printf("This host will join the cluster when its node first starts.\n"
+               "Configuration:  %s\n"
+               "Data directory: %s\n\n",
                f.path, f.data_dir);
-        first_config_say_how_to_start(&f);
+        initial_config_print_start_hint(&f);
     }
     config_close(&config);
     return e;
 }
 
-static enum err refresh_member(const struct first_config *f, const char *token, struct why *why)
+static enum err refresh_member(const struct initial_config *f, const char *token,
+                               struct errmsg *errmsg)
 {
     struct config config = {0};
-    enum err e = node_config_load(f->path, f->data_dir, &config, why);
-    e = e != ERR_OK ? e : paths_become_owner(config.data_dir, why);
-    e = e != ERR_OK ? e : first_refresh(&config, token, why);
+    enum err e = node_config_load(f->path, f->data_dir, &config, errmsg);
+    e = e != ERR_OK ? e : paths_become_owner(config.data_dir, errmsg);
+    e = e != ERR_OK ? e : first_refresh(&config, token, errmsg);
     if (e == ERR_OK) {
         printf("Updated the member list of %s. Start the node.\n", config.id);
     }
@@ -100,49 +100,50 @@ static enum err refresh_member(const struct first_config *f, const char *token, 
 
 int cmd_join(struct cli *cli, int argc, char **argv)
 {
-    struct first_config f = {.port = FIRST_PORT};
+    struct initial_config f = {.port = INITIAL_PORT};
     const char *name = NULL, *port = NULL;
     bool refresh = false;
     const struct flag flags[] = {
-        {"address", 'a', "IP", "by which the others reach this host, if it has several", &f.address,
+        {"address", 'a', "IP", "address at which other hosts reach this host (default: detected)",
+         &f.address, NULL},
+        {"name", 0, "NAME", "node name (default: assigned by the cluster, e.g. n2)", &name, NULL},
+        {"port", 0, "PORT", "client port; peers and HTTP use the next two (default: 7117)", &port,
          NULL},
-        {"name", 0, "NAME", "of this node; else the cluster gives it one, like n2", &name, NULL},
-        {"port", 0, "PORT", "for clients, and the next two for nodes and HTTP; else 7117", &port,
-         NULL},
-        {"config", 'c', "FILE", "what to write; else /etc/moonkeeper/node.lua", &f.path, NULL},
-        {"data-dir", 0, "DIR", "where the data is; else /var/lib/moonkeeper", &f.data_dir, NULL},
-        {"insecure", 0, NULL, "without TLS and tokens, as the others", NULL, &f.insecure},
+        {"config", 'c', "FILE", "configuration file to write (default: /etc/moonkeeper/node.lua)",
+         &f.path, NULL},
+        {"data-dir", 0, "DIR", "data directory (default: /var/lib/moonkeeper)", &f.data_dir, NULL},
+        {"insecure", 0, NULL, "disable TLS and authentication; must match the cluster", NULL,
+         &f.insecure},
         {"refresh", 0, NULL, "Update the member list of a stopped member, keeping its data", NULL,
          &refresh},
     };
     const struct usage usage = {
         .synopsis = "join TOKEN",
-        .about =
-            "Make this host a node of the cluster that the token is from (moonkeeper invite):\n"
-            "write its configuration and its data directory. Starts nothing. At the first start\n"
-            "the node shows the token, and becomes a voter once it has caught up.\n"
-            "\n"
-            "TOKEN may be \"-\" for what stdin has: arguments of programs can be seen by others.",
+        .description =
+            "Create the configuration and data directory for joining a cluster, using a token\n"
+            "from moonkeeper invite. Does not start the node. The node joins when it first\n"
+            "starts and becomes a voter once it has caught up.\n\n"
+            "Pass \"-\" to read TOKEN from stdin, since arguments are visible to other users.",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
         .arguments_min = 1,
         .arguments_max = 1,
     };
     int exit_code;
-    uint64_t number = FIRST_PORT;
+    uint64_t number = INITIAL_PORT;
     if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
         return exit_code;
     }
-    if (port != NULL && (!cli_parse_number(port, FIRST_PORT_MAX, &number) || number == 0)) {
-        return cli_misuse(cli, "--port: %s is none", port);
+    if (port != NULL && (!cli_parse_number(port, INITIAL_PORT_MAX, &number) || number == 0)) {
+        return cli_usage_error(cli, "invalid --port \"%s\"", port);
     }
     if (refresh && (f.address != NULL || name != NULL || port != NULL || f.insecure)) {
-        return cli_misuse(cli, "--refresh can be combined only with --config and --data-dir");
+        return cli_usage_error(cli, "--refresh can be combined only with --config and --data-dir");
     }
     f.port = (uint16_t)number;
     struct buffer token = {0};
-    struct why why = {""};
-    if ((exit_code = cli_argument(cli, argv[0], &token)) != EXIT_OK) {
+    struct errmsg errmsg = {""};
+    if ((exit_code = cli_read_argument(cli, argv[0], &token)) != EXIT_OK) {
         return exit_code;
     }
     while (token.size > 0 && strchr(" \n\r\t", token.data[token.size - 1]) != NULL) {
@@ -151,13 +152,14 @@ int cmd_join(struct cli *cli, int argc, char **argv)
     enum err e =
         token_nodes(buffer_bytes(&token)).size > 0
             ? ERR_OK
-            : err_why(&why, ERR_INVALID,
-                      "that is no token of moonkeeper invite, which names the nodes to ask");
+            : err_format(
+                  &errmsg, ERR_INVALID,
+                  "invalid join token: no node addresses; create a token with moonkeeper invite");
     if (e == ERR_OK) {
-        e = refresh ? refresh_member(&f, buffer_text(&token), &why)
-                    : prepare_new_node(f, buffer_text(&token), name, &why);
+        e = refresh ? refresh_member(&f, buffer_text(&token), &errmsg)
+                    : prepare_new_node(f, buffer_text(&token), name, &errmsg);
     }
-    exit_code = e == ERR_OK ? EXIT_OK : cli_fail(cli, e, why.text, NULL);
+    exit_code = e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
     buffer_close(&token);
     return exit_code;
 }

@@ -1,4 +1,4 @@
-/* moonkeeper kv: the shipped key-value machine. */
+/* moonkeeper kv: client for the built-in key-value store. */
 #include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -17,11 +17,10 @@
 
 /* ---- requests ------------------------------------------------------------------------------- */
 
-enum { KEY_MAX = 1024 }; /* bytes; the machine holds to it */
-enum { CELL_MAX = 256 }; /* bytes of a value that a table shows */
+enum { KEY_MAX = 1024 }; /* bytes; enforced by the state machine */
+enum { CELL_MAX = 256 }; /* maximum value bytes shown in a table */
 
-/* Begin the parameters of a request to the kv machine: a map of so many arguments follows, then
- * options. */
+/* Starts a kv request. The caller appends args_count map pairs and then the options. */
 static void kv_begin(struct buffer *params, const char *name, uint32_t args_count)
 {
     write_array(params, 4);
@@ -40,7 +39,7 @@ static void end_query(const struct cli *cli, struct buffer *params, const char *
 
 /* ---- get ------------------------------------------------------------------------------------ */
 
-/* Text and bytes as they were put, for a file or a program. People at a terminal get a line. */
+/* Prints strings and binary values verbatim, adding a newline only on a terminal. */
 static int print_value(const struct cli *cli, struct bytes value)
 {
     struct reader r = reader_of(value);
@@ -64,8 +63,9 @@ static int kv_get(struct cli *cli, int argc, char **argv)
     };
     const struct usage usage = {
         .synopsis = "kv get KEY",
-        .about = "Print the value of KEY: text and bytes as they were put, anything else as JSON.\n"
-                 "Exits with 1 when there is none.",
+        .description =
+            "Print the value of KEY. Text and binary values are printed verbatim, others as JSON.\n"
+            "Exits with 1 if the key does not exist.",
         .flags = flags,
         .flags_count = 1,
         .arguments_min = 1,
@@ -81,9 +81,9 @@ static int kv_get(struct cli *cli, int argc, char **argv)
     end_query(cli, &params, level);
     exit_code = client_request(cli, "query", buffer_bytes(&params), &result);
     if (exit_code == EXIT_OK && view_u64(buffer_bytes(&result), "version") == 0) {
-        char why[300];
-        snprintf(why, sizeof why, "there is no key \"%s\"", argv[0]);
-        exit_code = cli_fail(cli, ERR_NOT_FOUND, why, NULL);
+        char errmsg[300];
+        snprintf(errmsg, sizeof errmsg, "key \"%s\" not found", argv[0]);
+        exit_code = cli_fail(cli, ERR_NOT_FOUND, errmsg, NULL);
     } else if (exit_code == EXIT_OK && cli->output != OUTPUT_JSON) {
         struct bytes value = view_get(buffer_bytes(&result), "value");
         exit_code = print_value(cli, value.size > 0 ? value : buffer_bytes(&result));
@@ -97,18 +97,18 @@ static int kv_get(struct cli *cli, int argc, char **argv)
 
 /* ---- put, del ------------------------------------------------------------------------------- */
 
-#define FENCE_FLAG(text)                                                                       \
-    {                                                                                          \
-        "fence", 0, "LOCK:TOKEN",                                                              \
-            "refuse it if LOCK has had a newer holder that wrote; TOKEN alone: of moonkeeper " \
-            "lead",                                                                            \
-            text, NULL                                                                         \
+#define FENCE_FLAG(text)                                                               \
+    {                                                                                  \
+        "fence", 0, "LOCK:TOKEN",                                                      \
+            "fail if a newer holder of LOCK has written; omit LOCK: for a token from " \
+            "lead",                                                                    \
+            text, NULL                                                                 \
     }
 
-/* Propose what params holds, which has room for one more argument if the fence is of a lock, and
- * print what came back, for -o json. */
-static int change(struct cli *cli, struct buffer *params, const struct fence *fence,
-                  const char *done)
+/* Completes and proposes the command in params, then prints the result. For a lock fence, the
+ * argument map must have one pair reserved. */
+static int propose_change(struct cli *cli, struct buffer *params, const struct fence *fence,
+                          const char *done)
 {
     struct buffer result = {0};
     if (fence_is_argument(fence)) {
@@ -129,16 +129,16 @@ static int change(struct cli *cli, struct buffer *params, const struct fence *fe
     return exit_code;
 }
 
-/* VALUE, as text or as JSON. */
+/* Encodes VALUE as text or JSON. */
 static int add_value(const struct cli *cli, const char *argument, bool json, struct buffer *params)
 {
     struct buffer text = {0};
-    struct why why = {""};
-    int exit_code = cli_argument(cli, argument, &text);
+    struct errmsg errmsg = {""};
+    int exit_code = cli_read_argument(cli, argument, &text);
     if (exit_code == EXIT_OK && !json) {
         write_str(params, buffer_bytes(&text));
-    } else if (exit_code == EXIT_OK && json_to_msgpack(buffer_bytes(&text), params, &why)) {
-        exit_code = cli_misuse(cli, "VALUE: %s", why.text);
+    } else if (exit_code == EXIT_OK && json_to_msgpack(buffer_bytes(&text), params, &errmsg)) {
+        exit_code = cli_usage_error(cli, "VALUE: %s", errmsg.text);
     }
     buffer_close(&text);
     return exit_code;
@@ -150,14 +150,14 @@ static int kv_put(struct cli *cli, int argc, char **argv)
     bool json = false;
     const struct flag flags[] = {
         FENCE_FLAG(&fence_text),
-        {"if-version", 0, "N", "only if this is its version now; 0: only if there is none",
+        {"if-version", 0, "N", "require this current version; 0 requires that KEY does not exist",
          &if_version, NULL},
-        {"json", 0, NULL, "VALUE is JSON, not text", NULL, &json},
+        {"json", 0, NULL, "parse VALUE as JSON", NULL, &json},
     };
     const struct usage usage = {
         .synopsis = "kv put KEY VALUE",
-        .about = "Set KEY to the text VALUE; to what stdin has if VALUE is -. Exits with 6 when\n"
-                 "--if-version or --fence does not hold.",
+        .description = "Set KEY to VALUE. If VALUE is -, read it from stdin. Exits with 6 if the\n"
+                       "--if-version or --fence check fails.",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
         .arguments_min = 2,
@@ -170,12 +170,13 @@ static int kv_put(struct cli *cli, int argc, char **argv)
     if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
         return exit_code;
     }
-    struct why why = {""};
-    if (fence_parse(fence_text, &fence, &why) != ERR_OK) {
-        return cli_misuse(cli, "--fence: %s", why.text);
+    struct errmsg errmsg = {""};
+    if (fence_parse(fence_text, &fence, &errmsg) != ERR_OK) {
+        return cli_usage_error(cli, "--fence: %s", errmsg.text);
     }
     if (if_version != NULL && !cli_parse_number(if_version, UINT64_MAX, &version)) {
-        return cli_misuse(cli, "--if-version is \"%s\"; it must be a whole number", if_version);
+        return cli_usage_error(cli, "invalid --if-version \"%s\": must be a non-negative integer",
+                               if_version);
     }
     kv_begin(&params, "set", 2u + (if_version != NULL) + fence_is_argument(&fence));
     write_text_field(&params, "key", argv[0]);
@@ -185,16 +186,16 @@ static int kv_put(struct cli *cli, int argc, char **argv)
         write_u64_field(&params, "if_version", version);
     }
     if (exit_code == EXIT_OK) {
-        exit_code = change(cli, &params, &fence, "ok");
+        exit_code = propose_change(cli, &params, &fence, "ok");
     }
     buffer_close(&params);
     return exit_code;
 }
 
-/* All keys that begin with prefix, as many at a time as one command deletes. */
+/* Deletes all keys with the prefix, in batches. */
 static int delete_all(struct cli *cli, const char *prefix)
 {
-    enum { AT_ONCE = 1000 };
+    enum { BATCH_SIZE = 1000 };
     uint64_t deleted = 0;
     bool more = true;
     int exit_code = EXIT_OK;
@@ -202,13 +203,13 @@ static int delete_all(struct cli *cli, const char *prefix)
         struct buffer params = {0}, result = {0};
         kv_begin(&params, "delete_range", 2);
         write_text_field(&params, "prefix", prefix);
-        write_u64_field(&params, "limit", AT_ONCE);
+        write_u64_field(&params, "limit", BATCH_SIZE);
         client_write_command_options(cli, 0, NULL, &params);
         exit_code = client_request(cli, "propose", buffer_bytes(&params), &result);
         if (exit_code == EXIT_OK) {
-            struct bytes answer = buffer_bytes(&result);
-            deleted += view_count(view_get(answer, "deleted"));
-            more = view_bool(answer, "more");
+            struct bytes reply = buffer_bytes(&result);
+            deleted += view_count(view_get(reply, "deleted"));
+            more = view_bool(reply, "more");
         }
         buffer_close(&params);
         buffer_close(&result);
@@ -226,12 +227,12 @@ static int kv_del(struct cli *cli, int argc, char **argv)
     bool prefix = false;
     const struct flag flags[] = {
         FENCE_FLAG(&fence_text),
-        {"prefix", 0, NULL, "all keys that begin with KEY", NULL, &prefix},
+        {"prefix", 0, NULL, "delete all keys that start with KEY", NULL, &prefix},
     };
     const struct usage usage = {
         .synopsis = "kv del KEY",
-        .about =
-            "Delete KEY. It is no error if there is none. Exits with 6 when --fence does not hold.",
+        .description =
+            "Delete KEY. A missing key is not an error. Exits with 6 if the --fence check fails.",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
         .arguments_min = 1,
@@ -242,12 +243,12 @@ static int kv_del(struct cli *cli, int argc, char **argv)
     if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
         return exit_code;
     }
-    struct why why = {""};
-    if (fence_parse(fence_text, &fence, &why) != ERR_OK) {
-        return cli_misuse(cli, "--fence: %s", why.text);
+    struct errmsg errmsg = {""};
+    if (fence_parse(fence_text, &fence, &errmsg) != ERR_OK) {
+        return cli_usage_error(cli, "--fence: %s", errmsg.text);
     }
     if (prefix && fence.token != 0) {
-        return cli_misuse(cli, "--prefix deletes in many steps: it takes no --fence");
+        return cli_usage_error(cli, "--prefix is not atomic and cannot be combined with --fence");
     }
     if (prefix) {
         return delete_all(cli, argv[0]);
@@ -255,14 +256,14 @@ static int kv_del(struct cli *cli, int argc, char **argv)
     struct buffer params = {0};
     kv_begin(&params, "delete", 1u + fence_is_argument(&fence));
     write_text_field(&params, "key", argv[0]);
-    exit_code = change(cli, &params, &fence, "ok");
+    exit_code = propose_change(cli, &params, &fence, "ok");
     buffer_close(&params);
     return exit_code;
 }
 
 /* ---- list ----------------------------------------------------------------------------------- */
 
-/* What is no text is shown as JSON. */
+/* Adds a table cell, formatting non-text values as JSON. */
 static void add_cell(struct table *t, struct bytes value)
 {
     struct reader r = reader_of(value);
@@ -280,7 +281,7 @@ static void add_cell(struct table *t, struct bytes value)
     }
     size_t size = text.size < CELL_MAX ? text.size : CELL_MAX;
     while (size < text.size && (text.data[size] & 0xc0) == 0x80) {
-        size--; /* not within a character */
+        size--; /* Do not split a UTF-8 sequence. */
     }
     table_cell(t, TABLE_PLAIN, "%.*s", (int)size, (const char *)text.data);
     buffer_close(&json);
@@ -305,14 +306,14 @@ static void add_items(const struct cli *cli, struct table *t, struct bytes items
 
 struct list_request {
     const char *prefix, *level;
-    const char *limit_text; /* NULL: all there are */
+    const char *limit_text; /* NULL: unlimited */
     bool keys_only, count_only;
     uint64_t limit;
     uint8_t after[KEY_MAX]; /* begin after this key */
-    size_t after_size;      /* 0: from the first */
+    size_t after_size;      /* 0: start at the first key */
 };
 
-/* One page: the node answers at most so many keys at a time. */
+/* Fetches one page of keys. */
 static int list_page(const struct cli *cli, const struct list_request *q, struct buffer *result)
 {
     struct buffer params = {0};
@@ -333,7 +334,7 @@ static int list_page(const struct cli *cli, const struct list_request *q, struct
     return exit_code;
 }
 
-static void go_on_after(struct list_request *q, struct bytes next)
+static void set_cursor(struct list_request *q, struct bytes next)
 {
     struct reader r = reader_of(next);
     struct bytes key = {0};
@@ -346,10 +347,10 @@ static void go_on_after(struct list_request *q, struct bytes next)
     q->after_size = key.size;
 }
 
-/* Page after page, for people. */
+/* Fetches and prints all pages. */
 static int list_all(const struct cli *cli, struct list_request *q)
 {
-    struct table *t = table_new("KEY|>VERSION|VALUE", cli->colour);
+    struct table *t = table_new("KEY|>VERSION|VALUE", cli->color);
     int exit_code;
     bool more;
     do {
@@ -358,7 +359,7 @@ static int list_all(const struct cli *cli, struct list_request *q)
         more = false;
         if (exit_code == EXIT_OK) {
             add_items(cli, t, view_get(buffer_bytes(&result), "items"));
-            go_on_after(q, view_get(buffer_bytes(&result), "next"));
+            set_cursor(q, view_get(buffer_bytes(&result), "next"));
             more = q->limit_text == NULL && q->after_size > 0;
         }
         buffer_close(&result);
@@ -379,7 +380,7 @@ static int count_all(const struct cli *cli, struct list_request *q)
         exit_code = list_page(cli, q, &result);
         if (exit_code == EXIT_OK) {
             count += view_u64(buffer_bytes(&result), "count");
-            go_on_after(q, view_get(buffer_bytes(&result), "next"));
+            set_cursor(q, view_get(buffer_bytes(&result), "next"));
         }
         buffer_close(&result);
     } while (exit_code == EXIT_OK && q->after_size > 0);
@@ -394,16 +395,16 @@ static int kv_list(struct cli *cli, int argc, char **argv)
     const char *after = NULL;
     struct list_request q = {0};
     const struct flag flags[] = {
-        {"limit", 0, "N", "at most so many", &q.limit_text, NULL},
+        {"limit", 0, "N", "maximum number of keys", &q.limit_text, NULL},
         {"after", 0, "KEY", "begin after this key", &after, NULL},
-        {"count", 0, NULL, "only how many there are", NULL, &q.count_only},
+        {"count", 0, NULL, "print only the number of keys", NULL, &q.count_only},
         {"read", 0, "LEVEL", "linearizable (default), lease or local", &q.level, NULL},
     };
     const struct usage usage = {
         .synopsis = "kv list [PREFIX]",
-        .about =
-            "List keys that begin with PREFIX, in order, with their values. With -o json: one\n"
-            "page; where it has a \"next\", the following begins --after that.",
+        .description =
+            "List keys that start with PREFIX, in order, with their values. With -o json, print\n"
+            "one page; pass its \"next\" field to --after to get the following page.",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
         .arguments_max = 1,
@@ -414,10 +415,11 @@ static int kv_list(struct cli *cli, int argc, char **argv)
         return exit_code;
     }
     if (q.limit_text != NULL && !cli_parse_number(q.limit_text, UINT64_MAX, &q.limit)) {
-        return cli_misuse(cli, "--limit is \"%s\"; it must be a whole number", q.limit_text);
+        return cli_usage_error(cli, "invalid --limit \"%s\": must be a non-negative integer",
+                               q.limit_text);
     }
     if (after != NULL && strlen(after) > KEY_MAX) {
-        return cli_misuse(cli, "--after is longer than a key can be");
+        return cli_usage_error(cli, "--after exceeds the maximum key length");
     }
     if (after != NULL) {
         q.after_size = strlen(after);
@@ -425,7 +427,7 @@ static int kv_list(struct cli *cli, int argc, char **argv)
     }
     q.prefix = count == 1 ? argv[0] : "";
     if (q.count_only && q.limit_text != NULL) {
-        return cli_misuse(cli, "--count counts all; --limit does not go with it");
+        return cli_usage_error(cli, "--count cannot be combined with --limit");
     }
     if (q.count_only) {
         return count_all(cli, &q);
@@ -443,20 +445,20 @@ static int kv_list(struct cli *cli, int argc, char **argv)
     return exit_code;
 }
 
-/* ---- the verb ------------------------------------------------------------------------------- */
+/* ---- subcommand ------------------------------------------------------------------------------ */
 
 int cmd_kv(struct cli *cli, int argc, char **argv)
 {
     static const struct cli_action actions[] = {
         {"get", "kv get", kv_get, "KEY", "print a value"},
-        {"put", "kv put", kv_put, "KEY VALUE", "write a value; of one version only, if told so"},
+        {"put", "kv put", kv_put, "KEY VALUE", "write a value, optionally checking its version"},
         {"del", "kv del", kv_del, "KEY", "delete a key"},
-        {"list", "kv list", kv_list, "[PREFIX]", "keys in order, with their values"},
-        {"watch", "kv watch", kv_watch, "[PREFIX]", "changes as they happen"},
+        {"list", "kv list", kv_list, "[PREFIX]", "list keys and values in order"},
+        {"watch", "kv watch", kv_watch, "[PREFIX]", "stream changes"},
     };
     const struct usage usage = {
         .synopsis = "kv get|put|del|list|watch ...",
-        .about = "Work with the shipped key-value machine.",
+        .description = "Access the built-in key-value store.",
         .actions = actions,
         .actions_count = sizeof actions / sizeof actions[0],
         .arguments_min = 1,

@@ -1,4 +1,4 @@
-/* moonkeeper lint: would a node take these files? */
+/* moonkeeper lint: validates scripts, state machines and configuration files. */
 #include <stdio.h>
 #include <string.h>
 
@@ -16,23 +16,22 @@ static bool ends_with(const char *text, const char *end)
     return size >= end_size && strcmp(text + size - end_size, end) == 0;
 }
 
-static enum err check_machine(const char *path, struct why *why)
+static enum err check_machine(const char *path, struct errmsg *errmsg)
 {
     struct buffer source = {0};
     struct machine_info info;
-    struct why reason = {""};
-    enum err e = read_file(path, MACHINE_SOURCE_BYTES_MAX, &source, why);
+    struct errmsg reason = {""};
+    enum err e = read_file(path, MACHINE_SOURCE_BYTES_MAX, &source, errmsg);
     if (e == ERR_OK) {
         e = machines_lint(buffer_bytes(&source), &info, &reason);
         if (e != ERR_OK) {
-            err_why(why, e, "%s: %s", path, reason.text);
+            err_format(errmsg, e, "%s: %s", path, reason.text);
         }
     }
     buffer_close(&source);
     return e;
 }
 
-/* Each line of notes, indented. */
 static void print_notes(const char *notes)
 {
     while (*notes != 0) {
@@ -45,13 +44,13 @@ static void print_notes(const char *notes)
 static int lint_file(const struct cli *cli, const char *path)
 {
     struct buffer notes = {0};
-    struct why why = {""};
-    enum err e =
-        ends_with(path, ".sm.lua") ? check_machine(path, &why) : check_script(path, &notes, &why);
-    int exit_code = e == ERR_OK ? EXIT_OK : cli_fail(cli, e, why.text, NULL);
+    struct errmsg errmsg = {""};
+    enum err e = ends_with(path, ".sm.lua") ? check_machine(path, &errmsg)
+                                            : check_script(path, &notes, &errmsg);
+    int exit_code = e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
     if (e == ERR_OK && cli->output == OUTPUT_TABLE) {
-        printf("%s: fine%s\n", path,
-               notes.size > 0 ? ", as far as it comes without settings (-c FILE)" : "");
+        printf("%s: ok%s\n", path,
+               notes.size > 0 ? ", partially checked without settings (use -c FILE)" : "");
         print_notes(buffer_text(&notes));
     }
     buffer_close(&notes);
@@ -63,7 +62,9 @@ static int lint_config(const struct cli *cli, const char *path)
     struct buffer notes = {0};
     int exit_code = check_config(cli, path, false, &notes);
     if (exit_code == EXIT_OK && cli->output == OUTPUT_TABLE) {
-        printf("%s: fine\n%s", path, buffer_text(&notes));
+        printf("%s: ok\n"
+               "%s",
+               path, buffer_text(&notes));
     }
     buffer_close(&notes);
     return exit_code;
@@ -73,18 +74,17 @@ int cmd_lint(struct cli *cli, int argc, char **argv)
 {
     const char *config = NULL;
     const struct flag flags[] = {
-        {"config", 'c', "FILE", "a node's configuration: its scripts, with their settings", &config,
-         NULL},
+        {"config", 'c', "FILE",
+         "check a node configuration, including its scripts and their settings", &config, NULL},
     };
     const struct usage usage = {
         .synopsis = "lint FILE.lua|bundled:NAME ... | -c FILE",
-        .about =
-            "Check scripts, and replicated machines (*.sm.lua), as a node would before it runs\n"
-            "them: their main chunks are run as far as their first wait, without a node, and\n"
-            "nothing of what they ask for is done. Without -c a script has no settings and no\n"
-            "lua_path: what it raises for want of these is told, and is no error.\n\n"
-            "Exit code: 0 all is fine, 1 a script is wrong, 2 a setting is, or usage.\n\n"
-            "For mistyped variables:\n"
+        .description =
+            "Check scripts and replicated state machines (*.sm.lua) as a node does when loading\n"
+            "them. Each main chunk runs up to its first wait, without side effects. Without -c,\n"
+            "scripts have no settings or lua_path; resulting errors are reported as notes.\n\n"
+            "Exit code: 0 success, 1 script error, 2 invalid setting or usage.\n\n"
+            "To find misspelled variables:\n"
             "luacheck --config lua/moonkeeper.luacheckrc FILE.lua",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
@@ -93,7 +93,7 @@ int cmd_lint(struct cli *cli, int argc, char **argv)
     int exit_code = EXIT_OK;
     int count = cli_parse(cli, argc, argv, &usage, &exit_code);
     if (count == 0 && config == NULL) {
-        return cli_misuse(cli, "lint FILE.lua ..., or lint -c FILE");
+        return cli_usage_error(cli, "usage: lint FILE.lua ..., or lint -c FILE");
     }
     if (count >= 0 && config != NULL) {
         exit_code = lint_config(cli, config);

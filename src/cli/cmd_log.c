@@ -1,5 +1,5 @@
-/* moonkeeper log: what a data directory holds, and whether it is sound. It only reads, without a
- * lock, so a node may be running there. */
+/* moonkeeper log: inspects and verifies a data directory. Access is read-only and takes no lock, so
+ * the node may be running. */
 #include <errno.h>
 #include <fcntl.h>
 #include <inttypes.h>
@@ -23,28 +23,29 @@ struct range {
     uint64_t from, to;
 };
 
-struct survey {
+struct log_report {
     struct cli *cli;
     struct inspection *inspection;
     const struct inspected *found;
-    long pid; /* of the node that runs there; 0: none */
+    long pid; /* node using the directory, or 0 */
     struct range range;
     bool verify;
 
     uint32_t snapshots_count;
-    uint32_t damaged_count;  /* the log, and snapshots */
+    uint32_t corrupt_count;  /* counts both the log and snapshots */
     struct buffer snapshots; /* MessagePack maps */
-    struct buffer entries;   /* likewise */
+    struct buffer entries;   /* MessagePack maps */
     uint64_t entries_count;
     struct table *table;
-    char first_damage[sizeof((struct why *)0)->text];
+    char first_corruption[sizeof((struct errmsg *)0)->text];
 };
 
-/* ---- who is at work there ------------------------------------------------------------------- */
+/* ---- lock detection -------------------------------------------------------------------------- */
 
-/* The kernel's list of locks tells it without taking one: a lock taken, if only for a moment, could
- * keep a node from starting. proc(5): "1: FLOCK  ADVISORY  WRITE 1234 08:01:5678 0 EOF". */
-static long process_at_work(const char *directory)
+/* Returns the PID holding the directory lock, or 0. Reads /proc/locks because taking the lock even
+ * briefly could prevent a node from starting. Format: "1: FLOCK ADVISORY WRITE 1234 08:01:5678 0
+ * EOF". */
+static long find_lock_holder(const char *directory)
 {
     char path[4096], line[256];
     struct stat lock;
@@ -70,21 +71,21 @@ static long process_at_work(const char *directory)
     return found;
 }
 
-/* ---- what it says of itself ----------------------------------------------------------------- */
+/* ---- helpers --------------------------------------------------------------------------------- */
 
-static void note_damage(struct survey *s, const char *why)
+static void record_corruption(struct log_report *s, const char *errmsg)
 {
-    if (s->damaged_count++ == 0) {
-        snprintf(s->first_damage, sizeof s->first_damage, "%s", why);
+    if (s->corrupt_count++ == 0) {
+        snprintf(s->first_corruption, sizeof s->first_corruption, "%s", errmsg);
     }
 }
 
-static const char *verdict(const struct survey *s)
+static const char *verdict(const struct log_report *s)
 {
-    return s->damaged_count > 0 ? "damaged" : s->found->torn ? "torn" : "sound";
+    return s->corrupt_count > 0 ? "damaged" : s->found->torn ? "torn" : "sound";
 }
 
-static const char *shown_kind(enum entry_kind kind)
+static const char *kind_label(enum entry_kind kind)
 {
     return kind == ENTRY_KIND_COUNT ? "unreadable" : entry_kind_name(kind);
 }
@@ -101,50 +102,50 @@ static void put_text_or_nil(struct buffer *out, const char *key, const char *val
 
 /* ---- snapshots ------------------------------------------------------------------------------ */
 
-static void take_snapshot(void *ctx, const struct inspected_snapshot *snapshot)
+static void on_snapshot(void *ctx, const struct inspected_snapshot *snapshot)
 {
-    struct survey *s = ctx;
-    bool damaged = snapshot->damage != ERR_OK;
+    struct log_report *s = ctx;
+    bool corrupt = snapshot->corruption != ERR_OK;
     s->snapshots_count++;
-    if (damaged) {
-        note_damage(s, snapshot->why.text);
+    if (corrupt) {
+        record_corruption(s, snapshot->errmsg.text);
     }
     struct buffer *out = &s->snapshots;
     write_map(out, 6);
     write_text_field(out, "file", snapshot->file);
-    write_u64_field(out, "index", snapshot->known.last.index);
-    write_u64_field(out, "term", snapshot->known.last.term);
-    write_u64_field(out, "bytes", snapshot->known.bytes);
-    write_u64_field(out, "pairs", snapshot->known.pairs);
-    put_text_or_nil(out, "damage", damaged ? snapshot->why.text : NULL);
-    if (s->cli->output == OUTPUT_TABLE && damaged) {
-        printf("snapshot  %s: damaged\n", snapshot->file);
+    write_u64_field(out, "index", snapshot->info.last.index);
+    write_u64_field(out, "term", snapshot->info.last.term);
+    write_u64_field(out, "bytes", snapshot->info.bytes);
+    write_u64_field(out, "pairs", snapshot->info.pairs);
+    put_text_or_nil(out, "damage", corrupt ? snapshot->errmsg.text : NULL);
+    if (s->cli->output == OUTPUT_TABLE && corrupt) {
+        printf("snapshot  %s: corrupt\n", snapshot->file);
     } else if (s->cli->output == OUTPUT_TABLE) {
         printf("snapshot  %s: up to entry %" PRIu64 " of term %" PRIu64 ", %" PRIu64
                " keys, %" PRIu64 " bytes%s\n",
-               snapshot->file, snapshot->known.last.index, snapshot->known.last.term,
-               snapshot->known.pairs, snapshot->known.bytes, s->verify ? ", all of it sound" : "");
+               snapshot->file, snapshot->info.last.index, snapshot->info.last.term,
+               snapshot->info.pairs, snapshot->info.bytes, s->verify ? ", verified" : "");
     }
 }
 
 /* ---- entries -------------------------------------------------------------------------------- */
 
-/* "set colour", and who did it; "" for what is no command. */
-struct deed {
+/* A command summary such as "set color" and its user. Empty for other entry kinds. */
+struct entry_summary {
     char text[160], user[80];
 };
 
-static void read_deed(const struct entry *e, struct deed *out)
+static void summarize_entry(const struct entry *e, struct entry_summary *out)
 {
     struct entry_origin origin = {0};
     char name[40], key[100];
-    *out = (struct deed){"", ""};
+    *out = (struct entry_summary){"", ""};
     if (e->kind != ENTRY_COMMAND) {
         return;
     }
     struct bytes command = entry_command(e->payload, &origin), args = view_at(command, 1);
     view_as_text(view_at(command, 0), name, sizeof name);
-    struct bytes first = view_at(view_get(args, "ops"), 0); /* of a transaction */
+    struct bytes first = view_at(view_get(args, "ops"), 0); /* first operation of a transaction */
     if (*view_text(first.size > 0 ? first : args, "key", key, sizeof key) == 0) {
         view_text(args, "name", key, sizeof key);
     }
@@ -153,29 +154,29 @@ static void read_deed(const struct entry *e, struct deed *out)
              (const char *)origin.user.data);
 }
 
-static void take_entry(void *ctx, const struct inspected_entry *given)
+static void on_entry(void *ctx, const struct inspected_entry *given)
 {
-    struct survey *s = ctx;
+    struct log_report *s = ctx;
     struct entry e = {.kind = ENTRY_KIND_COUNT};
     char machine[ENTRY_MACHINE_NAME_MAX + 1] = "";
     if (entry_decode(given->body, &e) != ERR_OK) {
         e = (struct entry){.kind = ENTRY_KIND_COUNT};
     }
     snprintf(machine, sizeof machine, "%.*s", (int)e.machine.size, (const char *)e.machine.data);
-    struct deed deed;
-    read_deed(&e, &deed);
+    struct entry_summary summary;
+    summarize_entry(&e, &summary);
     s->entries_count++;
     if (s->cli->output == OUTPUT_JSON) {
         struct buffer *out = &s->entries;
         write_map(out, 11);
         write_u64_field(out, "index", given->index);
         write_u64_field(out, "term", given->term);
-        write_text_field(out, "kind", shown_kind(e.kind));
+        write_text_field(out, "kind", kind_label(e.kind));
         put_text_or_nil(out, "machine", machine[0] != 0 ? machine : NULL);
-        put_text_or_nil(out, "command", deed.text[0] != 0 ? deed.text : NULL);
-        put_text_or_nil(out, "user", deed.user[0] != 0 ? deed.user : NULL);
+        put_text_or_nil(out, "command", summary.text[0] != 0 ? summary.text : NULL);
+        put_text_or_nil(out, "user", summary.user[0] != 0 ? summary.user : NULL);
         write_u64_field(out, "bytes", given->body.size);
-        write_u64_field(out, "elapsed_ms", (uint64_t)e.elapsed_ms);
+        write_u64_field(out, "elapsed_ms", (uint64_t)e.cluster_time_ms);
         write_u64_field(out, "wall_ms", (uint64_t)e.wall_ms);
         write_text_field(out, "file", given->file);
         write_u64_field(out, "offset", given->offset);
@@ -186,22 +187,22 @@ static void take_entry(void *ctx, const struct inspected_entry *given)
     table_cell(s->table, TABLE_PLAIN, "%" PRIu64, given->index);
     table_cell(s->table, TABLE_PLAIN, "%" PRIu64, given->term);
     table_cell(s->table, e.kind == ENTRY_KIND_COUNT ? TABLE_BAD : TABLE_PLAIN, "%s",
-               shown_kind(e.kind));
+               kind_label(e.kind));
     table_cell(s->table, TABLE_PLAIN, "%s", e.wall_ms > 0 ? time_text : "-");
     table_cell(s->table, TABLE_PLAIN, "%s", machine);
-    table_cell(s->table, TABLE_PLAIN, "%s", deed.text);
-    table_cell(s->table, TABLE_PLAIN, "%s", deed.user);
+    table_cell(s->table, TABLE_PLAIN, "%s", summary.text);
+    table_cell(s->table, TABLE_PLAIN, "%s", summary.user);
     table_cell(s->table, TABLE_PLAIN, "%zu", given->body.size);
     table_cell(s->table, TABLE_DIM, "%s", given->file);
     table_cell(s->table, TABLE_DIM, "%" PRIu64, given->offset);
 }
 
-static enum err list_entries(struct survey *s, struct why *why)
+static enum err list_entries(struct log_report *s, struct errmsg *errmsg)
 {
-    s->table = table_new(">INDEX|>TERM|KIND|TIME|MACHINE|COMMAND|USER|>BYTES|FILE|>OFFSET",
-                         s->cli->colour);
+    s->table =
+        table_new(">INDEX|>TERM|KIND|TIME|MACHINE|COMMAND|USER|>BYTES|FILE|>OFFSET", s->cli->color);
     enum err err =
-        inspect_entries(s->inspection, s->range.from, s->range.to + 1, take_entry, s, why);
+        inspect_entries(s->inspection, s->range.from, s->range.to + 1, on_entry, s, errmsg);
     if (s->cli->output == OUTPUT_TABLE && s->entries_count > 0) {
         printf("\n");
         table_print(s->table, stdout);
@@ -212,9 +213,9 @@ static enum err list_entries(struct survey *s, struct why *why)
 
 /* ---- printing ------------------------------------------------------------------------------- */
 
-static void print_segments(const struct survey *s)
+static void print_segments(const struct log_report *s)
 {
-    struct table *t = table_new("SEGMENT|>FIRST|>LAST|>ENTRIES|>BYTES USED|>OF", s->cli->colour);
+    struct table *t = table_new("SEGMENT|>FIRST|>LAST|>ENTRIES|>BYTES USED|>OF", s->cli->color);
     for (size_t i = 0; i < s->found->segments_count; i++) {
         struct inspected_segment segment;
         inspect_segment(s->inspection, i, &segment);
@@ -235,7 +236,7 @@ static void print_segments(const struct survey *s)
     table_free(t);
 }
 
-static void print_head(const struct survey *s)
+static void print_header(const struct log_report *s)
 {
     const struct inspected *f = s->found;
     char uuid[UUID_TEXT_BYTES];
@@ -243,11 +244,11 @@ static void print_head(const struct survey *s)
     printf("node      %s of cluster %s, storage %s\n", f->identity.node_name,
            f->identity.cluster_name, uuid);
     if (s->pid > 0) {
-        printf("in use    by process %ld: read without a lock, while it goes on writing\n", s->pid);
+        printf("in use    by process %ld; files may change while being read\n", s->pid);
     }
     printf("term      %" PRIu64 ", ", f->term);
     if (f->vote == 0) {
-        printf("voted for nobody\n");
+        printf("no vote cast\n");
     } else if (f->vote == f->identity.node_id) {
         printf("voted for itself\n");
     } else {
@@ -260,22 +261,23 @@ static void print_head(const struct survey *s)
     }
 }
 
-static void print_verdict(const struct survey *s)
+static void print_verdict(const struct log_report *s)
 {
     const struct inspected *f = s->found;
     if (f->torn) {
         printf("torn      the last write, at byte %" PRIu64 " of %s: %s\n", f->torn_offset,
                f->torn_file,
-               s->pid > 0 ? "or it is being written now"
-                          : "nobody was told that it is durable; the next start cuts it off");
+               s->pid > 0 ? "the write may still be in progress"
+                          : "it was never acknowledged and will be truncated at the next start");
     }
-    if (s->damaged_count == 0) {
-        printf("sound     %s\n", s->verify ? "every checksum of log and snapshots was verified"
-                                           : "the log; --verify reads the snapshots, too");
+    if (s->corrupt_count == 0) {
+        printf("valid     %s\n", s->verify
+                                     ? "all log and snapshot checksums verified"
+                                     : "log verified; use --verify to also check the snapshots");
     }
 }
 
-static void write_segments(const struct survey *s, struct buffer *out)
+static void write_segments(const struct log_report *s, struct buffer *out)
 {
     write_text(out, "segments");
     write_array(out, (uint32_t)s->found->segments_count);
@@ -291,7 +293,7 @@ static void write_segments(const struct survey *s, struct buffer *out)
     }
 }
 
-static void write_place(struct buffer *out, const char *key, struct store_pos at)
+static void write_position(struct buffer *out, const char *key, struct store_pos at)
 {
     write_text(out, key);
     write_map(out, 2);
@@ -311,7 +313,7 @@ static void write_torn(const struct inspected *f, struct buffer *out)
     }
 }
 
-static int print_json(const struct survey *s)
+static int print_json(const struct log_report *s)
 {
     const struct inspected *f = s->found;
     struct buffer out = {0};
@@ -331,10 +333,10 @@ static int print_json(const struct survey *s)
     }
     write_u64_field(&out, "term", f->term);
     put_text_or_nil(&out, "vote", f->vote != 0 ? vote : NULL);
-    write_place(&out, "base", f->base);
-    write_place(&out, "last", f->last);
+    write_position(&out, "base", f->base);
+    write_position(&out, "last", f->last);
     write_torn(f, &out);
-    put_text_or_nil(&out, "damage", s->damaged_count > 0 ? s->first_damage : NULL);
+    put_text_or_nil(&out, "damage", s->corrupt_count > 0 ? s->first_corruption : NULL);
     write_segments(s, &out);
     write_text(&out, "snapshots");
     write_array(&out, s->snapshots_count);
@@ -349,56 +351,57 @@ static int print_json(const struct survey *s)
     return exit_code;
 }
 
-/* ---- the verb ------------------------------------------------------------------------------- */
+/* ---- subcommand ------------------------------------------------------------------------------ */
 
-static int report(struct survey *s)
+static int print_report(struct log_report *s)
 {
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     bool table = s->cli->output == OUTPUT_TABLE;
     if (table) {
-        print_head(s);
+        print_header(s);
     }
-    enum err err = inspect_snapshots(s->inspection, s->verify, take_snapshot, s, &why);
+    enum err err = inspect_snapshots(s->inspection, s->verify, on_snapshot, s, &errmsg);
     if (table) {
         print_verdict(s);
         print_segments(s);
     }
     if (err == ERR_OK && !s->verify && s->cli->output != OUTPUT_SIMPLE) {
-        err = list_entries(s, &why);
+        err = list_entries(s, &errmsg);
     }
     int exit_code = EXIT_OK;
     if (err != ERR_OK) {
-        return cli_fail(s->cli, err, why.text, NULL);
+        return cli_fail(s->cli, err, errmsg.text, NULL);
     }
     if (s->cli->output == OUTPUT_JSON) {
         exit_code = print_json(s);
     } else if (s->cli->output == OUTPUT_SIMPLE) {
         printf("%s\n", verdict(s));
     }
-    return s->damaged_count > 0 ? cli_fail(s->cli, ERR_CORRUPT, s->first_damage, NULL) : exit_code;
+    return s->corrupt_count > 0 ? cli_fail(s->cli, ERR_CORRUPT, s->first_corruption, NULL)
+                                : exit_code;
 }
 
 static int inspect(struct cli *cli, const char *directory, struct range range, bool verify)
 {
     struct posix_fs *fs;
-    struct why why = {""};
-    enum err err = posix_fs_open_existing(directory, &fs, &why);
+    struct errmsg errmsg = {""};
+    enum err err = posix_fs_open_existing(directory, &fs, &errmsg);
     if (err != ERR_OK) {
-        return cli_fail(cli, err, why.text, "the data_dir of the node's configuration");
+        return cli_fail(cli, err, errmsg.text, "the data_dir of the node's configuration");
     }
-    struct survey s = {.cli = cli, .range = range, .verify = verify};
-    s.pid = process_at_work(directory);
-    err = inspect_open(posix_fs_port(fs), s.pid > 0, &s.inspection, &why);
+    struct log_report s = {.cli = cli, .range = range, .verify = verify};
+    s.pid = find_lock_holder(directory);
+    err = inspect_open(posix_fs_port(fs), s.pid > 0, &s.inspection, &errmsg);
     int exit_code;
     if (err == ERR_OK) {
-        s.found = inspect_found(s.inspection);
-        if (s.found->damage != ERR_OK) {
-            note_damage(&s, s.found->why.text);
+        s.found = inspect_summary(s.inspection);
+        if (s.found->corruption != ERR_OK) {
+            record_corruption(&s, s.found->errmsg.text);
         }
-        exit_code = report(&s);
+        exit_code = print_report(&s);
     } else {
         exit_code =
-            cli_fail(cli, err, why.text,
+            cli_fail(cli, err, errmsg.text,
                      err == ERR_NOT_FOUND ? "the data_dir of the node's configuration; under "
                                             "moonkeeper dev, DIR/n1"
                                           : NULL);
@@ -418,12 +421,12 @@ static bool parse_index(const char *text, uint64_t *out)
     return text[0] >= '0' && text[0] <= '9' && *end == 0 && errno == 0 && *out < UINT64_MAX;
 }
 
-/* moonkeeper log skip INDEX: of the cluster, not of a directory. */
-static int skip(struct cli *cli, const char *text, bool force)
+/* Implements `log skip INDEX`, which acts on the running cluster. */
+static int skip_entry(struct cli *cli, const char *text, bool force)
 {
     uint64_t index;
     if (!parse_index(text, &index) || index == 0) {
-        return cli_misuse(cli, "log skip: \"%s\" is not the index of an entry", text);
+        return cli_usage_error(cli, "log skip: invalid log index \"%s\"", text);
     }
     struct buffer params = {0}, result = {0};
     write_array(&params, 3);
@@ -432,7 +435,7 @@ static int skip(struct cli *cli, const char *text, bool force)
     write_u64(&params, cli->timeout_ms);
     int exit_code = client_request(cli, "log_skip", buffer_bytes(&params), &result);
     if (exit_code == EXIT_OK && cli->output == OUTPUT_TABLE) {
-        printf("entry %" PRIu64 " is refused on all nodes\n", index);
+        printf("entry %" PRIu64 " is skipped on all nodes\n", index);
     } else if (exit_code == EXIT_OK && cli->output == OUTPUT_SIMPLE) {
         printf("%" PRIu64 "\n", index);
     } else if (exit_code == EXIT_OK) {
@@ -448,24 +451,23 @@ int cmd_log(struct cli *cli, int argc, char **argv)
     const char *from = NULL, *to = NULL;
     bool verify = false, force = false;
     const struct flag flags[] = {
-        {"from", 0, "INDEX", "the first entry to list", &from, NULL},
-        {"to", 0, "INDEX", "the last entry to list", &to, NULL},
-        {"verify", 0, NULL, "read the snapshots too, and list no entries", NULL, &verify},
-        {"force", 0, NULL, "skip although a member cannot be asked how far it is", NULL, &force},
+        {"from", 0, "INDEX", "first entry to list", &from, NULL},
+        {"to", 0, "INDEX", "last entry to list", &to, NULL},
+        {"verify", 0, NULL, "also verify snapshots; do not list entries", NULL, &verify},
+        {"force", 0, NULL, "skip even if a member's progress cannot be checked", NULL, &force},
     };
     const struct usage usage = {
         .synopsis = "log DIR | log skip INDEX",
-        .about =
-            "Show what the data directory of a node holds: its term and vote, the segments\n"
-            "and entries of its log, its snapshots. Every checksum of the log is verified;\n"
-            "with --verify those of the snapshots are, too. A torn last write is legal: it is\n"
-            "what a crash leaves. Other damage is told with its file and place.\n\n"
-            "Nothing is changed and no lock is taken: a node may be running there.\n\n"
-            "What was written at 02:13 (UTC), and by which user; none: an admin or a script:\n"
+        .description =
+            "Show the term, vote, log segments, entries and snapshots in a data directory.\n"
+            "All log checksums are verified; --verify also checks the snapshots. A torn final\n"
+            "write is normal after a crash. Corruption is reported with its file and offset.\n\n"
+            "The command is read-only and takes no lock, so the node may be running.\n\n"
+            "To list writes made at 02:13 UTC (USER is empty for administrators and scripts):\n"
             "    moonkeeper log /var/lib/moonkeeper | grep T02:13\n\n"
-            "Exit code: 0 sound or torn, 1 damaged or unreadable.\n\n"
-            "log skip INDEX is for an entry that no node of the cluster can apply (moonkeeper\n"
-            "status names it): all nodes refuse it, and go on with the next.",
+            "Exit code: 0 valid or torn, 1 corrupt or unreadable.\n\n"
+            "log skip INDEX makes all nodes reject an entry that none of them can apply and\n"
+            "continue with the next. moonkeeper status shows the index.",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
         .arguments_min = 1,
@@ -478,18 +480,18 @@ int cmd_log(struct cli *cli, int argc, char **argv)
     }
     bool skips = strcmp(argv[0], "skip") == 0;
     if (count == 2 && skips) {
-        return skip(cli, argv[1], force);
+        return skip_entry(cli, argv[1], force);
     }
     if (count == 2 || skips || force) {
-        return cli_misuse(cli, "it is log DIR, or log skip INDEX [--force]%s",
-                          skips ? "; a directory of that name is ./skip" : "");
+        return cli_usage_error(cli, "usage: log DIR, or log skip INDEX [--force]%s",
+                               skips ? "; for a directory with that name, use ./skip" : "");
     }
     struct range range = {.from = 0, .to = UINT64_MAX - 1};
     if (from != NULL && !parse_index(from, &range.from)) {
-        return cli_misuse(cli, "--from is \"%s\"; it must be the index of an entry", from);
+        return cli_usage_error(cli, "invalid --from \"%s\": must be a log index", from);
     }
     if (to != NULL && !parse_index(to, &range.to)) {
-        return cli_misuse(cli, "--to is \"%s\"; it must be the index of an entry", to);
+        return cli_usage_error(cli, "invalid --to \"%s\": must be a log index", to);
     }
     return inspect(cli, argv[0], range, verify);
 }

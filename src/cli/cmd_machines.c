@@ -14,9 +14,9 @@ static int machines_load(struct cli *cli, int argc, char **argv)
 {
     const struct usage usage = {
         .synopsis = "machines load FILE.sm.lua",
-        .about =
-            "Install a state machine on all nodes, or a newer version of one, through the log.\n"
-            "The same version with another source is refused (6); an older one changes nothing.",
+        .description =
+            "Install or upgrade a state machine on all nodes. Loading different source under the\n"
+            "same version fails with exit code 6. Loading an older version has no effect.",
         .arguments_min = 1,
         .arguments_max = 1,
     };
@@ -26,13 +26,13 @@ static int machines_load(struct cli *cli, int argc, char **argv)
     }
     struct buffer source = {0}, params = {0}, result = {0};
     struct machine_info info = {0};
-    struct why why = {""}, reason = {""};
-    enum err e = read_file(argv[0], MACHINE_SOURCE_BYTES_MAX, &source, &why);
+    struct errmsg errmsg = {""}, reason = {""};
+    enum err e = read_file(argv[0], MACHINE_SOURCE_BYTES_MAX, &source, &errmsg);
     if (e == ERR_OK && (e = machines_check(buffer_bytes(&source), &info, &reason)) != ERR_OK) {
-        err_why(&why, e, "%s: %s", argv[0], reason.text);
+        err_format(&errmsg, e, "%s: %s", argv[0], reason.text);
     }
     if (e != ERR_OK) {
-        exit_code = cli_fail(cli, e, why.text, NULL);
+        exit_code = cli_fail(cli, e, errmsg.text, NULL);
     } else {
         write_array(&params, 2);
         write_str(&params, buffer_bytes(&source));
@@ -41,7 +41,7 @@ static int machines_load(struct cli *cli, int argc, char **argv)
     }
     uint64_t installed = view_u64(buffer_bytes(&result), "version");
     if (exit_code == EXIT_OK && cli->output == OUTPUT_TABLE && installed > info.version) {
-        printf("%s: version %" PRIu64 " is installed, and stays: this one is older (%" PRIu64 ")\n",
+        printf("%s: version %" PRIu64 " is installed; ignoring older version %" PRIu64 "\n",
                info.name, installed, info.version);
     } else if (exit_code == EXIT_OK && cli->output == OUTPUT_TABLE) {
         printf("%s: version %" PRIu64 " is installed\n", info.name, info.version);
@@ -56,7 +56,7 @@ static int machines_load(struct cli *cli, int argc, char **argv)
 
 static void print_table(const struct cli *cli, struct bytes machines)
 {
-    struct table *t = table_new("MACHINE|>VERSION|SOURCE HASH", cli->colour);
+    struct table *t = table_new("MACHINE|>VERSION|SOURCE HASH", cli->color);
     for (uint32_t i = 0; i < view_count(machines); i++) {
         char text[64];
         struct bytes m = view_at(machines, i);
@@ -76,11 +76,11 @@ static void print_names(struct bytes machines)
     }
 }
 
-static int machines_of_node(struct cli *cli, int argc, char **argv)
+static int list_machines(struct cli *cli, int argc, char **argv)
 {
     const struct usage usage = {
         .synopsis = "machines list",
-        .about = "List the state machines that the node which is asked has installed.",
+        .description = "List the state machines installed on the contacted node.",
     };
     int exit_code;
     if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
@@ -102,13 +102,13 @@ static int machines_of_node(struct cli *cli, int argc, char **argv)
 int cmd_machines(struct cli *cli, int argc, char **argv)
 {
     static const struct cli_action actions[] = {
-        {"list", "machines list", machines_of_node, "", "those that the node has installed"},
+        {"list", "machines list", list_machines, "", "list installed state machines"},
         {"load", "machines load", machines_load, "FILE.sm.lua",
-         "install one, or a newer version of it"},
+         "install or upgrade a state machine"},
     };
     const struct usage usage = {
         .synopsis = "machines list|load ...",
-        .about = "The replicated state machines of the cluster.",
+        .description = "Manage the cluster's replicated state machines.",
         .actions = actions,
         .actions_count = sizeof actions / sizeof actions[0],
         .arguments_min = 1,

@@ -1,4 +1,4 @@
-/* moonkeeper members: who is in the cluster. */
+/* moonkeeper members: lists and changes cluster membership. */
 #include <inttypes.h>
 #include <stdio.h>
 #include <string.h>
@@ -12,7 +12,7 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
-static void vote_cell(struct table *t, struct bytes m)
+static void add_vote_cell(struct table *t, struct bytes m)
 {
     struct bytes invited = view_get(m, "invited");
     uint64_t hosts = view_u64(invited, "hosts");
@@ -28,7 +28,7 @@ static void vote_cell(struct table *t, struct bytes m)
 
 static void print_table(const struct cli *cli, struct bytes members)
 {
-    struct table *t = table_new("ID|PEER ADDRESS|CLIENT ADDRESS|VOTES", cli->colour);
+    struct table *t = table_new("ID|PEER ADDRESS|CLIENT ADDRESS|VOTES", cli->color);
     for (uint32_t i = 0; i < view_count(members); i++) {
         struct bytes m = view_at(members, i);
         char id[64], peer[160], client[160];
@@ -38,15 +38,15 @@ static void print_table(const struct cli *cli, struct bytes members)
         table_cell(t, peer[0] != 0 ? TABLE_PLAIN : TABLE_DIM, "%s", peer[0] != 0 ? peer : "-");
         table_cell(t, client[0] != 0 ? TABLE_PLAIN : TABLE_DIM, "%s",
                    client[0] != 0                        ? client
-                   : view_is_nil(view_get(m, "invited")) ? "not heard of"
+                   : view_is_nil(view_get(m, "invited")) ? "unknown"
                                                          : "-");
-        vote_cell(t, m);
+        add_vote_cell(t, m);
     }
     table_print(t, stdout);
     table_free(t);
 }
 
-static int print(struct cli *cli, struct bytes members)
+static int print_members(struct cli *cli, struct bytes members)
 {
     if (cli->output == OUTPUT_TABLE) {
         print_table(cli, members);
@@ -61,21 +61,21 @@ static int print(struct cli *cli, struct bytes members)
     return EXIT_OK;
 }
 
-static const struct verb {
+static const struct subcommand {
     const char *name;
     const char *method;
     int arguments;
-    const char *takes;
-} verbs[] = {
-    {"list", "members", 0, "nothing"},
-    {"add", "members_add", 2, "ID ADDRESS: the new node's name, and where its peers reach it"},
+    const char *arguments_help;
+} subcommands[] = {
+    {"list", "members", 0, "no arguments"},
+    {"add", "members_add", 2, "ID ADDRESS: the new node's name and peer address"},
     {"update", "members_update", 2, "ID ADDRESS: the member's name and its new peer address"},
     {"promote", "members_promote", 1, "ID"},
     {"remove", "members_remove", 1, "ID"},
     {"replace", NULL, 1, "ID"},
 };
 
-/* Has the new one to come by the token? */
+/* Returns true if the replacement node must join with a token. */
 static bool needs_token(struct bytes members, const char *name)
 {
     for (uint32_t i = 0; i < view_count(members); i++) {
@@ -88,7 +88,7 @@ static bool needs_token(struct bytes members, const char *name)
     return false;
 }
 
-static int replace(struct cli *cli, const char *name)
+static int replace_member(struct cli *cli, const char *name)
 {
     uint8_t hash[TOKEN_HASH_BYTES];
     struct buffer token = {0}, params = {0}, members = {0};
@@ -106,21 +106,19 @@ static int replace(struct cli *cli, const char *name)
         token_text_set_nodes(buffer_bytes(&members), &token);
         printf("moonkeeper join %s\n", buffer_text(&token));
         fflush(stdout);
-        fprintf(
-            stderr,
-            "The old %s is out for good. Type this on the machine that takes its place, and start "
-            "its node there; within 24 hours.\n",
-            name);
+        fprintf(stderr,
+                "The old %s has been permanently removed. Within 24 hours, run this command on the "
+                "replacement host and start its node.\n",
+                name);
     } else if (exit_code == EXIT_OK) {
         fprintf(stderr,
-                "The old %s is out for good. A node of this name with an empty data directory "
-                "takes its "
-                "place when it is started at the same address.\n",
+                "The old %s has been permanently removed. To replace it, start a node with the "
+                "same name and address and an empty data directory.\n",
                 name);
     }
     if (exit_code == EXIT_OK) {
-        fputs("Users' tokens work with the other nodes; for them to know the new one: moonkeeper "
-              "users refresh\n",
+        fputs("User tokens still work with the other nodes. To add the new node to a token: "
+              "moonkeeper users refresh\n",
               stderr);
     }
     buffer_close(&token);
@@ -129,7 +127,7 @@ static int replace(struct cli *cli, const char *name)
     return exit_code;
 }
 
-static uint32_t voters(struct bytes members)
+static uint32_t count_voters(struct bytes members)
 {
     uint32_t count = 0;
     for (uint32_t i = 0; i < view_count(members); i++) {
@@ -138,27 +136,25 @@ static uint32_t voters(struct bytes members)
     return count;
 }
 
-/* What the operator has to know beyond what was asked for. */
-static void remark_removal(const char *name, int exit_code, struct bytes members)
+static void print_removal_warnings(const char *name, int exit_code, struct bytes members)
 {
     if (exit_code == EXIT_OUTCOME_UNKNOWN) {
-        fprintf(
-            stderr,
-            "  If it was %s itself that was asked, it may be out: it ends then, and cannot say so. "
-            "See the members on another node.\n",
-            name);
-    } else if (exit_code == EXIT_OK && voters(members) == 2) {
-        fputs("Two voters are left: the cluster stops when either dies. For a third: moonkeeper "
-              "invite\n",
+        fprintf(stderr,
+                "  If the request went to %s itself, it may have been removed and exited before "
+                "replying. Check the member list on another node.\n",
+                name);
+    } else if (exit_code == EXIT_OK && count_voters(members) == 2) {
+        fputs("Only two voters remain, so the cluster cannot tolerate a failure. To add a third: "
+              "moonkeeper invite\n",
               stderr);
     }
 }
 
-static const struct verb *find_verb(const char *name)
+static const struct subcommand *find_subcommand(const char *name)
 {
-    for (size_t i = 0; i < sizeof verbs / sizeof verbs[0]; i++) {
-        if (strcmp(verbs[i].name, name) == 0) {
-            return &verbs[i];
+    for (size_t i = 0; i < sizeof subcommands / sizeof subcommands[0]; i++) {
+        if (strcmp(subcommands[i].name, name) == 0) {
+            return &subcommands[i];
         }
     }
     return NULL;
@@ -175,18 +171,19 @@ int cmd_members(struct cli *cli, int argc, char **argv)
     };
     const struct usage usage = {
         .synopsis = "members [list|add|update|promote|remove|replace] [ID] [ADDR]",
-        .about = "The members of the cluster, as the node that is asked has them; or change them,\n"
-                 "one at a time, and print them when that is committed.\n"
-                 "\n"
-                 "  add      ID becomes a learner when it starts at ADDR with an empty data\n"
-                 "           directory: it receives the log and does not vote. Where nodes have\n"
-                 "           keys, hosts join by a token instead: moonkeeper invite.\n"
-                 "  update   Change the peer address of ID to ADDR. Without a quorum, stop\n"
-                 "           the nodes and run it with --offline on every host.\n"
-                 "  promote  The learner ID votes. Waits until it has caught up.\n"
-                 "  remove   ID is no member any more and is refused from then on.\n"
-                 "  replace  A machine or its disk is lost: another one becomes ID, and votes if\n"
-                 "           the old one did. Says what to type there.",
+        .description =
+            "The members of the cluster, as the node that is asked has them; or change them,\n"
+            "one at a time, and print them when that is committed.\n"
+            "\n"
+            "  add      ID becomes a learner when it starts at ADDR with an empty data\n"
+            "           directory: it receives the log and does not vote. Where nodes have\n"
+            "           keys, hosts join by a token instead: moonkeeper invite.\n"
+            "  update   Change the peer address of ID to ADDR. Without a quorum, stop\n"
+            "           the nodes and run it with --offline on every host.\n"
+            "  promote  The learner ID votes. Waits until it has caught up.\n"
+            "  remove   ID is no member any more and is refused from then on.\n"
+            "  replace  A machine or its disk is lost: another one becomes ID, and votes if\n"
+            "           the old one did. Says what to type there.",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
         .arguments_max = 3,
@@ -196,45 +193,46 @@ int cmd_members(struct cli *cli, int argc, char **argv)
     if (count < 0) {
         return exit_code;
     }
-    const struct verb *verb = find_verb(count == 0 ? "list" : argv[0]);
-    if (verb == NULL) {
-        return cli_misuse(
+    const struct subcommand *subcommand = find_subcommand(count == 0 ? "list" : argv[0]);
+    if (subcommand == NULL) {
+        return cli_usage_error(
             cli, "members knows list, add, update, promote, remove and replace, not \"%s\"",
             argv[0]);
     }
-    if (count > 0 && count - 1 != verb->arguments) {
-        return cli_misuse(cli, "members %s takes %s", verb->name, verb->takes);
+    if (count > 0 && count - 1 != subcommand->arguments) {
+        return cli_usage_error(cli, "members %s takes %s", subcommand->name,
+                               subcommand->arguments_help);
     }
-    if (offline && strcmp(verb->name, "update") == 0) {
+    if (offline && strcmp(subcommand->name, "update") == 0) {
         update.name = argv[1];
         update.address = argv[2];
         return members_update_offline(cli, &update);
     }
     if (offline) {
-        return cli_misuse(cli, "--offline applies only to members update");
+        return cli_usage_error(cli, "--offline applies only to members update");
     }
-    if (verb->method == NULL) {
-        return replace(cli, argv[1]);
+    if (subcommand->method == NULL) {
+        return replace_member(cli, argv[1]);
     }
     struct address peer;
-    struct why why = {""};
-    if (verb->arguments == 2 && address_parse(argv[2], 0, &peer, &why) != ERR_OK) {
-        return cli_misuse(cli, "members %s: %s", verb->name, why.text);
+    struct errmsg errmsg = {""};
+    if (subcommand->arguments == 2 && address_parse(argv[2], 0, &peer, &errmsg) != ERR_OK) {
+        return cli_usage_error(cli, "members %s: %s", subcommand->name, errmsg.text);
     }
     struct buffer params = {0}, result = {0};
-    if (verb->arguments > 0) {
+    if (subcommand->arguments > 0) {
         write_array(&params, (uint32_t)count);
         for (int i = 1; i < count; i++) {
             write_text(&params, argv[i]);
         }
         write_u64(&params, cli->timeout_ms);
     }
-    exit_code = client_request(cli, verb->method, buffer_bytes(&params), &result);
+    exit_code = client_request(cli, subcommand->method, buffer_bytes(&params), &result);
     if (exit_code == EXIT_OK) {
-        exit_code = print(cli, buffer_bytes(&result));
+        exit_code = print_members(cli, buffer_bytes(&result));
     }
-    if (verb->arguments > 0 && strcmp(verb->name, "remove") == 0) {
-        remark_removal(argv[1], exit_code, buffer_bytes(&result));
+    if (subcommand->arguments > 0 && strcmp(subcommand->name, "remove") == 0) {
+        print_removal_warnings(argv[1], exit_code, buffer_bytes(&result));
     }
     buffer_close(&params);
     buffer_close(&result);

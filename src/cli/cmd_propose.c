@@ -1,4 +1,4 @@
-/* moonkeeper propose, moonkeeper query: commands and questions for state machines. */
+/* moonkeeper propose and moonkeeper query: send commands and queries to state machines. */
 #include <stdio.h>
 #include <stdlib.h>
 
@@ -7,10 +7,11 @@
 #include "lua/json.h"
 #include "wire/writer.h"
 
-/* [machine, name, args: the optional third argument is JSON. */
+/* Writes the state machine name, operation name and optional JSON arguments. The caller appends the
+ * options. */
 static int begin_params(const struct cli *cli, int count, char **argv, struct buffer *params)
 {
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     struct buffer text = {0};
     write_array(params, 4);
     write_text(params, argv[0]);
@@ -19,15 +20,15 @@ static int begin_params(const struct cli *cli, int count, char **argv, struct bu
         write_nil(params);
         return EXIT_OK;
     }
-    int exit_code = cli_argument(cli, argv[2], &text);
-    if (exit_code == EXIT_OK && json_to_msgpack(buffer_bytes(&text), params, &why) != ERR_OK) {
-        exit_code = cli_misuse(cli, "ARGS: %s; for example '{\"key\":\"a\"}'", why.text);
+    int exit_code = cli_read_argument(cli, argv[2], &text);
+    if (exit_code == EXIT_OK && json_to_msgpack(buffer_bytes(&text), params, &errmsg) != ERR_OK) {
+        exit_code = cli_usage_error(cli, "ARGS: %s; for example '{\"key\":\"a\"}'", errmsg.text);
     }
     buffer_close(&text);
     return exit_code;
 }
 
-static int ask_and_print(const struct cli *cli, const char *method, struct bytes params)
+static int call_and_print(const struct cli *cli, const char *method, struct bytes params)
 {
     struct buffer result = {0};
     int exit_code = client_request(cli, method, params, &result);
@@ -43,17 +44,15 @@ int cmd_propose(struct cli *cli, int argc, char **argv)
     const char *fence = NULL, *id = NULL;
     bool no_forward = false;
     const struct flag flags[] = {
-        {"fence", 0, "TOKEN", "refuse it if a newer fencing token exists", &fence, NULL},
-        {"id", 0, "KEY",
-         "a key of yours: the same one takes effect once within an hour, "
-         "and among the newest 100,000 keys",
+        {"fence", 0, "TOKEN", "reject the command if a newer fencing token exists", &fence, NULL},
+        {"id", 0, "KEY", "idempotency key, remembered for one hour (up to the newest 100,000 keys)",
          &id, NULL},
-        {"no-forward", 0, NULL, "fail if the node that is asked does not lead", NULL, &no_forward},
+        {"no-forward", 0, NULL, "fail if the contacted node is not the leader", NULL, &no_forward},
     };
     const struct usage usage = {
         .synopsis = "propose MACHINE COMMAND [ARGS]",
-        .about = "Have a state machine carry out a command, on all nodes, once a majority has it.\n"
-                 "ARGS is JSON; what stdin has if it is -. Prints what the command returned.",
+        .description = "Replicate a command, apply it to a state machine and print the result.\n"
+                       "ARGS is JSON, or - to read JSON from stdin.",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
         .arguments_min = 2,
@@ -67,8 +66,8 @@ int cmd_propose(struct cli *cli, int argc, char **argv)
     }
     uint64_t token = 0;
     if (fence != NULL && !cli_parse_number(fence, UINT64_MAX, &token)) {
-        return cli_misuse(cli, "--fence is \"%s\"; it must be a fencing token, a whole number",
-                          fence);
+        return cli_usage_error(cli, "invalid --fence \"%s\": must be an integer fencing token",
+                               fence);
     }
     exit_code = begin_params(cli, count, argv, &params);
     if (exit_code == EXIT_OK) {
@@ -79,7 +78,7 @@ int cmd_propose(struct cli *cli, int argc, char **argv)
             write_text(&params, "fence");
             write_u64(&params, token);
         }
-        exit_code = ask_and_print(cli, "propose", buffer_bytes(&params));
+        exit_code = call_and_print(cli, "propose", buffer_bytes(&params));
     }
     buffer_close(&params);
     return exit_code;
@@ -93,7 +92,8 @@ int cmd_query(struct cli *cli, int argc, char **argv)
     };
     const struct usage usage = {
         .synopsis = "query MACHINE NAME [ARGS]",
-        .about = "Ask a state machine. ARGS is JSON; what stdin has if it is -. Prints the answer.",
+        .description =
+            "Query a state machine and print the result. ARGS is JSON, or - to read from stdin.",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
         .arguments_min = 2,
@@ -112,7 +112,7 @@ int cmd_query(struct cli *cli, int argc, char **argv)
             write_text(&params, "read");
             write_text(&params, level);
         }
-        exit_code = ask_and_print(cli, "query", buffer_bytes(&params));
+        exit_code = call_and_print(cli, "query", buffer_bytes(&params));
     }
     buffer_close(&params);
     return exit_code;

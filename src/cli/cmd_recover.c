@@ -1,4 +1,5 @@
-/* moonkeeper recover: a survivor becomes a cluster of one, when the majority is lost for good. */
+/* moonkeeper recover: turns a surviving node into a single-node cluster after permanent quorum
+ * loss. */
 #include <inttypes.h>
 #include <stdio.h>
 #include <string.h>
@@ -9,27 +10,28 @@
 #include "cli/node_config.h"
 #include "cli/paths.h"
 #include "cli/utc.h"
-#include "node/revive.h"
+#include "node/restore.h"
 #include "os/loop.h"
 #include "os/posix_fs.h"
 #include "os/system_entropy.h"
 #include "wire/writer.h"
 
-static void print(const struct survivor *s)
+static void print_survivor(const struct survivor *s)
 {
     char time[UTC_TEXT_BYTES];
     printf("node        %s of cluster \"%s\"\nmembers     ", s->name, s->cluster);
     for (uint32_t i = 0; i < s->members.count; i++) {
         const struct membership_member *m = &s->members.at[i];
-        printf("%s%s%s", i > 0 ? ", " : "", m->name, m->voter ? "" : " (does not vote)");
+        printf("%s%s%s", i > 0 ? ", " : "", m->name, m->voter ? "" : " (learner)");
     }
-    printf("\nlast term   %" PRIu64 "\nlast entry  %" PRIu64 ", of %s\n\n", s->last.term,
-           s->last.index, utc_text(s->wall_ms, time));
-    puts("This is for when more than half of the voters are lost for good. If others\n"
-         "survive, look there first: the right one has the greatest last term, and of\n"
-         "these the greatest last entry. What only the lost ones had is missing then,\n"
-         "writes that were acknowledged included. All others are refused from then on,\n"
-         "and join again with new data directories.");
+    printf("\n"
+           "last term   %" PRIu64 "\n"
+           "last entry  %" PRIu64 ", written %s\n\n",
+           s->last.term, s->last.index, utc_text(s->wall_ms, time));
+    puts("Use this only if a majority of voters is permanently lost. If several nodes\n"
+         "survive, choose the one with the highest last term, then the highest last entry.\n"
+         "Writes stored only on the lost nodes will be missing, even if acknowledged.\n"
+         "All other nodes will be rejected and must rejoin with new data directories.");
 }
 
 static int print_json(const struct cli *cli, const struct survivor *s)
@@ -46,51 +48,57 @@ static int print_json(const struct cli *cli, const struct survivor *s)
     return exit_code;
 }
 
-/* Whoever is asked has to type the node's name. */
-static bool agrees(const struct survivor *s)
+/* Prompts the user to confirm by typing the node name. */
+static bool confirm_recovery(const struct survivor *s)
 {
-    char answer[MEMBER_NAME_MAX + 2];
-    printf("\nMake %s a new cluster of one? Type its name: ", s->name);
+    char reply[MEMBER_NAME_MAX + 2];
+    printf("\n"
+           "Turn %s into a new single-node cluster? Type its name to confirm: ",
+           s->name);
     fflush(stdout);
-    if (fgets(answer, sizeof answer, stdin) == NULL) {
+    if (fgets(reply, sizeof reply, stdin) == NULL) {
         return false;
     }
-    answer[strcspn(answer, "\n")] = 0;
-    return strcmp(answer, s->name) == 0;
+    reply[strcspn(reply, "\n")] = 0;
+    return strcmp(reply, s->name) == 0;
 }
 
 static int recover(struct cli *cli, const char *directory, bool yes)
 {
     struct posix_fs *fs;
     struct survivor found;
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     struct clock_port clock = loop_clock();
-    enum err err = paths_become_owner(directory, &why);
-    err = err == ERR_OK ? posix_fs_open_existing(directory, &fs, &why) : err;
+    enum err err = paths_become_owner(directory, &errmsg);
+    err = err == ERR_OK ? posix_fs_open_existing(directory, &fs, &errmsg) : err;
     if (err != ERR_OK) {
-        return cli_fail(cli, err, why.text, "the data_dir of the node's configuration");
+        return cli_fail(cli, err, errmsg.text, "the data_dir of the node's configuration");
     }
-    const struct revive r = {.fs = posix_fs_port(fs), .entropy = system_entropy(), .clock = &clock};
-    err = revive_look(&r, &found, &why);
+    const struct restore_env r = {
+        .fs = posix_fs_port(fs), .entropy = system_entropy(), .clock = &clock};
+    err = restore_inspect(&r, &found, &errmsg);
     if (err == ERR_OK && cli->output == OUTPUT_JSON) {
         print_json(cli, &found);
     } else if (err == ERR_OK) {
-        print(&found);
+        print_survivor(&found);
     }
-    bool does = err == ERR_OK &&
-                (yes || (cli->output == OUTPUT_TABLE && isatty(STDIN_FILENO) && agrees(&found)));
-    if (does) {
-        err = revive_survivor(&r, &found, &why);
+    bool confirmed =
+        err == ERR_OK &&
+        (yes || (cli->output == OUTPUT_TABLE && isatty(STDIN_FILENO) && confirm_recovery(&found)));
+    if (confirmed) {
+        err = restore_from_survivor(&r, &found, &errmsg);
     }
     posix_fs_close(fs);
     if (err != ERR_OK) {
-        return cli_fail(cli, err, why.text, NULL);
+        return cli_fail(cli, err, errmsg.text, NULL);
     }
-    if (!does) {
-        return cli_fail(cli, ERR_CANCELLED, "nothing was changed", "--yes does it without asking");
+    if (!confirmed) {
+        return cli_fail(cli, ERR_CANCELLED, "nothing was changed",
+                        "--yes to proceed without confirmation");
     }
     if (cli->output == OUTPUT_TABLE) {
-        printf("\ndone; next: start it; then have the others join, with new data directories: "
+        printf("\n"
+               "done; next, start this node and add the others with new data directories: "
                "moonkeeper invite --hosts %" PRIu32 "\n",
                found.members.count > 1 ? found.members.count - 1 : 1);
     }
@@ -102,19 +110,19 @@ int cmd_recover(struct cli *cli, int argc, char **argv)
     const char *path = NULL;
     bool yes = false;
     const struct flag flags[] = {
-        {"config", 'c', "FILE", "the node's configuration; else " PATHS_CONFIG, &path, NULL},
-        {"yes", 0, NULL, "do not ask", NULL, &yes},
+        {"config", 'c', "FILE", "configuration file (default: " PATHS_CONFIG ")", &path, NULL},
+        {"yes", 0, NULL, "do not prompt for confirmation", NULL, &yes},
     };
     const struct usage usage = {
         .synopsis = "recover [DIR]",
-        .about = "When more than half of the voters are lost for good: make a new cluster of one\n"
-                 "from what a surviving node has in its data directory DIR (else, that of its\n"
-                 "configuration). The node must be stopped. First it is said what is there, to\n"
-                 "compare with other survivors, and asked whether to go on: if not, the exit code\n"
-                 "is 1.\n\n"
-                 "Members of the old cluster are refused. What it had given out (fencing tokens,\n"
-                 "versions of keys) is never given out again.\n\n"
-                 "If it is cut short, run it again.",
+        .description =
+            "Create a single-node cluster from a surviving node's data directory DIR (default:\n"
+            "from its configuration) after permanently losing a majority of voters. The node\n"
+            "must be stopped. Prints the last term and log index, for comparison with other\n"
+            "survivors, and asks for confirmation. Exits with 1 if not confirmed.\n\n"
+            "Members of the old cluster are rejected. Fencing tokens and key versions issued\n"
+            "by the old cluster are never reused.\n\n"
+            "If the command is interrupted, run it again.",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
         .arguments_max = 1,
@@ -128,10 +136,10 @@ int cmd_recover(struct cli *cli, int argc, char **argv)
         return recover(cli, argv[0], yes);
     }
     struct config config = {0};
-    struct why why = {""};
-    enum err err = node_config_load(path, NULL, &config, &why);
+    struct errmsg errmsg = {""};
+    enum err err = node_config_load(path, NULL, &config, &errmsg);
     exit_code = err == ERR_OK ? recover(cli, config.data_dir, yes)
-                              : cli_fail(cli, err, why.text, "naming the data directory");
+                              : cli_fail(cli, err, errmsg.text, "specifying the data directory");
     config_close(&config);
     return exit_code;
 }

@@ -1,4 +1,4 @@
-/* moonkeeper reload: have a node load its scripts anew. */
+/* moonkeeper reload: reloads a node's scripts. */
 #include <inttypes.h>
 #include <stdio.h>
 #include <string.h>
@@ -37,7 +37,7 @@ static void print_restart(struct bytes keys)
     if (view_count(keys) == 0) {
         return;
     }
-    printf("Changed in the configuration file, in effect after a restart: ");
+    printf("Changed settings that require a restart: ");
     for (uint32_t i = 0; i < view_count(keys); i++) {
         char key[64];
         printf("%s%s", i > 0 ? ", " : "", view_as_text(view_at(keys, i), key, sizeof key));
@@ -45,8 +45,8 @@ static void print_restart(struct bytes keys)
     printf("\n");
 }
 
-/* The exit code says whether all went well. */
-static int tell_failures(const struct cli *cli, struct bytes apps)
+/* Reports applications that failed to reload. Returns the exit code. */
+static int report_failures(const struct cli *cli, struct bytes apps)
 {
     int exit_code = EXIT_OK;
     for (uint32_t i = 0; i < view_count(apps); i++) {
@@ -59,8 +59,9 @@ static int tell_failures(const struct cli *cli, struct bytes apps)
         view_text(app, "app", name, sizeof name);
         view_text(app, "error", error, sizeof error);
         if (view_u64(app, "generation") > 0) {
-            buffer_add_format(&text, "application \"%s\": %s; generation %" PRIu64 " goes on", name,
-                              error, view_u64(app, "generation"));
+            buffer_add_format(&text,
+                              "application \"%s\": %s; generation %" PRIu64 " is still running",
+                              name, error, view_u64(app, "generation"));
         } else {
             buffer_add_format(&text, "application \"%s\" is not running: %s", name, error);
         }
@@ -75,27 +76,27 @@ static int reload_node(void *ctx, const struct cli *cli, const char *id)
     (void)ctx;
     struct buffer result = {0};
     int exit_code = client_request(cli, "reload", bytes_of(NULL, 0), &result);
-    struct bytes answer = buffer_bytes(&result), apps = view_get(answer, "apps");
+    struct bytes reply = buffer_bytes(&result), apps = view_get(reply, "apps");
     if (exit_code == EXIT_OK && cli->output != OUTPUT_TABLE) {
-        exit_code = client_print(cli, answer);
+        exit_code = client_print(cli, reply);
     } else if (exit_code == EXIT_OK && view_count(apps) > 0) {
-        struct table *t = table_new("NODE|APP|OUTCOME|>GENERATION", cli->colour);
+        struct table *t = table_new("NODE|APP|OUTCOME|>GENERATION", cli->color);
         add_rows(id, apps, t);
         table_print(t, stdout);
         table_free(t);
-        print_restart(view_get(answer, "restart"));
+        print_restart(view_get(reply, "restart"));
     } else if (exit_code == EXIT_OK) {
-        printf("%s runs no scripts; its configuration file names none under apps.\n", id);
-        print_restart(view_get(answer, "restart"));
+        printf("%s runs no scripts; its configuration file lists none under apps.\n", id);
+        print_restart(view_get(reply, "restart"));
     }
     if (exit_code == EXIT_OK) {
-        exit_code = tell_failures(cli, apps);
+        exit_code = report_failures(cli, apps);
     }
     buffer_close(&result);
     return exit_code;
 }
 
-/* Of the first endpoint that answers; the next request goes there, too. */
+/* Reloads the first reachable endpoint. */
 static int reload_one(const struct cli *cli)
 {
     char id[64];
@@ -113,15 +114,15 @@ int cmd_reload(struct cli *cli, int argc, char **argv)
 {
     bool all = false;
     const struct flag flags[] = {
-        {"all", 'a', NULL, "every node of the cluster, one after the other", NULL, &all},
+        {"all", 'a', NULL, "reload every node, one at a time", NULL, &all},
     };
     const struct usage usage = {
         .synopsis = "reload [--all]",
-        .about =
-            "Have the node that is asked read its configuration file again and load its scripts\n"
-            "anew, as SIGHUP does. A script that fails to load leaves the one that runs in\n"
-            "place: the exit code is 1 then. lua/REFERENCE.md says what passes from one to the\n"
-            "next. Waits for what the old ones have under way (--timeout).",
+        .description =
+            "Reread the contacted node's configuration file and reload its scripts, like SIGHUP.\n"
+            "If a script fails to load, the old version keeps running and the exit code is 1.\n"
+            "Waits up to --timeout for work in progress. See lua/REFERENCE.md for the state\n"
+            "that is preserved across a reload.",
         .flags = flags,
         .flags_count = 1,
     };
@@ -129,8 +130,8 @@ int cmd_reload(struct cli *cli, int argc, char **argv)
     if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
         return exit_code;
     }
-    /* The phases of a reload take some seconds where a script is slow: script/reload.c. */
-    enum { PATIENCE_MS = 30000 };
-    cli->timeout_ms = cli->timeout_ms < PATIENCE_MS ? PATIENCE_MS : cli->timeout_ms;
+    /* Reloading a slow script can take several seconds; see script/reload.c. */
+    enum { TIMEOUT_MS = 30000 };
+    cli->timeout_ms = cli->timeout_ms < TIMEOUT_MS ? TIMEOUT_MS : cli->timeout_ms;
     return all ? client_each_member(cli, reload_node, NULL) : reload_one(cli);
 }

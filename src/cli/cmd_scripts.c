@@ -1,17 +1,17 @@
 /* Subcommands implemented in Lua, in scripts/NAME/verbs.lua. */
-#include "cli/lua_verb.h"
+#include "cli/lua_command.h"
 
 int cmd_tasks(struct cli *cli, int argc, char **argv)
 {
-    return lua_verb_run(cli, "tasks", argc, argv);
+    return lua_command_run(cli, "tasks", argc, argv);
 }
 
 int cmd_quota(struct cli *cli, int argc, char **argv)
 {
-    return lua_verb_run(cli, "quota", argc, argv);
+    return lua_command_run(cli, "quota", argc, argv);
 }
 
 int cmd_cron(struct cli *cli, int argc, char **argv)
 {
-    return lua_verb_run(cli, "cron", argc, argv);
+    return lua_command_run(cli, "cron", argc, argv);
 }

@@ -1,4 +1,4 @@
-/* moonkeeper snapshot: save the state of the node that is asked, or see what is saved. */
+/* moonkeeper snapshot: manages the snapshots of a single node. */
 #include <inttypes.h>
 #include <stdio.h>
 #include <string.h>
@@ -8,7 +8,7 @@
 #include "wire/view.h"
 #include "wire/writer.h"
 
-static int save(struct cli *cli)
+static int save_snapshot(struct cli *cli)
 {
     struct buffer params = {0}, result = {0};
     write_array(&params, 1);
@@ -16,7 +16,7 @@ static int save(struct cli *cli)
     int exit_code = client_request(cli, "snapshot", buffer_bytes(&params), &result);
     struct bytes s = buffer_bytes(&result);
     if (exit_code == EXIT_OK && cli->output == OUTPUT_TABLE) {
-        printf("saved all up to entry %" PRIu64 " (term %" PRIu64 "), %" PRIu64 " bytes\n",
+        printf("saved snapshot up to entry %" PRIu64 " (term %" PRIu64 "), %" PRIu64 " bytes\n",
                view_u64(s, "index"), view_u64(s, "term"), view_u64(s, "bytes"));
     } else if (exit_code == EXIT_OK && cli->output == OUTPUT_SIMPLE) {
         printf("%" PRIu64 "\n", view_u64(s, "index"));
@@ -35,21 +35,22 @@ static void print_status(struct bytes node, struct bytes s)
     if (view_u64(s, "index") == 0) {
         printf("%s has no snapshot yet", id);
     } else {
-        printf("%s: all up to entry %" PRIu64 " (term %" PRIu64 "), %" PRIu64 " bytes, %.1f s old",
+        printf("%s: snapshot up to entry %" PRIu64 " (term %" PRIu64 "), %" PRIu64
+               " bytes, %.1f s old",
                id, view_u64(s, "index"), view_u64(s, "term"), view_u64(s, "bytes"),
                (double)view_u64(s, "age_ms") / 1e3);
     }
     printf("; the log begins at %" PRIu64 " and ends at %" PRIu64 "\n", view_u64(s, "log_begins"),
            view_u64(node, "last_index"));
     if (view_bool(s, "saving")) {
-        puts("another one is being saved");
+        puts("a new snapshot is being saved");
     }
     if (view_bool(s, "installing")) {
-        puts("the leader's is being installed");
+        puts("a snapshot from the leader is being installed");
     }
 }
 
-static int status(struct cli *cli)
+static int show_status(struct cli *cli)
 {
     struct buffer result = {0};
     int exit_code = client_request(cli, "status", bytes_of(NULL, 0), &result);
@@ -65,16 +66,16 @@ static int status(struct cli *cli)
     return exit_code;
 }
 
-static int adopt(struct cli *cli)
+static int request_resync(struct cli *cli)
 {
     if (cli->endpoints != NULL && strchr(cli->endpoints, ',') != NULL) {
-        return cli_misuse(cli, "snapshot adopt is for one node: name its address alone with "
-                               "--endpoints HOST:PORT");
+        return cli_usage_error(cli,
+                               "snapshot adopt requires a single node: use --endpoints HOST:PORT");
     }
     struct buffer result = {0};
     int exit_code = client_request(cli, "snapshot_adopt", (struct bytes){0}, &result);
     if (exit_code == EXIT_OK && cli->output == OUTPUT_TABLE) {
-        printf("it takes over the state of another node; moonkeeper status says when it has it\n");
+        printf("resync from another node started; check progress with moonkeeper status\n");
     }
     buffer_close(&result);
     return exit_code;
@@ -84,11 +85,11 @@ int cmd_snapshot(struct cli *cli, int argc, char **argv)
 {
     const struct usage usage = {
         .synopsis = "snapshot save|status|adopt",
-        .about = "  save     Have the node that is asked save a snapshot of all that it has\n"
-                 "           applied, and wait for it (for as long as --timeout says).\n"
-                 "  status   What it has saved, and how much of the log is left beside it.\n"
-                 "  adopt    Have it throw its state away and take over that of another node:\n"
-                 "           for one whose state differs (moonkeeper status says so).",
+        .description =
+            "  save     Snapshot the contacted node's applied state, waiting up to --timeout.\n"
+            "  status   Show the latest snapshot and the retained log range.\n"
+            "  adopt    Discard the node's state and resync from another node. Use this when\n"
+            "           moonkeeper status reports that its state has diverged.",
         .arguments_min = 1,
         .arguments_max = 1,
     };
@@ -97,13 +98,14 @@ int cmd_snapshot(struct cli *cli, int argc, char **argv)
         return exit_code;
     }
     if (strcmp(argv[0], "save") == 0) {
-        return save(cli);
+        return save_snapshot(cli);
     }
     if (strcmp(argv[0], "status") == 0) {
-        return status(cli);
+        return show_status(cli);
     }
     if (strcmp(argv[0], "adopt") == 0) {
-        return adopt(cli);
+        return request_resync(cli);
     }
-    return cli_misuse(cli, "snapshot knows save, status and adopt, not \"%s\"", argv[0]);
+    return cli_usage_error(
+        cli, "unknown snapshot subcommand \"%s\"; expected save, status or adopt", argv[0]);
 }

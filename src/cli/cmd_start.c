@@ -14,7 +14,7 @@
 #include "cli/paths.h"
 #include "daemon/addresses.h"
 #include "daemon/daemon.h"
-#include "daemon/first_start.h"
+#include "daemon/provision.h"
 #include "guardian/guardian.h"
 #include "guardian/page.h"
 #include "node/config.h"
@@ -26,10 +26,10 @@ struct start {
     struct cli *cli;
     const char *config_path, *overlay_path;
     const char *id, *peer, *host, *client, *http, *data_dir;
-    bool insecure, no_guardian, check;
-    bool is_installed; /* no file was named */
-    bool joins;        /* its node has a token, and is in no cluster yet */
-    const char *dial, *http_instead;
+    bool insecure, no_guardian, run_check;
+    bool is_installed; /* using the default configuration path */
+    bool joining;      /* has a join token but has not joined yet */
+    const char *dial, *http_override;
     struct daemon_test test;
     struct config config;
     struct clock_port clock;
@@ -38,7 +38,7 @@ struct start {
 
 /* ---- configuration: flag > environment > file > default -------------------------------------- */
 
-static enum err apply_flags(struct start *s, struct why *why)
+static enum err apply_flags(struct start *s, struct errmsg *errmsg)
 {
     const struct {
         const char *key, *value;
@@ -56,43 +56,43 @@ static enum err apply_flags(struct start *s, struct why *why)
     enum err e = ERR_OK;
     for (size_t i = 0; i < sizeof flags / sizeof flags[0] && e == ERR_OK; i++) {
         if (flags[i].value != NULL) {
-            e = config_set(&s->config, flags[i].key, flags[i].value, why);
+            e = config_set(&s->config, flags[i].key, flags[i].value, errmsg);
         }
     }
     return e;
 }
 
-static enum err read_config(struct start *s, struct why *why)
+static enum err read_config(struct start *s, struct errmsg *errmsg)
 {
     struct addresses addresses;
     bool part = s->overlay_path != NULL;
-    enum err e = (part ? config_load_part : config_load)(s->config_path, &s->config, why);
+    enum err e = (part ? config_load_partial : config_load)(s->config_path, &s->config, errmsg);
     if (e == ERR_OK && part) {
-        e = config_overlay(s->overlay_path, &s->config, why);
+        e = config_overlay(s->overlay_path, &s->config, errmsg);
     }
-    e = e != ERR_OK ? e : node_config_environment(&s->config, why);
-    e = e != ERR_OK ? e : apply_flags(s, why);
+    e = e != ERR_OK ? e : node_config_apply_env(&s->config, errmsg);
+    e = e != ERR_OK ? e : apply_flags(s, errmsg);
     if (e == ERR_OK && s->is_installed && s->config.data_dir == NULL) {
-        e = config_set(&s->config, "data_dir", PATHS_DATA, why);
+        e = config_set(&s->config, "data_dir", PATHS_DATA, errmsg);
     }
-    e = e != ERR_OK ? e : node_config_names(&s->config, &s->joins, why);
-    e = e != ERR_OK ? e : config_check(&s->config, why);
-    return e != ERR_OK ? e : addresses_of(&s->config, &addresses, why);
+    e = e != ERR_OK ? e : node_config_load_names(&s->config, &s->joining, errmsg);
+    e = e != ERR_OK ? e : config_check(&s->config, errmsg);
+    return e != ERR_OK ? e : addresses_from_config(&s->config, &addresses, errmsg);
 }
 
-/* In the node's process, as often as it is asked to reload: on its loop, which must not wait for
- * whoever writes into a pipe. */
-static enum err read_again(void *ctx, struct config *out, struct why *why)
+/* Rereads the configuration for a reload. Runs on the event loop, so it rejects pipes and other
+ * files that could block. */
+static enum err reread_config(void *ctx, struct config *out, struct errmsg *errmsg)
 {
     struct start *s = ctx;
     struct stat file;
     if (stat(s->config_path, &file) == 0 && !S_ISREG(file.st_mode)) {
-        return err_why(why, ERR_INVALID, "%s: it is no regular file, and is not read again",
-                       s->config_path);
+        return err_format(errmsg, ERR_INVALID, "cannot reload %s: not a regular file",
+                          s->config_path);
     }
     struct start again = *s;
     again.config = (struct config){0};
-    enum err e = read_config(&again, why);
+    enum err e = read_config(&again, errmsg);
     *out = again.config;
     return e;
 }
@@ -111,21 +111,21 @@ static void open_log(struct start *s)
     } else {
         s->log.format = isatty(STDERR_FILENO) ? LOG_CONSOLE : LOG_LOGFMT;
     }
-    if (s->log.format == LOG_CONSOLE && s->cli->colour_err) {
-        s->log.format = LOG_CONSOLE_COLOUR;
+    if (s->log.format == LOG_CONSOLE && s->cli->color_err) {
+        s->log.format = LOG_CONSOLE_COLOR;
     }
     log_writer_start(&s->log, STDERR_FILENO);
 }
 
 /* ---- running -------------------------------------------------------------------------------- */
 
-/* A node that its guardian starts again has the scripts that the file names now, as after a reload.
- * All else is what the guardian itself goes by. */
-static void take_apps_anew(struct start *s)
+/* Rereads the application list so that a restarted node runs the currently configured scripts.
+ * Other settings keep the guardian's values. */
+static void refresh_apps(struct start *s)
 {
     struct config fresh = {0};
-    struct why why = {""};
-    if (read_again(s, &fresh, &why) == ERR_OK) {
+    struct errmsg errmsg = {""};
+    if (reread_config(s, &fresh, &errmsg) == ERR_OK) {
         struct config_app *apps = s->config.apps;
         uint32_t count = s->config.apps_count;
         s->config.apps = fresh.apps;
@@ -133,8 +133,8 @@ static void take_apps_anew(struct start *s)
         fresh.apps = apps;
         fresh.apps_count = count;
     } else {
-        log_warn(&s->log, "the configuration file cannot be read again; the old scripts go on",
-                 log_text("err", why.text));
+        log_warn(&s->log, "cannot reread the configuration file; keeping the previous scripts",
+                 log_text("err", errmsg.text));
     }
     config_close(&fresh);
 }
@@ -142,23 +142,25 @@ static void take_apps_anew(struct start *s)
 static int run_node(void *ctx, const struct guardian_host *host)
 {
     struct start *s = ctx;
-    log_writer_start(&s->log, STDERR_FILENO); /* that of the guardian stayed there */
-    take_apps_anew(s);
-    const struct daemon_source source = {.ctx = s, .read = read_again};
+    /* The guardian's writer thread does not survive fork(). */
+    log_writer_start(&s->log, STDERR_FILENO);
+    refresh_apps(s);
+    const struct daemon_source source = {.ctx = s, .read = reread_config};
     int status = daemon_run(&s->config, &source, &s->test, &s->log, host);
     log_writer_finish(&s->log);
     return status;
 }
 
-/* For debuggers and sanitizers: the node alone. Its death is found out by timeouts. */
-static int run_alone(struct start *s)
+/* Runs the node without a guardian, for debuggers and sanitizers. Peers then detect a crash only by
+ * timeout. */
+static int run_unguarded(struct start *s)
 {
     struct guardian_host host = {.wake_fd = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC)};
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     uint8_t incarnation[16];
-    if (host.wake_fd < 0 || page_map(&host.page, &why) != ERR_OK ||
+    if (host.wake_fd < 0 || page_map(&host.page, &errmsg) != ERR_OK ||
         getrandom(incarnation, sizeof incarnation, 0) != sizeof incarnation) {
-        return cli_fail(s->cli, ERR_IO, why.text, NULL);
+        return cli_fail(s->cli, ERR_IO, errmsg.text, NULL);
     }
     page_prepare(host.page, incarnation);
     int status = run_node(s, &host);
@@ -177,40 +179,41 @@ static int run_guarded(struct start *s)
         .node = run_node,
         .ctx = s,
     };
-    malloc_trim(0); /* what reading the configuration took is not needed again */
+    malloc_trim(0); /* Release the memory used to parse the configuration. */
     int status = guardian_run(&options);
     log_writer_finish(&s->log);
     return status;
 }
 
-static enum err check_scripts(const struct start *s, struct why *why)
+static enum err check_scripts(const struct start *s, struct errmsg *errmsg)
 {
     enum err e = ERR_OK;
     for (uint32_t i = 0; i < s->config.apps_count && e == ERR_OK; i++) {
-        e = script_check(s->config.apps[i].script, why);
+        e = script_check(s->config.apps[i].script, errmsg);
     }
     return e;
 }
 
-static int check(const struct start *s)
+static int run_check(const struct start *s)
 {
     struct buffer notes = {0};
     int exit_code = check_apps(s->cli, s->config_path, &s->config, &notes);
     if (exit_code == EXIT_OK) {
-        printf("%s: fine (node %s of cluster %s)\n%s", s->config_path, s->config.id,
-               s->config.cluster, buffer_text(&notes));
+        printf("%s: ok (node %s of cluster %s)\n"
+               "%s",
+               s->config_path, s->config.id, s->config.cluster, buffer_text(&notes));
     }
     buffer_close(&notes);
     return exit_code;
 }
 
-/* At its first start. From then on its data directory says its name. */
-static enum err join(struct start *s, struct why *why)
+/* Joins the cluster on first start, then rereads the configuration to get the assigned name. */
+static enum err join_cluster(struct start *s, struct errmsg *errmsg)
 {
-    enum err e = first_join(&s->config, &s->log, why);
+    enum err e = provision_join(&s->config, &s->log, errmsg);
     if (e == ERR_OK) {
         config_close(&s->config);
-        e = read_config(s, why);
+        e = read_config(s, errmsg);
         s->log.node = s->config.id;
     }
     return e;
@@ -218,67 +221,69 @@ static enum err join(struct start *s, struct why *why)
 
 static int start(struct start *s)
 {
-    struct why why = {""};
-    enum err e = read_config(s, &why);
+    struct errmsg errmsg = {""};
+    enum err e = read_config(s, &errmsg);
     if (e != ERR_OK) {
-        cli_fail(s->cli, e, why.text,
+        cli_fail(s->cli, e, errmsg.text,
                  e == ERR_CORRUPT ? NULL
-                                  : "moonkeeper start --check after the change; conf/node.lua is "
-                                    "a sample that explains every key");
+                                  : "moonkeeper start --check after fixing it; see conf/node.lua "
+                                    "for an annotated example");
         return e == ERR_INVALID ? EXIT_USAGE : EXIT_ERROR;
     }
-    if (s->check) {
-        return check(s);
+    if (s->run_check) {
+        return run_check(s);
     }
-    if (node_config_enter_data(&s->config, &why) != ERR_OK) {
-        return cli_fail(s->cli, ERR_IO, why.text, "another place with --data-dir");
+    if (node_config_prepare_data_dir(&s->config, &errmsg) != ERR_OK) {
+        return cli_fail(s->cli, ERR_IO, errmsg.text, "a different --data-dir");
     }
     open_log(s);
-    /* Whoever starts a node is there to correct a script; a node that its guardian starts again
-     * takes part without those that cannot be loaded. */
-    if ((s->joins && join(s, &why) != ERR_OK) || check_scripts(s, &why) != ERR_OK) {
-        log_error(&s->log, "cannot start", log_text("err", why.text));
+    /* Script errors are fatal here, where an operator can fix them. After a restart by the
+     * guardian, the node skips broken scripts instead. */
+    if ((s->joining && join_cluster(s, &errmsg) != ERR_OK) || check_scripts(s, &errmsg) != ERR_OK) {
+        log_error(&s->log, "cannot start", log_text("err", errmsg.text));
         log_writer_finish(&s->log);
         return EXIT_ERROR;
     }
-    return s->no_guardian ? run_alone(s) : run_guarded(s);
+    return s->no_guardian ? run_unguarded(s) : run_guarded(s);
 }
 
 int cmd_start(struct cli *cli, int argc, char **argv)
 {
     struct start s = {.cli = cli};
     const struct flag flags[] = {
-        {"config", 'c', "FILE", "the node's configuration; else " PATHS_CONFIG, &s.config_path,
+        {"config", 'c', "FILE", "configuration file (default: " PATHS_CONFIG ")", &s.config_path,
          NULL},
-        {"id", 0, "ID", "which member this node is", &s.id, NULL},
-        {"peer", 0, "HOST:PORT", "where to listen for the other nodes", &s.peer, NULL},
-        {"host", 0, "HOST", "how others reach it, if not where it listens", &s.host, NULL},
-        {"client", 0, "HOST:PORT", "where to listen for clients", &s.client, NULL},
-        {"http", 0, "HOST:PORT", "where to listen for HTTP; off: nowhere", &s.http, NULL},
-        {"data-dir", 0, "DIR", "where to keep the log", &s.data_dir, NULL},
-        {"insecure", 0, NULL, "allow other machines to connect without TLS and tokens", NULL,
+        {"id", 0, "ID", "node name", &s.id, NULL},
+        {"peer", 0, "HOST:PORT", "listen address for peers", &s.peer, NULL},
+        {"host", 0, "HOST", "advertised host, if different from the listen address", &s.host, NULL},
+        {"client", 0, "HOST:PORT", "listen address for clients", &s.client, NULL},
+        {"http", 0, "HOST:PORT", "listen address for HTTP, or off", &s.http, NULL},
+        {"data-dir", 0, "DIR", "data directory", &s.data_dir, NULL},
+        {"insecure", 0, NULL, "allow remote connections without TLS or authentication", NULL,
          &s.insecure},
-        {"check", 0, NULL, "only check the configuration, and what it sets for its scripts", NULL,
-         &s.check},
-        {"no-guardian", 0, NULL, "run the node alone, for debuggers", NULL, &s.no_guardian},
-        /* For moonkeeper dev: settings over those of --config. */
+        {"check", 0, NULL, "validate the configuration and script settings, then exit", NULL,
+         &s.run_check},
+        {"no-guardian", 0, NULL, "run without the guardian process, for debugging", NULL,
+         &s.no_guardian},
+        /* Used by moonkeeper dev to override --config. */
         {"overlay", 0, "FILE", NULL, &s.overlay_path, NULL},
-        /* For the scenario tests on real processes. */
+        /* Used by scenario tests on real processes. */
         {"test-control", 0, NULL, NULL, NULL, &s.test.control},
         {"test-dial", 0, "ID=HOST:PORT,...", NULL, &s.dial, NULL},
-        {"test-http", 0, "HOST:PORT", NULL, &s.http_instead, NULL},
+        {"test-http", 0, "HOST:PORT", NULL, &s.http_override, NULL},
         {"test-poison", 0, "TEXT", NULL, &s.test.poison, NULL},
     };
     const struct usage usage = {
         .synopsis = "start [-c FILE] [flags]",
-        .about = "Run a node and its guardian in the foreground until SIGTERM, which hands\n"
-                 "leadership over first. conf/node.lua is a sample that explains every key.\n"
-                 "Without -c the data is in " PATHS_DATA ", unless stated, and paths\n"
-                 "are relative to " PATHS_FOLDER ".\n"
-                 "Started by root, it runs as the user whom the data belongs to.\n\n"
-                 "Exit codes: 0 a planned stop; 1 an error: a script does not load, the other\n"
-                 "members refuse this node; 2 a mistake in usage or configuration; 8 the disk\n"
-                 "failed: look at it before the node is started again.",
+        .description =
+            "Run a node and its guardian in the foreground. On SIGTERM, the node transfers\n"
+            "leadership and exits. See conf/node.lua for an annotated configuration.\n"
+            "Without -c, the data directory defaults to " PATHS_DATA " and paths\n"
+            "are relative to " PATHS_DIR ".\n"
+            "When started as root, the node runs as the owner of the data directory.\n\n"
+            "Exit codes: 0 graceful shutdown; 1 error, such as a script that fails to load or\n"
+            "rejection by the cluster; 2 invalid usage or configuration; 8 disk failure (check\n"
+            "the disk before restarting).",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
     };
@@ -287,22 +292,22 @@ int cmd_start(struct cli *cli, int argc, char **argv)
         return exit_code;
     }
     if (s.config_path == NULL && access(PATHS_CONFIG, F_OK) != 0) {
-        return cli_misuse(cli, "which configuration? there is no " PATHS_CONFIG "; give "
-                               "another with -c FILE; conf/node.lua is a sample (or play with: "
-                               "moonkeeper dev)");
+        return cli_usage_error(
+            cli, "cannot find the configuration file " PATHS_CONFIG
+                 "; specify one with -c FILE (example: conf/node.lua), or try moonkeeper dev");
     }
     s.is_installed = s.config_path == NULL;
-    if (s.is_installed && chdir(PATHS_FOLDER) != 0) {
-        return cli_fail(cli, ERR_IO, "cannot read " PATHS_FOLDER, "as root");
+    if (s.is_installed && chdir(PATHS_DIR) != 0) {
+        return cli_fail(cli, ERR_IO, "cannot read " PATHS_DIR, "running as root");
     }
     s.config_path = s.is_installed ? PATHS_CONFIG : s.config_path;
-    struct why why = {""};
-    if (s.dial != NULL && dial_map_parse(s.dial, &s.test.dial, &why) != ERR_OK) {
-        return cli_misuse(cli, "--test-dial: %s", why.text);
+    struct errmsg errmsg = {""};
+    if (s.dial != NULL && dial_map_parse(s.dial, &s.test.dial, &errmsg) != ERR_OK) {
+        return cli_usage_error(cli, "--test-dial: %s", errmsg.text);
     }
-    s.test.has_http = s.http_instead != NULL;
-    if (s.test.has_http && address_parse(s.http_instead, 0, &s.test.http, &why) != ERR_OK) {
-        return cli_misuse(cli, "--test-http: %s", why.text);
+    s.test.has_http = s.http_override != NULL;
+    if (s.test.has_http && address_parse(s.http_override, 0, &s.test.http, &errmsg) != ERR_OK) {
+        return cli_usage_error(cli, "--test-http: %s", errmsg.text);
     }
     int status = start(&s);
     config_close(&s.config);

@@ -1,4 +1,4 @@
-/* moonkeeper transfer: have another node lead. */
+/* moonkeeper transfer: transfers leadership to another node. */
 #include <stdio.h>
 
 #include "cli/cli.h"
@@ -10,8 +10,9 @@ int cmd_transfer(struct cli *cli, int argc, char **argv)
 {
     const struct usage usage = {
         .synopsis = "transfer [ID]",
-        .about = "Hand leadership to the node ID, or to the one that is furthest on.\n"
-                 "Prints the new leader.",
+        .description =
+            "Transfer leadership to node ID (default: the most up-to-date node) and print\n"
+            "the new leader.",
         .arguments_max = 1,
     };
     int exit_code;
@@ -30,7 +31,8 @@ int cmd_transfer(struct cli *cli, int argc, char **argv)
     exit_code = client_request(cli, "transfer", buffer_bytes(&params), &result);
     if (exit_code == EXIT_OK && cli->output == OUTPUT_TABLE) {
         char leader[64];
-        printf("%s leads now\n", view_as_text(buffer_bytes(&result), leader, sizeof leader));
+        printf("%s is now the leader\n",
+               view_as_text(buffer_bytes(&result), leader, sizeof leader));
     } else if (exit_code == EXIT_OK) {
         exit_code = client_print(cli, buffer_bytes(&result));
     }

@@ -1,42 +1,42 @@
-/* moonkeeper users: who may use the cluster, and what for. They are kept by the state machine
- * mk.users, which the first `users add` installs. */
+/* moonkeeper users: manages users and permissions. They are stored in the mk.users state machine,
+ * which the first `users add` installs. */
 #include <inttypes.h>
 #include <stdio.h>
 #include <string.h>
 #include <time.h>
 
+#include "auth/permissions.h"
 #include "cli/cli.h"
 #include "cli/client.h"
 #include "cli/table.h"
 #include "cli/token_text.h"
 #include "lua/embed.h"
 #include "net/login.h"
-#include "rights/rights.h"
 #include "wire/reader.h"
 #include "wire/view.h"
 #include "wire/writer.h"
 
-enum { RIGHTS_MAX = 64, WORDS_MAX = 16 };
+enum { PERMISSIONS_MAX = 64, WORDS_MAX = 16 };
 
-/* ---- asking the machine --------------------------------------------------------------------- */
+/* ---- state machine requests ------------------------------------------------------------------ */
 
-/* args: an encoded map; it is closed. */
-static enum err ask(const struct cli *cli, const char *method, const char *name,
-                    struct buffer *args, struct buffer *out, struct why *why)
+/* Calls the users state machine. Closes args, an encoded map. */
+static enum err call_users(const struct cli *cli, const char *method, const char *name,
+                           struct buffer *args, struct buffer *out, struct errmsg *errmsg)
 {
     struct buffer params = {0};
     write_array(&params, 4);
-    write_text(&params, RIGHTS_USERS_MACHINE);
+    write_text(&params, AUTH_USERS_MACHINE);
     write_text(&params, name);
     write_raw(&params, buffer_bytes(args));
-    client_write_options_of(cli, method, &params);
-    enum err e = client_try(cli, method, buffer_bytes(&params), out, why);
+    client_write_method_options(cli, method, &params);
+    enum err e = client_try(cli, method, buffer_bytes(&params), out, errmsg);
     buffer_close(&params);
     buffer_close(args);
     return e;
 }
 
-static int install(const struct cli *cli)
+static int install_users_machine(const struct cli *cli)
 {
     struct buffer params = {0}, result = {0};
     write_array(&params, 2);
@@ -50,14 +50,14 @@ static int install(const struct cli *cli)
 
 /* ---- add ------------------------------------------------------------------------------------ */
 
-struct given {
-    const char *words[RIGHTS_MAX], *arguments[RIGHTS_MAX]; /* NULL: none */
+struct grants {
+    const char *words[PERMISSIONS_MAX], *arguments[PERMISSIONS_MAX]; /* NULL: none */
     uint32_t count;
 };
 
-static const struct right_about *find_right(const char *flag)
+static const struct permission_info *find_permission(const char *flag)
 {
-    const struct right_about *r = rights_known;
+    const struct permission_info *r = permission_table;
     size_t size = strcspn(flag, "=");
     while (r->name != NULL && (strlen(r->name) != size || strncmp(r->name, flag, size) != 0)) {
         r++;
@@ -65,27 +65,29 @@ static const struct right_about *find_right(const char *flag)
     return r->name != NULL ? r : NULL;
 }
 
-/* Takes --write PREFIX and its like out of argv: each may be there several times. */
-static int take_rights(const struct cli *cli, int *argc, char **argv, struct given *g)
+/* Parses and removes the repeatable permission flags, such as --write PREFIX, from argv. */
+static int parse_permission_flags(const struct cli *cli, int *argc, char **argv, struct grants *g)
 {
     int kept = 1;
     for (int i = 1; i < *argc; i++) {
-        const struct right_about *r =
-            strncmp(argv[i], "--", 2) == 0 ? find_right(argv[i] + 2) : NULL;
+        const struct permission_info *r =
+            strncmp(argv[i], "--", 2) == 0 ? find_permission(argv[i] + 2) : NULL;
         const char *value = r != NULL ? strchr(argv[i], '=') : NULL;
         if (r == NULL) {
             argv[kept++] = argv[i];
             continue;
         }
-        bool takes = *r->argument != 0;
-        value = value != NULL ? value + 1 : takes ? argv[++i] : NULL;
-        if (takes != (value != NULL)) {
-            return takes ? cli_misuse(cli, "--%s needs a value: %s; \"\" is all", r->name,
-                                      r->argument)
-                         : cli_misuse(cli, "--%s takes no value", r->name);
+        bool takes_value = *r->argument != 0;
+        value = value != NULL ? value + 1 : takes_value ? argv[++i] : NULL;
+        if (takes_value != (value != NULL)) {
+            return takes_value
+                       ? cli_usage_error(cli,
+                                         "--%s requires a value: %s, or \"\" to match everything",
+                                         r->name, r->argument)
+                       : cli_usage_error(cli, "--%s takes no value", r->name);
         }
-        if (g->count == RIGHTS_MAX) {
-            return cli_misuse(cli, "a user has at most %d rights", RIGHTS_MAX);
+        if (g->count == PERMISSIONS_MAX) {
+            return cli_usage_error(cli, "a user can have at most %d permissions", PERMISSIONS_MAX);
         }
         g->words[g->count] = r->name;
         g->arguments[g->count++] = value;
@@ -95,16 +97,16 @@ static int take_rights(const struct cli *cli, int *argc, char **argv, struct giv
     return EXIT_OK;
 }
 
-static void write_rights(const struct given *g, struct buffer *out)
+static void write_permissions(const struct grants *g, struct buffer *out)
 {
     write_array(out, g->count);
     for (uint32_t i = 0; i < g->count; i++) {
-        struct buffer right = {0};
+        struct buffer permission = {0};
         bool has_argument = g->arguments[i] != NULL && *g->arguments[i] != 0;
-        buffer_add_format(&right, "%s%s%s", g->words[i], has_argument ? " " : "",
+        buffer_add_format(&permission, "%s%s%s", g->words[i], has_argument ? " " : "",
                           has_argument ? g->arguments[i] : "");
-        write_str(out, buffer_bytes(&right));
-        buffer_close(&right);
+        write_str(out, buffer_bytes(&permission));
+        buffer_close(&permission);
     }
 }
 
@@ -122,12 +124,11 @@ static void print_token(const struct cli *cli, const char *name, const char *tok
     puts(token);
     if (cli->output == OUTPUT_TABLE) {
         fflush(stdout);
-        fprintf(
-            stderr,
-            "This is the token of %s. It is shown this once, and kept nowhere: put it in a file "
-            "for\n--token-file, or in MOONKEEPER_TOKEN; arguments of programs can be seen by "
-            "others.\n",
-            name);
+        fprintf(stderr,
+                "The token for %s is shown only once and is not stored. Save it in a file for "
+                "--token-file\n"
+                "or in MOONKEEPER_TOKEN; command-line arguments are visible to other users.\n",
+                name);
     }
 }
 
@@ -135,14 +136,14 @@ static void print_token(const struct cli *cli, const char *name, const char *tok
 static int issue_token(const struct cli *cli, struct buffer *token, struct buffer *args)
 {
     uint8_t hash[TOKEN_HASH_BYTES], key[LOGIN_KEY_BYTES];
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     int exit_code = token_text_make(cli, token, hash);
     if (exit_code != EXIT_OK) {
         return exit_code;
     }
-    enum err e = login_public_key(token_secret(buffer_bytes(token)), key, &why);
+    enum err e = login_public_key(token_secret(buffer_bytes(token)), key, &errmsg);
     if (e != ERR_OK) {
-        return cli_fail(cli, e, why.text, NULL);
+        return cli_fail(cli, e, errmsg.text, NULL);
     }
     write_text(args, "hash");
     write_bin(args, bytes_of(hash, sizeof hash));
@@ -156,7 +157,7 @@ static int users_add(struct cli *cli, int argc, char **argv)
     struct flag flags[WORDS_MAX];
     const char *ignored = NULL;
     size_t flags_count = 0;
-    for (const struct right_about *r = rights_known; r->name != NULL; r++) {
+    for (const struct permission_info *r = permission_table; r->name != NULL; r++) {
         flags[flags_count++] = (struct flag){.name = r->name,
                                              .value_name = *r->argument != 0 ? r->argument : NULL,
                                              .help = r->help,
@@ -164,10 +165,9 @@ static int users_add(struct cli *cli, int argc, char **argv)
     }
     const struct usage usage = {
         .synopsis = "users add NAME [--write PREFIX] [--lock NAME] ...",
-        .about =
-            "Add a user, and print the token that stands for it: to be shown by our tools and\n"
-            "HTTP clients (Authorization: Bearer) elsewhere. Flags for rights may be repeated.\n"
-            "\n"
+        .description =
+            "Add a user and print their token, which authenticates remote CLI and HTTP clients\n"
+            "(Authorization: Bearer). Permission flags may be repeated.\n\n"
             "    moonkeeper users add deploy --write deploy/ --lock deploy > token\n"
             "    moonkeeper kv put deploy/version 12 --token-file token",
         .flags = flags,
@@ -175,27 +175,28 @@ static int users_add(struct cli *cli, int argc, char **argv)
         .arguments_min = 1,
         .arguments_max = 1,
     };
-    struct given given = {.count = 0};
-    int exit_code = take_rights(cli, &argc, argv, &given);
+    struct grants grants = {.count = 0};
+    int exit_code = parse_permission_flags(cli, &argc, argv, &grants);
     if (exit_code != EXIT_OK || cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
         return exit_code;
     }
-    if (given.count == 0) {
-        return cli_misuse(cli, "what may %s do? see moonkeeper users add --help", argv[0]);
+    if (grants.count == 0) {
+        return cli_usage_error(cli, "no permissions given for %s; see moonkeeper users add --help",
+                               argv[0]);
     }
     struct buffer token = {0}, args = {0}, result = {0};
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     write_map(&args, 4);
     if ((exit_code = issue_token(cli, &token, &args)) == EXIT_OK &&
-        (exit_code = install(cli)) == EXIT_OK) {
+        (exit_code = install_users_machine(cli)) == EXIT_OK) {
         write_text_field(&args, "name", argv[0]);
         write_text(&args, "rights");
-        write_rights(&given, &args);
-        enum err e = ask(cli, "propose", "add", &args, &result, &why);
-        exit_code = e == ERR_EXISTS ? cli_fail(cli, e, why.text,
+        write_permissions(&grants, &args);
+        enum err e = call_users(cli, "propose", "add", &args, &result, &errmsg);
+        exit_code = e == ERR_EXISTS ? cli_fail(cli, e, errmsg.text,
                                                "moonkeeper users rotate NAME for a new token, or "
                                                "moonkeeper users remove NAME")
-                                    : client_failed(cli, "propose", e, &why);
+                                    : client_report_error(cli, "propose", e, &errmsg);
     }
     if (exit_code == EXIT_OK) {
         print_token(cli, argv[0], buffer_text(&token));
@@ -206,19 +207,19 @@ static int users_add(struct cli *cli, int argc, char **argv)
     return exit_code;
 }
 
-/* ---- the others ----------------------------------------------------------------------------- */
+/* ---- remove, refresh, list ------------------------------------------------------------------- */
 
 static int rotate_token(const struct cli *cli, const char *name, uint64_t grace_ms)
 {
     struct buffer token = {0}, args = {0}, result = {0};
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     write_map(&args, 4);
     write_text_field(&args, "name", name);
     write_u64_field(&args, "grace_ms", grace_ms);
     int exit_code = issue_token(cli, &token, &args);
     if (exit_code == EXIT_OK) {
-        enum err e = ask(cli, "propose", "rotate", &args, &result, &why);
-        exit_code = client_failed(cli, "propose", e, &why);
+        enum err e = call_users(cli, "propose", "rotate", &args, &result, &errmsg);
+        exit_code = client_report_error(cli, "propose", e, &errmsg);
     }
     if (exit_code == EXIT_OK) {
         print_token(cli, name, buffer_text(&token));
@@ -237,11 +238,12 @@ static int users_rotate(struct cli *cli, int argc, char **argv)
     };
     const struct usage usage = {
         .synopsis = "users rotate NAME [--grace TIME]",
-        .about = "Issue and print a new token for NAME. The user keeps its permissions, locks and\n"
-                 "leases. Running commands pick up the new token from their --token-file.\n"
-                 "Use --grace 0 if the old token has leaked.\n"
-                 "\n"
-                 "    moonkeeper users rotate deploy > token.new && mv token.new token",
+        .description =
+            "Issue and print a new token for NAME. The user keeps its permissions, locks and\n"
+            "leases. Running commands pick up the new token from their --token-file.\n"
+            "Use --grace 0 if the old token has leaked.\n"
+            "\n"
+            "    moonkeeper users rotate deploy > token.new && mv token.new token",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
         .arguments_min = 1,
@@ -254,8 +256,8 @@ static int users_rotate(struct cli *cli, int argc, char **argv)
     }
     grace = grace != NULL ? grace : "1h";
     if (!cli_parse_duration(grace, &grace_ms)) {
-        return cli_misuse(cli, "cannot parse --grace \"%s\": use a time such as 0, 30s or 10m",
-                          grace);
+        return cli_usage_error(cli, "cannot parse --grace \"%s\": use a time such as 0, 30s or 10m",
+                               grace);
     }
     exit_code = rotate_token(cli, argv[0], grace_ms);
     if (exit_code == EXIT_OK && cli->output == OUTPUT_TABLE && grace_ms > 0) {
@@ -268,7 +270,7 @@ static int users_remove(struct cli *cli, int argc, char **argv)
 {
     const struct usage usage = {
         .synopsis = "users remove NAME",
-        .about = "The token of NAME is good for nothing any more.",
+        .description = "Delete the user NAME and revoke their token.",
         .arguments_min = 1,
         .arguments_max = 1,
     };
@@ -277,22 +279,22 @@ static int users_remove(struct cli *cli, int argc, char **argv)
         return exit_code;
     }
     struct buffer args = {0}, result = {0};
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     write_map(&args, 1);
     write_text_field(&args, "name", argv[0]);
-    enum err e = ask(cli, "propose", "remove", &args, &result, &why);
+    enum err e = call_users(cli, "propose", "remove", &args, &result, &errmsg);
     buffer_close(&result);
-    return client_failed(cli, "propose", e, &why);
+    return client_report_error(cli, "propose", e, &errmsg);
 }
 
 static int users_refresh(struct cli *cli, int argc, char **argv)
 {
     const struct usage usage = {
         .synopsis = "users refresh",
-        .about =
-            "A token names the nodes, and works while one of these is left. Print yours with\n"
-            "the nodes that there are now; the old one stays good, too. Where no node is left\n"
-            "that it knows, type what this command prints as root on a node's host.",
+        .description =
+            "Print your token with an updated node list. A token works as long as one of its\n"
+            "listed nodes remains, and the old token stays valid. If none remain, run this\n"
+            "command as root on a node's host, then use the command that it prints.",
     };
     int exit_code;
     if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
@@ -312,19 +314,19 @@ static int users_refresh(struct cli *cli, int argc, char **argv)
     return exit_code;
 }
 
-static void show_rights(struct bytes rights, struct buffer *out)
+static void format_permissions(struct bytes permissions, struct buffer *out)
 {
     buffer_clear(out);
-    for (uint32_t i = 0; i < view_count(rights); i++) {
-        char right[1100];
+    for (uint32_t i = 0; i < view_count(permissions); i++) {
+        char permission[1100];
         buffer_add_format(out, "%s%s", i > 0 ? ", " : "",
-                          view_as_text(view_at(rights, i), right, sizeof right));
+                          view_as_text(view_at(permissions, i), permission, sizeof permission));
     }
 }
 
-/* All of them: the elements of an array. */
+/* Fetches all users as concatenated array elements. */
 static enum err read_users(const struct cli *cli, struct buffer *all, uint32_t *count,
-                           struct why *why)
+                           struct errmsg *errmsg)
 {
     char after[80] = "";
     enum err e;
@@ -334,7 +336,7 @@ static enum err read_users(const struct cli *cli, struct buffer *all, uint32_t *
         if (*after != 0) {
             write_text_field(&args, "after", after);
         }
-        e = ask(cli, "query", "list", &args, &page, why);
+        e = call_users(cli, "query", "list", &args, &page, errmsg);
         struct bytes users = view_get(buffer_bytes(&page), "users");
         for (uint32_t i = 0; i < view_count(users); i++) {
             write_raw(all, view_at(users, i));
@@ -343,33 +345,34 @@ static enum err read_users(const struct cli *cli, struct buffer *all, uint32_t *
         view_text(buffer_bytes(&page), "next", after, sizeof after);
         buffer_close(&page);
     } while (e == ERR_OK && *after != 0);
-    return e == ERR_NOT_FOUND ? ERR_OK : e; /* nobody has installed the machine: there are none */
+    return e == ERR_NOT_FOUND ? ERR_OK : e; /* Without the state machine there are no users. */
 }
 
 static int users_list(struct cli *cli, int argc, char **argv)
 {
     const struct usage usage = {.synopsis = "users list",
-                                .about = "All users, and what they may do."};
-    struct buffer users = {0}, all = {0}, rights = {0};
-    struct why why = {""};
+                                .description = "List all users and their permissions."};
+    struct buffer users = {0}, all = {0}, permissions = {0};
+    struct errmsg errmsg = {""};
     uint32_t count = 0;
     int exit_code;
     if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
         return exit_code;
     }
-    exit_code = client_failed(cli, "query", read_users(cli, &users, &count, &why), &why);
+    exit_code =
+        client_report_error(cli, "query", read_users(cli, &users, &count, &errmsg), &errmsg);
     write_array(&all, count);
     write_raw(&all, buffer_bytes(&users));
-    struct table *t = table_new("USER|SINCE|RIGHTS", cli->colour);
+    struct table *t = table_new("USER|SINCE|RIGHTS", cli->color);
     for (uint32_t i = 0; i < count; i++) {
         char name[80], since[32];
         struct bytes user = view_at(buffer_bytes(&all), i);
         time_t added = (time_t)(view_u64(user, "added_ms") / 1000);
         strftime(since, sizeof since, "%Y-%m-%d", localtime(&added));
-        show_rights(view_get(user, "rights"), &rights);
+        format_permissions(view_get(user, "rights"), &permissions);
         table_cell(t, TABLE_PLAIN, "%s", view_text(user, "name", name, sizeof name));
         table_cell(t, TABLE_PLAIN, "%s", since);
-        table_cell(t, TABLE_PLAIN, "%s", buffer_text(&rights));
+        table_cell(t, TABLE_PLAIN, "%s", buffer_text(&permissions));
         if (cli->output == OUTPUT_SIMPLE) {
             puts(name);
         }
@@ -382,7 +385,7 @@ static int users_list(struct cli *cli, int argc, char **argv)
     table_free(t);
     buffer_close(&users);
     buffer_close(&all);
-    buffer_close(&rights);
+    buffer_close(&permissions);
     return exit_code;
 }
 
@@ -390,17 +393,17 @@ int cmd_users(struct cli *cli, int argc, char **argv)
 {
     static const struct cli_action actions[] = {
         {"add", "users add", users_add, "NAME [--write PREFIX] ...",
-         "add one, and print its token"},
-        {"list", "users list", users_list, "", "who there is, and what they may do"},
-        {"refresh", "users refresh", users_refresh, "", "your token, with the nodes of today"},
-        {"remove", "users remove", users_remove, "NAME", "its token is good for nothing any more"},
+         "add a user and print their token"},
+        {"list", "users list", users_list, "", "list users and their permissions"},
+        {"refresh", "users refresh", users_refresh, "", "update the node list in your token"},
+        {"remove", "users remove", users_remove, "NAME", "delete a user and revoke their token"},
         {"rotate", "users rotate", users_rotate, "NAME [--grace TIME]", "issue a new token"},
     };
     const struct usage usage = {
         .synopsis = "users add|list|refresh|remove|rotate ...",
-        .about = "Who may use the cluster from elsewhere, and what for. On the host of a node, "
-                 "root and\n"
-                 "the node's own user need no token: that is the way back when tokens are lost.",
+        .description =
+            "Manage remote users and their permissions. On a node's host, root and the node's\n"
+            "own user need no token, which allows recovery when tokens are lost.",
         .actions = actions,
         .actions_count = sizeof actions / sizeof actions[0],
         .arguments_min = 1,

@@ -5,7 +5,7 @@
 
 int cmd_version(struct cli *cli, int argc, char **argv)
 {
-    const struct usage usage = {.synopsis = "version", .about = "Print the version."};
+    const struct usage usage = {.synopsis = "version", .description = "Print the version."};
     int exit_code;
     if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
         return exit_code;

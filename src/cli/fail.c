@@ -1,4 +1,4 @@
-/* Saying what went wrong: what failed, why, and what to try. */
+/* Error reporting and exit codes. */
 #include <stdarg.h>
 #include <stdio.h>
 
@@ -25,44 +25,44 @@ int cli_exit_code(enum err e)
     }
 }
 
-static void print_json(enum err e, const char *why, const char *try_this)
+static void print_json(enum err e, const char *errmsg, const char *hint)
 {
     struct buffer text = {0};
     buffer_add_format(&text, "{\"error\":{\"code\":\"%s\",\"message\":", err_name(e));
-    json_add_text(&text, bytes_of_string(why));
-    if (try_this != NULL) {
+    json_add_text(&text, bytes_of_string(errmsg));
+    if (hint != NULL) {
         buffer_add_format(&text, ",\"try\":");
-        json_add_text(&text, bytes_of_string(try_this));
+        json_add_text(&text, bytes_of_string(hint));
     }
     buffer_add_format(&text, "}}\n");
     fputs(buffer_text(&text), stderr);
     buffer_close(&text);
 }
 
-int cli_fail(const struct cli *cli, enum err e, const char *why, const char *try_this)
+int cli_fail(const struct cli *cli, enum err e, const char *errmsg, const char *hint)
 {
-    if (why == NULL || *why == 0) {
-        why = err_message(e);
+    if (errmsg == NULL || *errmsg == 0) {
+        errmsg = err_message(e);
     }
     char whole[1200];
     if (cli->node != NULL) {
-        snprintf(whole, sizeof whole, "%s: %s", cli->node, why);
-        why = whole;
+        snprintf(whole, sizeof whole, "%s: %s", cli->node, errmsg);
+        errmsg = whole;
     }
     if (cli->output == OUTPUT_JSON) {
-        print_json(e, why, try_this);
+        print_json(e, errmsg, hint);
         return cli_exit_code(e);
     }
     fflush(stdout);
-    const char *red = cli->colour_err ? "\033[31m" : "", *off = cli->colour_err ? "\033[0m" : "";
-    fprintf(stderr, "%smoonkeeper %s:%s %s\n", red, cli->verb, off, why);
-    if (try_this != NULL) {
-        fprintf(stderr, "  try: %s\n", try_this);
+    const char *red = cli->color_err ? "\033[31m" : "", *off = cli->color_err ? "\033[0m" : "";
+    fprintf(stderr, "%smoonkeeper %s:%s %s\n", red, cli->subcommand, off, errmsg);
+    if (hint != NULL) {
+        fprintf(stderr, "  try: %s\n", hint);
     }
     return cli_exit_code(e);
 }
 
-int cli_misuse(const struct cli *cli, const char *format, ...)
+int cli_usage_error(const struct cli *cli, const char *format, ...)
 {
     char text[512];
     va_list args;

@@ -1,8 +1,7 @@
-/* Reading a snapshot from a cluster, for a backup.
+/* Downloads a snapshot for a backup.
  *
- * A node saves one that holds all that was committed before, and it is read there piece by piece.
- * Another node may have the very same one: then the rest is read there when the first is gone. Else
- * the reading begins anew. */
+ * A node saves a snapshot covering all committed entries, and the client reads it in chunks. If
+ * that node fails, the download resumes on a node with an identical snapshot, or restarts. */
 #ifndef MK_CLI_FETCH_SNAPSHOT_H
 #define MK_CLI_FETCH_SNAPSHOT_H
 
@@ -11,9 +10,9 @@
 #include "cli/cli.h"
 #include "port/fs.h"
 
-/* Writes it into the empty file of fs; it is to be verified then. local: what the node has that is
- * asked, though there may be no leader. Errors: those of retry_call(); IO, NO_SPACE. */
+/* Downloads a snapshot into an empty file, which the caller must verify. With local, uses the
+ * node's current state and needs no leader. Errors: those of retry_call(); IO, NO_SPACE. */
 enum err fetch_snapshot(const struct cli *cli, bool local, const struct fs_port *fs,
-                        struct fs_file *file, struct why *why);
+                        struct fs_file *file, struct errmsg *errmsg);
 
 #endif

@@ -5,9 +5,8 @@
 
 enum { COLUMNS = 80, NAME_COLUMNS = 33 };
 
-/* Print the words of a text, from a column on; what does not fit begins lines of its own, with so
- * many blanks. */
-static void fill(const char *text, size_t size, size_t column, size_t indent)
+/* Prints word-wrapped text starting at column, indenting continuation lines. */
+static void print_wrapped(const char *text, size_t size, size_t column, size_t indent)
 {
     for (size_t at = 0; at < size;) {
         size_t word = strcspn(text + at, " \n");
@@ -39,7 +38,7 @@ void help_text(const char *text)
             end += 1 + strcspn(end + 1, "\n");
         }
         if (is_paragraph(*text)) {
-            fill(text, (size_t)(end - text), 0, 0);
+            print_wrapped(text, (size_t)(end - text), 0, 0);
         } else {
             printf("%.*s\n", (int)(end - text), text);
         }
@@ -47,13 +46,13 @@ void help_text(const char *text)
     }
 }
 
-void help_row(const char *name, const char *meaning)
+void help_row(const char *name, const char *description)
 {
     printf("  %-*s", NAME_COLUMNS - 2, name);
     if (strlen(name) > NAME_COLUMNS - 3) {
         printf("\n%*s", NAME_COLUMNS, "");
     }
-    fill(meaning, strlen(meaning), NAME_COLUMNS, NAME_COLUMNS);
+    print_wrapped(description, strlen(description), NAME_COLUMNS, NAME_COLUMNS);
 }
 
 static void print_flags(const char *heading, const struct flag *flags, size_t count)
@@ -74,10 +73,10 @@ static void print_flags(const char *heading, const struct flag *flags, size_t co
     }
 }
 
-void help_usage(const struct usage *usage, const struct flag *flags_of_all, size_t count)
+void help_usage(const struct usage *usage, const struct flag *global_flags, size_t count)
 {
     printf("Usage: moonkeeper %s\n\n", usage->synopsis);
-    help_text(usage->about);
+    help_text(usage->description);
     for (size_t i = 0; i < usage->actions_count; i++) {
         const struct cli_action *action = &usage->actions[i];
         char name[64];
@@ -86,11 +85,12 @@ void help_usage(const struct usage *usage, const struct flag *flags_of_all, size
         help_row(name, action->summary);
     }
     if (usage->actions_count > 0) {
-        printf("\nWhat each takes is told by its own --help: moonkeeper %s --help\n",
+        printf("\n"
+               "Each subcommand has its own help, e.g. moonkeeper %s --help\n",
                usage->actions[0].full);
     }
     if (usage->flags_count > 0) {
         print_flags("Flags", usage->flags, usage->flags_count);
     }
-    print_flags("Flags of every verb", flags_of_all, count);
+    print_flags("Global flags", global_flags, count);
 }

@@ -5,13 +5,13 @@
 
 static volatile sig_atomic_t count, output_lost;
 
-static void note(int signal_number)
+static void on_interrupt(int signal_number)
 {
     (void)signal_number;
     count++;
 }
 
-static void note_lost_output(int signal_number)
+static void on_sigpipe(int signal_number)
 {
     (void)signal_number;
     output_lost = 1;
@@ -19,14 +19,14 @@ static void note_lost_output(int signal_number)
 
 void interrupt_watch(void)
 {
-    const struct sigaction action = {.sa_handler = note}; /* without SA_RESTART */
-    const struct sigaction lost = {.sa_handler = note_lost_output};
+    const struct sigaction action = {.sa_handler = on_interrupt}; /* without SA_RESTART */
+    const struct sigaction lost = {.sa_handler = on_sigpipe};
     struct sigaction before;
     sigaction(SIGINT, &action, NULL);
     sigaction(SIGTERM, &action, NULL);
     sigaction(SIGPIPE, &lost, NULL);
     sigaction(SIGHUP, NULL, &before);
-    if (before.sa_handler != SIG_IGN) { /* as nohup leaves it */
+    if (before.sa_handler != SIG_IGN) { /* Respect nohup. */
         sigaction(SIGHUP, &action, NULL);
     }
 }

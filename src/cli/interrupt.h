@@ -1,10 +1,9 @@
-/* Ctrl-C, SIGTERM, a closed terminal and a reader of our output that has left (`| head`), for verbs
- * that run until then and have something to tidy up. */
+/* Signal handling for long-running subcommands that must clean up before exiting. */
 #ifndef MK_CLI_INTERRUPT_H
 #define MK_CLI_INTERRUPT_H
 
-/* From now on SIGINT, SIGTERM and SIGHUP are counted; calls that wait return early with EINTR.
- * SIGPIPE counts once, however much was written since: it is nobody's second Ctrl-C. */
+/* Starts counting SIGINT, SIGTERM and SIGHUP; blocking calls then return EINTR. SIGPIPE counts at
+ * most once, so it is not mistaken for a second Ctrl-C. */
 void interrupt_watch(void);
 unsigned interrupt_count(void);
 

@@ -26,7 +26,7 @@ enum {
 };
 
 struct connection {
-    struct rpc_client *client; /* has connected; the rest is done here */
+    struct rpc_client *client; /* used only to establish the connection */
     struct stream *stream;
     char address[ADDRESS_TEXT_MAX];
     struct buffer in;
@@ -46,7 +46,7 @@ struct run {
     uint32_t *samples_us;
     size_t samples_count;
     struct load_result *result;
-    struct why *why;
+    struct errmsg *errmsg;
 };
 
 static uint64_t now_ns(void)
@@ -62,7 +62,7 @@ static uint64_t choose_key(struct run *run)
     return run->options->requests > 0 ? run->next_key++ % keys : rng_range(&run->rng, 0, keys);
 }
 
-static void build_set(struct run *run)
+static void build_request(struct run *run)
 {
     char key[32];
     snprintf(key, sizeof key, "bench/%06u", (unsigned)choose_key(run));
@@ -89,11 +89,11 @@ static void build_set(struct run *run)
     write_bin(&run->params, bytes_of(run->value, run->options->value_bytes));
 }
 
-static void fill(struct run *run, struct connection *c)
+static void fill_pipeline(struct run *run, struct connection *c)
 {
     const char *method = run->options->lease_reads ? "query" : "propose";
     while (c->in_flight < run->options->depth) {
-        build_set(run);
+        build_request(run);
         uint32_t msgid = c->next_msgid++;
         c->sent_ns[msgid % run->options->depth] = now_ns();
         rpc_write_request(&c->out, msgid, bytes_of_string(method), buffer_bytes(&run->params));
@@ -101,9 +101,11 @@ static void fill(struct run *run, struct connection *c)
     }
 }
 
-static enum err lost(const struct run *run, const struct connection *c, const char *reason)
+static enum err connection_error(const struct run *run, const struct connection *c,
+                                 const char *reason)
 {
-    return err_why(run->why, ERR_UNREACHABLE, "lost connection to %s: %s", c->address, reason);
+    return err_format(run->errmsg, ERR_UNREACHABLE, "lost connection to %s: %s", c->address,
+                      reason);
 }
 
 static enum err flush_out(struct run *run, struct connection *c)
@@ -116,7 +118,7 @@ static enum err flush_out(struct run *run, struct connection *c)
             break;
         }
         if (n < 0) {
-            e = lost(run, c, strerror(errno));
+            e = connection_error(run, c, strerror(errno));
         } else {
             done += (size_t)n;
         }
@@ -125,11 +127,11 @@ static enum err flush_out(struct run *run, struct connection *c)
     return e;
 }
 
-static enum err take_response(struct run *run, struct connection *c, struct bytes message)
+static enum err handle_response(struct run *run, struct connection *c, struct bytes message)
 {
     struct rpc_message m;
     if (rpc_decode(message, &m) != ERR_OK || m.type != RPC_RESPONSE) {
-        return err_why(run->why, ERR_INVALID, "%s sent something that is no response", c->address);
+        return err_format(run->errmsg, ERR_INVALID, "malformed response from %s", c->address);
     }
     c->in_flight--;
     if (!rpc_is_nil(m.error)) {
@@ -147,13 +149,13 @@ static enum err take_response(struct run *run, struct connection *c, struct byte
     return ERR_OK;
 }
 
-static enum err take_responses(struct run *run, struct connection *c)
+static enum err handle_responses(struct run *run, struct connection *c)
 {
     size_t at = 0, size;
     enum err e = ERR_OK;
     while (e == ERR_OK && rpc_scan(&c->scan, bytes_of(c->in.data + at, c->in.size - at),
                                    RESPONSE_BYTES_MAX, READER_DEPTH_MAX, &size) == ERR_OK) {
-        e = take_response(run, c, bytes_of(c->in.data + at, size));
+        e = handle_response(run, c, bytes_of(c->in.data + at, size));
         at += size;
     }
     buffer_consume(&c->in, at);
@@ -169,10 +171,10 @@ static enum err receive(struct run *run, struct connection *c)
             return ERR_OK;
         }
         if (n <= 0) {
-            return lost(run, c, n == 0 ? "closed" : strerror(errno));
+            return connection_error(run, c, n == 0 ? "closed" : strerror(errno));
         }
         c->in.size += (size_t)n;
-        enum err e = take_responses(run, c);
+        enum err e = handle_responses(run, c);
         if (e != ERR_OK || (n < READ_BYTES && !stream_has_more(c->stream))) {
             return e;
         }
@@ -216,13 +218,13 @@ static void summarise(struct run *run)
     r->max_us = percentile(run, 1.0);
 }
 
-static bool has_all(const struct run *run)
+static bool is_complete(const struct run *run)
 {
-    uint64_t answered = run->samples_count + run->result->errors;
-    return run->options->requests > 0 && answered >= run->options->requests;
+    uint64_t replied = run->samples_count + run->result->errors;
+    return run->options->requests > 0 && replied >= run->options->requests;
 }
 
-static enum err drive(struct run *run, struct connection *connections)
+static enum err run_event_loop(struct run *run, struct connection *connections)
 {
     int poller = epoll_create1(EPOLL_CLOEXEC);
     enum err e = ERR_OK;
@@ -231,16 +233,16 @@ static enum err drive(struct run *run, struct connection *connections)
         struct epoll_event event = {.events = EPOLLIN | EPOLLOUT | EPOLLET,
                                     .data.ptr = &connections[i]};
         epoll_ctl(poller, EPOLL_CTL_ADD, connections[i].stream->fd, &event);
-        fill(run, &connections[i]);
+        fill_pipeline(run, &connections[i]);
         e = flush_out(run, &connections[i]);
     }
-    while (e == ERR_OK && now_ns() < end && !has_all(run) && interrupt_count() == 0) {
+    while (e == ERR_OK && now_ns() < end && !is_complete(run) && interrupt_count() == 0) {
         struct epoll_event events[64];
         int count = epoll_wait(poller, events, 64, 20);
         for (int i = 0; i < count && e == ERR_OK; i++) {
             struct connection *c = events[i].data.ptr;
             e = receive(run, c);
-            fill(run, c);
+            fill_pipeline(run, c);
             e = e != ERR_OK ? e : flush_out(run, c);
         }
     }
@@ -249,7 +251,7 @@ static enum err drive(struct run *run, struct connection *connections)
     return e;
 }
 
-/* The next of "a:1,b:2"; after the last, the first again. */
+/* Returns the next endpoint in the list, wrapping around. */
 static void next_endpoint(const char *all, const char **at, char out[ADDRESS_TEXT_MAX])
 {
     size_t size = strcspn(*at, ",");
@@ -261,17 +263,18 @@ static void next_endpoint(const char *all, const char **at, char out[ADDRESS_TEX
 static enum err open_connection(const struct run *run, const char **endpoint, struct connection *c)
 {
     next_endpoint(run->options->endpoints, endpoint, c->address);
-    enum err e = client_open(run->options->cli, c->address, CONNECT_US, &c->client, run->why);
+    enum err e = client_open(run->options->cli, c->address, CONNECT_US, &c->client, run->errmsg);
     if (e == ERR_OK) {
         c->stream = rpc_client_stream(c->client);
     }
     return e;
 }
 
-enum err load_run(const struct load_options *options, struct load_result *out, struct why *why)
+enum err load_run(const struct load_options *options, struct load_result *out,
+                  struct errmsg *errmsg)
 {
     *out = (struct load_result){.done = 0};
-    struct run run = {.options = options, .result = out, .why = why};
+    struct run run = {.options = options, .result = out, .errmsg = errmsg};
     struct connection *connections = alloc_zeroed(options->connections, sizeof *connections);
     const char *endpoint = options->endpoints;
     enum err e = ERR_OK;
@@ -285,7 +288,7 @@ enum err load_run(const struct load_options *options, struct load_result *out, s
     for (uint32_t i = 0; i < options->connections && e == ERR_OK; i++) {
         e = open_connection(&run, &endpoint, &connections[i]);
     }
-    e = e != ERR_OK ? e : drive(&run, connections);
+    e = e != ERR_OK ? e : run_event_loop(&run, connections);
     summarise(&run);
     for (uint32_t i = 0; i < options->connections; i++) {
         rpc_client_close(connections[i].client);

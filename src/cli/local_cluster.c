@@ -23,9 +23,9 @@
 #include "wire/writer.h"
 
 enum {
-    ASK_TIMEOUT_US = 200000,
-    STOP_PUMP_MS = 10, /* while stopping: sooner than the leader misses the others */
-    END_TRIES = 2000,  /* of a millisecond, for killed processes to be gone */
+    REQUEST_TIMEOUT_US = 200000,
+    STOP_PUMP_MS = 10, /* short enough to stop the leader before it notices quorum loss */
+    REAP_TRIES = 2000, /* 1 ms polls while reaping killed processes */
 };
 
 struct local_node {
@@ -33,14 +33,14 @@ struct local_node {
     char client[ADDRESS_TEXT_MAX], peer[ADDRESS_TEXT_MAX], http[ADDRESS_TEXT_MAX];
     char *config_path;
     struct local_cluster *cluster;
-    struct child *guardian; /* NULL: it does not run */
-    bool has_ended;         /* that is to be told */
+    struct child *guardian; /* NULL if not running */
+    bool has_exited;        /* exit not yet reported */
     int status;
 };
 
-/* A line that was read in this round. The lines of a round are passed on in order of their time
- * stamps: what the nodes said at one time came through several pipes. */
-struct said {
+/* A buffered output line. Each batch is sorted by timestamp because the nodes write to separate
+ * pipes. */
+struct output_line {
     unsigned node;
     char *text;
 };
@@ -49,15 +49,15 @@ struct local_cluster {
     struct local_options options;
     struct loop *loop;
     char program[PATH_MAX];
-    struct said *said;
-    size_t said_count, said_capacity;
+    struct output_line *lines;
+    size_t lines_count, lines_capacity;
     char data_dir[PATH_MAX - 64];
     bool temporary;
     bool stopping;
-    bool output_lost; /* nobody reads our stdout */
-    char typed[256];  /* of a line that has not ended yet */
-    size_t typed_size;
-    unsigned last; /* while stopping: the node that leads; the number of nodes: none */
+    bool output_lost; /* stdout has no reader */
+    char input[256];  /* partial stdin line */
+    size_t input_size;
+    unsigned last; /* leader to stop last; the node count if none */
     struct local_node nodes[LOCAL_NODES_MAX];
 };
 
@@ -126,7 +126,7 @@ static void add_config(const struct local_cluster *c, const struct local_node *n
 }
 
 static enum err write_config(const struct local_cluster *c, const struct local_node *n,
-                             struct why *why)
+                             struct errmsg *errmsg)
 {
     struct buffer text = {0};
     add_config(c, n, &text);
@@ -136,32 +136,33 @@ static enum err write_config(const struct local_cluster *c, const struct local_n
         written = false;
     }
     buffer_close(&text);
-    return written ? ERR_OK
-                   : err_why(why, ERR_IO, "cannot write %s: %s", n->config_path, strerror(errno));
+    return written
+               ? ERR_OK
+               : err_format(errmsg, ERR_IO, "cannot write %s: %s", n->config_path, strerror(errno));
 }
 
-static enum err make_data_dir(struct local_cluster *c, struct why *why)
+static enum err make_data_dir(struct local_cluster *c, struct errmsg *errmsg)
 {
     const char *given = c->options.data_dir;
     if (given != NULL) {
         snprintf(c->data_dir, sizeof c->data_dir, "%s", given);
-        return paths_make_directory(given, NULL, why);
+        return paths_make_directory(given, NULL, errmsg);
     }
     const char *base = getenv("TMPDIR");
     snprintf(c->data_dir, sizeof c->data_dir, "%s/moonkeeper-dev-XXXXXX",
              base != NULL && *base != 0 ? base : "/tmp");
     c->temporary = mkdtemp(c->data_dir) != NULL;
     return c->temporary ? ERR_OK
-                        : err_why(why, ERR_IO, "cannot create a directory like %s: %s", c->data_dir,
-                                  strerror(errno));
+                        : err_format(errmsg, ERR_IO, "cannot create temporary directory %s: %s",
+                                     c->data_dir, strerror(errno));
 }
 
 static bool port_is_free(unsigned port)
 {
     struct address a = {.host = "127.0.0.1", .port = (uint16_t)port}, bound;
-    struct why why;
+    struct errmsg errmsg;
     int fd;
-    bool is_free = address_listen(&a, &fd, &bound, &why) == ERR_OK;
+    bool is_free = address_listen(&a, &fd, &bound, &errmsg) == ERR_OK;
     if (is_free) {
         close(fd);
     }
@@ -179,7 +180,7 @@ bool local_cluster_ports_are_free(unsigned base_port, unsigned nodes)
 }
 
 enum err local_cluster_open(const struct local_options *options, struct local_cluster **out,
-                            struct why *why)
+                            struct errmsg *errmsg)
 {
     ASSERT(options->nodes >= 1 && options->nodes <= LOCAL_NODES_MAX);
     struct local_cluster *c = NEW(struct local_cluster);
@@ -187,9 +188,9 @@ enum err local_cluster_open(const struct local_options *options, struct local_cl
     c->loop = loop_new();
     ssize_t size = readlink("/proc/self/exe", c->program, sizeof c->program - 1);
     ASSERT(size > 0);
-    /* The nodes of guardians that were killed are ours then: their end can be waited for. */
+    /* Become a subreaper to be able to wait for nodes whose guardian was killed. */
     prctl(PR_SET_CHILD_SUBREAPER, 1);
-    enum err e = make_data_dir(c, why);
+    enum err e = make_data_dir(c, errmsg);
     for (unsigned i = 0; i < options->nodes; i++) {
         struct local_node *n = &c->nodes[i];
         unsigned port = options->base_port + i * LOCAL_PORTS_PER_NODE;
@@ -204,7 +205,7 @@ enum err local_cluster_open(const struct local_options *options, struct local_cl
         buffer_close(&path);
     }
     for (unsigned i = 0; i < options->nodes && e == ERR_OK; i++) {
-        e = write_config(c, &c->nodes[i], why);
+        e = write_config(c, &c->nodes[i], errmsg);
     }
     if (e != ERR_OK) {
         local_cluster_close(c);
@@ -214,11 +215,12 @@ enum err local_cluster_open(const struct local_options *options, struct local_cl
     return ERR_OK;
 }
 
-/* A node goes with its guardian, but not at once; and as long as it lives, it may write. */
-static void wait_for_the_end(void)
+/* Reaps all children. A node briefly outlives its guardian and may still write to its data
+ * directory. */
+static void reap_children(void)
 {
     pid_t pid = 0;
-    for (unsigned tries = 0; tries < END_TRIES && pid >= 0; tries++) {
+    for (unsigned tries = 0; tries < REAP_TRIES && pid >= 0; tries++) {
         pid = waitpid(-1, NULL, WNOHANG);
         if (pid == 0) {
             usleep(1000);
@@ -235,11 +237,11 @@ void local_cluster_close(struct local_cluster *c)
         child_free(c->nodes[i].guardian);
         free(c->nodes[i].config_path);
     }
-    wait_for_the_end();
+    reap_children();
     if (c->temporary) {
         paths_remove_tree(c->data_dir);
     }
-    free(c->said);
+    free(c->lines);
     loop_free(c->loop);
     free(c);
 }
@@ -250,22 +252,22 @@ static void on_line(void *ctx, const char *text)
 {
     struct local_node *n = ctx;
     struct local_cluster *c = n->cluster;
-    if (c->said_count == c->said_capacity) {
-        c->said_capacity = c->said_capacity * 2 + 64;
-        c->said = alloc_resize(c->said, c->said_capacity, sizeof *c->said);
+    if (c->lines_count == c->lines_capacity) {
+        c->lines_capacity = c->lines_capacity * 2 + 64;
+        c->lines = alloc_resize(c->lines, c->lines_capacity, sizeof *c->lines);
     }
-    c->said[c->said_count++] =
-        (struct said){.node = (unsigned)(n - c->nodes), .text = alloc_string(text)};
+    c->lines[c->lines_count++] =
+        (struct output_line){.node = (unsigned)(n - c->nodes), .text = alloc_string(text)};
 }
 
-static void on_ended(void *ctx, int status)
+static void on_child_exit(void *ctx, int status)
 {
     struct local_node *n = ctx;
-    n->has_ended = true;
+    n->has_exited = true;
     n->status = status;
 }
 
-enum err local_cluster_start(struct local_cluster *c, unsigned node, struct why *why)
+enum err local_cluster_start(struct local_cluster *c, unsigned node, struct errmsg *errmsg)
 {
     ASSERT(node < c->options.nodes);
     struct local_node *n = &c->nodes[node];
@@ -279,8 +281,8 @@ enum err local_cluster_start(struct local_cluster *c, unsigned node, struct why 
                                 n->config_path,
                                 NULL};
     const struct child_options options = {
-        .argv = argv, .ctx = n, .line = on_line, .ended = on_ended};
-    return child_start(c->loop, &options, &n->guardian, why);
+        .argv = argv, .ctx = n, .on_line = on_line, .on_exit = on_child_exit};
+    return child_start(c->loop, &options, &n->guardian, errmsg);
 }
 
 void local_cluster_kill(struct local_cluster *c, unsigned node, bool guardian)
@@ -289,7 +291,7 @@ void local_cluster_kill(struct local_cluster *c, unsigned node, bool guardian)
     if (n->guardian == NULL) {
         return;
     }
-    pid_t child = child_of_process(child_pid(n->guardian));
+    pid_t child = process_first_child(child_pid(n->guardian));
     if (guardian) {
         kill(child_pid(n->guardian), SIGKILL);
     }
@@ -305,11 +307,11 @@ unsigned local_cluster_leader(const struct local_cluster *c, unsigned *followers
     *followers = 0;
     for (unsigned i = 0; i < c->options.nodes; i++) {
         struct buffer status = {0};
-        struct why why;
+        struct errmsg errmsg;
         char role[32];
         if (c->nodes[i].guardian != NULL &&
-            client_ask(NULL, c->nodes[i].client, "status", bytes_of(NULL, 0), ASK_TIMEOUT_US,
-                       &status, &why) == ERR_OK) {
+            client_call(NULL, c->nodes[i].client, "status", bytes_of(NULL, 0), REQUEST_TIMEOUT_US,
+                        &status, &errmsg) == ERR_OK) {
             struct bytes s = buffer_bytes(&status);
             uint64_t term = view_u64(s, "term");
             view_text(s, "role", role, sizeof role);
@@ -328,7 +330,7 @@ bool local_cluster_write(const struct local_cluster *c, unsigned node, const cha
                          uint64_t value, uint64_t timeout_us)
 {
     struct buffer params = {0}, result = {0};
-    struct why why;
+    struct errmsg errmsg;
     write_array(&params, 4);
     write_text(&params, "kv");
     write_text(&params, "set");
@@ -340,14 +342,14 @@ bool local_cluster_write(const struct local_cluster *c, unsigned node, const cha
     write_map(&params, 1);
     write_text(&params, "timeout_ms");
     write_u64(&params, timeout_us / 1000);
-    bool done = client_ask(NULL, c->nodes[node].client, "propose", buffer_bytes(&params),
-                           timeout_us, &result, &why) == ERR_OK;
+    bool done = client_call(NULL, c->nodes[node].client, "propose", buffer_bytes(&params),
+                            timeout_us, &result, &errmsg) == ERR_OK;
     buffer_close(&params);
     buffer_close(&result);
     return done;
 }
 
-static void ask_to_stop(const struct local_node *n)
+static void send_sigterm(const struct local_node *n)
 {
     if (n->guardian != NULL) {
         kill(child_pid(n->guardian), SIGTERM);
@@ -361,25 +363,25 @@ void local_cluster_stop(struct local_cluster *c)
     c->last = local_cluster_leader(c, &followers);
     for (unsigned i = 0; i < c->options.nodes; i++) {
         if (i != c->last) {
-            ask_to_stop(&c->nodes[i]);
+            send_sigterm(&c->nodes[i]);
         }
     }
 }
 
-/* The others are gone: now the leader. */
-static void stop_the_last(struct local_cluster *c)
+/* Stops the leader once all other nodes have exited. */
+static void maybe_stop_leader(struct local_cluster *c)
 {
     if (c->stopping && c->last < c->options.nodes &&
         local_cluster_running(c) == local_cluster_is_running(c, c->last)) {
-        ask_to_stop(&c->nodes[c->last]);
+        send_sigterm(&c->nodes[c->last]);
         c->last = c->options.nodes;
     }
 }
 
 /* ---- output --------------------------------------------------------------------------------- */
 
-/* Does a belong after b? Lines that are no log lines stay where they are. */
-static bool is_later(const struct said *a, const struct said *b)
+/* Returns true if both lines have timestamps and a is later than b. */
+static bool is_later(const struct output_line *a, const struct output_line *b)
 {
     static const char start[] = "{\"ts\":\"";
     enum { START = sizeof start - 1, STAMP = 24 };
@@ -387,34 +389,35 @@ static bool is_later(const struct said *a, const struct said *b)
            strncmp(a->text + START, b->text + START, STAMP) > 0;
 }
 
-/* Insertion: stable, and the lines of each node are in order already. */
-static void pass_on_lines(struct local_cluster *c)
+/* Sorts and dispatches the buffered lines. Insertion sort is stable and suits nearly sorted
+ * input. */
+static void flush_lines(struct local_cluster *c)
 {
-    for (size_t i = 1; i < c->said_count; i++) {
-        struct said moving = c->said[i];
+    for (size_t i = 1; i < c->lines_count; i++) {
+        struct output_line moving = c->lines[i];
         size_t at = i;
-        for (; at > 0 && is_later(&c->said[at - 1], &moving); at--) {
-            c->said[at] = c->said[at - 1];
+        for (; at > 0 && is_later(&c->lines[at - 1], &moving); at--) {
+            c->lines[at] = c->lines[at - 1];
         }
-        c->said[at] = moving;
+        c->lines[at] = moving;
     }
-    for (size_t i = 0; i < c->said_count; i++) {
-        c->options.line(c->options.ctx, c->said[i].node, c->said[i].text);
-        free(c->said[i].text);
+    for (size_t i = 0; i < c->lines_count; i++) {
+        c->options.on_line(c->options.ctx, c->lines[i].node, c->lines[i].text);
+        free(c->lines[i].text);
     }
-    c->said_count = 0;
+    c->lines_count = 0;
 }
 
-static void tell_ends(struct local_cluster *c)
+static void report_exits(struct local_cluster *c)
 {
     for (unsigned i = 0; i < c->options.nodes; i++) {
         struct local_node *n = &c->nodes[i];
-        if (n->has_ended) {
+        if (n->has_exited) {
             int status = n->status;
             child_free(n->guardian);
             n->guardian = NULL;
-            n->has_ended = false;
-            c->options.ended(c->options.ctx, i, WIFEXITED(status) ? WEXITSTATUS(status) : -1);
+            n->has_exited = false;
+            c->options.on_exit(c->options.ctx, i, WIFEXITED(status) ? WEXITSTATUS(status) : -1);
         }
     }
 }
@@ -428,7 +431,7 @@ static bool is_guardian(const struct local_cluster *c, pid_t pid)
     return is;
 }
 
-/* Nodes that a killed guardian has left to us. */
+/* Reaps nodes whose guardian was killed. */
 static void reap_orphans(const struct local_cluster *c)
 {
     siginfo_t dead = {.si_pid = 0};
@@ -445,32 +448,32 @@ static bool is_ready(int fd, short events)
     return poll(&p, 1, 0) > 0 && (p.revents & (events | POLLERR)) != 0;
 }
 
-/* A pipe may pass on several lines at once, or a part of one. */
-static void read_typed(struct local_cluster *c)
+/* Reads stdin and dispatches each complete line. */
+static void read_input(struct local_cluster *c)
 {
-    ssize_t got = read(STDIN_FILENO, c->typed + c->typed_size, sizeof c->typed - 1 - c->typed_size);
+    ssize_t got = read(STDIN_FILENO, c->input + c->input_size, sizeof c->input - 1 - c->input_size);
     if (got <= 0) {
-        c->options.typed = NULL; /* it is closed */
+        c->options.on_input = NULL; /* EOF or error */
         return;
     }
-    c->typed[c->typed_size + (size_t)got] = 0;
-    char *line = c->typed, *end;
+    c->input[c->input_size + (size_t)got] = 0;
+    char *line = c->input, *end;
     while ((end = strchr(line, '\n')) != NULL) {
         *end = 0;
-        c->options.typed(c->options.ctx, line);
+        c->options.on_input(c->options.ctx, line);
         line = end + 1;
     }
-    c->typed_size = strlen(line);
-    memmove(c->typed, line, c->typed_size);
-    if (c->typed_size == sizeof c->typed - 1) { /* no command is that long */
-        c->typed_size = 0;
+    c->input_size = strlen(line);
+    memmove(c->input, line, c->input_size);
+    if (c->input_size == sizeof c->input - 1) { /* Discard overlong lines. */
+        c->input_size = 0;
     }
 }
 
-/* Reading from a terminal in the background would stop us. */
-static bool may_read_typed(const struct local_cluster *c)
+/* A background read from the terminal would raise SIGTTIN. */
+static bool can_read_input(const struct local_cluster *c)
 {
-    return c->options.typed != NULL &&
+    return c->options.on_input != NULL &&
            (!isatty(STDIN_FILENO) || tcgetpgrp(STDIN_FILENO) == getpgrp());
 }
 
@@ -480,20 +483,20 @@ void local_cluster_pump(struct local_cluster *c, int max_ms)
         max_ms = STOP_PUMP_MS;
     }
     loop_round(c->loop, (uint64_t)max_ms * 1000);
-    pass_on_lines(c);
-    tell_ends(c);
+    flush_lines(c);
+    report_exits(c);
     reap_orphans(c);
     if (!c->output_lost && is_ready(STDOUT_FILENO, 0)) {
         c->output_lost = true;
-        raise(SIGPIPE); /* as the next line would; that one may be long in coming */
+        raise(SIGPIPE); /* Do not wait for the next write to raise it. */
     }
-    if (may_read_typed(c) && is_ready(STDIN_FILENO, POLLIN)) {
-        read_typed(c);
+    if (can_read_input(c) && is_ready(STDIN_FILENO, POLLIN)) {
+        read_input(c);
     }
-    stop_the_last(c);
+    maybe_stop_leader(c);
 }
 
-/* ---- looking -------------------------------------------------------------------------------- */
+/* ---- accessors ------------------------------------------------------------------------------- */
 
 unsigned local_cluster_size(const struct local_cluster *c)
 {
@@ -543,10 +546,9 @@ const char *local_cluster_data_dir(const struct local_cluster *c)
     return c->data_dir;
 }
 
-const char *local_cluster_colour(unsigned node)
+const char *local_cluster_color(unsigned node)
 {
-    static const char *const colours[] = {"\033[36m", "\033[35m", "\033[33m",
-                                          "\033[32m", "\033[34m", "\033[31m",
-                                          "\033[96m", "\033[95m", "\033[93m"};
-    return colours[node % (sizeof colours / sizeof colours[0])];
+    static const char *const colors[] = {"\033[36m", "\033[35m", "\033[33m", "\033[32m", "\033[34m",
+                                         "\033[31m", "\033[96m", "\033[95m", "\033[93m"};
+    return colors[node % (sizeof colors / sizeof colors[0])];
 }

@@ -1,5 +1,4 @@
-/* A cluster of child processes on this machine, each a guardian with its node, all in one terminal:
- * what `dev` and `demo` are made of. */
+/* A local cluster of guardian and node processes, used by `dev` and `demo`. */
 #ifndef MK_CLI_LOCAL_CLUSTER_H
 #define MK_CLI_LOCAL_CLUSTER_H
 
@@ -16,64 +15,64 @@ struct local_cluster;
 
 struct local_options {
     unsigned nodes;
-    uint16_t base_port;   /* of the first node's client listener; each node is 10 above */
-    const char *data_dir; /* NULL: a new directory, removed at the end */
-    const char *config;   /* a configuration for all else; NULL: none */
-    char *const *scripts; /* each becomes an app, named for its file */
+    uint16_t base_port;   /* first client port, +10 per node */
+    const char *data_dir; /* NULL: use a temporary directory */
+    const char *config;   /* base configuration file, or NULL */
+    char *const *scripts; /* application scripts */
     unsigned scripts_count;
-    const char *log_level; /* NULL: that of config, or "info" */
-    /* A line of output of a node, without its newline. */
-    void (*line)(void *ctx, unsigned node, const char *text);
-    /* A node's guardian ended: its exit status, or -1 if it was killed. */
-    void (*ended)(void *ctx, unsigned node, int exit_status);
-    /* A line of our stdin. NULL: it is not read. */
-    void (*typed)(void *ctx, const char *text);
+    const char *log_level; /* NULL: from config, or "info" */
+    /* Called for each line of node output, without the newline. */
+    void (*on_line)(void *ctx, unsigned node, const char *text);
+    /* Called when a guardian exits. exit_status is -1 if it was killed. */
+    void (*on_exit)(void *ctx, unsigned node, int exit_status);
+    /* Called for each line of stdin. If NULL, stdin is not read. */
+    void (*on_input)(void *ctx, const char *text);
     void *ctx;
 };
 
-/* Of a flag. False if it is not a number that will do. */
+/* Parse flag values. Return false if invalid or out of range. */
 bool local_cluster_parse_nodes(const char *text, unsigned *out);
 bool local_cluster_parse_port(const char *text, unsigned *out);
 
-/* Can nodes listen from this port on? */
+/* Returns true if all ports needed by the nodes are available. */
 bool local_cluster_ports_are_free(unsigned base_port, unsigned nodes);
 
-/* Writes the configurations; starts nothing. Errors: INVALID, IO. */
+/* Writes the configuration files without starting nodes. Errors: INVALID, IO. */
 enum err local_cluster_open(const struct local_options *options, struct local_cluster **out,
-                            struct why *why);
-/* Kills what still runs, and waits for its end. Accepts NULL. */
+                            struct errmsg *errmsg);
+/* Kills and reaps any remaining processes. Accepts NULL. */
 void local_cluster_close(struct local_cluster *c);
 
-enum err local_cluster_start(struct local_cluster *c, unsigned node, struct why *why);
-/* SIGKILL the node, or the guardian first and then the node: as if the machine had died. */
+enum err local_cluster_start(struct local_cluster *c, unsigned node, struct errmsg *errmsg);
+/* Sends SIGKILL to a node. With guardian, kills the guardian first to simulate a host failure. */
 void local_cluster_kill(struct local_cluster *c, unsigned node, bool guardian);
-/* Begin to stop them all, the leader last: who hands leadership over to a node that is stopping too
- * would wait for an election that nobody wins. local_cluster_pump() goes on with it. */
+/* Starts a shutdown, which local_cluster_pump() completes. The leader stops last so that it does
+ * not transfer leadership to a stopping node. */
 void local_cluster_stop(struct local_cluster *c);
-/* Pass on what the nodes say, for at most max_ms. Returns early when something happened, or when a
- * signal came. If nobody reads our stdout any more, that is one: SIGPIPE. */
+/* Dispatches node output and exits for up to max_ms, returning early on an event or signal. Raises
+ * SIGPIPE if stdout has no reader. */
 void local_cluster_pump(struct local_cluster *c, int max_ms);
 
 unsigned local_cluster_size(const struct local_cluster *c);
-/* Guardians that run. */
+/* Returns the number of running guardians. */
 unsigned local_cluster_running(const struct local_cluster *c);
 bool local_cluster_is_running(const struct local_cluster *c, unsigned node);
-/* Asks all nodes: the one that says, in the highest term, that it leads; the size of the cluster if
- * there is none. *followers: how many follow. */
+/* Returns the leader with the highest term, or the cluster size if there is none. Stores the
+ * follower count in *followers. */
 unsigned local_cluster_leader(const struct local_cluster *c, unsigned *followers);
-/* Have kv set key to a number, through a node; while there is no leader, that waits for one. False:
- * it was not confirmed in time. */
+/* Sets a key via a node, waiting for a leader if necessary. Returns false if not acknowledged in
+ * time. */
 bool local_cluster_write(const struct local_cluster *c, unsigned node, const char *key,
                          uint64_t value, uint64_t timeout_us);
 /* "n1" */
 const char *local_cluster_id(const struct local_cluster *c, unsigned node);
-/* The node of that id; the size of the cluster if there is none. */
+/* Returns the index of the node with this ID, or the cluster size if not found. */
 unsigned local_cluster_find(const struct local_cluster *c, const char *id);
-/* The client listener, "127.0.0.1:7117". */
+/* Returns the client address, e.g. "127.0.0.1:7117". */
 const char *local_cluster_client(const struct local_cluster *c, unsigned node);
 const char *local_cluster_http(const struct local_cluster *c, unsigned node);
 const char *local_cluster_data_dir(const struct local_cluster *c);
-/* An ANSI colour for the name of each node. */
-const char *local_cluster_colour(unsigned node);
+/* Returns the ANSI color for a node's name. */
+const char *local_cluster_color(unsigned node);
 
 #endif

@@ -36,7 +36,7 @@ const char *log_line_text(const struct log_line *line, const char *key)
     return text != NULL ? text : "";
 }
 
-/* Plain enough to stand without quotes; control characters never are. */
+/* Returns true if text needs no quoting. */
 static bool is_plain(const char *text)
 {
     const char *c = text;
@@ -56,7 +56,7 @@ static void print_value(const json_t *value, FILE *out)
     }
 }
 
-/* As it is, unless it has what would disturb a terminal or end the text. */
+/* Prints the message verbatim, or JSON-escaped if it contains control characters. */
 static void print_message(const json_t *message, FILE *out)
 {
     const char *text = json_string_value(message), *c = text;
@@ -78,7 +78,7 @@ static bool is_one_of(const char *key, const char *const *names)
     return names != NULL && *names != NULL;
 }
 
-/* A traceback has a line for each call: below the message, indented. */
+/* Prints one indented line per stack frame. */
 static void print_traceback(const char *text, const char *dim, const char *off, FILE *out)
 {
     while (*text != 0) {
@@ -91,27 +91,27 @@ static void print_traceback(const char *text, const char *dim, const char *off, 
     }
 }
 
-void log_line_print(const struct log_line *line, const char *node, const char *name_colour,
-                    const char *const *left_out, FILE *out)
+void log_line_print(const struct log_line *line, const char *node, const char *name_color,
+                    const char *const *omitted, FILE *out)
 {
     static const char *const own[] = {"ts", "level", "msg", "node", "traceback", NULL};
-    bool colour = name_colour != NULL;
+    bool color = name_color != NULL;
     const char *ts = log_line_text(line, "ts"), *level = log_line_text(line, "level");
-    const char *dim = colour ? "\033[2m" : "", *off = colour ? "\033[0m" : "";
-    bool bad = strcmp(level, "error") == 0, grave = bad || strcmp(level, "warn") == 0;
-    const char *grave_colour = !colour ? "" : bad ? "\033[31m" : "\033[33m";
+    const char *dim = color ? "\033[2m" : "", *off = color ? "\033[0m" : "";
+    bool bad = strcmp(level, "error") == 0, severe = bad || strcmp(level, "warn") == 0;
+    const char *level_color = !color ? "" : bad ? "\033[31m" : "\033[33m";
 
     fprintf(out, "%s%.12s%s %s%s%s ", dim, strlen(ts) > 11 ? ts + 11 : ts, off,
-            colour ? name_colour : "", node, off);
-    if (grave) {
-        fprintf(out, "%s%s%s ", grave_colour, level, off);
+            color ? name_color : "", node, off);
+    if (severe) {
+        fprintf(out, "%s%s%s ", level_color, level, off);
     }
     print_message(json_object_get(line->object, "msg"), out);
     const char *key;
     json_t *value;
     json_object_foreach(line->object, key, value)
     {
-        if (!is_one_of(key, own) && !is_one_of(key, left_out)) {
+        if (!is_one_of(key, own) && !is_one_of(key, omitted)) {
             fprintf(out, " %s%s=%s", dim, key, off);
             print_value(value, out);
         }

@@ -1,4 +1,4 @@
-/* Lines of a node's log in JSON, read back: for showing several nodes in one terminal. */
+/* Parses and formats JSON log lines, to show several nodes in one terminal. */
 #ifndef MK_CLI_LOG_LINE_H
 #define MK_CLI_LOG_LINE_H
 
@@ -12,13 +12,12 @@ struct log_line *log_line_parse(const char *text);
 /* Accepts NULL. */
 void log_line_free(struct log_line *line);
 
-/* "ts", "level", "msg" or any field that is text; "" if there is none. */
+/* Returns a string field such as "ts", "level" or "msg", or "" if missing. */
 const char *log_line_text(const struct log_line *line, const char *key);
 
-/* "10:00:00.123 n1 leader elected leader=n2 term=1". name_colour: an ANSI colour for the node's
- * name, NULL for none at all. left_out: fields that are not printed, NULL at the end; may be NULL.
- */
-void log_line_print(const struct log_line *line, const char *node, const char *name_colour,
-                    const char *const *left_out, FILE *out);
+/* Prints a line such as "10:00:00.123 n1 leader elected leader=n2 term=1". A NULL name_color
+ * disables all color. omitted is an optional NULL-terminated list of fields to skip. */
+void log_line_print(const struct log_line *line, const char *node, const char *name_color,
+                    const char *const *omitted, FILE *out);
 
 #endif

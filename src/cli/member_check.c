@@ -1,8 +1,8 @@
 #include "cli/member_check.h"
 
 #include "cli/client.h"
+#include "cli/credentials.h"
 #include "cli/retry.h"
-#include "cli/who.h"
 #include "wire/reader.h"
 #include "wire/view.h"
 #include "wire/writer.h"
@@ -46,13 +46,13 @@ static void intersect(struct buffer *members, struct bytes other)
 
 static void intersect_with_endpoints(struct buffer *members, const struct cli *cli)
 {
-    const char *rest = who_endpoints(cli);
+    const char *rest = credentials_endpoints(cli);
     char endpoint[ADDRESS_TEXT_MAX];
     while (client_next_endpoint(&rest, endpoint)) {
         struct buffer other = {0};
-        struct why why = {""};
-        enum err e =
-            client_ask(cli, endpoint, "members", (struct bytes){0}, QUERY_TIMEOUT_US, &other, &why);
+        struct errmsg errmsg = {""};
+        enum err e = client_call(cli, endpoint, "members", (struct bytes){0}, QUERY_TIMEOUT_US,
+                                 &other, &errmsg);
         if (e == ERR_OK && view_count(buffer_bytes(&other)) > 0) {
             intersect(members, buffer_bytes(&other));
         }

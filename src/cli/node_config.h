@@ -1,21 +1,22 @@
-/* The configuration of the node on this machine, for verbs that work where it does. */
+/* Loads the local node's configuration for subcommands that run on its host. */
 #ifndef MK_CLI_NODE_CONFIG_H
 #define MK_CLI_NODE_CONFIG_H
 
 #include "node/config.h"
 
-/* What MOONKEEPER_... variables say. Errors: INVALID. */
-enum err node_config_environment(struct config *c, struct why *why);
-/* The names that the file leaves out are in the data directory. joins: not yet, for its node is to join a
- * cluster, which gives it a name; until then it has another. Errors: CORRUPT, VERSION, IO. */
-enum err node_config_names(struct config *c, bool *joins, struct why *why);
-/* All of it but what only `start` takes. Names that nothing states are those of `moonkeeper init`. path, data_dir: NULL, not stated. out is to be closed in any
- * case. Errors: those of config_load(), INVALID. */
+/* Applies the MOONKEEPER_* environment variables. Errors: INVALID. */
+enum err node_config_apply_env(struct config *c, struct errmsg *errmsg);
+/* Fills in missing node and cluster names from the data directory. If the node has yet to join,
+ * sets *joining and uses placeholders. Errors: CORRUPT, VERSION, IO. */
+enum err node_config_load_names(struct config *c, bool *joining, struct errmsg *errmsg);
+/* Loads the configuration from the file, environment and data directory. Names default to those of
+ * `moonkeeper init`. path and data_dir may be NULL. The caller closes out even on failure. Errors:
+ * those of config_load(), INVALID. */
 enum err node_config_load(const char *path, const char *data_dir, struct config *out,
-                          struct why *why);
-/* Makes the data directory if there is none; then root becomes the user whom it belongs to. That is
- * PATHS_USER for a new one of the node that is installed. Errors: as paths_make_directory(),
+                          struct errmsg *errmsg);
+/* Creates the data directory if needed and, when running as root, switches to its owner. A new
+ * directory for the system-wide node is owned by PATHS_USER. Errors: as paths_make_directory(),
  * paths_become_owner(). */
-enum err node_config_enter_data(const struct config *c, struct why *why);
+enum err node_config_prepare_data_dir(const struct config *c, struct errmsg *errmsg);
 
 #endif

@@ -13,10 +13,10 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-bool paths_place(const char *path, struct paths_place *out)
+bool paths_split(const char *path, struct paths_split *out)
 {
     struct stat status;
-    *out = (struct paths_place){0};
+    *out = (struct paths_split){0};
     if (*path == 0 || strlen(path) >= sizeof out->directory) {
         return false;
     }
@@ -35,11 +35,11 @@ bool paths_place(const char *path, struct paths_place *out)
     return true;
 }
 
-enum err paths_make_directory(const char *path, const struct passwd *owner, struct why *why)
+enum err paths_make_directory(const char *path, const struct passwd *owner, struct errmsg *errmsg)
 {
     char part[PATH_MAX];
     if (strlen(path) >= sizeof part) {
-        return err_why(why, ERR_INVALID, "the path %s is too long", path);
+        return err_format(errmsg, ERR_INVALID, "the path %s is too long", path);
     }
     for (size_t i = 1; i <= strlen(path); i++) {
         if (path[i] != '/' && path[i] != 0) {
@@ -49,14 +49,14 @@ enum err paths_make_directory(const char *path, const struct passwd *owner, stru
         bool made = mkdir(part, 0700) == 0;
         if (made ? owner != NULL && lchown(part, owner->pw_uid, owner->pw_gid) != 0
                  : errno != EEXIST) {
-            return err_why(why, err_from_errno(errno), "cannot create the directory %s: %s", part,
-                           strerror(errno));
+            return err_format(errmsg, err_from_errno(errno), "cannot create the directory %s: %s",
+                              part, strerror(errno));
         }
     }
     return ERR_OK;
 }
 
-enum err paths_become_owner(const char *directory, struct why *why)
+enum err paths_become_owner(const char *directory, struct errmsg *errmsg)
 {
     struct stat info;
     if (geteuid() != 0 || stat(directory, &info) != 0 || info.st_uid == 0) {
@@ -66,10 +66,10 @@ enum err paths_become_owner(const char *directory, struct why *why)
     gid_t group = user != NULL ? user->pw_gid : info.st_gid;
     if ((user != NULL ? initgroups(user->pw_name, group) : setgroups(1, &group)) != 0 ||
         setgid(group) != 0 || setuid(info.st_uid) != 0) {
-        return err_why(why, ERR_INVALID, "cannot become user %u, whom %s belongs to: %s",
-                       (unsigned)info.st_uid, directory, strerror(errno));
+        return err_format(errmsg, ERR_INVALID, "cannot switch to user %u, the owner of %s: %s",
+                          (unsigned)info.st_uid, directory, strerror(errno));
     }
-    prctl(PR_SET_DUMPABLE, 1, 0, 0, 0); /* like any process of that user */
+    prctl(PR_SET_DUMPABLE, 1, 0, 0, 0); /* setuid() clears the dumpable flag. */
     if (user != NULL) {
         setenv("HOME", user->pw_dir, 1);
     }

@@ -1,4 +1,4 @@
-/* Directories. */
+/* Default paths and directory helpers. */
 #ifndef MK_CLI_PATHS_H
 #define MK_CLI_PATHS_H
 
@@ -7,27 +7,27 @@
 
 #include "base/err.h"
 
-/* Of a node that is installed: what `start` takes unless it is told. */
-#define PATHS_FOLDER "/etc/moonkeeper" /* paths in its node.lua are relative to it */
-#define PATHS_CONFIG PATHS_FOLDER "/node.lua"
+/* Defaults for a system-wide installation. */
+#define PATHS_DIR    "/etc/moonkeeper" /* base for relative paths in node.lua */
+#define PATHS_CONFIG PATHS_DIR "/node.lua"
 #define PATHS_DATA   "/var/lib/moonkeeper"
-#define PATHS_USER   "moonkeeper" /* whom it runs as, if there is that user */
+#define PATHS_USER   "moonkeeper" /* service account, if it exists */
 
 enum { PATHS_DIRECTORY_BYTES = 4096, PATHS_NAME_BYTES = 256 };
-struct paths_place {
+struct paths_split {
     char directory[PATHS_DIRECTORY_BYTES];
-    char name[PATHS_NAME_BYTES]; /* in it; "": the path is a directory that is there */
+    char name[PATHS_NAME_BYTES]; /* file name; "" if the path is an existing directory */
 };
-/* False: it can be no name of a file. */
-bool paths_place(const char *path, struct paths_place *out);
+/* Splits a path into directory and file name. Returns false if the path is invalid. */
+bool paths_split(const char *path, struct paths_split *out);
 
-/* Creates the directory and what is missing above it (0700), for that user; NULL: for who asks.
- * Errors: those of mkdir(2) and chown(2) in why. */
-enum err paths_make_directory(const char *path, const struct passwd *owner, struct why *why);
-/* Root becomes the user whom the directory belongs to, if there is one: that user could not read what
- * root makes there. For good, in a process of one thread. Errors: INVALID. */
-enum err paths_become_owner(const char *directory, struct why *why);
-/* Removes a directory and all that is in it, to a depth of 8. Errors are ignored. */
+/* Creates a directory and any missing parents with mode 0700, owned by owner or, if NULL, the
+ * current user. Errors: those of mkdir(2) and chown(2). */
+enum err paths_make_directory(const char *path, const struct passwd *owner, struct errmsg *errmsg);
+/* When running as root, permanently switches to the directory's owner so that new files stay
+ * readable by that user. The process must be single-threaded. Errors: INVALID. */
+enum err paths_become_owner(const char *directory, struct errmsg *errmsg);
+/* Removes a directory recursively, ignoring errors. */
 void paths_remove_tree(const char *path);
 
 #endif

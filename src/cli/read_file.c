@@ -4,11 +4,11 @@
 #include <stdio.h>
 #include <string.h>
 
-enum err read_file(const char *path, size_t bytes_max, struct buffer *out, struct why *why)
+enum err read_file(const char *path, size_t bytes_max, struct buffer *out, struct errmsg *errmsg)
 {
     FILE *file = strcmp(path, "-") == 0 ? stdin : fopen(path, "rb");
     if (file == NULL) {
-        return err_why(why, err_from_errno(errno), "%s: %s", path, strerror(errno));
+        return err_format(errmsg, err_from_errno(errno), "%s: %s", path, strerror(errno));
     }
     enum err e = ERR_OK;
     size_t size, before = out->size;
@@ -18,9 +18,9 @@ enum err read_file(const char *path, size_t bytes_max, struct buffer *out, struc
         out->size += size;
     } while (size > 0 && out->size - before <= bytes_max);
     if (ferror(file)) {
-        e = err_why(why, ERR_IO, "%s: %s", path, strerror(errno));
+        e = err_format(errmsg, ERR_IO, "%s: %s", path, strerror(errno));
     } else if (out->size - before > bytes_max) {
-        e = err_why(why, ERR_TOO_LARGE, "%s: more than %zu KB", path, bytes_max >> 10);
+        e = err_format(errmsg, ERR_TOO_LARGE, "%s: file exceeds %zu KB", path, bytes_max >> 10);
     }
     if (file != stdin) {
         fclose(file);

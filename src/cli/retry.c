@@ -8,7 +8,7 @@
 
 #include "base/alloc.h"
 #include "cli/client.h"
-#include "cli/who.h"
+#include "cli/credentials.h"
 #include "net/address.h"
 #include "net/rpc_client.h"
 #include "os/loop.h"
@@ -20,7 +20,7 @@ enum {
 
 struct retry {
     const struct cli *cli;
-    int give_up_fd;
+    int cancel_fd;
     struct rpc_client *client; /* NULL: not connected */
     size_t endpoint;           /* Position in the endpoint list, which changes with the token. */
 };
@@ -31,19 +31,19 @@ uint64_t retry_now_us(void)
     return clock_now_us(&clock);
 }
 
-struct retry *retry_new(const struct cli *cli, int give_up_fd)
+struct retry *retry_new(const struct cli *cli, int cancel_fd)
 {
     struct retry *s = NEW(struct retry);
     s->cli = cli;
-    s->give_up_fd = give_up_fd;
+    s->cancel_fd = cancel_fd;
     return s;
 }
 
-void retry_never_give_up(struct retry *s)
+void retry_disable_cancel(struct retry *s)
 {
-    s->give_up_fd = -1;
+    s->cancel_fd = -1;
     if (s->client != NULL) {
-        rpc_client_give_up_on(s->client, -1);
+        rpc_client_set_cancel_fd(s->client, -1);
     }
 }
 
@@ -57,7 +57,7 @@ void retry_free(struct retry *s)
 
 bool retry_sleep(struct retry *s, uint64_t until_us)
 {
-    struct pollfd p = {.fd = s->give_up_fd, .events = POLLIN};
+    struct pollfd p = {.fd = s->cancel_fd, .events = POLLIN};
     uint64_t now_us = retry_now_us();
     uint64_t left_us = until_us > now_us ? until_us - now_us : 0;
     struct timespec left = {.tv_sec = (time_t)(left_us / 1000000),
@@ -67,7 +67,7 @@ bool retry_sleep(struct retry *s, uint64_t until_us)
 
 /* ---- endpoints ------------------------------------------------------------------------------ */
 
-static void drop(struct retry *s)
+static void advance_endpoint(struct retry *s)
 {
     rpc_client_close(s->client);
     s->client = NULL;
@@ -77,7 +77,7 @@ static void drop(struct retry *s)
 /* Returns the current endpoint, followed by the rest of the list. Wraps around at the end. */
 static const char *current_endpoint(struct retry *s)
 {
-    const char *list = who_endpoints(s->cli), *at = list;
+    const char *list = credentials_endpoints(s->cli), *at = list;
     for (size_t i = 0; i < s->endpoint; i++) {
         at = strchr(at, ',');
         if (at == NULL) {
@@ -89,81 +89,82 @@ static const char *current_endpoint(struct retry *s)
     return at;
 }
 
-static uint64_t time_for(uint64_t deadline_us, uint64_t most_us)
+static uint64_t clamp_timeout(uint64_t deadline_us, uint64_t max_us)
 {
     uint64_t now_us = retry_now_us();
     uint64_t left_us = deadline_us > now_us ? deadline_us - now_us : 0;
-    return left_us < most_us ? left_us : most_us;
+    return left_us < max_us ? left_us : max_us;
 }
 
-static enum err connect_to(struct retry *s, uint64_t deadline_us, struct why *why)
+static enum err connect_endpoint(struct retry *s, uint64_t deadline_us, struct errmsg *errmsg)
 {
     char text[ADDRESS_TEXT_MAX];
     who_reload_token();
     const char *at = current_endpoint(s);
     snprintf(text, sizeof text, "%.*s", (int)strcspn(at, ","), at);
-    enum err e = client_open(s->cli, text, time_for(deadline_us, CONNECT_US), &s->client, why);
+    enum err e =
+        client_open(s->cli, text, clamp_timeout(deadline_us, CONNECT_US), &s->client, errmsg);
     if (e == ERR_OK) {
-        rpc_client_give_up_on(s->client, s->give_up_fd);
+        rpc_client_set_cancel_fd(s->client, s->cancel_fd);
     }
     return e;
 }
 
-/* ---- a call --------------------------------------------------------------------------------- */
+/* ---- requests -------------------------------------------------------------------------------- */
 
 struct attempt {
     const char *method;
     struct bytes params;
     uint64_t deadline_us;
-    bool may_find_nothing; /* TIMEOUT is an answer */
+    bool is_long_poll; /* TIMEOUT is a normal reply */
 };
 
-/* *answered: what went wrong is what a node has told. */
+/* Makes one attempt. Sets *replied if the error came from a node. */
 static enum err send_request(struct retry *s, const struct attempt *a, struct buffer *out,
-                             bool *answered, struct why *why)
+                             bool *replied, struct errmsg *errmsg)
 {
-    enum err e = s->client != NULL ? ERR_OK : connect_to(s, a->deadline_us, why);
+    enum err e = s->client != NULL ? ERR_OK : connect_endpoint(s, a->deadline_us, errmsg);
     struct rpc_outcome outcome = {0};
     if (e == ERR_OK) {
         e = rpc_client_call(
             s->client, a->method, a->params,
-            time_for(a->deadline_us, a->may_find_nothing ? UINT64_MAX : RETRY_ATTEMPT_US), &outcome,
-            why);
+            clamp_timeout(a->deadline_us, a->is_long_poll ? UINT64_MAX : RETRY_ATTEMPT_US),
+            &outcome, errmsg);
     }
-    *answered = outcome.error.message.size > 0;
+    *replied = outcome.error.message.size > 0;
     if (e == ERR_OK) {
         buffer_add_bytes(out, outcome.result);
-    } else if (!*answered || (retry_passes(e) && !(a->may_find_nothing && e == ERR_TIMEOUT))) {
-        drop(s); /* this was no answer of the cluster, or another node may have a better one */
+    } else if (!*replied || (retry_is_transient(e) && !(a->is_long_poll && e == ERR_TIMEOUT))) {
+        advance_endpoint(s); /* The connection failed, or another node may succeed. */
     }
     return e;
 }
 
 /* A connection loses its access when its token is rotated out. Logs in again in that case. */
-static enum err attempt(struct retry *s, const struct attempt *a, struct buffer *out,
-                        bool *answered, struct why *why)
+static enum err attempt(struct retry *s, const struct attempt *a, struct buffer *out, bool *replied,
+                        struct errmsg *errmsg)
 {
-    enum err e = send_request(s, a, out, answered, why);
+    enum err e = send_request(s, a, out, replied, errmsg);
     if (e == ERR_DENIED && s->client != NULL && who_has_token_file()) {
         rpc_client_close(s->client);
         s->client = NULL;
-        e = send_request(s, a, out, answered, why);
+        e = send_request(s, a, out, replied, errmsg);
     }
     return e;
 }
 
 enum err retry_wait(struct retry *s, const char *method, struct bytes params, uint64_t wait_us,
-                    struct buffer *out, struct why *why)
+                    struct buffer *out, struct errmsg *errmsg)
 {
     const struct attempt a = {.method = method,
                               .params = params,
                               .deadline_us = retry_now_us() + wait_us,
-                              .may_find_nothing = true};
-    bool answered;
-    return attempt(s, &a, out, &answered, why);
+                              .is_long_poll = true};
+    bool replied;
+    return attempt(s, &a, out, &replied, errmsg);
 }
 
-bool retry_passes(enum err e)
+bool retry_is_transient(enum err e)
 {
     return e == ERR_UNREACHABLE || e == ERR_TIMEOUT || e == ERR_OUTCOME_UNKNOWN ||
            e == ERR_NOT_LEADER || e == ERR_NO_SPACE || e == ERR_STUCK || e == ERR_BUSY ||
@@ -171,32 +172,33 @@ bool retry_passes(enum err e)
 }
 
 enum err retry_call(struct retry *s, const char *method, struct bytes params, uint64_t deadline_us,
-                    struct buffer *out, uint64_t *asked_us, struct why *why)
+                    struct buffer *out, uint64_t *sent_us, struct errmsg *errmsg)
 {
     const struct attempt a = {.method = method, .params = params, .deadline_us = deadline_us};
-    enum err e, told = ERR_OK; /* by a node, why it could not be done yet */
-    struct why told_why = {""};
+    enum err e, node_error = ERR_OK; /* last transient error from a node */
+    struct errmsg node_errmsg = {""};
     do {
         uint64_t now_us = retry_now_us();
-        bool answered = false;
-        if (asked_us != NULL) {
-            *asked_us = now_us;
+        bool replied = false;
+        if (sent_us != NULL) {
+            *sent_us = now_us;
         }
-        e = attempt(s, &a, out, &answered, why);
-        if (!retry_passes(e)) {
+        e = attempt(s, &a, out, &replied, errmsg);
+        if (!retry_is_transient(e)) {
             return e;
         }
-        if (answered) {
-            told = e;
-            told_why = *why;
+        if (replied) {
+            node_error = e;
+            node_errmsg = *errmsg;
         }
-        if (!retry_sleep(s, now_us + time_for(deadline_us, PAUSE_US))) {
-            return err_why(why, ERR_CANCELLED, "it was given up");
+        if (!retry_sleep(s, now_us + clamp_timeout(deadline_us, PAUSE_US))) {
+            return err_format(errmsg, ERR_CANCELLED, "canceled");
         }
     } while (retry_now_us() < deadline_us);
-    if (e == ERR_TIMEOUT && told != ERR_OK) { /* the last had little time */
-        *why = told_why;
-        return told;
+    /* The deadline truncated the last attempt, so prefer the earlier error. */
+    if (e == ERR_TIMEOUT && node_error != ERR_OK) {
+        *errmsg = node_errmsg;
+        return node_error;
     }
     return e;
 }

@@ -1,7 +1,6 @@
-/* Asking a cluster for as long as it takes: a connection that is kept, and made anew, to the next
- * of the endpoints, when it breaks. For verbs that hold something (lock, lead).
+/* A persistent RPC connection that retries and fails over between endpoints, used by lock and lead.
  *
- * What is asked is asked again when no answer came, so it must do no harm twice. */
+ * Requests are resent when no reply arrives, so they must be idempotent. */
 #ifndef MK_CLI_RETRY_H
 #define MK_CLI_RETRY_H
 
@@ -14,33 +13,32 @@
 
 struct retry;
 
-/* One node has so long to answer; then another is asked. */
+/* Timeout per attempt before trying the next node. */
 enum { RETRY_ATTEMPT_US = 2000000 };
 
-/* give_up_fd: waiting ends when it becomes readable; borrowed. --endpoints must have been checked.
- */
-struct retry *retry_new(const struct cli *cli, int give_up_fd);
-/* From now on waiting ends by its time alone. */
-void retry_never_give_up(struct retry *s);
+/* Creates a client. Waits are canceled when the borrowed cancel_fd becomes readable. --endpoints
+ * must already be validated. */
+struct retry *retry_new(const struct cli *cli, int cancel_fd);
+/* Makes subsequent waits ignore cancel_fd. */
+void retry_disable_cancel(struct retry *s);
 /* Accepts NULL. */
 void retry_free(struct retry *s);
 
-/* Ask until there is an answer or the time is over (µs of CLOCK_BOOTTIME). Appends the encoded
- * result to out; *asked_us (may be NULL): when that was asked which was answered.
- * Errors: CANCELLED (give_up_fd is readable); what the cluster answers; in the end, those that
- * pass: nobody can be reached, there is no leader, ... */
+/* Retries a request until it gets a reply or deadline_us (CLOCK_BOOTTIME) passes. Appends the
+ * encoded result to out and stores the last send time in the optional *sent_us. Errors: CANCELED,
+ * the cluster's error, or the last transient error at the deadline. */
 enum err retry_call(struct retry *s, const char *method, struct bytes params, uint64_t deadline_us,
-                    struct buffer *out, uint64_t *asked_us, struct why *why);
+                    struct buffer *out, uint64_t *sent_us, struct errmsg *errmsg);
 
-/* Ask one node once, for at most wait_us, what it answers when something has changed. Errors:
- * TIMEOUT, nothing has; CANCELLED; those of retry_call(), but those that pass at once. */
+/* Sends one long-poll request and waits up to wait_us, without retrying. Errors: TIMEOUT if nothing
+ * changed, otherwise as retry_call(). */
 enum err retry_wait(struct retry *s, const char *method, struct bytes params, uint64_t wait_us,
-                    struct buffer *out, struct why *why);
+                    struct buffer *out, struct errmsg *errmsg);
 
-/* Is it worth asking again? */
-bool retry_passes(enum err e);
+/* Returns true if a retry may succeed. */
+bool retry_is_transient(enum err e);
 
-/* Sleep until then. False: given up. */
+/* Sleeps until until_us. Returns false if canceled. */
 bool retry_sleep(struct retry *s, uint64_t until_us);
 
 uint64_t retry_now_us(void);

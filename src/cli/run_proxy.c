@@ -22,57 +22,57 @@
 
 enum {
     PAIRS_MAX = 512,
-    WAITING_MAX = 256 * 1024, /* bytes of one direction; then its sender is not read */
+    BUFFERED_MAX = 256 * 1024, /* buffered bytes per direction before reading pauses */
     READ_BYTES = 32 * 1024,
     CONNECT_US = 1000000,
-    ASK_US = 400000,    /* each node is asked so often whether it lives */
-    HANGS_US = 1000000, /* one that lets us wait so long for an answer hangs */
-    GONE_S = 8,         /* the same of its host, when there is no other node */
+    PROBE_INTERVAL_US = 400000, /* health check interval */
+    PROBE_TIMEOUT_US = 1000000, /* health check timeout */
+    TCP_TIMEOUT_S = 8,          /* TCP timeout for an unreachable host */
     TICK_MS = 200,
-    REPEATED_MAX = 64 * 1024, /* bytes of a request that is asked once more */
+    RETRY_BYTES_MAX = 64 * 1024, /* maximum size of a retryable request */
 };
 
-/* Where a member listens for HTTP. */
+/* A member's HTTP endpoint. */
 struct target {
     char address[ADDRESS_TEXT_MAX];
-    char key[TLS_HASH_TEXT_MAX]; /* "": it speaks no TLS */
+    char key[TLS_HASH_TEXT_MAX]; /* "" without TLS */
 };
 
 /* A connection to a node. */
-struct line {
+struct upstream {
     struct stream stream;
     struct target to;
     struct address_list addresses;
-    enum { CONNECTING, GREETING, OPEN } state;
-    uint64_t give_up_us; /* unless it is open then */
+    enum { CONNECTING, HANDSHAKE, OPEN } state;
+    uint64_t deadline_us; /* connect deadline */
 };
 
-/* A connection of the program, and that to a node. */
+/* A client connection and its upstream connection. */
 struct pair {
     LIST_ENTRY(pair) link;
     int client;
-    struct line node;
+    struct upstream node;
     unsigned attempts;
     struct http_framing framing;
     struct buffer up, down;
-    struct buffer request; /* the last one, as far as it is there */
-    bool answered;         /* the node has begun to answer it */
+    struct buffer request; /* bytes received so far of the latest request */
+    bool replied;          /* the response has started */
     unsigned repeats;
-    bool refused; /* the node has said that it cannot answer now: another may */
-    bool ended;   /* the node has said all: the rest of down goes out, and that is it */
+    bool rejected; /* the node returned 503 */
+    bool ended;    /* upstream EOF; close after flushing down */
 };
 
-/* A process that hangs still has its connections, and the kernel takes more of them. So each node is
- * asked whether it lives, on a line of its own. */
+/* Health check state. Each node is probed on a dedicated connection, because a hung process still
+ * accepts TCP connections. */
 struct node {
-    struct line line;
-    uint64_t next_us;  /* ask it again */
-    uint64_t asked_us; /* since then it has answered nothing; 0: it has */
-    bool was_asked;    /* on this line */
+    struct upstream upstream;
+    uint64_t next_us;   /* next probe time */
+    uint64_t probed_us; /* time of the oldest unanswered probe, or 0 */
+    bool probe_sent;    /* a probe is pending on this connection */
 };
 
 struct run_proxy {
-    struct buffer header; /* for each request */
+    struct buffer header; /* added to each request */
     struct tls *tls;
     int listener, wake_fd;
     pthread_t thread;
@@ -81,34 +81,34 @@ struct run_proxy {
     unsigned count;
     struct node nodes[RAFT_MEMBERS_MAX];
     unsigned nodes_count;
-    unsigned present; /* which node is asked first */
-    uint64_t now_us;  /* when we last began to wait: all that came before has been seen */
+    unsigned preferred; /* index of the node to try first */
+    uint64_t now_us;    /* start of the last poll; earlier events have been handled */
     pthread_mutex_t lock;
-    /* Under the lock: */
+    /* Protected by lock: */
     struct target targets[RAFT_MEMBERS_MAX];
     unsigned targets_count;
-    bool has_targets; /* that are new */
-    bool stops;
+    bool has_targets; /* targets has changed */
+    bool stopping;
 };
 
-/* ---- to a node ------------------------------------------------------------------------------ */
+/* ---- upstream connections -------------------------------------------------------------------- */
 
-static void hang_up(struct line *l)
+static void close_upstream(struct upstream *l)
 {
     stream_close(&l->stream);
     l->stream = (struct stream){.fd = -1};
 }
 
-static bool connect_next(struct line *l)
+static bool connect_next(struct upstream *l)
 {
-    hang_up(l);
+    close_upstream(l);
     l->stream.fd = socket_connect_next(&l->addresses);
     l->state = CONNECTING;
-    l->give_up_us = retry_now_us() + CONNECT_US;
+    l->deadline_us = retry_now_us() + CONNECT_US;
     return l->stream.fd >= 0;
 }
 
-static bool dial(struct line *l, const struct target *to)
+static bool dial(struct upstream *l, const struct target *to)
 {
     struct address address;
     if (address_parse(to->address, 0, &address, NULL) != ERR_OK ||
@@ -119,144 +119,143 @@ static bool dial(struct line *l, const struct target *to)
     return connect_next(l);
 }
 
-/* Only the node itself has this key. */
-static bool is_expected(const struct line *l)
+static bool has_expected_key(const struct upstream *l)
 {
     uint8_t hash[TLS_HASH_BYTES];
     char text[TLS_HASH_TEXT_MAX];
     return tls_stream_key(l->stream.tls, hash) && strcmp(tls_hash_text(hash, text), l->to.key) == 0;
 }
 
-static enum err greet(const struct run_proxy *r, struct line *l)
+static enum err run_handshake(const struct run_proxy *r, struct upstream *l)
 {
     if (l->state == CONNECTING) {
         if (socket_connect_result(l->stream.fd) != 0) {
             return ERR_UNREACHABLE;
         }
         socket_set_no_delay(l->stream.fd);
-        socket_probe_peer(l->stream.fd, GONE_S);
-        socket_set_user_timeout(l->stream.fd, GONE_S * 1000);
+        socket_set_keepalive(l->stream.fd, TCP_TIMEOUT_S);
+        socket_set_user_timeout(l->stream.fd, TCP_TIMEOUT_S * 1000);
         if (l->to.key[0] == 0) {
             return ERR_OK;
         }
-        l->stream.tls = tls_stream_new(r->tls, l->stream.fd, TLS_CONNECTS);
-        l->state = GREETING;
+        l->stream.tls = tls_stream_new(r->tls, l->stream.fd, TLS_ROLE_CLIENT);
+        l->state = HANDSHAKE;
     }
-    enum err e = tls_stream_greet(l->stream.tls, NULL);
-    return e == ERR_OK && !is_expected(l) ? ERR_DENIED : e;
+    enum err e = tls_stream_handshake(l->stream.tls, NULL);
+    return e == ERR_OK && !has_expected_key(l) ? ERR_DENIED : e;
 }
 
-/* Errors: BUSY, it is not open yet. */
-static enum err go_on_connecting(const struct run_proxy *r, struct line *l, bool has_news)
+/* Advances the connect and handshake. Returns ERR_BUSY while in progress. */
+static enum err continue_connect(const struct run_proxy *r, struct upstream *l, bool ready)
 {
-    enum err e = has_news ? greet(r, l) : ERR_BUSY;
+    enum err e = ready ? run_handshake(r, l) : ERR_BUSY;
     if (e == ERR_OK) {
         l->state = OPEN;
     }
-    e = e == ERR_BUSY && retry_now_us() >= l->give_up_us ? ERR_TIMEOUT : e;
+    e = e == ERR_BUSY && retry_now_us() >= l->deadline_us ? ERR_TIMEOUT : e;
     return e != ERR_OK && e != ERR_BUSY && connect_next(l) ? ERR_BUSY : e;
 }
 
-static short line_events(const struct line *l)
+static short upstream_events(const struct upstream *l)
 {
     return (short)((l->state != CONNECTING ? POLLIN : 0) |
-                   (l->state == CONNECTING || stream_wants_room(&l->stream) ? POLLOUT : 0));
+                   (l->state == CONNECTING || stream_wants_write(&l->stream) ? POLLOUT : 0));
 }
 
-static bool is_over(ssize_t got)
+static bool is_eof_or_error(ssize_t got)
 {
     return got == 0 || (got < 0 && errno != EAGAIN && errno != EINTR);
 }
 
-/* ---- which node ----------------------------------------------------------------------------- */
+/* ---- node selection -------------------------------------------------------------------------- */
 
-static bool is_same(const struct target *a, const struct target *b)
+static bool targets_equal(const struct target *a, const struct target *b)
 {
     return strcmp(a->address, b->address) == 0 && strcmp(a->key, b->key) == 0;
 }
 
-/* Which of them it is; nodes_count: none. */
+/* Returns the target's index, or nodes_count if not found. */
 static unsigned find_node(const struct run_proxy *r, const struct target *t)
 {
     unsigned i = 0;
-    while (i < r->nodes_count && !is_same(&r->nodes[i].line.to, t)) {
+    while (i < r->nodes_count && !targets_equal(&r->nodes[i].upstream.to, t)) {
         i++;
     }
     return i;
 }
 
-static void take_members(struct run_proxy *r)
+static void update_nodes(struct run_proxy *r)
 {
     struct node nodes[RAFT_MEMBERS_MAX];
     pthread_mutex_lock(&r->lock);
     unsigned count = r->targets_count;
-    bool has_news = r->has_targets;
+    bool ready = r->has_targets;
     r->has_targets = false;
-    for (unsigned i = 0; i < count && has_news; i++) {
+    for (unsigned i = 0; i < count && ready; i++) {
         unsigned known = find_node(r, &r->targets[i]);
-        nodes[i] = (struct node){.line = {.stream.fd = -1, .to = r->targets[i]}};
+        nodes[i] = (struct node){.upstream = {.stream.fd = -1, .to = r->targets[i]}};
         if (known < r->nodes_count) {
             nodes[i] = r->nodes[known];
-            r->nodes[known].line.stream = (struct stream){.fd = -1};
+            r->nodes[known].upstream.stream = (struct stream){.fd = -1};
         }
     }
     pthread_mutex_unlock(&r->lock);
-    if (has_news) {
+    if (ready) {
         for (unsigned i = 0; i < r->nodes_count; i++) {
-            hang_up(&r->nodes[i].line);
+            close_upstream(&r->nodes[i].upstream);
         }
         memcpy(r->nodes, nodes, count * sizeof *nodes);
         r->nodes_count = count;
     }
 }
 
-static void ask_whether_it_lives(const struct run_proxy *r, struct node *n, bool has_news)
+static void probe_node(const struct run_proxy *r, struct node *n, bool ready)
 {
     static const char request[] = "GET /livez HTTP/1.1\r\nHost: node\r\n\r\n";
-    struct line *l = &n->line;
+    struct upstream *l = &n->upstream;
     bool is_due = r->now_us >= n->next_us;
     if (is_due) {
-        n->next_us = r->now_us + ASK_US;
-        n->asked_us = n->asked_us != 0 ? n->asked_us : r->now_us;
+        n->next_us = r->now_us + PROBE_INTERVAL_US;
+        n->probed_us = n->probed_us != 0 ? n->probed_us : r->now_us;
     }
     if (l->stream.fd < 0) {
-        n->was_asked = false;
+        n->probe_sent = false;
         if (!is_due || !dial(l, &l->to)) {
             return;
         }
     }
     if (l->state != OPEN) {
-        enum err e = go_on_connecting(r, l, has_news);
+        enum err e = continue_connect(r, l, ready);
         if (e != ERR_OK && e != ERR_BUSY) {
-            hang_up(l);
+            close_upstream(l);
         }
-    } else if (has_news) {
-        uint8_t answer[READ_BYTES];
-        ssize_t got = stream_read_some(&l->stream, answer, sizeof answer);
+    } else if (ready) {
+        uint8_t reply[READ_BYTES];
+        ssize_t got = stream_read_some(&l->stream, reply, sizeof reply);
         if (got > 0) {
-            n->asked_us = 0;
-            n->was_asked = false;
-        } else if (is_over(got)) {
-            hang_up(l);
+            n->probed_us = 0;
+            n->probe_sent = false;
+        } else if (is_eof_or_error(got)) {
+            close_upstream(l);
         }
     }
-    if (l->stream.fd >= 0 && l->state == OPEN && !n->was_asked && n->asked_us != 0) {
-        n->was_asked = stream_write_some(&l->stream, request, sizeof request - 1) > 0;
+    if (l->stream.fd >= 0 && l->state == OPEN && !n->probe_sent && n->probed_us != 0) {
+        n->probe_sent = stream_write_some(&l->stream, request, sizeof request - 1) > 0;
     }
 }
 
-static bool hangs(const struct run_proxy *r, const struct node *n)
+static bool is_hung(const struct run_proxy *r, const struct node *n)
 {
-    return n->asked_us != 0 && r->now_us > n->asked_us + HANGS_US;
+    return n->probed_us != 0 && r->now_us > n->probed_us + PROBE_TIMEOUT_US;
 }
 
-/* Those that answer come first. NULL: there are not so many. */
+/* Returns the node for the given attempt, healthy nodes first, or NULL if all were tried. */
 static const struct node *choose_node(const struct run_proxy *r, unsigned attempt)
 {
     for (int hanging = 0; hanging < 2; hanging++) {
         for (unsigned i = 0; i < r->nodes_count; i++) {
-            const struct node *n = &r->nodes[(r->present + i) % r->nodes_count];
-            if (hangs(r, n) == hanging && attempt-- == 0) {
+            const struct node *n = &r->nodes[(r->preferred + i) % r->nodes_count];
+            if (is_hung(r, n) == hanging && attempt-- == 0) {
                 return n;
             }
         }
@@ -269,7 +268,7 @@ static const struct node *choose_node(const struct run_proxy *r, unsigned attemp
 static void close_pair(struct run_proxy *r, struct pair *p)
 {
     close(p->client);
-    hang_up(&p->node);
+    close_upstream(&p->node);
     buffer_close(&p->up);
     buffer_close(&p->down);
     buffer_close(&p->request);
@@ -278,29 +277,30 @@ static void close_pair(struct run_proxy *r, struct pair *p)
     free(p);
 }
 
-/* Begin with the next node. False: there is none that was not tried. */
+/* Starts connecting to the next node. Returns false if all were tried. */
 static bool dial_next(struct run_proxy *r, struct pair *p)
 {
     const struct node *n;
     do {
         n = choose_node(r, p->attempts++);
-    } while (n != NULL && !dial(&p->node, &n->line.to));
+    } while (n != NULL && !dial(&p->node, &n->upstream.to));
     return n != NULL;
 }
 
-/* False: there is nobody to talk to. */
-static bool go_on_dialling(struct run_proxy *r, struct pair *p, bool has_news)
+/* Returns false if no node is reachable. */
+static bool continue_dial(struct run_proxy *r, struct pair *p, bool ready)
 {
-    enum err e = go_on_connecting(r, &p->node, has_news);
+    enum err e = continue_connect(r, &p->node, ready);
     if (e == ERR_OK) {
-        r->present = find_node(r, &p->node.to); /* the others begin with this one, too */
+        r->preferred = find_node(r, &p->node.to); /* Prefer this node for other connections too. */
         p->attempts = 0;
     }
     return e == ERR_OK || e == ERR_BUSY || dial_next(r, p);
 }
 
-/* Does it no harm to ask this twice? The node may do it much later, when it goes on. */
-static bool may_be_repeated(struct bytes request)
+/* Returns true if the request is safe to resend, even if a hung node executes the original much
+ * later. */
+static bool is_idempotent(struct bytes request)
 {
     static const char *const calls[] = {"/range ",        "/keepalive ", "/timetolive ",
                                         "/leases ",       "/list ",      "/status ",
@@ -315,12 +315,12 @@ static bool may_be_repeated(struct bytes request)
     return size > 4 && memcmp(request.data, "GET ", 4) == 0;
 }
 
-/* Its node is gone, or hangs. Another answers what was asked last, if nothing of an answer was
- * there. False: the program has to ask again. */
-static bool recover(struct run_proxy *r, struct pair *p)
+/* Resends the latest request to another node if no response has started. Returns false if the
+ * client must retry. */
+static bool fail_over(struct run_proxy *r, struct pair *p)
 {
-    bool may_repeat = p->request.size == 0 || may_be_repeated(buffer_bytes(&p->request));
-    if (p->answered || !may_repeat || p->request.size > REPEATED_MAX ||
+    bool may_repeat = p->request.size == 0 || is_idempotent(buffer_bytes(&p->request));
+    if (p->replied || !may_repeat || p->request.size > RETRY_BYTES_MAX ||
         p->repeats++ == r->nodes_count) {
         return false;
     }
@@ -331,31 +331,32 @@ static bool recover(struct run_proxy *r, struct pair *p)
     return dial_next(r, p);
 }
 
-static bool is_better_elsewhere(const struct run_proxy *r, const struct pair *p)
+static bool should_fail_over(const struct run_proxy *r, const struct pair *p)
 {
     unsigned i = find_node(r, &p->node.to);
-    return i < r->nodes_count && hangs(r, &r->nodes[i]) && !hangs(r, choose_node(r, 0));
+    return i < r->nodes_count && is_hung(r, &r->nodes[i]) && !is_hung(r, choose_node(r, 0));
 }
 
-/* ---- bytes ---------------------------------------------------------------------------------- */
+/* ---- forwarding ------------------------------------------------------------------------------ */
 
-static void add_up(struct pair *p, struct bytes data)
+static void queue_upstream(struct pair *p, struct bytes data)
 {
     buffer_add_bytes(&p->up, data);
-    if (p->request.size <= REPEATED_MAX) {
+    if (p->request.size <= RETRY_BYTES_MAX) {
         buffer_add_bytes(&p->request, data);
     }
 }
 
-/* Our header comes right behind the request line. False: this is no HTTP, or nobody takes it. */
+/* Queues client data, inserting the run header after each request line. Returns false on invalid
+ * HTTP or if no node is available. */
 static bool add_requests(struct run_proxy *r, struct pair *p, struct bytes in)
 {
     for (size_t i = 0; i < in.size; i++) {
-        size_t line, request;
+        size_t line_bytes, request;
         bool in_first_line = p->framing.state == FRAMING_REQUEST_LINE;
         bool begins = in_first_line && p->framing.request_bytes == 0;
-        if (begins && p->refused) { /* nothing is under way: the other side may change */
-            p->refused = false;
+        if (begins && p->rejected) { /* No request is in flight, so it is safe to switch nodes. */
+            p->rejected = false;
             p->attempts = 1;
             if (!dial_next(r, p)) {
                 return false;
@@ -363,15 +364,16 @@ static bool add_requests(struct run_proxy *r, struct pair *p, struct bytes in)
         }
         if (begins) {
             buffer_clear(&p->request);
-            p->answered = false;
+            p->replied = false;
             p->repeats = 0;
         }
-        if (http_framing_take(&p->framing, bytes_of(in.data + i, 1), &line, &request) != NULL) {
+        if (http_framing_feed(&p->framing, bytes_of(in.data + i, 1), &line_bytes, &request) !=
+            NULL) {
             return false;
         }
-        add_up(p, bytes_of(in.data + i, 1));
+        queue_upstream(p, bytes_of(in.data + i, 1));
         if (in_first_line && p->framing.state == FRAMING_HEADER) {
-            add_up(p, buffer_bytes(&r->header));
+            queue_upstream(p, buffer_bytes(&r->header));
         }
     }
     return true;
@@ -381,14 +383,14 @@ static bool read_client(struct run_proxy *r, struct pair *p)
 {
     uint8_t data[READ_BYTES];
     ssize_t got = read(p->client, data, sizeof data);
-    return !is_over(got) && (got < 0 || add_requests(r, p, bytes_of(data, (size_t)got)));
+    return !is_eof_or_error(got) && (got < 0 || add_requests(r, p, bytes_of(data, (size_t)got)));
 }
 
-/* A node that is cut off, or has just started, answers so. */
-static bool says_unavailable(const uint8_t *data, size_t size)
+/* Detects the 503 response of a partitioned or starting node. */
+static bool is_unavailable_response(const uint8_t *data, size_t size)
 {
-    static const char line[] = "HTTP/1.1 503";
-    return size >= sizeof line - 1 && memcmp(data, line, sizeof line - 1) == 0;
+    static const char status_line[] = "HTTP/1.1 503";
+    return size >= sizeof status_line - 1 && memcmp(data, status_line, sizeof status_line - 1) == 0;
 }
 
 static void read_node(struct pair *p)
@@ -397,11 +399,11 @@ static void read_node(struct pair *p)
         uint8_t data[READ_BYTES];
         ssize_t got = stream_read_some(&p->node.stream, data, sizeof data);
         if (got > 0) {
-            p->answered = true;
-            p->refused |= says_unavailable(data, (size_t)got);
+            p->replied = true;
+            p->rejected |= is_unavailable_response(data, (size_t)got);
             buffer_add(&p->down, data, (size_t)got);
         }
-        p->ended = is_over(got);
+        p->ended = is_eof_or_error(got);
     } while (!p->ended && stream_has_more(&p->node.stream));
 }
 
@@ -425,48 +427,48 @@ static bool write_client(struct pair *p)
 
 /* ---- the thread ----------------------------------------------------------------------------- */
 
-enum { OF_CLIENT, OF_NODE, OF_PAIR }; /* descriptors */
+enum { CLIENT_FD, NODE_FD, FDS_PER_PAIR }; /* descriptors */
 
-static void await(const struct pair *p, struct pollfd fds[OF_PAIR])
+static void prepare_pair_poll(const struct pair *p, struct pollfd fds[FDS_PER_PAIR])
 {
     bool is_open = p->node.state == OPEN && !p->ended;
     int client =
-        (is_open && p->up.size < WAITING_MAX ? POLLIN : 0) | (p->down.size > 0 ? POLLOUT : 0);
-    int node = line_events(&p->node) | (is_open && p->up.size > 0 ? POLLOUT : 0);
-    if (is_open && p->down.size >= WAITING_MAX) {
+        (is_open && p->up.size < BUFFERED_MAX ? POLLIN : 0) | (p->down.size > 0 ? POLLOUT : 0);
+    int node = upstream_events(&p->node) | (is_open && p->up.size > 0 ? POLLOUT : 0);
+    if (is_open && p->down.size >= BUFFERED_MAX) {
         node &= ~POLLIN;
     }
-    fds[OF_CLIENT] = (struct pollfd){.fd = p->client, .events = (short)client};
-    fds[OF_NODE] = (struct pollfd){.fd = p->ended ? -1 : p->node.stream.fd, .events = (short)node};
+    fds[CLIENT_FD] = (struct pollfd){.fd = p->client, .events = (short)client};
+    fds[NODE_FD] = (struct pollfd){.fd = p->ended ? -1 : p->node.stream.fd, .events = (short)node};
 }
 
-/* False: the pair is over. */
-static bool go_on(struct run_proxy *r, struct pair *p, const struct pollfd fds[OF_PAIR])
+/* Handles poll events for a pair. Returns false if the pair should be closed. */
+static bool handle_pair(struct run_proxy *r, struct pair *p, const struct pollfd fds[FDS_PER_PAIR])
 {
     const short readable = POLLIN | POLLHUP | POLLERR;
     if (!p->ended && find_node(r, &p->node.to) == r->nodes_count) {
-        return recover(r, p); /* a removed member must not receive further bearer tokens */
+        return fail_over(r, p); /* a removed member must not receive further bearer tokens */
     }
-    if (!p->ended && p->down.size == 0 && is_better_elsewhere(r, p)) {
-        return recover(r, p);
+    if (!p->ended && p->down.size == 0 && should_fail_over(r, p)) {
+        return fail_over(r, p);
     }
-    if (p->node.state != OPEN && !go_on_dialling(r, p, fds[OF_NODE].revents != 0)) {
+    if (p->node.state != OPEN && !continue_dial(r, p, fds[NODE_FD].revents != 0)) {
         return false;
     }
     if (p->node.state != OPEN) {
-        return (fds[OF_CLIENT].revents & (POLLHUP | POLLERR)) == 0;
+        return (fds[CLIENT_FD].revents & (POLLHUP | POLLERR)) == 0;
     }
-    if ((fds[OF_NODE].revents & readable) != 0) {
+    if ((fds[NODE_FD].revents & readable) != 0) {
         read_node(p);
     }
-    if (p->ended && !p->answered) {
-        return recover(r, p);
+    if (p->ended && !p->replied) {
+        return fail_over(r, p);
     }
-    if ((fds[OF_CLIENT].revents & readable) != 0 && !p->ended && !read_client(r, p)) {
+    if ((fds[CLIENT_FD].revents & readable) != 0 && !p->ended && !read_client(r, p)) {
         return false;
     }
-    bool may_write = p->node.state == OPEN && !p->ended; /* it may have been dialled anew */
-    if (may_write && (p->up.size > 0 || stream_wants_room(&p->node.stream)) && !write_node(p)) {
+    bool may_write = p->node.state == OPEN && !p->ended; /* read_client() may have reconnected. */
+    if (may_write && (p->up.size > 0 || stream_wants_write(&p->node.stream)) && !write_node(p)) {
         return false;
     }
     return (p->down.size == 0 || write_client(p)) && (!p->ended || p->down.size > 0);
@@ -492,64 +494,64 @@ static void accept_one(struct run_proxy *r)
 static bool is_stopped(struct run_proxy *r)
 {
     pthread_mutex_lock(&r->lock);
-    bool stops = r->stops;
+    bool stopping = r->stopping;
     pthread_mutex_unlock(&r->lock);
-    return stops;
+    return stopping;
 }
 
-/* In the order of go_on_with_all(). */
-static nfds_t await_all(struct run_proxy *r, struct pollfd *fds)
+/* Fills fds in the order that handle_events() expects. */
+static nfds_t prepare_poll(struct run_proxy *r, struct pollfd *fds)
 {
     const struct pair *p;
     nfds_t count = 0;
     fds[count++] = (struct pollfd){.fd = r->count < PAIRS_MAX ? r->listener : -1, .events = POLLIN};
     fds[count++] = (struct pollfd){.fd = r->wake_fd, .events = POLLIN};
     for (unsigned i = 0; i < r->nodes_count; i++) {
-        const struct line *l = &r->nodes[i].line;
-        fds[count++] = (struct pollfd){.fd = l->stream.fd, .events = line_events(l)};
+        const struct upstream *l = &r->nodes[i].upstream;
+        fds[count++] = (struct pollfd){.fd = l->stream.fd, .events = upstream_events(l)};
     }
     LIST_FOREACH (p, &r->pairs, link) {
-        await(p, fds + count);
-        count += OF_PAIR;
+        prepare_pair_poll(p, fds + count);
+        count += FDS_PER_PAIR;
     }
     return count;
 }
 
-static void go_on_with_all(struct run_proxy *r, const struct pollfd *fds)
+static void handle_events(struct run_proxy *r, const struct pollfd *fds)
 {
     const struct pollfd *at = fds + 2;
     for (unsigned i = 0; i < r->nodes_count; i++) {
-        ask_whether_it_lives(r, &r->nodes[i], (at++)->revents != 0);
+        probe_node(r, &r->nodes[i], (at++)->revents != 0);
     }
-    for (struct pair *p = LIST_FIRST(&r->pairs), *next; p != NULL; p = next, at += OF_PAIR) {
+    for (struct pair *p = LIST_FIRST(&r->pairs), *next; p != NULL; p = next, at += FDS_PER_PAIR) {
         next = LIST_NEXT(p, link);
-        if (!go_on(r, p, at)) {
+        if (!handle_pair(r, p, at)) {
             close_pair(r, p);
         }
     }
-    take_members(r);
+    update_nodes(r);
     if (fds[0].revents != 0) {
         accept_one(r);
     }
 }
 
-static void *forward_all(void *ctx)
+static void *proxy_thread(void *ctx)
 {
     struct run_proxy *r = ctx;
-    struct pollfd *fds = alloc_zeroed(2 + RAFT_MEMBERS_MAX + OF_PAIR * PAIRS_MAX, sizeof *fds);
+    struct pollfd *fds = alloc_zeroed(2 + RAFT_MEMBERS_MAX + FDS_PER_PAIR * PAIRS_MAX, sizeof *fds);
     while (!is_stopped(r)) {
         r->now_us = retry_now_us();
-        poll(fds, await_all(r, fds), TICK_MS);
-        go_on_with_all(r, fds);
+        poll(fds, prepare_poll(r, fds), TICK_MS);
+        handle_events(r, fds);
     }
     free(fds);
     return NULL;
 }
 
-/* ---- life ----------------------------------------------------------------------------------- */
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
 enum err run_proxy_start(struct address *address, const char *run, struct run_proxy **out,
-                         struct why *why)
+                         struct errmsg *errmsg)
 {
     struct run_proxy *r = NEW(struct run_proxy);
     *out = r;
@@ -558,13 +560,13 @@ enum err run_proxy_start(struct address *address, const char *run, struct run_pr
     pthread_mutex_init(&r->lock, NULL);
     r->wake_fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
     buffer_add_format(&r->header, RUN_HEADER ": %s\r\n", run);
-    enum err e = tls_new(NULL, &r->tls, why);
-    e = e != ERR_OK ? e : address_listen(address, &r->listener, address, why);
+    enum err e = tls_new(NULL, &r->tls, errmsg);
+    e = e != ERR_OK ? e : address_listen(address, &r->listener, address, errmsg);
     if (e == ERR_OK) {
-        int failed = pthread_create(&r->thread, NULL, forward_all, r);
+        int failed = pthread_create(&r->thread, NULL, proxy_thread, r);
         r->has_thread = failed == 0;
         e = failed == 0 ? ERR_OK
-                        : err_why(why, ERR_IO, "cannot start a thread: %s", strerror(failed));
+                        : err_format(errmsg, ERR_IO, "cannot start a thread: %s", strerror(failed));
     }
     return e;
 }
@@ -591,7 +593,7 @@ static void join_thread(struct run_proxy *r)
 {
     uint64_t one = 1;
     pthread_mutex_lock(&r->lock);
-    r->stops = true;
+    r->stopping = true;
     pthread_mutex_unlock(&r->lock);
     ssize_t written = write(r->wake_fd, &one, sizeof one);
     (void)written;
@@ -611,7 +613,7 @@ void run_proxy_stop(struct run_proxy *r)
         close_pair(r, p);
     }
     for (unsigned i = 0; i < r->nodes_count; i++) {
-        hang_up(&r->nodes[i].line);
+        close_upstream(&r->nodes[i].upstream);
     }
     if (r->listener >= 0) {
         close(r->listener);

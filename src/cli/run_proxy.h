@@ -1,8 +1,7 @@
-/* An HTTP address on this host that is forwarded to whichever node answers, on a thread of its own:
- * what `moonkeeper run` gives its program. Each request that comes by it bears a header that names the
- * run.
+/* Loopback HTTP proxy for `moonkeeper run`. A dedicated thread forwards requests to a healthy node
+ * and adds a header with the run ID.
  *
- * It lends no rights: any user of this host may connect. */
+ * The proxy adds no credentials, because any local user can connect to it. */
 #ifndef MK_CLI_RUN_PROXY_H
 #define MK_CLI_RUN_PROXY_H
 
@@ -12,12 +11,12 @@
 
 struct run_proxy;
 
-/* *address: where to listen; its port may be 0, and is then set. run: the name. Errors: as
+/* Starts listening on *address, filling in the port if it is 0. run is the run ID. Errors: as
  * address_listen(). */
 enum err run_proxy_start(struct address *address, const char *run, struct run_proxy **out,
-                         struct why *why);
-/* The cluster's members, as the method members has them. Until then nobody can be reached; later what is not
- * known any more is forgotten. False: none of them can be reached. */
+                         struct errmsg *errmsg);
+/* Replaces the upstream list, initially empty, with the result of the "members" method. Returns
+ * false if no member has an HTTP address. */
 bool run_proxy_set_members(struct run_proxy *r, struct bytes members);
 /* Accepts NULL. */
 void run_proxy_stop(struct run_proxy *r);

@@ -10,7 +10,7 @@
 
 enum { MS_PER_S = 1000, S_PER_MINUTE = 60, S_PER_HOUR = 3600 };
 
-static enum err read_zone(const char *name, struct time_zone **out, struct why *why)
+static enum err read_zone(const char *name, struct time_zone **out, struct errmsg *errmsg)
 {
     if (strcmp(name, "UTC") == 0) {
         *out = NEW(struct time_zone);
@@ -20,21 +20,21 @@ static enum err read_zone(const char *name, struct time_zone **out, struct why *
     const struct zones_port *port = system_zones();
     void *file = alloc_bytes(TIME_ZONE_FILE_MAX);
     size_t size = 0;
-    enum err e = port->read(port->ctx, name, file, TIME_ZONE_FILE_MAX, &size, why);
+    enum err e = port->read(port->ctx, name, file, TIME_ZONE_FILE_MAX, &size, errmsg);
     if (e == ERR_OK) {
         struct bytes bytes = bytes_of(file, size);
         *out = alloc_zeroed(1, time_zone_size(bytes));
-        e = time_zone_read(name, bytes, *out, why);
+        e = time_zone_read(name, bytes, *out, errmsg);
     }
     free(file);
     return e;
 }
 
-enum err slots_open(const char *spec, const char *tz, struct slots *out, struct why *why)
+enum err slots_open(const char *spec, const char *tz, struct slots *out, struct errmsg *errmsg)
 {
     *out = (struct slots){0};
-    enum err e = cron_parse(spec, &out->cron, why);
-    e = e != ERR_OK ? e : read_zone(tz, &out->zone, why);
+    enum err e = cron_parse(spec, &out->cron, errmsg);
+    e = e != ERR_OK ? e : read_zone(tz, &out->zone, errmsg);
     if (e != ERR_OK) {
         slots_close(out);
     }
@@ -67,22 +67,23 @@ const char *slots_text(const struct slots *s, int64_t at_ms, char out[SLOT_TEXT_
 {
     int64_t at_s = civil_floor_div(at_ms, MS_PER_S), offset_s = offset_at(s, at_s);
     int64_t local_s = at_s + offset_s, days = civil_floor_div(local_s, SECONDS_PER_DAY);
-    struct civil_date date = civil_date_of(days);
-    unsigned of_day = (unsigned)(local_s - days * SECONDS_PER_DAY) % SECONDS_PER_DAY;
-    unsigned ahead = (unsigned)(offset_s < 0 ? -offset_s : offset_s) % SECONDS_PER_DAY;
-    char seconds[8] = ""; /* slots have none, runs besides may */
-    if (of_day % S_PER_MINUTE != 0) {
-        snprintf(seconds, sizeof seconds, ":%02u", of_day % S_PER_MINUTE);
+    struct civil_date date = civil_from_days(days);
+    unsigned second_of_day = (unsigned)(local_s - days * SECONDS_PER_DAY) % SECONDS_PER_DAY;
+    unsigned abs_offset_s = (unsigned)(offset_s < 0 ? -offset_s : offset_s) % SECONDS_PER_DAY;
+    char seconds[8] = ""; /* Only manual runs have nonzero seconds. */
+    if (second_of_day % S_PER_MINUTE != 0) {
+        snprintf(seconds, sizeof seconds, ":%02u", second_of_day % S_PER_MINUTE);
     }
     snprintf(out, SLOT_TEXT_MAX, "%04u-%02u-%02u %02u:%02u%s %c%02u:%02u",
-             (unsigned)date.year % 10000, date.month % 100, date.day % 100, of_day / S_PER_HOUR,
-             of_day / S_PER_MINUTE % 60, seconds, offset_s < 0 ? '-' : '+', ahead / S_PER_HOUR,
-             ahead / S_PER_MINUTE % 60);
+             (unsigned)date.year % 10000, date.month % 100, date.day % 100,
+             second_of_day / S_PER_HOUR, second_of_day / S_PER_MINUTE % 60, seconds,
+             offset_s < 0 ? '-' : '+', abs_offset_s / S_PER_HOUR, abs_offset_s / S_PER_MINUTE % 60);
     return out;
 }
 
-/* The first moment at which clocks show this or, where they leave it out, later times. */
-static int64_t moment_of(const struct slots *s, int64_t local_s)
+/* Converts local time to its first occurrence in UTC. A time in a DST gap maps to the end of the
+ * gap. */
+static int64_t local_to_utc(const struct slots *s, int64_t local_s)
 {
     struct time_zone_span span = time_zone_span(s->zone, local_s - SECONDS_PER_DAY);
     while (span.to_s <= local_s - span.offset_s) {
@@ -92,7 +93,8 @@ static int64_t moment_of(const struct slots *s, int64_t local_s)
     return at_s > span.from_s ? at_s : span.from_s;
 }
 
-enum err slots_parse_time(const struct slots *s, const char *text, int64_t *out_ms, struct why *why)
+enum err slots_parse_time(const struct slots *s, const char *text, int64_t *out_ms,
+                          struct errmsg *errmsg)
 {
     int year = 0, month = 0, day = 0, hour = 0, minute = 0, end = 0;
     char rest[40] = "";
@@ -112,11 +114,11 @@ enum err slots_parse_time(const struct slots *s, const char *text, int64_t *out_
                day <= (int)civil_month_days(year, (unsigned)month);
         int64_t days = good ? civil_days(year, (unsigned)month, day) : 0;
         int64_t local_s = days * SECONDS_PER_DAY + hour * S_PER_HOUR + minute * S_PER_MINUTE;
-        *out_ms = (utc ? local_s : moment_of(s, local_s)) * MS_PER_S;
+        *out_ms = (utc ? local_s : local_to_utc(s, local_s)) * MS_PER_S;
     }
     return good ? ERR_OK
-                : err_why(why, ERR_INVALID,
-                          "\"%s\" is no time; it must be like 2026-03-29, \"2026-03-29 02:30\" or "
-                          "2026-03-29T00:30Z",
-                          text);
+                : err_format(errmsg, ERR_INVALID,
+                             "invalid time \"%s\": expected a format such as 2026-03-29, "
+                             "\"2026-03-29 02:30\" or 2026-03-29T00:30Z",
+                             text);
 }

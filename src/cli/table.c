@@ -15,7 +15,7 @@ struct cell {
 };
 
 struct table {
-    bool colour;
+    bool color;
     unsigned columns;
     struct {
         char heading[32];
@@ -27,8 +27,8 @@ struct table {
     size_t capacity;
 };
 
-/* Characters, not bytes: continuation bytes of UTF-8 take no room. */
-static unsigned width_of(const char *text)
+/* Returns the number of UTF-8 characters in text. */
+static unsigned text_width(const char *text)
 {
     unsigned width = 0;
     for (; *text != 0; text++) {
@@ -37,17 +37,17 @@ static unsigned width_of(const char *text)
     return width;
 }
 
-struct table *table_new(const char *columns, bool colour)
+struct table *table_new(const char *columns, bool color)
 {
     struct table *t = NEW(struct table);
-    t->colour = colour;
+    t->color = color;
     while (*columns != 0 && t->columns < COLUMNS_MAX) {
         size_t size = strcspn(columns, "|");
         bool right = *columns == '>';
         snprintf(t->column[t->columns].heading, sizeof t->column[0].heading, "%.*s",
                  (int)(size - right), columns + right);
         t->column[t->columns].right = right;
-        t->column[t->columns].width = width_of(t->column[t->columns].heading);
+        t->column[t->columns].width = text_width(t->column[t->columns].heading);
         t->columns++;
         columns += size + (columns[size] == '|');
     }
@@ -63,9 +63,8 @@ void table_free(struct table *t)
     free(t);
 }
 
-/* What somebody else stored must not command the terminal or break the row: \xNN for control
- * characters. */
-static void make_visible(const char *text, char *out, size_t capacity)
+/* Escapes control characters as \xNN so that untrusted data cannot inject terminal sequences. */
+static void escape_control_chars(const char *text, char *out, size_t capacity)
 {
     size_t size = 0;
     for (; *text != 0 && size + 5 < capacity; text++) {
@@ -86,12 +85,12 @@ void table_cell(struct table *t, enum table_style style, const char *format, ...
     va_start(args, format);
     vsnprintf(raw, sizeof raw, format, args);
     va_end(args);
-    make_visible(raw, text, sizeof text);
+    escape_control_chars(raw, text, sizeof text);
     if (t->cells_count == t->capacity) {
         t->capacity = t->capacity * 2 + 16;
         t->cells = alloc_resize(t->cells, t->capacity, sizeof *t->cells);
     }
-    unsigned width = width_of(text), column = (unsigned)(t->cells_count % t->columns);
+    unsigned width = text_width(text), column = (unsigned)(t->cells_count % t->columns);
     if (width > t->column[column].width) {
         t->column[column].width = width;
     }
@@ -101,10 +100,10 @@ void table_cell(struct table *t, enum table_style style, const char *format, ...
 static void print_cell(const struct table *t, unsigned column, const char *text, const char *style,
                        FILE *out)
 {
-    unsigned pad = t->column[column].width - width_of(text);
+    unsigned pad = t->column[column].width - text_width(text);
     bool last = column + 1 == t->columns;
-    const char *off = t->colour && *style != 0 ? "\033[0m" : "";
-    fprintf(out, "%*s%s%s%s%*s", t->column[column].right ? (int)pad : 0, "", t->colour ? style : "",
+    const char *off = t->color && *style != 0 ? "\033[0m" : "";
+    fprintf(out, "%*s%s%s%s%*s", t->column[column].right ? (int)pad : 0, "", t->color ? style : "",
             text, off, t->column[column].right || last ? 0 : (int)pad, "");
     fputs(last ? "\n" : "  ", out);
 }

@@ -7,32 +7,32 @@
 
 enum { PROGRESS_US = 2000000 };
 
-struct show {
+struct progress {
     const struct cli *cli;
     const struct swarm_suite_options *options;
     struct clock_port clock;
-    uint64_t told_us; /* when progress was told last */
+    uint64_t reported_us; /* time of the last progress report */
 };
 
-static void print_rerun(const struct show *show, uint64_t seed)
+static void print_rerun(const struct progress *progress, uint64_t seed)
 {
     printf("run again: %s test --swarm --seed %" PRIu64 "%s --trace swarm-%" PRIu64 ".txt\n\n",
-           show->cli->program, seed, show->options->twice ? " --twice" : "", seed);
+           progress->cli->program, seed, progress->options->twice ? " --twice" : "", seed);
 }
 
 static void on_done(void *ctx, const struct swarm_suite *s, uint64_t seed, struct bytes report)
 {
-    struct show *show = ctx;
+    struct progress *progress = ctx;
     if (report.size > 0) {
         printf("%.*s", (int)report.size, (const char *)report.data);
-        print_rerun(show, seed);
+        print_rerun(progress, seed);
         fflush(stdout);
     }
-    uint64_t now_us = clock_now_us(&show->clock);
-    if (now_us - show->told_us >= PROGRESS_US) {
-        show->told_us = now_us;
+    uint64_t now_us = clock_now_us(&progress->clock);
+    if (now_us - progress->reported_us >= PROGRESS_US) {
+        progress->reported_us = now_us;
         fprintf(stderr, "swarm: %" PRIu64 " of %" PRIu64 " seeds, %" PRIu64 " failed\n", s->done,
-                show->options->seeds, s->failed);
+                progress->options->seeds, s->failed);
     }
 }
 
@@ -45,7 +45,7 @@ static void print_knobs(const struct swarm_suite *s)
     }
 }
 
-static uint64_t faults_of(const struct swarm_suite *s)
+static uint64_t count_faults(const struct swarm_suite *s)
 {
     uint64_t faults = 0;
     for (unsigned i = SWARM_FAULTS; i < SWARM_KNOBS; i++) {
@@ -58,36 +58,36 @@ static void print_summary(const struct swarm_suite *s, const struct swarm_suite_
 {
     printf("swarm: %" PRIu64 " seeds from %" PRIu64 "%s: %" PRIu64 " passed, %" PRIu64 " failed",
            s->done, o->first_seed, o->twice ? ", each twice" : "", s->passed, s->failed);
-    if (s->unjudged > 0) {
-        printf(", %" PRIu64 " histories too hard to judge", s->unjudged);
+    if (s->inconclusive > 0) {
+        printf(", %" PRIu64 " histories inconclusive", s->inconclusive);
     }
     printf("; trace hash %016" PRIx64 "\n", s->trace_hash);
     printf("       %.0f s simulated, %" PRIu64 " faults, %" PRIu64 " elections, %" PRIu64
            " configurations, %" PRIu64 " snapshots installed, %" PRIu64
            " operations; slowest recovery %.2f s\n",
-           (double)s->simulated_us / 1e6, faults_of(s), s->knobs[SWARM_ELECTIONS].times,
+           (double)s->simulated_us / 1e6, count_faults(s), s->knobs[SWARM_ELECTIONS].times,
            s->knobs[SWARM_CONFIGS].times, s->knobs[SWARM_INSTALLS].times,
            s->knobs[SWARM_SETS].times + s->knobs[SWARM_GETS].times,
            (double)s->recovery_max_us / 1e6);
     fflush(stdout);
-    fprintf(stderr, "swarm: %.1f s, %.1f ms a seed\n", (double)s->took_us / 1e6,
-            (double)s->took_us / 1e3 / (double)(s->done > 0 ? s->done : 1));
+    fprintf(stderr, "swarm: %.1f s, %.1f ms per seed\n", (double)s->duration_us / 1e6,
+            (double)s->duration_us / 1e3 / (double)(s->done > 0 ? s->done : 1));
 }
 
 int test_swarm(struct cli *cli, const struct swarm_suite_options *options, bool knobs)
 {
-    struct show show = {.cli = cli, .clock = loop_clock()};
-    show.told_us = clock_now_us(&show.clock);
+    struct progress progress = {.cli = cli, .clock = loop_clock()};
+    progress.reported_us = clock_now_us(&progress.clock);
     struct swarm_suite_options o = *options;
-    show.options = &o;
+    progress.options = &o;
     o.fails_max = TEST_SWARM_FAILS_MAX;
     o.done = on_done;
-    o.ctx = &show;
+    o.ctx = &progress;
     struct swarm_suite s;
-    struct why why = {""};
-    enum err err = swarm_suite_run(&o, &s, &why);
+    struct errmsg errmsg = {""};
+    enum err err = swarm_suite_run(&o, &s, &errmsg);
     if (err != ERR_OK) {
-        return cli_fail(cli, err, why.text, NULL);
+        return cli_fail(cli, err, errmsg.text, NULL);
     }
     if (knobs) {
         print_knobs(&s);

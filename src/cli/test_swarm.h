@@ -1,4 +1,4 @@
-/* `moonkeeper test --swarm`: what people see of it. */
+/* Progress and result output for `moonkeeper test --swarm`. */
 #ifndef MK_CLI_TEST_SWARM_H
 #define MK_CLI_TEST_SWARM_H
 
@@ -9,7 +9,8 @@
 
 enum { TEST_SWARM_SEEDS = 500, TEST_SWARM_FAILS_MAX = 10 };
 
-/* options: done, ctx and fails_max are filled in. knobs: print what the runs were made of. */
+/* Runs the swarm, overriding done, ctx and fails_max in options. With knobs, also prints the
+ * generated parameters. */
 int test_swarm(struct cli *cli, const struct swarm_suite_options *options, bool knobs);
 
 #endif

@@ -3,6 +3,7 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "auth/permissions.h"
 #include "base/bytes.h"
 #include "base/err.h"
 #include "cli/cli.h"
@@ -12,7 +13,6 @@
 #include "daemon/http.h"
 #include "node/config_schema.h"
 #include "node/methods.h"
-#include "rights/rights.h"
 #include "script/event_kinds.h"
 #include "wire/writer.h"
 
@@ -53,33 +53,34 @@ static void list_config(struct topic_rows *rows)
     list_settings(rows, config_schema, "");
 }
 
-static void list_methods_of(struct topic_rows *rows, const struct node_method *methods)
+static void list_method_table(struct topic_rows *rows, const struct node_method *methods)
 {
     for (const struct node_method *m = methods; m->name != NULL; m++) {
         char detail[256], help[1024];
-        snprintf(detail, sizeof detail, "%s -> %s", m->params, m->answer);
-        snprintf(help, sizeof help, "%s. Right: %s", m->help, m->right != NULL ? m->right : "none");
+        snprintf(detail, sizeof detail, "%s -> %s", m->params, m->reply);
+        snprintf(help, sizeof help, "%s. Permission: %s", m->help,
+                 m->permission != NULL ? m->permission : "none");
         topic_row(rows, m->name, detail, help);
     }
 }
 
 static void list_methods(struct topic_rows *rows)
 {
-    list_methods_of(rows, node_methods);
-    list_methods_of(rows, daemon_methods);
+    list_method_table(rows, node_methods);
+    list_method_table(rows, daemon_methods);
 }
 
 static void list_path(void *ctx, const struct daemon_http_path *path)
 {
     char help[1024];
-    snprintf(help, sizeof help, "%s. Right: %s", path->help,
-             path->right != NULL ? path->right : "none");
+    snprintf(help, sizeof help, "%s. Permission: %s", path->help,
+             path->permission != NULL ? path->permission : "none");
     topic_row(ctx, path->path, "", help);
 }
 
-static void list_rights(struct topic_rows *rows)
+static void list_permissions(struct topic_rows *rows)
 {
-    for (const struct right_about *r = rights_known; r->name != NULL; r++) {
+    for (const struct permission_info *r = permission_table; r->name != NULL; r++) {
         char name[64];
         snprintf(name, sizeof name, "%s %s", r->name, r->argument);
         topic_row(rows, name, "", r->help);
@@ -92,12 +93,12 @@ static void list_http(struct topic_rows *rows)
 }
 
 const struct topic topics[] = {
-    {"config", "the settings of a node, with their defaults", list_config},
-    {"events", "what hooks are told (* can be replayed)", list_events},
-    {"errors", "err.code, in Lua and for clients", list_errors},
-    {"http", "the paths that a node answers", list_http},
-    {"rights", "what users can be given, and need for what they ask", list_rights},
-    {"methods", "what clients can ask a node for, by MessagePack-RPC", list_methods},
+    {"config", "node settings and their defaults", list_config},
+    {"events", "hook events (* can be replayed)", list_events},
+    {"errors", "error codes (err.code) for Lua and clients", list_errors},
+    {"http", "HTTP endpoints", list_http},
+    {"rights", "user permissions", list_permissions},
+    {"methods", "MessagePack-RPC methods", list_methods},
 };
 const size_t topics_count = sizeof topics / sizeof topics[0];
 
@@ -114,19 +115,20 @@ const struct topic *topic_find(const char *name)
 /* ---- printing ------------------------------------------------------------------------------- */
 
 struct topic_rows {
-    struct buffer json; /* MessagePack: rows of three texts */
+    struct buffer json; /* MessagePack arrays of three strings */
     uint32_t count;
-    bool for_people;
+    bool as_text;
 };
 
-void topic_row(struct topic_rows *rows, const char *name, const char *detail, const char *meaning)
+void topic_row(struct topic_rows *rows, const char *name, const char *detail,
+               const char *description)
 {
-    if (rows->for_people) {
+    if (rows->as_text) {
         if (*detail == 0) {
-            help_row(name, meaning);
+            help_row(name, description);
         } else {
             printf("  %s  %s\n", name, detail);
-            help_row("", meaning);
+            help_row("", description);
         }
         return;
     }
@@ -134,14 +136,14 @@ void topic_row(struct topic_rows *rows, const char *name, const char *detail, co
     write_array(&rows->json, 3);
     write_text(&rows->json, name);
     write_text(&rows->json, detail);
-    write_text(&rows->json, meaning);
+    write_text(&rows->json, description);
 }
 
 int topic_print(const struct cli *cli, const struct topic *topic)
 {
-    struct topic_rows rows = {.for_people = cli->output != OUTPUT_JSON};
-    if (rows.for_people) {
-        printf("moonkeeper help %s: %s\n\n", topic->name, topic->about);
+    struct topic_rows rows = {.as_text = cli->output != OUTPUT_JSON};
+    if (rows.as_text) {
+        printf("moonkeeper help %s: %s\n\n", topic->name, topic->summary);
         topic->list(&rows);
         return EXIT_OK;
     }

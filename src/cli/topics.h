@@ -1,5 +1,5 @@
-/* moonkeeper help TOPIC: what is declared in tables, for people and, with -o json, for the
- * reference in lua/REFERENCE.md. */
+/* moonkeeper help TOPIC: reference text generated from declaration tables. The JSON output is used
+ * to build lua/REFERENCE.md. */
 #ifndef MK_CLI_TOPICS_H
 #define MK_CLI_TOPICS_H
 
@@ -7,19 +7,20 @@
 
 struct cli;
 
-/* Gets one row after the other: a name, what belongs to it ("" if nothing does), what it means. */
+/* Collects rows, each with a name, a detail (may be "") and a description. */
 struct topic_rows;
-void topic_row(struct topic_rows *rows, const char *name, const char *detail, const char *meaning);
+void topic_row(struct topic_rows *rows, const char *name, const char *detail,
+               const char *description);
 
 struct topic {
     const char *name;
-    const char *about; /* "the events that hooks hear of" */
+    const char *summary; /* one-line summary */
     void (*list)(struct topic_rows *rows);
 };
 extern const struct topic topics[];
 extern const size_t topics_count;
 
-/* NULL if there is none of this name. */
+/* Returns the named topic, or NULL. */
 const struct topic *topic_find(const char *name);
 int topic_print(const struct cli *cli, const struct topic *topic);
 

@@ -1,4 +1,4 @@
-/* Times as people read them. */
+/* UTC timestamp formatting. */
 #ifndef MK_CLI_UTC_H
 #define MK_CLI_UTC_H
 
@@ -6,7 +6,7 @@
 
 enum { UTC_TEXT_BYTES = 32 };
 
-/* "2026-12-24T09:30:00Z", or as format has it (strftime(3)). Returns out. */
+/* Format a time as "2026-12-24T09:30:00Z" or with a strftime(3) format. Both return out. */
 const char *utc_text(int64_t wall_ms, char out[UTC_TEXT_BYTES]);
 const char *utc_format(int64_t wall_ms, const char *format, char out[UTC_TEXT_BYTES]);
 

@@ -3,86 +3,90 @@
 #include <string.h>
 #include <xxhash.h>
 
-#include "rights/token.h"
-#include "wire/http_page.h"
+#include "auth/token.h"
+#include "wire/http_origin.h"
 #include "wire/reader.h"
 
-_Static_assert((int)RPC_MARK_BYTES == (int)TOKEN_HASH_BYTES,
+_Static_assert((int)RPC_IDENTITY_BYTES == (int)TOKEN_HASH_BYTES,
                "connections are marked with hashes of tokens");
 
-void daemon_access_refused(struct daemon_access *a, const char *client)
+void daemon_access_log_failure(struct daemon_access *a, const char *client)
 {
     struct clock_port clock = loop_clock();
-    if (log_limit_allows(&a->complaints, clock_now_us(&clock))) {
-        log_warn(a->log, "a client showed a token that is not known", log_text("client", client),
-                 log_u64("not_logged", a->complaints.mentioned));
+    if (log_limit_allows(&a->warnings, clock_now_us(&clock))) {
+        log_warn(a->log, "authentication failed: unknown token", log_text("client", client),
+                 log_u64("not_logged", a->warnings.last_suppressed));
     }
 }
 
 static enum err check_signature(struct daemon_access *a, struct rpc_call *call,
-                                struct reader *params, struct user *out, struct why *why)
+                                struct reader *params, struct user *out, struct errmsg *errmsg)
 {
     struct login_proof proof;
     struct bytes key = read_bin(params, sizeof proof.key);
     struct bytes signature = read_bin(params, sizeof proof.signature);
     if (reader_end(params) != ERR_OK || key.size != sizeof proof.key ||
         signature.size != sizeof proof.signature) {
-        return err_why(why, ERR_INVALID, "cannot log in: malformed public key or signature");
+        return err_format(errmsg, ERR_INVALID, "cannot log in: malformed public key or signature");
     }
     memcpy(proof.key, key.data, key.size);
     memcpy(proof.signature, signature.data, signature.size);
-    enum err e = node_find_login_key(a->node, key, out, why);
+    enum err e = node_find_login_key(a->node, key, out, errmsg);
     if (e == ERR_OK && !rpc_call_verify_login(call, &proof)) {
-        return err_why(why, ERR_DENIED,
-                       "cannot log in: the signature is not valid for this TLS session");
+        return err_format(errmsg, ERR_DENIED,
+                          "cannot log in: the signature is not valid for this TLS session");
     }
     return e;
 }
 
 static enum err check_credentials(struct daemon_access *a, struct rpc_call *call,
-                                  struct bytes params, struct user *out, struct why *why)
+                                  struct bytes params, struct user *out, struct errmsg *errmsg)
 {
     uint8_t hash[TOKEN_HASH_BYTES];
     struct reader r = reader_of(params);
     if (read_array(&r) == 2) {
-        return check_signature(a, call, &r, out, why);
+        return check_signature(a, call, &r, out, errmsg);
     }
     struct bytes token = read_str_or_bin(&r, SIZE_MAX);
     if (reader_end(&r) != ERR_OK) {
-        return err_why(why, ERR_INVALID, "login takes a token, or a public key and a signature");
+        return err_format(errmsg, ERR_INVALID,
+                          "login takes a token, or a public key and a signature");
     }
     token_hash(token, hash);
-    return node_find_user(a->node, hash, out, why);
+    return node_find_user(a->node, hash, out, errmsg);
 }
 
 enum err daemon_access_log_in(struct daemon_access *a, struct rpc_call *call, struct bytes params,
-                              struct user *out, struct why *why)
+                              struct user *out, struct errmsg *errmsg)
 {
-    enum err e = check_credentials(a, call, params, out, why);
+    enum err e = check_credentials(a, call, params, out, errmsg);
     if (e == ERR_OK) {
-        rpc_call_set_mark(call, out->token.data);
+        rpc_call_set_identity(call, out->token.data);
     } else if (e == ERR_DENIED) {
-        daemon_access_refused(a, rpc_call_client(call));
+        daemon_access_log_failure(a, rpc_call_client(call));
     }
     return e;
 }
 
-static struct user without_token(const struct daemon_access *a, bool is_local, bool is_of_owner)
+static struct user default_user(const struct daemon_access *a, bool is_local, bool is_owner)
 {
-    return a->asks_tokens && !is_local ? user_nobody : is_of_owner ? user_owner : user_anybody;
+    return a->requires_tokens && !is_local ? user_unauthenticated
+           : is_owner                      ? user_owner
+                                           : user_anonymous;
 }
 
 enum err daemon_access_rpc(struct daemon_access *a, struct rpc_call *call, bool is_local,
-                           struct user *out, struct why *why)
+                           struct user *out, struct errmsg *errmsg)
 {
-    const uint8_t *hash = rpc_call_mark(call);
+    const uint8_t *hash = rpc_call_identity(call);
     if (hash != NULL) {
-        return node_find_user(a->node, hash, out, why);
+        return node_find_user(a->node, hash, out, errmsg);
     }
-    *out = without_token(a, is_local, rpc_call_is_of_owner(call));
+    *out = default_user(a, is_local, rpc_call_is_from_owner(call));
     if (rpc_call_key(call, a->member_key) && node_has_member_key(a->node, a->member_key)) {
         *out = user_owner;
-        out->token = bytes_of(a->member_key, sizeof a->member_key); /* it may be removed yet */
+        /* The member may be removed later. */
+        out->token = bytes_of(a->member_key, sizeof a->member_key);
     }
     return ERR_OK;
 }
@@ -93,29 +97,30 @@ struct bytes daemon_http_header(const struct http_call *call, const char *name)
     return value != NULL ? bytes_of_string(value) : (struct bytes){0};
 }
 
-bool daemon_access_is_foreign(const struct http_call *call)
+bool daemon_access_is_cross_origin(const struct http_call *call)
 {
-    const struct http_page page = {.fetch_site = daemon_http_header(call, "Sec-Fetch-Site"),
-                                   .origin = daemon_http_header(call, "Origin"),
-                                   .host = daemon_http_header(call, "Host")};
-    return http_page_is_foreign(&page);
+    const struct http_origin_headers page = {.fetch_site =
+                                                 daemon_http_header(call, "Sec-Fetch-Site"),
+                                             .origin = daemon_http_header(call, "Origin"),
+                                             .host = daemon_http_header(call, "Host")};
+    return http_is_cross_origin(&page);
 }
 
 /* Sets *out only if header, which may be NULL, contains a known token. */
 static enum err find_bearer(struct daemon_access *a, const char *header, struct user *out,
-                            struct why *why)
+                            struct errmsg *errmsg)
 {
     struct buffer token = {0};
     enum err e = ERR_OK;
-    if (header != NULL && token_of_authorization(header, &token)) {
+    if (header != NULL && token_from_authorization(header, &token)) {
         uint8_t hash[TOKEN_HASH_BYTES];
         struct user user;
         token_hash(buffer_bytes(&token), hash);
-        e = node_find_user(a->node, hash, &user, why);
+        e = node_find_user(a->node, hash, &user, errmsg);
         if (e == ERR_OK) {
             *out = user;
-        } else if (!a->asks_tokens) {
-            e = ERR_OK; /* it may be meant for a script */
+        } else if (!a->requires_tokens) {
+            e = ERR_OK; /* The header may be intended for a script. */
         }
     }
     buffer_close(&token);
@@ -123,11 +128,12 @@ static enum err find_bearer(struct daemon_access *a, const char *header, struct 
 }
 
 enum err daemon_access_http(struct daemon_access *a, struct http_call *call, struct user *out,
-                            struct why *why)
+                            struct errmsg *errmsg)
 {
-    bool is_foreign = daemon_access_is_foreign(call);
-    *out = without_token(a, false, !a->asks_tokens && !is_foreign && http_is_of_owner(call));
-    return find_bearer(a, is_foreign ? NULL : http_header(call, "Authorization"), out, why);
+    bool is_cross_origin = daemon_access_is_cross_origin(call);
+    *out =
+        default_user(a, false, !a->requires_tokens && !is_cross_origin && http_is_from_owner(call));
+    return find_bearer(a, is_cross_origin ? NULL : http_header(call, "Authorization"), out, errmsg);
 }
 
 static share_id identify_rpc(void *ctx, struct rpc_call *call)
@@ -139,7 +145,7 @@ static share_id identify_rpc(void *ctx, struct rpc_call *call)
 
 static share_id identify_http(void *ctx, const char *authorization)
 {
-    struct user user = user_nobody;
+    struct user user = user_unauthenticated;
     (void)find_bearer(ctx, authorization, &user, NULL);
     return share_id_of(&user);
 }
@@ -147,7 +153,7 @@ static share_id identify_http(void *ctx, const char *authorization)
 static uint64_t users_version(void *ctx)
 {
     const struct daemon_access *a = ctx;
-    return node_users_changes(a->node);
+    return node_users_generation(a->node);
 }
 
 const struct authenticator *daemon_access_authenticator(struct daemon_access *a)
@@ -156,26 +162,28 @@ const struct authenticator *daemon_access_authenticator(struct daemon_access *a)
                                               .identify_rpc = identify_rpc,
                                               .identify_http = identify_http,
                                               .version = users_version};
-    return a->asks_tokens ? &a->authenticator : NULL;
+    return a->requires_tokens ? &a->authenticator : NULL;
 }
 
-struct daemon_guest daemon_access_guest(const struct daemon_access *a, const struct user *user)
+struct daemon_stream_auth daemon_access_stream_auth(const struct daemon_access *a,
+                                                    const struct user *user)
 {
     uint64_t name = XXH3_64bits(user->name.data, user->name.size);
-    return (struct daemon_guest){
-        .changes = node_users_changes(a->node),
-        .hash = XXH3_64bits_withSeed(user->rights.data, user->rights.size, name + user->is_owner)};
+    return (struct daemon_stream_auth){.changes = node_users_generation(a->node),
+                                       .hash = XXH3_64bits_withSeed(user->permissions.data,
+                                                                    user->permissions.size,
+                                                                    name + user->is_owner)};
 }
 
-bool daemon_access_is_same(struct daemon_access *a, struct http_call *call,
-                           struct daemon_guest *guest)
+bool daemon_access_revalidate(struct daemon_access *a, struct http_call *call,
+                              struct daemon_stream_auth *auth)
 {
-    if (guest->changes == node_users_changes(a->node)) {
+    if (auth->changes == node_users_generation(a->node)) {
         return true;
     }
     struct user user;
-    (void)daemon_access_http(a, call, &user, NULL); /* whose token is not known is a stranger */
-    struct daemon_guest now = daemon_access_guest(a, &user);
-    guest->changes = now.changes;
-    return now.hash == guest->hash;
+    (void)daemon_access_http(a, call, &user, NULL); /* An unknown token yields an anonymous user. */
+    struct daemon_stream_auth now = daemon_access_stream_auth(a, &user);
+    auth->changes = now.changes;
+    return now.hash == auth->hash;
 }

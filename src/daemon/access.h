@@ -1,11 +1,10 @@
-/* Who asks, and may therefore do what (rights/rights.h):
+/* Client authentication. Permissions are granted as follows:
  *
- *     who shows a token        the user whose it is
- *     root and the node's own  everything, through the Unix socket in the data directory, and on
- *     user, on this host       a node that asks nobody for tokens by any way
- *     who shows a member's     everything: root and the node's own user of another host, whose node
- *     key, by TLS              could ask the same on its links
- *     everybody else           what user_anybody may; where tokens are asked for, nothing */
+ * - A token grants the permissions of its user.
+ * - Root and the node's user have full access through the Unix socket, or through any local
+ *   connection if tokens are not required.
+ * - A TLS client with a member's key has full access, as that member does on its peer links.
+ * - Other clients have anonymous permissions, or none if tokens are required. */
 #ifndef MK_DAEMON_ACCESS_H
 #define MK_DAEMON_ACCESS_H
 
@@ -18,43 +17,42 @@
 struct daemon_access {
     struct node *node;
     const struct log *log;
-    bool asks_tokens;
-    bool has_open_metrics; /* /metrics needs none */
-    struct log_limit complaints;
+    bool requires_tokens;
+    bool has_open_metrics; /* /metrics requires no token */
+    struct log_limit warnings;
     struct authenticator authenticator;
-    uint8_t member_key[TLS_HASH_BYTES]; /* that the call at hand shows */
+    uint8_t member_key[TLS_HASH_BYTES]; /* key presented by the current call */
 };
 
-/* out is valid for the call at hand. is_local: it came through the Unix socket. Errors: DENIED, it
- * has shown a token that is not known; those of node_find_user(). */
+/* Authenticates an RPC call; is_local means it arrived on the Unix socket. out is valid only during
+ * the call. Errors: DENIED for an unknown token; those of node_find_user(). */
 enum err daemon_access_rpc(struct daemon_access *a, struct rpc_call *call, bool is_local,
-                           struct user *out, struct why *why);
+                           struct user *out, struct errmsg *errmsg);
 /* Returns the authenticator for the client listeners, owned by a. NULL: no tokens are required. */
 const struct authenticator *daemon_access_authenticator(struct daemon_access *a);
-/* Empty: it is not there. */
+/* Returns a request header, or empty bytes if absent. */
 struct bytes daemon_http_header(const struct http_call *call, const char *name);
-/* Does a browser make this request for another web page? */
-bool daemon_access_is_foreign(const struct http_call *call);
-/* The same of a request over HTTP. Other web pages borrow nobody's rights: browsers would send
- * passwords along, and run as the user of this host. */
+/* Returns true for a cross-origin browser request. */
+bool daemon_access_is_cross_origin(const struct http_call *call);
+/* Authenticates an HTTP request. Cross-origin requests are anonymous, because browsers attach saved
+ * passwords and run as a local user. */
 enum err daemon_access_http(struct daemon_access *a, struct http_call *call, struct user *out,
-                            struct why *why);
-/* Who has asked for an answer without an end. It goes on for as long as that user has the same
- * rights. */
-struct daemon_guest {
-    uint64_t changes; /* of users, up to here it was so */
-    uint64_t hash;    /* of name and rights */
+                            struct errmsg *errmsg);
+/* Authorization of a streaming response, valid until the user's permissions change. */
+struct daemon_stream_auth {
+    uint64_t changes; /* user change counter at the last check */
+    uint64_t hash;    /* hash of the name and permissions */
 };
-struct daemon_guest daemon_access_guest(const struct daemon_access *a, const struct user *user);
-/* Asked before anything is sent. */
-bool daemon_access_is_same(struct daemon_access *a, struct http_call *call,
-                           struct daemon_guest *guest);
-/* Somebody was refused for a token that is not known. Who tries many does not fill the log, and no
- * token is ever in it. */
-void daemon_access_refused(struct daemon_access *a, const char *client);
+struct daemon_stream_auth daemon_access_stream_auth(const struct daemon_access *a,
+                                                    const struct user *user);
+/* Returns true if the stream's user and permissions are unchanged. Call before each write. */
+bool daemon_access_revalidate(struct daemon_access *a, struct http_call *call,
+                              struct daemon_stream_auth *auth);
+/* Logs an authentication failure, rate-limited and without the token. */
+void daemon_access_log_failure(struct daemon_access *a, const char *client);
 /* Authenticates the call's connection. params is [token] or [public key, signature] (net/login.h).
  * Errors: INVALID, DENIED, those of node_find_user(). */
 enum err daemon_access_log_in(struct daemon_access *a, struct rpc_call *call, struct bytes params,
-                              struct user *out, struct why *why);
+                              struct user *out, struct errmsg *errmsg);
 
 #endif

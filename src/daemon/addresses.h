@@ -1,4 +1,4 @@
-/* Where a node listens and whom it dials, from the text of its configuration. */
+/* Listen and advertised addresses derived from the configuration. */
 #ifndef MK_DAEMON_ADDRESSES_H
 #define MK_DAEMON_ADDRESSES_H
 
@@ -15,24 +15,24 @@ struct addresses {
     struct address client;
     struct address http;
     bool has_http;
-    /* Other machines reach them, or the configuration says so. */
+    /* TLS is enabled on non-loopback addresses, or by configuration. */
     bool peer_has_tls, client_has_tls, http_has_tls;
 };
 
-/* Parses all addresses of a checked configuration, those of the other members too, and refuses what
- * cannot work: two listeners on one port, or (unless `insecure`) one for peers that others than this
- * machine can reach. Errors: INVALID. */
-enum err addresses_of(const struct config *c, struct addresses *out, struct why *why);
+/* Parses all addresses in a validated configuration. Rejects listeners that share a port, and
+ * static bootstrap over TLS without a secret. Errors: INVALID. */
+enum err addresses_from_config(const struct config *c, struct addresses *out,
+                               struct errmsg *errmsg);
 /* Checks that other members can dial this address. Errors: INVALID. */
-enum err addresses_check_peer(const char *peer_address, struct why *why);
-/* Must clients show tokens? Where other machines can ask, unless `insecure`; and by `tokens`. */
-bool addresses_ask_tokens(const struct config *c, const struct addresses *a);
+enum err addresses_check_peer(const char *peer_address, struct errmsg *errmsg);
+/* Returns true if `tokens` is set, or if remote clients can connect and `insecure` is not set. */
+bool addresses_require_tokens(const struct config *c, const struct addresses *a);
 
-/* As others reach this one, which listens there. */
-const char *address_for_others(const struct config *c, const struct address *a,
+/* Formats the advertised form of a listen address. */
+const char *address_advertised(const struct config *c, const struct address *a,
                                char out[ADDRESS_TEXT_MAX]);
 
-/* The Unix socket for the tools of this host. Errors: INVALID, the path is too long; IO. */
-enum err daemon_local_address(const char *data_dir, struct address *out, struct why *why);
+/* Builds the address of the local client socket. Errors: INVALID if the path is too long; IO. */
+enum err daemon_local_address(const char *data_dir, struct address *out, struct errmsg *errmsg);
 
 #endif

@@ -1,7 +1,6 @@
-/* Each stream asks the node for its own changes, with the rights of its user at that moment, and asks
- * again when the answer was sent: a slow reader holds up only itself, and an answer is bounded. While
- * there are none it costs next to nothing: one question for whatever changes is under way for all
- * (follow()), and those ask whom its answer concerns. */
+/* Each stream fetches a bounded batch of changes with its user's current permissions, and fetches
+ * again once the batch is sent, so a slow reader delays only itself. Idle streams share one long
+ * poll, which wakes the streams whose prefix matches. */
 #include "daemon/changes.h"
 
 #include <inttypes.h>
@@ -20,23 +19,23 @@
 
 enum {
     WAIT_MS = 60000,
-    LOOK_EVERY_US = 15000000, /* proxies end what is silent for longer */
+    KEEPALIVE_US = 15000000, /* prevents proxy idle timeouts */
     RETRY_US = 100000,
-    PREFIX_BYTES_MAX = 1024, /* no key is longer */
+    PREFIX_BYTES_MAX = 1024, /* maximum key length */
     BUCKETS = 1024,
 };
 
 struct stream {
-    LIST_ENTRY(stream) link, neighbour;
-    struct daemon_changes *owner; /* NULL: closed; the node's answer frees it */
+    LIST_ENTRY(stream) link, bucket_link;
+    struct daemon_changes *owner; /* NULL once closed; the pending reply frees the stream */
     struct http_call *call;
     char *prefix;
     size_t prefix_bytes;
-    raft_index from; /* what was before is sent */
+    raft_index from; /* first index not yet sent */
     bool begun;
-    bool asked; /* a reply from the node or the converter is outstanding */
+    bool pending; /* a reply from the node or the converter is outstanding */
     bool sending;
-    bool gone; /* its reader has left */
+    bool disconnected; /* client disconnected */
 };
 
 struct daemon_changes {
@@ -44,25 +43,25 @@ struct daemon_changes {
     struct daemon_access *access;
     struct loop_timer *timer;
     LIST_HEAD(, stream) streams;
-    LIST_HEAD(, stream) buckets[BUCKETS];   /* the same, by the hash of their prefix */
-    uint32_t lengths[PREFIX_BYTES_MAX + 1]; /* how many prefixes are so long */
-    raft_index next; /* streams that neither ask nor send lack nothing that was before */
-    bool asked;      /* the node, for what comes then */
-    bool closed;     /* its answer frees this */
+    LIST_HEAD(, stream) buckets[BUCKETS];   /* streams hashed by prefix */
+    uint32_t lengths[PREFIX_BYTES_MAX + 1]; /* stream count per prefix length */
+    raft_index next;                        /* idle streams are up to date below this index */
+    bool pending;                           /* the shared long poll is in flight */
+    bool closed;                            /* the pending reply frees this object */
 };
 
 static void link_stream(struct daemon_changes *d, struct stream *s)
 {
     uint64_t hash = XXH3_64bits(s->prefix, s->prefix_bytes);
     LIST_INSERT_HEAD(&d->streams, s, link);
-    LIST_INSERT_HEAD(&d->buckets[hash % BUCKETS], s, neighbour);
+    LIST_INSERT_HEAD(&d->buckets[hash % BUCKETS], s, bucket_link);
     d->lengths[s->prefix_bytes]++;
 }
 
 static void unlink_stream(struct stream *s)
 {
     LIST_REMOVE(s, link);
-    LIST_REMOVE(s, neighbour);
+    LIST_REMOVE(s, bucket_link);
     s->owner->lengths[s->prefix_bytes]--;
 }
 
@@ -72,18 +71,18 @@ static void free_stream(struct stream *s)
     free(s);
 }
 
-/* ---- asking for one stream ------------------------------------------------------------------ */
+/* ---- per-stream requests --------------------------------------------------------------------- */
 
-static void on_answer(void *ctx, const struct node_reply *reply);
+static void on_reply(void *ctx, const struct node_reply *reply);
 
-static bool is_gone(void *ctx)
+static bool is_disconnected(void *ctx)
 {
-    return ((struct stream *)ctx)->gone;
+    return ((struct stream *)ctx)->disconnected;
 }
 
-static bool takes_answer(void *ctx)
+static bool takes_reply(void *ctx)
 {
-    return daemon_http_takes_answer(((struct stream *)ctx)->call);
+    return daemon_http_takes_reply(((struct stream *)ctx)->call);
 }
 
 static void write_params(const char *prefix, raft_index from, uint32_t wait_ms, struct buffer *out)
@@ -94,35 +93,39 @@ static void write_params(const char *prefix, raft_index from, uint32_t wait_ms, 
     write_u64(out, wait_ms);
 }
 
-static void ask(struct stream *s)
+static void fetch_changes(struct stream *s)
 {
     struct user user;
     struct buffer params = {0};
-    (void)daemon_access_http(s->owner->access, s->call, &user, NULL); /* then it is a stranger */
-    const struct node_caller caller = {
-        .reply = on_answer, .ctx = s, .takes = takes_answer, .is_gone = is_gone, .user = &user};
-    s->asked = true;
+    /* On failure the user is anonymous. */
+    (void)daemon_access_http(s->owner->access, s->call, &user, NULL);
+    const struct node_caller caller = {.reply = on_reply,
+                                       .ctx = s,
+                                       .can_receive = takes_reply,
+                                       .is_disconnected = is_disconnected,
+                                       .user = &user};
+    s->pending = true;
     write_params(s->prefix, s->from, 0, &params);
     node_call_from(s->owner->node, bytes_of_string("changes"), buffer_bytes(&params), &caller);
     buffer_close(&params);
 }
 
-/* Not from inside a call of the server. */
-static void end(struct stream *s)
+/* Must not be called from an HTTP server callback. */
+static void end_stream(struct stream *s)
 {
     unlink_stream(s);
     http_stream_end(s->call);
     free_stream(s);
 }
 
-/* The answer to its next question ends it. */
+/* Defers closing the stream to the next reply callback. */
 static void on_disconnect(void *ctx, struct http_call *call)
 {
     (void)call;
     struct stream *s = ctx;
-    s->gone = true;
-    if (!s->asked) {
-        ask(s);
+    s->disconnected = true;
+    if (!s->pending) {
+        fetch_changes(s);
     }
 }
 
@@ -130,12 +133,12 @@ static void on_sent(void *ctx)
 {
     struct stream *s = ctx;
     s->sending = false;
-    if (!s->asked && s->from < s->owner->next) {
-        ask(s);
+    if (!s->pending && s->from < s->owner->next) {
+        fetch_changes(s);
     }
 }
 
-/* JSON on one line: a line's end would end the data. */
+/* Appends a data field. The JSON must be on one line, since a newline ends the field. */
 static void add_data(struct buffer *out, struct bytes value)
 {
     buffer_add_format(out, "data: ");
@@ -143,7 +146,8 @@ static void add_data(struct buffer *out, struct bytes value)
     buffer_add_format(out, "\n\n");
 }
 
-/* The id stands at the last change of its entry: who has seen only some comes back for all. */
+/* Attaches the ID only to an entry's last change, so that a partly received entry is replayed in
+ * full. */
 static void add_changes(struct buffer *out, struct bytes changes)
 {
     struct reader r = reader_of(changes);
@@ -160,15 +164,15 @@ static void add_changes(struct buffer *out, struct bytes changes)
     }
 }
 
-static enum err encode_events(struct bytes answer, struct buffer *out, struct why *why)
+static enum err encode_events(struct bytes reply, struct buffer *out, struct errmsg *errmsg)
 {
-    (void)why;
-    raft_index compacted = view_u64(answer, "compacted");
+    (void)errmsg;
+    raft_index compacted = view_u64(reply, "compacted");
     if (compacted > 0) {
         buffer_add_format(out, "event: compacted\nid: %" PRIu64 "\n", compacted - 1);
-        add_data(out, answer);
+        add_data(out, reply);
     } else {
-        add_changes(out, view_get(answer, "changes"));
+        add_changes(out, view_get(reply, "changes"));
     }
     return ERR_OK;
 }
@@ -183,87 +187,87 @@ static void send_events(void *ctx, const struct node_reply *encoded)
     char position[32];
     snprintf(position, sizeof position, "id: %" PRIu64 "\n\n", s->from - 1);
     struct bytes events = encoded->result.size > 0 ? encoded->result : bytes_of_string(position);
-    s->asked = false;
+    s->pending = false;
     s->sending = true;
     if (encoded->err != ERR_OK || !http_stream_write(s->call, events)) {
-        end(s);
+        end_stream(s);
     }
 }
 
-static void send_answer(struct stream *s, struct bytes answer)
+static void send_reply(struct stream *s, struct bytes reply)
 {
     const struct daemon_http *h = http_context(s->call);
-    raft_index next = view_u64(answer, "next");
-    next = next > 0 ? next : view_u64(answer, "compacted");
+    raft_index next = view_u64(reply, "next");
+    next = next > 0 ? next : view_u64(reply, "compacted");
     s->from = next > s->from ? next : s->from;
-    s->asked = true;
+    s->pending = true;
     const struct conversion conversion = {.user = http_user(s->call),
-                                          .input = answer,
+                                          .input = reply,
                                           .convert = encode_events,
                                           .done = send_events,
                                           .ctx = s};
     converter_run(h->converter, &conversion);
 }
 
-static void begin(struct stream *s)
+static void begin_stream(struct stream *s)
 {
     s->begun = true;
     http_set_header(s->call, "Cache-Control", "no-store");
     http_stream(s->call, 200, "text/event-stream", on_disconnect, s);
-    http_stream_follow(s->call, on_sent);
+    http_stream_on_drain(s->call, on_sent);
 }
 
-static void refuse(struct stream *s, const struct node_reply *reply)
+static void reject_stream(struct stream *s, const struct node_reply *reply)
 {
     unlink_stream(s);
-    daemon_http_answer(s->call, reply);
+    daemon_http_reply(s->call, reply);
     free_stream(s);
 }
 
-static void on_answer(void *ctx, const struct node_reply *reply)
+static void on_reply(void *ctx, const struct node_reply *reply)
 {
     static const struct node_reply full = {.err = ERR_BUSY,
-                                           .message = "too many answers of this node have no end"};
+                                           .message = "too many streaming responses"};
     struct stream *s = ctx;
-    s->asked = false;
-    /* It may have seen more elsewhere than is applied here. */
+    s->pending = false;
+    /* The client may be ahead of this node's applied index. */
     bool is_early = reply->err == ERR_TIMEOUT || reply->err == ERR_NOT_LEADER;
-    bool is_refused = reply->err != ERR_OK && !is_early;
+    bool is_rejected = reply->err != ERR_OK && !is_early;
     if (s->owner == NULL) {
         free_stream(s);
-    } else if (s->begun && (s->gone || is_refused)) {
-        end(s);
-    } else if (is_refused || (!s->begun && !http_may_stream(s->call))) {
-        refuse(s, is_refused ? reply : &full);
+    } else if (s->begun && (s->disconnected || is_rejected)) {
+        end_stream(s);
+    } else if (is_rejected || (!s->begun && !http_can_stream(s->call))) {
+        reject_stream(s, is_rejected ? reply : &full);
     } else {
         if (!s->begun) {
-            begin(s);
+            begin_stream(s);
         }
-        send_answer(s, reply->result);
+        send_reply(s, reply->result);
     }
 }
 
-/* ---- asking for all ------------------------------------------------------------------------- */
+/* ---- shared long poll ------------------------------------------------------------------------ */
 
-static void on_news(void *ctx, const struct node_reply *reply);
+static void on_poll_reply(void *ctx, const struct node_reply *reply);
 
-static void follow(struct daemon_changes *d)
+static void start_poll(struct daemon_changes *d)
 {
     struct buffer params = {0};
-    if (d->asked || LIST_EMPTY(&d->streams)) {
+    if (d->pending || LIST_EMPTY(&d->streams)) {
         return;
     }
-    d->asked = true;
+    d->pending = true;
     write_params("", d->next, WAIT_MS, &params);
-    node_call(d->node, bytes_of_string("changes"), buffer_bytes(&params), on_news, d);
+    node_call(d->node, bytes_of_string("changes"), buffer_bytes(&params), on_poll_reply, d);
     buffer_close(&params);
 }
 
 static void wake(struct stream *s)
 {
-    if (!s->asked && !s->sending) {
+    if (!s->pending && !s->sending) {
         s->from = s->from > s->owner->next ? s->from : s->owner->next;
-        ask(s);
+        fetch_changes(s);
     }
 }
 
@@ -275,15 +279,15 @@ static void wake_all(struct daemon_changes *d)
     }
 }
 
-/* Those whose prefix the key begins with. */
-static void wake_for(struct daemon_changes *d, struct bytes key)
+/* Wakes the streams whose prefix matches the key. */
+static void wake_matching(struct daemon_changes *d, struct bytes key)
 {
     for (size_t size = 0; size <= key.size && size <= PREFIX_BYTES_MAX; size++) {
         struct stream *s;
         if (d->lengths[size] == 0) {
             continue;
         }
-        LIST_FOREACH (s, &d->buckets[XXH3_64bits(key.data, size) % BUCKETS], neighbour) {
+        LIST_FOREACH (s, &d->buckets[XXH3_64bits(key.data, size) % BUCKETS], bucket_link) {
             if (s->prefix_bytes == size && memcmp(key.data, s->prefix, size) == 0) {
                 wake(s);
             }
@@ -291,48 +295,48 @@ static void wake_for(struct daemon_changes *d, struct bytes key)
     }
 }
 
-static void take_news(struct daemon_changes *d, struct bytes news)
+static void dispatch_changes(struct daemon_changes *d, struct bytes result)
 {
-    raft_index compacted = view_u64(news, "compacted");
-    struct bytes changes = view_get(news, "changes");
+    raft_index compacted = view_u64(result, "compacted");
+    struct bytes changes = view_get(result, "changes");
     struct reader r = reader_of(changes);
     uint32_t count = changes.size > 0 ? read_array(&r) : 0;
     for (uint32_t i = 0; i < count; i++) {
         struct reader key = reader_of(view_get(read_raw(&r), "key"));
-        wake_for(d, read_str_or_bin(&key, SIZE_MAX));
+        wake_matching(d, read_str_or_bin(&key, SIZE_MAX));
     }
     if (compacted > 0) {
         wake_all(d);
     }
-    d->next = compacted > 0 ? compacted : view_u64(news, "next");
+    d->next = compacted > 0 ? compacted : view_u64(result, "next");
 }
 
-static void on_news(void *ctx, const struct node_reply *reply)
+static void on_poll_reply(void *ctx, const struct node_reply *reply)
 {
     struct daemon_changes *d = ctx;
-    d->asked = false;
+    d->pending = false;
     if (d->closed) {
         free(d);
-    } else if (reply->err != ERR_OK) { /* it ends, or has too much to do */
+    } else if (reply->err != ERR_OK) { /* The node is shutting down or overloaded. */
         loop_timer_set(d->timer, RETRY_US);
     } else {
-        take_news(d, reply->result);
-        follow(d);
+        dispatch_changes(d, reply->result);
+        start_poll(d);
     }
 }
 
-/* Whoever waits is told how far it is, or that it may not any more. */
+/* Sends progress to idle streams and rechecks their permissions. */
 static void on_timer(void *ctx)
 {
     struct daemon_changes *d = ctx;
     wake_all(d);
-    follow(d);
+    start_poll(d);
     if (!LIST_EMPTY(&d->streams)) {
-        loop_timer_set(d->timer, LOOK_EVERY_US);
+        loop_timer_set(d->timer, KEEPALIVE_US);
     }
 }
 
-/* ---- life ----------------------------------------------------------------------------------- */
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
 void daemon_changes_stream(struct daemon_changes *d, struct http_call *call,
                            const struct http_request *request)
@@ -345,7 +349,7 @@ void daemon_changes_stream(struct daemon_changes *d, struct http_call *call,
     }
     http_query(request, "prefix", prefix, sizeof prefix);
     if (strlen(prefix) > PREFIX_BYTES_MAX) {
-        http_fail(call, 400, ERR_INVALID, "prefix is longer than a key can be");
+        http_fail(call, 400, ERR_INVALID, "prefix exceeds the maximum key length");
         return;
     }
     from = last != NULL ? strtoull(last, NULL, 10) + 1 : from;
@@ -356,12 +360,12 @@ void daemon_changes_stream(struct daemon_changes *d, struct http_call *call,
                          .prefix_bytes = strlen(prefix),
                          .from = from > 0 ? from : 1};
     if (LIST_EMPTY(&d->streams)) {
-        loop_timer_set(d->timer, LOOK_EVERY_US);
-        d->next = d->asked ? d->next : now;
+        loop_timer_set(d->timer, KEEPALIVE_US);
+        d->next = d->pending ? d->next : now;
     }
     link_stream(d, s);
-    ask(s);
-    follow(d);
+    fetch_changes(s);
+    start_poll(d);
 }
 
 struct daemon_changes *daemon_changes_new(struct loop *loop, struct node *node,
@@ -388,13 +392,13 @@ void daemon_changes_close(struct daemon_changes *d)
             http_fail(s->call, 503, ERR_SHUTDOWN, NULL);
         }
         s->owner = NULL;
-        if (!s->asked) {
+        if (!s->pending) {
             free_stream(s);
         }
     }
     loop_timer_free(d->timer);
     d->closed = true;
-    if (!d->asked) {
+    if (!d->pending) {
         free(d);
     }
 }

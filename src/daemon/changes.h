@@ -1,13 +1,10 @@
-/* GET /changes: what changes in kv below a prefix, as server-sent events.
+/* GET /changes: streams kv changes under a prefix as server-sent events.
  *
- *     id: 17                       the index of its entry. Browsers show the last id when they come
- *     data: {"index":17,"key":..}  back (Last-Event-ID), and so miss nothing
+ * Each change is a JSON "data" line. "id" is the log index, which browsers send back as
+ * Last-Event-ID to resume without gaps. An "id" without data only reports progress.
  *
- *     id: 18                       alone: so far nothing else has changed
- *
- *     event: compacted             changes are missing: this node has forgotten those before that
- *     id: 39                       index. It goes on from there
- *     data: {"compacted":40} */
+ * A "compacted" event with data {"compacted":40} means that changes before index 40 are no longer
+ * available. The stream continues from that index. */
 #ifndef MK_DAEMON_CHANGES_H
 #define MK_DAEMON_CHANGES_H
 
@@ -20,9 +17,9 @@ struct daemon_changes;
 
 struct daemon_changes *daemon_changes_new(struct loop *loop, struct node *node,
                                           struct daemon_access *access);
-/* Ends all streams. What the node still answers afterwards is ignored. Accepts NULL. */
+/* Closes all streams and ignores later node replies. Accepts NULL. */
 void daemon_changes_close(struct daemon_changes *d);
-/* Takes over the call. */
+/* Starts a change stream. Takes ownership of the call. */
 void daemon_changes_stream(struct daemon_changes *d, struct http_call *call,
                            const struct http_request *request);
 

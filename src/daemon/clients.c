@@ -8,11 +8,11 @@ const struct node_method daemon_methods[] = {
     {"login", NULL, "token; or public key, signature", "{user, rights}",
      "authenticate this connection with a bearer token, or with a signature of the TLS session",
      NULL, 0},
-    {"reload", "admin", "", "{apps, restart}", "load the scripts of this node anew", NULL, 0},
+    {"reload", "admin", "", "{apps, restart}", "reload this node's scripts", NULL, 0},
     {0},
 };
 
-static void answer_call(void *ctx, const struct node_reply *reply)
+static void on_reply(void *ctx, const struct node_reply *reply)
 {
     struct rpc_call *call = ctx;
     if (reply->err == ERR_OK) {
@@ -22,12 +22,12 @@ static void answer_call(void *ctx, const struct node_reply *reply)
     }
 }
 
-static bool takes_answer(void *ctx)
+static bool can_send_reply(void *ctx)
 {
-    return rpc_call_takes_answer(ctx);
+    return rpc_call_can_reply(ctx);
 }
 
-static bool is_gone(void *ctx)
+static bool is_disconnected(void *ctx)
 {
     return !rpc_call_connected(ctx);
 }
@@ -43,7 +43,7 @@ static void on_disconnect(void *ctx, struct rpc_call *call)
     node_review_reads(ctx);
 }
 
-static void refuse(struct rpc_call *call, enum err e, const char *message)
+static void reject(struct rpc_call *call, enum err e, const char *message)
 {
     rpc_fail(call, e, message, NULL, (struct bytes){0});
 }
@@ -51,14 +51,14 @@ static void refuse(struct rpc_call *call, enum err e, const char *message)
 static void log_in(struct daemon_clients *c, struct rpc_call *call, struct bytes params)
 {
     struct user user = {0};
-    struct why why = {""};
-    enum err e = daemon_access_log_in(c->access, call, params, &user, &why);
+    struct errmsg errmsg = {""};
+    enum err e = daemon_access_log_in(c->access, call, params, &user, &errmsg);
     if (e != ERR_OK) {
-        refuse(call, e, why.text);
+        reject(call, e, errmsg.text);
         return;
     }
     if (!rpc_call_admit(call)) {
-        refuse(call, ERR_BUSY, SHARE_EXCEEDED("connections"));
+        reject(call, ERR_BUSY, SHARE_EXCEEDED("connections"));
         return;
     }
     struct buffer result = {0};
@@ -66,34 +66,35 @@ static void log_in(struct daemon_clients *c, struct rpc_call *call, struct bytes
     write_text(&result, "user");
     write_str(&result, user.name);
     write_text(&result, "rights");
-    write_raw(&result, user.rights);
+    write_raw(&result, user.permissions);
     rpc_reply(call, buffer_bytes(&result));
     buffer_close(&result);
 }
 
-void daemon_clients_ask(void *ctx, struct rpc_call *call, struct bytes method, struct bytes params)
+void daemon_clients_on_request(void *ctx, struct rpc_call *call, struct bytes method,
+                               struct bytes params)
 {
     struct daemon_clients *c = ctx;
     struct user user = {0};
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     if (bytes_is(method, "login")) {
         log_in(c, call, params);
         return;
     }
-    enum err e = daemon_access_rpc(c->access, call, c->is_local, &user, &why);
+    enum err e = daemon_access_rpc(c->access, call, c->is_local, &user, &errmsg);
     bool reloads = bytes_is(method, "reload");
     if (e == ERR_OK && reloads) {
-        e = user_require(&user, "admin", (struct bytes){0}, &why);
+        e = user_require(&user, "admin", (struct bytes){0}, &errmsg);
     }
     if (e != ERR_OK) {
-        refuse(call, e, why.text);
+        reject(call, e, errmsg.text);
     } else if (reloads) {
-        daemon_reload_ask(c->reload, call);
+        daemon_reload_start(c->reload, call);
     } else {
-        const struct node_caller caller = {.reply = answer_call,
+        const struct node_caller caller = {.reply = on_reply,
                                            .ctx = call,
-                                           .takes = takes_answer,
-                                           .is_gone = is_gone,
+                                           .can_receive = can_send_reply,
+                                           .is_disconnected = is_disconnected,
                                            .is_closing = is_closing,
                                            .user = &user};
         rpc_call_on_disconnect(call, on_disconnect, c->access->node);
@@ -101,7 +102,7 @@ void daemon_clients_ask(void *ctx, struct rpc_call *call, struct bytes method, s
     }
 }
 
-void daemon_clients_drained(void *ctx)
+void daemon_clients_on_drain(void *ctx)
 {
     const struct daemon_clients *c = ctx;
     node_drained(c->access->node);

@@ -1,5 +1,4 @@
-/* What clients ask by MessagePack-RPC: the methods of the node (node/methods.h), and some of the
- * process. */
+/* Dispatches client RPC requests to node methods and daemon methods. */
 #ifndef MK_DAEMON_CLIENTS_H
 #define MK_DAEMON_CLIENTS_H
 
@@ -10,14 +9,15 @@
 struct daemon_clients {
     struct daemon_access *access;
     struct daemon_reload *reload;
-    bool is_local; /* they come through the Unix socket */
+    bool is_local; /* serves the Unix socket */
 };
 
-/* Those of the process; they have no function here. One without a name ends them. */
+/* Descriptions of the daemon's own methods, without handlers. Terminated by a NULL name. */
 extern const struct node_method daemon_methods[];
 
-/* Of struct rpc_server_callbacks; ctx: a struct daemon_clients. */
-void daemon_clients_ask(void *ctx, struct rpc_call *call, struct bytes method, struct bytes params);
-void daemon_clients_drained(void *ctx);
+/* RPC server callbacks; ctx is a struct daemon_clients. */
+void daemon_clients_on_request(void *ctx, struct rpc_call *call, struct bytes method,
+                               struct bytes params);
+void daemon_clients_on_drain(void *ctx);
 
 #endif

@@ -12,7 +12,7 @@
 #include "wire/writer.h"
 
 enum {
-    OUTPUT_BYTES_MAX = 64 << 20, /* of events: no test listens that slowly */
+    OUTPUT_BYTES_MAX = 64 << 20, /* event backlog limit, ample for any test */
     COMMAND_BYTES_MAX = 16 << 20,
 };
 
@@ -25,36 +25,36 @@ struct daemon_control {
     struct daemon_control_options options;
     struct rpc_server *rpc;
     struct daemon_eval *eval;
-    struct rpc_call *events; /* who listens to them; NULL: nobody */
-    /* Opaque commands that were applied, in order of their indexes. */
+    struct rpc_call *events; /* event subscriber, or NULL */
+    /* Applied test commands, sorted by index. */
     struct applied *applied;
     size_t applied_count, applied_capacity;
 };
 
-/* ---- questions: each reads its parameters and writes its answer ------------------------------ */
+/* ---- request handlers ------------------------------------------------------------------------ */
 
-struct asked {
+struct control_request {
     struct daemon_control *control;
     struct node *node;
     struct reader params;
     struct buffer out;
-    const char *message; /* of an error; NULL: err_message() */
+    const char *message; /* error message; NULL: err_message() */
 };
 
-static void put_u64(struct asked *a, const char *key, uint64_t value)
+static void put_u64(struct control_request *a, const char *key, uint64_t value)
 {
     write_text(&a->out, key);
     write_u64(&a->out, value);
 }
 
-/* Tests know nodes by number: that of "n2" is 2. */
-static void put_node(struct asked *a, const char *key, raft_id id)
+/* Writes a node's number as used by tests, e.g. 2 for "n2". */
+static void put_node(struct control_request *a, const char *key, raft_id id)
 {
     const struct membership_member *m = membership_find(node_members(a->node), id);
     put_u64(a, key, m != NULL ? strtoul(m->name + 1, NULL, 10) : 0);
 }
 
-static enum err ask_state(struct asked *a)
+static enum err handle_state(struct control_request *a)
 {
     const struct raft *core = node_raft(a->node);
     raft_term term = raft_current_term(core);
@@ -75,7 +75,7 @@ static enum err ask_state(struct asked *a)
     return ERR_OK;
 }
 
-static enum err ask_vote(struct asked *a)
+static enum err handle_vote(struct control_request *a)
 {
     struct raft_status status;
     raft_status(node_raft(a->node), &status);
@@ -87,7 +87,7 @@ static enum err ask_vote(struct asked *a)
     return ERR_OK;
 }
 
-static enum err ask_log(struct asked *a)
+static enum err handle_log(struct control_request *a)
 {
     raft_index index = read_u64(&a->params);
     raft_term term = raft_term_at(node_raft(a->node), index), cached_term;
@@ -99,7 +99,7 @@ static enum err ask_log(struct asked *a)
     }
     bool known =
         node_log_entry(a->node, index, &cached_term, &body) && entry_decode(body, &e) == ERR_OK;
-    struct bytes command = known ? node_opaque_command(&e) : (struct bytes){0};
+    struct bytes command = known ? node_test_entry_command(&e) : (struct bytes){0};
     write_map(&a->out, 1u + known + (command.data != NULL));
     put_u64(a, "term", term);
     if (known) {
@@ -113,14 +113,14 @@ static enum err ask_log(struct asked *a)
     return ERR_OK;
 }
 
-static enum err ask_campaign(struct asked *a)
+static enum err handle_campaign(struct control_request *a)
 {
     node_campaign(a->node);
     write_nil(&a->out);
     return ERR_OK;
 }
 
-static enum err ask_submit(struct asked *a)
+static enum err handle_submit(struct control_request *a)
 {
     struct bytes command = read_str_or_bin(&a->params, COMMAND_BYTES_MAX);
     if (a->params.err != ERR_OK) {
@@ -137,8 +137,8 @@ static enum err ask_submit(struct asked *a)
     return e;
 }
 
-/* Where the command of index is, or would be. */
-static size_t applied_place(const struct daemon_control *c, raft_index index)
+/* Returns the position of the first applied command at or after index. */
+static size_t find_applied(const struct daemon_control *c, raft_index index)
 {
     size_t lo = 0, hi = c->applied_count;
     while (lo < hi) {
@@ -152,7 +152,7 @@ static size_t applied_place(const struct daemon_control *c, raft_index index)
     return lo;
 }
 
-static enum err ask_metrics(struct asked *a)
+static enum err handle_metrics(struct control_request *a)
 {
     struct slice lines = script_host_metrics(a->control->options.host);
     write_str(&a->out, slice_bytes(lines));
@@ -160,11 +160,11 @@ static enum err ask_metrics(struct asked *a)
     return ERR_OK;
 }
 
-static enum err ask_applied(struct asked *a)
+static enum err handle_applied(struct control_request *a)
 {
     const struct daemon_control *c = a->control;
     raft_index index = read_u64(&a->params);
-    size_t at = applied_place(c, index);
+    size_t at = find_applied(c, index);
     if (index == 0 || node_last_applied(a->node) < index) {
         write_nil(&a->out);
     } else if (at < c->applied_count && c->applied[at].index == index) {
@@ -177,19 +177,19 @@ static enum err ask_applied(struct asked *a)
 
 static const struct {
     const char *name;
-    enum err (*ask)(struct asked *a);
-} questions[] = {
-    {"state", ask_state},       {"vote", ask_vote},     {"log", ask_log},
-    {"campaign", ask_campaign}, {"submit", ask_submit}, {"applied", ask_applied},
-    {"metrics", ask_metrics},
+    enum err (*handle)(struct control_request *a);
+} handlers[] = {
+    {"state", handle_state},       {"vote", handle_vote},     {"log", handle_log},
+    {"campaign", handle_campaign}, {"submit", handle_submit}, {"applied", handle_applied},
+    {"metrics", handle_metrics},
 };
 
-static void answer(struct daemon_control *c, struct rpc_call *call, struct bytes params,
-                   enum err (*ask)(struct asked *a))
+static void run_handler(struct daemon_control *c, struct rpc_call *call, struct bytes params,
+                        enum err (*handle)(struct control_request *a))
 {
-    struct asked a = {.control = c, .node = c->options.node, .params = reader_of(params)};
+    struct control_request a = {.control = c, .node = c->options.node, .params = reader_of(params)};
     read_array(&a.params);
-    enum err e = ask(&a);
+    enum err e = handle(&a);
     e = e != ERR_OK ? e : a.params.err;
     if (e == ERR_OK) {
         rpc_reply(call, buffer_bytes(&a.out));
@@ -201,7 +201,7 @@ static void answer(struct daemon_control *c, struct rpc_call *call, struct bytes
 
 /* ---- events --------------------------------------------------------------------------------- */
 
-static void listener_gone(void *ctx, struct rpc_call *call)
+static void on_subscriber_disconnect(void *ctx, struct rpc_call *call)
 {
     struct daemon_control *c = ctx;
     if (c->events == call) {
@@ -210,14 +210,14 @@ static void listener_gone(void *ctx, struct rpc_call *call)
     rpc_reply(call, (struct bytes){0});
 }
 
-static void listen_to_events(struct daemon_control *c, struct rpc_call *call)
+static void subscribe_events(struct daemon_control *c, struct rpc_call *call)
 {
     if (c->events != NULL || rpc_call_is_notification(call)) {
-        rpc_fail(call, ERR_BUSY, "somebody listens to the events already", NULL, (struct bytes){0});
+        rpc_fail(call, ERR_BUSY, "events already have a subscriber", NULL, (struct bytes){0});
         return;
     }
     c->events = call;
-    rpc_call_on_disconnect(call, listener_gone, c);
+    rpc_call_on_disconnect(call, on_subscriber_disconnect, c);
 }
 
 void daemon_control_event(struct daemon_control *c, const char *name, raft_term term,
@@ -243,7 +243,7 @@ void daemon_control_event(struct daemon_control *c, const char *name, raft_term 
 void daemon_control_applied(struct daemon_control *c, struct raft_pos pos,
                             const struct entry *entry)
 {
-    struct bytes command = c != NULL ? node_opaque_command(entry) : (struct bytes){0};
+    struct bytes command = c != NULL ? node_test_entry_command(entry) : (struct bytes){0};
     if (command.data == NULL) {
         return;
     }
@@ -261,46 +261,46 @@ static void on_request(void *ctx, struct rpc_call *call, struct bytes method, st
 {
     struct daemon_control *c = ctx;
     if (bytes_is(method, "events")) {
-        listen_to_events(c, call);
+        subscribe_events(c, call);
         return;
     }
     if (bytes_is(method, "eval")) {
-        daemon_eval_ask(c->eval, call, params);
+        daemon_eval_submit(c->eval, call, params);
         return;
     }
-    for (size_t i = 0; i < sizeof questions / sizeof questions[0]; i++) {
-        if (bytes_is(method, questions[i].name)) {
-            answer(c, call, params, questions[i].ask);
+    for (size_t i = 0; i < sizeof handlers / sizeof handlers[0]; i++) {
+        if (bytes_is(method, handlers[i].name)) {
+            run_handler(c, call, params, handlers[i].handle);
             return;
         }
     }
-    rpc_fail(call, ERR_NOT_FOUND, "a node cannot be asked that", NULL, (struct bytes){0});
+    rpc_fail(call, ERR_NOT_FOUND, "unknown control method", NULL, (struct bytes){0});
 }
 
 enum err daemon_control_open(const struct daemon_control_options *options,
-                             struct daemon_control **out, struct why *why)
+                             struct daemon_control **out, struct errmsg *errmsg)
 {
     char directory[PATH_MAX], path[PATH_MAX + sizeof DAEMON_CONTROL_SOCKET + 1];
     struct rpc_server_options server = {.output_bytes_max = OUTPUT_BYTES_MAX,
                                         .frame_bytes_max = COMMAND_BYTES_MAX};
     if (realpath(options->data_dir, directory) == NULL) {
-        return err_why(why, ERR_IO, "cannot find the data directory %s", options->data_dir);
+        return err_format(errmsg, ERR_IO, "cannot find the data directory %s", options->data_dir);
     }
     snprintf(path, sizeof path, "%s/" DAEMON_CONTROL_SOCKET, directory);
-    enum err e = address_of_path(path, &server.listen, why);
+    enum err e = address_from_path(path, &server.listen, errmsg);
     if (e != ERR_OK) {
         return e;
     }
     struct daemon_control *c = NEW(struct daemon_control);
     c->options = *options;
     const struct rpc_server_callbacks callbacks = {.ctx = c, .on_request = on_request};
-    e = rpc_server_open(options->loop, &server, &callbacks, options->log, &c->rpc, why);
+    e = rpc_server_open(options->loop, &server, &callbacks, options->log, &c->rpc, errmsg);
     if (e != ERR_OK) {
         free(c);
         return e;
     }
     c->eval = daemon_eval_new(options->loop, options->host);
-    atomic_store(&options->page->next, GUARDIAN_WAITS);
+    atomic_store(&options->page->next, GUARDIAN_WAIT);
     *out = c;
     return ERR_OK;
 }

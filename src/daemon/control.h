@@ -1,13 +1,11 @@
-/* What only tests may ask of a node, on a Unix socket in its data directory that nobody but its
- * user can open, and that is there only under `start --test-control` (src/scenario/README.md).
+/* Test-only MessagePack-RPC socket in the data directory, enabled by `start --test-control` and
+ * accessible only to the node's user.
  *
- * MessagePack-RPC. The answers are those of "control" in src/scenario/target.h; besides,
+ * It implements the "control" methods in src/scenario/target.h, plus "events". That call never
+ * returns; each hook event is sent as an "event" notification with [time_us (CLOCK_BOOTTIME), name,
+ * term, fields].
  *
- *     events  []       -> never: each event that hooks are told is a notification
- *                         "event" [time_us (CLOCK_BOOTTIME), name, term, fields] from now on
- *
- * Under --test-control the guardian does not start a node that died again by itself: it waits for
- * SIGHUP. */
+ * With --test-control, the guardian waits for SIGHUP before restarting a crashed node. */
 #ifndef MK_DAEMON_CONTROL_H
 #define MK_DAEMON_CONTROL_H
 
@@ -35,11 +33,11 @@ struct daemon_control_options {
 
 /* Errors: as address_listen(). */
 enum err daemon_control_open(const struct daemon_control_options *options,
-                             struct daemon_control **out, struct why *why);
-/* After the host's thread has ended, before the node is freed. Accepts NULL. */
+                             struct daemon_control **out, struct errmsg *errmsg);
+/* Call after the script thread has stopped and before freeing the node. Accepts NULL. */
 void daemon_control_close(struct daemon_control *c);
 
-/* Of struct node_observer. Accept NULL. */
+/* node_observer callbacks. Both accept NULL. */
 void daemon_control_applied(struct daemon_control *c, struct raft_pos pos,
                             const struct entry *entry);
 void daemon_control_event(struct daemon_control *c, const char *name, raft_term term,

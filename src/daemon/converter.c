@@ -20,7 +20,7 @@ struct job {
     struct slice input; /* owns conversion.input while the job is queued */
     struct buffer output;
     enum err err;
-    struct why why;
+    struct errmsg errmsg;
 };
 
 struct converter {
@@ -35,7 +35,7 @@ static void run(struct executor_job *base)
 {
     struct job *j = (struct job *)base;
     if (!atomic_load(&j->converter->closing)) {
-        j->err = j->conversion.convert(j->conversion.input, &j->output, &j->why);
+        j->err = j->conversion.convert(j->conversion.input, &j->output, &j->errmsg);
     }
 }
 
@@ -46,7 +46,7 @@ static void finish(struct executor_job *base)
     if (atomic_load(&j->converter->closing)) {
         reply = (struct node_reply){.err = ERR_SHUTDOWN};
     } else if (j->err != ERR_OK) {
-        reply = (struct node_reply){.err = j->err, .message = j->why.text};
+        reply = (struct node_reply){.err = j->err, .message = j->errmsg.text};
     }
     LIST_REMOVE(j, link);
     j->conversion.done(j->conversion.ctx, &reply);
@@ -79,7 +79,7 @@ void converter_run(struct converter *c, const struct conversion *conversion)
         run(&j->base);
         finish(&j->base);
     } else if (c->thread == NULL && disk_thread_start(wake, c->loop, &c->thread) != ERR_OK) {
-        j->err = err_why(&j->why, ERR_BUSY, "cannot convert JSON: no thread is available");
+        j->err = err_format(&j->errmsg, ERR_BUSY, "cannot convert JSON: no thread is available");
         finish(&j->base);
     } else {
         j->input = slice_copy(conversion->input);

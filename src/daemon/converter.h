@@ -3,10 +3,10 @@
 #ifndef MK_DAEMON_CONVERTER_H
 #define MK_DAEMON_CONVERTER_H
 
+#include "auth/share.h"
 #include "base/bytes.h"
 #include "node/node.h"
 #include "os/loop.h"
-#include "rights/share.h"
 
 struct converter;
 
@@ -14,7 +14,7 @@ struct conversion {
     share_id user;
     struct bytes input; /* borrowed for the call of converter_run() */
     /* Runs on either thread, so it must use only its arguments. */
-    enum err (*convert)(struct bytes input, struct buffer *output, struct why *why);
+    enum err (*convert)(struct bytes input, struct buffer *output, struct errmsg *errmsg);
     /* Receives the output or the error, exactly once, on the loop. Additional errors: BUSY (cannot
      * start the thread), SHUTDOWN (the node may already be freed). */
     node_reply_fn done;

@@ -40,7 +40,7 @@ struct daemon {
     struct descriptors descriptors;
 
     struct clock_port clock;
-    struct transport_port transport; /* to links, with a word to the guardian */
+    struct transport_port transport; /* wraps links_transport and notifies the guardian */
     struct transport_port links_transport;
     struct loop *loop;
     struct posix_fs *fs;
@@ -53,13 +53,13 @@ struct daemon {
     struct rpc_server *rpc;
     struct rpc_server *local; /* on a Unix socket in the data directory */
     struct daemon_http *http;
-    struct daemon_scripts *scripts; /* NULL: no apps, and nobody to evaluate anything */
+    struct daemon_scripts *scripts; /* NULL without applications or test control */
     struct daemon_reload *reload;
-    struct daemon_control *control; /* NULL but under test */
+    struct daemon_control *control; /* NULL outside tests */
 
-    struct loop_timer *patience; /* with main chunks that do not come to an end */
-    bool loaded;                 /* the guardian was told */
-    unsigned stops_asked;
+    struct loop_timer *load_timer; /* bounds the wait for scripts to load */
+    bool loaded;                   /* load completion was reported to the guardian */
+    unsigned sigterm_count;
     int exit_status;
 };
 
@@ -71,17 +71,17 @@ static void transport_send(void *ctx, uint64_t peer, struct slice frame)
     d->links_transport.send(d->links_transport.ctx, peer, frame);
 }
 
-static bool transport_send_behind_raft(void *ctx, uint64_t peer, struct slice frame)
+static bool send_low_priority(void *ctx, uint64_t peer, struct slice frame)
 {
     struct daemon *d = ctx;
-    return d->links_transport.send_behind(d->links_transport.ctx, peer, frame);
+    return d->links_transport.send_low_priority(d->links_transport.ctx, peer, frame);
 }
 
 static void transport_set_peers(void *ctx, const struct transport_peer *peers, uint32_t count)
 {
     struct daemon *d = ctx;
     d->links_transport.set_peers(d->links_transport.ctx, peers, count);
-    guardian_wake(d->host->wake_fd); /* it keeps links to the same */
+    guardian_wake(d->host->wake_fd); /* The guardian connects to the same peers. */
 }
 
 static uint64_t transport_round_trip(void *ctx, uint64_t peer)
@@ -90,10 +90,10 @@ static uint64_t transport_round_trip(void *ctx, uint64_t peer)
     return transport_round_trip_us(&d->links_transport, peer);
 }
 
-static bool transport_trouble(void *ctx, uint64_t peer, struct transport_trouble *out)
+static bool transport_error(void *ctx, uint64_t peer, struct transport_error *out)
 {
     const struct daemon *d = ctx;
-    return transport_find_trouble(&d->links_transport, peer, out);
+    return transport_find_error(&d->links_transport, peer, out);
 }
 
 static const char *transport_duplicate(void *ctx, uint64_t peer)
@@ -102,10 +102,10 @@ static const char *transport_duplicate(void *ctx, uint64_t peer)
     return d->links_transport.duplicate(d->links_transport.ctx, peer);
 }
 
-static void want_round_end(void *ctx)
+static void request_round_end(void *ctx)
 {
     struct daemon *d = ctx;
-    loop_want(d->loop, LOOP_WORK);
+    loop_schedule(d->loop, LOOP_WORK);
 }
 
 static void flush(void *ctx)
@@ -114,20 +114,20 @@ static void flush(void *ctx)
     loop_flush(d->loop);
 }
 
-static void stopped(void *ctx, enum err err, const char *message)
+static void on_node_stopped(void *ctx, enum err err, const char *message)
 {
     (void)message; /* the node has logged it */
     struct daemon *d = ctx;
-    if (err == ERR_NOT_FOUND) { /* its peers refuse it, and would again */
+    if (err == ERR_NOT_FOUND) { /* The cluster rejected this node, so a restart would not help. */
         d->exit_status = EXIT_ERROR;
-        atomic_store(&d->host->page->next, GUARDIAN_ENDS);
+        atomic_store(&d->host->page->next, GUARDIAN_EXIT);
     } else {
         d->exit_status = GUARDIAN_EXIT_STORAGE;
     }
     loop_stop(d->loop);
 }
 
-static void shutdown_done(void *ctx)
+static void on_shutdown_done(void *ctx)
 {
     struct daemon *d = ctx;
     loop_stop(d->loop);
@@ -137,11 +137,10 @@ static void begin_shutdown(void *ctx)
 {
     struct daemon *d = ctx;
     uint64_t deadline_us = clock_now_us(&d->clock) + d->config->stop_ms * 1000;
-    node_shutdown(d->node, deadline_us, shutdown_done, d);
+    node_shutdown(d->node, deadline_us, on_shutdown_done, d);
 }
 
-/* Who votes for whom is worth a line each: elections are rare, and this is how they are followed.
- */
+/* Logs granted votes, which are rare and help in tracing elections. */
 static void log_votes(void *ctx, const struct raft_event *event, const struct raft_effects *effects)
 {
     struct daemon *d = ctx;
@@ -157,7 +156,7 @@ static void log_votes(void *ctx, const struct raft_event *event, const struct ra
 }
 
 /* See daemon_test.poison. */
-static bool take_poison(void *ctx, struct raft_pos pos, const struct entry *entry)
+static bool check_poison(void *ctx, struct raft_pos pos, const struct entry *entry)
 {
     (void)pos;
     const struct daemon *d = ctx;
@@ -175,40 +174,38 @@ static bool take_poison(void *ctx, struct raft_pos pos, const struct entry *entr
     }
 }
 
-static void tell_applied(void *ctx, struct raft_pos pos, const struct entry *entry,
-                         enum err outcome, bool duplicate)
+static void on_applied(void *ctx, struct raft_pos pos, const struct entry *entry, enum err outcome,
+                       bool duplicate)
 {
     (void)outcome, (void)duplicate;
     struct daemon *d = ctx;
     daemon_control_applied(d->control, pos, entry);
 }
 
-static void tell_event(void *ctx, const char *name, raft_term term, struct bytes fields)
+static void on_event(void *ctx, const char *name, raft_term term, struct bytes fields)
 {
     struct daemon *d = ctx;
     daemon_control_event(d->control, name, term, fields);
-    daemon_http_note(d->http, name, term, fields);
+    daemon_http_publish(d->http, name, term, fields);
 }
 
 /* ---- the loop ------------------------------------------------------------------------------- */
 
-static void tell_loaded(struct daemon *d)
+static void notify_loaded(struct daemon *d)
 {
     d->loaded = true;
     atomic_store(&d->host->page->loaded, true);
     guardian_wake(d->host->wake_fd);
 }
 
-/* Who started this node waits to hear that it is up, and would give it up in the end. A script may
- * not take a voter away: its troubles are told by /readyz and `moonkeeper status`. */
-static void on_patience_over(void *ctx)
+/* Reports startup as complete so that a slow script cannot make the service manager kill a voter.
+ * The problem remains visible in /readyz and `moonkeeper status`. */
+static void on_load_timeout(void *ctx)
 {
     struct daemon *d = ctx;
     if (!d->loaded) {
-        log_warn(
-            d->log,
-            "a script's main chunk neither ends nor waits; the node starts without waiting for it");
-        tell_loaded(d);
+        log_warn(d->log, "script main chunk has not finished or yielded; continuing startup");
+        notify_loaded(d);
     }
 }
 
@@ -218,7 +215,7 @@ static void on_wake(void *ctx)
     disk_thread_drain(d->disk);
     daemon_scripts_drain(d->scripts);
     if (!d->loaded && daemon_scripts_loaded(d->scripts)) {
-        tell_loaded(d);
+        notify_loaded(d);
     }
 }
 
@@ -239,11 +236,11 @@ static void on_round_end(void *ctx)
 static void on_terminate(void *ctx)
 {
     struct daemon *d = ctx;
-    d->stops_asked++;
-    if (d->stops_asked == 1) {
+    d->sigterm_count++;
+    if (d->sigterm_count == 1) {
         begin_shutdown(d);
     } else {
-        log_warn(d->log, "stopping at once: asked a second time");
+        log_warn(d->log, "second SIGTERM received; stopping immediately");
         loop_stop(d->loop);
     }
 }
@@ -251,7 +248,7 @@ static void on_terminate(void *ctx)
 static void on_hangup(void *ctx)
 {
     struct daemon *d = ctx;
-    daemon_reload_ask(d->reload, NULL);
+    daemon_reload_start(d->reload, NULL);
 }
 
 static void wake_loop(void *ctx)
@@ -281,12 +278,12 @@ static void on_link_down(void *ctx, uint64_t peer)
     node_link_down(d->node, peer);
 }
 
-static struct node_peer peer_of(const struct handshake *h)
+static struct node_peer peer_from_handshake(const struct handshake *h)
 {
     return (struct node_peer){.id = h->node_id,
                               .name = h->node,
                               .cluster_id = h->cluster_id,
-                              .founders = h->founders,
+                              .bootstrap_hash = h->bootstrap_hash,
                               .incarnation = h->incarnation.hash,
                               .last = h->last,
                               .key = h->key};
@@ -298,76 +295,78 @@ static enum err check_key(void *ctx, uint64_t member, const uint8_t key[HANDSHAK
     return node_check_key(d->node, member, key);
 }
 
-static enum err check_peer(void *ctx, const struct handshake *h, struct why *why)
+static enum err check_peer(void *ctx, const struct handshake *h, struct errmsg *errmsg)
 {
     struct daemon *d = ctx;
-    const struct node_peer peer = peer_of(h);
-    return node_check_peer(d->node, &peer, why);
+    const struct node_peer peer = peer_from_handshake(h);
+    return node_check_peer(d->node, &peer, errmsg);
 }
 
-static void refresh(void *ctx, struct handshake *self)
+static void refresh_handshake(void *ctx, struct handshake *self)
 {
     const struct daemon *d = ctx;
-    const struct node_peer about = node_about(d->node);
+    const struct node_peer about = node_identity(d->node);
     self->cluster_id = about.cluster_id;
-    self->founders = about.founders;
+    self->bootstrap_hash = about.bootstrap_hash;
     self->last = about.last;
 }
 
-static bool on_met(void *ctx, const struct handshake *newcomer, struct buffer *founding)
+static bool on_joiner(void *ctx, const struct handshake *joiner, struct buffer *bootstrap)
 {
     struct daemon *d = ctx;
-    const struct node_peer peer = peer_of(newcomer);
-    return node_met(d->node, &peer, founding);
+    const struct node_peer peer = peer_from_handshake(joiner);
+    return node_on_new_peer(d->node, &peer, bootstrap);
 }
 
-static enum err on_join(void *ctx, struct bytes founding, struct why *why)
+static enum err on_join(void *ctx, struct bytes bootstrap, struct errmsg *errmsg)
 {
     struct daemon *d = ctx;
-    enum err e = node_join(d->node, founding, why);
-    guardian_wake(d->host->wake_fd); /* from now on it has somebody to tell of this node's death */
+    enum err e = node_join(d->node, bootstrap, errmsg);
+    guardian_wake(d->host->wake_fd); /* The guardian now has peers to send exit notices to. */
     return e;
 }
 
-static void on_refused(void *ctx, enum err verdict)
+static void on_rejected(void *ctx, enum err verdict)
 {
     struct daemon *d = ctx;
-    node_refused(d->node, verdict);
+    node_on_rejected(d->node, verdict);
 }
 
-static void on_certificate(void *ctx, uint64_t dead, const uint8_t revealed[16])
+static void on_exit_proof(void *ctx, uint64_t dead, const uint8_t revealed[16])
 {
     struct daemon *d = ctx;
-    node_certificate(d->node, dead, revealed);
+    node_on_exit_proof(d->node, dead, revealed);
 }
 
-/* ---- putting it together -------------------------------------------------------------------- */
+/* ---- startup and shutdown -------------------------------------------------------------------- */
 
-/* HTTP that only this host reaches, though the other nodes are elsewhere, is nothing to tell them. */
-static bool others_reach_http(const struct addresses *a)
+/* A loopback HTTP address is advertised only if the peer address is also on loopback. */
+static bool should_advertise_http(const struct addresses *a)
 {
     return a->has_http && (!address_is_loopback(&a->http) || address_is_loopback(&a->peer));
 }
 
-static enum err open_node(struct daemon *d, struct why *why)
+static enum err open_node(struct daemon *d, struct errmsg *errmsg)
 {
     const struct config *c = d->config;
     char client[ADDRESS_TEXT_MAX], http[ADDRESS_TEXT_MAX];
     struct node_options options = config_options(c);
     options.name = c->id;
     options.cluster = c->cluster;
-    options.client_address = address_for_others(c, &d->addresses.client, client);
-    options.http_address =
-        others_reach_http(&d->addresses) ? address_for_others(c, &d->addresses.http, http) : NULL;
-    options.peer_address = config_listens_everywhere(c->address) ? NULL : c->address;
+    options.client_address = address_advertised(c, &d->addresses.client, client);
+    options.http_address = should_advertise_http(&d->addresses)
+                               ? address_advertised(c, &d->addresses.http, http)
+                               : NULL;
+    options.peer_address = config_is_wildcard_address(c->address) ? NULL : c->address;
     options.check_address = addresses_check_peer;
     options.key = d->addresses.peer_has_tls ? tls_key_hash(d->keys.key) : NULL;
-    options.observer = (struct node_observer){.ctx = d, .stepped = log_votes, .event = tell_event};
+    options.observer = (struct node_observer){.ctx = d, .stepped = log_votes, .event = on_event};
     if (d->test->control) {
-        options.observer.applied = tell_applied; /* the busiest: only if somebody may ask */
+        /* This is a hot path, so observe it only in tests. */
+        options.observer.applied = on_applied;
     }
     if (d->test->poison != NULL) {
-        options.observer.applying = take_poison;
+        options.observer.applying = check_poison;
     }
     struct bytes kv = embed_find("moonkeeper/machines/kv.sm.lua");
     ASSERT(kv.data != NULL);
@@ -377,11 +376,11 @@ static enum err open_node(struct daemon *d, struct why *why)
     config_membership(c, &options.members);
     d->transport = (struct transport_port){.ctx = d,
                                            .send = transport_send,
-                                           .send_behind = transport_send_behind_raft,
+                                           .send_low_priority = send_low_priority,
                                            .set_peers = transport_set_peers,
                                            .round_trip_us = transport_round_trip,
                                            .duplicate = transport_duplicate,
-                                           .trouble = transport_trouble};
+                                           .error = transport_error};
     const struct node_ports ports = {
         .clock = &d->clock,
         .entropy = system_entropy(),
@@ -391,15 +390,15 @@ static enum err open_node(struct daemon *d, struct why *why)
         .log = d->log,
         .page = d->host->page,
         .ctx = d,
-        .want_round_end = want_round_end,
+        .want_round_end = request_round_end,
         .flush = flush,
         .want_shutdown = begin_shutdown,
-        .stopped = stopped,
+        .stopped = on_node_stopped,
     };
-    return node_open(&options, &ports, &d->node, why);
+    return node_open(&options, &ports, &d->node, errmsg);
 }
 
-static enum err open_keys(struct daemon *d, struct why *why)
+static enum err open_keys(struct daemon *d, struct errmsg *errmsg)
 {
     const struct daemon_keys_options options = {
         .config = d->config,
@@ -407,10 +406,10 @@ static enum err open_keys(struct daemon *d, struct why *why)
         .fs = posix_fs_port(d->fs),
         .log = d->log,
     };
-    return daemon_keys_open(&options, &d->keys, why);
+    return daemon_keys_open(&options, &d->keys, errmsg);
 }
 
-static enum err open_links(struct daemon *d, struct why *why)
+static enum err open_links(struct daemon *d, struct errmsg *errmsg)
 {
     struct links_options options = {
         .listen = d->addresses.peer,
@@ -422,7 +421,7 @@ static enum err open_links(struct daemon *d, struct why *why)
     };
     struct handshake *self = &options.self;
     self->node_id = node_id(d->node);
-    /* config_check() has seen to their lengths. */
+    /* config_check() has validated the lengths. */
     snprintf(self->cluster, sizeof self->cluster, "%s", d->config->cluster);
     snprintf(self->node, sizeof self->node, "%s", d->config->id);
     SHA2_CTX sha;
@@ -437,20 +436,20 @@ static enum err open_links(struct daemon *d, struct why *why)
         .on_down = on_link_down,
         .check_key = check_key,
         .check_peer = check_peer,
-        .refresh = refresh,
-        .on_met = on_met,
+        .refresh = refresh_handshake,
+        .on_joiner = on_joiner,
         .on_join = on_join,
-        .on_refused = on_refused,
-        .on_certificate = on_certificate,
+        .on_rejected = on_rejected,
+        .on_exit_proof = on_exit_proof,
     };
-    enum err e = links_open(d->loop, &options, &callbacks, d->log, &d->links, why);
+    enum err e = links_open(d->loop, &options, &callbacks, d->log, &d->links, errmsg);
     if (e == ERR_OK) {
         d->links_transport = links_transport(d->links);
     }
     return e;
 }
 
-/* Of one client: a command that is allowed gets in, with its names and options around it. */
+/* Returns the client message size limit, which fits the largest command plus its envelope. */
 static uint32_t message_bytes_max(const struct daemon *d)
 {
     enum { MESSAGE_BYTES_MIN = 4 << 20, ENVELOPE_BYTES = 64 << 10 };
@@ -458,7 +457,7 @@ static uint32_t message_bytes_max(const struct daemon *d)
     return (uint32_t)(message < MESSAGE_BYTES_MIN ? MESSAGE_BYTES_MIN : message);
 }
 
-static enum err open_rpc(struct daemon *d, struct why *why)
+static enum err open_rpc(struct daemon *d, struct errmsg *errmsg)
 {
     const struct rpc_server_options options = {
         .listen = d->addresses.client,
@@ -467,31 +466,32 @@ static enum err open_rpc(struct daemon *d, struct why *why)
         .connections_max = d->descriptors.clients,
         .authenticator = daemon_access_authenticator(&d->access),
     };
-    const struct rpc_server_callbacks callbacks = {
-        .ctx = &d->clients, .on_request = daemon_clients_ask, .on_drain = daemon_clients_drained};
-    return rpc_server_open(d->loop, &options, &callbacks, d->log, &d->rpc, why);
+    const struct rpc_server_callbacks callbacks = {.ctx = &d->clients,
+                                                   .on_request = daemon_clients_on_request,
+                                                   .on_drain = daemon_clients_on_drain};
+    return rpc_server_open(d->loop, &options, &callbacks, d->log, &d->rpc, errmsg);
 }
 
-/* For the tools of this host: only root and our own user can open it. */
-static enum err open_local(struct daemon *d, struct why *why)
+/* Opens the local client socket, accessible only to root and the node's user. */
+static enum err open_local(struct daemon *d, struct errmsg *errmsg)
 {
     enum { LOCAL_MAX = 64 };
     const struct rpc_server_callbacks callbacks = {.ctx = &d->local_clients,
-                                                   .on_request = daemon_clients_ask,
-                                                   .on_drain = daemon_clients_drained};
+                                                   .on_request = daemon_clients_on_request,
+                                                   .on_drain = daemon_clients_on_drain};
     struct rpc_server_options options = {.frame_bytes_max = message_bytes_max(d),
                                          .connections_max = LOCAL_MAX};
-    struct why reason = {""};
+    struct errmsg reason = {""};
     enum err e = daemon_local_address(d->config->data_dir, &options.listen, &reason);
-    if (e == ERR_INVALID) { /* nodes of tests may be anywhere */
-        log_warn(d->log, "no socket for the tools of this host", log_text("reason", reason.text));
+    if (e == ERR_INVALID) { /* Test directories can exceed the socket path limit. */
+        log_warn(d->log, "local client socket disabled", log_text("reason", reason.text));
         return ERR_OK;
     }
-    return e != ERR_OK ? err_why(why, e, "%s", reason.text)
-                       : rpc_server_open(d->loop, &options, &callbacks, d->log, &d->local, why);
+    return e != ERR_OK ? err_format(errmsg, e, "%s", reason.text)
+                       : rpc_server_open(d->loop, &options, &callbacks, d->log, &d->local, errmsg);
 }
 
-static enum err open_control(struct daemon *d, struct why *why)
+static enum err open_control(struct daemon *d, struct errmsg *errmsg)
 {
     const struct daemon_control_options options = {
         .loop = d->loop,
@@ -502,10 +502,10 @@ static enum err open_control(struct daemon *d, struct why *why)
         .page = d->host->page,
         .log = d->log,
     };
-    return d->test->control ? daemon_control_open(&options, &d->control, why) : ERR_OK;
+    return d->test->control ? daemon_control_open(&options, &d->control, errmsg) : ERR_OK;
 }
 
-static enum err open_http(struct daemon *d, struct why *why)
+static enum err open_http(struct daemon *d, struct errmsg *errmsg)
 {
     if (!d->addresses.has_http) {
         return ERR_OK;
@@ -524,89 +524,84 @@ static enum err open_http(struct daemon *d, struct why *why)
         .fs = d->fs,
         .log = d->log,
     };
-    return daemon_http_open(&options, &d->http, why);
+    return daemon_http_open(&options, &d->http, errmsg);
 }
 
-/* What a start needs may be there a moment later: a port that another still has, a name or an
- * address that the machine does not know yet while it starts itself, the directory of a predecessor
- * that was killed together with its guardian, for its last write has to come back from the disk
- * first. */
+/* Retries transient startup failures: a port still in use, networking not yet configured at boot,
+ * or a directory locked by a killed process that is still blocked on disk I/O. */
 static enum err open_with_retries(struct daemon *d,
-                                  enum err (*open)(struct daemon *d, struct why *why),
-                                  struct why *why)
+                                  enum err (*open)(struct daemon *d, struct errmsg *errmsg),
+                                  struct errmsg *errmsg)
 {
-    enum { PATIENCE_US = 5000000, RETRY_US = 10000, WORTH_A_LINE_US = 200000 };
+    enum { TIMEOUT_US = 5000000, RETRY_US = 10000, WARN_AFTER_US = 200000 };
     uint64_t began_us = clock_now_us(&d->clock);
-    bool told = false;
+    bool warned = false;
     for (;;) {
-        enum err e = open(d, why);
+        enum err e = open(d, errmsg);
         uint64_t waited_us = clock_now_us(&d->clock) - began_us;
-        bool may_pass = e == ERR_LOCKED || e == ERR_UNREACHABLE || err_passes(e);
-        if (!may_pass || waited_us >= PATIENCE_US) {
+        bool is_transient = e == ERR_LOCKED || e == ERR_UNREACHABLE || err_is_transient(e);
+        if (!is_transient || waited_us >= TIMEOUT_US) {
             return e;
         }
-        if (!told && waited_us >= WORTH_A_LINE_US) {
-            told = true;
-            log_warn(d->log, "cannot start yet; trying again for some seconds",
-                     log_text("reason", why->text));
+        if (!warned && waited_us >= WARN_AFTER_US) {
+            warned = true;
+            log_warn(d->log, "cannot start yet; retrying", log_text("reason", errmsg->text));
         }
         usleep(RETRY_US);
     }
 }
 
-/* Clients must not take the descriptors that the log needs. */
-static void share_descriptors(struct daemon *d)
+/* Limits connections so that clients cannot exhaust the descriptors needed for the log. */
+static void allocate_descriptors(struct daemon *d)
 {
     uint32_t wanted = (uint32_t)d->config->limits.clients;
-    d->descriptors = descriptors_share(wanted);
+    d->descriptors = descriptors_allocate(wanted);
     if (d->descriptors.clients < wanted) {
-        log_warn(
-            d->log,
-            "the limit of open files (ulimit -n) is low: fewer clients can connect than configured",
-            log_u64("open_files", d->descriptors.limit), log_u64("clients", d->descriptors.clients),
-            log_u64("configured", wanted));
+        log_warn(d->log, "open file limit (ulimit -n) is too low; reducing the client limit",
+                 log_u64("open_files", d->descriptors.limit),
+                 log_u64("clients", d->descriptors.clients), log_u64("configured", wanted));
     }
 }
 
-static enum err open_scripts(struct daemon *d, struct why *why)
+static enum err open_scripts(struct daemon *d, struct errmsg *errmsg)
 {
     const struct daemon_scripts_options options = {.config = d->config,
                                                    .suspended = node_quarantine(d->node) != NULL,
                                                    .clock = &d->clock,
                                                    .loop = d->loop,
                                                    .log = d->log,
-                                                   .http_instead =
+                                                   .http_override =
                                                        d->test->has_http ? &d->test->http : NULL};
-    return daemon_scripts_open(&options, &d->scripts, why);
+    return daemon_scripts_open(&options, &d->scripts, errmsg);
 }
 
-static enum err open_all(struct daemon *d, struct why *why)
+static enum err open_all(struct daemon *d, struct errmsg *errmsg)
 {
-    share_descriptors(d);
-    enum err e = addresses_of(d->config, &d->addresses, why);
+    allocate_descriptors(d);
+    enum err e = addresses_from_config(d->config, &d->addresses, errmsg);
     d->clock = loop_clock();
     d->loop = loop_new();
-    e = e != ERR_OK ? e : posix_fs_open(d->config->data_dir, &d->fs, why);
+    e = e != ERR_OK ? e : posix_fs_open(d->config->data_dir, &d->fs, errmsg);
     if (e == ERR_OK && disk_thread_start(wake_loop, d, &d->disk) != ERR_OK) {
-        e = err_why(why, ERR_IO, "cannot start the disk thread");
+        e = err_format(errmsg, ERR_IO, "cannot start the disk thread");
     }
-    e = e != ERR_OK ? e : open_with_retries(d, open_keys, why);
-    e = e != ERR_OK ? e : open_with_retries(d, open_node, why);
+    e = e != ERR_OK ? e : open_with_retries(d, open_keys, errmsg);
+    e = e != ERR_OK ? e : open_with_retries(d, open_node, errmsg);
     if (e == ERR_OK && (d->config->apps_count > 0 || d->test->control)) {
-        e = open_scripts(d, why);
+        e = open_scripts(d, errmsg);
     }
-    d->access =
-        (struct daemon_access){.node = d->node,
-                               .log = d->log,
-                               .asks_tokens = addresses_ask_tokens(d->config, &d->addresses),
-                               .has_open_metrics = d->config->open_metrics};
+    d->access = (struct daemon_access){.node = d->node,
+                                       .log = d->log,
+                                       .requires_tokens =
+                                           addresses_require_tokens(d->config, &d->addresses),
+                                       .has_open_metrics = d->config->open_metrics};
     d->clients = (struct daemon_clients){.access = &d->access};
     d->local_clients = (struct daemon_clients){.access = &d->access, .is_local = true};
-    e = e != ERR_OK ? e : open_with_retries(d, open_links, why);
-    e = e != ERR_OK ? e : open_with_retries(d, open_rpc, why);
-    e = e != ERR_OK ? e : open_local(d, why);
-    e = e != ERR_OK ? e : open_control(d, why);
-    e = e != ERR_OK ? e : open_with_retries(d, open_http, why);
+    e = e != ERR_OK ? e : open_with_retries(d, open_links, errmsg);
+    e = e != ERR_OK ? e : open_with_retries(d, open_rpc, errmsg);
+    e = e != ERR_OK ? e : open_local(d, errmsg);
+    e = e != ERR_OK ? e : open_control(d, errmsg);
+    e = e != ERR_OK ? e : open_with_retries(d, open_http, errmsg);
     return e;
 }
 
@@ -617,15 +612,15 @@ static void connect_scripts(struct daemon *d)
     daemon_http_set_scripts(d->http, host);
 }
 
-/* On the loop, in a node that was started without any. */
-static enum err begin_scripts(void *ctx, struct daemon_scripts **out, struct why *why)
+/* Starts the script host when a reload adds the first application. Runs on the loop. */
+static enum err begin_scripts(void *ctx, struct daemon_scripts **out, struct errmsg *errmsg)
 {
     struct daemon *d = ctx;
-    if (d->stops_asked > 0) {
-        return err_why(why, ERR_SHUTDOWN, "%s", err_message(ERR_SHUTDOWN));
+    if (d->sigterm_count > 0) {
+        return err_format(errmsg, ERR_SHUTDOWN, "%s", err_message(ERR_SHUTDOWN));
     }
-    enum err e = open_scripts(d, why);
-    e = e != ERR_OK ? e : daemon_scripts_start(d->scripts, d->node, why);
+    enum err e = open_scripts(d, errmsg);
+    e = e != ERR_OK ? e : daemon_scripts_start(d->scripts, d->node, errmsg);
     if (e != ERR_OK) {
         daemon_scripts_stop(d->scripts);
         daemon_scripts_close(d->scripts);
@@ -657,16 +652,16 @@ static void start_all(struct daemon *d)
         connect_scripts(d);
     }
     node_start(d->node);
-    loop_again(d->loop); /* its first deadline is set at the end of a round */
+    loop_skip_wait(d->loop); /* The first deadline is set at the end of a round. */
 }
 
-static void say_ready(struct daemon *d)
+static void announce_ready(struct daemon *d)
 {
     char peer[ADDRESS_TEXT_MAX], client[ADDRESS_TEXT_MAX], http[ADDRESS_TEXT_MAX];
-    enum { PATIENCE_US = 5000000 };
+    enum { TIMEOUT_US = 5000000 };
     atomic_store(&d->host->page->ready, true);
-    d->patience = loop_timer_new(d->loop, on_patience_over, d);
-    loop_timer_set(d->patience, PATIENCE_US);
+    d->load_timer = loop_timer_new(d->loop, on_load_timeout, d);
+    loop_timer_set(d->load_timer, TIMEOUT_US);
     loop_wake(d->loop); /* there may be no script to wait for */
     guardian_wake(d->host->wake_fd);
     log_info(d->log, "ready", log_text("peer", address_text(links_address(d->links), peer)),
@@ -676,8 +671,8 @@ static void say_ready(struct daemon *d)
              log_text("data_dir", d->config->data_dir));
 }
 
-/* Threads first. What the disk has still done reaches the node, and so its links; the node then
- * answers what is pending, and so needs the servers. */
+/* Stops threads first. Final disk completions need the node and its links, and the node needs the
+ * servers to reply to pending requests. */
 static void close_all(struct daemon *d)
 {
     daemon_scripts_stop(d->scripts);
@@ -696,7 +691,7 @@ static void close_all(struct daemon *d)
     daemon_keys_close(&d->keys);
     daemon_scripts_close(d->scripts);
     posix_fs_close(d->fs);
-    loop_timer_free(d->patience);
+    loop_timer_free(d->load_timer);
     loop_free(d->loop);
 }
 
@@ -704,22 +699,22 @@ int daemon_run(const struct config *config, const struct daemon_source *source,
                const struct daemon_test *test, const struct log *log,
                const struct guardian_host *host)
 {
-    /* Three threads allocate, two of them little: arenas of their own cost more than they give. */
+    /* Only one thread allocates heavily, so per-thread arenas would waste memory. */
     mallopt(M_ARENA_MAX, 1);
     signal(SIGPIPE, SIG_IGN);
     struct daemon d = {.config = config, .source = source, .test = test, .log = log, .host = host};
-    struct why why = {""};
-    enum err e = open_all(&d, &why);
+    struct errmsg errmsg = {""};
+    enum err e = open_all(&d, &errmsg);
     if (e == ERR_OK) {
         start_all(&d);
-        e = daemon_scripts_start(d.scripts, d.node, &why);
+        e = daemon_scripts_start(d.scripts, d.node, &errmsg);
     }
     if (e != ERR_OK) {
         log_error(log, "cannot start",
-                  log_text("err", why.text[0] != 0 ? why.text : err_message(e)));
+                  log_text("err", errmsg.text[0] != 0 ? errmsg.text : err_message(e)));
         d.exit_status = EXIT_ERROR;
     } else {
-        say_ready(&d);
+        announce_ready(&d);
         loop_run(d.loop);
         log_info(log, "stopped");
     }

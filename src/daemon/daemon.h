@@ -1,5 +1,5 @@
-/* A node as a process: the one place that knows all parts and joins them. Disk and scripts run on
- * threads of their own; everything else is on the loop of the calling thread. */
+/* The node process, which wires all components together. Disk I/O and scripts have their own
+ * threads; everything else runs on the calling thread's event loop. */
 #ifndef MK_DAEMON_DAEMON_H
 #define MK_DAEMON_DAEMON_H
 
@@ -8,26 +8,26 @@
 #include "net/dial_map.h"
 #include "node/config.h"
 
-/* What only tests ask for. Zeroed: nothing. */
+/* Test-only options. Zero disables them. */
 struct daemon_test {
     bool control;         /* open the control socket (daemon/control.h) */
-    struct dial_map dial; /* where to dial peers */
-    struct address http;  /* where the HTTP requests of scripts go, whatever their URL */
+    struct dial_map dial; /* peer address overrides */
+    struct address http;  /* destination for all script HTTP requests */
     bool has_http;
-    /* A command whose payload has this text ends the process that applies it; or, behind "hang:",
-     * keeps it busy for ever. NULL: none does. */
+    /* Applying a command that contains this text aborts the process, or hangs it if the text is
+     * prefixed with "hang:". May be NULL. */
     const char *poison;
 };
 
-/* The configuration once more, as file, environment and flags are now; checked. Errors: those of
- * config_load(), config_check(). */
+/* Callback that rereads and validates the configuration. Errors: those of config_load(),
+ * config_check(). */
 struct daemon_source {
     void *ctx;
-    enum err (*read)(void *ctx, struct config *out, struct why *why);
+    enum err (*read)(void *ctx, struct config *out, struct errmsg *errmsg);
 };
 
-/* Runs until the node has ended: by SIGTERM, at a script's wish, or because it cannot go on.
- * Returns the exit status. config is checked (config_check). */
+/* Runs the node until SIGTERM, a shutdown request from a script or a fatal error. config must have
+ * passed config_check(). Returns the exit status. */
 int daemon_run(const struct config *config, const struct daemon_source *source,
                const struct daemon_test *test, const struct log *log,
                const struct guardian_host *host);

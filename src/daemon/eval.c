@@ -10,7 +10,7 @@
 enum { SOURCE_BYTES_MAX = 1 << 20 };
 
 struct evaluation {
-    struct letter letter; /* first */
+    struct mailbox_item item; /* must be first */
     struct rpc_call *call;
     enum err err;
     char *message; /* or NULL */
@@ -19,7 +19,7 @@ struct evaluation {
 
 struct daemon_eval {
     struct script_host *host;
-    struct mailbox *answers; /* of the host */
+    struct mailbox *replies; /* from the script host */
 };
 
 static void free_evaluation(struct evaluation *e)
@@ -29,22 +29,22 @@ static void free_evaluation(struct evaluation *e)
     free(e);
 }
 
-/* On the host's thread; when the host is freed, on the loop's, after daemon_eval_free(). */
+/* Runs on the script thread, or on the loop when the host is freed after daemon_eval_free(). */
 static void on_done(void *ctx, enum err err, const char *message, struct bytes results)
 {
     struct evaluation *e = ctx;
     e->err = err;
     e->message = message != NULL ? alloc_string(message) : NULL;
     buffer_add_bytes(&e->results, results);
-    if (!mailbox_put(&e->letter)) {
+    if (!mailbox_put(&e->item)) {
         free_evaluation(e);
     }
 }
 
-static void take(void *ctx, struct letter *letter_take)
+static void on_reply(void *ctx, struct mailbox_item *item_take)
 {
     (void)ctx;
-    struct evaluation *e = (struct evaluation *)letter_take;
+    struct evaluation *e = (struct evaluation *)item_take;
     if (e->err == ERR_OK) {
         rpc_reply(e->call, buffer_bytes(&e->results));
     } else {
@@ -53,35 +53,36 @@ static void take(void *ctx, struct letter *letter_take)
     free_evaluation(e);
 }
 
-static void give_up(void *ctx, struct letter *letter)
+static void on_cancel(void *ctx, struct mailbox_item *item)
 {
     (void)ctx;
-    rpc_fail(((struct evaluation *)letter)->call, ERR_SHUTDOWN, NULL, NULL, (struct bytes){0});
+    rpc_fail(((struct evaluation *)item)->call, ERR_SHUTDOWN, NULL, NULL, (struct bytes){0});
 }
 
 struct daemon_eval *daemon_eval_new(struct loop *loop, struct script_host *host)
 {
     struct daemon_eval *d = NEW(struct daemon_eval);
     d->host = host;
-    d->answers = mailbox_new(loop, &(struct mailbox_callbacks){.take = take, .give_up = give_up});
+    d->replies = mailbox_new(
+        loop, &(struct mailbox_callbacks){.on_reply = on_reply, .on_cancel = on_cancel});
     return d;
 }
 
 void daemon_eval_free(struct daemon_eval *d)
 {
     if (d != NULL) {
-        mailbox_free(d->answers);
+        mailbox_free(d->replies);
         free(d);
     }
 }
 
-void daemon_eval_ask(struct daemon_eval *d, struct rpc_call *call, struct bytes params)
+void daemon_eval_submit(struct daemon_eval *d, struct rpc_call *call, struct bytes params)
 {
     struct reader r = reader_of(params);
     uint32_t count = read_array(&r);
     struct bytes source = read_str_or_bin(&r, SOURCE_BYTES_MAX);
     if (count == 0 || r.err != ERR_OK) {
-        rpc_fail(call, ERR_INVALID, "eval takes a piece of Lua, and its arguments", NULL,
+        rpc_fail(call, ERR_INVALID, "eval requires Lua source, followed by its arguments", NULL,
                  (struct bytes){0});
         return;
     }
@@ -90,7 +91,7 @@ void daemon_eval_ask(struct daemon_eval *d, struct rpc_call *call, struct bytes 
     write_raw(&args, bytes_of(r.at, reader_left(&r)));
     struct evaluation *e = NEW(struct evaluation);
     e->call = call;
-    mailbox_expect(d->answers, &e->letter);
+    mailbox_register(d->replies, &e->item);
     const struct script_eval eval = {
         .source = source, .args = buffer_bytes(&args), .done = on_done, .ctx = e};
     script_host_eval(d->host, &eval);

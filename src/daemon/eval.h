@@ -1,5 +1,4 @@
-/* Running a piece of Lua in a node, for tests (daemon/control.h): to the script host's thread and
- * back. */
+/* Evaluates Lua code on the script thread for tests (see daemon/control.h). */
 #ifndef MK_DAEMON_EVAL_H
 #define MK_DAEMON_EVAL_H
 
@@ -10,11 +9,11 @@
 struct daemon_eval;
 
 struct daemon_eval *daemon_eval_new(struct loop *loop, struct script_host *host);
-/* The host's thread has ended; what it has not answered is answered with SHUTDOWN. The host may
- * still be there. Accepts NULL. */
+/* Fails pending calls with SHUTDOWN. The script thread must have stopped, but the host may still
+ * exist. Accepts NULL. */
 void daemon_eval_free(struct daemon_eval *e);
 
-/* params: [source, arguments...]. Answers the call with an array of the results. */
-void daemon_eval_ask(struct daemon_eval *e, struct rpc_call *call, struct bytes params);
+/* Evaluates params, [source, arguments...], and replies with an array of results. */
+void daemon_eval_submit(struct daemon_eval *e, struct rpc_call *call, struct bytes params);
 
 #endif

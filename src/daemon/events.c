@@ -12,45 +12,45 @@
 
 enum {
     STREAMS_MAX = 64,
-    KEPT_MAX = 64, /* events */
-    LOOK_EVERY_US = 1000000,
+    RECENT_MAX = 64, /* events */
+    POLL_INTERVAL_US = 1000000,
 };
 
 struct stream {
     LIST_ENTRY(stream) entry;
     struct daemon_events *events;
     struct http_call *call;
-    struct daemon_guest guest;
+    struct daemon_stream_auth auth;
     struct share_claim slot;
-    bool gone; /* its reader has left */
+    bool disconnected; /* client disconnected */
 };
 
-/* One look at all members. It lives until all have answered, and may outlive the daemon_events. */
-struct look {
-    struct daemon_events *events; /* NULL: nobody is interested any more */
-    uint32_t expected;            /* answers */
+/* One status poll of all members. Freed after the last reply, so it may outlive daemon_events. */
+struct status_poll {
+    struct daemon_events *events; /* NULL once closed */
+    uint32_t expected;            /* outstanding replies */
     struct buffer nodes;          /* encoded maps */
     uint32_t nodes_count;
     struct buffer hooks; /* an encoded array */
 };
 
-/* A member that was asked. */
-struct question {
-    struct look *look;
+/* A pending status request to one member. */
+struct status_request {
+    struct status_poll *status_poll;
     char id[MEMBER_NAME_MAX + 1];
 };
 
 struct daemon_events {
     struct node *node;
     struct daemon_access *access;
-    char id[MEMBER_NAME_MAX + 1]; /* of the node: it may be gone when the last answers come */
+    char id[MEMBER_NAME_MAX + 1]; /* copied because late replies may outlive the node */
     struct loop_timer *timer;
     LIST_HEAD(, stream) streams;
     unsigned streams_count;
-    struct share_pool slots;      /* streams per user */
-    struct look *look;            /* under way; NULL: none */
-    uint64_t first_id, next_id;   /* they ascend over restarts */
-    struct buffer kept[KEPT_MAX]; /* the newest events as they were sent, by id */
+    struct share_pool slots;          /* streams per user */
+    struct status_poll *status_poll;  /* in progress, or NULL */
+    uint64_t first_id, next_id;       /* IDs increase across restarts */
+    struct buffer recent[RECENT_MAX]; /* ring of recent encoded events, indexed by ID */
 };
 
 /* ---- streams -------------------------------------------------------------------------------- */
@@ -64,36 +64,37 @@ static void end_stream(struct stream *s)
     free(s);
 }
 
-/* Its reader left, or does not keep up: nothing is ended from inside a call of the server. */
+/* Defers closing to the timer, because a stream cannot be closed from a server callback. */
 static void on_disconnect(void *ctx, struct http_call *call)
 {
     (void)call;
     struct stream *s = ctx;
-    s->gone = true;
+    s->disconnected = true;
     loop_timer_set(s->events->timer, 0);
 }
 
-static void send_all(struct daemon_events *e, struct bytes piece)
+static void send_all(struct daemon_events *e, struct bytes chunk)
 {
     struct stream *s;
     LIST_FOREACH (s, &e->streams, entry) {
-        s->gone = s->gone || !daemon_access_is_same(e->access, s->call, &s->guest) ||
-                  !http_stream_write(s->call, piece);
+        s->disconnected = s->disconnected ||
+                          !daemon_access_revalidate(e->access, s->call, &s->auth) ||
+                          !http_stream_write(s->call, chunk);
     }
 }
 
-static void end_those_gone(struct daemon_events *e)
+static void close_stale_streams(struct daemon_events *e)
 {
     struct stream *s, *next;
     for (s = LIST_FIRST(&e->streams); s != NULL; s = next) {
         next = LIST_NEXT(s, entry);
-        if (s->gone || !daemon_access_is_same(e->access, s->call, &s->guest)) {
+        if (s->disconnected || !daemon_access_revalidate(e->access, s->call, &s->auth)) {
             end_stream(s);
         }
     }
 }
 
-/* A value as the data of an event. JSON on one line: a line's end would end the data. */
+/* Appends a data field. The JSON must be on one line, since a newline ends the field. */
 static void add_data(struct buffer *out, struct bytes value)
 {
     buffer_add_format(out, "data: ");
@@ -103,12 +104,12 @@ static void add_data(struct buffer *out, struct bytes value)
 
 /* ---- events --------------------------------------------------------------------------------- */
 
-void daemon_events_note(struct daemon_events *e, const char *name, raft_term term,
-                        struct bytes fields)
+void daemon_events_publish(struct daemon_events *e, const char *name, raft_term term,
+                           struct bytes fields)
 {
     struct buffer value = {0};
     uint64_t id = e->next_id++;
-    struct buffer *text = &e->kept[id % KEPT_MAX];
+    struct buffer *text = &e->recent[id % RECENT_MAX];
     struct clock_port clock = loop_clock();
     write_map(&value, 4);
     write_text(&value, "event");
@@ -130,28 +131,28 @@ void daemon_events_note(struct daemon_events *e, const char *name, raft_term ter
     send_all(e, buffer_bytes(text));
 }
 
-/* The events from id on, as far as they are kept. */
-static void send_kept(struct daemon_events *e, struct http_call *call, uint64_t id)
+/* Replays buffered events starting at id. */
+static void replay_recent(struct daemon_events *e, struct http_call *call, uint64_t id)
 {
-    uint64_t oldest = e->next_id - e->first_id > KEPT_MAX ? e->next_id - KEPT_MAX : e->first_id;
+    uint64_t oldest = e->next_id - e->first_id > RECENT_MAX ? e->next_id - RECENT_MAX : e->first_id;
     for (id = id > oldest ? id : oldest; id < e->next_id; id++) {
-        http_stream_write(call, buffer_bytes(&e->kept[id % KEPT_MAX]));
+        http_stream_write(call, buffer_bytes(&e->recent[id % RECENT_MAX]));
     }
 }
 
-/* ---- looking at the cluster ------------------------------------------------------------------ */
+/* ---- cluster status -------------------------------------------------------------------------- */
 
-static void send_look(struct daemon_events *e, struct look *look)
+static void send_cluster_status(struct daemon_events *e, struct status_poll *status_poll)
 {
     struct buffer value = {0}, text = {0};
     write_map(&value, 3);
     write_text(&value, "asked");
     write_text(&value, e->id);
     write_text(&value, "nodes");
-    write_array(&value, look->nodes_count);
-    buffer_add_bytes(&value, buffer_bytes(&look->nodes));
+    write_array(&value, status_poll->nodes_count);
+    buffer_add_bytes(&value, buffer_bytes(&status_poll->nodes));
     write_text(&value, "hooks");
-    write_raw(&value, buffer_bytes(&look->hooks));
+    write_raw(&value, buffer_bytes(&status_poll->hooks));
     buffer_add_format(&text, "event: cluster\n");
     add_data(&text, buffer_bytes(&value));
     send_all(e, buffer_bytes(&text));
@@ -159,52 +160,52 @@ static void send_look(struct daemon_events *e, struct look *look)
     buffer_close(&text);
 }
 
-static void answered(struct look *look)
+static void complete_request(struct status_poll *status_poll)
 {
-    if (--look->expected > 0) {
+    if (--status_poll->expected > 0) {
         return;
     }
-    if (look->events != NULL) {
-        send_look(look->events, look);
-        look->events->look = NULL;
+    if (status_poll->events != NULL) {
+        send_cluster_status(status_poll->events, status_poll);
+        status_poll->events->status_poll = NULL;
     }
-    buffer_close(&look->nodes);
-    buffer_close(&look->hooks);
-    free(look);
+    buffer_close(&status_poll->nodes);
+    buffer_close(&status_poll->hooks);
+    free(status_poll);
 }
 
 static void on_status(void *ctx, const struct node_reply *reply)
 {
-    struct question *q = ctx;
-    struct look *look = q->look;
+    struct status_request *q = ctx;
+    struct status_poll *status_poll = q->status_poll;
     if (reply->err == ERR_OK) {
-        write_raw(&look->nodes, reply->result);
-    } else { /* all that is known of it */
-        write_map(&look->nodes, 1);
-        write_text(&look->nodes, "id");
-        write_text(&look->nodes, q->id);
+        write_raw(&status_poll->nodes, reply->result);
+    } else { /* Report only the ID. */
+        write_map(&status_poll->nodes, 1);
+        write_text(&status_poll->nodes, "id");
+        write_text(&status_poll->nodes, q->id);
     }
-    look->nodes_count++;
+    status_poll->nodes_count++;
     free(q);
-    answered(look);
+    complete_request(status_poll);
 }
 
 static void on_hooks(void *ctx, const struct node_reply *reply)
 {
-    struct look *look = ctx;
+    struct status_poll *status_poll = ctx;
     if (reply->err == ERR_OK) {
-        write_raw(&look->hooks, reply->result);
+        write_raw(&status_poll->hooks, reply->result);
     } else {
-        write_array(&look->hooks, 0);
+        write_array(&status_poll->hooks, 0);
     }
-    answered(look);
+    complete_request(status_poll);
 }
 
-static void ask_member(struct daemon_events *e, struct look *look, const char *id)
+static void request_status(struct daemon_events *e, struct status_poll *status_poll, const char *id)
 {
-    struct question *q = NEW(struct question);
+    struct status_request *q = NEW(struct status_request);
     struct buffer params = {0};
-    q->look = look;
+    q->status_poll = status_poll;
     snprintf(q->id, sizeof q->id, "%s", id);
     write_array(&params, 1);
     write_text(&params, id);
@@ -212,39 +213,39 @@ static void ask_member(struct daemon_events *e, struct look *look, const char *i
     buffer_close(&params);
 }
 
-/* Answers come later: node_call() never answers from inside itself. */
-static void look_around(struct daemon_events *e)
+/* Relies on node_call() never invoking its callback synchronously. */
+static void poll_cluster(struct daemon_events *e)
 {
     const struct membership *members = node_members(e->node);
-    struct look *look = NEW(struct look);
-    look->events = e;
-    look->expected = members->count + 1;
-    e->look = look;
+    struct status_poll *status_poll = NEW(struct status_poll);
+    status_poll->events = e;
+    status_poll->expected = members->count + 1;
+    e->status_poll = status_poll;
     for (uint32_t i = 0; i < members->count; i++) {
-        ask_member(e, look, members->at[i].name);
+        request_status(e, status_poll, members->at[i].name);
     }
-    node_call(e->node, bytes_of_string("hooks"), bytes_of(NULL, 0), on_hooks, look);
+    node_call(e->node, bytes_of_string("hooks"), bytes_of(NULL, 0), on_hooks, status_poll);
 }
 
 static void on_timer(void *ctx)
 {
     struct daemon_events *e = ctx;
-    end_those_gone(e);
+    close_stale_streams(e);
     if (e->streams_count == 0) {
-        return; /* nobody looks: nothing to do until somebody comes */
+        return; /* The next subscriber restarts the timer. */
     }
-    if (e->look == NULL) {
-        look_around(e);
+    if (e->status_poll == NULL) {
+        poll_cluster(e);
     }
-    loop_timer_set(e->timer, LOOK_EVERY_US);
+    loop_timer_set(e->timer, POLL_INTERVAL_US);
 }
 
-/* ---- life ----------------------------------------------------------------------------------- */
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
 void daemon_events_stream(struct daemon_events *e, struct http_call *call, const struct user *user)
 {
     if (e->streams_count >= STREAMS_MAX) {
-        http_fail(call, 503, ERR_BUSY, "too many are watching events; the limit is 64");
+        http_fail(call, 503, ERR_BUSY, "too many event streams; the limit is 64");
         return;
     }
     struct share_claim slot = {0};
@@ -258,12 +259,12 @@ void daemon_events_stream(struct daemon_events *e, struct http_call *call, const
     s->events = e;
     s->call = call;
     s->slot = slot;
-    s->guest = daemon_access_guest(e->access, user);
+    s->auth = daemon_access_stream_auth(e->access, user);
     LIST_INSERT_HEAD(&e->streams, s, entry);
     e->streams_count++;
     http_set_header(call, "Cache-Control", "no-store");
     http_stream(call, 200, "text/event-stream", on_disconnect, s);
-    send_kept(e, call, from);
+    replay_recent(e, call, from);
     loop_timer_set(e->timer, 0);
 }
 
@@ -274,7 +275,7 @@ struct daemon_events *daemon_events_new(struct loop *loop, struct node *node,
     e->access = access;
     e->slots.capacity = STREAMS_MAX;
     e->node = node;
-    snprintf(e->id, sizeof e->id, "%s", node_name(node)); /* it need not be a member */
+    snprintf(e->id, sizeof e->id, "%s", node_name(node)); /* The node may not be a member yet. */
     struct clock_port clock = loop_clock();
     e->first_id = e->next_id = (uint64_t)clock_wall_ms(&clock);
     LIST_INIT(&e->streams);
@@ -292,11 +293,11 @@ void daemon_events_close(struct daemon_events *e)
         next = LIST_NEXT(s, entry);
         end_stream(s);
     }
-    if (e->look != NULL) {
-        e->look->events = NULL;
+    if (e->status_poll != NULL) {
+        e->status_poll->events = NULL;
     }
-    for (unsigned i = 0; i < KEPT_MAX; i++) {
-        buffer_close(&e->kept[i]);
+    for (unsigned i = 0; i < RECENT_MAX; i++) {
+        buffer_close(&e->recent[i]);
     }
     loop_timer_free(e->timer);
     free(e);

@@ -1,12 +1,10 @@
-/* The live events of a node for people who watch it: server-sent events (the HTML standard, section
- * "Server-sent events"), for the status page and for `curl -N`.
+/* Streams node events as server-sent events, for the status page and `curl -N`.
  *
- *     event: leader_elected        each event that hooks can hear, but for commits;
- *     id: 12                       the newest are sent first to who comes later, or to who comes
- *     data: {"event":...}          back with Last-Event-ID: those that were missed
+ * Every hook event except commits is sent under its own name with an ID. New clients first receive
+ * the recent events, or those after Last-Event-ID.
  *
- *     event: cluster               every second, and at once: the status of all members as far as
- *     data: {"asked":"n1",...}     this node reaches them, and the hooks of this node */
+ * A "cluster" event, sent on connect and every second, carries the status of all reachable members
+ * and this node's hooks. */
 #ifndef MK_DAEMON_EVENTS_H
 #define MK_DAEMON_EVENTS_H
 
@@ -18,16 +16,16 @@
 
 struct daemon_events;
 
-/* access: who watches is asked again and again whether they may. */
+/* access is used to recheck subscribers' permissions. */
 struct daemon_events *daemon_events_new(struct loop *loop, struct node *node,
                                         struct daemon_access *access);
-/* Ends all streams. What the node still answers afterwards is ignored. Accepts NULL. */
+/* Closes all streams and ignores later node replies. Accepts NULL. */
 void daemon_events_close(struct daemon_events *e);
 
-/* As node_observer.event. */
-void daemon_events_note(struct daemon_events *e, const char *name, raft_term term,
-                        struct bytes fields);
-/* Answer a call with the stream; it stays until its reader leaves. 503 if there are too many. */
+/* Publishes an event. Arguments are as in node_observer.event. */
+void daemon_events_publish(struct daemon_events *e, const char *name, raft_term term,
+                           struct bytes fields);
+/* Streams events until the client disconnects. Responds with 503 if there are too many streams. */
 void daemon_events_stream(struct daemon_events *e, struct http_call *call, const struct user *user);
 
 #endif

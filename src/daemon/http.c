@@ -15,7 +15,7 @@
 #include "lua/embed.h"
 #include "lua/json.h"
 #include "net/http_server.h"
-#include "wire/http_page.h"
+#include "wire/http_origin.h"
 #include "wire/reader.h"
 #include "wire/view.h"
 #include "wire/writer.h"
@@ -23,9 +23,9 @@
 static const char json_type[] = "application/json";
 static const char text_type[] = "text/plain; charset=utf-8";
 
-/* ---- answers -------------------------------------------------------------------------------- */
+/* ---- responses ------------------------------------------------------------------------------- */
 
-static int status_code_of(enum err e)
+static int status_for_error(enum err e)
 {
     switch (e) {
     case ERR_OK:
@@ -66,13 +66,14 @@ void daemon_http_text(struct http_call *call, int status, const char *text)
 }
 
 /* Large values are not indented, because indentation can multiply their size by 50. */
-static enum err encode_value(struct bytes value, struct buffer *text, struct why *why)
+static enum err encode_value(struct bytes value, struct buffer *text, struct errmsg *errmsg)
 {
     enum { INDENTED_BYTES_MAX = 64 << 10 };
     static const uint8_t nil = 0xc0;
     const struct json_style style = {.indent = value.size <= INDENTED_BYTES_MAX ? 2 : 0,
                                      .lenient = true};
-    enum err e = json_from_msgpack(value.size > 0 ? value : bytes_of(&nil, 1), &style, text, why);
+    enum err e =
+        json_from_msgpack(value.size > 0 ? value : bytes_of(&nil, 1), &style, text, errmsg);
     buffer_add_u8(text, '\n');
     return e;
 }
@@ -97,7 +98,7 @@ void daemon_http_value(struct http_call *call, struct bytes value)
     converter_run(h->converter, &conversion);
 }
 
-bool daemon_http_takes_answer(void *ctx)
+bool daemon_http_takes_reply(void *ctx)
 {
     const struct daemon_http *h = http_context(ctx);
     return converter_has_room(h->converter, http_user(ctx));
@@ -114,22 +115,22 @@ static void on_closing(void *ctx)
     node_review_reads(h->node);
 }
 
-void daemon_http_answer(void *ctx, const struct node_reply *reply)
+void daemon_http_reply(void *ctx, const struct node_reply *reply)
 {
     struct http_call *call = ctx;
     if (reply->err == ERR_OK) {
         daemon_http_value(call, reply->result);
     } else {
-        http_fail(call, status_code_of(reply->err), reply->err, reply->message);
+        http_fail(call, status_for_error(reply->err), reply->err, reply->message);
     }
 }
 
-void daemon_http_ask(struct daemon_http *h, struct http_call *call, const char *method,
-                     struct buffer *params, node_reply_fn reply)
+void daemon_http_call_node(struct daemon_http *h, struct http_call *call, const char *method,
+                           struct buffer *params, node_reply_fn reply)
 {
     const struct node_caller caller = {.reply = reply,
                                        .ctx = call,
-                                       .takes = daemon_http_takes_answer,
+                                       .can_receive = daemon_http_takes_reply,
                                        .is_closing = is_closing,
                                        .user = &h->user};
     node_call_from(h->node, bytes_of_string(method), buffer_bytes(params), &caller);
@@ -146,8 +147,8 @@ static void get_alive(struct daemon_http *h, struct http_call *call,
     daemon_http_text(call, 200, "ok\n");
 }
 
-/* What a script of this node did not manage, appended. */
-static void find_trouble(const struct script_host *scripts, struct buffer *out)
+/* Appends a line for each application that is not running. */
+static void append_app_errors(const struct script_host *scripts, struct buffer *out)
 {
     struct slice owned = script_host_apps(scripts);
     struct bytes apps = slice_bytes(owned);
@@ -166,54 +167,54 @@ static void find_trouble(const struct script_host *scripts, struct buffer *out)
     slice_close(&owned);
 }
 
-/* Why it is not ready to be sent work, appended. It is if it knows a leader, applies the log and has
- * caught up since it started, has room for what is written, and its scripts run. */
-static void find_unready(const struct daemon_http *h, struct buffer *out)
+/* Appends the reason the node is not ready, if any. */
+static void append_unready_reason(const struct daemon_http *h, struct buffer *out)
 {
-    if (node_waits(h->node) != NULL) {
-        buffer_add_format(out, "%s\n", node_waits(h->node));
+    if (node_wait_reason(h->node) != NULL) {
+        buffer_add_format(out, "%s\n", node_wait_reason(h->node));
     } else if (node_quarantine(h->node) != NULL) {
         buffer_add_format(out, "%s\n", node_quarantine(h->node));
     } else if (raft_leader(node_raft(h->node)) == 0) {
         buffer_add_format(out, "no leader is known\n");
-    } else if (node_stuck(h->node) != NULL) {
-        buffer_add_format(out, "%s\n", node_stuck(h->node));
+    } else if (node_stuck_reason(h->node) != NULL) {
+        buffer_add_format(out, "%s\n", node_stuck_reason(h->node));
     } else if (!node_has_caught_up(h->node)) {
-        buffer_add_format(out, "it has just started and is catching up with the cluster\n");
+        buffer_add_format(out, "node is catching up after startup\n");
     } else if (node_disk_is_full(h->node)) {
         buffer_add_format(out, "the disk is full\n");
     } else if (h->scripts != NULL) {
-        find_trouble(h->scripts, out);
+        append_app_errors(h->scripts, out);
     }
 }
 
-/* That it is not ready everybody may know; why, only who may observe it. */
+/* Readiness is public, but the reason requires the "observe" permission. */
 static void get_ready(struct daemon_http *h, struct http_call *call,
                       const struct http_request *request)
 {
     (void)request;
-    struct buffer why = {0};
+    struct buffer errmsg = {0};
     struct user user;
-    find_unready(h, &why);
-    bool is_told = why.size == 0 || (daemon_access_http(h->access, call, &user, NULL) == ERR_OK &&
-                                     user_has(&user, "observe", (struct bytes){0}));
-    daemon_http_text(call, why.size == 0 ? 200 : 503,
-                     why.size == 0 ? "ok\n"
-                     : is_told     ? buffer_text(&why)
-                               : "not ready; moonkeeper status on its host says why, or a token "
-                                 "with the right \"observe\" here\n");
-    buffer_close(&why);
+    append_unready_reason(h, &errmsg);
+    bool show_reason =
+        errmsg.size == 0 || (daemon_access_http(h->access, call, &user, NULL) == ERR_OK &&
+                             user_has_permission(&user, "observe", (struct bytes){0}));
+    daemon_http_text(call, errmsg.size == 0 ? 200 : 503,
+                     errmsg.size == 0 ? "ok\n"
+                     : show_reason    ? buffer_text(&errmsg)
+                                   : "not ready; for details, run moonkeeper status on the host or "
+                                     "use a token with the \"observe\" permission\n");
+    buffer_close(&errmsg);
 }
 
 static void get_leader(struct daemon_http *h, struct http_call *call,
                        const struct http_request *request)
 {
     (void)request;
-    bool leads = node_leads(h->node);
+    bool leads = node_has_lease(h->node);
     daemon_http_text(call, leads ? 200 : 503, leads ? "leader\n" : "not the leader\n");
 }
 
-/* ?lag=N: at most so many entries behind what is known to be committed. */
+/* With ?lag=N, the applied index must be within N entries of the commit index. */
 static void get_follower(struct daemon_http *h, struct http_call *call,
                          const struct http_request *request)
 {
@@ -234,7 +235,7 @@ static void get_status(struct daemon_http *h, struct http_call *call,
                        const struct http_request *request)
 {
     (void)request;
-    daemon_http_ask(h, call, "status", &(struct buffer){0}, daemon_http_answer);
+    daemon_http_call_node(h, call, "status", &(struct buffer){0}, daemon_http_reply);
 }
 
 static void get_metrics(struct daemon_http *h, struct http_call *call,
@@ -242,11 +243,11 @@ static void get_metrics(struct daemon_http *h, struct http_call *call,
 {
     (void)request;
     struct metrics page = {.prefix = "moonkeeper_"};
-    daemon_metrics_write(&(struct daemon_metrics_of){.node = h->node,
-                                                     .scripts = h->scripts,
-                                                     .fs = h->fs,
-                                                     .log = h->log,
-                                                     .clients = h->clients},
+    daemon_metrics_write(&(struct daemon_metrics_sources){.node = h->node,
+                                                          .scripts = h->scripts,
+                                                          .fs = h->fs,
+                                                          .log = h->log,
+                                                          .clients = h->clients},
                          &page);
     http_reply(call, 200, "text/plain; version=0.0.4; charset=utf-8", buffer_bytes(&page.out));
     buffer_close(&page.out);
@@ -257,7 +258,7 @@ static void get_metrics(struct daemon_http *h, struct http_call *call,
 /* Generated from status_page.html. */
 extern const struct embedded_file embedded_pages[];
 
-/* The page has all in itself and asks nobody but this node: so nothing else is allowed to it. */
+/* The page is self-contained, so its CSP allows connections only to this node. */
 static void get_page(struct daemon_http *h, struct http_call *call,
                      const struct http_request *request)
 {
@@ -284,26 +285,26 @@ static void get_changes(struct daemon_http *h, struct http_call *call,
     daemon_changes_stream(h->changes, call, request);
 }
 
-void daemon_http_note(struct daemon_http *h, const char *name, raft_term term, struct bytes fields)
+void daemon_http_publish(struct daemon_http *h, const char *name, raft_term term,
+                         struct bytes fields)
 {
     if (h != NULL) {
-        daemon_events_note(h->events, name, term, fields);
+        daemon_events_publish(h->events, name, term, fields);
     }
 }
 
 /* ---- parameters ----------------------------------------------------------------------------- */
 
-/* One that is misspelt would be passed over, and what it asks for with it. False: refused. */
 bool daemon_http_check_parameters(struct http_call *call, const struct http_request *request,
                                   const char *const *known)
 {
     char name[64];
     struct buffer message = {0};
     if (strstr(request->query, "%00") != NULL) {
-        http_fail(call, 400, ERR_INVALID, "a parameter cannot have a zero byte");
+        http_fail(call, 400, ERR_INVALID, "parameters must not contain a zero byte");
         return false;
     }
-    if (!http_query_is_odd(request, known, name, sizeof name)) {
+    if (!http_query_find_invalid(request, known, name, sizeof name)) {
         return true;
     }
     size_t count = 0;
@@ -312,15 +313,14 @@ bool daemon_http_check_parameters(struct http_call *call, const struct http_requ
         is_known = is_known || strcmp(known[count], name) == 0;
     }
     const char *nearest = nearest_name(name, known, count);
-    buffer_add_format(&message,
-                      is_known ? "the parameter %s is there more than once, or without a value"
-                               : "there is no parameter \"%s\" here",
-                      name);
+    buffer_add_format(
+        &message,
+        is_known ? "parameter %s is repeated or has no value" : "unknown parameter \"%s\"", name);
     if (!is_known && nearest != NULL) {
         buffer_add_format(&message, "; did you mean %s?", nearest);
     }
     for (size_t i = 0; !is_known && nearest == NULL && i < count; i++) {
-        buffer_add_format(&message, "%s%s", i == 0 ? "; known are " : ", ", known[i]);
+        buffer_add_format(&message, "%s%s", i == 0 ? "; valid parameters: " : ", ", known[i]);
     }
     http_fail(call, 400, ERR_INVALID, buffer_text(&message));
     buffer_close(&message);
@@ -331,7 +331,7 @@ bool daemon_http_number(struct http_call *call, const struct http_request *reque
                         const char *name, uint64_t *value)
 {
     char text[HTTP_VALUE_BYTES_MAX], *end;
-    struct why why;
+    struct errmsg errmsg;
     if (!http_query(request, name, text, sizeof text)) {
         return true;
     }
@@ -341,95 +341,94 @@ bool daemon_http_number(struct http_call *call, const struct http_request *reque
         *value = number;
         return true;
     }
-    err_why(&why, ERR_INVALID, "%s must be a whole number", name);
-    http_fail(call, 400, ERR_INVALID, why.text);
+    err_format(&errmsg, ERR_INVALID, "%s must be a non-negative integer", name);
+    http_fail(call, 400, ERR_INVALID, errmsg.text);
     return false;
 }
 
 /* ---- routes --------------------------------------------------------------------------------- */
 
 static const struct daemon_http_path routes[] = {
-    {"/", "observe", get_page, {NULL}, HTTP_GET, false, "a page that shows the cluster live"},
-    {"/healthz", NULL, get_alive, {NULL}, HTTP_GET, true, "200 while the process lives"},
-    {"/livez", NULL, get_alive, {NULL}, HTTP_GET, true, "the same"},
+    {"/", "observe", get_page, {NULL}, HTTP_GET, false, "live cluster status page"},
+    {"/healthz", NULL, get_alive, {NULL}, HTTP_GET, true, "200 while the process is running"},
+    {"/livez", NULL, get_alive, {NULL}, HTTP_GET, true, "alias for /healthz"},
     {"/readyz",
      NULL,
      get_ready,
      {NULL},
      HTTP_GET,
      true,
-     "200 when the node takes part in all that it should, else 503 and the reason"},
-    {"/leader", NULL, get_leader, {NULL}, HTTP_GET, true, "200 on the leader, else 503"},
+     "200 if the node is ready to serve requests, otherwise 503 with the reason"},
+    {"/leader", NULL, get_leader, {NULL}, HTTP_GET, true, "200 on the leader, otherwise 503"},
     {"/follower",
      NULL,
      get_follower,
      {"lag"},
      HTTP_GET,
      true,
-     "200 on a follower; ?lag=N: one that is at most N entries behind"},
-    {"/status", "observe", get_status, {NULL}, HTTP_GET, false, "what the node knows, as JSON"},
-    {"/metrics", "observe", get_metrics, {NULL}, HTTP_GET, false, "for Prometheus"},
+     "200 on a follower; with ?lag=N, only if it is at most N entries behind"},
+    {"/status", "observe", get_status, {NULL}, HTTP_GET, false, "node status as JSON"},
+    {"/metrics", "observe", get_metrics, {NULL}, HTTP_GET, false, "Prometheus metrics"},
     {"/events",
      "observe",
      get_events,
      {NULL},
      HTTP_GET,
      false,
-     "what happens, as server-sent events"},
+     "node events, as server-sent events"},
     {"/changes",
      "any",
      get_changes,
      {"prefix", "from"},
      HTTP_GET,
      false,
-     "each change of a key that begins with prefix, as server-sent events; from: the first index "
-     "(now)"},
+     "changes to keys that start with prefix, as server-sent events; from: first log index "
+     "(default: next entry)"},
     {"/propose",
      "any",
      daemon_http_propose,
      {"redirect"},
      HTTP_POST,
      false,
-     "{\"machine\", \"command\", \"args\", \"options\"}: have a state machine carry out a command"},
+     "{\"machine\", \"command\", \"args\", \"options\"}: send a command to a state machine"},
     {"/query",
      "any",
      daemon_http_query,
      {NULL},
      HTTP_POST,
      false,
-     "{\"machine\", \"query\", \"args\", \"options\"}: ask a state machine"},
+     "{\"machine\", \"query\", \"args\", \"options\"}: query a state machine"},
 };
 
-/* http_kv.c answers these. */
+/* Handled in http_kv.c. */
 static const struct daemon_http_path kv_paths[] = {
     {.path = "/kv",
-     .right = "any",
-     .help =
-         "GET: the keys that begin with prefix, in order, with their values; limit (100), read. "
-         "Where the answer has `next`, more follow: after=NEXT"},
+     .permission = "any",
+     .help = "GET: list keys that start with prefix, in order, with their values; limit (default: "
+             "100), read. If the response has `next`, fetch the next page with after=NEXT"},
     {.path = "/kv/KEY",
-     .right = "any",
-     .help = "GET, PUT and DELETE a key. GET: read, raw=1 (the value alone). PUT: lease. PUT and "
-             "DELETE: if_version, fence (LOCK:TOKEN, or the TOKEN of a leadership), id, redirect=1 "
-             "(answer with the leader's address). The "
-             "version is also the ETag, for If-Match: \"VERSION\" and If-None-Match: * (412 when "
-             "they do not hold)"},
+     .permission = "any",
+     .help = "GET, PUT or DELETE a key. GET: read, raw=1 (value only). PUT: lease. PUT and DELETE: "
+             "if_version, fence (LOCK:TOKEN or a leadership TOKEN), id, redirect=1 (redirect to "
+             "the leader). The version is also the ETag, for If-Match: \"VERSION\" and "
+             "If-None-Match: * (412 on mismatch)"},
     {.path = "/lease",
-     .right = "any",
-     .help = "POST: a lease for ttl_ms; its id in the answer is for lease of /kv/KEY"},
+     .permission = "any",
+     .help =
+         "POST: grant a lease for ttl_ms; pass the returned id as the lease parameter of /kv/KEY"},
     {.path = "/lease/ID",
-     .right = "any",
-     .help = "PUT: it has its time again, or another ttl_ms. GET: what is left of it. DELETE: it "
-             "ends, and its keys go. 404: it has ended"},
+     .permission = "any",
+     .help = "PUT: renew the lease, optionally with a new ttl_ms. GET: show the remaining time. "
+             "DELETE: revoke it and delete its keys. 404 if it has expired"},
 };
 
-void daemon_http_list(void (*take)(void *ctx, const struct daemon_http_path *path), void *ctx)
+void daemon_http_list(void (*callback)(void *ctx, const struct daemon_http_path *path), void *ctx)
 {
     for (size_t i = 0; i < sizeof routes / sizeof routes[0]; i++) {
-        take(ctx, &routes[i]);
+        callback(ctx, &routes[i]);
     }
     for (size_t i = 0; i < sizeof kv_paths / sizeof kv_paths[0]; i++) {
-        take(ctx, &kv_paths[i]);
+        callback(ctx, &kv_paths[i]);
     }
 }
 
@@ -443,26 +442,26 @@ static const struct daemon_http_path *find_route(const char *path)
     return NULL;
 }
 
-static void take_route(struct daemon_http *h, struct http_call *call,
-                       const struct http_request *request, const struct daemon_http_path *route)
+static void dispatch_route(struct daemon_http *h, struct http_call *call,
+                           const struct http_request *request, const struct daemon_http_path *route)
 {
     if (request->method != route->method &&
         (request->method != HTTP_HEAD || route->method != HTTP_GET)) {
-        http_fail(call, 405, ERR_INVALID, "this path takes another method");
+        http_fail(call, 405, ERR_INVALID, "method not allowed");
     } else if (daemon_http_check_parameters(call, request, route->parameters)) {
         route->handle(h, call, request);
     }
 }
 
-/* False: refused, for it may be a page whose name was pointed here. */
+/* Rejects unknown Host headers to prevent DNS rebinding. Returns false if rejected. */
 static bool check_host(const struct daemon_http *h, struct http_call *call)
 {
     if (http_host_is_known(daemon_http_header(call, "Host"), h->names)) {
         return true;
     }
     http_fail(call, 403, ERR_INVALID,
-              "this node does not know itself by the name in Host; http_names in its configuration "
-              "has those that it answers to, beside addresses and the name of its machine");
+              "unrecognized Host header; use an IP address or the node's host name, or add the "
+              "name to http_names in the configuration");
     return false;
 }
 
@@ -472,32 +471,33 @@ static void add_path(void *ctx, const struct daemon_http_path *path)
     buffer_add_format(known, "%s%s", known->size > 0 ? ", " : "", path->path);
 }
 
-static void refuse_path(struct http_call *call)
+static void reject_path(struct http_call *call)
 {
     struct buffer known = {0};
-    struct why why;
+    struct errmsg errmsg;
     daemon_http_list(add_path, &known);
-    err_why(&why, ERR_NOT_FOUND, "there is no such path; there are %s", buffer_text(&known));
-    http_fail(call, 404, ERR_NOT_FOUND, why.text);
+    err_format(&errmsg, ERR_NOT_FOUND, "no such path; available paths: %s", buffer_text(&known));
+    http_fail(call, 404, ERR_NOT_FOUND, errmsg.text);
     buffer_close(&known);
 }
 
-/* Browsers ask for a password then: the token is one. */
-static void refuse(struct daemon_http *h, struct http_call *call, enum err e, const char *why)
+/* Rejects a request. Unauthenticated clients get 401, so that browsers prompt for the token as a
+ * password. */
+static void reject(struct daemon_http *h, struct http_call *call, enum err e, const char *errmsg)
 {
-    bool is_stranger = e == ERR_DENIED && h->user.rights.size == 0;
-    if (is_stranger) {
+    bool is_anonymous = e == ERR_DENIED && h->user.permissions.size == 0;
+    if (is_anonymous) {
         http_set_header(call, "WWW-Authenticate", HTTP_CHALLENGE);
     }
-    http_fail(call, is_stranger ? 401 : status_code_of(e), e, why);
+    http_fail(call, is_anonymous ? 401 : status_for_error(e), e, errmsg);
 }
 
-bool daemon_http_may(struct daemon_http *h, struct http_call *call, const char *right)
+bool daemon_http_authorize(struct daemon_http *h, struct http_call *call, const char *permission)
 {
-    struct why why;
-    enum err e = user_require(&h->user, right, (struct bytes){0}, &why);
+    struct errmsg errmsg;
+    enum err e = user_require(&h->user, permission, (struct bytes){0}, &errmsg);
     if (e != ERR_OK) {
-        refuse(h, call, e, why.text);
+        reject(h, call, e, errmsg.text);
     }
     return e == ERR_OK;
 }
@@ -506,40 +506,40 @@ static void on_request(void *ctx, struct http_call *call, const struct http_requ
 {
     struct daemon_http *h = ctx;
     const struct daemon_http_path *route = find_route(request->path);
-    struct why why = {""};
-    h->user = user_nobody;
-    bool is_open = route != NULL && (route->right == NULL ||
+    struct errmsg errmsg = {""};
+    h->user = user_unauthenticated;
+    bool is_open = route != NULL && (route->permission == NULL ||
                                      (route->handle == get_metrics && h->access->has_open_metrics));
     if ((route == NULL || !route->any_host) && !check_host(h, call)) {
         return;
     }
-    enum err e = is_open ? ERR_OK : daemon_access_http(h->access, call, &h->user, &why);
+    enum err e = is_open ? ERR_OK : daemon_access_http(h->access, call, &h->user, &errmsg);
     if (route == NULL && h->routes != NULL && !daemon_http_is_kv(request)) {
-        e = ERR_OK; /* what is no token of ours may be one of the script's */
+        e = ERR_OK; /* A script may recognize the token. */
     }
     if (e == ERR_DENIED) {
         char client[ADDRESS_TEXT_MAX];
-        daemon_access_refused(h->access, http_remote(call, client));
+        daemon_access_log_failure(h->access, http_remote(call, client));
     }
     if (e != ERR_OK) {
-        refuse(h, call, e, why.text);
+        reject(h, call, e, errmsg.text);
     } else if (!is_open && !http_admit(call, share_id_of(&h->user))) {
         http_fail(call, 503, ERR_BUSY, SHARE_EXCEEDED("HTTP connections or request bytes"));
     } else if (route != NULL) {
-        if (is_open || daemon_http_may(h, call, route->right)) {
-            take_route(h, call, request, route);
+        if (is_open || daemon_http_authorize(h, call, route->permission)) {
+            dispatch_route(h, call, request, route);
         }
     } else if (daemon_http_kv(h, call, request)) {
-        return; /* it is answered, now or later */
+        return; /* The kv handler owns the call. */
     } else if (h->routes != NULL) {
-        daemon_routes_ask(h->routes, call, request, &h->user, strcmp(h->scheme, "https") == 0);
-    } else if (daemon_http_may(h, call, "any")) {
-        refuse_path(call);
+        daemon_routes_submit(h->routes, call, request, &h->user, strcmp(h->scheme, "https") == 0);
+    } else if (daemon_http_authorize(h, call, "any")) {
+        reject_path(call);
     }
 }
 
-/* The name of this machine, the one that it listens at, and those that its configuration has. */
-static char *find_names(const struct daemon_http_options *o)
+/* Returns the accepted Host names: the host name, the listen address and http_names. */
+static char *collect_host_names(const struct daemon_http_options *o)
 {
     char host[256] = "";
     struct buffer names = {0};
@@ -552,7 +552,7 @@ static char *find_names(const struct daemon_http_options *o)
 }
 
 enum err daemon_http_open(const struct daemon_http_options *o, struct daemon_http **out,
-                          struct why *why)
+                          struct errmsg *errmsg)
 {
     struct daemon_http *h = NEW(struct daemon_http);
     h->loop = o->loop;
@@ -562,7 +562,7 @@ enum err daemon_http_open(const struct daemon_http_options *o, struct daemon_htt
     h->scheme = o->tls != NULL ? "https" : "http";
     h->clients = o->clients;
     h->access = o->access;
-    h->names = find_names(o);
+    h->names = collect_host_names(o);
     const struct http_server_options options = {.listen = *o->listen,
                                                 .tls = o->tls,
                                                 .authenticator =
@@ -572,7 +572,7 @@ enum err daemon_http_open(const struct daemon_http_options *o, struct daemon_htt
                                                 .connections_max = o->connections_max};
     const struct http_server_callbacks callbacks = {
         .ctx = h, .on_request = on_request, .on_closing = on_closing};
-    enum err e = http_server_open(o->loop, &options, &callbacks, o->log, &h->server, why);
+    enum err e = http_server_open(o->loop, &options, &callbacks, o->log, &h->server, errmsg);
     if (e != ERR_OK) {
         free(h->names);
         free(h);

@@ -1,5 +1,5 @@
-/* The HTTP face of a node: health checks, role checks for load balancers, status, metrics, kv and
- * proposals, live events and the status page (moonkeeper help http lists them). */
+/* The node's HTTP API: health and role checks, status, metrics, kv, proposals, events and the
+ * status page. See `moonkeeper help http`. */
 #ifndef MK_DAEMON_HTTP_H
 #define MK_DAEMON_HTTP_H
 
@@ -19,12 +19,12 @@ struct daemon_http;
 struct daemon_http_options {
     struct loop *loop;
     const struct address *listen;
-    struct tls_site *tls;      /* NULL: plain */
-    uint32_t body_bytes_max;   /* of a request */
+    struct tls_server *tls;    /* NULL: no TLS */
+    uint32_t body_bytes_max;   /* request body limit */
     uint32_t public_bytes_max; /* of a request without a token */
     uint32_t connections_max;
     const struct rpc_server *clients; /* for /metrics */
-    const char *names; /* what else than its machine's it is called, by spaces; NULL: nothing */
+    const char *names;                /* additional host names, space-separated; may be NULL */
     struct daemon_access *access;
     struct node *node;
     struct posix_fs *fs;
@@ -33,28 +33,29 @@ struct daemon_http_options {
 
 /* Errors: as address_listen(). */
 enum err daemon_http_open(const struct daemon_http_options *options, struct daemon_http **out,
-                          struct why *why);
+                          struct errmsg *errmsg);
 /* Accepts NULL. */
 void daemon_http_close(struct daemon_http *h);
-/* From now on it has their routes and their metrics. Borrowed, likewise. Accepts NULL for h. */
+/* Enables script routes and metrics. scripts is borrowed until close. h may be NULL. */
 void daemon_http_set_scripts(struct daemon_http *h, struct script_host *scripts);
 const struct address *daemon_http_address(const struct daemon_http *h);
-/* As node_observer.event: for those who watch /events. Accepts NULL. */
-void daemon_http_note(struct daemon_http *h, const char *name, raft_term term, struct bytes fields);
+/* Publishes an event to /events subscribers. Accepts NULL. */
+void daemon_http_publish(struct daemon_http *h, const char *name, raft_term term,
+                         struct bytes fields);
 
-/* A path that a node answers by itself. */
+/* A built-in HTTP endpoint. */
 struct daemon_http_path {
     const char *path;
-    const char *right; /* that it needs: rights/rights.h; NULL: none. "any": any, and more may be
-                          asked of what is asked for */
+    /* required permission, or NULL; with "any", the operation does its own checks */
+    const char *permission;
     void (*handle)(struct daemon_http *h, struct http_call *call,
                    const struct http_request *request);
-    const char *parameters[3]; /* NULL at the end */
-    enum http_method method;   /* HEAD goes with GET */
-    bool any_host;             /* for load balancers, which call a node as they like */
+    const char *parameters[3]; /* NULL-terminated */
+    enum http_method method;   /* GET also matches HEAD */
+    bool any_host;             /* skip the Host check, for load balancers */
     const char *help;
 };
-/* All of them: for help, messages and tests. */
-void daemon_http_list(void (*take)(void *ctx, const struct daemon_http_path *path), void *ctx);
+/* Invokes the callback for each built-in endpoint. */
+void daemon_http_list(void (*callback)(void *ctx, const struct daemon_http_path *path), void *ctx);
 
 #endif

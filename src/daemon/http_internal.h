@@ -1,4 +1,4 @@
-/* What the HTTP routes of a node share: http.c and http_kv.c. */
+/* Definitions shared by http.c and http_kv.c. */
 #ifndef MK_DAEMON_HTTP_INTERNAL_H
 #define MK_DAEMON_HTTP_INTERNAL_H
 
@@ -6,14 +6,14 @@
 #include "daemon/http.h"
 #include "net/http_server.h"
 
-/* A parameter's value; no request line is longer. */
+/* Maximum parameter size, equal to the request line limit. */
 enum { HTTP_VALUE_BYTES_MAX = 16 << 10 };
 
 struct daemon_http {
     struct loop *loop;
     struct node *node;
     struct script_host *scripts;  /* NULL: none */
-    struct daemon_routes *routes; /* theirs */
+    struct daemon_routes *routes; /* script routes */
     struct posix_fs *fs;
     const struct log *log;
     const struct rpc_server *clients;
@@ -21,42 +21,43 @@ struct daemon_http {
     struct daemon_changes *changes;
     struct converter *converter;
     struct http_server *server;
-    const char *scheme; /* of the URLs of all nodes */
-    char *names;        /* that it answers to */
+    const char *scheme; /* URL scheme, the same for all nodes */
+    char *names;        /* accepted Host names */
     struct daemon_access *access;
-    struct user user; /* who makes the request at hand */
+    struct user user; /* user of the current request */
 };
 
-/* ---- answers (http.c) ---- */
+/* ---- responses (http.c) ---------------------------------------------------------------------- */
 
 void daemon_http_text(struct http_call *call, int status, const char *text);
-/* MessagePack, as JSON. */
+/* Responds with a MessagePack value converted to JSON. */
 void daemon_http_value(struct http_call *call, struct bytes value);
 /* Implements node_caller.takes for a struct http_call. */
-bool daemon_http_takes_answer(void *ctx);
-/* Of a node_call; ctx: the struct http_call. */
-void daemon_http_answer(void *ctx, const struct node_reply *reply);
+bool daemon_http_takes_reply(void *ctx);
+/* Reply callback for node_call(); ctx is the struct http_call. */
+void daemon_http_reply(void *ctx, const struct node_reply *reply);
 
 /* ---- requests (http.c) ---- */
 
-/* A parameter that is misspelt would be passed over, and what it asks for with it. known ends with
- * NULL. False: one was refused, and the call is answered. */
+/* Checks query parameters against a NULL-terminated list, so that misspellings are not silently
+ * ignored. On failure, sends an error response and returns false. */
 bool daemon_http_check_parameters(struct http_call *call, const struct http_request *request,
                                   const char *const *known);
-/* A parameter that is a whole number; *value stays when it is not there. False: it is none, and the
- * call is answered. */
+/* Parses an optional unsigned parameter, leaving *value unchanged if absent. On failure, sends an
+ * error response and returns false. */
 bool daemon_http_number(struct http_call *call, const struct http_request *request,
                         const char *name, uint64_t *value);
-/* Has who makes the request this right? False: the call is answered. */
-bool daemon_http_may(struct daemon_http *h, struct http_call *call, const char *right);
-/* node_call_from(); closes params. */
-void daemon_http_ask(struct daemon_http *h, struct http_call *call, const char *method,
-                     struct buffer *params, node_reply_fn reply);
+/* Checks a permission of the current user. On failure, sends an error response and returns
+ * false. */
+bool daemon_http_authorize(struct daemon_http *h, struct http_call *call, const char *permission);
+/* Calls a node method as the current user. Closes params. */
+void daemon_http_call_node(struct daemon_http *h, struct http_call *call, const char *method,
+                           struct buffer *params, node_reply_fn reply);
 
 /* ---- http_kv.c ---- */
 
 bool daemon_http_is_kv(const struct http_request *request);
-/* /kv, /kv/KEY, /lease and /lease/ID. False: the path is none of these. */
+/* Handles /kv, /kv/KEY, /lease and /lease/ID. Returns false for other paths. */
 bool daemon_http_kv(struct daemon_http *h, struct http_call *call,
                     const struct http_request *request);
 /* POST /propose */

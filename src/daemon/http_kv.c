@@ -1,4 +1,5 @@
-/* Keys, leases and commands over HTTP: from a path and its parameters to a call of the node. */
+/* Translates HTTP requests for keys, leases and commands into node calls. The validation helpers
+ * return false after sending an error response. */
 #include <errno.h>
 #include <inttypes.h>
 #include <stdio.h>
@@ -16,22 +17,22 @@
 
 enum { PARAMETERS_MAX = 8 };
 
-/* ---- answers -------------------------------------------------------------------------------- */
+/* ---- responses ------------------------------------------------------------------------------- */
 
-/* The entity tag (RFC 9110, 8.8.3) of a key is its version: "17", with the quotes. */
-static const char *set_tag(struct http_call *call, struct bytes result, char out[32])
+/* Sets the ETag (RFC 9110 §8.8.3) to the key's quoted version. */
+static const char *set_etag(struct http_call *call, struct bytes result, char out[32])
 {
     snprintf(out, 32, "\"%" PRIu64 "\"", view_u64(result, "version"));
     http_set_header(call, "ETag", out);
     return out;
 }
 
-/* True: whoever asks has this version already, and is told so. */
+/* Responds with 304 and returns true if the client already has this version. */
 static bool is_not_modified(struct http_call *call, struct bytes result)
 {
     char tag[32];
     const char *known = http_header(call, "If-None-Match");
-    set_tag(call, result, tag);
+    set_etag(call, result, tag);
     if (known == NULL || strstr(known, tag) == NULL) {
         return false;
     }
@@ -39,17 +40,17 @@ static bool is_not_modified(struct http_call *call, struct bytes result)
     return true;
 }
 
-static void answer_kv_get(void *ctx, const struct node_reply *reply);
+static void reply_kv_get(void *ctx, const struct node_reply *reply);
 
-/* ?raw=1: text and bytes as they were put; JSON, where it is another value. */
-static void answer_kv_raw(void *ctx, const struct node_reply *reply)
+/* Handles ?raw=1: sends text and binary values verbatim, and other values as JSON. */
+static void reply_kv_raw(void *ctx, const struct node_reply *reply)
 {
     struct bytes value =
         reply->err == ERR_OK ? view_get(reply->result, "value") : (struct bytes){0};
     struct reader r = reader_of(value);
     bool is_text = value.size > 0 && (reader_peek(&r) == WIRE_STR || reader_peek(&r) == WIRE_BIN);
     if (value.size == 0) {
-        answer_kv_get(ctx, reply);
+        reply_kv_get(ctx, reply);
     } else if (is_not_modified(ctx, reply->result)) {
         return;
     } else if (is_text) {
@@ -59,18 +60,18 @@ static void answer_kv_raw(void *ctx, const struct node_reply *reply)
     }
 }
 
-/* A key that is not there is not found; the machine itself answers without a version. */
-static void answer_kv_get(void *ctx, const struct node_reply *reply)
+/* Maps a result without a version to 404. */
+static void reply_kv_get(void *ctx, const struct node_reply *reply)
 {
     if (reply->err == ERR_OK && view_u64(reply->result, "version") == 0) {
-        http_fail(ctx, 404, ERR_NOT_FOUND, "there is no such key");
+        http_fail(ctx, 404, ERR_NOT_FOUND, "key not found");
     } else if (reply->err != ERR_OK || !is_not_modified(ctx, reply->result)) {
-        daemon_http_answer(ctx, reply);
+        daemon_http_reply(ctx, reply);
     }
 }
 
-/* A condition that HTTP knows fails as HTTP has it. */
-static void answer_kv_write(void *ctx, const struct node_reply *reply)
+/* Maps a failed If-Match or If-None-Match condition to 412. */
+static void reply_kv_write(void *ctx, const struct node_reply *reply)
 {
     char tag[32];
     if (reply->err == ERR_CONFLICT &&
@@ -79,26 +80,26 @@ static void answer_kv_write(void *ctx, const struct node_reply *reply)
         return;
     }
     if (view_u64(reply->result, "version") > 0) {
-        set_tag(ctx, reply->result, tag);
+        set_etag(ctx, reply->result, tag);
     }
-    daemon_http_answer(ctx, reply);
+    daemon_http_reply(ctx, reply);
 }
 
-/* Likewise one that has ended: a query names none then, and who wants to keep it is told. */
-static void answer_lease(void *ctx, const struct node_reply *reply)
+/* Maps an expired lease to 404. */
+static void reply_lease(void *ctx, const struct node_reply *reply)
 {
     struct bytes id = view_get(reply->result, "id"), ended = view_get(reply->result, "ended");
     if (reply->err == ERR_OK && id.size == 0 &&
         (ended.size == 0 || view_bool(reply->result, "ended"))) {
-        http_fail(ctx, 404, ERR_NOT_FOUND, "the lease has ended, or there never was one");
+        http_fail(ctx, 404, ERR_NOT_FOUND, "lease expired or not found");
     } else {
-        daemon_http_answer(ctx, reply);
+        daemon_http_reply(ctx, reply);
     }
 }
 
-/* ---- what is asked -------------------------------------------------------------------------- */
+/* ---- requests -------------------------------------------------------------------------------- */
 
-/* Conditions of HTTP's own. They would be passed over, too. False: refused. */
+/* Rejects unsupported conditional headers instead of ignoring them. */
 static bool check_conditions(struct http_call *call, bool takes_version)
 {
     static const char *const conditions[] = {"If-Match", "If-None-Match", "If-Modified-Since",
@@ -106,7 +107,7 @@ static bool check_conditions(struct http_call *call, bool takes_version)
     for (size_t i = takes_version ? 2 : 0; i < sizeof conditions / sizeof *conditions; i++) {
         if (http_header(call, conditions[i]) != NULL) {
             struct buffer message = {0};
-            buffer_add_format(&message, "%s is not understood here", conditions[i]);
+            buffer_add_format(&message, "%s is not supported for this request", conditions[i]);
             http_fail(call, 400, ERR_INVALID, buffer_text(&message));
             buffer_close(&message);
             return false;
@@ -116,7 +117,7 @@ static bool check_conditions(struct http_call *call, bool takes_version)
 }
 
 /* "17" -> 17 */
-static bool read_tag(const char *tag, uint64_t *version)
+static bool parse_etag(const char *tag, uint64_t *version)
 {
     char *end;
     if (tag[0] != '"' || tag[1] < '1' || tag[1] > '9') {
@@ -127,7 +128,7 @@ static bool read_tag(const char *tag, uint64_t *version)
     return errno == 0 && strcmp(end, "\"") == 0;
 }
 
-/* Two headers say the same as if_version: append it. False: refused. */
+/* Translates If-Match or If-None-Match into an if_version argument. */
 static bool add_condition(struct http_call *call, const struct http_request *request,
                           struct buffer *args, uint32_t *count)
 {
@@ -137,12 +138,11 @@ static bool add_condition(struct http_call *call, const struct http_request *req
     if (match == NULL && none == NULL) {
         return true;
     }
-    bool is_understood =
-        match != NULL ? none == NULL && read_tag(match, &version) : strcmp(none, "*") == 0;
-    if (!is_understood || http_query(request, "if_version", text, sizeof text)) {
+    bool is_valid =
+        match != NULL ? none == NULL && parse_etag(match, &version) : strcmp(none, "*") == 0;
+    if (!is_valid || http_query(request, "if_version", text, sizeof text)) {
         http_fail(call, 400, ERR_INVALID,
-                  "a condition is If-Match: \"VERSION\", If-None-Match: * or ?if_version=N: one of "
-                  "them");
+                  "use only one of If-Match: \"VERSION\", If-None-Match: * or ?if_version=N");
         return false;
     }
     write_u64_field(args, "if_version", version);
@@ -150,8 +150,8 @@ static bool add_condition(struct http_call *call, const struct http_request *req
     return true;
 }
 
-/* Append the parameters of these names to a map: name, value, ... Keys, "id" and "read" are text, all
- * others numbers. False: one is none, and the call is answered. */
+/* Appends the named query parameters as map pairs. Keys, "id" and "read" are strings; the rest are
+ * integers. */
 static bool add_parameters(struct http_call *call, const struct http_request *request,
                            const char *const *names, struct buffer *out, uint32_t *count)
 {
@@ -178,20 +178,19 @@ static bool add_parameters(struct http_call *call, const struct http_request *re
     return true;
 }
 
-/* ?fence=LOCK:TOKEN is an argument, and for keys alone; ?fence=TOKEN is an option. False: it is neither,
- * and the call is answered. */
+/* Adds ?fence=LOCK:TOKEN as an argument (keys only), or ?fence=TOKEN as an option. */
 static bool add_fence(struct http_call *call, const struct http_request *request, bool has_key,
                       struct buffer *args, uint32_t *args_count, struct buffer *options,
                       uint32_t *options_count)
 {
     char text[HTTP_VALUE_BYTES_MAX];
     struct fence fence;
-    struct why why = {""};
-    bool is_there = http_query(request, "fence", text, sizeof text);
-    if (fence_parse(is_there ? text : NULL, &fence, &why) != ERR_OK ||
+    struct errmsg errmsg = {""};
+    bool present = http_query(request, "fence", text, sizeof text);
+    if (fence_parse(present ? text : NULL, &fence, &errmsg) != ERR_OK ||
         (fence_is_argument(&fence) && !has_key)) {
         http_fail(call, 400, ERR_INVALID,
-                  why.text[0] != 0 ? why.text : "only keys heed the fence of a lock");
+                  errmsg.text[0] != 0 ? errmsg.text : "lock fences apply only to keys");
         return false;
     }
     fence_write(&fence, fence_is_argument(&fence) ? args : options);
@@ -200,10 +199,9 @@ static bool add_fence(struct http_call *call, const struct http_request *request
     return true;
 }
 
-/* ?redirect=1: who asks wants to talk to the leader itself. True: it was sent there, or told that
- * this is not possible. */
-static bool redirected(struct daemon_http *h, struct http_call *call,
-                       const struct http_request *request)
+/* Handles ?redirect=1 on a non-leader. Returns true if a response was sent. */
+static bool maybe_redirect(struct daemon_http *h, struct http_call *call,
+                           const struct http_request *request)
 {
     char text[8];
     if (!http_query(request, "redirect", text, sizeof text) ||
@@ -218,27 +216,26 @@ static bool redirected(struct daemon_http *h, struct http_call *call,
     struct buffer url = {0};
     buffer_add_format(&url, "%s://%s%s", h->scheme, leader, http_target(call));
     http_set_header(call, "Location", buffer_text(&url));
-    daemon_http_text(call, 307, "the leader is there\n");
+    daemon_http_text(call, 307, "redirecting to the leader\n");
     buffer_close(&url);
     return true;
 }
 
-/* May this request write? takes_version: add_condition() reads some conditions. False: it was
- * answered. */
-static bool may_write(struct daemon_http *h, struct http_call *call,
-                      const struct http_request *request, bool takes_version)
+/* Validates a write request. takes_version allows the headers that add_condition() handles. */
+static bool check_write_request(struct daemon_http *h, struct http_call *call,
+                                const struct http_request *request, bool takes_version)
 {
-    if (daemon_access_is_foreign(call)) {
-        http_fail(call, 403, ERR_INVALID, "requests of other web pages are refused");
+    if (daemon_access_is_cross_origin(call)) {
+        http_fail(call, 403, ERR_INVALID, "cross-origin requests are not allowed");
         return false;
     }
     if (!check_conditions(call, takes_version)) {
         return false;
     }
-    return !redirected(h, call, request);
+    return !maybe_redirect(h, call, request);
 }
 
-/* The program of `moonkeeper run` gets a lease: it ends with the program. */
+/* Adds leases granted through `moonkeeper run` to that run's group. */
 static void add_group(struct http_call *call, const char *command, struct buffer *args,
                       uint32_t *count)
 {
@@ -249,31 +246,30 @@ static void add_group(struct http_call *call, const char *command, struct buffer
     }
 }
 
-/* What a method does with a key or a lease. */
+/* Mapping from HTTP requests to kv operations. */
 static const struct kv_method {
-    const char *path; /* with a '/' at the end: what follows names one */
+    const char *path; /* a trailing '/' is followed by a key or lease ID */
     enum http_method method;
-    const char *name; /* of the command or query of kv */
-    const char
-        *args[4]; /* parameters that are arguments of it; the others are options of the call */
+    const char *name;    /* kv command or query */
+    const char *args[4]; /* parameters passed as arguments; the rest are options */
     node_reply_fn reply;
 } kv_methods[] = {
-    {"/kv", HTTP_GET, "list", {"prefix", "after", "limit"}, daemon_http_answer},
-    {"/kv/", HTTP_GET, "get", {NULL}, answer_kv_get},
-    {"/kv/", HTTP_PUT, "set", {"if_version", "lease"}, answer_kv_write},
-    {"/kv/", HTTP_DELETE, "delete", {"if_version"}, answer_kv_write},
-    {"/lease", HTTP_PUT, "lease_grant", {"ttl_ms"}, daemon_http_answer},
-    {"/lease/", HTTP_GET, "lease", {NULL}, answer_lease},
-    {"/lease/", HTTP_PUT, "lease_keep", {"ttl_ms"}, answer_lease},
-    {"/lease/", HTTP_DELETE, "lease_revoke", {NULL}, daemon_http_answer},
+    {"/kv", HTTP_GET, "list", {"prefix", "after", "limit"}, daemon_http_reply},
+    {"/kv/", HTTP_GET, "get", {NULL}, reply_kv_get},
+    {"/kv/", HTTP_PUT, "set", {"if_version", "lease"}, reply_kv_write},
+    {"/kv/", HTTP_DELETE, "delete", {"if_version"}, reply_kv_write},
+    {"/lease", HTTP_PUT, "lease_grant", {"ttl_ms"}, daemon_http_reply},
+    {"/lease/", HTTP_GET, "lease", {NULL}, reply_lease},
+    {"/lease/", HTTP_PUT, "lease_keep", {"ttl_ms"}, reply_lease},
+    {"/lease/", HTTP_DELETE, "lease_revoke", {NULL}, daemon_http_reply},
 };
-static const char *const reading[] = {"read", "timeout_ms", NULL};
-static const char *const writing[] = {"id", "timeout_ms", NULL};
+static const char *const read_options[] = {"read", "timeout_ms", NULL};
+static const char *const write_options[] = {"id", "timeout_ms", NULL};
 
-/* All that it takes. */
-static void list_known(const struct kv_method *m, const char *known[PARAMETERS_MAX])
+/* Lists the parameters that the method accepts. */
+static void list_parameters(const struct kv_method *m, const char *known[PARAMETERS_MAX])
 {
-    const char *const *options = m->method == HTTP_GET ? reading : writing;
+    const char *const *options = m->method == HTTP_GET ? read_options : write_options;
     size_t count = 0;
     for (size_t i = 0; m->args[i] != NULL; i++) {
         known[count++] = m->args[i];
@@ -284,18 +280,18 @@ static void list_known(const struct kv_method *m, const char *known[PARAMETERS_M
     if (m->method != HTTP_GET) {
         known[count++] = "fence";
     }
-    known[count++] = m->method != HTTP_GET ? "redirect" : m->reply == answer_kv_get ? "raw" : NULL;
+    known[count++] = m->method != HTTP_GET ? "redirect" : m->reply == reply_kv_get ? "raw" : NULL;
     known[count] = NULL;
 }
 
-static bool is_below(const char *path, const char *known)
+static bool path_matches(const char *path, const char *known)
 {
     size_t size = strlen(known);
     return known[size - 1] == '/' ? strncmp(path, known, size) == 0 && path[size] != 0
                                   : strcmp(path, known) == 0;
 }
 
-/* *is_path: there is one for another method at least. */
+/* Finds the operation for a request. Sets *is_path if the path matches for any HTTP method. */
 static const struct kv_method *find_kv_method(const struct http_request *request, bool *is_path)
 {
     enum http_method method = request->method == HTTP_HEAD   ? HTTP_GET
@@ -303,7 +299,7 @@ static const struct kv_method *find_kv_method(const struct http_request *request
                                                              : request->method;
     *is_path = false;
     for (size_t i = 0; i < sizeof kv_methods / sizeof *kv_methods; i++) {
-        if (is_below(request->path, kv_methods[i].path)) {
+        if (path_matches(request->path, kv_methods[i].path)) {
             *is_path = true;
             if (kv_methods[i].method == method) {
                 return &kv_methods[i];
@@ -313,7 +309,7 @@ static const struct kv_method *find_kv_method(const struct http_request *request
     return NULL;
 }
 
-/* Append what the path names: a key, or the number of a lease. False: the call is answered. */
+/* Appends the key or lease ID from the path. */
 static bool add_name(struct http_call *call, const struct kv_method *m, const char *path,
                      struct buffer *args, uint32_t *count)
 {
@@ -328,27 +324,28 @@ static bool add_name(struct http_call *call, const struct kv_method *m, const ch
         write_i64(args, strtoll(name, &end, 10));
         *count += 1;
         if (*end != 0 || errno != 0) {
-            http_fail(call, 400, ERR_INVALID, "a lease is named by its id, a whole number");
+            http_fail(call, 400, ERR_INVALID, "lease ID must be an integer");
             return false;
         }
     }
     return true;
 }
 
-static void ask_kv(struct daemon_http *h, struct http_call *call,
-                   const struct http_request *request, const struct kv_method *m)
+static void call_kv(struct daemon_http *h, struct http_call *call,
+                    const struct http_request *request, const struct kv_method *m)
 {
     struct buffer args = {0}, options = {0}, params = {0};
     uint32_t args_count, options_count;
     const char *known[PARAMETERS_MAX];
     char raw[8] = "0";
-    bool reads = m->method == HTTP_GET, takes_version = m->reply == answer_kv_write;
-    list_known(m, known);
+    bool reads = m->method == HTTP_GET, takes_version = m->reply == reply_kv_write;
+    list_parameters(m, known);
     http_query(request, "raw", raw, sizeof raw);
     if (daemon_http_check_parameters(call, request, known) &&
-        (reads || may_write(h, call, request, takes_version)) &&
+        (reads || check_write_request(h, call, request, takes_version)) &&
         add_parameters(call, request, m->args, &args, &args_count) &&
-        add_parameters(call, request, reads ? reading : writing, &options, &options_count) &&
+        add_parameters(call, request, reads ? read_options : write_options, &options,
+                       &options_count) &&
         (!takes_version || add_condition(call, request, &args, &args_count)) &&
         (reads ||
          add_fence(call, request, takes_version, &args, &args_count, &options, &options_count)) &&
@@ -366,8 +363,8 @@ static void ask_kv(struct daemon_http *h, struct http_call *call,
         buffer_add_bytes(&params, buffer_bytes(&args));
         write_map(&params, options_count);
         buffer_add_bytes(&params, buffer_bytes(&options));
-        daemon_http_ask(h, call, reads ? "query" : "propose", &params,
-                        strcmp(raw, "0") == 0 ? m->reply : answer_kv_raw);
+        daemon_http_call_node(h, call, reads ? "query" : "propose", &params,
+                              strcmp(raw, "0") == 0 ? m->reply : reply_kv_raw);
     }
     buffer_close(&args);
     buffer_close(&options);
@@ -385,21 +382,21 @@ bool daemon_http_kv(struct daemon_http *h, struct http_call *call,
 {
     bool is_path;
     const struct kv_method *m = find_kv_method(request, &is_path);
-    if (is_path && !daemon_http_may(h, call, "any")) {
+    if (is_path && !daemon_http_authorize(h, call, "any")) {
         return true;
     }
     if (m != NULL) {
-        ask_kv(h, call, request, m);
+        call_kv(h, call, request, m);
     } else if (is_path) {
-        http_fail(call, 405, ERR_INVALID, "this path takes another method");
+        http_fail(call, 405, ERR_INVALID, "method not allowed");
     }
     return is_path;
 }
 
-/* Of {"machine":..., name:..., "args":..., "options":...} append the values as an array; what is not
- * there is nil. Errors: INVALID, there is another. */
-static enum err write_question(struct bytes body, const char *name, struct buffer *out,
-                               struct why *why)
+/* Converts the request body to [machine, name, args, options], with nil for missing fields. Errors:
+ * INVALID for unknown fields. */
+static enum err write_call_params(struct bytes body, const char *name, struct buffer *out,
+                                  struct errmsg *errmsg)
 {
     const char *const members[] = {"machine", name, "args", "options"};
     uint32_t found = 0;
@@ -413,15 +410,17 @@ static enum err write_question(struct bytes body, const char *name, struct buffe
             write_nil(out);
         }
     }
-    return found == view_count(body) ? ERR_OK
-                                     : err_why(why, ERR_INVALID,
-                                               "the body is {\"machine\":..., \"%s\":..., "
-                                               "\"args\":..., \"options\":...}, and nothing else",
-                                               name);
+    return found == view_count(body)
+               ? ERR_OK
+               : err_format(errmsg, ERR_INVALID,
+                            "unknown field in the body; expected {\"machine\":..., \"%s\":..., "
+                            "\"args\":..., \"options\":...}",
+                            name);
 }
 
-/* Those are for `moonkeeper run` to count, which does not look into commands. */
-static bool is_lease_of_run(struct http_call *call, struct bytes params)
+/* Detects a raw lease_grant sent through `moonkeeper run`, which would bypass the run's lease
+ * group. */
+static bool is_raw_run_lease(struct http_call *call, struct bytes params)
 {
     char command[16] = "";
     view_as_text(view_at(params, 1), command, sizeof command);
@@ -430,35 +429,35 @@ static bool is_lease_of_run(struct http_call *call, struct bytes params)
 
 /* Converts a JSON request body to RPC parameters. Errors: INVALID, TOO_LARGE. */
 static enum err decode_body(struct bytes text, const char *name, struct buffer *params,
-                            struct why *why)
+                            struct errmsg *errmsg)
 {
     struct buffer body = {0};
-    enum err e = json_to_msgpack(text, &body, why);
+    enum err e = json_to_msgpack(text, &body, errmsg);
     struct reader r = reader_of(buffer_bytes(&body));
     if (e == ERR_OK && read_skip(&r) > RPC_VALUES_MAX) {
-        e = err_why(why, ERR_TOO_LARGE, "cannot accept the request: it has more than %d values",
-                    RPC_VALUES_MAX);
+        e = err_format(errmsg, ERR_TOO_LARGE,
+                       "cannot accept the request: it has more than %d values", RPC_VALUES_MAX);
     }
-    e = e != ERR_OK ? e : write_question(buffer_bytes(&body), name, params, why);
+    e = e != ERR_OK ? e : write_call_params(buffer_bytes(&body), name, params, errmsg);
     buffer_close(&body);
     return e;
 }
 
-static enum err decode_command(struct bytes text, struct buffer *params, struct why *why)
+static enum err decode_command(struct bytes text, struct buffer *params, struct errmsg *errmsg)
 {
-    return decode_body(text, "command", params, why);
+    return decode_body(text, "command", params, errmsg);
 }
 
-static enum err decode_query(struct bytes text, struct buffer *params, struct why *why)
+static enum err decode_query(struct bytes text, struct buffer *params, struct errmsg *errmsg)
 {
-    return decode_body(text, "query", params, why);
+    return decode_body(text, "query", params, errmsg);
 }
 
-static void ask_machine(struct http_call *call, const char *method,
-                        const struct node_reply *decoded)
+static void call_machine(struct http_call *call, const char *method,
+                         const struct node_reply *decoded)
 {
     if (decoded->err != ERR_OK) {
-        daemon_http_answer(call, decoded);
+        daemon_http_reply(call, decoded);
         return;
     }
     /* Look up the user again: other requests may have run during the conversion. An unknown token
@@ -467,29 +466,29 @@ static void ask_machine(struct http_call *call, const char *method,
     (void)daemon_access_http(h->access, call, &h->user, NULL);
     struct buffer params = {0};
     buffer_add_bytes(&params, decoded->result);
-    daemon_http_ask(h, call, method, &params, daemon_http_answer);
+    daemon_http_call_node(h, call, method, &params, daemon_http_reply);
 }
 
 static void submit_command(void *ctx, const struct node_reply *decoded)
 {
-    if (is_lease_of_run(ctx, decoded->result)) {
+    if (is_raw_run_lease(ctx, decoded->result)) {
         http_fail(ctx, 400, ERR_INVALID,
-                  "at the address of `moonkeeper run` a lease comes from POST "
-                  "/lease or /v3/lease/grant: only such end with the program");
+                  "under `moonkeeper run`, use POST /lease or /v3/lease/grant so that the lease is "
+                  "revoked when the command exits");
     } else {
-        ask_machine(ctx, "propose", decoded);
+        call_machine(ctx, "propose", decoded);
     }
 }
 
 static void submit_query(void *ctx, const struct node_reply *decoded)
 {
-    ask_machine(ctx, "query", decoded);
+    call_machine(ctx, "query", decoded);
 }
 
 void daemon_http_propose(struct daemon_http *h, struct http_call *call,
                          const struct http_request *request)
 {
-    if (may_write(h, call, request, false)) {
+    if (check_write_request(h, call, request, false)) {
         const struct conversion conversion = {.user = http_user(call),
                                               .input = request->body,
                                               .convert = decode_command,

@@ -10,7 +10,7 @@
 
 static const char file_name[] = "key.pem";
 
-/* ---- the names in its certificate ----------------------------------------------------------- */
+/* ---- certificate names ----------------------------------------------------------------------- */
 
 static void add_all_addresses(struct buffer *out)
 {
@@ -42,8 +42,8 @@ static void add_host(const struct address *a, struct buffer *out)
     }
 }
 
-/* All that somebody may have typed to get here. */
-static void hosts_of(const struct daemon_keys_options *o, struct buffer *out)
+/* Collects all names and addresses that clients may use for this node. */
+static void collect_hosts(const struct daemon_keys_options *o, struct buffer *out)
 {
     char name[256] = "";
     gethostname(name, sizeof name - 1);
@@ -59,42 +59,46 @@ static void hosts_of(const struct daemon_keys_options *o, struct buffer *out)
 
 /* ---- the key -------------------------------------------------------------------------------- */
 
-/* The store is not open yet: what locks it then keeps two processes from making two keys. */
-static enum err make(const struct fs_port *fs, struct buffer *pem, struct why *why)
+/* Generates the key under the directory lock, so that concurrent processes cannot create different
+ * keys. */
+static enum err generate_key(const struct fs_port *fs, struct buffer *pem, struct errmsg *errmsg)
 {
     struct fs_file *lock;
     enum err e = fs->v->open(fs->ctx, "lock", FS_WRITE | FS_CREATE, &lock);
     if (e != ERR_OK) {
-        return err_why(why, e, "cannot write to %s: %s", fs->v->path(fs->ctx), err_message(e));
+        return err_format(errmsg, e, "cannot write to %s: %s", fs->v->path(fs->ctx),
+                          err_message(e));
     }
     e = fs->v->lock(lock);
     if (e != ERR_OK) {
-        err_why(why, e, "the data directory %s is in use", fs->v->path(fs->ctx));
-    } else if ((e = small_file_read(fs, file_name, pem, why)) == ERR_NOT_FOUND) {
-        e = tls_key_make(pem, why);
-        e = e != ERR_OK ? e : small_file_replace(fs, file_name, pem, why);
+        err_format(errmsg, e, "the data directory %s is in use", fs->v->path(fs->ctx));
+    } else if ((e = small_file_read(fs, file_name, pem, errmsg)) == ERR_NOT_FOUND) {
+        e = tls_key_generate(pem, errmsg);
+        e = e != ERR_OK ? e : small_file_replace(fs, file_name, pem, errmsg);
     }
     fs->v->close(lock);
     return e;
 }
 
-static enum err read_or_make(const struct fs_port *fs, struct buffer *pem, struct why *why)
+static enum err load_or_generate_key(const struct fs_port *fs, struct buffer *pem,
+                                     struct errmsg *errmsg)
 {
-    enum err e = small_file_read(fs, file_name, pem, why);
-    return e == ERR_NOT_FOUND ? make(fs, pem, why) : e;
+    enum err e = small_file_read(fs, file_name, pem, errmsg);
+    return e == ERR_NOT_FOUND ? generate_key(fs, pem, errmsg) : e;
 }
 
-static enum err open_key(const struct daemon_keys_options *o, struct tls_key **out, struct why *why)
+static enum err open_key(const struct daemon_keys_options *o, struct tls_key **out,
+                         struct errmsg *errmsg)
 {
     struct buffer pem = {0}, hosts = {0};
-    struct why reason = {""};
-    enum err e = read_or_make(o->fs, &pem, why);
+    struct errmsg reason = {""};
+    enum err e = load_or_generate_key(o->fs, &pem, errmsg);
     if (e == ERR_OK) {
-        hosts_of(o, &hosts);
+        collect_hosts(o, &hosts);
         e = tls_key_open(buffer_bytes(&pem), buffer_text(&hosts), out, &reason);
-        e = e == ERR_OK
-                ? e
-                : err_why(why, e, "%s/%s: %s", o->fs->v->path(o->fs->ctx), file_name, reason.text);
+        e = e == ERR_OK ? e
+                        : err_format(errmsg, e, "%s/%s: %s", o->fs->v->path(o->fs->ctx), file_name,
+                                     reason.text);
     }
     if (pem.size > 0) {
         explicit_bzero(pem.data, pem.size);
@@ -105,36 +109,36 @@ static enum err open_key(const struct daemon_keys_options *o, struct tls_key **o
 }
 
 enum err daemon_keys_open(const struct daemon_keys_options *options, struct daemon_keys *out,
-                          struct why *why)
+                          struct errmsg *errmsg)
 {
     const struct addresses *a = options->addresses;
     if (!a->peer_has_tls && !a->client_has_tls && !a->http_has_tls) {
         return ERR_OK;
     }
-    enum err e = open_key(options, &out->key, why);
-    e = e != ERR_OK ? e : tls_new(out->key, &out->own, why);
+    enum err e = open_key(options, &out->key, errmsg);
+    e = e != ERR_OK ? e : tls_new(out->key, &out->own, errmsg);
     if (e == ERR_OK && a->http_has_tls) {
-        const struct tls_site_options site = {
+        const struct tls_server_options site = {
             .key = out->key,
             .certificate_file = options->config->tls_certificate,
             .private_key_file = options->config->tls_key,
             .log = options->log,
         };
-        e = tls_site_new(&site, &out->http, why);
+        e = tls_server_new(&site, &out->http, errmsg);
     }
     if (e == ERR_OK) {
         char hash[TLS_HASH_TEXT_MAX];
-        log_info(options->log, "others know this node by its key",
+        log_info(options->log, "node key loaded",
                  log_text("key", tls_hash_text(tls_key_hash(out->key), hash)));
     } else {
-        daemon_keys_close(out); /* it may be tried again */
+        daemon_keys_close(out); /* The caller may retry. */
     }
     return e;
 }
 
 void daemon_keys_close(struct daemon_keys *k)
 {
-    tls_site_free(k->http);
+    tls_server_free(k->http);
     tls_free(k->own);
     tls_key_free(k->key);
     *k = (struct daemon_keys){0};

@@ -1,4 +1,4 @@
-/* The key pair of a node, which lies in its data directory, and what its ports speak with it. */
+/* The node's key pair, stored in the data directory, and the TLS contexts that use it. */
 #ifndef MK_DAEMON_KEYS_H
 #define MK_DAEMON_KEYS_H
 
@@ -6,15 +6,15 @@
 #include "base/log.h"
 #include "daemon/addresses.h"
 #include "net/tls.h"
-#include "net/tls_site.h"
+#include "net/tls_server.h"
 #include "node/config.h"
 #include "port/fs.h"
 
-/* Zeroed: the node speaks to all in plain. */
+/* Zeroed if the node does not use TLS. */
 struct daemon_keys {
     struct tls_key *key;
-    struct tls *own;       /* for those who know nodes by their keys */
-    struct tls_site *http; /* NULL: HTTP is plain */
+    struct tls *own;         /* for peers and clients that pin node keys */
+    struct tls_server *http; /* NULL without HTTPS */
 };
 
 struct daemon_keys_options {
@@ -24,10 +24,9 @@ struct daemon_keys_options {
     const struct log *log;
 };
 
-/* Makes the key if there is none, and something needs it. Errors: LOCKED, IO, CORRUPT,
- * INVALID. */
+/* Loads or generates the key if any listener uses TLS. Errors: LOCKED, IO, CORRUPT, INVALID. */
 enum err daemon_keys_open(const struct daemon_keys_options *options, struct daemon_keys *out,
-                          struct why *why);
+                          struct errmsg *errmsg);
 void daemon_keys_close(struct daemon_keys *k);
 
 #endif

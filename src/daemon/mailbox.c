@@ -6,16 +6,16 @@
 #include "base/assert.h"
 #include "base/queue.h"
 
-enum { LETTERS_MAX = 1 << 16 }; /* more than the listeners and the host take at a time */
+enum { ITEMS_MAX = 1 << 16 }; /* exceeds the maximum number of concurrent requests */
 
 struct mailbox {
     struct loop *loop;
     struct mailbox_callbacks callbacks;
-    LIST_HEAD(, letter) expected;
-    struct queue come;
+    LIST_HEAD(, mailbox_item) pending;
+    struct queue completed;
 };
 
-static void some_came(void *ctx)
+static void wake_loop(void *ctx)
 {
     struct mailbox *m = ctx;
     loop_wake(m->loop);
@@ -24,10 +24,10 @@ static void some_came(void *ctx)
 static void drain(void *ctx)
 {
     struct mailbox *m = ctx;
-    struct letter *letter;
-    while ((letter = queue_pop(&m->come)) != NULL) {
-        LIST_REMOVE(letter, link);
-        m->callbacks.take(m->callbacks.ctx, letter);
+    struct mailbox_item *item;
+    while ((item = queue_pop(&m->completed)) != NULL) {
+        LIST_REMOVE(item, link);
+        m->callbacks.on_reply(m->callbacks.ctx, item);
     }
 }
 
@@ -36,8 +36,8 @@ struct mailbox *mailbox_new(struct loop *loop, const struct mailbox_callbacks *c
     struct mailbox *m = NEW(struct mailbox);
     m->loop = loop;
     m->callbacks = *callbacks;
-    LIST_INIT(&m->expected);
-    queue_init(&m->come, LETTERS_MAX, some_came, m);
+    LIST_INIT(&m->pending);
+    queue_init(&m->completed, ITEMS_MAX, wake_loop, m);
     loop_on_wake(loop, drain, m);
     return m;
 }
@@ -48,34 +48,34 @@ void mailbox_free(struct mailbox *m)
         return;
     }
     drain(m);
-    struct letter *letter;
-    while ((letter = LIST_FIRST(&m->expected)) != NULL) {
-        LIST_REMOVE(letter, link);
-        m->callbacks.give_up(m->callbacks.ctx, letter);
-        letter->to = NULL;
+    struct mailbox_item *item;
+    while ((item = LIST_FIRST(&m->pending)) != NULL) {
+        LIST_REMOVE(item, link);
+        m->callbacks.on_cancel(m->callbacks.ctx, item);
+        item->mailbox = NULL;
     }
     loop_on_wake_remove(m->loop, drain, m);
-    queue_close(&m->come);
+    queue_close(&m->completed);
     free(m);
 }
 
-void mailbox_expect(struct mailbox *m, struct letter *letter)
+void mailbox_register(struct mailbox *m, struct mailbox_item *item)
 {
-    letter->to = m;
-    LIST_INSERT_HEAD(&m->expected, letter, link);
+    item->mailbox = m;
+    LIST_INSERT_HEAD(&m->pending, item, link);
 }
 
-void mailbox_forget(struct letter *letter)
+void mailbox_unregister(struct mailbox_item *item)
 {
-    LIST_REMOVE(letter, link);
+    LIST_REMOVE(item, link);
 }
 
-bool mailbox_put(struct letter *letter)
+bool mailbox_put(struct mailbox_item *item)
 {
-    if (letter->to == NULL) {
+    if (item->mailbox == NULL) {
         return false;
     }
-    bool queued = queue_push(&letter->to->come, letter);
+    bool queued = queue_push(&item->mailbox->completed, item);
     ASSERT(queued);
     return true;
 }

@@ -1,9 +1,8 @@
-/* Answers on their way back to the loop: of what its parts have asked the script host, which
- * answers on a thread of its own, and may do so when who asked is gone.
+/* Delivers replies from the script thread to the event loop. The requester may close before a reply
+ * arrives.
  *
- * A question carries a letter in its own struct, and passes to the other thread with it. Whoever
- * has the letter may free it: the other thread until mailbox_put(), where that says so, then
- * take(). */
+ * Each request embeds a mailbox_item. The script thread owns the request until mailbox_put()
+ * succeeds; ownership then passes to on_reply(). */
 #ifndef MK_DAEMON_MAILBOX_H
 #define MK_DAEMON_MAILBOX_H
 
@@ -14,28 +13,28 @@
 
 struct mailbox;
 
-struct letter {
-    LIST_ENTRY(letter) link;
-    struct mailbox *to; /* NULL: it is gone, and the question was given up */
+struct mailbox_item {
+    LIST_ENTRY(mailbox_item) link;
+    struct mailbox *mailbox; /* NULL once the mailbox is closed */
 };
 
 struct mailbox_callbacks {
     void *ctx;
-    /* Both on the loop. The answer is there: the letter is the caller's. */
-    void (*take)(void *ctx, struct letter *letter_take);
-    /* The mailbox closes, and the other thread still has the letter: say so to who waits. */
-    void (*give_up)(void *ctx, struct letter *letter);
+    /* Called on the loop when a reply arrives. Takes ownership of the item. */
+    void (*on_reply)(void *ctx, struct mailbox_item *item_take);
+    /* Called on the loop at close for each item that the other thread still owns. */
+    void (*on_cancel)(void *ctx, struct mailbox_item *mailbox_item);
 };
 
 struct mailbox *mailbox_new(struct loop *loop, const struct mailbox_callbacks *callbacks);
-/* Takes what has come, gives up what has not. Accepts NULL. */
+/* Delivers queued replies, cancels the rest and frees the mailbox. Accepts NULL. */
 void mailbox_free(struct mailbox *m);
-/* Before the question is asked. */
-void mailbox_expect(struct mailbox *m, struct letter *letter);
-/* It was not asked after all. */
-void mailbox_forget(struct letter *letter);
-/* On the other thread; on the loop, once the mailbox is gone. False: nobody waits any more, the
- * letter stays the caller's. */
-bool mailbox_put(struct letter *letter);
+/* Registers an item. Call before submitting the request. */
+void mailbox_register(struct mailbox *m, struct mailbox_item *item);
+/* Unregisters an item whose request was not submitted. */
+void mailbox_unregister(struct mailbox_item *item);
+/* Queues a reply from the other thread, or from the loop after close. Returns false if the mailbox
+ * is closed; the caller then keeps ownership. */
+bool mailbox_put(struct mailbox_item *item);
 
 #endif

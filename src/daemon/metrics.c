@@ -4,7 +4,6 @@
 
 #include "wire/view.h"
 
-/* Most is in the status map; another figure is one line more. */
 static void gauge(struct metrics *m, const char *name, const char *help, double value)
 {
     metrics_value(m, name, METRICS_GAUGE, help, value);
@@ -25,7 +24,7 @@ static double number(struct bytes map, const char *key)
 static void peer_metrics(struct metrics *m, struct bytes peers)
 {
     metrics_family(m, "peer_rtt_seconds", METRICS_GAUGE,
-                   "Round trip to a peer; without a sample while it is not known.");
+                   "Round-trip time to a peer; absent until measured.");
     for (uint32_t i = 0; i < view_count(peers); i++) {
         char id[64];
         struct bytes peer = view_at(peers, i);
@@ -50,13 +49,13 @@ static void peer_up_metrics(struct metrics *m, struct bytes peers)
 static void proposal_metrics(struct metrics *m, const struct node *node)
 {
     const struct node_counters *c = node_counters(node);
-    gauge(m, "raft_proposals_pending", "Proposals and reads without an answer.",
+    gauge(m, "raft_proposals_pending", "Proposals and reads awaiting a reply.",
           (double)node_pending(node));
     counter(m, "raft_proposals_committed_total",
-            "Proposals of this node's clients and scripts that were committed and carried out.",
+            "Proposals from this node's clients and scripts that were committed and applied.",
             (double)c->proposals[ERR_OK]);
     metrics_family(m, "raft_proposals_rejected_total", METRICS_COUNTER,
-                   "The same that were answered with an error, by its code.");
+                   "Proposals from this node's clients and scripts that failed, by error code.");
     for (int e = ERR_OK + 1; e < ERR_COUNT; e++) {
         const struct metrics_label label = {"code", err_name((enum err)e)};
         if (c->proposals[e] > 0) {
@@ -68,13 +67,12 @@ static void proposal_metrics(struct metrics *m, const struct node *node)
 static void message_metrics(struct metrics *m, const struct node *node)
 {
     const struct node_counters *c = node_counters(node);
-    counter(m, "messages_sent_total",
-            "Messages, calls and answers of scripts that were sent to other nodes.",
+    counter(m, "messages_sent_total", "Script messages, calls and replies sent to other nodes.",
             (double)c->messages_sent);
-    counter(m, "messages_received_total", "Messages and calls of other nodes' scripts.",
+    counter(m, "messages_received_total", "Script messages and calls received from other nodes.",
             (double)c->messages_received);
     counter(m, "messages_dropped_total",
-            "The same, sent or received, for which there was no room here.",
+            "Script messages dropped because a send or receive queue was full.",
             (double)c->messages_dropped);
 }
 
@@ -85,7 +83,7 @@ static void raft_metrics(struct metrics *m, struct bytes s, const struct node *n
     gauge(m, "raft_term", "Current term.", number(s, "term"));
     counter(m, "raft_commit_index", "Last committed entry.", number(s, "commit_index"));
     counter(m, "raft_applied_index", "Last applied entry.", number(s, "last_applied"));
-    gauge(m, "stuck_entry", "The entry that this node cannot apply; 0: it applies the log.",
+    gauge(m, "stuck_entry", "Index of the entry that this node cannot apply, or 0.",
           number(view_get(s, "stuck"), "index"));
     gauge(m, "quarantined", "1 if this node is quarantined; status reports the reason.",
           node_quarantine(node) != NULL);
@@ -93,15 +91,14 @@ static void raft_metrics(struct metrics *m, struct bytes s, const struct node *n
     gauge(m, "quota_limit_bytes", "State quota.", number(quota, "limit_bytes"));
     gauge(m, "quota_used_bytes", "State size that counts against the quota.",
           number(quota, "used_bytes"));
-    gauge(m, "state_differs_entry",
-          "The entry after which nodes were seen to have different states; 0: they have the same.",
+    gauge(m, "state_differs_entry", "Index at which state divergence was detected, or 0.",
           number(view_get(s, "differs"), "index"));
-    counter(m, "raft_leader_changes_total", "Leaders that this node has come to know.",
+    counter(m, "raft_leader_changes_total", "Leader changes observed by this node.",
             (double)node_counters(node)->leader_changes);
     gauge(m, "raft_leader_silence_max_seconds",
-          "Longest time that a follower heard nothing from the leader of this term.",
+          "Longest interval without a message from the leader in this term.",
           number(s, "leader_silence_max_us") / 1e6);
-    gauge(m, "lease_remaining_seconds", "What the leader's lease has left.",
+    gauge(m, "lease_remaining_seconds", "Time remaining on the leader lease.",
           number(s, "lease_remaining_ms") / 1e3);
     proposal_metrics(m, node);
     peer_metrics(m, view_get(s, "peers"));
@@ -117,15 +114,15 @@ static void disk_metrics(struct metrics *m, struct bytes s, struct posix_fs *fs)
     struct histogram syncs;
     posix_fs_syncs(fs, &syncs);
     metrics_family(m, "disk_fsync_seconds", METRICS_HISTOGRAM,
-                   "Time that each fdatasync took, of log and snapshots.");
+                   "Duration of fdatasync calls for the log and snapshots.");
     metrics_histogram(m, NULL, 0, &syncs);
     counter(m, "disk_batches_total", "Batches written and synced.", number(disk, "batches"));
     counter(m, "disk_written_bytes_total", "Bytes of log written.", number(disk, "bytes"));
     gauge(m, "disk_full", "1 while the disk is full.", view_bool(disk, "full"));
-    gauge(m, "snapshot_index", "Last entry that the snapshot holds; 0 without one.",
+    gauge(m, "snapshot_index", "Index of the last entry in the snapshot, or 0.",
           number(snapshot, "index"));
     gauge(m, "snapshot_size_bytes", "Size of the snapshot.", number(snapshot, "bytes"));
-    gauge(m, "snapshot_age_seconds", "Age of the last entry that it holds.",
+    gauge(m, "snapshot_age_seconds", "Age of the last entry in the snapshot.",
           number(snapshot, "age_ms") / 1e3);
     gauge(m, "snapshot_log_first_index", "First entry that is still in the log.",
           number(snapshot, "log_begins"));
@@ -148,8 +145,8 @@ static void label_hook(struct bytes hook, struct hook_labels *out)
         (struct metrics_label){"hook", view_text(hook, "name", out->hook, sizeof out->hook)};
 }
 
-static void per_hook(struct metrics *m, struct bytes hooks, const char *name,
-                     enum metrics_kind kind, const char *help, const char *key)
+static void write_hook_metric(struct metrics *m, struct bytes hooks, const char *name,
+                              enum metrics_kind kind, const char *help, const char *key)
 {
     metrics_family(m, name, kind, help);
     for (uint32_t i = 0; i < view_count(hooks); i++) {
@@ -163,7 +160,7 @@ static void per_hook(struct metrics *m, struct bytes hooks, const char *name,
 static void hook_durations(struct metrics *m, struct bytes hooks)
 {
     metrics_family(m, "hook_duration_seconds", METRICS_HISTOGRAM,
-                   "Time from the start of a hook's call to its end, waits included.");
+                   "Duration of hook calls, including waits.");
     for (uint32_t i = 0; i < view_count(hooks); i++) {
         struct hook_labels l;
         struct bytes hook = view_at(hooks, i), buckets = view_get(hook, "buckets");
@@ -176,8 +173,8 @@ static void hook_durations(struct metrics *m, struct bytes hooks)
     }
 }
 
-static void per_app(struct metrics *m, struct bytes apps, const char *name, enum metrics_kind kind,
-                    const char *help, const char *key)
+static void write_app_metric(struct metrics *m, struct bytes apps, const char *name,
+                             enum metrics_kind kind, const char *help, const char *key)
 {
     metrics_family(m, name, kind, help);
     for (uint32_t i = 0; i < view_count(apps); i++) {
@@ -190,8 +187,7 @@ static void per_app(struct metrics *m, struct bytes apps, const char *name, enum
 
 static void app_failures(struct metrics *m, struct bytes apps)
 {
-    metrics_family(m, "app_failed", METRICS_GAUGE,
-                   "1 for an application whose main chunk did not come to its end.");
+    metrics_family(m, "app_failed", METRICS_GAUGE, "1 if the application's main chunk failed.");
     for (uint32_t i = 0; i < view_count(apps); i++) {
         char text[64], state[16];
         struct bytes app = view_at(apps, i);
@@ -206,51 +202,51 @@ static void script_metrics(struct metrics *m, const struct script_host *scripts)
     struct slice hooks_owned = script_host_hooks(scripts), apps_owned = script_host_apps(scripts);
     struct bytes hooks = slice_bytes(hooks_owned), apps = slice_bytes(apps_owned);
     hook_durations(m, hooks);
-    per_hook(m, hooks, "hook_lag_entries", METRICS_GAUGE,
-             "Events, or committed entries, that wait for the hook.", "lag");
-    per_hook(m, hooks, "hook_errors_total", METRICS_COUNTER, "Calls that failed.", "errors");
-    per_hook(m, hooks, "hook_killed_total", METRICS_COUNTER,
-             "Of these, killed: over their budget, or not ended in time.", "killed");
-    per_app(m, apps, "task_running", METRICS_GAUGE, "Tasks that have not ended.", "tasks");
-    per_app(m, apps, "task_killed_total", METRICS_COUNTER, "Tasks that were killed.",
-            "tasks_killed");
-    per_app(m, apps, "script_errors_total", METRICS_COUNTER, "Errors of scripts.", "errors");
-    per_app(m, apps, "lua_memory_bytes", METRICS_GAUGE, "Memory of an application's Lua state.",
-            "memory_bytes");
-    per_app(m, apps, "app_generation", METRICS_GAUGE,
-            "How often the application was loaded: 1 at the start, one more with each reload.",
-            "generation");
+    write_hook_metric(m, hooks, "hook_lag_entries", METRICS_GAUGE,
+                      "Events or committed entries queued for the hook.", "lag");
+    write_hook_metric(m, hooks, "hook_errors_total", METRICS_COUNTER, "Failed hook calls.",
+                      "errors");
+    write_hook_metric(m, hooks, "hook_killed_total", METRICS_COUNTER,
+                      "Hook calls killed for exceeding their budget or timeout.", "killed");
+    write_app_metric(m, apps, "task_running", METRICS_GAUGE, "Running tasks.", "tasks");
+    write_app_metric(m, apps, "task_killed_total", METRICS_COUNTER, "Tasks that were killed.",
+                     "tasks_killed");
+    write_app_metric(m, apps, "script_errors_total", METRICS_COUNTER, "Script errors.", "errors");
+    write_app_metric(m, apps, "lua_memory_bytes", METRICS_GAUGE,
+                     "Memory of an application's Lua state.", "memory_bytes");
+    write_app_metric(m, apps, "app_generation", METRICS_GAUGE,
+                     "Application generation; starts at 1 and increases with each reload.",
+                     "generation");
     app_failures(m, apps);
     slice_close(&hooks_owned);
     slice_close(&apps_owned);
-    struct slice own = script_host_metrics(scripts); /* what they keep themselves */
+    struct slice own = script_host_metrics(scripts); /* script-defined metrics */
     buffer_add_bytes(&m->out, slice_bytes(own));
     slice_close(&own);
 }
 
 /* ---- the process ---------------------------------------------------------------------------- */
 
-static void process_metrics(struct metrics *m, const struct daemon_metrics_of *of)
+static void process_metrics(struct metrics *m, const struct daemon_metrics_sources *sources)
 {
-    gauge(m, "clients", "Connections at the client port.",
-          (double)rpc_server_connections(of->clients));
+    gauge(m, "clients", "Open client connections.",
+          (double)rpc_server_connections(sources->clients));
     counter(m, "clients_refused_total",
-            "Connections at the client port that were closed at once, because there were too many.",
-            (double)rpc_server_refused_total(of->clients));
-    counter(m, "log_lines_dropped_total",
-            "Lines of this log that were dropped because its reader was too slow.",
-            (double)log_lost(of->log));
+            "Client connections rejected because of the connection limit.",
+            (double)rpc_server_rejected_total(sources->clients));
+    counter(m, "log_lines_dropped_total", "Log lines dropped because the log reader was too slow.",
+            (double)log_dropped_count(sources->log));
 }
 
-void daemon_metrics_write(const struct daemon_metrics_of *of, struct metrics *page)
+void daemon_metrics_write(const struct daemon_metrics_sources *sources, struct metrics *page)
 {
     struct buffer status = {0};
-    node_status(of->node, &status);
-    raft_metrics(page, buffer_bytes(&status), of->node);
-    disk_metrics(page, buffer_bytes(&status), of->fs);
-    process_metrics(page, of);
-    if (of->scripts != NULL) {
-        script_metrics(page, of->scripts);
+    node_status(sources->node, &status);
+    raft_metrics(page, buffer_bytes(&status), sources->node);
+    disk_metrics(page, buffer_bytes(&status), sources->fs);
+    process_metrics(page, sources);
+    if (sources->scripts != NULL) {
+        script_metrics(page, sources->scripts);
     }
     buffer_close(&status);
 }

@@ -1,5 +1,4 @@
-/* The figures of a node as a page of /metrics. All that a node exports is listed in this one place;
- * the page itself says what each figure means. */
+/* Renders /metrics. All exported metrics and their descriptions are defined in metrics.c. */
 #ifndef MK_DAEMON_METRICS_H
 #define MK_DAEMON_METRICS_H
 
@@ -10,7 +9,7 @@
 #include "os/posix_fs.h"
 #include "script/script.h"
 
-struct daemon_metrics_of {
+struct daemon_metrics_sources {
     struct node *node;
     const struct script_host *scripts; /* may be NULL */
     struct posix_fs *fs;
@@ -18,6 +17,6 @@ struct daemon_metrics_of {
     const struct rpc_server *clients;
 };
 
-void daemon_metrics_write(const struct daemon_metrics_of *of, struct metrics *page);
+void daemon_metrics_write(const struct daemon_metrics_sources *sources, struct metrics *page);
 
 #endif

@@ -7,10 +7,10 @@
 #include "daemon/scripts.h"
 #include "wire/writer.h"
 
-struct asked {
-    struct letter letter;  /* first */
-    struct rpc_call *call; /* NULL: a signal */
-    struct buffer restart; /* MessagePack array */
+struct reload_request {
+    struct mailbox_item item; /* must be first */
+    struct rpc_call *call;    /* NULL for SIGHUP */
+    struct buffer restart;    /* MessagePack array */
     enum err err;
     char *message; /* or NULL */
     struct buffer apps;
@@ -18,12 +18,12 @@ struct asked {
 
 struct daemon_reload {
     struct daemon_reload_options options;
-    struct mailbox *answers; /* of the host */
+    struct mailbox *replies; /* from the script host */
     uint32_t pending;        /* Reloads that the host has not answered yet. */
     bool suspended;          /* All applications are unloaded, or being unloaded. */
 };
 
-static void free_asked(struct asked *a)
+static void free_request(struct reload_request *a)
 {
     free(a->message);
     buffer_close(&a->restart);
@@ -31,10 +31,10 @@ static void free_asked(struct asked *a)
     free(a);
 }
 
-static void answer(struct daemon_reload *r, const struct asked *a)
+static void send_reply(struct daemon_reload *r, const struct reload_request *a)
 {
     if (a->err != ERR_OK) {
-        log_error(r->options.log, "reload refused",
+        log_error(r->options.log, "reload rejected",
                   log_text("err", a->message != NULL ? a->message : err_message(a->err)));
     }
     if (a->call == NULL) {
@@ -54,31 +54,31 @@ static void answer(struct daemon_reload *r, const struct asked *a)
     buffer_close(&result);
 }
 
-/* On the host's thread; when the host is freed, on the loop's, after daemon_reload_free(). */
+/* Runs on the script thread, or on the loop when the host is freed after daemon_reload_free(). */
 static void on_done(void *ctx, enum err err, const char *message, struct bytes results)
 {
-    struct asked *a = ctx;
+    struct reload_request *a = ctx;
     a->err = err;
     a->message = message != NULL ? alloc_string(message) : NULL;
     buffer_add_bytes(&a->apps, results);
-    if (!mailbox_put(&a->letter)) {
-        free_asked(a);
+    if (!mailbox_put(&a->item)) {
+        free_request(a);
     }
 }
 
-static void take(void *ctx, struct letter *letter_take)
+static void on_reply(void *ctx, struct mailbox_item *item_take)
 {
     struct daemon_reload *r = ctx;
-    struct asked *a = (struct asked *)letter_take;
+    struct reload_request *a = (struct reload_request *)item_take;
     r->pending--;
-    answer(r, a);
-    free_asked(a);
+    send_reply(r, a);
+    free_request(a);
 }
 
-static void give_up(void *ctx, struct letter *letter)
+static void on_cancel(void *ctx, struct mailbox_item *item)
 {
     (void)ctx;
-    struct rpc_call *call = ((struct asked *)letter)->call;
+    struct rpc_call *call = ((struct reload_request *)item)->call;
     if (call != NULL) {
         rpc_fail(call, ERR_SHUTDOWN, NULL, NULL, (struct bytes){0});
     }
@@ -88,20 +88,21 @@ struct daemon_reload *daemon_reload_new(const struct daemon_reload_options *opti
 {
     struct daemon_reload *r = NEW(struct daemon_reload);
     r->options = *options;
-    r->answers = mailbox_new(
-        options->loop, &(struct mailbox_callbacks){.ctx = r, .take = take, .give_up = give_up});
+    r->replies = mailbox_new(
+        options->loop,
+        &(struct mailbox_callbacks){.ctx = r, .on_reply = on_reply, .on_cancel = on_cancel});
     return r;
 }
 
 void daemon_reload_free(struct daemon_reload *r)
 {
     if (r != NULL) {
-        mailbox_free(r->answers);
+        mailbox_free(r->replies);
         free(r);
     }
 }
 
-/* Settings that take effect with the next start, as an array of their names. */
+/* Writes an array of the changed settings that require a restart. */
 static void find_changes(struct daemon_reload *r, const struct config *fresh, struct buffer *out)
 {
     const char *names[CONFIG_CHANGES_MAX];
@@ -109,16 +110,15 @@ static void find_changes(struct daemon_reload *r, const struct config *fresh, st
     write_array(out, count);
     for (uint32_t i = 0; i < count; i++) {
         write_text(out, names[i]);
-        log_warn(r->options.log,
-                 "changed in the configuration file; it takes effect when the node is restarted",
-                 log_text("key", names[i]));
+        log_warn(r->options.log, "setting changed; restart required", log_text("key", names[i]));
     }
 }
 
-static void submit(struct daemon_reload *r, const struct config *config, struct asked *asked_take)
+static void submit(struct daemon_reload *r, const struct config *config,
+                   struct reload_request *asked_take)
 {
     r->pending++;
-    mailbox_expect(r->answers, &asked_take->letter);
+    mailbox_register(r->replies, &asked_take->item);
     daemon_scripts_reload(r->options.scripts, config, on_done, asked_take);
 }
 
@@ -132,36 +132,37 @@ void daemon_reload_suspend(struct daemon_reload *r, bool suspended)
         return;
     }
     if (suspended) {
-        submit(r, &(struct config){.apps_count = 0}, NEW(struct asked));
+        submit(r, &(struct config){.apps_count = 0}, NEW(struct reload_request));
     } else {
-        daemon_reload_ask(r, NULL);
+        daemon_reload_start(r, NULL);
     }
 }
 
-void daemon_reload_ask(struct daemon_reload *r, struct rpc_call *call)
+void daemon_reload_start(struct daemon_reload *r, struct rpc_call *call)
 {
-    struct asked *a = NEW(struct asked);
+    struct reload_request *a = NEW(struct reload_request);
     struct config fresh = {0};
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     a->call = call;
-    a->err = r->suspended
-                 ? err_why(&why, ERR_STUCK,
-                           "cannot reload scripts: the node is quarantined. See moonkeeper status")
-                 : r->options.source->read(r->options.source->ctx, &fresh, &why);
+    a->err =
+        r->suspended
+            ? err_format(&errmsg, ERR_STUCK,
+                         "cannot reload scripts: the node is quarantined. See moonkeeper status")
+            : r->options.source->read(r->options.source->ctx, &fresh, &errmsg);
     if (a->err == ERR_OK && r->options.scripts == NULL && fresh.apps_count > 0) {
-        a->err = r->options.begin_scripts(r->options.ctx, &r->options.scripts, &why);
+        a->err = r->options.begin_scripts(r->options.ctx, &r->options.scripts, &errmsg);
     }
     if (a->err == ERR_OK) {
         find_changes(r, &fresh, &a->restart);
     } else {
-        a->message = alloc_string(why.text);
+        a->message = alloc_string(errmsg.text);
     }
     if (a->err == ERR_OK && r->options.scripts != NULL) {
         submit(r, &fresh, a);
     } else {
         write_array(&a->apps, 0);
-        answer(r, a);
-        free_asked(a);
+        send_reply(r, a);
+        free_request(a);
     }
     config_close(&fresh);
 }

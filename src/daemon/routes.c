@@ -8,110 +8,108 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "daemon/mailbox.h"
-#include "wire/http_answer.h"
+#include "wire/http_reply.h"
 
 #define TEXT "text/plain; charset=utf-8"
 
-/* What is taken of a stream is told to its script in steps, not for each piece. */
-enum { NAME_BYTES_MAX = 256, TOLD_BYTES = 8 << 10, LOOK_EVERY_US = 1000000 };
+/* Sent bytes are acknowledged to the script in batches of ACK_BYTES. */
+enum { NAME_BYTES_MAX = 256, ACK_BYTES = 8 << 10, REVALIDATE_US = 1000000 };
 
 /* Pending requests that users share. A request stops counting when it becomes a stream. */
 enum { USER_REQUESTS_MAX = 512 };
 
-/* A request on its way. The script thread has it until it is done, the loop until it has taken
- * that. */
-struct asked {
-    struct letter letter; /* first */
+/* An in-flight request, shared with the script thread. The loop frees it on completion. */
+struct route_request {
+    struct mailbox_item item; /* must be first */
     struct daemon_routes *routes;
-    uint64_t number; /* the host's */
+    uint64_t number; /* ID assigned by the script host */
 
     pthread_mutex_t lock;
-    bool posted;          /* the letter is on its way to the loop */
-    bool given_up;        /* the loop has forgotten it */
-    bool done;            /* the script thread has */
-    struct slice answer;  /* then */
-    struct buffer pieces; /* of an answer in pieces: each a MessagePack bin */
+    bool posted;          /* queued in the mailbox */
+    bool canceled;        /* canceled by the loop */
+    bool done;            /* completed by the script thread */
+    struct slice reply;   /* valid once done */
+    struct buffer chunks; /* streamed chunks, each a MessagePack bin */
 
-    /* The loop's. */
-    struct http_call *call; /* NULL: it is over for who asked */
-    struct daemon_guest guest;
+    /* Accessed only by the loop. */
+    struct http_call *call; /* NULL once the response is finished or aborted */
+    struct daemon_stream_auth auth;
     struct share_claim slot;
     bool streaming;
-    LIST_ENTRY(asked) link; /* then, on streams */
-    size_t sent_bytes;      /* of a stream, and not yet told */
+    LIST_ENTRY(route_request) link; /* linked while streaming */
+    size_t sent_bytes;              /* streamed but not yet acknowledged to the script */
 };
 
 struct daemon_routes {
     struct script_host *host;
-    struct mailbox *answers; /* of the host */
+    struct mailbox *replies; /* from the script host */
     struct daemon_access *access;
-    LIST_HEAD(, asked) streams;
+    LIST_HEAD(, route_request) streams;
     struct share_pool slots;  /* pending requests per user */
     struct loop_timer *timer; /* while there are streams */
 };
 
-static void free_asked(struct asked *a)
+static void free_request(struct route_request *a)
 {
     pthread_mutex_destroy(&a->lock);
-    buffer_close(&a->pieces);
-    slice_close(&a->answer);
+    buffer_close(&a->chunks);
+    slice_close(&a->reply);
     free(a);
 }
 
-/* ---- on the host's thread; when the host is freed, on the loop's, after daemon_routes_free() - */
+/* ---- script thread (or the loop, when the host is freed) ------------------------------------- */
 
-/* Unlock, and have the loop look at it. */
-static void post(struct asked *a)
+/* Releases the lock and queues the request for the loop. */
+static void post(struct route_request *a)
 {
     bool is_new = !a->posted;
     a->posted = true;
     pthread_mutex_unlock(&a->lock);
     if (is_new) {
-        bool put = mailbox_put(&a->letter);
+        bool put = mailbox_put(&a->item);
         ASSERT(put);
     }
 }
 
-static void on_piece(void *ctx, struct bytes piece)
+static void on_chunk(void *ctx, struct bytes chunk)
 {
-    struct asked *a = ctx;
+    struct route_request *a = ctx;
     pthread_mutex_lock(&a->lock);
-    if (a->given_up) {
+    if (a->canceled) {
         pthread_mutex_unlock(&a->lock);
         return;
     }
-    write_bin(&a->pieces, piece);
+    write_bin(&a->chunks, chunk);
     post(a);
 }
 
-static void on_done(void *ctx, struct bytes answer)
+static void on_done(void *ctx, struct bytes reply)
 {
-    struct asked *a = ctx;
+    struct route_request *a = ctx;
     pthread_mutex_lock(&a->lock);
-    if (a->given_up) {
+    if (a->canceled) {
         pthread_mutex_unlock(&a->lock);
-        free_asked(a);
+        free_request(a);
         return;
     }
-    a->answer = slice_copy(answer);
+    a->reply = slice_copy(reply);
     a->done = true;
     post(a);
 }
 
 /* ---- on the loop ----------------------------------------------------------------------------- */
 
-/* How the connection is used, and how long a body is, is not the script's to say. */
-static bool is_ours(const char *name)
+/* Returns true for framing headers, which scripts may not set. */
+static bool is_reserved_header(const char *name)
 {
     return strcasecmp(name, "connection") == 0 || strcasecmp(name, "content-length") == 0 ||
            strcasecmp(name, "transfer-encoding") == 0;
 }
 
-static void set_headers(struct http_call *call, const struct http_answer *answer,
-                        struct buffer *type)
+static void set_headers(struct http_call *call, const struct http_reply *reply, struct buffer *type)
 {
     struct reader r;
-    uint32_t count = http_answer_fields(answer, &r);
+    uint32_t count = http_reply_fields(reply, &r);
     for (uint32_t i = 0; i < count; i++) {
         char name[NAME_BYTES_MAX];
         struct buffer value = {0};
@@ -120,24 +118,24 @@ static void set_headers(struct http_call *call, const struct http_answer *answer
         if (r.err == ERR_OK && strcasecmp(name, "content-type") == 0) {
             buffer_clear(type);
             buffer_add_bytes(type, buffer_bytes(&value));
-        } else if (r.err == ERR_OK && !is_ours(name)) {
+        } else if (r.err == ERR_OK && !is_reserved_header(name)) {
             http_add_header(call, name, buffer_text(&value));
         }
         buffer_close(&value);
     }
 }
 
-static void reply(struct asked *a)
+static void send_response(struct route_request *a)
 {
-    struct http_answer answer;
+    struct http_reply reply;
     struct buffer type = {0};
-    if (read_http_answer(slice_bytes(a->answer), &answer) != ERR_OK) {
-        http_fail(a->call, 500, ERR_IO, "the script's answer cannot be sent");
+    if (read_http_reply(slice_bytes(a->reply), &reply) != ERR_OK) {
+        http_fail(a->call, 500, ERR_IO, "invalid response from script");
         return;
     }
     buffer_add_format(&type, TEXT);
-    set_headers(a->call, &answer, &type);
-    http_reply(a->call, answer.status, buffer_text(&type), answer.body);
+    set_headers(a->call, &reply, &type);
+    http_reply(a->call, reply.status, buffer_text(&type), reply.body);
     buffer_close(&type);
 }
 
@@ -145,9 +143,9 @@ static void reply(struct asked *a)
 
 static void on_sent(void *ctx)
 {
-    struct asked *a = ctx;
-    if (a->sent_bytes >= TOLD_BYTES) {
-        script_host_http_taken(a->routes->host, a->number, a->sent_bytes);
+    struct route_request *a = ctx;
+    if (a->sent_bytes >= ACK_BYTES) {
+        script_host_http_ack(a->routes->host, a->number, a->sent_bytes);
         a->sent_bytes = 0;
     }
 }
@@ -155,145 +153,144 @@ static void on_sent(void *ctx)
 static void on_disconnect(void *ctx, struct http_call *call)
 {
     (void)call;
-    struct asked *a = ctx;
-    script_host_http_left(a->routes->host, a->number);
+    struct route_request *a = ctx;
+    script_host_http_disconnect(a->routes->host, a->number);
 }
 
-static void forget_stream(struct asked *a)
+static void unlink_stream(struct route_request *a)
 {
     LIST_REMOVE(a, link);
     a->streaming = false;
 }
 
-/* What is missing must not look like its end. */
-static void drop(struct asked *a)
+/* Aborts the connection so that a truncated response does not look complete. */
+static void abort_response(struct route_request *a)
 {
     if (a->streaming) {
-        forget_stream(a);
+        unlink_stream(a);
     }
-    http_break(a->call);
+    http_abort(a->call);
     a->call = NULL;
 }
 
-static void begin_stream(struct asked *a, struct bytes beginning)
+static void begin_stream(struct route_request *a, struct bytes head)
 {
-    struct http_answer answer;
+    struct http_reply reply;
     struct buffer type = {0};
-    enum err e = read_http_answer(beginning, &answer);
+    enum err e = read_http_reply(head, &reply);
     ASSERT(e == ERR_OK);
-    if (!http_may_stream(a->call)) {
-        http_fail(a->call, 503, ERR_BUSY, "too many answers of this node have no end");
+    if (!http_can_stream(a->call)) {
+        http_fail(a->call, 503, ERR_BUSY, "too many streaming responses");
         a->call = NULL;
-        script_host_http_left(a->routes->host, a->number);
+        script_host_http_disconnect(a->routes->host, a->number);
         return;
     }
     a->streaming = true;
     if (LIST_EMPTY(&a->routes->streams)) {
-        loop_timer_set(a->routes->timer, LOOK_EVERY_US);
+        loop_timer_set(a->routes->timer, REVALIDATE_US);
     }
     LIST_INSERT_HEAD(&a->routes->streams, a, link);
     buffer_add_format(&type, TEXT);
-    set_headers(a->call, &answer, &type);
+    set_headers(a->call, &reply, &type);
     bool is_open = http_is_open(a->call);
-    http_stream(a->call, answer.status, buffer_text(&type), on_disconnect, a);
-    http_stream_follow(a->call, on_sent);
+    http_stream(a->call, reply.status, buffer_text(&type), on_disconnect, a);
+    http_stream_on_drain(a->call, on_sent);
     if (!is_open) {
         on_disconnect(a, a->call);
     }
     buffer_close(&type);
 }
 
-/* Its user may not be the same any more. What a script sends now it may know from a change that
- * was made since. */
-static void end_if_changed(struct asked *a)
+/* Aborts the stream if its user's permissions changed, so that no newer data leaks. */
+static void revalidate_stream(struct route_request *a)
 {
-    if (!daemon_access_is_same(a->routes->access, a->call, &a->guest)) {
-        drop(a);
-        script_host_http_left(a->routes->host, a->number);
+    if (!daemon_access_revalidate(a->routes->access, a->call, &a->auth)) {
+        abort_response(a);
+        script_host_http_disconnect(a->routes->host, a->number);
     }
 }
 
-static void send_pieces(struct asked *a, struct bytes pieces)
+static void send_chunks(struct route_request *a, struct bytes chunks)
 {
-    struct reader r = reader_of(pieces);
-    if (pieces.size > 0 && a->call != NULL) {
-        end_if_changed(a);
+    struct reader r = reader_of(chunks);
+    if (chunks.size > 0 && a->call != NULL) {
+        revalidate_stream(a);
     }
     while (reader_left(&r) > 0 && a->call != NULL) {
-        struct bytes piece = read_bin(&r, UINT32_MAX);
+        struct bytes chunk = read_bin(&r, UINT32_MAX);
         if (!a->streaming) {
-            begin_stream(a, piece);
-        } else if (http_stream_write(a->call, piece)) {
-            a->sent_bytes += piece.size;
+            begin_stream(a, chunk);
+        } else if (http_stream_write(a->call, chunk)) {
+            a->sent_bytes += chunk.size;
         }
     }
 }
 
-/* Those that are silent, too. */
-static void end_those_changed(void *ctx)
+/* Revalidates all streams, including idle ones. */
+static void revalidate_streams(void *ctx)
 {
     struct daemon_routes *d = ctx;
-    struct asked *a, *next;
+    struct route_request *a, *next;
     for (a = LIST_FIRST(&d->streams); a != NULL; a = next) {
         next = LIST_NEXT(a, link);
-        end_if_changed(a);
+        revalidate_stream(a);
     }
     if (!LIST_EMPTY(&d->streams)) {
-        loop_timer_set(d->timer, LOOK_EVERY_US);
+        loop_timer_set(d->timer, REVALIDATE_US);
     }
 }
 
-static void end_stream(struct asked *a)
+static void end_stream(struct route_request *a)
 {
-    if (a->answer.size == 0) {
-        forget_stream(a);
+    if (a->reply.size == 0) {
+        unlink_stream(a);
         http_stream_end(a->call);
     } else {
-        drop(a);
+        abort_response(a);
     }
 }
 
-/* ---- both ------------------------------------------------------------------------------------ */
+/* ---- mailbox callbacks ----------------------------------------------------------------------- */
 
-static void take(void *ctx, struct letter *letter_take)
+static void on_reply(void *ctx, struct mailbox_item *item_take)
 {
     struct daemon_routes *d = ctx;
-    struct asked *a = (struct asked *)letter_take;
+    struct route_request *a = (struct route_request *)item_take;
     share_release(&a->slot);
     pthread_mutex_lock(&a->lock);
     bool done = a->done;
-    struct buffer pieces = a->pieces;
-    a->pieces = (struct buffer){0};
+    struct buffer chunks = a->chunks;
+    a->chunks = (struct buffer){0};
     if (!done) {
-        mailbox_expect(d->answers, &a->letter);
+        mailbox_register(d->replies, &a->item);
         a->posted = false;
     }
     pthread_mutex_unlock(&a->lock);
-    send_pieces(a, buffer_bytes(&pieces));
-    buffer_close(&pieces);
+    send_chunks(a, buffer_bytes(&chunks));
+    buffer_close(&chunks);
     if (!done) {
         return;
     }
     if (a->streaming) {
         end_stream(a);
     } else if (a->call != NULL) {
-        reply(a);
+        send_response(a);
     }
-    free_asked(a);
+    free_request(a);
 }
 
-static void give_up(void *ctx, struct letter *letter)
+static void on_cancel(void *ctx, struct mailbox_item *item)
 {
     (void)ctx;
-    struct asked *a = (struct asked *)letter;
+    struct route_request *a = (struct route_request *)item;
     share_release(&a->slot);
     if (a->streaming) {
-        drop(a);
+        abort_response(a);
     } else if (a->call != NULL) {
         http_fail(a->call, 503, ERR_SHUTDOWN, NULL);
     }
     pthread_mutex_lock(&a->lock);
-    a->given_up = true;
+    a->canceled = true;
     pthread_mutex_unlock(&a->lock);
 }
 
@@ -304,24 +301,24 @@ struct daemon_routes *daemon_routes_new(struct loop *loop, struct script_host *h
     d->host = host;
     d->access = access;
     d->slots.capacity = USER_REQUESTS_MAX;
-    d->timer = loop_timer_new(loop, end_those_changed, d);
+    d->timer = loop_timer_new(loop, revalidate_streams, d);
     LIST_INIT(&d->streams);
-    d->answers =
-        mailbox_new(loop, &(struct mailbox_callbacks){.ctx = d, .take = take, .give_up = give_up});
+    d->replies = mailbox_new(
+        loop, &(struct mailbox_callbacks){.ctx = d, .on_reply = on_reply, .on_cancel = on_cancel});
     return d;
 }
 
 void daemon_routes_free(struct daemon_routes *d)
 {
     if (d != NULL) {
-        mailbox_free(d->answers);
+        mailbox_free(d->replies);
         loop_timer_free(d->timer);
         free(d);
     }
 }
 
-void daemon_routes_ask(struct daemon_routes *d, struct http_call *call,
-                       const struct http_request *request, const struct user *user, bool has_tls)
+void daemon_routes_submit(struct daemon_routes *d, struct http_call *call,
+                          const struct http_request *request, const struct user *user, bool has_tls)
 {
     struct share_claim slot = {0};
     if (!share_acquire(&d->slots, http_user(call), 1, &slot)) {
@@ -331,13 +328,13 @@ void daemon_routes_ask(struct daemon_routes *d, struct http_call *call,
     char remote[ADDRESS_TEXT_MAX];
     struct buffer fields = {0};
     http_write_headers(call, &fields);
-    struct asked *a = NEW(struct asked);
+    struct route_request *a = NEW(struct route_request);
     a->routes = d;
     a->call = call;
     a->slot = slot;
-    a->guest = daemon_access_guest(d->access, user);
+    a->auth = daemon_access_stream_auth(d->access, user);
     pthread_mutex_init(&a->lock, NULL);
-    mailbox_expect(d->answers, &a->letter);
+    mailbox_register(d->replies, &a->item);
     a->number = script_host_http(d->host, &(struct script_http_request){
                                               .method = http_method_name(request->method),
                                               .path = request->path,
@@ -347,15 +344,15 @@ void daemon_routes_ask(struct daemon_routes *d, struct http_call *call,
                                               .body = request->body,
                                               .user = user,
                                               .has_tls = has_tls,
-                                              .piece = on_piece,
+                                              .chunk = on_chunk,
                                               .done = on_done,
                                               .ctx = a,
                                           });
     buffer_close(&fields);
     if (a->number == 0) {
-        mailbox_forget(&a->letter);
+        mailbox_unregister(&a->item);
         share_release(&a->slot);
-        free_asked(a);
-        http_fail(call, 503, ERR_BUSY, "the scripts of this node have too many requests to answer");
+        free_request(a);
+        http_fail(call, 503, ERR_BUSY, "too many pending script requests");
     }
 }

@@ -1,5 +1,4 @@
-/* HTTP requests that are for the scripts of a node: on their way from the listener, on the loop, to
- * the script thread and back. */
+/* Passes HTTP requests for script routes between the event loop and the script thread. */
 #ifndef MK_DAEMON_ROUTES_H
 #define MK_DAEMON_ROUTES_H
 
@@ -12,11 +11,11 @@ struct daemon_routes;
 
 struct daemon_routes *daemon_routes_new(struct loop *loop, struct script_host *host,
                                         struct daemon_access *access);
-/* Answers what is still open with 503. The host may still be there, and answer: to nobody. Accepts
- * NULL. */
+/* Fails pending requests with 503 and discards later script responses. Accepts NULL. */
 void daemon_routes_free(struct daemon_routes *d);
-/* Takes over the call. */
-void daemon_routes_ask(struct daemon_routes *d, struct http_call *call,
-                       const struct http_request *request, const struct user *user, bool has_tls);
+/* Submits a request to the scripts. Takes ownership of the call. */
+void daemon_routes_submit(struct daemon_routes *d, struct http_call *call,
+                          const struct http_request *request, const struct user *user,
+                          bool has_tls);
 
 #endif

@@ -19,11 +19,11 @@
 #include "os/worker.h"
 #include "script/script.h"
 
-enum { REQUESTS_QUEUED_MAX = 1 << 16 }; /* beyond what the host may have unanswered */
+enum { REQUESTS_QUEUED_MAX = 1 << 16 }; /* exceeds the host's limit on pending requests */
 
-/* What has a program ask its own node: "$MOONKEEPER_PROGRAM" kv get x. */
-struct own_tools {
-    char program[64]; /* this very executable, also when another was installed since */
+/* Environment that lets child processes call this node: "$MOONKEEPER_PROGRAM" kv get x. */
+struct child_env {
+    char program[64]; /* the running executable, even after an upgrade */
     char endpoints[sizeof "MOONKEEPER_ENDPOINTS=" + ADDRESS_TEXT_MAX];
     const char *environment[3];
 };
@@ -32,20 +32,20 @@ struct daemon_scripts {
     struct loop *loop;
     const struct clock_port *clock;
     struct node *node;
-    struct own_tools own_tools;
-    struct script_timer *timer; /* takes the processor from a script that does not give it back */
+    struct child_env child_env;
+    struct script_timer *timer; /* preempts long-running scripts */
     struct script_host *host;
     const char *data_dir;
     struct processes *processes;
     struct http_calls *http;
     struct script_files *files;
-    struct worker *_Atomic worker; /* NULL before the start: then nobody is to be woken */
+    struct worker *_Atomic worker; /* NULL until started */
     atomic_bool loaded;
-    struct queue requests; /* of struct script_request, from the host's thread to the loop's */
+    struct queue requests; /* struct script_request, from the script thread to the loop */
 };
 
-/* On the host's thread. */
-static void request(void *ctx, struct script_request *request_take)
+/* Runs on the script thread. */
+static void on_request(void *ctx, struct script_request *request_take)
 {
     struct daemon_scripts *s = ctx;
     if (!queue_push(&s->requests, request_take)) {
@@ -54,14 +54,14 @@ static void request(void *ctx, struct script_request *request_take)
     }
 }
 
-/* On the thread that pushes into the empty queue: the host's. */
-static void requests_came(void *ctx)
+/* Runs on the script thread when the queue becomes non-empty. */
+static void wake_loop(void *ctx)
 {
     struct daemon_scripts *s = ctx;
     loop_wake(s->loop);
 }
 
-/* Any thread. */
+/* Thread-safe. */
 static void wake_host(void *ctx)
 {
     struct daemon_scripts *s = ctx;
@@ -71,8 +71,8 @@ static void wake_host(void *ctx)
     }
 }
 
-/* On the host's thread. */
-static void apps_loaded(void *ctx)
+/* Runs on the script thread. */
+static void on_apps_loaded(void *ctx)
 {
     struct daemon_scripts *s = ctx;
     atomic_store(&s->loaded, true);
@@ -86,25 +86,24 @@ static uint64_t run_host(void *ctx, uint64_t now_us)
     return script_host_run(s->host);
 }
 
-static struct script_app app_of(const struct config_app *app)
+static struct script_app app_from_config(const struct config_app *app)
 {
     return (struct script_app){
         .name = app->name,
         .path = app->script,
         .config = buffer_bytes(&app->config),
-        .lua_path_more = app->lua_path,
+        .lua_path_extra = app->lua_path,
     };
 }
 
-/* The node takes part without those that cannot be loaded; they are shown as failed until a reload
- * finds them in order. */
+/* Load errors are not fatal; the application is marked as failed until a successful reload. */
 static void load_apps(struct daemon_scripts *s, const struct config *config)
 {
     for (uint32_t i = 0; i < config->apps_count; i++) {
-        const struct script_app load = app_of(&config->apps[i]);
-        struct why why = {""};
-        if (script_host_load(s->host, &load, &why) != ERR_OK) {
-            script_host_load_failed(s->host, &load, why.text);
+        const struct script_app load = app_from_config(&config->apps[i]);
+        struct errmsg errmsg = {""};
+        if (script_host_load(s->host, &load, &errmsg) != ERR_OK) {
+            script_host_load_failed(s->host, &load, errmsg.text);
         }
     }
 }
@@ -116,37 +115,38 @@ void daemon_scripts_reload(struct daemon_scripts *s, const struct config *config
 {
     struct script_app apps[CONFIG_APPS_MAX];
     for (uint32_t i = 0; i < config->apps_count; i++) {
-        apps[i] = app_of(&config->apps[i]);
+        apps[i] = app_from_config(&config->apps[i]);
     }
     script_host_reload(
         s->host, &(struct script_reload){
                      .apps = apps, .apps_count = config->apps_count, .done = done, .ctx = ctx});
 }
 
-/* ---- the world outside ----------------------------------------------------------------------- */
+/* ---- processes, HTTP and files --------------------------------------------------------------- */
 
-/* On the thread of processes, or of HTTP requests. */
-static void answer(void *ctx, uint64_t call, enum err err, const char *message,
-                   struct slice result_take)
+/* Runs on an I/O worker thread. */
+static void on_reply(void *ctx, uint64_t call, enum err err, const char *message,
+                     struct slice result_take)
 {
     struct daemon_scripts *s = ctx;
     script_host_reply(s->host, call, err, message, result_take);
 }
 
-static enum err open_processes(struct daemon_scripts *s, const struct log *log, struct why *why)
+static enum err open_processes(struct daemon_scripts *s, const struct log *log,
+                               struct errmsg *errmsg)
 {
     const struct processes_options options = {
         .log = log,
-        .answer = answer,
+        .reply = on_reply,
         .ctx = s,
     };
-    return processes_open(&options, &s->processes, why);
+    return processes_open(&options, &s->processes, errmsg);
 }
 
-static void describe_tools(struct own_tools *t, const struct config *config)
+static void build_child_env(struct child_env *t, const struct config *config)
 {
     char path[ADDRESS_TEXT_MAX];
-    struct address local; /* asks for no token */
+    struct address local; /* requires no token */
     bool has_local = daemon_local_address(config->data_dir, &local, NULL) == ERR_OK;
     snprintf(t->program, sizeof t->program, "MOONKEEPER_PROGRAM=/proc/%ld/exe", (long)getpid());
     snprintf(t->endpoints, sizeof t->endpoints, "MOONKEEPER_ENDPOINTS=%s",
@@ -155,20 +155,20 @@ static void describe_tools(struct own_tools *t, const struct config *config)
     t->environment[1] = t->endpoints;
 }
 
-/* Beside the log, so that each node has its own. */
+/* Script files are stored in the node's data directory. */
 static void open_files(struct daemon_scripts *s)
 {
-    struct buffer folder = {0};
-    buffer_add_format(&folder, "%s/files", s->data_dir);
+    struct buffer dir = {0};
+    buffer_add_format(&dir, "%s/files", s->data_dir);
     s->files = script_files_new(
-        &(struct script_files_options){.folder = buffer_text(&folder), .answer = answer, .ctx = s});
-    buffer_close(&folder);
+        &(struct script_files_options){.dir = buffer_text(&dir), .reply = on_reply, .ctx = s});
+    buffer_close(&dir);
 }
 
-/* ---- life ------------------------------------------------------------------------------------ */
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
 enum err daemon_scripts_open(const struct daemon_scripts_options *o, struct daemon_scripts **out,
-                             struct why *why)
+                             struct errmsg *errmsg)
 {
     *out = NULL;
     const struct config *config = o->config;
@@ -176,21 +176,21 @@ enum err daemon_scripts_open(const struct daemon_scripts_options *o, struct daem
     s->loop = o->loop;
     s->clock = o->clock;
     s->data_dir = config->data_dir;
-    queue_init(&s->requests, REQUESTS_QUEUED_MAX, requests_came, s);
-    enum err e = script_timer_new(&s->timer, why);
-    e = e != ERR_OK ? e : open_processes(s, o->log, why);
+    queue_init(&s->requests, REQUESTS_QUEUED_MAX, wake_loop, s);
+    enum err e = script_timer_new(&s->timer, errmsg);
+    e = e != ERR_OK ? e : open_processes(s, o->log, errmsg);
     if (e != ERR_OK) {
         daemon_scripts_close(s);
         return e;
     }
     s->http = http_calls_new(&(struct http_calls_options){
         .agent = "moonkeeper/" MK_VERSION,
-        .instead = o->http_instead,
+        .override = o->http_override,
         .proxies = {o->config->http_proxy, o->config->https_proxy, o->config->no_proxy},
-        .answer = answer,
+        .reply = on_reply,
         .ctx = s});
     open_files(s);
-    describe_tools(&s->own_tools, config);
+    build_child_env(&s->child_env, config);
     const struct script_options options = {
         .clock = o->clock,
         .entropy = system_entropy(),
@@ -204,11 +204,11 @@ enum err daemon_scripts_open(const struct daemon_scripts_options *o, struct daem
                  .addr = config->address,
                  .version = MK_VERSION,
                  .cluster = config->cluster},
-        .environment = s->own_tools.environment,
+        .environment = s->child_env.environment,
         .limits = config_script_limits(config),
-        .request = request,
+        .request = on_request,
         .wake = wake_host,
-        .loaded = apps_loaded,
+        .loaded = on_apps_loaded,
         .ctx = s,
     };
     s->host = script_host_new(&options);
@@ -224,7 +224,7 @@ struct script_host *daemon_scripts_host(struct daemon_scripts *s)
     return s->host;
 }
 
-enum err daemon_scripts_start(struct daemon_scripts *s, struct node *node, struct why *why)
+enum err daemon_scripts_start(struct daemon_scripts *s, struct node *node, struct errmsg *errmsg)
 {
     if (s == NULL) {
         return ERR_OK;
@@ -232,12 +232,12 @@ enum err daemon_scripts_start(struct daemon_scripts *s, struct node *node, struc
     s->node = node;
     const struct worker_job job = {.ctx = s, .run = run_host};
     struct worker *worker = NULL;
-    /* Not before the node has locked the directory: what another one has in there is its own. */
-    enum err e = processes_take_over(s->processes, s->data_dir, why);
-    e = e != ERR_OK ? e : worker_start(&job, s->clock, "scripts", &worker, why);
+    /* The directory must be locked first, or this could affect another node's processes. */
+    enum err e = processes_lock_dir(s->processes, s->data_dir, errmsg);
+    e = e != ERR_OK ? e : worker_start(&job, s->clock, "scripts", &worker, errmsg);
     if (e == ERR_OK) {
         atomic_store(&s->worker, worker);
-        worker_wake(worker); /* whatever came while there was nobody to wake */
+        worker_wake(worker); /* Handle work queued before the thread started. */
     }
     return e;
 }
@@ -258,8 +258,8 @@ void daemon_scripts_drain(struct daemon_scripts *s)
 void daemon_scripts_stop(struct daemon_scripts *s)
 {
     if (s != NULL) {
-        processes_stop(s->processes); /* its answers wake the worker */
-        http_calls_stop(s->http);     /* likewise */
+        processes_stop(s->processes); /* Stop these first, because their replies wake the worker. */
+        http_calls_stop(s->http);
         script_files_stop(s->files);
         worker_stop(atomic_exchange(&s->worker, NULL));
     }

@@ -1,5 +1,4 @@
-/* The scripts of a node as a process: their host on a thread of its own, and the way of their
- * requests to the loop's thread. */
+/* Runs the script host on its own thread and passes its requests to the event loop. */
 #ifndef MK_DAEMON_SCRIPTS_H
 #define MK_DAEMON_SCRIPTS_H
 
@@ -16,32 +15,31 @@ struct daemon_scripts_options {
     const struct clock_port *clock;
     struct loop *loop;
     const struct log *log;
-    bool suspended;                     /* Load no applications until the next reload. */
-    const struct address *http_instead; /* for tests: daemon_test.http; NULL: none */
+    bool suspended;                      /* Load no applications until the next reload. */
+    const struct address *http_override; /* for tests: daemon_test.http; NULL: none */
 };
 
-/* Compiles all apps of the configuration. Errors: those of script_host_load(), of
- * processes_open(); why names the file and the line, and *out is NULL. */
+/* Compiles all configured applications. Sets *out to NULL on failure. Errors: those of
+ * script_host_load() and processes_open(). */
 enum err daemon_scripts_open(const struct daemon_scripts_options *options,
-                             struct daemon_scripts **out, struct why *why);
+                             struct daemon_scripts **out, struct errmsg *errmsg);
 struct script_host *daemon_scripts_host(struct daemon_scripts *s);
-/* Begin to run them, once the node has opened its data directory. Errors: IO, BUSY. Accepts
+/* Starts the script thread. The node must have opened its data directory. Errors: IO, BUSY. Accepts
  * NULL. */
-enum err daemon_scripts_start(struct daemon_scripts *s, struct node *node, struct why *why);
-/* The main chunk of each app waits or has ended, well or not; the loop is woken when that comes
- * about. Accepts NULL: there is none. */
+enum err daemon_scripts_start(struct daemon_scripts *s, struct node *node, struct errmsg *errmsg);
+/* Returns true once every main chunk has yielded, finished or failed, or if s is NULL. The loop is
+ * woken when this happens. */
 bool daemon_scripts_loaded(const struct daemon_scripts *s);
-/* Have the applications be those of config from now on: script_host_reload(). done is called on the
- * host's thread. */
+/* Replaces the applications with those in config. done runs on the script thread. */
 void daemon_scripts_reload(struct daemon_scripts *s, const struct config *config,
                            void (*done)(void *ctx, enum err err, const char *message,
                                         struct bytes results),
                            void *ctx);
-/* On the loop, after it was woken: pass on what they asked for. Accepts NULL. */
+/* Passes queued script requests to the node. Call on the loop after a wakeup. Accepts NULL. */
 void daemon_scripts_drain(struct daemon_scripts *s);
-/* No script runs after it. Accepts NULL. */
+/* Stops all scripts. Accepts NULL. */
 void daemon_scripts_stop(struct daemon_scripts *s);
-/* After the node is freed. Accepts NULL. */
+/* Call after freeing the node. Accepts NULL. */
 void daemon_scripts_close(struct daemon_scripts *s);
 
 #endif

@@ -1,17 +1,16 @@
-/* When to start the node again: at once after a death that comes out of the blue, more and more
- * slowly when it keeps dying. */
+/* Exponential backoff for node restarts. */
 #ifndef MK_GUARDIAN_BACKOFF_H
 #define MK_GUARDIAN_BACKOFF_H
 
 #include <stdint.h>
 
 enum {
-    BACKOFF_FIRST_US = 1000,
-    BACKOFF_LAST_US = 5000000,
-    BACKOFF_FORGIVEN_US = 10000000, /* a node that lived so long has done nothing wrong */
+    BACKOFF_MIN_US = 1000,
+    BACKOFF_MAX_US = 5000000,
+    BACKOFF_RESET_US = 10000000, /* Uptime after which the backoff resets. */
 };
 
-/* The delay before the next start. *delay_us is the one before the last start (0: none). */
-uint64_t backoff_next(uint64_t *delay_us, uint64_t lived_us);
+/* Updates *delay_us, which is initially 0, and returns the next restart delay. */
+uint64_t backoff_next(uint64_t *delay_us, uint64_t uptime_us);
 
 #endif

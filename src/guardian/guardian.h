@@ -1,14 +1,14 @@
-/* The parent process of a node. Small on purpose: it forks the node before anything big exists, has
- * no Lua state and no log store, and waits in one poll(2). It has no thread, unless nobody reads
- * its log lines (os/log_writer.h).
+/* The guardian is the node's parent process. It is deliberately small: a single poll(2) loop with
+ * no Lua state or store, and no threads unless log output blocks.
  *
- * What it does for its node (architecture, "Guardian"):
- *   - gives each process of it an incarnation, and keeps its promises in a page that outlives it;
- *   - when it dies of anything: kills and reaps what its scripts left, *then* tells every peer (the
- *     death certificate), then starts it again with back-off;
- *   - passes signals on: TERM and INT ask for a planned stop, the second one ends at once; HUP
- *     reaches the node, or starts it at once while it does not run.
- * If the guardian dies, the node dies with it. Safety of the log depends on none of this. */
+ * It assigns each node process an incarnation and preserves its promises in a shared page. When the
+ * node exits, the guardian kills and reaps its descendants, only then sends an exit proof to each
+ * peer, and restarts the node with backoff.
+ *
+ * SIGTERM or SIGINT starts a graceful shutdown, and a second signal kills the node. SIGHUP is
+ * forwarded, or starts the node if it is not running.
+ *
+ * The node is killed if the guardian exits. Log safety does not depend on the guardian. */
 #ifndef MK_GUARDIAN_GUARDIAN_H
 #define MK_GUARDIAN_GUARDIAN_H
 
@@ -18,11 +18,11 @@
 #include "base/log.h"
 #include "port/guardian_page.h"
 
-/* Exit status of a node whose disk failed. It is not started again: a disk that lost a write cannot
- * be trusted until somebody has looked at it. */
+/* Exit status after a disk failure. The node is not restarted, because an operator must check the
+ * disk first. */
 enum { GUARDIAN_EXIT_STORAGE = 8 };
 
-/* What the node gets from its guardian. */
+/* Resources passed to the node process. */
 struct guardian_host {
     struct guardian_page *page;
     int wake_fd; /* for guardian_wake() */
@@ -31,23 +31,23 @@ struct guardian_host {
 struct dial_map;
 
 struct guardian_options {
-    bool core_dumps;       /* off: for a core dump delays death. Programs have what we were given */
+    bool core_dumps; /* Core dumps delay failover. Child programs inherit the original limit. */
     const struct log *log; /* may be NULL */
-    const char *data_dir;  /* for deaths.h; NULL: nothing is written down */
-    /* Processor time that the node may spend in one piece of work (deaths.h); 0: 5 s. */
+    const char *data_dir;  /* Location of the crash count file, or NULL. */
+    /* CPU time limit for one state machine activity (crashes.h). Default: 5 s. */
     uint64_t work_cpu_max_us;
-    const struct dial_map *dial; /* of death_notices_options */
-    /* The node, in the child process. Returns its exit status. */
+    const struct dial_map *dial; /* Address overrides for exit notices. */
+    /* Entry point of the node process. Returns its exit status. */
     int (*node)(void *ctx, const struct guardian_host *host);
     void *ctx;
 };
 
-/* Runs until the node has ended for good. Returns the exit status for the process: that of a node
- * that ended by itself (planned, or because it could not start), 1 if it was stopped by force. */
+/* Supervises the node until it stops permanently. Returns the node's exit status, or 1 if it was
+ * killed. */
 int guardian_run(const struct guardian_options *options);
 
-/* Have the guardian look at the page: it is ready, or its peers changed. The node's
- * side; any thread. */
+/* Notifies the guardian that the node's readiness or peers have changed. Callable from any node
+ * thread. */
 void guardian_wake(int wake_fd);
 
 #endif

@@ -4,12 +4,12 @@
 #include <string.h>
 #include <sys/mman.h>
 
-enum err page_map(struct guardian_page **out, struct why *why)
+enum err page_map(struct guardian_page **out, struct errmsg *errmsg)
 {
     void *memory = mmap(NULL, sizeof(struct guardian_page), PROT_READ | PROT_WRITE,
                         MAP_SHARED | MAP_ANONYMOUS, -1, 0);
     if (memory == MAP_FAILED) {
-        return err_why(why, ERR_IO, "cannot map the guardian's page: %s", strerror(errno));
+        return err_format(errmsg, ERR_IO, "cannot map the guardian's page: %s", strerror(errno));
     }
     *out = memory;
     return ERR_OK;
@@ -20,8 +20,8 @@ void page_unmap(struct guardian_page *page)
     munmap(page, sizeof *page);
 }
 
-/* The writer is dead: if it died in the middle, what it wrote is not to be believed. */
-static bool settle(_Atomic uint32_t *seq)
+/* Releases a seqlock whose writer has exited. Returns false if a write was interrupted. */
+static bool recover_seqlock(_Atomic uint32_t *seq)
 {
     uint32_t value = atomic_load(seq);
     if (value % 2 == 0) {
@@ -33,21 +33,21 @@ static bool settle(_Atomic uint32_t *seq)
 
 void page_prepare(struct guardian_page *page, const uint8_t incarnation[16])
 {
-    bool promise_whole = settle(&page->promise_seq);
-    if (!promise_whole) {
+    bool promise_valid = recover_seqlock(&page->promise_seq);
+    if (!promise_valid) {
         page->promise = (struct guardian_promise){0};
     }
-    if (!settle(&page->peers_seq)) {
+    if (!recover_seqlock(&page->peers_seq)) {
         page->peers_count = 0;
     }
-    page->guardian_is_new = page->starts == 0 || !promise_whole;
+    page->guardian_is_new = page->starts == 0 || !promise_valid;
     page->starts++;
     memcpy(page->incarnation, incarnation, sizeof page->incarnation);
-    page->heir = 0;
+    page->memory_holder = 0;
     atomic_store(&page->ready, false);
     atomic_store(&page->loaded, false);
     atomic_store(&page->work, GUARDIAN_WORK_NONE);
-    atomic_store(&page->next, GUARDIAN_RESTARTS);
+    atomic_store(&page->next, GUARDIAN_RESTART);
 }
 
 bool page_read_peers(const struct guardian_page *page, uint32_t *seen, struct guardian_peer *out,

@@ -8,17 +8,16 @@
 #include "base/err.h"
 #include "port/guardian_page.h"
 
-/* Memory that a forked child shares. Errors: IO. */
-enum err page_map(struct guardian_page **out, struct why *why);
+/* Maps a page to share with forked children. Errors: IO. */
+enum err page_map(struct guardian_page **out, struct errmsg *errmsg);
 void page_unmap(struct guardian_page *page);
 
-/* Before each start of the node, when no process writes to the page: a new incarnation, not
- * ready. A part that the last node left half written is emptied; if that was the
- * promise, the node is told that promises may be forgotten (guardian_is_new), as after the first
- * start. */
+/* Resets the page for a new node process and clears any partially written fields. A torn promise
+ * sets guardian_is_new, as on the first start. */
 void page_prepare(struct guardian_page *page, const uint8_t incarnation[16]);
 
-/* Copies the peers if they changed since *seen (0 at first) and nobody is writing them. */
+/* Copies the peer list if it has changed since sequence *seen (initially 0) and no write is in
+ * progress. */
 bool page_read_peers(const struct guardian_page *page, uint32_t *seen, struct guardian_peer *out,
                      uint32_t *out_count);
 

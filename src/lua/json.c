@@ -1,4 +1,4 @@
-/* JSON to MessagePack: jansson parses, after a look at how deep and how many. */
+/* Converts JSON to MessagePack using jansson. */
 #include "lua/json.h"
 
 #include <ctype.h>
@@ -28,7 +28,7 @@ static struct position position_of(struct bytes text, size_t offset)
     return p;
 }
 
-/* Past a string that begins at offset. */
+/* Returns the offset of the closing quote of the string at offset. */
 static size_t skip_string(struct bytes text, size_t offset)
 {
     for (offset++; offset < text.size && text.data[offset] != '"'; offset++) {
@@ -37,8 +37,8 @@ static size_t skip_string(struct bytes text, size_t offset)
     return offset;
 }
 
-/* Nesting and number of containers, before the parser takes memory and stack for them. */
-static enum err check_containers(struct bytes text, struct why *why)
+/* Checks the nesting depth and container count before parsing, to bound memory and stack use. */
+static enum err check_containers(struct bytes text, struct errmsg *errmsg)
 {
     size_t depth = 0;
     size_t count = 0;
@@ -55,12 +55,12 @@ static enum err check_containers(struct bytes text, struct why *why)
         if (depth > JSON_DEPTH_MAX || count > JSON_CONTAINERS_MAX) {
             struct position p = position_of(text, i);
             return depth > JSON_DEPTH_MAX
-                       ? err_why(why, ERR_INVALID,
-                                 "JSON, line %u, column %u: nested deeper than %d levels", p.line,
-                                 p.column, (int)JSON_DEPTH_MAX)
-                       : err_why(why, ERR_TOO_LARGE,
-                                 "JSON, line %u, column %u: more than %d objects and arrays",
-                                 p.line, p.column, (int)JSON_CONTAINERS_MAX);
+                       ? err_format(errmsg, ERR_INVALID,
+                                    "JSON, line %u, column %u: nested deeper than %d levels",
+                                    p.line, p.column, (int)JSON_DEPTH_MAX)
+                       : err_format(errmsg, ERR_TOO_LARGE,
+                                    "JSON, line %u, column %u: more than %d objects and arrays",
+                                    p.line, p.column, (int)JSON_CONTAINERS_MAX);
         }
     }
     return ERR_OK;
@@ -197,21 +197,21 @@ static json_t *parse_normalized(struct bytes text, json_error_t *error)
     return json;
 }
 
-enum err json_to_msgpack(struct bytes text, struct buffer *out, struct why *why)
+enum err json_to_msgpack(struct bytes text, struct buffer *out, struct errmsg *errmsg)
 {
     if (text.size > JSON_BYTES_MAX) {
-        return err_why(why, ERR_TOO_LARGE, "JSON of %zu bytes: the limit is %d", text.size,
-                       (int)JSON_BYTES_MAX);
+        return err_format(errmsg, ERR_TOO_LARGE, "JSON of %zu bytes: the limit is %d", text.size,
+                          (int)JSON_BYTES_MAX);
     }
-    enum err e = check_containers(text, why);
+    enum err e = check_containers(text, errmsg);
     if (e != ERR_OK) {
         return e;
     }
     json_error_t error;
     json_t *json = parse_normalized(text, &error);
     if (json == NULL) {
-        return err_why(why, ERR_INVALID, "JSON, line %d, column %d: %s", error.line, error.column,
-                       error.text);
+        return err_format(errmsg, ERR_INVALID, "JSON, line %d, column %d: %s", error.line,
+                          error.column, error.text);
     }
     add_json(json, out);
     json_decref(json);

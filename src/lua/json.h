@@ -17,24 +17,24 @@
 enum {
     JSON_BYTES_MAX = 8 * 1024 * 1024,
     JSON_DEPTH_MAX = 24,           /* as VALUE_DEPTH_MAX */
-    JSON_CONTAINERS_MAX = 1 << 18, /* objects and arrays of one text */
+    JSON_CONTAINERS_MAX = 1 << 18, /* objects and arrays per document */
 };
 
-/* Append the one value that text holds to out.
- * Errors: INVALID, TOO_LARGE; why names line and column; out is then as before. */
-enum err json_to_msgpack(struct bytes text, struct buffer *out, struct why *why);
+/* Parses one JSON value and appends it to out, which is unchanged on failure. Errors: INVALID,
+ * TOO_LARGE, with the line and column in errmsg. */
+enum err json_to_msgpack(struct bytes text, struct buffer *out, struct errmsg *errmsg);
 
 struct json_style {
-    unsigned indent; /* spaces per level; 0: all on one line, without blanks */
-    /* Show what JSON has no form for as near as can be, for people: binary strings as {"base64":
-     * ...}, other bytes that are not UTF-8 as U+FFFD, keys as their JSON text, the rest as null. */
+    unsigned indent; /* spaces per level; 0: compact */
+    /* Approximate values that JSON cannot represent: binary as {"base64": ...}, invalid UTF-8 as
+     * U+FFFD, non-string keys as JSON text, and anything else as null. */
     bool lenient;
 };
 
-/* Append value as JSON. style may be NULL.
- * Errors: INVALID: malformed, or what JSON has no form for (NaN and infinities, binary strings,
- * keys that are no strings, extensions) and style is not lenient; out is then as before. */
+/* Appends value as JSON, leaving out unchanged on failure. style may be NULL. Errors: INVALID for
+ * malformed input or, unless lenient, for NaN, infinities, binary strings, non-string keys and
+ * extensions. */
 enum err json_from_msgpack(struct bytes value, const struct json_style *style, struct buffer *out,
-                           struct why *why);
+                           struct errmsg *errmsg);
 
 #endif

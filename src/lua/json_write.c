@@ -9,41 +9,40 @@
 #include "lua/value.h"
 #include "wire/reader.h"
 
-struct writing {
+struct json_writer {
     struct reader reader;
     struct buffer *out;
     unsigned indent;
     bool lenient;
     unsigned depth;
-    struct why *why;
+    struct errmsg *errmsg;
 };
 
-static enum err write_value(struct writing *w);
+static enum err write_value(struct json_writer *w);
 
-static enum err refuse(struct writing *w, const char *what)
+static enum err reject(struct json_writer *w, const char *what)
 {
-    return err_why(w->why, ERR_INVALID, "JSON has no form for %s", what);
+    return err_format(w->errmsg, ERR_INVALID, "JSON cannot represent %s", what);
 }
 
-static enum err malformed(struct writing *w)
+static enum err malformed(struct json_writer *w)
 {
-    return err_why(w->why, ERR_INVALID, "malformed MessagePack");
+    return err_format(w->errmsg, ERR_INVALID, "malformed MessagePack");
 }
 
-static void add_text(struct writing *w, const char *text)
+static void add_text(struct json_writer *w, const char *text)
 {
     buffer_add(w->out, text, strlen(text));
 }
 
-static void new_line(struct writing *w)
+static void new_line(struct json_writer *w)
 {
     if (w->indent > 0) {
         buffer_add_format(w->out, "\n%*s", (int)(w->indent * w->depth), "");
     }
 }
 
-/* A string, text or binary. */
-static enum err write_string(struct writing *w, bool is_key)
+static enum err write_string(struct json_writer *w, bool is_key)
 {
     bool binary = reader_peek(&w->reader) == WIRE_BIN;
     struct bytes text = read_str_or_bin(&w->reader, SIZE_MAX);
@@ -52,7 +51,7 @@ static enum err write_string(struct writing *w, bool is_key)
     }
     bool valid = text_is_utf8(text);
     if (!valid && !w->lenient) {
-        return refuse(w, "a string that is not UTF-8");
+        return reject(w, "a string that is not UTF-8");
     }
     if (valid || !binary || is_key) {
         json_add_text(w->out, text);
@@ -64,7 +63,7 @@ static enum err write_string(struct writing *w, bool is_key)
     return ERR_OK;
 }
 
-static enum err write_float(struct writing *w)
+static enum err write_float(struct json_writer *w)
 {
     double number = read_f64(&w->reader);
     if (w->reader.err != ERR_OK) {
@@ -75,7 +74,7 @@ static enum err write_float(struct writing *w)
         return ERR_OK;
     }
     if (!isfinite(number)) {
-        return refuse(w, "NaN and infinities");
+        return reject(w, "NaN and infinities");
     }
     char text[40];
     for (int digits = 15; digits <= 17; digits++) {
@@ -86,35 +85,35 @@ static enum err write_float(struct writing *w)
     }
     add_text(w, text);
     if (strpbrk(text, ".e") == NULL) {
-        add_text(w, ".0"); /* it was a float and shall read back as one */
+        add_text(w, ".0"); /* Ensure that the value parses back as a float. */
     }
     return ERR_OK;
 }
 
-/* A key is a string. */
-static enum err write_key(struct writing *w)
+static enum err write_key(struct json_writer *w)
 {
     enum wire_type type = reader_peek(&w->reader);
     if (type == WIRE_STR || type == WIRE_BIN) {
         return write_string(w, true);
     }
     if (!w->lenient) {
-        return refuse(w, "keys that are no strings");
+        return reject(w, "non-string keys");
     }
     struct bytes raw = read_raw(&w->reader);
     struct buffer text = {0};
-    struct writing key = {.reader = reader_of(raw), .out = &text, .lenient = true, .why = w->why};
+    struct json_writer key = {
+        .reader = reader_of(raw), .out = &text, .lenient = true, .errmsg = w->errmsg};
     enum err e = w->reader.err != ERR_OK ? malformed(w) : write_value(&key);
     json_add_text(w->out, buffer_bytes(&text));
     buffer_close(&text);
     return e;
 }
 
-/* The elements of an array, or the pairs of a map, of which there are count. */
-static enum err write_elements(struct writing *w, uint32_t count, bool pairs)
+/* Writes count array elements or map pairs. */
+static enum err write_elements(struct json_writer *w, uint32_t count, bool pairs)
 {
     if (w->depth >= READER_DEPTH_MAX) {
-        return refuse(w, "values nested so deep");
+        return reject(w, "values nested this deeply");
     }
     if (w->reader.err != ERR_OK) {
         return malformed(w);
@@ -146,7 +145,7 @@ static enum err write_elements(struct writing *w, uint32_t count, bool pairs)
     return ERR_OK;
 }
 
-static enum err write_value(struct writing *w)
+static enum err write_value(struct json_writer *w)
 {
     switch (reader_peek(&w->reader)) {
     case WIRE_NIL:
@@ -173,7 +172,7 @@ static enum err write_value(struct writing *w)
         return write_elements(w, read_map(&w->reader), true);
     case WIRE_EXT:
         if (!w->lenient) {
-            return refuse(w, "MessagePack extensions");
+            return reject(w, "MessagePack extensions");
         }
         read_skip(&w->reader);
         add_text(w, "null");
@@ -185,19 +184,19 @@ static enum err write_value(struct writing *w)
 }
 
 enum err json_from_msgpack(struct bytes value, const struct json_style *style, struct buffer *out,
-                           struct why *why)
+                           struct errmsg *errmsg)
 {
     size_t start = out->size;
-    struct writing w = {
+    struct json_writer w = {
         .reader = reader_of(value),
         .out = out,
         .indent = style != NULL ? style->indent : 0,
         .lenient = style != NULL && style->lenient,
-        .why = why,
+        .errmsg = errmsg,
     };
     enum err e = write_value(&w);
     if (e == ERR_OK && reader_end(&w.reader) != ERR_OK) {
-        e = err_why(why, ERR_INVALID, "bytes follow the MessagePack value");
+        e = err_format(errmsg, ERR_INVALID, "trailing bytes after the MessagePack value");
     }
     if (e != ERR_OK) {
         out->size = start;

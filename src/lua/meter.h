@@ -1,6 +1,5 @@
-/* What a command may still do. Spending is deterministic: VM instructions, and for library
- * functions the bytes and entries that they handle. Once it is exhausted it stays so until it is
- * filled. */
+/* Deterministic execution budget for a command. It counts VM instructions and the bytes and entries
+ * processed by library functions, and stays exhausted until refilled. */
 #ifndef MK_LUA_METER_H
 #define MK_LUA_METER_H
 
@@ -9,8 +8,8 @@
 
 struct meter {
     uint64_t left;
-    /* Elements that were taken out of tables so far, about. Lua keeps their places, and whoever
-     * goes through a table passes all of them. */
+    /* Approximate number of removed table elements. Lua keeps their slots, which traversals must
+     * still scan. */
     uint64_t removed;
     bool exhausted;
 };
@@ -20,7 +19,7 @@ static inline void meter_fill(struct meter *m, uint64_t units)
     *m = (struct meter){.left = units};
 }
 
-/* False: there is not that much left. */
+/* Charges units. Returns false if the budget is exhausted. */
 static inline bool meter_spend(struct meter *m, uint64_t units)
 {
     if (units > m->left || m->exhausted) {
@@ -32,7 +31,7 @@ static inline bool meter_spend(struct meter *m, uint64_t units)
     return true;
 }
 
-/* Going through a table, beside what its elements cost. */
+/* Charges the overhead of a table traversal, excluding its elements. */
 static inline bool meter_spend_table(struct meter *m)
 {
     return meter_spend(m, 1 + m->removed / 32);

@@ -7,9 +7,9 @@
 
 /* ---- compiling ----------------------------------------------------------------------------- */
 
-enum { DEPTH_MAX = 200 }; /* of Lua's matcher: captures and repetitions within each other */
+enum { DEPTH_MAX = 200 }; /* same recursion limit as Lua's matcher */
 
-struct compiling {
+struct compiler {
     struct pattern *p;
     const uint8_t *at;
     const uint8_t *end;
@@ -20,7 +20,7 @@ size_t pattern_size(size_t text_bytes)
     return sizeof(struct pattern) + (text_bytes + 1) * sizeof(struct pattern_item);
 }
 
-static bool fail(struct compiling *c, const char *reason)
+static bool fail(struct compiler *c, const char *reason)
 {
     snprintf(c->p->fault, sizeof c->p->fault, "%s", reason);
     return false;
@@ -63,12 +63,12 @@ static bool in_class(uint8_t class, int c)
         return lower || upper || digit;
     case 'x':
         return digit || (c >= 'a' && c <= 'f') || (c >= 'A' && c <= 'F');
-    default: /* 'z', which the manual has no more */
+    default: /* deprecated class 'z' */
         return c == 0;
     }
 }
 
-/* %c: a class of characters, or the character itself. */
+/* Adds a character class or an escaped literal. */
 static void set_add_escape(uint64_t set[4], uint8_t letter)
 {
     uint8_t class = letter | 0x20;
@@ -84,9 +84,9 @@ static void set_add_escape(uint64_t set[4], uint8_t letter)
     }
 }
 
-/* Where the set ends that begins behind '[': at its ']'. The first character is always one of it,
- * as is one behind %. NULL: there is none. */
-static const uint8_t *find_set_end(const struct compiling *c)
+/* Returns the set's closing ']', or NULL. The first character and escaped characters never close a
+ * set. */
+static const uint8_t *find_set_end(const struct compiler *c)
 {
     const uint8_t *at = c->at + (c->at < c->end && *c->at == '^');
     do {
@@ -98,8 +98,8 @@ static const uint8_t *find_set_end(const struct compiling *c)
     return at;
 }
 
-/* After '['. */
-static bool compile_set(struct compiling *c, uint64_t set[4])
+/* Compiles a set, starting after the '['. */
+static bool compile_set(struct compiler *c, uint64_t set[4])
 {
     const uint8_t *end = find_set_end(c);
     if (end == NULL) {
@@ -125,7 +125,7 @@ static bool compile_set(struct compiling *c, uint64_t set[4])
     return true;
 }
 
-static bool compile_open(struct compiling *c, struct pattern_item *item)
+static bool compile_open(struct compiler *c, struct pattern_item *item)
 {
     struct pattern *p = c->p;
     if (p->captures_count == PATTERN_CAPTURES_MAX) {
@@ -142,8 +142,8 @@ static bool compile_open(struct compiling *c, struct pattern_item *item)
     return true;
 }
 
-/* The innermost that is open. */
-static bool compile_close(struct compiling *c, struct pattern_item *item)
+/* Closes the innermost open capture. */
+static bool compile_close(struct compiler *c, struct pattern_item *item)
 {
     struct pattern *p = c->p;
     if (p->unfinished == 0) {
@@ -155,10 +155,10 @@ static bool compile_close(struct compiling *c, struct pattern_item *item)
     return true;
 }
 
-static bool compile_again(struct compiling *c, struct pattern_item *item, uint8_t digit)
+static bool compile_backref(struct compiler *c, struct pattern_item *item, uint8_t digit)
 {
     struct pattern *p = c->p;
-    item->kind = PATTERN_AGAIN;
+    item->kind = PATTERN_BACKREF;
     item->number = (uint8_t)(digit - '1');
     if (digit == '0' || item->number >= p->captures_count ||
         (p->unfinished >> item->number & 1) != 0) {
@@ -168,8 +168,8 @@ static bool compile_again(struct compiling *c, struct pattern_item *item, uint8_
     return true;
 }
 
-/* After '%'. *is_byte: it may be repeated. */
-static bool compile_escape(struct compiling *c, struct pattern_item *item, bool *is_byte)
+/* Compiles the item after a '%'. Sets *is_byte if it accepts a quantifier. */
+static bool compile_escape(struct compiler *c, struct pattern_item *item, bool *is_byte)
 {
     if (c->at == c->end) {
         return fail(c, "malformed pattern (ends with '%')");
@@ -177,7 +177,7 @@ static bool compile_escape(struct compiling *c, struct pattern_item *item, bool 
     uint8_t letter = *c->at++;
     *is_byte = false;
     if (letter >= '0' && letter <= '9') {
-        return compile_again(c, item, letter);
+        return compile_backref(c, item, letter);
     }
     if (letter == 'b') {
         if (c->end - c->at < 2) {
@@ -201,7 +201,7 @@ static bool compile_escape(struct compiling *c, struct pattern_item *item, bool 
     return true;
 }
 
-static bool compile_item(struct compiling *c, struct pattern_item *item)
+static bool compile_item(struct compiler *c, struct pattern_item *item)
 {
     uint8_t byte = *c->at++;
     bool is_byte = true;
@@ -230,7 +230,7 @@ static bool compile_item(struct compiling *c, struct pattern_item *item)
 
 void pattern_compile(struct pattern *p, struct bytes text, bool with_anchor)
 {
-    struct compiling c = {.p = p, .at = text.data, .end = text.data + text.size};
+    struct compiler c = {.p = p, .at = text.data, .end = text.data + text.size};
     *p = (struct pattern){.anchored = with_anchor && text.size > 0 && text.data[0] == '^'};
     c.at += p->anchored ? 1 : 0;
     while (c.at < c.end) {
@@ -245,31 +245,30 @@ void pattern_compile(struct pattern *p, struct bytes text, bool with_anchor)
 
 /* ---- matching ------------------------------------------------------------------------------ */
 
-struct matching {
+struct matcher {
     const struct pattern *p;
     const uint8_t *begin;
     const uint8_t *end;
     struct meter *meter;
     struct pattern_match *out;
-    unsigned depth; /* as Lua's matcher would have it */
+    unsigned depth; /* mirrors the recursion depth of Lua's matcher */
 };
 
-/* No more is tried. */
-static bool is_over(const struct matching *m)
+static bool is_aborted(const struct matcher *m)
 {
     return m->out->fault != NULL || m->meter->exhausted;
 }
 
-static bool byte_matches(const struct matching *m, const struct pattern_item *item,
+static bool byte_matches(const struct matcher *m, const struct pattern_item *item,
                          const uint8_t *at)
 {
     return at < m->end && set_has(item->set, *at);
 }
 
-static const uint8_t *match_items(struct matching *m, size_t i, const uint8_t *at);
+static const uint8_t *match_items(struct matcher *m, size_t i, const uint8_t *at);
 
-/* One level deeper: refused where Lua's matcher refuses it. */
-static bool descend(struct matching *m)
+/* Increments the depth, failing at the same limit as Lua. */
+static bool descend(struct matcher *m)
 {
     if (m->depth == DEPTH_MAX) {
         m->out->fault = "pattern too complex";
@@ -279,8 +278,8 @@ static bool descend(struct matching *m)
     return true;
 }
 
-/* What is behind the repetition i. */
-static const uint8_t *match_rest(struct matching *m, size_t i, const uint8_t *at)
+/* Matches the items after item i. */
+static const uint8_t *match_rest(struct matcher *m, size_t i, const uint8_t *at)
 {
     unsigned depth = m->depth;
     const uint8_t *end = descend(m) ? match_items(m, i + 1, at) : NULL;
@@ -288,8 +287,8 @@ static const uint8_t *match_rest(struct matching *m, size_t i, const uint8_t *at
     return end;
 }
 
-/* As many as there are, then fewer. */
-static const uint8_t *match_greedy(struct matching *m, size_t i, const uint8_t *at)
+/* Tries the longest repetition first, then backtracks. */
+static const uint8_t *match_greedy(struct matcher *m, size_t i, const uint8_t *at)
 {
     const struct pattern_item *item = &m->p->items[i];
     const uint8_t *last = at, *least = at + (item->repeat == '+');
@@ -301,26 +300,26 @@ static const uint8_t *match_greedy(struct matching *m, size_t i, const uint8_t *
     }
     for (; last >= least; last--) {
         const uint8_t *end = match_rest(m, i, last);
-        if (end != NULL || is_over(m)) {
+        if (end != NULL || is_aborted(m)) {
             return end;
         }
     }
     return NULL;
 }
 
-static const uint8_t *match_lazy(struct matching *m, size_t i, const uint8_t *at)
+static const uint8_t *match_lazy(struct matcher *m, size_t i, const uint8_t *at)
 {
     for (;;) {
         const uint8_t *end = match_rest(m, i, at);
-        if (end != NULL || is_over(m) || !byte_matches(m, &m->p->items[i], at)) {
+        if (end != NULL || is_aborted(m) || !byte_matches(m, &m->p->items[i], at)) {
             return end;
         }
         at++;
     }
 }
 
-/* The end of what begins with pair[0] and closes with pair[1]; NULL if it does not. */
-static const uint8_t *match_balanced(struct matching *m, const struct pattern_item *item,
+/* Matches %bxy. Returns the end of the match, or NULL. */
+static const uint8_t *match_balanced(struct matcher *m, const struct pattern_item *item,
                                      const uint8_t *at)
 {
     if (at == m->end || *at != item->pair[0]) {
@@ -341,8 +340,8 @@ static const uint8_t *match_balanced(struct matching *m, const struct pattern_it
     return NULL;
 }
 
-/* Between a byte outside of the set and one inside; beyond the ends there is a zero byte. */
-static bool match_frontier(const struct matching *m, const struct pattern_item *item,
+/* Matches %f[set]. Both ends of the subject count as NUL. */
+static bool match_frontier(const struct matcher *m, const struct pattern_item *item,
                            const uint8_t *at)
 {
     uint8_t before = at == m->begin ? 0 : at[-1];
@@ -350,8 +349,8 @@ static bool match_frontier(const struct matching *m, const struct pattern_item *
     return !set_has(item->set, before) && set_has(item->set, here);
 }
 
-static const uint8_t *match_again(struct matching *m, const struct pattern_item *item,
-                                  const uint8_t *at)
+static const uint8_t *match_backref(struct matcher *m, const struct pattern_item *item,
+                                    const uint8_t *at)
 {
     struct pattern_capture capture = m->out->captures[item->number];
     if (capture.end == NULL) {
@@ -362,9 +361,9 @@ static const uint8_t *match_again(struct matching *m, const struct pattern_item 
     return same && meter_spend(m->meter, size / 16) ? at + size : NULL;
 }
 
-/* A capture begins or ends at at, or is this position. Nothing is undone when the attempt fails:
- * the next one passes the same items again before anything reads the capture. */
-static void capture(struct matching *m, const struct pattern_item *item, const uint8_t *at)
+/* Records a capture boundary. Backtracking needs no undo, because the next attempt overwrites the
+ * capture before reading it. */
+static void capture(struct matcher *m, const struct pattern_item *item, const uint8_t *at)
 {
     struct pattern_capture *c = &m->out->captures[item->number];
     if (item->kind == PATTERN_CLOSE) {
@@ -374,9 +373,9 @@ static void capture(struct matching *m, const struct pattern_item *item, const u
     }
 }
 
-/* The end of a match of the items from i on; NULL if there is none. Recursion goes from an item to
- * a later one only, and no deeper than DEPTH_MAX. */
-static const uint8_t *match_items(struct matching *m, size_t i, const uint8_t *at)
+/* Matches the items starting at i. Returns the end of the match, or NULL. Recursion is bounded by
+ * DEPTH_MAX. */
+static const uint8_t *match_items(struct matcher *m, size_t i, const uint8_t *at)
 {
     for (; i < m->p->items_count && at != NULL; i++) {
         const struct pattern_item *item = &m->p->items[i];
@@ -391,7 +390,7 @@ static const uint8_t *match_items(struct matching *m, size_t i, const uint8_t *a
                 at++;
             } else if (item->repeat == '?') {
                 const uint8_t *end = match_rest(m, i, at + 1);
-                if (end != NULL || is_over(m)) {
+                if (end != NULL || is_aborted(m)) {
                     return end;
                 }
             } else {
@@ -404,8 +403,8 @@ static const uint8_t *match_items(struct matching *m, size_t i, const uint8_t *a
             capture(m, item, at);
             at = descend(m) ? at : NULL;
             break;
-        case PATTERN_AGAIN:
-            at = match_again(m, item, at);
+        case PATTERN_BACKREF:
+            at = match_backref(m, item, at);
             break;
         case PATTERN_BALANCED:
             at = match_balanced(m, item, at);
@@ -427,11 +426,11 @@ static const uint8_t *match_items(struct matching *m, size_t i, const uint8_t *a
 bool pattern_search(const struct pattern *p, struct bytes subject, const uint8_t *from,
                     struct meter *meter, struct pattern_match *out)
 {
-    ASSERT(from != NULL); /* an empty subject has a place, too: Lua's strings do */
+    ASSERT(from != NULL); /* Even an empty Lua string has an address. */
     const uint8_t *end = subject.data + subject.size;
-    struct matching m = {.p = p, .begin = subject.data, .end = end, .meter = meter, .out = out};
+    struct matcher m = {.p = p, .begin = subject.data, .end = end, .meter = meter, .out = out};
     out->fault = NULL;
-    for (const uint8_t *at = from; at <= end && !is_over(&m); at++) {
+    for (const uint8_t *at = from; at <= end && !is_aborted(&m); at++) {
         m.depth = 1;
         out->start = at;
         out->end = match_items(&m, 0, at);

@@ -1,9 +1,8 @@
-/* Lua patterns (Lua manual §6.4.1), matched within a budget. Lua's own matcher can take exponential
- * time on a short string, and nothing interrupts it; this one stops when the meter is exhausted.
- * Character classes are those of the C locale.
+/* Metered Lua pattern matcher (Lua manual §6.4.1), using the C locale. Lua's own matcher can take
+ * exponential time and cannot be interrupted.
  *
- * Scripts change from one matcher to the other when a text grows, so they agree in everything: a
- * malformed pattern is an error only once a match has come as far as the fault. */
+ * Scripts switch between the two matchers by input size, so their behavior must be identical. In
+ * particular, a malformed pattern is an error only if matching reaches the malformed part. */
 #ifndef MK_LUA_PATTERN_H
 #define MK_LUA_PATTERN_H
 
@@ -19,15 +18,15 @@ enum { PATTERN_CAPTURES_MAX = 32 };
 /* One step of a compiled pattern. */
 struct pattern_item {
     enum pattern_kind {
-        PATTERN_BYTE, /* one of set, as often as repeat says */
+        PATTERN_BYTE, /* a byte from set, with optional repetition */
         PATTERN_OPEN,
-        PATTERN_CLOSE, /* number: of the capture */
+        PATTERN_CLOSE, /* number is the capture index */
         PATTERN_POSITION,
-        PATTERN_AGAIN,    /* %1: capture number once more */
+        PATTERN_BACKREF,  /* %1: back-reference */
         PATTERN_BALANCED, /* %bxy */
         PATTERN_FRONTIER, /* %f[set] */
         PATTERN_END,      /* $ */
-        PATTERN_FAULT,    /* here it is malformed: fault says how */
+        PATTERN_FAULT,    /* malformed item; see pattern.fault */
     } kind;
     char repeat; /* 0, '?', '*', '+' or '-' */
     uint8_t number;
@@ -41,28 +40,29 @@ struct pattern {
     uint32_t captures_count;
     uint32_t items_count;
     char fault[64];
-    struct pattern_item items[]; /* at most one for each byte, and one more */
+    struct pattern_item items[]; /* at most one per pattern byte, plus one */
 };
 
-/* How large a pattern of so many bytes may be, compiled. */
+/* Returns the maximum compiled size of a pattern. */
 size_t pattern_size(size_t text_bytes);
-/* Compile text into p, which has that size. with_anchor: a leading ^ is one (not so in gmatch). */
+/* Compiles text into p, which must hold pattern_size() bytes. with_anchor treats a leading ^ as an
+ * anchor (false for gmatch). */
 void pattern_compile(struct pattern *p, struct bytes text, bool with_anchor);
 
 struct pattern_capture {
     const uint8_t *start;
-    const uint8_t *end; /* NULL: a position */
+    const uint8_t *end; /* NULL for a position capture */
 };
 
 struct pattern_match {
     const uint8_t *start;
     const uint8_t *end;
-    const char *fault; /* why matching has ended with an error; NULL: it has not */
+    const char *fault; /* error message, or NULL */
     struct pattern_capture captures[PATTERN_CAPTURES_MAX];
 };
 
-/* The first match that begins at or after from (in subject). False: none, or it has ended with a
- * fault, or the meter is exhausted. */
+/* Finds the first match at or after from. Returns false on no match, on error, or if the meter is
+ * exhausted. */
 bool pattern_search(const struct pattern *p, struct bytes subject, const uint8_t *from,
                     struct meter *meter, struct pattern_match *out);
 

@@ -6,7 +6,7 @@
 #include "lua/pattern.h"
 #include "lua/value.h"
 
-/* One call: who pays for it. */
+/* Budget context for one call. */
 struct call {
     lua_State *L;
     const struct string_budget *budget;
@@ -32,7 +32,7 @@ static struct bytes check_bytes(lua_State *L, int index)
     return bytes_of(text, size);
 }
 
-/* Compiled, a pattern is large: it lives in a userdata, below what the function pushes. */
+/* Compiles a pattern into a new userdata, since it may be too large for the C stack. */
 static struct pattern *push_pattern(const struct call *c, int index, bool with_anchor)
 {
     struct bytes text = check_bytes(c->L, index);
@@ -55,7 +55,7 @@ static bool search(const struct call *c, const struct pattern *p, struct bytes s
     return found;
 }
 
-/* Push capture number i; the whole match for the first of a pattern without any. */
+/* Pushes capture i, or the whole match if the pattern has no captures. */
 static void push_capture(lua_State *L, const struct pattern *p, struct bytes subject,
                          const struct pattern_match *match, uint32_t i)
 {
@@ -72,7 +72,7 @@ static void push_capture(lua_State *L, const struct pattern *p, struct bytes sub
     }
 }
 
-/* Push all captures; of a pattern without any, the whole match if whole says so. */
+/* Pushes all captures. If there are none and whole is set, pushes the whole match. */
 static int push_captures(lua_State *L, const struct pattern *p, struct bytes subject,
                          const struct pattern_match *match, bool whole)
 {
@@ -84,7 +84,7 @@ static int push_captures(lua_State *L, const struct pattern *p, struct bytes sub
     return (int)count;
 }
 
-/* The place that the argument init names, NULL if it is beyond the end. */
+/* Converts the init argument to a pointer. Returns NULL if it is past the end. */
 static const uint8_t *check_init(lua_State *L, int index, struct bytes subject)
 {
     lua_Integer size = (lua_Integer)subject.size;
@@ -97,7 +97,7 @@ static const uint8_t *check_init(lua_State *L, int index, struct bytes subject)
     return init > size + 1 ? NULL : subject.data + (init - 1);
 }
 
-/* Nothing in it means more than itself: then find() takes it for plain text, a ")" too. */
+/* Returns true if the pattern has no special characters. As in Lua, ")" does not count. */
 static bool is_plain(struct bytes pattern)
 {
     for (size_t i = 0; i < pattern.size; i++) {
@@ -159,8 +159,8 @@ int string_pattern_match(lua_State *L, const struct string_budget *budget)
     return find_or_match(L, budget, false);
 }
 
-/* Upvalues: subject, pattern (userdata), where to go on, end of the last match (offsets), budget.
- */
+/* gmatch iterator. Upvalues: subject, compiled pattern, next offset, end of the last match,
+ * budget. */
 static int next_match(lua_State *L)
 {
     struct call c = begin(L, lua_touserdata(L, lua_upvalueindex(5)));
@@ -170,7 +170,8 @@ static int next_match(lua_State *L)
     lua_Integer last_end = lua_tointeger(L, lua_upvalueindex(4));
     struct pattern_match match;
     while (from <= subject.data + subject.size && search(&c, p, subject, from, &match)) {
-        if (match.end - subject.data == last_end) { /* an empty match right after a match is none */
+        /* Skip an empty match adjacent to the previous match. */
+        if (match.end - subject.data == last_end) {
             from = match.start + 1;
             continue;
         }
@@ -224,7 +225,7 @@ static void add_value(struct substitution *s, int index)
     add_bytes(s, check_bytes(s->L, index));
 }
 
-/* The replacement is a string: %0 to %9 stand for captures, %% for %. */
+/* Expands a replacement string: %0 to %9 are captures, and %% is a literal %. */
 static void add_template(struct substitution *s, const struct pattern_match *match)
 {
     lua_State *L = s->L;
@@ -255,7 +256,7 @@ static void add_template(struct substitution *s, const struct pattern_match *mat
     }
 }
 
-/* The replacement is a table or function: what it gives, or the match itself for false and nil. */
+/* Applies a table or function replacement. false and nil keep the original match. */
 static void add_replacement(struct substitution *s, const struct pattern_match *match)
 {
     lua_State *L = s->L;
@@ -293,7 +294,7 @@ int string_pattern_gsub(lua_State *L, const struct string_budget *budget)
     s.p = push_pattern(&c, 2, true);
     s.out = value_buffer_push(L);
     const uint8_t *end = subject.data + subject.size;
-    const uint8_t *copied = subject.data; /* up to here all is in out */
+    const uint8_t *copied = subject.data; /* end of the input already written to out */
     const uint8_t *from = subject.data;
     const uint8_t *last_end = NULL;
     lua_Integer times = 0;

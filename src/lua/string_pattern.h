@@ -1,5 +1,5 @@
-/* string.find, match, gmatch and gsub on the bounded matcher (pattern.h), for machines and, where
- * Lua's own could take too long, for applications. They differ in who pays. */
+/* Metered string.find, match, gmatch and gsub (see pattern.h). State machines always use them;
+ * applications use them when Lua's matcher could be too slow. */
 #ifndef MK_LUA_STRING_PATTERN_H
 #define MK_LUA_STRING_PATTERN_H
 
@@ -9,15 +9,15 @@
 
 #include "lua/meter.h"
 
-/* Lives as long as the state. */
+/* Budget callbacks. Must outlive the Lua state. */
 struct string_budget {
-    /* What the call that begins now may spend. */
+    /* Returns the meter for the current call. */
     struct meter *(*meter)(lua_State *L);
-    /* It is spent: raises. */
+    /* Raises an error when the budget is exhausted. */
     void (*exhausted)(lua_State *L);
-    /* The longest string that gsub may make. */
+    /* Returns the size limit for gsub results. */
     size_t (*string_bytes_max)(lua_State *L);
-    /* Is this userdata a table as far as scripts can tell? NULL: none is. */
+    /* Returns true if a userdata acts as a table. May be NULL. */
     bool (*is_table)(lua_State *L, int index);
 };
 

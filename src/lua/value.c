@@ -8,7 +8,7 @@
 #include "base/json_text.h"
 #include "wire/writer.h"
 
-/* Its address is the registry key of the metatable that marks arrays. */
+/* Registry key (by address) of the metatable that marks arrays. */
 static const char array_mark;
 
 const char value_contents_key;
@@ -78,7 +78,7 @@ int value_array(lua_State *L)
     lua_settop(L, 1);
     if (lua_getmetatable(L, 1)) {
         lua_pop(L, 1);
-        luaL_argcheck(L, value_is_array(L, 1), 1, "the table has a metatable already");
+        luaL_argcheck(L, value_is_array(L, 1), 1, "table already has a metatable");
         return 1;
     }
     value_mark_array(L, 1);
@@ -197,11 +197,11 @@ void value_key_write(struct buffer *out, const struct value_key *key)
 
 /* ---- decoding ------------------------------------------------------------------------------ */
 
-/* What Lua takes for a value, roughly and the same on every machine: the limit decides whether a
- * replicated command is refused. */
+/* Estimated memory costs. They must be identical on all hosts, because they decide whether a
+ * replicated command is rejected. */
 enum { COST_TABLE = 64, COST_ELEMENT = 16, COST_PAIR = 40, COST_STRING = 32 };
 
-struct decoding {
+struct decoder {
     lua_State *L;
     struct reader *r;
     size_t memory_bytes;
@@ -211,9 +211,9 @@ struct decoding {
     struct buffer *packing;
 };
 
-static bool charge(struct decoding *d, size_t count, size_t each_bytes)
+static bool charge(struct decoder *d, size_t count, size_t each_bytes)
 {
-    /* A count is never larger than the input, see reader.h: no overflow. */
+    /* This cannot overflow, because counts are bounded by the input size (see reader.h). */
     d->memory_bytes += count * each_bytes;
     if (d->memory_bytes > d->memory_bytes_max) {
         reader_fail(d->r, ERR_TOO_LARGE);
@@ -222,10 +222,10 @@ static bool charge(struct decoding *d, size_t count, size_t each_bytes)
     return true;
 }
 
-static bool read_value(struct decoding *d, uint32_t depth);
+static bool read_value(struct decoder *d, uint32_t depth);
 
-/* Into the table at the top. */
-static bool read_elements_into(struct decoding *d, uint32_t count, uint32_t depth)
+/* Reads elements into the table on top of the stack. */
+static bool read_elements_into(struct decoder *d, uint32_t count, uint32_t depth)
 {
     bool ok = true;
     for (uint32_t i = 1; ok && i <= count; i++) {
@@ -237,19 +237,19 @@ static bool read_elements_into(struct decoding *d, uint32_t count, uint32_t dept
     return ok;
 }
 
-static bool read_elements(struct decoding *d, uint32_t depth)
+static bool read_elements(struct decoder *d, uint32_t depth)
 {
     uint32_t count = read_array(d->r);
     if (d->r->err != ERR_OK || !charge(d, 1, COST_TABLE) || !charge(d, count, COST_ELEMENT)) {
         return false;
     }
     lua_createtable(d->L, (int)count, 0);
-    value_mark_array(d->L, -1); /* it stays a list when all its elements are taken out */
+    value_mark_array(d->L, -1); /* Keep it an array even if it is emptied. */
     return read_elements_into(d, count, depth);
 }
 
-/* Into the table at the top. */
-static bool read_pairs_into(struct decoding *d, uint32_t count, uint32_t depth)
+/* Reads pairs into the table on top of the stack. */
+static bool read_pairs_into(struct decoder *d, uint32_t count, uint32_t depth)
 {
     for (uint32_t i = 0; i < count; i++) {
         struct value_key key;
@@ -265,7 +265,7 @@ static bool read_pairs_into(struct decoding *d, uint32_t count, uint32_t depth)
     return true;
 }
 
-static bool read_pairs(struct decoding *d, uint32_t depth)
+static bool read_pairs(struct decoder *d, uint32_t depth)
 {
     uint32_t count = read_map(d->r);
     if (d->r->err != ERR_OK || !charge(d, 1, COST_TABLE) || !charge(d, count, COST_PAIR)) {
@@ -275,9 +275,9 @@ static bool read_pairs(struct decoding *d, uint32_t depth)
     return read_pairs_into(d, count, depth);
 }
 
-/* Push the next value, a table, packed. False: it is too small for that, and still to be read, or
- * d->r has failed. */
-static bool read_packed(struct decoding *d, uint32_t depth)
+/* Pushes the next table in packed form. Returns false on error, or without consuming input if the
+ * table is too small. */
+static bool read_packed(struct decoder *d, uint32_t depth)
 {
     struct reader ahead = *d->r;
     if (read_raw(&ahead).size < d->packed_bytes_min) {
@@ -298,22 +298,22 @@ static bool read_packed(struct decoding *d, uint32_t depth)
     return true;
 }
 
-static bool read_table(struct decoding *d, uint32_t depth)
+static bool read_table(struct decoder *d, uint32_t depth)
 {
     size_t packed_bytes_min = d->packed_bytes_min;
     if (packed_bytes_min > 0 && depth < d->depth_max) {
         if (read_packed(d, depth) || d->r->err != ERR_OK) {
             return d->r->err == ERR_OK;
         }
-        d->packed_bytes_min = 0; /* nor is what is in it large enough */
+        d->packed_bytes_min = 0; /* Nested tables are even smaller. */
     }
     bool ok = (reader_peek(d->r) == WIRE_ARRAY ? read_elements : read_pairs)(d, depth - 1);
     d->packed_bytes_min = packed_bytes_min;
     return ok;
 }
 
-/* Leaves garbage on the stack on failure: value_read cuts it. */
-static bool read_value(struct decoding *d, uint32_t depth)
+/* May leave extra stack values on failure, which value_read() removes. */
+static bool read_value(struct decoder *d, uint32_t depth)
 {
     lua_State *L = d->L;
     struct reader *r = d->r;
@@ -356,12 +356,12 @@ static bool read_value(struct decoding *d, uint32_t depth)
     return r->err == ERR_OK;
 }
 
-static struct decoding begin(lua_State *L, struct reader *r, const struct value_limits *limits,
-                             size_t memory_bytes)
+static struct decoder make_decoder(lua_State *L, struct reader *r,
+                                   const struct value_limits *limits, size_t memory_bytes)
 {
     static const struct value_limits none = {0};
     limits = limits != NULL ? limits : &none;
-    return (struct decoding){
+    return (struct decoder){
         .L = L,
         .r = r,
         .memory_bytes = memory_bytes,
@@ -377,7 +377,7 @@ enum err value_unpack(lua_State *L, int index, const struct value_limits *limits
 {
     const uint8_t *packed = lua_touserdata(L, -1);
     struct reader r = reader_of(bytes_of(packed + 1, lua_rawlen(L, -1) - 1));
-    struct decoding d = begin(L, &r, limits, *memory_bytes);
+    struct decoder d = make_decoder(L, &r, limits, *memory_bytes);
     int top = lua_gettop(L);
     lua_pushvalue(L, index);
     bool array = reader_peek(&r) == WIRE_ARRAY;
@@ -396,39 +396,39 @@ enum err value_unpack(lua_State *L, int index, const struct value_limits *limits
 enum err value_read(lua_State *L, struct reader *r, const struct value_limits *limits,
                     size_t *memory_bytes)
 {
-    struct decoding d = begin(L, r, limits, *memory_bytes);
+    struct decoder d = make_decoder(L, r, limits, *memory_bytes);
     int top = lua_gettop(L);
     luaL_checkstack(L, 4, NULL);
     if (!read_value(&d, d.depth_max)) {
         lua_settop(L, top);
     } else if (value_is_null(L, -1)) {
         lua_settop(L, top);
-        lua_pushnil(L); /* nothing around it that a nil would change */
+        lua_pushnil(L); /* A top-level nil needs no mk.null placeholder. */
     }
     *memory_bytes = d.memory_bytes;
     return r->err;
 }
 
 enum err value_decode(lua_State *L, struct bytes input, const struct value_limits *limits,
-                      struct why *why)
+                      struct errmsg *errmsg)
 {
     struct reader r = reader_of(input);
     size_t memory_bytes = 0;
     enum err e = value_read(L, &r, limits, &memory_bytes);
     if (e == ERR_OK && reader_end(&r) != ERR_OK) {
         lua_pop(L, 1);
-        return err_why(why, ERR_INVALID, "bytes follow the MessagePack value");
+        return err_format(errmsg, ERR_INVALID, "trailing bytes after the MessagePack value");
     }
     if (e == ERR_TRUNCATED) {
-        return err_why(why, e, "the MessagePack value ends too early");
+        return err_format(errmsg, e, "truncated MessagePack value");
     }
     if (e == ERR_TOO_LARGE) {
-        return err_why(why, e, "the MessagePack value needs too much memory");
+        return err_format(errmsg, e, "the MessagePack value needs too much memory");
     }
     if (e != ERR_OK) {
-        return err_why(why, e,
-                       "not a MessagePack value that Lua can hold (an extension, an integer above "
-                       "2^63-1, a key that is neither number nor string, or nested too deep)");
+        return err_format(errmsg, e,
+                          "unsupported MessagePack value (an extension, an integer above 2^63-1, a "
+                          "key that is not a number or string, or nested too deep)");
     }
     return ERR_OK;
 }

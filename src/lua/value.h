@@ -1,18 +1,15 @@
-/* Lua values <-> MessagePack (https://github.com/msgpack/msgpack/blob/master/spec.md).
+/* Conversion between Lua values and MessagePack.
  *
- *     Lua                                   MessagePack
- *     nil, mk.null                          nil (inside a table it reads back as mk.null)
- *     boolean, integer, float               bool, int, float 64 (an integral float stays a float)
- *     string                                str if it is valid UTF-8, else bin
- *     table with exactly the keys 1..n      array
- *     without elements: mk.array{}, or      array of none
- *     what was read as an array
- *     any other table                       map, its keys in the order of value_key_compare()
+ * - nil and mk.null encode as nil, which decodes as mk.null inside tables.
+ * - Booleans, integers and floats keep their types, even integral floats.
+ * - Strings encode as str if they are valid UTF-8, otherwise as bin.
+ * - Tables with exactly the keys 1..n encode as arrays.
+ * - Empty tables encode as arrays if marked by mk.array or decoded from an array.
+ * - Other tables encode as maps, sorted by value_key_compare().
  *
- * Equal values give equal bytes, whatever the history of the tables. Refused, with a sentence that
- * says where: functions, threads, other userdata, tables nested beyond the limit or within
- * themselves, keys that are neither numbers nor strings, integers above 2^63-1, extension types.
- * Metatables are not looked at, but for one field (value_contents_key). */
+ * The encoding is canonical: equal values produce equal bytes. Functions, threads, other userdata,
+ * cycles, excessive nesting, keys other than numbers and strings, integers above 2^63-1 and
+ * extension types are rejected. Metamethods are ignored, but see value_contents_key. */
 #ifndef MK_LUA_VALUE_H
 #define MK_LUA_VALUE_H
 
@@ -33,28 +30,28 @@ enum {
     VALUE_BYTES_MAX = 8 * 1024 * 1024,
 };
 
-/* A table whose metatable has this raw field (lua_rawsetp), a table, is encoded as that table. */
+/* If a table's metatable holds a table under this raw key, that table is encoded instead. */
 extern const char value_contents_key;
 
-/* A table whose metatable is that of the registry at this key, and which has a userdata at it too,
- * is packed: it stands for the MessagePack that the userdata holds. Encoding it copies that. */
+/* Key that marks a packed (lazily decoded) table. The registry holds its metatable under this key,
+ * and the table holds a userdata with its MessagePack, which encoding copies verbatim. */
 extern const char value_packed_key;
 
-/* Once per lua_State, before anything else here. [-0, +0, m] */
+/* Initializes the module. Call once per lua_State before any other function. [-0, +0, m] */
 void value_open(lua_State *L);
 
-/* mk.null. [-0, +1, -] */
+/* Pushes mk.null. [-0, +1, -] */
 void value_push_null(lua_State *L);
 bool value_is_null(lua_State *L, int index);
-/* mk.array(t?): the Lua function. Marks t (or a new table) as an array, so that it stays one when
- * it is empty. [-1, +1, e] */
+/* Implements mk.array(t?), which marks t or a new table to encode as an array even when empty. [-1,
+ * +1, e] */
 int value_array(lua_State *L);
-/* Is the table marked by mk.array? */
+/* Returns true if the table is marked as an array. */
 bool value_is_array(lua_State *L, int index);
-/* Mark the table at index. [-0, +0, -] */
+/* Marks the table at index as an array. [-0, +0, -] */
 void value_mark_array(lua_State *L, int index);
 
-/* --- Keys: one order for all tables that are iterated in order --- */
+/* ---- key ordering ---------------------------------------------------------------------------- */
 
 struct value_key {
     enum value_key_kind { VALUE_KEY_INTEGER, VALUE_KEY_FLOAT, VALUE_KEY_STRING } kind;
@@ -65,13 +62,14 @@ struct value_key {
     };
 };
 
-/* The key at index. False if it is none of the three kinds. A string is borrowed from Lua. */
+/* Reads the key at index, borrowing strings from Lua. Returns false for an unsupported type. */
 bool value_key_get(lua_State *L, int index, struct value_key *out);
 /* [-0, +1, m] */
 void value_key_push(lua_State *L, const struct value_key *key);
-/* Integers, then floats, then strings by their bytes: <0, 0, >0. */
+/* Orders integers before floats before strings, which compare bytewise. */
 int value_key_compare(const struct value_key *a, const struct value_key *b);
-/* The next value as a key (an integral float becomes an integer). False leaves an error in r. */
+/* Reads a key, converting integral floats to integers. On failure, sets r->err and returns
+ * false. */
 bool value_key_read(struct reader *r, struct value_key *out);
 void value_key_write(struct buffer *out, const struct value_key *key);
 
@@ -81,55 +79,55 @@ struct value_writer {
     lua_State *L;
     struct buffer *out;
     size_t end_bytes_max; /* out may not grow beyond this */
-    struct why *why;
-    /* Pays for every value that is looked at, also if the whole is refused. NULL: nobody does. */
+    struct errmsg *errmsg;
+    /* Charged for every value visited, even if encoding fails. May be NULL. */
     struct meter *meter;
-    /* Encodes the userdata at index, or refuses it. NULL: all are refused. */
+    /* Encodes the userdata at index. If NULL, userdata is rejected. */
     enum err (*userdata)(struct value_writer *w, int index, void *ctx);
     void *ctx;
     uint32_t depth;
-    char where[160]; /* ".user.tags[3]", of what was refused */
+    char where[160]; /* path of the rejected value, e.g. ".user.tags[3]" */
 };
 
-/* Append the value at index to out, at most bytes_max of it. Raises no Lua error and leaves the
- * stack as it is.
- * Errors: INVALID (why names the place), TOO_LARGE; out is then as before. IO: the Lua stack could
- * not grow. */
+/* Appends the value at index, limited to bytes_max. Never raises and preserves the stack; out is
+ * unchanged on failure. Errors: INVALID, with the path in errmsg; TOO_LARGE; IO if the Lua stack
+ * cannot grow. */
 enum err value_encode(lua_State *L, int index, size_t bytes_max, struct buffer *out,
-                      struct why *why);
-/* The same with all options; on an error the contents of out are for the caller to cut.
- * Errors: TIMEOUT: the meter is exhausted. */
+                      struct errmsg *errmsg);
+/* Like value_encode(), but the caller must truncate out on failure. Also returns TIMEOUT if the
+ * meter is exhausted. */
 enum err value_write(struct value_writer *w, int index);
 
 /* --- Decoding --- */
 
 struct value_limits {
-    size_t memory_bytes_max; /* of Lua memory, estimated the same everywhere; 0: no limit */
+    size_t memory_bytes_max; /* deterministic estimate of Lua memory; 0: no limit */
     uint32_t depth_max;      /* 0: READER_DEPTH_MAX */
-    /* Tables within others are pushed packed if they take at least so many bytes. Needs a buffer to
-     * work in. 0: none. */
+    /* Nested tables of at least this size stay packed, using packing as scratch space. 0 disables
+     * packing. */
     size_t packed_bytes_min;
     struct buffer *packing;
 };
 
-/* Push the value that input is. Raises only for want of memory. [-0, +1 on success, m]
- * Errors: TRUNCATED, INVALID, TOO_LARGE; nothing is pushed. */
+/* Decodes and pushes a value. Raises only memory errors. [-0, +1 on success, m] Errors: TRUNCATED,
+ * INVALID, TOO_LARGE. */
 enum err value_decode(lua_State *L, struct bytes input, const struct value_limits *limits,
-                      struct why *why);
-/* Push the next value of r; a failure is in r->err. memory_bytes counts up from call to call. */
+                      struct errmsg *errmsg);
+/* Pushes the next value from r and adds its cost to *memory_bytes. Errors are also stored in
+ * r->err. */
 enum err value_read(lua_State *L, struct reader *r, const struct value_limits *limits,
                     size_t *memory_bytes);
 
-/* Fill the empty table at index with what the userdata at the top stands for. Errors: TOO_LARGE.
+/* Decodes the packed userdata on top of the stack into the empty table at index. Errors: TOO_LARGE.
  * [-0, +0, m] */
 enum err value_unpack(lua_State *L, int index, const struct value_limits *limits,
                       size_t *memory_bytes);
-/* Append the next value of r to out as value_encode() would write it after value_read(). *depth is
- * that of its tables. False, out as before: the error is in r->err. */
+/* Appends the next value in canonical form and stores its nesting depth. On failure, sets r->err,
+ * leaves out unchanged and returns false. */
 bool value_copy(struct reader *r, uint32_t depth_max, struct buffer *out, uint32_t *depth);
 
-/* Push an empty buffer that is freed with the value, also when an error passes. The caller may
- * close it earlier. [-0, +1, m] */
+/* Pushes an empty garbage-collected buffer, which does not leak on Lua errors. The caller may close
+ * it early. [-0, +1, m] */
 struct buffer *value_buffer_push(lua_State *L);
 
 #endif

@@ -1,4 +1,4 @@
-/* MessagePack in the form that value_encode() would give it, without a detour through Lua. */
+/* Canonicalizes MessagePack as value_encode() would, without using Lua. */
 #include <stdlib.h>
 
 #include "base/alloc.h"
@@ -33,7 +33,7 @@ struct canonical_pair {
     struct bytes value;
 };
 
-/* Of pairs with one key, the last one written comes first. */
+/* Orders by key. Among duplicates, the last occurrence sorts first. */
 static int compare_pairs(const void *a, const void *b)
 {
     const struct canonical_pair *x = a;
@@ -42,7 +42,7 @@ static int compare_pairs(const void *a, const void *b)
     return order != 0 ? order : (x->whole.data < y->whole.data) - (x->whole.data > y->whole.data);
 }
 
-/* Sort them, and keep one of each key. Returns how many are left. */
+/* Sorts the pairs and removes duplicate keys. Returns the new count. */
 static uint32_t sort_pairs(struct canonical_pair *pairs, uint32_t count)
 {
     qsort(pairs, count, sizeof *pairs, compare_pairs);
@@ -62,8 +62,8 @@ static bool is_sequence(const struct canonical_pair *pairs, uint32_t count)
            last->kind == VALUE_KEY_INTEGER && last->integer == (int64_t)count;
 }
 
-/* The map at start has its count pairs, from pairs_start on, in the order in which they came. */
-static void put_in_order(struct buffer *out, size_t start, size_t pairs_start, uint32_t count)
+/* Rewrites the map at start in sorted order, or as an array if its keys are 1..n. */
+static void canonicalize_map(struct buffer *out, size_t start, size_t pairs_start, uint32_t count)
 {
     struct buffer copy = {0};
     buffer_add(&copy, out->data + pairs_start, out->size - pairs_start);
@@ -72,7 +72,7 @@ static void put_in_order(struct buffer *out, size_t start, size_t pairs_start, u
     for (uint32_t i = 0; i < count; i++) {
         const uint8_t *at = r.at;
         bool is_key = value_key_read(&r, &pairs[i].key);
-        ASSERT(is_key); /* written a moment ago */
+        ASSERT(is_key); /* copy_pairs() has validated the key. */
         pairs[i].value = read_raw(&r);
         pairs[i].whole = bytes_of(at, (size_t)(r.at - at));
     }
@@ -114,7 +114,7 @@ static bool copy_pairs(struct canonical *c, uint32_t depth)
         last = key;
     }
     if (c->r->err == ERR_OK && (!in_order || sequence)) {
-        put_in_order(c->out, start, pairs_start, count);
+        canonicalize_map(c->out, start, pairs_start, count);
     }
     return c->r->err == ERR_OK;
 }

@@ -9,7 +9,7 @@
 #include "lua/value.h"
 #include "wire/writer.h"
 
-/* One pair of a table that is being encoded; both halves are on the Lua stack. */
+/* A table entry whose key and value are on the Lua stack. */
 struct pair {
     struct value_key key;
     int value_slot;
@@ -39,8 +39,8 @@ static void sort_pairs(struct pair *pairs, size_t count)
     }
 }
 
-/* ".key" or "[1]" before what is in w->where already. */
-static void prepend_where(struct value_writer *w, const struct value_key *key)
+/* Prepends ".key" or "[1]" to the error path. */
+static void prepend_path(struct value_writer *w, const struct value_key *key)
 {
     char step[64];
     switch (key->kind) {
@@ -60,10 +60,10 @@ static void prepend_where(struct value_writer *w, const struct value_key *key)
     snprintf(w->where, sizeof w->where, "%.60s%.96s", step, rest);
 }
 
-static enum err refuse(struct value_writer *w, const char *what)
+static enum err reject(struct value_writer *w, const char *what)
 {
     w->where[0] = 0;
-    return err_why(w->why, ERR_INVALID, "%s", what);
+    return err_format(w->errmsg, ERR_INVALID, "%s", what);
 }
 
 enum { UNITS_PER_VALUE = 4, UNITS_PER_PAIR = 8, BYTES_PER_UNIT = 16 };
@@ -74,26 +74,26 @@ static enum err spend(struct value_writer *w, uint64_t units)
         return ERR_OK;
     }
     w->where[0] = 0;
-    return err_why(w->why, ERR_TIMEOUT, "the command ran over its instruction limit");
+    return err_format(w->errmsg, ERR_TIMEOUT, "command exceeded the instruction limit");
 }
 
 static enum err check_size(struct value_writer *w, size_t more_bytes)
 {
     if (w->out->size > w->end_bytes_max || more_bytes > w->end_bytes_max - w->out->size) {
         w->where[0] = 0;
-        return err_why(w->why, ERR_TOO_LARGE, "the value is too large");
+        return err_format(w->errmsg, ERR_TOO_LARGE, "the value is too large");
     }
     return ERR_OK;
 }
 
-/* The number of elements if the keys are exactly 1..n with n > 0, else 0. */
+/* Returns n if the keys are exactly 1..n, otherwise 0. */
 static uint32_t array_length(lua_State *L, int table)
 {
     lua_Unsigned length = lua_rawlen(L, table);
     if (length == 0 || length > UINT32_MAX) {
         return 0;
     }
-    /* n different integers, all within 1..n. */
+    /* Check for n distinct integers within 1..n. */
     lua_Unsigned count = 0;
     lua_pushnil(L);
     while (lua_next(L, table)) {
@@ -116,45 +116,44 @@ static enum err write_elements(struct value_writer *w, int table, uint32_t count
         enum err e = value_write(w, -1);
         lua_pop(L, 1);
         if (e != ERR_OK) {
-            prepend_where(w, &(struct value_key){.kind = VALUE_KEY_INTEGER, .integer = i});
+            prepend_path(w, &(struct value_key){.kind = VALUE_KEY_INTEGER, .integer = i});
             return e;
         }
     }
     return ERR_OK;
 }
 
-/* Push all pairs of the table: key, value, key, value, ... count_out is set on success. The order
- * in which a table is gone through differs between nodes, so all keys are looked at before one is
- * refused. */
+/* Pushes all keys and values and sets *count_out. Traversal order differs between nodes, so all
+ * keys are checked to make the error deterministic. */
 static enum err push_pairs(struct value_writer *w, int table, size_t *count_out)
 {
     lua_State *L = w->L;
     size_t count = 0;
-    int refused_type = LUA_TNONE;
+    int rejected_type = LUA_TNONE;
     lua_pushnil(L);
     while (lua_next(L, table)) {
         int key_type = lua_type(L, -2);
         if (key_type != LUA_TSTRING && key_type != LUA_TNUMBER) {
-            refused_type = key_type > refused_type ? key_type : refused_type;
+            rejected_type = key_type > rejected_type ? key_type : rejected_type;
         }
-        if (++count > VALUE_MAP_ENTRIES_MAX || refused_type != LUA_TNONE) {
+        if (++count > VALUE_MAP_ENTRIES_MAX || rejected_type != LUA_TNONE) {
             lua_pop(L, 1);
             continue;
         }
         if (!lua_checkstack(L, 8)) {
-            return err_why(w->why, ERR_TOO_LARGE, "the tables within each other are too large");
+            return err_format(w->errmsg, ERR_TOO_LARGE, "nested tables are too large");
         }
         lua_pushvalue(L, -2);
     }
-    if (refused_type != LUA_TNONE) {
+    if (rejected_type != LUA_TNONE) {
         char what[96];
-        snprintf(what, sizeof what, "a key is a %s: keys are numbers or strings",
-                 lua_typename(L, refused_type));
-        return refuse(w, what);
+        snprintf(what, sizeof what, "invalid key of type %s: keys must be numbers or strings",
+                 lua_typename(L, rejected_type));
+        return reject(w, what);
     }
     if (count > VALUE_MAP_ENTRIES_MAX) {
-        return err_why(w->why, ERR_TOO_LARGE, "the table has more than %d entries",
-                       (int)VALUE_MAP_ENTRIES_MAX);
+        return err_format(w->errmsg, ERR_TOO_LARGE, "the table has more than %d entries",
+                          (int)VALUE_MAP_ENTRIES_MAX);
     }
     *count_out = count;
     return spend(w, count * UNITS_PER_PAIR);
@@ -165,7 +164,7 @@ static enum err write_sorted(struct value_writer *w, struct pair *pairs, size_t 
     for (size_t i = 0; i < count; i++) {
         int slot = base + 1 + 2 * (int)i;
         bool is_key = value_key_get(w->L, slot, &pairs[i].key);
-        ASSERT(is_key); /* push_pairs has looked, and a key of a table is never NaN */
+        ASSERT(is_key); /* push_pairs() checked the type, and table keys cannot be NaN. */
         pairs[i].value_slot = slot + 1;
     }
     sort_pairs(pairs, count);
@@ -178,7 +177,7 @@ static enum err write_sorted(struct value_writer *w, struct pair *pairs, size_t 
             e = value_write(w, pairs[i].value_slot);
         }
         if (e != ERR_OK) {
-            prepend_where(w, &pairs[i].key);
+            prepend_path(w, &pairs[i].key);
             return e;
         }
     }
@@ -205,13 +204,13 @@ static enum err write_pairs(struct value_writer *w, int table)
     return e;
 }
 
-/* The userdata at the top is the MessagePack of a table: how deep it is, and its bytes. */
+/* Writes the packed userdata on top of the stack: a depth byte followed by MessagePack. */
 static enum err write_packed(struct value_writer *w)
 {
     const uint8_t *packed = lua_touserdata(w->L, -1);
     struct bytes bytes = bytes_of(packed + 1, lua_rawlen(w->L, -1) - 1);
     if (w->depth + packed[0] > VALUE_DEPTH_MAX) {
-        return refuse(w, "a table is nested too deep, or contains itself");
+        return reject(w, "a table is nested too deep, or contains itself");
     }
     enum err e = check_size(w, bytes.size);
     if (e == ERR_OK) {
@@ -227,10 +226,10 @@ static enum err write_table(struct value_writer *w, int table)
 {
     lua_State *L = w->L;
     if (w->depth == VALUE_DEPTH_MAX) {
-        return refuse(w, "a table is nested too deep, or contains itself");
+        return reject(w, "a table is nested too deep, or contains itself");
     }
     if (!lua_checkstack(L, 8)) {
-        return err_why(w->why, ERR_TOO_LARGE, "the tables within each other are too large");
+        return err_format(w->errmsg, ERR_TOO_LARGE, "nested tables are too large");
     }
     int top = lua_gettop(L);
     if (lua_getmetatable(L, table)) {
@@ -263,7 +262,7 @@ static enum err write_number(struct value_writer *w, int index)
         return ERR_OK;
     }
     double number = lua_tonumber(w->L, index);
-    /* A NaN has a sign and a payload that differ between processors: one of them stands for all. */
+    /* Canonicalize NaN, whose sign and payload vary between CPUs. */
     write_f64(w->out, number == number ? number : __builtin_nan(""));
     return ERR_OK;
 }
@@ -275,7 +274,7 @@ enum err value_write(struct value_writer *w, int index)
     int type = lua_type(L, index);
     size_t size = 0;
     const char *text = type == LUA_TSTRING ? lua_tolstring(L, index, &size) : NULL;
-    enum err e = check_size(w, size + 9); /* 9: the longest head of a value */
+    enum err e = check_size(w, size + 9); /* The longest header is 9 bytes. */
     if (e == ERR_OK) {
         e = spend(w, UNITS_PER_VALUE + size / BYTES_PER_UNIT);
     }
@@ -317,29 +316,29 @@ enum err value_write(struct value_writer *w, int index)
         break;
     }
     char what[64];
-    snprintf(what, sizeof what, "a %s is not data", lua_typename(L, type));
-    return refuse(w, what);
+    snprintf(what, sizeof what, "cannot encode a %s", lua_typename(L, type));
+    return reject(w, what);
 }
 
 enum err value_encode(lua_State *L, int index, size_t bytes_max, struct buffer *out,
-                      struct why *why)
+                      struct errmsg *errmsg)
 {
-    struct why reason = {.text = ""};
+    struct errmsg reason = {.text = ""};
     size_t start = out->size;
     struct value_writer w = {
         .L = L,
         .out = out,
         .end_bytes_max = bytes_max > SIZE_MAX - start ? SIZE_MAX : start + bytes_max,
-        .why = &reason,
+        .errmsg = &reason,
     };
     if (!lua_checkstack(L, 8)) {
-        return err_why(why, ERR_IO, "the Lua stack cannot grow");
+        return err_format(errmsg, ERR_IO, "the Lua stack cannot grow");
     }
     enum err e = value_write(&w, index);
     if (e != ERR_OK) {
         out->size = start;
-        return w.where[0] == 0 ? err_why(why, e, "%s", reason.text)
-                               : err_why(why, e, "%s (at %s)", reason.text, w.where);
+        return w.where[0] == 0 ? err_format(errmsg, e, "%s", reason.text)
+                               : err_format(errmsg, e, "%s (at %s)", reason.text, w.where);
     }
     return ERR_OK;
 }

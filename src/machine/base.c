@@ -1,4 +1,4 @@
-/* The base functions, `mk` and the length operator of machines. */
+/* Base library, `mk` table and length operator for state machines. */
 #include <lauxlib.h>
 #include <lualib.h>
 #include <stdio.h>
@@ -24,10 +24,10 @@ static bool has_element(lua_State *L, int table, lua_Integer i)
     return has;
 }
 
-/* A border of the table, found by its elements alone: double, then halve. For a sequence that is
- * its length. The length of Lua looks at the size of the array part first, which depends on the
- * order of past insertions and, through collisions, on the seed of the string hash. */
-static lua_Integer border(lua_State *L, int table)
+/* Finds a table border deterministically by exponential and then binary search. For a sequence,
+ * this is its length. Lua's length operator consults the array part size, which depends on
+ * insertion order and the string hash seed. */
+static lua_Integer find_border(lua_State *L, int table)
 {
     lua_Integer low = 0;
     lua_Integer high = 1;
@@ -54,16 +54,16 @@ lua_Integer machine_length(lua_State *L, int index)
 {
     switch (lua_type(L, index)) {
     case LUA_TTABLE: {
-        machine_spend(L, 2);
+        machine_charge(L, 2);
         machine_contents_push(L, index);
-        lua_Integer length = border(L, lua_gettop(L));
+        lua_Integer length = find_border(L, lua_gettop(L));
         lua_pop(L, 1);
         return length;
     }
     case LUA_TSTRING:
         return (lua_Integer)lua_rawlen(L, index);
     default:
-        if (st_is(L, index)) {
+        if (st_is_proxy(L, index)) {
             return st_length(L, index);
         }
         return luaL_error(L, "attempt to get length of a %s value", luaL_typename(L, index));
@@ -97,8 +97,7 @@ static int compare_keys(const void *a, const void *b)
     return value_key_compare(a, b);
 }
 
-/* Upvalues: the table, its keys in order, how many of them are done. Elements that are gone by the
- * time they are reached are passed over; new ones are not seen. */
+/* Upvalues: table, sorted keys, position. Keys added or removed during iteration are skipped. */
 static int next_sorted(lua_State *L)
 {
     lua_Integer done = lua_tointeger(L, lua_upvalueindex(3));
@@ -118,36 +117,36 @@ static int next_sorted(lua_State *L)
     return 2;
 }
 
-/* All keys are looked at before one is refused: their order differs between nodes. */
+/* Scans all keys before raising an error, because iteration order differs between nodes. */
 static size_t count_elements(lua_State *L, int table)
 {
     size_t count = 0;
-    int refused_type = LUA_TNONE;
-    if (!meter_spend_table(&machine_run_of(L)->meter)) {
+    int rejected_type = LUA_TNONE;
+    if (!meter_spend_table(&machine_current_run(L)->meter)) {
         st_raise_exhausted(L);
     }
     lua_pushnil(L);
     while (lua_next(L, table)) {
         lua_pop(L, 1);
         int type = lua_type(L, -1);
-        if (type != LUA_TNUMBER && type != LUA_TSTRING && type > refused_type) {
-            refused_type = type;
+        if (type != LUA_TNUMBER && type != LUA_TSTRING && type > rejected_type) {
+            rejected_type = type;
         }
         count++;
     }
-    if (refused_type != LUA_TNONE) {
-        luaL_error(L, "pairs needs keys that are numbers or strings, not a %s",
-                   lua_typename(L, refused_type));
+    if (rejected_type != LUA_TNONE) {
+        luaL_error(L, "pairs requires number or string keys, got %s",
+                   lua_typename(L, rejected_type));
     }
     return count;
 }
 
-/* Replace the table at the top by a list of its keys in order. */
+/* Pushes an array of the table's keys in sorted order. */
 static void push_sorted_keys(lua_State *L, int table)
 {
     size_t count = count_elements(L, table);
-    machine_spend(L, 4 * count);
-    /* A userdata, not malloc: an error below must not leak it. */
+    machine_charge(L, 4 * count);
+    /* Use a userdata so that an error below cannot leak the array. */
     struct value_key *keys = lua_newuserdatauv(L, (count + 1) * sizeof *keys, 0);
     bool sorted = true;
     size_t string_bytes = 0;
@@ -156,14 +155,14 @@ static void push_sorted_keys(lua_State *L, int table)
     while (lua_next(L, table)) {
         lua_pop(L, 1);
         bool is_key = value_key_get(L, -1, &keys[i]);
-        ASSERT(is_key); /* count_elements() has looked */
+        ASSERT(is_key); /* checked by count_elements() */
         string_bytes += keys[i].kind == VALUE_KEY_STRING ? keys[i].string.size : 0;
         sorted = sorted && (i == 0 || value_key_compare(&keys[i - 1], &keys[i]) < 0);
         i++;
     }
-    /* Whether they are sorted already depends on the order of memory: the price does not. */
+    /* Always charge for sorting, because the initial order differs between nodes. */
     unsigned levels = count > 0 ? 64 - (unsigned)__builtin_clzll(count) : 0;
-    machine_spend(L, (count + string_bytes / 16) * levels);
+    machine_charge(L, (count + string_bytes / 16) * levels);
     if (!sorted) {
         qsort(keys, count, sizeof *keys, compare_keys);
     }
@@ -177,7 +176,7 @@ static void push_sorted_keys(lua_State *L, int table)
 
 static int base_pairs(lua_State *L)
 {
-    if (st_is(L, 1)) {
+    if (st_is_proxy(L, 1)) {
         return st_pairs(L);
     }
     luaL_checktype(L, 1, LUA_TTABLE);
@@ -195,25 +194,25 @@ static int base_pairs(lua_State *L)
 
 /* ---- errors -------------------------------------------------------------------------------- */
 
-/* What ends the command cannot be caught within it. */
-static bool ends_command(lua_State *L)
+/* Returns true for limit errors, which scripts cannot catch. */
+static bool is_fatal_error(lua_State *L)
 {
-    struct machine_run *run = machine_run_of(L);
+    struct machine_run *run = machine_current_run(L);
     return run->meter.exhausted || run->out_of_memory;
 }
 
 static int finish_call(lua_State *L, int status)
 {
-    if (status == LUA_ERRMEM && !machine_run_of(L)->meter.exhausted) {
-        machine_run_of(L)->out_of_memory = true;
+    if (status == LUA_ERRMEM && !machine_current_run(L)->meter.exhausted) {
+        machine_current_run(L)->out_of_memory = true;
     }
-    if (ends_command(L)) {
+    if (is_fatal_error(L)) {
         return lua_error(L);
     }
     if (status == LUA_OK) {
         return lua_gettop(L);
     }
-    machine_spend(L, machine_run_of(L)->error_units);
+    machine_charge(L, machine_current_run(L)->error_units);
     lua_pushboolean(L, 0);
     lua_insert(L, -2);
     return 2;
@@ -230,7 +229,7 @@ static int base_pcall(lua_State *L)
 /* Upvalue: the script's handler. */
 static int handle_error(lua_State *L)
 {
-    if (!ends_command(L)) {
+    if (!is_fatal_error(L)) {
         lua_pushvalue(L, lua_upvalueindex(1));
         lua_insert(L, 1);
         lua_call(L, 1, 1);
@@ -253,7 +252,7 @@ static int base_xpcall(lua_State *L)
     return finish_call(L, status);
 }
 
-/* ---- the rest ------------------------------------------------------------------------------ */
+/* ---- other functions ------------------------------------------------------------------------- */
 
 static int base_tostring(lua_State *L)
 {
@@ -264,19 +263,19 @@ static int base_tostring(lua_State *L)
     }
     int type = lua_type(L, 1);
     if (type != LUA_TNIL && type != LUA_TBOOLEAN && type != LUA_TNUMBER && type != LUA_TSTRING) {
-        return luaL_error(L, "a %s has no text that is the same on every node",
-                          st_is(L, 1) ? "table of st" : luaL_typename(L, 1));
+        return luaL_error(L, "cannot convert %s to a string deterministically",
+                          st_is_proxy(L, 1) ? "st table" : luaL_typename(L, 1));
     }
-    machine_spend(L, type == LUA_TNUMBER ? 16 : 1);
+    machine_charge(L, type == LUA_TNUMBER ? 16 : 1);
     luaL_tolstring(L, 1, NULL);
     return 1;
 }
 
-/* Upvalue: the function of Lua's own library. */
+/* Upvalue: the original function. */
 static int base_tonumber(lua_State *L)
 {
     if (lua_type(L, 1) == LUA_TSTRING) {
-        machine_spend_bytes(L, lua_rawlen(L, 1));
+        machine_charge_bytes(L, lua_rawlen(L, 1));
     }
     return lua_tocfunction(L, lua_upvalueindex(1))(L);
 }
@@ -284,39 +283,39 @@ static int base_tonumber(lua_State *L)
 static int base_type(lua_State *L)
 {
     luaL_checkany(L, 1);
-    lua_pushstring(L, st_is(L, 1) ? "table" : luaL_typename(L, 1));
+    lua_pushstring(L, st_is_proxy(L, 1) ? "table" : luaL_typename(L, 1));
     return 1;
 }
 
-/* range(t, from, to?): the pairs of a table of st with from <= key < to. */
+/* range(t, from, to?): iterates over an st table with from <= key < to. */
 static int mk_range(lua_State *L)
 {
     return st_range(L);
 }
 
-/* The argument as MessagePack, in a buffer that is pushed. [-0, +1, e] */
+/* Pushes a buffer containing the argument as MessagePack. [-0, +1, e] */
 static struct buffer *push_packed(lua_State *L)
 {
     luaL_checkany(L, 1);
     lua_settop(L, 1);
-    struct why why = {.text = ""};
+    struct errmsg errmsg = {.text = ""};
     struct buffer *out = value_buffer_push(L);
     struct value_writer w = {
         .L = L,
         .out = out,
         .end_bytes_max = VALUE_BYTES_MAX,
-        .why = &why,
-        .meter = &machine_run_of(L)->meter,
+        .errmsg = &errmsg,
+        .meter = &machine_current_run(L)->meter,
         .userdata = st_write,
     };
     if (value_write(&w, 1) != ERR_OK) {
         buffer_close(out);
-        luaL_error(L, "%s", why.text);
+        luaL_error(L, "%s", errmsg.text);
     }
     return out;
 }
 
-/* size(value): bytes of it as MessagePack. */
+/* size(value): returns the MessagePack size in bytes. */
 static int mk_size(lua_State *L)
 {
     struct buffer *packed = push_packed(L);
@@ -325,26 +324,26 @@ static int mk_size(lua_State *L)
     return 1;
 }
 
-/* copy(value): what a part of st is now, which later writes do not change. */
+/* copy(value): returns a deep copy that is unaffected by later writes to st. */
 static int mk_copy(lua_State *L)
 {
     enum { LARGE_BYTES = 4096, UNITS_PER_VALUE = 2 };
-    if (!lua_istable(L, 1) && !st_is(L, 1)) {
+    if (!lua_istable(L, 1) && !st_is_proxy(L, 1)) {
         lua_settop(L, 1);
         return 1;
     }
     struct buffer *packed = push_packed(L);
-    struct value_limits limits = machine_argument_limits(machine_run_of(L));
+    struct value_limits limits = machine_argument_limits(machine_current_run(L));
     struct reader r = reader_of(buffer_bytes(packed));
     size_t memory_bytes = 0;
-    machine_spend_bytes(L, packed->size);
+    machine_charge_bytes(L, packed->size);
     if (packed->size > LARGE_BYTES) { /* many small values cost far more than their bytes suggest */
         struct reader values = r;
-        machine_spend(L, UNITS_PER_VALUE * read_skip(&values));
+        machine_charge(L, UNITS_PER_VALUE * read_skip(&values));
     }
     enum err e = value_read(L, &r, &limits, &memory_bytes);
     buffer_close(packed);
-    return e == ERR_OK ? 1 : luaL_error(L, "the copy needs too much memory");
+    return e == ERR_OK ? 1 : luaL_error(L, "copy exceeds the memory limit");
 }
 
 /* array(t?) */
@@ -356,7 +355,7 @@ static int mk_array(lua_State *L)
 
 enum { WORDS_MAX = 16, WORD_BYTES_MAX = 32 };
 
-/* The words of a list that spaces separate. */
+/* A parsed list of space-separated words. */
 struct words {
     char text[WORDS_MAX][WORD_BYTES_MAX];
     const char *at[WORDS_MAX];
@@ -385,36 +384,35 @@ static bool is_known(const struct value_key *key, const char *list)
     return false;
 }
 
-static int refuse_argument(lua_State *L, const struct value_key *key, const char *list)
+static int reject_argument(lua_State *L, const struct value_key *key, const char *list)
 {
     struct words words;
     split_words(list, &words);
     value_key_push(L, key);
-    const char *name = lua_tostring(L, -1), *meant = nearest_name(name, words.at, words.count);
+    const char *name = lua_tostring(L, -1), *suggestion = nearest_name(name, words.at, words.count);
     lua_createtable(L, 0, 2);
     lua_pushliteral(L, "rejected");
     lua_setfield(L, -2, "code");
-    if (meant != NULL) {
-        lua_pushfstring(L, "there is no argument '%s'; did you mean '%s'?", name, meant);
+    if (suggestion != NULL) {
+        lua_pushfstring(L, "unknown argument '%s'; did you mean '%s'?", name, suggestion);
     } else if (words.count > 0) {
-        lua_pushfstring(L, "there is no argument '%s'; known: %s", name, list);
+        lua_pushfstring(L, "unknown argument '%s'; expected: %s", name, list);
     } else {
-        lua_pushfstring(L, "there is no argument '%s'; none is taken", name);
+        lua_pushfstring(L, "unknown argument '%s'; no arguments are accepted", name);
     }
     lua_setfield(L, -2, "message");
     return lua_error(L);
 }
 
-/* only(args, "key value"): refuses args with a key that is none of these words. What is misspelt,
- * a condition say, would be passed over otherwise. The first in order of keys is named, for the
- * order in a table differs between nodes. */
+/* only(args, "key value"): rejects unlisted keys, so that a misspelled condition is not silently
+ * ignored. Reports the smallest such key, because iteration order differs between nodes. */
 static int mk_only(lua_State *L)
 {
     const char *list = luaL_checkstring(L, 2);
     struct value_key key, unknown = {0};
     bool found = false;
     if (lua_type(L, 1) != LUA_TTABLE) {
-        return luaL_error(L, "arguments are a table, not a %s",
+        return luaL_error(L, "arguments must be a table, got %s",
                           value_is_null(L, 1) ? "nil" : luaL_typename(L, 1));
     }
     lua_settop(L, 2);
@@ -423,14 +421,14 @@ static int mk_only(lua_State *L)
     lua_pushnil(L);
     while (lua_next(L, 3)) {
         lua_pop(L, 1);
-        machine_spend(L, 1);
+        machine_charge(L, 1);
         if (value_key_get(L, -1, &key) && !is_known(&key, list) &&
             (!found || value_key_compare(&key, &unknown) < 0)) {
             unknown = key;
             found = true;
         }
     }
-    return found ? refuse_argument(L, &unknown, list) : 0;
+    return found ? reject_argument(L, &unknown, list) : 0;
 }
 
 static void push_mk(lua_State *L)

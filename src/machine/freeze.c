@@ -43,7 +43,7 @@ void machine_freeze_table(lua_State *L, int index, const char *message)
     luaL_checkstack(L, 8, NULL);
     lua_newtable(L);
     int contents = lua_gettop(L);
-    if (lua_getmetatable(L, index)) { /* the mark of an array goes along */
+    if (lua_getmetatable(L, index)) { /* preserve the array marker */
         lua_setmetatable(L, contents);
     }
     lua_pushnil(L);
@@ -69,36 +69,35 @@ void machine_freeze_table(lua_State *L, int index, const char *message)
     lua_pop(L, 1);
 }
 
-/* ---- everything that outlives a command ---------------------------------------------------- */
+/* ---- recursive freezing ---------------------------------------------------------------------- */
 
-/* What is reachable is gone through in any order, and wholly: neither the verdict nor its reason
- * may depend on the order of a table's memory. */
-struct freezing {
+/* Traversal state. The whole graph is always visited, so neither the result nor the error message
+ * depends on table iteration order. */
+struct freeze_context {
     lua_State *L;
     int seen;    /* table: function -> true */
     int pending; /* list of tables and functions */
     lua_Integer pending_count;
-    struct why refusal; /* the first one by its text; empty: none */
-    bool handles_many;
+    struct errmsg rejection; /* lexicographically smallest error, or empty */
+    bool has_variable_cost;
 };
 
-static void refuse(struct freezing *f, const char *format, ...)
+static void record_error(struct freeze_context *f, const char *format, ...)
     __attribute__((format(printf, 2, 3)));
-static void refuse(struct freezing *f, const char *format, ...)
+static void record_error(struct freeze_context *f, const char *format, ...)
 {
-    struct why why;
+    struct errmsg errmsg;
     va_list arguments;
     va_start(arguments, format);
-    vsnprintf(why.text, sizeof why.text, format, arguments);
+    vsnprintf(errmsg.text, sizeof errmsg.text, format, arguments);
     va_end(arguments);
-    if (f->refusal.text[0] == 0 || strcmp(why.text, f->refusal.text) < 0) {
-        f->refusal = why;
+    if (f->rejection.text[0] == 0 || strcmp(errmsg.text, f->rejection.text) < 0) {
+        f->rejection = errmsg;
     }
 }
 
-/* The library's functions have upvalues too, but only functions. What else there is, is the place
- * where an iterator stands. */
-static bool keeps_state(lua_State *L, int index)
+/* Detects stateful iterators. All other library closures have only C functions as upvalues. */
+static bool is_stateful_iterator(lua_State *L, int index)
 {
     bool keeps = false;
     for (int i = 1; !keeps && lua_getupvalue(L, index, i) != NULL; i++) {
@@ -108,17 +107,17 @@ static bool keeps_state(lua_State *L, int index)
     return keeps;
 }
 
-/* The value at index is reachable, under this name. */
-static void add_value(struct freezing *f, int index, const char *name)
+/* Queues a reachable value. name is used in error messages. */
+static void add_value(struct freeze_context *f, int index, const char *name)
 {
     lua_State *L = f->L;
     int type = lua_type(L, index);
     if (type == LUA_TFUNCTION && lua_iscfunction(L, index)) {
-        if (keeps_state(L, index)) {
-            refuse(f,
-                   "'%.64s' is an iterator that outlives the command, and would go on from one to "
-                   "the next; make it where it is used",
-                   name);
+        if (is_stateful_iterator(L, index)) {
+            record_error(
+                f,
+                "iterator '%.64s' would keep state between commands; create it inside the command",
+                name);
         }
     } else if (type == LUA_TFUNCTION || type == LUA_TTABLE) {
         lua_pushvalue(L, index);
@@ -126,15 +125,14 @@ static void add_value(struct freezing *f, int index, const char *name)
     }
 }
 
-static void freeze_elements(struct freezing *f, int index)
+static void freeze_elements(struct freeze_context *f, int index)
 {
     lua_State *L = f->L;
     if (is_frozen(L, index)) {
         return;
     }
-    machine_freeze_table(L, index,
-                         "a table made outside of the command is read-only; what a machine keeps "
-                         "belongs in st");
+    machine_freeze_table(
+        L, index, "tables created outside a command are read-only; store persistent data in st");
     machine_contents_push(L, index);
     lua_pushnil(L);
     while (lua_next(L, -2)) {
@@ -147,27 +145,28 @@ static void freeze_elements(struct freezing *f, int index)
     lua_pop(L, 1);
 }
 
-static enum err examine(struct freezing *f, int index)
+static enum err check_bytecode(struct freeze_context *f, int index)
 {
     lua_State *L = f->L;
     struct machine_bytecode found;
-    enum err e = machine_bytecode_examine(L, index, &found);
-    f->handles_many = f->handles_many || found.handles_many;
+    enum err e = machine_bytecode_analyze(L, index, &found);
+    f->has_variable_cost = f->has_variable_cost || found.has_variable_cost;
     if (e != ERR_OK || found.assigned_upvalue == 0) {
         return e;
     }
     lua_Debug info;
     lua_pushvalue(L, index);
     lua_getinfo(L, ">S", &info);
-    refuse(f,
-           "%s:%d: the function assigns to '%s', a variable that outlives the command; what a "
-           "machine keeps belongs in st",
-           info.short_src, info.linedefined, lua_getupvalue(L, index, found.assigned_upvalue));
+    record_error(f,
+                 "%s:%d: function assigns to '%s', a variable that outlives the command; store "
+                 "persistent data in st",
+                 info.short_src, info.linedefined,
+                 lua_getupvalue(L, index, found.assigned_upvalue));
     lua_pop(L, 1);
     return ERR_OK;
 }
 
-static enum err freeze_upvalues(struct freezing *f, int index)
+static enum err freeze_upvalues(struct freeze_context *f, int index)
 {
     lua_State *L = f->L;
     lua_pushvalue(L, index);
@@ -184,20 +183,20 @@ static enum err freeze_upvalues(struct freezing *f, int index)
         add_value(f, lua_gettop(L), name);
         lua_pop(L, 1);
     }
-    return examine(f, index);
+    return check_bytecode(f, index);
 }
 
-enum err machine_freeze(lua_State *L, int index, bool *handles_many, struct why *why)
+enum err machine_freeze(lua_State *L, int index, bool *has_variable_cost, struct errmsg *errmsg)
 {
     luaL_checkstack(L, 24, NULL);
     index = lua_absindex(L, index);
     lua_newtable(L);
     lua_newtable(L);
-    struct freezing f = {.L = L, .seen = lua_gettop(L) - 1, .pending = lua_gettop(L)};
+    struct freeze_context f = {.L = L, .seen = lua_gettop(L) - 1, .pending = lua_gettop(L)};
     add_value(&f, index, "?");
     enum err e = ERR_OK;
     while (e == ERR_OK && f.pending_count > 0) {
-        machine_spend(L, 16);
+        machine_charge(L, 16);
         int type = lua_rawgeti(L, f.pending, f.pending_count);
         lua_pushnil(L);
         lua_rawseti(L, f.pending, f.pending_count--);
@@ -209,9 +208,10 @@ enum err machine_freeze(lua_State *L, int index, bool *handles_many, struct why 
         lua_settop(L, f.pending);
     }
     lua_settop(L, f.seen - 1);
-    *handles_many = f.handles_many;
+    *has_variable_cost = f.has_variable_cost;
     if (e != ERR_OK) {
-        return err_why(why, e, "this Lua compiles to a format that cannot be checked");
+        return err_format(errmsg, e, "unsupported Lua bytecode format");
     }
-    return f.refusal.text[0] == 0 ? ERR_OK : err_why(why, ERR_INVALID, "%s", f.refusal.text);
+    return f.rejection.text[0] == 0 ? ERR_OK
+                                    : err_format(errmsg, ERR_INVALID, "%s", f.rejection.text);
 }

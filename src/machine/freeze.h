@@ -1,5 +1,5 @@
-/* Making what a machine's file returns unchangeable, with all that its functions can reach, so that
- * nothing but st lives from one command to the next. */
+/* Makes a state machine's definition and everything reachable from it immutable, so that only st
+ * persists between commands. */
 #ifndef MK_MACHINE_FREEZE_H
 #define MK_MACHINE_FREEZE_H
 
@@ -9,20 +9,18 @@
 
 #include "base/err.h"
 
-/* Freeze the table at index, not what is in it: its contents move to a table behind it
- * (value_contents_key), so every assignment meets __newindex. message is what that raises.
- * [-0, +0, m] */
+/* Shallowly freezes the table at index. Its contents move to a backing table (value_contents_key),
+ * so every assignment triggers __newindex, which raises message. [-0, +0, m] */
 void machine_freeze_table(lua_State *L, int index, const char *message);
 
-/* Freeze the value at index and everything it leads to: elements, keys, upvalues of functions.
- * *handles_many: one of the functions needs to be weighed (machine/bytecode.h).
- * [-0, +0, e]
- * Errors: INVALID: something would keep state beside st: a function assigns to a variable that
- * outlives commands, or an iterator does. VERSION: the bytecode is unknown. */
-enum err machine_freeze(lua_State *L, int index, bool *handles_many, struct why *why);
+/* Recursively freezes the value at index, including keys, elements and upvalues. Sets
+ * *has_variable_cost if any function needs per-instruction metering. [-0, +0, e]
+ * Errors: INVALID (an upvalue assignment or iterator would keep state outside st), VERSION
+ * (unsupported bytecode). */
+enum err machine_freeze(lua_State *L, int index, bool *has_variable_cost, struct errmsg *errmsg);
 
-/* Push the table that holds what the table at index shows: itself unless it is frozen. [-0, +1, e]
- */
+/* Pushes the backing table of a frozen table, or the table itself if it is not frozen. [-0, +1,
+ * e] */
 void machine_contents_push(lua_State *L, int index);
 
 #endif

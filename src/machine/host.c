@@ -1,5 +1,5 @@
-/* The lua_State of the machines: memory, the instruction limit, protected calls and what their
- * errors mean. */
+/* The lua_State shared by all state machines: allocator, instruction limit, protected calls and
+ * error mapping. */
 #include <lauxlib.h>
 #include <stdlib.h>
 #include <string.h>
@@ -8,13 +8,13 @@
 #include "base/assert.h"
 #include "lua/value.h"
 #include "machine/bytecode.h"
+#include "machine/cost.h"
 #include "machine/internal.h"
 #include "machine/packed.h"
 #include "machine/sandbox.h"
-#include "machine/weigh.h"
 
 enum {
-    /* Strings of this size are never shared, so making one always asks for memory. */
+    /* Strings of this size are never interned, so creating one always allocates. */
     COUNTED_STRING_BYTES = 80,
     BYTES_PER_UNIT = 16,
     OBJECT_UNITS = 4,
@@ -23,15 +23,15 @@ enum {
     SOURCE_BYTES_PER_UNIT = 32,
     PACKING_BYTES_KEPT_MAX = 64 * 1024,
     MEMORY_BYTES_MAX_DEFAULT = 1024 * 1024 * 1024,
-    /* Below this, the collector's own pace will do. */
+    /* Heap size below which collections are never forced. */
     COLLECTED_BYTES_MIN = 64 * 1024 * 1024,
 };
 
 /* ---- memory -------------------------------------------------------------------------------- */
 
-/* What an allocation costs the command. Lua says the type of a new object in the place of the old
- * size. Which of the others it makes (to grow a table, to keep a short string) and when depends on
- * the seed of its hash and on what is still in memory: the instructions pay for those. */
+/* Returns the cost of an allocation. For a new object, Lua passes its type as old_size. Table
+ * growth and short strings are free, because those allocations depend on the hash seed and GC
+ * state; the instruction count covers them. */
 static uint64_t allocation_units(const void *old, size_t old_size, size_t new_size)
 {
     if (old != NULL || old_size == 0 ||
@@ -41,30 +41,30 @@ static uint64_t allocation_units(const void *old, size_t old_size, size_t new_si
     return OBJECT_UNITS + new_size / BYTES_PER_UNIT;
 }
 
-static bool is_refused(const struct machines *m, const struct machine_request *request)
+static bool is_retry(const struct machines *m, const struct machine_alloc_request *request)
 {
-    return m->refused.new_size == request->new_size && m->refused.old == request->old &&
-           m->refused.old_size == request->old_size;
+    return m->failed_alloc.new_size == request->new_size && m->failed_alloc.old == request->old &&
+           m->failed_alloc.old_size == request->old_size;
 }
 
-/* This node has no memory. Lua collects garbage and asks for the same again, once; whatever else it
- * does then is the end of the command, and of this node's applying. */
-static void *get_memory(struct machines *m, const struct machine_request *request)
+/* Allocates and tracks failures. After a failure, Lua collects garbage and retries once. Anything
+ * other than a successful retry is fatal: the node must stop applying entries. */
+static void *try_allocate(struct machines *m, const struct machine_alloc_request *request)
 {
     void *block =
         machine_memory_resize(&m->memory, request->old, request->old_size, request->new_size);
-    if (block != NULL && m->refused.new_size == 0) {
+    if (block != NULL && m->failed_alloc.new_size == 0) {
         return block;
     }
-    if (m->refused.new_size != 0 && (block == NULL || !is_refused(m, request))) {
+    if (m->failed_alloc.new_size != 0 && (block == NULL || !is_retry(m, request))) {
         m->run.out_of_memory = true;
     }
-    m->refused = block == NULL ? *request : (struct machine_request){0};
+    m->failed_alloc = block == NULL ? *request : (struct machine_alloc_request){0};
     return block;
 }
 
-/* The allocator. It refuses when the command has no units left, which is the same on every node,
- * and when this node's cap is reached, which is not. */
+/* Lua allocator. Fails when the command's budget is exhausted (deterministic) or the local memory
+ * limit is reached (nondeterministic). */
 static void *allocate(void *ctx, void *old, size_t old_size, size_t new_size)
 {
     struct machines *m = ctx;
@@ -76,22 +76,23 @@ static void *allocate(void *ctx, void *old, size_t old_size, size_t new_size)
         m->run.meter.exhausted = true;
         return NULL;
     }
-    const struct machine_request request = {.old = old, .old_size = old_size, .new_size = new_size};
-    void *block = get_memory(m, &request);
+    const struct machine_alloc_request request = {
+        .old = old, .old_size = old_size, .new_size = new_size};
+    void *block = try_allocate(m, &request);
     if (block == NULL) {
         return NULL;
     }
-    meter_spend(&m->run.meter, units); /* only now: a refused attempt is asked again */
-    if (units > 0 && old_size == LUA_TSTRING && new_size >= MACHINE_WEIGHED_STRING_BYTES &&
+    meter_spend(&m->run.meter, units); /* charge only on success, since Lua retries failures */
+    if (units > 0 && old_size == LUA_TSTRING && new_size >= MACHINE_COST_STRING_BYTES &&
         !m->run.has_long_string) {
         m->run.has_long_string = true;
-        machine_weigh_begin(m->L, true);
+        machine_cost_begin(m->L, true);
     }
     return block;
 }
 
-/* Lua waits until there is several times as much garbage as there is data. Where that is much, do
- * not wait: the cap is for what is in use. */
+/* Forces a collection when a large heap doubles, so that garbage does not consume the memory
+ * limit. */
 void machine_collect(struct machines *m)
 {
     if (m->memory.used_bytes > m->collect_at_bytes) {
@@ -103,22 +104,22 @@ void machine_collect(struct machines *m)
 
 /* ---- protected calls ----------------------------------------------------------------------- */
 
-struct entered {
+struct frame {
     const struct machine_call *call;
     enum err outcome;
     size_t result_size; /* before the call */
 };
 
-static int enter(lua_State *L)
+static int call_body(lua_State *L)
 {
-    struct entered *entered = lua_touserdata(L, 1);
+    struct frame *frame = lua_touserdata(L, 1);
     lua_settop(L, 0);
-    entered->outcome = entered->call->body(L, entered->call->ctx);
+    frame->outcome = frame->call->body(L, frame->call->ctx);
     return 0;
 }
 
-/* Codes that error{code=...} may ask for. Those of the node's own doing are not among them. */
-static enum err code_of(const char *name)
+/* Maps error{code=...} to an error code. Codes reserved for the node become ERR_REJECTED. */
+static enum err parse_error_code(const char *name)
 {
     static const enum err allowed[] = {ERR_CONFLICT,  ERR_FENCED, ERR_NOT_FOUND,     ERR_REJECTED,
                                        ERR_TOO_LARGE, ERR_BUSY,   ERR_INVALID,       ERR_EXISTS,
@@ -132,69 +133,71 @@ static enum err code_of(const char *name)
     return ERR_REJECTED;
 }
 
-/* What the error at index 1 means. */
+/* Converts the Lua error at index 1 to a code and message. */
 static enum err read_error(lua_State *L, void *ctx)
 {
     const struct machine_call *call = ctx;
-    struct why *why = call->why;
+    struct errmsg *errmsg = call->errmsg;
     enum err code = ERR_REJECTED;
     if (lua_type(L, 1) == LUA_TSTRING || lua_type(L, 1) == LUA_TNUMBER) {
-        return err_why(why, code, "%s", lua_tostring(L, 1));
+        return err_format(errmsg, code, "%s", lua_tostring(L, 1));
     }
     if (lua_type(L, 1) != LUA_TTABLE) {
-        return err_why(why, code, "error with a %s value", luaL_typename(L, 1));
+        return err_format(errmsg, code, "error with a %s value", luaL_typename(L, 1));
     }
     machine_unpack(L, 1);
     lua_pushliteral(L, "code");
     if (lua_rawget(L, 1) == LUA_TSTRING) {
-        code = code_of(lua_tostring(L, -1));
+        code = parse_error_code(lua_tostring(L, -1));
     }
     lua_pushliteral(L, "message");
     bool has_message = lua_rawget(L, 1) == LUA_TSTRING;
-    err_why(why, code, "%s", has_message ? lua_tostring(L, -1) : err_message(code));
+    err_format(errmsg, code, "%s", has_message ? lua_tostring(L, -1) : err_message(code));
     size_t start = call->result != NULL ? call->result->size : 0;
     if (call->result != NULL &&
         value_encode(L, 1, ERROR_VALUE_BYTES_MAX, call->result, NULL) != ERR_OK) {
-        call->result->size = start; /* an error value that is no data is just not shown */
+        call->result->size = start; /* omit unserializable error values */
     }
     return code;
 }
 
-static int enter_read_error(lua_State *L)
+static int call_read_error(lua_State *L)
 {
-    struct entered *entered = lua_touserdata(L, 2);
+    struct frame *frame = lua_touserdata(L, 2);
     lua_settop(L, 1);
-    entered->outcome = read_error(L, (void *)entered->call);
+    frame->outcome = read_error(L, (void *)frame->call);
     return 0;
 }
 
-static enum err finish(struct machines *m, struct entered *entered, int status)
+static enum err finish_call(struct machines *m, struct frame *frame, int status)
 {
     lua_State *L = m->L;
-    struct why *why = entered->call->why;
-    enum err e = entered->outcome;
-    if (entered->call->result != NULL && (status != LUA_OK || e != ERR_OK)) {
-        entered->call->result->size = entered->result_size; /* it may end in its middle */
+    struct errmsg *errmsg = frame->call->errmsg;
+    enum err e = frame->outcome;
+    if (frame->call->result != NULL && (status != LUA_OK || e != ERR_OK)) {
+        frame->call->result->size = frame->result_size; /* discard partial output */
     }
     if (m->run.meter.exhausted && !m->run.out_of_memory) {
-        e = err_why(why, ERR_REJECTED, "the command ran over its instruction limit");
+        e = err_format(errmsg, ERR_REJECTED, "command exceeded the instruction limit");
     } else if (status == LUA_ERRMEM) {
         m->run.out_of_memory = true;
     } else if (status != LUA_OK) {
-        /* Reading the error can take memory too. Both pushes fit in what a C function has. */
+        /* Reading the error may allocate, so use a protected call. LUA_MINSTACK covers both
+         * pushes. */
         meter_fill(&m->run.meter, ERROR_UNITS);
-        lua_pushcfunction(L, enter_read_error);
+        lua_pushcfunction(L, call_read_error);
         lua_insert(L, -2);
-        lua_pushlightuserdata(L, entered);
+        lua_pushlightuserdata(L, frame);
         lua_sethook(L, NULL, 0, 0);
         if (lua_pcall(L, 2, 0, 0) != LUA_OK) {
-            entered->outcome = err_why(why, ERR_REJECTED, "the error value is too large");
+            frame->outcome = err_format(errmsg, ERR_REJECTED, "the error value is too large");
         }
-        e = entered->outcome;
+        e = frame->outcome;
     }
     if (m->run.out_of_memory) {
-        e = err_why(why, ERR_IO, "the state machines need more than %zu bytes of memory here",
-                    m->memory.limit_bytes);
+        e = err_format(errmsg, ERR_IO,
+                       "state machines exceeded this node's memory limit of %zu bytes",
+                       m->memory.limit_bytes);
     }
     lua_settop(L, 0);
     machine_collect(m);
@@ -208,42 +211,42 @@ enum err machine_call(struct machines *m, const struct machine_call *call)
 {
     lua_State *L = m->L;
     ASSERT(lua_gettop(L) == 0);
-    struct entered entered = {.call = call,
-                              .outcome = ERR_OK,
-                              .result_size = call->result != NULL ? call->result->size : 0};
+    struct frame frame = {.call = call,
+                          .outcome = ERR_OK,
+                          .result_size = call->result != NULL ? call->result->size : 0};
     uint64_t units = call->instructions_max != 0 ? call->instructions_max : m->instructions_max;
     meter_fill(&m->run.meter, units);
     m->run.out_of_memory = false;
     m->run.random_is_seeded = false;
     m->run.has_long_string = false;
     m->run.error_units = 1 + call->source_bytes / SOURCE_BYTES_PER_UNIT;
-    m->refused = (struct machine_request){0};
-    machine_weigh_begin(L, call->weighed);
-    lua_pushcfunction(L, enter);
-    lua_pushlightuserdata(L, &entered);
+    m->failed_alloc = (struct machine_alloc_request){0};
+    machine_cost_begin(L, call->precise_metering);
+    lua_pushcfunction(L, call_body);
+    lua_pushlightuserdata(L, &frame);
     int status = lua_pcall(L, 1, 0, 0);
     m->spent = units - m->run.meter.left;
-    return finish(m, &entered, status);
+    return finish_call(m, &frame, status);
 }
 
-/* ---- life ---------------------------------------------------------------------------------- */
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
 static enum err open_state(lua_State *L, void *ctx)
 {
     struct machines *m = ctx;
-    if (!machine_bytecode_is_known(L) || !machine_weigh_is_exact(L)) {
+    if (!machine_bytecode_is_supported(L) || !machine_cost_is_supported(L)) {
         return ERR_VERSION;
     }
     machine_sandbox_open(L);
     m->environment_ref = luaL_ref(L, LUA_REGISTRYINDEX);
-    /* What lives on is small, what a command drops is not: wait longer between collections. */
+    /* The live heap is small relative to the garbage from commands, so collect less often. */
     lua_gc(L, LUA_GCINC, 400, 0, 0);
     machine_meta_push(L);
     m->meta_ref = luaL_ref(L, LUA_REGISTRYINDEX);
     return ERR_OK;
 }
 
-struct machines *machine_host_new(const struct machines_options *options, struct why *why)
+struct machines *machine_host_new(const struct machines_options *options, struct errmsg *errmsg)
 {
     struct machines *m = NEW(struct machines);
     m->state = options->state;
@@ -257,21 +260,22 @@ struct machines *machine_host_new(const struct machines_options *options, struct
     meter_fill(&m->run.meter, m->instructions_max);
     m->L = lua_newstate(allocate, m);
     if (m->L == NULL) {
-        err_why(why, ERR_IO, "no Lua state can be made in %zu bytes", m->memory.limit_bytes);
+        err_format(errmsg, ERR_IO, "cannot create a Lua state within the memory limit of %zu bytes",
+                   m->memory.limit_bytes);
         machines_free(m);
         return NULL;
     }
     *(struct machine_run **)lua_getextraspace(m->L) = &m->run;
-    struct machine_call call = {.body = open_state, .ctx = m, .why = why};
+    struct machine_call call = {.body = open_state, .ctx = m, .errmsg = errmsg};
     enum err e = machine_call(m, &call);
     if (e == ERR_OK) {
         return m;
     }
     if (e == ERR_VERSION) {
-        err_why(why, e,
-                "cannot run state machines: %s has an unsupported bytecode format or call frame "
-                "layout. Rebuild moonkeeper with an unmodified Lua 5.4",
-                LUA_RELEASE);
+        err_format(errmsg, e,
+                   "cannot run state machines: %s has an unsupported bytecode format or call frame "
+                   "layout. Rebuild moonkeeper with an unmodified Lua 5.4",
+                   LUA_RELEASE);
     }
     machines_free(m);
     return NULL;

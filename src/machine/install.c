@@ -1,4 +1,4 @@
-/* Which machines there are: installing, upgrading, and loading what the state holds. */
+/* Installing and upgrading state machines, and reloading them from the replicated state. */
 #include <lauxlib.h>
 #include <stdlib.h>
 #include <string.h>
@@ -9,8 +9,8 @@
 #include "machine/internal.h"
 
 enum {
-    LOADED_UNITS_MAX = 10000000,        /* of all machines together: some 200 MB of memory */
-    SET_UP_INSTRUCTIONS_MAX = 10000000, /* once for each version; it goes through all there is */
+    LOADED_UNITS_MAX = 10000000,        /* total for all state machines; about 200 MB */
+    SET_UP_INSTRUCTIONS_MAX = 10000000, /* runs once per version and may scan all data */
 };
 
 void machine_source_key(struct buffer *out, const char *name)
@@ -27,13 +27,13 @@ void machine_data_prefix(struct buffer *out, const char *name)
     buffer_add_u8(out, 0);
 }
 
-struct machines *machines_new(const struct machines_options *options, struct why *why)
+struct machines *machines_new(const struct machines_options *options, struct errmsg *errmsg)
 {
     ASSERT(options->state != NULL);
-    return machine_host_new(options, why);
+    return machine_host_new(options, errmsg);
 }
 
-/* ---- the list ------------------------------------------------------------------------------ */
+/* ---- state machine list ---------------------------------------------------------------------- */
 
 static void list_add(struct machines *m, struct machine *machine)
 {
@@ -58,7 +58,7 @@ static void list_remove(struct machines *m, const struct machine *machine)
     memmove(m->list + at, m->list + at + 1, (m->count - at) * sizeof *m->list);
 }
 
-/* Unload a machine and what belongs to it alone. */
+/* Unloads a state machine and frees its st, if it owns one. */
 static void discard(struct machines *m, struct machine *machine)
 {
     if (machine->st != NULL) {
@@ -78,14 +78,14 @@ static struct st *new_st(struct machines *m, const char *name)
     return st;
 }
 
-/* The first call of a machine: init, or migrate from what there was before. */
+/* Arguments for the init or migrate call. */
 struct setup {
     struct machines *m;
     struct machine *machine;
-    const struct machine *before; /* NULL: new */
+    const struct machine *before; /* previous version, or NULL */
 };
 
-static enum err set_up(lua_State *L, void *ctx)
+static enum err run_setup(lua_State *L, void *ctx)
 {
     const struct setup *s = ctx;
     bool is_new = s->before == NULL;
@@ -106,7 +106,7 @@ static enum err set_up(lua_State *L, void *ctx)
     return ERR_OK;
 }
 
-static enum err keep_source(struct machines *m, const char *name, struct bytes source)
+static enum err store_source(struct machines *m, const char *name, struct bytes source)
 {
     struct buffer key = {0};
     machine_source_key(&key, name);
@@ -115,18 +115,19 @@ static enum err keep_source(struct machines *m, const char *name, struct bytes s
     return e;
 }
 
-/* Run the set-up of a machine whose st is writable, in a transaction. */
-static enum err activate(struct machines *m, struct setup *s, struct bytes source, struct why *why)
+/* Stores the source and runs init or migrate in one transaction. */
+static enum err activate(struct machines *m, struct setup *s, struct bytes source,
+                         struct errmsg *errmsg)
 {
-    struct machine_call call = {.body = set_up,
+    struct machine_call call = {.body = run_setup,
                                 .ctx = s,
                                 .instructions_max = SET_UP_INSTRUCTIONS_MAX,
-                                .weighed = s->machine->weighed,
+                                .precise_metering = s->machine->precise_metering,
                                 .source_bytes = s->machine->source_bytes,
-                                .why = why};
+                                .errmsg = errmsg};
     state_begin(m->state);
     st_set_writable(s->machine->st, true);
-    enum err e = keep_source(m, s->machine->info.name, source);
+    enum err e = store_source(m, s->machine->info.name, source);
     if (e == ERR_OK) {
         e = machine_call(m, &call);
     }
@@ -137,12 +138,12 @@ static enum err activate(struct machines *m, struct setup *s, struct bytes sourc
         state_rollback(m->state);
     }
     if (s->before != NULL) {
-        st_end(m->L, s->machine->st, e != ERR_OK);
+        st_end_command(m->L, s->machine->st, e != ERR_OK);
     }
     return e == ERR_OK || e == ERR_IO ? e : ERR_REJECTED;
 }
 
-/* The installed machine that has this very source, or NULL. */
+/* Returns the installed state machine with identical source, or NULL. */
 static const struct machine *find_source(const struct machines *m, struct bytes source)
 {
     uint64_t hash = XXH3_64bits(source.data, source.size);
@@ -160,13 +161,14 @@ static const struct machine *find_source(const struct machines *m, struct bytes 
     return found;
 }
 
-/* Put machine in the place of before (NULL: beside the others). Takes machine, whatever comes. */
+/* Installs machine, replacing before unless that is NULL. Takes ownership of machine even on
+ * failure. */
 static enum err replace_take(struct machines *m, struct machine *machine, struct machine *before,
-                             struct bytes source, struct why *why)
+                             struct bytes source, struct errmsg *errmsg)
 {
     machine->st = before != NULL ? before->st : new_st(m, machine->info.name);
     struct setup setup = {.m = m, .machine = machine, .before = before};
-    enum err e = activate(m, &setup, source, why);
+    enum err e = activate(m, &setup, source, errmsg);
     if (e != ERR_OK) {
         if (before != NULL) {
             machine->st = NULL;
@@ -183,18 +185,19 @@ static enum err replace_take(struct machines *m, struct machine *machine, struct
     return ERR_OK;
 }
 
-/* What all machines but one took to load. What their files made, they keep in memory. */
-static uint64_t loaded_units(const struct machines *m, const struct machine *but)
+/* Sums the load cost of all state machines except one, as a deterministic estimate of their memory
+ * use. */
+static uint64_t loaded_units(const struct machines *m, const struct machine *excluded)
 {
     uint64_t units = 0;
     for (size_t i = 0; i < m->count; i++) {
-        units += m->list[i] != but ? m->list[i]->load_units : 0;
+        units += m->list[i] != excluded ? m->list[i]->load_units : 0;
     }
     return units;
 }
 
-enum err machines_install(struct machines *m, const struct machine_at *at, struct bytes source,
-                          struct machine_info *info, struct why *why)
+enum err machines_install(struct machines *m, const struct machine_position *at,
+                          struct bytes source, struct machine_info *info, struct errmsg *errmsg)
 {
     ASSERT(!state_in_transaction(m->state));
     const struct machine *same = find_source(m, source);
@@ -208,7 +211,7 @@ enum err machines_install(struct machines *m, const struct machine_at *at, struc
     m->run.fence = 0;
     m->run.user = (struct bytes){0};
     struct machine *machine;
-    enum err e = machine_load(m, source, &machine, why);
+    enum err e = machine_load(m, source, &machine, errmsg);
     if (e != ERR_OK) {
         return e;
     }
@@ -219,22 +222,22 @@ enum err machines_install(struct machines *m, const struct machine_at *at, struc
     if (before != NULL && machine->info.version <= before->info.version) {
         bool older = machine->info.version < before->info.version;
         if (older && info != NULL) {
-            *info = before->info; /* which stays */
+            *info = before->info; /* the installed version is kept */
         } else if (!older) {
-            err_why(why, ERR_CONFLICT,
-                    "version %llu of the machine %s is installed with another source: a change "
-                    "needs a new version",
-                    (unsigned long long)before->info.version, before->info.name);
+            err_format(errmsg, ERR_CONFLICT,
+                       "version %llu of state machine %s is already installed with different "
+                       "source; increment the version",
+                       (unsigned long long)before->info.version, before->info.name);
         }
         discard(m, machine);
         return older ? ERR_OK : ERR_CONFLICT;
     }
     if (loaded_units(m, before) + machine->load_units > LOADED_UNITS_MAX) {
         discard(m, machine);
-        return err_why(why, ERR_INVALID,
-                       "the state machines that are loaded keep too much beside their st");
+        return err_format(errmsg, ERR_INVALID,
+                          "loaded state machines hold too much data outside st");
     }
-    return replace_take(m, machine, before, source, why);
+    return replace_take(m, machine, before, source, errmsg);
 }
 
 /* ---- reloading ----------------------------------------------------------------------------- */
@@ -246,29 +249,29 @@ static enum err attach(lua_State *L, void *ctx)
 }
 
 static enum err reload_one(struct machines *m, struct bytes name, struct bytes source,
-                           struct why *why)
+                           struct errmsg *errmsg)
 {
-    struct why reason = {.text = ""};
+    struct errmsg reason = {.text = ""};
     struct machine *machine;
     enum err e = machine_load(m, source, &machine, &reason);
     if (e == ERR_OK && !bytes_is(name, machine->info.name)) {
         discard(m, machine);
-        e = err_why(&reason, ERR_CORRUPT, "its source says that it is another");
+        e = err_format(&reason, ERR_CORRUPT, "source declares a different name");
     } else if (e == ERR_OK) {
         machine->st = new_st(m, machine->info.name);
-        struct machine_call call = {.body = attach, .ctx = machine->st, .why = &reason};
+        struct machine_call call = {.body = attach, .ctx = machine->st, .errmsg = &reason};
         e = machine_call(m, &call);
         list_add(m, machine);
     }
     if (e == ERR_OK) {
         return ERR_OK;
     }
-    return err_why(why, e == ERR_IO ? ERR_IO : ERR_CORRUPT,
-                   "the machine \"%.*s\" in the state does not load: %s", (int)name.size,
-                   (const char *)name.data, reason.text);
+    return err_format(errmsg, e == ERR_IO ? ERR_IO : ERR_CORRUPT,
+                      "cannot load stored state machine \"%.*s\": %s", (int)name.size,
+                      (const char *)name.data, reason.text);
 }
 
-enum err machines_reload(struct machines *m, struct why *why)
+enum err machines_reload(struct machines *m, struct errmsg *errmsg)
 {
     ASSERT(!state_in_transaction(m->state));
     while (m->count > 0) {
@@ -283,7 +286,7 @@ enum err machines_reload(struct machines *m, struct why *why)
     while (more && e == ERR_OK && c.key.size > sizeof prefix &&
            memcmp(c.key.data, prefix, sizeof prefix) == 0) {
         struct bytes name = bytes_of(c.key.data + sizeof prefix, c.key.size - sizeof prefix);
-        e = reload_one(m, name, c.value, why);
+        e = reload_one(m, name, c.value, errmsg);
         more = state_next(&c);
     }
     return e;

@@ -1,4 +1,4 @@
-/* struct machines, for the machine*.c files. */
+/* State machine host internals, private to src/machine. */
 #ifndef MK_MACHINE_INTERNAL_H
 #define MK_MACHINE_INTERNAL_H
 
@@ -12,7 +12,7 @@
 #include "machine/st.h"
 #include "state/state.h"
 
-/* An installed machine. The refs are into the registry. */
+/* An installed state machine. The *_ref fields are Lua registry references. */
 struct machine {
     struct machine_info info;
     struct st *st;
@@ -21,15 +21,15 @@ struct machine {
     int init_ref; /* functions, or LUA_NOREF */
     int migrate_ref;
     int wake_ref;
-    bool is_shipped_kv;  /* machine/kv.h */
-    bool weighed;        /* its functions must be: machine/weigh.h */
-    uint64_t load_units; /* what it took to load */
-    uint64_t expected;   /* machines_expected() */
+    bool is_builtin_kv;      /* machine/kv.h */
+    bool precise_metering;   /* needs per-instruction metering; see cost.h */
+    uint64_t load_units;     /* cost of loading the source */
+    uint64_t estimated_cost; /* see machines_estimated_cost() */
     size_t source_bytes;
 };
 
-/* Of the allocator. */
-struct machine_request {
+/* Arguments of an allocator call. */
+struct machine_alloc_request {
     void *old;
     size_t old_size;
     size_t new_size;
@@ -41,48 +41,48 @@ struct machines {
     const struct log *log;
     struct machine_run run;
     struct machine_memory memory;
-    struct machine_request refused; /* by the last attempt; of size 0: none was */
+    struct machine_alloc_request failed_alloc; /* last failed allocation; new_size is 0 if none */
     struct machine_kv kv;
     size_t collect_at_bytes;
     uint64_t instructions_max;
-    uint64_t spent; /* by the last call */
+    uint64_t spent; /* cost of the last call */
     int environment_ref;
     int meta_ref;
-    struct machine **list; /* by name */
+    struct machine **list; /* sorted by name */
     size_t count;
 };
 
-/* A call into Lua: all that allocates there happens in body, which raises errors freely.
- * Errors: what body returned, or from the error it raised (machine.h); result (may be NULL) then
- * holds the error value if it was a table. IO: the node has failed. */
+/* A protected call into Lua. All Lua allocation must happen inside body, which may raise errors.
+ * Errors: the return value of body, or the code of the raised error (machine.h). A table error
+ * value is written to result unless that is NULL. ERR_IO indicates a local failure. */
 struct machine_call {
     enum err (*body)(lua_State *L, void *ctx);
     void *ctx;
-    uint64_t instructions_max; /* 0: as for a command */
-    bool weighed;              /* machine/weigh.h */
-    size_t source_bytes;       /* of the machine that is called */
+    uint64_t instructions_max; /* 0 for the command limit */
+    bool precise_metering;     /* meter every instruction; see cost.h */
+    size_t source_bytes;       /* source size of the called state machine */
     struct buffer *result;
-    struct why *why;
+    struct errmsg *errmsg;
 };
 enum err machine_call(struct machines *m, const struct machine_call *call);
 
-/* Collect garbage if there is very much of it. */
+/* Runs a full collection if the heap has grown past the threshold. */
 void machine_collect(struct machines *m);
 
-/* NULL if there is none. */
+/* Returns the state machine with this name, or NULL. */
 struct machine *machine_find(const struct machines *m, struct bytes name);
 
-/* A fresh lua_State without machines. state may be NULL if nothing is installed. */
-struct machines *machine_host_new(const struct machines_options *options, struct why *why);
+/* Creates an empty host. options->state may be NULL if nothing will be installed. */
+struct machines *machine_host_new(const struct machines_options *options, struct errmsg *errmsg);
 
-/* Compile source, run it and freeze what it returns. *out is the caller's, st aside (NULL).
- * Errors: INVALID, TOO_LARGE; IO. */
+/* Compiles and runs source, then freezes its result. The caller owns *out, whose st is NULL.
+ * Errors: INVALID, TOO_LARGE, IO. */
 enum err machine_load(struct machines *m, struct bytes source, struct machine **out,
-                      struct why *why);
-/* Free a machine that is not (any more) in the list. Accepts NULL. */
+                      struct errmsg *errmsg);
+/* Frees a state machine that is not in the list. Accepts NULL. */
 void machine_unload(struct machines *m, struct machine *machine);
 
-/* Append the key of the machine's source, or the prefix of what it keeps. */
+/* Append a state machine's source key or data prefix to out. */
 void machine_source_key(struct buffer *out, const char *name);
 void machine_data_prefix(struct buffer *out, const char *name);
 

@@ -15,20 +15,20 @@
 
 enum {
     KEY_BYTES_MAX = 1024,
-    CREATED_BYTES = 16, /* of a created key, after the prefix */
+    CREATED_BYTES = 16, /* length of a generated key suffix */
     OPERATIONS_MAX = 128,
-    /* Above these, Lua counts what the value costs. */
+    /* Larger values fall back to Lua, which meters their cost. */
     TEXT_BYTES_MAX = 256 * 1024,
     TABLE_BYTES_MAX = 4096,
     TABLE_DEPTH_MAX = 8,
-    RESULTS_BYTES_MAX = 1 << 20, /* of a transaction; likewise */
+    RESULTS_BYTES_MAX = 1 << 20, /* per transaction */
     LIST_DEFAULT = 100,
     LIST_MAX = 1000,
     LIST_BYTES_MAX = 1 << 20,
     COUNT_MAX = 10000,
 };
 
-bool machine_kv_is(struct bytes source)
+bool machine_kv_is_builtin(struct bytes source)
 {
     return bytes_equal(source, embed_find("moonkeeper/machines/kv.sm.lua"));
 }
@@ -46,11 +46,11 @@ enum field {
 struct arguments {
     unsigned given; /* enum field */
     struct bytes key, prefix, op;
-    struct bytes value; /* as it came */
+    struct bytes value; /* raw MessagePack */
     uint64_t if_version;
 };
 
-static unsigned field_named(struct bytes name)
+static unsigned lookup_field(struct bytes name)
 {
     static const struct {
         const char *name;
@@ -68,13 +68,13 @@ static unsigned field_named(struct bytes name)
     return 0;
 }
 
-/* The next value of r as arguments. False: there is something that is not for here. */
+/* Parses the argument map. Returns false if the fast path does not support it. */
 static bool read_arguments(struct reader *r, struct arguments *a)
 {
     *a = (struct arguments){0};
     uint32_t count = reader_peek(r) == WIRE_MAP ? read_map(r) : 0;
     for (uint32_t i = 0; i < count; i++) {
-        unsigned field = field_named(read_str_or_bin(r, SIZE_MAX));
+        unsigned field = lookup_field(read_str_or_bin(r, SIZE_MAX));
         if (r->err != ERR_OK || field == 0 || (a->given & field) != 0) {
             return false;
         }
@@ -107,17 +107,17 @@ static bool has_only(const struct arguments *a, unsigned required, unsigned opti
 
 /* ---- records -------------------------------------------------------------------------------- */
 
-/* A command on its way. */
-struct turn {
+/* Execution state of one command. */
+struct kv_context {
     const struct machine_kv_call *call;
     struct machine_kv *kv;
     struct buffer *result;
-    /* Hashes of the keys that a transaction has changed: once each. */
+    /* Hashes of modified keys. A transaction may modify each key only once. */
     uint64_t changed[OPERATIONS_MAX];
     size_t changed_count;
 };
 
-/* st.keys[key]. Zeroed: there is none. */
+/* Decoded st.keys[key]; zeroed if the key does not exist. */
 struct record {
     struct bytes value; /* borrowed from the state */
     uint64_t version, created, changes;
@@ -141,8 +141,8 @@ struct bytes machine_kv_key(struct bytes state_key, size_t prefix_bytes, struct 
     return key.string;
 }
 
-/* Where the record of a key is in the state. */
-static struct bytes path_of(struct turn *t, struct bytes key)
+/* Returns the state key of a kv record. */
+static struct bytes record_path(struct kv_context *t, struct bytes key)
 {
     struct buffer *path = &t->kv->path;
     if (t->kv->table_bytes == 0) {
@@ -154,7 +154,7 @@ static struct bytes path_of(struct turn *t, struct bytes key)
     return buffer_bytes(path);
 }
 
-/* False: it is not as expected. */
+/* Returns false if the record is malformed. */
 static bool read_record(struct bytes kept, struct record *out)
 {
     struct reader r = reader_of(kept);
@@ -168,7 +168,7 @@ static bool read_record(struct bytes kept, struct record *out)
     return count >= 4 && reader_end(&r) == ERR_OK;
 }
 
-static bool find(const struct turn *t, struct bytes path, struct record *out)
+static bool find_record(const struct kv_context *t, struct bytes path, struct record *out)
 {
     *out = (struct record){0};
     struct bytes kept;
@@ -183,7 +183,7 @@ static bool is_cheap(struct bytes value)
     return value.size <= (is_text ? TEXT_BYTES_MAX : TABLE_BYTES_MAX);
 }
 
-/* False: the value is one whose cost Lua should count. */
+/* Returns false if the value must be handled by Lua. */
 static bool write_value(struct bytes value, struct buffer *out)
 {
     struct reader r = reader_of(value);
@@ -192,7 +192,7 @@ static bool write_value(struct bytes value, struct buffer *out)
            value_copy(&r, TABLE_DEPTH_MAX, out, &depth);
 }
 
-static bool change_once(struct turn *t, struct bytes key)
+static bool mark_changed(struct kv_context *t, struct bytes key)
 {
     uint64_t hash = XXH3_64bits(key.data, key.size);
     for (size_t i = 0; i < t->changed_count; i++) {
@@ -204,8 +204,9 @@ static bool change_once(struct turn *t, struct bytes key)
     return true;
 }
 
-/* old: what is there, without a lease. */
-static bool put(struct turn *t, struct bytes path, const struct record *old, struct bytes value)
+/* Writes a record. old is the current record, which must have no lease. */
+static bool put(struct kv_context *t, struct bytes path, const struct record *old,
+                struct bytes value)
 {
     struct buffer *record = &t->kv->record;
     buffer_clear(record);
@@ -224,8 +225,8 @@ static bool put(struct turn *t, struct bytes path, const struct record *old, str
     return state_set(t->call->state, path, buffer_bytes(record)) == ERR_OK;
 }
 
-/* Does if_version hold? */
-static bool is_version(const struct arguments *a, const struct record *r)
+/* Returns true if the if_version condition is absent or satisfied. */
+static bool version_matches(const struct arguments *a, const struct record *r)
 {
     return (a->given & FIELD_IF_VERSION) == 0 || a->if_version == r->version;
 }
@@ -259,17 +260,17 @@ void machine_kv_write_record(struct bytes record, struct buffer *out)
     write_u64_field(out, "version", r.version);
 }
 
-/* ---- commands: answers are maps in the order of their keys ----------------------------------- */
+/* ---- commands (replies are maps with sorted keys) -------------------------------------------- */
 
-static bool set(struct turn *t, const struct arguments *a)
+static bool set(struct kv_context *t, const struct arguments *a)
 {
     if (!has_only(a, FIELD_KEY | FIELD_VALUE, FIELD_IF_VERSION | FIELD_OP)) {
         return false;
     }
-    struct bytes path = path_of(t, a->key);
+    struct bytes path = record_path(t, a->key);
     struct record old;
-    if (!find(t, path, &old) || old.has_lease || !is_version(a, &old) || !change_once(t, a->key) ||
-        !put(t, path, &old, a->value)) {
+    if (!find_record(t, path, &old) || old.has_lease || !version_matches(a, &old) ||
+        !mark_changed(t, a->key) || !put(t, path, &old, a->value)) {
         return false;
     }
     write_map(t->result, 2);
@@ -278,7 +279,7 @@ static bool set(struct turn *t, const struct arguments *a)
     return true;
 }
 
-static bool create(struct turn *t, const struct arguments *a)
+static bool create(struct kv_context *t, const struct arguments *a)
 {
     if (!has_only(a, FIELD_PREFIX | FIELD_VALUE, FIELD_OP)) {
         return false;
@@ -287,9 +288,9 @@ static bool create(struct turn *t, const struct arguments *a)
     memcpy(text, a->prefix.data, a->prefix.size);
     snprintf(text + a->prefix.size, CREATED_BYTES + 1, "%016" PRIx64, t->call->index);
     struct bytes key = bytes_of(text, a->prefix.size + CREATED_BYTES);
-    struct bytes path = path_of(t, key);
+    struct bytes path = record_path(t, key);
     struct record old;
-    if (!find(t, path, &old) || old.version != 0 || !change_once(t, key) ||
+    if (!find_record(t, path, &old) || old.version != 0 || !mark_changed(t, key) ||
         !put(t, path, &old, a->value)) {
         return false;
     }
@@ -301,15 +302,15 @@ static bool create(struct turn *t, const struct arguments *a)
     return true;
 }
 
-static bool delete (struct turn *t, const struct arguments *a)
+static bool delete (struct kv_context *t, const struct arguments *a)
 {
     if (!has_only(a, FIELD_KEY, FIELD_IF_VERSION | FIELD_OP)) {
         return false;
     }
-    struct bytes path = path_of(t, a->key);
+    struct bytes path = record_path(t, a->key);
     struct record old;
-    if (!find(t, path, &old) || old.has_lease || !is_version(a, &old) ||
-        (old.version != 0 && !change_once(t, a->key))) {
+    if (!find_record(t, path, &old) || old.has_lease || !version_matches(a, &old) ||
+        (old.version != 0 && !mark_changed(t, a->key))) {
         return false;
     }
     bool deleted = state_delete(t->call->state, path);
@@ -319,11 +320,11 @@ static bool delete (struct turn *t, const struct arguments *a)
     return true;
 }
 
-static bool get(struct turn *t, const struct arguments *a)
+static bool get(struct kv_context *t, const struct arguments *a)
 {
     struct record found;
     bool is_query = (a->given & FIELD_OP) == 0;
-    if (!has_only(a, FIELD_KEY, FIELD_OP) || !find(t, path_of(t, a->key), &found) ||
+    if (!has_only(a, FIELD_KEY, FIELD_OP) || !find_record(t, record_path(t, a->key), &found) ||
         (!is_query && !is_cheap(found.value))) {
         return false;
     }
@@ -347,9 +348,9 @@ static bool get(struct turn *t, const struct arguments *a)
     return true;
 }
 
-typedef bool (*operation_fn)(struct turn *t, const struct arguments *a);
+typedef bool (*operation_fn)(struct kv_context *t, const struct arguments *a);
 
-static operation_fn operation_named(struct bytes name)
+static operation_fn lookup_operation(struct bytes name)
 {
     static const struct {
         const char *name;
@@ -363,8 +364,8 @@ static operation_fn operation_named(struct bytes name)
     return NULL;
 }
 
-/* {ops = {...}}, and nothing else. */
-static bool run_all(struct turn *t, struct reader *r)
+/* Runs a transaction whose only argument is ops. */
+static bool run_all(struct kv_context *t, struct reader *r)
 {
     if (reader_peek(r) != WIRE_MAP || read_map(r) != 1 ||
         !bytes_is(read_str_or_bin(r, SIZE_MAX), "ops") || reader_peek(r) != WIRE_ARRAY) {
@@ -381,7 +382,7 @@ static bool run_all(struct turn *t, struct reader *r)
     write_array(t->result, count);
     for (uint32_t i = 0; i < count; i++) {
         struct arguments a;
-        operation_fn run = read_arguments(r, &a) ? operation_named(a.op) : NULL;
+        operation_fn run = read_arguments(r, &a) ? lookup_operation(a.op) : NULL;
         if (run == NULL || !run(t, &a) || t->result->size - start > RESULTS_BYTES_MAX) {
             return false;
         }
@@ -390,8 +391,8 @@ static bool run_all(struct turn *t, struct reader *r)
     return reader_end(r) == ERR_OK;
 }
 
-/* All of it, or nothing. */
-static bool txn(struct turn *t, struct reader *r)
+/* Runs a transaction atomically. */
+static bool txn(struct kv_context *t, struct reader *r)
 {
     state_begin(t->call->state);
     bool done = run_all(t, r);
@@ -406,7 +407,7 @@ static bool txn(struct turn *t, struct reader *r)
 static bool run(struct machine_kv *kv, const struct machine_kv_call *call, operation_fn operation,
                 struct buffer *result)
 {
-    struct turn t;
+    struct kv_context t;
     t.call = call;
     t.kv = kv;
     t.result = result;
@@ -428,7 +429,7 @@ static bool run(struct machine_kv *kv, const struct machine_kv_call *call, opera
 bool machine_kv_apply(struct machine_kv *kv, const struct machine_kv_call *call,
                       struct buffer *result)
 {
-    operation_fn operation = operation_named(call->name);
+    operation_fn operation = lookup_operation(call->name);
     if (operation == get || (operation == NULL && !bytes_is(call->name, "txn"))) {
         return false;
     }
@@ -437,14 +438,14 @@ bool machine_kv_apply(struct machine_kv *kv, const struct machine_kv_call *call,
 
 /* ---- ranges --------------------------------------------------------------------------------- */
 
-/* Of a list. Data is NULL, or 0: not given. */
+/* Arguments of a list query. Omitted arguments are NULL or 0. */
 struct range {
     struct bytes prefix, from, to, after;
     uint64_t limit;
     bool keys_only, count_only;
 };
 
-static struct bytes *bound_named(struct range *a, struct bytes name)
+static struct bytes *lookup_bound(struct range *a, struct bytes name)
 {
     return bytes_is(name, "prefix")  ? &a->prefix
            : bytes_is(name, "from")  ? &a->from
@@ -453,14 +454,14 @@ static struct bytes *bound_named(struct range *a, struct bytes name)
                                      : NULL;
 }
 
-/* False: there is something that is not for here. */
+/* Returns false if the fast path does not support the arguments. */
 static bool read_range(struct reader *r, struct range *a)
 {
     *a = (struct range){0};
     uint32_t count = reader_peek(r) == WIRE_MAP ? read_map(r) : 0;
     for (uint32_t i = 0; i < count; i++) {
         struct bytes name = read_str_or_bin(r, SIZE_MAX);
-        struct bytes *bound = bound_named(a, name);
+        struct bytes *bound = lookup_bound(a, name);
         enum wire_type type = reader_peek(r);
         if (bound != NULL && bound->data == NULL) {
             *bound = read_str_or_bin(r, SIZE_MAX);
@@ -483,8 +484,8 @@ static bool read_range(struct reader *r, struct range *a)
            !counts_part;
 }
 
-/* The first key that a list may have. */
-static struct bytes first_of(struct turn *t, const struct range *a)
+/* Returns the inclusive lower bound of the range. */
+static struct bytes range_start(struct kv_context *t, const struct range *a)
 {
     struct bytes from = a->prefix.data != NULL ? a->prefix : a->from;
     if (a->after.data == NULL || bytes_compare(a->after, from) < 0) {
@@ -492,12 +493,12 @@ static struct bytes first_of(struct turn *t, const struct range *a)
     }
     buffer_clear(&t->kv->from);
     buffer_add_bytes(&t->kv->from, a->after);
-    buffer_add_u8(&t->kv->from, 0); /* the first string after it */
+    buffer_add_u8(&t->kv->from, 0); /* immediate successor */
     return buffer_bytes(&t->kv->from);
 }
 
-/* The key where the cursor stands, borrowed until the next one. False: the range is over. */
-static bool key_at(struct turn *t, const struct range *a, const struct state_cursor *c,
+/* Reads the key at the cursor, valid until the next call. Returns false at the end of the range. */
+static bool key_at(struct kv_context *t, const struct range *a, const struct state_cursor *c,
                    struct bytes *key)
 {
     struct machine_kv *kv = t->kv;
@@ -533,23 +534,24 @@ static void write_item(struct buffer *out, struct bytes key, const struct record
     write_u64_field(out, "version", r->version);
 }
 
-/* { items = or count =, index =, next = the last key, if there are more } */
-static bool list(struct turn *t, const struct range *a)
+/* Writes {items or count, index, next}. next is the last key returned and is present only if more
+ * keys remain. */
+static bool list(struct kv_context *t, const struct range *a)
 {
     struct buffer *items = &t->kv->items, *last = &t->kv->from;
     uint64_t max = a->count_only ? COUNT_MAX : a->limit != 0 ? a->limit : LIST_DEFAULT;
     uint64_t count = 0;
     size_t bytes = 0;
-    bool is_more = false;
+    bool has_more = false;
     struct state_cursor c;
     struct bytes key;
     buffer_clear(items);
-    bool on = state_seek(&c, t->call->state, path_of(t, first_of(t, a)));
+    bool on = state_seek(&c, t->call->state, record_path(t, range_start(t, a)));
     for (; on && key_at(t, a, &c, &key); on = state_next(&c)) {
         struct record r;
         bytes += key.size + (a->keys_only || a->count_only ? 0 : c.value.size);
-        is_more = count == max || (count > 0 && bytes > LIST_BYTES_MAX && !a->count_only);
-        if (is_more) {
+        has_more = count == max || (count > 0 && bytes > LIST_BYTES_MAX && !a->count_only);
+        if (has_more) {
             break;
         }
         if (!a->count_only && !read_record(c.value, &r)) {
@@ -562,7 +564,7 @@ static bool list(struct turn *t, const struct range *a)
         buffer_clear(last);
         buffer_add_bytes(last, key);
     }
-    write_map(t->result, 2u + is_more);
+    write_map(t->result, 2u + has_more);
     if (a->count_only) {
         write_u64_field(t->result, "count", count);
     }
@@ -572,7 +574,7 @@ static bool list(struct turn *t, const struct range *a)
         write_array(t->result, (uint32_t)count);
         write_raw(t->result, buffer_bytes(items));
     }
-    if (is_more) {
+    if (has_more) {
         write_text(t->result, "next");
         write_key(t->result, buffer_bytes(last));
     }
@@ -585,7 +587,7 @@ bool machine_kv_query(struct machine_kv *kv, const struct machine_kv_call *call,
     if (!bytes_is(call->name, "list")) {
         return bytes_is(call->name, "get") && run(kv, call, get, result);
     }
-    struct turn t;
+    struct kv_context t;
     t.call = call;
     t.kv = kv;
     t.result = result;

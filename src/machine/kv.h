@@ -1,12 +1,11 @@
-/* The common commands of the shipped kv in C: get, list, set, create, delete, and transactions.
+/* C fast path for the built-in kv state machine: get, list, set, create, delete and transactions.
  *
- * lua/moonkeeper/machines/kv.sm.lua says what is right. Here is only what plainly succeeds: for
- * anything else (another argument, a lease, a condition that does not hold) the answer is "not
- * taken", the state is as it was, and Lua does it. So limits and error texts are there alone, and
- * test_machine_kv holds the two together: equal results and states after millions of commands.
+ * lua/moonkeeper/machines/kv.sm.lua is the reference implementation. The fast path handles only
+ * simple successful cases. For anything else (unknown arguments, leases, failed conditions), it
+ * leaves the state unchanged and falls back to Lua, which owns all limits and error messages.
+ * test_machine_kv checks that both produce identical results and states.
  *
- * It stands in for exactly the source that this program was built with. An older or newer kv runs
- * in Lua. */
+ * The fast path is used only if the installed source exactly matches the embedded source. */
 #ifndef MK_MACHINE_KV_H
 #define MK_MACHINE_KV_H
 
@@ -18,32 +17,32 @@
 
 struct state;
 
-/* To work in. Zeroed it is ready. */
+/* Scratch buffers. Zero-initialize before use. */
 struct machine_kv {
-    struct buffer path; /* begins with table_bytes that never change */
+    struct buffer path; /* starts with a constant prefix of table_bytes */
     size_t table_bytes;
     struct buffer record;
-    struct buffer items, from;    /* of a list */
+    struct buffer items, from;    /* used by list queries */
     struct buffer protected_path; /* key of st.protected, built on first use */
 };
 void machine_kv_close(struct machine_kv *kv);
 
-/* Is it the source of the shipped kv? */
-bool machine_kv_is(struct bytes source);
+/* Returns true if source is identical to the built-in kv source. */
+bool machine_kv_is_builtin(struct bytes source);
 
-/* What its records look like in the state, for who follows them. The bytes that the keys of all of
- * them begin with there; */
+/* Appends the state key prefix shared by all kv records. */
 void machine_kv_prefix(struct buffer *out);
-/* the key of kv that such a key of the state stands for, borrowed from it or from scratch; */
+/* Extracts the kv key from a state key. The result points into state_key or scratch. */
 struct bytes machine_kv_key(struct bytes state_key, size_t prefix_bytes, struct buffer *scratch);
-/* and a record as answers have it: {value, version, created, changes, lease}. */
+/* Encodes a stored record in reply format: {value, version, created, changes, lease}. */
 void machine_kv_write_record(struct bytes record, struct buffer *out);
 void machine_kv_write_key(struct bytes key, struct buffer *out);
 
-/* A command or query, its arguments as MessagePack. False: not taken, result is as before. */
+/* A command or query with MessagePack arguments. The functions below return false, leaving result
+ * unchanged, if the call must run in Lua. */
 struct machine_kv_call {
     struct state *state;
-    uint64_t index; /* of the entry; for a query, of the last one applied */
+    uint64_t index; /* entry index; last applied index for a query */
     struct bytes name;
     struct bytes args;
     uint64_t limit_bytes; /* state quota; a write that might exceed it is left to Lua */

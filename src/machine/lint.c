@@ -1,7 +1,7 @@
-/* What compiles, and would fail when it is called: names that machines do not have.
+/* Detects uses of globals and library fields that the state machine sandbox does not provide.
  *
- * Whether a name is used as a global is asked of the compiler, not of its bytecode: a constant of
- * that name before the file changes what the file compiles to only if the file looks for it. */
+ * To test whether a name is used as a global, the linter prepends a local constant with that name
+ * and recompiles. The bytecode changes only if the source references the global. */
 #include <lauxlib.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -13,21 +13,21 @@
 
 enum { WORD_MAX = 64, WORDS_MAX = 1024, FIELDS_MAX = 64, GROUP = 50 };
 
-/* A word of the source, and the field that is asked of it: "math", "random". */
+/* An identifier and optional field, e.g. "math", "random". */
 struct word {
     char name[WORD_MAX];
     char field[WORD_MAX]; /* "": none */
-    size_t at;            /* where the field, or else the name, is */
+    size_t at;            /* source offset of the field, or else the name */
 };
 
 struct lint {
-    struct machines *machines; /* their sandbox */
+    struct machines *machines; /* provides the sandbox */
     struct bytes source;
-    struct buffer code;           /* what it compiles to */
-    struct word words[WORDS_MAX]; /* each once; those that the sandbox lacks */
+    struct buffer code;           /* bytecode of the unmodified source */
+    struct word words[WORDS_MAX]; /* unique names missing from the sandbox */
     size_t count;
-    const struct word *found; /* the first that the source uses */
-    struct buffer known;      /* what there is instead */
+    const struct word *found; /* first missing name actually used */
+    struct buffer known;      /* available names, for the error message */
 };
 
 static bool is_name_byte(uint8_t c)
@@ -35,8 +35,8 @@ static bool is_name_byte(uint8_t c)
     return (c >= 'a' && c <= 'z') || (c >= 'A' && c <= 'Z') || (c >= '0' && c <= '9') || c == '_';
 }
 
-/* The word at *at, which is moved behind it; false if it is none, or none of use. */
-static bool take_word(struct bytes source, size_t *at, char out[WORD_MAX])
+/* Reads the identifier at *at and advances past it. Returns false if it is invalid or too long. */
+static bool read_identifier(struct bytes source, size_t *at, char out[WORD_MAX])
 {
     size_t start = *at;
     while (*at < source.size && is_name_byte(source.data[*at])) {
@@ -51,7 +51,7 @@ static bool take_word(struct bytes source, size_t *at, char out[WORD_MAX])
     return true;
 }
 
-static void add(struct lint *lint, const struct word *word)
+static void add_word(struct lint *lint, const struct word *word)
 {
     for (size_t i = 0; i < lint->count; i++) {
         if (strcmp(lint->words[i].name, word->name) == 0 &&
@@ -64,8 +64,8 @@ static void add(struct lint *lint, const struct word *word)
     }
 }
 
-/* Push the sandbox's global of this name, or its field. Stack: [-0, +1]. */
-static void push_from(lua_State *L, int environment, const struct word *word)
+/* Pushes the sandbox global or field named by word. Stack: [-0, +1]. */
+static void push_sandbox_value(lua_State *L, int environment, const struct word *word)
 {
     lua_getfield(L, environment, word->name);
     if (word->field[0] == 0) {
@@ -78,11 +78,11 @@ static void push_from(lua_State *L, int environment, const struct word *word)
         lua_pop(L, 1);
     } else {
         lua_pop(L, 1);
-        lua_pushboolean(L, 1); /* none of ours: it is not for us to say */
+        lua_pushboolean(L, 1); /* not a library, so the field cannot be checked */
     }
 }
 
-/* All words that may be names which the sandbox lacks. */
+/* Collects all identifiers that the sandbox does not define. */
 static enum err find_words(lua_State *L, void *ctx)
 {
     struct lint *lint = ctx;
@@ -92,21 +92,21 @@ static enum err find_words(lua_State *L, void *ctx)
     struct bytes source = lint->source;
     for (size_t at = 0; at < source.size; at++) {
         struct word word = {.at = at};
-        if (!is_name_byte(source.data[at]) || !take_word(source, &at, word.name)) {
+        if (!is_name_byte(source.data[at]) || !read_identifier(source, &at, word.name)) {
             continue;
         }
         bool is_field = word.at > 0 && strchr(".:", source.data[word.at - 1]) != NULL;
         size_t next = at + 1;
         if (at < source.size && source.data[at] == '.' && next < source.size &&
-            take_word(source, &next, word.field)) {
+            read_identifier(source, &next, word.field)) {
             word.at = at + 1;
         }
         for (int whole = 1; whole >= 0 && !is_field; whole--) {
             word.field[0] = whole ? word.field[0] : 0;
             word.at = whole ? word.at : at - strlen(word.name);
-            push_from(L, environment, &word);
+            push_sandbox_value(L, environment, &word);
             if (lua_isnil(L, -1)) {
-                add(lint, &word);
+                add_word(lint, &word);
             }
             lua_pop(L, 1);
         }
@@ -114,7 +114,7 @@ static enum err find_words(lua_State *L, void *ctx)
     return ERR_OK;
 }
 
-/* ---- asking the compiler --------------------------------------------------------------------- */
+/* ---- recompilation tests --------------------------------------------------------------------- */
 
 static int add_to_buffer(lua_State *L, const void *data, size_t size, void *ctx)
 {
@@ -123,8 +123,7 @@ static int add_to_buffer(lua_State *L, const void *data, size_t size, void *ctx)
     return 0;
 }
 
-/* What text, which is closed, compiles to, without names of variables and lines; empty: it does
- * not. */
+/* Compiles text to stripped bytecode and closes text. Returns an empty buffer on error. */
 static struct buffer compile(lua_State *L, struct buffer *text)
 {
     struct buffer code = {0};
@@ -136,10 +135,11 @@ static struct buffer compile(lua_State *L, struct buffer *text)
     return code;
 }
 
-enum effect { NONE, ANOTHER_CODE, NO_CODE };
+enum effect { NONE, CODE_CHANGED, COMPILE_ERROR };
 
-/* What comes of having text in the source at `at`. */
-static enum effect effect_of(lua_State *L, const struct lint *lint, size_t at, const char *text)
+/* Reports how inserting text at this source offset affects the bytecode. */
+static enum effect test_insertion(lua_State *L, const struct lint *lint, size_t at,
+                                  const char *text)
 {
     struct buffer changed = {0};
     buffer_add(&changed, lint->source.data, at);
@@ -148,26 +148,26 @@ static enum effect effect_of(lua_State *L, const struct lint *lint, size_t at, c
     struct buffer code = compile(L, &changed);
     bool same = code.size == lint->code.size && code.size > 0 &&
                 memcmp(code.data, lint->code.data, code.size) == 0;
-    enum effect effect = code.size == 0 ? NO_CODE : same ? NONE : ANOTHER_CODE;
+    enum effect effect = code.size == 0 ? COMPILE_ERROR : same ? NONE : CODE_CHANGED;
     buffer_close(&code);
     return effect;
 }
 
-/* A constant for each of these words, before the source. */
-static enum effect effect_of_words(lua_State *L, const struct lint *lint, const struct word *words,
-                                   size_t count)
+/* Reports how prepending a constant for each word affects the bytecode. */
+static enum effect test_shadowing(lua_State *L, const struct lint *lint, const struct word *words,
+                                  size_t count)
 {
     struct buffer text = {0};
     for (size_t i = 0; i < count; i++) {
         buffer_add_format(&text, "local %s <const> = 1 ", words[i].name);
     }
-    enum effect effect = effect_of(L, lint, 0, buffer_text(&text));
+    enum effect effect = test_insertion(L, lint, 0, buffer_text(&text));
     buffer_close(&text);
     return effect;
 }
 
-/* Does the source have the word at `at`, and nothing that makes it a part of another? */
-static bool stands_at(const struct lint *lint, const struct word *word, size_t at)
+/* Returns true if the word occurs as a complete name at this offset. */
+static bool occurs_at(const struct lint *lint, const struct word *word, size_t at)
 {
     char text[2 * WORD_MAX + 1];
     int size = snprintf(text, sizeof text, "%s%s%s", word->name, word->field[0] != 0 ? "." : "",
@@ -179,17 +179,18 @@ static bool stands_at(const struct lint *lint, const struct word *word, size_t a
            (end == lint->source.size || !is_name_byte(data[end]));
 }
 
-/* Is it used, and where? Where another name makes a difference, and a blank does not: so it stands
- * neither in a comment nor in a text. */
+/* Locates a use of the word in code. Renaming it must change the bytecode (ruling out comments),
+ * and inserting a space must not (ruling out strings). */
 static bool find_use(lua_State *L, const struct lint *lint, struct word *word)
 {
-    if (effect_of_words(L, lint, word, 1) != ANOTHER_CODE) {
+    if (test_shadowing(L, lint, word, 1) != CODE_CHANGED) {
         return false;
     }
     size_t before = word->field[0] != 0 ? strlen(word->name) + 1 : 0;
     for (size_t at = word->at - before; at < lint->source.size; at++) {
-        if (stands_at(lint, word, at) && effect_of(L, lint, at + before, "no_") == ANOTHER_CODE &&
-            effect_of(L, lint, at + before, " ") == NONE) {
+        if (occurs_at(lint, word, at) &&
+            test_insertion(L, lint, at + before, "no_") == CODE_CHANGED &&
+            test_insertion(L, lint, at + before, " ") == NONE) {
             word->at = at;
             return true;
         }
@@ -197,7 +198,7 @@ static bool find_use(lua_State *L, const struct lint *lint, struct word *word)
     return false;
 }
 
-static int ask_compiler(lua_State *L)
+static int find_undefined_use(lua_State *L)
 {
     struct lint *lint = lua_touserdata(L, 1);
     struct buffer source = {0};
@@ -205,7 +206,7 @@ static int ask_compiler(lua_State *L)
     lint->code = compile(L, &source);
     for (size_t i = 0; i < lint->count; i += GROUP) {
         size_t count = lint->count - i < GROUP ? lint->count - i : GROUP;
-        if (effect_of_words(L, lint, &lint->words[i], count) == NONE) {
+        if (test_shadowing(L, lint, &lint->words[i], count) == NONE) {
             continue;
         }
         for (size_t j = i; j < i + count; j++) {
@@ -218,9 +219,9 @@ static int ask_compiler(lua_State *L)
     return 0;
 }
 
-/* ---- what there is --------------------------------------------------------------------------- */
+/* ---- error reporting ------------------------------------------------------------------------- */
 
-/* What the sandbox has in place of the word that was found: "abs, ceil, ...", in order. */
+/* Lists the available names in sorted order, e.g. "abs, ceil, ...". */
 static enum err list_known(lua_State *L, void *ctx)
 {
     struct lint *lint = ctx;
@@ -260,17 +261,17 @@ static unsigned line_of(struct bytes source, size_t at)
     return line;
 }
 
-static enum err look(struct lint *lint, struct why *why)
+static enum err run_lint(struct lint *lint, struct errmsg *errmsg)
 {
-    struct machine_call call = {.body = find_words, .ctx = lint, .why = why};
+    struct machine_call call = {.body = find_words, .ctx = lint, .errmsg = errmsg};
     enum err e = machine_call(lint->machines, &call);
     lua_State *L = e == ERR_OK ? luaL_newstate() : NULL;
     if (L == NULL) {
         return ERR_IO;
     }
-    lua_pushcfunction(L, ask_compiler);
+    lua_pushcfunction(L, find_undefined_use);
     lua_pushlightuserdata(L, lint);
-    lua_pcall(L, 1, 0, 0); /* fails for want of memory alone */
+    lua_pcall(L, 1, 0, 0); /* fails only when out of memory */
     lua_close(L);
     const struct word *word = lint->found;
     if (word == NULL) {
@@ -278,21 +279,22 @@ static enum err look(struct lint *lint, struct why *why)
     }
     call.body = list_known;
     machine_call(lint->machines, &call);
-    return err_why(why, ERR_INVALID, "line %u: a machine has no %s%s%s; there are %s",
-                   line_of(lint->source, word->at), word->name, word->field[0] != 0 ? "." : "",
-                   word->field, buffer_text(&lint->known));
+    return err_format(errmsg, ERR_INVALID,
+                      "line %u: %s%s%s is not available in state machines; available: %s",
+                      line_of(lint->source, word->at), word->name, word->field[0] != 0 ? "." : "",
+                      word->field, buffer_text(&lint->known));
 }
 
-enum err machines_lint(struct bytes source, struct machine_info *info, struct why *why)
+enum err machines_lint(struct bytes source, struct machine_info *info, struct errmsg *errmsg)
 {
-    enum err e = machines_check(source, info, why);
+    enum err e = machines_check(source, info, errmsg);
     if (e != ERR_OK) {
         return e;
     }
     struct lint *lint = NEW(struct lint);
     lint->source = source;
-    lint->machines = machine_host_new(&(struct machines_options){.state = NULL}, why);
-    e = lint->machines != NULL ? look(lint, why) : ERR_IO;
+    lint->machines = machine_host_new(&(struct machines_options){.state = NULL}, errmsg);
+    e = lint->machines != NULL ? run_lint(lint, errmsg) : ERR_IO;
     machines_free(lint->machines);
     buffer_close(&lint->code);
     buffer_close(&lint->known);

@@ -1,4 +1,4 @@
-/* From a source to a machine: compile, run, look at what it returns, freeze it. */
+/* Loads a state machine: compiles and runs its source, then validates and freezes the result. */
 #include <lauxlib.h>
 #include <stdlib.h>
 #include <string.h>
@@ -10,18 +10,18 @@
 #include "machine/internal.h"
 #include "machine/source.h"
 
-/* The main chunk and what looks at it. It runs on the loop of the node that is asked, too. */
+/* Budget for running and validating the main chunk, which blocks the node's event loop. */
 enum { LOAD_INSTRUCTIONS_MAX = 1000000 };
 
-struct loading {
+struct load_context {
     struct machines *m;
     struct bytes source;
     struct buffer translated;
     struct machine *machine;
-    struct why *why;
+    struct errmsg *errmsg;
 };
 
-static bool is_name(const char *name, size_t size)
+static bool is_valid_name(const char *name, size_t size)
 {
     if (size == 0 || size > MACHINE_NAME_BYTES_MAX || name[0] < 'a' || name[0] > 'z') {
         return false;
@@ -36,8 +36,8 @@ static bool is_name(const char *name, size_t size)
     return true;
 }
 
-/* Compile under the given name for messages, and run it: what it returns is pushed. */
-static void run_source(lua_State *L, const struct loading *l, const char *chunk_name)
+/* Compiles and runs the source under chunk_name, and pushes its result. */
+static void run_source(lua_State *L, const struct load_context *l, const char *chunk_name)
 {
     struct bytes text = buffer_bytes(&l->translated);
     if (luaL_loadbufferx(L, (const char *)text.data, text.size, chunk_name, "t") != LUA_OK) {
@@ -48,28 +48,29 @@ static void run_source(lua_State *L, const struct loading *l, const char *chunk_
     lua_call(L, 0, 1);
 }
 
-static enum err read_info(lua_State *L, struct loading *l)
+static enum err read_info(lua_State *L, struct load_context *l)
 {
     struct machine_info *info = &l->machine->info;
     if (!lua_istable(L, -1)) {
-        return err_why(l->why, ERR_INVALID,
-                       "the file returns no table: end it with return { name = ..., version = ..., "
-                       "apply = { ... } }");
+        return err_format(
+            l->errmsg, ERR_INVALID,
+            "source must return a table: return { name = ..., version = ..., apply = { ... } }");
     }
     size_t size = 0;
     lua_getfield(L, -1, "name");
     const char *name = lua_type(L, -1) == LUA_TSTRING ? lua_tolstring(L, -1, &size) : "";
-    if (!is_name(name, size)) {
-        return err_why(l->why, ERR_INVALID,
-                       "name must be a lower-case letter, then letters, digits, _ - or . (%d bytes "
-                       "at most)",
-                       MACHINE_NAME_BYTES_MAX);
+    if (!is_valid_name(name, size)) {
+        return err_format(
+            l->errmsg, ERR_INVALID,
+            "name must be a lower-case letter, then letters, digits, _ - or . (%d bytes "
+            "at most)",
+            MACHINE_NAME_BYTES_MAX);
     }
     memcpy(info->name, name, size);
     lua_pop(L, 1);
     lua_getfield(L, -1, "version");
     if (!lua_isinteger(L, -1) || lua_tointeger(L, -1) < 1) {
-        return err_why(l->why, ERR_INVALID, "version must be an integer from 1");
+        return err_format(l->errmsg, ERR_INVALID, "version must be a positive integer");
     }
     info->version = (uint64_t)lua_tointeger(L, -1);
     lua_pop(L, 1);
@@ -77,7 +78,7 @@ static enum err read_info(lua_State *L, struct loading *l)
     return ERR_OK;
 }
 
-/* The parts that a machine may have. */
+/* Allowed fields of a state machine definition. */
 static const struct part {
     const char *name;
     int type;
@@ -90,7 +91,7 @@ static const struct part {
 };
 enum { PARTS_COUNT = sizeof parts / sizeof *parts };
 
-static const struct part *part_named(const char *name)
+static const struct part *find_field(const char *name)
 {
     for (size_t i = 0; i < PARTS_COUNT; i++) {
         if (strcmp(parts[i].name, name) == 0) {
@@ -100,52 +101,53 @@ static const struct part *part_named(const char *name)
     return NULL;
 }
 
-/* Why there is no such part. */
-static enum err refuse_part(struct loading *l, const char *name)
+/* Formats the error for an unknown field. */
+static enum err reject_field(struct load_context *l, const char *name)
 {
     if (strcmp(name, "snapshot") == 0 || strcmp(name, "restore") == 0) {
-        return err_why(l->why, ERR_INVALID,
-                       "a machine has no %s: all of st is saved and restored without its help",
-                       name);
+        return err_format(l->errmsg, ERR_INVALID,
+                          "state machines cannot define %s: st is saved and restored automatically",
+                          name);
     }
-    return err_why(l->why, ERR_INVALID,
-                   "a machine has name, version, init, apply, query, migrate and wake, but no %s",
-                   name);
+    return err_format(l->errmsg, ERR_INVALID,
+                      "unknown state machine field %s; expected name, version, init, apply, query, "
+                      "migrate or wake",
+                      name);
 }
 
-static enum err check_parts(lua_State *L, struct loading *l)
+static enum err check_fields(lua_State *L, struct load_context *l)
 {
     for (size_t i = 0; i < PARTS_COUNT; i++) {
         int type = lua_getfield(L, -1, parts[i].name);
         lua_pop(L, 1);
         if (type != parts[i].type && (type != LUA_TNIL || parts[i].required)) {
-            return err_why(l->why, ERR_INVALID, "%s must be a %s, not a %s", parts[i].name,
-                           lua_typename(L, parts[i].type), lua_typename(L, type));
+            return err_format(l->errmsg, ERR_INVALID, "%s must be a %s, not a %s", parts[i].name,
+                              lua_typename(L, parts[i].type), lua_typename(L, type));
         }
     }
-    const char *unknown = NULL; /* the first by name: the order of a table differs between nodes */
+    const char *unknown = NULL; /* smallest name, since iteration order differs between nodes */
     lua_pushnil(L);
     while (lua_next(L, -2)) {
         lua_pop(L, 1);
         bool is_text = lua_type(L, -1) == LUA_TSTRING;
         const char *name = is_text ? lua_tostring(L, -1) : luaL_typename(L, -1);
-        if ((!is_text || part_named(name) == NULL) &&
+        if ((!is_text || find_field(name) == NULL) &&
             (unknown == NULL || strcmp(name, unknown) < 0)) {
             unknown = name;
         }
     }
-    return unknown == NULL ? ERR_OK : refuse_part(l, unknown);
+    return unknown == NULL ? ERR_OK : reject_field(l, unknown);
 }
 
-/* All elements of the table at the top are functions under names? */
-static enum err check_functions(lua_State *L, struct loading *l, const char *part)
+/* Checks that the given field maps names to functions. */
+static enum err check_functions(lua_State *L, struct load_context *l, const char *part)
 {
     if (lua_getfield(L, -1, part) == LUA_TTABLE) {
         lua_pushnil(L);
         while (lua_next(L, -2)) {
             if (lua_type(L, -2) != LUA_TSTRING || !lua_isfunction(L, -1)) {
-                return err_why(l->why, ERR_INVALID, "%s holds functions by name, nothing else",
-                               part);
+                return err_format(l->errmsg, ERR_INVALID, "%s must be a table of named functions",
+                                  part);
             }
             lua_pop(L, 1);
         }
@@ -154,8 +156,9 @@ static enum err check_functions(lua_State *L, struct loading *l, const char *par
     return ERR_OK;
 }
 
-/* A reference to the part of the machine at the top; for a table, to its contents. */
-static int ref_part(lua_State *L, const char *part)
+/* Returns a registry reference to a field of the definition, using the backing table for frozen
+ * tables. */
+static int ref_field(lua_State *L, const char *part)
 {
     int type = lua_getfield(L, -1, part);
     if (type == LUA_TTABLE) {
@@ -171,8 +174,8 @@ static int ref_part(lua_State *L, const char *part)
 
 static enum err load(lua_State *L, void *ctx)
 {
-    struct loading *l = ctx;
-    /* Once to learn the name, once more under it, so that messages say "kv:12:". */
+    struct load_context *l = ctx;
+    /* Run once to get the name, then again with that chunk name so that errors read "kv:12:". */
     run_source(L, l, "=machine");
     enum err e = read_info(L, l);
     if (e != ERR_OK) {
@@ -182,7 +185,7 @@ static enum err load(lua_State *L, void *ctx)
     snprintf(chunk_name, sizeof chunk_name, "=%s", l->machine->info.name);
     lua_settop(L, 0);
     run_source(L, l, chunk_name);
-    e = lua_istable(L, -1) ? check_parts(L, l) : ERR_INVALID;
+    e = lua_istable(L, -1) ? check_fields(L, l) : ERR_INVALID;
     if (e == ERR_OK) {
         e = check_functions(L, l, "apply");
     }
@@ -190,31 +193,31 @@ static enum err load(lua_State *L, void *ctx)
         e = check_functions(L, l, "query");
     }
     if (e == ERR_OK) {
-        e = machine_freeze(L, -1, &l->machine->weighed, l->why);
+        e = machine_freeze(L, -1, &l->machine->precise_metering, l->errmsg);
     }
     if (e != ERR_OK) {
         return e == ERR_VERSION ? ERR_INVALID : e;
     }
     machine_contents_push(L, -1);
     struct machine *machine = l->machine;
-    machine->init_ref = ref_part(L, "init");
-    machine->migrate_ref = ref_part(L, "migrate");
-    machine->wake_ref = ref_part(L, "wake");
-    machine->apply_ref = ref_part(L, "apply");
-    machine->query_ref = ref_part(L, "query");
+    machine->init_ref = ref_field(L, "init");
+    machine->migrate_ref = ref_field(L, "migrate");
+    machine->wake_ref = ref_field(L, "wake");
+    machine->apply_ref = ref_field(L, "apply");
+    machine->query_ref = ref_field(L, "query");
     return ERR_OK;
 }
 
 enum err machine_load(struct machines *m, struct bytes source, struct machine **out,
-                      struct why *why)
+                      struct errmsg *errmsg)
 {
     *out = NULL;
     if (source.size > MACHINE_SOURCE_BYTES_MAX) {
-        return err_why(why, ERR_TOO_LARGE, "the source of a machine is %d bytes at most",
-                       MACHINE_SOURCE_BYTES_MAX);
+        return err_format(errmsg, ERR_TOO_LARGE, "state machine source must be at most %d bytes",
+                          MACHINE_SOURCE_BYTES_MAX);
     }
-    struct loading l = {.m = m, .source = source, .why = why};
-    enum err e = machine_source_translate(source, &l.translated, why);
+    struct load_context l = {.m = m, .source = source, .errmsg = errmsg};
+    enum err e = machine_source_translate(source, &l.translated, errmsg);
     if (e == ERR_OK) {
         l.machine = NEW(struct machine);
         l.machine->init_ref = LUA_NOREF;
@@ -225,14 +228,14 @@ enum err machine_load(struct machines *m, struct bytes source, struct machine **
         struct machine_call call = {.body = load,
                                     .ctx = &l,
                                     .instructions_max = LOAD_INSTRUCTIONS_MAX,
-                                    .weighed = true,
+                                    .precise_metering = true,
                                     .source_bytes = source.size,
-                                    .why = why};
+                                    .errmsg = errmsg};
         e = machine_call(m, &call);
-        /* What the file keeps, each command may have in its hands. */
-        l.machine->weighed = l.machine->weighed || m->run.has_long_string;
+        /* A long string created at load time may be used by any command. */
+        l.machine->precise_metering = l.machine->precise_metering || m->run.has_long_string;
         l.machine->source_bytes = source.size;
-        l.machine->is_shipped_kv = machine_kv_is(source);
+        l.machine->is_builtin_kv = machine_kv_is_builtin(source);
         l.machine->load_units = LOAD_INSTRUCTIONS_MAX - m->run.meter.left + source.size;
     }
     buffer_close(&l.translated);
@@ -258,15 +261,15 @@ void machine_unload(struct machines *m, struct machine *machine)
     free(machine);
 }
 
-enum err machines_check(struct bytes source, struct machine_info *out, struct why *why)
+enum err machines_check(struct bytes source, struct machine_info *out, struct errmsg *errmsg)
 {
     struct machines_options options = {.state = NULL};
-    struct machines *m = machine_host_new(&options, why);
+    struct machines *m = machine_host_new(&options, errmsg);
     if (m == NULL) {
         return ERR_IO;
     }
     struct machine *machine = NULL;
-    enum err e = machine_load(m, source, &machine, why);
+    enum err e = machine_load(m, source, &machine, errmsg);
     if (e == ERR_OK) {
         ASSERT(machine != NULL);
         *out = machine->info;

@@ -12,12 +12,12 @@
 
 enum {
     RESULT_BYTES_MAX = 4 * 1024 * 1024,
-    /* The leader asks each machine after each batch of entries: a millisecond or so. */
+    /* About 1 ms. The leader polls every state machine after each batch of entries. */
     WAKE_INSTRUCTIONS_MAX = 100000,
     UNTRUSTED_TXN_INSTRUCTIONS_MAX = 400000, /* about 20 ms */
 };
 
-/* A command or query on its way through Lua. */
+/* Execution state of a command or query. */
 struct invocation {
     struct machines *m;
     struct machine *machine;
@@ -26,9 +26,9 @@ struct invocation {
     struct bytes name;
     struct reader arguments;
     uint64_t instructions_max; /* 0: the replicated limit plus taken_in */
-    uint64_t taken_in;         /* instructions that the arguments are worth */
+    uint64_t argument_units;   /* extra budget for the arguments */
     struct buffer *result;
-    struct why *why;
+    struct errmsg *errmsg;
 };
 
 static enum err push_function(lua_State *L, const struct invocation *in)
@@ -36,9 +36,10 @@ static enum err push_function(lua_State *L, const struct invocation *in)
     lua_rawgeti(L, LUA_REGISTRYINDEX, in->functions_ref);
     lua_pushlstring(L, (const char *)in->name.data, in->name.size);
     if (!lua_istable(L, -2) || lua_rawget(L, -2) != LUA_TFUNCTION) {
-        return err_why(in->why, ERR_NOT_FOUND, "the machine %s has no %s \"%.*s\"",
-                       in->machine->info.name, in->kind,
-                       (int)(in->name.size > 64 ? 64 : in->name.size), (const char *)in->name.data);
+        return err_format(in->errmsg, ERR_NOT_FOUND, "state machine %s has no %s \"%.*s\"",
+                          in->machine->info.name, in->kind,
+                          (int)(in->name.size > 64 ? 64 : in->name.size),
+                          (const char *)in->name.data);
     }
     return ERR_OK;
 }
@@ -50,26 +51,26 @@ static enum err push_arguments(lua_State *L, struct invocation *in)
         lua_pushnil(L);
         return ERR_OK;
     }
-    machine_spend_bytes(L, reader_left(&in->arguments));
+    machine_charge_bytes(L, reader_left(&in->arguments));
     size_t memory_bytes = 0;
     enum err e = value_read(L, &in->arguments, &limits, &memory_bytes);
     if (e == ERR_TOO_LARGE) {
-        return err_why(in->why, e, "the arguments need too much memory");
+        return err_format(in->errmsg, e, "arguments exceed the memory limit");
     }
     if (e != ERR_OK || reader_end(&in->arguments) != ERR_OK) {
-        return err_why(in->why, ERR_INVALID, "the arguments are malformed");
+        return err_format(in->errmsg, ERR_INVALID, "the arguments are malformed");
     }
     return ERR_OK;
 }
 
 static enum err write_result(lua_State *L, const struct invocation *in)
 {
-    struct why reason = {.text = ""};
+    struct errmsg reason = {.text = ""};
     struct value_writer w = {
         .L = L,
         .out = in->result,
         .end_bytes_max = in->result->size + RESULT_BYTES_MAX,
-        .why = &reason,
+        .errmsg = &reason,
         .meter = &in->m->run.meter,
         .userdata = st_write,
     };
@@ -77,8 +78,9 @@ static enum err write_result(lua_State *L, const struct invocation *in)
     if (e == ERR_OK) {
         return ERR_OK;
     }
-    return err_why(in->why, ERR_REJECTED, "what %s returns: %s%s%s%s", in->kind, reason.text,
-                   w.where[0] != 0 ? " (at " : "", w.where, w.where[0] != 0 ? ")" : "");
+    return err_format(in->errmsg, ERR_REJECTED, "invalid %s result: %s%s%s%s", in->kind,
+                      reason.text, w.where[0] != 0 ? " (at " : "", w.where,
+                      w.where[0] != 0 ? ")" : "");
 }
 
 static enum err invoke(lua_State *L, void *ctx)
@@ -98,22 +100,23 @@ static enum err invoke(lua_State *L, void *ctx)
     return write_result(L, in);
 }
 
-/* To take large arguments in and put them away is no work of the machine's. */
+/* Large arguments receive extra budget to cover decoding and storing them. */
 enum { ARGUMENT_BYTES_PER_INSTRUCTION = 2 };
 
 static enum err run(struct invocation *in)
 {
     size_t start = in->result->size;
-    in->taken_in = reader_left(&in->arguments) / ARGUMENT_BYTES_PER_INSTRUCTION;
+    in->argument_units = reader_left(&in->arguments) / ARGUMENT_BYTES_PER_INSTRUCTION;
     struct machine_call call = {.body = invoke,
                                 .ctx = in,
-                                .instructions_max = in->instructions_max != 0
-                                                        ? in->instructions_max
-                                                        : in->m->instructions_max + in->taken_in,
-                                .weighed = in->machine->weighed,
+                                .instructions_max =
+                                    in->instructions_max != 0
+                                        ? in->instructions_max
+                                        : in->m->instructions_max + in->argument_units,
+                                .precise_metering = in->machine->precise_metering,
                                 .source_bytes = in->machine->source_bytes,
                                 .result = in->result,
-                                .why = in->why};
+                                .errmsg = in->errmsg};
     enum err e = machine_call(in->m, &call);
     if (e != ERR_OK && in->result->size == start) {
         write_nil(in->result);
@@ -129,8 +132,8 @@ static enum err read_payload(struct invocation *in, struct bytes payload)
     in->name = read_str(&r, SIZE_MAX);
     bool has_arguments = reader_left(&r) > 0;
     if (r.err != ERR_OK || count != (has_arguments ? 2 : 1)) {
-        return err_why(in->why, ERR_INVALID,
-                       "a command is the MessagePack array [name, arguments]");
+        return err_format(in->errmsg, ERR_INVALID,
+                          "command must be a MessagePack array [name, arguments]");
     }
     in->arguments = r;
     return ERR_OK;
@@ -140,21 +143,20 @@ static enum err find_machine(struct invocation *in, struct bytes name)
 {
     in->machine = machine_find(in->m, name);
     if (in->machine == NULL) {
-        return err_why(in->why, ERR_NOT_FOUND, "no machine is named \"%.*s\"",
-                       (int)(name.size > 64 ? 64 : name.size), (const char *)name.data);
+        return err_format(in->errmsg, ERR_NOT_FOUND, "unknown state machine \"%.*s\"",
+                          (int)(name.size > 64 ? 64 : name.size), (const char *)name.data);
     }
     return ERR_OK;
 }
 
-/* A mean of the last ones, to which one alone adds little. What its arguments take is not counted.
- */
-static void expect(struct machine *machine, uint64_t spent, uint64_t taken_in)
+/* Updates the exponential moving average of command cost, excluding the argument allowance. */
+static void update_cost_estimate(struct machine *machine, uint64_t spent, uint64_t argument_units)
 {
-    uint64_t own = spent > taken_in ? spent - taken_in : 0;
-    machine->expected = (7 * machine->expected + own) / 8;
+    uint64_t own = spent > argument_units ? spent - argument_units : 0;
+    machine->estimated_cost = (7 * machine->estimated_cost + own) / 8;
 }
 
-static struct machine_kv_call kv_call_of(const struct invocation *in, uint64_t index)
+static struct machine_kv_call make_kv_call(const struct invocation *in, uint64_t index)
 {
     const struct reader *r = &in->arguments;
     return (struct machine_kv_call){.state = in->m->state,
@@ -163,21 +165,21 @@ static struct machine_kv_call kv_call_of(const struct invocation *in, uint64_t i
                                     .args = bytes_of(r->at, reader_left(r))};
 }
 
-static bool apply_in_c(const struct invocation *in, const struct machine_command *command)
+static bool try_fast_path(const struct invocation *in, const struct machine_command *command)
 {
-    struct machine_kv_call call = kv_call_of(in, command->at.index);
+    struct machine_kv_call call = make_kv_call(in, command->at.index);
     call.limit_bytes = command->quota != NULL ? command->quota->limit_bytes : UINT64_MAX;
-    if (!in->machine->is_shipped_kv || !machine_kv_apply(&in->m->kv, &call, in->result)) {
+    if (!in->machine->is_builtin_kv || !machine_kv_apply(&in->m->kv, &call, in->result)) {
         return false;
     }
     in->m->spent = 0;
-    expect(in->machine, 0, 0);
+    update_cost_estimate(in->machine, 0, 0);
     return true;
 }
 
 /* Checks the net effect of the command that has just run. Errors: QUOTA_EXCEEDED. */
 static enum err check_quota(const struct machines *m, const struct machine_quota *quota,
-                            uint64_t before_bytes, struct why *why)
+                            uint64_t before_bytes, struct errmsg *errmsg)
 {
     uint64_t after_bytes = state_charged_bytes(m->state);
     if (quota == NULL || after_bytes <= before_bytes || m->run.quota_class == QUOTA_EXEMPT) {
@@ -187,17 +189,17 @@ static enum err check_quota(const struct machines *m, const struct machine_quota
     if (after_bytes <= (uses_reserve ? quota->reserve_limit_bytes : quota->limit_bytes)) {
         return ERR_OK;
     }
-    return err_why(why, ERR_QUOTA_EXCEEDED,
-                   "cannot grow the state: the quota of %" PRIu64 " bytes is exhausted. "
-                   "Delete data or run \"moonkeeper quota set SIZE\"",
-                   quota->limit_bytes);
+    return err_format(errmsg, ERR_QUOTA_EXCEEDED,
+                      "cannot grow the state: the quota of %" PRIu64 " bytes is exhausted. "
+                      "Delete data or run \"moonkeeper quota set SIZE\"",
+                      quota->limit_bytes);
 }
 
 enum err machines_apply(struct machines *m, const struct machine_command *command,
-                        struct buffer *result, struct why *why)
+                        struct buffer *result, struct errmsg *errmsg)
 {
     ASSERT(!state_in_transaction(m->state));
-    struct invocation in = {.m = m, .kind = "command", .result = result, .why = why};
+    struct invocation in = {.m = m, .kind = "command", .result = result, .errmsg = errmsg};
     enum err e = find_machine(&in, command->machine);
     if (e == ERR_OK) {
         e = read_payload(&in, command->payload);
@@ -206,7 +208,7 @@ enum err machines_apply(struct machines *m, const struct machine_command *comman
         write_nil(result);
         return e;
     }
-    if (apply_in_c(&in, command)) {
+    if (try_fast_path(&in, command)) {
         return ERR_OK;
     }
     m->run.at = command->at;
@@ -220,39 +222,39 @@ enum err machines_apply(struct machines *m, const struct machine_command *comman
     uint64_t before_bytes = state_charged_bytes(m->state);
     state_begin(m->state);
     e = run(&in);
-    if (e == ERR_OK && check_quota(m, command->quota, before_bytes, why) != ERR_OK) {
+    if (e == ERR_OK && check_quota(m, command->quota, before_bytes, errmsg) != ERR_OK) {
         e = ERR_QUOTA_EXCEEDED;
         result->size = start;
         write_nil(result);
     }
     m->run.admin = (struct bytes){0};
-    expect(in.machine, m->spent, in.taken_in);
+    update_cost_estimate(in.machine, m->spent, in.argument_units);
     if (e == ERR_OK) {
         state_commit(m->state);
     } else {
         state_rollback(m->state);
     }
     st_set_writable(in.machine->st, false);
-    st_end(m->L, in.machine->st, e != ERR_OK);
+    st_end_command(m->L, in.machine->st, e != ERR_OK);
     if (e == ERR_IO) {
         result->size = start;
     }
     return e;
 }
 
-uint64_t machines_expected(const struct machines *m, struct bytes machine)
+uint64_t machines_estimated_cost(const struct machines *m, struct bytes machine)
 {
     const struct machine *found = machine_find(m, machine);
-    return found != NULL ? found->expected : 0;
+    return found != NULL ? found->estimated_cost : 0;
 }
 
-uint64_t machines_spent(const struct machines *m)
+uint64_t machines_last_cost(const struct machines *m)
 {
     return m->spent;
 }
 
 enum err machines_query(struct machines *m, const struct machine_query *query,
-                        struct buffer *result, struct why *why)
+                        struct buffer *result, struct errmsg *errmsg)
 {
     struct invocation in = {
         .m = m,
@@ -260,18 +262,18 @@ enum err machines_query(struct machines *m, const struct machine_query *query,
         .name = query->name,
         .arguments = reader_of(query->args),
         .result = result,
-        .why = why,
+        .errmsg = errmsg,
     };
     enum err e = find_machine(&in, query->machine);
     if (e != ERR_OK) {
         write_nil(result);
         return e;
     }
-    const struct machine_kv_call in_c = kv_call_of(&in, query->at.index);
-    if (in.machine->is_shipped_kv && machine_kv_query(&m->kv, &in_c, result)) {
+    const struct machine_kv_call fast_call = make_kv_call(&in, query->at.index);
+    if (in.machine->is_builtin_kv && machine_kv_query(&m->kv, &fast_call, result)) {
         return ERR_OK;
     }
-    if (query->is_untrusted && in.machine->is_shipped_kv && bytes_is(query->name, "txn")) {
+    if (query->is_untrusted && in.machine->is_builtin_kv && bytes_is(query->name, "txn")) {
         in.instructions_max = UNTRUSTED_TXN_INSTRUCTIONS_MAX;
     }
     m->run.at = query->at;
@@ -279,21 +281,21 @@ enum err machines_query(struct machines *m, const struct machine_query *query,
     m->run.user = query->user;
     in.functions_ref = in.machine->query_ref;
     e = run(&in);
-    st_end(m->L, in.machine->st, false);
+    st_end_command(m->L, in.machine->st, false);
     return e;
 }
 
-struct waking {
+struct wake_context {
     struct machine *machine;
     int meta_ref;
     bool wanted;
     int64_t in_ms;
-    struct why *why;
+    struct errmsg *errmsg;
 };
 
-static enum err ask_wake(lua_State *L, void *ctx)
+static enum err call_wake(lua_State *L, void *ctx)
 {
-    struct waking *w = ctx;
+    struct wake_context *w = ctx;
     lua_rawgeti(L, LUA_REGISTRYINDEX, w->machine->wake_ref);
     st_push(L, w->machine->st);
     lua_rawgeti(L, LUA_REGISTRYINDEX, w->meta_ref);
@@ -304,35 +306,36 @@ static enum err ask_wake(lua_State *L, void *ctx)
     int is_integer;
     w->in_ms = lua_tointegerx(L, -1, &is_integer);
     if (!is_integer || lua_type(L, -1) != LUA_TNUMBER) {
-        return err_why(w->why, ERR_INVALID, "wake returns a time in ms or nil, not a %s",
-                       luaL_typename(L, -1));
+        return err_format(w->errmsg, ERR_INVALID, "wake must return a delay in ms or nil, got %s",
+                          luaL_typename(L, -1));
     }
     w->wanted = true;
     return ERR_OK;
 }
 
-bool machines_wake(struct machines *m, size_t i, const struct machine_at *now, int64_t *in_ms,
-                   struct why *why)
+bool machines_wake(struct machines *m, size_t i, const struct machine_position *now, int64_t *in_ms,
+                   struct errmsg *errmsg)
 {
-    why->text[0] = '\0';
+    errmsg->text[0] = '\0';
     if (m->list[i]->wake_ref == LUA_NOREF) {
         return false;
     }
     m->run.at = *now;
     m->run.fence = 0;
     m->run.user = (struct bytes){0};
-    struct waking w = {.machine = m->list[i], .meta_ref = m->meta_ref, .why = why};
-    struct machine_call call = {.body = ask_wake,
+    struct wake_context w = {.machine = m->list[i], .meta_ref = m->meta_ref, .errmsg = errmsg};
+    struct machine_call call = {.body = call_wake,
                                 .ctx = &w,
                                 .instructions_max = WAKE_INSTRUCTIONS_MAX,
-                                .weighed = w.machine->weighed,
+                                .precise_metering = w.machine->precise_metering,
                                 .source_bytes = w.machine->source_bytes,
-                                .why = why};
+                                .errmsg = errmsg};
     enum err e = machine_call(m, &call);
     if (e == ERR_REJECTED && m->run.meter.exhausted) {
-        err_why(why, e, "wake ran over its instruction limit, which is far below a command's");
+        err_format(errmsg, e,
+                   "wake exceeded its instruction limit, which is lower than the command limit");
     }
-    st_end(m->L, w.machine->st, false);
+    st_end_command(m->L, w.machine->st, false);
     *in_ms = w.in_ms > 0 ? w.in_ms : 0;
     return e == ERR_OK && w.wanted;
 }

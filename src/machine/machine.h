@@ -1,24 +1,20 @@
-/* Replicated state machines written in Lua, applied on the consensus loop.
+/* Replicated state machines, written in Lua and applied on the consensus loop.
  *
- * Every node runs the same committed entries through the same functions and must arrive at the same
- * state, bit for bit. So all that a machine can see is in the entry and in the state: the sandbox
- * (machine/sandbox.h) leaves out everything else, and what remains has one defined result.
+ * Every node applies the same entries and must reach a bit-identical state. The sandbox (sandbox.h)
+ * therefore exposes only the entry, the state and deterministic functions. All state machines share
+ * one restricted lua_State and are frozen after loading. Persistent data is stored in `st` (st.h),
+ * a view of struct state.
  *
- * One restricted lua_State serves all machines; each has an environment of its own, frozen once it
- * is loaded. What a machine keeps, it keeps in `st` (st.h), which is a view of struct state.
+ * machines_apply() and machines_install() have two kinds of outcome. Any result other than ERR_IO
+ * is deterministic and is returned to the proposer; a rejected command is rolled back. ERR_IO is a
+ * local failure (out of memory or inconsistent state). The state is unchanged, and the caller must
+ * stop applying because the outcome on other nodes is unknown.
  *
- * Errors of machines_apply and machines_install come in two sorts, and only these two:
- *   - a deterministic outcome, the same on every node: ERR_OK, or the command is refused and its
- *     writes are rolled back. It is the answer to the proposer.
- *   - ERR_IO: this node failed (memory, or the state does not hold what it must). The state is as
- *     before the call; the caller must stop applying, for what the others did is unknown.
+ * Both functions open and close their own transaction, so the caller must not have one open.
+ * Regardless of the outcome, the caller writes its own records (sessions, applied index) before the
+ * next entry. Snapshots are taken between entries and so include both sets of writes or neither.
  *
- * Transactions: machines_apply and machines_install open one of their own on the state and close it
- * before they return. The caller has none open; what it records about the entry (sessions, the
- * applied index) it writes afterwards, whatever the outcome, before the next entry. A snapshot is
- * taken between entries, so it sees both or neither.
- *
- * Not thread-safe: one thread owns it, the loop. */
+ * Not thread-safe; use only from the event loop thread. */
 #ifndef MK_MACHINE_MACHINE_H
 #define MK_MACHINE_MACHINE_H
 
@@ -32,18 +28,18 @@
 struct log;
 struct state;
 
-/* The first byte of every key in the state says whose it is. The system's own records
- * (sessions, the applied index, ...) are 0x00, one more byte, ...; the source of machine "kv" is at
- * 0x00 'm' "kv"; what "kv" keeps is at 0x01 "kv" 0x00, path (st.h). */
-#define MACHINES_KEY_SYSTEM  0x00
-#define MACHINES_KEY_SOURCES 'm'
-#define MACHINES_KEY_RULES   'v'
-#define MACHINES_KEY_DATA    0x01
+/* The first byte of a state key selects its namespace. System records (sessions, applied index,
+ * ...) start with 0x00 and a type byte. The source of "kv" is stored at 0x00 'm' "kv", and its data
+ * at 0x01 "kv" 0x00 path (st.h). */
+#define MACHINES_KEY_SYSTEM          0x00
+#define MACHINES_KEY_SOURCES         'm'
+#define MACHINES_KEY_CLUSTER_VERSION 'v'
+#define MACHINES_KEY_DATA            0x01
 
-/* The latest version of the rules that decide outcomes which this program knows. What holds is in
- * the state, and raised when all members know it: node/rules.h. */
-#define MACHINES_RULES 1
-uint32_t machines_rules(const struct state *state);
+/* Highest cluster version that this build supports. The active version is stored in the state and
+ * raised once all members support it; see cluster_version.h. */
+#define MACHINES_CLUSTER_VERSION 1
+uint32_t machines_cluster_version(const struct state *state);
 
 /* A name is a lower-case letter, then lower-case letters, digits, '_', '-' or '.'. */
 #define MACHINE_NAME_BYTES_MAX   63
@@ -55,55 +51,54 @@ uint32_t machines_rules(const struct state *state);
 struct machines_options {
     struct state *state;   /* borrowed */
     const struct log *log; /* borrowed, may be NULL */
-    /* Work allowed per command, in VM instructions; library functions charge for the bytes and
-     * elements that they handle. A replicated limit. 0: the default. */
+    /* Budget per command in VM instructions, or 0 for the default. Library functions also charge
+     * per byte and element. Must be identical on all nodes. */
     uint64_t instructions_max;
-    /* What the Lua state may hold, a limit of this node alone: reaching it is ERR_IO. 0: 1 GiB.
-     */
+    /* Node-local Lua memory limit; exceeding it causes ERR_IO. 0 means 1 GiB. */
     size_t memory_bytes_max;
 };
 
 struct machines;
 
-/* NULL if the Lua library is not one that this build can make deterministic (why says so). */
-struct machines *machines_new(const struct machines_options *options, struct why *why);
+/* Returns NULL and sets errmsg if the linked Lua library cannot be run deterministically. */
+struct machines *machines_new(const struct machines_options *options, struct errmsg *errmsg);
 /* Accepts NULL. */
 void machines_free(struct machines *m);
 
 struct machine_info {
     char name[MACHINE_NAME_BYTES_MAX + 1];
     uint64_t version;
-    uint64_t hash; /* XXH3 of the source: for people and for comparing; not a secret */
+    uint64_t hash; /* XXH3 of the source; not cryptographic */
 };
 
-/* Whether the source could be installed, judged without any state: used before it is proposed.
- * Errors: ERR_INVALID with the reason (and line) in why; ERR_TOO_LARGE. */
-enum err machines_check(struct bytes source, struct machine_info *out, struct why *why);
+/* Validates source without accessing the state, before it is proposed. Errors: ERR_INVALID (errmsg
+ * has the reason and line), ERR_TOO_LARGE. */
+enum err machines_check(struct bytes source, struct machine_info *out, struct errmsg *errmsg);
 
-/* The same for whoever writes it: is refused, too, for names that machines do not have, though it
- * may never come to them. */
-enum err machines_lint(struct bytes source, struct machine_info *out, struct why *why);
+/* Like machines_check(), but also rejects names missing from the sandbox, even in unreachable
+ * code. */
+enum err machines_lint(struct bytes source, struct machine_info *out, struct errmsg *errmsg);
 
-/* Where in the log a command stands. */
-struct machine_at {
+/* Log position and timestamps of a command. */
+struct machine_position {
     uint64_t index;
     uint64_t term;
-    int64_t elapsed_ms; /* the entry's times (wire/entry.h) */
+    int64_t elapsed_ms; /* entry timestamps (wire/entry.h) */
     int64_t wall_ms;
 };
 
-/* Apply a committed ENTRY_MACHINE whose payload is the source. The same version and source again
- * changes nothing; a lower version is ignored (both ERR_OK). A new machine runs init(st); a higher
- * version runs migrate(st, from) if it has one. The source is kept in the state, so snapshots have
- * it. info (may be NULL) receives what the source says it is. Errors: ERR_CONFLICT: this version is
- * installed with another source. ERR_INVALID: does not load. ERR_REJECTED: init or migrate raised
- * an error or ran over the limit. ERR_IO: see above. */
-enum err machines_install(struct machines *m, const struct machine_at *at, struct bytes source,
-                          struct machine_info *info, struct why *why);
+/* Applies a committed ENTRY_MACHINE. A new state machine runs init(st), and a higher version runs
+ * migrate(st, from) if defined. Identical source or a lower version is a successful no-op. The
+ * source is stored in the state, so snapshots include it. info, if not NULL, receives the name and
+ * version.
+ * Errors: ERR_CONFLICT (same version, different source), ERR_INVALID (load failure), ERR_REJECTED
+ * (init or migrate failed), ERR_IO (see above). */
+enum err machines_install(struct machines *m, const struct machine_position *at,
+                          struct bytes source, struct machine_info *info, struct errmsg *errmsg);
 
-/* Load the machines that the state holds, and only those: after a snapshot was restored into it.
- * Errors: ERR_CORRUPT: a source in the state does not load. ERR_IO. */
-enum err machines_reload(struct machines *m, struct why *why);
+/* Replaces all loaded state machines with those in the state, after a snapshot restore. Errors:
+ * ERR_CORRUPT (stored source fails to load), ERR_IO. */
+enum err machines_reload(struct machines *m, struct errmsg *errmsg);
 
 /* Limits on state_charged_bytes() after a command that grows the state. */
 struct machine_quota {
@@ -114,9 +109,9 @@ struct machine_quota {
 struct machine_command {
     struct bytes machine; /* name */
     struct bytes payload; /* MessagePack [cmd, args], or [cmd] */
-    struct machine_at at;
-    uint64_t fence;     /* the token it was proposed under, 0 for none; in meta.fence */
-    struct bytes user;  /* who proposed it, unless that one may do everything; in meta.user */
+    struct machine_position at;
+    uint64_t fence;     /* fencing token (meta.fence), or 0 */
+    struct bytes user;  /* proposer (meta.user); empty if unrestricted */
     struct bytes admin; /* name of the proposer if it is an administrator; in meta.admin */
     const struct machine_quota *quota; /* NULL: unlimited */
 };
@@ -130,43 +125,41 @@ struct machine_command {
  * ERR_QUOTA_EXCEEDED: the command would grow the state beyond its quota.
  * ERR_IO: see above. */
 enum err machines_apply(struct machines *m, const struct machine_command *command,
-                        struct buffer *result, struct why *why);
+                        struct buffer *result, struct errmsg *errmsg);
 
 struct machine_query {
     struct bytes machine;
     struct bytes name;
-    struct bytes args;    /* MessagePack; empty: none */
-    struct machine_at at; /* last applied: meta of the query */
-    struct bytes user;    /* as of a command */
+    struct bytes args;          /* MessagePack; empty: none */
+    struct machine_position at; /* last applied entry, exposed as meta */
+    struct bytes user;          /* see struct machine_command */
     /* A kv transaction gets a lower instruction limit, regardless of the size of its arguments. */
     bool is_untrusted;
 };
 
-/* The instructions that the last command took. */
-uint64_t machines_spent(const struct machines *m);
-/* Those that the next command of this machine may take, by what the last ones took. A guess, and
- * this node's own: nothing that is replicated may depend on it. */
-uint64_t machines_expected(const struct machines *m, struct bytes machine);
+/* Returns the instruction cost of the last command. */
+uint64_t machines_last_cost(const struct machines *m);
+/* Estimates the cost of the next command from recent commands. The estimate is node-local and must
+ * not affect replicated state. */
+uint64_t machines_estimated_cost(const struct machines *m, struct bytes machine);
 
-/* Run a query. st is read-only (a write raises), the limit is the same as for commands, nothing of
- * it stays. result as for machines_apply. Errors: as machines_apply; ERR_IO here concerns the query
- * alone (the node may go on). */
+/* Runs a read-only query with the same limit, result format and errors as machines_apply(). ERR_IO
+ * fails only the query and is not fatal to the node. */
 enum err machines_query(struct machines *m, const struct machine_query *query,
-                        struct buffer *result, struct why *why);
+                        struct buffer *result, struct errmsg *errmsg);
 
-/* When the i-th installed machine (machines_list) wants its command "wake" proposed: what its
- * function wake(st, meta) returns, in ms from now on; now is what an entry proposed now would bear.
- * False if it has no such function or wants nothing; a function that fails or returns something
- * else has the reason in why, else why is empty. st is read-only, nothing of the call stays. The
- * limit is far below a command's, for the leader asks again and again: 100,000 instructions. */
-bool machines_wake(struct machines *m, size_t i, const struct machine_at *now, int64_t *in_ms,
-                   struct why *why);
+/* Calls wake(st, meta) on the i-th state machine to get the delay in ms until its "wake" command
+ * should be proposed. now describes an entry proposed at this moment. Returns false if no wakeup is
+ * needed or the call fails; errmsg is non-empty only on failure. st is read-only. The leader polls
+ * frequently, so the limit is only 100,000 instructions. */
+bool machines_wake(struct machines *m, size_t i, const struct machine_position *now, int64_t *in_ms,
+                   struct errmsg *errmsg);
 
 /* Returns the prefixes registered with the kv command "protect" as a MessagePack array, or empty
  * bytes if there are none. The result is borrowed until the next write to the state. */
 struct bytes machines_protected_prefixes(struct machines *m);
 
-/* The i-th installed machine, in order of names. False when there are no more. */
+/* Gets the i-th installed state machine in name order. Returns false if i is out of range. */
 bool machines_list(const struct machines *m, size_t i, struct machine_info *out);
 
 #endif

@@ -8,17 +8,18 @@
 #include "base/assert.h"
 
 enum {
-    PAGE_ALIGNMENT = 64 * 1024,       /* a block's page is found by its address */
-    PAGE_BYTES = PAGE_ALIGNMENT - 64, /* leaves room for malloc's own, so that pages lie close */
+    PAGE_ALIGNMENT = 64 * 1024, /* allows finding a block's page by masking */
+    /* leaves space for the malloc header, so pages pack tightly */
+    PAGE_BYTES = PAGE_ALIGNMENT - 64,
     EMPTY_KEPT_MAX = 16,
 };
 
 struct machine_page {
-    LIST_ENTRY(machine_page) entry; /* of open or empty; of none while it is full */
-    void *free;                     /* blocks that were given back, each holds the next one */
+    LIST_ENTRY(machine_page) entry; /* in the open or empty list; unlinked when full */
+    void *free;                     /* intrusive free list */
     uint32_t used_count;
-    uint32_t step;         /* size of its blocks */
-    uint32_t fresh_offset; /* from here on, no block was ever taken */
+    uint32_t step;         /* block size */
+    uint32_t fresh_offset; /* start of the never-allocated area */
     _Alignas(MACHINE_POOL_STEP) unsigned char blocks[];
 };
 
@@ -27,7 +28,7 @@ static bool is_pooled(size_t bytes)
     return bytes <= MACHINE_POOL_BYTES_MAX;
 }
 
-static size_t class_of(size_t bytes)
+static size_t size_class(size_t bytes)
 {
     return (bytes - 1) / MACHINE_POOL_STEP;
 }
@@ -42,12 +43,12 @@ static bool is_full(const struct machine_page *page)
     return page->free == NULL && page->fresh_offset + page->step > PAGE_BYTES;
 }
 
-static bool has_room(const struct machine_memory *m, size_t more_bytes)
+static bool fits_limit(const struct machine_memory *m, size_t more_bytes)
 {
     return more_bytes <= m->limit_bytes && m->used_bytes <= m->limit_bytes - more_bytes;
 }
 
-/* over_cap: what shrinks may pass the cap for a moment. */
+/* over_cap allows a shrinking reallocation to exceed the limit temporarily. */
 static struct machine_page *open_page(struct machine_memory *m, size_t class, bool over_cap)
 {
     struct machine_page *page = LIST_FIRST(&m->empty);
@@ -56,7 +57,7 @@ static struct machine_page *open_page(struct machine_memory *m, size_t class, bo
         m->empty_count--;
     } else {
         void *fresh;
-        if ((!has_room(m, PAGE_BYTES) && !over_cap) ||
+        if ((!fits_limit(m, PAGE_BYTES) && !over_cap) ||
             posix_memalign(&fresh, PAGE_ALIGNMENT, PAGE_BYTES) != 0) {
             return NULL;
         }
@@ -71,9 +72,9 @@ static struct machine_page *open_page(struct machine_memory *m, size_t class, bo
     return page;
 }
 
-static void *take_pooled(struct machine_memory *m, size_t bytes, bool over_cap)
+static void *pool_alloc(struct machine_memory *m, size_t bytes, bool over_cap)
 {
-    size_t class = class_of(bytes);
+    size_t class = size_class(bytes);
     struct machine_page *page = LIST_FIRST(&m->open[class]);
     if (page == NULL && (page = open_page(m, class, over_cap)) == NULL) {
         return NULL;
@@ -104,7 +105,7 @@ static void close_page(struct machine_memory *m, struct machine_page *page)
     }
 }
 
-static void give_pooled(struct machine_memory *m, void *block)
+static void pool_free(struct machine_memory *m, void *block)
 {
     struct machine_page *page = page_of(block);
     struct machine_page_list *open = &m->open[page->step / MACHINE_POOL_STEP - 1];
@@ -114,26 +115,26 @@ static void give_pooled(struct machine_memory *m, void *block)
     memcpy(block, &page->free, sizeof page->free);
     page->free = block;
     page->used_count--;
-    /* The only page of its size stays: a block that comes and goes must not open one each time. */
+    /* Keep the last page of each size class to avoid thrashing. */
     if (page->used_count == 0 && (LIST_FIRST(open) != page || LIST_NEXT(page, entry) != NULL)) {
         close_page(m, page);
     }
 }
 
-static void *take(struct machine_memory *m, size_t bytes, bool over_cap)
+static void *allocate_block(struct machine_memory *m, size_t bytes, bool over_cap)
 {
     if (is_pooled(bytes)) {
-        return take_pooled(m, bytes, over_cap);
+        return pool_alloc(m, bytes, over_cap);
     }
-    void *block = has_room(m, bytes) ? malloc(bytes) : NULL;
+    void *block = fits_limit(m, bytes) ? malloc(bytes) : NULL;
     m->used_bytes += block != NULL ? bytes : 0;
     return block;
 }
 
-static void give(struct machine_memory *m, void *block, size_t bytes)
+static void free_block(struct machine_memory *m, void *block, size_t bytes)
 {
     if (is_pooled(bytes)) {
-        give_pooled(m, block);
+        pool_free(m, block);
     } else {
         m->used_bytes -= bytes;
         free(block);
@@ -142,7 +143,7 @@ static void give(struct machine_memory *m, void *block, size_t bytes)
 
 static void *resize_large(struct machine_memory *m, void *old, size_t old_bytes, size_t new_bytes)
 {
-    if (new_bytes > old_bytes && !has_room(m, new_bytes - old_bytes)) {
+    if (new_bytes > old_bytes && !fits_limit(m, new_bytes - old_bytes)) {
         return NULL;
     }
     void *block = realloc(old, new_bytes);
@@ -157,25 +158,25 @@ void *machine_memory_resize(struct machine_memory *m, void *old, size_t old_byte
 {
     m->peak_bytes = m->used_bytes > m->peak_bytes ? m->used_bytes : m->peak_bytes;
     if (old == NULL || old_bytes == 0) {
-        return new_bytes > 0 ? take(m, new_bytes, false) : NULL;
+        return new_bytes > 0 ? allocate_block(m, new_bytes, false) : NULL;
     }
     if (new_bytes == 0) {
-        give(m, old, old_bytes);
+        free_block(m, old, old_bytes);
         return NULL;
     }
     if (!is_pooled(old_bytes) && !is_pooled(new_bytes)) {
         return resize_large(m, old, old_bytes, new_bytes);
     }
     if (is_pooled(old_bytes) && is_pooled(new_bytes) &&
-        class_of(old_bytes) == class_of(new_bytes)) {
+        size_class(old_bytes) == size_class(new_bytes)) {
         return old;
     }
-    void *block = take(m, new_bytes, new_bytes < old_bytes);
+    void *block = allocate_block(m, new_bytes, new_bytes < old_bytes);
     if (block == NULL) {
         return NULL;
     }
     memcpy(block, old, old_bytes < new_bytes ? old_bytes : new_bytes);
-    give(m, old, old_bytes);
+    free_block(m, old, old_bytes);
     return block;
 }
 

@@ -1,6 +1,6 @@
-/* Instructions of the Lua 5.4 VM, as far as machines are looked at that closely: seven bits of
- * opcode, then A (8 bits), k (1), B (8), C (8). machine_bytecode_is_known() and
- * machine_weigh_is_exact() see to it that the linked Lua has these. */
+/* The subset of Lua 5.4 VM instructions needed for analysis and metering. Layout: opcode (7 bits),
+ * A (8), k (1), B (8), C (8). machine_bytecode_is_supported() and machine_cost_is_supported()
+ * verify that the linked Lua matches. */
 #ifndef MK_MACHINE_OPCODE_H
 #define MK_MACHINE_OPCODE_H
 
@@ -17,12 +17,12 @@ enum opcode {
     OPCODE_LOADNIL = 8, /* A B: B + 1 registers */
     OPCODE_SETUPVAL = 10,
     OPCODE_GETTABLE = 12,
-    OPCODE_SETTABLE = 16, /* from here on, into table A; C: the value, a constant if k */
+    OPCODE_SETTABLE = 16, /* first table store; A: table, C: value (constant if k) */
     OPCODE_SETFIELD = 18,
     OPCODE_NEWTABLE = 19, /* A B C: see table_slots() */
     OPCODE_SELF = 20,
-    OPCODE_ADDI = 21, /* from here on, arithmetic and bitwise operators on B and a constant */
-    OPCODE_ADD = 34,  /* from here on, on B and C */
+    OPCODE_ADDI = 21, /* first arithmetic opcode on B and a constant */
+    OPCODE_ADD = 34,  /* first arithmetic opcode on B and C */
     OPCODE_SHR = 45,
     OPCODE_UNM = 49,
     OPCODE_BNOT = 50,
@@ -31,7 +31,7 @@ enum opcode {
     OPCODE_LT = 58,
     OPCODE_LE = 59,
     OPCODE_EQK = 60,
-    OPCODE_CALL = 68, /* A B C: B 0: arguments up to the top of the stack; C 0: as many results */
+    OPCODE_CALL = 68, /* A B C: B = 0 passes all values up to top; C = 0 keeps all results */
     OPCODE_TAILCALL = 69,
     OPCODE_RETURN = 70, /* A B: B 0: up to the top */
     OPCODE_FORPREP = 74,
@@ -64,7 +64,7 @@ static inline int operand_k(uint32_t instruction)
     return instruction >> 15 & 1;
 }
 
-/* How many elements and pairs the new table has room for; following is the next instruction. */
+/* Returns the number of slots that NEWTABLE preallocates. following is the next instruction. */
 static inline uint64_t table_slots(uint32_t newtable, uint32_t following)
 {
     int pairs_log = operand_b(newtable);

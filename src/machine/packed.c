@@ -23,12 +23,12 @@ void machine_unpack(lua_State *L, int index)
     lua_setmetatable(L, index);
     lua_pushnil(L);
     lua_rawsetp(L, index, &value_packed_key);
-    struct value_limits limits = machine_argument_limits(machine_run_of(L));
+    struct value_limits limits = machine_argument_limits(machine_current_run(L));
     size_t memory_bytes = 0;
     enum err e = value_unpack(L, index, &limits, &memory_bytes);
-    machine_spend(L, memory_bytes / MEMORY_BYTES_PER_UNIT);
+    machine_charge(L, memory_bytes / MEMORY_BYTES_PER_UNIT);
     if (e != ERR_OK) {
-        luaL_error(L, "the arguments need too much memory");
+        luaL_error(L, "arguments exceed the memory limit");
     }
     lua_pop(L, 1);
 }

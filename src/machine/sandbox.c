@@ -11,7 +11,7 @@
 #include "machine/st.h"
 
 #define READ_ONLY_LIBRARY "the libraries are read-only"
-#define READ_ONLY_GLOBALS "global variables are read-only; what a machine keeps belongs in st"
+#define READ_ONLY_GLOBALS "global variables are read-only; store persistent data in st"
 
 static void push_math(lua_State *L)
 {
@@ -28,8 +28,7 @@ static void push_math(lua_State *L)
     lua_pop(L, 1);
 }
 
-/* Methods of strings come from the library of machines; its contents are behind the frozen table.
- */
+/* Points string methods at the backing table of the sandboxed string library. */
 static void set_string_methods(lua_State *L, int library)
 {
     lua_pushliteral(L, "");
@@ -42,8 +41,8 @@ static void set_string_methods(lua_State *L, int library)
     lua_pop(L, 2);
 }
 
-/* Nothing of Lua's own libraries stays reachable but through what was picked. */
-static void forget_libraries(lua_State *L)
+/* Makes the original standard libraries unreachable. */
+static void clear_standard_libraries(lua_State *L)
 {
     lua_pushglobaltable(L);
     lua_pushnil(L);
@@ -80,18 +79,18 @@ void machine_sandbox_open(lua_State *L)
     set_string_methods(L, lua_gettop(L));
     lua_pop(L, 1);
     machine_freeze_table(L, environment, READ_ONLY_GLOBALS);
-    forget_libraries(L);
+    clear_standard_libraries(L);
 }
 
 /* ---- meta ---------------------------------------------------------------------------------- */
 
 static const char meta_type;
 
-static struct rng *random_of(struct machine_run *run)
+static struct rng *get_rng(struct machine_run *run)
 {
     if (!run->random_is_seeded) {
-        /* The finalizer of splitmix64 in rng_seed mixes; the multiplier keeps (index, term) and
-         * (index + 1, term - 1) apart. */
+        /* rng_seed() mixes the bits with splitmix64. The multiplier prevents (index, term) from
+         * colliding with (index + 1, term - 1). */
         rng_seed(&run->random, run->at.index * UINT64_C(0x9e3779b97f4a7c15) + run->at.term);
         run->random_is_seeded = true;
     }
@@ -101,7 +100,7 @@ static struct rng *random_of(struct machine_run *run)
 /* meta.random(): in [0, 1). random(n): 1..n. random(m, n): m..n. */
 static int meta_random(lua_State *L)
 {
-    struct rng *random = random_of(machine_run_of(L));
+    struct rng *random = get_rng(machine_current_run(L));
     if (lua_gettop(L) == 0) {
         lua_pushnumber(L, rng_unit(random));
         return 1;
@@ -124,13 +123,13 @@ static int meta_quota(lua_State *L)
     if (!is_exempt && strcmp(name, "reserve") != 0) {
         return luaL_error(L, "meta.quota expects \"reserve\" or \"exempt\"");
     }
-    machine_run_of(L)->quota_class = is_exempt ? QUOTA_EXEMPT : QUOTA_RESERVE;
+    machine_current_run(L)->quota_class = is_exempt ? QUOTA_EXEMPT : QUOTA_RESERVE;
     return 0;
 }
 
 static int meta_index(lua_State *L)
 {
-    const struct machine_run *run = machine_run_of(L);
+    const struct machine_run *run = machine_current_run(L);
     const char *name = lua_type(L, 2) == LUA_TSTRING ? lua_tostring(L, 2) : "";
     if (strcmp(name, "index") == 0) {
         lua_pushinteger(L, (lua_Integer)run->at.index);

@@ -3,17 +3,17 @@
 #include <stdbool.h>
 #include <string.h>
 
-/* The compiler goes through a list for each jump, and through all functions around it for each
- * name. A source of the largest size compiles in some 100 ms with these. */
+/* The compiler scans a list for each jump and all enclosing functions for each name. These limits
+ * keep worst-case compilation at about 100 ms. */
 enum { JUMPS_MAX = 4096, FUNCTIONS_NESTED_MAX = 16, BLOCKS_NESTED_MAX = 200 };
 
-/* Where the scan is; all of Lua's tokens that can hide a '#' are passed over whole. */
+/* Scanner state. Strings and comments are skipped whole, because they may contain '#'. */
 struct scan {
     const uint8_t *at;
     const uint8_t *end;
     unsigned line;
     unsigned jumps;
-    unsigned functions; /* around this place */
+    unsigned functions; /* current function nesting depth */
     unsigned blocks;
     bool is_function[BLOCKS_NESTED_MAX];
 };
@@ -31,7 +31,7 @@ static void step(struct scan *s)
     s->at++;
 }
 
-/* At '[': how many '=' are in the opening of a long bracket; -1 if this is none. */
+/* Returns the level of the long bracket at the current '[', or -1 if it is not a long bracket. */
 static int long_bracket_level(const struct scan *s)
 {
     const uint8_t *at = s->at + 1;
@@ -43,7 +43,7 @@ static int long_bracket_level(const struct scan *s)
     return at < s->end && *at == '[' ? level : -1;
 }
 
-static void pass_long_bracket(struct scan *s, int level)
+static void skip_long_bracket(struct scan *s, int level)
 {
     s->at += level + 2;
     for (; s->at < s->end; step(s)) {
@@ -63,13 +63,13 @@ static void pass_long_bracket(struct scan *s, int level)
     }
 }
 
-static void pass_comment(struct scan *s)
+static void skip_comment(struct scan *s)
 {
     s->at += 2;
     if (s->at < s->end && *s->at == '[') {
         int level = long_bracket_level(s);
         if (level >= 0) {
-            pass_long_bracket(s, level);
+            skip_long_bracket(s, level);
             return;
         }
     }
@@ -78,14 +78,14 @@ static void pass_comment(struct scan *s)
     }
 }
 
-static void pass_string(struct scan *s)
+static void skip_string(struct scan *s)
 {
     uint8_t quote = *s->at++;
     while (s->at < s->end && *s->at != quote) {
         if (*s->at == '\\' && s->end - s->at > 1) {
-            s->at++; /* whatever is escaped, a quote above all, is not the end */
+            s->at++; /* skip the escaped character */
         } else if (*s->at == '\n') {
-            return; /* unfinished: the compiler complains */
+            return; /* unterminated; the compiler reports the error */
         }
         step(s);
     }
@@ -94,7 +94,7 @@ static void pass_string(struct scan *s)
     }
 }
 
-static struct bytes pass_name(struct scan *s)
+static struct bytes scan_name(struct scan *s)
 {
     const uint8_t *start = s->at;
     while (s->at < s->end && is_name_byte(*s->at)) {
@@ -111,8 +111,8 @@ static bool is_one_of(struct bytes name, const char *const *words)
     return *words != NULL;
 }
 
-/* Is there anything at this word that would take the compiler too long? */
-static enum err check_word(struct scan *s, struct bytes word, struct why *why)
+/* Enforces the jump and nesting limits that bound compilation time. */
+static enum err check_word(struct scan *s, struct bytes word, struct errmsg *errmsg)
 {
     static const char *const jumps[] = {"and", "or", "elseif", "break", "goto", NULL};
     static const char *const opening[] = {"function", "if", "do", "repeat", NULL};
@@ -126,45 +126,46 @@ static enum err check_word(struct scan *s, struct bytes word, struct why *why)
         s->functions -= s->is_function[--s->blocks] ? 1 : 0;
     }
     if (s->jumps > JUMPS_MAX) {
-        return err_why(why, ERR_INVALID,
-                       "line %u: a machine has at most %d of and, or, elseif, break, goto and ::",
-                       s->line, JUMPS_MAX);
+        return err_format(
+            errmsg, ERR_INVALID,
+            "line %u: too many uses of and, or, elseif, break, goto and :: (limit is %d)", s->line,
+            JUMPS_MAX);
     }
     if (s->functions > FUNCTIONS_NESTED_MAX || s->blocks == BLOCKS_NESTED_MAX) {
-        return err_why(why, ERR_INVALID,
-                       "line %u: a machine has at most %d functions within each other, and %d "
-                       "blocks",
-                       s->line, FUNCTIONS_NESTED_MAX, BLOCKS_NESTED_MAX - 1);
+        return err_format(errmsg, ERR_INVALID,
+                          "line %u: nesting is too deep (limit is %d functions and %d blocks)",
+                          s->line, FUNCTIONS_NESTED_MAX, BLOCKS_NESTED_MAX - 1);
     }
     return ERR_OK;
 }
 
-/* Pass the next token. replacement is set if it is to be said differently. */
-static enum err pass_token(struct scan *s, const char **replacement, struct why *why)
+/* Scans the next token and sets *replacement if it must be rewritten. */
+static enum err scan_token(struct scan *s, const char **replacement, struct errmsg *errmsg)
 {
     uint8_t c = *s->at;
     uint8_t following = s->end - s->at > 1 ? s->at[1] : 0;
     if (c == '-' && following == '-') {
-        pass_comment(s);
+        skip_comment(s);
     } else if (c == '"' || c == '\'') {
-        pass_string(s);
+        skip_string(s);
     } else if (c == '[' && long_bracket_level(s) >= 0) {
-        pass_long_bracket(s, long_bracket_level(s));
+        skip_long_bracket(s, long_bracket_level(s));
     } else if (is_name_byte(c)) {
-        struct bytes name = pass_name(s);
+        struct bytes name = scan_name(s);
         if (bytes_is(name, "_ENV") || bytes_is(name, MACHINE_LENGTH_NAME)) {
-            return err_why(why, ERR_INVALID, "line %u: the name %.*s is not available in a machine",
-                           s->line, (int)name.size, (const char *)name.data);
+            return err_format(errmsg, ERR_INVALID,
+                              "line %u: %.*s is not available in state machines", s->line,
+                              (int)name.size, (const char *)name.data);
         }
-        return check_word(s, name, why);
+        return check_word(s, name, errmsg);
     } else if (c == ':' && following == ':') {
         s->at += 2;
-        return check_word(s, bytes_of_string("goto"), why);
+        return check_word(s, bytes_of_string("goto"), errmsg);
     } else if (c == '^') {
-        return err_why(why, ERR_INVALID,
-                       "line %u: ^ is not available in a machine: its last bit differs between "
-                       "processors; multiply, or shift integers (1 << n)",
-                       s->line);
+        return err_format(errmsg, ERR_INVALID,
+                          "line %u: ^ is not available in state machines because its rounding "
+                          "depends on the CPU; use multiplication or shifts (1 << n)",
+                          s->line);
     } else {
         *replacement = c == '#' ? MACHINE_LENGTH_NAME "^" : NULL;
         step(s);
@@ -172,16 +173,16 @@ static enum err pass_token(struct scan *s, const char **replacement, struct why 
     return ERR_OK;
 }
 
-enum err machine_source_translate(struct bytes source, struct buffer *out, struct why *why)
+enum err machine_source_translate(struct bytes source, struct buffer *out, struct errmsg *errmsg)
 {
-    /* A local variable is found faster than a global one. On the first line, so that lines stay. */
+    /* Cache the global in a local for speed. Omit the newline to preserve line numbers. */
     const char *prologue = "local " MACHINE_LENGTH_NAME " <const> = " MACHINE_LENGTH_NAME " ";
     buffer_add_bytes(out, bytes_of_string(prologue));
     struct scan s = {.at = source.data, .end = source.data + source.size, .line = 1};
     while (s.at < s.end) {
         const uint8_t *start = s.at;
         const char *replacement = NULL;
-        enum err e = pass_token(&s, &replacement, why);
+        enum err e = scan_token(&s, &replacement, errmsg);
         if (e != ERR_OK) {
             return e;
         }

@@ -1,11 +1,12 @@
-/* What a machine's source may not say, and the one thing that it says differently.
+/* Source checks and rewriting for state machines.
  *
- * The length operator of plain Lua gives, for a table with holes, a border that depends on how the
- * table grew and on the seed of the string hash. So `#x` is compiled as `_LEN^x`: `^` is the one
- * binary operator that binds its right side exactly as `#` binds its operand, and _LEN is an object
- * whose power is the length by a fixed rule (machine_base.c). `^` itself is refused: the last bit
- * of a power differs between processors. So are the names _LEN, and _ENV, behind which the
- * environment is read-only. Lines stay where they are. */
+ * For a table with holes, Lua's `#` depends on insertion history and the hash seed. `#x` is
+ * therefore rewritten to `_LEN^x`, where the __pow metamethod of _LEN computes a deterministic
+ * length (base.c). `^` is the only binary operator that binds its right operand exactly as `#`
+ * does.
+ *
+ * The source may not use `^`, whose rounding depends on the CPU, or the names _LEN and _ENV. Line
+ * numbers are preserved. */
 #ifndef MK_MACHINE_SOURCE_H
 #define MK_MACHINE_SOURCE_H
 
@@ -14,8 +15,8 @@
 
 #define MACHINE_LENGTH_NAME "_LEN"
 
-/* Append to out what is to be compiled. Errors: INVALID: refused, why says line and reason. A
- * source that is no Lua at all is passed on as it is: the compiler says so better. */
-enum err machine_source_translate(struct bytes source, struct buffer *out, struct why *why);
+/* Appends the rewritten source to out. Syntax errors are left for the compiler to report. Errors:
+ * INVALID, with the line and reason in errmsg. */
+enum err machine_source_translate(struct bytes source, struct buffer *out, struct errmsg *errmsg);
 
 #endif

@@ -11,22 +11,21 @@
 #include "machine/st_tree.h"
 
 enum {
-    /* The way to a value, and to the next one with its key: so long takes Lua for as many
-     * instructions. */
-    SPEND_PER_ACCESS = 16,
-    SPEND_PER_STEP = 32,
-    CHILDREN_KEPT_MAX = 64,
+    /* Cost of a lookup and of an iteration step, in equivalent VM instructions. */
+    COST_PER_ACCESS = 16,
+    COST_PER_STEP = 32,
+    CHILD_CACHE_MAX = 64,
 };
 
-/* The address is a proxy's type, and the registry key of its metatable. */
+/* Address used as the proxy type tag and as the registry key of the metatable. */
 static const char proxy_type;
 
 struct st {
     struct st_tree tree;
     bool writable;
     struct buffer encoded;
-    /* Proxies of the root's tables by key. Within a command nothing is dropped from it, so whether
-     * two of them are the same userdata does not depend on what ran before. */
+    /* Cache of proxies for top-level tables. Entries are never evicted during a command, so proxy
+     * identity does not depend on earlier commands. */
     int children_ref;
     int root_ref;
     size_t children_count;
@@ -37,24 +36,24 @@ struct st {
 struct proxy {
     const void *type;
     struct st *st;
-    struct st_place place; /* path points to the bytes below */
-    uint32_t depth;        /* levels below the root */
+    struct st_table_ref place; /* path points to the bytes below */
+    uint32_t depth;            /* levels below the root */
     uint8_t path[];
 };
 
 int st_raise_exhausted(lua_State *L)
 {
-    return luaL_error(L, "the command ran over its instruction limit");
+    return luaL_error(L, "command exceeded the instruction limit");
 }
 
-static void spend(lua_State *L, struct st *st, uint64_t units)
+static void charge(lua_State *L, struct st *st, uint64_t units)
 {
     if (!meter_spend(st->tree.meter, units)) {
         st_raise_exhausted(L);
     }
 }
 
-bool st_is(lua_State *L, int index)
+bool st_is_proxy(lua_State *L, int index)
 {
     if (lua_type(L, index) != LUA_TUSERDATA) {
         return false;
@@ -65,13 +64,13 @@ bool st_is(lua_State *L, int index)
 
 static struct proxy *check_proxy(lua_State *L, int index)
 {
-    if (!st_is(L, index)) {
-        luaL_typeerror(L, index, "table of st");
+    if (!st_is_proxy(L, index)) {
+        luaL_typeerror(L, index, "st table");
     }
     return lua_touserdata(L, index);
 }
 
-/* Push a proxy for path, key (none: path itself). */
+/* Pushes a new proxy for path. */
 static struct proxy *push_proxy(lua_State *L, struct st *st, struct bytes path, uint32_t depth)
 {
     struct proxy *p = lua_newuserdatauv(L, sizeof *p + path.size, 0);
@@ -99,12 +98,11 @@ static void push_scalar(lua_State *L, struct bytes value)
         return;
     }
     if (value_read(L, &r, NULL, &memory_bytes) != ERR_OK) {
-        luaL_error(L, "the state holds a value that is not MessagePack");
+        luaL_error(L, "stored value is not valid MessagePack");
     }
 }
 
-/* Push the proxy of the table at key in parent. Those of the root are kept: `st.users` is what
- * every command begins with. */
+/* Pushes a new proxy for the table parent[key]. */
 static void push_child(lua_State *L, struct proxy *parent, const struct value_key *key,
                        enum st_node_kind kind)
 {
@@ -114,11 +112,11 @@ static void push_child(lua_State *L, struct proxy *parent, const struct value_ke
     buffer_add_bytes(path, parent->place.path);
     st_path_add(path, key);
     struct proxy *p = push_proxy(L, st, buffer_bytes(path), parent->depth + 1);
-    p->place.spread_epoch = kind == ST_SPREAD ? st->tree.epoch + 1 : 0;
+    p->place.expanded_epoch = kind == ST_EXPANDED ? st->tree.epoch + 1 : 0;
 }
 
-/* Push the proxy of a table of the root, if it is kept. */
-static struct proxy *push_kept_child(lua_State *L, struct st *st, int key_index)
+/* Pushes the cached proxy of a top-level table. Returns NULL on a cache miss. */
+static struct proxy *push_cached_child(lua_State *L, struct st *st, int key_index)
 {
     lua_rawgeti(L, LUA_REGISTRYINDEX, st->children_ref);
     lua_pushvalue(L, key_index);
@@ -130,8 +128,8 @@ static struct proxy *push_kept_child(lua_State *L, struct st *st, int key_index)
     return lua_touserdata(L, -1);
 }
 
-/* Keep the proxy at the top as that of the root's table at key_index. */
-static void keep_child(lua_State *L, struct st *st, int key_index)
+/* Caches the proxy on top of the stack under the key at key_index. */
+static void cache_child(lua_State *L, struct st *st, int key_index)
 {
     lua_rawgeti(L, LUA_REGISTRYINDEX, st->children_ref);
     lua_pushvalue(L, key_index);
@@ -149,13 +147,13 @@ static void push_table(lua_State *L, struct proxy *parent, const struct value_ke
         push_child(L, parent, key, kind);
         return;
     }
-    struct proxy *kept = push_kept_child(L, st, key_index);
-    if (kept != NULL) {
-        kept->place.spread_epoch = kind == ST_SPREAD ? st->tree.epoch + 1 : 0;
+    struct proxy *cached = push_cached_child(L, st, key_index);
+    if (cached != NULL) {
+        cached->place.expanded_epoch = kind == ST_EXPANDED ? st->tree.epoch + 1 : 0;
         return;
     }
     push_child(L, parent, key, kind);
-    keep_child(L, st, key_index);
+    cache_child(L, st, key_index);
 }
 
 static void push_node(lua_State *L, struct proxy *parent, const struct value_key *key,
@@ -169,11 +167,11 @@ static void push_node(lua_State *L, struct proxy *parent, const struct value_key
         lua_pushnil(L);
         return;
     case ST_SCALAR:
-        spend(L, parent->st, node->value.size / 16);
+        charge(L, parent->st, node->value.size / 16);
         push_scalar(L, node->value);
         return;
     case ST_INLINE:
-    case ST_SPREAD:
+    case ST_EXPANDED:
         push_table(L, parent, key, key_index, node->kind);
         return;
     }
@@ -183,20 +181,20 @@ static int proxy_index(lua_State *L)
 {
     struct proxy *p = check_proxy(L, 1);
     struct st *st = p->st;
-    spend(L, st, SPEND_PER_ACCESS);
+    charge(L, st, COST_PER_ACCESS);
     struct value_key key;
     if (!value_key_get(L, 2, &key)) {
         lua_pushnil(L);
         return 1;
     }
     if (p->depth == 0) {
-        const struct proxy *kept = push_kept_child(L, st, 2);
-        if (kept != NULL && kept->place.spread_epoch == st->tree.epoch + 1) {
+        const struct proxy *cached = push_cached_child(L, st, 2);
+        if (cached != NULL && cached->place.expanded_epoch == st->tree.epoch + 1) {
             return 1;
         }
     }
     struct st_node node = st_tree_get(&st->tree, &p->place, &key);
-    spend(L, st, 0);
+    charge(L, st, 0);
     push_node(L, p, &key, 2, &node);
     return 1;
 }
@@ -250,52 +248,52 @@ static uint32_t read_depth(struct reader *r)
 enum err st_write(struct value_writer *w, int index, void *ctx)
 {
     (void)ctx;
-    if (!st_is(w->L, index)) {
-        return err_why(w->why, ERR_INVALID, "a userdata is not data");
+    if (!st_is_proxy(w->L, index)) {
+        return err_format(w->errmsg, ERR_INVALID, "cannot serialize userdata");
     }
     struct proxy *p = lua_touserdata(w->L, index);
     size_t start = w->out->size;
     enum err e = st_tree_encode(&p->st->tree, p->place.path, w->end_bytes_max - start, w->out);
     if (e == ERR_NOT_FOUND) {
-        return err_why(w->why, ERR_INVALID, "a table is no longer part of st");
+        return err_format(w->errmsg, ERR_INVALID, "a table is no longer part of st");
     }
     if (e != ERR_OK) {
-        return err_why(w->why, e, "the value is too large");
+        return err_format(w->errmsg, e, "the value is too large");
     }
     struct reader written = reader_of(bytes_of(w->out->data + start, w->out->size - start));
     if (w->depth + read_depth(&written) > VALUE_DEPTH_MAX) {
-        return err_why(w->why, ERR_INVALID, "a table is nested too deep");
+        return err_format(w->errmsg, ERR_INVALID, "table is nested too deeply");
     }
     return ERR_OK;
 }
 
-/* Encode the value at index for a place below p. */
+/* Encodes the value at index for storage under p. */
 static struct bytes encode(lua_State *L, struct proxy *p, int index)
 {
     struct st *st = p->st;
-    struct why why = {.text = ""};
+    struct errmsg errmsg = {.text = ""};
     buffer_clear(&st->encoded);
     struct value_writer w = {
         .L = L,
         .out = &st->encoded,
         .end_bytes_max = STATE_VALUE_BYTES_MAX,
-        .why = &why,
+        .errmsg = &errmsg,
         .meter = st->tree.meter,
         .userdata = st_write,
         .depth = p->depth + 1,
     };
     if (p->depth >= VALUE_DEPTH_MAX) {
-        luaL_error(L, "tables of st are nested at most %d deep", (int)VALUE_DEPTH_MAX);
+        luaL_error(L, "st tables cannot be nested more than %d levels deep", (int)VALUE_DEPTH_MAX);
     }
     enum err e = value_write(&w, index);
     if (e == ERR_TIMEOUT) {
         st_raise_exhausted(L);
     }
     if (e != ERR_OK && w.where[0] != 0) {
-        luaL_error(L, "%s (at %s)", why.text, w.where);
+        luaL_error(L, "%s (at %s)", errmsg.text, w.where);
     }
     if (e != ERR_OK) {
-        luaL_error(L, "%s", why.text);
+        luaL_error(L, "%s", errmsg.text);
     }
     return buffer_bytes(&st->encoded);
 }
@@ -303,10 +301,9 @@ static struct bytes encode(lua_State *L, struct proxy *p, int index)
 static void raise_bad_key(lua_State *L, int index)
 {
     if (lua_type(L, index) == LUA_TNUMBER) {
-        luaL_error(L, "a key of st cannot be NaN");
+        luaL_error(L, "st key cannot be NaN");
     }
-    luaL_error(L, "a key of st is an integer, a float or a string, not a %s",
-               luaL_typename(L, index));
+    luaL_error(L, "st key must be an integer, float or string, got %s", luaL_typename(L, index));
 }
 
 static int proxy_newindex(lua_State *L)
@@ -330,8 +327,7 @@ static int proxy_newindex(lua_State *L)
     case ERR_TIMEOUT:
         return st_raise_exhausted(L);
     case ERR_TOO_LARGE:
-        return luaL_error(L, "the keys that lead to a value of st are %d bytes at most",
-                          (int)STATE_KEY_BYTES_MAX);
+        return luaL_error(L, "st key path must be at most %d bytes", (int)STATE_KEY_BYTES_MAX);
     default:
         return raise_no_table(L);
     }
@@ -339,14 +335,14 @@ static int proxy_newindex(lua_State *L)
 
 /* ---- iterating ----------------------------------------------------------------------------- */
 
-/* Push key and value of the next element; false at the end (nothing pushed). */
-static bool push_next(lua_State *L, struct proxy *p, struct st_from from)
+/* Pushes the next key and value. At the end, pushes nothing and returns false. */
+static bool push_next(lua_State *L, struct proxy *p, struct st_lower_bound from)
 {
     struct value_key key;
     struct st_node node;
-    spend(L, p->st, SPEND_PER_STEP);
+    charge(L, p->st, COST_PER_STEP);
     bool more = st_tree_next(&p->st->tree, &p->place, from, &key, &node);
-    spend(L, p->st, 0);
+    charge(L, p->st, 0);
     if (!more) {
         if (node.kind == ST_NO_TABLE) {
             raise_no_table(L);
@@ -355,8 +351,7 @@ static bool push_next(lua_State *L, struct proxy *p, struct st_from from)
     }
     value_key_push(L, &key);
     int key_index = lua_gettop(L);
-    /* From here on the key's string is Lua's: pushing a table overwrites the scratch it may be in.
-     */
+    /* Switch to Lua's copy of the key, because pushing a table may overwrite the scratch buffer. */
     value_key_get(L, key_index, &key);
     push_node(L, p, &key, key_index, &node);
     return true;
@@ -367,7 +362,7 @@ static int next_pair(lua_State *L)
     struct proxy *p = check_proxy(L, 1);
     lua_settop(L, 2);
     struct value_key last;
-    struct st_from from = {.key = NULL};
+    struct st_lower_bound from = {.key = NULL};
     if (!lua_isnil(L, 2)) {
         if (!value_key_get(L, 2, &last)) {
             raise_bad_key(L, 2);
@@ -390,7 +385,7 @@ int st_pairs(lua_State *L)
     return 3;
 }
 
-/* Upvalues: to (or nil), whether the first pair is still to come. */
+/* Upvalues: upper bound (or nil), first-iteration flag. */
 static int next_in_range(lua_State *L)
 {
     struct proxy *p = check_proxy(L, 1);
@@ -399,7 +394,7 @@ static int next_in_range(lua_State *L)
     if (!value_key_get(L, 2, &last)) {
         raise_bad_key(L, 2);
     }
-    struct st_from from = {.key = &last, .inclusive = lua_toboolean(L, lua_upvalueindex(2))};
+    struct st_lower_bound from = {.key = &last, .inclusive = lua_toboolean(L, lua_upvalueindex(2))};
     if (from.inclusive) {
         lua_pushboolean(L, 0);
         lua_replace(L, lua_upvalueindex(2));
@@ -427,13 +422,13 @@ int st_range(lua_State *L)
         raise_bad_key(L, 3);
     }
     lua_pushboolean(L, 1);
-    lua_pushcclosure(L, next_in_range, 2); /* takes to and the flag */
+    lua_pushcclosure(L, next_in_range, 2); /* captures the upper bound and the flag */
     lua_pushvalue(L, 1);
     lua_pushvalue(L, 2);
     return 3;
 }
 
-/* ---- life ---------------------------------------------------------------------------------- */
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
 void st_open(lua_State *L)
 {
@@ -446,7 +441,7 @@ void st_open(lua_State *L)
     };
     lua_newtable(L);
     luaL_setfuncs(L, metamethods, 0);
-    lua_pushliteral(L, "table of st");
+    lua_pushliteral(L, "st table");
     lua_setfield(L, -2, "__name");
     lua_pushboolean(L, 0);
     lua_setfield(L, -2, "__metatable");
@@ -501,12 +496,12 @@ void st_set_writable(struct st *st, bool writable)
     st->writable = writable;
 }
 
-void st_end(lua_State *L, struct st *st, bool changed)
+void st_end_command(lua_State *L, struct st *st, bool changed)
 {
     if (changed) {
         st->tree.epoch++;
     }
-    if (st->children_count <= CHILDREN_KEPT_MAX) {
+    if (st->children_count <= CHILD_CACHE_MAX) {
         return;
     }
     lua_rawgeti(L, LUA_REGISTRYINDEX, st->children_ref);

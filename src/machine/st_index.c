@@ -7,8 +7,8 @@
 
 const struct st_index *st_index_find(const struct st_indexes *all, struct bytes table)
 {
-    for (size_t i = 0; i < ST_INDEXES_KEPT; i++) {
-        const struct st_index *index = &all->kept[i];
+    for (size_t i = 0; i < ST_INDEX_CACHE_SIZE; i++) {
+        const struct st_index *index = &all->entries[i];
         if (index->table.data == table.data && index->table.size == table.size) {
             return index;
         }
@@ -18,8 +18,8 @@ const struct st_index *st_index_find(const struct st_indexes *all, struct bytes 
 
 const struct st_index *st_index_build(struct st_indexes *all, struct bytes table)
 {
-    struct st_index *index = &all->kept[all->next];
-    all->next = (all->next + 1) % ST_INDEXES_KEPT;
+    struct st_index *index = &all->entries[all->next];
+    all->next = (all->next + 1) % ST_INDEX_CACHE_SIZE;
     free(index->offsets);
     struct st_elements e = st_elements_of(table);
     *index = (struct st_index){.table = table, .array = e.array};
@@ -35,10 +35,10 @@ const struct st_index *st_index_build(struct st_indexes *all, struct bytes table
     return index;
 }
 
-void st_index_forget(struct st_indexes *all)
+void st_index_clear(struct st_indexes *all)
 {
-    for (size_t i = 0; i < ST_INDEXES_KEPT; i++) {
-        free(all->kept[i].offsets);
+    for (size_t i = 0; i < ST_INDEX_CACHE_SIZE; i++) {
+        free(all->entries[i].offsets);
     }
     *all = (struct st_indexes){0};
 }

@@ -1,6 +1,5 @@
-/* Where the elements of large inline tables begin, so that finding one does not go through those
- * before it. What is indexed is told by its address: forget it before that may change its meaning.
- */
+/* Cache of element offsets for large inline tables, enabling binary search. Entries are keyed by
+ * address and must be cleared before that memory is changed or freed. */
 #ifndef MK_MACHINE_ST_INDEX_H
 #define MK_MACHINE_ST_INDEX_H
 
@@ -10,27 +9,27 @@
 #include "base/bytes.h"
 #include "lua/value.h"
 
-enum { ST_INDEXES_KEPT = 4 };
+enum { ST_INDEX_CACHE_SIZE = 4 };
 
-/* Zeroed it is empty. */
+/* A zeroed cache is empty. */
 struct st_indexes {
     struct st_index {
         struct bytes table; /* borrowed */
         bool array;
         uint32_t count;
-        uint32_t *offsets; /* of each element, and of the end; of a map's, the key is there */
-    } kept[ST_INDEXES_KEPT];
-    uint32_t next; /* to be replaced */
+        uint32_t *offsets; /* start of each element or map key, then the end */
+    } entries[ST_INDEX_CACHE_SIZE];
+    uint32_t next; /* next slot to evict */
 };
 
-/* NULL: it has to be built. */
+/* Returns the cached index of table, or NULL. */
 const struct st_index *st_index_find(const struct st_indexes *all, struct bytes table);
 const struct st_index *st_index_build(struct st_indexes *all, struct bytes table);
-void st_index_forget(struct st_indexes *all);
+void st_index_clear(struct st_indexes *all);
 
-/* The number of the first element whose key is key or comes after it; count if there is none. */
+/* Returns the position of the first element with a key >= key, or count if there is none. */
 uint32_t st_index_seek(const struct st_index *index, const struct value_key *key);
-/* Element i < count. Both borrow from the table. */
+/* Gets element i, which must be less than count. key and value point into the table. */
 void st_index_get(const struct st_index *index, uint32_t i, struct value_key *key,
                   struct bytes *value);
 

@@ -50,30 +50,30 @@ bool st_inline_get(struct bytes table, const struct value_key *key, struct bytes
     return false;
 }
 
-/* The elements of a table as they are after one change. */
-struct changed {
+/* Iterator that merges one update into a table's elements. */
+struct merge_iterator {
     struct st_elements elements;
     const struct value_key *key;
     struct bytes value;
-    bool passed; /* the change has been merged in */
-    bool waiting;
+    bool merged; /* the change has been merged in */
+    bool has_lookahead;
     struct value_key next_key;
     struct bytes next_value;
 };
 
-static bool changed_next(struct changed *c, struct value_key *key, struct bytes *value)
+static bool merge_next(struct merge_iterator *c, struct value_key *key, struct bytes *value)
 {
     for (;;) {
-        if (!c->waiting) {
-            c->waiting = st_elements_next(&c->elements, &c->next_key, &c->next_value);
+        if (!c->has_lookahead) {
+            c->has_lookahead = st_elements_next(&c->elements, &c->next_key, &c->next_value);
         }
         int order = 1;
-        if (!c->passed) {
-            order = c->waiting ? value_key_compare(c->key, &c->next_key) : -1;
+        if (!c->merged) {
+            order = c->has_lookahead ? value_key_compare(c->key, &c->next_key) : -1;
         }
         if (order <= 0) {
-            c->passed = true;
-            c->waiting = c->waiting && order != 0;
+            c->merged = true;
+            c->has_lookahead = c->has_lookahead && order != 0;
             if (c->value.size == 0) {
                 continue;
             }
@@ -81,10 +81,10 @@ static bool changed_next(struct changed *c, struct value_key *key, struct bytes 
             *value = c->value;
             return true;
         }
-        if (!c->waiting) {
+        if (!c->has_lookahead) {
             return false;
         }
-        c->waiting = false;
+        c->has_lookahead = false;
         *key = c->next_key;
         *value = c->next_value;
         return true;
@@ -94,14 +94,15 @@ static bool changed_next(struct changed *c, struct value_key *key, struct bytes 
 void st_inline_put(struct bytes table, const struct value_key *key, struct bytes value,
                    struct buffer *out)
 {
-    const struct changed start = {.elements = st_elements_of(table), .key = key, .value = value};
+    const struct merge_iterator start = {
+        .elements = st_elements_of(table), .key = key, .value = value};
     struct value_key each_key;
     struct bytes each_value;
 
-    struct changed c = start;
+    struct merge_iterator c = start;
     uint32_t count = 0;
     bool sequence = true;
-    while (changed_next(&c, &each_key, &each_value)) {
+    while (merge_next(&c, &each_key, &each_value)) {
         count++;
         sequence =
             sequence && each_key.kind == VALUE_KEY_INTEGER && each_key.integer == (int64_t)count;
@@ -113,7 +114,7 @@ void st_inline_put(struct bytes table, const struct value_key *key, struct bytes
         write_map(out, count);
     }
     c = start;
-    while (changed_next(&c, &each_key, &each_value)) {
+    while (merge_next(&c, &each_key, &each_value)) {
         if (!array) {
             value_key_write(out, &each_key);
         }

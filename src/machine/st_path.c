@@ -3,7 +3,7 @@
 #include <string.h>
 
 enum { TAG_INTEGER = 0x02, TAG_FLOAT = 0x03, TAG_STRING = 0x04, NUMBER_BYTES = 9 };
-/* What follows a zero byte in a string. */
+/* Escape codes that follow a zero byte in a string. */
 enum { END_OF_STRING = 0x01, ESCAPED_ZERO = 0xff };
 
 #define SIGN_BIT (UINT64_C(1) << 63)

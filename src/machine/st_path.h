@@ -1,15 +1,13 @@
-/* Paths into the tables of a machine, as keys of struct state: bytes that sort like the tables are
- * iterated.
+/* Encodes table paths as state keys whose byte order matches iteration order.
  *
- * A path is a prefix (MACHINES_KEY_DATA, name, 0x00) and, per level of nesting, one component:
+ * A path is a prefix (MACHINES_KEY_DATA, name, 0x00) followed by one component per nesting level:
  *
- *     0x02, 8 bytes            an integer, big-endian, sign bit flipped
- *     0x03, 8 bytes            a float: its bits, big-endian, so flipped that they sort numerically
- *     0x04, text, 0x00 0x01    a string; a zero byte in it is written 0x00 0xff
+ *   integer: 0x02, 8 bytes big-endian with the sign bit flipped
+ *   float: 0x03, 8 bytes big-endian, transformed to sort numerically
+ *   string: 0x04, text, 0x00 0x01; a zero byte is escaped as 0x00 0xff
  *
- * No component is the beginning of another one, and each begins with at most 0x04, so the paths
- * below a table are exactly those that begin with its own, and path 0xff is beyond the last of
- * them. */
+ * Components are prefix-free and start with a byte <= 0x04. A table's descendants are therefore
+ * exactly the keys prefixed by its path, and path + 0xff sorts after all of them. */
 #ifndef MK_MACHINE_ST_PATH_H
 #define MK_MACHINE_ST_PATH_H
 
@@ -19,10 +17,10 @@
 #include "base/bytes.h"
 #include "lua/value.h"
 
-/* Append the component of key. */
+/* Appends key to the path. */
 void st_path_add(struct buffer *path, const struct value_key *key);
-/* The component that rest begins with: its length, 0 if there is none (well-formed). A string is
- * borrowed from rest, or from scratch if it had zero bytes. */
+/* Parses the first component of rest and returns its length, or 0 if it is missing or malformed. A
+ * string points into rest, or into scratch if it was unescaped. */
 size_t st_path_parse(struct bytes rest, struct value_key *out, struct buffer *scratch);
 
 #endif

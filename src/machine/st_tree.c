@@ -7,25 +7,25 @@
 #include "machine/st_path.h"
 #include "wire/writer.h"
 
-/* The value of a spread table's own entry: a code that MessagePack never uses, then whether it is
- * an array when it has no elements: it began as one. (What it is with elements, they show.) */
+/* Marker of an expanded table: a byte unused by MessagePack, then a flag that selects array or map
+ * encoding when the table is empty. */
 enum { MARKER = 0xc1, MARKER_BYTES = 2, MARKER_MAP = 0, MARKER_EMPTY_ARRAY = 1 };
 enum { BEYOND_SUBTREE = 0xff, BEFORE_SUBTREE = 0x01 };
 enum {
-    SPEND_PER_ENTRY = 16,
-    SPEND_PER_STEP = 8, /* from one to the next */
+    COST_PER_ENTRY = 16,
+    COST_PER_STEP = 8, /* per cursor step */
     BYTES_PER_UNIT = 16,
-    DELETE_AT_ONCE = 256,
+    DELETE_BATCH_SIZE = 256,
 };
 
-void st_tree_end(struct st_tree *t)
+void st_tree_end_command(struct st_tree *t)
 {
-    st_index_forget(&t->indexes);
+    st_index_clear(&t->indexes);
 }
 
 void st_tree_close(struct st_tree *t)
 {
-    st_tree_end(t);
+    st_tree_end_command(t);
     buffer_close(&t->path);
     buffer_close(&t->rewritten);
     buffer_close(&t->scratch);
@@ -36,18 +36,17 @@ static bool is_marker(struct bytes value)
     return value.size == MARKER_BYTES && value.data[0] == MARKER;
 }
 
-static struct st_node node_of(struct bytes value)
+static struct st_node decode_node(struct bytes value)
 {
     if (is_marker(value)) {
-        return (struct st_node){.kind = ST_SPREAD};
+        return (struct st_node){.kind = ST_EXPANDED};
     }
     return (struct st_node){.kind = st_inline_is_table(value) ? ST_INLINE : ST_SCALAR,
                             .value = value};
 }
 
-/* An inline table is gone through from its beginning: what counts is how many values it has, however
- * long they are. */
-static bool spend_inline(struct st_tree *t, struct bytes table)
+/* Charges for scanning an inline table, by value count rather than size. */
+static bool charge_inline_scan(struct st_tree *t, struct bytes table)
 {
     struct reader r = reader_of(table);
     return meter_spend(t->meter, 0) && meter_spend(t->meter, 1 + read_skip(&r));
@@ -58,43 +57,43 @@ static bool is_large(struct bytes table)
     return table.size > ST_INLINE_BYTES_MAX;
 }
 
-static bool is_beyond(const struct value_key *key, struct st_from from)
+static bool satisfies_bound(const struct value_key *key, struct st_lower_bound from)
 {
     int order = from.key == NULL ? 1 : value_key_compare(key, from.key);
     return order > 0 || (order == 0 && from.inclusive);
 }
 
-/* The index of a large inline table. NULL: the meter is exhausted. */
-static const struct st_index *index_of(struct st_tree *t, struct bytes table)
+/* Returns the index of a large inline table, or NULL if the budget is exhausted. */
+static const struct st_index *get_index(struct st_tree *t, struct bytes table)
 {
     const struct st_index *index = st_index_find(&t->indexes, table);
-    if (index == NULL && spend_inline(t, table)) {
+    if (index == NULL && charge_inline_scan(t, table)) {
         index = st_index_build(&t->indexes, table);
     }
     return index;
 }
 
-/* The first element of an inline table after (or at) from. */
-static bool seek_inline(struct st_tree *t, struct bytes table, struct st_from from,
+/* Finds the first element of an inline table that satisfies the lower bound. */
+static bool seek_inline(struct st_tree *t, struct bytes table, struct st_lower_bound from,
                         struct value_key *key, struct bytes *value)
 {
     if (is_large(table)) {
-        const struct st_index *index = index_of(t, table);
+        const struct st_index *index = get_index(t, table);
         if (index == NULL) {
             return false;
         }
         uint32_t i = from.key == NULL ? 0 : st_index_seek(index, from.key);
         for (; i < index->count; i++) {
             st_index_get(index, i, key, value);
-            if (is_beyond(key, from)) {
+            if (satisfies_bound(key, from)) {
                 return true;
             }
         }
         return false;
     }
     struct st_elements e = st_elements_of(table);
-    bool more = spend_inline(t, table) && st_elements_next(&e, key, value);
-    while (more && !is_beyond(key, from)) {
+    bool more = charge_inline_scan(t, table) && st_elements_next(&e, key, value);
+    while (more && !satisfies_bound(key, from)) {
         more = st_elements_next(&e, key, value);
     }
     return more;
@@ -104,27 +103,28 @@ static bool get_inline(struct st_tree *t, struct bytes table, const struct value
                        struct bytes *value)
 {
     if (!is_large(table)) {
-        return spend_inline(t, table) && st_inline_get(table, key, value);
+        return charge_inline_scan(t, table) && st_inline_get(table, key, value);
     }
     struct value_key found;
-    struct st_from from = {.key = key, .inclusive = true};
+    struct st_lower_bound from = {.key = key, .inclusive = true};
     return seek_inline(t, table, from, &found, value) && value_key_compare(&found, key) == 0;
 }
 
-static struct bytes path_from(const struct st_tree *t)
+static struct bytes current_path(const struct st_tree *t)
 {
     return buffer_bytes(&t->path);
 }
 
-/* t->path = table, key. */
-static void path_of_child(struct st_tree *t, struct bytes table, const struct value_key *key)
+/* Sets t->path to the path of table[key]. */
+static void set_child_path(struct st_tree *t, struct bytes table, const struct value_key *key)
 {
     buffer_clear(&t->path);
     buffer_add_bytes(&t->path, table);
     st_path_add(&t->path, key);
 }
 
-/* Where each component of path ends; [0] is the root. Returns how many there are. */
+/* Computes the end offset of each path component, with the root in ends[0]. Returns the component
+ * count. */
 static size_t path_ends(struct st_tree *t, struct bytes path, size_t ends[VALUE_DEPTH_MAX + 2])
 {
     size_t count = 0;
@@ -140,7 +140,7 @@ static size_t path_ends(struct st_tree *t, struct bytes path, size_t ends[VALUE_
     return count;
 }
 
-/* What is at the rest of a path within an inline table. */
+/* Resolves the remaining path within an inline table. */
 static struct st_node find_inline(struct st_tree *t, struct bytes table, struct bytes rest)
 {
     struct st_node node = {.kind = ST_INLINE, .value = table};
@@ -151,14 +151,14 @@ static struct st_node find_inline(struct st_tree *t, struct bytes table, struct 
         if (node.kind != ST_INLINE || !get_inline(t, node.value, &key, &node.value)) {
             return (struct st_node){.kind = ST_ABSENT};
         }
-        node = node_of(node.value);
+        node = decode_node(node.value);
         rest = bytes_of(rest.data + size, rest.size - size);
     }
     return node;
 }
 
-/* The entry of the state that holds what is at path: its own, or the inline table that path leads
- * into. *at_bytes is the length of that entry's key. */
+/* Finds the state entry for path or for its enclosing inline table. Sets *at_bytes to that entry's
+ * key length. */
 static bool find_entry(struct st_tree *t, struct bytes path, size_t *at_bytes, struct bytes *value)
 {
     if (state_get(t->state, path, value)) {
@@ -169,7 +169,7 @@ static bool find_entry(struct st_tree *t, struct bytes path, size_t *at_bytes, s
     for (size_t i = path_ends(t, path, ends); i-- > 1;) {
         if (state_get(t->state, bytes_of(path.data, ends[i]), value)) {
             *at_bytes = ends[i];
-            return node_of(*value).kind == ST_INLINE;
+            return decode_node(*value).kind == ST_INLINE;
         }
     }
     return false;
@@ -178,7 +178,7 @@ static bool find_entry(struct st_tree *t, struct bytes path, size_t *at_bytes, s
 struct st_node st_tree_find(struct st_tree *t, struct bytes path)
 {
     if (path.size == t->root_bytes) {
-        return (struct st_node){.kind = ST_SPREAD};
+        return (struct st_node){.kind = ST_EXPANDED};
     }
     size_t at_bytes;
     struct bytes value;
@@ -186,35 +186,36 @@ struct st_node st_tree_find(struct st_tree *t, struct bytes path)
         return (struct st_node){.kind = ST_ABSENT};
     }
     if (at_bytes == path.size) {
-        return node_of(value);
+        return decode_node(value);
     }
     return find_inline(t, value, bytes_of(path.data + at_bytes, path.size - at_bytes));
 }
 
-/* What the table at *table is, without a look if it is known to be spread. */
-static struct st_node find_table(struct st_tree *t, struct st_place *table)
+/* Resolves a table, skipping the lookup if it is known to be expanded. */
+static struct st_node find_table(struct st_tree *t, struct st_table_ref *table)
 {
-    if (table->spread_epoch == t->epoch + 1) {
-        return (struct st_node){.kind = ST_SPREAD};
+    if (table->expanded_epoch == t->epoch + 1) {
+        return (struct st_node){.kind = ST_EXPANDED};
     }
     struct st_node node = st_tree_find(t, table->path);
-    table->spread_epoch = node.kind == ST_SPREAD ? t->epoch + 1 : 0;
+    table->expanded_epoch = node.kind == ST_EXPANDED ? t->epoch + 1 : 0;
     return node;
 }
 
-struct st_node st_tree_get(struct st_tree *t, struct st_place *table, const struct value_key *key)
+struct st_node st_tree_get(struct st_tree *t, struct st_table_ref *table,
+                           const struct value_key *key)
 {
     struct st_node node = find_table(t, table);
     struct bytes value;
-    if (node.kind == ST_SPREAD) {
-        path_of_child(t, table->path, key);
-        return state_get(t->state, path_from(t), &value) ? node_of(value)
-                                                         : (struct st_node){.kind = ST_ABSENT};
+    if (node.kind == ST_EXPANDED) {
+        set_child_path(t, table->path, key);
+        return state_get(t->state, current_path(t), &value) ? decode_node(value)
+                                                            : (struct st_node){.kind = ST_ABSENT};
     }
     if (node.kind != ST_INLINE) {
         return (struct st_node){.kind = ST_NO_TABLE};
     }
-    return get_inline(t, node.value, key, &value) ? node_of(value)
+    return get_inline(t, node.value, key, &value) ? decode_node(value)
                                                   : (struct st_node){.kind = ST_ABSENT};
 }
 
@@ -225,11 +226,11 @@ static enum err put(struct st_tree *t, struct bytes value);
 static enum err put_marker(struct st_tree *t, bool empty_array)
 {
     const uint8_t marker[MARKER_BYTES] = {MARKER, empty_array ? MARKER_EMPTY_ARRAY : MARKER_MAP};
-    return state_set(t->state, path_from(t), bytes_of(marker, sizeof marker));
+    return state_set(t->state, current_path(t), bytes_of(marker, sizeof marker));
 }
 
-/* Store the table at t->path, which is restored, one entry per element. */
-static enum err spread(struct st_tree *t, struct bytes table)
+/* Stores the table at t->path with one entry per element. Preserves t->path. */
+static enum err store_expanded(struct st_tree *t, struct bytes table)
 {
     struct st_elements e = st_elements_of(table);
     enum err failed = put_marker(t, e.array);
@@ -244,61 +245,61 @@ static enum err spread(struct st_tree *t, struct bytes table)
     return failed;
 }
 
-/* Store value at t->path, where nothing is now, or a scalar or inline table. */
+/* Stores value at t->path, which must not hold an expanded table. */
 static enum err put(struct st_tree *t, struct bytes value)
 {
-    if (!meter_spend(t->meter, SPEND_PER_ENTRY)) {
+    if (!meter_spend(t->meter, COST_PER_ENTRY)) {
         return ERR_TIMEOUT;
     }
     if (st_inline_is_table(value) && st_elements_of(value).left == 0) {
-        return spread(t, value);
+        return store_expanded(t, value);
     }
-    return state_set(t->state, path_from(t), value);
+    return state_set(t->state, current_path(t), value);
 }
 
-/* Make way for a write to t->path: delete the spread table that is there, if one is. */
-static enum err make_way(struct st_tree *t)
+/* Deletes any expanded table at t->path before it is overwritten. */
+static enum err delete_subtree(struct st_tree *t)
 {
     struct bytes old;
-    if (!state_get(t->state, path_from(t), &old)) {
+    if (!state_get(t->state, current_path(t), &old)) {
         return ERR_OK;
     }
     if (is_large(old) || is_marker(old)) {
-        st_index_forget(&t->indexes);
+        st_index_clear(&t->indexes);
     }
     if (!is_marker(old)) {
-        return ERR_OK; /* a write replaces it */
+        return ERR_OK; /* the write replaces the entry */
     }
     t->epoch++;
     size_t deleted;
     do {
-        deleted = state_delete_prefix(t->state, path_from(t), DELETE_AT_ONCE);
-        if (!meter_spend(t->meter, deleted * SPEND_PER_ENTRY)) {
+        deleted = state_delete_prefix(t->state, current_path(t), DELETE_BATCH_SIZE);
+        if (!meter_spend(t->meter, deleted * COST_PER_ENTRY)) {
             return ERR_TIMEOUT;
         }
-    } while (deleted == DELETE_AT_ONCE);
+    } while (deleted == DELETE_BATCH_SIZE);
     return ERR_OK;
 }
 
-static enum err set_spread(struct st_tree *t, struct bytes table, const struct value_key *key,
-                           struct bytes value)
+static enum err set_expanded(struct st_tree *t, struct bytes table, const struct value_key *key,
+                             struct bytes value)
 {
-    path_of_child(t, table, key);
+    set_child_path(t, table, key);
     if (t->path.size > STATE_KEY_BYTES_MAX) {
         return ERR_TOO_LARGE;
     }
-    enum err e = make_way(t);
+    enum err e = delete_subtree(t);
     if (e != ERR_OK) {
         return e;
     }
     if (value.size > 0) {
         return put(t, value);
     }
-    state_delete(t->state, path_from(t));
+    state_delete(t->state, current_path(t));
     return ERR_OK;
 }
 
-/* Append to out the inline table with value at key of the table that rest leads to. */
+/* Appends a copy of an inline table with key set to value in the nested table at rest. */
 static enum err rewrite(struct bytes table, struct bytes rest, const struct value_key *key,
                         struct bytes value, struct buffer *out)
 {
@@ -325,18 +326,18 @@ static enum err rewrite(struct bytes table, struct bytes rest, const struct valu
     return e;
 }
 
-/* Have the elements of the inline table at path, which is whole, entries of their own. */
-static enum err unfold(struct st_tree *t, struct bytes path, struct bytes whole)
+/* Converts the inline table at path to expanded form. */
+static enum err expand_inline(struct st_tree *t, struct bytes path, struct bytes whole)
 {
-    if (!spend_inline(t, whole) || !meter_spend(t->meter, whole.size / BYTES_PER_UNIT)) {
+    if (!charge_inline_scan(t, whole) || !meter_spend(t->meter, whole.size / BYTES_PER_UNIT)) {
         return ERR_TIMEOUT;
     }
-    st_index_forget(&t->indexes);
-    buffer_clear(&t->rewritten); /* whole is about to go */
+    st_index_clear(&t->indexes);
+    buffer_clear(&t->rewritten); /* copy before the entry is overwritten */
     buffer_add_bytes(&t->rewritten, whole);
     buffer_clear(&t->path);
     buffer_add_bytes(&t->path, path);
-    return spread(t, buffer_bytes(&t->rewritten));
+    return store_expanded(t, buffer_bytes(&t->rewritten));
 }
 
 static enum err set_inline(struct st_tree *t, struct bytes table, const struct value_key *key,
@@ -348,8 +349,8 @@ static enum err set_inline(struct st_tree *t, struct bytes table, const struct v
         return ERR_NOT_FOUND;
     }
     if (is_large(whole)) {
-        enum err e = unfold(t, bytes_of(table.data, at_bytes), whole);
-        struct st_place place = {.path = table};
+        enum err e = expand_inline(t, bytes_of(table.data, at_bytes), whole);
+        struct st_table_ref place = {.path = table};
         return e == ERR_OK ? st_tree_set(t, &place, key, value) : e;
     }
     struct bytes rest = bytes_of(table.data + at_bytes, table.size - at_bytes);
@@ -364,18 +365,18 @@ static enum err set_inline(struct st_tree *t, struct bytes table, const struct v
     buffer_clear(&t->path);
     buffer_add(&t->path, table.data, at_bytes);
     struct bytes rewritten = buffer_bytes(&t->rewritten);
-    return is_large(rewritten) ? spread(t, rewritten) : put(t, rewritten);
+    return is_large(rewritten) ? store_expanded(t, rewritten) : put(t, rewritten);
 }
 
-enum err st_tree_set(struct st_tree *t, struct st_place *table, const struct value_key *key,
+enum err st_tree_set(struct st_tree *t, struct st_table_ref *table, const struct value_key *key,
                      struct bytes value)
 {
-    if (!meter_spend(t->meter, SPEND_PER_ENTRY + value.size / BYTES_PER_UNIT)) {
+    if (!meter_spend(t->meter, COST_PER_ENTRY + value.size / BYTES_PER_UNIT)) {
         return ERR_TIMEOUT;
     }
     switch (find_table(t, table).kind) {
-    case ST_SPREAD:
-        return set_spread(t, table->path, key, value);
+    case ST_EXPANDED:
+        return set_expanded(t, table->path, key, value);
     case ST_INLINE:
         return set_inline(t, table->path, key, value);
     default:
@@ -390,7 +391,7 @@ static bool begins_with(struct bytes key, struct bytes prefix)
     return key.size >= prefix.size && memcmp(key.data, prefix.data, prefix.size) == 0;
 }
 
-/* The key under which the element at c is in the table; false if it is none of the table's. */
+/* Decodes the key at the cursor. Returns false if the cursor is outside the table. */
 static bool element_key(struct st_tree *t, const struct state_cursor *c, struct bytes table,
                         struct value_key *key)
 {
@@ -399,38 +400,38 @@ static bool element_key(struct st_tree *t, const struct state_cursor *c, struct 
     }
     struct bytes rest = bytes_of(c->key.data + table.size, c->key.size - table.size);
     size_t size = st_path_parse(rest, key, &t->scratch);
-    ASSERT(size == rest.size); /* seeks go to an element's own entry, never below one */
+    ASSERT(size == rest.size); /* the cursor is always on a direct child */
     return true;
 }
 
-/* Go to the first element after (or at) from. */
+/* Seeks to the first element that satisfies the lower bound. */
 static bool seek_element(struct st_tree *t, struct state_cursor *c, struct bytes table,
-                         struct st_from from)
+                         struct st_lower_bound from)
 {
     if (from.key == NULL) {
         buffer_clear(&t->path);
         buffer_add_bytes(&t->path, table);
         buffer_add_u8(&t->path, BEFORE_SUBTREE);
     } else {
-        path_of_child(t, table, from.key);
+        set_child_path(t, table, from.key);
         if (!from.inclusive) {
             buffer_add_u8(&t->path, BEYOND_SUBTREE);
         }
     }
-    return state_seek(c, t->state, path_from(t));
+    return state_seek(c, t->state, current_path(t));
 }
 
-bool st_tree_next(struct st_tree *t, struct st_place *table, struct st_from from,
+bool st_tree_next(struct st_tree *t, struct st_table_ref *table, struct st_lower_bound from,
                   struct value_key *key, struct st_node *node)
 {
     struct st_node found = find_table(t, table);
     if (found.kind == ST_INLINE) {
         struct bytes value;
         bool more = seek_inline(t, found.value, from, key, &value);
-        *node = more ? node_of(value) : (struct st_node){.kind = ST_ABSENT};
+        *node = more ? decode_node(value) : (struct st_node){.kind = ST_ABSENT};
         return more;
     }
-    if (found.kind != ST_SPREAD) {
+    if (found.kind != ST_EXPANDED) {
         *node = (struct st_node){.kind = ST_NO_TABLE};
         return false;
     }
@@ -439,11 +440,11 @@ bool st_tree_next(struct st_tree *t, struct st_place *table, struct st_from from
         *node = (struct st_node){.kind = ST_ABSENT};
         return false;
     }
-    *node = node_of(c.value);
+    *node = decode_node(c.value);
     return true;
 }
 
-/* Step from an element to the next one, over all that is below it. */
+/* Advances to the next sibling, skipping descendants. */
 static bool next_element(struct st_tree *t, struct state_cursor *c)
 {
     if (!is_marker(c->value)) {
@@ -452,18 +453,18 @@ static bool next_element(struct st_tree *t, struct state_cursor *c)
     buffer_clear(&t->path);
     buffer_add_bytes(&t->path, c->key);
     buffer_add_u8(&t->path, BEYOND_SUBTREE);
-    return state_seek(c, t->state, path_from(t));
+    return state_seek(c, t->state, current_path(t));
 }
 
-enum err st_tree_length(struct st_tree *t, struct st_place *table, uint64_t *length)
+enum err st_tree_length(struct st_tree *t, struct st_table_ref *table, uint64_t *length)
 {
     *length = 0;
     struct st_node node = find_table(t, table);
     if (node.kind == ST_INLINE) {
-        if (!spend_inline(t, node.value)) {
+        if (!charge_inline_scan(t, node.value)) {
             return ERR_TIMEOUT;
         }
-        /* Canonical: a map with the key 1 has a hole or other keys. */
+        /* In canonical form, a map containing key 1 has holes or non-sequence keys. */
         struct st_elements e = st_elements_of(node.value);
         struct value_key key;
         struct bytes value;
@@ -473,16 +474,16 @@ enum err st_tree_length(struct st_tree *t, struct st_place *table, uint64_t *len
         }
         return ERR_OK;
     }
-    if (node.kind != ST_SPREAD) {
+    if (node.kind != ST_EXPANDED) {
         return ERR_NOT_FOUND;
     }
     struct value_key key = {.kind = VALUE_KEY_INTEGER, .integer = 1};
-    struct st_from first = {.key = &key, .inclusive = true};
+    struct st_lower_bound first = {.key = &key, .inclusive = true};
     struct state_cursor c;
     bool more = seek_element(t, &c, table->path, first);
     while (more && element_key(t, &c, table->path, &key) && key.kind == VALUE_KEY_INTEGER &&
            key.integer == (int64_t)*length + 1) {
-        if (!meter_spend(t->meter, SPEND_PER_STEP)) {
+        if (!meter_spend(t->meter, COST_PER_STEP)) {
             return ERR_TIMEOUT;
         }
         (*length)++;
@@ -493,8 +494,8 @@ enum err st_tree_length(struct st_tree *t, struct st_place *table, uint64_t *len
 
 /* ---- encoding ------------------------------------------------------------------------------ */
 
-/* One spread table after the other, in the order of the state: one cursor for all of them. */
-struct encoding {
+/* Encoder state. One cursor traverses all nested expanded tables in key order. */
+struct encoder {
     struct st_tree *t;
     struct state_cursor cursor;
     bool more;
@@ -502,9 +503,9 @@ struct encoding {
     size_t end_bytes_max;
 };
 
-static enum err check_room(struct encoding *en, size_t more_bytes)
+static enum err check_limits(struct encoder *en, size_t more_bytes)
 {
-    if (!meter_spend(en->t->meter, SPEND_PER_STEP + more_bytes / BYTES_PER_UNIT)) {
+    if (!meter_spend(en->t->meter, COST_PER_STEP + more_bytes / BYTES_PER_UNIT)) {
         return ERR_TIMEOUT;
     }
     size_t size = en->out->size;
@@ -512,8 +513,8 @@ static enum err check_room(struct encoding *en, size_t more_bytes)
                                                                              : ERR_OK;
 }
 
-/* How many elements the table has, and whether they are 1..n. */
-static enum err count_elements(struct encoding *en, struct bytes table, uint32_t *count,
+/* Counts a table's elements and checks whether the keys are 1..n. */
+static enum err count_elements(struct encoder *en, struct bytes table, uint32_t *count,
                                bool *sequence)
 {
     struct st_tree *t = en->t;
@@ -521,9 +522,9 @@ static enum err count_elements(struct encoding *en, struct bytes table, uint32_t
     struct value_key key;
     *count = 0;
     *sequence = true;
-    bool more = seek_element(t, &c, table, (struct st_from){.key = NULL});
+    bool more = seek_element(t, &c, table, (struct st_lower_bound){.key = NULL});
     while (more && element_key(t, &c, table, &key)) {
-        if (*count == UINT32_MAX || !meter_spend(t->meter, SPEND_PER_STEP)) {
+        if (*count == UINT32_MAX || !meter_spend(t->meter, COST_PER_STEP)) {
             return ERR_TIMEOUT;
         }
         (*count)++;
@@ -533,14 +534,14 @@ static enum err count_elements(struct encoding *en, struct bytes table, uint32_t
     return ERR_OK;
 }
 
-/* Encode the spread table at path, whose first element (if any) the cursor is at. */
-static enum err encode_spread(struct encoding *en, struct bytes path, bool empty_array)
+/* Encodes the expanded table at path. The cursor must be on its first element, if any. */
+static enum err encode_expanded(struct encoder *en, struct bytes path, bool empty_array)
 {
     uint32_t count;
     bool sequence;
     enum err e = count_elements(en, path, &count, &sequence);
     if (e == ERR_OK) {
-        e = check_room(en, 5); /* the longest head */
+        e = check_limits(en, 5); /* maximum header size */
     }
     if (e != ERR_OK) {
         return e;
@@ -552,13 +553,13 @@ static enum err encode_spread(struct encoding *en, struct bytes path, bool empty
         write_map(en->out, count);
     }
     for (uint32_t i = 0; e == ERR_OK && i < count; i++) {
-        ASSERT(en->more); /* counted just now */
+        ASSERT(en->more); /* guaranteed by count_elements() */
         struct value_key key;
         bool is_element = element_key(en->t, &en->cursor, path, &key);
         ASSERT(is_element);
         struct bytes at = en->cursor.key;
         struct bytes value = en->cursor.value;
-        e = check_room(en, at.size - path.size + value.size);
+        e = check_limits(en, at.size - path.size + value.size);
         if (e != ERR_OK) {
             return e;
         }
@@ -567,7 +568,7 @@ static enum err encode_spread(struct encoding *en, struct bytes path, bool empty
         }
         en->more = state_next(&en->cursor);
         if (is_marker(value)) {
-            e = encode_spread(en, at, value.data[1] == MARKER_EMPTY_ARRAY);
+            e = encode_expanded(en, at, value.data[1] == MARKER_EMPTY_ARRAY);
         } else {
             write_raw(en->out, value);
         }
@@ -578,21 +579,21 @@ static enum err encode_spread(struct encoding *en, struct bytes path, bool empty
 enum err st_tree_encode(struct st_tree *t, struct bytes path, size_t bytes_max, struct buffer *out)
 {
     size_t start = out->size;
-    struct encoding en = {
+    struct encoder en = {
         .t = t,
         .out = out,
         .end_bytes_max = bytes_max > SIZE_MAX - start ? SIZE_MAX : start + bytes_max,
     };
     struct st_node node = st_tree_find(t, path);
     enum err e = ERR_NOT_FOUND;
-    if (node.kind == ST_SPREAD) {
+    if (node.kind == ST_EXPANDED) {
         struct bytes marker;
         bool empty_array = path.size > t->root_bytes && state_get(t->state, path, &marker) &&
                            marker.data[1] == MARKER_EMPTY_ARRAY;
-        en.more = seek_element(t, &en.cursor, path, (struct st_from){.key = NULL});
-        e = encode_spread(&en, path, empty_array);
+        en.more = seek_element(t, &en.cursor, path, (struct st_lower_bound){.key = NULL});
+        e = encode_expanded(&en, path, empty_array);
     } else if (node.kind != ST_ABSENT) {
-        e = check_room(&en, node.value.size);
+        e = check_limits(&en, node.value.size);
         if (e == ERR_OK) {
             write_raw(out, node.value);
         }

@@ -1,19 +1,17 @@
-/* The tables of a machine, kept in struct state: what st.h shows to Lua, without the Lua.
+/* Storage layer for st.h: maps nested tables onto struct state, independently of Lua.
  *
- * A value is at the key that is its path (st_path.h). It is stored as MessagePack, and a table in
- * one of two ways, which no reader can tell apart:
+ * Each value is stored as canonical MessagePack (value.h) under its path (st_path.h), so equal
+ * contents have equal bytes. Tables have two representations, which readers cannot distinguish.
  *
- *   inline: at its own path, as one MessagePack map or array with all that is in it. What was
- *   assigned in one go, of any size. One entry to write, read, hash and delete.
+ * An inline table is a single entry containing the whole map or array. Tables assigned in one
+ * operation are stored inline, regardless of size.
  *
- *   spread: at its own path a marker, and every element at a path of its own. A collection: an
- *   element costs the same to change whatever the size.
+ * An expanded table is a marker entry plus one entry per element, so the cost of an update is
+ * independent of table size.
  *
- * An empty table is spread: it is about to be filled. An inline table larger than
- * ST_INLINE_BYTES_MAX is spread as soon as something in it changes; never the other way. Which of
- * the two it is follows from the commands alone, so it is the same on every node.
- *
- * Encoded tables are canonical (value.h), so equal contents are equal bytes. */
+ * Empty tables start expanded. An inline table larger than ST_INLINE_BYTES_MAX is expanded when
+ * modified and never converted back. The representation depends only on the commands, so it is
+ * identical on all nodes. */
 #ifndef MK_MACHINE_ST_TREE_H
 #define MK_MACHINE_ST_TREE_H
 
@@ -32,70 +30,71 @@ enum { ST_INLINE_BYTES_MAX = 4096 };
 
 struct st_tree {
     struct state *state; /* borrowed */
-    /* Borrowed; pays for every entry that is touched, and for going through inline tables. What has
-     * no error for it leaves it exhausted. */
+    /* Borrowed. Charged for entry accesses and inline table scans. Functions that cannot return an
+     * error leave it exhausted. */
     struct meter *meter;
-    /* Grows whenever a spread table may have ceased to be one: what was known to be spread at this
-     * epoch still is. */
+    /* Incremented whenever an expanded table may have been removed, invalidating cached table
+     * kinds. */
     uint64_t epoch;
-    size_t root_bytes;         /* of a path: the machine's prefix, its root table */
-    struct st_indexes indexes; /* of large inline tables, within a command */
+    size_t root_bytes;         /* length of the root path prefix */
+    struct st_indexes indexes; /* per-command cache for large inline tables */
     struct buffer path;
     struct buffer rewritten;
     struct buffer scratch;
 };
 
-/* After a command: the state may change otherwise from now on. */
-void st_tree_end(struct st_tree *t);
+/* Clears caches after a command, since the state may then be modified externally. */
+void st_tree_end_command(struct st_tree *t);
 
-/* Zeroed but for state and meter it is ready. */
+/* Frees the buffers. To initialize a tree, zero it and set state and meter. */
 void st_tree_close(struct st_tree *t);
 
-/* A place below the root. */
-struct st_place {
+/* Reference to a table by path. */
+struct st_table_ref {
     struct bytes path;
-    /* 1 + t->epoch when it was last seen to be a spread table, 0 for unknown. */
-    uint64_t spread_epoch;
+    /* t->epoch + 1 when the table was last known to be expanded, or 0. */
+    uint64_t expanded_epoch;
 };
 
 struct st_node {
     enum st_node_kind {
-        ST_NO_TABLE, /* where there should be a table to look into, there is none (any more) */
+        ST_NO_TABLE, /* the parent table does not exist */
         ST_ABSENT,
         ST_SCALAR,
         ST_INLINE,
-        ST_SPREAD,
+        ST_EXPANDED,
     } kind;
     struct bytes value; /* MessagePack of a scalar or inline table; borrowed until the next write */
 };
 
-/* What is at place. */
+/* Returns the node at path. */
 struct st_node st_tree_find(struct st_tree *t, struct bytes path);
-/* What is at key in the table at *table (whose epoch is brought up to date). ST_ABSENT also if
- * there is no such table. */
-struct st_node st_tree_get(struct st_tree *t, struct st_place *table, const struct value_key *key);
+/* Returns the node at table[key], or ST_NO_TABLE if the table does not exist. Refreshes the table's
+ * cached epoch. */
+struct st_node st_tree_get(struct st_tree *t, struct st_table_ref *table,
+                           const struct value_key *key);
 
-/* Put value (MessagePack, canonical; empty: delete) at key in the table.
- * Errors: NOT_FOUND: there is no table at *table (any more). TOO_LARGE: the path. TIMEOUT: the
- * meter is exhausted; what was written so far stays, to be rolled back. */
-enum err st_tree_set(struct st_tree *t, struct st_place *table, const struct value_key *key,
+/* Sets table[key] to a canonical MessagePack value, or deletes it if value is empty.
+ * Errors: NOT_FOUND (no such table), TOO_LARGE (path too long), TIMEOUT (budget exhausted; the
+ * caller must roll back partial writes). */
+enum err st_tree_set(struct st_tree *t, struct st_table_ref *table, const struct value_key *key,
                      struct bytes value);
 
-/* The first key of the table after *after (NULL: the first of all; inclusive: at or after).
- * False at the end, or (node says ST_NO_TABLE) if there is no table. *key borrows from the state or
- * from t: until the next call. */
-struct st_from {
+/* st_tree_next() finds the first key after from.key (or equal to it, if inclusive). A NULL key
+ * starts at the beginning. Returns false at the end, or with ST_NO_TABLE if the table does not
+ * exist. *key is valid until the next call. */
+struct st_lower_bound {
     const struct value_key *key;
     bool inclusive;
 };
-bool st_tree_next(struct st_tree *t, struct st_place *table, struct st_from from,
+bool st_tree_next(struct st_tree *t, struct st_table_ref *table, struct st_lower_bound from,
                   struct value_key *key, struct st_node *node);
 
-/* The n with elements at 1..n and none at n + 1. Errors: NOT_FOUND, TIMEOUT. */
-enum err st_tree_length(struct st_tree *t, struct st_place *table, uint64_t *length);
+/* Computes the largest n such that keys 1..n exist. Errors: NOT_FOUND, TIMEOUT. */
+enum err st_tree_length(struct st_tree *t, struct st_table_ref *table, uint64_t *length);
 
-/* Append the table or scalar at path as canonical MessagePack, at most bytes_max.
- * Errors: NOT_FOUND, TOO_LARGE, TIMEOUT; out is then as before. */
+/* Appends the value at path as canonical MessagePack of at most bytes_max bytes. Errors: NOT_FOUND,
+ * TOO_LARGE, TIMEOUT; out is unchanged on error. */
 enum err st_tree_encode(struct st_tree *t, struct bytes path, size_t bytes_max, struct buffer *out);
 
 #endif

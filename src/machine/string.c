@@ -1,4 +1,4 @@
-/* The string library of machines: Lua's own functions where they are safe, paid for by byte. */
+/* String library for state machines. Wraps the safe standard functions and charges per byte. */
 #include <lauxlib.h>
 #include <lualib.h>
 #include <string.h>
@@ -11,27 +11,27 @@
 
 enum { UNITS_PER_CONVERSION = 64, UNITS_PER_LONG_CONVERSION = 128 };
 
-/* Pay for all strings among the arguments. */
-static void spend_arguments(lua_State *L)
+/* Charges for all string arguments. */
+static void charge_arguments(lua_State *L)
 {
     for (int i = lua_gettop(L); i > 0; i--) {
         if (lua_type(L, i) == LUA_TSTRING) {
-            machine_spend_bytes(L, lua_rawlen(L, i));
+            machine_charge_bytes(L, lua_rawlen(L, i));
         }
     }
 }
 
-/* Upvalue: a function of Lua's own library, which has no upvalues itself. */
-static int call_stock(lua_State *L)
+/* Upvalue: the original function, which must have no upvalues of its own. */
+static int call_original(lua_State *L)
 {
-    spend_arguments(L);
+    charge_arguments(L);
     int results = lua_tocfunction(L, lua_upvalueindex(1))(L);
-    machine_spend(L, (uint64_t)results);
+    machine_charge(L, (uint64_t)results);
     return results;
 }
 
 /* string.byte and utf8.codepoint may return a value for each byte. */
-static int call_stock_for_many(lua_State *L)
+static int call_original_multi(lua_State *L)
 {
     lua_Integer from = luaL_optinteger(L, 2, 1);
     lua_Integer to = luaL_optinteger(L, 3, from);
@@ -41,9 +41,9 @@ static int call_stock_for_many(lua_State *L)
     from = from < 1 ? 1 : from;
     to = to > size ? size : to;
     if (from <= to && to - from >= MACHINE_VALUES_MAX) {
-        return luaL_error(L, "a function returns at most %d values", MACHINE_VALUES_MAX);
+        return luaL_error(L, "too many results (limit is %d)", MACHINE_VALUES_MAX);
     }
-    return call_stock(L);
+    return call_original(L);
 }
 
 /* string.rep(s, n, separator?) */
@@ -59,16 +59,16 @@ static int string_rep(lua_State *L)
         if ((lua_Unsigned)count > MACHINE_STRING_BYTES_MAX / each) {
             return luaL_error(L, "the resulting string is too large");
         }
-        machine_spend_bytes(L, (size_t)count * each);
+        machine_charge_bytes(L, (size_t)count * each);
     }
-    if (each == 0) { /* Lua's own would add nothing, count times */
+    if (each == 0) { /* the standard version would loop count times */
         lua_pushliteral(L, "");
         return 1;
     }
     return lua_tocfunction(L, lua_upvalueindex(1))(L);
 }
 
-/* string.format(format, ...): arguments without an address. */
+/* string.format(format, ...): rejects arguments that would print an address. */
 static int string_format(lua_State *L)
 {
     size_t size;
@@ -78,10 +78,11 @@ static int string_format(lua_State *L)
     while (at < end && (at = memchr(at, '%', (size_t)(end - at))) != NULL) {
         at++;
         at += strspn(at, "-+ #0123456789.");
-        machine_spend(L, *at == 'f' ? UNITS_PER_LONG_CONVERSION : UNITS_PER_CONVERSION);
+        machine_charge(L, *at == 'f' ? UNITS_PER_LONG_CONVERSION : UNITS_PER_CONVERSION);
         argument += *at != '%';
         if (*at == 'q' && lua_type(L, argument) == LUA_TSTRING) {
-            machine_spend(L, lua_rawlen(L, argument)); /* a zero byte is printed as a number */
+            machine_charge(L,
+                           lua_rawlen(L, argument)); /* control bytes expand to numeric escapes */
         }
         if (*at == 'p') {
             return luaL_error(L, "%%p prints an address, which differs between nodes");
@@ -92,18 +93,18 @@ static int string_format(lua_State *L)
         int type = lua_type(L, i);
         if (type != LUA_TNIL && type != LUA_TBOOLEAN && type != LUA_TNUMBER &&
             type != LUA_TSTRING) {
-            return luaL_argerror(L, i, "has no text that is the same on every node");
+            return luaL_argerror(L, i, "cannot be converted to a string deterministically");
         }
     }
-    spend_arguments(L);
+    charge_arguments(L);
     return lua_tocfunction(L, lua_upvalueindex(1))(L);
 }
 
-/* ---- patterns: paid for by the command ----------------------------------------------------- */
+/* ---- metered pattern matching ---------------------------------------------------------------- */
 
-static struct meter *meter_of(lua_State *L)
+static struct meter *get_meter(lua_State *L)
 {
-    return &machine_run_of(L)->meter;
+    return &machine_current_run(L)->meter;
 }
 
 static size_t string_bytes_max(lua_State *L)
@@ -112,15 +113,15 @@ static size_t string_bytes_max(lua_State *L)
     return MACHINE_STRING_BYTES_MAX;
 }
 
-static void exhausted(lua_State *L)
+static void on_exhausted(lua_State *L)
 {
     st_raise_exhausted(L);
 }
 
-static const struct string_budget budget = {.meter = meter_of,
-                                            .exhausted = exhausted,
+static const struct string_budget budget = {.meter = get_meter,
+                                            .exhausted = on_exhausted,
                                             .string_bytes_max = string_bytes_max,
-                                            .is_table = st_is};
+                                            .is_table = st_is_proxy};
 
 static int string_find(lua_State *L)
 {
@@ -142,7 +143,7 @@ static int string_gsub(lua_State *L)
     return string_pattern_gsub(L, &budget);
 }
 
-/* Copy functions of the module at the top into the table below it, through the given wrapper. */
+/* Wraps functions of the module on top of the stack and stores them in the table below it. */
 static void wrap(lua_State *L, const char *const *names, lua_CFunction wrapper)
 {
     for (; *names != NULL; names++) {
@@ -157,7 +158,7 @@ void machine_string_charge_arithmetic(lua_State *L)
     static const char *const operators[] = {"__add", "__sub", "__mul",  "__div",
                                             "__mod", "__unm", "__idiv", NULL};
     lua_pushvalue(L, -1);
-    wrap(L, operators, call_stock);
+    wrap(L, operators, call_original);
     lua_pop(L, 1);
 }
 
@@ -176,8 +177,8 @@ void machine_string_push(lua_State *L)
     };
     luaL_newlib(L, own);
     luaL_requiref(L, LUA_STRLIBNAME, luaopen_string, 0);
-    wrap(L, stock, call_stock);
-    wrap(L, many, call_stock_for_many);
+    wrap(L, stock, call_original);
+    wrap(L, many, call_original_multi);
     wrap(L, rep, string_rep);
     wrap(L, format, string_format);
     lua_pop(L, 1);
@@ -189,8 +190,8 @@ void machine_utf8_push(lua_State *L)
     static const char *const many[] = {"codepoint", NULL};
     lua_newtable(L);
     luaL_requiref(L, LUA_UTF8LIBNAME, luaopen_utf8, 0);
-    wrap(L, stock, call_stock);
-    wrap(L, many, call_stock_for_many);
+    wrap(L, stock, call_original);
+    wrap(L, many, call_original_multi);
     lua_getfield(L, -1, "charpattern");
     lua_setfield(L, -3, "charpattern");
     lua_pop(L, 1);

@@ -1,5 +1,5 @@
-/* The table library of machines: like Lua's, but on lengths by machine_length(), on tables of st as
- * well, paid for by element, and with a sort that has one result. */
+/* Table library for state machines. Unlike the standard library, it uses machine_length(), accepts
+ * st tables, charges per element and sorts deterministically. */
 #include <lauxlib.h>
 
 #include "machine/run.h"
@@ -8,7 +8,7 @@
 
 static void check_table(lua_State *L, int index)
 {
-    if (!st_is(L, index)) {
+    if (!st_is_proxy(L, index)) {
         luaL_checktype(L, index, LUA_TTABLE);
     }
 }
@@ -30,11 +30,11 @@ static int table_concat(lua_State *L)
             return luaL_error(L, "invalid value (a %s) at index %I in table for 'concat'",
                               luaL_typename(L, -1), (LUAI_UACINT)i);
         }
-        machine_spend(L, lua_type(L, -1) == LUA_TNUMBER ? 16 : 1);
+        machine_charge(L, lua_type(L, -1) == LUA_TNUMBER ? 16 : 1);
         size_t size;
         lua_tolstring(L, -1, &size);
         size += i < to ? separator_size : 0;
-        machine_spend_bytes(L, size);
+        machine_charge_bytes(L, size);
         total += size;
         if (total > MACHINE_STRING_BYTES_MAX) {
             return luaL_error(L, "the resulting string is too large");
@@ -66,7 +66,7 @@ static int table_insert(lua_State *L)
     lua_Integer position = luaL_checkinteger(L, 2);
     luaL_argcheck(L, position >= 1 && position <= end, 2, "position out of bounds");
     for (lua_Integer i = end; i > position; i--) {
-        machine_spend(L, 4);
+        machine_charge(L, 4);
         lua_geti(L, 1, i - 1);
         lua_seti(L, 1, i);
     }
@@ -87,7 +87,7 @@ static int table_remove(lua_State *L)
     }
     lua_geti(L, 1, position);
     for (; position < length; position++) {
-        machine_spend(L, 4);
+        machine_charge(L, 4);
         lua_geti(L, 1, position + 1);
         lua_seti(L, 1, position);
     }
@@ -112,11 +112,11 @@ static int table_move(lua_State *L)
     luaL_argcheck(L, first > 0 || last < LUA_MAXINTEGER + first, 3, "too many elements to move");
     luaL_argcheck(L, to <= LUA_MAXINTEGER - (last - first), 4, "destination wrap around");
     lua_Integer count = last - first + 1;
-    /* Upwards unless that would overwrite what is still to be moved. */
+    /* Copy forward unless that would overwrite source elements. */
     bool up = to > last || to <= first || (target != 1 && !lua_compare(L, 1, target, LUA_OPEQ));
     for (lua_Integer i = 0; i < count; i++) {
         lua_Integer offset = up ? i : count - 1 - i;
-        machine_spend(L, 4);
+        machine_charge(L, 4);
         lua_geti(L, 1, first + offset);
         lua_seti(L, target, to + offset);
     }
@@ -128,7 +128,7 @@ static int table_move(lua_State *L)
 static int table_pack(lua_State *L)
 {
     int count = lua_gettop(L);
-    machine_spend(L, (uint64_t)count);
+    machine_charge(L, (uint64_t)count);
     lua_createtable(L, count, 1);
     lua_insert(L, 1);
     for (int i = count; i >= 1; i--) {
@@ -152,7 +152,7 @@ static int table_unpack(lua_State *L)
     if (count >= MACHINE_VALUES_MAX || !lua_checkstack(L, (int)count + 1)) {
         return luaL_error(L, "too many results to unpack");
     }
-    machine_spend(L, count);
+    machine_charge(L, count);
     for (lua_Unsigned i = 0; i <= count; i++) {
         lua_geti(L, 1, (lua_Integer)((lua_Unsigned)from + i));
     }
@@ -161,9 +161,9 @@ static int table_unpack(lua_State *L)
 
 /* ---- sort ---------------------------------------------------------------------------------- */
 
-/* A merge sort between two tables: stable, and with a result of its own for every comparison
- * function, an inconsistent one too. (Lua's quicksort takes its pivot from the clock.) */
-struct sorting {
+/* Merge sort state. The sort is stable and deterministic even with an inconsistent comparator,
+ * whereas Lua's quicksort picks pivots using the clock. */
+struct sort_state {
     lua_State *L;
     int less; /* comparison function, 0: the operator < */
     int from; /* tables */
@@ -171,11 +171,11 @@ struct sorting {
     lua_Integer count;
 };
 
-/* Is the value at the top less than the one below it? Leaves both. */
-static bool top_is_less(struct sorting *s)
+/* Returns true if the top value is less than the value below it. Pops neither. */
+static bool top_is_less(struct sort_state *s)
 {
     lua_State *L = s->L;
-    machine_spend(L, 4);
+    machine_charge(L, 4);
     if (s->less == 0) {
         return lua_compare(L, -1, -2, LUA_OPLT);
     }
@@ -189,7 +189,7 @@ static bool top_is_less(struct sorting *s)
 }
 
 /* Merge from[low, middle) and from[middle, high) into to[low, high). */
-static void merge(struct sorting *s, lua_Integer low, lua_Integer middle, lua_Integer high)
+static void merge(struct sort_state *s, lua_Integer low, lua_Integer middle, lua_Integer high)
 {
     lua_State *L = s->L;
     lua_Integer a = low;
@@ -211,7 +211,7 @@ static void merge(struct sorting *s, lua_Integer low, lua_Integer middle, lua_In
     }
 }
 
-static lua_Integer at_most(lua_Integer value, lua_Integer limit)
+static lua_Integer min_integer(lua_Integer value, lua_Integer limit)
 {
     return value < limit ? value : limit;
 }
@@ -220,14 +220,14 @@ static lua_Integer at_most(lua_Integer value, lua_Integer limit)
 static int table_sort(lua_State *L)
 {
     check_table(L, 1);
-    struct sorting s = {.L = L, .count = machine_length(L, 1)};
+    struct sort_state s = {.L = L, .count = machine_length(L, 1)};
     if (!lua_isnoneornil(L, 2)) {
         luaL_checktype(L, 2, LUA_TFUNCTION);
         s.less = 2;
     }
     luaL_argcheck(L, s.count < INT32_MAX, 1, "array too big");
     lua_settop(L, 2);
-    machine_spend(L, (uint64_t)s.count);
+    machine_charge(L, (uint64_t)s.count);
     lua_createtable(L, (int)s.count, 0);
     lua_createtable(L, (int)s.count, 0);
     s.from = 3;
@@ -238,8 +238,8 @@ static int table_sort(lua_State *L)
     }
     for (lua_Integer width = 1; width < s.count; width *= 2) {
         for (lua_Integer low = 1; low <= s.count; low += 2 * width) {
-            merge(&s, low, at_most(low + width, s.count + 1),
-                  at_most(low + 2 * width, s.count + 1));
+            merge(&s, low, min_integer(low + width, s.count + 1),
+                  min_integer(low + 2 * width, s.count + 1));
         }
         int swapped = s.from;
         s.from = s.to;

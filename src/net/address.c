@@ -29,15 +29,15 @@ static enum err parse_port(const char *text, uint16_t *out)
     return ERR_OK;
 }
 
-/* Split "host:port". Returns the text of the port; NULL: there is none. */
-static const char *split(const char *text, const char **host, size_t *host_size)
+/* Splits "host:port". Returns the port text, or NULL if absent. */
+static const char *split_host_port(const char *text, const char **host, size_t *host_size)
 {
     *host = text;
     if (*text == '[') {
         const char *close = strchr(text, ']');
         if (close == NULL || (close[1] != 0 && close[1] != ':')) {
             *host_size = 0;
-            return "?"; /* no port: refused as such */
+            return "?"; /* The caller rejects this as an invalid port. */
         }
         *host = text + 1;
         *host_size = (size_t)(close - *host);
@@ -53,21 +53,23 @@ static const char *split(const char *text, const char **host, size_t *host_size)
 }
 
 enum err address_parse(const char *text, uint16_t default_port, struct address *out,
-                       struct why *why)
+                       struct errmsg *errmsg)
 {
     *out = (struct address){.port = default_port};
     const char *host;
     size_t host_size;
-    const char *port = split(text, &host, &host_size);
+    const char *port = split_host_port(text, &host, &host_size);
     if (port == NULL && default_port == 0) {
-        return err_why(why, ERR_INVALID, "\"%s\" has no port; write host:port", text);
+        return err_format(errmsg, ERR_INVALID, "\"%s\" has no port; expected host:port", text);
     }
     if (port != NULL && parse_port(port, &out->port) != ERR_OK) {
-        return err_why(why, ERR_INVALID,
-                       "\"%s\" is not an address; write host:port, with a port up to 65535", text);
+        return err_format(errmsg, ERR_INVALID,
+                          "invalid address \"%s\"; expected host:port with a port up to 65535",
+                          text);
     }
     if (host_size > ADDRESS_HOST_MAX || memchr(host, ' ', host_size) != NULL || *host == '/') {
-        return err_why(why, ERR_INVALID, "\"%.64s\" is not a host's name or number", text);
+        return err_format(errmsg, ERR_INVALID, "\"%.64s\" is not a valid host name or IP address",
+                          text);
     }
     if (host_size == 0) {
         snprintf(out->host, sizeof out->host, "127.0.0.1");
@@ -82,15 +84,15 @@ static bool is_path(const struct address *a)
     return a->host[0] == '/';
 }
 
-enum err address_of_path(const char *path, struct address *out, struct why *why)
+enum err address_from_path(const char *path, struct address *out, struct errmsg *errmsg)
 {
     ASSERT(*path == '/');
     size_t size = strlen(path) + 1;
     if (size > sizeof((struct sockaddr_un){0}.sun_path)) {
-        return err_why(why, ERR_INVALID,
-                       "the path of a socket, \"%s\", is too long for the system (%zu bytes are "
-                       "allowed); use a directory with a shorter name",
-                       path, sizeof((struct sockaddr_un){0}.sun_path) - 1);
+        return err_format(
+            errmsg, ERR_INVALID,
+            "socket path \"%s\" is too long (limit: %zu bytes); use a shorter directory path", path,
+            sizeof((struct sockaddr_un){0}.sun_path) - 1);
     }
     *out = (struct address){0};
     memcpy(out->host, path, size);
@@ -127,7 +129,7 @@ bool address_is_loopback(const struct address *a)
 
 /* ---- resolving ---- */
 
-static int look_up_path(const struct address *a, struct socket_address *out)
+static int resolve_path(const struct address *a, struct socket_address *out)
 {
     struct sockaddr_un *local = (struct sockaddr_un *)&out->storage;
     *local = (struct sockaddr_un){.sun_family = AF_UNIX};
@@ -136,11 +138,11 @@ static int look_up_path(const struct address *a, struct socket_address *out)
     return 0;
 }
 
-static int look_up(const struct address *a, int flags, struct address_list *out)
+static int resolve(const struct address *a, int flags, struct address_list *out)
 {
     *out = (struct address_list){0};
     if (is_path(a)) {
-        return look_up_path(a, &out->at[out->count++]);
+        return resolve_path(a, &out->at[out->count++]);
     }
     char port[8];
     snprintf(port, sizeof port, "%u", a->port);
@@ -166,23 +168,23 @@ enum err address_resolve_numeric(const struct address *a, struct socket_address 
         snprintf(number.host, sizeof number.host, "127.0.0.1");
     }
     struct address_list list;
-    if (look_up(&number, AI_NUMERICHOST, &list) != 0) {
+    if (resolve(&number, AI_NUMERICHOST, &list) != 0) {
         return ERR_NOT_FOUND;
     }
     *out = list.at[0];
     return ERR_OK;
 }
 
-enum err address_resolve(const struct address *a, struct address_list *out, struct why *why)
+enum err address_resolve(const struct address *a, struct address_list *out, struct errmsg *errmsg)
 {
     *out = (struct address_list){.count = 1};
     if (address_resolve_numeric(a, &out->at[0]) == ERR_OK) {
         return ERR_OK;
     }
-    int failed = look_up(a, 0, out);
+    int failed = resolve(a, 0, out);
     if (failed != 0) {
-        return err_why(why, ERR_UNREACHABLE, "cannot find host \"%s\": %s", a->host,
-                       gai_strerror(failed));
+        return err_format(errmsg, ERR_UNREACHABLE, "cannot resolve host \"%s\": %s", a->host,
+                          gai_strerror(failed));
     }
     return ERR_OK;
 }
@@ -201,32 +203,30 @@ const char *socket_address_text(const struct socket_address *a, char out[ADDRESS
 
 /* ---- listening ---- */
 
-static enum err explain_bind(const struct address *a, int number, struct why *why)
+static enum err format_bind_error(const struct address *a, int number, struct errmsg *errmsg)
 {
     char text[ADDRESS_TEXT_MAX];
     address_text(a, text);
     switch (number) {
     case EADDRINUSE:
-        return err_why(why, ERR_LOCKED,
-                       "cannot listen on %s: the port is in use; stop the program that has it "
-                       "(ss -ltnp 'sport = :%u' names it) or choose another port",
-                       text, a->port);
+        return err_format(errmsg, ERR_LOCKED,
+                          "cannot listen on %s: the port is in use; stop the process using it (see "
+                          "ss -ltnp 'sport = :%u') or choose another port",
+                          text, a->port);
     case EADDRNOTAVAIL:
-        return err_why(why, ERR_UNREACHABLE,
-                       "cannot listen on %s: this machine has no such address (ip addr lists those "
-                       "that it has)",
-                       text);
+        return err_format(errmsg, ERR_UNREACHABLE,
+                          "cannot listen on %s: not a local address (see ip addr)", text);
     case EACCES:
-        return err_why(why, ERR_INVALID,
-                       "cannot listen on %s: not permitted; ports below 1024 need "
-                       "CAP_NET_BIND_SERVICE, choose one above",
-                       text);
+        return err_format(
+            errmsg, ERR_INVALID,
+            "cannot listen on %s: permission denied; ports below 1024 require CAP_NET_BIND_SERVICE",
+            text);
     default:
-        return err_why(why, ERR_IO, "cannot listen on %s: %s", text, strerror(number));
+        return err_format(errmsg, ERR_IO, "cannot listen on %s: %s", text, strerror(number));
     }
 }
 
-static void fill_bound(int fd, const struct address *a, struct address *bound)
+static void get_bound_address(int fd, const struct address *a, struct address *bound)
 {
     *bound = *a;
     if (is_path(a)) {
@@ -243,41 +243,42 @@ static void fill_bound(int fd, const struct address *a, struct address *bound)
     }
 }
 
-enum err address_listen(const struct address *a, int *fd, struct address *bound, struct why *why)
+enum err address_listen(const struct address *a, int *fd, struct address *bound,
+                        struct errmsg *errmsg)
 {
     struct address_list list;
-    enum err e = address_resolve(a, &list, why);
+    enum err e = address_resolve(a, &list, errmsg);
     if (e != ERR_OK) {
         return e;
     }
     const struct socket_address where = list.at[0];
     int s = socket(where.storage.ss_family, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
     if (s < 0) {
-        return explain_bind(a, errno, why);
+        return format_bind_error(a, errno, errmsg);
     }
-    int on = 1; /* a restarted node takes its port back at once */
+    int on = 1; /* Let a restarted node rebind its port immediately. */
     setsockopt(s, SOL_SOCKET, SO_REUSEADDR, &on, sizeof on);
     if (is_path(a)) {
         unlink(a->host);
-        fchmod(s, S_IRUSR | S_IWUSR); /* what bind() creates gets the mode of the socket */
+        fchmod(s, S_IRUSR | S_IWUSR); /* The file created by bind() inherits the socket's mode. */
     }
     if (bind(s, (const struct sockaddr *)&where.storage, where.size) != 0 ||
         listen(s, LISTEN_BACKLOG) != 0) {
-        e = explain_bind(a, errno, why);
+        e = format_bind_error(a, errno, errmsg);
         close(s);
         return e;
     }
     if (bound != NULL) {
-        fill_bound(s, a, bound);
+        get_bound_address(s, a, bound);
     }
     *fd = s;
     return ERR_OK;
 }
 
-enum err address_reserve(struct address *out, int *fd, struct why *why)
+enum err address_reserve(struct address *out, int *fd, struct errmsg *errmsg)
 {
-    /* Bound with SO_REUSEADDR and not listening: others with SO_REUSEADDR may bind to it by number
-     * and listen, but the system gives it to nobody by itself. */
+    /* Binding with SO_REUSEADDR without listening keeps the kernel from assigning the port, while
+     * another SO_REUSEADDR socket can still bind it explicitly. */
     *out = (struct address){.host = "127.0.0.1"};
     struct socket_address where;
     enum err e = address_resolve_numeric(out, &where);
@@ -286,12 +287,12 @@ enum err address_reserve(struct address *out, int *fd, struct why *why)
     *fd = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0);
     if (*fd < 0 || setsockopt(*fd, SOL_SOCKET, SO_REUSEADDR, &on, sizeof on) != 0 ||
         bind(*fd, (const struct sockaddr *)&where.storage, where.size) != 0) {
-        e = err_why(why, ERR_IO, "cannot reserve a port: %s", strerror(errno));
+        e = err_format(errmsg, ERR_IO, "cannot reserve a port: %s", strerror(errno));
         if (*fd >= 0) {
             close(*fd);
         }
         return e;
     }
-    fill_bound(*fd, out, out);
+    get_bound_address(*fd, out, out);
     return ERR_OK;
 }

@@ -1,12 +1,12 @@
 /* Tells a client listener who its clients are, so that it can apply per-user limits
- * (rights/share.h) and the stricter limits for unauthenticated clients. It grants no access: the
+ * (auth/share.h) and the stricter limits for unauthenticated clients. It grants no access: the
  * request handlers check permissions. */
 #ifndef MK_NET_AUTHENTICATOR_H
 #define MK_NET_AUTHENTICATOR_H
 
 #include <stdint.h>
 
-#include "rights/share.h"
+#include "auth/share.h"
 
 struct rpc_call;
 

@@ -24,7 +24,7 @@ bool dial_back_is_required(const struct link_in *i)
     return o != NULL && !same_incarnation(&o->dial_back.verified, &i->peer.incarnation);
 }
 
-enum err dial_back_judge(const struct link_in *i, enum err verdict, struct why *why)
+enum err dial_back_judge(const struct link_in *i, enum err verdict, struct errmsg *errmsg)
 {
     struct link_out *o = links_find(i->links, i->peer.node_id);
     if ((verdict != ERR_OK && verdict != ERR_CORRUPT) || o == NULL || o->state != LINK_UP ||
@@ -39,11 +39,12 @@ enum err dial_back_judge(const struct link_in *i, enum err verdict, struct why *
     }
     char source[ADDRESS_TEXT_MAX];
     d->report_until_us = links_now_us(i->links) + REPORT_US;
-    err_why(&d->report, ERR_WRONG_NODE,
-            "a second process claims to be %s, from %s, while the member answers at %s. It uses a "
-            "copy of the data directory; stop it",
-            o->name, socket_address_text(&i->source, source), o->address);
-    *why = d->report;
+    err_format(
+        &d->report, ERR_WRONG_NODE,
+        "a second process claims to be %s, from %s, while the member answers at %s. It uses a "
+        "copy of the data directory; stop it",
+        o->name, socket_address_text(&i->source, source), o->address);
+    *errmsg = d->report;
     return ERR_WRONG_NODE;
 }
 
@@ -51,7 +52,7 @@ void dial_back_connected(struct link_out *o, const struct raft_incarnation *inca
 {
     o->dial_back = (struct dial_back){.verified = *incarnation};
     struct link_in *i, *next, *newest = NULL;
-    for (i = TAILQ_FIRST(&o->links->ins); i != NULL; i = next) {
+    for (i = TAILQ_FIRST(&o->links->inbound); i != NULL; i = next) {
         next = TAILQ_NEXT(i, entry);
         if (i->peer.node_id != o->peer) {
             continue;
@@ -68,13 +69,13 @@ void dial_back_connected(struct link_out *o, const struct raft_incarnation *inca
     }
 }
 
-void dial_back_ping_answered(struct link_out *o)
+void dial_back_ping_replied(struct link_out *o)
 {
     struct link_in *i, *next;
-    for (i = TAILQ_FIRST(&o->links->ins); i != NULL; i = next) {
+    for (i = TAILQ_FIRST(&o->links->inbound); i != NULL; i = next) {
         next = TAILQ_NEXT(i, entry);
         if (i->state == LINK_IN_VERIFYING && i->peer.node_id == o->peer &&
-            i->heard_us <= o->ping_us) {
+            i->received_us <= o->ping_us) {
             /* Reported only if it connects again: this may be a late hello of a dead process. */
             o->dial_back.duplicate = i->peer.incarnation;
             link_in_close(i);

@@ -1,5 +1,5 @@
-/* For tests that put a proxy between two nodes: other addresses at which to dial some peers. The
- * membership keeps the real addresses. */
+/* Peer address overrides for tests that put a proxy between nodes. The membership keeps the real
+ * addresses. */
 #ifndef MK_NET_DIAL_MAP_H
 #define MK_NET_DIAL_MAP_H
 
@@ -10,7 +10,7 @@
 #include "raft/raft.h"
 #include "wire/handshake.h"
 
-/* Zeroed: all peers are dialled at their own addresses. */
+/* A zeroed map has no overrides. */
 struct dial_map {
     uint32_t count;
     struct {
@@ -20,8 +20,8 @@ struct dial_map {
 };
 
 /* "n2=127.0.0.1:7200,n3=127.0.0.1:7201". Errors: INVALID. */
-enum err dial_map_parse(const char *text, struct dial_map *out, struct why *why);
-/* The address to dial for the peer with this name and address. m may be NULL. */
+enum err dial_map_parse(const char *text, struct dial_map *out, struct errmsg *errmsg);
+/* Returns the override for the named peer, or address if there is none. m may be NULL. */
 const char *dial_map_address(const struct dial_map *m, const char *name, const char *address);
 
 #endif

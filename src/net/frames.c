@@ -12,40 +12,41 @@ enum { READS_PER_EVENT = 4, FRAMES_PER_WRITE = 64 };
 
 /* ---- receiving ---- */
 
-static uint32_t head_value(const uint8_t head[FRAME_HEAD_BYTES])
+static uint32_t decode_length(const uint8_t head[FRAME_HEAD_BYTES])
 {
     uint32_t value;
     memcpy(&value, head, sizeof value);
     return be32toh(value);
 }
 
-static bool deliver(struct frame_reader *r, frame_take *take, void *ctx)
+static bool deliver(struct frame_reader *r, frame_callback *on_frame, void *ctx)
 {
     struct slice frame = slice_of_take(r->blob);
     r->blob = NULL;
-    bool go_on = take(ctx, frame);
+    bool keep_reading = on_frame(ctx, frame);
     slice_close(&frame);
-    return go_on;
+    return keep_reading;
 }
 
-/* Begin the frame whose head is complete. */
-static enum err begin(struct frame_reader *r, size_t frame_bytes_max, frame_take *take, void *ctx)
+/* Starts a frame once its header is complete. */
+static enum err begin_frame(struct frame_reader *r, size_t frame_bytes_max,
+                            frame_callback *on_frame, void *ctx)
 {
-    uint32_t size = head_value(r->head);
+    uint32_t size = decode_length(r->head);
     r->head_size = 0;
     if (size > frame_bytes_max) {
         return ERR_TOO_LARGE;
     }
     if (size == 0) {
-        return take(ctx, (struct slice){0}) ? ERR_OK : ERR_CANCELLED;
+        return on_frame(ctx, (struct slice){0}) ? ERR_OK : ERR_CANCELLED;
     }
     r->blob = blob_new(size);
     r->filled = 0;
     return ERR_OK;
 }
 
-/* Move bytes from *in to the frame at hand. */
-static void fill(struct frame_reader *r, struct bytes *in)
+/* Copies bytes from *in into the current frame. */
+static void fill_frame(struct frame_reader *r, struct bytes *in)
 {
     size_t wanted = r->blob->size - r->filled;
     size_t size = in->size < wanted ? in->size : wanted;
@@ -56,15 +57,15 @@ static void fill(struct frame_reader *r, struct bytes *in)
 }
 
 static enum err feed(struct frame_reader *r, struct bytes in, size_t frame_bytes_max,
-                     frame_take *take, void *ctx)
+                     frame_callback *on_frame, void *ctx)
 {
     for (;;) {
         if (r->blob != NULL) {
-            fill(r, &in);
+            fill_frame(r, &in);
             if (r->filled < r->blob->size) {
                 return ERR_OK;
             }
-            if (!deliver(r, take, ctx)) {
+            if (!deliver(r, on_frame, ctx)) {
                 return ERR_CANCELLED;
             }
         }
@@ -75,14 +76,14 @@ static enum err feed(struct frame_reader *r, struct bytes in, size_t frame_bytes
         if (r->head_size < FRAME_HEAD_BYTES) {
             return ERR_OK;
         }
-        enum err e = begin(r, frame_bytes_max, take, ctx);
+        enum err e = begin_frame(r, frame_bytes_max, on_frame, ctx);
         if (e != ERR_OK) {
             return e;
         }
     }
 }
 
-/* The rest of a large frame goes straight to its place; what follows it, to the scratch. */
+/* Reads the rest of a partial frame directly into its blob, and any further bytes into scratch. */
 static ssize_t read_into(struct frame_reader *r, struct stream *s, uint8_t *scratch, size_t *direct)
 {
     *direct = r->blob == NULL ? 0 : r->blob->size - r->filled;
@@ -94,8 +95,8 @@ static ssize_t read_into(struct frame_reader *r, struct stream *s, uint8_t *scra
     return stream_read(s, parts, 2);
 }
 
-enum err frame_reader_take(struct frame_reader *r, struct stream *s, uint8_t *scratch,
-                           size_t frame_bytes_max, frame_take *take, void *ctx)
+enum err frame_reader_receive(struct frame_reader *r, struct stream *s, uint8_t *scratch,
+                              size_t frame_bytes_max, frame_callback *on_frame, void *ctx)
 {
     for (int i = 0; i < READS_PER_EVENT; i++) {
         size_t direct;
@@ -109,12 +110,12 @@ enum err frame_reader_take(struct frame_reader *r, struct stream *s, uint8_t *sc
         size_t size = (size_t)got;
         size_t placed = size < direct ? size : direct;
         r->filled += placed;
-        enum err e = feed(r, bytes_of(scratch, size - placed), frame_bytes_max, take, ctx);
+        enum err e = feed(r, bytes_of(scratch, size - placed), frame_bytes_max, on_frame, ctx);
         if (e != ERR_OK || size < direct + FRAME_SCRATCH_BYTES) {
             return e;
         }
     }
-    return ERR_OK; /* there may be more: the loop reports it again, after others had their turn */
+    return ERR_OK; /* Yield to other connections; the loop reports any remaining data. */
 }
 
 void frame_reader_close(struct frame_reader *r)
@@ -161,7 +162,7 @@ void frame_queue_push(struct frame_queue *q, struct slice frame)
     q->bytes += FRAME_HEAD_BYTES + frame.size;
 }
 
-/* Make a part of a write from base, without its first *skip bytes, which are sent already. */
+/* Adds an iovec for base, omitting the *skip bytes already sent. */
 static int add_part(struct iovec *part, const uint8_t *base, size_t size, size_t *skip)
 {
     if (size <= *skip) {
@@ -174,7 +175,7 @@ static int add_part(struct iovec *part, const uint8_t *base, size_t size, size_t
     return 1;
 }
 
-static int gather(struct frame_queue *q, struct iovec parts[2 * FRAMES_PER_WRITE])
+static int build_iov(struct frame_queue *q, struct iovec parts[2 * FRAMES_PER_WRITE])
 {
     int count = 0;
     size_t skip = q->sent_bytes;
@@ -186,7 +187,7 @@ static int gather(struct frame_queue *q, struct iovec parts[2 * FRAMES_PER_WRITE
     return count;
 }
 
-/* Drop the frames that are written. */
+/* Releases fully written frames. */
 static void advance(struct frame_queue *q, size_t written)
 {
     q->bytes -= written;
@@ -218,7 +219,7 @@ enum err frame_queue_send(struct frame_queue *q, struct stream *s)
 {
     while (q->count > 0) {
         struct iovec parts[2 * FRAMES_PER_WRITE];
-        ssize_t written = stream_write(s, parts, gather(q, parts));
+        ssize_t written = stream_write(s, parts, build_iov(q, parts));
         if (written < 0) {
             return errno == EAGAIN || errno == EINTR ? ERR_BUSY : ERR_UNREACHABLE;
         }

@@ -10,15 +10,14 @@
 #include "base/queue.h"
 #include "net/http_client.h"
 
-/* Under way at a time, and what they may hold of memory; and waiting for the thread to begin them,
- * with cancellations. */
-enum { CALLS_MAX = 256, CALLS_BYTES_MAX = 256 << 20, ORDERS_MAX = 4096 };
+/* Limits on concurrent requests, their total memory, and queued commands. */
+enum { CALLS_MAX = 256, CALLS_BYTES_MAX = 256 << 20, COMMANDS_MAX = 4096 };
 
-/* From the scripts' thread to ours: a request, or to give one up. */
-struct order {
+/* A request or cancellation from the script thread. */
+struct command {
     uint64_t call;
     bool cancels;
-    struct http_spec spec; /* all that it points to is in what follows */
+    struct http_spec spec; /* points into the fields below */
     struct url url;
     struct http_field *fields;
     struct slice body;
@@ -27,7 +26,7 @@ struct order {
 struct call {
     struct http_calls *all;
     uint64_t number;
-    size_t bytes_max; /* of its body and its answer's */
+    size_t bytes_max; /* request body size plus response limit */
     struct http_exchange *exchange;
     LIST_ENTRY(call) link;
 };
@@ -35,22 +34,22 @@ struct call {
 struct http_calls {
     struct http_calls_options options;
     struct http_port port;
-    struct address instead;
+    struct address override;
     char *agent;
     struct loop *loop;
     struct http_client *client;
-    struct queue orders;
+    struct queue commands;
     pthread_t thread;
-    pthread_mutex_t lock; /* of the two flags */
+    pthread_mutex_t lock; /* protects started and stopped */
     bool started, stopped;
-    LIST_HEAD(, call) calls; /* of the thread, as is what follows */
+    LIST_HEAD(, call) calls; /* this and later fields belong to the HTTP thread */
     uint32_t count;
-    size_t bytes_max; /* of all */
+    size_t bytes_max; /* sum over all calls */
 };
 
-/* ---- orders ---------------------------------------------------------------------------------- */
+/* ---- commands -------------------------------------------------------------------------------- */
 
-static void order_free(struct order *o)
+static void command_free(struct command *o)
 {
     for (size_t i = 0; i < o->spec.fields_count; i++) {
         free((void *)(uintptr_t)o->fields[i].name);
@@ -61,9 +60,9 @@ static void order_free(struct order *o)
     free(o);
 }
 
-static struct order *order_new(uint64_t call, const struct http_spec *spec)
+static struct command *command_new(uint64_t call, const struct http_spec *spec)
 {
-    struct order *o = NEW(struct order);
+    struct command *o = NEW(struct command);
     o->call = call;
     o->spec = *spec;
     o->url = *spec->url;
@@ -89,25 +88,25 @@ static void call_free(struct call *c)
     free(c);
 }
 
-static void on_done(void *ctx, enum err err, const char *message, struct bytes answer)
+static void on_done(void *ctx, enum err err, const char *message, struct bytes reply)
 {
     struct call *c = ctx;
     const struct http_calls_options *o = &c->all->options;
-    o->answer(o->ctx, c->number, err, message, slice_copy(answer));
+    o->reply(o->ctx, c->number, err, message, slice_copy(reply));
     call_free(c);
 }
 
-static void refuse(struct http_calls *all, uint64_t call)
+static void reject(struct http_calls *all, uint64_t call)
 {
-    all->options.answer(all->options.ctx, call, ERR_BUSY, "too many HTTP requests are under way",
-                        (struct slice){0});
+    all->options.reply(all->options.ctx, call, ERR_BUSY, "too many concurrent HTTP requests",
+                       (struct slice){0});
 }
 
-static void begin(struct http_calls *all, const struct order *o)
+static void start_call(struct http_calls *all, const struct command *o)
 {
-    size_t bytes_max = o->body.size + o->spec.answer_bytes_max;
+    size_t bytes_max = o->body.size + o->spec.reply_bytes_max;
     if (all->count == CALLS_MAX || bytes_max > CALLS_BYTES_MAX - all->bytes_max) {
-        refuse(all, o->call);
+        reject(all, o->call);
         return;
     }
     struct call *c = NEW(struct call);
@@ -132,21 +131,21 @@ static void cancel(struct http_calls *all, uint64_t number)
     }
 }
 
-static void carry_out_orders(void *ctx)
+static void process_commands(void *ctx)
 {
     struct http_calls *all = ctx;
-    struct order *o;
-    while ((o = queue_pop(&all->orders)) != NULL) {
+    struct command *o;
+    while ((o = queue_pop(&all->commands)) != NULL) {
         if (o->cancels) {
             cancel(all, o->call);
         } else {
-            begin(all, o);
+            start_call(all, o);
         }
-        order_free(o);
+        command_free(o);
     }
 }
 
-static void *run(void *ctx)
+static void *thread_main(void *ctx)
 {
     struct http_calls *all = ctx;
     loop_run(all->loop);
@@ -155,7 +154,7 @@ static void *run(void *ctx)
 
 /* ---- on the scripts' thread ------------------------------------------------------------------ */
 
-static void orders_came(void *ctx)
+static void wake_loop(void *ctx)
 {
     struct http_calls *all = ctx;
     loop_wake(all->loop);
@@ -167,12 +166,12 @@ static bool start(struct http_calls *all)
     all->loop = loop_new();
     all->client = http_client_new(&(struct http_client_options){.loop = all->loop,
                                                                 .agent = all->agent,
-                                                                .connect_to = all->options.instead,
+                                                                .connect_to = all->options.override,
                                                                 .proxies = all->options.proxies});
-    loop_on_wake(all->loop, carry_out_orders, all);
+    loop_on_wake(all->loop, process_commands, all);
     sigfillset(&every);
     pthread_sigmask(SIG_SETMASK, &every, &before);
-    all->started = pthread_create(&all->thread, NULL, run, all) == 0;
+    all->started = pthread_create(&all->thread, NULL, thread_main, all) == 0;
     pthread_sigmask(SIG_SETMASK, &before, NULL);
     if (all->started) {
         pthread_setname_np(all->thread, "http");
@@ -183,11 +182,11 @@ static bool start(struct http_calls *all)
     return all->started;
 }
 
-/* False: the order is still the caller's. */
-static bool hand_over(struct http_calls *all, struct order *o)
+/* Queues a command. On failure, the caller keeps ownership. */
+static bool submit_command(struct http_calls *all, struct command *o)
 {
     pthread_mutex_lock(&all->lock);
-    bool taken = !all->stopped && (all->started || start(all)) && queue_push(&all->orders, o);
+    bool taken = !all->stopped && (all->started || start(all)) && queue_push(&all->commands, o);
     pthread_mutex_unlock(&all->lock);
     return taken;
 }
@@ -195,40 +194,40 @@ static bool hand_over(struct http_calls *all, struct order *o)
 static void port_request(void *ctx, uint64_t call, const struct http_spec *spec)
 {
     struct http_calls *all = ctx;
-    struct order *o = order_new(call, spec);
-    if (!hand_over(all, o)) {
-        order_free(o);
-        refuse(all, call);
+    struct command *o = command_new(call, spec);
+    if (!submit_command(all, o)) {
+        command_free(o);
+        reject(all, call);
     }
 }
 
-/* A full queue loses it: then the request ends by its timeout. */
+/* If the queue is full, the cancellation is lost and the request runs until its timeout. */
 static void port_cancel(void *ctx, uint64_t call)
 {
     struct http_calls *all = ctx;
-    struct order *o = NEW(struct order);
+    struct command *o = NEW(struct command);
     o->call = call;
     o->cancels = true;
-    if (!hand_over(all, o)) {
-        order_free(o);
+    if (!submit_command(all, o)) {
+        command_free(o);
     }
 }
 
-/* ---- life ------------------------------------------------------------------------------------ */
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
 struct http_calls *http_calls_new(const struct http_calls_options *options)
 {
     struct http_calls *all = NEW(struct http_calls);
     all->options = *options;
     all->agent = alloc_string(options->agent);
-    if (options->instead != NULL) {
-        all->instead = *options->instead;
-        all->options.instead = &all->instead;
+    if (options->override != NULL) {
+        all->override = *options->override;
+        all->options.override = &all->override;
         all->options.proxies.no_proxy = "*";
     }
     all->port = (struct http_port){.ctx = all, .request = port_request, .cancel = port_cancel};
     pthread_mutex_init(&all->lock, NULL);
-    queue_init(&all->orders, ORDERS_MAX, orders_came, all);
+    queue_init(&all->commands, COMMANDS_MAX, wake_loop, all);
     LIST_INIT(&all->calls);
     return all;
 }
@@ -254,9 +253,9 @@ void http_calls_stop(struct http_calls *all)
         }
         http_client_free(all->client);
     }
-    struct order *o;
-    while ((o = queue_pop(&all->orders)) != NULL) {
-        order_free(o);
+    struct command *o;
+    while ((o = queue_pop(&all->commands)) != NULL) {
+        command_free(o);
     }
 }
 
@@ -269,7 +268,7 @@ void http_calls_free(struct http_calls *all)
     if (all->started) {
         loop_free(all->loop);
     }
-    queue_close(&all->orders);
+    queue_close(&all->commands);
     pthread_mutex_destroy(&all->lock);
     free(all->agent);
     free(all);

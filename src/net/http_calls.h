@@ -1,6 +1,5 @@
-/* HTTP requests of scripts, for real (port/http.h): on a thread with a loop of its own, which is
- * started by the first request. Handshakes, certificates and large answers hold up neither the
- * consensus loop nor a script. */
+/* Implements port/http.h on a lazily started thread, so that TLS handshakes and large responses
+ * block neither the consensus loop nor scripts. */
 #ifndef MK_NET_HTTP_CALLS_H
 #define MK_NET_HTTP_CALLS_H
 
@@ -13,20 +12,19 @@ struct http_calls;
 
 struct http_calls_options {
     const char *agent;                  /* copied */
-    const struct address *instead;      /* for tests, as in net/http_client.h; NULL: none; copied */
+    const struct address *override;     /* destination override for tests, or NULL; copied */
     struct http_proxy_settings proxies; /* borrowed */
-    /* Answers a call of the port; takes over result. On the thread of calls, or on the one that
-     * asks. */
-    void (*answer)(void *ctx, uint64_t call, enum err err, const char *message,
-                   struct slice result_take);
+    /* Completes a port call, on the HTTP thread or the calling thread. Takes ownership of the
+     * result. */
+    void (*reply)(void *ctx, uint64_t call, enum err err, const char *message,
+                  struct slice result_take);
     void *ctx;
 };
 
 struct http_calls *http_calls_new(const struct http_calls_options *options);
-/* Ends what is under way and the thread: nothing is answered any more, what is asked for is
- * ignored. Accepts NULL. */
+/* Aborts pending requests without replying and joins the thread. Accepts NULL. */
 void http_calls_stop(struct http_calls *all);
-/* Stops it first, if need be. Accepts NULL. */
+/* Stops the thread if needed and frees it. Accepts NULL. */
 void http_calls_free(struct http_calls *all);
 const struct http_port *http_calls_port(const struct http_calls *all);
 

@@ -10,7 +10,7 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "net/http_libcurl.h"
-#include "wire/http_answer.h"
+#include "wire/http_reply.h"
 
 enum { HEADER_BYTES_MAX = 64 << 10 };
 
@@ -27,7 +27,7 @@ struct http_exchange {
     struct buffer body;
     size_t body_bytes_max;
     enum err err; /* ERR_TIMEOUT until the transfer completes. */
-    struct why why;
+    struct errmsg errmsg;
     char curl_error[CURL_ERROR_SIZE];
 
     http_client_done *done;
@@ -80,9 +80,9 @@ static void encode_response(const struct http_exchange *x, struct buffer *out)
     buffer_add_bytes(&fields, buffer_bytes(&pairs));
     long status = 0;
     libcurl.easy_getinfo(x->easy, CURLINFO_RESPONSE_CODE, &status);
-    write_http_answer(out, &(struct http_answer){.status = (int)status,
-                                                 .fields = buffer_bytes(&fields),
-                                                 .body = buffer_bytes(&x->body)});
+    write_http_reply(out, &(struct http_reply){.status = (int)status,
+                                               .fields = buffer_bytes(&fields),
+                                               .body = buffer_bytes(&x->body)});
     buffer_close(&pairs);
     buffer_close(&fields);
 }
@@ -91,8 +91,8 @@ static enum err translate_result(struct http_exchange *x, CURLcode code)
 {
     const char *detail = x->curl_error[0] != 0 ? x->curl_error : libcurl.easy_strerror(code);
     if (x->header_bytes > HEADER_BYTES_MAX) {
-        return err_why(&x->why, ERR_TOO_LARGE, "response headers from %s exceed %d bytes", x->host,
-                       HEADER_BYTES_MAX);
+        return err_format(&x->errmsg, ERR_TOO_LARGE, "response headers from %s exceed %d bytes",
+                          x->host, HEADER_BYTES_MAX);
     }
     switch (code) {
     case CURLE_OK:
@@ -101,25 +101,26 @@ static enum err translate_result(struct http_exchange *x, CURLcode code)
         return ERR_TIMEOUT;
     case CURLE_WRITE_ERROR:
     case CURLE_FILESIZE_EXCEEDED:
-        return err_why(&x->why, ERR_TOO_LARGE, "response from %s exceeds %zu bytes", x->host,
-                       x->body_bytes_max);
+        return err_format(&x->errmsg, ERR_TOO_LARGE, "response from %s exceeds %zu bytes", x->host,
+                          x->body_bytes_max);
     case CURLE_UNSUPPORTED_PROTOCOL:
     case CURLE_WEIRD_SERVER_REPLY:
-        return err_why(&x->why, ERR_IO, "response from %s is not HTTP: %s", x->host, detail);
+        return err_format(&x->errmsg, ERR_IO, "response from %s is not HTTP: %s", x->host, detail);
     case CURLE_GOT_NOTHING:
     case CURLE_PARTIAL_FILE:
     case CURLE_RECV_ERROR:
     case CURLE_SEND_ERROR:
-        return err_why(&x->why, ERR_UNREACHABLE, "connection to %s was lost: %s", x->host, detail);
+        return err_format(&x->errmsg, ERR_UNREACHABLE, "connection to %s was lost: %s", x->host,
+                          detail);
     case CURLE_PEER_FAILED_VERIFICATION:
-        return err_why(&x->why, ERR_UNREACHABLE, "cannot verify the certificate of %s: %s", x->host,
-                       detail);
+        return err_format(&x->errmsg, ERR_UNREACHABLE, "cannot verify the certificate of %s: %s",
+                          x->host, detail);
     default:
         /* libcurl quotes a malformed proxy URL in full, including its password. */
         if (code == CURLE_COULDNT_RESOLVE_PROXY || strstr(detail, "Unsupported proxy") != NULL) {
             detail = "invalid or unresolvable proxy; check http_proxy and https_proxy";
         }
-        return err_why(&x->why, ERR_UNREACHABLE, "cannot connect to %s: %s", x->host, detail);
+        return err_format(&x->errmsg, ERR_UNREACHABLE, "cannot connect to %s: %s", x->host, detail);
     }
 }
 
@@ -136,9 +137,9 @@ static void on_exchange_timer(void *ctx)
     if (x->err == ERR_OK) {
         encode_response(x, &response);
     } else if (x->err == ERR_TIMEOUT) {
-        x->err = err_why(&x->why, ERR_TIMEOUT, "request to %s timed out", x->host);
+        x->err = err_format(&x->errmsg, ERR_TIMEOUT, "request to %s timed out", x->host);
     }
-    x->done(x->ctx, x->err, x->err != ERR_OK ? x->why.text : NULL, buffer_bytes(&response));
+    x->done(x->ctx, x->err, x->err != ERR_OK ? x->errmsg.text : NULL, buffer_bytes(&response));
     buffer_close(&response);
     http_client_cancel(x);
 }
@@ -198,15 +199,16 @@ static int set_multi_timer(CURLM *multi, long delay_ms, void *ctx)
     return 0;
 }
 
-static enum err open_multi(struct http_client *c, struct why *why)
+static enum err open_multi(struct http_client *c, struct errmsg *errmsg)
 {
-    enum err e = libcurl_load(why);
+    enum err e = libcurl_load(errmsg);
     if (e != ERR_OK) {
         return e;
     }
     c->multi = libcurl.multi_init();
     if (c->multi == NULL) {
-        return err_why(why, ERR_IO, "cannot initialize libcurl: out of memory or file descriptors");
+        return err_format(errmsg, ERR_IO,
+                          "cannot initialize libcurl: out of memory or file descriptors");
     }
     libcurl.multi_setopt(c->multi, CURLMOPT_SOCKETFUNCTION, watch_socket);
     libcurl.multi_setopt(c->multi, CURLMOPT_SOCKETDATA, c);
@@ -258,7 +260,7 @@ static void set_method_and_body(CURL *easy, const struct http_spec *spec)
         return;
     }
     libcurl.easy_setopt(easy, CURLOPT_CUSTOMREQUEST, spec->method);
-    libcurl.easy_setopt(easy, CURLOPT_MAXFILESIZE_LARGE, (curl_off_t)spec->answer_bytes_max);
+    libcurl.easy_setopt(easy, CURLOPT_MAXFILESIZE_LARGE, (curl_off_t)spec->reply_bytes_max);
     if (spec->body.size > 0 || strcmp(spec->method, "POST") == 0 ||
         strcmp(spec->method, "PUT") == 0 || strcmp(spec->method, "PATCH") == 0) {
         libcurl.easy_setopt(easy, CURLOPT_POSTFIELDSIZE_LARGE, (curl_off_t)spec->body.size);
@@ -333,13 +335,13 @@ struct http_exchange *http_client_send(struct http_client *c, const struct http_
     struct http_exchange *x = NEW(struct http_exchange);
     x->client = c;
     x->host = alloc_string(url_host_text(spec->url, host));
-    x->body_bytes_max = spec->answer_bytes_max;
+    x->body_bytes_max = spec->reply_bytes_max;
     x->err = ERR_TIMEOUT;
     x->done = done;
     x->ctx = ctx;
     x->timer = loop_timer_new(c->loop, on_exchange_timer, x);
     LIST_INSERT_HEAD(&c->exchanges, x, link);
-    enum err e = c->multi != NULL ? ERR_OK : open_multi(c, &x->why);
+    enum err e = c->multi != NULL ? ERR_OK : open_multi(c, &x->errmsg);
     if (e == ERR_OK) {
         loop_timer_set(x->timer, spec->timeout_us);
         start_transfer(x, spec);

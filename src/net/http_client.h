@@ -27,7 +27,7 @@ struct http_client *http_client_new(const struct http_client_options *options);
 void http_client_free(struct http_client *c);
 
 /* Completion callback. Called once from the loop, never from inside http_client_send(). On success,
- * response is encoded as in wire/http_answer.h; on failure, message describes the error. Both are
+ * response is encoded as in wire/http_reply.h; on failure, message describes the error. Both are
  * borrowed. Errors: as in port/http.h, except BUSY. */
 typedef void http_client_done(void *ctx, enum err err, const char *message, struct bytes response);
 

@@ -15,7 +15,7 @@ static bool find_function(void *library, const char *name, void **out)
     return *out != NULL;
 }
 
-static enum err load_library(struct why *why)
+static enum err load_library(struct errmsg *errmsg)
 {
     void *library = dlopen("libcurl.so.4", RTLD_NOW | RTLD_LOCAL);
     bool complete = library != NULL;
@@ -24,22 +24,23 @@ static enum err load_library(struct why *why)
     LIBCURL_FUNCTIONS(X)
 #undef X
     if (!complete) {
-        return err_why(
-            why, ERR_IO,
+        return err_format(
+            errmsg, ERR_IO,
             "cannot load libcurl: %s. Install libcurl 7.87 or later (Debian package libcurl4)",
             dlerror());
     }
     CURLcode code = libcurl.global_init(CURL_GLOBAL_DEFAULT);
     if (code != CURLE_OK) {
-        return err_why(why, ERR_IO, "cannot initialize libcurl: %s", libcurl.easy_strerror(code));
+        return err_format(errmsg, ERR_IO, "cannot initialize libcurl: %s",
+                          libcurl.easy_strerror(code));
     }
     return ERR_OK;
 }
 
-enum err libcurl_load(struct why *why)
+enum err libcurl_load(struct errmsg *errmsg)
 {
     pthread_mutex_lock(&lock);
-    enum err e = loaded ? ERR_OK : load_library(why);
+    enum err e = loaded ? ERR_OK : load_library(errmsg);
     loaded = e == ERR_OK;
     pthread_mutex_unlock(&lock);
     return e;

@@ -39,6 +39,6 @@ extern struct libcurl libcurl;
 
 /* Loads and initializes the library unless it is already loaded. Thread-safe. A failed attempt can
  * be repeated. Errors: IO if the library is missing or too old. */
-enum err libcurl_load(struct why *why);
+enum err libcurl_load(struct errmsg *errmsg);
 
 #endif

@@ -20,14 +20,13 @@
 #include "net/socket.h"
 #include "wire/writer.h"
 
-/* When the connection goes, the request goes: from then on request is NULL, and the call only waits
- * for its owner to end it. */
+/* A call outlives its connection and stays allocated until its owner completes it. */
 struct http_call {
     LIST_ENTRY(http_call) entry;
     struct http_server *server;     /* NULL: closed */
-    struct evhttp_request *request; /* NULL: the connection is gone */
+    struct evhttp_request *request; /* NULL after disconnect */
     bool streaming;
-    bool broken; /* over for its owner: it goes with its connection */
+    bool aborted; /* aborted; freed with the connection */
     void (*on_disconnect)(void *ctx, struct http_call *call);
     void (*on_sent)(void *ctx);
     void *ctx;
@@ -38,24 +37,24 @@ struct http_server {
     struct http_server_callbacks callbacks;
     const struct log *log;
     struct evhttp *http;
-    struct evconnlistener *listener; /* evhttp's */
+    struct evconnlistener *listener; /* owned by evhttp */
     struct http_streams *streams;
-    struct tls_stranger stranger;
+    struct tls_plaintext_handler plaintext_handler;
     struct address address;
     LIST_HEAD(, http_call) calls;
     bool closing;
-    struct loop_timer *pause; /* of accepting */
+    struct loop_timer *pause; /* resumes accepting */
     LIST_ENTRY(http_server) entry;
 };
 
-/* For the callback of libevent's listener, which is told nothing else. */
+/* Lets the listener's error callback find its server, since evhttp owns the callback argument. */
 static LIST_HEAD(, http_server) servers = LIST_HEAD_INITIALIZER(servers);
 
 /* ---- requests ---- */
 
 static const struct {
-    enum evhttp_cmd_type theirs;
-    enum http_method ours;
+    enum evhttp_cmd_type evhttp_type;
+    enum http_method method;
 } methods[] = {
     {EVHTTP_REQ_GET, HTTP_GET},       {EVHTTP_REQ_HEAD, HTTP_HEAD},
     {EVHTTP_REQ_POST, HTTP_POST},     {EVHTTP_REQ_PUT, HTTP_PUT},
@@ -63,16 +62,16 @@ static const struct {
     {EVHTTP_REQ_PATCH, HTTP_PATCH},
 };
 enum { METHODS = sizeof methods / sizeof methods[0] };
-enum { SILENCE_S = 120 }; /* of a client's host, while it is sent a stream */
+enum { KEEPALIVE_S = 120 }; /* TCP keepalive timeout for streaming responses */
 
-static enum http_method method_of(struct evhttp_request *request)
+static enum http_method request_method(struct evhttp_request *request)
 {
     unsigned i = 0;
-    while (i < METHODS && methods[i].theirs != evhttp_request_get_command(request)) {
+    while (i < METHODS && methods[i].evhttp_type != evhttp_request_get_command(request)) {
         i++;
     }
-    ASSERT(i < METHODS); /* evhttp lets only those through that new_http() allows */
-    return methods[i].ours;
+    ASSERT(i < METHODS); /* evhttp admits only the methods allowed in new_http(). */
+    return methods[i].method;
 }
 
 const char *http_method_name(enum http_method method)
@@ -85,7 +84,7 @@ const char *http_method_name(enum http_method method)
     return names[method];
 }
 
-static struct bufferevent *stream_of(struct evhttp_request *request)
+static struct bufferevent *request_stream(struct evhttp_request *request)
 {
     return evhttp_connection_get_bufferevent(evhttp_request_get_connection(request));
 }
@@ -106,13 +105,13 @@ static void on_closing(void *ctx)
     }
 }
 
-static void on_gone(void *ctx, void *gone)
+static void on_connection_lost(void *ctx, void *gone)
 {
     struct http_server *s = ctx;
     struct http_call *call = gone;
     if (!s->closing) {
-        /* A connection that breaks lets go of the request that its owner has not answered, for the
-         * owner to free; evhttp_free() frees it itself. */
+        /* On disconnect, evhttp leaves an unanswered request for the application to free, except
+         * during evhttp_free(). */
         evhttp_request_free(call->request);
     }
     call->request = NULL;
@@ -120,23 +119,23 @@ static void on_gone(void *ctx, void *gone)
     if (call->streaming && call->on_disconnect != NULL) {
         call->on_disconnect(call->ctx, call);
     }
-    if (call->broken) {
+    if (call->aborted) {
         end_call(call);
     }
 }
 
-static void hand_on(struct http_server *s, struct evhttp_request *request, const char *path,
-                    const char *query)
+static void dispatch_request(struct http_server *s, struct evhttp_request *request,
+                             const char *path, const char *query)
 {
     struct http_call *call = NEW(struct http_call);
     call->server = s;
     call->request = request;
     LIST_INSERT_HEAD(&s->calls, call, entry);
-    http_streams_asked(s->streams, stream_of(request), call);
+    http_streams_begin_call(s->streams, request_stream(request), call);
     struct evbuffer *body = evhttp_request_get_input_buffer(request);
     size_t size = evbuffer_get_length(body);
     struct http_request r = {
-        .method = method_of(request),
+        .method = request_method(request),
         .path = path,
         .query = query == NULL ? "" : query,
         .body = bytes_of(size == 0 ? NULL : evbuffer_pullup(body, -1), size),
@@ -151,11 +150,11 @@ static void on_request(struct evhttp_request *request, void *ctx)
     size_t size = 0;
     char *path =
         encoded == NULL || *encoded == 0 ? alloc_string("/") : evhttp_uridecode(encoded, 0, &size);
-    /* A zero byte in the middle would make a different path of what is checked and what is used. */
+    /* An embedded NUL could make the checked path differ from the path that is used. */
     if (path == NULL || path[0] != '/' || (size > 0 && strlen(path) != size)) {
         evhttp_send_error(request, HTTP_BADREQUEST, NULL);
     } else {
-        hand_on(ctx, request, path, evhttp_uri_get_query(uri));
+        dispatch_request(ctx, request, path, evhttp_uri_get_query(uri));
     }
     free(path);
 }
@@ -197,8 +196,8 @@ static bool is_one_of(const char *name, const char *const *known)
     return *known != NULL;
 }
 
-bool http_query_is_odd(const struct http_request *request, const char *const *known, char *name,
-                       size_t capacity)
+bool http_query_find_invalid(const struct http_request *request, const char *const *known,
+                             char *name, size_t capacity)
 {
     struct evkeyvalq pairs = {0};
     const struct evkeyval *pair, *other;
@@ -209,19 +208,20 @@ bool http_query_is_odd(const struct http_request *request, const char *const *kn
         snprintf(name, capacity, "%s", request->query);
         return true;
     }
-    bool odd = false;
+    bool invalid = false;
     TAILQ_FOREACH (pair, &pairs, next) {
-        odd = odd || !is_one_of(pair->key, known);
-        for (other = TAILQ_FIRST(&pairs); other != pair && !odd; other = TAILQ_NEXT(other, next)) {
-            odd = strcmp(other->key, pair->key) == 0;
+        invalid = invalid || !is_one_of(pair->key, known);
+        for (other = TAILQ_FIRST(&pairs); other != pair && !invalid;
+             other = TAILQ_NEXT(other, next)) {
+            invalid = strcmp(other->key, pair->key) == 0;
         }
-        if (odd) {
+        if (invalid) {
             snprintf(name, capacity, "%s", pair->key);
             break;
         }
     }
     evhttp_clear_headers(&pairs);
-    return odd;
+    return invalid;
 }
 
 void http_write_headers(const struct http_call *call, struct buffer *out)
@@ -247,30 +247,30 @@ const char *http_remote(const struct http_call *call, char out[ADDRESS_TEXT_MAX]
 {
     struct socket_address a = {.size = sizeof a.storage};
     out[0] = 0;
-    if (call->request != NULL && getpeername(bufferevent_getfd(stream_of(call->request)),
+    if (call->request != NULL && getpeername(bufferevent_getfd(request_stream(call->request)),
                                              (struct sockaddr *)&a.storage, &a.size) == 0) {
         socket_address_text(&a, out);
     }
     return out;
 }
 
-bool http_is_of_owner(const struct http_call *call)
+bool http_is_from_owner(const struct http_call *call)
 {
     return call->request != NULL &&
-           http_streams_is_of_owner(call->server->streams, stream_of(call->request));
+           http_streams_is_from_owner(call->server->streams, request_stream(call->request));
 }
 
 bool http_is_open(const struct http_call *call)
 {
     char next;
-    return call->request != NULL && recv(bufferevent_getfd(stream_of(call->request)), &next, 1,
+    return call->request != NULL && recv(bufferevent_getfd(request_stream(call->request)), &next, 1,
                                          MSG_PEEK | MSG_DONTWAIT) != 0;
 }
 
 bool http_is_closing(const struct http_call *call)
 {
     return call->request == NULL ||
-           http_streams_is_closing(call->server->streams, stream_of(call->request));
+           http_streams_is_closing(call->server->streams, request_stream(call->request));
 }
 
 void *http_context(const struct http_call *call)
@@ -280,25 +280,24 @@ void *http_context(const struct http_call *call)
 
 bool http_admit(struct http_call *call, share_id user)
 {
-    return http_streams_admit(call->server->streams, stream_of(call->request), user);
+    return http_streams_admit(call->server->streams, request_stream(call->request), user);
 }
 
 share_id http_user(const struct http_call *call)
 {
     return call->request == NULL
                ? SHARE_UNAUTHENTICATED
-               : http_streams_user(call->server->streams, stream_of(call->request));
+               : http_streams_user(call->server->streams, request_stream(call->request));
 }
 
-/* ---- answers ---- */
+/* ---- responses ------------------------------------------------------------------------------- */
 
-/* The connection may serve another request from here on: it must not tell this call that it closes.
- */
-static struct evhttp_request *release(struct http_call *call)
+/* Detaches the call from its connection, which may then serve another request. */
+static struct evhttp_request *detach_request(struct http_call *call)
 {
     struct evhttp_request *request = call->request;
     if (request != NULL) {
-        http_streams_answered(call->server->streams, stream_of(request));
+        http_streams_end_call(call->server->streams, request_stream(request));
         call->request = NULL;
     }
     return request;
@@ -330,11 +329,11 @@ static void set_length(struct http_call *call, size_t size)
 void http_reply(struct http_call *call, int status, const char *content_type, struct bytes body)
 {
     ASSERT(!call->streaming);
-    if (status != HTTP_NOTMODIFIED) { /* it would say that of what is not sent */
+    if (status != HTTP_NOTMODIFIED) { /* On a 304, these headers would describe the cached body. */
         http_set_header(call, "Content-Type", content_type);
-        set_length(call, body.size); /* for HEAD too: it tells what GET would send */
+        set_length(call, body.size); /* HEAD reports the length that GET would return. */
     }
-    struct evhttp_request *request = release(call);
+    struct evhttp_request *request = detach_request(call);
     if (request != NULL) {
         struct evbuffer *out = evhttp_request_get_output_buffer(request);
         if (evhttp_request_get_command(request) != EVHTTP_REQ_HEAD) {
@@ -355,7 +354,7 @@ void http_fail(struct http_call *call, int status, enum err e, const char *messa
     buffer_close(&body);
 }
 
-void http_break(struct http_call *call)
+void http_abort(struct http_call *call)
 {
     call->on_disconnect = NULL;
     call->on_sent = NULL;
@@ -363,13 +362,14 @@ void http_break(struct http_call *call)
         end_call(call);
         return;
     }
-    call->broken = true;
-    shutdown(bufferevent_getfd(stream_of(call->request)), SHUT_RDWR); /* evhttp notices */
+    call->aborted = true;
+    /* evhttp then frees the connection. */
+    shutdown(bufferevent_getfd(request_stream(call->request)), SHUT_RDWR);
 }
 
 /* ---- streams ---- */
 
-bool http_may_stream(const struct http_call *call)
+bool http_can_stream(const struct http_call *call)
 {
     const struct http_server *s = call->server;
     const struct http_call *other;
@@ -395,10 +395,10 @@ void http_stream(struct http_call *call, int status, const char *content_type,
     call->ctx = ctx;
     http_set_header(call, "Content-Type", content_type);
     if (call->request != NULL) {
-        struct bufferevent *stream = stream_of(call->request);
-        /* Silence is no reason to end a stream, but a host that is gone is. */
+        struct bufferevent *stream = request_stream(call->request);
+        /* Replace the idle timeout with TCP keepalive. */
         evhttp_connection_set_timeout(evhttp_request_get_connection(call->request), 0);
-        socket_probe_peer(bufferevent_getfd(stream), SILENCE_S);
+        socket_set_keepalive(bufferevent_getfd(stream), KEEPALIVE_S);
         struct evbuffer *body = evhttp_request_get_input_buffer(call->request);
         evbuffer_drain(body, evbuffer_get_length(body));
         http_streams_release(call->server->streams, stream);
@@ -406,7 +406,7 @@ void http_stream(struct http_call *call, int status, const char *content_type,
     }
 }
 
-void http_stream_follow(struct http_call *call, void (*on_sent)(void *ctx))
+void http_stream_on_drain(struct http_call *call, void (*on_sent)(void *ctx))
 {
     call->on_sent = on_sent;
 }
@@ -420,7 +420,7 @@ static void on_chunk_sent(struct evhttp_connection *connection, void *ctx)
     }
 }
 
-bool http_stream_write(struct http_call *call, struct bytes piece)
+bool http_stream_write(struct http_call *call, struct bytes chunk)
 {
     ASSERT(call->streaming);
     if (call->request == NULL || evhttp_request_get_command(call->request) == EVHTTP_REQ_HEAD) {
@@ -434,7 +434,7 @@ bool http_stream_write(struct http_call *call, struct bytes piece)
     }
     struct evbuffer *out = evbuffer_new();
     ASSERT(out != NULL);
-    evbuffer_add(out, piece.data, piece.size);
+    evbuffer_add(out, chunk.data, chunk.size);
     evhttp_send_reply_chunk_with_cb(call->request, out, on_chunk_sent, call);
     evbuffer_free(out);
     return true;
@@ -443,14 +443,14 @@ bool http_stream_write(struct http_call *call, struct bytes piece)
 void http_stream_end(struct http_call *call)
 {
     ASSERT(call->streaming);
-    struct evhttp_request *request = release(call);
+    struct evhttp_request *request = detach_request(call);
     if (request != NULL) {
         evhttp_send_reply_end(request);
     }
     end_call(call);
 }
 
-/* ---- life ---- */
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
 static void set_default(uint32_t *option, uint32_t value)
 {
@@ -462,24 +462,24 @@ static void set_default(uint32_t *option, uint32_t value)
 static struct bufferevent *new_stream(struct event_base *base, void *ctx)
 {
     struct http_server *s = ctx;
-    struct bufferevent *stream = s->options.tls != NULL
-                                     ? tls_site_stream(s->options.tls, base, &s->stranger)
-                                     : bufferevent_socket_new(base, -1, 0);
+    struct bufferevent *stream =
+        s->options.tls != NULL ? tls_server_stream(s->options.tls, base, &s->plaintext_handler)
+                               : bufferevent_socket_new(base, -1, 0);
     ASSERT(stream != NULL);
-    /* evhttp goes on reading while an answer is under way. A request fits, whole. */
+    /* evhttp keeps reading during a response, so limit buffering to one full request. */
     bufferevent_setwatermark(stream, EV_READ, 0,
                              (size_t)s->options.header_bytes_max + s->options.body_bytes_max);
     http_streams_add(s->streams, stream);
     return stream;
 }
 
-static void on_stranger(void *ctx, struct bufferevent *stream, struct bytes first)
+static void on_plaintext(void *ctx, struct bufferevent *stream, struct bytes first)
 {
     struct http_server *s = ctx;
-    http_streams_refuse(s->streams, stream, first);
+    http_streams_reject(s->streams, stream, first);
 }
 
-static void want_connections(void *ctx, bool wanted)
+static void set_accepting(void *ctx, bool wanted)
 {
     struct http_server *s = ctx;
     if (wanted) {
@@ -489,8 +489,7 @@ static void want_connections(void *ctx, bool wanted)
     }
 }
 
-/* Out of descriptors: the connection stays in the kernel's queue, and would be reported again at
- * once. */
+/* Pauses accepting to avoid a busy loop when descriptors are exhausted. */
 static void on_accept_failed(struct evconnlistener *listener, void *ctx)
 {
     (void)ctx;
@@ -504,10 +503,10 @@ static void on_accept_failed(struct evconnlistener *listener, void *ctx)
     }
 }
 
-static void on_pause_over(void *ctx)
+static void resume_accepting(void *ctx)
 {
     struct http_server *s = ctx;
-    http_streams_look_for_room(s->streams);
+    http_streams_update_accepting(s->streams);
 }
 
 static struct http_streams *new_streams(struct loop *loop, struct http_server *s)
@@ -522,8 +521,8 @@ static struct http_streams *new_streams(struct loop *loop, struct http_server *s
         .body_bytes_max = s->options.body_bytes_max,
         .public_bytes_max = s->options.public_bytes_max,
         .closing = on_closing,
-        .accept = want_connections,
-        .gone = on_gone,
+        .accept = set_accepting,
+        .on_disconnect = on_connection_lost,
         .ctx = s,
     };
     return http_streams_new(loop, &options, s->log);
@@ -535,7 +534,7 @@ static struct evhttp *new_http(struct loop *loop, struct http_server *s)
     ASSERT(http != NULL);
     ev_uint16_t allowed = 0;
     for (unsigned i = 0; i < METHODS; i++) {
-        allowed = (ev_uint16_t)(allowed | methods[i].theirs);
+        allowed = (ev_uint16_t)(allowed | methods[i].evhttp_type);
     }
     evhttp_set_allowed_methods(http, allowed);
     evhttp_set_max_headers_size(http, (ev_ssize_t)s->options.header_bytes_max);
@@ -549,11 +548,11 @@ static struct evhttp *new_http(struct loop *loop, struct http_server *s)
 
 enum err http_server_open(struct loop *loop, const struct http_server_options *options,
                           const struct http_server_callbacks *callbacks, const struct log *log,
-                          struct http_server **out, struct why *why)
+                          struct http_server **out, struct errmsg *errmsg)
 {
     int fd;
     struct address bound;
-    enum err e = address_listen(&options->listen, &fd, &bound, why);
+    enum err e = address_listen(&options->listen, &fd, &bound, errmsg);
     if (e != ERR_OK) {
         return e;
     }
@@ -571,14 +570,14 @@ enum err http_server_open(struct loop *loop, const struct http_server_options *o
     s->log = log;
     s->address = bound;
     LIST_INIT(&s->calls);
-    s->stranger = (struct tls_stranger){.ctx = s, .told = on_stranger};
+    s->plaintext_handler = (struct tls_plaintext_handler){.ctx = s, .callback = on_plaintext};
     s->streams = new_streams(loop, s);
     s->http = new_http(loop, s);
     struct evhttp_bound_socket *socket = evhttp_accept_socket_with_handle(s->http, fd);
     if (socket == NULL) {
         char text[ADDRESS_TEXT_MAX];
-        e = err_why(why, ERR_IO, "cannot accept HTTP connections on %s",
-                    address_text(&bound, text));
+        e = err_format(errmsg, ERR_IO, "cannot accept HTTP connections on %s",
+                       address_text(&bound, text));
         evhttp_free(s->http);
         http_streams_free(s->streams);
         close(fd);
@@ -586,7 +585,7 @@ enum err http_server_open(struct loop *loop, const struct http_server_options *o
         return e;
     }
     s->listener = evhttp_bound_socket_get_listener(socket);
-    s->pause = loop_timer_new(loop, on_pause_over, s);
+    s->pause = loop_timer_new(loop, resume_accepting, s);
     evconnlistener_set_error_cb(s->listener, on_accept_failed);
     LIST_INSERT_HEAD(&servers, s, entry);
     *out = s;
@@ -601,11 +600,11 @@ void http_server_close(struct http_server *s)
     s->closing = true;
     LIST_REMOVE(s, entry);
     loop_timer_free(s->pause);
-    evhttp_free(s->http); /* tells the calls that are open */
+    evhttp_free(s->http); /* This notifies open calls. */
     struct http_call *call;
     while ((call = LIST_FIRST(&s->calls)) != NULL) {
         LIST_REMOVE(call, entry);
-        call->server = NULL; /* left to their owners to end */
+        call->server = NULL; /* The owner still completes the call. */
     }
     http_streams_free(s->streams);
     free(s);

@@ -1,7 +1,7 @@
-/* The listener for people: HTTP/1.1 by libevent's evhttp.
+/* HTTP/1.1 server based on libevent's evhttp.
  *
- * A call may be answered later; it stays valid until then even if its connection is gone. Each is
- * answered exactly once, with http_reply() or http_break(), or with http_stream() ...
+ * A call may be completed asynchronously and stays valid even if its connection closes. Complete
+ * each call exactly once, with http_reply(), http_abort(), or http_stream() followed by
  * http_stream_end(). */
 #ifndef MK_NET_HTTP_SERVER_H
 #define MK_NET_HTTP_SERVER_H
@@ -14,27 +14,27 @@
 #include "base/log.h"
 #include "net/address.h"
 #include "net/authenticator.h"
-#include "net/tls_site.h"
+#include "net/tls_server.h"
 #include "os/loop.h"
 
 struct http_server;
 struct http_call;
 
 struct http_server_options {
-    struct address listen; /* port 0: any */
-    struct tls_site *tls;  /* NULL: plain */
+    struct address listen;  /* port 0: any */
+    struct tls_server *tls; /* NULL: no TLS */
     /* Borrowed. NULL: clients need not authenticate, and no per-user limits apply. */
     const struct authenticator *authenticator;
-    /* 0 stands for the default in brackets. */
+    /* Zero selects the default shown in brackets. */
     uint32_t header_bytes_max; /* [16 KiB] */
     uint32_t body_bytes_max;   /* [4 MiB] */
     uint32_t public_bytes_max; /* [8 KiB] body size limit for unauthenticated clients */
-    uint32_t timeout_s;        /* [60] without a byte */
-    uint32_t request_ms;       /* [30000] for a request to arrive as a whole */
-    /* Of all connections together: http_streams.h says who goes when there is more. */
+    uint32_t timeout_s;        /* [60] idle timeout */
+    uint32_t request_ms;       /* [30000] time limit for receiving a request */
+    /* Server-wide limits; see http_streams.h for the eviction policy. */
     uint32_t connections_max;    /* [2048] */
-    uint32_t received_bytes_max; /* [32 MiB] of requests that have no answer yet */
-    uint32_t unsent_bytes_max;   /* [32 MiB] of answers that are not read */
+    uint32_t received_bytes_max; /* [32 MiB] pending request data */
+    uint32_t unsent_bytes_max;   /* [32 MiB] unsent response data */
 };
 
 enum http_method {
@@ -50,7 +50,7 @@ enum http_method {
 /* "GET" */
 const char *http_method_name(enum http_method method);
 
-/* Views borrowed for the call of on_request. */
+/* Valid only during on_request. */
 struct http_request {
     enum http_method method;
     const char *path;  /* percent-decoded, begins with '/' */
@@ -68,30 +68,30 @@ struct http_server_callbacks {
 /* Errors: as address_listen(). */
 enum err http_server_open(struct loop *loop, const struct http_server_options *options,
                           const struct http_server_callbacks *callbacks, const struct log *log,
-                          struct http_server **out, struct why *why);
-/* Calls that are still open may be answered afterwards, to no effect. Accepts NULL. */
+                          struct http_server **out, struct errmsg *errmsg);
+/* Closes the server. Completing an open call afterward sends nothing. Accepts NULL. */
 void http_server_close(struct http_server *s);
 const struct address *http_server_address(const struct http_server *s);
 
-/* Path and query of the request as they were sent; "/" when the connection is gone. */
+/* Returns the raw path and query, or "/" after disconnect. */
 const char *http_target(const struct http_call *call);
-/* A request header's value, by name in any case; NULL if there is none. */
+/* Returns a request header by case-insensitive name, or NULL. */
 const char *http_header(const struct http_call *call, const char *name);
-/* Copy the decoded value of a query parameter. False if it is not there or does not fit. */
+/* Copies a decoded query parameter. Returns false if it is missing or too long. */
 bool http_query(const struct http_request *request, const char *key, char *out, size_t capacity);
 
-/* Has the query a parameter that is none of known (NULL at its end), one twice, or no NAME=VALUE?
- * It is named then, cut to what fits. */
-bool http_query_is_odd(const struct http_request *request, const char *const *known, char *name,
-                       size_t capacity);
+/* Returns true if a parameter is malformed, repeated or not in the NULL-terminated known list, and
+ * copies its possibly truncated name. */
+bool http_query_find_invalid(const struct http_request *request, const char *const *known,
+                             char *name, size_t capacity);
 
-/* All of them, as a MessagePack array [name, value, name, value, ...]. */
+/* Writes the request headers as a MessagePack array [name, value, ...]. */
 void http_write_headers(const struct http_call *call, struct buffer *out);
-/* Has a process of root, or of this node's own user, made this request, on this machine? */
-bool http_is_of_owner(const struct http_call *call);
-/* "192.0.2.1:43210"; "" when the connection is gone. Returns out. */
+/* Returns true if the client is a local process of root or the node's user. */
+bool http_is_from_owner(const struct http_call *call);
+/* Formats the client address, or "" after disconnect. Returns out. */
 const char *http_remote(const struct http_call *call, char out[ADDRESS_TEXT_MAX]);
-/* Is there still anybody to answer? Who has closed one half of a connection counts as gone. */
+/* Returns true if the client is connected. A half-close counts as a disconnect. */
 bool http_is_open(const struct http_call *call);
 /* Returns true, at most a second late, if the client has closed or half-closed the connection. */
 bool http_is_closing(const struct http_call *call);
@@ -104,29 +104,29 @@ bool http_admit(struct http_call *call, share_id user);
 /* Returns the user to whom the connection is charged. */
 share_id http_user(const struct http_call *call);
 
-/* Before the answer: the one value of a header, or one more of it. */
+/* Replace or add a response header. Call before responding. */
 void http_set_header(struct http_call *call, const char *name, const char *value);
 void http_add_header(struct http_call *call, const char *name, const char *value);
-/* Ends the call. The body of an answer to HEAD is not sent. */
+/* Sends a response and completes the call. Omits the body for HEAD. */
 void http_reply(struct http_call *call, int status, const char *content_type, struct bytes body);
-/* Close the connection without an answer, or in the midst of one. Ends the call. */
-void http_break(struct http_call *call);
-/* {"error":{"code":...,"message":...}}. message: NULL stands for err_message(e). Ends the call. */
+/* Closes the connection, even in mid-response, and completes the call. */
+void http_abort(struct http_call *call);
+/* Sends {"error":{"code":...,"message":...}} and completes the call. message defaults to
+ * err_message(e). */
 void http_fail(struct http_call *call, int status, enum err e, const char *message);
 
 /* Returns false if streams use 3/4 of all connections and the client is not an administrator. */
-bool http_may_stream(const struct http_call *call);
-/* An answer in pieces (server-sent events). on_disconnect may be NULL; after it, http_stream_end()
- * is still due. */
+bool http_can_stream(const struct http_call *call);
+/* Starts a chunked response. on_disconnect may be NULL. http_stream_end() is required even after a
+ * disconnect. */
 void http_stream(struct http_call *call, int status, const char *content_type,
                  void (*on_disconnect)(void *ctx, struct http_call *call), void *ctx);
-/* Call on_sent, with the ctx of http_stream(), each time that all pieces have been handed to the
- * operating system. */
-void http_stream_follow(struct http_call *call, void (*on_sent)(void *ctx));
-/* False if the connection is gone or has more than body_bytes_max unsent, or if this is the answer
- * to HEAD. */
-bool http_stream_write(struct http_call *call, struct bytes piece);
-/* Ends the call. */
+/* Calls on_sent with the stream's ctx whenever all queued chunks have been written. */
+void http_stream_on_drain(struct http_call *call, void (*on_sent)(void *ctx));
+/* Queues a chunk. Returns false after disconnect, for HEAD, or if more than body_bytes_max is
+ * unsent. */
+bool http_stream_write(struct http_call *call, struct bytes chunk);
+/* Finishes the response and completes the call. */
 void http_stream_end(struct http_call *call);
 
 #endif

@@ -16,7 +16,7 @@
 #include "net/linger.h"
 #include "net/peer_user.h"
 #include "net/socket.h"
-#include "net/tls_site.h"
+#include "net/tls_server.h"
 #include "net/wrong_port.h"
 #include "wire/http_framing.h"
 
@@ -24,30 +24,29 @@ enum {
     SWEEP_US = 1000000,
     SMALL_REQUEST_BYTES = 4 << 10, /* bounded by the number of connections alone */
     READ_AHEAD_BYTES = 32 << 10,   /* request headers and one TLS record */
-    ARRIVALS_MAX =
-        32, /* in one round of the loop: evhttp would accept for as long as others come */
+    ARRIVALS_MAX = 32,             /* accepts per loop round; evhttp has no limit of its own */
 };
 
 struct connection {
     struct http_streams *set;
-    struct bufferevent *bev; /* the connection's; it tells us when it goes */
+    struct bufferevent *bev; /* owned by the evhttp connection */
     UT_hash_handle hh;       /* by bev, in order of arrival */
-    bool adopted;            /* its connection is there, and will tell */
-    void *call;              /* the request that is being served; NULL: none */
-    bool ended;              /* by us: its bytes do not count any more */
-    bool refused;            /* what came since is not looked at */
+    bool attached;           /* close callback installed */
+    void *call;              /* current request, or NULL */
+    bool evicted;            /* shut down and excluded from the totals */
+    bool rejected;           /* further input is ignored */
     struct http_framing framing;
     struct buffer authorization;    /* filled by framing */
     struct evhttp_connection *http; /* set on adoption */
     share_id user;
-    struct share_claim slot;       /* in set->slots */
-    struct share_claim body;       /* in set->bodies, while a request is pending */
-    bool revoked;                  /* the user was removed while a request was pending */
-    bool closing;                  /* the client has sent EOF while a request was pending */
-    bool knows_owner, is_of_owner; /* whose process it is, once that was asked for */
-    uint64_t since_us;             /* since when it is idle, or its request incomplete */
-    uint64_t stands_us;            /* since when nothing of its answer was taken */
-    size_t received_bytes;         /* of its request */
+    struct share_claim slot;      /* in set->slots */
+    struct share_claim body;      /* in set->bodies, while a request is pending */
+    bool revoked;                 /* the user was removed while a request was pending */
+    bool closing;                 /* the client has sent EOF while a request was pending */
+    bool owner_checked, is_owner; /* cached result of peer_is_owner() */
+    uint64_t since_us;            /* start of the idle period or partial request */
+    uint64_t progress_us;         /* time of the last write progress */
+    size_t received_bytes;        /* current request */
     size_t unsent_bytes;
 };
 
@@ -62,12 +61,12 @@ struct http_streams {
     uint64_t users_version;   /* authenticator version at the last sweep */
     uint64_t sweep_us;        /* earliest time of the next sweep */
     struct loop_timer *timer;
-    struct event *adoption;
-    uint32_t arrivals;           /* since it ran */
-    struct lingering *lingering; /* refused, and still speaking */
+    struct event *attach_event;
+    uint32_t arrivals;           /* accepts since the last attach pass */
+    struct lingering *lingering; /* rejected connections being drained */
     size_t received_bytes;
     size_t unsent_bytes;
-    struct log_limit complaints;
+    struct log_limit warnings;
 };
 
 static uint64_t now_us(const struct http_streams *set)
@@ -140,7 +139,7 @@ static void revalidate_users(struct http_streams *set)
     }
     set->users_version = a->version(a->ctx);
     for (struct connection *s = set->streams; s != NULL; s = s->hh.next) {
-        if (s->adopted && s->user != SHARE_UNAUTHENTICATED && identify(s) != s->user) {
+        if (s->attached && s->user != SHARE_UNAUTHENTICATED && identify(s) != s->user) {
             set_user(s, SHARE_UNAUTHENTICATED);
             s->revoked = s->call != NULL;
             s->since_us = now_us(set);
@@ -159,9 +158,9 @@ static bool missed_authentication_deadline(struct connection *s, uint64_t now)
     if (s->call == NULL && s->unsent_bytes == 0 &&
         now - s->since_us < (uint64_t)s->set->options.request_ms * 1000 &&
         recv(bufferevent_getfd(s->bev), &byte, 1, MSG_PEEK | MSG_DONTWAIT) > 0) {
-        s->stands_us = now;
+        s->progress_us = now;
     }
-    uint64_t active_us = s->stands_us > s->since_us ? s->stands_us : s->since_us;
+    uint64_t active_us = s->progress_us > s->since_us ? s->progress_us : s->since_us;
     return now - active_us > AUTHENTICATION_TIMEOUT_US;
 }
 
@@ -187,9 +186,9 @@ bool http_streams_is_closing(struct http_streams *set, struct bufferevent *bev)
     return s == NULL || s->closing;
 }
 
-/* ---- ending them ---------------------------------------------------------------------------- */
+/* ---- eviction -------------------------------------------------------------------------------- */
 
-static void forget_bytes(struct connection *s)
+static void release_bytes(struct connection *s)
 {
     s->set->received_bytes -= s->received_bytes;
     s->set->unsent_bytes -= s->unsent_bytes;
@@ -198,31 +197,31 @@ static void forget_bytes(struct connection *s)
 
 static void shut_down(struct connection *s)
 {
-    forget_bytes(s);
-    s->ended = true;
+    release_bytes(s);
+    s->evicted = true;
     shutdown(bufferevent_getfd(s->bev), SHUT_RDWR);
 }
 
-static void end(struct connection *s, const char *why)
+static void evict(struct connection *s, const char *reason)
 {
     struct http_streams *set = s->set;
     shut_down(s);
-    if (log_limit_allows(&set->complaints, now_us(set))) {
-        log_warn(set->log, "closed an HTTP connection", log_text("reason", why),
+    if (log_limit_allows(&set->warnings, now_us(set))) {
+        log_warn(set->log, "closed an HTTP connection", log_text("reason", reason),
                  log_u64("connections", stream_count(set)),
-                 log_u64("suppressed", set->complaints.mentioned));
+                 log_u64("suppressed", set->warnings.last_suppressed));
     }
 }
 
 /* Returns the connection with the earliest since(), ignoring those for which it is 0.
  * Administrators are chosen last. */
-static struct connection *oldest(struct http_streams *set,
-                                 uint64_t (*since)(const struct connection *s))
+static struct connection *find_oldest(struct http_streams *set,
+                                      uint64_t (*since)(const struct connection *s))
 {
     struct connection *found[2] = {NULL, NULL};
     for (struct connection *s = set->streams; s != NULL; s = s->hh.next) {
         struct connection **best = &found[s->user == SHARE_EXEMPT];
-        uint64_t at = s->ended || !s->adopted ? 0 : since(s);
+        uint64_t at = s->evicted || !s->attached ? 0 : since(s);
         if (at != 0 && (*best == NULL || at < since(*best))) {
             *best = s;
         }
@@ -255,40 +254,39 @@ static uint64_t buffering_since(const struct connection *s)
 
 static uint64_t unread_since(const struct connection *s)
 {
-    return s->unsent_bytes == 0 ? 0 : s->stands_us;
+    return s->unsent_bytes == 0 ? 0 : s->progress_us;
 }
 
-static void shed(struct http_streams *set)
+static void enforce_memory_limits(struct http_streams *set)
 {
     struct connection *s;
     while (set->received_bytes > set->options.received_bytes_max &&
-           (s = oldest(set, buffering_since)) != NULL) {
-        end(s, "incomplete requests take too much memory");
+           (s = find_oldest(set, buffering_since)) != NULL) {
+        evict(s, "incomplete requests exceed the memory limit");
     }
     while (set->unsent_bytes > set->options.unsent_bytes_max &&
-           (s = oldest(set, unread_since)) != NULL) {
-        end(s, "answers that are not read take too much memory");
+           (s = find_oldest(set, unread_since)) != NULL) {
+        evict(s, "unsent responses exceed the memory limit");
     }
 }
 
-/* ---- bytes ---------------------------------------------------------------------------------- */
+/* ---- forwarding ------------------------------------------------------------------------------ */
 
-/* The first bytes are of no HTTP request: tell the client that this may be the wrong port. */
-static void tell_stranger(const struct connection *s, struct evbuffer *in)
+/* Sends a wrong-port hint if the first bytes are not HTTP. */
+static void send_wrong_port_hint(const struct connection *s, struct evbuffer *in)
 {
     uint8_t first[4];
     ev_ssize_t size = evbuffer_copyout(in, first, sizeof first);
     if (size > 0 && (first[0] < 'A' || first[0] > 'Z') && !s->set->options.encrypted) {
-        wrong_port_tell(&(struct stream){.fd = bufferevent_getfd(s->bev)},
-                        bytes_of(first, (size_t)size),
-                        "this is the HTTP port of a moonkeeper node; clients have a port of their "
-                        "own");
+        wrong_port_reply(
+            &(struct stream){.fd = bufferevent_getfd(s->bev)}, bytes_of(first, (size_t)size),
+            "this is the HTTP port of a moonkeeper node; RPC clients must use the client port");
     }
 }
 
-/* Replace the last bytes by a line that evhttp refuses as a request and as a header: it answers
- * what came before, then 400, and closes. */
-static void spoil(struct connection *s, struct evbuffer *in, size_t bytes)
+/* Replaces the trailing bytes with an invalid line, so that evhttp serves earlier requests,
+ * responds with 400 and closes. */
+static void inject_bad_request(struct connection *s, struct evbuffer *in, size_t bytes)
 {
     struct evbuffer *good = evbuffer_new();
     ASSERT(good != NULL);
@@ -300,72 +298,72 @@ static void spoil(struct connection *s, struct evbuffer *in, size_t bytes)
     bufferevent_disable(s->bev, EV_READ);
 }
 
-/* For what evhttp has begun to read the body of: it would say that it is too large. So this answer
- * is ours, and evhttp's does not get out any more. */
-static void refuse_body(struct connection *s)
+/* Sends 400 directly and suppresses evhttp's response, which would misreport a malformed body as
+ * too large. */
+static void reject_body(struct connection *s)
 {
-    static const char answer[] =
+    static const char reply[] =
         "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
     if (s->unsent_bytes == 0 && !s->set->options.encrypted) {
         int fd = bufferevent_getfd(s->bev);
-        (void)send(fd, answer, sizeof answer - 1, MSG_NOSIGNAL);
+        (void)send(fd, reply, sizeof reply - 1, MSG_NOSIGNAL);
         shutdown(fd, SHUT_WR);
     }
 }
 
-static void complain(struct http_streams *set, const char *wrong)
+static void log_rejection(struct http_streams *set, const char *reason)
 {
-    if (log_limit_allows(&set->complaints, now_us(set))) {
-        log_warn(set->log, "refused an HTTP request", log_text("reason", wrong),
-                 log_u64("suppressed", set->complaints.mentioned));
+    if (log_limit_allows(&set->warnings, now_us(set))) {
+        log_warn(set->log, "HTTP request rejected", log_text("reason", reason),
+                 log_u64("suppressed", set->warnings.last_suppressed));
     }
 }
 
-void http_streams_refuse(struct http_streams *set, struct bufferevent *stream, struct bytes first)
+void http_streams_reject(struct http_streams *set, struct bufferevent *stream, struct bytes first)
 {
     struct connection *s = find(set, stream);
     if (s != NULL) {
-        s->refused = true;
-        complain(set, "it does not speak TLS");
-        wrong_port_tell(&(struct stream){.fd = bufferevent_getfd(stream)}, first,
-                        "this is the HTTP port of a moonkeeper node, which speaks TLS: say "
-                        "https:// instead of http://");
+        s->rejected = true;
+        log_rejection(set, "client did not use TLS");
+        wrong_port_reply(&(struct stream){.fd = bufferevent_getfd(stream)}, first,
+                         "this is the HTTP port of a moonkeeper node and requires TLS: use "
+                         "https:// instead of http://");
     }
 }
 
-/* The last bytes of in are new. */
+/* Validates the last new_bytes of the input. */
 static void check_framing(struct connection *s, struct evbuffer *in, size_t new_bytes)
 {
     struct evbuffer_iovec part;
     struct evbuffer_ptr at;
-    const char *wrong = NULL;
+    const char *reason = NULL;
     size_t line_bytes = 0, request_bytes = 0;
-    while (new_bytes > 0 && wrong == NULL) {
+    while (new_bytes > 0 && reason == NULL) {
         evbuffer_ptr_set(in, &at, evbuffer_get_length(in) - new_bytes, EVBUFFER_PTR_SET);
         evbuffer_peek(in, -1, &at, &part, 1);
         size_t size = part.iov_len < new_bytes ? part.iov_len : new_bytes;
-        wrong = http_framing_take(&s->framing, bytes_of(part.iov_base, size), &line_bytes,
-                                  &request_bytes);
+        reason = http_framing_feed(&s->framing, bytes_of(part.iov_base, size), &line_bytes,
+                                   &request_bytes);
         new_bytes -= size;
     }
-    if (wrong == NULL) {
+    if (reason == NULL) {
         return;
     }
-    s->refused = true;
-    tell_stranger(s, in);
-    complain(s->set, wrong);
+    s->rejected = true;
+    send_wrong_port_hint(s, in);
+    log_rejection(s->set, reason);
     bool is_whole = request_bytes + new_bytes <= evbuffer_get_length(in);
     if (!is_whole && s->framing.state > FRAMING_HEADER) {
-        refuse_body(s);
+        reject_body(s);
     }
-    spoil(s, in, (is_whole ? request_bytes : line_bytes) + new_bytes);
+    inject_bad_request(s, in, (is_whole ? request_bytes : line_bytes) + new_bytes);
 }
 
 static void on_input(struct evbuffer *in, const struct evbuffer_cb_info *info, void *ctx)
 {
     struct connection *s = ctx;
     loop_limit_client_events(s->set->loop);
-    if (s->ended || s->refused || info->n_added == 0) {
+    if (s->evicted || s->rejected || info->n_added == 0) {
         return;
     }
     check_framing(s, in, info->n_added);
@@ -377,9 +375,9 @@ static void on_input(struct evbuffer *in, const struct evbuffer_cb_info *info, v
     authenticate_early(s);
     if (s->user == SHARE_UNAUTHENTICATED &&
         s->received_bytes > s->set->options.public_bytes_max + READ_AHEAD_BYTES) {
-        end(s, "too much data before authentication");
+        evict(s, "too much data before authentication");
     }
-    shed(s->set);
+    enforce_memory_limits(s->set);
 }
 
 static void on_output(struct evbuffer *out, const struct evbuffer_cb_info *info, void *ctx)
@@ -387,23 +385,23 @@ static void on_output(struct evbuffer *out, const struct evbuffer_cb_info *info,
     struct connection *s = ctx;
     struct http_streams *set = s->set;
     loop_limit_client_events(set->loop);
-    if (s->ended) {
+    if (s->evicted) {
         return;
     }
     if (s->unsent_bytes == 0 || info->n_deleted > 0) {
-        s->stands_us = now_us(set);
+        s->progress_us = now_us(set);
     }
     size_t left = evbuffer_get_length(out);
     set->unsent_bytes += left - s->unsent_bytes;
     s->unsent_bytes = left;
-    shed(set);
+    enforce_memory_limits(set);
 }
 
-/* ---- coming and going ----------------------------------------------------------------------- */
+/* ---- connection tracking --------------------------------------------------------------------- */
 
-static void forget(struct connection *s)
+static void remove_connection(struct connection *s)
 {
-    forget_bytes(s);
+    release_bytes(s);
     share_release(&s->slot);
     share_release(&s->body);
     buffer_close(&s->authorization);
@@ -418,51 +416,53 @@ static void on_closed(struct evhttp_connection *connection, void *ctx)
     struct http_streams *set = s->set;
     void *call = s->call;
     loop_limit_client_events(set->loop);
-    int rest = s->refused ? fcntl(bufferevent_getfd(s->bev), F_DUPFD_CLOEXEC, 0) : -1;
-    if (rest >= 0) { /* it may be in the midst of what we refuse */
+    int rest = s->rejected ? fcntl(bufferevent_getfd(s->bev), F_DUPFD_CLOEXEC, 0) : -1;
+    if (rest >= 0) { /* The client may still be sending the rejected request. */
         lingering_add(set->lingering, rest);
     }
     evbuffer_remove_cb(bufferevent_get_input(s->bev), on_input, s);
     evbuffer_remove_cb(bufferevent_get_output(s->bev), on_output, s);
-    forget(s);
+    remove_connection(s);
     loop_timer_set(set->timer, 0);
     if (call != NULL) {
-        set->options.gone(set->options.ctx, call);
+        set->options.on_disconnect(set->options.ctx, call);
     }
 }
 
-/* evhttp makes its connection after it has asked for the stream, and is then what the stream's
- * callbacks are given. This runs before anything can have come in. */
-static void adopt(evutil_socket_t fd, short what, void *ctx)
+/* Installs close callbacks on new connections, before any input is read. This is deferred because
+ * evhttp creates the connection after the bufferevent, and exposes it only as the callback
+ * argument. */
+static void attach_connections(evutil_socket_t fd, short what, void *ctx)
 {
     (void)fd, (void)what;
     struct http_streams *set = ctx;
     for (struct connection *s = set->streams; s != NULL; s = s->hh.next) {
         void *connection = NULL;
-        if (!s->adopted) {
+        if (!s->attached) {
             bufferevent_getcb(s->bev, NULL, NULL, NULL, &connection);
             ASSERT(connection != NULL);
             evhttp_connection_set_closecb(connection, on_closed, s);
-            /* With TLS an answer is written piece by piece, and the next would wait for 40 ms. */
+            /* TLS writes a response in parts, which Nagle's algorithm would delay by 40 ms. */
             socket_set_no_delay(bufferevent_getfd(s->bev));
             if (set->options.encrypted) {
-                tls_site_take_turns(s->bev, set->loop);
+                tls_server_throttle_handshake(s->bev, set->loop);
             }
             s->http = connection;
             set_user(s, set->options.authenticator != NULL ? SHARE_UNAUTHENTICATED : SHARE_EXEMPT);
-            s->adopted = true;
+            s->attached = true;
         }
     }
     set->arrivals = 0;
-    http_streams_look_for_room(set);
+    http_streams_update_accepting(set);
 }
 
-/* There is always room for one more where another can go for it. */
-void http_streams_look_for_room(struct http_streams *set)
+/* Keeps accepting at the limit if another connection can be evicted. */
+void http_streams_update_accepting(struct http_streams *set)
 {
-    bool room = set->arrivals < ARRIVALS_MAX && (stream_count(set) < set->options.connections_max ||
-                                                 oldest(set, unserved_since) != NULL);
-    set->options.accept(set->options.ctx, room);
+    bool can_accept =
+        set->arrivals < ARRIVALS_MAX && (stream_count(set) < set->options.connections_max ||
+                                         find_oldest(set, unserved_since) != NULL);
+    set->options.accept(set->options.ctx, can_accept);
 }
 
 static void check_connection(struct connection *s, uint64_t now)
@@ -470,7 +470,7 @@ static void check_connection(struct connection *s, uint64_t now)
     const struct http_streams_options *o = &s->set->options;
     uint64_t since_us = incomplete_since(s);
     if (since_us != 0 && now - since_us > (uint64_t)o->request_ms * 1000) {
-        end(s, "a request took too long to arrive");
+        evict(s, "request timed out");
     } else if (missed_authentication_deadline(s, now)) {
         shut_down(s); /* not logged: idle health check connections end this way */
     } else if (s->call != NULL && !s->closing && (bufferevent_get_enabled(s->bev) & EV_READ) == 0 &&
@@ -492,7 +492,7 @@ static void sweep(void *ctx)
             check_connection(s, now);
         }
     }
-    http_streams_look_for_room(set);
+    http_streams_update_accepting(set);
     if (stream_count(set) > 0) {
         loop_timer_set(set->timer, set->sweep_us - now);
     }
@@ -511,19 +511,19 @@ void http_streams_add(struct http_streams *set, struct bufferevent *bev)
     evbuffer_add_cb(bufferevent_get_input(bev), on_input, s);
     evbuffer_add_cb(bufferevent_get_output(bev), on_output, s);
     if (stream_count(set) >= set->options.connections_max) {
-        struct connection *old = oldest(set, unauthenticated_since);
-        old = old != NULL ? old : oldest(set, unserved_since);
+        struct connection *old = find_oldest(set, unauthenticated_since);
+        old = old != NULL ? old : find_oldest(set, unserved_since);
         if (old != NULL) {
-            end(old, "there are too many connections");
+            evict(old, "too many connections");
         }
     }
     HASH_ADD_PTR(set->streams, bev, s);
-    event_active(set->adoption, EV_TIMEOUT, 0);
+    event_active(set->attach_event, EV_TIMEOUT, 0);
     set->arrivals++;
-    http_streams_look_for_room(set);
+    http_streams_update_accepting(set);
 }
 
-void http_streams_asked(struct http_streams *set, struct bufferevent *bev, void *call)
+void http_streams_begin_call(struct http_streams *set, struct bufferevent *bev, void *call)
 {
     struct connection *s = find(set, bev);
     if (s != NULL) {
@@ -531,14 +531,14 @@ void http_streams_asked(struct http_streams *set, struct bufferevent *bev, void 
     }
 }
 
-bool http_streams_is_of_owner(struct http_streams *set, struct bufferevent *bev)
+bool http_streams_is_from_owner(struct http_streams *set, struct bufferevent *bev)
 {
     struct connection *s = find(set, bev);
-    if (s != NULL && !s->knows_owner) {
-        s->is_of_owner = peer_is_owner(bufferevent_getfd(bev));
-        s->knows_owner = true;
+    if (s != NULL && !s->owner_checked) {
+        s->is_owner = peer_is_owner(bufferevent_getfd(bev));
+        s->owner_checked = true;
     }
-    return s != NULL && s->is_of_owner;
+    return s != NULL && s->is_owner;
 }
 
 void http_streams_release(struct http_streams *set, struct bufferevent *bev)
@@ -551,7 +551,7 @@ void http_streams_release(struct http_streams *set, struct bufferevent *bev)
     }
 }
 
-void http_streams_answered(struct http_streams *set, struct bufferevent *bev)
+void http_streams_end_call(struct http_streams *set, struct bufferevent *bev)
 {
     struct connection *s = find(set, bev);
     if (s == NULL) {
@@ -564,14 +564,14 @@ void http_streams_answered(struct http_streams *set, struct bufferevent *bev)
         share_release(&s->slot);
     }
     s->since_us = now_us(set);
-    if (!s->ended) { /* what is there already is of its next request */
+    if (!s->evicted) { /* Any buffered input belongs to the next request. */
         size_t next = evbuffer_get_length(bufferevent_get_input(bev));
         set->received_bytes += next - s->received_bytes;
         s->received_bytes = next;
     }
 }
 
-/* ---- life ----------------------------------------------------------------------------------- */
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
 struct http_streams *http_streams_new(struct loop *loop, const struct http_streams_options *options,
                                       const struct log *log)
@@ -585,9 +585,9 @@ struct http_streams *http_streams_new(struct loop *loop, const struct http_strea
     set->bodies.capacity = options->received_bytes_max;
     set->timer = loop_timer_new(loop, sweep, set);
     set->lingering = lingering_new(loop);
-    set->adoption = event_new(loop_base(loop), -1, 0, adopt, set);
-    ASSERT(set->adoption != NULL);
-    event_priority_set(set->adoption, 0);
+    set->attach_event = event_new(loop_base(loop), -1, 0, attach_connections, set);
+    ASSERT(set->attach_event != NULL);
+    event_priority_set(set->attach_event, 0);
     return set;
 }
 
@@ -598,10 +598,10 @@ void http_streams_free(struct http_streams *set)
     }
     struct connection *s, *next;
     HASH_ITER (hh, set->streams, s, next) {
-        forget(s);
+        remove_connection(s);
     }
     loop_timer_free(set->timer);
-    event_free(set->adoption);
+    event_free(set->attach_event);
     lingering_free(set->lingering);
     free(set);
 }

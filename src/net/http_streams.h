@@ -32,44 +32,44 @@ struct http_streams;
 
 struct http_streams_options {
     uint32_t connections_max;
-    size_t received_bytes_max; /* of all requests, from their first byte until they are answered */
-    size_t unsent_bytes_max;   /* of all answers */
-    uint32_t request_ms;       /* for a request to arrive as a whole */
+    size_t received_bytes_max; /* total size of pending requests */
+    size_t unsent_bytes_max;   /* total size of unsent responses */
+    uint32_t request_ms;       /* time limit for receiving a request */
     bool encrypted;            /* with TLS: nothing may be written to the socket directly */
     const struct authenticator *authenticator; /* may be NULL */
     size_t body_bytes_max;
     size_t public_bytes_max; /* body size limit for unauthenticated clients */
     /* Reports that a client with a pending request has closed its connection. */
     void (*closing)(void *ctx);
-    /* Are more connections wanted? May be called repeatedly. */
+    /* Enables or disables accepting. Must be idempotent. */
     void (*accept)(void *ctx, bool wanted);
-    /* The connection of this call was closed before the answer. */
-    void (*gone)(void *ctx, void *call);
+    /* Called when a connection closes before its response is complete. */
+    void (*on_disconnect)(void *ctx, void *call);
     void *ctx;
 };
 
 struct http_streams *http_streams_new(struct loop *loop, const struct http_streams_options *options,
                                       const struct log *log);
-/* After evhttp was freed, and the connections with it. */
+/* Call after evhttp_free(). */
 void http_streams_free(struct http_streams *set);
 
-/* Decide again whether to accept connections. */
-void http_streams_look_for_room(struct http_streams *set);
-/* A connection that evhttp is about to take over. */
+/* Reevaluates whether to accept connections. */
+void http_streams_update_accepting(struct http_streams *set);
+/* Starts tracking a connection before evhttp takes ownership. */
 void http_streams_add(struct http_streams *set, struct bufferevent *stream);
-/* The client does not speak TLS: tell it that it must. The caller closes the connection. */
-void http_streams_refuse(struct http_streams *set, struct bufferevent *stream, struct bytes first);
-/* The request is complete, and waits for its answer. */
-void http_streams_asked(struct http_streams *set, struct bufferevent *stream, void *call);
+/* Tells a plaintext client that TLS is required. The caller closes the connection. */
+void http_streams_reject(struct http_streams *set, struct bufferevent *stream, struct bytes first);
+/* Records that a complete request is awaiting its response. */
+void http_streams_begin_call(struct http_streams *set, struct bufferevent *stream, void *call);
 /* These implement http_admit(), http_user() and http_is_closing(). */
 bool http_streams_admit(struct http_streams *set, struct bufferevent *stream, share_id user);
 share_id http_streams_user(struct http_streams *set, struct bufferevent *stream);
 bool http_streams_is_closing(struct http_streams *set, struct bufferevent *stream);
-/* Is the client a process of root or of this node's own user? (net/peer_user.h) */
-bool http_streams_is_of_owner(struct http_streams *set, struct bufferevent *stream);
-/* A long answer has begun: the request no longer counts, for it was freed. */
+/* Returns true if the client is a local process of root or the node's user. */
+bool http_streams_is_from_owner(struct http_streams *set, struct bufferevent *stream);
+/* Stops counting a request body that was freed when streaming began. */
 void http_streams_release(struct http_streams *set, struct bufferevent *stream);
-/* The answer is complete. */
-void http_streams_answered(struct http_streams *set, struct bufferevent *stream);
+/* Records that the response is complete. */
+void http_streams_end_call(struct http_streams *set, struct bufferevent *stream);
 
 #endif

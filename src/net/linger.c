@@ -11,26 +11,26 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 
-enum { COUNT_MAX = 32, BYTES_MAX = 1 << 20, PATIENCE_US = 2000000 };
+enum { COUNT_MAX = 32, BYTES_MAX = 1 << 20, TIMEOUT_US = 2000000 };
 
-struct speaker {
+struct lingering_socket {
     struct lingering *all;
     int fd;
     struct event *readable;
     struct loop_timer *timer;
     size_t bytes;
-    LIST_ENTRY(speaker) link;
+    LIST_ENTRY(lingering_socket) link;
 };
 
 struct lingering {
     struct loop *loop;
     uint32_t count;
-    LIST_HEAD(, speaker) speakers;
+    LIST_HEAD(, lingering_socket) sockets;
 };
 
-static void end(void *ctx)
+static void close_socket(void *ctx)
 {
-    struct speaker *s = ctx;
+    struct lingering_socket *s = ctx;
     LIST_REMOVE(s, link);
     s->all->count--;
     event_free(s->readable);
@@ -43,11 +43,11 @@ static void on_readable(evutil_socket_t fd, short what, void *ctx)
 {
     (void)what;
     char dropped[16384];
-    struct speaker *s = ctx;
+    struct lingering_socket *s = ctx;
     ssize_t size = recv(fd, dropped, sizeof dropped, 0);
     s->bytes += size > 0 ? (size_t)size : 0;
     if (size == 0 || (size < 0 && errno != EAGAIN && errno != EINTR) || s->bytes > BYTES_MAX) {
-        end(s);
+        close_socket(s);
     }
 }
 
@@ -57,15 +57,15 @@ void lingering_add(struct lingering *all, int fd)
         close(fd);
         return;
     }
-    struct speaker *s = NEW(struct speaker);
+    struct lingering_socket *s = NEW(struct lingering_socket);
     s->all = all;
     s->fd = fd;
     s->readable = event_new(loop_base(all->loop), fd, EV_READ | EV_PERSIST, on_readable, s);
     ASSERT(s->readable != NULL);
     event_add(s->readable, NULL);
-    s->timer = loop_timer_new(all->loop, end, s);
-    loop_timer_set(s->timer, PATIENCE_US);
-    LIST_INSERT_HEAD(&all->speakers, s, link);
+    s->timer = loop_timer_new(all->loop, close_socket, s);
+    loop_timer_set(s->timer, TIMEOUT_US);
+    LIST_INSERT_HEAD(&all->sockets, s, link);
     all->count++;
 }
 
@@ -73,15 +73,15 @@ struct lingering *lingering_new(struct loop *loop)
 {
     struct lingering *all = NEW(struct lingering);
     all->loop = loop;
-    LIST_INIT(&all->speakers);
+    LIST_INIT(&all->sockets);
     return all;
 }
 
 void lingering_free(struct lingering *all)
 {
-    while (all != NULL && !LIST_EMPTY(&all->speakers)) {
-        /* NOLINTNEXTLINE(clang-analyzer-unix.Malloc): the one before has left the list */
-        end(LIST_FIRST(&all->speakers));
+    while (all != NULL && !LIST_EMPTY(&all->sockets)) {
+        /* NOLINTNEXTLINE(clang-analyzer-unix.Malloc): the previous head was unlinked */
+        close_socket(LIST_FIRST(&all->sockets));
     }
     free(all);
 }

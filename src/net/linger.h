@@ -1,6 +1,5 @@
-/* Closing connections whose other side still speaks. To close one with bytes unread resets it, and
- * the other side may lose the answer that tells it why. So what it has still to say is read and
- * dropped for a moment (RFC 9112, §9.6). */
+/* Lingering close. Closing a socket with unread data sends a reset, which can discard the error
+ * response, so remaining input is briefly drained first (RFC 9112, §9.6). */
 #ifndef MK_NET_LINGER_H
 #define MK_NET_LINGER_H
 
@@ -9,9 +8,9 @@
 struct lingering;
 
 struct lingering *lingering_new(struct loop *loop);
-/* Closes all at once. Accepts NULL. */
+/* Closes all sockets immediately. Accepts NULL. */
 void lingering_free(struct lingering *all);
-/* Takes over fd, which is non-blocking and was shut down for writing, or is about to be. */
+/* Takes ownership of a non-blocking fd whose write side is, or is about to be, shut down. */
 void lingering_add(struct lingering *all, int fd);
 
 #endif

@@ -1,5 +1,5 @@
-/* A connection that we dialled. Its life is a circle: wait, resolve, connect, greet, up, wait ...
- */
+/* Outbound peer connections. Each cycles through waiting, resolving, connecting, handshake and
+ * up. */
 #include "net/links_internal.h"
 
 #include <errno.h>
@@ -12,20 +12,19 @@
 #include "net/socket.h"
 
 enum {
-    /* Frames of this size or less are heartbeats, votes and answers: they may exceed the queue's
-     * limit by the reserve, so that a queue full of entries does not silence a node. */
+    /* Small frames (heartbeats, votes, replies) may exceed the queue limit by a reserve, so that a
+     * backlog of entries cannot block them. */
     SMALL_FRAME_BYTES = 4096,
     SMALL_RESERVE_BYTES = 256 * 1024,
-    /* Frames that give way to the others: so much of them waits, and so much of what was written
-     * may be unsent in the kernel before the next of them go there: so much at a time, or one. */
-    BEHIND_BYTES_MAX = 4 << 20,
-    BEHIND_UNSENT_BYTES = 64 * 1024,
-    BEHIND_BATCH_BYTES = 16 * 1024,
-    MISSED_US = 2000000,
+    /* Low-priority frames: queue limit, kernel send buffer low-water mark, and batch size. */
+    LOW_PRIORITY_BYTES_MAX = 4 << 20,
+    LOW_PRIORITY_UNSENT_BYTES = 64 * 1024,
+    LOW_PRIORITY_BATCH_BYTES = 16 * 1024,
+    UNREACHABLE_WARN_US = 2000000,
     /* A link outlives an address change by this long, so that the member at the previous address
      * can help to commit the change. */
     ADDRESS_GRACE_US = 1000000,
-    ROUND_TRIP_WEIGHT = 8, /* each new measurement counts for one in so many */
+    ROUND_TRIP_WEIGHT = 8, /* each sample has weight 1/N */
 };
 
 static void on_timer(void *ctx);
@@ -46,7 +45,7 @@ struct link_out *link_out_new(struct links *l, const struct transport_peer *peer
     return o;
 }
 
-/* Give up the connection and what was queued for it. */
+/* Closes the connection and drops its queued frames. */
 static void disconnect(struct link_out *o)
 {
     resolver_cancel(o->resolver);
@@ -61,9 +60,9 @@ static void disconnect(struct link_out *o)
         o->readable = o->writable = NULL;
     }
     stream_close(&o->stream);
-    o->stats.dropped_frames += o->queue.count + o->behind.count;
+    o->stats.dropped_frames += o->queue.count + o->low_priority.count;
     frame_queue_close(&o->queue);
-    frame_queue_close(&o->behind);
+    frame_queue_close(&o->low_priority);
     frame_reader_close(&o->reader);
     o->blocked = false;
     o->ping_us = 0;
@@ -75,14 +74,14 @@ void link_out_drop(struct link_out *o)
 {
     disconnect(o);
     loop_timer_stop(o->timer);
-    o->gone = true;
-    TAILQ_REMOVE(&o->links->outs, o, entry);
-    TAILQ_INSERT_TAIL(&o->links->gone, o, entry);
+    o->removed = true;
+    TAILQ_REMOVE(&o->links->outbound, o, entry);
+    TAILQ_INSERT_TAIL(&o->links->removed, o, entry);
 }
 
 void link_out_free(struct link_out *o)
 {
-    ASSERT(o->gone);
+    ASSERT(o->removed);
     loop_timer_free(o->timer);
     free(o->name);
     free(o->address);
@@ -97,8 +96,7 @@ static void report_down(struct link_out *o)
     }
 }
 
-/* Doubles from attempt to attempt, with half of it random: nodes that lost the same peer do not
- * return to it in step. */
+/* Returns an exponential backoff with jitter, so that nodes do not reconnect in lockstep. */
 static uint32_t next_backoff_us(struct link_out *o)
 {
     const struct links_options *options = &o->links->options;
@@ -114,33 +112,34 @@ static void retry_later(struct link_out *o)
     loop_timer_set(o->timer, address_list_remaining(&o->candidates) > 0 ? 0 : next_backoff_us(o));
 }
 
-/* A peer that starts a moment later is no news; one that stays away is, once. */
-static void note_missed(struct link_out *o, const char *reason)
+/* Records a failed attempt. Logs once per outage, after a grace period for peers that are still
+ * starting. */
+static void record_failure(struct link_out *o, const char *reason)
 {
     uint64_t now_us = links_now_us(o->links);
-    err_why(&o->trouble, ERR_UNREACHABLE, "%s", reason);
-    if (o->missed_us == 0) {
-        o->missed_us = now_us;
-    } else if (!o->told_missed && now_us - o->missed_us >= MISSED_US) {
-        o->told_missed = true;
+    err_format(&o->error, ERR_UNREACHABLE, "%s", reason);
+    if (o->down_since_us == 0) {
+        o->down_since_us = now_us;
+    } else if (!o->outage_logged && now_us - o->down_since_us >= UNREACHABLE_WARN_US) {
+        o->outage_logged = true;
         log_warn(o->links->log, "cannot reach peer", log_text("peer", o->name),
                  log_text("address", o->address), log_text("reason", reason));
     }
 }
 
-/* The connection broke. One that was up for a while is dialled again at once: its peer may only
- * have restarted. One that breaks as soon as it is up keeps backing off. */
-static void lose(struct link_out *o, const char *reason)
+/* Handles a broken connection. A stable link is redialed immediately in case the peer just
+ * restarted; a flapping link keeps backing off. */
+static void fail_link(struct link_out *o, const char *reason)
 {
     uint64_t stable_us = (uint64_t)o->links->options.backoff_max_ms * 1000;
     bool was_stable = o->state == LINK_UP && links_now_us(o->links) - o->up_us >= stable_us;
     if (o->state == LINK_UP) {
-        err_why(&o->trouble, ERR_UNREACHABLE, "%s", reason);
-        o->missed_us = links_now_us(o->links);
+        err_format(&o->error, ERR_UNREACHABLE, "%s", reason);
+        o->down_since_us = links_now_us(o->links);
         log_info(o->links->log, "link to peer lost", log_text("peer", o->name),
                  log_text("reason", reason));
     } else {
-        note_missed(o, reason);
+        record_failure(o, reason);
     }
     if (was_stable) {
         disconnect(o);
@@ -156,7 +155,7 @@ static void redial(struct link_out *o)
 {
     disconnect(o);
     o->backoff_us = 0;
-    loop_timer_set(o->timer, 0); /* which also reports it down, from the loop */
+    loop_timer_set(o->timer, 0); /* The timer callback also reports the link as down. */
 }
 
 void link_out_set_address(struct link_out *o, const char *address)
@@ -164,7 +163,7 @@ void link_out_set_address(struct link_out *o, const char *address)
     free(o->address);
     o->address = alloc_string(address);
     o->candidates = (struct address_list){0};
-    o->told_missed = false;
+    o->outage_logged = false;
     if (o->state == LINK_UP) {
         o->redial_us = links_now_us(o->links) + ADDRESS_GRACE_US;
     } else {
@@ -172,21 +171,21 @@ void link_out_set_address(struct link_out *o, const char *address)
     }
 }
 
-void link_out_hurry(struct link_out *o)
+void link_out_retry_now(struct link_out *o)
 {
-    if (o->state == LINK_WAITING && o->stats.refused == ERR_OK) {
+    if (o->state == LINK_WAITING && o->stats.rejected == ERR_OK) {
         o->backoff_us = 0;
         loop_timer_set(o->timer, 0);
     }
 }
 
-/* ---- dialling ---- */
+/* ---- dialing --------------------------------------------------------------------------------- */
 
-static void complain(struct link_out *o, const char *message, enum err e, const char *reason)
+static void log_warning(struct link_out *o, const char *message, enum err e, const char *reason)
 {
-    err_why(&o->trouble, e, "%s", reason);
-    o->missed_us = o->missed_us != 0 ? o->missed_us : links_now_us(o->links);
-    if (log_limit_allows(&o->complaints, links_now_us(o->links))) {
+    err_format(&o->error, e, "%s", reason);
+    o->down_since_us = o->down_since_us != 0 ? o->down_since_us : links_now_us(o->links);
+    if (log_limit_allows(&o->warnings, links_now_us(o->links))) {
         log_warn(o->links->log, message, log_text("peer", o->name), log_text("address", o->address),
                  log_text("err", err_name(e)), log_text("reason", reason));
     }
@@ -196,26 +195,26 @@ static void connect_next(struct link_out *o)
 {
     int fd = socket_connect_next(&o->candidates);
     if (fd < 0) {
-        complain(o, "cannot dial peer", ERR_UNREACHABLE, strerror(errno));
+        log_warning(o, "cannot dial peer", ERR_UNREACHABLE, strerror(errno));
         retry_later(o);
         return;
     }
     o->stream.fd = fd;
     o->state = LINK_CONNECTING;
     socket_set_user_timeout(fd, o->links->options.dead_after_ms);
-    socket_set_unsent_low(fd, BEHIND_UNSENT_BYTES);
+    socket_set_notsent_lowat(fd, LOW_PRIORITY_UNSENT_BYTES);
     o->readable = links_event(o->links, fd, EV_READ | EV_PERSIST, on_readable, o);
     o->writable = links_event(o->links, fd, EV_WRITE, on_writable, o);
     event_add(o->writable, NULL);
     loop_timer_set(o->timer, (uint64_t)o->links->options.handshake_timeout_ms * 1000);
 }
 
-static void on_resolved(void *ctx, const struct address_list *to, const struct why *why)
+static void on_resolved(void *ctx, const struct address_list *to, const struct errmsg *errmsg)
 {
     struct link_out *o = ctx;
     o->resolver = NULL;
     if (to == NULL) {
-        complain(o, "cannot dial peer", ERR_UNREACHABLE, why->text);
+        log_warning(o, "cannot dial peer", ERR_UNREACHABLE, errmsg->text);
         retry_later(o);
     } else {
         o->candidates = *to;
@@ -226,35 +225,35 @@ static void on_resolved(void *ctx, const struct address_list *to, const struct w
 static void dial(struct link_out *o)
 {
     struct address address;
-    struct why why = {0};
+    struct errmsg errmsg = {0};
     struct socket_address to;
     if (address_list_remaining(&o->candidates) > 0) {
         connect_next(o);
-    } else if (address_parse(o->address, 0, &address, &why) != ERR_OK) {
-        complain(o, "cannot dial peer", ERR_INVALID, why.text);
+    } else if (address_parse(o->address, 0, &address, &errmsg) != ERR_OK) {
+        log_warning(o, "cannot dial peer", ERR_INVALID, errmsg.text);
         retry_later(o);
     } else if (address_resolve_numeric(&address, &to) == ERR_OK) {
         o->candidates = (struct address_list){.at = {to}, .count = 1};
         connect_next(o);
     } else {
-        o->state = LINK_RESOLVING; /* takes as long as it takes: no timer */
+        o->state = LINK_RESOLVING; /* DNS has its own timeout. */
         o->resolver = resolver_start(o->links->loop, &address, on_resolved, o);
     }
 }
 
-/* ---- greeting ---- */
+/* ---- handshake ------------------------------------------------------------------------------- */
 
-/* There is nothing else to write: some of those that give way may go, and the next when the kernel
- * has sent most of what it holds (BEHIND_UNSENT_BYTES). What comes meanwhile waits for no more than
- * that, a batch and one frame. More than one of them, for a busy machine comes by here seldom. */
-static void let_some_through(struct link_out *o)
+/* Moves a batch of low-priority frames to the empty main queue. A new Raft frame then waits behind
+ * at most the low-water mark, one batch and one frame. Batching preserves throughput when loop
+ * rounds are long. */
+static void promote_low_priority(struct link_out *o)
 {
-    if (o->behind.count == 0 || o->state != LINK_UP) {
+    if (o->low_priority.count == 0 || o->state != LINK_UP) {
         return;
     }
     do {
-        frame_queue_move(&o->behind, &o->queue);
-    } while (o->behind.count > 0 && o->queue.bytes < BEHIND_BATCH_BYTES);
+        frame_queue_move(&o->low_priority, &o->queue);
+    } while (o->low_priority.count > 0 && o->queue.bytes < LOW_PRIORITY_BATCH_BYTES);
     event_add(o->writable, NULL);
 }
 
@@ -263,19 +262,19 @@ static void write_queue(struct link_out *o)
     switch (frame_queue_send(&o->queue, &o->stream)) {
     case ERR_OK:
         o->blocked = false;
-        let_some_through(o);
+        promote_low_priority(o);
         break;
     case ERR_BUSY:
         o->blocked = true;
         event_add(o->writable, NULL);
         break;
     default:
-        lose(o, "write failed");
+        fail_link(o, "write failed");
         break;
     }
 }
 
-static void say_hello(struct link_out *o)
+static void send_hello(struct link_out *o)
 {
     struct buffer hello = {0};
     handshake_encode(links_self(o->links), &hello);
@@ -283,23 +282,23 @@ static void say_hello(struct link_out *o)
     buffer_close(&hello);
     frame_queue_push(&o->queue, frame);
     slice_close(&frame);
-    o->state = LINK_GREETING;
+    o->state = LINK_HANDSHAKE;
     write_queue(o);
 }
 
-/* A node that does not want us, or that we do not want, gets time to change its mind. */
-static void refuse(struct link_out *o, enum err e, const char *reason)
+/* Uses the maximum backoff after either side rejects the handshake. */
+static void reject(struct link_out *o, enum err e, const char *reason)
 {
-    o->stats.refused = e;
+    o->stats.rejected = e;
     o->backoff_us = o->links->options.backoff_max_ms * 1000;
-    complain(o, "no link to peer: handshake refused", e, reason);
+    log_warning(o, "no link to peer: handshake rejected", e, reason);
     retry_later(o);
 }
 
 static void finish_authentication(struct link_out *o)
 {
     tls_stream_limit_input(o->stream.tls, SIZE_MAX);
-    say_hello(o);
+    send_hello(o);
 }
 
 /* Runs after the TLS handshake. An unknown key receives nothing, except for a proof of the
@@ -316,115 +315,118 @@ static void authenticate(struct link_out *o)
     } else if (e == ERR_OK) {
         finish_authentication(o);
     } else if (o->peer == 0) {
-        refuse(o, ERR_DENIED,
+        reject(o, ERR_DENIED,
                "cannot authenticate the new node. Join it with an empty data directory and a token "
                "(moonkeeper invite)");
     } else {
-        refuse(o, ERR_DENIED,
+        reject(o, ERR_DENIED,
                "the process at this address does not have the member's key. If the member lost its "
                "data directory or key.pem, run moonkeeper members replace. If this node missed "
                "membership changes, run moonkeeper join --refresh");
     }
 }
 
-static void secure(struct link_out *o)
+static void continue_tls(struct link_out *o)
 {
-    struct why why = {0};
-    enum err e = tls_stream_greet(o->stream.tls, &why);
+    struct errmsg errmsg = {0};
+    enum err e = tls_stream_handshake(o->stream.tls, &errmsg);
     if (e == ERR_OK) {
         authenticate(o);
     } else if (e != ERR_BUSY) {
-        lose(o, why.text);
-    } else if (stream_wants_room(&o->stream)) {
+        fail_link(o, errmsg.text);
+    } else if (stream_wants_write(&o->stream)) {
         event_add(o->writable, NULL);
     }
 }
 
-static void greet(struct link_out *o)
+static void start_handshake(struct link_out *o)
 {
     int failed = socket_connect_result(o->stream.fd);
     if (failed != 0) {
-        lose(o, strerror(failed)); /* a peer that is down is news only when it was up */
+        fail_link(o, strerror(failed));
         return;
     }
     event_add(o->readable, NULL);
     if (o->links->options.tls == NULL) {
-        say_hello(o);
+        send_hello(o);
         return;
     }
-    link_auth_start_tls(o->links, &o->stream, TLS_CONNECTS);
-    o->state = LINK_SECURING;
-    secure(o);
+    link_auth_start_tls(o->links, &o->stream, TLS_ROLE_CLIENT);
+    o->state = LINK_TLS;
+    continue_tls(o);
 }
 
-/* A node that is in no cluster answers. If it is part of ours, it is told so, and answers again. */
-static bool tell_newcomer(struct link_out *o, const struct handshake *newcomer)
+/* Queues bootstrap data for an uninitialized node that belongs to this cluster. Returns true if
+ * queued; the node then replies again. */
+static bool send_bootstrap(struct link_out *o, const struct handshake *joiner)
 {
     const struct links_callbacks *callbacks = &o->links->callbacks;
-    struct buffer founding = {0};
-    bool told = callbacks->on_met != NULL &&
-                strcmp(newcomer->cluster, o->links->options.self.cluster) == 0 &&
-                callbacks->on_met(callbacks->ctx, newcomer, &founding);
-    if (told) {
-        struct slice frame = slice_copy(buffer_bytes(&founding));
+    struct buffer bootstrap = {0};
+    bool sent = callbacks->on_joiner != NULL &&
+                strcmp(joiner->cluster, o->links->options.self.cluster) == 0 &&
+                callbacks->on_joiner(callbacks->ctx, joiner, &bootstrap);
+    if (sent) {
+        struct slice frame = slice_copy(buffer_bytes(&bootstrap));
         frame_queue_push(&o->queue, frame);
         slice_close(&frame);
     }
-    buffer_close(&founding);
-    return told;
+    buffer_close(&bootstrap);
+    return sent;
 }
 
-static bool is_from_dialed_member(const struct link_out *o, const struct handshake_answer *answer)
+static bool is_from_dialed_member(const struct link_out *o, const struct handshake_reply *reply)
 {
     if (o->peer == 0) {
         return false;
     }
     return o->stream.tls != NULL ? link_auth_check_key(o->links, &o->stream, o->peer) == ERR_OK
-                                 : answer->self.node_id == o->peer;
+                                 : reply->self.node_id == o->peer;
 }
 
-static enum err judge(struct link_out *o, const struct handshake_answer *answer, struct why *why)
+static enum err check_handshake_reply(struct link_out *o, const struct handshake_reply *reply,
+                                      struct errmsg *errmsg)
 {
     const struct links_callbacks *callbacks = &o->links->callbacks;
-    if (answer->verdict != ERR_OK) {
-        if (callbacks->on_refused != NULL && is_from_dialed_member(o, answer)) {
-            callbacks->on_refused(callbacks->ctx, answer->verdict);
+    if (reply->verdict != ERR_OK) {
+        if (callbacks->on_rejected != NULL && is_from_dialed_member(o, reply)) {
+            callbacks->on_rejected(callbacks->ctx, reply->verdict);
         }
-        return err_why(why, answer->verdict, "%s", answer->sentence);
+        return err_format(errmsg, reply->verdict, "%s", reply->message);
     }
-    if (answer->self.node_id != o->peer) {
-        return err_why(why, ERR_WRONG_NODE, "%s answers at %s, %s", answer->self.node, o->address,
-                       o->peer == 0 ? "and has no new data directory"
-                                    : "and has another data directory than the member there");
+    if (reply->self.node_id != o->peer) {
+        return err_format(
+            errmsg, ERR_WRONG_NODE, "found %s at %s, %s", reply->self.node, o->address,
+            o->peer == 0 ? "but its data directory is not new"
+                         : "but its data directory does not match the member at that address");
     }
-    return links_judge(o->links, &answer->self, why);
+    return links_check_peer(o->links, &reply->self, errmsg);
 }
 
-static void come_up(struct link_out *o)
+static void mark_up(struct link_out *o)
 {
     o->state = LINK_UP;
     o->candidates = (struct address_list){0};
-    o->missed_us = 0;
-    o->told_missed = false;
-    o->stats.refused = ERR_OK;
+    o->down_since_us = 0;
+    o->outage_logged = false;
+    o->stats.rejected = ERR_OK;
     o->stats.connects++;
     o->up_us = links_now_us(o->links);
     loop_timer_set(o->timer, (uint64_t)o->links->options.ping_after_ms * 1000);
     log_info(o->links->log, "link to peer up", log_text("peer", o->name),
              log_text("address", o->address));
-    report_down(o); /* of a connection before: its frames are lost, this one's are not */
+    report_down(o); /* Report the loss of any previous connection first. */
     o->reported = true;
     o->links->callbacks.on_up(o->links->callbacks.ctx, o->peer);
 }
 
 /* ---- up ---- */
 
-static void take_pong(struct link_out *o)
+static void handle_pong(struct link_out *o)
 {
     if (o->ping_us == 0) {
         return;
     }
-    dial_back_ping_answered(o);
+    dial_back_ping_replied(o);
     uint64_t took_us = links_now_us(o->links) - o->ping_us;
     uint64_t *smoothed = &o->stats.round_trip_us;
     *smoothed = *smoothed == 0
@@ -434,29 +436,29 @@ static void take_pong(struct link_out *o)
 }
 
 /* Handles the answer of an authenticated peer. Returns false if the connection was closed. */
-static bool take_answer(struct link_out *o, struct bytes frame)
+static bool take_reply(struct link_out *o, struct bytes frame)
 {
-    struct why why = {0};
-    struct handshake_answer answer;
-    enum err e = handshake_answer_decode(frame, &answer);
-    link_auth_copy_key(&o->stream, &answer.self);
+    struct errmsg errmsg = {0};
+    struct handshake_reply reply;
+    enum err e = handshake_reply_decode(frame, &reply);
+    link_auth_copy_key(&o->stream, &reply.self);
     if (e != ERR_OK) {
-        err_why(&why, e, "it does not answer like a node of this version");
-    } else if (answer.verdict == ERR_NO_CLUSTER && tell_newcomer(o, &answer.self)) {
+        err_format(&errmsg, e, "malformed or incompatible handshake reply");
+    } else if (reply.verdict == ERR_NO_CLUSTER && send_bootstrap(o, &reply.self)) {
         write_queue(o);
-        return o->state == LINK_GREETING;
-    } else if (answer.verdict == ERR_NO_CLUSTER && o->peer == 0) {
-        retry_later(o); /* it was expected to be new, and is a member when it answers next time */
+        return o->state == LINK_HANDSHAKE;
+    } else if (reply.verdict == ERR_NO_CLUSTER && o->peer == 0) {
+        retry_later(o); /* This is expected while bootstrapping. */
         return false;
     } else {
-        e = judge(o, &answer, &why);
+        e = check_handshake_reply(o, &reply, &errmsg);
     }
     if (e != ERR_OK) {
-        refuse(o, e, why.text);
+        reject(o, e, errmsg.text);
         return false;
     }
-    dial_back_connected(o, &answer.self.incarnation);
-    come_up(o);
+    dial_back_connected(o, &reply.self.incarnation);
+    mark_up(o);
     return o->state == LINK_UP;
 }
 
@@ -466,33 +468,33 @@ static bool take_proof(struct link_out *o, struct bytes frame)
     bool is_member = link_auth_check_key(o->links, &o->stream, o->peer) == ERR_OK;
     enum link_proof proof = link_auth_check_proof(o->links, &o->stream, LINK_ACCEPTOR, frame);
     if (is_member && proof == LINK_PROOF_ABSENT) {
-        return take_answer(o, frame); /* The member rejected this node. */
+        return take_reply(o, frame); /* The member rejected this node. */
     }
     if (is_member || (o->peer == 0 && proof == LINK_PROOF_VALID)) {
         finish_authentication(o);
     } else {
-        refuse(o, ERR_DENIED,
+        reject(o, ERR_DENIED,
                "the peer did not prove the bootstrap secret. Configure the same secret on both "
                "nodes. If the cluster already exists, use moonkeeper invite or moonkeeper members "
                "replace");
     }
-    return o->state == LINK_GREETING;
+    return o->state == LINK_HANDSHAKE;
 }
 
-static bool take_frame(void *ctx, struct slice frame)
+static bool on_frame(void *ctx, struct slice frame)
 {
     struct link_out *o = ctx;
     if (o->state == LINK_AUTHENTICATING) {
         return take_proof(o, slice_bytes(frame));
     }
-    if (o->state == LINK_GREETING) {
-        return take_answer(o, slice_bytes(frame));
+    if (o->state == LINK_HANDSHAKE) {
+        return take_reply(o, slice_bytes(frame));
     }
     if (frame.size > 0) {
-        lose(o, "it sent a frame on a link of ours");
+        fail_link(o, "unexpected frame on outbound link");
         return false;
     }
-    take_pong(o);
+    handle_pong(o);
     return true;
 }
 
@@ -500,19 +502,19 @@ static void on_readable(evutil_socket_t fd, short what, void *ctx)
 {
     (void)fd, (void)what;
     struct link_out *o = ctx;
-    if (o->state == LINK_SECURING) {
-        secure(o);
+    if (o->state == LINK_TLS) {
+        continue_tls(o);
         return;
     }
     errno = 0;
-    enum err e = frame_reader_take(&o->reader, &o->stream, o->links->scratch, HANDSHAKE_BYTES_MAX,
-                                   take_frame, o);
+    enum err e = frame_reader_receive(&o->reader, &o->stream, o->links->scratch,
+                                      HANDSHAKE_BYTES_MAX, on_frame, o);
     if (e == ERR_OK) {
-        links_read_on(&o->stream, o->readable);
+        links_rearm_read(&o->stream, o->readable);
     } else if (e == ERR_UNREACHABLE) {
-        lose(o, errno == ETIMEDOUT ? "silent" : "closed by peer");
+        fail_link(o, errno == ETIMEDOUT ? "silent" : "closed by peer");
     } else if (e == ERR_TOO_LARGE) {
-        lose(o, "oversized frame");
+        fail_link(o, "oversized frame");
     }
 }
 
@@ -521,9 +523,9 @@ static void on_writable(evutil_socket_t fd, short what, void *ctx)
     (void)fd, (void)what;
     struct link_out *o = ctx;
     if (o->state == LINK_CONNECTING) {
-        greet(o);
-    } else if (o->state == LINK_SECURING) {
-        secure(o);
+        start_handshake(o);
+    } else if (o->state == LINK_TLS) {
+        continue_tls(o);
     } else {
         write_queue(o);
     }
@@ -534,11 +536,11 @@ static void mark_dirty(struct link_out *o)
     if (!o->dirty && !o->blocked) {
         o->dirty = true;
         TAILQ_INSERT_TAIL(&o->links->dirty, o, dirty_entry);
-        loop_want(o->links->loop, LOOP_FLUSH);
+        loop_schedule(o->links->loop, LOOP_FLUSH);
     }
 }
 
-static void look_after(struct link_out *o)
+static void check_liveness(struct link_out *o)
 {
     const struct links_options *options = &o->links->options;
     uint64_t now_us = links_now_us(o->links);
@@ -547,7 +549,7 @@ static void look_after(struct link_out *o)
         return;
     }
     if (o->ping_us != 0 && now_us - o->ping_us >= (uint64_t)options->dead_after_ms * 1000) {
-        lose(o, "silent");
+        fail_link(o, "silent");
         return;
     }
     if (o->ping_us == 0) {
@@ -565,7 +567,7 @@ void link_out_probe(struct link_out *o)
     } else if (o->state == LINK_UP) {
         loop_timer_set(o->timer, 0);
     } else {
-        link_out_hurry(o);
+        link_out_retry_now(o);
     }
 }
 
@@ -575,19 +577,19 @@ static void on_timer(void *ctx)
     switch (o->state) {
     case LINK_WAITING:
         report_down(o);
-        if (!o->gone) {
+        if (!o->removed) {
             dial(o);
         }
         break;
     case LINK_CONNECTING:
-    case LINK_SECURING:
+    case LINK_TLS:
     case LINK_AUTHENTICATING:
-    case LINK_GREETING:
-        complain(o, "cannot reach peer", ERR_TIMEOUT, "no answer");
+    case LINK_HANDSHAKE:
+        log_warning(o, "cannot reach peer", ERR_TIMEOUT, "timed out");
         retry_later(o);
         break;
     case LINK_UP:
-        look_after(o);
+        check_liveness(o);
         break;
     case LINK_RESOLVING:
         break;
@@ -596,7 +598,7 @@ static void on_timer(void *ctx)
 
 /* ---- sending ---- */
 
-static bool has_room(const struct link_out *o, size_t size_bytes)
+static bool has_capacity(const struct link_out *o, size_t size_bytes)
 {
     size_t limit = o->links->options.queue_bytes_max;
     if (size_bytes <= SMALL_FRAME_BYTES) {
@@ -609,7 +611,7 @@ void link_out_send(struct link_out *o, struct slice frame)
 {
     ASSERT(frame.size > 0);
     ASSERT(frame.size <= o->links->options.frame_bytes_max);
-    if (o->state != LINK_UP || !has_room(o, frame.size)) {
+    if (o->state != LINK_UP || !has_capacity(o, frame.size)) {
         o->stats.dropped_frames++;
         return;
     }
@@ -619,15 +621,15 @@ void link_out_send(struct link_out *o, struct slice frame)
     mark_dirty(o);
 }
 
-bool link_out_send_behind(struct link_out *o, struct slice frame)
+bool link_out_send_low_priority(struct link_out *o, struct slice frame)
 {
     ASSERT(frame.size > 0);
     ASSERT(frame.size <= o->links->options.frame_bytes_max);
-    if (o->state != LINK_UP || o->behind.bytes + frame.size > BEHIND_BYTES_MAX) {
+    if (o->state != LINK_UP || o->low_priority.bytes + frame.size > LOW_PRIORITY_BYTES_MAX) {
         o->stats.dropped_frames++;
         return false;
     }
-    frame_queue_push(&o->behind, frame);
+    frame_queue_push(&o->low_priority, frame);
     o->stats.sent_frames++;
     o->stats.sent_bytes += frame.size;
     mark_dirty(o);

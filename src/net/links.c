@@ -10,7 +10,7 @@
 struct link_out *links_find(const struct links *l, uint64_t peer)
 {
     struct link_out *o;
-    TAILQ_FOREACH (o, &l->outs, entry) {
+    TAILQ_FOREACH (o, &l->outbound, entry) {
         if (o->peer == peer) {
             return o;
         }
@@ -39,25 +39,25 @@ const struct handshake *links_self(struct links *l)
     return &l->options.self;
 }
 
-enum err links_judge(struct links *l, const struct handshake *peer, struct why *why)
+enum err links_check_peer(struct links *l, const struct handshake *peer, struct errmsg *errmsg)
 {
     const struct handshake *self = links_self(l);
     if (strcmp(peer->cluster, self->cluster) != 0) {
-        return err_why(why, ERR_WRONG_CLUSTER, "%s is in cluster \"%s\", %s is in \"%s\"",
-                       peer->node, peer->cluster, self->node, self->cluster);
+        return err_format(errmsg, ERR_WRONG_CLUSTER, "%s is in cluster \"%s\", %s is in \"%s\"",
+                          peer->node, peer->cluster, self->node, self->cluster);
     }
     if (peer->node_id == self->node_id) {
-        return err_why(why, ERR_WRONG_NODE,
-                       "both sides are %s: an address leads to the node itself, or its data "
-                       "directory was copied",
-                       self->node);
+        return err_format(errmsg, ERR_WRONG_NODE,
+                          "both ends are %s: a peer address points to this node, or its data "
+                          "directory was copied",
+                          self->node);
     }
     if (l->callbacks.check_peer == NULL) {
         return peer->cluster_id == self->cluster_id
                    ? ERR_OK
-                   : err_why(why, ERR_WRONG_CLUSTER, "it is in another cluster");
+                   : err_format(errmsg, ERR_WRONG_CLUSTER, "peer is in another cluster");
     }
-    return l->callbacks.check_peer(l->callbacks.ctx, peer, why);
+    return l->callbacks.check_peer(l->callbacks.ctx, peer, errmsg);
 }
 
 /* ---- the transport port ---- */
@@ -71,14 +71,14 @@ static void send_frame(void *ctx, uint64_t peer, struct slice frame)
     }
 }
 
-static bool send_frame_behind(void *ctx, uint64_t peer, struct slice frame)
+static bool send_low_priority(void *ctx, uint64_t peer, struct slice frame)
 {
     struct link_out *o = links_find(ctx, peer);
-    return o != NULL && link_out_send_behind(o, frame);
+    return o != NULL && link_out_send_low_priority(o, frame);
 }
 
-static const struct transport_peer *peer_of(const struct transport_peer *peers, uint32_t count,
-                                            const struct link_out *o)
+static const struct transport_peer *find_peer(const struct transport_peer *peers, uint32_t count,
+                                              const struct link_out *o)
 {
     for (uint32_t i = 0; i < count; i++) {
         if (peers[i].id == o->peer && (o->peer != 0 || strcmp(peers[i].name, o->name) == 0)) {
@@ -88,27 +88,27 @@ static const struct transport_peer *peer_of(const struct transport_peer *peers, 
     return NULL;
 }
 
-static bool is_dialled(const struct links *l, const struct transport_peer *peer)
+static bool is_dialed(const struct links *l, const struct transport_peer *peer)
 {
     const struct link_out *o;
-    TAILQ_FOREACH (o, &l->outs, entry) {
-        if (peer_of(peer, 1, o) != NULL) {
+    TAILQ_FOREACH (o, &l->outbound, entry) {
+        if (find_peer(peer, 1, o) != NULL) {
             return true;
         }
     }
     return false;
 }
 
-/* The members have changed: close the connections that would be refused now. */
-static void review_ins(struct links *l)
+/* Closes inbound connections that the new membership would reject. */
+static void revalidate_inbound(struct links *l)
 {
     struct link_in *next;
-    for (struct link_in *i = TAILQ_FIRST(&l->ins); i != NULL; i = next) {
+    for (struct link_in *i = TAILQ_FIRST(&l->inbound); i != NULL; i = next) {
         next = TAILQ_NEXT(i, entry);
-        struct why why = {0};
+        struct errmsg errmsg = {0};
         struct handshake peer = i->peer;
-        peer.last = (struct raft_pos){0}; /* what it knew then it has to show anew */
-        if (i->state == LINK_IN_UP && links_judge(l, &peer, &why) != ERR_OK) {
+        peer.last = (struct raft_pos){0}; /* The log position from the handshake is stale. */
+        if (i->state == LINK_IN_UP && links_check_peer(l, &peer, &errmsg) != ERR_OK) {
             link_in_close(i);
         }
     }
@@ -118,9 +118,9 @@ static void set_peers(void *ctx, const struct transport_peer *peers, uint32_t pe
 {
     struct links *l = ctx;
     struct link_out *next;
-    for (struct link_out *o = TAILQ_FIRST(&l->outs); o != NULL; o = next) {
+    for (struct link_out *o = TAILQ_FIRST(&l->outbound); o != NULL; o = next) {
         next = TAILQ_NEXT(o, entry);
-        const struct transport_peer *peer = peer_of(peers, peers_count, o);
+        const struct transport_peer *peer = find_peer(peers, peers_count, o);
         if (peer == NULL) {
             link_out_drop(o);
             continue;
@@ -131,12 +131,12 @@ static void set_peers(void *ctx, const struct transport_peer *peers, uint32_t pe
         }
     }
     for (uint32_t i = 0; i < peers_count; i++) {
-        if (peers[i].id != l->options.self.node_id && !is_dialled(l, &peers[i])) {
+        if (peers[i].id != l->options.self.node_id && !is_dialed(l, &peers[i])) {
             struct link_out *o = link_out_new(l, &peers[i]);
-            TAILQ_INSERT_TAIL(&l->outs, o, entry);
+            TAILQ_INSERT_TAIL(&l->outbound, o, entry);
         }
     }
-    review_ins(l);
+    revalidate_inbound(l);
 }
 
 static uint64_t round_trip_us(void *ctx, uint64_t peer)
@@ -145,15 +145,15 @@ static uint64_t round_trip_us(void *ctx, uint64_t peer)
     return o != NULL && o->state == LINK_UP ? o->stats.round_trip_us : 0;
 }
 
-static bool find_trouble(void *ctx, uint64_t peer, struct transport_trouble *out)
+static bool get_link_error(void *ctx, uint64_t peer, struct transport_error *out)
 {
     const struct links *l = ctx;
     const struct link_out *o = links_find(l, peer);
-    if (o == NULL || o->state == LINK_UP || o->missed_us == 0) {
+    if (o == NULL || o->state == LINK_UP || o->down_since_us == 0) {
         return false;
     }
-    *out = (struct transport_trouble){.reason = o->trouble.text,
-                                      .for_us = links_now_us(l) - o->missed_us};
+    *out = (struct transport_error){.reason = o->error.text,
+                                    .duration_us = links_now_us(l) - o->down_since_us};
     return true;
 }
 
@@ -167,21 +167,21 @@ struct transport_port links_transport(struct links *l)
 {
     return (struct transport_port){.ctx = l,
                                    .send = send_frame,
-                                   .send_behind = send_frame_behind,
+                                   .send_low_priority = send_low_priority,
                                    .set_peers = set_peers,
                                    .round_trip_us = round_trip_us,
                                    .duplicate = find_duplicate,
-                                   .trouble = find_trouble};
+                                   .error = get_link_error};
 }
 
-/* ---- life ---- */
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
-/* Connections are freed here only, where none of their functions is under way. */
-static void bury(struct links *l)
+/* Frees closed connections, at a point where none of their callbacks is running. */
+static void free_closed_links(struct links *l)
 {
     struct link_out *o;
-    while ((o = TAILQ_FIRST(&l->gone)) != NULL) {
-        TAILQ_REMOVE(&l->gone, o, entry);
+    while ((o = TAILQ_FIRST(&l->removed)) != NULL) {
+        TAILQ_REMOVE(&l->removed, o, entry);
         link_out_free(o);
     }
     struct link_in *i;
@@ -200,7 +200,7 @@ static void flush(void *ctx)
         o->dirty = false;
         link_out_flush(o);
     }
-    bury(l);
+    free_closed_links(l);
 }
 
 static void on_accept(void *ctx, int fd, const struct socket_address *from)
@@ -229,7 +229,7 @@ static void set_defaults(struct links_options *o)
 
 enum err links_open(struct loop *loop, const struct links_options *options,
                     const struct links_callbacks *callbacks, const struct log *log,
-                    struct links **out, struct why *why)
+                    struct links **out, struct errmsg *errmsg)
 {
     ASSERT(options->tls == NULL || callbacks->check_key != NULL);
     struct links *l = NEW(struct links);
@@ -240,12 +240,12 @@ enum err links_open(struct loop *loop, const struct links_options *options,
     l->callbacks = *callbacks;
     l->log = log;
     rng_seed(&l->rng, options->seed);
-    TAILQ_INIT(&l->outs);
+    TAILQ_INIT(&l->outbound);
     TAILQ_INIT(&l->dirty);
-    TAILQ_INIT(&l->gone);
-    TAILQ_INIT(&l->ins);
+    TAILQ_INIT(&l->removed);
+    TAILQ_INIT(&l->inbound);
     TAILQ_INIT(&l->closed);
-    enum err e = listener_open(loop, &options->listen, on_accept, l, log, &l->listener, why);
+    enum err e = listener_open(loop, &options->listen, on_accept, l, log, &l->listener, errmsg);
     if (e != ERR_OK) {
         free(l);
         return e;
@@ -263,14 +263,14 @@ void links_close(struct links *l)
     loop_at_round_end_remove(l->loop, LOOP_FLUSH, flush, l);
     listener_close(l->listener);
     struct link_out *o;
-    while ((o = TAILQ_FIRST(&l->outs)) != NULL) {
+    while ((o = TAILQ_FIRST(&l->outbound)) != NULL) {
         link_out_drop(o);
     }
     struct link_in *i;
-    while ((i = TAILQ_FIRST(&l->ins)) != NULL) {
+    while ((i = TAILQ_FIRST(&l->inbound)) != NULL) {
         link_in_close(i);
     }
-    bury(l);
+    free_closed_links(l);
     free(l);
 }
 

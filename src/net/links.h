@@ -1,16 +1,13 @@
-/* Links between nodes: the transport_port for real.
+/* TCP implementation of transport_port.
  *
- * Every node listens for its peers and dials every peer. It sends on the connection that it dialled
- * and receives on those that it accepted, so two nodes have two connections and no rule is needed
- * for who dials whom.
+ * Every node dials every peer. It sends on outbound connections and receives on inbound ones, so no
+ * tie-breaking is needed.
  *
- * First a handshake (wire/handshake.h), then frames: a length of four bytes, big-endian, and that
- * many bytes. A frame of length 0 is a ping, answered with the same: it finds dead links within
- * dead_after_ms, and measures the round trip.
+ * A handshake (wire/handshake.h) is followed by length-prefixed frames. Empty frames are pings,
+ * which measure round-trip time and detect dead links within dead_after_ms. Low-priority frames
+ * have a separate 4 MiB queue that is sent only when the main queue is empty.
  *
- * Frames of send_behind() wait in a queue of their own (4 MiB), and go when there is nothing else.
- *
- * Everything is called back on the loop's thread, never from inside send() or set_peers(). */
+ * Callbacks run on the loop thread, never from within send() or set_peers(). */
 #ifndef MK_NET_LINKS_H
 #define MK_NET_LINKS_H
 
@@ -25,7 +22,7 @@
 #include "net/tls.h"
 #include "os/loop.h"
 #include "port/transport.h"
-#include "wire/death.h"
+#include "wire/exit_proof.h"
 #include "wire/handshake.h"
 
 struct links;
@@ -33,61 +30,61 @@ struct links;
 struct links_options {
     struct handshake self;
     struct address listen; /* port 0: any */
-    /* With TLS: nodes that do not know each other's keys yet prove that both know this secret. Only
-     * then can they found a cluster, or one add the other. NULL: they cannot. */
+    /* Shared secret that authenticates TLS peers whose keys are not yet known, for bootstrapping or
+     * adding a node. NULL disables this. */
     const char *secret;
-    struct tls *tls;             /* spoken with all nodes, both sides with a key; NULL: plain */
-    const struct dial_map *dial; /* for tests; NULL: peers are dialled at their addresses */
-    uint64_t seed;               /* for the jitter of back-off */
-    /* 0 stands for the default in brackets. */
-    uint32_t frame_bytes_max;      /* [16 MiB] a larger frame ends the connection */
-    uint32_t queue_bytes_max;      /* [8 MiB] per link; what does not fit is dropped (small frames,
-                                      heartbeats among them, have a reserve of their own) */
-    uint32_t connections_max;      /* [256] accepted ones */
+    struct tls *tls;             /* mutual TLS context; NULL: no TLS */
+    const struct dial_map *dial; /* address overrides for tests, or NULL */
+    uint64_t seed;               /* backoff jitter seed */
+    /* Zero selects the default shown in brackets. */
+    uint32_t frame_bytes_max; /* [16 MiB] a larger frame closes the connection */
+    /* [8 MiB] per link, plus a reserve for small frames; excess frames are dropped */
+    uint32_t queue_bytes_max;
+    uint32_t connections_max;      /* [256] inbound connections */
     uint32_t handshake_timeout_ms; /* [2000] */
     uint32_t ping_after_ms;        /* [500] between pings */
-    uint32_t dead_after_ms;        /* [3000] without an answer to a ping */
+    uint32_t dead_after_ms;        /* [3000] ping timeout */
     uint32_t backoff_min_ms;       /* [10] */
     uint32_t backoff_max_ms;       /* [1000] */
 };
 
 struct links_callbacks {
     void *ctx;
-    /* A frame from peer; sender is the hash of that process's incarnation. frame is borrowed. */
+    /* Delivers a borrowed frame. sender is the hash of the sending process's incarnation. */
     bool (*on_frame)(void *ctx, uint64_t peer, const struct raft_incarnation *sender,
                      struct slice frame);
-    /* The link to peer is up, or down: what is sent to it then is lost. */
+    /* Link state changes. Frames sent while a link is down are dropped. */
     void (*on_up)(void *ctx, uint64_t peer);
     void (*on_down)(void *ctx, uint64_t peer);
     /* Authenticates a TLS key as that of the given member (0: any member). Required with TLS.
      * Errors: NOT_FOUND (the key of a removed member), DENIED. */
     enum err (*check_key)(void *ctx, uint64_t member, const uint8_t key[HANDSHAKE_KEY_BYTES]);
-    /* May this node connect? Its protocol version, the name of its cluster and (when we dialled it)
-     * its node id were checked before. Any error refuses it; why goes to its log. NULL: all nodes
-     * of our cluster may. */
-    enum err (*check_peer)(void *ctx, const struct handshake *peer, struct why *why);
+    /* Authorizes a peer after its protocol version, cluster name and (if outbound) node ID were
+     * checked. An error rejects the peer and is reported to it. If NULL, all nodes of the cluster
+     * are accepted. */
+    enum err (*check_peer)(void *ctx, const struct handshake *peer, struct errmsg *errmsg);
     /* Reports each rejection of this node by an authenticated member. May be NULL. */
-    void (*on_refused)(void *ctx, enum err verdict);
-    /* Update this node's own handshake before it is sent. NULL: it stays as in options. */
+    void (*on_rejected)(void *ctx, enum err verdict);
+    /* Updates the local handshake before it is sent. May be NULL. */
     void (*refresh)(void *ctx, struct handshake *self);
-    /* A node without a cluster has answered at the address of a peer. True: it is a member of ours;
-     * send it founding. NULL: it never is. */
-    bool (*on_met)(void *ctx, const struct handshake *newcomer, struct buffer *founding);
-    /* This node is in no cluster, and a member says that it belongs to one. NULL: it never does. */
-    enum err (*on_join)(void *ctx, struct bytes founding, struct why *why);
-    /* A guardian says that its node is dead. May be NULL. */
-    void (*on_certificate)(void *ctx, uint64_t dead, const uint8_t revealed[16]);
+    /* Called when an uninitialized node is found at a peer's address. Returns true and fills in the
+     * bootstrap data if it is a member. May be NULL. */
+    bool (*on_joiner)(void *ctx, const struct handshake *joiner, struct buffer *bootstrap);
+    /* Delivers bootstrap data to this uninitialized node. May be NULL. */
+    enum err (*on_join)(void *ctx, struct bytes bootstrap, struct errmsg *errmsg);
+    /* Delivers an exit proof from a peer's guardian. May be NULL. */
+    void (*on_exit_proof)(void *ctx, uint64_t dead, const uint8_t revealed[16]);
 };
 
-/* Listens; dials nobody before set_peers(). Errors: as address_listen(). */
+/* Starts listening. Dialing begins with set_peers(). Errors: as address_listen(). */
 enum err links_open(struct loop *loop, const struct links_options *options,
                     const struct links_callbacks *callbacks, const struct log *log,
-                    struct links **out, struct why *why);
+                    struct links **out, struct errmsg *errmsg);
 /* Accepts NULL. No callbacks. */
 void links_close(struct links *l);
 
 struct transport_port links_transport(struct links *l);
-/* Where it listens. */
+/* Returns the listen address. */
 const struct address *links_address(const struct links *l);
 
 struct links_peer_stats {
@@ -95,12 +92,12 @@ struct links_peer_stats {
     uint64_t round_trip_us; /* smoothed; 0: unknown */
     uint64_t sent_frames, sent_bytes;
     uint64_t received_frames, received_bytes;
-    uint64_t dropped_frames; /* down, or the queue was full */
+    uint64_t dropped_frames; /* link down or queue full */
     uint64_t connects;
     uint32_t queued_bytes;
-    enum err refused; /* why the peer refuses us, as of its last answer; ERR_OK: it does not */
+    enum err rejected; /* latest handshake rejection, or ERR_OK */
 };
-/* False if peer is none. */
+/* Returns false if the peer is unknown. */
 bool links_peer_stats(const struct links *l, uint64_t peer, struct links_peer_stats *out);
 
 #endif

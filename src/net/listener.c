@@ -20,28 +20,28 @@ struct listener {
     struct address address;
     struct event *event;
     struct loop_timer *pause;
-    struct log_limit complaints;
+    struct log_limit warnings;
     listener_accept *accept;
     void *ctx;
     const struct log *log;
 };
 
-/* Out of descriptors or memory: the connection stays in the kernel's queue, where epoll would
- * report it again and again. */
-static void pause_accepting(struct listener *l, int number)
+/* Pauses when descriptors or memory are exhausted, because epoll would keep reporting the pending
+ * connection. */
+static void pause_accepting(struct listener *l, int errnum)
 {
     struct clock_port clock = loop_clock();
-    if (log_limit_allows(&l->complaints, clock_now_us(&clock))) {
+    if (log_limit_allows(&l->warnings, clock_now_us(&clock))) {
         char text[ADDRESS_TEXT_MAX];
         log_error(l->log, "cannot accept connections; retrying",
                   log_text("listen", address_text(&l->address, text)),
-                  log_text("err", strerror(number)));
+                  log_text("err", strerror(errnum)));
     }
     event_del(l->event);
     loop_timer_set(l->pause, PAUSE_US);
 }
 
-static void on_pause_over(void *ctx)
+static void resume_accepting(void *ctx)
 {
     struct listener *l = ctx;
     event_add(l->event, NULL);
@@ -63,16 +63,17 @@ static void on_readable(evutil_socket_t listening, short what, void *ctx)
             return;
         } else if (errno == EAGAIN) {
             return;
-        } /* else that connection is gone already: the next one */
+        } /* Other errors affect only that connection. */
     }
 }
 
 enum err listener_open(struct loop *loop, const struct address *address, listener_accept *accept,
-                       void *ctx, const struct log *log, struct listener **out, struct why *why)
+                       void *ctx, const struct log *log, struct listener **out,
+                       struct errmsg *errmsg)
 {
     int fd;
     struct address bound;
-    enum err e = address_listen(address, &fd, &bound, why);
+    enum err e = address_listen(address, &fd, &bound, errmsg);
     if (e != ERR_OK) {
         return e;
     }
@@ -82,7 +83,7 @@ enum err listener_open(struct loop *loop, const struct address *address, listene
     l->accept = accept;
     l->ctx = ctx;
     l->log = log;
-    l->pause = loop_timer_new(loop, on_pause_over, l);
+    l->pause = loop_timer_new(loop, resume_accepting, l);
     l->event = event_new(loop_base(loop), fd, EV_READ | EV_PERSIST, on_readable, l);
     ASSERT(l->event != NULL);
     event_add(l->event, NULL);

@@ -27,18 +27,18 @@ static EVP_PKEY *derive_key(struct bytes secret, uint8_t public_key[LOGIN_KEY_BY
     return key;
 }
 
-enum err login_public_key(struct bytes secret, uint8_t out[LOGIN_KEY_BYTES], struct why *why)
+enum err login_public_key(struct bytes secret, uint8_t out[LOGIN_KEY_BYTES], struct errmsg *errmsg)
 {
     EVP_PKEY *key = derive_key(secret, out);
     if (key == NULL) {
-        return err_why(why, ERR_IO, "cannot derive the login key: %s", tls_pop_error());
+        return err_format(errmsg, ERR_IO, "cannot derive the login key: %s", tls_pop_error());
     }
     EVP_PKEY_free(key);
     return ERR_OK;
 }
 
 enum err login_prove(const struct tls_stream *session, struct bytes secret, struct login_proof *out,
-                     struct why *why)
+                     struct errmsg *errmsg)
 {
     uint8_t binding[TLS_HASH_BYTES];
     size_t size = sizeof out->signature;
@@ -49,7 +49,8 @@ enum err login_prove(const struct tls_stream *session, struct bytes secret, stru
               EVP_DigestSign(context, out->signature, &size, binding, sizeof binding) == 1;
     EVP_MD_CTX_free(context);
     EVP_PKEY_free(key);
-    return ok ? ERR_OK : err_why(why, ERR_IO, "cannot sign the login request: %s", tls_pop_error());
+    return ok ? ERR_OK
+              : err_format(errmsg, ERR_IO, "cannot sign the login request: %s", tls_pop_error());
 }
 
 bool login_verify(const struct tls_stream *session, const struct login_proof *proof)

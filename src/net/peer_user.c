@@ -12,19 +12,18 @@
 #include <sys/socket.h>
 #include <unistd.h>
 
-enum { ANSWER_BYTES = 4096, END_BYTES = 48 };
+enum { REPLY_BYTES = 4096, ENDPOINT_BYTES = 48 };
 
-/* One end of a connection. What speaks IPv4 is that, though its socket may be of the other family.
- */
-struct end {
+/* A TCP endpoint. IPv4-mapped IPv6 addresses are normalized to IPv4. */
+struct endpoint {
     int family;
     uint32_t address[4]; /* network order */
-    uint16_t port;       /* likewise */
+    uint16_t port;       /* network order */
 };
 
-static bool end_of(const struct sockaddr_storage *from, struct end *out)
+static bool endpoint_from_sockaddr(const struct sockaddr_storage *from, struct endpoint *out)
 {
-    *out = (struct end){.family = from->ss_family};
+    *out = (struct endpoint){.family = from->ss_family};
     if (from->ss_family == AF_INET) {
         const struct sockaddr_in *in = (const void *)from;
         memcpy(out->address, &in->sin_addr, 4);
@@ -48,73 +47,75 @@ static bool identifies_client(unsigned state, uint32_t inode)
            (state == TCP_ESTABLISHED || state == TCP_FIN_WAIT1 || state == TCP_FIN_WAIT2);
 }
 
-/* sock_diag(7). False: the kernel cannot be asked so. */
-static bool ask_kernel(const struct end *theirs, const struct end *ours, bool *found, uid_t *user)
+/* Looks up the socket with sock_diag(7). Returns false if that interface is unavailable. */
+static bool query_sock_diag(const struct endpoint *remote_end, const struct endpoint *local_end,
+                            bool *found, uid_t *user)
 {
     struct {
         struct nlmsghdr head;
         struct inet_diag_req_v2 body;
-    } question = {
-        .head = {.nlmsg_len = sizeof question,
+    } query = {
+        .head = {.nlmsg_len = sizeof query,
                  .nlmsg_type = SOCK_DIAG_BY_FAMILY,
                  .nlmsg_flags = NLM_F_REQUEST},
-        .body = {.sdiag_family = (uint8_t)theirs->family,
+        .body = {.sdiag_family = (uint8_t)remote_end->family,
                  .sdiag_protocol = IPPROTO_TCP,
                  .idiag_states = ~0u,
-                 .id = {.idiag_sport = theirs->port,
-                        .idiag_dport = ours->port,
+                 .id = {.idiag_sport = remote_end->port,
+                        .idiag_dport = local_end->port,
                         .idiag_cookie = {INET_DIAG_NOCOOKIE, INET_DIAG_NOCOOKIE}}},
     };
     union {
         struct nlmsghdr head;
-        char bytes[ANSWER_BYTES];
-    } answer;
-    memcpy(question.body.id.idiag_src, theirs->address, sizeof theirs->address);
-    memcpy(question.body.id.idiag_dst, ours->address, sizeof ours->address);
+        char bytes[REPLY_BYTES];
+    } reply;
+    memcpy(query.body.id.idiag_src, remote_end->address, sizeof remote_end->address);
+    memcpy(query.body.id.idiag_dst, local_end->address, sizeof local_end->address);
     int fd = socket(AF_NETLINK, SOCK_RAW | SOCK_CLOEXEC | SOCK_NONBLOCK, NETLINK_SOCK_DIAG);
     if (fd < 0) {
         return false;
     }
-    /* The answer is there when send() returns. */
-    ssize_t size =
-        send(fd, &question, sizeof question, 0) < 0 ? -1 : recv(fd, &answer, sizeof answer, 0);
+    /* The reply is queued before send() returns. */
+    ssize_t size = send(fd, &query, sizeof query, 0) < 0 ? -1 : recv(fd, &reply, sizeof reply, 0);
     close(fd);
-    if (size < (ssize_t)sizeof answer.head || !NLMSG_OK(&answer.head, (uint32_t)size)) {
+    if (size < (ssize_t)sizeof reply.head || !NLMSG_OK(&reply.head, (uint32_t)size)) {
         return false;
     }
-    if (answer.head.nlmsg_type == NLMSG_ERROR) {
-        const struct nlmsgerr *error = NLMSG_DATA(&answer.head);
+    if (reply.head.nlmsg_type == NLMSG_ERROR) {
+        const struct nlmsgerr *error = NLMSG_DATA(&reply.head);
         *found = false;
         return error->error == -ENOENT;
     }
-    const struct inet_diag_msg *socket = NLMSG_DATA(&answer.head);
+    const struct inet_diag_msg *socket = NLMSG_DATA(&reply.head);
     *found = identifies_client(socket->idiag_state, socket->idiag_inode);
     *user = socket->idiag_uid;
     return true;
 }
 
-/* As /proc/net/tcp has it: "0100007F:1BCD"; in tcp6 with the address in front that an IPv4 one has
- * there. */
-static void write_end(const struct end *end, bool in_tcp6, char out[END_BYTES])
+/* Formats an endpoint as in /proc/net/tcp ("0100007F:1BCD"), adding the IPv4-mapped prefix for
+ * tcp6. */
+static void format_endpoint(const struct endpoint *endpoint, bool in_tcp6, char out[ENDPOINT_BYTES])
 {
     static const char mapped[] = "0000000000000000FFFF0000";
-    int at = snprintf(out, END_BYTES, "%s", in_tcp6 && end->family == AF_INET ? mapped : "");
-    for (int i = 0; i < (end->family == AF_INET ? 1 : 4); i++) {
-        at += snprintf(out + at, (size_t)(END_BYTES - at), "%08X", end->address[i]);
+    int at =
+        snprintf(out, ENDPOINT_BYTES, "%s", in_tcp6 && endpoint->family == AF_INET ? mapped : "");
+    for (int i = 0; i < (endpoint->family == AF_INET ? 1 : 4); i++) {
+        at += snprintf(out + at, (size_t)(ENDPOINT_BYTES - at), "%08X", endpoint->address[i]);
     }
-    snprintf(out + at, (size_t)(END_BYTES - at), ":%04X", ntohs(end->port));
+    snprintf(out + at, (size_t)(ENDPOINT_BYTES - at), ":%04X", ntohs(endpoint->port));
 }
 
-static bool look_in(const char *path, bool is_tcp6, const struct end *theirs,
-                    const struct end *ours, uid_t *user)
+static bool search_proc_net(const char *path, bool is_tcp6, const struct endpoint *remote_end,
+                            const struct endpoint *local_end, uid_t *user)
 {
-    char line[512], from[END_BYTES], to[END_BYTES], line_from[END_BYTES], line_to[END_BYTES];
+    char line[512], from[ENDPOINT_BYTES], to[ENDPOINT_BYTES], line_from[ENDPOINT_BYTES],
+        line_to[ENDPOINT_BYTES];
     unsigned long uid, inode;
     unsigned state;
     bool found = false;
     FILE *file = fopen(path, "re");
-    write_end(theirs, is_tcp6, from);
-    write_end(ours, is_tcp6, to);
+    format_endpoint(remote_end, is_tcp6, from);
+    format_endpoint(local_end, is_tcp6, to);
     while (file != NULL && !found && fgets(line, sizeof line, file) != NULL) {
         found = sscanf(line, "%*s %47s %47s %x %*s %*s %*s %lu %*s %lu", line_from, line_to, &state,
                        &uid, &inode) == 5 &&
@@ -132,27 +133,29 @@ bool peer_user(int fd, uid_t *out)
 {
     struct sockaddr_storage remote = {0}, local = {0};
     socklen_t remote_size = sizeof remote, local_size = sizeof local;
-    struct end theirs, ours;
-    struct ucred who;
-    socklen_t who_size = sizeof who;
+    struct endpoint remote_end, local_end;
+    struct ucred cred;
+    socklen_t cred_size = sizeof cred;
     if (getpeername(fd, (struct sockaddr *)&remote, &remote_size) != 0 ||
         getsockname(fd, (struct sockaddr *)&local, &local_size) != 0) {
         return false;
     }
     if (local.ss_family == AF_UNIX) {
-        bool told = getsockopt(fd, SOL_SOCKET, SO_PEERCRED, &who, &who_size) == 0;
-        *out = told ? who.uid : (uid_t)-1;
-        return told;
+        bool ok = getsockopt(fd, SOL_SOCKET, SO_PEERCRED, &cred, &cred_size) == 0;
+        *out = ok ? cred.uid : (uid_t)-1;
+        return ok;
     }
     bool found;
-    if (!end_of(&remote, &theirs) || !end_of(&local, &ours)) {
+    if (!endpoint_from_sockaddr(&remote, &remote_end) ||
+        !endpoint_from_sockaddr(&local, &local_end)) {
         return false;
     }
-    if (ask_kernel(&theirs, &ours, &found, out)) {
+    if (query_sock_diag(&remote_end, &local_end, &found, out)) {
         return found;
     }
-    return (theirs.family == AF_INET && look_in("/proc/net/tcp", false, &theirs, &ours, out)) ||
-           look_in("/proc/net/tcp6", true, &theirs, &ours, out);
+    return (remote_end.family == AF_INET &&
+            search_proc_net("/proc/net/tcp", false, &remote_end, &local_end, out)) ||
+           search_proc_net("/proc/net/tcp6", true, &remote_end, &local_end, out);
 }
 
 bool peer_is_owner(int fd)

@@ -1,15 +1,14 @@
-/* Whose process is at the other end of a connection, where that is on this machine? A Unix socket
- * says so itself; of TCP, the kernel knows whose socket has the two addresses the other way round.
- */
+/* Identifies the user at the other end of a local connection, using SO_PEERCRED for Unix sockets
+ * and a reverse socket lookup for TCP. */
 #ifndef MK_NET_PEER_USER_H
 #define MK_NET_PEER_USER_H
 
 #include <stdbool.h>
 #include <sys/types.h>
 
-/* False: on another machine, or closed already. */
+/* Returns false if the peer is remote or has already closed its socket. */
 bool peer_user(int fd, uid_t *out);
-/* Is it root, or the user that this process runs as? */
+/* Returns true if the peer is root or this process's user. */
 bool peer_is_owner(int fd);
 
 #endif

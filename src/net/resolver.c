@@ -7,16 +7,16 @@
 
 #include "base/alloc.h"
 
-/* Shared by the loop and the thread; the last of the two to leave frees it. */
+/* Shared by the loop and the thread, and freed by whichever finishes last. */
 struct resolver {
     pthread_mutex_t lock;
     struct address address;
 
-    bool finished;  /* by the thread: the result is there */
-    bool abandoned; /* by the loop: nobody wants it */
+    bool finished;  /* set by the thread when the result is ready */
+    bool abandoned; /* set by the loop on cancellation */
     enum err err;
     struct address_list found;
-    struct why why;
+    struct errmsg errmsg;
 
     struct loop *loop;
     resolver_done *done;
@@ -29,21 +29,21 @@ static void free_resolver(struct resolver *r)
     free(r);
 }
 
-static void *look_up(void *arg)
+static void *thread_main(void *arg)
 {
     struct resolver *r = arg;
     struct address_list found;
-    struct why why = {0};
-    enum err e = address_resolve(&r->address, &found, &why);
+    struct errmsg errmsg = {0};
+    enum err e = address_resolve(&r->address, &found, &errmsg);
 
     pthread_mutex_lock(&r->lock);
     bool abandoned = r->abandoned;
     r->finished = true;
     r->err = e;
     r->found = found;
-    r->why = why;
+    r->errmsg = errmsg;
     if (!abandoned) {
-        loop_wake(r->loop); /* under the lock: the loop outlives what waits for it */
+        loop_wake(r->loop); /* Holding the lock blocks cancellation, so the loop is still valid. */
     }
     pthread_mutex_unlock(&r->lock);
     if (abandoned) {
@@ -52,25 +52,25 @@ static void *look_up(void *arg)
     return NULL;
 }
 
-static void collect(void *ctx)
+static void on_wake(void *ctx)
 {
     struct resolver *r = ctx;
     pthread_mutex_lock(&r->lock);
     bool finished = r->finished;
     pthread_mutex_unlock(&r->lock);
     if (finished) {
-        loop_on_wake_remove(r->loop, collect, r);
-        r->done(r->ctx, r->err == ERR_OK ? &r->found : NULL, &r->why);
+        loop_on_wake_remove(r->loop, on_wake, r);
+        r->done(r->ctx, r->err == ERR_OK ? &r->found : NULL, &r->errmsg);
         free_resolver(r);
     }
 }
 
-/* A thread that cannot be had is a failed look-up, reported like one. */
-static void fail_to_start(struct resolver *r, int number)
+/* Reports a thread creation error as a failed lookup. */
+static void fail_to_start(struct resolver *r, int errnum)
 {
     r->finished = true;
-    r->err = err_why(&r->why, ERR_UNREACHABLE, "cannot start a thread to look up \"%s\": %s",
-                     r->address.host, strerror(number));
+    r->err = err_format(&r->errmsg, ERR_UNREACHABLE, "cannot start a thread to look up \"%s\": %s",
+                        r->address.host, strerror(errnum));
     loop_wake(r->loop);
 }
 
@@ -83,7 +83,7 @@ struct resolver *resolver_start(struct loop *l, const struct address *address, r
     r->loop = l;
     r->done = done;
     r->ctx = ctx;
-    loop_on_wake(l, collect, r);
+    loop_on_wake(l, on_wake, r);
 
     pthread_attr_t detached;
     pthread_attr_init(&detached);
@@ -92,7 +92,7 @@ struct resolver *resolver_start(struct loop *l, const struct address *address, r
     sigfillset(&all);
     pthread_sigmask(SIG_SETMASK, &all, &before);
     pthread_t thread;
-    int failed = pthread_create(&thread, &detached, look_up, r);
+    int failed = pthread_create(&thread, &detached, thread_main, r);
     pthread_sigmask(SIG_SETMASK, &before, NULL);
     pthread_attr_destroy(&detached);
     if (failed != 0) {
@@ -106,7 +106,7 @@ void resolver_cancel(struct resolver *r)
     if (r == NULL) {
         return;
     }
-    loop_on_wake_remove(r->loop, collect, r);
+    loop_on_wake_remove(r->loop, on_wake, r);
     pthread_mutex_lock(&r->lock);
     bool finished = r->finished;
     r->abandoned = true;

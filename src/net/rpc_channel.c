@@ -17,11 +17,11 @@
 
 enum { READ_BYTES = 64 * 1024, MESSAGE_BYTES_MAX = 256 << 20 };
 
-struct open_call {
-    TAILQ_ENTRY(open_call) entry;
+struct pending_call {
+    TAILQ_ENTRY(pending_call) entry;
     struct rpc_channel *channel;
     uint32_t msgid;
-    rpc_answer_fn *answer;
+    rpc_reply_fn *reply;
     void *ctx;
     struct loop_timer *timeout; /* NULL: none */
 };
@@ -29,22 +29,22 @@ struct open_call {
 struct rpc_channel {
     struct loop *loop;
     struct rpc_channel_callbacks callbacks;
-    int fd; /* -1: it could not even begin to connect, or is broken */
+    int fd; /* -1 after a failure */
     bool connected;
     bool broken;
-    bool told;   /* on_broken() was called */
-    bool closed; /* by the owner: freed when nothing of it is under way */
+    bool notified; /* on_broken() was called */
+    bool closed;   /* closed by the owner; freed when no longer busy */
     uint32_t busy;
     struct event *readable;
     struct event *writable;
-    struct loop_timer *failed; /* tells of a failure to begin */
+    struct loop_timer *failed; /* reports failures asynchronously */
     struct rpc_scan scan;
     struct buffer in, out;
     uint32_t next_msgid;
-    TAILQ_HEAD(, open_call) calls;
+    TAILQ_HEAD(, pending_call) calls;
 };
 
-/* ---- life ----------------------------------------------------------------------------------- */
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
 static void free_if_unused(struct rpc_channel *c)
 {
@@ -58,11 +58,11 @@ static void free_if_unused(struct rpc_channel *c)
     free(c);
 }
 
-static void answer_call(struct open_call *call, const struct rpc_answer *answer)
+static void complete_call(struct pending_call *call, const struct rpc_reply *reply)
 {
     TAILQ_REMOVE(&call->channel->calls, call, entry);
     loop_timer_free(call->timeout);
-    call->answer(call->ctx, answer);
+    call->reply(call->ctx, reply);
     free(call);
 }
 
@@ -75,23 +75,23 @@ static void disconnect(struct rpc_channel *c)
         c->fd = -1;
     }
     c->broken = true;
-    const struct rpc_answer gone = {.err = ERR_UNREACHABLE, .message = "the connection broke"};
-    /* Only the calls that are open now: an answer may make new ones, without end. */
+    const struct rpc_reply gone = {.err = ERR_UNREACHABLE, .message = "connection lost"};
+    /* Fail only the current calls, because callbacks may keep adding new ones. */
     uint32_t end = c->next_msgid;
-    struct open_call *call;
+    struct pending_call *call;
     /* The analyzer does not see that TAILQ_REMOVE changes what TAILQ_FIRST finds. */
     while ((call = TAILQ_FIRST(&c->calls)) != NULL &&
            call->msgid != end) { /* NOLINT(clang-analyzer-unix.Malloc) */
-        answer_call(call, &gone);
+        complete_call(call, &gone);
     }
 }
 
-static void break_off(struct rpc_channel *c)
+static void fail_channel(struct rpc_channel *c)
 {
     c->busy++;
     disconnect(c);
-    if (!c->closed && !c->told && c->callbacks.on_broken != NULL) {
-        c->told = true;
+    if (!c->closed && !c->notified && c->callbacks.on_broken != NULL) {
+        c->notified = true;
         c->callbacks.on_broken(c->callbacks.ctx);
     }
     c->busy--;
@@ -110,51 +110,51 @@ void rpc_channel_close(struct rpc_channel *c)
     free_if_unused(c);
 }
 
-/* ---- in ------------------------------------------------------------------------------------- */
+/* ---- input ----------------------------------------------------------------------------------- */
 
-static const char *text_of(struct bytes text, char *out, size_t capacity)
+static const char *copy_text(struct bytes text, char *out, size_t capacity)
 {
     snprintf(out, capacity, "%.*s", (int)text.size, text.size > 0 ? (const char *)text.data : "");
     return out;
 }
 
-static void take_response(struct rpc_channel *c, const struct rpc_message *m)
+static void handle_response(struct rpc_channel *c, const struct rpc_message *m)
 {
-    struct open_call *call;
+    struct pending_call *call;
     TAILQ_FOREACH (call, &c->calls, entry) {
         if (call->msgid == m->msgid) {
             break;
         }
     }
     if (call == NULL) {
-        return; /* it came too late */
+        return; /* The call has timed out. */
     }
-    struct rpc_answer answer = {.result = m->result};
+    struct rpc_reply reply = {.result = m->result};
     struct rpc_error error;
     char code[64], message[512], leader[ADDRESS_TEXT_MAX];
     if (!rpc_is_nil(m->error)) {
-        answer = (struct rpc_answer){.err = ERR_INVALID, .message = "an error that is none"};
+        reply = (struct rpc_reply){.err = ERR_INVALID, .message = "malformed error response"};
         if (rpc_error_decode(m->error, &error) == ERR_OK) {
-            enum err e = err_from_name(text_of(error.code, code, sizeof code));
-            answer.err = e == ERR_OK || e == ERR_COUNT ? ERR_INVALID : e;
-            answer.message = text_of(error.message, message, sizeof message);
-            answer.leader =
-                error.leader.size > 0 ? text_of(error.leader, leader, sizeof leader) : NULL;
+            enum err e = err_from_name(copy_text(error.code, code, sizeof code));
+            reply.err = e == ERR_OK || e == ERR_COUNT ? ERR_INVALID : e;
+            reply.message = copy_text(error.message, message, sizeof message);
+            reply.leader =
+                error.leader.size > 0 ? copy_text(error.leader, leader, sizeof leader) : NULL;
         }
     }
-    answer_call(call, &answer);
+    complete_call(call, &reply);
 }
 
-static void take_message(struct rpc_channel *c, const struct rpc_message *m)
+static void handle_message(struct rpc_channel *c, const struct rpc_message *m)
 {
     if (m->type == RPC_RESPONSE) {
-        take_response(c, m);
+        handle_response(c, m);
     } else if (m->type == RPC_NOTIFY && c->callbacks.on_notify != NULL) {
         c->callbacks.on_notify(c->callbacks.ctx, m->method, m->params);
     }
 }
 
-/* Hand on the whole messages that are in. Errors: INVALID, TOO_LARGE. */
+/* Dispatches all complete buffered messages. Errors: INVALID, TOO_LARGE. */
 static enum err parse(struct rpc_channel *c)
 {
     size_t used = 0;
@@ -169,7 +169,7 @@ static enum err parse(struct rpc_channel *c)
             break;
         }
         used += size;
-        take_message(c, &m);
+        handle_message(c, &m);
     }
     buffer_consume(&c->in, used);
     return e == ERR_TRUNCATED ? ERR_OK : e;
@@ -184,7 +184,7 @@ static void on_readable(evutil_socket_t fd, short what, void *ctx)
         return;
     }
     if (got <= 0) {
-        break_off(c);
+        fail_channel(c);
         return;
     }
     c->in.size += (size_t)got;
@@ -192,13 +192,13 @@ static void on_readable(evutil_socket_t fd, short what, void *ctx)
     enum err e = parse(c);
     c->busy--;
     if (e != ERR_OK && !c->closed && !c->broken) {
-        break_off(c);
+        fail_channel(c);
     } else {
         free_if_unused(c);
     }
 }
 
-/* ---- out ------------------------------------------------------------------------------------ */
+/* ---- output ---------------------------------------------------------------------------------- */
 
 static void connected(struct rpc_channel *c)
 {
@@ -218,18 +218,18 @@ static void on_writable(evutil_socket_t fd, short what, void *ctx)
     struct rpc_channel *c = ctx;
     if (!c->connected) {
         if (socket_connect_result(fd) != 0) {
-            break_off(c);
+            fail_channel(c);
             return;
         }
         if (c->out.size > 0) {
             event_add(c->writable, NULL);
         }
-        connected(c); /* the last thing: it may free the channel */
+        connected(c); /* Must come last, because it may free the channel. */
         return;
     }
     ssize_t sent = send(fd, c->out.data, c->out.size, MSG_NOSIGNAL);
     if (sent < 0 && errno != EAGAIN && errno != EINTR) {
-        break_off(c);
+        fail_channel(c);
         return;
     }
     buffer_consume(&c->out, sent > 0 ? (size_t)sent : 0);
@@ -240,7 +240,7 @@ static void on_writable(evutil_socket_t fd, short what, void *ctx)
 
 static void on_failed(void *ctx)
 {
-    break_off(ctx);
+    fail_channel(ctx);
 }
 
 static struct event *new_event(struct rpc_channel *c, short what, event_callback_fn cb)
@@ -275,23 +275,23 @@ struct rpc_channel *rpc_channel_open(struct loop *loop, const struct address *to
 
 static void on_timeout(void *ctx)
 {
-    struct open_call *call = ctx;
+    struct pending_call *call = ctx;
     struct rpc_channel *c = call->channel;
-    const struct rpc_answer late = {.err = ERR_TIMEOUT, .message = "no answer in time"};
+    const struct rpc_reply late = {.err = ERR_TIMEOUT, .message = "request timed out"};
     c->busy++;
-    answer_call(call, &late);
+    complete_call(call, &late);
     c->busy--;
     free_if_unused(c);
 }
 
 void rpc_channel_call(struct rpc_channel *c, const char *method, struct bytes params,
-                      uint64_t timeout_us, rpc_answer_fn *answer, void *ctx)
+                      uint64_t timeout_us, rpc_reply_fn *reply, void *ctx)
 {
     ASSERT(!c->closed);
-    struct open_call *call = NEW(struct open_call);
+    struct pending_call *call = NEW(struct pending_call);
     call->channel = c;
     call->msgid = c->next_msgid++;
-    call->answer = answer;
+    call->reply = reply;
     call->ctx = ctx;
     if (timeout_us > 0) {
         call->timeout = loop_timer_new(c->loop, on_timeout, call);

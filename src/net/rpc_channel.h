@@ -1,5 +1,5 @@
-/* A MessagePack-RPC client on the loop. Any number of requests may be open; the server may send
- * notifications. A channel is one connection: it does not reconnect. */
+/* Asynchronous MessagePack-RPC client with pipelining and notifications. A channel is one
+ * connection and does not reconnect. */
 #ifndef MK_NET_RPC_CHANNEL_H
 #define MK_NET_RPC_CHANNEL_H
 
@@ -13,34 +13,34 @@
 
 struct rpc_channel;
 
-/* Borrowed for the call. */
-struct rpc_answer {
+/* Valid only during the callback. */
+struct rpc_reply {
     enum err err;
-    const char *message; /* for people; NULL with ERR_OK */
-    const char *leader;  /* where to go instead, or NULL */
+    const char *message; /* error message; NULL on success */
+    const char *leader;  /* leader address, or NULL */
     struct bytes result; /* an encoded value; empty with an error */
 };
-typedef void rpc_answer_fn(void *ctx, const struct rpc_answer *answer);
+typedef void rpc_reply_fn(void *ctx, const struct rpc_reply *reply);
 
 struct rpc_channel_callbacks {
     void *ctx;
     /* Both may be NULL, and may close the channel. */
     void (*on_connected)(void *ctx);
     void (*on_notify)(void *ctx, struct bytes method, struct bytes params);
-    /* The connection broke or could not be made. All calls were answered before. */
+    /* Called on connection failure, after all pending calls have been completed. */
     void (*on_broken)(void *ctx);
 };
 
-/* to: a number or a path. What cannot be reached is reported by on_broken. */
+/* Connects to an IP address or socket path. Failures are reported through on_broken. */
 struct rpc_channel *rpc_channel_open(struct loop *loop, const struct address *to,
                                      const struct rpc_channel_callbacks *callbacks);
-/* Answers all open calls with UNREACHABLE before it returns. Accepts NULL. */
+/* Fails all pending calls with UNREACHABLE before returning. Accepts NULL. */
 void rpc_channel_close(struct rpc_channel *c);
 
-/* answer is called exactly once, never from inside. params: an encoded array, empty bytes for [].
- * timeout_us 0: none. Errors: what the server answered (INVALID for a code that is not known
- * here), UNREACHABLE (the connection broke, before or after the request was sent), TIMEOUT. */
+/* Sends a request. The callback runs exactly once, never synchronously. params is an encoded array,
+ * or empty for []. A timeout_us of 0 means no timeout. Errors: the server's error (INVALID if
+ * unknown); UNREACHABLE, whether or not the request was sent; TIMEOUT. */
 void rpc_channel_call(struct rpc_channel *c, const char *method, struct bytes params,
-                      uint64_t timeout_us, rpc_answer_fn *answer, void *ctx);
+                      uint64_t timeout_us, rpc_reply_fn *reply, void *ctx);
 
 #endif

@@ -19,16 +19,16 @@ enum { READ_BYTES = 64 * 1024, MESSAGE_BYTES_MAX = 256 << 20 };
 
 struct rpc_client {
     struct stream stream;
-    struct tls *tls; /* NULL: plain */
-    int give_up_fd;  /* -1: none */
+    struct tls *tls; /* NULL: no TLS */
+    int cancel_fd;   /* -1: none */
     char address[ADDRESS_TEXT_MAX];
     struct clock_port clock;
     uint32_t next_msgid;
     struct buffer out;
     struct buffer in;
-    size_t in_used; /* bytes of in that belong to messages already handed out */
+    size_t in_used; /* input bytes already returned as messages */
     struct rpc_scan scan;
-    bool wrong_port; /* what answers there is no client port: it has executed nothing */
+    bool wrong_port; /* not a client port, so no request was executed */
 };
 
 /* ---- waiting ---- */
@@ -39,7 +39,8 @@ static uint64_t deadline_after(const struct rpc_client *c, uint64_t timeout_us)
     return timeout_us > UINT64_MAX - now_us ? UINT64_MAX : now_us + timeout_us;
 }
 
-static enum err wait_for(struct rpc_client *c, short events, uint64_t deadline_us, struct why *why)
+static enum err wait_for(struct rpc_client *c, short events, uint64_t deadline_us,
+                         struct errmsg *errmsg)
 {
     for (;;) {
         uint64_t now_us = clock_now_us(&c->clock);
@@ -48,104 +49,103 @@ static enum err wait_for(struct rpc_client *c, short events, uint64_t deadline_u
                                 .tv_nsec = (long)(left_us % 1000000) * 1000};
         bool forever = deadline_us == UINT64_MAX;
         struct pollfd p[] = {{.fd = c->stream.fd, .events = events},
-                             {.fd = c->give_up_fd, .events = POLLIN}};
+                             {.fd = c->cancel_fd, .events = POLLIN}};
         int ready = ppoll(p, 2, forever ? NULL : &left, NULL);
         if (ready > 0) {
-            return p[0].revents != 0 ? ERR_OK : err_why(why, ERR_CANCELLED, "it was given up");
+            return p[0].revents != 0 ? ERR_OK : err_format(errmsg, ERR_CANCELLED, "canceled");
         }
         if (ready == 0) {
-            return err_why(why, ERR_TIMEOUT, "no answer from %s in time", c->address);
+            return err_format(errmsg, ERR_TIMEOUT, "timed out waiting for %s", c->address);
         }
         if (errno != EINTR) {
-            return err_why(why, ERR_IO, "poll: %s", strerror(errno));
+            return err_format(errmsg, ERR_IO, "poll: %s", strerror(errno));
         }
     }
 }
 
 /* ---- connecting ---- */
 
-static enum err greet(struct rpc_client *c, struct rpc_client_keys keys, uint64_t deadline_us,
-                      struct why *why)
+static enum err run_tls_handshake(struct rpc_client *c, struct rpc_client_keys keys,
+                                  uint64_t deadline_us, struct errmsg *errmsg)
 {
-    struct why reason = {""};
+    struct errmsg reason = {""};
     uint8_t hash[TLS_HASH_BYTES];
-    enum err e = tls_new(keys.own, &c->tls, why);
+    enum err e = tls_new(keys.own, &c->tls, errmsg);
     if (e != ERR_OK) {
         return e;
     }
-    c->stream.tls = tls_stream_new(c->tls, c->stream.fd, TLS_CONNECTS);
-    while ((e = tls_stream_greet(c->stream.tls, &reason)) == ERR_BUSY) {
-        e = wait_for(c, stream_wants_room(&c->stream) ? POLLIN | POLLOUT : POLLIN, deadline_us,
-                     why);
+    c->stream.tls = tls_stream_new(c->tls, c->stream.fd, TLS_ROLE_CLIENT);
+    while ((e = tls_stream_handshake(c->stream.tls, &reason)) == ERR_BUSY) {
+        e = wait_for(c, stream_wants_write(&c->stream) ? POLLIN | POLLOUT : POLLIN, deadline_us,
+                     errmsg);
         if (e != ERR_OK) {
             return e;
         }
     }
     if (e != ERR_OK) {
-        return err_why(why, e, "%s: %s", c->address, reason.text);
+        return err_format(errmsg, e, "%s: %s", c->address, reason.text);
     }
-    if (!tls_stream_key(c->stream.tls, hash) || !tls_hashes_have(keys.trusted, hash)) {
-        return err_why(
-            why, ERR_UNREACHABLE,
-            "%s has another key than the nodes that you trust: it is another cluster's, or "
-            "was replaced since (moonkeeper users refresh), or somebody is between you "
-            "and it",
+    if (!tls_stream_key(c->stream.tls, hash) || !tls_hashes_contain(keys.trusted, hash)) {
+        return err_format(
+            errmsg, ERR_UNREACHABLE,
+            "%s presented an untrusted key: the node is in another cluster or was replaced "
+            "(moonkeeper users refresh), or the connection is being intercepted",
             c->address);
     }
     return ERR_OK;
 }
 
 static enum err connect_next(struct rpc_client *c, struct address_list *list, uint64_t deadline_us,
-                             struct why *why)
+                             struct errmsg *errmsg)
 {
     stream_close(&c->stream);
     c->stream.fd = socket_connect_next(list);
-    int number = errno;
+    int errnum = errno;
     if (c->stream.fd >= 0) {
         /* Divide the remaining time so that an unresponsive address cannot use all of it. */
         uint64_t now_us = clock_now_us(&c->clock);
         uint64_t left_us = deadline_us > now_us ? deadline_us - now_us : 0;
         enum err e =
-            wait_for(c, POLLOUT, now_us + left_us / (address_list_remaining(list) + 1), why);
+            wait_for(c, POLLOUT, now_us + left_us / (address_list_remaining(list) + 1), errmsg);
         if (e != ERR_OK) {
             return e;
         }
-        number = socket_connect_result(c->stream.fd);
+        errnum = socket_connect_result(c->stream.fd);
     }
-    return number == 0
-               ? ERR_OK
-               : err_why(why, ERR_UNREACHABLE, "cannot reach %s: %s", c->address, strerror(number));
+    return errnum == 0 ? ERR_OK
+                       : err_format(errmsg, ERR_UNREACHABLE, "cannot reach %s: %s", c->address,
+                                    strerror(errnum));
 }
 
 /* Tries each address of the host until one accepts the connection. */
 static enum err connect_to_host(struct rpc_client *c, const struct address *host,
-                                uint64_t deadline_us, struct why *why)
+                                uint64_t deadline_us, struct errmsg *errmsg)
 {
     struct address_list list;
-    enum err e = address_resolve(host, &list, why);
+    enum err e = address_resolve(host, &list, errmsg);
     if (e != ERR_OK) {
         return e;
     }
     do {
-        e = connect_next(c, &list, deadline_us, why);
+        e = connect_next(c, &list, deadline_us, errmsg);
     } while (e != ERR_OK && address_list_remaining(&list) > 0);
     return e;
 }
 
 enum err rpc_client_open(const struct address *address, struct rpc_client_keys keys,
-                         uint64_t timeout_us, struct rpc_client **out, struct why *why)
+                         uint64_t timeout_us, struct rpc_client **out, struct errmsg *errmsg)
 {
     struct rpc_client *c = NEW(struct rpc_client);
     c->clock = loop_clock();
-    c->stream.fd = c->give_up_fd = -1;
+    c->stream.fd = c->cancel_fd = -1;
     address_text(address, c->address);
     uint64_t deadline_us = deadline_after(c, timeout_us);
-    enum err e = connect_to_host(c, address, deadline_us, why);
+    enum err e = connect_to_host(c, address, deadline_us, errmsg);
     if (e != ERR_OK) {
         goto fail;
     }
     if (keys.trusted != NULL && keys.trusted->all.size > 0 &&
-        (e = greet(c, keys, deadline_us, why)) != ERR_OK) {
+        (e = run_tls_handshake(c, keys, deadline_us, errmsg)) != ERR_OK) {
         goto fail;
     }
     *out = c;
@@ -155,9 +155,9 @@ fail:
     return e;
 }
 
-void rpc_client_give_up_on(struct rpc_client *c, int fd)
+void rpc_client_set_cancel_fd(struct rpc_client *c, int fd)
 {
-    c->give_up_fd = fd;
+    c->cancel_fd = fd;
 }
 
 struct stream *rpc_client_stream(struct rpc_client *c)
@@ -167,7 +167,7 @@ struct stream *rpc_client_stream(struct rpc_client *c)
 
 bool rpc_client_certificate(const struct rpc_client *c, struct buffer *pem)
 {
-    return c->stream.tls != NULL && tls_stream_authority(c->stream.tls, pem);
+    return c->stream.tls != NULL && tls_stream_ca_certificate(c->stream.tls, pem);
 }
 
 void rpc_client_close(struct rpc_client *c)
@@ -191,7 +191,7 @@ uint32_t rpc_client_queue(struct rpc_client *c, const char *method, struct bytes
     return msgid;
 }
 
-static enum err flush_until(struct rpc_client *c, uint64_t deadline_us, struct why *why)
+static enum err flush_until(struct rpc_client *c, uint64_t deadline_us, struct errmsg *errmsg)
 {
     size_t sent = 0;
     enum err e = ERR_OK;
@@ -200,23 +200,22 @@ static enum err flush_until(struct rpc_client *c, uint64_t deadline_us, struct w
         if (n >= 0) {
             sent += (size_t)n;
         } else if (errno == EAGAIN) {
-            e = wait_for(c, POLLOUT, deadline_us, why);
+            e = wait_for(c, POLLOUT, deadline_us, errmsg);
         } else if (errno != EINTR) {
-            e = err_why(why, ERR_UNREACHABLE, "lost connection to %s: %s", c->address,
-                        strerror(errno));
+            e = err_format(errmsg, ERR_UNREACHABLE, "lost connection to %s: %s", c->address,
+                           strerror(errno));
         }
     }
     buffer_consume(&c->out, sent);
     return e;
 }
 
-enum err rpc_client_flush(struct rpc_client *c, uint64_t timeout_us, struct why *why)
+enum err rpc_client_flush(struct rpc_client *c, uint64_t timeout_us, struct errmsg *errmsg)
 {
-    return flush_until(c, deadline_after(c, timeout_us), why);
+    return flush_until(c, deadline_after(c, timeout_us), errmsg);
 }
 
-/* More bytes from the server. */
-static enum err receive_bytes(struct rpc_client *c, uint64_t deadline_us, struct why *why)
+static enum err receive_bytes(struct rpc_client *c, uint64_t deadline_us, struct errmsg *errmsg)
 {
     for (;;) {
         uint8_t *place = buffer_reserve(&c->in, READ_BYTES);
@@ -226,51 +225,51 @@ static enum err receive_bytes(struct rpc_client *c, uint64_t deadline_us, struct
             return ERR_OK;
         }
         if (n == 0) {
-            return err_why(why, ERR_UNREACHABLE, "%s closed the connection", c->address);
+            return err_format(errmsg, ERR_UNREACHABLE, "%s closed the connection", c->address);
         }
         if (errno == EAGAIN) {
-            enum err e = wait_for(c, POLLIN, deadline_us, why);
+            enum err e = wait_for(c, POLLIN, deadline_us, errmsg);
             if (e != ERR_OK) {
                 return e;
             }
         } else if (errno != EINTR) {
-            return err_why(why, ERR_UNREACHABLE, "lost connection to %s: %s", c->address,
-                           strerror(errno));
+            return err_format(errmsg, ERR_UNREACHABLE, "lost connection to %s: %s", c->address,
+                              strerror(errno));
         }
     }
 }
 
-/* The answer is not MessagePack-RPC. */
-static enum err not_a_client_port(struct rpc_client *c, struct bytes answer, struct why *why)
+/* Reports a response that is not MessagePack-RPC. */
+static enum err report_wrong_protocol(struct rpc_client *c, struct bytes reply,
+                                      struct errmsg *errmsg)
 {
     static const char http[] = "HTTP/";
     c->wrong_port = true;
-    bool speaks_http =
-        answer.size >= sizeof http - 1 && memcmp(answer.data, http, sizeof http - 1) == 0;
-    return err_why(why, ERR_UNREACHABLE,
-                   speaks_http ? "%s is an HTTP port, not a client port"
-                               : "%s does not answer in MessagePack-RPC: it is not a client port",
-                   c->address);
+    bool is_http = reply.size >= sizeof http - 1 && memcmp(reply.data, http, sizeof http - 1) == 0;
+    return err_format(errmsg, ERR_UNREACHABLE,
+                      is_http ? "%s is an HTTP port, not a client port"
+                              : "%s is not a client port: the response is not MessagePack-RPC",
+                      c->address);
 }
 
-/* The port of a node told us that it is another one. */
-static enum err told_of_the_port(struct rpc_client *c, const struct rpc_message *m, struct why *why)
+static enum err report_wrong_port(struct rpc_client *c, const struct rpc_message *m,
+                                  struct errmsg *errmsg)
 {
     struct reader r = reader_of(m->params);
     read_array_of(&r, 1);
-    struct bytes sentence = read_str(&r, 200);
+    struct bytes message = read_str(&r, 200);
     c->wrong_port = true;
-    return err_why(why, ERR_UNREACHABLE, "%s does not take this request: %.*s", c->address,
-                   r.err == ERR_OK ? (int)sentence.size : 0, (const char *)sentence.data);
+    return err_format(errmsg, ERR_UNREACHABLE, "%s rejected the request: %.*s", c->address,
+                      r.err == ERR_OK ? (int)message.size : 0, (const char *)message.data);
 }
 
-static bool tells_of_the_port(const struct rpc_message *m)
+static bool is_wrong_port_notice(const struct rpc_message *m)
 {
     return m->type == RPC_NOTIFY && bytes_is(m->method, WRONG_PORT_METHOD);
 }
 
 static enum err receive_until(struct rpc_client *c, uint64_t deadline_us, struct rpc_message *out,
-                              struct why *why)
+                              struct errmsg *errmsg)
 {
     for (;;) {
         struct bytes rest = buffer_bytes(&c->in);
@@ -284,14 +283,14 @@ static enum err receive_until(struct rpc_client *c, uint64_t deadline_us, struct
             c->in_used += size;
         }
         if (e == ERR_OK) {
-            return tells_of_the_port(out) ? told_of_the_port(c, out, why) : ERR_OK;
+            return is_wrong_port_notice(out) ? report_wrong_port(c, out, errmsg) : ERR_OK;
         }
         if (e != ERR_TRUNCATED) {
-            return not_a_client_port(c, rest, why);
+            return report_wrong_protocol(c, rest, errmsg);
         }
-        buffer_consume(&c->in, c->in_used); /* the views handed out end here */
+        buffer_consume(&c->in, c->in_used); /* This invalidates previously returned views. */
         c->in_used = 0;
-        e = receive_bytes(c, deadline_us, why);
+        e = receive_bytes(c, deadline_us, errmsg);
         if (e != ERR_OK) {
             return e;
         }
@@ -299,21 +298,22 @@ static enum err receive_until(struct rpc_client *c, uint64_t deadline_us, struct
 }
 
 enum err rpc_client_receive(struct rpc_client *c, uint64_t timeout_us, struct rpc_message *out,
-                            struct why *why)
+                            struct errmsg *errmsg)
 {
-    return receive_until(c, deadline_after(c, timeout_us), out, why);
+    return receive_until(c, deadline_after(c, timeout_us), out, errmsg);
 }
 
-/* ---- a call ---- */
+/* ---- calls ----------------------------------------------------------------------------------- */
 
-static enum err judge(const struct rpc_message *m, struct rpc_outcome *out, struct why *why)
+static enum err decode_response(const struct rpc_message *m, struct rpc_outcome *out,
+                                struct errmsg *errmsg)
 {
     if (rpc_is_nil(m->error)) {
         out->result = m->result;
         return ERR_OK;
     }
     if (rpc_error_decode(m->error, &out->error) != ERR_OK) {
-        return err_why(why, ERR_INVALID, "the server failed in a way that cannot be read");
+        return err_format(errmsg, ERR_INVALID, "malformed error response from server");
     }
     char code[64] = {0};
     if (out->error.code.size > 0 && out->error.code.size < sizeof code) {
@@ -323,27 +323,27 @@ static enum err judge(const struct rpc_message *m, struct rpc_outcome *out, stru
     if (e == ERR_COUNT || e == ERR_OK) {
         e = ERR_INVALID;
     }
-    return err_why(why, e, "%.*s", (int)out->error.message.size,
-                   (const char *)out->error.message.data);
+    return err_format(errmsg, e, "%.*s", (int)out->error.message.size,
+                      (const char *)out->error.message.data);
 }
 
 enum err rpc_client_call(struct rpc_client *c, const char *method, struct bytes params,
-                         uint64_t timeout_us, struct rpc_outcome *out, struct why *why)
+                         uint64_t timeout_us, struct rpc_outcome *out, struct errmsg *errmsg)
 {
     *out = (struct rpc_outcome){0};
     uint64_t deadline_us = deadline_after(c, timeout_us);
     uint32_t msgid = rpc_client_queue(c, method, params);
     size_t queued = c->out.size;
-    enum err e = flush_until(c, deadline_us, why);
+    enum err e = flush_until(c, deadline_us, errmsg);
     if (e != ERR_OK) {
         return c->out.size < queued && e == ERR_UNREACHABLE ? ERR_OUTCOME_UNKNOWN : e;
     }
     struct rpc_message m = {0};
     do {
-        e = receive_until(c, deadline_us, &m, why);
+        e = receive_until(c, deadline_us, &m, errmsg);
         if (e != ERR_OK) {
             return e == ERR_UNREACHABLE && !c->wrong_port ? ERR_OUTCOME_UNKNOWN : e;
         }
     } while (m.type != RPC_RESPONSE || m.msgid != msgid);
-    return judge(&m, out, why);
+    return decode_response(&m, out, errmsg);
 }

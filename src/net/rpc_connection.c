@@ -22,7 +22,7 @@ static void mark_ready(struct rpc_connection *c)
     if (c->ready == NULL) {
         c->ready = &c->server->ready[c->class];
         TAILQ_INSERT_TAIL(c->ready, c, ready_entry);
-        loop_want(c->server->loop, LOOP_INTAKE);
+        loop_schedule(c->server->loop, LOOP_INTAKE);
     }
 }
 
@@ -81,10 +81,10 @@ void rpc_connection_close(struct rpc_connection *c)
     c->closed = true;
     c->busy++;
     c->server->connections_count--;
-    c->out_sent = c->out.size; /* nobody will read it */
-    rpc_server_count(c);
-    c->server->held -= c->held;
-    c->held = 0;
+    c->out_sent = c->out.size; /* Discard unsent output. */
+    rpc_server_account_output(c);
+    c->server->buffered -= c->buffered;
+    c->buffered = 0;
     share_release(&c->slot);
     if (c->ready != NULL) {
         TAILQ_REMOVE(c->ready, c, ready_entry);
@@ -106,38 +106,38 @@ void rpc_connection_close(struct rpc_connection *c)
     rpc_connection_free_if_unused(c);
 }
 
-/* ---- in ---- */
+/* ---- input ----------------------------------------------------------------------------------- */
 
-static void complain(struct rpc_connection *c, enum err e, const char *reason)
+static void log_close(struct rpc_connection *c, enum err e, const char *reason)
 {
     struct rpc_server *s = c->server;
-    if (log_limit_allows(&s->complaints, clock_now_us(&s->clock))) {
+    if (log_limit_allows(&s->warnings, clock_now_us(&s->clock))) {
         char text[ADDRESS_TEXT_MAX];
         log_warn(s->log, "client connection closed", log_text("err", err_name(e)),
                  log_text("client", socket_address_text(&c->from, text)),
-                 log_text("reason", reason), log_u64("not_logged", s->complaints.mentioned));
+                 log_text("reason", reason), log_u64("not_logged", s->warnings.last_suppressed));
     }
 }
 
-static void refuse(struct rpc_connection *c, enum err e, struct bytes input)
+static void reject_connection(struct rpc_connection *c, enum err e, struct bytes input)
 {
-    complain(c, e,
-             e == ERR_TOO_LARGE ? "oversized message"
-                                : wrong_port_guess(input, "not MessagePack-RPC"));
-    wrong_port_tell(&c->stream, input,
-                    "this is the client port of a moonkeeper node, which speaks MessagePack-RPC; "
-                    "HTTP has a port of its own");
+    log_close(c, e,
+              e == ERR_TOO_LARGE ? "oversized message"
+                                 : wrong_port_guess(input, "not MessagePack-RPC"));
+    wrong_port_reply(&c->stream, input,
+                     "this is the client port (MessagePack-RPC) of a moonkeeper node; HTTP uses a "
+                     "separate port");
     rpc_connection_close(c);
 }
 
-/* A request that is too large, or nests too deeply, begins like any other: it has an answer.
- * Closing at once would destroy that on its way, so the rest is read and forgotten until the client
- * closes, or for as long as a request may take. */
-static bool refuse_request(struct rpc_connection *c, enum err e, struct bytes input)
+/* Sends an error for an oversized or malformed request with a readable ID. Further input is
+ * discarded until EOF or the request timeout, because closing immediately could discard the
+ * error. */
+static bool reject_request(struct rpc_connection *c, enum err e, struct bytes input)
 {
     uint32_t msgid;
     char text[128];
-    if (!rpc_request_begins(input, &msgid)) {
+    if (!rpc_peek_request_id(input, &msgid)) {
         return false;
     }
     if (e == ERR_TOO_LARGE && c->class == RPC_CLASS_UNAUTHENTICATED) {
@@ -150,7 +150,7 @@ static bool refuse_request(struct rpc_connection *c, enum err e, struct bytes in
         snprintf(text, sizeof text, "cannot accept the request: it has more than %d values",
                  RPC_VALUES_MAX);
     } else if (e == ERR_TOO_LARGE) {
-        snprintf(text, sizeof text, "a request has at most %u bytes",
+        snprintf(text, sizeof text, "request exceeds the limit of %u bytes",
                  c->server->options.frame_bytes_max);
     } else {
         snprintf(text, sizeof text,
@@ -160,34 +160,34 @@ static bool refuse_request(struct rpc_connection *c, enum err e, struct bytes in
     const struct rpc_error error = {.code = bytes_of_string(err_name(e)),
                                     .message = bytes_of_string(text)};
     rpc_write_error(&c->out, msgid, &error);
-    c->deaf = true;
+    c->discarding = true;
     rpc_connection_mark_dirty(c);
     return true;
 }
 
-/* When too much is held for all together, those go on that take what they are sent. */
-bool rpc_connection_has_room(struct rpc_connection *c)
+/* Above the server-wide output limit, only connections with no unsent output may proceed. */
+bool rpc_connection_has_capacity(struct rpc_connection *c)
 {
     struct rpc_server *s = c->server;
     size_t unsent = rpc_connection_unsent(c);
     if (rpc_server_is_full(c)) {
-        s->full = s->crowded = true;
+        s->full = s->throttled = true;
         return false;
     }
-    if (unsent > 0 && s->unsent >= s->options.output_bytes_all) {
-        s->crowded = true;
+    if (unsent > 0 && s->unsent >= s->options.output_bytes_total) {
+        s->throttled = true;
         return false;
     }
     return unsent < s->options.output_bytes_max;
 }
 
-static bool has_room(struct rpc_connection *c)
+static bool can_dispatch(struct rpc_connection *c)
 {
     if (c->class == RPC_CLASS_UNAUTHENTICATED) { /* logging in must work on a full server */
         return c->in_flight < UNAUTHENTICATED_CALLS_MAX &&
                rpc_connection_unsent(c) < UNAUTHENTICATED_BYTES_MAX;
     }
-    return c->in_flight < c->server->options.in_flight_max && rpc_connection_has_room(c);
+    return c->in_flight < c->server->options.in_flight_max && rpc_connection_has_capacity(c);
 }
 
 static void pause_reading(struct rpc_connection *c)
@@ -199,12 +199,12 @@ static void pause_reading(struct rpc_connection *c)
 void rpc_connection_resume(struct rpc_connection *c)
 {
     const struct rpc_server_options *o = &c->server->options;
-    if (!c->paused || c->closed || c->ended || c->server->draining) {
+    if (!c->paused || c->closed || c->eof || c->server->draining) {
         return;
     }
-    /* Not before half of it is free: turning reading on and off costs system calls. */
+    /* Wait until usage drops to half, to avoid toggling the read event too often. */
     if (c->in_flight > o->in_flight_max / 2 || rpc_connection_unsent(c) > o->output_bytes_max / 2 ||
-        !has_room(c)) {
+        !can_dispatch(c)) {
         return;
     }
     c->paused = false;
@@ -228,7 +228,7 @@ static enum err scan_request(struct rpc_connection *c, struct bytes input, size_
     return c->scan.values > RPC_VALUES_MAX ? ERR_TOO_LARGE : e;
 }
 
-/* Hand on the whole messages of input; returns the bytes that they took. */
+/* Dispatches the complete messages in input. Returns the number of bytes consumed. */
 static size_t parse(struct rpc_connection *c, struct bytes input)
 {
     size_t used = 0;
@@ -239,7 +239,7 @@ static size_t parse(struct rpc_connection *c, struct bytes input)
             mark_ready(c);
             break;
         }
-        if (!has_room(c) || c->server->draining) {
+        if (!can_dispatch(c) || c->server->draining) {
             pause_reading(c);
             break;
         }
@@ -253,25 +253,25 @@ static size_t parse(struct rpc_connection *c, struct bytes input)
         if (e == ERR_OK) {
             e = rpc_decode(bytes_of(rest.data, size), &m);
         }
-        if (e == ERR_OK && m.type == RPC_RESPONSE) { /* nobody asked it anything */
+        if (e == ERR_OK && m.type == RPC_RESPONSE) { /* The server never sends requests. */
             e = ERR_INVALID;
         }
         if (e != ERR_OK) {
-            if (!refuse_request(c, e, rest)) {
-                refuse(c, e, rest);
+            if (!reject_request(c, e, rest)) {
+                reject_connection(c, e, rest);
             }
             break;
         }
         used += size;
         rpc_server_dispatch(c, &m);
     }
-    /* NOLINTNEXTLINE(clang-analyzer-unix.Malloc): it is busy, so nobody freed it */
-    return c->deaf ? input.size : used;
+    /* NOLINTNEXTLINE(clang-analyzer-unix.Malloc): busy prevents freeing */
+    return c->discarding ? input.size : used;
 }
 
-static void keep_rest(struct rpc_connection *c, struct bytes input, size_t used)
+static void buffer_remainder(struct rpc_connection *c, struct bytes input, size_t used)
 {
-    if (used > 0 || c->in.size == 0) { /* another message begins, if any */
+    if (used > 0 || c->in.size == 0) { /* Restart the request timer for the next message. */
         c->begun_us = clock_now_us(&c->server->clock);
     }
     if (input.data == c->in.data) {
@@ -282,14 +282,14 @@ static void keep_rest(struct rpc_connection *c, struct bytes input, size_t used)
     if (c->in.size == 0 && c->in.capacity > 0) {
         buffer_close(&c->in); /* idle connections hold no memory */
     }
-    rpc_server_hold(c);
+    rpc_server_account_input(c);
 }
 
-/* The client says no more. It may still listen: what it has asked is answered before the connection
- * is closed. Who left altogether is found out by the first answer. */
-static void take_end(struct rpc_connection *c)
+/* Handles EOF. Pending requests still get replies, since the client may have only half-closed; a
+ * full close is detected on the next write. */
+static void handle_eof(struct rpc_connection *c)
 {
-    c->ended = true;
+    c->eof = true;
     event_del(c->readable);
     rpc_connection_report_eof(c);
 }
@@ -301,48 +301,47 @@ void rpc_connection_report_eof(struct rpc_connection *c)
     struct rpc_call *next;
     for (struct rpc_call *call = LIST_FIRST(&c->calls); call != NULL; call = next) {
         next = LIST_NEXT(call, entry);
-        if (call->on_disconnect != NULL) { /* it may go on for ever */
+        if (call->on_disconnect != NULL) { /* Such a call might otherwise never complete. */
             call->on_disconnect(call->ctx, call);
         }
     }
     c->busy--;
-    rpc_connection_close_if_served(c);
+    rpc_connection_close_if_done(c);
 }
 
-void rpc_connection_close_if_served(struct rpc_connection *c)
+void rpc_connection_close_if_done(struct rpc_connection *c)
 {
-    if (c->ended && !c->closed && c->in_flight == 0 && rpc_connection_unsent(c) == 0) {
+    if (c->eof && !c->closed && c->in_flight == 0 && rpc_connection_unsent(c) == 0) {
         rpc_connection_close(c);
     } else {
         rpc_connection_free_if_unused(c);
     }
 }
 
-bool rpc_connection_is_greeting(const struct rpc_connection *c)
+bool rpc_connection_in_handshake(const struct rpc_connection *c)
 {
     return c->server->options.tls != NULL &&
            (c->stream.tls == NULL || !tls_stream_is_up(c->stream.tls));
 }
 
-/* TLS is required: begin it if the client does. False: it does not speak TLS, or has sent
- * nothing. */
+/* Starts TLS. Returns false if the client sent plaintext or nothing yet. */
 static bool begin_tls(struct rpc_connection *c)
 {
     uint8_t first[STREAM_PEEK_BYTES];
     size_t size;
     enum err e = stream_peek(&c->stream, first, &size);
-    if (e == ERR_OK && size > 0 && tls_begins(first[0])) {
-        c->stream.tls = tls_stream_new(c->server->options.tls, c->stream.fd, TLS_ACCEPTS);
+    if (e == ERR_OK && size > 0 && tls_is_handshake_byte(first[0])) {
+        c->stream.tls = tls_stream_new(c->server->options.tls, c->stream.fd, TLS_ROLE_SERVER);
         return true;
     }
     if (e == ERR_OK && size > 0) {
-        /* Closing a socket with unread bytes would discard the answer. */
+        /* Closing a socket with unread data would discard the response. */
         (void)stream_read_some(&c->stream, c->server->scratch, RPC_SCRATCH_BYTES);
-        complain(c, ERR_INVALID, "it does not speak TLS");
-        wrong_port_tell(
+        log_close(c, ERR_INVALID, "client did not use TLS");
+        wrong_port_reply(
             &c->stream, bytes_of(first, size),
-            "this is the client port of a moonkeeper node, which speaks TLS: show a token "
-            "(moonkeeper users add, on its host, makes one), or name its key with --keys");
+            "this is the client port of a moonkeeper node and requires TLS: use a token (create "
+            "one with moonkeeper users add on its host) or pass its key with --keys");
     }
     if (e != ERR_BUSY) {
         rpc_connection_close(c);
@@ -350,18 +349,19 @@ static bool begin_tls(struct rpc_connection *c)
     return false;
 }
 
-/* Read once, to the server's scratch. 0: there is nothing, and all is done that is to be done. */
+/* Reads once into the scratch buffer. Returns 0 if there is no data, after handling any EOF or
+ * error. */
 static size_t read_some(struct rpc_connection *c)
 {
     if (c->server->options.tls != NULL && c->stream.tls == NULL && !begin_tls(c)) {
         return 0;
     }
     ssize_t got = stream_read_some(&c->stream, c->server->scratch, RPC_SCRATCH_BYTES);
-    int number = errno;
+    int saved_errno = errno;
     if (stream_has_more(&c->stream)) {
         mark_ready(c);
     }
-    if (stream_wants_room(&c->stream) && !c->blocked) { /* a part of the greeting */
+    if (stream_wants_write(&c->stream) && !c->blocked) { /* The TLS handshake has pending output. */
         c->blocked = true;
         event_add(c->writable, NULL);
     }
@@ -369,17 +369,17 @@ static size_t read_some(struct rpc_connection *c)
         return (size_t)got;
     }
     if (got == 0) {
-        take_end(c);
-    } else if (number != EAGAIN && number != EINTR) {
-        if (number == EPROTO) {
-            complain(c, ERR_INVALID, tls_stream_trouble(c->stream.tls));
+        handle_eof(c);
+    } else if (saved_errno != EAGAIN && saved_errno != EINTR) {
+        if (saved_errno == EPROTO) {
+            log_close(c, ERR_INVALID, tls_stream_error(c->stream.tls));
         }
         rpc_connection_close(c);
     }
     return 0;
 }
 
-static void take_input(struct rpc_connection *c)
+static void process_input(struct rpc_connection *c)
 {
     struct bytes input = buffer_bytes(&c->in);
     if (c->paused) {
@@ -395,7 +395,7 @@ static void take_input(struct rpc_connection *c)
         if (got == 0) {
             return;
         }
-        if (c->deaf) {
+        if (c->discarding) {
             return;
         }
         input = bytes_of(c->server->scratch, got);
@@ -406,33 +406,33 @@ static void take_input(struct rpc_connection *c)
         c->active_us = clock_now_us(&c->server->clock);
     }
     size_t used = parse(c, input);
-    if (!c->closed) { /* NOLINT(clang-analyzer-unix.Malloc): it is busy, so nobody freed it */
-        keep_rest(c, input, used);
+    if (!c->closed) { /* NOLINT(clang-analyzer-unix.Malloc): busy prevents freeing */
+        buffer_remainder(c, input, used);
     }
 }
 
 void rpc_connection_intake(struct rpc_connection *c)
 {
     c->busy++;
-    take_input(c);
-    c->busy--; /* NOLINT(clang-analyzer-unix.Malloc): it was busy, so nobody freed it */
+    process_input(c);
+    c->busy--; /* NOLINT(clang-analyzer-unix.Malloc): busy prevented freeing */
     rpc_connection_free_if_unused(c);
 }
 
-/* ---- out ---- */
+/* ---- output ---------------------------------------------------------------------------------- */
 
 void rpc_connection_mark_dirty(struct rpc_connection *c)
 {
-    rpc_server_count(c);
+    rpc_server_account_output(c);
     if (!c->dirty && !c->blocked) {
         c->dirty = true;
         TAILQ_INSERT_TAIL(&c->server->dirty, c, dirty_entry);
-        loop_want(c->server->loop, LOOP_FLUSH);
+        loop_schedule(c->server->loop, LOOP_FLUSH);
     }
 }
 
-/* All is written. A buffer that was needed once for something large is not kept. */
-static void forget_output(struct rpc_connection *c)
+/* Resets the flushed output buffer, releasing it if it has grown large. */
+static void reset_output(struct rpc_connection *c)
 {
     c->out_sent = 0;
     if (c->out.capacity > BUFFER_KEEP_BYTES) {
@@ -445,7 +445,7 @@ static void forget_output(struct rpc_connection *c)
 void rpc_connection_flush(struct rpc_connection *c)
 {
     size_t unsent = rpc_connection_unsent(c);
-    if (c->closed || c->blocked || (unsent == 0 && !stream_wants_room(&c->stream))) {
+    if (c->closed || c->blocked || (unsent == 0 && !stream_wants_write(&c->stream))) {
         return;
     }
     ssize_t sent = stream_write_some(&c->stream, c->out.data + c->out_sent, unsent);
@@ -457,10 +457,10 @@ void rpc_connection_flush(struct rpc_connection *c)
         c->out_sent += (size_t)sent;
         c->active_us = clock_now_us(&c->server->clock);
     }
-    if (c->out_sent == c->out.size && !stream_wants_room(&c->stream)) {
-        forget_output(c);
-        if (c->deaf && c->in_flight == 0) {
-            stream_end(&c->stream);
+    if (c->out_sent == c->out.size && !stream_wants_write(&c->stream)) {
+        reset_output(c);
+        if (c->discarding && c->in_flight == 0) {
+            stream_shutdown(&c->stream);
         }
     } else {
         if (c->out_sent > c->out.size / 2) {
@@ -470,7 +470,7 @@ void rpc_connection_flush(struct rpc_connection *c)
         c->blocked = true;
         event_add(c->writable, NULL);
     }
-    rpc_server_count(c);
+    rpc_server_account_output(c);
     rpc_connection_resume(c);
-    rpc_connection_close_if_served(c);
+    rpc_connection_close_if_done(c);
 }

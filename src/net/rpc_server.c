@@ -11,19 +11,18 @@
 #include "net/socket.h"
 
 enum {
-    INTAKE_US =
-        1000, /* clients are listened to for so long in a round; then it is the peers' turn */
+    INTAKE_US = 1000, /* time budget per round for reading clients */
     TICK_US = 1000000,
     SPARE_CALLS_MAX = 4096,
     SMALL_BYTES = 4096,
-    FLOOD = 16, /* times what a connection may have unsent */
-    FULL = 4,   /* times what all together may have, before only those are read that take it */
-    DEAF_US = 1000000,
+    CONNECTION_LIMIT_FACTOR = 16, /* hard limit per connection, as a multiple of output_bytes_max */
+    SERVER_LIMIT_FACTOR = 4,      /* hard server-wide limit, as a multiple of output_bytes_total */
+    STALLED_US = 1000000,
 };
 
 /* ---- calls ---- */
 
-static struct rpc_call *take_call(struct rpc_server *s)
+static struct rpc_call *alloc_call(struct rpc_server *s)
 {
     struct rpc_call *call = LIST_FIRST(&s->spare);
     if (call == NULL) {
@@ -38,7 +37,7 @@ static struct rpc_call *take_call(struct rpc_server *s)
 void rpc_server_dispatch(struct rpc_connection *c, const struct rpc_message *m)
 {
     struct rpc_server *s = c->server;
-    struct rpc_call *call = take_call(s);
+    struct rpc_call *call = alloc_call(s);
     call->connection = c;
     call->msgid = m->msgid;
     call->is_notification = m->type == RPC_NOTIFY;
@@ -57,7 +56,7 @@ static void end_call(struct rpc_call *call)
     LIST_REMOVE(call, entry);
     c->in_flight--;
     s->in_flight--;
-    call->connection = NULL; /* a second answer is a programmer's error and is caught */
+    call->connection = NULL; /* Makes a second reply fail an assertion. */
     if (s->spare_count < SPARE_CALLS_MAX && !s->closed) {
         LIST_INSERT_HEAD(&s->spare, call, entry);
         s->spare_count++;
@@ -65,7 +64,7 @@ static void end_call(struct rpc_call *call)
         free(call);
     }
     rpc_connection_resume(c);
-    rpc_connection_close_if_served(c);
+    rpc_connection_close_if_done(c);
 }
 
 /* ---- users ---- */
@@ -95,8 +94,8 @@ void rpc_server_identify(struct rpc_connection *c)
     if (share_acquire(&s->slots, user, 1, &c->slot)) {
         c->class = user == SHARE_EXEMPT ? RPC_CLASS_EXEMPT : RPC_CLASS_USER;
     } else {
-        c->has_mark = false;
-        s->refused_total++;
+        c->has_identity = false;
+        s->rejected_total++;
     }
 }
 
@@ -132,12 +131,12 @@ static bool missed_login_deadline(const struct rpc_connection *c, uint64_t now_u
            now_us >= c->login_deadline_us;
 }
 
-/* ---- how much waits to be read ---- */
+/* ---- output backpressure --------------------------------------------------------------------- */
 
-/* Resume the connections that were paused because all together held too much. */
+/* Resumes connections paused by the server-wide output limit. */
 static void resume_all(struct rpc_server *s)
 {
-    s->crowded = false;
+    s->throttled = false;
     struct rpc_connection *c;
     TAILQ_FOREACH (c, &s->connections, entry) {
         rpc_connection_resume(c);
@@ -146,67 +145,68 @@ static void resume_all(struct rpc_server *s)
 
 bool rpc_server_is_full(const struct rpc_connection *c)
 {
-    uint64_t factor = is_administrator(c) ? FULL + 1 : FULL;
-    return c->server->unsent >= factor * c->server->options.output_bytes_all;
+    uint64_t factor = is_administrator(c) ? SERVER_LIMIT_FACTOR + 1 : SERVER_LIMIT_FACTOR;
+    return c->server->unsent >= factor * c->server->options.output_bytes_total;
 }
 
-/* Many took one answer each, and read none of it: their silence is not to keep others waiting. */
-static void close_deaf(struct rpc_server *s, uint64_t now_us)
+/* Closes connections that are not reading their replies, so that they cannot block other
+ * clients. */
+static void close_stalled(struct rpc_server *s, uint64_t now_us)
 {
     struct rpc_connection *next;
     for (struct rpc_connection *c = TAILQ_FIRST(&s->connections);
-         c != NULL && s->unsent > s->options.output_bytes_all / 2; c = next) {
+         c != NULL && s->unsent > s->options.output_bytes_total / 2; c = next) {
         next = TAILQ_NEXT(c, entry);
-        if (!c->closed && c->counted > 0 && now_us - c->active_us >= DEAF_US) {
-            if (log_limit_allows(&s->complaints, now_us)) {
+        if (!c->closed && c->counted > 0 && now_us - c->active_us >= STALLED_US) {
+            if (log_limit_allows(&s->warnings, now_us)) {
                 log_warn(s->log, "client connection closed",
-                         log_text("reason", "answers that nobody reads take too much memory"),
-                         log_u64("not_logged", s->complaints.mentioned));
+                         log_text("reason", "unsent replies exceed the memory limit"),
+                         log_u64("not_logged", s->warnings.last_suppressed));
             }
             rpc_connection_close(c);
         }
     }
-    s->full = s->unsent > s->options.output_bytes_all / 2;
+    s->full = s->unsent > s->options.output_bytes_total / 2;
 }
 
-void rpc_server_count(struct rpc_connection *c)
+void rpc_server_account_output(struct rpc_connection *c)
 {
     struct rpc_server *s = c->server;
     const struct rpc_server_options *o = &s->options;
     size_t unsent = rpc_connection_unsent(c);
     s->unsent = s->unsent - c->counted + unsent;
     c->counted = unsent;
-    bool again = c->refused && unsent <= o->output_bytes_max / 2;
-    if (again) {
-        c->refused = false;
+    bool drained = c->needs_drain && unsent <= o->output_bytes_max / 2;
+    if (drained) {
+        c->needs_drain = false;
     }
-    if (s->crowded && s->unsent <= o->output_bytes_all / 2) {
+    if (s->throttled && s->unsent <= o->output_bytes_total / 2) {
         resume_all(s);
-        again = true;
+        drained = true;
     }
-    if (again && s->callbacks.on_drain != NULL) {
+    if (drained && s->callbacks.on_drain != NULL) {
         s->callbacks.on_drain(s->callbacks.ctx);
     }
 }
 
-bool rpc_call_takes_answer(struct rpc_call *call)
+bool rpc_call_can_reply(struct rpc_call *call)
 {
     struct rpc_connection *c = call->connection;
-    if (c->closed || rpc_connection_has_room(c)) {
+    if (c->closed || rpc_connection_has_capacity(c)) {
         return true;
     }
-    c->refused = true;
+    c->needs_drain = true;
     return false;
 }
 
-bool rpc_call_is_of_owner(struct rpc_call *call)
+bool rpc_call_is_from_owner(struct rpc_call *call)
 {
     struct rpc_connection *c = call->connection;
-    if (!c->knows_owner) {
-        c->is_of_owner = !c->closed && peer_is_owner(c->stream.fd);
-        c->knows_owner = true;
+    if (!c->owner_checked) {
+        c->is_owner = !c->closed && peer_is_owner(c->stream.fd);
+        c->owner_checked = true;
     }
-    return c->is_of_owner;
+    return c->is_owner;
 }
 
 bool rpc_call_verify_login(struct rpc_call *call, const struct login_proof *proof)
@@ -225,43 +225,44 @@ bool rpc_call_key(const struct rpc_call *call, uint8_t out[TLS_HASH_BYTES])
     return s != NULL && tls_stream_key(s, out);
 }
 
-const uint8_t *rpc_call_mark(const struct rpc_call *call)
+const uint8_t *rpc_call_identity(const struct rpc_call *call)
 {
-    return call->connection->has_mark ? call->connection->mark : NULL;
+    return call->connection->has_identity ? call->connection->identity : NULL;
 }
 
-void rpc_call_set_mark(struct rpc_call *call, const uint8_t mark[RPC_MARK_BYTES])
+void rpc_call_set_identity(struct rpc_call *call, const uint8_t mark[RPC_IDENTITY_BYTES])
 {
-    memcpy(call->connection->mark, mark, RPC_MARK_BYTES);
-    call->connection->has_mark = true;
+    memcpy(call->connection->identity, mark, RPC_IDENTITY_BYTES);
+    call->connection->has_identity = true;
 }
 
-/* Is there somebody to answer to? */
-static bool wants_answer(const struct rpc_call *call)
+static bool expects_reply(const struct rpc_call *call)
 {
     ASSERT(call->connection != NULL);
     return !call->connection->closed && !call->is_notification;
 }
 
-/* Commands are carried out when they are committed, whether or not their results are being read. */
-static bool is_flooded(const struct rpc_call *call, size_t size)
+/* Returns true if a result must be dropped. Committed commands produce results regardless of
+ * backpressure. */
+static bool exceeds_output_limit(const struct rpc_call *call, size_t size)
 {
     const struct rpc_connection *c = call->connection;
     return size > SMALL_BYTES &&
            (rpc_server_is_full(c) ||
-            rpc_connection_unsent(c) > (size_t)FLOOD * c->server->options.output_bytes_max);
+            rpc_connection_unsent(c) >
+                (size_t)CONNECTION_LIMIT_FACTOR * c->server->options.output_bytes_max);
 }
 
 void rpc_reply(struct rpc_call *call, struct bytes result)
 {
-    if (wants_answer(call) && is_flooded(call, result.size)) {
-        rpc_fail(call, ERR_OUTCOME_UNKNOWN,
-                 "it was done, but there was no room for the result beside others that were not "
-                 "read yet",
-                 NULL, (struct bytes){0});
+    if (expects_reply(call) && exceeds_output_limit(call, result.size)) {
+        rpc_fail(
+            call, ERR_OUTCOME_UNKNOWN,
+            "the request succeeded, but its result was dropped because too many replies are unread",
+            NULL, (struct bytes){0});
         return;
     }
-    if (wants_answer(call)) {
+    if (expects_reply(call)) {
         rpc_write_result(&call->connection->out, call->msgid, result);
         rpc_connection_mark_dirty(call->connection);
     }
@@ -271,7 +272,7 @@ void rpc_reply(struct rpc_call *call, struct bytes result)
 void rpc_fail(struct rpc_call *call, enum err e, const char *message, const char *leader,
               struct bytes data)
 {
-    if (wants_answer(call)) {
+    if (expects_reply(call)) {
         struct rpc_error error = {
             .code = bytes_of_string(err_name(e)),
             .message = bytes_of_string(message == NULL ? err_message(e) : message),
@@ -327,15 +328,15 @@ const char *rpc_call_client(const struct rpc_call *call)
     return c->client;
 }
 
-/* ---- requests that have not come whole ---- */
+/* ---- incomplete requests --------------------------------------------------------------------- */
 
 /* Returns the connection other than c whose incomplete request has been stalled the longest.
  * Administrators are chosen last. */
-static struct rpc_connection *most_silent(const struct rpc_connection *c)
+static struct rpc_connection *find_longest_idle(const struct rpc_connection *c)
 {
     struct rpc_connection *x, *found = NULL;
     TAILQ_FOREACH (x, &c->server->connections, entry) {
-        if (x != c && !x->closed && !x->paused && x->held > 0 &&
+        if (x != c && !x->closed && !x->paused && x->buffered > 0 &&
             (found == NULL ||
              (is_administrator(x) == is_administrator(found) ? x->active_us < found->active_us
                                                              : is_administrator(found)))) {
@@ -345,28 +346,28 @@ static struct rpc_connection *most_silent(const struct rpc_connection *c)
     return found;
 }
 
-void rpc_server_hold(struct rpc_connection *c)
+void rpc_server_account_input(struct rpc_connection *c)
 {
     struct rpc_server *s = c->server;
-    s->held = s->held - c->held + c->in.size;
-    c->held = c->in.size;
+    s->buffered = s->buffered - c->buffered + c->in.size;
+    c->buffered = c->in.size;
     struct rpc_connection *silent;
-    while (s->held > s->options.input_bytes_all && (silent = most_silent(c)) != NULL) {
-        if (log_limit_allows(&s->complaints, clock_now_us(&s->clock))) {
+    while (s->buffered > s->options.input_bytes_total && (silent = find_longest_idle(c)) != NULL) {
+        if (log_limit_allows(&s->warnings, clock_now_us(&s->clock))) {
             log_warn(s->log, "client connection closed",
-                     log_text("reason", "requests that do not come whole take too much memory"),
-                     log_u64("not_logged", s->complaints.mentioned));
+                     log_text("reason", "incomplete requests exceed the memory limit"),
+                     log_u64("not_logged", s->warnings.last_suppressed));
         }
         rpc_connection_close(silent);
     }
 }
 
-static bool takes_too_long(const struct rpc_connection *c, uint64_t now_us)
+static bool is_request_overdue(const struct rpc_connection *c, uint64_t now_us)
 {
     enum { BYTES_PER_S = 16 << 10 };
     uint64_t allowed_us = (uint64_t)c->server->options.request_ms * 1000 +
                           (uint64_t)c->in.size * 1000000 / BYTES_PER_S;
-    return (c->in.size > 0 || c->deaf || rpc_connection_is_greeting(c)) && !c->paused &&
+    return (c->in.size > 0 || c->discarding || rpc_connection_in_handshake(c)) && !c->paused &&
            now_us - c->begun_us > allowed_us;
 }
 
@@ -384,12 +385,12 @@ static void intake_queue(struct rpc_server *s, struct rpc_queue *ready)
             break;
         }
     }
-    if (!TAILQ_EMPTY(ready)) { /* they keep their place: first come, first served */
-        loop_again(s->loop);
+    if (!TAILQ_EMPTY(ready)) { /* The remaining connections keep their queue order. */
+        loop_skip_wait(s->loop);
     }
 }
 
-static void intake(void *ctx)
+static void read_ready_clients(void *ctx)
 {
     struct rpc_server *s = ctx;
     for (int i = 0; i < RPC_CLASSES; i++) {
@@ -410,8 +411,7 @@ static void flush(void *ctx)
     }
 }
 
-/* Is it only taking up room? Sending half a message, or taking no answers, for too long is as bad
- * as saying nothing. */
+/* Returns true if the connection has exceeded its stall or idle timeout. */
 static bool is_stale(const struct rpc_connection *c, uint64_t silent_us)
 {
     const struct rpc_server_options *o = &c->server->options;
@@ -434,10 +434,10 @@ static void tick(void *ctx)
         if (c->closed) {
             continue;
         }
-        if (c->ready != NULL && rpc_connection_is_greeting(c)) { /* the delay is the node's */
+        if (c->ready != NULL && rpc_connection_in_handshake(c)) { /* the delay is the node's */
             c->login_deadline_us = now_us + AUTHENTICATION_TIMEOUT_US;
         }
-        if (is_stale(c, now_us - c->active_us) || takes_too_long(c, now_us) ||
+        if (is_stale(c, now_us - c->active_us) || is_request_overdue(c, now_us) ||
             missed_login_deadline(c, now_us)) {
             rpc_connection_close(c);
         } else if (c->paused && socket_peer_closed(c->stream.fd)) {
@@ -445,17 +445,17 @@ static void tick(void *ctx)
         }
     }
     if (s->full) {
-        close_deaf(s, now_us);
+        close_stalled(s, now_us);
     }
     loop_timer_set(s->tick, TICK_US);
 }
 
-/* Close the oldest connection that has not finished its handshake or not shown a token, so that
- * idle connections cannot keep clients out. */
-static void make_room(struct rpc_server *s)
+/* Closes the oldest unauthenticated connection, so that such connections cannot lock out
+ * clients. */
+static void evict_unauthenticated(struct rpc_server *s)
 {
     struct rpc_connection *c = TAILQ_FIRST(&s->connections);
-    while (c != NULL && (c->closed || (!rpc_connection_is_greeting(c) &&
+    while (c != NULL && (c->closed || (!rpc_connection_in_handshake(c) &&
                                        c->class != RPC_CLASS_UNAUTHENTICATED))) {
         c = TAILQ_NEXT(c, entry);
     }
@@ -468,14 +468,14 @@ static void on_accept(void *ctx, int fd, const struct socket_address *from)
 {
     struct rpc_server *s = ctx;
     if (s->connections_count >= s->options.connections_max) {
-        make_room(s);
+        evict_unauthenticated(s);
     }
     if (s->connections_count >= s->options.connections_max) {
-        s->refused_total++;
-        if (log_limit_allows(&s->complaints, clock_now_us(&s->clock))) {
-            log_warn(s->log, "client refused: too many connections",
+        s->rejected_total++;
+        if (log_limit_allows(&s->warnings, clock_now_us(&s->clock))) {
+            log_warn(s->log, "client rejected: too many connections",
                      log_u64("connections", s->connections_count),
-                     log_u64("not_logged", s->complaints.mentioned));
+                     log_u64("not_logged", s->warnings.last_suppressed));
         }
         close(fd);
         return;
@@ -483,7 +483,7 @@ static void on_accept(void *ctx, int fd, const struct socket_address *from)
     rpc_connection_new(s, fd, from);
 }
 
-/* ---- life ---- */
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
 static void set_default(uint32_t *option, uint32_t value)
 {
@@ -494,7 +494,7 @@ static void set_default(uint32_t *option, uint32_t value)
 
 enum err rpc_server_open(struct loop *loop, const struct rpc_server_options *options,
                          const struct rpc_server_callbacks *callbacks, const struct log *log,
-                         struct rpc_server **out, struct why *why)
+                         struct rpc_server **out, struct errmsg *errmsg)
 {
     struct rpc_server *s = NEW(struct rpc_server);
     s->loop = loop;
@@ -503,11 +503,11 @@ enum err rpc_server_open(struct loop *loop, const struct rpc_server_options *opt
     set_default(&s->options.frame_bytes_max, 4u << 20);
     set_default(&s->options.in_flight_max, 4096);
     set_default(&s->options.output_bytes_max, 1u << 20);
-    set_default(&s->options.output_bytes_all, 64u << 20);
+    set_default(&s->options.output_bytes_total, 64u << 20);
     set_default(&s->options.connections_max, 1024);
-    set_default(&s->options.input_bytes_all, 32u << 20);
-    if (s->options.input_bytes_all / 4 < s->options.frame_bytes_max) {
-        s->options.input_bytes_all = 4 * s->options.frame_bytes_max;
+    set_default(&s->options.input_bytes_total, 32u << 20);
+    if (s->options.input_bytes_total / 4 < s->options.frame_bytes_max) {
+        s->options.input_bytes_total = 4 * s->options.frame_bytes_max;
     }
     set_default(&s->options.request_ms, 30000);
     set_default(&s->options.stall_timeout_ms, 30000);
@@ -520,7 +520,7 @@ enum err rpc_server_open(struct loop *loop, const struct rpc_server_options *opt
     }
     TAILQ_INIT(&s->dirty);
     LIST_INIT(&s->spare);
-    enum err e = listener_open(loop, &options->listen, on_accept, s, log, &s->listener, why);
+    enum err e = listener_open(loop, &options->listen, on_accept, s, log, &s->listener, errmsg);
     if (e != ERR_OK) {
         free(s);
         return e;
@@ -528,7 +528,7 @@ enum err rpc_server_open(struct loop *loop, const struct rpc_server_options *opt
     s->address = *listener_address(s->listener);
     s->tick = loop_timer_new(loop, tick, s);
     loop_timer_set(s->tick, TICK_US);
-    loop_at_round_end(loop, LOOP_INTAKE, intake, s);
+    loop_at_round_end(loop, LOOP_INTAKE, read_ready_clients, s);
     loop_at_round_end(loop, LOOP_FLUSH, flush, s);
     *out = s;
     return ERR_OK;
@@ -559,10 +559,10 @@ void rpc_server_close(struct rpc_server *s)
     if (s == NULL) {
         return;
     }
-    s->callbacks.on_drain = NULL; /* whom that is for may be gone */
+    s->callbacks.on_drain = NULL; /* The callback's owner may already be freed. */
     rpc_server_stop_accepting(s);
     flush(s);
-    loop_at_round_end_remove(s->loop, LOOP_INTAKE, intake, s);
+    loop_at_round_end_remove(s->loop, LOOP_INTAKE, read_ready_clients, s);
     loop_at_round_end_remove(s->loop, LOOP_FLUSH, flush, s);
     loop_timer_free(s->tick);
     struct rpc_connection *next;
@@ -584,9 +584,9 @@ uint32_t rpc_server_connections(const struct rpc_server *s)
     return s->connections_count;
 }
 
-uint64_t rpc_server_refused_total(const struct rpc_server *s)
+uint64_t rpc_server_rejected_total(const struct rpc_server *s)
 {
-    return s->refused_total;
+    return s->rejected_total;
 }
 
 uint64_t rpc_server_requests_total(const struct rpc_server *s)

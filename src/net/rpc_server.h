@@ -1,9 +1,8 @@
-/* The listener for clients: MessagePack-RPC (wire/rpc.h) over TCP.
+/* MessagePack-RPC server (wire/rpc.h) for clients.
  *
- * Requests of one connection may be answered later and in any order. A struct rpc_call stays valid
- * until it is answered, even when its connection is gone by then; each is answered exactly once,
- * with rpc_reply() or rpc_fail(), notifications too (for those it only releases the call). Replies
- * of one round leave in one write per connection. */
+ * Requests may complete asynchronously and in any order. A call stays valid even if its connection
+ * closes, and must be completed exactly once with rpc_reply() or rpc_fail(); for a notification
+ * this only frees the call. Replies are batched into one write per connection per round. */
 #ifndef MK_NET_RPC_SERVER_H
 #define MK_NET_RPC_SERVER_H
 
@@ -24,82 +23,81 @@ struct rpc_call;
 
 struct rpc_server_options {
     struct address listen; /* port 0: any */
-    struct tls *tls;       /* spoken to all clients; NULL: plain */
+    struct tls *tls;       /* required of all clients; NULL: no TLS */
     /* Borrowed. NULL: clients need not authenticate, and no per-user limits apply. */
     const struct authenticator *authenticator;
-    /* 0 stands for the default in brackets. */
-    uint32_t frame_bytes_max;  /* [4 MiB] a larger request is refused, and ends its connection */
-    uint32_t in_flight_max;    /* [4096] unanswered requests per connection; then it is not read */
-    uint32_t output_bytes_max; /* [1 MiB] unsent replies per connection; then it is not read */
-    uint32_t output_bytes_all; /* [64 MiB] of all connections; beyond it, only clients that read
-                                  their replies are read; at four times as much, those that read
-                                  nothing are closed */
-    uint32_t input_bytes_all;  /* [32 MiB, at least 4 messages] incomplete requests of all
-                                  connections; beyond it, the ones silent for longest are closed */
-    uint32_t request_ms;       /* [30000] for a request to arrive, plus a second for each 16 KiB */
-    uint32_t connections_max;  /* [1024] in all; the next one is closed at once */
-    uint32_t stall_timeout_ms; /* [30000] a client that takes no bytes for so long is dropped */
-    uint32_t idle_timeout_ms;  /* [0: never] without a request, an open call or output */
+    /* Zero selects the default shown in brackets. */
+    uint32_t frame_bytes_max;  /* [4 MiB] a larger request fails and closes the connection */
+    uint32_t in_flight_max;    /* [4096] pending requests per connection before reading pauses */
+    uint32_t output_bytes_max; /* [1 MiB] unsent bytes per connection before reading pauses */
+    /* [64 MiB] above this, clients with unsent replies are paused; at 4 times this, stalled clients
+     * are closed */
+    uint32_t output_bytes_total;
+    /* [32 MiB, at least 4 messages] partial requests; above this, the longest-idle senders are
+     * closed */
+    uint32_t input_bytes_total;
+    uint32_t request_ms;       /* [30000] time to receive a request, plus 1 s per 16 KiB */
+    uint32_t connections_max;  /* [1024] further connections are rejected */
+    uint32_t stall_timeout_ms; /* [30000] drop a client that makes no progress */
+    uint32_t idle_timeout_ms;  /* [0: never] drop a client with no requests or output */
 };
 
 struct rpc_server_callbacks {
     void *ctx;
-    /* method and params (an encoded array) are borrowed for the call of this function. */
+    /* method and params (an encoded array) are valid only during the callback. */
     void (*on_request)(void *ctx, struct rpc_call *call, struct bytes method, struct bytes params);
-    /* A call of which rpc_call_takes_answer() was false takes one now, or is gone. May be NULL. */
+    /* Called when rpc_call_can_reply() may have become true again. May be NULL. */
     void (*on_drain)(void *ctx);
 };
 
 /* Errors: as address_listen(). */
 enum err rpc_server_open(struct loop *loop, const struct rpc_server_options *options,
                          const struct rpc_server_callbacks *callbacks, const struct log *log,
-                         struct rpc_server **out, struct why *why);
-/* Flushes what can be written at once and closes all connections. Calls that are still open may be
- * answered afterwards, to no effect. Accepts NULL. */
+                         struct rpc_server **out, struct errmsg *errmsg);
+/* Flushes without blocking and closes all connections. Completing an open call afterward sends
+ * nothing. Accepts NULL. */
 void rpc_server_close(struct rpc_server *s);
 const struct address *rpc_server_address(const struct rpc_server *s);
-/* No further connections and requests; those under way can be answered. */
+/* Stops accepting connections and requests. Pending calls can still complete. */
 void rpc_server_stop_accepting(struct rpc_server *s);
 uint32_t rpc_server_connections(const struct rpc_server *s);
-/* Connections that were closed at once, because there were too many. */
-uint64_t rpc_server_refused_total(const struct rpc_server *s);
+/* Returns the number of connections rejected at the connection limit. */
+uint64_t rpc_server_rejected_total(const struct rpc_server *s);
 uint64_t rpc_server_requests_total(const struct rpc_server *s);
-/* Requests that were handed out and not answered yet. */
+/* Returns the number of requests awaiting a reply. */
 uint32_t rpc_server_in_flight(const struct rpc_server *s);
 
-/* result: an encoded value; empty bytes stand for nil. Borrowed. Ends the call. Results that could
- * not wait for rpc_call_takes_answer(), and far too many of them for the client to have room, are
- * replaced by ERR_OUTCOME_UNKNOWN. */
+/* Completes the call with a borrowed, encoded result (empty for nil). Above the hard output limit,
+ * a large result is replaced by ERR_OUTCOME_UNKNOWN. */
 void rpc_reply(struct rpc_call *call, struct bytes result);
-/* message: NULL stands for err_message(e). leader: client address of the leader or NULL. data: an
- * encoded value, or empty. Ends the call. */
+/* Completes the call with an error. message defaults to err_message(e). leader (a client address)
+ * and data (an encoded value) are optional. */
 void rpc_fail(struct rpc_call *call, enum err e, const char *message, const char *leader,
               struct bytes data);
 
 bool rpc_call_is_notification(const struct rpc_call *call);
-/* Has the client taken so much of the answers before that this one should be worked out now? */
-bool rpc_call_takes_answer(struct rpc_call *call);
-/* Is the connection still there? A client that said it will send no more may be gone or wait for
- * its answers: that counts as there. */
+/* Returns false if the reply should be deferred because of backpressure. */
+bool rpc_call_can_reply(struct rpc_call *call);
+/* Returns true if the connection is open or half-closed. */
 bool rpc_call_connected(const struct rpc_call *call);
-/* cb is called when the connection goes, or the client says that it sends no more, before the call
- * is answered (answer it then, or later). */
+/* Registers a callback for a close or half-close before the reply. The call must still be
+ * completed. */
 void rpc_call_on_disconnect(struct rpc_call *call, void (*cb)(void *ctx, struct rpc_call *call),
                             void *ctx);
-/* Send the client a notification on the call's connection (a watch). False if it is gone or takes
- * nothing at the moment. */
+/* Sends a notification on the call's connection. Returns false if it is closed or its output is
+ * full. */
 bool rpc_call_notify(struct rpc_call *call, struct bytes method, struct bytes params);
-/* Is the client a process of root or of this node's own user, on this machine? (net/peer_user.h) */
-bool rpc_call_is_of_owner(struct rpc_call *call);
+/* Returns true if the client is a local process of root or the node's user. */
+bool rpc_call_is_from_owner(struct rpc_call *call);
 /* Verifies a login proof against the connection's TLS session. Returns false without TLS. Only one
  * signature is checked per connection, because each check occupies the event loop. */
 bool rpc_call_verify_login(struct rpc_call *call, const struct login_proof *proof);
-/* The hash of the key that the client has proved to hold. False: it showed none. */
+/* Copies the hash of the client's TLS key. Returns false if it presented none. */
 bool rpc_call_key(const struct rpc_call *call, uint8_t out[TLS_HASH_BYTES]);
-/* A mark that the server's owner has put on the connection, such as its user. NULL: none. */
-enum { RPC_MARK_BYTES = 32 };
-const uint8_t *rpc_call_mark(const struct rpc_call *call);
-void rpc_call_set_mark(struct rpc_call *call, const uint8_t mark[RPC_MARK_BYTES]);
+/* Opaque identity that the application attaches to a connection. NULL until set. */
+enum { RPC_IDENTITY_BYTES = 32 };
+const uint8_t *rpc_call_identity(const struct rpc_call *call);
+void rpc_call_set_identity(struct rpc_call *call, const uint8_t mark[RPC_IDENTITY_BYTES]);
 /* Charges the connection to the user who has just logged in. Returns false and removes the mark if
  * that user has too many connections. */
 bool rpc_call_admit(struct rpc_call *call);

@@ -1,8 +1,7 @@
-/* Inside the RPC server: what rpc_server.c (the listener, the rounds, the calls) and
- * rpc_connection.c (bytes in, bytes out) know of each other.
+/* Definitions shared by rpc_server.c and rpc_connection.c.
  *
- * Lifetime. A connection is freed when it is closed, none of its calls is open and none of its
- * functions is under way (busy); the server, when it is closed and its last connection is freed. */
+ * A connection is freed once it is closed, has no pending calls and is not busy in a callback. The
+ * server is freed once it is closed and has no connections. */
 #ifndef MK_NET_RPC_SERVER_INTERNAL_H
 #define MK_NET_RPC_SERVER_INTERNAL_H
 
@@ -39,13 +38,13 @@ struct rpc_connection {
     TAILQ_ENTRY(rpc_connection) dirty_entry;
     struct rpc_server *server;
     struct socket_address from;
-    char *client; /* text of from, made when asked for */
+    char *client; /* lazily formatted client address */
 
     struct stream stream;
-    bool login_checked;            /* A login signature was checked, successfully or not. */
-    bool knows_owner, is_of_owner; /* whose process the client is, once it was asked for */
-    bool has_mark;
-    uint8_t mark[RPC_MARK_BYTES];
+    bool login_checked;           /* A login signature was checked, successfully or not. */
+    bool owner_checked, is_owner; /* cached result of peer_is_owner() */
+    bool has_identity;
+    uint8_t identity[RPC_IDENTITY_BYTES];
     share_id user;
     enum rpc_class class;
     struct share_claim slot;    /* in server->slots */
@@ -53,27 +52,27 @@ struct rpc_connection {
     struct rpc_queue *ready;    /* intake queue that holds this connection, or NULL */
     bool closing; /* the client has sent EOF, possibly after requests that are still unread */
     bool closed;
-    bool ended;   /* the client says no more, and may wait for answers */
-    bool dirty;   /* on server->dirty: has output for the end of this round */
-    bool blocked; /* waits for the descriptor to take more */
-    bool paused;  /* not read: too many calls open, or too much output waiting */
-    bool deaf;    /* a request was refused unread: what else comes is passed over */
-    bool backlog; /* in may hold whole messages, left over by a pause */
+    bool eof;        /* EOF received; replies may still be sent */
+    bool dirty;      /* on server->dirty: has output for the end of this round */
+    bool blocked;    /* waiting for the socket to become writable */
+    bool paused;     /* reading suspended by backpressure */
+    bool discarding; /* discarding input after a rejected request */
+    bool backlog;    /* input may hold complete messages from before a pause */
     uint32_t busy;
 
     struct event *readable;
     struct event *writable;
     struct rpc_scan scan;
     struct buffer in;  /* an incomplete message */
-    size_t held;       /* what server->held holds of this connection */
-    uint64_t begun_us; /* when in began to hold something, or the client came */
+    size_t buffered;   /* this connection's share of server->buffered */
+    uint64_t begun_us; /* start of the connection or current partial request */
     struct buffer out;
-    size_t out_sent; /* bytes of out that are written */
-    size_t counted;  /* what server->unsent holds of this connection */
-    bool refused;    /* rpc_call_takes_answer() was false */
+    size_t out_sent;  /* bytes of out already written */
+    size_t counted;   /* this connection's share of server->unsent */
+    bool needs_drain; /* rpc_call_can_reply() returned false */
     LIST_HEAD(, rpc_call) calls;
     uint32_t in_flight;
-    uint64_t active_us; /* last time that bytes moved */
+    uint64_t active_us; /* time of the last I/O */
 };
 
 struct rpc_server {
@@ -95,42 +94,42 @@ struct rpc_server {
     TAILQ_HEAD(, rpc_connection) dirty;
     uint32_t connections_count; /* open */
     uint32_t in_flight;
-    uint64_t unsent; /* bytes of replies, of all connections */
-    bool crowded;    /* somebody was kept waiting for that sum to fall */
-    bool full;       /* everybody was: who reads nothing has to go */
-    uint64_t held;   /* bytes of incomplete messages, of all connections */
-    uint64_t refused_total;
+    uint64_t unsent;   /* total unsent reply bytes */
+    bool throttled;    /* a connection is waiting for unsent to drop */
+    bool full;         /* hard limit reached; close stalled connections */
+    uint64_t buffered; /* total bytes of incomplete messages */
+    uint64_t rejected_total;
     uint64_t requests_total;
-    LIST_HEAD(, rpc_call) spare; /* calls to be used again */
+    LIST_HEAD(, rpc_call) spare; /* free list */
     uint32_t spare_count;
-    struct log_limit complaints;
+    struct log_limit warnings;
     uint8_t scratch[RPC_SCRATCH_BYTES];
 };
 
 /* ---- rpc_server.c ---- */
 
-/* This connection holds as much of an incomplete message as it does now. May close others. */
-void rpc_server_hold(struct rpc_connection *c);
+/* Updates input accounting. May close other connections. */
+void rpc_server_account_input(struct rpc_connection *c);
 
 /* ---- rpc_connection.c ---- */
 
 void rpc_connection_new(struct rpc_server *s, int fd, const struct socket_address *from);
-/* Read once and hand on what is whole. */
+/* Reads once and dispatches complete messages. */
 void rpc_connection_intake(struct rpc_connection *c);
 void rpc_connection_flush(struct rpc_connection *c);
-/* There is output: flush at the end of the round. */
+/* Schedules a flush at the end of the round. */
 void rpc_connection_mark_dirty(struct rpc_connection *c);
-/* May more answers wait for it, and so: may more of its requests be handed on? */
-bool rpc_connection_has_room(struct rpc_connection *c);
-/* Read it again if it was paused and there is room. */
+/* Returns true if the output limits allow more replies. */
+bool rpc_connection_has_capacity(struct rpc_connection *c);
+/* Resumes reading if the limits allow it. */
 void rpc_connection_resume(struct rpc_connection *c);
 void rpc_connection_close(struct rpc_connection *c);
 /* Notifies the open calls that the client has sent EOF. May free the connection. */
 void rpc_connection_report_eof(struct rpc_connection *c);
-/* Is its TLS not up yet? */
-bool rpc_connection_is_greeting(const struct rpc_connection *c);
-/* Close it if its client says no more and has all its answers; and free it if it is unused. */
-void rpc_connection_close_if_served(struct rpc_connection *c);
+/* Returns true until the TLS handshake completes. */
+bool rpc_connection_in_handshake(const struct rpc_connection *c);
+/* Closes the connection after EOF once all replies are sent, and frees it if unused. */
+void rpc_connection_close_if_done(struct rpc_connection *c);
 void rpc_connection_free_if_unused(struct rpc_connection *c);
 static inline size_t rpc_connection_unsent(const struct rpc_connection *c)
 {
@@ -141,8 +140,8 @@ static inline size_t rpc_connection_unsent(const struct rpc_connection *c)
 
 void rpc_server_dispatch(struct rpc_connection *c, const struct rpc_message *m);
 void rpc_server_free_if_unused(struct rpc_server *s);
-/* The unsent bytes of c have changed. */
-void rpc_server_count(struct rpc_connection *c);
+/* Updates output accounting after the connection's unsent bytes change. */
+void rpc_server_account_output(struct rpc_connection *c);
 /* Returns true if the server buffers too much output to accept more for this connection. */
 bool rpc_server_is_full(const struct rpc_connection *c);
 /* Determines the connection's user and class. Requires an authenticator. */

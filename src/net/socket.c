@@ -18,16 +18,16 @@ void socket_set_user_timeout(int fd, uint32_t timeout_ms)
     setsockopt(fd, IPPROTO_TCP, TCP_USER_TIMEOUT, &timeout_ms, sizeof timeout_ms);
 }
 
-void socket_probe_peer(int fd, int silence_s)
+void socket_set_keepalive(int fd, int timeout_s)
 {
-    int on = 1, idle_s = silence_s / 2, every_s = silence_s / 8, count = 4;
+    int on = 1, idle_s = timeout_s / 2, every_s = timeout_s / 8, count = 4;
     setsockopt(fd, IPPROTO_TCP, TCP_KEEPIDLE, &idle_s, sizeof idle_s);
     setsockopt(fd, IPPROTO_TCP, TCP_KEEPINTVL, &every_s, sizeof every_s);
     setsockopt(fd, IPPROTO_TCP, TCP_KEEPCNT, &count, sizeof count);
     setsockopt(fd, SOL_SOCKET, SO_KEEPALIVE, &on, sizeof on);
 }
 
-void socket_set_unsent_low(int fd, uint32_t size_bytes)
+void socket_set_notsent_lowat(int fd, uint32_t size_bytes)
 {
     setsockopt(fd, IPPROTO_TCP, TCP_NOTSENT_LOWAT, &size_bytes, sizeof size_bytes);
 }
@@ -40,9 +40,9 @@ int socket_connect(const struct socket_address *to)
     }
     socket_set_no_delay(fd);
     if (connect(fd, (const struct sockaddr *)&to->storage, to->size) != 0 && errno != EINPROGRESS) {
-        int number = errno;
+        int errnum = errno;
         close(fd);
-        errno = number;
+        errno = errnum;
         return -1;
     }
     return fd;
@@ -59,9 +59,9 @@ int socket_connect_next(struct address_list *list)
 
 int socket_connect_result(int fd)
 {
-    int number = 0;
-    socklen_t size = sizeof number;
-    return getsockopt(fd, SOL_SOCKET, SO_ERROR, &number, &size) == 0 ? number : errno;
+    int errnum = 0;
+    socklen_t size = sizeof errnum;
+    return getsockopt(fd, SOL_SOCKET, SO_ERROR, &errnum, &size) == 0 ? errnum : errno;
 }
 
 bool socket_peer_closed(int fd)

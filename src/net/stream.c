@@ -29,10 +29,10 @@ ssize_t stream_write(struct stream *s, const struct iovec *parts, int count)
     return sendmsg(s->fd, &message, MSG_NOSIGNAL);
 }
 
-void stream_end(struct stream *s)
+void stream_shutdown(struct stream *s)
 {
     if (s->tls != NULL) {
-        tls_stream_end(s->tls);
+        tls_stream_shutdown(s->tls);
     }
     shutdown(s->fd, SHUT_WR);
 }

@@ -1,5 +1,4 @@
-/* A connected, non-blocking descriptor, spoken to in plain or by TLS: who moves bytes need not know
- * which. */
+/* A connected non-blocking socket with optional TLS. */
 #ifndef MK_NET_STREAM_H
 #define MK_NET_STREAM_H
 
@@ -13,16 +12,15 @@
 
 struct stream {
     int fd;                 /* -1: none */
-    struct tls_stream *tls; /* NULL: plain */
+    struct tls_stream *tls; /* NULL: no TLS */
 };
 
 enum { STREAM_PEEK_BYTES = 4 };
 
-/* Look at the first bytes from the other side without reading them. *size is 0 if it has closed.
- * Errors: BUSY (nothing yet), UNREACHABLE. */
+/* Peeks at the first bytes; *size is 0 at EOF. Errors: BUSY if no data has arrived, UNREACHABLE. */
 enum err stream_peek(const struct stream *s, uint8_t first[STREAM_PEEK_BYTES], size_t *size);
 
-/* These are as those of net/tls.h, and for a plain descriptor as readv(2), sendmsg(2). */
+/* These behave as in net/tls.h, or as readv(2) and sendmsg(2) without TLS. */
 ssize_t stream_read(struct stream *s, const struct iovec *parts, int count);
 ssize_t stream_write(struct stream *s, const struct iovec *parts, int count);
 static inline ssize_t stream_read_some(struct stream *s, void *data, size_t size)
@@ -38,14 +36,14 @@ static inline bool stream_has_more(const struct stream *s)
 {
     return s->tls != NULL && tls_stream_has_more(s->tls);
 }
-static inline bool stream_wants_room(const struct stream *s)
+static inline bool stream_wants_write(const struct stream *s)
 {
-    return s->tls != NULL && tls_stream_wants_room(s->tls);
+    return s->tls != NULL && tls_stream_wants_write(s->tls);
 }
 
 /* As shutdown(SHUT_WR). */
-void stream_end(struct stream *s);
-/* The descriptor too. Accepts one that is closed. */
+void stream_shutdown(struct stream *s);
+/* Frees the TLS state and closes the socket. Idempotent. */
 void stream_close(struct stream *s);
 
 #endif

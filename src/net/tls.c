@@ -12,7 +12,7 @@
 #include "net/tls_internal.h"
 
 enum {
-    RECORD_BYTES = 16 * 1024, /* of plain text, as TLS has it */
+    RECORD_BYTES = 16 * 1024, /* maximum plaintext per TLS record */
     WRITE_BYTES = 8 * RECORD_BYTES,
     READ_BYTES = 64 * 1024,
     RECORDS_PER_READ_MAX = 512, /* a record may hold a single byte */
@@ -24,36 +24,36 @@ enum {
 struct tls {
     SSL_CTX *context;
     BIO_METHOD *descriptor;
-    uint8_t scratch[RECORD_BYTES]; /* small parts of a write are put together here */
+    uint8_t scratch[RECORD_BYTES]; /* coalesces small writes */
 };
 
 struct tls_stream {
     struct tls *tls;
     SSL *ssl;
     int fd;
-    uint8_t first; /* byte that came */
-    bool heard;
-    bool dry;            /* the last call found nothing to read */
-    bool ended;          /* the descriptor is at its end */
-    bool failed;         /* nothing more may be asked of ssl */
-    int number;          /* errno, if it was the descriptor that failed */
-    const char *trouble; /* in OpenSSL's words, if it was not; static */
+    uint8_t first; /* first byte received */
+    bool received;
+    bool would_block;  /* the last read would have blocked */
+    bool eof;          /* socket EOF */
+    bool failed;       /* ssl must not be used again */
+    int errnum;        /* errno of a socket failure */
+    const char *error; /* static OpenSSL error string */
     bool more;
-    bool filled; /* the last read of the descriptor has filled its buffer: there may be more */
-    struct buffer out; /* encrypted; what the descriptor did not take yet */
+    bool filled;       /* the last recv() filled its buffer */
+    struct buffer out; /* unsent ciphertext */
     size_t out_sent;
     size_t input_left_bytes; /* SIZE_MAX: unlimited. */
-    size_t owed;             /* plain bytes of out that no write has returned yet */
+    size_t unreported_bytes; /* plaintext bytes encrypted but not yet reported as written */
 };
 
-/* ---- the descriptor, as OpenSSL sees it ----------------------------------------------------- */
+/* ---- socket BIO ------------------------------------------------------------------------------ */
 
 static int descriptor_read(BIO *b, char *out, int size)
 {
     struct tls_stream *s = BIO_get_data(b);
     BIO_clear_retry_flags(b);
     if (s->input_left_bytes == 0) {
-        s->trouble = "too much data before authentication";
+        s->error = "too much data before authentication";
         return -1;
     }
     size = (size_t)size < s->input_left_bytes ? size : (int)s->input_left_bytes;
@@ -63,25 +63,26 @@ static int descriptor_read(BIO *b, char *out, int size)
     }
     if (got < 0 && (errno == EAGAIN || errno == EINTR)) {
         BIO_set_retry_read(b);
-        s->dry = true;
+        s->would_block = true;
     } else if (got < 0) {
-        s->number = errno;
+        s->errnum = errno;
     }
-    if (got > 0 && !s->heard) {
-        s->heard = true;
+    if (got > 0 && !s->received) {
+        s->received = true;
         s->first = (uint8_t)out[0];
     }
-    s->ended = s->ended || got == 0;
+    s->eof = s->eof || got == 0;
     s->filled = got == size;
     return (int)got;
 }
 
-/* All records of a write leave in one system call. */
+/* Buffers records so that they are sent in one system call. */
 static int descriptor_write(BIO *b, const char *data, int size)
 {
     struct tls_stream *s = BIO_get_data(b);
     BIO_clear_retry_flags(b);
-    if (s->out.size > UNSENT_BYTES_MAX) { /* it asks for answers, and reads none */
+    /* The peer is triggering responses without reading them. */
+    if (s->out.size > UNSENT_BYTES_MAX) {
         return -1;
     }
     buffer_add(&s->out, data, (size_t)size);
@@ -94,8 +95,8 @@ static long descriptor_control(BIO *b, int command, long number, void *data)
     return command == BIO_CTRL_FLUSH;
 }
 
-/* False: the connection is broken, errno says how. */
-static bool send_out(struct tls_stream *s)
+/* Sends buffered ciphertext. Returns false with errno set on failure. */
+static bool flush_output(struct tls_stream *s)
 {
     while (s->out_sent < s->out.size) {
         ssize_t sent =
@@ -110,21 +111,21 @@ static bool send_out(struct tls_stream *s)
     return true;
 }
 
-/* ---- what a call has come to ---------------------------------------------------------------- */
+/* ---- error handling -------------------------------------------------------------------------- */
 
-/* After each failure, OpenSSL's list of errors is emptied. Checking it before each call instead, as
- * SSL_get_error() wants it, would take a tenth of the time for a small record. */
+/* Records a failure and clears OpenSSL's error queue. Clearing it before every call, as
+ * SSL_get_error() expects, would cost 10% on small records. */
 static void fail(struct tls_stream *s)
 {
     s->failed = true;
     const char *error = tls_pop_error();
-    s->trouble = s->trouble != NULL ? s->trouble : error;
+    s->error = s->error != NULL ? s->error : error;
 }
 
-/* The result of a call that has moved no bytes: -1 and errno, or 0 at the end of the stream. */
-static ssize_t outcome_of(struct tls_stream *s, int returned)
+/* Translates an unsuccessful SSL call to -1 with errno set, or 0 at EOF. */
+static ssize_t translate_result(struct tls_stream *s, int returned)
 {
-    if (s->dry) {
+    if (s->would_block) {
         errno = EAGAIN;
         return -1;
     }
@@ -132,38 +133,38 @@ static ssize_t outcome_of(struct tls_stream *s, int returned)
         return 0;
     }
     fail(s);
-    errno = s->number != 0 ? s->number : EPROTO;
-    return s->ended ? 0 : -1;
+    errno = s->errnum != 0 ? s->errnum : EPROTO;
+    return s->eof ? 0 : -1;
 }
 
-const char *tls_stream_trouble(const struct tls_stream *s)
+const char *tls_stream_error(const struct tls_stream *s)
 {
-    return s->trouble != NULL ? s->trouble : "the connection was closed";
+    return s->error != NULL ? s->error : "the connection was closed";
 }
 
 /* ---- the handshake -------------------------------------------------------------------------- */
 
-enum err tls_stream_greet(struct tls_stream *s, struct why *why)
+enum err tls_stream_handshake(struct tls_stream *s, struct errmsg *errmsg)
 {
-    s->dry = false;
+    s->would_block = false;
     int done = s->failed ? -1 : SSL_do_handshake(s->ssl);
-    ssize_t outcome = done == 1 ? 1 : outcome_of(s, done);
+    ssize_t outcome = done == 1 ? 1 : translate_result(s, done);
     int number = errno;
-    if (!send_out(s)) {
-        return err_why(why, ERR_UNREACHABLE, "%s", strerror(errno));
+    if (!flush_output(s)) {
+        return err_format(errmsg, ERR_UNREACHABLE, "%s", strerror(errno));
     }
     if (outcome == 1) {
-        s->more = SSL_has_pending(s->ssl) == 1; /* it came right behind */
+        s->more = SSL_has_pending(s->ssl) == 1; /* Data may have arrived with the handshake. */
         return ERR_OK;
     }
     if (outcome < 0 && number == EAGAIN) {
         return ERR_BUSY;
     }
     enum { ALERT = 0x15 };
-    if (s->heard && !tls_begins(s->first) && s->first != ALERT) {
-        return err_why(why, ERR_UNREACHABLE, "it does not speak TLS");
+    if (s->received && !tls_is_handshake_byte(s->first) && s->first != ALERT) {
+        return err_format(errmsg, ERR_UNREACHABLE, "peer does not use TLS");
     }
-    return err_why(why, ERR_UNREACHABLE, "TLS: %s", tls_stream_trouble(s));
+    return err_format(errmsg, ERR_UNREACHABLE, "TLS: %s", tls_stream_error(s));
 }
 
 bool tls_stream_is_up(const struct tls_stream *s)
@@ -174,10 +175,10 @@ bool tls_stream_is_up(const struct tls_stream *s)
 bool tls_stream_key(const struct tls_stream *s, uint8_t out[TLS_HASH_BYTES])
 {
     X509 *certificate = SSL_get0_peer_certificate(s->ssl);
-    return certificate != NULL && tls_hash_of(certificate, out);
+    return certificate != NULL && tls_hash_certificate_key(certificate, out);
 }
 
-bool tls_stream_authority(const struct tls_stream *s, struct buffer *pem)
+bool tls_stream_ca_certificate(const struct tls_stream *s, struct buffer *pem)
 {
     const STACK_OF(X509) *chain = SSL_get_peer_cert_chain(s->ssl);
     BIO *text = BIO_new(BIO_s_mem());
@@ -217,22 +218,22 @@ bool tls_stream_prove(const struct tls_stream *s, const char *secret, struct byt
 
 /* ---- reading -------------------------------------------------------------------------------- */
 
-/* Fills part, or as much of it as there is. *outcome: of the last call, if it was in vain. */
+/* Reads as much of part as is available. Sets *outcome if the last SSL_read() failed. */
 static size_t read_part(struct tls_stream *s, struct iovec part, bool *waits, ssize_t *outcome)
 {
     size_t filled = 0;
     for (int i = 0; i < RECORDS_PER_READ_MAX && filled < part.iov_len && !*waits; i++) {
         size_t left = part.iov_len - filled;
-        s->dry = false;
+        s->would_block = false;
         int got = SSL_read(s->ssl, (uint8_t *)part.iov_base + filled,
                            left > INT_MAX ? INT_MAX : (int)left);
         if (got <= 0) {
-            *outcome = outcome_of(s, got);
+            *outcome = translate_result(s, got);
             *waits = true;
             return filled;
         }
         filled += (size_t)got;
-        /* If nothing is pending here, the descriptor reports when more comes. */
+        /* With nothing buffered, wait for the socket to become readable. */
         *waits = SSL_has_pending(s->ssl) == 0;
     }
     return filled;
@@ -254,9 +255,9 @@ ssize_t tls_stream_read(struct tls_stream *s, const struct iovec *parts, int cou
         }
     }
     int number = outcome < 0 ? errno : 0;
-    /* An end that came with the last bytes is not reported by the descriptor either. */
+    /* An EOF consumed along with the last data also requires another read. */
     s->more = !waits || s->filled || (total > 0 && outcome != 1 && number != EAGAIN);
-    if (!send_out(s)) { /* of the handshake, or a new key */
+    if (!flush_output(s)) { /* handshake or key update output */
         return -1;
     }
     errno = number;
@@ -275,17 +276,17 @@ bool tls_stream_has_more(const struct tls_stream *s)
 
 /* ---- writing -------------------------------------------------------------------------------- */
 
-/* Where a write is in its parts. */
+/* Position in an iovec array. */
 struct cursor {
     const struct iovec *parts;
     int count;
-    size_t used; /* of the first one */
+    size_t used; /* offset in parts[0] */
 };
 
-static size_t copy_some(struct cursor *c, uint8_t *to, size_t room)
+static size_t copy_some(struct cursor *c, uint8_t *to, size_t space)
 {
     size_t left = c->parts->iov_len - c->used;
-    size_t size = left < room ? left : room;
+    size_t size = left < space ? left : space;
     if (to != NULL) {
         memcpy(to, (const uint8_t *)c->parts->iov_base + c->used, size);
     }
@@ -298,7 +299,7 @@ static size_t copy_some(struct cursor *c, uint8_t *to, size_t room)
     return size;
 }
 
-/* The next record: where it lies if it lies together, else put together in scratch. */
+/* Returns the next record's plaintext, copying to scratch only if it spans several parts. */
 static struct bytes next_record(struct cursor *c, uint8_t scratch[RECORD_BYTES])
 {
     if (c->count == 1 || c->parts->iov_len - c->used >= RECORD_BYTES) {
@@ -312,12 +313,12 @@ static struct bytes next_record(struct cursor *c, uint8_t scratch[RECORD_BYTES])
     return bytes_of(scratch, size);
 }
 
-/* False: the connection is of no use any more. Nobody has to wait for the other side here, unless
- * that sends half of a new key. */
+/* Encrypts up to WRITE_BYTES. Any short write is fatal; it can only result from an error or an
+ * incomplete key update. */
 static bool encrypt(struct tls_stream *s, const struct iovec *parts, int count)
 {
     struct cursor at = {.parts = parts, .count = count};
-    while (at.count > 0 && s->owed < WRITE_BYTES) {
+    while (at.count > 0 && s->unreported_bytes < WRITE_BYTES) {
         struct bytes record = next_record(&at, s->tls->scratch);
         if (record.size > 0 &&
             SSL_write(s->ssl, record.data, (int)record.size) != (int)record.size) {
@@ -325,7 +326,7 @@ static bool encrypt(struct tls_stream *s, const struct iovec *parts, int count)
             errno = EPROTO;
             return false;
         }
-        s->owed += record.size;
+        s->unreported_bytes += record.size;
     }
     return true;
 }
@@ -336,33 +337,34 @@ ssize_t tls_stream_write(struct tls_stream *s, const struct iovec *parts, int co
         errno = EPROTO;
         return -1;
     }
-    if (!send_out(s)) {
+    if (!flush_output(s)) {
         return -1;
     }
-    if (s->out.size == 0 && s->owed == 0 && (!encrypt(s, parts, count) || !send_out(s))) {
+    if (s->out.size == 0 && s->unreported_bytes == 0 &&
+        (!encrypt(s, parts, count) || !flush_output(s))) {
         return -1;
     }
     if (s->out.size > 0) {
         errno = EAGAIN;
         return -1;
     }
-    ssize_t sent = count > 0 ? (ssize_t)s->owed : 0;
-    s->owed -= (size_t)sent;
+    ssize_t sent = count > 0 ? (ssize_t)s->unreported_bytes : 0;
+    s->unreported_bytes -= (size_t)sent;
     return sent;
 }
 
-bool tls_stream_wants_room(const struct tls_stream *s)
+bool tls_stream_wants_write(const struct tls_stream *s)
 {
     return s->out.size > 0;
 }
 
-void tls_stream_end(struct tls_stream *s)
+void tls_stream_shutdown(struct tls_stream *s)
 {
     if (!s->failed && tls_stream_is_up(s)) {
         if (SSL_shutdown(s->ssl) < 0) {
             fail(s);
         }
-        (void)send_out(s);
+        (void)flush_output(s);
     }
 }
 
@@ -397,22 +399,22 @@ void tls_limit_key_updates(SSL_CTX *context)
     SSL_CTX_set_info_callback(context, count_key_update);
 }
 
-/* ---- life ----------------------------------------------------------------------------------- */
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
-/* Accept any certificate: the caller checks whose key it is. That the other side holds the key is
- * proved later in the handshake. */
-static int take_any(X509_STORE_CTX *verification, void *ctx)
+/* Accepts any certificate, because the caller checks the key hash. The handshake still proves
+ * possession of the key. */
+static int accept_any_certificate(X509_STORE_CTX *verification, void *ctx)
 {
     (void)verification, (void)ctx;
     return 1;
 }
 
-static bool set_up(struct tls *t, const struct tls_key *key)
+static bool configure_context(struct tls *t, const struct tls_key *key)
 {
     SSL_CTX *c = t->context;
     char algorithms[] = "ECDSA+SHA256", groups[] = "X25519:P-256";
     tls_limit_key_updates(c);
-    SSL_CTX_set_cert_verify_callback(c, take_any, NULL);
+    SSL_CTX_set_cert_verify_callback(c, accept_any_certificate, NULL);
     SSL_CTX_set_mode(c, SSL_MODE_ACCEPT_MOVING_WRITE_BUFFER);
     SSL_CTX_set_session_cache_mode(c, SSL_SESS_CACHE_OFF);
     SSL_CTX_set_max_cert_list(c, CERTIFICATES_BYTES_MAX);
@@ -424,14 +426,14 @@ static bool set_up(struct tls *t, const struct tls_key *key)
            SSL_CTX_set_num_tickets(c, 0) == 1 && (key == NULL || tls_key_use(key, c));
 }
 
-enum err tls_new(const struct tls_key *key, struct tls **out, struct why *why)
+enum err tls_new(const struct tls_key *key, struct tls **out, struct errmsg *errmsg)
 {
     enum err e = ERR_OK;
     struct tls *t = NEW(struct tls);
     t->context = SSL_CTX_new(TLS_method());
     t->descriptor = BIO_meth_new(BIO_TYPE_SOURCE_SINK, "descriptor");
-    if (t->context == NULL || t->descriptor == NULL || !set_up(t, key)) {
-        e = err_why(why, ERR_IO, "cannot set up TLS: %s", tls_pop_error());
+    if (t->context == NULL || t->descriptor == NULL || !configure_context(t, key)) {
+        e = err_format(errmsg, ERR_IO, "cannot set up TLS: %s", tls_pop_error());
         tls_free(t);
         return e;
     }
@@ -460,19 +462,19 @@ struct tls_stream *tls_stream_new(struct tls *t, int fd, enum tls_role role)
     s->input_left_bytes = SIZE_MAX;
     s->ssl = SSL_new(t->context);
     BIO *b = BIO_new(t->descriptor);
-    ASSERT(s->ssl != NULL && b != NULL); /* as for any memory */
+    ASSERT(s->ssl != NULL && b != NULL); /* Allocation failure is fatal. */
     BIO_set_data(b, s);
     BIO_set_init(b, 1);
     SSL_set_bio(s->ssl, b, b);
     SSL_set_read_ahead(s->ssl, 1);
     SSL_set_default_read_buffer_len(s->ssl, READ_BYTES);
-    if (role == TLS_CONNECTS) {
+    if (role == TLS_ROLE_CLIENT) {
         SSL_set_connect_state(s->ssl);
     } else {
-        int must = role == TLS_ACCEPTS_KEYS ? SSL_VERIFY_FAIL_IF_NO_PEER_CERT : 0;
-        /* Peers are few, and keep their 80 KB: making them anew takes a tenth of the time of a
-         * small record. */
-        long mode = role == TLS_ACCEPTS_KEYS ? 0 : SSL_MODE_RELEASE_BUFFERS;
+        int must = role == TLS_ROLE_SERVER_MUTUAL ? SSL_VERIFY_FAIL_IF_NO_PEER_CERT : 0;
+        /* The few peer connections keep their 80 KB buffers; reallocating them costs 10% on small
+         * records. */
+        long mode = role == TLS_ROLE_SERVER_MUTUAL ? 0 : SSL_MODE_RELEASE_BUFFERS;
         SSL_set_mode(s->ssl, mode);
         SSL_set_accept_state(s->ssl);
         SSL_set_verify(s->ssl, SSL_VERIFY_PEER | must, NULL);
@@ -485,7 +487,7 @@ void tls_stream_free(struct tls_stream *s)
     if (s == NULL) {
         return;
     }
-    tls_stream_end(s);
+    tls_stream_shutdown(s);
     SSL_free(s->ssl);
     buffer_close(&s->out);
     free(s);

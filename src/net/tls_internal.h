@@ -1,4 +1,4 @@
-/* What the files of TLS know of each other, in the types of OpenSSL. */
+/* Private TLS definitions that use OpenSSL types. */
 #ifndef MK_NET_TLS_INTERNAL_H
 #define MK_NET_TLS_INTERNAL_H
 
@@ -17,15 +17,15 @@
 
 struct tls_key {
     EVP_PKEY *pair;
-    X509 *authority;
+    X509 *ca;
     X509 *certificate;
     uint8_t hash[TLS_HASH_BYTES];
 };
 
-/* Show this key to the other side. */
+/* Installs the key and its certificates in a context. */
 bool tls_key_use(const struct tls_key *k, SSL_CTX *context);
-/* The hash of the key in a certificate. */
-bool tls_hash_of(X509 *certificate, uint8_t out[TLS_HASH_BYTES]);
+/* Hashes a certificate's public key. */
+bool tls_hash_certificate_key(X509 *certificate, uint8_t out[TLS_HASH_BYTES]);
 /* Returns the calling thread's oldest OpenSSL error as a static string and clears the error queue.
  * Call it after every failure; otherwise the next failure reports a stale error. */
 const char *tls_pop_error(void);

@@ -12,7 +12,7 @@
 
 /* ---- hashes --------------------------------------------------------------------------------- */
 
-/* Frees der. size: what i2d_...() has returned. */
+/* Hashes and frees der. size is the return value of i2d_*(). */
 static bool hash_der(unsigned char *der, int size, uint8_t out[TLS_HASH_BYTES])
 {
     if (size <= 0) {
@@ -33,7 +33,7 @@ static bool hash_pair(EVP_PKEY *pair, uint8_t out[TLS_HASH_BYTES])
     return hash_der(der, size, out);
 }
 
-bool tls_hash_of(X509 *certificate, uint8_t out[TLS_HASH_BYTES])
+bool tls_hash_certificate_key(X509 *certificate, uint8_t out[TLS_HASH_BYTES])
 {
     unsigned char *der = NULL;
     int size = i2d_X509_PUBKEY(X509_get_X509_PUBKEY(certificate), &der);
@@ -60,16 +60,16 @@ static bool parse_hash(const char *text, size_t size, uint8_t out[TLS_HASH_BYTES
     return true;
 }
 
-enum err tls_hashes_add(struct tls_hashes *h, const char *text, struct why *why)
+enum err tls_hashes_add(struct tls_hashes *h, const char *text, struct errmsg *errmsg)
 {
     do {
         uint8_t hash[TLS_HASH_BYTES];
         size_t size = strcspn(text, ",");
         if (!parse_hash(text, size, hash)) {
-            return err_why(why, ERR_INVALID,
-                           "\"%.*s\" is no hash of a node's key: it has 64 digits, 0 to 9 and a to "
-                           "f; several are separated by commas",
-                           (int)size, text);
+            return err_format(errmsg, ERR_INVALID,
+                              "invalid key hash \"%.*s\": expected 64 lowercase hex digits, with "
+                              "commas between hashes",
+                              (int)size, text);
         }
         buffer_add(&h->all, hash, sizeof hash);
         text += size;
@@ -77,7 +77,7 @@ enum err tls_hashes_add(struct tls_hashes *h, const char *text, struct why *why)
     return ERR_OK;
 }
 
-bool tls_hashes_have(const struct tls_hashes *h, const uint8_t hash[TLS_HASH_BYTES])
+bool tls_hashes_contain(const struct tls_hashes *h, const uint8_t hash[TLS_HASH_BYTES])
 {
     bool found = false;
     for (size_t at = 0; at < h->all.size; at += TLS_HASH_BYTES) {
@@ -91,10 +91,11 @@ void tls_hashes_close(struct tls_hashes *h)
     buffer_close(&h->all);
 }
 
-/* ---- certificates --------------------------------------------------------------------------- */
+/* ---- exit proofs ----------------------------------------------------------------------------- */
 
-/* "DNS:host,IP:10.0.0.1" of "host 10.0.0.1". A comma in a name would add what was not meant. */
-static void alternative_names(const char *hosts, struct buffer *out)
+/* Converts "host 10.0.0.1" to "DNS:host,IP:10.0.0.1". Skips names with special characters, which
+ * could inject entries. */
+static void format_alt_names(const char *hosts, struct buffer *out)
 {
     static const char plain[] =
         "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789.:-_*";
@@ -124,14 +125,14 @@ static bool add_extension(X509 *certificate, X509 *issuer, int kind, const char 
     return added;
 }
 
-/* For ever, and from before any clock begins. */
+/* Sets an unlimited validity period, so that wrong clocks do not matter. */
 static bool set_dates(X509 *certificate)
 {
     return ASN1_TIME_set_string(X509_getm_notBefore(certificate), "19700101000000Z") == 1 &&
            ASN1_TIME_set_string(X509_getm_notAfter(certificate), "99991231235959Z") == 1;
 }
 
-/* issuer: NULL, it issues itself. */
+/* Creates a certificate, self-issued if issuer is NULL. */
 static X509 *new_certificate(const struct tls_key *k, const char *name, X509 *issuer)
 {
     X509 *c = X509_new();
@@ -149,31 +150,29 @@ static X509 *new_certificate(const struct tls_key *k, const char *name, X509 *is
     return c;
 }
 
-static bool make_authority(struct tls_key *k)
+static bool make_ca(struct tls_key *k)
 {
     char name[64], hash[TLS_HASH_TEXT_MAX];
-    /* Of its own for each key: clients look for an issuer by its name. */
+    /* The name must be unique per key, because clients look up issuers by name. */
     snprintf(name, sizeof name, "moonkeeper %.16s", tls_hash_text(k->hash, hash));
-    k->authority = new_certificate(k, name, NULL);
-    return k->authority != NULL &&
-           add_extension(k->authority, k->authority, NID_basic_constraints, "critical,CA:TRUE") &&
-           add_extension(k->authority, k->authority, NID_key_usage,
-                         "critical,keyCertSign,digitalSignature") &&
-           X509_sign(k->authority, k->pair, EVP_sha256()) > 0;
+    k->ca = new_certificate(k, name, NULL);
+    return k->ca != NULL &&
+           add_extension(k->ca, k->ca, NID_basic_constraints, "critical,CA:TRUE") &&
+           add_extension(k->ca, k->ca, NID_key_usage, "critical,keyCertSign,digitalSignature") &&
+           X509_sign(k->ca, k->pair, EVP_sha256()) > 0;
 }
 
 static bool make_certificate(struct tls_key *k, const char *hosts)
 {
     struct buffer names = {0};
-    alternative_names(hosts, &names);
-    k->certificate = new_certificate(k, "moonkeeper", k->authority);
-    bool made =
-        k->certificate != NULL &&
-        add_extension(k->certificate, k->authority, NID_authority_key_identifier, "keyid") &&
-        add_extension(k->certificate, k->authority, NID_basic_constraints, "critical,CA:FALSE") &&
-        (names.size == 0 ||
-         add_extension(k->certificate, k->authority, NID_subject_alt_name, buffer_text(&names))) &&
-        X509_sign(k->certificate, k->pair, EVP_sha256()) > 0;
+    format_alt_names(hosts, &names);
+    k->certificate = new_certificate(k, "moonkeeper", k->ca);
+    bool made = k->certificate != NULL &&
+                add_extension(k->certificate, k->ca, NID_authority_key_identifier, "keyid") &&
+                add_extension(k->certificate, k->ca, NID_basic_constraints, "critical,CA:FALSE") &&
+                (names.size == 0 ||
+                 add_extension(k->certificate, k->ca, NID_subject_alt_name, buffer_text(&names))) &&
+                X509_sign(k->certificate, k->pair, EVP_sha256()) > 0;
     buffer_close(&names);
     return made;
 }
@@ -182,7 +181,7 @@ bool tls_key_use(const struct tls_key *k, SSL_CTX *context)
 {
     return SSL_CTX_use_certificate(context, k->certificate) == 1 &&
            SSL_CTX_use_PrivateKey(context, k->pair) == 1 &&
-           SSL_CTX_add1_chain_cert(context, k->authority) == 1;
+           SSL_CTX_add1_chain_cert(context, k->ca) == 1;
 }
 
 /* ---- keys ----------------------------------------------------------------------------------- */
@@ -195,7 +194,7 @@ const char *tls_pop_error(void)
     return text != NULL ? text : error == 0 ? "the connection was closed" : "unknown error";
 }
 
-enum err tls_key_make(struct buffer *pem, struct why *why)
+enum err tls_key_generate(struct buffer *pem, struct errmsg *errmsg)
 {
     enum err e = ERR_OK;
     EVP_PKEY *pair = EVP_PKEY_Q_keygen(NULL, NULL, "EC", "P-256");
@@ -207,14 +206,15 @@ enum err tls_key_make(struct buffer *pem, struct why *why)
         buffer_add(pem, data, (size_t)size);
         explicit_bzero(data, (size_t)size);
     } else {
-        e = err_why(why, ERR_IO, "cannot make a key: %s", tls_pop_error());
+        e = err_format(errmsg, ERR_IO, "cannot generate a key: %s", tls_pop_error());
     }
     BIO_free(text);
     EVP_PKEY_free(pair);
     return e;
 }
 
-enum err tls_key_open(struct bytes pem, const char *hosts, struct tls_key **out, struct why *why)
+enum err tls_key_open(struct bytes pem, const char *hosts, struct tls_key **out,
+                      struct errmsg *errmsg)
 {
     enum err e = ERR_OK;
     struct tls_key *k = NEW(struct tls_key);
@@ -223,9 +223,9 @@ enum err tls_key_open(struct bytes pem, const char *hosts, struct tls_key **out,
     k->pair = PEM_read_bio_PrivateKey(text, NULL, NULL, no_password);
     BIO_free(text);
     if (k->pair == NULL || !hash_pair(k->pair, k->hash)) {
-        e = err_why(why, ERR_CORRUPT, "it has no private key: %s", tls_pop_error());
-    } else if (!make_authority(k) || !make_certificate(k, hosts)) {
-        e = err_why(why, ERR_IO, "cannot make a certificate: %s", tls_pop_error());
+        e = err_format(errmsg, ERR_CORRUPT, "no valid private key: %s", tls_pop_error());
+    } else if (!make_ca(k) || !make_certificate(k, hosts)) {
+        e = err_format(errmsg, ERR_IO, "cannot create a certificate: %s", tls_pop_error());
     }
     if (e != ERR_OK) {
         tls_key_free(k);
@@ -241,7 +241,7 @@ void tls_key_free(struct tls_key *k)
         return;
     }
     X509_free(k->certificate);
-    X509_free(k->authority);
+    X509_free(k->ca);
     EVP_PKEY_free(k->pair);
     free(k);
 }

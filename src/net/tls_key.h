@@ -1,10 +1,9 @@
-/* A node's key pair. Other nodes and our tools know a node by the SHA-256 of its public key
- * (SubjectPublicKeyInfo), and look at nothing else.
+/* A node's key pair. Peers and the CLI identify a node only by the SHA-256 of its
+ * SubjectPublicKeyInfo.
  *
- * HTTP clients want certificates. There are two, made at each start and for ever valid, as a clock
- * may be wrong: one with today's names and addresses, and the authority that has signed it, for
- * `curl --cacert`. Both are of the same key. So what was once given to curl stays good when the
- * node's names change. */
+ * For HTTPS clients, two non-expiring certificates are generated from this key at startup: a leaf
+ * with the current names and addresses, and a CA for `curl --cacert`. An exported CA therefore
+ * stays valid when the names change. */
 #ifndef MK_NET_TLS_KEY_H
 #define MK_NET_TLS_KEY_H
 
@@ -16,30 +15,31 @@
 
 enum {
     TLS_HASH_BYTES = 32,
-    TLS_HASH_TEXT_MAX = 2 * TLS_HASH_BYTES + 1, /* 64 lower-case digits */
+    TLS_HASH_TEXT_MAX = 2 * TLS_HASH_BYTES + 1, /* 64 lowercase hex digits */
 };
 
 struct tls_key;
 
-/* The text of a new private key (PEM). Errors: IO. */
-enum err tls_key_make(struct buffer *pem, struct why *why);
-/* hosts: names and addresses for the certificate, separated by spaces; what can be neither is left
- * out. Errors: IO, CORRUPT, that is no private key. */
-enum err tls_key_open(struct bytes pem, const char *hosts, struct tls_key **out, struct why *why);
+/* Generates a private key in PEM format. Errors: IO. */
+enum err tls_key_generate(struct buffer *pem, struct errmsg *errmsg);
+/* Loads a key and creates its certificates for the space-separated hosts, skipping invalid names.
+ * Errors: IO; CORRUPT if pem is not a private key. */
+enum err tls_key_open(struct bytes pem, const char *hosts, struct tls_key **out,
+                      struct errmsg *errmsg);
 /* Accepts NULL. */
 void tls_key_free(struct tls_key *k);
 const uint8_t *tls_key_hash(const struct tls_key *k);
 
 const char *tls_hash_text(const uint8_t hash[TLS_HASH_BYTES], char out[TLS_HASH_TEXT_MAX]);
 
-/* Keys that are trusted. Zeroed: none. */
+/* A set of trusted key hashes. Zero-initialize before use. */
 struct tls_hashes {
-    struct buffer all; /* one after the other */
+    struct buffer all; /* concatenated hashes */
 };
 
-/* Adds those of a text, "HASH,HASH". Errors: INVALID. */
-enum err tls_hashes_add(struct tls_hashes *h, const char *text, struct why *why);
-bool tls_hashes_have(const struct tls_hashes *h, const uint8_t hash[TLS_HASH_BYTES]);
+/* Adds a comma-separated list of hashes. Errors: INVALID. */
+enum err tls_hashes_add(struct tls_hashes *h, const char *text, struct errmsg *errmsg);
+bool tls_hashes_contain(const struct tls_hashes *h, const uint8_t hash[TLS_HASH_BYTES]);
 void tls_hashes_close(struct tls_hashes *h);
 
 #endif

@@ -5,70 +5,70 @@
 #include "wire/rpc.h"
 #include "wire/writer.h"
 
-enum speech { SPEECH_UNKNOWN, SPEECH_TLS, SPEECH_HTTP, SPEECH_RPC, SPEECH_NODE };
+enum protocol { PROTOCOL_UNKNOWN, PROTOCOL_TLS, PROTOCOL_HTTP, PROTOCOL_RPC, PROTOCOL_PEER };
 
-static enum speech speech_of(struct bytes first)
+static enum protocol detect_protocol(struct bytes first)
 {
     if (first.size < 2) {
-        return SPEECH_UNKNOWN;
+        return PROTOCOL_UNKNOWN;
     }
     uint8_t a = first.data[0], b = first.data[1];
     if (a == 0x16 && b == 0x03) {
-        return SPEECH_TLS;
+        return PROTOCOL_TLS;
     }
     if (a >= 'A' && a <= 'Z' && b >= 'A' && b <= 'Z') {
-        return SPEECH_HTTP;
+        return PROTOCOL_HTTP;
     }
     if ((a == 0x94 && b == 0x00) || (a == 0x93 && b == 0x02)) {
-        return SPEECH_RPC;
+        return PROTOCOL_RPC;
     }
-    return a == 0 && b == 0 ? SPEECH_NODE : SPEECH_UNKNOWN; /* the length of a short frame */
+    return a == 0 && b == 0 ? PROTOCOL_PEER : PROTOCOL_UNKNOWN; /* the length of a short frame */
 }
 
-const char *wrong_port_guess(struct bytes first, const char *expected)
+const char *wrong_port_guess(struct bytes first, const char *fallback)
 {
-    switch (speech_of(first)) {
-    case SPEECH_TLS:
-        return "it speaks TLS";
-    case SPEECH_HTTP:
-        return "it may speak HTTP, which has a port of its own";
-    case SPEECH_RPC:
-        return "it may be a client, and clients have a port of their own";
-    case SPEECH_NODE:
-        return "it may be another node, and nodes have a port of their own";
-    case SPEECH_UNKNOWN:
+    switch (detect_protocol(first)) {
+    case PROTOCOL_TLS:
+        return "unexpected TLS handshake";
+    case PROTOCOL_HTTP:
+        return "possibly an HTTP client on the wrong port";
+    case PROTOCOL_RPC:
+        return "possibly an RPC client on the wrong port";
+    case PROTOCOL_PEER:
+        return "possibly a peer node on the wrong port";
+    case PROTOCOL_UNKNOWN:
         break;
     }
-    return expected;
+    return fallback;
 }
 
-static void write_http(struct buffer *out, const char *sentence)
+static void write_http(struct buffer *out, const char *message)
 {
     buffer_add_format(out,
                       "HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\n"
                       "Content-Length: %zu\r\nConnection: close\r\n\r\n%s\n",
-                      strlen(sentence) + 1, sentence);
+                      strlen(message) + 1, message);
 }
 
-static void write_rpc(struct buffer *out, const char *sentence)
+static void write_rpc(struct buffer *out, const char *message)
 {
     struct buffer params = {0};
     write_array(&params, 1);
-    write_text(&params, sentence);
+    write_text(&params, message);
     rpc_write_notify(out, bytes_of_string(WRONG_PORT_METHOD), buffer_bytes(&params));
     buffer_close(&params);
 }
 
-void wrong_port_tell(struct stream *s, struct bytes first, const char *sentence)
+void wrong_port_reply(struct stream *s, struct bytes first, const char *message)
 {
     struct buffer out = {0};
-    switch (speech_of(first)) {
-    case SPEECH_HTTP:
-    case SPEECH_TLS:
-        write_http(&out, sentence);
+    switch (detect_protocol(first)) {
+    case PROTOCOL_HTTP:
+    case PROTOCOL_TLS:
+        write_http(&out, message);
         break;
-    case SPEECH_RPC:
-        write_rpc(&out, sentence);
+    case PROTOCOL_RPC:
+        write_rpc(&out, message);
         break;
     default:
         return;

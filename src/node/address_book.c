@@ -5,7 +5,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "node/wishes.h"
+#include "node/member_change.h"
 #include "store/small_file.h"
 
 static const char file_name[] = "addresses"; /* One line per record: ID VERSION ADDRESS. */
@@ -105,27 +105,28 @@ static const char *parse_record(const char *line, struct address_record *out)
     return rest + size + 1;
 }
 
-enum err address_book_load(const struct fs_port *fs, struct address_book *out, struct why *why)
+enum err address_book_load(const struct fs_port *fs, struct address_book *out,
+                           struct errmsg *errmsg)
 {
     struct buffer text = {0};
     *out = (struct address_book){.count = 0};
-    enum err e = small_file_read(fs, file_name, &text, why);
+    enum err e = small_file_read(fs, file_name, &text, errmsg);
     const char *line = e == ERR_OK ? buffer_text(&text) : "";
     while (line != NULL && *line != 0) {
         line = out->count < RAFT_MEMBERS_MAX ? parse_record(line, &out->at[out->count++]) : NULL;
     }
     if (line == NULL || e == ERR_CORRUPT) {
-        e = err_why(why, ERR_CORRUPT,
-                    "cannot read %s/%s: the file is damaged. Delete it and repeat moonkeeper "
-                    "members update --offline",
-                    fs->v->path(fs->ctx), file_name);
+        e = err_format(errmsg, ERR_CORRUPT,
+                       "cannot read %s/%s: the file is damaged. Delete it and repeat moonkeeper "
+                       "members update --offline",
+                       fs->v->path(fs->ctx), file_name);
     }
     buffer_close(&text);
     return e == ERR_NOT_FOUND ? ERR_OK : e;
 }
 
 static enum err save_addresses(const struct fs_port *fs, const struct membership *members,
-                               struct why *why)
+                               struct errmsg *errmsg)
 {
     struct buffer text = {0};
     for (uint32_t i = 0; i < members->count; i++) {
@@ -133,24 +134,24 @@ static enum err save_addresses(const struct fs_port *fs, const struct membership
         buffer_add_format(&text, "%016" PRIx64 " %" PRIu64 " %s\n", m->id, m->address_version,
                           m->address);
     }
-    enum err e = small_file_replace(fs, file_name, &text, why);
+    enum err e = small_file_replace(fs, file_name, &text, errmsg);
     buffer_close(&text);
     return e;
 }
 
 enum err address_book_update_file(const struct fs_port *fs, const struct membership *members,
-                                  const char *name, const char *address, struct why *why)
+                                  const char *name, const char *address, struct errmsg *errmsg)
 {
     if (strlen(name) > MEMBER_NAME_MAX || strlen(address) > MEMBER_ADDRESS_MAX) {
-        return err_why(why, ERR_INVALID,
-                       "cannot update member: the limits are %d bytes for the name and %d bytes "
-                       "for the address",
-                       MEMBER_NAME_MAX, MEMBER_ADDRESS_MAX);
+        return err_format(errmsg, ERR_INVALID,
+                          "cannot update member: the limits are %d bytes for the name and %d bytes "
+                          "for the address",
+                          MEMBER_NAME_MAX, MEMBER_ADDRESS_MAX);
     }
-    struct wish update = {.kind = WISH_UPDATE};
+    struct member_change update = {.kind = MEMBER_CHANGE_UPDATE};
     snprintf(update.name, sizeof update.name, "%s", name);
     snprintf(update.address, sizeof update.address, "%s", address);
     struct membership updated = *members;
-    enum err e = wish_apply(&updated, &update, 0, why);
-    return e == ERR_OK || e == ERR_EXISTS ? save_addresses(fs, &updated, why) : e;
+    enum err e = member_change_apply(&updated, &update, 0, errmsg);
+    return e == ERR_OK || e == ERR_EXISTS ? save_addresses(fs, &updated, errmsg) : e;
 }

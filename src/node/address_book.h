@@ -34,10 +34,11 @@ bool address_book_merge(struct address_book *book, const struct membership *memb
                         const struct membership *source);
 
 /* Reads the file "addresses"; a missing file is an empty book. Blocks. Errors: CORRUPT, IO. */
-enum err address_book_load(const struct fs_port *fs, struct address_book *out, struct why *why);
-/* Changes one address in the file. members comes from revive_look(), and the caller holds the data
+enum err address_book_load(const struct fs_port *fs, struct address_book *out,
+                           struct errmsg *errmsg);
+/* Changes one address in the file. members comes from restore_inspect(), and the caller holds the data
  * directory lock. Blocks. Errors: NOT_FOUND, CONFLICT, INVALID, IO, NO_SPACE. */
 enum err address_book_update_file(const struct fs_port *fs, const struct membership *members,
-                                  const char *name, const char *address, struct why *why);
+                                  const char *name, const char *address, struct errmsg *errmsg);
 
 #endif

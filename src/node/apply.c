@@ -1,4 +1,4 @@
-/* Committed entries change the state, in order, each once, in slices that leave the loop free. */
+/* Applies committed entries in order, in short time slices that keep the event loop responsive. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -27,10 +27,10 @@ void apply_close(struct node *n)
     }
 }
 
-/* ---- one entry ------------------------------------------------------------------------------ */
+/* ---- Applying an entry ----------------------------------------------------------------------- */
 
-/* The newest leadership's token is part of the state, so that snapshots carry it. */
-static void open_scope(struct node *n, raft_index index)
+/* Stores the fencing token in the state so that snapshots include it. */
+static void save_fencing_token(struct node *n, raft_index index)
 {
     static const uint8_t key[] = {MACHINES_KEY_SYSTEM, 'f'};
     struct buffer value = {0};
@@ -38,43 +38,46 @@ static void open_scope(struct node *n, raft_index index)
     enum err e = state_set(n->state, bytes_of(key, sizeof key), buffer_bytes(&value));
     ASSERT(e == ERR_OK);
     buffer_close(&value);
-    n->apply.scope_index = index;
+    n->apply.fencing_token = index;
 }
 
-void apply_find_scope(struct node *n)
+void apply_load_fencing_token(struct node *n)
 {
     static const uint8_t key[] = {MACHINES_KEY_SYSTEM, 'f'};
     struct bytes value;
     if (state_get(n->state, bytes_of(key, sizeof key), &value)) {
         struct reader r = reader_of(value);
-        n->apply.scope_index = read_u64(&r);
+        n->apply.fencing_token = read_u64(&r);
     }
 }
 
-void apply_replaced(struct node *n, raft_index last_applied, const struct snapshot_about *about)
+void apply_on_state_replaced(struct node *n, raft_index last_applied,
+                             const struct snapshot_meta *meta)
 {
-    sessions_replaced(&n->sessions);
-    rules_replaced(n);
+    sessions_reset_cache(&n->sessions);
+    cluster_version_reload(n);
     quota_load(n);
     users_machine_changed(n, (struct bytes){0});
     n->apply.last_applied = last_applied;
-    history_replaced(n);
-    n->apply.elapsed_ms = about->elapsed_ms;
-    n->apply.wall_ms = about->wall_ms;
-    n->apply.scope_index = 0;
-    apply_find_scope(n);
+    kv_history_reset(n);
+    n->apply.cluster_time_ms = meta->cluster_time_ms;
+    n->apply.wall_ms = meta->wall_ms;
+    n->apply.fencing_token = 0;
+    apply_load_fencing_token(n);
 }
 
-static struct machine_at machine_at(struct raft_pos pos, const struct entry *e)
+static struct machine_position machine_at(struct raft_pos pos, const struct entry *e)
 {
-    return (struct machine_at){
-        .index = pos.index, .term = pos.term, .elapsed_ms = e->elapsed_ms, .wall_ms = e->wall_ms};
+    return (struct machine_position){.index = pos.index,
+                                     .term = pos.term,
+                                     .elapsed_ms = e->cluster_time_ms,
+                                     .wall_ms = e->wall_ms};
 }
 
-#define REFUSED "an operator had this entry of the log refused, because no node could apply it"
+#define SKIPPED_MESSAGE "an operator skipped this log entry because no node could apply it"
 
 static enum err run_command(struct node *n, struct raft_pos pos, const struct entry *e,
-                            struct why *why)
+                            struct errmsg *errmsg)
 {
     struct machine_command command = {
         .machine = e->machine,
@@ -85,42 +88,42 @@ static enum err run_command(struct node *n, struct raft_pos pos, const struct en
     command.fence = origin.fence;
     command.user = origin.is_admin ? (struct bytes){0} : origin.user;
     command.admin = origin.is_admin ? origin.user : (struct bytes){0};
-    if (command.fence != 0 && command.fence != n->apply.scope_index) {
-        return err_why(why, ERR_FENCED, "the fencing token is not that of the newest leadership");
+    if (command.fence != 0 && command.fence != n->apply.fencing_token) {
+        return err_format(errmsg, ERR_FENCED, "stale fencing token: leadership has changed");
     }
-    if (bytes_is(e->machine, RIGHTS_QUOTA_MACHINE)) {
-        return quota_apply(n, command.payload, why);
+    if (bytes_is(e->machine, PERMISSIONS_QUOTA_MACHINE)) {
+        return quota_apply(n, command.payload, errmsg);
     }
     /* User administration must work at the quota. That machine bounds its own size. */
-    bool changes_users = bytes_is(e->machine, RIGHTS_USERS_MACHINE);
+    bool changes_users = bytes_is(e->machine, AUTH_USERS_MACHINE);
     command.quota = changes_users ? NULL : &n->quota.limits;
     struct state_hash before = state_hash(n->state);
-    enum err err = machines_apply(n->machines, &command, &n->apply.result, why);
-    state_compare_changed(n, e->machine, before);
+    enum err err = machines_apply(n->machines, &command, &n->apply.result, errmsg);
+    hash_check_update(n, e->machine, before);
     users_machine_changed(n, e->machine);
     if (err == ERR_OK) {
         users_log_change(n, &command, origin.user);
     }
-    machine_timers_applied(n, &command, err, why);
+    machine_timers_applied(n, &command, err, errmsg);
     if (changes_users && err == ERR_OK) {
-        return users_update_leases(n, &command, why);
+        return users_update_leases(n, &command, errmsg);
     }
     return err;
 }
 
-/* No session is asked: a source that comes twice changes nothing the second time. */
+/* Installs a state machine. Installation is idempotent, so it needs no session check. */
 static void install_machine(struct node *n, struct raft_pos pos, const struct entry *e,
-                            struct outcome *outcome, struct why *why)
+                            struct outcome *outcome, struct errmsg *errmsg)
 {
-    struct machine_at at = machine_at(pos, e);
+    struct machine_position at = machine_at(pos, e);
     struct machine_info info = {0};
     struct state_hash before = state_hash(n->state);
-    outcome->err = skip_of(n, pos.index) == SKIP_REFUSED
-                       ? err_why(why, ERR_REJECTED, REFUSED)
-                       : machines_install(n->machines, &at, e->payload, &info, why);
-    outcome->message = bytes_of_string(why->text);
+    outcome->err = skip_lookup(n, pos.index) == SKIP_COMMITTED
+                       ? err_format(errmsg, ERR_REJECTED, SKIPPED_MESSAGE)
+                       : machines_install(n->machines, &at, e->payload, &info, errmsg);
+    outcome->message = bytes_of_string(errmsg->text);
     if (outcome->err == ERR_OK) {
-        state_compare_changed(n, bytes_of_string(info.name), before);
+        hash_check_update(n, bytes_of_string(info.name), before);
         users_machine_changed(n, bytes_of_string(info.name));
         write_map(&n->apply.result, 2);
         write_text(&n->apply.result, "name");
@@ -129,33 +132,35 @@ static void install_machine(struct node *n, struct raft_pos pos, const struct en
         write_u64(&n->apply.result, info.version);
         outcome->result = buffer_bytes(&n->apply.result);
     } else if (outcome->err != ERR_IO) {
-        log_warn(n->ports.log, "a state machine was not installed", log_text("why", why->text),
+        log_warn(n->ports.log, "state machine installation failed", log_text("why", errmsg->text),
                  log_u64("index", pos.index));
     }
 }
 
 static enum session_verdict apply_command(struct node *n, struct raft_pos pos,
                                           const struct entry *e, struct outcome *outcome,
-                                          struct why *why)
+                                          struct errmsg *errmsg)
 {
-    bool refused = skip_of(n, pos.index) == SKIP_REFUSED;
-    if (refused && e->seq == 0) { /* what is kept under its key may be what nodes died of */
-        outcome->err = err_why(why, ERR_REJECTED, REFUSED);
-        outcome->message = bytes_of_string(why->text);
+    bool rejected = skip_lookup(n, pos.index) == SKIP_COMMITTED;
+    /* The stored outcome for its idempotency key may have caused the crash. */
+    if (rejected && e->seq == 0) {
+        outcome->err = err_format(errmsg, ERR_REJECTED, SKIPPED_MESSAGE);
+        outcome->message = bytes_of_string(errmsg->text);
         return SESSION_FRESH;
     }
     enum session_verdict verdict = sessions_check(&n->sessions, e, outcome);
     if (verdict == SESSION_FRESH) {
-        outcome->err = refused ? err_why(why, ERR_REJECTED, REFUSED) : run_command(n, pos, e, why);
+        outcome->err = rejected ? err_format(errmsg, ERR_REJECTED, SKIPPED_MESSAGE)
+                                : run_command(n, pos, e, errmsg);
     } else if (verdict == SESSION_EXPIRED) {
         outcome->err = ERR_EXPIRED;
     } else {
-        /* The kept outcome is borrowed from the state, which is about to change. */
-        err_why(why, outcome->err, "%.*s", (int)outcome->message.size,
-                (const char *)outcome->message.data);
+        /* Copy the cached outcome, which points into state that is about to change. */
+        err_format(errmsg, outcome->err, "%.*s", (int)outcome->message.size,
+                   (const char *)outcome->message.data);
         buffer_add_bytes(&n->apply.result, outcome->result);
     }
-    outcome->message = bytes_of_string(why->text);
+    outcome->message = bytes_of_string(errmsg->text);
     outcome->result = buffer_bytes(&n->apply.result);
     if (verdict == SESSION_FRESH && outcome->err != ERR_IO) {
         sessions_record(&n->sessions, e, outcome);
@@ -163,7 +168,7 @@ static enum session_verdict apply_command(struct node *n, struct raft_pos pos,
     return verdict;
 }
 
-static void forget_result(struct apply *a, raft_index index)
+static void evict_result(struct apply *a, raft_index index)
 {
     struct recent_result *slot = &a->recent[index % RECENT_RESULTS];
     a->recent_bytes -= slot->result.size;
@@ -171,7 +176,7 @@ static void forget_result(struct apply *a, raft_index index)
     slot->index = 0;
 }
 
-static void remember_result(struct node *n, raft_index index, enum err err, bool repeated)
+static void cache_result(struct node *n, raft_index index, enum err err, bool repeated)
 {
     if (n->scripts == NULL || !script_host_wants_commits(n->scripts)) {
         return;
@@ -183,10 +188,10 @@ static void remember_result(struct node *n, raft_index index, enum err err, bool
     if (a->recent_first + RECENT_RESULTS <= index) {
         a->recent_first = index + 1 - RECENT_RESULTS;
     }
-    forget_result(a, index);
+    evict_result(a, index);
     a->recent_bytes += a->result.size;
     while (a->recent_bytes > RECENT_BYTES_MAX && a->recent_first < index) {
-        forget_result(a, a->recent_first++);
+        evict_result(a, a->recent_first++);
     }
     struct recent_result *slot = &a->recent[index % RECENT_RESULTS];
     slot->index = index;
@@ -203,7 +208,6 @@ const struct recent_result *apply_recent_result(const struct node *n, raft_index
     return &n->apply.recent[index % RECENT_RESULTS];
 }
 
-/* This node cannot apply entries any more, so it must not lead either. */
 void apply_stop(struct node *n, enum err err, const char *message)
 {
     n->apply.failed = true;
@@ -217,84 +221,87 @@ void apply_stop(struct node *n, enum err err, const char *message)
 static void apply_entry(struct node *n, struct raft_pos pos, const struct entry *e,
                         size_t size_bytes)
 {
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     struct outcome outcome = {.err = ERR_OK};
     enum session_verdict verdict = SESSION_FRESH;
     buffer_clear(&n->apply.result);
-    bool refused = skip_of(n, pos.index) == SKIP_REFUSED;
-    bool is_ours = e->kind == ENTRY_NOOP || e->kind == ENTRY_SESSION || e->kind == ENTRY_RULES;
-    switch (refused && is_ours ? ENTRY_TIME : e->kind) {
+    bool rejected = skip_lookup(n, pos.index) == SKIP_COMMITTED;
+    bool is_internal =
+        e->kind == ENTRY_NOOP || e->kind == ENTRY_SESSION || e->kind == ENTRY_VERSION;
+    switch (rejected && is_internal ? ENTRY_TIME : e->kind) {
     case ENTRY_NOOP:
-        open_scope(n, pos.index);
+        save_fencing_token(n, pos.index);
         break;
     case ENTRY_COMMAND:
-        verdict = apply_command(n, pos, e, &outcome, &why);
+        verdict = apply_command(n, pos, e, &outcome, &errmsg);
         break;
     case ENTRY_MACHINE:
-        install_machine(n, pos, e, &outcome, &why);
+        install_machine(n, pos, e, &outcome, &errmsg);
         break;
     case ENTRY_SESSION:
         outcome.err = sessions_open(&n->sessions, e);
         break;
-    case ENTRY_CONFIG: /* in effect since it was appended */
+    case ENTRY_CONFIG: /* Took effect when appended. */
         members_applied(n, pos.index);
         break;
-    case ENTRY_RULES:
-        rules_apply(n, e);
+    case ENTRY_VERSION:
+        cluster_version_apply(n, e);
         break;
-    case ENTRY_TIME: /* what has expired by it goes below */
-    case ENTRY_SKIP: /* in effect since it was committed */
+    case ENTRY_TIME: /* Expiration is handled below. */
+    case ENTRY_SKIP: /* Took effect when committed. */
     case ENTRY_KIND_COUNT:
         break;
     }
     if (outcome.err == ERR_IO && (e->kind == ENTRY_COMMAND || e->kind == ENTRY_MACHINE)) {
-        stuck_failed(n, pos.index, e, why.text);
+        stuck_failed(n, pos.index, e, errmsg.text);
         return;
     }
-    if (refused) {
+    if (rejected) {
         skip_record(n, pos.index);
-        skip_passed(n, pos.index);
+        skip_complete(n, pos.index);
     }
-    sessions_expire(&n->sessions, e->elapsed_ms,
+    sessions_expire(&n->sessions, e->cluster_time_ms,
                     e->kind == ENTRY_TIME ? SESSIONS_EXPIRE_PER_TIME : SESSIONS_EXPIRE_PER_ENTRY);
     n->apply.last_applied = pos.index;
-    n->apply.elapsed_ms = e->elapsed_ms;
+    n->apply.cluster_time_ms = e->cluster_time_ms;
     n->apply.wall_ms = e->wall_ms;
     n->snapshot_take.log_bytes += size_bytes;
-    state_compare_applied(n, pos.index);
-    remember_result(n, pos.index, outcome.err, verdict == SESSION_DUPLICATE);
+    hash_check_on_applied(n, pos.index);
+    cache_result(n, pos.index, outcome.err, verdict == SESSION_DUPLICATE);
     if (n->options.observer.applied != NULL) {
-        sessions_settle(&n->sessions); /* it may compare states */
+        sessions_flush(&n->sessions); /* The observer may compare states. */
         n->options.observer.applied(n->options.observer.ctx, pos, e, outcome.err,
                                     verdict != SESSION_FRESH);
     }
     proposals_applied(n, e, verdict, &outcome);
     change_applied(n, pos);
     if (e->kind == ENTRY_NOOP && node_is_leader(n) && pos.term == raft_current_term(n->raft)) {
-        hook_events_leader_ready(
-            n, pos.index); /* §8: a leader may act once its own no-op is committed */
+        hook_events_leader_ready(n,
+                                 pos.index); /* The leader is ready once its no-op commits (§8). */
     }
     if (e->kind == ENTRY_MACHINE) {
-        node_want_round(n); /* reads may have waited for it */
+        node_request_round(n); /* Reads may be waiting for this state machine. */
     }
 }
 
-/* ---- in order ------------------------------------------------------------------------------- */
+/* ---- Apply loop ------------------------------------------------------------------------------ */
 
-static void read_done(struct store_read *read)
+static void on_read_done(struct store_read *read)
 {
     struct node *n = read->ctx;
     n->apply.reading = false;
-    bool failed = read->err != ERR_OK && !err_passes(read->err); /* else it is read again */
+    bool failed =
+        read->err != ERR_OK && !err_is_transient(read->err); /* Transient errors are retried. */
     if (failed && read->lo > n->apply.last_applied) {
-        apply_stop(n, read->err, read->why.text);
+        apply_stop(n, read->err, read->errmsg.text);
         return;
     }
-    node_want_round(n);
+    node_request_round(n);
 }
 
-/* The committed entry at index: from memory, or from what was read back; else a read is begun. */
-static bool entry_at(struct node *n, raft_index index, raft_term *term, struct bytes *body)
+/* Fetches a committed entry from the cache or the last disk read. On a miss, starts a read and
+ * returns false. */
+static bool fetch_entry(struct node *n, raft_index index, raft_term *term, struct bytes *body)
 {
     if (node_log_entry(n, index, term, body)) {
         return true;
@@ -316,7 +323,7 @@ static bool entry_at(struct node *n, raft_index index, raft_term *term, struct b
     a->read = (struct store_read){.lo = index,
                                   .hi = n->commit_index + 1,
                                   .bytes_max = READ_BYTES_MAX,
-                                  .done = read_done,
+                                  .done = on_read_done,
                                   .ctx = n};
     a->reading = true;
     store_read(n->store, &a->read);
@@ -329,29 +336,30 @@ bool apply_slice(struct node *n)
     if (a->last_applied >= n->commit_index || a->failed || snapshot_install_busy(n)) {
         return false;
     }
-    uint64_t began = node_now(n);
+    uint64_t start_us = node_now(n);
     bool stopped = false;
-    page_work_begins(n, a->last_applied + 1);
+    guardian_page_set_work(n, a->last_applied + 1);
     while (a->last_applied < n->commit_index && !a->failed) {
         struct raft_pos pos = {.index = a->last_applied + 1};
         struct bytes body;
-        if (!entry_at(n, pos.index, &pos.term, &body)) {
+        if (!fetch_entry(n, pos.index, &pos.term, &body)) {
             break;
         }
         struct entry e;
         if (entry_decode(body, &e) != ERR_OK) {
-            apply_stop(n, ERR_CORRUPT, "an entry of the log cannot be read");
+            apply_stop(n, ERR_CORRUPT, "cannot decode log entry");
             break;
         }
-        /* Mostly there is nothing to ask about. */
-        bool odd = n->skips.count > 0 || pos.index == n->stuck.suspect || n->stuck.at != 0 ||
-                   e.kind == ENTRY_RULES || n->rules.now > rules_known(n);
-        if (odd && !stuck_passes(n, pos.index, &e)) {
+        /* Skip the stuck check in the common case. */
+        bool needs_check = n->skips.count > 0 || pos.index == n->stuck.suspect ||
+                           n->stuck.at != 0 || e.kind == ENTRY_VERSION ||
+                           n->cluster_version.current > cluster_version_supported(n);
+        if (needs_check && !stuck_check_entry(n, pos.index, &e)) {
             stopped = true;
             break;
         }
-        page_work_goes_on(n->ports.page, pos.index);
-        if (n->options.observer.applying != NULL && skip_of(n, pos.index) == SKIP_NOT &&
+        guardian_page_update_work(n->ports.page, pos.index);
+        if (n->options.observer.applying != NULL && skip_lookup(n, pos.index) == SKIP_NONE &&
             !n->options.observer.applying(n->options.observer.ctx, pos, &e)) {
             a->failed = true;
             break;
@@ -362,15 +370,15 @@ bool apply_slice(struct node *n)
             break;
         }
         if (n->stuck.at == pos.index) {
-            stuck_over(n);
+            stuck_clear(n);
         }
-        if (node_now(n) - began > SLICE_US) {
+        if (node_now(n) - start_us > SLICE_US) {
             break;
         }
     }
-    sessions_settle(&n->sessions);
-    page_work_begins(n, GUARDIAN_WORK_NONE);
-    n->snapshot_take.apply_us += node_now(n) - began;
+    sessions_flush(&n->sessions);
+    guardian_page_set_work(n, GUARDIAN_WORK_NONE);
+    n->snapshot_take.apply_us += node_now(n) - start_us;
     n->view_stale = true;
     return a->last_applied < n->commit_index && !a->reading && !a->failed && !stopped;
 }

@@ -1,4 +1,4 @@
-/* Committed entries -> state machines, in slices. Private to this folder. */
+/* Applies committed entries to the state machines. Private to src/node. */
 #ifndef MK_NODE_APPLY_H
 #define MK_NODE_APPLY_H
 
@@ -8,42 +8,45 @@
 #include "store/store.h"
 
 struct node;
-struct snapshot_about;
+struct snapshot_meta;
 
 struct recent_result {
     raft_index index;
     enum err err;
-    bool repeated; /* it had taken effect before */
+    bool repeated; /* The command was a duplicate. */
     struct slice result;
 };
 
-/* The results kept for commit hooks. A hook that is slower gets the entry without its result. */
+/* Limits on results cached for commit hooks. A hook that lags further receives entries without
+ * results. */
 enum { RECENT_RESULTS = 4096, RECENT_BYTES_MAX = 16 << 20 };
 
 struct apply {
     raft_index last_applied;
-    raft_index scope_index; /* newest no-op: an older fencing token is refused */
-    int64_t elapsed_ms;     /* the times of the last applied entry */
+    raft_index fencing_token; /* Index of the latest no-op, which is the current fencing token. */
+    int64_t cluster_time_ms;  /* Timestamps of the last applied entry. */
     int64_t wall_ms;
     bool reading; /* waiting for entries from disk */
-    bool failed;  /* this node must not apply any further */
+    bool failed;  /* Applying has stopped after a fatal error. */
     struct store_read read;
-    struct buffer result;         /* scratch */
-    struct recent_result *recent; /* RECENT_RESULTS of them; NULL until commit hooks exist */
-    raft_index recent_first;      /* the oldest one that may be there */
+    struct buffer result; /* scratch */
+    /* Ring of RECENT_RESULTS slots; allocated only for commit hooks. */
+    struct recent_result *recent;
+    raft_index recent_first; /* Lowest index that may be cached. */
     size_t recent_bytes;
 };
 
 void apply_close(struct node *n);
-/* Apply what is committed, for about a millisecond. True if there is more to do at once. */
+/* Applies committed entries for about one millisecond. Returns true if more are ready. */
 bool apply_slice(struct node *n);
-/* The state is now that of a snapshot. */
-void apply_replaced(struct node *n, raft_index last_applied, const struct snapshot_about *about);
-/* The token of the newest leadership, as the state has it. */
-void apply_find_scope(struct node *n);
-/* This node must not apply any further, nor lead. */
+/* Resets derived state after a snapshot is installed. */
+void apply_on_state_replaced(struct node *n, raft_index last_applied,
+                             const struct snapshot_meta *meta);
+/* Loads the current fencing token from the state. */
+void apply_load_fencing_token(struct node *n);
+/* Stops applying entries, steps down and marks the node as failed. */
 void apply_stop(struct node *n, enum err err, const char *message);
-/* NULL if it is no longer kept. */
+/* Returns the cached result of an entry, or NULL. */
 const struct recent_result *apply_recent_result(const struct node *n, raft_index index);
 
 #endif

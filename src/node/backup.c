@@ -3,51 +3,51 @@
 #include "node/snapshots.h"
 #include "store/snapshot_reader.h"
 
-static enum err describe(const struct snapshot_reader *r, struct backup_found *out, struct why *why)
+static enum err fill_info(const struct snapshot_reader *r, struct backup_info *out,
+                          struct errmsg *errmsg)
 {
-    struct store_snapshot known;
-    struct snapshot_about about;
-    snapshot_reader_describe(r, &known);
-    enum err err = snapshot_about_decode(known.about, &about);
+    struct store_snapshot snapshot;
+    struct snapshot_meta meta;
+    snapshot_reader_describe(r, &snapshot);
+    enum err err = snapshot_meta_decode(snapshot.meta, &meta);
     if (err != ERR_OK) {
-        return err_why(why, err,
-                       "what %s/%s says about itself cannot be read by this version (%s): use the "
-                       "version that wrote it",
-                       r->path, r->name, err_message(err));
+        return err_format(errmsg, err,
+                          "cannot decode the metadata of %s/%s (%s); use the version that wrote it",
+                          r->path, r->name, err_message(err));
     }
-    *out = (struct backup_found){.cluster_id = r->header.cluster_id,
-                                 .last = known.last,
-                                 .wall_ms = about.wall_ms,
-                                 .pairs = known.pairs,
-                                 .bytes = known.bytes,
-                                 .members = about.members};
+    *out = (struct backup_info){.cluster_id = r->header.cluster_id,
+                                .last = snapshot.last,
+                                .wall_ms = meta.wall_ms,
+                                .pairs = snapshot.pairs,
+                                .bytes = snapshot.bytes,
+                                .members = meta.members};
     return ERR_OK;
 }
 
-static enum err read(const struct fs_port *fs, const char *name, bool whole,
-                     struct backup_found *out, struct why *why)
+static enum err read_backup(const struct fs_port *fs, const char *name, bool verify,
+                            struct backup_info *out, struct errmsg *errmsg)
 {
     struct snapshot_reader r;
-    enum err err = snapshot_reader_open(&r, fs, name, SNAPSHOT_ANY_CLUSTER, why);
+    enum err err = snapshot_reader_open(&r, fs, name, SNAPSHOT_ANY_CLUSTER, errmsg);
     if (err != ERR_OK) {
         return err;
     }
-    err = whole ? snapshot_reader_check(&r, why) : ERR_OK;
+    err = verify ? snapshot_reader_check(&r, errmsg) : ERR_OK;
     if (err == ERR_OK) {
-        err = describe(&r, out, why);
+        err = fill_info(&r, out, errmsg);
     }
     snapshot_reader_close(&r);
     return err;
 }
 
-enum err backup_look(const struct fs_port *fs, const char *name, struct backup_found *out,
-                     struct why *why)
+enum err backup_read_header(const struct fs_port *fs, const char *name, struct backup_info *out,
+                            struct errmsg *errmsg)
 {
-    return read(fs, name, false, out, why);
+    return read_backup(fs, name, false, out, errmsg);
 }
 
-enum err backup_check(const struct fs_port *fs, const char *name, struct backup_found *out,
-                      struct why *why)
+enum err backup_check(const struct fs_port *fs, const char *name, struct backup_info *out,
+                      struct errmsg *errmsg)
 {
-    return read(fs, name, true, out, why);
+    return read_backup(fs, name, true, out, errmsg);
 }

@@ -1,4 +1,5 @@
-/* A backup: a snapshot that lies in no data directory. Blocking, without a node. */
+/* Inspects backups, which are standalone snapshot files. The functions block and need no running
+ * node. */
 #ifndef MK_NODE_BACKUP_H
 #define MK_NODE_BACKUP_H
 
@@ -9,21 +10,21 @@
 #include "store/store.h"
 #include "wire/membership.h"
 
-struct backup_found {
+struct backup_info {
     uint64_t cluster_id;
-    struct store_pos last; /* it holds the effects of all entries up to this one */
-    int64_t wall_ms;       /* the time of that entry */
+    struct store_pos last; /* Last entry included. */
+    int64_t wall_ms;       /* Timestamp of that entry. */
     uint64_t pairs;
-    uint64_t bytes; /* of the file */
+    uint64_t bytes; /* File size. */
     struct membership members;
 };
 
-/* Only the beginning of the file, with its checksum. Errors: as backup_check(). */
-enum err backup_look(const struct fs_port *fs, const char *name, struct backup_found *out,
-                     struct why *why);
-/* Reads all of the file in the directory of fs: every checksum, the order of keys, the hash of the
- * state. Errors, with why: NOT_FOUND, CORRUPT, VERSION, IO. */
-enum err backup_check(const struct fs_port *fs, const char *name, struct backup_found *out,
-                      struct why *why);
+/* Reads and verifies only the header. Errors: see backup_check(). */
+enum err backup_read_header(const struct fs_port *fs, const char *name, struct backup_info *out,
+                            struct errmsg *errmsg);
+/* Verifies all checksums, the key order and the state hash. Errors: NOT_FOUND, CORRUPT, VERSION,
+ * IO. */
+enum err backup_check(const struct fs_port *fs, const char *name, struct backup_info *out,
+                      struct errmsg *errmsg);
 
 #endif

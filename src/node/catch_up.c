@@ -1,6 +1,6 @@
 #include "node/node_internal.h"
 
-void catch_up_heard(struct node *n, const struct raft_message *m)
+void catch_up_on_message(struct node *n, const struct raft_message *m)
 {
     struct catch_up *c = &n->catch_up;
     if (c->done || m->type != RAFT_MESSAGE_APPEND || m->from != raft_leader(n->raft) ||
@@ -22,7 +22,7 @@ void catch_up_round(struct node *n)
     if (c->done) {
         return;
     }
-    if (n->stuck.at != 0) { /* as far as it can */
+    if (n->stuck.at != 0) { /* A stuck node cannot advance further. */
         c->done = true;
         return;
     }

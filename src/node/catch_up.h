@@ -1,10 +1,9 @@
-/* Has this process seen what its cluster had committed when it started? Private to this folder.
+/* Tracks whether the node has caught up since startup. Private to src/node.
  *
- * What a node has on disk behind its snapshot is not known to be committed before a leader says so:
- * until then its state is older than what it answered before it was stopped, or empty. It has
- * caught up once it has applied what the first leader that it hears has committed, and an entry of
- * that leader's own term: then nothing of an earlier term is missing (§8). A cluster has a machine
- * from its first moments on, the one that ships. */
+ * After a restart, entries past the snapshot are not known to be committed, so the state may be
+ * older than replies sent before the restart. The node has caught up once it has applied the commit
+ * index first reported by the leader and an entry from that leader's term (§8), and the built-in
+ * state machine is installed. */
 #ifndef MK_NODE_CATCH_UP_H
 #define MK_NODE_CATCH_UP_H
 
@@ -12,19 +11,19 @@
 
 struct node;
 
-#define CATCH_UP_REFUSAL                                                         \
-    "this node has just started and is catching up with the cluster: ask again " \
-    "in a moment, or ask another node"
+#define CATCH_UP_MESSAGE                                                     \
+    "this node has just started and is catching up with the cluster; retry " \
+    "shortly or use another node"
 
 struct catch_up {
     bool done;
-    raft_term term;   /* of the leader that was heard last */
-    raft_index index; /* the greatest that leaders had committed when they were first heard */
+    raft_term term;   /* Term of the most recent leader. */
+    raft_index index; /* Highest commit index in the first append from any leader. */
 };
 
-/* Call for each message received, after the core has seen it. */
-void catch_up_heard(struct node *n, const struct raft_message *m);
-/* Something may have been applied: see whether it is done now. */
+/* Must be called for each received message, after the core has processed it. */
+void catch_up_on_message(struct node *n, const struct raft_message *m);
+/* Checks whether the node has caught up. */
 void catch_up_round(struct node *n);
 
 #endif

@@ -1,43 +1,43 @@
-/* Changes of the membership, one server at a time. Private to this folder. */
+/* Single-server membership change requests. Private to src/node. */
 #ifndef MK_NODE_CHANGE_H
 #define MK_NODE_CHANGE_H
 
+#include "node/member_change.h"
 #include "node/node.h"
-#include "node/wishes.h"
 #include "raft/raft.h"
 
 struct change_request {
-    struct wish wish;
-    const char *method; /* as it was called, for the leader; borrowed for the call */
+    struct member_change change;
+    const char *method; /* Original RPC, for forwarding to the leader. Borrowed. */
     struct bytes params;
     uint64_t timeout_us;
     node_reply_fn reply;
     void *ctx;
 };
 
-/* The one change of the membership that this leader was asked for. */
+/* Membership change in progress on the leader. */
 struct change {
     bool active;
     struct change_request request;
-    struct raft_pos at; /* of its entry; index 0: not proposed yet */
-    /* The request changes nothing (it is done already, or is refused), by the members this leader
-     * knows. They may not be committed, or another node may lead by now. So the leader commits an
-     * empty entry, at `at`, before it answers with the verdict. */
-    bool judged;
-    enum err verdict;
-    struct why why;
-    bool tried; /* the core was too busy for it: try again at retry_us */
+    struct raft_pos at; /* Log position; index 0 if not yet proposed. */
+    /* The request is redundant or invalid under the leader's current membership. That membership
+     * may be uncommitted or stale, so the leader commits an empty entry before returning the
+     * result. */
+    bool is_noop;
+    enum err result;
+    struct errmsg errmsg;
+    bool tried; /* Already attempted; retry at retry_us if the core was busy. */
     uint64_t retry_us;
     uint64_t deadline_us;
 };
 
-/* Changes the membership. The answer is the new members; for WISH_JOIN, what the new node needs to
- * know of the cluster (founding.h). */
+/* Starts a membership change. Replies with the new member list or, for MEMBER_CHANGE_JOIN, the
+ * bootstrap information (bootstrap.h). */
 void change_begin(struct node *n, const struct change_request *q);
 void change_round(struct node *n);
 void change_applied(struct node *n, struct raft_pos pos);
-/* This node has taken over a snapshot, and never sees the entries that it stands for. */
-void change_skipped(struct node *n);
+/* Fails the pending change if an installed snapshot covers its entry. */
+void change_on_snapshot_installed(struct node *n);
 void change_tick(struct node *n, uint64_t now_us);
 uint64_t change_deadline(const struct node *n);
 void change_close(struct node *n);

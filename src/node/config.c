@@ -26,7 +26,7 @@ uint32_t config_changes(const struct config *a, const struct config *b,
 {
     uint32_t count = 0;
     for (const struct setting *s = config_schema; s->key != NULL; s++) {
-        if (strcmp(s->key, "apps") != 0 && !setting_is_same(s, a, b)) {
+        if (strcmp(s->key, "apps") != 0 && !setting_equal(s, a, b)) {
             ASSERT(count < CONFIG_CHANGES_MAX);
             names[count++] = s->key;
         }
@@ -36,17 +36,17 @@ uint32_t config_changes(const struct config *a, const struct config *b,
 
 /* ---- overrides ------------------------------------------------------------------------------ */
 
-/* Among the flags, which are counted on: the one of this name or, without a name, the i-th. Its
- * name, as "data_dir" or "log_level", is in out. */
+/* Finds a flag by name or, if name is NULL, by position *i. Writes its full name, such as
+ * "log_level", to out. */
 static const struct setting *find_flag(const struct setting *settings, const char *group,
                                        const char *name, unsigned *i, char out[CONFIG_FLAG_MAX])
 {
     const struct setting *found = NULL;
     for (const struct setting *s = settings; s->key != NULL && found == NULL; s++) {
         if (s->kind == SETTING_GROUP) {
-            char below[CONFIG_FLAG_MAX];
-            snprintf(below, sizeof below, "%s_", s->key);
-            found = find_flag(s->settings, below, name, i, out);
+            char prefix[CONFIG_FLAG_MAX];
+            snprintf(prefix, sizeof prefix, "%s_", s->key);
+            found = find_flag(s->settings, prefix, name, i, out);
         } else if (s->is_flag) {
             snprintf(out, CONFIG_FLAG_MAX, "%s%s", group, s->key);
             found = (name != NULL ? strcmp(name, out) == 0 : (*i)-- == 0) ? s : NULL;
@@ -60,26 +60,26 @@ bool config_flag(unsigned i, char out[CONFIG_FLAG_MAX])
     return find_flag(config_schema, "", NULL, &i, out) != NULL;
 }
 
-static enum err set_truth(bool *member, const char *key, const char *value, struct why *why)
+static enum err set_bool(bool *member, const char *key, const char *value, struct errmsg *errmsg)
 {
     bool is_true = strcmp(value, "true") == 0 || strcmp(value, "1") == 0;
     if (!is_true && strcmp(value, "false") != 0 && strcmp(value, "0") != 0) {
-        return err_why(why, ERR_INVALID, "%s must be true or false, not \"%s\"", key, value);
+        return err_format(errmsg, ERR_INVALID, "%s must be true or false, not \"%s\"", key, value);
     }
     *member = is_true;
     return ERR_OK;
 }
 
-enum err config_set(struct config *c, const char *key, const char *value, struct why *why)
+enum err config_set(struct config *c, const char *key, const char *value, struct errmsg *errmsg)
 {
     char name[CONFIG_FLAG_MAX];
     unsigned any = 0;
     const struct setting *s = find_flag(config_schema, "", key, &any, name);
     if (s == NULL) {
-        return err_why(why, ERR_NOT_FOUND, "there is no setting \"%s\"", key);
+        return err_format(errmsg, ERR_NOT_FOUND, "unknown setting \"%s\"", key);
     }
-    if (s->kind == SETTING_TRUTH) {
-        return set_truth(setting_member(s, c), key, value, why);
+    if (s->kind == SETTING_BOOL) {
+        return set_bool(setting_member(s, c), key, value, errmsg);
     }
     char **text = setting_member(s, c);
     free(*text);
@@ -87,55 +87,59 @@ enum err config_set(struct config *c, const char *key, const char *value, struct
     return ERR_OK;
 }
 
-/* ---- what must hold together ---------------------------------------------------------------- */
+/* ---- Validation ------------------------------------------------------------------------------ */
 
-static enum err check_name(const struct config *c, const char *what, const char *name,
-                           struct why *why)
+static enum err check_name(const struct config *c, const char *setting, const char *name,
+                           struct errmsg *errmsg)
 {
-    struct why rule;
+    struct errmsg rule;
     return membership_check_name(name, &rule) == ERR_OK
                ? ERR_OK
-               : err_why(why, ERR_INVALID, "%s: %s is \"%s\"; %s", c->path, what, name, rule.text);
+               : err_format(errmsg, ERR_INVALID, "%s: %s is \"%s\"; %s", c->path, setting, name,
+                            rule.text);
 }
 
-static enum err check_member_pair(const struct config *c, uint32_t i, uint32_t j, struct why *why)
+static enum err check_member_pair(const struct config *c, uint32_t i, uint32_t j,
+                                  struct errmsg *errmsg)
 {
     const struct config_member *a = &c->members[i], *b = &c->members[j];
     if (strcmp(a->id, b->id) == 0) {
-        return err_why(why, ERR_INVALID, "%s: members[%u] and members[%u] have the same id \"%s\"",
-                       c->path, i + 1, j + 1, a->id);
+        return err_format(errmsg, ERR_INVALID,
+                          "%s: members[%u] and members[%u] have the same id \"%s\"", c->path, i + 1,
+                          j + 1, a->id);
     }
     if (strcmp(a->peer, b->peer) == 0) {
-        return err_why(why, ERR_INVALID,
-                       "%s: members[%u] and members[%u] have the same peer address %s; each node "
-                       "needs its own",
-                       c->path, i + 1, j + 1, a->peer);
+        return err_format(
+            errmsg, ERR_INVALID,
+            "%s: members[%u] and members[%u] have the same peer address %s; each node "
+            "needs its own",
+            c->path, i + 1, j + 1, a->peer);
     }
     if (a->client != NULL && b->client != NULL && strcmp(a->client, b->client) == 0) {
-        return err_why(why, ERR_INVALID,
-                       "%s: members[%u] and members[%u] have the same client address %s; each "
-                       "node needs its own",
-                       c->path, i + 1, j + 1, a->client);
+        return err_format(errmsg, ERR_INVALID,
+                          "%s: members[%u] and members[%u] have the same client address %s; each "
+                          "node needs its own",
+                          c->path, i + 1, j + 1, a->client);
     }
     return ERR_OK;
 }
 
-static enum err check_members(const struct config *c, struct why *why)
+static enum err check_members(const struct config *c, struct errmsg *errmsg)
 {
     for (uint32_t i = 0; i < c->members_count; i++) {
         const struct config_member *m = &c->members[i];
-        char what[32];
-        snprintf(what, sizeof what, "members[%u].id", i + 1);
-        enum err e = check_name(c, what, m->id, why);
+        char setting[32];
+        snprintf(setting, sizeof setting, "members[%u].id", i + 1);
+        enum err e = check_name(c, setting, m->id, errmsg);
         if (e != ERR_OK) {
             return e;
         }
         if (strlen(m->peer) > MEMBER_ADDRESS_MAX) {
-            return err_why(why, ERR_INVALID, "%s: members[%u].peer is longer than %d bytes",
-                           c->path, i + 1, MEMBER_ADDRESS_MAX);
+            return err_format(errmsg, ERR_INVALID, "%s: members[%u].peer is longer than %d bytes",
+                              c->path, i + 1, MEMBER_ADDRESS_MAX);
         }
         for (uint32_t j = 0; j < i; j++) {
-            e = check_member_pair(c, j, i, why);
+            e = check_member_pair(c, j, i, errmsg);
             if (e != ERR_OK) {
                 return e;
             }
@@ -154,8 +158,8 @@ static const struct config_member *find_self(const struct config *c)
     return NULL;
 }
 
-/* An IPv6 address may be in brackets; then they are removed. */
-static enum err settle_host(struct config *c, struct why *why)
+/* Validates the host and strips the brackets from an IPv6 address. */
+static enum err normalize_host(struct config *c, struct errmsg *errmsg)
 {
     enum { HOST_MAX = MEMBER_ADDRESS_MAX - (int)(sizeof "[]:65535" - 1) };
     if (c->host == NULL) {
@@ -168,16 +172,16 @@ static enum err settle_host(struct config *c, struct why *why)
     }
     const char *colon = strchr(c->host, ':');
     if (colon != NULL && strchr(colon + 1, ':') == NULL) {
-        return err_why(why, ERR_INVALID,
-                       "%s: host is \"%s\"; it must be a name or an address without a port",
-                       c->path, c->host);
+        return err_format(errmsg, ERR_INVALID,
+                          "%s: host is \"%s\"; it must be a name or an address without a port",
+                          c->path, c->host);
     }
-    return size <= HOST_MAX
-               ? ERR_OK
-               : err_why(why, ERR_INVALID, "%s: host is longer than %d bytes", c->path, HOST_MAX);
+    return size <= HOST_MAX ? ERR_OK
+                            : err_format(errmsg, ERR_INVALID, "%s: host is longer than %d bytes",
+                                         c->path, HOST_MAX);
 }
 
-bool config_listens_everywhere(const char *address)
+bool config_is_wildcard_address(const char *address)
 {
     return strncmp(address, "0.0.0.0:", 8) == 0 || strncmp(address, "[::]:", 5) == 0;
 }
@@ -187,14 +191,14 @@ static bool has_dns_name(const char *address)
     return address[0] != '[' && address[strspn(address, "0123456789.:")] != 0;
 }
 
-/* Where it listens for the others, and how they reach it. */
-static enum err settle_peer(struct config *c, struct why *why)
+/* Derives the peer listen address and the advertised address. */
+static enum err derive_peer_address(struct config *c, struct errmsg *errmsg)
 {
     const struct config_member *self = find_self(c);
     if (c->peer == NULL && c->members_count == 0) {
-        return err_why(
-            why, ERR_INVALID,
-            "%s: peer is missing: where this node listens for the others, as \"HOST:7118\"",
+        return err_format(
+            errmsg, ERR_INVALID,
+            "%s: peer is missing; set it to the peer listen address, such as \"HOST:7118\"",
             c->path);
     }
     if (c->peer == NULL && self == NULL) {
@@ -202,10 +206,10 @@ static enum err settle_peer(struct config *c, struct why *why)
         for (uint32_t i = 0; i < c->members_count; i++) {
             buffer_add_format(&known, "%s%s", i > 0 ? ", " : "", c->members[i].id);
         }
-        err_why(why, ERR_INVALID,
-                "%s: id is \"%s\", which is none of the first members (%s); if that is right, say "
-                "where it listens for the others: peer = \"HOST:7118\"",
-                c->path, c->id, buffer_text(&known));
+        err_format(errmsg, ERR_INVALID,
+                   "%s: id \"%s\" is not listed in members (%s); if this is intended, set peer = "
+                   "\"HOST:7118\"",
+                   c->path, c->id, buffer_text(&known));
         buffer_close(&known);
         return ERR_INVALID;
     }
@@ -214,13 +218,13 @@ static enum err settle_peer(struct config *c, struct why *why)
     }
     const char *port = strrchr(c->peer, ':');
     if (port == NULL || strlen(c->peer) > MEMBER_ADDRESS_MAX) {
-        return err_why(why, ERR_INVALID, "%s: peer is \"%s\"; it must be HOST:PORT", c->path,
-                       c->peer);
+        return err_format(errmsg, ERR_INVALID, "%s: peer is \"%s\"; it must be HOST:PORT", c->path,
+                          c->peer);
     }
     struct buffer address = {0};
     if (c->host == NULL) {
         bool is_listed =
-            self != NULL && (config_listens_everywhere(c->peer) || has_dns_name(self->peer));
+            self != NULL && (config_is_wildcard_address(c->peer) || has_dns_name(self->peer));
         buffer_add_format(&address, "%s", is_listed ? self->peer : c->peer);
     } else {
         buffer_add_format(&address, strchr(c->host, ':') != NULL ? "[%s]%s" : "%s%s", c->host,
@@ -232,48 +236,49 @@ static enum err settle_peer(struct config *c, struct why *why)
     return ERR_OK;
 }
 
-static enum err check_known(const struct config *c, struct why *why)
+static enum err check_identity(const struct config *c, struct errmsg *errmsg)
 {
     const char *missing = c->cluster == NULL ? "cluster" : c->id == NULL ? "id" : NULL;
     return missing == NULL
                ? ERR_OK
-               : err_why(why, ERR_INVALID,
-                         "%s: %s is missing, and no data directory says it: moonkeeper init makes "
-                         "one for a new cluster, moonkeeper join for one that is there",
-                         c->path, missing);
+               : err_format(errmsg, ERR_INVALID,
+                            "%s: %s is missing and the data directory is not initialized; run "
+                            "moonkeeper init to create a cluster or moonkeeper join to join one",
+                            c->path, missing);
 }
 
-enum err config_check_times(const struct config *c, struct why *why)
+enum err config_check_times(const struct config *c, struct errmsg *errmsg)
 {
     if (c->election_min_ms >= c->election_max_ms) {
-        return err_why(why, ERR_INVALID,
-                       "%s: election_ms is {%" PRIu64 ", %" PRIu64
-                       "}; the first (minimum) must be below the second (maximum)",
-                       c->path, c->election_min_ms, c->election_max_ms);
+        return err_format(errmsg, ERR_INVALID,
+                          "%s: election_ms is {%" PRIu64 ", %" PRIu64
+                          "}; the first (minimum) must be below the second (maximum)",
+                          c->path, c->election_min_ms, c->election_max_ms);
     }
     if (c->heartbeat_ms >= c->election_min_ms) {
-        return err_why(why, ERR_INVALID,
-                       "%s: heartbeat_ms is %" PRIu64
-                       ", which must be below the minimum of election_ms (%" PRIu64
-                       "), best a third of it",
-                       c->path, c->heartbeat_ms, c->election_min_ms);
+        return err_format(errmsg, ERR_INVALID,
+                          "%s: heartbeat_ms is %" PRIu64
+                          ", which must be below the minimum of election_ms (%" PRIu64
+                          "); one third is recommended",
+                          c->path, c->heartbeat_ms, c->election_min_ms);
     }
     return ERR_OK;
 }
 
-/* Only bundled scripts: files are checked when they are loaded. */
-static enum err check_script(const struct config *c, uint32_t i, struct why *why)
+/* Checks that a bundled script exists. Script files are checked at load time. */
+static enum err check_script(const struct config *c, uint32_t i, struct errmsg *errmsg)
 {
     struct bytes text;
-    struct why reason = {""};
-    if (bundled_is(c->apps[i].script) &&
+    struct errmsg reason = {""};
+    if (is_bundled_path(c->apps[i].script) &&
         bundled_find(c->apps[i].script, &text, &reason) != ERR_OK) {
-        return err_why(why, ERR_INVALID, "%s: apps[%u].script: %s", c->path, i + 1, reason.text);
+        return err_format(errmsg, ERR_INVALID, "%s: apps[%u].script: %s", c->path, i + 1,
+                          reason.text);
     }
     return ERR_OK;
 }
 
-bool config_lua_path_is_bad(const char *lua_path, struct bytes *template)
+bool config_lua_path_is_invalid(const char *lua_path, struct bytes *template)
 {
     while (lua_path != NULL) {
         size_t size = strcspn(lua_path, ";");
@@ -286,20 +291,20 @@ bool config_lua_path_is_bad(const char *lua_path, struct bytes *template)
     return false;
 }
 
-static enum err check_lua_path(const struct config *c, uint32_t i, struct why *why)
+static enum err check_lua_path(const struct config *c, uint32_t i, struct errmsg *errmsg)
 {
     struct bytes template;
-    if (!config_lua_path_is_bad(c->apps[i].lua_path, &template)) {
+    if (!config_lua_path_is_invalid(c->apps[i].lua_path, &template)) {
         return ERR_OK;
     }
-    return err_why(why, ERR_INVALID,
-                   "%s: apps[%u].lua_path: there is no \"?\" in \"%.*s\"; it is a list like "
-                   "\"/usr/share/lua/5.4/?.lua;/usr/share/lua/5.4/?/init.lua\"",
-                   c->path, i + 1, (int)(template.size < 200 ? template.size : 200),
-                   (const char *)template.data);
+    return err_format(errmsg, ERR_INVALID,
+                      "%s: apps[%u].lua_path: missing \"?\" in \"%.*s\"; expected a list like "
+                      "\"/usr/share/lua/5.4/?.lua;/usr/share/lua/5.4/?/init.lua\"",
+                      c->path, i + 1, (int)(template.size < 200 ? template.size : 200),
+                      (const char *)template.data);
 }
 
-static void name_app(struct config_app *app)
+static void set_default_app_name(struct config_app *app)
 {
     char name[SCRIPT_NAME_MAX];
     if (app->name == NULL) {
@@ -308,89 +313,89 @@ static void name_app(struct config_app *app)
     }
 }
 
-static enum err check_apps(const struct config *c, struct why *why)
+static enum err check_apps(const struct config *c, struct errmsg *errmsg)
 {
     for (uint32_t i = 0; i < c->apps_count; i++) {
-        char what[32];
-        snprintf(what, sizeof what, "apps[%u].name", i + 1);
-        enum err bad = check_script(c, i, why);
-        bad = bad != ERR_OK ? bad : check_lua_path(c, i, why);
+        char setting[32];
+        snprintf(setting, sizeof setting, "apps[%u].name", i + 1);
+        enum err bad = check_script(c, i, errmsg);
+        bad = bad != ERR_OK ? bad : check_lua_path(c, i, errmsg);
         if (bad != ERR_OK) {
             return bad;
         }
-        name_app(&c->apps[i]);
-        enum err e = check_name(c, what, c->apps[i].name, why);
+        set_default_app_name(&c->apps[i]);
+        enum err e = check_name(c, setting, c->apps[i].name, errmsg);
         if (e != ERR_OK) {
             return e;
         }
         for (uint32_t j = 0; j < i; j++) {
             if (strcmp(c->apps[i].name, c->apps[j].name) == 0) {
-                return err_why(why, ERR_INVALID, "%s: apps[%u] and apps[%u] are both named \"%s\"",
-                               c->path, j + 1, i + 1, c->apps[i].name);
+                return err_format(errmsg, ERR_INVALID,
+                                  "%s: apps[%u] and apps[%u] are both named \"%s\"", c->path, j + 1,
+                                  i + 1, c->apps[i].name);
             }
         }
     }
     return ERR_OK;
 }
 
-static enum err check_log(const struct config *c, struct why *why)
+static enum err check_log(const struct config *c, struct errmsg *errmsg)
 {
     enum log_level level;
     enum log_format format;
     if (!log_level_parse(c->log_level, &level)) {
-        return err_why(why, ERR_INVALID,
-                       "%s: log level \"%s\" is none of debug, info, warn, error, off", c->path,
-                       c->log_level);
+        return err_format(errmsg, ERR_INVALID,
+                          "%s: log level \"%s\" must be one of debug, info, warn, error, off",
+                          c->path, c->log_level);
     }
     if (c->log_format != NULL && !log_format_parse(c->log_format, &format)) {
-        return err_why(why, ERR_INVALID, "%s: log format \"%s\" is none of console, logfmt, json",
-                       c->path, c->log_format);
+        return err_format(errmsg, ERR_INVALID,
+                          "%s: log format \"%s\" must be one of console, logfmt, json", c->path,
+                          c->log_format);
     }
     return ERR_OK;
 }
 
-static enum err check_tls(const struct config *c, struct why *why)
+static enum err check_tls(const struct config *c, struct errmsg *errmsg)
 {
     enum { SECRET_MIN = 16 };
     if (c->secret != NULL && strlen(c->secret) < SECRET_MIN) {
-        return err_why(why, ERR_INVALID,
-                       "%s: the secret could be guessed; take what openssl rand -hex 32 prints",
-                       c->path);
+        return err_format(errmsg, ERR_INVALID,
+                          "%s: secret is too short; generate one with openssl rand -hex 32",
+                          c->path);
     }
     if ((c->tls_certificate == NULL) != (c->tls_key == NULL)) {
-        return err_why(why, ERR_INVALID,
-                       "%s: tls has a %s without a %s; a certificate is of use only with its key",
-                       c->path, c->tls_key == NULL ? "certificate" : "key",
-                       c->tls_key == NULL ? "key" : "certificate");
+        return err_format(errmsg, ERR_INVALID, "%s: tls has a %s without a %s; both are required",
+                          c->path, c->tls_key == NULL ? "certificate" : "key",
+                          c->tls_key == NULL ? "key" : "certificate");
     }
     return ERR_OK;
 }
 
-enum err config_check(struct config *c, struct why *why)
+enum err config_check(struct config *c, struct errmsg *errmsg)
 {
-    enum err e = check_known(c, why);
-    e = e != ERR_OK ? e : check_name(c, "cluster", c->cluster, why);
-    e = e != ERR_OK ? e : check_name(c, "id", c->id, why);
-    e = e != ERR_OK ? e : check_members(c, why);
-    e = e != ERR_OK ? e : settle_host(c, why);
-    e = e != ERR_OK ? e : settle_peer(c, why);
-    e = e != ERR_OK ? e : config_check_times(c, why);
-    e = e != ERR_OK ? e : check_apps(c, why);
-    e = e != ERR_OK ? e : check_log(c, why);
-    e = e != ERR_OK ? e : check_tls(c, why);
+    enum err e = check_identity(c, errmsg);
+    e = e != ERR_OK ? e : check_name(c, "cluster", c->cluster, errmsg);
+    e = e != ERR_OK ? e : check_name(c, "id", c->id, errmsg);
+    e = e != ERR_OK ? e : check_members(c, errmsg);
+    e = e != ERR_OK ? e : normalize_host(c, errmsg);
+    e = e != ERR_OK ? e : derive_peer_address(c, errmsg);
+    e = e != ERR_OK ? e : config_check_times(c, errmsg);
+    e = e != ERR_OK ? e : check_apps(c, errmsg);
+    e = e != ERR_OK ? e : check_log(c, errmsg);
+    e = e != ERR_OK ? e : check_tls(c, errmsg);
     if (e != ERR_OK) {
         return e;
     }
     if (c->data_dir == NULL) {
-        return err_why(why, ERR_INVALID,
-                       "%s: data_dir is missing: the directory where this node keeps its log (or "
-                       "give --data-dir)",
-                       c->path);
+        return err_format(errmsg, ERR_INVALID,
+                          "%s: data_dir is missing; set it in the file or pass --data-dir",
+                          c->path);
     }
     if (c->client == NULL) {
         const struct config_member *self = find_self(c);
-        bool stated = self != NULL && self->client != NULL;
-        c->client = alloc_string(stated ? self->client : default_client);
+        bool configured = self != NULL && self->client != NULL;
+        c->client = alloc_string(configured ? self->client : default_client);
     }
     return ERR_OK;
 }

@@ -1,5 +1,4 @@
-/* Reading a configuration file: the sandbox it runs in, and how its table is held against the
- * schema. */
+/* Evaluates a configuration file in a sandbox and validates the result against the schema. */
 #include <errno.h>
 #include <inttypes.h>
 #include <lauxlib.h>
@@ -20,67 +19,68 @@ enum {
     FILE_MAX_BYTES = 1 << 20,
     INSTRUCTIONS_MAX = 10000000,
     PATH_MAX_BYTES = 256,
-    SETTINGS_MAX = 64, /* in one table */
+    SETTINGS_MAX = 64, /* Per table. */
 };
 
-/* One reading. The value at hand is at the top of L's stack. */
-struct reading {
+/* Parser state. The current value is at the top of the Lua stack. */
+struct config_parser {
     lua_State *L;
     const char *file;
-    bool overlay; /* with another file: it need not state all that there must be */
-    struct why *why;
+    bool overlay; /* Required top-level settings may be omitted. */
+    struct errmsg *errmsg;
 };
 
 /* ---- reading values ------------------------------------------------------------------------- */
 
-static enum err wrong_type(const struct reading *r, const char *path, const char *expected)
+static enum err wrong_type(const struct config_parser *r, const char *path, const char *expected)
 {
-    return err_why(r->why, ERR_INVALID, "%s: %s must be %s, not a %s", r->file, path, expected,
-                   luaL_typename(r->L, -1));
+    return err_format(r->errmsg, ERR_INVALID, "%s: %s must be %s, not a %s", r->file, path,
+                      expected, luaL_typename(r->L, -1));
 }
 
-static enum err take_text(const struct reading *r, char **out, const char *path)
+static enum err parse_string(const struct config_parser *r, char **out, const char *path)
 {
     size_t size;
     if (lua_type(r->L, -1) != LUA_TSTRING) {
-        return wrong_type(r, path, "text");
+        return wrong_type(r, path, "a string");
     }
     const char *text = lua_tolstring(r->L, -1, &size);
     if (size == 0 || strlen(text) != size) {
-        return err_why(r->why, ERR_INVALID, "%s: %s is empty or holds a zero byte", r->file, path);
+        return err_format(r->errmsg, ERR_INVALID, "%s: %s is empty or contains a NUL byte", r->file,
+                          path);
     }
     free(*out);
     *out = alloc_string(text);
     return ERR_OK;
 }
 
-static enum err take_whole(const struct reading *r, uint64_t *out, int64_t min, int64_t max,
-                           const char *path)
+static enum err parse_integer(const struct config_parser *r, uint64_t *out, int64_t min,
+                              int64_t max, const char *path)
 {
     if (lua_type(r->L, -1) != LUA_TNUMBER) {
-        return wrong_type(r, path, "a whole number");
+        return wrong_type(r, path, "an integer");
     }
     int exact;
     int64_t value = lua_tointegerx(r->L, -1, &exact);
     if (!exact) {
-        return err_why(r->why, ERR_INVALID, "%s: %s is %g, but must be a whole number", r->file,
-                       path, lua_tonumber(r->L, -1));
+        return err_format(r->errmsg, ERR_INVALID, "%s: %s is %g, but must be an integer", r->file,
+                          path, lua_tonumber(r->L, -1));
     }
     if (value < min || value > max) {
-        return err_why(r->why, ERR_INVALID,
-                       "%s: %s is %" PRId64 ", but must be between %" PRId64 " and %" PRId64,
-                       r->file, path, value, min, max);
+        return err_format(r->errmsg, ERR_INVALID,
+                          "%s: %s is %" PRId64 ", but must be between %" PRId64 " and %" PRId64,
+                          r->file, path, value, min, max);
     }
     *out = (uint64_t)value;
     return ERR_OK;
 }
 
-static void join(char out[PATH_MAX_BYTES], const char *path, const char *key)
+static void join_path(char out[PATH_MAX_BYTES], const char *path, const char *key)
 {
     snprintf(out, PATH_MAX_BYTES, "%s%s%s", path, *path != 0 ? "." : "", key);
 }
 
-static enum err unknown_key(const struct reading *r, const struct setting *settings,
+static enum err unknown_key(const struct config_parser *r, const struct setting *settings,
                             const char *path, const char *key)
 {
     const char *names[SETTINGS_MAX];
@@ -90,18 +90,18 @@ static enum err unknown_key(const struct reading *r, const struct setting *setti
         ASSERT(count < SETTINGS_MAX);
         names[count] = settings[count].key;
     }
-    join(full, path, key);
+    join_path(full, path, key);
     const char *nearest = nearest_name(key, names, count);
     if (nearest != NULL) {
-        return err_why(r->why, ERR_INVALID, "%s: unknown key %s; did you mean \"%s\"?", r->file,
-                       full, nearest);
+        return err_format(r->errmsg, ERR_INVALID, "%s: unknown key %s; did you mean \"%s\"?",
+                          r->file, full, nearest);
     }
     struct buffer known = {0};
     for (size_t i = 0; i < count; i++) {
         buffer_add_format(&known, "%s%s", i > 0 ? ", " : "", names[i]);
     }
-    err_why(r->why, ERR_INVALID, "%s: unknown key %s; known here are: %s", r->file, full,
-            buffer_text(&known));
+    err_format(r->errmsg, ERR_INVALID, "%s: unknown key %s; valid keys: %s", r->file, full,
+               buffer_text(&known));
     buffer_close(&known);
     return ERR_INVALID;
 }
@@ -114,9 +114,9 @@ static bool is_key(const struct setting *settings, const char *key)
     return settings->key != NULL;
 }
 
-/* Every key must be one of the settings. Of several unknown ones the first by name is reported, so
- * that the message does not depend on the order of a hash table. */
-static enum err check_keys(const struct reading *r, const struct setting *settings,
+/* Rejects unknown keys. Reports the alphabetically first one so that the message is
+ * deterministic. */
+static enum err check_keys(const struct config_parser *r, const struct setting *settings,
                            const char *path)
 {
     const char *unknown = NULL;
@@ -126,22 +126,23 @@ static enum err check_keys(const struct reading *r, const struct setting *settin
         if (lua_type(r->L, -1) != LUA_TSTRING) {
             const char *type = luaL_typename(r->L, -1);
             lua_pop(r->L, 1);
-            return err_why(r->why, ERR_INVALID, "%s: %s has a %s as a key; its keys are names",
-                           r->file, *path != 0 ? path : "the table", type);
+            return err_format(r->errmsg, ERR_INVALID,
+                              "%s: %s has a %s as a key; keys must be strings", r->file,
+                              *path != 0 ? path : "the table", type);
         }
         const char *key = lua_tostring(r->L, -1);
         if (!is_key(settings, key) && (unknown == NULL || strcmp(key, unknown) < 0)) {
-            unknown = key; /* stays alive in the table */
+            unknown = key; /* The table keeps the string alive. */
         }
     }
     return unknown != NULL ? unknown_key(r, settings, path, unknown) : ERR_OK;
 }
 
-static enum err read_setting(const struct reading *r, const struct setting *s, void *object,
+static enum err read_setting(const struct config_parser *r, const struct setting *s, void *object,
                              const char *path);
 
-static enum err read_settings(const struct reading *r, const struct setting *settings, void *object,
-                              const char *path)
+static enum err read_settings(const struct config_parser *r, const struct setting *settings,
+                              void *object, const char *path)
 {
     if (lua_type(r->L, -1) != LUA_TTABLE) {
         return wrong_type(r, path, "a table");
@@ -149,20 +150,20 @@ static enum err read_settings(const struct reading *r, const struct setting *set
     enum err e = check_keys(r, settings, path);
     for (const struct setting *s = settings; s->key != NULL && e == ERR_OK; s++) {
         char full[PATH_MAX_BYTES];
-        join(full, path, s->key);
+        join_path(full, path, s->key);
         if (lua_getfield(r->L, -1, s->key) != LUA_TNIL) {
             e = read_setting(r, s, object, full);
         } else if (s->required && (*path != 0 || !r->overlay)) {
-            e = err_why(r->why, ERR_INVALID, "%s: %s is missing", r->file, full);
+            e = err_format(r->errmsg, ERR_INVALID, "%s: %s is missing", r->file, full);
         }
         lua_pop(r->L, 1);
     }
     return e;
 }
 
-/* The length of the list at the top: keys 1..n and no others. */
-static enum err list_length(const struct reading *r, uint32_t min, uint32_t max, uint32_t *out,
-                            const char *path)
+/* Checks that the value on top of the stack is a sequence and gets its length. */
+static enum err list_length(const struct config_parser *r, uint32_t min, uint32_t max,
+                            uint32_t *out, const char *path)
 {
     if (lua_type(r->L, -1) != LUA_TTABLE) {
         return wrong_type(r, path, "a list");
@@ -174,20 +175,20 @@ static enum err list_length(const struct reading *r, uint32_t min, uint32_t max,
         keys++;
     }
     if (keys != length) {
-        return err_why(r->why, ERR_INVALID, "%s: %s must be a list, without names or holes",
-                       r->file, path);
+        return err_format(r->errmsg, ERR_INVALID, "%s: %s must be a list, without names or holes",
+                          r->file, path);
     }
     if (length < min || length > max) {
-        return err_why(r->why, ERR_INVALID,
-                       "%s: %s has %llu elements; it must have between %u and %u", r->file, path,
-                       (unsigned long long)length, min, max);
+        return err_format(r->errmsg, ERR_INVALID,
+                          "%s: %s has %llu elements; it must have between %u and %u", r->file, path,
+                          (unsigned long long)length, min, max);
     }
     *out = (uint32_t)length;
     return ERR_OK;
 }
 
-/* The i-th element of the list at the top, pushed; its path is in full. */
-static void push_element(const struct reading *r, uint32_t i, const char *path,
+/* Pushes element i of the list on top of the stack and writes its path to full. */
+static void push_element(const struct config_parser *r, uint32_t i, const char *path,
                          char full[PATH_MAX_BYTES])
 {
     char index[16];
@@ -198,15 +199,15 @@ static void push_element(const struct reading *r, uint32_t i, const char *path,
     lua_rawgeti(r->L, -1, (lua_Integer)i + 1);
 }
 
-static enum err read_list(const struct reading *r, const struct setting *s, void *object,
+static enum err read_list(const struct config_parser *r, const struct setting *s, void *object,
                           const char *path)
 {
     uint32_t count = 0, before;
     enum err e = list_length(r, (uint32_t)s->min, (uint32_t)s->max, &count, path);
-    if (e != ERR_OK || (count == 0 && s->adds)) {
+    if (e != ERR_OK || (count == 0 && s->appends)) {
         return e;
     }
-    if (!s->adds) {
+    if (!s->appends) {
         setting_close(s, object);
     }
     char **elements = setting_member(s, object);
@@ -224,22 +225,22 @@ static enum err read_list(const struct reading *r, const struct setting *s, void
     return e;
 }
 
-static enum err read_span(const struct reading *r, const struct setting *s, uint64_t out[2],
-                          const char *path)
+static enum err read_range(const struct config_parser *r, const struct setting *s, uint64_t out[2],
+                           const char *path)
 {
     uint32_t count;
     enum err e = list_length(r, 2, 2, &count, path);
     for (uint32_t i = 0; i < 2 && e == ERR_OK; i++) {
         char full[PATH_MAX_BYTES];
         push_element(r, i, path, full);
-        e = take_whole(r, &out[i], s->min, s->max, full);
+        e = parse_integer(r, &out[i], s->min, s->max, full);
         lua_pop(r->L, 1);
     }
     return e;
 }
 
-/* A list of names, kept as one text with spaces between them. */
-static enum err read_names(const struct reading *r, const struct setting *s, char **out,
+/* Reads a list of names into a space-separated string. */
+static enum err read_names(const struct config_parser *r, const struct setting *s, char **out,
                            const char *path)
 {
     struct buffer names = {0};
@@ -248,10 +249,11 @@ static enum err read_names(const struct reading *r, const struct setting *s, cha
     for (uint32_t i = 0; i < count && e == ERR_OK; i++) {
         char full[PATH_MAX_BYTES], *name = NULL;
         push_element(r, i, path, full);
-        e = take_text(r, &name, full);
+        e = parse_string(r, &name, full);
         if (name != NULL && strpbrk(name, " :/") != NULL) {
-            e = err_why(r->why, ERR_INVALID, "%s: %s is \"%s\"; a name is like moon.example.com",
-                        r->file, full, name);
+            e = err_format(r->errmsg, ERR_INVALID,
+                           "%s: %s is \"%s\"; expected a host name like moon.example.com", r->file,
+                           full, name);
         }
         buffer_add_format(&names, "%s%s", i > 0 ? " " : "", name != NULL ? name : "");
         free(name);
@@ -263,51 +265,53 @@ static enum err read_names(const struct reading *r, const struct setting *s, cha
     return e;
 }
 
-/* Any value, as MessagePack. */
-static enum err read_data(const struct reading *r, struct buffer *out, const char *path)
+/* Encodes an arbitrary table as MessagePack. */
+static enum err read_data(const struct config_parser *r, struct buffer *out, const char *path)
 {
     if (lua_type(r->L, -1) != LUA_TTABLE) {
         return wrong_type(r, path, "a table");
     }
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     buffer_clear(out);
-    enum err e = value_encode(r->L, -1, FILE_MAX_BYTES, out, &why);
-    return e == ERR_OK ? e : err_why(r->why, ERR_INVALID, "%s: %s: %s", r->file, path, why.text);
+    enum err e = value_encode(r->L, -1, FILE_MAX_BYTES, out, &errmsg);
+    return e == ERR_OK
+               ? e
+               : err_format(r->errmsg, ERR_INVALID, "%s: %s: %s", r->file, path, errmsg.text);
 }
 
-/* "off", as the flag has it; or false. */
+/* Returns true if the value is "off" or false. */
 static bool is_off(lua_State *L)
 {
     return lua_type(L, -1) == LUA_TSTRING ? strcmp(lua_tostring(L, -1), "off") == 0
                                           : lua_isboolean(L, -1) && !lua_toboolean(L, -1);
 }
 
-static enum err read_setting(const struct reading *r, const struct setting *s, void *object,
+static enum err read_setting(const struct config_parser *r, const struct setting *s, void *object,
                              const char *path)
 {
     void *member = setting_member(s, object);
     switch (s->kind) {
     case SETTING_TEXT:
-        return take_text(r, member, path);
+        return parse_string(r, member, path);
     case SETTING_ADDRESS:
         if (is_off(r->L)) {
             setting_close(s, object);
             return ERR_OK;
         }
-        return lua_type(r->L, -1) == LUA_TSTRING ? take_text(r, member, path)
+        return lua_type(r->L, -1) == LUA_TSTRING ? parse_string(r, member, path)
                                                  : wrong_type(r, path, "an address, or \"off\"");
     case SETTING_NAMES:
         return read_names(r, s, member, path);
-    case SETTING_TRUTH:
+    case SETTING_BOOL:
         if (lua_type(r->L, -1) != LUA_TBOOLEAN) {
             return wrong_type(r, path, "true or false");
         }
         *(bool *)member = lua_toboolean(r->L, -1) != 0;
         return ERR_OK;
-    case SETTING_WHOLE:
-        return take_whole(r, member, s->min, s->max, path);
-    case SETTING_SPAN:
-        return read_span(r, s, member, path);
+    case SETTING_INTEGER:
+        return parse_integer(r, member, s->min, s->max, path);
+    case SETTING_RANGE:
+        return read_range(r, s, member, path);
     case SETTING_GROUP:
         return read_settings(r, s->settings, object, path);
     case SETTING_LIST:
@@ -339,28 +343,28 @@ static void *capped_alloc(void *ud, void *old, size_t old_size, size_t new_size)
     return memory;
 }
 
-static void out_of_instructions(lua_State *L, lua_Debug *ar)
+static void on_instruction_limit(lua_State *L, lua_Debug *ar)
 {
     (void)ar;
     luaL_where(L, 0); /* the function that was interrupted */
-    lua_pushliteral(L, "the file does not come to an end");
+    lua_pushliteral(L, "instruction limit exceeded");
     lua_concat(L, 2);
     lua_error(L);
 }
 
-struct loading {
+struct load_args {
     struct bytes text;
     const char *file;
     bool overlay;
     struct config *config;
-    struct why *why;
+    struct errmsg *errmsg;
     enum err err;
 };
 
-/* [-1, +0, e] Runs protected: Lua may raise an error in any of it. */
+/* [-1, +0, e] Evaluates and parses the file. Must run in protected mode. */
 static int load_protected(lua_State *L)
 {
-    struct loading *l = lua_touserdata(L, 1);
+    struct load_args *l = lua_touserdata(L, 1);
     value_open(L);
     lua_pushfstring(L, "@%s", l->file);
     if (luaL_loadbufferx(L, (const char *)l->text.data, l->text.size, lua_tostring(L, -1), "t") !=
@@ -368,56 +372,60 @@ static int load_protected(lua_State *L)
         return lua_error(L);
     }
     lua_newtable(L);
-    lua_setupvalue(L, -2, 1); /* _ENV: nothing */
-    lua_sethook(L, out_of_instructions, LUA_MASKCOUNT, INSTRUCTIONS_MAX);
+    lua_setupvalue(L, -2, 1); /* Empty _ENV. */
+    lua_sethook(L, on_instruction_limit, LUA_MASKCOUNT, INSTRUCTIONS_MAX);
     lua_call(L, 0, 1);
     lua_sethook(L, NULL, 0, 0);
-    const struct reading r = {.L = L, .file = l->file, .overlay = l->overlay, .why = l->why};
+    const struct config_parser r = {
+        .L = L, .file = l->file, .overlay = l->overlay, .errmsg = l->errmsg};
     if (lua_type(L, -1) != LUA_TTABLE) {
-        l->err = err_why(l->why, ERR_INVALID,
-                         "%s: the file must return a table (\"return { cluster = ... }\"), not a "
-                         "%s",
-                         l->file, luaL_typename(L, -1));
+        l->err =
+            err_format(l->errmsg, ERR_INVALID,
+                       "%s: the file must return a table (\"return { cluster = ... }\"), not a "
+                       "%s",
+                       l->file, luaL_typename(L, -1));
         return 0;
     }
     l->err = read_settings(&r, config_schema, l->config, "");
     return 0;
 }
 
-/* A message of Lua's, which names the file only if it comes from a line of it. */
-static enum err raised(const char *path, const char *message, struct why *why)
+/* Formats a Lua error, adding the file name if it is missing. */
+static enum err format_lua_error(const char *path, const char *message, struct errmsg *errmsg)
 {
     if (message == NULL) {
-        message = "the file raised an error that is not text";
+        message = "the file raised a non-string error";
     }
     bool names_file = strncmp(message, path, strlen(path)) == 0;
-    return err_why(why, ERR_INVALID, "%s%s%s", names_file ? "" : path, names_file ? "" : ": ",
-                   message);
+    return err_format(errmsg, ERR_INVALID, "%s%s%s", names_file ? "" : path, names_file ? "" : ": ",
+                      message);
 }
 
-static enum err load_text(struct loading *loading)
+static enum err load_text(struct load_args *load_args)
 {
     size_t used = 0;
     lua_State *L = lua_newstate(capped_alloc, &used);
     if (L == NULL) {
-        return err_why(loading->why, ERR_IO, "%s: there is no memory to read it", loading->file);
+        return err_format(load_args->errmsg, ERR_IO, "%s: out of memory", load_args->file);
     }
     lua_pushcfunction(L, load_protected);
-    lua_pushlightuserdata(L, loading);
+    lua_pushlightuserdata(L, load_args);
     enum err e = ERR_OK;
     if (lua_pcall(L, 1, 0, 0) != LUA_OK) {
-        e = raised(loading->file, lua_tostring(L, -1), loading->why);
+        e = format_lua_error(load_args->file, lua_tostring(L, -1), load_args->errmsg);
     } else {
-        e = loading->err;
+        e = load_args->err;
     }
     lua_close(L);
     return e;
 }
 
-enum err config_overlay_text(const char *path, struct bytes text, struct config *c, struct why *why)
+enum err config_overlay_text(const char *path, struct bytes text, struct config *c,
+                             struct errmsg *errmsg)
 {
-    struct loading loading = {.text = text, .file = path, .overlay = true, .config = c, .why = why};
-    return load_text(&loading);
+    struct load_args load_args = {
+        .text = text, .file = path, .overlay = true, .config = c, .errmsg = errmsg};
+    return load_text(&load_args);
 }
 
 static void add_defaults(const struct setting *settings, struct buffer *out)
@@ -435,77 +443,79 @@ static void add_defaults(const struct setting *settings, struct buffer *out)
     buffer_add_format(out, "}");
 }
 
-/* The defaults of the schema are read like a file. */
+/* Generates Lua source from the schema defaults and loads it like a file. */
 void config_defaults(const char *path, struct config *out)
 {
     *out = (struct config){0};
     struct buffer text = {0};
-    struct why why;
+    struct errmsg errmsg;
     buffer_add_format(&text, "return ");
     add_defaults(config_schema, &text);
-    enum err e = config_overlay_text("defaults", buffer_bytes(&text), out, &why);
+    enum err e = config_overlay_text("defaults", buffer_bytes(&text), out, &errmsg);
     ASSERT(e == ERR_OK);
     buffer_close(&text);
     out->path = alloc_string(path);
 }
 
-static enum err load_over_defaults(const char *path, struct bytes text, bool part,
-                                   struct config *out, struct why *why)
+static enum err load_over_defaults(const char *path, struct bytes text, bool partial,
+                                   struct config *out, struct errmsg *errmsg)
 {
     config_defaults(path, out);
-    struct loading loading = {
-        .text = text, .file = path, .overlay = part, .config = out, .why = why};
-    return load_text(&loading);
+    struct load_args load_args = {
+        .text = text, .file = path, .overlay = partial, .config = out, .errmsg = errmsg};
+    return load_text(&load_args);
 }
 
-enum err config_load_text(const char *path, struct bytes text, struct config *out, struct why *why)
+enum err config_load_text(const char *path, struct bytes text, struct config *out,
+                          struct errmsg *errmsg)
 {
-    return load_over_defaults(path, text, false, out, why);
+    return load_over_defaults(path, text, false, out, errmsg);
 }
 
-static enum err read_whole(const char *path, struct buffer *text, struct why *why)
+static enum err read_file(const char *path, struct buffer *text, struct errmsg *errmsg)
 {
     FILE *file = fopen(path, "re");
     if (file == NULL) {
-        return err_why(why, err_from_errno(errno), "cannot read the configuration %s: %s", path,
-                       strerror(errno));
+        return err_format(errmsg, err_from_errno(errno), "cannot read the configuration %s: %s",
+                          path, strerror(errno));
     }
     text->size = fread(buffer_reserve(text, FILE_MAX_BYTES + 1), 1, FILE_MAX_BYTES + 1, file);
     enum err e = ERR_OK;
     if (ferror(file)) {
-        e = err_why(why, ERR_IO, "cannot read the configuration %s: %s", path, strerror(errno));
+        e = err_format(errmsg, ERR_IO, "cannot read the configuration %s: %s", path,
+                       strerror(errno));
     } else if (text->size > FILE_MAX_BYTES) {
-        e = err_why(why, ERR_INVALID, "the configuration %s is larger than 1 MiB", path);
+        e = err_format(errmsg, ERR_INVALID, "the configuration %s is larger than 1 MiB", path);
     }
     fclose(file);
     return e;
 }
 
-static enum err load_file(const char *path, bool part, struct config *out, struct why *why)
+static enum err load_file(const char *path, bool partial, struct config *out, struct errmsg *errmsg)
 {
     *out = (struct config){0};
     struct buffer text = {0};
-    enum err e = read_whole(path, &text, why);
-    e = e != ERR_OK ? e : load_over_defaults(path, buffer_bytes(&text), part, out, why);
+    enum err e = read_file(path, &text, errmsg);
+    e = e != ERR_OK ? e : load_over_defaults(path, buffer_bytes(&text), partial, out, errmsg);
     buffer_close(&text);
     return e;
 }
 
-enum err config_load(const char *path, struct config *out, struct why *why)
+enum err config_load(const char *path, struct config *out, struct errmsg *errmsg)
 {
-    return load_file(path, false, out, why);
+    return load_file(path, false, out, errmsg);
 }
 
-enum err config_load_part(const char *path, struct config *out, struct why *why)
+enum err config_load_partial(const char *path, struct config *out, struct errmsg *errmsg)
 {
-    return load_file(path, true, out, why);
+    return load_file(path, true, out, errmsg);
 }
 
-enum err config_overlay(const char *path, struct config *c, struct why *why)
+enum err config_overlay(const char *path, struct config *c, struct errmsg *errmsg)
 {
     struct buffer text = {0};
-    enum err e = read_whole(path, &text, why);
-    e = e != ERR_OK ? e : config_overlay_text(path, buffer_bytes(&text), c, why);
+    enum err e = read_file(path, &text, errmsg);
+    e = e != ERR_OK ? e : config_overlay_text(path, buffer_bytes(&text), c, errmsg);
     buffer_close(&text);
     return e;
 }

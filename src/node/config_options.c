@@ -2,8 +2,8 @@
 
 enum { MS = 1000 };
 
-/* Without pre-vote only chance keeps several nodes from standing at the same moment, again and
- * again: it needs room. */
+/* Widens the timeout range when pre-vote is disabled, because only randomization then prevents
+ * repeated split votes. */
 static uint64_t election_max_us(const struct config *c)
 {
     uint64_t max_ms = c->election_max_ms;
@@ -11,7 +11,7 @@ static uint64_t election_max_us(const struct config *c)
     return (is_narrow ? 2 * c->election_min_ms : max_ms) * MS;
 }
 
-static struct raft_options raft_options_of(const struct config *c)
+static struct raft_options make_raft_options(const struct config *c)
 {
     uint64_t min_us = c->election_min_ms * MS;
     return (struct raft_options){
@@ -35,7 +35,7 @@ static struct raft_options raft_options_of(const struct config *c)
 struct node_options config_options(const struct config *c)
 {
     return (struct node_options){
-        .raft = raft_options_of(c),
+        .raft = make_raft_options(c),
         .segment_bytes = c->limits.segment_bytes,
         .pending_max = (uint32_t)c->limits.pending,
         .proposal_bytes_max = (uint32_t)c->limits.proposal_bytes,

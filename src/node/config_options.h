@@ -1,4 +1,4 @@
-/* What a configuration says to a node, in the node's own terms: for real nodes and simulated ones. */
+/* Converts a configuration to options for real and simulated nodes. */
 #ifndef MK_NODE_CONFIG_OPTIONS_H
 #define MK_NODE_CONFIG_OPTIONS_H
 
@@ -6,7 +6,7 @@
 #include "node/node.h"
 #include "script/script.h"
 
-/* Its times, limits and snapshots; who the node is and where it listens is left to the caller. */
+/* Returns the timing, limit and snapshot options. The caller sets the identity and addresses. */
 struct node_options config_options(const struct config *c);
 struct script_limits config_script_limits(const struct config *c);
 

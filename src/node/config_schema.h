@@ -1,8 +1,8 @@
-/* The settings of a node, declared once: config_schema.c.
+/* Schema of node settings.
  *
- * To add one: a member of struct config, its row in the schema, and its use. Reading the file, the
- * default, the bounds, what a reload says of it, `moonkeeper help config` and the reference follow
- * from the row. */
+ * To add a setting, add a field to struct config and a row in config_schema.c. The row drives
+ * parsing, defaults, range checks, reload reporting, `moonkeeper help config` and the reference
+ * documentation. */
 #ifndef MK_NODE_CONFIG_SCHEMA_H
 #define MK_NODE_CONFIG_SCHEMA_H
 
@@ -14,40 +14,39 @@ struct config;
 
 enum setting_kind {
     SETTING_TEXT,    /* char * */
-    SETTING_ADDRESS, /* char *; false in the file: NULL */
-    SETTING_NAMES,   /* a list of texts: char *, separated by spaces */
-    SETTING_TRUTH,   /* bool */
-    SETTING_WHOLE,   /* uint64_t from min to max */
-    SETTING_SPAN,    /* { least, most }: two uint64_t, one after the other */
-    SETTING_GROUP,   /* a table with settings of its own, in the same struct */
-    SETTING_LIST,    /* of tables: a pointer, and a uint32_t that counts them */
+    SETTING_ADDRESS, /* char *; NULL if disabled */
+    SETTING_NAMES,   /* list of strings, stored as a space-separated char * */
+    SETTING_BOOL,    /* bool */
+    SETTING_INTEGER, /* uint64_t from min to max */
+    SETTING_RANGE,   /* { min, max }: two adjacent uint64_t */
+    SETTING_GROUP,   /* nested table, stored in the same struct */
+    SETTING_LIST,    /* list of tables: array pointer and uint32_t count */
     SETTING_DATA,    /* any table: struct buffer, MessagePack */
 };
 
 struct setting {
     const char *key;
     enum setting_kind kind;
-    size_t offset;   /* of the member */
-    const char *def; /* the default, as Lua has it: "150", "{ 150, 170 }"; NULL: none */
+    size_t offset;   /* Offset of the struct field. */
+    const char *def; /* Default value as a Lua expression, or NULL. */
     const char *help;
-    int64_t min, max; /* WHOLE, SPAN; of a LIST how many */
+    int64_t min, max; /* Bounds on the value or, for lists, the length. */
     bool required;
-    bool is_flag;   /* may be given on the command line and in the environment, too: a TEXT, ADDRESS
-                     or TRUTH */
-    bool simulated; /* simulated nodes heed it, too, and t.cluster of scenario tests takes it */
+    bool is_flag; /* Also settable by flag or environment variable (TEXT, ADDRESS and BOOL only). */
+    bool simulated; /* Supported by simulated nodes and t.cluster. */
 
-    const struct setting *settings; /* GROUP, LIST; one without a key ends them */
-    size_t count_offset, size;      /* LIST: where the number is; of an element */
-    bool adds;                      /* LIST: an overlay adds to it and does not replace it */
+    const struct setting *settings; /* GROUP, LIST: children, terminated by a NULL key. */
+    size_t count_offset, size;      /* LIST: offset of the count, and element size. */
+    bool appends;                   /* LIST: overlays append instead of replacing. */
 };
 
-/* One without a key ends them. */
+/* Terminated by a row with a NULL key. */
 extern const struct setting config_schema[];
 
-/* object: the struct that has the members of these settings. Free what they own. */
+/* Frees the setting's value in object. */
 void setting_close(const struct setting *s, void *object);
 void settings_close(const struct setting *settings, void *object);
-bool setting_is_same(const struct setting *s, const void *a, const void *b);
+bool setting_equal(const struct setting *s, const void *a, const void *b);
 
 static inline void *setting_member(const struct setting *s, void *object)
 {

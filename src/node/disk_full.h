@@ -1,5 +1,4 @@
-/* What a node does while its disk is full: store/README.md says when it is. Private to this folder.
- */
+/* Handling of a full disk; see store/README.md for detection. Private to src/node. */
 #ifndef MK_NODE_DISK_FULL_H
 #define MK_NODE_DISK_FULL_H
 
@@ -8,30 +7,32 @@
 struct node;
 
 struct disk_full {
-    bool full;              /* as of the last tick */
-    uint64_t changed_us;    /* since when */
-    uint64_t look_us;       /* when the disk is looked at next, and the others are told */
-    uint64_t most_until_us; /* a leader: too few voters have room until then; 0: enough have */
-    /* Handing leadership over: */
-    uint64_t try_us;   /* not before */
-    uint64_t pause_us; /* after the last attempt; 0: there was none */
-    raft_id tried;     /* in the last attempt; 0: likewise */
-    bool told_alone;   /* that too few have room */
+    bool full;           /* as of the last tick */
+    uint64_t changed_us; /* Time when full last changed. */
+    uint64_t poll_us;    /* Time of the next disk poll and peer notification. */
+    uint64_t
+        quorum_full_until_us; /* Leader: no quorum has free space until this time; otherwise 0. */
+    /* Leadership transfer state. */
+    uint64_t next_attempt_us; /* Earliest time of the next attempt. */
+    uint64_t backoff_us;      /* Current backoff, or 0. */
+    raft_id last_target;      /* Target of the last attempt, or 0. */
+    bool logged_no_target;    /* The lack of a transfer target has been logged. */
 };
 
-/* Why a call of this node's own is refused. */
-#define DISK_FULL_REFUSAL "the disk of this node is full; another node may have room"
+/* Error message for rejected local requests. */
+#define DISK_FULL_MESSAGE "this node's disk is full; try another node"
 
-/* Why a command is refused: it cannot be written here, or not at a majority. NULL: it can. */
-const char *disk_full_refusal(const struct node *n);
+/* Returns an error message if this node or a quorum lacks space for new commands, otherwise
+ * NULL. */
+const char *disk_full_reason(const struct node *n);
 
-/* The log cannot grow here. What would have to be answered from entries that are to come must be
- * refused: whoever asks may find another node that has room. */
-bool disk_full_here(const struct node *n);
-/* Entries up to here are, or will be, applied without any room. */
+/* Returns true if the local log cannot grow. Requests that depend on new entries must be rejected
+ * so that clients try another node. */
+bool disk_full_locally(const struct node *n);
+/* Returns the last index that can be applied without more disk space. */
 raft_index disk_full_last_index(struct node *n);
-/* A peer says whether its disk is full. */
-void disk_full_at_peer(struct node *n, raft_id peer, bool full);
+/* Records a peer's disk status. */
+void disk_full_on_peer_status(struct node *n, raft_id peer, bool full);
 void disk_full_tick(struct node *n, uint64_t now_us);
 uint64_t disk_full_deadline(const struct node *n);
 

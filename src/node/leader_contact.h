@@ -1,4 +1,4 @@
-/* How long a follower has been without a word from its leader. Private to this folder. */
+/* Measures gaps between messages from the leader. Private to src/node. */
 #ifndef MK_NODE_LEADER_CONTACT_H
 #define MK_NODE_LEADER_CONTACT_H
 
@@ -6,18 +6,18 @@
 
 struct node;
 
-/* Between two appends (heartbeats are some) of one term's leader. Compared with the shortest
- * election timeout, it says how near this node came to an election that nobody needed. */
+/* Longest gap between appends in one term. A gap close to the minimum election timeout indicates a
+ * risk of spurious elections. */
 struct leader_contact {
     raft_term term;
-    uint64_t heard_us;
+    uint64_t last_contact_us;
     uint64_t longest_us;
 };
 
-/* Call for each message received, after the core has seen it. */
-void leader_contact_heard(struct node *n, const struct raft_message *m);
-/* The longest silence of the leader of this term, the present one included; 0 on the leader, and
- * where none was heard yet. */
+/* Must be called for each received message, after the core has processed it. */
+void leader_contact_on_message(struct node *n, const struct raft_message *m);
+/* Returns the longest gap in this term, including the current one. Returns 0 on the leader or
+ * before the first append. */
 uint64_t leader_contact_longest_us(const struct node *n);
 
 #endif

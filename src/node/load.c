@@ -1,14 +1,14 @@
-/* How much waits in memory. */
+/* Reports queue lengths and memory usage. */
 #include "node/node_internal.h"
 
-static uint64_t held_most(const struct node *n)
+static uint64_t max_held_appends(const struct node *n)
 {
-    uint64_t most = 0;
-    for (uint32_t i = 0; i < n->sender.outlets_count; i++) {
-        const struct outlet *o = n->sender.outlets[i];
-        most = o->held_count > most ? o->held_count : most;
+    uint64_t max = 0;
+    for (uint32_t i = 0; i < n->peers.links_count; i++) {
+        const struct peer_link *o = n->peers.links[i];
+        max = o->held_count > max ? o->held_count : max;
     }
-    return most;
+    return max;
 }
 
 struct node_load node_load(const struct node *n)
@@ -20,7 +20,7 @@ struct node_load node_load(const struct node *n)
         .forwarded_bytes = n->proposals.forwarded_bytes,
         .reads = n->reads.count,
         .reads_bytes = n->reads.query_bytes,
-        .held_appends = held_most(n),
+        .held_appends = max_held_appends(n),
         .cache_bytes = n->log.size_bytes,
     };
 }

@@ -60,11 +60,11 @@ void log_cache_add_take(struct log_cache *c, raft_term term, struct slice body)
     c->size_bytes += body.size;
 }
 
-void log_cache_durable(struct log_cache *c, struct raft_pos last)
+void log_cache_trim(struct log_cache *c, struct raft_pos last)
 {
     const struct log_cache_entry *entry = log_cache_at(c, last.index);
     if (entry == NULL || entry->term != last.term) {
-        return; /* it was replaced since it was written */
+        return; /* The entry was overwritten after this write. */
     }
     while (c->size_bytes > c->size_bytes_max && c->first < last.index) {
         drop_oldest(c);

@@ -1,7 +1,7 @@
-/* The newest entries of the log, with their bodies, in memory: what followers, apply and the commit
- * feed usually need. Older ones are read back from the store.
+/* In-memory cache of the newest log entries, used for replication, applying and the commit feed.
+ * Older entries are read from the store.
  *
- * Owned by the node. Holds [first, last]; bodies are slices, mostly of received frames. */
+ * Owned by the node. Entry bodies are slices, usually of received frames. */
 #ifndef MK_NODE_LOG_CACHE_H
 #define MK_NODE_LOG_CACHE_H
 
@@ -18,26 +18,26 @@ struct log_cache {
     size_t capacity; /* power of two, or 0 */
     size_t head;
     size_t count;
-    raft_index first;  /* index of the oldest; last + 1 when empty */
-    size_t size_bytes; /* of bodies */
+    raft_index first;  /* Oldest index; last + 1 when empty. */
+    size_t size_bytes; /* Total size of entry bodies. */
     size_t size_bytes_max;
 };
 
 /* The next entry added will have index next. */
 void log_cache_init(struct log_cache *c, raft_index next, size_t size_bytes_max);
 void log_cache_close(struct log_cache *c);
-/* Index of the newest; first - 1 when empty. */
+/* Returns the newest index, or first - 1 if the cache is empty. */
 raft_index log_cache_last(const struct log_cache *c);
-/* Append the entry at log_cache_last() + 1; takes over body. */
+/* Appends an entry, taking ownership of body. */
 void log_cache_add_take(struct log_cache *c, raft_term term, struct slice body);
-/* The log up to last is on the disk: drop the oldest of it beyond the limit. What is not on the
- * disk must stay here, for it can be read nowhere else. */
-void log_cache_durable(struct log_cache *c, struct raft_pos last);
-/* Drop entries >= index. */
+/* Evicts entries before last, which is durable, until the cache fits its limit. Entries that are
+ * not yet durable are never evicted. */
+void log_cache_trim(struct log_cache *c, struct raft_pos last);
+/* Removes entries >= index. */
 void log_cache_truncate(struct log_cache *c, raft_index index);
-/* Drop everything; the next entry added has index next. */
+/* Empties the cache. The next entry added has index next. */
 void log_cache_reset(struct log_cache *c, raft_index next);
-/* NULL if it is not here. Borrowed until the next change. */
+/* Returns the entry, or NULL on a miss. The pointer is valid until the cache is modified. */
 const struct log_cache_entry *log_cache_at(const struct log_cache *c, raft_index index);
 
 #endif

@@ -1,11 +1,9 @@
-/* Machines that act when time passes (a lease that ends): the leader asks each what wake(st) wants
- * after what it applied last, and proposes its command "wake" when that is due. A wake that is lost
- * with its leader is asked for by the next; one that comes twice or early is the machine's to
- * ignore, by the time of its entry.
+/* After applying entries, the leader calls each state machine's wake(st) and proposes a "wake"
+ * command at the requested time. A new leader polls again, so wake-ups survive failover. State
+ * machines must use the entry's timestamp to ignore early or duplicate wake-ups.
  *
- * Elapsed time is in the memory of nodes, and on disk only as far as entries bear it. While a
- * machine, a session or a key waits for it, there is an entry each minute: so much at most is given
- * back when all nodes are restarted. */
+ * Cluster time is persisted only in log entries. While any expiration is pending, the leader
+ * appends at least one entry per minute, which bounds the time lost in a full cluster restart. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -14,12 +12,12 @@
 #include "wire/writer.h"
 
 enum {
-    RETRY_US = 1000000,        /* a wake that was proposed and has not been applied */
-    WAIT_MAX_MS = 3600 * 1000, /* then it is woken early */
-    FAILED_US = 10000000,      /* then a machine that could not answer is asked again */
-    RECORD_US = 60000000,      /* so long after the last entry, one records elapsed time */
-    REST_US = 10000,           /* after a wake, and one more for each instruction that it took */
-    RESTLESS_MAX = 1000,       /* wakes without a pause: then somebody is told */
+    RETRY_US = 1000000,           /* Retry interval for an unapplied wake command. */
+    WAIT_MAX_MS = 3600 * 1000,    /* Longer delays are clamped. */
+    FAILED_US = 10000000,         /* Retry interval after wake() fails. */
+    RECORD_US = 60000000,         /* Idle time before cluster time is persisted. */
+    THROTTLE_US = 10000,          /* Minimum pause after a wake-up, plus 1 µs per instruction. */
+    CONSECUTIVE_WAKES_MAX = 1000, /* Consecutive wake-ups before a warning. */
 };
 
 void machine_timers_init(struct node *n)
@@ -30,17 +28,17 @@ void machine_timers_init(struct node *n)
 void machine_timers_close(struct node *n)
 {
     free(n->machine_timers.list);
-    free(n->machine_timers.rests);
+    free(n->machine_timers.throttles);
     n->machine_timers = (struct machine_timers){0};
 }
 
-static void forget(struct machine_timers *w)
+static void clear_timers(struct machine_timers *w)
 {
     w->count = 0;
     w->earliest_us = w->record_us = UINT64_MAX;
 }
 
-static struct wake *add(struct machine_timers *w, const char *machine)
+static struct wake *add_timer(struct machine_timers *w, const char *machine)
 {
     if (w->count == w->capacity) {
         w->capacity = w->capacity == 0 ? 4 : 2 * w->capacity;
@@ -52,7 +50,7 @@ static struct wake *add(struct machine_timers *w, const char *machine)
     return wake;
 }
 
-static void due_at(struct machine_timers *w, struct wake *wake, uint64_t due_us)
+static void set_due_time(struct machine_timers *w, struct wake *wake, uint64_t due_us)
 {
     wake->due_us = due_us;
     if (due_us < w->earliest_us) {
@@ -60,23 +58,23 @@ static void due_at(struct machine_timers *w, struct wake *wake, uint64_t due_us)
     }
 }
 
-/* An answer is good until the next entry; that there was none, for longer. To fail may take a
- * machine all the instructions that it is allowed, each time: with every entry, the leader would
- * have no time for heartbeats. */
-static void forget_answers(struct machine_timers *w, uint64_t now_us)
+/* Discards wake-up times, which each new entry invalidates, but keeps recent failures. A failing
+ * wake() can use its entire instruction budget, so retrying it after every entry would starve
+ * heartbeats. */
+static void invalidate_timers(struct machine_timers *w, uint64_t now_us)
 {
     size_t count = w->count;
-    forget(w);
+    clear_timers(w);
     for (size_t i = 0; i < count; i++) {
         if (w->list[i].failed && now_us < w->list[i].due_us) {
             w->list[w->count] = w->list[i];
-            due_at(w, &w->list[w->count], w->list[i].due_us);
+            set_due_time(w, &w->list[w->count], w->list[i].due_us);
             w->count++;
         }
     }
 }
 
-/* Not so if it was replaced since. */
+/* Returns true if wake() recently failed for this version of the state machine. */
 static bool has_failed(const struct machine_timers *w, const struct machine_info *info)
 {
     for (size_t i = 0; i < w->count; i++) {
@@ -89,66 +87,66 @@ static bool has_failed(const struct machine_timers *w, const struct machine_info
     return false;
 }
 
-static struct rest *rest_of(const struct machine_timers *w, struct bytes machine)
+static struct wake_throttle *find_throttle(const struct machine_timers *w, struct bytes machine)
 {
-    for (size_t i = 0; i < w->rests_count; i++) {
-        if (bytes_equal(bytes_of_string(w->rests[i].machine), machine)) {
-            return &w->rests[i];
+    for (size_t i = 0; i < w->throttles_count; i++) {
+        if (bytes_equal(bytes_of_string(w->throttles[i].machine), machine)) {
+            return &w->throttles[i];
         }
     }
     return NULL;
 }
 
-/* The longer its command took, the longer a machine is not woken again. */
+/* The pause grows with the cost of the command. */
 void machine_timers_applied(struct node *n, const struct machine_command *command, enum err err,
-                            const struct why *why)
+                            const struct errmsg *errmsg)
 {
     static const char wake[] = "\x91\xa4wake";
     struct machine_timers *w = &n->machine_timers;
-    struct rest *rest = w->rests_count > 0 ? rest_of(w, command->machine) : NULL;
-    if (rest == NULL || !bytes_equal(command->payload, bytes_of_string(wake))) {
+    struct wake_throttle *throttle =
+        w->throttles_count > 0 ? find_throttle(w, command->machine) : NULL;
+    if (throttle == NULL || !bytes_equal(command->payload, bytes_of_string(wake))) {
         return;
     }
     uint64_t now_us = node_now(n);
-    rest->wakes = now_us < rest->until_us + REST_US ? rest->wakes + 1 : 0;
-    if (rest->wakes == RESTLESS_MAX) {
-        log_warn(n->ports.log,
-                 "a state machine always wants to be woken at once; it is woken less often",
-                 log_text("machine", rest->machine));
+    throttle->wakes = now_us < throttle->until_us + THROTTLE_US ? throttle->wakes + 1 : 0;
+    if (throttle->wakes == CONSECUTIVE_WAKES_MAX) {
+        log_warn(n->ports.log, "state machine requests wake-ups continuously; throttling",
+                 log_text("machine", throttle->machine));
     }
-    if (err != ERR_OK && log_limit_allows(&w->refused, now_us)) {
-        log_warn(n->ports.log, "a state machine was woken, and its command refused",
-                 log_text("machine", rest->machine), log_text("why", why->text));
+    if (err != ERR_OK && log_limit_allows(&w->rejected, now_us)) {
+        log_warn(n->ports.log, "state machine rejected its wake command",
+                 log_text("machine", throttle->machine), log_text("why", errmsg->text));
     }
-    rest->until_us = now_us + REST_US + machines_spent(n->machines);
+    throttle->until_us = now_us + THROTTLE_US + machines_last_cost(n->machines);
 }
 
-static void ask(struct node *n, size_t i, const struct machine_info *info)
+static void poll_machine(struct node *n, size_t i, const struct machine_info *info)
 {
     struct machine_timers *w = &n->machine_timers;
-    struct why why;
-    const struct machine_at now = {.index = n->apply.last_applied,
-                                   .term = n->machine_timers.term,
-                                   .elapsed_ms = node_elapsed_ms(n),
-                                   .wall_ms = node_wall_ms(n)};
+    struct errmsg errmsg;
+    const struct machine_position now = {.index = n->apply.last_applied,
+                                         .term = n->machine_timers.term,
+                                         .elapsed_ms = node_cluster_time_ms(n),
+                                         .wall_ms = node_wall_ms(n)};
     int64_t in_ms;
-    bool wanted = machines_wake(n->machines, i, &now, &in_ms, &why);
-    if (why.text[0] != '\0') {
-        log_warn(n->ports.log, "a state machine could not say when to wake it",
-                 log_text("machine", info->name), log_text("why", why.text));
-        struct wake *failed = add(w, info->name);
+    bool wanted = machines_wake(n->machines, i, &now, &in_ms, &errmsg);
+    if (errmsg.text[0] != '\0') {
+        log_warn(n->ports.log, "state machine wake() failed", log_text("machine", info->name),
+                 log_text("why", errmsg.text));
+        struct wake *failed = add_timer(w, info->name);
         failed->version = info->version;
         failed->failed = true;
-        due_at(w, failed, node_now(n) + FAILED_US);
+        set_due_time(w, failed, node_now(n) + FAILED_US);
     }
     if (!wanted) {
         return;
     }
     in_ms = in_ms < WAIT_MAX_MS ? in_ms : WAIT_MAX_MS;
     uint64_t due_us = node_now(n) + (in_ms > 0 ? (uint64_t)in_ms * 1000 : 0);
-    const struct rest *rest = rest_of(w, bytes_of_string(info->name));
-    due_at(w, add(w, info->name),
-           rest != NULL && rest->until_us > due_us ? rest->until_us : due_us);
+    const struct wake_throttle *throttle = find_throttle(w, bytes_of_string(info->name));
+    set_due_time(w, add_timer(w, info->name),
+                 throttle != NULL && throttle->until_us > due_us ? throttle->until_us : due_us);
 }
 
 void machine_timers_round(struct node *n)
@@ -156,50 +154,51 @@ void machine_timers_round(struct node *n)
     struct machine_timers *w = &n->machine_timers;
     raft_term term = raft_current_term(n->raft);
     if (!node_is_leader(n) || n->hook_events.ready_term != term || n->apply.failed ||
-        n->ports.page->deaths.wakes > 0) {
-        forget(w);
+        n->ports.page->crashes.wakes > 0) {
+        clear_timers(w);
         w->term = 0;
-        w->rests_count = 0;
+        w->throttles_count = 0;
         return;
     }
-    if (w->term == term && w->asked_at == n->apply.last_applied) {
+    if (w->term == term && w->polled_index == n->apply.last_applied) {
         return;
     }
     if (w->term == term) {
-        forget_answers(w, node_now(n));
+        invalidate_timers(w, node_now(n));
     } else {
-        forget(w);
+        clear_timers(w);
     }
     w->term = term;
-    w->asked_at = n->apply.last_applied;
+    w->polled_index = n->apply.last_applied;
     struct machine_info info;
-    page_work_begins(n, GUARDIAN_WORK_WAKE);
+    guardian_page_set_work(n, GUARDIAN_WORK_WAKE);
     for (size_t i = 0; machines_list(n->machines, i, &info); i++) {
         if (!has_failed(w, &info)) {
-            ask(n, i, &info);
+            poll_machine(n, i, &info);
         }
     }
-    page_work_begins(n, GUARDIAN_WORK_NONE);
-    if (w->earliest_us != UINT64_MAX || sessions_wait(&n->sessions)) {
+    guardian_page_set_work(n, GUARDIAN_WORK_NONE);
+    if (w->earliest_us != UINT64_MAX || sessions_have_expirations(&n->sessions)) {
         w->record_us = node_now(n) + RECORD_US;
     }
 }
 
-/* Only machines that this leader wakes are in the list: anybody may propose a "wake". */
-static void add_rest(struct machine_timers *w, const char *machine)
+/* Creates a throttle when the leader wakes a state machine. Wake commands from clients do not
+ * create one. */
+static void add_throttle(struct machine_timers *w, const char *machine)
 {
-    if (rest_of(w, bytes_of_string(machine)) != NULL) {
+    if (find_throttle(w, bytes_of_string(machine)) != NULL) {
         return;
     }
-    w->rests = alloc_resize(w->rests, w->rests_count + 1, sizeof *w->rests);
-    struct rest *rest = &w->rests[w->rests_count++];
-    *rest = (struct rest){0};
-    memcpy(rest->machine, machine, strlen(machine));
+    w->throttles = alloc_resize(w->throttles, w->throttles_count + 1, sizeof *w->throttles);
+    struct wake_throttle *throttle = &w->throttles[w->throttles_count++];
+    *throttle = (struct wake_throttle){0};
+    memcpy(throttle->machine, machine, strlen(machine));
 }
 
-static void propose(struct node *n, const char *machine)
+static void propose_wake(struct node *n, const char *machine)
 {
-    add_rest(&n->machine_timers, machine);
+    add_throttle(&n->machine_timers, machine);
     struct buffer payload = {0};
     write_array(&payload, 1);
     write_text(&payload, "wake");
@@ -218,7 +217,7 @@ void machine_timers_tick(struct node *n, uint64_t now_us)
     struct machine_timers *w = &n->machine_timers;
     if (now_us >= w->record_us) {
         struct raft_pos at;
-        w->record_us = now_us + (batch_time(n, &at) == ERR_OK ? RECORD_US : RETRY_US);
+        w->record_us = now_us + (batch_propose_time(n, &at) == ERR_OK ? RECORD_US : RETRY_US);
     }
     if (now_us < w->earliest_us) {
         return;
@@ -226,8 +225,8 @@ void machine_timers_tick(struct node *n, uint64_t now_us)
     w->earliest_us = UINT64_MAX;
     for (size_t i = 0; i < w->count; i++) {
         if (now_us >= w->list[i].due_us) {
-            propose(n, w->list[i].machine);
-            w->list[i].failed = false; /* it is asked again with the entry */
+            propose_wake(n, w->list[i].machine);
+            w->list[i].failed = false; /* Poll again when the entry is applied. */
             w->list[i].due_us = now_us + RETRY_US;
         }
         if (w->list[i].due_us < w->earliest_us) {

@@ -1,5 +1,5 @@
-/* Machines that act when time passes: the leader keeps when each is due. And as long as anything
- * waits for its time to be over, the leader has that time on disk. Private to this folder. */
+/* Leader-side timers that wake state machines and periodically persist cluster time. Private to
+ * src/node. */
 #ifndef MK_NODE_MACHINE_TIMERS_H
 #define MK_NODE_MACHINE_TIMERS_H
 
@@ -9,40 +9,40 @@
 
 struct node;
 
-/* When machines want to be woken; kept by the leader, from what they said last. */
+/* Wake-up time requested by a state machine. */
 struct wake {
     char machine[MACHINE_NAME_BYTES_MAX + 1];
     uint64_t version;
     uint64_t due_us;
-    bool failed; /* it could not say: it is not asked again before that */
+    bool failed; /* wake() failed and is not retried before due_us. */
 };
 
-/* A machine that was woken. What it does then is the leader's time too, and that of all others. */
-struct rest {
+/* Rate limit for a state machine's wake commands, which consume CPU time on every node. */
+struct wake_throttle {
     char machine[MACHINE_NAME_BYTES_MAX + 1];
-    uint64_t until_us; /* not woken again before */
-    uint32_t wakes;    /* in a row, each as soon as it might be */
+    uint64_t until_us; /* Earliest time of the next wake-up. */
+    uint32_t wakes;    /* Consecutive wake-ups at the maximum rate. */
 };
 
 struct machine_timers {
     struct wake *list;
     size_t count, capacity;
-    raft_term term;       /* the leadership in which they were asked */
-    raft_index asked_at;  /* last_applied then */
-    uint64_t earliest_us; /* UINT64_MAX: none */
-    uint64_t record_us;   /* when elapsed time is recorded next; UINT64_MAX: nothing waits for it */
-    struct rest *rests;   /* one for each machine that was woken since this node leads */
-    size_t rests_count;
-    struct log_limit refused;
+    raft_term term;                  /* Term of the last poll. */
+    raft_index polled_index;         /* last_applied at the last poll. */
+    uint64_t earliest_us;            /* UINT64_MAX: none */
+    uint64_t record_us;              /* Next time to persist cluster time, or UINT64_MAX. */
+    struct wake_throttle *throttles; /* One per state machine woken during this leadership. */
+    size_t throttles_count;
+    struct log_limit rejected;
 };
 
 void machine_timers_init(struct node *n);
 void machine_timers_close(struct node *n);
 void machine_timers_round(struct node *n);
 void machine_timers_tick(struct node *n, uint64_t now_us);
-/* A command was applied. */
+/* Updates the rate limit after a wake command is applied. */
 void machine_timers_applied(struct node *n, const struct machine_command *command, enum err err,
-                            const struct why *why);
+                            const struct errmsg *errmsg);
 uint64_t machine_timers_deadline(const struct node *n);
 
 #endif

@@ -1,5 +1,5 @@
-/* The members of the cluster. A configuration is in effect as soon as it is in the log, committed
- * or not, until the log is truncated before it (thesis §4.1). */
+/* Tracks cluster membership. A configuration takes effect when it is appended and is reverted if
+ * its entry is truncated (thesis §4.1). */
 #include <stdlib.h>
 #include <string.h>
 
@@ -7,7 +7,7 @@
 #include "base/assert.h"
 #include "node/node_internal.h"
 
-static void push(struct members *m, raft_index index, const struct membership *members)
+static void push_config(struct members *m, raft_index index, const struct membership *members)
 {
     if (m->count == m->capacity) {
         m->capacity = m->capacity == 0 ? 4 : m->capacity * 2;
@@ -20,7 +20,7 @@ static void push(struct members *m, raft_index index, const struct membership *m
 
 void members_init(struct node *n)
 {
-    push(&n->members, 0, &(struct membership){.count = 0});
+    push_config(&n->members, 0, &(struct membership){.count = 0});
 }
 
 void members_close(struct node *n)
@@ -29,7 +29,7 @@ void members_close(struct node *n)
     n->members = (struct members){0};
 }
 
-const struct membership *members_now(const struct node *n)
+const struct membership *members_current(const struct node *n)
 {
     ASSERT(n->members.count > 0);
     return &n->members.stack[n->members.count - 1].members;
@@ -47,9 +47,9 @@ const struct membership *members_at(const struct node *n, raft_index index)
 void members_replace(struct node *n, raft_index index, const struct membership *members)
 {
     n->members.count = 0;
-    push(&n->members, index, members);
+    push_config(&n->members, index, members);
     if (n->started) {
-        sender_follow_members(n);
+        peers_sync_members(n);
     }
 }
 
@@ -58,9 +58,9 @@ enum err members_append(struct node *n, raft_index index, struct bytes payload)
     struct membership members;
     enum err e = membership_decode(payload, &members);
     if (e == ERR_OK) {
-        push(&n->members, index, &members);
+        push_config(&n->members, index, &members);
         if (n->started) {
-            sender_follow_members(n);
+            peers_sync_members(n);
         }
     }
     return e;
@@ -70,7 +70,7 @@ void members_append_received(struct node *n, raft_index index, struct bytes body
 {
     struct entry entry;
     enum err e = entry_decode(body, &entry);
-    ASSERT(e == ERR_OK); /* raft_message_decode() checked it */
+    ASSERT(e == ERR_OK); /* Validated by raft_message_decode(). */
     e = members_append(n, index, entry.payload);
     ASSERT(e == ERR_OK);
 }
@@ -82,12 +82,12 @@ void members_truncate(struct node *n, raft_index from)
         n->members.count--;
     }
     if (n->members.count != before && n->started) {
-        sender_follow_members(n);
+        peers_sync_members(n);
     }
 }
 
-static void tell_changes(struct node *n, const struct membership *from, const struct membership *to,
-                         raft_index index)
+static void emit_member_events(struct node *n, const struct membership *from,
+                               const struct membership *to, raft_index index)
 {
     for (uint32_t i = 0; i < to->count; i++) {
         const struct membership_member *before = membership_find(from, to->at[i].id);
@@ -104,8 +104,8 @@ static void tell_changes(struct node *n, const struct membership *from, const st
     }
 }
 
-/* A committed entry is never truncated: earlier configurations are not needed any more. */
-static void forget_before(struct members *m, size_t at)
+/* Drops the configurations that precede a committed one. */
+static void drop_configs_before(struct members *m, size_t at)
 {
     m->count -= at;
     memmove(m->stack, m->stack + at, m->count * sizeof *m->stack);
@@ -117,7 +117,7 @@ void members_recovered(struct node *n, raft_index snapshot)
     while (at > 0 && n->members.stack[at].index > snapshot) {
         at--;
     }
-    forget_before(&n->members, at);
+    drop_configs_before(&n->members, at);
 }
 
 void members_applied(struct node *n, raft_index index)
@@ -128,17 +128,17 @@ void members_applied(struct node *n, raft_index index)
         at--;
     }
     if (at == 0) {
-        return; /* a snapshot brought it */
+        return; /* Already installed from a snapshot. */
     }
-    tell_changes(n, &m->stack[at - 1].members, &m->stack[at].members, index);
-    forget_before(m, at);
+    emit_member_events(n, &m->stack[at - 1].members, &m->stack[at].members, index);
+    drop_configs_before(m, at);
     if (n->started) {
-        sender_follow_members(n);
+        peers_sync_members(n);
         roster_broadcast(n);
     }
 }
 
-void members_passed(struct node *n, raft_index index)
+void members_apply_through(struct node *n, raft_index index)
 {
     while (n->members.count > 1 && n->members.stack[1].index <= index) {
         members_applied(n, n->members.stack[1].index);
@@ -152,20 +152,20 @@ const struct membership *members_committed(const struct node *n)
 
 const char *members_name(const struct node *n, raft_id id)
 {
-    const struct membership_member *m = membership_find(members_now(n), id);
+    const struct membership_member *m = membership_find(members_current(n), id);
     m = m != NULL ? m : membership_find(&n->roster.received.members, id);
     return m != NULL ? m->name : "";
 }
 
 const char *members_address(const struct node *n, raft_id id)
 {
-    const struct membership_member *m = membership_find(members_now(n), id);
+    const struct membership_member *m = membership_find(members_current(n), id);
     return m != NULL ? address_book_resolve(&n->address_book, m) : "";
 }
 
 bool node_has_member_key(const struct node *n, const uint8_t key[MEMBER_KEY_BYTES])
 {
-    const struct membership *members = members_now(n);
+    const struct membership *members = members_current(n);
     bool found = false;
     for (uint32_t i = 0; i < members->count; i++) {
         found = found || membership_has_key(&members->at[i], key);

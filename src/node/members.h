@@ -1,4 +1,4 @@
-/* Who is in the cluster, as the log says. Private to this folder. */
+/* Cluster membership as recorded in the log. Private to src/node. */
 #ifndef MK_NODE_MEMBERS_H
 #define MK_NODE_MEMBERS_H
 
@@ -21,26 +21,26 @@ struct members {
 
 void members_init(struct node *n);
 void members_close(struct node *n);
-const struct membership *members_now(const struct node *n);
-/* As of this entry, which is applied or in the log. */
+const struct membership *members_current(const struct node *n);
+/* Returns the membership in effect at index. */
 const struct membership *members_at(const struct node *n, raft_index index);
-/* The log begins after index, in a snapshot with these members. */
+/* Resets the membership from a snapshot ending at index. */
 void members_replace(struct node *n, raft_index index, const struct membership *members);
-/* An entry with a configuration entered the log, or was dropped from it. */
+/* Records a configuration entry that was appended to the log. */
 enum err members_append(struct node *n, raft_index index, struct bytes payload);
-/* The same for the body of an entry that was checked when it came in. */
+/* Like members_append(), but takes an entry body that was validated on receipt. */
 void members_append_received(struct node *n, raft_index index, struct bytes body);
 void members_truncate(struct node *n, raft_index from);
-/* The log of a node that starts is in, and begins before its snapshot ends: who was removed by what
- * the snapshot holds is not looked for again. */
+/* Finishes recovery when the log overlaps the snapshot. Members removed before the snapshot are not
+ * contacted again. */
 void members_recovered(struct node *n, raft_index snapshot);
-/* The configuration at this index is committed: whom it removes is refused from now on. */
+/* Handles a committed configuration entry. Removed members are rejected from now on. */
 void members_applied(struct node *n, raft_index index);
-/* The same for all up to index: the state that this node has taken over holds them. */
-void members_passed(struct node *n, raft_index index);
-/* The last that is known to be committed. */
+/* Handles all configuration entries up to index after a resync. */
+void members_apply_through(struct node *n, raft_index index);
+/* Returns the latest membership known to be committed. */
 const struct membership *members_committed(const struct node *n);
-/* The name of a member, or "" */
+/* Returns a member's name, or "" if the ID is unknown. */
 const char *members_name(const struct node *n, raft_id id);
 const char *members_address(const struct node *n, raft_id id);
 

@@ -3,10 +3,10 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "auth/token.h"
 #include "base/alloc.h"
 #include "node/node_internal.h"
 #include "node/params.h"
-#include "rights/token.h"
 #include "wire/reader.h"
 #include "wire/writer.h"
 
@@ -24,51 +24,53 @@ struct call {
     struct bytes params;
 };
 
-static void answer(const struct call *c, const struct node_reply *r)
+static void send_reply(const struct call *c, const struct node_reply *r)
 {
-    node_answer_later(c->n, c->caller->reply, c->caller->ctx, r);
+    node_reply_later(c->n, c->caller->reply, c->caller->ctx, r);
 }
 
-static void fail(const struct call *c, enum err err, const char *message)
+static void reply_status(const struct call *c, enum err err, const char *message)
 {
-    answer(c, &(struct node_reply){.err = err, .message = message});
+    send_reply(c, &(struct node_reply){.err = err, .message = message});
 }
 
-/* The parameters are wrong: why, or (NULL) what the method takes. */
-static void refuse(const struct call *c, const char *bad)
+/* Replies with ERR_INVALID and the given message, or the parameter synopsis if message is NULL. */
+static void reject_params(const struct call *c, const char *message)
 {
-    struct why why;
-    err_why(&why, ERR_INVALID, "%s takes %s", c->method->name,
-            *c->method->params != 0 ? c->method->params : "no parameters");
-    fail(c, ERR_INVALID, bad != NULL ? bad : why.text);
+    struct errmsg errmsg;
+    err_format(&errmsg, ERR_INVALID, "%s takes %s", c->method->name,
+               *c->method->params != 0 ? c->method->params : "no parameters");
+    reply_status(c, ERR_INVALID, message != NULL ? message : errmsg.text);
 }
 
-static void answer_buffer(const struct call *c, struct buffer *result)
+static void reply_buffer(const struct call *c, struct buffer *result)
 {
-    answer(c, &(struct node_reply){.err = ERR_OK, .result = buffer_bytes(result)});
+    send_reply(c, &(struct node_reply){.err = ERR_OK, .result = buffer_bytes(result)});
     buffer_close(result);
 }
 
-static const struct option_names proposing = {
+static const struct option_names propose_options = {
     {"timeout_ms", "forward", "patient", "fence", "id"},
-    "unknown option: known are timeout_ms, forward, patient, fence and id"};
-static const struct option_names reading = {
+    "unknown option; valid options: timeout_ms, forward, patient, fence and id"};
+static const struct option_names query_options = {
     {"timeout_ms", "read", "index", "changed_from"},
-    "unknown option: known are timeout_ms, read, index and changed_from"};
-static const struct option_names loading = {{"timeout_ms", "forward"},
-                                            "unknown option: known are timeout_ms and forward"};
+    "unknown option; valid options: timeout_ms, read, index and changed_from"};
+static const struct option_names load_options = {
+    {"timeout_ms", "forward"}, "unknown option; valid options: timeout_ms and forward"};
 
-/* ---- who asks ------------------------------------------------------------------------------- */
+/* ---- Authorization --------------------------------------------------------------------------- */
 
-/* Empty: one who may do everything, or nobody in particular. */
+/* Returns the caller's user name, which is empty for administrators and internal callers. */
 static struct bytes user_name(const struct call *c)
 {
     const struct user *u = c->caller->user;
-    return u == NULL || user_has(u, "admin", (struct bytes){0}) ? (struct bytes){0} : u->name;
+    return u == NULL || user_has_permission(u, "admin", (struct bytes){0}) ? (struct bytes){0}
+                                                                           : u->name;
 }
 
-/* A read: [machine, name, args, user, whom to look up again when it has waited]. */
-static void write_query(const struct call *c, const struct machine_question *q, struct buffer *out)
+/* Encodes [machine, name, args, user, credential]. The credential is used to reauthorize a query
+ * that has blocked. */
+static void write_query(const struct call *c, const struct machine_request *q, struct buffer *out)
 {
     const struct user *u = c->caller->user;
     write_array(out, 5);
@@ -79,14 +81,14 @@ static void write_query(const struct call *c, const struct machine_question *q, 
     write_str(out, u == NULL ? (struct bytes){0} : u->token.size > 0 ? u->token : u->name);
 }
 
-/* False: the call is answered. */
-static bool may_ask(const struct call *c, const struct machine_question *q)
+/* Checks the caller's permissions. On failure, replies with an error and returns false. */
+static bool authorize_request(const struct call *c, const struct machine_request *q)
 {
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     enum err err =
-        c->caller->user != NULL ? users_authorize(c->n, c->caller->user, q, &why) : ERR_OK;
+        c->caller->user != NULL ? users_authorize(c->n, c->caller->user, q, &errmsg) : ERR_OK;
     if (err != ERR_OK) {
-        fail(c, err, why.text);
+        reply_status(c, err, errmsg.text);
     }
     return err == ERR_OK;
 }
@@ -98,7 +100,7 @@ static void call_members(const struct call *c, struct params *p)
     (void)p;
     struct buffer out = {0};
     status_members(c->n, &out);
-    answer_buffer(c, &out);
+    reply_buffer(c, &out);
 }
 
 static void call_hooks(const struct call *c, struct params *p)
@@ -107,21 +109,22 @@ static void call_hooks(const struct call *c, struct params *p)
     if (c->n->scripts == NULL) {
         struct buffer out = {0};
         write_array(&out, 0);
-        answer_buffer(c, &out);
+        reply_buffer(c, &out);
         return;
     }
     struct slice hooks = script_host_hooks(c->n->scripts);
-    answer(c, &(struct node_reply){.err = ERR_OK, .result = slice_bytes(hooks)});
+    send_reply(c, &(struct node_reply){.err = ERR_OK, .result = slice_bytes(hooks)});
     slice_close(&hooks);
 }
 
 /* A read-only user can only propose a transaction that changes nothing. It runs as a linearizable
  * read, so that such a user cannot fill the log or delay the commands of others. */
-static void propose_as_read(const struct call *c, const struct machine_question *q,
+static void propose_as_read(const struct call *c, const struct machine_request *q,
                             const struct options *o)
 {
     if (o->fenced) {
-        fail(c, ERR_DENIED, "cannot use the fence option: the user has no write permission");
+        reply_status(c, ERR_DENIED,
+                     "cannot use the fence option: the user has no write permission");
         return;
     }
     struct buffer query = {0};
@@ -139,17 +142,17 @@ static void call_propose(const struct call *c, struct params *p)
     struct bytes machine = params_text(p, ENTRY_MACHINE_NAME_MAX);
     struct bytes command = params_text(p, COMMAND_NAME_MAX);
     struct bytes args = params_raw(p);
-    struct options o = params_options(p, &proposing);
-    if (!params_end(p) || o.bad != NULL) {
-        refuse(c, o.bad);
+    struct options o = params_options(p, &propose_options);
+    if (!params_end(p) || o.error != NULL) {
+        reject_params(c, o.error);
         return;
     }
-    if (o.fenced && o.fence == 0) { /* what a node that does not lead has for a token */
-        fail(c, ERR_FENCED, "0 is the fencing token of no leadership");
+    if (o.fenced && o.fence == 0) { /* Non-leaders report 0 as their token. */
+        reply_status(c, ERR_FENCED, "0 is not a valid fencing token");
         return;
     }
-    const struct machine_question q = {.machine = machine, .name = command, .args = args};
-    if (!may_ask(c, &q)) {
+    const struct machine_request q = {.machine = machine, .name = command, .args = args};
+    if (!authorize_request(c, &q)) {
         return;
     }
     if (c->caller->user != NULL && user_is_read_only(c->caller->user)) {
@@ -160,14 +163,15 @@ static void call_propose(const struct call *c, struct params *p)
     const struct user *user = c->caller->user != NULL ? c->caller->user : &user_owner;
     const struct entry_origin origin = {.fence = o.fence,
                                         .user = user->name,
-                                        .is_admin = user_has(user, "admin", (struct bytes){0})};
+                                        .is_admin =
+                                            user_has_permission(user, "admin", (struct bytes){0})};
     entry_begin_command(&origin, &payload);
     write_array(&payload, 2);
     write_str(&payload, command);
     write_raw(&payload, args);
     entry_end_command(&origin, &payload);
     if (o.keyed) {
-        params_own_key(&o, origin.user);
+        params_scope_key(&o, origin.user);
     }
     proposals_add(c->n, &(struct proposal){.kind = ENTRY_COMMAND,
                                            .machine = machine,
@@ -176,7 +180,7 @@ static void call_propose(const struct call *c, struct params *p)
                                            .key = o.keyed ? o.key : NULL,
                                            .timeout_us = o.timeout_us,
                                            .forward = o.forward,
-                                           .patient = o.patient,
+                                           .batchable = o.batchable,
                                            .reply = c->caller->reply,
                                            .ctx = c->caller->ctx});
     buffer_close(&payload);
@@ -187,14 +191,14 @@ static void call_query(const struct call *c, struct params *p)
     struct bytes machine = params_text(p, ENTRY_MACHINE_NAME_MAX);
     struct bytes name = params_text(p, COMMAND_NAME_MAX);
     struct bytes args = params_raw(p);
-    struct options o = params_options(p, &reading);
-    if (!params_end(p) || o.bad != NULL) {
-        refuse(c, o.bad);
+    struct options o = params_options(p, &query_options);
+    if (!params_end(p) || o.error != NULL) {
+        reject_params(c, o.error);
         return;
     }
-    const struct machine_question q = {
+    const struct machine_request q = {
         .machine = machine, .name = name, .args = args, .is_query = true};
-    if (!may_ask(c, &q)) {
+    if (!authorize_request(c, &q)) {
         return;
     }
     struct buffer query = {0};
@@ -216,18 +220,18 @@ static void call_changes(const struct call *c, struct params *p)
     uint64_t from = params_next(p) ? read_u64(&p->r) : 0;
     uint64_t timeout_us = params_timeout_us(p);
     if (!params_end(p) || from == 0) {
-        refuse(c, NULL);
+        reject_params(c, NULL);
         return;
     }
     struct buffer query = {0}, args = {0};
     write_map(&args, 1);
     write_text(&args, "prefix");
     write_str(&args, prefix);
-    const struct machine_question q = {.machine = bytes_of_string("kv"),
-                                       .name = bytes_of_string("list"),
-                                       .args = buffer_bytes(&args),
-                                       .is_query = true};
-    if (may_ask(c, &q)) {
+    const struct machine_request q = {.machine = bytes_of_string("kv"),
+                                      .name = bytes_of_string("list"),
+                                      .args = buffer_bytes(&args),
+                                      .is_query = true};
+    if (authorize_request(c, &q)) {
         write_query(c, &q, &query);
         reads_add(c->n, &(struct read_request){
                             .kind = READ_CHANGES,
@@ -235,7 +239,7 @@ static void call_changes(const struct call *c, struct params *p)
                             .query = buffer_bytes(&query),
                             .index = from - 1,
                             .version = from,
-                            .awaits_news = timeout_us > 0,
+                            .long_poll = timeout_us > 0,
                             .timeout_us = timeout_us > 0 ? timeout_us : DEFAULT_TIMEOUT_MS * 1000,
                             .caller = *c->caller});
     }
@@ -246,18 +250,18 @@ static void call_changes(const struct call *c, struct params *p)
 static void call_load(const struct call *c, struct params *p)
 {
     struct bytes source = params_text(p, MACHINE_SOURCE_BYTES_MAX);
-    struct options o = params_options(p, &loading);
-    if (!params_end(p) || o.bad != NULL) {
-        refuse(c, o.bad);
+    struct options o = params_options(p, &load_options);
+    if (!params_end(p) || o.error != NULL) {
+        reject_params(c, o.error);
         return;
     }
     struct machine_info info;
-    struct why why = {""};
-    page_work_begins(c->n, GUARDIAN_WORK_QUERY);
-    enum err err = machines_check(source, &info, &why);
-    page_work_begins(c->n, GUARDIAN_WORK_NONE);
+    struct errmsg errmsg = {""};
+    guardian_page_set_work(c->n, GUARDIAN_WORK_QUERY);
+    enum err err = machines_check(source, &info, &errmsg);
+    guardian_page_set_work(c->n, GUARDIAN_WORK_NONE);
     if (err != ERR_OK) {
-        fail(c, err, why.text);
+        reply_status(c, err, errmsg.text);
         return;
     }
     proposals_add(c->n, &(struct proposal){.kind = ENTRY_MACHINE,
@@ -273,7 +277,7 @@ static void call_machines(const struct call *c, struct params *p)
     (void)p;
     reads_add(c->n, &(struct read_request){.kind = READ_MACHINES,
                                            .level = READ_LOCAL,
-                                           .timeout_us = params_timeout_of(DEFAULT_TIMEOUT_MS),
+                                           .timeout_us = params_clamp_timeout(DEFAULT_TIMEOUT_MS),
                                            .caller = *c->caller});
 }
 
@@ -284,8 +288,8 @@ static void call_read(const struct call *c, struct params *p, enum read_kind kin
     if (params_next(p)) {
         o.level = params_level(&o, read_str_or_bin(&p->r, COMMAND_NAME_MAX));
     }
-    if (!params_end(p) || o.bad != NULL || o.level == READ_LOCAL) {
-        refuse(c, NULL);
+    if (!params_end(p) || o.error != NULL || o.level == READ_LOCAL) {
+        reject_params(c, NULL);
         return;
     }
     reads_add(c->n,
@@ -303,14 +307,15 @@ static void call_barrier(const struct call *c, struct params *p)
     call_read(c, p, READ_BARRIER);
 }
 
-/* The member of that name. False, and the call is answered, if there is none. */
+/* Looks up a member by name; an empty name yields 0. Replies with an error and returns false if the
+ * name is unknown. */
 static bool find_target(const struct call *c, struct bytes name, raft_id *out)
 {
     *out = 0;
     if (name.size == 0) {
         return true;
     }
-    const struct membership *members = members_now(c->n);
+    const struct membership *members = members_current(c->n);
     for (uint32_t i = 0; i < members->count; i++) {
         if (bytes_is(name, members->at[i].name)) {
             *out = members->at[i].id;
@@ -318,9 +323,9 @@ static bool find_target(const struct call *c, struct bytes name, raft_id *out)
         }
     }
     char message[MEMBER_NAME_MAX + 64];
-    snprintf(message, sizeof message, "there is no member \"%.*s\"", (int)name.size,
+    snprintf(message, sizeof message, "unknown member \"%.*s\"", (int)name.size,
              (const char *)name.data);
-    fail(c, ERR_NOT_FOUND, message);
+    reply_status(c, ERR_NOT_FOUND, message);
     return false;
 }
 
@@ -331,7 +336,7 @@ static void call_status(const struct call *c, struct params *p)
         params_next(p) ? read_str_or_bin(&p->r, MEMBER_NAME_MAX) : (struct bytes){0};
     raft_id member;
     if (!params_end(p)) {
-        refuse(c, NULL);
+        reject_params(c, NULL);
         return;
     }
     if (!find_target(c, name, &member)) {
@@ -340,20 +345,21 @@ static void call_status(const struct call *c, struct params *p)
     if (member == 0 || member == n->id) {
         struct buffer out = {0};
         node_status(n, &out);
-        answer_buffer(c, &out);
+        reply_buffer(c, &out);
         return;
     }
-    const struct outlet *o = sender_outlet(n, member);
+    const struct peer_link *o = peers_find(n, member);
     if (o == NULL || !o->up) {
-        fail(c, ERR_UNREACHABLE, "there is no link to that node");
+        reply_status(c, ERR_UNREACHABLE, "not connected to the target node");
         return;
     }
-    if (share_id_of(c->caller->user) == SHARE_EXEMPT ? relay_is_full(n) : relay_is_half_full(n)) {
-        fail(c, ERR_BUSY, NULL);
+    if (share_id_of(c->caller->user) == SHARE_EXEMPT ? peer_rpc_is_full(n)
+                                                     : relay_is_half_full(n)) {
+        reply_status(c, ERR_BUSY, NULL);
         return;
     }
-    relay_request(n, member, "status", (struct bytes){0}, STATUS_TIMEOUT_US, c->caller->reply,
-                  c->caller->ctx);
+    peer_rpc_request(n, member, "status", (struct bytes){0}, STATUS_TIMEOUT_US, c->caller->reply,
+                     c->caller->ctx);
 }
 
 static void call_transfer(const struct call *c, struct params *p)
@@ -364,7 +370,7 @@ static void call_transfer(const struct call *c, struct params *p)
     uint64_t timeout_us = params_timeout_us(p);
     raft_id target;
     if (!params_end(p)) {
-        refuse(c, NULL);
+        reject_params(c, NULL);
         return;
     }
     if (!find_target(c, name, &target)) {
@@ -374,13 +380,13 @@ static void call_transfer(const struct call *c, struct params *p)
         transfer_begin(n, target, timeout_us, c->caller->reply, c->caller->ctx);
         return;
     }
-    const struct outlet *o = sender_outlet(n, raft_leader(n->raft));
+    const struct peer_link *o = peers_find(n, raft_leader(n->raft));
     if (o == NULL || !o->up) {
-        fail(c, ERR_NOT_LEADER, "there is no leader to ask");
+        reply_status(c, ERR_NOT_LEADER, "no leader is available");
         return;
     }
-    if (relay_is_full(n)) {
-        fail(c, ERR_BUSY, NULL);
+    if (peer_rpc_is_full(n)) {
+        reply_status(c, ERR_BUSY, NULL);
         return;
     }
     struct buffer params = {0};
@@ -391,12 +397,12 @@ static void call_transfer(const struct call *c, struct params *p)
         write_nil(&params);
     }
     write_u64(&params, timeout_us / 1000);
-    relay_order(n, o->id, "transfer", buffer_bytes(&params), timeout_us, c->caller->reply,
-                c->caller->ctx);
+    peer_rpc_request_mutating(n, o->id, "transfer", buffer_bytes(&params), timeout_us,
+                              c->caller->reply, c->caller->ctx);
     buffer_close(&params);
 }
 
-/* Text without a zero byte for a member of struct wish; at most size - 1 bytes. */
+/* Reads a non-empty string of at most size - 1 bytes that contains no NUL. */
 static void next_name(struct params *p, char *out, size_t size)
 {
     struct bytes text = params_text(p, size - 1);
@@ -414,16 +420,17 @@ static void next_hash(struct params *p, uint8_t out[MEMBER_KEY_BYTES])
     }
 }
 
-static void change_members(const struct call *c, struct params *p, const struct wish *wish)
+static void change_members(const struct call *c, struct params *p,
+                           const struct member_change *change)
 {
-    struct change_request q = {.wish = *wish,
+    struct change_request q = {.change = *change,
                                .method = c->method->name,
                                .params = c->params,
                                .reply = c->caller->reply,
                                .ctx = c->caller->ctx};
     q.timeout_us = params_timeout_us(p);
     if (!params_end(p)) {
-        refuse(c, NULL);
+        reject_params(c, NULL);
         return;
     }
     change_begin(c->n, &q);
@@ -431,135 +438,137 @@ static void change_members(const struct call *c, struct params *p, const struct 
 
 static void call_members_add(const struct call *c, struct params *p)
 {
-    struct wish wish = {.kind = WISH_ADD};
-    next_name(p, wish.name, sizeof wish.name);
-    next_name(p, wish.address, sizeof wish.address);
-    change_members(c, p, &wish);
+    struct member_change change = {.kind = MEMBER_CHANGE_ADD};
+    next_name(p, change.name, sizeof change.name);
+    next_name(p, change.address, sizeof change.address);
+    change_members(c, p, &change);
 }
 
 static void call_members_update(const struct call *c, struct params *p)
 {
-    struct wish wish = {.kind = WISH_UPDATE};
-    next_name(p, wish.name, sizeof wish.name);
-    next_name(p, wish.address, sizeof wish.address);
-    change_members(c, p, &wish);
+    struct member_change change = {.kind = MEMBER_CHANGE_UPDATE};
+    next_name(p, change.name, sizeof change.name);
+    next_name(p, change.address, sizeof change.address);
+    change_members(c, p, &change);
 }
 
 static void call_members_promote(const struct call *c, struct params *p)
 {
-    struct wish wish = {.kind = WISH_PROMOTE};
-    next_name(p, wish.name, sizeof wish.name);
-    change_members(c, p, &wish);
+    struct member_change change = {.kind = MEMBER_CHANGE_PROMOTE};
+    next_name(p, change.name, sizeof change.name);
+    change_members(c, p, &change);
 }
 
 static void call_members_remove(const struct call *c, struct params *p)
 {
-    struct wish wish = {.kind = WISH_REMOVE};
-    next_name(p, wish.name, sizeof wish.name);
-    change_members(c, p, &wish);
+    struct member_change change = {.kind = MEMBER_CHANGE_REMOVE};
+    next_name(p, change.name, sizeof change.name);
+    change_members(c, p, &change);
 }
 
-/* When a token ends that is handed out now. */
-static int64_t next_end_ms(const struct call *c, struct params *p)
+/* Reads a token lifetime in minutes and returns the expiration in cluster time. */
+static int64_t next_expiration_ms(const struct call *c, struct params *p)
 {
     uint64_t minutes = params_next(p) ? read_u64(&p->r) : DEFAULT_INVITATION_MINUTES;
     if (minutes > INVITATION_MINUTES_MAX) {
         reader_fail(&p->r, ERR_INVALID);
         return 0;
     }
-    return node_elapsed_ms(c->n) + (int64_t)minutes * 60 * 1000;
+    return node_cluster_time_ms(c->n) + (int64_t)minutes * 60 * 1000;
 }
 
 static void call_members_replace(const struct call *c, struct params *p)
 {
-    struct wish wish = {.kind = WISH_REPLACE};
-    next_name(p, wish.name, sizeof wish.name);
-    next_hash(p, wish.token);
-    wish.end_ms = next_end_ms(c, p);
-    change_members(c, p, &wish);
+    struct member_change change = {.kind = MEMBER_CHANGE_REPLACE};
+    next_name(p, change.name, sizeof change.name);
+    next_hash(p, change.token);
+    change.expires_ms = next_expiration_ms(c, p);
+    change_members(c, p, &change);
 }
 
 static void call_members_invite(const struct call *c, struct params *p)
 {
-    struct wish wish = {.kind = WISH_INVITE};
-    next_name(p, wish.name, sizeof wish.name);
-    next_hash(p, wish.token);
-    wish.uses = params_next(p) ? read_u32_max(&p->r, RAFT_MEMBERS_MAX) : 1;
-    if (wish.uses == 0) {
+    struct member_change change = {.kind = MEMBER_CHANGE_INVITE};
+    next_name(p, change.name, sizeof change.name);
+    next_hash(p, change.token);
+    change.uses = params_next(p) ? read_u32_max(&p->r, RAFT_MEMBERS_MAX) : 1;
+    if (change.uses == 0) {
         reader_fail(&p->r, ERR_INVALID);
     }
-    wish.end_ms = next_end_ms(c, p);
-    change_members(c, p, &wish);
+    change.expires_ms = next_expiration_ms(c, p);
+    change_members(c, p, &change);
 }
 
-/* The token is all that this one needs. */
+/* The invitation token authenticates this request. */
 static void call_members_join(const struct call *c, struct params *p)
 {
-    struct wish wish = {.kind = WISH_JOIN};
+    struct member_change change = {.kind = MEMBER_CHANGE_JOIN};
     struct bytes token = params_text(p, TOKEN_TEXT_MAX);
-    wish.id = params_next(p) ? read_u64(&p->r) : 0;
+    change.id = params_next(p) ? read_u64(&p->r) : 0;
     if (params_next(p)) {
-        read_text(&p->r, wish.address, sizeof wish.address);
+        read_text(&p->r, change.address, sizeof change.address);
     }
-    next_hash(p, wish.key);
+    next_hash(p, change.key);
     struct bytes name =
         params_next(p) ? read_str_or_bin(&p->r, MEMBER_NAME_MAX) : (struct bytes){0};
-    if (wish.id == 0 || (name.size > 0 && memchr(name.data, 0, name.size) != NULL)) {
+    if (change.id == 0 || (name.size > 0 && memchr(name.data, 0, name.size) != NULL)) {
         reader_fail(&p->r, ERR_INVALID);
     } else if (name.size > 0) {
-        memcpy(wish.name, name.data, name.size);
+        memcpy(change.name, name.data, name.size);
     }
-    token_hash(token, wish.token);
-    change_members(c, p, &wish);
+    token_hash(token, change.token);
+    change_members(c, p, &change);
 }
 
 static void call_snapshot_read(const struct call *c, struct params *p)
 {
-    struct snapshot_part part = {0};
-    uint64_t *const numbers[] = {&part.min, &part.last.index, &part.last.term, &part.offset_bytes};
+    struct snapshot_chunk_request request = {0};
+    uint64_t *const numbers[] = {&request.min, &request.last.index, &request.last.term,
+                                 &request.offset_bytes};
     for (size_t i = 0; i < sizeof numbers / sizeof numbers[0]; i++) {
         *numbers[i] = params_next(p) ? read_u64(&p->r) : 0;
     }
     if (!params_end(p)) {
-        refuse(c, NULL);
+        reject_params(c, NULL);
         return;
     }
-    adopt_lend(c->n, &part, c->caller->reply, c->caller->ctx);
+    resync_serve_chunk(c->n, &request, c->caller->reply, c->caller->ctx);
 }
 
 static void call_snapshot_adopt(const struct call *c, struct params *p)
 {
-    struct why why = {""};
-    enum err err = params_end(p) ? stuck_ask(c->n, &why) : ERR_INVALID;
-    fail(c, err, err != ERR_OK ? why.text : NULL);
+    struct errmsg errmsg = {""};
+    enum err err = params_end(p) ? stuck_request_resync(c->n, &errmsg) : ERR_INVALID;
+    reply_status(c, err, err != ERR_OK ? errmsg.text : NULL);
 }
 
 static void call_log_skip(const struct call *c, struct params *p)
 {
     struct node *n = c->n;
     struct skip_request q = {.reply = c->caller->reply, .ctx = c->caller->ctx};
-    q.of = params_next(p) ? read_u64(&p->r) : 0;
+    q.target = params_next(p) ? read_u64(&p->r) : 0;
     q.force = params_next(p) && read_bool(&p->r);
     q.timeout_us = params_timeout_us(p);
-    if (!params_end(p) || q.of == 0) {
-        refuse(c, NULL);
+    if (!params_end(p) || q.target == 0) {
+        reject_params(c, NULL);
         return;
     }
     if (node_is_leader(n)) {
         skip_begin(n, &q);
         return;
     }
-    const struct outlet *o = sender_outlet(n, raft_leader(n->raft));
-    if (o == NULL || !o->up || relay_is_full(n)) {
-        fail(c, ERR_NOT_LEADER, "there is no leader to ask");
+    const struct peer_link *o = peers_find(n, raft_leader(n->raft));
+    if (o == NULL || !o->up || peer_rpc_is_full(n)) {
+        reply_status(c, ERR_NOT_LEADER, "no leader is available");
         return;
     }
     struct buffer params = {0};
     write_array(&params, 3);
-    write_u64(&params, q.of);
+    write_u64(&params, q.target);
     write_bool(&params, q.force);
     write_u64(&params, q.timeout_us / 1000);
-    relay_order(n, o->id, "log_skip", buffer_bytes(&params), q.timeout_us, q.reply, q.ctx);
+    peer_rpc_request_mutating(n, o->id, "log_skip", buffer_bytes(&params), q.timeout_us, q.reply,
+                              q.ctx);
     buffer_close(&params);
 }
 
@@ -568,14 +577,14 @@ static void call_step_down(const struct call *c, struct params *p)
     (void)p;
     struct node *n = c->n;
     if (!node_is_leader(n)) {
-        fail(c, ERR_NOT_LEADER, NULL);
+        reply_status(c, ERR_NOT_LEADER, NULL);
         return;
     }
     struct raft_event event = {.type = RAFT_EVENT_STEP_DOWN,
                                .now_us = node_now(n),
                                .step_down = {.reason = RAFT_STEP_DOWN_REQUESTED}};
     node_turn(n, &event);
-    fail(c, n->turn_result, NULL);
+    reply_status(c, n->turn_result, NULL);
 }
 
 static void call_lead(const struct call *c, struct params *p)
@@ -585,100 +594,100 @@ static void call_lead(const struct call *c, struct params *p)
     bool done = has_word && bytes_is(read_str_or_bin(&p->r, 16), "done");
     struct buffer result = {0};
     if (!params_end(p) || holder == 0 || has_word != done) {
-        refuse(c, NULL);
+        reject_params(c, NULL);
         return;
     }
-    enum err err = lending_ask(c->n, holder, done, &result);
+    enum err err = delegated_lease_request(c->n, holder, done, &result);
     if (err == ERR_OK) {
-        answer_buffer(c, &result);
+        reply_buffer(c, &result);
     } else {
-        fail(c, err, "too many programs work for this leadership: end one, or wait until one ends");
+        reply_status(c, err,
+                     "too many processes hold a delegated leader lease; stop one or retry later");
     }
 }
 
 static void call_snapshot(const struct call *c, struct params *p)
 {
     uint64_t timeout_us =
-        params_timeout_of(params_next(p) ? read_u64(&p->r) : DEFAULT_SNAPSHOT_TIMEOUT_MS);
+        params_clamp_timeout(params_next(p) ? read_u64(&p->r) : DEFAULT_SNAPSHOT_TIMEOUT_MS);
     if (!params_end(p)) {
-        refuse(c, NULL);
+        reject_params(c, NULL);
         return;
     }
-    snapshot_take_ask(c->n, timeout_us, c->caller->reply, c->caller->ctx);
+    snapshot_take_request(c->n, timeout_us, c->caller->reply, c->caller->ctx);
 }
 
-/* ---- the methods ---------------------------------------------------------------------------- */
+/* ---- Method table ---------------------------------------------------------------------------- */
 
-#define OPTIONS_OF_PROPOSE                                                                       \
-    "options: timeout_ms; forward (true: a follower forwards it); fence, a token; id, a key of " \
-    "yours: the same one takes effect once; patient: it may wait a moment for others"
-#define OPTIONS_OF_QUERY                                                                       \
-    "options: timeout_ms; read: \"linearizable\", \"lease\" or \"local\"; index: answer once " \
-    "this "                                                                                    \
-    "entry is applied; changed_from, a version: answer once the result has another"
+#define OPTIONS_OF_PROPOSE                                                          \
+    "Options: timeout_ms; forward (forward to the leader); fence (fencing token); " \
+    "id (idempotency key); patient (allow a short delay for batching)"
+#define OPTIONS_OF_QUERY                                                     \
+    "Options: timeout_ms; read (\"linearizable\", \"lease\" or \"local\"); " \
+    "index (wait until this entry is applied); "                             \
+    "changed_from (wait until the result's version differs from this value)"
 
 const struct node_method node_methods[] = {
-    {"propose", "any", "machine, command, [args], [options]", "what the command returned",
-     "have a state machine carry out a command. " OPTIONS_OF_PROPOSE, call_propose, 0},
-    {"query", "any", "machine, name, [args], [options]", "what the query returned",
-     "ask a state machine. " OPTIONS_OF_QUERY, call_query, 0},
+    {"propose", "any", "machine, command, [args], [options]", "the command result",
+     "execute a state machine command. " OPTIONS_OF_PROPOSE, call_propose, 0},
+    {"query", "any", "machine, name, [args], [options]", "the query result",
+     "run a state machine query. " OPTIONS_OF_QUERY, call_query, 0},
     {"changes", "any", "prefix, from, [timeout_ms]",
      "{changes = [{index, key, after, before}, ...], next}, or {compacted}",
-     "what has changed in kv from the entry `from` on, under a prefix, as this node has applied "
-     "it; wait "
-     "for the first of it, with timeout_ms = 0 for nothing. next: where to go on. compacted: some "
-     "of it "
-     "is forgotten, and this is the first entry from which nothing is",
+     "list locally applied kv changes under a prefix, starting at index `from`. Waits for the "
+     "first change unless timeout_ms is 0. next is the index to resume at. If the range is no "
+     "longer available, compacted is the first available index",
      call_changes, 0},
-    {"status", "observe", "[id of a member]", "a map", "of this node, or of that member",
-     call_status, METHOD_DIAGNOSTIC},
-    {"members", "any", "", "[{id, peer, client, http, voter}, ...]", "who is in the cluster",
+    {"status", "observe", "[member id]", "a map",
+     "return the status of this node or the given member", call_status, METHOD_DIAGNOSTIC},
+    {"members", "any", "", "[{id, peer, client, http, voter}, ...]", "list the cluster members",
      call_members, METHOD_DIAGNOSTIC},
     {"members_add", "admin", "id, peer address, [timeout_ms]", "the members",
-     "add a member, which does not vote yet", call_members_add, METHOD_FOR_LEADER},
+     "add a non-voting member", call_members_add, METHOD_LEADER_ONLY},
     {"members_update", "admin", "id, peer address, [timeout_ms]", "the members",
-     "change the peer address of a member", call_members_update, METHOD_FOR_LEADER},
+     "change the peer address of a member", call_members_update, METHOD_LEADER_ONLY},
     {"members_promote", "admin", "id, [timeout_ms]", "the members",
-     "let a member vote, once it has caught up", call_members_promote, METHOD_FOR_LEADER},
+     "promote a member to voter once it has caught up", call_members_promote, METHOD_LEADER_ONLY},
     {"members_remove", "admin", "id, [timeout_ms]", "the members", "remove a member",
-     call_members_remove, METHOD_FOR_LEADER},
-    {"members_replace", "admin", "id, hash of a token, [minutes], [timeout_ms]", "the members",
-     "let another data directory take the place of a dead member", call_members_replace,
-     METHOD_FOR_LEADER},
-    {"members_invite", "admin", "name, hash of a token, [how many], [minutes], [timeout_ms]",
-     "the members", "let so many nodes join that show the token", call_members_invite,
-     METHOD_FOR_LEADER},
+     call_members_remove, METHOD_LEADER_ONLY},
+    {"members_replace", "admin", "id, token hash, [minutes], [timeout_ms]", "the members",
+     "replace a failed member with a node that has a new data directory", call_members_replace,
+     METHOD_LEADER_ONLY},
+    {"members_invite", "admin", "name, token hash, [uses], [minutes], [timeout_ms]", "the members",
+     "create an invitation that lets nodes join with a token", call_members_invite,
+     METHOD_LEADER_ONLY},
     {"members_join", NULL, "token, id, [peer address], [hash of the key], [name], [timeout_ms]",
      "{cluster, name, founding}",
      "Join the cluster, or without an address, refresh a member's list of peers", call_members_join,
-     METHOD_FOR_LEADER},
-    {"machines", "observe", "", "[{name, version, hash}, ...]", "the state machines of the cluster",
+     METHOD_LEADER_ONLY},
+    {"machines", "observe", "", "[{name, version, hash}, ...]", "list the installed state machines",
      call_machines, 0},
     {"load", "admin", "source, [options]", "{name, version}",
-     "install a state machine. options: timeout_ms, forward", call_load, 0},
+     "install a state machine. Options: timeout_ms, forward", call_load, 0},
     {"barrier", "any", "[timeout_ms]", "an index",
-     "answered when all that was committed before is applied on this node", call_barrier, 0},
+     "wait until this node has applied all previously committed entries", call_barrier, 0},
     {"read_index", "any", "[timeout_ms], [\"linearizable\" or \"lease\"]", "an index",
-     "what a read must see", call_read_index, METHOD_FOR_LEADER},
+     "return the index that must be applied before a consistent read", call_read_index,
+     METHOD_LEADER_ONLY},
     {"transfer", "lead", "[id], [timeout_ms]", "the new leader",
-     "hand leadership over, to the best node or this one", call_transfer, METHOD_FOR_LEADER},
-    {"step_down", "lead", "", "nil", "lead no more; only the leader itself can be asked",
+     "transfer leadership to the given node or the most up-to-date voter", call_transfer,
+     METHOD_LEADER_ONLY},
+    {"step_down", "lead", "", "nil", "step down as leader; must be sent to the leader",
      call_step_down, 0},
-    {"lead", "lead", "a number of your own, [\"done\"]",
-     "{leads, ending, node, leader, term, token, for_us}",
-     "whether this node leads, for a program that works for its leadership", call_lead, 0},
-    {"snapshot", "backup", "[timeout_ms]", "{index, term, bytes}",
-     "have this node save a snapshot of all that it has applied", call_snapshot, 0},
+    {"lead", "lead", "holder id, [\"done\"]", "{leads, ending, node, leader, term, token, for_us}",
+     "acquire, renew or release a leader lease delegated to an external process", call_lead, 0},
+    {"snapshot", "backup", "[timeout_ms]", "{index, term, bytes}", "save a snapshot on this node",
+     call_snapshot, 0},
     {"snapshot_read", "backup", "[min], [index], [term], [offset]", "[index, term, end, bytes]",
-     "a piece of the snapshot that ends with entry index, or of the newest if that holds entry min",
+     "read a chunk of the snapshot ending at index, or of the newest snapshot if it includes entry "
+     "min",
      call_snapshot_read, 0},
-    {"snapshot_adopt", "admin", "", "nil", "have this node take over the state of another",
+    {"snapshot_adopt", "admin", "", "nil", "resynchronize this node from another node's snapshot",
      call_snapshot_adopt, 0},
     {"log_skip", "admin", "index, [force], [timeout_ms]", "{index, at}",
-     "have all nodes refuse an entry that none of them can apply", call_log_skip,
-     METHOD_FOR_LEADER},
+     "skip a log entry that no node can apply", call_log_skip, METHOD_LEADER_ONLY},
     {"hooks", "observe", "", "[{app, event, name, state, ...}, ...]",
-     "what the scripts of this node listen to", call_hooks, METHOD_DIAGNOSTIC},
+     "list the hooks registered on this node", call_hooks, METHOD_DIAGNOSTIC},
     {0},
 };
 
@@ -697,26 +706,26 @@ void node_call(struct node *n, struct bytes method, struct bytes params, node_re
     node_call_from(n, method, params, &(struct node_caller){.reply = reply, .ctx = ctx});
 }
 
-static void refuse_unknown(const struct call *c)
+static void reject_unknown(const struct call *c)
 {
-    struct why why;
+    struct errmsg errmsg;
     struct buffer known = {0};
     for (const struct node_method *m = node_methods; m->name != NULL; m++) {
         buffer_add_format(&known, "%s%s", m == node_methods ? "" : ", ", m->name);
     }
-    err_why(&why, ERR_NOT_FOUND, "unknown method; known are %s", buffer_text(&known));
-    fail(c, ERR_NOT_FOUND, why.text);
+    err_format(&errmsg, ERR_NOT_FOUND, "unknown method; valid methods: %s", buffer_text(&known));
+    reply_status(c, ERR_NOT_FOUND, errmsg.text);
     buffer_close(&known);
 }
 
-/* Also for unknown methods: a caller without any right does not learn which methods exist. */
-static enum err may_call(const struct call *c, struct why *why)
+/* Also checks unknown methods, so that unauthorized callers cannot discover which methods exist. */
+static enum err authorize_call(const struct call *c, struct errmsg *errmsg)
 {
-    const char *right = c->method != NULL ? c->method->right : "any";
-    if (right == NULL) {
+    const char *permission = c->method != NULL ? c->method->permission : "any";
+    if (permission == NULL) {
         return ERR_OK;
     }
-    return user_require(c->caller->user, right, (struct bytes){0}, why);
+    return user_require(c->caller->user, permission, (struct bytes){0}, errmsg);
 }
 
 /* Records which client requested an administrative method. The resulting log entries, such as
@@ -724,7 +733,7 @@ static enum err may_call(const struct call *c, struct why *why)
 static void log_admin_request(const struct call *c, struct params p)
 {
     const struct node_method *m = c->method;
-    if (c->caller->user == NULL || m->right == NULL || strcmp(m->right, "admin") != 0) {
+    if (c->caller->user == NULL || m->permission == NULL || strcmp(m->permission, "admin") != 0) {
         return;
     }
     bool names_member = strncmp(m->name, "members_", strlen("members_")) == 0;
@@ -740,18 +749,18 @@ void node_call_from(struct node *n, struct bytes method, struct bytes params,
         .n = n, .caller = caller, .method = node_method_find(method), .params = params};
     struct params p = {.r = reader_of(params)};
     p.left = params.size > 0 ? read_array(&p.r) : 0;
-    struct why why = {""};
-    enum err allowed = caller->user != NULL ? may_call(&c, &why) : ERR_OK;
+    struct errmsg errmsg = {""};
+    enum err allowed = caller->user != NULL ? authorize_call(&c, &errmsg) : ERR_OK;
     if (allowed != ERR_OK) {
-        fail(&c, allowed, why.text);
+        reply_status(&c, allowed, errmsg.text);
     } else if (p.r.err != ERR_OK) {
-        fail(&c, ERR_INVALID, "params must be an array");
+        reply_status(&c, ERR_INVALID, "params must be an array");
     } else if (c.method == NULL) {
-        refuse_unknown(&c);
-    } else if (node_quarantine(n) != NULL && (c.method->traits & METHOD_DIAGNOSTIC) == 0) {
-        fail(&c, ERR_STUCK, node_quarantine(n));
+        reject_unknown(&c);
+    } else if (node_quarantine(n) != NULL && (c.method->flags & METHOD_DIAGNOSTIC) == 0) {
+        reply_status(&c, ERR_STUCK, node_quarantine(n));
     } else if (*c.method->params == 0 && !params_end(&p)) {
-        refuse(&c, NULL);
+        reject_params(&c, NULL);
     } else {
         log_admin_request(&c, p);
         c.method->call(&c, &p);

@@ -1,8 +1,7 @@
-/* What RPC clients, scripts, HTTP and other nodes may ask a node for.
+/* Method table shared by RPC clients, scripts, HTTP and peers.
  *
- * To add a method: a row in methods.c, and the function that it names. The refusal of wrong
- * parameters, who may pass it on, `moonkeeper help methods` and the reference follow from the row.
- */
+ * To add a method, add a row and a handler in methods.c. The row drives usage errors, forwarding
+ * rules, `moonkeeper help methods` and the reference documentation. */
 #ifndef MK_NODE_METHODS_H
 #define MK_NODE_METHODS_H
 
@@ -12,27 +11,28 @@ struct call;
 struct params;
 
 enum {
-    /* Only the leader can answer. No node passes it on for another one: two that take each other
-     * for the leader would send it to and fro. */
-    METHOD_FOR_LEADER = 1,
+    /* Handled only by the leader. Forwarded at most once, which prevents loops between nodes that
+     * each consider the other the leader. */
+    METHOD_LEADER_ONLY = 1,
     /* Available on a quarantined node. */
     METHOD_DIAGNOSTIC = 2,
 };
 
 struct node_method {
     const char *name;
-    const char *right;  /* that it needs: rights/rights.h. "any": any; more may be asked of what is
-                          asked for. NULL: none, who asks shows something else */
-    const char *params; /* of the array, for people; what is in [brackets] may be left out or nil */
-    const char *answer;
+    /* Required permission, or "any". The handler may check more. NULL if the method does its own
+     * authentication. */
+    const char *permission;
+    const char *params; /* Parameter synopsis; [bracketed] parameters may be omitted or nil. */
+    const char *reply;
     const char *help;
     void (*call)(const struct call *c, struct params *p);
-    unsigned traits;
+    unsigned flags;
 };
 
-/* One without a name ends them. */
+/* Terminated by a row with a NULL name. */
 extern const struct node_method node_methods[];
-/* NULL if there is none. */
+/* Returns the method with this name, or NULL. */
 const struct node_method *node_method_find(struct bytes name);
 
 #endif

@@ -11,8 +11,8 @@
 
 /* ---- the turn ------------------------------------------------------------------------------- */
 
-/* Which entries a step asks to be written depends on what it handled: a proposal's, a received
- * append's, or, on taking office, the no-op that begins a term. */
+/* Adds this step's entries to the log cache. They come from a proposal or a received append, or are
+ * a new leader's no-op. */
 static void add_to_log(struct node *n, const struct raft_event *event, raft_index lo, raft_index hi)
 {
     if (event->type == RAFT_EVENT_RECEIVE && event->receive.message->type == RAFT_MESSAGE_APPEND) {
@@ -30,12 +30,12 @@ static void add_to_log(struct node *n, const struct raft_event *event, raft_inde
     }
     raft_term term = raft_current_term(n->raft);
     if (event->type == RAFT_EVENT_PROPOSE) {
-        batch_take(n, term, lo, hi);
+        batch_append_to_log(n, term, lo, hi);
         return;
     }
     ASSERT(hi == lo + 1);
     struct entry noop = {.kind = ENTRY_NOOP};
-    node_stamp(n, event->now_us, &noop); /* no later than the message that carries it */
+    node_stamp_entry(n, event->now_us, &noop); /* Must not exceed the message's cluster time. */
     struct buffer body = {0};
     entry_encode(&noop, &body);
     log_cache_add_take(&n->log, term, slice_copy(buffer_bytes(&body)));
@@ -59,7 +59,7 @@ static void persist(struct node *n, const struct raft_event *event, const struct
         add_to_log(n, event, lo, hi);
         ASSERT(log_cache_last(&n->log) + 1 == hi);
     }
-    struct store_entry *entries = sender_store_entries(n, lo, hi);
+    struct store_entry *entries = peers_store_entries(n, lo, hi);
     struct store_write write = {.write_seq = fx->persist.write_seq,
                                 .hard_state = fx->persist.hard_state,
                                 .term = fx->persist.term,
@@ -83,26 +83,26 @@ void node_turn(struct node *n, const struct raft_event *event)
 
     persist(n, event, &fx);
     if (fx.promise != NULL) {
-        page_write_promise(n->ports.page, fx.promise);
+        guardian_page_write_promise(n->ports.page, fx.promise);
     }
     for (uint32_t i = 0; i < fx.messages_count; i++) {
-        sender_send(n, &fx.messages[i]);
+        peers_send(n, &fx.messages[i]);
     }
     if (fx.commit_index > n->commit_index) {
         n->commit_index = fx.commit_index;
         n->proposals.blocked = false;
         n->view_stale = true;
-        node_want_round(n);
+        node_request_round(n);
     }
     rollback_record_progress(n);
     for (uint32_t i = 0; i < fx.reads_count; i++) {
-        reads_answered(n, &fx.reads[i]);
+        reads_on_result(n, &fx.reads[i]);
     }
     for (uint32_t i = 0; i < fx.notes_count; i++) {
         hook_events_note(n, &fx.notes[i]);
     }
     n->turn_result = fx.result;
-    hook_events_lease(n, event->now_us);
+    hook_events_check_lease(n, event->now_us);
     if (fx.snapshot_needed_by != 0) {
         snapshot_send_needed(n, fx.snapshot_needed_by);
     }
@@ -119,14 +119,14 @@ uint64_t node_now(const struct node *n)
     return clock_now_us(n->ports.clock);
 }
 
-uint64_t node_elapsed_us(const struct node *n)
+uint64_t node_cluster_time_us(const struct node *n)
 {
-    return raft_elapsed_us(n->raft, node_now(n));
+    return raft_cluster_time_us(n->raft, node_now(n));
 }
 
-int64_t node_elapsed_ms(const struct node *n)
+int64_t node_cluster_time_ms(const struct node *n)
 {
-    return (int64_t)(node_elapsed_us(n) / 1000);
+    return (int64_t)(node_cluster_time_us(n) / 1000);
 }
 
 int64_t node_wall_ms(const struct node *n)
@@ -138,9 +138,9 @@ int64_t node_wall_ms(const struct node *n)
     return wall_ms < ENTRY_TIME_MS_MAX ? wall_ms : ENTRY_TIME_MS_MAX;
 }
 
-void node_stamp(const struct node *n, uint64_t now_us, struct entry *e)
+void node_stamp_entry(const struct node *n, uint64_t now_us, struct entry *e)
 {
-    e->elapsed_ms = (int64_t)(raft_elapsed_us(n->raft, now_us) / 1000);
+    e->cluster_time_ms = (int64_t)(raft_cluster_time_us(n->raft, now_us) / 1000);
     e->wall_ms = node_wall_ms(n);
 }
 
@@ -149,7 +149,7 @@ bool node_is_leader(const struct node *n)
     return raft_role(n->raft) == RAFT_LEADER;
 }
 
-void node_want_round(struct node *n)
+void node_request_round(struct node *n)
 {
     if (n->started && !n->round_wanted && n->ports.want_round_end != NULL) {
         n->round_wanted = true;
@@ -169,7 +169,7 @@ void node_fail(struct node *n, enum err err, const char *message)
     }
 }
 
-void node_durable(void *ctx, uint64_t write_seq, struct store_pos last)
+void node_on_durable(void *ctx, uint64_t write_seq, struct store_pos last)
 {
     struct node *n = ctx;
     struct raft_event event = {
@@ -178,70 +178,71 @@ void node_durable(void *ctx, uint64_t write_seq, struct store_pos last)
         .persisted = {.last = {.index = last.index, .term = last.term}, .write_seq = write_seq},
     };
     node_turn(n, &event);
-    log_cache_durable(&n->log, event.persisted.last);
+    log_cache_trim(&n->log, event.persisted.last);
     if (!STAILQ_EMPTY(&n->snapshot_take.waiters)) {
-        node_want_round(n); /* it may have waited for this */
+        node_request_round(n); /* A snapshot may be waiting for this write. */
     }
 }
 
-void node_disk_failed(void *ctx, enum err err, const struct why *why)
+void node_on_disk_failed(void *ctx, enum err err, const struct errmsg *errmsg)
 {
     struct node *n = ctx;
     struct raft_event event = {.type = RAFT_EVENT_STEP_DOWN,
                                .now_us = node_now(n),
                                .step_down = {.reason = RAFT_STEP_DOWN_DISK}};
     node_turn(n, &event);
-    node_fail(n, err, why->text);
+    node_fail(n, err, errmsg->text);
 }
 
-static void learn_certificate(struct raft_certificate *certificate)
+static void hash_exit_proof(struct raft_exit_proof *proof)
 {
     SHA2_CTX sha;
     SHA256Init(&sha);
-    SHA256Update(&sha, certificate->revealed, sizeof certificate->revealed);
-    SHA256Final(certificate->incarnation.hash, &sha);
+    SHA256Update(&sha, proof->secret, sizeof proof->secret);
+    SHA256Final(proof->incarnation.hash, &sha);
 }
 
-void node_certificate(struct node *n, raft_id dead, const uint8_t revealed[16])
+void node_on_exit_proof(struct node *n, raft_id peer, const uint8_t secret[16])
 {
     struct raft_event event = {
-        .type = RAFT_EVENT_CERTIFICATE, .now_us = node_now(n), .certificate = {.dead = dead}};
-    memcpy(event.certificate.revealed, revealed, 16);
-    learn_certificate(&event.certificate);
+        .type = RAFT_EVENT_EXIT_PROOF, .now_us = node_now(n), .exit_proof = {.node_id = peer}};
+    memcpy(event.exit_proof.secret, secret, 16);
+    hash_exit_proof(&event.exit_proof);
     node_turn(n, &event);
 }
 
-void node_dropped(struct node *n, raft_id peer, const char *what, enum err e)
+void node_log_dropped_frame(struct node *n, raft_id peer, const char *reason, enum err e)
 {
-    if (log_limit_allows(&n->complaints, node_now(n))) {
-        log_warn(n->ports.log, "dropped a frame of a peer", log_text("what", what),
+    if (log_limit_allows(&n->warnings, node_now(n))) {
+        log_warn(n->ports.log, "dropped peer frame", log_text("what", reason),
                  log_text("peer", members_name(n, peer)), log_text("err", err_name(e)),
-                 log_u64("not_logged", n->complaints.mentioned));
+                 log_u64("not_logged", n->warnings.last_suppressed));
     }
 }
 
-/* False: no honest peer says that. */
+/* Handles a Raft frame. Returns false if its values are implausible. */
 static bool receive_raft(struct node *n, raft_id peer, const uint8_t incarnation[32],
                          struct slice frame)
 {
     enum err e = raft_message_decode(frame, &n->decoded);
     if (e != ERR_OK) {
-        node_dropped(n, peer, "malformed Raft message", e);
+        node_log_dropped_frame(n, peer, "malformed Raft message", e);
         return true;
     }
     struct raft_message *m = &n->decoded.message;
     if (!raft_message_plausible(n->raft, m)) {
-        node_dropped(n, peer, "its term or time is far beyond ours: a fault, or an attack",
-                     ERR_INVALID);
+        node_log_dropped_frame(n, peer,
+                               "implausible term or cluster time; the peer is faulty or malicious",
+                               ERR_INVALID);
         return false;
     }
     m->from = peer;
     m->to = n->id;
-    if (m->type == RAFT_MESSAGE_APPEND && m->append.count > 0 && disk_full_here(n)) {
-        return true; /* The disk is full. The leader tries again; heartbeats pass. */
+    if (m->type == RAFT_MESSAGE_APPEND && m->append.count > 0 && disk_full_locally(n)) {
+        return true; /* Drop entries while the disk is full. The leader retransmits them. */
     }
-    if (m->type == RAFT_MESSAGE_VOTE && m->vote.certificate.dead != 0) {
-        learn_certificate(&m->vote.certificate);
+    if (m->type == RAFT_MESSAGE_VOTE && m->vote.exit_proof.node_id != 0) {
+        hash_exit_proof(&m->vote.exit_proof);
     }
     struct raft_event event = {.type = RAFT_EVENT_RECEIVE,
                                .now_us = node_now(n),
@@ -250,29 +251,29 @@ static bool receive_raft(struct node *n, raft_id peer, const uint8_t incarnation
                                            .configs_count = n->decoded.configs_count}};
     memcpy(event.receive.sender.hash, incarnation, sizeof event.receive.sender.hash);
     node_turn(n, &event);
-    struct outlet *outlet = sender_outlet(n, peer);
-    if (outlet != NULL) {
-        memcpy(outlet->incarnation, incarnation, sizeof outlet->incarnation);
+    struct peer_link *link = peers_find(n, peer);
+    if (link != NULL) {
+        memcpy(link->incarnation, incarnation, sizeof link->incarnation);
     }
-    leader_contact_heard(n, m);
-    catch_up_heard(n, m);
-    snapshot_send_heard(n, m);
+    leader_contact_on_message(n, m);
+    catch_up_on_message(n, m);
+    snapshot_send_on_message(n, m);
     return true;
 }
 
 bool node_receive(struct node *n, raft_id peer, const uint8_t incarnation[32], struct slice frame)
 {
     if (n->cluster_id == 0) {
-        return true; /* meant for another data directory */
+        return true; /* Intended for a previous data directory. */
     }
-    switch (peer_frame_of(slice_bytes(frame))) {
+    switch (peer_frame_classify(slice_bytes(frame))) {
     case PEER_FRAME_RAFT:
         return quarantine_isolates(n) || receive_raft(n, peer, incarnation, frame);
     case PEER_FRAME_RPC:
-        relay_receive(n, peer, frame);
+        peer_rpc_receive(n, peer, frame);
         break;
     case PEER_FRAME_UNKNOWN:
-        node_dropped(n, peer, "frame of unknown type", ERR_INVALID);
+        node_log_dropped_frame(n, peer, "frame of unknown type", ERR_INVALID);
         break;
     }
     return true;
@@ -280,60 +281,61 @@ bool node_receive(struct node *n, raft_id peer, const uint8_t incarnation[32], s
 
 void node_link_up(struct node *n, raft_id peer)
 {
-    struct outlet *outlet = sender_outlet(n, peer);
-    if (outlet == NULL) {
+    struct peer_link *link = peers_find(n, peer);
+    if (link == NULL) {
         return;
     }
-    outlet->up = true;
+    link->up = true;
     struct raft_event event = {
         .type = RAFT_EVENT_PEER_REACHABLE, .now_us = node_now(n), .peer_reachable = {.id = peer}};
     node_turn(n, &event);
     roster_send(n, peer); /* First, because the peer may not know this node yet. */
-    relay_introduce(n, peer);
+    peer_rpc_send_node_info(n, peer);
     rollback_send_evidence(n, peer);
     proposals_link_up(n, peer);
     snapshot_send_link_up(n, peer);
     presence_link_up(n, peer);
     n->view_stale = true;
-    node_want_round(n);
+    node_request_round(n);
 }
 
 void node_link_down(struct node *n, raft_id peer)
 {
-    struct outlet *outlet = sender_outlet(n, peer);
-    if (outlet == NULL) {
+    struct peer_link *link = peers_find(n, peer);
+    if (link == NULL) {
         return;
     }
-    outlet->up = false;
-    outlet->rules = 0; /* who comes back may be of another version */
-    relay_link_down(n, peer);
+    link->up = false;
+    link->max_version = 0; /* The peer may restart with a different version. */
+    peer_rpc_link_down(n, peer);
     struct raft_event event = {.type = RAFT_EVENT_PEER_UNREACHABLE,
                                .now_us = node_now(n),
                                .peer_unreachable = {.id = peer}};
     node_turn(n, &event);
     n->view_stale = true;
-    node_want_round(n);
+    node_request_round(n);
 }
 
-void node_refused(struct node *n, enum err verdict)
+void node_on_rejected(struct node *n, enum err verdict)
 {
     if (verdict == ERR_CORRUPT) {
         n->rollback.rejected = true;
         quarantine_review(n);
     }
-    if (verdict == ERR_NOT_FOUND) { /* it knows that to be committed, and an id never comes back */
+    if (verdict == ERR_NOT_FOUND) { /* The removal is committed, and IDs are never reused. */
         node_fail(n, ERR_NOT_FOUND,
-                  "this node was removed from the cluster; to have it back, give it an empty data "
-                  "directory and join again (moonkeeper invite)");
+                  "this node was removed from the cluster; to rejoin, use an empty data directory "
+                  "and a new invitation (moonkeeper invite)");
     }
 }
 
-/* Its directory is an older copy, from a backup, say. What was acknowledged is on disk, so a new
- * process has it; a greeting of one that we know may be older than what it has sent since. */
-static bool lacks_what_it_had(struct node *n, const struct node_peer *peer)
+/* Detects a peer that restarted from an outdated copy of its data directory. Only new incarnations
+ * are checked, because a running process may have acknowledged entries after sending its
+ * handshake. */
+static bool has_lost_entries(struct node *n, const struct node_peer *peer)
 {
     static const uint8_t none[32];
-    const struct outlet *o = sender_outlet(n, peer->id);
+    const struct peer_link *o = peers_find(n, peer->id);
     if (!node_is_leader(n) || o == NULL || memcmp(o->incarnation, none, sizeof none) == 0 ||
         memcmp(o->incarnation, peer->incarnation, sizeof none) == 0 || peer->last.index == 0 ||
         peer->last.term > raft_current_term(n->raft)) {
@@ -349,57 +351,55 @@ static bool lacks_what_it_had(struct node *n, const struct node_peer *peer)
     return false;
 }
 
-struct node_peer node_about(const struct node *n)
+struct node_peer node_identity(const struct node *n)
 {
     return (struct node_peer){.id = n->id,
                               .name = n->name,
                               .cluster_id = n->cluster_id,
-                              .founders = n->founding.founders,
-                              .last = node_last(n),
+                              .bootstrap_hash = n->bootstrap.bootstrap_hash,
+                              .last = node_last_pos(n),
                               .key = n->options.key};
 }
 
-enum err node_check_peer(struct node *n, const struct node_peer *peer, struct why *why)
+enum err node_check_peer(struct node *n, const struct node_peer *peer, struct errmsg *errmsg)
 {
     if (n->cluster_id == 0) {
-        founding_asked(n, peer);
-        return err_why(why, ERR_NO_CLUSTER, "%s has a new data directory and is in no cluster yet",
-                       n->name);
+        bootstrap_on_peer_attempt(n, peer);
+        return err_format(errmsg, ERR_NO_CLUSTER,
+                          "%s has a new data directory and has not joined a cluster yet", n->name);
     }
     if (peer->cluster_id == 0) {
-        return err_why(
-            why, ERR_EXISTS,
-            "%s has a new data directory, and cluster \"%s\" is there already: add it with "
-            "moonkeeper members add, or members replace if it was a member before",
-            peer->name, n->cluster);
+        return err_format(errmsg, ERR_EXISTS,
+                          "%s has a new data directory, but cluster \"%s\" already exists; run "
+                          "moonkeeper members add, or members replace for a former member",
+                          peer->name, n->cluster);
     }
     if (peer->cluster_id != n->cluster_id) {
-        return err_why(why, ERR_WRONG_CLUSTER,
-                       "%s is in another cluster than %s: each was founded anew; which of the two "
-                       "has the wrong data directory?",
-                       peer->name, n->name);
+        return err_format(
+            errmsg, ERR_WRONG_CLUSTER,
+            "%s and %s belong to separately bootstrapped clusters; check their data directories",
+            peer->name, n->name);
     }
     if (roster_was_removed(n, peer->id)) {
-        return err_why(why, ERR_NOT_FOUND, "node \"%s\" was removed from cluster \"%s\"",
-                       peer->name, n->cluster);
+        return err_format(errmsg, ERR_NOT_FOUND, "node \"%s\" was removed from cluster \"%s\"",
+                          peer->name, n->cluster);
     }
     /* Without TLS an unknown ID is accepted: it may be in a later configuration (thesis §4.1). */
     const struct membership_member *member = roster_find(n, peer->id);
     if (member == NULL && n->options.key != NULL) {
-        return err_why(why, ERR_WRONG_NODE, "no member that %s knows of has the key of node \"%s\"",
-                       n->name, peer->name);
+        return err_format(errmsg, ERR_WRONG_NODE, "%s does not recognize the key of node \"%s\"",
+                          n->name, peer->name);
     }
     if (member != NULL && !membership_has_key(member, peer->key)) {
-        return err_why(
-            why, ERR_WRONG_NODE,
-            "node \"%s\" shows another key than the member has: key.pem in its data "
-            "directory was changed (put it back, or give it an empty directory and "
-            "have it replaced: moonkeeper members replace %s), or somebody claims to be it",
+        return err_format(
+            errmsg, ERR_WRONG_NODE,
+            "node \"%s\" presented the wrong key: its key.pem changed or it is being impersonated; "
+            "restore key.pem, or empty its data directory and run: moonkeeper members replace %s",
             peer->name, peer->name);
     }
-    if (lacks_what_it_had(n, peer)) {
-        return err_why(
-            why, ERR_CORRUPT,
+    if (has_lost_entries(n, peer)) {
+        return err_format(
+            errmsg, ERR_CORRUPT,
             "cannot accept %s: its data directory is an older copy that lacks acknowledged "
             "entries. Restore the latest copy, or run moonkeeper transfer so that it can catch up "
             "from a new leader",
@@ -414,7 +414,7 @@ void node_campaign(struct node *n)
     node_turn(n, &event);
 }
 
-/* ---- time ----------------------------------------------------------------------------------- */
+/* ---- Timers ---------------------------------------------------------------------------------- */
 
 static uint64_t earliest(uint64_t a, uint64_t b)
 {
@@ -426,21 +426,21 @@ uint64_t node_deadline(const struct node *n)
     uint64_t at = raft_deadline(n->raft);
     at = earliest(at, proposals_deadline(n));
     at = earliest(at, reads_deadline(n));
-    at = earliest(at, relay_deadline(n));
-    at = earliest(at, messages_deadline(n));
+    at = earliest(at, peer_rpc_deadline(n));
+    at = earliest(at, script_messages_deadline(n));
     at = earliest(at, presence_deadline(n));
-    at = earliest(at, stop_deadline(n));
+    at = earliest(at, shutdown_deadline(n));
     at = earliest(at, change_deadline(n));
-    at = earliest(at, own_changes_deadline(n));
-    at = earliest(at, feed_deadline(n));
+    at = earliest(at, reconcile_deadline(n));
+    at = earliest(at, commit_feed_deadline(n));
     at = earliest(at, machine_timers_deadline(n));
     at = earliest(at, snapshot_take_deadline(n));
     at = earliest(at, snapshot_send_deadline(n));
     at = earliest(at, stuck_deadline(n));
-    at = earliest(at, adopt_deadline(n));
-    at = earliest(at, state_compare_deadline(n));
+    at = earliest(at, resync_deadline(n));
+    at = earliest(at, hash_check_deadline(n));
     at = earliest(at, quarantine_deadline(n));
-    at = earliest(at, rules_deadline(n));
+    at = earliest(at, cluster_version_deadline(n));
     at = earliest(at, skip_deadline(n));
     return earliest(at, disk_full_deadline(n));
 }
@@ -454,30 +454,30 @@ void node_tick(struct node *n)
     }
     proposals_tick(n, now);
     reads_tick(n, now);
-    relay_tick(n, now);
-    messages_tick(n, now);
+    peer_rpc_tick(n, now);
+    script_messages_tick(n, now);
     if (now >= presence_deadline(n)) {
         presence_tick(n, now);
     }
-    stop_tick(n, now);
+    shutdown_tick(n, now);
     change_tick(n, now);
-    own_changes_tick(n, now);
-    feed_tick(n, now);
+    reconcile_tick(n, now);
+    commit_feed_tick(n, now);
     machine_timers_tick(n, now);
     snapshot_take_tick(n, now);
     snapshot_send_tick(n, now);
     stuck_tick(n, now);
-    adopt_tick(n, now);
-    state_compare_tick(n, now);
+    resync_tick(n, now);
+    hash_check_tick(n, now);
     quarantine_tick(n, now);
-    rules_tick(n, now);
+    cluster_version_tick(n, now);
     skip_tick(n, now);
     disk_full_tick(n, now);
 }
 
 /* ---- the end of a round --------------------------------------------------------------------- */
 
-void node_follow_leader(struct node *n)
+void node_check_leader_change(struct node *n)
 {
     raft_term term = raft_current_term(n->raft);
     raft_id leader = raft_leader(n->raft);
@@ -491,40 +491,40 @@ void node_follow_leader(struct node *n)
     reads_leader_changed(n);
     transfer_leader_changed(n);
     snapshot_send_leader_changed(n);
-    own_changes_review(n);
+    reconcile_schedule(n);
 }
 
-void node_answer_later(struct node *n, node_reply_fn reply, void *ctx, const struct node_reply *r)
+void node_reply_later(struct node *n, node_reply_fn reply, void *ctx, const struct node_reply *r)
 {
     if (reply == NULL) {
         return;
     }
-    struct ready_reply *ready = NEW(struct ready_reply);
+    struct deferred_reply *ready = NEW(struct deferred_reply);
     ready->err = r->err;
     ready->message = r->message != NULL ? alloc_string(r->message) : NULL;
     ready->result = r->result.size > 0 ? slice_copy(r->result) : (struct slice){0};
     ready->reply = reply;
     ready->ctx = ctx;
-    STAILQ_INSERT_TAIL(&n->ready, ready, link);
-    node_want_round(n);
+    STAILQ_INSERT_TAIL(&n->deferred_replies, ready, link);
+    node_request_round(n);
 }
 
-void node_give_ready_answers(struct node *n)
+void node_flush_replies(struct node *n)
 {
-    struct ready_reply *ready;
-    while ((ready = STAILQ_FIRST(&n->ready)) != NULL) {
-        STAILQ_REMOVE_HEAD(&n->ready, link);
-        node_answer(n, ready->reply, ready->ctx,
-                    &(struct node_reply){.err = ready->err,
-                                         .message = ready->message,
-                                         .result = slice_bytes(ready->result)});
+    struct deferred_reply *ready;
+    while ((ready = STAILQ_FIRST(&n->deferred_replies)) != NULL) {
+        STAILQ_REMOVE_HEAD(&n->deferred_replies, link);
+        node_reply(n, ready->reply, ready->ctx,
+                   &(struct node_reply){.err = ready->err,
+                                        .message = ready->message,
+                                        .result = slice_bytes(ready->result)});
         free(ready->message);
         slice_close(&ready->result);
         free(ready);
     }
 }
 
-void node_answer(struct node *n, node_reply_fn reply, void *ctx, const struct node_reply *r)
+void node_reply(struct node *n, node_reply_fn reply, void *ctx, const struct node_reply *r)
 {
     struct node_reply full = *r;
     char text[160];
@@ -546,7 +546,7 @@ void node_answer(struct node *n, node_reply_fn reply, void *ctx, const struct no
     }
 }
 
-enum { RECLAIM_PIECES = 256 }; /* some 30 us of work */
+enum { RECLAIM_CHUNKS = 256 }; /* About 30 µs of work. */
 
 static void flush(struct node *n)
 {
@@ -561,41 +561,42 @@ void node_round_end(struct node *n)
     if (!n->started) {
         return;
     }
-    node_follow_leader(n);
-    store_gather(n->store, true); /* first to the others: their disks are what all wait for */
+    node_check_leader_change(n);
+    /* Replicate before writing locally; followers are on the critical path. */
+    store_cork(n->store, true);
     batch_round(n);
     change_round(n);
     roster_round(n);
     reads_round(n);
     flush(n);
-    store_gather(n->store, false);
+    store_cork(n->store, false);
     bool more = snapshot_install_slice(n);
     more |= apply_slice(n);
     quota_log_warnings(n);
     catch_up_round(n);
     quarantine_review(n);
     stuck_round(n);
-    adopt_round(n);
+    resync_round(n);
     machine_timers_round(n);
     more |= reads_serve(n);
-    node_give_ready_answers(n);
-    flush(n); /* clients wait for nothing of what follows */
+    node_flush_replies(n);
+    flush(n); /* Send replies before doing background work. */
     more |= state_defragment(n->state);
-    more |= state_reclaim(n->state, RECLAIM_PIECES);
-    feed_pump(n);
+    more |= state_reclaim(n->state, RECLAIM_CHUNKS);
+    commit_feed_pump(n);
     snapshot_take_round(n);
     snapshot_compact(n);
-    stop_advance(n);
+    shutdown_advance(n);
     if (n->view_stale) {
         n->view_stale = false;
-        hook_events_view(n);
+        hook_events_publish_view(n);
     }
     if (more) {
-        node_want_round(n);
+        node_request_round(n);
     }
 }
 
-/* ---- looking -------------------------------------------------------------------------------- */
+/* ---- Accessors ------------------------------------------------------------------------------- */
 
 raft_id node_id(const struct node *n)
 {
@@ -607,7 +608,7 @@ const char *node_name(const struct node *n)
     return n->name;
 }
 
-bool node_leads(const struct node *n)
+bool node_has_lease(const struct node *n)
 {
     return raft_has_lease(n->raft, node_now(n));
 }
@@ -629,10 +630,10 @@ raft_index node_last_applied(const struct node *n)
 
 const struct membership *node_members(const struct node *n)
 {
-    return members_now(n);
+    return members_current(n);
 }
 
-struct raft_pos node_last(const struct node *n)
+struct raft_pos node_last_pos(const struct node *n)
 {
     raft_index last = raft_last_index(n->raft);
     return (struct raft_pos){.index = last, .term = raft_term_at(n->raft, last)};
@@ -649,7 +650,7 @@ bool node_log_entry(const struct node *n, raft_index index, raft_term *term, str
     return true;
 }
 
-const char *node_waits(struct node *n)
+const char *node_wait_reason(struct node *n)
 {
-    return founding_reason(n);
+    return bootstrap_wait_reason(n);
 }

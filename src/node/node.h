@@ -1,21 +1,19 @@
-/* A node: the Raft core joined to disk, network, state machines and scripts.
+/* A node connects the Raft core to storage, networking, state machines and scripts.
  *
- * Everything happens on the thread that calls these functions (the loop; in simulation, the only
- * one). The node has no thread, clock or socket of its own: they come through struct node_ports. An
- * event enters by one of the functions below; if it concerns Raft, it passes through node_turn() in
- * node.c, where the order of effects is visible. Work that can be batched (proposals, applying
- * committed entries) waits for node_round_end(), which the driver calls once the events at hand
- * have been handled; the node asks for it with ports.want_round_end.
+ * All functions run on the event loop thread, and all I/O goes through struct node_ports. Raft
+ * events pass through node_turn(), which executes their effects in a fixed order. Batchable work,
+ * such as proposing and applying entries, is deferred to node_round_end(), which the node requests
+ * through ports.want_round_end.
  *
- *     driver: loop { node_receive() / node_call() / ...; node_round_end(); wake at node_deadline()
- * }
- */
+ * The driver delivers pending events (node_receive(), node_call(), ...), calls node_round_end(),
+ * and sleeps until the next event or node_deadline(). */
 #ifndef MK_NODE_NODE_H
 #define MK_NODE_NODE_H
 
 #include <stdbool.h>
 #include <stdint.h>
 
+#include "auth/permissions.h"
 #include "base/bytes.h"
 #include "base/err.h"
 #include "base/log.h"
@@ -26,7 +24,6 @@
 #include "port/guardian_page.h"
 #include "port/transport.h"
 #include "raft/raft.h"
-#include "rights/rights.h"
 #include "state/state.h"
 #include "wire/entry.h"
 #include "wire/membership.h"
@@ -44,273 +41,273 @@ struct node_ports {
     const struct log *log;
     /* Memory that outlives the process (promise, incarnation). */
     struct guardian_page *page;
-    void *ctx; /* for the functions below */
-    /* node_round_end() is wanted after the events at hand. May be called repeatedly. */
+    void *ctx; /* Passed to the callbacks below. */
+    /* Requests a node_round_end() call after the pending events. May be called repeatedly. */
     void (*want_round_end)(void *ctx);
-    /* Called in the middle of node_round_end(), before work that takes time: send the messages and
-     * answers queued so far. May be NULL: they leave at the end of the round. */
+    /* Sends queued messages and replies before slow work in node_round_end(). Optional. */
     void (*flush)(void *ctx);
-    /* A script asked for a planned stop: the driver answers with node_shutdown(). May be NULL. */
+    /* Asks the driver to call node_shutdown() on behalf of a script. Optional. */
     void (*want_shutdown)(void *ctx);
-    /* The node cannot go on (a failed disk, say): the process must end with this error. Called at
-     * most once, not from inside a turn. */
+    /* Reports a fatal error; the process must exit. Called at most once, and never during a
+     * turn. */
     void (*stopped)(void *ctx, enum err err, const char *message);
 };
 
-/* What a watcher may see, in order; for the simulator's invariants and for tests. All may be NULL.
- */
+/* Optional callbacks for tests and the simulator's invariant checks. */
 struct node_observer {
     void *ctx;
-    /* After every step of the core, its effects still unperformed. */
+    /* Called after each core step, before its effects are executed. */
     void (*stepped)(void *ctx, const struct raft_event *event, const struct raft_effects *effects);
-    /* An entry is about to be applied. A test may end the process here. False: the simulated
-     * process dies after this event; nothing more is applied. */
+    /* Called before an entry is applied. Returning false stops applying, to simulate a crash. */
     bool (*applying)(void *ctx, struct raft_pos pos, const struct entry *entry);
-    /* An entry was applied. duplicate: its session had it already, so it changed nothing. */
+    /* Called after an entry is applied. duplicate means that session deduplication suppressed
+     * it. */
     void (*applied)(void *ctx, struct raft_pos pos, const struct entry *entry, enum err outcome,
                     bool duplicate);
-    /* An event for the scripts' hooks (also when there is no script), except commits. fields: a
+    /* Called for every hook event except commits, even if no script is loaded. fields is a
      * MessagePack map. */
     void (*event)(void *ctx, const char *name, raft_term term, struct bytes fields);
-    /* The state was replaced by that of the leader's snapshot, which ends with this entry. */
+    /* Called after a snapshot ending at last has replaced the state. */
     void (*restored)(void *ctx, struct raft_pos last);
 };
 
 struct node_snapshot_options {
-    /* A snapshot is taken when one of these is reached since the last one. 0: no such limit. */
+    /* Snapshot triggers, measured since the previous snapshot. 0 disables a trigger. */
     uint64_t entries;
     uint64_t bytes;
-    uint64_t apply_ms; /* time it took to apply the entries */
-    /* Then the log is compacted, except for the newest entries that the snapshot holds: */
-    uint64_t keep_entries; /* always kept, so that a slow follower needs no snapshot */
-    uint64_t hold_bytes;   /* kept in addition while a follower or commit hooks still read them */
+    uint64_t apply_ms; /* Time spent applying entries. */
+    /* Log retention after a snapshot. */
+    uint64_t keep_entries; /* Always retained for lagging followers. */
+    uint64_t hold_bytes;   /* Also retained while a follower or commit hook needs them. */
 
-    uint32_t chunk_bytes; /* size of the pieces sent to a follower; 0: 256 KiB */
+    uint32_t chunk_bytes; /* Transfer chunk size. Default: 256 KiB. */
 };
 
 struct node_options {
     const char *name; /* "n1" */
-    raft_id id;       /* for a new data directory; 0: random. Set in tests only */
+    raft_id id;       /* Tests only: ID for a new data directory. Default: random. */
     const char *cluster;
-    const char *client_address; /* told to the other nodes; NULL: none */
+    const char *client_address; /* Advertised to peers; may be NULL. */
     const char *http_address;
     const uint8_t *key;       /* see struct node_peer */
-    const char *peer_address; /* of this node, until the membership has it; NULL: none */
-    /* For a new data directory: the members to found a cluster with (founding.h). Their ids are 0.
-     * Tests give ids: then the cluster exists from the start. */
+    const char *peer_address; /* Advertised peer address; may be NULL. */
+    /* Initial members for a new data directory (bootstrap.h). IDs are normally 0; tests set them to
+     * bootstrap immediately. */
     struct membership members;
     struct raft_options raft; /* the node fills in self and seed, and commit_delay_us if it is 0 */
     uint64_t segment_bytes;   /* 0: the store's default */
-    uint32_t pending_max;     /* unanswered proposals and reads of this node; 0: 65,536 */
+    uint32_t pending_max;     /* Maximum pending proposals and reads. Default: 65,536. */
     uint32_t proposal_bytes_max; /* 0: 1 MiB */
     uint64_t cache_bytes_max;    /* log bodies kept in memory for followers; 0: 16 MiB */
     uint64_t memory_bytes;       /* memory available to the process, for warnings; 0: unknown */
-    uint64_t session_ttl_ms;     /* for tests: it decides outcomes, so all nodes need the same.
-                                    0: one hour */
-    struct node_snapshot_options snapshot; /* zeroed: only on demand, and the log is not kept */
-    uint32_t rules; /* for tests: the newest version of the rules it knows; 0: MACHINES_RULES */
-    const char *kv_source; /* source of the shipped kv machine; NULL: not installed */
+    uint64_t session_ttl_ms;     /* Tests only; must match on all nodes. Default: one hour. */
+    struct node_snapshot_options snapshot; /* If zeroed, snapshots are manual and retain no log. */
+    uint32_t
+        max_cluster_version; /* Tests only: highest supported cluster version; 0 for the default. */
+    const char *kv_source;   /* Source of the built-in kv state machine, or NULL. */
     size_t kv_source_size;
-    /* Checks the address of a member before it is added. NULL: every address is good. Errors:
-     * INVALID. */
-    enum err (*check_address)(const char *peer_address, struct why *why);
+    /* Validates a new member's address. Optional. Errors: INVALID. */
+    enum err (*check_address)(const char *peer_address, struct errmsg *errmsg);
     struct node_observer observer;
 };
 
-/* Opens the data directory (blocking) and recovers. *out is not yet participating.
- * Errors: those of store_open(), ERR_INVALID; why says what, where and what to do. */
+/* Opens the data directory and runs recovery. Blocks. The node is idle until node_start(). Errors:
+ * ERR_INVALID; see also store_open(). */
 enum err node_open(const struct node_options *options, const struct node_ports *ports,
-                   struct node **out, struct why *why);
-/* Begin to take part. */
+                   struct node **out, struct errmsg *errmsg);
+/* Starts participating in the cluster. */
 void node_start(struct node *n);
-/* Free everything; pending calls are answered with ERR_SHUTDOWN. Safe at any time. */
+/* Frees the node and fails pending calls with ERR_SHUTDOWN. Safe to call at any time. */
 void node_free(struct node *n);
 
-/* The scripts of this node; borrowed. At most one call, and not while the node is stopping. */
+/* Attaches a borrowed script host. Call it at most once, and not during shutdown. */
 void node_set_script_host(struct node *n, struct script_host *host);
-/* A request of a script; takes it over. The script host makes requests on its own thread
- * (script_options.request). The driver brings them to the loop's thread, in order. */
+/* Handles a script request and takes ownership of it. The driver must pass requests from the script
+ * thread to the event loop in order. */
 void node_script_request(struct node *n, struct script_request *request_take);
 
 /* ---- events ---- */
 
-/* When node_tick() is due, µs; UINT64_MAX: never. */
+/* Returns the time of the next node_tick() in µs, or UINT64_MAX if none. */
 uint64_t node_deadline(const struct node *n);
 void node_tick(struct node *n);
 void node_round_end(struct node *n);
 
-/* A frame from peer, whose process has this incarnation hash. Takes its own reference. False: the
- * frame breaks the protocol; close the connection. */
+/* Handles a frame from peer, taking its own reference. Returns false on a protocol violation, in
+ * which case the caller must close the connection. */
 bool node_receive(struct node *n, raft_id peer, const uint8_t incarnation[32], struct slice frame);
 void node_link_up(struct node *n, raft_id peer);
 void node_link_down(struct node *n, raft_id peer);
-/* What a node says of itself in a handshake. */
+/* Node identity exchanged in a handshake. */
 struct node_peer {
     raft_id id;
     const char *name;
-    uint64_t cluster_id; /* 0: it is in no cluster yet */
-    /* Only without a cluster: hash of the members it founds one with; 0: it waits to be added. */
-    uint64_t founders;
-    const uint8_t *incarnation; /* 32 bytes: hash of its process; node_about() leaves it out */
-    struct raft_pos last;       /* of its log; {0}: not known */
-    const uint8_t *key;         /* 32 bytes: hash of its TLS key; NULL or all zero: no TLS */
+    uint64_t cluster_id; /* 0 before the node joins a cluster. */
+    /* Hash of the initial members, or 0 if the node is waiting to be added. Used only before
+     * bootstrap. */
+    uint64_t bootstrap_hash;
+    const uint8_t *incarnation; /* 32-byte hash; not set by node_identity(). */
+    struct raft_pos last;       /* Last log entry, or {0} if unknown. */
+    const uint8_t *key;         /* 32-byte TLS key hash; NULL or zeros without TLS. */
 };
-/* This node. Borrowed. */
-struct node_peer node_about(const struct node *n);
+/* Returns this node's identity. The pointers are borrowed. */
+struct node_peer node_identity(const struct node *n);
 /* Authenticates the hash of a TLS key as that of the given member (0: any member).
  * Errors: NOT_FOUND (the removal of the key's owner is committed), DENIED. */
 enum err node_check_key(const struct node *n, raft_id member, const uint8_t key[32]);
-/* May this peer connect? Errors, with why:
- *   NO_CLUSTER     this node is in no cluster yet
- *   EXISTS         the peer is in no cluster, and was not added to this one
- *   WRONG_CLUSTER  it is in another cluster
- *   NOT_FOUND      it was removed from this one
- *   WRONG_NODE     its key is not that of the member
- *   CORRUPT        it lacks entries that it has acknowledged to this leader */
-enum err node_check_peer(struct node *n, const struct node_peer *peer, struct why *why);
-/* A node without a cluster answered at the address of a member. True: it is that member; send it
- * out, for its node_join(). */
-bool node_met(struct node *n, const struct node_peer *peer, struct buffer *out);
-/* Makes this node, which has no cluster, part of one. founding comes from a member's node_met().
- * Blocking: it is written to disk first. Errors, with why: INVALID, WRONG_CLUSTER, IO, NO_SPACE. */
-enum err node_join(struct node *n, struct bytes founding, struct why *why);
+/* Checks whether a peer may connect. Errors:
+ *   NO_CLUSTER     this node has not joined a cluster
+ *   EXISTS         the peer is new and has not been added
+ *   WRONG_CLUSTER  the peer belongs to another cluster
+ *   NOT_FOUND      the peer was removed
+ *   WRONG_NODE     the peer's key does not match
+ *   CORRUPT        the peer lost entries that it had acknowledged */
+enum err node_check_peer(struct node *n, const struct node_peer *peer, struct errmsg *errmsg);
+/* Handles contact with a peer that has no cluster. If the peer is a member, writes the bootstrap
+ * data for its node_join() to out and returns true. */
+bool node_on_new_peer(struct node *n, const struct node_peer *peer, struct buffer *out);
+/* Joins a cluster using data from node_on_new_peer(). Blocks until the data is durable. Errors:
+ * INVALID, WRONG_CLUSTER, IO, NO_SPACE. */
+enum err node_join(struct node *n, struct bytes bootstrap, struct errmsg *errmsg);
 struct store_identity;
 /* Copies encoded join data into an identity, which the caller closes. Errors: as
  * join_data_decode(). */
 enum err node_decode_join_data(struct bytes encoded, struct store_identity *out);
-/* Why this node is in no cluster, and what to do: for people. NULL: it is in one. Valid until the
- * next call. */
-const char *node_waits(struct node *n);
-/* A peer refused this node. After NOT_FOUND (this node was removed) the node ends by ports.stopped:
- * a removed id never comes back. */
-void node_refused(struct node *n, enum err verdict);
-/* A guardian says that its node's process is dead and reveals the incarnation. */
-void node_certificate(struct node *n, raft_id dead, const uint8_t revealed[16]);
+/* Explains why this node has not joined a cluster, or returns NULL if it has. Valid until the next
+ * call. */
+const char *node_wait_reason(struct node *n);
+/* Handles a rejected handshake. NOT_FOUND means that this node was permanently removed, and is
+ * fatal. */
+void node_on_rejected(struct node *n, enum err verdict);
+/* Handles an exit proof sent by a peer's guardian. */
+void node_on_exit_proof(struct node *n, raft_id peer, const uint8_t secret[16]);
 
 /* ---- calls: one method table for RPC clients, scripts, HTTP and other nodes ---- */
 
 struct node_reply {
     enum err err;
-    const char *message; /* for people; NULL: err_message(err) */
+    const char *message; /* NULL means err_message(err). */
     const char *leader;  /* with NOT_LEADER: address hint, or NULL */
-    struct bytes result; /* MessagePack; empty with an error */
+    struct bytes result; /* MessagePack; empty on error. */
 };
-/* Called exactly once for each node_call, never from inside it. Borrowed arguments. */
+/* Called exactly once per node_call(), always asynchronously. The arguments are borrowed. */
 typedef void (*node_reply_fn)(void *ctx, const struct node_reply *reply);
 
-/* Who asks, for node_call_from(). */
+/* Caller context for node_call_from(). */
 struct node_caller {
     node_reply_fn reply;
     void *ctx;
-    /* Is there room for a large answer? Asked before a query is run: without room the query waits,
-     * even beyond its timeout. NULL: always. */
-    bool (*takes)(void *ctx);
-    /* Has the caller left? Asked before a query is run: then it is not run. NULL: never. */
-    bool (*is_gone)(void *ctx);
+    /* Returns true if the caller can accept a large reply. Queries are deferred until it does, even
+     * past their timeout. Optional. */
+    bool (*can_receive)(void *ctx);
+    /* Returns true if the caller has disconnected, in which case its queries are skipped.
+     * Optional. */
+    bool (*is_disconnected)(void *ctx);
     /* Returns true if the client has sent EOF. It may still be reading, so only reads that wait for
      * a future write are canceled. NULL: never. */
     bool (*is_closing)(void *ctx);
-    /* Whose rights count; borrowed for the call of node_call_from(). NULL: a script of this node or
-     * another node, which may do everything. */
+    /* Authenticated user, borrowed for the call. NULL for scripts and peers, which are
+     * unrestricted. */
     const struct user *user;
 };
 void node_call_from(struct node *n, struct bytes method, struct bytes params,
                     const struct node_caller *caller);
-/* A caller's takes() may have become true. */
+/* Notifies the node that a caller's can_receive() may now return true. */
 void node_drained(struct node *n);
 /* Schedules cancellation of the reads of disconnected callers and removed users. Call it when
  * is_gone() or is_closing() may have become true. */
 void node_review_reads(struct node *n);
-/* Find the user whose token has this hash (rights/token.h). out is valid until the next call.
- * Errors: DENIED (there is none); BUSY (this node has just started); those of machines_query(). */
+/* Looks up a user by token hash. out is valid until the next call. Errors: DENIED (unknown token),
+ * BUSY (still catching up); see also machines_query(). */
 enum err node_find_user(struct node *n, const uint8_t token_hash[32], struct user *out,
-                        struct why *why);
+                        struct errmsg *errmsg);
 /* Like node_find_user(), but by the token's public login key (net/login.h). The caller must verify
  * that the client holds the private key. */
-enum err node_find_login_key(struct node *n, struct bytes key, struct user *out, struct why *why);
-/* A number that changes whenever users may have changed. While it is the same, the result of an
- * earlier node_find_user() still holds. */
-uint64_t node_users_changes(const struct node *n);
-/* Is it the hash of a member's key? */
+enum err node_find_login_key(struct node *n, struct bytes key, struct user *out,
+                             struct errmsg *errmsg);
+/* Returns a counter that changes whenever users may have changed. Use it to invalidate cached
+ * node_find_user() results. */
+uint64_t node_users_generation(const struct node *n);
+/* Returns true if the key hash belongs to a member. */
 bool node_has_member_key(const struct node *n, const uint8_t key[32]);
-/* method and params (a MessagePack array) are borrowed; unknown methods answer ERR_NOT_FOUND. The
- * methods are those of methods.h. */
+/* Invokes a method from methods.h. method and params (a MessagePack array) are borrowed. Unknown
+ * methods fail with ERR_NOT_FOUND. */
 void node_call(struct node *n, struct bytes method, struct bytes params, node_reply_fn reply,
                void *ctx);
 
-/* ---- ending ---- */
+/* ---- Shutdown and test support --------------------------------------------------------------- */
 
-/* Planned stop: hands leadership over, runs shutdown hooks, answers what is pending; then calls
- * done(ctx), at deadline_us at the latest. */
+/* Shuts down gracefully: transfers leadership, runs shutdown hooks and completes pending requests.
+ * Calls done(ctx) no later than deadline_us. */
 void node_shutdown(struct node *n, uint64_t deadline_us, void (*done)(void *ctx), void *ctx);
-/* Tests: time out now. */
+/* Forces an election timeout. For tests. */
 void node_campaign(struct node *n);
-/* Tests: append a command to this leader's log at once. It is for a machine that does not exist, so
- * applying it changes nothing. *at: its place in the log. Errors: NOT_LEADER, BUSY, NO_SPACE,
+/* node_submit() appends a test entry to the leader's log and stores its position in *at. The entry
+ * targets a nonexistent state machine and has no effect. Errors: NOT_LEADER, BUSY, NO_SPACE,
  * TOO_LARGE. */
-#define NODE_OPAQUE_MACHINE "opaque"
+#define NODE_TEST_MACHINE "opaque"
 enum err node_submit(struct node *n, struct bytes command, struct raft_pos *at);
-/* The body of such an entry. */
-void node_opaque_body(struct bytes command, struct buffer *out);
-/* The command in an opaque entry; data is NULL if it is another. */
-struct bytes node_opaque_command(const struct entry *e);
-/* As entry_kind_name(), and "opaque" for such an entry. */
+/* Encodes a test entry. */
+void node_test_entry_encode(struct bytes command, struct buffer *out);
+/* Returns the command in a test entry. data is NULL for other entries. */
+struct bytes node_test_entry_command(const struct entry *e);
+/* Like entry_kind_name(), but returns "opaque" for test entries. */
 const char *node_entry_kind_name(const struct entry *e);
 
-/* ---- looking ---- */
+/* ---- Accessors ------------------------------------------------------------------------------- */
 
-/* Since the process began. */
+/* Counters since process start. */
 struct node_counters {
-    uint64_t leader_changes;       /* a leader came to be known */
-    uint64_t proposals[ERR_COUNT]; /* of this node's clients and scripts: how they were answered */
-    /* Between scripts of different nodes: messages, calls and their answers. */
+    uint64_t leader_changes;
+    uint64_t proposals[ERR_COUNT]; /* Local proposals, by result. */
+    /* Script messages, calls and replies between nodes. */
     uint64_t messages_sent, messages_received;
-    uint64_t messages_dropped; /* there was no room for them here */
+    uint64_t messages_dropped; /* Dropped because a queue was full. */
 };
 /* Borrowed. */
 const struct node_counters *node_counters(const struct node *n);
-/* Calls that wait for an answer: proposals and reads. */
+/* Returns the number of pending proposals and reads. */
 uint64_t node_pending(const struct node *n);
 
 raft_id node_id(const struct node *n);
-/* It leads and, with leases on, holds the lease: no other node can lead now. */
-bool node_leads(const struct node *n);
+/* Returns true if this node holds the leader lease. */
+bool node_has_lease(const struct node *n);
 const char *node_name(const struct node *n);
 const struct raft *node_raft(const struct node *n);
 const struct state *node_state(const struct node *n);
 raft_index node_last_applied(const struct node *n);
-struct raft_pos node_last(const struct node *n); /* of its log */
+struct raft_pos node_last_pos(const struct node *n); /* Last log entry. */
 const struct membership *node_members(const struct node *n);
-/* Has it applied all that was committed when it started? Until then it is not ready. */
+/* Returns true once the node has applied all entries that were committed when it started. */
 bool node_has_caught_up(const struct node *n);
-/* Elapsed time, the cluster's own clock, as this node knows it. */
-uint64_t node_elapsed_us(const struct node *n);
-/* The term and body of an entry that is still in memory; false if it is not. Borrowed. */
+/* Returns the cluster time known to this node. */
+uint64_t node_cluster_time_us(const struct node *n);
+/* Gets the term and borrowed body of a cached entry. Returns false on a cache miss. */
 bool node_log_entry(const struct node *n, raft_index index, raft_term *term, struct bytes *body);
-/* For checkers: may nodes that have applied up to index have different states? True between an
- * entry that was skipped and its skip (skip.h): some nodes may have applied that entry. */
-bool node_is_disputed(const struct node *n, raft_index index);
-/* What waits in memory, for the invariants of simulations. */
+/* Returns true if states may legitimately differ at index. This happens between a skipped entry,
+ * which some nodes may have applied, and its skip marker (skip.h). */
+bool node_may_diverge_at(const struct node *n, raft_index index);
+/* Queue sizes, checked by the simulator. */
 struct node_load {
-    uint64_t pending, pending_bytes;     /* commands without an answer */
-    uint64_t forwarded, forwarded_bytes; /* of other nodes, for the next batch */
+    uint64_t pending, pending_bytes;     /* Commands awaiting a reply. */
+    uint64_t forwarded, forwarded_bytes; /* Forwarded commands awaiting the next batch. */
     uint64_t reads, reads_bytes;
-    uint64_t held_appends; /* waiting for old entries from disk; of the peer with most */
-    uint64_t cache_bytes;  /* bodies of entries */
+    uint64_t held_appends; /* Per-peer maximum of appends waiting for disk reads. */
+    uint64_t cache_bytes;  /* Log cache size. */
 };
 struct node_load node_load(const struct node *n);
-/* Nothing can be written here, and much cannot be read: disk_full.c. */
+/* Returns true if the disk is full; see disk_full.c. */
 bool node_disk_is_full(const struct node *n);
-/* Why this node cannot apply the log any further, and what to do: for people. NULL: it can. */
-const char *node_stuck(const struct node *n);
+/* Explains why this node cannot apply the log, or returns NULL if it is not stuck. */
+const char *node_stuck_reason(const struct node *n);
 /* Returns why this node is quarantined (quarantine.h) and the remedy, or NULL if it is not. The
  * driver must not run scripts on a quarantined node. Valid until the next event. */
 const char *node_quarantine(const struct node *n);
-/* Which nodes have a different state than the others: for people. NULL: all agree. */
-const char *node_differs(const struct node *n);
-/* Where people reach the leader by HTTP; NULL if that, or the leader, is not known. */
+/* Describes which nodes have diverged, or returns NULL if all states match. */
+const char *node_divergence(const struct node *n);
+/* Returns the leader's HTTP address, or NULL if unknown. */
 const char *node_leader_http_address(struct node *n);
-/* The status of conventions.md as a MessagePack map. */
+/* Writes the node status as a MessagePack map. */
 void node_status(struct node *n, struct buffer *out);
 
 #endif

@@ -1,11 +1,11 @@
-/* Opening a node: recovery from disk, and its opposite. */
+/* Node startup, recovery and cleanup. */
 #include <stdlib.h>
 #include <string.h>
 
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "node/node_internal.h"
-#include "node/revive.h"
+#include "node/restore.h"
 #include "wire/reader.h"
 
 enum {
@@ -16,77 +16,77 @@ enum {
     DEFAULT_COMMIT_DELAY_US = 1000,
 };
 
-/* What recovery found, entry by entry, until the core exists. */
+/* State collected during recovery, before the Raft core is created. */
 struct recovery {
-    struct snapshot_about about;
-    struct state_hash hash; /* that the snapshot states */
-    int64_t elapsed_ms;     /* the greatest */
+    struct snapshot_meta meta;
+    struct state_hash hash;  /* Hash recorded in the snapshot. */
+    int64_t cluster_time_ms; /* Highest value seen. */
     struct raft_entry *entries;
     size_t count, capacity;
     enum err err;
 };
 
-static void recovered_identity(void *ctx, const struct store_identity *identity)
+static void on_identity(void *ctx, const struct store_identity *identity)
 {
     struct node *n = ctx;
     n->id = identity->node_id;
     n->cluster_id = identity->cluster_id;
     struct membership first = {0};
     if (n->cluster_id != 0) {
-        n->recovery->err = membership_decode(buffer_bytes(&identity->founding), &first);
+        n->recovery->err = membership_decode(buffer_bytes(&identity->bootstrap), &first);
     }
     members_replace(n, 0, &first);
 }
 
-static enum err recovered_snapshot(void *ctx, const struct store_snapshot *snapshot,
-                                   struct why *why)
+static enum err on_snapshot_begin(void *ctx, const struct store_snapshot *snapshot,
+                                  struct errmsg *errmsg)
 {
     struct node *n = ctx;
     struct recovery *r = n->recovery;
-    enum err e = snapshot_about_decode(snapshot->about, &r->about);
+    enum err e = snapshot_meta_decode(snapshot->meta, &r->meta);
     if (e != ERR_OK) {
-        return err_why(why, e,
-                       "what the snapshot in %s says about itself cannot be read by this version "
-                       "(%s): start the version that wrote it",
-                       n->ports.fs->v->path(n->ports.fs->ctx), err_message(e));
+        return err_format(
+            errmsg, e,
+            "cannot decode the snapshot metadata in %s (%s); use the version that wrote it",
+            n->ports.fs->v->path(n->ports.fs->ctx), err_message(e));
     }
     r->hash = snapshot->hash;
-    history_note_last(n, r->about.last_changes);
+    kv_history_load_last(n, r->meta.last_changes);
     state_restore_begin(n->state);
-    state_compare_restore_begin(n);
+    hash_check_restore_begin(n);
     return ERR_OK;
 }
 
-static enum err recovered_pair(void *ctx, struct bytes key, struct bytes value)
+static enum err on_snapshot_pair(void *ctx, struct bytes key, struct bytes value)
 {
     struct node *n = ctx;
     struct state_hash before = state_restore_hash(n->state);
     enum err e = state_restore_add(n->state, key, value);
-    state_compare_restore_pair(n, key, before);
+    hash_check_restore_pair(n, key, before);
     return e;
 }
 
-static enum err recovered_state(void *ctx, struct why *why)
+static enum err on_snapshot_end(void *ctx, struct errmsg *errmsg)
 {
     struct node *n = ctx;
     struct recovery *r = n->recovery;
     enum err e = state_restore_end(n->state, &r->hash);
     if (e != ERR_OK) {
-        return err_why(why, e, "the snapshot in %s does not hold what its hash says",
-                       n->ports.fs->v->path(n->ports.fs->ctx));
+        return err_format(errmsg, e, "the snapshot in %s does not match its state hash",
+                          n->ports.fs->v->path(n->ports.fs->ctx));
     }
-    state_compare_restore_end(n);
-    members_replace(n, 0, &r->about.members);
-    n->apply.elapsed_ms = r->about.elapsed_ms;
-    n->apply.wall_ms = r->about.wall_ms;
-    r->elapsed_ms = r->about.elapsed_ms;
-    apply_find_scope(n);
-    rules_replaced(n);
+    hash_check_restore_end(n);
+    members_replace(n, 0, &r->meta.members);
+    n->apply.cluster_time_ms = r->meta.cluster_time_ms;
+    n->apply.wall_ms = r->meta.wall_ms;
+    r->cluster_time_ms = r->meta.cluster_time_ms;
+    apply_load_fencing_token(n);
+    cluster_version_reload(n);
     quota_load(n);
-    return machines_reload(n->machines, why);
+    return machines_reload(n->machines, errmsg);
 }
 
-static void recovered_entry(void *ctx, uint64_t index, uint64_t term, struct slice body)
+static void on_log_entry(void *ctx, uint64_t index, uint64_t term, struct slice body)
 {
     struct node *n = ctx;
     struct recovery *r = n->recovery;
@@ -105,8 +105,8 @@ static void recovered_entry(void *ctx, uint64_t index, uint64_t term, struct sli
     if (e != ERR_OK && r->err == ERR_OK) {
         r->err = e;
     }
-    if (e == ERR_OK && entry.elapsed_ms > r->elapsed_ms) {
-        r->elapsed_ms = entry.elapsed_ms;
+    if (e == ERR_OK && entry.cluster_time_ms > r->cluster_time_ms) {
+        r->cluster_time_ms = entry.cluster_time_ms;
     }
     r->entries[r->count++] = (struct raft_entry){
         .term = term,
@@ -115,7 +115,7 @@ static void recovered_entry(void *ctx, uint64_t index, uint64_t term, struct sli
     };
     skip_appended(n, index, slice_bytes(body));
     log_cache_add_take(&n->log, term, slice_ref(body));
-    log_cache_durable(&n->log, (struct raft_pos){.index = index, .term = term});
+    log_cache_trim(&n->log, (struct raft_pos){.index = index, .term = term});
 }
 
 static void start_core(struct node *n, const struct store_recovered *recovered,
@@ -131,16 +131,16 @@ static void start_core(struct node *n, const struct store_recovered *recovered,
         .now_us = node_now(n),
         .term = recovered->term,
         .vote = recovered->vote,
-        .elapsed_us = (uint64_t)recovery->elapsed_ms * 1000,
+        .cluster_time_us = (uint64_t)recovery->cluster_time_ms * 1000,
         .snapshot = {.index = recovered->base.index, .term = recovered->base.term},
         .incoming = {.index = recovered->incoming.index, .term = recovered->incoming.term},
         .incoming_bytes = recovered->incoming_bytes,
     };
     membership_to_raft(&n->members.stack[0].members, &boot.members);
     struct guardian_page *page = n->ports.page;
-    bool known = page_read_promise(page, &boot.promise);
+    bool known = guardian_page_read_promise(page, &boot.promise);
     if ((page->guardian_is_new && !recovered->fresh) || !known) {
-        /* Whatever was promised before is forgotten; the longest promise is over by then. */
+        /* Earlier promises are unknown, so wait until the longest possible one has expired. */
         uint64_t drift_us = options.lease_us * options.drift_permille / 1000;
         page->quiet_until_us = boot.now_us + options.lease_us + 2 * drift_us;
     }
@@ -158,7 +158,7 @@ static void start_core(struct node *n, const struct store_recovered *recovered,
     raft_restore_committed(n->raft, recovered->snapshot.index);
 }
 
-void node_begin(struct node *n)
+void node_restart_core(struct node *n)
 {
     raft_free(n->raft);
     start_core(n, &(struct store_recovered){.fresh = true}, &(struct recovery){.count = 0});
@@ -186,24 +186,24 @@ static void copy_options(struct node *n, const struct node_options *options)
     o->session_ttl_ms = o->session_ttl_ms != 0 ? o->session_ttl_ms : DEFAULT_SESSION_TTL_MS;
 }
 
-static enum err open_machines(struct node *n, struct why *why)
+static enum err open_machines(struct node *n, struct errmsg *errmsg)
 {
     n->state = state_new();
     n->sessions =
         (struct sessions){.state = n->state, .ttl_ms = (int64_t)n->options.session_ttl_ms};
-    rules_replaced(n);
+    cluster_version_reload(n);
     quota_load(n);
     struct machines_options options = {.state = n->state, .log = n->ports.log};
-    n->machines = machines_new(&options, why);
+    n->machines = machines_new(&options, errmsg);
     return n->machines != NULL ? ERR_OK : ERR_INVALID;
 }
 
 static enum err open_store(struct node *n, struct store_recovered *recovered,
-                           struct recovery *recovery, struct why *why)
+                           struct recovery *recovery, struct errmsg *errmsg)
 {
     n->id = n->options.id != 0 ? n->options.id : entropy_u64(n->ports.entropy) | 1;
-    struct buffer founding = {0};
-    uint64_t cluster_id = founding_at_once(n, &n->options.members, &founding);
+    struct buffer bootstrap = {0};
+    uint64_t cluster_id = bootstrap_try_immediate(n, &n->options.members, &bootstrap);
     struct store_options options = {
         .fs = n->ports.fs,
         .disk = n->ports.disk,
@@ -211,84 +211,84 @@ static enum err open_store(struct node *n, struct store_recovered *recovered,
         .log = n->ports.log,
         .segment_bytes = n->options.segment_bytes,
         .cluster_id = cluster_id,
-        .founding = buffer_bytes(&founding),
+        .bootstrap = buffer_bytes(&bootstrap),
         .node_id = n->id,
         .cluster_name = n->cluster,
         .node_name = n->name,
         .ctx = n,
-        .identity = recovered_identity,
-        .snapshot = recovered_snapshot,
-        .pair = recovered_pair,
-        .snapshot_end = recovered_state,
-        .entry = recovered_entry,
-        .durable = node_durable,
-        .failed = node_disk_failed,
+        .identity = on_identity,
+        .snapshot = on_snapshot_begin,
+        .pair = on_snapshot_pair,
+        .snapshot_end = on_snapshot_end,
+        .entry = on_log_entry,
+        .durable = node_on_durable,
+        .failed = node_on_disk_failed,
     };
     n->recovery = recovery;
-    enum err e = store_open(&options, &n->store, recovered, why);
+    enum err e = store_open(&options, &n->store, recovered, errmsg);
     n->recovery = NULL;
-    buffer_close(&founding);
+    buffer_close(&bootstrap);
     if (e == ERR_OK && recovery->err != ERR_OK) {
-        e = err_why(
-            why, ERR_CORRUPT,
-            "an entry of the log in %s passes its checksum but is not one that this version "
-            "can read (%s): start the version that wrote it",
-            n->ports.fs->v->path(n->ports.fs->ctx), err_message(recovery->err));
+        e = err_format(errmsg, ERR_CORRUPT,
+                       "cannot decode a log entry in %s despite a valid checksum (%s); use the "
+                       "version that wrote it",
+                       n->ports.fs->v->path(n->ports.fs->ctx), err_message(recovery->err));
     }
     return e;
 }
 
 enum err node_open(const struct node_options *options, const struct node_ports *ports,
-                   struct node **out, struct why *why)
+                   struct node **out, struct errmsg *errmsg)
 {
     struct node *n = NEW(struct node);
     copy_options(n, options);
     n->ports = *ports;
     n->started_us = node_now(n);
-    STAILQ_INIT(&n->ready);
+    STAILQ_INIT(&n->deferred_replies);
     log_cache_init(&n->log, 1, n->options.cache_bytes_max);
     members_init(n);
-    own_changes_init(n);
-    sender_init(&n->sender);
+    reconcile_init(n);
+    peers_init(&n->peers);
     proposals_init(n);
     machine_timers_init(n);
     reads_init(n);
-    relay_init(n);
-    messages_init(n);
+    peer_rpc_init(n);
+    script_messages_init(n);
     snapshot_take_init(n);
     snapshot_install_init(n);
     stuck_init(n);
 
     struct store_recovered recovered;
     struct recovery recovery = {0};
-    enum err e = revive_check_whole(ports->fs, why);
-    e = e == ERR_OK ? open_machines(n, why) : e;
+    enum err e = restore_check_complete(ports->fs, errmsg);
+    e = e == ERR_OK ? open_machines(n, errmsg) : e;
     if (e == ERR_OK) {
-        e = open_store(n, &recovered, &recovery, why);
+        e = open_store(n, &recovered, &recovery, errmsg);
     }
     if (e != ERR_OK) {
         free(recovery.entries);
         node_free(n);
         return e;
     }
-    recovered.fresh = recovered.fresh || n->cluster_id == 0; /* it has promised nothing */
-    founding_init(n, &options->members);
+    recovered.fresh = recovered.fresh || n->cluster_id == 0; /* No promises can exist yet. */
+    bootstrap_init(n, &options->members);
     if (n->cluster_id == 0) {
-        log_info(n->ports.log, "in no cluster yet", log_text("reason", founding_reason(n)));
+        log_info(n->ports.log, "waiting to join a cluster",
+                 log_text("reason", bootstrap_wait_reason(n)));
     }
     if (recovery.count == 0) {
         log_cache_reset(&n->log, recovered.base.index + 1);
     }
     n->apply.last_applied = recovered.snapshot.index;
-    history_open(n);
+    kv_history_open(n);
     n->commit_index = recovered.snapshot.index;
     n->compacted_index = recovered.base.index;
     start_core(n, &recovered, &recovery);
     members_recovered(n, recovered.snapshot.index);
     roster_load(n);
     free(recovery.entries);
-    e = address_book_load(ports->fs, &n->address_book, why);
-    e = e != ERR_OK ? e : quarantine_open(n, why);
+    e = address_book_load(ports->fs, &n->address_book, errmsg);
+    e = e != ERR_OK ? e : quarantine_open(n, errmsg);
     if (e != ERR_OK) {
         node_free(n);
         return e;
@@ -301,20 +301,19 @@ void node_set_script_host(struct node *n, struct script_host *host)
 {
     n->scripts = host;
     if (n->started) {
-        hook_events_view(n);
+        hook_events_publish_view(n);
     }
 }
 
 void node_start(struct node *n)
 {
     n->started = true;
-    page_write_identity(n);
-    page_write_peers(n);
-    sender_follow_members(n);
+    guardian_page_write_identity(n);
+    guardian_page_write_peers(n);
+    peers_sync_members(n);
     quarantine_review(n);
-    hook_events_view(
-        n); /* before any script runs: a commit hook begins after what it shows as applied */
-    node_want_round(n);
+    hook_events_publish_view(n); /* Commit hooks start after the view's last_applied. */
+    node_request_round(n);
 }
 
 void node_free(struct node *n)
@@ -323,26 +322,26 @@ void node_free(struct node *n)
         return;
     }
     n->started = false;
-    n->stop.stage = STOP_DONE; /* whoever calls from inside an answer is refused */
-    stop_close(n);
+    n->shutdown.stage = SHUTDOWN_DONE; /* Reject calls made from reply callbacks. */
+    shutdown_close(n);
     change_close(n);
     skip_close(n);
-    adopt_close(n);
-    state_compare_close(n);
+    resync_close(n);
+    hash_check_close(n);
     machine_timers_close(n);
     proposals_close(n);
-    reads_give_up(n);
-    relay_close(n);
-    messages_close(n);
+    reads_fail_all(n);
+    peer_rpc_close(n);
+    script_messages_close(n);
     snapshot_take_close(n);
-    node_give_ready_answers(n);
+    node_flush_replies(n);
     snapshot_install_close(n);
     store_close(n->store);
-    sender_close(n);
-    feed_end(n);
+    peers_close(n);
+    commit_feed_close(n);
     apply_close(n);
     users_close(n);
-    history_close(n);
+    kv_history_close(n);
     machines_free(n->machines);
     state_free(n->state);
     raft_free(n->raft);

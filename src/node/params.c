@@ -33,14 +33,14 @@ struct bytes params_text(struct params *p, size_t size_max)
     return read_str_or_bin(&p->r, size_max);
 }
 
-uint64_t params_timeout_of(uint64_t timeout_ms)
+uint64_t params_clamp_timeout(uint64_t timeout_ms)
 {
     return (timeout_ms < TIMEOUT_MS_MAX ? timeout_ms : TIMEOUT_MS_MAX) * 1000;
 }
 
 uint64_t params_timeout_us(struct params *p)
 {
-    return params_timeout_of(params_next(p) ? read_u64(&p->r) : DEFAULT_TIMEOUT_MS);
+    return params_clamp_timeout(params_next(p) ? read_u64(&p->r) : DEFAULT_TIMEOUT_MS);
 }
 
 bool params_end(struct params *p)
@@ -60,14 +60,14 @@ static void set_key(struct options *o, struct bytes value)
     o->key[0] |= 1; /* all zero means no key */
 }
 
-/* A user's key stands for the hash of whatever value it is. */
-static void take_key(struct options *o, struct bytes value)
+/* Derives the idempotency key by hashing the id option. */
+static void parse_key(struct options *o, struct bytes value)
 {
     struct reader r = reader_of(value);
     enum wire_type type = reader_peek(&r);
     bool is_text = type == WIRE_STR || type == WIRE_BIN;
     if (type == WIRE_BOOL || (is_text && read_str_or_bin(&r, SIZE_MAX).size == 0)) {
-        o->bad = "option id is empty, or no id: all commands without one would count as the same";
+        o->error = "option id must not be empty or a boolean";
     }
     set_key(o, value);
     o->keyed = true;
@@ -82,24 +82,24 @@ enum read_level params_level(struct options *o, struct bytes text)
         return READ_LEASE;
     }
     if (!bytes_is(text, "local")) {
-        o->bad = "option read must be \"linearizable\", \"lease\" or \"local\"";
+        o->error = "option read must be \"linearizable\", \"lease\" or \"local\"";
     }
     return READ_LOCAL;
 }
 
-static void take_option(struct params *p, struct options *o, struct bytes key)
+static void parse_option(struct params *p, struct options *o, struct bytes key)
 {
     if (bytes_is(key, "timeout_ms")) {
-        o->timeout_us = params_timeout_of(read_u64(&p->r));
+        o->timeout_us = params_clamp_timeout(read_u64(&p->r));
     } else if (bytes_is(key, "forward")) {
         o->forward = read_bool(&p->r);
     } else if (bytes_is(key, "patient")) {
-        o->patient = read_bool(&p->r);
+        o->batchable = read_bool(&p->r);
     } else if (bytes_is(key, "fence")) {
         o->fence = read_u64(&p->r);
         o->fenced = true;
     } else if (bytes_is(key, "id")) {
-        take_key(o, read_raw(&p->r));
+        parse_key(o, read_raw(&p->r));
     } else if (bytes_is(key, "read")) {
         o->level = params_level(o, read_str_or_bin(&p->r, COMMAND_NAME_MAX));
     } else if (bytes_is(key, "index")) {
@@ -121,11 +121,11 @@ static bool is_known(struct bytes key, const struct option_names *known)
 
 struct options params_options(struct params *p, const struct option_names *known)
 {
-    struct options o = {.timeout_us = params_timeout_of(DEFAULT_TIMEOUT_MS), .forward = true};
+    struct options o = {.timeout_us = params_clamp_timeout(DEFAULT_TIMEOUT_MS), .forward = true};
     if (!params_next(p)) {
         return o;
     }
-    if (reader_peek(&p->r) == WIRE_ARRAY) { /* an empty Lua table looks like one */
+    if (reader_peek(&p->r) == WIRE_ARRAY) { /* An empty Lua table is encoded as an array. */
         read_array_of(&p->r, 0);
         return o;
     }
@@ -137,26 +137,26 @@ struct options params_options(struct params *p, const struct option_names *known
             continue;
         }
         if (!is_known(key, known)) {
-            o.bad = known->refusal;
+            o.error = known->rejection;
             read_skip(&p->r);
             continue;
         }
-        take_option(p, &o, key);
-        if (p->r.err != ERR_OK && o.bad == NULL) {
-            o.bad = "an option is of the wrong type: timeout_ms, fence, index and changed_from are "
-                    "whole numbers, forward and patient are true or false, read is text";
+        parse_option(p, &o, key);
+        if (p->r.err != ERR_OK && o.error == NULL) {
+            o.error = "an option has the wrong type: timeout_ms, fence, index and changed_from are "
+                      "integers, forward and patient are booleans, read is a string";
         }
     }
     return o;
 }
 
-void params_own_key(struct options *o, struct bytes user)
+void params_scope_key(struct options *o, struct bytes user)
 {
-    struct buffer both = {0};
-    buffer_add(&both, o->key, user.size > 0 ? sizeof o->key : 0);
-    buffer_add_bytes(&both, user);
+    struct buffer combined = {0};
+    buffer_add(&combined, o->key, user.size > 0 ? sizeof o->key : 0);
+    buffer_add_bytes(&combined, user);
     if (user.size > 0) {
-        set_key(o, buffer_bytes(&both));
+        set_key(o, buffer_bytes(&combined));
     }
-    buffer_close(&both);
+    buffer_close(&combined);
 }

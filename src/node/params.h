@@ -1,5 +1,5 @@
-/* The parameters of a method, taken one after the other: an array, whose last ones may be left out
- * or nil. Errors stick in the reader; params_end() tells. */
+/* Sequential parser for method parameters. Trailing parameters may be omitted or nil. Errors are
+ * sticky and are reported by params_end(). */
 #ifndef MK_NODE_PARAMS_H
 #define MK_NODE_PARAMS_H
 
@@ -14,27 +14,27 @@ struct params {
     uint32_t left;
 };
 
-/* Is there a next one that is not nil? A nil is taken. */
+/* Advances to the next parameter. Returns false if it is missing or nil. */
 bool params_next(struct params *p);
-/* The next parameter as it is encoded; nil if there is none. */
+/* Returns the next parameter in encoded form, or nil if it is missing. */
 struct bytes params_raw(struct params *p);
-/* The next parameter, a text, which must not be missing. */
+/* Reads a required string parameter. */
 struct bytes params_text(struct params *p, size_t size_max);
-uint64_t params_timeout_of(uint64_t timeout_ms);
+uint64_t params_clamp_timeout(uint64_t timeout_ms);
 uint64_t params_timeout_us(struct params *p);
-/* False: something is malformed, or there is more than the method knows. */
+/* Returns false if any parameter was malformed or there are too many. */
 bool params_end(struct params *p);
 
-/* The options of a method. Others are refused, so that no typing error goes unnoticed. */
+/* Options accepted by a method. Unknown options are rejected to catch typos. */
 struct option_names {
-    const char *at[6]; /* NULL after the last */
-    const char *refusal;
+    const char *at[6]; /* NULL-terminated. */
+    const char *rejection;
 };
 
 struct options {
     uint64_t timeout_us;
     bool forward;
-    bool patient;
+    bool batchable;
     bool fenced;
     uint64_t fence;
     bool keyed;
@@ -43,12 +43,12 @@ struct options {
     raft_index index;
     bool awaits_change;
     uint64_t version;
-    const char *bad; /* NULL, or what is wrong */
+    const char *error; /* Error message, or NULL. */
 };
 
 struct options params_options(struct params *p, const struct option_names *known);
 enum read_level params_level(struct options *o, struct bytes text);
-/* Make the key the user's own: two users may choose the same one. */
-void params_own_key(struct options *o, struct bytes user);
+/* Scopes the idempotency key to a user so that different users' keys cannot collide. */
+void params_scope_key(struct options *o, struct bytes user);
 
 #endif

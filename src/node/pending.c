@@ -1,5 +1,4 @@
-/* The table of pending commands: by number for those of this process's session, by key for those
- * that a user named. */
+/* Table of pending commands, indexed by session sequence number or idempotency key. */
 #include <stdlib.h>
 #include <string.h>
 #include <uthash.h>
@@ -31,7 +30,7 @@ static void ring_grow(struct proposals *p)
     p->ring_capacity = capacity;
 }
 
-void pending_number(struct proposals *p, struct pending *x)
+void pending_assign_seq(struct proposals *p, struct pending *x)
 {
     if (p->next_seq - p->ring_low == p->ring_capacity) {
         ring_grow(p);
@@ -80,8 +79,8 @@ static void table_remove(struct proposals *p, struct pending *x)
     }
 }
 
-/* The end of one call. */
-static void end(struct node *n, struct pending *x, const struct node_reply *reply)
+/* Replies to a call and frees it. */
+static void complete_call(struct node *n, struct pending *x, const struct node_reply *reply)
 {
     struct proposals *p = &n->proposals;
     wheel_clear(&p->deadlines, &x->deadline);
@@ -91,23 +90,23 @@ static void end(struct node *n, struct pending *x, const struct node_reply *repl
     p->bytes -= x->content.size;
     p->instructions -= x->instructions;
     n->counters.proposals[reply->err]++;
-    node_answer(n, x->reply, x->ctx, reply);
+    node_reply(n, x->reply, x->ctx, reply);
     slice_close(&x->content);
     free(x);
 }
 
-void pending_answer(struct node *n, struct pending *x, const struct node_reply *reply)
+void pending_reply(struct node *n, struct pending *x, const struct node_reply *reply)
 {
     list_remove(&n->proposals, x);
     table_remove(&n->proposals, x);
     while (x != NULL) {
         struct pending *next = x->next_same_key;
-        end(n, x, reply);
+        complete_call(n, x, reply);
         x = next;
     }
 }
 
-/* After the first one of its key. */
+/* Inserts x after the first call with the same key. */
 static void chain_insert(struct pending *first, struct pending *x)
 {
     x->next_same_key = first->next_same_key;
@@ -126,53 +125,53 @@ static void chain_remove(struct pending *x)
     }
 }
 
-/* The first call of a key is the one that is sent: another takes its place, and its content, of
- * which there may be copies under way. */
-static void hand_down(struct proposals *p, struct pending *x)
+/* Makes the next call with the same key the primary. It inherits the command, because copies may
+ * already be in flight. */
+static void promote_duplicate(struct proposals *p, struct pending *x)
 {
-    struct pending *heir = x->next_same_key;
-    struct slice content = heir->content;
-    size_t machine_size = heir->machine_size;
-    heir->content = x->content;
-    heir->machine_size = x->machine_size;
-    heir->previous_same_key = NULL;
+    struct pending *successor = x->next_same_key;
+    struct slice content = successor->content;
+    size_t machine_size = successor->machine_size;
+    successor->content = x->content;
+    successor->machine_size = x->machine_size;
+    successor->previous_same_key = NULL;
     x->content = content;
     x->machine_size = machine_size;
     struct keyed_pending *k;
     HASH_FIND(hh, p->keyed, x->session, ENTRY_SESSION_BYTES, k);
     ASSERT(k != NULL);
-    k->first = heir;
-    heir->sent = x->sent;
-    heir->sent_us = x->sent_us;
-    heir->sends = x->sends;
-    heir->offered_ms = x->offered_ms;
+    k->first = successor;
+    successor->sent = x->sent;
+    successor->sent_us = x->sent_us;
+    successor->sends = x->sends;
+    successor->first_sent_ms = x->first_sent_ms;
     struct pending_list *list = x->sent ? &p->sent : &p->queued;
-    TAILQ_INSERT_AFTER(list, x, heir, link);
+    TAILQ_INSERT_AFTER(list, x, successor, link);
     TAILQ_REMOVE(list, x, link);
 }
 
-void pending_answer_late(struct node *n, struct pending *x, enum err err)
+void pending_expire(struct node *n, struct pending *x, enum err err)
 {
     struct proposals *p = &n->proposals;
     struct pending *first = pending_find(p, x->session, x->seq);
     if (x == first && x->next_same_key == NULL) {
-        pending_answer_error(n, x, err);
+        pending_reply_error(n, x, err);
         return;
     }
     if (x == first) {
-        hand_down(p, x);
+        promote_duplicate(p, x);
     } else {
         chain_remove(x);
     }
-    end(n, x, &(struct node_reply){.err = err});
+    complete_call(n, x, &(struct node_reply){.err = err});
 }
 
-void pending_answer_error(struct node *n, struct pending *x, enum err err)
+void pending_reply_error(struct node *n, struct pending *x, enum err err)
 {
-    pending_answer(n, x, &(struct node_reply){.err = err});
+    pending_reply(n, x, &(struct node_reply){.err = err});
 }
 
-bool pending_key(struct proposals *p, struct pending *x, const uint8_t *key)
+bool pending_register_key(struct proposals *p, struct pending *x, const uint8_t *key)
 {
     memcpy(x->session, key, sizeof x->session);
     x->keyed = true;

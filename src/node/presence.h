@@ -1,4 +1,4 @@
-/* Who is online, as the leader tells it. Private to this folder. */
+/* Member online status, as reported by the leader. Private to src/node. */
 #ifndef MK_NODE_PRESENCE_H
 #define MK_NODE_PRESENCE_H
 
@@ -9,29 +9,29 @@ struct node;
 
 struct presence_member {
     raft_id id;
-    bool known; /* it was told whether it is online */
+    bool known; /* A status has been reported. */
     bool online;
-    int64_t seen_ms; /* wall clock of the leader */
-    /* The leader's own. */
-    uint64_t heard_since_us; /* without a silence; 0: it is silent */
-    uint64_t online_us;      /* when it was last told to be; 0: not by this leader */
+    int64_t seen_ms; /* Last contact, by the leader's wall clock. */
+    /* Leader only. */
+    uint64_t contact_since_us; /* Start of continuous contact, or 0. */
+    uint64_t online_us;        /* Time this leader last marked the member online, or 0. */
     uint64_t hold_us;
 };
 
 struct presence {
     struct presence_member members[RAFT_MEMBERS_MAX];
     uint32_t count;
-    raft_term term;  /* of the last statement, */
-    uint64_t number; /* and its number in there */
-    /* The leader's own. */
-    uint64_t led_since_us;
-    uint64_t look_us;  /* when to look again */
-    uint64_t state_us; /* when to state it again */
+    raft_term term; /* Term of the last update. */
+    uint64_t seq;   /* Sequence number within that term. */
+    /* Leader only. */
+    uint64_t leader_since_us;
+    uint64_t check_us;     /* Time of the next check. */
+    uint64_t broadcast_us; /* Time of the next broadcast. */
 };
 
-/* As the leader told it last. */
+/* Returns the status last reported by the leader. */
 bool presence_is_online(struct node *n, raft_id id);
-void presence_stated(struct node *n, raft_id from, struct bytes params);
+void presence_on_update(struct node *n, raft_id from, struct bytes params);
 void presence_link_up(struct node *n, raft_id peer);
 void presence_tick(struct node *n, uint64_t now_us);
 uint64_t presence_deadline(const struct node *n);

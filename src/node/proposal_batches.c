@@ -1,4 +1,4 @@
-/* Commands leave this node's queue: in batches into the log, if it leads, else to the leader. */
+/* Batches queued commands and either appends them to the log or forwards them to the leader. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -12,24 +12,24 @@ enum {
     BATCH_BYTES_MAX = 1 << 20,
 };
 
-/* ---- into the log of this leader ------------------------------------------------------------ */
+/* ---- Appending on the leader ----------------------------------------------------------------- */
 
-static void pending_offered(struct pending *x, int64_t elapsed_ms)
+static void record_first_send(struct pending *x, int64_t cluster_time_ms)
 {
     if (x->sends == 0) {
-        x->offered_ms = elapsed_ms;
+        x->first_sent_ms = cluster_time_ms;
     }
 }
 
-/* times: an entry that bears them. */
+/* Encodes a pending command with the timestamps from times. */
 static void encode_pending(const struct pending *x, const struct entry *times, struct buffer *out)
 {
     struct entry e = {
         .kind = x->kind,
         .machine = bytes_of(x->content.data, x->machine_size),
         .seq = x->seq,
-        .offered_ms = x->keyed ? x->offered_ms : 0,
-        .elapsed_ms = times->elapsed_ms,
+        .first_sent_ms = x->keyed ? x->first_sent_ms : 0,
+        .cluster_time_ms = times->cluster_time_ms,
         .wall_ms = times->wall_ms,
         .payload = bytes_of(x->content.data + x->machine_size, x->content.size - x->machine_size),
     };
@@ -37,23 +37,24 @@ static void encode_pending(const struct pending *x, const struct entry *times, s
     entry_encode(&e, out);
 }
 
-/* n->bodies has grown by one encoded entry, which began at this size. */
-static void batch_add(struct node *n, size_t began)
+/* Adds the entry just encoded into n->bodies at offset start. */
+static void batch_add(struct node *n, size_t start)
 {
     struct batch *b = &n->proposals.batch;
     if (b->count == b->capacity) {
         b->capacity = b->capacity == 0 ? 64 : b->capacity * 2;
         b->sizes_bytes = alloc_resize(b->sizes_bytes, b->capacity, sizeof *b->sizes_bytes);
     }
-    b->sizes_bytes[b->count++] = (uint32_t)(n->bodies.size - began);
+    b->sizes_bytes[b->count++] = (uint32_t)(n->bodies.size - start);
 }
 
-/* A batch is taken or refused as a whole, so it must leave the core room to take it. */
+/* A batch is accepted atomically, so it must stay well below the core's limit on uncommitted
+ * bytes. */
 static bool batch_full(const struct node *n)
 {
-    uint32_t room = n->options.raft.uncommitted_bytes_max / 2;
+    uint32_t limit = n->options.raft.uncommitted_bytes_max / 2;
     return n->proposals.batch.count >= BATCH_ENTRIES_MAX ||
-           n->bodies.size >= (room < BATCH_BYTES_MAX ? room : BATCH_BYTES_MAX);
+           n->bodies.size >= (limit < BATCH_BYTES_MAX ? limit : BATCH_BYTES_MAX);
 }
 
 static void batch_add_forwarder(struct batch *b, raft_id from)
@@ -75,7 +76,7 @@ static void batch_build(struct node *n)
     *b = (struct batch){.sizes_bytes = b->sizes_bytes, .capacity = b->capacity};
     buffer_clear(&n->bodies);
     struct entry times = {0};
-    node_stamp(n, node_now(n), &times);
+    node_stamp_entry(n, node_now(n), &times);
 
     if (p->install_kv) {
         struct entry e = times;
@@ -85,10 +86,10 @@ static void batch_build(struct node *n)
         batch_add(n, 0);
         b->has_machine = true;
     }
-    if (own_session_needs_opening(n)) {
-        size_t began = n->bodies.size;
-        own_session_encode_opening(n, &times, &n->bodies);
-        batch_add(n, began);
+    if (local_session_needs_opening(n)) {
+        size_t start = n->bodies.size;
+        local_session_encode_opening(n, &times, &n->bodies);
+        batch_add(n, start);
         b->has_opening = true;
     }
     const struct forwarded *f;
@@ -98,12 +99,12 @@ static void batch_build(struct node *n)
         }
         struct entry e;
         enum err err = entry_decode(slice_bytes(f->body), &e);
-        ASSERT(err == ERR_OK); /* checked when it came in */
-        e.elapsed_ms = times.elapsed_ms;
+        ASSERT(err == ERR_OK); /* Validated on receipt. */
+        e.cluster_time_ms = times.cluster_time_ms;
         e.wall_ms = times.wall_ms;
-        size_t began = n->bodies.size;
+        size_t start = n->bodies.size;
         entry_encode(&e, &n->bodies);
-        batch_add(n, began);
+        batch_add(n, start);
         b->forwarded_count++;
         batch_add_forwarder(b, f->from);
     }
@@ -112,15 +113,15 @@ static void batch_build(struct node *n)
         if (batch_full(n)) {
             break;
         }
-        size_t began = n->bodies.size;
-        pending_offered(x, times.elapsed_ms);
+        size_t start = n->bodies.size;
+        record_first_send(x, times.cluster_time_ms);
         encode_pending(x, &times, &n->bodies);
-        batch_add(n, began);
+        batch_add(n, start);
         b->pending_count++;
     }
 }
 
-void batch_take(struct node *n, raft_term term, raft_index lo, raft_index hi)
+void batch_append_to_log(struct node *n, raft_term term, raft_index lo, raft_index hi)
 {
     const struct batch *b = &n->proposals.batch;
     ASSERT(hi - lo == b->count);
@@ -138,10 +139,10 @@ void batch_take(struct node *n, raft_term term, raft_index lo, raft_index hi)
     blob_unref(bodies);
 }
 
-enum err batch_entry(struct node *n, const struct entry *e, const struct raft_members *config,
-                     struct raft_pos *at)
+enum err batch_propose_entry(struct node *n, const struct entry *e,
+                             const struct raft_members *config, struct raft_pos *at)
 {
-    if (disk_full_here(n)) {
+    if (disk_full_locally(n)) {
         return ERR_NO_SPACE;
     }
     struct batch *b = &n->proposals.batch;
@@ -149,7 +150,7 @@ enum err batch_entry(struct node *n, const struct entry *e, const struct raft_me
         .sizes_bytes = b->sizes_bytes, .capacity = b->capacity, .is_config = config != NULL};
     buffer_clear(&n->bodies);
     struct entry stamped = *e;
-    node_stamp(n, node_now(n), &stamped);
+    node_stamp_entry(n, node_now(n), &stamped);
     entry_encode(&stamped, &n->bodies);
     batch_add(n, 0);
     struct raft_event event = {
@@ -166,22 +167,22 @@ enum err batch_entry(struct node *n, const struct entry *e, const struct raft_me
     return n->turn_result;
 }
 
-enum err batch_config(struct node *n, const struct membership *members, struct raft_pos *at)
+enum err batch_propose_config(struct node *n, const struct membership *members, struct raft_pos *at)
 {
     struct buffer payload = {0};
     membership_encode(members, &payload);
     const struct entry e = {.kind = ENTRY_CONFIG, .payload = buffer_bytes(&payload)};
     struct raft_members to;
     membership_to_raft(members, &to);
-    enum err err = batch_entry(n, &e, &to, at);
+    enum err err = batch_propose_entry(n, &e, &to, at);
     buffer_close(&payload);
     return err;
 }
 
-enum err batch_time(struct node *n, struct raft_pos *at)
+enum err batch_propose_time(struct node *n, struct raft_pos *at)
 {
     const struct entry e = {.kind = ENTRY_TIME};
-    return batch_entry(n, &e, NULL, at);
+    return batch_propose_entry(n, &e, NULL, at);
 }
 
 static void mark_sent(struct node *n, uint32_t count)
@@ -215,21 +216,22 @@ static void batch_accepted(struct node *n)
     struct proposals *p = &n->proposals;
     if (p->batch.has_machine) {
         p->install_kv = false;
-        p->install_index = raft_last_index(n->raft) + 1 - p->batch.count; /* it goes first */
+        /* First entry in the batch. */
+        p->install_index = raft_last_index(n->raft) + 1 - p->batch.count;
     }
     p->opening_sent |= p->batch.has_opening;
     batch_drop_forwarded(p, p->batch.forwarded_count);
     mark_sent(n, p->batch.pending_count);
 }
 
-/* Tell the nodes that forwarded them that this leader will not take their commands. */
-static void refuse_forwarded(struct node *n, enum err err)
+/* Rejects all forwarded commands and notifies their senders. */
+static void reject_forwarded(struct node *n, enum err err)
 {
     struct proposals *p = &n->proposals;
     struct forwarded *f;
     STAILQ_FOREACH (f, &p->forwarded, link) {
         struct entry e;
-        if (sender_outlet(n, f->from) == NULL || entry_decode(slice_bytes(f->body), &e) != ERR_OK ||
+        if (peers_find(n, f->from) == NULL || entry_decode(slice_bytes(f->body), &e) != ERR_OK ||
             e.kind == ENTRY_SESSION) {
             continue;
         }
@@ -238,28 +240,28 @@ static void refuse_forwarded(struct node *n, enum err err)
         write_bin(&params, bytes_of(e.session, sizeof e.session));
         write_u64(&params, e.seq);
         write_text(&params, err_name(err));
-        relay_notify(n, f->from, "refused", buffer_bytes(&params));
+        peer_rpc_notify(n, f->from, "refused", buffer_bytes(&params));
         buffer_close(&params);
     }
     batch_drop_forwarded(p, p->forwarded_count);
 }
 
-/* Only commands that were never sent: others may be in the leader's log, and take effect. */
-static void refuse_for_space(struct node *n, const char *message)
+/* Rejects only commands that were never sent, because the others may still commit. */
+static void reject_no_space(struct node *n, const char *message)
 {
     struct proposals *p = &n->proposals;
     struct pending *x = TAILQ_FIRST(&p->queued);
     while (x != NULL) {
         struct pending *next = TAILQ_NEXT(x, link);
         if (x->sends == 0) {
-            pending_answer(n, x, &(struct node_reply){.err = ERR_NO_SPACE, .message = message});
+            pending_reply(n, x, &(struct node_reply){.err = ERR_NO_SPACE, .message = message});
         }
         x = next;
     }
-    refuse_forwarded(n, ERR_NO_SPACE);
+    reject_forwarded(n, ERR_NO_SPACE);
 }
 
-static void propose(struct node *n)
+static void propose_batches(struct node *n)
 {
     struct proposals *p = &n->proposals;
     while (!p->blocked && node_is_leader(n)) {
@@ -284,12 +286,12 @@ static void propose(struct node *n)
     }
 }
 
-/* ---- to the leader elsewhere ---------------------------------------------------------------- */
+/* ---- Forwarding to the leader ---------------------------------------------------------------- */
 
-static const struct entry no_times; /* the leader stamps what it takes */
+static const struct entry no_times; /* The leader assigns the timestamps. */
 
-/* One frame with as much as fits. False if there was nothing to send. */
-static bool forward_some(struct node *n, raft_id leader)
+/* Forwards one frame of commands. Returns false if the queue is empty. */
+static bool forward_batch(struct node *n, raft_id leader)
 {
     struct proposals *p = &n->proposals;
     if (TAILQ_EMPTY(&p->queued)) {
@@ -297,11 +299,11 @@ static bool forward_some(struct node *n, raft_id leader)
     }
     struct buffer entries = {0};
     struct buffer entry = {0};
-    int64_t elapsed_ms = node_elapsed_ms(n);
+    int64_t cluster_time_ms = node_cluster_time_ms(n);
     uint32_t count = 0;
     uint32_t pending_count = 0;
-    if (own_session_needs_opening(n)) {
-        own_session_encode_opening(n, &no_times, &entry);
+    if (local_session_needs_opening(n)) {
+        local_session_encode_opening(n, &no_times, &entry);
         write_bin(&entries, buffer_bytes(&entry));
         p->opening_sent = true;
         count++;
@@ -312,7 +314,7 @@ static bool forward_some(struct node *n, raft_id leader)
             break;
         }
         buffer_clear(&entry);
-        pending_offered(x, elapsed_ms);
+        record_first_send(x, cluster_time_ms);
         encode_pending(x, &no_times, &entry);
         write_bin(&entries, buffer_bytes(&entry));
         count++;
@@ -321,7 +323,7 @@ static bool forward_some(struct node *n, raft_id leader)
     struct buffer params = {0};
     write_array(&params, count);
     write_raw(&params, buffer_bytes(&entries));
-    relay_notify(n, leader, "append", buffer_bytes(&params));
+    peer_rpc_notify(n, leader, "append", buffer_bytes(&params));
     mark_sent(n, pending_count);
     buffer_close(&params);
     buffer_close(&entry);
@@ -329,17 +331,17 @@ static bool forward_some(struct node *n, raft_id leader)
     return true;
 }
 
-/* Is there nothing but what may wait for others? */
-static bool gathers(struct node *n)
+/* Returns true if all queued commands are batchable and their delay has not expired. */
+static bool should_delay_batch(struct node *n)
 {
     struct proposals *p = &n->proposals;
-    bool waits = p->gather_until_us > node_now(n) && STAILQ_EMPTY(&p->forwarded);
+    bool waits = p->delay_until_us > node_now(n) && STAILQ_EMPTY(&p->forwarded);
     const struct pending *x = waits ? TAILQ_FIRST(&p->queued) : NULL;
-    while (x != NULL && x->patient) {
+    while (x != NULL && x->batchable) {
         x = TAILQ_NEXT(x, link);
     }
     waits = waits && x == NULL;
-    p->gather_until_us = waits ? p->gather_until_us : 0;
+    p->delay_until_us = waits ? p->delay_until_us : 0;
     return waits;
 }
 
@@ -348,22 +350,22 @@ void batch_round(struct node *n)
     if (n->failed) {
         return;
     }
-    if (gathers(n)) {
+    if (should_delay_batch(n)) {
         return;
     }
-    const char *no_room = disk_full_refusal(n);
-    if (no_room != NULL) {
-        refuse_for_space(n, no_room);
+    const char *full_reason = disk_full_reason(n);
+    if (full_reason != NULL) {
+        reject_no_space(n, full_reason);
     }
     if (node_is_leader(n)) {
-        if (no_room == NULL) {
-            propose(n);
+        if (full_reason == NULL) {
+            propose_batches(n);
         }
         return;
     }
-    const struct outlet *o = sender_outlet(n, n->leader);
+    const struct peer_link *o = peers_find(n, n->leader);
     if (o != NULL && o->up) {
-        while (forward_some(n, n->leader)) {
+        while (forward_batch(n, n->leader)) {
         }
     }
 }

@@ -1,9 +1,8 @@
-/* Commands on their way into the log.
+/* Proposal lifecycle.
  *
- * Each is a pending (pending.c) until it is answered: queued here, or sent (proposal_batches.c),
- * that is, in the log of this leader or forwarded to another. It is answered when its entry is
- * applied on this node, whoever the leader was. When the leader changes, or a link broke, what was
- * sent is sent again: sessions see to it that it takes effect once. */
+ * A command is first queued and then sent, which means appended locally or forwarded to the leader.
+ * It completes when its entry is applied on this node. Sent commands are retransmitted after a
+ * leader change or reconnection, and sessions ensure that they take effect only once. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -14,19 +13,19 @@
 
 enum {
     PENDING_BYTES_MAX = 64 << 20,
-    PENDING_INSTRUCTIONS_MAX = 20000000, /* two seconds at most, a fifth of that mostly */
+    PENDING_INSTRUCTIONS_MAX = 20000000, /* Typically 0.4 s of work, and at most 2 s. */
     LONG_INSTRUCTIONS = 150000,
     FORWARDED_MAX = 65536,
     FORWARDED_BYTES_MAX = 32 << 20,
-    PATIENCE_DOUBLINGS = 4,
-    GATHER_US = 1000000,
+    RESEND_DOUBLINGS_MAX = 4,
+    BATCH_DELAY_US = 1000000,
 };
 
-/* An answer normally takes a round trip and two disk writes; with a new leader, an election more.
- */
-static uint64_t patience_us(const struct node *n)
+/* Returns the initial retransmission timeout, which covers a round trip, two disk writes and an
+ * election. */
+static uint64_t base_resend_timeout_us(const struct node *n)
 {
-    return 2 * raft_patience_us(&n->options.raft);
+    return 2 * raft_stall_timeout_us(&n->options.raft);
 }
 
 void proposals_init(struct node *n)
@@ -37,33 +36,33 @@ void proposals_init(struct node *n)
     n->proposals.bytes_pool.capacity = PENDING_BYTES_MAX;
     n->proposals.instructions_pool.capacity = 2 * (uint64_t)PENDING_INSTRUCTIONS_MAX;
     wheel_init(&n->proposals.deadlines, node_now(n));
-    n->proposals.patience_us = patience_us(n);
+    n->proposals.resend_timeout_us = base_resend_timeout_us(n);
 }
 
-void proposals_give_up(struct node *n)
+void proposals_fail_all(struct node *n)
 {
     struct proposals *p = &n->proposals;
     struct pending *x;
     while ((x = TAILQ_FIRST(&p->sent)) != NULL || (x = TAILQ_FIRST(&p->queued)) != NULL) {
-        pending_answer_error(n, x, x->sends > 0 ? ERR_OUTCOME_UNKNOWN : ERR_SHUTDOWN);
+        pending_reply_error(n, x, x->sends > 0 ? ERR_OUTCOME_UNKNOWN : ERR_SHUTDOWN);
     }
 }
 
-void proposals_stuck(struct node *n)
+void proposals_on_stuck(struct node *n)
 {
     struct proposals *p = &n->proposals;
     struct pending *x;
     while ((x = TAILQ_FIRST(&p->sent)) != NULL || (x = TAILQ_FIRST(&p->queued)) != NULL) {
-        pending_answer(n, x,
-                       &(struct node_reply){.err = x->sends > 0 ? ERR_OUTCOME_UNKNOWN : ERR_STUCK,
-                                            .message = n->stuck.text});
+        pending_reply(n, x,
+                      &(struct node_reply){.err = x->sends > 0 ? ERR_OUTCOME_UNKNOWN : ERR_STUCK,
+                                           .message = n->stuck.text});
     }
 }
 
 void proposals_close(struct node *n)
 {
     struct proposals *p = &n->proposals;
-    proposals_give_up(n);
+    proposals_fail_all(n);
     struct forwarded *f;
     while ((f = STAILQ_FIRST(&p->forwarded)) != NULL) {
         STAILQ_REMOVE_HEAD(&p->forwarded, link);
@@ -76,23 +75,23 @@ void proposals_close(struct node *n)
     p->batch.sizes_bytes = NULL;
 }
 
-/* ---- taking them in ------------------------------------------------------------------------- */
+/* ---- Admission ------------------------------------------------------------------------------- */
 
-static void refuse_saying(struct node *n, const struct proposal *q, enum err err,
-                          const char *message)
+static void reject_with_message(struct node *n, const struct proposal *q, enum err err,
+                                const char *message)
 {
     n->counters.proposals[err]++;
-    node_answer_later(n, q->reply, q->ctx, &(struct node_reply){.err = err, .message = message});
+    node_reply_later(n, q->reply, q->ctx, &(struct node_reply){.err = err, .message = message});
 }
 
-static void refuse(struct node *n, const struct proposal *q, enum err err)
+static void reject_proposal(struct node *n, const struct proposal *q, enum err err)
 {
-    refuse_saying(n, q, err, err == ERR_STUCK ? n->stuck.text : NULL);
+    reject_with_message(n, q, err, err == ERR_STUCK ? n->stuck.text : NULL);
 }
 
 /* Long commands are rejected before they enter the log, where they would delay all others. Those
  * of ordinary users are limited by charge() instead, so that they cannot block an administrator. */
-static bool is_too_much(const struct node *n, uint64_t instructions)
+static bool exceeds_cost_limit(const struct node *n, uint64_t instructions)
 {
     const struct proposals *p = &n->proposals;
     return instructions > LONG_INSTRUCTIONS &&
@@ -130,7 +129,7 @@ static struct pending *pending_new(const struct proposal *q)
     }
     x->kind = q->kind;
     x->content = slice_of_take(content);
-    x->patient = q->patient;
+    x->batchable = q->batchable;
     x->machine_size = q->machine.size;
     x->reply = q->reply;
     x->ctx = q->ctx;
@@ -140,43 +139,44 @@ static struct pending *pending_new(const struct proposal *q)
 void proposals_add(struct node *n, const struct proposal *q)
 {
     struct proposals *p = &n->proposals;
-    if (n->failed || stop_refuses(n)) {
-        refuse(n, q, ERR_SHUTDOWN);
+    if (n->failed || shutdown_rejects_requests(n)) {
+        reject_proposal(n, q, ERR_SHUTDOWN);
         return;
     }
     if (q->payload.size > n->options.proposal_bytes_max) {
-        refuse(n, q, ERR_TOO_LARGE);
+        reject_proposal(n, q, ERR_TOO_LARGE);
         return;
     }
     if (p->count >= n->options.pending_max ||
         p->bytes + q->machine.size + q->payload.size > PENDING_BYTES_MAX) {
-        refuse(n, q, ERR_BUSY);
+        reject_proposal(n, q, ERR_BUSY);
         return;
     }
     if (!q->forward && !node_is_leader(n)) {
-        refuse(n, q, ERR_NOT_LEADER);
+        reject_proposal(n, q, ERR_NOT_LEADER);
         return;
     }
-    const char *no_room = disk_full_refusal(n); /* it would be answered when it is applied here */
-    if (no_room != NULL) {
-        refuse_saying(n, q, ERR_NO_SPACE, no_room);
+    const char *full_reason =
+        disk_full_reason(n); /* Replying requires applying the entry locally. */
+    if (full_reason != NULL) {
+        reject_with_message(n, q, ERR_NO_SPACE, full_reason);
         return;
     }
-    if (n->stuck.at != 0) { /* likewise */
-        refuse(n, q, ERR_STUCK);
+    if (n->stuck.at != 0) {
+        reject_proposal(n, q, ERR_STUCK);
         return;
     }
-    uint64_t instructions = machines_expected(n->machines, q->machine);
-    if (is_too_much(n, instructions)) {
-        refuse_saying(n, q, ERR_BUSY,
-                      "this machine's commands take long, and enough of them wait: try again in a "
-                      "moment");
+    uint64_t instructions = machines_estimated_cost(n->machines, q->machine);
+    if (exceeds_cost_limit(n, instructions)) {
+        reject_with_message(
+            n, q, ERR_BUSY,
+            "too many expensive commands are pending for this state machine; retry shortly");
         return;
     }
     struct pending *x = pending_new(q);
     x->instructions = instructions;
     if (!charge(n, q, x)) {
-        refuse_saying(n, q, ERR_BUSY, SHARE_EXCEEDED("pending commands"));
+        reject_with_message(n, q, ERR_BUSY, SHARE_EXCEEDED("pending commands"));
         slice_close(&x->content);
         free(x);
         return;
@@ -186,18 +186,18 @@ void proposals_add(struct node *n, const struct proposal *q)
     p->bytes += x->content.size;
     wheel_set(&p->deadlines, &x->deadline, node_now(n) + q->timeout_us);
     if (q->key != NULL) {
-        if (!pending_key(p, x, q->key)) {
+        if (!pending_register_key(p, x, q->key)) {
             return;
         }
     } else {
-        own_session_use(n);
-        pending_number(p, x);
+        local_session_ensure(n);
+        pending_assign_seq(p, x);
     }
     TAILQ_INSERT_TAIL(&p->queued, x, link);
-    if (q->patient && p->gather_until_us == 0) {
-        p->gather_until_us = node_now(n) + GATHER_US;
+    if (q->batchable && p->delay_until_us == 0) {
+        p->delay_until_us = node_now(n) + BATCH_DELAY_US;
     }
-    node_want_round(n);
+    node_request_round(n);
 }
 
 void proposals_add_forwarded(struct node *n, raft_id from, struct bytes body)
@@ -207,7 +207,7 @@ void proposals_add_forwarded(struct node *n, raft_id from, struct bytes body)
     if (!node_is_leader(n) || p->forwarded_count >= FORWARDED_MAX ||
         p->forwarded_bytes + body.size > FORWARDED_BYTES_MAX || entry_decode(body, &e) != 0 ||
         (e.kind != ENTRY_COMMAND && e.kind != ENTRY_SESSION && e.kind != ENTRY_MACHINE)) {
-        return; /* The sender sends it again. */
+        return; /* The sender will retransmit. */
     }
     struct forwarded *f = NEW(struct forwarded);
     f->from = from;
@@ -215,84 +215,87 @@ void proposals_add_forwarded(struct node *n, raft_id from, struct bytes body)
     STAILQ_INSERT_TAIL(&p->forwarded, f, link);
     p->forwarded_count++;
     p->forwarded_bytes += body.size;
-    node_want_round(n);
+    node_request_round(n);
 }
 
-/* ---- answers -------------------------------------------------------------------------------- */
+/* ---- Completion ------------------------------------------------------------------------------ */
 
-void proposals_refused(struct node *n, const uint8_t *session, uint64_t seq, enum err err)
+void proposals_rejected(struct node *n, const uint8_t *session, uint64_t seq, enum err err)
 {
     struct pending *x = pending_find(&n->proposals, session, seq);
     if (x == NULL || !x->sent || x->sends != 1) {
         return;
     }
-    const char *message = err == ERR_NO_SPACE
-                              ? "the disk of the leader is full, or of most nodes: make room there"
-                              : NULL;
-    pending_answer(n, x, &(struct node_reply){.err = err, .message = message});
+    const char *message =
+        err == ERR_NO_SPACE
+            ? "the disk is full on the leader or on too many voters; free some space"
+            : NULL;
+    pending_reply(n, x, &(struct node_reply){.err = err, .message = message});
 }
 
-static bool is_own_session(const struct proposals *p, const struct entry *e)
+static bool is_local_session(const struct proposals *p, const struct entry *e)
 {
     return p->opened_ms != 0 && memcmp(e->session, p->session, sizeof p->session) == 0;
 }
 
-static void opening_applied(struct node *n, const struct entry *e, enum err err)
+static void on_session_opened(struct node *n, const struct entry *e, enum err err)
 {
     struct proposals *p = &n->proposals;
-    if (!is_own_session(p, e) || p->open) {
+    if (!is_local_session(p, e) || p->open) {
         return;
     }
     if (err == ERR_OK) {
         p->open = true;
     } else {
-        own_session_replace(n);
+        local_session_replace(n);
     }
 }
 
-/* All that was sent goes to the head of the queue, in its order. */
-static void send_again(struct node *n)
+/* Moves all sent commands to the front of the queue, preserving their order. */
+static void requeue_sent(struct node *n)
 {
     struct proposals *p = &n->proposals;
     struct pending *x;
-    p->patience_us = patience_us(n);
+    p->resend_timeout_us = base_resend_timeout_us(n);
     TAILQ_FOREACH (x, &p->sent, link) {
         x->sent = false;
     }
     TAILQ_CONCAT(&p->sent, &p->queued, link);
     TAILQ_CONCAT(&p->queued, &p->sent, link);
     p->opening_sent = false;
-    node_want_round(n);
+    node_request_round(n);
 }
 
-static void answer_untold(struct node *n, struct pending *x)
+static void reply_outcome_unknown(struct node *n, struct pending *x)
 {
-    pending_answer(n, x,
-                   &(struct node_reply){.err = ERR_OUTCOME_UNKNOWN,
-                                        .message = "the command was under way for so long that "
-                                                   "nobody can tell any more what became of it"});
+    pending_reply(
+        n, x,
+        &(struct node_reply){
+            .err = ERR_OUTCOME_UNKNOWN,
+            .message =
+                "the command's outcome is unknown because its deduplication record has expired"});
 }
 
-/* The command of x has taken effect, or was refused: now, or before. */
-static void answer_applied(struct node *n, struct pending *x, enum session_verdict verdict,
-                           const struct outcome *outcome)
+/* Replies with the outcome of a new or duplicate command. */
+static void reply_applied(struct node *n, struct pending *x, enum session_verdict verdict,
+                          const struct outcome *outcome)
 {
-    bool unknown = outcome->result_forgotten || (verdict == SESSION_DUPLICATE && !x->keyed);
+    bool unknown = outcome->result_dropped || (verdict == SESSION_DUPLICATE && !x->keyed);
     if (unknown) {
-        pending_answer(n, x,
-                       &(struct node_reply){.err = ERR_OUTCOME_UNKNOWN,
-                                            .message =
-                                                "the command was committed, but its result is no "
-                                                "longer known"});
+        pending_reply(n, x,
+                      &(struct node_reply){.err = ERR_OUTCOME_UNKNOWN,
+                                           .message =
+                                               "the command was committed, but its result is no "
+                                               "longer known"});
         return;
     }
     char message[512];
     snprintf(message, sizeof message, "%.*s", (int)outcome->message.size,
              (const char *)outcome->message.data);
-    pending_answer(n, x,
-                   &(struct node_reply){.err = outcome->err,
-                                        .message = message[0] != 0 ? message : NULL,
-                                        .result = outcome->result});
+    pending_reply(n, x,
+                  &(struct node_reply){.err = outcome->err,
+                                       .message = message[0] != 0 ? message : NULL,
+                                       .result = outcome->result});
 }
 
 void proposals_applied(struct node *n, const struct entry *e, enum session_verdict verdict,
@@ -300,37 +303,36 @@ void proposals_applied(struct node *n, const struct entry *e, enum session_verdi
 {
     struct proposals *p = &n->proposals;
     if (e->kind == ENTRY_SESSION) {
-        opening_applied(n, e, outcome->err);
+        on_session_opened(n, e, outcome->err);
         return;
     }
     struct pending *x = pending_find(p, e->session, e->seq);
     if (x == NULL) {
         return;
     }
-    p->patience_us = patience_us(n);
+    p->resend_timeout_us = base_resend_timeout_us(n);
     if (verdict == SESSION_EXPIRED && x->keyed) {
-        answer_untold(n, x);
+        reply_outcome_unknown(n, x);
         return;
     }
-    if (verdict == SESSION_EXPIRED) { /* it was not applied: see proposals_skipped() */
+    if (verdict == SESSION_EXPIRED) { /* Not applied; see proposals_on_snapshot_installed(). */
         if (p->open) {
-            own_session_replace(n);
+            local_session_replace(n);
         } else {
-            /* It overtook the opening, which may yet be applied, and copies of x after it: under
-             * another session x would then take effect twice. */
-            send_again(n);
+            /* The command overtook the opening entry. That entry and a copy of the command may
+             * still be applied, so switching sessions could execute it twice. */
+            requeue_sent(n);
         }
         return;
     }
-    answer_applied(n, x, verdict, outcome);
+    reply_applied(n, x, verdict, outcome);
 }
 
-/* ---- loss and time -------------------------------------------------------------------------- */
+/* ---- Retransmission and timeouts ------------------------------------------------------------- */
 
-/* Does the kv machine that ships have to be installed, and is it the first of its name? To learn a
- * source's name and version takes milliseconds, and the cluster waits for its new leader: normally,
- * what is installed has the hash of what ships, or nothing is installed at all. */
-static void look_for_kv(struct node *n)
+/* Decides whether the built-in kv state machine must be installed or upgraded. Hashes are compared
+ * first, because loading the source takes milliseconds and would delay failover. */
+static void check_kv_installed(struct node *n)
 {
     struct proposals *p = &n->proposals;
     struct bytes source = bytes_of(n->options.kv_source, n->options.kv_source_size);
@@ -338,27 +340,27 @@ static void look_for_kv(struct node *n)
         return;
     }
     uint64_t hash = XXH3_64bits(source.data, source.size);
-    struct machine_info have, shipped;
+    struct machine_info installed, builtin;
     size_t count = 0;
-    while (machines_list(n->machines, count, &have)) {
-        if (have.hash == hash) {
+    while (machines_list(n->machines, count, &installed)) {
+        if (installed.hash == hash) {
             return;
         }
         count++;
     }
-    if (count > 0 && machines_check(source, &shipped, NULL) != ERR_OK) {
-        return; /* Nothing that could be installed; the unit tests of the machine catch it. */
+    if (count > 0 && machines_check(source, &builtin, NULL) != ERR_OK) {
+        return; /* The built-in source is invalid; unit tests catch this. */
     }
     p->install_kv = p->kv_is_new = true;
-    for (size_t i = 0; i < count && machines_list(n->machines, i, &have); i++) {
-        if (strcmp(have.name, shipped.name) == 0) {
-            p->install_kv = have.version < shipped.version;
+    for (size_t i = 0; i < count && machines_list(n->machines, i, &installed); i++) {
+        if (strcmp(installed.name, builtin.name) == 0) {
+            p->install_kv = installed.version < builtin.version;
             p->kv_is_new = false;
         }
     }
 }
 
-bool proposals_kv_awaited(const struct node *n)
+bool proposals_is_installing_kv(const struct node *n)
 {
     const struct proposals *p = &n->proposals;
     return p->kv_is_new && (p->install_kv || n->apply.last_applied < p->install_index);
@@ -368,70 +370,70 @@ void proposals_leader_changed(struct node *n)
 {
     struct proposals *p = &n->proposals;
     p->blocked = false;
-    send_again(n);
+    requeue_sent(n);
     p->install_kv = p->kv_is_new = false;
     p->install_index = 0;
     if (node_is_leader(n)) {
-        look_for_kv(n);
+        check_kv_installed(n);
     } else {
         batch_drop_forwarded(p, p->forwarded_count);
     }
 }
 
-/* A command that was sent may have been applied in an entry that this node did not see, and its
- * session or key may be forgotten since: then nobody can tell, and to offer it again could make it
- * take effect twice. lost: so it is with the session of this process. */
-static void look_up(struct node *n, struct pending *x, bool lost)
+/* Resolves a sent command that a snapshot may cover. If its session or key has expired, the outcome
+ * is unknown and retrying could execute it twice. lost indicates that the local session has
+ * expired. */
+static void resolve_pending(struct node *n, struct pending *x, bool lost)
 {
     struct entry e = {.kind = x->kind,
                       .seq = x->seq,
-                      .offered_ms = x->offered_ms,
-                      .elapsed_ms = n->apply.elapsed_ms};
+                      .first_sent_ms = x->first_sent_ms,
+                      .cluster_time_ms = n->apply.cluster_time_ms};
     memcpy(e.session, x->session, sizeof e.session);
     struct outcome outcome;
     enum session_verdict verdict = sessions_check(&n->sessions, &e, &outcome);
     if (verdict == SESSION_DUPLICATE) {
-        answer_applied(n, x, verdict, &outcome);
+        reply_applied(n, x, verdict, &outcome);
     } else if (verdict == SESSION_EXPIRED && (x->keyed || lost)) {
-        answer_untold(n, x);
+        reply_outcome_unknown(n, x);
     }
 }
 
-static void look_up_all(struct node *n, struct pending_list *list, bool lost)
+static void resolve_all_pending(struct node *n, struct pending_list *list, bool lost)
 {
     struct pending *x = TAILQ_FIRST(list);
     while (x != NULL) {
         struct pending *next = TAILQ_NEXT(x, link);
         if (x->sends > 0 && x->kind == ENTRY_COMMAND) {
-            look_up(n, x, lost);
+            resolve_pending(n, x, lost);
         }
         x = next;
     }
 }
 
-void proposals_skipped(struct node *n)
+void proposals_on_snapshot_installed(struct node *n)
 {
     struct proposals *p = &n->proposals;
     p->open = p->opened_ms != 0 && sessions_has(&n->sessions, p->session);
-    /* A session lives for its time from when it was opened, at least. */
-    bool lost =
-        p->opened_ms != 0 && !p->open && n->apply.elapsed_ms - p->opened_ms >= n->sessions.ttl_ms;
-    look_up_all(n, &p->sent, lost);
-    look_up_all(n, &p->queued, lost);
+    /* A session lasts at least ttl_ms after it is opened. */
+    bool lost = p->opened_ms != 0 && !p->open &&
+                n->apply.cluster_time_ms - p->opened_ms >= n->sessions.ttl_ms;
+    resolve_all_pending(n, &p->sent, lost);
+    resolve_all_pending(n, &p->queued, lost);
     if (lost) {
-        own_session_replace(n);
+        local_session_replace(n);
     }
-    send_again(n);
+    requeue_sent(n);
 }
 
 void proposals_link_up(struct node *n, raft_id peer)
 {
     if (peer == n->leader) {
-        send_again(n);
+        requeue_sent(n);
     }
 }
 
-static enum err why_late(const struct node *n, const struct pending *x)
+static enum err timeout_error(const struct node *n, const struct pending *x)
 {
     if (x->sends > 0) {
         return ERR_OUTCOME_UNKNOWN;
@@ -439,14 +441,14 @@ static enum err why_late(const struct node *n, const struct pending *x)
     return n->leader == 0 ? ERR_NOT_LEADER : ERR_TIMEOUT;
 }
 
-/* Forwarded commands without an outcome are sent again: they were lost, or the leader had no room.
- * In case of the latter, the wait is doubled each time until something is answered. */
-static void send_lost_again(struct node *n, uint64_t now_us)
+/* Requeues overdue forwarded commands. The timeout doubles until a command completes, in case the
+ * leader is overloaded. */
+static void requeue_overdue(struct node *n, uint64_t now_us)
 {
     struct proposals *p = &n->proposals;
     struct pending_list lost = TAILQ_HEAD_INITIALIZER(lost);
     struct pending *x;
-    while ((x = TAILQ_FIRST(&p->sent)) != NULL && now_us - x->sent_us > p->patience_us) {
+    while ((x = TAILQ_FIRST(&p->sent)) != NULL && now_us - x->sent_us > p->resend_timeout_us) {
         TAILQ_REMOVE(&p->sent, x, link);
         TAILQ_INSERT_TAIL(&lost, x, link);
         x->sent = false;
@@ -457,12 +459,12 @@ static void send_lost_again(struct node *n, uint64_t now_us)
     TAILQ_CONCAT(&lost, &p->queued, link);
     TAILQ_CONCAT(&p->queued, &lost, link);
     p->opening_sent = false;
-    if (p->patience_us < patience_us(n) << PATIENCE_DOUBLINGS) {
-        p->patience_us *= 2;
+    if (p->resend_timeout_us < base_resend_timeout_us(n) << RESEND_DOUBLINGS_MAX) {
+        p->resend_timeout_us *= 2;
     }
 }
 
-static struct pending *pending_of(struct wheel_timer *deadline)
+static struct pending *pending_from_timer(struct wheel_timer *deadline)
 {
     return (struct pending *)((char *)deadline - offsetof(struct pending, deadline));
 }
@@ -470,20 +472,20 @@ static struct pending *pending_of(struct wheel_timer *deadline)
 void proposals_tick(struct node *n, uint64_t now_us)
 {
     struct proposals *p = &n->proposals;
-    if (now_us >= p->gather_until_us) {
-        p->gather_until_us = 0;
+    if (now_us >= p->delay_until_us) {
+        p->delay_until_us = 0;
     }
     struct wheel_timer *t;
-    while ((t = wheel_take(&p->deadlines, now_us)) != NULL) {
-        struct pending *x = pending_of(t);
+    while ((t = wheel_pop_expired(&p->deadlines, now_us)) != NULL) {
+        struct pending *x = pending_from_timer(t);
         const struct pending *first = pending_find(p, x->session, x->seq);
-        pending_answer_late(n, x, why_late(n, first));
+        pending_expire(n, x, timeout_error(n, first));
     }
     if (!node_is_leader(n)) {
-        send_lost_again(n, now_us);
+        requeue_overdue(n, now_us);
     }
     if (!TAILQ_EMPTY(&p->queued)) {
-        node_want_round(n);
+        node_request_round(n);
     }
 }
 
@@ -491,5 +493,5 @@ uint64_t proposals_deadline(const struct node *n)
 {
     const struct proposals *p = &n->proposals;
     uint64_t at = wheel_deadline(&p->deadlines);
-    return p->gather_until_us != 0 && p->gather_until_us < at ? p->gather_until_us : at;
+    return p->delay_until_us != 0 && p->delay_until_us < at ? p->delay_until_us : at;
 }

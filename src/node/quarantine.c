@@ -53,11 +53,11 @@ static void start_save(struct node *n)
     executor_submit(n->ports.disk, &q->save_job);
 }
 
-static enum err load_conflict(struct node *n, struct why *why)
+static enum err load_conflict(struct node *n, struct errmsg *errmsg)
 {
     struct buffer text = {0};
     char *rest;
-    enum err e = small_file_read(n->ports.fs, conflict_file, &text, why);
+    enum err e = small_file_read(n->ports.fs, conflict_file, &text, errmsg);
     if (e == ERR_OK && strtoull(buffer_text(&text), &rest, 16) == n->id) {
         n->quarantine.conflict_index = strtoull(rest, NULL, 10);
     }
@@ -70,7 +70,7 @@ void quarantine_record_conflict(struct node *n)
     if (n->quarantine.conflict_index == 0) {
         n->quarantine.conflict_index = n->commit_index;
         start_save(n);
-        node_want_round(n);
+        node_request_round(n);
     }
 }
 
@@ -102,31 +102,35 @@ static bool has_address_mismatch(const struct node *n)
     return committed != NULL && strcmp(committed->address, registered) == 0;
 }
 
-static enum quarantine_reason diagnose(const struct node *n, bool rolled_back, struct why *message)
+static enum quarantine_reason diagnose(const struct node *n, bool rolled_back,
+                                       struct errmsg *message)
 {
     if (n->quarantine.conflict_index != 0) {
-        err_why(message, ERR_STUCK,
-                "log conflict: the leader contradicts entries that this node committed (up to "
-                "index %" PRIu64 "), probably because another member's disk was rolled back. This "
-                "node may hold the only copy of acknowledged writes; copy its data directory. To "
-                "keep its history, stop all nodes and run moonkeeper recover on its host. To "
-                "discard it, run moonkeeper members replace %s on another member",
-                n->quarantine.conflict_index, n->name);
+        err_format(
+            message, ERR_STUCK,
+            "log conflict: the leader contradicts entries that this node committed (up to "
+            "index %" PRIu64 "), probably because another member's disk was rolled back. This "
+            "node may hold the only copy of acknowledged writes; copy its data directory. To "
+            "keep its history, stop all nodes and run moonkeeper recover on its host. To "
+            "discard it, run moonkeeper members replace %s on another member",
+            n->quarantine.conflict_index, n->name);
         return QUARANTINE_LOG_CONFLICT;
     }
     if (has_address_mismatch(n)) {
-        err_why(message, ERR_STUCK,
-                "this node is registered at %s but advertises %s. If it has moved, run moonkeeper "
-                "members update %s %s on another member (without a quorum: with --offline on every "
-                "host). If it is a clone, stop it; otherwise correct its configuration",
-                members_address(n, n->id), n->peer_address, n->name, n->peer_address);
+        err_format(
+            message, ERR_STUCK,
+            "this node is registered at %s but advertises %s. If it has moved, run moonkeeper "
+            "members update %s %s on another member (without a quorum: with --offline on every "
+            "host). If it is a clone, stop it; otherwise correct its configuration",
+            members_address(n, n->id), n->peer_address, n->name, n->peer_address);
         return QUARANTINE_ADDRESS_MISMATCH;
     }
     if (rolled_back) {
-        err_why(message, ERR_STUCK,
-                "this node has lost entries that it acknowledged: its data directory is an older "
-                "copy. It catches up after the next election; start all members, or run moonkeeper "
-                "transfer if there is a leader");
+        err_format(
+            message, ERR_STUCK,
+            "this node has lost entries that it acknowledged: its data directory is an older "
+            "copy. It catches up after the next election; start all members, or run moonkeeper "
+            "transfer if there is a leader");
         return QUARANTINE_ROLLED_BACK;
     }
     return QUARANTINE_NONE;
@@ -151,15 +155,15 @@ static void set_vote_floor(struct node *n, struct raft_pos floor)
         node_turn(n, &(struct raft_event){.type = RAFT_EVENT_VOTE_FLOOR,
                                           .now_us = node_now(n),
                                           .vote_floor = floor});
-        node_want_round(n);
+        node_request_round(n);
     }
 }
 
-enum err quarantine_open(struct node *n, struct why *why)
+enum err quarantine_open(struct node *n, struct errmsg *errmsg)
 {
     struct quarantine *q = &n->quarantine;
     q->save_due_us = UINT64_MAX;
-    enum err e = load_conflict(n, why);
+    enum err e = load_conflict(n, errmsg);
     q->reason = diagnose(n, false, &q->message);
     if (q->reason != QUARANTINE_NONE) {
         log_state(n);
@@ -179,8 +183,8 @@ void quarantine_review(struct node *n)
     }
     log_state(n);
     if (q->reason != QUARANTINE_NONE) {
-        proposals_give_up(n);
-        reads_give_up(n);
+        proposals_fail_all(n);
+        reads_fail_all(n);
     }
 }
 

@@ -20,7 +20,7 @@ enum quarantine_reason {
 
 struct quarantine {
     enum quarantine_reason reason;
-    struct why message;         /* Cause and remedy. */
+    struct errmsg message;      /* Cause and remedy. */
     struct raft_pos vote_floor; /* Value last given to the Raft core. */
     raft_index conflict_index;  /* Commit index when the conflict was found; 0: no conflict. */
     uint64_t save_due_us;       /* When to write the file "conflict"; UINT64_MAX: not due. */
@@ -29,7 +29,7 @@ struct quarantine {
 };
 
 /* Determines the initial state, after log recovery. Blocks. Errors: CORRUPT, IO. */
-enum err quarantine_open(struct node *n, struct why *why);
+enum err quarantine_open(struct node *n, struct errmsg *errmsg);
 /* Enters or leaves quarantine as required. Must not be called during a turn. */
 void quarantine_review(struct node *n);
 /* Handles RAFT_NOTE_LOG_CONFLICT. */

@@ -43,12 +43,12 @@ static uint64_t parse_limit(struct bytes payload)
     return is_set && reader_end(&r) == ERR_OK ? limit_bytes : 0;
 }
 
-enum err quota_apply(struct node *n, struct bytes payload, struct why *why)
+enum err quota_apply(struct node *n, struct bytes payload, struct errmsg *errmsg)
 {
     uint64_t limit_bytes = parse_limit(payload);
     if (limit_bytes < QUOTA_MIN_BYTES || limit_bytes > QUOTA_MAX_BYTES) {
-        return err_why(why, ERR_INVALID,
-                       "cannot set the quota: expected set {bytes} with 64 KiB to 1 TiB");
+        return err_format(errmsg, ERR_INVALID,
+                          "cannot set the quota: expected set {bytes} with 64 KiB to 1 TiB");
     }
     /* The reserve must remain available when the quota is lowered below the current usage. */
     uint64_t used_bytes = state_charged_bytes(n->state);
@@ -85,28 +85,28 @@ static bool exceeds_memory(const struct node *n)
     return n->options.memory_bytes != 0 && required_memory_bytes(n) > n->options.memory_bytes;
 }
 
-static const char *format_usage_warning(const struct node *n, struct why *out)
+static const char *format_usage_warning(const struct node *n, struct errmsg *out)
 {
     double used = (double)state_charged_bytes(n->state) / (double)n->quota.limits.limit_bytes;
-    err_why(out, ERR_QUOTA_EXCEEDED,
-            "the state uses %.0f%% of its quota. Delete data or run: moonkeeper quota set SIZE",
-            100 * used);
+    err_format(out, ERR_QUOTA_EXCEEDED,
+               "the state uses %.0f%% of its quota. Delete data or run: moonkeeper quota set SIZE",
+               100 * used);
     return out->text;
 }
 
-static const char *format_memory_warning(const struct node *n, struct why *out)
+static const char *format_memory_warning(const struct node *n, struct errmsg *out)
 {
-    err_why(out, ERR_QUOTA_EXCEEDED,
-            "the state quota requires up to %" PRIu64 " MiB of memory, but this node has %" PRIu64
-            " MiB. Add memory or lower the quota",
-            required_memory_bytes(n) >> 20, n->options.memory_bytes >> 20);
+    err_format(out, ERR_QUOTA_EXCEEDED,
+               "the state quota requires up to %" PRIu64
+               " MiB of memory, but this node has %" PRIu64 " MiB. Add memory or lower the quota",
+               required_memory_bytes(n) >> 20, n->options.memory_bytes >> 20);
     return out->text;
 }
 
 void quota_log_warnings(struct node *n)
 {
     struct quota *q = &n->quota;
-    struct why text;
+    struct errmsg text;
     if (!is_nearly_full(n)) {
         q->usage_logged = false;
     } else if (!q->usage_logged && log_limit_allows(&q->usage_log, node_now(n))) {
@@ -123,7 +123,7 @@ void quota_log_warnings(struct node *n)
 
 void quota_write_status(const struct node *n, struct buffer *out)
 {
-    struct why text;
+    struct errmsg text;
     write_map(out, 4);
     write_u64_field(out, "limit_bytes", n->quota.limits.limit_bytes);
     write_u64_field(out, "reserve_limit_bytes", n->quota.limits.reserve_limit_bytes);

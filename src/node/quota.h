@@ -30,8 +30,8 @@ struct quota {
 
 /* Reads the quota from the state. Call it whenever the state has been created or replaced. */
 void quota_load(struct node *n);
-/* Applies a command for RIGHTS_QUOTA_MACHINE. The only one is ["set", {bytes}]. Errors: INVALID. */
-enum err quota_apply(struct node *n, struct bytes payload, struct why *why);
+/* Applies a command for PERMISSIONS_QUOTA_MACHINE. The only one is ["set", {bytes}]. Errors: INVALID. */
+enum err quota_apply(struct node *n, struct bytes payload, struct errmsg *errmsg);
 /* Logs the warnings that have become active since the last call. */
 void quota_log_warnings(struct node *n);
 /* Appends the map {limit_bytes, reserve_limit_bytes, used_bytes, warnings}. */

@@ -23,22 +23,22 @@
 #include "wire/writer.h"
 
 enum {
-    ASK_AGAIN_US = 20000,     /* how often what was refused is asked again */
-    ASK_TIMEOUT_US = 1000000, /* then the leader is asked again */
+    RETRY_US = 20000,             /* Retry interval for rejected requests. */
+    REQUEST_TIMEOUT_US = 1000000, /* Timeout for a read index request. */
     HELD_US = 1000000,
     SLICE_US = 1000,
     PAUSE_US_MAX = 100000,
-    QUERY_BYTES_MAX = 64 << 20, /* of all that wait */
+    QUERY_BYTES_MAX = 64 << 20, /* Total for all pending reads. */
     FUTURE_READS_MAX = 1024,    /* shared by users; bounds the cost of keeping indexed sorted */
 };
 
 struct read_batch {
     TAILQ_ENTRY(read_batch) link;
-    struct read_queue *queue; /* where it is */
+    struct read_queue *queue; /* Current queue. */
     enum read_level level;
-    bool index_only;  /* its reads want to know the index, and no more: nothing need be applied */
-    uint64_t token;   /* asked: of the question */
-    raft_index index; /* what its reads must see: in fresh and asked, as far as they say so */
+    bool index_only;  /* The reads return the index without waiting for it to be applied. */
+    uint64_t token;   /* Identifies the read index request. */
+    raft_index index; /* Minimum index that the reads must observe. */
     TAILQ_HEAD(, pending_read) reads;
 };
 
@@ -54,12 +54,12 @@ void reads_init(struct node *n)
 {
     struct reads *r = &n->reads;
     TAILQ_INIT(&r->fresh);
-    TAILQ_INIT(&r->asked);
+    TAILQ_INIT(&r->requested);
     TAILQ_INIT(&r->indexed);
     TAILQ_INIT(&r->starting);
     TAILQ_INIT(&r->ready);
     TAILQ_INIT(&r->held);
-    TAILQ_INIT(&r->same);
+    TAILQ_INIT(&r->unchanged);
     TAILQ_INIT(&r->lanes);
     TAILQ_INIT(&r->all);
     r->bytes_pool.capacity = QUERY_BYTES_MAX;
@@ -86,7 +86,7 @@ static void batch_move(struct read_batch *b, struct read_queue *to)
     b->queue = to;
 }
 
-/* Behind all those of no greater index: mostly at the end. */
+/* Moves a batch to a queue sorted by index, searching from the tail. */
 static void batch_move_in_order(struct read_batch *b, struct read_queue *to)
 {
     struct read_batch *before = TAILQ_LAST(to, read_queue);
@@ -102,7 +102,7 @@ static void batch_move_in_order(struct read_batch *b, struct read_queue *to)
     b->queue = to;
 }
 
-/* The read leaves its batch, which goes with the last one. */
+/* Removes a read from its batch and frees the batch if it becomes empty. */
 static void batch_remove(struct pending_read *x)
 {
     struct read_batch *b = x->batch;
@@ -114,10 +114,10 @@ static void batch_remove(struct pending_read *x)
     }
 }
 
-static struct read_batch *batch_asked(struct reads *r, uint64_t token)
+static struct read_batch *find_requested_batch(struct reads *r, uint64_t token)
 {
     struct read_batch *b;
-    TAILQ_FOREACH (b, &r->asked, link) {
+    TAILQ_FOREACH (b, &r->requested, link) {
         if (b->token >= token) { /* tokens ascend */
             return b->token == token ? b : NULL;
         }
@@ -125,9 +125,9 @@ static struct read_batch *batch_asked(struct reads *r, uint64_t token)
     return NULL;
 }
 
-/* ---- coming and going ----------------------------------------------------------------------- */
+/* ---- Admission and completion ---------------------------------------------------------------- */
 
-static void answer(struct node *n, struct pending_read *x, const struct node_reply *reply)
+static void complete_read(struct node *n, struct pending_read *x, const struct node_reply *reply)
 {
     batch_remove(x);
     wheel_clear(&n->reads.deadlines, &x->deadline);
@@ -136,26 +136,26 @@ static void answer(struct node *n, struct pending_read *x, const struct node_rep
     share_release(&x->bytes_claim);
     share_release(&x->future_claim);
     n->reads.query_bytes -= x->query.size;
-    node_answer(n, x->caller.reply, x->caller.ctx, reply);
+    node_reply(n, x->caller.reply, x->caller.ctx, reply);
     slice_close(&x->query);
-    if (x->seen != NULL) {
-        state_forget(n->state, x->seen);
-        free(x->seen);
+    if (x->read_set != NULL) {
+        state_unwatch(n->state, x->read_set);
+        free(x->read_set);
     }
     free(x);
 }
 
-static bool is_gone(const struct pending_read *x)
+static bool is_disconnected(const struct pending_read *x)
 {
-    return x->caller.is_gone != NULL && x->caller.is_gone(x->caller.ctx);
+    return x->caller.is_disconnected != NULL && x->caller.is_disconnected(x->caller.ctx);
 }
 
-void reads_give_up(struct node *n)
+void reads_fail_all(struct node *n)
 {
     struct reads *r = &n->reads;
     struct pending_read *x;
     while ((x = TAILQ_FIRST(&r->all)) != NULL) {
-        answer(n, x, &(struct node_reply){.err = ERR_SHUTDOWN});
+        complete_read(n, x, &(struct node_reply){.err = ERR_SHUTDOWN});
     }
     ASSERT(r->count == 0);
     struct read_lane *lane;
@@ -190,21 +190,21 @@ static struct read_batch *batch_for(struct node *n, const struct read_request *q
     return b;
 }
 
-static bool has_room(struct node *n, const struct read_request *q)
+static bool has_capacity(struct node *n, const struct read_request *q)
 {
     const struct reads *r = &n->reads;
     return r->count < n->options.pending_max && r->query_bytes + q->query.size <= QUERY_BYTES_MAX;
 }
 
-static enum err may_add(struct node *n, const struct read_request *q)
+static enum err check_admission(struct node *n, const struct read_request *q)
 {
-    if (n->failed || stop_refuses(n)) {
+    if (n->failed || shutdown_rejects_requests(n)) {
         return ERR_SHUTDOWN;
     }
     if (n->stuck.at != 0 && q->kind != READ_INDEX && q->level != READ_LOCAL) {
-        return ERR_STUCK; /* what it must see is not applied here */
+        return ERR_STUCK; /* The read index would never be applied. */
     }
-    return has_room(n, q) ? ERR_OK : ERR_BUSY;
+    return has_capacity(n, q) ? ERR_OK : ERR_BUSY;
 }
 
 /* Charges the read to its user. The minimum weight makes one pool limit both count and size. */
@@ -215,7 +215,7 @@ static bool charge(struct node *n, const struct read_request *q, struct pending_
     uint64_t weight = q->query.size > weight_min ? q->query.size : weight_min;
     x->user = share_id_of(q->caller.user);
     if (share_acquire(&r->bytes_pool, x->user, weight, &x->bytes_claim) &&
-        (q->index <= node_last(n).index + 1 ||
+        (q->index <= node_last_pos(n).index + 1 ||
          share_acquire(&r->future_pool, x->user, 1, &x->future_claim))) {
         return true;
     }
@@ -226,9 +226,9 @@ static bool charge(struct node *n, const struct read_request *q, struct pending_
 void reads_add(struct node *n, const struct read_request *q)
 {
     struct reads *r = &n->reads;
-    enum err err = may_add(n, q);
+    enum err err = check_admission(n, q);
     if (err != ERR_OK) {
-        node_answer_later(
+        node_reply_later(
             n, q->caller.reply, q->caller.ctx,
             &(struct node_reply){.err = err, .message = err == ERR_STUCK ? n->stuck.text : NULL});
         return;
@@ -238,36 +238,36 @@ void reads_add(struct node *n, const struct read_request *q)
     if (!charge(n, q, x)) {
         const struct node_reply busy = {.err = ERR_BUSY,
                                         .message = SHARE_EXCEEDED("pending reads")};
-        node_answer_later(n, q->caller.reply, q->caller.ctx, &busy);
+        node_reply_later(n, q->caller.reply, q->caller.ctx, &busy);
         free(x);
         return;
     }
     TAILQ_INSERT_TAIL(&r->all, x, review_link);
-    x->users_version = node_users_changes(n);
+    x->users_version = node_users_generation(n);
     x->kind = q->kind;
-    x->awaits_news = q->awaits_news;
+    x->long_poll = q->long_poll;
     x->query = q->query.size > 0 ? slice_copy(q->query) : (struct slice){0};
     x->caller = q->caller;
     if (q->awaits_change) {
-        x->seen = NEW(struct state_seen);
-        x->seen->reader = x;
+        x->read_set = NEW(struct state_read_set);
+        x->read_set->reader = x;
     }
     x->version = q->version;
     x->min_index = q->index;
     x->batch = batch_for(n, q);
     TAILQ_INSERT_TAIL(&x->batch->reads, x, link);
-    bool starting = x->batch->queue == &r->starting; /* leave time to ask another node */
+    bool starting = x->batch->queue == &r->starting; /* Leave time to try another node. */
     wheel_set(&r->deadlines, &x->deadline, now_us + q->timeout_us / (starting ? 2 : 1));
     r->query_bytes += x->query.size;
     r->count++;
-    node_want_round(n);
+    node_request_round(n);
 }
 
-/* ---- asking which index --------------------------------------------------------------------- */
+/* ---- Obtaining the read index ---------------------------------------------------------------- */
 
 /* Moves all fresh batches of a level to asked. They share one ReadIndex request, whose token is
  * returned; 0 if there are none. */
-static uint64_t ask(struct reads *r, enum read_level level)
+static uint64_t start_request(struct reads *r, enum read_level level)
 {
     uint64_t token = 0;
     struct read_batch *next;
@@ -276,15 +276,15 @@ static uint64_t ask(struct reads *r, enum read_level level)
         if (b->level == level) {
             token = token != 0 ? token : ++r->next_token;
             b->token = token;
-            batch_move(b, &r->asked);
+            batch_move(b, &r->requested);
         }
     }
     return token;
 }
 
-static void ask_core(struct node *n, enum read_level level)
+static void request_from_core(struct node *n, enum read_level level)
 {
-    uint64_t token = ask(&n->reads, level);
+    uint64_t token = start_request(&n->reads, level);
     if (token != 0) {
         struct raft_event event = {
             .type = RAFT_EVENT_READ,
@@ -295,78 +295,78 @@ static void ask_core(struct node *n, enum read_level level)
     }
 }
 
-static void index_known(struct node *n, uint64_t token, raft_index index)
+static void on_read_index(struct node *n, uint64_t token, raft_index index)
 {
     struct reads *r = &n->reads;
     struct read_batch *b;
-    while ((b = batch_asked(r, token)) != NULL) {
+    while ((b = find_requested_batch(r, token)) != NULL) {
         b->index = b->index < index ? index : b->index;
         if (b->index_only) {
             batch_move(b, &r->ready);
         } else {
             batch_move_in_order(b, &r->indexed);
         }
-        node_want_round(n);
+        node_request_round(n);
     }
 }
 
 /* Queues the batches of a failed ReadIndex request for another attempt. */
-static void index_refused(struct node *n, uint64_t token)
+static void on_read_index_failed(struct node *n, uint64_t token)
 {
     struct read_batch *b;
-    while ((b = batch_asked(&n->reads, token)) != NULL) {
+    while ((b = find_requested_batch(&n->reads, token)) != NULL) {
         batch_move(b, &n->reads.fresh);
     }
 }
 
-void reads_answered(struct node *n, const struct raft_read_result *result)
+void reads_on_result(struct node *n, const struct raft_read_result *result)
 {
     if (result->err == ERR_OK) {
-        index_known(n, result->token, result->index);
+        on_read_index(n, result->token, result->index);
     } else {
-        index_refused(n, result->token);
+        on_read_index_failed(n, result->token);
     }
 }
 
-struct question { /* to the leader, until it is answered */
+struct index_request {
     struct node *n;
     uint64_t token;
 };
 
-static void leader_answered(void *ctx, const struct node_reply *reply)
+static void on_leader_reply(void *ctx, const struct node_reply *reply)
 {
-    struct question q = *(struct question *)ctx;
+    struct index_request q = *(struct index_request *)ctx;
     free(ctx);
     struct node *n = q.n;
-    if (n->reads.asked_token == q.token) {
-        n->reads.asked_token = 0; /* else the leader has changed, and another was asked */
+    if (n->reads.request_token == q.token) {
+        n->reads.request_token = 0; /* A different token belongs to a request to a newer leader. */
     }
     struct reader r = reader_of(reply->result);
     raft_index index = reply->err == ERR_OK ? read_u64(&r) : 0;
     if (reply->err == ERR_OK && reader_end(&r) == ERR_OK) {
-        index_known(n, q.token, index);
+        on_read_index(n, q.token, index);
     } else {
-        index_refused(n, q.token); /* asked again soon */
+        on_read_index_failed(n, q.token);
     }
 }
 
-static void ask_leader(struct node *n)
+static void request_from_leader(struct node *n)
 {
     struct reads *r = &n->reads;
-    const struct outlet *o = sender_outlet(n, n->leader);
-    if (r->asked_token != 0 || o == NULL || !o->up) {
+    const struct peer_link *o = peers_find(n, n->leader);
+    if (r->request_token != 0 || o == NULL || !o->up) {
         return;
     }
     const struct read_batch *b = TAILQ_FIRST(&r->fresh);
-    r->asked_token = ask(r, b->level);
+    r->request_token = start_request(r, b->level);
     struct buffer params = {0};
     write_array(&params, 2);
-    write_u64(&params, ASK_TIMEOUT_US / 1000);
+    write_u64(&params, REQUEST_TIMEOUT_US / 1000);
     write_text(&params, b->level == READ_LEASE ? "lease" : "linearizable");
-    struct question *q = NEW(struct question);
-    *q = (struct question){.n = n, .token = b->token};
-    relay_request(n, n->leader, "read_index", buffer_bytes(&params), ASK_TIMEOUT_US,
-                  leader_answered, q);
+    struct index_request *q = NEW(struct index_request);
+    *q = (struct index_request){.n = n, .token = b->token};
+    peer_rpc_request(n, n->leader, "read_index", buffer_bytes(&params), REQUEST_TIMEOUT_US,
+                     on_leader_reply, q);
     buffer_close(&params);
 }
 
@@ -376,30 +376,30 @@ void reads_round(struct node *n)
         return;
     }
     if (node_is_leader(n)) {
-        if (!proposals_kv_awaited(n)) {
-            ask_core(n, READ_LINEARIZABLE);
-            ask_core(n, READ_LEASE);
+        if (!proposals_is_installing_kv(n)) {
+            request_from_core(n, READ_LINEARIZABLE);
+            request_from_core(n, READ_LEASE);
         }
     } else if (n->leader != 0) {
-        ask_leader(n);
+        request_from_leader(n);
     }
 }
 
-/* Questions to the old leader, or asked as leader, are asked again. */
+/* Retries all outstanding read index requests. */
 void reads_leader_changed(struct node *n)
 {
     struct reads *r = &n->reads;
     struct read_batch *b;
-    while ((b = TAILQ_FIRST(&r->asked)) != NULL) {
+    while ((b = TAILQ_FIRST(&r->requested)) != NULL) {
         batch_move(b, &r->fresh);
     }
-    r->asked_token = 0; /* a leader that is gone need not be waited for */
-    node_want_round(n);
+    r->request_token = 0; /* Do not wait for the previous leader's reply. */
+    node_request_round(n);
 }
 
-/* ---- waiting for another answer ------------------------------------------------------------- */
+/* ---- Blocking queries ------------------------------------------------------------------------ */
 
-static void move(struct pending_read *x, struct read_queue *to)
+static void move_read(struct pending_read *x, struct read_queue *to)
 {
     struct read_batch *b = TAILQ_LAST(to, read_queue);
     if (b == NULL || b->index_only || b->index != 0) {
@@ -410,19 +410,19 @@ static void move(struct pending_read *x, struct read_queue *to)
     x->batch = b;
 }
 
-static void look_for_changes(struct node *n)
+static void wake_blocked_queries(struct node *n)
 {
-    struct state_seen *seen;
+    struct state_read_set *seen;
     while ((seen = state_next_woken(n->state)) != NULL) {
-        move(seen->reader, &n->reads.ready);
+        move_read(seen->reader, &n->reads.ready);
     }
 }
 
 /* ---- serving -------------------------------------------------------------------------------- */
 
-/* Decode the query, and check that the user still has the right to ask it. */
+/* Decodes the query and rechecks the user's permissions. */
 static enum err read_query(struct node *n, const struct pending_read *x, struct machine_query *out,
-                           struct why *why)
+                           struct errmsg *errmsg)
 {
     struct reader r = reader_of(slice_bytes(x->query));
     read_array_of(&r, 5);
@@ -434,22 +434,22 @@ static enum err read_query(struct node *n, const struct pending_read *x, struct 
         .is_untrusted = x->user != SHARE_EXEMPT,
         .at = {.index = n->apply.last_applied,
                .term = raft_term_at(n->raft, n->apply.last_applied),
-               .elapsed_ms = node_elapsed_ms(n),
+               .elapsed_ms = node_cluster_time_ms(n),
                .wall_ms = node_wall_ms(n)},
     };
-    struct bytes asker = read_str_or_bin(&r, SIZE_MAX);
+    struct bytes credential = read_str_or_bin(&r, SIZE_MAX);
     *out = query;
     enum err err = reader_end(&r);
-    if (err == ERR_OK && asker.size > 0) {
-        const struct machine_question asked = {
+    if (err == ERR_OK && credential.size > 0) {
+        const struct machine_request request = {
             .machine = query.machine, .name = query.name, .args = query.args, .is_query = true};
-        err = users_may_still_ask(n, asker, &asked, why);
+        err = users_reauthorize(n, credential, &request, errmsg);
     }
     return err;
 }
 
-/* Wait until this entry is applied. */
-static void wait_for(struct reads *r, struct pending_read *x, raft_index index)
+/* Suspends a read until index is applied. */
+static void wait_for_index(struct reads *r, struct pending_read *x, raft_index index)
 {
     struct read_batch *b = TAILQ_LAST(&r->indexed, read_queue);
     if (b == NULL || b->index != index || b->index_only) {
@@ -464,63 +464,63 @@ static void wait_for(struct reads *r, struct pending_read *x, raft_index index)
 
 static void serve_changes(struct node *n, struct pending_read *x)
 {
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     struct machine_query query;
     buffer_clear(&n->apply.result);
-    enum err err = read_query(n, x, &query, &why);
+    enum err err = read_query(n, x, &query, &errmsg);
     if (err == ERR_OK) {
         struct reader prefix = reader_of(view_get(query.args, "prefix"));
-        const struct history_question q = {.from = x->version,
+        const struct kv_history_query q = {.from = x->version,
                                            .prefix = read_str_or_bin(&prefix, SIZE_MAX)};
-        if (!history_read(n, &q, &n->apply.result)) {
+        if (!kv_history_read(n, &q, &n->apply.result)) {
             x->version = n->apply.last_applied + 1;
-            if (x->awaits_news && !stop_refuses(n)) {
-                wait_for(&n->reads, x, x->version);
+            if (x->long_poll && !shutdown_rejects_requests(n)) {
+                wait_for_index(&n->reads, x, x->version);
                 return;
             }
-            history_write_none(x->version, &n->apply.result);
+            kv_history_write_empty(x->version, &n->apply.result);
         }
     }
-    answer(n, x,
-           &(struct node_reply){.err = err,
-                                .message = why.text[0] != 0 ? why.text : NULL,
-                                .result = buffer_bytes(&n->apply.result)});
+    complete_read(n, x,
+                  &(struct node_reply){.err = err,
+                                       .message = errmsg.text[0] != 0 ? errmsg.text : NULL,
+                                       .result = buffer_bytes(&n->apply.result)});
 }
 
 static void serve_query(struct node *n, struct pending_read *x)
 {
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     struct machine_query query;
     buffer_clear(&n->apply.result);
-    enum err err = read_query(n, x, &query, &why);
+    enum err err = read_query(n, x, &query, &errmsg);
     if (err == ERR_OK) {
-        state_note_reads(n->state, x->seen);
-        err = machines_query(n->machines, &query, &n->apply.result, &why);
-        state_note_reads(n->state, NULL);
+        state_track_reads(n->state, x->read_set);
+        err = machines_query(n->machines, &query, &n->apply.result, &errmsg);
+        state_track_reads(n->state, NULL);
     }
-    if (err == ERR_OK && x->seen != NULL && !stop_refuses(n) &&
+    if (err == ERR_OK && x->read_set != NULL && !shutdown_rejects_requests(n) &&
         view_u64(buffer_bytes(&n->apply.result), "version") == x->version) {
-        state_await(n->state, x->seen);
-        move(x, &n->reads.same);
+        state_watch(n->state, x->read_set);
+        move_read(x, &n->reads.unchanged);
         return;
     }
     struct node_reply reply = {
         .err = err,
-        .message = why.text[0] != 0 ? why.text : NULL,
+        .message = errmsg.text[0] != 0 ? errmsg.text : NULL,
         .result = buffer_bytes(&n->apply.result),
     };
-    answer(n, x, &reply);
+    complete_read(n, x, &reply);
 }
 
 static void serve_machines(struct node *n, struct pending_read *x)
 {
     struct buffer machines = {0};
     status_machines(n, &machines);
-    answer(n, x, &(struct node_reply){.err = ERR_OK, .result = buffer_bytes(&machines)});
+    complete_read(n, x, &(struct node_reply){.err = ERR_OK, .result = buffer_bytes(&machines)});
     buffer_close(&machines);
 }
 
-static void serve(struct node *n, struct pending_read *x)
+static void serve_read(struct node *n, struct pending_read *x)
 {
     if (x->kind == READ_MACHINES) {
         serve_machines(n, x);
@@ -536,7 +536,7 @@ static void serve(struct node *n, struct pending_read *x)
     }
     struct buffer index = {0};
     write_u64(&index, x->batch->index);
-    answer(n, x, &(struct node_reply){.err = ERR_OK, .result = buffer_bytes(&index)});
+    complete_read(n, x, &(struct node_reply){.err = ERR_OK, .result = buffer_bytes(&index)});
     buffer_close(&index);
 }
 
@@ -560,40 +560,40 @@ void node_drained(struct node *n)
     while ((b = TAILQ_FIRST(&r->held)) != NULL) {
         batch_move(b, &r->ready);
     }
-    node_want_round(n);
+    node_request_round(n);
 }
 
-void reads_give_up_on_news(struct node *n)
+void reads_fail_blocked(struct node *n)
 {
     struct read_batch *b;
-    while ((b = TAILQ_FIRST(&n->reads.same)) != NULL) {
-        answer(n, TAILQ_FIRST(&b->reads), &(struct node_reply){.err = ERR_SHUTDOWN});
+    while ((b = TAILQ_FIRST(&n->reads.unchanged)) != NULL) {
+        complete_read(n, TAILQ_FIRST(&b->reads), &(struct node_reply){.err = ERR_SHUTDOWN});
     }
     while ((b = TAILQ_LAST(&n->reads.indexed, read_queue)) != NULL && b->index > n->commit_index) {
-        answer(n, TAILQ_FIRST(&b->reads), &(struct node_reply){.err = ERR_SHUTDOWN});
+        complete_read(n, TAILQ_FIRST(&b->reads), &(struct node_reply){.err = ERR_SHUTDOWN});
     }
 }
 
-/* The disk is full, so the log cannot grow. Refuse the reads that wait for an entry beyond its end;
- * another node can answer them. */
-static void refuse_for_space(struct node *n)
+/* Rejects reads beyond the end of the log while the disk is full, so that clients try another
+ * node. */
+static void reject_no_space(struct node *n)
 {
     struct read_batch *b;
     raft_index last = disk_full_last_index(n);
     while ((b = TAILQ_LAST(&n->reads.indexed, read_queue)) != NULL && b->index > last) {
-        answer(n, TAILQ_FIRST(&b->reads),
-               &(struct node_reply){.err = ERR_NO_SPACE, .message = DISK_FULL_REFUSAL});
+        complete_read(n, TAILQ_FIRST(&b->reads),
+                      &(struct node_reply){.err = ERR_NO_SPACE, .message = DISK_FULL_MESSAGE});
     }
 }
 
 static void serve_or_hold(struct node *n, struct pending_read *x)
 {
-    if (is_gone(x)) {
-        answer(n, x, &(struct node_reply){.err = ERR_TIMEOUT});
-    } else if (x->caller.takes == NULL || x->caller.takes(x->caller.ctx)) {
-        serve(n, x);
-    } else if (n->stop.stage >= STOP_DRAIN) {
-        answer(n, x, &(struct node_reply){.err = ERR_SHUTDOWN});
+    if (is_disconnected(x)) {
+        complete_read(n, x, &(struct node_reply){.err = ERR_TIMEOUT});
+    } else if (x->caller.can_receive == NULL || x->caller.can_receive(x->caller.ctx)) {
+        serve_read(n, x);
+    } else if (n->shutdown.stage >= SHUTDOWN_DRAIN) {
+        complete_read(n, x, &(struct node_reply){.err = ERR_SHUTDOWN});
     } else {
         defer(x, &n->reads.held);
         x->was_held = true;
@@ -661,16 +661,17 @@ static void serve_lanes(struct node *n)
 /* Cancels the read if its caller has disconnected or lost the permission. */
 static void review(struct node *n, struct pending_read *x)
 {
-    bool awaits_write = x->seen != NULL || x->awaits_news || x->min_index > node_last(n).index;
-    if (is_gone(x) ||
+    bool awaits_write =
+        x->read_set != NULL || x->long_poll || x->min_index > node_last_pos(n).index;
+    if (is_disconnected(x) ||
         (awaits_write && x->caller.is_closing != NULL && x->caller.is_closing(x->caller.ctx))) {
-        answer(n, x, &(struct node_reply){.err = ERR_TIMEOUT});
-    } else if (x->query.size > 0 && x->users_version != node_users_changes(n)) {
-        struct why why = {""};
+        complete_read(n, x, &(struct node_reply){.err = ERR_TIMEOUT});
+    } else if (x->query.size > 0 && x->users_version != node_users_generation(n)) {
+        struct errmsg errmsg = {""};
         struct machine_query query;
-        x->users_version = node_users_changes(n);
-        if (read_query(n, x, &query, &why) == ERR_DENIED) {
-            answer(n, x, &(struct node_reply){.err = ERR_DENIED, .message = why.text});
+        x->users_version = node_users_generation(n);
+        if (read_query(n, x, &query, &errmsg) == ERR_DENIED) {
+            complete_read(n, x, &(struct node_reply){.err = ERR_DENIED, .message = errmsg.text});
         }
     }
 }
@@ -693,7 +694,7 @@ void node_review_reads(struct node *n)
 {
     if (n->reads.count > 0) {
         n->reads.unreviewed = n->reads.count;
-        node_want_round(n);
+        node_request_round(n);
     }
 }
 
@@ -712,28 +713,28 @@ bool reads_serve(struct node *n)
     while ((b = TAILQ_FIRST(&r->starting)) != NULL && n->catch_up.done) {
         batch_move(b, &r->ready);
     }
-    look_for_changes(n);
-    if (!TAILQ_EMPTY(&r->indexed) && disk_full_here(n)) {
-        refuse_for_space(n);
+    wake_blocked_queries(n);
+    if (!TAILQ_EMPTY(&r->indexed) && disk_full_locally(n)) {
+        reject_no_space(n);
     }
     while (n->stuck.at != 0 && (b = TAILQ_FIRST(&r->indexed)) != NULL) {
-        answer(n, TAILQ_FIRST(&b->reads),
-               &(struct node_reply){.err = ERR_STUCK, .message = n->stuck.text});
+        complete_read(n, TAILQ_FIRST(&b->reads),
+                      &(struct node_reply){.err = ERR_STUCK, .message = n->stuck.text});
     }
     if (!has_work(r)) {
         return false;
     }
-    page_work_begins(n, GUARDIAN_WORK_QUERY);
+    guardian_page_set_work(n, GUARDIAN_WORK_QUERY);
     serve_ready(n);
     serve_lanes(n);
     review_slice(n);
-    page_work_begins(n, GUARDIAN_WORK_NONE);
+    guardian_page_set_work(n, GUARDIAN_WORK_NONE);
     return has_work(r);
 }
 
-/* ---- time ----------------------------------------------------------------------------------- */
+/* ---- Timers ---------------------------------------------------------------------------------- */
 
-static struct pending_read *read_of(struct wheel_timer *deadline)
+static struct pending_read *read_from_timer(struct wheel_timer *deadline)
 {
     return (struct pending_read *)((char *)deadline - offsetof(struct pending_read, deadline));
 }
@@ -742,35 +743,35 @@ void reads_tick(struct node *n, uint64_t now_us)
 {
     struct reads *r = &n->reads;
     struct wheel_timer *t;
-    while ((t = wheel_take(&r->deadlines, now_us)) != NULL) {
-        struct pending_read *x = read_of(t);
+    while ((t = wheel_pop_expired(&r->deadlines, now_us)) != NULL) {
+        struct pending_read *x = read_from_timer(t);
         if (x->was_held) {
-            /* The caller's connection ends the wait. It may also be ready again by now, and not yet
-             * have had its turn. */
+            /* A read delayed by backpressure does not time out. It is served or dropped with the
+             * connection. */
             wheel_set(&r->deadlines, t, now_us + HELD_US);
             continue;
         }
         if (x->batch->queue == &r->starting) {
-            answer(n, x, &(struct node_reply){.err = ERR_BUSY, .message = CATCH_UP_REFUSAL});
+            complete_read(n, x, &(struct node_reply){.err = ERR_BUSY, .message = CATCH_UP_MESSAGE});
             continue;
         }
         if (x->kind == READ_CHANGES && x->version <= n->apply.last_applied + 1) {
             struct buffer none = {0};
-            history_write_none(x->version, &none);
-            answer(n, x, &(struct node_reply){.err = ERR_OK, .result = buffer_bytes(&none)});
+            kv_history_write_empty(x->version, &none);
+            complete_read(n, x, &(struct node_reply){.err = ERR_OK, .result = buffer_bytes(&none)});
             buffer_close(&none);
             continue;
         }
         enum err err = n->leader == 0 ? ERR_NOT_LEADER : ERR_TIMEOUT;
-        answer(n, x, &(struct node_reply){.err = err});
+        complete_read(n, x, &(struct node_reply){.err = err});
     }
     if (r->lanes_resume_us != 0 && now_us >= r->lanes_resume_us) {
         r->lanes_resume_us = 0;
-        node_want_round(n);
+        node_request_round(n);
     }
-    if (!TAILQ_EMPTY(&r->fresh) && now_us >= r->ask_us) {
-        r->ask_us = now_us + ASK_AGAIN_US;
-        node_want_round(n);
+    if (!TAILQ_EMPTY(&r->fresh) && now_us >= r->retry_us) {
+        r->retry_us = now_us + RETRY_US;
+        node_request_round(n);
     }
 }
 
@@ -781,5 +782,5 @@ uint64_t reads_deadline(const struct node *n)
     if (r->lanes_resume_us != 0 && r->lanes_resume_us < at) {
         at = r->lanes_resume_us;
     }
-    return TAILQ_EMPTY(&r->fresh) || r->ask_us > at ? at : r->ask_us;
+    return TAILQ_EMPTY(&r->fresh) || r->retry_us > at ? at : r->retry_us;
 }

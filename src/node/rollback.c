@@ -11,7 +11,7 @@ void rollback_record_progress(struct node *n)
     }
     for (uint32_t i = 0; i < raft_peers_count(n->raft); i++) {
         struct raft_peer_status peer = raft_peer_status(n->raft, i);
-        struct outlet *o = sender_outlet(n, peer.id);
+        struct peer_link *o = peers_find(n, peer.id);
         raft_index index = peer.match < n->commit_index ? peer.match : n->commit_index;
         if (o == NULL || index <= o->acknowledged.index) {
             continue;
@@ -25,7 +25,7 @@ void rollback_record_progress(struct node *n)
 
 void rollback_send_evidence(struct node *n, raft_id peer)
 {
-    const struct outlet *o = sender_outlet(n, peer);
+    const struct peer_link *o = peers_find(n, peer);
     if (o == NULL || o->acknowledged.index == 0) {
         return;
     }
@@ -33,7 +33,7 @@ void rollback_send_evidence(struct node *n, raft_id peer)
     write_array(&params, 2);
     write_u64(&params, o->acknowledged.index);
     write_u64(&params, o->acknowledged.term);
-    relay_notify(n, peer, "acknowledged", buffer_bytes(&params));
+    peer_rpc_notify(n, peer, "acknowledged", buffer_bytes(&params));
     buffer_close(&params);
 }
 
@@ -45,8 +45,8 @@ void rollback_receive_evidence(struct node *n, raft_id from, struct bytes params
     acknowledged.index = read_u64(&r);
     acknowledged.term = read_u64(&r);
     if (reader_end(&r) != ERR_OK) {
-        node_dropped(n, from, "malformed log position", ERR_INVALID);
-    } else if (raft_pos_before(node_last(n), acknowledged) &&
+        node_log_dropped_frame(n, from, "malformed log position", ERR_INVALID);
+    } else if (raft_pos_before(node_last_pos(n), acknowledged) &&
                !raft_pos_before(acknowledged, n->rollback.lost)) {
         n->rollback = (struct rollback){.lost = acknowledged};
         quarantine_review(n);
@@ -55,8 +55,8 @@ void rollback_receive_evidence(struct node *n, raft_id from, struct bytes params
 
 static bool all_peers_accept_us(const struct node *n)
 {
-    for (uint32_t i = 0; i < n->sender.outlets_count; i++) {
-        if (!n->sender.outlets[i]->up) {
+    for (uint32_t i = 0; i < n->peers.links_count; i++) {
+        if (!n->peers.links[i]->up) {
             return false;
         }
     }
@@ -69,7 +69,7 @@ struct raft_pos rollback_review(struct node *n)
     if (r->rejected && (node_has_caught_up(n) || all_peers_accept_us(n))) {
         r->rejected = false;
     }
-    if (r->lost.index != 0 && !raft_pos_before(node_last(n), r->lost)) {
+    if (r->lost.index != 0 && !raft_pos_before(node_last_pos(n), r->lost)) {
         r->lost = (struct raft_pos){0};
     }
     return r->rejected ? RAFT_POS_MAX : r->lost;

@@ -36,7 +36,8 @@ bool roster_was_removed(const struct node *n, raft_id id)
 static const struct membership_member *find_trusted(const struct node *n, raft_id id,
                                                     const uint8_t *key)
 {
-    const struct membership *sources[] = {roster_members(n), members_now(n), outgoing_members(n)};
+    const struct membership *sources[] = {roster_members(n), members_current(n),
+                                          outgoing_members(n)};
     for (size_t s = 0; s < sizeof sources / sizeof sources[0]; s++) {
         for (uint32_t i = 0; sources[s] != NULL && i < sources[s]->count; i++) {
             const struct membership_member *m = &sources[s]->at[i];
@@ -78,15 +79,15 @@ static void add_members(const struct membership *from, struct membership *to)
 
 void roster_write(const struct node *n, struct buffer *out)
 {
-    if (raft_pos_before(node_last(n), n->roster.received.pos)) {
+    if (raft_pos_before(node_last_pos(n), n->roster.received.pos)) {
         struct roster received = n->roster.received;
         address_book_apply(&n->address_book, &received.members);
         roster_encode(&received, out);
         return;
     }
-    struct roster own = {.pos = node_last(n), .members = *settled_members(n)};
+    struct roster own = {.pos = node_last_pos(n), .members = *settled_members(n)};
     own.members.count = own.members.invited_count = 0; /* Keep only the committed removals. */
-    add_members(members_now(n), &own.members);
+    add_members(members_current(n), &own.members);
     add_members(outgoing_members(n), &own.members);
     address_book_apply(&n->address_book, &own.members);
     roster_encode(&own, out);
@@ -96,16 +97,16 @@ void roster_send(struct node *n, raft_id peer)
 {
     struct buffer encoded = {0};
     roster_write(n, &encoded);
-    relay_notify(n, peer, "members", buffer_bytes(&encoded));
+    peer_rpc_notify(n, peer, "members", buffer_bytes(&encoded));
     buffer_close(&encoded);
 }
 
 void roster_broadcast(struct node *n)
 {
-    n->roster.broadcast_term = node_last(n).term;
-    for (uint32_t i = 0; i < n->sender.outlets_count; i++) {
-        if (n->sender.outlets[i]->up) {
-            roster_send(n, n->sender.outlets[i]->id);
+    n->roster.broadcast_term = node_last_pos(n).term;
+    for (uint32_t i = 0; i < n->peers.links_count; i++) {
+        if (n->peers.links[i]->up) {
+            roster_send(n, n->peers.links[i]->id);
         }
     }
 }
@@ -113,11 +114,11 @@ void roster_broadcast(struct node *n)
 /* Addresses have their own versions (address_book.h), so even an outdated roster can update them. */
 static void learn_addresses(struct node *n, const struct membership *source)
 {
-    if (address_book_merge(&n->address_book, members_now(n), source)) {
-        sender_follow_members(n);
+    if (address_book_merge(&n->address_book, members_current(n), source)) {
+        peers_sync_members(n);
         roster_broadcast(n);
-        own_changes_review(n);
-        node_want_round(n);
+        reconcile_schedule(n);
+        node_request_round(n);
     }
 }
 
@@ -126,7 +127,7 @@ void roster_round(struct node *n)
     if (roster_members(n) != NULL) { /* The log may have added members since the roster arrived. */
         learn_addresses(n, roster_members(n));
     }
-    if (n->roster.broadcast_term != node_last(n).term) {
+    if (n->roster.broadcast_term != node_last_pos(n).term) {
         roster_broadcast(n);
     }
 }
@@ -136,9 +137,9 @@ void roster_round(struct node *n)
 void roster_load(struct node *n)
 {
     struct roster stored;
-    n->roster.recovered_index = node_last(n).index;
+    n->roster.recovered_index = node_last_pos(n).index;
     if (roster_decode(buffer_bytes(&store_identity(n->store)->roster), &stored) == ERR_OK &&
-        raft_pos_before(node_last(n), stored.pos)) {
+        raft_pos_before(node_last_pos(n), stored.pos)) {
         n->roster.received = stored;
     }
 }
@@ -148,11 +149,11 @@ void roster_receive(struct node *n, raft_id from, struct bytes encoded)
     struct roster next, *current = &n->roster.received;
     enum err e = roster_decode(encoded, &next);
     if (e != ERR_OK) {
-        node_dropped(n, from, "malformed member list", e);
+        node_log_dropped_frame(n, from, "malformed member list", e);
         return;
     }
     learn_addresses(n, &next.members);
-    if (!raft_pos_before(node_last(n), next.pos) || raft_pos_before(next.pos, current->pos)) {
+    if (!raft_pos_before(node_last_pos(n), next.pos) || raft_pos_before(next.pos, current->pos)) {
         return;
     }
     /* The sender may not know yet that the latest removal is committed. */
@@ -161,5 +162,5 @@ void roster_receive(struct node *n, raft_id from, struct bytes encoded)
                                   current->members.removed[current->members.removed_count - 1]);
     }
     *current = next;
-    sender_follow_members(n);
+    peers_sync_members(n);
 }

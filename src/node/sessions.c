@@ -9,7 +9,7 @@
 
 /* ---- keys and records ----------------------------------------------------------------------- */
 
-enum { RECORD_BYTES = 32, RANGE_BYTES = 18 }; /* at most */
+enum { RECORD_BYTES = 32, RANGE_BYTES = 18 }; /* Maximum encoded sizes. */
 
 struct key_text {
     uint8_t text[2 + 8 + 1 + ENTRY_SESSION_BYTES];
@@ -40,7 +40,7 @@ static struct key_text expiry_key(int64_t expiry_ms, char kind, const uint8_t *i
     return k;
 }
 
-static const struct bytes nothing;
+static const struct bytes empty;
 
 static void put(struct sessions *s, const struct key_text *key, struct bytes value)
 {
@@ -51,9 +51,9 @@ static void put(struct sessions *s, const struct key_text *key, struct bytes val
 static void put_expiry(struct sessions *s, int64_t expiry_ms, char kind, const uint8_t *id)
 {
     struct key_text key = expiry_key(expiry_ms, kind, id);
-    put(s, &key, nothing);
-    if (expiry_ms < s->quiet_until_ms) {
-        s->quiet_until_ms = expiry_ms;
+    put(s, &key, empty);
+    if (expiry_ms < s->next_expiry_ms) {
+        s->next_expiry_ms = expiry_ms;
     }
 }
 
@@ -74,21 +74,21 @@ static void store_session(struct sessions *s, const uint8_t *id,
     buffer_close(&value);
 }
 
-void sessions_settle(struct sessions *s)
+void sessions_flush(struct sessions *s)
 {
-    if (s->unsettled) {
-        s->unsettled = false;
+    if (s->dirty) {
+        s->dirty = false;
         store_session(s, s->latest_id, &s->latest);
     }
 }
 
-/* The record of the session, which becomes the latest; NULL if there is none. */
+/* Loads a session into the cache. Returns NULL if it does not exist. */
 static struct session_record *load_session(struct sessions *s, const uint8_t *id)
 {
     if (s->has_latest && memcmp(s->latest_id, id, sizeof s->latest_id) == 0) {
         return &s->latest;
     }
-    sessions_settle(s);
+    sessions_flush(s);
     struct key_text key = record_key('s', id);
     struct bytes value;
     if (!state_get(s->state, key_bytes(&key), &value)) {
@@ -105,14 +105,13 @@ static struct session_record *load_session(struct sessions *s, const uint8_t *id
         out->ranges[i].from = read_u64(&r);
         out->ranges[i].to = read_u64(&r);
     }
-    ASSERT(reader_end(&r) ==
-           ERR_OK); /* a state that passed its checksum; only this file writes it */
+    ASSERT(reader_end(&r) == ERR_OK); /* The record is checksummed and written only by this file. */
     s->has_latest = true;
     memcpy(s->latest_id, id, sizeof s->latest_id);
     return out;
 }
 
-/* ---- which numbers were applied ------------------------------------------------------------- */
+/* ---- Applied sequence numbers ---------------------------------------------------------------- */
 
 static bool session_has(const struct session_record *r, uint64_t seq)
 {
@@ -133,7 +132,7 @@ static void remove_range(struct session_record *r, uint32_t at)
     r->ranges_count--;
 }
 
-/* Take the first range into low; numbers between become refused. */
+/* Merges the first range into low. Commands in the gap can no longer be applied. */
 static void close_first_gap(struct session_record *r)
 {
     r->low = r->ranges[0].to - 1;
@@ -167,7 +166,7 @@ static void session_add(struct session_record *r, uint64_t seq)
     }
 }
 
-/* ---- users' keys ---------------------------------------------------------------------------- */
+/* ---- Idempotency keys ------------------------------------------------------------------------ */
 
 enum counter { COUNTER_KEYS = 'n', COUNTER_LARGE_BYTES = 'b' };
 
@@ -191,7 +190,7 @@ static void set_counter(struct sessions *s, enum counter counter, uint64_t count
     buffer_close(&value);
 }
 
-/* The first record of this kind in order of expiry. */
+/* Finds the record of the given kind that expires first. */
 static bool first_expiry(const struct sessions *s, char kind, int64_t *expiry_ms,
                          struct key_text *out)
 {
@@ -211,18 +210,18 @@ static bool first_expiry(const struct sessions *s, char kind, int64_t *expiry_ms
     return true;
 }
 
-/* Could this key have been known, and be forgotten? */
-static bool may_be_forgotten(const struct sessions *s, const struct entry *e)
+/* Returns true if the key may have been stored and then evicted. */
+static bool may_be_evicted(const struct sessions *s, const struct entry *e)
 {
-    /* The entry that made it known may bear an earlier time than the node knew that offered it: by
-     * a minute, when all nodes have been restarted since. */
-    if (e->elapsed_ms - e->offered_ms >= s->ttl_ms - s->ttl_ms / 16) {
+    /* Leave a margin: after a full cluster restart, the original entry's timestamp can be up to a
+     * minute earlier than first_sent_ms. */
+    if (e->cluster_time_ms - e->first_sent_ms >= s->ttl_ms - s->ttl_ms / 16) {
         return true;
     }
     int64_t expiry_ms;
     struct key_text oldest;
     return get_counter(s, COUNTER_KEYS) >= SESSIONS_KEYS_MAX &&
-           first_expiry(s, 'k', &expiry_ms, &oldest) && expiry_ms - s->ttl_ms > e->offered_ms;
+           first_expiry(s, 'k', &expiry_ms, &oldest) && expiry_ms - s->ttl_ms > e->first_sent_ms;
 }
 
 static enum session_verdict check_key(const struct sessions *s, const struct entry *e,
@@ -231,14 +230,14 @@ static enum session_verdict check_key(const struct sessions *s, const struct ent
     struct key_text key = record_key('k', e->session);
     struct bytes value;
     if (!state_get(s->state, key_bytes(&key), &value)) {
-        return may_be_forgotten(s, e) ? SESSION_EXPIRED : SESSION_FRESH;
+        return may_be_evicted(s, e) ? SESSION_EXPIRED : SESSION_FRESH;
     }
     struct reader r = reader_of(value);
     read_array_of(&r, 4);
     read_i64(&r);
     outcome->err = (enum err)read_u32_max(&r, ERR_COUNT - 1);
     outcome->message = read_str(&r, SIZE_MAX);
-    outcome->result_forgotten = reader_peek(&r) == WIRE_EXT;
+    outcome->result_dropped = reader_peek(&r) == WIRE_EXT;
     outcome->result = read_raw(&r);
     ASSERT(reader_end(&r) == ERR_OK);
     return SESSION_DUPLICATE;
@@ -247,13 +246,13 @@ static enum session_verdict check_key(const struct sessions *s, const struct ent
 static void encode_outcome(const struct entry *e, const struct outcome *outcome, struct buffer *out)
 {
     write_array(out, 4);
-    write_i64(out, e->elapsed_ms);
+    write_i64(out, e->cluster_time_ms);
     write_u64(out, outcome->err);
     write_str(out, outcome->message);
-    if (outcome->result_forgotten || outcome->result.size > SESSIONS_RESULT_BYTES_MAX) {
-        /* fixext 1, type 0: told apart from anything a machine can return */
-        static const uint8_t forgotten[] = {0xd4, 0, 0};
-        write_raw(out, bytes_of(forgotten, sizeof forgotten));
+    if (outcome->result_dropped || outcome->result.size > SESSIONS_RESULT_BYTES_MAX) {
+        /* fixext 1, type 0: a marker that no state machine can return. */
+        static const uint8_t dropped_marker[] = {0xd4, 0, 0};
+        write_raw(out, bytes_of(dropped_marker, sizeof dropped_marker));
     } else if (outcome->result.size == 0) {
         write_nil(out);
     } else {
@@ -291,23 +290,23 @@ static void record_key_outcome(struct sessions *s, const struct entry *e,
     if (!charge_outcome(s, value.size)) {
         const struct outcome brief = {.err = outcome->err,
                                       .message = bytes_of_string(err_message(outcome->err)),
-                                      .result_forgotten = outcome->err == ERR_OK};
+                                      .result_dropped = outcome->err == ERR_OK};
         buffer_clear(&value);
         encode_outcome(e, &brief, &value);
         ASSERT(value.size <= SESSIONS_SMALL_RECORD_BYTES);
     }
     struct key_text key = record_key('k', e->session);
     put(s, &key, buffer_bytes(&value));
-    put_expiry(s, e->elapsed_ms + s->ttl_ms, 'k', e->session);
+    put_expiry(s, e->cluster_time_ms + s->ttl_ms, 'k', e->session);
     buffer_close(&value);
     uint64_t keys = get_counter(s, COUNTER_KEYS) + 1;
     set_counter(s, COUNTER_KEYS, keys);
     if (keys > SESSIONS_KEYS_MAX) {
-        s->quiet_until_ms = 0; /* the oldest has to go, due or not */
+        s->next_expiry_ms = 0; /* Force eviction of the oldest key. */
     }
 }
 
-/* ---- the interface -------------------------------------------------------------------------- */
+/* ---- Public functions ------------------------------------------------------------------------ */
 
 static bool has_session(const struct entry *e)
 {
@@ -332,9 +331,9 @@ enum session_verdict sessions_check(struct sessions *s, const struct entry *e,
     return session_has(record, e->seq) ? SESSION_DUPLICATE : SESSION_FRESH;
 }
 
-/* A session is not given a new expiry each time it is used, only once a good part of it is over. */
-static void touch(struct sessions *s, const uint8_t *id, struct session_record *record,
-                  int64_t time_ms)
+/* Extends a session's expiration, at most once per ttl_ms / 16. */
+static void touch_session(struct sessions *s, const uint8_t *id, struct session_record *record,
+                          int64_t time_ms)
 {
     if (time_ms - record->last_ms < s->ttl_ms / 16) {
         return;
@@ -356,10 +355,10 @@ void sessions_record(struct sessions *s, const struct entry *e, const struct out
         return;
     }
     struct session_record *record = load_session(s, e->session);
-    ASSERT(record != NULL); /* sessions_check() said SESSION_FRESH */
+    ASSERT(record != NULL); /* sessions_check() returned SESSION_FRESH. */
     session_add(record, e->seq);
-    touch(s, e->session, record, e->elapsed_ms);
-    s->unsettled = true;
+    touch_session(s, e->session, record, e->cluster_time_ms);
+    s->dirty = true;
 }
 
 enum err sessions_open(struct sessions *s, const struct entry *e)
@@ -373,30 +372,29 @@ enum err sessions_open(struct sessions *s, const struct entry *e)
     if (load_session(s, e->session) != NULL) {
         return ERR_OK;
     }
-    /* A session lives for ttl after the later of both times. So an opening entry that is seen again
-     * after its session has expired is older than ttl by its own account, and never gets in. What
-     * is refused once is so for ever. */
-    if (e->elapsed_ms - opened_ms > s->ttl_ms / 2) {
+    /* A session lasts at least ttl_ms past opened_ms, so a duplicate opening entry cannot recreate
+     * an expired session. Cluster time is monotonic, so the rejection is permanent. */
+    if (e->cluster_time_ms - opened_ms > s->ttl_ms / 2) {
         return ERR_EXPIRED;
     }
-    const struct session_record record = {.last_ms = opened_ms > e->elapsed_ms ? opened_ms
-                                                                               : e->elapsed_ms};
+    const struct session_record record = {
+        .last_ms = opened_ms > e->cluster_time_ms ? opened_ms : e->cluster_time_ms};
     store_session(s, e->session, &record);
     put_expiry(s, record.last_ms + s->ttl_ms, 's', e->session);
     return ERR_OK;
 }
 
-/* Drop up to records_max records that have expired, and the excess oldest even if they have not.
- * Returns how many went. */
-static uint64_t expire(struct sessions *s, char kind, int64_t time_ms, uint64_t excess,
-                       uint32_t records_max)
+/* Removes up to records_max records that have expired or are among the `excess` oldest. Returns the
+ * number removed. */
+static uint64_t expire_records(struct sessions *s, char kind, int64_t time_ms, uint64_t excess,
+                               uint32_t records_max)
 {
-    uint64_t gone = 0;
-    while (gone < records_max) {
+    uint64_t removed = 0;
+    while (removed < records_max) {
         int64_t expiry_ms;
         struct key_text expiry;
         if (!first_expiry(s, kind, &expiry_ms, &expiry) ||
-            (expiry_ms > time_ms && gone >= excess)) {
+            (expiry_ms > time_ms && removed >= excess)) {
             break;
         }
         struct key_text record = record_key(kind, expiry.text + 11);
@@ -407,12 +405,12 @@ static uint64_t expire(struct sessions *s, char kind, int64_t time_ms, uint64_t 
         ASSERT(existed);
         state_delete(s->state, key_bytes(&expiry));
         s->has_latest = false;
-        gone++;
+        removed++;
     }
-    return gone;
+    return removed;
 }
 
-/* When the first record is due; 0 if one is to go whenever it is due. */
+/* Returns the next expiration time, or 0 if there are excess keys to evict. */
 static int64_t next_due_ms(const struct sessions *s, uint64_t keys)
 {
     int64_t due_ms = INT64_MAX;
@@ -429,21 +427,21 @@ static int64_t next_due_ms(const struct sessions *s, uint64_t keys)
 
 void sessions_expire(struct sessions *s, int64_t time_ms, uint32_t records_max)
 {
-    if (time_ms < s->quiet_until_ms) {
+    if (time_ms < s->next_expiry_ms) {
         return;
     }
-    sessions_settle(s);
-    expire(s, 's', time_ms, 0, records_max);
+    sessions_flush(s);
+    expire_records(s, 's', time_ms, 0, records_max);
     uint64_t keys = get_counter(s, COUNTER_KEYS);
     if (keys > 0) {
         uint64_t excess = keys > SESSIONS_KEYS_MAX ? keys - SESSIONS_KEYS_MAX : 0;
-        uint64_t gone = expire(s, 'k', time_ms, excess, records_max);
-        if (gone > 0) {
-            keys -= gone;
+        uint64_t removed = expire_records(s, 'k', time_ms, excess, records_max);
+        if (removed > 0) {
+            keys -= removed;
             set_counter(s, COUNTER_KEYS, keys);
         }
     }
-    s->quiet_until_ms = next_due_ms(s, keys);
+    s->next_expiry_ms = next_due_ms(s, keys);
 }
 
 bool sessions_has(struct sessions *s, const uint8_t *id)
@@ -451,14 +449,14 @@ bool sessions_has(struct sessions *s, const uint8_t *id)
     return load_session(s, id) != NULL;
 }
 
-bool sessions_wait(const struct sessions *s)
+bool sessions_have_expirations(const struct sessions *s)
 {
-    return s->quiet_until_ms != INT64_MAX;
+    return s->next_expiry_ms != INT64_MAX;
 }
 
-void sessions_replaced(struct sessions *s)
+void sessions_reset_cache(struct sessions *s)
 {
     s->has_latest = false;
-    s->unsettled = false;
-    s->quiet_until_ms = 0;
+    s->dirty = false;
+    s->next_expiry_ms = 0;
 }

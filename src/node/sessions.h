@@ -29,84 +29,81 @@
 #include "state/state.h"
 #include "wire/entry.h"
 
-/* These numbers decide outcomes: they must be the same on all nodes. */
+/* These limits affect command outcomes and must be identical on all nodes. */
 enum {
-    SESSIONS_RANGES_MAX = 128,  /* gaps remembered in one session; the oldest is closed beyond it */
-    SESSIONS_KEYS_MAX = 100000, /* user's keys remembered */
-    SESSIONS_RESULT_BYTES_MAX = 4096, /* of a key's outcome; a longer result is forgotten */
+    SESSIONS_RANGES_MAX = 128,        /* Gaps per session before the oldest is closed. */
+    SESSIONS_KEYS_MAX = 100000,       /* Stored idempotency keys. */
+    SESSIONS_RESULT_BYTES_MAX = 4096, /* Larger results are not stored. */
     /* Outcome records above the first size share a budget of the second size. When it is exhausted,
      * only the error code is kept. Together with SESSIONS_KEYS_MAX this bounds memory use. */
     SESSIONS_SMALL_RECORD_BYTES = 128,
     SESSIONS_LARGE_RECORDS_BYTES_MAX = 8 << 20,
     SESSIONS_EXPIRE_PER_ENTRY = 4,
-    SESSIONS_EXPIRE_PER_TIME = 256, /* with an ENTRY_TIME: a quiet cluster gets rid of them too */
+    SESSIONS_EXPIRE_PER_TIME = 256, /* Per ENTRY_TIME, so that idle clusters also clean up. */
 };
 
 struct seq_range {
     uint64_t from, to; /* [from, to) */
 };
 
-/* Numbers <= low and those in the ranges were applied; ranges ascend and do not touch. */
+/* Applied sequence numbers: all up to low, plus the sorted, non-adjacent ranges. */
 struct session_record {
-    int64_t last_ms; /* last use, to within ttl_ms / 16; it expires ttl_ms later */
+    int64_t last_ms; /* Last use, accurate to ttl_ms / 16. */
     uint64_t low;
     uint32_t ranges_count;
     struct seq_range ranges[SESSIONS_RANGES_MAX + 1];
 };
 
-/* To begin, set the first two fields and zero the rest. The others are a cache, so that most
- * commands need not read the state: the session used last, and the time before which nothing
- * expires. The state has an older record of that session until sessions_settle(). */
+/* Initialize state and ttl_ms and zero the rest. The other fields cache the most recently used
+ * session and the next expiration. sessions_flush() writes the cached record back. */
 struct sessions {
     struct state *state; /* borrowed */
     int64_t ttl_ms;
     bool has_latest;
     uint8_t latest_id[ENTRY_SESSION_BYTES];
     struct session_record latest;
-    bool unsettled;         /* the latest has changed since it was written to the state */
-    int64_t quiet_until_ms; /* no record expires before; 0: not known */
+    bool dirty;             /* latest has unflushed changes. */
+    int64_t next_expiry_ms; /* Lower bound on the next expiration, or 0 if unknown. */
 };
 
-/* The outcome of a command, kept for a key. Views. */
+/* Outcome of a command. The byte fields are borrowed. */
 struct outcome {
     enum err err;
     struct bytes message;
     struct bytes result; /* MessagePack */
-    bool result_forgotten;
+    bool result_dropped;
 };
 
 enum session_verdict {
-    SESSION_FRESH,     /* apply it, then sessions_record() */
-    SESSION_DUPLICATE, /* it was applied before: do nothing */
-    SESSION_EXPIRED,   /* refuse it */
+    SESSION_FRESH,     /* Apply the command, then call sessions_record(). */
+    SESSION_DUPLICATE, /* Already applied. */
+    SESSION_EXPIRED,   /* Reject the command. */
 };
 
-/* e->session is a session's id if e->seq > 0, and a key if e->seq is 0. A command without it is
- * always fresh. For the duplicate of a key, *outcome is the first one's outcome (borrowed until the
- * next write). */
+/* Checks whether a command is a duplicate. e->session is a session ID if e->seq > 0 and an
+ * idempotency key otherwise; a command with neither is always fresh. For a duplicate key, *outcome
+ * receives the original outcome, valid until the next write. */
 enum session_verdict sessions_check(struct sessions *s, const struct entry *e,
                                     struct outcome *outcome);
-/* The command was applied. outcome matters for keys. */
+/* Records an applied command. The outcome is stored only for idempotency keys. */
 void sessions_record(struct sessions *s, const struct entry *e, const struct outcome *outcome);
 
-/* Write the cached record to the state. Call it before the state is hashed or saved. */
-void sessions_settle(struct sessions *s);
+/* Writes the cached record to the state. Must be called before the state is hashed or saved. */
+void sessions_flush(struct sessions *s);
 
-/* Is the session of this id known? */
+/* Returns true if the session exists. */
 bool sessions_has(struct sessions *s, const uint8_t *id);
-/* False: there is no record that could expire. */
-bool sessions_wait(const struct sessions *s);
+/* Returns true if any record may be waiting to expire. */
+bool sessions_have_expirations(const struct sessions *s);
 
-/* Apply an ENTRY_SESSION whose payload is the MessagePack integer opened_ms, the proposer's idea of
- * the time. Opening twice is harmless. Errors: EXPIRED: too old to be told from a session that was
- * open and has expired; INVALID. */
+/* Applies an ENTRY_SESSION, whose payload is the proposer's cluster time. Idempotent. Errors:
+ * EXPIRED (too old to distinguish from an expired session), INVALID. */
 enum err sessions_open(struct sessions *s, const struct entry *e);
 
-/* Drop what has expired by time_ms, and the oldest keys beyond the limit: at most records_max
- * sessions and as many keys. */
+/* Removes expired records and excess keys, up to records_max of each kind. */
 void sessions_expire(struct sessions *s, int64_t time_ms, uint32_t records_max);
 
-/* The state was replaced: forget the cache. */
-void sessions_replaced(struct sessions *s);
+/* Clears the cache after the state is replaced. */
+void sessions_reset_cache(struct sessions *s);
 
 #endif

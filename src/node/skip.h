@@ -1,14 +1,12 @@
-/* Skipping an entry that no node can apply: `moonkeeper log skip INDEX`. Private to this folder.
+/* Implements `moonkeeper log skip INDEX` for entries that no node can apply. Private to src/node.
  *
- * The skip is itself an entry (ENTRY_SKIP), later in the log than the entry it names. No node can
- * apply the log up to there, so before a node applies an entry, it looks ahead in the log:
+ * The skip marker (ENTRY_SKIP) comes after its target in the log, so nodes look ahead before
+ * applying an entry. They skip the entry if its marker is committed and wait if the marker is
+ * uncommitted.
  *
- *   - a committed skip of the entry follows: the entry is not applied
- *   - an uncommitted one follows: the node waits, for that skip may still be replaced
- *
- * A skipped entry leaves a record in the state. When a node comes to the ENTRY_SKIP and finds no
- * such record, it has applied the entry before the skip was known. It must then take over an older
- * state or that of another node (adopt.h). */
+ * Skipping an entry leaves a record in the state. A node that reaches the marker without that
+ * record has already applied the target. It must roll back to an older snapshot or resync from
+ * another node (resync.h). */
 #ifndef MK_NODE_SKIP_H
 #define MK_NODE_SKIP_H
 
@@ -19,8 +17,8 @@
 #include "wire/entry.h"
 
 struct skip {
-    raft_index at; /* its place in the log */
-    raft_index of; /* the entry to skip; less than at */
+    raft_index at;     /* Index of the marker. */
+    raft_index target; /* Index of the entry to skip. */
 };
 
 /* All ENTRY_SKIPs in the log, in order. */
@@ -30,44 +28,44 @@ struct skips {
 };
 
 enum skip_verdict {
-    SKIP_NOT,     /* apply it */
-    SKIP_WAIT,    /* a skip of it is in the log, but not committed yet */
-    SKIP_REFUSED, /* a skip of it is committed: do not apply it */
+    SKIP_NONE,      /* Apply the entry. */
+    SKIP_WAIT,      /* An uncommitted marker exists. */
+    SKIP_COMMITTED, /* A committed marker exists. */
 };
 
-/* An operator's request to this leader. */
+/* Skip request from an operator. */
 struct skip_request {
-    raft_index of;
-    bool force; /* even if a member that does not answer may have applied the entry */
+    raft_index target;
+    bool force; /* Proceed even if an unreachable member may have applied the entry. */
     uint64_t timeout_us;
     node_reply_fn reply;
     void *ctx;
 };
-struct skip_asked {
+struct pending_skip {
     bool active;
     struct skip_request request;
-    struct raft_pos at; /* of its entry */
+    struct raft_pos at; /* Position of the marker. */
     uint64_t deadline_us;
 };
 
-/* An entry with this body was appended at index. */
+/* Records an appended entry if it is a skip marker. */
 void skip_appended(struct node *n, raft_index index, struct bytes body);
 void skip_truncate(struct node *n, raft_index from);
-/* The log begins after index. */
+/* Drops the markers up to and including index. */
 void skip_compact(struct node *n, raft_index index);
 void skip_close(struct node *n);
 
-enum skip_verdict skip_of(const struct node *n, raft_index index);
-/* Note in the state that the entry at index was skipped. */
+enum skip_verdict skip_lookup(const struct node *n, raft_index index);
+/* Records in the state that an entry was skipped. */
 void skip_record(struct node *n, raft_index index);
-/* The ENTRY_SKIP e, at index `at`, is next to be applied. 0: its entry was skipped here. Else the
- * index of that entry: this node has applied it, and its state is wrong. */
-raft_index skip_is_missing(const struct node *n, raft_index at, const struct entry *e);
+/* Checks a marker before it is applied. Returns the target's index if this node wrongly applied it,
+ * otherwise 0. */
+raft_index skip_find_missed(const struct node *n, raft_index at, const struct entry *e);
 
-/* Skip an entry on all nodes. Answers {index, at} when this node has passed the entry. */
+/* Skips an entry on all nodes. Replies with {index, at} once this node has skipped it. */
 void skip_begin(struct node *n, const struct skip_request *q);
-/* This node has skipped the entry at index. */
-void skip_passed(struct node *n, raft_index index);
+/* Completes the pending request if it targets index. */
+void skip_complete(struct node *n, raft_index index);
 void skip_tick(struct node *n, uint64_t now_us);
 uint64_t skip_deadline(const struct node *n);
 

@@ -1,17 +1,16 @@
-/* After a snapshot, the log is compacted, except for
- *   - its newest keep_entries entries, for followers that are a little behind
- *   - up to hold_bytes more that a follower or the commit hooks still have to read
- * A follower that is slower gets a snapshot; slower hooks get a gap event. */
+/* Compacts the log after a snapshot. The last keep_entries entries are always retained, plus up to
+ * hold_bytes that followers or commit hooks still need. Followers that lag further receive a
+ * snapshot, and hooks receive a gap event. */
 #include "base/assert.h"
 #include "node/node_internal.h"
 
-static void hold_at(raft_index *upto, raft_index index)
+static void clamp_index(raft_index *upto, raft_index index)
 {
     *upto = index < *upto ? index : *upto;
 }
 
-/* Only for followers that answer. One that is silent is treated like one that is down. */
-static void hold_for_followers(struct node *n, raft_index *upto)
+/* Retains the entries needed by responsive followers. */
+static void retain_for_followers(struct node *n, raft_index *upto)
 {
     if (!node_is_leader(n)) {
         return;
@@ -19,29 +18,30 @@ static void hold_for_followers(struct node *n, raft_index *upto)
     uint64_t now_us = node_now(n);
     for (uint32_t i = 0; i < n->status.peers_count; i++) {
         const struct raft_peer_status *peer = &n->status.peers[i];
-        const struct outlet *o = sender_outlet(n, peer->id);
-        bool answers =
-            o != NULL && o->up && now_us - peer->heard_us < 2 * raft_patience_us(&n->options.raft);
-        if (!answers) {
+        const struct peer_link *o = peers_find(n, peer->id);
+        bool responsive =
+            o != NULL && o->up &&
+            now_us - peer->last_contact_us < 2 * raft_stall_timeout_us(&n->options.raft);
+        if (!responsive) {
             continue;
         }
         if (peer->mode != RAFT_SNAPSHOT) {
-            hold_at(upto, peer->match);
+            clamp_index(upto, peer->match);
         } else if (o->stream.held != NULL) {
-            hold_at(upto, o->stream.held->last.index);
+            clamp_index(upto, o->stream.held->last.index);
         }
     }
 }
 
-static void hold_for_hooks(const struct node *n, raft_index *upto)
+static void retain_for_hooks(const struct node *n, raft_index *upto)
 {
-    if (n->scripts != NULL && script_host_wants_commits(n->scripts) && n->feed.next > 0) {
-        hold_at(upto, n->feed.next - 1);
+    if (n->scripts != NULL && script_host_wants_commits(n->scripts) && n->commit_feed.next > 0) {
+        clamp_index(upto, n->commit_feed.next - 1);
     }
 }
 
-/* The least index such that what follows it, up to hi, is within hold_bytes. */
-static raft_index within_hold(const struct node *n, raft_index base, raft_index hi)
+/* Returns the lowest index such that the entries (index, hi] fit in hold_bytes. */
+static raft_index min_retained_index(const struct node *n, raft_index base, raft_index hi)
 {
     raft_index lo = base;
     raft_index top = hi;
@@ -56,9 +56,8 @@ static raft_index within_hold(const struct node *n, raft_index base, raft_index 
     return lo;
 }
 
-/* Each compaction is a write. While the holders creep forward, some log has to come together first.
- */
-static bool is_worth_it(raft_index base, raft_index upto, raft_index goal)
+/* Each compaction costs a write, so small partial steps are skipped. */
+static bool should_compact(raft_index base, raft_index upto, raft_index goal)
 {
     return upto == goal || upto - base >= (goal - base) / 4 + 1;
 }
@@ -75,14 +74,14 @@ void snapshot_compact(struct node *n)
     raft_index base = n->compacted_index;
     raft_index upto = goal;
     raft_status(n->raft, &n->status);
-    hold_for_followers(n, &upto);
-    hold_for_hooks(n, &upto);
+    retain_for_followers(n, &upto);
+    retain_for_hooks(n, &upto);
     if (upto < goal) {
-        raft_index least = within_hold(n, base, goal);
+        raft_index least = min_retained_index(n, base, goal);
         upto = upto < least ? least : upto;
     }
-    hold_at(&upto, n->status.durable_index);
-    if (upto <= base || !is_worth_it(base, upto, goal)) {
+    clamp_index(&upto, n->status.durable_index);
+    if (upto <= base || !should_compact(base, upto, goal)) {
         return;
     }
     struct raft_pos last = {.index = upto, .term = raft_term_at(n->raft, upto)};

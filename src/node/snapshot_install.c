@@ -1,13 +1,13 @@
-/* Receiving a snapshot and putting it in the place of everything this node has.
+/* Receives and installs a snapshot.
  *
- *     chunks come in -> stored; the last one makes the store verify the whole
- *     LOADING   the new state is built from the file beside the old one, which still answers reads
- *     PLACING   on disk the snapshot takes the place of the one before and of the log
- *     at once:  state, machines, applied index, log cache, members, feed; then the core
+ *   1. Store the chunks and verify the complete file.
+ *   2. LOADING: build the new state while the old state serves reads.
+ *   3. PUBLISHING: replace the previous snapshot and the log on disk.
+ *   4. Switch all in-memory state in one step and notify the core.
  *
- * A crash before the file is in place leaves everything as it was; after that, a start finds the
- * snapshot. From the last chunk on the core takes no entries and answers for what it had: votes and
- * heartbeats go on, so a new leader may come and go meanwhile, and finds the snapshot installed. */
+ * A crash before step 3 leaves the old data intact; afterward, recovery loads the new snapshot.
+ * During installation, the core accepts no entries but still handles votes and heartbeats, so
+ * leadership may change. */
 #include <stdlib.h>
 
 #include "base/alloc.h"
@@ -16,7 +16,7 @@
 
 enum {
     SLICE_US = 1000,
-    PAIRS_BETWEEN_LOOKS = 64, /* at the clock */
+    PAIRS_PER_CLOCK_CHECK = 64,
 };
 
 void snapshot_install_init(struct node *n)
@@ -41,18 +41,19 @@ bool snapshot_install_busy(const struct node *n)
     return n->snapshot_install.stage != INSTALL_NONE;
 }
 
-/* ---- giving up ------------------------------------------------------------------------------ */
+/* ---- Failure handling ------------------------------------------------------------------------ */
 
-/* The leader sends it again, from the beginning, for ever if need be: told once. */
-static void complain(struct node *n, const char *message, enum err err, const struct why *why)
+/* Warns only about the first failure, because the leader retries indefinitely. */
+static void log_failure(struct node *n, const char *message, enum err err,
+                        const struct errmsg *errmsg)
 {
     struct snapshot_install *in = &n->snapshot_install;
-    LOG_AT(n->ports.log, in->complained ? LOG_LEVEL_DEBUG : LOG_LEVEL_WARN, message,
-           log_text("err", err_name(err)), log_text("reason", why->text));
-    in->complained = true;
+    LOG_AT(n->ports.log, in->warned ? LOG_LEVEL_DEBUG : LOG_LEVEL_WARN, message,
+           log_text("err", err_name(err)), log_text("reason", errmsg->text));
+    in->warned = true;
 }
 
-static void tell_core_failed(struct node *n, struct raft_pos last)
+static void report_failure(struct node *n, struct raft_pos last)
 {
     struct raft_event event = {.type = RAFT_EVENT_SNAPSHOT_INSTALLED,
                                .now_us = node_now(n),
@@ -60,182 +61,183 @@ static void tell_core_failed(struct node *n, struct raft_pos last)
     node_turn(n, &event);
 }
 
-/* Before the file was put in place: everything is as it was. */
-static void give_up(struct node *n, enum err err, const struct why *why)
+/* Aborts an installation that has not been published, keeping the old state. */
+static void abort_install(struct node *n, enum err err, const struct errmsg *errmsg)
 {
     struct snapshot_install *in = &n->snapshot_install;
-    complain(n, "the leader's snapshot could not be installed", err, why);
+    log_failure(n, "cannot install snapshot", err, errmsg);
     state_restore_cancel(n->state);
     store_load_close(&in->load);
-    if (!in->adopts || in->load.incoming) {
+    if (!in->state_only || in->load.incoming) {
         store_drop_incoming(n->store);
     }
     in->stage = INSTALL_NONE;
-    in->block_at_hand = false;
-    if (!in->adopts) {
-        tell_core_failed(n, in->last);
+    in->block_ready = false;
+    if (!in->state_only) {
+        report_failure(n, in->last);
     }
-    node_want_round(n);
+    node_request_round(n);
 }
 
-/* ---- in place: everything changes ----------------------------------------------------------- */
+/* ---- Switching to the new state -------------------------------------------------------------- */
 
-static void change_over(struct node *n)
+static void finish_install(struct node *n)
 {
     struct snapshot_install *in = &n->snapshot_install;
     raft_index before = n->apply.last_applied;
-    enum err e = state_restore_end(n->state, NULL); /* the hash was compared when it was whole */
+    enum err e = state_restore_end(n->state, NULL); /* on_load_done() verified the hash. */
     ASSERT(e == ERR_OK);
-    state_compare_restore_end(n);
-    struct why why = {""};
-    enum err loaded = machines_reload(n->machines, &why);
-    apply_replaced(n, in->last.index, &in->about);
+    hash_check_restore_end(n);
+    struct errmsg errmsg = {""};
+    enum err reload_err = machines_reload(n->machines, &errmsg);
+    apply_on_state_replaced(n, in->last.index, &in->meta);
     n->snapshot_take.log_bytes = 0;
     n->snapshot_take.apply_us = 0;
     n->compacted_index = in->last.index;
     log_cache_reset(&n->log, in->last.index + 1);
-    skip_truncate(n, 0); /* the log begins anew */
-    members_replace(n, in->last.index, &in->about.members);
+    skip_truncate(n, 0); /* The log is now empty. */
+    members_replace(n, in->last.index, &in->meta.members);
     in->stage = INSTALL_NONE;
     if (n->options.observer.restored != NULL) {
         n->options.observer.restored(n->options.observer.ctx, in->last);
     }
     struct raft_members members;
-    membership_to_raft(&in->about.members, &members);
+    membership_to_raft(&in->meta.members, &members);
     struct raft_event event = {
         .type = RAFT_EVENT_SNAPSHOT_INSTALLED,
         .now_us = node_now(n),
         .snapshot_installed = {.last = in->last, .members = &members, .ok = true}};
     node_turn(n, &event);
-    if (loaded != ERR_OK) {
-        apply_stop(n, loaded, why.text);
+    if (reload_err != ERR_OK) {
+        apply_stop(n, reload_err, errmsg.text);
         return;
     }
-    stuck_over(n);
-    proposals_skipped(n);
-    change_skipped(n);
+    stuck_clear(n);
+    proposals_on_snapshot_installed(n);
+    change_on_snapshot_installed(n);
     log_info(n->ports.log, "snapshot installed", log_u64("index", in->last.index),
              log_u64("before", before), log_u64("bytes", in->bytes),
-             log_u64("took_ms", (node_now(n) - in->began_us) / 1000));
+             log_u64("took_ms", (node_now(n) - in->start_us) / 1000));
     hook_events_snapshot(n, "installed", store_snapshot(n->store), raft_leader(n->raft));
     n->view_stale = true;
-    node_want_round(n);
+    node_request_round(n);
 }
 
-/* The state alone: the log goes on from where it holds this snapshot's last entry. */
-static void adopted(struct node *n)
+/* Replaces only the state. Applying resumes from the existing log after the snapshot's last
+ * entry. */
+static void finish_resync(struct node *n)
 {
     struct snapshot_install *in = &n->snapshot_install;
     raft_index before = n->apply.last_applied;
     enum err e = state_restore_end(n->state, NULL);
     ASSERT(e == ERR_OK);
-    state_compare_restore_end(n);
-    struct why why = {""};
-    enum err loaded = machines_reload(n->machines, &why);
-    apply_replaced(n, in->last.index, &in->about);
-    members_passed(n, in->last.index);
+    hash_check_restore_end(n);
+    struct errmsg errmsg = {""};
+    enum err reload_err = machines_reload(n->machines, &errmsg);
+    apply_on_state_replaced(n, in->last.index, &in->meta);
+    members_apply_through(n, in->last.index);
     in->stage = INSTALL_NONE;
     if (n->options.observer.restored != NULL) {
         n->options.observer.restored(n->options.observer.ctx, in->last);
     }
-    if (loaded != ERR_OK) {
-        apply_stop(n, loaded, why.text);
+    if (reload_err != ERR_OK) {
+        apply_stop(n, reload_err, errmsg.text);
         return;
     }
     if (in->last.index > before) {
-        snapshot_take_renew(n); /* what came in is not on disk as ours: a restart would lose it */
+        snapshot_take_renew(n); /* Persist the new state so that it survives a restart. */
     } else {
         n->snapshot_take.not_before_index = before;
     }
-    log_info(n->ports.log, "took over another state", log_u64("index", in->last.index),
+    log_info(n->ports.log, "state resynchronized", log_u64("index", in->last.index),
              log_u64("before", before));
-    stuck_over(n);
-    proposals_skipped(n);
-    change_skipped(n);
+    stuck_clear(n);
+    proposals_on_snapshot_installed(n);
+    change_on_snapshot_installed(n);
     raft_status(n->raft, &n->status);
     if (node_is_leader(n) && n->status.noop_index <= in->last.index) {
         hook_events_leader_ready(n, n->status.noop_index);
     }
     n->view_stale = true;
-    node_want_round(n);
+    node_request_round(n);
 }
 
-static void placed(struct store_install *install)
+static void on_published(struct store_install *install)
 {
     struct node *n = install->ctx;
     struct snapshot_install *in = &n->snapshot_install;
     if (install->err != ERR_OK) {
-        /* The disk failed, and the store has said so: the node ends. */
+        /* The store has already reported a fatal error. */
         state_restore_cancel(n->state);
         in->stage = INSTALL_NONE;
-        tell_core_failed(n, in->last);
+        report_failure(n, in->last);
         return;
     }
-    in->complained = false;
-    change_over(n);
+    in->warned = false;
+    finish_install(n);
 }
 
 /* ---- building the state --------------------------------------------------------------------- */
 
-static void loaded(struct node *n)
+static void on_load_done(struct node *n)
 {
     struct snapshot_install *in = &n->snapshot_install;
     if (!state_hash_equal(state_restore_hash(n->state), in->hash)) {
-        struct why why = {""};
-        err_why(&why, ERR_CORRUPT, "its contents do not have the hash that it states");
-        give_up(n, ERR_CORRUPT, &why);
+        struct errmsg errmsg = {""};
+        err_format(&errmsg, ERR_CORRUPT, "state hash mismatch");
+        abort_install(n, ERR_CORRUPT, &errmsg);
         return;
     }
     store_load_close(&in->load);
-    if (in->adopts) {
+    if (in->state_only) {
         if (in->load.incoming) {
             store_drop_incoming(n->store);
         }
-        adopted(n);
+        finish_resync(n);
         return;
     }
-    in->stage = INSTALL_PLACING;
-    in->install = (struct store_install){.done = placed, .ctx = n};
+    in->stage = INSTALL_PUBLISHING;
+    in->install = (struct store_install){.done = on_published, .ctx = n};
     store_install(n->store, &in->install);
 }
 
-static void block_done(struct store_load *load)
+static void on_block_read(struct store_load *load)
 {
     struct node *n = load->ctx;
     struct snapshot_install *in = &n->snapshot_install;
     if (load->err != ERR_OK) {
-        give_up(n, load->err, &load->why);
+        abort_install(n, load->err, &load->errmsg);
     } else if (load->end) {
-        loaded(n);
+        on_load_done(n);
     } else {
-        in->block_at_hand = true;
-        node_want_round(n);
+        in->block_ready = true;
+        node_request_round(n);
     }
 }
 
 bool snapshot_install_slice(struct node *n)
 {
     struct snapshot_install *in = &n->snapshot_install;
-    if (in->stage != INSTALL_LOADING || !in->block_at_hand) {
+    if (in->stage != INSTALL_LOADING || !in->block_ready) {
         return false;
     }
-    uint64_t began_us = node_now(n);
+    uint64_t start_us = node_now(n);
     struct bytes key, value;
     for (uint32_t pairs = 1; store_load_pair(&in->load, &key, &value); pairs++) {
         struct state_hash before = state_restore_hash(n->state);
         enum err e = state_restore_add(n->state, key, value);
-        state_compare_restore_pair(n, key, before);
+        hash_check_restore_pair(n, key, before);
         if (e != ERR_OK) {
-            struct why why = {""};
-            err_why(&why, e, "a pair in it cannot be taken: %s", err_message(e));
-            give_up(n, e, &why);
+            struct errmsg errmsg = {""};
+            err_format(&errmsg, e, "cannot load a key-value pair: %s", err_message(e));
+            abort_install(n, e, &errmsg);
             return false;
         }
-        if (pairs % PAIRS_BETWEEN_LOOKS == 0 && node_now(n) - began_us > SLICE_US) {
+        if (pairs % PAIRS_PER_CLOCK_CHECK == 0 && node_now(n) - start_us > SLICE_US) {
             return true;
         }
     }
-    in->block_at_hand = false;
+    in->block_ready = false;
     store_load(n->store, &in->load);
     return false;
 }
@@ -243,63 +245,63 @@ bool snapshot_install_slice(struct node *n)
 static void load(struct node *n, bool incoming)
 {
     struct snapshot_install *in = &n->snapshot_install;
-    in->load = (struct store_load){.incoming = incoming, .done = block_done, .ctx = n};
+    in->load = (struct store_load){.incoming = incoming, .done = on_block_read, .ctx = n};
     const struct store_snapshot *s = incoming ? store_incoming(n->store) : store_snapshot(n->store);
     ASSERT(s != NULL);
     in->hash = s->hash;
     in->bytes = s->bytes;
-    enum err e = snapshot_about_decode(s->about, &in->about);
-    history_note_last(n, in->about.last_changes);
+    enum err e = snapshot_meta_decode(s->meta, &in->meta);
+    kv_history_load_last(n, in->meta.last_changes);
     in->stage = INSTALL_LOADING;
     state_restore_begin(n->state);
-    state_compare_restore_begin(n);
+    hash_check_restore_begin(n);
     if (e != ERR_OK) {
-        struct why why = {""};
-        err_why(&why, e, "what it says about itself cannot be read: %s", err_message(e));
-        give_up(n, e, &why);
+        struct errmsg errmsg = {""};
+        err_format(&errmsg, e, "cannot decode the metadata: %s", err_message(e));
+        abort_install(n, e, &errmsg);
         return;
     }
     store_load(n->store, &in->load);
 }
 
-void snapshot_install_adopt(struct node *n, bool incoming)
+void snapshot_install_state_only(struct node *n, bool incoming)
 {
     struct snapshot_install *in = &n->snapshot_install;
     ASSERT(in->stage == INSTALL_NONE);
     const struct store_snapshot *s = incoming ? store_incoming(n->store) : store_snapshot(n->store);
-    in->adopts = true;
-    in->began_us = node_now(n);
+    in->state_only = true;
+    in->start_us = node_now(n);
     in->last = (struct raft_pos){.index = s->last.index, .term = s->last.term};
     if (s->last.index > 0) {
         load(n, incoming);
         return;
     }
-    in->about = (struct snapshot_about){0};
-    history_note_last(n, (struct bytes){0});
-    state_restore_begin(n->state); /* there was nothing before the log */
-    state_compare_restore_begin(n);
-    adopted(n);
+    in->meta = (struct snapshot_meta){0};
+    kv_history_load_last(n, (struct bytes){0});
+    state_restore_begin(n->state); /* Without a snapshot, start from an empty state. */
+    hash_check_restore_begin(n);
+    finish_resync(n);
 }
 
 /* ---- chunks --------------------------------------------------------------------------------- */
 
-static void chunk_failed(struct node *n, const struct store_receive *r, struct raft_event *event)
+static void on_chunk_failed(struct node *n, const struct store_receive *r, struct raft_event *event)
 {
-    complain(n, "a part of the leader's snapshot could not be stored", r->err, &r->why);
+    log_failure(n, "cannot store snapshot chunk", r->err, &r->errmsg);
     if (r->end) {
-        tell_core_failed(n, event->chunk_stored.last);
+        report_failure(n, event->chunk_stored.last);
         return;
     }
     event->chunk_stored.failed = true;
     node_turn(n, event);
 }
 
-static void chunk_done(struct store_receive *receive)
+static void on_chunk_stored(struct store_receive *receive)
 {
     struct node *n = receive->ctx;
     struct snapshot_install *in = &n->snapshot_install;
     struct incoming_chunk *chunk = STAILQ_FIRST(&in->chunks);
-    ASSERT(&chunk->receive == receive); /* in order */
+    ASSERT(&chunk->receive == receive); /* Chunks complete in order. */
     STAILQ_REMOVE_HEAD(&in->chunks, link);
     struct raft_pos last = {.index = receive->last.index, .term = receive->last.term};
     struct raft_event event = {
@@ -310,15 +312,16 @@ static void chunk_done(struct store_receive *receive)
     if (receive->err == ERR_OK && receive->end && snapshot_install_busy(n)) {
         /* Only one state can be built at a time. */
         store_drop_incoming(n->store);
-        receive->err = err_why(&receive->why, ERR_BUSY, "this node goes back to its own snapshot");
+        receive->err =
+            err_format(&receive->errmsg, ERR_BUSY, "this node is rolling back to its own snapshot");
     }
     if (receive->err != ERR_OK) {
-        chunk_failed(n, receive, &event);
+        on_chunk_failed(n, receive, &event);
     } else {
         node_turn(n, &event);
         if (receive->end) {
             in->last = last;
-            in->adopts = false;
+            in->state_only = false;
             load(n, true);
         }
     }
@@ -329,13 +332,13 @@ static void chunk_done(struct store_receive *receive)
 void snapshot_install_chunk(struct node *n, const struct raft_install_snapshot *s)
 {
     struct snapshot_install *in = &n->snapshot_install;
-    adopt_give_way(n);
-    if (s->offset_bytes == 0 || s->last.index != in->coming.index ||
-        s->last.term != in->coming.term) {
-        in->coming = s->last;
-        in->began_us = node_now(n);
-        LOG_AT(n->ports.log, in->complained ? LOG_LEVEL_DEBUG : LOG_LEVEL_INFO,
-               "receiving a snapshot", log_text("peer", members_name(n, n->decoded.message.from)),
+    resync_cancel(n);
+    if (s->offset_bytes == 0 || s->last.index != in->receiving.index ||
+        s->last.term != in->receiving.term) {
+        in->receiving = s->last;
+        in->start_us = node_now(n);
+        LOG_AT(n->ports.log, in->warned ? LOG_LEVEL_DEBUG : LOG_LEVEL_INFO, "receiving a snapshot",
+               log_text("peer", members_name(n, n->decoded.message.from)),
                log_u64("index", s->last.index), log_u64("from_byte", s->offset_bytes));
     }
     struct incoming_chunk *chunk = NEW(struct incoming_chunk);
@@ -344,7 +347,7 @@ void snapshot_install_chunk(struct node *n, const struct raft_install_snapshot *
         .offset_bytes = s->offset_bytes,
         .bytes = raft_decoded_chunk(&n->decoded),
         .end = s->done,
-        .done = chunk_done,
+        .done = on_chunk_stored,
         .ctx = n,
     };
     STAILQ_INSERT_TAIL(&in->chunks, chunk, link);

@@ -1,4 +1,4 @@
-/* Sending the snapshot in place to a follower. */
+/* Streams the current snapshot to followers. */
 #include "base/assert.h"
 #include "node/node_internal.h"
 
@@ -14,32 +14,32 @@ static size_t chunk_bytes(const struct node *n)
     return bytes != 0 ? bytes : CHUNK_BYTES_DEFAULT;
 }
 
-/* An answer that takes longer is taken for lost. Being wrong costs a chunk. */
-static uint64_t patience_us(const struct node *n)
+/* Returns the chunk retransmission timeout. A spurious timeout costs one chunk. */
+static uint64_t reply_timeout_us(const struct node *n)
 {
-    return raft_patience_us(&n->options.raft);
+    return raft_stall_timeout_us(&n->options.raft);
 }
 
-/* Before it begins anew: each time more. */
-static uint64_t pause_us(const struct node *n, const struct snapshot_stream *s)
+/* Returns the exponential backoff before restarting a transfer. */
+static uint64_t backoff_us(const struct node *n, const struct snapshot_stream *s)
 {
-    uint64_t us = patience_us(n);
+    uint64_t us = reply_timeout_us(n);
     for (uint32_t i = 0; i < s->restarts && us < RESTART_WAIT_MAX_US; i++) {
         us *= 2;
     }
     return us < RESTART_WAIT_MAX_US ? us : RESTART_WAIT_MAX_US;
 }
 
-static struct outlet *outlet_of(struct snapshot_stream *s)
+static struct peer_link *stream_link(struct snapshot_stream *s)
 {
-    return (struct outlet *)((char *)s - offsetof(struct outlet, stream));
+    return (struct peer_link *)((char *)s - offsetof(struct peer_link, stream));
 }
 
-/* ---- the end -------------------------------------------------------------------------------- */
+/* ---- Stopping a transfer --------------------------------------------------------------------- */
 
-/* Let another snapshot begin at restart_us. While a chunk is still being read from this one, that
- * waits for read_done(). */
-static void release(struct node *n, struct snapshot_stream *s, uint64_t restart_us)
+/* Releases the snapshot and schedules a restart at restart_us. If a read is in progress,
+ * on_read_done() completes the release. */
+static void release_snapshot(struct node *n, struct snapshot_stream *s, uint64_t restart_us)
 {
     s->restart_us = restart_us;
     s->due_us = restart_us;
@@ -47,29 +47,29 @@ static void release(struct node *n, struct snapshot_stream *s, uint64_t restart_
     if (s->reading) {
         return;
     }
-    slice_close(&s->piece.bytes);
+    slice_close(&s->chunk.bytes);
     if (s->held != NULL) {
-        store_unhold(n->store, s->held);
+        store_unpin(n->store, s->held);
         s->held = NULL;
     }
     s->stored_bytes = 0;
     s->next_bytes = 0;
-    s->resting = false;
+    s->backing_off = false;
 }
 
-void snapshot_send_stop(struct node *n, struct outlet *o)
+void snapshot_send_stop(struct node *n, struct peer_link *o)
 {
     o->stream.active = false;
-    release(n, &o->stream, 0);
+    release_snapshot(n, &o->stream, 0);
 }
 
 /* ---- chunks --------------------------------------------------------------------------------- */
 
 static void fill_window(struct node *n, struct snapshot_stream *s);
 
-static void send_piece(struct node *n, struct snapshot_stream *s)
+static void send_chunk(struct node *n, struct snapshot_stream *s)
 {
-    struct outlet *o = outlet_of(s);
+    struct peer_link *o = stream_link(s);
     uint64_t now_us = node_now(n);
     struct raft_event event = {
         .type = RAFT_EVENT_SNAPSHOT_SEND,
@@ -77,52 +77,52 @@ static void send_piece(struct node *n, struct snapshot_stream *s)
         .snapshot_send = {.to = o->id,
                           .last = {.index = s->held->last.index, .term = s->held->last.term},
                           .offset_bytes = s->next_bytes,
-                          .size_bytes = (uint32_t)s->piece.bytes.size,
-                          .done = s->piece.end},
+                          .size_bytes = (uint32_t)s->chunk.bytes.size,
+                          .done = s->chunk.end},
     };
     if (s->next_bytes == s->stored_bytes) {
-        s->due_us = now_us + patience_us(n);
+        s->due_us = now_us + reply_timeout_us(n);
     }
-    s->next_bytes += s->piece.bytes.size;
-    s->sent_whole = s->sent_whole || s->piece.end;
-    n->sender.chunk = slice_bytes(s->piece.bytes);
+    s->next_bytes += s->chunk.bytes.size;
+    s->sent_last = s->sent_last || s->chunk.end;
+    n->peers.chunk = slice_bytes(s->chunk.bytes);
     node_turn(n, &event);
-    n->sender.chunk = (struct bytes){0};
-    slice_close(&s->piece.bytes);
+    n->peers.chunk = (struct bytes){0};
+    slice_close(&s->chunk.bytes);
     if (n->turn_result != ERR_OK) {
-        snapshot_send_stop(n, o); /* no leader any more, or the peer has caught up */
+        snapshot_send_stop(n, o); /* Leadership was lost, or the peer has caught up. */
     }
 }
 
-static void read_done(struct store_piece *piece)
+static void on_read_done(struct store_read_chunk *chunk)
 {
     struct snapshot_stream *s =
-        (struct snapshot_stream *)((char *)piece - offsetof(struct snapshot_stream, piece));
-    struct node *n = piece->ctx;
+        (struct snapshot_stream *)((char *)chunk - offsetof(struct snapshot_stream, chunk));
+    struct node *n = chunk->ctx;
     s->reading = false;
     if (s->releasing) {
-        release(n, s, s->restart_us);
+        release_snapshot(n, s, s->restart_us);
         return;
     }
-    if (piece->err != ERR_OK) {
-        log_warn(n->ports.log, "could not read the snapshot for a follower",
-                 log_text("peer", members_name(n, outlet_of(s)->id)),
-                 log_text("reason", piece->why.text));
-        release(n, s, node_now(n) + pause_us(n, s));
+    if (chunk->err != ERR_OK) {
+        log_warn(n->ports.log, "cannot read snapshot for follower",
+                 log_text("peer", members_name(n, stream_link(s)->id)),
+                 log_text("reason", chunk->errmsg.text));
+        release_snapshot(n, s, node_now(n) + backoff_us(n, s));
         s->restarts++;
         return;
     }
-    if (piece->offset_bytes == s->next_bytes && !s->resting) {
-        send_piece(n, s);
+    if (chunk->offset_bytes == s->next_bytes && !s->backing_off) {
+        send_chunk(n, s);
     } else {
-        slice_close(&piece->bytes); /* another chunk is wanted by now */
+        slice_close(&chunk->bytes); /* The stream moved during the read. */
     }
     fill_window(n, s);
 }
 
 static void fill_window(struct node *n, struct snapshot_stream *s)
 {
-    if (s->held == NULL || s->reading || s->resting || !outlet_of(s)->up) {
+    if (s->held == NULL || s->reading || s->backing_off || !stream_link(s)->up) {
         return;
     }
     uint64_t window_bytes = (s->probing ? 1 : WINDOW_CHUNKS) * (uint64_t)chunk_bytes(n);
@@ -130,125 +130,126 @@ static void fill_window(struct node *n, struct snapshot_stream *s)
         return;
     }
     s->reading = true;
-    s->piece = (struct store_piece){.held = s->held,
-                                    .offset_bytes = s->next_bytes,
-                                    .bytes_max = chunk_bytes(n),
-                                    .done = read_done,
-                                    .ctx = n};
-    store_piece(n->store, &s->piece);
+    s->chunk = (struct store_read_chunk){.held = s->held,
+                                         .offset_bytes = s->next_bytes,
+                                         .bytes_max = chunk_bytes(n),
+                                         .done = on_read_done,
+                                         .ctx = n};
+    store_read_chunk(n->store, &s->chunk);
 }
 
-/* Go on from what the peer has. What was sent beyond that counts as lost. */
-static void continue_from(struct node *n, struct snapshot_stream *s, uint64_t offset_bytes)
+/* Resumes at the given offset, treating later chunks as lost. */
+static void resume_at(struct node *n, struct snapshot_stream *s, uint64_t offset_bytes)
 {
     s->stored_bytes = offset_bytes;
     s->next_bytes = offset_bytes;
     s->probing = true;
-    s->resting = false;
+    s->backing_off = false;
     s->moved_us = node_now(n);
-    s->due_us = s->moved_us + patience_us(n);
+    s->due_us = s->moved_us + reply_timeout_us(n);
 }
 
-static void begin(struct node *n, struct snapshot_stream *s)
+static void start_transfer(struct node *n, struct snapshot_stream *s)
 {
-    s->held = store_hold(n->store);
-    if (s->held == NULL) { /* the core compacts only what a snapshot holds */
-        s->due_us = node_now(n) + patience_us(n);
+    s->held = store_pin(n->store);
+    if (s->held == NULL) { /* Unexpected: compaction requires a snapshot. */
+        s->due_us = node_now(n) + reply_timeout_us(n);
         return;
     }
-    s->began_us = node_now(n);
-    s->sent_whole = false;
+    s->start_us = node_now(n);
+    s->sent_last = false;
     log_info(n->ports.log, "sending a snapshot",
-             log_text("peer", members_name(n, outlet_of(s)->id)),
+             log_text("peer", members_name(n, stream_link(s)->id)),
              log_u64("index", s->held->last.index), log_u64("bytes", s->held->bytes));
-    continue_from(n, s, 0);
+    resume_at(n, s, 0);
     fill_window(n, s);
 }
 
-/* ---- what the peer needs, and answers -------------------------------------------------------- */
+/* ---- Requests and replies -------------------------------------------------------------------- */
 
 void snapshot_send_needed(struct node *n, raft_id peer)
 {
-    struct outlet *o = sender_outlet(n, peer);
+    struct peer_link *o = peers_find(n, peer);
     if (o == NULL) {
         return;
     }
     struct snapshot_stream *s = &o->stream;
     if (s->active && s->held != NULL && s->held == store_snapshot(n->store)) {
-        return; /* that is the one under way */
+        return; /* Already being sent. */
     }
     s->active = true;
     s->restarts = 0;
-    release(n, s, node_now(n)); /* the next tick begins: this is inside a turn */
-    node_want_round(n);
+    release_snapshot(n, s, node_now(n)); /* Start on the next tick, outside this turn. */
+    node_request_round(n);
 }
 
-static void installed(struct node *n, struct outlet *o)
+static void on_installed(struct node *n, struct peer_link *o)
 {
     struct snapshot_stream *s = &o->stream;
-    log_info(n->ports.log, "a follower has installed the snapshot",
-             log_text("peer", members_name(n, o->id)), log_u64("index", s->held->last.index),
-             log_u64("took_ms", (node_now(n) - s->began_us) / 1000));
+    log_info(n->ports.log, "follower installed snapshot", log_text("peer", members_name(n, o->id)),
+             log_u64("index", s->held->last.index),
+             log_u64("took_ms", (node_now(n) - s->start_us) / 1000));
     hook_events_snapshot(n, "sent", s->held, o->id);
     snapshot_send_stop(n, o);
 }
 
-/* The peer has stored more. It may be more than was sent: a part from before, or from another. */
-static void advance(struct node *n, struct snapshot_stream *s, uint64_t offset_bytes)
+/* Records the peer's progress, which may exceed the bytes sent if it resumed an earlier
+ * transfer. */
+static void advance_stream(struct node *n, struct snapshot_stream *s, uint64_t offset_bytes)
 {
     s->stored_bytes = offset_bytes;
     if (s->next_bytes < offset_bytes) {
         s->next_bytes = offset_bytes;
     }
     s->probing = false;
-    s->resting = false;
+    s->backing_off = false;
     s->moved_us = node_now(n);
-    s->due_us = s->moved_us + patience_us(n);
+    s->due_us = s->moved_us + reply_timeout_us(n);
 }
 
-/* The peer has dropped all of it. A peer that does so again after it had the whole may have found the
- * file damaged: another snapshot is to take its place. */
-static void start_over(struct node *n, struct snapshot_stream *s, uint64_t restart_us)
+/* Handles a peer that discarded the transfer. Repeated rejection of the complete file suggests
+ * corruption, so a new snapshot is requested. */
+static void restart_transfer(struct node *n, struct snapshot_stream *s, uint64_t restart_us)
 {
-    bool in_place = s->held == store_snapshot(n->store);
-    if (in_place && s->sent_whole && s->resting && !n->snapshot_take.renew) {
-        log_warn(n->ports.log, "a follower could not use the snapshot twice; taking a new one",
-                 log_text("peer", members_name(n, outlet_of(s)->id)),
+    bool is_current = s->held == store_snapshot(n->store);
+    if (is_current && s->sent_last && s->backing_off && !n->snapshot_take.renew) {
+        log_warn(n->ports.log, "follower rejected the snapshot twice; taking a new one",
+                 log_text("peer", members_name(n, stream_link(s)->id)),
                  log_u64("index", s->held->last.index));
         snapshot_take_renew(n);
     }
-    if (!in_place || s->resting) {
-        release(n, s, restart_us);
+    if (!is_current || s->backing_off) {
+        release_snapshot(n, s, restart_us);
     }
-    s->sent_whole = false;
+    s->sent_last = false;
 }
 
-/* The peer has less than was sent. Either a chunk was lost: it is sent again at once. Or the peer has
- * dropped what it had: from the second time on, it is given ever more time. */
-static void go_back(struct node *n, struct snapshot_stream *s, uint64_t offset_bytes)
+/* Rewinds to the peer's offset. A lost chunk is resent immediately, but the stream backs off if the
+ * peer repeatedly discards data. */
+static void rewind_stream(struct node *n, struct snapshot_stream *s, uint64_t offset_bytes)
 {
-    bool dropped = offset_bytes < s->stored_bytes || (offset_bytes == 0 && s->sent_whole);
-    continue_from(n, s, offset_bytes);
+    bool dropped = offset_bytes < s->stored_bytes || (offset_bytes == 0 && s->sent_last);
+    resume_at(n, s, offset_bytes);
     if (!dropped) {
         return;
     }
-    uint64_t retry_us = s->moved_us + pause_us(n, s);
+    uint64_t retry_us = s->moved_us + backoff_us(n, s);
     if (s->restarts++ > 0) {
-        s->resting = true;
+        s->backing_off = true;
         s->due_us = retry_us;
     }
     if (offset_bytes == 0) {
-        start_over(n, s, retry_us);
+        restart_transfer(n, s, retry_us);
     }
 }
 
-void snapshot_send_heard(struct node *n, const struct raft_message *m)
+void snapshot_send_on_message(struct node *n, const struct raft_message *m)
 {
     if (m->type != RAFT_MESSAGE_INSTALL_SNAPSHOT_REPLY || !node_is_leader(n) ||
         m->term != raft_current_term(n->raft)) {
         return;
     }
-    struct outlet *o = sender_outlet(n, m->from);
+    struct peer_link *o = peers_find(n, m->from);
     const struct raft_install_snapshot_reply *reply = &m->install_snapshot_reply;
     if (o == NULL || !o->stream.active || o->stream.held == NULL || o->stream.releasing ||
         reply->last.index != o->stream.held->last.index ||
@@ -257,71 +258,71 @@ void snapshot_send_heard(struct node *n, const struct raft_message *m)
     }
     struct snapshot_stream *s = &o->stream;
     if (reply->installed) {
-        installed(n, o);
+        on_installed(n, o);
         return;
     }
     if (reply->offset_bytes >= s->held->bytes) {
-        return; /* it has no such answer: the last chunk is answered when all is installed */
+        return; /* Invalid: the final chunk is acknowledged only by installed. */
     }
     if (reply->offset_bytes > s->stored_bytes) {
-        advance(n, s, reply->offset_bytes);
+        advance_stream(n, s, reply->offset_bytes);
     } else if (reply->sent_us >= s->moved_us && s->next_bytes > s->stored_bytes) {
-        go_back(n, s, reply->offset_bytes);
+        rewind_stream(n, s, reply->offset_bytes);
     }
     fill_window(n, s);
 }
 
-/* ---- time ----------------------------------------------------------------------------------- */
+/* ---- Timers ---------------------------------------------------------------------------------- */
 
-/* There was no answer in time, or a pause is over. */
-static void on_due(struct node *n, struct snapshot_stream *s)
+/* Handles a reply timeout or the end of a backoff. */
+static void on_timeout(struct node *n, struct snapshot_stream *s)
 {
-    struct outlet *o = outlet_of(s);
+    struct peer_link *o = stream_link(s);
     if (!o->up || s->releasing) {
-        s->due_us = node_now(n) + patience_us(n);
+        s->due_us = node_now(n) + reply_timeout_us(n);
     } else if (s->held == NULL) {
-        begin(n, s);
+        start_transfer(n, s);
     } else {
-        continue_from(n, s, s->stored_bytes);
+        resume_at(n, s, s->stored_bytes);
         fill_window(n, s);
     }
 }
 
 void snapshot_send_link_up(struct node *n, raft_id peer)
 {
-    struct outlet *o = sender_outlet(n, peer);
+    struct peer_link *o = peers_find(n, peer);
     if (o != NULL && o->stream.active) {
         o->stream.due_us = node_now(n);
-        node_want_round(n);
+        node_request_round(n);
     }
 }
 
 void snapshot_send_leader_changed(struct node *n)
 {
     if (node_is_leader(n)) {
-        return; /* what its core asked for in this term is under way */
+        return; /* Keep transfers started in this term. */
     }
-    for (uint32_t i = 0; i < n->sender.outlets_count; i++) {
-        snapshot_send_stop(n, n->sender.outlets[i]);
+    for (uint32_t i = 0; i < n->peers.links_count; i++) {
+        snapshot_send_stop(n, n->peers.links[i]);
     }
 }
 
 void snapshot_send_newer(struct node *n)
 {
-    for (uint32_t i = 0; i < n->sender.outlets_count; i++) {
-        struct outlet *o = n->sender.outlets[i];
+    for (uint32_t i = 0; i < n->peers.links_count; i++) {
+        struct peer_link *o = n->peers.links[i];
         if (o->stream.active && !o->up) {
-            release(n, &o->stream, node_now(n));
+            release_snapshot(n, &o->stream, node_now(n));
         }
     }
 }
 
 void snapshot_send_tick(struct node *n, uint64_t now_us)
 {
-    for (uint32_t i = 0; i < n->sender.outlets_count; i++) {
-        struct snapshot_stream *s = &n->sender.outlets[i]->stream;
+    for (uint32_t i = 0; i < n->peers.links_count; i++) {
+        struct snapshot_stream *s = &n->peers.links[i]->stream;
         if (s->active && now_us >= s->due_us) {
-            on_due(n, s);
+            on_timeout(n, s);
         }
     }
 }
@@ -329,8 +330,8 @@ void snapshot_send_tick(struct node *n, uint64_t now_us)
 uint64_t snapshot_send_deadline(const struct node *n)
 {
     uint64_t at = UINT64_MAX;
-    for (uint32_t i = 0; i < n->sender.outlets_count; i++) {
-        const struct snapshot_stream *s = &n->sender.outlets[i]->stream;
+    for (uint32_t i = 0; i < n->peers.links_count; i++) {
+        const struct snapshot_stream *s = &n->peers.links[i]->stream;
         if (s->active && s->due_us < at) {
             at = s->due_us;
         }

@@ -1,4 +1,4 @@
-/* Taking snapshots. */
+/* Snapshot creation. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -8,12 +8,12 @@
 #include "wire/writer.h"
 
 enum {
-    /* One that took a while is followed by so many times that of rest: writing a large state again
-     * and again may take a fifth of the disk, not all of it. */
-    REST_TIMES = 4,
+    /* Pause after a snapshot, as a multiple of its duration. Limits snapshots to 20% of disk
+     * time. */
+    PAUSE_FACTOR = 4,
     RETRY_MIN_US = 1000000,
     RETRY_MAX_US = 60000000,
-    WAITERS_MAX = 1024, /* each that comes, and each round, looks at all of them */
+    WAITERS_MAX = 1024, /* The list is scanned on every request and round. */
 };
 
 void snapshot_take_init(struct node *n)
@@ -21,16 +21,16 @@ void snapshot_take_init(struct node *n)
     STAILQ_INIT(&n->snapshot_take.waiters);
 }
 
-static void answer_waiters(struct node *n, raft_index upto, const struct node_reply *reply)
+static void complete_waiters(struct node *n, raft_index upto, const struct node_reply *reply)
 {
     struct snapshot_take *t = &n->snapshot_take;
     struct snapshot_waiter *w = STAILQ_FIRST(&t->waiters);
     while (w != NULL) {
         struct snapshot_waiter *next = STAILQ_NEXT(w, link);
-        if (w->wanted <= upto) {
+        if (w->min_index <= upto) {
             STAILQ_REMOVE(&t->waiters, w, snapshot_waiter, link);
             t->waiters_count--;
-            node_answer_later(n, w->reply, w->ctx, reply);
+            node_reply_later(n, w->reply, w->ctx, reply);
             free(w);
         }
         w = next;
@@ -40,15 +40,15 @@ static void answer_waiters(struct node *n, raft_index upto, const struct node_re
 void snapshot_take_close(struct node *n)
 {
     struct snapshot_take *t = &n->snapshot_take;
-    answer_waiters(n, UINT64_MAX, &(struct node_reply){.err = ERR_SHUTDOWN});
+    complete_waiters(n, UINT64_MAX, &(struct node_reply){.err = ERR_SHUTDOWN});
     if (t->root != NULL) {
         state_snapshot_release(n->state, t->root);
         t->root = NULL;
     }
 }
 
-/* Answer the callers for whom the snapshot in place is new enough. */
-static void answer_with_snapshot(struct node *n)
+/* Replies to the waiters that the current snapshot satisfies. */
+static void reply_with_snapshot(struct node *n)
 {
     const struct store_snapshot *s = store_snapshot(n->store);
     struct buffer result = {0};
@@ -59,12 +59,12 @@ static void answer_with_snapshot(struct node *n)
     write_u64(&result, s->last.term);
     write_text(&result, "bytes");
     write_u64(&result, s->bytes);
-    answer_waiters(n, s->last.index,
-                   &(struct node_reply){.err = ERR_OK, .result = buffer_bytes(&result)});
+    complete_waiters(n, s->last.index,
+                     &(struct node_reply){.err = ERR_OK, .result = buffer_bytes(&result)});
     buffer_close(&result);
 }
 
-/* ---- when ----------------------------------------------------------------------------------- */
+/* ---- Scheduling ------------------------------------------------------------------------------ */
 
 static bool is_due(const struct node *n)
 {
@@ -77,17 +77,17 @@ static bool is_due(const struct node *n)
     return grown && node_now(n) >= t->not_before_us;
 }
 
-static bool may_take(const struct node *n)
+static bool can_take_snapshot(const struct node *n)
 {
     return !n->snapshot_take.saving && !snapshot_install_busy(n) && !n->apply.failed &&
-           !n->failed && n->stop.stage < STOP_DRAIN &&
+           !n->failed && n->shutdown.stage < SHUTDOWN_DRAIN &&
            n->apply.last_applied > store_snapshot(n->store)->last.index &&
            n->apply.last_applied >= n->snapshot_take.not_before_index;
 }
 
-/* ---- taking --------------------------------------------------------------------------------- */
+/* ---- Saving ---------------------------------------------------------------------------------- */
 
-static void fail(struct node *n, const struct store_save *save)
+static void on_save_failed(struct node *n, const struct store_save *save)
 {
     struct snapshot_take *t = &n->snapshot_take;
     uint64_t wait_us = RETRY_MIN_US;
@@ -97,14 +97,14 @@ static void fail(struct node *n, const struct store_save *save)
     t->retry_us = node_now(n) + (wait_us < RETRY_MAX_US ? wait_us : RETRY_MAX_US);
     t->not_before_us = t->retry_us;
     if (t->failures++ == 0 && save->err != ERR_CANCELLED) {
-        log_warn(n->ports.log, "a snapshot could not be saved; the log grows until one can",
-                 log_text("err", err_name(save->err)), log_text("reason", save->why.text));
+        log_warn(n->ports.log, "cannot save snapshot; the log will grow until a snapshot succeeds",
+                 log_text("err", err_name(save->err)), log_text("reason", save->errmsg.text));
     }
-    answer_waiters(n, save->last.index,
-                   &(struct node_reply){.err = save->err, .message = save->why.text});
+    complete_waiters(n, save->last.index,
+                     &(struct node_reply){.err = save->err, .message = save->errmsg.text});
 }
 
-static void save_done(struct store_save *save)
+static void on_save_done(struct store_save *save)
 {
     struct node *n = save->ctx;
     struct snapshot_take *t = &n->snapshot_take;
@@ -112,50 +112,50 @@ static void save_done(struct store_save *save)
     t->renew = false;
     state_snapshot_release(n->state, t->root);
     t->root = NULL;
-    node_want_round(n);
+    node_request_round(n);
     if (save->err != ERR_OK && save->err != ERR_EXISTS) {
-        fail(n, save);
+        on_save_failed(n, save);
         return;
     }
     t->failures = 0;
     uint64_t now_us = node_now(n);
-    t->not_before_us = now_us + REST_TIMES * (now_us - t->began_us);
+    t->not_before_us = now_us + PAUSE_FACTOR * (now_us - t->start_us);
     if (save->err == ERR_OK) {
         const struct store_snapshot *s = store_snapshot(n->store);
         t->log_bytes -= t->root_log_bytes;
         t->apply_us -= t->root_apply_us;
         log_info(n->ports.log, "snapshot created", log_u64("index", s->last.index),
-                 log_u64("bytes", s->bytes), log_u64("took_ms", (now_us - t->began_us) / 1000));
+                 log_u64("bytes", s->bytes), log_u64("took_ms", (now_us - t->start_us) / 1000));
         hook_events_snapshot(n, "created", s, 0);
         snapshot_send_newer(n);
     }
-    answer_with_snapshot(n);
+    reply_with_snapshot(n);
     n->view_stale = true;
 }
 
-static void take(struct node *n)
+static void take_snapshot(struct node *n)
 {
     struct snapshot_take *t = &n->snapshot_take;
     struct raft_pos last = {.index = n->apply.last_applied};
     last.term = raft_term_at(n->raft, last.index);
-    struct snapshot_about about = {.members = *members_at(n, last.index),
-                                   .elapsed_ms = n->apply.elapsed_ms,
-                                   .wall_ms = n->apply.wall_ms};
+    struct snapshot_meta meta = {.members = *members_at(n, last.index),
+                                 .cluster_time_ms = n->apply.cluster_time_ms,
+                                 .wall_ms = n->apply.wall_ms};
     struct buffer encoded = {0}, last_changes = {0};
-    history_write_last(n, &last_changes);
-    about.last_changes = buffer_bytes(&last_changes);
-    snapshot_about_encode(&about, &encoded);
+    kv_history_write_last(n, &last_changes);
+    meta.last_changes = buffer_bytes(&last_changes);
+    snapshot_meta_encode(&meta, &encoded);
     buffer_close(&last_changes);
     t->root = state_snapshot_take(n->state);
     t->saving = true;
-    t->began_us = node_now(n);
+    t->start_us = node_now(n);
     t->root_log_bytes = t->log_bytes;
     t->root_apply_us = t->apply_us;
     t->save = (struct store_save){
         .last = {.index = last.index, .term = last.term},
-        .about = buffer_bytes(&encoded),
+        .meta = buffer_bytes(&encoded),
         .root = t->root,
-        .done = save_done,
+        .done = on_save_done,
         .ctx = n,
     };
     store_save(n->store, &t->save);
@@ -165,56 +165,56 @@ static void take(struct node *n)
 void snapshot_take_round(struct node *n)
 {
     struct snapshot_take *t = &n->snapshot_take;
-    bool asked = !STAILQ_EMPTY(&t->waiters) || t->renew;
-    if ((!asked && !is_due(n)) || !may_take(n)) {
+    bool requested = !STAILQ_EMPTY(&t->waiters) || t->renew;
+    if ((!requested && !is_due(n)) || !can_take_snapshot(n)) {
         return;
     }
-    /* Committed entries may not be durable on this node yet. Wait for them: after a restart the log
-     * must reach at least as far as the snapshot. */
+    /* Wait until the applied entries are locally durable, because recovery requires the log to
+     * reach the snapshot. */
     raft_status(n->raft, &n->status);
     if (n->apply.last_applied <= n->status.durable_index) {
-        take(n);
+        take_snapshot(n);
     }
 }
 
 /* ---- on demand ------------------------------------------------------------------------------ */
 
-void snapshot_take_ask(struct node *n, uint64_t timeout_us, node_reply_fn reply, void *ctx)
+void snapshot_take_request(struct node *n, uint64_t timeout_us, node_reply_fn reply, void *ctx)
 {
     struct snapshot_take *t = &n->snapshot_take;
     enum err err = ERR_OK;
     const char *message = NULL;
-    if (n->failed || n->stop.stage >= STOP_DRAIN) {
+    if (n->failed || n->shutdown.stage >= SHUTDOWN_DRAIN) {
         err = ERR_SHUTDOWN;
     } else if (snapshot_install_busy(n)) {
         err = ERR_BUSY;
-        message = "this node is installing a snapshot of its leader's";
+        message = "this node is installing a snapshot from the leader";
     } else if (t->waiters_count >= WAITERS_MAX) {
         err = ERR_BUSY;
-        message = "too many wait for a snapshot already";
+        message = "too many pending snapshot requests";
     } else if (n->apply.last_applied == 0) {
         err = ERR_NOT_FOUND;
-        message = "nothing has been applied yet: there is nothing to save";
+        message = "cannot take a snapshot: no entries have been applied";
     }
     if (err != ERR_OK) {
-        node_answer_later(n, reply, ctx, &(struct node_reply){.err = err, .message = message});
+        node_reply_later(n, reply, ctx, &(struct node_reply){.err = err, .message = message});
         return;
     }
     struct snapshot_waiter *w = NEW(struct snapshot_waiter);
-    *w = (struct snapshot_waiter){.wanted = n->apply.last_applied,
+    *w = (struct snapshot_waiter){.min_index = n->apply.last_applied,
                                   .deadline_us = node_now(n) + timeout_us,
                                   .reply = reply,
                                   .ctx = ctx};
     STAILQ_INSERT_TAIL(&t->waiters, w, link);
     t->waiters_count++;
-    answer_with_snapshot(n);
-    node_want_round(n);
+    reply_with_snapshot(n);
+    node_request_round(n);
 }
 
 void snapshot_take_renew(struct node *n)
 {
     n->snapshot_take.renew = true;
-    node_want_round(n);
+    node_request_round(n);
 }
 
 void snapshot_take_tick(struct node *n, uint64_t now_us)
@@ -226,16 +226,16 @@ void snapshot_take_tick(struct node *n, uint64_t now_us)
         if (now_us >= w->deadline_us) {
             STAILQ_REMOVE(&t->waiters, w, snapshot_waiter, link);
             t->waiters_count--;
-            node_answer_later(n, w->reply, w->ctx,
-                              &(struct node_reply){.err = ERR_TIMEOUT,
-                                                   .message = "the snapshot is still being saved"});
+            node_reply_later(n, w->reply, w->ctx,
+                             &(struct node_reply){.err = ERR_TIMEOUT,
+                                                  .message = "the snapshot is still being saved"});
             free(w);
         }
         w = next;
     }
     if (t->retry_us != 0 && now_us >= t->retry_us) {
         t->retry_us = 0;
-        node_want_round(n);
+        node_request_round(n);
     }
 }
 

@@ -1,17 +1,13 @@
-/* Snapshots in a node (§7): when one is taken, how one travels, what it replaces. Private.
+/* Snapshot management (§7). Private to src/node.
  *
- *     snapshot_take.c     when the log has grown, or on demand: a root of the state, taken between
- *                         two entries, which the disk thread writes out while the node goes on
- *     snapshot_compact.c  how much of the log goes then, and who may hold it up
- *     snapshot_send.c     leader: the snapshot in place, chunk by chunk, to a follower whose next
- *                         entry is gone
- *     snapshot_install.c  follower: chunks to disk; the state built anew beside the old one; then
- *                         log, state, members and everything derived from them change at once
- *     snapshot_about.c    what a snapshot says besides the state
+ *   snapshot_take.c     saves a copy-on-write root on the disk thread
+ *   snapshot_compact.c  compacts the log
+ *   snapshot_send.c     streams snapshots to followers
+ *   snapshot_install.c  receives and installs snapshots
+ *   snapshot_meta.c     encodes snapshot metadata
  *
- * What restores must be what replaying would have made: the state map holds sessions, the sources
- * of machines and the fencing token; the rest (who is a member, the time of the last entry) is in
- * the snapshot's `about`. */
+ * Restoring a snapshot must be equivalent to replaying the log. Sessions, state machine sources and
+ * the fencing token are part of the state; the membership and timestamps are in the metadata. */
 #ifndef MK_NODE_SNAPSHOTS_H
 #define MK_NODE_SNAPSHOTS_H
 
@@ -22,28 +18,28 @@
 #include "node/node.h"
 #include "store/snapshot.h"
 
-struct outlet;
+struct peer_link;
 
-/* ---- snapshot_about.c ---- */
+/* ---- snapshot_meta.c ------------------------------------------------------------------------- */
 
-struct snapshot_about {
+struct snapshot_meta {
     struct membership members; /* as of the snapshot's last entry */
-    int64_t elapsed_ms;        /* the times of that entry */
+    int64_t cluster_time_ms;   /* Timestamps of that entry. */
     int64_t wall_ms;
-    struct bytes last_changes; /* history_write_last(); borrowed from what was decoded */
+    struct bytes last_changes; /* See kv_history_write_last(). Borrowed from the encoded input. */
 };
 
-/* [3, elapsed_ms, wall_ms, members, last_changes]; 3 is the version of the format. */
-void snapshot_about_encode(const struct snapshot_about *about, struct buffer *out);
+/* Encodes [format version, cluster_time_ms, wall_ms, members, last_changes]. */
+void snapshot_meta_encode(const struct snapshot_meta *meta, struct buffer *out);
 /* Errors: TRUNCATED, INVALID, TOO_LARGE, VERSION. */
-enum err snapshot_about_decode(struct bytes encoded, struct snapshot_about *out);
+enum err snapshot_meta_decode(struct bytes encoded, struct snapshot_meta *out);
 
 /* ---- snapshot_take.c ---- */
 
-/* Somebody who asked for a snapshot. */
+/* Pending snapshot request. */
 struct snapshot_waiter {
     STAILQ_ENTRY(snapshot_waiter) link;
-    raft_index wanted; /* one that goes this far will do */
+    raft_index min_index; /* Minimum index that the snapshot must include. */
     uint64_t deadline_us;
     node_reply_fn reply;
     void *ctx;
@@ -53,73 +49,71 @@ struct snapshot_take {
     bool saving;
     struct store_save save;
     struct state_snapshot *root; /* while saving */
-    uint64_t began_us;
-    uint64_t log_bytes;      /* of the entries applied since the last one */
-    uint64_t root_log_bytes; /* of these, in the root */
-    uint64_t apply_us;       /* so long they took */
+    uint64_t start_us;
+    uint64_t log_bytes;      /* Bytes applied since the last snapshot. */
+    uint64_t root_log_bytes; /* Portion covered by root. */
+    uint64_t apply_us;       /* Apply time since the last snapshot. */
     uint64_t root_apply_us;
-    uint64_t not_before_us;      /* by policy the next one begins no earlier */
-    uint64_t retry_us;           /* after a failure: look again then; 0: none */
-    uint32_t failures;           /* in a row */
-    bool renew;                  /* the one in place will not do */
-    raft_index not_before_index; /* the log is applied anew, up to there */
+    uint64_t not_before_us;      /* Earliest time of the next automatic snapshot. */
+    uint64_t retry_us;           /* Retry time after a failure, or 0. */
+    uint32_t failures;           /* Consecutive failures. */
+    bool renew;                  /* The current snapshot must be replaced. */
+    raft_index not_before_index; /* No snapshots until replay reaches this index. */
     STAILQ_HEAD(, snapshot_waiter) waiters;
     uint32_t waiters_count;
 };
 
 void snapshot_take_init(struct node *n);
 void snapshot_take_close(struct node *n);
-/* Take one if it is time. */
+/* Starts a snapshot if one is due. */
 void snapshot_take_round(struct node *n);
-/* On demand: answered with {index, term, bytes} once one is in place that holds all that is applied
- * now. */
-void snapshot_take_ask(struct node *n, uint64_t timeout_us, node_reply_fn reply, void *ctx);
-/* Nobody takes the one in place: as soon as there is more to hold, another is to replace it. */
+/* Requests a snapshot of all entries applied so far. Replies with {index, term, bytes}. */
+void snapshot_take_request(struct node *n, uint64_t timeout_us, node_reply_fn reply, void *ctx);
+/* Requests a replacement snapshot as soon as there are newer applied entries. */
 void snapshot_take_renew(struct node *n);
 void snapshot_take_tick(struct node *n, uint64_t now_us);
 uint64_t snapshot_take_deadline(const struct node *n);
 
 /* ---- snapshot_compact.c ---- */
 
-/* Drop what the snapshot in place holds and nobody else needs. */
+/* Discards log entries that the snapshot covers and no reader needs. */
 void snapshot_compact(struct node *n);
 
 /* ---- snapshot_send.c ---- */
 
-/* A snapshot on its way to one peer, in chunks. Few chunks are sent ahead of their answers, so that a
- * heartbeat never waits behind more than these. The first chunk goes alone: the peer may answer that
- * it has more already, from before a restart or from another leader.
+/* Snapshot transfer to one peer. The window is small so that heartbeats are not delayed. The first
+ * chunk is a probe, because the peer may be able to resume an earlier transfer.
  *
  * Invariant: 0 <= stored_bytes <= next_bytes <= held->bytes. */
 struct snapshot_stream {
     bool active;                       /* the peer needs a snapshot */
-    const struct store_snapshot *held; /* the one that is sent; NULL: it has not begun */
-    uint64_t stored_bytes;             /* the peer says that it has stored [0, stored_bytes) */
-    uint64_t next_bytes;               /* [stored_bytes, next_bytes) was sent since */
-    bool sent_whole;                   /* the last chunk was sent */
-    bool probing;                      /* one chunk at a time, until the peer says where to go on */
-    bool resting;                      /* nothing is sent before due_us */
-    uint32_t restarts;                 /* how often the peer dropped what it had */
-    uint64_t began_us;                 /* for the log */
-    uint64_t moved_us; /* when stored_bytes was set: answers to earlier chunks are void */
-    uint64_t due_us;   /* without an answer until then, go on all the same */
+    const struct store_snapshot *held; /* Snapshot being sent, or NULL. */
+    uint64_t stored_bytes;             /* Bytes acknowledged by the peer. */
+    uint64_t next_bytes;               /* Next offset to send. */
+    bool sent_last;                    /* the last chunk was sent */
+    bool probing;                      /* Send one chunk at a time until the offset is confirmed. */
+    bool backing_off;                  /* Backing off until due_us. */
+    uint32_t restarts;                 /* Times the peer discarded the transfer. */
+    uint64_t start_us;                 /* For logging. */
+    uint64_t moved_us; /* Time stored_bytes was set; older replies cannot rewind it. */
+    uint64_t due_us;   /* Retransmission deadline. */
 
-    struct store_piece piece; /* the next chunk, while it is read from disk: */
+    struct store_read_chunk chunk; /* Chunk being read from disk. */
     bool reading;
-    bool releasing;      /* release held when the read is done, */
-    uint64_t restart_us; /* and begin with another one then */
+    bool releasing;      /* Release held when the read completes. */
+    uint64_t restart_us; /* Restart time after the release. */
 };
 
-/* The core says that a peer needs one. Inside a turn. */
+/* Schedules a transfer requested by the core. Called during a turn. */
 void snapshot_send_needed(struct node *n, raft_id peer);
-/* Call for each message received, after the core has seen it. */
-void snapshot_send_heard(struct node *n, const struct raft_message *m);
+/* Must be called for each received message, after the core has processed it. */
+void snapshot_send_on_message(struct node *n, const struct raft_message *m);
 void snapshot_send_link_up(struct node *n, raft_id peer);
-/* This node leads no more, or leads anew. */
+/* Stops all transfers if this node is no longer the leader. */
 void snapshot_send_leader_changed(struct node *n);
-/* A newer snapshot is in place: whoever is not there may have that one instead. */
+/* Switches disconnected peers to a newly created snapshot. */
 void snapshot_send_newer(struct node *n);
-void snapshot_send_stop(struct node *n, struct outlet *o);
+void snapshot_send_stop(struct node *n, struct peer_link *o);
 void snapshot_send_tick(struct node *n, uint64_t now_us);
 uint64_t snapshot_send_deadline(const struct node *n);
 
@@ -131,37 +125,38 @@ struct incoming_chunk {
 };
 
 enum install_stage {
-    INSTALL_NONE,    /* chunks may come in */
-    INSTALL_LOADING, /* whole and verified: the new state is being built */
-    INSTALL_PLACING, /* built; the snapshot takes the log's place on disk */
+    INSTALL_NONE,       /* Idle or receiving chunks. */
+    INSTALL_LOADING,    /* Building the state from the verified file. */
+    INSTALL_PUBLISHING, /* Replacing the snapshot and log on disk. */
 };
 
 struct snapshot_install {
     enum install_stage stage;
     STAILQ_HEAD(, incoming_chunk) chunks; /* being stored, in order */
-    bool adopts;                          /* the state alone changes: adopt.h */
+    bool state_only;                      /* Replace only the state; see resync.h. */
     struct store_load load;
-    bool block_at_hand; /* of load: pairs to be taken */
+    bool block_ready; /* load has unprocessed pairs. */
     struct store_install install;
-    struct state_hash hash; /* that it states */
-    struct snapshot_about about;
-    struct raft_pos coming; /* that the last chunk was of */
+    struct state_hash hash; /* Expected state hash. */
+    struct snapshot_meta meta;
+    struct raft_pos receiving; /* Snapshot of the most recent chunk. */
     struct raft_pos last;
     uint64_t bytes;
-    uint64_t began_us; /* since when it has come in, to this process */
-    bool complained;   /* of one that could not be stored or loaded */
+    uint64_t start_us; /* Time of the first chunk received. */
+    bool warned;       /* A failure has been logged. */
 };
 
 void snapshot_install_init(struct node *n);
 void snapshot_install_close(struct node *n);
-/* The core wants the chunk that is being handled. Inside a turn. */
+/* Stores a chunk accepted by the core. Called during a turn. */
 void snapshot_install_chunk(struct node *n, const struct raft_install_snapshot *chunk);
-/* Put the state of a snapshot in the place of ours, and leave the log as it is: of the one that
- * came in whole (incoming), which holds no more than the log; or of the one in place. */
-void snapshot_install_adopt(struct node *n, bool incoming);
-/* The state is being replaced: nothing may be applied, nor a root be taken. */
+/* Replaces the state but keeps the log. Loads the received snapshot if incoming is set, otherwise
+ * the local one. The log must cover the snapshot. */
+void snapshot_install_state_only(struct node *n, bool incoming);
+/* Returns true during an installation, when applying entries and taking snapshots are not
+ * allowed. */
 bool snapshot_install_busy(const struct node *n);
-/* Go on with it, for about a millisecond. True if there is more to do at once. */
+/* Loads the snapshot for about one millisecond. Returns true if more data is ready. */
 bool snapshot_install_slice(struct node *n);
 
 #endif

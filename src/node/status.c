@@ -1,27 +1,26 @@
-/* What people and machines see of a node: the status map. */
+/* Builds the node status map. */
 #include <stdio.h>
 #include <string.h>
 
 #include "node/node_internal.h"
 #include "wire/writer.h"
 
-/* Where clients reach a member; "" if it is not known. */
+/* Returns a member's client address, or "" if unknown. */
 static const char *client_address(struct node *n, raft_id id)
 {
     if (id == n->id) {
         return n->client_address;
     }
-    const struct outlet *o = sender_outlet(n, id);
+    const struct peer_link *o = peers_find(n, id);
     return o != NULL ? o->client_address : "";
 }
 
-/* The same for HTTP. */
 const char *status_http_address(struct node *n, raft_id id)
 {
     if (id == n->id) {
         return n->http_address;
     }
-    const struct outlet *o = sender_outlet(n, id);
+    const struct peer_link *o = peers_find(n, id);
     return o != NULL ? o->http_address : "";
 }
 
@@ -50,7 +49,7 @@ static const char *progress_name(enum raft_progress_mode mode)
     return "snapshot";
 }
 
-/* Hexadecimal; "" if there is none. */
+/* Formats a key in hexadecimal. An absent key yields "". */
 static const char *key_text(const uint8_t key[MEMBER_KEY_BYTES], char out[2 * MEMBER_KEY_BYTES + 1])
 {
     static const uint8_t none[MEMBER_KEY_BYTES];
@@ -75,11 +74,11 @@ static void put_member(struct node *n, struct buffer *out, const struct membersh
     write_nil(out);
 }
 
-/* Without its token, and in no order of these. */
+/* Writes an invitation, omitting its token. */
 static void put_invitation(struct node *n, struct buffer *out,
                            const struct membership_invitation *i)
 {
-    int64_t left_ms = i->end_ms - node_elapsed_ms(n);
+    int64_t left_ms = i->expires_ms - node_cluster_time_ms(n);
     bool has_token = membership_has_token(i);
     write_map(out, 7);
     write_text_field(out, "id", i->name);
@@ -88,8 +87,7 @@ static void put_invitation(struct node *n, struct buffer *out,
     write_text_field(out, "http", "");
     write_bool_field(out, "voter", false);
     write_text_field(out, "key", "");
-    write_text(out,
-               "invited"); /* how many may come by the token, and how long; 0: by their address */
+    write_text(out, "invited"); /* Remaining uses and lifetime; zeros if there is no token. */
     write_map(out, 2);
     write_u64_field(out, "hosts", has_token ? i->uses : 0);
     write_u64_field(out, "left_ms", has_token && left_ms > 0 ? (uint64_t)left_ms : 0);
@@ -97,7 +95,7 @@ static void put_invitation(struct node *n, struct buffer *out,
 
 static void put_members(struct node *n, struct buffer *out)
 {
-    const struct membership *members = members_now(n);
+    const struct membership *members = members_current(n);
     write_array(out, members->count);
     for (uint32_t i = 0; i < members->count; i++) {
         put_member(n, out, &members->at[i]);
@@ -106,7 +104,7 @@ static void put_members(struct node *n, struct buffer *out)
 
 void status_members(struct node *n, struct buffer *out)
 {
-    const struct membership *members = members_now(n);
+    const struct membership *members = members_current(n);
     write_array(out, members->count + members->invited_count);
     for (uint32_t i = 0; i < members->count; i++) {
         put_member(n, out, &members->at[i]);
@@ -126,18 +124,18 @@ static void put_u64_or_nil(struct buffer *out, const char *key, bool known, uint
     }
 }
 
-/* nil: there is a link. */
-static void put_trouble(const struct node *n, struct buffer *out, raft_id peer)
+/* Writes the link error, or nil if the link is up. */
+static void put_link_error(const struct node *n, struct buffer *out, raft_id peer)
 {
-    struct transport_trouble trouble;
+    struct transport_error error;
     write_text(out, "trouble");
-    if (!transport_find_trouble(n->ports.transport, peer, &trouble)) {
+    if (!transport_find_error(n->ports.transport, peer, &error)) {
         write_nil(out);
         return;
     }
-    struct why text;
-    err_why(&text, ERR_UNREACHABLE, "no link for %.1f s: %s", (double)trouble.for_us / 1e6,
-            trouble.reason);
+    struct errmsg text;
+    err_format(&text, ERR_UNREACHABLE, "no link for %.1f s: %s", (double)error.duration_us / 1e6,
+               error.reason);
     write_text(out, text.text);
 }
 
@@ -153,33 +151,34 @@ static void put_duplicate(const struct node *n, struct buffer *out, raft_id peer
     }
 }
 
-/* How far a peer is, only its leader knows. The round trip of appends is the leader's too; else
- * that of the link's pings, once one was answered. */
+/* Writes per-peer status. Only the leader has replication progress and append round-trip times;
+ * other nodes report ping times. */
 static void put_peers(struct node *n, struct buffer *out, const struct raft_status *s)
 {
-    bool leads = s->role == RAFT_LEADER;
+    bool is_leader = s->role == RAFT_LEADER;
     write_text(out, "peers");
     write_array(out, s->peers_count);
     for (uint32_t i = 0; i < s->peers_count; i++) {
         const struct raft_peer_status *p = &s->peers[i];
-        const struct outlet *o = sender_outlet(n, p->id);
-        uint64_t round_trip_us = leads && p->round_trip_us > 0
+        const struct peer_link *o = peers_find(n, p->id);
+        uint64_t round_trip_us = is_leader && p->round_trip_us > 0
                                      ? p->round_trip_us
                                      : transport_round_trip_us(n->ports.transport, p->id);
         write_map(out, 9);
         write_text_field(out, "id", members_name(n, p->id));
-        put_u64_or_nil(out, "match", leads, p->match);
-        put_u64_or_nil(out, "next", leads, p->next);
-        put_u64_or_nil(out, "lag", leads, s->last.index > p->match ? s->last.index - p->match : 0);
+        put_u64_or_nil(out, "match", is_leader, p->match);
+        put_u64_or_nil(out, "next", is_leader, p->next);
+        put_u64_or_nil(out, "lag", is_leader,
+                       s->last.index > p->match ? s->last.index - p->match : 0);
         put_u64_or_nil(out, "rtt_us", round_trip_us > 0, round_trip_us);
         write_text(out, "mode");
-        if (leads) {
+        if (is_leader) {
             write_text(out, progress_name(p->mode));
         } else {
             write_nil(out);
         }
         write_bool_field(out, "online", o != NULL && o->up);
-        put_trouble(n, out, p->id);
+        put_link_error(n, out, p->id);
         put_duplicate(n, out, p->id);
     }
 }
@@ -217,10 +216,10 @@ void status_machines(const struct node *n, struct buffer *out)
     }
 }
 
-/* nil: it is in a cluster. */
-static void put_waits(struct node *n, struct buffer *out)
+/* Writes the reason for waiting to join a cluster, or nil. */
+static void put_wait_reason(struct node *n, struct buffer *out)
 {
-    const char *reason = founding_reason(n);
+    const char *reason = bootstrap_wait_reason(n);
     write_text(out, "waits");
     if (reason != NULL) {
         write_text(out, reason);
@@ -229,14 +228,14 @@ static void put_waits(struct node *n, struct buffer *out)
     }
 }
 
-/* nil: the log is applied as it comes. */
+/* Writes the stuck status, or nil. */
 static void put_stuck(const struct node *n, struct buffer *out)
 {
-    static const char *const reasons[] = {[STUCK_DIED] = "died",
+    static const char *const reasons[] = {[STUCK_CRASHED] = "died",
                                           [STUCK_FAILED] = "failed",
                                           [STUCK_SKIPPED] = "skipped",
-                                          [STUCK_RULES] = "rules",
-                                          [STUCK_ASKED] = "asked"};
+                                          [STUCK_VERSION] = "rules",
+                                          [STUCK_REQUESTED] = "asked"};
     const struct stuck *s = &n->stuck;
     write_text(out, "stuck");
     if (s->at == 0) {
@@ -247,26 +246,26 @@ static void put_stuck(const struct node *n, struct buffer *out)
     write_u64_field(out, "index", s->at);
     write_text_field(out, "machine", s->machine);
     write_text_field(out, "reason", reasons[s->reason]);
-    write_u64_field(out, "times", s->reason == STUCK_DIED ? s->deaths : 0);
+    write_u64_field(out, "times", s->reason == STUCK_CRASHED ? s->crashes : 0);
     write_text_field(out, "message", s->text);
 }
 
-/* nil: all nodes had the same state when that was last compared. */
-static void put_differs(const struct node *n, struct buffer *out)
+/* Writes the last detected divergence, or nil. */
+static void put_divergence(const struct node *n, struct buffer *out)
 {
-    const struct state_compare *a = &n->state_compare;
+    const struct hash_check *a = &n->hash_check;
     write_text(out, "differs");
-    if (a->differs == 0) {
+    if (a->diverged_index == 0) {
         write_nil(out);
         return;
     }
     write_map(out, 4);
-    write_u64_field(out, "index", a->differs);
+    write_u64_field(out, "index", a->diverged_index);
     write_text_field(out, "machine", a->machine);
     write_text(out, "nodes");
-    write_array(out, a->odd_count);
-    for (uint32_t i = 0; i < a->odd_count; i++) {
-        write_text(out, members_name(n, a->odd[i]));
+    write_array(out, a->diverged_count);
+    for (uint32_t i = 0; i < a->diverged_count; i++) {
+        write_text(out, members_name(n, a->diverged[i]));
     }
     write_text_field(out, "message", a->text);
 }
@@ -285,15 +284,15 @@ static void put_disk(struct node *n, struct buffer *out)
     write_bool_field(out, "failed", disk.failed);
 }
 
-/* age_ms: since the last entry that it holds was proposed. */
+/* Writes the snapshot status. age_ms is the age of the snapshot's last entry. */
 static void put_snapshot(struct node *n, struct buffer *out)
 {
     const struct store_snapshot *s = store_snapshot(n->store);
-    struct snapshot_about about;
+    struct snapshot_meta meta;
     uint64_t age_ms = 0;
-    if (s->last.index > 0 && snapshot_about_decode(s->about, &about) == ERR_OK) {
+    if (s->last.index > 0 && snapshot_meta_decode(s->meta, &meta) == ERR_OK) {
         int64_t now_ms = clock_wall_ms(n->ports.clock);
-        age_ms = now_ms > about.wall_ms ? (uint64_t)(now_ms - about.wall_ms) : 0;
+        age_ms = now_ms > meta.wall_ms ? (uint64_t)(now_ms - meta.wall_ms) : 0;
     }
     write_text(out, "snapshot");
     struct store_status disk;
@@ -309,7 +308,7 @@ static void put_snapshot(struct node *n, struct buffer *out)
     write_u64_field(out, "log_bytes", disk.log_bytes); /* on disk, beyond the snapshot */
 }
 
-/* The applications of this node's scripts, as script_host_apps() has them. */
+/* Writes the application list from script_host_apps(). */
 static void put_apps(struct node *n, struct buffer *out)
 {
     struct slice apps = {0};
@@ -325,7 +324,7 @@ static void put_apps(struct node *n, struct buffer *out)
     slice_close(&apps);
 }
 
-static uint32_t quorum_of(const struct membership *members)
+static uint32_t quorum_size(const struct membership *members)
 {
     uint32_t voters = 0;
     for (uint32_t i = 0; i < members->count; i++) {
@@ -355,7 +354,7 @@ void node_status(struct node *n, struct buffer *out)
     write_text_field(out, "id", n->name);
     const char *address = members_address(n, n->id);
     write_text_field(out, "addr",
-                     address[0] != 0 ? address : n->peer_address); /* it waits to be added */
+                     address[0] != 0 ? address : n->peer_address); /* Not a member yet. */
     write_text_field(out, "client", n->client_address);
     write_text_field(out, "cluster", n->cluster);
     write_text_field(out, "version", MK_VERSION);
@@ -368,7 +367,7 @@ void node_status(struct node *n, struct buffer *out)
     write_u64_field(out, "commit_index", s->commit_index);
     write_u64_field(out, "last_applied", n->apply.last_applied);
     write_u64_field(out, "last_index", s->last.index);
-    write_u64_field(out, "quorum", quorum_of(members_now(n)));
+    write_u64_field(out, "quorum", quorum_size(members_current(n)));
     write_u64_field(out, "lease_remaining_ms", lease_us / 1000);
     write_u64_field(out, "leader_silence_max_us", leader_contact_longest_us(n));
     write_u64_field(out, "pending", node_pending(n));
@@ -376,12 +375,12 @@ void node_status(struct node *n, struct buffer *out)
     put_members(n, out);
     put_peers(n, out, s);
     put_state(n, out);
-    write_u64_field(out, "rules", n->rules.now);
-    put_waits(n, out);
+    write_u64_field(out, "rules", n->cluster_version.current);
+    put_wait_reason(n, out);
     put_stuck(n, out);
     write_text(out, "quarantine");
     quarantine_write_status(n, out);
-    put_differs(n, out);
+    put_divergence(n, out);
     put_disk(n, out);
     put_snapshot(n, out);
     put_apps(n, out);

@@ -1,4 +1,4 @@
-/* What people see of a node. Private to this folder. */
+/* Node status reporting. Private to src/node. */
 #ifndef MK_NODE_STATUS_H
 #define MK_NODE_STATUS_H
 
@@ -8,11 +8,11 @@
 struct node;
 
 void status_members(struct node *n, struct buffer *out);
-/* The machines that are installed: [{name, version, hash}, ...]. */
+/* Writes the installed state machines as [{name, version, hash}, ...]. */
 void status_machines(const struct node *n, struct buffer *out);
-/* Where clients reach the leader; NULL if that is not known. */
+/* Returns the leader's client address, or NULL if unknown. */
 const char *status_leader_client_address(struct node *n);
-/* Of that member; "" if it has none, or this node has not heard of it. */
+/* Returns a member's HTTP address, or "" if it is unknown or disabled. */
 const char *status_http_address(struct node *n, raft_id id);
 
 #endif

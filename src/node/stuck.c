@@ -11,31 +11,30 @@
 #include "wire/reader.h"
 
 enum {
-    DEATHS_MAX = 2, /* once may have been chance */
-    ASK_US = 1000000,
-    HEARD_US = 3 * ASK_US, /* an answer counts for this long */
-    HAND_OVER_PAUSE_US = 10000000,
-    RETRY_US = 5000000, /* by then there may be enough memory, say */
+    CRASHES_MAX = 2, /* A single crash may be unrelated to the entry. */
+    POLL_US = 1000000,
+    REPORT_TTL_US = 3 * POLL_US, /* Lifetime of a peer's report. */
+    TRANSFER_PAUSE_US = 10000000,
+    RETRY_US = 5000000, /* Retry interval for STUCK_FAILED. */
 };
 
 void stuck_init(struct node *n)
 {
-    const struct guardian_deaths *deaths = &n->ports.page->deaths;
-    if (deaths->times >= DEATHS_MAX) {
-        n->stuck.suspect = deaths->entry;
-        n->stuck.deaths = deaths->times;
+    const struct guardian_crashes *crashes = &n->ports.page->crashes;
+    if (crashes->times >= CRASHES_MAX) {
+        n->stuck.suspect = crashes->entry;
+        n->stuck.crashes = crashes->times;
     }
-    if (deaths->wakes > 0) {
-        log_error(n->ports.log,
-                  "this node died twice in the wake function of a state machine; wake functions "
-                  "are not called until the node's process is started anew");
+    if (crashes->wakes > 0) {
+        log_error(n->ports.log, "node crashed in a state machine's wake function; wake functions "
+                                "are disabled until moonkeeper is restarted");
     }
 }
 
-/* ---- stopping and going on ------------------------------------------------------------------ */
+/* ---- Entering and leaving the stuck state ---------------------------------------------------- */
 
-/* "kv set"; "" for what is no command. */
-static void name_command(const struct entry *e, char *out, size_t capacity)
+/* Formats a command as " (kv set)". Other entries yield "". */
+static void format_command(const struct entry *e, char *out, size_t capacity)
 {
     out[0] = 0;
     if (e->kind != ENTRY_COMMAND) {
@@ -49,51 +48,47 @@ static void name_command(const struct entry *e, char *out, size_t capacity)
              (int)command.size, (const char *)command.data);
 }
 
-static void describe(struct stuck *s, const struct entry *e)
+static void format_reason(struct stuck *s, const struct entry *e)
 {
     char command[160];
-    name_command(e, command, sizeof command);
+    format_command(e, command, sizeof command);
     switch (s->reason) {
-    case STUCK_DIED:
+    case STUCK_CRASHED:
         snprintf(s->text, sizeof s->text,
-                 "this node died or hung %" PRIu32 " times in entry %" PRIu64 "%s, and has stopped "
-                 "applying the log before it; it takes over the state of a node that got past; if "
-                 "none does: moonkeeper log skip %" PRIu64,
-                 s->deaths, s->at, command, s->at);
+                 "this node crashed or hung %" PRIu32 " times in entry %" PRIu64
+                 "%s and has stopped applying the log; it will resync from a node that has applied "
+                 "the entry; if there is none, run: moonkeeper log skip %" PRIu64,
+                 s->crashes, s->at, command, s->at);
         break;
     case STUCK_FAILED:
-        snprintf(s->text, sizeof s->text,
-                 "entry %" PRIu64
-                 "%s could not be applied on this node: %s; it is tried again every "
-                 "few seconds, unless the state of a node that got past comes first; if none does: "
-                 "moonkeeper log skip %" PRIu64,
-                 s->at, command, s->why, s->at);
-        break;
-    case STUCK_RULES:
-        snprintf(s->text, sizeof s->text,
-                 "from entry %" PRIu64 " on, the log is applied by rules of version %" PRIu32
-                 ", which this program (" MK_VERSION
-                 ") does not know: start the version of moonkeeper "
-                 "that the other nodes have",
-                 s->at, s->rules);
-        break;
-    case STUCK_ASKED:
         snprintf(
             s->text, sizeof s->text,
-            "an operator has this node take over the state of another: it applies nothing until it "
-            "has that");
+            "entry %" PRIu64
+            "%s could not be applied on this node: %s; retrying every few seconds or resyncing "
+            "from another node; if no node can apply it, run: moonkeeper log skip %" PRIu64,
+            s->at, command, s->errmsg, s->at);
+        break;
+    case STUCK_VERSION:
+        snprintf(s->text, sizeof s->text,
+                 "entry %" PRIu64 " requires cluster version %" PRIu32
+                 ", which this binary (" MK_VERSION
+                 ") does not support; upgrade moonkeeper to match the other nodes",
+                 s->at, s->version);
+        break;
+    case STUCK_REQUESTED:
+        snprintf(s->text, sizeof s->text,
+                 "an operator requested a resync; no entries are applied until it completes");
         break;
     case STUCK_SKIPPED:
         snprintf(s->text, sizeof s->text,
-                 "this node had applied an entry that an operator had refused (entry %" PRIu64
-                 " says so), and has stopped applying the log there; it takes over the state of a "
-                 "node that had not",
+                 "this node applied an entry that was later skipped (by entry %" PRIu64
+                 ") and has stopped applying the log; it will resync to a state without that entry",
                  s->at);
         break;
     }
 }
 
-void stuck_stop(struct node *n, raft_index index, const struct entry *e, enum stuck_reason reason)
+void stuck_enter(struct node *n, raft_index index, const struct entry *e, enum stuck_reason reason)
 {
     struct stuck *s = &n->stuck;
     if (s->at == index) {
@@ -103,92 +98,93 @@ void stuck_stop(struct node *n, raft_index index, const struct entry *e, enum st
     s->reason = reason;
     snprintf(s->machine, sizeof s->machine, "%.*s", (int)e->machine.size,
              (const char *)e->machine.data);
-    describe(s, e);
-    s->ask_us = node_now(n);
+    format_reason(s, e);
+    s->poll_us = node_now(n);
     log_error(n->ports.log, s->text, log_u64("entry", index), log_text("machine", s->machine));
-    proposals_stuck(n);
-    node_want_round(n);
+    proposals_on_stuck(n);
+    node_request_round(n);
     n->view_stale = true;
 }
 
-void stuck_failed(struct node *n, raft_index index, const struct entry *e, const char *why)
+void stuck_failed(struct node *n, raft_index index, const struct entry *e, const char *errmsg)
 {
     n->stuck.retry_us = node_now(n) + RETRY_US;
-    text_copy(n->stuck.why, sizeof n->stuck.why, why);
-    stuck_stop(n, index, e, STUCK_FAILED);
+    text_copy(n->stuck.errmsg, sizeof n->stuck.errmsg, errmsg);
+    stuck_enter(n, index, e, STUCK_FAILED);
 }
 
-enum err stuck_ask(struct node *n, struct why *why)
+enum err stuck_request_resync(struct node *n, struct errmsg *errmsg)
 {
     if (n->stuck.at != 0 || snapshot_install_busy(n)) {
-        return err_why(why, ERR_BUSY, "this node waits for another state already");
+        return err_format(errmsg, ERR_BUSY, "this node is already waiting for a resync");
     }
-    if (members_now(n)->count < 2) {
-        return err_why(why, ERR_INVALID, "there is no other node whose state it could take over");
+    if (members_current(n)->count < 2) {
+        return err_format(errmsg, ERR_INVALID, "cannot resync: there is no other node");
     }
     const struct entry none = {.kind = ENTRY_NOOP};
-    stuck_stop(n, n->apply.last_applied + 1, &none, STUCK_ASKED);
+    stuck_enter(n, n->apply.last_applied + 1, &none, STUCK_REQUESTED);
     return ERR_OK;
 }
 
-raft_index stuck_needs(const struct node *n)
+raft_index stuck_required_index(const struct node *n)
 {
-    return n->stuck.reason == STUCK_ASKED ? n->stuck.at - 1 : n->stuck.at;
+    return n->stuck.reason == STUCK_REQUESTED ? n->stuck.at - 1 : n->stuck.at;
 }
 
-void stuck_over(struct node *n)
+void stuck_clear(struct node *n)
 {
     if (n->stuck.at != 0) {
-        log_info(n->ports.log, "the log is applied again",
+        log_info(n->ports.log, "resumed applying the log",
                  log_u64("from", n->apply.last_applied + 1));
         n->stuck.at = 0;
         n->view_stale = true;
-        node_want_round(n);
+        node_request_round(n);
     }
 }
 
-bool stuck_passes(struct node *n, raft_index index, const struct entry *e)
+bool stuck_check_entry(struct node *n, raft_index index, const struct entry *e)
 {
-    enum skip_verdict skip = skip_of(n, index);
-    if (skip == SKIP_WAIT || (n->stuck.at != 0 && n->stuck.reason == STUCK_ASKED)) {
+    enum skip_verdict skip = skip_lookup(n, index);
+    if (skip == SKIP_WAIT || (n->stuck.at != 0 && n->stuck.reason == STUCK_REQUESTED)) {
         return false;
     }
-    bool rests =
+    bool backing_off =
         n->stuck.at == index && n->stuck.reason == STUCK_FAILED && node_now(n) < n->stuck.retry_us;
-    if (skip == SKIP_NOT && rests) {
+    if (skip == SKIP_NONE && backing_off) {
         return false;
     }
-    if (skip == SKIP_NOT && index == n->stuck.suspect) {
-        stuck_stop(n, index, e, STUCK_DIED);
+    if (skip == SKIP_NONE && index == n->stuck.suspect) {
+        stuck_enter(n, index, e, STUCK_CRASHED);
         return false;
     }
-    uint32_t rules = e->kind == ENTRY_RULES ? rules_of(e) : n->rules.now;
-    if (rules > rules_known(n)) {
-        n->stuck.rules = rules;
-        stuck_stop(n, index, e, STUCK_RULES);
+    uint32_t version =
+        e->kind == ENTRY_VERSION ? cluster_version_decode(e) : n->cluster_version.current;
+    if (version > cluster_version_supported(n)) {
+        n->stuck.version = version;
+        stuck_enter(n, index, e, STUCK_VERSION);
         return false;
     }
-    raft_index missing = e->kind == ENTRY_SKIP ? skip_is_missing(n, index, e) : 0;
+    raft_index missing = e->kind == ENTRY_SKIP ? skip_find_missed(n, index, e) : 0;
     if (missing != 0) {
-        n->stuck.refused = missing;
-        stuck_stop(n, index, e, STUCK_SKIPPED);
+        n->stuck.skipped = missing;
+        stuck_enter(n, index, e, STUCK_SKIPPED);
         return false;
     }
     return true;
 }
 
-/* ---- how far the others are ----------------------------------------------------------------- */
+/* ---- Polling peers --------------------------------------------------------------------------- */
 
-struct asked {
+struct status_request {
     struct node *n;
     raft_id id;
 };
 
-static void heard(void *ctx, const struct node_reply *reply)
+static void on_peer_status(void *ctx, const struct node_reply *reply)
 {
-    const struct asked a = *(struct asked *)ctx;
+    const struct status_request a = *(struct status_request *)ctx;
     free(ctx);
-    struct outlet *o = sender_outlet(a.n, a.id);
+    struct peer_link *o = peers_find(a.n, a.id);
     if (o == NULL || reply->err != ERR_OK) {
         return;
     }
@@ -197,33 +193,33 @@ static void heard(void *ctx, const struct node_reply *reply)
     for (uint32_t i = 0; i < fields && r.err == ERR_OK; i++) {
         if (bytes_is(read_str(&r, SIZE_MAX), "last_applied")) {
             o->applied = read_u64(&r);
-            o->applied_until_us = node_now(a.n) + HEARD_US;
+            o->applied_until_us = node_now(a.n) + REPORT_TTL_US;
         } else {
             read_skip(&r);
         }
     }
 }
 
-static void ask(struct node *n)
+static void poll_peers(struct node *n)
 {
-    for (uint32_t i = 0; i < n->sender.outlets_count && !relay_is_full(n); i++) {
-        const struct outlet *o = n->sender.outlets[i];
+    for (uint32_t i = 0; i < n->peers.links_count && !peer_rpc_is_full(n); i++) {
+        const struct peer_link *o = n->peers.links[i];
         if (o->up) {
-            struct asked *a = NEW(struct asked);
-            *a = (struct asked){.n = n, .id = o->id};
-            relay_request(n, o->id, "status", (struct bytes){0}, ASK_US, heard, a);
+            struct status_request *a = NEW(struct status_request);
+            *a = (struct status_request){.n = n, .id = o->id};
+            peer_rpc_request(n, o->id, "status", (struct bytes){0}, POLL_US, on_peer_status, a);
         }
     }
 }
 
-const char *node_stuck(const struct node *n)
+const char *node_stuck_reason(const struct node *n)
 {
     return n->stuck.at != 0 ? n->stuck.text : NULL;
 }
 
 bool stuck_peer_applied(struct node *n, raft_id peer, raft_index *applied)
 {
-    const struct outlet *o = sender_outlet(n, peer);
+    const struct peer_link *o = peers_find(n, peer);
     if (o == NULL || !o->up || node_now(n) >= o->applied_until_us) {
         return false;
     }
@@ -231,81 +227,80 @@ bool stuck_peer_applied(struct node *n, raft_id peer, raft_index *applied)
     return true;
 }
 
-/* ---- another state --------------------------------------------------------------------------- */
+/* ---- Resync ---------------------------------------------------------------------------------- */
 
-/* STUCK_SKIPPED: if our own snapshot is older than the skipped entry, we can go back to it. Then no
- * other node is needed; all nodes may do so at once. */
-static bool can_go_back(const struct node *n)
+/* Returns true if the local snapshot predates the skipped entry, so the node can roll back without
+ * a peer. */
+static bool can_roll_back(const struct node *n)
 {
-    raft_index wrong = n->stuck.refused;
-    return n->stuck.reason == STUCK_SKIPPED && wrong > store_snapshot(n->store)->last.index;
+    raft_index skipped = n->stuck.skipped;
+    return n->stuck.reason == STUCK_SKIPPED && skipped > store_snapshot(n->store)->last.index;
 }
 
 void stuck_round(struct node *n)
 {
-    bool goes_back = n->stuck.at != 0 && can_go_back(n) && !snapshot_install_busy(n) &&
-                     !n->failed && n->stop.stage == STOP_NONE;
-    if (goes_back) {
-        adopt_give_way(n);
-        snapshot_install_adopt(n, false);
+    bool roll_back = n->stuck.at != 0 && can_roll_back(n) && !snapshot_install_busy(n) &&
+                     !n->failed && n->shutdown.stage == SHUTDOWN_NONE;
+    if (roll_back) {
+        resync_cancel(n);
+        snapshot_install_state_only(n, false);
     }
 }
 
-static void look_for_state(struct node *n)
+static void try_resync(struct node *n)
 {
-    const struct membership *members = members_now(n);
+    const struct membership *members = members_current(n);
     for (uint32_t i = 0; i < members->count; i++) {
         raft_index applied;
         raft_id id = members->at[i].id;
-        if (id != n->id && stuck_peer_applied(n, id, &applied) && applied >= stuck_needs(n) &&
-            !state_compare_is_odd(n, id)) {
-            adopt_begin(n, id);
+        if (id != n->id && stuck_peer_applied(n, id, &applied) &&
+            applied >= stuck_required_index(n) && !hash_check_has_diverged(n, id)) {
+            resync_begin(n, id);
             return;
         }
     }
 }
 
-/* ---- a leader that is stuck ----------------------------------------------------------------- */
+/* ---- Leadership transfer --------------------------------------------------------------------- */
 
-static void hand_over(struct node *n, uint64_t now_us)
+static void transfer_leadership(struct node *n, uint64_t now_us)
 {
-    const struct membership *members = members_now(n);
+    const struct membership *members = members_current(n);
     for (uint32_t i = 0; i < members->count; i++) {
         raft_index applied;
         const struct membership_member *m = &members->at[i];
         if (m->voter && m->id != n->id && stuck_peer_applied(n, m->id, &applied) &&
-            applied >= stuck_needs(n)) {
-            n->stuck.hand_over_us = now_us + HAND_OVER_PAUSE_US;
-            log_warn(n->ports.log,
-                     "this node cannot apply the log: leadership goes to one that can",
+            applied >= stuck_required_index(n)) {
+            n->stuck.transfer_us = now_us + TRANSFER_PAUSE_US;
+            log_warn(n->ports.log, "cannot apply the log; transferring leadership",
                      log_text("to", m->name));
-            transfer_begin(n, m->id, HAND_OVER_PAUSE_US, NULL, NULL);
+            transfer_begin(n, m->id, TRANSFER_PAUSE_US, NULL, NULL);
             return;
         }
     }
 }
 
-/* ---- time ----------------------------------------------------------------------------------- */
+/* ---- Timers ---------------------------------------------------------------------------------- */
 
 void stuck_tick(struct node *n, uint64_t now_us)
 {
     struct stuck *s = &n->stuck;
-    if (s->at == 0 || now_us < s->ask_us) {
+    if (s->at == 0 || now_us < s->poll_us) {
         return;
     }
-    s->ask_us = now_us + ASK_US;
-    node_want_round(n); /* it may be time to try again */
-    ask(n);
-    if (s->reason != STUCK_RULES) { /* no other state would help */
-        look_for_state(n);
+    s->poll_us = now_us + POLL_US;
+    node_request_round(n); /* A failed entry may be due for a retry. */
+    poll_peers(n);
+    if (s->reason != STUCK_VERSION) { /* A resync cannot fix a version mismatch. */
+        try_resync(n);
     }
-    if (node_is_leader(n) && !n->transfer.active && n->stop.stage == STOP_NONE &&
-        now_us >= s->hand_over_us) {
-        hand_over(n, now_us);
+    if (node_is_leader(n) && !n->transfer.active && n->shutdown.stage == SHUTDOWN_NONE &&
+        now_us >= s->transfer_us) {
+        transfer_leadership(n, now_us);
     }
 }
 
 uint64_t stuck_deadline(const struct node *n)
 {
-    return n->stuck.at != 0 ? n->stuck.ask_us : UINT64_MAX;
+    return n->stuck.at != 0 ? n->stuck.poll_us : UINT64_MAX;
 }

@@ -3,9 +3,9 @@
 #include <stdlib.h>
 #include <string.h>
 
+#include "auth/token.h"
 #include "base/alloc.h"
 #include "node/node_internal.h"
-#include "rights/token.h"
 #include "wire/reader.h"
 #include "wire/view.h"
 #include "wire/writer.h"
@@ -23,25 +23,25 @@ void users_close(struct node *n)
 {
     buffer_close(&n->users.pages);
     free(n->users.all);
-    n->users = (struct users){.changes = n->users.changes};
+    n->users = (struct users){.generation = n->users.generation};
 }
 
 void users_machine_changed(struct node *n, struct bytes machine)
 {
-    if (machine.size == 0 || bytes_is(machine, RIGHTS_USERS_MACHINE)) {
+    if (machine.size == 0 || bytes_is(machine, AUTH_USERS_MACHINE)) {
         n->users.is_current = false;
-        n->users.changes++;
+        n->users.generation++;
         node_review_reads(n);
     }
 }
 
-uint64_t node_users_changes(const struct node *n)
+uint64_t node_users_generation(const struct node *n)
 {
-    return n->users.changes;
+    return n->users.generation;
 }
 
-/* One page behind the user `after`, appended to pages. Errors: as machines_query(). */
-static enum err read_page(struct node *n, struct bytes after, struct why *why)
+/* Appends the page of users that follows `after`. Errors: see machines_query(). */
+static enum err read_page(struct node *n, struct bytes after, struct errmsg *errmsg)
 {
     struct buffer args = {0};
     write_map(&args, 1u + (after.size > 0));
@@ -50,15 +50,15 @@ static enum err read_page(struct node *n, struct bytes after, struct why *why)
         write_text(&args, "after");
         write_str(&args, after);
     }
-    const struct machine_query query = {.machine = bytes_of_string(RIGHTS_USERS_MACHINE),
+    const struct machine_query query = {.machine = bytes_of_string(AUTH_USERS_MACHINE),
                                         .name = bytes_of_string("list"),
                                         .args = buffer_bytes(&args)};
-    enum err e = machines_query(n->machines, &query, &n->users.pages, why);
+    enum err e = machines_query(n->machines, &query, &n->users.pages, errmsg);
     buffer_close(&args);
     return e;
 }
 
-static struct bytes text_of(struct bytes encoded)
+static struct bytes decode_string(struct bytes encoded)
 {
     struct reader r = reader_of(encoded);
     return read_str_or_bin(&r, SIZE_MAX);
@@ -71,11 +71,11 @@ struct log_field users_log_actor(struct bytes name)
 
 void users_log_change(struct node *n, const struct machine_command *command, struct bytes actor)
 {
-    if (!bytes_is(command->machine, RIGHTS_USERS_MACHINE)) {
+    if (!bytes_is(command->machine, AUTH_USERS_MACHINE)) {
         return;
     }
-    struct bytes change = text_of(view_at(command->payload, 0));
-    struct bytes name = text_of(view_get(buffer_bytes(&n->apply.result), "name"));
+    struct bytes change = decode_string(view_at(command->payload, 0));
+    struct bytes name = decode_string(view_get(buffer_bytes(&n->apply.result), "name"));
     if (name.size > 0) {
         log_info(
             n->ports.log, "user changed",
@@ -86,31 +86,31 @@ void users_log_change(struct node *n, const struct machine_command *command, str
 
 static void add_token(struct users *u, struct user user, struct bytes token)
 {
-    struct bytes hash = text_of(view_get(token, "hash"));
+    struct bytes hash = decode_string(view_get(token, "hash"));
     if (hash.size == TOKEN_HASH_BYTES) {
         struct known_user *known = &u->all[u->count++];
-        *known =
-            (struct known_user){.login_key = text_of(view_get(token, "login_key")), .user = user};
+        *known = (struct known_user){.login_key = decode_string(view_get(token, "login_key")),
+                                     .user = user};
         memcpy(known->hash, hash.data, hash.size);
     }
 }
 
-static void take_page(struct users *u, struct bytes page)
+static void index_page(struct users *u, struct bytes page)
 {
     struct reader r = reader_of(view_get(page, "users"));
     uint32_t count = read_array(&r);
     u->all = alloc_resize(u->all, u->count + 2 * count + 1, sizeof *u->all);
     for (uint32_t i = 0; i < count; i++) {
         struct bytes row = read_raw(&r);
-        const struct user user = {.name = text_of(view_get(row, "name")),
-                                  .rights = view_get(row, "rights")};
+        const struct user user = {.name = decode_string(view_get(row, "name")),
+                                  .permissions = view_get(row, "rights")};
         add_token(u, user, view_get(row, "token"));
         add_token(u, user, view_get(row, "old_token"));
     }
 }
 
-/* Errors: as machines_query(); then nobody is known. */
-static enum err read_all(struct node *n, struct why *why)
+/* Reloads the cache, leaving it empty on failure. Errors: see machines_query(). */
+static enum err reload_users(struct node *n, struct errmsg *errmsg)
 {
     struct users *u = &n->users;
     size_t starts[PAGES_MAX + 1] = {0};
@@ -118,26 +118,26 @@ static enum err read_all(struct node *n, struct why *why)
     uint32_t pages = 0;
     enum err e;
     users_close(n);
-    do { /* the buffer moves as it grows: views into it are taken at the end */
-        e = read_page(n, after, why);
+    do { /* Record offsets, because the buffer may be reallocated. */
+        e = read_page(n, after, errmsg);
         struct bytes page = bytes_of(u->pages.data + starts[pages], u->pages.size - starts[pages]);
-        after = e == ERR_OK ? text_of(view_get(page, "next")) : (struct bytes){0};
+        after = e == ERR_OK ? decode_string(view_get(page, "next")) : (struct bytes){0};
         starts[++pages] = u->pages.size;
     } while (after.size > 0 && pages < PAGES_MAX);
-    if (e == ERR_NOT_FOUND) { /* there is no such machine before there is a user */
+    if (e == ERR_NOT_FOUND) { /* The state machine is installed with the first user. */
         u->is_current = true;
         return ERR_OK;
     }
     for (uint32_t i = 0; e == ERR_OK && i < pages; i++) {
-        take_page(u, bytes_of(u->pages.data + starts[i], starts[i + 1] - starts[i]));
+        index_page(u, bytes_of(u->pages.data + starts[i], starts[i + 1] - starts[i]));
     }
     u->is_current = e == ERR_OK;
     return e;
 }
 
-/* Does it hear a leader, and has applied an entry of that leadership? Then nobody is missing who was
- * added before (§8). */
-static bool knows_all(const struct node *n)
+/* Returns true if this node has applied an entry from the current leader, and therefore has all
+ * users added in earlier terms (§8). */
+static bool is_up_to_date(const struct node *n)
 {
     return n->catch_up.done && raft_leader(n->raft) != 0 &&
            raft_term_at(n->raft, n->apply.last_applied) == raft_current_term(n->raft);
@@ -161,16 +161,16 @@ static bool has_name(const struct known_user *known, struct bytes name)
 }
 
 static enum err find_user(struct node *n, user_match_fn *matches, struct bytes wanted,
-                          struct user *out, struct why *why)
+                          struct user *out, struct errmsg *errmsg)
 {
     enum err e = ERR_OK;
     if (!n->users.is_current) {
-        page_work_begins(n, GUARDIAN_WORK_QUERY);
-        e = read_all(n, why);
-        page_work_begins(n, GUARDIAN_WORK_NONE);
+        guardian_page_set_work(n, GUARDIAN_WORK_QUERY);
+        e = reload_users(n, errmsg);
+        guardian_page_set_work(n, GUARDIAN_WORK_NONE);
     }
     const struct known_user *found = NULL;
-    for (uint32_t i = 0; i < n->users.count; i++) { /* all of them, whichever it is */
+    for (uint32_t i = 0; i < n->users.count; i++) { /* No early exit, to avoid a timing leak. */
         if (matches(&n->users.all[i], wanted)) {
             found = &n->users.all[i];
         }
@@ -178,47 +178,49 @@ static enum err find_user(struct node *n, user_match_fn *matches, struct bytes w
     if (found != NULL) {
         *out = found->user;
         out->token = bytes_of(found->hash, sizeof found->hash);
-    } else if (e == ERR_OK && knows_all(n)) {
-        e = err_why(why, ERR_DENIED, "this token is not known, or not any more");
+    } else if (e == ERR_OK && is_up_to_date(n)) {
+        e = err_format(errmsg, ERR_DENIED, "unknown or revoked token");
     } else if (e == ERR_OK) {
-        e = err_why(why, ERR_BUSY,
-                    "whose token this is the node cannot tell yet: it has heard of no leader, or "
-                    "is catching up with it");
+        e = err_format(errmsg, ERR_BUSY,
+                       "cannot verify the token yet: the node has no leader or is catching up");
     }
     return e;
 }
 
 enum err node_find_user(struct node *n, const uint8_t token_hash[32], struct user *out,
-                        struct why *why)
+                        struct errmsg *errmsg)
 {
-    return find_user(n, has_hash, bytes_of(token_hash, TOKEN_HASH_BYTES), out, why);
+    return find_user(n, has_hash, bytes_of(token_hash, TOKEN_HASH_BYTES), out, errmsg);
 }
 
-enum err node_find_login_key(struct node *n, struct bytes key, struct user *out, struct why *why)
+enum err node_find_login_key(struct node *n, struct bytes key, struct user *out,
+                             struct errmsg *errmsg)
 {
-    return find_user(n, has_login_key, key, out, why);
+    return find_user(n, has_login_key, key, out, errmsg);
 }
 
-enum err users_find_by_name(struct node *n, struct bytes name, struct user *out, struct why *why)
+enum err users_find_by_name(struct node *n, struct bytes name, struct user *out,
+                            struct errmsg *errmsg)
 {
-    enum err e = find_user(n, has_name, name, out, why);
+    enum err e = find_user(n, has_name, name, out, errmsg);
     out->token = (struct bytes){0}; /* the identity must outlast a token rotation */
     return e;
 }
 
-enum err users_authorize(struct node *n, const struct user *user, const struct machine_question *q,
-                         struct why *why)
+enum err users_authorize(struct node *n, const struct user *user, const struct machine_request *q,
+                         struct errmsg *errmsg)
 {
     struct user subject = *user;
     if (!user->is_owner) {
         subject.protected_prefixes = machines_protected_prefixes(n->machines);
     }
-    return user_may_ask(&subject, q, why);
+    return user_authorize(&subject, q, errmsg);
 }
 
-enum err users_update_leases(struct node *n, const struct machine_command *applied, struct why *why)
+enum err users_update_leases(struct node *n, const struct machine_command *applied,
+                             struct errmsg *errmsg)
 {
-    struct bytes name = text_of(view_at(applied->payload, 0));
+    struct bytes name = decode_string(view_at(applied->payload, 0));
     if (!bytes_is(name, "add") && !bytes_is(name, "remove")) {
         return ERR_OK;
     }
@@ -227,18 +229,18 @@ enum err users_update_leases(struct node *n, const struct machine_command *appli
     write_text(&payload, bytes_is(name, "add") ? "user_added" : "user_removed");
     write_map(&payload, 1);
     write_text(&payload, "name");
-    write_str(&payload, text_of(view_get(view_at(applied->payload, 1), "name")));
+    write_str(&payload, decode_string(view_get(view_at(applied->payload, 1), "name")));
     const struct machine_command command = {
         .machine = bytes_of_string("kv"), .payload = buffer_bytes(&payload), .at = applied->at};
     struct state_hash before = state_hash(n->state);
-    struct why cause = {""};
+    struct errmsg cause = {""};
     enum err e = machines_apply(n->machines, &command, &result, &cause);
-    state_compare_changed(n, command.machine, before);
+    hash_check_update(n, command.machine, before);
     buffer_close(&payload);
     buffer_close(&result);
     if (e == ERR_IO) { /* The entry is half applied, so only a restart can retry it. */
         apply_stop(n, e, cause.text);
-        return err_why(why, e, "%s", cause.text);
+        return err_format(errmsg, e, "%s", cause.text);
     }
     if (e != ERR_OK) {
         log_warn(n->ports.log, "cannot update the leases of a user", log_text("why", cause.text));
@@ -246,19 +248,19 @@ enum err users_update_leases(struct node *n, const struct machine_command *appli
     return ERR_OK;
 }
 
-enum err users_may_still_ask(struct node *n, struct bytes id, const struct machine_question *q,
-                             struct why *why)
+enum err users_reauthorize(struct node *n, struct bytes id, const struct machine_request *q,
+                           struct errmsg *errmsg)
 {
     if (id.size == MEMBER_KEY_BYTES && node_has_member_key(n, id.data)) {
         return ERR_OK;
     }
-    enum err e = n->users.is_current ? ERR_OK : read_all(n, why);
+    enum err e = n->users.is_current ? ERR_OK : reload_users(n, errmsg);
     for (uint32_t i = 0; e == ERR_OK && i < n->users.count; i++) {
         const struct known_user *known = &n->users.all[i];
         if (bytes_equal(known->user.name, id) ||
             bytes_equal(bytes_of(known->hash, sizeof known->hash), id)) {
-            return users_authorize(n, &known->user, q, why);
+            return users_authorize(n, &known->user, q, errmsg);
         }
     }
-    return e != ERR_OK ? e : err_why(why, ERR_DENIED, "who asks has been removed");
+    return e != ERR_OK ? e : err_format(errmsg, ERR_DENIED, "the user has been removed");
 }

@@ -21,7 +21,7 @@ void alarm_close(struct alarm *a)
     *a = (struct alarm){.fd = -1, .armed_us = UINT64_MAX};
 }
 
-void alarm_by(struct alarm *a, uint64_t at_us)
+void alarm_arm(struct alarm *a, uint64_t at_us)
 {
     if (at_us >= a->armed_us) {
         return;
@@ -29,7 +29,7 @@ void alarm_by(struct alarm *a, uint64_t at_us)
     struct itimerspec when = {.it_value = {.tv_sec = (time_t)(at_us / 1000000),
                                            .tv_nsec = (long)(at_us % 1000000) * 1000}};
     if (at_us == 0) {
-        when.it_value.tv_nsec = 1; /* zero would switch it off */
+        when.it_value.tv_nsec = 1; /* Zero would disarm the timer. */
     }
     int failed = timerfd_settime(a->fd, TFD_TIMER_ABSTIME, &when, NULL);
     ASSERT(failed == 0);

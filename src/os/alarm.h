@@ -1,6 +1,5 @@
-/* A timer descriptor on CLOCK_BOOTTIME: becomes readable at an absolute time, and right after a
- * sleep of the machine that went past it. For event loops: it is polled like any other descriptor.
- */
+/* A pollable timerfd with an absolute CLOCK_BOOTTIME deadline, which includes time spent
+ * suspended. */
 #ifndef MK_OS_ALARM_H
 #define MK_OS_ALARM_H
 
@@ -13,10 +12,10 @@ struct alarm {
 
 void alarm_init(struct alarm *a);
 void alarm_close(struct alarm *a);
-/* Have it ring at at_us at the latest. It may ring before, for an earlier setting; then the caller,
- * who compares times anyway, sets it again. That spares a system call for every later time. */
-void alarm_by(struct alarm *a, uint64_t at_us);
-/* It rang: make it quiet. */
+/* Arms the timer to fire no later than at_us. An earlier deadline is kept to save a system call, so
+ * the caller must check the time and rearm. */
+void alarm_arm(struct alarm *a, uint64_t at_us);
+/* Acknowledges an expiration. */
 void alarm_clear(struct alarm *a);
 
 #endif

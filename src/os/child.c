@@ -25,18 +25,18 @@ enum { LINE_BYTES_MAX = 1 << 16, EXIT_CANNOT_RUN = 127 };
 struct process_watch {
     int fd;
     struct event *event;
-    void (*died)(void *ctx);
+    void (*exit_cb)(void *ctx);
     void *ctx;
 };
 
-static void on_death(evutil_socket_t fd, short what, void *ctx)
+static void on_pidfd_ready(evutil_socket_t fd, short what, void *ctx)
 {
     (void)fd, (void)what;
     struct process_watch *w = ctx;
-    w->died(w->ctx);
+    w->exit_cb(w->ctx);
 }
 
-struct process_watch *process_watch_new(struct loop *loop, pid_t pid, void (*died)(void *ctx),
+struct process_watch *process_watch_new(struct loop *loop, pid_t pid, void (*exit_cb)(void *ctx),
                                         void *ctx)
 {
     int fd = pidfd_open(pid, 0);
@@ -44,8 +44,8 @@ struct process_watch *process_watch_new(struct loop *loop, pid_t pid, void (*die
         return NULL;
     }
     struct process_watch *w = NEW(struct process_watch);
-    *w = (struct process_watch){.fd = fd, .died = died, .ctx = ctx};
-    w->event = event_new(loop_base(loop), fd, EV_READ, on_death, w);
+    *w = (struct process_watch){.fd = fd, .exit_cb = exit_cb, .ctx = ctx};
+    w->event = event_new(loop_base(loop), fd, EV_READ, on_pidfd_ready, w);
     ASSERT(w->event != NULL);
     event_add(w->event, NULL);
     return w;
@@ -60,18 +60,18 @@ void process_watch_free(struct process_watch *w)
     }
 }
 
-void process_end(pid_t pid)
+void process_kill_and_wait(pid_t pid)
 {
-    enum { PATIENCE_MS = 2000 };
-    struct pollfd death = {.fd = pidfd_open(pid, 0), .events = POLLIN};
-    if (death.fd >= 0) {
-        pidfd_send_signal(death.fd, SIGKILL, NULL, 0);
-        poll(&death, 1, PATIENCE_MS);
-        close(death.fd);
+    enum { TIMEOUT_MS = 2000 };
+    struct pollfd pidfd = {.fd = pidfd_open(pid, 0), .events = POLLIN};
+    if (pidfd.fd >= 0) {
+        pidfd_send_signal(pidfd.fd, SIGKILL, NULL, 0);
+        poll(&pidfd, 1, TIMEOUT_MS);
+        close(pidfd.fd);
     }
 }
 
-pid_t child_of_process(pid_t parent)
+pid_t process_first_child(pid_t parent)
 {
     char path[64];
     int child = 0;
@@ -88,8 +88,8 @@ pid_t child_of_process(pid_t parent)
 
 struct child {
     pid_t pid; /* 0: reaped */
-    void (*line)(void *ctx, const char *text);
-    void (*ended)(void *ctx, int status);
+    void (*on_line)(void *ctx, const char *text);
+    void (*on_exit)(void *ctx, int status);
     void *ctx;
     int output;
     struct event *readable;
@@ -97,30 +97,30 @@ struct child {
     struct buffer partial;
 };
 
-static void tell_lines(struct child *c)
+static void dispatch_lines(struct child *c)
 {
     uint8_t *end;
-    size_t told = 0;
-    while (told < c->partial.size &&
-           (end = memchr(c->partial.data + told, '\n', c->partial.size - told)) != NULL) {
+    size_t consumed = 0;
+    while (consumed < c->partial.size &&
+           (end = memchr(c->partial.data + consumed, '\n', c->partial.size - consumed)) != NULL) {
         *end = 0;
-        c->line(c->ctx, (const char *)c->partial.data + told);
-        told = (size_t)(end - c->partial.data) + 1;
+        c->on_line(c->ctx, (const char *)c->partial.data + consumed);
+        consumed = (size_t)(end - c->partial.data) + 1;
     }
-    buffer_consume(&c->partial, told);
+    buffer_consume(&c->partial, consumed);
     if (c->partial.size > LINE_BYTES_MAX) {
         buffer_clear(&c->partial);
     }
 }
 
-/* All that is there. */
+/* Reads all available output. */
 static void read_output(struct child *c)
 {
     uint8_t text[8192];
     ssize_t got;
     while ((got = read(c->output, text, sizeof text)) > 0) {
         buffer_add(&c->partial, text, (size_t)got);
-        tell_lines(c);
+        dispatch_lines(c);
     }
     if (got == 0) {
         event_del(c->readable);
@@ -133,9 +133,9 @@ static void on_output(evutil_socket_t fd, short what, void *ctx)
     read_output(ctx);
 }
 
-/* ---- life ----------------------------------------------------------------------------------- */
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
-static void on_exit_of(void *ctx)
+static void on_child_exit(void *ctx)
 {
     struct child *c = ctx;
     int status = 0;
@@ -144,10 +144,10 @@ static void on_exit_of(void *ctx)
     }
     c->pid = 0;
     read_output(c);
-    c->ended(c->ctx, status);
+    c->on_exit(c->ctx, status);
 }
 
-/* The environment without what changes how a moonkeeper behaves. */
+/* Returns a copy of the environment without MOONKEEPER_* variables. */
 static char **clean_environment(void)
 {
     static const char prefix[] = "MOONKEEPER_";
@@ -165,7 +165,8 @@ static char **clean_environment(void)
     return kept;
 }
 
-static _Noreturn void become(const char *const *argv, char **environment, int output, pid_t parent)
+static _Noreturn void exec_child(const char *const *argv, char **environment, int output,
+                                 pid_t parent)
 {
     prctl(PR_SET_PDEATHSIG, SIGKILL);
     if (getppid() != parent) {
@@ -177,10 +178,10 @@ static _Noreturn void become(const char *const *argv, char **environment, int ou
     sigprocmask(SIG_SETMASK, &none, NULL);
     dup2(output, STDOUT_FILENO);
     dup2(output, STDERR_FILENO);
-    int nothing = open("/dev/null", O_RDONLY | O_CLOEXEC);
-    dup2(nothing, STDIN_FILENO);
+    int null_fd = open("/dev/null", O_RDONLY | O_CLOEXEC);
+    dup2(null_fd, STDIN_FILENO);
     close_range(STDERR_FILENO + 1, ~0u, 0);
-    /* The cast takes away a const that execve() does not make use of. */
+    /* execve() does not modify argv. */
     execve(argv[0], (char *const *)(uintptr_t)argv, environment);
     fprintf(stderr, "cannot run %s: %s\n", argv[0], strerror(errno));
     fflush(stderr);
@@ -188,11 +189,11 @@ static _Noreturn void become(const char *const *argv, char **environment, int ou
 }
 
 enum err child_start(struct loop *loop, const struct child_options *options, struct child **out,
-                     struct why *why)
+                     struct errmsg *errmsg)
 {
     int ends[2];
     if (pipe2(ends, O_CLOEXEC) != 0) {
-        return err_why(why, ERR_IO, "cannot make a pipe: %s", strerror(errno));
+        return err_format(errmsg, ERR_IO, "cannot create a pipe: %s", strerror(errno));
     }
     fcntl(ends[0], F_SETFL, O_NONBLOCK);
     char **environment = clean_environment();
@@ -200,29 +201,29 @@ enum err child_start(struct loop *loop, const struct child_options *options, str
     fflush(NULL);
     pid_t pid = fork();
     if (pid == 0) {
-        become(options->argv, environment, ends[1], self);
+        exec_child(options->argv, environment, ends[1], self);
     }
-    int number = errno;
+    int saved_errno = errno;
     free(environment);
     close(ends[1]);
     if (pid < 0) {
         close(ends[0]);
-        return err_why(why, ERR_IO, "cannot fork: %s", strerror(number));
+        return err_format(errmsg, ERR_IO, "cannot fork: %s", strerror(saved_errno));
     }
     struct child *c = NEW(struct child);
     *c = (struct child){.pid = pid,
-                        .line = options->line,
-                        .ended = options->ended,
+                        .on_line = options->on_line,
+                        .on_exit = options->on_exit,
                         .ctx = options->ctx,
                         .output = ends[0]};
     c->readable = event_new(loop_base(loop), c->output, EV_READ | EV_PERSIST, on_output, c);
     ASSERT(c->readable != NULL);
     event_add(c->readable, NULL);
-    c->watch = process_watch_new(loop, pid, on_exit_of, c);
+    c->watch = process_watch_new(loop, pid, on_child_exit, c);
     if (c->watch == NULL) {
-        number = errno;
+        saved_errno = errno;
         child_free(c);
-        return err_why(why, ERR_IO, "cannot watch a child: %s", strerror(number));
+        return err_format(errmsg, ERR_IO, "cannot watch a child: %s", strerror(saved_errno));
     }
     *out = c;
     return ERR_OK;

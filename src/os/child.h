@@ -1,6 +1,6 @@
-/* A child process on the loop: what it prints comes line by line, its end is told. It does not
- * outlive this process (PR_SET_PDEATHSIG), whatever that dies of; it has a process group of its
- * own, nothing on stdin, and none of our MOONKEEPER_ variables. */
+/* A child process with output and exit callbacks on the event loop. The child is killed when this
+ * process exits (PR_SET_PDEATHSIG). It has its own process group, /dev/null as stdin and no
+ * MOONKEEPER_* variables. */
 #ifndef MK_OS_CHILD_H
 #define MK_OS_CHILD_H
 
@@ -12,32 +12,31 @@
 struct child;
 
 struct child_options {
-    const char *const *argv; /* argv[0] is its path; NULL at the end */
+    const char *const *argv; /* NULL-terminated; argv[0] is the path */
     void *ctx;
-    /* A line of its stdout or stderr, or of those whom it passed them on to; without newline. */
-    void (*line)(void *ctx, const char *text);
-    /* It has ended and is reaped; all its lines were told. status as of wait(2). The child may be
-     * freed. */
-    void (*ended)(void *ctx, int status);
+    /* Called for each line of stdout or stderr, without the newline. */
+    void (*on_line)(void *ctx, const char *text);
+    /* Called with the wait(2) status after all output is delivered. May free the child. */
+    void (*on_exit)(void *ctx, int status);
 };
 
-/* Errors: IO. That argv[0] cannot be run is told by a line and status 127. */
+/* Starts a child. An exec failure appears as an output line and exit status 127. Errors: IO. */
 enum err child_start(struct loop *loop, const struct child_options *options, struct child **out,
-                     struct why *why);
-/* Kills it if it still runs. No callbacks. Accepts NULL. */
+                     struct errmsg *errmsg);
+/* Kills the child if it is running and frees it, without callbacks. Accepts NULL. */
 void child_free(struct child *c);
 pid_t child_pid(const struct child *c);
 
-/* The first child of a process; 0 if it has none. */
-pid_t child_of_process(pid_t parent);
+/* Returns the first child of a process, or 0. */
+pid_t process_first_child(pid_t parent);
 
-/* SIGKILL a process, whoever's it is, and wait for its death, for two seconds at most. */
-void process_end(pid_t pid);
+/* Sends SIGKILL to any process and waits up to two seconds for it to exit. */
+void process_kill_and_wait(pid_t pid);
 
-/* Tells when a process, whoever's it is, has died (it may be a zombie still). */
+/* Watches any process for exit, without reaping it. */
 struct process_watch;
-/* NULL if there is no such process. died is called once, from the loop. */
-struct process_watch *process_watch_new(struct loop *loop, pid_t pid, void (*died)(void *ctx),
+/* Returns NULL if the process does not exist. The callback runs once, on the loop. */
+struct process_watch *process_watch_new(struct loop *loop, pid_t pid, void (*exit_cb)(void *ctx),
                                         void *ctx);
 /* Accepts NULL. */
 void process_watch_free(struct process_watch *w);

@@ -1,4 +1,4 @@
-/* The real clocks. */
+/* System clock implementation of clock_port. */
 #include <time.h>
 
 #include "os/loop.h"

@@ -1,12 +1,12 @@
 #include "os/descriptors.h"
 
-#include "os/own_limits.h"
+#include "os/rlimits.h"
 
 enum {
     HTTP_MAX = 2048,
     ACCEPTED_MAX = 256,
-    OWN_MAX = 2048,    /* for all else: programs take three each, requests of scripts one */
-    CLIENTS_SHARE = 8, /* sixteenths of a limit that is too low for all */
+    OWN_MAX = 2048,    /* internal use: three per child process, one per script request */
+    CLIENTS_SHARE = 8, /* in sixteenths, used when the limit is too low */
     HTTP_SHARE = 3,
     ACCEPTED_SHARE = 2,
 };
@@ -20,13 +20,13 @@ static uint32_t raise_limit(uint32_t wanted)
 {
     struct rlimit limit;
     if (getrlimit(RLIMIT_NOFILE, &limit) == 0 && limit.rlim_cur < wanted) {
-        own_limit_set(RLIMIT_NOFILE, wanted);
+        rlimits_set(RLIMIT_NOFILE, wanted);
         getrlimit(RLIMIT_NOFILE, &limit);
     }
     return limit.rlim_cur < wanted ? (uint32_t)limit.rlim_cur : wanted;
 }
 
-struct descriptors descriptors_share(uint32_t clients_wanted)
+struct descriptors descriptors_allocate(uint32_t clients_wanted)
 {
     uint32_t wanted = clients_wanted + HTTP_MAX + ACCEPTED_MAX + OWN_MAX;
     uint32_t limit = raise_limit(wanted);

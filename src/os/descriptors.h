@@ -1,5 +1,5 @@
-/* How many files the node may have open, and who gets them. Log, snapshots, peers and programs need
- * theirs whatever clients do: so the number of clients follows from the limit at the start. */
+/* File descriptor budget. Connection limits are derived from RLIMIT_NOFILE so that clients cannot
+ * starve storage, peers or child processes. */
 #ifndef MK_OS_DESCRIPTORS_H
 #define MK_OS_DESCRIPTORS_H
 
@@ -7,13 +7,13 @@
 
 struct descriptors {
     uint32_t limit;
-    uint32_t clients;  /* connections at the client port */
-    uint32_t http;     /* at the HTTP port */
-    uint32_t accepted; /* at the port for peers, strangers included */
+    uint32_t clients;  /* client connections */
+    uint32_t http;     /* HTTP connections */
+    uint32_t accepted; /* inbound peer connections, including unauthenticated ones */
 };
 
-/* Raise this process's limit as far as it may be and as is of use for so many clients; share out
- * what there is. Once, at the start. */
-struct descriptors descriptors_share(uint32_t clients_wanted);
+/* Raises RLIMIT_NOFILE as needed and permitted, then divides it among the listeners. Call once at
+ * startup. */
+struct descriptors descriptors_allocate(uint32_t clients_wanted);
 
 #endif

@@ -15,10 +15,10 @@ struct disk_thread {
     pthread_t thread;
     struct queue todo; /* struct executor_job */
     struct queue done;
-    uint64_t under_way; /* submitted and not yet done; the submitting thread's */
+    uint64_t in_flight; /* accessed only by the submitting thread */
 };
 
-static void *work(void *arg)
+static void *thread_main(void *arg)
 {
     struct disk_thread *disk = arg;
     struct executor_job *job;
@@ -35,18 +35,18 @@ static void submit(void *ctx, struct executor_job *job)
     struct disk_thread *disk = ctx;
     ASSERT(job->run != NULL);
     ASSERT(job->done != NULL);
-    disk->under_way++;
+    disk->in_flight++;
     bool pushed = queue_push(&disk->todo, job);
     ASSERT(pushed);
 }
 
-/* Signals are the loop's: none is to interrupt a write. */
+/* Blocks all signals in the new thread so that they cannot interrupt writes. */
 static int start_without_signals(struct disk_thread *disk)
 {
     sigset_t all, before;
     sigfillset(&all);
     pthread_sigmask(SIG_SETMASK, &all, &before);
-    int result = pthread_create(&disk->thread, NULL, work, disk);
+    int result = pthread_create(&disk->thread, NULL, thread_main, disk);
     pthread_sigmask(SIG_SETMASK, &before, NULL);
     return result;
 }
@@ -62,7 +62,7 @@ enum err disk_thread_start(void (*wake)(void *ctx), void *wake_ctx, struct disk_
 {
     struct disk_thread *disk = NEW(struct disk_thread);
     disk->port = (struct executor_port){.ctx = disk, .submit = submit};
-    /* Jobs belong to those who submit them, who have few each: there is nothing to limit. */
+    /* The queues need no limit because each submitter owns only a few jobs. */
     queue_init(&disk->todo, SIZE_MAX, NULL, NULL);
     queue_init(&disk->done, SIZE_MAX, wake, wake_ctx);
     int result = start_without_signals(disk);
@@ -79,20 +79,20 @@ const struct executor_port *disk_thread_port(struct disk_thread *disk)
     return &disk->port;
 }
 
-static void finish(struct disk_thread *disk, struct executor_job *job)
+static void complete_job(struct disk_thread *disk, struct executor_job *job)
 {
-    ASSERT(disk->under_way > 0);
-    disk->under_way--;
+    ASSERT(disk->in_flight > 0);
+    disk->in_flight--;
     job->done(job); /* may free the job and submit others */
 }
 
 bool disk_thread_drain(struct disk_thread *disk)
 {
-    /* Until it is empty: only then is there a wake for the next. */
+    /* Drain completely, because wake() fires only when an empty queue receives an item. */
     bool any = false;
     struct executor_job *job;
     while ((job = queue_pop(&disk->done)) != NULL) {
-        finish(disk, job);
+        complete_job(disk, job);
         any = true;
     }
     return any;
@@ -103,10 +103,10 @@ void disk_thread_stop(struct disk_thread *disk)
     if (disk == NULL) {
         return;
     }
-    while (disk->under_way > 0) {
-        finish(disk, queue_wait(&disk->done));
+    while (disk->in_flight > 0) {
+        complete_job(disk, queue_wait(&disk->done));
     }
-    queue_end(&disk->todo);
+    queue_shutdown(&disk->todo);
     pthread_join(disk->thread, NULL);
     disk_thread_free(disk);
 }

@@ -1,8 +1,8 @@
-/* The disk thread: struct executor_port on one pthread. Jobs run there one at a time, in order;
- * those done wait in a queue for the loop.
+/* Implements executor_port on one thread. Jobs run sequentially, and their completions are queued
+ * for the loop.
  *
- * wake() is called on the disk thread when something came to be done and the loop may not know: it
- * must get the loop to call disk_thread_drain() soon (an event that is activated, an eventfd). */
+ * wake() runs on the disk thread when completions become available. It must make the loop call
+ * disk_thread_drain(). */
 #ifndef MK_OS_DISK_THREAD_H
 #define MK_OS_DISK_THREAD_H
 
@@ -18,12 +18,11 @@ enum err disk_thread_start(void (*wake)(void *ctx), void *wake_ctx, struct disk_
 
 const struct executor_port *disk_thread_port(struct disk_thread *disk);
 
-/* Calls done() of the jobs that have run. On the thread that submits, from its loop. True if there
- * were any. */
+/* Runs done() for completed jobs on the submitting thread. Returns true if there were any. */
 bool disk_thread_drain(struct disk_thread *disk);
 
-/* Waits until all jobs, and those that their done() submit, are run and done; then ends the thread.
- * On the thread that submits. Accepts NULL. */
+/* Completes all jobs, including those submitted by done(), and joins the thread. Call on the
+ * submitting thread. Accepts NULL. */
 void disk_thread_stop(struct disk_thread *disk);
 
 #endif

@@ -9,19 +9,19 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-/* Is there a file of this name in a folder of PATH, as far as we may look? */
+/* Returns true if an accessible PATH directory contains the file. */
 static bool is_in_path(const char *name)
 {
-    const char *folder = getenv("PATH");
-    if (folder == NULL) {
-        folder = "/bin:/usr/bin"; /* as execvpe() has it */
+    const char *dir = getenv("PATH");
+    if (dir == NULL) {
+        dir = "/bin:/usr/bin"; /* execvpe() default */
     }
     char file[PATH_MAX];
     size_t name_size = strlen(name) + 1;
-    for (;; folder++) {
-        size_t size = strcspn(folder, ":"); /* 0: the current folder */
+    for (;; dir++) {
+        size_t size = strcspn(dir, ":"); /* An empty element means the current directory. */
         if (size + 1 + name_size <= sizeof file) {
-            memcpy(file, folder, size);
+            memcpy(file, dir, size);
             file[size] = '/';
             memcpy(file + size + (size > 0), name, name_size);
             struct stat info;
@@ -29,8 +29,8 @@ static bool is_in_path(const char *name)
                 return true;
             }
         }
-        folder += size;
-        if (*folder == '\0') {
+        dir += size;
+        if (*dir == '\0') {
             return false;
         }
     }
@@ -38,12 +38,12 @@ static bool is_in_path(const char *name)
 
 void exec_program(const char *const *argv, char **environment)
 {
-    /* The cast takes away a const that execve() does not make use of. */
+    /* execvpe() does not modify argv. */
     execvpe(argv[0], (char *const *)(uintptr_t)argv, environment);
-    int number = errno;
-    bool is_about_path = number == EACCES || number == ENOTDIR;
-    if (is_about_path && strchr(argv[0], '/') == NULL && !is_in_path(argv[0])) {
-        number = ENOENT;
+    int saved_errno = errno;
+    bool is_path_error = saved_errno == EACCES || saved_errno == ENOTDIR;
+    if (is_path_error && strchr(argv[0], '/') == NULL && !is_in_path(argv[0])) {
+        saved_errno = ENOENT;
     }
-    errno = number;
+    errno = saved_errno;
 }

@@ -1,12 +1,10 @@
-/* Becoming another program, as execvpe() does, with an error that says why it could not be. */
+/* execvpe() wrapper with more accurate errors. */
 #ifndef MK_OS_EXEC_PROGRAM_H
 #define MK_OS_EXEC_PROGRAM_H
 
-/* Returns only if it fails, with errno. A name without a slash is looked for in PATH: ENOENT means
- * that no folder there has such a file, EACCES that one has and it may not be run. execvpe() says
- * EACCES as soon as one folder of PATH may not be read, wherever the program is.
- *
- * Safe in a process made by vfork(). */
+/* Executes a program, searching PATH. Returns only on failure, with errno set. Unlike execvpe(),
+ * reports a missing program as ENOENT even if a PATH directory is inaccessible. Safe after
+ * vfork(). */
 void exec_program(const char *const *argv, char **environment);
 
 #endif

@@ -19,26 +19,26 @@
 enum { QUEUE_BYTES_MAX = 1 << 20, FINISH_MS = 500 };
 
 struct log_writer {
-    const struct log *log; /* the form of lines */
+    const struct log *log; /* supplies the line format */
     int fd;
     bool is_socket;
-    bool may_wait; /* a write to fd may: only the thread writes */
+    bool may_block; /* fd is blocking, so only the thread writes */
 
-    pthread_mutex_t lock; /* nobody waits for a reader while holding it */
+    pthread_mutex_t lock; /* never held during a blocking write */
     pthread_cond_t filled;
     pthread_cond_t emptied;
     bool has_thread;
     struct buffer queue;
-    size_t waiting_bytes; /* in the queue, and what the thread has taken out of it */
-    uint64_t gap;         /* lines dropped since the last one that was not */
-    _Atomic uint64_t lost;
-    struct log_writer *older; /* of the parent, say */
+    size_t waiting_bytes; /* queued or being written */
+    uint64_t gap;         /* consecutive dropped lines */
+    _Atomic uint64_t lost_count;
+    struct log_writer *older; /* previous writer, e.g. from before fork() */
 };
 
-/* None is ever freed; here leak checkers find them. */
+/* Keeps all writers reachable for leak checkers. */
 static struct log_writer *newest;
 
-/* As write(2), and without waiting unless may_wait. */
+/* Like write(2), but blocks only if may_block is set. */
 static ssize_t write_some(const struct log_writer *w, struct bytes text)
 {
     ssize_t written;
@@ -52,13 +52,12 @@ static ssize_t write_some(const struct log_writer *w, struct bytes text)
 static void count_lost(struct log_writer *w)
 {
     w->gap++;
-    atomic_fetch_add(&w->lost, 1);
+    atomic_fetch_add(&w->lost_count, 1);
 }
 
 /* ---- the thread ----------------------------------------------------------------------------- */
 
-/* Line by line: up to PIPE_BUF bytes, a line is not torn by those of other processes. False if
- * nobody will ever take it. */
+/* Writes one line, which is atomic up to PIPE_BUF bytes. Returns false on a permanent error. */
 static bool write_line(const struct log_writer *w, struct bytes line)
 {
     while (line.size > 0) {
@@ -86,9 +85,9 @@ static size_t write_lines(const struct log_writer *w, struct bytes text)
     return failed;
 }
 
-static void tell_gap(struct log_writer *w);
+static void report_dropped(struct log_writer *w);
 
-static void *work(void *arg)
+static void *thread_main(void *arg)
 {
     struct log_writer *w = arg;
     pthread_mutex_lock(&w->lock);
@@ -107,21 +106,21 @@ static void *work(void *arg)
             count_lost(w);
         }
         if (w->waiting_bytes == 0) {
-            tell_gap(w);
+            report_dropped(w);
             pthread_cond_broadcast(&w->emptied);
         }
     }
     return NULL;
 }
 
-/* If there can be none now, the next line tries again. Signals are for others. */
+/* Starts the thread with signals blocked. On failure, the next log line retries. */
 static void start_thread(struct log_writer *w)
 {
     sigset_t all, before;
     pthread_t thread;
     sigfillset(&all);
     pthread_sigmask(SIG_SETMASK, &all, &before);
-    w->has_thread = pthread_create(&thread, NULL, work, w) == 0;
+    w->has_thread = pthread_create(&thread, NULL, thread_main, w) == 0;
     pthread_sigmask(SIG_SETMASK, &before, NULL);
     if (w->has_thread) {
         pthread_detach(thread);
@@ -130,12 +129,12 @@ static void start_thread(struct log_writer *w)
 
 /* ---- lines ---------------------------------------------------------------------------------- */
 
-/* With the lock, and room for it. */
-static void put(void *sink, const char *line, size_t size_bytes)
+/* Writes or queues a line. The caller holds the lock and has checked the queue limit. */
+static void write_or_queue(void *sink, const char *line, size_t size_bytes)
 {
     struct log_writer *w = sink;
     struct bytes text = bytes_of(line, size_bytes);
-    if (w->waiting_bytes == 0 && !w->may_wait) {
+    if (w->waiting_bytes == 0 && !w->may_block) {
         ssize_t written = write_some(w, text);
         if (written < 0 && errno != EAGAIN) {
             count_lost(w);
@@ -151,8 +150,8 @@ static void put(void *sink, const char *line, size_t size_bytes)
     }
 }
 
-/* With the lock, when nothing waits. */
-static void tell_gap(struct log_writer *w)
+/* Logs the number of dropped lines. Requires the lock and an empty queue. */
+static void report_dropped(struct log_writer *w)
 {
     uint64_t gap = w->gap;
     if (gap == 0) {
@@ -160,13 +159,12 @@ static void tell_gap(struct log_writer *w)
     }
     struct log log = *w->log;
     log.level = LOG_LEVEL_WARN;
-    log.write = put;
+    log.write = write_or_queue;
     w->gap = 0;
-    log_warn(&log, "log lines were dropped here: whoever reads the log was too slow",
-             log_u64("dropped", gap));
-    if (w->gap > 0) { /* this one too */
+    log_warn(&log, "log lines dropped: reader too slow", log_u64("dropped", gap));
+    if (w->gap > 0) { /* The warning itself was dropped. */
         w->gap = gap;
-        atomic_fetch_sub(&w->lost, 1);
+        atomic_fetch_sub(&w->lost_count, 1);
     }
 }
 
@@ -175,12 +173,12 @@ static void write_whole_line(void *sink, const char *line, size_t size_bytes)
     struct log_writer *w = sink;
     pthread_mutex_lock(&w->lock);
     if (w->waiting_bytes == 0) {
-        tell_gap(w);
+        report_dropped(w);
     }
     if (w->waiting_bytes > 0 && (w->gap > 0 || w->waiting_bytes + size_bytes > QUEUE_BYTES_MAX)) {
         count_lost(w);
     } else {
-        put(w, line, size_bytes);
+        write_or_queue(w, line, size_bytes);
     }
     if (w->waiting_bytes > 0 && !w->has_thread) {
         start_thread(w);
@@ -188,14 +186,14 @@ static void write_whole_line(void *sink, const char *line, size_t size_bytes)
     pthread_mutex_unlock(&w->lock);
 }
 
-static uint64_t lost(void *sink)
+static uint64_t lost_count(void *sink)
 {
-    return atomic_load(&((struct log_writer *)sink)->lost);
+    return atomic_load(&((struct log_writer *)sink)->lost_count);
 }
 
-/* ---- life ----------------------------------------------------------------------------------- */
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
-static void choose_way(struct log_writer *w, int fd)
+static void open_output(struct log_writer *w, int fd)
 {
     struct stat file;
     w->fd = fd;
@@ -207,7 +205,7 @@ static void choose_way(struct log_writer *w, int fd)
         char path[32];
         snprintf(path, sizeof path, "/proc/self/fd/%d", fd);
         int own = open(path, O_WRONLY | O_NONBLOCK | O_NOCTTY | O_CLOEXEC);
-        w->may_wait = own < 0;
+        w->may_block = own < 0;
         w->fd = own < 0 ? fd : own;
     }
 }
@@ -216,16 +214,16 @@ void log_writer_start(struct log *log, int fd)
 {
     struct log_writer *w = NEW(struct log_writer);
     w->log = log;
-    choose_way(w, fd);
-    pthread_condattr_t by_clock;
-    pthread_condattr_init(&by_clock);
-    pthread_condattr_setclock(&by_clock, CLOCK_MONOTONIC);
+    open_output(w, fd);
+    pthread_condattr_t attr;
+    pthread_condattr_init(&attr);
+    pthread_condattr_setclock(&attr, CLOCK_MONOTONIC);
     pthread_mutex_init(&w->lock, NULL);
     pthread_cond_init(&w->filled, NULL);
-    pthread_cond_init(&w->emptied, &by_clock);
-    pthread_condattr_destroy(&by_clock);
+    pthread_cond_init(&w->emptied, &attr);
+    pthread_condattr_destroy(&attr);
     log->write = write_whole_line;
-    log->lost = lost;
+    log->lost = lost_count;
     log->sink = w;
     w->older = newest;
     newest = w;

@@ -32,7 +32,7 @@ struct loop {
 
     int wake_fd;
     struct event *wake_event;
-    atomic_bool wake_pending; /* the descriptor has been written and not read yet */
+    atomic_bool wake_pending; /* wake_fd has an unread write */
     atomic_bool stopping;
 
     struct alarm alarm;
@@ -40,9 +40,9 @@ struct loop {
     struct hook deadline;
     uint64_t deadline_us;
 
-    bool again;
+    bool skip_wait;
     uint64_t client_events_end_us; /* 0: no client event has run in this round */
-    enum loop_phase phase; /* hooks of this phase and later ones are still to come in this round */
+    enum loop_phase phase;         /* next phase to run in this round */
     struct hooks on_wake;
     struct hooks at_round_end[LOOP_PHASES];
 
@@ -105,7 +105,7 @@ static void hooks_run(struct hooks *h)
     }
 }
 
-/* ---- events of the loop's own ---- */
+/* ---- internal events ------------------------------------------------------------------------- */
 
 static void on_wake_fd(evutil_socket_t fd, short what, void *ctx)
 {
@@ -114,7 +114,7 @@ static void on_wake_fd(evutil_socket_t fd, short what, void *ctx)
     uint64_t count;
     ssize_t size = read(fd, &count, sizeof count);
     (void)size;
-    /* Before the callbacks look: who wakes from here on is looked at in a further round. */
+    /* Clear the flag first, so that a wakeup during the callbacks triggers another round. */
     atomic_store(&l->wake_pending, false);
     hooks_run(&l->on_wake);
 }
@@ -126,7 +126,7 @@ static void on_alarm_fd(evutil_socket_t fd, short what, void *ctx)
     alarm_clear(&l->alarm);
 }
 
-static struct event *watch(struct loop *l, int fd, event_callback_fn cb)
+static struct event *watch_fd(struct loop *l, int fd, event_callback_fn cb)
 {
     struct event *event = event_new(l->base, fd, EV_READ | EV_PERSIST, cb, l);
     ASSERT(event != NULL);
@@ -135,11 +135,11 @@ static struct event *watch(struct loop *l, int fd, event_callback_fn cb)
     return event;
 }
 
-/* Warnings would go to stderr, whoever reads that. What they are about is told by the functions
- * that fail. */
+/* Suppresses libevent warnings, which could block on stderr. The failing calls return errors
+ * anyway. */
 static void on_libevent_message(int severity, const char *message)
 {
-    if (severity == EVENT_LOG_ERR) { /* it ends the process */
+    if (severity == EVENT_LOG_ERR) { /* fatal */
         crash_with("moonkeeper: libevent: %s\n", message);
     }
 }
@@ -158,12 +158,12 @@ struct loop *loop_new(void)
 
     l->clock = loop_clock();
     l->deadline_us = UINT64_MAX;
-    l->phase = LOOP_PHASES; /* outside a round nothing is to come */
+    l->phase = LOOP_PHASES; /* no pending phases outside a round */
     l->wake_fd = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC);
     ASSERT(l->wake_fd >= 0);
     alarm_init(&l->alarm);
-    l->wake_event = watch(l, l->wake_fd, on_wake_fd);
-    l->alarm_event = watch(l, l->alarm.fd, on_alarm_fd);
+    l->wake_event = watch_fd(l, l->wake_fd, on_wake_fd);
+    l->alarm_event = watch_fd(l, l->alarm.fd, on_alarm_fd);
     return l;
 }
 
@@ -194,8 +194,8 @@ struct event_base *loop_base(struct loop *l)
 
 /* ---- rounds ---- */
 
-/* When the wait must end at the latest. */
-static uint64_t wait_until(const struct loop *l, uint64_t now_us, uint64_t max_wait_us)
+/* Returns the deadline for the next wait. */
+static uint64_t wait_deadline(const struct loop *l, uint64_t now_us, uint64_t max_wait_us)
 {
     uint64_t until_us = max_wait_us > UINT64_MAX - now_us ? UINT64_MAX : now_us + max_wait_us;
     return l->deadline_us < until_us ? l->deadline_us : until_us;
@@ -204,8 +204,8 @@ static uint64_t wait_until(const struct loop *l, uint64_t now_us, uint64_t max_w
 static void wait_for_events(struct loop *l, uint64_t max_wait_us)
 {
     uint64_t now_us = clock_now_us(&l->clock);
-    uint64_t until_us = l->again ? 0 : wait_until(l, now_us, max_wait_us);
-    l->again = false;
+    uint64_t until_us = l->skip_wait ? 0 : wait_deadline(l, now_us, max_wait_us);
+    l->skip_wait = false;
     l->client_events_end_us = 0;
     l->phase = LOOP_INTAKE;
     if (until_us <= now_us) {
@@ -213,7 +213,7 @@ static void wait_for_events(struct loop *l, uint64_t max_wait_us)
         return;
     }
     if (until_us != UINT64_MAX) {
-        alarm_by(&l->alarm, until_us);
+        alarm_arm(&l->alarm, until_us);
     }
     event_base_loop(l->base, EVLOOP_ONCE);
 }
@@ -245,9 +245,9 @@ void loop_stop(struct loop *l)
     loop_wake(l);
 }
 
-void loop_again(struct loop *l)
+void loop_skip_wait(struct loop *l)
 {
-    l->again = true;
+    l->skip_wait = true;
 }
 
 void loop_limit_client_events(struct loop *l)
@@ -263,10 +263,10 @@ void loop_limit_client_events(struct loop *l)
     }
 }
 
-void loop_want(struct loop *l, enum loop_phase phase)
+void loop_schedule(struct loop *l, enum loop_phase phase)
 {
     if (phase < l->phase) {
-        l->again = true;
+        l->skip_wait = true;
     }
 }
 

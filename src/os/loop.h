@@ -1,12 +1,11 @@
-/* The event loop: one per process, on the main thread. A round is:
+/* The event loop. Each round waits for events, dispatches them, checks the deadline, and then runs
+ * the intake, work and flush hooks.
  *
- *     wait for events · run them · deadline · intake hooks · work hooks · flush hooks
+ * Peer events are handled immediately. Client sockets are only marked ready and are read by the
+ * intake hooks for a bounded time, so client load cannot delay peers. Work hooks process the
+ * round's requests as one batch. Flush hooks write queued output, once per connection.
  *
- * Events of peers are run as they come. Clients only report that they have something to say; the
- * intake hooks then listen to them for a bounded time, so that no crowd of clients delays a peer.
- * The work hooks are where a node hands on what the round collected (one batch of proposals for all
- * requests that came in together); the flush hooks are where connections write what was queued,
- * once each. Nothing here is called from another thread except loop_wake() and loop_stop(). */
+ * Only loop_wake() and loop_stop() are thread-safe. */
 #ifndef MK_OS_LOOP_H
 #define MK_OS_LOOP_H
 
@@ -21,63 +20,62 @@ struct loop;
 
 typedef void loop_callback(void *ctx);
 
-/* Priorities of libevent events on this loop. Events get the second one unless they ask. */
+/* libevent priorities. The default is LOOP_PRIORITY_CLIENTS. */
 enum { LOOP_PRIORITY_PEERS = 0, LOOP_PRIORITY_CLIENTS = 1, LOOP_PRIORITIES = 2 };
 
 struct loop *loop_new(void);
-/* After everything that lives on it. Accepts NULL. */
+/* Frees the loop. All its users must be closed first. Accepts NULL. */
 void loop_free(struct loop *l);
 
-/* Until loop_stop(). */
+/* Runs until loop_stop() is called. */
 void loop_run(struct loop *l);
-/* One round. Waits for an event at most max_wait_us (UINT64_MAX: as long as it takes). */
+/* Runs one round, waiting up to max_wait_us for an event (UINT64_MAX: no limit). */
 void loop_round(struct loop *l, uint64_t max_wait_us);
-/* End loop_run() after this round. Any thread, and signal callbacks. */
+/* Makes loop_run() return after the current round. Thread-safe. */
 void loop_stop(struct loop *l);
 
 /* CLOCK_BOOTTIME in µs, CLOCK_REALTIME in ms. The port outlives the loop. */
 struct clock_port loop_clock(void);
 
-/* Run the wake callbacks soon, on the loop's thread. Any thread; many calls may become one. */
+/* Schedules the wake callbacks on the loop thread. Thread-safe; calls may be coalesced. */
 void loop_wake(struct loop *l);
-/* cb is called after every loop_wake(), until removed by the same pair. */
+/* Add or remove a wake callback, identified by cb and ctx. */
 void loop_on_wake(struct loop *l, loop_callback *cb, void *ctx);
 void loop_on_wake_remove(struct loop *l, loop_callback *cb, void *ctx);
 
 enum loop_phase { LOOP_INTAKE, LOOP_WORK, LOOP_FLUSH, LOOP_PHASES };
-/* cb is called at the end of every round, in the order of phases, then of registration. */
+/* Add or remove a hook that runs at the end of every round, ordered by phase and then by
+ * registration. */
 void loop_at_round_end(struct loop *l, enum loop_phase phase, loop_callback *cb, void *ctx);
 void loop_at_round_end_remove(struct loop *l, enum loop_phase phase, loop_callback *cb, void *ctx);
-/* Do not wait in the next round: there is more to do (a slice of work was cut short). */
-void loop_again(struct loop *l);
+/* Prevents the next round from blocking. */
+void loop_skip_wait(struct loop *l);
 /* Called from event callbacks that work for clients. Once these have run for 2 ms in a round, the
  * remaining events are deferred to the next round, in order, so that heartbeats are not delayed. */
 void loop_limit_client_events(struct loop *l);
-/* Have the hooks of this phase run: in this round if they are still to come, else in one that
- * starts without waiting. */
-void loop_want(struct loop *l, enum loop_phase phase);
-/* For a work hook that has more to do: run the flush hooks now, and at the end of the round too. */
+/* Ensures that the phase's hooks run before the loop blocks again. */
+void loop_schedule(struct loop *l, enum loop_phase phase);
+/* Runs the flush hooks early, from a work hook. They still run at the end of the round. */
 void loop_flush(struct loop *l);
 
-/* The one deadline, of the Raft core: cb is called in the first round at or after at_us (on
- * loop_clock), before the hooks; then the deadline is off. UINT64_MAX: off. Setting it is
- * cheap enough for every turn: the kernel's timer is only touched before waiting, and only for an
- * earlier time. */
+/* One-shot deadline for the Raft core. cb runs before the hooks in the first round at or after
+ * at_us; UINT64_MAX disables it. Setting it is cheap, because the kernel timer is updated only
+ * before blocking and only for an earlier time. */
 void loop_on_deadline(struct loop *l, loop_callback *cb, void *ctx);
 void loop_set_deadline(struct loop *l, uint64_t at_us);
 
-/* Ordinary timers (back-off, pings), to the millisecond. One shot. */
+/* One-shot timer with millisecond resolution. */
 struct loop_timer;
 struct loop_timer *loop_timer_new(struct loop *l, loop_callback *cb, void *ctx);
 void loop_timer_free(struct loop_timer *t);
-/* Replaces an earlier setting. */
+/* Arms the timer, replacing any previous timeout. */
 void loop_timer_set(struct loop_timer *t, uint64_t delay_us);
 void loop_timer_stop(struct loop_timer *t);
 
-/* cb is called on the loop, not in the signal handler. One callback per signal. */
+/* Registers the single callback for a signal. It runs on the loop, outside the signal handler. */
 void loop_on_signal(struct loop *l, int signal_number, loop_callback *cb, void *ctx);
 
-/* For the files of net/: where their events go. */
+/* Returns the underlying libevent base. */
 struct event_base *loop_base(struct loop *l);
 
 #endif

@@ -17,7 +17,7 @@
 #include "base/assert.h"
 #include "os/loop.h"
 
-enum { KEPT_MAX = 8, RESERVE = 4 };
+enum { CACHED_DIRS_MAX = 8, RESERVE = 4 };
 
 struct posix_fs {
     struct fs_port port;
@@ -25,8 +25,8 @@ struct posix_fs {
     struct {
         char name[16];
         int descriptor;
-    } kept[KEPT_MAX]; /* subdirectories, so that syncing them needs no descriptor; "": free */
-    _Atomic int reserve[RESERVE]; /* descriptors to be given up when there are no others; -1 */
+    } cached_dirs[CACHED_DIRS_MAX]; /* subdirectories kept open for syncing; name "" if unused */
+    _Atomic int reserve[RESERVE];   /* spare descriptors released on EMFILE; -1 if empty */
     char *path;
     pthread_mutex_t syncs_lock;
     struct histogram syncs;
@@ -48,7 +48,7 @@ static void fill_reserve(struct posix_fs *fs)
     }
 }
 
-static bool give_up_one(struct posix_fs *fs)
+static bool release_spare_fd(struct posix_fs *fs)
 {
     for (int i = 0; i < RESERVE; i++) {
         int descriptor = atomic_exchange(&fs->reserve[i], -1);
@@ -60,18 +60,18 @@ static bool give_up_one(struct posix_fs *fs)
     return false;
 }
 
-/* As openat(). When no descriptor is free, one of the reserve is taken; then it waits for a second:
- * the disk thread may. */
-static int open_with_retries(struct posix_fs *fs, const char *name, int how, mode_t mode)
+/* Like openat(), but when out of descriptors it releases spares and then retries for up to a
+ * second. Blocking is acceptable on the disk thread. */
+static int open_with_retries(struct posix_fs *fs, const char *name, int open_flags, mode_t mode)
 {
     enum { TRIES = 100, PAUSE_US = 10000 };
     int descriptor;
     for (int tries = 0; tries < TRIES; tries++) {
-        descriptor = openat(fs->directory, name, how, mode);
+        descriptor = openat(fs->directory, name, open_flags, mode);
         if (descriptor >= 0 || (errno != EINTR && err_from_errno(errno) != ERR_BUSY)) {
             break;
         }
-        if (errno != EINTR && !give_up_one(fs)) {
+        if (errno != EINTR && !release_spare_fd(fs)) {
             usleep(PAUSE_US);
         }
     }
@@ -80,15 +80,15 @@ static int open_with_retries(struct posix_fs *fs, const char *name, int how, mod
 
 /* ---- files ---------------------------------------------------------------------------------- */
 
-enum { FILE_MODE = 0600, DIRECTORY_MODE = 0700, PIECES_AT_ONCE = 64, ZEROES_AT_ONCE = 1 << 16 };
+enum { FILE_MODE = 0600, DIRECTORY_MODE = 0700, IOV_BATCH = 64, ZERO_CHUNK_BYTES = 1 << 16 };
 
 static enum err fs_open(void *ctx, const char *name, unsigned flags, struct fs_file **out)
 {
     struct posix_fs *fs = ctx;
-    int how = O_CLOEXEC | O_NOFOLLOW | ((flags & FS_WRITE) != 0 ? O_RDWR : O_RDONLY);
-    how |= (flags & FS_CREATE) != 0 ? O_CREAT : 0;
-    how |= (flags & FS_EXCLUSIVE) != 0 ? O_EXCL : 0;
-    int descriptor = open_with_retries(fs, name, how, FILE_MODE);
+    int open_flags = O_CLOEXEC | O_NOFOLLOW | ((flags & FS_WRITE) != 0 ? O_RDWR : O_RDONLY);
+    open_flags |= (flags & FS_CREATE) != 0 ? O_CREAT : 0;
+    open_flags |= (flags & FS_EXCLUSIVE) != 0 ? O_EXCL : 0;
+    int descriptor = open_with_retries(fs, name, open_flags, FILE_MODE);
     if (descriptor < 0) {
         return err_from_errno(errno);
     }
@@ -101,8 +101,8 @@ static enum err fs_open(void *ctx, const char *name, unsigned flags, struct fs_f
 
 static void fs_close(struct fs_file *file)
 {
-    /* Not tried again on EINTR: on Linux the descriptor is gone all the same. What an error of
-     * close could tell, sync has told before. */
+    /* Do not retry on EINTR, because Linux has already closed the descriptor. Write errors are
+     * reported by sync. */
     close(file->descriptor);
     fill_reserve(file->fs);
     free(file);
@@ -128,8 +128,8 @@ static enum err fs_read(struct fs_file *file, uint64_t offset, void *out, size_t
     return ERR_OK;
 }
 
-/* Drop the first size bytes of what [vector, end) describes; returns where it goes on. */
-static struct iovec *advance(struct iovec *vector, const struct iovec *end, size_t size)
+/* Skips size bytes of the iovec range [vector, end). Returns the first remaining element. */
+static struct iovec *advance_iov(struct iovec *vector, const struct iovec *end, size_t size)
 {
     for (; vector < end && size >= vector->iov_len; vector++) {
         size -= vector->iov_len;
@@ -157,22 +157,22 @@ static enum err write_vector(int descriptor, uint64_t offset, struct iovec *vect
             return n < 0 ? err_from_errno(errno) : ERR_IO;
         }
         offset += (size_t)n;
-        vector = advance(vector, end, (size_t)n);
+        vector = advance_iov(vector, end, (size_t)n);
     }
     return ERR_OK;
 }
 
-static enum err fs_write(struct fs_file *file, uint64_t offset, const struct bytes *pieces,
-                         size_t pieces_count)
+static enum err fs_write(struct fs_file *file, uint64_t offset, const struct bytes *chunks,
+                         size_t chunks_count)
 {
-    struct iovec vector[PIECES_AT_ONCE];
-    for (size_t i = 0; i < pieces_count;) {
+    struct iovec vector[IOV_BATCH];
+    for (size_t i = 0; i < chunks_count;) {
         size_t count = 0;
         uint64_t size = 0;
-        for (; i < pieces_count && count < PIECES_AT_ONCE; i++, count++) {
-            vector[count].iov_base = (void *)(uintptr_t)pieces[i].data;
-            vector[count].iov_len = pieces[i].size;
-            size += pieces[i].size;
+        for (; i < chunks_count && count < IOV_BATCH; i++, count++) {
+            vector[count].iov_base = (void *)(uintptr_t)chunks[i].data;
+            vector[count].iov_len = chunks[i].size;
+            size += chunks[i].size;
         }
         enum err err = write_vector(file->descriptor, offset, vector, count);
         if (err != ERR_OK) {
@@ -185,8 +185,7 @@ static enum err fs_write(struct fs_file *file, uint64_t offset, const struct byt
 
 static enum err fs_sync(struct fs_file *file)
 {
-    /* Not tried again, on EINTR either: a second sync may report success for what the first lost.
-     */
+    /* Never retry, even on EINTR: a second sync may succeed after the first one lost data. */
     struct clock_port clock = loop_clock();
     uint64_t began_us = clock_now_us(&clock);
     enum err err = fdatasync(file->descriptor) == 0 ? ERR_OK : err_from_errno(errno);
@@ -212,20 +211,20 @@ static enum err fs_size(struct fs_file *file, uint64_t *out)
     if (fstat(file->descriptor, &status) < 0) {
         return err_from_errno(errno);
     }
-    /* A directory or a device under our name is nothing that we wrote. */
+    /* The store creates only regular files. */
     *out = S_ISREG(status.st_mode) ? (uint64_t)status.st_size : 0;
     return S_ISREG(status.st_mode) ? ERR_OK : ERR_IO;
 }
 
 static enum err extend_with_zeroes(struct fs_file *file, uint64_t size)
 {
-    static const uint8_t zeroes[ZEROES_AT_ONCE];
+    static const uint8_t zeroes[ZERO_CHUNK_BYTES];
     uint64_t at = 0;
     enum err err = fs_size(file, &at);
     while (err == ERR_OK && at < size) {
         uint64_t part = size - at < sizeof zeroes ? size - at : sizeof zeroes;
-        struct bytes piece = bytes_of(zeroes, (size_t)part);
-        err = fs_write(file, at, &piece, 1);
+        struct bytes chunk = bytes_of(zeroes, (size_t)part);
+        err = fs_write(file, at, &chunk, 1);
         at += part;
     }
     return err;
@@ -233,21 +232,20 @@ static enum err extend_with_zeroes(struct fs_file *file, uint64_t size)
 
 static enum err fs_allocate(struct fs_file *file, uint64_t size)
 {
-    int number;
+    int errnum;
     do {
-        /* Not posix_fallocate(): where the file system cannot, glibc's writes into every block. */
-        number = fallocate(file->descriptor, 0, 0, (off_t)size) == 0 ? 0 : errno;
-    } while (number == EINTR);
-    if (number == EOPNOTSUPP || number == ENOSYS) {
+        /* Avoid posix_fallocate(), whose glibc fallback writes to every block. */
+        errnum = fallocate(file->descriptor, 0, 0, (off_t)size) == 0 ? 0 : errno;
+    } while (errnum == EINTR);
+    if (errnum == EOPNOTSUPP || errnum == ENOSYS) {
         return extend_with_zeroes(file, size);
     }
-    return err_from_errno(number);
+    return err_from_errno(errnum);
 }
 
 static enum err fs_lock(struct fs_file *file)
 {
-    /* Belongs to the open file, not the process (as fcntl's classic locks do): a second open of the
-     * same directory within one process is refused too. */
+    /* Unlike fcntl() locks, flock() also excludes a second open within the same process. */
     if (flock(file->descriptor, LOCK_EX | LOCK_NB) == 0) {
         return ERR_OK;
     }
@@ -272,23 +270,24 @@ static enum err open_directory(struct posix_fs *fs, const char *name, int *out)
     return *out >= 0 ? ERR_OK : err_from_errno(errno);
 }
 
-/* Opened when it is first used, which is at the start of a node, and kept. */
+/* Returns a cached directory descriptor, opening it on first use (normally at startup). */
 static enum err find_directory(struct posix_fs *fs, const char *name, int *out)
 {
     int i = 0;
-    while (i < KEPT_MAX && fs->kept[i].name[0] != 0 && strcmp(name, fs->kept[i].name) != 0) {
+    while (i < CACHED_DIRS_MAX && fs->cached_dirs[i].name[0] != 0 &&
+           strcmp(name, fs->cached_dirs[i].name) != 0) {
         i++;
     }
-    ASSERT(i < KEPT_MAX);
-    ASSERT(strlen(name) < sizeof fs->kept[i].name);
+    ASSERT(i < CACHED_DIRS_MAX);
+    ASSERT(strlen(name) < sizeof fs->cached_dirs[i].name);
     enum err err = ERR_OK;
-    if (fs->kept[i].name[0] == 0) {
-        err = open_directory(fs, name, &fs->kept[i].descriptor);
+    if (fs->cached_dirs[i].name[0] == 0) {
+        err = open_directory(fs, name, &fs->cached_dirs[i].descriptor);
         if (err == ERR_OK) {
-            memcpy(fs->kept[i].name, name, strlen(name));
+            memcpy(fs->cached_dirs[i].name, name, strlen(name));
         }
     }
-    *out = fs->kept[i].descriptor;
+    *out = fs->cached_dirs[i].descriptor;
     return err;
 }
 
@@ -316,12 +315,12 @@ static enum err fs_sync_dir(void *ctx, const char *name)
     return err;
 }
 
-static int by_name(const void *a, const void *b)
+static int compare_names(const void *a, const void *b)
 {
     return strcmp(*(char *const *)a, *(char *const *)b);
 }
 
-/* The plain names of a directory, without subdirectories, unsorted. */
+/* Reads the unsorted file names in a directory, excluding subdirectories. */
 static enum err read_names(int directory, char ***names, size_t *count)
 {
     DIR *stream = fdopendir(directory);
@@ -353,7 +352,7 @@ static enum err fs_list(void *ctx, const char *dir, void (*each)(void *arg, cons
 {
     struct posix_fs *fs = ctx;
     int directory;
-    enum err err = find_directory(fs, dir, &directory); /* kept for when it is to be synced */
+    enum err err = find_directory(fs, dir, &directory); /* Cache the descriptor for later syncs. */
     err = err != ERR_OK ? err : open_directory(fs, dir, &directory);
     if (err != ERR_OK) {
         return err;
@@ -362,7 +361,7 @@ static enum err fs_list(void *ctx, const char *dir, void (*each)(void *arg, cons
     size_t count = 0;
     err = read_names(directory, &names, &count);
     if (count > 0) {
-        qsort(names, count, sizeof *names, by_name);
+        qsort(names, count, sizeof *names, compare_names);
     }
     for (size_t i = 0; i < count; i++) {
         if (err == ERR_OK) {
@@ -398,7 +397,7 @@ static const struct fs_vtable vtable = {
     .path = fs_path,
 };
 
-/* Make the name of the directory that is open here durable in its parent. */
+/* Makes the directory's entry in its parent durable. */
 static enum err sync_parent(struct posix_fs *fs)
 {
     return fs_sync_dir(fs, "..");
@@ -418,33 +417,33 @@ static struct posix_fs *posix_fs_new(int directory_take, const char *path)
     return fs;
 }
 
-enum err posix_fs_open_existing(const char *path, struct posix_fs **out, struct why *why)
+enum err posix_fs_open_existing(const char *path, struct posix_fs **out, struct errmsg *errmsg)
 {
     int directory = open(path, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
     if (directory < 0) {
-        return err_why(why, err_from_errno(errno), "cannot open the directory %s: %s", path,
-                       strerror(errno));
+        return err_format(errmsg, err_from_errno(errno), "cannot open the directory %s: %s", path,
+                          strerror(errno));
     }
     *out = posix_fs_new(directory, path);
     return ERR_OK;
 }
 
-enum err posix_fs_open(const char *path, struct posix_fs **out, struct why *why)
+enum err posix_fs_open(const char *path, struct posix_fs **out, struct errmsg *errmsg)
 {
     bool made = mkdir(path, DIRECTORY_MODE) == 0;
     if (!made && errno != EEXIST) {
-        return err_why(why, err_from_errno(errno), "cannot create the data directory %s: %s", path,
-                       strerror(errno));
+        return err_format(errmsg, err_from_errno(errno), "cannot create the data directory %s: %s",
+                          path, strerror(errno));
     }
     struct posix_fs *fs = NULL;
-    enum err err = posix_fs_open_existing(path, &fs, why);
+    enum err err = posix_fs_open_existing(path, &fs, errmsg);
     if (fs == NULL) {
         return err;
     }
-    /* Only for a new one: the parent of an old one may not be ours to read. */
+    /* Sync only after creating the directory; the parent of an existing one may be unreadable. */
     if (made && (err = sync_parent(fs)) != ERR_OK) {
-        err_why(why, err, "cannot sync the parent of the data directory %s: %s", path,
-                strerror(errno));
+        err_format(errmsg, err, "cannot sync the parent of the data directory %s: %s", path,
+                   strerror(errno));
         posix_fs_close(fs);
         return err;
     }
@@ -457,11 +456,11 @@ void posix_fs_close(struct posix_fs *fs)
     if (fs == NULL) {
         return;
     }
-    while (give_up_one(fs)) {
+    while (release_spare_fd(fs)) {
     }
-    for (int i = 0; i < KEPT_MAX; i++) {
-        if (fs->kept[i].name[0] != 0) {
-            close(fs->kept[i].descriptor);
+    for (int i = 0; i < CACHED_DIRS_MAX; i++) {
+        if (fs->cached_dirs[i].name[0] != 0) {
+            close(fs->cached_dirs[i].descriptor);
         }
     }
     close(fs->directory);

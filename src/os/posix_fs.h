@@ -1,5 +1,5 @@
-/* The real file system: struct fs_port over POSIX calls, under one directory that stays open, so
- * that the node keeps working in its directory whatever happens to the path. */
+/* POSIX implementation of fs_port. All paths are relative to an open directory descriptor, so
+ * renaming the directory does not affect the node. */
 #ifndef MK_OS_POSIX_FS_H
 #define MK_OS_POSIX_FS_H
 
@@ -9,17 +9,16 @@
 
 struct posix_fs;
 
-/* Opens the directory at path, creating it (0700; not its parents) if need be. The name of a new
- * directory is made durable.
- * Errors: ERR_NOT_FOUND (its parent), ERR_IO, ERR_NO_SPACE; why names the path. */
-enum err posix_fs_open(const char *path, struct posix_fs **out, struct why *why);
-/* The same of a directory that is there. Errors: ERR_NOT_FOUND, ERR_IO. */
-enum err posix_fs_open_existing(const char *path, struct posix_fs **out, struct why *why);
+/* Opens a directory, durably creating it with mode 0700 if needed. Errors: ERR_NOT_FOUND if the
+ * parent is missing, ERR_IO, ERR_NO_SPACE. */
+enum err posix_fs_open(const char *path, struct posix_fs **out, struct errmsg *errmsg);
+/* Opens an existing directory. Errors: ERR_NOT_FOUND, ERR_IO. */
+enum err posix_fs_open_existing(const char *path, struct posix_fs **out, struct errmsg *errmsg);
 /* All files must be closed. Accepts NULL. */
 void posix_fs_close(struct posix_fs *fs);
 /* Lives as long as fs. */
 const struct fs_port *posix_fs_port(struct posix_fs *fs);
-/* How long each sync of a file took so far. Any thread. */
+/* Copies the sync latency histogram. Thread-safe. */
 void posix_fs_syncs(struct posix_fs *fs, struct histogram *out);
 
 #endif

@@ -12,8 +12,8 @@
 
 #include "base/bytes.h"
 
-/* Entries of a directory that are numbers. */
-static void each_number(const char *path, process_visit_fn *visit, void *ctx)
+/* Visits the numeric entries of a directory. */
+static void each_pid_entry(const char *path, process_visit_fn *visit, void *ctx)
 {
     DIR *directory = opendir(path);
     if (directory == NULL) {
@@ -28,14 +28,14 @@ static void each_number(const char *path, process_visit_fn *visit, void *ctx)
     closedir(directory);
 }
 
-/* All of a file whose size one cannot count on. */
+/* Reads a file to EOF, since procfs does not report sizes. */
 static const char *read_file(const char *path, struct buffer *out)
 {
-    enum { PIECE_BYTES = 4096 };
+    enum { CHUNK_BYTES = 4096 };
     int fd = open(path, O_RDONLY | O_CLOEXEC);
     ssize_t got = fd >= 0 ? 1 : 0;
     while (got > 0) {
-        got = read(fd, buffer_reserve(out, PIECE_BYTES), PIECE_BYTES);
+        got = read(fd, buffer_reserve(out, CHUNK_BYTES), CHUNK_BYTES);
         out->size += got > 0 ? (size_t)got : 0;
     }
     if (fd >= 0) {
@@ -44,13 +44,13 @@ static const char *read_file(const char *path, struct buffer *out)
     return buffer_text(out);
 }
 
-uint64_t process_first_thread_cpu_us(pid_t pid)
+uint64_t process_main_thread_cpu_us(pid_t pid)
 {
     char path[64];
     uint64_t user = 0, system = 0;
     struct buffer text = {0};
     snprintf(path, sizeof path, "/proc/%d/task/%d/stat", (int)pid, (int)pid);
-    /* The name is in parentheses and may hold any character, ')' too. */
+    /* The parenthesized name may itself contain ')'. */
     const char *rest = strrchr(read_file(path, &text), ')');
     if (rest != NULL) {
         sscanf(rest + 1, " %*c %*d %*d %*d %*d %*d %*u %*u %*u %*u %*u %" SCNu64 " %" SCNu64, &user,
@@ -67,13 +67,13 @@ struct children {
     struct buffer pids;
 };
 
-static void add(struct children *c, pid_t pid)
+static void add_pid(struct children *c, pid_t pid)
 {
     buffer_add(&c->pids, &pid, sizeof pid);
 }
 
-/* Whose child a process is says which thread has forked it. */
-static void add_of_thread(void *ctx, pid_t thread)
+/* Adds the children forked by one thread. */
+static void add_thread_children(void *ctx, pid_t thread)
 {
     struct children *c = ctx;
     char path[96];
@@ -82,7 +82,7 @@ static void add_of_thread(void *ctx, pid_t thread)
     const char *at = read_file(path, &list);
     char *end;
     for (long pid; (pid = strtol(at, &end, 10)) > 0; at = end) {
-        add(c, (pid_t)pid);
+        add_pid(c, (pid_t)pid);
     }
     buffer_close(&list);
 }
@@ -94,10 +94,10 @@ static void add_if_child(void *ctx, pid_t pid)
     int parent = 0;
     snprintf(path, sizeof path, "/proc/%d/stat", (int)pid);
     struct buffer stat = {0};
-    /* The name is in parentheses and may hold any character, ')' too. */
+    /* The parenthesized name may itself contain ')'. */
     const char *rest = strrchr(read_file(path, &stat), ')');
     if (rest != NULL && sscanf(rest + 1, " %*c %d", &parent) == 1 && parent == c->parent) {
-        add(c, pid);
+        add_pid(c, pid);
     }
     buffer_close(&stat);
 }
@@ -109,14 +109,14 @@ static void add_children(struct children *c, pid_t parent)
     snprintf(path, sizeof path, "/proc/self/task/%d/children", (int)gettid());
     if (access(path, F_OK) == 0) {
         snprintf(path, sizeof path, "/proc/%d/task", (int)parent);
-        each_number(path, add_of_thread, c);
-    } else { /* a kernel without CONFIG_PROC_CHILDREN: it costs what is on the machine */
-        each_number("/proc", add_if_child, c);
+        each_pid_entry(path, add_thread_children, c);
+    } else { /* Without CONFIG_PROC_CHILDREN, scan all processes. */
+        each_pid_entry("/proc", add_if_child, c);
     }
 }
 
-/* New children are added behind the others, and the kernel looks once more before it says that
- * there is no further one: if pid is the whole list, it was so in that moment. */
+/* This check is race-free: the kernel appends new children to the list and rechecks before
+ * reporting its end. */
 bool process_is_only_child(pid_t pid)
 {
     char path[64], alone[16];
@@ -130,15 +130,15 @@ bool process_is_only_child(pid_t pid)
 
 /* ---- walks ---------------------------------------------------------------------------------- */
 
-static void each(pid_t root, bool deep, process_visit_fn *visit, void *ctx)
+static void walk_tree(pid_t root, bool recursive, process_visit_fn *visit, void *ctx)
 {
-    enum { PIDS_MAX = 1 << 22 }; /* Linux has no more; families change while they are looked at */
+    enum { PIDS_MAX = 1 << 22 }; /* Linux PID limit; bounds a walk over a changing tree */
     struct children c = {0};
     add_children(&c, root);
     for (size_t i = 0; i < PIDS_MAX && i < c.pids.size / sizeof(pid_t); i++) {
         pid_t pid;
         memcpy(&pid, c.pids.data + i * sizeof pid, sizeof pid);
-        if (deep) { /* first: who is killed passes its children on */
+        if (recursive) { /* List the children first, because killing the parent reparents them. */
             add_children(&c, pid);
         }
         visit(ctx, pid);
@@ -148,25 +148,25 @@ static void each(pid_t root, bool deep, process_visit_fn *visit, void *ctx)
 
 void process_each_child(pid_t parent, process_visit_fn *visit, void *ctx)
 {
-    each(parent, false, visit, ctx);
+    walk_tree(parent, false, visit, ctx);
 }
 
-void process_each_below(pid_t root, process_visit_fn *visit, void *ctx)
+void process_each_descendant(pid_t root, process_visit_fn *visit, void *ctx)
 {
-    each(root, true, visit, ctx);
+    walk_tree(root, true, visit, ctx);
 }
 
-/* Between the look and the signal the process may have ended, and been reaped by its parent. Its
- * number is not given out again so soon: the kernel goes through all others first. */
+/* The process may already be reaped, but PID reuse is unlikely because PIDs are allocated
+ * cyclically. */
 static void kill_one(void *ctx, pid_t pid)
 {
     (void)ctx;
     kill(pid, SIGKILL);
 }
 
-void process_kill_below(pid_t root)
+void process_kill_descendants(pid_t root)
 {
-    process_each_below(root, kill_one, NULL);
+    process_each_descendant(root, kill_one, NULL);
 }
 
 void process_name(pid_t pid, char out[PROCESS_NAME_MAX])
@@ -175,7 +175,7 @@ void process_name(pid_t pid, char out[PROCESS_NAME_MAX])
     snprintf(path, sizeof path, "/proc/%d/comm", (int)pid);
     int fd = open(path, O_RDONLY | O_CLOEXEC);
     ssize_t got = fd >= 0 ? read(fd, out, PROCESS_NAME_MAX) : 0;
-    out[got > 0 ? got - 1 : 0] = 0; /* without the end of the line */
+    out[got > 0 ? got - 1 : 0] = 0; /* Strip the newline. */
     if (fd >= 0) {
         close(fd);
     }

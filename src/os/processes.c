@@ -28,9 +28,9 @@ enum command_kind {
 
 struct command {
     enum command_kind kind;
-    uint64_t call; /* 0: no answer */
+    uint64_t call; /* 0: no reply expected */
     uint64_t process;
-    struct process_spec spec; /* START; its strings are the command's */
+    struct process_spec spec; /* START; owns its strings */
     struct process_read read;
     struct buffer data;
     int signal;
@@ -117,9 +117,10 @@ static void port_close_output(void *ctx, uint64_t process)
     command(ctx, (struct command){.kind = COMMAND_CLOSE_OUTPUT, .process = process});
 }
 
-static void port_signal(void *ctx, uint64_t process, int number)
+static void port_signal(void *ctx, uint64_t process, int saved_errno)
 {
-    command(ctx, (struct command){.kind = COMMAND_SIGNAL, .process = process, .signal = number});
+    command(ctx,
+            (struct command){.kind = COMMAND_SIGNAL, .process = process, .signal = saved_errno});
 }
 
 static void port_hold(void *ctx, uint64_t process, uint64_t until_us)
@@ -132,17 +133,16 @@ static void port_release(void *ctx, uint64_t call, uint64_t process)
     command(ctx, (struct command){.kind = COMMAND_RELEASE, .call = call, .process = process});
 }
 
-static void carry_out(struct processes *all, struct command *c)
+static void execute_command(struct processes *all, struct command *c)
 {
     if (c->kind == COMMAND_START) {
-        running_start(all, c->call, c->process, &c->spec);
+        subprocess_start(all, c->call, c->process, &c->spec);
         return;
     }
-    struct running *r = running_find(all, c->process);
+    struct subprocess *r = subprocess_find(all, c->process);
     if (r == NULL) {
         if (c->call != 0) {
-            processes_answer(all, c->call, ERR_NOT_FOUND, "there is no such process",
-                             (struct slice){0});
+            processes_reply(all, c->call, ERR_NOT_FOUND, "no such process", (struct slice){0});
         }
         return;
     }
@@ -150,28 +150,28 @@ static void carry_out(struct processes *all, struct command *c)
     case COMMAND_START:
         break;
     case COMMAND_READ:
-        running_read(r, c->call, c->read);
+        subprocess_read(r, c->call, c->read);
         break;
     case COMMAND_WRITE:
-        running_write(r, c->call, buffer_bytes(&c->data));
+        subprocess_write(r, c->call, buffer_bytes(&c->data));
         break;
     case COMMAND_WAIT:
-        running_wait(r, c->call);
+        subprocess_wait(r, c->call);
         break;
     case COMMAND_CLOSE_INPUT:
-        running_close_input(r);
+        subprocess_close_input(r);
         break;
     case COMMAND_CLOSE_OUTPUT:
-        running_close_output(r);
+        subprocess_close_output(r);
         break;
     case COMMAND_SIGNAL:
-        running_signal(r, c->signal);
+        subprocess_signal(r, c->signal);
         break;
     case COMMAND_HOLD:
-        processes_hold(all, r, c->until_us);
+        processes_set_lock_deadline(all, r, c->until_us);
         break;
     case COMMAND_RELEASE:
-        running_release(r, c->call);
+        subprocess_release(r, c->call);
         break;
     }
 }
@@ -186,47 +186,49 @@ static void on_wake(void *ctx)
     struct command *c;
     while ((c = STAILQ_FIRST(&due)) != NULL) {
         STAILQ_REMOVE_HEAD(&due, link);
-        carry_out(all, c);
+        execute_command(all, c);
         command_free(c);
     }
 }
 
-void processes_answer(struct processes *all, uint64_t call, enum err err, const char *message,
-                      struct slice result_take)
+void processes_reply(struct processes *all, uint64_t call, enum err err, const char *message,
+                     struct slice result_take)
 {
-    all->options.answer(all->options.ctx, call, err, message, result_take);
+    all->options.reply(all->options.ctx, call, err, message, result_take);
 }
 
 /* ---- leases --------------------------------------------------------------------------------- */
 
-/* Under the lock. */
-static void set_deadline(struct running *r)
+/* The caller holds the lock. */
+static void set_deadline(struct subprocess *r)
 {
     supervisor_set_deadline(r->supervisor,
                             process_deadline_us(r->lease_until_us, r->hold_until_us));
 }
 
-/* Under the lock. It may have been extended since the script asked for the process. */
-static uint64_t extended_us(const struct processes *all, uint64_t token, uint64_t lease_until_us)
+/* Returns the lease deadline, including extensions since the spawn request. The caller holds the
+ * lock. */
+static uint64_t lease_deadline_us(const struct processes *all, uint64_t token,
+                                  uint64_t lease_until_us)
 {
     bool later = token != 0 && all->token == token && all->lease_until_us > lease_until_us;
     return later ? all->lease_until_us : lease_until_us;
 }
 
-uint64_t processes_extended_us(struct processes *all, const struct process_spec *spec)
+uint64_t processes_lease_deadline_us(struct processes *all, const struct process_spec *spec)
 {
     pthread_mutex_lock(&all->lock);
-    uint64_t until_us = extended_us(all, spec->token, spec->lease_until_us);
+    uint64_t until_us = lease_deadline_us(all, spec->token, spec->lease_until_us);
     pthread_mutex_unlock(&all->lock);
     return until_us;
 }
 
-void processes_add(struct processes *all, struct running *r)
+void processes_add(struct processes *all, struct subprocess *r)
 {
     pthread_mutex_lock(&all->lock);
-    LIST_INSERT_HEAD(&all->running, r, link);
+    LIST_INSERT_HEAD(&all->subprocesses, r, link);
     all->running_count++;
-    uint64_t until_us = extended_us(all, r->token, r->lease_until_us);
+    uint64_t until_us = lease_deadline_us(all, r->token, r->lease_until_us);
     if (until_us != r->lease_until_us) {
         r->lease_until_us = until_us;
         set_deadline(r);
@@ -234,14 +236,14 @@ void processes_add(struct processes *all, struct running *r)
     pthread_mutex_unlock(&all->lock);
 }
 
-void processes_remove(struct processes *all, struct running *r)
+void processes_remove(struct processes *all, struct subprocess *r)
 {
     pthread_mutex_lock(&all->lock);
     LIST_REMOVE(r, link);
     pthread_mutex_unlock(&all->lock);
 }
 
-void processes_unbind(struct processes *all, struct running *r)
+void processes_unbind(struct processes *all, struct subprocess *r)
 {
     pthread_mutex_lock(&all->lock);
     all->running_count--;
@@ -249,7 +251,7 @@ void processes_unbind(struct processes *all, struct running *r)
     pthread_mutex_unlock(&all->lock);
 }
 
-void processes_hold(struct processes *all, struct running *r, uint64_t until_us)
+void processes_set_lock_deadline(struct processes *all, struct subprocess *r, uint64_t until_us)
 {
     pthread_mutex_lock(&all->lock);
     if (r->hold_until_us != 0) {
@@ -262,11 +264,11 @@ void processes_hold(struct processes *all, struct running *r, uint64_t until_us)
 static void port_lease(void *ctx, uint64_t token, uint64_t until_us)
 {
     struct processes *all = ctx;
-    struct running *r;
+    struct subprocess *r;
     pthread_mutex_lock(&all->lock);
     all->token = token;
     all->lease_until_us = until_us;
-    LIST_FOREACH (r, &all->running, link) {
+    LIST_FOREACH (r, &all->subprocesses, link) {
         if (token != 0 && r->token == token) {
             r->lease_until_us = until_us;
             set_deadline(r);
@@ -275,9 +277,9 @@ static void port_lease(void *ctx, uint64_t token, uint64_t until_us)
     pthread_mutex_unlock(&all->lock);
 }
 
-/* ---- life ----------------------------------------------------------------------------------- */
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
-static void *run(void *ctx)
+static void *thread_main(void *ctx)
 {
     struct processes *all = ctx;
     loop_run(all->loop);
@@ -285,7 +287,7 @@ static void *run(void *ctx)
 }
 
 enum err processes_open(const struct processes_options *options, struct processes **out,
-                        struct why *why)
+                        struct errmsg *errmsg)
 {
     struct processes *all = NEW(struct processes);
     all->options = *options;
@@ -302,46 +304,47 @@ enum err processes_open(const struct processes_options *options, struct processe
                                       .lease = port_lease};
     all->loop = loop_new();
     all->lock_fd = -1;
-    LIST_INIT(&all->running);
+    LIST_INIT(&all->subprocesses);
     LIST_INIT(&all->supervisors);
     STAILQ_INIT(&all->commands);
     pthread_mutex_init(&all->lock, NULL);
     loop_on_wake(all->loop, on_wake, all);
-    /* The thread, and what it starts, handle no signals of this process. */
+    /* Block all signals in the new thread. */
     sigset_t every, before;
     sigfillset(&every);
     pthread_sigmask(SIG_SETMASK, &every, &before);
-    int failed = pthread_create(&all->thread, NULL, run, all);
+    int failed = pthread_create(&all->thread, NULL, thread_main, all);
     pthread_sigmask(SIG_SETMASK, &before, NULL);
     if (failed != 0) {
         loop_free(all->loop);
         pthread_mutex_destroy(&all->lock);
         free(all);
-        return err_why(why, ERR_IO, "cannot start the thread for processes: %s", strerror(failed));
+        return err_format(errmsg, ERR_IO, "cannot start the process thread: %s", strerror(failed));
     }
     pthread_setname_np(all->thread, "processes");
     *out = all;
     return ERR_OK;
 }
 
-enum err processes_take_over(struct processes *all, const char *data_dir, struct why *why)
+enum err processes_lock_dir(struct processes *all, const char *data_dir, struct errmsg *errmsg)
 {
-    enum { PATIENCE_MS = 5000 };
+    enum { TIMEOUT_MS = 5000 };
     int fd = open(data_dir, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
     if (fd < 0) {
-        return err_why(why, ERR_IO, "cannot open %s: %s", data_dir, strerror(errno));
+        return err_format(errmsg, ERR_IO, "cannot open %s: %s", data_dir, strerror(errno));
     }
     for (int ms = 0; flock(fd, LOCK_EX | LOCK_NB) != 0; ms++) {
-        if (errno != EWOULDBLOCK || ms == PATIENCE_MS) {
-            int number = errno;
+        if (errno != EWOULDBLOCK || ms == TIMEOUT_MS) {
+            int saved_errno = errno;
             close(fd);
-            return number != EWOULDBLOCK
-                       ? err_why(why, ERR_IO, "cannot lock %s: %s", data_dir, strerror(number))
-                       : err_why(why, ERR_BUSY,
-                                 "programs that an earlier run of this node has started do not end "
-                                 "although they were killed; they are below the processes named "
-                                 "mk-supervisor that have %s open",
-                                 data_dir);
+            return saved_errno != EWOULDBLOCK
+                       ? err_format(errmsg, ERR_IO, "cannot lock %s: %s", data_dir,
+                                    strerror(saved_errno))
+                       : err_format(
+                             errmsg, ERR_BUSY,
+                             "child processes from a previous run are still running after SIGKILL; "
+                             "look under the mk-supervisor processes that have %s open",
+                             data_dir);
         }
         poll(NULL, 0, 1);
     }
@@ -349,25 +352,25 @@ enum err processes_take_over(struct processes *all, const char *data_dir, struct
     return ERR_OK;
 }
 
-/* All at once; who does not end is left to the guardian. */
-static void end_all(struct processes *all)
+/* Kills all children in parallel. Any survivors are left to the guardian. */
+static void kill_all(struct processes *all)
 {
-    enum { PATIENCE_MS = 2000 };
-    struct running *r, *next;
-    LIST_FOREACH (r, &all->running, link) {
+    enum { TIMEOUT_MS = 2000 };
+    struct subprocess *r, *next;
+    LIST_FOREACH (r, &all->subprocesses, link) {
         supervisor_kill(r->supervisor);
     }
-    for (int ms = 0; ms < PATIENCE_MS && !LIST_EMPTY(&all->running); ms++) {
-        for (r = LIST_FIRST(&all->running); r != NULL; r = next) {
+    for (int ms = 0; ms < TIMEOUT_MS && !LIST_EMPTY(&all->subprocesses); ms++) {
+        for (r = LIST_FIRST(&all->subprocesses); r != NULL; r = next) {
             next = LIST_NEXT(r, link);
-            if (running_has_ended(r)) {
-                running_free(r);
+            if (subprocess_has_exited(r)) {
+                subprocess_free(r);
             }
         }
-        poll(NULL, 0, LIST_EMPTY(&all->running) ? 0 : 1);
+        poll(NULL, 0, LIST_EMPTY(&all->subprocesses) ? 0 : 1);
     }
-    while ((r = LIST_FIRST(&all->running)) != NULL) {
-        running_free(r);
+    while ((r = LIST_FIRST(&all->subprocesses)) != NULL) {
+        subprocess_free(r);
     }
 }
 
@@ -379,7 +382,7 @@ void processes_stop(struct processes *all)
     all->stopped = true;
     loop_stop(all->loop);
     pthread_join(all->thread, NULL);
-    end_all(all);
+    kill_all(all);
 }
 
 void processes_close(struct processes *all)

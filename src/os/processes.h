@@ -1,6 +1,6 @@
-/* Processes of scripts, for real (port/process.h): started, fed and awaited on a thread of their
- * own, so that neither the consensus loop nor a script waits for a new process or a pipe. Each is
- * below a supervisor (os/supervisor.h), which ends all of it in time. */
+/* Implements port/process.h. Child processes of scripts are managed on a dedicated thread, so
+ * spawning and pipe I/O block neither the consensus loop nor scripts. Each child runs under a
+ * supervisor (os/supervisor.h) that enforces its deadline. */
 #ifndef MK_OS_PROCESSES_H
 #define MK_OS_PROCESSES_H
 
@@ -14,9 +14,9 @@ struct log;
 
 struct processes_options {
     const struct log *log; /* borrowed */
-    /* Answers a call of the port; takes over result. On the thread of processes. */
-    void (*answer)(void *ctx, uint64_t call, enum err err, const char *message,
-                   struct slice result_take);
+    /* Completes a port call on the process thread. Takes ownership of the result. */
+    void (*reply)(void *ctx, uint64_t call, enum err err, const char *message,
+                  struct slice result_take);
     void *ctx;
 };
 
@@ -24,15 +24,13 @@ struct processes;
 
 /* Errors: IO. */
 enum err processes_open(const struct processes_options *options, struct processes **out,
-                        struct why *why);
-/* Before the first program: what an earlier node has left in this directory must have ended. Its
- * supervisors are at it; until they have ended they keep the directory locked, and so will ours.
- * Errors: IO, BUSY (after five seconds). */
-enum err processes_take_over(struct processes *all, const char *data_dir, struct why *why);
-/* Kills all, ends the thread: nothing is answered any more, what is asked for is ignored.
- * Accepts NULL. */
+                        struct errmsg *errmsg);
+/* Waits for the supervisors of a previous run to release their lock on the data directory, then
+ * takes it. Call before starting any child. Errors: IO, BUSY after five seconds. */
+enum err processes_lock_dir(struct processes *all, const char *data_dir, struct errmsg *errmsg);
+/* Kills all children and joins the thread. Pending and later calls get no reply. Accepts NULL. */
 void processes_stop(struct processes *all);
-/* Stops it first, if need be. Accepts NULL. */
+/* Stops the thread if needed and frees it. Accepts NULL. */
 void processes_close(struct processes *all);
 const struct process_port *processes_port(const struct processes *all);
 

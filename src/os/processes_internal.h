@@ -1,8 +1,5 @@
-/* What the parts of processes.h share. Private.
- *
- *     processes.c         the thread, commands from others, leases
- *     process_running.c   one process: its pipes, its calls, its end
- *     spawn.c             its pipes and its supervisor */
+/* Definitions shared by processes.c (thread, commands, leases) and subprocess.c (one child
+ * process). */
 #ifndef MK_OS_PROCESSES_INTERNAL_H
 #define MK_OS_PROCESSES_INTERNAL_H
 
@@ -17,49 +14,49 @@ enum { RUNNING_MAX = 256 };
 
 struct event;
 
-/* Calls that wait, and for what. */
+/* A pending write or wait call. */
 struct waiting_call {
     uint64_t call;
-    uint64_t at; /* of a write: when so many bytes in all are written */
+    uint64_t at; /* stream offset at which a write completes */
     STAILQ_ENTRY(waiting_call) link;
 };
 STAILQ_HEAD(waiting_calls, waiting_call);
 
 struct stream {
-    int fd; /* -1: closed; its end was reached */
+    int fd; /* -1 after EOF */
     struct event *readable;
-    struct buffer kept;
-    uint64_t begin;  /* of kept, in bytes of the stream */
-    uint64_t call;   /* that waits; 0: none */
-    uint64_t wanted; /* from where on */
+    struct buffer buffered;
+    uint64_t begin;  /* stream offset of the buffered data */
+    uint64_t call;   /* pending read, or 0 */
+    uint64_t wanted; /* offset of the pending read */
 };
 
-struct running {
+struct subprocess {
     struct processes *all;
     uint64_t id;
     struct supervisor *supervisor;
-    struct event *news;
-    uint64_t start_call; /* 0: it was answered */
+    struct event *supervisor_readable;
+    uint64_t start_call; /* 0 once completed */
     char *program, *cwd; /* for messages */
     struct stream streams[PROCESS_STREAMS];
     int input; /* -1: closed */
     struct event *writable;
     struct buffer unwritten;
-    uint64_t written; /* in all */
+    uint64_t written; /* total bytes written */
     bool close_wanted;
     struct waiting_calls writes;
     struct waiting_calls waits;
-    /* When it is killed, and what extends that. Under the lock. */
-    uint64_t token; /* 0: it works for no leadership */
+    /* Deadline state, protected by the lock. */
+    uint64_t token; /* leadership fencing token, or 0 */
     uint64_t lease_until_us;
-    uint64_t hold_until_us; /* 0: it is not held under anything */
-    bool ended;
-    bool released;         /* to be forgotten once it has ended, */
-    uint64_t release_call; /* which this call waits for; 0: none */
+    uint64_t hold_until_us; /* lock deadline, or 0 */
+    bool exited;
+    bool released;         /* free after exit */
+    uint64_t release_call; /* pending release call, or 0 */
     int status;
-    LIST_ENTRY(running) link;
+    LIST_ENTRY(subprocess) link;
 };
-LIST_HEAD(running_list, running);
+LIST_HEAD(subprocess_list, subprocess);
 
 struct command;
 STAILQ_HEAD(commands, command);
@@ -70,49 +67,49 @@ struct processes {
     struct loop *loop;
     pthread_t thread;
     bool stopped;
-    struct supervisors supervisors; /* of the thread */
-    int lock_fd;                    /* of the data directory; -1: none */
+    struct supervisors supervisors; /* accessed only by the process thread */
+    int lock_fd;                    /* data directory lock, or -1 */
 
     pthread_mutex_t lock;
     struct commands commands;
-    struct running_list running; /* changed by the thread alone */
-    unsigned running_count;      /* of those that have not ended */
-    /* The lease of the leadership that processes work for; extended from any thread. */
+    struct subprocess_list subprocesses; /* modified only by the process thread */
+    unsigned running_count;              /* children that have not exited */
+    /* Current leader lease, which any thread may extend. */
     uint64_t token;
     uint64_t lease_until_us;
 };
 
-/* ---- a process (process_running.c); on the thread ------------------------------------------- */
+/* ---- subprocess.c (process thread only) ------------------------------------------------------ */
 
-/* Start it, and answer. */
-void running_start(struct processes *all, uint64_t call, uint64_t id,
-                   const struct process_spec *spec);
-/* NULL if there is none, or it is released. */
-struct running *running_find(struct processes *all, uint64_t id);
-void running_read(struct running *r, uint64_t call, struct process_read what);
-void running_write(struct running *r, uint64_t call, struct bytes data);
-void running_wait(struct running *r, uint64_t call);
-void running_close_input(struct running *r);
-void running_close_output(struct running *r);
-void running_signal(struct running *r, int signal);
-void running_release(struct running *r, uint64_t call);
-/* The thread has ended: forget it. No answers. */
-void running_free(struct running *r);
-/* Likewise: is nothing of it left? */
-bool running_has_ended(struct running *r);
+/* Starts a child process and replies to the call. */
+void subprocess_start(struct processes *all, uint64_t call, uint64_t id,
+                      const struct process_spec *spec);
+/* Returns NULL if the process is unknown or released. */
+struct subprocess *subprocess_find(struct processes *all, uint64_t id);
+void subprocess_read(struct subprocess *r, uint64_t call, struct process_read what);
+void subprocess_write(struct subprocess *r, uint64_t call, struct bytes data);
+void subprocess_wait(struct subprocess *r, uint64_t call);
+void subprocess_close_input(struct subprocess *r);
+void subprocess_close_output(struct subprocess *r);
+void subprocess_signal(struct subprocess *r, int signal);
+void subprocess_release(struct subprocess *r, uint64_t call);
+/* Frees the process without completing its pending calls. */
+void subprocess_free(struct subprocess *r);
+/* Polls for the exit of the whole process tree. Used after the thread has stopped. */
+bool subprocess_has_exited(struct subprocess *r);
 
-/* ---- the rest (processes.c) ----------------------------------------------------------------- */
+/* ---- processes.c ----------------------------------------------------------------------------- */
 
-void processes_answer(struct processes *all, uint64_t call, enum err err, const char *message,
-                      struct slice result_take);
-/* Until when the lease of its leadership runs by now. */
-uint64_t processes_extended_us(struct processes *all, const struct process_spec *spec);
-/* Enter a process with what it is bound to, which may have been extended while it was started. */
-void processes_add(struct processes *all, struct running *r);
-/* Nothing is left of it that could be bound to anything. */
-void processes_unbind(struct processes *all, struct running *r);
-void processes_remove(struct processes *all, struct running *r);
-/* What the process was started under is held until then. */
-void processes_hold(struct processes *all, struct running *r, uint64_t until_us);
+void processes_reply(struct processes *all, uint64_t call, enum err err, const char *message,
+                     struct slice result_take);
+/* Returns the current lease deadline for the spec's leadership. */
+uint64_t processes_lease_deadline_us(struct processes *all, const struct process_spec *spec);
+/* Registers a process, applying any lease extension made during startup. */
+void processes_add(struct processes *all, struct subprocess *r);
+/* Detaches an exited process from its lease and lock. */
+void processes_unbind(struct processes *all, struct subprocess *r);
+void processes_remove(struct processes *all, struct subprocess *r);
+/* Updates the deadline of the lock that the process runs under. */
+void processes_set_lock_deadline(struct processes *all, struct subprocess *r, uint64_t until_us);
 
 #endif

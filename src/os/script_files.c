@@ -20,11 +20,10 @@
 #include "os/system_entropy.h"
 #include "wire/writer.h"
 
-enum { QUEUED_MAX = 1 << 16, FILE_MODE = 0644, FOLDER_MODE = 0755, SWEEP_DESCRIPTORS = 8 };
+enum { QUEUED_MAX = 1 << 16, FILE_MODE = 0644, DIR_MODE = 0755, SWEEP_DESCRIPTORS = 8 };
 
-/* What a new content is called until it takes its name: this and a number that nobody else has, on
- * no other machine that shares the folder either. */
-static const char new_prefix[] = ".mk-new-";
+/* Temporary file prefix. A random suffix keeps names unique even on shared file systems. */
+static const char temp_prefix[] = ".mk-new-";
 
 struct job {
     uint64_t call;
@@ -36,22 +35,23 @@ struct job {
 struct script_files {
     struct files_port port;
     struct script_files_options options;
-    char *folder;
+    char *dir;
     struct queue jobs;
     pthread_t thread;
-    bool started;       /* on the thread that asks */
-    bool stopped;       /* likewise */
-    atomic_bool silent; /* nothing is answered any more */
+    bool started;       /* accessed only by the calling thread */
+    bool stopped;       /* accessed only by the calling thread */
+    atomic_bool silent; /* suppresses replies */
 };
 
 /* ---- on the thread --------------------------------------------------------------------------- */
 
-/* Where it is, links followed as far as it is there. False: too long. */
-static bool place_of(const struct script_files *f, const char *path, char out[PATH_MAX])
+/* Builds the full path, following symlinks if the file exists. Returns false if the path is too
+ * long. */
+static bool resolve_path(const struct script_files *f, const char *path, char out[PATH_MAX])
 {
     char named[PATH_MAX];
     int size = path[0] == '/' ? snprintf(named, sizeof named, "%s", path)
-                              : snprintf(named, sizeof named, "%s/%s", f->folder, path);
+                              : snprintf(named, sizeof named, "%s/%s", f->dir, path);
     if (size < 0 || (size_t)size >= sizeof named) {
         return false;
     }
@@ -80,24 +80,24 @@ static enum err read_all(int descriptor, size_t size, struct buffer *out)
     return ERR_OK;
 }
 
-/* Plain files only: what a pipe or a device has to say may never come. */
-static enum err read_file(const char *place, struct buffer *out, struct why *why)
+/* Reads regular files only, because a pipe or device could block forever. */
+static enum err read_file(const char *full_path, struct buffer *out, struct errmsg *errmsg)
 {
     struct stat info;
-    int descriptor = open(place, O_RDONLY | O_CLOEXEC | O_NONBLOCK);
+    int descriptor = open(full_path, O_RDONLY | O_CLOEXEC | O_NONBLOCK);
     if (descriptor < 0) {
         return err_from_errno(errno);
     }
     enum err e = fstat(descriptor, &info) == 0 ? ERR_OK : err_from_errno(errno);
     if (e == ERR_OK && !S_ISREG(info.st_mode)) {
-        e = err_why(why, ERR_IO, "it is no plain file");
+        e = err_format(errmsg, ERR_IO, "not a regular file");
     } else if (e == ERR_OK && info.st_size > FILES_BYTES_MAX) {
-        e = err_why(why, ERR_TOO_LARGE, "it is larger than 4 MiB");
+        e = err_format(errmsg, ERR_TOO_LARGE, "file is larger than 4 MiB");
     }
-    /* Those of /proc have a size of 0. */
+    /* Files in /proc report a size of 0. */
     e = e != ERR_OK ? e : read_all(descriptor, FILES_BYTES_MAX + 1, out);
     if (e == ERR_OK && out->size > FILES_BYTES_MAX) {
-        e = err_why(why, ERR_TOO_LARGE, "it is larger than 4 MiB");
+        e = err_format(errmsg, ERR_TOO_LARGE, "file is larger than 4 MiB");
     }
     close(descriptor);
     return e;
@@ -118,10 +118,10 @@ static enum err write_all(int descriptor, struct bytes data)
     return fsync(descriptor) == 0 ? ERR_OK : err_from_errno(errno);
 }
 
-static enum err sync_folder(char *place, char *slash)
+static enum err sync_dir(char *full_path, char *slash)
 {
     *slash = 0;
-    int descriptor = open(slash == place ? "/" : place, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
+    int descriptor = open(slash == full_path ? "/" : full_path, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
     *slash = '/';
     if (descriptor < 0) {
         return err_from_errno(errno);
@@ -131,85 +131,86 @@ static enum err sync_folder(char *place, char *slash)
     return e;
 }
 
-/* Those between the data directory and the file. */
-static void make_folders(const struct script_files *f, char *place)
+/* Creates missing parent directories under the base directory. */
+static void make_dirs(const struct script_files *f, char *full_path)
 {
-    mkdir(f->folder, FOLDER_MODE);
-    for (char *slash = place + strlen(f->folder) + 1; (slash = strchr(slash, '/')) != NULL;
+    mkdir(f->dir, DIR_MODE);
+    for (char *slash = full_path + strlen(f->dir) + 1; (slash = strchr(slash, '/')) != NULL;
          slash++) {
         *slash = 0;
-        mkdir(place, FOLDER_MODE);
+        mkdir(full_path, DIR_MODE);
         *slash = '/';
     }
 }
 
-/* Whoever reads the old one may read the new one. */
-static void keep_owner(int descriptor, const char *place)
+/* Copies the owner and mode of the file being replaced. */
+static void copy_ownership(int descriptor, const char *full_path)
 {
     struct stat info;
-    if (stat(place, &info) == 0) {
+    if (stat(full_path, &info) == 0) {
         int ignored = fchown(descriptor, info.st_uid, info.st_gid);
-        (void)ignored; /* ours then, and the mode says who may read it */
+        (void)ignored; /* On failure, the node's user remains the owner. */
         fchmod(descriptor, info.st_mode & 07777);
     }
 }
 
-static enum err write_file(const struct script_files *f, const char *path, char place[PATH_MAX],
+static enum err write_file(const struct script_files *f, const char *path, char full_path[PATH_MAX],
                            struct bytes data)
 {
-    char made[PATH_MAX + sizeof new_prefix + 16];
-    if (path[0] != '/' && strncmp(place, f->folder, strlen(f->folder)) == 0) {
-        make_folders(f, place);
+    char temp_path[PATH_MAX + sizeof temp_prefix + 16];
+    if (path[0] != '/' && strncmp(full_path, f->dir, strlen(f->dir)) == 0) {
+        make_dirs(f, full_path);
     }
-    int folder_size = (int)(strrchr(place, '/') - place);
-    snprintf(made, sizeof made, "%.*s/%s%016" PRIx64, folder_size, place, new_prefix,
+    int dir_size = (int)(strrchr(full_path, '/') - full_path);
+    snprintf(temp_path, sizeof temp_path, "%.*s/%s%016" PRIx64, dir_size, full_path, temp_prefix,
              entropy_u64(system_entropy()));
-    int descriptor = open(made, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC | O_NOFOLLOW, FILE_MODE);
+    int descriptor =
+        open(temp_path, O_WRONLY | O_CREAT | O_EXCL | O_CLOEXEC | O_NOFOLLOW, FILE_MODE);
     if (descriptor < 0) {
         return err_from_errno(errno);
     }
-    keep_owner(descriptor, place);
+    copy_ownership(descriptor, full_path);
     enum err e = write_all(descriptor, data);
     close(descriptor);
-    if (e == ERR_OK && rename(made, place) != 0) {
+    if (e == ERR_OK && rename(temp_path, full_path) != 0) {
         e = err_from_errno(errno);
     }
     if (e != ERR_OK) {
-        unlink(made);
+        unlink(temp_path);
         return e;
     }
-    return sync_folder(place, strrchr(place, '/'));
+    return sync_dir(full_path, strrchr(full_path, '/'));
 }
 
-static int sweep_one(const char *path, const struct stat *info, int type, struct FTW *at)
+static int remove_if_temp(const char *path, const struct stat *info, int type, struct FTW *at)
 {
     (void)info;
-    if (type == FTW_F && strncmp(path + at->base, new_prefix, sizeof new_prefix - 1) == 0) {
+    if (type == FTW_F && strncmp(path + at->base, temp_prefix, sizeof temp_prefix - 1) == 0) {
         unlink(path);
     }
     return 0;
 }
 
-/* What a node that was killed in the middle has left. Of other folders than the node's own nobody
- * knows whose it is. */
-static void sweep(const struct script_files *f)
+/* Removes temporary files left by a crash. Other directories are skipped because another node may
+ * be using them. */
+static void remove_temp_files(const struct script_files *f)
 {
-    nftw(f->folder, sweep_one, SWEEP_DESCRIPTORS, FTW_PHYS | FTW_MOUNT);
+    nftw(f->dir, remove_if_temp, SWEEP_DESCRIPTORS, FTW_PHYS | FTW_MOUNT);
 }
 
-static void answer(const struct script_files *f, const struct job *job, enum err e,
-                   const struct why *why, struct buffer *content)
+static void send_reply(const struct script_files *f, const struct job *job, enum err e,
+                       const struct errmsg *errmsg, struct buffer *content)
 {
     struct buffer text = {0}, result = {0};
     if (e != ERR_OK) {
         buffer_add_format(&text, "%s: %s", job->path,
-                          why->text[0] != 0 ? why->text : err_message(e));
+                          errmsg->text[0] != 0 ? errmsg->text : err_message(e));
     } else if (!job->writes) {
         write_bin(&result, buffer_bytes(content));
     }
     if (!atomic_load(&f->silent)) {
-        f->options.answer(f->options.ctx, job->call, e, e != ERR_OK ? buffer_text(&text) : NULL,
-                          slice_copy(buffer_bytes(&result)));
+        f->options.reply(f->options.ctx, job->call, e, e != ERR_OK ? buffer_text(&text) : NULL,
+                         slice_copy(buffer_bytes(&result)));
     }
     buffer_close(&text);
     buffer_close(&result);
@@ -221,41 +222,41 @@ static void job_free(struct job *job)
     free(job);
 }
 
-static void carry_out(const struct script_files *f, struct job *job)
+static void execute_job(const struct script_files *f, struct job *job)
 {
-    char place[PATH_MAX];
-    struct why why = {""};
+    char full_path[PATH_MAX];
+    struct errmsg errmsg = {""};
     struct buffer content = {0};
     enum err e;
-    if (!place_of(f, job->path, place)) {
-        e = err_why(&why, ERR_TOO_LARGE, "the path is too long");
+    if (!resolve_path(f, job->path, full_path)) {
+        e = err_format(&errmsg, ERR_TOO_LARGE, "the path is too long");
     } else if (job->writes) {
-        e = write_file(f, job->path, place, slice_bytes(job->data));
+        e = write_file(f, job->path, full_path, slice_bytes(job->data));
     } else {
-        e = read_file(place, &content, &why);
+        e = read_file(full_path, &content, &errmsg);
     }
     if (e == ERR_NOT_FOUND) {
-        err_why(&why, e, job->writes ? "there is no such folder" : "there is no such file");
-    } else if (e == ERR_IO && why.text[0] == 0) {
-        err_why(&why, e, "%s", strerror(errno));
+        err_format(&errmsg, e, job->writes ? "no such directory" : "no such file");
+    } else if (e == ERR_IO && errmsg.text[0] == 0) {
+        err_format(&errmsg, e, "%s", strerror(errno));
     }
-    answer(f, job, e, &why, &content);
+    send_reply(f, job, e, &errmsg, &content);
     buffer_close(&content);
     job_free(job);
 }
 
-static void *run(void *ctx)
+static void *thread_main(void *ctx)
 {
     struct script_files *f = ctx;
     struct job *job;
-    sweep(f);
+    remove_temp_files(f);
     while ((job = queue_wait(&f->jobs)) != NULL) {
-        carry_out(f, job);
+        execute_job(f, job);
     }
     return NULL;
 }
 
-/* ---- the port -------------------------------------------------------------------------------- */
+/* ---- port operations ------------------------------------------------------------------------- */
 
 static bool start(struct script_files *f)
 {
@@ -263,7 +264,7 @@ static bool start(struct script_files *f)
         sigset_t all, before;
         sigfillset(&all);
         pthread_sigmask(SIG_BLOCK, &all, &before);
-        f->started = pthread_create(&f->thread, NULL, run, f) == 0;
+        f->started = pthread_create(&f->thread, NULL, thread_main, f) == 0;
         pthread_sigmask(SIG_SETMASK, &before, NULL);
     }
     return f->started;
@@ -281,8 +282,8 @@ static void submit(struct script_files *f, uint64_t call, const char *path, bool
     snprintf(job->path, sizeof job->path, "%s", path);
     job->data = slice_copy(data);
     if (!start(f) || !queue_push(&f->jobs, job)) {
-        f->options.answer(f->options.ctx, call, ERR_BUSY, "too many files are waited for",
-                          (struct slice){0});
+        f->options.reply(f->options.ctx, call, ERR_BUSY, "too many pending file operations",
+                         (struct slice){0});
         job_free(job);
     }
 }
@@ -297,13 +298,13 @@ static void write_call(void *ctx, uint64_t call, const char *path, struct bytes 
     submit(ctx, call, path, true, data);
 }
 
-/* ---- life ------------------------------------------------------------------------------------ */
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
 struct script_files *script_files_new(const struct script_files_options *options)
 {
     struct script_files *f = NEW(struct script_files);
     f->options = *options;
-    f->folder = alloc_string(options->folder);
+    f->dir = alloc_string(options->dir);
     f->port = (struct files_port){.ctx = f, .read = read_call, .write = write_call};
     queue_init(&f->jobs, QUEUED_MAX, NULL, NULL);
     return f;
@@ -317,7 +318,7 @@ void script_files_stop(struct script_files *f)
     f->stopped = true;
     atomic_store(&f->silent, true);
     if (f->started) {
-        queue_end(&f->jobs);
+        queue_shutdown(&f->jobs);
         pthread_join(f->thread, NULL);
     }
 }
@@ -329,7 +330,7 @@ void script_files_free(struct script_files *f)
     }
     script_files_stop(f);
     queue_close(&f->jobs);
-    free(f->folder);
+    free(f->dir);
     free(f);
 }
 

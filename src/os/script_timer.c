@@ -20,14 +20,14 @@
 struct script_timer {
     struct preempt_port port;
     timer_t timer;
-    bool created; /* by the thread that runs scripts: the signal is directed at it */
+    bool created; /* created lazily by the script thread */
     pthread_t thread;
     void (*tick)(void *arg);
     void *arg;
     atomic_bool started;
 };
 
-/* One that nothing else uses, and that debuggers pass on without stopping. */
+/* Returns the real-time signal reserved for preemption. */
 static int preempt_signal(void)
 {
     return SIGRTMIN + 5;
@@ -40,7 +40,7 @@ static void on_signal(int number, siginfo_t *info, void *context)
     int saved = errno;
     if (info->si_code == SI_TIMER) {
         struct script_timer *t = info->si_value.sival_ptr;
-        /* A signal that was under way when the timer was stopped finds it so. */
+        /* Ignore a signal that was already pending when the timer stopped. */
         if (atomic_load_explicit(&t->started, memory_order_relaxed)) {
             t->tick(t->arg);
         }
@@ -48,7 +48,7 @@ static void on_signal(int number, siginfo_t *info, void *context)
     errno = saved;
 }
 
-/* The thread may have all signals blocked: those of this timer are its own. */
+/* Creates the timer and unblocks its signal in the calling thread. */
 static void create(struct script_timer *t)
 {
     sigset_t mine;
@@ -60,7 +60,7 @@ static void create(struct script_timer *t)
                              .sigev_value.sival_ptr = t};
     event.sigev_notify_thread_id = gettid();
     int failed = timer_create(CLOCK_MONOTONIC, &event, &t->timer);
-    ASSERT(failed == 0); /* needs one of the process's queued signals: reserved by none here */
+    ASSERT(failed == 0); /* Fails only if the queued signal limit is exhausted. */
     t->created = true;
     t->thread = pthread_self();
 }
@@ -102,12 +102,13 @@ static uint64_t cpu_us(void *ctx)
     return (uint64_t)t.tv_sec * 1000000 + (uint64_t)t.tv_nsec / 1000;
 }
 
-enum err script_timer_new(struct script_timer **out, struct why *why)
+enum err script_timer_new(struct script_timer **out, struct errmsg *errmsg)
 {
     struct sigaction action = {.sa_sigaction = on_signal, .sa_flags = SA_SIGINFO | SA_RESTART};
     sigemptyset(&action.sa_mask);
     if (sigaction(preempt_signal(), &action, NULL) != 0) {
-        return err_why(why, ERR_IO, "cannot handle the signal of preemption: %s", strerror(errno));
+        return err_format(errmsg, ERR_IO, "cannot install the preemption signal handler: %s",
+                          strerror(errno));
     }
     struct script_timer *t = NEW(struct script_timer);
     t->port = (struct preempt_port){.ctx = t, .start = start, .stop = stop, .cpu_us = cpu_us};

@@ -1,7 +1,7 @@
-/* The port of preemption (port/preempt.h) for real: a POSIX timer whose signal goes to the one
- * thread that runs scripts, so that the handler interrupts that thread and no other.
+/* Implements port/preempt.h with a POSIX timer that signals only the script thread.
  *
- * One object serves one thread: the first to call start(). Free it when that thread has ended. */
+ * The timer is bound to the first thread that calls start(). Free it after that thread has
+ * exited. */
 #ifndef MK_OS_SCRIPT_TIMER_H
 #define MK_OS_SCRIPT_TIMER_H
 
@@ -11,7 +11,7 @@
 struct script_timer;
 
 /* Errors: IO. */
-enum err script_timer_new(struct script_timer **out, struct why *why);
+enum err script_timer_new(struct script_timer **out, struct errmsg *errmsg);
 /* Accepts NULL. */
 void script_timer_free(struct script_timer *t);
 /* Borrowed; lives as long as t. */

@@ -1,19 +1,19 @@
-/* Starting a program of a script, with its pipes. */
+/* Spawns a script's child process with pipes. */
 #ifndef MK_OS_SPAWN_H
 #define MK_OS_SPAWN_H
 
 #include "os/supervisor.h"
 #include "port/process.h"
 
-/* The descriptors are -1 where there is no pipe; those that are there do not block. */
+/* Pipe descriptors are non-blocking, or -1 if unused. */
 struct spawned {
     struct supervisor *supervisor;
     int input;
     int output[PROCESS_STREAMS];
 };
 
-/* Does not wait for the program to begin. lock_fd: see supervisor_spec. Errors: IO. */
+/* Spawns a child without waiting for exec. See supervisor_spec for lock_fd. Errors: IO. */
 enum err spawn(struct supervisors *all, const struct process_spec *spec, int lock_fd,
-               struct spawned *out, struct why *why);
+               struct spawned *out, struct errmsg *errmsg);
 
 #endif

@@ -1,4 +1,4 @@
-/* A supervisor's holder. */
+/* The owner's side of a supervisor. */
 #include <errno.h>
 #include <fcntl.h>
 #include <poll.h>
@@ -16,27 +16,27 @@
 #include "base/alloc.h"
 #include "base/bytes.h"
 #include "os/loop.h"
-#include "os/own_limits.h"
 #include "os/proc.h"
+#include "os/rlimits.h"
 #include "os/supervisor_internal.h"
 
 enum {
     STDIO = 3,
-    PATIENCE_US = 2000000, /* what was killed normally ends within milliseconds */
+    TIMEOUT_US = 2000000, /* killed processes normally exit within milliseconds */
 };
 
 struct supervisor {
     _Atomic pid_t pid; /* 0: reaped */
     int fd;
-    struct supervisor_terms *terms;
+    struct supervisor_shared *shared;
     struct supervisors *all;
     bool ended;
-    bool stands_by; /* when all has ended, until we are freed */
-    struct supervisor_news last;
+    bool has_cleanup; /* stays running until supervisor_free() */
+    struct supervisor_event last;
     LIST_ENTRY(supervisor) link;
 };
 
-/* ---- what it is to do ----------------------------------------------------------------------- */
+/* ---- shared parameters ----------------------------------------------------------------------- */
 
 static bool has_name(const char *variable, const char *other)
 {
@@ -60,8 +60,8 @@ static void add_string(struct buffer *strings, const char *text, size_t *count)
     *count += 1;
 }
 
-/* Ours without what is replaced or tells a moonkeeper how to behave, and what is added; of two of
- * one name the later. */
+/* Appends the inherited environment without MOONKEEPER_* variables, then the added variables. The
+ * last definition of a name wins. */
 static void add_environment(struct buffer *strings, const char *const *added, size_t *count)
 {
     static const char prefix[] = "MOONKEEPER_";
@@ -78,29 +78,29 @@ static void add_environment(struct buffer *strings, const char *const *added, si
     }
 }
 
-/* In memory that the new process maps, too. Returns its descriptor, or -1. */
-static int write_terms(const struct supervisor_spec *spec, const sigset_t *mask,
-                       struct supervisor_terms **out)
+/* Writes the parameters to shared memory. Returns the memfd, or -1. */
+static int create_shared(const struct supervisor_spec *spec, const sigset_t *mask,
+                         struct supervisor_shared **out)
 {
-    struct supervisor_terms head = {.deadline_us = spec->deadline_us,
-                                    .stop_us = spec->stop_us,
-                                    .stop_signal = spec->stop_signal,
-                                    .apart = spec->apart,
-                                    .again = spec->again,
-                                    .has_cwd = spec->cwd != NULL,
-                                    .holder = getpid()};
+    struct supervisor_shared head = {.deadline_us = spec->deadline_us,
+                                     .stop_us = spec->stop_us,
+                                     .stop_signal = spec->stop_signal,
+                                     .detached = spec->detached,
+                                     .restart = spec->restart,
+                                     .has_cwd = spec->cwd != NULL,
+                                     .owner = getpid()};
     struct buffer strings = {0};
     size_t unused = 0;
     for (size_t i = 0; spec->argv[i] != NULL; i++) {
         add_string(&strings, spec->argv[i], &head.arguments_count);
     }
     add_environment(&strings, spec->environment, &head.environment_count);
-    for (size_t i = 0; spec->in_place != NULL && spec->in_place[i] != NULL; i++) {
-        add_string(&strings, spec->in_place[i], &head.in_place_count);
+    for (size_t i = 0; spec->cleanup_argv != NULL && spec->cleanup_argv[i] != NULL; i++) {
+        add_string(&strings, spec->cleanup_argv[i], &head.cleanup_argc);
     }
     add_string(&strings, spec->cwd != NULL ? spec->cwd : "", &unused);
     head.size_bytes = sizeof head + strings.size;
-    if (spec->apart) {
+    if (spec->detached) {
         sigemptyset(&head.mask);
     } else {
         head.mask = *mask;
@@ -123,16 +123,16 @@ static int write_terms(const struct supervisor_spec *spec, const sigset_t *mask,
     return fd;
 }
 
-/* ---- its birth ------------------------------------------------------------------------------ */
+/* ---- spawning -------------------------------------------------------------------------------- */
 
-struct birth {
+struct spawn_args {
     const struct supervisor_spec *spec;
-    int fds[SUPERVISOR_ARGUMENTS]; /* by place in argv; -1: none */
+    int fds[SUPERVISOR_ARGUMENTS]; /* indexed by argv position; -1: none */
     char *argv[SUPERVISOR_ARGUMENTS + 1];
-    struct supervisor_terms *terms;
+    struct supervisor_shared *shared;
 };
 
-/* Handlers are functions of ours; what is ignored would stay so. */
+/* Resets all dispositions, because ignored signals stay ignored across exec. */
 static void reset_signals(void)
 {
     for (int i = 1; i < NSIG; i++) {
@@ -140,52 +140,52 @@ static void reset_signals(void)
     }
 }
 
-/* Only calls that are safe between vfork() and execve(). All signals are blocked. */
-static void become_supervisor(struct birth *b)
+/* Runs after vfork() with all signals blocked, so it must use only async-signal-safe calls. */
+static void exec_supervisor(struct spawn_args *b)
 {
-    if (b->spec->apart) {
+    if (b->spec->detached) {
         reset_signals();
         close_range(STDERR_FILENO + 1, ~0u, CLOSE_RANGE_CLOEXEC);
     }
     for (int i = 0; b->spec->stdio != NULL && i < STDIO; i++) {
         dup2(b->spec->stdio[i], i);
     }
-    for (int i = SUPERVISOR_HOLDER; i < SUPERVISOR_ARGUMENTS; i++) {
+    for (int i = SUPERVISOR_OWNER; i < SUPERVISOR_ARGUMENTS; i++) {
         fcntl(b->fds[i], F_SETFD, 0);
     }
-    own_limits_undo();
+    rlimits_restore();
     execve("/proc/self/exe", b->argv, environ);
-    b->terms->supervisor_failed = errno;
+    b->shared->supervisor_failed = errno;
     _exit(EXIT_FAILURE);
 }
 
-/* In a function of its own: what lives in the registers of a caller of vfork() is not safe. */
-static __attribute__((noinline)) pid_t give_birth(struct birth *b)
+/* Isolates vfork() in its own frame, because it can clobber the caller's registers. */
+static __attribute__((noinline)) pid_t vfork_supervisor(struct spawn_args *b)
 {
     pid_t pid = vfork(); /* NOLINT(clang-analyzer-security.insecureAPI.vfork) */
     if (pid == 0) {
-        become_supervisor(b); /* NOLINT(clang-analyzer-unix.Vfork) */
+        exec_supervisor(b); /* NOLINT(clang-analyzer-unix.Vfork) */
         _exit(EXIT_FAILURE);
     }
     return pid;
 }
 
-static pid_t start(const struct supervisor_spec *spec, int socket_fd, int terms_fd,
-                   struct supervisor_terms *terms)
+static pid_t spawn_supervisor(const struct supervisor_spec *spec, int socket_fd, int shared_fd,
+                              struct supervisor_shared *shared)
 {
     char numbers[SUPERVISOR_ARGUMENTS][16];
-    struct birth b = {.spec = spec,
-                      .fds = {[SUPERVISOR_HOLDER] = socket_fd,
-                              [SUPERVISOR_TERMS] = terms_fd,
-                              [SUPERVISOR_LOCK] = spec->lock_fd},
-                      .argv = {(char *)(uintptr_t)supervisor_name},
-                      .terms = terms};
-    for (int i = SUPERVISOR_HOLDER; i < SUPERVISOR_ARGUMENTS; i++) {
+    struct spawn_args b = {.spec = spec,
+                           .fds = {[SUPERVISOR_OWNER] = socket_fd,
+                                   [SUPERVISOR_SHARED] = shared_fd,
+                                   [SUPERVISOR_LOCK] = spec->lock_fd},
+                           .argv = {(char *)(uintptr_t)supervisor_name},
+                           .shared = shared};
+    for (int i = SUPERVISOR_OWNER; i < SUPERVISOR_ARGUMENTS; i++) {
         snprintf(numbers[i], sizeof numbers[i], "%d", b.fds[i]);
         b.argv[i] = numbers[i];
     }
-    pid_t pid = give_birth(&b);
-    int failed = pid > 0 ? terms->supervisor_failed : 0;
+    pid_t pid = vfork_supervisor(&b);
+    int failed = pid > 0 ? shared->supervisor_failed : 0;
     if (failed != 0) {
         waitpid(pid, NULL, 0);
         errno = failed;
@@ -194,8 +194,8 @@ static pid_t start(const struct supervisor_spec *spec, int socket_fd, int terms_
     return pid;
 }
 
-/* Out of the way of stdin, stdout and stderr, where ours were closed. */
-static int above_stdio(int fd)
+/* Moves a descriptor above the standard descriptors. */
+static int move_above_stdio(int fd)
 {
     if (fd < 0 || fd > STDERR_FILENO) {
         return fd;
@@ -205,105 +205,106 @@ static int above_stdio(int fd)
     return moved;
 }
 
-static bool start_with_terms(struct supervisor *s, const struct supervisor_spec *spec,
-                             const sigset_t *mask)
+static bool setup_and_spawn(struct supervisor *s, const struct supervisor_spec *spec,
+                            const sigset_t *mask)
 {
     int fds[2];
     if (socketpair(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC, 0, fds) != 0) {
         return false;
     }
-    s->fd = above_stdio(fds[0]);
-    int theirs = above_stdio(fds[1]);
-    int terms_fd = above_stdio(write_terms(spec, mask, &s->terms));
-    s->pid =
-        s->fd >= 0 && theirs >= 0 && terms_fd >= 0 ? start(spec, theirs, terms_fd, s->terms) : -1;
+    s->fd = move_above_stdio(fds[0]);
+    int theirs = move_above_stdio(fds[1]);
+    int shared_fd = move_above_stdio(create_shared(spec, mask, &s->shared));
+    s->pid = s->fd >= 0 && theirs >= 0 && shared_fd >= 0
+                 ? spawn_supervisor(spec, theirs, shared_fd, s->shared)
+                 : -1;
     int number = errno;
     close(theirs);
-    close(terms_fd);
+    close(shared_fd);
     errno = number;
     return s->pid > 0;
 }
 
 enum err supervisor_start(struct supervisors *all, const struct supervisor_spec *spec,
-                          struct supervisor **out, struct why *why)
+                          struct supervisor **out, struct errmsg *errmsg)
 {
     struct supervisor *s = NEW(struct supervisor);
     *s = (struct supervisor){
-        .fd = -1, .terms = MAP_FAILED, .all = all, .stands_by = spec->in_place != NULL};
+        .fd = -1, .shared = MAP_FAILED, .all = all, .has_cleanup = spec->cleanup_argv != NULL};
     LIST_INSERT_HEAD(all, s, link);
     prctl(PR_SET_CHILD_SUBREAPER, 1);
     sigset_t every, before;
     sigfillset(&every);
     pthread_sigmask(SIG_SETMASK, &every, &before);
-    bool started = start_with_terms(s, spec, &before);
+    bool started = setup_and_spawn(s, spec, &before);
     int number = errno;
     *out = started ? s : NULL;
     pthread_sigmask(SIG_SETMASK, &before, NULL);
     if (!started) {
         s->pid = 0;
         supervisor_free(s);
-        return err_why(why, ERR_IO, "cannot run %s: cannot start its supervisor: %s", spec->argv[0],
-                       strerror(number));
+        return err_format(errmsg, ERR_IO, "cannot run %s: cannot start its supervisor: %s",
+                          spec->argv[0], strerror(number));
     }
     return ERR_OK;
 }
 
-/* ---- its life ------------------------------------------------------------------------------- */
+/* ---- monitoring ------------------------------------------------------------------------------ */
 
 int supervisor_fd(const struct supervisor *s)
 {
     return s->fd;
 }
 
-/* What a killed supervisor has left to us. */
-struct strays {
+/* Result of a scan for the orphans of killed supervisors. */
+struct orphans {
     const struct supervisors *known;
-    pid_t found;  /* one of them; 0: none */
-    bool refused; /* it may not be killed by us */
+    pid_t found;   /* any orphan, or 0 */
+    bool rejected; /* kill() failed with EPERM */
 };
 
-static void end_stray(void *ctx, pid_t pid)
+static void kill_orphan(void *ctx, pid_t pid)
 {
-    struct strays *strays = ctx;
+    struct orphans *orphans = ctx;
     const struct supervisor *s;
-    LIST_FOREACH (s, strays->known, link) {
-        if (s->pid == pid || s->terms->last == pid) {
+    LIST_FOREACH (s, orphans->known, link) {
+        if (s->pid == pid || s->shared->standby_pid == pid) {
             return;
         }
     }
-    strays->found = pid;
-    strays->refused = kill(pid, SIGKILL) != 0 && errno == EPERM;
-    process_kill_below(pid);
-    waitpid(pid, NULL, WNOHANG); /* its children are ours then: the next look finds them */
+    orphans->found = pid;
+    orphans->rejected = kill(pid, SIGKILL) != 0 && errno == EPERM;
+    process_kill_descendants(pid);
+    waitpid(pid, NULL, WNOHANG); /* The next scan finds its reparented children. */
 }
 
-static struct strays end_strays(const struct supervisors *all)
+static struct orphans kill_orphans(const struct supervisors *all)
 {
-    struct strays strays = {.known = all};
-    process_each_child(getpid(), end_stray, &strays);
-    return strays;
+    struct orphans orphans = {.known = all};
+    process_each_child(getpid(), kill_orphan, &orphans);
+    return orphans;
 }
 
-bool supervisor_end_strays(const struct supervisors *all)
+bool supervisor_kill_orphans(const struct supervisors *all)
 {
-    return end_strays(all).found != 0;
+    return kill_orphans(all).found != 0;
 }
 
-/* news: which one does not end. */
-static void await_strays(const struct supervisors *all, struct supervisor_news *news)
+/* Kills orphans until none remain or the timeout expires. Records any survivor in event. */
+static void wait_for_orphans(const struct supervisors *all, struct supervisor_event *event)
 {
     struct clock_port clock = loop_clock();
-    uint64_t give_up_us = clock_now_us(&clock) + PATIENCE_US;
-    struct strays strays;
-    while ((strays = end_strays(all)).found != 0 && clock_now_us(&clock) < give_up_us) {
+    uint64_t deadline_us = clock_now_us(&clock) + TIMEOUT_US;
+    struct orphans orphans;
+    while ((orphans = kill_orphans(all)).found != 0 && clock_now_us(&clock) < deadline_us) {
         poll(NULL, 0, 1);
     }
-    news->pid = strays.found;
-    news->number = strays.refused ? EPERM : 0;
-    process_name(strays.found, news->name);
+    event->pid = orphans.found;
+    event->errnum = orphans.rejected ? EPERM : 0;
+    process_name(orphans.found, event->name);
 }
 
-static size_t read_start(const char *path, char *out, size_t capacity)
+static size_t read_prefix(const char *path, char *out, size_t capacity)
 {
     int fd = open(path, O_RDONLY | O_CLOEXEC);
     ssize_t got = fd >= 0 ? read(fd, out, capacity - 1) : 0;
@@ -313,32 +314,32 @@ static size_t read_start(const char *path, char *out, size_t capacity)
     return got > 0 ? (size_t)got : 0;
 }
 
-/* Its own command line, or while it is being born that of its parent, which is as ours. */
+/* Identifies a supervisor by its command line, which matches ours until it calls exec. */
 static bool is_supervisor(pid_t pid)
 {
     char path[64], theirs[256] = "", ours[256] = "";
     snprintf(path, sizeof path, "/proc/%d/cmdline", (int)pid);
-    size_t size = read_start(path, theirs, sizeof theirs);
+    size_t size = read_prefix(path, theirs, sizeof theirs);
     return strcmp(theirs, supervisor_name) == 0 ||
-           (size == read_start("/proc/self/cmdline", ours, sizeof ours) &&
+           (size == read_prefix("/proc/self/cmdline", ours, sizeof ours) &&
             memcmp(theirs, ours, size) == 0);
 }
 
-static void end_unless_supervisor(void *ctx, pid_t pid)
+static void kill_unless_supervisor(void *ctx, pid_t pid)
 {
     (void)ctx;
     if (!is_supervisor(pid)) {
         kill(pid, SIGKILL);
-        process_kill_below(pid);
+        process_kill_descendants(pid);
     }
 }
 
-void supervisor_end_strays_of(pid_t node)
+void supervisor_kill_node_orphans(pid_t node)
 {
-    process_each_child(node, end_unless_supervisor, NULL);
+    process_each_child(node, kill_unless_supervisor, NULL);
 }
 
-/* It may have been stopped: who is told something goes on. */
+/* Sends SIGCONT in case the supervisor was stopped. */
 static void wake(const struct supervisor *s)
 {
     if (s->pid > 0) {
@@ -346,29 +347,29 @@ static void wake(const struct supervisor *s)
     }
 }
 
-/* It has said its last, or was killed. Then its second kills what is left, and ends with that, or
- * stands by: we may die any moment. What it cannot kill comes to us. */
+/* Reaps the monitor unless it is waiting to run cleanup_argv. If the supervisor was killed, first
+ * gives the monitor time to kill the tree; survivors are reparented to this process. */
 static void reap(struct supervisor *s, bool was_killed)
 {
     wake(s);
-    bool is_there = true;
-    for (int ms = 0; was_killed && is_there && s->terms->last == 0 && ms < PATIENCE_US / 1000;
-         ms++) {
-        is_there = waitpid(s->pid, NULL, WNOHANG) == 0;
-        poll(NULL, 0, is_there ? 1 : 0);
+    bool is_running = true;
+    for (int ms = 0;
+         was_killed && is_running && s->shared->standby_pid == 0 && ms < TIMEOUT_US / 1000; ms++) {
+        is_running = waitpid(s->pid, NULL, WNOHANG) == 0;
+        poll(NULL, 0, is_running ? 1 : 0);
     }
-    if (was_killed && is_there && s->terms->last == 0) {
+    if (was_killed && is_running && s->shared->standby_pid == 0) {
         kill(s->pid, SIGKILL);
     }
-    if (is_there && (was_killed ? s->terms->last == 0 : !s->stands_by)) {
+    if (is_running && (was_killed ? s->shared->standby_pid == 0 : !s->has_cleanup)) {
         waitpid(s->pid, NULL, 0);
-        is_there = false;
+        is_running = false;
     }
-    s->pid = is_there ? s->pid : 0;
+    s->pid = is_running ? s->pid : 0;
     s->ended = true;
 }
 
-bool supervisor_read(struct supervisor *s, struct supervisor_news *out)
+bool supervisor_read(struct supervisor *s, struct supervisor_event *out)
 {
     if (!s->ended) {
         ssize_t got = recv(s->fd, &s->last, sizeof s->last, MSG_DONTWAIT);
@@ -377,9 +378,9 @@ bool supervisor_read(struct supervisor *s, struct supervisor_news *out)
         }
         if (got != (ssize_t)sizeof s->last) {
             reap(s, true);
-            s->last = (struct supervisor_news){.kind = SUPERVISOR_ENDED, .status = SIGKILL};
-            await_strays(s->all, &s->last);
-        } else if (s->last.kind == SUPERVISOR_ENDED || s->last.kind == SUPERVISOR_FAILED) {
+            s->last = (struct supervisor_event){.kind = SUPERVISOR_EXITED, .status = SIGKILL};
+            wait_for_orphans(s->all, &s->last);
+        } else if (s->last.kind == SUPERVISOR_EXITED || s->last.kind == SUPERVISOR_FAILED) {
             reap(s, false);
         }
     }
@@ -396,8 +397,8 @@ void supervisor_signal(struct supervisor *s, int number)
 
 void supervisor_set_deadline(struct supervisor *s, uint64_t deadline_us)
 {
-    uint64_t before = atomic_exchange(&s->terms->deadline_us, deadline_us);
-    if (deadline_us < before) { /* a later one it finds when the earlier one has come */
+    uint64_t before = atomic_exchange(&s->shared->deadline_us, deadline_us);
+    if (deadline_us < before) { /* An extension is noticed when the old deadline fires. */
         supervisor_signal(s, 0);
     }
 }
@@ -417,28 +418,28 @@ void supervisor_free(struct supervisor *s)
         supervisor_kill(s);
         close(s->fd);
     }
-    if (s->terms != MAP_FAILED) {
-        s->terms->is_settled = true;
-        pid_t last = s->pid > 0 ? s->pid : s->terms->last;
-        if (s->stands_by && s->ended && last > 0) {
+    if (s->shared != MAP_FAILED) {
+        s->shared->cleanup_done = true;
+        pid_t last = s->pid > 0 ? s->pid : s->shared->standby_pid;
+        if (s->has_cleanup && s->ended && last > 0) {
             kill(last, SIGCONT);
             waitpid(last, NULL, 0);
         }
-        munmap(s->terms, s->terms->size_bytes);
+        munmap(s->shared, s->shared->size_bytes);
     }
     LIST_REMOVE(s, link);
     free(s);
 }
 
-enum err supervisor_failure(const struct supervisor_news *news, const char *program,
-                            const char *cwd, struct why *why)
+enum err supervisor_failure(const struct supervisor_event *event, const char *program,
+                            const char *cwd, struct errmsg *errmsg)
 {
-    enum err e = news->number == ENOENT ? ERR_NOT_FOUND : ERR_IO;
-    if (news->cwd) {
-        return err_why(why, e, "cannot run %s: cannot enter %s: %s", program, cwd,
-                       strerror(news->number));
+    enum err e = event->errnum == ENOENT ? ERR_NOT_FOUND : ERR_IO;
+    if (event->cwd) {
+        return err_format(errmsg, e, "cannot run %s: cannot enter %s: %s", program, cwd,
+                          strerror(event->errnum));
     }
-    bool is_looked_up = news->number == ENOENT && strchr(program, '/') == NULL;
-    return err_why(why, e, "cannot run %s: %s%s", program, strerror(news->number),
-                   is_looked_up ? " (it is not in PATH)" : "");
+    bool is_looked_up = event->errnum == ENOENT && strchr(program, '/') == NULL;
+    return err_format(errmsg, e, "cannot run %s: %s%s", program, strerror(event->errnum),
+                      is_looked_up ? " (not found in PATH)" : "");
 }

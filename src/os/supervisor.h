@@ -1,26 +1,23 @@
-/* One program, and all that it starts, below a small process of its own that ends them: for scripts
- * (os/processes.h), `moonkeeper lock` and `moonkeeper lead`.
+/* Runs a program under a supervisor process that can kill its whole process tree. Used by scripts,
+ * `moonkeeper lock` and `moonkeeper lead`.
  *
- *     holder                a node's thread of programs, or the command line
- *        └─ second          a fork of the supervisor; it sleeps
- *              └─ supervisor  a subreaper: all that the program starts stays below it, whatever
- *                    └─ program       process group, session, user or environment that has by then
+ *   owner (node or CLI) -> monitor -> supervisor -> program
  *
- * A program is over when its supervisor has no child left; the kernel tells that exactly.
+ * The supervisor is a subreaper, so descendants cannot escape by changing their process group,
+ * session or user. The program has finished when the supervisor has no children.
  *
- *   - When the program ends, what it has left behind is asked to stop, and killed after stop_us;
- *     or it goes on, see again.
- *   - When the deadline passes, or the holder gives it up or dies, all of it is killed at once.
- *   - A supervisor that is stopped is continued by its second, and by the kernel (SIGCONT) at the
- *     deadline and when its holder dies.
- *   - When the supervisor is killed, its second kills all that is left; when the second is killed,
- *     the supervisor does. What both leave comes to the holder, which is a subreaper too, and kills
- *     it. The guardian does that for a node that is dead or stopped.
- *   - The last of a supervisor and its second stays for as long as the holder has something left to
- *     do, and starts what in_place names if that dies.
+ * When the program exits, remaining descendants get stop_signal, and SIGKILL after stop_us (unless
+ * restart is set). When the deadline passes or the owner cancels or exits, the whole tree is killed
+ * immediately.
  *
- * A supervisor is this same executable, started anew: a node may be large, and a fork of it copies
- * its page tables. Times are µs of CLOCK_BOOTTIME, which goes on while the machine sleeps. */
+ * A stopped supervisor gets SIGCONT from its monitor, and from the kernel at the deadline or on the
+ * owner's exit. If either the supervisor or the monitor is killed, the other kills the tree. If
+ * both are killed, the owner, also a subreaper, kills the orphans; the guardian does so for a
+ * crashed or stopped node. With cleanup_argv, the last of the two waits for the owner and runs that
+ * command if the owner dies.
+ *
+ * The supervisor re-executes this binary to avoid copying a large node's page tables. Times are
+ * microseconds of CLOCK_BOOTTIME, which includes suspend. */
 #ifndef MK_OS_SUPERVISOR_H
 #define MK_OS_SUPERVISOR_H
 
@@ -32,73 +29,73 @@
 #include "base/err.h"
 
 struct supervisor;
-/* All of one holder, a process that has no other children. Of one thread. */
+/* All supervisors of one owner, which must have no other children. Not thread-safe. */
 LIST_HEAD(supervisors, supervisor);
 
 struct supervisor_spec {
-    const char *const *argv; /* NULL at the end; argv[0] is looked up in PATH */
-    /* "NAME=value", NULL at the end: added to ours, of which it gets no MOONKEEPER_ variable. */
+    const char *const *argv; /* NULL-terminated; argv[0] is looked up in PATH */
+    /* NULL-terminated "NAME=value" list, added to the inherited environment minus its MOONKEEPER_*
+     * variables. */
     const char *const *environment;
-    const char *cwd;  /* NULL: ours */
-    const int *stdio; /* three descriptors, all above 2; NULL: ours */
+    const char *cwd;  /* NULL: inherit */
+    const int *stdio; /* three descriptors above 2; NULL: inherit */
     uint64_t deadline_us;
-    uint64_t stop_us; /* what it leaves behind has so long between stop_signal and SIGKILL */
+    uint64_t stop_us; /* delay between stop_signal and SIGKILL for leftover processes */
     int stop_signal;
-    /* As scripts have it: a process group of its own, which gets the signals; no descriptors but
-     * stdio; all signals as by default. Else it is as if we had become it: on our terminal, in our
-     * group, with what we ignore; and signals are for the program alone. */
-    bool apart;
-    /* Where the program ends and others live that it has started, they go on, and it is started once
-     * more beside them; unless it was asked to end (SIGINT, SIGTERM, SIGQUIT). */
-    bool again;
-    int lock_fd; /* stays open for as long as any of it lives; -1: none */
-    /* As argv, argv[0] too: if the holder dies before it has called supervisor_free(), this same
-     * executable is started so in its place when all of it has ended, with its environment. NULL: it
-     * is not. */
-    const char *const *in_place;
+    /* If set, the program gets its own process group, default signal dispositions and only stdio,
+     * and signals go to the group. Otherwise it inherits the owner's terminal, group and ignored
+     * signals, and signals go only to the program. */
+    bool detached;
+    /* Restart the program if it exits while descendants are running, unless it was sent SIGINT,
+     * SIGTERM or SIGQUIT. */
+    bool restart;
+    int lock_fd; /* kept open until the whole tree has exited; -1: none */
+    /* If the owner dies before supervisor_free(), this binary is run with these arguments
+     * (including argv[0]) and the owner's environment once the tree has exited. May be NULL. */
+    const char *const *cleanup_argv;
 };
 
-struct supervisor_news {
-    enum supervisor_news_kind {
-        SUPERVISOR_BEGAN,  /* the program runs, as pid; once more, see again */
-        SUPERVISOR_STUCK,  /* pid was killed and does not end; number: or could not be killed */
-        SUPERVISOR_FAILED, /* the program could not be run; this and ENDED come last */
-        SUPERVISOR_ENDED, /* nothing of it is left; but pid as STUCK, if the supervisor was killed */
+struct supervisor_event {
+    enum supervisor_event_kind {
+        SUPERVISOR_STARTED, /* the program started or restarted as pid */
+        SUPERVISOR_STUCK,   /* pid survived SIGKILL, or could not be signaled (errnum) */
+        SUPERVISOR_FAILED,  /* final event: the program could not be executed */
+        /* final event; pid is set if a killed supervisor left an unkillable orphan */
+        SUPERVISOR_EXITED,
     } kind;
     pid_t pid;
-    int number;    /* errno; ETIME of FAILED: the deadline had passed */
-    bool cwd;      /* FAILED: it was the directory that could not be entered */
-    int status;    /* ENDED: of the program, as wait(2) has it */
-    bool expired;  /* ENDED: it was killed because the deadline passed */
-    char name[16]; /* what pid is called, if that does not end */
+    int errnum;    /* errno; ETIME with FAILED if the deadline had passed */
+    bool cwd;      /* FAILED: chdir() failed */
+    int status;    /* EXITED: the program's wait(2) status */
+    bool expired;  /* EXITED: killed at the deadline */
+    char name[16]; /* name of the unkillable process */
 };
 
-/* Does not wait for the program to begin. *out is set before our signal handlers run again: those
- * signals of the terminal the program gets, too. Errors: IO. */
+/* Starts a supervisor without waiting for the program. *out is set before signals are unblocked, so
+ * handlers can forward them. Errors: IO. */
 enum err supervisor_start(struct supervisors *all, const struct supervisor_spec *spec,
-                          struct supervisor **out, struct why *why);
-/* Becomes readable when there is news. */
+                          struct supervisor **out, struct errmsg *errmsg);
+/* Returns a descriptor that is readable when an event is pending. */
 int supervisor_fd(const struct supervisor *s);
-/* The next news, if there is any. After the last it comes again and again. */
-bool supervisor_read(struct supervisor *s, struct supervisor_news *out);
+/* Reads the next event, if any. The final event is returned repeatedly. */
+bool supervisor_read(struct supervisor *s, struct supervisor_event *out);
 
-/* Later, or sooner. Any thread. */
+/* Extends or shortens the deadline. Thread-safe. */
 void supervisor_set_deadline(struct supervisor *s, uint64_t deadline_us);
-/* To the program, see apart; SIGKILL: to all that it has started, too. From signal handlers, too.
- */
+/* Signals the program (see detached). SIGKILL goes to the whole tree. Async-signal-safe. */
 void supervisor_signal(struct supervisor *s, int number);
-/* Kill what killed supervisors have left to us, once more. False: nothing is left. */
-bool supervisor_end_strays(const struct supervisors *all);
-/* Kill all of it at once. Its end is told as usual. */
+/* Kills the orphans of killed supervisors. Returns false if there are none. */
+bool supervisor_kill_orphans(const struct supervisors *all);
+/* Kills the whole tree immediately. The exit event is still delivered. */
 void supervisor_kill(struct supervisor *s);
-/* What has not ended is killed, which nobody waits for. Accepts NULL. */
+/* Kills any remaining processes without waiting and frees s. Accepts NULL. */
 void supervisor_free(struct supervisor *s);
 
-/* Kill what killed supervisors have left to a node that is stopped: for its guardian. */
-void supervisor_end_strays_of(pid_t node);
+/* Kills orphans reparented to a stopped node. Used by the guardian. */
+void supervisor_kill_node_orphans(pid_t node);
 
-/* "a program is not found", and so on: why it could not be run. Returns the error to tell. */
-enum err supervisor_failure(const struct supervisor_news *news, const char *program,
-                            const char *cwd, struct why *why);
+/* Converts a FAILED event to an error code and message. */
+enum err supervisor_failure(const struct supervisor_event *event, const char *program,
+                            const char *cwd, struct errmsg *errmsg);
 
 #endif

@@ -1,5 +1,5 @@
-/* What a supervisor's two sides share: the holder (supervisor.c), and the process itself
- * (supervisor_process.c). Private. */
+/* Definitions shared by the owner (supervisor.c) and the supervisor process
+ * (supervisor_process.c). */
 #ifndef MK_OS_SUPERVISOR_INTERNAL_H
 #define MK_OS_SUPERVISOR_INTERNAL_H
 
@@ -8,36 +8,35 @@
 
 #include "os/supervisor.h"
 
-/* argv[0] of a supervisor. Not "moonkeeper": whoever kills all processes of that name is to leave
- * those that end its programs. */
+/* argv[0] of a supervisor. It differs from "moonkeeper" so that supervisors survive `killall
+ * moonkeeper` and can clean up. */
 extern const char supervisor_name[];
 
-/* argv, after the name: descriptors, as numbers. */
-enum { SUPERVISOR_HOLDER = 1, SUPERVISOR_TERMS, SUPERVISOR_LOCK, SUPERVISOR_ARGUMENTS };
+/* Positions of the descriptor numbers in argv. */
+enum { SUPERVISOR_OWNER = 1, SUPERVISOR_SHARED, SUPERVISOR_LOCK, SUPERVISOR_ARGUMENTS };
 
-/* In memory that both have: what it is to do, written before it starts, but for the deadline.
+/* Parameters and state in shared memory.
  *
- * The holder sends signals for the program, one byte each; 0: look at the deadline again. It closes
- * its direction of the socket when all is to be killed. */
-struct supervisor_terms {
+ * The owner also sends signal numbers over a socket, one byte each; 0 means that the deadline
+ * changed. Shutting down the socket kills the process tree. */
+struct supervisor_shared {
     _Atomic uint64_t deadline_us;
     uint64_t stop_us;
     int stop_signal;
-    bool apart;
-    bool again;
+    bool detached;
+    bool restart;
     bool has_cwd;
-    pid_t holder;
-    sigset_t mask; /* of the program */
-    /* Why a new process could not become the supervisor, the program: errno; 0: it could. */
+    pid_t owner;
+    sigset_t mask; /* the program's signal mask */
+    /* errno from executing the supervisor and the program, respectively; 0 on success. */
     _Atomic int supervisor_failed, failed;
     atomic_bool failed_at_cwd;
-    /* With in_place: who waits for the holder, as nothing else is left; 0: nobody yet. */
-    _Atomic pid_t last;
-    atomic_bool is_settled; /* it need not wait any more */
+    /* Process waiting to run cleanup_argv if the owner dies, or 0. */
+    _Atomic pid_t standby_pid;
+    atomic_bool cleanup_done; /* the owner has finished its own cleanup */
     size_t size_bytes;
-    size_t arguments_count, environment_count, in_place_count;
-    char strings
-        []; /* the arguments, the environment, in_place, the directory; each with a zero byte */
+    size_t arguments_count, environment_count, cleanup_argc;
+    char strings[]; /* NUL-terminated argv, environment, cleanup_argv and cwd */
 };
 
 #endif

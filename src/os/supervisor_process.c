@@ -1,4 +1,4 @@
-/* The supervisor itself. */
+/* The supervisor and monitor processes. */
 #include <errno.h>
 #include <fcntl.h>
 #include <poll.h>
@@ -24,33 +24,32 @@
 const char supervisor_name[] = "mk-supervisor";
 
 enum {
-    RING_AGAIN_NS = 10000000, /* see wait_until() */
-    KILL_AGAIN_US = 10000,    /* what was born, or was passed on to us, while we looked */
-    STUCK_AGAIN_US = 500000,
-    STUCK_US = 2000000, /* what was killed normally ends within milliseconds */
-    REST_US = 1000000,  /* between the program's end and its next beginning: most that has lost it
-                           ends, too */
+    TIMER_REPEAT_NS = 10000000, /* see wait_until() */
+    KILL_INTERVAL_US = 10000,   /* rescan interval, to catch newly forked or reparented processes */
+    STUCK_INTERVAL_US = 500000,
+    STUCK_US = 2000000,         /* killed processes normally exit within milliseconds */
+    RESTART_DELAY_US = 1000000, /* gives descendants time to exit before a restart */
 };
 
-enum { STDIO = 3 }; /* descriptors; those of the program follow ours, see stand_apart() */
+enum { STDIO = 3 }; /* the program's stdio is saved at 3 to 5; see detach_from_owner() */
 
-struct supervision {
-    struct supervisor_terms *terms;
-    char **argv, **environment, **in_place, *cwd;
-    int holder_fd;
+struct supervisor_state {
+    struct supervisor_shared *shared;
+    char **argv, **environment, **cleanup_argv, *cwd;
+    int owner_fd;
     int signal_fd; /* above 2 until the program runs */
     timer_t timer;
-    pid_t second;      /* our parent; another one when that was killed */
-    int typed;         /* see note_typed(); 0: nothing */
-    pid_t program;     /* 0: it has ended */
-    uint64_t ended_us; /* when that was */
-    bool is_to_end;    /* it was asked to: it does not begin again */
-    bool stands_apart;
-    bool given_up;       /* by its holder, or that is dead */
-    uint64_t stop_by_us; /* what the program has left was asked to stop; UINT64_MAX: not yet */
+    pid_t monitor;      /* original parent */
+    int tty_signal;     /* pending terminal signal, or 0 */
+    pid_t program;      /* 0 after exit */
+    uint64_t exited_us; /* time of the program's exit */
+    bool terminating;   /* termination requested; do not restart */
+    bool detached;
+    bool canceled;       /* the owner canceled or exited */
+    uint64_t stop_by_us; /* SIGKILL time for leftover processes; UINT64_MAX if unset */
     uint64_t killed_us;  /* 0: not yet */
-    bool stuck_told;
-    struct supervisor_news last;
+    bool stuck_reported;
+    struct supervisor_event last;
 };
 
 static uint64_t now_us(void)
@@ -59,82 +58,82 @@ static uint64_t now_us(void)
     return clock_now_us(&clock);
 }
 
-static void tell(const struct supervision *s, const struct supervisor_news *news)
+static void send_event(const struct supervisor_state *s, const struct supervisor_event *event)
 {
-    send(s->holder_fd, news, sizeof *news, MSG_NOSIGNAL);
+    send(s->owner_fd, event, sizeof *event, MSG_NOSIGNAL);
 }
 
 /* ---- the program ---------------------------------------------------------------------------- */
 
-/* What the holder's terminal has sent to its group, which the program has not joined yet. */
-static void note_typed(struct supervision *s)
+/* Saves a terminal signal that arrived before the program joined the owner's process group. */
+static void save_tty_signal(struct supervisor_state *s)
 {
-    const struct timespec at_once = {0};
+    const struct timespec no_wait = {0};
     siginfo_t info;
-    sigset_t typed;
-    sigemptyset(&typed);
-    sigaddset(&typed, SIGINT);
-    sigaddset(&typed, SIGQUIT);
-    if (!s->terms->apart && sigtimedwait(&typed, &info, &at_once) > 0 &&
+    sigset_t tty_signal;
+    sigemptyset(&tty_signal);
+    sigaddset(&tty_signal, SIGINT);
+    sigaddset(&tty_signal, SIGQUIT);
+    if (!s->shared->detached && sigtimedwait(&tty_signal, &info, &no_wait) > 0 &&
         info.si_code == SI_KERNEL) {
-        s->typed = info.si_signo;
+        s->tty_signal = info.si_signo;
     }
 }
 
-static void fail(const struct supervision *s, int number)
+static void fail(const struct supervisor_state *s, int number)
 {
-    s->terms->failed = number;
+    s->shared->failed = number;
     _exit(EXIT_FAILURE);
 }
 
-/* Only calls that are safe between vfork() and execve(). */
-static void become_program(const struct supervision *s, pid_t supervisor)
+/* Runs after vfork(), so it must use only async-signal-safe calls. */
+static void exec_child(const struct supervisor_state *s, pid_t supervisor)
 {
     prctl(PR_SET_PDEATHSIG, SIGKILL);
     if (getppid() != supervisor) {
         _exit(EXIT_FAILURE);
     }
-    if (s->terms->apart) {
+    if (s->shared->detached) {
         setpgid(0, 0);
     }
-    for (int i = 0; s->stands_apart && i < STDIO; i++) {
+    for (int i = 0; s->detached && i < STDIO; i++) {
         if (dup2(STDIO + i, i) < 0) {
             close(i);
         }
     }
-    if (now_us() >= atomic_load(&s->terms->deadline_us)) {
+    if (now_us() >= atomic_load(&s->shared->deadline_us)) {
         fail(s, ETIME);
     }
     if (s->cwd != NULL && chdir(s->cwd) != 0) {
         int number = errno;
-        s->terms->failed_at_cwd = true;
+        s->shared->failed_at_cwd = true;
         fail(s, number);
     }
-    sigprocmask(SIG_SETMASK, &s->terms->mask, NULL);
+    sigprocmask(SIG_SETMASK, &s->shared->mask, NULL);
     exec_program((const char *const *)s->argv, s->environment);
     fail(s, errno);
 }
 
-static __attribute__((noinline)) pid_t give_birth(const struct supervision *s)
+static __attribute__((noinline)) pid_t vfork_child(const struct supervisor_state *s)
 {
     pid_t supervisor = getpid();
     pid_t pid = vfork(); /* NOLINT(clang-analyzer-security.insecureAPI.vfork) */
     if (pid == 0) {
-        become_program(s, supervisor); /* NOLINT(clang-analyzer-unix.Vfork) */
+        exec_child(s, supervisor); /* NOLINT(clang-analyzer-unix.Vfork) */
         _exit(EXIT_FAILURE);
     }
     return pid;
 }
 
-/* Returns when it has become its program, or could not: the pipe is closed by either. A vfork(2)
- * would do, but under ThreadSanitizer that is a fork(2). */
-static pid_t give_birth_and_wait(const struct supervision *s)
+/* Spawns the program and waits for exec or failure, using a close-on-exec pipe. vfork(2) alone is
+ * not enough, because ThreadSanitizer replaces it with fork(2). */
+static pid_t spawn_child(const struct supervisor_state *s)
 {
     int fds[2];
     if (pipe2(fds, O_CLOEXEC) != 0) {
         return -1;
     }
-    pid_t pid = give_birth(s);
+    pid_t pid = vfork_child(s);
     int number = errno;
     char nothing;
     close(fds[1]);
@@ -145,34 +144,34 @@ static pid_t give_birth_and_wait(const struct supervision *s)
     return pid;
 }
 
-static bool start_program(struct supervision *s)
+static bool start_program(struct supervisor_state *s)
 {
-    note_typed(s);
-    s->program = give_birth_and_wait(s);
-    struct supervisor_news news = {.kind = SUPERVISOR_BEGAN, .pid = s->program};
-    int failed = s->program < 0 ? errno : s->terms->failed;
+    save_tty_signal(s);
+    s->program = spawn_child(s);
+    struct supervisor_event event = {.kind = SUPERVISOR_STARTED, .pid = s->program};
+    int failed = s->program < 0 ? errno : s->shared->failed;
     if (failed != 0) {
-        news = (struct supervisor_news){
-            .kind = SUPERVISOR_FAILED, .number = failed, .cwd = s->terms->failed_at_cwd};
+        event = (struct supervisor_event){
+            .kind = SUPERVISOR_FAILED, .errnum = failed, .cwd = s->shared->failed_at_cwd};
         waitpid(s->program, NULL, 0);
-    } else if (s->typed != 0) {
-        kill(s->program, s->typed);
+    } else if (s->tty_signal != 0) {
+        kill(s->program, s->tty_signal);
     }
-    tell(s, &news);
-    return news.kind == SUPERVISOR_BEGAN;
+    send_event(s, &event);
+    return event.kind == SUPERVISOR_STARTED;
 }
 
-/* ---- its end, and that of all others -------------------------------------------------------- */
+/* ---- termination ----------------------------------------------------------------------------- */
 
-/* False: nobody is left. */
-static bool reap(struct supervision *s)
+/* Reaps exited children. Returns false if none remain. */
+static bool reap(struct supervisor_state *s)
 {
     int status;
     pid_t pid;
     while ((pid = waitpid(-1, &status, WNOHANG)) > 0) {
         if (pid == s->program) {
             s->program = 0;
-            s->ended_us = now_us();
+            s->exited_us = now_us();
             s->last.status = status;
         }
     }
@@ -181,138 +180,139 @@ static bool reap(struct supervision *s)
 
 struct sweep {
     int signal;
-    struct supervisor_news stuck;
+    struct supervisor_event stuck;
 };
 
 static void signal_one(void *ctx, pid_t pid)
 {
     struct sweep *sweep = ctx;
-    bool refused = kill(pid, sweep->signal) != 0 && errno == EPERM;
-    if (refused || sweep->stuck.pid == 0) {
+    bool rejected = kill(pid, sweep->signal) != 0 && errno == EPERM;
+    if (rejected || sweep->stuck.pid == 0) {
         sweep->stuck.pid = pid;
-        sweep->stuck.number = refused ? EPERM : sweep->stuck.number;
+        sweep->stuck.errnum = rejected ? EPERM : sweep->stuck.errnum;
     }
 }
 
-static struct supervisor_news signal_all(int number)
+static struct supervisor_event signal_all(int number)
 {
     struct sweep sweep = {.signal = number, .stuck = {.kind = SUPERVISOR_STUCK}};
-    process_each_below(getpid(), signal_one, &sweep);
+    process_each_descendant(getpid(), signal_one, &sweep);
     return sweep.stuck;
 }
 
-/* Another user's, or one whose device does not answer. We wait for it: it is at work, or holds what
- * it holds. */
-static void tell_stuck(struct supervision *s, struct supervisor_news *stuck)
+/* Reports a process that belongs to another user or is in uninterruptible sleep. The supervisor
+ * keeps waiting, since the process may still use protected resources. */
+static void report_stuck(struct supervisor_state *s, struct supervisor_event *stuck)
 {
     process_name(stuck->pid, stuck->name);
-    tell(s, stuck);
-    s->stuck_told = true;
+    send_event(s, stuck);
+    s->stuck_reported = true;
 }
 
-static void kill_all(struct supervision *s, uint64_t now)
+static void kill_all(struct supervisor_state *s, uint64_t now)
 {
     s->killed_us = s->killed_us != 0 ? s->killed_us : now;
-    struct supervisor_news stuck = signal_all(SIGKILL);
-    if (!s->stuck_told && stuck.pid != 0 && now - s->killed_us > STUCK_US) {
-        tell_stuck(s, &stuck);
+    struct supervisor_event stuck = signal_all(SIGKILL);
+    if (!s->stuck_reported && stuck.pid != 0 && now - s->killed_us > STUCK_US) {
+        report_stuck(s, &stuck);
     }
 }
 
 /* ---- waiting -------------------------------------------------------------------------------- */
 
-/* The timer sends SIGCONT, which lets us go on if somebody has stopped us; again and again until it
- * is set anew, for we may be stopped right after the first. */
-static void wait_until(struct supervision *s, uint64_t until_us)
+/* Waits for an event or the deadline. The timer sends SIGCONT repeatedly, so SIGSTOP cannot defeat
+ * the deadline. */
+static void wait_until(struct supervisor_state *s, uint64_t until_us)
 {
     struct itimerspec when = {.it_value = {.tv_sec = (time_t)(until_us / 1000000),
                                            .tv_nsec = (long)(until_us % 1000000) * 1000 + 1},
-                              .it_interval = {.tv_nsec = RING_AGAIN_NS}};
+                              .it_interval = {.tv_nsec = TIMER_REPEAT_NS}};
     if (until_us == UINT64_MAX) {
         when = (struct itimerspec){0};
     }
     timer_settime(s->timer, TIMER_ABSTIME, &when, NULL);
     struct pollfd fds[] = {{.fd = s->signal_fd, .events = POLLIN},
-                           {.fd = s->given_up ? -1 : s->holder_fd, .events = POLLIN}};
+                           {.fd = s->canceled ? -1 : s->owner_fd, .events = POLLIN}};
     poll(fds, 2, -1);
     struct signalfd_siginfo info;
     while (read(s->signal_fd, &info, sizeof info) > 0) {
     }
 }
 
-static void pass_on(struct supervision *s, int number)
+static void forward_signal(struct supervisor_state *s, int number)
 {
     if (number == SIGKILL) {
-        s->given_up = true;
+        s->canceled = true;
         return;
     }
-    s->is_to_end |= number == SIGINT || number == SIGTERM || number == SIGQUIT;
+    s->terminating |= number == SIGINT || number == SIGTERM || number == SIGQUIT;
     if (number != 0 && s->program > 0) {
-        kill(s->terms->apart ? -s->program : s->program, number);
+        kill(s->shared->detached ? -s->program : s->program, number);
     }
 }
 
-static void listen_to_holder(struct supervision *s)
+static void read_owner_signals(struct supervisor_state *s)
 {
     uint8_t number;
     ssize_t got;
-    while (!s->given_up && (got = recv(s->holder_fd, &number, sizeof number, MSG_DONTWAIT)) >= 0) {
+    while (!s->canceled && (got = recv(s->owner_fd, &number, sizeof number, MSG_DONTWAIT)) >= 0) {
         if (got == 0) {
-            s->given_up = true;
+            s->canceled = true;
         } else {
-            pass_on(s, number);
+            forward_signal(s, number);
         }
     }
 }
 
-static bool begins_again(const struct supervision *s)
+static bool should_restart(const struct supervisor_state *s)
 {
-    return s->program == 0 && s->terms->again && !s->is_to_end && s->killed_us == 0;
+    return s->program == 0 && s->shared->restart && !s->terminating && s->killed_us == 0;
 }
 
-/* Where it cannot (somebody installs another version), it is tried again, too. */
-static void begin_again(struct supervision *s)
+/* Restarts the program. A failure, for example during an upgrade, is retried. */
+static void restart_program(struct supervisor_state *s)
 {
-    s->terms->failed = 0;
-    s->program = give_birth_and_wait(s);
+    s->shared->failed = 0;
+    s->program = spawn_child(s);
     if (s->program < 0) {
         s->program = 0;
-        s->ended_us = now_us();
-    } else if (s->terms->failed == 0) {
-        tell(s, &(struct supervisor_news){.kind = SUPERVISOR_BEGAN, .pid = s->program});
+        s->exited_us = now_us();
+    } else if (s->shared->failed == 0) {
+        send_event(s, &(struct supervisor_event){.kind = SUPERVISOR_STARTED, .pid = s->program});
     }
 }
 
-static void supervise(struct supervision *s)
+static void supervise(struct supervisor_state *s)
 {
     while (reap(s)) {
-        listen_to_holder(s);
-        s->given_up |= getppid() != s->second;
-        uint64_t now = now_us(), deadline_us = atomic_load(&s->terms->deadline_us);
-        bool again = begins_again(s);
-        if (again && now >= s->ended_us + REST_US) {
-            begin_again(s);
-        } else if (!again && s->program == 0 && s->stop_by_us == UINT64_MAX) {
-            s->stop_by_us = now + s->terms->stop_us;
-            signal_all(s->terms->stop_signal);
+        read_owner_signals(s);
+        s->canceled |= getppid() != s->monitor;
+        uint64_t now = now_us(), deadline_us = atomic_load(&s->shared->deadline_us);
+        bool restart = should_restart(s);
+        if (restart && now >= s->exited_us + RESTART_DELAY_US) {
+            restart_program(s);
+        } else if (!restart && s->program == 0 && s->stop_by_us == UINT64_MAX) {
+            s->stop_by_us = now + s->shared->stop_us;
+            signal_all(s->shared->stop_signal);
         }
-        s->last.expired |= (s->program != 0 || again) && now >= deadline_us;
+        s->last.expired |= (s->program != 0 || restart) && now >= deadline_us;
         uint64_t end_us = min_u64(deadline_us, s->stop_by_us);
-        if (s->given_up || now >= end_us || s->killed_us != 0) {
+        if (s->canceled || now >= end_us || s->killed_us != 0) {
             kill_all(s, now);
-            end_us = now + (s->stuck_told ? STUCK_AGAIN_US : KILL_AGAIN_US);
+            end_us = now + (s->stuck_reported ? STUCK_INTERVAL_US : KILL_INTERVAL_US);
         }
-        wait_until(s, begins_again(s) ? min_u64(end_us, s->ended_us + REST_US) : end_us);
+        wait_until(s,
+                   should_restart(s) ? min_u64(end_us, s->exited_us + RESTART_DELAY_US) : end_us);
     }
 }
 
-/* ---- its second ----------------------------------------------------------------------------- */
+/* ---- monitor process ------------------------------------------------------------------------- */
 
-/* The supervisor's parent, with nothing open but the lock. If the supervisor is killed, it kills
- * what is left: the holder, which would do that, may be dead as well. */
-static void be_second(pid_t supervisor, int lock_fd)
+/* Runs in the supervisor's parent with only the lock open. Kills the tree if the supervisor is
+ * killed, because the owner may be dead too. */
+static void run_monitor(pid_t supervisor, int lock_fd)
 {
-    const struct timespec soon = {.tv_nsec = KILL_AGAIN_US * 1000};
+    const struct timespec soon = {.tv_nsec = KILL_INTERVAL_US * 1000};
     sigset_t events;
     sigemptyset(&events);
     sigaddset(&events, SIGCHLD);
@@ -324,10 +324,10 @@ static void be_second(pid_t supervisor, int lock_fd)
         if (pid > 0) {
             supervisor = pid == supervisor ? 0 : supervisor;
         } else if (supervisor > 0) {
-            kill(supervisor, SIGCONT); /* somebody may have stopped it */
+            kill(supervisor, SIGCONT); /* The supervisor may have been stopped. */
             sigwaitinfo(&events, NULL);
         } else {
-            process_kill_below(getpid());
+            process_kill_descendants(getpid());
             sigtimedwait(&events, NULL, &soon);
         }
     }
@@ -335,7 +335,7 @@ static void be_second(pid_t supervisor, int lock_fd)
 
 /* ---- the process ---------------------------------------------------------------------------- */
 
-static char **take_strings(char **at, size_t count)
+static char **unpack_strings(char **at, size_t count)
 {
     char **list = alloc_zeroed(count + 1, sizeof *list);
     for (size_t i = 0; i < count; i++) {
@@ -345,26 +345,26 @@ static char **take_strings(char **at, size_t count)
     return list;
 }
 
-static bool take_terms(struct supervision *s, int fd)
+static bool map_shared(struct supervisor_state *s, int fd)
 {
     struct stat file;
-    if (fstat(fd, &file) != 0 || (size_t)file.st_size < sizeof *s->terms) {
+    if (fstat(fd, &file) != 0 || (size_t)file.st_size < sizeof *s->shared) {
         return false;
     }
-    s->terms = mmap(NULL, (size_t)file.st_size, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
+    s->shared = mmap(NULL, (size_t)file.st_size, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
     close(fd);
-    if (s->terms == MAP_FAILED) {
+    if (s->shared == MAP_FAILED) {
         return false;
     }
-    char *at = s->terms->strings;
-    s->argv = take_strings(&at, s->terms->arguments_count);
-    s->environment = take_strings(&at, s->terms->environment_count);
-    s->in_place = take_strings(&at, s->terms->in_place_count);
-    s->cwd = s->terms->has_cwd ? at : NULL;
+    char *at = s->shared->strings;
+    s->argv = unpack_strings(&at, s->shared->arguments_count);
+    s->environment = unpack_strings(&at, s->shared->environment_count);
+    s->cleanup_argv = unpack_strings(&at, s->shared->cleanup_argc);
+    s->cwd = s->shared->has_cwd ? at : NULL;
     return true;
 }
 
-static bool open_events(struct supervision *s)
+static bool open_events(struct supervisor_state *s)
 {
     sigset_t events;
     sigemptyset(&events);
@@ -377,19 +377,18 @@ static bool open_events(struct supervision *s)
     return s->signal_fd >= 0 && timer_create(CLOCK_BOOTTIME, &event, &s->timer) == 0;
 }
 
-/* What the program has open is not for us to keep open. Nothing that is meant for the holder or its
- * terminal's foreground reaches us: we leave the group. And the session: or, with the program's
- * end, the holder's group could count as orphaned (where no shell with job control is its parent,
- * as under cron), and were the holder stopped, the kernel would send SIGHUP to all of the group.
- * Only for a program that may begin again we keep what it has for stdin, stdout and stderr. */
-static void stand_apart(struct supervision *s, int lock_fd)
+/* Closes inherited descriptors, keeping the program's stdio only for restarts, and leaves the
+ * owner's process group to avoid its signals. Also leaves the session: otherwise the program's exit
+ * could orphan the owner's group (e.g. under cron), and the kernel would send it SIGHUP if the
+ * owner were stopped. */
+static void detach_from_owner(struct supervisor_state *s, int lock_fd)
 {
     int stdio[STDIO];
     for (int i = 0; i < STDIO; i++) {
-        stdio[i] = s->terms->again ? fcntl(i, F_DUPFD_CLOEXEC, 2 * STDIO) : -1;
+        stdio[i] = s->shared->restart ? fcntl(i, F_DUPFD_CLOEXEC, 2 * STDIO) : -1;
     }
     setsid();
-    dup2(s->holder_fd, STDIN_FILENO);
+    dup2(s->owner_fd, STDIN_FILENO);
     if (dup2(lock_fd, STDOUT_FILENO) < 0) {
         close(STDOUT_FILENO);
     }
@@ -400,25 +399,25 @@ static void stand_apart(struct supervision *s, int lock_fd)
         }
     }
     close_range(2 * STDIO, ~0u, 0);
-    s->holder_fd = STDIN_FILENO;
+    s->owner_fd = STDIN_FILENO;
     s->signal_fd = STDERR_FILENO;
-    s->stands_apart = true;
+    s->detached = true;
 }
 
-/* All has ended, and the holder has something left to do. */
-static void stand_by(const struct supervision *s)
+/* Waits for the owner to finish cleanup, and executes cleanup_argv if the owner dies first. */
+static void wait_for_owner_cleanup(const struct supervisor_state *s)
 {
-    enum { LOOK_MS = 2 };
+    enum { POLL_MS = 2 };
     sigset_t none;
-    if (s->in_place[0] == NULL) {
+    if (s->cleanup_argv[0] == NULL) {
         return;
     }
-    s->terms->last = getpid();
-    close_range(0, ~0u, 0); /* the holder sees that */
-    while (getppid() == s->terms->holder && !s->terms->is_settled) {
-        poll(NULL, 0, LOOK_MS);
+    s->shared->standby_pid = getpid();
+    close_range(0, ~0u, 0); /* The owner sees EOF. */
+    while (getppid() == s->shared->owner && !s->shared->cleanup_done) {
+        poll(NULL, 0, POLL_MS);
     }
-    if (s->terms->is_settled) {
+    if (s->shared->cleanup_done) {
         return;
     }
     for (int i = 0; i < STDIO; i++) {
@@ -426,54 +425,57 @@ static void stand_by(const struct supervision *s)
     }
     sigemptyset(&none);
     sigprocmask(SIG_SETMASK, &none, NULL);
-    execve("/proc/self/exe", s->in_place, environ);
+    execve("/proc/self/exe", s->cleanup_argv, environ);
 }
 
-static int descriptor_of(const char *number)
+static int parse_fd(const char *number)
 {
     return (int)strtol(number, NULL, 10);
 }
 
 static int run(char **argv)
 {
-    int lock_fd = descriptor_of(argv[SUPERVISOR_LOCK]);
-    struct supervision s = {.holder_fd = descriptor_of(argv[SUPERVISOR_HOLDER]),
-                            .second = getpid(),
-                            .stop_by_us = UINT64_MAX,
-                            .last = {.kind = SUPERVISOR_ENDED}};
+    int lock_fd = parse_fd(argv[SUPERVISOR_LOCK]);
+    struct supervisor_state s = {.owner_fd = parse_fd(argv[SUPERVISOR_OWNER]),
+                                 .monitor = getpid(),
+                                 .stop_by_us = UINT64_MAX,
+                                 .last = {.kind = SUPERVISOR_EXITED}};
     prctl(PR_SET_NAME, supervisor_name);
     prctl(PR_SET_PDEATHSIG, SIGCONT);
-    signal(SIGCHLD, SIG_DFL); /* where it is ignored, nobody can be waited for */
-    fcntl(s.holder_fd, F_SETFD, FD_CLOEXEC);
+    signal(SIGCHLD, SIG_DFL); /* waitpid() does not work if SIGCHLD is ignored. */
+    fcntl(s.owner_fd, F_SETFD, FD_CLOEXEC);
     fcntl(lock_fd, F_SETFD, FD_CLOEXEC);
-    if (!take_terms(&s, descriptor_of(argv[SUPERVISOR_TERMS])) || getppid() != s.terms->holder ||
+    if (!map_shared(&s, parse_fd(argv[SUPERVISOR_SHARED])) || getppid() != s.shared->owner ||
         prctl(PR_SET_CHILD_SUBREAPER, 1) != 0) {
         return EXIT_FAILURE;
     }
-    note_typed(&s);
+    save_tty_signal(&s);
     pid_t supervisor = fork();
     if (supervisor > 0) {
-        be_second(supervisor, lock_fd);
-        stand_by(&s);
+        run_monitor(supervisor, lock_fd);
+        wait_for_owner_cleanup(&s);
         return EXIT_SUCCESS;
     }
     prctl(PR_SET_PDEATHSIG, SIGCONT);
     if (supervisor < 0 || prctl(PR_SET_CHILD_SUBREAPER, 1) != 0 || !open_events(&s)) {
         return EXIT_FAILURE;
     }
-    if (start_program(&s)) { /* before we stand apart: it is to be in the holder's session */
-        stand_apart(&s, lock_fd);
+    /* Start before detaching so that the program stays in the owner's session. */
+    if (start_program(&s)) {
+        detach_from_owner(&s, lock_fd);
         supervise(&s);
-        if (getppid() == s.second) { /* else the holder sees that we end, and reaps us */
-            tell(&s, &s.last);
+        /* Without a monitor, the owner detects the exit and reaps this process. */
+        if (getppid() == s.monitor) {
+            send_event(&s, &s.last);
         } else {
-            stand_by(&s);
+            wait_for_owner_cleanup(&s);
         }
     }
     return EXIT_SUCCESS;
 }
 
-/* Before main(), so that every program which links this file has its supervisors: tests, too. */
+/* Runs before main(), so any binary that links this file, including tests, can act as a
+ * supervisor. */
 static __attribute__((constructor)) void run_as_supervisor(int argc, char **argv)
 {
     if (argc == SUPERVISOR_ARGUMENTS && strcmp(argv[0], supervisor_name) == 0) {

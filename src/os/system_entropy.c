@@ -13,7 +13,7 @@ static void fill(void *ctx, void *out, size_t size)
     while (size > 0) {
         ssize_t n = getrandom(to, size, 0);
         if (n < 0) {
-            /* There is no going on without: identities would not be unique. */
+            /* Failure is fatal, because node IDs would not be unique. */
             ASSERT(errno == EINTR);
             continue;
         }

@@ -4,7 +4,8 @@
 
 #include "port/entropy.h"
 
-/* Any thread. Lives for ever. Waits, once after boot, until the system has gathered enough. */
+/* Returns a static, thread-safe port. Reads block after boot until the entropy pool is
+ * initialized. */
 const struct entropy_port *system_entropy(void);
 
 #endif

@@ -17,7 +17,7 @@
 
 enum { NAME_MAX_BYTES = 128, PATH_MAX_BYTES = 1024 };
 
-/* "America/Argentina/Buenos_Aires": nothing that leads out of the directory. */
+/* Accepts names such as "America/Argentina/Buenos_Aires" and rejects path traversal. */
 static bool is_zone_name(const char *name)
 {
     if (strlen(name) > NAME_MAX_BYTES || !isalpha((unsigned char)name[0])) {
@@ -43,25 +43,25 @@ static enum err read_all(int fd, void *out, size_t capacity, size_t *size)
 {
     uint8_t beyond;
     for (*size = 0;;) {
-        size_t room = capacity - *size;
-        ssize_t got = read(fd, room > 0 ? (uint8_t *)out + *size : &beyond, room > 0 ? room : 1);
+        size_t space = capacity - *size;
+        ssize_t got = read(fd, space > 0 ? (uint8_t *)out + *size : &beyond, space > 0 ? space : 1);
         if (got < 0 && errno == EINTR) {
             continue;
         }
         if (got <= 0) {
             return got == 0 ? ERR_OK : ERR_IO;
         }
-        if (room == 0) {
+        if (space == 0) {
             return ERR_TOO_LARGE;
         }
         *size += (size_t)got;
     }
 }
 
-/* A file of the tz database that has nothing but a rule, such as "CET-1CEST,M3.5.0,M10.5.0/3". */
+/* Builds a TZif file that contains only a rule, such as "CET-1CEST,M3.5.0,M10.5.0/3". */
 static enum err write_rule(const char *rule, void *out, size_t capacity, size_t *size)
 {
-    /* One block: its header, with a count of one type and one byte of names, and these. */
+    /* Minimal data block: a header, one time type and one name byte. */
     static const char block[51] = {'T', 'Z', 'i', 'f', '2', [39] = 1, [43] = 1};
     struct buffer file = {0};
     buffer_add(&file, block, sizeof block);
@@ -82,11 +82,11 @@ static bool is_rule(const char *text)
     return zone_rule_parse(bytes_of_string(text), &rule);
 }
 
-/* What the C library's clocks show: TZ names a file or is a rule; without it there is a file of the
- * system's. UTC where there is none, or TZ is neither. Errors: TOO_LARGE, IO. */
+/* Loads the local zone as libc does: from TZ (a file or rule), or from /etc/localtime if TZ is
+ * unset. Falls back to UTC. Errors: TOO_LARGE, IO. */
 static enum err read_local(void *out, size_t capacity, size_t *size)
 {
-    char path[PATH_MAX_BYTES] = LOCAL_FILE, with_summer[PATH_MAX_BYTES];
+    char path[PATH_MAX_BYTES] = LOCAL_FILE, with_dst[PATH_MAX_BYTES];
     const char *tz = getenv("TZ");
     tz += tz != NULL && *tz == ':';
     if (tz != NULL && *tz != '/') {
@@ -102,14 +102,14 @@ static enum err read_local(void *out, size_t capacity, size_t *size)
             return ERR_OK;
         }
     }
-    /* "EST5EDT" alone has summer time as in the United States. */
-    snprintf(with_summer, sizeof with_summer, "%.200s,M3.2.0,M11.1.0", tz != NULL ? tz : "");
-    const char *rule = tz != NULL && is_rule(tz) ? tz : is_rule(with_summer) ? with_summer : "UTC0";
+    /* A rule without dates, such as "EST5EDT", uses the US DST dates. */
+    snprintf(with_dst, sizeof with_dst, "%.200s,M3.2.0,M11.1.0", tz != NULL ? tz : "");
+    const char *rule = tz != NULL && is_rule(tz) ? tz : is_rule(with_dst) ? with_dst : "UTC0";
     return write_rule(rule, out, capacity, size);
 }
 
 static enum err read_zone(void *ctx, const char *name, void *out, size_t capacity, size_t *size,
-                          struct why *why)
+                          struct errmsg *errmsg)
 {
     (void)ctx;
     char path[PATH_MAX_BYTES];
@@ -119,22 +119,23 @@ static enum err read_zone(void *ctx, const char *name, void *out, size_t capacit
     if (is_zone_name(name)) {
         snprintf(path, sizeof path, "%s/%s", zones_directory(), name);
     } else {
-        return err_why(why, ERR_INVALID,
-                       "'%s' is not the name of a time zone, such as Europe/Berlin or UTC", name);
+        return err_format(
+            errmsg, ERR_INVALID,
+            "invalid time zone name '%s'; expected a name such as Europe/Berlin or UTC", name);
     }
     int fd = open(path, O_RDONLY | O_CLOEXEC);
     if (fd < 0) {
-        return err_why(why, errno == ENOENT ? ERR_NOT_FOUND : ERR_IO,
-                       "time zone '%s': cannot open %s: %s (names are those of the tz database, "
-                       "such as Europe/Berlin; it comes with the package tzdata, and names such as "
-                       "EST5EDT with tzdata-legacy)",
-                       name, path, strerror(errno));
+        return err_format(
+            errmsg, errno == ENOENT ? ERR_NOT_FOUND : ERR_IO,
+            "time zone '%s': cannot open %s: %s (use a tz database name such as Europe/Berlin, and "
+            "install tzdata, or tzdata-legacy for names such as EST5EDT)",
+            name, path, strerror(errno));
     }
     enum err e = read_all(fd, out, capacity, size);
     close(fd);
-    return e == ERR_OK
-               ? ERR_OK
-               : err_why(why, e, "time zone '%s': cannot read %s: %s", name, path, err_message(e));
+    return e == ERR_OK ? ERR_OK
+                       : err_format(errmsg, e, "time zone '%s': cannot read %s: %s", name, path,
+                                    err_message(e));
 }
 
 const struct zones_port *system_zones(void)

@@ -1,10 +1,10 @@
-/* The system's time zones: /usr/share/zoneinfo, or where TZDIR says. */
+/* Reads time zones from TZDIR or /usr/share/zoneinfo. */
 #ifndef MK_OS_SYSTEM_ZONES_H
 #define MK_OS_SYSTEM_ZONES_H
 
 #include "port/zones.h"
 
-/* Any thread. Lives for ever. */
+/* Returns a static, thread-safe port. */
 const struct zones_port *system_zones(void);
 
 #endif

@@ -27,7 +27,7 @@ struct worker {
 static void sleep_until(struct worker *w, uint64_t at_us)
 {
     if (at_us != UINT64_MAX) {
-        alarm_by(&w->alarm, at_us);
+        alarm_arm(&w->alarm, at_us);
     }
     struct pollfd fds[] = {{.fd = w->wake_fd, .events = POLLIN},
                            {.fd = w->alarm.fd, .events = POLLIN}};
@@ -39,12 +39,12 @@ static void sleep_until(struct worker *w, uint64_t at_us)
         uint64_t count;
         ssize_t size = read(w->wake_fd, &count, sizeof count);
         (void)size;
-        /* Before run() looks at what there is to do: a later wake makes it look again. */
+        /* Clear the flag before run(), so that a later wakeup is not lost. */
         atomic_store(&w->woken, false);
     }
 }
 
-static void *work(void *arg)
+static void *thread_main(void *arg)
 {
     struct worker *w = arg;
     while (!atomic_load(&w->stopping)) {
@@ -57,7 +57,7 @@ static void *work(void *arg)
 }
 
 enum err worker_start(const struct worker_job *job, const struct clock_port *clock,
-                      const char *name, struct worker **out, struct why *why)
+                      const char *name, struct worker **out, struct errmsg *errmsg)
 {
     ASSERT(strlen(name) <= 15);
     struct worker *w = NEW(struct worker);
@@ -67,16 +67,16 @@ enum err worker_start(const struct worker_job *job, const struct clock_port *clo
     ASSERT(w->wake_fd >= 0);
     alarm_init(&w->alarm);
 
-    sigset_t all, before; /* the new thread inherits the mask: signals are the main thread's */
+    sigset_t all, before; /* The thread inherits this mask, leaving signals to the main thread. */
     sigfillset(&all);
     pthread_sigmask(SIG_SETMASK, &all, &before);
-    int failed = pthread_create(&w->thread, NULL, work, w);
+    int failed = pthread_create(&w->thread, NULL, thread_main, w);
     pthread_sigmask(SIG_SETMASK, &before, NULL);
     if (failed != 0) {
         close(w->wake_fd);
         alarm_close(&w->alarm);
         free(w);
-        return err_why(why, ERR_IO, "cannot start thread %s: %s", name, strerror(failed));
+        return err_format(errmsg, ERR_IO, "cannot start thread %s: %s", name, strerror(failed));
     }
     pthread_setname_np(w->thread, name);
     *out = w;

@@ -1,4 +1,4 @@
-/* A thread that runs when it is woken or when its time has come: the script thread's driver. */
+/* A thread that runs a job on wakeup or at a deadline. Drives the script host. */
 #ifndef MK_OS_WORKER_H
 #define MK_OS_WORKER_H
 
@@ -11,18 +11,17 @@ struct worker;
 
 struct worker_job {
     void *ctx;
-    /* Do what there is to do and return when to be called again at the latest, on the clock (µs):
-     * UINT64_MAX to wait for worker_wake(). Called on the worker's thread only. */
+    /* Does pending work on the worker thread. Returns the next deadline in microseconds, or
+     * UINT64_MAX to wait for worker_wake(). */
     uint64_t (*run)(void *ctx, uint64_t now_us);
 };
 
-/* name: at most 15 characters, as ps and gdb show it. All signals are blocked on the thread.
- * Errors: IO. */
+/* Starts the thread with all signals blocked. name is limited to 15 characters. Errors: IO. */
 enum err worker_start(const struct worker_job *job, const struct clock_port *clock,
-                      const char *name, struct worker **out, struct why *why);
-/* Have run() called soon. Any thread; calls that come before it is are one. */
+                      const char *name, struct worker **out, struct errmsg *errmsg);
+/* Schedules run(). Thread-safe; calls may be coalesced. */
 void worker_wake(struct worker *w);
-/* Lets a run() that is under way finish, joins the thread and frees w. Accepts NULL. */
+/* Waits for the current run(), joins the thread and frees w. Accepts NULL. */
 void worker_stop(struct worker *w);
 
 #endif

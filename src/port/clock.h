@@ -1,4 +1,4 @@
-/* Time. Two clocks: one that never steps, for timeouts and leases; one that people read. */
+/* Clock interface: a monotonic clock for timeouts and leases, and a wall clock for timestamps. */
 #ifndef MK_PORT_CLOCK_H
 #define MK_PORT_CLOCK_H
 
@@ -7,12 +7,11 @@
 
 struct clock_port {
     void *ctx;
-    /* Microseconds on a clock that never steps and counts time asleep (CLOCK_BOOTTIME). Any thread.
-     */
+    /* Returns monotonic microseconds, including time suspended (CLOCK_BOOTTIME). Thread-safe. */
     uint64_t (*now_us)(void *ctx);
-    /* Milliseconds since 1970; may step. Any thread. */
+    /* Returns Unix time in milliseconds, which may jump. Thread-safe. */
     int64_t (*wall_ms)(void *ctx);
-    /* Microseconds of processor time that the calling thread has used. NULL: not known (0). */
+    /* Returns the calling thread's CPU time in microseconds. Optional. */
     uint64_t (*cpu_us)(void *ctx);
 };
 

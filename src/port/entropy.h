@@ -1,4 +1,4 @@
-/* Random bytes fit for secrets (getrandom); in simulation, from the seed. */
+/* Source of cryptographically secure random bytes. The simulator derives them from its seed. */
 #ifndef MK_PORT_ENTROPY_H
 #define MK_PORT_ENTROPY_H
 

@@ -1,17 +1,16 @@
-/* The disk thread: runs jobs one at a time, in the order of submission.
+/* Interface to the disk thread, which runs jobs sequentially in submission order.
  *
- * run() is called on the disk thread and may block; done() is called afterwards on the thread that
- * submitted, from its event loop, never from inside executor_submit(). In simulation both run on
- * the one thread, apart in simulated time, and a crash may fall between them or in the middle of
- * run()'s writes. The job's memory belongs to the submitter; it must stay until done() is called.
- */
+ * run() is called on the disk thread and may block. done() is called later from the submitter's
+ * event loop, never from executor_submit(). The simulator runs both on one thread and may inject a
+ * crash between them or during run(). The submitter owns the job and must keep it alive until
+ * done() is called. */
 #ifndef MK_PORT_EXECUTOR_H
 #define MK_PORT_EXECUTOR_H
 
 struct executor_job {
     void (*run)(struct executor_job *job);
     void (*done)(struct executor_job *job);
-    struct executor_job *next; /* the executor's */
+    struct executor_job *next; /* Private to the executor. */
 };
 
 struct executor_port {

@@ -1,12 +1,12 @@
-/* Files of scripts (mk.fs): read and replaced as a whole.
+/* Whole-file reads and writes for scripts (mk.fs).
  *
- * A relative path is below a folder of the node's own, whose folders are made as they are needed;
- * an absolute one is the machine's. The caller has seen to it that no part of a path is empty, "."
- * or "..".
+ * Relative paths resolve under a per-node directory, where parent directories are created on
+ * demand. Absolute paths refer to the host file system. The caller must reject empty, "." and ".."
+ * components.
  *
- * Calls are numbered by the caller and answered exactly once, on any thread, through what the
- * implementation was given for that; they are carried out one after the other, in order. Neither
- * function waits or calls back. */
+ * The caller assigns call IDs. Calls run in order, and each completes exactly once, on any thread,
+ * through the implementation's completion callback. Neither function blocks or invokes the callback
+ * directly. */
 #ifndef MK_PORT_FILES_H
 #define MK_PORT_FILES_H
 
@@ -19,12 +19,12 @@ enum { FILES_BYTES_MAX = 4 << 20, FILES_PATH_MAX = 1024 };
 
 struct files_port {
     void *ctx;
-    /* Answer: its contents (bin). Errors: NOT_FOUND, TOO_LARGE (more than FILES_BYTES_MAX), IO. */
+    /* Replies with the file contents (bin). Errors: NOT_FOUND, TOO_LARGE (over FILES_BYTES_MAX),
+     * IO. */
     void (*read)(void *ctx, uint64_t call, const char *path);
-    /* Answer: nil, once the file consists of data and that would survive a loss of power. Whatever
-     * happens meanwhile, it is the old one or the new one. Errors: NOT_FOUND (the folder of an
-     * absolute path), NO_SPACE, IO. data is borrowed. Names that begin with ".mk-new-" are the
-     * port's own. */
+    /* Atomically replaces the file and replies with nil once it is durable. data is borrowed. Names
+     * starting with ".mk-new-" are reserved. Errors: NOT_FOUND (parent of an absolute path),
+     * NO_SPACE, IO. */
     void (*write)(void *ctx, uint64_t call, const char *path, struct bytes data);
 };
 

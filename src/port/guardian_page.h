@@ -1,10 +1,9 @@
-/* The page that a node shares with its guardian: memory that outlives the node's process.
+/* Memory page shared between a node and its guardian. The page outlives the node process.
  *
- * The guardian maps it (MAP_SHARED, anonymous) before it forks the node; the simulator keeps one
- * for each simulated host. The node writes, the guardian reads, except where a field says
- * otherwise. Each part that is read by the other side while it may be written has a sequence
- * number: odd while it is being written (a seqlock; one writer). A node that dies in the middle of
- * a write leaves it odd: the guardian then treats that part as unknown. */
+ * The guardian maps the page (anonymous MAP_SHARED) before forking the node; the simulator keeps
+ * one per host. Unless noted otherwise, the node writes and the guardian reads. Multi-word fields
+ * are protected by single-writer seqlocks. If the node crashes during a write, the sequence number
+ * stays odd and the guardian treats the field as unknown. */
 #ifndef MK_PORT_GUARDIAN_PAGE_H
 #define MK_PORT_GUARDIAN_PAGE_H
 
@@ -14,7 +13,7 @@
 
 enum { GUARDIAN_PEERS_MAX = 32, GUARDIAN_NAME_MAX = 64, GUARDIAN_ADDRESS_MAX = 128 };
 
-/* A promise to a leader (raft.h), kept across a restart of the node. */
+/* Promise to a leader (see raft.h), preserved across node restarts. */
 struct guardian_promise {
     uint64_t leader; /* 0: none */
     uint64_t term;
@@ -28,35 +27,35 @@ struct guardian_peer {
     char address[GUARDIAN_ADDRESS_MAX];
 };
 
-/* What the guardian does when its node has ended other than as planned. */
+/* Action that the guardian takes when the node exits abnormally. */
 enum guardian_next {
-    GUARDIAN_RESTARTS = 0,
-    GUARDIAN_ENDS,  /* too, with the node's exit status: another start would end the same way */
-    GUARDIAN_WAITS, /* for SIGHUP, which starts the node, or SIGTERM: for tests */
+    GUARDIAN_RESTART = 0,
+    GUARDIAN_EXIT, /* Exit with the node's status, because a restart would fail again. */
+    GUARDIAN_WAIT, /* Wait for SIGHUP (restart) or SIGTERM. Used by tests. */
 };
 
-/* What the node's loop is at when it runs replicated machines: the index of the entry that is being
- * applied, or one of these. */
+/* Current state machine activity: either the index of the entry being applied or one of these
+ * values. */
 enum guardian_work {
     GUARDIAN_WORK_NONE = 0,
-#define GUARDIAN_WORK_WAKE  (UINT64_MAX - 1) /* machines are asked when to wake them */
-#define GUARDIAN_WORK_QUERY UINT64_MAX       /* queries, and sources that are checked */
+#define GUARDIAN_WORK_WAKE  (UINT64_MAX - 1) /* Computing wake-up times. */
+#define GUARDIAN_WORK_QUERY UINT64_MAX       /* Running a query or validating source code. */
 };
 static inline bool guardian_work_is_entry(uint64_t work)
 {
     return work != GUARDIAN_WORK_NONE && work < GUARDIAN_WORK_WAKE;
 }
 
-/* How often the node has died of its work: kept by the guardian, which writes it between two lives
- * of the node. */
-struct guardian_deaths {
-    uint64_t entry; /* the last one that it died in; 0: none */
-    uint32_t times; /* in that one */
-    uint32_t wakes; /* while machines were asked when to wake them */
+/* Counts of crashes during state machine execution. The guardian updates them before restarting the
+ * node. */
+struct guardian_crashes {
+    uint64_t entry; /* Entry being applied at the last crash, or 0. */
+    uint32_t times; /* Number of crashes at that entry. */
+    uint32_t wakes; /* Crashes while computing wake-up times. */
 };
 
-/* The node died of what it was at. */
-static inline void guardian_count_death(struct guardian_deaths *d, uint64_t work)
+/* Records a crash during the given activity. */
+static inline void guardian_record_crash(struct guardian_crashes *d, uint64_t work)
 {
     if (guardian_work_is_entry(work)) {
         d->times = d->entry == work ? d->times + 1 : 1;
@@ -68,32 +67,32 @@ static inline void guardian_count_death(struct guardian_deaths *d, uint64_t work
 
 struct guardian_page {
     /* Written by the guardian before each start of the node. */
-    uint8_t incarnation[16]; /* random; its SHA-256 is in the node's handshakes */
-    bool guardian_is_new;    /* first start under this guardian: promises may have been forgotten */
+    uint8_t incarnation[16]; /* Random secret; handshakes carry its SHA-256. */
+    bool guardian_is_new;    /* First start under this guardian; earlier promises may be lost. */
     uint32_t starts;
-    struct guardian_deaths deaths;
+    struct guardian_crashes crashes;
 
     /* Written by the node. */
     _Atomic uint32_t promise_seq;
     struct guardian_promise promise;
-    /* Grant nothing before: what the node had promised under an earlier guardian is forgotten. A
-     * restart within that time does not end it. */
+    /* The node grants no votes before this time, because promises made under a previous guardian
+     * are unknown. Preserved across restarts. */
     _Atomic uint64_t quiet_until_us;
-    /* Clients work for the node's leadership until then: whoever kills the node does not end them,
-     * so its death is not certified before. */
-    _Atomic uint64_t lent_until_us;
+    /* Expiration of delegated leases. Their holders survive a node crash, so the guardian delays
+     * the exit proof until this time. */
+    _Atomic uint64_t delegated_until_us;
     _Atomic uint32_t peers_seq;
     uint32_t peers_count;
     struct guardian_peer peers[GUARDIAN_PEERS_MAX];
     uint64_t node_id;
-    int32_t heir; /* a process that shares its memory (guardian/heir.h); 0: there is none */
+    int32_t memory_holder; /* PID of the memory holder (guardian/memory_holder.h), or 0. */
     _Atomic uint32_t next; /* enum guardian_next */
     _Atomic uint64_t work; /* see enum guardian_work */
-    /* Processor time of the loop's thread when it began with work, or with a batch of entries of
-     * which this is one. */
-    _Atomic uint64_t work_began_cpu_us;
-    _Atomic bool ready;  /* the node is up: identity above is filled in, listeners are open */
-    _Atomic bool loaded; /* and the main chunks of its scripts have run, well or not */
+    /* CPU time of the event loop thread at the start of the current activity or batch of
+     * entries. */
+    _Atomic uint64_t work_start_cpu_us;
+    _Atomic bool ready;  /* The identity fields are set and the listeners are open. */
+    _Atomic bool loaded; /* Script loading has finished, successfully or not. */
 };
 
 #endif

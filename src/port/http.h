@@ -1,19 +1,18 @@
-/* HTTP requests that scripts make.
+/* HTTP client interface for scripts.
  *
- * The caller numbers its calls (never 0, never twice). Each is answered exactly once, on any
- * thread, through what the implementation was given for that, unless it is cancelled before: then
- * it may be answered or not. The answer is an array [status, [name, value, name, value, ...], body]
- * (wire/http_answer.h). Redirects are answers like any other. Errors:
+ * The caller assigns unique, nonzero call IDs. Each call completes exactly once, on any thread,
+ * through the implementation's completion callback; a canceled call may not complete. The reply is
+ * [status, [name, value, ...], body] (wire/http_reply.h). Redirects are not followed. Errors:
  *
- *     UNREACHABLE  no such host, refused, the certificate is not right, the connection broke before
- *                  the whole answer was there: the server may have got the request, or not
- *     TIMEOUT      likewise
- *     TOO_LARGE    the answer is
- *     IO           what came is not HTTP
- *     BUSY         too many requests are under way
+ *   UNREACHABLE  DNS, connection or certificate failure
+ *   TIMEOUT      no complete response within the timeout
+ *   TOO_LARGE    the response exceeds the size limit
+ *   IO           malformed response
+ *   BUSY         too many requests in progress
  *
- * Nothing outlives the node: requests end with its process, or with this port. Functions may be
- * called from the script host's thread. None calls back. */
+ * After UNREACHABLE or TIMEOUT, the server may still have received the request. Closing the port
+ * aborts all requests. The functions may be called from the script thread and never invoke the
+ * callback directly. */
 #ifndef MK_PORT_HTTP_H
 #define MK_PORT_HTTP_H
 
@@ -30,21 +29,21 @@ struct http_field {
 
 enum { HTTP_FIELDS_MAX = 100, HTTP_FIELD_BYTES_MAX = 16 << 10, HTTP_BODY_BYTES_MAX = 16 << 20 };
 
-/* All of it is borrowed for the call. */
+/* Request parameters. All pointers are borrowed for the duration of the call. */
 struct http_spec {
     const char *method; /* GET, HEAD, POST, PUT, DELETE, OPTIONS or PATCH */
     const struct url *url;
     const struct http_field *fields;
     size_t fields_count;
     struct bytes body;
-    uint64_t timeout_us;     /* from the call to the end of the answer */
-    size_t answer_bytes_max; /* of the answer's body */
+    uint64_t timeout_us;    /* Timeout for the entire request. */
+    size_t reply_bytes_max; /* Maximum response body size. */
 };
 
 struct http_port {
     void *ctx;
     void (*request)(void *ctx, uint64_t call, const struct http_spec *spec);
-    /* Nobody waits for it any more: its connection is closed. Nothing happens if it is over. */
+    /* Cancels a request and closes its connection. Does nothing if the request has completed. */
     void (*cancel)(void *ctx, uint64_t call);
 };
 

@@ -1,9 +1,7 @@
-/* Interrupting a computation that does not return: while it is started, tick() is called every
- * period on the thread that called start(), between two of its machine instructions (from a signal
- * handler: tick() may only do what is safe there).
+/* Preemption timer for long-running Lua code. tick() is called periodically from a signal handler
+ * on the thread that called start(), so it must be async-signal-safe.
  *
- * The script host uses it to take the processor away from a Lua function. In simulation there is no
- * such port: instructions are counted instead. */
+ * The simulator counts instructions instead of using this port. */
 #ifndef MK_PORT_PREEMPT_H
 #define MK_PORT_PREEMPT_H
 
@@ -12,9 +10,9 @@
 struct preempt_port {
     void *ctx;
     void (*start)(void *ctx, uint64_t period_us, void (*tick)(void *arg), void *arg);
-    /* No tick() runs after it returned. Same thread as start(). */
+    /* Stops the timer; tick() is not called afterward. Must run on the same thread as start(). */
     void (*stop)(void *ctx);
-    /* Processor time that the calling thread has used. Called from tick() too. */
+    /* Returns the calling thread's CPU time. Also called from tick(). */
     uint64_t (*cpu_us)(void *ctx);
 };
 

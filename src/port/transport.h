@@ -1,5 +1,5 @@
-/* Frames between nodes. Unreliable on purpose: a frame may be lost, and is when its link is down or
- * its queue is full; Raft repeats what matters. A frame that arrives is whole and unaltered. */
+/* Unreliable frame transport between nodes. Frames are dropped when a link is down or its queue is
+ * full, and Raft retransmits as needed. Delivered frames are always intact. */
 #ifndef MK_PORT_TRANSPORT_H
 #define MK_PORT_TRANSPORT_H
 
@@ -9,50 +9,51 @@
 #include "base/bytes.h"
 
 struct transport_peer {
-    uint64_t id;         /* 0: whoever answers there tells it; more than one may have none */
+    uint64_t id;         /* 0 if unknown until the handshake; several peers may have ID 0. */
     const char *name;    /* "n2" */
     const char *address; /* "host:port" */
 };
 
-struct transport_trouble;
+struct transport_error;
 
 struct transport_port {
     void *ctx;
-    /* Queue a frame for peer. The frame is borrowed: the transport takes its own reference. */
+    /* Queues a frame for peer. The transport takes its own reference to the frame. */
     void (*send)(void *ctx, uint64_t peer, struct slice frame);
-    /* The same for a frame that gives way to those of send(), with a bound of its own. False: it
-     * was dropped, because the link is down or too much waits. NULL: send() takes them. */
-    bool (*send_behind)(void *ctx, uint64_t peer, struct slice frame);
-    /* The set of peers to keep links to, and where; replaces the previous set. */
+    /* Queues a frame on a separate low-priority queue. Returns false if the link is down or the
+     * queue is full. If NULL, send() is used instead. */
+    bool (*send_low_priority)(void *ctx, uint64_t peer, struct slice frame);
+    /* Replaces the set of peers to maintain connections to. */
     void (*set_peers)(void *ctx, const struct transport_peer *peers, uint32_t peers_count);
-    /* To peer and back, as pings measure it, in µs; 0: unknown. May be NULL. */
+    /* Returns the ping round-trip time in µs, or 0 if unknown. Optional. */
     uint64_t (*round_trip_us)(void *ctx, uint64_t peer);
-    /* Why there is no link to peer, for people, and for how long; false: there is one. May be NULL. */
-    bool (*trouble)(void *ctx, uint64_t peer, struct transport_trouble *out);
+    /* Reports the cause and duration of a link failure. Returns false if the link is up.
+     * Optional. */
+    bool (*error)(void *ctx, uint64_t peer, struct transport_error *out);
     /* Describes a second process that claims to be peer, or returns NULL. The text is borrowed
      * until the next event. May be NULL. */
     const char *(*duplicate)(void *ctx, uint64_t peer);
 };
 
-struct transport_trouble {
-    const char *reason; /* borrowed, for a moment */
-    uint64_t for_us;
+struct transport_error {
+    const char *reason; /* Borrowed; use or copy it immediately. */
+    uint64_t duration_us;
 };
 
-static inline bool transport_send_behind(const struct transport_port *t, uint64_t peer,
-                                         struct slice frame)
+static inline bool transport_send_low_priority(const struct transport_port *t, uint64_t peer,
+                                               struct slice frame)
 {
-    if (t->send_behind != NULL) {
-        return t->send_behind(t->ctx, peer, frame);
+    if (t->send_low_priority != NULL) {
+        return t->send_low_priority(t->ctx, peer, frame);
     }
     t->send(t->ctx, peer, frame);
     return true;
 }
 
-static inline bool transport_find_trouble(const struct transport_port *t, uint64_t peer,
-                                          struct transport_trouble *out)
+static inline bool transport_find_error(const struct transport_port *t, uint64_t peer,
+                                        struct transport_error *out)
 {
-    return t->trouble != NULL && t->trouble(t->ctx, peer, out);
+    return t->error != NULL && t->error(t->ctx, peer, out);
 }
 
 static inline uint64_t transport_round_trip_us(const struct transport_port *t, uint64_t peer)

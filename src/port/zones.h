@@ -1,5 +1,5 @@
-/* Files of the tz database: data that is brought in, so that a simulated run is given it like its
- * other input. What is in them is read by calendar/time_zone.h. */
+/* Access to tz database files, behind a port so that simulations are reproducible.
+ * calendar/time_zone.h parses the contents. */
 #ifndef MK_PORT_ZONES_H
 #define MK_PORT_ZONES_H
 
@@ -10,11 +10,11 @@
 
 struct zones_port {
     void *ctx;
-    /* Read the file of zone name ("Europe/Berlin"; "local": what this host's clocks show). Blocks
-     * for the time it takes to read a small file. Any thread. Errors: NOT_FOUND, TOO_LARGE (for
-     * capacity_bytes), IO, INVALID (no name of a zone); why says which and what to do. */
+    /* Reads the file for a zone such as "Europe/Berlin", or "local" for the host's zone. Blocks
+     * briefly. Thread-safe. Errors: NOT_FOUND, TOO_LARGE (exceeds capacity_bytes), IO, INVALID
+     * (malformed name). */
     enum err (*read)(void *ctx, const char *name, void *out, size_t capacity_bytes,
-                     size_t *size_bytes, struct why *why);
+                     size_t *size_bytes, struct errmsg *errmsg);
 };
 
 #endif

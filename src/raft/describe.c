@@ -1,4 +1,4 @@
-/* The core in words: names, and one line for each message, event and step. */
+/* Formats Raft messages, events and effects for traces. */
 #include "raft/raft_internal.h"
 
 #include <inttypes.h>
@@ -39,11 +39,11 @@ const char *raft_step_down_name(enum raft_step_down_reason reason)
     return names[reason];
 }
 
-const char *raft_lost_name(enum raft_leader_lost_reason reason)
+const char *raft_lost_reason_name(enum raft_leader_lost_reason reason)
 {
     static const char *const names[] = {
         [RAFT_LOST_TIMEOUT] = "timeout",
-        [RAFT_LOST_CERTIFICATE] = "certificate",
+        [RAFT_LOST_EXIT_PROOF] = "certificate",
         [RAFT_LOST_HIGHER_TERM] = "higher_term",
         [RAFT_LOST_STEPPED_DOWN] = "stepped_down",
     };
@@ -116,8 +116,8 @@ static void describe_vote(const struct raft_vote *v, struct buffer *out)
     if (v->transfer) {
         add_u64(out, "transfer_from", v->transfer_from);
     }
-    if (v->certificate.dead != 0) {
-        add_u64(out, "certificate", v->certificate.dead);
+    if (v->exit_proof.node_id != 0) {
+        add_u64(out, "certificate", v->exit_proof.node_id);
     }
 }
 
@@ -165,7 +165,7 @@ void raft_describe_message(const struct raft_message *m, struct buffer *out)
 
 /* ---- events --------------------------------------------------------------------------------- */
 
-/* NULL: it brings none. */
+/* m may be NULL. */
 static void describe_members(const struct raft_members *m, struct buffer *out)
 {
     if (m == NULL) {
@@ -216,8 +216,8 @@ void raft_describe_event(const struct raft_event *e, struct buffer *out)
     case RAFT_EVENT_STEP_DOWN:
         buffer_add_format(out, " reason=%s", raft_step_down_name(e->step_down.reason));
         break;
-    case RAFT_EVENT_CERTIFICATE:
-        add_u64(out, "dead", e->certificate.dead);
+    case RAFT_EVENT_EXIT_PROOF:
+        add_u64(out, "dead", e->exit_proof.node_id);
         break;
     case RAFT_EVENT_SNAPSHOT_TAKEN:
         add_pos(out, "last", e->snapshot_taken.last);
@@ -290,7 +290,7 @@ static void describe_note(const struct raft_note *n, struct buffer *out)
         break;
     case RAFT_NOTE_LEADER_LOST:
         add_u64(out, "leader", n->leader_lost.leader);
-        buffer_add_format(out, " reason=%s", raft_lost_name(n->leader_lost.reason));
+        buffer_add_format(out, " reason=%s", raft_lost_reason_name(n->leader_lost.reason));
         break;
     case RAFT_NOTE_STEP_DOWN:
         buffer_add_format(out, " reason=%s", raft_step_down_name(n->step_down.reason));

@@ -1,10 +1,10 @@
 /* Elections: §5.2, §5.4.1; pre-vote and disruption: thesis §9.6 and §4.2.3. */
 #include "raft/raft_internal.h"
 
-/* ---- when to campaign ---------------------------------------------------------------------- */
+/* ---- Election timer -------------------------------------------------------------------------- */
 
-/* This node may not campaign before then: a vote for itself would break its word to another. */
-static uint64_t own_word_until(const struct raft *r)
+/* Returns the earliest time at which this node can vote for itself without violating a promise. */
+static uint64_t earliest_campaign_us(const struct raft *r)
 {
     uint64_t until = r->quiet_until_us;
     if (lease_promise_blocks(r, r->options.self) && r->promise.until_us > until) {
@@ -13,71 +13,72 @@ static uint64_t own_word_until(const struct raft *r)
     return until;
 }
 
-static bool sole_voter(const struct raft *r)
+static bool is_sole_voter(const struct raft *r)
 {
     return r->self_voter && membership_voters(r) == 1;
 }
 
-static void campaign_at(struct raft *r, uint64_t due_us)
+static void schedule_campaign(struct raft *r, uint64_t due_us)
 {
-    uint64_t word_us = own_word_until(r);
-    r->election_due_us = due_us > word_us ? due_us : word_us;
+    uint64_t earliest_us = earliest_campaign_us(r);
+    r->election_due_us = due_us > earliest_us ? due_us : earliest_us;
 }
 
 void election_reset_timer(struct raft *r)
 {
-    campaign_at(r, r->now_us +
-                       rng_range(&r->rng, r->options.election_min_us, r->options.election_max_us));
+    schedule_campaign(
+        r, r->now_us + rng_range(&r->rng, r->options.election_min_us, r->options.election_max_us));
 }
 
 void election_start_timer(struct raft *r)
 {
-    if (sole_voter(r)) {
-        campaign_at(r, r->now_us); /* there is no one to wait for */
+    if (is_sole_voter(r)) {
+        schedule_campaign(r, r->now_us);
     } else {
         election_reset_timer(r);
     }
 }
 
-void election_hurry(struct raft *r, uint64_t wait_us)
+void election_schedule(struct raft *r, uint64_t wait_us)
 {
-    campaign_at(r, r->now_us + wait_us);
+    schedule_campaign(r, r->now_us + wait_us);
 }
 
-/* If the leader is certainly dead, or there never was one, nobody has to wait for an election
- * timeout. To avoid split votes, the voters campaign in turn: the greatest id at once, the next one
- * TURN_US later, and so on. This is enough for a pre-vote and, on a quick disk, a vote. */
-enum { TURN_US = 3000 };
+/* When the leader is proven to have exited, or the cluster is new, voters skip the election
+ * timeout. To avoid split votes, they campaign at this interval in descending ID order. The
+ * interval covers a pre-vote and, on a fast disk, a vote. */
+enum { STAGGER_US = 3000 };
 
-void election_in_turn(struct raft *r)
+void election_schedule_staggered(struct raft *r)
 {
     uint64_t wait_us = 0;
     for (uint32_t i = 0; i < r->peers_count; i++) {
         const struct peer *peer = &r->peers[i];
-        bool is_before_us = peer->id > r->options.self && peer->id != r->certificate.dead;
-        wait_us += peer->voter && is_before_us ? TURN_US : 0;
+        bool has_priority = peer->id > r->options.self && peer->id != r->exit_proof.node_id;
+        wait_us += peer->voter && has_priority ? STAGGER_US : 0;
     }
-    campaign_at(r, r->now_us + wait_us);
+    schedule_campaign(r, r->now_us + wait_us);
 }
 
-/* This node has neither voted nor promised anything, nor heard of a leader. */
-static bool has_no_past(const struct raft *r)
+/* Returns true if this node has no term, log entries or promise. */
+static bool is_fresh_node(const struct raft *r)
 {
     return r->term == 0 && r->trail.last == 0 && r->promise.leader == 0;
 }
 
 void election_peer_reachable(struct raft *r)
 {
-    if (has_no_past(r) && r->role != RAFT_LEARNER) {
-        election_in_turn(r);
+    if (is_fresh_node(r) && r->role != RAFT_LEARNER) {
+        election_schedule_staggered(r);
     }
 }
 
-/* A vote for oneself must become durable too: with a disk that stands still there is no point. */
-static bool disk_stalled(const struct raft *r)
+/* Returns true if a write is overdue. Campaigning is then pointless, because the node cannot
+ * persist its own vote. */
+static bool is_disk_stalled(const struct raft *r)
 {
     const struct write *oldest = writes_oldest(&r->writes);
-    return oldest != NULL && r->now_us - oldest->asked_us >= raft_patience_us(&r->options);
+    return oldest != NULL && r->now_us - oldest->requested_us >= raft_stall_timeout_us(&r->options);
 }
 
 bool election_below_floor(const struct raft *r)
@@ -93,18 +94,18 @@ void election_set_floor(struct raft *r, struct raft_pos floor)
     }
 }
 
-static bool may_campaign(const struct raft *r)
+static bool can_campaign(const struct raft *r)
 {
-    return membership_may_stand(r) && !r->disk_failed && !disk_stalled(r) &&
-           r->now_us >= own_word_until(r) && !r->installing.done && !election_below_floor(r);
+    return membership_can_campaign(r) && !r->disk_failed && !is_disk_stalled(r) &&
+           r->now_us >= earliest_campaign_us(r) && !r->installing.done && !election_below_floor(r);
 }
 
-void election_stand_again(struct raft *r)
+void election_restart(struct raft *r)
 {
     ASSERT(r->role == RAFT_FOLLOWER);
     ASSERT(r->leader == 0);
     r->transfer_campaign = false;
-    if (may_campaign(r)) {
+    if (can_campaign(r)) {
         election_campaign(r, r->options.prevote);
     }
 }
@@ -112,9 +113,9 @@ void election_stand_again(struct raft *r)
 void election_timeout(struct raft *r)
 {
     ASSERT(r->role != RAFT_LEADER);
-    raft_lose_leader(r, RAFT_LOST_TIMEOUT);
+    raft_clear_leader(r, RAFT_LOST_TIMEOUT);
     r->transfer_campaign = false;
-    if (may_campaign(r)) {
+    if (can_campaign(r)) {
         election_campaign(r, r->options.prevote);
     } else {
         raft_become_follower(r, r->term, RAFT_STEP_DOWN_REQUESTED);
@@ -122,7 +123,7 @@ void election_timeout(struct raft *r)
     }
 }
 
-/* ---- the candidate ------------------------------------------------------------------------- */
+/* ---- Candidate ------------------------------------------------------------------------------- */
 
 static bool majority_granted(const struct raft *r)
 {
@@ -133,13 +134,14 @@ static bool majority_granted(const struct raft *r)
     return granted > membership_voters(r) / 2;
 }
 
-/* So many refused, counting the dead node of the certificate, that the rest is no majority. */
-static bool majority_out_of_reach(const struct raft *r)
+/* Returns true if the voters that have neither rejected the request nor exited cannot form a
+ * quorum. */
+static bool is_election_lost(const struct raft *r)
 {
     uint32_t left = r->self_voter;
     for (uint32_t i = 0; i < r->peers_count; i++) {
         const struct peer *peer = &r->peers[i];
-        left += peer->voter && !peer->refused && peer->id != r->certificate.dead;
+        left += peer->voter && !peer->rejected && peer->id != r->exit_proof.node_id;
     }
     return left <= membership_voters(r) / 2;
 }
@@ -157,21 +159,21 @@ static void request_votes(struct raft *r, bool prevote)
             .prevote = prevote,
             .transfer = r->transfer_campaign,
             .transfer_from = r->transfer_campaign ? r->transfer_from : 0,
-            .certificate = r->certificate,
+            .exit_proof = r->exit_proof,
         };
     }
 }
 
 void election_campaign(struct raft *r, bool prevote)
 {
-    ASSERT(membership_may_stand(r));
-    bool second_half = r->role == RAFT_PRE_CANDIDATE && !prevote;
-    r->attempt += !second_half;
+    ASSERT(membership_can_campaign(r));
+    bool follows_prevote = r->role == RAFT_PRE_CANDIDATE && !prevote;
+    r->attempt += !follows_prevote;
     for (uint32_t i = 0; i < r->peers_count; i++) {
         r->peers[i].granted = false;
-        r->peers[i].refused = false;
+        r->peers[i].rejected = false;
     }
-    prevote = prevote && !sole_voter(r);
+    prevote = prevote && !is_sole_voter(r);
     if (prevote) {
         outbox_drop_requests(r);
         raft_set_role(r, RAFT_PRE_CANDIDATE);
@@ -186,7 +188,7 @@ void election_campaign(struct raft *r, bool prevote)
     request_votes(r, prevote);
 }
 
-static void win(struct raft *r)
+static void on_election_won(struct raft *r)
 {
     if (r->role == RAFT_PRE_CANDIDATE) {
         election_campaign(r, false);
@@ -195,19 +197,18 @@ static void win(struct raft *r)
     }
 }
 
-/* After a death that is certified, several survivors campaign at once, and now and then they split
- * the vote in spite of all. There is no leader to wait for: who knows that it has lost tries again
- * after a moment, which doubles each time. */
-static void retry_soon(struct raft *r)
+/* Retries a lost election with exponential backoff. After an exit proof, a split vote is still
+ * possible and there is no need to wait for a full timeout. */
+static void schedule_retry(struct raft *r)
 {
     enum { SPREAD_US = 10000, DOUBLINGS_MAX = 4 };
-    if (r->role != RAFT_CANDIDATE || r->certificate.dead == 0 || !majority_out_of_reach(r)) {
+    if (r->role != RAFT_CANDIDATE || r->exit_proof.node_id == 0 || !is_election_lost(r)) {
         return;
     }
     uint32_t doublings = r->attempt < DOUBLINGS_MAX ? r->attempt : DOUBLINGS_MAX;
     uint64_t due_us = r->now_us + rng_range(&r->rng, 0, (uint64_t)SPREAD_US << doublings);
     if (due_us < r->election_due_us) {
-        campaign_at(r, due_us);
+        schedule_campaign(r, due_us);
     }
 }
 
@@ -220,14 +221,14 @@ void election_receive_reply(struct raft *r, const struct raft_message *m)
         return;
     }
     if (!m->vote_reply.granted) {
-        raft_peer(r, m->from)->refused = true;
-        retry_soon(r);
+        raft_peer(r, m->from)->rejected = true;
+        schedule_retry(r);
         return;
     }
     raft_peer(r, m->from)->granted = true;
     bool own_vote = prevote || (r->durable_term == r->term && r->durable_vote == r->options.self);
     if (own_vote && majority_granted(r)) {
-        win(r);
+        on_election_won(r);
     }
 }
 
@@ -235,34 +236,35 @@ void election_vote_durable(struct raft *r)
 {
     ASSERT(r->role == RAFT_CANDIDATE);
     if (r->durable_term == r->term && r->durable_vote == r->options.self && majority_granted(r)) {
-        win(r);
+        on_election_won(r);
     }
 }
 
-/* ---- the voter ----------------------------------------------------------------------------- */
+/* ---- Voter ----------------------------------------------------------------------------------- */
 
-/* §5.4.1 */
-static bool up_to_date(const struct raft *r, struct raft_pos candidate)
+/* Returns true if the candidate's log is at least as up to date as the local log (§5.4.1). */
+static bool is_log_up_to_date(const struct raft *r, struct raft_pos candidate)
 {
     if (raft_pos_before(candidate, r->vote_floor)) {
         return false;
     }
-    struct raft_pos mine = trail_last(&r->trail);
-    return candidate.term > mine.term ||
-           (candidate.term == mine.term && candidate.index >= mine.index);
+    struct raft_pos local = trail_last(&r->trail);
+    return candidate.term > local.term ||
+           (candidate.term == local.term && candidate.index >= local.index);
 }
 
-/* The leader gave up its lease for this candidate (thesis §4.2.3): a promise to it is void. */
-static bool leader_consents(const struct raft *r, const struct raft_message *m)
+/* Returns true if the promised leader released its lease in favor of this candidate (thesis
+ * §4.2.3). */
+static bool is_authorized_transfer(const struct raft *r, const struct raft_message *m)
 {
     const struct raft_vote *v = &m->vote;
     return v->transfer && !v->prevote && r->promise.leader != 0 &&
            v->transfer_from == r->promise.leader && m->term == r->promise.term + 1;
 }
 
-/* Promises that this node may have forgotten: none matters to a candidate for whom the leader of
- * this term gave up its lease (see transfer_receive_timeout_now). */
-static bool quiet(const struct raft *r, const struct raft_message *m)
+/* Returns true if promises lost in a restart may still be in effect. A transfer by the current
+ * leader is exempt; see transfer_receive_timeout_now(). */
+static bool in_quiet_period(const struct raft *r, const struct raft_message *m)
 {
     const struct raft_vote *v = &m->vote;
     bool consent =
@@ -270,57 +272,58 @@ static bool quiet(const struct raft *r, const struct raft_message *m)
     return r->now_us < r->quiet_until_us && !consent;
 }
 
-/* This node gave its word to another, or as the leader has the word of others: its own part of that
- * is to grant nothing. */
-static bool bound(const struct raft *r, const struct raft_message *m)
+/* Returns true if a promise or this node's own leader lease prevents it from granting the vote. */
+static bool is_vote_blocked(const struct raft *r, const struct raft_message *m)
 {
-    return quiet(r, m) || lease_promise_blocks(r, m->from) || raft_has_lease(r, r->now_us);
+    return in_quiet_period(r, m) || lease_promise_blocks(r, m->from) ||
+           raft_has_lease(r, r->now_us);
 }
 
-/* A leader that this node heard within the minimum timeout lives: it needs no successor. */
-static bool leader_lives(const struct raft *r, raft_id candidate)
+/* Returns true if a leader other than the candidate made contact within the minimum election
+ * timeout. */
+static bool has_active_leader(const struct raft *r, raft_id candidate)
 {
     return r->role != RAFT_LEADER && r->leader != 0 && r->leader != candidate &&
-           r->now_us - r->follower.heard_us < r->options.election_min_us;
+           r->now_us - r->follower.last_contact_us < r->options.election_min_us;
 }
 
-/* Two that pre-campaign at the same time, as on one death certificate, would each grant the other a
- * pre-vote, then vote for themselves, and both wait for another timeout. So one of them stands
- * back: the one with less log, or the smaller id. Its own timer goes on, should the other not make
- * it. */
-static bool stands_back(const struct raft *r, const struct raft_message *m)
+/* Breaks the tie between concurrent pre-candidates, which would otherwise grant each other's
+ * pre-votes and then split the vote. The node with the older log or lower ID yields. Its election
+ * timer keeps running in case the other node fails. */
+static bool should_yield(const struct raft *r, const struct raft_message *m)
 {
-    struct raft_pos mine = trail_last(&r->trail);
-    bool same_log = m->vote.last.term == mine.term && m->vote.last.index == mine.index;
+    struct raft_pos local = trail_last(&r->trail);
+    bool same_log = m->vote.last.term == local.term && m->vote.last.index == local.index;
     return r->role == RAFT_PRE_CANDIDATE && (!same_log || m->from > r->options.self);
 }
 
-static bool awaits_turn(const struct raft *r)
+static bool is_campaign_staggered(const struct raft *r)
 {
     return r->role == RAFT_FOLLOWER && r->attempt == 0 &&
-           (r->certificate.dead != 0 || has_no_past(r));
+           (r->exit_proof.node_id != 0 || is_fresh_node(r));
 }
 
 static void receive_prevote(struct raft *r, const struct raft_message *m)
 {
-    bool free = m->term > r->term ||
-                (m->term == r->term && (r->vote == 0 || r->vote == m->from) && r->leader == 0);
-    bool granted = free && up_to_date(r, m->vote.last) && !bound(r, m) && !leader_lives(r, m->from);
+    bool can_vote = m->term > r->term ||
+                    (m->term == r->term && (r->vote == 0 || r->vote == m->from) && r->leader == 0);
+    bool granted = can_vote && is_log_up_to_date(r, m->vote.last) && !is_vote_blocked(r, m) &&
+                   !has_active_leader(r, m->from);
     struct raft_message *reply = outbox_send(r, RAFT_MESSAGE_VOTE_REPLY, m->from);
     reply->vote_reply = (struct raft_vote_reply){.granted = granted, .prevote = true};
     if (granted) {
-        reply->term = m->term; /* of the election that it would support */
-        if (stands_back(r, m)) {
+        reply->term = m->term; /* A granted pre-vote echoes the requested term. */
+        if (should_yield(r, m)) {
             raft_become_follower(r, r->term, RAFT_STEP_DOWN_REQUESTED);
-        } else if (awaits_turn(r)) {
-            election_reset_timer(r); /* on a slow disk the candidate needs longer than a turn */
+        } else if (is_campaign_staggered(r)) {
+            election_reset_timer(r); /* A candidate with a slow disk needs more than STAGGER_US. */
         }
-    } else if (awaits_turn(r) && !up_to_date(r, m->vote.last)) {
-        election_hurry(r, 0); /* a candidate with less log has had its turn for nothing */
+    } else if (is_campaign_staggered(r) && !is_log_up_to_date(r, m->vote.last)) {
+        election_schedule(r, 0); /* The candidate's log is stale, so do not wait for it. */
     }
 }
 
-static void refuse(struct raft *r, raft_id candidate)
+static void reject_vote(struct raft *r, raft_id candidate)
 {
     struct raft_message *reply = outbox_send(r, RAFT_MESSAGE_VOTE_REPLY, candidate);
     reply->vote_reply = (struct raft_vote_reply){0};
@@ -329,21 +332,21 @@ static void refuse(struct raft *r, raft_id candidate)
 static void receive_request(struct raft *r, const struct raft_message *m)
 {
     if (m->term < r->term) {
-        refuse(r, m->from);
+        reject_vote(r, m->from);
         return;
     }
-    if (leader_consents(r, m)) {
+    if (is_authorized_transfer(r, m)) {
         lease_void_promise(r);
     }
-    if (bound(r, m)) {
-        return; /* and the term stays: a candidate must not disturb a leader that others follow */
+    if (is_vote_blocked(r, m)) {
+        return; /* Keep the term to avoid disrupting an active leader. */
     }
     if (m->term > r->term) {
         raft_become_follower(r, m->term, RAFT_STEP_DOWN_HIGHER_TERM);
     }
-    bool free = r->vote == m->from || (r->vote == 0 && r->leader == 0);
-    if (!free || !up_to_date(r, m->vote.last)) {
-        refuse(r, m->from);
+    bool can_vote = r->vote == m->from || (r->vote == 0 && r->leader == 0);
+    if (!can_vote || !is_log_up_to_date(r, m->vote.last)) {
+        reject_vote(r, m->from);
         return;
     }
     r->vote = m->from;
@@ -357,8 +360,8 @@ void election_receive_vote(struct raft *r, const struct raft_message *m)
     if (m->term == 0) {
         return; /* there is no election in term 0 */
     }
-    if (m->vote.certificate.dead != 0) {
-        lease_certificate(r, &m->vote.certificate);
+    if (m->vote.exit_proof.node_id != 0) {
+        lease_on_exit_proof(r, &m->vote.exit_proof);
     }
     if (m->vote.prevote) {
         receive_prevote(r, m);

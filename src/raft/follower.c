@@ -1,7 +1,7 @@
-/* AppendEntries at its receiver: Figure 2 and §5.3. */
+/* Follower side of AppendEntries (Figure 2, §5.3). */
 #include "raft/raft_internal.h"
 
-/* ---- is it well-formed? A peer's mistake drops its message --------------------------------- */
+/* ---- Message validation ---------------------------------------------------------------------- */
 
 static bool position_valid(struct raft_pos pos, raft_term term)
 {
@@ -34,10 +34,10 @@ static bool entries_valid(const struct raft_message *m, const struct raft_event 
     return true;
 }
 
-/* ---- who leads ----------------------------------------------------------------------------- */
+/* ---- Leader tracking ------------------------------------------------------------------------- */
 
-/* "You are not the leader any more": the rejection is in this node's term. */
-static void answer_stale_leader(struct raft *r, raft_id to)
+/* Sends a rejection with the current term so that the stale leader steps down. */
+static void reject_stale_leader(struct raft *r, raft_id to)
 {
     struct raft_message *reply = outbox_send(r, RAFT_MESSAGE_APPEND_REPLY, to);
     reply->append_reply = (struct raft_append_reply){.rejected = true};
@@ -47,23 +47,23 @@ bool follower_accept_leader(struct raft *r, const struct raft_event *event, uint
 {
     const struct raft_message *m = event->receive.message;
     if (m->term < r->term) {
-        answer_stale_leader(r, m->from);
+        reject_stale_leader(r, m->from);
         return false;
     }
     bool second_leader =
         m->term == r->term && (r->role == RAFT_LEADER || (r->leader != 0 && r->leader != m->from));
     if (second_leader || m->term == 0) {
-        return false; /* Election Safety broken by the peer */
+        return false; /* The peer violated Election Safety. */
     }
-    if (lease_is_dead(r, &event->receive.sender)) {
+    if (lease_sender_has_exited(r, &event->receive.sender)) {
         return false;
     }
-    bool follows = r->role == RAFT_FOLLOWER || r->role == RAFT_LEARNER;
-    if (m->term > r->term || !follows) {
+    bool is_follower = r->role == RAFT_FOLLOWER || r->role == RAFT_LEARNER;
+    if (m->term > r->term || !is_follower) {
         raft_become_follower(r, m->term, RAFT_STEP_DOWN_HIGHER_TERM);
     }
     raft_set_leader(r, m->from);
-    r->follower.heard_us = r->now_us;
+    r->follower.last_contact_us = r->now_us;
     lease_promise(r, m->from, lease_us, &event->receive.sender);
     election_reset_timer(r);
     return true;
@@ -114,37 +114,38 @@ static void truncate_log(struct raft *r, raft_index from)
     r->out.truncate_from = from;
 }
 
-/* How many of the entries are in the log already. */
-static uint32_t count_held(const struct raft *r, const struct raft_append *a)
+/* Returns the number of leading entries that are already in the log. */
+static uint32_t count_existing_entries(const struct raft *r, const struct raft_append *a)
 {
     raft_index last = r->trail.last;
     if (a->prev.index == last) {
         return 0;
     }
-    uint32_t held = 0;
-    while (held < a->count && a->prev.index + 1 + held <= last) {
-        raft_index index = a->prev.index + 1 + held;
-        /* What is compacted is committed, and so equal in the leader's log. */
-        if (index > r->trail.base.index && trail_term(&r->trail, index) != a->entries[held].term) {
+    uint32_t existing = 0;
+    while (existing < a->count && a->prev.index + 1 + existing <= last) {
+        raft_index index = a->prev.index + 1 + existing;
+        /* Compacted entries are committed, so they match the leader's log. */
+        if (index > r->trail.base.index &&
+            trail_term(&r->trail, index) != a->entries[existing].term) {
             break;
         }
-        held++;
+        existing++;
     }
-    return held;
+    return existing;
 }
 
-/* Take over what the log lacks. False: it would undo what is committed or what this very leader
- * sent before, or is older than what it follows, which no leader's log is. */
-static bool take_entries(struct raft *r, const struct raft_event *event)
+/* Appends the missing entries. Returns false if they conflict with committed or already verified
+ * entries, or if the term would decrease. A correct leader never sends such entries. */
+static bool append_entries(struct raft *r, const struct raft_event *event)
 {
     const struct raft_append *a = &event->receive.message->append;
-    uint32_t held = count_held(r, a);
-    if (held == a->count) {
+    uint32_t existing = count_existing_entries(r, a);
+    if (existing == a->count) {
         return true;
     }
-    raft_index first = a->prev.index + 1 + held;
-    if (a->entries[held].term < trail_term(&r->trail, first - 1)) {
-        return false; /* prev is compacted, so that it could not be compared */
+    raft_index first = a->prev.index + 1 + existing;
+    if (a->entries[existing].term < trail_term(&r->trail, first - 1)) {
+        return false; /* prev is compacted, so its term was not checked. */
     }
     if (first <= r->trail.last) {
         if (first <= r->commit_index || first <= r->follower.verified) {
@@ -155,7 +156,7 @@ static bool take_entries(struct raft *r, const struct raft_event *event)
     const struct raft_members *config = event->receive.configs;
     for (uint32_t i = 0; i < a->count; i++) {
         const struct raft_entry *entry = &a->entries[i];
-        if (i >= held) {
+        if (i >= existing) {
             raft_append_entry(r, entry->term, entry->size_bytes);
             if (entry->is_config) {
                 membership_append(r, r->trail.last, config);
@@ -168,9 +169,9 @@ static bool take_entries(struct raft *r, const struct raft_event *event)
     return true;
 }
 
-/* ---- answers ------------------------------------------------------------------------------- */
+/* ---- Replies --------------------------------------------------------------------------------- */
 
-void follower_note_round(struct raft *r, uint64_t round, uint64_t sent_us)
+void follower_record_round(struct raft *r, uint64_t round, uint64_t sent_us)
 {
     if (round > r->follower.round) {
         r->follower.round = round;
@@ -180,28 +181,29 @@ void follower_note_round(struct raft *r, uint64_t round, uint64_t sent_us)
     }
 }
 
-/* match: verified against this leader, and durable. */
-static void acknowledge(struct raft *r)
+/* Acknowledges the entries that are both durable and verified against the current leader. */
+static void send_ack(struct raft *r)
 {
     raft_index verified = r->follower.verified;
     raft_index match = verified < r->durable_index ? verified : r->durable_index;
-    r->follower.ack_owed = match < verified;
+    r->follower.ack_pending = match < verified;
     struct raft_message *reply = outbox_send(r, RAFT_MESSAGE_APPEND_REPLY, r->leader);
     reply->append_reply = (struct raft_append_reply){
         .match = match, .round = r->follower.round, .sent_us = r->follower.sent_us};
 }
 
-void follower_durable(struct raft *r)
+void follower_on_persisted(struct raft *r)
 {
-    if (r->follower.ack_owed && r->leader != 0 && r->durable_term == r->term) {
-        acknowledge(r);
+    if (r->follower.ack_pending && r->leader != 0 && r->durable_term == r->term) {
+        send_ack(r);
     }
 }
 
-/* Where the logs may still agree: before prev, and not in a term that is newer than prev's. */
-static void reject(struct raft *r, const struct raft_append *a)
+/* Rejects an append. The hint is the last index before prev whose term does not exceed prev's
+ * term. */
+static void reject_append(struct raft *r, const struct raft_append *a)
 {
-    raft_index agree = trail_agree(&r->trail, a->prev.index - 1, a->prev.term);
+    raft_index agree = trail_find_match(&r->trail, a->prev.index - 1, a->prev.term);
     if (agree < r->commit_index) {
         agree = r->commit_index;
     }
@@ -216,11 +218,11 @@ static void reject(struct raft *r, const struct raft_append *a)
     };
 }
 
-static void accept(struct raft *r, const struct raft_append *a)
+static void accept_append(struct raft *r, const struct raft_append *a)
 {
     raft_index end = a->prev.index + a->count;
     if (end < r->trail.base.index) {
-        end = r->trail.base.index; /* committed, and so in the leader's log */
+        end = r->trail.base.index; /* Committed entries always match the leader's log. */
     }
     if (end > r->follower.verified) {
         r->follower.verified = end;
@@ -228,9 +230,9 @@ static void accept(struct raft *r, const struct raft_append *a)
     raft_commit_to(r, a->commit_index < end ? a->commit_index : end);
     bool durable = r->follower.verified <= r->durable_index;
     if (r->durable_term == r->term && (a->count == 0 || durable)) {
-        acknowledge(r);
+        send_ack(r);
     } else {
-        r->follower.ack_owed = true;
+        r->follower.ack_pending = true;
     }
 }
 
@@ -242,11 +244,11 @@ void follower_receive_append(struct raft *r, const struct raft_event *event)
         !follower_accept_leader(r, event, a->lease_us)) {
         return;
     }
-    follower_note_round(r, a->round, a->sent_us);
+    follower_record_round(r, a->round, a->sent_us);
     if (r->installing.done) {
-        /* The log is being replaced: what is appended now would be lost after its ack. But the
-         * leader may count on this node. */
-        acknowledge(r);
+        /* A snapshot is replacing the log, so new entries would be lost. Acknowledge only the
+         * heartbeat. */
+        send_ack(r);
         return;
     }
     if (detect_append_conflict(r, a)) {
@@ -254,10 +256,10 @@ void follower_receive_append(struct raft *r, const struct raft_event *event)
     }
     bool compacted = a->prev.index < r->trail.base.index;
     if (compacted || trail_has(&r->trail, a->prev)) {
-        if (take_entries(r, event)) {
-            accept(r, a);
+        if (append_entries(r, event)) {
+            accept_append(r, a);
         }
     } else {
-        reject(r, a);
+        reject_append(r, a);
     }
 }

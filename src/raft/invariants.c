@@ -1,4 +1,4 @@
-/* What is true of a struct raft between any two steps. */
+/* Invariants that hold for a struct raft between steps. */
 #include "raft/raft_internal.h"
 
 static void check_log(const struct raft *r)
@@ -22,9 +22,9 @@ static void check_log(const struct raft *r)
 
 static void check_durability(const struct raft *r)
 {
-    ASSERT(r->durable_term <= r->asked_term);
-    ASSERT(r->asked_term == r->term);
-    ASSERT(r->asked_vote == r->vote);
+    ASSERT(r->durable_term <= r->requested_term);
+    ASSERT(r->requested_term == r->term);
+    ASSERT(r->requested_vote == r->vote);
     const struct writes *w = &r->writes;
     if (w->count == 0) {
         ASSERT(r->durable_term == r->term);
@@ -39,7 +39,7 @@ static void check_durability(const struct raft *r)
         ASSERT(write->term >= r->durable_term);
         hi = write->hi == 0 ? hi : write->hi;
     }
-    /* What is held back waits for a write. */
+    /* Held messages require a pending write. */
     ASSERT(r->out.held_count == 0 || w->count > 0);
 }
 
@@ -71,17 +71,17 @@ static void check_role(const struct raft *r)
     case RAFT_CANDIDATE:
         ASSERT(r->vote == r->options.self);
         ASSERT(r->leader == 0);
-        ASSERT(membership_may_stand(r));
+        ASSERT(membership_can_campaign(r));
         break;
     case RAFT_PRE_CANDIDATE:
         ASSERT(r->leader == 0);
-        ASSERT(membership_may_stand(r));
+        ASSERT(membership_can_campaign(r));
         break;
     case RAFT_FOLLOWER:
-        ASSERT(membership_may_stand(r));
+        ASSERT(membership_can_campaign(r));
         break;
     case RAFT_LEARNER:
-        ASSERT(!membership_may_stand(r));
+        ASSERT(!membership_can_campaign(r));
         break;
     }
     ASSERT(r->leader != r->options.self);
@@ -90,9 +90,9 @@ static void check_role(const struct raft *r)
     ASSERT(r->follower.verified <= r->trail.last);
 }
 
-static void check_elapsed(const struct raft *r)
+static void check_cluster_time(const struct raft *r)
 {
-    const struct elapsed *e = &r->elapsed;
+    const struct cluster_time *e = &r->cluster_time;
     if (r->role == RAFT_LEADER) {
         ASSERT(e->counted_us <= r->now_us);
         ASSERT(e->until_us <= r->now_us + r->options.election_min_us);
@@ -102,8 +102,8 @@ static void check_elapsed(const struct raft *r)
 static void check_membership(const struct raft *r)
 {
     ASSERT(r->configs_count > 0);
-    ASSERT(membership_valid(raft_members_now(r)));
-    ASSERT(r->peers_count <= raft_members_now(r)->count);
+    ASSERT(membership_valid(raft_current_members(r)));
+    ASSERT(r->peers_count <= raft_current_members(r)->count);
     for (uint32_t i = 1; i < r->configs_count; i++) {
         ASSERT(r->configs[i].index > r->configs[i - 1].index);
         ASSERT(r->configs[i].index > r->commit_index);
@@ -116,6 +116,6 @@ void raft_check(const struct raft *r)
     check_log(r);
     check_durability(r);
     check_role(r);
-    check_elapsed(r);
+    check_cluster_time(r);
     check_membership(r);
 }

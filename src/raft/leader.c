@@ -1,11 +1,11 @@
-/* AppendEntries at its sender: Figure 2, §5.3, §5.4.2; pipelining as in thesis §10.2.1. */
+/* Leader side of AppendEntries (Figure 2, §5.3, §5.4.2), with pipelining (thesis §10.2.1). */
 #include <stddef.h>
 
 #include "raft/raft_internal.h"
 
 /* ---- sending ------------------------------------------------------------------------------- */
 
-static struct progress_limits limits_of(const struct raft_options *o)
+static struct progress_limits get_progress_limits(const struct raft_options *o)
 {
     return (struct progress_limits){
         .window_entries = o->window_entries,
@@ -15,14 +15,14 @@ static struct progress_limits limits_of(const struct raft_options *o)
     };
 }
 
-/* An append of the entries [next, end). To a peer that needs a snapshot it goes without a place in
- * the log: {0, 0} is held by all. */
+/* Sends the entries [next, end). For a peer in snapshot mode, prev is {0, 0}, which matches every
+ * log. */
 static void send_append(struct raft *r, struct peer *peer, raft_index end)
 {
     struct progress *p = &peer->progress;
-    bool placed = p->mode != RAFT_SNAPSHOT;
+    bool has_prev = p->mode != RAFT_SNAPSHOT;
     struct raft_pos prev = {0};
-    if (placed) {
+    if (has_prev) {
         prev.index = p->next - 1;
         prev.term = trail_term(&r->trail, prev.index);
     }
@@ -35,7 +35,7 @@ static void send_append(struct raft *r, struct peer *peer, raft_index end)
         .round = r->lead.round,
         .sent_us = r->now_us,
     };
-    if (placed) {
+    if (has_prev) {
         peer->commit_sent = r->commit_index < end ? r->commit_index : end - 1;
         peer->commit_due_us = 0;
     }
@@ -44,21 +44,21 @@ static void send_append(struct raft *r, struct peer *peer, raft_index end)
     }
 }
 
-/* The end of what may be sent to peer now. */
-static raft_index sendable(struct raft *r, struct peer *peer)
+/* Returns the exclusive end of the entries that can be sent to peer now. */
+static raft_index sendable_end(struct raft *r, struct peer *peer)
 {
     struct progress *p = &peer->progress;
     if (p->mode != RAFT_SNAPSHOT && p->next <= r->trail.base.index) {
-        snapshot_need(r, peer);
+        snapshot_mark_needed(r, peer);
     }
-    struct progress_limits limits = limits_of(&r->options);
+    struct progress_limits limits = get_progress_limits(&r->options);
     return progress_sendable(p, &r->trail, &limits);
 }
 
 void leader_replicate(struct raft *r, struct peer *peer)
 {
     raft_index end;
-    while ((end = sendable(r, peer)) > peer->progress.next) {
+    while ((end = sendable_end(r, peer)) > peer->progress.next) {
         send_append(r, peer, end);
     }
 }
@@ -69,18 +69,18 @@ void leader_broadcast(struct raft *r)
     r->lead.heartbeat_due_us = r->now_us + r->options.heartbeat_us;
     for (uint32_t i = 0; i < r->peers_count; i++) {
         struct peer *peer = &r->peers[i];
-        send_append(r, peer, sendable(r, peer));
+        send_append(r, peer, sendable_end(r, peer));
         leader_replicate(r, peer);
     }
 }
 
-/* A follower should apply what was committed without waiting for the next heartbeat. But mostly the
- * next append says it as well, and a message less is time for the next command: so it is told alone
- * only after a moment, or if it has asked for the entry. */
-static void tell_commit(struct raft *r, struct peer *peer)
+/* Notifies a follower of the commit index before the next heartbeat. The index usually piggybacks
+ * on the next append, so a separate message is sent only after commit_delay_us or if the follower
+ * is waiting for the entry. */
+static void notify_commit(struct raft *r, struct peer *peer)
 {
-    bool rides_along = !progress_idle(&peer->progress) || peer->progress.next <= r->trail.last;
-    if (rides_along || peer->commit_sent >= r->commit_index) {
+    bool piggybacks = !progress_idle(&peer->progress) || peer->progress.next <= r->trail.last;
+    if (piggybacks || peer->commit_sent >= r->commit_index) {
         return;
     }
     if (peer->commit_due_us == 0) {
@@ -91,14 +91,14 @@ static void tell_commit(struct raft *r, struct peer *peer)
     }
 }
 
-/* Tell the commit index to the peers that no append has told it in the meantime. */
-static void tell_commit_late(struct raft *r)
+/* Sends commit notifications whose delay has expired. */
+static void flush_commit_notifications(struct raft *r)
 {
     for (uint32_t i = 0; i < r->peers_count; i++) {
         struct peer *peer = &r->peers[i];
         if (peer->commit_due_us != 0 && r->now_us >= peer->commit_due_us) {
-            tell_commit(r, peer);
-            peer->commit_due_us = 0; /* if it has become unreachable, heartbeats tell it */
+            notify_commit(r, peer);
+            peer->commit_due_us = 0; /* Heartbeats update an unreachable peer later. */
         }
     }
 }
@@ -118,9 +118,9 @@ static uint64_t commit_due_us(const struct raft *r)
 void leader_advance_commit(struct raft *r)
 {
     ASSERT(r->role == RAFT_LEADER);
-    /* The leader's own log counts as far as it is durable (thesis §10.2.1). */
+    /* Only the durable part of the leader's log counts (thesis §10.2.1). */
     raft_index index = raft_majority(r, r->durable_index, offsetof(struct peer, progress.match));
-    /* Only entries of its own term are committed by counting (§5.4.2, Figure 8). */
+    /* Only entries from the current term are committed by counting replicas (§5.4.2, Figure 8). */
     if (index <= r->commit_index || trail_term(&r->trail, index) != r->term) {
         return;
     }
@@ -128,8 +128,8 @@ void leader_advance_commit(struct raft *r)
     bool removed = !r->self_voter && r->configs_count == 1;
     for (uint32_t i = 0; i < r->peers_count; i++) {
         struct peer *peer = &r->peers[i];
-        peer->awaited = removed ? index : peer->awaited; /* this leader says no more later */
-        tell_commit(r, peer);
+        peer->awaited = removed ? index : peer->awaited; /* Notify before stepping down. */
+        notify_commit(r, peer);
     }
     read_advance(r);
     if (removed) {
@@ -145,9 +145,9 @@ static void smooth_round_trip(struct peer *peer, uint64_t sample_us)
     peer->round_trip_us = before_us == 0 ? sample_us : (7 * before_us + sample_us) / 8;
 }
 
-void leader_heard(struct raft *r, struct peer *peer, uint64_t round, uint64_t sent_us)
+void leader_record_contact(struct raft *r, struct peer *peer, uint64_t round, uint64_t sent_us)
 {
-    peer->heard_us = r->now_us;
+    peer->last_contact_us = r->now_us;
     if (sent_us > peer->echoed_sent_us && sent_us <= r->now_us) {
         peer->echoed_sent_us = sent_us;
         smooth_round_trip(peer, r->now_us - sent_us);
@@ -155,27 +155,28 @@ void leader_heard(struct raft *r, struct peer *peer, uint64_t round, uint64_t se
     if (round > peer->echoed_round && round <= r->lead.round) {
         peer->echoed_round = round;
     }
-    elapsed_run(r); /* it may run further now */
+    cluster_time_advance(r); /* The acknowledgment may extend the cluster time limit. */
     if (r->lead.quorum_lost) {
-        r->lead.quorum_due_us = r->now_us; /* perhaps it is back */
+        r->lead.quorum_due_us = r->now_us; /* The quorum may have recovered. */
     }
 }
 
-static void rejected(struct raft *r, struct peer *peer, const struct raft_append_reply *reply)
+static void on_append_rejected(struct raft *r, struct peer *peer,
+                               const struct raft_append_reply *reply)
 {
-    /* The follower's hint and this log together skip whole terms at a time (end of §5.3). */
-    raft_index agree = trail_agree(&r->trail, reply->match, reply->hint_term);
-    struct progress_rejection refusal = {
+    /* Use the follower's hint to skip entire terms (end of §5.3). */
+    raft_index agree = trail_find_match(&r->trail, reply->match, reply->hint_term);
+    struct progress_rejection rejection = {
         .prev_index = reply->prev_index,
         .sent_us = reply->sent_us,
-        .agree = agree < reply->match ? agree : reply->match,
+        .match_hint = agree < reply->match ? agree : reply->match,
     };
-    if (progress_rejected(&peer->progress, refusal, r->now_us)) {
+    if (progress_rejected(&peer->progress, rejection, r->now_us)) {
         leader_replicate(r, peer);
     }
 }
 
-static void accepted(struct raft *r, struct peer *peer, raft_index match)
+static void on_append_accepted(struct raft *r, struct peer *peer, raft_index match)
 {
     struct progress *p = &peer->progress;
     raft_index match_before = p->match;
@@ -190,7 +191,7 @@ static void accepted(struct raft *r, struct peer *peer, raft_index match)
         leader_advance_commit(r);
     }
     if (r->role == RAFT_LEADER) {
-        tell_commit(r, peer);
+        notify_commit(r, peer);
         transfer_advance(r);
     }
 }
@@ -202,11 +203,11 @@ void leader_receive_reply(struct raft *r, const struct raft_message *m)
     }
     const struct raft_append_reply *reply = &m->append_reply;
     struct peer *peer = raft_peer(r, m->from);
-    leader_heard(r, peer, reply->round, reply->sent_us);
+    leader_record_contact(r, peer, reply->round, reply->sent_us);
     if (reply->rejected) {
-        rejected(r, peer, reply);
+        on_append_rejected(r, peer, reply);
     } else {
-        accepted(r, peer, reply->match);
+        on_append_accepted(r, peer, reply->match);
     }
     if (r->role == RAFT_LEADER) {
         read_advance(r);
@@ -223,7 +224,7 @@ void leader_peer_unreachable(struct raft *r, raft_id id)
 
 /* ---- proposals ----------------------------------------------------------------------------- */
 
-static enum err may_propose(const struct raft *r, uint64_t size_bytes)
+static enum err check_proposal(const struct raft *r, uint64_t size_bytes)
 {
     if (r->role != RAFT_LEADER) {
         return ERR_NOT_LEADER;
@@ -249,7 +250,7 @@ enum err leader_propose(struct raft *r, const struct raft_event *event)
     for (uint32_t i = 0; i < count; i++) {
         size_bytes += event->propose.sizes_bytes[i];
     }
-    enum err e = may_propose(r, size_bytes);
+    enum err e = check_proposal(r, size_bytes);
     if (e == ERR_OK && config != NULL) {
         e = membership_check(r, config);
     }
@@ -275,9 +276,9 @@ enum err leader_propose(struct raft *r, const struct raft_event *event)
     return ERR_OK;
 }
 
-/* ---- time ----------------------------------------------------------------------------------- */
+/* ---- Timers ---------------------------------------------------------------------------------- */
 
-uint64_t leader_answered_us(const struct raft *r)
+uint64_t leader_quorum_ack_us(const struct raft *r)
 {
     return raft_majority(r, r->now_us, offsetof(struct peer, echoed_sent_us));
 }
@@ -287,35 +288,36 @@ static uint32_t count_reachable(const struct raft *r)
     uint32_t reachable = r->self_voter;
     for (uint32_t i = 0; i < r->peers_count; i++) {
         const struct peer *peer = &r->peers[i];
-        reachable += peer->voter && r->now_us - peer->heard_us < raft_patience_us(&r->options);
+        reachable +=
+            peer->voter && r->now_us - peer->last_contact_us < raft_stall_timeout_us(&r->options);
     }
     return reachable;
 }
 
-static void note_quorum(struct raft *r, enum raft_note_type type)
+static void emit_quorum_note(struct raft *r, enum raft_note_type type)
 {
     struct raft_note *note = outbox_note(r, type);
     note->quorum.reachable = count_reachable(r);
     note->quorum.needed = membership_voters(r) / 2 + 1;
 }
 
-/* A leader that a majority does not answer steps down (thesis §6.2), so that its clients look
- * elsewhere. False: it is the leader no more. */
+/* Steps down if a quorum has stopped responding (thesis §6.2), so that clients try another node.
+ * Returns false if the node stepped down. */
 static bool check_quorum(struct raft *r)
 {
-    uint64_t heard_us = raft_majority(r, r->now_us, offsetof(struct peer, heard_us));
-    uint64_t silent_us = heard_us + raft_patience_us(&r->options);
-    if (r->now_us < silent_us) {
-        r->lead.quorum_due_us = silent_us;
+    uint64_t heard_us = raft_majority(r, r->now_us, offsetof(struct peer, last_contact_us));
+    uint64_t deadline_us = heard_us + raft_stall_timeout_us(&r->options);
+    if (r->now_us < deadline_us) {
+        r->lead.quorum_due_us = deadline_us;
         if (r->lead.quorum_lost) {
             r->lead.quorum_lost = false;
-            note_quorum(r, RAFT_NOTE_QUORUM_REGAINED);
+            emit_quorum_note(r, RAFT_NOTE_QUORUM_REGAINED);
         }
         return true;
     }
     if (!r->lead.quorum_lost) {
         r->lead.quorum_lost = true;
-        note_quorum(r, RAFT_NOTE_QUORUM_LOST);
+        emit_quorum_note(r, RAFT_NOTE_QUORUM_LOST);
     }
     r->lead.quorum_due_us = UINT64_MAX;
     if (r->options.check_quorum) {
@@ -325,11 +327,12 @@ static bool check_quorum(struct raft *r)
     return true;
 }
 
-/* A leader whose disk does not complete a write would hold everyone up: the others can go on. */
+/* Returns the deadline of the oldest pending write. A leader with a stalled disk steps down so that
+ * the cluster can make progress. */
 static uint64_t disk_due_us(const struct raft *r)
 {
     const struct write *oldest = writes_oldest(&r->writes);
-    return oldest == NULL ? UINT64_MAX : oldest->asked_us + raft_patience_us(&r->options);
+    return oldest == NULL ? UINT64_MAX : oldest->requested_us + raft_stall_timeout_us(&r->options);
 }
 
 void leader_timeout(struct raft *r)
@@ -349,10 +352,10 @@ void leader_timeout(struct raft *r)
     }
     if (r->now_us >= r->lead.heartbeat_due_us) {
         leader_broadcast(r);
-        snapshot_ask(r);
-        transfer_repeat(r);
+        snapshot_request_next(r);
+        transfer_resend(r);
     }
-    tell_commit_late(r);
+    flush_commit_notifications(r);
 }
 
 uint64_t leader_deadline(const struct raft *r)
@@ -373,7 +376,7 @@ uint64_t leader_deadline(const struct raft *r)
     return due_us;
 }
 
-/* ---- start and end -------------------------------------------------------------------------- */
+/* ---- Leadership changes ---------------------------------------------------------------------- */
 
 void leader_start(struct raft *r)
 {
@@ -381,20 +384,20 @@ void leader_start(struct raft *r)
     ASSERT(r->durable_term == r->term);
     raft_set_role(r, RAFT_LEADER);
     raft_set_leader(r, r->options.self);
-    elapsed_begin(r);
+    cluster_time_start(r);
     r->lead.round = 0;
-    r->lead.quorum_due_us = r->now_us + raft_patience_us(&r->options);
+    r->lead.quorum_due_us = r->now_us + raft_stall_timeout_us(&r->options);
     r->lead.quorum_lost = false;
-    r->lead.lease_given_up = false;
+    r->lead.lease_released = false;
     r->lead.transfer_target = 0;
     r->lead.reads_round = 0;
     ASSERT(r->lead.reads_count == 0);
     for (uint32_t i = 0; i < r->peers_count; i++) {
         struct peer *peer = &r->peers[i];
-        *peer = (struct peer){.id = peer->id, .voter = peer->voter, .heard_us = r->now_us};
+        *peer = (struct peer){.id = peer->id, .voter = peer->voter, .last_contact_us = r->now_us};
         progress_init(&peer->progress, r->trail.last + 1);
     }
-    /* A no-op commits what earlier terms left (§5.4.2, §8). */
+    /* The no-op commits any entries left from earlier terms (§5.4.2, §8). */
     raft_append_entry(r, r->term, 0);
     r->lead.noop_index = r->trail.last;
     leader_broadcast(r);
@@ -403,7 +406,7 @@ void leader_start(struct raft *r)
 void leader_stop(struct raft *r)
 {
     ASSERT(r->role == RAFT_LEADER);
-    lease_keep_word(r);
+    lease_convert_to_promise(r);
     read_fail_all(r);
     r->lead.transfer_target = 0;
 }

@@ -3,7 +3,7 @@
 
 #include "raft/raft_internal.h"
 
-/* ---- the promise of a follower ------------------------------------------------------------- */
+/* ---- Follower promises ----------------------------------------------------------------------- */
 
 bool lease_promise_blocks(const struct raft *r, raft_id candidate)
 {
@@ -20,7 +20,7 @@ void lease_promise(struct raft *r, raft_id leader, uint64_t lease_us,
     struct raft_promise *p = &r->promise;
     uint64_t until_us = r->now_us + lease_us;
     if (p->leader == leader && p->term == r->term && p->until_us > until_us) {
-        until_us = p->until_us; /* an earlier append asked for more */
+        until_us = p->until_us; /* Never shorten an existing promise. */
     }
     *p = (struct raft_promise){
         .leader = leader, .term = r->term, .incarnation = *incarnation, .until_us = until_us};
@@ -34,49 +34,50 @@ void lease_void_promise(struct raft *r)
     outbox_note(r, RAFT_NOTE_PROMISE_VOIDED);
 }
 
-/* ---- certificates -------------------------------------------------------------------------- */
+/* ---- Exit proofs ----------------------------------------------------------------------------- */
 
-static bool known(const struct raft_incarnation *incarnation)
+static bool is_incarnation_known(const struct raft_incarnation *incarnation)
 {
     static const struct raft_incarnation unknown;
     return memcmp(incarnation, &unknown, sizeof unknown) != 0;
 }
 
-/* The certificate is of the very process that holds this node's promise. */
-static bool matches_promise(const struct raft *r, const struct raft_certificate *c)
+/* Returns true if the exit proof identifies the process that holds this node's promise. */
+static bool matches_promise(const struct raft *r, const struct raft_exit_proof *c)
 {
-    return c->dead != 0 && r->promise.leader == c->dead && known(&c->incarnation) &&
+    return c->node_id != 0 && r->promise.leader == c->node_id &&
+           is_incarnation_known(&c->incarnation) &&
            memcmp(&r->promise.incarnation, &c->incarnation, sizeof c->incarnation) == 0;
 }
 
-/* Was the message sent by the process that is certified dead? It may arrive after the certificate,
- * and must not renew the promise. */
-bool lease_is_dead(const struct raft *r, const struct raft_incarnation *sender)
+/* Messages from an exited process can arrive after its exit proof and must not renew the
+ * promise. */
+bool lease_sender_has_exited(const struct raft *r, const struct raft_incarnation *sender)
 {
-    const struct raft_certificate *c = &r->certificate;
-    return c->dead != 0 && memcmp(&c->incarnation, sender, sizeof *sender) == 0;
+    const struct raft_exit_proof *c = &r->exit_proof;
+    return c->node_id != 0 && memcmp(&c->incarnation, sender, sizeof *sender) == 0;
 }
 
-void lease_certificate(struct raft *r, const struct raft_certificate *c)
+void lease_on_exit_proof(struct raft *r, const struct raft_exit_proof *c)
 {
     if (!r->options.fast_failover || !matches_promise(r, c)) {
         return;
     }
     lease_void_promise(r);
-    r->certificate = *c;
-    if (r->role == RAFT_LEADER || (r->leader != 0 && r->leader != c->dead)) {
-        return; /* the dead has a successor already */
+    r->exit_proof = *c;
+    if (r->role == RAFT_LEADER || (r->leader != 0 && r->leader != c->node_id)) {
+        return; /* A new leader has already been elected. */
     }
-    raft_lose_leader(r, RAFT_LOST_CERTIFICATE);
+    raft_clear_leader(r, RAFT_LOST_EXIT_PROOF);
     if (r->role != RAFT_CANDIDATE) {
-        election_in_turn(r);
+        election_schedule_staggered(r);
     }
 }
 
-/* ---- the lease of a leader ----------------------------------------------------------------- */
+/* ---- Leader lease ---------------------------------------------------------------------------- */
 
-/* What a promise is worth to the leader: its clock may run slow, the follower's fast. */
-static uint64_t worth_us(const struct raft *r)
+/* Returns the lease duration, reduced for the worst-case drift of both clocks. */
+static uint64_t effective_lease_us(const struct raft *r)
 {
     uint64_t keep_permille = 1000 - 2 * (uint64_t)r->options.drift_permille;
     return r->options.lease_us * keep_permille / 1000;
@@ -84,13 +85,13 @@ static uint64_t worth_us(const struct raft *r)
 
 uint64_t lease_until(const struct raft *r)
 {
-    uint64_t sent_us = leader_answered_us(r);
-    return sent_us == 0 ? 0 : sent_us + worth_us(r);
+    uint64_t sent_us = leader_quorum_ack_us(r);
+    return sent_us == 0 ? 0 : sent_us + effective_lease_us(r);
 }
 
-/* A leader that steps down promises itself not to vote before its lease ends: work under the lease
- * may still be going on. */
-void lease_keep_word(struct raft *r)
+/* Work started under the lease may still be running, so the former leader must not vote for another
+ * node until the lease expires. */
+void lease_convert_to_promise(struct raft *r)
 {
     if (raft_has_lease(r, r->now_us)) {
         lease_promise(r, r->options.self, lease_until(r) - r->now_us,
@@ -100,7 +101,7 @@ void lease_keep_word(struct raft *r)
 
 bool raft_has_lease(const struct raft *r, uint64_t now_us)
 {
-    return r->role == RAFT_LEADER && !r->lead.lease_given_up && now_us < lease_until(r);
+    return r->role == RAFT_LEADER && !r->lead.lease_released && now_us < lease_until(r);
 }
 
 uint64_t raft_lease_until(const struct raft *r)

@@ -1,14 +1,14 @@
-/* Membership: thesis §4, one server at a time. A configuration is in effect from append on, so each
- * one that may still be truncated is kept with the one before it. */
+/* Single-server membership changes (thesis §4). A configuration takes effect when it is appended,
+ * so its predecessor is kept until it commits. */
 #include "raft/raft_internal.h"
 
 #include "base/alloc.h"
 
 enum { CAPACITY_MIN = 4 };
 
-/* ---- sets of members ------------------------------------------------------------------------ */
+/* ---- Member sets ----------------------------------------------------------------------------- */
 
-static const struct raft_member *find(const struct raft_members *m, raft_id id)
+static const struct raft_member *find_member(const struct raft_members *m, raft_id id)
 {
     for (uint32_t i = 0; i < m->count; i++) {
         if (m->at[i].id == id) {
@@ -33,38 +33,38 @@ bool membership_valid(const struct raft_members *m)
         return false;
     }
     for (uint32_t i = 0; i < m->count; i++) {
-        if (m->at[i].id == 0 || find(m, m->at[i].id) != &m->at[i]) {
+        if (m->at[i].id == 0 || find_member(m, m->at[i].id) != &m->at[i]) {
             return false;
         }
     }
     return true;
 }
 
-/* How many members of one set are missing or different in the other. */
+/* Returns the number of members added, removed or changed. */
 static uint32_t count_changes(const struct raft_members *from, const struct raft_members *to)
 {
     uint32_t changes = 0;
     for (uint32_t i = 0; i < from->count; i++) {
-        const struct raft_member *kept = find(to, from->at[i].id);
+        const struct raft_member *kept = find_member(to, from->at[i].id);
         changes += kept == NULL || kept->voter != from->at[i].voter;
     }
     for (uint32_t i = 0; i < to->count; i++) {
-        changes += find(from, to->at[i].id) == NULL;
+        changes += find_member(from, to->at[i].id) == NULL;
     }
     return changes;
 }
 
 uint32_t membership_voters(const struct raft *r)
 {
-    return count_voters(raft_members_now(r));
+    return count_voters(raft_current_members(r));
 }
 
-/* ---- the configuration in effect ------------------------------------------------------------ */
+/* ---- Current configuration ------------------------------------------------------------------- */
 
-bool membership_may_stand(const struct raft *r)
+bool membership_can_campaign(const struct raft *r)
 {
     for (uint32_t i = 0; i < r->configs_count; i++) {
-        const struct raft_member *self = find(&r->configs[i].members, r->options.self);
+        const struct raft_member *self = find_member(&r->configs[i].members, r->options.self);
         if (self != NULL && self->voter) {
             return true;
         }
@@ -72,18 +72,18 @@ bool membership_may_stand(const struct raft *r)
     return false;
 }
 
-/* Follower or learner, as the members in effect have it. A candidate and a leader keep their role. */
-static void settle_role(struct raft *r)
+/* Switches between follower and learner to match the configuration. Other roles are unaffected. */
+static void update_role(struct raft *r)
 {
     if (r->role == RAFT_FOLLOWER || r->role == RAFT_LEARNER) {
-        raft_set_role(r, membership_may_stand(r) ? RAFT_FOLLOWER : RAFT_LEARNER);
+        raft_set_role(r, membership_can_campaign(r) ? RAFT_FOLLOWER : RAFT_LEARNER);
     }
 }
 
-/* Keep what is known of the peers that stay; meet the new ones. */
-static void take_effect(struct raft *r)
+/* Rebuilds the peer table, preserving the state of existing peers. */
+static void apply_config(struct raft *r)
 {
-    const struct raft_members *now = raft_members_now(r);
+    const struct raft_members *now = raft_current_members(r);
     struct peer peers[RAFT_MEMBERS_MAX];
     uint32_t count = 0;
     r->self_voter = false;
@@ -98,8 +98,8 @@ static void take_effect(struct raft *r)
         if (known != NULL) {
             *peer = *known;
         } else {
-            /* The entry that brings it in is the first that it is sent. */
-            *peer = (struct peer){.id = member->id, .heard_us = r->now_us};
+            /* Start probing at the entry that adds the peer. */
+            *peer = (struct peer){.id = member->id, .last_contact_us = r->now_us};
             progress_init(&peer->progress, r->trail.last > 0 ? r->trail.last : 1);
         }
         peer->voter = member->voter;
@@ -108,10 +108,10 @@ static void take_effect(struct raft *r)
         r->peers[i] = peers[i];
     }
     r->peers_count = count;
-    settle_role(r);
+    update_role(r);
 }
 
-static void push(struct raft *r, raft_index index, const struct raft_members *m)
+static void push_config(struct raft *r, raft_index index, const struct raft_members *m)
 {
     if (r->configs_count == r->configs_capacity) {
         r->configs_capacity = r->configs_capacity == 0 ? CAPACITY_MIN : r->configs_capacity * 2;
@@ -123,15 +123,15 @@ static void push(struct raft *r, raft_index index, const struct raft_members *m)
 void membership_init(struct raft *r, const struct raft_members *m, raft_index index)
 {
     r->configs_count = 0;
-    push(r, index, m);
-    take_effect(r);
+    push_config(r, index, m);
+    apply_config(r);
 }
 
 void membership_append(struct raft *r, raft_index index, const struct raft_members *m)
 {
     ASSERT(index > r->configs[r->configs_count - 1].index);
-    push(r, index, m);
-    take_effect(r);
+    push_config(r, index, m);
+    apply_config(r);
 }
 
 void membership_truncate(struct raft *r, raft_index from)
@@ -142,7 +142,7 @@ void membership_truncate(struct raft *r, raft_index from)
     }
     if (count != r->configs_count) {
         r->configs_count = count;
-        take_effect(r);
+        apply_config(r);
     }
 }
 
@@ -160,17 +160,17 @@ void membership_committed(struct raft *r)
     for (uint32_t i = 0; i < r->configs_count; i++) {
         r->configs[i] = r->configs[i + superseded];
     }
-    settle_role(r);
+    update_role(r);
 }
 
-/* ---- the leader's rules --------------------------------------------------------------------- */
+/* ---- Change validation ----------------------------------------------------------------------- */
 
-/* A learner that is promoted far behind would hold up commits. */
-static bool promotes_laggard(const struct raft *r, const struct raft_members *to)
+/* Returns true if the change promotes a lagging learner, which would delay commits. */
+static bool promotes_lagging_learner(const struct raft *r, const struct raft_members *to)
 {
     for (uint32_t i = 0; i < r->peers_count; i++) {
         const struct peer *peer = &r->peers[i];
-        const struct raft_member *after = find(to, peer->id);
+        const struct raft_member *after = find_member(to, peer->id);
         if (!peer->voter && after != NULL && after->voter &&
             (peer->progress.mode != RAFT_REPLICATE ||
              peer->progress.match + r->options.window_entries < r->trail.last)) {
@@ -183,15 +183,15 @@ static bool promotes_laggard(const struct raft *r, const struct raft_members *to
 enum err membership_check(const struct raft *r, const struct raft_members *to)
 {
     if (!membership_valid(to) || count_voters(to) == 0 ||
-        count_changes(raft_members_now(r), to) > 1) {
+        count_changes(raft_current_members(r), to) > 1) {
         return ERR_INVALID;
     }
     if (r->configs_count > 1) {
         return ERR_CONFLICT; /* the last change is not committed */
     }
-    /* Without an own-term commit, a change of the previous leader could still win against this one
-     * with a majority that does not overlap. */
-    if (r->commit_index < r->lead.noop_index || promotes_laggard(r, to)) {
+    /* Until an entry from this term commits, a previous leader's change could override this one
+     * using a disjoint quorum. */
+    if (r->commit_index < r->lead.noop_index || promotes_lagging_learner(r, to)) {
         return ERR_BUSY;
     }
     return ERR_OK;

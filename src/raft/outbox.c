@@ -42,8 +42,8 @@ void outbox_clear(struct outbox *o)
     o->propose_first = 0;
 }
 
-/* The next free slot for a message that leaves now. */
-static struct raft_message *open_slot(struct outbox *o)
+/* Allocates a slot for a message to send in this step. */
+static struct raft_message *alloc_send_slot(struct outbox *o)
 {
     if (o->messages_count == o->messages_capacity) {
         o->messages_capacity *= 2;
@@ -52,9 +52,10 @@ static struct raft_message *open_slot(struct outbox *o)
     return &o->messages[o->messages_count++];
 }
 
-/* A slot among the held: that of an older one of the same kind, or a new one. When all are taken
- * (only strangers can do that) the last is given up: any message may be lost. */
-static struct raft_message *held_slot(struct outbox *o, enum raft_message_type type, raft_id to)
+/* Returns a slot for a held message, replacing any with the same type and recipient. If non-members
+ * have filled the table, the last slot is overwritten; Raft tolerates message loss. */
+static struct raft_message *alloc_held_slot(struct outbox *o, enum raft_message_type type,
+                                            raft_id to)
 {
     for (uint32_t i = 0; i < o->held_count; i++) {
         if (o->held[i].type == type && o->held[i].to == to) {
@@ -67,14 +68,14 @@ static struct raft_message *held_slot(struct outbox *o, enum raft_message_type t
     return &o->held[o->held_count - 1];
 }
 
-static struct raft_message *address(struct raft *r, struct raft_message *m,
-                                    enum raft_message_type type, raft_id to)
+static struct raft_message *init_header(struct raft *r, struct raft_message *m,
+                                        enum raft_message_type type, raft_id to)
 {
     m->type = type;
     m->from = r->options.self;
     m->to = to;
     m->term = r->term;
-    m->elapsed_us = r->elapsed.known_us;
+    m->cluster_time_us = r->cluster_time.known_us;
     return m;
 }
 
@@ -83,8 +84,9 @@ struct raft_message *outbox_send(struct raft *r, enum raft_message_type type, ra
     ASSERT(to != 0);
     ASSERT(to != r->options.self);
     bool durable = r->durable_term == r->term;
-    struct raft_message *slot = durable ? open_slot(&r->out) : held_slot(&r->out, type, to);
-    return address(r, slot, type, to);
+    struct raft_message *slot =
+        durable ? alloc_send_slot(&r->out) : alloc_held_slot(&r->out, type, to);
+    return init_header(r, slot, type, to);
 }
 
 struct raft_message *outbox_send_grant(struct raft *r, raft_id to)
@@ -92,8 +94,9 @@ struct raft_message *outbox_send_grant(struct raft *r, raft_id to)
     ASSERT(r->vote == to);
     enum raft_message_type type = RAFT_MESSAGE_VOTE_REPLY;
     bool durable = r->durable_term == r->term && r->durable_vote == r->vote;
-    struct raft_message *slot = durable ? open_slot(&r->out) : held_slot(&r->out, type, to);
-    return address(r, slot, type, to);
+    struct raft_message *slot =
+        durable ? alloc_send_slot(&r->out) : alloc_held_slot(&r->out, type, to);
+    return init_header(r, slot, type, to);
 }
 
 static bool is_grant(const struct raft_message *m)
@@ -112,7 +115,7 @@ void outbox_release(struct raft *r)
         if (is_grant(&o->held[i]) && r->durable_vote != r->vote) {
             o->held[kept++] = o->held[i];
         } else {
-            *open_slot(o) = o->held[i];
+            *alloc_send_slot(o) = o->held[i];
         }
     }
     o->held_count = kept;

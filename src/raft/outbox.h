@@ -1,10 +1,10 @@
-/* What one step gives back: the scratch behind struct raft_effects, and the gate of rule 2.
+/* Backing storage for struct raft_effects. Also enforces persist-before-send.
  *
- * A message may speak of a term or a vote only once that is durable. One that is sent earlier is
- * held, and leaves in the step that takes the covering RAFT_PERSISTED, unless the term or the role
- * it was sent in has ended. Per receiver and type only the latest is held, so there is a bound.
+ * A message that depends on a term or vote is held until RAFT_EVENT_PERSISTED reports that state as
+ * durable. It is dropped if the term or role changes first. Only the latest message per recipient
+ * and type is held, which bounds memory use.
  *
- * Owned by struct raft. Arrays are reused from step to step and grow only at a new maximum. */
+ * Owned by struct raft. The arrays are reused between steps. */
 #ifndef MK_RAFT_OUTBOX_H
 #define MK_RAFT_OUTBOX_H
 
@@ -43,21 +43,21 @@ struct outbox {
 
 void outbox_init(struct outbox *o);
 void outbox_close(struct outbox *o);
-/* Forget the previous step. What is held stays. */
+/* Clears the previous step's output, except for held messages. */
 void outbox_clear(struct outbox *o);
 
 struct raft; /* raft_internal.h */
 
-/* A message to be filled in by the caller, from this node, in its term. It leaves at once if the
- * term is durable, and is held otherwise. Valid until the next call. */
+/* Queues a message in the current term and returns it for the caller to fill in. The message is
+ * held until the term is durable. The pointer is valid until the next call. */
 struct raft_message *outbox_send(struct raft *r, enum raft_message_type type, raft_id to);
-/* The same for a granted vote: held until the vote is durable too. */
+/* Queues a vote grant, which is held until both the term and the vote are durable. */
 struct raft_message *outbox_send_grant(struct raft *r, raft_id to);
-/* Term or vote became durable: let go what they cover. */
+/* Releases the held messages whose term and vote are now durable. */
 void outbox_release(struct raft *r);
-/* The term ended: nothing that is held is true any more. */
+/* Discards all held messages after a term change. */
 void outbox_drop_held(struct raft *r);
-/* The candidacy ended within its term: its requests are void, its replies are not. */
+/* Discards held vote requests when a campaign is abandoned. Held replies are kept. */
 void outbox_drop_requests(struct raft *r);
 
 struct raft_note *outbox_note(struct raft *r, enum raft_note_type type);

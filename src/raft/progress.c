@@ -8,7 +8,7 @@ void progress_init(struct progress *p, raft_index next)
     *p = (struct progress){.mode = RAFT_PROBE, .next = next};
 }
 
-/* Bytes sent and not acknowledged. What was compacted meanwhile counts no more. */
+/* Returns the size of unacknowledged entries, excluding compacted ones. */
 static uint64_t in_flight_bytes(const struct progress *p, const struct trail *t)
 {
     raft_index lo = (p->match > t->base.index ? p->match : t->base.index) + 1;
@@ -68,12 +68,12 @@ bool progress_accepted(struct progress *p, raft_index match, raft_index last)
         p->match = match;
     }
     if (p->mode == RAFT_SNAPSHOT) {
-        /* Only an installed snapshot ends this mode: match alone may still be compacted. */
+        /* Stay in snapshot mode, because the entries after match may still be compacted. */
         p->next = p->match >= p->next ? p->match + 1 : p->next;
         return true;
     }
     if (p->match + 1 >= p->next) {
-        /* All that was sent is held (or more, sent before next moved back): the guess was right. */
+        /* All sent entries are acknowledged, so pipelining can start. */
         p->next = p->match + 1;
         p->mode = RAFT_REPLICATE;
         p->probe_sent = false;
@@ -81,20 +81,20 @@ bool progress_accepted(struct progress *p, raft_index match, raft_index last)
     return true;
 }
 
-bool progress_rejected(struct progress *p, struct progress_rejection refusal, uint64_t now_us)
+bool progress_rejected(struct progress *p, struct progress_rejection rejection, uint64_t now_us)
 {
-    if (p->mode == RAFT_SNAPSHOT || refusal.sent_us < p->moved_us ||
-        refusal.prev_index <= p->match || refusal.prev_index >= p->next) {
+    if (p->mode == RAFT_SNAPSHOT || rejection.sent_us < p->rewound_us ||
+        rejection.prev_index <= p->match || rejection.prev_index >= p->next) {
         return false;
     }
-    raft_index agree = refusal.agree;
-    if (agree >= refusal.prev_index) {
-        agree = refusal.prev_index - 1;
+    raft_index agree = rejection.match_hint;
+    if (agree >= rejection.prev_index) {
+        agree = rejection.prev_index - 1;
     }
     p->mode = RAFT_PROBE;
     p->probe_sent = false;
     p->next = (agree > p->match ? agree : p->match) + 1;
-    p->moved_us = now_us;
+    p->rewound_us = now_us;
     return true;
 }
 
@@ -103,7 +103,7 @@ void progress_lost(struct progress *p, uint64_t now_us)
     if (p->mode == RAFT_REPLICATE) {
         p->mode = RAFT_PROBE;
         p->next = p->match + 1;
-        p->moved_us = now_us;
+        p->rewound_us = now_us;
     }
     p->probe_sent = false;
 }

@@ -1,12 +1,12 @@
-/* How far a follower is, as its leader sees it (thesis §10.2.1), and what may be sent to it.
+/* Per-follower replication progress and flow control (thesis §10.2.1).
  *
- *   probe      next is a guess: one append at a time, until the follower accepts it
- *   replicate  next is known: appends are sent ahead of their acknowledgements, within a window
- *   snapshot   what the follower needs is compacted: heartbeats only, until it holds a snapshot
+ *   probe      next is a guess; send one append at a time
+ *   replicate  next is known; pipeline appends within a window
+ *   snapshot   required entries are compacted; send only heartbeats
  *
- * Invariant: 0 <= match < next. [match + 1, next) was sent since next last moved back and awaits
- * its acknowledgement; heartbeats carry prev = next - 1, so that the follower notices when it is
- * lost. match never decreases; a late, reordered or duplicated reply changes nothing. */
+ * Invariant: 0 <= match < next. Entries [match + 1, next) are in flight. Heartbeats carry prev =
+ * next - 1 so that the follower detects lost appends. match never decreases, and stale or duplicate
+ * replies have no effect. */
 #ifndef MK_RAFT_PROGRESS_H
 #define MK_RAFT_PROGRESS_H
 
@@ -18,10 +18,10 @@
 
 struct progress {
     enum raft_progress_mode mode;
-    bool probe_sent; /* probe: the one append is out */
+    bool probe_sent; /* A probe is in flight. */
     raft_index match;
     raft_index next;
-    uint64_t moved_us; /* next moved back then: what was sent before is no longer waited for */
+    uint64_t rewound_us; /* Time when next was last rewound. */
 };
 
 struct progress_limits {
@@ -31,36 +31,34 @@ struct progress_limits {
     uint32_t append_bytes_max;
 };
 
-/* A new leader knows nothing: probe at next. */
+/* Initializes the progress in probe mode. */
 void progress_init(struct progress *p, raft_index next);
 
-/* The end of the entries [next, end) to send now; next if there is nothing to send, or nothing may
- * be sent. */
+/* Returns end such that [next, end) can be sent now. The range may be empty. */
 raft_index progress_sendable(const struct progress *p, const struct trail *t,
                              const struct progress_limits *limits);
-/* The append [next, end) left. */
+/* Records that [next, end) was sent. */
 void progress_sent(struct progress *p, raft_index end);
-/* True if nothing that was sent awaits its acknowledgement. */
+/* Returns true if the follower is in replicate mode with no entries in flight. */
 bool progress_idle(const struct progress *p);
 
-/* The follower holds everything up to match. False, and no change, if that is beyond last, the end
- * of the leader's log. */
+/* Records an acknowledgment. Returns false and changes nothing if match exceeds last, the leader's
+ * last index. */
 bool progress_accepted(struct progress *p, raft_index match, raft_index last);
 
-/* A follower's refusal of an append. */
+/* Details of a rejected append. */
 struct progress_rejection {
-    raft_index prev_index; /* which append */
+    raft_index prev_index; /* Identifies the rejected append. */
     uint64_t sent_us;
-    raft_index agree; /* the logs agree at most up to here */
+    raft_index match_hint; /* Highest index at which the logs may match. */
 };
-/* True if next moved back and a probe is due; false for a late refusal: one of an append that was
- * sent before next last moved back, or that has been overtaken by an acknowledgement. Of a whole
- * window that runs into a gap, only the first refusal counts. */
-bool progress_rejected(struct progress *p, struct progress_rejection refusal, uint64_t now_us);
-/* What is in flight is lost: start over from what is known. */
+/* Rewinds next and returns true if a probe is needed. Ignores rejections of appends that predate
+ * the last rewind or were acknowledged since, so only the first rejection in a window counts. */
+bool progress_rejected(struct progress *p, struct progress_rejection rejection, uint64_t now_us);
+/* Treats in-flight entries as lost and resumes probing after match. */
 void progress_lost(struct progress *p, uint64_t now_us);
 void progress_need_snapshot(struct progress *p);
-/* The follower holds a snapshot up to last. */
+/* Records that the follower installed a snapshot ending at last. */
 void progress_snapshot_installed(struct progress *p, raft_index last);
 
 #endif

@@ -1,5 +1,5 @@
-/* What a majority has reached. Add one value per voter; the answer is the largest value that more
- * than half of them are at or beyond: the median for odd counts, the lower one for even counts. */
+/* Computes the highest value reached by a majority, given one value per voter. This is the lower
+ * median. */
 #ifndef MK_RAFT_QUORUM_H
 #define MK_RAFT_QUORUM_H
 
@@ -14,7 +14,7 @@ struct quorum {
 
 void quorum_init(struct quorum *q);
 void quorum_add(struct quorum *q, uint64_t value);
-/* 0 when there are no voters: nothing is ever reached. */
+/* Returns the quorum value, or 0 if there are no voters. */
 uint64_t quorum_reached(const struct quorum *q);
 
 #endif

@@ -5,7 +5,7 @@
 #include "base/alloc.h"
 #include "raft/raft_internal.h"
 
-/* ---- start and end ------------------------------------------------------------------------- */
+/* ---- Lifecycle ------------------------------------------------------------------------------- */
 
 static void check_options(const struct raft_options *o)
 {
@@ -30,15 +30,15 @@ struct raft *raft_new(const struct raft_options *options, const struct raft_boot
     rng_seed(&r->rng, options->seed);
     r->now_us = boot->now_us;
 
-    r->term = r->durable_term = r->asked_term = boot->term;
-    r->vote = r->durable_vote = r->asked_vote = boot->vote;
+    r->term = r->durable_term = r->requested_term = boot->term;
+    r->vote = r->durable_vote = r->requested_vote = boot->vote;
     trail_init(&r->trail, boot->snapshot);
     writes_init(&r->writes);
     outbox_init(&r->out);
     r->durable_index = boot->snapshot.index;
     r->commit_index = boot->snapshot.index;
 
-    r->elapsed.known_us = boot->elapsed_us;
+    r->cluster_time.known_us = boot->cluster_time_us;
     r->promise = boot->promise;
     r->quiet_until_us = boot->quiet_until_us;
 
@@ -46,7 +46,7 @@ struct raft *raft_new(const struct raft_options *options, const struct raft_boot
     r->installing.received_bytes = r->installing.stored_bytes = boot->incoming_bytes;
 
     membership_init(r, &boot->members, boot->snapshot.index);
-    r->role = membership_may_stand(r) ? RAFT_FOLLOWER : RAFT_LEARNER;
+    r->role = membership_can_campaign(r) ? RAFT_FOLLOWER : RAFT_LEARNER;
     election_start_timer(r);
     return r;
 }
@@ -87,7 +87,7 @@ void raft_restore_committed(struct raft *r, raft_index index)
     }
 }
 
-/* ---- what all roles share ------------------------------------------------------------------ */
+/* ---- Helpers shared by all roles ------------------------------------------------------------- */
 
 struct peer *raft_peer(struct raft *r, raft_id id)
 {
@@ -99,7 +99,7 @@ struct peer *raft_peer(struct raft *r, raft_id id)
     return NULL;
 }
 
-uint64_t raft_majority(const struct raft *r, uint64_t own, size_t of_peer)
+uint64_t raft_majority(const struct raft *r, uint64_t own, size_t field_offset)
 {
     struct quorum q;
     quorum_init(&q);
@@ -108,7 +108,7 @@ uint64_t raft_majority(const struct raft *r, uint64_t own, size_t of_peer)
     }
     for (uint32_t i = 0; i < r->peers_count; i++) {
         if (r->peers[i].voter) {
-            quorum_add(&q, *(const uint64_t *)((const char *)&r->peers[i] + of_peer));
+            quorum_add(&q, *(const uint64_t *)((const char *)&r->peers[i] + field_offset));
         }
     }
     return quorum_reached(&q);
@@ -125,7 +125,7 @@ void raft_set_role(struct raft *r, enum raft_role role)
     r->role = role;
 }
 
-/* A hook on leader_elected may rely on the term: it hears of the leader once that is durable. */
+/* Emits LEADER_ELECTED once the term is durable, because hooks may rely on the term. */
 static void announce_leader(struct raft *r)
 {
     if (r->leader == 0 || r->leader_announced || r->durable_term != r->term) {
@@ -139,7 +139,7 @@ void raft_set_leader(struct raft *r, raft_id leader)
 {
     r->attempt = 0;
     r->transfer_campaign = false;
-    r->certificate.dead = 0;
+    r->exit_proof.node_id = 0;
     if (r->leader == leader) {
         return;
     }
@@ -149,7 +149,7 @@ void raft_set_leader(struct raft *r, raft_id leader)
     announce_leader(r);
 }
 
-void raft_lose_leader(struct raft *r, enum raft_leader_lost_reason reason)
+void raft_clear_leader(struct raft *r, enum raft_leader_lost_reason reason)
 {
     if (r->leader != 0 && r->leader_announced) {
         struct raft_note *note = outbox_note(r, RAFT_NOTE_LEADER_LOST);
@@ -167,7 +167,7 @@ static void enter_term(struct raft *r, raft_term term)
     r->term = term;
     r->vote = 0;
     r->follower.verified = 0;
-    r->follower.ack_owed = false;
+    r->follower.ack_pending = false;
     r->follower.round = 0;
     r->follower.sent_us = 0;
 }
@@ -183,7 +183,7 @@ static void stop_leading(struct raft *r, enum raft_step_down_reason reason)
     struct raft_note *note = outbox_note(r, RAFT_NOTE_STEP_DOWN);
     note->step_down.reason = reason;
     note->step_down.successor = successor;
-    raft_lose_leader(r, RAFT_LOST_STEPPED_DOWN);
+    raft_clear_leader(r, RAFT_LOST_STEPPED_DOWN);
 }
 
 void raft_become_follower(struct raft *r, raft_term term, enum raft_step_down_reason reason)
@@ -195,14 +195,14 @@ void raft_become_follower(struct raft *r, raft_term term, enum raft_step_down_re
         stop_leading(r, reason);
     }
     if (term > r->term) {
-        raft_lose_leader(r, RAFT_LOST_HIGHER_TERM);
+        raft_clear_leader(r, RAFT_LOST_HIGHER_TERM);
         enter_term(r, term);
     } else {
         outbox_drop_requests(r);
     }
-    raft_set_role(r, membership_may_stand(r) ? RAFT_FOLLOWER : RAFT_LEARNER);
+    raft_set_role(r, membership_can_campaign(r) ? RAFT_FOLLOWER : RAFT_LEARNER);
     if (had_lease && reason == RAFT_STEP_DOWN_HIGHER_TERM) {
-        election_hurry(r, 0); /* while promises to it hold, the others can elect nobody else */
+        election_schedule(r, 0); /* Outstanding promises prevent any other node from winning. */
     } else if (was_leader) {
         election_reset_timer(r);
     }
@@ -241,7 +241,7 @@ void raft_append_entry(struct raft *r, raft_term term, uint32_t size_bytes)
 static void receive_reply(struct raft *r, const struct raft_message *m)
 {
     if (raft_peer(r, m->from) == NULL) {
-        return; /* no longer a member, or never one: it has no say */
+        return; /* Ignore replies from non-members. */
     }
     bool prevote_granted =
         m->type == RAFT_MESSAGE_VOTE_REPLY && m->vote_reply.prevote && m->vote_reply.granted;
@@ -264,12 +264,12 @@ static void receive_reply(struct raft *r, const struct raft_message *m)
     }
 }
 
-/* With an election each millisecond, a cluster gets there in 35 years. */
+/* Equivalent to 35 years at one election per millisecond. */
 #define AHEAD_MAX (UINT64_C(1) << 40)
-/* A newcomer may be sent a snapshot that ends here: a cluster that was restored from a backup goes on
- * far ahead. JSON is exact up to there. */
+/* Largest integer that is exact in JSON. The limit is absolute because a cluster restored from a
+ * backup can be far ahead of a joining node. */
 #define INDEX_MAX    (UINT64_C(1) << 53)
-#define LEASE_MAX_US (UINT64_C(3600) * 1000000) /* the longest election timeout there may be */
+#define LEASE_MAX_US (UINT64_C(3600) * 1000000) /* Maximum election timeout. */
 
 bool raft_message_plausible(const struct raft *r, const struct raft_message *m)
 {
@@ -279,17 +279,18 @@ bool raft_message_plausible(const struct raft *r, const struct raft_message *m)
     raft_index snapshot =
         m->type == RAFT_MESSAGE_INSTALL_SNAPSHOT ? m->install_snapshot.last.index : 0;
     return m->term <= r->term + AHEAD_MAX && m->term <= RAFT_PLAUSIBLE_MAX &&
-           elapsed_plausible(r, m->elapsed_us) && lease_us <= LEASE_MAX_US && snapshot <= INDEX_MAX;
+           cluster_time_is_plausible(r, m->cluster_time_us) && lease_us <= LEASE_MAX_US &&
+           snapshot <= INDEX_MAX;
 }
 
-static void receive(struct raft *r, const struct raft_event *event)
+static void receive_message(struct raft *r, const struct raft_event *event)
 {
     const struct raft_message *m = event->receive.message;
     if (m->from == 0 || m->from == r->options.self || m->to != r->options.self ||
         !raft_message_plausible(r, m)) {
         return;
     }
-    elapsed_heard(r, m->elapsed_us);
+    cluster_time_observe(r, m->cluster_time_us);
     switch (m->type) {
     case RAFT_MESSAGE_APPEND:
         follower_receive_append(r, event);
@@ -313,7 +314,7 @@ static void receive(struct raft *r, const struct raft_event *event)
     }
 }
 
-static void term_durable(struct raft *r, raft_term before)
+static void on_term_durable(struct raft *r, raft_term before)
 {
     if (r->durable_term != before) {
         struct raft_note *note = outbox_note(r, RAFT_NOTE_TERM_CHANGE);
@@ -324,7 +325,7 @@ static void term_durable(struct raft *r, raft_term before)
     outbox_release(r);
 }
 
-static void persisted(struct raft *r, uint64_t write_seq, struct raft_pos last)
+static void on_persisted(struct raft *r, uint64_t write_seq, struct raft_pos last)
 {
     ASSERT(write_seq <= r->writes.last_seq);
     raft_term term_before = r->durable_term;
@@ -341,7 +342,7 @@ static void persisted(struct raft *r, uint64_t write_seq, struct raft_pos last)
             r->durable_index = done.hi - 1;
         }
     }
-    term_durable(r, term_before);
+    on_term_durable(r, term_before);
     switch (r->role) {
     case RAFT_LEADER:
         leader_advance_commit(r);
@@ -351,7 +352,7 @@ static void persisted(struct raft *r, uint64_t write_seq, struct raft_pos last)
         break;
     case RAFT_FOLLOWER:
     case RAFT_LEARNER:
-        follower_durable(r);
+        follower_on_persisted(r);
         break;
     case RAFT_PRE_CANDIDATE:
         break;
@@ -371,7 +372,7 @@ static void step_down(struct raft *r, enum raft_step_down_reason reason)
     }
 }
 
-static void timeout(struct raft *r)
+static void on_timeout(struct raft *r)
 {
     if (r->role == RAFT_LEADER) {
         leader_timeout(r);
@@ -380,17 +381,17 @@ static void timeout(struct raft *r)
     }
 }
 
-static void handle(struct raft *r, const struct raft_event *e)
+static void dispatch_event(struct raft *r, const struct raft_event *e)
 {
     switch (e->type) {
     case RAFT_EVENT_TIMEOUT:
-        timeout(r);
+        on_timeout(r);
         break;
     case RAFT_EVENT_RECEIVE:
-        receive(r, e);
+        receive_message(r, e);
         break;
     case RAFT_EVENT_PERSISTED:
-        persisted(r, e->persisted.write_seq, e->persisted.last);
+        on_persisted(r, e->persisted.write_seq, e->persisted.last);
         break;
     case RAFT_EVENT_PROPOSE:
         r->out.result = leader_propose(r, e);
@@ -404,8 +405,8 @@ static void handle(struct raft *r, const struct raft_event *e)
     case RAFT_EVENT_STEP_DOWN:
         step_down(r, e->step_down.reason);
         break;
-    case RAFT_EVENT_CERTIFICATE:
-        lease_certificate(r, &e->certificate);
+    case RAFT_EVENT_EXIT_PROOF:
+        lease_on_exit_proof(r, &e->exit_proof);
         break;
     case RAFT_EVENT_SNAPSHOT_TAKEN:
         snapshot_taken(r, e->snapshot_taken.last);
@@ -438,8 +439,8 @@ static void handle(struct raft *r, const struct raft_event *e)
     }
 }
 
-/* All that this step changed goes into one write: a crash leaves all of it, or none. */
-static uint64_t ask_for_write(struct raft *r, bool hard_state)
+/* Combines all changes from this step into one atomic write. */
+static uint64_t request_write(struct raft *r, bool hard_state)
 {
     struct outbox *o = &r->out;
     bool entries = o->lo != o->hi;
@@ -447,22 +448,22 @@ static uint64_t ask_for_write(struct raft *r, bool hard_state)
         return 0;
     }
     struct write write = {
-        .asked_us = r->now_us, .hi = entries ? o->hi : 0, .term = r->term, .vote = r->vote};
+        .requested_us = r->now_us, .hi = entries ? o->hi : 0, .term = r->term, .vote = r->vote};
     if (entries) {
         write.last = trail_last(&r->trail);
         ASSERT(write.last.index == o->hi - 1);
     }
-    r->asked_term = r->term;
-    r->asked_vote = r->vote;
+    r->requested_term = r->term;
+    r->requested_vote = r->vote;
     return writes_push(&r->writes, write);
 }
 
-/* Every field by itself: clearing the whole first would cost more than a step does. */
-static void give_effects(struct raft *r, struct raft_effects *effects)
+/* Assigns fields individually because zeroing the struct would cost more than the step itself. */
+static void fill_effects(struct raft *r, struct raft_effects *effects)
 {
     struct outbox *o = &r->out;
-    bool hard_state = r->term != r->asked_term || r->vote != r->asked_vote;
-    effects->persist.write_seq = ask_for_write(r, hard_state);
+    bool hard_state = r->term != r->requested_term || r->vote != r->requested_vote;
+    effects->persist.write_seq = request_write(r, hard_state);
     effects->persist.hard_state = hard_state;
     effects->persist.term = r->term;
     effects->persist.vote = r->vote;
@@ -488,13 +489,13 @@ void raft_step(struct raft *r, const struct raft_event *event, struct raft_effec
     ASSERT(event->now_us >= r->now_us);
     r->now_us = event->now_us;
     raft_index commit_before = r->commit_index;
-    uint64_t elapsed_before_us = r->elapsed.known_us;
+    uint64_t time_before_us = r->cluster_time.known_us;
     outbox_clear(&r->out);
-    elapsed_run(r);
-    handle(r, event);
+    cluster_time_advance(r);
+    dispatch_event(r, event);
     ASSERT(r->commit_index >= commit_before);
-    ASSERT(r->elapsed.known_us >= elapsed_before_us);
-    give_effects(r, effects);
+    ASSERT(r->cluster_time.known_us >= time_before_us);
+    fill_effects(r, effects);
 }
 
 uint64_t raft_deadline(const struct raft *r)
@@ -502,7 +503,7 @@ uint64_t raft_deadline(const struct raft *r)
     return r->role == RAFT_LEADER ? leader_deadline(r) : r->election_due_us;
 }
 
-/* ---- looking ------------------------------------------------------------------------------- */
+/* ---- Accessors ------------------------------------------------------------------------------- */
 
 uint32_t raft_peers_count(const struct raft *r)
 {
@@ -512,23 +513,23 @@ uint32_t raft_peers_count(const struct raft *r)
 struct raft_peer_status raft_peer_status(const struct raft *r, uint32_t i)
 {
     ASSERT(i < r->peers_count);
-    bool leads = r->role == RAFT_LEADER;
+    bool is_leader = r->role == RAFT_LEADER;
     const struct peer *peer = &r->peers[i];
     return (struct raft_peer_status){
         .id = peer->id,
         .voter = peer->voter,
-        .match = leads ? peer->progress.match : 0,
-        .next = leads ? peer->progress.next : 0,
-        .heard_us = peer->heard_us,
+        .match = is_leader ? peer->progress.match : 0,
+        .next = is_leader ? peer->progress.next : 0,
+        .last_contact_us = peer->last_contact_us,
         .round_trip_us = peer->round_trip_us,
         .mode = peer->progress.mode,
     };
 }
 
-/* Every field by itself: most of the peers that there is room for are none. */
+/* Assigns fields individually to avoid zeroing the mostly unused peer array. */
 void raft_status(const struct raft *r, struct raft_status *out)
 {
-    bool leads = r->role == RAFT_LEADER;
+    bool is_leader = r->role == RAFT_LEADER;
     out->role = r->role;
     out->term = r->term;
     out->durable_term = r->durable_term;
@@ -540,9 +541,9 @@ void raft_status(const struct raft *r, struct raft_status *out)
     out->snapshot = r->trail.base;
     out->lease_until_us = raft_lease_until(r);
     out->promise = r->promise;
-    out->noop_index = leads ? r->lead.noop_index : 0;
-    out->transferring = leads && r->lead.transfer_target != 0;
-    out->members = raft_members_now(r);
+    out->noop_index = is_leader ? r->lead.noop_index : 0;
+    out->transferring = is_leader && r->lead.transfer_target != 0;
+    out->members = raft_current_members(r);
     out->peers_count = r->peers_count;
     for (uint32_t i = 0; i < r->peers_count; i++) {
         out->peers[i] = raft_peer_status(r, i);

@@ -1,26 +1,23 @@
-/* The Raft core: a pure state machine. The only header of this folder that others may include.
+/* Public interface of the Raft core, a pure state machine.
  *
- * One event goes in with the time it happened, effects come out, and a deadline says when the next
- * RAFT_TIMEOUT event is due:
+ * Each step consumes a timestamped event and produces effects:
  *
- *     raft_step(r, &event, &effects);      // carry out effects, in the order of their fields
- *     wake_at(raft_deadline(r));
+ *   raft_step(r, &event, &effects);  // execute the effects in field order
+ *   wake_at(raft_deadline(r));
  *
- * There is no clock, socket, disk, callback or global behind it, and no allocation per message in
- * the steady state. Randomness is a generator inside struct raft, seeded by the options. It keeps
- * the terms and sizes of log entries (the trail), never their bodies: those are the node's.
+ * The core uses no clock, I/O, callbacks or globals, and does not allocate in the steady state. Its
+ * random number generator is seeded from the options. It tracks only the terms and sizes of log
+ * entries (the trail); the node stores their bodies.
  *
- * Durability (rule 2 of the architecture). The core asks for writes with effects.persist, numbered
- * by write_seq. A vote, an append acknowledgement, and any message of a new term leave the core
- * only in the step that takes the RAFT_PERSISTED which covers them. The leader's appends go out in
- * parallel with its own write (thesis §10.2.1): the leader counts itself only once it is durable.
- * Heartbeats, and their acknowledgements, need no disk and leave at once.
+ * Durability: the core requests writes through effects.persist. Votes, append acknowledgments and
+ * all messages in a new term are held until the corresponding RAFT_EVENT_PERSISTED. The leader
+ * replicates in parallel with its own write and counts toward the quorum only when that write is
+ * durable (thesis §10.2.1). Heartbeats and their replies do not wait for the disk.
  *
- * Sections cited as §n are those of the extended Raft paper, "thesis §n" those of the dissertation.
+ * "§n" refers to the extended Raft paper and "thesis §n" to Ongaro's dissertation.
  *
- * Ownership: a struct raft_event and all it points to is borrowed for the call. What effects points
- * to belongs to the struct raft and is valid until the next raft_step.
- * All times are in microseconds on one clock that never steps (CLOCK_BOOTTIME). */
+ * Events are borrowed for the duration of the call. Effects point into the struct raft and are
+ * valid until the next raft_step(). All times are monotonic microseconds (CLOCK_BOOTTIME). */
 #ifndef MK_RAFT_RAFT_H
 #define MK_RAFT_RAFT_H
 
@@ -31,11 +28,11 @@
 #include "base/bytes.h"
 #include "base/err.h"
 
-typedef uint64_t raft_id;    /* 0 is nobody */
-typedef uint64_t raft_index; /* 1 is the first entry; 0 is before it */
+typedef uint64_t raft_id;    /* 0 means no node. */
+typedef uint64_t raft_index; /* The first entry has index 1. */
 typedef uint64_t raft_term;  /* 0 is before the first election */
 
-/* An entry's place: the pair identifies its content (Log Matching, §5.3). */
+/* Log position. The index and term uniquely identify an entry (Log Matching, §5.3). */
 struct raft_pos {
     raft_index index;
     raft_term term;
@@ -49,18 +46,18 @@ static inline bool raft_pos_before(struct raft_pos a, struct raft_pos b)
     return a.term < b.term || (a.term == b.term && a.index < b.index);
 }
 
-/* What the core knows of an entry. */
+/* Log entry metadata. */
 struct raft_entry {
     raft_term term;
     uint32_t size_bytes;
-    bool is_config; /* a membership change: in effect from append on (thesis §4.1) */
+    bool is_config; /* Membership change, effective when appended (thesis §4.1). */
 };
 
 enum { RAFT_MEMBERS_MAX = 32 };
 
 struct raft_member {
     raft_id id;
-    bool voter; /* or a learner: receives the log, has no vote, does not count (thesis §4.2.1) */
+    bool voter; /* False for a learner, which only replicates the log (thesis §4.2.1). */
 };
 
 struct raft_members {
@@ -68,56 +65,56 @@ struct raft_members {
     struct raft_member at[RAFT_MEMBERS_MAX];
 };
 
-/* SHA-256 of a process's 128 random bits. All zero: unknown. */
+/* SHA-256 of a process's 128-bit secret, or all zeros if unknown. */
 struct raft_incarnation {
     uint8_t hash[32];
 };
 
-/* A death certificate: the revealed incarnation of a dead process. The hash is what the node
- * computed from the revealed bits; only the bits travel. */
-struct raft_certificate {
-    raft_id dead; /* 0: none */
-    uint8_t revealed[16];
+/* Proof that a process has exited: its secret, revealed by the guardian. Only the secret is
+ * transmitted; the receiver computes the hash. */
+struct raft_exit_proof {
+    raft_id node_id; /* 0: none */
+    uint8_t secret[16];
     struct raft_incarnation incarnation;
 };
 
-/* ---- options and start --------------------------------------------------------------------- */
+/* ---- Options and initialization -------------------------------------------------------------- */
 
 struct raft_options {
     raft_id self;
     uint64_t seed;
-    /* The election timeout is uniform in [min, max), and drawn anew each time. */
+    /* Each election timeout is chosen uniformly from [min, max). */
     uint64_t election_min_us, election_max_us;
     uint64_t heartbeat_us;
-    /* What each append asks its receiver to promise. At most election_min_us; 0: no leases. */
+    /* Promise duration requested in each append. At most election_min_us; 0 disables leases. */
     uint64_t lease_us;
-    /* The largest error in the rate of any clock. */
+    /* Maximum clock rate error. */
     uint32_t drift_permille;
-    /* Limits of what one peer was sent and has not acknowledged. */
+    /* Maximum unacknowledged data per peer. */
     uint32_t window_entries, window_bytes;
-    /* Limits of one append. */
+    /* Maximum size of one append. */
     uint32_t append_entries_max, append_bytes_max;
-    /* Proposals beyond this limit are refused with ERR_BUSY. */
+    /* Proposals beyond this limit fail with ERR_BUSY. */
     uint32_t uncommitted_bytes_max;
-    /* A transfer that takes longer is aborted. */
+    /* Timeout for a leadership transfer. */
     uint64_t transfer_timeout_us;
-    /* The next append tells a follower what is committed. If there is none for so long, a message
-     * of its own does. 0: always at once. */
+    /* Maximum time to wait for an append that can carry a new commit index. 0 notifies followers
+     * immediately. */
     uint64_t commit_delay_us;
     bool prevote;
     bool check_quorum;
-    bool fast_failover; /* act on death certificates */
+    bool fast_failover; /* Start an election on receiving an exit proof. */
 };
 
-/* A peer or disk that has been silent for so long is not waited for any longer. It is derived from
- * the shortest election timeout, since the longest may be hardly longer. */
-static inline uint64_t raft_patience_us(const struct raft_options *o)
+/* Returns the time after which a peer or disk is considered unresponsive. It is based on the
+ * minimum election timeout because the maximum may be only slightly larger. */
+static inline uint64_t raft_stall_timeout_us(const struct raft_options *o)
 {
     return 2 * o->election_min_us;
 }
 
-/* A promise made to a leader: no vote or pre-vote for another until until_us. Kept by the node in
- * memory that outlives this process, and handed back to raft_new. */
+/* Promise not to grant a vote or pre-vote to any node but the leader before until_us. The node
+ * preserves it across restarts and passes it to raft_new(). */
 struct raft_promise {
     raft_id leader; /* 0: none */
     raft_term term;
@@ -125,20 +122,21 @@ struct raft_promise {
     uint64_t until_us;
 };
 
-/* State at start, read back from disk. The entries follow by raft_restore(). */
+/* Initial state recovered from disk. Log entries are added with raft_restore(). */
 struct raft_boot {
     uint64_t now_us;
     raft_term term;
-    raft_id vote;                /* in that term; 0: none */
-    struct raft_pos snapshot;    /* everything up to here is in the snapshot; {0,0}: none */
-    struct raft_members members; /* as of the snapshot, or a later one that is said to be committed
-                                    (raft_restore_committed), or the initial ones */
+    raft_id vote;             /* Vote in that term, or 0. */
+    struct raft_pos snapshot; /* Last entry in the snapshot, or {0,0}. */
+    /* Initial or snapshot membership; see also raft_restore_committed(). */
+    struct raft_members members;
     struct raft_promise promise; /* survives a restart of the node under the same guardian */
-    uint64_t quiet_until_us;  /* grant no vote or pre-vote before this time: the guardian is new and
-                                 promises may be forgotten. 0 for a fresh data directory. */
-    uint64_t elapsed_us;      /* the greatest elapsed time that is on disk */
-    struct raft_pos incoming; /* a snapshot of which the first incoming_bytes had come in; {0,0}:
-                                 none. Chunks go on from there. */
+    /* No votes or pre-votes before this time, because a new guardian does not know earlier
+     * promises. 0 for a new data directory. */
+    uint64_t quiet_until_us;
+    uint64_t cluster_time_us; /* Highest cluster time on disk. */
+    /* Partially received snapshot to resume at incoming_bytes, or {0,0}. */
+    struct raft_pos incoming;
     uint64_t incoming_bytes;
 };
 
@@ -146,11 +144,11 @@ struct raft;
 
 struct raft *raft_new(const struct raft_options *options, const struct raft_boot *boot);
 void raft_free(struct raft *r);
-/* Append one durable entry found on disk; before the first step only. For a config entry, members
- * is what it holds, otherwise NULL. */
+/* Appends an entry recovered from disk. Must be called before the first step. members must be
+ * non-NULL exactly for configuration entries. */
 void raft_restore(struct raft *r, struct raft_entry entry, const struct raft_members *members);
-/* The log is committed up to index: the snapshot on disk ends there, and the log still has earlier
- * entries. Call it after the last raft_restore() and before the first step. */
+/* Marks the log as committed up to index, for a snapshot that overlaps the retained log. Call it
+ * after the last raft_restore() and before the first step. */
 void raft_restore_committed(struct raft *r, raft_index index);
 
 /* ---- messages ------------------------------------------------------------------------------ */
@@ -173,63 +171,66 @@ enum raft_message_type {
         RAFT_MESSAGE_COUNT
 };
 
-/* AppendEntries (§5.3); a heartbeat is one without entries. Entries are (prev, prev + count]. */
+/* AppendEntries request (§5.3) for the entries (prev, prev + count]. A heartbeat has no entries. */
 struct raft_append {
     struct raft_pos prev;
     raft_index commit_index;
     uint32_t count;
-    /* Received: term, size and kind of each entry, in order. Sent: NULL, the sender's node has
-     * them. */
+    /* Entry metadata. NULL in outgoing messages, where the node attaches the entries. */
     const struct raft_entry *entries;
-    uint64_t lease_us; /* the promise asked for; 0: none */
-    uint64_t round; /* grows with each broadcast of the leader; echoed (ReadIndex, thesis §6.4) */
-    uint64_t sent_us; /* the leader's clock at sending; echoed (lease, round trip) */
+    uint64_t lease_us; /* Requested promise duration, or 0. */
+    uint64_t round;    /* Broadcast counter, echoed for ReadIndex (thesis §6.4). */
+    uint64_t sent_us;  /* Leader's send time, echoed for leases and RTT measurement. */
 };
 
 struct raft_append_reply {
-    bool rejected;         /* prev did not match */
-    raft_index match;      /* accepted: durable and equal to the leader's log up to here.
-                              rejected: no later entry can match (0 <= match < prev.index) */
-    raft_term hint_term;   /* rejected: the follower's term at match (end of §5.3); else 0 */
-    raft_index prev_index; /* rejected: which prev, so that a late reply is recognised */
+    bool rejected; /* prev did not match */
+    /* Last durable matching index or, if rejected, the highest possible match (below
+     * prev.index). */
+    raft_index match;
+    raft_term hint_term; /* If rejected, the follower's term at match (end of §5.3). */
+    /* If rejected, the request's prev.index; used to detect stale replies. */
+    raft_index prev_index;
     uint64_t round;
     uint64_t sent_us;
 };
 
-/* RequestVote (§5.2, §5.4.1) and PreVote (thesis §9.6). A pre-vote asks for term, which the
- * candidate has not entered. */
+/* RequestVote (§5.2, §5.4.1) or PreVote (thesis §9.6). A pre-vote carries the term that the
+ * candidate would enter. */
 struct raft_vote {
     struct raft_pos last;
     bool prevote;
-    bool transfer; /* sent on TimeoutNow: the leader `transfer_from` gave up its lease in the
-                      previous term, so a promise to it does not hold (thesis §4.2.3) */
+    /* Triggered by TimeoutNow. Voids promises to transfer_from, the leader of the previous term
+     * (thesis §4.2.3). */
+    bool transfer;
     raft_id transfer_from;
-    struct raft_certificate certificate; /* dead == 0: none */
+    struct raft_exit_proof exit_proof; /* Optional. */
 };
 
-/* The message has the sender's term; for a granted pre-vote, the term that was asked for. */
+/* A vote reply carries the sender's term, except that a granted pre-vote echoes the requested
+ * term. */
 struct raft_vote_reply {
     bool granted;
     bool prevote;
 };
 
-/* TimeoutNow (thesis §3.10): campaign at once, without pre-vote. */
+/* TimeoutNow (thesis §3.10): start an election immediately, skipping pre-vote. */
 struct raft_timeout_now {
-    struct raft_pos last; /* the leader's last entry; the receiver must hold it */
+    struct raft_pos last; /* Leader's last entry, which the receiver must have. */
 };
 
-/* One chunk of a snapshot (§7). The chunk's bytes are the node's to attach. */
+/* Snapshot chunk (§7). The node attaches the data. */
 struct raft_install_snapshot {
     struct raft_pos last;
     uint64_t offset_bytes;
     uint32_t size_bytes;
     bool done;
-    uint64_t lease_us, round, sent_us; /* as in an append: it is one for leases and reads */
+    uint64_t lease_us, round, sent_us; /* See struct raft_append. */
 };
 
 struct raft_install_snapshot_reply {
     struct raft_pos last;
-    uint64_t offset_bytes; /* durable up to here; the next chunk starts here */
+    uint64_t offset_bytes; /* Durable size, and offset of the next chunk. */
     bool installed;
     uint64_t round, sent_us;
 };
@@ -239,7 +240,7 @@ struct raft_message {
     raft_id from;
     raft_id to;
     raft_term term;
-    uint64_t elapsed_us; /* the greatest elapsed time that its sender knows */
+    uint64_t cluster_time_us; /* Highest cluster time known to the sender. */
     union {
         struct raft_append append;
         struct raft_append_reply append_reply;
@@ -255,20 +256,20 @@ struct raft_message {
 
 /* clang-format off */
 #define RAFT_EVENT_TABLE(X)                                                                        \
-    X(TIMEOUT, timeout)         /* raft_deadline() has come; harmless when early */                \
+    X(TIMEOUT, timeout)         /* deadline reached; may fire early */                \
     X(RECEIVE, receive)                                                                            \
     X(PERSISTED, persisted)                                                                        \
     X(PROPOSE, propose)                                                                            \
     X(READ, read)                                                                                  \
     X(TRANSFER, transfer)                                                                          \
     X(STEP_DOWN, step_down)                                                                        \
-    X(CERTIFICATE, certificate)                                                                    \
-    X(SNAPSHOT_TAKEN, snapshot_taken)         /* the node compacted the log up to here */          \
-    X(SNAPSHOT_SEND, snapshot_send)           /* leader: a chunk is at hand for a peer */          \
+    X(EXIT_PROOF, certificate)                                                                    \
+    X(SNAPSHOT_TAKEN, snapshot_taken)         /* the node compacted its log */          \
+    X(SNAPSHOT_SEND, snapshot_send)           /* leader: a chunk is ready to send */          \
     X(SNAPSHOT_CHUNK_STORED, chunk_stored)    /* follower: a received chunk is durable */          \
     X(SNAPSHOT_INSTALLED, snapshot_installed) /* follower: state and log were replaced */          \
-    X(PEER_UNREACHABLE, peer_unreachable)     /* the link broke: messages in flight are lost */    \
-    X(PEER_REACHABLE, peer_reachable)         /* messages to it leave from now on */               \
+    X(PEER_UNREACHABLE, peer_unreachable)     /* link down; in-flight messages lost */    \
+    X(PEER_REACHABLE, peer_reachable)         /* link up */               \
     X(VOTE_FLOOR, vote_floor)                                                                      \
     X(CAMPAIGN, campaign)       /* tests: time out now */
 /* clang-format on */
@@ -282,25 +283,24 @@ enum raft_event_type {
 
 struct raft_event {
     enum raft_event_type type;
-    uint64_t now_us; /* never less than in the previous event */
+    uint64_t now_us; /* Must never decrease. */
     union {
         struct {
             const struct raft_message *message;
-            struct raft_incarnation sender; /* of the process at the other end of the link */
-            /* For each config entry in an append, in order: its members. */
+            struct raft_incarnation sender; /* Incarnation of the sending process. */
+            /* Membership of each configuration entry in an append, in order. */
             const struct raft_members *configs;
             uint32_t configs_count;
         } receive;
-        /* Everything asked for by effects.persist up to and including write_seq is durable.
-         * last is the last log entry that this write covered ({0,0} when it had none): the core
-         * holds it against its own record of the write. */
+        /* All writes up to and including write_seq are durable. last is the final entry of that
+         * write, or {0,0}, and is used as a consistency check. */
         struct {
             struct raft_pos last;
             uint64_t write_seq;
         } persisted;
-        /* Entries offered as a batch; all or none are taken. sizes has count elements.
-         * config: NULL, or the members that the only entry of the batch installs.
-         * awaited_by: followers that are told at once when the batch is committed. */
+        /* Batch of count entries, accepted or rejected atomically. config is the new membership for
+         * a single-entry batch, or NULL. The followers in awaited_by are notified as soon as the
+         * batch commits. */
         struct {
             const uint32_t *sizes_bytes;
             uint32_t count;
@@ -308,13 +308,13 @@ struct raft_event {
             const raft_id *awaited_by;
             uint32_t awaited_by_count;
         } propose;
-        /* A linearizable read (thesis §6.4; by lease §6.4.1). token is the caller's. */
+        /* Linearizable read (thesis §6.4, §6.4.1). token is opaque to the core. */
         struct {
             uint64_t token;
             bool allow_lease;
         } read;
         struct {
-            raft_id target; /* 0: the voter that is furthest on */
+            raft_id target; /* 0 selects the most up-to-date voter. */
         } transfer;
         struct {
             enum raft_step_down_reason {
@@ -325,15 +325,15 @@ struct raft_event {
                 RAFT_STEP_DOWN_REQUESTED,
                 RAFT_STEP_DOWN_SHUTDOWN,
                 RAFT_STEP_DOWN_DISK,
-            } reason; /* DISK: also never campaign again */
+            } reason; /* DISK also disables future campaigns. */
         } step_down;
-        struct raft_certificate certificate;
+        struct raft_exit_proof exit_proof;
         struct {
             struct raft_pos last;
             const struct raft_members *members;
         } snapshot_taken;
-        /* The node has read these bytes of its snapshot. The message that is to carry them is among
-         * the effects; NOT_LEADER, or NOT_FOUND when the peer needs no snapshot (any more). */
+        /* The node has read a snapshot chunk, and the core emits the message for it. Errors:
+         * NOT_LEADER, NOT_FOUND (the peer does not need a snapshot). */
         struct {
             raft_id to;
             struct raft_pos last;
@@ -343,8 +343,8 @@ struct raft_event {
         } snapshot_send;
         struct {
             struct raft_pos last;
-            uint64_t offset_bytes; /* all of it up to here */
-            bool failed; /* it could not be stored: what came in is lost, and is asked for anew */
+            uint64_t offset_bytes; /* Total bytes stored. */
+            bool failed;           /* The write failed and the transfer must restart. */
         } chunk_stored;
         struct {
             struct raft_pos last;
@@ -366,24 +366,24 @@ enum raft_role { RAFT_FOLLOWER, RAFT_PRE_CANDIDATE, RAFT_CANDIDATE, RAFT_LEADER,
 
 enum raft_leader_lost_reason {
     RAFT_LOST_TIMEOUT,
-    RAFT_LOST_CERTIFICATE,
+    RAFT_LOST_EXIT_PROOF,
     RAFT_LOST_HIGHER_TERM,
     RAFT_LOST_STEPPED_DOWN,
 };
 
-/* What happened, for hooks and logs, in the order in which it happened. */
+/* State change notification for hooks and logging. Notes are emitted in order. */
 struct raft_note {
     enum raft_note_type {
         RAFT_NOTE_TERM_CHANGE, /* emitted once the new term is durable */
         RAFT_NOTE_ROLE_CHANGE,
-        RAFT_NOTE_LEADER_ELECTED, /* this node learned who leads its term, itself included */
+        RAFT_NOTE_LEADER_ELECTED, /* The leader became known; it may be this node. */
         RAFT_NOTE_LEADER_LOST,
         RAFT_NOTE_STEP_DOWN,
         RAFT_NOTE_ELECTION_STARTED, /* pre-vote rounds included */
         RAFT_NOTE_QUORUM_LOST,
         RAFT_NOTE_QUORUM_REGAINED,
         RAFT_NOTE_TRANSFER_ABORTED,
-        RAFT_NOTE_PROMISE_VOIDED, /* by a certificate or transfer */
+        RAFT_NOTE_PROMISE_VOIDED, /* Caused by an exit proof or a transfer. */
         RAFT_NOTE_LOG_CONFLICT,   /* The leader contradicted a committed entry and was ignored. */
     } type;
     raft_term term;
@@ -419,7 +419,7 @@ struct raft_note {
     };
 };
 
-/* The answer to a RAFT_EVENT_READ. ERR_OK: the read may be served once last_applied >= index. */
+/* Result of RAFT_EVENT_READ. On ERR_OK, the read may be served once last_applied >= index. */
 struct raft_read_result {
     uint64_t token;
     enum err err; /* OK, NOT_LEADER */
@@ -427,57 +427,58 @@ struct raft_read_result {
 };
 
 struct raft_effects {
-    /* 1. One write. truncate_from first, then the entries [lo, hi), then term and vote: they are
-     *    one write and become durable together. Entries come from the event that is being handled:
-     *    the proposal, or the append (skip those below lo); in a step with any other event there
-     *    is one, the no-op of a new leader. RAFT_PERSISTED reports it. */
+    /* 1. One atomic write: truncate, append [lo, hi), then store the term and vote. The entries
+     *    come from the current proposal or append (skip those below lo). For any other event, the
+     *    only possible entry is a new leader's no-op. Report completion with
+     *    RAFT_EVENT_PERSISTED. */
     struct {
         uint64_t write_seq; /* 0: nothing to write */
         bool hard_state;    /* term and vote changed */
         raft_term term;
         raft_id vote;
-        raft_index truncate_from; /* 0: none; else drop entries >= it */
-        raft_index lo, hi;        /* equal: none */
+        raft_index truncate_from; /* First index to remove, or 0. */
+        raft_index lo, hi;        /* May be an empty range. */
     } persist;
-    /* 2. The promise changed: store it where it outlives the process, before any message leaves. */
+    /* 2. Updated promise. Save it in the guardian page before sending any message. */
     const struct raft_promise *promise; /* NULL: unchanged */
     /* 3. Messages, in order. */
     const struct raft_message *messages;
     uint32_t messages_count;
-    /* 4. Entries up to here are committed. Never decreases. */
+    /* 4. Commit index. Never decreases. */
     raft_index commit_index;
-    /* 5. Answers. */
+    /* 5. Results. */
     const struct raft_read_result *reads;
     uint32_t reads_count;
-    /* Of PROPOSE, TRANSFER, STEP_DOWN, SNAPSHOT_SEND: OK, NOT_LEADER, BUSY, CONFLICT (a membership
-     * change is under way), INVALID (not a change of one member), NOT_FOUND, TOO_LARGE. */
+    /* Result of PROPOSE, TRANSFER, STEP_DOWN or SNAPSHOT_SEND. Errors: NOT_LEADER, BUSY, CONFLICT
+     * (membership change in progress), INVALID (not a single-member change), NOT_FOUND,
+     * TOO_LARGE. */
     enum err result;
     raft_index propose_first; /* PROPOSE: index of the first entry */
-    /* 6. News. */
+    /* 6. Notifications. */
     const struct raft_note *notes;
     uint32_t notes_count;
-    /* 7. Snapshot work. Leader: start streaming the latest one to this peer. */
-    raft_id snapshot_needed_by; /* 0: nobody */
-    /* Follower: the chunk in the event is wanted: store it, report it with SNAPSHOT_CHUNK_STORED;
-     * after the last one (done) replace state and log, then report SNAPSHOT_INSTALLED. */
+    /* 7. Snapshots. Leader: start streaming the latest snapshot to this peer. */
+    raft_id snapshot_needed_by; /* 0 if none. */
+    /* Follower: store the received chunk and report SNAPSHOT_CHUNK_STORED. After the final chunk,
+     * replace the state and log and report SNAPSHOT_INSTALLED. */
     bool snapshot_store;
 };
 
-/* Errors in what a peer says are the peer's: the message is dropped. Never fails otherwise. */
+/* Processes one event. Invalid peer messages are dropped. */
 void raft_step(struct raft *r, const struct raft_event *event, struct raft_effects *effects);
 
-/* When RAFT_EVENT_TIMEOUT is due; UINT64_MAX: never. */
+/* Returns the time of the next RAFT_EVENT_TIMEOUT, or UINT64_MAX if none. */
 uint64_t raft_deadline(const struct raft *r);
 
-/* ---- looking ------------------------------------------------------------------------------- */
+/* ---- Accessors ------------------------------------------------------------------------------- */
 
 struct raft_peer_status {
     raft_id id;
     bool voter;
     raft_index match; /* 0 <= match < next; leader only */
     raft_index next;
-    uint64_t heard_us;      /* last message; 0: never */
-    uint64_t round_trip_us; /* smoothed; 0: unknown */
+    uint64_t last_contact_us; /* Time of the last message, or 0. */
+    uint64_t round_trip_us;   /* smoothed; 0: unknown */
     enum raft_progress_mode { RAFT_PROBE, RAFT_REPLICATE, RAFT_SNAPSHOT } mode;
 };
 
@@ -489,51 +490,51 @@ struct raft_status {
     raft_id leader; /* 0: unknown */
     raft_index commit_index;
     struct raft_pos last;
-    raft_index durable_index; /* [1, durable_index] survives a crash now */
+    raft_index durable_index; /* Last index synced to disk. */
     struct raft_pos snapshot;
-    uint64_t lease_until_us; /* leader: holds the lease until then; 0 otherwise */
+    uint64_t lease_until_us; /* Leader lease expiration, or 0. */
     struct raft_promise promise;
-    raft_index noop_index; /* leader: its first entry of this term */
+    raft_index noop_index; /* Leader only: first entry of the current term. */
     bool transferring;
-    const struct raft_members *members; /* until the next step */
+    const struct raft_members *members; /* Valid until the next step. */
     uint32_t peers_count;
     struct raft_peer_status peers[RAFT_MEMBERS_MAX];
 };
 
 void raft_status(const struct raft *r, struct raft_status *out);
-/* Of one peer alone, 0 <= i < raft_peers_count(). */
+/* Returns the status of peer i, where i < raft_peers_count(). */
 struct raft_peer_status raft_peer_status(const struct raft *r, uint32_t i);
 uint32_t raft_peers_count(const struct raft *r);
 enum raft_role raft_role(const struct raft *r);
 raft_term raft_current_term(const struct raft *r);
 raft_id raft_leader(const struct raft *r);
-/* Can a cluster have come to the numbers in this message, from where this server is? Its term, the
- * elapsed time, the lease it asks for and the index of a snapshot would stay, and there may be none
- * above them. raft_step() passes over what is implausible. */
+/* Checks that a message's term, cluster time, lease and snapshot index are within realistic bounds.
+ * An extreme value would be permanent and could exhaust the range. raft_step() drops implausible
+ * messages. */
 bool raft_message_plausible(const struct raft *r, const struct raft_message *m);
 raft_index raft_last_index(const struct raft *r);
 raft_index raft_commit_index(const struct raft *r);
-/* Term at index; 0 if compacted (but for the snapshot's own last entry) or beyond the end. §5.3. */
+/* Returns the term at index, or 0 if index precedes the snapshot's last entry or is past the end of
+ * the log. */
 raft_term raft_term_at(const struct raft *r, raft_index index);
-/* Size of the entries (lo, hi], which are in the log and not compacted; lo <= hi. */
+/* Returns the size of the entries (lo, hi], which must be in the log. */
 uint64_t raft_log_bytes(const struct raft *r, raft_index lo, raft_index hi);
-/* Elapsed time: the cluster's own clock, which runs only under a leader that a majority answers and
- * never goes back (README.md). The greatest value that this node knows; as leader, what it is at
- * now_us, which is not before the last step. */
-uint64_t raft_elapsed_us(const struct raft *r, uint64_t now_us);
-/* True while this node is leader and its lease holds at now_us (thesis §6.4.1). */
+/* Returns the highest known cluster time (see cluster_time.c). A leader extrapolates it to now_us,
+ * which must not precede the last step. */
+uint64_t raft_cluster_time_us(const struct raft *r, uint64_t now_us);
+/* Returns true if this node holds the leader lease at now_us (thesis §6.4.1). */
 bool raft_has_lease(const struct raft *r, uint64_t now_us);
-/* When the lease that this leader has now ends; 0 without one. */
+/* Returns the expiration of the leader lease, or 0 if there is none. */
 uint64_t raft_lease_until(const struct raft *r);
 
-/* Check the core's internal invariants (ASSERT); cheap. Called after each step in simulation. */
+/* Asserts the core's invariants. The simulator calls this after every step. */
 void raft_check(const struct raft *r);
 
 const char *raft_role_name(enum raft_role role);             /* "pre_candidate" */
 const char *raft_message_name(enum raft_message_type type);  /* "append_reply" */
 const char *raft_step_down_name(enum raft_step_down_reason); /* "quorum_lost" */
-const char *raft_lost_name(enum raft_leader_lost_reason);
-/* Append one line, without newline, that says it all: the text of traces and timelines. */
+const char *raft_lost_reason_name(enum raft_leader_lost_reason);
+/* These append a one-line description for traces, without a newline. */
 void raft_describe_message(const struct raft_message *m, struct buffer *out);
 void raft_describe_event(const struct raft_event *e, struct buffer *out);
 void raft_describe_effects(const struct raft_effects *e, struct buffer *out);

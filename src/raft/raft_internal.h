@@ -1,8 +1,8 @@
-/* Inside the Raft core: struct raft, and what its files offer each other. Private to this folder.
+/* Private definitions of the Raft core.
  *
- * Every fact that must survive a crash has two halves here, named as such: the volatile one that
- * the rules act on (term, vote, the trail's last) and the durable one that messages may speak of
- * (durable_term, durable_vote, durable_index). writes holds what lies between them. */
+ * Persistent state has a volatile copy that the algorithm acts on (term, vote, trail.last) and a
+ * durable copy that messages may expose (durable_term, durable_vote, durable_index). The writes
+ * queue tracks the difference. */
 #ifndef MK_RAFT_INTERNAL_H
 #define MK_RAFT_INTERNAL_H
 
@@ -15,203 +15,204 @@
 #include "raft/trail.h"
 #include "raft/writes.h"
 
-/* Terms, indexes and offsets that no honest cluster reaches: below it, sums cannot wrap. */
+/* Upper bound on terms, indexes and offsets. Prevents overflow when they are added. */
 #define RAFT_PLAUSIBLE_MAX (UINT64_MAX / 4)
 
-/* Another member, as this node sees it. Reset when this node becomes leader. */
+/* Per-peer state. Reset when this node becomes leader. */
 struct peer {
     raft_id id;
     bool voter;
-    bool granted; /* candidate: it gave its vote (pre-candidate: its pre-vote) */
-    bool refused; /* candidate: it refused its vote */
+    bool granted;  /* The peer granted its vote or pre-vote. */
+    bool rejected; /* The peer rejected the vote request. */
     /* Leader only. */
     struct progress progress;
-    bool snapshot_asked;     /* the node was told that it needs a snapshot */
-    raft_index commit_sent;  /* the commit index it was last told */
-    raft_index awaited;      /* it waits to hear that this entry is committed */
-    uint64_t commit_due_us;  /* it is told the commit index by then; 0: nothing is owed */
-    uint64_t heard_us;       /* last message of this term */
-    uint64_t echoed_sent_us; /* largest sending time that it acknowledged (lease) */
-    uint64_t echoed_round;   /* largest round that it acknowledged (ReadIndex) */
-    uint64_t round_trip_us;  /* smoothed; 0: unknown */
+    bool snapshot_requested;  /* snapshot_needed_by was emitted for this peer. */
+    raft_index commit_sent;   /* Last commit index sent. */
+    raft_index awaited;       /* Entry whose commit the peer is waiting for. */
+    uint64_t commit_due_us;   /* Deadline for the commit notification, or 0. */
+    uint64_t last_contact_us; /* Time of the last message in this term. */
+    uint64_t echoed_sent_us;  /* Latest acknowledged send time, for the lease. */
+    uint64_t echoed_round;    /* Latest acknowledged round, for ReadIndex. */
+    uint64_t round_trip_us;   /* smoothed; 0: unknown */
 };
 
-/* A membership and the log entry that brought it: in effect from append on (thesis §4.1). */
+/* Cluster configuration and the index of its log entry (thesis §4.1). */
 struct config {
-    raft_index index; /* 0 or the snapshot's: it came with the start */
+    raft_index index; /* 0 or the snapshot index for the initial configuration. */
     struct raft_members members;
 };
 
 struct pending_read {
     uint64_t token;
-    raft_index index; /* to be served once this is applied */
-    uint64_t round;   /* confirmed by acknowledgements of this round or a later one */
+    raft_index index; /* Index that must be applied before serving the read. */
+    uint64_t round;   /* Earliest round that can confirm the read. */
 };
 
-/* Elapsed time (elapsed.c). */
-struct elapsed {
-    uint64_t known_us;   /* the greatest value that this node knows; it never decreases */
-    uint64_t counted_us; /* leader: its own clock up to here is in known_us */
-    uint64_t until_us;   /* leader: it counts no further until a majority answers again */
+/* See cluster_time.c. */
+struct cluster_time {
+    uint64_t known_us;   /* Highest known value. Never decreases. */
+    uint64_t counted_us; /* Leader: local time already included in known_us. */
+    uint64_t until_us;   /* Leader: local time at which counting pauses without a quorum. */
 };
 
 struct raft {
     struct raft_options options;
     struct rng rng;
-    uint64_t now_us; /* of the event being handled, or the last one */
+    uint64_t now_us; /* Time of the current or most recent event. */
 
     raft_term term;
     raft_id vote;
     raft_term durable_term;
     raft_id durable_vote;
-    raft_term asked_term; /* of the last write: term and vote are not written twice */
-    raft_id asked_vote;
+    raft_term requested_term; /* Term and vote in the last requested write. */
+    raft_id requested_vote;
     struct trail trail;
     raft_index durable_index;
     struct writes writes;
     raft_index commit_index;
 
     enum raft_role role;
-    raft_id leader;        /* of this term; 0: unknown */
-    bool leader_announced; /* LEADER_ELECTED was noted: it waits for the term to be durable */
+    raft_id leader;        /* Leader of the current term, or 0 if unknown. */
+    bool leader_announced; /* LEADER_ELECTED has been emitted. */
     bool disk_failed;      /* never campaign again */
 
-    struct elapsed elapsed;
+    struct cluster_time cluster_time;
 
     struct raft_promise promise;
     uint64_t quiet_until_us;
     struct raft_pos vote_floor; /* See RAFT_EVENT_VOTE_FLOOR. */
 
-    /* Not leader: when to campaign. */
+    /* Election state. */
     uint64_t election_due_us;
-    uint32_t attempt; /* campaigns since there was a leader */
+    uint32_t attempt; /* Campaigns since the last known leader. */
     bool transfer_campaign;
     raft_id transfer_from;
-    struct raft_certificate certificate; /* carried by the votes of this election */
+    struct raft_exit_proof exit_proof; /* Attached to this election's vote requests. */
 
-    /* Follower: what it owes its leader. Reset with the term. */
+    /* Follower state. Reset on each term change. */
     struct {
-        raft_index verified; /* equal to the leader's log up to here */
-        bool ack_owed;       /* an acknowledgement waits for durability */
-        uint64_t round;      /* of the latest append; echoed */
+        raft_index verified; /* Last index known to match the leader's log. */
+        bool ack_pending;    /* An acknowledgment is waiting for a write. */
+        uint64_t round;      /* Latest round received, echoed in replies. */
         uint64_t sent_us;
-        uint64_t heard_us;
+        uint64_t last_contact_us;
     } follower;
 
-    /* Leader. Reset when it becomes one. */
+    /* Leader state. Reset on election. */
     struct {
         raft_index noop_index;
         uint64_t round;
         uint64_t heartbeat_due_us;
-        uint64_t quorum_due_us; /* no earlier than this can a quorum be found silent */
-        bool quorum_lost;       /* noted, check_quorum off */
-        bool lease_given_up;    /* for good in this term */
+        uint64_t quorum_due_us; /* Time of the next quorum check. */
+        bool quorum_lost;       /* QUORUM_LOST was emitted; matters if check_quorum is off. */
+        bool lease_released;    /* Stays set for the rest of the term. */
         raft_id transfer_target;
         uint64_t transfer_due_us;
-        bool transfer_sent; /* TimeoutNow left since the last heartbeat */
+        bool transfer_sent; /* TimeoutNow was sent since the last heartbeat. */
         struct pending_read *reads;
         uint32_t reads_count;
         uint32_t reads_capacity;
         uint64_t reads_round; /* the last round that was broadcast for reads */
     } lead;
 
-    struct config *configs; /* ascending; the last is in effect; all but the first uncommitted */
+    struct config *configs; /* In log order. The last is active; only the first is committed. */
     uint32_t configs_count;
     uint32_t configs_capacity;
     bool self_voter;
     uint32_t peers_count;
     struct peer peers[RAFT_MEMBERS_MAX];
 
-    /* Follower: the snapshot that is coming in. It outlives leaders: the next one may have the
-     * same, which has the same bytes then. */
+    /* Incoming snapshot. Kept across leader changes because snapshots at the same position are
+     * identical on all nodes. */
     struct {
         struct raft_pos last;    /* index 0: none */
-        uint64_t received_bytes; /* handed to the node to store; chunks come in order */
+        uint64_t received_bytes; /* Bytes passed to the node for storage. */
         uint64_t stored_bytes;   /* durable */
-        bool done;               /* all chunks came: state and log are being replaced */
+        bool done;               /* All chunks were received and installation is in progress. */
     } installing;
 
     struct outbox out;
 };
 
-/* ---- raft.c: what all roles share ---------------------------------------------------------- */
+/* ---- raft.c: helpers shared by all roles ----------------------------------------------------- */
 
 struct peer *raft_peer(struct raft *r, raft_id id);
-/* The largest value that a majority of the voters has reached. own: this node's, which counts if it
- * is a voter. of_peer: the offset of a peer's in struct peer, a uint64_t. */
-uint64_t raft_majority(const struct raft *r, uint64_t own, size_t of_peer);
-static inline const struct raft_members *raft_members_now(const struct raft *r)
+/* Returns the highest value reached by a quorum. own is this node's value, counted only if it is a
+ * voter. field_offset locates a uint64_t in struct peer. */
+uint64_t raft_majority(const struct raft *r, uint64_t own, size_t field_offset);
+static inline const struct raft_members *raft_current_members(const struct raft *r)
 {
     return &r->configs[r->configs_count - 1].members;
 }
-/* Enter term, or stay in it, as a follower (or learner). reason is why a leader stops being one. */
+/* Becomes a follower or learner in the given term. reason applies only if this node is the
+ * leader. */
 void raft_become_follower(struct raft *r, raft_term term, enum raft_step_down_reason reason);
-/* The next term, as a candidate that votes for itself. */
+/* Increments the term and votes for this node. */
 void raft_become_candidate(struct raft *r);
 void raft_set_role(struct raft *r, enum raft_role role);
-/* The leader of this term is known. */
+/* Records the leader of the current term. */
 void raft_set_leader(struct raft *r, raft_id leader);
-/* Forget the leader, with a note if it was announced. */
-void raft_lose_leader(struct raft *r, enum raft_leader_lost_reason reason);
-/* Commit [.., index]; index is on a majority, or the leader says so. */
+/* Clears the leader and emits LEADER_LOST if the leader was announced. */
+void raft_clear_leader(struct raft *r, enum raft_leader_lost_reason reason);
+/* Advances the commit index. Lower values are ignored. */
 void raft_commit_to(struct raft *r, raft_index index);
-/* Append one entry to the log and to this step's write. */
+/* Appends an entry to the log and to this step's write. */
 void raft_append_entry(struct raft *r, raft_term term, uint32_t size_bytes);
 
 /* ---- election.c: pre-vote, votes, candidates (§5.2, §5.4.1, thesis §9.6) ------------------- */
 
-/* Wait for a random election timeout from now. */
+/* Restarts the timer with a random election timeout. */
 void election_reset_timer(struct raft *r);
-/* The same after a start, when a sole voter need not wait. */
+/* Starts the timer at startup. A sole voter campaigns immediately. */
 void election_start_timer(struct raft *r);
-/* Campaign when it is this node's turn: there is no leader to wait for. */
-void election_in_turn(struct raft *r);
-/* A peer can be asked for its vote. */
+/* Schedules an early campaign, staggered by node ID. */
+void election_schedule_staggered(struct raft *r);
+/* Schedules the first election of a new cluster when a peer connects. */
 void election_peer_reachable(struct raft *r);
-/* Campaign in wait_us, unless this node's own word forbids it for longer. */
-void election_hurry(struct raft *r, uint64_t wait_us);
+/* Schedules a campaign in wait_us, or later if a promise requires it. */
+void election_schedule(struct raft *r, uint64_t wait_us);
 /* Returns true if the vote floor forbids this node to campaign. */
 bool election_below_floor(const struct raft *r);
 void election_set_floor(struct raft *r, struct raft_pos floor);
-/* The timer ran out. */
+/* Handles expiration of the election timer. */
 void election_timeout(struct raft *r);
-/* A candidate by request: TimeoutNow, or a test. */
+/* Starts a pre-vote or an election. */
 void election_campaign(struct raft *r, bool prevote);
-/* A leader that has just stepped down campaigns for the next term at once, if it may. */
-void election_stand_again(struct raft *r);
+/* Campaigns immediately after stepping down, if eligible. */
+void election_restart(struct raft *r);
 void election_receive_vote(struct raft *r, const struct raft_message *m);
 void election_receive_reply(struct raft *r, const struct raft_message *m);
-/* The term and vote became durable: the candidate counts itself. */
+/* Counts the candidate's own vote once it is durable. */
 void election_vote_durable(struct raft *r);
 
-/* ---- lease.c: promises, certificates, the leader's lease ----------------------------------- */
+/* ---- lease.c: promises, exit proofs and the leader lease ------------------------------------- */
 
-/* A promise forbids granting a vote, or pre-vote, to candidate. */
+/* Returns true if a promise forbids granting a vote or pre-vote to candidate. */
 bool lease_promise_blocks(const struct raft *r, raft_id candidate);
 void lease_promise(struct raft *r, raft_id leader, uint64_t lease_us,
                    const struct raft_incarnation *incarnation);
 void lease_void_promise(struct raft *r);
-void lease_certificate(struct raft *r, const struct raft_certificate *c);
-/* Is this the process whose certificate has set off the search for a new leader? */
-bool lease_is_dead(const struct raft *r, const struct raft_incarnation *sender);
-/* When a majority's promises to this leader end, were the clocks as bad as drift allows. */
+void lease_on_exit_proof(struct raft *r, const struct raft_exit_proof *c);
+/* Returns true if sender matches the exit proof that triggered the current election. */
+bool lease_sender_has_exited(const struct raft *r, const struct raft_incarnation *sender);
+/* Returns the lease expiration, assuming worst-case clock drift. */
 uint64_t lease_until(const struct raft *r);
-/* The leader steps down: what is left of its lease becomes a promise to itself. */
-void lease_keep_word(struct raft *r);
+/* Converts the remaining lease into a promise to this node when it steps down. */
+void lease_convert_to_promise(struct raft *r);
 
 /* ---- follower.c: AppendEntries, receiving (§5.3) ------------------------------------------- */
 
-/* The sender of m claims to lead its term. True if it does so far as this node can tell: it is
- * followed from now on, its promise made. False: the message is not to be handled. */
+/* Accepts the sender as leader and renews the promise. Returns false if the message must be
+ * ignored. */
 bool follower_accept_leader(struct raft *r, const struct raft_event *event, uint64_t lease_us);
 /* Returns true, and emits RAFT_NOTE_LOG_CONFLICT, if a leader's log that contains pos cannot also
  * contain this node's committed entries. That violates Leader Completeness (§5.4.3). */
 bool follower_detect_conflict(struct raft *r, struct raft_pos pos);
-/* Remember what to echo: the latest. */
-void follower_note_round(struct raft *r, uint64_t round, uint64_t sent_us);
+/* Records the latest round and send time to echo in replies. */
+void follower_record_round(struct raft *r, uint64_t round, uint64_t sent_us);
 void follower_receive_append(struct raft *r, const struct raft_event *event);
-/* More of the log or the term is durable: send the acknowledgement that is owed. */
-void follower_durable(struct raft *r);
+/* Sends any pending acknowledgment after a write completes. */
+void follower_on_persisted(struct raft *r);
 
 /* ---- leader.c: AppendEntries, sending (§5.3, thesis §10.2.1) ------------------------------- */
 
@@ -221,75 +222,76 @@ void leader_receive_reply(struct raft *r, const struct raft_message *m);
 enum err leader_propose(struct raft *r, const struct raft_event *event);
 void leader_timeout(struct raft *r);
 uint64_t leader_deadline(const struct raft *r);
-/* Heartbeats to all, with a new round. */
+/* Starts a new round and sends a heartbeat to every peer. */
 void leader_broadcast(struct raft *r);
-/* Send what the peer lacks, as far as its window goes. */
+/* Sends missing entries to the peer until its window is full. */
 void leader_replicate(struct raft *r, struct peer *peer);
-/* Something was acknowledged or became durable: commit what a majority holds. */
+/* Commits the entries that are durable on a quorum. */
 void leader_advance_commit(struct raft *r);
 void leader_peer_unreachable(struct raft *r, raft_id id);
-/* A message of this term came from peer. */
-void leader_heard(struct raft *r, struct peer *peer, uint64_t round, uint64_t sent_us);
+/* Records a reply from peer in the current term. */
+void leader_record_contact(struct raft *r, struct peer *peer, uint64_t round, uint64_t sent_us);
 
-/* When the last round was sent that a majority has answered; 0: none yet. */
-uint64_t leader_answered_us(const struct raft *r);
+/* Returns the send time of the latest round acknowledged by a quorum, or 0. */
+uint64_t leader_quorum_ack_us(const struct raft *r);
 
-/* ---- elapsed.c: the cluster's own clock ---------------------------------------------------- */
+/* ---- cluster_time.c: the replicated clock ---------------------------------------------------- */
 
-/* False: no honest peer can know of so much time. */
-bool elapsed_plausible(const struct raft *r, uint64_t elapsed_us);
-void elapsed_heard(struct raft *r, uint64_t elapsed_us);
-/* This node leads from now on. */
-void elapsed_begin(struct raft *r);
-/* As leader: count the time up to now, as far as a majority has answered. */
-void elapsed_run(struct raft *r);
+/* Returns false if the value is too far ahead to come from a correct peer. */
+bool cluster_time_is_plausible(const struct raft *r, uint64_t cluster_time_us);
+void cluster_time_observe(struct raft *r, uint64_t cluster_time_us);
+/* Starts the clock when this node becomes leader. */
+void cluster_time_start(struct raft *r);
+/* Advances the leader's cluster time as far as quorum acknowledgments allow. */
+void cluster_time_advance(struct raft *r);
 
 /* ---- membership.c (thesis §4) -------------------------------------------------------------- */
 
-/* The members are well-formed. Errors: ERR_INVALID. */
+/* Checks that the member count is in range and the IDs are unique and nonzero. */
 bool membership_valid(const struct raft_members *m);
 void membership_init(struct raft *r, const struct raft_members *m, raft_index index);
 void membership_append(struct raft *r, raft_index index, const struct raft_members *m);
 void membership_truncate(struct raft *r, raft_index from);
 void membership_committed(struct raft *r);
-/* May the leader propose this change now? Errors: ERR_BUSY, ERR_CONFLICT, ERR_INVALID. */
+/* Checks whether the leader can propose this change now. Errors: ERR_BUSY, ERR_CONFLICT,
+ * ERR_INVALID. */
 enum err membership_check(const struct raft *r, const struct raft_members *to);
 uint32_t membership_voters(const struct raft *r);
-/* This node is a voter, or was before a change that is not committed: then it may be the only one
- * whose log is long enough to lead until the change is (thesis §4.2.2). Others are learners. */
-bool membership_may_stand(const struct raft *r);
+/* Returns true if this node is a voter in the committed configuration or any later one. A voter
+ * being removed may be the only electable node until the change commits (thesis §4.2.2). */
+bool membership_can_campaign(const struct raft *r);
 
 /* ---- snapshot.c (§7) ----------------------------------------------------------------------- */
 
 void snapshot_taken(struct raft *r, struct raft_pos last);
 void snapshot_receive(struct raft *r, const struct raft_event *event);
-/* A chunk leaves for a peer that needs it. Errors: NOT_LEADER, NOT_FOUND. */
+/* Emits the message for a snapshot chunk. Errors: NOT_LEADER, NOT_FOUND. */
 enum err snapshot_send(struct raft *r, const struct raft_event *event);
 void snapshot_chunk_stored(struct raft *r, const struct raft_event *event);
-/* The leader whose snapshot is coming in leads no more; the next one starts anew. */
+/* Resets the log after an installation, or restarts the transfer if it failed. */
 void snapshot_installed(struct raft *r, const struct raft_event *event);
 void snapshot_receive_reply(struct raft *r, const struct raft_message *m);
-/* The entries that peer needs are compacted. */
-void snapshot_need(struct raft *r, struct peer *peer);
-/* Tell the node of a peer that needs a snapshot and that it was not told of: one in each step. */
-void snapshot_ask(struct raft *r);
+/* Switches a peer to snapshot mode because the entries it needs are compacted. */
+void snapshot_mark_needed(struct raft *r, struct peer *peer);
+/* Requests a snapshot transfer for at most one waiting peer per step. */
+void snapshot_request_next(struct raft *r);
 
 /* ---- transfer.c (thesis §3.10) ------------------------------------------------------------- */
 
 enum err transfer_start(struct raft *r, raft_id target);
-/* The target may have caught up. */
+/* Sends TimeoutNow if the target has caught up. */
 void transfer_advance(struct raft *r);
-/* TimeoutNow may have been lost: send it again. */
-void transfer_repeat(struct raft *r);
-/* Give it up. If TimeoutNow was sent, the lease is gone: the leader steps down and stands for the
- * next term, to get a new one. */
+/* Retransmits TimeoutNow. */
+void transfer_resend(struct raft *r);
+/* Aborts the transfer. If TimeoutNow was sent, the leader steps down and campaigns again to obtain
+ * a new lease. */
 void transfer_abort(struct raft *r);
 void transfer_receive_timeout_now(struct raft *r, const struct raft_message *m);
 
 /* ---- read.c: ReadIndex and lease reads (thesis §6.4) --------------------------------------- */
 
 void read_register(struct raft *r, uint64_t token, bool allow_lease);
-/* A round was acknowledged, or the commit index moved: answer what is confirmed. */
+/* Completes confirmed reads. Called when a round is acknowledged or the commit index advances. */
 void read_advance(struct raft *r);
 void read_fail_all(struct raft *r);
 

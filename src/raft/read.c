@@ -7,7 +7,7 @@
 
 enum { CAPACITY_MIN = 16 };
 
-static void add(struct raft *r, struct pending_read read)
+static void enqueue_read(struct raft *r, struct pending_read read)
 {
     if (r->lead.reads_count == r->lead.reads_capacity) {
         uint32_t capacity = r->lead.reads_capacity;
@@ -23,25 +23,26 @@ void read_register(struct raft *r, uint64_t token, bool allow_lease)
         outbox_read(r, (struct raft_read_result){.token = token, .err = ERR_NOT_LEADER});
         return;
     }
-    /* Until an entry of its own term is committed, a leader does not know how far its predecessors
-     * committed: its no-op is beyond all of that. */
+    /* A new leader does not know the true commit index until its no-op commits. The no-op's index
+     * is a safe upper bound. */
     raft_index noop = r->lead.noop_index;
     raft_index index = r->commit_index > noop ? r->commit_index : noop;
     if (allow_lease && r->commit_index >= noop && raft_has_lease(r, r->now_us)) {
         outbox_read(r, (struct raft_read_result){.token = token, .index = index});
         return;
     }
-    add(r, (struct pending_read){.token = token, .index = index, .round = r->lead.round + 1});
+    enqueue_read(r,
+                 (struct pending_read){.token = token, .index = index, .round = r->lead.round + 1});
     read_advance(r);
 }
 
-static void answer(struct raft *r, uint64_t confirmed)
+static void complete_reads(struct raft *r, uint64_t confirmed)
 {
     uint32_t done = 0;
     while (done < r->lead.reads_count) {
         const struct pending_read *read = &r->lead.reads[done];
         if (read->round > confirmed || read->index > r->commit_index) {
-            break; /* rounds and indexes only grow along the queue */
+            break; /* The queue is sorted by round and index. */
         }
         outbox_read(r, (struct raft_read_result){.token = read->token, .index = read->index});
         done++;
@@ -57,10 +58,10 @@ void read_advance(struct raft *r)
     if (r->lead.reads_count == 0) {
         return;
     }
-    /* A majority, this node included, has followed it since this round was sent. */
+    /* Latest round in which a quorum confirmed this node's leadership. */
     uint64_t confirmed = raft_majority(r, UINT64_MAX, offsetof(struct peer, echoed_round));
-    answer(r, confirmed);
-    /* Reads that came since the last broadcast share the next one, once that is answered. */
+    complete_reads(r, confirmed);
+    /* Batch new reads into one broadcast, sent after the previous round is confirmed. */
     bool waiting =
         r->lead.reads_count > 0 && r->lead.reads[r->lead.reads_count - 1].round > r->lead.round;
     if (waiting && confirmed >= r->lead.reads_round) {

@@ -1,8 +1,7 @@
-/* Snapshots: §7. The core decides who needs one and when one is in place; its bytes are streamed by
- * the node. */
+/* Snapshot protocol (§7). The core tracks transfers and installation; the node streams the data. */
 #include "raft/raft_internal.h"
 
-/* How much of a snapshot may be received and not stored yet. */
+/* Maximum snapshot data received but not yet stored. */
 enum { CHUNKS_WAITING_BYTES = 8 << 20 };
 
 void snapshot_taken(struct raft *r, struct raft_pos last)
@@ -14,32 +13,31 @@ void snapshot_taken(struct raft *r, struct raft_pos last)
     ASSERT(trail_has(&r->trail, last));
     trail_compact(&r->trail, last);
     if (r->durable_index < last.index) {
-        r->durable_index = last.index; /* in the snapshot, though not yet in the log */
+        r->durable_index = last.index; /* The snapshot makes these entries durable. */
     }
 }
 
 /* ---- leader --------------------------------------------------------------------------------- */
 
-void snapshot_need(struct raft *r, struct peer *peer)
+void snapshot_mark_needed(struct raft *r, struct peer *peer)
 {
     progress_need_snapshot(&peer->progress);
-    peer->snapshot_asked = false;
-    snapshot_ask(r);
+    peer->snapshot_requested = false;
+    snapshot_request_next(r);
 }
 
-void snapshot_ask(struct raft *r)
+void snapshot_request_next(struct raft *r)
 {
     for (uint32_t i = 0; i < r->peers_count && r->out.snapshot_needed_by == 0; i++) {
         struct peer *peer = &r->peers[i];
-        if (peer->progress.mode == RAFT_SNAPSHOT && !peer->snapshot_asked) {
-            peer->snapshot_asked = true;
+        if (peer->progress.mode == RAFT_SNAPSHOT && !peer->snapshot_requested) {
+            peer->snapshot_requested = true;
             r->out.snapshot_needed_by = peer->id;
         }
     }
 }
 
-/* A chunk renews promises and confirms reads like a heartbeat: on a link that is busy with chunks,
- * a heartbeat may arrive late. */
+/* Chunks renew promises and confirm reads, because a busy link can delay heartbeats. */
 enum err snapshot_send(struct raft *r, const struct raft_event *event)
 {
     if (r->role != RAFT_LEADER) {
@@ -70,7 +68,7 @@ void snapshot_receive_reply(struct raft *r, const struct raft_message *m)
     }
     const struct raft_install_snapshot_reply *reply = &m->install_snapshot_reply;
     struct peer *peer = raft_peer(r, m->from);
-    leader_heard(r, peer, reply->round, reply->sent_us);
+    leader_record_contact(r, peer, reply->round, reply->sent_us);
     bool known = reply->last.index <= r->trail.last && reply->last.index <= r->commit_index;
     if (reply->installed && known && peer->progress.mode == RAFT_SNAPSHOT) {
         progress_snapshot_installed(&peer->progress, reply->last.index);
@@ -84,14 +82,14 @@ void snapshot_receive_reply(struct raft *r, const struct raft_message *m)
 
 /* ---- follower ------------------------------------------------------------------------------- */
 
-static void reply_to(struct raft *r, struct raft_install_snapshot_reply reply)
+static void send_reply(struct raft *r, struct raft_install_snapshot_reply reply)
 {
     reply.round = r->follower.round;
     reply.sent_us = r->follower.sent_us;
     outbox_send(r, RAFT_MESSAGE_INSTALL_SNAPSHOT_REPLY, r->leader)->install_snapshot_reply = reply;
 }
 
-static bool coming_in(const struct raft *r, struct raft_pos last)
+static bool is_receiving(const struct raft *r, struct raft_pos last)
 {
     return last.index != 0 && last.index == r->installing.last.index &&
            last.term == r->installing.last.term;
@@ -99,16 +97,16 @@ static bool coming_in(const struct raft *r, struct raft_pos last)
 
 static void reply_stored(struct raft *r)
 {
-    reply_to(r, (struct raft_install_snapshot_reply){.last = r->installing.last,
-                                                     .offset_bytes = r->installing.stored_bytes});
+    send_reply(r, (struct raft_install_snapshot_reply){.last = r->installing.last,
+                                                       .offset_bytes = r->installing.stored_bytes});
 }
 
-/* Chunks are stored in order. One that is out of turn is answered with where to go on, unless that
- * answer is on its way already. One that would wait for a slow disk behind too many others is
- * dropped: its leader sends it again. */
-static void take_chunk(struct raft *r, const struct raft_install_snapshot *s)
+/* Accepts the next chunk in sequence. For an out-of-order chunk, replies with the expected offset
+ * unless a pending write will do so. Drops the chunk if the disk backlog is full; the leader
+ * retransmits it. */
+static void accept_chunk(struct raft *r, const struct raft_install_snapshot *s)
 {
-    if (!coming_in(r, s->last)) {
+    if (!is_receiving(r, s->last)) {
         r->installing.last = s->last;
         r->installing.received_bytes = 0;
         r->installing.stored_bytes = 0;
@@ -139,39 +137,39 @@ void snapshot_receive(struct raft *r, const struct raft_event *event)
     if (!chunk_valid(m) || !follower_accept_leader(r, event, s->lease_us)) {
         return;
     }
-    follower_note_round(r, s->round, s->sent_us);
+    follower_record_round(r, s->round, s->sent_us);
     if (r->installing.done) {
-        return; /* it cannot be stopped any more */
+        return; /* An installation cannot be interrupted. */
     }
     if (follower_detect_conflict(r, s->last)) {
         return;
     }
-    bool held = s->last.index <= r->commit_index || trail_has(&r->trail, s->last);
-    if (!held) {
-        take_chunk(r, s);
+    bool in_log = s->last.index <= r->commit_index || trail_has(&r->trail, s->last);
+    if (!in_log) {
+        accept_chunk(r, s);
     } else if (s->last.index <= r->durable_index) {
-        /* The log holds it and goes on from there: it is kept (§7). */
+        /* The log already contains the snapshot's last entry, so keep the log (§7). */
         raft_commit_to(r, s->last.index);
         r->installing.last = (struct raft_pos){0};
-        reply_to(r, (struct raft_install_snapshot_reply){.last = s->last, .installed = true});
+        send_reply(r, (struct raft_install_snapshot_reply){.last = s->last, .installed = true});
     }
 }
 
 void snapshot_chunk_stored(struct raft *r, const struct raft_event *event)
 {
     uint64_t offset_bytes = event->chunk_stored.offset_bytes;
-    if (!coming_in(r, event->chunk_stored.last) || offset_bytes > r->installing.received_bytes) {
+    if (!is_receiving(r, event->chunk_stored.last) || offset_bytes > r->installing.received_bytes) {
         return;
     }
     if (event->chunk_stored.failed) {
-        if (!r->installing.done) {                     /* else the last one fails, too */
-            r->installing.last = (struct raft_pos){0}; /* the next is answered with offset 0 */
+        if (!r->installing.done) { /* Otherwise the installation reports the failure. */
+            r->installing.last = (struct raft_pos){0}; /* Restart from offset 0. */
         }
         return;
     }
     r->installing.stored_bytes = offset_bytes;
-    bool whole = r->installing.done && offset_bytes == r->installing.received_bytes;
-    if (r->leader != 0 && r->leader != r->options.self && !whole) {
+    bool complete = r->installing.done && offset_bytes == r->installing.received_bytes;
+    if (r->leader != 0 && r->leader != r->options.self && !complete) {
         reply_stored(r);
     }
 }
@@ -181,13 +179,13 @@ void snapshot_installed(struct raft *r, const struct raft_event *event)
     struct raft_pos last = event->snapshot_installed.last;
     const struct raft_members *members = event->snapshot_installed.members;
     ASSERT(r->installing.done);
-    ASSERT(coming_in(r, last));
+    ASSERT(is_receiving(r, last));
     r->installing.last = (struct raft_pos){0};
     r->installing.done = false;
-    bool led = r->leader != 0 && r->leader != r->options.self;
+    bool has_leader = r->leader != 0 && r->leader != r->options.self;
     if (!event->snapshot_installed.ok) {
-        if (led) { /* from the beginning, or another one */
-            reply_to(r, (struct raft_install_snapshot_reply){.last = last, .offset_bytes = 0});
+        if (has_leader) { /* Request a new transfer. */
+            send_reply(r, (struct raft_install_snapshot_reply){.last = last, .offset_bytes = 0});
         }
         return;
     }
@@ -198,9 +196,9 @@ void snapshot_installed(struct raft *r, const struct raft_event *event)
     r->durable_index = last.index;
     r->commit_index = last.index;
     membership_init(r, members, last.index);
-    if (led) {
+    if (has_leader) {
         r->follower.verified = last.index;
-        r->follower.ack_owed = false;
-        reply_to(r, (struct raft_install_snapshot_reply){.last = last, .installed = true});
+        r->follower.ack_pending = false;
+        send_reply(r, (struct raft_install_snapshot_reply){.last = last, .installed = true});
     }
 }

@@ -26,13 +26,13 @@ void trail_close(struct trail *t)
     *t = (struct trail){0};
 }
 
-/* The run that holds index: the last one that does not start after it. */
-static size_t run_of(const struct trail *t, raft_index index)
+/* Returns the run that contains index. */
+static size_t find_run(const struct trail *t, raft_index index)
 {
     size_t lo = 0;
     size_t hi = t->runs_count;
     if (t->runs[hi - 1].first <= index) {
-        return hi - 1; /* by far the most frequent question is about the end of the log */
+        return hi - 1; /* Most lookups are near the end of the log. */
     }
     while (hi - lo > 1) {
         size_t middle = lo + (hi - lo) / 2;
@@ -53,7 +53,7 @@ raft_term trail_term(const struct trail *t, raft_index index)
     if (index < t->base.index || index > t->last) {
         return 0;
     }
-    return t->runs[run_of(t, index)].term;
+    return t->runs[find_run(t, index)].term;
 }
 
 struct raft_pos trail_last(const struct trail *t)
@@ -125,7 +125,7 @@ void trail_compact(struct trail *t, struct raft_pos pos)
         t->runs_count = 0;
         return;
     }
-    size_t drop = run_of(t, pos.index + 1);
+    size_t drop = find_run(t, pos.index + 1);
     t->runs_count -= drop;
     memmove(t->runs, t->runs + drop, t->runs_count * sizeof *t->runs);
 }
@@ -152,7 +152,7 @@ raft_index trail_fit(const struct trail *t, raft_index lo, raft_index hi, uint64
     if (trail_bytes(t, lo, hi) <= size_bytes) {
         return hi;
     }
-    raft_index fits = lo + 1; /* at least one, whatever its size */
+    raft_index fits = lo + 1; /* Always include the first entry. */
     raft_index over = hi;
     while (over - fits > 1) {
         raft_index middle = fits + (over - fits) / 2;
@@ -165,20 +165,20 @@ raft_index trail_fit(const struct trail *t, raft_index lo, raft_index hi, uint64
     return fits;
 }
 
-raft_index trail_agree(const struct trail *t, raft_index limit, raft_term term)
+raft_index trail_find_match(const struct trail *t, raft_index limit, raft_term term)
 {
     raft_index end = limit < t->last ? limit : t->last;
     if (end <= t->base.index || t->runs_count == 0) {
         return t->base.index;
     }
-    size_t i = run_of(t, end);
+    size_t i = find_run(t, end);
     if (t->runs[i].term <= term) {
         return end;
     }
     while (i > 0 && t->runs[i - 1].term > term) {
         i--;
     }
-    /* Run i is the first that is too new; what comes before it agrees. */
+    /* Run i is the first run with a higher term. */
     raft_index before = t->runs[i].first - 1;
     return before > t->base.index ? before : t->base.index;
 }

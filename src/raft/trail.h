@@ -1,11 +1,11 @@
-/* The trail of the log: the term and the size of every entry, without the entries.
+/* The trail records the term and size of every log entry.
  *
- * Terms never decrease along a log and rarely change, so they are kept as runs. Sizes are kept as
- * running totals in a ring, so that the bytes of any range are one subtraction. Both ends can be
- * cut: the tail by a conflict (§5.3), the head by a snapshot (§7).
+ * Terms are run-length encoded. Sizes are stored as prefix sums in a ring buffer, so the size of
+ * any range takes constant time. Conflicts truncate the tail (§5.3) and snapshots compact the head
+ * (§7).
  *
- * Holds entries (base.index, last]; base is the last entry before them: {0, 0}, or the last entry
- * of the snapshot. Owned by struct raft. Appending allocates only when the ring doubles. */
+ * The trail covers (base.index, last], where base is the snapshot's last entry or {0, 0}. Owned by
+ * struct raft. */
 #ifndef MK_RAFT_TRAIL_H
 #define MK_RAFT_TRAIL_H
 
@@ -15,7 +15,7 @@
 
 #include "raft/raft.h"
 
-/* Entries [first, the next run's first) have this term. */
+/* Run of consecutive entries with the same term. */
 struct trail_run {
     raft_index first;
     raft_term term;
@@ -24,7 +24,7 @@ struct trail_run {
 struct trail {
     struct raft_pos base;
     raft_index last;
-    uint64_t *totals_bytes; /* ring: at index i, the size of all entries up to and including i */
+    uint64_t *totals_bytes; /* Ring buffer of cumulative entry sizes. */
     size_t capacity;        /* power of two; holds base.index and (base.index, last] */
     struct trail_run *runs;
     size_t runs_count;
@@ -34,28 +34,28 @@ struct trail {
 void trail_init(struct trail *t, struct raft_pos base);
 void trail_close(struct trail *t);
 
-/* The term of index; 0 if it is compacted (but for base) or beyond the end. */
+/* Returns the term at index, or 0 if index is outside [base.index, last]. */
 raft_term trail_term(const struct trail *t, raft_index index);
 struct raft_pos trail_last(const struct trail *t);
-/* True if the log holds this very entry (Log Matching, §5.3). */
+/* Returns true if the log has an entry with this index and term (§5.3). */
 bool trail_has(const struct trail *t, struct raft_pos pos);
 
-/* term is at least that of the last entry. */
+/* Appends an entry. term must not be lower than the last entry's term. */
 void trail_append(struct trail *t, raft_term term, uint32_t size_bytes);
-/* Drop entries >= from; base.index < from. */
+/* Removes entries >= from. Requires base.index < from. */
 void trail_truncate(struct trail *t, raft_index from);
-/* Drop entries <= pos.index, which becomes the base; base.index <= pos.index <= last. */
+/* Removes entries up to pos, which becomes the base. Requires base.index <= pos.index <= last. */
 void trail_compact(struct trail *t, struct raft_pos pos);
-/* Replace everything by a snapshot that ends at pos. */
+/* Removes all entries and sets the base to pos. */
 void trail_reset(struct trail *t, struct raft_pos pos);
 
-/* Size of the entries [lo, hi); base.index < lo <= hi <= last + 1. */
+/* Returns the size of the entries [lo, hi). Requires base.index < lo <= hi <= last + 1. */
 uint64_t trail_bytes(const struct trail *t, raft_index lo, raft_index hi);
-/* The largest end in (lo, hi] such that [lo, end) fits into size_bytes; lo + 1 if nothing does, so
- * that an entry of any size gets through. lo < hi. */
+/* Returns the largest end in (lo, hi] such that [lo, end) fits in size_bytes. The range always
+ * includes at least one entry. */
 raft_index trail_fit(const struct trail *t, raft_index lo, raft_index hi, uint64_t size_bytes);
-/* The largest index <= limit whose term is <= term; base.index if there is none. It is where two
- * logs may still agree after a conflict (end of §5.3). */
-raft_index trail_agree(const struct trail *t, raft_index limit, raft_term term);
+/* Returns the largest index <= limit whose term is <= term, or base.index. Used to backtrack after
+ * a conflict (end of §5.3). */
+raft_index trail_find_match(const struct trail *t, raft_index limit, raft_term term);
 
 #endif

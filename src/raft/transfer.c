@@ -1,15 +1,15 @@
 /* Leadership transfer: thesis §3.10. */
 #include "raft/raft_internal.h"
 
-/* The voter that has most of the log, and of those the one heard last. */
-static raft_id furthest_voter(const struct raft *r)
+/* Returns the voter with the highest match index. Ties go to the most recent contact. */
+static raft_id pick_transfer_target(const struct raft *r)
 {
     const struct peer *best = NULL;
     for (uint32_t i = 0; i < r->peers_count; i++) {
         const struct peer *peer = &r->peers[i];
-        if (peer->voter &&
-            (best == NULL || peer->progress.match > best->progress.match ||
-             (peer->progress.match == best->progress.match && peer->heard_us > best->heard_us))) {
+        if (peer->voter && (best == NULL || peer->progress.match > best->progress.match ||
+                            (peer->progress.match == best->progress.match &&
+                             peer->last_contact_us > best->last_contact_us))) {
             best = peer;
         }
     }
@@ -22,10 +22,10 @@ enum err transfer_start(struct raft *r, raft_id target)
         return ERR_NOT_LEADER;
     }
     if (target == 0) {
-        target = furthest_voter(r);
+        target = pick_transfer_target(r);
     }
     if (target == r->options.self) {
-        return ERR_OK; /* it leads already */
+        return ERR_OK; /* Already the leader. */
     }
     const struct peer *peer = raft_peer(r, target);
     if (peer == NULL || !peer->voter) {
@@ -47,40 +47,39 @@ void transfer_advance(struct raft *r)
         return;
     }
     const struct peer *target = raft_peer(r, r->lead.transfer_target);
-    ASSERT(target != NULL); /* the members do not change during a transfer: see may_propose() */
-    /* For one that would not hear of it, the lease is not given up. */
-    bool silent = r->now_us - target->heard_us >= r->options.election_min_us;
-    if (r->lead.transfer_sent || silent || target->progress.match != r->trail.last) {
+    ASSERT(target != NULL); /* check_proposal() blocks membership changes during a transfer. */
+    /* Do not release the lease for an unresponsive target. */
+    bool unresponsive = r->now_us - target->last_contact_us >= r->options.election_min_us;
+    if (r->lead.transfer_sent || unresponsive || target->progress.match != r->trail.last) {
         return;
     }
     r->lead.transfer_sent = true;
-    /* From here the target may win at any moment: the lease is void, even if it does not. */
-    r->lead.lease_given_up = true;
+    /* The target can now win at any time, so the lease is invalid even if the transfer fails. */
+    r->lead.lease_released = true;
     struct raft_message *m = outbox_send(r, RAFT_MESSAGE_TIMEOUT_NOW, target->id);
     m->timeout_now.last = trail_last(&r->trail);
 }
 
-void transfer_repeat(struct raft *r)
+void transfer_resend(struct raft *r)
 {
     r->lead.transfer_sent = false;
     transfer_advance(r);
 }
 
-/* A leader without a lease can commit and read, but what may only run under a lease runs nowhere
- * until the next term: so that term begins now. This node asks for it first, as the others'
- * promises, which are to itself, do not hold them back; the target of the transfer, should it have
- * heard TimeoutNow after all, may still be quicker. */
+/* Starts a new term, because work that requires a lease cannot run again in this one. The
+ * followers' promises allow them to vote for this node immediately. The transfer target may still
+ * win if it received TimeoutNow. */
 static void renew_lease(struct raft *r)
 {
     raft_become_follower(r, r->term, RAFT_STEP_DOWN_TRANSFER);
-    election_stand_again(r);
+    election_restart(r);
 }
 
 void transfer_abort(struct raft *r)
 {
     outbox_note(r, RAFT_NOTE_TRANSFER_ABORTED)->transfer.target = r->lead.transfer_target;
     r->lead.transfer_target = 0;
-    if (r->lead.lease_given_up) {
+    if (r->lead.lease_released) {
         renew_lease(r);
     }
 }
@@ -92,19 +91,19 @@ void transfer_receive_timeout_now(struct raft *r, const struct raft_message *m)
     }
     struct raft_pos last = trail_last(&r->trail);
     bool current = r->role == RAFT_FOLLOWER && m->term == r->term && m->from == r->leader;
-    /* A late one, of a transfer that was aborted, finds a longer log and does nothing. */
-    bool whole = last.index == m->timeout_now.last.index && last.term == m->timeout_now.last.term;
-    if (!current || !whole || !r->self_voter || r->disk_failed || r->installing.done) {
+    /* Ignore a delayed message from an aborted transfer if the log has grown since. */
+    bool caught_up =
+        last.index == m->timeout_now.last.index && last.term == m->timeout_now.last.term;
+    if (!current || !caught_up || !r->self_voter || r->disk_failed || r->installing.done) {
         return;
     }
-    /* Promises that this node may have forgotten (quiet_until_us) do not matter here. One that it
-     * ever acknowledged was to a leader of a term that is durable here, so to this leader, who
-     * gives its lease up by asking, or to one whose lease was over before this leader was elected.
-     */
+    /* The quiet period does not apply here. Any acknowledged promise was made either to this
+     * leader, which has released its lease, or to an earlier leader whose lease expired before this
+     * one was elected. */
     if (r->promise.leader == m->from) {
         lease_void_promise(r);
     }
-    raft_lose_leader(r, RAFT_LOST_STEPPED_DOWN);
+    raft_clear_leader(r, RAFT_LOST_STEPPED_DOWN);
     r->transfer_campaign = true;
     r->transfer_from = m->from;
     election_campaign(r, false);

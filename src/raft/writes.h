@@ -1,9 +1,7 @@
-/* Writes that were asked for with effects.persist and are not yet durable, oldest first.
+/* FIFO queue of writes that have been requested but are not yet durable.
  *
- * Writes complete in order, so a report of one covers all before it. A later write may truncate the
- * log below an earlier one's entries: what the earlier write makes durable then ends there, and its
- * record is clamped at once. So a report that is late by one truncation can never count an entry of
- * the same index and another term. */
+ * Writes complete in order. Truncating the log clamps the range of each pending write, so a late
+ * completion cannot mark a replacement entry at the same index as durable. */
 #ifndef MK_RAFT_WRITES_H
 #define MK_RAFT_WRITES_H
 
@@ -13,10 +11,10 @@
 
 struct write {
     uint64_t seq;
-    uint64_t asked_us;
-    struct raft_pos last; /* as asked for: {0, 0} if the write has no entries */
-    raft_index hi;        /* it makes the log durable below hi; clamped by later truncations */
-    raft_term term;       /* term and vote that are durable with it */
+    uint64_t requested_us;
+    struct raft_pos last; /* Last entry as requested, or {0, 0} if there are no entries. */
+    raft_index hi;        /* Exclusive end of the entries; clamped by later truncations. */
+    raft_term term;       /* Term and vote persisted by this write. */
     raft_id vote;
 };
 
@@ -30,13 +28,13 @@ struct writes {
 
 void writes_init(struct writes *w);
 void writes_close(struct writes *w);
-/* Numbers the write (write.seq is ignored) and returns its number. */
+/* Enqueues a write and returns its newly assigned sequence number. */
 uint64_t writes_push(struct writes *w, struct write write);
-/* The log was cut: entries >= from that are in flight no longer count. */
+/* Excludes entries >= from from all pending writes. */
 void writes_truncate(struct writes *w, raft_index from);
-/* The oldest write, NULL if there is none. */
+/* Returns the oldest write, or NULL. */
 const struct write *writes_oldest(const struct writes *w);
-/* Remove and return the oldest; there is one. */
+/* Removes and returns the oldest write. The queue must not be empty. */
 struct write writes_pop(struct writes *w);
 
 #endif

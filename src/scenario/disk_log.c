@@ -11,7 +11,7 @@
 #include "store/snapshot.h"
 #include "store/store.h"
 
-static void take_entry(void *ctx, uint64_t index, uint64_t term, struct slice body)
+static void on_entry(void *ctx, uint64_t index, uint64_t term, struct slice body)
 {
     struct disk_log *l = ctx;
     uint64_t hash = XXH3_64bits(body.data, body.size);
@@ -27,9 +27,10 @@ static void take_entry(void *ctx, uint64_t index, uint64_t term, struct slice bo
     l->last = index;
 }
 
-static enum err skip_snapshot(void *ctx, const struct store_snapshot *snapshot, struct why *why)
+static enum err skip_snapshot(void *ctx, const struct store_snapshot *snapshot,
+                              struct errmsg *errmsg)
 {
-    (void)ctx, (void)snapshot, (void)why;
+    (void)ctx, (void)snapshot, (void)errmsg;
     return ERR_OK;
 }
 
@@ -39,9 +40,9 @@ static enum err skip_pair(void *ctx, struct bytes key, struct bytes value)
     return ERR_OK;
 }
 
-static enum err skip_end(void *ctx, struct why *why)
+static enum err skip_end(void *ctx, struct errmsg *errmsg)
 {
-    (void)ctx, (void)why;
+    (void)ctx, (void)errmsg;
     return ERR_OK;
 }
 
@@ -50,25 +51,25 @@ static void ignore_durable(void *ctx, uint64_t write_seq, struct store_pos last)
     (void)ctx, (void)write_seq, (void)last;
 }
 
-static void ignore_failed(void *ctx, enum err err, const struct why *why)
+static void ignore_failed(void *ctx, enum err err, const struct errmsg *errmsg)
 {
-    (void)ctx, (void)err, (void)why;
+    (void)ctx, (void)err, (void)errmsg;
 }
 
-static void wake_nobody(void *ctx)
+static void ignore_wake(void *ctx)
 {
     (void)ctx;
 }
 
 enum err disk_log_read(const char *directory, const char *node, struct disk_log *out,
-                       struct why *why)
+                       struct errmsg *errmsg)
 {
     *out = (struct disk_log){0};
     struct posix_fs *fs = NULL;
     struct disk_thread *disk = NULL;
     struct store *store = NULL;
-    enum err e = posix_fs_open(directory, &fs, why);
-    e = e != ERR_OK ? e : disk_thread_start(wake_nobody, NULL, &disk);
+    enum err e = posix_fs_open(directory, &fs, errmsg);
+    e = e != ERR_OK ? e : disk_thread_start(ignore_wake, NULL, &disk);
     if (e == ERR_OK) {
         const struct store_options options = {
             .fs = posix_fs_port(fs),
@@ -79,12 +80,12 @@ enum err disk_log_read(const char *directory, const char *node, struct disk_log 
             .snapshot = skip_snapshot,
             .pair = skip_pair,
             .snapshot_end = skip_end,
-            .entry = take_entry,
+            .entry = on_entry,
             .durable = ignore_durable,
             .failed = ignore_failed,
         };
         struct store_recovered recovered;
-        e = store_open(&options, &store, &recovered, why);
+        e = store_open(&options, &store, &recovered, errmsg);
         if (e == ERR_OK && out->last == 0) {
             out->base = out->last = recovered.base.index;
         }

@@ -1,4 +1,4 @@
-/* The log that a node left in its data directory, to be compared with those of others. */
+/* Reads a stopped node's log from its data directory for comparison with other nodes. */
 #ifndef MK_SCENARIO_DISK_LOG_H
 #define MK_SCENARIO_DISK_LOG_H
 
@@ -9,25 +9,25 @@
 
 struct disk_entry {
     uint64_t term;
-    uint64_t hash; /* of its body */
+    uint64_t hash; /* hash of the entry body */
 };
 
-/* Zeroed: empty. */
+/* A zeroed log is empty. */
 struct disk_log {
-    uint64_t base; /* the log begins after it */
+    uint64_t base; /* index preceding the first entry */
     uint64_t last;
-    struct disk_entry *entries; /* of base + 1 and on */
+    struct disk_entry *entries; /* starting at base + 1 */
     size_t capacity;
 };
 
-/* Recovers the log as the node itself would. Blocking; nobody has the directory open.
- * Errors: those of store_open(). */
+/* Reads the log using normal recovery. Blocks; the directory must not be in use. Errors: see
+ * store_open(). */
 enum err disk_log_read(const char *directory, const char *node, struct disk_log *out,
-                       struct why *why);
+                       struct errmsg *errmsg);
 /* Accepts a zeroed object. */
 void disk_log_close(struct disk_log *l);
 
-/* Is entry index there, not compacted? */
+/* Returns true if the entry exists and has not been compacted. */
 static inline bool disk_log_has(const struct disk_log *l, uint64_t index)
 {
     return index > l->base && index <= l->last;
@@ -36,10 +36,10 @@ static inline const struct disk_entry *disk_log_at(const struct disk_log *l, uin
 {
     return &l->entries[index - l->base - 1];
 }
-/* Have both logs this entry, and is it not the same one? */
+/* Returns true if both logs contain index and the entries differ. */
 bool disk_log_differ(const struct disk_log *a, const struct disk_log *b, uint64_t index);
-/* Log Matching (§5.3): the first index at which the logs differ below one at which they have the
- * same term; 0: there is none. */
+/* Checks Log Matching (§5.3). Returns the first differing index at or below an index with equal
+ * terms, or 0. */
 uint64_t disk_log_mismatch(const struct disk_log *a, const struct disk_log *b);
 
 #endif

@@ -1,4 +1,4 @@
-/* Running a test: its script host, and time. */
+/* Runs a test's script host and advances its clock. */
 #include "scenario/driver.h"
 
 #include <stdarg.h>
@@ -17,16 +17,16 @@ enum {
     TIMELINE_LINES = 50,
     LOG_BYTES_MAX = 16 << 10,
     LOAD_TIMEOUT_MS = 10000,
-    /* A check at the end stops real processes and compares what is on their disks. */
+    /* The final check must stop real processes and compare their logs. */
     CLOSE_TIMEOUT_US = 60000000,
-    TURNS_MAX = 10000, /* without time going on */
-    TURNS_OVER_US = 1000,
+    TURNS_MAX = 10000, /* iterations before time is forced to advance */
+    FORCED_ADVANCE_US = 1000,
 };
 
-/* A test computes as much as it likes between two waits, but not for ever. */
+/* Generous CPU limit between waits, intended only to catch infinite loops. */
 #define BUDGET_US UINT64_C(5000000)
 
-/* ---- ports of the host ----------------------------------------------------------------------- */
+/* ---- script host ports ----------------------------------------------------------------------- */
 
 static uint64_t now_us(void *ctx)
 {
@@ -37,10 +37,10 @@ static uint64_t now_us(void *ctx)
 static int64_t wall_ms(void *ctx)
 {
     const struct driver *d = ctx;
-    return d->stage->began_wall_ms + (int64_t)(now_us(ctx) / 1000);
+    return d->stage->start_wall_ms + (int64_t)(now_us(ctx) / 1000);
 }
 
-static void fill(void *ctx, void *out, size_t size_bytes)
+static void fill_entropy(void *ctx, void *out, size_t size_bytes)
 {
     struct driver *d = ctx;
     uint8_t *bytes = out;
@@ -67,7 +67,7 @@ static void write_log(void *ctx, const char *line, size_t size_bytes)
     }
 }
 
-/* ---- how it ends ----------------------------------------------------------------------------- */
+/* ---- failures and timeouts ------------------------------------------------------------------- */
 
 void driver_fail(struct driver *d, const char *where, const char *format, ...)
 {
@@ -92,8 +92,8 @@ void driver_fail(struct driver *d, const char *where, const char *format, ...)
     va_end(arguments);
 }
 
-/* Something went wrong by itself in a cluster. */
-static bool any_failure(struct driver *d)
+/* Fails the test and returns true if any cluster has reported a failure. */
+static bool check_cluster_failures(struct driver *d)
 {
     for (uint32_t i = 0; i < d->clusters_count; i++) {
         struct target *t = d->clusters[i]->target;
@@ -106,15 +106,15 @@ static bool any_failure(struct driver *d)
     return false;
 }
 
-/* What is simulated is never late. */
-static uint32_t patience_of(const struct scenario_run *run)
+/* Returns the timeout multiplier, which is always 1 in simulation. */
+static uint32_t get_timeout_scale(const struct scenario_run *run)
 {
-    return run->real && run->patience > 0 ? run->patience : 1;
+    return run->real && run->timeout_scale > 0 ? run->timeout_scale : 1;
 }
 
-static uint64_t timeout_ms_of(const struct scenario_run *run)
+static uint64_t scaled_timeout_ms(const struct scenario_run *run)
 {
-    return patience_of(run) * run->file->cases[run->number].timeout_ms;
+    return get_timeout_scale(run) * run->file->cases[run->number].timeout_ms;
 }
 
 /* ---- the loop -------------------------------------------------------------------------------- */
@@ -124,90 +124,89 @@ static void stage_run(struct driver *d, uint64_t until_us)
     d->stage->vtable->run(d->stage, until_us);
 }
 
-static void timed_out(struct driver *d)
+static void report_timeout(struct driver *d)
 {
     const struct scenario_case *c = d->file == NULL ? &d->run->file->cases[d->run->number] : NULL;
     char where[512] = "";
     if (c != NULL) {
         snprintf(where, sizeof where, "%s:%u", d->run->file->path, c->line);
     }
-    driver_fail(d, c != NULL ? where : NULL,
-                "it did not end within %llu ms (timeout_ms); it waits, or goes on for too long",
-                (unsigned long long)(c != NULL ? timeout_ms_of(d->run) : LOAD_TIMEOUT_MS));
+    driver_fail(d, c != NULL ? where : NULL, "test timed out after %llu ms (timeout_ms)",
+                (unsigned long long)(c != NULL ? scaled_timeout_ms(d->run) : LOAD_TIMEOUT_MS));
 }
 
-static void play(struct driver *d)
+static void run_loop(struct driver *d)
 {
     uint32_t turns = 0;
     while (!d->ended) {
         d->woken = false;
         uint64_t next_us = script_host_run(d->host);
         uint64_t time_us = now_us(d);
-        driver_close_ended(d);
-        if (d->ended || any_failure(d)) {
+        driver_close_finished(d);
+        if (d->ended || check_cluster_failures(d)) {
             return;
         }
         if (time_us >= d->deadline_us) {
-            timed_out(d);
+            report_timeout(d);
             return;
         }
         if (d->woken || next_us <= time_us) {
-            /* Tasks that only keep each other busy must not stop time. */
+            /* Tasks that keep waking each other must not freeze the clock. */
             if (++turns < TURNS_MAX) {
                 continue;
             }
-            next_us = time_us + TURNS_OVER_US;
+            next_us = time_us + FORCED_ADVANCE_US;
         }
         turns = 0;
         stage_run(d, next_us < d->deadline_us ? next_us : d->deadline_us);
     }
 }
 
-bool driver_await(struct driver *d, const bool *flag, uint64_t at_most_us)
+bool driver_await(struct driver *d, const bool *flag, uint64_t timeout_us)
 {
-    uint64_t end_us = now_us(d) + at_most_us;
+    uint64_t end_us = now_us(d) + timeout_us;
     while (!*flag && now_us(d) < end_us) {
         stage_run(d, end_us);
     }
     return *flag;
 }
 
-/* ---- the end of its clusters ----------------------------------------------------------------- */
+/* ---- cluster teardown ------------------------------------------------------------------------ */
 
-struct ending {
+struct completion {
     struct driver *driver;
     bool done;
 };
 
-static void on_end(void *ctx, const char *why)
+static void on_cluster_finished(void *ctx, const char *errmsg)
 {
-    struct ending *e = ctx;
+    struct completion *e = ctx;
     e->done = true;
-    if (why != NULL) {
-        driver_fail(e->driver, NULL, "%s", why);
+    if (errmsg != NULL) {
+        driver_fail(e->driver, NULL, "%s", errmsg);
     }
 }
 
-/* The clusters that the test left open are checked as if it had closed them. */
-static void end_clusters(struct driver *d)
+/* Checks and stops the clusters that the test left open. */
+static void finish_clusters(struct driver *d)
 {
     for (uint32_t i = 0; i < d->clusters_count && d->result->outcome == SCENARIO_PASSED; i++) {
         struct driver_cluster *c = d->clusters[i];
         if (c->target == NULL || c->abandoned) {
             continue;
         }
-        struct ending *e = NEW(struct ending);
+        struct completion *e = NEW(struct completion);
         e->driver = d;
-        driver_cluster_end(d, c, on_end, e);
+        driver_cluster_finish(d, c, on_cluster_finished, e);
         if (!driver_await(d, &e->done, CLOSE_TIMEOUT_US)) {
-            driver_fail(d, NULL, "the check at the end of the test did not end");
+            driver_fail(d, NULL, "final cluster check timed out");
         } else {
             free(e);
         }
     }
 }
 
-static void take_timelines(struct driver *d)
+static void collect_timelines(struct driver *d)
 {
     for (uint32_t i = 0; i < d->clusters_count; i++) {
         struct driver_cluster *c = d->clusters[i];
@@ -232,17 +231,17 @@ static void free_clusters(struct driver *d)
     free(d->clusters);
 }
 
-/* ---- beginning ------------------------------------------------------------------------------- */
+/* ---- setup ----------------------------------------------------------------------------------- */
 
-/* "tests/scenarios/?.lua;tests/scenarios/?/init.lua;tests/scenarios/../?.lua": a folder of tests
- * shares its modules with the folders in it. */
+/* Builds "DIR/?.lua;DIR/?/init.lua;DIR/../?.lua", so that tests in subdirectories can use their
+ * parent's modules. */
 static void write_lua_path(struct buffer *out, const char *path)
 {
     const char *slash = strrchr(path, '/');
     int size = slash == NULL ? 1 : (int)(slash - path) + (slash == path);
-    const char *folder = slash == NULL ? "." : path;
-    buffer_add_format(out, "%.*s/?.lua;%.*s/?/init.lua;%.*s/../?.lua", size, folder, size, folder,
-                      size, folder);
+    const char *dir = slash == NULL ? "." : path;
+    buffer_add_format(out, "%.*s/?.lua;%.*s/?/init.lua;%.*s/../?.lua", size, dir, size, dir, size,
+                      dir);
 }
 
 static void write_setup(struct driver *d, const struct scenario_file *file, struct buffer *out)
@@ -257,10 +256,10 @@ static void write_setup(struct driver *d, const struct scenario_file *file, stru
     write_text(out, "seed");
     write_u64(out, d->run->seed & INT64_MAX);
     write_text(out, "patience");
-    write_u64(out, patience_of(d->run));
+    write_u64(out, get_timeout_scale(d->run));
 }
 
-static enum err load(struct driver *d, const struct scenario_file *file, struct why *why)
+static enum err load(struct driver *d, const struct scenario_file *file, struct errmsg *errmsg)
 {
     struct bytes main_lua = embed_find("moonkeeper/test/main.lua");
     ASSERT(main_lua.data != NULL);
@@ -274,7 +273,7 @@ static enum err load(struct driver *d, const struct scenario_file *file, struct 
         .config = buffer_bytes(&setup),
         .lua_path = buffer_text(&path),
     };
-    enum err err = script_host_load(d->host, &app, why);
+    enum err err = script_host_load(d->host, &app, errmsg);
     buffer_close(&setup);
     buffer_close(&path);
     return err;
@@ -283,7 +282,7 @@ static enum err load(struct driver *d, const struct scenario_file *file, struct 
 static void open_host(struct driver *d)
 {
     d->clock = (struct clock_port){.ctx = d, .now_us = now_us, .wall_ms = wall_ms};
-    d->entropy = (struct entropy_port){.ctx = d, .fill = fill};
+    d->entropy = (struct entropy_port){.ctx = d, .fill = fill_entropy};
     d->log = (struct log){.level = LOG_LEVEL_DEBUG,
                           .format = LOG_CONSOLE,
                           .wall_ms = wall_ms,
@@ -316,25 +315,25 @@ static void add_hash(struct driver *d)
     }
 }
 
-/* Runs what is set up to its end, and takes it down. */
+/* Runs the test to completion and releases its resources. */
 static void run_and_close(struct driver *d, const struct scenario_file *file)
 {
-    struct why why = {""};
-    uint64_t began_us = now_us(d);
+    struct errmsg errmsg = {""};
+    uint64_t start_us = now_us(d);
     open_host(d);
-    if (load(d, file, &why) != ERR_OK) {
-        driver_fail(d, NULL, "%s", why.text);
+    if (load(d, file, &errmsg) != ERR_OK) {
+        driver_fail(d, NULL, "%s", errmsg.text);
     }
-    play(d);
-    end_clusters(d);
+    run_loop(d);
+    finish_clusters(d);
     add_hash(d);
     if (d->result->outcome == SCENARIO_FAILED) {
         for (uint32_t i = 0; i < d->clusters_count; i++) {
-            driver_cluster_keep(d->clusters[i]);
+            driver_cluster_preserve(d->clusters[i]);
         }
-        take_timelines(d);
+        collect_timelines(d);
     }
-    d->result->simulated_us = now_us(d) - began_us;
+    d->result->simulated_us = now_us(d) - start_us;
     free_clusters(d);
     script_host_free(d->host);
     d->stage->vtable->free(d->stage);
@@ -344,27 +343,28 @@ void scenario_run(const struct scenario_run *run, struct scenario_result *out)
 {
     *out = (struct scenario_result){.outcome = SCENARIO_PASSED};
     struct driver d = {.run = run, .result = out};
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     enum err err = ERR_OK;
     if (run->real) {
-        const struct stage_real_options options = {
-            .program = run->program, .tmp_dir = run->tmp_dir, .patience = patience_of(run)};
-        err = stage_real_new(&options, &d.stage, &why);
+        const struct stage_real_options options = {.program = run->program,
+                                                   .tmp_dir = run->tmp_dir,
+                                                   .timeout_scale = get_timeout_scale(run)};
+        err = stage_real_new(&options, &d.stage, &errmsg);
     } else {
         d.stage = stage_sim_new(run->seed);
     }
     if (err != ERR_OK) {
-        driver_fail(&d, NULL, "%s", why.text);
+        driver_fail(&d, NULL, "%s", errmsg.text);
         return;
     }
-    d.deadline_us = now_us(&d) + timeout_ms_of(run) * 1000;
+    d.deadline_us = now_us(&d) + scaled_timeout_ms(run) * 1000;
     run_and_close(&d, run->file);
 }
 
-enum err scenario_file_load(const char *path, struct scenario_file *out, struct why *why)
+enum err scenario_file_load(const char *path, struct scenario_file *out, struct errmsg *errmsg)
 {
     *out = (struct scenario_file){.path = alloc_string(path)};
-    enum err err = scenario_file_read(path, &out->text, why);
+    enum err err = scenario_file_read(path, &out->text, errmsg);
     if (err != ERR_OK) {
         return err;
     }
@@ -374,9 +374,9 @@ enum err scenario_file_load(const char *path, struct scenario_file *out, struct 
     d.deadline_us = now_us(&d) + LOAD_TIMEOUT_MS * 1000;
     run_and_close(&d, out);
     if (result.outcome == SCENARIO_FAILED) {
-        err = err_why(why, ERR_INVALID, "%s%s%s",
-                      result.where.size > 0 ? buffer_text(&result.where) : path, ": ",
-                      buffer_text(&result.message));
+        err = err_format(errmsg, ERR_INVALID, "%s%s%s",
+                         result.where.size > 0 ? buffer_text(&result.where) : path, ": ",
+                         buffer_text(&result.message));
     }
     scenario_result_close(&result);
     return err;

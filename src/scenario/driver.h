@@ -1,7 +1,7 @@
-/* What stands between a test in Lua and its clusters. Private to the driver*.c and to scenario.c.
+/* The test driver, which connects a Lua test to its clusters. Private to src/scenario.
  *
- * driver.c runs the test's script host and lets time go on; driver_requests.c has what the test
- * asks for carried out by a verb (verbs.h). */
+ * driver.c runs the test's script host and advances time. driver_requests.c dispatches the test's
+ * requests to actions (actions.h). */
 #ifndef MK_SCENARIO_DRIVER_H
 #define MK_SCENARIO_DRIVER_H
 
@@ -9,30 +9,30 @@
 
 #include "base/log.h"
 #include "base/rng.h"
-#include "scenario/kv_history.h"
 #include "scenario/scenario.h"
 #include "scenario/target.h"
+#include "scenario/test_history.h"
 #include "script/script.h"
 
-/* A cluster of the test, also after it was closed. */
+/* A test cluster. The record remains after the cluster is closed. */
 struct driver_cluster {
     struct target_options options;
     struct target *target; /* NULL: closed */
-    struct kv_history *history;
+    struct test_history *history;
     struct target_options
-        *reloaded[TARGET_NODES_MAX]; /* scripts of node i at [i - 1]; NULL: those of all */
-    bool has_others;      /* scripts or eval, which may write to kv: its history is not the whole */
-    bool abandoned;       /* not to be checked any more: left behind by an error, or ended */
-    bool ended;           /* checked, to be closed */
-    struct buffer closed; /* the end of its timeline, once it is closed */
-    FILE *trace;          /* c:trace() */
+        *reloaded[TARGET_NODES_MAX]; /* script override for node i at [i - 1], or NULL */
+    bool has_other_writers; /* scripts or eval may write to kv, so the history is incomplete */
+    bool abandoned;         /* skip further checks (failed or already finished) */
+    bool ended;             /* checked and ready to close */
+    struct buffer closed;   /* final timeline lines, saved on close */
+    FILE *trace;            /* c:trace() */
 };
 
 enum { DRIVER_CLUSTERS_MAX = 1000 };
 
 struct driver {
     const struct scenario_run *run;
-    struct scenario_file *file; /* being loaded; NULL: a case is run */
+    struct scenario_file *file; /* file being loaded; NULL while running a case */
     struct scenario_result *result;
     struct stage *stage;
     struct script_host *host;
@@ -43,32 +43,32 @@ struct driver {
     struct driver_cluster **clusters;
     uint32_t clusters_count;
     uint64_t deadline_us;
-    bool woken; /* the host has something to do */
-    bool ended; /* the test, or the loading; the result is there */
+    bool woken; /* the script host has pending work */
+    bool ended; /* the test or load has finished */
 };
 
-/* The test has failed, for this reason; only the first one counts. */
+/* Fails the test. Only the first failure is recorded. */
 void driver_fail(struct driver *d, const char *where, const char *format, ...)
     __attribute__((format(printf, 3, 4)));
-/* Let time go on until *flag is set, whatever the test is doing, for this long at most. */
-bool driver_await(struct driver *d, const bool *flag, uint64_t at_most_us);
+/* Advances time without running the test until *flag is set or the timeout expires. */
+bool driver_await(struct driver *d, const bool *flag, uint64_t timeout_us);
 
 /* ---- driver_requests.c ---- */
 
-/* For script_options.request; ctx is the driver. */
+/* Callback for script_options.request. ctx is the driver. */
 void driver_request(void *ctx, struct script_request *request_take);
 
-/* ---- verbs_cluster.c ---- */
+/* ---- actions_cluster.c ----------------------------------------------------------------------- */
 
-/* Stop a cluster; what was still running is checked before if it is not abandoned. done(ctx, why):
- * NULL if all was well. */
-void driver_cluster_end(struct driver *d, struct driver_cluster *c,
-                        void (*done)(void *ctx, const char *why), void *ctx);
-/* Close those that have ended. Not from inside a reply of a target. */
-void driver_close_ended(struct driver *d);
-/* The test has failed: leave what can be looked at. */
-void driver_cluster_keep(struct driver_cluster *c);
-/* Free it, at once. */
+/* Checks a cluster, unless it was abandoned, and stops it. done receives an error message, or NULL
+ * on success. */
+void driver_cluster_finish(struct driver *d, struct driver_cluster *c,
+                           void (*done)(void *ctx, const char *errmsg), void *ctx);
+/* Closes finished clusters. Must not be called from a target's reply callback. */
+void driver_close_finished(struct driver *d);
+/* Preserves a failed test's cluster data for inspection. */
+void driver_cluster_preserve(struct driver_cluster *c);
+/* Frees the cluster immediately. */
 void driver_cluster_free(struct driver_cluster *c);
 
 #endif

@@ -1,106 +1,106 @@
-/* Requests of a test: which verb, on which cluster, node or link. */
+/* Dispatches test requests to actions and resolves their cluster, node or link. */
 #include <stdlib.h>
 #include <string.h>
 
 #include "base/alloc.h"
-#include "scenario/verbs.h"
+#include "scenario/actions.h"
 #include "wire/reader.h"
 
 static const struct {
     const char *method;
-    void (*ask)(struct ask *a);
-    enum { FREE, CLUSTER, NODE, LINK } of; /* the cluster, node or link its first parameters name */
+    void (*handler)(struct test_request *a);
+    enum { FREE, CLUSTER, NODE, LINK } scope; /* object identified by the leading parameters */
 } table[] = {
-    {"scenario_loaded", verb_loaded, FREE},
-    {"scenario_unloadable", verb_ended, FREE},
-    {"scenario_ended", verb_ended, FREE},
-    {"message_types", verb_message_types, FREE},
-    {"cluster_open", verb_open, FREE},
-    {"cluster_close", verb_close, CLUSTER},
-    {"cluster_start", verb_start, CLUSTER},
-    {"cluster_stop", verb_stop, NODE},
-    {"cluster_crash", verb_crash, NODE},
-    {"cluster_pause", verb_pause, NODE},
-    {"cluster_wipe", verb_wipe, NODE},
-    {"cluster_reload", verb_reload, NODE},
-    {"cluster_cut", verb_cut, LINK},
-    {"cluster_heal", verb_heal, CLUSTER},
-    {"cluster_delay", verb_delay, LINK},
-    {"cluster_drop", verb_drop, LINK},
-    {"cluster_rpcs", verb_rpcs, CLUSTER},
-    {"cluster_skew", verb_skew, NODE},
-    {"cluster_set_wall", verb_set_wall, NODE},
-    {"cluster_disk", verb_disk, NODE},
-    {"cluster_program", verb_program, CLUSTER},
-    {"cluster_programs", verb_programs, CLUSTER},
-    {"cluster_http_server", verb_http_server, CLUSTER},
-    {"cluster_http_requests", verb_http_requests, CLUSTER},
-    {"cluster_leader", verb_leader, CLUSTER},
-    {"cluster_events", verb_events, CLUSTER},
-    {"cluster_check", verb_check, CLUSTER},
-    {"cluster_trace", verb_trace, CLUSTER},
-    {"node_alive", verb_alive, NODE},
-    {"node_http", verb_http, NODE},
-    {"node_control", verb_control, NODE},
-    {"node_call", verb_call, NODE},
+    {"scenario_loaded", action_loaded, FREE},
+    {"scenario_unloadable", action_ended, FREE},
+    {"scenario_ended", action_ended, FREE},
+    {"message_types", action_message_types, FREE},
+    {"cluster_open", action_open, FREE},
+    {"cluster_close", action_close, CLUSTER},
+    {"cluster_start", action_start, CLUSTER},
+    {"cluster_stop", action_stop, NODE},
+    {"cluster_crash", action_crash, NODE},
+    {"cluster_pause", action_pause, NODE},
+    {"cluster_wipe", action_wipe, NODE},
+    {"cluster_reload", action_reload, NODE},
+    {"cluster_cut", action_cut, LINK},
+    {"cluster_heal", action_heal, CLUSTER},
+    {"cluster_delay", action_delay, LINK},
+    {"cluster_drop", action_drop, LINK},
+    {"cluster_rpcs", action_rpcs, CLUSTER},
+    {"cluster_skew", action_skew, NODE},
+    {"cluster_set_wall", action_set_wall, NODE},
+    {"cluster_disk", action_disk, NODE},
+    {"cluster_program", action_program, CLUSTER},
+    {"cluster_programs", action_programs, CLUSTER},
+    {"cluster_http_server", action_http_server, CLUSTER},
+    {"cluster_http_requests", action_http_requests, CLUSTER},
+    {"cluster_leader", action_leader, CLUSTER},
+    {"cluster_events", action_events, CLUSTER},
+    {"cluster_check", action_check, CLUSTER},
+    {"cluster_trace", action_trace, CLUSTER},
+    {"node_alive", action_alive, NODE},
+    {"node_http", action_http, NODE},
+    {"node_control", action_control, NODE},
+    {"node_call", action_call, NODE},
 };
 
-/* False, and it is answered, if there is no such cluster. */
-static bool find_cluster(struct ask *a)
+/* Resolves the cluster. On error, fails the request and returns false. */
+static bool find_cluster(struct test_request *a)
 {
     struct driver *d = a->driver;
     uint64_t number = read_u64(&a->params);
     if (a->params.err != ERR_OK || number < 1 || number > d->clusters_count) {
-        ask_fail(a, ERR_INVALID, "there is no such cluster");
+        test_request_fail(a, ERR_INVALID, "no such cluster");
         return false;
     }
     a->cluster = d->clusters[number - 1];
     if (a->cluster->target == NULL || a->cluster->ended) {
-        ask_fail(a, ERR_INVALID, "the cluster is closed");
+        test_request_fail(a, ERR_INVALID, "the cluster is closed");
         return false;
     }
     return true;
 }
 
-static bool find_subject(struct ask *a, int of)
+static bool resolve_scope(struct test_request *a, int scope)
 {
-    if (of >= CLUSTER && !find_cluster(a)) {
+    if (scope >= CLUSTER && !find_cluster(a)) {
         return false;
     }
-    if (of >= NODE) {
-        a->node = ask_next_node(a);
+    if (scope >= NODE) {
+        a->node = test_request_next_node(a);
     }
-    if (of >= LINK) {
-        a->to = ask_next_node(a);
+    if (scope >= LINK) {
+        a->to = test_request_next_node(a);
     }
     if (a->params.err != ERR_OK) {
-        ask_fail(a, ERR_INVALID, "there is no such node");
+        test_request_fail(a, ERR_INVALID, "no such node");
         return false;
     }
     return true;
 }
 
-static void carry_out(struct ask *a, const char *method)
+static void dispatch_action(struct test_request *a, const char *method)
 {
     for (size_t i = 0; i < sizeof table / sizeof table[0]; i++) {
         if (strcmp(method, table[i].method) == 0) {
-            if (find_subject(a, (int)table[i].of)) {
-                table[i].ask(a);
+            if (resolve_scope(a, (int)table[i].scope)) {
+                table[i].handler(a);
             }
             return;
         }
     }
-    ask_fail(a, ERR_NOT_FOUND,
-             "a test has no node of its own: ask a node of its cluster for \"%s\"", method);
+    test_request_fail(a, ERR_NOT_FOUND,
+                      "cannot call \"%s\" directly from a test; call it on a cluster node", method);
 }
 
 void driver_request(void *ctx, struct script_request *request)
 {
-    struct ask *a = NEW(struct ask);
+    struct test_request *a = NEW(struct test_request);
     a->driver = ctx;
     a->id = request->id;
     a->params = reader_of(slice_bytes(request->params));
     read_array(&a->params);
-    carry_out(a, request->method);
+    dispatch_action(a, request->method);
     script_request_free(request);
 }

@@ -1,4 +1,4 @@
-/* Reading a test file. Private to this folder. */
+/* Reads test files. Private to src/scenario. */
 #ifndef MK_SCENARIO_FILE_H
 #define MK_SCENARIO_FILE_H
 
@@ -6,6 +6,6 @@
 #include "base/err.h"
 
 /* Appends the file to text. Errors: NOT_FOUND, IO, TOO_LARGE. */
-enum err scenario_file_read(const char *path, struct buffer *text, struct why *why);
+enum err scenario_file_read(const char *path, struct buffer *text, struct errmsg *errmsg);
 
 #endif

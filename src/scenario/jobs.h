@@ -1,7 +1,8 @@
-/* Work in child processes, several at a time: what one of them does (a crash, a failed assertion, a
- * loop without end) is its own. Results come back through pipes.
+/* Runs jobs in parallel child processes, isolating crashes, assertion failures and infinite loops.
+ * Results are returned through pipes.
  *
- * Children die with this process. Nothing else may be waiting for children meanwhile. */
+ * Children are killed if this process exits. No other code may wait for children while jobs are
+ * running. */
 #ifndef MK_SCENARIO_JOBS_H
 #define MK_SCENARIO_JOBS_H
 
@@ -13,37 +14,36 @@
 
 enum { JOBS_MAX = 256 };
 
-/* How a job ended. */
-struct jobs_end {
+/* Outcome of a job. */
+struct jobs_result {
     uint64_t number;
-    struct bytes result; /* what it wrote to its pipe */
-    struct bytes errors; /* what it wrote to stderr; its end, if it was much */
-    int exit_code;       /* where signal is 0 */
-    int signal;          /* that killed it; 0: none */
-    bool late;           /* killed for taking longer than limit_ms */
-    uint64_t took_us;
+    struct bytes result; /* data written to the result pipe */
+    struct bytes errors; /* stderr output; only the tail if large */
+    int exit_code;       /* valid if signal is 0 */
+    int signal;          /* terminating signal, or 0 */
+    bool timed_out;      /* killed for taking longer than limit_ms */
+    uint64_t duration_us;
 };
 
 struct jobs_options {
-    uint32_t jobs; /* processes at a time */
+    uint32_t jobs; /* maximum concurrent processes */
     uint64_t count;
-    uint64_t limit_ms; /* for each; 0: none */
-    /* In a child: do job number, write the result to pipe_end. Its return value is the exit code.
-     */
+    uint64_t limit_ms; /* timeout per job; 0 for none */
+    /* Runs a job in the child, writes its result to pipe_end and returns the exit code. */
     int (*work)(void *ctx, uint64_t number, int pipe_end);
-    /* In this process, in the order in which they end. False: begin no further ones. */
-    bool (*ended)(void *ctx, const struct jobs_end *end);
+    /* Called in the parent as each job finishes. Return false to stop starting new jobs. */
+    bool (*on_finish)(void *ctx, const struct jobs_result *end);
     void *ctx;
 };
 
-/* Jobs 0 .. count - 1 are begun in this order. Returns when all that were begun have ended.
- * Errors: IO (no pipe, no process). */
-enum err jobs_run(const struct jobs_options *options, struct why *why);
+/* Starts jobs 0 to count - 1 in order and waits for all started jobs. Errors: IO (pipe or fork
+ * failed). */
+enum err jobs_run(const struct jobs_options *options, struct errmsg *errmsg);
 
-/* Processors that this process may use. */
-uint32_t jobs_processors(void);
+/* Returns the number of CPUs available to this process. */
+uint32_t jobs_cpu_count(void);
 
-/* Writes all of it; false if the other end is gone. */
+/* Writes all data. Returns false on error. */
 bool jobs_write(int pipe_end, struct bytes data);
 
 #endif

@@ -21,7 +21,7 @@ void link_rules_drop(struct link_rules *r, const struct target_drop *rule)
         }
     }
     r->drops_count = kept;
-    if (rule->probability > 0 && kept < LINK_RULES_MAX) { /* there are only so many types */
+    if (rule->probability > 0 && kept < LINK_RULES_MAX) { /* at most one rule per type */
         r->drops[r->drops_count++] = *rule;
     }
 }
@@ -46,9 +46,9 @@ void link_rules_heal(struct link_rules *r)
     r->drops_count = r->delays_count = 0;
 }
 
-/* ---- deciding ------------------------------------------------------------------------------- */
+/* ---- delivery decisions ---------------------------------------------------------------------- */
 
-static uint64_t draw(struct link_rules *r, uint64_t min_us, uint64_t max_us)
+static uint64_t random_delay(struct link_rules *r, uint64_t min_us, uint64_t max_us)
 {
     return min_us >= max_us ? min_us : rng_range(&r->rng, min_us, max_us + 1);
 }
@@ -71,49 +71,50 @@ static bool is_dropped(struct link_rules *r, unsigned type)
     return false;
 }
 
-struct link_travel link_rules_plain(struct link_rules *r)
+struct link_delivery link_rules_baseline(struct link_rules *r)
 {
     const struct link_quality *q = &r->quality;
-    return (struct link_travel){.delay_us = draw(r, q->latency_min_us, q->latency_max_us)};
+    return (struct link_delivery){.delay_us =
+                                      random_delay(r, q->latency_min_us, q->latency_max_us)};
 }
 
-static struct link_travel travel(struct link_rules *r, unsigned type)
+static struct link_delivery plan_delivery(struct link_rules *r, unsigned type)
 {
     const struct link_quality *q = &r->quality;
-    struct link_travel t = link_rules_plain(r);
+    struct link_delivery t = link_rules_baseline(r);
     for (uint32_t i = 0; i < r->delays_count; i++) {
         const struct target_delay *rule = &r->delays[i];
         if ((rule->types & type) != 0 && rng_chance(&r->rng, rule->probability)) {
-            t.delay_us = draw(r, rule->min_us, rule->max_us);
-            /* A rule for some of the frames is there to have them overtaken. */
+            t.delay_us = random_delay(r, rule->min_us, rule->max_us);
+            /* A probabilistic delay is meant to cause reordering. */
             t.stream = rule->probability >= 1 ? (int)i + 1 : LINK_UNORDERED;
         }
     }
     if (q->reorder > 0 && rng_chance(&r->rng, q->reorder)) {
-        t.delay_us += draw(r, q->reorder_min_us, q->reorder_max_us);
+        t.delay_us += random_delay(r, q->reorder_min_us, q->reorder_max_us);
         t.stream = LINK_UNORDERED;
     }
     return t;
 }
 
 uint32_t link_rules_decide(struct link_rules *r, enum target_message type,
-                           struct link_travel out[LINK_COPIES_MAX])
+                           struct link_delivery out[LINK_COPIES_MAX])
 {
     if (is_dropped(r, type)) {
         return 0;
     }
-    out[0] = travel(r, type);
+    out[0] = plan_delivery(r, type);
     if (r->quality.duplicate <= 0 || !rng_chance(&r->rng, r->quality.duplicate)) {
         return 1;
     }
-    out[1] = travel(r, type);
+    out[1] = plan_delivery(r, type);
     out[1].stream = LINK_UNORDERED;
     return 2;
 }
 
-/* ---- looking into frames -------------------------------------------------------------------- */
+/* ---- frame classification -------------------------------------------------------------------- */
 
-enum target_message link_message_of(struct bytes frame)
+enum target_message link_message_type(struct bytes frame)
 {
     static const enum target_message types[] = {
         [RAFT_MESSAGE_APPEND] = TARGET_APPEND,
@@ -124,7 +125,7 @@ enum target_message link_message_of(struct bytes frame)
         [RAFT_MESSAGE_INSTALL_SNAPSHOT] = TARGET_SNAPSHOT,
         [RAFT_MESSAGE_INSTALL_SNAPSHOT_REPLY] = TARGET_SNAPSHOT_REPLY,
     };
-    if (peer_frame_of(frame) != PEER_FRAME_RAFT) {
+    if (peer_frame_classify(frame) != PEER_FRAME_RAFT) {
         return TARGET_OTHER;
     }
     struct reader r = reader_of(frame);

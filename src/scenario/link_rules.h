@@ -1,6 +1,5 @@
-/* What becomes of the frames of one directed link between real processes: the rules of c:drop() and
- * c:delay() and the link's own latency, loss, duplication and reordering. Decisions only; proxy.h
- * carries them out. */
+/* Decides how frames are treated on a directed link between real processes, based on c:drop() and
+ * c:delay() rules and the link's baseline quality. proxy.h applies the decisions. */
 #ifndef MK_SCENARIO_LINK_RULES_H
 #define MK_SCENARIO_LINK_RULES_H
 
@@ -12,11 +11,11 @@
 
 enum { LINK_RULES_MAX = 8, LINK_COPIES_MAX = 2 };
 
-/* The link as it was set up. Probabilities are per frame. */
+/* Baseline link behavior. Probabilities are per frame. */
 struct link_quality {
     uint64_t latency_min_us, latency_max_us;
     double loss, duplicate, reorder;
-    uint64_t reorder_min_us, reorder_max_us; /* how much later a reordered frame comes */
+    uint64_t reorder_min_us, reorder_max_us; /* extra delay of a reordered frame */
 };
 
 struct link_rules {
@@ -29,27 +28,26 @@ struct link_rules {
 };
 
 void link_rules_init(struct link_rules *r, const struct link_quality *quality, uint64_t seed);
-/* A later rule takes its types from the earlier ones; with probability 0 it only ends those. */
+/* Adds a rule, overriding earlier rules for the same types. Probability 0 only removes them. */
 void link_rules_drop(struct link_rules *r, const struct target_drop *rule);
 void link_rules_delay(struct link_rules *r, const struct target_delay *rule);
-/* No rules: the link as it was set up. */
+/* Removes all rules, restoring the baseline behavior. */
 void link_rules_heal(struct link_rules *r);
 
-/* How a frame travels. Frames of one stream keep their order among themselves. */
-struct link_travel {
+/* Delivery parameters of a frame. Order is preserved within each stream. */
+struct link_delivery {
     uint64_t delay_us;
-    int stream; /* LINK_UNORDERED: it overtakes and is overtaken */
+    int stream; /* LINK_UNORDERED allows reordering */
 };
 enum { LINK_UNORDERED = -1, LINK_STREAMS = LINK_RULES_MAX + 1 };
 
-/* The fate of a frame with a message of this type: how many copies of it arrive (0: it is lost),
- * and how. */
+/* Returns the number of copies to deliver (0 to drop the frame) and fills in their parameters. */
 uint32_t link_rules_decide(struct link_rules *r, enum target_message type,
-                           struct link_travel out[LINK_COPIES_MAX]);
-/* Of what is no message: pings, certificates, greetings. They are only as late as the link is. */
-struct link_travel link_rules_plain(struct link_rules *r);
+                           struct link_delivery out[LINK_COPIES_MAX]);
+/* Returns baseline delivery parameters, used for pings, exit proofs and handshakes. */
+struct link_delivery link_rules_baseline(struct link_rules *r);
 
-/* What a frame between nodes carries. */
-enum target_message link_message_of(struct bytes frame);
+/* Returns the message type of a peer frame. */
+enum target_message link_message_type(struct bytes frame);
 
 #endif

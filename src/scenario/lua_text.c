@@ -35,7 +35,6 @@ static void add_table(struct buffer *out, struct reader *r, int depth)
     buffer_add_u8(out, '}');
 }
 
-/* A MessagePack value as Lua has it. */
 static void add_value(struct buffer *out, struct reader *r, int depth)
 {
     switch (depth < DEPTH_MAX ? reader_peek(r) : WIRE_NONE) {

@@ -1,4 +1,4 @@
-/* Values as Lua source. */
+/* Formats MessagePack values as Lua source. */
 #ifndef MK_SCENARIO_LUA_TEXT_H
 #define MK_SCENARIO_LUA_TEXT_H
 
@@ -6,7 +6,7 @@
 #include "wire/reader.h"
 
 void lua_text_string(struct buffer *out, struct bytes text);
-/* The next value of r. What is no plain data, or nested too deeply, makes r fail. */
+/* Appends the next value of r. Sets an error on r for unsupported types or excessive nesting. */
 void lua_text_value(struct buffer *out, struct reader *r);
 
 #endif

@@ -16,26 +16,27 @@
 
 enum { MS = 1000, LOG_ENTRIES_MAX = 100000, NAME_MAX_BYTES = 64, PATH_MAX_BYTES = 4096 };
 
-/* One reading: where it stands, and what was wrong. */
-struct reading {
+/* Parser state. */
+struct parser {
     struct reader r;
-    const char *verb;
+    const char *action;
     struct target_options *o;
-    struct bytes config; /* of all scripts that have none of their own */
+    struct bytes config; /* default for scripts without their own config */
     const char *key;
-    bool settings; /* those of a configuration are options, too */
-    struct why *why;
+    bool settings; /* also accept node configuration settings */
+    struct errmsg *errmsg;
     enum err err;
 };
 
-static void fail(struct reading *g, const char *expected)
+static void fail(struct parser *g, const char *expected)
 {
     if (g->err == ERR_OK) {
-        g->err = err_why(g->why, ERR_INVALID, "%s: %s is %s", g->verb, g->key, expected);
+        g->err =
+            err_format(g->errmsg, ERR_INVALID, "%s: %s must be %s", g->action, g->key, expected);
     }
 }
 
-static bool took(struct reading *g, const char *expected)
+static bool check_read(struct parser *g, const char *expected)
 {
     if (g->err == ERR_OK && g->r.err != ERR_OK) {
         fail(g, expected);
@@ -43,38 +44,38 @@ static bool took(struct reading *g, const char *expected)
     return g->err == ERR_OK;
 }
 
-/* ---- one value ------------------------------------------------------------------------------- */
+/* ---- scalar values --------------------------------------------------------------------------- */
 
-static void take_count(struct reading *g, void *out)
+static void parse_count(struct parser *g, void *out)
 {
     uint64_t value = read_u64(&g->r);
-    if (took(g, "a whole number")) {
+    if (check_read(g, "a non-negative integer")) {
         *(uint64_t *)out = value;
     }
 }
 
-static void take_nodes(struct reading *g, void *out)
+static void parse_node_count(struct parser *g, void *out)
 {
     uint32_t value = read_u32_max(&g->r, TARGET_NODES_MAX);
-    if (took(g, "a number of nodes, 0 to 16")) {
+    if (check_read(g, "a node count between 0 and 16")) {
         *(uint32_t *)out = value;
     }
 }
 
-static void take_probability(struct reading *g, void *out)
+static void parse_probability(struct parser *g, void *out)
 {
     double value = read_f64(&g->r);
-    static const char expected[] = "a probability, 0 to 1";
-    if (took(g, expected) && !(value >= 0 && value <= 1)) {
+    static const char expected[] = "a probability between 0 and 1";
+    if (check_read(g, expected) && !(value >= 0 && value <= 1)) {
         fail(g, expected);
     }
     *(double *)out = value;
 }
 
-/* {min, max} or one number for both, in ms; out: two uint64_t, in us. */
-static void take_us(struct reading *g, void *out)
+/* Parses {min, max} or a single number in ms into two uint64_t values in microseconds. */
+static void parse_duration_range(struct parser *g, void *out)
 {
-    static const char expected[] = "{ least, most } in ms";
+    static const char expected[] = "{ min, max } in ms";
     double min, max;
     if (reader_peek(&g->r) == WIRE_ARRAY) {
         read_array_of(&g->r, 2);
@@ -83,7 +84,7 @@ static void take_us(struct reading *g, void *out)
     } else {
         min = max = read_f64(&g->r);
     }
-    if (took(g, expected) && !(min >= 0 && min <= max && max <= 1e9)) {
+    if (check_read(g, expected) && !(min >= 0 && min <= max && max <= 1e9)) {
         fail(g, expected);
     }
     if (g->err == ERR_OK) {
@@ -94,10 +95,10 @@ static void take_us(struct reading *g, void *out)
 
 /* ---- scripts --------------------------------------------------------------------------------- */
 
-static char *take_text(struct reading *g, size_t bytes_max, const char *expected)
+static char *parse_text(struct parser *g, size_t bytes_max, const char *expected)
 {
     struct bytes text = read_str_or_bin(&g->r, bytes_max);
-    if (!took(g, expected) || text.size == 0 || memchr(text.data, 0, text.size) != NULL) {
+    if (!check_read(g, expected) || text.size == 0 || memchr(text.data, 0, text.size) != NULL) {
         fail(g, expected);
         return NULL;
     }
@@ -106,32 +107,33 @@ static char *take_text(struct reading *g, size_t bytes_max, const char *expected
     return copy;
 }
 
-/* Before any target has it: those of real processes alone would say so. */
-static void check_lua_path(struct reading *g, const char *lua_path)
+/* Validates lua_path up front, because simulated targets would not detect the error. */
+static void check_lua_path(struct parser *g, const char *lua_path)
 {
     struct bytes template;
-    if (lua_path != NULL && config_lua_path_is_bad(lua_path, &template)) {
-        fail(g, "a list with a \"?\" in each template of a lua_path: \"lib/?.lua;lib/?/init.lua\"");
+    if (lua_path != NULL && config_lua_path_is_invalid(lua_path, &template)) {
+        fail(g, "a list whose lua_path templates each contain \"?\", such as "
+                "\"lib/?.lua;lib/?/init.lua\"");
     }
 }
 
-static void take_script(struct reading *g)
+static void parse_script(struct parser *g)
 {
     static const char expected[] =
         "a list of files, or of { script = file, name = text, config = table, lua_path = text }";
     struct target_script *s = &g->o->scripts[g->o->scripts_count++];
     if (reader_peek(&g->r) != WIRE_MAP) {
-        s->path = take_text(g, PATH_MAX_BYTES, expected);
+        s->path = parse_text(g, PATH_MAX_BYTES, expected);
     } else {
         uint32_t count = read_map(&g->r);
         for (uint32_t i = 0; i < count && g->err == ERR_OK; i++) {
             struct bytes key = read_str_or_bin(&g->r, NAME_MAX_BYTES);
             if (bytes_is(key, "script") && s->path == NULL) {
-                s->path = take_text(g, PATH_MAX_BYTES, expected);
+                s->path = parse_text(g, PATH_MAX_BYTES, expected);
             } else if (bytes_is(key, "name") && s->name == NULL) {
-                s->name = take_text(g, NAME_MAX_BYTES, expected);
+                s->name = parse_text(g, NAME_MAX_BYTES, expected);
             } else if (bytes_is(key, "lua_path") && s->lua_path == NULL) {
-                s->lua_path = take_text(g, PATH_MAX_BYTES, expected);
+                s->lua_path = parse_text(g, PATH_MAX_BYTES, expected);
                 check_lua_path(g, s->lua_path);
             } else if (bytes_is(key, "config")) {
                 buffer_add_bytes(&s->config, read_raw(&g->r));
@@ -149,23 +151,23 @@ static void take_script(struct reading *g)
     }
 }
 
-static void take_scripts(struct reading *g, void *out)
+static void parse_scripts(struct parser *g, void *out)
 {
     (void)out;
     uint32_t count = read_array(&g->r);
-    if (took(g, "a list of files") && count > TARGET_SCRIPTS_MAX) {
+    if (check_read(g, "a list of files") && count > TARGET_SCRIPTS_MAX) {
         fail(g, "a list of at most 16 files");
     }
     for (uint32_t i = 0; i < count && g->err == ERR_OK; i++) {
-        take_script(g);
+        parse_script(g);
     }
 }
 
-static void take_config(struct reading *g, void *out)
+static void parse_config(struct parser *g, void *out)
 {
     (void)out;
     if (reader_peek(&g->r) != WIRE_MAP) {
-        fail(g, "a table: what mk.config is to the scripts");
+        fail(g, "a table (passed to scripts as mk.config)");
         return;
     }
     g->config = read_raw(&g->r);
@@ -173,11 +175,11 @@ static void take_config(struct reading *g, void *out)
 
 /* ---- logs ------------------------------------------------------------------------------------ */
 
-static void take_terms(struct reading *g, struct target_log *log)
+static void parse_terms(struct parser *g, struct target_log *log)
 {
-    static const char expected[] = "for each node a list of terms that never fall, from 1 on";
+    static const char expected[] = "a list of positive, non-decreasing terms for each node";
     uint32_t count = read_array(&g->r);
-    if (!took(g, expected) || count > LOG_ENTRIES_MAX || log->terms != NULL) {
+    if (!check_read(g, expected) || count > LOG_ENTRIES_MAX || log->terms != NULL) {
         fail(g, expected);
         return;
     }
@@ -186,7 +188,7 @@ static void take_terms(struct reading *g, struct target_log *log)
     uint64_t last = 1;
     for (uint32_t i = 0; i < count; i++) {
         log->terms[i] = read_u64(&g->r);
-        if (!took(g, expected) || log->terms[i] < last || log->terms[i] > UINT32_MAX) {
+        if (!check_read(g, expected) || log->terms[i] < last || log->terms[i] > UINT32_MAX) {
             fail(g, expected);
             return;
         }
@@ -194,22 +196,23 @@ static void take_terms(struct reading *g, struct target_log *log)
     }
 }
 
-static void take_logs(struct reading *g, void *out)
+static void parse_logs(struct parser *g, void *out)
 {
     (void)out;
     bool is_list = reader_peek(&g->r) == WIRE_ARRAY;
     uint32_t count = is_list ? read_array(&g->r) : read_map(&g->r);
-    for (uint32_t i = 0; i < count && took(g, "a table of logs, by node"); i++) {
+    for (uint32_t i = 0; i < count && check_read(g, "a table of logs indexed by node number");
+         i++) {
         uint64_t node = is_list ? i + 1 : read_u64(&g->r);
         if (g->r.err != ERR_OK || node < 1 || node > TARGET_NODES_MAX) {
-            fail(g, "a table of logs, by number of the node");
+            fail(g, "a table of logs indexed by node number");
             return;
         }
-        take_terms(g, &g->o->logs[node - 1]);
+        parse_terms(g, &g->o->logs[node - 1]);
     }
 }
 
-/* ---- settings of a configuration ------------------------------------------------------------- */
+/* ---- node settings --------------------------------------------------------------------------- */
 
 static const struct setting *find_setting(const struct setting *settings, struct bytes key)
 {
@@ -219,8 +222,8 @@ static const struct setting *find_setting(const struct setting *settings, struct
     return settings->key != NULL && settings->simulated ? settings : NULL;
 }
 
-/* Its value is checked when all are read, as that of a file is. */
-static void take_setting(struct reading *g, const struct setting *s)
+/* Appends a setting as Lua source. It is validated later, like a configuration file. */
+static void parse_setting(struct parser *g, const struct setting *s)
 {
     struct buffer *out = &g->o->settings;
     buffer_add_format(out, "%s = ", s->key);
@@ -233,10 +236,10 @@ static void take_setting(struct reading *g, const struct setting *s)
             struct bytes key = read_str_or_bin(&g->r, NAME_MAX_BYTES);
             const struct setting *member = find_setting(s->settings, key);
             if (member == NULL) {
-                g->err = err_why(g->why, ERR_INVALID, "%s: there is no option \"%s.%.*s\"", g->verb,
-                                 s->key, (int)key.size, (const char *)key.data);
+                g->err = err_format(g->errmsg, ERR_INVALID, "%s: unknown option \"%s.%.*s\"",
+                                    g->action, s->key, (int)key.size, (const char *)key.data);
             } else {
-                take_setting(g, member);
+                parse_setting(g, member);
             }
         }
         buffer_add_u8(out, '}');
@@ -244,7 +247,7 @@ static void take_setting(struct reading *g, const struct setting *s)
     buffer_add_format(out, ", ");
 }
 
-static enum err read_config(struct target_options *o, struct why *why)
+static enum err read_config(struct target_options *o, struct errmsg *errmsg)
 {
     struct config c;
     struct buffer text = {0};
@@ -252,8 +255,8 @@ static enum err read_config(struct target_options *o, struct why *why)
     buffer_add_bytes(&text, buffer_bytes(&o->settings));
     buffer_add_u8(&text, '}');
     config_defaults("t.cluster", &c);
-    enum err e = config_overlay_text("t.cluster", buffer_bytes(&text), &c, why);
-    e = e != ERR_OK ? e : config_check_times(&c, why);
+    enum err e = config_overlay_text("t.cluster", buffer_bytes(&text), &c, errmsg);
+    e = e != ERR_OK ? e : config_check_times(&c, errmsg);
     o->node = config_options(&c);
     o->script_limits = config_script_limits(&c);
     config_close(&c);
@@ -261,16 +264,16 @@ static enum err read_config(struct target_options *o, struct why *why)
     return e;
 }
 
-/* ---- all ------------------------------------------------------------------------------------- */
+/* ---- option tables --------------------------------------------------------------------------- */
 
 struct option {
     const char *name;
-    void (*take)(struct reading *g, void *out);
+    void (*parse)(struct parser *g, void *out);
     void *out;
 };
 
-static enum err unknown(struct reading *g, struct bytes key, const struct option *table,
-                        size_t count)
+static enum err unknown_option_error(struct parser *g, struct bytes key, const struct option *table,
+                                     size_t count)
 {
     const char *names[64];
     char word[NAME_MAX_BYTES + 1];
@@ -285,27 +288,28 @@ static enum err unknown(struct reading *g, struct bytes key, const struct option
     }
     snprintf(word, sizeof word, "%.*s", (int)key.size, (const char *)key.data);
     const char *nearest = nearest_name(word, names, count);
-    return err_why(g->why, ERR_INVALID, "%s: there is no option \"%s\"%s%s%s", g->verb, word,
-                   nearest != NULL ? "; did you mean \"" : "", nearest != NULL ? nearest : "",
-                   nearest != NULL ? "\"?" : "");
+    return err_format(g->errmsg, ERR_INVALID, "%s: unknown option \"%s\"%s%s%s", g->action, word,
+                      nearest != NULL ? "; did you mean \"" : "", nearest != NULL ? nearest : "",
+                      nearest != NULL ? "\"?" : "");
 }
 
-static enum err check(struct reading *g)
+static enum err validate_options(struct parser *g)
 {
     struct target_options *o = g->o;
     if (o->nodes < 1 || o->nodes + o->spares > TARGET_NODES_MAX) {
-        return err_why(g->why, ERR_INVALID, "t.cluster: n and spares are 1 to %d nodes",
-                       TARGET_NODES_MAX);
+        return err_format(g->errmsg, ERR_INVALID,
+                          "t.cluster: n plus spares must be between 1 and %d", TARGET_NODES_MAX);
     }
     for (uint32_t i = o->nodes + o->spares; i < TARGET_NODES_MAX; i++) {
         if (o->logs[i].terms != NULL) {
-            return err_why(g->why, ERR_INVALID, "t.cluster: logs: there is no node %u", i + 1);
+            return err_format(g->errmsg, ERR_INVALID, "t.cluster: logs: node %u does not exist",
+                              i + 1);
         }
     }
     return ERR_OK;
 }
 
-static enum err give_config(struct reading *g)
+static enum err apply_default_config(struct parser *g)
 {
     for (uint32_t i = 0; i < g->o->scripts_count; i++) {
         if (g->o->scripts[i].config.size == 0) {
@@ -327,14 +331,14 @@ static struct target_options defaults(uint64_t seed)
     };
 }
 
-/* "mode" is for those who want to say it; a test runs in one mode. */
-static void take_mode(struct reading *g, void *out)
+/* The mode option is accepted but ignored, because the runner selects the mode. */
+static void skip_mode(struct parser *g, void *out)
 {
     (void)out;
     read_skip(&g->r);
 }
 
-static enum err take_options(struct reading *g, const struct option *table, size_t table_count)
+static enum err parse_options(struct parser *g, const struct option *table, size_t table_count)
 {
     uint32_t count = reader_peek(&g->r) == WIRE_ARRAY ? read_array(&g->r) * 0 : read_map(&g->r);
     for (uint32_t i = 0; i < count && g->err == ERR_OK; i++) {
@@ -346,52 +350,53 @@ static enum err take_options(struct reading *g, const struct option *table, size
         const struct setting *setting = g->settings ? find_setting(config_schema, key) : NULL;
         if (at < table_count) {
             g->key = table[at].name;
-            table[at].take(g, table[at].out);
+            table[at].parse(g, table[at].out);
         } else if (setting != NULL) {
-            take_setting(g, setting);
+            parse_setting(g, setting);
         } else {
-            return unknown(g, key, table, table_count);
+            return unknown_option_error(g, key, table, table_count);
         }
     }
     if (g->err == ERR_OK && g->r.err != ERR_OK) {
-        g->err = err_why(g->why, ERR_INVALID, "%s takes a table of named options", g->verb);
+        g->err = err_format(g->errmsg, ERR_INVALID, "%s takes a table of named options", g->action);
     }
     return g->err;
 }
 
-enum err options_read(struct bytes map, uint64_t seed, struct target_options *out, struct why *why)
+enum err options_read(struct bytes map, uint64_t seed, struct target_options *out,
+                      struct errmsg *errmsg)
 {
     *out = defaults(seed);
     const struct option table[] = {
-        {"n", take_nodes, &out->nodes},
-        {"spares", take_nodes, &out->spares},
-        {"mode", take_mode, NULL},
-        {"seed", take_count, &out->seed},
-        {"latency_ms", take_us, &out->latency_min_us},
-        {"loss", take_probability, &out->loss},
-        {"duplicate", take_probability, &out->duplicate},
-        {"reorder", take_probability, &out->reorder},
-        {"reorder_ms", take_us, &out->reorder_min_us},
-        {"scripts", take_scripts, NULL},
-        {"config", take_config, NULL},
-        {"logs", take_logs, NULL},
+        {"n", parse_node_count, &out->nodes},
+        {"spares", parse_node_count, &out->spares},
+        {"mode", skip_mode, NULL},
+        {"seed", parse_count, &out->seed},
+        {"latency_ms", parse_duration_range, &out->latency_min_us},
+        {"loss", parse_probability, &out->loss},
+        {"duplicate", parse_probability, &out->duplicate},
+        {"reorder", parse_probability, &out->reorder},
+        {"reorder_ms", parse_duration_range, &out->reorder_min_us},
+        {"scripts", parse_scripts, NULL},
+        {"config", parse_config, NULL},
+        {"logs", parse_logs, NULL},
     };
-    struct reading g = {
-        .r = reader_of(map), .verb = "t.cluster", .o = out, .settings = true, .why = why};
-    enum err e = take_options(&g, table, sizeof table / sizeof table[0]);
-    e = e == ERR_OK ? read_config(out, why) : e;
-    e = e == ERR_OK ? check(&g) : e;
-    return e == ERR_OK ? give_config(&g) : e;
+    struct parser g = {
+        .r = reader_of(map), .action = "t.cluster", .o = out, .settings = true, .errmsg = errmsg};
+    enum err e = parse_options(&g, table, sizeof table / sizeof table[0]);
+    e = e == ERR_OK ? read_config(out, errmsg) : e;
+    e = e == ERR_OK ? validate_options(&g) : e;
+    return e == ERR_OK ? apply_default_config(&g) : e;
 }
 
-enum err options_read_scripts(struct bytes map, struct target_options *out, struct why *why)
+enum err options_read_scripts(struct bytes map, struct target_options *out, struct errmsg *errmsg)
 {
     *out = (struct target_options){0};
     const struct option table[] = {
-        {"scripts", take_scripts, NULL},
-        {"config", take_config, NULL},
+        {"scripts", parse_scripts, NULL},
+        {"config", parse_config, NULL},
     };
-    struct reading g = {.r = reader_of(map), .verb = "reload", .o = out, .why = why};
-    enum err e = take_options(&g, table, sizeof table / sizeof table[0]);
-    return e == ERR_OK ? give_config(&g) : e;
+    struct parser g = {.r = reader_of(map), .action = "reload", .o = out, .errmsg = errmsg};
+    enum err e = parse_options(&g, table, sizeof table / sizeof table[0]);
+    return e == ERR_OK ? apply_default_config(&g) : e;
 }

@@ -1,14 +1,14 @@
-/* t.cluster{...}: what a test says of the cluster that it wants. */
+/* Parses the options of t.cluster{...}. */
 #ifndef MK_SCENARIO_OPTIONS_H
 #define MK_SCENARIO_OPTIONS_H
 
 #include "scenario/target.h"
 
-/* From a MessagePack map; what is not there has its default (tests/README.md). seed: of the test.
- * Close *out whatever the answer was.
- * Errors: INVALID, with a sentence that names the option. */
-enum err options_read(struct bytes map, uint64_t seed, struct target_options *out, struct why *why);
-/* Only scripts and config, of c:reload(). Close *out whatever the answer was. Errors: as above. */
-enum err options_read_scripts(struct bytes map, struct target_options *out, struct why *why);
+/* Parses a MessagePack map, applying the defaults in tests/README.md. seed is the test's seed. The
+ * caller must close *out even on failure. Errors: INVALID. */
+enum err options_read(struct bytes map, uint64_t seed, struct target_options *out,
+                      struct errmsg *errmsg);
+/* Like options_read(), but accepts only the scripts and config options of c:reload(). */
+enum err options_read_scripts(struct bytes map, struct target_options *out, struct errmsg *errmsg);
 
 #endif

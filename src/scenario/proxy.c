@@ -14,47 +14,47 @@
 #include "net/socket.h"
 
 enum {
-    FRAME_BYTES_MAX = 64 << 20, /* the nodes have limits of their own */
-    LANE_BYTES_MAX = 16 << 20,  /* held back; then the sender is not read */
+    FRAME_BYTES_MAX = 64 << 20, /* nodes enforce their own limits */
+    LANE_BYTES_MAX = 16 << 20,  /* buffer limit before applying backpressure */
     MESSAGE_TYPES = 8,
 };
 
-/* A frame on its way. */
-struct flight {
-    TAILQ_ENTRY(flight) entry;
+/* A frame awaiting its delivery time. */
+struct delayed_frame {
+    TAILQ_ENTRY(delayed_frame) entry;
     uint64_t due_us;
     struct slice frame; /* empty: a ping */
 };
 
 /* One end of a connection through the proxy. */
-struct end {
+struct endpoint {
     int fd; /* -1: none */
     struct event *readable, *writable;
 };
 
-/* One direction of it. */
+/* One direction of a proxied connection. */
 struct lane {
     struct relay *relay;
-    struct end *from, *to;
+    struct endpoint *from, *to;
     struct frame_reader reader;
-    uint64_t frames;                     /* taken in */
-    TAILQ_HEAD(flights, flight) flights; /* in order of due_us */
-    uint64_t last_due_us[LINK_STREAMS];  /* of each stream: its order is kept */
-    size_t flights_bytes;
-    struct frame_queue queue; /* due, and not yet taken by the descriptor */
-    struct loop_timer *timer; /* for the first of the flights */
-    bool unread;              /* held back too much */
-    bool blocked;             /* waits for the descriptor to take more */
-    bool ended;               /* its sender has closed */
+    uint64_t frames;                            /* frames received */
+    TAILQ_HEAD(delayed, delayed_frame) delayed; /* sorted by due_us */
+    uint64_t last_due_us[LINK_STREAMS];         /* preserves order within each stream */
+    size_t delayed_bytes;
+    struct frame_queue queue; /* due but not yet written */
+    struct loop_timer *timer; /* fires when the first delayed frame is due */
+    bool read_paused;         /* reading paused for backpressure */
+    bool blocked;             /* waiting for the socket to become writable */
+    bool closed;              /* the sender closed the connection */
 };
 
-/* A connection that was dialled, and the one that goes on to the target. */
+/* An accepted connection paired with its outgoing connection to the target. */
 struct relay {
     TAILQ_ENTRY(relay) entry;
     struct proxy *proxy;
-    struct end dialler, target;
-    bool reached; /* the target is connected */
-    struct lane forth, back;
+    struct endpoint client, target;
+    bool connected; /* the target is connected */
+    struct lane forward, reverse;
 };
 
 struct proxy {
@@ -63,7 +63,7 @@ struct proxy {
     struct socket_address target;
     struct listener *listener;
     struct link_rules rules;
-    bool cut_forth, cut_back;
+    bool cut_forward, cut_reverse;
     struct target_rpcs rpcs[MESSAGE_TYPES];
     TAILQ_HEAD(, relay) relays;
     uint32_t relays_count;
@@ -73,35 +73,35 @@ struct proxy {
 static bool is_cut(const struct lane *l)
 {
     const struct relay *r = l->relay;
-    return l == &r->forth ? r->proxy->cut_forth : r->proxy->cut_back;
+    return l == &r->forward ? r->proxy->cut_forward : r->proxy->cut_reverse;
 }
 
 /* ---- frames in ------------------------------------------------------------------------------ */
 
-static void take_off(struct lane *l, struct slice frame, const struct link_travel *travel)
+static void schedule_frame(struct lane *l, struct slice frame, const struct link_delivery *delivery)
 {
-    uint64_t due_us = clock_now_us(&l->relay->proxy->clock) + travel->delay_us;
-    if (travel->stream != LINK_UNORDERED) {
-        uint64_t *last_us = &l->last_due_us[travel->stream];
+    uint64_t due_us = clock_now_us(&l->relay->proxy->clock) + delivery->delay_us;
+    if (delivery->stream != LINK_UNORDERED) {
+        uint64_t *last_us = &l->last_due_us[delivery->stream];
         due_us = due_us < *last_us ? *last_us : due_us;
         *last_us = due_us;
     }
-    struct flight *f = NEW(struct flight);
+    struct delayed_frame *f = NEW(struct delayed_frame);
     f->due_us = due_us;
     f->frame = slice_ref(frame);
-    l->flights_bytes += FRAME_HEAD_BYTES + frame.size;
-    struct flight *before = TAILQ_LAST(&l->flights, flights);
+    l->delayed_bytes += FRAME_HEAD_BYTES + frame.size;
+    struct delayed_frame *before = TAILQ_LAST(&l->delayed, delayed);
     while (before != NULL && before->due_us > due_us) {
-        before = TAILQ_PREV(before, flights, entry);
+        before = TAILQ_PREV(before, delayed, entry);
     }
     if (before == NULL) {
-        TAILQ_INSERT_HEAD(&l->flights, f, entry);
+        TAILQ_INSERT_HEAD(&l->delayed, f, entry);
     } else {
-        TAILQ_INSERT_AFTER(&l->flights, before, f, entry);
+        TAILQ_INSERT_AFTER(&l->delayed, before, f, entry);
     }
 }
 
-static void count(struct proxy *p, enum target_message type, size_t bytes)
+static void count_message(struct proxy *p, enum target_message type, size_t bytes)
 {
     for (int i = 0; i < MESSAGE_TYPES; i++) {
         if ((unsigned)type == 1u << i) {
@@ -111,44 +111,44 @@ static void count(struct proxy *p, enum target_message type, size_t bytes)
     }
 }
 
-static bool take_frame(void *ctx, struct slice frame)
+static bool on_frame(void *ctx, struct slice frame)
 {
     struct lane *l = ctx;
     struct relay *r = l->relay;
     struct proxy *p = r->proxy;
     bool first = l->frames++ == 0;
-    if (l == &r->back || first || frame.size == 0) {
-        struct link_travel plain = link_rules_plain(&p->rules);
-        take_off(l, frame, &plain);
+    if (l == &r->reverse || first || frame.size == 0) {
+        struct link_delivery plain = link_rules_baseline(&p->rules);
+        schedule_frame(l, frame, &plain);
         return true;
     }
-    enum target_message type = link_message_of(slice_bytes(frame));
-    count(p, type, frame.size);
-    struct link_travel travels[LINK_COPIES_MAX];
-    uint32_t copies = link_rules_decide(&p->rules, type, travels);
+    enum target_message type = link_message_type(slice_bytes(frame));
+    count_message(p, type, frame.size);
+    struct link_delivery deliveries[LINK_COPIES_MAX];
+    uint32_t copies = link_rules_decide(&p->rules, type, deliveries);
     for (uint32_t i = 0; i < copies; i++) {
-        take_off(l, frame, &travels[i]);
+        schedule_frame(l, frame, &deliveries[i]);
     }
     return true;
 }
 
-/* ---- life of a relay ------------------------------------------------------------------------ */
+/* ---- connection teardown --------------------------------------------------------------------- */
 
-static void close_end(struct end *e)
+static void close_endpoint(struct endpoint *e)
 {
     if (e->fd >= 0) {
         event_free(e->readable);
         event_free(e->writable);
         close(e->fd);
     }
-    *e = (struct end){.fd = -1};
+    *e = (struct endpoint){.fd = -1};
 }
 
 static void close_lane(struct lane *l)
 {
-    struct flight *f;
-    while ((f = TAILQ_FIRST(&l->flights)) != NULL) {
-        TAILQ_REMOVE(&l->flights, f, entry);
+    struct delayed_frame *f;
+    while ((f = TAILQ_FIRST(&l->delayed)) != NULL) {
+        TAILQ_REMOVE(&l->delayed, f, entry);
         slice_close(&f->frame);
         free(f);
     }
@@ -159,10 +159,10 @@ static void close_lane(struct lane *l)
 
 static void close_relay(struct relay *r)
 {
-    close_end(&r->dialler);
-    close_end(&r->target);
-    close_lane(&r->forth);
-    close_lane(&r->back);
+    close_endpoint(&r->client);
+    close_endpoint(&r->target);
+    close_lane(&r->forward);
+    close_lane(&r->reverse);
     TAILQ_REMOVE(&r->proxy->relays, r, entry);
     r->proxy->relays_count--;
     free(r);
@@ -173,10 +173,10 @@ static void close_relay(struct relay *r)
 static void release_due(struct lane *l)
 {
     uint64_t now_us = clock_now_us(&l->relay->proxy->clock);
-    struct flight *f;
-    while ((f = TAILQ_FIRST(&l->flights)) != NULL && f->due_us <= now_us) {
-        TAILQ_REMOVE(&l->flights, f, entry);
-        l->flights_bytes -= FRAME_HEAD_BYTES + f->frame.size;
+    struct delayed_frame *f;
+    while ((f = TAILQ_FIRST(&l->delayed)) != NULL && f->due_us <= now_us) {
+        TAILQ_REMOVE(&l->delayed, f, entry);
+        l->delayed_bytes -= FRAME_HEAD_BYTES + f->frame.size;
         frame_queue_push(&l->queue, f->frame);
         slice_close(&f->frame);
         free(f);
@@ -188,55 +188,55 @@ static void release_due(struct lane *l)
 
 static size_t held_bytes(const struct lane *l)
 {
-    return l->flights_bytes + l->queue.bytes;
+    return l->delayed_bytes + l->queue.bytes;
 }
 
-static void mind_the_reading(struct lane *l)
+static void update_backpressure(struct lane *l)
 {
-    if (l->ended || l->from->fd < 0) {
+    if (l->closed || l->from->fd < 0) {
         return;
     }
-    if (!l->unread && held_bytes(l) > LANE_BYTES_MAX) {
-        l->unread = true;
+    if (!l->read_paused && held_bytes(l) > LANE_BYTES_MAX) {
+        l->read_paused = true;
         event_del(l->from->readable);
-    } else if (l->unread && held_bytes(l) < LANE_BYTES_MAX / 2) {
-        l->unread = false;
+    } else if (l->read_paused && held_bytes(l) < LANE_BYTES_MAX / 2) {
+        l->read_paused = false;
         event_add(l->from->readable, NULL);
     }
 }
 
-/* Pass on what may pass. back is the lane in the other direction. */
-static void move(struct lane *l, struct lane *back)
+/* Forwards the frames that are due. reverse is the opposite lane. */
+static void flush_lane(struct lane *l, struct lane *reverse)
 {
-    if (l->relay->reached && !is_cut(l) && !back->ended) {
+    if (l->relay->connected && !is_cut(l) && !reverse->closed) {
         release_due(l);
         if (!l->blocked) {
             enum err e = frame_queue_write(&l->queue, l->to->fd);
             if (e == ERR_BUSY) {
                 l->blocked = true;
                 event_add(l->to->writable, NULL);
-            } else if (e != ERR_OK) { /* the receiver is gone: it will not say anything more */
-                back->ended = true;
+            } else if (e != ERR_OK) { /* the receiver has disconnected */
+                reverse->closed = true;
             }
         }
     }
-    mind_the_reading(l);
+    update_backpressure(l);
 }
 
-/* Has its sender closed, and does the receiver know all that was sent before? */
-static bool is_through(const struct lane *l)
+/* Returns true if the sender has closed and all its data has been forwarded. */
+static bool is_drained(const struct lane *l)
 {
-    return l->ended && !is_cut(l) && TAILQ_EMPTY(&l->flights) && l->queue.count == 0;
+    return l->closed && !is_cut(l) && TAILQ_EMPTY(&l->delayed) && l->queue.count == 0;
 }
 
-/* After anything that happened to it: the last thing a callback does, for the relay may be gone. */
-static void settle(struct relay *r)
+/* Flushes both lanes and closes a finished connection. May free r, so call it last. */
+static void flush_or_close(struct relay *r)
 {
-    move(&r->forth, &r->back);
-    move(&r->back, &r->forth);
-    bool unheard_of = r->forth.ended && r->target.fd < 0;
-    if (unheard_of || is_through(&r->forth) || is_through(&r->back) ||
-        (r->forth.ended && r->back.ended)) {
+    flush_lane(&r->forward, &r->reverse);
+    flush_lane(&r->reverse, &r->forward);
+    bool never_connected = r->forward.closed && r->target.fd < 0;
+    if (never_connected || is_drained(&r->forward) || is_drained(&r->reverse) ||
+        (r->forward.closed && r->reverse.closed)) {
         close_relay(r);
     }
 }
@@ -244,7 +244,7 @@ static void settle(struct relay *r)
 static void on_due(void *ctx)
 {
     struct lane *l = ctx;
-    settle(l->relay);
+    flush_or_close(l->relay);
 }
 
 static void on_readable(evutil_socket_t fd, short what, void *ctx)
@@ -252,12 +252,12 @@ static void on_readable(evutil_socket_t fd, short what, void *ctx)
     (void)what;
     struct lane *l = ctx;
     enum err e =
-        frame_reader_read(&l->reader, fd, l->relay->proxy->scratch, FRAME_BYTES_MAX, take_frame, l);
+        frame_reader_read(&l->reader, fd, l->relay->proxy->scratch, FRAME_BYTES_MAX, on_frame, l);
     if (e != ERR_OK) {
-        l->ended = true;
+        l->closed = true;
         event_del(l->from->readable);
     }
-    settle(l->relay);
+    flush_or_close(l->relay);
 }
 
 static void on_writable(evutil_socket_t fd, short what, void *ctx)
@@ -266,21 +266,21 @@ static void on_writable(evutil_socket_t fd, short what, void *ctx)
     struct lane *l = ctx;
     struct relay *r = l->relay;
     l->blocked = false;
-    if (l == &r->forth && !r->reached) {
+    if (l == &r->forward && !r->connected) {
         if (socket_connect_result(fd) != 0) {
             close_relay(r);
             return;
         }
-        r->reached = true;
+        r->connected = true;
         event_add(r->target.readable, NULL);
     }
-    settle(r);
+    flush_or_close(r);
 }
 
 /* ---- connections ---------------------------------------------------------------------------- */
 
-/* in: the lane that is read from it; out: the one that is written to it. */
-static void open_end(struct end *e, int fd, struct lane *in, struct lane *out)
+/* Registers a socket that is read by lane `in` and written by lane `out`. */
+static void open_endpoint(struct endpoint *e, int fd, struct lane *in, struct lane *out)
 {
     struct event_base *base = loop_base(in->relay->proxy->loop);
     e->fd = fd;
@@ -289,20 +289,20 @@ static void open_end(struct end *e, int fd, struct lane *in, struct lane *out)
     ASSERT(e->readable != NULL && e->writable != NULL);
 }
 
-static void init_lane(struct relay *r, struct lane *l, struct end *from, struct end *to)
+static void init_lane(struct relay *r, struct lane *l, struct endpoint *from, struct endpoint *to)
 {
     l->relay = r;
     l->from = from;
     l->to = to;
-    TAILQ_INIT(&l->flights);
+    TAILQ_INIT(&l->delayed);
     l->timer = loop_timer_new(r->proxy->loop, on_due, l);
 }
 
-/* Connect to the target, if a connection could come about now. False: the relay is gone. */
-static bool reach(struct relay *r)
+/* Connects to the target unless the link is cut. On failure, frees r and returns false. */
+static bool connect_target(struct relay *r)
 {
     const struct proxy *p = r->proxy;
-    if (r->target.fd >= 0 || p->cut_forth || p->cut_back) {
+    if (r->target.fd >= 0 || p->cut_forward || p->cut_reverse) {
         return true;
     }
     int fd = socket_connect(&p->target);
@@ -310,7 +310,7 @@ static bool reach(struct relay *r)
         close_relay(r);
         return false;
     }
-    open_end(&r->target, fd, &r->back, &r->forth);
+    open_endpoint(&r->target, fd, &r->reverse, &r->forward);
     event_add(r->target.writable, NULL);
     return true;
 }
@@ -322,20 +322,20 @@ static void on_accept(void *ctx, int fd, const struct socket_address *from)
     struct relay *r = NEW(struct relay);
     r->proxy = p;
     r->target.fd = -1;
-    init_lane(r, &r->forth, &r->dialler, &r->target);
-    init_lane(r, &r->back, &r->target, &r->dialler);
-    open_end(&r->dialler, fd, &r->forth, &r->back);
-    event_add(r->dialler.readable, NULL);
+    init_lane(r, &r->forward, &r->client, &r->target);
+    init_lane(r, &r->reverse, &r->target, &r->client);
+    open_endpoint(&r->client, fd, &r->forward, &r->reverse);
+    event_add(r->client.readable, NULL);
     TAILQ_INSERT_TAIL(&p->relays, r, entry);
     p->relays_count++;
-    reach(r);
+    connect_target(r);
 }
 
 /* ---- the proxy ------------------------------------------------------------------------------ */
 
 enum err proxy_open(struct loop *loop, const struct address *target,
                     const struct link_quality *quality, uint64_t seed, const struct log *log,
-                    struct proxy **out, struct why *why)
+                    struct proxy **out, struct errmsg *errmsg)
 {
     struct proxy *p = NEW(struct proxy);
     p->loop = loop;
@@ -344,7 +344,7 @@ enum err proxy_open(struct loop *loop, const struct address *target,
     link_rules_init(&p->rules, quality, seed);
     const struct address here = {.host = "127.0.0.1"};
     enum err e = address_resolve_numeric(target, &p->target);
-    e = e != ERR_OK ? e : listener_open(loop, &here, on_accept, p, log, &p->listener, why);
+    e = e != ERR_OK ? e : listener_open(loop, &here, on_accept, p, log, &p->listener, errmsg);
     if (e != ERR_OK) {
         free(p);
         return e;
@@ -377,15 +377,15 @@ const struct address *proxy_address(const struct proxy *p)
     return listener_address(p->listener);
 }
 
-void proxy_cut(struct proxy *p, bool forth, bool back)
+void proxy_cut(struct proxy *p, bool forward, bool reverse)
 {
-    p->cut_forth = forth;
-    p->cut_back = back;
+    p->cut_forward = forward;
+    p->cut_reverse = reverse;
     struct relay *next;
     for (struct relay *r = TAILQ_FIRST(&p->relays); r != NULL; r = next) {
         next = TAILQ_NEXT(r, entry);
-        if (reach(r)) {
-            settle(r);
+        if (connect_target(r)) {
+            flush_or_close(r);
         }
     }
 }

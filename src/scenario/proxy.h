@@ -1,11 +1,11 @@
-/* A forwarding proxy on one directed link between two real nodes. What node `from` and its guardian
- * dial to reach node `to` (start --test-dial) is this; it passes whole frames on, or loses, delays,
- * doubles and counts them as its rules say.
+/* Fault-injecting proxy for one directed link between real nodes. A node and its guardian connect
+ * to the proxy instead of the peer (start --test-dial). The proxy counts frames and forwards,
+ * drops, delays or duplicates them.
  *
- * Two lanes: forth, from who dialled (greetings, messages, pings, certificates), and back (the
- * answers to greetings and pings). Rules are for messages, which only go forth. A cut is for a
- * lane: nothing passes and nothing is closed. What was sent waits until the lane is open again, as
- * TCP would repeat it, or until its connection is given up by one of its ends. */
+ * The forward lane carries handshakes, messages, pings and exit proofs; the reverse lane carries
+ * handshake and ping replies. Rules apply only to messages. Cutting a lane blocks it without
+ * closing the connection: as with TCP retransmission, data is held until the lane reopens or an
+ * endpoint disconnects. */
 #ifndef MK_SCENARIO_PROXY_H
 #define MK_SCENARIO_PROXY_H
 
@@ -20,27 +20,28 @@
 
 struct proxy;
 
-/* Listens on a port of its own. target: the listener of `to` for its peers, a number. Errors: as
+/* Starts a proxy on an ephemeral port. target must be a numeric peer address. Errors: see
  * address_listen(). */
 enum err proxy_open(struct loop *loop, const struct address *target,
                     const struct link_quality *quality, uint64_t seed, const struct log *log,
-                    struct proxy **out, struct why *why);
+                    struct proxy **out, struct errmsg *errmsg);
 /* Accepts NULL. */
 void proxy_close(struct proxy *p);
 const struct address *proxy_address(const struct proxy *p);
 
-/* From now on. */
-void proxy_cut(struct proxy *p, bool forth, bool back);
+/* Sets whether each direction is blocked. */
+void proxy_cut(struct proxy *p, bool forward, bool reverse);
 void proxy_drop(struct proxy *p, const struct target_drop *rule);
 void proxy_delay(struct proxy *p, const struct target_delay *rule);
-/* No rules; cuts stay. */
+/* Removes drop and delay rules, but not cuts. */
 void proxy_heal(struct proxy *p);
-/* Close all connections: an end of the link was switched off and is back. */
+/* Closes all connections, as after an endpoint's power cycle. */
 void proxy_reset(struct proxy *p);
 
-/* Messages of these types (enum target_message) that came in, also those that were lost. */
+/* Returns totals for received messages of these types (enum target_message), including dropped
+ * messages. */
 struct target_rpcs proxy_rpcs(const struct proxy *p, unsigned types);
-/* Connections at the moment. */
+/* Returns the number of open connections. */
 uint32_t proxy_connections(const struct proxy *p);
 
 #endif

@@ -13,7 +13,7 @@ enum { LINES_KEPT = 1024, LINE_MAX = 512 };
 
 struct line {
     uint64_t time_us;
-    char *text; /* as it is printed */
+    char *text; /* formatted line */
 };
 
 struct real_timeline {
@@ -24,7 +24,7 @@ struct real_timeline {
     uint64_t begin, end;
 };
 
-static struct line *at(const struct real_timeline *t, uint64_t i)
+static struct line *line_at(const struct real_timeline *t, uint64_t i)
 {
     return (struct line *)&t->ring[i % LINES_KEPT];
 }
@@ -42,7 +42,7 @@ void real_timeline_free(struct real_timeline *t)
         return;
     }
     for (; t->begin < t->end; t->begin++) {
-        free(at(t, t->begin)->text);
+        free(line_at(t, t->begin)->text);
     }
     free(t);
 }
@@ -54,25 +54,25 @@ void real_timeline_set_live(struct real_timeline *t, void (*live)(void *ctx, con
     t->live_ctx = ctx;
 }
 
-static void add(struct real_timeline *t, uint64_t time_us, uint32_t node, const char *text)
+static void add_line(struct real_timeline *t, uint64_t time_us, uint32_t node, const char *text)
 {
-    char line[LINE_MAX], who[16] = "--";
+    char line[LINE_MAX], label[16] = "--";
     if (node != 0) {
-        snprintf(who, sizeof who, "n%" PRIu32, node);
+        snprintf(label, sizeof label, "n%" PRIu32, node);
     }
     snprintf(line, sizeof line, "%4" PRIu64 ".%06" PRIu64 "  %-3s %s", time_us / 1000000,
-             time_us % 1000000, who, text);
+             time_us % 1000000, label, text);
     if (t->live != NULL) {
         t->live(t->live_ctx, line);
     }
     if (t->end - t->begin == LINES_KEPT) {
-        free(at(t, t->begin++)->text);
+        free(line_at(t, t->begin++)->text);
     }
-    uint64_t place = t->end++;
-    for (; place > t->begin && at(t, place - 1)->time_us > time_us; place--) {
-        *at(t, place) = *at(t, place - 1);
+    uint64_t position = t->end++;
+    for (; position > t->begin && line_at(t, position - 1)->time_us > time_us; position--) {
+        *line_at(t, position) = *line_at(t, position - 1);
     }
-    *at(t, place) = (struct line){.time_us = time_us, .text = alloc_string(line)};
+    *line_at(t, position) = (struct line){.time_us = time_us, .text = alloc_string(line)};
 }
 
 void real_timeline_note(struct real_timeline *t, uint64_t time_us, uint32_t node,
@@ -83,11 +83,11 @@ void real_timeline_note(struct real_timeline *t, uint64_t time_us, uint32_t node
     va_start(args, format);
     vsnprintf(text, sizeof text, format, args);
     va_end(args);
-    add(t, time_us, node, text);
+    add_line(t, time_us, node, text);
 }
 
 /* "ts=2026-11-21T14:23:17.123Z level=info msg=..." */
-static bool read_stamp(const char *line, int64_t *wall_ms, const char **rest)
+static bool parse_timestamp(const char *line, int64_t *wall_ms, const char **rest)
 {
     struct tm tm = {0};
     int ms, used = 0;
@@ -107,26 +107,27 @@ void real_timeline_log(struct real_timeline *t, uint64_t time_us, uint32_t node,
 {
     int64_t wall_ms;
     const char *text = line;
-    if (read_stamp(line, &wall_ms, &text)) {
+    if (parse_timestamp(line, &wall_ms, &text)) {
         uint64_t stamp_us = wall_ms > t->wall_ms ? (uint64_t)(wall_ms - t->wall_ms) * 1000 : 0;
-        /* The stamp is cut to the millisecond: no line comes before what led to it. */
+        /* Timestamps are truncated to milliseconds. Round up so that a line never precedes its
+         * cause. */
         stamp_us += 999;
-        time_us = stamp_us < time_us ? stamp_us : time_us; /* nor is it read before it is written */
+        time_us = stamp_us < time_us ? stamp_us : time_us; /* but never later than the read time */
     }
-    char said[LINE_MAX], name[24];
-    snprintf(name, sizeof name, " node=n%" PRIu32, node); /* which stands in front already */
-    snprintf(said, sizeof said, "%s", text);
-    char *at_name = strstr(said, name);
+    char message[LINE_MAX], name[24];
+    snprintf(name, sizeof name, " node=n%" PRIu32, node); /* redundant with the line prefix */
+    snprintf(message, sizeof message, "%s", text);
+    char *at_name = strstr(message, name);
     if (at_name != NULL) {
         memmove(at_name, at_name + strlen(name), strlen(at_name + strlen(name)) + 1);
     }
-    add(t, time_us, node, said);
+    add_line(t, time_us, node, message);
 }
 
 void real_timeline_print(const struct real_timeline *t, uint32_t lines_max, struct buffer *out)
 {
     uint64_t first = t->end - t->begin > lines_max ? t->end - lines_max : t->begin;
     for (uint64_t i = first; i < t->end; i++) {
-        buffer_add_format(out, "%s\n", at(t, i)->text);
+        buffer_add_format(out, "%s\n", line_at(t, i)->text);
     }
 }

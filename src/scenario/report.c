@@ -13,23 +13,23 @@ enum { NAME_COLUMN = 60, INDENT = 8 };
 #define DIM    "\033[2m"
 #define PLAIN  "\033[0m"
 
-static const char *paint(const struct report_style *style, const char *colour)
+static const char *color_code(const struct report_style *style, const char *color)
 {
-    return style->colour ? colour : "";
+    return style->color ? color : "";
 }
 
-/* ---- parts that all formats share ------------------------------------------------------------ */
+/* ---- helpers for all formats ----------------------------------------------------------------- */
 
 void report_rerun(const struct suite_case *c, const struct report_style *style, struct buffer *out)
 {
     buffer_add_format(out, "%s test ", style->program);
     shell_word_add(out, c->file->path);
     buffer_add_format(out, " --filter ");
-    shell_word_add(out, suite_case_of(c)->name);
+    shell_word_add(out, suite_case_definition(c)->name);
     if (style->real) {
         buffer_add_format(out, " --real");
-        if (style->patience > 0) {
-            buffer_add_format(out, " --patience %" PRIu32, style->patience);
+        if (style->timeout_scale > 0) {
+            buffer_add_format(out, " --patience %" PRIu32, style->timeout_scale);
         }
     } else {
         buffer_add_format(out, " --seed %" PRIu64, c->seed);
@@ -45,11 +45,11 @@ void report_message(const struct suite_case *c, struct buffer *out)
     buffer_add_bytes(out, buffer_bytes(&c->result.message));
 }
 
-/* Bytes of the UTF-8 character that text begins with, 0 if it begins with none. RFC 3629. */
+/* Returns the length of the leading UTF-8 character, or 0 if it is invalid (RFC 3629). */
 static size_t utf8_size(struct bytes text)
 {
     static const struct {
-        uint8_t lo, hi, size, next_lo, next_hi; /* of the first byte; of the second */
+        uint8_t lo, hi, size, next_lo, next_hi; /* valid ranges of the first and second bytes */
     } rows[] = {
         {0x00, 0x7f, 1, 0, 0},       {0xc2, 0xdf, 2, 0x80, 0xbf}, {0xe0, 0xe0, 3, 0xa0, 0xbf},
         {0xe1, 0xec, 3, 0x80, 0xbf}, {0xed, 0xed, 3, 0x80, 0x9f}, {0xee, 0xef, 3, 0x80, 0xbf},
@@ -72,8 +72,8 @@ static size_t utf8_size(struct bytes text)
     return rows[row].size;
 }
 
-/* Neither YAML nor XML can hold control characters or what is not UTF-8: question marks. */
-static void add_plain(struct buffer *out, struct bytes text)
+/* Appends text, replacing control characters and invalid UTF-8 with '?' for YAML and XML. */
+static void add_sanitized(struct buffer *out, struct bytes text)
 {
     while (text.size > 0) {
         size_t size = utf8_size(text);
@@ -90,8 +90,8 @@ static void add_plain(struct buffer *out, struct bytes text)
     }
 }
 
-/* Lines of Lua's traceback that are about the user's files. */
-static bool is_of_interest(struct bytes line)
+/* Returns true for traceback lines that refer to user files. */
+static bool is_user_frame(struct bytes line)
 {
     static const char *const others[] = {"moonkeeper/", "[C]", "stack traceback", "...", "(..."};
     for (size_t i = 0; i < sizeof others / sizeof others[0]; i++) {
@@ -117,7 +117,7 @@ static void each_line(struct bytes text, void (*fn)(void *ctx, struct bytes line
 
 struct trace_lines {
     struct buffer *out;
-    uint32_t count;
+    uint32_t count_results;
 };
 
 static void add_trace_line(void *ctx, struct bytes line)
@@ -126,8 +126,8 @@ static void add_trace_line(void *ctx, struct bytes line)
     while (line.size > 0 && (line.data[0] == '\t' || line.data[0] == ' ')) {
         line = bytes_of(line.data + 1, line.size - 1);
     }
-    if (is_of_interest(line)) {
-        t->count++;
+    if (is_user_frame(line)) {
+        t->count_results++;
         buffer_add_bytes(t->out, line);
         buffer_add_u8(t->out, '\n');
     }
@@ -138,7 +138,7 @@ void report_trace(const struct suite_case *c, struct buffer *out)
     struct buffer text = {0};
     struct trace_lines lines = {.out = &text};
     each_line(buffer_bytes(&c->result.trace), add_trace_line, &lines);
-    if (lines.count > 1) {
+    if (lines.count_results > 1) {
         buffer_add_bytes(out, buffer_bytes(&text));
     }
     buffer_close(&text);
@@ -157,20 +157,20 @@ static void add_failed_seeds(const struct suite_case *c, struct buffer *out)
 }
 
 /* "100 seeds, 812 s simulated in 0.4 s" */
-static void add_effort(const struct suite_case *c, bool real, struct buffer *out)
+static void add_timing(const struct suite_case *c, bool real, struct buffer *out)
 {
     if (real) {
-        buffer_add_format(out, "%.1f s", (double)c->took_us / 1e6);
+        buffer_add_format(out, "%.1f s", (double)c->duration_us / 1e6);
         return;
     }
     if (c->runs > 1) {
         buffer_add_format(out, "%" PRIu64 " seeds, ", c->runs);
     }
     buffer_add_format(out, "%.1f s simulated in %.2f s", (double)c->simulated_us / 1e6,
-                      (double)c->took_us / 1e6);
+                      (double)c->duration_us / 1e6);
 }
 
-/* ---- for people ------------------------------------------------------------------------------ */
+/* ---- human-readable output ------------------------------------------------------------------- */
 
 struct indented {
     struct buffer *out;
@@ -213,18 +213,21 @@ static void add_failure(const struct suite_case *c, const struct report_style *s
     report_trace(c, &text);
     add_block(out, "called from", &text);
     buffer_add_bytes(&log, buffer_bytes(&c->result.log));
-    add_block(out, "the test said", &log);
+    add_block(out, "test output", &log);
     buffer_add_bytes(&timeline, buffer_bytes(&c->result.timeline));
-    add_block(out, "what happened last (s, node, what)", &timeline);
+    add_block(out, "recent events (seconds, node, event)", &timeline);
     buffer_add_format(out, "\n%*s", INDENT, "");
     if (c->runs > 1) {
-        buffer_add_format(out, "it failed with ");
+        buffer_add_format(out, "failed with ");
         add_failed_seeds(c, out);
-        buffer_add_format(out, "; this is seed %" PRIu64 "\n%*s", c->seed, INDENT, "");
+        buffer_add_format(out,
+                          "; showing seed %" PRIu64 "\n"
+                          "%*s",
+                          c->seed, INDENT, "");
     } else if (!style->real) {
         buffer_add_format(out, "seed %" PRIu64 "\n%*s", c->seed, INDENT, "");
     }
-    buffer_add_format(out, "run it again: ");
+    buffer_add_format(out, "to reproduce: ");
     report_rerun(c, style, out);
     buffer_add_format(out, "\n\n");
 }
@@ -235,25 +238,26 @@ void report_case(const struct suite *s, const struct suite_case *c,
     if (c == s->cases || c[-1].file != c->file) {
         buffer_add_format(out, "%s\n", c->file->path);
     }
-    const char *name = suite_case_of(c)->name;
+    const char *name = suite_case_definition(c)->name;
     if (c->failed > 0) {
-        buffer_add_format(out, "  %sFAIL%s  %s\n", paint(style, RED), paint(style, PLAIN), name);
+        buffer_add_format(out, "  %sFAIL%s  %s\n", color_code(style, RED), color_code(style, PLAIN),
+                          name);
         add_failure(c, style, out);
         return;
     }
     bool skipped = c->skipped > 0;
-    buffer_add_format(out, "  %s%s%s  %-*s  %s", paint(style, skipped ? YELLOW : GREEN),
-                      skipped ? "skip" : "ok  ", paint(style, PLAIN), NAME_COLUMN, name,
-                      paint(style, DIM));
+    buffer_add_format(out, "  %s%s%s  %-*s  %s", color_code(style, skipped ? YELLOW : GREEN),
+                      skipped ? "skip" : "ok  ", color_code(style, PLAIN), NAME_COLUMN, name,
+                      color_code(style, DIM));
     if (skipped) {
         buffer_add_bytes(out, buffer_bytes(&c->result.message));
     } else {
-        add_effort(c, style->real, out);
+        add_timing(c, style->real, out);
     }
     if (style->hashes) {
         buffer_add_format(out, ", trace hash %016" PRIx64, c->trace_hash);
     }
-    buffer_add_format(out, "%s\n", paint(style, PLAIN));
+    buffer_add_format(out, "%s\n", color_code(style, PLAIN));
 }
 
 struct counts {
@@ -261,7 +265,7 @@ struct counts {
     uint64_t runs, simulated_us;
 };
 
-static struct counts count(const struct suite *s)
+static struct counts count_results(const struct suite *s)
 {
     struct counts n = {0};
     for (uint32_t i = 0; i < s->cases_count; i++) {
@@ -275,8 +279,8 @@ static struct counts count(const struct suite *s)
     return n;
 }
 
-/* A long list hides its failures. */
-static void add_failures_again(const struct suite *s, struct buffer *out)
+/* Repeats the failures at the end, where they are easy to find. */
+static void add_failure_list(const struct suite *s, struct buffer *out)
 {
     buffer_add_format(out, "\nfailed:\n");
     for (uint32_t i = 0; i < s->cases_count; i++) {
@@ -284,7 +288,7 @@ static void add_failures_again(const struct suite *s, struct buffer *out)
         if (c->failed > 0) {
             struct buffer message = {0};
             report_message(c, &message);
-            buffer_add_format(out, "  %s\n", suite_case_of(c)->name);
+            buffer_add_format(out, "  %s\n", suite_case_definition(c)->name);
             add_indented(out, INDENT, buffer_bytes(&message));
             buffer_close(&message);
         }
@@ -293,21 +297,21 @@ static void add_failures_again(const struct suite *s, struct buffer *out)
 
 void report_summary(const struct suite *s, const struct report_style *style, struct buffer *out)
 {
-    struct counts n = count(s);
+    struct counts n = count_results(s);
     if (n.failed > 0 && s->cases_count > 1) {
-        add_failures_again(s, out);
+        add_failure_list(s, out);
     }
-    buffer_add_format(out, "\n%s%u passed, %u failed", paint(style, n.failed > 0 ? RED : GREEN),
-                      n.passed, n.failed);
+    buffer_add_format(out, "\n%s%u passed, %u failed",
+                      color_code(style, n.failed > 0 ? RED : GREEN), n.passed, n.failed);
     if (n.skipped > 0) {
         buffer_add_format(out, ", %u skipped", n.skipped);
     }
-    buffer_add_format(out, "%s", paint(style, PLAIN));
+    buffer_add_format(out, "%s", color_code(style, PLAIN));
     if (style->real) {
-        buffer_add_format(out, "; %.1f s\n", (double)s->took_us / 1e6);
+        buffer_add_format(out, "; %.1f s\n", (double)s->duration_us / 1e6);
     } else {
         buffer_add_format(out, "; %" PRIu64 " runs, %.1f s simulated in %.1f s\n", n.runs,
-                          (double)n.simulated_us / 1e6, (double)s->took_us / 1e6);
+                          (double)n.simulated_us / 1e6, (double)s->duration_us / 1e6);
     }
 }
 
@@ -318,13 +322,13 @@ void report_tap_plan(const struct suite *s, struct buffer *out)
     buffer_add_format(out, "TAP version 14\n1..%u\n", s->cases_count);
 }
 
-/* As a literal block. Its indentation is stated, for the first line may begin with spaces. Consumes
- * text. */
+/* Appends a YAML literal block with explicit indentation, because the text may start with spaces.
+ * Consumes text. */
 static void add_yaml(struct buffer *out, const char *key, struct buffer *text)
 {
     if (text->size > 0) {
         struct buffer plain = {0};
-        add_plain(&plain, buffer_bytes(text));
+        add_sanitized(&plain, buffer_bytes(text));
         buffer_add_format(out, "  %s: |2\n", key);
         add_indented(out, 4, buffer_bytes(&plain));
         buffer_close(&plain);
@@ -332,11 +336,11 @@ static void add_yaml(struct buffer *out, const char *key, struct buffer *text)
     buffer_close(text);
 }
 
-/* A description must not hold what TAP reads as a directive. */
+/* Appends the test name, escaping characters that TAP would parse as a directive. */
 static void add_description(struct buffer *out, const struct suite_case *c)
 {
     buffer_add_format(out, "%s: ", c->file->path);
-    for (const char *at = suite_case_of(c)->name; *at != 0; at++) {
+    for (const char *at = suite_case_definition(c)->name; *at != 0; at++) {
         if (*at == '#' || *at == '\\') {
             buffer_add_u8(out, '\\');
         }
@@ -381,7 +385,7 @@ void report_tap_case(const struct suite *s, const struct suite_case *c,
 static void add_xml(struct buffer *out, struct bytes text)
 {
     struct buffer plain = {0};
-    add_plain(&plain, text);
+    add_sanitized(&plain, text);
     for (size_t i = 0; i < plain.size; i++) {
         uint8_t c = plain.data[i];
         switch (c) {
@@ -425,7 +429,8 @@ static void add_junit_failure(const struct suite_case *c, const struct report_st
     add_xml(out, first);
     buffer_add_format(out, "\">");
     add_xml(out, buffer_bytes(&message));
-    buffer_add_format(out, "\n\nrun it again: ");
+    buffer_add_format(out, "\n\n"
+                           "to reproduce: ");
     add_xml(out, buffer_bytes(&rerun));
     buffer_add_format(out, "\n\n");
     add_xml(out, buffer_bytes(&c->result.log));
@@ -439,11 +444,11 @@ static void add_junit_case(const struct suite_case *c, const struct report_style
                            struct buffer *out)
 {
     buffer_add_format(out, "    <testcase");
-    add_attribute(out, "name", suite_case_of(c)->name);
+    add_attribute(out, "name", suite_case_definition(c)->name);
     add_attribute(out, "classname", c->file->path);
     add_attribute(out, "file", c->file->path);
-    buffer_add_format(out, " line=\"%u\" time=\"%.3f\"", suite_case_of(c)->line,
-                      (double)c->took_us / 1e6);
+    buffer_add_format(out, " line=\"%u\" time=\"%.3f\"", suite_case_definition(c)->line,
+                      (double)c->duration_us / 1e6);
     if (c->failed == 0 && c->skipped == 0) {
         buffer_add_format(out, "/>\n");
         return;
@@ -466,20 +471,20 @@ static void add_junit_file(const struct suite *s, const struct scenario_file *fi
                            const struct report_style *style, struct buffer *out)
 {
     uint32_t tests = 0, failures = 0, skipped = 0;
-    uint64_t took_us = 0;
+    uint64_t duration_us = 0;
     for (uint32_t i = 0; i < s->cases_count; i++) {
         const struct suite_case *c = &s->cases[i];
         if (c->file == file) {
             tests++;
             failures += c->failed > 0;
             skipped += c->failed == 0 && c->skipped > 0;
-            took_us += c->took_us;
+            duration_us += c->duration_us;
         }
     }
     buffer_add_format(out, "  <testsuite");
     add_attribute(out, "name", file->path);
     buffer_add_format(out, " tests=\"%u\" failures=\"%u\" skipped=\"%u\" time=\"%.3f\">\n", tests,
-                      failures, skipped, (double)took_us / 1e6);
+                      failures, skipped, (double)duration_us / 1e6);
     for (uint32_t i = 0; i < s->cases_count; i++) {
         if (s->cases[i].file == file) {
             add_junit_case(&s->cases[i], style, out);
@@ -490,12 +495,12 @@ static void add_junit_file(const struct suite *s, const struct scenario_file *fi
 
 void report_junit(const struct suite *s, const struct report_style *style, struct buffer *out)
 {
-    struct counts n = count(s);
+    struct counts n = count_results(s);
     buffer_add_format(out, "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n");
     buffer_add_format(out,
                       "<testsuites name=\"moonkeeper test\" tests=\"%u\" failures=\"%u\" "
                       "skipped=\"%u\" time=\"%.3f\">\n",
-                      s->cases_count, n.failed, n.skipped, (double)s->took_us / 1e6);
+                      s->cases_count, n.failed, n.skipped, (double)s->duration_us / 1e6);
     for (uint32_t i = 0; i < s->files_count; i++) {
         add_junit_file(s, &s->files[i], style, out);
     }

@@ -1,4 +1,4 @@
-/* Files and results of scenarios. */
+/* Scenario file reading and result serialization. */
 #include "scenario/scenario.h"
 
 #include <errno.h>
@@ -12,11 +12,11 @@
 
 enum { FILE_MAX_BYTES = 4 << 20, CHUNK_BYTES = 1 << 16 };
 
-enum err scenario_file_read(const char *path, struct buffer *text, struct why *why)
+enum err scenario_file_read(const char *path, struct buffer *text, struct errmsg *errmsg)
 {
     FILE *file = fopen(path, "rb");
     if (file == NULL) {
-        return err_why(why, err_from_errno(errno), "%s: %s", path, strerror(errno));
+        return err_format(errmsg, err_from_errno(errno), "%s: %s", path, strerror(errno));
     }
     size_t got;
     do {
@@ -25,9 +25,10 @@ enum err scenario_file_read(const char *path, struct buffer *text, struct why *w
     } while (got > 0 && text->size <= FILE_MAX_BYTES);
     enum err err = ERR_OK;
     if (ferror(file)) {
-        err = err_why(why, ERR_IO, "%s: %s", path, strerror(errno));
+        err = err_format(errmsg, ERR_IO, "%s: %s", path, strerror(errno));
     } else if (text->size > FILE_MAX_BYTES) {
-        err = err_why(why, ERR_TOO_LARGE, "%s: more than %d MB", path, FILE_MAX_BYTES >> 20);
+        err =
+            err_format(errmsg, ERR_TOO_LARGE, "%s: file exceeds %d MB", path, FILE_MAX_BYTES >> 20);
     }
     fclose(file);
     return err;

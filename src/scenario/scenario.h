@@ -1,9 +1,8 @@
-/* Test files in Lua (lua/moonkeeper/test.lua): what tests one holds, and running one of them.
+/* Loads Lua test files (lua/moonkeeper/test.lua) and runs individual tests.
  *
- * A test runs in an application of its own script host (script/script.h), so its body is a task.
- * What it does to clusters are requests, which the driver maps to a target (target.h). While the
- * test has something to do, time stands still; when all of its tasks wait, the driver lets time go
- * on up to the next thing that one of them waits for. */
+ * Each test runs as a task in its own script host (script/script.h). Its cluster operations are
+ * requests that the driver maps to a target (target.h). The driver advances time only while all of
+ * the test's tasks are blocked. */
 #ifndef MK_SCENARIO_SCENARIO_H
 #define MK_SCENARIO_SCENARIO_H
 
@@ -14,9 +13,9 @@
 #include "base/err.h"
 
 struct scenario_case {
-    char *name; /* with the names of the groups around it: "elections > a majority elects" */
+    char *name; /* includes enclosing groups, e.g. "elections > split vote" */
     uint32_t line;
-    bool sim, real; /* the modes it is for */
+    bool sim, real; /* supported modes */
     uint64_t seeds;
     uint64_t timeout_ms;
 };
@@ -24,25 +23,25 @@ struct scenario_case {
 struct scenario_file {
     char *path;
     struct buffer text;
-    struct scenario_case *cases; /* in the order of the file */
+    struct scenario_case *cases; /* in file order */
     uint32_t count;
 };
 
-/* Reads the file and runs its main chunk. Close *out whatever the answer was.
- * Errors: NOT_FOUND, IO; INVALID (it does not load: why begins with its path, and the line). */
-enum err scenario_file_load(const char *path, struct scenario_file *out, struct why *why);
-/* Accepts a zeroed one. */
+/* Reads a test file and runs its main chunk. The caller must close *out even on failure. Errors:
+ * NOT_FOUND, IO, INVALID (load error; errmsg starts with the path and line). */
+enum err scenario_file_load(const char *path, struct scenario_file *out, struct errmsg *errmsg);
+/* Accepts a zeroed object. */
 void scenario_file_close(struct scenario_file *file);
 
 struct scenario_run {
     const struct scenario_file *file;
-    uint32_t number; /* of the case, from 0 */
+    uint32_t number; /* 0-based case index */
     bool real;
     uint64_t seed;
-    const char *program; /* real: the moonkeeper to start; NULL: this one */
-    const char *tmp_dir; /* real: where clusters make their directories; NULL: the system's */
-    uint32_t patience;   /* real: waits last so many times as long before they fail; 0: as long */
-    /* Told each line of what happens; NULL: nobody. */
+    const char *program;    /* real mode: node executable; NULL for the current binary */
+    const char *tmp_dir;    /* real mode: parent of cluster directories; NULL for /tmp */
+    uint32_t timeout_scale; /* real mode: timeout multiplier; 0 for none */
+    /* Optional callback for each timeline line. */
     void (*live)(void *ctx, const char *line);
     void *live_ctx;
 };
@@ -51,20 +50,20 @@ enum scenario_outcome { SCENARIO_PASSED, SCENARIO_FAILED, SCENARIO_SKIPPED };
 
 struct scenario_result {
     enum scenario_outcome outcome;
-    struct buffer message;  /* FAILED: what is wrong, several lines. SKIPPED: why */
+    struct buffer message;  /* failure message or skip reason */
     struct buffer where;    /* "file.lua:12", or empty */
     struct buffer trace;    /* Lua's traceback; may be empty */
-    struct buffer timeline; /* FAILED: what happened last */
-    struct buffer log;      /* FAILED: what the test printed */
+    struct buffer timeline; /* FAILED: recent events */
+    struct buffer log;      /* FAILED: test output */
     uint64_t simulated_us;
-    uint64_t trace_hash; /* of all that happened; 0 on real processes */
+    uint64_t trace_hash; /* 0 in real mode */
 };
 
-/* Close *out afterwards. */
+/* Runs one test. The caller must close *out. */
 void scenario_run(const struct scenario_run *run, struct scenario_result *out);
 void scenario_result_close(struct scenario_result *r);
 
-/* To and from the process that ran it. Errors of decode: INVALID, TRUNCATED. */
+/* Serialize a result for transfer from the child process. Decoding errors: INVALID, TRUNCATED. */
 void scenario_result_encode(const struct scenario_result *r, struct buffer *out);
 enum err scenario_result_decode(struct bytes data, struct scenario_result *out);
 

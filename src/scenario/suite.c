@@ -14,7 +14,7 @@
 
 enum { LIMIT_MS = 600000 };
 
-const struct scenario_case *suite_case_of(const struct suite_case *c)
+const struct scenario_case *suite_case_definition(const struct suite_case *c)
 {
     return &c->file->cases[c->number];
 }
@@ -34,10 +34,10 @@ void suite_close(struct suite *s)
 
 /* ---- files ----------------------------------------------------------------------------------- */
 
-static enum err add_file(struct suite *s, const char *path, struct why *why)
+static enum err add_file(struct suite *s, const char *path, struct errmsg *errmsg)
 {
     s->files = alloc_resize(s->files, s->files_count + 1, sizeof *s->files);
-    return scenario_file_load(path, &s->files[s->files_count++], why);
+    return scenario_file_load(path, &s->files[s->files_count++], errmsg);
 }
 
 static int is_lua(const struct dirent *entry)
@@ -46,22 +46,22 @@ static int is_lua(const struct dirent *entry)
     return entry->d_name[0] != '.' && size > 4 && strcmp(entry->d_name + size - 4, ".lua") == 0;
 }
 
-static enum err add_folder(struct suite *s, const char *path, struct why *why)
+static enum err add_dir(struct suite *s, const char *path, struct errmsg *errmsg)
 {
     struct dirent **entries;
     int count = scandir(path, &entries, is_lua, alphasort);
     if (count < 0) {
-        return err_why(why, err_from_errno(errno), "%s: %s", path, strerror(errno));
+        return err_format(errmsg, err_from_errno(errno), "%s: %s", path, strerror(errno));
     }
     enum err err =
-        count > 0 ? ERR_OK : err_why(why, ERR_NOT_FOUND, "%s: there is no .lua file in it", path);
+        count > 0 ? ERR_OK : err_format(errmsg, ERR_NOT_FOUND, "%s: no .lua files found", path);
     size_t size = strlen(path);
     for (int i = 0; i < count; i++) {
         char file[4096];
         snprintf(file, sizeof file, "%s%s%s", path, path[size - 1] == '/' ? "" : "/",
                  entries[i]->d_name);
         if (err == ERR_OK) {
-            err = add_file(s, file, why);
+            err = add_file(s, file, errmsg);
         }
         free(entries[i]);
     }
@@ -69,22 +69,22 @@ static enum err add_folder(struct suite *s, const char *path, struct why *why)
     return err;
 }
 
-enum err suite_add(struct suite *s, const char *path, struct why *why)
+enum err suite_add(struct suite *s, const char *path, struct errmsg *errmsg)
 {
     struct stat info;
     if (path[0] != 0 && stat(path, &info) == 0 && S_ISDIR(info.st_mode)) {
-        return add_folder(s, path, why);
+        return add_dir(s, path, errmsg);
     }
-    return add_file(s, path, why);
+    return add_file(s, path, errmsg);
 }
 
-/* ---- choosing -------------------------------------------------------------------------------- */
+/* ---- test selection -------------------------------------------------------------------------- */
 
-/* Seeds count in simulation only. --seed alone: that one. --seeds: so many times what is asked for;
- * with --seed: so many, from that one on. */
+/* --seed alone runs that seed. --seeds alone multiplies the test's seed count, which is 1 in real
+ * mode. Together they specify the first seed and the number of runs. */
 static void choose_seeds(struct suite_case *c, const struct suite_options *o)
 {
-    uint64_t wanted = o->real ? 1 : suite_case_of(c)->seeds;
+    uint64_t wanted = o->real ? 1 : suite_case_definition(c)->seeds;
     c->first_seed = o->seed != NULL ? *o->seed : 1;
     c->runs = o->seed != NULL ? 1 : wanted;
     if (o->seeds > 0) {
@@ -92,8 +92,8 @@ static void choose_seeds(struct suite_case *c, const struct suite_options *o)
     }
 }
 
-static void choose(struct suite *s, const struct suite_options *o, const struct scenario_file *file,
-                   uint32_t number)
+static void select_case(struct suite *s, const struct suite_options *o,
+                        const struct scenario_file *file, uint32_t number)
 {
     const struct scenario_case *c = &file->cases[number];
     if (o->filter != NULL && strstr(c->name, o->filter) == NULL) {
@@ -111,27 +111,27 @@ static void choose(struct suite *s, const struct suite_options *o, const struct 
     }
 }
 
-void suite_choose(struct suite *s, const struct suite_options *options)
+void suite_select(struct suite *s, const struct suite_options *options)
 {
     for (uint32_t i = 0; i < s->files_count; i++) {
         for (uint32_t number = 0; number < s->files[i].count; number++) {
-            choose(s, options, &s->files[i], number);
+            select_case(s, options, &s->files[i], number);
         }
     }
 }
 
 /* ---- running --------------------------------------------------------------------------------- */
 
-struct running {
+struct runner {
     struct suite *suite;
     const struct suite_options *options;
     void (*done)(void *ctx, const struct suite *s, const struct suite_case *c);
     void *ctx;
-    uint32_t told; /* cases */
+    uint32_t reported; /* number of cases reported */
 };
 
-/* The case of a job, and which of its runs it is. */
-static struct suite_case *case_of_job(struct suite *s, uint64_t job, uint64_t *run)
+/* Maps a job number to its case and run index. */
+static struct suite_case *find_job_case(struct suite *s, uint64_t job, uint64_t *run)
 {
     uint32_t i = 0;
     while (job >= s->cases[i].runs) {
@@ -146,12 +146,12 @@ static void write_line(void *ctx, const char *line)
     fputs(line, ctx);
 }
 
-/* In the child. */
-static int work(void *ctx, uint64_t job, int pipe_end)
+/* Runs in the child process. */
+static int run_job(void *ctx, uint64_t job, int pipe_end)
 {
-    const struct running *r = ctx;
+    const struct runner *r = ctx;
     uint64_t number;
-    const struct suite_case *c = case_of_job(r->suite, job, &number);
+    const struct suite_case *c = find_job_case(r->suite, job, &number);
     struct scenario_run run = {
         .file = c->file,
         .number = c->number,
@@ -159,12 +159,12 @@ static int work(void *ctx, uint64_t job, int pipe_end)
         .seed = c->first_seed + number,
         .program = r->options->program,
         .tmp_dir = r->options->tmp_dir,
-        .patience = r->options->patience,
+        .timeout_scale = r->options->timeout_scale,
     };
     FILE *trace = r->options->trace != NULL ? fopen(r->options->trace, "a") : NULL;
     if (trace != NULL) {
-        fprintf(trace, "# %s: %s, seed %" PRIu64 "\n", c->file->path, suite_case_of(c)->name,
-                run.seed);
+        fprintf(trace, "# %s: %s, seed %" PRIu64 "\n", c->file->path,
+                suite_case_definition(c)->name, run.seed);
         run.live = write_line;
         run.live_ctx = trace;
     }
@@ -172,28 +172,26 @@ static int work(void *ctx, uint64_t job, int pipe_end)
     scenario_run(&run, &result);
     struct buffer out = {0};
     scenario_result_encode(&result, &out);
-    bool told = jobs_write(pipe_end, buffer_bytes(&out));
+    bool written = jobs_write(pipe_end, buffer_bytes(&out));
     if (trace != NULL) {
         fclose(trace);
     }
-    return told ? 0 : 1;
+    return written ? 0 : 1;
 }
 
-/* The process that ran it died before it could say how it went. */
-static void describe_death(const struct jobs_end *end, uint64_t limit_ms,
-                           struct scenario_result *out)
+/* Builds a failure result for a child that exited without reporting. */
+static void describe_abnormal_exit(const struct jobs_result *end, uint64_t limit_ms,
+                                   struct scenario_result *out)
 {
     *out = (struct scenario_result){.outcome = SCENARIO_FAILED};
-    if (end->late) {
-        buffer_add_format(&out->message,
-                          "the run was killed: it took longer than %" PRIu64 " s of real time",
+    if (end->timed_out) {
+        buffer_add_format(&out->message, "test was killed after %" PRIu64 " s of real time",
                           limit_ms / 1000);
     } else if (end->signal != 0) {
-        buffer_add_format(&out->message, "the process of the test died of signal %d (%s)",
+        buffer_add_format(&out->message, "test process was terminated by signal %d (%s)",
                           end->signal, strsignal(end->signal));
     } else {
-        buffer_add_format(&out->message, "the process of the test ended with exit code %d",
-                          end->exit_code);
+        buffer_add_format(&out->message, "test process exited with code %d", end->exit_code);
     }
     buffer_add_bytes(&out->log, end->errors);
 }
@@ -212,23 +210,24 @@ static void add_failure(struct suite_case *c, uint64_t seed, struct scenario_res
     }
 }
 
-static uint64_t limit_of(const struct suite_options *o)
+static uint64_t time_limit_ms(const struct suite_options *o)
 {
     uint64_t limit_ms = o->limit_ms > 0 ? o->limit_ms : LIMIT_MS;
-    return o->patience > 0 ? o->patience * limit_ms : limit_ms;
+    return o->timeout_scale > 0 ? o->timeout_scale * limit_ms : limit_ms;
 }
 
-static bool ended(void *ctx, const struct jobs_end *end)
+static bool on_job_finished(void *ctx, const struct jobs_result *end)
 {
-    struct running *r = ctx;
+    struct runner *r = ctx;
     uint64_t run;
-    struct suite_case *c = case_of_job(r->suite, end->number, &run);
+    struct suite_case *c = find_job_case(r->suite, end->number, &run);
     struct scenario_result result;
-    if (end->signal != 0 || end->late || scenario_result_decode(end->result, &result) != ERR_OK) {
-        describe_death(end, limit_of(r->options), &result);
+    if (end->signal != 0 || end->timed_out ||
+        scenario_result_decode(end->result, &result) != ERR_OK) {
+        describe_abnormal_exit(end, time_limit_ms(r->options), &result);
     }
     c->done++;
-    c->took_us += end->took_us;
+    c->duration_us += end->duration_us;
     c->simulated_us += result.simulated_us;
     c->trace_hash += result.trace_hash;
     switch (result.outcome) {
@@ -247,35 +246,35 @@ static bool ended(void *ctx, const struct jobs_end *end)
         break;
     }
     scenario_result_close(&result);
-    while (r->told < r->suite->cases_count &&
-           r->suite->cases[r->told].done == r->suite->cases[r->told].runs) {
-        r->done(r->ctx, r->suite, &r->suite->cases[r->told++]);
+    while (r->reported < r->suite->cases_count &&
+           r->suite->cases[r->reported].done == r->suite->cases[r->reported].runs) {
+        r->done(r->ctx, r->suite, &r->suite->cases[r->reported++]);
     }
     return true;
 }
 
 enum err suite_run(struct suite *s, const struct suite_options *options,
                    void (*done)(void *ctx, const struct suite *s, const struct suite_case *c),
-                   void *ctx, struct why *why)
+                   void *ctx, struct errmsg *errmsg)
 {
     struct clock_port clock = loop_clock();
-    uint64_t began_us = clock_now_us(&clock);
-    struct running r = {.suite = s, .options = options, .done = done, .ctx = ctx};
-    uint32_t jobs = options->real || options->trace != NULL ? 1 : jobs_processors();
+    uint64_t start_us = clock_now_us(&clock);
+    struct runner r = {.suite = s, .options = options, .done = done, .ctx = ctx};
+    uint32_t jobs = options->real || options->trace != NULL ? 1 : jobs_cpu_count();
     struct jobs_options o = {
         .jobs = options->jobs > 0 ? options->jobs : jobs,
-        .limit_ms = limit_of(options),
-        .work = work,
-        .ended = ended,
+        .limit_ms = time_limit_ms(options),
+        .work = run_job,
+        .on_finish = on_job_finished,
         .ctx = &r,
     };
     for (uint32_t i = 0; i < s->cases_count; i++) {
         o.count += s->cases[i].runs;
     }
-    enum err err = jobs_run(&o, why);
-    while (err == ERR_OK && r.told < s->cases_count) { /* those that are skipped, at the end */
-        done(ctx, s, &s->cases[r.told++]);
+    enum err err = jobs_run(&o, errmsg);
+    while (err == ERR_OK && r.reported < s->cases_count) { /* trailing skipped cases */
+        done(ctx, s, &s->cases[r.reported++]);
     }
-    s->took_us = clock_now_us(&clock) - began_us;
+    s->duration_us = clock_now_us(&clock) - start_us;
     return err;
 }

@@ -12,35 +12,33 @@
 
 enum { LIMIT_MS = 600000, SHIFT_BLOCKS = 64, SHIFT_BYTES = 4000 };
 
-/* A seed that is run twice. */
-struct half {
-    enum { HALF_NONE, HALF_ONE, HALF_SETTLED } stage;
-    uint64_t trace_hash; /* ONE: of the run that has ended */
+/* State of a seed that is run twice. */
+struct run_pair {
+    enum { PAIR_PENDING, PAIR_FIRST_DONE, PAIR_REPORTED } stage;
+    uint64_t trace_hash; /* hash of the first finished run */
 };
 
-struct running {
+struct runner {
     const struct swarm_suite_options *options;
     struct swarm_suite *suite;
     uint64_t limit_ms;
-    struct half *halves; /* of each seed, where it is run twice */
+    struct run_pair *pairs; /* one per seed, if options->twice */
 };
 
-/* ---- one run, in a process of its own -------------------------------------------------------- */
+/* ---- child process --------------------------------------------------------------------------- */
 
-/* For the handler below only: a failed assertion ends the process from wherever it stands. */
-static struct cluster *under_way;
+/* Used only by the crash handler below. */
+static struct cluster *running_cluster;
 
-/* Not what a handler may do, if it had anything to lose: the process dies either way, and mostly
- * with the story told. If the story itself fails, the signal ends it at once.
- * NOLINTBEGIN(bugprone-signal-handler) */
+/* Prints the timeline after a crash. This is not async-signal-safe, but the process is terminating anyway, and a second fault kills it immediately. NOLINTBEGIN(bugprone-signal-handler) */
 static void on_abort(int number)
 {
     signal(number, SIG_DFL);
-    if (under_way != NULL) {
+    if (running_cluster != NULL) {
         struct buffer text = {0};
-        safety_fail(cluster_safety(under_way), 0, "the process must not die", "signal %d (%s)",
-                    number, strsignal(number));
-        cluster_report(under_way, &text);
+        safety_fail(cluster_safety(running_cluster), 0, "the process must not crash",
+                    "signal %d (%s)", number, strsignal(number));
+        cluster_report(running_cluster, &text);
         fprintf(stderr, "%s", buffer_text(&text));
     }
     raise(number);
@@ -52,14 +50,14 @@ static void write_line(void *ctx, const char *line)
     fputs(line, ctx);
 }
 
-static uint64_t seed_of(const struct running *r, uint64_t job, bool *again)
+static uint64_t job_seed(const struct runner *r, uint64_t job, bool *is_repeat)
 {
     uint64_t runs = r->options->twice ? 2 : 1;
-    *again = job % runs == 1;
+    *is_repeat = job % runs == 1;
     return r->options->first_seed + job / runs;
 }
 
-/* What comes of a seed must not depend on where things lie in memory. */
+/* Perturbs the heap layout to detect dependence on memory addresses. */
 static void shift_heap(void *blocks[SHIFT_BLOCKS])
 {
     for (size_t i = 0; i < SHIFT_BLOCKS; i++) {
@@ -67,7 +65,7 @@ static void shift_heap(void *blocks[SHIFT_BLOCKS])
     }
 }
 
-static FILE *open_trace(const struct running *r, uint64_t seed)
+static FILE *open_trace(const struct runner *r, uint64_t seed)
 {
     FILE *trace = r->options->trace != NULL ? fopen(r->options->trace, "a") : NULL;
     if (trace != NULL) {
@@ -76,19 +74,19 @@ static FILE *open_trace(const struct running *r, uint64_t seed)
     return trace;
 }
 
-/* The result goes first, then the report. */
-static int work(void *ctx, uint64_t job, int pipe_end)
+/* Runs one seed and writes the result struct, followed by the report. */
+static int run_job(void *ctx, uint64_t job, int pipe_end)
 {
-    const struct running *r = ctx;
-    bool again;
-    uint64_t seed = seed_of(r, job, &again);
+    const struct runner *r = ctx;
+    bool is_repeat;
+    uint64_t seed = job_seed(r, job, &is_repeat);
     void *blocks[SHIFT_BLOCKS] = {0};
-    if (again) {
+    if (is_repeat) {
         shift_heap(blocks);
     }
     signal(SIGABRT, on_abort);
     signal(SIGSEGV, on_abort);
-    FILE *trace = again ? NULL : open_trace(r, seed);
+    FILE *trace = is_repeat ? NULL : open_trace(r, seed);
     struct buffer report = {0};
     struct swarm_result result;
     swarm_run(
@@ -96,11 +94,11 @@ static int work(void *ctx, uint64_t job, int pipe_end)
             .seed = seed,
             .live = trace != NULL ? write_line : NULL,
             .live_ctx = trace,
-            .under_way = &under_way,
+            .running_cluster = &running_cluster,
         },
         &result, &report);
-    bool told = jobs_write(pipe_end, bytes_of((const uint8_t *)&result, sizeof result)) &&
-                jobs_write(pipe_end, buffer_bytes(&report));
+    bool written = jobs_write(pipe_end, bytes_of((const uint8_t *)&result, sizeof result)) &&
+                   jobs_write(pipe_end, buffer_bytes(&report));
     if (trace != NULL) {
         fclose(trace);
     }
@@ -108,28 +106,29 @@ static int work(void *ctx, uint64_t job, int pipe_end)
         free(blocks[i]);
     }
     buffer_close(&report);
-    return told ? 0 : 1;
+    return written ? 0 : 1;
 }
 
-/* ---- what came of it ------------------------------------------------------------------------- */
+/* ---- results --------------------------------------------------------------------------------- */
 
-/* The process died before it could say how it went. */
-static void describe_death(const struct running *r, const struct jobs_end *end, struct buffer *out)
+/* Describes a child that exited without reporting. */
+static void describe_abnormal_exit(const struct runner *r, const struct jobs_result *end,
+                                   struct buffer *out)
 {
     buffer_add_bytes(out, end->errors);
-    if (end->late) {
-        buffer_add_format(out, "it was killed: it took longer than %" PRIu64 " s of real time\n",
-                          r->limit_ms / 1000);
+    if (end->timed_out) {
+        buffer_add_format(out, "killed after %" PRIu64 " s of real time\n", r->limit_ms / 1000);
     } else if (end->signal != 0) {
-        buffer_add_format(out, "it died of signal %d (%s)\n", end->signal, strsignal(end->signal));
+        buffer_add_format(out, "terminated by signal %d (%s)\n", end->signal,
+                          strsignal(end->signal));
     } else {
-        buffer_add_format(out, "it ended with exit code %d\n", end->exit_code);
+        buffer_add_format(out, "exited with code %d\n", end->exit_code);
     }
 }
 
 static void add_result(struct swarm_suite *s, const struct swarm_result *result)
 {
-    s->unjudged += result->ok && !result->history_judged;
+    s->inconclusive += result->ok && !result->history_verified;
     s->trace_hash += result->trace_hash;
     s->simulated_us += result->simulated_us;
     if (result->recovery_us > s->recovery_max_us) {
@@ -141,55 +140,56 @@ static void add_result(struct swarm_suite *s, const struct swarm_result *result)
     }
 }
 
-/* Both runs of a seed have ended well: they must have done the same. */
-static void compare(uint64_t seed, uint64_t first, uint64_t second, struct buffer *report)
+/* Checks that two successful runs of a seed have the same trace hash. */
+static void compare_hashes(uint64_t seed, uint64_t first, uint64_t second, struct buffer *report)
 {
     if (first != second) {
         buffer_add_format(report,
-                          "violated: one seed is one run\nseed %" PRIu64
-                          ": the trace hash is %016" PRIx64 " in one process and %016" PRIx64
-                          " in another\n",
+                          "violated: determinism\n"
+                          "seed %" PRIu64 ": the trace hash is %016" PRIx64
+                          " in one process and %016" PRIx64 " in another\n",
                           seed, first, second);
     }
 }
 
-/* False: the other run of the seed is to be waited for, or has said all. */
-static bool settles(struct running *r, uint64_t seed, const struct swarm_result *result,
-                    struct buffer *report)
+/* Returns true if this run decides the seed's outcome, or false if the other run is pending or was
+ * already reported. */
+static bool resolve_seed(struct runner *r, uint64_t seed, const struct swarm_result *result,
+                         struct buffer *report)
 {
     if (!r->options->twice) {
         return true;
     }
-    struct half *half = &r->halves[seed - r->options->first_seed];
-    if (half->stage == HALF_SETTLED) {
+    struct run_pair *run_pair = &r->pairs[seed - r->options->first_seed];
+    if (run_pair->stage == PAIR_REPORTED) {
         return false;
     }
-    if (report->size == 0 && half->stage == HALF_NONE) {
-        *half = (struct half){.stage = HALF_ONE, .trace_hash = result->trace_hash};
+    if (report->size == 0 && run_pair->stage == PAIR_PENDING) {
+        *run_pair = (struct run_pair){.stage = PAIR_FIRST_DONE, .trace_hash = result->trace_hash};
         return false;
     }
     if (report->size == 0) {
-        compare(seed, half->trace_hash, result->trace_hash, report);
+        compare_hashes(seed, run_pair->trace_hash, result->trace_hash, report);
     }
-    half->stage = HALF_SETTLED;
+    run_pair->stage = PAIR_REPORTED;
     return true;
 }
 
-static bool ended(void *ctx, const struct jobs_end *end)
+static bool on_job_finished(void *ctx, const struct jobs_result *end)
 {
-    struct running *r = ctx;
+    struct runner *r = ctx;
     struct swarm_suite *s = r->suite;
-    bool again;
-    uint64_t seed = seed_of(r, end->number, &again);
+    bool is_repeat;
+    uint64_t seed = job_seed(r, end->number, &is_repeat);
     struct buffer report = {0};
     struct swarm_result result = {0};
-    if (end->signal == 0 && !end->late && end->result.size >= sizeof result) {
+    if (end->signal == 0 && !end->timed_out && end->result.size >= sizeof result) {
         memcpy(&result, end->result.data, sizeof result);
         buffer_add(&report, end->result.data + sizeof result, end->result.size - sizeof result);
     } else {
-        describe_death(r, end, &report);
+        describe_abnormal_exit(r, end, &report);
     }
-    if (settles(r, seed, &result, &report)) {
+    if (resolve_seed(r, seed, &result, &report)) {
         add_result(s, &result);
         s->done++;
         s->passed += report.size == 0;
@@ -201,28 +201,28 @@ static bool ended(void *ctx, const struct jobs_end *end)
 }
 
 enum err swarm_suite_run(const struct swarm_suite_options *options, struct swarm_suite *out,
-                         struct why *why)
+                         struct errmsg *errmsg)
 {
     struct clock_port clock = loop_clock();
-    uint64_t began_us = clock_now_us(&clock);
+    uint64_t start_us = clock_now_us(&clock);
     *out = (struct swarm_suite){0};
-    struct running r = {.options = options, .suite = out};
+    struct runner r = {.options = options, .suite = out};
     r.limit_ms = options->limit_ms > 0 ? options->limit_ms : LIMIT_MS;
     if (options->twice) {
-        r.halves = alloc_zeroed(options->seeds, sizeof *r.halves);
+        r.pairs = alloc_zeroed(options->seeds, sizeof *r.pairs);
     }
-    uint32_t jobs = options->trace != NULL ? 1 : jobs_processors();
+    uint32_t jobs = options->trace != NULL ? 1 : jobs_cpu_count();
     enum err err = jobs_run(
         &(struct jobs_options){
             .jobs = options->jobs > 0 ? options->jobs : jobs,
             .count = options->seeds * (options->twice ? 2 : 1),
             .limit_ms = r.limit_ms,
-            .work = work,
-            .ended = ended,
+            .work = run_job,
+            .on_finish = on_job_finished,
             .ctx = &r,
         },
-        why);
-    free(r.halves);
-    out->took_us = clock_now_us(&clock) - began_us;
+        errmsg);
+    free(r.pairs);
+    out->duration_us = clock_now_us(&clock) - start_us;
     return err;
 }

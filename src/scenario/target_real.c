@@ -1,5 +1,4 @@
-/* The real target: clusters of processes on this machine, every directed link between two of them
- * through a proxy of ours. */
+/* Real-process backend. Runs clusters on the local host, with a proxy on every directed link. */
 #include <errno.h>
 #include <ftw.h>
 #include <stdarg.h>
@@ -33,10 +32,10 @@ void target_real_fail(struct target_real *t, const char *format, ...)
         va_end(args);
         target_real_note(t, 0, "failed: %s", t->failure);
     }
-    t->stage->happened = true;
+    t->stage->wake_driver = true;
 }
 
-static struct host *host_of(struct target *t, uint32_t node)
+static struct host *get_host(struct target *t, uint32_t node)
 {
     struct target_real *r = target_real_of(t);
     ASSERT(node >= 1);
@@ -60,49 +59,49 @@ static void remove_tree(const char *directory)
 
 static void real_start(struct target *t, uint32_t node, node_reply_fn reply, void *ctx)
 {
-    host_start(host_of(t, node), reply, ctx);
+    host_start(get_host(t, node), reply, ctx);
 }
 
 static void real_stop(struct target *t, uint32_t node, node_reply_fn reply, void *ctx)
 {
-    host_stop(host_of(t, node), reply, ctx);
+    host_stop(get_host(t, node), reply, ctx);
 }
 
 static void real_crash(struct target *t, uint32_t node, const struct target_crash *how,
                        node_reply_fn reply, void *ctx)
 {
-    host_crash(host_of(t, node), how, reply, ctx);
+    host_crash(get_host(t, node), how, reply, ctx);
 }
 
 static void real_pause(struct target *t, uint32_t node, bool paused)
 {
-    host_pause(host_of(t, node), paused);
+    host_pause(get_host(t, node), paused);
 }
 
-static enum err real_wipe(struct target *target, uint32_t node, struct why *why)
+static enum err real_wipe(struct target *target, uint32_t node, struct errmsg *errmsg)
 {
-    struct host *h = host_of(target, node);
+    struct host *h = get_host(target, node);
     if (h->state != HOST_DOWN) {
-        return err_why(why, ERR_BUSY, "it runs: crash it with { host = true } before");
+        return err_format(errmsg, ERR_BUSY, "node is running; crash it with { host = true } first");
     }
     remove_tree(h->directory);
     if (mkdir(h->directory, S_IRWXU) != 0) {
-        return err_why(why, ERR_IO, "cannot make %s: %s", h->directory, strerror(errno));
+        return err_format(errmsg, ERR_IO, "cannot create %s: %s", h->directory, strerror(errno));
     }
     h->wiped = true;
-    target_real_note(target_real_of(target), node, "its disk is wiped");
+    target_real_note(target_real_of(target), node, "disk wiped");
     return ERR_OK;
 }
 
 static void real_reload(struct target *target, uint32_t node, const struct target_options *scripts,
                         node_reply_fn reply, void *ctx)
 {
-    struct host *h = host_of(target, node);
-    struct why why = {""};
+    struct host *h = get_host(target, node);
+    struct errmsg errmsg = {""};
     h->scripts = scripts != NULL ? scripts : h->scripts;
-    enum err e = target_real_write_config(h, &why);
+    enum err e = target_real_write_config(h, &errmsg);
     if (e != ERR_OK) {
-        reply(ctx, &(struct node_reply){.err = e, .message = why.text});
+        reply(ctx, &(struct node_reply){.err = e, .message = errmsg.text});
         return;
     }
     target_real_note(target_real_of(target), node, "reloads");
@@ -143,7 +142,7 @@ void target_real_reset_links(struct target_real *t, uint32_t node)
     }
 }
 
-static struct proxy *proxy_of(struct target *t, struct target_link link)
+static struct proxy *get_proxy(struct target *t, struct target_link link)
 {
     struct proxy *p = target_real_of(t)->proxies[link.from - 1][link.to - 1];
     ASSERT(p != NULL);
@@ -154,7 +153,7 @@ static void real_cut(struct target *target, struct target_link link, bool cut)
 {
     struct target_real *t = target_real_of(target);
     if (t->cut[link.from - 1][link.to - 1] != cut) {
-        target_real_note(t, 0, "%s n%u -> n%u", cut ? "cut" : "mended", link.from, link.to);
+        target_real_note(t, 0, "%s n%u -> n%u", cut ? "cut" : "restored", link.from, link.to);
         t->cut[link.from - 1][link.to - 1] = cut;
         target_real_set_cuts(t);
     }
@@ -162,12 +161,12 @@ static void real_cut(struct target *target, struct target_link link, bool cut)
 
 static void real_delay(struct target *t, struct target_link link, const struct target_delay *rule)
 {
-    proxy_delay(proxy_of(t, link), rule);
+    proxy_delay(get_proxy(t, link), rule);
 }
 
 static void real_drop(struct target *t, struct target_link link, const struct target_drop *rule)
 {
-    proxy_drop(proxy_of(t, link), rule);
+    proxy_drop(get_proxy(t, link), rule);
 }
 
 static void real_heal(struct target *target)
@@ -191,15 +190,15 @@ static struct target_rpcs real_rpcs(const struct target *target, uint32_t node, 
     for (uint32_t i = 0; i < t->nodes * t->nodes; i++) {
         const struct proxy *p = t->proxies[i / t->nodes][i % t->nodes];
         if (p != NULL && (node == 0 || node - 1 == i / t->nodes)) {
-            struct target_rpcs of_link = proxy_rpcs(p, types);
-            sum.count += of_link.count;
-            sum.bytes += of_link.bytes;
+            struct target_rpcs link_total = proxy_rpcs(p, types);
+            sum.count += link_total.count;
+            sum.bytes += link_total.bytes;
         }
     }
     return sum;
 }
 
-/* ---- looking -------------------------------------------------------------------------------- */
+/* ---- inspection ------------------------------------------------------------------------------ */
 
 static const char *real_failure(struct target *target)
 {
@@ -219,13 +218,13 @@ static void real_set_live(struct target *t, void (*live)(void *ctx, const char *
 
 static uint64_t real_trace_hash(const struct target *t)
 {
-    (void)t; /* no two runs of real processes are the same */
+    (void)t; /* real runs are not deterministic */
     return 0;
 }
 
-/* ---- life ----------------------------------------------------------------------------------- */
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
-static void close_pieces(struct target_real *t)
+static void close_resources(struct target_real *t)
 {
     for (uint32_t i = 0; i < t->nodes; i++) {
         host_close(&t->hosts[i]);
@@ -239,17 +238,17 @@ static void close_pieces(struct target_real *t)
         slice_close(&t->events[i].fields);
     }
     free(t->events);
-    target_real_http_give_up(t);
+    target_real_http_abort(t);
     http_client_free(t->http_client);
     http_servers_free(t->http_servers);
 }
 
-static void real_keep(struct target *target)
+static void real_preserve(struct target *target)
 {
     struct target_real *t = target_real_of(target);
-    if (!t->kept) {
-        t->kept = true;
-        target_real_note(t, 0, "left for looking at: %s", t->directory);
+    if (!t->preserved) {
+        t->preserved = true;
+        target_real_note(t, 0, "data preserved in %s", t->directory);
     }
 }
 
@@ -258,9 +257,9 @@ static void real_close(struct target *target)
     struct target_real *t = target_real_of(target);
     t->closing = true;
     target_real_check_close(t);
-    close_pieces(t);
+    close_resources(t);
     ASSERT(LIST_EMPTY(&t->calls));
-    if (!t->kept) {
+    if (!t->preserved) {
         remove_tree(t->directory);
     }
     real_timeline_free(t->timeline);
@@ -270,7 +269,7 @@ static void real_close(struct target *target)
 
 static const struct target_vtable real_vtable = {
     .close = real_close,
-    .keep = real_keep,
+    .preserve = real_preserve,
     .start = real_start,
     .stop = real_stop,
     .crash = real_crash,
@@ -296,7 +295,7 @@ static const struct target_vtable real_vtable = {
     .trace_hash = real_trace_hash,
 };
 
-static enum err open_proxies(struct target_real *t, uint64_t seed, struct why *why)
+static enum err open_proxies(struct target_real *t, uint64_t seed, struct errmsg *errmsg)
 {
     const struct target_options *o = t->options;
     const struct link_quality quality = {
@@ -315,19 +314,19 @@ static enum err open_proxies(struct target_real *t, uint64_t seed, struct why *w
         for (uint32_t to = 0; to < t->nodes && e == ERR_OK; to++) {
             if (from != to) {
                 e = proxy_open(t->stage->loop, &t->hosts[to].peer, &quality, rng_next(&rng), NULL,
-                               &t->proxies[from][to], why);
+                               &t->proxies[from][to], errmsg);
             }
         }
     }
     return e;
 }
 
-/* What nodes are to find at their first start. */
-static enum err write_logs(struct target_real *t, struct why *why)
+/* Writes the initial logs to the data directories. */
+static enum err write_logs(struct target_real *t, struct errmsg *errmsg)
 {
     struct membership members;
     target_real_membership(t, &members);
-    uint64_t term = 0; /* all are as far as the one that is furthest */
+    uint64_t term = 0; /* all nodes start in the highest term */
     for (uint32_t i = 0; i < t->nodes; i++) {
         const struct target_log *log = &t->options->logs[i];
         uint64_t last = log->count > 0 ? log->terms[log->count - 1] : 0;
@@ -337,7 +336,7 @@ static enum err write_logs(struct target_real *t, struct why *why)
     for (uint32_t i = 0; i < t->nodes && term > 0 && e == ERR_OK; i++) {
         const struct target_log *log = &t->options->logs[i];
         struct posix_fs *fs;
-        e = posix_fs_open(t->hosts[i].directory, &fs, why);
+        e = posix_fs_open(t->hosts[i].directory, &fs, errmsg);
         if (e == ERR_OK) {
             const struct write_log w = {
                 .fs = posix_fs_port(fs),
@@ -349,32 +348,32 @@ static enum err write_logs(struct target_real *t, struct why *why)
                 .count = log->count,
                 .term = term,
             };
-            e = write_log(&w, why);
+            e = write_log(&w, errmsg);
             posix_fs_close(fs);
         }
     }
     return e;
 }
 
-static enum err open_pieces(struct target_real *t, struct why *why)
+static enum err open_resources(struct target_real *t, struct errmsg *errmsg)
 {
     if (mkdtemp(t->directory) == NULL) {
-        return err_why(why, ERR_IO, "cannot make a directory like %s: %s", t->directory,
-                       strerror(errno));
+        return err_format(errmsg, ERR_IO, "cannot create temporary directory %s: %s", t->directory,
+                          strerror(errno));
     }
     enum err e = ERR_OK;
     for (uint32_t i = 0; i < t->nodes && e == ERR_OK; i++) {
-        e = host_open(&t->hosts[i], t, i + 1, why);
+        e = host_open(&t->hosts[i], t, i + 1, errmsg);
     }
-    e = e != ERR_OK ? e : open_proxies(t, t->options->seed + t->stage->opened++, why);
+    e = e != ERR_OK ? e : open_proxies(t, t->options->seed + t->stage->opened++, errmsg);
     for (uint32_t i = 0; i < t->nodes && e == ERR_OK; i++) {
-        e = target_real_write_config(&t->hosts[i], why);
+        e = target_real_write_config(&t->hosts[i], errmsg);
     }
-    return e != ERR_OK ? e : write_logs(t, why);
+    return e != ERR_OK ? e : write_logs(t, errmsg);
 }
 
 static enum err real_open(struct stage *stage, const struct target_options *options,
-                          struct target **out, struct why *why)
+                          struct target **out, struct errmsg *errmsg)
 {
     struct stage_real *s = (struct stage_real *)stage;
     struct target_real *t = NEW(struct target_real);
@@ -385,7 +384,7 @@ static enum err real_open(struct stage *stage, const struct target_options *opti
     LIST_INIT(&t->calls);
     LIST_INIT(&t->http_calls);
     t->http_servers = http_servers_new();
-    LIST_INIT(&t->http_asks);
+    LIST_INIT(&t->http_requests);
     t->http_client = http_client_new(&(struct http_client_options){
         .loop = s->loop, .agent = "moonkeeper-test", .proxies = {.no_proxy = "*"}});
     rng_seed(&t->rng, ~options->seed);
@@ -393,7 +392,7 @@ static enum err real_open(struct stage *stage, const struct target_options *opti
     uint64_t now_us = clock_now_us(&s->clock) - s->started_us;
     t->timeline = real_timeline_new(clock_wall_ms(&s->clock) - (int64_t)(now_us / 1000));
     LIST_INSERT_HEAD(&s->targets, t, link);
-    enum err e = open_pieces(t, why);
+    enum err e = open_resources(t, errmsg);
     if (e != ERR_OK) {
         real_close(&t->target);
         return e;
@@ -421,11 +420,11 @@ static uint64_t stage_now_us(const struct stage *stage)
 static void stage_run(struct stage *stage, uint64_t until_us)
 {
     struct stage_real *s = (struct stage_real *)stage;
-    s->happened = false;
+    s->wake_driver = false;
     do {
         uint64_t now_us = stage_now_us(stage);
         loop_round(s->loop, until_us > now_us ? until_us - now_us : 0);
-    } while (!s->happened && stage_now_us(stage) < until_us);
+    } while (!s->wake_driver && stage_now_us(stage) < until_us);
 }
 
 static const struct stage_vtable stage_vtable = {
@@ -436,25 +435,24 @@ static const struct stage_vtable stage_vtable = {
 };
 
 static enum err find_program(const struct stage_real_options *options, char out[PATH_MAX],
-                             struct why *why)
+                             struct errmsg *errmsg)
 {
     const char *path = options->program != NULL ? options->program : "/proc/self/exe";
     if (realpath(path, out) == NULL) {
-        return err_why(why, ERR_IO, "cannot find the program to start, %s: %s", path,
-                       strerror(errno));
+        return err_format(errmsg, ERR_IO, "cannot find executable %s: %s", path, strerror(errno));
     }
     return ERR_OK;
 }
 
 enum err stage_real_new(const struct stage_real_options *options, struct stage **out,
-                        struct why *why)
+                        struct errmsg *errmsg)
 {
     struct stage_real *s = NEW(struct stage_real);
     const char *tmp_dir =
         options->tmp_dir != NULL && *options->tmp_dir != 0 ? options->tmp_dir : "/tmp";
-    enum err e = find_program(options, s->program, why);
+    enum err e = find_program(options, s->program, errmsg);
     if (e == ERR_OK && strlen(tmp_dir) >= sizeof s->directory) {
-        e = err_why(why, ERR_INVALID, "the name of the directory %s is too long", tmp_dir);
+        e = err_format(errmsg, ERR_INVALID, "directory name is too long: %s", tmp_dir);
     }
     if (e != ERR_OK) {
         free(s);
@@ -465,8 +463,8 @@ enum err stage_real_new(const struct stage_real_options *options, struct stage *
     s->loop = loop_new();
     s->clock = loop_clock();
     s->started_us = clock_now_us(&s->clock);
-    s->stage.began_wall_ms = clock_wall_ms(&s->clock);
-    s->patience = options->patience;
+    s->stage.start_wall_ms = clock_wall_ms(&s->clock);
+    s->timeout_scale = options->timeout_scale;
     LIST_INIT(&s->targets);
     *out = &s->stage;
     return ERR_OK;

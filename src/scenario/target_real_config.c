@@ -1,4 +1,4 @@
-/* What the nodes of a real cluster are started with. */
+/* Generates configuration files and arguments for real nodes. */
 #include <errno.h>
 #include <stdio.h>
 #include <string.h>
@@ -7,7 +7,7 @@
 #include "scenario/target_real_internal.h"
 #include "wire/reader.h"
 
-static enum err add_apps(const struct target_options *o, struct buffer *out, struct why *why)
+static enum err add_apps(const struct target_options *o, struct buffer *out, struct errmsg *errmsg)
 {
     buffer_add_format(out, "  apps = {\n");
     for (uint32_t i = 0; i < o->scripts_count; i++) {
@@ -25,8 +25,8 @@ static enum err add_apps(const struct target_options *o, struct buffer *out, str
             buffer_add_format(out, ", config = ");
             lua_text_value(out, &r);
             if (reader_end(&r) != ERR_OK) {
-                return err_why(why, ERR_INVALID, "the config of script %s is not plain data",
-                               script->name);
+                return err_format(errmsg, ERR_INVALID, "the config of script %s is not plain data",
+                                  script->name);
             }
         }
         buffer_add_format(out, " },\n");
@@ -35,7 +35,7 @@ static enum err add_apps(const struct target_options *o, struct buffer *out, str
     return ERR_OK;
 }
 
-/* Those that the cluster begins with. */
+/* Appends the initial members. */
 static void add_members(const struct host *h, struct buffer *out)
 {
     const struct target_real *t = h->target;
@@ -48,7 +48,7 @@ static void add_members(const struct host *h, struct buffer *out)
     }
 }
 
-static enum err add_config(const struct host *h, struct buffer *out, struct why *why)
+static enum err add_config(const struct host *h, struct buffer *out, struct errmsg *errmsg)
 {
     const struct target_options *o = h->target->options;
     char text[ADDRESS_TEXT_MAX];
@@ -64,22 +64,22 @@ static enum err add_config(const struct host *h, struct buffer *out, struct why 
     buffer_add_format(out,
                       ",\n  stop_ms = 2000, log = { level = \"debug\", format = \"logfmt\" },\n  ");
     buffer_add_bytes(out, buffer_bytes(&o->settings));
-    enum err e = add_apps(h->scripts != NULL ? h->scripts : o, out, why);
+    enum err e = add_apps(h->scripts != NULL ? h->scripts : o, out, errmsg);
     buffer_add_format(out, "}\n");
     return e;
 }
 
-enum err target_real_write_config(const struct host *h, struct why *why)
+enum err target_real_write_config(const struct host *h, struct errmsg *errmsg)
 {
     struct buffer text = {0};
-    enum err e = add_config(h, &text, why);
+    enum err e = add_config(h, &text, errmsg);
     FILE *file = e == ERR_OK ? fopen(h->config, "we") : NULL;
     bool written = file != NULL && fwrite(text.data, 1, text.size, file) == text.size;
     if (file != NULL && fclose(file) != 0) {
         written = false;
     }
     if (e == ERR_OK && !written) {
-        e = err_why(why, ERR_IO, "cannot write %s: %s", h->config, strerror(errno));
+        e = err_format(errmsg, ERR_IO, "cannot write %s: %s", h->config, strerror(errno));
     }
     buffer_close(&text);
     return e;

@@ -1,4 +1,4 @@
-/* The machine of one node: a guardian, the node under it, and our connections to that. */
+/* One host of a real cluster: its guardian, node process and RPC connections. */
 #include <errno.h>
 #include <signal.h>
 #include <stdio.h>
@@ -11,37 +11,36 @@
 #include "scenario/target_real_internal.h"
 
 enum {
-    LOOK_AGAIN_US = 2000,
-    START_WITHIN_US = 30000000,
-    CHILDLESS_LOOKS = 250, /* half a second and more; a back-off at the first starts is shorter */
-    EXPLAIN_WITHIN_US =
-        300000, /* a node that ended as it should, by itself, takes its guardian along */
+    POLL_INTERVAL_US = 2000,
+    START_TIMEOUT_US = 30000000,
+    CHILDLESS_POLLS_MAX = 250, /* at least 500 ms, longer than the initial restart backoff */
+    EXIT_GRACE_US = 300000,    /* time for the guardian to follow a clean node exit */
 };
 
 static void on_timer(void *ctx);
 
-/* ---- answering ------------------------------------------------------------------------------ */
+/* ---- replies --------------------------------------------------------------------------------- */
 
-static void answer(struct host *h, enum err err, const char *message)
+static void complete_request(struct host *h, enum err err, const char *message)
 {
     node_reply_fn reply = h->reply;
     h->reply = NULL;
-    h->target->stage->happened = true;
+    h->target->stage->wake_driver = true;
     if (reply != NULL) {
         reply(h->reply_ctx, &(struct node_reply){.err = err, .message = message});
     }
 }
 
-static void refuse(node_reply_fn reply, void *ctx, enum err err, const char *message)
+static void reject(node_reply_fn reply, void *ctx, enum err err, const char *message)
 {
     reply(ctx, &(struct node_reply){.err = err, .message = message});
 }
 
-/* False: another request is under way, and this one is answered. */
-static bool take_request(struct host *h, node_reply_fn reply, void *ctx)
+/* Registers a request. If another is in progress, replies with ERR_BUSY and returns false. */
+static bool begin_request(struct host *h, node_reply_fn reply, void *ctx)
 {
     if (h->reply != NULL) {
-        refuse(reply, ctx, ERR_BUSY, "it is being started, stopped or killed already");
+        reject(reply, ctx, ERR_BUSY, "node is already being started, stopped or killed");
         return false;
     }
     h->reply = reply;
@@ -51,7 +50,7 @@ static bool take_request(struct host *h, node_reply_fn reply, void *ctx)
 
 /* ---- the node ------------------------------------------------------------------------------- */
 
-static void forget_node(struct host *h)
+static void detach_node(struct host *h)
 {
     rpc_channel_close(h->control);
     rpc_channel_close(h->calls);
@@ -69,7 +68,7 @@ static void await_node(struct host *h)
     loop_timer_set(h->timer, 0);
 }
 
-/* Its guardian has reaped it, and tells its peers. */
+/* Completes a crash request after the guardian has reaped the node. */
 static void node_reaped(struct host *h)
 {
     h->pid = 0;
@@ -81,19 +80,19 @@ static void node_reaped(struct host *h)
     } else {
         h->state = HOST_CRASHED;
     }
-    answer(h, ERR_OK, NULL);
+    complete_request(h, ERR_OK, NULL);
 }
 
-static void on_node_died(void *ctx)
+static void on_node_exited(void *ctx)
 {
     struct host *h = ctx;
-    forget_node(h);
+    detach_node(h);
     if (h->crashing && !h->off) {
-        loop_timer_set(h->timer, 0); /* it is a zombie until its guardian has looked */
+        loop_timer_set(h->timer, 0); /* poll until the guardian reaps the zombie */
     } else if (h->state == HOST_UP) {
         h->state = HOST_CRASHED;
-        h->unexplained = true;
-        loop_timer_set(h->timer, EXPLAIN_WITHIN_US);
+        h->unexpected_exit = true;
+        loop_timer_set(h->timer, EXIT_GRACE_US);
     }
 }
 
@@ -101,13 +100,13 @@ static void on_notify(void *ctx, struct bytes method, struct bytes params)
 {
     struct host *h = ctx;
     if (bytes_is(method, "event")) {
-        target_real_take_event(h->target, h->node, params);
+        target_real_record_event(h->target, h->node, params);
     }
 }
 
-static void events_ended(void *ctx, const struct rpc_answer *a)
+static void on_events_closed(void *ctx, const struct rpc_reply *a)
 {
-    (void)ctx, (void)a; /* with the connection */
+    (void)ctx, (void)a; /* the subscription ends when the connection closes */
 }
 
 static void on_control_connected(void *ctx)
@@ -116,19 +115,19 @@ static void on_control_connected(void *ctx)
     if (h->state != HOST_STARTING) {
         return;
     }
-    h->pid = child_of_process(child_pid(h->guardian));
+    h->pid = process_first_child(child_pid(h->guardian));
     h->watch =
-        h->pid > 0 ? process_watch_new(h->target->stage->loop, h->pid, on_node_died, h) : NULL;
-    if (h->watch == NULL) { /* it has just died: the guardian's end, or the next start, is next */
+        h->pid > 0 ? process_watch_new(h->target->stage->loop, h->pid, on_node_exited, h) : NULL;
+    if (h->watch == NULL) { /* the node just exited; wait for a restart or guardian exit */
         return;
     }
     h->state = HOST_UP;
     h->ever_up = true;
-    rpc_channel_call(h->control, "events", (struct bytes){0}, 0, events_ended, NULL);
+    rpc_channel_call(h->control, "events", (struct bytes){0}, 0, on_events_closed, NULL);
     const struct rpc_channel_callbacks none = {.ctx = h};
     h->calls = rpc_channel_open(h->target->stage->loop, &h->client, &none);
-    target_real_note(h->target, h->node, "runs (pid %d)", (int)h->pid);
-    answer(h, ERR_OK, NULL);
+    target_real_note(h->target, h->node, "running (pid %d)", (int)h->pid);
+    complete_request(h, ERR_OK, NULL);
 }
 
 static void on_control_broken(void *ctx)
@@ -137,15 +136,15 @@ static void on_control_broken(void *ctx)
     rpc_channel_close(h->control);
     h->control = NULL;
     if (h->state == HOST_STARTING) {
-        loop_timer_set(h->timer, LOOK_AGAIN_US);
-    } /* else its process is ending, which the watch tells */
+        loop_timer_set(h->timer, POLL_INTERVAL_US);
+    } /* otherwise the process watcher reports the exit */
 }
 
-static void look_for_control(struct host *h)
+static void connect_control(struct host *h)
 {
     struct address socket;
-    enum err e = address_of_path(h->control_path, &socket, NULL);
-    ASSERT(e == ERR_OK); /* host_open() has seen to its length */
+    enum err e = address_from_path(h->control_path, &socket, NULL);
+    ASSERT(e == ERR_OK); /* host_open() checked the path length */
     const struct rpc_channel_callbacks callbacks = {.ctx = h,
                                                     .on_connected = on_control_connected,
                                                     .on_notify = on_notify,
@@ -155,7 +154,7 @@ static void look_for_control(struct host *h)
     }
 }
 
-/* "err=wrong_node" in the line that said why; IO where there is no such thing. */
+/* Parses the err= field of the last error line. Defaults to ERR_IO. */
 static enum err last_error(const struct host *h)
 {
     const char *at = strstr(h->last_error, " err=");
@@ -167,26 +166,26 @@ static enum err last_error(const struct host *h)
     return e == ERR_COUNT || e == ERR_OK ? ERR_IO : e;
 }
 
-static const char *last_words(const struct host *h)
+static const char *last_error_message(const struct host *h)
 {
     const char *message = strstr(h->last_error, "msg=");
     return message != NULL ? message : h->last_error;
 }
 
-/* Who was removed from the cluster, or has lost its disk, ends by itself, once it is told. */
-static bool ends_by_itself(const struct host *h)
+/* Returns true if the node was removed or wiped, in which case it is expected to exit. */
+static bool is_exit_expected(const struct host *h)
 {
     return h->wiped || last_error(h) == ERR_NOT_FOUND;
 }
 
-/* While it was started, under a guardian that waits: there has been no node for a while. */
-static bool has_died_again(struct host *h)
+/* Returns true if the guardian has had no child for too long during startup. */
+static bool has_startup_failed(struct host *h)
 {
-    if (child_of_process(child_pid(h->guardian)) > 0) {
+    if (process_first_child(child_pid(h->guardian)) > 0) {
         h->childless = 0;
         return false;
     }
-    return ++h->childless > CHILDLESS_LOOKS;
+    return ++h->childless > CHILDLESS_POLLS_MAX;
 }
 
 static void on_timer(void *ctx)
@@ -194,25 +193,29 @@ static void on_timer(void *ctx)
     struct host *h = ctx;
     if (h->crashing) {
         if (kill(h->pid, 0) == 0) {
-            loop_timer_set(h->timer, LOOK_AGAIN_US);
+            loop_timer_set(h->timer, POLL_INTERVAL_US);
         } else {
             node_reaped(h);
         }
-    } else if (h->state == HOST_STARTING && has_died_again(h)) {
+    } else if (h->state == HOST_STARTING && has_startup_failed(h)) {
         h->state = HOST_CRASHED;
         rpc_channel_close(h->control);
         h->control = NULL;
-        answer(h, last_error(h), h->last_error[0] != 0 ? last_words(h) : "it died at its start");
+        complete_request(h, last_error(h),
+                         h->last_error[0] != 0 ? last_error_message(h)
+                                               : "node exited during startup");
     } else if (h->state == HOST_STARTING) {
         if (h->reply != NULL && target_real_now_us(h->target) - h->starting_us >
-                                    h->target->stage->patience * START_WITHIN_US) {
-            answer(h, ERR_TIMEOUT, h->last_error[0] != 0 ? last_words(h) : "it does not come up");
+                                    h->target->stage->timeout_scale * START_TIMEOUT_US) {
+            complete_request(h, ERR_TIMEOUT,
+                             h->last_error[0] != 0 ? last_error_message(h)
+                                                   : "node did not start in time");
         }
-        look_for_control(h);
-    } else if (h->unexplained && !ends_by_itself(h)) {
-        h->unexplained = false;
-        target_real_fail(h->target, "n%u died, and nobody had asked for that: %s", h->node,
-                         h->last_error[0] != 0 ? h->last_error : "see its last lines");
+        connect_control(h);
+    } else if (h->unexpected_exit && !is_exit_expected(h)) {
+        h->unexpected_exit = false;
+        target_real_fail(h->target, "n%u crashed unexpectedly: %s", h->node,
+                         h->last_error[0] != 0 ? h->last_error : "see the node log");
     }
 }
 
@@ -227,32 +230,32 @@ static void on_line(void *ctx, const char *text)
     }
 }
 
-static void on_guardian_ended(void *ctx, int status)
+static void on_guardian_exited(void *ctx, int status)
 {
     struct host *h = ctx;
     enum host_state before = h->state;
     bool killed = h->crashing;
-    bool refused = before != HOST_STARTING && ends_by_itself(h);
-    bool planned = refused || (WIFEXITED(status) && WEXITSTATUS(status) == 0);
+    bool rejected = before != HOST_STARTING && is_exit_expected(h);
+    bool planned = rejected || (WIFEXITED(status) && WEXITSTATUS(status) == 0);
     child_free(h->guardian);
     h->guardian = NULL;
-    forget_node(h);
+    detach_node(h);
     loop_timer_stop(h->timer);
     h->state = HOST_DOWN;
     h->pid = 0;
-    h->crashing = h->restarting = h->unexplained = false;
+    h->crashing = h->restarting = h->unexpected_exit = false;
     if (killed || planned) {
-        target_real_note(h->target, h->node, killed ? "its machine is off" : "has stopped");
-        answer(h, ERR_OK, NULL);
+        target_real_note(h->target, h->node, killed ? "host powered off" : "stopped");
+        complete_request(h, ERR_OK, NULL);
     } else if (h->reply != NULL) {
-        answer(h, last_error(h), last_words(h));
+        complete_request(h, last_error(h), last_error_message(h));
     } else if (before != HOST_DOWN) {
-        target_real_fail(h->target, "n%u ended, and nobody had asked for that: %s", h->node,
-                         h->last_error[0] != 0 ? last_words(h) : "see its last lines");
+        target_real_fail(h->target, "n%u exited unexpectedly: %s", h->node,
+                         h->last_error[0] != 0 ? last_error_message(h) : "see the node log");
     }
 }
 
-static enum err start_guardian(struct host *h, struct why *why)
+static enum err start_guardian(struct host *h, struct errmsg *errmsg)
 {
     struct buffer dial = {0};
     char http[ADDRESS_TEXT_MAX];
@@ -265,11 +268,11 @@ static enum err start_guardian(struct host *h, struct why *why)
                                 "--test-dial",
                                 buffer_text(&dial),
                                 "--test-http",
-                                address_text(http_server_address(h->outside), http),
+                                address_text(http_server_address(h->mock_server), http),
                                 NULL};
     const struct child_options options = {
-        .argv = argv, .ctx = h, .line = on_line, .ended = on_guardian_ended};
-    enum err e = child_start(h->target->stage->loop, &options, &h->guardian, why);
+        .argv = argv, .ctx = h, .on_line = on_line, .on_exit = on_guardian_exited};
+    enum err e = child_start(h->target->stage->loop, &options, &h->guardian, errmsg);
     buffer_close(&dial);
     return e;
 }
@@ -279,15 +282,15 @@ static enum err start_guardian(struct host *h, struct why *why)
 void host_start(struct host *h, node_reply_fn reply, void *ctx)
 {
     if (h->state != HOST_DOWN && h->state != HOST_CRASHED) {
-        refuse(reply, ctx, ERR_EXISTS, "it runs already");
+        reject(reply, ctx, ERR_EXISTS, "node is already running");
         return;
     }
-    if (!take_request(h, reply, ctx)) {
+    if (!begin_request(h, reply, ctx)) {
         return;
     }
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     h->last_error[0] = 0;
-    h->unexplained = false;
+    h->unexpected_exit = false;
     if (h->off) {
         target_real_reset_links(h->target, h->node);
         h->off = false;
@@ -295,19 +298,19 @@ void host_start(struct host *h, node_reply_fn reply, void *ctx)
     }
     if (h->state == HOST_CRASHED) {
         kill(child_pid(h->guardian), SIGHUP);
-    } else if (start_guardian(h, &why) != ERR_OK) {
-        answer(h, ERR_IO, why.text);
+    } else if (start_guardian(h, &errmsg) != ERR_OK) {
+        complete_request(h, ERR_IO, errmsg.text);
         return;
     }
-    target_real_note(h->target, h->node, "is started");
+    target_real_note(h->target, h->node, "starting");
     await_node(h);
 }
 
 void host_stop(struct host *h, node_reply_fn reply, void *ctx)
 {
     if (h->state != HOST_UP) {
-        refuse(reply, ctx, ERR_NOT_FOUND, "it does not run");
-    } else if (take_request(h, reply, ctx)) {
+        reject(reply, ctx, ERR_NOT_FOUND, "node is not running");
+    } else if (begin_request(h, reply, ctx)) {
         target_real_note(h->target, h->node, "SIGTERM");
         h->state = HOST_STOPPING;
         kill(child_pid(h->guardian), SIGTERM);
@@ -316,18 +319,19 @@ void host_stop(struct host *h, node_reply_fn reply, void *ctx)
 
 void host_crash(struct host *h, const struct target_crash *how, node_reply_fn reply, void *ctx)
 {
-    bool something = h->state == HOST_UP || (how->host && h->state == HOST_CRASHED);
-    if (!something) {
-        refuse(reply, ctx, ERR_NOT_FOUND, "it does not run");
+    bool can_crash = h->state == HOST_UP || (how->host && h->state == HOST_CRASHED);
+    if (!can_crash) {
+        reject(reply, ctx, ERR_NOT_FOUND, "node is not running");
         return;
     }
-    if (!take_request(h, reply, ctx)) {
+    if (!begin_request(h, reply, ctx)) {
         return;
     }
     h->crashing = true;
     if (how->host) {
         h->off = true;
-        target_real_set_cuts(h->target); /* before: a machine without power closes no connection */
+        /* cut first, since a power loss does not close connections */
+        target_real_set_cuts(h->target);
         target_real_note(h->target, h->node, "SIGKILL to guardian and node");
         kill(child_pid(h->guardian), SIGKILL);
     } else {
@@ -348,9 +352,9 @@ void host_pause(struct host *h, bool paused)
     }
 }
 
-/* ---- life ----------------------------------------------------------------------------------- */
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
-enum err host_open(struct host *h, struct target_real *t, uint32_t node, struct why *why)
+enum err host_open(struct host *h, struct target_real *t, uint32_t node, struct errmsg *errmsg)
 {
     h->target = t;
     h->node = node;
@@ -361,13 +365,13 @@ enum err host_open(struct host *h, struct target_real *t, uint32_t node, struct 
     snprintf(h->config, sizeof h->config, "%s/n%u.lua", t->directory, node);
     snprintf(h->control_path, sizeof h->control_path, "%s/control", h->directory);
     struct address socket;
-    enum err e = address_of_path(h->control_path, &socket, why);
-    e = e != ERR_OK ? e : address_reserve(&h->peer, &h->reserved[0], why);
-    e = e != ERR_OK ? e : address_reserve(&h->client, &h->reserved[1], why);
-    e = e != ERR_OK ? e : address_reserve(&h->http, &h->reserved[2], why);
-    e = e != ERR_OK ? e : target_real_http_open(h, why);
+    enum err e = address_from_path(h->control_path, &socket, errmsg);
+    e = e != ERR_OK ? e : address_reserve(&h->peer, &h->reserved[0], errmsg);
+    e = e != ERR_OK ? e : address_reserve(&h->client, &h->reserved[1], errmsg);
+    e = e != ERR_OK ? e : address_reserve(&h->http, &h->reserved[2], errmsg);
+    e = e != ERR_OK ? e : target_real_http_open(h, errmsg);
     if (e == ERR_OK && mkdir(h->directory, S_IRWXU) != 0) {
-        e = err_why(why, ERR_IO, "cannot make %s: %s", h->directory, strerror(errno));
+        e = err_format(errmsg, ERR_IO, "cannot create %s: %s", h->directory, strerror(errno));
     }
     return e;
 }
@@ -377,13 +381,13 @@ void host_close(struct host *h)
     if (h->target == NULL) {
         return;
     }
-    forget_node(h);
+    detach_node(h);
     if (h->guardian != NULL) {
         pid_t guardian = child_pid(h->guardian);
-        kill(guardian, SIGSTOP); /* it is not to start another node while we end this one */
-        pid_t node = child_of_process(guardian);
+        kill(guardian, SIGSTOP); /* prevent a restart while the node is killed */
+        pid_t node = process_first_child(guardian);
         if (node > 0) {
-            process_end(node);
+            process_kill_and_wait(node);
         }
         child_free(h->guardian);
         h->guardian = NULL;
@@ -395,6 +399,6 @@ void host_close(struct host *h)
             close(h->reserved[i]);
         }
     }
-    answer(h, ERR_SHUTDOWN, NULL);
+    complete_request(h, ERR_SHUTDOWN, NULL);
     *h = (struct host){0};
 }

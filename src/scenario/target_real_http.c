@@ -1,5 +1,5 @@
-/* The world outside of a real cluster: each node's HTTP requests reach a listener of its own here,
- * whatever their URL, which answers as the servers of the scenario (sim/http_servers.h) do. */
+/* HTTP support for real clusters. Each node's outgoing requests are redirected to a dedicated
+ * listener that emulates the scenario's mock servers (sim/http_servers.h). */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -9,31 +9,31 @@
 #include "base/text.h"
 #include "net/http_client.h"
 #include "scenario/target_real_internal.h"
-#include "wire/http_answer.h"
+#include "wire/http_reply.h"
 
 enum { NAME_MAX_BYTES = 256, VALUE_MAX_BYTES = 8192 };
 
-/* One that is to be answered, or not. */
+/* A pending request to a mock server. */
 struct real_http {
     struct host *host;
     struct http_call *call;
-    enum http_fate fate;
-    uint64_t number; /* among what was received */
+    enum http_outcome outcome;
+    uint64_t number; /* index in the received request log */
     struct loop_timer *timer;
     LIST_ENTRY(real_http) link;
 };
 
-static void drop(struct real_http *x)
+static void free_call(struct real_http *x)
 {
     LIST_REMOVE(x, link);
     loop_timer_free(x->timer);
     free(x);
 }
 
-static void set_headers(struct http_call *call, const struct http_answer *answer, char *type)
+static void set_headers(struct http_call *call, const struct http_reply *send_response, char *type)
 {
     struct reader r;
-    uint32_t count = http_answer_fields(answer, &r);
+    uint32_t count = http_reply_fields(send_response, &r);
     for (uint32_t i = 0; i < count; i++) {
         char name[NAME_MAX_BYTES], value[VALUE_MAX_BYTES];
         read_text(&r, name, sizeof name);
@@ -46,21 +46,21 @@ static void set_headers(struct http_call *call, const struct http_answer *answer
     }
 }
 
-static void answer(struct real_http *x)
+static void send_response(struct real_http *x)
 {
     struct target_real *t = x->host->target;
     struct buffer out = {0};
-    struct http_answer a;
+    struct http_reply a;
     char type[NAME_MAX_BYTES] = "text/plain";
-    http_servers_answer(t->http_servers, x->number, &out);
+    http_servers_write_response(t->http_servers, x->number, &out);
     if (http_is_open(x->call)) {
-        http_servers_answered(t->http_servers, x->number);
+        http_servers_mark_delivered(t->http_servers, x->number);
     }
-    if (read_http_answer(buffer_bytes(&out), &a) == ERR_OK) {
+    if (read_http_reply(buffer_bytes(&out), &a) == ERR_OK) {
         set_headers(x->call, &a, type);
         http_reply(x->call, a.status, type, a.body);
     } else {
-        http_break(x->call);
+        http_abort(x->call);
     }
     buffer_close(&out);
 }
@@ -68,16 +68,16 @@ static void answer(struct real_http *x)
 static void on_timer(void *ctx)
 {
     struct real_http *x = ctx;
-    if (x->fate == HTTP_ANSWER_LOST) {
-        http_break(x->call);
+    if (x->outcome == HTTP_REPLY_LOST) {
+        http_abort(x->call);
     } else {
-        answer(x);
+        send_response(x);
     }
-    drop(x);
+    free_call(x);
 }
 
-/* What the client was given as its URL: https does not come here. False: there is no telling. */
-static bool url_of(const struct http_call *call, char out[URL_TEXT_MAX])
+/* Reconstructs the request URL, which is always plain HTTP. Returns false if it is invalid. */
+static bool reconstruct_url(const struct http_call *call, char out[URL_TEXT_MAX])
 {
     struct buffer text = {0};
     struct url url;
@@ -91,8 +91,9 @@ static bool url_of(const struct http_call *call, char out[URL_TEXT_MAX])
     return ok;
 }
 
-static uint64_t receive(struct host *h, struct http_call *call, const struct http_request *request,
-                        const char *url, enum http_fate fate)
+static uint64_t record_request(struct host *h, struct http_call *call,
+                               const struct http_request *request, const char *url,
+                               enum http_outcome outcome)
 {
     struct target_real *t = h->target;
     struct buffer fields = {0};
@@ -105,9 +106,9 @@ static uint64_t receive(struct host *h, struct http_call *call, const struct htt
                                                .fields = buffer_bytes(&fields),
                                                .body = request->body,
                                            },
-                                           fate, target_real_now_us(t));
+                                           outcome, target_real_now_us(t));
     buffer_close(&fields);
-    t->stage->happened = true;
+    t->stage->wake_driver = true;
     return number;
 }
 
@@ -117,31 +118,32 @@ static void on_request(void *ctx, struct http_call *call, const struct http_requ
     struct target_real *t = h->target;
     char url[URL_TEXT_MAX];
     const struct http_server_rule *rule =
-        url_of(call, url) ? http_servers_find(t->http_servers, url) : NULL;
-    enum http_fate fate =
-        rule != NULL ? http_servers_draw(rule, h->node - 1, &t->rng) : HTTP_REFUSED;
-    if (fate == HTTP_REFUSED || fate == HTTP_LOST) {
-        http_break(call);
+        reconstruct_url(call, url) ? http_servers_find(t->http_servers, url) : NULL;
+    enum http_outcome outcome =
+        rule != NULL ? http_servers_pick_outcome(rule, h->node - 1, &t->rng) : HTTP_CONNECT_FAILED;
+    if (outcome == HTTP_CONNECT_FAILED || outcome == HTTP_LOST) {
+        http_abort(call);
         return;
     }
     struct real_http *x = NEW(struct real_http);
     x->host = h;
     x->call = call;
-    x->fate = fate;
-    x->number = receive(h, call, request, url, fate);
+    x->outcome = outcome;
+    x->number = record_request(h, call, request, url, outcome);
     x->timer = loop_timer_new(t->stage->loop, on_timer, x);
     LIST_INSERT_HEAD(&t->http_calls, x, link);
-    if (fate != HTTP_NOT_ANSWERED) {
-        loop_timer_set(x->timer, sim_span_draw(rule->latency, &t->rng));
+    if (outcome != HTTP_NO_RESPONSE) {
+        loop_timer_set(x->timer, sim_span_sample(rule->latency, &t->rng));
     }
 }
 
-enum err target_real_http_open(struct host *h, struct why *why)
+enum err target_real_http_open(struct host *h, struct errmsg *errmsg)
 {
     struct http_server_options options = {.body_bytes_max = HTTP_BODY_BYTES_MAX};
     snprintf(options.listen.host, sizeof options.listen.host, "127.0.0.1");
     const struct http_server_callbacks callbacks = {.ctx = h, .on_request = on_request};
-    return http_server_open(h->target->stage->loop, &options, &callbacks, NULL, &h->outside, why);
+    return http_server_open(h->target->stage->loop, &options, &callbacks, NULL, &h->mock_server,
+                            errmsg);
 }
 
 void target_real_http_close(struct host *h)
@@ -150,13 +152,13 @@ void target_real_http_close(struct host *h)
     while (x != NULL) {
         struct real_http *next = LIST_NEXT(x, link);
         if (x->host == h) {
-            http_break(x->call);
-            drop(x);
+            http_abort(x->call);
+            free_call(x);
         }
         x = next;
     }
-    http_server_close(h->outside);
-    h->outside = NULL;
+    http_server_close(h->mock_server);
+    h->mock_server = NULL;
 }
 
 struct http_servers *target_real_http_servers(struct target *t)
@@ -166,27 +168,27 @@ struct http_servers *target_real_http_servers(struct target *t)
 
 /* ---- requests to nodes ----------------------------------------------------------------------- */
 
-enum { ANSWER_BYTES_MAX = 16 << 20 };
+enum { REPLY_BYTES_MAX = 16 << 20 };
 
-struct real_http_ask {
+struct real_http_request {
     struct target_real *target;
     struct http_exchange *exchange;
     node_reply_fn reply;
     void *ctx;
-    LIST_ENTRY(real_http_ask) link;
+    LIST_ENTRY(real_http_request) link;
 };
 
-static void end_ask(struct real_http_ask *a, const struct node_reply *reply)
+static void complete_request(struct real_http_request *a, const struct node_reply *reply)
 {
     LIST_REMOVE(a, link);
-    a->target->stage->happened = true;
+    a->target->stage->wake_driver = true;
     a->reply(a->ctx, reply);
     free(a);
 }
 
-static void on_answered(void *ctx, enum err err, const char *message, struct bytes result)
+static void on_response(void *ctx, enum err err, const char *message, struct bytes result)
 {
-    end_ask(ctx, &(struct node_reply){.err = err, .message = message, .result = result});
+    complete_request(ctx, &(struct node_reply){.err = err, .message = message, .result = result});
 }
 
 void target_real_http(struct target *target, uint32_t node, const struct target_http *request,
@@ -196,18 +198,18 @@ void target_real_http(struct target *target, uint32_t node, const struct target_
     char address[ADDRESS_TEXT_MAX];
     struct buffer text = {0};
     struct url url;
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     buffer_add_format(&text, "http://%s%s", address_text(&t->hosts[node - 1].http, address),
                       request->target);
-    enum err err = url_parse(buffer_text(&text), &url, &why);
+    enum err err = url_parse(buffer_text(&text), &url, &errmsg);
     buffer_close(&text);
     if (err != ERR_OK) {
-        reply(ctx, &(struct node_reply){.err = err, .message = why.text});
+        reply(ctx, &(struct node_reply){.err = err, .message = errmsg.text});
         return;
     }
-    struct real_http_ask *a = NEW(struct real_http_ask);
-    *a = (struct real_http_ask){.target = t, .reply = reply, .ctx = ctx};
-    LIST_INSERT_HEAD(&t->http_asks, a, link);
+    struct real_http_request *a = NEW(struct real_http_request);
+    *a = (struct real_http_request){.target = t, .reply = reply, .ctx = ctx};
+    LIST_INSERT_HEAD(&t->http_requests, a, link);
     a->exchange = http_client_send(t->http_client,
                                    &(struct http_spec){.method = request->method,
                                                        .url = &url,
@@ -215,15 +217,15 @@ void target_real_http(struct target *target, uint32_t node, const struct target_
                                                        .fields_count = request->fields_count,
                                                        .body = request->body,
                                                        .timeout_us = request->timeout_us,
-                                                       .answer_bytes_max = ANSWER_BYTES_MAX},
-                                   on_answered, a);
+                                                       .reply_bytes_max = REPLY_BYTES_MAX},
+                                   on_response, a);
 }
 
-void target_real_http_give_up(struct target_real *t)
+void target_real_http_abort(struct target_real *t)
 {
-    for (struct real_http_ask *a = LIST_FIRST(&t->http_asks), *next; a != NULL; a = next) {
+    for (struct real_http_request *a = LIST_FIRST(&t->http_requests), *next; a != NULL; a = next) {
         next = LIST_NEXT(a, link);
         http_client_cancel(a->exchange);
-        end_ask(a, &(struct node_reply){.err = ERR_SHUTDOWN});
+        complete_request(a, &(struct node_reply){.err = ERR_SHUTDOWN});
     }
 }

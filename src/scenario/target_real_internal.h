@@ -1,13 +1,13 @@
-/* A cluster of real processes, in pieces:
+/* Real-process backend internals.
  *
- *     target_real.c         the stage, the cluster as a whole, its network of proxies
- *     target_real_config.c  what the nodes are started with
- *     target_real_host.c    the processes of one node: started, watched, stopped, killed
- *     target_real_ask.c     questions to nodes, and their events
- *     target_real_http.c    the world outside, as far as it speaks HTTP
- *     target_real_check.c   the invariants, from outside
+ *   target_real.c: stage, cluster lifecycle and proxies
+ *   target_real_config.c: node configuration
+ *   target_real_host.c: starting, monitoring and stopping processes
+ *   target_real_rpc.c: RPC calls and events
+ *   target_real_http.c: mock servers and HTTP requests
+ *   target_real_check.c: black-box invariant checks
  *
- * Everything happens on the one loop of the stage. */
+ * Everything runs on the stage's event loop. */
 #ifndef MK_SCENARIO_TARGET_REAL_INTERNAL_H
 #define MK_SCENARIO_TARGET_REAL_INTERNAL_H
 
@@ -32,53 +32,52 @@ struct stage_real {
     struct clock_port clock;
     uint64_t started_us;
     char program[PATH_MAX];
-    char directory[PATH_MAX / 2]; /* where clusters make theirs */
+    char directory[PATH_MAX / 2]; /* parent of the cluster directories */
     uint64_t opened;
-    uint32_t patience;
-    bool happened; /* the driver wants to know of something */
+    uint32_t timeout_scale;
+    bool wake_driver; /* stage_run() should return to the driver */
     LIST_HEAD(, target_real) targets;
 };
 
 enum host_state {
     HOST_DOWN,     /* no process */
-    HOST_STARTING, /* a guardian runs, its node does not answer yet */
+    HOST_STARTING, /* guardian is running; node is not responding yet */
     HOST_UP,
-    HOST_CRASHED,  /* a guardian runs and waits, the node is dead */
-    HOST_STOPPING, /* as planned */
+    HOST_CRASHED,  /* guardian is running; node has exited */
+    HOST_STOPPING, /* graceful shutdown in progress */
 };
 
-/* The machine of one node. */
+/* The host of one node. */
 struct host {
     struct target_real *target;
-    uint32_t node; /* its number, from 1 */
+    uint32_t node; /* 1-based node number */
     char name[16];
     struct address peer, client, http;
     int reserved[3];
-    struct http_server *outside; /* what its scripts' HTTP requests reach */
+    struct http_server *mock_server; /* receives outgoing HTTP requests from scripts */
     char directory[PATH_MAX], config[PATH_MAX + 16], control_path[PATH_MAX + 16];
 
-    const struct target_options
-        *scripts; /* instead of those of all nodes; NULL: none were loaded anew */
+    const struct target_options *scripts; /* per-node script override, or NULL */
 
     enum host_state state;
     bool ever_up;
-    bool wiped; /* it may be refused by its peers, and end */
+    bool wiped; /* peers may reject the node, causing it to exit */
     bool paused;
-    bool off;         /* with its machine: nothing passes to it and from it */
-    bool crashing;    /* SIGKILL is on its way */
-    bool restarting;  /* to be started again when it is dead */
-    bool unexplained; /* it died and nobody had asked for that */
+    bool off;             /* powered off; all links are blocked */
+    bool crashing;        /* SIGKILL was sent */
+    bool restarting;      /* restart after the crash */
+    bool unexpected_exit; /* exited unexpectedly */
     struct child *guardian;
-    pid_t pid;                   /* of the node, from up to reaped; 0: none */
-    struct process_watch *watch; /* of that process */
+    pid_t pid;                   /* node PID until reaped, or 0 */
+    struct process_watch *watch; /* watches pid */
     struct rpc_channel *control; /* NULL unless starting or up */
-    struct rpc_channel *calls;   /* to its client listener; NULL unless up */
-    struct loop_timer *timer;    /* to look again soon: is it up, is it reaped */
-    uint64_t starting_us;        /* since */
-    uint32_t childless;          /* looks in a row at which the guardian had no node */
-    node_reply_fn reply;         /* of the start, stop or crash that is under way; NULL: none */
+    struct rpc_channel *calls;   /* client connection; NULL unless up */
+    struct loop_timer *timer;    /* polls for startup or reaping */
+    uint64_t starting_us;        /* time at which startup began */
+    uint32_t childless;          /* consecutive polls that found no node process */
+    node_reply_fn reply;         /* pending start, stop or crash request, or NULL */
     void *reply_ctx;
-    char last_error[512]; /* the last line of level error */
+    char last_error[512]; /* last error-level log line */
 };
 
 struct real_event {
@@ -104,20 +103,20 @@ struct target_real {
     char directory[PATH_MAX / 2 + 32];
     uint32_t nodes; /* spares included */
     struct host hosts[TARGET_NODES_MAX];
-    struct proxy *proxies[TARGET_NODES_MAX][TARGET_NODES_MAX]; /* from, to; by number - 1 */
+    struct proxy *proxies[TARGET_NODES_MAX][TARGET_NODES_MAX]; /* [from - 1][to - 1] */
     bool cut[TARGET_NODES_MAX][TARGET_NODES_MAX];
     struct real_timeline *timeline;
-    struct real_event *events; /* in order of time */
+    struct real_event *events; /* sorted by time */
     size_t events_count, events_capacity;
     LIST_HEAD(, real_call) calls;
     struct http_servers *http_servers;
-    LIST_HEAD(, real_http) http_calls; /* that its nodes' scripts made, and are to be answered */
-    struct http_client *http_client;   /* to its nodes */
-    LIST_HEAD(, real_http_ask) http_asks;
+    LIST_HEAD(, real_http) http_calls; /* pending requests from scripts */
+    struct http_client *http_client;   /* for requests to nodes */
+    LIST_HEAD(, real_http_request) http_requests;
     struct rng rng;
-    struct real_check *check; /* the one under way; NULL: none */
+    struct real_check *check; /* check in progress, or NULL */
     bool closing;
-    bool kept;         /* the directory stays */
+    bool preserved;    /* preserve the directory on close */
     char failure[640]; /* "": none */
 };
 
@@ -133,40 +132,40 @@ static inline const struct target_real *target_real_of_const(const struct target
 /* ---- target_real.c ---- */
 
 uint64_t target_real_now_us(const struct target_real *t);
-/* Node 0: all. */
+/* Adds a timeline line. Node 0 means the whole cluster. */
 #define target_real_note(t_, node_, ...) \
     real_timeline_note((t_)->timeline, target_real_now_us(t_), (node_), __VA_ARGS__)
-/* The first one counts. */
+/* Records a failure. Only the first is kept. */
 void target_real_fail(struct target_real *t, const char *format, ...)
     __attribute__((format(printf, 2, 3)));
-/* After a cut, or after a machine went off or on. */
+/* Updates the proxies after a link or host power state changes. */
 void target_real_set_cuts(struct target_real *t);
-/* Its machine comes back: what was connected to it is not any more. */
+/* Closes all of a host's connections when it is powered on again. */
 void target_real_reset_links(struct target_real *t, uint32_t node);
 
 /* ---- target_real_config.c ---- */
 
-/* Write the node's configuration file. Errors: IO, INVALID (an application's configuration). */
-enum err target_real_write_config(const struct host *h, struct why *why);
-/* "n2=127.0.0.1:7200,...": its proxies. */
+/* Writes the node's configuration file. Errors: IO, INVALID (bad app configuration). */
+enum err target_real_write_config(const struct host *h, struct errmsg *errmsg);
+/* Appends the node's proxy addresses, e.g. "n2=127.0.0.1:7200,...". */
 void target_real_dial_map(const struct host *h, struct buffer *out);
-/* The members that it begins with. */
+/* Builds the initial membership. */
 void target_real_membership(const struct target_real *t, struct membership *out);
 #define TARGET_REAL_CLUSTER "scenario"
 
 /* ---- target_real_host.c ---- */
 
 /* Errors: IO. */
-enum err host_open(struct host *h, struct target_real *t, uint32_t node, struct why *why);
-/* Kills what runs. */
+enum err host_open(struct host *h, struct target_real *t, uint32_t node, struct errmsg *errmsg);
+/* Kills the host's processes and frees its resources. */
 void host_close(struct host *h);
-/* The reply comes as the vtable says. */
+/* See struct target_vtable for reply semantics. */
 void host_start(struct host *h, node_reply_fn reply, void *ctx);
 void host_stop(struct host *h, node_reply_fn reply, void *ctx);
 void host_crash(struct host *h, const struct target_crash *how, node_reply_fn reply, void *ctx);
 void host_pause(struct host *h, bool paused);
 
-/* ---- target_real_ask.c ---- */
+/* ---- target_real_rpc.c ----------------------------------------------------------------------- */
 
 void target_real_call(struct target *t, uint32_t node, const char *method, struct bytes params,
                       node_reply_fn reply, void *ctx);
@@ -174,26 +173,26 @@ void target_real_control(struct target *t, uint32_t node, const char *method, st
                          node_reply_fn reply, void *ctx);
 void target_real_events(struct target *t, const struct target_events_filter *filter,
                         node_reply_fn reply, void *ctx);
-/* [time_us, name, term, fields], from a node's control socket. */
-void target_real_take_event(struct target_real *t, uint32_t node, struct bytes params);
+/* Records an event [time_us, name, term, fields] from a node's control socket. */
+void target_real_record_event(struct target_real *t, uint32_t node, struct bytes params);
 
 /* ---- target_real_http.c ---- */
 
-/* A listener for the requests of one node's scripts. Errors: IO. */
-enum err target_real_http_open(struct host *h, struct why *why);
+/* Opens the mock server listener for one node. Errors: IO. */
+enum err target_real_http_open(struct host *h, struct errmsg *errmsg);
 void target_real_http_close(struct host *h);
 struct http_servers *target_real_http_servers(struct target *t);
-/* Requests to nodes. */
+/* Sends an HTTP request to a node. */
 void target_real_http(struct target *t, uint32_t node, const struct target_http *request,
                       node_reply_fn reply, void *ctx);
-/* Those that are under way are answered. */
-void target_real_http_give_up(struct target_real *t);
+/* Fails pending HTTP requests with ERR_SHUTDOWN. */
+void target_real_http_abort(struct target_real *t);
 
 /* ---- target_real_check.c ---- */
 
 void target_real_check(struct target *t, const char *rule, bool last, node_reply_fn reply,
                        void *ctx);
-/* Give it up. */
+/* Aborts the check in progress. */
 void target_real_check_close(struct target_real *t);
 
 #endif

@@ -1,5 +1,5 @@
-/* The simulated target: a cluster is a world of its own (sim/cluster.h), and the stage steps the
- * worlds in the order of their times. */
+/* Simulation backend. Each cluster has its own world (sim/cluster.h), and the stage interleaves
+ * their events in time order. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -15,7 +15,7 @@ enum { MS = 1000 };
 
 /* ---- processes ------------------------------------------------------------------------------- */
 
-static void answer(node_reply_fn reply, void *ctx, enum err err, const char *message)
+static void send_reply(node_reply_fn reply, void *ctx, enum err err, const char *message)
 {
     reply(ctx, &(struct node_reply){.err = err, .message = message});
 }
@@ -32,10 +32,10 @@ static void sim_start(struct target *target, uint32_t node, node_reply_fn reply,
     struct target_sim *t = target_sim_of(target);
     struct sim_process *p = target_sim_process(t, node);
     if (!sim_process_down(p)) {
-        answer(reply, ctx, ERR_EXISTS, "it runs already");
+        send_reply(reply, ctx, ERR_EXISTS, "node is already running");
         return;
     }
-    t->refused[node - 1] = ERR_OK;
+    t->start_errors[node - 1] = ERR_OK;
     sim_process_restart(p);
     await(t, node, true, reply, ctx);
 }
@@ -45,10 +45,10 @@ static void sim_stop(struct target *target, uint32_t node, node_reply_fn reply, 
     struct target_sim *t = target_sim_of(target);
     struct sim_process *p = target_sim_process(t, node);
     if (!sim_process_running(p)) {
-        answer(reply, ctx, ERR_NOT_FOUND, "it does not run");
+        send_reply(reply, ctx, ERR_NOT_FOUND, "node is not running");
         return;
     }
-    cluster_note(t->cluster, node - 1, "asked to stop");
+    cluster_note(t->cluster, node - 1, "shutdown requested");
     sim_process_stop(p);
     await(t, node, false, reply, ctx);
 }
@@ -59,13 +59,13 @@ static void sim_crash(struct target *target, uint32_t node, const struct target_
     struct target_sim *t = target_sim_of(target);
     struct sim_process *p = target_sim_process(t, node);
     if (!sim_process_running(p) && !how->host) {
-        answer(reply, ctx, ERR_NOT_FOUND, "it does not run");
+        send_reply(reply, ctx, ERR_NOT_FOUND, "node is not running");
         return;
     }
-    sim_process_end(p, how->host           ? SIM_END_HOST
-                       : how->auto_restart ? SIM_END_CRASH
-                                           : SIM_END_KILLED);
-    answer(reply, ctx, ERR_OK, NULL);
+    sim_process_terminate(p, how->host           ? SIM_END_HOST
+                             : how->auto_restart ? SIM_END_CRASH
+                                                 : SIM_END_KILLED);
+    send_reply(reply, ctx, ERR_OK, NULL);
 }
 
 static void sim_pause(struct target *target, uint32_t node, bool paused)
@@ -79,11 +79,11 @@ static void sim_pause(struct target *target, uint32_t node, bool paused)
     }
 }
 
-static enum err sim_wipe(struct target *target, uint32_t node, struct why *why)
+static enum err sim_wipe(struct target *target, uint32_t node, struct errmsg *errmsg)
 {
     struct target_sim *t = target_sim_of(target);
     if (!sim_process_down(target_sim_process(t, node))) {
-        return err_why(why, ERR_BUSY, "it runs: crash it with { host = true } before");
+        return err_format(errmsg, ERR_BUSY, "node is running; crash it with { host = true } first");
     }
     cluster_wipe(t->cluster, node - 1);
     return ERR_OK;
@@ -100,49 +100,49 @@ static bool sim_paused(const struct target *t, uint32_t node)
     return sim_process_running(p) && sim_process_paused(p);
 }
 
-/* Has what this one waits for come about, or become impossible? */
-static bool is_over(const struct target_sim *t, const struct await *a)
+/* Returns true if the awaited start or stop has completed or failed. */
+static bool is_wait_complete(const struct target_sim *t, const struct await *a)
 {
     const struct sim_process *p = cluster_host(t->cluster, a->host);
     return a->start ? sim_process_running(p) || sim_process_down(p) : !sim_process_running(p);
 }
 
-static void answer_awaits(struct target_sim *t)
+static void complete_waits(struct target_sim *t)
 {
     struct await *a = LIST_FIRST(&t->awaits);
     while (a != NULL) {
         struct await *next = LIST_NEXT(a, link);
-        if (is_over(t, a)) {
+        if (is_wait_complete(t, a)) {
             bool failed = a->start && !sim_process_running(cluster_host(t->cluster, a->host));
             enum err err = failed ? ERR_IO : ERR_OK;
-            if (failed && t->refused[a->host] != ERR_OK) {
-                err = t->refused[a->host];
+            if (failed && t->start_errors[a->host] != ERR_OK) {
+                err = t->start_errors[a->host];
             }
             LIST_REMOVE(a, link);
-            t->stage->happened = true;
-            answer(a->reply, a->ctx, err, failed ? t->refusals[a->host].text : NULL);
+            t->stage->wake_driver = true;
+            send_reply(a->reply, a->ctx, err, failed ? t->start_messages[a->host].text : NULL);
             free(a);
         }
         a = next;
     }
 }
 
-static void on_refused(void *ctx, uint32_t host, enum err err, const char *why)
+static void on_start_failed(void *ctx, uint32_t host, enum err err, const char *errmsg)
 {
     struct target_sim *t = ctx;
-    t->refused[host] = err;
-    err_why(&t->refusals[host], err, "%s", why);
+    t->start_errors[host] = err;
+    err_format(&t->start_messages[host], err, "%s", errmsg);
 }
 
-/* ---- what has happened ----------------------------------------------------------------------- */
+/* ---- inspection ------------------------------------------------------------------------------ */
 
 static void sim_check(struct target *target, const char *rule, bool last, node_reply_fn reply,
                       void *ctx)
 {
-    (void)rule; /* they are checked all the time, and all of them */
+    (void)rule; /* all rules are checked continuously */
     (void)last;
     const char *failure = target->vtable->failure(target);
-    answer(reply, ctx, failure == NULL ? ERR_OK : ERR_REJECTED, failure);
+    send_reply(reply, ctx, failure == NULL ? ERR_OK : ERR_REJECTED, failure);
 }
 
 static const char *sim_failure(struct target *target)
@@ -173,7 +173,7 @@ static uint64_t sim_trace_hash(const struct target *target)
     return world_trace_hash(cluster_world(target_sim_of_const(target)->cluster));
 }
 
-/* ---- life ------------------------------------------------------------------------------------ */
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
 static void sim_close(struct target *target)
 {
@@ -182,17 +182,17 @@ static void sim_close(struct target *target)
     struct await *a;
     while ((a = LIST_FIRST(&t->awaits)) != NULL) {
         LIST_REMOVE(a, link);
-        answer(a->reply, a->ctx, ERR_SHUTDOWN, NULL);
+        send_reply(a->reply, a->ctx, ERR_SHUTDOWN, NULL);
         free(a);
     }
-    cluster_free(t->cluster); /* answers all calls */
+    cluster_free(t->cluster); /* completes all pending calls */
     target_sim_http_close(t);
     ASSERT(t->calls == 0);
     LIST_REMOVE(t, link);
-    for (size_t i = 0; i < t->opaque_count; i++) {
-        slice_close(&t->opaque[i].command);
+    for (size_t i = 0; i < t->test_entries_count; i++) {
+        slice_close(&t->test_entries[i].command);
     }
-    free(t->opaque);
+    free(t->test_entries);
     buffer_close(&t->failure);
     free(t);
 }
@@ -229,7 +229,7 @@ static const struct target_vtable sim_vtable = {
     .programs = target_sim_programs,
 };
 
-static struct cluster_options cluster_options_of(struct target_sim *t, uint64_t seed)
+static struct cluster_options make_cluster_options(struct target_sim *t, uint64_t seed)
 {
     const struct target_options *o = t->options;
     struct cluster_options c = cluster_defaults(seed);
@@ -250,7 +250,7 @@ static struct cluster_options cluster_options_of(struct target_sim *t, uint64_t 
         .slow = o->reorder,
         .slow_extra = {.min_us = o->reorder_min_us, .max_us = o->reorder_max_us + 1},
     };
-    /* Connections lose nothing but all: what is lost or overtaken one by one are datagrams. */
+    /* Per-frame loss, duplication and reordering require datagram mode. */
     c.datagrams = o->loss > 0 || o->duplicate > 0 || o->reorder > 0;
     c.clients.clients = 0;
     struct bytes kv = embed_find("moonkeeper/machines/kv.sm.lua");
@@ -263,9 +263,9 @@ static struct cluster_options cluster_options_of(struct target_sim *t, uint64_t 
     c.for_scripts = o->scripts_count > 0;
     c.zones = system_zones();
     c.evals = true;
-    c.refused = on_refused;
+    c.rejected = on_start_failed;
     c.applied = target_sim_applied;
-    c.told_ctx = t;
+    c.observer_ctx = t;
     return c;
 }
 
@@ -277,13 +277,13 @@ static void fill_entropy(void *ctx, void *out, size_t size_bytes)
     }
 }
 
-/* What the nodes find on their disks. Whoever wrote it knew of the highest term in it. */
-static enum err write_logs(struct target_sim *t, struct why *why)
+/* Writes the initial logs. All nodes start in the highest term found in any log. */
+static enum err write_logs(struct target_sim *t, struct errmsg *errmsg)
 {
     const struct target_options *o = t->options;
     const struct membership *members = cluster_members(t->cluster);
     struct rng rng;
-    rng_seed(&rng, world_draw_seed(cluster_world(t->cluster)));
+    rng_seed(&rng, world_next_seed(cluster_world(t->cluster)));
     const struct entropy_port entropy = {.ctx = &rng, .fill = fill_entropy};
     uint64_t term = 0;
     for (uint32_t i = 0; i < o->nodes; i++) {
@@ -304,15 +304,15 @@ static enum err write_logs(struct target_sim *t, struct why *why)
             .count = o->logs[i].count,
             .term = term,
         };
-        err = write_log(&w, why);
-        sim_fs_crash_process(fs); /* whoever wrote it is gone */
-        sim_process_promised_nothing(cluster_host(t->cluster, i));
+        err = write_log(&w, errmsg);
+        sim_fs_crash_process(fs); /* release open files and locks */
+        sim_process_skip_promise_wait(cluster_host(t->cluster, i));
     }
     return err;
 }
 
 static enum err sim_open(struct stage *stage, const struct target_options *options,
-                         struct target **out, struct why *why)
+                         struct target **out, struct errmsg *errmsg)
 {
     struct stage_sim *s = (struct stage_sim *)stage;
     struct target_sim *t = NEW(struct target_sim);
@@ -320,14 +320,14 @@ static enum err sim_open(struct stage *stage, const struct target_options *optio
     t->stage = s;
     t->options = options;
     LIST_INIT(&t->awaits);
-    LIST_INIT(&t->http_asks);
+    LIST_INIT(&t->http_requests);
     LIST_INSERT_HEAD(&s->targets, t, link);
-    /* Two clusters of one test are not to be alike. */
+    /* Give each cluster of a test a distinct seed. */
     const struct cluster_options c =
-        cluster_options_of(t, options->seed + s->opened++ * UINT64_C(0x9e3779b97f4a7c15));
+        make_cluster_options(t, options->seed + s->opened++ * UINT64_C(0x9e3779b97f4a7c15));
     t->cluster = cluster_new(&c);
-    world_run_until(cluster_world(t->cluster), s->now_us); /* one time for all */
-    enum err err = write_logs(t, why);
+    world_run_until(cluster_world(t->cluster), s->now_us); /* synchronize with the stage clock */
+    enum err err = write_logs(t, errmsg);
     if (err != ERR_OK) {
         sim_close(&t->target);
         return err;
@@ -376,7 +376,7 @@ static bool any_failed(const struct stage_sim *s)
     return false;
 }
 
-/* All worlds show the stage's time: nothing in them is due before it. */
+/* Advances the stage clock and all worlds that have no events due. */
 static void set_time(struct stage_sim *s, uint64_t now_us)
 {
     s->now_us = now_us;
@@ -391,9 +391,9 @@ static void set_time(struct stage_sim *s, uint64_t now_us)
 static void sim_stage_run(struct stage *stage, uint64_t until_us)
 {
     struct stage_sim *s = (struct stage_sim *)stage;
-    s->happened = false;
+    s->wake_driver = false;
     uint64_t now_us = s->now_us;
-    while (!s->happened) {
+    while (!s->wake_driver) {
         uint64_t due_us;
         struct target_sim *t = next_to_step(s, &due_us);
         if (t == NULL || due_us > until_us) {
@@ -403,9 +403,9 @@ static void sim_stage_run(struct stage *stage, uint64_t until_us)
         now_us = due_us > now_us ? due_us : now_us;
         world_step(cluster_world(t->cluster), until_us);
         if (!LIST_EMPTY(&t->awaits)) {
-            answer_awaits(t);
+            complete_waits(t);
         }
-        s->happened |= any_failed(s);
+        s->wake_driver |= any_failed(s);
     }
     set_time(s, now_us > s->now_us ? now_us : s->now_us);
 }
@@ -421,7 +421,7 @@ struct stage *stage_sim_new(uint64_t seed)
     struct stage_sim *s = NEW(struct stage_sim);
     s->stage.vtable = &vtable;
     s->stage.mode = "sim";
-    s->stage.began_wall_ms = 1700000000000; /* 2023-11-14, in each run */
+    s->stage.start_wall_ms = 1700000000000; /* 2023-11-14; fixed for determinism */
     s->seed = seed;
     LIST_INIT(&s->targets);
     return &s->stage;

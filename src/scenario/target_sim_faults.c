@@ -1,4 +1,4 @@
-/* What goes wrong in a simulated cluster: its links, clocks and disks. */
+/* Link, clock and disk faults for simulated clusters. */
 #include <string.h>
 
 #include "scenario/target_sim_internal.h"
@@ -8,7 +8,7 @@ enum { MS = 1000 };
 
 /* ---- links ----------------------------------------------------------------------------------- */
 
-static unsigned frames_of(unsigned types)
+static unsigned to_frame_mask(unsigned types)
 {
     static const struct {
         unsigned type;
@@ -37,7 +37,8 @@ void target_sim_cut(struct target *target, struct target_link link, bool cut)
     struct target_sim *t = target_sim_of(target);
     struct sim_net *net = cluster_net(t->cluster);
     if (sim_net_is_cut(net, link.from - 1, link.to - 1) != cut) {
-        cluster_note(t->cluster, link.from - 1, "%s to n%u", cut ? "cut off" : "mended", link.to);
+        cluster_note(t->cluster, link.from - 1, "%s link to n%u", cut ? "cut" : "restored",
+                     link.to);
         sim_net_cut(net, link.from - 1, link.to - 1, cut);
     }
 }
@@ -46,16 +47,17 @@ void target_sim_delay(struct target *target, struct target_link link,
                       const struct target_delay *rule)
 {
     struct target_sim *t = target_sim_of(target);
-    cluster_note(t->cluster, link.from - 1, "%.1f-%.1f ms to n%u",
+    cluster_note(t->cluster, link.from - 1, "latency %.1f-%.1f ms to n%u",
                  (double)rule->min_us / (double)MS, (double)rule->max_us / (double)MS, link.to);
     struct sim_net *net = cluster_net(t->cluster);
     const struct sim_net_late late = {
-        .types = frames_of(rule->types),
+        .types = to_frame_mask(rule->types),
         .probability = rule->probability,
         .latency = {.min_us = rule->min_us, .max_us = rule->max_us + 1},
     };
     if (late.types == SIM_FRAMES_ALL && late.probability >= 1) {
-        sim_net_delay(net, link.from - 1, link.to - 1, late.latency); /* connecting, too */
+        /* also delays connection setup */
+        sim_net_delay(net, link.from - 1, link.to - 1, late.latency);
     } else {
         sim_net_late(net, link.from - 1, link.to - 1, &late);
     }
@@ -65,11 +67,11 @@ void target_sim_drop(struct target *target, struct target_link link, const struc
 {
     struct target_sim *t = target_sim_of(target);
     const struct sim_net_drop drop = {
-        .types = frames_of(rule->types),
+        .types = to_frame_mask(rule->types),
         .probability = rule->probability,
         .count = rule->count == 0 ? UINT64_MAX : rule->count,
     };
-    cluster_note(t->cluster, link.from - 1, "%.0f %% of some frames to n%u are dropped",
+    cluster_note(t->cluster, link.from - 1, "dropping %.0f%% of matching frames to n%u",
                  rule->probability * 100, link.to);
     sim_net_drop(cluster_net(t->cluster), link.from - 1, link.to - 1, &drop);
 }
@@ -77,14 +79,14 @@ void target_sim_drop(struct target *target, struct target_link link, const struc
 void target_sim_heal(struct target *target)
 {
     struct target_sim *t = target_sim_of(target);
-    cluster_note(t->cluster, TIMELINE_WORLD, "the network is healed");
+    cluster_note(t->cluster, TIMELINE_WORLD, "network faults cleared");
     sim_net_reset(cluster_net(t->cluster));
 }
 
 struct target_rpcs target_sim_rpcs(const struct target *target, uint32_t node, unsigned types)
 {
     const struct target_sim *t = target_sim_of_const(target);
-    unsigned frames = frames_of(types);
+    unsigned frames = to_frame_mask(types);
     struct target_rpcs sum = {0};
     uint32_t hosts = cluster_nodes(t->cluster);
     for (uint32_t from = 0; from < hosts; from++) {
@@ -105,24 +107,25 @@ struct target_rpcs target_sim_rpcs(const struct target *target, uint32_t node, u
 /* ---- clocks and disks ------------------------------------------------------------------------ */
 
 enum err target_sim_skew(struct target *target, uint32_t node, int64_t offset_ms, int32_t ppm,
-                         struct why *why)
+                         struct errmsg *errmsg)
 {
     struct target_sim *t = target_sim_of(target);
     if (ppm <= -1000000 || ppm > 9000000) {
-        return err_why(why, ERR_INVALID, "a clock runs at -999999 to 9000000 ppm, not %d", ppm);
+        return err_format(errmsg, ERR_INVALID,
+                          "clock drift must be between -999999 and 9000000 ppm, got %d", ppm);
     }
     struct sim_process *p = target_sim_process(t, node);
     struct sim_clock *clock = sim_process_clock(p);
-    cluster_note(t->cluster, node - 1, "its clocks jump by %lld ms, and run at %+d ppm",
+    cluster_note(t->cluster, node - 1, "clocks stepped by %lld ms, drift set to %+d ppm",
                  (long long)offset_ms, ppm);
-    if (offset_ms > 0) { /* it never goes back */
+    if (offset_ms > 0) { /* the boot clock is monotonic */
         sim_clock_jump(clock, (uint64_t)offset_ms * MS);
     }
     sim_clock_jump_wall(clock, offset_ms);
     sim_clock_set_rate(clock, ppm);
-    int32_t bound_ppm = 100 * 1000; /* drift_permille of the cores */
+    int32_t bound_ppm = 100 * 1000; /* matches the Raft drift_permille option */
     if (offset_ms > 0 || ppm < -bound_ppm || ppm > bound_ppm) {
-        safety_forget_leases(cluster_safety(t->cluster));
+        safety_disable_lease_checks(cluster_safety(t->cluster));
     }
     sim_process_clock_changed(p);
     return ERR_OK;
@@ -134,30 +137,30 @@ void target_sim_set_wall(struct target *target, uint32_t node, int64_t wall_ms)
     struct sim_process *p = target_sim_process(t, node);
     struct sim_clock *clock = sim_process_clock(p);
     int64_t by_ms = wall_ms - clock_wall_ms(sim_clock_port(clock));
-    cluster_note(t->cluster, node - 1, "its clock on the wall is set by %lld ms", (long long)by_ms);
+    cluster_note(t->cluster, node - 1, "wall clock stepped by %lld ms", (long long)by_ms);
     sim_clock_jump_wall(clock, by_ms);
     sim_process_clock_changed(p);
 }
 
 enum err target_sim_disk(struct target *target, uint32_t node, const struct target_disk *fault,
-                         struct why *why)
+                         struct errmsg *errmsg)
 {
     struct target_sim *t = target_sim_of(target);
     struct sim_disk_fault f = {
         .kind = sim_disk_kind_by_name(fault->kind),
-        .of_scripts = fault->of_scripts,
+        .script_disk = fault->script_disk,
         .slower_us = (uint64_t)(fault->ms * (double)MS),
         .free_bytes = fault->bytes,
         .file = fault->file,
         .offset_bytes = fault->offset,
     };
     if (f.kind == SIM_DISK_KINDS) {
-        return err_why(why, ERR_INVALID,
-                       "no disk fault is called \"%s\"; there are ok, slow, stall, fsync_fail, "
-                       "write_fail, read_fail, torn, lost_names, full, flip",
-                       fault->kind);
+        return err_format(errmsg, ERR_INVALID,
+                          "unknown disk fault \"%s\"; valid faults: ok, slow, stall, fsync_fail, "
+                          "write_fail, read_fail, torn, lost_names, full, flip",
+                          fault->kind);
     }
-    cluster_note(t->cluster, node - 1, "its disk%s: %s",
-                 fault->of_scripts ? " of scripts' files" : "", fault->kind);
-    return sim_disk_fault(target_sim_process(t, node), &f, why);
+    cluster_note(t->cluster, node - 1, "disk%s: %s", fault->script_disk ? " (scripts)" : "",
+                 fault->kind);
+    return sim_disk_fault(target_sim_process(t, node), &f, errmsg);
 }

@@ -1,115 +1,116 @@
-/* HTTP in a simulated cluster: the servers that scripts ask are the cluster's; requests to a node
- * are for the routes of its scripts. */
+/* HTTP support for simulated clusters: access to the mock servers, and requests to script
+ * routes. */
 #include <stdlib.h>
 #include <string.h>
 
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "scenario/target_sim_internal.h"
-#include "wire/http_answer.h"
+#include "wire/http_reply.h"
 
 struct http_servers *target_sim_http_servers(struct target *target)
 {
     return cluster_http_servers(target_sim_of(target)->cluster);
 }
 
-/* Until both the script host and the clock have come back to it. */
-struct sim_http_ask {
+/* A request to a node. Freed once both its completion callback and its timeout have fired. */
+struct sim_http_request {
     struct target_sim *target;
     uint64_t incarnation;
     uint32_t node;
-    uint64_t number;      /* the script host's */
-    struct buffer answer; /* in pieces: its beginning, */
-    struct buffer body;   /* and what followed */
-    node_reply_fn reply;  /* NULL: it was answered */
+    uint64_t number;     /* script host request ID */
+    struct buffer head;  /* status and headers of a streaming response */
+    struct buffer body;  /* accumulated body chunks */
+    node_reply_fn reply; /* NULL after replying */
     void *ctx;
-    bool host_is_done, time_is_over;
-    LIST_ENTRY(sim_http_ask) link;
+    bool completed, timer_fired;
+    LIST_ENTRY(sim_http_request) link;
 };
 
-static void answer(struct sim_http_ask *a, const struct node_reply *reply)
+static void send_reply(struct sim_http_request *a, const struct node_reply *reply)
 {
     if (a->reply != NULL) {
-        a->target->stage->happened = true;
+        a->target->stage->wake_driver = true;
         a->reply(a->ctx, reply);
         a->reply = NULL;
     }
 }
 
-static void free_ask(struct sim_http_ask *a)
+static void free_request(struct sim_http_request *a)
 {
     LIST_REMOVE(a, link);
-    buffer_close(&a->answer);
+    buffer_close(&a->head);
     buffer_close(&a->body);
     free(a);
 }
 
-static void leave(struct sim_http_ask *a)
+static void free_if_done(struct sim_http_request *a)
 {
-    if (a->host_is_done && a->time_is_over) {
-        free_ask(a);
+    if (a->completed && a->timer_fired) {
+        free_request(a);
     }
 }
 
-/* What the script host of a process says that has died meanwhile, nobody hears. */
-static bool lives(const struct sim_http_ask *a)
+/* Returns true if the process that accepted the request is still running. */
+static bool is_process_alive(const struct sim_http_request *a)
 {
     const struct sim_process *p = target_sim_process(a->target, a->node);
     return sim_process_running(p) && sim_process_incarnations(p) == a->incarnation;
 }
 
-/* Whoever asked reads as quickly as it comes. */
-static void on_piece(void *ctx, struct bytes piece)
+/* Buffers a chunk and acknowledges it immediately. */
+static void on_chunk(void *ctx, struct bytes chunk)
 {
-    struct sim_http_ask *a = ctx;
-    if (a->answer.size == 0) {
-        buffer_add_bytes(&a->answer, piece);
-    } else if (!a->target->closing && lives(a)) {
-        buffer_add_bytes(&a->body, piece);
-        sim_process_http_taken(target_sim_process(a->target, a->node), a->number, piece.size);
+    struct sim_http_request *a = ctx;
+    if (a->head.size == 0) {
+        buffer_add_bytes(&a->head, chunk);
+    } else if (!a->target->closing && is_process_alive(a)) {
+        buffer_add_bytes(&a->body, chunk);
+        sim_process_http_ack(target_sim_process(a->target, a->node), a->number, chunk.size);
     }
 }
 
-/* All pieces as one answer; they have come to their end if the result is empty. */
-static void answer_pieces(struct sim_http_ask *a, struct bytes result)
+/* Combines the chunks into one response. A non-empty result means that the stream was truncated. */
+static void complete_stream(struct sim_http_request *a, struct bytes result)
 {
-    struct http_answer whole;
+    struct http_reply whole;
     struct buffer out = {0};
-    enum err e = read_http_answer(buffer_bytes(&a->answer), &whole);
+    enum err e = read_http_reply(buffer_bytes(&a->head), &whole);
     ASSERT(e == ERR_OK);
     whole.body = buffer_bytes(&a->body);
-    write_http_answer(&out, &whole);
-    answer(a, result.size == 0 ? &(struct node_reply){.err = ERR_OK, .result = buffer_bytes(&out)}
-                               : &(struct node_reply){.err = ERR_UNREACHABLE,
-                                                      .message = "the answer broke off"});
+    write_http_reply(&out, &whole);
+    send_reply(
+        a, result.size == 0
+               ? &(struct node_reply){.err = ERR_OK, .result = buffer_bytes(&out)}
+               : &(struct node_reply){.err = ERR_UNREACHABLE, .message = "response was truncated"});
     buffer_close(&out);
 }
 
 static void on_done(void *ctx, struct bytes result)
 {
-    struct sim_http_ask *a = ctx;
-    if (a->target->closing || !lives(a)) {
-        answer(a, &(struct node_reply){.err = ERR_UNREACHABLE});
-    } else if (a->answer.size > 0) {
-        answer_pieces(a, result);
+    struct sim_http_request *a = ctx;
+    if (a->target->closing || !is_process_alive(a)) {
+        send_reply(a, &(struct node_reply){.err = ERR_UNREACHABLE});
+    } else if (a->head.size > 0) {
+        complete_stream(a, result);
     } else {
-        answer(a, &(struct node_reply){.err = ERR_OK, .result = result});
+        send_reply(a, &(struct node_reply){.err = ERR_OK, .result = result});
     }
-    a->host_is_done = true;
-    leave(a);
+    a->completed = true;
+    free_if_done(a);
 }
 
 static void on_timeout(void *ctx, uint64_t arg)
 {
-    struct sim_http_ask *a = ctx;
+    struct sim_http_request *a = ctx;
     (void)arg;
-    if (!a->host_is_done && lives(a)) {
-        sim_process_http_left(target_sim_process(a->target, a->node), a->number);
+    if (!a->completed && is_process_alive(a)) {
+        sim_process_http_disconnect(target_sim_process(a->target, a->node), a->number);
     }
-    answer(a,
-           &(struct node_reply){.err = ERR_TIMEOUT, .message = "the node did not answer in time"});
-    a->time_is_over = true;
-    leave(a);
+    send_reply(a,
+               &(struct node_reply){.err = ERR_TIMEOUT, .message = "node did not respond in time"});
+    a->timer_fired = true;
+    free_if_done(a);
 }
 
 static void write_fields(const struct target_http *request, struct buffer *out)
@@ -121,7 +122,7 @@ static void write_fields(const struct target_http *request, struct buffer *out)
     }
 }
 
-static bool hand_over(struct sim_http_ask *a, const struct target_http *request)
+static bool submit_request(struct sim_http_request *a, const struct target_http *request)
 {
     struct buffer fields = {0}, path = {0};
     size_t path_size = strcspn(request->target, "?");
@@ -136,7 +137,7 @@ static bool hand_over(struct sim_http_ask *a, const struct target_http *request)
                                          .remote = "192.0.2.1:50000",
                                          .fields = buffer_bytes(&fields),
                                          .body = request->body,
-                                         .piece = on_piece,
+                                         .chunk = on_chunk,
                                          .done = on_done,
                                          .ctx = a,
                                      });
@@ -150,27 +151,28 @@ void target_sim_http(struct target *target, uint32_t node, const struct target_h
                      node_reply_fn reply, void *ctx)
 {
     struct target_sim *t = target_sim_of(target);
-    struct sim_http_ask *a = NEW(struct sim_http_ask);
-    *a = (struct sim_http_ask){.target = t,
-                               .node = node,
-                               .incarnation = sim_process_incarnations(target_sim_process(t, node)),
-                               .reply = reply,
-                               .ctx = ctx};
-    LIST_INSERT_HEAD(&t->http_asks, a, link);
-    if (hand_over(a, request)) {
+    struct sim_http_request *a = NEW(struct sim_http_request);
+    *a = (struct sim_http_request){.target = t,
+                                   .node = node,
+                                   .incarnation =
+                                       sim_process_incarnations(target_sim_process(t, node)),
+                                   .reply = reply,
+                                   .ctx = ctx};
+    LIST_INSERT_HEAD(&t->http_requests, a, link);
+    if (submit_request(a, request)) {
         world_after(cluster_world(t->cluster), request->timeout_us, on_timeout, a, 0);
         return;
     }
-    answer(a, &(struct node_reply){.err = ERR_UNREACHABLE, .message = "the node does not run"});
-    a->host_is_done = a->time_is_over = true;
-    leave(a);
+    send_reply(a, &(struct node_reply){.err = ERR_UNREACHABLE, .message = "node is not running"});
+    a->completed = a->timer_fired = true;
+    free_if_done(a);
 }
 
 void target_sim_http_close(struct target_sim *t)
 {
-    for (struct sim_http_ask *a = LIST_FIRST(&t->http_asks), *next; a != NULL; a = next) {
+    for (struct sim_http_request *a = LIST_FIRST(&t->http_requests), *next; a != NULL; a = next) {
         next = LIST_NEXT(a, link);
-        answer(a, &(struct node_reply){.err = ERR_SHUTDOWN});
-        free_ask(a);
+        send_reply(a, &(struct node_reply){.err = ERR_SHUTDOWN});
+        free_request(a);
     }
 }

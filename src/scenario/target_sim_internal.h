@@ -1,4 +1,4 @@
-/* What the files of the simulated target share. Private to target_sim*.c. */
+/* Simulation backend internals, private to target_sim*.c. */
 #ifndef MK_SCENARIO_TARGET_SIM_INTERNAL_H
 #define MK_SCENARIO_TARGET_SIM_INTERNAL_H
 
@@ -11,12 +11,12 @@ struct stage_sim {
     struct stage stage;
     uint64_t seed;
     uint64_t now_us;
-    uint64_t opened; /* targets, ever */
-    bool happened;   /* something that stage_run() has to return for */
+    uint64_t opened;  /* total targets opened */
+    bool wake_driver; /* stage_run() should return to the driver */
     LIST_HEAD(, target_sim) targets;
 };
 
-/* Somebody waits for a process to start or to end. */
+/* A pending wait for a process to start or stop. */
 struct await {
     LIST_ENTRY(await) link;
     uint32_t host;
@@ -25,8 +25,8 @@ struct await {
     void *ctx;
 };
 
-/* The opaque command that was applied at index, on whatever node came first. */
-struct opaque_applied {
+/* A test entry, recorded when the first node applies it. */
+struct applied_test_entry {
     raft_index index;
     struct slice command;
 };
@@ -37,17 +37,17 @@ struct target_sim {
     const struct target_options *options;
     struct cluster *cluster;
     LIST_HEAD(, await) awaits;
-    struct why refusals[TARGET_NODES_MAX]; /* why the last start was refused */
-    enum err refused[TARGET_NODES_MAX];
-    /* In order of index. */
-    struct opaque_applied *opaque;
-    size_t opaque_count, opaque_capacity;
+    struct errmsg start_messages[TARGET_NODES_MAX]; /* last startup error of each node */
+    enum err start_errors[TARGET_NODES_MAX];
+    /* Sorted by index. */
+    struct applied_test_entry *test_entries;
+    size_t test_entries_count, test_entries_capacity;
     struct script_app scripts[TARGET_SCRIPTS_MAX];
-    /* Instead, of node i at [i - 1]. */
+    /* Script overrides; node i is at [i - 1]. */
     struct script_app reloaded[TARGET_NODES_MAX][TARGET_SCRIPTS_MAX];
-    struct buffer failure; /* for people */
-    uint32_t calls;        /* unanswered */
-    LIST_HEAD(, sim_http_ask) http_asks;
+    struct buffer failure; /* formatted violation */
+    uint32_t calls;        /* pending calls */
+    LIST_HEAD(, sim_http_request) http_requests;
     bool closing;
     LIST_ENTRY(target_sim) link;
 };
@@ -62,13 +62,13 @@ static inline const struct target_sim *target_sim_of_const(const struct target *
     return (const struct target_sim *)t;
 }
 
-/* Hosts are counted from 0. */
+/* Maps a 1-based node number to its host. */
 static inline struct sim_process *target_sim_process(const struct target_sim *t, uint32_t node)
 {
     return cluster_host(t->cluster, node - 1);
 }
 
-/* ---- target_sim_ask.c ---- */
+/* ---- target_sim_rpc.c ------------------------------------------------------------------------ */
 
 void target_sim_call(struct target *t, uint32_t node, const char *method, struct bytes params,
                      node_reply_fn reply, void *ctx);
@@ -76,7 +76,7 @@ void target_sim_control(struct target *t, uint32_t node, const char *method, str
                         node_reply_fn reply, void *ctx);
 void target_sim_events(struct target *t, const struct target_events_filter *filter,
                        node_reply_fn reply, void *ctx);
-/* For cluster_options.applied; ctx is the target. */
+/* Callback for cluster_options.applied. ctx is the target. */
 void target_sim_applied(void *ctx, uint32_t host, struct raft_pos pos, const struct entry *entry,
                         enum err outcome, bool duplicate);
 
@@ -88,24 +88,24 @@ void target_sim_drop(struct target *t, struct target_link link, const struct tar
 void target_sim_heal(struct target *t);
 struct target_rpcs target_sim_rpcs(const struct target *t, uint32_t node, unsigned types);
 enum err target_sim_skew(struct target *t, uint32_t node, int64_t offset_ms, int32_t ppm,
-                         struct why *why);
+                         struct errmsg *errmsg);
 void target_sim_set_wall(struct target *t, uint32_t node, int64_t wall_ms);
 enum err target_sim_disk(struct target *t, uint32_t node, const struct target_disk *fault,
-                         struct why *why);
+                         struct errmsg *errmsg);
 
 /* ---- target_sim_http.c ---- */
 
 struct http_servers *target_sim_http_servers(struct target *target);
 void target_sim_http(struct target *t, uint32_t node, const struct target_http *request,
                      node_reply_fn reply, void *ctx);
-/* After the cluster is freed: those whose time never came. */
+/* Frees requests whose timers never fired. Call after freeing the cluster. */
 void target_sim_http_close(struct target_sim *t);
 
 /* ---- target_sim_reload.c ---- */
 
 void target_sim_reload(struct target *t, uint32_t node, const struct target_options *scripts,
                        node_reply_fn reply, void *ctx);
-/* Those of options, of which they borrow. */
+/* Converts the scripts in o to app specifications, which borrow from o. */
 void target_sim_list_scripts(const struct target_options *o,
                              struct script_app out[TARGET_SCRIPTS_MAX]);
 

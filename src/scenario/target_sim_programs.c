@@ -1,4 +1,4 @@
-/* The programs of a simulated cluster: sim/sim_programs.h for scenarios. */
+/* Exposes mock programs (sim/sim_programs.h) to scenarios. */
 #include <signal.h>
 #include <string.h>
 
@@ -14,13 +14,13 @@ void target_sim_program(struct target *target, const struct target_program *p)
         .name = p->name,
         .host = p->node != 0 ? p->node - 1 : SIM_EVERY_HOST,
         .run = {.min_us = p->run_min_us, .max_us = p->run_max_us + 1},
-        .for_ever = p->for_ever,
+        .forever = p->forever,
         .code = p->code,
         .output = p->output,
         .errors = p->errors,
-        .stopping = p->ignores_stop       ? SIM_STOP_REFUSES
-                    : p->exits_when_asked ? SIM_STOP_EXITS
-                                          : SIM_STOP_DIES,
+        .stopping = p->ignores_stop   ? SIM_STOP_IGNORES
+                    : p->handles_stop ? SIM_STOP_EXITS
+                                      : SIM_STOP_TERMINATES,
         .stop_us = p->stop_us,
     };
     sim_programs_define(cluster_programs(target_sim_of(target)->cluster), &program);
@@ -55,7 +55,7 @@ static void write_run(struct buffer *out, const struct sim_run *run)
     write_text(out, run->arguments);
     write_text(out, "pid");
     write_u64(out, run->number);
-    write_ms(out, "began_ms", run->began_us);
+    write_ms(out, "began_ms", run->started_us);
     if (run->token != 0) {
         write_text(out, "token");
         write_u64(out, run->token);

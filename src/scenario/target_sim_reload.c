@@ -1,4 +1,4 @@
-/* Scripts of a simulated node, loaded anew while it runs. */
+/* Script reloading for simulated nodes. */
 #include <stdlib.h>
 
 #include "base/alloc.h"
@@ -12,11 +12,11 @@ void target_sim_list_scripts(const struct target_options *o,
         out[i] = (struct script_app){.name = o->scripts[i].name,
                                      .path = o->scripts[i].path,
                                      .config = buffer_bytes(&o->scripts[i].config),
-                                     .lua_path_more = o->scripts[i].lua_path};
+                                     .lua_path_extra = o->scripts[i].lua_path};
     }
 }
 
-struct waiting {
+struct pending_reload {
     struct target_sim *target;
     node_reply_fn reply;
     void *ctx;
@@ -24,19 +24,19 @@ struct waiting {
 
 static void on_reloaded(void *ctx, enum err err, const char *message, struct bytes results)
 {
-    struct waiting *w = ctx;
-    struct buffer answer = {0};
-    w->target->stage->happened = true;
+    struct pending_reload *w = ctx;
+    struct buffer reply = {0};
+    w->target->stage->wake_driver = true;
     if (err == ERR_OK) {
-        write_map(&answer, 2);
-        write_text(&answer, "apps");
-        write_raw(&answer, results);
-        write_text(&answer, "restart");
-        write_array(&answer, 0);
+        write_map(&reply, 2);
+        write_text(&reply, "apps");
+        write_raw(&reply, results);
+        write_text(&reply, "restart");
+        write_array(&reply, 0);
     }
     w->reply(w->ctx,
-             &(struct node_reply){.err = err, .message = message, .result = buffer_bytes(&answer)});
-    buffer_close(&answer);
+             &(struct node_reply){.err = err, .message = message, .result = buffer_bytes(&reply)});
+    buffer_close(&reply);
     free(w);
 }
 
@@ -50,11 +50,10 @@ void target_sim_reload(struct target *target, uint32_t node, const struct target
         target_sim_list_scripts(scripts, t->reloaded[node - 1]);
         sim_process_set_scripts(p, t->reloaded[node - 1], scripts->scripts_count);
     }
-    struct waiting *w = NEW(struct waiting);
-    *w = (struct waiting){.target = t, .reply = reply, .ctx = ctx};
+    struct pending_reload *w = NEW(struct pending_reload);
+    *w = (struct pending_reload){.target = t, .reply = reply, .ctx = ctx};
     if (!sim_process_reload(p, on_reloaded, w)) {
         free(w);
-        reply(ctx,
-              &(struct node_reply){.err = ERR_UNREACHABLE, .message = "the node does not run"});
+        reply(ctx, &(struct node_reply){.err = ERR_UNREACHABLE, .message = "node is not running"});
     }
 }

@@ -9,24 +9,24 @@
 #include "store/inline_disk.h"
 #include "store/store.h"
 
-struct writing {
+struct write_state {
     bool durable;
     enum err err;
-    struct why *why;
+    struct errmsg *errmsg;
 };
 
 static void on_durable(void *ctx, uint64_t write_seq, struct store_pos last)
 {
-    struct writing *w = ctx;
+    struct write_state *w = ctx;
     (void)write_seq;
     (void)last;
     w->durable = true;
 }
 
-static void on_failed(void *ctx, enum err err, const struct why *why)
+static void on_failed(void *ctx, enum err err, const struct errmsg *errmsg)
 {
-    struct writing *w = ctx;
-    w->err = err_why(w->why, err, "%s", why->text);
+    struct write_state *w = ctx;
+    w->err = err_format(w->errmsg, err, "%s", errmsg->text);
 }
 
 static struct store_entry *make_entries(const struct write_log *w)
@@ -37,7 +37,7 @@ static struct store_entry *make_entries(const struct write_log *w)
         char text[48];
         snprintf(text, sizeof text, "%" PRIu32 ".%" PRIu64, i + 1, w->terms[i]);
         buffer_clear(&body);
-        node_opaque_body(bytes_of_string(text), &body);
+        node_test_entry_encode(bytes_of_string(text), &body);
         entries[i] =
             (struct store_entry){.term = w->terms[i], .body = slice_copy(buffer_bytes(&body))};
     }
@@ -45,31 +45,31 @@ static struct store_entry *make_entries(const struct write_log *w)
     return entries;
 }
 
-enum err write_log(const struct write_log *w, struct why *why)
+enum err write_log(const struct write_log *w, struct errmsg *errmsg)
 {
     struct inline_disk disk;
     inline_disk_init(&disk);
-    struct writing writing = {.why = why};
+    struct write_state write_state = {.errmsg = errmsg};
     const struct membership_member *node = &w->first->at[w->node];
-    struct buffer founding = {0};
-    membership_encode(w->first, &founding);
+    struct buffer bootstrap = {0};
+    membership_encode(w->first, &bootstrap);
     const struct store_options options = {
         .fs = w->fs,
         .disk = &disk.port,
         .entropy = w->entropy,
         .cluster_id = 1,
-        .founding = buffer_bytes(&founding),
+        .bootstrap = buffer_bytes(&bootstrap),
         .node_id = node->id,
         .cluster_name = w->cluster,
         .node_name = node->name,
-        .ctx = &writing,
+        .ctx = &write_state,
         .durable = on_durable,
         .failed = on_failed,
     };
     struct store *store;
     struct store_recovered recovered;
-    enum err err = store_open(&options, &store, &recovered, why);
-    buffer_close(&founding);
+    enum err err = store_open(&options, &store, &recovered, errmsg);
+    buffer_close(&bootstrap);
     if (err != ERR_OK) {
         return err;
     }
@@ -86,8 +86,9 @@ enum err write_log(const struct write_log *w, struct why *why)
         slice_close(&entries[i].body);
     }
     free(entries);
-    if (writing.err != ERR_OK || writing.durable) {
-        return writing.err;
+    if (write_state.err != ERR_OK || write_state.durable) {
+        return write_state.err;
     }
-    return err_why(why, ERR_NO_SPACE, "there is no space for the log of %s", node->name);
+    return err_format(errmsg, ERR_NO_SPACE, "cannot write the log of %s: no space left",
+                      node->name);
 }

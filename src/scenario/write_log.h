@@ -1,5 +1,5 @@
-/* A data directory with a log that a test has thought up, as if a node had written it: the logs of
- * Figure 7 of the Raft paper, say. */
+/* Creates a data directory with a test-specified log, such as those in Figure 7 of the Raft
+ * paper. */
 #ifndef MK_SCENARIO_WRITE_LOG_H
 #define MK_SCENARIO_WRITE_LOG_H
 
@@ -11,18 +11,17 @@
 #include "wire/membership.h"
 
 struct write_log {
-    const struct fs_port *fs; /* of the data directory, which is empty */
+    const struct fs_port *fs; /* empty data directory */
     const struct entropy_port *entropy;
     const char *cluster;
-    const struct membership *first; /* with their ids */
-    uint32_t node;                  /* which of them this directory is for */
-    const uint64_t
-        *terms; /* of entries 1 .. count, which are opaque commands (node_opaque_body()) */
+    const struct membership *first; /* initial members, with IDs */
+    uint32_t node;                  /* index of this node in first */
+    const uint64_t *terms;          /* terms of test entries 1..count */
     uint32_t count;
-    uint64_t term; /* the current one; at least that of the last entry. It has voted for nobody. */
+    uint64_t term; /* current term, >= the last entry's term; no vote is recorded */
 };
 
-/* Blocking. Errors: those of store_open(); IO, NO_SPACE. */
-enum err write_log(const struct write_log *w, struct why *why);
+/* Writes the log synchronously. Errors: IO, NO_SPACE, and those of store_open(). */
+enum err write_log(const struct write_log *w, struct errmsg *errmsg);
 
 #endif

@@ -97,7 +97,7 @@ static int changes_received(lua_State *L, int status, lua_KContext ctx)
     (void)status;
     (void)ctx;
     struct task *task = thread_app(L)->host->current;
-    task_woken(L);
+    task_wake_reason(L);
     if (task->reply_err != ERR_OK) {
         return report_fail(L, task->reply_err, task->reply_message);
     }
@@ -124,7 +124,7 @@ static int core_changes(lua_State *L)
     size_t size;
     const char *prefix = luaL_checklstring(L, 1, &size);
     lua_Integer from = luaL_checkinteger(L, 2), wait_ms = luaL_checkinteger(L, 3);
-    task_that_waits(L);
+    task_require_waitable(L);
     struct buffer params = {0};
     write_array(&params, 3);
     write_str(&params, bytes_of(prefix, size));
@@ -140,15 +140,15 @@ static int core_decode_change(lua_State *L)
     const char *encoded = luaL_checklstring(L, 1, &size);
     const struct value_limits limits = {.memory_bytes_max =
                                             thread_app(L)->memory.limit_bytes / MEMORY_SHARE};
-    struct why why = {""};
-    enum err e = value_decode(L, bytes_of(encoded, size), &limits, &why);
+    struct errmsg errmsg = {""};
+    enum err e = value_decode(L, bytes_of(encoded, size), &limits, &errmsg);
     if (e == ERR_OK) {
         return 1;
     }
     lua_Integer index = (lua_Integer)view_u64(bytes_of(encoded, size), "index");
     return report_fail(L, e,
                        lua_pushfstring(L, "cannot decode the change at revision %I: %s",
-                                       (LUAI_UACINT)index, why.text));
+                                       (LUAI_UACINT)index, errmsg.text));
 }
 
 void api_changes_add(lua_State *L)

@@ -1,5 +1,5 @@
-/* moonkeeper.core: the members, and what nodes' scripts say to each other, as
- * lua/moonkeeper/cluster.lua needs it. */
+/* moonkeeper.core: membership and inter-node messaging primitives for
+ * lua/moonkeeper/cluster.lua. */
 #include <lauxlib.h>
 #include <string.h>
 
@@ -20,7 +20,7 @@ static void set_flag(lua_State *L, const char *key, bool value)
     lua_setfield(L, -2, key);
 }
 
-/* members() -> array of {id, addr, http, voter, online, is_leader, is_self}, by id */
+/* members() -> array of {id, addr, http, voter, online, is_leader, is_self}, sorted by id */
 static int core_members(lua_State *L)
 {
     struct script_host *host = thread_app(L)->host;
@@ -39,7 +39,7 @@ static int core_members(lua_State *L)
             lua_setfield(L, -2, "http");
         }
         set_flag(L, "voter", peer->voter);
-        set_flag(L, "online", peer->in_touch);
+        set_flag(L, "online", peer->reachable);
         set_flag(L, "is_leader", strcmp(peer->id, view.leader_id) == 0);
         set_flag(L, "is_self", strcmp(peer->id, host->node_id) == 0);
         lua_rawseti(L, -2, (lua_Integer)i + 1);
@@ -55,65 +55,66 @@ static const char *check_name(lua_State *L, int index, size_t size_max)
     size_t size;
     const char *name = luaL_checklstring(L, index, &size);
     luaL_argcheck(L, size > 0 && size < size_max && strlen(name) == size, index,
-                  "empty, too long, or with a zero byte");
+                  "name is empty, too long, or contains a NUL byte");
     return name;
 }
 
-/* The array [id, topic, payload, ms?], for the node. Errors: TOO_LARGE. Raises: a payload that has
- * no MessagePack. */
-static enum err write_message(lua_State *L, struct buffer *params, struct why *why)
+/* Encodes the request parameters [id, topic, payload, ms?]. Errors: TOO_LARGE. Raises:
+ * unserializable payload. */
+static enum err write_message(lua_State *L, struct buffer *params, struct errmsg *errmsg)
 {
     const char *id = check_name(L, 1, SCRIPT_NAME_MAX);
     const char *topic = check_name(L, 2, SCRIPT_TOPIC_MAX);
     bool timed = !lua_isnoneornil(L, 4);
     lua_Integer ms = timed ? luaL_checkinteger(L, 4) : 0;
-    luaL_argcheck(L, ms >= 0, 4, "a time in ms");
+    luaL_argcheck(L, ms >= 0, 4, "timeout must not be negative");
     write_array(params, timed ? 4 : 3);
     write_text(params, id);
     write_text(params, topic);
     lua_settop(L, 3);
-    enum err err = value_encode(L, 3, SCRIPT_MESSAGE_BYTES_MAX, params, why);
+    enum err err = value_encode(L, 3, SCRIPT_MESSAGE_BYTES_MAX, params, errmsg);
     if (err == ERR_OK && timed) {
         write_u64(params, (uint64_t)ms);
     }
     return err;
 }
 
-/* Ask the node for it: its answer | nil, err. */
-static int ask(lua_State *L, const char *method)
+/* Submits the message to the node. Returns reply | nil, err to Lua. */
+static int send_message(lua_State *L, const char *method)
 {
     struct buffer params = {0};
-    struct why why = {0};
-    task_that_waits(L);
-    enum err err = write_message(L, &params, &why);
+    struct errmsg errmsg = {0};
+    task_require_waitable(L);
+    enum err err = write_message(L, &params, &errmsg);
     if (err == ERR_OK) {
         return request_wait(L, method, &params);
     }
     buffer_close(&params);
-    return err == ERR_TOO_LARGE ? report_fail(L, err, why.text) : luaL_error(L, "%s", why.text);
+    return err == ERR_TOO_LARGE ? report_fail(L, err, errmsg.text)
+                                : luaL_error(L, "%s", errmsg.text);
 }
 
-/* cluster_call(id, topic, payload, ms?) -> what the handler there returned | nil, err */
+/* cluster_call(id, topic, payload, ms?) -> remote handler's result | nil, err */
 static int core_cluster_call(lua_State *L)
 {
-    return ask(L, "cluster_call");
+    return send_message(L, "cluster_call");
 }
 
 /* cluster_send(id, topic, payload) -> true | nil, err */
 static int core_cluster_send(lua_State *L)
 {
-    return ask(L, "cluster_send");
+    return send_message(L, "cluster_send");
 }
 
 /* ---- handlers -------------------------------------------------------------------------------- */
 
-/* handle(topic, fn) -> Handler: fn(payload, from) answers the calls of this topic */
+/* handle(topic, fn) -> Handler. Registers fn(payload, from) to handle calls on the topic. */
 static int core_handle(lua_State *L)
 {
     const char *topic = check_name(L, 1, SCRIPT_TOPIC_MAX);
     luaL_checktype(L, 2, LUA_TFUNCTION);
     lua_settop(L, 2);
-    task_require_script_rights(L, "register a message handler");
+    task_require_script_permissions(L, "register a message handler");
     handler_add(L, topic);
     return 1;
 }

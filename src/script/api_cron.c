@@ -1,5 +1,5 @@
-/* moonkeeper.core: cron expressions. A schedule is a userdata; its time zone is another, which all
- * schedules of that zone share. */
+/* moonkeeper.core: cron expressions. Schedules and time zones are userdata; schedules in the same
+ * time zone share one zone object. */
 #include <lauxlib.h>
 #include <string.h>
 
@@ -11,16 +11,16 @@
 
 #define SCHEDULE_TYPE "moonkeeper.schedule"
 
-/* Registry key: the zones that were read, by name. */
+/* Registry key of the time zone cache, indexed by name. */
 static const char zones_key;
 
 struct schedule {
     struct cron cron;
-    const struct time_zone *zone; /* in the userdata that is its first user value */
+    const struct time_zone *zone; /* anchored by the first user value */
 };
 enum { SCHEDULE_UV_ZONE = 1, SCHEDULE_UV_SPEC, SCHEDULE_UV_COUNT = 2 };
 
-static enum err read_zone(lua_State *L, const char *name, struct why *why)
+static enum err read_zone(lua_State *L, const char *name, struct errmsg *errmsg)
 {
     const struct zones_port *port = thread_app(L)->host->options.zones;
     if (strcmp(name, "UTC") == 0) {
@@ -28,20 +28,21 @@ static enum err read_zone(lua_State *L, const char *name, struct why *why)
         return ERR_OK;
     }
     if (port == NULL) {
-        return err_why(why, ERR_NOT_FOUND, "time zone '%s': only UTC is there", name);
+        return err_format(errmsg, ERR_NOT_FOUND,
+                          "cannot load time zone '%s': only UTC is available", name);
     }
     void *file = lua_newuserdatauv(L, TIME_ZONE_FILE_MAX, 0);
     size_t size;
-    enum err e = port->read(port->ctx, name, file, TIME_ZONE_FILE_MAX, &size, why);
+    enum err e = port->read(port->ctx, name, file, TIME_ZONE_FILE_MAX, &size, errmsg);
     if (e == ERR_OK) {
         struct bytes bytes = bytes_of(file, size);
-        e = time_zone_read(name, bytes, lua_newuserdatauv(L, time_zone_size(bytes), 0), why);
+        e = time_zone_read(name, bytes, lua_newuserdatauv(L, time_zone_size(bytes), 0), errmsg);
     }
     return e;
 }
 
-/* The zone, as a userdata. Stack: [-0, +1], whatever it returns. */
-static enum err push_zone(lua_State *L, const char *name, struct why *why)
+/* Pushes the time zone userdata. Stack: [-0, +1], even on failure. */
+static enum err push_zone(lua_State *L, const char *name, struct errmsg *errmsg)
 {
     lua_rawgetp(L, LUA_REGISTRYINDEX, &zones_key);
     int zones = lua_gettop(L);
@@ -49,7 +50,7 @@ static enum err push_zone(lua_State *L, const char *name, struct why *why)
         lua_replace(L, zones);
         return ERR_OK;
     }
-    enum err e = read_zone(L, name, why);
+    enum err e = read_zone(L, name, errmsg);
     if (e == ERR_OK) {
         lua_pushvalue(L, -1);
         lua_setfield(L, zones, name);
@@ -63,20 +64,20 @@ static enum err push_zone(lua_State *L, const char *name, struct why *why)
 static int core_schedule(lua_State *L)
 {
     if (lua_type(L, 1) != LUA_TSTRING) {
-        return report_misuse(L, "a cron expression is a string, such as \"30 2 * * *\"");
+        return report_usage_error(L, "cron expression must be a string, such as \"30 2 * * *\"");
     }
     const char *spec = lua_tostring(L, 1);
     const char *name = luaL_checkstring(L, 2);
     struct schedule *schedule = lua_newuserdatauv(L, sizeof *schedule, SCHEDULE_UV_COUNT);
     luaL_setmetatable(L, SCHEDULE_TYPE);
-    struct why why = {0};
-    enum err e = cron_parse(spec, &schedule->cron, &why);
+    struct errmsg errmsg = {0};
+    enum err e = cron_parse(spec, &schedule->cron, &errmsg);
     if (e != ERR_OK) {
-        return report_fail(L, e, why.text);
+        return report_fail(L, e, errmsg.text);
     }
-    e = push_zone(L, name, &why);
+    e = push_zone(L, name, &errmsg);
     if (e != ERR_OK) {
-        return report_fail(L, e, why.text);
+        return report_fail(L, e, errmsg.text);
     }
     schedule->zone = lua_touserdata(L, -1);
     lua_setiuservalue(L, 3, SCHEDULE_UV_ZONE);
@@ -95,12 +96,13 @@ static int schedule_next(lua_State *L)
         after_ms = lua_tointegerx(L, 2, &is_integer);
     }
     if (!is_integer || after_ms < CRON_TIME_MIN_MS || after_ms > CRON_TIME_MAX_MS) {
-        return report_misuse(L,
-                             "next(after_ms): an integer, ms since 1970, in the years 0 to 9999");
+        return report_usage_error(
+            L,
+            "next(after_ms): after_ms must be an integer Unix time in ms, in the years 0 to 9999");
     }
     int64_t next_ms;
     if (!cron_next(&schedule->cron, schedule->zone, after_ms, &next_ms)) {
-        return report_fail(L, ERR_NOT_FOUND, "it is not due before the year 10000");
+        return report_fail(L, ERR_NOT_FOUND, "schedule has no occurrence before the year 10000");
     }
     lua_pushinteger(L, (lua_Integer)next_ms);
     return 1;

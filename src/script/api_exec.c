@@ -1,5 +1,5 @@
-/* moonkeeper.core: processes, as lua/moonkeeper/exec.lua needs them. A process is a userdata with
- * its number; who owns it is in script/process.h. */
+/* moonkeeper.core: process primitives for lua/moonkeeper/exec.lua. A process handle is a userdata
+ * that holds an ID. See script/process.h for ownership rules. */
 #include <lauxlib.h>
 #include <signal.h>
 #include <string.h>
@@ -16,7 +16,7 @@
 
 enum { ARGUMENTS_MAX = 4096, DATA_BYTES_MAX = 8 << 20 };
 
-static const struct process_port *port_of(lua_State *L)
+static const struct process_port *get_process_port(lua_State *L)
 {
     return thread_app(L)->host->options.processes;
 }
@@ -26,44 +26,44 @@ static uint64_t check_process(lua_State *L)
     return *(const uint64_t *)luaL_checkudata(L, 1, PROCESS_TYPE);
 }
 
-/* ---- lists of strings ------------------------------------------------------------------------ */
+/* ---- string lists ---------------------------------------------------------------------------- */
 
-/* A C array whose strings belong to Lua: in a table below it on the stack. */
+/* C array of Lua-owned strings, anchored in a table on the stack. */
 struct strings {
-    const char **at;
+    const char **items;
     int anchor;
     lua_Integer count;
     lua_Integer capacity;
 };
 
-/* Room for capacity strings, and for NULL. Stack: [-0, +2]. */
+/* Allocates a list for capacity strings plus a NULL terminator. Stack: [-0, +2]. */
 static struct strings strings_new(lua_State *L, lua_Integer capacity)
 {
     struct strings s = {.capacity = capacity};
     lua_createtable(L, (int)capacity, 0);
     s.anchor = lua_gettop(L);
-    s.at = lua_newuserdatauv(L, ((size_t)capacity + 1) * sizeof *s.at, 0);
-    s.at[0] = NULL;
+    s.items = lua_newuserdatauv(L, ((size_t)capacity + 1) * sizeof *s.items, 0);
+    s.items[0] = NULL;
     return s;
 }
 
-/* Take the string on top. Stack: [-1, +0]. */
+/* Pops a string and appends it to the list. Stack: [-1, +0]. */
 static void strings_add(lua_State *L, struct strings *s)
 {
-    s->at[s->count] = lua_tostring(L, -1);
-    s->at[++s->count] = NULL;
+    s->items[s->count] = lua_tostring(L, -1);
+    s->items[++s->count] = NULL;
     lua_rawseti(L, s->anchor, s->count);
 }
 
-/* Raise an error at the script's line unless is_so. Stack: [-0, +0]. */
-static void demand(lua_State *L, bool is_so, const char *message)
+/* Raises a usage error at the calling script line if condition is false. Stack: [-0, +0]. */
+static void check_usage(lua_State *L, bool condition, const char *message)
 {
-    if (!is_so) {
-        report_misuse(L, message);
+    if (!condition) {
+        report_usage_error(L, message);
     }
 }
 
-/* Without zero bytes, at which C would take it to end. Stack: [-0, +0]. */
+/* Checks that the value is a string with no embedded NUL bytes. Stack: [-0, +0]. */
 static void check_text(lua_State *L, int index, const char *what)
 {
     if (lua_type(L, index) == LUA_TNUMBER) {
@@ -72,17 +72,17 @@ static void check_text(lua_State *L, int index, const char *what)
     size_t size;
     const char *text = lua_tolstring(L, index, &size);
     if (text == NULL || strlen(text) != size) {
-        report_misuse(L, lua_pushfstring(L, "%s: a string without zero bytes", what));
+        report_usage_error(L, lua_pushfstring(L, "%s must be a string without NUL bytes", what));
     }
 }
 
-/* argv, at index 1. Stack: [-0, +2]. */
+/* Builds argv from the table at index 1. Stack: [-0, +2]. */
 static struct strings push_argv(lua_State *L)
 {
     luaL_checktype(L, 1, LUA_TTABLE);
     lua_Integer count = luaL_len(L, 1);
-    demand(L, count >= 1, "argv is empty: { \"program\", \"argument\", ... }");
-    demand(L, count <= ARGUMENTS_MAX, "argv: too many arguments");
+    check_usage(L, count >= 1, "argv is empty: { \"program\", \"argument\", ... }");
+    check_usage(L, count <= ARGUMENTS_MAX, "argv: too many arguments");
     struct strings s = strings_new(L, count);
     for (lua_Integer i = 1; i <= count; i++) {
         lua_geti(L, 1, i);
@@ -92,7 +92,7 @@ static struct strings push_argv(lua_State *L)
     return s;
 }
 
-enum { OWN_VARIABLES = 5 };
+enum { BUILTIN_VARIABLES = 5 };
 
 static size_t strings_count(const char *const *strings)
 {
@@ -103,7 +103,7 @@ static size_t strings_count(const char *const *strings)
     return count;
 }
 
-static void add_own_variables(lua_State *L, struct strings *s)
+static void add_builtin_variables(lua_State *L, struct strings *s)
 {
     struct script_host *host = thread_app(L)->host;
     const struct task *task = host->current;
@@ -120,7 +120,7 @@ static void add_own_variables(lua_State *L, struct strings *s)
         lua_pushfstring(L, "MOONKEEPER_FENCE=%I", (LUAI_UACINT)task->lead->lead.token);
         strings_add(L, s);
     }
-    const struct task *call = hook_call_of(task);
+    const struct task *call = hook_enclosing_call(task);
     if (call != NULL) {
         const struct hook *hook = call->owner;
         lua_pushfstring(L, "MOONKEEPER_EVENT=%s", hook->event);
@@ -132,31 +132,33 @@ static void add_own_variables(lua_State *L, struct strings *s)
     }
 }
 
-/* Ours, then those of the table at index, which count more. Stack: [-0, +2]. */
+/* Builds the environment. Entries in the table at index override the built-in variables. Stack:
+ * [-0, +2]. */
 static struct strings push_env(lua_State *L, int index)
 {
     bool given = !lua_isnil(L, index);
     lua_Integer count = 0;
     if (given) {
-        demand(L, lua_istable(L, index), "env: a table { NAME = value }");
+        check_usage(L, lua_istable(L, index), "env must be a table { NAME = value }");
         for (lua_pushnil(L); lua_next(L, index) != 0; lua_pop(L, 1)) {
             count++;
         }
     }
-    demand(L, count <= ARGUMENTS_MAX, "env: too many variables");
-    const char *const *of_all = thread_app(L)->host->options.environment;
-    struct strings s = strings_new(L, count + OWN_VARIABLES + (lua_Integer)strings_count(of_all));
-    add_own_variables(L, &s);
+    check_usage(L, count <= ARGUMENTS_MAX, "env: too many variables");
+    const char *const *host_env = thread_app(L)->host->options.environment;
+    struct strings s =
+        strings_new(L, count + BUILTIN_VARIABLES + (lua_Integer)strings_count(host_env));
+    add_builtin_variables(L, &s);
     if (!given) {
         return s;
     }
     for (lua_pushnil(L); lua_next(L, index) != 0 && s.count < s.capacity;) {
-        demand(L, lua_type(L, -2) == LUA_TSTRING, "env: names are strings");
-        check_text(L, -2, "env: a name");
-        check_text(L, -1, "env: a value");
+        check_usage(L, lua_type(L, -2) == LUA_TSTRING, "env names must be strings");
+        check_text(L, -2, "env name");
+        check_text(L, -1, "env value");
         const char *name = lua_tostring(L, -2);
-        demand(L, name[0] != 0 && strchr(name, '=') == NULL,
-               "env: a name is not empty and has no '='");
+        check_usage(L, name[0] != 0 && strchr(name, '=') == NULL,
+                    "env name must not be empty or contain '='");
         lua_pushfstring(L, "%s=%s", name, lua_tostring(L, -1));
         strings_add(L, &s);
         lua_pop(L, 1);
@@ -181,7 +183,7 @@ enum { SIGNALS = sizeof signals / sizeof signals[0] };
 static int check_signal(lua_State *L, int index)
 {
     if (lua_type(L, index) != LUA_TSTRING) {
-        return report_misuse(L, "a signal is a name, such as \"TERM\"");
+        return report_usage_error(L, "signal must be a name, such as \"TERM\"");
     }
     const char *name = lua_tostring(L, index);
     for (size_t i = 0; i < SIGNALS; i++) {
@@ -189,14 +191,14 @@ static int check_signal(lua_State *L, int index)
             return signals[i].number;
         }
     }
-    return report_misuse(
-        L, lua_pushfstring(
-               L, "there is no signal '%s'; signals are TERM, INT, HUP, USR1, KILL, ...", name));
+    return report_usage_error(
+        L,
+        lua_pushfstring(L, "unknown signal '%s'; expected TERM, INT, HUP, USR1, KILL, ...", name));
 }
 
 /* ---- start ----------------------------------------------------------------------------------- */
 
-static bool flag(lua_State *L, const char *name)
+static bool get_bool_option(lua_State *L, const char *name)
 {
     lua_getfield(L, 2, name);
     bool value = lua_toboolean(L, -1);
@@ -204,8 +206,8 @@ static bool flag(lua_State *L, const char *name)
     return value;
 }
 
-/* Programs that a main chunk starts belong to the app, like its tasks. */
-static struct task *owner_of(struct task *task)
+/* Returns NULL for a main chunk or eval task, whose processes are owned by the app. */
+static struct task *get_process_owner(struct task *task)
 {
     return task->kind == TASK_MAIN || task->kind == TASK_EVAL ? NULL : task;
 }
@@ -223,8 +225,8 @@ static void set_lease(struct script_host *host, const struct task *task, struct 
     spec->lease_until_us = view.lease_until_us > margin_us ? view.lease_until_us - margin_us : 0;
 }
 
-/* Stack: 3 the userdata. */
-static int started(lua_State *L, int status, lua_KContext ctx)
+/* Continuation of core_process_start(). The process handle is at stack index 3. */
+static int on_started(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
     (void)ctx;
@@ -237,12 +239,13 @@ static int started(lua_State *L, int status, lua_KContext ctx)
     }
     lua_pushvalue(L, 3);
     lua_insert(L, -2);
-    lua_pushboolean(L, owner_of(task) != NULL);
+    lua_pushboolean(L, get_process_owner(task) != NULL);
     return 3;
 }
 
-/* When what it is started under is not known to be held any more; 0: under nothing. */
-static uint64_t hold_field(lua_State *L)
+/* Returns the until_ms option (expiry of the guarding lock or lease) in microseconds, or 0 if
+ * unset. */
+static uint64_t get_deadline_option(lua_State *L)
 {
     lua_getfield(L, 2, "until_ms");
     lua_Integer until_ms = lua_isnil(L, -1) ? 0 : luaL_checkinteger(L, -1);
@@ -250,8 +253,8 @@ static uint64_t hold_field(lua_State *L)
     return until_ms > 0 ? (uint64_t)until_ms * 1000 : 0;
 }
 
-/* How the options ask what the program leaves behind to stop. */
-static void set_stop(lua_State *L, struct process_spec *spec)
+/* Reads the stop signal and grace period for leftover child processes. */
+static void read_stop_options(lua_State *L, struct process_spec *spec)
 {
     lua_getfield(L, 2, "stop_signal");
     spec->stop_signal = check_signal(L, -1);
@@ -261,19 +264,19 @@ static void set_stop(lua_State *L, struct process_spec *spec)
     lua_pop(L, 2);
 }
 
-/* process_start(argv, {env, cwd, input, stdout, stderr, until_ms, stop_signal, stop_ms}) ->
- * process, pid, is it the task's? | nil, err; input, stdout, stderr: is it written to, read?
- * until_ms: it is killed then, unless process_hold moves that; stop_signal, stop_ms: for what it
- * leaves behind */
+/* process_start(argv, {env, cwd, input, stdout, stderr, until_ms, stop_signal, stop_ms})
+ *   -> process, pid, owned_by_task | nil, err
+ * input, stdout and stderr enable the corresponding pipes. The process is killed at until_ms unless
+ * process_hold extends the deadline. stop_signal and stop_ms apply to leftover child processes. */
 static int core_process_start(lua_State *L)
 {
     luaL_checktype(L, 2, LUA_TTABLE);
     lua_settop(L, 2);
-    const struct process_port *port = port_of(L);
-    struct task *task = task_that_waits(L);
+    const struct process_port *port = get_process_port(L);
+    struct task *task = task_require_waitable(L);
     struct script_host *host = task->app->host;
     if (port == NULL) {
-        return luaL_error(L, "programs cannot be run here");
+        return luaL_error(L, "process execution is not available in this context");
     }
     api_lead_require(L, task);
     uint64_t *id = lua_newuserdatauv(L, sizeof *id, 0);
@@ -287,34 +290,35 @@ static int core_process_start(lua_State *L)
     struct strings argv = push_argv(L);
     struct strings env = push_env(L, 4);
     struct process_spec spec = {
-        .argv = argv.at,
-        .env = env.at,
+        .argv = argv.items,
+        .env = env.items,
         .cwd = lua_tostring(L, 5),
-        .input = flag(L, "input"),
-        .read = {[PROCESS_STDOUT] = flag(L, "stdout"), [PROCESS_STDERR] = flag(L, "stderr")},
+        .input = get_bool_option(L, "input"),
+        .read = {[PROCESS_STDOUT] = get_bool_option(L, "stdout"),
+                 [PROCESS_STDERR] = get_bool_option(L, "stderr")},
     };
     set_lease(host, task, &spec);
-    spec.hold_until_us = hold_field(L);
-    set_stop(L, &spec);
+    spec.hold_until_us = get_deadline_option(L);
+    read_stop_options(L, &spec);
     uint64_t call = request_begin(L);
     if (call == 0) {
-        return report_fail(L, ERR_BUSY, "too many requests are unanswered");
+        return report_fail(L, ERR_BUSY, "too many pending requests");
     }
-    *id = process_add(task->app, owner_of(task));
+    *id = process_add(task->app, get_process_owner(task));
     port->start(port->ctx, call, *id, &spec);
-    return request_await(L, UINT64_MAX, started);
+    return request_await(L, UINT64_MAX, on_started);
 }
 
-/* ---- and the rest ---------------------------------------------------------------------------- */
+/* ---- I/O and process control ----------------------------------------------------------------- */
 
-static int answered(lua_State *L, int status, lua_KContext ctx)
+static int on_reply(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
     (void)ctx;
     return request_result(L);
 }
 
-/* process_read(process, "stdout" | "stderr", offset, ms?) -> bytes | nil at the end | nil, err */
+/* process_read(process, "stdout" | "stderr", offset, ms?) -> bytes | nil at EOF | nil, err */
 static int core_process_read(lua_State *L)
 {
     static const char *const names[] = {"stdout", "stderr", NULL};
@@ -323,14 +327,14 @@ static int core_process_read(lua_State *L)
         .stream = (enum process_stream)luaL_checkoption(L, 2, NULL, names),
         .offset = (uint64_t)luaL_checkinteger(L, 3),
     };
-    uint64_t until_us = api_until_us(L, 4);
-    task_that_waits(L);
+    uint64_t until_us = api_opt_deadline_us(L, 4);
+    task_require_waitable(L);
     uint64_t call = request_begin(L);
     if (call == 0) {
-        return report_fail(L, ERR_BUSY, "too many requests are unanswered");
+        return report_fail(L, ERR_BUSY, "too many pending requests");
     }
-    port_of(L)->read(port_of(L)->ctx, call, id, what);
-    return request_await(L, until_us, answered);
+    get_process_port(L)->read(get_process_port(L)->ctx, call, id, what);
+    return request_await(L, until_us, on_reply);
 }
 
 /* process_write(process, data) -> nil | nil, err */
@@ -339,52 +343,52 @@ static int core_process_write(lua_State *L)
     uint64_t id = check_process(L);
     size_t size;
     const char *data = lua_tolstring(L, 2, &size);
-    demand(L, data != NULL, "write(data): data is a string");
-    demand(L, size <= DATA_BYTES_MAX, "write(data): more than 8 MiB at once");
-    task_that_waits(L);
+    check_usage(L, data != NULL, "write(data): data must be a string");
+    check_usage(L, size <= DATA_BYTES_MAX, "write(data): data exceeds 8 MiB");
+    task_require_waitable(L);
     uint64_t call = request_begin(L);
     if (call == 0) {
-        return report_fail(L, ERR_BUSY, "too many requests are unanswered");
+        return report_fail(L, ERR_BUSY, "too many pending requests");
     }
-    port_of(L)->write(port_of(L)->ctx, call, id, bytes_of(data, size));
-    return request_await(L, UINT64_MAX, answered);
+    get_process_port(L)->write(get_process_port(L)->ctx, call, id, bytes_of(data, size));
+    return request_await(L, UINT64_MAX, on_reply);
 }
 
-static int waited(lua_State *L, int status, lua_KContext ctx)
+static int on_exited(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
     (void)ctx;
     int results = request_result(L);
     if (results == 1) {
-        process_ended(thread_app(L)->host, check_process(L));
+        process_mark_exited(thread_app(L)->host, check_process(L));
     }
     return results;
 }
 
-/* process_wait(process) -> code, or minus the signal | nil, err */
+/* process_wait(process) -> exit code or negated signal number | nil, err */
 static int core_process_wait(lua_State *L)
 {
     uint64_t id = check_process(L);
-    task_that_waits(L);
+    task_require_waitable(L);
     uint64_t call = request_begin(L);
     if (call == 0) {
-        return report_fail(L, ERR_BUSY, "too many requests are unanswered");
+        return report_fail(L, ERR_BUSY, "too many pending requests");
     }
-    port_of(L)->wait(port_of(L)->ctx, call, id);
-    return request_await(L, UINT64_MAX, waited);
+    get_process_port(L)->wait(get_process_port(L)->ctx, call, id);
+    return request_await(L, UINT64_MAX, on_exited);
 }
 
 /* process_close_input(process) */
 static int core_process_close_input(lua_State *L)
 {
-    port_of(L)->close_input(port_of(L)->ctx, check_process(L));
+    get_process_port(L)->close_input(get_process_port(L)->ctx, check_process(L));
     return 0;
 }
 
-/* process_close_output(process): its stdout is read no more */
+/* process_close_output(process): closes the stdout pipe */
 static int core_process_close_output(lua_State *L)
 {
-    port_of(L)->close_output(port_of(L)->ctx, check_process(L));
+    get_process_port(L)->close_output(get_process_port(L)->ctx, check_process(L));
     return 0;
 }
 
@@ -392,7 +396,7 @@ static int core_process_close_output(lua_State *L)
 static int core_process_signal(lua_State *L)
 {
     uint64_t id = check_process(L);
-    port_of(L)->signal(port_of(L)->ctx, id, check_signal(L, 2));
+    get_process_port(L)->signal(get_process_port(L)->ctx, id, check_signal(L, 2));
     return 0;
 }
 
@@ -401,11 +405,12 @@ static int core_process_hold(lua_State *L)
 {
     uint64_t id = check_process(L);
     lua_Integer until_ms = luaL_checkinteger(L, 2);
-    port_of(L)->hold(port_of(L)->ctx, id, until_ms > 0 ? (uint64_t)until_ms * 1000 : 1);
+    get_process_port(L)->hold(get_process_port(L)->ctx, id,
+                              until_ms > 0 ? (uint64_t)until_ms * 1000 : 1);
     return 0;
 }
 
-/* signal_name(number) -> "TERM"; signal_number("TERM"): raises if there is none */
+/* signal_name(number) -> name, such as "TERM" */
 static int core_signal_name(lua_State *L)
 {
     lua_Integer number = luaL_checkinteger(L, 1);
@@ -425,7 +430,7 @@ static int core_signal_number(lua_State *L)
     return 1;
 }
 
-/* Nobody can ask for it any more. What still runs is not forgotten by exec.lua. */
+/* Releases an unreachable handle. exec.lua keeps a reference to every running process. */
 static int process_gc(lua_State *L)
 {
     process_release(thread_app(L)->host, check_process(L));

@@ -1,4 +1,4 @@
-/* moonkeeper.core: files. */
+/* moonkeeper.core: file access. */
 #include <lauxlib.h>
 #include <string.h>
 
@@ -9,32 +9,32 @@
 #include "script/task.h"
 #include "script/thread.h"
 
-static const struct files_port *port_of(lua_State *L)
+static const struct files_port *get_files_port(lua_State *L)
 {
     const struct files_port *port = thread_app(L)->host->options.files;
     if (port == NULL) {
-        luaL_error(L, "there are no files here");
+        luaL_error(L, "file access is not available in this context");
     }
     return port;
 }
 
-static bool is_part(const char *part, size_t size)
+static bool is_valid_component(const char *part, size_t size)
 {
     return size > 0 && !(size == 1 && part[0] == '.') &&
            !(size == 2 && part[0] == '.' && part[1] == '.');
 }
 
-/* "a/b.txt" or "/a/b.txt" */
+/* Validates a relative or absolute file path. */
 static const char *check_path(lua_State *L, int index)
 {
     size_t size;
     const char *path = luaL_checklstring(L, index, &size);
     luaL_argcheck(L, size <= FILES_PATH_MAX && strlen(path) == size, index,
-                  "a path has 1 to 1024 bytes, none of them 0");
+                  "path must be 1 to 1024 bytes long and contain no NUL bytes");
     for (const char *part = path[0] == '/' ? path + 1 : path;;) {
         size_t part_size = strcspn(part, "/");
-        luaL_argcheck(L, is_part(part, part_size), index,
-                      "a path names a file, without empty parts, '.' or '..'");
+        luaL_argcheck(L, is_valid_component(part, part_size), index,
+                      "path must not contain empty, '.' or '..' components");
         if (part[part_size] == 0) {
             return path;
         }
@@ -42,14 +42,14 @@ static const char *check_path(lua_State *L, int index)
     }
 }
 
-static int answered(lua_State *L, int status, lua_KContext ctx)
+static int on_read(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
     (void)ctx;
     return request_result(L);
 }
 
-static int written(lua_State *L, int status, lua_KContext ctx)
+static int on_written(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
     (void)ctx;
@@ -64,14 +64,14 @@ static int written(lua_State *L, int status, lua_KContext ctx)
 static int fs_read(lua_State *L)
 {
     const char *path = check_path(L, 1);
-    const struct files_port *port = port_of(L);
-    task_that_waits(L);
+    const struct files_port *port = get_files_port(L);
+    task_require_waitable(L);
     uint64_t call = request_begin(L);
     if (call == 0) {
-        return report_fail(L, ERR_BUSY, "too many requests are unanswered");
+        return report_fail(L, ERR_BUSY, "too many pending requests");
     }
     port->read(port->ctx, call, path);
-    return request_await(L, UINT64_MAX, answered);
+    return request_await(L, UINT64_MAX, on_read);
 }
 
 /* fs.write(path, data) -> true | nil, err */
@@ -80,17 +80,17 @@ static int fs_write(lua_State *L)
     size_t size;
     const char *path = check_path(L, 1);
     const char *data = luaL_checklstring(L, 2, &size);
-    const struct files_port *port = port_of(L);
-    task_that_waits(L);
+    const struct files_port *port = get_files_port(L);
+    task_require_waitable(L);
     if (size > FILES_BYTES_MAX) {
-        return report_fail(L, ERR_TOO_LARGE, "a file of more than 4 MiB");
+        return report_fail(L, ERR_TOO_LARGE, "file exceeds 4 MiB");
     }
     uint64_t call = request_begin(L);
     if (call == 0) {
-        return report_fail(L, ERR_BUSY, "too many requests are unanswered");
+        return report_fail(L, ERR_BUSY, "too many pending requests");
     }
     port->write(port->ctx, call, path, bytes_of(data, size));
-    return request_await(L, UINT64_MAX, written);
+    return request_await(L, UINT64_MAX, on_written);
 }
 
 void api_fs_add(lua_State *L)

@@ -19,16 +19,16 @@ static struct hook *check_hook(lua_State *L)
 
 /* ---- options --------------------------------------------------------------------------------- */
 
-/* The field of the options table at index (which may be absent) as ms, in µs. */
-static uint64_t ms_field(lua_State *L, int index, const char *key, uint64_t otherwise_ms)
+/* Reads a duration in ms from the optional table at index and returns it in microseconds. */
+static uint64_t get_duration_option(lua_State *L, int index, const char *key, uint64_t default_ms)
 {
-    uint64_t ms = otherwise_ms;
+    uint64_t ms = default_ms;
     if (lua_istable(L, index)) {
         if (lua_getfield(L, index, key) != LUA_TNIL) {
             int ok;
             lua_Number value = lua_tonumberx(L, -1, &ok);
             if (!ok || value < 0 || value > 1e12) {
-                luaL_error(L, "option %s must be a time in ms", key);
+                luaL_error(L, "option %s must be a duration in ms", key);
             }
             ms = (uint64_t)value;
         }
@@ -37,7 +37,7 @@ static uint64_t ms_field(lua_State *L, int index, const char *key, uint64_t othe
     return ms * 1000;
 }
 
-static bool flag_field(lua_State *L, int index, const char *key)
+static bool get_bool_option(lua_State *L, int index, const char *key)
 {
     bool on = false;
     if (lua_istable(L, index)) {
@@ -48,8 +48,8 @@ static bool flag_field(lua_State *L, int index, const char *key)
     return on;
 }
 
-/* The string stays valid while the options table does. */
-static const char *text_field(lua_State *L, int index, const char *key, size_t size_max)
+/* Returns a string option, borrowed from the options table. */
+static const char *get_string_option(lua_State *L, int index, const char *key, size_t size_max)
 {
     const char *text = NULL;
     if (lua_istable(L, index)) {
@@ -75,7 +75,7 @@ static size_t count_names(const char *const *names)
     return count;
 }
 
-/* A misspelt option would be ignored, and nobody would know. */
+/* Rejects unknown options so that typos are not silently ignored. */
 void api_check_options(lua_State *L, int index, const char *const *known)
 {
     if (lua_isnoneornil(L, index)) {
@@ -90,24 +90,24 @@ void api_check_options(lua_State *L, int index, const char *const *known)
             i++;
         }
         if (known[i] == NULL) {
-            const char *meant = nearest_name(key, known, count_names(known));
+            const char *suggestion = nearest_name(key, known, count_names(known));
             luaL_error(L,
-                       meant != NULL ? "there is no option '%s'; did you mean '%s'?"
-                                     : "there is no option '%s'",
-                       key, meant);
+                       suggestion != NULL ? "unknown option '%s'; did you mean '%s'?"
+                                          : "unknown option '%s'",
+                       key, suggestion);
         }
         lua_pop(L, 1);
     }
 }
 
-/* ---- on -------------------------------------------------------------------------------------- */
+/* ---- registration ---------------------------------------------------------------------------- */
 
-/* Pushes what is wrong with an event's name, nil if nothing is. */
-static void push_wrong_event(lua_State *L, const char *event)
+/* Pushes an error message if the event name is invalid, otherwise nil. */
+static void push_event_name_error(lua_State *L, const char *event)
 {
     const char *names[EVENT_KINDS_MAX];
     size_t count = 0;
-    bool known = strchr(event, '.') != NULL; /* one of its own */
+    bool known = strchr(event, '.') != NULL; /* custom event */
     for (; event_kinds[count].name != NULL; count++) {
         ASSERT(count < EVENT_KINDS_MAX);
         names[count] = event_kinds[count].name;
@@ -117,18 +117,18 @@ static void push_wrong_event(lua_State *L, const char *event)
         lua_pushnil(L);
         return;
     }
-    const char *meant = nearest_name(event, names, count);
+    const char *suggestion = nearest_name(event, names, count);
     lua_pushfstring(L,
-                    meant != NULL
-                        ? "there is no event '%s'; did you mean '%s'?"
-                        : "there is no event '%s' (an event of your own needs a '.' in its name)",
-                    event, meant);
+                    suggestion != NULL
+                        ? "unknown event '%s'; did you mean '%s'?"
+                        : "unknown event '%s' (custom event names must contain a '.')",
+                    event, suggestion);
 }
 
-/* wrong_event(name) -> what is wrong with it, or nil */
-static int core_wrong_event(lua_State *L)
+/* wrong_event(name) -> error message, or nil if the name is valid */
+static int core_event_name_error(lua_State *L)
 {
-    push_wrong_event(L, luaL_checkstring(L, 1));
+    push_event_name_error(L, luaL_checkstring(L, 1));
     return 1;
 }
 
@@ -136,8 +136,8 @@ static const char *check_event(lua_State *L, int index)
 {
     size_t size;
     const char *event = luaL_checklstring(L, index, &size);
-    luaL_argcheck(L, size < sizeof((struct hook *)0)->event, index, "the event's name is too long");
-    push_wrong_event(L, event);
+    luaL_argcheck(L, size < sizeof((struct hook *)0)->event, index, "event name is too long");
+    push_event_name_error(L, event);
     if (!lua_isnil(L, -1)) {
         luaL_error(L, "%s", lua_tostring(L, -1));
     }
@@ -145,7 +145,7 @@ static const char *check_event(lua_State *L, int index)
     return event;
 }
 
-static int add(lua_State *L, struct task *owner)
+static int register_hook(lua_State *L, struct task *owner)
 {
     static const char *const options[] = {"name",       "priority",   "once", "replay",
                                           "timeout_ms", "from_index", NULL};
@@ -154,10 +154,10 @@ static int add(lua_State *L, struct task *owner)
     api_check_options(L, 3, options);
     struct hook_spec spec = {
         .event = event,
-        .name = text_field(L, 3, "name", SCRIPT_NAME_MAX),
-        .once = flag_field(L, 3, "once"),
-        .replay = flag_field(L, 3, "replay"),
-        .timeout_us = ms_field(L, 3, "timeout_ms", 30000),
+        .name = get_string_option(L, 3, "name", SCRIPT_NAME_MAX),
+        .once = get_bool_option(L, 3, "once"),
+        .replay = get_bool_option(L, 3, "replay"),
+        .timeout_us = get_duration_option(L, 3, "timeout_ms", 30000),
         .owner = owner,
     };
     if (lua_istable(L, 3) && lua_getfield(L, 3, "priority") != LUA_TNIL) {
@@ -166,7 +166,7 @@ static int add(lua_State *L, struct task *owner)
     if (lua_istable(L, 3) && lua_getfield(L, 3, "from_index") != LUA_TNIL) {
         lua_Integer from = luaL_checkinteger(L, -1);
         luaL_argcheck(L, from > 0 && strcmp(event, "commit") == 0, 3,
-                      "from_index is an index of the log, for commit hooks");
+                      "from_index must be a positive log index and requires a commit hook");
         spec.from_index = (uint64_t)from;
     }
     luaL_argcheck(L, !spec.replay || event_state_of(event) != STATE_NONE, 3,
@@ -179,13 +179,13 @@ static int add(lua_State *L, struct task *owner)
 /* on(event, fn, opts?) -> Hook */
 static int core_on(lua_State *L)
 {
-    return add(L, NULL);
+    return register_hook(L, NULL);
 }
 
-/* on_in_scope(event, fn, opts?) -> Hook that is removed with the scope around the running task */
+/* on_in_scope(event, fn, opts?) -> Hook. The hook is removed when the current scope exits. */
 static int core_on_in_scope(lua_State *L)
 {
-    return add(L, task_scope(thread_app(L)->host->current));
+    return register_hook(L, task_scope(thread_app(L)->host->current));
 }
 
 /* while_leader(name, fn, opts?) -> Hook */
@@ -195,13 +195,13 @@ static int core_while_leader(lua_State *L)
     static const char *const reactions[] = {"retry", "step_down", "stop", NULL};
     size_t size;
     const char *name = luaL_checklstring(L, 1, &size);
-    luaL_argcheck(L, size > 0 && size < SCRIPT_NAME_MAX, 1, "the name is empty or too long");
+    luaL_argcheck(L, size > 0 && size < SCRIPT_NAME_MAX, 1, "name is empty or too long");
     luaL_checktype(L, 2, LUA_TFUNCTION);
     api_check_options(L, 3, options);
     struct hook_spec spec = {.event = "while_leader", .name = name};
-    uint64_t grace_us = ms_field(L, 3, "grace_ms", 2000);
-    uint64_t settle_us = ms_field(L, 3, "settle_ms", 0);
-    const char *reaction = text_field(L, 3, "on_error", 32);
+    uint64_t grace_us = get_duration_option(L, 3, "grace_ms", 2000);
+    uint64_t settle_us = get_duration_option(L, 3, "settle_ms", 0);
+    const char *reaction = get_string_option(L, 3, "on_error", 32);
     int on_error = LEAD_RETRY;
     if (reaction != NULL) {
         lua_pushstring(L, reaction);
@@ -212,18 +212,18 @@ static int core_while_leader(lua_State *L)
     hook->lead.grace_us = grace_us;
     hook->lead.settle_us = settle_us;
     hook->lead.on_error = (enum lead_on_error)on_error;
-    lead_consider(hook);
+    lead_schedule(hook);
     return 1;
 }
 
-/* next_index() -> of the first commit that no script can know of yet */
+/* next_index() -> index of the first commit not yet visible to scripts */
 static int core_next_index(lua_State *L)
 {
     lua_pushinteger(L, (lua_Integer)feed_next_index(thread_app(L)->host));
     return 1;
 }
 
-/* hooks(event?) -> array of the app's hooks, in the order of their calls */
+/* hooks(event?) -> array of the app's hooks, in call order */
 static int core_hooks(lua_State *L)
 {
     struct app *app = thread_app(L);
@@ -231,7 +231,7 @@ static int core_hooks(lua_State *L)
     struct hook *hook;
     lua_Integer count = 0;
     lua_newtable(L);
-    TAILQ_FOREACH (hook, hooks_of(app), link) {
+    TAILQ_FOREACH (hook, app_hook_list(app), link) {
         if (hook->app == app && (event == NULL || strcmp(hook->event, event) == 0)) {
             hook_push(L, hook);
             lua_rawseti(L, -2, ++count);
@@ -240,23 +240,23 @@ static int core_hooks(lua_State *L)
     return 1;
 }
 
-/* emit(event, payload): to the hooks of all applications of this node */
+/* emit(event, payload): dispatches an event to all apps on this node */
 static int core_emit(lua_State *L)
 {
     const char *event = check_event(L, 1);
-    luaL_argcheck(L, strchr(event, '.') != NULL, 1, "an event of your own needs a '.' in its name");
+    luaL_argcheck(L, strchr(event, '.') != NULL, 1, "custom event names must contain a '.'");
     struct buffer fields = {0};
-    struct why why = {0};
+    struct errmsg errmsg = {0};
     lua_settop(L, 2);
     write_map(&fields, 1);
     write_text(&fields, "payload");
-    enum err err = value_encode(L, 2, VALUE_BYTES_MAX, &fields, &why);
+    enum err err = value_encode(L, 2, VALUE_BYTES_MAX, &fields, &errmsg);
     if (err == ERR_OK) {
-        hooks_tell(thread_app(L)->host, event, buffer_bytes(&fields));
+        hooks_emit(thread_app(L)->host, event, buffer_bytes(&fields));
     }
     buffer_close(&fields);
     if (err != ERR_OK) {
-        return luaL_error(L, "%s", why.text);
+        return luaL_error(L, "%s", errmsg.text);
     }
     return 0;
 }
@@ -345,7 +345,7 @@ void api_hook_add(lua_State *L)
         {"next_index", core_next_index},
         {"hooks", core_hooks},
         {"emit", core_emit},
-        {"wrong_event", core_wrong_event},
+        {"wrong_event", core_event_name_error},
         {NULL, NULL},
     };
     luaL_setfuncs(L, functions, 0);

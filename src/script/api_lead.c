@@ -1,5 +1,5 @@
-/* moonkeeper.core: the object that a while_leader's function is given. Its spawn, on and every are
- * those of the scope it runs in (lua/moonkeeper/lead.lua). */
+/* moonkeeper.core: the leadership handle passed to while_leader callbacks. Its spawn, on and every
+ * methods delegate to the enclosing scope (lua/moonkeeper/lead.lua). */
 #include <lauxlib.h>
 #include <string.h>
 
@@ -12,13 +12,13 @@
 
 #define LEAD_TYPE "moonkeeper.lead"
 
-/* Registry key: methods that Lua adds. */
+/* Registry key of the method table, which Lua code extends. */
 static const char methods_key;
 
 struct lead_handle {
     uint64_t term;
     uint64_t token;
-    uint64_t losses; /* before it */
+    uint64_t losses; /* leadership loss count at creation */
 };
 
 static struct lead_handle *check_handle(lua_State *L)
@@ -34,17 +34,17 @@ void api_lead_push(lua_State *L, uint64_t term, uint64_t token)
     luaL_setmetatable(L, LEAD_TYPE);
 }
 
-static void raise_unless_null(lua_State *L, const char *why)
+static void raise_if_not_leader(lua_State *L, const char *reason)
 {
-    if (why != NULL) {
-        report_raise(L, ERR_NOT_LEADER, why);
+    if (reason != NULL) {
+        report_raise(L, ERR_NOT_LEADER, reason);
     }
 }
 
 void api_lead_require(lua_State *L, const struct task *task)
 {
     if (task->lead != NULL) {
-        raise_unless_null(L, lead_why_lost(task->app->host, task->lead->lead.token));
+        raise_if_not_leader(L, lead_loss_reason(task->app->host, task->lead->lead.token));
     }
 }
 
@@ -55,15 +55,15 @@ static int lead_valid(lua_State *L)
     return 1;
 }
 
-/* lead:is_lost() -> boolean: it was not handed over; this node may lead again, under the same token
- */
+/* lead:is_lost() -> boolean. True if leadership was lost rather than transferred. The node may
+ * regain leadership with the same token. */
 static int lead_is_lost(lua_State *L)
 {
     lua_pushboolean(L, check_handle(L)->losses != thread_app(L)->host->leadership.losses);
     return 1;
 }
 
-/* lead:remaining_ms() -> integer: until the work is ended unless the lease is renewed */
+/* lead:remaining_ms() -> time until leader tasks are stopped, unless the lease is renewed */
 static int lead_remaining(lua_State *L)
 {
     uint64_t us = lead_remaining_us(thread_app(L)->host, check_handle(L)->token);
@@ -71,10 +71,10 @@ static int lead_remaining(lua_State *L)
     return 1;
 }
 
-/* lead:check(): raise if the leadership is gone */
+/* lead:check(): raises an error if leadership has ended */
 static int lead_check(lua_State *L)
 {
-    raise_unless_null(L, lead_why_over(thread_app(L)->host, check_handle(L)->token));
+    raise_if_not_leader(L, lead_stop_reason(thread_app(L)->host, check_handle(L)->token));
     return 0;
 }
 
@@ -94,7 +94,7 @@ static int lead_index(lua_State *L)
     return 1;
 }
 
-/* lead_methods(): the table of methods, for Lua to add to */
+/* lead_methods() -> method table of the handle */
 static int core_lead_methods(lua_State *L)
 {
     lua_rawgetp(L, LUA_REGISTRYINDEX, &methods_key);

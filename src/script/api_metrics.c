@@ -1,4 +1,4 @@
-/* moonkeeper.core: figures for the page of /metrics. */
+/* moonkeeper.core: script-defined metrics, exported at /metrics. */
 #include <lauxlib.h>
 #include <math.h>
 #include <stdlib.h>
@@ -11,30 +11,29 @@
 static const char *const types[] = {"moonkeeper.counter", "moonkeeper.gauge",
                                     "moonkeeper.histogram"};
 
-/* Those that durations in seconds are looked at in. */
+/* Default histogram buckets, suitable for durations in seconds. */
 static const double default_bounds[] = {0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10};
 
-/* ---- what is asked for ----------------------------------------------------------------------- */
+/* ---- argument parsing ------------------------------------------------------------------------ */
 
-static int by_name(const void *a, const void *b)
+static int compare_labels(const void *a, const void *b)
 {
     return strcmp(((const struct metrics_label *)a)->name, ((const struct metrics_label *)b)->name);
 }
 
-/* The text at index, which has no zero byte. */
+/* Returns the string at index. Raises an error if it contains a NUL byte. */
 static const char *label_text(lua_State *L, int index)
 {
     size_t size;
     const char *text = lua_tolstring(L, index, &size);
     if (strlen(text) != size) {
-        luaL_error(L, "a label has no zero bytes");
+        luaL_error(L, "label must not contain NUL bytes");
     }
     return text;
 }
 
-/* The table of labels at index, which may be absent. Their values are left on the stack: they may
- * have been numbers.
- */
+/* Reads the optional label table at index. Values are converted to strings and left on the stack to
+ * keep them alive. */
 static uint32_t push_labels(lua_State *L, int index, struct metrics_label *out)
 {
     uint32_t count = 0;
@@ -46,10 +45,11 @@ static uint32_t push_labels(lua_State *L, int index, struct metrics_label *out)
     lua_pushnil(L);
     while (lua_next(L, index) != 0) {
         int type = lua_type(L, -1);
-        luaL_argcheck(L, lua_type(L, -2) == LUA_TSTRING, index, "labels are { name = value }");
+        luaL_argcheck(L, lua_type(L, -2) == LUA_TSTRING, index,
+                      "labels must be a table { name = value }");
         luaL_argcheck(L, type == LUA_TSTRING || type == LUA_TNUMBER || type == LUA_TBOOLEAN, index,
-                      "a label's value is a string, a number or a boolean");
-        luaL_argcheck(L, count < METRIC_LABELS_MAX, index, "more than 8 labels");
+                      "label value must be a string, number or boolean");
+        luaL_argcheck(L, count < METRIC_LABELS_MAX, index, "too many labels (limit is 8)");
         luaL_tolstring(L, -1, NULL);
         out[count++] =
             (struct metrics_label){.name = label_text(L, -3), .value = label_text(L, -1)};
@@ -57,27 +57,27 @@ static uint32_t push_labels(lua_State *L, int index, struct metrics_label *out)
         lua_pushvalue(L, -2);
         lua_remove(L, -3); /* text, key */
     }
-    qsort(out, count, sizeof *out, by_name);
+    qsort(out, count, sizeof *out, compare_labels);
     return count;
 }
 
-/* Option buckets of the table at index. */
+/* Reads the buckets option from the table at index. */
 static uint32_t read_bounds(lua_State *L, int index, double *out)
 {
     if (!lua_istable(L, index) || lua_getfield(L, index, "buckets") == LUA_TNIL) {
         memcpy(out, default_bounds, sizeof default_bounds);
         return sizeof default_bounds / sizeof default_bounds[0];
     }
-    luaL_argcheck(L, lua_istable(L, -1), index, "option buckets is a list of numbers");
+    luaL_argcheck(L, lua_istable(L, -1), index, "option buckets must be a list of numbers");
     lua_Integer count = luaL_len(L, -1);
     luaL_argcheck(L, count >= 1 && count <= METRIC_BOUNDS_MAX, index,
-                  "option buckets has 1 to 32 numbers");
+                  "option buckets must contain 1 to 32 numbers");
     for (lua_Integer i = 0; i < count; i++) {
         lua_rawgeti(L, -1, i + 1);
         int is_number;
         out[i] = lua_tonumberx(L, -1, &is_number);
         luaL_argcheck(L, is_number && isfinite(out[i]) && (i == 0 || out[i] > out[i - 1]), index,
-                      "option buckets is a list of ascending numbers");
+                      "option buckets must be a list of ascending numbers");
         lua_pop(L, 1);
     }
     return (uint32_t)count;
@@ -87,13 +87,13 @@ static const char *read_help(lua_State *L, int index)
 {
     static const char *const known[] = {"help", "buckets", NULL};
     if (lua_isnoneornil(L, index)) {
-        return "Of a script.";
+        return "Script-defined metric.";
     }
     api_check_options(L, index, known);
     if (lua_getfield(L, index, "help") == LUA_TNIL) {
-        return "Of a script.";
+        return "Script-defined metric.";
     }
-    luaL_argcheck(L, lua_type(L, -1) == LUA_TSTRING, index, "option help is a string");
+    luaL_argcheck(L, lua_type(L, -1) == LUA_TSTRING, index, "option help must be a string");
     return lua_tostring(L, -1);
 }
 
@@ -112,9 +112,9 @@ static int open_metric(lua_State *L, enum metrics_kind kind)
     struct metric **handle = lua_newuserdatauv(L, sizeof(struct metric *), 0);
     *handle = NULL;
     luaL_setmetatable(L, types[kind]);
-    struct why why = {""};
-    if (metric_open(thread_app(L), &spec, handle, &why) != ERR_OK) {
-        return luaL_error(L, "%s", why.text);
+    struct errmsg errmsg = {""};
+    if (metric_open(thread_app(L), &spec, handle, &errmsg) != ERR_OK) {
+        return luaL_error(L, "%s", errmsg.text);
     }
     return 1;
 }
@@ -142,7 +142,7 @@ static int core_histogram(lua_State *L)
 static struct metric *check_metric(lua_State *L, enum metrics_kind kind)
 {
     struct metric **handle = luaL_checkudata(L, 1, types[kind]);
-    luaL_argcheck(L, *handle != NULL, 1, "it was never opened");
+    luaL_argcheck(L, *handle != NULL, 1, "metric is not initialized");
     return *handle;
 }
 
@@ -151,7 +151,7 @@ static int counter_add(lua_State *L)
 {
     struct metric *m = check_metric(L, METRICS_COUNTER);
     lua_Number n = luaL_optnumber(L, 2, 1);
-    luaL_argcheck(L, n >= 0, 2, "a counter does not go down");
+    luaL_argcheck(L, n >= 0, 2, "counter increment must not be negative");
     metric_add(m, n);
     return 0;
 }
@@ -187,7 +187,7 @@ static int metric_gc(lua_State *L)
     return 0;
 }
 
-/* ---- opening --------------------------------------------------------------------------------- */
+/* ---- registration ---------------------------------------------------------------------------- */
 
 void api_metrics_prepare(lua_State *L)
 {

@@ -6,14 +6,14 @@
 #include "script/api.h"
 #include "script/report.h"
 
-/* msgpack.encode(value) -> bytes. Stack: [-1, +1]. Raises: what is not data. */
+/* msgpack.encode(value) -> bytes. Stack: [-1, +1]. Raises: unserializable value. */
 static int msgpack_encode(lua_State *L)
 {
     luaL_checkany(L, 1);
-    struct why why = {.text = ""};
+    struct errmsg errmsg = {.text = ""};
     struct buffer *value = value_buffer_push(L);
-    if (value_encode(L, 1, VALUE_BYTES_MAX, value, &why) != ERR_OK) {
-        return luaL_error(L, "%s", why.text);
+    if (value_encode(L, 1, VALUE_BYTES_MAX, value, &errmsg) != ERR_OK) {
+        return luaL_error(L, "%s", errmsg.text);
     }
     lua_pushlstring(L, (const char *)value->data, value->size);
     buffer_close(value);
@@ -25,10 +25,10 @@ static int msgpack_decode(lua_State *L)
 {
     size_t size;
     const char *text = luaL_checklstring(L, 1, &size);
-    struct why why = {.text = ""};
-    enum err e = value_decode(L, bytes_of(text, size), NULL, &why);
+    struct errmsg errmsg = {.text = ""};
+    enum err e = value_decode(L, bytes_of(text, size), NULL, &errmsg);
     if (e != ERR_OK) {
-        return report_fail(L, e, why.text);
+        return report_fail(L, e, errmsg.text);
     }
     if (lua_isnil(L, -1)) {
         value_push_null(L);
@@ -65,7 +65,7 @@ static int base64_decode(lua_State *L)
     bool good = base64_read(bytes_of(text, size), bytes);
     lua_pushlstring(L, bytes->size > 0 ? (const char *)bytes->data : "", bytes->size);
     buffer_close(bytes);
-    return good ? 1 : report_fail(L, ERR_INVALID, "this is no base64");
+    return good ? 1 : report_fail(L, ERR_INVALID, "invalid base64");
 }
 
 int api_base64_open(lua_State *L)

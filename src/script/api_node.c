@@ -1,4 +1,4 @@
-/* moonkeeper.core: the node as scripts see it: requests, status, clock, log, configuration. */
+/* moonkeeper.core: node requests, status, clocks, logging and configuration. */
 #include <lauxlib.h>
 #include <stdio.h>
 #include <string.h>
@@ -14,55 +14,56 @@
 
 /* Registry key: the app's configuration. */
 static const char config_key;
-/* Registry keys: what the generation before has left, and the function that leaves it. */
+/* Registry keys: the previous generation's saved value and the lifecycle callbacks. */
 static const char saved_key;
 static const char on_reload_key;
 static const char on_end_key;
 
-/* The arguments from the second on, as an array. Errors: those of value_encode(). */
-static enum err write_params(lua_State *L, struct buffer *params, struct why *why)
+/* Encodes all arguments after the first as an array. Errors: see value_encode(). */
+static enum err write_params(lua_State *L, struct buffer *params, struct errmsg *errmsg)
 {
     int count = lua_gettop(L);
     enum err err = ERR_OK;
     write_array(params, (uint32_t)count - 1);
     for (int i = 2; i <= count && err == ERR_OK; i++) {
-        err = value_encode(L, i, VALUE_BYTES_MAX, params, why);
+        err = value_encode(L, i, VALUE_BYTES_MAX, params, errmsg);
     }
     return err;
 }
 
-/* request(method, ...) -> result | nil, err: ask the node; the arguments are the parameters */
+/* request(method, ...) -> result | nil, err. Calls an RPC method on the local node. */
 static int core_request(lua_State *L)
 {
     const char *method = luaL_checkstring(L, 1);
-    task_that_waits(L);
+    task_require_waitable(L);
     struct buffer params = {0};
-    struct why why = {0};
-    enum err err = write_params(L, &params, &why);
+    struct errmsg errmsg = {0};
+    enum err err = write_params(L, &params, &errmsg);
     if (err == ERR_OK) {
         return request_wait(L, method, &params);
     }
     buffer_close(&params);
-    return err == ERR_TOO_LARGE ? report_fail(L, err, why.text) : report_misuse(L, why.text);
+    return err == ERR_TOO_LARGE ? report_fail(L, err, errmsg.text)
+                                : report_usage_error(L, errmsg.text);
 }
 
-/* asks_as_user() -> true where requests are refused that this user may not make */
-static int core_asks_as_user(lua_State *L)
+/* asks_as_user() -> true if the task's requests are checked against a user's permissions */
+static int core_runs_as_user(lua_State *L)
 {
     const struct task *task = thread_app(L)->host->current;
-    lua_pushboolean(L, task != NULL && task->asker.size > 0);
+    lua_pushboolean(L, task != NULL && task->principal.size > 0);
     return 1;
 }
 
-/* tell(method): a request without parameters whose answer is not waited for */
-static int core_tell(lua_State *L)
+/* tell(method): sends a request without waiting for the reply */
+static int core_notify(lua_State *L)
 {
     const char *method = luaL_checkstring(L, 1);
     struct buffer params = {0};
-    struct why why = {0};
-    if (write_params(L, &params, &why) != ERR_OK) {
+    struct errmsg errmsg = {0};
+    if (write_params(L, &params, &errmsg) != ERR_OK) {
         buffer_close(&params);
-        return luaL_error(L, "%s", why.text);
+        return luaL_error(L, "%s", errmsg.text);
     }
     request_send(thread_app(L)->host, method, &params);
     return 0;
@@ -103,7 +104,7 @@ static void push_peers(lua_State *L, const struct script_view *view)
         set_bool(L, "online", peer->online);
         if (view->role == SCRIPT_LEADER) {
             set_u64(L, "match", peer->match);
-            if (peer->rtt_us > 0) { /* else it is not known yet */
+            if (peer->rtt_us > 0) { /* 0 until measured */
                 set_u64(L, "rtt_us", peer->rtt_us);
             }
         }
@@ -132,7 +133,7 @@ static int core_status(lua_State *L)
     return 1;
 }
 
-/* is_leader() -> boolean: leader, ready to act, and with a valid lease */
+/* is_leader() -> true if this node is a ready leader with a valid lease */
 static int core_is_leader(lua_State *L)
 {
     struct script_host *host = thread_app(L)->host;
@@ -160,21 +161,21 @@ static int core_info(lua_State *L)
     return 1;
 }
 
-/* now_ms() -> number: a clock that never steps */
+/* now_ms() -> monotonic time */
 static int core_now_ms(lua_State *L)
 {
     lua_pushinteger(L, (lua_Integer)(host_now_us(thread_app(L)->host) / 1000));
     return 1;
 }
 
-/* wall_ms() -> integer: since 1970 */
+/* wall_ms() -> Unix time */
 static int core_wall_ms(lua_State *L)
 {
     lua_pushinteger(L, (lua_Integer)clock_wall_ms(thread_app(L)->host->options.clock));
     return 1;
 }
 
-/* elapsed_ms() -> integer: the cluster's own clock, as far as this node knows it */
+/* elapsed_ms() -> this node's estimate of cluster time */
 static int core_elapsed_ms(lua_State *L)
 {
     struct script_host *host = thread_app(L)->host;
@@ -182,8 +183,8 @@ static int core_elapsed_ms(lua_State *L)
     inbox_view(&host->inbox, &view);
     uint64_t now_us = host_now_us(host);
     uint64_t to_us = now_us < view.lease_until_us ? now_us : view.lease_until_us;
-    uint64_t since_us = to_us > view.elapsed_at_us ? to_us - view.elapsed_at_us : 0;
-    lua_pushinteger(L, (lua_Integer)((view.elapsed_us + since_us) / 1000));
+    uint64_t since_us = to_us > view.cluster_time_at_us ? to_us - view.cluster_time_at_us : 0;
+    lua_pushinteger(L, (lua_Integer)((view.cluster_time_us + since_us) / 1000));
     return 1;
 }
 
@@ -194,38 +195,38 @@ static int core_config(lua_State *L)
     return 1;
 }
 
-/* declared(good): the configuration was held against a schema */
-static int core_declared(lua_State *L)
+/* declared(valid): records the result of validating the configuration against a schema */
+static int core_mark_config_validated(lua_State *L)
 {
     struct app *app = thread_app(L);
-    app->declared_good = (!app->declared || app->declared_good) && lua_toboolean(L, 1);
+    app->config_valid = (!app->declared || app->config_valid) && lua_toboolean(L, 1);
     app->declared = true;
     return 0;
 }
 
-/* lacking(): a value of the configuration was asked for that is not there */
-static int core_lacking(lua_State *L)
+/* lacking(): records that the script accessed a missing setting */
+static int core_mark_setting_missing(lua_State *L)
 {
-    thread_app(L)->lacks_settings = true;
+    thread_app(L)->missing_settings = true;
     return 0;
 }
 
-/* alert(name, text | nil): told in the status until it is taken back */
+/* alert(name, text | nil): sets or clears an alert in the node status */
 static int core_alert(lua_State *L)
 {
     struct app *app = thread_app(L);
     const char *name = luaL_checkstring(L, 1), *text = luaL_optstring(L, 2, NULL);
     luaL_argcheck(L, name[0] != 0 && strlen(name) < sizeof app->alerts[0].name, 1,
-                  "the name is empty or too long");
-    struct alert *free_one = NULL, *same = NULL;
+                  "name is empty or too long");
+    struct alert *free_slot = NULL, *same = NULL;
     for (size_t i = SCRIPT_ALERTS; i-- > 0;) {
         struct alert *alert = &app->alerts[i];
         same = strcmp(alert->name, name) == 0 ? alert : same;
-        free_one = alert->name[0] == 0 ? alert : free_one;
+        free_slot = alert->name[0] == 0 ? alert : free_slot;
     }
-    same = same != NULL ? same : free_one;
+    same = same != NULL ? same : free_slot;
     if (same == NULL) {
-        return luaL_error(L, "there are %d alerts already", SCRIPT_ALERTS);
+        return luaL_error(L, "too many alerts (limit is %d)", SCRIPT_ALERTS);
     }
     text_copy(same->name, sizeof same->name, text != NULL ? name : "");
     text_copy(same->text, sizeof same->text, text != NULL ? text : "");
@@ -235,7 +236,7 @@ static int core_alert(lua_State *L)
 
 /* ---- generations ----------------------------------------------------------------------------- */
 
-/* on_reload(fn | nil): what it returns is mk.saved of the next generation */
+/* on_reload(fn | nil): the result of fn becomes mk.saved in the next generation */
 static int core_on_reload(lua_State *L)
 {
     if (!lua_isnil(L, 1)) {
@@ -265,7 +266,7 @@ bool api_push_on_end(lua_State *L)
     return lua_rawgetp(L, LUA_REGISTRYINDEX, &on_end_key) == LUA_TFUNCTION;
 }
 
-/* saved() -> what the generation before has left, or nil */
+/* saved() -> value saved by the previous generation, or nil */
 static int core_saved(lua_State *L)
 {
     lua_rawgetp(L, LUA_REGISTRYINDEX, &saved_key);
@@ -274,9 +275,9 @@ static int core_saved(lua_State *L)
 
 void api_set_saved(lua_State *L, struct bytes saved)
 {
-    struct why why = {0};
-    if (value_decode(L, saved, NULL, &why) != ERR_OK) {
-        luaL_error(L, "%s", why.text);
+    struct errmsg errmsg = {0};
+    if (value_decode(L, saved, NULL, &errmsg) != ERR_OK) {
+        luaL_error(L, "%s", errmsg.text);
     }
     lua_rawsetp(L, LUA_REGISTRYINDEX, &saved_key);
 }
@@ -285,8 +286,9 @@ void api_set_saved(lua_State *L, struct bytes saved)
 
 enum { LOG_FIELDS_MAX = 16 };
 
-/* The value on top as a field; strings stay on the stack while they are needed. Stack: [-0, +1]. */
-static struct log_field field_of(lua_State *L, const char *key, int index)
+/* Converts the value at index to a log field, anchoring any string on the stack. Stack: [-0,
+ * +1]. */
+static struct log_field to_log_field(lua_State *L, const char *key, int index)
 {
     switch (lua_type(L, index)) {
     case LUA_TBOOLEAN:
@@ -304,8 +306,9 @@ static struct log_field field_of(lua_State *L, const char *key, int index)
     }
 }
 
-/* The first LOG_FIELDS_MAX text keys of the table at index, in order; borrowed from the table. */
-static size_t first_keys(lua_State *L, int index, const char **keys)
+/* Collects the first LOG_FIELDS_MAX string keys in sorted order. The keys are borrowed from the
+ * table. */
+static size_t collect_sorted_keys(lua_State *L, int index, const char **keys)
 {
     size_t count = 0;
     lua_pushnil(L);
@@ -325,35 +328,34 @@ static size_t first_keys(lua_State *L, int index, const char **keys)
     return count;
 }
 
-/* A line has each name once: a script's field that is called as one of the node's, and says
- * something else, gets an underscore at its end, and so does one that has such underscores already.
- * Stack: [-0, +1]. */
+/* Pushes a unique log field name. Appends an underscore if key, ignoring trailing underscores,
+ * collides with a built-in field. Stack: [-0, +1]. */
 static const char *push_field_name(lua_State *L, const char *key)
 {
-    static const char *const ours[] = {"ts",  "level", "msg",  "node",
-                                       "app", "hook",  "term", "index"};
+    static const char *const reserved[] = {"ts",  "level", "msg",  "node",
+                                           "app", "hook",  "term", "index"};
     size_t size = strlen(key);
     while (size > 0 && key[size - 1] == '_') {
         size--;
     }
     bool taken = false;
-    for (size_t i = 0; i < sizeof ours / sizeof *ours; i++) {
-        taken = taken || (strlen(ours[i]) == size && memcmp(ours[i], key, size) == 0);
+    for (size_t i = 0; i < sizeof reserved / sizeof *reserved; i++) {
+        taken = taken || (strlen(reserved[i]) == size && memcmp(reserved[i], key, size) == 0);
     }
     return lua_pushfstring(L, "%s%s", key, taken ? "_" : "");
 }
 
-struct own_fields {
+struct builtin_fields {
     struct log_field at[REPORT_FIELDS_MAX];
     size_t count;
 };
 
-/* Is the value on top what the node's field of this name says? Then that one is left out.
- * Stack: [-0, +0]. */
-static bool takes_place(lua_State *L, const char *key, struct own_fields *own)
+/* Removes the built-in field named key if it equals the value on top of the stack. Returns true if
+ * removed. Stack: [-0, +0]. */
+static bool remove_duplicate_field(lua_State *L, const char *key, struct builtin_fields *builtin)
 {
-    for (size_t i = 0; i < own->count; i++) {
-        struct log_field *field = &own->at[i];
+    for (size_t i = 0; i < builtin->count; i++) {
+        struct log_field *field = &builtin->at[i];
         if (strcmp(field->key, key) != 0) {
             continue;
         }
@@ -362,30 +364,32 @@ static bool takes_place(lua_State *L, const char *key, struct own_fields *own)
                 ? lua_isinteger(L, -1) && (uint64_t)lua_tointeger(L, -1) == field->u64
                 : lua_type(L, -1) == LUA_TSTRING && bytes_is(field->text, lua_tostring(L, -1));
         if (same) {
-            own->count--;
-            memmove(field, field + 1, (own->count - i) * sizeof *field);
+            builtin->count--;
+            memmove(field, field + 1, (builtin->count - i) * sizeof *field);
         }
         return same;
     }
     return false;
 }
 
-/* The fields of the table at index, in order of keys. Their strings stay on the stack. */
-static size_t push_fields(lua_State *L, int index, struct own_fields *own, struct log_field *fields)
+/* Converts the table at index to log fields sorted by key. The strings remain on the stack. */
+static size_t push_fields(lua_State *L, int index, struct builtin_fields *builtin,
+                          struct log_field *fields)
 {
     const char *keys[LOG_FIELDS_MAX];
     luaL_checkstack(L, LOG_FIELDS_MAX * 4 + 8, NULL);
-    size_t count = first_keys(L, index, keys);
+    size_t count = collect_sorted_keys(L, index, keys);
     int first = lua_gettop(L) + 1;
     for (size_t i = 0; i < count; i++) {
-        lua_pushstring(L, keys[i]); /* a __tostring below may change the table */
+        lua_pushstring(L, keys[i]); /* __tostring may modify the table */
     }
     for (size_t i = 0; i < count; i++) {
         const char *key = lua_tostring(L, first + (int)i);
         const char *name = push_field_name(L, key);
         lua_pushvalue(L, first + (int)i);
         lua_rawget(L, index);
-        fields[i] = field_of(L, takes_place(L, key, own) ? key : name, lua_gettop(L));
+        fields[i] =
+            to_log_field(L, remove_duplicate_field(L, key, builtin) ? key : name, lua_gettop(L));
     }
     return count;
 }
@@ -400,22 +404,22 @@ static int core_log(lua_State *L)
     size_t size;
     const char *message = luaL_tolstring(L, 2, &size);
     struct log_field fields[LOG_FIELDS_MAX + REPORT_FIELDS_MAX];
-    struct own_fields own;
+    struct builtin_fields builtin;
     if (log == NULL || level < (int)log->level) {
         return 0;
     }
     size_t count = 0;
-    own.count = report_fields(app, app->host->current, own.at);
+    builtin.count = report_fields(app, app->host->current, builtin.at);
     if (lua_istable(L, 3)) {
-        count = push_fields(L, 3, &own, fields);
+        count = push_fields(L, 3, &builtin, fields);
     }
-    memcpy(fields + count, own.at, own.count * sizeof *own.at);
-    count += own.count;
+    memcpy(fields + count, builtin.at, builtin.count * sizeof *builtin.at);
+    count += builtin.count;
     log_write(log, (enum log_level)level, bytes_of(message, size), fields, count);
     return 0;
 }
 
-/* ---- opening --------------------------------------------------------------------------------- */
+/* ---- registration ---------------------------------------------------------------------------- */
 
 void api_prepare(lua_State *L, struct bytes config)
 {
@@ -427,16 +431,16 @@ void api_prepare(lua_State *L, struct bytes config)
     api_cron_prepare(L);
     api_exec_prepare(L);
     api_http_prepare(L);
-    struct why why = {0};
+    struct errmsg errmsg = {0};
     if (config.size == 0) {
         lua_newtable(L);
-    } else if (value_decode(L, config, NULL, &why) != ERR_OK) {
-        luaL_error(L, "configuration: %s", why.text);
+    } else if (value_decode(L, config, NULL, &errmsg) != ERR_OK) {
+        luaL_error(L, "configuration: %s", errmsg.text);
     }
     lua_rawsetp(L, LUA_REGISTRYINDEX, &config_key);
 }
 
-static int array(lua_State *L)
+static int core_array(lua_State *L)
 {
     return value_array(L);
 }
@@ -445,8 +449,8 @@ void api_node_add(lua_State *L)
 {
     static const luaL_Reg functions[] = {
         {"request", core_request},
-        {"asks_as_user", core_asks_as_user},
-        {"tell", core_tell},
+        {"asks_as_user", core_runs_as_user},
+        {"tell", core_notify},
         {"status", core_status},
         {"is_leader", core_is_leader},
         {"info", core_info},
@@ -454,14 +458,14 @@ void api_node_add(lua_State *L)
         {"wall_ms", core_wall_ms},
         {"elapsed_ms", core_elapsed_ms},
         {"config", core_config},
-        {"declared", core_declared},
-        {"lacking", core_lacking},
+        {"declared", core_mark_config_validated},
+        {"lacking", core_mark_setting_missing},
         {"alert", core_alert},
         {"on_reload", core_on_reload},
         {"on_end", core_on_end},
         {"saved", core_saved},
         {"log", core_log},
-        {"array", array},
+        {"array", core_array},
         {NULL, NULL},
     };
     luaL_setfuncs(L, functions, 0);

@@ -9,7 +9,7 @@
 #include "script/task.h"
 #include "script/thread.h"
 
-uint64_t api_until_us(lua_State *L, int index)
+uint64_t api_opt_deadline_us(lua_State *L, int index)
 {
     if (lua_isnoneornil(L, index)) {
         return UINT64_MAX;
@@ -17,10 +17,10 @@ uint64_t api_until_us(lua_State *L, int index)
     int is_number;
     lua_Number ms = lua_tonumberx(L, index, &is_number);
     if (!is_number) {
-        report_misuse(
-            L, lua_pushfstring(L, "a time in ms is a number, not a %s", luaL_typename(L, index)));
+        report_usage_error(L, lua_pushfstring(L, "duration in ms must be a number, got %s",
+                                              luaL_typename(L, index)));
     } else if (!(ms >= 0)) {
-        report_misuse(L, "a time in ms cannot be negative");
+        report_usage_error(L, "duration must not be negative");
     }
     uint64_t now_us = host_now_us(thread_app(L)->host);
     return ms < 1e15 ? now_us + (uint64_t)(ms * 1000) : UINT64_MAX - 1;
@@ -31,15 +31,15 @@ static struct task *check_task(lua_State *L, int index)
     return luaL_checkudata(L, index, TASK_TYPE);
 }
 
-/* Who is the parent of what the running task makes? What a chunk makes (the main one, or one that
- * is evaluated) has none: it outlives the chunk. */
-static struct task *parent_for(lua_State *L)
+/* Returns the parent for a new task. Tasks spawned by a main chunk or eval have no parent, so they
+ * outlive the chunk. */
+static struct task *get_spawn_parent(lua_State *L)
 {
     struct task *task = thread_app(L)->host->current;
     return task != NULL && task->kind != TASK_MAIN && task->kind != TASK_EVAL ? task : NULL;
 }
 
-/* Spawn the function at index 1, above which are its arguments. */
+/* Spawns the function at index 1, passing the rest of the stack as arguments. */
 static int spawn(lua_State *L, struct task *parent, const char *where)
 {
     luaL_checktype(L, 1, LUA_TFUNCTION);
@@ -51,13 +51,13 @@ static int spawn(lua_State *L, struct task *parent, const char *where)
     return 1;
 }
 
-static const char *where_of(const struct task *parent)
+static const char *inherited_label(const struct task *parent)
 {
     return parent != NULL ? parent->where : "task";
 }
 
-/* The task on top is work of its own, as scripts see it. */
-static int as_work(lua_State *L)
+/* Marks the task on top of the stack as a user-visible task that its parent waits for. */
+static int mark_as_work(lua_State *L)
 {
     struct task *task = lua_touserdata(L, -1);
     task->is_work = true;
@@ -65,36 +65,36 @@ static int as_work(lua_State *L)
     return 1;
 }
 
-/* spawn(fn, ...) -> Task, child of the running task, which it serves */
+/* spawn(fn, ...) -> Task. Spawns an internal helper of the current task. */
 static int core_spawn(lua_State *L)
 {
-    struct task *parent = parent_for(L);
-    return spawn(L, parent, where_of(parent));
+    struct task *parent = get_spawn_parent(L);
+    return spawn(L, parent, inherited_label(parent));
 }
 
-/* spawn_work(fn, ...) -> Task, child of the running task, which ends after it */
+/* spawn_work(fn, ...) -> Task. Spawns a child that the current task waits for before finishing. */
 static int core_spawn_work(lua_State *L)
 {
     core_spawn(L);
-    return as_work(L);
+    return mark_as_work(L);
 }
 
-/* spawn_named(where, fn, ...) -> Task, as spawn_work; where is its place in messages */
+/* spawn_named(where, fn, ...) -> Task. Like spawn_work, with a label for error messages. */
 static int core_spawn_named(lua_State *L)
 {
     char where[TASK_WHERE_MAX];
     snprintf(where, sizeof where, "%s", luaL_checkstring(L, 1));
     lua_remove(L, 1);
-    spawn(L, parent_for(L), where);
-    return as_work(L);
+    spawn(L, get_spawn_parent(L), where);
+    return mark_as_work(L);
 }
 
-/* spawn_in_scope(fn, ...) -> Task, child of the scope around the running task */
+/* spawn_in_scope(fn, ...) -> Task. Spawns a child of the enclosing scope. */
 static int core_spawn_in_scope(lua_State *L)
 {
-    struct task *parent = task_scope(parent_for(L));
-    spawn(L, parent, where_of(parent));
-    return as_work(L);
+    struct task *parent = task_scope(get_spawn_parent(L));
+    spawn(L, parent, inherited_label(parent));
+    return mark_as_work(L);
 }
 
 static int spawn_lasting(lua_State *L, const struct task *creator)
@@ -102,14 +102,15 @@ static int spawn_lasting(lua_State *L, const struct task *creator)
     luaL_checktype(L, 1, LUA_TFUNCTION);
     const struct task_spec spec = {.kind = TASK_SPAWNED,
                                    .creator = creator,
-                                   .where = where_of(parent_for(L)),
-                                   .lasting = true};
+                                   .where = inherited_label(get_spawn_parent(L)),
+                                   .is_daemon = true};
     task_spawn(L, &spec, lua_gettop(L) - 1);
     return 1;
 }
 
-/* spawn_lasting(fn, ...) -> Task of the app: nobody's child, and the last to be ended */
-static int core_spawn_lasting(lua_State *L)
+/* spawn_lasting(fn, ...) -> Task. Spawns a parentless task that is canceled last when the app
+ * stops. */
+static int core_spawn_daemon(lua_State *L)
 {
     return spawn_lasting(L, thread_app(L)->host->current);
 }
@@ -121,11 +122,11 @@ static int core_spawn_shared(lua_State *L)
     return spawn_lasting(L, NULL);
 }
 
-/* spawn_scope(fn, ...) -> Task that is a scope, and fails when one of its children does */
+/* spawn_scope(fn, ...) -> Task. Spawns a scope, which fails if any of its children fails. */
 static int core_spawn_scope(lua_State *L)
 {
-    struct task *parent = parent_for(L);
-    spawn(L, parent, where_of(parent));
+    struct task *parent = get_spawn_parent(L);
+    spawn(L, parent, inherited_label(parent));
     struct task *task = lua_touserdata(L, -1);
     task->is_scope = true;
     task->fails_with_child = true;
@@ -144,9 +145,8 @@ static int core_current(lua_State *L)
     return 1;
 }
 
-/* nearest(t) -> what the table t has for the running task, or else for the nearest task above it
- * that it has something for; nil */
-static int core_nearest(lua_State *L)
+/* nearest(t) -> t[task] for the current task or its closest ancestor with an entry, or nil */
+static int core_lookup_inherited(lua_State *L)
 {
     luaL_checktype(L, 1, LUA_TTABLE);
     for (struct task *task = thread_app(L)->host->current; task != NULL; task = task->parent) {
@@ -162,11 +162,11 @@ static int core_nearest(lua_State *L)
 
 /* ---- sleeping -------------------------------------------------------------------------------- */
 
-static int woken(lua_State *L, int status, lua_KContext ctx)
+static int on_woken(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
     (void)ctx;
-    task_woken(L);
+    task_wake_reason(L);
     return 0;
 }
 
@@ -174,25 +174,25 @@ static int woken(lua_State *L, int status, lua_KContext ctx)
 static int core_sleep(lua_State *L)
 {
     luaL_checknumber(L, 1);
-    uint64_t until_us = api_until_us(L, 1);
-    task_that_waits(L);
-    return task_wait(L, until_us, woken, 0);
+    uint64_t until_us = api_opt_deadline_us(L, 1);
+    task_require_waitable(L);
+    return task_wait(L, until_us, on_woken, 0);
 }
 
-/* sleep_until(now_ms): on the clock of core.now_ms */
+/* sleep_until(deadline_ms): the deadline uses the core.now_ms clock */
 static int core_sleep_until(lua_State *L)
 {
     lua_Number at_ms = luaL_checknumber(L, 1);
-    task_that_waits(L);
+    task_require_waitable(L);
     uint64_t at_us = at_ms <= 0 ? 0 : at_ms < 1e15 ? (uint64_t)(at_ms * 1000) : UINT64_MAX - 1;
-    return task_wait(L, at_us, woken, 0);
+    return task_wait(L, at_us, on_woken, 0);
 }
 
-/* until_ms(ms?) -> on the clock of core.now_ms; nil without ms. Misuse is told at the script's
- * line. */
+/* until_ms(ms?) -> deadline on the core.now_ms clock, or nil if ms is absent. Errors are reported
+ * at the calling script line. */
 static int core_until_ms(lua_State *L)
 {
-    uint64_t until_us = api_until_us(L, 1);
+    uint64_t until_us = api_opt_deadline_us(L, 1);
     if (until_us == UINT64_MAX) {
         lua_pushnil(L);
     } else {
@@ -201,27 +201,26 @@ static int core_until_ms(lua_State *L)
     return 1;
 }
 
-/* checkpoint(): let others run, begin a new budget, raise if cancelled. In simulation the time that
- * was used passes. */
+/* checkpoint(): yields, resets the CPU budget, and raises an error if the task was canceled. In
+ * simulation, also sleeps for the CPU time consumed. */
 static int core_checkpoint(lua_State *L)
 {
-    struct task *task = task_that_waits(L);
+    struct task *task = task_require_waitable(L);
     struct script_host *host = task->app->host;
     uint64_t used_us = host->options.preempt == NULL ? preempt_used_us(task) + 1 : 0;
-    return task_wait(L, host_now_us(host) + used_us, woken, 0);
+    return task_wait(L, host_now_us(host) + used_us, on_woken, 0);
 }
 
-/* ---- park and wake: what events, channels and joins in Lua are made of
- * ----------------------------- */
+/* park and wake (primitives for events, channels and joins) */
 
-/* ticket() -> integer: of the running task's next wait */
+/* ticket() -> ID of the current task's next wait */
 static int core_ticket(lua_State *L)
 {
-    lua_pushinteger(L, (lua_Integer)task_that_waits(L)->ticket);
+    lua_pushinteger(L, (lua_Integer)task_require_waitable(L)->ticket);
     return 1;
 }
 
-static int unparked(lua_State *L, int status, lua_KContext ctx)
+static int on_unparked(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
     (void)ctx;
@@ -230,10 +229,10 @@ static int unparked(lua_State *L, int status, lua_KContext ctx)
     return 1;
 }
 
-/* park(ms?) -> "woken" | "timeout" | "cancelled"; after the last, call check() */
+/* park(ms?) -> "woken" | "timeout" | "cancelled". Call check() after a cancellation. */
 static int core_park(lua_State *L)
 {
-    uint64_t until_us = api_until_us(L, 1);
+    uint64_t until_us = api_opt_deadline_us(L, 1);
     struct task *task = thread_app(L)->host->current;
     if (task->woken_early) {
         task->woken_early = false;
@@ -242,15 +241,15 @@ static int core_park(lua_State *L)
         lua_pushliteral(L, "woken");
         return 1;
     }
-    if (task->cancelled != ERR_OK && !task->shielded) {
+    if (task->canceled != ERR_OK && !task->shielded) {
         lua_pushliteral(L, "cancelled");
         return 1;
     }
-    task_that_waits(L);
-    return task_wait(L, until_us, unparked, 0);
+    task_require_waitable(L);
+    return task_wait(L, until_us, on_unparked, 0);
 }
 
-/* wake(task, ticket) -> was it in that wait, or about to begin it? */
+/* wake(task, ticket) -> true if the task was in that wait or about to enter it */
 static int core_wake(lua_State *L)
 {
     struct task *task = check_task(L, 1);
@@ -259,25 +258,25 @@ static int core_wake(lua_State *L)
     bool will_wait = (task->state == TASK_READY || task->state == TASK_RUNNING) && is_next;
     if (waits) {
         task_wake(task, WAKE_CALL);
-    } else if (will_wait) { /* it lost the processor on the way */
+    } else if (will_wait) { /* preempted before parking */
         task->woken_early = true;
     }
     lua_pushboolean(L, waits || will_wait);
     return 1;
 }
 
-/* check(): raise if the running task was cancelled */
+/* check(): raises an error if the current task was canceled */
 static int core_check(lua_State *L)
 {
-    task_check(L);
+    task_check_canceled(L);
     return 0;
 }
 
-/* advance(): check(), and begin a new budget. For what takes the next of many that are there, and
- * waits only when there is none: a loop over them is no task that never waits. */
-static int core_advance(lua_State *L)
+/* advance(): like check(), but also resets the CPU budget. Queue consumers call this so that
+ * draining a backlog is not mistaken for a busy loop. */
+static int core_reset_budget(lua_State *L)
 {
-    task_check(L);
+    task_check_canceled(L);
     struct task *task = thread_app(L)->host->current;
     if (task != NULL) {
         task->burst_us = 0;
@@ -285,71 +284,69 @@ static int core_advance(lua_State *L)
     return 0;
 }
 
-/* undivided(fn, ...) -> its results: no other task runs meanwhile. For a few steps, which cannot
- * wait, on what several tasks change. */
-static int core_undivided(lua_State *L)
+/* undivided(fn, ...) -> results of fn. Calls fn with preemption disabled. Intended for short
+ * critical sections; fn cannot block. */
+static int core_call_atomic(lua_State *L)
 {
     struct task *task = thread_app(L)->host->current;
-    bool outer = task->undivided;
-    task->undivided = true;
+    bool outer = task->no_preempt;
+    task->no_preempt = true;
     int status = lua_pcall(L, lua_gettop(L) - 1, LUA_MULTRET, 0);
-    task->undivided = outer;
+    task->no_preempt = outer;
     return status == LUA_OK ? lua_gettop(L) : lua_error(L);
 }
 
-/* ---- ends of tasks
- * -------------------------------------------------------------------------------
- */
+/* task exit notifications */
 
-/* follow_end() -> the running task; next_end() will tell of its end. nil: it is a chunk, and what
- * it makes stays as long as the application. */
-static int core_follow_end(lua_State *L)
+/* follow_end() -> current task, after registering it with wait_next_exit(). Returns nil in a main chunk
+ * or eval, whose resources live as long as the app. */
+static int core_watch_exit(lua_State *L)
 {
-    struct task *task = parent_for(L);
+    struct task *task = get_spawn_parent(L);
     if (task == NULL) {
         lua_pushnil(L);
         return 1;
     }
-    lua_rawgetp(L, LUA_REGISTRYINDEX, &task_ends_key);
+    lua_rawgetp(L, LUA_REGISTRYINDEX, &task_exits_key);
     task_push(L, task);
     lua_pushvalue(L, -1);
     lua_rawsetp(L, -3, task);
-    task->end_followed = true;
+    task->exit_watched = true;
     return 1;
 }
 
-static int next_end(lua_State *L, int status, lua_KContext ctx)
+static int wait_next_exit(lua_State *L, int status, lua_KContext ctx)
 {
     struct app *app = thread_app(L);
     (void)status;
     (void)ctx;
-    app->ends_reader = NULL;
-    struct task *self = task_that_waits(L);
-    struct task *task = TAILQ_FIRST(&app->ends);
+    app->exit_waiter = NULL;
+    struct task *self = task_require_waitable(L);
+    struct task *task = TAILQ_FIRST(&app->exited_tasks);
     if (task == NULL) {
-        app->ends_reader = self;
-        return task_wait(L, UINT64_MAX, next_end, 0);
+        app->exit_waiter = self;
+        return task_wait(L, UINT64_MAX, wait_next_exit, 0);
     }
-    lua_rawgetp(L, LUA_REGISTRYINDEX, &task_ends_key);
+    lua_rawgetp(L, LUA_REGISTRYINDEX, &task_exits_key);
     lua_rawgetp(L, -1, task);
     lua_pushnil(L);
     lua_rawsetp(L, -3, task);
-    TAILQ_REMOVE(&app->ends, task, end_link);
-    task->end_followed = false;
-    task->end_queued = false;
+    TAILQ_REMOVE(&app->exited_tasks, task, exit_link);
+    task->exit_watched = false;
+    task->exit_queued = false;
     return 1;
 }
 
-/* next_end() -> the next followed task that was cancelled or has ended; waits for it. One task of
- * an application may call this. */
-static int core_next_end(lua_State *L)
+/* wait_next_exit() -> next registered task that was canceled or finished. Blocks until there is such a
+ * task. Only one task per app may call this. */
+static int core_next_exit(lua_State *L)
 {
-    return next_end(L, LUA_OK, 0);
+    return wait_next_exit(L, LUA_OK, 0);
 }
 
 /* ---- Task ------------------------------------------------------------------------------------ */
 
-/* Stack: 1 the task, which has ended. */
+/* Pushes the results or error of the finished task at stack index 1. */
 static int push_outcome(lua_State *L, struct task *task)
 {
     lua_getiuservalue(L, 1, TASK_UV_RESULT);
@@ -375,11 +372,11 @@ static int push_outcome(lua_State *L, struct task *task)
     return count;
 }
 
-static int joined(lua_State *L, int status, lua_KContext ctx)
+static int on_joined(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
     (void)ctx;
-    enum task_wake wake = task_woken(L);
+    enum task_wake wake = task_wake_reason(L);
     struct task *task = lua_touserdata(L, 1);
     if (task->state != TASK_ENDED) {
         return wake == WAKE_TIME ? report_fail(L, ERR_TIMEOUT, NULL) : 0;
@@ -387,35 +384,35 @@ static int joined(lua_State *L, int status, lua_KContext ctx)
     return push_outcome(L, task);
 }
 
-/* Task:join(ms?) -> its results | nil, err */
+/* Task:join(ms?) -> results | nil, err */
 static int task_join(lua_State *L)
 {
     struct task *task = check_task(L, 1);
     if (task->state == TASK_ENDED) {
-        task_check(L);
+        task_check_canceled(L);
         return push_outcome(L, task);
     }
-    uint64_t until_us = api_until_us(L, 2);
-    struct task *self = task_that_waits(L);
+    uint64_t until_us = api_opt_deadline_us(L, 2);
+    struct task *self = task_require_waitable(L);
     luaL_argcheck(L, self != task, 1, "a task cannot join itself");
     task_join_wait(self, task, true);
-    return task_wait(L, until_us, joined, 0);
+    return task_wait(L, until_us, on_joined, 0);
 }
 
-/* wait_task(task): until it has ended; its error stays to be reported */
+/* wait_task(task): waits for the task to finish without consuming its error */
 static int core_wait_task(lua_State *L)
 {
     struct task *task = check_task(L, 1);
     if (task->state == TASK_ENDED) {
         return 0;
     }
-    struct task *self = task_that_waits(L);
+    struct task *self = task_require_waitable(L);
     luaL_argcheck(L, self != task, 1, "a task cannot wait for itself");
     task_join_wait(self, task, false);
-    return task_wait(L, UINT64_MAX, woken, 0);
+    return task_wait(L, UINT64_MAX, on_woken, 0);
 }
 
-/* failed(task) -> did it end in an error, or was it ended? */
+/* failed(task) -> true if the task raised an error, was canceled or was killed */
 static int core_failed(lua_State *L)
 {
     struct task *task = check_task(L, 1);
@@ -423,7 +420,7 @@ static int core_failed(lua_State *L)
     return 1;
 }
 
-/* was_killed(task) -> was it over its budget, or its time to unwind? */
+/* was_killed(task) -> true if the task exceeded its CPU budget or unwind deadline */
 static int core_was_killed(lua_State *L)
 {
     struct task *task = check_task(L, 1);
@@ -435,7 +432,7 @@ static int core_was_killed(lua_State *L)
 static int core_error(lua_State *L)
 {
     enum err code = err_from_name(luaL_checkstring(L, 1));
-    luaL_argcheck(L, code != ERR_COUNT, 1, "there is no such code");
+    luaL_argcheck(L, code != ERR_COUNT, 1, "unknown error code");
     report_push(L, code, luaL_optstring(L, 2, NULL));
     return 1;
 }
@@ -444,7 +441,7 @@ static int core_error(lua_State *L)
 static int task_cancel_method(lua_State *L)
 {
     struct task *task = check_task(L, 1);
-    task_cancel(task, ERR_CANCELLED, luaL_optstring(L, 2, NULL), task_unwind_end(task));
+    task_cancel(task, ERR_CANCELLED, luaL_optstring(L, 2, NULL), task_unwind_deadline(task));
     return 0;
 }
 
@@ -469,7 +466,7 @@ static int task_tostring(lua_State *L)
 
 /* ---- scopes and deferred functions ----------------------------------------------------------- */
 
-static int children_ended(lua_State *L, int status, lua_KContext ctx)
+static int on_children_finished(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
     (void)ctx;
@@ -478,23 +475,23 @@ static int children_ended(lua_State *L, int status, lua_KContext ctx)
     task_push(L, task);
     lua_getiuservalue(L, -1, TASK_UV_CHILD_ERROR);
     lua_pushnil(L);
-    lua_setiuservalue(L, -3, TASK_UV_CHILD_ERROR); /* told once */
+    lua_setiuservalue(L, -3, TASK_UV_CHILD_ERROR); /* report only once */
     return 1;
 }
 
-/* join_children() -> the error of the first that failed, or nil. Not interrupted by being
- * cancelled: the children are cancelled with their parent, and end. */
+/* join_children() -> first child error, or nil. Cancellation does not interrupt the wait, because
+ * it propagates to the children. */
 static int core_join_children(lua_State *L)
 {
     struct task *task = thread_app(L)->host->current;
     if (task == NULL || task->blocked > 0 || !lua_isyieldable(L)) {
-        return luaL_error(L, "cannot wait here");
+        return luaL_error(L, "cannot block in this context");
     }
     if (TAILQ_EMPTY(&task->children)) {
-        return children_ended(L, LUA_OK, 0);
+        return on_children_finished(L, LUA_OK, 0);
     }
     task->awaits_children = true;
-    return task_wait(L, UINT64_MAX, children_ended, 0);
+    return task_wait(L, UINT64_MAX, on_children_finished, 0);
 }
 
 /* cancel_children(reason) */
@@ -504,19 +501,19 @@ static int core_cancel_children(lua_State *L)
     const char *reason = luaL_optstring(L, 1, NULL);
     struct task *child;
     TAILQ_FOREACH (child, &task->children, sibling) {
-        task_cancel(child, ERR_CANCELLED, reason, task_unwind_end(child));
+        task_cancel(child, ERR_CANCELLED, reason, task_unwind_deadline(child));
     }
     return 0;
 }
 
-/* defer(fn): run fn when the running task ends, however it ends (but for being killed); the last
- * one first */
+/* defer(fn): runs fn when the current task exits, unless it is killed. Deferred functions run in
+ * LIFO order. */
 static int core_defer(lua_State *L)
 {
     luaL_checktype(L, 1, LUA_TFUNCTION);
     struct task *task = thread_app(L)->host->current;
     if (task == NULL || !task_push(L, task)) {
-        return luaL_error(L, "only a task can defer");
+        return luaL_error(L, "defer must be called from a task");
     }
     if (lua_getiuservalue(L, -1, TASK_UV_DEFERRED) != LUA_TTABLE) {
         lua_pop(L, 1);
@@ -554,11 +551,11 @@ void api_task_add(lua_State *L)
         {"spawn_work", core_spawn_work},
         {"spawn_named", core_spawn_named},
         {"spawn_in_scope", core_spawn_in_scope},
-        {"spawn_lasting", core_spawn_lasting},
+        {"spawn_lasting", core_spawn_daemon},
         {"spawn_shared", core_spawn_shared},
         {"spawn_scope", core_spawn_scope},
         {"current", core_current},
-        {"nearest", core_nearest},
+        {"nearest", core_lookup_inherited},
         {"sleep", core_sleep},
         {"sleep_until", core_sleep_until},
         {"until_ms", core_until_ms},
@@ -567,10 +564,10 @@ void api_task_add(lua_State *L)
         {"park", core_park},
         {"wake", core_wake},
         {"check", core_check},
-        {"advance", core_advance},
-        {"undivided", core_undivided},
-        {"follow_end", core_follow_end},
-        {"next_end", core_next_end},
+        {"advance", core_reset_budget},
+        {"undivided", core_call_atomic},
+        {"follow_end", core_watch_exit},
+        {"next_end", core_next_exit},
         {"wait_task", core_wait_task},
         {"failed", core_failed},
         {"was_killed", core_was_killed},

@@ -24,29 +24,30 @@ bool app_protect(struct app *app, lua_CFunction fn, void *arg)
     lua_pushlightuserdata(L, arg);
     int status = lua_pcall(L, 1, 0, 0);
     if (status != LUA_OK && log_limit_allows(&app->failures, host_now_us(app->host))) {
-        enum err code = report_code(L, -1); /* nothing here may take memory */
+        enum err code = report_code(L, -1); /* must not allocate here */
         const char *message = lua_type(L, -1) == LUA_TSTRING ? lua_tostring(L, -1)
                               : code != ERR_COUNT            ? err_message(code)
-                                                             : "an error without a text";
-        log_error(app->host->options.log, "a script missed an answer that it waits for",
+                                                             : "unknown error";
+        log_error(app->host->options.log, "cannot deliver event or reply to script",
                   log_text("app", app->name), log_text("err", message),
-                  log_u64("not_logged", app->failures.mentioned));
+                  log_u64("not_logged", app->failures.last_suppressed));
     }
     lua_settop(L, 0);
     return status == LUA_OK;
 }
 
-struct opening {
+struct open_args {
     const struct script_app *spec;
-    struct bytes text; /* of the script, where it is no file */
+    struct bytes text; /* script source, unless loaded from a file */
     enum err err;
 };
 
-/* Compile and make the main task. Leaves a message and sets err when the script is to blame. */
-static int compile(lua_State *L, struct opening *opening)
+/* Compiles the script and spawns the main task. On a load error, sets err and raises the
+ * message. */
+static int compile(lua_State *L, struct open_args *open_args)
 {
-    const struct script_app *spec = opening->spec;
-    struct bytes text = opening->text;
+    const struct script_app *spec = open_args->spec;
+    struct bytes text = open_args->text;
     int status;
     if (text.data != NULL) {
         lua_pushfstring(L, "@%s", spec->path);
@@ -55,12 +56,12 @@ static int compile(lua_State *L, struct opening *opening)
         errno = 0;
         status = luaL_loadfilex(L, spec->path, "t");
         if (status == LUA_ERRFILE) {
-            opening->err = errno == ENOENT ? ERR_NOT_FOUND : ERR_IO;
+            open_args->err = errno == ENOENT ? ERR_NOT_FOUND : ERR_IO;
             return lua_error(L);
         }
     }
     if (status == LUA_ERRSYNTAX) {
-        opening->err = ERR_INVALID;
+        open_args->err = ERR_INVALID;
     }
     if (status != LUA_OK) {
         return lua_error(L);
@@ -70,47 +71,48 @@ static int compile(lua_State *L, struct opening *opening)
     return 0;
 }
 
-/* Protected. 1: the struct opening. */
+/* Runs in protected mode, with a struct open_args at stack index 1. */
 static int open_state(lua_State *L)
 {
-    struct opening *opening = lua_touserdata(L, 1);
+    struct open_args *open_args = lua_touserdata(L, 1);
     luaL_checkstack(L, 20, NULL);
     report_open(L);
     tasks_open(L);
     hooks_open(L);
     value_open(L);
-    sandbox_open(L, opening->spec);
-    api_prepare(L, opening->spec->config);
-    return compile(L, opening);
+    sandbox_open(L, open_args->spec);
+    api_prepare(L, open_args->spec->config);
+    return compile(L, open_args);
 }
 
-static enum err open_app(struct app *app, const struct script_app *spec, struct why *why)
+static enum err open_app(struct app *app, const struct script_app *spec, struct errmsg *errmsg)
 {
-    struct opening opening = {.spec = spec, .err = ERR_TOO_LARGE};
+    struct open_args open_args = {.spec = spec, .err = ERR_TOO_LARGE};
     if (spec->source != NULL) {
-        opening.text = bytes_of_string(spec->source);
-    } else if (bundled_is(spec->path)) {
-        enum err found = bundled_find(spec->path, &opening.text, why);
+        open_args.text = bytes_of_string(spec->source);
+    } else if (is_bundled_path(spec->path)) {
+        enum err found = bundled_find(spec->path, &open_args.text, errmsg);
         if (found != ERR_OK) {
             return found;
         }
     }
     lua_State *L = lua_newstate(memory_resize, &app->memory);
     if (L == NULL) {
-        return err_why(why, ERR_TOO_LARGE, "%s: not enough memory for a Lua state", spec->path);
+        return err_format(errmsg, ERR_TOO_LARGE, "%s: not enough memory for a Lua state",
+                          spec->path);
     }
     app->main = L;
     thread_init(L, app);
     lua_pushcfunction(L, open_state);
-    lua_pushlightuserdata(L, &opening);
+    lua_pushlightuserdata(L, &open_args);
     int status = lua_pcall(L, 1, 0, 0);
     enum err err = ERR_OK;
     if (status != LUA_OK) {
         const char *message = lua_type(L, -1) == LUA_TSTRING ? lua_tostring(L, -1) : "error";
-        if (status != LUA_ERRMEM && opening.err == ERR_TOO_LARGE) {
-            opening.err = ERR_INVALID; /* the configuration */
+        if (status != LUA_ERRMEM && open_args.err == ERR_TOO_LARGE) {
+            open_args.err = ERR_INVALID; /* invalid configuration */
         }
-        err = err_why(why, opening.err, "%s", message);
+        err = err_format(errmsg, open_args.err, "%s", message);
     }
     lua_settop(L, 0);
     return err;
@@ -128,7 +130,7 @@ struct app *app_find(const struct script_host *host, const char *name)
 }
 
 enum err app_new(struct script_host *host, const struct script_app *spec, enum app_phase phase,
-                 struct app **out, struct why *why)
+                 struct app **out, struct errmsg *errmsg)
 {
     struct app *app = NEW(struct app);
     app->host = host;
@@ -140,11 +142,11 @@ enum err app_new(struct script_host *host, const struct script_app *spec, enum a
     app->phase = phase;
     app->generation = 1;
     app->serial = ++host->app_serials;
-    app->began_seq = host->event_seq;
+    app->load_seq = host->event_seq;
     TAILQ_INIT(&app->tasks);
-    TAILQ_INIT(&app->ends);
+    TAILQ_INIT(&app->exited_tasks);
     TAILQ_INIT(&app->staged_hooks);
-    enum err err = open_app(app, spec, why);
+    enum err err = open_app(app, spec, errmsg);
     if (err != ERR_OK) {
         app_free(app);
         return err;
@@ -153,14 +155,14 @@ enum err app_new(struct script_host *host, const struct script_app *spec, enum a
     return ERR_OK;
 }
 
-void app_started(struct app *app)
+void app_mark_started(struct app *app)
 {
     if (app->state == APP_STARTING) {
         app->state = APP_RUNNING;
     }
 }
 
-void app_failed(struct app *app, const char *failure, const char *traceback)
+void app_mark_failed(struct app *app, const char *failure, const char *traceback)
 {
     if (app->state != APP_FAILED) {
         app->state = APP_FAILED;
@@ -180,7 +182,7 @@ void app_free(struct app *app)
     if (app->main != NULL) {
         serve_drop_app(app);
         task_drop_all(app);
-        process_leave_app(app);
+        process_detach_app(app);
         handlers_drop_all(app);
         hooks_drop_all(app);
         lua_close(app->main);

@@ -11,12 +11,12 @@ static const char prefix[] = "bundled:";
 enum { PREFIX_SIZE = sizeof prefix - 1, SUFFIX_SIZE = sizeof ".lua" - 1 };
 enum { NAMES_MAX = 32, NAME_MAX_BYTES = 64 };
 
-bool bundled_is(const char *path)
+bool is_bundled_path(const char *path)
 {
     return strncmp(path, prefix, PREFIX_SIZE) == 0;
 }
 
-/* Of a file's name, without ".lua". */
+/* Returns the length of the file name without ".lua". */
 static size_t stem_size(const struct embedded_file *file)
 {
     return strlen(file->name) - SUFFIX_SIZE;
@@ -27,7 +27,7 @@ static bool is_module(const struct embedded_file *file)
     return strchr(file->name, '/') != NULL;
 }
 
-static enum err unknown(const char *name, struct why *why)
+static enum err unknown_script_error(const char *name, struct errmsg *errmsg)
 {
     char names[NAMES_MAX][NAME_MAX_BYTES];
     const char *known[NAMES_MAX];
@@ -45,18 +45,18 @@ static enum err unknown(const char *name, struct why *why)
     }
     const char *nearest = nearest_name(name, known, count);
     if (nearest != NULL) {
-        err_why(why, ERR_NOT_FOUND,
-                "there is no bundled script \"%s\"; did you mean \"bundled:%s\"? There are: %s",
-                name, nearest, buffer_text(&list));
+        err_format(errmsg, ERR_NOT_FOUND,
+                   "unknown bundled script \"%s\"; did you mean \"bundled:%s\"? Available: %s",
+                   name, nearest, buffer_text(&list));
     } else {
-        err_why(why, ERR_NOT_FOUND, "there is no bundled script \"%s\"; there are: %s", name,
-                buffer_text(&list));
+        err_format(errmsg, ERR_NOT_FOUND, "unknown bundled script \"%s\"; available: %s", name,
+                   buffer_text(&list));
     }
     buffer_close(&list);
     return ERR_NOT_FOUND;
 }
 
-enum err bundled_find(const char *path, struct bytes *out, struct why *why)
+enum err bundled_find(const char *path, struct bytes *out, struct errmsg *errmsg)
 {
     const char *name = path + PREFIX_SIZE;
     for (size_t i = 0; i < bundled_files_count; i++) {
@@ -67,7 +67,7 @@ enum err bundled_find(const char *path, struct bytes *out, struct why *why)
             return ERR_OK;
         }
     }
-    return unknown(name, why);
+    return unknown_script_error(name, errmsg);
 }
 
 const struct embedded_file *bundled_next_module(const char *path, const struct embedded_file *last)

@@ -1,5 +1,5 @@
-/* The scripts of scripts/ in the binary: "bundled:cron" stands for the path of scripts/cron.lua. A
- * script has the modules scripts/cron/PART.lua, for itself alone: require "cron.PART". */
+/* Scripts embedded in the binary. The path "bundled:cron" refers to scripts/cron.lua, which can
+ * load its private modules scripts/cron/PART.lua with require "cron.PART". */
 #ifndef MK_SCRIPT_BUNDLED_H
 #define MK_SCRIPT_BUNDLED_H
 
@@ -9,20 +9,20 @@
 #include "base/bytes.h"
 #include "base/err.h"
 
-/* Does path name a bundled script, or try to? */
-bool bundled_is(const char *path);
+/* Returns true if path has the "bundled:" prefix. */
+bool is_bundled_path(const char *path);
 
-/* The text of the bundled script that path names, borrowed for ever. Errors: NOT_FOUND; why names
- * the nearest one and lists all. */
-enum err bundled_find(const char *path, struct bytes *out, struct why *why);
+/* Looks up the source of a bundled script (static storage). Errors: NOT_FOUND, with a suggestion
+ * and the available names in errmsg. */
+enum err bundled_find(const char *path, struct bytes *out, struct errmsg *errmsg);
 
-/* The modules of the bundled script that path names, one after the other: what comes after the last
- * one, first after NULL; NULL when there are no more. Its name is "cron/PART.lua". */
+/* Iterates over a bundled script's modules, named like "cron/PART.lua". Pass last = NULL to start.
+ * Returns NULL at the end. */
 struct embedded_file;
 const struct embedded_file *bundled_next_module(const char *path, const struct embedded_file *last);
 
-/* Push it compiled, or a message: a status of luaL_loadbufferx(). Messages call it
- * "bundled:cron/PART". */
+/* Pushes the compiled module or an error message, and returns the luaL_loadbufferx() status. The
+ * chunk name has the form "bundled:cron/PART". */
 int bundled_load_module(lua_State *L, const struct embedded_file *module);
 
 #endif

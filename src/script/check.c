@@ -1,4 +1,4 @@
-/* Is a script readable and well-formed? Asked before anything is started. And what is it called? */
+/* Script syntax check, run before startup, and default app names. */
 #include <ctype.h>
 #include <lauxlib.h>
 #include <stdio.h>
@@ -7,14 +7,14 @@
 #include "script/bundled.h"
 #include "script/script.h"
 
-/* Compile the file; for a bundled script, its modules too. */
-static int load(lua_State *L, const char *path, enum err *err, struct why *why)
+/* Compiles a script, including the modules of a bundled script. */
+static int compile_script(lua_State *L, const char *path, enum err *err, struct errmsg *errmsg)
 {
-    if (!bundled_is(path)) {
+    if (!is_bundled_path(path)) {
         return luaL_loadfilex(L, path, "t");
     }
     struct bytes text;
-    *err = bundled_find(path, &text, why);
+    *err = bundled_find(path, &text, errmsg);
     if (*err != ERR_OK) {
         return LUA_OK;
     }
@@ -28,16 +28,17 @@ static int load(lua_State *L, const char *path, enum err *err, struct why *why)
     return status;
 }
 
-enum err script_check(const char *path, struct why *why)
+enum err script_check(const char *path, struct errmsg *errmsg)
 {
     lua_State *L = luaL_newstate();
     if (L == NULL) {
-        return err_why(why, ERR_IO, "out of memory");
+        return err_format(errmsg, ERR_IO, "out of memory");
     }
     enum err e = ERR_OK;
-    int status = load(L, path, &e, why);
+    int status = compile_script(L, path, &e, errmsg);
     if (status != LUA_OK) {
-        e = err_why(why, status == LUA_ERRFILE ? ERR_IO : ERR_INVALID, "%s", lua_tostring(L, -1));
+        e = err_format(errmsg, status == LUA_ERRFILE ? ERR_IO : ERR_INVALID, "%s",
+                       lua_tostring(L, -1));
     }
     lua_close(L);
     return e;
@@ -47,7 +48,7 @@ void script_default_name(const char *path, char out[SCRIPT_NAME_MAX])
 {
     const char *slash = strrchr(path, '/');
     const char *base = slash != NULL ? slash + 1 : path;
-    base = bundled_is(base) ? strchr(base, ':') + 1 : base;
+    base = is_bundled_path(base) ? strchr(base, ':') + 1 : base;
     snprintf(out, SCRIPT_NAME_MAX, "%s", base);
     char *dot = strrchr(out, '.');
     if (dot != NULL && dot != out) {

@@ -1,5 +1,4 @@
-/* An application's main chunk without a node: would it take its configuration? (script_check_app)
- */
+/* script_check_app(): validates an app's configuration with a dry run of its main chunk. */
 #include <stdio.h>
 #include <string.h>
 
@@ -7,25 +6,25 @@
 #include "script/app.h"
 #include "script/task.h"
 
-/* A main chunk that goes on longer than this is one that never ends, and has run well so far. */
+/* A main chunk that runs this long without an error passes the check. */
 enum { MAIN_US = 5000000 };
 
-struct rehearsal {
+struct dry_run {
     const struct script_check *check;
-    uint64_t now_us; /* moves on as the host would have slept */
+    uint64_t now_us; /* virtual time, advanced instead of sleeping */
 };
 
-/* ---- a world in which nothing happens -------------------------------------------------------- */
+/* ---- stub ports ------------------------------------------------------------------------------ */
 
 static uint64_t now_us(void *ctx)
 {
-    const struct rehearsal *r = ctx;
+    const struct dry_run *r = ctx;
     return r->now_us;
 }
 
 static int64_t wall_ms(void *ctx)
 {
-    const struct rehearsal *r = ctx;
+    const struct dry_run *r = ctx;
     return clock_wall_ms(r->check->clock);
 }
 
@@ -42,7 +41,8 @@ static void drop_request(void *ctx, struct script_request *request_take)
     script_request_free(request_take);
 }
 
-static void start(void *ctx, uint64_t call, uint64_t process, const struct process_spec *spec)
+static void stub_process_start(void *ctx, uint64_t call, uint64_t process,
+                               const struct process_spec *spec)
 {
     (void)ctx;
     (void)call;
@@ -50,21 +50,21 @@ static void start(void *ctx, uint64_t call, uint64_t process, const struct proce
     (void)spec;
 }
 
-static void release(void *ctx, uint64_t call, uint64_t process)
+static void stub_process_release(void *ctx, uint64_t call, uint64_t process)
 {
     (void)ctx;
     (void)call;
     (void)process;
 }
 
-static void request(void *ctx, uint64_t call, const struct http_spec *spec)
+static void stub_http_request(void *ctx, uint64_t call, const struct http_spec *spec)
 {
     (void)ctx;
     (void)call;
     (void)spec;
 }
 
-static void cancel(void *ctx, uint64_t call)
+static void stub_http_cancel(void *ctx, uint64_t call)
 {
     (void)ctx;
     (void)call;
@@ -85,12 +85,13 @@ static void write_file(void *ctx, uint64_t call, const char *path, struct bytes 
     (void)data;
 }
 
-/* No process starts: there is none that could be read, written or waited for. */
-static const struct process_port no_processes = {.start = start, .release = release};
-static const struct http_port no_http = {.request = request, .cancel = cancel};
+/* Processes never start, so the read, write and wait operations are not needed. */
+static const struct process_port no_processes = {.start = stub_process_start,
+                                                 .release = stub_process_release};
+static const struct http_port no_http = {.request = stub_http_request, .cancel = stub_http_cancel};
 static const struct files_port no_files = {.read = read_file, .write = write_file};
 
-/* ---- the main chunk -------------------------------------------------------------------------- */
+/* ---- main chunk ------------------------------------------------------------------------------ */
 
 static struct task *main_task(struct app *app)
 {
@@ -103,18 +104,18 @@ static struct task *main_task(struct app *app)
     return NULL;
 }
 
-static void run_main(struct rehearsal *r, struct app *app)
+static void run_main(struct dry_run *r, struct app *app)
 {
     uint64_t end_us = r->now_us + MAIN_US;
-    task_let_go(main_task(app));
+    task_unhold(main_task(app));
     while (app->state == APP_STARTING && r->now_us < end_us) {
         uint64_t next_us = script_host_run(app->host);
         r->now_us = next_us > r->now_us ? next_us : r->now_us + 1;
     }
 }
 
-/* The line of the script itself, not of a shipped module that it has called. */
-static void write_place(const struct task *task, char *out, size_t size)
+/* Formats the innermost source location outside the built-in modules. */
+static void format_location(const struct task *task, char *out, size_t size)
 {
     static const char shipped[] = "@moonkeeper/";
     lua_State *L = task->nest_count > 0 ? task->nest[task->nest_count - 1] : task->L;
@@ -128,40 +129,40 @@ static void write_place(const struct task *task, char *out, size_t size)
     }
 }
 
-/* As mk.config.declare begins, and scripts that look further. */
-static bool is_about_settings(const char *failure)
+/* Matches the error prefix used by mk.config.declare and by custom validation in scripts. */
+static bool is_config_error(const char *failure)
 {
     return strncmp(failure, "config: ", strlen("config: ")) == 0;
 }
 
-/* As require raises it, where it is not caught. */
-static bool lacks_module(const char *failure)
+/* Matches an uncaught "module not found" error from require. */
+static bool is_missing_module_error(const char *failure)
 {
     const char *module = strstr(failure, "module '");
     return module != NULL && strstr(module, "' not found:") != NULL;
 }
 
-static enum err tell(struct app *app, struct script_checked *out)
+static enum err fill_check_result(struct app *app, struct script_check_result *out)
 {
     struct task *task = main_task(app);
     out->declared = app->declared;
-    out->waits = task != NULL;
+    out->blocked = task != NULL;
     if (task != NULL) {
-        write_place(task, out->place, sizeof out->place);
+        format_location(task, out->location, sizeof out->location);
     }
     if (app->state != APP_FAILED) {
         return ERR_OK;
     }
-    out->settings_wrong = app->declared && !app->declared_good;
-    out->lacks =
-        app->lacks_settings || is_about_settings(app->failure) || lacks_module(app->failure);
+    out->config_invalid = app->declared && !app->config_valid;
+    out->config_incomplete = app->missing_settings || is_config_error(app->failure) ||
+                             is_missing_module_error(app->failure);
     buffer_add_format(&out->error, "%s", app->failure);
     return ERR_INVALID;
 }
 
-enum err script_check_app(const struct script_check *check, struct script_checked *out)
+enum err script_check_app(const struct script_check *check, struct script_check_result *out)
 {
-    struct rehearsal r = {.check = check, .now_us = 1};
+    struct dry_run r = {.check = check, .now_us = 1};
     const struct clock_port clock = {.ctx = &r, .now_us = now_us, .wall_ms = wall_ms};
     const struct log log = {.clock = &r, .wall_ms = wall_ms, .write = drop_line};
     const struct script_options options = {
@@ -176,18 +177,18 @@ enum err script_check_app(const struct script_check *check, struct script_checke
         .limits = check->limits,
         .request = drop_request,
     };
-    *out = (struct script_checked){0};
+    *out = (struct script_check_result){0};
     struct script_host *host = script_host_new(&options);
     struct app *app;
-    struct why why = {""};
-    enum err e = app_new(host, &check->app, APP_STAGED, &app, &why);
+    struct errmsg errmsg = {""};
+    enum err e = app_new(host, &check->app, APP_STAGED, &app, &errmsg);
     if (e == ERR_OK) {
         run_main(&r, app);
-        e = tell(app, out);
-        host->dead = true; /* what is to run when it ends does not, either */
+        e = fill_check_result(app, out);
+        host->dead = true; /* skip cleanup callbacks */
         app_free(app);
     } else {
-        buffer_add_format(&out->error, "%s", why.text);
+        buffer_add_format(&out->error, "%s", errmsg.text);
     }
     script_host_free(host);
     return e;

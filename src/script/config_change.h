@@ -1,4 +1,4 @@
-/* What differs between two configurations of an application: for the event config_change. */
+/* Compares two app configurations for the config_change event. */
 #ifndef MK_SCRIPT_CONFIG_CHANGE_H
 #define MK_SCRIPT_CONFIG_CHANGE_H
 
@@ -6,8 +6,8 @@
 
 #include "base/bytes.h"
 
-/* Append the keys, at the top, whose values differ, as encoded texts one after the other: those of
- * before, then the new ones. before, after: MessagePack maps; empty for none. Returns how many. */
+/* Appends the changed top-level keys to out as MessagePack strings, with added keys last, and
+ * returns their count. before and after are MessagePack maps or empty. */
 uint32_t config_change_keys(struct bytes before, struct bytes after, struct buffer *out);
 
 #endif

@@ -11,7 +11,7 @@ static struct task *running_task(lua_State *L)
 {
     struct task *task = thread_app(L)->host->current;
     if (task == NULL) {
-        luaL_error(L, "coroutines run in tasks only");
+        luaL_error(L, "coroutines can only run inside a task");
     }
     return task;
 }
@@ -27,10 +27,10 @@ static void nest_push(struct task *task, lua_State *co)
 
 /* ---- resume ---------------------------------------------------------------------------------- */
 
-static int resumed(lua_State *L, int status, lua_KContext is_wrap);
+static int on_resumed(lua_State *L, int status, lua_KContext is_wrap);
 
-/* Give L, which resumed co, what co yielded, returned or raised. */
-static int deliver(lua_State *L, lua_State *co, int status, int results, bool is_wrap)
+/* Transfers the results or error of co to its resumer L. */
+static int transfer_results(lua_State *L, lua_State *co, int status, int results, bool is_wrap)
 {
     struct task *task = running_task(L);
     if (status == LUA_OK || status == LUA_YIELD) {
@@ -44,14 +44,14 @@ static int deliver(lua_State *L, lua_State *co, int status, int results, bool is
         lua_xmove(co, L, results);
         return is_wrap ? results : results + 1;
     }
-    lua_xmove(co, L, 1); /* the error; the stack has room for one (LUA_MINSTACK) */
+    lua_xmove(co, L, 1); /* error object; LUA_MINSTACK guarantees space */
     if (task->raising) {
         return lua_error(L);
     }
     if (is_wrap) {
         preempt_close_thread(task, co);
         if (status == LUA_ERRRUN && lua_type(L, -1) == LUA_TSTRING) {
-            luaL_where(L, 1); /* where it was called, before where it was raised */
+            luaL_where(L, 1); /* prepend the caller's location */
             lua_insert(L, -2);
             lua_concat(L, 2);
         }
@@ -62,8 +62,8 @@ static int deliver(lua_State *L, lua_State *co, int status, int results, bool is
     return 2;
 }
 
-/* Run co with the arguments on its stack until it yields to L, returns or raises. */
-static int run(lua_State *L, lua_State *co, int arguments, bool is_wrap)
+/* Resumes co with the arguments on its stack until it yields to L, returns or raises an error. */
+static int run_coroutine(lua_State *L, lua_State *co, int arguments, bool is_wrap)
 {
     struct task *task = running_task(L);
     struct script_host *host = task->app->host;
@@ -76,22 +76,22 @@ static int run(lua_State *L, lua_State *co, int arguments, bool is_wrap)
     task->blocked -= blocks;
     if (status == LUA_YIELD && host->yield != YIELD_USER) {
         thread_set(co, THREAD_WAITING, true);
-        return lua_yieldk(L, 0, is_wrap, resumed);
+        return lua_yieldk(L, 0, is_wrap, on_resumed);
     }
     task->nest_count--;
-    return deliver(L, co, status, results, is_wrap);
+    return transfer_results(L, co, status, results, is_wrap);
 }
 
-/* The scheduler came back to the task: go on with the coroutine that waited. */
-static int resumed(lua_State *L, int status, lua_KContext is_wrap)
+/* Resumes the blocked coroutine when its task is rescheduled. */
+static int on_resumed(lua_State *L, int status, lua_KContext is_wrap)
 {
     (void)status;
     lua_State *co = lua_tothread(L, is_wrap ? lua_upvalueindex(1) : 1);
     thread_set(co, THREAD_WAITING, false);
-    return run(L, co, 0, is_wrap != 0);
+    return run_coroutine(L, co, 0, is_wrap != 0);
 }
 
-static const char *status_of(lua_State *L, lua_State *co)
+static const char *get_status(lua_State *L, lua_State *co)
 {
     if (co == L) {
         return "running";
@@ -114,10 +114,10 @@ static const char *status_of(lua_State *L, lua_State *co)
     }
 }
 
-/* Errors in starting are like errors in co itself. */
-static int start(lua_State *L, lua_State *co, int arguments, bool is_wrap)
+/* Validates and resumes co. Failures are reported as if co had raised them. */
+static int checked_resume(lua_State *L, lua_State *co, int arguments, bool is_wrap)
 {
-    const char *state = status_of(L, co);
+    const char *state = get_status(L, co);
     const char *problem = NULL;
     if (state[0] != 's') {
         problem = lua_pushfstring(L, "cannot resume %s coroutine",
@@ -135,7 +135,7 @@ static int start(lua_State *L, lua_State *co, int arguments, bool is_wrap)
     }
     lua_xmove(L, co, arguments);
     nest_push(running_task(L), co);
-    return run(L, co, arguments, is_wrap);
+    return run_coroutine(L, co, arguments, is_wrap);
 }
 
 static lua_State *check_thread(lua_State *L)
@@ -148,12 +148,12 @@ static lua_State *check_thread(lua_State *L)
 static int co_resume(lua_State *L)
 {
     lua_State *co = check_thread(L);
-    return start(L, co, lua_gettop(L) - 1, false);
+    return checked_resume(L, co, lua_gettop(L) - 1, false);
 }
 
-static int wrapped(lua_State *L)
+static int call_wrapped(lua_State *L)
 {
-    return start(L, lua_tothread(L, lua_upvalueindex(1)), lua_gettop(L), true);
+    return checked_resume(L, lua_tothread(L, lua_upvalueindex(1)), lua_gettop(L), true);
 }
 
 static int co_create(lua_State *L)
@@ -168,11 +168,11 @@ static int co_create(lua_State *L)
 static int co_wrap(lua_State *L)
 {
     co_create(L);
-    lua_pushcclosure(L, wrapped, 1);
+    lua_pushcclosure(L, call_wrapped, 1);
     return 1;
 }
 
-/* ---- the rest -------------------------------------------------------------------------------- */
+/* ---- other functions ------------------------------------------------------------------------- */
 
 static int co_yield (lua_State *L)
 {
@@ -188,11 +188,11 @@ static int co_yield (lua_State *L)
 
 static int co_status(lua_State *L)
 {
-    lua_pushstring(L, status_of(L, check_thread(L)));
+    lua_pushstring(L, get_status(L, check_thread(L)));
     return 1;
 }
 
-/* The base of a task is what the main coroutine is elsewhere. */
+/* A task's base thread is reported as the main coroutine. */
 static int co_running(lua_State *L)
 {
     lua_pushthread(L);
@@ -211,7 +211,7 @@ static int co_isyieldable(lua_State *L)
 static int co_close(lua_State *L)
 {
     lua_State *co = check_thread(L);
-    const char *state = status_of(L, co);
+    const char *state = get_status(L, co);
     if (state[0] != 's' && state[0] != 'd') {
         return luaL_error(L, "cannot close a %s coroutine", state);
     }

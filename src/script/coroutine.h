@@ -1,7 +1,6 @@
-/* The coroutine library of application states. Like Lua's own (manual §6.2), except that a yield to
- * the scheduler passes through: a coroutine may wait (sleep, propose, ...), and so does the task it
- * is resumed in. Threads of tasks, and coroutines that wait, cannot be resumed or closed by
- * scripts. */
+/* Coroutine library for apps. It matches the standard library (manual §6.2), except that scheduler
+ * yields propagate through it: a coroutine may block (sleep, propose, ...), which blocks the
+ * enclosing task. Scripts cannot resume or close task threads or blocked coroutines. */
 #ifndef MK_SCRIPT_COROUTINE_H
 #define MK_SCRIPT_COROUTINE_H
 

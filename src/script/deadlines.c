@@ -12,28 +12,28 @@ void deadlines_close(struct deadlines *all)
     *all = (struct deadlines){0};
 }
 
-static bool sooner(const struct deadline *a, const struct deadline *b)
+static bool is_earlier(const struct deadline *a, const struct deadline *b)
 {
     return a->at_us != b->at_us ? a->at_us < b->at_us : a->order < b->order;
 }
 
-static void place(struct deadlines *all, struct deadline *d, size_t slot)
+static void set_slot(struct deadlines *all, struct deadline *d, size_t slot)
 {
     all->heap[slot - 1] = d;
     d->slot = slot;
 }
 
-static void rise(struct deadlines *all, struct deadline *d)
+static void sift_up(struct deadlines *all, struct deadline *d)
 {
     size_t slot = d->slot;
-    while (slot > 1 && sooner(d, all->heap[slot / 2 - 1])) {
-        place(all, all->heap[slot / 2 - 1], slot);
+    while (slot > 1 && is_earlier(d, all->heap[slot / 2 - 1])) {
+        set_slot(all, all->heap[slot / 2 - 1], slot);
         slot /= 2;
     }
-    place(all, d, slot);
+    set_slot(all, d, slot);
 }
 
-static void sink(struct deadlines *all, struct deadline *d)
+static void sift_down(struct deadlines *all, struct deadline *d)
 {
     size_t slot = d->slot;
     for (;;) {
@@ -41,16 +41,16 @@ static void sink(struct deadlines *all, struct deadline *d)
         if (child > all->count) {
             break;
         }
-        if (child < all->count && sooner(all->heap[child], all->heap[child - 1])) {
+        if (child < all->count && is_earlier(all->heap[child], all->heap[child - 1])) {
             child++;
         }
-        if (!sooner(all->heap[child - 1], d)) {
+        if (!is_earlier(all->heap[child - 1], d)) {
             break;
         }
-        place(all, all->heap[child - 1], slot);
+        set_slot(all, all->heap[child - 1], slot);
         slot = child;
     }
-    place(all, d, slot);
+    set_slot(all, d, slot);
 }
 
 void deadline_clear(struct deadlines *all, struct deadline *d)
@@ -62,9 +62,9 @@ void deadline_clear(struct deadlines *all, struct deadline *d)
     struct deadline *last = all->heap[all->count - 1];
     all->count--;
     if (last != d) {
-        place(all, last, d->slot);
-        rise(all, last);
-        sink(all, last);
+        set_slot(all, last, d->slot);
+        sift_up(all, last);
+        sift_down(all, last);
     }
     d->slot = 0;
 }
@@ -80,8 +80,8 @@ void deadline_set(struct deadlines *all, struct deadline *d, uint64_t at_us)
     d->at_us = at_us;
     d->order = ++all->order;
     all->count++;
-    place(all, d, all->count);
-    rise(all, d);
+    set_slot(all, d, all->count);
+    sift_up(all, d);
 }
 
 uint64_t deadlines_next(const struct deadlines *all)

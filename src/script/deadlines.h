@@ -1,8 +1,6 @@
-/* A heap of deadlines, ordered by time. Those of the same microsecond are ordered by when they were
- * set, so that a run is repeatable.
+/* Min-heap of deadlines. Ties are broken by insertion order for determinism.
  *
- * A struct deadline is part of the object that waits for it. Clear it before the object is
- * freed. */
+ * A struct deadline is embedded in its owner and must be cleared before the owner is freed. */
 #ifndef MK_SCRIPT_DEADLINES_H
 #define MK_SCRIPT_DEADLINES_H
 
@@ -10,15 +8,15 @@
 #include <stddef.h>
 #include <stdint.h>
 
-/* Zeroed: not set. */
+/* A zeroed deadline is unset. */
 struct deadline {
     uint64_t at_us;
     uint64_t order;
-    size_t slot; /* place in the heap, counted from 1; 0 when not set */
+    size_t slot; /* 1-based heap position; 0 if unset */
     void (*fire)(struct deadline *d);
 };
 
-/* Zeroed: empty. */
+/* A zeroed heap is empty. */
 struct deadlines {
     struct deadline **heap;
     size_t count;
@@ -27,17 +25,17 @@ struct deadlines {
 };
 
 void deadlines_close(struct deadlines *all);
-/* Set, or move. fire() is called by deadlines_fire(), once, after the deadline was cleared. */
+/* Sets or reschedules a deadline. On expiry, deadlines_fire() clears it and calls fire() once. */
 void deadline_set(struct deadlines *all, struct deadline *d, uint64_t at_us);
-/* Accepts one that is not set. */
+/* Does nothing if the deadline is unset. */
 void deadline_clear(struct deadlines *all, struct deadline *d);
 static inline bool deadline_is_set(const struct deadline *d)
 {
     return d->slot != 0;
 }
-/* UINT64_MAX when there is none. */
+/* Returns the earliest deadline, or UINT64_MAX if the heap is empty. */
 uint64_t deadlines_next(const struct deadlines *all);
-/* Fire what is due at now. What a fired one sets is fired too if it is due. */
+/* Fires all expired deadlines, including any set by the callbacks. */
 void deadlines_fire(struct deadlines *all, uint64_t now_us);
 
 #endif

@@ -34,18 +34,18 @@ static void eval_free(struct eval *e)
     free(e);
 }
 
-/* Tell whoever asked, and end it. */
-static void answer(struct eval *e)
+/* Invokes the completion callback and frees the evaluation. */
+static void complete_eval(struct eval *e)
 {
     bool ok = e->err == ERR_OK;
-    const char *message = !ok && e->why.text[0] != 0 ? e->why.text : NULL;
+    const char *message = !ok && e->errmsg.text[0] != 0 ? e->errmsg.text : NULL;
     e->done(e->ctx, e->err, message, ok ? buffer_bytes(&e->results) : (struct bytes){0});
     eval_free(e);
 }
 
-/* ---- the end --------------------------------------------------------------------------------- */
+/* ---- completion ------------------------------------------------------------------------------ */
 
-/* Stack: 1 the task, 2 its results in a table with a field n, or nil. */
+/* Expects the task at stack index 1 and its packed results (or nil) at index 2. */
 static void encode_results(lua_State *L, struct eval *e)
 {
     lua_Integer count = 0;
@@ -57,22 +57,22 @@ static void encode_results(lua_State *L, struct eval *e)
     write_array(&e->results, (uint32_t)count);
     for (lua_Integer i = 1; i <= count && e->err == ERR_OK; i++) {
         lua_rawgeti(L, 2, i);
-        e->err = value_encode(L, -1, VALUE_BYTES_MAX, &e->results, &e->why);
+        e->err = value_encode(L, -1, VALUE_BYTES_MAX, &e->results, &e->errmsg);
         lua_pop(L, 1);
     }
 }
 
-struct ending {
+struct completion {
     struct eval *eval;
     const struct task *task;
 };
 
-/* Under app_protect(). */
-static int keep_outcome(lua_State *L)
+/* Runs under app_protect(). */
+static int save_outcome(lua_State *L)
 {
-    const struct ending *ending = lua_touserdata(L, 1);
-    struct eval *e = ending->eval;
-    const struct task *task = ending->task;
+    const struct completion *completion = lua_touserdata(L, 1);
+    struct eval *e = completion->eval;
+    const struct task *task = completion->task;
     luaL_checkstack(L, 8, NULL);
     lua_settop(L, 0);
     task_push(L, task);
@@ -82,32 +82,32 @@ static int keep_outcome(lua_State *L)
         encode_results(L, e);
         break;
     case TASK_FAILED:
-        e->err = err_why(&e->why, ERR_REJECTED, "%s", report_text(L, 2));
+        e->err = err_format(&e->errmsg, ERR_REJECTED, "%s", report_text(L, 2));
         break;
-    case TASK_WAS_CANCELLED:
-        e->err = err_why(&e->why, ERR_CANCELLED, "%s", task->cancel_reason);
+    case TASK_WAS_CANCELED:
+        e->err = err_format(&e->errmsg, ERR_CANCELLED, "%s", task->cancel_reason);
         break;
     case TASK_WAS_KILLED:
-        e->err = err_why(&e->why, ERR_CANCELLED, "%s", task->kill_reason);
+        e->err = err_format(&e->errmsg, ERR_CANCELLED, "%s", task->kill_reason);
         break;
     }
     return 0;
 }
 
-static void eval_ended(struct task *task)
+static void on_eval_finished(struct task *task)
 {
     struct eval *e = task->owner;
-    struct ending ending = {.eval = e, .task = task};
-    if (!app_protect(task->app, keep_outcome, &ending)) {
-        e->err = err_why(&e->why, ERR_TOO_LARGE, "not enough memory for the results");
+    struct completion completion = {.eval = e, .task = task};
+    if (!app_protect(task->app, save_outcome, &completion)) {
+        e->err = err_format(&e->errmsg, ERR_TOO_LARGE, "not enough memory for the results");
     }
     LIST_REMOVE(e, link);
-    answer(e);
+    complete_eval(e);
 }
 
-/* ---- the beginning --------------------------------------------------------------------------- */
+/* ---- startup --------------------------------------------------------------------------------- */
 
-/* As an expression if it is one, else as a chunk. Stack: [-0, +1 on success]. */
+/* Compiles the source as an expression, falling back to a chunk. Stack: [-0, +1 on success]. */
 static bool compile(lua_State *L, struct eval *e)
 {
     lua_pushliteral(L, "return ");
@@ -123,11 +123,11 @@ static bool compile(lua_State *L, struct eval *e)
     if (luaL_loadbufferx(L, chunk, e->source.size, "=eval", "t") == LUA_OK) {
         return true;
     }
-    e->err = err_why(&e->why, ERR_INVALID, "%s", lua_tostring(L, -1));
+    e->err = err_format(&e->errmsg, ERR_INVALID, "%s", lua_tostring(L, -1));
     return false;
 }
 
-/* Push what is in the array of arguments. Returns how many, or -1. */
+/* Pushes the decoded arguments. Returns their count, or -1 on error. */
 static int push_arguments(lua_State *L, struct eval *e)
 {
     if (e->args.size == 0) {
@@ -143,14 +143,14 @@ static int push_arguments(lua_State *L, struct eval *e)
         err = value_read(L, &r, &limits, &memory_bytes);
     }
     if (reader_end(&r) != ERR_OK || err != ERR_OK) {
-        e->err = err_why(&e->why, ERR_INVALID, "the arguments are not an array of values");
+        e->err = err_format(&e->errmsg, ERR_INVALID, "arguments must be an array of values");
         return -1;
     }
     return (int)count;
 }
 
-/* Under app_protect(). */
-static int start(lua_State *L)
+/* Runs under app_protect(). */
+static int spawn_eval_task(lua_State *L)
 {
     struct eval *e = lua_touserdata(L, 1);
     luaL_checkstack(L, 8, NULL);
@@ -161,19 +161,20 @@ static int start(lua_State *L)
     if (arguments < 0) {
         return 0;
     }
-    struct task_spec spec = {.kind = TASK_EVAL, .where = "eval", .ended = eval_ended, .owner = e};
+    struct task_spec spec = {
+        .kind = TASK_EVAL, .where = "eval", .on_finish = on_eval_finished, .owner = e};
     task_spawn(L, &spec, arguments);
     e->err = ERR_OK;
     return 0;
 }
 
-static struct app *app_for(struct script_host *host, struct eval *e)
+static struct app *resolve_app(struct script_host *host, struct eval *e)
 {
     struct app *app = app_find(host, e->app);
     if (app == NULL && strcmp(e->app, EVAL_APP) == 0) {
         const struct script_app spec = {
             .name = EVAL_APP, .path = EVAL_APP, .source = "mk = require 'moonkeeper'"};
-        e->err = script_host_load(host, &spec, &e->why);
+        e->err = script_host_load(host, &spec, &e->errmsg);
         app = app_find(host, EVAL_APP);
         if (app != NULL) {
             app->ad_hoc = true;
@@ -181,33 +182,33 @@ static struct app *app_for(struct script_host *host, struct eval *e)
         return app;
     }
     if (app == NULL) {
-        e->err = err_why(&e->why, ERR_NOT_FOUND, "there is no application '%s'", e->app);
+        e->err = err_format(&e->errmsg, ERR_NOT_FOUND, "unknown application '%s'", e->app);
     }
     return app;
 }
 
-static void begin(struct script_host *host, struct eval *e)
+static void start_eval(struct script_host *host, struct eval *e)
 {
-    struct app *app = app_for(host, e);
+    struct app *app = resolve_app(host, e);
     if (app == NULL) {
-        answer(e);
+        complete_eval(e);
         return;
     }
     LIST_INSERT_HEAD(&host->evals, e, link);
-    e->err = ERR_TOO_LARGE; /* where start() does not come to its end */
-    app_protect(app, start, e);
+    e->err = ERR_TOO_LARGE; /* in case spawn_eval_task() raises */
+    app_protect(app, spawn_eval_task, e);
     if (e->err != ERR_OK) {
         LIST_REMOVE(e, link);
-        answer(e);
+        complete_eval(e);
     }
 }
 
-void eval_take(struct script_host *host, struct eval_items *items)
+void eval_start_queued(struct script_host *host, struct eval_items *items)
 {
     struct eval *e;
     while ((e = STAILQ_FIRST(items)) != NULL) {
         STAILQ_REMOVE_HEAD(items, waiting);
-        begin(host, e);
+        start_eval(host, e);
     }
 }
 
@@ -225,6 +226,6 @@ void eval_close(struct script_host *host)
     while ((e = LIST_FIRST(&host->evals)) != NULL) {
         LIST_REMOVE(e, link);
         e->err = ERR_SHUTDOWN;
-        answer(e);
+        complete_eval(e);
     }
 }

@@ -1,4 +1,4 @@
-/* Pieces of Lua run on request in the state of an application (script_host_eval). */
+/* On-demand evaluation of Lua code in an app's state (script_host_eval). */
 #ifndef MK_SCRIPT_EVAL_H
 #define MK_SCRIPT_EVAL_H
 
@@ -6,22 +6,22 @@
 
 struct eval {
     STAILQ_ENTRY(eval) waiting; /* in the inbox */
-    LIST_ENTRY(eval) link;      /* host->evals, once it is under way */
+    LIST_ENTRY(eval) link;      /* in host->evals while running */
     char *app;
     struct slice source;
     struct slice args;
     void (*done)(void *ctx, enum err err, const char *message, struct bytes results);
     void *ctx;
     enum err err;
-    struct why why;
+    struct errmsg errmsg;
     struct buffer results;
 };
 
-/* A copy, on the heap. [any thread] */
+/* Returns a heap-allocated copy of spec. [any thread] */
 struct eval *eval_new(const struct script_eval *spec);
-/* Begin those that came in. */
-void eval_take(struct script_host *host, struct eval_items *items);
-/* Those that wait and those under way are answered with ERR_SHUTDOWN. */
+/* Starts the evaluations received from the inbox. */
+void eval_start_queued(struct script_host *host, struct eval_items *items);
+/* Fails all queued and running evaluations with ERR_SHUTDOWN. */
 void eval_close(struct script_host *host);
 
 #endif

@@ -1,8 +1,9 @@
-/* The feed of commits: a window onto the log, through which commit hooks advance, each at its own
- * pace. When it is full the node stops, and is asked to go on ("commit_resume") when half of it is
- * free again: hooks lag, they lose nothing. A tripped hook does not hold the others up: the window
- * moves on without it, and is rewound to where it stopped when it is back; those that are ahead
- * skip what they have seen. */
+/* Commit feed: a sliding window over the log, in which each commit hook has its own cursor. When
+ * the window is full, the node pauses delivery until half of it is free and the host sends
+ * "commit_resume". Slow hooks therefore lag but never miss commits.
+ *
+ * A tripped hook does not block other hooks. The window advances without it and is rewound when the
+ * hook recovers; the other hooks skip commits they have already processed. */
 #ifndef MK_SCRIPT_FEED_H
 #define MK_SCRIPT_FEED_H
 
@@ -15,45 +16,44 @@
 struct hook;
 struct script_host;
 
-/* Where a commit hook stands. */
-struct feed_place {
-    uint64_t at;         /* position in the window of what comes next */
-    uint64_t next_index; /* nothing below it */
-    bool parked;         /* does not hold the window */
-    uint64_t cursor;     /* for the observer: this beginning */
+/* Read position of a commit hook. */
+struct feed_cursor {
+    uint64_t position;   /* window position of the next item */
+    uint64_t next_index; /* lowest log index still to deliver */
+    bool parked;         /* does not pin the window */
+    uint64_t id;         /* subscription ID reported to the observer */
 };
 
-struct feed {
+struct commit_feed {
     struct commit_item **ring;
     uint64_t capacity; /* power of two */
     uint64_t lo;       /* positions [lo, hi) are in the window */
     uint64_t hi;
-    uint64_t last_index; /* of the newest commit seen, or the one before where the feed begins */
+    uint64_t last_index; /* newest commit received, initially the start index - 1 */
     bool running;
     atomic_bool wanted;
 };
 
-void feed_init(struct feed *feed, uint32_t commits_max);
-void feed_close(struct feed *feed);
+void feed_init(struct commit_feed *feed, uint32_t commits_max);
+void feed_close(struct commit_feed *feed);
 
-/* A commit hook begins, at from_index; 0: with the first commit after what is known to be applied
- * now. */
-void feed_join(struct script_host *host, struct hook *hook, uint64_t from_index);
-/* The first commit that no script of this host can know of yet. */
+/* Subscribes a commit hook at from_index, or after the last applied entry if from_index is 0. */
+void feed_subscribe(struct script_host *host, struct hook *hook, uint64_t from_index);
+/* Returns the index of the first commit not yet visible to scripts. */
 uint64_t feed_next_index(struct script_host *host);
-/* No longer takes part, for good or while it is off. */
-void feed_leave(struct script_host *host, struct hook *hook);
-/* Tripped, and back. */
+/* Unsubscribes a hook that was removed or disabled. */
+void feed_unsubscribe(struct script_host *host, struct hook *hook);
+/* Suspend and resume the subscription of a tripped hook. */
 void feed_park(struct script_host *host, struct hook *hook);
 void feed_unpark(struct script_host *host, struct hook *hook);
 
-/* Take over what came in. */
-void feed_take(struct script_host *host, struct commit_items *items);
-/* Does the hook have something to do? Then its place is at *out; borrowed. */
+/* Appends commits to the window and takes ownership of them. */
+void feed_append_take(struct script_host *host, struct commit_items *items);
+/* Sets *out to the hook's next commit (borrowed). Returns false if the hook is caught up. */
 bool feed_peek(struct script_host *host, struct hook *hook, const struct commit_item **out);
-/* The hook has taken it. */
+/* Advances the hook's cursor past item. */
 void feed_advance(struct hook *hook, const struct commit_item *item);
-/* Let go of what every hook has taken; ask for more if the node waits. */
+/* Frees commits consumed by all hooks and resumes delivery if it was paused. */
 void feed_release(struct script_host *host);
 
 #endif

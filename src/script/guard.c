@@ -1,5 +1,5 @@
-/* pcall and xpcall that cannot swallow a kill, setmetatable that cannot make finalizers (they would
- * run at any time, outside all budgets). */
+/* Restricted pcall, xpcall and setmetatable. Protected calls cannot catch a task kill. Finalizers
+ * are prohibited because they would run at arbitrary times, outside any CPU budget. */
 #include <lauxlib.h>
 
 #include "script/preempt.h"
@@ -12,8 +12,9 @@ static bool is_killed(lua_State *L)
     return task != NULL && task->raising;
 }
 
-/* The protected call is over. Stack: `below` slots, then true and the results, or the error. */
-static int finish(lua_State *L, int status, lua_KContext below)
+/* Completes a protected call. The stack holds `below` slots, then either true and the results or
+ * the error. */
+static int finish_pcall(lua_State *L, int status, lua_KContext below)
 {
     if (status == LUA_OK || status == LUA_YIELD) {
         return lua_gettop(L) - (int)below;
@@ -35,8 +36,8 @@ static int guard_pcall(lua_State *L)
     luaL_checkany(L, 1);
     lua_pushboolean(L, 1);
     lua_insert(L, 1);
-    int status = lua_pcallk(L, lua_gettop(L) - 2, LUA_MULTRET, 0, 0, finish);
-    return finish(L, status, 0);
+    int status = lua_pcallk(L, lua_gettop(L) - 2, LUA_MULTRET, 0, 0, finish_pcall);
+    return finish_pcall(L, status, 0);
 }
 
 /* Upvalue: the script's handler. */
@@ -62,8 +63,8 @@ static int guard_xpcall(lua_State *L)
     lua_pushboolean(L, 1);
     lua_pushvalue(L, 1);
     lua_rotate(L, 3, 2); /* function, handler, true, function, arguments */
-    int status = lua_pcallk(L, arguments, LUA_MULTRET, 2, 2, finish);
-    return finish(L, status, 2);
+    int status = lua_pcallk(L, arguments, LUA_MULTRET, 2, 2, finish_pcall);
+    return finish_pcall(L, status, 2);
 }
 
 static int guard_setmetatable(lua_State *L)

@@ -1,6 +1,5 @@
-/* Handlers of scripts (mk.cluster.handle) and the calls of other nodes that they answer. One topic
- * has one handler on a node; each call is a task of the handler's application, which is cancelled
- * when whoever called waits no longer. */
+/* Handlers for inter-node calls (mk.cluster.handle). A node has at most one handler per topic. Each
+ * call runs as a task in the handler's app and is canceled when the caller's deadline expires. */
 #ifndef MK_SCRIPT_HANDLER_H
 #define MK_SCRIPT_HANDLER_H
 
@@ -17,36 +16,36 @@ struct task;
 
 #define HANDLER_TYPE "moonkeeper.handler"
 
-/* A call on its way to a handler, or under way in one. */
+/* A queued or running call. */
 struct call {
     STAILQ_ENTRY(call) waiting; /* in the inbox */
-    LIST_ENTRY(call) link;      /* host->calls, once it is under way */
+    LIST_ENTRY(call) link;      /* in host->calls while running */
     struct script_host *host;
-    struct script_call what; /* the payload is a reference of its own */
+    struct script_call request; /* holds a reference to the payload */
     struct task *task;
     struct deadline deadline;
 };
 LIST_HEAD(call_list, call);
 
 struct handler {
-    struct app *app; /* NULL: removed */
+    struct app *app; /* NULL after removal */
     char topic[SCRIPT_TOPIC_MAX];
     LIST_ENTRY(handler) link;
 };
 LIST_HEAD(handler_list, handler);
 
-/* Register the function on top of L: [-1, +1 (the handler, a userdata)]. It takes the place of an
- * earlier one of this application. Raises: another application has one; out of memory. */
+/* Registers the function on top of the stack, replacing the app's previous handler for the topic.
+ * Stack: [-1, +1 (handler userdata)]. Raises: topic owned by another app, out of memory. */
 struct handler *handler_add(lua_State *L, const char *topic);
-/* Calls under way go on. */
+/* Removes a handler. Running calls are not affected. */
 void handler_remove(lua_State *L, struct handler *handler);
-/* The state of the app is about to be closed: drop its handlers, without answering their calls. */
+/* Drops the app's handlers and calls without replying. Called before closing its Lua state. */
 void handlers_drop_all(struct app *app);
 
-/* One on the heap; takes its own reference of the payload. [any thread] */
-struct call *call_new(const struct script_call *what);
+/* Allocates a call and acquires a reference to the payload. [any thread] */
+struct call *call_new(const struct script_call *request);
 void call_free(struct call *call);
-/* Begin the calls that have come in. */
-void calls_take(struct script_host *host, struct call_items *items);
+/* Starts the calls received from the inbox. */
+void calls_start_queued(struct script_host *host, struct call_items *items);
 
 #endif

@@ -12,7 +12,7 @@
 
 enum { CATCH_UP_US = 60000000 };
 
-/* Registry key: the userdata of hooks, by address. */
+/* Registry key of the table that anchors hooks by address. */
 static const char anchors_key;
 
 void hooks_open(lua_State *L)
@@ -38,7 +38,7 @@ void queued_event_release(struct queued_event *queued)
     }
 }
 
-/* ---- the queue of one hook ------------------------------------------------------------------- */
+/* ---- event queue ----------------------------------------------------------------------------- */
 
 static struct queued_event **queue_at(struct hook *hook, uint32_t i)
 {
@@ -65,13 +65,13 @@ static struct queued_event *queue_pop(struct hook *hook)
     return queued;
 }
 
-struct queued_event *hook_take(struct hook *hook)
+struct queued_event *hook_dequeue(struct hook *hook)
 {
     return hook->queue_count > 0 ? queue_pop(hook) : NULL;
 }
 
-/* When it is full, a state event takes the room of the waiting one that it makes void. */
-static bool queue_has_room(struct hook *hook, const struct script_event *event)
+/* Returns true if the event fits. In a full queue, a state event evicts the event it supersedes. */
+static bool queue_reserve(struct hook *hook, const struct script_event *event)
 {
     bool fits =
         hook->queue_count == 0 || hook->queue_bytes + event->fields.size <= MESSAGES_BYTES_MAX;
@@ -93,7 +93,7 @@ static bool queue_has_room(struct hook *hook, const struct script_event *event)
 
 static void queue_push(struct hook *hook, struct queued_event *queued)
 {
-    if (!queue_has_room(hook, queued->event)) {
+    if (!queue_reserve(hook, queued->event)) {
         hook->dropped++;
         hook->app->host->stats.events_dropped++;
         return;
@@ -128,15 +128,15 @@ static void queue_clear(struct hook *hook)
 
 /* ---- registration ---------------------------------------------------------------------------- */
 
-struct hook_list *hooks_of(struct app *app)
+struct hook_list *app_hook_list(struct app *app)
 {
     return app->phase == APP_STAGED ? &app->staged_hooks : &app->host->hooks;
 }
 
-static struct hook *find(struct app *app, const char *event, const char *name)
+static struct hook *find_hook(struct app *app, const char *event, const char *name)
 {
     struct hook *hook;
-    TAILQ_FOREACH (hook, hooks_of(app), link) {
+    TAILQ_FOREACH (hook, app_hook_list(app), link) {
         if (hook->app == app && strcmp(hook->event, event) == 0 && strcmp(hook->name, name) == 0) {
             return hook;
         }
@@ -156,8 +156,8 @@ static void insert_by_priority(struct hook_list *list, struct hook *hook)
     TAILQ_INSERT_TAIL(list, hook, link);
 }
 
-/* The hook that takes the place of old gets what still waits for it. */
-static void inherit(struct hook *hook, struct hook *old)
+/* Moves the queued events of a replaced hook to its replacement. */
+static void inherit_queue(struct hook *hook, struct hook *old)
 {
     hook->queue = old->queue;
     hook->queue_head = old->queue_head;
@@ -174,13 +174,12 @@ static void on_timeout(struct deadline *d)
 {
     struct hook *hook = (struct hook *)((char *)d - offsetof(struct hook, timeout));
     ASSERT(hook->call != NULL);
-    const char *reason = hook->call->has_returned
-                             ? "tasks that it has spawned took longer than the hook's timeout_ms"
-                             : "the hook's timeout_ms is over";
-    task_cancel(hook->call, ERR_TIMEOUT, reason, task_unwind_end(hook->call));
+    const char *reason = hook->call->has_returned ? "child tasks exceeded the hook's timeout_ms"
+                                                  : "hook exceeded timeout_ms";
+    task_cancel(hook->call, ERR_TIMEOUT, reason, task_unwind_deadline(hook->call));
 }
 
-static void on_trip_over(struct deadline *d)
+static void on_trip_expired(struct deadline *d)
 {
     struct hook *hook = (struct hook *)((char *)d - offsetof(struct hook, trip));
     hook->state = HOOK_ON;
@@ -206,9 +205,8 @@ static void replay(struct hook *hook)
     }
 }
 
-/* A main chunk that has waited, as for the cluster to have its machine, has missed nothing: its
- * hooks are told what has happened since it began. One that goes on for long knows what it asks
- * for. */
+/* Queues events that occurred since the app was loaded, so that a main chunk that blocks before
+ * registering a hook does not miss them. Events older than CATCH_UP_US are skipped. */
 static void catch_up(struct hook *hook)
 {
     const struct script_host *host = hook->app->host;
@@ -218,7 +216,7 @@ static void catch_up(struct hook *hook)
     uint64_t first = host->recent_count > SCRIPT_RECENT ? host->recent_count - SCRIPT_RECENT : 0;
     for (uint64_t i = first; i < host->recent_count; i++) {
         struct queued_event *queued = host->recent[i % SCRIPT_RECENT];
-        if (queued->event->seq > hook->app->began_seq &&
+        if (queued->event->seq > hook->app->load_seq &&
             strcmp(queued->event->name, hook->event) == 0 &&
             host_now_us(host) - queued->at_us < CATCH_UP_US) {
             queue_push(hook, queued);
@@ -226,7 +224,7 @@ static void catch_up(struct hook *hook)
     }
 }
 
-static void fill(struct hook *hook, struct app *app, const struct hook_spec *spec)
+static void init_hook(struct hook *hook, struct app *app, const struct hook_spec *spec)
 {
     struct script_host *host = app->host;
     hook->app = app;
@@ -247,19 +245,19 @@ static void fill(struct hook *hook, struct app *app, const struct hook_spec *spe
     hook->owner = spec->owner;
     hook->trip_us = HOOK_TRIP_US;
     hook->timeout.fire = on_timeout;
-    hook->trip.fire = on_trip_over;
+    hook->trip.fire = on_trip_expired;
 }
 
-/* The hook is on the list: from now on it gets events, commits or the leadership. */
-static void begin_to_be_told(struct hook *hook, bool may_replay)
+/* Starts delivering events, commits or leadership changes to a registered hook. */
+static void start_delivery(struct hook *hook, bool may_replay)
 {
     if (hook->replay && may_replay) {
         replay(hook);
     }
     if (hook->kind == HOOK_COMMIT) {
-        feed_join(hook->app->host, hook, hook->from_index);
+        feed_subscribe(hook->app->host, hook, hook->from_index);
     } else if (hook->kind == HOOK_LEAD) {
-        lead_consider(hook);
+        lead_schedule(hook);
     }
     hook_wake(hook);
 }
@@ -274,8 +272,8 @@ struct hook *hook_add(lua_State *L, const struct hook_spec *spec, enum hook_kind
     lua_insert(L, -2);
     lua_setiuservalue(L, -2, HOOK_UV_FUNCTION);
     const struct task *creator = app->host->current;
-    if (creator != NULL && creator->asker.size > 0) {
-        struct bytes asker = slice_bytes(creator->asker);
+    if (creator != NULL && creator->principal.size > 0) {
+        struct bytes asker = slice_bytes(creator->principal);
         lua_pushlstring(L, (const char *)asker.data, asker.size);
         lua_setiuservalue(L, -2, HOOK_UV_ASKER);
     }
@@ -284,19 +282,19 @@ struct hook *hook_add(lua_State *L, const struct hook_spec *spec, enum hook_kind
     lua_rawsetp(L, -2, hook);
     lua_pop(L, 1);
     /* Nothing below can raise. */
-    fill(hook, app, spec);
+    init_hook(hook, app, spec);
     hook->kind = kind;
-    struct hook *old = find(app, hook->event, hook->name);
+    struct hook *old = find_hook(app, hook->event, hook->name);
     if (old != NULL) {
-        inherit(hook, old);
+        inherit_queue(hook, old);
         hook_remove(old);
     }
-    insert_by_priority(hooks_of(app), hook);
+    insert_by_priority(app_hook_list(app), hook);
     if (app->phase != APP_STAGED) {
         if (old == NULL && !app->main_ended) {
             catch_up(hook);
         }
-        begin_to_be_told(hook, old == NULL);
+        start_delivery(hook, old == NULL);
     }
     return hook;
 }
@@ -305,13 +303,13 @@ void hook_restrict_call(lua_State *L, struct hook *hook)
 {
     hook_push(L, hook);
     if (lua_getiuservalue(L, -1, HOOK_UV_ASKER) == LUA_TSTRING) {
-        hook->call->asker = slice_copy(bytes_of(lua_tostring(L, -1), lua_rawlen(L, -1)));
+        hook->call->principal = slice_copy(bytes_of(lua_tostring(L, -1), lua_rawlen(L, -1)));
     }
     lua_pop(L, 2);
 }
 
 /* Counters survive a reload. */
-static void adopt_figures(struct hook *hook, const struct hook *old)
+static void inherit_stats(struct hook *hook, const struct hook *old)
 {
     hook->calls = old->calls;
     hook->errors = old->errors;
@@ -321,27 +319,27 @@ static void adopt_figures(struct hook *hook, const struct hook *old)
     memcpy(hook->durations_us, old->durations_us, sizeof hook->durations_us);
 }
 
-void hook_go_live(struct hook *hook, struct hook *old)
+void hook_activate(struct hook *hook, struct hook *old)
 {
     struct script_host *host = hook->app->host;
     ASSERT(hook->app->phase != APP_STAGED);
     TAILQ_REMOVE(&hook->app->staged_hooks, hook, link);
     insert_by_priority(&host->hooks, hook);
-    bool goes_on = old != NULL && old->state != HOOK_OFF;
+    bool continues = old != NULL && old->state != HOOK_OFF;
     if (old != NULL) {
-        adopt_figures(hook, old);
-        inherit(hook, old);
+        inherit_stats(hook, old);
+        inherit_queue(hook, old);
     } else {
         catch_up(hook);
     }
     if (hook->state == HOOK_OFF) {
         queue_clear(hook);
-    } else if (hook->kind == HOOK_COMMIT && goes_on && hook->from_index == 0) {
-        hook->place = old->place;
+    } else if (hook->kind == HOOK_COMMIT && continues && hook->from_index == 0) {
+        hook->cursor = old->cursor;
         feed_unpark(host, hook);
         hook_wake(hook);
     } else {
-        begin_to_be_told(hook, hook->queue_count == 0);
+        start_delivery(hook, hook->queue_count == 0);
     }
 }
 
@@ -353,15 +351,15 @@ void hook_remove(struct hook *hook)
     }
     hook->removed = true;
     hook->state = HOOK_OFF;
-    TAILQ_REMOVE(hooks_of(hook->app), hook, link);
+    TAILQ_REMOVE(app_hook_list(hook->app), hook, link);
     deadline_clear(&host->deadlines, &hook->trip);
     queue_clear(hook);
     if (hook->app->phase == APP_STAGED) {
-        /* Nobody tells it anything yet. */
+        /* A staged hook has no subscriptions yet. */
     } else if (hook->kind == HOOK_COMMIT) {
-        feed_leave(host, hook);
+        feed_unsubscribe(host, hook);
     } else if (hook->kind == HOOK_LEAD) {
-        lead_stop(hook, "the while_leader was removed");
+        lead_stop(hook, "while_leader was removed");
     }
     hook_wake(hook);
 }
@@ -382,9 +380,9 @@ void hook_enable(struct hook *hook, bool on)
         hook->state = HOOK_ON;
         hook->failures = 0;
         if (hook->kind == HOOK_COMMIT) {
-            was_off ? feed_join(host, hook, 0) : feed_unpark(host, hook);
+            was_off ? feed_subscribe(host, hook, 0) : feed_unpark(host, hook);
         } else if (hook->kind == HOOK_LEAD) {
-            lead_consider(hook);
+            lead_schedule(hook);
         }
         hook_wake(hook);
         return;
@@ -392,9 +390,9 @@ void hook_enable(struct hook *hook, bool on)
     hook->state = HOOK_OFF;
     queue_clear(hook);
     if (hook->kind == HOOK_COMMIT) {
-        feed_leave(host, hook);
+        feed_unsubscribe(host, hook);
     } else if (hook->kind == HOOK_LEAD) {
-        lead_stop(hook, "the while_leader was disabled");
+        lead_stop(hook, "while_leader was disabled");
     }
 }
 
@@ -406,7 +404,7 @@ void hook_wake(struct hook *hook)
     }
 }
 
-/* Under app_protect(). */
+/* Runs under app_protect(). */
 static int unanchor(lua_State *L)
 {
     struct hook *hook = lua_touserdata(L, 1);
@@ -421,17 +419,17 @@ void hook_release(struct hook *hook)
     ASSERT(hook->removed);
     ASSERT(hook->call == NULL);
     deadline_clear(&hook->app->host->deadlines, &hook->lead.start);
-    struct hook *next = find(hook->app, hook->event, hook->name);
-    if (next != NULL) { /* a while_leader waits for the last one of its name to end */
+    struct hook *next = find_hook(hook->app, hook->event, hook->name);
+    if (next != NULL) { /* a while_leader waits for its predecessor to finish */
         hook_wake(next);
     }
     app_protect(hook->app, unanchor, hook);
 }
 
-bool hook_has_owner(const struct task *owner)
+bool task_owns_hooks(const struct task *owner)
 {
     const struct hook *hook;
-    TAILQ_FOREACH (hook, hooks_of(owner->app), link) {
+    TAILQ_FOREACH (hook, app_hook_list(owner->app), link) {
         if (hook->owner == owner) {
             return true;
         }
@@ -439,9 +437,9 @@ bool hook_has_owner(const struct task *owner)
     return false;
 }
 
-void hooks_remove_of(const struct task *owner)
+void hooks_remove_by_owner(const struct task *owner)
 {
-    struct hook *hook = TAILQ_FIRST(hooks_of(owner->app));
+    struct hook *hook = TAILQ_FIRST(app_hook_list(owner->app));
     while (hook != NULL) {
         struct hook *next = TAILQ_NEXT(hook, link);
         if (hook->owner == owner) {
@@ -453,7 +451,7 @@ void hooks_remove_of(const struct task *owner)
 
 void hooks_drop_all(struct app *app)
 {
-    struct hook *hook = TAILQ_FIRST(hooks_of(app));
+    struct hook *hook = TAILQ_FIRST(app_hook_list(app));
     while (hook != NULL) {
         struct hook *next = TAILQ_NEXT(hook, link);
         if (hook->app == app) {
@@ -476,18 +474,18 @@ void hooks_drop_all(struct app *app)
 
 /* ---- delivery -------------------------------------------------------------------------------- */
 
-static void keep_state(struct queued_event **place, struct queued_event *queued)
+static void retain_event(struct queued_event **slot, struct queued_event *queued)
 {
-    if (*place != NULL) {
-        queued_event_release(*place);
+    if (*slot != NULL) {
+        queued_event_release(*slot);
     }
     queued->references++;
-    *place = queued;
+    *slot = queued;
 }
 
-/* Keep the last node_online or node_offline of each node for replay. Forget a node that was
+/* Retains each node's latest node_online or node_offline event for replay, until the node is
  * removed. */
-static void keep_node_state(struct script_host *host, struct queued_event *queued)
+static void retain_node_state(struct script_host *host, struct queued_event *queued)
 {
     uint32_t i = 0;
     while (i < host->node_states_count &&
@@ -496,7 +494,7 @@ static void keep_node_state(struct script_host *host, struct queued_event *queue
     }
     if (event_state_of(queued->event->name) != STATE_NONE) {
         if (i < SCRIPT_PEERS_MAX) {
-            keep_state(&host->node_states[i], queued);
+            retain_event(&host->node_states[i], queued);
             host->node_states_count += i == host->node_states_count;
         }
     } else if (i < host->node_states_count) {
@@ -506,13 +504,14 @@ static void keep_node_state(struct script_host *host, struct queued_event *queue
     }
 }
 
-/* Messages are large and may be lost; what scripts emit is theirs to time. */
-static void keep_recent(struct script_host *host, struct queued_event *queued)
+/* Retains an event for catch_up(). Skips messages, which are large and best-effort, and custom
+ * events. */
+static void retain_recent(struct script_host *host, struct queued_event *queued)
 {
     if (strchr(queued->event->name, '.') != NULL || strcmp(queued->event->name, "message") == 0) {
         return;
     }
-    keep_state(&host->recent[host->recent_count % SCRIPT_RECENT], queued);
+    retain_event(&host->recent[host->recent_count % SCRIPT_RECENT], queued);
     host->recent_count++;
 }
 
@@ -523,7 +522,7 @@ void hooks_deliver(struct script_host *host, struct script_event *event_take)
     queued->at_us = host_now_us(host);
     queued->event = event_take;
     if (event_take->seq <= host->event_seq) {
-        event_take->seq = host->event_seq + 1; /* the host's own events are in between */
+        event_take->seq = host->event_seq + 1; /* host-generated events share the sequence */
     }
     host->event_seq = event_take->seq;
     struct hook *hook;
@@ -534,16 +533,16 @@ void hooks_deliver(struct script_host *host, struct script_event *event_take)
             hook_wake(hook);
         }
     }
-    keep_recent(host, queued);
+    retain_recent(host, queued);
     if (event_take->subject[0] != 0) {
-        keep_node_state(host, queued);
+        retain_node_state(host, queued);
     } else if (event_state_of(event_take->name) != STATE_NONE) {
-        keep_state(&host->state_events[event_state_of(event_take->name)], queued);
+        retain_event(&host->state_events[event_state_of(event_take->name)], queued);
     }
     queued_event_release(queued);
 }
 
-void hooks_tell(struct script_host *host, const char *name, struct bytes fields)
+void hooks_emit(struct script_host *host, const char *name, struct bytes fields)
 {
     const struct script_observer *observer = &host->options.observer;
     if (observer->event != NULL) {

@@ -1,4 +1,4 @@
-/* The calls of hooks: what they are given, and what becomes of them. */
+/* Hook invocation: event tables, dispatch, completion and statistics. */
 #include <inttypes.h>
 #include <lauxlib.h>
 #include <stdlib.h>
@@ -12,7 +12,7 @@
 
 #define TRIP_US_MAX (3600 * UINT64_C(1000000))
 
-/* ---- the event table ------------------------------------------------------------------------- */
+/* ---- event tables ---------------------------------------------------------------------------- */
 
 static void set_text(lua_State *L, const char *key, const char *value)
 {
@@ -26,7 +26,8 @@ static void set_u64(lua_State *L, const char *key, uint64_t value)
     lua_setfield(L, -2, key);
 }
 
-/* Push input, or nil if it is empty or does not decode: it comes from the log, not from here. */
+/* Pushes the decoded value, or nil if the input is empty or malformed. Log contents are
+ * untrusted. */
 static void push_value(lua_State *L, struct bytes input)
 {
     if (input.size == 0 || value_decode(L, input, NULL, NULL) != ERR_OK) {
@@ -67,7 +68,7 @@ static void set_command(lua_State *L, const struct entry *entry)
     }
 }
 
-/* The digits of value, before end. Returns where they begin. */
+/* Writes value in decimal, ending just before end. Returns a pointer to the first digit. */
 static char *put_digits(char *end, uint64_t value)
 {
     do {
@@ -77,7 +78,7 @@ static char *put_digits(char *end, uint64_t value)
     return end;
 }
 
-/* "TERM-INDEX". By hand: printf would be a tenth of what a call costs. */
+/* Pushes "TERM-INDEX". Avoids printf, which would add about 10% to the cost of a hook call. */
 static void push_id(lua_State *L, const struct commit_item *item)
 {
     char text[2 * 20 + 1];
@@ -105,9 +106,9 @@ static void push_commit(lua_State *L, const struct script_host *host,
         set_text(L, "kind", "unknown");
         return;
     }
-    set_u64(L, "elapsed_ms", (uint64_t)entry.elapsed_ms);
+    set_u64(L, "elapsed_ms", (uint64_t)entry.cluster_time_ms);
     set_u64(L, "wall_ms", (uint64_t)entry.wall_ms);
-    set_u64(L, "time_ms", (uint64_t)entry.wall_ms); /* as all events have it */
+    set_u64(L, "time_ms", (uint64_t)entry.wall_ms); /* common to all events */
     set_text(L, "kind", entry_kind_name(entry.kind));
     if (entry.machine.size > 0) {
         lua_pushlstring(L, (const char *)entry.machine.data, entry.machine.size);
@@ -130,7 +131,7 @@ static void push_commit(lua_State *L, const struct script_host *host,
 
 /* ---- start ----------------------------------------------------------------------------------- */
 
-const struct task *hook_call_of(const struct task *task)
+const struct task *hook_enclosing_call(const struct task *task)
 {
     while (task != NULL && task->kind != TASK_HOOK) {
         task = task->parent;
@@ -152,7 +153,7 @@ struct start {
     const struct commit_item *commit;
 };
 
-/* Under app_protect(). */
+/* Runs under app_protect(). */
 static int start_call(lua_State *L)
 {
     const struct start *start = lua_touserdata(L, 1);
@@ -169,7 +170,7 @@ static int start_call(lua_State *L)
     struct task_spec spec = {.kind = TASK_HOOK,
                              .parent = hook->owner,
                              .where = hook->where,
-                             .ended = hook_ended,
+                             .on_finish = hook_on_call_finished,
                              .owner = hook};
     hook->call = task_spawn(L, &spec, 1);
     hook_restrict_call(L, hook);
@@ -187,9 +188,10 @@ static void count_failure(struct hook *hook)
     if (hook->failures < HOOK_FAILURES_TO_TRIP || hook->removed || hook->kind == HOOK_LEAD) {
         return;
     }
-    log_warn(host->options.log, "hook tripped", log_text("app", hook->app->name),
-             log_text("event", hook->event), log_text("hook", hook->name),
-             log_u64("failures", hook->failures), log_u64("pause_ms", hook->trip_us / 1000));
+    log_warn(host->options.log, "hook paused after repeated failures",
+             log_text("app", hook->app->name), log_text("event", hook->event),
+             log_text("hook", hook->name), log_u64("failures", hook->failures),
+             log_u64("pause_ms", hook->trip_us / 1000));
     hook->state = HOOK_TRIPPED;
     deadline_set(&host->deadlines, &hook->trip, host_now_us(host) + hook->trip_us);
     hook->trip_us = hook->trip_us * 2 < TRIP_US_MAX ? hook->trip_us * 2 : TRIP_US_MAX;
@@ -198,7 +200,7 @@ static void count_failure(struct hook *hook)
     }
 }
 
-static void begin(struct hook *hook, const struct start *start)
+static void invoke_hook(struct hook *hook, const struct start *start)
 {
     struct script_host *host = hook->app->host;
     hook->calls++;
@@ -208,13 +210,13 @@ static void begin(struct hook *hook, const struct start *start)
         hook_wake(hook);
         return;
     }
-    hook->call_began_us = host_now_us(host);
+    hook->call_start_us = host_now_us(host);
     if (hook->timeout_us != 0) {
-        deadline_set(&host->deadlines, &hook->timeout, hook->call_began_us + hook->timeout_us);
+        deadline_set(&host->deadlines, &hook->timeout, hook->call_start_us + hook->timeout_us);
     }
 }
 
-static void next_commit(struct hook *hook)
+static void dispatch_commit(struct hook *hook)
 {
     const struct commit_item *item;
     if (!feed_peek(hook->app->host, hook, &item)) {
@@ -223,9 +225,9 @@ static void next_commit(struct hook *hook)
     struct start start = {.hook = hook, .commit = item};
     const struct script_observer *observer = &hook->app->host->options.observer;
     if (observer->commit != NULL) {
-        observer->commit(observer->ctx, hook->place.cursor, item->index);
+        observer->commit(observer->ctx, hook->cursor.id, item->index);
     }
-    begin(hook, &start);
+    invoke_hook(hook, &start);
     feed_advance(hook, item);
     hook->app->host->stats.commits_delivered++;
     if (hook->once) {
@@ -233,62 +235,62 @@ static void next_commit(struct hook *hook)
     }
 }
 
-static void next_event(struct hook *hook)
+static void dispatch_event(struct hook *hook)
 {
-    struct queued_event *queued = hook_take(hook);
+    struct queued_event *queued = hook_dequeue(hook);
     if (queued == NULL) {
         return;
     }
     struct start start = {.hook = hook, .event = queued->event};
-    begin(hook, &start);
+    invoke_hook(hook, &start);
     queued_event_release(queued);
     if (hook->once) {
         hook_remove(hook);
     }
 }
 
-/* Not while its app changes hands. */
-static bool may_begin(const struct hook *hook)
+/* Returns false if a reload has suspended the hook. */
+static bool can_dispatch(const struct hook *hook)
 {
     enum app_phase phase = hook->app->phase;
     return phase == APP_LIVE || (phase == APP_PAUSED && hook->kind == HOOK_LEAD);
 }
 
-void hook_next(struct hook *hook)
+void hook_dispatch(struct hook *hook)
 {
     if (hook->call != NULL || hook->lead.tasks > 0) {
         return;
     }
     if (hook->removed) {
         hook_release(hook);
-    } else if (!may_begin(hook)) {
+    } else if (!can_dispatch(hook)) {
         return;
     } else if (hook->state == HOOK_ON && hook->kind == HOOK_COMMIT) {
-        next_commit(hook);
+        dispatch_commit(hook);
     } else if (hook->state == HOOK_ON && hook->kind == HOOK_EVENT) {
-        next_event(hook);
+        dispatch_event(hook);
     } else if (hook->state == HOOK_ON && hook->kind == HOOK_LEAD) {
-        lead_next(hook);
+        lead_dispatch(hook);
     }
 }
 
-/* ---- end ------------------------------------------------------------------------------------- */
+/* ---- completion ------------------------------------------------------------------------------ */
 
-void hook_ended(struct task *task)
+void hook_on_call_finished(struct task *task)
 {
     struct hook *hook = task->owner;
     struct script_host *host = hook->app->host;
     ASSERT(hook->call == task);
-    uint64_t took_us = host_now_us(host) - hook->call_began_us;
+    uint64_t took_us = host_now_us(host) - hook->call_start_us;
     hook->durations_us[(hook->calls - 1) % HOOK_DURATIONS] =
         took_us < UINT32_MAX ? (uint32_t)took_us : UINT32_MAX;
     histogram_add(&hook->durations, took_us);
     hook->killed += task->outcome == TASK_WAS_KILLED;
     hook->call = NULL;
     deadline_clear(&host->deadlines, &hook->timeout);
-    hooks_remove_of(task);
-    bool timed_out = task->cancelled == ERR_TIMEOUT &&
-                     (task->outcome == TASK_WAS_CANCELLED || task->has_returned);
+    hooks_remove_by_owner(task);
+    bool timed_out =
+        task->canceled == ERR_TIMEOUT && (task->outcome == TASK_WAS_CANCELED || task->has_returned);
     if (timed_out) {
         report_error(hook->app, task, task->where, task->cancel_reason, NULL,
                      hook->app->errors + 1);
@@ -296,16 +298,16 @@ void hook_ended(struct task *task)
     if (task->outcome == TASK_RETURNED && !timed_out) {
         hook->failures = 0;
         hook->trip_us = HOOK_TRIP_US;
-    } else if (task->outcome != TASK_WAS_CANCELLED || timed_out) {
+    } else if (task->outcome != TASK_WAS_CANCELED || timed_out) {
         count_failure(hook);
     }
     if (hook->kind == HOOK_LEAD) {
-        lead_ended(hook, task);
+        lead_on_finished(hook, task);
     }
     hook_wake(hook);
 }
 
-/* ---- figures --------------------------------------------------------------------------------- */
+/* ---- statistics ------------------------------------------------------------------------------ */
 
 uint64_t hook_p99_us(const struct hook *hook)
 {
@@ -314,7 +316,7 @@ uint64_t hook_p99_us(const struct hook *hook)
     if (count == 0) {
         return 0;
     }
-    /* The longest ones, in descending order; the last of them is the answer. */
+    /* Collect the slowest 1% in descending order; the last element is the p99. */
     uint32_t longest[HOOK_DURATIONS / 100 + 1] = {0};
     size_t kept = count - (count * 99 - 1) / 100;
     for (size_t i = 0; i < count; i++) {
@@ -340,7 +342,7 @@ uint64_t hook_lag(const struct hook *hook)
     if (applied < host->feed.last_index) {
         applied = host->feed.last_index;
     }
-    uint64_t next = hook->place.next_index;
+    uint64_t next = hook->cursor.next_index;
     return next == 0 || applied < next ? 0 : applied - next + 1;
 }
 

@@ -17,11 +17,11 @@
 #include "script/task.h"
 #include "wire/writer.h"
 
-/* One run ends after this many rounds, or this much time, and asks to be called again. */
+/* Limits on a single script_host_run() call. */
 enum { ROUNDS_MAX = 1000, RUN_US_MAX = 20000 };
 enum { PUBLISH_US = 250000 };
-/* Simulation: scripts are busy for what they used once it comes to this much. */
-enum { SPENT_US_MIN = 100, GO_ON_US = 1000 };
+/* In simulation, CPU time is charged once SPENT_US_MIN has accumulated. */
+enum { SPENT_US_MIN = 100, RESUME_DELAY_US = 1000 };
 
 const char *script_role_name(enum script_role role)
 {
@@ -32,7 +32,7 @@ const char *script_role_name(enum script_role role)
 
 /* ---- new, free ------------------------------------------------------------------------------- */
 
-void script_limits_fill(struct script_limits *l)
+void script_limits_set_defaults(struct script_limits *l)
 {
     l->slice_us = l->slice_us != 0 ? l->slice_us : 2000;
     l->budget_us = l->budget_us != 0 ? l->budget_us : 100000;
@@ -56,7 +56,6 @@ static void on_shutdown_deadline(struct deadline *d)
     atomic_store(&host->shutdown_finished, true);
 }
 
-/* Time does not pass by itself while scripts run. */
 static bool is_simulated_time(const struct script_host *host)
 {
     return host->options.preempt == NULL;
@@ -67,7 +66,7 @@ struct script_host *script_host_new(const struct script_options *options)
     ASSERT(options->request != NULL);
     struct script_host *host = NEW(struct script_host);
     host->options = *options;
-    script_limits_fill(&host->options.limits);
+    script_limits_set_defaults(&host->options.limits);
     host->node_id = copy_or_empty(options->node.id);
     host->node_addr = copy_or_empty(options->node.addr);
     host->node_version = copy_or_empty(options->node.version);
@@ -78,7 +77,7 @@ struct script_host *script_host_new(const struct script_options *options)
     TAILQ_INIT(&host->due_hooks);
     TAILQ_INIT(&host->ready);
     TAILQ_INIT(&host->users_ready);
-    STAILQ_INIT(&host->held_served);
+    STAILQ_INIT(&host->deferred_http);
     TAILQ_INIT(&host->metrics);
     inbox_init(&host->inbox, &host->options);
     feed_init(&host->feed, host->options.limits.commits_max);
@@ -122,7 +121,7 @@ void script_host_free(struct script_host *host)
         queued_event_release(host->node_states[i]);
     }
     metrics_close(host);
-    deadline_clear(&host->deadlines, &host->leadership.lease_watch);
+    deadline_clear(&host->deadlines, &host->leadership.lease_timer);
     deadline_clear(&host->deadlines, &host->shutdown_deadline);
     deadlines_close(&host->deadlines);
     feed_close(&host->feed);
@@ -139,16 +138,17 @@ void script_host_free(struct script_host *host)
     free(host);
 }
 
-enum err script_host_load(struct script_host *host, const struct script_app *spec, struct why *why)
+enum err script_host_load(struct script_host *host, const struct script_app *spec,
+                          struct errmsg *errmsg)
 {
     if (app_find(host, spec->name) != NULL) {
-        return err_why(why, ERR_EXISTS, "there is an application '%s' already", spec->name);
+        return err_format(errmsg, ERR_EXISTS, "application '%s' already exists", spec->name);
     }
     struct app *app;
-    enum err err = app_new(host, spec, APP_LIVE, &app, why);
+    enum err err = app_new(host, spec, APP_LIVE, &app, errmsg);
     if (err == ERR_OK) {
         TAILQ_INSERT_TAIL(&host->apps, app, link);
-        host_publish_lists(host); /* it is there, though it has not run yet */
+        host_publish_lists(host); /* list the app before its first run */
     }
     return err;
 }
@@ -156,21 +156,21 @@ enum err script_host_load(struct script_host *host, const struct script_app *spe
 void host_load_failed(struct script_host *host, const struct script_app *spec, const char *reason,
                       const char *traceback)
 {
-    struct script_app nothing = *spec;
-    nothing.source = "";
-    struct why why = {""};
-    enum err err = script_host_load(host, &nothing, &why);
-    if (err != ERR_OK) { /* its configuration, or memory */
-        nothing.config = (struct bytes){0};
-        err = script_host_load(host, &nothing, &why);
+    struct script_app placeholder = *spec;
+    placeholder.source = "";
+    struct errmsg errmsg = {""};
+    enum err err = script_host_load(host, &placeholder, &errmsg);
+    if (err != ERR_OK) { /* invalid configuration or out of memory */
+        placeholder.config = (struct bytes){0};
+        err = script_host_load(host, &placeholder, &errmsg);
     }
     if (err != ERR_OK) {
-        log_error(host->options.log, "an application cannot be loaded", log_text("app", spec->name),
+        log_error(host->options.log, "cannot load application", log_text("app", spec->name),
                   log_text("err", reason));
         return;
     }
     struct app *app = app_find(host, spec->name);
-    app_failed(app, reason, traceback);
+    app_mark_failed(app, reason, traceback);
     report_error(app, NULL, "main chunk", reason, traceback, 1);
     host_publish_lists(host);
 }
@@ -181,7 +181,7 @@ void script_host_load_failed(struct script_host *host, const struct script_app *
     host_load_failed(host, spec, reason, NULL);
 }
 
-/* ---- a run ----------------------------------------------------------------------------------- */
+/* ---- run loop -------------------------------------------------------------------------------- */
 
 static void begin_shutdown(struct script_host *host, uint64_t deadline_us)
 {
@@ -197,16 +197,16 @@ static void begin_shutdown(struct script_host *host, uint64_t deadline_us)
     write_map(&fields, 1);
     write_text(&fields, "deadline_ms");
     write_u64(&fields, deadline_us > now_us ? (deadline_us - now_us) / 1000 : 0);
-    hooks_tell(host, "shutdown", buffer_bytes(&fields));
+    hooks_emit(host, "shutdown", buffer_bytes(&fields));
     buffer_close(&fields);
 }
 
-static void take_lists(struct script_host *host, struct inbox_batch *batch)
+static void dispatch_batch(struct script_host *host, struct inbox_batch *batch)
 {
     struct reply_item *reply;
     while ((reply = STAILQ_FIRST(&batch->replies)) != NULL) {
         STAILQ_REMOVE_HEAD(&batch->replies, link);
-        request_answered(host, reply->id, reply->err, reply->message, reply->result);
+        request_complete(host, reply->id, reply->err, reply->message, reply->result);
         free(reply);
     }
     struct event_item *item;
@@ -215,23 +215,23 @@ static void take_lists(struct script_host *host, struct inbox_batch *batch)
         hooks_deliver(host, item->event);
         free(item);
     }
-    feed_take(host, &batch->commits);
-    eval_take(host, &batch->evals);
-    reload_take(host, &batch->reloads);
-    calls_take(host, &batch->calls);
-    serve_take(host, &batch->served);
-    serve_taken(host, &batch->taken);
+    feed_append_take(host, &batch->commits);
+    eval_start_queued(host, &batch->evals);
+    reload_start_queued(host, &batch->reloads);
+    calls_start_queued(host, &batch->calls);
+    serve_dispatch_queued(host, &batch->served);
+    serve_process_acks(host, &batch->acks);
 }
 
-/* Handle everything that has come in since the last run. */
-static void take_inbox(struct script_host *host)
+/* Processes all items received since the last run. */
+static void drain_inbox(struct script_host *host)
 {
     struct inbox_batch batch;
-    inbox_take(&host->inbox, &host->view, &batch);
+    inbox_drain(&host->inbox, &host->view, &batch);
     if (batch.flags & INBOX_VIEW) {
         lead_update(host);
     }
-    take_lists(host, &batch);
+    dispatch_batch(host, &batch);
     if (batch.flags & INBOX_END_LEADER_WORK) {
         lead_end_work(host, NULL);
     }
@@ -250,16 +250,16 @@ static void start_due_hooks(struct script_host *host)
     while ((hook = TAILQ_FIRST(&host->due_hooks)) != NULL) {
         TAILQ_REMOVE(&host->due_hooks, hook, due_link);
         hook->due = false;
-        hook_next(hook);
+        hook_dispatch(hook);
     }
 }
 
-static bool has_spent_much(const struct script_host *host)
+static bool should_charge_cpu(const struct script_host *host)
 {
     return is_simulated_time(host) && host->spent_us >= SPENT_US_MIN;
 }
 
-/* One slice for each task that is ready now. */
+/* Runs each currently ready task for one time slice. */
 static void run_round(struct script_host *host)
 {
     struct task *last = TAILQ_LAST(&host->ready, task_list);
@@ -268,8 +268,8 @@ static void run_round(struct script_host *host)
         task = TAILQ_FIRST(&host->ready);
         TAILQ_REMOVE(&host->ready, task, run_link);
         task->queued = false;
-        task_run(task); /* it may be gone afterwards: only its address is compared */
-    } while (task != last && !TAILQ_EMPTY(&host->ready) && !has_spent_much(host));
+        task_run(task); /* may free the task; only its address is used below */
+    } while (task != last && !TAILQ_EMPTY(&host->ready) && !should_charge_cpu(host));
 }
 
 static void move_to_back(struct task_list *queue, share_id user)
@@ -297,7 +297,7 @@ static void run_users_round(struct script_host *host)
         TAILQ_REMOVE(&host->users_ready, task, run_link);
         task->queued = false;
         task_run(task);
-        if (host_now_us(host) >= end_us || has_spent_much(host)) {
+        if (host_now_us(host) >= end_us || should_charge_cpu(host)) {
             move_to_back(&host->users_ready, user);
             return;
         }
@@ -320,7 +320,7 @@ static void run_rounds(struct script_host *host)
         reload_step(host);
         start_due_hooks(host);
         feed_release(host);
-        if (!has_work(host) || now_us - began_us > RUN_US_MAX || has_spent_much(host)) {
+        if (!has_work(host) || now_us - began_us > RUN_US_MAX || should_charge_cpu(host)) {
             break;
         }
         if (!ticking) {
@@ -340,7 +340,7 @@ static void run_rounds(struct script_host *host)
     }
 }
 
-/* ---- what is seen from outside --------------------------------------------------------------- */
+/* ---- published status ------------------------------------------------------------------------ */
 
 static bool shutdown_hooks_done(const struct script_host *host)
 {
@@ -395,7 +395,7 @@ static struct slice describe_hooks(const struct script_host *host)
     struct buffer out = {0};
     write_array(&out, count);
     TAILQ_FOREACH (hook, &host->hooks, link) {
-        if (!hook->removed) { /* else another may have its name by now */
+        if (!hook->removed) { /* a removed hook's name may have been reused */
             write_hook(&out, hook);
         }
     }
@@ -413,14 +413,14 @@ static void write_text_or_nil(struct buffer *out, const char *text)
     }
 }
 
-/* Longer than the pause between two attempts of a while_leader: one that fails each time shows. */
+/* Exceeds the maximum while_leader retry delay, so that a recurring failure stays visible. */
 enum { ERROR_SHOWN_US = 2 * LEAD_RETRY_MAX_US };
 
 static void write_alerts(struct buffer *out, const struct app *app)
 {
     uint64_t now_us = host_now_us(app->host);
     bool raised = app->last_error[0] != 0 && now_us - app->last_error_us < ERROR_SHOWN_US &&
-                  app->failure == NULL; /* that is told by itself */
+                  app->failure == NULL; /* load failures are reported separately */
     uint32_t count = raised;
     for (size_t i = 0; i < SCRIPT_ALERTS; i++) {
         count += app->alerts[i].name[0] != 0;
@@ -428,7 +428,7 @@ static void write_alerts(struct buffer *out, const struct app *app)
     write_array(out, count);
     if (raised) {
         char text[sizeof app->last_error + 64];
-        snprintf(text, sizeof text, "%s (%" PRIu64 " errors in all)", app->last_error, app->errors);
+        snprintf(text, sizeof text, "%s (%" PRIu64 " errors total)", app->last_error, app->errors);
         write_text(out, text);
     }
     for (size_t i = 0; i < SCRIPT_ALERTS; i++) {
@@ -510,9 +510,9 @@ void host_publish_lists(struct script_host *host)
     publish_metrics(host);
 }
 
-/* Lua collects when its heap has doubled. Where the limit is nearer than that, it would collect all
- * at once when an allocation fails, and hold up every script meanwhile. */
-static void collect_in_time(struct app *app)
+/* Shortens the GC pause as the heap nears its limit. By default Lua waits for the heap to double,
+ * which would trigger an emergency full collection and stall all scripts. */
+static void tune_gc_pause(struct app *app)
 {
     bool is_large = app->memory.used_bytes > app->memory.limit_bytes / 3;
     lua_gc(app->main, LUA_GCINC, is_large ? 125 : 200, 0, 0);
@@ -528,7 +528,7 @@ static void publish(struct script_host *host)
         stats.tasks += app->tasks_count;
         stats.memory_bytes += app->memory.used_bytes;
         starting |= app->state == APP_STARTING;
-        collect_in_time(app);
+        tune_gc_pause(app);
     }
     stats.requests_pending = host->requests.pending;
     stats.events_dropped += host->inbox_dropped;
@@ -547,11 +547,11 @@ static void publish(struct script_host *host)
     }
 }
 
-/* When it is to run again. */
+/* Returns the time of the next run. */
 static uint64_t next_run(struct script_host *host)
 {
     uint64_t now_us = host_now_us(host);
-    if (has_spent_much(host)) {
+    if (should_charge_cpu(host)) {
         host->busy_until_us = now_us + host->spent_us;
         host->spent_us = 0;
     }
@@ -565,8 +565,8 @@ static uint64_t next_run(struct script_host *host)
     if (host->busy_until_us > now_us) {
         return host->busy_until_us;
     }
-    /* Tasks that keep each other busy would stop simulated time for ever. */
-    return is_simulated_time(host) ? now_us + GO_ON_US : now_us;
+    /* Advance simulated time, or tasks that keep waking each other would freeze the clock. */
+    return is_simulated_time(host) ? now_us + RESUME_DELAY_US : now_us;
 }
 
 uint64_t script_host_run(struct script_host *host)
@@ -574,7 +574,7 @@ uint64_t script_host_run(struct script_host *host)
     if (host_now_us(host) < host->busy_until_us) {
         return host->busy_until_us;
     }
-    take_inbox(host);
+    drain_inbox(host);
     run_rounds(host);
     if (host->shutting_down && shutdown_hooks_done(host)) {
         atomic_store(&host->shutdown_finished, true);
@@ -597,7 +597,7 @@ void script_host_stats(const struct script_host *host, struct script_stats *out)
     inbox_counts((struct inbox *)&host->inbox, &out->events_waiting, &out->commits_held);
 }
 
-static struct slice take_published(const struct script_host *host, const struct slice *list)
+static struct slice ref_published(const struct script_host *host, const struct slice *list)
 {
     pthread_mutex_t *lock = (pthread_mutex_t *)&host->publish_lock;
     pthread_mutex_lock(lock);
@@ -608,15 +608,15 @@ static struct slice take_published(const struct script_host *host, const struct 
 
 struct slice script_host_hooks(const struct script_host *host)
 {
-    return take_published(host, &host->published_hooks);
+    return ref_published(host, &host->published_hooks);
 }
 
 struct slice script_host_apps(const struct script_host *host)
 {
-    return take_published(host, &host->published_apps);
+    return ref_published(host, &host->published_apps);
 }
 
 struct slice script_host_metrics(const struct script_host *host)
 {
-    return take_published(host, &host->published_metrics);
+    return ref_published(host, &host->published_metrics);
 }

@@ -12,7 +12,7 @@
 #include "script/host.h"
 #include "script/serve.h"
 
-/* Of the entries and results that wait for commit hooks. */
+/* Limit on the total size of entries and results buffered for commit hooks. */
 enum { COMMITS_BYTES_MAX = 32 << 20 };
 
 bool event_same_state(const struct script_event *a, const struct script_event *b)
@@ -60,7 +60,7 @@ void inbox_init(struct inbox *box, const struct script_options *options)
     STAILQ_INIT(&box->reloads);
     STAILQ_INIT(&box->calls);
     STAILQ_INIT(&box->served);
-    STAILQ_INIT(&box->taken);
+    STAILQ_INIT(&box->acks);
 }
 
 void inbox_close(struct inbox *box)
@@ -83,17 +83,17 @@ void inbox_close(struct inbox *box)
         STAILQ_REMOVE_HEAD(&box->calls, waiting);
         call_free(call);
     }
-    struct taken_item *taken;
-    while ((taken = STAILQ_FIRST(&box->taken)) != NULL) {
-        STAILQ_REMOVE_HEAD(&box->taken, link);
+    struct stream_ack *taken;
+    while ((taken = STAILQ_FIRST(&box->acks)) != NULL) {
+        STAILQ_REMOVE_HEAD(&box->acks, link);
         free(taken);
     }
     drop_commits(&box->commits);
     pthread_mutex_destroy(&box->lock);
 }
 
-/* Unlock, and wake the host unless it was told already. */
-static void leave(struct inbox *box)
+/* Unlocks the inbox and wakes the host unless a wakeup is already pending. */
+static void unlock_and_wake(struct inbox *box)
 {
     bool wake = !box->woken;
     box->woken = true;
@@ -110,7 +110,7 @@ void script_view_copy(struct script_view *to, const struct script_view *from)
     memcpy(to, from, offsetof(struct script_view, peers) + peers_bytes);
 }
 
-void inbox_take(struct inbox *box, struct script_view *view, struct inbox_batch *out)
+void inbox_drain(struct inbox *box, struct script_view *view, struct inbox_batch *out)
 {
     pthread_mutex_lock(&box->lock);
     box->woken = false;
@@ -128,7 +128,7 @@ void inbox_take(struct inbox *box, struct script_view *view, struct inbox_batch 
     STAILQ_INIT(&out->reloads);
     STAILQ_INIT(&out->calls);
     STAILQ_INIT(&out->served);
-    STAILQ_INIT(&out->taken);
+    STAILQ_INIT(&out->acks);
     STAILQ_CONCAT(&out->replies, &box->replies);
     STAILQ_CONCAT(&out->events, &box->events);
     STAILQ_CONCAT(&out->commits, &box->commits);
@@ -138,7 +138,7 @@ void inbox_take(struct inbox *box, struct script_view *view, struct inbox_batch 
     box->messages_count = 0;
     box->messages_bytes = 0;
     STAILQ_CONCAT(&out->served, &box->served);
-    STAILQ_CONCAT(&out->taken, &box->taken);
+    STAILQ_CONCAT(&out->acks, &box->acks);
     box->events_count = 0;
     pthread_mutex_unlock(&box->lock);
 }
@@ -162,7 +162,7 @@ uint64_t inbox_new_feed(struct inbox *box, bool keep_waiting)
 {
     pthread_mutex_lock(&box->lock);
     uint64_t feed = ++box->feed;
-    box->commits_refused = false;
+    box->commits_rejected = false;
     if (!keep_waiting) {
         uint32_t waiting = 0;
         size_t bytes = 0;
@@ -187,7 +187,7 @@ bool inbox_release_commits(struct inbox *box, uint32_t count, size_t bytes)
     ASSERT(count <= box->commits_held);
     box->commits_held -= count;
     box->commits_bytes -= bytes;
-    bool resume = box->commits_refused && box->commits_held <= box->commits_max / 2 &&
+    bool resume = box->commits_rejected && box->commits_held <= box->commits_max / 2 &&
                   box->commits_bytes <= COMMITS_BYTES_MAX / 2;
     pthread_mutex_unlock(&box->lock);
     return resume;
@@ -214,14 +214,14 @@ void script_request_free(struct script_request *request)
 {
     if (request != NULL) {
         slice_close(&request->params);
-        slice_close(&request->asker);
+        slice_close(&request->principal);
         free(request);
     }
 }
 
-/* Remove the waiting state event that this one makes void: the new one takes its room, at the end.
- */
-static bool make_room(struct inbox *box, const struct script_event *event)
+/* Evicts the queued state event that this event supersedes. Returns false if the event cannot be
+ * coalesced. */
+static bool evict_superseded(struct inbox *box, const struct script_event *event)
 {
     enum event_state state = event_state_of(event->name);
     if (state == STATE_NONE || state == STATE_LEADING) {
@@ -240,9 +240,9 @@ static bool make_room(struct inbox *box, const struct script_event *event)
     return true;
 }
 
-/* Other nodes can send faster than scripts listen: what they send never takes more than half of the
- * room. Counts it if there is room. */
-static bool take_message(struct inbox *box, size_t size_bytes)
+/* Reserves space for a message. Messages are limited to half of the queue so that fast senders
+ * cannot crowd out other events. */
+static bool reserve_message(struct inbox *box, size_t size_bytes)
 {
     if (box->messages_count >= box->events_max / 2 ||
         box->messages_bytes + size_bytes > MESSAGES_BYTES_MAX) {
@@ -253,25 +253,25 @@ static bool take_message(struct inbox *box, size_t size_bytes)
     return true;
 }
 
-static bool has_room(struct inbox *box, const struct script_event *event)
+static bool reserve_event(struct inbox *box, const struct script_event *event)
 {
-    if (strcmp(event->name, "message") == 0 && !take_message(box, event->fields.size)) {
+    if (strcmp(event->name, "message") == 0 && !reserve_message(box, event->fields.size)) {
         return false;
     }
-    return box->events_count < box->events_max || make_room(box, event);
+    return box->events_count < box->events_max || evict_superseded(box, event);
 }
 
-bool script_host_call(struct script_host *host, const struct script_call *what)
+bool script_host_call(struct script_host *host, const struct script_call *request)
 {
     struct inbox *box = &host->inbox;
     pthread_mutex_lock(&box->lock);
-    if (!take_message(box, what->payload.size)) {
+    if (!reserve_message(box, request->payload.size)) {
         pthread_mutex_unlock(&box->lock);
         return false;
     }
-    struct call *call = call_new(what);
+    struct call *call = call_new(request);
     STAILQ_INSERT_TAIL(&box->calls, call, waiting);
-    leave(box);
+    unlock_and_wake(box);
     return true;
 }
 
@@ -279,7 +279,7 @@ void script_host_post(struct script_host *host, struct script_event *event_take)
 {
     struct inbox *box = &host->inbox;
     pthread_mutex_lock(&box->lock);
-    if (!has_room(box, event_take)) {
+    if (!reserve_event(box, event_take)) {
         box->events_dropped++;
         script_event_free(event_take);
     } else {
@@ -288,7 +288,7 @@ void script_host_post(struct script_host *host, struct script_event *event_take)
         STAILQ_INSERT_TAIL(&box->events, item, link);
         box->events_count++;
     }
-    leave(box);
+    unlock_and_wake(box);
 }
 
 void script_host_reply(struct script_host *host, uint64_t id, enum err err, const char *message,
@@ -304,7 +304,7 @@ void script_host_reply(struct script_host *host, uint64_t id, enum err err, cons
     struct inbox *box = &host->inbox;
     pthread_mutex_lock(&box->lock);
     STAILQ_INSERT_TAIL(&box->replies, item, link);
-    leave(box);
+    unlock_and_wake(box);
 }
 
 bool script_host_commit(struct script_host *host, const struct script_commit *commit)
@@ -315,10 +315,10 @@ bool script_host_commit(struct script_host *host, const struct script_commit *co
         pthread_mutex_unlock(&box->lock);
         return true;
     }
-    if (box->commits_refused || box->commits_held >= box->commits_max ||
+    if (box->commits_rejected || box->commits_held >= box->commits_max ||
         box->commits_bytes >= COMMITS_BYTES_MAX) {
-        box->commits_refused = true;
-        leave(box);
+        box->commits_rejected = true;
+        unlock_and_wake(box);
         return false;
     }
     struct commit_item *item = NEW(struct commit_item);
@@ -335,13 +335,13 @@ bool script_host_commit(struct script_host *host, const struct script_commit *co
     box->commits_last = commit->index;
     box->commits_held++;
     box->commits_bytes += commit_item_bytes(item);
-    leave(box);
+    unlock_and_wake(box);
     return true;
 }
 
-/* Processes that work for this leadership may go on for as long as it is leased. Not by way of the
- * host's own thread: that may be busy. */
-static void extend_processes(struct script_host *host, const struct script_view *view)
+/* Extends the deadline of leader-only processes to match the lease. Bypasses the script thread,
+ * which may be busy. */
+static void extend_process_deadlines(struct script_host *host, const struct script_view *view)
 {
     const struct process_port *port = host->options.processes;
     if (port == NULL || view->token == 0 || view->role != SCRIPT_LEADER) {
@@ -363,11 +363,11 @@ void script_host_set_view(struct script_host *host, const struct script_view *vi
     script_view_copy(&box->view, view);
     box->flags |= INBOX_VIEW;
     if (wake) {
-        leave(box);
+        unlock_and_wake(box);
     } else {
         pthread_mutex_unlock(&box->lock);
     }
-    extend_processes(host, view);
+    extend_process_deadlines(host, view);
 }
 
 void script_host_eval(struct script_host *host, const struct script_eval *eval)
@@ -376,7 +376,7 @@ void script_host_eval(struct script_host *host, const struct script_eval *eval)
     struct inbox *box = &host->inbox;
     pthread_mutex_lock(&box->lock);
     STAILQ_INSERT_TAIL(&box->evals, copy, waiting);
-    leave(box);
+    unlock_and_wake(box);
 }
 
 void script_host_reload(struct script_host *host, const struct script_reload *reload)
@@ -384,7 +384,7 @@ void script_host_reload(struct script_host *host, const struct script_reload *re
     struct reload *copy = reload_new(reload);
     pthread_mutex_lock(&host->inbox.lock);
     STAILQ_INSERT_TAIL(&host->inbox.reloads, copy, waiting);
-    leave(&host->inbox);
+    unlock_and_wake(&host->inbox);
 }
 
 uint64_t script_host_http(struct script_host *host, const struct script_http_request *request)
@@ -398,36 +398,36 @@ uint64_t script_host_http(struct script_host *host, const struct script_http_req
     if (full) {
         return 0;
     }
-    struct served *copy = served_new(host, request);
+    struct served *copy = serve_request_new(host, request);
     copy->id = id;
     pthread_mutex_lock(&box->lock);
     STAILQ_INSERT_TAIL(&box->served, copy, waiting);
-    leave(box);
+    unlock_and_wake(box);
     return id;
 }
 
-static void tell_taken(struct script_host *host, uint64_t request, size_t bytes)
+static void post_stream_ack(struct script_host *host, uint64_t request, size_t bytes)
 {
-    struct taken_item *item = NEW(struct taken_item);
-    *item = (struct taken_item){.request = request, .bytes = bytes};
+    struct stream_ack *item = NEW(struct stream_ack);
+    *item = (struct stream_ack){.request = request, .bytes = bytes};
     pthread_mutex_lock(&host->inbox.lock);
-    STAILQ_INSERT_TAIL(&host->inbox.taken, item, link);
-    leave(&host->inbox);
+    STAILQ_INSERT_TAIL(&host->inbox.acks, item, link);
+    unlock_and_wake(&host->inbox);
 }
 
-void script_host_http_taken(struct script_host *host, uint64_t request, size_t bytes)
+void script_host_http_ack(struct script_host *host, uint64_t request, size_t bytes)
 {
     if (bytes > 0) {
-        tell_taken(host, request, bytes);
+        post_stream_ack(host, request, bytes);
     }
 }
 
-void script_host_http_left(struct script_host *host, uint64_t request)
+void script_host_http_disconnect(struct script_host *host, uint64_t request)
 {
-    tell_taken(host, request, 0);
+    post_stream_ack(host, request, 0);
 }
 
-void inbox_served(struct inbox *box)
+void inbox_release_http_slot(struct inbox *box)
 {
     pthread_mutex_lock(&box->lock);
     ASSERT(box->served_count > 0);
@@ -439,7 +439,7 @@ static void raise_flag(struct script_host *host, unsigned flag, unsigned clear)
 {
     struct inbox *box = &host->inbox;
     box->flags = (box->flags & ~clear) | flag;
-    leave(box);
+    unlock_and_wake(box);
 }
 
 void script_host_end_leader_work(struct script_host *host)

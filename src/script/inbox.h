@@ -1,5 +1,5 @@
-/* The host's inbox: other threads put events, replies and requests here, and the host takes them at
- * the beginning of a run. One lock, held briefly. */
+/* Script host inbox. Other threads enqueue events, replies and requests, and the host drains them
+ * at the start of each run. A single mutex protects all fields. */
 #ifndef MK_SCRIPT_INBOX_H
 #define MK_SCRIPT_INBOX_H
 
@@ -10,10 +10,11 @@
 #include "script/reload.h"
 #include "script/script.h"
 
-/* Do both tell the same state, so that only the later one matters? */
+/* Returns true if both events describe the same state, so the later event supersedes the
+ * earlier. */
 bool event_same_state(const struct script_event *a, const struct script_event *b);
 
-/* Of the payloads of waiting messages: in the inbox, and again in each hook. */
+/* Limit on queued message payloads, applied separately to the inbox and to each hook. */
 enum { MESSAGES_BYTES_MAX = 8 << 20 };
 
 struct event_item {
@@ -52,13 +53,13 @@ STAILQ_HEAD(call_items, call);
 struct served;
 STAILQ_HEAD(served_items, served);
 
-/* The client has read so much of an answer in pieces. */
-struct taken_item {
+/* Flow-control acknowledgment for a streaming response. */
+struct stream_ack {
     uint64_t request;
-    size_t bytes; /* 0: the client is gone */
-    STAILQ_ENTRY(taken_item) link;
+    size_t bytes; /* bytes read by the client; 0 on disconnect */
+    STAILQ_ENTRY(stream_ack) link;
 };
-STAILQ_HEAD(taken_items, taken_item);
+STAILQ_HEAD(stream_acks, stream_ack);
 
 enum inbox_flag {
     INBOX_VIEW = 1,
@@ -71,9 +72,9 @@ struct inbox {
     pthread_mutex_t lock;
     void (*wake)(void *ctx);
     void *ctx;
-    bool woken; /* wake() was called since the last inbox_take() */
+    bool woken; /* wake() was called since the last inbox_drain() */
 
-    unsigned flags; /* enum inbox_flag: what is new */
+    unsigned flags; /* pending enum inbox_flag bits */
     struct script_view view;
     uint64_t shutdown_deadline_us;
 
@@ -84,28 +85,28 @@ struct inbox {
     uint64_t events_dropped;
     struct eval_items evals;
     struct reload_items reloads;
-    /* From other nodes: calls, and the messages among the events. */
+    /* Inter-node traffic. The counters include both calls and message events. */
     struct call_items calls;
     uint32_t messages_count;
     size_t messages_bytes;
     struct served_items served;
-    uint32_t served_count; /* waiting and under way, without answers in pieces */
+    uint32_t served_count; /* queued and running HTTP requests, excluding streams */
     uint64_t served_ids;
-    struct taken_items taken;
+    struct stream_acks acks;
 
     struct commit_items commits;
-    uint64_t feed;         /* the only one accepted */
+    uint64_t feed;         /* current feed ID; other feeds are ignored */
     uint64_t commits_last; /* index of the last commit accepted in this feed; 0: none */
     uint32_t commits_held; /* accepted and not yet released */
-    size_t commits_bytes;  /* of these */
+    size_t commits_bytes;  /* total size of held commits */
     uint32_t commits_max;
-    bool commits_refused; /* one was refused since the feed began */
+    bool commits_rejected; /* the current feed has overflowed */
 };
 
 void inbox_init(struct inbox *box, const struct script_options *options);
 void inbox_close(struct inbox *box);
 
-/* The contents of the inbox, moved out. The lists belong to the caller. */
+/* Items drained from the inbox. The caller owns the lists. */
 struct inbox_batch {
     unsigned flags;
     uint64_t shutdown_deadline_us;
@@ -116,27 +117,27 @@ struct inbox_batch {
     struct reload_items reloads;
     struct call_items calls;
     struct served_items served;
-    struct taken_items taken;
-    uint64_t events_dropped; /* in all */
+    struct stream_acks acks;
+    uint64_t events_dropped; /* cumulative */
 };
-/* view: replaced if there is a new one (INBOX_VIEW). */
-void inbox_take(struct inbox *box, struct script_view *view, struct inbox_batch *out);
+/* Moves all queued items to out. Updates view if INBOX_VIEW is set. */
+void inbox_drain(struct inbox *box, struct script_view *view, struct inbox_batch *out);
 
-/* A request of script_host_http() was answered, or its answer in pieces has begun. */
-void inbox_served(struct inbox *box);
+/* Releases the slot of an HTTP request that has completed or started streaming. */
+void inbox_release_http_slot(struct inbox *box);
 
-/* The latest view. */
+/* Copies the latest view to out. */
 void inbox_view(struct inbox *box, struct script_view *out);
 
-/* How many events wait, and how many commits were accepted and not yet released. */
+/* Reports the number of queued events and unreleased commits. */
 void inbox_counts(struct inbox *box, uint64_t *events, uint64_t *commits);
 
-/* Begin a new feed: commits of the former one that wait here are dropped, with keep_waiting only
- * those that are still to come. Returns its number. */
+/* Starts a new feed and returns its ID. Later commits from the old feed are ignored. Already queued
+ * commits are dropped unless keep_waiting is set. */
 uint64_t inbox_new_feed(struct inbox *box, bool keep_waiting);
 size_t commit_item_bytes(const struct commit_item *item);
-/* All hooks have passed count commits with so many bytes. Returns true if a commit was refused
- * before and half of the room is free again: ask for more. */
+/* Releases commits consumed by all hooks. Returns true if the feed overflowed and is now at most
+ * half full, in which case the caller should resume it. */
 bool inbox_release_commits(struct inbox *box, uint32_t count, size_t bytes);
 
 #endif

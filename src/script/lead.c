@@ -15,34 +15,35 @@ static uint64_t margin_us(const struct script_host *host)
     return host->options.limits.lease_margin_us;
 }
 
-static bool lease_outlasts(const struct script_view *view, uint64_t time_us)
+static bool is_lease_valid_at(const struct script_view *view, uint64_t time_us)
 {
     return view->lease_until_us > time_us;
 }
 
-static const char lapsed[] = "the lease was not renewed";
-static const char over[] = "this node leads no longer";
-static const char handed_over[] = "leadership is being handed over";
+static const char reason_lease_expired[] = "the lease was not renewed";
+static const char reason_not_leader[] = "this node is no longer the leader";
+static const char reason_transfer[] = "leadership transfer in progress";
 
-const char *lead_why_over(struct script_host *host, uint64_t token)
+const char *lead_stop_reason(struct script_host *host, uint64_t token)
 {
-    const char *why = lead_why_lost(host, token);
-    return why == NULL && host->leadership.ended_token == token ? handed_over : why;
+    const char *reason = lead_loss_reason(host, token);
+    return reason == NULL && host->leadership.ended_token == token ? reason_transfer : reason;
 }
 
-const char *lead_why_lost(struct script_host *host, uint64_t token)
+const char *lead_loss_reason(struct script_host *host, uint64_t token)
 {
     struct script_view view;
     inbox_view(&host->inbox, &view);
     if (token == 0 || view.token != token || view.role != SCRIPT_LEADER) {
-        return over;
+        return reason_not_leader;
     }
-    return lease_outlasts(&view, host_now_us(host) + margin_us(host)) ? NULL : lapsed;
+    return is_lease_valid_at(&view, host_now_us(host) + margin_us(host)) ? NULL
+                                                                         : reason_lease_expired;
 }
 
 bool lead_is_valid(struct script_host *host, uint64_t token)
 {
-    return lead_why_over(host, token) == NULL;
+    return lead_stop_reason(host, token) == NULL;
 }
 
 uint64_t lead_remaining_us(struct script_host *host, uint64_t token)
@@ -57,9 +58,9 @@ uint64_t lead_remaining_us(struct script_host *host, uint64_t token)
     return end_us > now_us ? end_us - now_us : 0;
 }
 
-/* ---- counting what works for the leadership -------------------------------------------------- */
+/* ---- task accounting ------------------------------------------------------------------------- */
 
-static void tell_idle(struct script_host *host)
+static void notify_if_idle(struct script_host *host)
 {
     struct leadership *l = &host->leadership;
     if (l->idle_wanted && l->tasks == 0) {
@@ -70,7 +71,7 @@ static void tell_idle(struct script_host *host)
     }
 }
 
-void lead_count(struct task *task, struct hook *hook)
+void lead_attach_task(struct task *task, struct hook *hook)
 {
     task->lead = hook;
     if (hook != NULL) {
@@ -81,7 +82,7 @@ void lead_count(struct task *task, struct hook *hook)
     }
 }
 
-void lead_uncount(struct task *task)
+void lead_detach_task(struct task *task)
 {
     struct script_host *host = task->app->host;
     if (task->lead == NULL) {
@@ -95,7 +96,7 @@ void lead_uncount(struct task *task)
     task->lead = NULL;
     if (--host->leadership.tasks == 0) {
         atomic_store(&host->leader_work, false);
-        tell_idle(host);
+        notify_if_idle(host);
     }
 }
 
@@ -104,7 +105,7 @@ bool script_host_has_leader_work(const struct script_host *host)
     return atomic_load(&host->leader_work);
 }
 
-/* ---- one while_leader ------------------------------------------------------------------------ */
+/* ---- while_leader hooks ---------------------------------------------------------------------- */
 
 static void on_start(struct deadline *d)
 {
@@ -112,7 +113,7 @@ static void on_start(struct deadline *d)
     hook_wake((struct hook *)((char *)lead - offsetof(struct hook, lead)));
 }
 
-void lead_consider(struct hook *hook)
+void lead_schedule(struct hook *hook)
 {
     struct script_host *host = hook->app->host;
     struct lead *lead = &hook->lead;
@@ -128,7 +129,7 @@ void lead_consider(struct hook *hook)
     }
 }
 
-/* Under app_protect(). */
+/* Runs under app_protect(). */
 static int start_run(lua_State *L)
 {
     struct hook *hook = lua_touserdata(L, 1);
@@ -138,16 +139,19 @@ static int start_run(lua_State *L)
     hook_push(L, hook);
     lua_getiuservalue(L, -1, HOOK_UV_FUNCTION);
     api_lead_push(L, hook->lead.term, hook->lead.token);
-    struct task_spec spec = {
-        .kind = TASK_LEAD, .lead = hook, .where = where, .ended = hook_ended, .owner = hook};
+    struct task_spec spec = {.kind = TASK_LEAD,
+                             .lead = hook,
+                             .where = where,
+                             .on_finish = hook_on_call_finished,
+                             .owner = hook};
     hook->call = task_spawn(L, &spec, 1);
     hook_restrict_call(L, hook);
     hook->call->is_scope = true;
     return 0;
 }
 
-/* Does one of the same name that was removed, or replaced, still unwind? */
-static bool follows_another(const struct hook *hook)
+/* Returns true if a removed or replaced hook with the same name is still unwinding. */
+static bool has_running_predecessor(const struct hook *hook)
 {
     const struct task *task;
     TAILQ_FOREACH (task, &hook->app->tasks, app_link) {
@@ -158,12 +162,12 @@ static bool follows_another(const struct hook *hook)
     return false;
 }
 
-void lead_next(struct hook *hook)
+void lead_dispatch(struct hook *hook)
 {
     struct script_host *host = hook->app->host;
     struct lead *lead = &hook->lead;
     if (!host->leadership.active || lead->done_token == host->leadership.token ||
-        deadline_is_set(&lead->start) || follows_another(hook)) {
+        deadline_is_set(&lead->start) || has_running_predecessor(hook)) {
         return;
     }
     if (lead->token != host->leadership.token) {
@@ -172,7 +176,7 @@ void lead_next(struct hook *hook)
     lead->token = host->leadership.token;
     lead->term = host->leadership.term;
     hook->calls++;
-    hook->call_began_us = host_now_us(host);
+    hook->call_start_us = host_now_us(host);
     if (!app_protect(hook->app, start_run, hook)) {
         hook->errors++;
         deadline_set(&host->deadlines, &lead->start, host_now_us(host) + lead->retry_us);
@@ -186,14 +190,14 @@ static void step_down(struct script_host *host)
     request_send(host, "step_down", &params);
 }
 
-void lead_ended(struct hook *hook, const struct task *task)
+void lead_on_finished(struct hook *hook, const struct task *task)
 {
     struct script_host *host = hook->app->host;
     struct lead *lead = &hook->lead;
-    if (task->outcome == TASK_RETURNED && task->cancelled == ERR_OK) {
+    if (task->outcome == TASK_RETURNED && task->canceled == ERR_OK) {
         lead->done_token = lead->token;
-    } else if (task->outcome != TASK_WAS_CANCELLED && hook->state == HOOK_ON &&
-               task->cancelled == ERR_OK) {
+    } else if (task->outcome != TASK_WAS_CANCELED && hook->state == HOOK_ON &&
+               task->canceled == ERR_OK) {
         switch (lead->on_error) {
         case LEAD_RETRY:
             deadline_set(&host->deadlines, &lead->start, host_now_us(host) + lead->retry_us);
@@ -211,8 +215,9 @@ void lead_ended(struct hook *hook, const struct task *task)
     }
 }
 
-/* When must work that was cancelled now be over? */
-static uint64_t end_of_work(const struct script_host *host, const struct hook *hook, bool planned)
+/* Returns the kill deadline for a task canceled now. */
+static uint64_t kill_deadline_us(const struct script_host *host, const struct hook *hook,
+                                 bool planned)
 {
     uint64_t now_us = host_now_us(host);
     uint64_t grace_us = now_us + hook->lead.grace_us;
@@ -231,12 +236,12 @@ void lead_stop(struct hook *hook, const char *reason)
     struct task *task;
     TAILQ_FOREACH (task, &hook->app->tasks, app_link) {
         if (task->lead == hook) {
-            task_cancel(task, ERR_NOT_LEADER, reason, end_of_work(host, hook, true));
+            task_cancel(task, ERR_NOT_LEADER, reason, kill_deadline_us(host, hook, true));
         }
     }
 }
 
-/* ---- the leadership -------------------------------------------------------------------------- */
+/* ---- leadership changes ---------------------------------------------------------------------- */
 
 static void cancel_all(struct script_host *host, const char *reason, bool planned)
 {
@@ -251,21 +256,22 @@ static void cancel_all(struct script_host *host, const char *reason, bool planne
         struct task *task;
         TAILQ_FOREACH (task, &app->tasks, app_link) {
             if (task->lead != NULL) {
-                task->ends_with_lease |= !planned;
-                task_cancel(task, ERR_NOT_LEADER, reason, end_of_work(host, task->lead, planned));
+                task->lease_lost |= !planned;
+                task_cancel(task, ERR_NOT_LEADER, reason,
+                            kill_deadline_us(host, task->lead, planned));
             }
         }
     }
 }
 
-static void lose(struct script_host *host, const char *reason, bool planned)
+static void on_leadership_lost(struct script_host *host, const char *reason, bool planned)
 {
     host->leadership.active = false;
     host->leadership.losses += !planned;
     cancel_all(host, reason, planned);
 }
 
-static void gain(struct script_host *host)
+static void on_leadership_gained(struct script_host *host)
 {
     struct leadership *l = &host->leadership;
     l->active = true;
@@ -274,80 +280,80 @@ static void gain(struct script_host *host)
     struct hook *hook;
     TAILQ_FOREACH (hook, &host->hooks, link) {
         if (hook->kind == HOOK_LEAD) {
-            lead_consider(hook);
+            lead_schedule(hook);
         }
     }
 }
 
-/* Look again when the lease, if it is not renewed by then, calls for it. */
-static void watch_lease(struct script_host *host)
+/* Schedules the next lease check shortly before expiry. */
+static void arm_lease_timer(struct script_host *host)
 {
     struct leadership *l = &host->leadership;
     const struct script_view *view = &host->view;
     if (view->role != SCRIPT_LEADER) {
-        deadline_clear(&host->deadlines, &l->lease_watch);
+        deadline_clear(&host->deadlines, &l->lease_timer);
         return;
     }
     uint64_t now_us = host_now_us(host);
     uint64_t notice_us = 2 * margin_us(host);
-    uint64_t look_us = view->lease_until_us > notice_us ? view->lease_until_us - notice_us : 0;
-    if (look_us <= now_us) {
-        look_us = now_us + margin_us(host);
+    uint64_t check_us = view->lease_until_us > notice_us ? view->lease_until_us - notice_us : 0;
+    if (check_us <= now_us) {
+        check_us = now_us + margin_us(host);
     }
-    deadline_set(&host->deadlines, &l->lease_watch, look_us);
+    deadline_set(&host->deadlines, &l->lease_timer, check_us);
 }
 
 void lead_update(struct script_host *host)
 {
     struct leadership *l = &host->leadership;
     const struct script_view *view = &host->view;
-    bool leads = view->role == SCRIPT_LEADER && view->leader_ready && view->token != 0;
+    bool is_leader = view->role == SCRIPT_LEADER && view->leader_ready && view->token != 0;
     if (l->ended_token != 0 && view->token != 0 && view->token != l->ended_token) {
-        l->ended_token = 0; /* another leadership: the hand-over is history */
+        l->ended_token = 0; /* a new token supersedes the transfer */
     }
-    bool leased = lease_outlasts(view, host_now_us(host) + 2 * margin_us(host));
-    bool may_work = leads && leased && view->token != l->ended_token;
+    bool leased = is_lease_valid_at(view, host_now_us(host) + 2 * margin_us(host));
+    bool may_work = is_leader && leased && view->token != l->ended_token;
     if (l->active && (!may_work || view->token != l->token)) {
-        if (leads && !leased && l->tasks > 0) {
-            log_info(host->options.log,
-                     "leader-only work is stopped: the lease was not renewed in time",
+        if (is_leader && !leased && l->tasks > 0) {
+            log_info(host->options.log, "stopping leader-only tasks: lease was not renewed in time",
                      log_u64("term", view->term));
         }
-        lose(host, leads && !leased ? lapsed : over, false);
+        on_leadership_lost(host, is_leader && !leased ? reason_lease_expired : reason_not_leader,
+                           false);
     }
     if (!l->active && l->tasks > 0 && !leased) {
-        cancel_all(host, lapsed, false); /* during a planned hand-over */
+        cancel_all(host, reason_lease_expired, false); /* during a leadership transfer */
     }
     if (!l->active && may_work && !host->shutting_down) {
-        gain(host);
+        on_leadership_gained(host);
     }
-    watch_lease(host);
+    arm_lease_timer(host);
 }
 
-static void look_again(struct script_host *host)
+static void refresh_view(struct script_host *host)
 {
     inbox_view(&host->inbox, &host->view);
     lead_update(host);
 }
 
-static void on_lease_watch(struct deadline *d)
+static void on_lease_timer(struct deadline *d)
 {
     struct leadership *l =
-        (struct leadership *)((char *)d - offsetof(struct leadership, lease_watch));
-    look_again((struct script_host *)((char *)l - offsetof(struct script_host, leadership)));
+        (struct leadership *)((char *)d - offsetof(struct leadership, lease_timer));
+    refresh_view((struct script_host *)((char *)l - offsetof(struct script_host, leadership)));
 }
 
-void lead_look(struct script_host *host)
+void lead_check_lease(struct script_host *host)
 {
     if (host->view.role == SCRIPT_LEADER &&
-        !lease_outlasts(&host->view, host_now_us(host) + margin_us(host))) {
-        look_again(host);
+        !is_lease_valid_at(&host->view, host_now_us(host) + margin_us(host))) {
+        refresh_view(host);
     }
 }
 
 void lead_init(struct script_host *host)
 {
-    host->leadership.lease_watch.fire = on_lease_watch;
+    host->leadership.lease_timer.fire = on_lease_timer;
 }
 
 void lead_end_work(struct script_host *host, const char *reason)
@@ -356,9 +362,9 @@ void lead_end_work(struct script_host *host, const char *reason)
     l->ended_token = host->view.token;
     l->idle_wanted = true;
     if (l->active) {
-        lose(host, reason != NULL ? reason : handed_over, true);
+        on_leadership_lost(host, reason != NULL ? reason : reason_transfer, true);
     }
-    tell_idle(host);
+    notify_if_idle(host);
 }
 
 void lead_resume_work(struct script_host *host)

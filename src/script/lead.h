@@ -1,12 +1,10 @@
-/* mk.while_leader: work that only the leader does.
+/* mk.while_leader: leader-only tasks.
  *
- * It begins when this node is leader and has applied its own no-op (plus settle_ms). It is
- * cancelled, children and all, when the leadership ends, and killed before the lease can expire:
+ * A task starts settle_ms after this node has become leader and applied its no-op entry. The task
+ * and its children are canceled when leadership ends. If the lease is not renewed, they are
+ * canceled two safety margins before it expires and killed one margin before it expires.
  *
- *     --- lease renewed ------------------> | two margins | one margin | lease ends
- *     work runs                             | cancelled   | killed     |
- *
- * On a planned hand-over (script_host_end_leader_work) it has its grace_ms. */
+ * During a leadership transfer (script_host_end_leader_work), tasks have grace_ms to finish. */
 #ifndef MK_SCRIPT_LEAD_H
 #define MK_SCRIPT_LEAD_H
 
@@ -20,65 +18,67 @@ struct hook;
 struct script_host;
 struct task;
 
-/* The leadership of this node, as the host knows it. */
+/* The script host's view of this node's leadership. */
 struct leadership {
     bool active;
     uint64_t term;
     uint64_t token;
-    uint64_t losses;      /* how often work was ended because the lease or leadership was lost */
-    uint64_t ended_token; /* of the leadership that is being handed over; 0: none */
+    uint64_t losses;      /* number of unplanned lease or leadership losses */
+    uint64_t ended_token; /* token of the leadership being transferred, or 0 */
     bool idle_wanted;     /* send "leader_idle" when the last task has ended */
-    uint32_t tasks;       /* of all while_leaders */
-    struct deadline lease_watch;
+    uint32_t tasks;       /* number of leader-only tasks */
+    struct deadline lease_timer;
 };
 
 enum lead_on_error { LEAD_RETRY, LEAD_STEP_DOWN, LEAD_STOP };
 
-/* One while_leader. */
+/* State of a while_leader hook. */
 struct lead {
     uint64_t grace_us;
     uint64_t settle_us;
     enum lead_on_error on_error;
-    uint64_t done_token; /* of the leadership in which it has ended for good */
-    uint64_t token;      /* of the present or last run */
+    uint64_t done_token; /* token under which the hook must not run again */
+    uint64_t token;      /* token of the current or last run */
     uint64_t term;
     uint64_t retry_us;
-    struct deadline start; /* settling, or waiting to try again */
-    uint32_t tasks;        /* that work for it; some may go on after its function has ended */
+    struct deadline start; /* settle or retry timer */
+    uint32_t tasks;        /* live tasks, which may outlive the callback */
 };
 
 enum { LEAD_RETRY_US = 1000000, LEAD_RETRY_MAX_US = 60000000 };
 
 void lead_init(struct script_host *host);
-/* Begin or end leader-only work, as the new view says. */
+/* Starts or stops leader-only tasks according to the current view. */
 void lead_update(struct script_host *host);
-/* End all work before a planned hand-over; resume it if that was given up. reason: for the
- * cancelled tasks; NULL: the hand-over. */
+/* lead_end_work() cancels leader-only tasks before a leadership transfer; reason may be NULL for
+ * the default message. lead_resume_work() restarts them if the transfer is aborted. */
 void lead_end_work(struct script_host *host, const char *reason);
 void lead_resume_work(struct script_host *host);
-/* A while_leader was registered or enabled: begin if this node leads. */
-void lead_consider(struct hook *hook);
+/* Schedules a newly registered or enabled while_leader if this node is the leader. */
+void lead_schedule(struct hook *hook);
 void lead_stop(struct hook *hook, const char *reason);
-/* Begin a run, if it is time. */
-void lead_next(struct hook *hook);
-/* Its function's task has ended with this outcome. */
-void lead_ended(struct hook *hook, const struct task *task);
-/* Is token's leadership still held, by the view and the clock? */
+/* Starts the callback if it is due. */
+void lead_dispatch(struct hook *hook);
+/* Handles completion of the callback and applies the on_error policy. */
+void lead_on_finished(struct hook *hook, const struct task *task);
+/* Returns true if the token is current and the lease has not expired. */
 bool lead_is_valid(struct script_host *host, uint64_t token);
-/* Why work for this leadership must end, for people; NULL: it may go on. */
-const char *lead_why_over(struct script_host *host, uint64_t token);
-/* The same for deferred functions, which may go on during a planned hand-over. */
-const char *lead_why_lost(struct script_host *host, uint64_t token);
-/* µs until leader-only work is cancelled unless the lease is renewed; 0: it is over already. */
+/* Returns the reason why tasks with this token must stop, or NULL if they may continue. */
+const char *lead_stop_reason(struct script_host *host, uint64_t token);
+/* Like lead_stop_reason(), but ignores a transfer in progress, during which deferred functions may
+ * still run. */
+const char *lead_loss_reason(struct script_host *host, uint64_t token);
+/* Returns the time until leader-only tasks are canceled unless the lease is renewed, or 0 if
+ * leadership has ended. */
 uint64_t lead_remaining_us(struct script_host *host, uint64_t token);
 
-/* Called before each slice of leader-only work: the process may have been stopped (SIGSTOP) since
- * the last one. If the lease is over by the host's view, look for a newer view; if it is over there
- * too, end the work at once. */
-void lead_look(struct script_host *host);
+/* Checks the lease before each time slice of a leader-only task, because the process may have been
+ * suspended (SIGSTOP). If the lease has expired even in the latest view, stops the tasks
+ * immediately. */
+void lead_check_lease(struct script_host *host);
 
-/* Count a task that works for hook (NULL: for none), from its beginning to its end. */
-void lead_count(struct task *task, struct hook *hook);
-void lead_uncount(struct task *task);
+/* Associates a task with a while_leader hook (may be NULL) for the task's lifetime. */
+void lead_attach_task(struct task *task, struct hook *hook);
+void lead_detach_task(struct task *task);
 
 #endif

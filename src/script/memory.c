@@ -2,9 +2,9 @@
 
 #include <stdlib.h>
 
-static int refused_by_test(struct memory *m)
+static int should_inject_failure(struct memory *m)
 {
-    /* 2: this one, 1: its retry. */
+    /* A countdown of 2 fails the allocation, and 1 fails the retry. */
     if (m->fail_after == 0) {
         return 0;
     }
@@ -15,7 +15,7 @@ static int refused_by_test(struct memory *m)
 void *memory_resize(void *ud, void *old, size_t old_size, size_t new_size)
 {
     struct memory *m = ud;
-    /* Without a block, Lua passes a type tag as the old size. */
+    /* For a new block, Lua passes a type tag as the old size. */
     size_t held = old == NULL ? 0 : old_size;
     if (new_size == 0) {
         free(old);
@@ -24,7 +24,7 @@ void *memory_resize(void *ud, void *old, size_t old_size, size_t new_size)
     }
     /* Shrinking must never fail (lua_Alloc). */
     if (new_size > held) {
-        if (refused_by_test(m) || new_size - held > m->limit_bytes ||
+        if (should_inject_failure(m) || new_size - held > m->limit_bytes ||
             m->used_bytes > m->limit_bytes - (new_size - held)) {
             return NULL;
         }

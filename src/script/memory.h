@@ -1,5 +1,5 @@
-/* The allocator of one Lua state: it counts, and refuses what would go beyond its limit. Lua turns
- * a refusal into a full collection, then into the error "not enough memory". */
+/* Lua allocator that enforces a memory limit. When an allocation fails, Lua runs a full collection,
+ * retries, and then raises "not enough memory". */
 #ifndef MK_SCRIPT_MEMORY_H
 #define MK_SCRIPT_MEMORY_H
 
@@ -9,8 +9,8 @@
 struct memory {
     size_t used_bytes;
     size_t limit_bytes;
-    /* For tests: n + 1 has the n-th allocation from now refused, and the retry that follows Lua's
-     * emergency collection with it. 0: none. */
+    /* Fault injection: a value of n + 1 fails the nth allocation from now and its retry after the
+     * emergency collection. 0 disables injection. */
     uint64_t fail_after;
 };
 

@@ -9,31 +9,31 @@
 #include "script/host.h"
 
 struct metric {
-    uint32_t references; /* of handles; and one of its family while it is listed */
+    uint32_t references; /* one per handle, plus one while registered */
     struct script_host *host;
-    struct metric_family *family; /* NULL: it is not shown */
+    struct metric_family *family; /* NULL if not exported */
     char *app;
-    uint64_t asked; /* serial of the app that asked for it last */
+    uint64_t app_serial; /* serial of the app that last opened the series */
     struct metrics_label *labels;
-    uint32_t labels_count; /* the first is the application */
+    uint32_t labels_count; /* includes the leading app label */
     enum metrics_kind kind;
-    double value; /* of a histogram, the sum */
+    double value; /* sum of samples for a histogram */
     double *bounds;
     uint32_t bounds_count;
-    uint64_t *counts; /* one more than bounds: each bucket by itself */
+    uint64_t *counts; /* bounds_count + 1 non-cumulative buckets */
     TAILQ_ENTRY(metric) link;
 };
 
 struct metric_family {
     char *name, *help;
     enum metrics_kind kind;
-    TAILQ_HEAD(, metric) series; /* in order of application and labels */
+    TAILQ_HEAD(, metric) series; /* sorted by app and labels */
     TAILQ_ENTRY(metric_family) link;
 };
 
 /* ---- names ----------------------------------------------------------------------------------- */
 
-static bool is_name(const char *text)
+static bool is_valid_name(const char *text)
 {
     if (!isalpha((unsigned char)text[0]) && text[0] != '_') {
         return false;
@@ -45,44 +45,44 @@ static bool is_name(const char *text)
     return *c == 0 && c - text <= METRIC_TEXT_MAX;
 }
 
-static bool ends_in(const char *name, const char *suffix)
+static bool has_suffix(const char *name, const char *suffix)
 {
     size_t size = strlen(name), suffix_size = strlen(suffix);
     return size >= suffix_size && strcmp(name + size - suffix_size, suffix) == 0;
 }
 
-static enum err check(const struct metric_spec *spec, struct why *why)
+static enum err validate_spec(const struct metric_spec *spec, struct errmsg *errmsg)
 {
-    if (!is_name(spec->name)) {
-        return err_why(why, ERR_INVALID,
-                       "'%.140s' cannot be a metric's name: letters, digits and _, no digit first, "
-                       "128 at most",
-                       spec->name);
+    if (!is_valid_name(spec->name)) {
+        return err_format(errmsg, ERR_INVALID,
+                          "invalid metric name '%.140s': use up to 128 letters, digits or _, not "
+                          "starting with a digit",
+                          spec->name);
     }
-    if (ends_in(spec->name, "_bucket") || ends_in(spec->name, "_sum") ||
-        ends_in(spec->name, "_count")) {
-        return err_why(why, ERR_INVALID, "'%s' cannot be a metric's name: histograms end so",
-                       spec->name);
+    if (has_suffix(spec->name, "_bucket") || has_suffix(spec->name, "_sum") ||
+        has_suffix(spec->name, "_count")) {
+        return err_format(errmsg, ERR_INVALID,
+                          "invalid metric name '%s': the suffix is reserved for histograms",
+                          spec->name);
     }
     for (uint32_t i = 0; i < spec->labels_count; i++) {
         const char *name = spec->labels[i].name;
-        if (!is_name(name) || strncmp(name, "__", 2) == 0 || strcmp(name, "app") == 0 ||
+        if (!is_valid_name(name) || strncmp(name, "__", 2) == 0 || strcmp(name, "app") == 0 ||
             strcmp(name, "le") == 0) {
-            return err_why(why, ERR_INVALID,
-                           "'%.140s' cannot be a label: letters, digits and _, no digit first; "
-                           "app, le and what begins "
-                           "with __ are taken",
-                           name);
+            return err_format(errmsg, ERR_INVALID,
+                              "invalid label '%.140s': use letters, digits or _, not starting with "
+                              "a digit; app, le and __* are reserved",
+                              name);
         }
         if (strlen(spec->labels[i].value) > METRIC_TEXT_MAX) {
-            return err_why(why, ERR_INVALID, "the value of label %s is longer than 128 bytes",
-                           name);
+            return err_format(errmsg, ERR_INVALID, "the value of label %s is longer than 128 bytes",
+                              name);
         }
     }
     return ERR_OK;
 }
 
-/* ---- finding --------------------------------------------------------------------------------- */
+/* ---- lookup ---------------------------------------------------------------------------------- */
 
 static struct metric_family *find_family(struct script_host *host, const char *name)
 {
@@ -95,8 +95,8 @@ static struct metric_family *find_family(struct script_host *host, const char *n
     return NULL;
 }
 
-/* In order of labels: their names and values one after the other. */
-static int compare(const struct metric *m, const char *app, const struct metric_spec *spec)
+/* Orders series by app, then by label names and values. */
+static int compare_series(const struct metric *m, const char *app, const struct metric_spec *spec)
 {
     int order = strcmp(m->app, app);
     for (uint32_t i = 0; order == 0 && i < spec->labels_count && i + 1 < m->labels_count; i++) {
@@ -113,7 +113,7 @@ static bool has_bounds(const struct metric *m, const struct metric_spec *spec)
             memcmp(m->bounds, spec->bounds, m->bounds_count * sizeof *m->bounds) == 0);
 }
 
-static uint32_t count_of(const struct script_host *host, const char *app)
+static uint32_t count_app_series(const struct script_host *host, const char *app)
 {
     uint32_t count = 0;
     const struct metric_family *family;
@@ -126,7 +126,7 @@ static uint32_t count_of(const struct script_host *host, const char *app)
     return count;
 }
 
-/* ---- listing --------------------------------------------------------------------------------- */
+/* ---- registration ---------------------------------------------------------------------------- */
 
 void metric_release(struct metric *m)
 {
@@ -153,8 +153,8 @@ static void drop_family(struct script_host *host, struct metric_family *family)
     free(family);
 }
 
-/* No longer shown; whoever holds it can go on. True if its family is gone with it. */
-static bool unlist(struct metric *m)
+/* Stops exporting a series; existing handles remain valid. Returns true if its family was freed. */
+static bool unregister_series(struct metric *m)
 {
     struct script_host *host = m->host;
     struct metric_family *family = m->family;
@@ -210,13 +210,14 @@ static struct metric *new_series(struct app *app, const struct metric_spec *spec
     return m;
 }
 
-static void list(struct metric *m, struct metric_family *family, const struct metric_spec *spec)
+static void register_series(struct metric *m, struct metric_family *family,
+                            const struct metric_spec *spec)
 {
     m->family = family;
     m->references++;
     struct metric *other;
     TAILQ_FOREACH (other, &family->series, link) {
-        if (compare(other, m->app, spec) > 0) {
+        if (compare_series(other, m->app, spec) > 0) {
             TAILQ_INSERT_BEFORE(other, m, link);
             return;
         }
@@ -224,25 +225,26 @@ static void list(struct metric *m, struct metric_family *family, const struct me
     TAILQ_INSERT_TAIL(&family->series, m, link);
 }
 
-/* An earlier generation's is given up when the next one wants another kind. NULL in *family: it was
- * the last of it. */
-static enum err make_way(const struct app *app, const struct metric_spec *spec,
-                         struct metric_family **family, struct why *why)
+/* Unregisters an older generation's series whose type or buckets conflict with spec. Sets *family
+ * to NULL if the family was freed. */
+static enum err resolve_conflicts(const struct app *app, const struct metric_spec *spec,
+                                  struct metric_family **family, struct errmsg *errmsg)
 {
     static const char *const kinds[] = {"counter", "gauge", "histogram"};
     struct metric *m, *next;
     bool same_kind = (*family)->kind == spec->kind;
     TAILQ_FOREACH (m, &(*family)->series, link) {
         bool same = same_kind && has_bounds(m, spec);
-        if (!same && (strcmp(m->app, app->name) != 0 || m->asked == app->serial)) {
-            return err_why(
-                why, ERR_EXISTS, "metric '%s' is there already, as a %s%s of application '%s'",
-                spec->name, kinds[(*family)->kind], same_kind ? " with other buckets" : "", m->app);
+        if (!same && (strcmp(m->app, app->name) != 0 || m->app_serial == app->serial)) {
+            return err_format(errmsg, ERR_EXISTS,
+                              "metric '%s' is already registered as a %s%s by application '%s'",
+                              spec->name, kinds[(*family)->kind],
+                              same_kind ? " with different buckets" : "", m->app);
         }
     }
     for (m = TAILQ_FIRST(&(*family)->series); m != NULL; m = next) {
         next = TAILQ_NEXT(m, link);
-        if (!(same_kind && has_bounds(m, spec)) && unlist(m)) {
+        if (!(same_kind && has_bounds(m, spec)) && unregister_series(m)) {
             *family = NULL;
             return ERR_OK;
         }
@@ -250,26 +252,25 @@ static enum err make_way(const struct app *app, const struct metric_spec *spec,
     return ERR_OK;
 }
 
-static void warn_of_too_many(struct app *app, const struct metric_spec *spec)
+static void warn_series_limit(struct app *app, const struct metric_spec *spec)
 {
     if (!app->metrics_full) {
         app->metrics_full = true;
         log_warn(app->host->options.log,
-                 "too many metrics: this one and all further ones are not shown; is a label's "
-                 "value new each time?",
+                 "too many metrics: new series are not exported; check for high-cardinality labels",
                  log_text("app", app->name), log_text("metric", spec->name),
                  log_u64("max", METRIC_SERIES_MAX));
     }
 }
 
 enum err metric_open(struct app *app, const struct metric_spec *spec, struct metric **out,
-                     struct why *why)
+                     struct errmsg *errmsg)
 {
     struct script_host *host = app->host;
     struct metric_family *family = find_family(host, spec->name);
-    enum err e = check(spec, why);
+    enum err e = validate_spec(spec, errmsg);
     if (e == ERR_OK && family != NULL) {
-        e = make_way(app, spec, &family, why);
+        e = resolve_conflicts(app, spec, &family, errmsg);
     }
     if (e != ERR_OK) {
         return e;
@@ -277,7 +278,7 @@ enum err metric_open(struct app *app, const struct metric_spec *spec, struct met
     struct metric *m = NULL;
     if (family != NULL) {
         TAILQ_FOREACH (m, &family->series, link) {
-            if (compare(m, app->name, spec) == 0) {
+            if (compare_series(m, app->name, spec) == 0) {
                 break;
             }
         }
@@ -286,13 +287,13 @@ enum err metric_open(struct app *app, const struct metric_spec *spec, struct met
         m->references++;
     } else {
         m = new_series(app, spec);
-        if (count_of(host, app->name) < METRIC_SERIES_MAX) {
-            list(m, family != NULL ? family : add_family(host, spec), spec);
+        if (count_app_series(host, app->name) < METRIC_SERIES_MAX) {
+            register_series(m, family != NULL ? family : add_family(host, spec), spec);
         } else {
-            warn_of_too_many(app, spec);
+            warn_series_limit(app, spec);
         }
     }
-    m->asked = app->serial;
+    m->app_serial = app->serial;
     host->metrics_changed = true;
     *out = m;
     return ERR_OK;
@@ -322,7 +323,7 @@ void metric_observe(struct metric *m, double value)
     metric_add(m, value);
 }
 
-/* ---- the page -------------------------------------------------------------------------------- */
+/* ---- export ---------------------------------------------------------------------------------- */
 
 bool metrics_write(struct script_host *host, struct metrics *page)
 {
@@ -349,7 +350,7 @@ bool metrics_write(struct script_host *host, struct metrics *page)
     return true;
 }
 
-/* ---- the end --------------------------------------------------------------------------------- */
+/* ---- cleanup --------------------------------------------------------------------------------- */
 
 void metrics_drop_app(struct script_host *host, const char *app)
 {
@@ -358,7 +359,7 @@ void metrics_drop_app(struct script_host *host, const char *app)
         after = TAILQ_NEXT(family, link);
         for (struct metric *m = TAILQ_FIRST(&family->series), *next; m != NULL; m = next) {
             next = TAILQ_NEXT(m, link);
-            if (strcmp(m->app, app) == 0 && unlist(m)) {
+            if (strcmp(m->app, app) == 0 && unregister_series(m)) {
                 break;
             }
         }
@@ -369,7 +370,7 @@ void metrics_close(struct script_host *host)
 {
     struct metric_family *family;
     while ((family = TAILQ_FIRST(&host->metrics)) != NULL) {
-        /* NOLINTNEXTLINE(clang-analyzer-unix.Malloc): a family leaves the list with its last */
-        unlist(TAILQ_FIRST(&family->series));
+        /* NOLINTNEXTLINE(clang-analyzer-unix.Malloc): an empty family is unlinked */
+        unregister_series(TAILQ_FIRST(&family->series));
     }
 }

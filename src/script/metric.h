@@ -1,9 +1,9 @@
-/* Figures that scripts keep (mk.metrics), for the page of /metrics:
- * moonkeeper_script_NAME{app="...", ...}.
+/* Script-defined metrics (mk.metrics), exported at /metrics as moonkeeper_script_NAME{app="...",
+ * ...}.
  *
- * The host keeps them, not the application's Lua state: they outlive a reload, and the next
- * generation that asks for one of the same name and labels goes on with it. They end with the
- * application. */
+ * Metrics are stored in the host rather than the Lua state, so they survive reloads: a new
+ * generation that opens the same name and labels continues the series. They are deleted when the
+ * app is removed. */
 #ifndef MK_SCRIPT_METRIC_H
 #define MK_SCRIPT_METRIC_H
 
@@ -17,43 +17,43 @@ struct app;
 struct script_host;
 
 enum {
-    METRIC_SERIES_MAX = 1000, /* of one application; those beyond work, and are not shown */
+    METRIC_SERIES_MAX = 1000, /* per app; additional series are not exported */
     METRIC_LABELS_MAX = 8,
     METRIC_BOUNDS_MAX = 32,
-    METRIC_TEXT_MAX = 128, /* bytes of a name or a label's value */
+    METRIC_TEXT_MAX = 128, /* maximum length of a name or label value */
 };
 
 struct metric; /* one series */
 struct metric_family;
-TAILQ_HEAD(metric_families, metric_family); /* in order of names */
+TAILQ_HEAD(metric_families, metric_family); /* sorted by name */
 
 struct metric_spec {
     enum metrics_kind kind;
     const char *name;
     const char *help;
-    const struct metrics_label *labels; /* in order of names */
+    const struct metrics_label *labels; /* sorted by name */
     uint32_t labels_count;
-    const double *bounds; /* of a histogram, ascending */
+    const double *bounds; /* histogram bucket bounds, ascending */
     uint32_t bounds_count;
 };
 
-/* The series of app that is so called; made if there is none. A reference, to be released. Errors:
- * INVALID (a name that the format does not have, a label that is not free), EXISTS (it is of
- * another kind). */
+/* Finds or creates a series. The caller must release the reference. Errors: INVALID (bad name or
+ * reserved label), EXISTS (registered with a different type). */
 enum err metric_open(struct app *app, const struct metric_spec *spec, struct metric **out,
-                     struct why *why);
+                     struct errmsg *errmsg);
 void metric_release(struct metric *m);
 
-/* Of a counter, a gauge. */
+/* Update a counter or gauge. */
 void metric_add(struct metric *m, double value);
 void metric_set(struct metric *m, double value);
-/* Of a histogram. */
+/* Records a histogram sample. */
 void metric_observe(struct metric *m, double value);
 
-/* The application has ended for good. */
+/* Deletes the metrics of a removed app. */
 void metrics_drop_app(struct script_host *host, const char *app);
 void metrics_close(struct script_host *host);
-/* Append the lines of all, if any has changed since the last time: else false. */
+/* Appends all metrics to page. Returns false without writing if nothing has changed since the last
+ * call. */
 bool metrics_write(struct script_host *host, struct metrics *page);
 
 #endif

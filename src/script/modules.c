@@ -1,5 +1,5 @@
-/* require: the modules in the binary, the script's own if it is a bundled one, then Lua files on
- * package.path (text only), then, where they are allowed, C modules. */
+/* Module searchers for require. The order is: built-in modules, the bundled script's private
+ * modules, Lua source files on package.path, and C modules if enabled. */
 #include <errno.h>
 #include <lauxlib.h>
 #include <lualib.h>
@@ -33,16 +33,16 @@ static int search_embedded(lua_State *L)
             return 2;
         }
     }
-    lua_pushfstring(L, "no module '%s' is shipped", module);
+    lua_pushfstring(L, "no built-in module '%s'", module);
     return 1;
 }
 
-/* A bundled script's own modules are found by that script alone. */
+/* Searches the private modules of the current bundled script. */
 static int search_bundled(lua_State *L)
 {
     const char *module = luaL_checkstring(L, 1);
     const char *script = thread_app(L)->path;
-    if (!bundled_is(script)) {
+    if (!is_bundled_path(script)) {
         lua_pushnil(L);
         return 1;
     }
@@ -70,7 +70,7 @@ static int search_path(lua_State *L)
     lua_getfield(L, -3, "path");
     lua_call(L, 2, 2);
     if (lua_isnil(L, -2)) {
-        return 1; /* the names it tried */
+        return 1; /* list of paths tried */
     }
     const char *file = lua_tostring(L, -2);
     if (luaL_loadfilex(L, file, "t") != LUA_OK) {
@@ -81,11 +81,11 @@ static int search_path(lua_State *L)
     return 2;
 }
 
-/* Push the folder of the script; nil, and false, of a bundled one, which has none. */
-static bool push_folder(lua_State *L, const char *script)
+/* Pushes the script's directory. For a bundled script, pushes nil and returns false. */
+static bool push_script_dir(lua_State *L, const char *script)
 {
     const char *slash = strrchr(script, '/');
-    if (bundled_is(script)) {
+    if (is_bundled_path(script)) {
         lua_pushnil(L);
         return false;
     }
@@ -97,10 +97,10 @@ static bool push_folder(lua_State *L, const char *script)
     return true;
 }
 
-/* Push "DIR/?.lua;DIR/?/init.lua" with the directory of the script; a bundled one has none. */
+/* Pushes "DIR/?.lua;DIR/?/init.lua" for the script's directory, or "" for a bundled script. */
 static void push_default_path(lua_State *L, const char *script)
 {
-    if (!push_folder(L, script)) {
+    if (!push_script_dir(L, script)) {
         lua_pop(L, 1);
         lua_pushliteral(L, "");
         return;
@@ -143,9 +143,9 @@ void modules_open(lua_State *L, const struct script_app *app)
     } else {
         push_default_path(L, app->path);
     }
-    if (app->lua_path_more != NULL) {
+    if (app->lua_path_extra != NULL) {
         const char *path = lua_tostring(L, -1);
-        lua_pushfstring(L, "%s%s%s", path, *path != 0 ? ";" : "", app->lua_path_more);
+        lua_pushfstring(L, "%s%s%s", path, *path != 0 ? ";" : "", app->lua_path_extra);
         lua_remove(L, -2);
     }
     lua_setfield(L, -2, "path");
@@ -158,25 +158,25 @@ void modules_open(lua_State *L, const struct script_app *app)
     lua_pop(L, 2);
 }
 
-struct text_given {
+struct string_args {
     struct bytes bytes;
 };
 
 static int make_string(lua_State *L)
 {
-    const struct text_given *given = lua_touserdata(L, 1);
-    const char *data = given->bytes.size > 0 ? (const char *)given->bytes.data : "";
-    lua_pushlstring(L, data, given->bytes.size);
+    const struct string_args *args = lua_touserdata(L, 1);
+    const char *data = args->bytes.size > 0 ? (const char *)args->bytes.data : "";
+    lua_pushlstring(L, data, args->bytes.size);
     return 1;
 }
 
-/* Closes both, also where there is no memory for what is in them. */
+/* Pushes the text or the error. Closes both buffers even if allocation fails. */
 static int push_text(lua_State *L, enum err e, struct buffer *text, struct buffer *message)
 {
     struct buffer *which = e == ERR_OK ? text : message;
-    struct text_given given = {.bytes = buffer_bytes(which)};
+    struct string_args args = {.bytes = buffer_bytes(which)};
     lua_pushcfunction(L, make_string);
-    lua_pushlightuserdata(L, &given);
+    lua_pushlightuserdata(L, &args);
     int status = lua_pcall(L, 1, 1, 0);
     buffer_close(text);
     buffer_close(message);
@@ -186,14 +186,14 @@ static int push_text(lua_State *L, enum err e, struct buffer *text, struct buffe
     return e == ERR_OK ? 1 : report_fail(L, e, lua_tostring(L, -1));
 }
 
-/* read_beside(path) -> the text of a file, by default beside the script | nil, err. Blocks this
- * thread, as require does. */
-static int read_beside(lua_State *L)
+/* read_beside(path) -> contents | nil, err. Relative paths start at the script's directory. Blocks
+ * the script thread, like require. */
+static int read_relative_file(lua_State *L)
 {
     const char *path = luaL_checkstring(L, 1);
     if (path[0] != '/') {
-        if (!push_folder(L, thread_app(L)->path)) {
-            return report_fail(L, ERR_NOT_FOUND, "a bundled script has no folder");
+        if (!push_script_dir(L, thread_app(L)->path)) {
+            return report_fail(L, ERR_NOT_FOUND, "bundled scripts cannot use relative paths");
         }
         path = lua_pushfstring(L, "%s/%s", lua_tostring(L, -1), path);
     }
@@ -209,10 +209,10 @@ static int read_beside(lua_State *L)
         text.size += got;
         if (ferror(file) != 0) {
             e = ERR_IO;
-            buffer_add_format(&message, "%s: cannot be read", path);
+            buffer_add_format(&message, "cannot read %s", path);
         } else if (got > MACHINE_SOURCE_BYTES_MAX) {
             e = ERR_TOO_LARGE;
-            buffer_add_format(&message, "%s: larger than a machine may be", path);
+            buffer_add_format(&message, "%s: exceeds the maximum state machine source size", path);
         }
         fclose(file);
     }
@@ -221,6 +221,6 @@ static int read_beside(lua_State *L)
 
 void api_modules_add(lua_State *L)
 {
-    lua_pushcfunction(L, read_beside);
+    lua_pushcfunction(L, read_relative_file);
     lua_setfield(L, -2, "read_beside");
 }

@@ -10,7 +10,7 @@ static int compare(const void *a, const void *b)
     return value_key_compare(a, b);
 }
 
-/* Push an array of the keys of the table at 1, in order: [-0, +1]. Returns how many. */
+/* Pushes the sorted keys of the table at index 1 and returns their count. Stack: [-0, +1]. */
 static lua_Integer push_keys(lua_State *L)
 {
     lua_Integer count = 0;
@@ -30,7 +30,7 @@ static lua_Integer push_keys(lua_State *L)
             lua_rawseti(L, unordered, ++others);
         }
     }
-    /* Strings are borrowed from the table of keys, which holds them. */
+    /* The key table keeps the borrowed strings alive. */
     struct value_key *keys = lua_newuserdatauv(L, (size_t)count * sizeof *keys + 1, 0);
     for (lua_Integer i = 0; i < count; i++) {
         lua_rawgeti(L, ordered, i + 1);
@@ -52,7 +52,7 @@ static lua_Integer push_keys(lua_State *L)
     return count + others;
 }
 
-/* Upvalues: the table, its keys, the position. Keys removed meanwhile are passed over. */
+/* Upvalues: table, keys, position. Skips keys removed during iteration. */
 static int iterate(lua_State *L)
 {
     lua_Integer i = lua_tointeger(L, lua_upvalueindex(3));
@@ -96,12 +96,12 @@ static int ordered_pairs(lua_State *L)
     return 3;
 }
 
-/* next(t, k): the keys are put in order at each call; loops use pairs. */
+/* next(t, k): sorts the keys on every call, so loops should use pairs. */
 static int ordered_next(lua_State *L)
 {
     luaL_checktype(L, 1, LUA_TTABLE);
     lua_settop(L, 2);
-    lua_Integer count = push_keys(L); /* at 3 */
+    lua_Integer count = push_keys(L); /* stack index 3 */
     bool found = lua_isnil(L, 2);
     for (lua_Integer i = 1; i <= count; i++) {
         lua_rawgeti(L, 3, i);

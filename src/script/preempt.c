@@ -3,19 +3,19 @@
 #include "base/assert.h"
 #include "script/thread.h"
 
-/* Simulation: what a VM instruction counts as, and how many pass between two looks. A switch to
- * another coroutine, which starts that count anew, and a caught error are charged. */
+/* Cost model for simulation. Coroutine switches, which reset the hook counter, and caught errors
+ * have a fixed cost. */
 enum {
     INSTRUCTIONS_PER_US = 100,
-    INSTRUCTIONS_PER_LOOK = 1000,
+    INSTRUCTIONS_PER_CHECK = 1000,
     INSTRUCTIONS_PER_SWITCH = 100,
     INSTRUCTIONS_PER_ERROR = 10000,
 };
 
-/* Processor time at the beginning of the slice has not been asked for. */
+/* The CPU time at the start of the slice has not been sampled yet. */
 #define NOT_READ UINT64_MAX
 
-/* The error that ends a task. */
+/* Sentinel error value that kills a task. */
 static char killed;
 
 static bool counts_instructions(const struct script_host *host)
@@ -42,12 +42,13 @@ uint64_t preempt_used_us(const struct task *task)
     if (counts_instructions(host)) {
         return task->burst_us + host->slice_instructions / INSTRUCTIONS_PER_US;
     }
-    uint64_t began_us = atomic_load_explicit(&host->slice_cpu_us, memory_order_relaxed);
+    uint64_t start_us = atomic_load_explicit(&host->slice_cpu_us, memory_order_relaxed);
     const struct preempt_port *port = host->options.preempt;
-    return task->burst_us + (began_us == NOT_READ ? 0 : port->cpu_us(port->ctx) - began_us);
+    return task->burst_us + (start_us == NOT_READ ? 0 : port->cpu_us(port->ctx) - start_us);
 }
 
-/* At the first tick of a slice: it began at most one period ago. */
+/* Estimates the CPU time at the start of the slice. Called on the first tick, at most one period
+ * later. */
 static void read_slice_cpu(struct script_host *host)
 {
     if (atomic_load_explicit(&host->slice_cpu_us, memory_order_relaxed) != NOT_READ) {
@@ -63,7 +64,7 @@ static void read_slice_cpu(struct script_host *host)
     atomic_store_explicit(&host->slice_cpu_us, cpu_us - used_us, memory_order_relaxed);
 }
 
-/* Raise the error that ends the task, now and at every further instruction. */
+/* Raises the kill error and arms the hook to raise it again at every instruction. */
 static void raise_killed(struct task *task, lua_State *L, lua_Hook hook)
 {
     task->raising = true;
@@ -76,7 +77,7 @@ static bool must_kill(const struct task *task, uint64_t used_us)
 {
     const struct script_limits *limits = &task->app->host->options.limits;
     bool over = used_us >= (task->closing ? limits->budget_us / 5 : limits->budget_us);
-    return over || (task->kill_asked && !task->closing);
+    return over || (task->kill_requested && !task->closing);
 }
 
 static void on_count(lua_State *L, lua_Debug *ar)
@@ -89,13 +90,13 @@ static void on_count(lua_State *L, lua_Debug *ar)
         raise_killed(task, L, on_count);
     }
     if (counts_instructions(host)) {
-        host->slice_instructions += INSTRUCTIONS_PER_LOOK;
+        host->slice_instructions += INSTRUCTIONS_PER_CHECK;
     } else {
         lua_sethook(L, NULL, 0, 0);
         set_tick(host, false);
     }
-    if (task->undivided) {
-        return; /* it is looked at again soon */
+    if (task->no_preempt) {
+        return; /* rechecked on the next tick */
     }
     const struct script_limits *limits = &host->options.limits;
     uint64_t used_us = preempt_used_us(task);
@@ -107,12 +108,12 @@ static void on_count(lua_State *L, lua_Debug *ar)
         host->yield = YIELD_KILL;
         lua_yield(L, 0);
     } else if (can_yield && used_us - task->burst_us >= limits->slice_us) {
-        host->yield = YIELD_TURN;
+        host->yield = YIELD_PREEMPT;
         lua_yield(L, 0);
     }
 }
 
-/* On the host's thread, but in a signal handler: lua_sethook is made for that. */
+/* Runs in a signal handler on the script thread, where lua_sethook is safe to call. */
 static void preempt_tick(void *arg)
 {
     struct script_host *host = arg;
@@ -164,8 +165,8 @@ void preempt_enter(struct task *task, lua_State *L)
         lua_sethook(L, on_count, LUA_MASKCOUNT, 1);
     } else if (counts_instructions(host)) {
         host->slice_instructions += INSTRUCTIONS_PER_SWITCH;
-        bool look = preempt_used_us(task) >= task->burst_us + host->options.limits.slice_us;
-        lua_sethook(L, on_count, LUA_MASKCOUNT, look ? 1 : INSTRUCTIONS_PER_LOOK);
+        bool check_now = preempt_used_us(task) >= task->burst_us + host->options.limits.slice_us;
+        lua_sethook(L, on_count, LUA_MASKCOUNT, check_now ? 1 : INSTRUCTIONS_PER_CHECK);
     } else if (atomic_load_explicit(&host->tick, memory_order_relaxed)) {
         lua_sethook(L, on_count, LUA_MASKCOUNT, 1);
     }

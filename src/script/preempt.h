@@ -1,44 +1,44 @@
-/* Taking the processor away from scripts.
+/* Script preemption.
  *
- * Real time: preempt_tick() is called every slice from a signal on the host's thread. It arms a
- * count hook of one instruction on the lua_State that runs; an always-on hook would cost a factor
- * of two. Simulation: no port; a count hook is always on, and an instruction counts as ten
- * nanoseconds.
+ * In real time, a signal calls preempt_tick() on the script thread once per time slice. This arms a
+ * one-instruction count hook on the running lua_State; a permanent hook would halve performance. In
+ * simulation, the hook is always on and each instruction counts as 10 ns.
  *
- * The hook looks at the processor time that the task has used since it last waited:
- *   - a slice: it yields to the scheduler (YIELD_TURN), through all coroutines in between;
- *   - its budget: it yields and is never resumed (YIELD_KILL); its threads are closed;
- *   - where a frame on the way cannot yield (a comparator of table.sort, a metamethod called from
- * C, a message handler), an error is raised, again at every instruction, until it is gone. pcall,
- * xpcall, coroutine.resume and wrap pass that error on (guard.c, coroutine.c). A long C function
- * cannot be interrupted; it holds up other scripts, nothing else. */
+ * The hook checks the CPU time used since the task last blocked. After one slice, the task yields
+ * to the scheduler (YIELD_PREEMPT). If it exceeds its budget, it yields permanently (YIELD_KILL)
+ * and its threads are closed.
+ *
+ * If the task cannot yield (in a table.sort comparator, a metamethod called from C, or a message
+ * handler), the hook instead raises an error at every instruction until the stack unwinds. pcall,
+ * xpcall, coroutine.resume and wrap propagate this error (guard.c, coroutine.c). A long-running C
+ * function cannot be interrupted, but it delays only other scripts. */
 #ifndef MK_SCRIPT_PREEMPT_H
 #define MK_SCRIPT_PREEMPT_H
 
 #include "script/task.h"
 
-/* Scripts are about to run, or have run: between these the port ticks. */
+/* Start and stop the preemption timer. */
 void preempt_start(struct script_host *host);
 void preempt_stop(struct script_host *host);
 
-/* A slice of task begins, ends. */
+/* Mark the start and end of a task's time slice. */
 void preempt_begin(struct task *task);
 void preempt_end(struct task *task);
-/* From now on L is what runs. */
+/* Records L as the running coroutine. */
 void preempt_enter(struct task *task, lua_State *L);
-/* Processor time since the task last waited. */
+/* Returns the CPU time used since the task last blocked. */
 uint64_t preempt_used_us(const struct task *task);
 
 /* Kills the running task, by raising an error, if it has exceeded its budget. For long C functions.
  * instructions is the cost charged in simulation. Stack: [-0, +0]. */
 void preempt_check_budget(lua_State *L, uint64_t instructions);
 
-/* The task has caught an error. To unwind a deep stack takes long, and no instructions: where these
- * are counted, it is charged. */
+/* Charges a fixed instruction cost for a caught error, because stack unwinding takes time but
+ * executes no instructions. */
 void preempt_charge_error(struct task *task);
 
-/* Close the <close> variables of L, which is suspended or dead. They may use a fifth of the budget.
- */
+/* Closes the <close> variables of a suspended or dead coroutine, allowing one fifth of the CPU
+ * budget. */
 void preempt_close_thread(struct task *task, lua_State *L);
 
 #endif

@@ -14,7 +14,7 @@ uint64_t process_add(struct app *app, struct task *owner)
     return p->id;
 }
 
-static struct process *find(struct script_host *host, uint64_t id)
+static struct process *find_process(struct script_host *host, uint64_t id)
 {
     struct process *p;
     LIST_FOREACH (p, &host->processes, link) {
@@ -25,15 +25,15 @@ static struct process *find(struct script_host *host, uint64_t id)
     return NULL;
 }
 
-void process_ended(struct script_host *host, uint64_t id)
+void process_mark_exited(struct script_host *host, uint64_t id)
 {
-    struct process *p = find(host, id);
+    struct process *p = find_process(host, id);
     if (p != NULL) {
-        p->ended = true;
+        p->exited = true;
     }
 }
 
-static void forget(struct process *p)
+static void remove_process(struct process *p)
 {
     LIST_REMOVE(p, link);
     free(p);
@@ -44,56 +44,56 @@ static void port_release(struct script_host *host, const struct process *p)
     host->options.processes->release(host->options.processes->ctx, p->release, p->id);
 }
 
-/* False: one is told when it is gone. */
+/* Returns false if the release will complete asynchronously. */
 static bool release(struct script_host *host, struct process *p)
 {
     if (p->release != 0) {
         return false;
     }
-    if (p->ended) {
+    if (p->exited) {
         port_release(host, p);
-        forget(p);
+        remove_process(p);
         return true;
     }
-    p->release = request_own_id(host);
+    p->release = request_internal_id(host);
     port_release(host, p);
     return false;
 }
 
 void process_release(struct script_host *host, uint64_t id)
 {
-    struct process *p = find(host, id);
+    struct process *p = find_process(host, id);
     if (p != NULL) {
         release(host, p);
     }
 }
 
-bool process_release_of_task(struct task *owner)
+bool process_release_by_task(struct task *owner)
 {
     struct script_host *host = owner->app->host;
-    bool gone = true;
+    bool all_exited = true;
     for (struct process *p = LIST_FIRST(&host->processes), *next; p != NULL; p = next) {
         next = LIST_NEXT(p, link);
         if (p->owner == owner) {
-            gone &= release(host, p);
+            all_exited &= release(host, p);
         }
     }
-    return gone;
+    return all_exited;
 }
 
-bool process_release_of_app(struct app *app)
+bool process_release_by_app(struct app *app)
 {
-    bool gone = true;
+    bool all_exited = true;
     for (struct process *p = LIST_FIRST(&app->host->processes), *next; p != NULL; p = next) {
         next = LIST_NEXT(p, link);
         if (p->app == app) {
-            gone &= release(app->host, p);
+            all_exited &= release(app->host, p);
         }
     }
-    return gone;
+    return all_exited;
 }
 
-/* Is it the last process of its owner? */
+/* Returns true if the owner has no other process. */
 static bool is_last(const struct script_host *host, const struct process *process)
 {
     const struct process *p;
@@ -105,22 +105,22 @@ static bool is_last(const struct script_host *host, const struct process *proces
     return true;
 }
 
-void process_gone(struct script_host *host, uint64_t call)
+void process_on_released(struct script_host *host, uint64_t call)
 {
     struct process *p;
     LIST_FOREACH (p, &host->processes, link) {
         if (p->release == call) {
             struct task *done = p->owner != NULL && is_last(host, p) ? p->owner : NULL;
-            forget(p);
+            remove_process(p);
             if (done != NULL) {
-                task_is_rid_of_some(done);
+                task_try_finish(done);
             }
             return;
         }
     }
 }
 
-void process_leave_task(const struct task *owner)
+void process_detach_task(const struct task *owner)
 {
     struct process *p;
     LIST_FOREACH (p, &owner->app->host->processes, link) {
@@ -130,7 +130,7 @@ void process_leave_task(const struct task *owner)
     }
 }
 
-void process_leave_app(struct app *app)
+void process_detach_app(struct app *app)
 {
     for (struct process *p = LIST_FIRST(&app->host->processes), *next; p != NULL; p = next) {
         next = LIST_NEXT(p, link);
@@ -138,7 +138,7 @@ void process_leave_app(struct app *app)
             if (p->release == 0) {
                 port_release(app->host, p);
             }
-            forget(p);
+            remove_process(p);
         }
     }
 }

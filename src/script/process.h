@@ -1,8 +1,8 @@
-/* The processes that scripts have started. Each has an owner, a task or the app, and ends with it.
- * port/process.h runs them.
+/* Ownership of processes started by scripts through port/process.h. Each process belongs to a task
+ * or app and is killed when its owner finishes.
  *
- * A task ends only after its processes and all their children are gone. So a hand-over of
- * leadership, the release of a lock or a reload also waits for them. */
+ * A task finishes only after its processes and their descendants have exited. Leadership transfers,
+ * lock releases and reloads therefore wait for them too. */
 #ifndef MK_SCRIPT_PROCESS_H
 #define MK_SCRIPT_PROCESS_H
 
@@ -17,31 +17,30 @@ struct task;
 struct process {
     uint64_t id;
     struct app *app;
-    struct task *owner; /* NULL: the app */
-    bool ended;         /* nothing of it is left */
-    uint64_t release;   /* the call that tells when it is gone; 0: it is not released */
+    struct task *owner; /* NULL if owned by the app */
+    bool exited;        /* the whole process tree has exited */
+    uint64_t release;   /* ID of the pending release call, or 0 */
     LIST_ENTRY(process) link;
 };
 LIST_HEAD(process_list, process);
 
-/* How long to wait for a killed process. A device may hold it for longer, but it runs no code any
- * more. */
-enum { PROCESS_GONE_US = 30000000 };
+/* Maximum wait for a killed process. It may stay in uninterruptible I/O longer, but cannot run any
+ * more code. */
+enum { PROCESS_KILL_TIMEOUT_US = 30000000 };
 
-/* A new number, owned by owner, or by the app if that is NULL. */
+/* Registers a process and returns its ID. If owner is NULL, the app owns the process. */
 uint64_t process_add(struct app *app, struct task *owner);
-/* The port says that the process has ended. */
-void process_ended(struct script_host *host, uint64_t id);
-/* Kill it if it runs, forget it when it is gone. An unknown number is ignored. */
+/* Records that the process has exited. */
+void process_mark_exited(struct script_host *host, uint64_t id);
+/* Kills the process if necessary and frees its record after it exits. Ignores unknown IDs. */
 void process_release(struct script_host *host, uint64_t id);
-/* The port has answered a release: the process is gone, and its owner may end. Other numbers are
- * ignored. */
-void process_gone(struct script_host *host, uint64_t release);
-/* End the processes of this owner. True: all are gone already. */
-bool process_release_of_task(struct task *owner);
-bool process_release_of_app(struct app *app);
-/* The owner is gone, even if its processes are not. */
-void process_leave_task(const struct task *owner);
-void process_leave_app(struct app *app);
+/* Completes a release call, which may allow the owner to finish. Ignores unknown call IDs. */
+void process_on_released(struct script_host *host, uint64_t release);
+/* Release all processes of a task or app. Return true if all have already exited. */
+bool process_release_by_task(struct task *owner);
+bool process_release_by_app(struct app *app);
+/* Detach the remaining processes from an owner that is being destroyed. */
+void process_detach_task(const struct task *owner);
+void process_detach_app(struct app *app);
 
 #endif

@@ -1,20 +1,19 @@
-/* Reloading applications while their host goes on (script_host_reload).
+/* Hot reload of applications (script_host_reload).
  *
- * Each application is replaced on its own. The new generation is a second app beside the old one;
- * it is not on the host's list until it takes over. The phases:
+ * Each app is replaced independently. The new generation is a separate app that joins the host's
+ * list only when it is activated. The phases are:
  *
- *     compile    The new script is compiled. The old generation does not notice.
- *     calls      Running calls of the old hooks finish. No new ones begin: their events wait.
- *     save       The old generation's mk.on_reload function runs, if there is one. Its result is
- *                mk.saved in the new generation.
- *     main       The new main chunk runs. Its hooks get no events yet; its tasks and timers wait.
- *     end        The old generation's tasks are cancelled. while_leader scopes have their grace.
- *     take over  In one step, each new hook gets the events that wait for the old hook of its name.
+ *   compile: Compile the new script.
+ *   drain: Let running hook calls finish, and queue new events.
+ *   save: Run the old mk.on_reload callback; its result becomes the new mk.saved.
+ *   main: Run the new main chunk, with its hooks, tasks and timers suspended.
+ *   stop: Cancel the old tasks; while_leader scopes get their grace period.
+ *   activate: Atomically move queued events to the new hooks of the same name.
  *
- * If a phase up to main fails, the old generation goes on and gets all the events that waited. A
- * new application that fails is shown as failed. Every phase has a time limit: see reload.c.
+ * If any phase through main fails, the old generation resumes and receives the queued events. A
+ * newly added app that fails is listed as failed. See reload.c for the phase timeouts.
  *
- * A bundled script whose configuration has not changed is not reloaded. */
+ * A bundled script is not reloaded if its configuration is unchanged. */
 #ifndef MK_SCRIPT_RELOAD_H
 #define MK_SCRIPT_RELOAD_H
 
@@ -25,10 +24,10 @@
 struct handover;
 
 struct reload {
-    struct script_app *apps; /* the strings are its own */
-    struct slice *configs;   /* of each */
+    struct script_app *apps; /* owns its strings */
+    struct slice *configs;   /* one per app */
     uint32_t apps_count;
-    struct handover *handovers; /* once it is under way */
+    struct handover *handovers; /* allocated when the reload starts */
     uint32_t handovers_count;
     void (*done)(void *ctx, enum err err, const char *message, struct bytes results);
     void *ctx;
@@ -36,15 +35,15 @@ struct reload {
 };
 STAILQ_HEAD(reload_items, reload);
 
-/* A copy of spec, to be carried out on the host's thread. */
+/* Returns a deep copy of spec for the script thread. */
 struct reload *reload_new(const struct script_reload *spec);
-/* Begin the reload that was asked for. Only one can be under way: others are answered BUSY. */
-void reload_take(struct script_host *host, struct reload_items *items);
-/* Go on as far as possible. Called before every round of tasks. */
+/* Starts a queued reload. Concurrent reloads fail with ERR_BUSY. */
+void reload_start_queued(struct script_host *host, struct reload_items *items);
+/* Advances the current reload as far as possible. Called before each scheduling round. */
 void reload_step(struct script_host *host);
-/* The node stops: give up the reloads that have not reached the phase "end". */
+/* Aborts app reloads that have not reached the stop phase. Called at shutdown. */
 void reload_shutdown(struct script_host *host);
-/* The host is about to be freed: give up what is under way, and what waits. */
+/* Aborts running and queued reloads before the host is freed. */
 void reload_close(struct script_host *host);
 
 #endif

@@ -53,14 +53,15 @@ int report_raise(lua_State *L, enum err code, const char *message)
     return lua_error(L);
 }
 
-int report_misuse(lua_State *L, const char *message)
+int report_usage_error(lua_State *L, const char *message)
 {
-    static const char ours[] = "@moonkeeper/";
+    static const char builtin_prefix[] = "@moonkeeper/";
     lua_Debug at;
     int level = 1;
     luaL_checkstack(L, 3, NULL);
-    while (lua_getstack(L, level, &at) && lua_getinfo(L, "S", &at) &&
-           (at.what[0] == 'C' || strncmp(at.source, ours, sizeof ours - 1) == 0)) {
+    while (
+        lua_getstack(L, level, &at) && lua_getinfo(L, "S", &at) &&
+        (at.what[0] == 'C' || strncmp(at.source, builtin_prefix, sizeof builtin_prefix - 1) == 0)) {
         level++;
     }
     luaL_where(L, level);
@@ -69,7 +70,7 @@ int report_misuse(lua_State *L, const char *message)
     return lua_error(L);
 }
 
-/* Push a raw string field of the table at index, or nil. */
+/* Pushes a raw field of the table at index. Returns NULL if it is not a string. */
 static const char *raw_text(lua_State *L, int index, const char *key)
 {
     index = lua_absindex(L, index);
@@ -118,8 +119,8 @@ const char *report_text(lua_State *L, int index)
     return lua_tostring(L, -1);
 }
 
-/* "leader_ready/announce", as users know it. */
-static const char *label(const struct hook *hook)
+/* Returns the display name, e.g. "leader_ready/announce". */
+static const char *hook_label(const struct hook *hook)
 {
     return hook->where + strlen("hook ");
 }
@@ -129,15 +130,15 @@ size_t report_fields(const struct app *app, const struct task *task,
 {
     size_t count = 0;
     out[count++] = log_text("app", app->name);
-    const struct task *call = hook_call_of(task);
+    const struct task *call = hook_enclosing_call(task);
     if (call != NULL) {
-        out[count++] = log_text("hook", label(call->owner));
+        out[count++] = log_text("hook", hook_label(call->owner));
         out[count++] = log_u64("term", call->event_term);
         if (call->event_index != 0) {
             out[count++] = log_u64("index", call->event_index);
         }
     } else if (task != NULL && task->lead != NULL) {
-        out[count++] = log_text("hook", label(task->lead));
+        out[count++] = log_text("hook", hook_label(task->lead));
         out[count++] = log_u64("term", task->lead->lead.term);
     }
     return count;
@@ -160,7 +161,7 @@ void report_error(struct app *app, const struct task *task, const char *where, c
         log_write(log, LOG_LEVEL_ERROR, bytes_of_string("script error"), fields, fields_count);
     }
     if (strncmp(where, "hook error/", strlen("hook error/")) == 0) {
-        return; /* an error hook that fails must not call itself for ever */
+        return; /* prevent an error hook from triggering itself */
     }
     struct buffer fields = {0};
     write_map(&fields, 5);
@@ -174,6 +175,6 @@ void report_error(struct app *app, const struct task *task, const char *where, c
     write_text(&fields, traceback != NULL ? traceback : "");
     write_text(&fields, "count");
     write_u64(&fields, count);
-    hooks_tell(app->host, "error", buffer_bytes(&fields));
+    hooks_emit(app->host, "error", buffer_bytes(&fields));
     buffer_close(&fields);
 }

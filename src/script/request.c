@@ -9,7 +9,8 @@
 #include "script/task.h"
 #include "script/thread.h"
 
-static void send(struct script_host *host, uint64_t id, const char *method, struct buffer *params)
+static void submit_request(struct script_host *host, uint64_t id, const char *method,
+                           struct buffer *params)
 {
     struct script_request *request = NEW(struct script_request);
     request->id = id;
@@ -17,26 +18,26 @@ static void send(struct script_host *host, uint64_t id, const char *method, stru
     request->params = slice_copy(buffer_bytes(params));
     buffer_close(params);
     if (host->current != NULL) {
-        request->asker = slice_ref(host->current->asker);
+        request->principal = slice_ref(host->current->principal);
     }
     host->stats.requests++;
     host->options.request(host->options.ctx, request);
 }
 
-/* No slot: request_table_take() finds nothing under such an id. */
-uint64_t request_own_id(struct script_host *host)
+/* The slot bits are zero, so request_table_take() never matches these IDs. */
+uint64_t request_internal_id(struct script_host *host)
 {
-    return ++host->own_requests << 32;
+    return ++host->internal_requests << 32;
 }
 
 void request_send(struct script_host *host, const char *method, struct buffer *params)
 {
-    send(host, request_own_id(host), method, params);
+    submit_request(host, request_internal_id(host), method, params);
 }
 
 int request_result(lua_State *L)
 {
-    enum task_wake wake = task_woken(L);
+    enum task_wake wake = task_wake_reason(L);
     struct task *task = thread_app(L)->host->current;
     if (wake == WAKE_TIME) {
         return report_fail(L, ERR_TIMEOUT, NULL);
@@ -48,13 +49,13 @@ int request_result(lua_State *L)
         lua_pushnil(L);
         return 1;
     }
-    struct why why = {0};
-    enum err err = value_decode(L, slice_bytes(task->reply), NULL, &why);
+    struct errmsg errmsg = {0};
+    enum err err = value_decode(L, slice_bytes(task->reply), NULL, &errmsg);
     slice_close(&task->reply);
-    return err == ERR_OK ? 1 : report_fail(L, err, why.text);
+    return err == ERR_OK ? 1 : report_fail(L, err, errmsg.text);
 }
 
-static int answered(lua_State *L, int status, lua_KContext ctx)
+static int on_reply(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
     (void)ctx;
@@ -67,7 +68,7 @@ uint64_t request_begin(lua_State *L)
     if (host->requests.pending >= host->options.limits.requests_max) {
         return 0;
     }
-    host->current->give_up = NULL;
+    host->current->cancel_request = NULL;
     host->current->request_id = request_table_add(&host->requests, host->current);
     return host->current->request_id;
 }
@@ -79,7 +80,7 @@ int request_await(lua_State *L, uint64_t until_us, lua_KFunction k)
 
 int request_wait(lua_State *L, const char *method, struct buffer *params)
 {
-    return request_wait_then(L, method, params, answered);
+    return request_wait_then(L, method, params, on_reply);
 }
 
 int request_wait_then(lua_State *L, const char *method, struct buffer *params, lua_KFunction k)
@@ -87,20 +88,20 @@ int request_wait_then(lua_State *L, const char *method, struct buffer *params, l
     uint64_t id = request_begin(L);
     if (id == 0) {
         buffer_close(params);
-        return report_fail(L, ERR_BUSY, "too many requests are unanswered");
+        return report_fail(L, ERR_BUSY, "too many pending requests");
     }
-    send(thread_app(L)->host, id, method, params);
+    submit_request(thread_app(L)->host, id, method, params);
     return request_await(L, UINT64_MAX, k);
 }
 
-void request_answered(struct script_host *host, uint64_t id, enum err err, char *message_take,
+void request_complete(struct script_host *host, uint64_t id, enum err err, char *message_take,
                       struct slice result_take)
 {
     struct task *task = request_table_take(&host->requests, id);
     if (task == NULL) {
         free(message_take);
         slice_close(&result_take);
-        process_gone(host, id);
+        process_on_released(host, id);
         return;
     }
     task->request_id = 0;

@@ -46,7 +46,7 @@ struct task *request_table_take(struct request_table *all, uint64_t id)
     return task;
 }
 
-void request_table_forget(struct request_table *all, uint64_t id)
+void request_table_remove(struct request_table *all, uint64_t id)
 {
     request_table_take(all, id);
 }

@@ -1,5 +1,5 @@
-/* Requests of tasks that the node has not answered yet. An id names a slot and a generation, so
- * that a late answer to a cancelled request finds nothing. */
+/* Table of pending task requests. An ID combines a slot and a generation, so late replies to
+ * canceled requests are ignored. */
 #ifndef MK_SCRIPT_REQUEST_TABLE_H
 #define MK_SCRIPT_REQUEST_TABLE_H
 
@@ -10,12 +10,12 @@
 struct task;
 
 struct request_slot {
-    struct task *task; /* NULL: free, or the task no longer waits */
+    struct task *task; /* NULL if the slot is free */
     uint32_t generation;
     uint32_t next_free; /* slot + 1; 0: none */
 };
 
-/* Zeroed: empty. */
+/* A zeroed table is empty. */
 struct request_table {
     struct request_slot *slots;
     uint32_t count;
@@ -25,11 +25,11 @@ struct request_table {
 };
 
 void request_table_close(struct request_table *all);
-/* An id for a request of task; never 0. */
+/* Registers a request and returns its nonzero ID. */
 uint64_t request_table_add(struct request_table *all, struct task *task);
-/* The task that waits for id, which is answered now. NULL if there is none. */
+/* Removes a request and returns the waiting task, or NULL. */
 struct task *request_table_take(struct request_table *all, uint64_t id);
-/* Its task no longer waits. */
-void request_table_forget(struct request_table *all, uint64_t id);
+/* Removes a request whose task has stopped waiting. */
+void request_table_remove(struct request_table *all, uint64_t id);
 
 #endif

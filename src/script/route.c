@@ -2,26 +2,26 @@
 
 #include <string.h>
 
-/* The paths of the node itself (daemon/http.c). */
-static const char *const own_paths[] = {
+/* Paths reserved for built-in endpoints (daemon/http.c). */
+static const char *const reserved_paths[] = {
     "/",        "/healthz", "/livez",  "/readyz", "/leader", "/status", "/follower",
     "/metrics", "/propose", "/events", "/kv",     "/lease",  "/query",  "/changes",
 };
-enum { OWN_PATHS = sizeof own_paths / sizeof own_paths[0] };
-static const char *const own_folders[] = {"/kv/", "/lease/"};
+enum { RESERVED_PATHS = sizeof reserved_paths / sizeof reserved_paths[0] };
+static const char *const reserved_prefixes[] = {"/kv/", "/lease/"};
 
-/* The text between two slashes; text is at the first. */
+/* Returns the segment that follows the slash at text. */
 static struct bytes segment_at(const char *text)
 {
     return bytes_of(text + 1, strcspn(text + 1, "/"));
 }
 
-static bool is_open(struct bytes segment)
+static bool is_parameter(struct bytes segment)
 {
     return segment.size > 0 && (segment.data[0] == ':' || segment.data[0] == '*');
 }
 
-static bool is_rest(struct bytes segment)
+static bool is_catch_all(struct bytes segment)
 {
     return segment.size > 0 && segment.data[0] == '*';
 }
@@ -37,64 +37,65 @@ static bool is_word(struct bytes text)
     return text.size > 0;
 }
 
-static enum err check_own(const char *pattern, struct why *why)
+static enum err check_reserved(const char *pattern, struct errmsg *errmsg)
 {
-    bool own = false;
-    for (size_t i = 0; i < sizeof own_folders / sizeof own_folders[0]; i++) {
-        own |= strncmp(pattern, own_folders[i], strlen(own_folders[i])) == 0;
+    bool reserved = false;
+    for (size_t i = 0; i < sizeof reserved_prefixes / sizeof reserved_prefixes[0]; i++) {
+        reserved |= strncmp(pattern, reserved_prefixes[i], strlen(reserved_prefixes[i])) == 0;
     }
-    for (size_t i = 0; i < OWN_PATHS; i++) {
-        own |= strcmp(pattern, own_paths[i]) == 0;
+    for (size_t i = 0; i < RESERVED_PATHS; i++) {
+        reserved |= strcmp(pattern, reserved_paths[i]) == 0;
     }
-    return own ? err_why(why, ERR_EXISTS, "the node answers %s itself", pattern) : ERR_OK;
+    return reserved ? err_format(errmsg, ERR_EXISTS, "path %s is reserved by the node", pattern)
+                    : ERR_OK;
 }
 
-enum err route_check(const char *pattern, struct why *why)
+enum err route_check(const char *pattern, struct errmsg *errmsg)
 {
     if (pattern[0] != '/' || strlen(pattern) > ROUTE_BYTES_MAX) {
-        return err_why(why, ERR_INVALID,
-                       "a path begins with a slash and has at most %d bytes: \"%.100s\"",
-                       ROUTE_BYTES_MAX, pattern);
+        return err_format(errmsg, ERR_INVALID,
+                          "path must start with a slash and be at most %d bytes: \"%.100s\"",
+                          ROUTE_BYTES_MAX, pattern);
     }
     uint32_t names = 0;
     for (const char *at = pattern; *at != 0;) {
         struct bytes segment = segment_at(at);
         at += 1 + segment.size;
-        if (!is_open(segment)) {
+        if (!is_parameter(segment)) {
             continue;
         }
         if (!is_word(bytes_of(segment.data + 1, segment.size - 1)) || ++names > ROUTE_NAMES_MAX) {
-            return err_why(why, ERR_INVALID,
-                           "%.100s: a \":\" or \"*\" is followed by a name, and there are at most "
-                           "%d of them",
-                           pattern, ROUTE_NAMES_MAX);
+            return err_format(
+                errmsg, ERR_INVALID,
+                "%.100s: \":\" and \"*\" must be followed by a name (at most %d parameters)",
+                pattern, ROUTE_NAMES_MAX);
         }
-        if (is_rest(segment) && *at != 0) {
-            return err_why(why, ERR_INVALID, "%.100s: \"*%.*s\" stands for all that follows",
-                           pattern, (int)segment.size - 1, (const char *)segment.data + 1);
+        if (is_catch_all(segment) && *at != 0) {
+            return err_format(errmsg, ERR_INVALID, "%.100s: \"*%.*s\" must be the last segment",
+                              pattern, (int)segment.size - 1, (const char *)segment.data + 1);
         }
     }
-    return check_own(pattern, why);
+    return check_reserved(pattern, errmsg);
 }
 
-static struct route_part part_of(struct bytes segment, struct bytes value)
+static struct route_param make_param(struct bytes segment, struct bytes value)
 {
-    return (struct route_part){.name = bytes_of(segment.data + 1, segment.size - 1),
-                               .value = value};
+    return (struct route_param){.name = bytes_of(segment.data + 1, segment.size - 1),
+                                .value = value};
 }
 
-int route_match(const char *pattern, const char *path, struct route_part *parts)
+int route_match(const char *pattern, const char *path, struct route_param *parts)
 {
     int count = 0;
     while (*pattern != 0 && *path == '/') {
         struct bytes wanted = segment_at(pattern), given = segment_at(path);
-        if (is_rest(wanted)) {
-            parts[count++] = part_of(wanted, bytes_of(path + 1, strlen(path + 1)));
+        if (is_catch_all(wanted)) {
+            parts[count++] = make_param(wanted, bytes_of(path + 1, strlen(path + 1)));
             return count;
         }
-        if (is_open(wanted) && given.size > 0) {
-            parts[count++] = part_of(wanted, given);
-        } else if (is_open(wanted) || !bytes_equal(wanted, given)) {
+        if (is_parameter(wanted) && given.size > 0) {
+            parts[count++] = make_param(wanted, given);
+        } else if (is_parameter(wanted) || !bytes_equal(wanted, given)) {
             return -1;
         }
         pattern += 1 + wanted.size;
@@ -103,17 +104,17 @@ int route_match(const char *pattern, const char *path, struct route_part *parts)
     return *pattern == 0 && *path == 0 ? count : -1;
 }
 
-static int openness(struct bytes segment)
+static int wildcard_rank(struct bytes segment)
 {
-    return is_rest(segment) ? 2 : is_open(segment) ? 1 : 0;
+    return is_catch_all(segment) ? 2 : is_parameter(segment) ? 1 : 0;
 }
 
 int route_compare(const char *a, const char *b)
 {
     while (*a != 0 && *b != 0) {
         struct bytes left = segment_at(a), right = segment_at(b);
-        int difference = openness(left) - openness(right);
-        if (difference == 0 && !is_open(left)) {
+        int difference = wildcard_rank(left) - wildcard_rank(right);
+        if (difference == 0 && !is_parameter(left)) {
             difference = bytes_compare(left, right);
         }
         if (difference != 0) {

@@ -1,9 +1,9 @@
-/* Patterns of paths, as mk.http.route takes them: what stands between two slashes is a segment, and
+/* Path patterns for mk.http.route. A pattern consists of slash-separated segments:
  *
- *     :name    stands for one segment that is not empty
- *     *name    at the end, for all that follows, perhaps nothing
+ *   :name matches one non-empty segment
+ *   *name matches the rest of the path, which may be empty
  *
- * Everything else stands for itself. Paths are percent-decoded; "/a" and "/a/" are two. */
+ * Other segments match literally. Paths are percent-decoded; "/a" and "/a/" are distinct. */
 #ifndef MK_SCRIPT_ROUTE_H
 #define MK_SCRIPT_ROUTE_H
 
@@ -14,20 +14,20 @@
 
 enum { ROUTE_BYTES_MAX = 512, ROUTE_NAMES_MAX = 16 };
 
-/* Errors: INVALID, no pattern; EXISTS, the node answers such paths itself. why says what is wrong.
- */
-enum err route_check(const char *pattern, struct why *why);
+/* Validates a pattern. Errors: INVALID (syntax), EXISTS (path reserved by the node). */
+enum err route_check(const char *pattern, struct errmsg *errmsg);
 
-/* What ":name" or "*name" stands for: views into the pattern and into the path. */
-struct route_part {
+/* A captured ":name" or "*name" parameter. Points into the pattern and the path. */
+struct route_param {
     struct bytes name, value;
 };
 
-/* Does the path match a pattern that was checked? The parts (at most ROUTE_NAMES_MAX), or -1. */
-int route_match(const char *pattern, const char *path, struct route_part *parts);
+/* Matches a path against a validated pattern. Returns the number of captures (at most
+ * ROUTE_NAMES_MAX), or -1 on mismatch. */
+int route_match(const char *pattern, const char *path, struct route_param *parts);
 
-/* Which of two patterns that match one path is meant: from the left, a segment that is given counts
- * more than ":name", and that more than "*name". <0: a; >0: b; 0: they match the same paths. */
+/* Compares patterns by specificity from left to right: literal, then ":name", then "*name". Returns
+ * <0 if a wins, >0 if b wins, or 0 if they are equivalent. */
 int route_compare(const char *a, const char *b);
 
 #endif

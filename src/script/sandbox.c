@@ -16,11 +16,11 @@
 
 /* Compile time can be quadratic in the source size, and hooks do not run in the compiler. The source
  * is therefore passed in small pieces, with a budget check before each one. */
-enum { LOAD_PIECE_BYTES = 256, LOAD_INSTRUCTIONS_PER_BYTE = 40 };
+enum { LOAD_CHUNK_BYTES = 256, LOAD_INSTRUCTIONS_PER_BYTE = 40 };
 
 /* Reader for Lua's load. Upvalues: the script's chunk (a string or a reader), the current text, the
  * offset in that text. Stack: [-0, +1]. */
-static int read_piece(lua_State *L)
+static int read_chunk(lua_State *L)
 {
     const int chunk = lua_upvalueindex(1), text = lua_upvalueindex(2), at = lua_upvalueindex(3);
     size_t size = 0, offset = (size_t)lua_tointeger(L, at);
@@ -35,7 +35,7 @@ static int read_piece(lua_State *L)
         data = lua_tolstring(L, text, &size);
         offset = 0;
     }
-    size_t piece = size - offset < LOAD_PIECE_BYTES ? size - offset : LOAD_PIECE_BYTES;
+    size_t piece = size - offset < LOAD_CHUNK_BYTES ? size - offset : LOAD_CHUNK_BYTES;
     preempt_check_budget(L, piece * LOAD_INSTRUCTIONS_PER_BYTE);
     lua_pushinteger(L, (lua_Integer)(offset + piece));
     lua_replace(L, at);
@@ -43,7 +43,7 @@ static int read_piece(lua_State *L)
     return 1;
 }
 
-/* Replaces the chunk at index 1 with a read_piece() closure. Stack: [-0, +0]. */
+/* Replaces the chunk at index 1 with a read_chunk() closure. Stack: [-0, +0]. */
 static void wrap_chunk(lua_State *L)
 {
     lua_pushvalue(L, 1);
@@ -57,7 +57,7 @@ static void wrap_chunk(lua_State *L)
         lua_pushliteral(L, "");
     }
     lua_pushinteger(L, 0);
-    lua_pushcclosure(L, read_piece, 3);
+    lua_pushcclosure(L, read_chunk, 3);
     lua_replace(L, 1);
 }
 
@@ -80,7 +80,7 @@ static int text_load(lua_State *L)
     return lua_gettop(L);
 }
 
-/* print: to the log, one line. */
+/* print(...): writes one line to the log. */
 static int print_to_log(lua_State *L)
 {
     luaL_Buffer line;
@@ -105,8 +105,9 @@ static int print_to_log(lua_State *L)
     return 0;
 }
 
-/* collectgarbage("collect" | "count" | "step"): what cannot make memory grow without need. */
-static int collect(lua_State *L)
+/* collectgarbage("collect" | "count" | "step"). Options that could increase memory use are
+ * omitted. */
+static int collect_garbage(lua_State *L)
 {
     static const char *const options[] = {"collect", "count", "step", NULL};
     switch (luaL_checkoption(L, 1, "collect", options)) {
@@ -136,32 +137,32 @@ static void open_base(lua_State *L)
     lua_setfield(L, -2, "load");
     lua_pushcfunction(L, print_to_log);
     lua_setfield(L, -2, "print");
-    lua_pushcfunction(L, collect);
+    lua_pushcfunction(L, collect_garbage);
     lua_setfield(L, -2, "collectgarbage");
     lua_pop(L, 1);
     guard_open(L);
 }
 
-/* ---- what is not there ----------------------------------------------------------------------- */
+/* ---- disabled functions ---------------------------------------------------------------------- */
 
-/* Upvalue: the sentence. */
-static int refuse(lua_State *L)
+/* Upvalue: the error message. */
+static int raise_unavailable(lua_State *L)
 {
     return luaL_error(L, "%s", lua_tostring(L, lua_upvalueindex(1)));
 }
 
-struct refusal {
+struct disabled_function {
     const char *name;
-    const char *sentence;
+    const char *message;
 };
 
-/* [-0, +0]; the library is on top. */
-static void set_refusals(lua_State *L, const struct refusal *refusals)
+/* Installs error stubs in the library on top of the stack. Stack: [-0, +0]. */
+static void disable_functions(lua_State *L, const struct disabled_function *disabled)
 {
-    for (; refusals->name != NULL; refusals++) {
-        lua_pushstring(L, refusals->sentence);
-        lua_pushcclosure(L, refuse, 1);
-        lua_setfield(L, -2, refusals->name);
+    for (; disabled->name != NULL; disabled++) {
+        lua_pushstring(L, disabled->message);
+        lua_pushcclosure(L, raise_unavailable, 1);
+        lua_setfield(L, -2, disabled->name);
     }
 }
 
@@ -179,7 +180,8 @@ static int virtual_time(lua_State *L)
     return 1;
 }
 
-/* Upvalue: Lua's os.date. In UTC: the time zone of this machine is not part of the simulation. */
+/* Always uses UTC, so that simulation is independent of the local time zone. Upvalue: the original
+ * os.date. */
 static int virtual_date(lua_State *L)
 {
     const char *format = luaL_optstring(L, 1, "%c");
@@ -206,8 +208,8 @@ static int virtual_getenv(lua_State *L)
     return 1;
 }
 
-/* [-0, +0]; os is on top. */
-static void make_virtual(lua_State *L)
+/* Installs simulated functions in the os table on top of the stack. Stack: [-0, +0]. */
+static void install_virtual_os(lua_State *L)
 {
     static const struct {
         const char *name;
@@ -223,8 +225,8 @@ static void make_virtual(lua_State *L)
     }
 }
 
-/* [-1, +0] Make the table on top the global of that name, and what require(name) returns. */
-static void publish(lua_State *L, const char *name)
+/* Registers the table on top of the stack as a global and in package.loaded. Stack: [-1, +0]. */
+static void register_library(lua_State *L, const char *name)
 {
     lua_pushvalue(L, -1);
     lua_setglobal(L, name);
@@ -237,7 +239,7 @@ static void publish(lua_State *L, const char *name)
 static void open_os(lua_State *L, bool simulated)
 {
     static const char *const kept[] = {"time", "date", "clock", "getenv", "difftime", NULL};
-    static const struct refusal refusals[] = {
+    static const struct disabled_function disabled[] = {
         {"exit", "os.exit is not available: use mk.shutdown()"},
         {NULL, NULL},
     };
@@ -247,28 +249,27 @@ static void open_os(lua_State *L, bool simulated)
         lua_getfield(L, -2, kept[i]);
         lua_setfield(L, -2, kept[i]);
     }
-    set_refusals(L, refusals);
+    disable_functions(L, disabled);
     if (simulated) {
-        make_virtual(L);
+        install_virtual_os(L);
     }
-    publish(L, LUA_OSLIBNAME);
+    register_library(L, LUA_OSLIBNAME);
     lua_pop(L, 1);
 }
 
 static void open_io(lua_State *L)
 {
-    static const struct refusal refusals[] = {
+    static const struct disabled_function disabled[] = {
         {"read",
          "io.read is not available: a node has no terminal; take input from mk.config or a hook"},
         {"write", "io.write is not available: use mk.log.info()"},
-        {"open", "io.open is not available: it would hold up every other script; use mk.fs.read "
-                 "and mk.fs.write"},
-        {"lines", "io.lines is not available: it would hold up every other "
-                  "script; use mk.fs.read"},
+        {"open",
+         "io.open is not available: it would block other scripts; use mk.fs.read and mk.fs.write"},
+        {"lines", "io.lines is not available: it would block other scripts; use mk.fs.read"},
         {NULL, NULL},
     };
     lua_newtable(L);
-    set_refusals(L, refusals);
+    disable_functions(L, disabled);
     lua_setglobal(L, LUA_IOLIBNAME);
 }
 
@@ -278,14 +279,15 @@ static void open_debug(lua_State *L)
     lua_createtable(L, 0, 1);
     lua_getfield(L, -2, "traceback");
     lua_setfield(L, -2, "traceback");
-    publish(L, LUA_DBLIBNAME);
+    register_library(L, LUA_DBLIBNAME);
     lua_pop(L, 1);
 }
 
 /* ---- math ------------------------------------------------------------------------------------ */
 
-/* Upvalue: Lua's math.randomseed, which would take time and an address as its seed. */
-static int seed(lua_State *L)
+/* Takes the default seed from the entropy port instead of the time and an address. Upvalue: the
+ * original math.randomseed. */
+static int random_seed(lua_State *L)
 {
     if (lua_gettop(L) == 0) {
         const struct entropy_port *entropy = thread_app(L)->host->options.entropy;
@@ -300,7 +302,7 @@ static int seed(lua_State *L)
 
 static void open_math(lua_State *L)
 {
-    /* Some builds of Lua have these for compatibility with 5.2, others do not. */
+    /* These Lua 5.2 compatibility functions exist only in some builds. */
     static const char *const removed[] = {"atan2", "cosh", "frexp", "ldexp", "log10",
                                           "pow",   "sinh", "tanh",  NULL};
     luaL_requiref(L, LUA_MATHLIBNAME, luaopen_math, 1);
@@ -309,7 +311,7 @@ static void open_math(lua_State *L)
         lua_setfield(L, -2, removed[i]);
     }
     lua_getfield(L, -1, "randomseed");
-    lua_pushcclosure(L, seed, 1);
+    lua_pushcclosure(L, random_seed, 1);
     lua_pushvalue(L, -1);
     lua_setfield(L, -3, "randomseed");
     lua_call(L, 0, 0);

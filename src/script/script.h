@@ -1,23 +1,21 @@
-/* The Lua host: application scripts, their hooks, tasks and timers. The contract with users is in
- * lua/REFERENCE.md; this is the contract with the node.
+/* The script host runs application scripts and their hooks, tasks and timers. This header is its
+ * interface to the node; see lua/REFERENCE.md for the Lua API.
  *
- * A host is a plain single-threaded object without a thread, clock or socket of its own.
- * script_host_run() does the work that is due and returns when it wants to be called again; its
- * driver is a thread with a loop that can be woken (os/worker.h), or the simulator, inline. All
- * that crosses between the node's thread and the host's goes through bounded queues, both ways:
+ * A host is a single-threaded object that owns no thread, clock or socket. It is driven through
+ * script_host_run() by a worker thread (os/worker.h) or inline by the simulator. The node and the
+ * host communicate through bounded queues:
  *
- *     node                                                     host
- *       script_host_post(event)            ------------------>   mk.on hooks
- *       script_host_commit(entry)          ------------------>   mk.on("commit"), by cursor
- *       script_host_set_view(view)         ------------------>   mk.raft.status(), lease watch
- *       options.request(request)           <------------------   mk.raft.propose(), barrier, ...
- *       script_host_reply(id, result)      ------------------>
+ *   script_host_post(event) --> mk.on hooks
+ *   script_host_commit(entry) --> mk.on("commit"), by cursor
+ *   script_host_set_view(view) --> mk.raft.status(), lease checks
+ *   options.request(request) <-- mk.raft.propose(), barrier, ...
+ *   script_host_reply(id, result) --> the waiting task
  *
- * Functions are for the driver's thread (the host's own) unless marked [any thread]. The host calls
- * options.wake [any thread] when script_host_run() should be called before its last deadline.
+ * Functions must be called on the script thread unless marked [any thread]. The host calls
+ * options.wake, from any thread, when it needs to run before its last returned deadline.
  *
- * What a script does cannot delay, crash or corrupt the host: it is preempted after a slice, killed
- * over its budget, refused memory over its cap (see sandbox.h, preempt.h, memory.h). */
+ * A script cannot stall, crash or corrupt the host: it is preempted after each time slice and is
+ * subject to CPU and memory limits (sandbox.h, preempt.h, memory.h). */
 #ifndef MK_SCRIPT_SCRIPT_H
 #define MK_SCRIPT_SCRIPT_H
 
@@ -25,6 +23,7 @@
 #include <stddef.h>
 #include <stdint.h>
 
+#include "auth/permissions.h"
 #include "base/bytes.h"
 #include "base/err.h"
 #include "base/log.h"
@@ -35,7 +34,6 @@
 #include "port/preempt.h"
 #include "port/process.h"
 #include "port/zones.h"
-#include "rights/rights.h"
 
 struct script_host;
 
@@ -43,35 +41,35 @@ enum { SCRIPT_NAME_MAX = 64 };
 
 /* ---- host to node -------------------------------------------------------------------------- */
 
-/* A request of a script to its node. The node answers each request exactly once with
- * script_host_reply(), in any order. Methods and parameters are those of the clients'
- * MessagePack-RPC:
+/* A request from a script to the node. The node replies to each request exactly once with
+ * script_host_reply(), in any order. Methods and parameters match the client RPC API:
  *
- *     propose       [machine, command, args, {timeout_ms, forward, fence, id}]
- *     query         [machine, name, args, {read, timeout_ms}]
- *     barrier       [timeout_ms]
- *     read_index    [timeout_ms]
- *     transfer      [id or nil, timeout_ms]
- *     step_down     []
- *     shutdown      []
- *     cluster_call  [id, topic, payload, timeout_ms]    the answer is the remote handler's result
- *     cluster_send  [id, topic, payload]
+ *   propose [machine, command, args, {timeout_ms, forward, fence, id}]
+ *   query [machine, name, args, {read, timeout_ms}]
+ *   barrier [timeout_ms]
+ *   read_index [timeout_ms]
+ *   transfer [id or nil, timeout_ms]
+ *   step_down []
+ *   shutdown []
+ *   cluster_call [id, topic, payload, timeout_ms] -> remote handler's result
+ *   cluster_send [id, topic, payload]
  *
- * The host itself sends three more:
+ * The host also sends three internal requests.
  *
- *     leader_idle     []                   all leader-only work has ended (see
- *                                          script_host_end_leader_work())
- *     message_answer  [call, err_name(), message, result]    the answer to a script_host_call()
- *     commit_resume   [from_index, feed]   send commits from from_index (1 or more) on, marked with
- *                                          this feed number; forget any earlier feed. from_index
- *                                          may have been sent before, or not be applied yet. If the
- *                                          log begins later, post a "gap" event {from, to} and go
- *                                          on at to + 1. */
+ * leader_idle [] reports that all leader-only tasks have finished; see
+ * script_host_end_leader_work().
+ *
+ * message_answer [call, err_name(), message, result] replies to script_host_call().
+ *
+ * commit_resume [from_index, feed] replaces any earlier feed and requests commits starting at
+ * from_index (>= 1), tagged with this feed ID. from_index may already have been sent or may not be
+ * applied yet. If it has been compacted, the node posts a "gap" event {from, to} and continues at
+ * to + 1. */
 struct script_request {
     uint64_t id;
     char method[48];
-    struct slice params; /* MessagePack array */
-    struct slice asker;  /* the user whose rights count: [name, rights]; empty: all rights */
+    struct slice params;    /* MessagePack array */
+    struct slice principal; /* [user name, permissions]; empty if unrestricted */
 };
 /* Accepts NULL. [any thread] */
 void script_request_free(struct script_request *request);
@@ -79,18 +77,18 @@ void script_request_free(struct script_request *request);
 /* ---- options ------------------------------------------------------------------------------- */
 
 struct script_limits {
-    uint64_t slice_us;        /* processor time before others get their turn; default 2 ms */
-    uint64_t budget_us;       /* processor time without a wait before a task is killed; 100 ms */
-    size_t memory_bytes;      /* per application state; 64 MiB */
-    uint32_t events_max;      /* waiting events, per host and again per hook; 1024 */
-    uint32_t commits_max;     /* commits waiting for hooks; 4096 */
-    uint32_t tasks_max;       /* tasks of one application; 20000 */
-    uint32_t requests_max;    /* unanswered requests of the host; 4096 */
-    uint64_t lease_margin_us; /* leader-only work ends this long before the lease; 10 ms */
+    uint64_t slice_us;        /* CPU time slice; default 2 ms */
+    uint64_t budget_us;       /* maximum CPU time without blocking; default 100 ms */
+    size_t memory_bytes;      /* memory limit per app; default 64 MiB */
+    uint32_t events_max;      /* queued events per host and per hook; default 1024 */
+    uint32_t commits_max;     /* commits buffered for hooks; default 4096 */
+    uint32_t tasks_max;       /* tasks per app; default 20000 */
+    uint32_t requests_max;    /* pending requests per host; default 4096 */
+    uint64_t lease_margin_us; /* safety margin before lease expiry; default 10 ms */
 };
 
-/* Replaces what is 0 by its default. */
-void script_limits_fill(struct script_limits *limits);
+/* Replaces zero fields with their defaults. */
+void script_limits_set_defaults(struct script_limits *limits);
 
 struct script_node {
     const char *id; /* "n1" */
@@ -99,16 +97,16 @@ struct script_node {
     const char *cluster;
 };
 
-/* What a watcher may see, for the invariants of the simulator. Any may be NULL. Called on the
- * host's thread, from inside script_host_run(); must not call back into the host. */
+/* Optional callbacks for the simulator's invariant checks. They run inside script_host_run() and
+ * must not reenter the host. */
 struct script_observer {
     void *ctx;
-    /* A task that works for a while_leader is about to be given a slice. */
+    /* Called before each time slice of a leader-only task. */
     void (*leader_work)(void *ctx, uint64_t token);
-    /* A commit hook is called. cursor: a new number each time a hook begins anew. Within one cursor
-     * the indexes ascend without holes, except where a gap event was posted. */
+    /* Called before each commit hook call. cursor changes whenever the hook resubscribes. Indexes
+     * are consecutive within a cursor, except after a gap event. */
     void (*commit)(void *ctx, uint64_t cursor, uint64_t index);
-    /* An event of the host's own is told to hooks: error, shutdown, those of mk.emit. */
+    /* Called for host-generated events, such as error, shutdown and mk.emit events. */
     void (*event)(void *ctx, const char *name, uint64_t term, struct bytes fields);
 };
 
@@ -116,35 +114,34 @@ struct script_options {
     const struct clock_port *clock;
     const struct entropy_port *entropy;
     const struct preempt_port *preempt;   /* NULL: count instructions (simulation) */
-    const struct zones_port *zones;       /* NULL: there is UTC alone */
-    const struct process_port *processes; /* answers by script_host_reply(); NULL: no mk.exec */
-    const struct http_port *http;         /* likewise; NULL: no requests of mk.http */
-    const struct files_port *files;       /* likewise; NULL: no mk.fs */
+    const struct zones_port *zones;       /* NULL: UTC only */
+    const struct process_port *processes; /* uses script_host_reply(); NULL disables mk.exec */
+    const struct http_port *http;         /* NULL disables mk.http requests */
+    const struct files_port *files;       /* NULL disables mk.fs */
     const struct log *log;
     /* Ordered pairs, seeded math.random, virtual os.time and os.clock, no C modules. */
     bool simulated;
     struct script_node node; /* copied */
-    /* Of all programs, "NAME=value", NULL after the last; may be NULL itself. */
+    /* Optional NULL-terminated list of "NAME=value" strings for all child processes. */
     const char *const *environment;
     struct script_limits limits; /* 0: the default */
-    /* Takes over the request. Called on the host's thread, from inside script_host_run(). Must not
-     * call back into the host except script_host_reply(). */
+    /* Takes ownership of the request. Runs inside script_host_run() and must not call any host
+     * function except script_host_reply(). */
     void (*request)(void *ctx, struct script_request *request);
     void (*wake)(void *ctx); /* [any thread]; may be NULL */
-    /* Called once, on the host's thread, when the main chunk of each application waits, has ended
-     * or has failed. May be NULL. */
+    /* Called once on the script thread after every app's main chunk has blocked, returned or
+     * failed. May be NULL. */
     void (*loaded)(void *ctx);
     void *ctx;
     struct script_observer observer;
 };
 
-/* Everything options points to stays valid until script_host_free(). */
+/* Creates a host. All pointers in options must remain valid until script_host_free(). */
 struct script_host *script_host_new(const struct script_options *options);
-/* Ends all applications without running anything more of theirs than their <close> variables.
- * Requests not yet answered are forgotten. Accepts NULL. */
+/* Destroys all apps, running only their <close> handlers, and discards pending requests. Accepts
+ * NULL. */
 void script_host_free(struct script_host *host);
-/* The same for a process that has died: nothing of theirs runs any more, no <close> variable is
- * closed. Accepts NULL. */
+/* Like script_host_free(), but simulates a crash: no <close> handlers run. Accepts NULL. */
 void script_host_kill(struct script_host *host);
 
 /* ---- applications -------------------------------------------------------------------------- */
@@ -152,143 +149,139 @@ void script_host_kill(struct script_host *host);
 struct script_app {
     const char *name;
     const char *path;     /* script file, relative to the working directory, or "bundled:NAME" */
-    const char *source;   /* source text instead of the file; path is then its name in messages */
+    const char *source;   /* optional source text; path is then used only in messages */
     struct bytes config;  /* MessagePack map: mk.config; empty for none */
-    const char *lua_path; /* package.path for require beside the shipped modules; NULL: the script's
-                             folder ("DIR/?.lua;DIR/?/init.lua") */
-    const char *lua_path_more; /* appended to that; NULL: nothing */
-    const char *lua_cpath;     /* package.cpath; NULL: no C modules. Ignored in simulation */
+    const char *lua_path; /* package.path; NULL to search the script's directory */
+    const char *lua_path_extra; /* appended to lua_path; may be NULL */
+    const char *lua_cpath;      /* package.cpath; NULL: no C modules. Ignored in simulation */
 };
 
-/* Compile a script in a state of its own; its main chunk runs as a task from the next
- * script_host_run() on. Returns with a sentence "worker.lua:3: ..." in why when it fails.
- * Errors: ERR_NOT_FOUND, ERR_IO (unreadable), ERR_INVALID (syntax), ERR_EXISTS (an application of
- * this name), ERR_TOO_LARGE (memory cap). */
-enum err script_host_load(struct script_host *host, const struct script_app *app, struct why *why);
+/* Compiles a script in a new Lua state. Its main chunk starts in the next script_host_run(). On
+ * failure, errmsg has the form "worker.lua:3: ...".
+ * Errors: ERR_NOT_FOUND, ERR_IO (unreadable), ERR_INVALID (syntax), ERR_EXISTS (duplicate name),
+ * ERR_TOO_LARGE (memory limit). */
+enum err script_host_load(struct script_host *host, const struct script_app *app,
+                          struct errmsg *errmsg);
 
-/* Adds an application that could not be loaded, with the reason, so that the status shows it. It
- * does nothing; a reload can replace it. */
+/* Adds a placeholder for an app that failed to load, so that the error appears in the status. A
+ * reload can replace it. */
 void script_host_load_failed(struct script_host *host, const struct script_app *app,
                              const char *reason);
 
 struct script_reload {
-    const struct script_app *apps; /* the complete new list: all other applications end */
+    const struct script_app *apps; /* complete new list; unlisted apps are stopped */
     uint32_t apps_count;
-    /* Called once, on the host's thread, when the reload is over. results: a MessagePack array of
-     * {app, generation, outcome, error}, borrowed. outcome is
-     *   reloaded, started (it is new), ended (it is not in apps)
-     *   unchanged  a bundled script whose configuration is the same
-     *   failed     error says why; the old generation goes on (0: there is none)
-     * err: BUSY (another reload is under way), SHUTDOWN. */
+    /* Called once on the script thread when the reload completes. results is a borrowed MessagePack
+     * array of {app, generation, outcome, error}, where outcome is:
+     *   reloaded, started (added) or ended (removed)
+     *   unchanged: a bundled script with the same configuration
+     *   failed: see error; the old generation (0 if none) keeps running
+     * Errors: BUSY (another reload is in progress), SHUTDOWN. */
     void (*done)(void *ctx, enum err err, const char *message, struct bytes results);
     void *ctx;
 };
-/* Load applications anew. Until the new generation of an application is ready, the old one goes on:
- * see reload.h. What reload points to is copied. [any thread] */
+/* Reloads applications. Each old generation runs until its replacement is ready; see reload.h.
+ * Copies *reload. [any thread] */
 void script_host_reload(struct script_host *host, const struct script_reload *reload);
 
-/* Only read and compile it, without a host. Errors and why: as script_host_load(). */
-enum err script_check(const char *path, struct why *why);
-/* Checks whether an application accepts its configuration. Its main chunk runs, without a node, up
- * to its first wait. It cannot do any harm: requests to the cluster, programs, HTTP and files are
- * not carried out, logs are dropped, and hooks, tasks and timers are never called. */
+/* Checks a script's syntax without a host. Errors: see script_host_load(). */
+enum err script_check(const char *path, struct errmsg *errmsg);
+/* Checks whether an app accepts its configuration by running its main chunk, without a node, until
+ * it first blocks. There are no side effects: cluster, process, HTTP and file requests are ignored,
+ * logs are dropped, and hooks, tasks and timers never run. */
 struct script_check {
     struct script_app app;
     struct script_node node;
     struct script_limits limits;
-    const struct clock_port *clock; /* for the time on the wall: no time passes */
+    const struct clock_port *clock; /* used only for wall-clock time */
     const struct entropy_port *entropy;
-    const struct zones_port *zones; /* NULL: there is UTC alone */
+    const struct zones_port *zones; /* NULL: UTC only */
 };
-struct script_checked {
-    bool declared;       /* it has called mk.config.declare */
-    bool settings_wrong; /* the configuration does not fit what it declared */
-    /* The error may go away with a complete configuration: a setting was missing, or a module that
-     * a lua_path may name. */
-    bool lacks;
-    bool waits;          /* it stopped at a wait, before its end */
-    char place[128];     /* where it waits: " (at worker.lua:7)" */
-    struct buffer error; /* lines; closed by the caller, also after an error */
+struct script_check_result {
+    bool declared;       /* mk.config.declare was called */
+    bool config_invalid; /* configuration violates the declared schema */
+    /* A setting or module was missing, so a complete configuration may fix the error. */
+    bool config_incomplete;
+    bool blocked;        /* the main chunk blocked before finishing */
+    char location[128];  /* blocking location, e.g. " (at worker.lua:7)" */
+    struct buffer error; /* error text; the caller must always close it */
 };
-/* Errors: as script_host_load(); INVALID, the main chunk raised an error. */
-enum err script_check_app(const struct script_check *check, struct script_checked *out);
-/* The name of an application that was given none: "worker" for "scripts/worker.lua", "cron" for
- * "bundled:cron"; what a name may not hold becomes '_'. */
+/* Errors: those of script_host_load(), or INVALID if the main chunk raised an error. */
+enum err script_check_app(const struct script_check *check, struct script_check_result *out);
+/* Derives the default app name: "worker" from "scripts/worker.lua", "cron" from "bundled:cron".
+ * Invalid characters become '_'. */
 void script_default_name(const char *path, char out[SCRIPT_NAME_MAX]);
 
 /* ---- running ------------------------------------------------------------------------------- */
 
-/* Do what is due: deliver what came in, fire timers, give every task that can run one slice.
- * Returns when it should run again, in µs on the host's clock: at most now when there is more to
- * do, UINT64_MAX when only a message can bring more. */
+/* Drains the inbox, fires timers and runs ready tasks. Returns the time of the next run in
+ * microseconds: no later than now if work remains, or UINT64_MAX if the host is idle. */
 uint64_t script_host_run(struct script_host *host);
 
 /* ---- node to host -------------------------------------------------------------------------- */
 
 enum {
     SCRIPT_TOPIC_MAX = 128,
-    /* Of a payload or an answer. No larger than a snapshot's chunk, so that heartbeats are not
-     * delayed. */
+    /* Maximum payload or reply size. Limited to one snapshot chunk to avoid delaying heartbeats. */
     SCRIPT_MESSAGE_BYTES_MAX = 256 * 1024,
 };
 
 /* An event for mk.on hooks. */
 struct script_event {
     char name[32]; /* "leader_elected" */
-    /* The node that node_online, node_offline and member_removed are about; else "". */
+    /* Node name for node_online, node_offline and member_removed; otherwise empty. */
     char subject[SCRIPT_NAME_MAX];
     uint64_t seq;
     int64_t time_ms;
     uint64_t term;
     struct slice fields; /* MessagePack map with text keys; may be empty */
 };
-/* One on the heap. [any thread] */
+/* Allocates an event. [any thread] */
 struct script_event *script_event_new(const char *name);
 /* Accepts NULL. [any thread] */
 void script_event_free(struct script_event *event);
 
-/* Deliver an event; takes it over. When the queue is full, a state event (leader_elected,
- * leader_lost, term_change, role_change, node_online, node_offline) replaces the waiting one of its
- * name; any other is dropped and counted, "message" before the others. [any thread] */
+/* Queues an event and takes ownership of it. If the queue is full, a state event (leader_elected,
+ * leader_lost, term_change, role_change, node_online, node_offline) replaces its queued
+ * predecessor. Other events are dropped and counted, "message" events first. [any thread] */
 void script_host_post(struct script_host *host, struct script_event *event_take);
 
-/* Answer request id; takes over result (MessagePack; empty is nil). message may be NULL: then the
- * error's own. An unknown or cancelled id is ignored. [any thread] */
+/* Replies to a request and takes ownership of result (MessagePack; empty means nil). A NULL message
+ * selects the default for err. Ignores unknown or canceled IDs. [any thread] */
 void script_host_reply(struct script_host *host, uint64_t id, enum err err, const char *message,
                        struct slice result_take);
 
-/* A call of another node's script (mk.cluster.call), or of this one's. */
+/* An incoming mk.cluster.call from a remote or local script. */
 struct script_call {
-    uint64_t id; /* the node's: answered with the request "message_answer" */
+    uint64_t id; /* assigned by the node; echoed in "message_answer" */
     char from[SCRIPT_NAME_MAX];
     char topic[SCRIPT_TOPIC_MAX];
     struct slice payload; /* MessagePack */
-    uint64_t until_us;    /* the caller waits until then; the handler is cancelled after that */
+    uint64_t until_us;    /* caller's deadline, at which the handler is canceled */
 };
-/* Hand it to the handler of its topic; takes a reference of the payload. False: too many wait.
- * [any thread] */
+/* Queues a call for its topic's handler and acquires a reference to the payload. Returns false if
+ * the queue is full. [any thread] */
 bool script_host_call(struct script_host *host, const struct script_call *call);
 
-/* A committed entry that has been applied here. */
+/* A committed entry that has been applied locally. */
 struct script_commit {
     uint64_t index;
     uint64_t term;
     uint64_t feed;       /* from the last "commit_resume" */
     struct slice entry;  /* the entry as logged, undecoded (wire/entry.h) */
-    bool has_result;     /* what follows is known (it is still in the recent ring) */
-    enum err err;        /* a command that was refused */
-    bool repeated;       /* a command that had taken effect before, and not a second time */
+    bool has_result;     /* the fields below are valid (result still cached) */
+    enum err err;        /* reason the command was rejected */
+    bool repeated;       /* duplicate command that was not reapplied */
     struct slice result; /* MessagePack */
 };
 
-/* True while a commit hook is registered. Without one the node need not send commits.
- * [any thread] */
+/* Returns true if a commit hook is registered. Otherwise the node need not send commits. [any
+ * thread] */
 bool script_host_wants_commits(const struct script_host *host);
 
-/* Feed one commit; takes its own references. False when the queue is full: the node stops, and
- * feeds again from this index when the next "commit_resume" asks it to. Commits of another feed
- * than the last one asked for are ignored (true). Indexes of one feed ascend without holes, except
- * where the node posted a gap. [any thread] */
+/* Queues a commit, acquiring references to its data. Returns false if the queue is full; the node
+ * must then pause until the next "commit_resume". Commits from a stale feed are ignored and return
+ * true. Indexes must be consecutive within a feed, except after a gap event. [any thread] */
 bool script_host_commit(struct script_host *host, const struct script_commit *commit);
 
 enum { SCRIPT_PEERS_MAX = 32, SCRIPT_ADDRESS_MAX = 128 };
@@ -300,21 +293,21 @@ enum script_role {
     SCRIPT_LEADER,
     SCRIPT_LEARNER,
 };
-/* "pre_candidate" */
+/* Returns the role name, e.g. "pre_candidate". */
 const char *script_role_name(enum script_role role);
 
 struct script_peer {
     char id[SCRIPT_NAME_MAX];
     char addr[SCRIPT_ADDRESS_MAX];
-    char http[SCRIPT_ADDRESS_MAX]; /* "" if it has none, or is not known */
+    char http[SCRIPT_ADDRESS_MAX]; /* empty if disabled or unknown */
     bool voter;
-    bool online;    /* this node's own link to it is up */
-    bool in_touch;  /* with the leader, as that told all nodes (node_online) */
-    uint64_t match; /* on the leader; of this node itself: what is durable here */
+    bool online;    /* the local connection to the peer is up */
+    bool reachable; /* reachable according to the leader (node_online) */
+    uint64_t match; /* leader only; the durable index for the local node */
     uint64_t rtt_us;
 };
 
-/* What mk.raft.status() and is_leader() show without asking the node. */
+/* Cached node status, used by mk.raft.status() and is_leader(). */
 struct script_view {
     enum script_role role;
     uint64_t term;
@@ -324,90 +317,86 @@ struct script_view {
     uint64_t last_applied;
     uint64_t last_index;
     uint32_t quorum;
-    bool leader_ready; /* leader, own no-op applied */
+    bool leader_ready; /* leader has applied its no-op entry */
     uint64_t token;    /* fencing token of this leadership; 0 when not leader */
-    /* End of the leader lease on the host's clock, drift already deducted. In the past, or 0, while
-     * there is none. */
+    /* Leader lease expiry on the local clock, adjusted for drift. Zero or in the past if there is
+     * no lease. */
     uint64_t lease_until_us;
-    uint64_t elapsed_us;    /* elapsed time as this node knew it (raft/README.md), at */
-    uint64_t elapsed_at_us; /* this time of the host's clock; it runs on while the lease lasts */
+    uint64_t cluster_time_us;    /* last known cluster time (raft/README.md) */
+    uint64_t cluster_time_at_us; /* local time of that sample; extrapolated during the lease */
     uint32_t peers_count;
     struct script_peer peers[SCRIPT_PEERS_MAX];
 };
-/* Copies only the peers that exist, since views change with every commit. */
+/* Copies a view. Skips unused peer slots for speed, because the view changes with every commit. */
 void script_view_copy(struct script_view *to, const struct script_view *from);
-/* Replace the view. Wakes the host only if something that it acts on has changed: role, term,
- * readiness, or an earlier end of the lease. [any thread] */
+/* Replaces the view. Wakes the host only if the role, term or readiness changed or the lease was
+ * shortened. [any thread] */
 void script_host_set_view(struct script_host *host, const struct script_view *view);
 
 /* ---- leader-only work, shutdown ------------------------------------------------------------ */
 
-/* Before a planned hand-over: cancel all while_leader work, give each its grace; the request
- * "leader_idle" follows when the last of it has ended (at once if there is none). No new work
- * starts until the view shows another term or script_host_resume_leader_work() (the hand-over was
- * given up). [any thread] */
+/* Cancels all while_leader tasks, with their grace period, before a leadership transfer. The host
+ * sends "leader_idle" once none remain. No new tasks start until the term changes or
+ * script_host_resume_leader_work() reports an aborted transfer. [any thread] */
 void script_host_end_leader_work(struct script_host *host);
 void script_host_resume_leader_work(struct script_host *host);
 /* [any thread] */
 bool script_host_has_leader_work(const struct script_host *host);
 
-/* Run the shutdown hooks, which have until deadline_us. [any thread] */
+/* Runs the shutdown hooks, which must finish by deadline_us. [any thread] */
 void script_host_shutdown_begin(struct script_host *host, uint64_t deadline_us);
-/* The shutdown hooks are through, or their deadline has passed. [any thread] */
+/* Returns true once the shutdown hooks have finished or timed out. [any thread] */
 bool script_host_shutdown_finished(const struct script_host *host);
 
-/* ---- evaluation ---------------------------------------------------------------------------- */
+/* ---- evaluation ------------------------------------------------------------------------------ */
 
 struct script_eval {
-    const char *app; /* whose globals it shares; NULL: those of "eval", which is made when needed
-                        and where mk is a global */
+    const char *app;     /* target app; NULL for the on-demand "eval" app, which has a global mk */
     struct bytes source; /* an expression, or a chunk that returns its results */
-    struct bytes args;   /* MessagePack array, what ... is in it; empty: none */
-    /* Called once, on the host's thread: the results as a MessagePack array, or an error: NOT_FOUND
-     * (no such app), INVALID (syntax, args, results that have no MessagePack), REJECTED (it
-     * raised), CANCELLED (killed over its budget), SHUTDOWN. message says more; it may be NULL.
-     * Borrowed. */
+    struct bytes args;   /* MessagePack array passed as varargs; may be empty */
+    /* Called once on the script thread with the results as a MessagePack array. Arguments are
+     * borrowed, and message may be NULL. Errors: NOT_FOUND (unknown app), INVALID (syntax,
+     * arguments or unserializable results), REJECTED (Lua error), CANCELED (CPU budget exceeded),
+     * SHUTDOWN. */
     void (*done)(void *ctx, enum err err, const char *message, struct bytes results);
     void *ctx;
 };
-/* Run a piece of Lua as a task of an application: it may wait like any other. What eval points to
- * is copied. [any thread] */
+/* Runs Lua code as an app task, which may block. Copies *eval. [any thread] */
 void script_host_eval(struct script_host *host, const struct script_eval *eval);
 
 /* ---- HTTP ---------------------------------------------------------------------------------- */
 
-/* A request that came to the node and is not for the node itself: for the routes of its scripts. */
+/* An HTTP request to be dispatched to script routes. */
 struct script_http_request {
     const char *method; /* "GET" */
     const char *path;   /* percent-decoded */
-    const char *query;  /* as it came, without the '?'; "" for none */
-    const char *remote; /* who asks: "192.0.2.1:43210" */
+    const char *query;  /* raw query string without '?'; may be empty */
+    const char *remote; /* client address, e.g. "192.0.2.1:43210" */
     bool has_tls;
     struct bytes fields; /* MessagePack array [name, value, name, value, ...]; empty: none */
     struct bytes body;
-    const struct user *user; /* who asks; NULL: one who may do everything */
-    /* Both on the host's thread; what they are given is borrowed.
+    const struct user *user; /* authenticated user; NULL if unrestricted */
+    /* Both callbacks run on the script thread and borrow their arguments.
      *
-     * An answer in pieces: first its beginning, as in wire/http_answer.h and without a body, then
-     * the pieces of its body. */
-    void (*piece)(void *ctx, struct bytes piece);
-    /* Called once, unless script_host_http() refused: the answer as in wire/http_answer.h, also
-     * where there is no such route or its script failed. After pieces it is empty; if it is not,
-     * the rest of them is missing. */
-    void (*done)(void *ctx, struct bytes answer);
+     * For a streaming response, the first call carries the encoded status and headers, and later
+     * calls carry body chunks. */
+    void (*chunk)(void *ctx, struct bytes chunk);
+    /* Called once per accepted request with the encoded response, which may be an error response.
+     * After a stream, the argument is empty unless the stream was truncated. */
+    void (*done)(void *ctx, struct bytes reply);
     void *ctx;
 };
-/* What request points to is copied. Returns a number for it; 0, and done is not called: too many
- * are under way. [any thread] */
+/* Queues a copy of the request and returns its ID. Returns 0 without calling done if too many
+ * requests are in progress. [any thread] */
 uint64_t script_host_http(struct script_host *host, const struct script_http_request *request);
 
-/* Whoever asked has taken so many more bytes of the pieces: the script waits for that before it
- * sends much more. [any thread] */
-void script_host_http_taken(struct script_host *host, uint64_t request, size_t bytes);
-/* Whoever gets the pieces is gone: the script's task is cancelled. [any thread] */
-void script_host_http_left(struct script_host *host, uint64_t request);
+/* Acknowledges streamed bytes read by the client, reopening the script's send window. [any
+ * thread] */
+void script_host_http_ack(struct script_host *host, uint64_t request, size_t bytes);
+/* Cancels the handler of a stream whose client has disconnected. [any thread] */
+void script_host_http_disconnect(struct script_host *host, uint64_t request);
 
-/* ---- figures ------------------------------------------------------------------------------- */
+/* ---- statistics ------------------------------------------------------------------------------ */
 
 struct script_stats {
     uint64_t apps;
@@ -419,24 +408,24 @@ struct script_stats {
     uint64_t requests;
     uint64_t requests_pending;
     uint64_t commits_delivered;
-    uint64_t commits_held;   /* taken from the node and not yet through all hooks */
-    uint64_t events_waiting; /* for the host itself, not yet at its hooks */
+    uint64_t commits_held;   /* received but not yet consumed by all hooks */
+    uint64_t events_waiting; /* still in the inbox */
     uint64_t memory_bytes;
 };
-/* As of the end of the last run. [any thread] */
+/* Copies the statistics as of the last run. [any thread] */
 void script_host_stats(const struct script_host *host, struct script_stats *out);
-/* MessagePack array of {app, event, name, state, calls, errors, killed, lag, p99_us, sum_us,
- * buckets, dropped}: what `moonkeeper hooks` shows, at most a quarter of a second old. buckets
- * counts the calls by duration as base/histogram.h has it. Owned by the caller. [any thread] */
+/* Returns the data for `moonkeeper hooks`, at most 250 ms old: a MessagePack array of {app, event,
+ * name, state, calls, errors, killed, lag, p99_us, sum_us, buckets, dropped}. buckets is a call
+ * duration histogram (base/histogram.h). The caller owns the result. [any thread] */
 struct slice script_host_hooks(const struct script_host *host);
-/* MessagePack array of {alerts, app, path, state, error, generation, reload_error, tasks,
- * tasks_killed, errors, memory_bytes}, as old. state: "starting"; "running", once its main chunk
- * waits or has ended; "failed", when that did not come to its end: error says why. reload_error:
- * why the next generation did not take over. Owned by the caller. [any thread] */
+/* Returns a MessagePack array of {alerts, app, path, state, error, generation, reload_error, tasks,
+ * tasks_killed, errors, memory_bytes}, at most 250 ms old. state is "starting", "running" (the main
+ * chunk has blocked or returned) or "failed" (see error). reload_error describes the last failed
+ * reload. The caller owns the result. [any thread] */
 struct slice script_host_apps(const struct script_host *host);
 
-/* The lines of mk.metrics for the page of /metrics (base/metrics.h), as old. Owned by the caller.
- * [any thread] */
+/* Returns mk.metrics output for /metrics (base/metrics.h), at most 250 ms old. The caller owns the
+ * result. [any thread] */
 struct slice script_host_metrics(const struct script_host *host);
 
 #endif

@@ -11,8 +11,8 @@
 #include "script/api.h"
 #include "script/app.h"
 #include "script/task.h"
-#include "wire/http_answer.h"
-#include "wire/http_page.h"
+#include "wire/http_origin.h"
+#include "wire/http_reply.h"
 
 enum { STATUS_MIN = 100, STATUS_MAX = 599 };
 
@@ -23,35 +23,35 @@ static void route_free(struct route *r)
     LIST_REMOVE(r, link);
     free(r->method);
     free(r->pattern);
-    free(r->right);
+    free(r->permission);
     free(r);
 }
 
-static bool is_same(const struct route *a, const struct route *b)
+static bool is_same_route(const struct route *a, const struct route *b)
 {
     return strcmp(a->method, b->method) == 0 && route_compare(a->pattern, b->pattern) == 0;
 }
 
 enum err route_add(struct app *app, const struct route *spec, uint64_t *id, uint64_t *replaced,
-                   struct why *why)
+                   struct errmsg *errmsg)
 {
     struct script_host *host = app->host;
-    enum err e = route_check(spec->pattern, why);
+    enum err e = route_check(spec->pattern, errmsg);
     if (e != ERR_OK) {
         return e;
     }
     *replaced = 0;
     for (struct route *r = LIST_FIRST(&host->routes), *next; r != NULL; r = next) {
         next = LIST_NEXT(r, link);
-        if (!is_same(r, spec)) {
+        if (!is_same_route(r, spec)) {
             continue;
         }
         if (r->app != app && strcmp(r->app->name, app->name) == 0) {
-            continue; /* an older generation, which may have to go on; the newest comes first */
+            continue; /* keep the old generation's route in case the reload fails */
         }
         if (r->app != app) {
-            return err_why(why, ERR_EXISTS, "application '%s' answers %s %s", r->app->name,
-                           r->method, r->pattern);
+            return err_format(errmsg, ERR_EXISTS, "application '%s' already handles %s %s",
+                              r->app->name, r->method, r->pattern);
         }
         *replaced = r->id;
         route_free(r);
@@ -62,7 +62,7 @@ enum err route_add(struct app *app, const struct route *spec, uint64_t *id, uint
     r->app = app;
     r->method = alloc_string(spec->method);
     r->pattern = alloc_string(spec->pattern);
-    r->right = spec->right != NULL ? alloc_string(spec->right) : NULL;
+    r->permission = spec->permission != NULL ? alloc_string(spec->permission) : NULL;
     LIST_INSERT_HEAD(&host->routes, r, link);
     return ERR_OK;
 }
@@ -78,19 +78,19 @@ void route_remove(struct app *app, uint64_t id)
     }
 }
 
-static bool takes_method(const struct route *r, const char *method)
+static bool accepts_method(const struct route *r, const char *method)
 {
     return strcmp(r->method, "*") == 0 || strcmp(r->method, method) == 0 ||
            (strcmp(r->method, "GET") == 0 && strcmp(method, "HEAD") == 0);
 }
 
-/* The one that is meant; of two with the same paths, the one that names the method. *path_known:
- * there is one, of another method. */
+/* Returns the most specific matching route, preferring an explicit method over "*". Sets
+ * *path_known if any route matches the path. */
 static const struct route *find_route(const struct script_host *host, const struct served *s,
                                       bool *path_known)
 {
     const struct route *best = NULL, *r;
-    struct route_part parts[ROUTE_NAMES_MAX];
+    struct route_param parts[ROUTE_NAMES_MAX];
     *path_known = false;
     LIST_FOREACH (r, &host->routes, link) {
         if (r->app->phase == APP_STAGED || route_match(r->pattern, s->path, parts) < 0) {
@@ -98,7 +98,7 @@ static const struct route *find_route(const struct script_host *host, const stru
         }
         *path_known = true;
         int order = best != NULL ? route_compare(r->pattern, best->pattern) : -1;
-        if (takes_method(r, s->method) &&
+        if (accepts_method(r, s->method) &&
             (order < 0 || (order == 0 && strcmp(best->method, "*") == 0))) {
             best = r;
         }
@@ -106,50 +106,54 @@ static const struct route *find_route(const struct script_host *host, const stru
     return best;
 }
 
-static bool is_name(struct bytes text, const char *name)
+static bool header_name_equals(struct bytes text, const char *name)
 {
     return text.size == strlen(name) && strncasecmp((const char *)text.data, name, text.size) == 0;
 }
 
-/* Is it of another web page, and the route not for those? */
-static bool is_refused(const struct route *route, const struct served *s)
+/* Returns true if the request violates the route's cross-origin policy. */
+static bool violates_origin_policy(const struct route *route, const struct served *s)
 {
     bool reads = strcmp(s->method, "GET") == 0 || strcmp(s->method, "HEAD") == 0;
-    if (route->pages == ROUTE_PAGES_OTHER || (route->pages == ROUTE_PAGES_READ && reads)) {
+    if (route->origin_policy == ROUTE_ORIGIN_ANY ||
+        (route->origin_policy == ROUTE_ORIGIN_READ_ONLY && reads)) {
         return false;
     }
-    struct http_page page = {0};
+    struct http_origin_headers page = {0};
     struct reader r = reader_of(slice_bytes(s->fields));
     uint32_t count = s->fields.size > 0 ? read_array(&r) / 2 : 0;
     for (uint32_t i = 0; i < count; i++) {
         struct bytes name = read_str_or_bin(&r, UINT32_MAX);
         struct bytes value = read_str_or_bin(&r, UINT32_MAX);
-        if (is_name(name, "sec-fetch-site")) {
+        if (header_name_equals(name, "sec-fetch-site")) {
             page.fetch_site = value;
-        } else if (is_name(name, "origin")) {
+        } else if (header_name_equals(name, "origin")) {
             page.origin = value;
-        } else if (is_name(name, "host")) {
+        } else if (header_name_equals(name, "host")) {
             page.host = value;
         }
     }
-    return http_page_is_foreign(&page);
+    return http_is_cross_origin(&page);
 }
 
-/* Has who asks the right that the route needs? Without any right one does not even hear which paths
- * there are. */
-static enum err check_right(const struct served *s, struct why *why)
+/* Checks the caller's permission. Callers with no permissions are also denied on unknown paths, so
+ * they cannot probe for routes. */
+static enum err check_permission(const struct served *s, struct errmsg *errmsg)
 {
-    const struct user user = {.name = slice_bytes(s->user), .rights = slice_bytes(s->rights)};
-    const char *right = s->route != NULL ? s->route->right : "any";
-    if (right == NULL) {
-        return user_require(&user, "route", bytes_of_string(s->path), why);
+    const struct user user = {.name = slice_bytes(s->user),
+                              .permissions = slice_bytes(s->permissions)};
+    const char *permission = s->route != NULL ? s->route->permission : "any";
+    if (permission == NULL) {
+        return user_require(&user, "route", bytes_of_string(s->path), errmsg);
     }
-    return strcmp(right, "public") == 0 ? ERR_OK : user_require_right(&user, right, why);
+    return strcmp(permission, "public") == 0 ? ERR_OK
+                                             : user_require_permission(&user, permission, errmsg);
 }
 
-/* ---- answers --------------------------------------------------------------------------------- */
+/* ---- responses ------------------------------------------------------------------------------- */
 
-struct served *served_new(struct script_host *host, const struct script_http_request *request)
+struct served *serve_request_new(struct script_host *host,
+                                 const struct script_http_request *request)
 {
     struct served *s = NEW(struct served);
     s->host = host;
@@ -161,16 +165,16 @@ struct served *served_new(struct script_host *host, const struct script_http_req
     s->body = slice_copy(request->body);
     const struct user *user = request->user != NULL ? request->user : &user_owner;
     s->user = slice_copy(user->name);
-    s->rights = slice_copy(user->rights);
+    s->permissions = slice_copy(user->permissions);
     s->has_tls = request->has_tls;
-    s->piece = request->piece;
+    s->chunk = request->chunk;
     s->done = request->done;
     s->ctx = request->ctx;
     TAILQ_INIT(&s->senders);
     return s;
 }
 
-static void served_free(struct served *s)
+static void free_request(struct served *s)
 {
     free(s->method);
     free(s->path);
@@ -179,42 +183,43 @@ static void served_free(struct served *s)
     slice_close(&s->fields);
     slice_close(&s->body);
     slice_close(&s->user);
-    slice_close(&s->rights);
+    slice_close(&s->permissions);
     free(s);
 }
 
-/* Answer the request; only the first answer counts. */
-static void tell(struct served *s, const struct http_answer *answer)
+/* Sends the response unless one was already sent. */
+static void send_response(struct served *s, const struct http_reply *reply)
 {
     struct buffer out = {0};
     if (s->done == NULL) {
         return;
     }
-    write_http_answer(&out, answer);
+    write_http_reply(&out, reply);
     s->done(s->ctx, buffer_bytes(&out));
     s->done = NULL;
     buffer_close(&out);
     if (!s->streaming) {
-        inbox_served(&s->host->inbox);
+        inbox_release_http_slot(&s->host->inbox);
     }
 }
 
-static void tell_error(struct served *s, int status, const char *code, const char *message)
+static void send_error(struct served *s, int status, const char *code, const char *message)
 {
     struct buffer body = {0}, fields = {0};
     buffer_add_format(&body, "{\"error\":{\"code\":\"%s\",\"message\":", code);
     json_add_text(&body, bytes_of_string(message));
     buffer_add_format(&body, "}}\n");
-    bool is_stranger = status == 401;
-    write_array(&fields, is_stranger ? 4 : 2);
+    bool unauthenticated = status == 401;
+    write_array(&fields, unauthenticated ? 4 : 2);
     write_text(&fields, "content-type");
     write_text(&fields, "application/json");
-    if (is_stranger) {
+    if (unauthenticated) {
         write_text(&fields, "www-authenticate");
         write_text(&fields, HTTP_CHALLENGE);
     }
-    tell(s, &(struct http_answer){
-                .status = status, .fields = buffer_bytes(&fields), .body = buffer_bytes(&body)});
+    send_response(s, &(struct http_reply){.status = status,
+                                          .fields = buffer_bytes(&fields),
+                                          .body = buffer_bytes(&body)});
     buffer_close(&body);
     buffer_close(&fields);
 }
@@ -227,27 +232,27 @@ static void wake_senders(struct served *s)
     }
 }
 
-/* Nobody sends any more. */
+/* Unregisters the stream and wakes blocked senders. */
 static void close_stream(struct served *s)
 {
-    if (s->streaming && serve_find(s->host, s->id) != NULL) {
+    if (s->streaming && serve_find_stream(s->host, s->id) != NULL) {
         HASH_DEL(s->host->streams, s);
     }
     wake_senders(s);
 }
 
-static void end(struct served *s)
+static void finish_request(struct served *s)
 {
     close_stream(s);
     deadline_clear(&s->host->deadlines, &s->timeout);
     LIST_REMOVE(s, link);
-    served_free(s);
+    free_request(s);
 }
 
 void serve_check_status(lua_State *L, lua_Integer status)
 {
     if (status < STATUS_MIN || status > STATUS_MAX) {
-        luaL_error(L, "a status of %I", (LUAI_UACINT)status);
+        luaL_error(L, "invalid HTTP status %I", (LUAI_UACINT)status);
     }
 }
 
@@ -260,20 +265,19 @@ void serve_write_fields(struct buffer *out, const struct http_field *fields, siz
     }
 }
 
-struct ending {
+struct completion {
     struct served *served;
     const struct task *task;
 };
 
-/* Take the answer that http.lua has made of the handler's result: {n = 3, status, fields, body}.
- * Under app_protect(). */
-static int take_result(lua_State *L)
+/* Sends the response built by http.lua: {n = 3, status, fields, body}. Runs under app_protect(). */
+static int send_handler_result(lua_State *L)
 {
-    const struct ending *ending = lua_touserdata(L, 1);
-    struct served *s = ending->served;
+    const struct completion *completion = lua_touserdata(L, 1);
+    struct served *s = completion->served;
     luaL_checkstack(L, 8, NULL);
     lua_settop(L, 0);
-    task_push(L, ending->task);
+    task_push(L, completion->task);
     lua_getiuservalue(L, 1, TASK_UV_RESULT);
     luaL_checktype(L, 2, LUA_TTABLE);
     lua_rawgeti(L, 2, 1);
@@ -287,41 +291,41 @@ static int take_result(lua_State *L)
     serve_check_status(L, status);
     struct buffer list = {0};
     serve_write_fields(&list, fields, count);
-    tell(s, &(struct http_answer){.status = (int)status,
-                                  .fields = buffer_bytes(&list),
-                                  .body = bytes_of(body, body_size)});
+    send_response(s, &(struct http_reply){.status = (int)status,
+                                          .fields = buffer_bytes(&list),
+                                          .body = bytes_of(body, body_size)});
     buffer_close(&list);
     return 0;
 }
 
-static void task_ended(struct task *task)
+static void on_handler_finished(struct task *task)
 {
     struct served *s = task->owner;
-    struct ending ending = {.served = s, .task = task};
+    struct completion completion = {.served = s, .task = task};
     if (task->outcome == TASK_RETURNED && s->streaming && s->done != NULL) {
         s->done(s->ctx, (struct bytes){0});
         s->done = NULL;
     } else if (task->outcome == TASK_RETURNED && s->done != NULL) {
-        app_protect(task->app, take_result, &ending);
+        app_protect(task->app, send_handler_result, &completion);
     }
     if (s->done != NULL && task->outcome == TASK_WAS_KILLED) {
-        tell_error(s, 500, "io", "the script took too much processor time over it");
+        send_error(s, 500, "io", "script exceeded its CPU time limit");
     } else if (s->done != NULL) {
-        tell_error(s, 500, "io", "the script failed; the node's log says how");
+        send_error(s, 500, "io", "script failed; see the node log for details");
     }
-    end(s);
+    finish_request(s);
 }
 
 static void on_timeout(struct deadline *d)
 {
     struct served *s = (struct served *)((char *)d - offsetof(struct served, timeout));
-    tell_error(s, 504, "timeout", "the script did not answer in time");
-    task_cancel(s->task, ERR_TIMEOUT, "the route's timeout_ms is over", task_unwind_end(s->task));
+    send_error(s, 504, "timeout", "script did not respond in time");
+    task_cancel(s->task, ERR_TIMEOUT, "route exceeded timeout_ms", task_unwind_deadline(s->task));
 }
 
-/* ---- answers in pieces ----------------------------------------------------------------------- */
+/* ---- streaming responses --------------------------------------------------------------------- */
 
-struct served *serve_find(struct script_host *host, uint64_t id)
+struct served *serve_find_stream(struct script_host *host, uint64_t id)
 {
     struct served *s;
     HASH_FIND(hh, host->streams, &id, sizeof id, s);
@@ -330,7 +334,7 @@ struct served *serve_find(struct script_host *host, uint64_t id)
 
 struct served *serve_stream(struct task *task, int status, struct bytes fields)
 {
-    struct served *s = task->ended == task_ended ? task->owner : NULL;
+    struct served *s = task->on_finish == on_handler_finished ? task->owner : NULL;
     struct buffer out = {0};
     if (s == NULL || s->streaming || s->done == NULL) {
         return NULL;
@@ -338,29 +342,30 @@ struct served *serve_stream(struct task *task, int status, struct bytes fields)
     s->streaming = true;
     HASH_ADD(hh, s->host->streams, id, sizeof s->id, s);
     deadline_clear(&s->host->deadlines, &s->timeout);
-    task->is_call = false; /* it may have no end: no reload waits for it */
-    inbox_served(&s->host->inbox);
-    write_http_answer(&out, &(struct http_answer){.status = status, .fields = fields});
-    s->piece(s->ctx, buffer_bytes(&out));
+    task->is_call = false; /* reloads must not wait for unbounded streams */
+    inbox_release_http_slot(&s->host->inbox);
+    write_http_reply(&out, &(struct http_reply){.status = status, .fields = fields});
+    s->chunk(s->ctx, buffer_bytes(&out));
     buffer_close(&out);
     return s;
 }
 
-void serve_piece(struct served *s, struct bytes piece)
+void serve_chunk(struct served *s, struct bytes chunk)
 {
-    s->unread_bytes += piece.size;
-    s->piece(s->ctx, piece);
+    s->unread_bytes += chunk.size;
+    s->chunk(s->ctx, chunk);
 }
 
-void serve_taken(struct script_host *host, struct taken_items *items)
+void serve_process_acks(struct script_host *host, struct stream_acks *items)
 {
-    struct taken_item *item;
+    struct stream_ack *item;
     while ((item = STAILQ_FIRST(items)) != NULL) {
-        struct served *s = serve_find(host, item->request);
+        struct served *s = serve_find_stream(host, item->request);
         STAILQ_REMOVE_HEAD(items, link);
         if (s != NULL && item->bytes == 0) {
             close_stream(s);
-            task_cancel(s->task, ERR_CANCELLED, "who asked is gone", task_unwind_end(s->task));
+            task_cancel(s->task, ERR_CANCELLED, "client disconnected",
+                        task_unwind_deadline(s->task));
         } else if (s != NULL) {
             ASSERT(item->bytes <= s->unread_bytes);
             s->unread_bytes -= item->bytes;
@@ -372,7 +377,7 @@ void serve_taken(struct script_host *host, struct taken_items *items)
     }
 }
 
-/* ---- the beginning --------------------------------------------------------------------------- */
+/* ---- dispatch -------------------------------------------------------------------------------- */
 
 static void set_text(lua_State *L, const char *key, const char *value)
 {
@@ -391,7 +396,8 @@ static void set_bytes(lua_State *L, const char *key, struct bytes value)
     lua_setfield(L, -2, key);
 }
 
-/* Names and values in turn. The token of a user is not for scripts. */
+/* Sets headers to a list of alternating names and values. The user's token is hidden from
+ * scripts. */
 static void set_headers(lua_State *L, const struct served *s)
 {
     struct reader r = reader_of(slice_bytes(s->fields));
@@ -401,7 +407,7 @@ static void set_headers(lua_State *L, const struct served *s)
     for (uint32_t i = 0; i < count; i++) {
         struct bytes name = read_str_or_bin(&r, UINT32_MAX);
         struct bytes value = read_str_or_bin(&r, UINT32_MAX);
-        if (s->user.size == 0 || !is_name(name, "authorization")) {
+        if (s->user.size == 0 || !header_name_equals(name, "authorization")) {
             push_bytes(L, name);
             lua_rawseti(L, -2, ++at);
             push_bytes(L, value);
@@ -411,9 +417,9 @@ static void set_headers(lua_State *L, const struct served *s)
     lua_setfield(L, -2, "headers");
 }
 
-static void set_parts(lua_State *L, const struct served *s)
+static void set_params(lua_State *L, const struct served *s)
 {
-    struct route_part parts[ROUTE_NAMES_MAX];
+    struct route_param parts[ROUTE_NAMES_MAX];
     int count = route_match(s->route->pattern, s->path, parts);
     lua_createtable(L, 0, count);
     for (int i = 0; i < count; i++) {
@@ -424,24 +430,24 @@ static void set_parts(lua_State *L, const struct served *s)
     lua_setfield(L, -2, "params");
 }
 
-/* [name, rights] */
-static struct slice encode_asker(const struct served *s)
+/* Encodes [name, permissions]. */
+static struct slice encode_principal(const struct served *s)
 {
     struct buffer out = {0};
     write_array(&out, 2);
     write_str(&out, slice_bytes(s->user));
-    if (s->rights.size > 0) {
-        write_raw(&out, slice_bytes(s->rights));
+    if (s->permissions.size > 0) {
+        write_raw(&out, slice_bytes(s->permissions));
     } else {
         write_array(&out, 0);
     }
-    struct slice asker = slice_copy(buffer_bytes(&out));
+    struct slice principal = slice_copy(buffer_bytes(&out));
     buffer_close(&out);
-    return asker;
+    return principal;
 }
 
-/* Start the task that runs the handler. Under app_protect(). */
-static int start(lua_State *L)
+/* Spawns the handler task. Runs under app_protect(). */
+static int spawn_handler(lua_State *L)
 {
     struct served *s = lua_touserdata(L, 1);
     char where[TASK_WHERE_MAX];
@@ -459,26 +465,27 @@ static int start(lua_State *L)
     if (s->user.size > 0) {
         set_bytes(L, "user", slice_bytes(s->user));
     }
-    lua_pushboolean(L, s->rights.size > 0);
+    lua_pushboolean(L, s->permissions.size > 0);
     lua_setfield(L, -2, "authenticated");
-    set_parts(L, s);
-    const struct user user = {.name = slice_bytes(s->user), .rights = slice_bytes(s->rights)};
+    set_params(L, s);
+    const struct user user = {.name = slice_bytes(s->user),
+                              .permissions = slice_bytes(s->permissions)};
     const struct task_spec spec = {.user = share_id_of(&user),
                                    .kind = TASK_SPAWNED,
                                    .where = where,
-                                   .ended = task_ended,
+                                   .on_finish = on_handler_finished,
                                    .owner = s};
     s->task = task_spawn(L, &spec, 1);
     s->task->is_call = true;
     s->task->awaits_work = true;
-    s->task->answers = true;
+    s->task->completes_early = true;
     if (s->route->as_user) {
-        s->task->asker = encode_asker(s);
+        s->task->principal = encode_principal(s);
     }
     return 0;
 }
 
-/* One may be about to say which paths it has. */
+/* Returns true if an app is still starting and may register more routes. */
 static bool is_starting(const struct script_host *host)
 {
     const struct app *app;
@@ -490,70 +497,68 @@ static bool is_starting(const struct script_host *host)
     return false;
 }
 
-static void begin(struct script_host *host, struct served *s)
+static void dispatch_request(struct script_host *host, struct served *s)
 {
     bool path_known;
     s->route = find_route(host, s, &path_known);
     if (s->route != NULL && s->route->app->phase != APP_LIVE) {
-        STAILQ_INSERT_TAIL(&host->held_served, s, waiting);
+        STAILQ_INSERT_TAIL(&host->deferred_http, s, waiting);
         return;
     }
     LIST_INSERT_HEAD(&host->served, s, link);
-    struct why why;
-    if (check_right(s, &why) != ERR_OK) {
-        tell_error(s, s->rights.size == 0 ? 401 : 403, err_name(ERR_DENIED), why.text);
+    struct errmsg errmsg;
+    if (check_permission(s, &errmsg) != ERR_OK) {
+        send_error(s, s->permissions.size == 0 ? 401 : 403, err_name(ERR_DENIED), errmsg.text);
     } else if (s->route == NULL && path_known) {
-        tell_error(s, 405, "invalid", "this path takes another method");
+        send_error(s, 405, "invalid", "method not allowed");
     } else if (s->route == NULL && is_starting(host)) {
-        tell_error(s, 503, err_name(ERR_BUSY),
-                   "no script of this node has such a path yet; one is starting");
+        send_error(s, 503, err_name(ERR_BUSY), "path not found; a script is still starting");
     } else if (s->route == NULL) {
-        tell_error(s, 404, "not_found",
-                   host->options.simulated
-                       ? "no script of this node has such a path; those of the node itself "
-                         "are there with moonkeeper test --real"
-                       : "there is no such path: neither the node nor a script of it has one");
-    } else if (is_refused(s->route, s)) {
-        tell_error(s, 403, "invalid", "requests of other web pages are refused");
+        send_error(s, 404, "not_found",
+                   host->options.simulated ? "no script route matches this path; built-in "
+                                             "endpoints require moonkeeper test --real"
+                                           : "no such path");
+    } else if (violates_origin_policy(s->route, s)) {
+        send_error(s, 403, "invalid", "cross-origin requests are not allowed");
     } else {
         s->app = s->route->app;
         s->timeout.fire = on_timeout;
-        app_protect(s->app, start, s);
+        app_protect(s->app, spawn_handler, s);
         if (s->task != NULL) {
             deadline_set(&host->deadlines, &s->timeout, host_now_us(host) + s->route->timeout_us);
             s->route = NULL;
             return;
         }
-        tell_error(s, 503, "busy", "the script has too many tasks, or no memory for another");
+        send_error(s, 503, "busy", "script has reached its task or memory limit");
     }
-    end(s);
+    finish_request(s);
 }
 
-void serve_take(struct script_host *host, struct served_items *items)
+void serve_dispatch_queued(struct script_host *host, struct served_items *items)
 {
     struct served *s;
     while ((s = STAILQ_FIRST(items)) != NULL) {
         STAILQ_REMOVE_HEAD(items, waiting);
-        begin(host, s);
+        dispatch_request(host, s);
     }
 }
 
-void serve_held(struct script_host *host)
+void serve_dispatch_deferred(struct script_host *host)
 {
     struct served_items again = STAILQ_HEAD_INITIALIZER(again);
-    STAILQ_CONCAT(&again, &host->held_served);
-    serve_take(host, &again);
+    STAILQ_CONCAT(&again, &host->deferred_http);
+    serve_dispatch_queued(host, &again);
 }
 
-/* ---- the end --------------------------------------------------------------------------------- */
+/* ---- cleanup --------------------------------------------------------------------------------- */
 
-static void give_up(struct served *s)
+static void abort_request(struct served *s)
 {
-    tell_error(s, 503, "shutdown", "the script ends");
+    send_error(s, 503, "shutdown", "script is shutting down");
     if (s->task != NULL) {
-        s->task->ended = NULL;
+        s->task->on_finish = NULL;
     }
-    end(s);
+    finish_request(s);
 }
 
 void serve_drop_app(struct app *app)
@@ -562,7 +567,7 @@ void serve_drop_app(struct app *app)
     for (struct served *s = LIST_FIRST(&host->served), *next; s != NULL; s = next) {
         next = LIST_NEXT(s, link);
         if (s->app == app) {
-            give_up(s);
+            abort_request(s);
         }
     }
     for (struct route *r = LIST_FIRST(&host->routes), *next; r != NULL; r = next) {
@@ -577,7 +582,7 @@ void serve_close(struct script_host *host)
 {
     struct served_items left = STAILQ_HEAD_INITIALIZER(left);
     struct served *s, *next;
-    STAILQ_CONCAT(&left, &host->held_served);
+    STAILQ_CONCAT(&left, &host->deferred_http);
     pthread_mutex_lock(&host->inbox.lock);
     STAILQ_CONCAT(&left, &host->inbox.served);
     pthread_mutex_unlock(&host->inbox.lock);
@@ -587,6 +592,6 @@ void serve_close(struct script_host *host)
     }
     for (s = LIST_FIRST(&host->served); s != NULL; s = next) {
         next = LIST_NEXT(s, link);
-        give_up(s);
+        abort_request(s);
     }
 }

@@ -1,4 +1,4 @@
-/* Routes of scripts (mk.http.route), and the requests that come to them (script_host_http). */
+/* Script HTTP routes (mk.http.route) and request dispatch (script_host_http). */
 #ifndef MK_SCRIPT_SERVE_H
 #define MK_SCRIPT_SERVE_H
 
@@ -7,11 +7,11 @@
 #include "script/host.h"
 #include "script/route.h"
 
-/* Requests of other web pages: which are refused? */
-enum route_pages {
-    ROUTE_PAGES_READ,  /* all but GET and HEAD */
-    ROUTE_PAGES_OWN,   /* all */
-    ROUTE_PAGES_OTHER, /* none */
+/* Policy for cross-origin requests. */
+enum route_origin_policy {
+    ROUTE_ORIGIN_READ_ONLY, /* allow GET and HEAD only */
+    ROUTE_ORIGIN_SAME,      /* reject all */
+    ROUTE_ORIGIN_ANY,       /* allow all */
 };
 
 struct route {
@@ -20,70 +20,71 @@ struct route {
     char *method; /* "*": any */
     char *pattern;
     uint64_t timeout_us;
-    enum route_pages pages;
-    char *right;  /* that the caller needs; "public": none; NULL: "route", with the path */
-    bool as_user; /* its function has the caller's rights, not those of the application */
+    enum route_origin_policy origin_policy;
+    char *permission; /* required permission, "public", or NULL to require "route" on the path */
+    bool as_user;     /* run the handler with the caller's permissions */
     LIST_ENTRY(route) link;
 };
 
-/* Requests under way, and waiting to be, in one host. */
+/* Maximum number of running and queued requests per host. */
 enum { SERVED_MAX = 2048 };
-/* A script that sends an answer in pieces waits while so many bytes of it are not read. */
+/* A streaming handler blocks while this many bytes are unacknowledged. */
 enum { STREAM_WINDOW_BYTES = 32 << 10 };
 
 struct served {
     uint64_t id;
     STAILQ_ENTRY(served) waiting; /* in the inbox */
-    LIST_ENTRY(served) link;      /* host->served, once it is under way */
+    LIST_ENTRY(served) link;      /* in host->served while running */
     struct script_host *host;
     char *method, *path, *query, *remote;
     struct slice fields, body;
-    struct slice user, rights; /* of the caller */
+    struct slice user, permissions; /* caller's identity */
     bool has_tls;
-    void (*piece)(void *ctx, struct bytes piece);
-    void (*done)(void *ctx, struct bytes answer);
+    void (*chunk)(void *ctx, struct bytes chunk);
+    void (*done)(void *ctx, struct bytes reply);
     void *ctx;
-    const struct route *route; /* until its task has begun */
-    struct task *task;         /* NULL: over */
+    const struct route *route; /* valid until the task starts */
+    struct task *task;         /* handler task, or NULL */
     struct app *app;
     struct deadline timeout;
-    /* Once it is answered in pieces: */
+    /* Streaming state. */
     bool streaming;
     UT_hash_handle hh;        /* host->streams */
-    size_t unread_bytes;      /* sent, and not read yet */
-    struct task_list senders; /* tasks that wait until more is read */
+    size_t unread_bytes;      /* sent but not acknowledged */
+    struct task_list senders; /* tasks blocked on the send window */
 };
 
-/* A copy, on the heap. [any thread] */
-struct served *served_new(struct script_host *host, const struct script_http_request *request);
-/* Begin the requests that have come in. */
-void serve_take(struct script_host *host, struct served_items *items);
-/* Take note of the pieces that were read. */
-void serve_taken(struct script_host *host, struct taken_items *items);
-/* Begin the requests that waited for the reload of their app. */
-void serve_held(struct script_host *host);
-/* The app ends: remove its routes, and answer its requests with 503. */
+/* Returns a heap-allocated copy of the request. [any thread] */
+struct served *serve_request_new(struct script_host *host,
+                                 const struct script_http_request *request);
+/* Dispatches the requests received from the inbox. */
+void serve_dispatch_queued(struct script_host *host, struct served_items *items);
+/* Processes stream acknowledgments and disconnects. */
+void serve_process_acks(struct script_host *host, struct stream_acks *items);
+/* Dispatches requests that were deferred during a reload. */
+void serve_dispatch_deferred(struct script_host *host);
+/* Removes an app's routes and fails its requests with status 503. */
 void serve_drop_app(struct app *app);
-/* Answer all requests that wait with 503. */
+/* Fails all pending requests with status 503. */
 void serve_close(struct script_host *host);
 
-/* Raises: no status of HTTP. */
+/* Raises an error if status is not a valid HTTP status code. */
 void serve_check_status(lua_State *L, lua_Integer status);
-/* As struct http_answer has them. */
+/* Encodes headers as a MessagePack array of alternating names and values. */
 struct http_field;
 void serve_write_fields(struct buffer *out, const struct http_field *fields, size_t count);
-/* Begin to answer, in pieces, the request that task runs for. NULL: it runs for none, or it was
- * answered. */
+/* Starts a streaming response. Returns NULL if the task is not a route handler or a response was
+ * already sent. */
 struct served *serve_stream(struct task *task, int status, struct bytes fields);
-/* One that is answered in pieces, and whose reader is there; else NULL. */
-struct served *serve_find(struct script_host *host, uint64_t id);
-void serve_piece(struct served *s, struct bytes piece);
+/* Returns the open stream with this ID, or NULL. */
+struct served *serve_find_stream(struct script_host *host, uint64_t id);
+void serve_chunk(struct served *s, struct bytes chunk);
 
-/* Errors: EXISTS, another app has the same; INVALID. The function is kept by the caller under the
- * number. The same app's own is replaced: *replaced is its number, else 0. */
+/* Adds a route; the caller stores the handler under *id. If this replaces a route of the same app,
+ * *replaced is the old ID, otherwise 0. Errors: EXISTS (owned by another app), INVALID. */
 enum err route_add(struct app *app, const struct route *spec, uint64_t *id, uint64_t *replaced,
-                   struct why *why);
-/* Nothing happens if there is no such route. */
+                   struct errmsg *errmsg);
+/* Removes a route. Ignores unknown IDs. */
 void route_remove(struct app *app, uint64_t id);
 
 #endif

@@ -1,5 +1,6 @@
-/* os.execute and io.popen. What they do is in lua/moonkeeper/shell.lua, which is loaded when one of
- * them is first called; here their arguments are looked at, where the script's line is known. */
+/* Entry points for os.execute and io.popen, implemented in the lazily loaded
+ * lua/moonkeeper/shell.lua. Arguments are checked here so that errors point to the calling script
+ * line. */
 #include <lauxlib.h>
 #include <lualib.h>
 #include <string.h>
@@ -7,14 +8,14 @@
 #include "script/sandbox.h"
 #include "script/task.h"
 
-static int finished(lua_State *L, int status, lua_KContext ctx)
+static int on_finished(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
     (void)ctx;
     return lua_gettop(L);
 }
 
-/* shell.name(...), with what is on the stack. Upvalue: require. */
+/* Calls shell[name] with the values on the stack. Upvalue: require. */
 static int call_shell(lua_State *L, const char *name)
 {
     int arguments = lua_gettop(L);
@@ -24,16 +25,16 @@ static int call_shell(lua_State *L, const char *name)
     lua_getfield(L, -1, name);
     lua_replace(L, -2);
     lua_insert(L, 1);
-    lua_callk(L, arguments, LUA_MULTRET, 0, finished);
+    lua_callk(L, arguments, LUA_MULTRET, 0, on_finished);
     return lua_gettop(L);
 }
 
-static void demand_wait(lua_State *L, const char *name, const char *instead)
+static void require_waitable(lua_State *L, const char *name, const char *instead)
 {
     if (!task_can_wait(L)) {
         luaL_error(L,
-                   "%s waits, as %s does, which cannot be done here: a C function is in between "
-                   "(table.sort, require, a metamethod called from C, ...)",
+                   "%s, like %s, cannot block across a C-call boundary (table.sort, require, a "
+                   "metamethod called from C, ...)",
                    name, instead);
     }
 }
@@ -44,7 +45,7 @@ static int os_execute(lua_State *L)
     luaL_optstring(L, 1, NULL);
     lua_settop(L, 1);
     if (!lua_isnil(L, 1)) {
-        demand_wait(L, "os.execute", "mk.exec.run");
+        require_waitable(L, "os.execute", "mk.exec.run");
     }
     return call_shell(L, "execute");
 }
@@ -58,12 +59,13 @@ static int io_popen(lua_State *L)
     lua_settop(L, 2);
     lua_pushstring(L, mode);
     lua_replace(L, 2);
-    demand_wait(L, "io.popen", "mk.exec.spawn");
+    require_waitable(L, "io.popen", "mk.exec.spawn");
     return call_shell(L, "popen");
 }
 
 /* Stack: [-0, +0]. */
-static void set(lua_State *L, const char *library, const char *name, lua_CFunction function)
+static void set_library_function(lua_State *L, const char *library, const char *name,
+                                 lua_CFunction function)
 {
     lua_getglobal(L, library);
     lua_getglobal(L, "require");
@@ -74,6 +76,6 @@ static void set(lua_State *L, const char *library, const char *name, lua_CFuncti
 
 void shell_open(lua_State *L)
 {
-    set(L, LUA_OSLIBNAME, "execute", os_execute);
-    set(L, LUA_IOLIBNAME, "popen", io_popen);
+    set_library_function(L, LUA_OSLIBNAME, "execute", os_execute);
+    set_library_function(L, LUA_IOLIBNAME, "popen", io_popen);
 }

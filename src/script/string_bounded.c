@@ -1,6 +1,6 @@
-/* string.find, match, gmatch, gsub and rep of applications. Lua's own matcher is used where it must
- * be quick, which is nearly always; where it might backtrack for hours, uninterruptible, a matcher
- * that counts its steps does the work and gives up with an error. */
+/* Bounded string.find, match, gmatch, gsub and rep for apps. The standard matcher cannot be
+ * interrupted, so it is used only when the worst case is cheap. Patterns that may backtrack
+ * excessively use a matcher with a step limit. */
 #include <lauxlib.h>
 
 #include "lua/string_pattern.h"
@@ -8,25 +8,24 @@
 #include "script/sandbox.h"
 #include "script/thread.h"
 
-/* Steps of Lua's matcher that are harmless: a few ms. And what the bounded one may spend: about as
- * long as a task's budget of processor time, and enough to pass over the longest string a few
- * times. */
-enum { STEPS_HARMLESS = 1000000, STEPS_MAX = 20000000, STEPS_PER_BYTE = 4 };
+/* STEPS_FAST_MAX limits the standard matcher to a few ms. The bounded matcher gets roughly one CPU
+ * budget, plus a few passes over the subject. */
+enum { STEPS_FAST_MAX = 1000000, STEPS_MAX = 20000000, STEPS_PER_BYTE = 4 };
 
-/* Could Lua's matcher take long on these? Each repetition may try every length at every place, each
- * `?` both. Characters that are escaped, or in a set, are taken for repetitions too: the worst that
- * comes of it is the other matcher. */
-static bool may_take_long(size_t subject_size, const char *pattern, size_t pattern_size)
+/* Estimates whether the standard matcher could be slow. Each repetition multiplies the cost by the
+ * subject length, and each `?` doubles it. Escaped characters and sets are counted too; a false
+ * positive merely selects the bounded matcher. */
+static bool may_be_slow(size_t subject_size, const char *pattern, size_t pattern_size)
 {
-    size_t places = subject_size + 1;
-    size_t steps = places;
+    size_t positions = subject_size + 1;
+    size_t steps = positions;
     for (size_t i = 0; i < pattern_size; i++) {
         switch (pattern[i]) {
         case '*':
         case '+':
         case '-':
-        case 'b': /* %b looks for its end */
-            steps *= places;
+        case 'b': /* %b scans for the closing delimiter */
+            steps *= positions;
             break;
         case '?':
             steps *= 2;
@@ -34,14 +33,14 @@ static bool may_take_long(size_t subject_size, const char *pattern, size_t patte
         default:
             continue;
         }
-        if (steps > STEPS_HARMLESS) {
+        if (steps > STEPS_FAST_MAX) {
             return true;
         }
     }
     return false;
 }
 
-static struct meter *meter_of(lua_State *L)
+static struct meter *reset_meter(lua_State *L)
 {
     struct meter *meter = &thread_app(L)->host->string_meter;
     size_t size = lua_type(L, 1) == LUA_TSTRING ? lua_rawlen(L, 1) : 0;
@@ -49,9 +48,9 @@ static struct meter *meter_of(lua_State *L)
     return meter;
 }
 
-static void exhausted(lua_State *L)
+static void on_exhausted(lua_State *L)
 {
-    luaL_error(L, "the pattern takes too long on this string");
+    luaL_error(L, "pattern match exceeded the step limit");
 }
 
 /* The result is built outside the state's memory, and then copied into it. */
@@ -62,17 +61,19 @@ static size_t string_bytes_max(lua_State *L)
 }
 
 static const struct string_budget budget = {
-    .meter = meter_of, .exhausted = exhausted, .string_bytes_max = string_bytes_max};
+    .meter = reset_meter, .exhausted = on_exhausted, .string_bytes_max = string_bytes_max};
 
-/* Upvalue: Lua's own function. Wrong arguments are its to complain about. */
-static int choose(lua_State *L, int (*bounded)(lua_State *L, const struct string_budget *budget))
+/* Selects the standard or bounded matcher. Upvalue: the original function, which reports argument
+ * errors. */
+static int dispatch_matcher(lua_State *L,
+                            int (*bounded)(lua_State *L, const struct string_budget *budget))
 {
     if (lua_isstring(L, 1) && lua_isstring(L, 2)) {
         size_t subject_size;
         size_t pattern_size;
         lua_tolstring(L, 1, &subject_size);
         const char *pattern = lua_tolstring(L, 2, &pattern_size);
-        if (may_take_long(subject_size, pattern, pattern_size)) {
+        if (may_be_slow(subject_size, pattern, pattern_size)) {
             return bounded(L, &budget);
         }
     }
@@ -81,25 +82,25 @@ static int choose(lua_State *L, int (*bounded)(lua_State *L, const struct string
 
 static int find(lua_State *L)
 {
-    return choose(L, string_pattern_find);
+    return dispatch_matcher(L, string_pattern_find);
 }
 
 static int match(lua_State *L)
 {
-    return choose(L, string_pattern_match);
+    return dispatch_matcher(L, string_pattern_match);
 }
 
 static int gmatch(lua_State *L)
 {
-    return choose(L, string_pattern_gmatch);
+    return dispatch_matcher(L, string_pattern_gmatch);
 }
 
 static int gsub(lua_State *L)
 {
-    return choose(L, string_pattern_gsub);
+    return dispatch_matcher(L, string_pattern_gsub);
 }
 
-/* Lua's own adds nothing, count times. */
+/* Short-circuits empty strings, for which the standard version would still loop count times. */
 static int rep(lua_State *L)
 {
     if (lua_type(L, 1) == LUA_TSTRING && lua_rawlen(L, 1) + lua_rawlen(L, 3) == 0 &&

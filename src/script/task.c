@@ -12,9 +12,8 @@
 #include "script/report.h"
 #include "script/thread.h"
 
-/* Registry keys: the userdata of tasks that have not ended, by address; threads kept for reuse. */
 const char task_anchors_key;
-const char task_ends_key;
+const char task_exits_key;
 const char task_pool_key;
 
 void tasks_open(lua_State *L)
@@ -24,7 +23,7 @@ void tasks_open(lua_State *L)
     lua_newtable(L);
     lua_rawsetp(L, LUA_REGISTRYINDEX, &task_anchors_key);
     lua_newtable(L);
-    lua_rawsetp(L, LUA_REGISTRYINDEX, &task_ends_key);
+    lua_rawsetp(L, LUA_REGISTRYINDEX, &task_exits_key);
     lua_newtable(L);
     lua_rawsetp(L, LUA_REGISTRYINDEX, &task_pool_key);
 }
@@ -37,11 +36,11 @@ bool task_push(lua_State *L, const struct task *task)
     return !lua_isnil(L, -1);
 }
 
-/* ---- a task's own function ------------------------------------------------------------------- */
+/* ---- task entry point ------------------------------------------------------------------------ */
 
 static int main_done(lua_State *L, int status, lua_KContext ctx);
 
-/* The message handler: keeps the traceback, passes the error on. */
+/* Message handler: saves the traceback and propagates the error. */
 static int on_error(lua_State *L)
 {
     struct task *task = thread_app(L)->host->current;
@@ -52,9 +51,9 @@ static int on_error(lua_State *L)
     luaL_traceback(L, L, NULL, 1);
     if (!task->failed) {
         lua_setiuservalue(L, -2, TASK_UV_TRACEBACK);
-    } else if (report_code(L, 1) != task->cancelled) {
-        /* Of a deferred function: the first error is the task's, so this one is told here, unless
-         * it only passes on that the task was cancelled. */
+    } else if (report_code(L, 1) != task->canceled) {
+        /* A deferred function failed. The task keeps its first error, so report this error now
+         * unless it only repeats the cancellation. */
         const char *traceback = lua_tostring(L, -1);
         report_error(task->app, task, task->where, report_text(L, 1), traceback,
                      task->app->errors + 1);
@@ -63,7 +62,8 @@ static int on_error(lua_State *L)
     return 1;
 }
 
-/* Call the next deferred function, if there is one: [-0, +1 function]. */
+/* Pushes the next deferred function, or returns false if none remain. Stack: [-0, +1 on
+ * success]. */
 static bool next_deferred(lua_State *L, struct task *task)
 {
     task_push(L, task);
@@ -96,15 +96,15 @@ static bool has_working_child(const struct task *task)
     return false;
 }
 
-/* Its function has returned: does what it has begun go on? Hooks that were registered for a
- * leadership are called as long as that lasts. */
+/* Returns true if the task must stay alive for its work children or, in a while_leader, for hooks
+ * that it registered. */
 static bool has_work_left(const struct task *task)
 {
-    return task->awaits_work && !task->failed && task->cancelled == ERR_OK &&
-           (has_working_child(task) || (task->kind == TASK_LEAD && hook_has_owner(task)));
+    return task->awaits_work && !task->failed && task->canceled == ERR_OK &&
+           (has_working_child(task) || (task->kind == TASK_LEAD && task_owns_hooks(task)));
 }
 
-bool task_awaits(const struct task *task)
+bool task_is_awaiting_children(const struct task *task)
 {
     if (!task->awaits_children || !task->has_returned) {
         return task->awaits_children && !TAILQ_EMPTY(&task->children);
@@ -112,11 +112,12 @@ bool task_awaits(const struct task *task)
     return has_working_child(task) || has_work_left(task);
 }
 
-/* Stack: 1 the message handler, then the results, which are kept for task_answer(). */
+/* Waits for work children, saving the results for early completion. The stack holds the message
+ * handler, then the results. */
 static int await_work(lua_State *L, struct task *task)
 {
     int count = lua_gettop(L) - 1;
-    if (task->answers && !task->has_returned) {
+    if (task->completes_early && !task->has_returned) {
         luaL_checkstack(L, 4, "results");
         task_push(L, task);
         lua_createtable(L, count, 1);
@@ -134,12 +135,13 @@ static int await_work(lua_State *L, struct task *task)
     return task_wait(L, UINT64_MAX, main_done, 0);
 }
 
-/* Stack at the base of a task: 1 the message handler, then the results (or the one error). */
+/* Runs deferred functions. The stack holds the message handler, then the results or error. */
 static int run_deferred(lua_State *L, struct task *task)
 {
     while (next_deferred(L, task)) {
         task->shielded = true;
-        task_end_by(task, task_unwind_end(task), "killed: its deferred functions took too long");
+        task_set_kill_deadline(task, task_unwind_deadline(task),
+                               "killed: deferred functions timed out");
         int status = lua_pcallk(L, 0, 0, 1, 0, main_done);
         if (status != LUA_OK) {
             return main_done(L, status, 0);
@@ -187,13 +189,13 @@ static void on_alarm(struct deadline *d)
     task_wake(task, WAKE_TIME);
 }
 
-static void on_end_by(struct deadline *d)
+static void on_kill_deadline(struct deadline *d)
 {
-    struct task *task = (struct task *)((char *)d - offsetof(struct task, end_by));
+    struct task *task = (struct task *)((char *)d - offsetof(struct task, kill_deadline));
     if (task->state == TASK_ENDING) {
-        task_waits_no_longer(task);
+        task_force_finish(task);
     } else {
-        task_kill_late(task);
+        task_kill_overdue(task);
     }
 }
 
@@ -212,7 +214,7 @@ void task_make_ready(struct task *task)
     }
 }
 
-void task_let_go(struct task *task)
+void task_unhold(struct task *task)
 {
     if (task->held) {
         task->held = false;
@@ -220,8 +222,8 @@ void task_let_go(struct task *task)
     }
 }
 
-/* [-0, +1 (a thread)] */
-static lua_State *take_thread(lua_State *L, struct app *app)
+/* Pushes a pooled or new thread. Stack: [-0, +1]. */
+static lua_State *acquire_thread(lua_State *L, struct app *app)
 {
     lua_rawgetp(L, LUA_REGISTRYINDEX, &task_pool_key);
     if (app->pooled > 0) {
@@ -245,17 +247,17 @@ static void link_task(struct task *task, const struct task_spec *spec)
     task->kind = spec->kind;
     task->awaits_work =
         spec->kind == TASK_HOOK || spec->kind == TASK_LEAD || spec->kind == TASK_CALL;
-    task->ended = spec->ended;
+    task->on_finish = spec->on_finish;
     task->owner = spec->owner;
-    task->lasting = spec->lasting;
+    task->is_daemon = spec->is_daemon;
     task->parent = spec->parent;
     task->user = spec->parent != NULL ? spec->parent->user : spec->user;
     if (spec->creator != NULL) {
-        task->asker = slice_ref(spec->creator->asker);
+        task->principal = slice_ref(spec->creator->principal);
     }
-    lead_count(task, spec->parent != NULL ? spec->parent->lead : spec->lead);
+    lead_attach_task(task, spec->parent != NULL ? spec->parent->lead : spec->lead);
     task->alarm.fire = on_alarm;
-    task->end_by.fire = on_end_by;
+    task->kill_deadline.fire = on_kill_deadline;
     text_copy(task->where, sizeof task->where, spec->where);
     TAILQ_INIT(&task->children);
     TAILQ_INIT(&task->joiners);
@@ -263,23 +265,23 @@ static void link_task(struct task *task, const struct task_spec *spec)
     app->tasks_count++;
     if (task->parent != NULL) {
         TAILQ_INSERT_TAIL(&task->parent->children, task, sibling);
-        if (task->parent->cancelled != ERR_OK) {
-            task_cancel(task, task->parent->cancelled, task->parent->cancel_reason,
-                        task->parent->end_by.at_us);
+        if (task->parent->canceled != ERR_OK) {
+            task_cancel(task, task->parent->canceled, task->parent->cancel_reason,
+                        task->parent->kill_deadline.at_us);
         }
-    } else if (app->phase == APP_ENDING && !task->lasting) {
-        task_cancel(task, ERR_CANCELLED, "its generation of the script ends",
-                    task_unwind_end(task));
+    } else if (app->phase == APP_STOPPING && !task->is_daemon) {
+        task_cancel(task, ERR_CANCELLED, "the script is being unloaded",
+                    task_unwind_deadline(task));
     } else if (app->phase == APP_STAGED) {
         task->held = true;
     }
     task_make_ready(task);
 }
 
-void task_require_script_rights(lua_State *L, const char *action)
+void task_require_script_permissions(lua_State *L, const char *action)
 {
     const struct task *task = thread_app(L)->host->current;
-    if (task != NULL && task->asker.size > 0) {
+    if (task != NULL && task->principal.size > 0) {
         report_raise(
             L, ERR_DENIED,
             lua_pushfstring(
@@ -299,7 +301,7 @@ struct task *task_spawn(lua_State *L, const struct task_spec *spec, int argument
     memset(task, 0, sizeof *task);
     luaL_setmetatable(L, TASK_TYPE);
     lua_insert(L, -(arguments + 2));
-    lua_State *thread = take_thread(L, app);
+    lua_State *thread = acquire_thread(L, app);
     lua_setiuservalue(L, -(arguments + 3), TASK_UV_THREAD);
     if (!lua_checkstack(thread, arguments + 8)) {
         luaL_error(L, "too many arguments");
@@ -320,11 +322,11 @@ struct task *task_spawn(lua_State *L, const struct task_spec *spec, int argument
 
 /* ---- waiting --------------------------------------------------------------------------------- */
 
-void task_check(lua_State *L)
+void task_check_canceled(lua_State *L)
 {
     struct task *task = thread_app(L)->host->current;
-    if (task != NULL && task->cancelled != ERR_OK && !task->shielded) {
-        report_raise(L, task->cancelled, task->cancel_reason);
+    if (task != NULL && task->canceled != ERR_OK && !task->shielded) {
+        report_raise(L, task->canceled, task->cancel_reason);
     }
 }
 
@@ -334,13 +336,13 @@ bool task_can_wait(lua_State *L)
     return task != NULL && task->blocked == 0 && !task->closing && lua_isyieldable(L);
 }
 
-struct task *task_that_waits(lua_State *L)
+struct task *task_require_waitable(lua_State *L)
 {
     if (!task_can_wait(L)) {
-        luaL_error(L, "cannot wait here: a C function is in between (table.sort, require, a "
-                      "metamethod called from C, ...)");
+        luaL_error(L, "cannot block across a C-call boundary (table.sort, require, a metamethod "
+                      "called from C, ...)");
     }
-    task_check(L);
+    task_check_canceled(L);
     return thread_app(L)->host->current;
 }
 
@@ -358,37 +360,37 @@ int task_wait(lua_State *L, uint64_t until_us, lua_KFunction k, lua_KContext ctx
     return lua_yieldk(L, 0, ctx, k);
 }
 
-enum task_wake task_woken(lua_State *L)
+enum task_wake task_wake_reason(lua_State *L)
 {
-    task_check(L);
+    task_check_canceled(L);
     return thread_app(L)->host->current->wake;
 }
 
-void task_join_wait(struct task *self, struct task *other, bool takes_error)
+void task_join_wait(struct task *self, struct task *other, bool handles_error)
 {
-    task_let_go(other); /* the main chunk of a staged app waits for it */
-    self->takes_error = takes_error;
-    task_wait_in(self, &other->joiners);
+    task_unhold(other); /* a staged app's main chunk may join a held task */
+    self->handles_error = handles_error;
+    task_enqueue_waiter(self, &other->joiners);
 }
 
-void task_wait_in(struct task *self, struct task_list *list)
+void task_enqueue_waiter(struct task *self, struct task_list *list)
 {
-    self->waits_in = list;
+    self->wait_queue = list;
     TAILQ_INSERT_TAIL(list, self, join_link);
 }
 
-void task_leave_wait(struct task *task)
+void task_clear_wait(struct task *task)
 {
     struct script_host *host = task->app->host;
     deadline_clear(&host->deadlines, &task->alarm);
-    if (task->waits_in != NULL) {
-        TAILQ_REMOVE(task->waits_in, task, join_link);
-        task->waits_in = NULL;
+    if (task->wait_queue != NULL) {
+        TAILQ_REMOVE(task->wait_queue, task, join_link);
+        task->wait_queue = NULL;
     }
     if (task->request_id != 0) {
-        request_table_forget(&host->requests, task->request_id);
-        if (task->give_up != NULL) {
-            task->give_up(host, task->request_id);
+        request_table_remove(&host->requests, task->request_id);
+        if (task->cancel_request != NULL) {
+            task->cancel_request(host, task->request_id);
         }
         task->request_id = 0;
     }
@@ -399,28 +401,28 @@ void task_wake(struct task *task, enum task_wake wake)
     if (task->state != TASK_WAITING) {
         return;
     }
-    task_leave_wait(task);
+    task_clear_wait(task);
     task->wake = wake;
     task->ticket++;
     task->burst_us = 0;
     task_make_ready(task);
 }
 
-/* ---- being ended from outside ---------------------------------------------------------------- */
+/* ---- cancellation ---------------------------------------------------------------------------- */
 
-uint64_t task_unwind_end(const struct task *task)
+uint64_t task_unwind_deadline(const struct task *task)
 {
     return host_now_us(task->app->host) + TASK_UNWIND_US;
 }
 
-void task_tell_end(struct task *task)
+void task_notify_exit(struct task *task)
 {
     struct app *app = task->app;
-    if (task->end_followed && !task->end_queued) {
-        task->end_queued = true;
-        TAILQ_INSERT_TAIL(&app->ends, task, end_link);
-        if (app->ends_reader != NULL) {
-            task_wake(app->ends_reader, WAKE_CALL);
+    if (task->exit_watched && !task->exit_queued) {
+        task->exit_queued = true;
+        TAILQ_INSERT_TAIL(&app->exited_tasks, task, exit_link);
+        if (app->exit_waiter != NULL) {
+            task_wake(app->exit_waiter, WAKE_CALL);
         }
     }
 }
@@ -431,12 +433,12 @@ void task_cancel(struct task *task, enum err code, const char *reason, uint64_t 
     if (task->state == TASK_ENDED) {
         return;
     }
-    task_end_by(task, end_us, "killed: it did not end in time after it was cancelled");
-    if (task->cancelled == ERR_OK && task->state != TASK_ENDING) {
-        task->cancelled = code;
+    task_set_kill_deadline(task, end_us, "killed: did not exit in time after cancellation");
+    if (task->canceled == ERR_OK && task->state != TASK_ENDING) {
+        task->canceled = code;
         text_copy(task->cancel_reason, sizeof task->cancel_reason, reason != NULL ? reason : "");
-        task_tell_end(task);
-        if (!task->shielded && !task_awaits(task)) {
+        task_notify_exit(task);
+        if (!task->shielded && !task_is_awaiting_children(task)) {
             task_wake(task, WAKE_CANCEL);
         }
     }
@@ -458,19 +460,19 @@ void task_kill(struct task *task, const char *reason)
     if (task->state == TASK_ENDING) {
         return;
     }
-    if (!task->kill_asked) {
-        task->kill_asked = true;
+    if (!task->kill_requested) {
+        task->kill_requested = true;
         text_copy(task->kill_reason, sizeof task->kill_reason, reason);
     }
     if (task->state != TASK_RUNNING) {
-        task_leave_wait(task);
+        task_clear_wait(task);
         task_make_ready(task);
     }
 }
 
-void task_end_by(struct task *task, uint64_t at_us, const char *reason)
+void task_set_kill_deadline(struct task *task, uint64_t at_us, const char *reason)
 {
-    struct deadline *d = &task->end_by;
+    struct deadline *d = &task->kill_deadline;
     if (task->state >= TASK_ENDING || (deadline_is_set(d) && d->at_us <= at_us)) {
         return;
     }
@@ -478,39 +480,40 @@ void task_end_by(struct task *task, uint64_t at_us, const char *reason)
     deadline_set(&task->app->host->deadlines, d, at_us);
 }
 
-/* Does the task work for a leadership that is over, or is being handed over? */
-static bool is_out_of_lease(const struct task *task)
+/* Returns true for a leader-only task whose leadership has ended or is being transferred. */
+static bool has_lost_lease(const struct task *task)
 {
     return task->lead != NULL && !lead_is_valid(task->app->host, task->lead->lead.token);
 }
 
-/* A deferred function waits for its children, or will run after them, so that it is they who are
- * late: it sees them gone, and tidies up after them. Not where nothing may run after the lease. */
-static bool kill_children_instead(struct task *task)
+/* If the task is only waiting for overdue children, kills them instead so that its deferred
+ * functions can clean up. This is not allowed once the lease is invalid. */
+static bool kill_overdue_children(struct task *task)
 {
-    if (!(task->shielded || task->has_returned) || !task->awaits_children || task->late ||
-        is_out_of_lease(task)) {
+    if (!(task->shielded || task->has_returned) || !task->awaits_children || task->overdue ||
+        has_lost_lease(task)) {
         return false;
     }
-    task->late = true;
+    task->overdue = true;
     struct task *child;
     TAILQ_FOREACH (child, &task->children, sibling) {
         task_kill(child, task->end_reason);
     }
     struct script_host *host = task->app->host;
-    deadline_set(&host->deadlines, &task->end_by, host_now_us(host) + PROCESS_GONE_US);
+    deadline_set(&host->deadlines, &task->kill_deadline,
+                 host_now_us(host) + PROCESS_KILL_TIMEOUT_US);
     return true;
 }
 
-void task_kill_late(struct task *task)
+void task_kill_overdue(struct task *task)
 {
-    if (kill_children_instead(task)) {
+    if (kill_overdue_children(task)) {
         return;
     }
     char reason[2 * TASK_WHERE_MAX];
-    bool why = task->cancel_reason[0] != 0;
-    snprintf(reason, sizeof reason, "%s%s%s", task->end_reason, why ? ": " : "",
-             why ? task->cancel_reason : "");
+    bool has_reason = task->cancel_reason[0] != 0;
+    snprintf(reason, sizeof reason, "%s%s%s", task->end_reason, has_reason ? ": " : "",
+             has_reason ? task->cancel_reason : "");
     task_kill(task, reason);
 }
 

@@ -1,20 +1,19 @@
-/* Tasks: coroutines that the scheduler runs, one slice each in turn.
+/* Tasks: coroutines scheduled round-robin in time slices.
  *
- * A task is a full userdata with its struct inside. The registry anchors it until it has ended, so
- * the lists below may point at it.
+ * A task is a full userdata, anchored in the registry until it finishes so that C lists can point
+ * to it.
  *
- * A task has a parent (NULL: the app itself). There are two kinds of children:
- *   - work, such as a task of mk.task.spawn: the parent waits for it before it ends
- *   - servants, such as the follower of a watch: they are cancelled when the parent ends. Until
- *     they have ended, they belong to the parent's parent.
+ * A task belongs to a parent task or to the app. A parent waits for its work children (such as
+ * mk.task.spawn tasks) before finishing. Helper children (such as watch readers) are instead
+ * canceled when the parent finishes, and are reparented while they unwind.
  *
- * Waiting: a binding calls `return task_wait(L, until, k, ctx)`. The whole chain of coroutines
- * yields to the scheduler; whoever brings what it waits for calls task_wake(); k goes on from there
- * and begins with task_woken(), which raises when the task was cancelled meanwhile. */
+ * To block, a binding calls `return task_wait(L, until, k, ctx)`, which yields the whole coroutine
+ * chain to the scheduler. After task_wake(), execution continues in k. The continuation first calls
+ * task_wake_reason(), which raises an error if the task was canceled. */
 #ifndef MK_SCRIPT_TASK_H
 #define MK_SCRIPT_TASK_H
 
-#include "rights/share.h"
+#include "auth/share.h"
 #include "script/host.h"
 
 enum task_kind { TASK_MAIN, TASK_SPAWNED, TASK_HOOK, TASK_LEAD, TASK_EVAL, TASK_CALL };
@@ -22,19 +21,19 @@ enum task_state {
     TASK_READY,
     TASK_RUNNING,
     TASK_WAITING,
-    TASK_ENDING, /* its code has ended; programs or children of it have not */
+    TASK_ENDING, /* code has finished; processes or children remain */
     TASK_ENDED
 };
-enum task_outcome { TASK_RETURNED, TASK_FAILED, TASK_WAS_CANCELLED, TASK_WAS_KILLED };
+enum task_outcome { TASK_RETURNED, TASK_FAILED, TASK_WAS_CANCELED, TASK_WAS_KILLED };
 enum task_wake { WAKE_NONE, WAKE_CALL, WAKE_TIME, WAKE_CANCEL };
 
-/* Registry keys: the userdata of tasks that have not ended, by address; threads kept for reuse. */
+/* Registry keys: live tasks indexed by address, and the thread pool. */
 extern const char task_anchors_key;
 extern const char task_pool_key;
-/* Registry key: the userdata of tasks whose end the script wants to know, by address. */
-extern const char task_ends_key;
+/* Registry key: tasks registered for exit notification, indexed by address. */
+extern const char task_exits_key;
 
-/* The metatable's name, and the user values of a task. */
+/* Metatable name and user value slots of a task. */
 #define TASK_TYPE "moonkeeper.task"
 enum {
     TASK_UV_THREAD = 1,
@@ -54,77 +53,77 @@ struct task {
     enum task_kind kind;
     enum task_state state;
     enum task_outcome outcome;
-    char where[TASK_WHERE_MAX]; /* for messages: "hook leader_elected/webhook" */
+    char where[TASK_WHERE_MAX]; /* label for messages, e.g. "hook leader_elected/webhook" */
 
-    struct hook *lead; /* the while_leader that it works for; NULL: none */
-    /* The user whose rights it has: [name, rights]; empty: all rights. */
-    struct slice asker;
+    struct hook *lead; /* owning while_leader hook, or NULL */
+    /* Effective user as [name, permissions]; empty if unrestricted. */
+    struct slice principal;
     share_id user; /* for scheduling: the client whose HTTP request it serves */
     struct task *parent;
     struct task_list children;
-    bool is_scope;         /* timers made below belong to it */
-    bool is_call;          /* somebody waits for its result: it may finish when its app ends */
-    bool lasting;          /* a service for other tasks: at a stop it is ended after them */
-    bool fails_with_child; /* a child that fails cancels it */
-    bool awaits_children;  /* it waits for its last child; being cancelled does not end that wait */
-    bool is_work;          /* see above: its parent waits for it */
-    bool awaits_work;      /* it waits for its children that are work */
-    bool has_returned;     /* its function has returned, and it waits for them now */
-    bool answers;          /* `ended` is called when its function returns, before that wait */
-    bool undivided;        /* it keeps the processor beyond its slice, for a few steps */
-    bool end_followed;     /* the script wants to know when it ends */
-    bool end_queued;       /* on app->ends */
-    TAILQ_ENTRY(task) end_link;
+    bool is_scope;         /* owns timers created by descendants */
+    bool is_call;          /* serves a request; drained before the app stops */
+    bool is_daemon;        /* background service; canceled after regular tasks */
+    bool fails_with_child; /* canceled when a child fails */
+    bool awaits_children;  /* in an uncancelable wait for its children */
+    bool is_work;          /* the parent waits for this task */
+    bool awaits_work;      /* waits for work children before finishing */
+    bool has_returned;     /* function has returned; work children remain */
+    bool completes_early;  /* on_finish runs before waiting for children */
+    bool no_preempt;       /* inside a short critical section */
+    bool exit_watched;     /* registered for exit notification */
+    bool exit_queued;      /* on app->exited_tasks */
+    TAILQ_ENTRY(task) exit_link;
     TAILQ_ENTRY(task) sibling;
     TAILQ_ENTRY(task) app_link;
     TAILQ_ENTRY(task) run_link;
     bool queued; /* on task_ready_queue() */
-    bool held;   /* ready, but its app is staged: it runs when that takes over (reload.h) */
+    bool held;   /* suspended until its staged app is activated (reload.h) */
 
     /* Waiting. */
     enum task_wake wake;
-    uint64_t ticket;  /* number of the present or last wait */
-    bool woken_early; /* between core.ticket() and core.park() */
+    uint64_t ticket;  /* ID of the current or last wait */
+    bool woken_early; /* woken between core.ticket() and core.park() */
     struct deadline alarm;
-    uint64_t request_id; /* waits for this answer; 0: for something else */
-    /* Called when it stops waiting before the answer has come. NULL: the answer is ignored. */
-    void (*give_up)(struct script_host *host, uint64_t request_id);
+    uint64_t request_id; /* pending request, or 0 */
+    /* Optional callback to cancel the request if the wait ends before the reply arrives. */
+    void (*cancel_request)(struct script_host *host, uint64_t request_id);
     enum err reply_err;
     char *reply_message;
     struct slice reply;
-    struct task_list *waits_in; /* with others, by join_link; NULL: in none */
-    bool takes_error;           /* it handles the error of the task it joins: do not log that */
+    struct task_list *wait_queue; /* current wait queue (via join_link), or NULL */
+    bool handles_error;           /* consumes the joined task's error, which is not logged */
     struct task_list joiners;
     TAILQ_ENTRY(task) join_link;
 
-    /* Being ended from outside. */
-    enum err cancelled; /* ERR_OK: it is not */
+    /* Cancellation. */
+    enum err canceled; /* ERR_OK if not canceled */
     char cancel_reason[TASK_WHERE_MAX];
-    bool shielded;   /* it runs its deferred functions, which may wait although it is cancelled */
-    bool kill_asked; /* close it instead of resuming it */
-    bool raising;    /* killed where it could not yield: every instruction raises */
+    bool shielded;       /* running deferred functions, which may block despite cancellation */
+    bool kill_requested; /* close the task instead of resuming it */
+    bool raising;        /* killed while unable to yield; every instruction raises */
     char kill_reason[TASK_WHERE_MAX];
-    bool ends_with_lease;   /* the lease was lost: being killed is not counted as its error */
-    struct deadline end_by; /* it is killed then, with end_reason */
+    bool lease_lost;               /* lease was lost, so a kill does not count as an error */
+    struct deadline kill_deadline; /* time at which the task is killed with end_reason */
     const char *end_reason;
-    bool late; /* end_by has passed; it has a little more time, to see its children killed */
+    bool overdue; /* deadline was extended while the children are killed */
 
-    /* Processor time, see preempt.h. */
-    uint64_t burst_us; /* used since its last wait, in earlier slices */
-    uint32_t blocked;  /* > 0: below a frame that cannot yield */
+    /* CPU accounting; see preempt.h. */
+    uint64_t burst_us; /* CPU time of completed slices since the last wait */
+    uint32_t blocked;  /* number of enclosing non-yieldable frames */
     bool closing;
-    lua_State **nest; /* the coroutines in it that are under way, outermost first */
+    lua_State **nest; /* active nested coroutines, outermost first */
     uint32_t nest_count;
     uint32_t nest_capacity;
 
-    uint32_t arguments; /* on L's stack for the first resume */
-    bool failed;        /* its function raised; the error is its result */
-    bool reusable;      /* its thread ended in good order */
-    /* Called once, when it has ended (see `answers`), before its children get another parent. May
-     * be NULL. */
-    void (*ended)(struct task *task);
+    uint32_t arguments; /* argument count for the first resume */
+    bool failed;        /* function raised an error, stored as the result */
+    bool reusable;      /* thread finished cleanly and can be pooled */
+    /* Optional completion callback, called once before the children are reparented. See also
+     * completes_early. */
+    void (*on_finish)(struct task *task);
     void *owner;
-    /* TASK_HOOK: term and index of its event; index 0: the event has none. */
+    /* Term and index (0 if none) of the event that started a TASK_HOOK. */
     uint64_t event_term;
     uint64_t event_index;
 };
@@ -134,85 +133,86 @@ struct task_spec {
     enum task_kind kind;
     struct task *parent;
     const struct task *creator; /* Task whose permissions are inherited; NULL: the script's. */
-    struct hook *lead;          /* where there is no parent to take it from */
-    const char *where;          /* copied, cut */
-    void (*ended)(struct task *task);
+    struct hook *lead;          /* used only if parent is NULL */
+    const char *where;          /* copied; may be truncated */
+    void (*on_finish)(struct task *task);
     void *owner;
-    bool lasting; /* as in struct task */
+    bool is_daemon; /* see struct task */
 };
 
-/* Once per state. Stack: [-0, +0]. Raises: out of memory. */
+/* Initializes task support in a Lua state. Stack: [-0, +0]. Raises: out of memory. */
 void tasks_open(lua_State *L);
-/* Push the task, while it has not ended; else nil, and false. Stack: [-0, +1]. */
+/* Pushes the task. If it has finished, pushes nil and returns false. Stack: [-0, +1]. */
 bool task_push(lua_State *L, const struct task *task);
 
-/* Start a task that runs the function below the arguments on top of L, in its turn.
- * Stack: [-(1 + arguments), +1 (the task)]. Raises: out of memory, too many tasks. */
+/* Schedules a new task for the function and arguments on top of the stack. Stack: [-(1 +
+ * arguments), +1 (task)]. Raises: out of memory, too many tasks. */
 struct task *task_spawn(lua_State *L, const struct task_spec *spec, int arguments);
 
 /* Raises `denied` if the running task has a user's permissions. action completes "cannot ...".
  * Stack: [-0, +0]. */
-void task_require_script_rights(lua_State *L, const char *action);
+void task_require_script_permissions(lua_State *L, const char *action);
 
-/* Can L wait? Not in a sort comparator, while a chunk is loaded by require, ... Stack: [-0, +0]. */
+/* Returns false if L cannot yield, for example inside a sort comparator or require. Stack: [-0,
+ * +0]. */
 bool task_can_wait(lua_State *L);
-/* The running task; raises where L cannot wait or the task was cancelled. Stack: [-0, +0]. */
-struct task *task_that_waits(lua_State *L);
-/* Wait until task_wake() or until_us (UINT64_MAX: no limit). Only as `return task_wait(...)`. */
+/* Returns the current task. Raises an error if it cannot block or was canceled. Stack: [-0, +0]. */
+struct task *task_require_waitable(lua_State *L);
+/* Blocks until task_wake() or until_us (UINT64_MAX for no limit). Use only as `return
+ * task_wait(...)`. */
 int task_wait(lua_State *L, uint64_t until_us, lua_KFunction k, lua_KContext ctx);
-/* What ended the wait; raises the cancellation. Stack: [-0, +0]. */
-enum task_wake task_woken(lua_State *L);
-/* Nothing happens unless it waits. */
+/* Returns the reason for the wakeup. Raises an error if the task was canceled. Stack: [-0, +0]. */
+enum task_wake task_wake_reason(lua_State *L);
+/* Wakes the task if it is waiting. */
 void task_wake(struct task *task, enum task_wake wake);
-/* Have self woken when other has ended. Before task_wait(). */
-void task_join_wait(struct task *self, struct task *other, bool takes_error);
-/* Have self leave this list when it stops waiting. Before task_wait(). */
-void task_wait_in(struct task *self, struct task_list *list);
-/* Raise if the running task was cancelled. Stack: [-0, +0]. */
-void task_check(lua_State *L);
+/* Arranges for self to wake when other finishes. Call before task_wait(). */
+void task_join_wait(struct task *self, struct task *other, bool handles_error);
+/* Adds self to a wait queue until it wakes. Call before task_wait(). */
+void task_enqueue_waiter(struct task *self, struct task_list *list);
+/* Raises an error if the current task was canceled. Stack: [-0, +0]. */
+void task_check_canceled(lua_State *L);
 
-/* Cancel a task with all its descendants: their present and all later waits raise code. Those that
- * have not ended at end_us are killed. After several calls, the first code and reason count, and
- * the earliest end. */
+/* Cancels a task and its descendants: current and future waits raise code. Tasks still running at
+ * end_us are killed. Repeated calls keep the first code and reason and the earliest deadline. */
 void task_cancel(struct task *task, enum err code, const char *reason, uint64_t end_us);
-/* How long a cancelled task may go on by default. */
+/* Default grace period for a canceled task. */
 enum { TASK_UNWIND_US = 5000000 };
-uint64_t task_unwind_end(const struct task *task);
-/* End a task and all its descendants without resuming them; their <close> variables are closed
- * within a small budget. It happens at the task's next turn. */
+uint64_t task_unwind_deadline(const struct task *task);
+/* Kills a task and its descendants when they are next scheduled. Only their <close> handlers run,
+ * with a reduced CPU budget. */
 void task_kill(struct task *task, const char *reason);
-/* task_kill at this time at the latest. The reason is a constant. */
-void task_end_by(struct task *task, uint64_t at_us, const char *reason);
-/* The time of task_end_by() has come. A task that only waits for its children gets a little more
- * time, to see them killed. */
-void task_kill_late(struct task *task);
+/* Schedules task_kill() no later than at_us. reason must be a static string. */
+void task_set_kill_deadline(struct task *task, uint64_t at_us, const char *reason);
+/* Handles an expired kill deadline. A task that is only waiting for its children gets an extension
+ * while they are killed. */
+void task_kill_overdue(struct task *task);
 
-/* Does it wait for children that have not ended? */
-bool task_awaits(const struct task *task);
+/* Returns true if the task is waiting for unfinished children. */
+bool task_is_awaiting_children(const struct task *task);
 
-/* The nearest task above and including task that is a scope; NULL: the app. */
+/* Returns the innermost enclosing scope, which may be task itself, or NULL for app scope. */
 struct task *task_scope(struct task *task);
 
-/* Let a held task run; nothing happens if it is not held. */
-void task_let_go(struct task *task);
-/* It was cancelled or has ended: tell the script if it wants to know. */
-void task_tell_end(struct task *task);
-/* Queue it for its next slice. */
+/* Makes a held task runnable. Does nothing for other tasks. */
+void task_unhold(struct task *task);
+/* Queues an exit notification for a canceled or finished task, if the script requested one. */
+void task_notify_exit(struct task *task);
+/* Adds the task to the run queue. */
 void task_make_ready(struct task *task);
 /* Returns the queue that holds the task while it is ready. */
 struct task_list *task_ready_queue(const struct task *task);
-/* It waits for nothing any more. */
-void task_leave_wait(struct task *task);
+/* Clears the task's timer, wait queue entry and pending request. */
+void task_clear_wait(struct task *task);
 
-/* A program or child of it has ended. A task that is TASK_ENDING waits for its programs and, if it
- * was killed, for its children: after the last one it ends too. */
-void task_is_rid_of_some(struct task *task);
-/* End a task that is TASK_ENDING now, whatever it still waits for. */
-void task_waits_no_longer(struct task *task);
+/* Called when a process or child task exits. Finishes a TASK_ENDING task once it has no processes
+ * and, if it was killed, no children. */
+void task_try_finish(struct task *task);
+/* Finishes a TASK_ENDING task without waiting for its processes or children. */
+void task_force_finish(struct task *task);
 
-/* Give a task one slice; it must be ready and off the queue. */
+/* Runs a task for one time slice. The task must be ready and dequeued. */
 void task_run(struct task *task);
-/* Forget all tasks of an app whose state is about to be closed: closes their threads first. */
+/* Closes and drops all tasks of an app before its Lua state is closed. */
 void task_drop_all(struct app *app);
 
 #endif

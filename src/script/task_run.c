@@ -1,4 +1,4 @@
-/* The life of a task from the scheduler's side: one slice after another, and its end. */
+/* Task scheduling: running time slices and finishing tasks. */
 #include <inttypes.h>
 #include <lauxlib.h>
 #include <stdio.h>
@@ -15,45 +15,45 @@
 
 enum { POOL_MAX = 64 };
 
-/* ---- the end --------------------------------------------------------------------------------- */
+/* ---- completion ------------------------------------------------------------------------------ */
 
-static bool has_taker(const struct task *task)
+static bool has_error_handler(const struct task *task)
 {
     const struct task *joiner;
     TAILQ_FOREACH (joiner, &task->joiners, join_link) {
-        if (joiner->takes_error) {
+        if (joiner->handles_error) {
             return true;
         }
     }
     return false;
 }
 
-/* True: a reload is under way, and reports the error itself. */
-static bool main_failed(const struct task *task, const char *message, const char *traceback)
+/* Records a main chunk failure. Returns true if a reload in progress will report it. */
+static bool record_main_failure(const struct task *task, const char *message, const char *traceback)
 {
     if (task->kind == TASK_MAIN) {
-        app_failed(task->app, message, traceback);
+        app_mark_failed(task->app, message, traceback);
     }
     return task->kind == TASK_MAIN && task->app->phase == APP_STAGED;
 }
 
-/* Whose business is its failure? A joiner's, a scope's; else it is reported. Stack: 2 the task,
- * 3 the error. */
-static void tell_failure(lua_State *L, struct task *task)
+/* Propagates a failure to the enclosing scope or a joining task, or else logs it. Expects the task
+ * at stack index 2 and the error at index 3. */
+static void propagate_failure(lua_State *L, struct task *task)
 {
     struct task *parent = task->parent;
-    if (parent != NULL && parent->fails_with_child && parent->cancelled == ERR_OK) {
+    if (parent != NULL && parent->fails_with_child && parent->canceled == ERR_OK) {
         if (task_push(L, parent)) {
             lua_pushvalue(L, 3);
             lua_setiuservalue(L, -2, TASK_UV_CHILD_ERROR);
         }
-        task_cancel(parent, ERR_CANCELLED, "a task in its scope has failed",
-                    task_unwind_end(parent));
-    } else if (task->kind == TASK_EVAL || has_taker(task) ||
-               (task->outcome == TASK_WAS_KILLED && task->ends_with_lease && !task->shielded)) {
+        task_cancel(parent, ERR_CANCELLED, "a task in the scope failed",
+                    task_unwind_deadline(parent));
+    } else if (task->kind == TASK_EVAL || has_error_handler(task) ||
+               (task->outcome == TASK_WAS_KILLED && task->lease_lost && !task->shielded)) {
         return;
     } else if (task->outcome == TASK_WAS_KILLED) {
-        if (!main_failed(task, task->kill_reason, NULL)) {
+        if (!record_main_failure(task, task->kill_reason, NULL)) {
             report_error(task->app, task, task->where, task->kill_reason, NULL,
                          task->app->errors + 1);
         }
@@ -61,43 +61,42 @@ static void tell_failure(lua_State *L, struct task *task)
         const char *message = report_text(L, 3);
         lua_getiuservalue(L, 2, TASK_UV_TRACEBACK);
         const char *traceback = lua_tostring(L, -1);
-        if (!main_failed(task, message, traceback)) {
+        if (!record_main_failure(task, message, traceback)) {
             report_error(task->app, task, task->where, message, traceback, task->app->errors + 1);
         }
     }
 }
 
-static int keep_error(lua_State *L, struct task *task)
+static int store_error(lua_State *L, struct task *task)
 {
     if (task->outcome == TASK_WAS_KILLED) {
         report_push(L, ERR_CANCELLED, task->kill_reason);
-    } else if (task->outcome == TASK_WAS_CANCELLED) {
-        report_push(L, task->cancelled, task->cancel_reason);
+    } else if (task->outcome == TASK_WAS_CANCELED) {
+        report_push(L, task->canceled, task->cancel_reason);
     } else if (lua_gettop(task->L) > 0) {
         lua_xmove(task->L, L, 1);
-        if (task->cancelled != ERR_OK && report_code(L, 3) == task->cancelled) {
-            task->outcome = TASK_WAS_CANCELLED;
+        if (task->canceled != ERR_OK && report_code(L, 3) == task->canceled) {
+            task->outcome = TASK_WAS_CANCELED;
         }
     } else {
         lua_pushliteral(L, "unknown error");
     }
     lua_pushvalue(L, 3);
     lua_setiuservalue(L, 2, TASK_UV_RESULT);
-    if (task->outcome != TASK_WAS_CANCELLED) {
-        tell_failure(L, task);
+    if (task->outcome != TASK_WAS_CANCELED) {
+        propagate_failure(L, task);
     }
     return 0;
 }
 
-/* Under app_protect(): keep what it returned (a table with a field n) or raised in its user value.
- */
-static int keep_result(lua_State *L)
+/* Stores the packed results or the error in the task's user value. Runs under app_protect(). */
+static int store_result(lua_State *L)
 {
     struct task *task = lua_touserdata(L, 1);
     luaL_checkstack(L, 8, NULL);
     task_push(L, task);
     if (task->outcome != TASK_RETURNED) {
-        return keep_error(L, task);
+        return store_error(L, task);
     }
     int results = lua_gettop(task->L);
     if ((task->kind == TASK_SPAWNED || task->kind == TASK_EVAL || task->kind == TASK_CALL) &&
@@ -115,7 +114,7 @@ static int keep_result(lua_State *L)
     return 0;
 }
 
-/* Under app_protect(): let the garbage collector have the task, keep its thread for another. */
+/* Unanchors the task and returns its thread to the pool. Runs under app_protect(). */
 static int release(lua_State *L)
 {
     struct task *task = lua_touserdata(L, 1);
@@ -136,7 +135,7 @@ static int release(lua_State *L)
     return 0;
 }
 
-/* Returns its parent, which may be NULL. */
+/* Returns the former parent, or NULL. */
 static struct task *unlink_from_parent(struct task *task)
 {
     if (task->parent != NULL) {
@@ -149,12 +148,12 @@ static void cancel_children(struct task *task)
 {
     struct task *child;
     TAILQ_FOREACH (child, &task->children, sibling) {
-        task_cancel(child, ERR_CANCELLED, "its parent has ended", task_unwind_end(child));
+        task_cancel(child, ERR_CANCELLED, "parent task finished", task_unwind_deadline(child));
     }
 }
 
 /* Children that are still unwinding now belong to the task's parent. */
-static void hand_on_children(struct task *task)
+static void reparent_children(struct task *task)
 {
     struct task *child;
     while ((child = TAILQ_FIRST(&task->children)) != NULL) {
@@ -169,14 +168,14 @@ static void hand_on_children(struct task *task)
 static void drop_resources(struct task *task)
 {
     struct script_host *host = task->app->host;
-    task_leave_wait(task);
-    deadline_clear(&host->deadlines, &task->end_by);
+    task_clear_wait(task);
+    deadline_clear(&host->deadlines, &task->kill_deadline);
     if (task->queued) {
         TAILQ_REMOVE(task_ready_queue(task), task, run_link);
         task->queued = false;
     }
     slice_close(&task->reply);
-    slice_close(&task->asker);
+    slice_close(&task->principal);
     free(task->reply_message);
     task->reply_message = NULL;
     free(task->nest);
@@ -184,8 +183,8 @@ static void drop_resources(struct task *task)
     task->nest_count = 0;
 }
 
-/* Where its innermost coroutine is in a Lua function: " (at worker.lua:7)"; empty if nowhere. */
-static void write_place(struct task *task, char *out, size_t size)
+/* Formats the task's current source location as " (at worker.lua:7)", or "" if unknown. */
+static void format_location(struct task *task, char *out, size_t size)
 {
     lua_State *L = task->nest_count > 0 ? task->nest[task->nest_count - 1] : task->L;
     lua_Debug at;
@@ -199,98 +198,98 @@ static void write_place(struct task *task, char *out, size_t size)
     }
 }
 
-static void say_over_budget(struct task *task, const char *place)
+static void set_budget_kill_reason(struct task *task, const char *location)
 {
     snprintf(task->kill_reason, sizeof task->kill_reason,
-             "killed: over its budget of %" PRIu64 " ms of processor time%s",
-             task->app->host->options.limits.budget_us / 1000, place);
+             "killed: exceeded the CPU time limit of %" PRIu64 " ms%s",
+             task->app->host->options.limits.budget_us / 1000, location);
 }
 
-/* End the task, and tell everybody who waits for that. */
-static void end(struct task *task)
+/* Finalizes the task and wakes all waiters. */
+static void finalize_task(struct task *task)
 {
     struct app *app = task->app;
     enum task_outcome outcome = task->outcome;
     task->state = TASK_ENDED;
     drop_resources(task);
-    task_tell_end(task);
-    if (app->ends_reader == task) {
-        app->ends_reader = NULL;
+    task_notify_exit(task);
+    if (app->exit_waiter == task) {
+        app->exit_waiter = NULL;
     }
     if (outcome == TASK_WAS_KILLED) {
         app->tasks_killed++;
         app->host->stats.tasks_killed++;
         if (task->kill_reason[0] == 0) {
-            say_over_budget(task, "");
+            set_budget_kill_reason(task, "");
         }
     }
-    bool kept = app_protect(app, keep_result, task);
+    bool kept = app_protect(app, store_result, task);
     if (!kept && task->outcome != TASK_RETURNED) {
-        main_failed(task, "it failed, and there was no memory left to tell why", NULL);
+        record_main_failure(task, "main chunk failed; not enough memory to report the error", NULL);
     } else if (task->kind == TASK_MAIN) {
-        app_started(app);
+        app_mark_started(app);
     }
     app->main_ended |= task->kind == TASK_MAIN;
-    if (task->ended != NULL) {
-        task->ended(task);
+    if (task->on_finish != NULL) {
+        task->on_finish(task);
     }
     struct task *joiner;
     while ((joiner = TAILQ_FIRST(&task->joiners)) != NULL) {
-        task_wake(joiner, WAKE_CALL); /* takes it off the list */
+        task_wake(joiner, WAKE_CALL); /* removes the joiner from the list */
     }
     cancel_children(task);
-    hand_on_children(task);
-    process_leave_task(task);
+    reparent_children(task);
+    process_detach_task(task);
     struct task *parent = unlink_from_parent(task);
     TAILQ_REMOVE(&app->tasks, task, app_link);
     app->tasks_count--;
-    lead_uncount(task);
-    app_protect(app, release, task); /* task may be gone now */
-    if (parent != NULL && parent->awaits_children && !task_awaits(parent)) {
+    lead_detach_task(task);
+    app_protect(app, release, task); /* may free the task */
+    if (parent != NULL && parent->awaits_children && !task_is_awaiting_children(parent)) {
         task_wake(parent, WAKE_CALL);
     }
     if (parent != NULL && TAILQ_EMPTY(&parent->children)) {
-        task_is_rid_of_some(parent);
+        task_try_finish(parent);
     }
 }
 
-/* Programs that it has not seen the end of, as one that is killed has not, are killed first. Nor
- * has that seen the end of its children, who are killed or cancelled by now: whoever waits for it,
- * as for a scope, waits for them. */
-static bool is_rid_of_all(struct task *task)
+/* Kills the task's remaining processes and returns true if nothing is left to wait for. A killed
+ * task also waits for its children, so that joining it covers the whole subtree. */
+static bool release_dependents(struct task *task)
 {
     bool waits = task->outcome == TASK_WAS_KILLED && !TAILQ_EMPTY(&task->children);
-    return process_release_of_task(task) && !waits;
+    return process_release_by_task(task) && !waits;
 }
 
 static void finish(struct task *task, enum task_outcome outcome)
 {
     struct script_host *host = task->app->host;
     task->outcome = outcome;
-    if (is_rid_of_all(task)) {
-        end(task);
+    if (release_dependents(task)) {
+        finalize_task(task);
         return;
     }
     drop_resources(task);
     task->state = TASK_ENDING;
-    deadline_set(&host->deadlines, &task->end_by, host_now_us(host) + PROCESS_GONE_US);
+    deadline_set(&host->deadlines, &task->kill_deadline,
+                 host_now_us(host) + PROCESS_KILL_TIMEOUT_US);
     cancel_children(task);
 }
 
-void task_is_rid_of_some(struct task *task)
+void task_try_finish(struct task *task)
 {
-    if (task->state == TASK_ENDING && is_rid_of_all(task)) {
-        end(task);
+    if (task->state == TASK_ENDING && release_dependents(task)) {
+        finalize_task(task);
     }
 }
 
-void task_waits_no_longer(struct task *task)
+void task_force_finish(struct task *task)
 {
     ASSERT(task->state == TASK_ENDING);
-    end(task);
+    finalize_task(task);
 }
 
-/* Close its coroutines, innermost first, so that their <close> variables are. */
+/* Closes the task's coroutines, innermost first, to run their <close> handlers. */
 static void close_threads(struct task *task)
 {
     task->burst_us = 0;
@@ -311,45 +310,45 @@ static void kill_now(struct task *task)
     finish(task, TASK_WAS_KILLED);
 }
 
-/* ---- a slice --------------------------------------------------------------------------------- */
+/* ---- time slices ----------------------------------------------------------------------------- */
 
-/* Call `ended` as soon as the function has returned, if only its results are wanted. */
-static void answer(struct task *task)
+/* Calls on_finish as soon as the function has returned, if completes_early is set. */
+static void complete_early(struct task *task)
 {
-    if (task->has_returned && task->answers && task->ended != NULL) {
+    if (task->has_returned && task->completes_early && task->on_finish != NULL) {
         task->outcome = TASK_RETURNED;
-        task->ended(task);
-        task->ended = NULL;
+        task->on_finish(task);
+        task->on_finish = NULL;
     }
 }
 
-static void yielded(struct task *task)
+static void handle_yield(struct task *task)
 {
     struct script_host *host = task->app->host;
     switch (host->yield) {
     case YIELD_WAIT:
         ASSERT(task->state == TASK_WAITING);
-        if (task->kill_asked) {
+        if (task->kill_requested) {
             kill_now(task);
         } else if (task->kind == TASK_MAIN) {
-            app_started(task->app);
+            app_mark_started(task->app);
         } else {
-            answer(task);
+            complete_early(task);
         }
         break;
-    case YIELD_TURN:
+    case YIELD_PREEMPT:
         task_make_ready(task);
         break;
-    case YIELD_USER: /* a C module's own doing: nobody is there to resume it */
+    case YIELD_USER: /* yield from a C module, with no resumer */
         snprintf(task->kill_reason, sizeof task->kill_reason,
-                 "killed: it yielded outside a coroutine");
+                 "killed: attempt to yield from outside a coroutine");
         kill_now(task);
         break;
     case YIELD_KILL:
         if (task->kill_reason[0] == 0) {
-            char place[LUA_IDSIZE + 32];
-            write_place(task, place, sizeof place);
-            say_over_budget(task, place);
+            char location[LUA_IDSIZE + 32];
+            format_location(task, location, sizeof location);
+            set_budget_kill_reason(task, location);
         }
         kill_now(task);
         break;
@@ -364,16 +363,16 @@ static void observe_leader_work(const struct task *task)
     }
 }
 
-/* Its time may have run out since this round of slices began: the process was stopped for a while.
- */
-static void end_if_too_late(struct task *task)
+/* Rechecks the lease and kill deadline, because the process may have been suspended since this
+ * round began. */
+static void kill_if_overdue(struct task *task)
 {
     struct script_host *host = task->app->host;
     if (task->lead != NULL) {
-        lead_look(host);
+        lead_check_lease(host);
     }
-    if (deadline_is_set(&task->end_by) && task->end_by.at_us <= host_now_us(host)) {
-        task_kill_late(task);
+    if (deadline_is_set(&task->kill_deadline) && task->kill_deadline.at_us <= host_now_us(host)) {
+        task_kill_overdue(task);
     }
 }
 
@@ -381,15 +380,15 @@ void task_run(struct task *task)
 {
     struct app *app = task->app;
     ASSERT(task->state == TASK_READY);
-    end_if_too_late(task);
-    if (task->kill_asked) {
+    kill_if_overdue(task);
+    if (task->kill_requested) {
         kill_now(task);
         return;
     }
-    if (task->arguments > 0 && task->cancelled != ERR_OK) {
-        lua_settop(task->L, 0); /* cancelled before it began */
+    if (task->arguments > 0 && task->canceled != ERR_OK) {
+        lua_settop(task->L, 0); /* canceled before starting */
         task->reusable = true;
-        finish(task, TASK_WAS_CANCELLED);
+        finish(task, TASK_WAS_CANCELED);
         return;
     }
     task->state = TASK_RUNNING;
@@ -401,7 +400,7 @@ void task_run(struct task *task)
     int status = lua_resume(task->L, app->main, arguments, &results);
     preempt_end(task);
     if (status == LUA_YIELD) {
-        yielded(task);
+        handle_yield(task);
     } else if (status == LUA_OK) {
         task->reusable = true;
         finish(task, task->failed ? TASK_FAILED : TASK_RETURNED);
@@ -414,7 +413,7 @@ void task_drop_all(struct app *app)
 {
     struct task *task;
     TAILQ_FOREACH (task, &app->tasks, app_link) {
-        task->ended = NULL;
+        task->on_finish = NULL;
         if (!app->host->dead) {
             close_threads(task);
         }

@@ -1,5 +1,5 @@
-/* What a lua_State of an application carries in its extra space: its app, and flags. A new
- * coroutine inherits those of the main state: the app, no flags. */
+/* App pointer and flags, stored in the extra space of each lua_State. A new coroutine inherits the
+ * main state's value, which has no flags set. */
 #ifndef MK_SCRIPT_THREAD_H
 #define MK_SCRIPT_THREAD_H
 
@@ -12,7 +12,7 @@ struct app;
 enum thread_flag {
     THREAD_TASK = 1,    /* the base of a task: scripts cannot resume or close it */
     THREAD_WAITING = 2, /* yielded to the scheduler: scripts cannot resume or close it */
-    THREAD_CLOSING = 4, /* its <close> variables are being closed: it cannot yield */
+    THREAD_CLOSING = 4, /* running <close> handlers; cannot yield */
 };
 
 static inline uintptr_t *thread_word(lua_State *L)

@@ -15,9 +15,9 @@
 
 enum {
     REPORT_LINES = 50,
-    LOOK_EVERY_US = 1000,
+    POLL_INTERVAL_US = 1000,
     MS = 1000,
-    DEFAULT_PENDING_MAX = 65536, /* of struct node_options */
+    DEFAULT_PENDING_MAX = 65536, /* must match the node_options defaults */
     DEFAULT_CACHE_BYTES = 16 << 20,
 };
 
@@ -70,7 +70,7 @@ struct cluster_options cluster_defaults(uint64_t seed)
                 .clients = 3,
                 .registers = 4,
                 .pause = {.min_us = 1 * MS, .max_us = 40 * MS},
-                .patience = {.min_us = 200 * MS, .max_us = 600 * MS},
+                .timeout = {.min_us = 200 * MS, .max_us = 600 * MS},
                 .gets = 0.4,
                 .lease_gets = 0.5,
                 .keyed = 0.7,
@@ -84,10 +84,10 @@ static void name_hosts(struct cluster *c, struct membership *members)
 {
     for (uint32_t i = 0; i < c->hosts_count; i++) {
         snprintf(c->names[i], sizeof c->names[i], "n%u", i + 1);
-        c->ids[i] = i + 1; /* short in the timeline */
+        c->ids[i] = i + 1; /* small IDs keep the timeline readable */
         snprintf(c->addresses[i], sizeof c->addresses[i], "10.0.0.%u:7118", i + 1);
         if (i >= c->options.nodes) {
-            continue; /* it waits until it is added */
+            continue; /* spare host */
         }
         struct membership_member *m = &members->at[members->count++];
         *m = (struct membership_member){.id = c->ids[i], .voter = true};
@@ -102,7 +102,7 @@ static void make_host(struct cluster *c, uint32_t i, const struct membership *me
     const struct bytes kv = embed_find("moonkeeper/machines/kv.sm.lua");
     ASSERT(kv.size > 0);
     struct rng rng;
-    rng_seed(&rng, world_draw_seed(c->world));
+    rng_seed(&rng, world_next_seed(c->world));
     struct sim_process_options options = {
         .host = i,
         .ids = c->ids,
@@ -133,7 +133,7 @@ static void make_host(struct cluster *c, uint32_t i, const struct membership *me
             },
         .disk = o->disk,
         .start_time = {.min_us = 1 * MS, .max_us = 10 * MS},
-        .death_time = {.min_us = 100, .max_us = 2 * MS},
+        .reap_time = {.min_us = 100, .max_us = 2 * MS},
         .round_delay = {.min_us = 0, .max_us = 50},
         .restart_min_us = 10 * MS,
         .restart_max_us = 1000 * MS,
@@ -145,17 +145,17 @@ static void make_host(struct cluster *c, uint32_t i, const struct membership *me
         .zones = o->zones,
         .evals = o->evals,
         .script_limits = o->script_limits,
-        .dies = o->dies,
-        .dies_ctx = o->dies_ctx,
+        .should_crash = o->should_crash,
+        .should_crash_ctx = o->should_crash_ctx,
     };
-    /* Who is no first member, or begins with an empty disk, is to find its way into the cluster. */
-    for (uint32_t m = 0; m < members->count && (o->founding || i >= o->nodes); m++) {
+    /* Without member IDs, the node must bootstrap or join the cluster. */
+    for (uint32_t m = 0; m < members->count && (o->bootstrap || i >= o->nodes); m++) {
         options.node.members.at[m].id = 0;
     }
     c->hosts[i] = sim_process_new(c->world, c->net, &options, safety_watch(c->safety));
 }
 
-static struct safety_limits limits_of(const struct cluster_options *o)
+static struct safety_limits make_safety_limits(const struct cluster_options *o)
 {
     return (struct safety_limits){
         .pending = o->pending_max != 0 ? o->pending_max : DEFAULT_PENDING_MAX,
@@ -182,7 +182,7 @@ struct cluster *cluster_new(const struct cluster_options *options)
                                        .hosts = hosts,
                                        .datagrams = options->datagrams,
                                        .rule = options->net,
-                                       .connect_again = {.min_us = 10 * MS, .max_us = 200 * MS},
+                                       .reconnect_delay = {.min_us = 10 * MS, .max_us = 200 * MS},
                                        .break_after = {.min_us = 100 * MS, .max_us = 3000 * MS},
                                    });
     c->safety = safety_new(c->world, c->timeline,
@@ -196,14 +196,14 @@ struct cluster *cluster_new(const struct cluster_options *options)
                                .drift_permille = options->raft.drift_permille,
                                .leader_work = options->leases,
                                .script_limits = options->script_limits,
-                               .limits = limits_of(options),
+                               .limits = make_safety_limits(options),
                                .promised = options->promised,
                                .ctx = options->promised_ctx,
                                .in_transfer = options->in_transfer,
                                .in_transfer_ctx = options->in_transfer_ctx,
-                               .refused = options->refused,
+                               .rejected = options->rejected,
                                .applied = options->applied,
-                               .told_ctx = options->told_ctx,
+                               .observer_ctx = options->observer_ctx,
                            });
     c->events = events_new(c->world);
     c->programs = sim_programs_new();
@@ -237,22 +237,22 @@ void cluster_free(struct cluster *c)
 
 /* ---- running -------------------------------------------------------------------------------- */
 
-bool cluster_run(struct cluster *c, uint64_t for_us)
+bool cluster_run(struct cluster *c, uint64_t duration_us)
 {
-    return world_run_until(c->world, world_now_us(c->world) + for_us);
+    return world_run_until(c->world, world_now_us(c->world) + duration_us);
 }
 
-static const struct node *running(const struct cluster *c, uint32_t host)
+static const struct node *running_node(const struct cluster *c, uint32_t host)
 {
     return sim_process_node(c->hosts[host]);
 }
 
 uint32_t cluster_leader(const struct cluster *c)
 {
-    uint32_t leader = CLUSTER_NOBODY;
+    uint32_t leader = CLUSTER_NO_HOST;
     raft_term term = 0;
     for (uint32_t i = 0; i < c->hosts_count; i++) {
-        const struct node *n = running(c, i);
+        const struct node *n = running_node(c, i);
         if (n != NULL && raft_role(node_raft(n)) == RAFT_LEADER &&
             raft_current_term(node_raft(n)) > term) {
             term = raft_current_term(node_raft(n));
@@ -266,7 +266,7 @@ raft_term cluster_term(const struct cluster *c)
 {
     raft_term term = 0;
     for (uint32_t i = 0; i < c->hosts_count; i++) {
-        const struct node *n = running(c, i);
+        const struct node *n = running_node(c, i);
         if (n != NULL && raft_current_term(node_raft(n)) > term) {
             term = raft_current_term(node_raft(n));
         }
@@ -276,19 +276,19 @@ raft_term cluster_term(const struct cluster *c)
 
 static bool leader_is_ready(const struct cluster *c, uint32_t leader)
 {
-    if (leader == CLUSTER_NOBODY || sim_process_paused(c->hosts[leader])) {
+    if (leader == CLUSTER_NO_HOST || sim_process_paused(c->hosts[leader])) {
         return false;
     }
-    const struct raft *core = node_raft(running(c, leader));
+    const struct raft *core = node_raft(running_node(c, leader));
     return raft_term_at(core, raft_commit_index(core)) == raft_current_term(core);
 }
 
-uint32_t cluster_await_leader(struct cluster *c, uint64_t at_most_us)
+uint32_t cluster_await_leader(struct cluster *c, uint64_t timeout_us)
 {
-    uint64_t until_us = world_now_us(c->world) + at_most_us;
+    uint64_t until_us = world_now_us(c->world) + timeout_us;
     while (!leader_is_ready(c, cluster_leader(c))) {
-        if (world_now_us(c->world) >= until_us || !cluster_run(c, LOOK_EVERY_US)) {
-            return CLUSTER_NOBODY;
+        if (world_now_us(c->world) >= until_us || !cluster_run(c, POLL_INTERVAL_US)) {
+            return CLUSTER_NO_HOST;
         }
     }
     return cluster_leader(c);
@@ -297,8 +297,8 @@ uint32_t cluster_await_leader(struct cluster *c, uint64_t at_most_us)
 const struct membership_member *cluster_member(const struct cluster *c, uint32_t host)
 {
     uint32_t leader = cluster_leader(c);
-    return leader != CLUSTER_NOBODY
-               ? membership_find(node_members(running(c, leader)), c->ids[host])
+    return leader != CLUSTER_NO_HOST
+               ? membership_find(node_members(running_node(c, leader)), c->ids[host])
                : NULL;
 }
 
@@ -310,7 +310,7 @@ bool cluster_is_member(const struct cluster *c, uint32_t host)
 static bool all_applied(const struct cluster *c, raft_index index)
 {
     for (uint32_t i = 0; i < c->hosts_count; i++) {
-        const struct node *n = running(c, i);
+        const struct node *n = running_node(c, i);
         if (n != NULL && cluster_is_member(c, i) && !sim_process_paused(c->hosts[i]) &&
             node_last_applied(n) < index) {
             return false;
@@ -319,29 +319,29 @@ static bool all_applied(const struct cluster *c, raft_index index)
     return true;
 }
 
-bool cluster_await_progress(struct cluster *c, uint64_t at_most_us)
+bool cluster_await_progress(struct cluster *c, uint64_t timeout_us)
 {
-    uint64_t until_us = world_now_us(c->world) + at_most_us;
+    uint64_t until_us = world_now_us(c->world) + timeout_us;
     const struct sim_clients_stats *stats = sim_clients_stats(c->clients);
     uint64_t sets = stats->sets_done;
     while (stats->sets_done == sets || !all_applied(c, safety_committed(c->safety))) {
-        if (world_now_us(c->world) >= until_us || !cluster_run(c, LOOK_EVERY_US)) {
+        if (world_now_us(c->world) >= until_us || !cluster_run(c, POLL_INTERVAL_US)) {
             return false;
         }
     }
     return true;
 }
 
-bool cluster_agreed(const struct cluster *c)
+bool cluster_has_converged(const struct cluster *c)
 {
     uint32_t leader = cluster_leader(c);
     if (!leader_is_ready(c, leader)) {
         return false;
     }
-    raft_index last = raft_last_index(node_raft(running(c, leader)));
-    const struct state_hash hash = state_hash(node_state(running(c, leader)));
+    raft_index last = raft_last_index(node_raft(running_node(c, leader)));
+    const struct state_hash hash = state_hash(node_state(running_node(c, leader)));
     for (uint32_t i = 0; i < c->hosts_count; i++) {
-        const struct node *n = running(c, i);
+        const struct node *n = running_node(c, i);
         if (n != NULL && cluster_is_member(c, i) &&
             (node_last_applied(n) != last || raft_last_index(node_raft(n)) != last ||
              !state_hash_equal(state_hash(node_state(n)), hash))) {
@@ -351,18 +351,18 @@ bool cluster_agreed(const struct cluster *c)
     return true;
 }
 
-bool cluster_await_agreement(struct cluster *c, uint64_t at_most_us)
+bool cluster_await_convergence(struct cluster *c, uint64_t timeout_us)
 {
-    uint64_t until_us = world_now_us(c->world) + at_most_us;
-    while (!cluster_agreed(c)) {
-        if (world_now_us(c->world) >= until_us || !cluster_run(c, LOOK_EVERY_US)) {
+    uint64_t until_us = world_now_us(c->world) + timeout_us;
+    while (!cluster_has_converged(c)) {
+        if (world_now_us(c->world) >= until_us || !cluster_run(c, POLL_INTERVAL_US)) {
             return false;
         }
     }
     return true;
 }
 
-/* ---- doing ---------------------------------------------------------------------------------- */
+/* ---- actions --------------------------------------------------------------------------------- */
 
 void cluster_boot_all(struct cluster *c)
 {
@@ -375,7 +375,7 @@ void cluster_boot_all(struct cluster *c)
 
 void cluster_isolate(struct cluster *c, uint32_t host)
 {
-    cluster_note(c, host, "cut off");
+    cluster_note(c, host, "isolated");
     for (uint32_t i = 0; i < c->hosts_count; i++) {
         if (i != host) {
             sim_net_cut(c->net, host, i, true);
@@ -386,7 +386,7 @@ void cluster_isolate(struct cluster *c, uint32_t host)
 
 void cluster_heal(struct cluster *c)
 {
-    cluster_note(c, TIMELINE_WORLD, "all healed");
+    cluster_note(c, TIMELINE_WORLD, "all faults cleared");
     sim_net_heal(c->net);
     for (uint32_t i = 0; i < c->hosts_count; i++) {
         sim_fs_heal(sim_process_disk(c->hosts[i]));
@@ -404,7 +404,7 @@ void cluster_transfer(struct cluster *c, uint32_t host, uint32_t target)
 {
     struct buffer params = {0};
     write_array(&params, 2);
-    if (target == CLUSTER_NOBODY) {
+    if (target == CLUSTER_NO_HOST) {
         write_nil(&params);
     } else {
         write_text(&params, c->names[target]);
@@ -415,7 +415,7 @@ void cluster_transfer(struct cluster *c, uint32_t host, uint32_t target)
     buffer_close(&params);
 }
 
-void cluster_ask_snapshot(struct cluster *c, uint32_t host, uint64_t timeout_us)
+void cluster_request_snapshot(struct cluster *c, uint32_t host, uint64_t timeout_us)
 {
     struct buffer params = {0};
     write_array(&params, 1);
@@ -443,8 +443,8 @@ static const char *const change_methods[] = {
     [CLUSTER_REMOVE] = "members_remove",
 };
 
-static bool ask_change(struct cluster *c, uint32_t through, struct cluster_change change,
-                       node_reply_fn reply, void *ctx)
+static bool send_change_request(struct cluster *c, uint32_t through, struct cluster_change change,
+                                node_reply_fn reply, void *ctx)
 {
     struct buffer params = {0};
     write_array(&params, change.kind == CLUSTER_ADD ? 3 : 2);
@@ -453,18 +453,18 @@ static bool ask_change(struct cluster *c, uint32_t through, struct cluster_chang
         write_text(&params, c->addresses[change.host]);
     }
     write_u64(&params, change.timeout_us / 1000 + 1);
-    bool asked = sim_process_call(c->hosts[through], bytes_of_string(change_methods[change.kind]),
-                                  buffer_bytes(&params), reply, ctx);
+    bool sent = sim_process_call(c->hosts[through], bytes_of_string(change_methods[change.kind]),
+                                 buffer_bytes(&params), reply, ctx);
     buffer_close(&params);
-    return asked;
+    return sent;
 }
 
-void cluster_ask_change(struct cluster *c, uint32_t through, struct cluster_change change)
+void cluster_request_change(struct cluster *c, uint32_t through, struct cluster_change change)
 {
-    ask_change(c, through, change, ignore_reply, NULL);
+    send_change_request(c, through, change, ignore_reply, NULL);
 }
 
-static void note_outcome(void *ctx, const struct node_reply *reply)
+static void record_outcome(void *ctx, const struct node_reply *reply)
 {
     *(enum err *)ctx = reply->err;
 }
@@ -472,18 +472,18 @@ static void note_outcome(void *ctx, const struct node_reply *reply)
 enum err cluster_change(struct cluster *c, uint32_t through, struct cluster_change change)
 {
     enum err outcome = ERR_COUNT;
-    if (!ask_change(c, through, change, note_outcome, &outcome)) {
+    if (!send_change_request(c, through, change, record_outcome, &outcome)) {
         return ERR_UNREACHABLE;
     }
-    while (outcome == ERR_COUNT && cluster_run(c, LOOK_EVERY_US)) {
+    while (outcome == ERR_COUNT && cluster_run(c, POLL_INTERVAL_US)) {
     }
     ASSERT(outcome != ERR_COUNT || safety_violation(c->safety) != NULL);
     return outcome;
 }
 
-/* When the last of the first disks is lost, all first members are new: by the old list they would found
- * a cluster beside the one that is there. Whoever replaces that disk takes the list away. */
-static bool is_last_first_disk(const struct cluster *c, uint32_t host)
+/* Returns true if no other original disk remains. With all disks empty, the initial members would
+ * bootstrap a second cluster, so an operator must remove the bootstrap list. */
+static bool is_last_original_disk(const struct cluster *c, uint32_t host)
 {
     for (uint32_t i = 0; i < c->options.nodes; i++) {
         if (i != host && c->ids[i] <= SIM_NET_HOSTS_MAX) {
@@ -495,14 +495,14 @@ static bool is_last_first_disk(const struct cluster *c, uint32_t host)
 
 void cluster_wipe(struct cluster *c, uint32_t host)
 {
-    cluster_note(c, host, "its disk is wiped");
+    cluster_note(c, host, "disk wiped");
     c->ids[host] += SIM_NET_HOSTS_MAX;
     sim_net_new_disk(c->net, host);
     sim_process_wipe(c->hosts[host]);
-    if (is_last_first_disk(c, host)) {
-        sim_process_founds_nothing(c->hosts[host]);
+    if (is_last_original_disk(c, host)) {
+        sim_process_disable_bootstrap(c->hosts[host]);
     }
-    safety_forget_disk(c->safety, host);
+    safety_reset_disk(c->safety, host);
 }
 
 void cluster_note(struct cluster *c, uint32_t host, const char *format, ...)
@@ -534,15 +534,15 @@ bool cluster_check_history(struct cluster *c)
     struct lin_verdict verdict = {0};
     enum err e = linearizable_check(sim_clients_history(c->clients), &lin_kv, NULL, &verdict);
     ASSERT(e == ERR_OK);
-    if (verdict.answer == LIN_ILLEGAL) {
-        safety_fail(c->safety, 0, "linearizable history", "%s", buffer_text(&verdict.words));
+    if (verdict.result == LIN_ILLEGAL) {
+        safety_fail(c->safety, 0, "linearizable history", "%s", buffer_text(&verdict.explanation));
     }
-    bool legal = verdict.answer == LIN_LEGAL;
+    bool legal = verdict.result == LIN_LEGAL;
     lin_verdict_close(&verdict);
     return legal;
 }
 
-/* ---- looking -------------------------------------------------------------------------------- */
+/* ---- accessors ------------------------------------------------------------------------------- */
 
 struct world *cluster_world(struct cluster *c)
 {

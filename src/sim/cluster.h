@@ -1,5 +1,5 @@
-/* A simulated cluster: world, network, hosts, checker and clients put together. What scenarios and
- * the swarm drive. */
+/* A simulated cluster, combining the world, network, hosts, safety checker and clients. Used by
+ * scenarios and the swarm. */
 #ifndef MK_SIM_CLUSTER_H
 #define MK_SIM_CLUSTER_H
 
@@ -17,63 +17,63 @@
 
 struct cluster;
 
-enum { CLUSTER_NOBODY = UINT32_MAX };
+enum { CLUSTER_NO_HOST = UINT32_MAX };
 #define CLUSTER_NAME "simulated"
 
 struct cluster_options {
     uint64_t seed;
-    uint32_t nodes;  /* the first members, all of them voters */
-    uint32_t spares; /* hosts beyond them, which may be added */
-    bool keys;       /* nodes let in only those whose keys they know, as with TLS */
-    bool founding;   /* the nodes found the cluster themselves; else it is there from the start */
+    uint32_t nodes;  /* initial members, all voters */
+    uint32_t spares; /* extra hosts that can be added later */
+    bool keys;       /* authenticate peers by key, as with TLS */
+    bool bootstrap;  /* run the bootstrap protocol instead of starting preconfigured */
     struct raft_options raft;
     bool datagrams;
     struct sim_net_rule net;
     struct sim_disk_rule disk;
     uint64_t segment_bytes;
     uint64_t cache_bytes_max;    /* 0: the node's default */
-    uint32_t pending_max;        /* likewise */
-    uint32_t proposal_bytes_max; /* likewise */
-    uint64_t session_ttl_ms;     /* likewise */
+    uint32_t pending_max;        /* 0: the node's default */
+    uint32_t proposal_bytes_max; /* 0: the node's default */
+    uint64_t session_ttl_ms;     /* 0: the node's default */
     struct node_snapshot_options snapshot;
-    /* Scripts of every node, and their limits (0: the host's defaults). A script that cannot be
-     * loaded is a violation. Borrowed for the life of the cluster. */
+    /* Scripts to run on every node, borrowed for the cluster's lifetime. A load failure is a
+     * violation. Zero limits select the defaults. */
     const struct script_app *scripts;
     uint32_t scripts_count;
-    const struct zones_port *zones; /* for them; NULL: there is UTC alone */
+    const struct zones_port *zones; /* NULL: UTC only */
     struct script_limits script_limits;
-    bool evals; /* sim_process_eval() also where there are no scripts */
+    bool evals; /* enable sim_process_eval() even without scripts */
     /* Clock rates of the hosts. */
     int32_t rate_ppm[SIM_NET_HOSTS_MAX];
-    bool leases; /* the rates are within the drift bound: check that leases exclude each other */
+    bool leases; /* check lease exclusivity; clock rates must be within the drift bound */
     struct sim_clients_options clients;
     /* See struct safety_options. */
     void (*promised)(void *ctx, uint32_t host);
     void *promised_ctx;
     void (*in_transfer)(void *ctx, uint32_t host);
     void *in_transfer_ctx;
-    /* The machine "kv" that the first leader installs; NULL: the one that ships. */
+    /* Source of the kv state machine, or NULL for the built-in version. */
     const char *kv_source;
     size_t kv_source_size;
     /* See struct safety_options. */
-    void (*refused)(void *ctx, uint32_t host, enum err err, const char *why);
+    void (*rejected)(void *ctx, uint32_t host, enum err err, const char *errmsg);
     void (*applied)(void *ctx, uint32_t host, struct raft_pos pos, const struct entry *entry,
                     enum err outcome, bool duplicate);
-    void *told_ctx;
+    void *observer_ctx;
     /* See struct sim_process_options. */
-    bool (*dies)(void *ctx, uint32_t host, const struct entry *entry);
-    void *dies_ctx;
+    bool (*should_crash)(void *ctx, uint32_t host, const struct entry *entry);
+    void *should_crash_ctx;
     bool for_scripts; /* see timeline_for_scripts() */
-    /* Told each line of the timeline as it happens; NULL: none. */
+    /* Optional callback for each new timeline line. */
     void (*live)(void *ctx, const char *line);
     void *live_ctx;
 };
 
-/* Sound values: three nodes, a quick and faithful network and disk, elections after 150-300 ms,
- * three clients. */
+/* Returns the defaults: three nodes, three clients, a fast and reliable network and disk, and a
+ * 150-300 ms election timeout. */
 struct cluster_options cluster_defaults(uint64_t seed);
 
-/* All hosts are down; cluster_boot_all() starts them. */
+/* Creates a cluster with all hosts down. Start them with cluster_boot_all(). */
 struct cluster *cluster_new(const struct cluster_options *options);
 /* Accepts NULL. */
 void cluster_free(struct cluster *c);
@@ -81,48 +81,50 @@ void cluster_free(struct cluster *c);
 struct world *cluster_world(struct cluster *c);
 struct sim_net *cluster_net(struct cluster *c);
 struct safety *cluster_safety(struct cluster *c);
-/* What its scripts may run, and what they have run. */
+/* Returns the mock programs and their run history. */
 struct sim_programs *cluster_programs(const struct cluster *c);
-/* Whom its scripts may ask, and what was received there. */
+/* Returns the mock HTTP servers and their request history. */
 struct http_servers *cluster_http_servers(const struct cluster *c);
-/* What nodes told their hooks, in order. */
+/* Returns the recorded hook events. */
 const struct events *cluster_events(const struct cluster *c);
 struct sim_clients *cluster_clients(struct cluster *c);
 struct sim_process *cluster_host(struct cluster *c, uint32_t host);
 uint32_t cluster_nodes(const struct cluster *c); /* hosts, spares included */
-/* Those it begins with. Its name is CLUSTER_NAME. */
+/* Returns the initial membership. */
 const struct membership *cluster_members(const struct cluster *c);
-/* As the leader sees it, with the disk that the host has now; NULL: no member, or no leader. */
+/* Returns the leader's membership record for the host's current disk, or NULL if it is not a member
+ * or there is no leader. */
 const struct membership_member *cluster_member(const struct cluster *c, uint32_t host);
 bool cluster_is_member(const struct cluster *c, uint32_t host);
 
-/* False: an invariant was violated, see cluster_report(). */
-bool cluster_run(struct cluster *c, uint64_t for_us);
-/* Runs until there is a leader whose no-op is committed, at most that long. Its host, or NOBODY. */
-uint32_t cluster_await_leader(struct cluster *c, uint64_t at_most_us);
-/* Runs until one more command than now is committed everywhere that runs. */
-bool cluster_await_progress(struct cluster *c, uint64_t at_most_us);
-/* Runs until all running nodes have applied the same. */
-bool cluster_await_agreement(struct cluster *c, uint64_t at_most_us);
-/* Have all running nodes applied the same? */
-bool cluster_agreed(const struct cluster *c);
-/* The leader of the highest term among the running, or NOBODY. */
+/* Advances the simulation. Returns false on an invariant violation; see cluster_report(). */
+bool cluster_run(struct cluster *c, uint64_t duration_us);
+/* Runs until a leader has committed its no-op entry. Returns its host, or CLUSTER_NO_HOST on
+ * timeout. */
+uint32_t cluster_await_leader(struct cluster *c, uint64_t timeout_us);
+/* Runs until a new client write has been applied on all running members. */
+bool cluster_await_progress(struct cluster *c, uint64_t timeout_us);
+/* Runs until cluster_has_converged() is true. */
+bool cluster_await_convergence(struct cluster *c, uint64_t timeout_us);
+/* Returns true if all running members have the same applied index and state. */
+bool cluster_has_converged(const struct cluster *c);
+/* Returns the running leader with the highest term, or CLUSTER_NO_HOST. */
 uint32_t cluster_leader(const struct cluster *c);
-raft_term cluster_term(const struct cluster *c); /* the highest */
+raft_term cluster_term(const struct cluster *c); /* highest among running nodes */
 
-/* Start every host that is down. */
+/* Starts every host that is down. */
 void cluster_boot_all(struct cluster *c);
-/* Cut a host off from all others, both ways. */
+/* Partitions a host from all other hosts in both directions. */
 void cluster_isolate(struct cluster *c, uint32_t host);
-/* Every path and disk works again, everything paused goes on. Starts nothing. */
+/* Clears network and disk faults and resumes paused processes. Does not start stopped hosts. */
 void cluster_heal(struct cluster *c);
-/* Ask a host for a leadership transfer to another; to CLUSTER_NOBODY: to whom it likes. */
+/* Requests a leadership transfer. With CLUSTER_NO_HOST, the leader chooses the target. */
 void cluster_transfer(struct cluster *c, uint32_t host, uint32_t target);
-/* Ask a host to take a snapshot, without waiting for the answer. */
-void cluster_ask_snapshot(struct cluster *c, uint32_t host, uint64_t timeout_us);
-/* Tell each line of the timeline as it happens, from now on; NULL: to nobody. */
+/* Requests a snapshot without waiting for the reply. */
+void cluster_request_snapshot(struct cluster *c, uint32_t host, uint64_t timeout_us);
+/* Sets the callback for new timeline lines. NULL disables it. */
 void cluster_set_live(struct cluster *c, void (*live)(void *ctx, const char *line), void *ctx);
-/* The last lines_max lines of the timeline. */
+/* Appends the last lines_max lines of the timeline to out. */
 void cluster_timeline(struct cluster *c, uint32_t lines_max, struct buffer *out);
 
 struct cluster_change {
@@ -130,22 +132,22 @@ struct cluster_change {
     uint32_t host;
     uint64_t timeout_us;
 };
-/* Ask the node on host `through` for a change of the membership, and run until it answers. */
+/* Requests a membership change via host `through` and runs until it replies. */
 enum err cluster_change(struct cluster *c, uint32_t through, struct cluster_change change);
-/* The same, without waiting for the answer. */
-void cluster_ask_change(struct cluster *c, uint32_t through, struct cluster_change change);
-/* A new, empty disk for a host that is down. */
+/* Like cluster_change(), but does not wait for the reply. */
+void cluster_request_change(struct cluster *c, uint32_t through, struct cluster_change change);
+/* Replaces the disk of a stopped host with an empty disk. */
 void cluster_wipe(struct cluster *c, uint32_t host);
 
-/* A line for the timeline. */
+/* Adds a line to the timeline. */
 void cluster_note(struct cluster *c, uint32_t host, const char *format, ...)
     __attribute__((format(printf, 3, 4)));
 
-/* Is what the clients saw linearizable? The order of the log is no witness here. False: it is not,
- * and that is reported as a violation; or the checker gave up, which is none. */
+/* Checks the client history for linearizability, without consulting the log. Returns false if the
+ * check fails (reported as a violation) or is inconclusive. */
 bool cluster_check_history(struct cluster *c);
 
-/* What was violated, and what had happened before: text for people. Nothing if all is well. */
+/* Appends the violation, if any, and the preceding timeline to out. */
 void cluster_report(struct cluster *c, struct buffer *out);
 
 #endif

@@ -24,7 +24,7 @@ struct events *events_new(struct world *w)
     return e;
 }
 
-static struct sim_event *at(const struct events *e, uint64_t number)
+static struct sim_event *ring_slot(const struct events *e, uint64_t number)
 {
     return &e->ring[number & (e->capacity - 1)];
 }
@@ -35,29 +35,29 @@ void events_free(struct events *e)
         return;
     }
     for (; e->begin < e->end; e->begin++) {
-        slice_close(&at(e, e->begin)->fields);
+        slice_close(&ring_slot(e, e->begin)->fields);
     }
     free(e->ring);
     free(e);
 }
 
-/* An event stays where its number says: all move. */
+/* Doubles the ring. Slots depend on the capacity, so all events are reinserted. */
 static void grow(struct events *e)
 {
     uint64_t capacity = e->capacity == 0 ? FIRST_CAPACITY : e->capacity * 2;
     struct sim_event *ring = alloc_zeroed(capacity, sizeof *ring);
     for (uint64_t i = e->begin; i < e->end; i++) {
-        ring[i & (capacity - 1)] = *at(e, i);
+        ring[i & (capacity - 1)] = *ring_slot(e, i);
     }
     free(e->ring);
     e->ring = ring;
     e->capacity = capacity;
 }
 
-static void make_room(struct events *e)
+static void reserve_slot(struct events *e)
 {
     if (e->end - e->begin == EVENTS_KEPT_MAX) {
-        slice_close(&at(e, e->begin)->fields);
+        slice_close(&ring_slot(e, e->begin)->fields);
         e->begin++;
     } else if (e->end - e->begin == e->capacity) {
         grow(e);
@@ -67,8 +67,8 @@ static void make_room(struct events *e)
 void events_record(struct events *e, uint32_t host, const char *name, raft_term term,
                    struct bytes fields)
 {
-    make_room(e);
-    struct sim_event *event = at(e, e->end++);
+    reserve_slot(e);
+    struct sim_event *event = ring_slot(e, e->end++);
     *event = (struct sim_event){
         .time_us = world_now_us(e->world),
         .host = host,
@@ -95,10 +95,10 @@ const struct sim_event *events_at(const struct events *e, uint64_t number)
 {
     ASSERT(number >= e->begin);
     ASSERT(number < e->end);
-    return at(e, number);
+    return ring_slot(e, number);
 }
 
-/* ---- as text --------------------------------------------------------------------------------- */
+/* ---- formatting ------------------------------------------------------------------------------ */
 
 static void describe_value(struct reader *r, struct buffer *out)
 {

@@ -1,7 +1,7 @@
-/* What the nodes of a simulation told their hooks (leader_elected, term_change, ...), in order:
- * recorded whether or not a script was there to hear it. Each is mixed into the trace hash.
+/* Ordered record of hook events (leader_elected, term_change, ...) from simulated nodes, whether or
+ * not a script is subscribed. Each event is mixed into the trace hash.
  *
- * A window: beyond EVENTS_KEPT_MAX the oldest are forgotten. An event keeps its number. */
+ * Only the latest EVENTS_KEPT_MAX events are retained. Event numbers are stable. */
 #ifndef MK_SIM_EVENTS_H
 #define MK_SIM_EVENTS_H
 
@@ -16,7 +16,7 @@ struct events;
 enum { EVENTS_KEPT_MAX = 1 << 16, EVENT_NAME_MAX = 32 };
 
 struct sim_event {
-    uint64_t time_us; /* true time */
+    uint64_t time_us; /* global simulation time */
     uint32_t host;
     raft_term term;
     char name[EVENT_NAME_MAX];
@@ -30,13 +30,13 @@ void events_free(struct events *e);
 void events_record(struct events *e, uint32_t host, const char *name, raft_term term,
                    struct bytes fields);
 
-/* Their numbers are [events_begin(), events_end()). */
+/* Valid event numbers are [events_begin(), events_end()). */
 uint64_t events_begin(const struct events *e);
 uint64_t events_end(const struct events *e);
 /* Borrowed until the next events_record(). */
 const struct sim_event *events_at(const struct events *e, uint64_t number);
 
-/* "leader_elected term 3 addr 10.0.0.2:7118 is_self false leader_id n2", without a newline. */
+/* Formats an event without a newline, e.g. "leader_elected term 3 is_self false leader_id n2". */
 void events_describe(const struct sim_event *event, struct buffer *out);
 
 #endif

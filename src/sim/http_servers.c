@@ -6,14 +6,14 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
-#include "wire/http_answer.h"
+#include "wire/http_reply.h"
 
 enum { FIRST_CAPACITY = 16, STATUS_OK = 200, STATUS_UNAVAILABLE = 503 };
 
 struct server {
-    struct http_server_rule rule; /* its url, body and fields are its own */
+    struct http_server_rule rule; /* owns url, body and fields */
     struct slice body, fields;
-    uint32_t answered; /* statuses used so far */
+    uint32_t statuses_used; /* statuses used so far */
     LIST_ENTRY(server) link;
 };
 
@@ -80,7 +80,7 @@ void http_servers_define(struct http_servers *all, const struct http_server_rule
     }
 }
 
-static struct server *find(const struct http_servers *all, const char *url)
+static struct server *find_server(const struct http_servers *all, const char *url)
 {
     struct server *best = NULL, *s;
     size_t best_size = 0;
@@ -96,24 +96,25 @@ static struct server *find(const struct http_servers *all, const char *url)
 
 const struct http_server_rule *http_servers_find(const struct http_servers *all, const char *url)
 {
-    const struct server *s = find(all, url);
+    const struct server *s = find_server(all, url);
     return s != NULL ? &s->rule : NULL;
 }
 
-enum http_fate http_servers_draw(const struct http_server_rule *rule, uint32_t host,
-                                 struct rng *rng)
+enum http_outcome http_servers_pick_outcome(const struct http_server_rule *rule, uint32_t host,
+                                            struct rng *rng)
 {
-    if (rule->down || (rule->refuses & UINT32_C(1) << host) != 0) {
-        return HTTP_REFUSED;
+    if (rule->down || (rule->blocked_hosts & UINT32_C(1) << host) != 0) {
+        return HTTP_CONNECT_FAILED;
     }
-    return rng_chance(rng, rule->fails)
-               ? (enum http_fate)rng_range(rng, HTTP_ANSWERED + 1, HTTP_FATES)
-               : HTTP_ANSWERED;
+    return rng_chance(rng, rule->failure_rate)
+               ? (enum http_outcome)rng_range(rng, HTTP_REPLIED + 1, HTTP_OUTCOME_COUNT)
+               : HTTP_REPLIED;
 }
 
 static int next_status(struct server *s)
 {
-    uint32_t i = s->answered < s->rule.statuses_count ? s->answered++ : s->rule.statuses_count - 1;
+    uint32_t i =
+        s->statuses_used < s->rule.statuses_count ? s->statuses_used++ : s->rule.statuses_count - 1;
     return s->rule.statuses[i];
 }
 
@@ -128,14 +129,14 @@ static char *copy_body(struct bytes body)
 }
 
 uint64_t http_servers_receive(struct http_servers *all, const struct http_incoming *request,
-                              enum http_fate fate, uint64_t now_us)
+                              enum http_outcome outcome, uint64_t now_us)
 {
-    struct server *s = find(all, request->url);
-    int status = 0; /* its server may have been replaced meanwhile, but not taken away */
+    struct server *s = find_server(all, request->url);
+    int status = 0; /* Servers can be replaced but never removed. */
     ASSERT(s != NULL);
-    if (fate == HTTP_ANSWERED || fate == HTTP_ANSWER_LOST) {
+    if (outcome == HTTP_REPLIED || outcome == HTTP_REPLY_LOST) {
         status = next_status(s);
-    } else if (fate == HTTP_ERROR) {
+    } else if (outcome == HTTP_ERROR) {
         status = STATUS_UNAVAILABLE;
     }
     if (all->count == all->capacity) {
@@ -155,22 +156,23 @@ uint64_t http_servers_receive(struct http_servers *all, const struct http_incomi
     return all->count++;
 }
 
-void http_servers_answered(struct http_servers *all, uint64_t number)
+void http_servers_mark_delivered(struct http_servers *all, uint64_t number)
 {
     ASSERT(number < all->count);
-    all->received[number].answered = true;
+    all->received[number].replied = true;
 }
 
-void http_servers_answer(const struct http_servers *all, uint64_t number, struct buffer *out)
+void http_servers_write_response(const struct http_servers *all, uint64_t number,
+                                 struct buffer *out)
 {
     const struct http_received *r = http_servers_received(all, number);
-    const struct server *s = find(all, r->url);
+    const struct server *s = find_server(all, r->url);
     ASSERT(s != NULL);
-    write_http_answer(out, &(struct http_answer){
-                               .status = r->status,
-                               .fields = s->rule.fields,
-                               .body = s->rule.body,
-                           });
+    write_http_reply(out, &(struct http_reply){
+                              .status = r->status,
+                              .fields = s->rule.fields,
+                              .body = s->rule.body,
+                          });
 }
 
 uint64_t http_servers_count(const struct http_servers *all)

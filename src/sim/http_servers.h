@@ -1,5 +1,5 @@
-/* HTTP servers as a scenario describes them, and every request that one of them received: the
- * world's own account, whatever scripts believe. Times are those of the caller's clock, in µs. */
+/* Mock HTTP servers defined by a scenario, with an authoritative record of the requests they
+ * received. Times are in microseconds on the caller's clock. */
 #ifndef MK_SIM_HTTP_SERVERS_H
 #define MK_SIM_HTTP_SERVERS_H
 
@@ -15,39 +15,39 @@
 enum { HTTP_SERVER_STATUSES_MAX = 32 };
 
 struct http_server_rule {
-    /* Answers for all that begins with it: the longest such counts. As url_text() has it. */
+    /* URL prefix in url_text() form. The longest matching prefix wins. */
     const char *url;
-    /* Of its answers, one after another; the last one for all that come later. */
+    /* Status codes of successive responses. The last code repeats. */
     int statuses[HTTP_SERVER_STATUSES_MAX];
     uint32_t statuses_count;
     struct bytes body;
-    struct bytes fields;     /* encoded as in wire/http_answer.h; empty: none */
-    struct sim_span latency; /* from the request to the answer */
-    double fails;            /* chance that a request fails, in one of the ways below */
+    struct bytes fields;     /* MessagePack header list; may be empty */
+    struct sim_span latency; /* response latency */
+    double failure_rate;     /* failure probability; see enum http_outcome */
     bool down;               /* refuses connections */
-    uint32_t refuses;        /* hosts that cannot reach it: a bit each */
+    uint32_t blocked_hosts;  /* bitmask of hosts that cannot connect */
 };
 
-/* What becomes of one request. Each way to fail is as likely as the others. */
-enum http_fate {
-    HTTP_ANSWERED,
-    HTTP_REFUSED,      /* no connection: it is not received */
-    HTTP_LOST,         /* the connection breaks before it is received */
-    HTTP_ANSWER_LOST,  /* it is received, then the connection breaks */
-    HTTP_NOT_ANSWERED, /* it is received, nothing comes back */
-    HTTP_ERROR,        /* it is received, and answered with 503 */
-    HTTP_FATES
+/* Outcome of a request. All failure modes are equally likely. */
+enum http_outcome {
+    HTTP_REPLIED,
+    HTTP_CONNECT_FAILED, /* connection refused */
+    HTTP_LOST,           /* connection lost before the request arrives */
+    HTTP_REPLY_LOST,     /* connection lost after the request arrives */
+    HTTP_NO_RESPONSE,    /* request arrives, but the server never responds */
+    HTTP_ERROR,          /* server responds with 503 */
+    HTTP_OUTCOME_COUNT
 };
 
 /* A request that was received. */
 struct http_received {
     uint32_t host;
-    char *method, *url, *body; /* body ends with a zero that does not count */
+    char *method, *url, *body; /* body_size excludes the NUL terminator */
     size_t body_size;
-    struct slice fields; /* encoded as in wire/http_answer.h */
+    struct slice fields; /* MessagePack header list */
     uint64_t at_us;
-    int status;    /* of the answer; 0: none was sent */
-    bool answered; /* the answer was there, and whoever asked still lived and waited */
+    int status;   /* response status, or 0 if none was sent */
+    bool replied; /* the response reached a waiting client */
 };
 
 struct http_servers;
@@ -55,26 +55,27 @@ struct http_servers *http_servers_new(void);
 /* Accepts NULL. */
 void http_servers_free(struct http_servers *all);
 
-/* Replaces the one of that url, and begins its statuses anew. Copied. */
+/* Copies a rule, replacing any rule for the same URL and restarting its status sequence. */
 void http_servers_define(struct http_servers *all, const struct http_server_rule *rule);
-/* Who answers url. NULL: nobody. Valid until the next definition. */
+/* Returns the rule matching url, or NULL. Valid until the next http_servers_define(). */
 const struct http_server_rule *http_servers_find(const struct http_servers *all, const char *url);
 
-enum http_fate http_servers_draw(const struct http_server_rule *rule, uint32_t host,
-                                 struct rng *rng);
+enum http_outcome http_servers_pick_outcome(const struct http_server_rule *rule, uint32_t host,
+                                            struct rng *rng);
 
 struct http_incoming {
     uint32_t host;
     const char *method, *url;
     struct bytes fields, body;
 };
-/* The server receives a request, and decides on the status of its answer (0 for a fate without
- * one). Its number. */
+/* Records a request, selects its response status (0 if there is no response) and returns the
+ * request number. */
 uint64_t http_servers_receive(struct http_servers *all, const struct http_incoming *request,
-                              enum http_fate fate, uint64_t now_us);
-void http_servers_answered(struct http_servers *all, uint64_t number);
-/* Append the answer to a request that was received, as in wire/http_answer.h. */
-void http_servers_answer(const struct http_servers *all, uint64_t number, struct buffer *out);
+                              enum http_outcome outcome, uint64_t now_us);
+void http_servers_mark_delivered(struct http_servers *all, uint64_t number);
+/* Appends the encoded response to a recorded request. */
+void http_servers_write_response(const struct http_servers *all, uint64_t number,
+                                 struct buffer *out);
 uint64_t http_servers_count(const struct http_servers *all);
 const struct http_received *http_servers_received(const struct http_servers *all, uint64_t number);
 

@@ -1,31 +1,26 @@
-/* The invariants of Raft and of the node around it, checked after everything that any process does.
+/* Checks Raft and node invariants after every simulated event. The first violation stops the
+ * simulation.
  *
- * The checker watches from outside (sim_watch): it keeps its own account of who voted for whom,
- * what every log holds, what a disk has synced and what was committed, and never asks the code
- * under test whether it was right. A check costs the same however long the logs are: what two logs
- * have in common is compared by one hash of their prefix.
+ * The checker observes nodes through struct sim_watch and keeps an independent model of votes,
+ * logs, synced data and commits. Logs are compared by prefix hash, so the cost of a check does not
+ * depend on log length.
  *
- *     election safety       at most one leader in a term                               §5.2
- *     leader append-only    a leader never drops entries of its log                    §5.3
- *     log matching          same index and term: same log up to there                  §5.3
- *     leader completeness   a leader has all that was committed in earlier terms       §5.4
- *     state machine safety  same entry, outcome and state hash at the same index       §5.4.3
- *     snapshots             what one leaves out was committed; the state that it restores is that
- *                           of replaying the log up to there                           §7
- *     monotonic             term, vote within a term, commit and applied index
- *     durability            what leaves a node is covered by a sync before; it is still there
- *                           after a crash; what is committed is on the disks of a majority
- *     progress              match < next; match is in the follower's log, on its disk
- *     lease                 no two nodes hold it at once, in true time
- *     elapsed time          never goes back in the log, never runs faster than a clock may
- *     once                  a command changes the state once
- *     scripts               a commit hook is told each entry once in a run, in order, without holes
- *                           but for gaps it was told of; no leader-only work of an older leadership
- *                           runs after that of a newer one began; what waits for scripts is bounded
- *
- *     memory                what waits in a node for its peers, disk and clients is bounded
- *
- * The first violation stops the world. */
+ *   Election safety: at most one leader per term (§5.2).
+ *   Leader append-only: a leader never truncates its log (§5.3).
+ *   Log matching: equal index and term imply equal prefixes (§5.3).
+ *   Leader completeness: a leader has all entries committed in earlier terms (§5.4).
+ *   State machine safety: entry, outcome and state hash agree at each index (§5.4.3).
+ *   Snapshots: cover only committed entries and are equivalent to replay (§7).
+ *   Monotonicity: term, vote, commit index and applied index never regress.
+ *   Durability: state is synced before it is announced, and survives crashes.
+ *   Commitment: committed entries are durable on a majority.
+ *   Progress: match < next, and match is durable on the follower.
+ *   Leases: no two nodes hold the lease simultaneously.
+ *   Cluster time: is monotonic in the log and stays within the drift bound.
+ *   Deduplication: each command takes effect at most once.
+ *   Commit hooks: see each entry once per run, in order, except for reported gaps.
+ *   Leader-only tasks: never run after tasks of a newer leader have started.
+ *   Memory: peer, disk, client and script queues are bounded. */
 #ifndef MK_SIM_SAFETY_H
 #define MK_SIM_SAFETY_H
 
@@ -38,7 +33,7 @@
 
 struct safety;
 
-/* Of what a node keeps in memory: its options, with the defaults filled in. */
+/* Node memory limits, with defaults applied. */
 struct safety_limits {
     uint64_t pending;
     uint64_t cache_bytes, uncommitted_bytes, window_bytes, append_bytes;
@@ -47,26 +42,26 @@ struct safety_limits {
 struct safety_options {
     uint32_t hosts;
     bool unique_values;             /* no two commands set the same value */
-    uint32_t voters;                /* the hosts that vote at first: a set of bits */
+    uint32_t voters;                /* bitmask of initial voters */
     const raft_id *ids;             /* borrowed */
     struct sim_process *const *all; /* borrowed, filled in before the world runs */
-    bool leases; /* clocks keep within the drift bound: leases exclude each other */
+    bool leases;                    /* check lease exclusivity (requires bounded drift) */
     uint32_t drift_permille;
-    bool leader_work; /* leases are on, so leader-only work excludes each other too */
+    bool leader_work; /* also check exclusivity of leader-only tasks */
     struct script_limits script_limits;
     struct safety_limits limits;
-    /* A vote or an acknowledgement has just left this host: a good moment for a fault. Not to be
-     * acted on from inside. May be NULL. */
+    /* Optional callback after a host sends a vote or acknowledgment, a good time to inject a fault.
+     * The fault must be scheduled rather than injected from the callback. */
     void (*promised)(void *ctx, uint32_t host);
     void *ctx;
-    /* The same for the steps of taking, sending and installing snapshots. */
+    /* Similar callback for each step of taking, sending or installing a snapshot. */
     void (*in_transfer)(void *ctx, uint32_t host);
     void *in_transfer_ctx;
-    /* Told what the checker was told (struct sim_watch), after it. May be NULL. */
-    void (*refused)(void *ctx, uint32_t host, enum err err, const char *why);
+    /* Optional observers, called after the checker's own sim_watch callbacks. */
+    void (*rejected)(void *ctx, uint32_t host, enum err err, const char *errmsg);
     void (*applied)(void *ctx, uint32_t host, struct raft_pos pos, const struct entry *entry,
                     enum err outcome, bool duplicate);
-    void *told_ctx;
+    void *observer_ctx;
 };
 
 struct safety *safety_new(struct world *w, struct timeline *timeline,
@@ -81,22 +76,22 @@ struct safety_violation {
     const char *rule;
     char text[400];
 };
-/* NULL while all is well. */
+/* Returns the first violation, or NULL. */
 const struct safety_violation *safety_violation(const struct safety *s);
-/* A check of the caller's own failed. */
+/* Records a violation and stops the simulation. */
 void safety_fail(struct safety *s, uint32_t host, const char *rule, const char *format, ...)
     __attribute__((format(printf, 4, 5)));
 
-/* What the disk of this host held is gone, and what was promised on the strength of it. */
-void safety_forget_disk(struct safety *s, uint32_t host);
+/* Discards the durability state and obligations of a host whose disk was wiped. */
+void safety_reset_disk(struct safety *s, uint32_t host);
 
-/* Clocks have left the drift bound: leases are not checked any more. */
-void safety_forget_leases(struct safety *s);
+/* Disables lease checks after clocks have exceeded the drift bound. */
+void safety_disable_lease_checks(struct safety *s);
 
-/* What is committed, as far as any node has seen. */
+/* Returns the highest commit index seen on any node. */
 raft_index safety_committed(const struct safety *s);
-/* The index at which the command that carries this value took effect; 0: not yet. A command of the
- * simulated clients is ["set", {key =, value =}], each value unique. */
+/* Returns the index at which the command that sets this value was applied, or 0. Simulated clients
+ * send ["set", {key =, value =}] with unique values. */
 raft_index safety_command_index(const struct safety *s, struct bytes value);
 
 struct safety_stats {
@@ -104,19 +99,19 @@ struct safety_stats {
     uint64_t elections;
     uint64_t restarts;
     uint64_t applied;
-    uint64_t snapshots; /* for which a log was compacted */
+    uint64_t snapshots; /* snapshots taken */
     uint64_t installs;
     raft_term term_max;
-    uint64_t commits_told; /* to hooks */
-    uint64_t gaps_told;
+    uint64_t commits_delivered; /* delivered to hooks */
+    uint64_t gaps_reported;
     uint64_t leader_slices;
-    uint64_t ends[SIM_ENDS];     /* of processes, by enum sim_end */
-    uint64_t refused[ERR_COUNT]; /* starts, by reason */
+    uint64_t ends[SIM_ENDS];      /* process exits, by enum sim_end */
+    uint64_t rejected[ERR_COUNT]; /* failed starts, by error */
     uint64_t received[RAFT_MESSAGE_COUNT];
-    uint64_t certificates;
-    uint64_t duplicates; /* commands that came again, and were known */
-    uint64_t configs;    /* committed */
-    uint64_t restored;   /* states that were compared with those of replaying */
+    uint64_t exit_proofs;
+    uint64_t duplicates; /* deduplicated commands */
+    uint64_t configs;    /* committed membership entries */
+    uint64_t restored;   /* restored states checked against replay */
 };
 const struct safety_stats *safety_stats(const struct safety *s);
 

@@ -1,9 +1,9 @@
-/* What the disks hold, and what was promised on the strength of it.
+/* Durability invariants.
  *
- * A write that the core asked for is durable at the earliest when a disk job that started after it
- * was asked for has ended, with a successful sync in it. That bound needs no knowledge of the core
- * or the store, so neither can deceive it. And what was promised must still be there whenever the
- * node starts again: the simulated disk keeps only what it must. */
+ * A write can be durable only after a disk job that started after the request has completed with a
+ * successful sync. This bound is independent of the Raft core and the store, so bugs there cannot
+ * mask a violation. Announced terms, votes and acknowledged entries must also survive every
+ * restart. */
 #include <string.h>
 
 #include "base/alloc.h"
@@ -11,7 +11,7 @@
 
 void safety_durable_started(struct safety *s, uint32_t host)
 {
-    struct watched *h = &s->hosts[host];
+    struct host_model *h = &s->hosts[host];
     raft_status(node_raft(h->node), &s->status);
     const struct raft_status *found = &s->status;
     h->writes_count = 0;
@@ -19,28 +19,29 @@ void safety_durable_started(struct safety *s, uint32_t host)
     h->durable_vote = found->vote;
     h->durable_index = found->last.index;
     if (found->term < h->promised_term) {
-        safety_fail(s, host, "promises survive", "it spoke in term %llu and starts in term %llu",
+        safety_fail(s, host, "promises survive",
+                    "sent messages in term %llu but restarted in term %llu",
                     (unsigned long long)h->promised_term, (unsigned long long)found->term);
     }
     const uint64_t *vote =
         pair_map_get(&s->votes, (struct pair_key){.a = s->options.ids[host], .b = found->term});
     if (vote != NULL && *vote != found->vote) {
         safety_fail(s, host, "promises survive",
-                    "in term %llu it voted for %016llx and now finds %016llx",
+                    "in term %llu, voted for %016llx but recovered a vote for %016llx",
                     (unsigned long long)found->term, (unsigned long long)*vote,
                     (unsigned long long)found->vote);
     }
     if (h->promised_index > 0 && safety_log_hash(s, host, h->promised_index) != h->promised_hash) {
         safety_fail(s, host, "promises survive",
-                    "it acknowledged its log up to %llu, which has gone or changed",
+                    "entries acknowledged up to %llu were lost or changed",
                     (unsigned long long)h->promised_index);
     }
 }
 
-/* Whatever stood at from and after it counts no more. */
+/* Discards durability state for indexes >= from. */
 static void truncate(struct safety *s, uint32_t host, raft_index from)
 {
-    struct watched *h = &s->hosts[host];
+    struct host_model *h = &s->hosts[host];
     if (h->durable_index >= from) {
         h->durable_index = from - 1;
     }
@@ -52,15 +53,16 @@ static void truncate(struct safety *s, uint32_t host, raft_index from)
 
 void safety_durable_replaced(struct safety *s, uint32_t host, raft_index last)
 {
-    struct watched *h = &s->hosts[host];
+    struct host_model *h = &s->hosts[host];
     h->durable_index = last;
     h->promised_index = last;
     h->promised_hash = safety_log_hash(s, host, last);
 }
 
-void safety_durable_asked(struct safety *s, uint32_t host, const struct raft_effects *effects)
+void safety_durable_record_write(struct safety *s, uint32_t host,
+                                 const struct raft_effects *effects)
 {
-    struct watched *h = &s->hosts[host];
+    struct host_model *h = &s->hosts[host];
     if (effects->persist.truncate_from != 0) {
         truncate(s, host, effects->persist.truncate_from);
     }
@@ -81,7 +83,7 @@ void safety_durable_asked(struct safety *s, uint32_t host, const struct raft_eff
 
 void safety_durable_synced(struct safety *s, uint32_t host, uint64_t ordinal)
 {
-    struct watched *h = &s->hosts[host];
+    struct host_model *h = &s->hosts[host];
     size_t done = 0;
     while (done < h->writes_count && h->writes[done].jobs_started < ordinal) {
         const struct pending_write *w = &h->writes[done++];
@@ -92,7 +94,7 @@ void safety_durable_synced(struct safety *s, uint32_t host, uint64_t ordinal)
         if (w->hi > w->lo) {
             h->durable_index = w->hi - 1;
         }
-        /* Entries of this write that a later one has dropped do not count. */
+        /* Exclude entries truncated by a later write. */
         for (size_t later = done; later < h->writes_count; later++) {
             raft_index from = h->writes[later].truncate_from;
             if (from != 0 && h->durable_index >= from) {
@@ -106,12 +108,12 @@ void safety_durable_synced(struct safety *s, uint32_t host, uint64_t ordinal)
     }
 }
 
-void safety_durable_sent(struct safety *s, uint32_t host, const struct raft_message *m)
+void safety_durable_check_message(struct safety *s, uint32_t host, const struct raft_message *m)
 {
-    struct watched *h = &s->hosts[host];
+    struct host_model *h = &s->hosts[host];
     if (m->term > h->durable_term) {
-        safety_fail(s, host, "nothing is said before it is durable",
-                    "%s in term %llu, while the disk has term %llu at most",
+        safety_fail(s, host, "persist before send",
+                    "sent %s in term %llu, but the durable term is at most %llu",
                     raft_message_name(m->type), (unsigned long long)m->term,
                     (unsigned long long)h->durable_term);
     }
@@ -125,8 +127,8 @@ void safety_durable_sent(struct safety *s, uint32_t host, const struct raft_mess
         vote = m->to;
     }
     if (vote != 0 && m->term == h->durable_term && h->durable_vote != vote) {
-        safety_fail(s, host, "nothing is said before it is durable",
-                    "a vote for %016llx in term %llu, while the disk has one for %016llx",
+        safety_fail(s, host, "persist before send",
+                    "sent a vote for %016llx in term %llu, but the durable vote is for %016llx",
                     (unsigned long long)vote, (unsigned long long)m->term,
                     (unsigned long long)h->durable_vote);
     }
@@ -136,8 +138,8 @@ void safety_durable_sent(struct safety *s, uint32_t host, const struct raft_mess
     if (accepts || installed) {
         raft_index match = accepts ? m->append_reply.match : m->install_snapshot_reply.last.index;
         if (match > h->durable_index) {
-            safety_fail(s, host, "nothing is said before it is durable",
-                        "it acknowledges up to %llu, while the disk has %llu at most",
+            safety_fail(s, host, "persist before send",
+                        "acknowledged index %llu, but the durable index is at most %llu",
                         (unsigned long long)match, (unsigned long long)h->durable_index);
         }
         if (match > h->promised_index) {
@@ -153,7 +155,7 @@ bool safety_durable_on_majority(const struct safety *s, uint32_t voters, raft_in
     uint32_t holders = 0, all = 0;
     for (uint32_t i = 0; i < s->options.hosts; i++) {
         if ((voters >> i & 1) != 0) {
-            const struct watched *h = &s->hosts[i];
+            const struct host_model *h = &s->hosts[i];
             all++;
             holders += h->durable_index >= index && safety_log_hash(s, i, index) == hash;
         }

@@ -1,4 +1,4 @@
-/* What the logs hold, what is committed and applied. */
+/* Invariants on log contents, commits and applied entries. */
 #include <stdlib.h>
 #include <xxhash.h>
 
@@ -9,13 +9,13 @@
 
 uint64_t safety_log_hash(const struct safety *s, uint32_t host, raft_index index)
 {
-    const struct watched *h = &s->hosts[host];
+    const struct host_model *h = &s->hosts[host];
     return index <= h->length && h->hashes != NULL ? h->hashes[index] : 0;
 }
 
 static void push_hash(struct safety *s, uint32_t host, uint64_t hash)
 {
-    struct watched *h = &s->hosts[host];
+    struct host_model *h = &s->hosts[host];
     if (h->length + 1 >= h->capacity) {
         h->capacity = h->capacity == 0 ? 256 : h->capacity * 2;
         h->hashes = alloc_resize(h->hashes, h->capacity, sizeof *h->hashes);
@@ -28,8 +28,8 @@ static void push_hash(struct safety *s, uint32_t host, uint64_t hash)
     h->voters[h->length] = voters != NULL ? (uint32_t)*voters : h->voters[h->length - 1];
 }
 
-/* An entry with a configuration: who votes from here on (thesis §4.1). */
-static void note_config(struct safety *s, uint32_t host, uint64_t hash, struct bytes body)
+/* Records the voters of a configuration entry (thesis §4.1). */
+static void record_config(struct safety *s, uint32_t host, uint64_t hash, struct bytes body)
 {
     struct entry entry;
     struct membership members;
@@ -37,7 +37,7 @@ static void note_config(struct safety *s, uint32_t host, uint64_t hash, struct b
         return;
     }
     if (membership_decode(entry.payload, &members) != ERR_OK) {
-        safety_fail(s, host, "log", "an entry with members that cannot be read");
+        safety_fail(s, host, "log", "cannot decode membership entry");
         return;
     }
     uint32_t voters = 0;
@@ -50,14 +50,14 @@ static void note_config(struct safety *s, uint32_t host, uint64_t hash, struct b
 
 uint32_t safety_log_voters(const struct safety *s, uint32_t host)
 {
-    const struct watched *h = &s->hosts[host];
+    const struct host_model *h = &s->hosts[host];
     return h->length > 0 ? h->voters[h->length] : s->options.voters;
 }
 
-/* The next entry of the host's log: its place among all that were ever written. */
-static void take_entry(struct safety *s, uint32_t host, const struct raft *core)
+/* Records the host's next log entry and checks log matching. */
+static void record_entry(struct safety *s, uint32_t host, const struct raft *core)
 {
-    struct watched *h = &s->hosts[host];
+    struct host_model *h = &s->hosts[host];
     raft_index index = h->length + 1;
     raft_term term = raft_term_at(core, index);
     const struct pair_key key = {.a = index, .b = term};
@@ -67,7 +67,8 @@ static void take_entry(struct safety *s, uint32_t host, const struct raft *core)
     if (!node_log_entry(h->node, index, &logged_term, &body)) {
         const uint64_t *known = pair_map_get(&s->prefixes, key);
         if (known == NULL) {
-            safety_fail(s, host, "log matching", "entry (%llu, term %llu) comes from nowhere",
+            safety_fail(s, host, "log matching",
+                        "entry (%llu, term %llu) was never appended by any node",
                         (unsigned long long)index, (unsigned long long)term);
         }
         push_hash(s, host, known != NULL ? *known : 0);
@@ -82,16 +83,16 @@ static void take_entry(struct safety *s, uint32_t host, const struct raft *core)
     if (pair_map_put(&s->prefixes, key, hash) != hash) {
         safety_fail(
             s, host, "log matching",
-            "its log up to (%llu, term %llu) differs from another with the same entry there",
+            "log prefix up to (%llu, term %llu) differs from another log containing that entry",
             (unsigned long long)index, (unsigned long long)term);
     }
-    note_config(s, host, hash, body);
+    record_config(s, host, hash, body);
     push_hash(s, host, hash);
 }
 
-static void take_appended(struct safety *s, uint32_t host)
+static void record_appended(struct safety *s, uint32_t host)
 {
-    struct watched *h = &s->hosts[host];
+    struct host_model *h = &s->hosts[host];
     const struct raft *core = node_raft(h->node);
     raft_index last = raft_last_index(core);
     if (last < h->length) {
@@ -100,13 +101,13 @@ static void take_appended(struct safety *s, uint32_t host)
         h->length = last;
     }
     while (h->length < last && !s->failed) {
-        take_entry(s, host, core);
+        record_entry(s, host, core);
     }
 }
 
 void safety_log_replaced(struct safety *s, uint32_t host, struct raft_pos base)
 {
-    struct watched *h = &s->hosts[host];
+    struct host_model *h = &s->hosts[host];
     h->length = 0;
     if (base.index == 0) {
         return;
@@ -115,8 +116,8 @@ void safety_log_replaced(struct safety *s, uint32_t host, struct raft_pos base)
     const uint64_t *known = pair_map_get(&s->prefixes, key);
     if (base.index > s->committed_count || known == NULL ||
         *known != s->committed[base.index].hash) {
-        safety_fail(s, host, "snapshots hold what was committed",
-                    "its log begins after (%llu, term %llu), which nobody has committed",
+        safety_fail(s, host, "snapshots contain only committed entries",
+                    "log starts after uncommitted entry (%llu, term %llu)",
                     (unsigned long long)base.index, (unsigned long long)base.term);
         return;
     }
@@ -125,11 +126,11 @@ void safety_log_replaced(struct safety *s, uint32_t host, struct raft_pos base)
     }
 }
 
-/* What it acknowledged once may have been replaced by what was committed instead. Then its word is
- * good for that, from now on. */
-static void follow_promise(struct safety *s, uint32_t host, raft_index base)
+/* A snapshot may replace acknowledged entries that were never committed. The durability obligation
+ * then moves to the snapshot's prefix. */
+static void rebase_promise(struct safety *s, uint32_t host, raft_index base)
 {
-    struct watched *h = &s->hosts[host];
+    struct host_model *h = &s->hosts[host];
     if (base > 0 && base <= s->committed_count &&
         safety_log_hash(s, host, base) != s->committed[base].hash) {
         h->promised_index = base;
@@ -139,18 +140,18 @@ static void follow_promise(struct safety *s, uint32_t host, raft_index base)
 
 void safety_log_started(struct safety *s, uint32_t host)
 {
-    struct watched *h = &s->hosts[host];
+    struct host_model *h = &s->hosts[host];
     raft_status(node_raft(h->node), &s->status);
     struct raft_pos base = s->status.snapshot;
-    follow_promise(s, host, base.index);
+    rebase_promise(s, host, base.index);
     safety_log_replaced(s, host, base);
-    take_appended(s, host);
+    record_appended(s, host);
     safety_log_restored(s, host, h->last_applied);
 }
 
 void safety_log_truncated(struct safety *s, uint32_t host, raft_index from)
 {
-    struct watched *h = &s->hosts[host];
+    struct host_model *h = &s->hosts[host];
     if (from <= h->length) {
         h->length = from - 1;
     }
@@ -170,10 +171,10 @@ static struct committed *committed_at(struct safety *s, raft_index index)
     return &s->committed[index];
 }
 
-/* The first to see these committed is their leader: they must survive the loss of a minority. */
-static void newly_committed(struct safety *s, uint32_t host)
+/* Records newly committed entries and checks that they are durable on a majority. */
+static void record_commits(struct safety *s, uint32_t host)
 {
-    const struct watched *h = &s->hosts[host];
+    const struct host_model *h = &s->hosts[host];
     raft_index lo = s->committed_count + 1;
     raft_index hi = h->commit_index;
     for (raft_index i = lo; i <= hi; i++) {
@@ -181,11 +182,11 @@ static void newly_committed(struct safety *s, uint32_t host)
         c->hash = safety_log_hash(s, host, i);
         c->term = h->term;
     }
-    /* §5.4.2: what a leader commits by counting replicas is of its own term. */
+    /* §5.4.2: a leader commits only entries from its current term by counting replicas. */
     raft_term term = raft_term_at(node_raft(h->node), hi);
     if (h->role == RAFT_LEADER && term != h->term) {
         safety_fail(s, host, "own-term commit",
-                    "the leader of term %llu commits up to entry %llu, which is of term %llu",
+                    "leader of term %llu committed up to entry %llu from term %llu",
                     (unsigned long long)h->term, (unsigned long long)hi, (unsigned long long)term);
     }
     if (!safety_durable_on_majority(s, safety_log_voters(s, host), hi,
@@ -198,7 +199,7 @@ static void newly_committed(struct safety *s, uint32_t host)
 
 static void check_committed(struct safety *s, uint32_t host)
 {
-    const struct watched *h = &s->hosts[host];
+    const struct host_model *h = &s->hosts[host];
     if (h->commit_index > h->length) {
         safety_fail(s, host, "commit index", "commit index %llu, last entry %llu",
                     (unsigned long long)h->commit_index, (unsigned long long)h->length);
@@ -208,23 +209,23 @@ static void check_committed(struct safety *s, uint32_t host)
         raft_index common = s->committed_count;
         if (common > 0 && s->committed[common].hash != safety_log_hash(s, host, common)) {
             safety_fail(s, host, "committed entries stay",
-                        "its log differs from what was committed up to %llu",
+                        "log differs from the committed prefix up to %llu",
                         (unsigned long long)common);
             return;
         }
-        newly_committed(s, host);
+        record_commits(s, host);
     } else if (h->commit_index > 0 &&
                s->committed[h->commit_index].hash != safety_log_hash(s, host, h->commit_index)) {
         safety_fail(s, host, "committed entries stay",
-                    "its log differs from what was committed up to %llu",
+                    "log differs from the committed prefix up to %llu",
                     (unsigned long long)h->commit_index);
     }
 }
 
-/* §5.4: what was committed in an earlier term is in the new leader's log. */
+/* Checks that a new leader has all entries committed in earlier terms (§5.4). */
 static void check_completeness(struct safety *s, uint32_t host)
 {
-    struct watched *h = &s->hosts[host];
+    struct host_model *h = &s->hosts[host];
     raft_term term = h->leader_since;
     if (term == 0) {
         return;
@@ -236,15 +237,15 @@ static void check_completeness(struct safety *s, uint32_t host)
     }
     if (i > 0 && safety_log_hash(s, host, i) != s->committed[i].hash) {
         safety_fail(s, host, "leader completeness",
-                    "the leader of term %llu has not what was committed up to %llu in term %llu",
+                    "leader of term %llu lacks entries committed up to %llu in term %llu",
                     (unsigned long long)term, (unsigned long long)i,
                     (unsigned long long)s->committed[i].term);
     }
 }
 
-void safety_log_handled(struct safety *s, uint32_t host)
+void safety_log_check(struct safety *s, uint32_t host)
 {
-    take_appended(s, host);
+    record_appended(s, host);
     if (!s->failed) {
         check_completeness(s, host);
         check_committed(s, host);
@@ -253,7 +254,7 @@ void safety_log_handled(struct safety *s, uint32_t host)
 
 /* ---- applied -------------------------------------------------------------------------------- */
 
-/* The value in ["set", {key =, value =}]; empty if the payload is something else. */
+/* Returns the value of a ["set", {key =, value =}] command, or empty bytes for other payloads. */
 static struct bytes command_value(struct bytes payload)
 {
     struct bytes value = {0};
@@ -272,10 +273,9 @@ static struct bytes command_value(struct bytes payload)
     return reader_end(&r) == ERR_OK ? value : (struct bytes){0};
 }
 
-/* The two ways to know a command again: the number that it has in its session, and, where every
- * client writes values of its own, the value: that tells too when sessions themselves are at fault.
- */
-static struct pair_key number_key(const struct entry *entry)
+/* Duplicates are detected by session and sequence number or, if clients write unique values, by
+ * value. The latter also catches bugs in session handling. */
+static struct pair_key sequence_key(const struct entry *entry)
 {
     return (struct pair_key){.a = XXH3_64bits(entry->session, sizeof entry->session),
                              .b = entry->seq << 1};
@@ -286,8 +286,8 @@ static struct pair_key value_key(struct bytes value)
     return (struct pair_key){.a = XXH3_64bits(value.data, value.size), .b = 1};
 }
 
-static void check_once(struct safety *s, uint32_t host, raft_index index, struct pair_key key,
-                       struct bytes value)
+static void check_applied_once(struct safety *s, uint32_t host, raft_index index,
+                               struct pair_key key, struct bytes value)
 {
     raft_index first = pair_map_put(&s->commands, key, index);
     if (first != index) {
@@ -312,7 +312,7 @@ static uint64_t state_hash_of(const struct safety *s, uint32_t host)
 bool safety_log_is_disputed(const struct safety *s, raft_index index)
 {
     for (uint32_t i = 0; i < s->options.hosts; i++) {
-        if (s->hosts[i].node != NULL && node_is_disputed(s->hosts[i].node, index)) {
+        if (s->hosts[i].node != NULL && node_may_diverge_at(s->hosts[i].node, index)) {
             return true;
         }
     }
@@ -328,8 +328,8 @@ void safety_log_restored(struct safety *s, uint32_t host, raft_index last)
     bool same =
         last <= s->committed_count && s->committed[last].state_hash == state_hash_of(s, host);
     if (!same && !safety_log_is_disputed(s, last)) {
-        safety_fail(s, host, "a snapshot restores what replaying gives",
-                    "its state at %llu is not that of the nodes that came there by applying",
+        safety_fail(s, host, "snapshot matches replay",
+                    "restored state at index %llu differs from the state reached by log replay",
                     (unsigned long long)last);
     }
 }
@@ -341,13 +341,13 @@ void safety_log_applied(struct safety *s, uint32_t host, struct raft_pos pos,
     uint64_t hash = safety_hash(pos.term, (uint64_t)entry->kind);
     hash = safety_hash(hash, (uint64_t)outcome << 1 | duplicate);
     hash = safety_hash(hash, XXH3_64bits(entry->payload.data, entry->payload.size));
-    hash = safety_hash(hash, (uint64_t)entry->elapsed_ms);
+    hash = safety_hash(hash, (uint64_t)entry->cluster_time_ms);
     hash = safety_hash(hash, (uint64_t)entry->wall_ms);
     hash = safety_hash(hash, state.lo);
     hash = safety_hash(hash, state.hi) | 1;
     world_mix(s->world, pos.index, hash);
     if (pos.index > s->committed_count) {
-        safety_log_handled(s, host);
+        safety_log_check(s, host);
     }
     struct committed *c = committed_at(s, pos.index);
     if (c->applied_hash == 0 || (c->applied_hash != hash && safety_log_is_disputed(s, pos.index))) {
@@ -356,18 +356,19 @@ void safety_log_applied(struct safety *s, uint32_t host, struct raft_pos pos,
         s->stats.configs += entry->kind == ENTRY_CONFIG;
         s->stats.duplicates += duplicate;
     } else if (c->applied_hash != hash) {
-        safety_fail(s, host, "state machine safety",
-                    "entry %llu (term %llu), its outcome (%s%s) or the state after it differs from "
-                    "that of another node",
-                    (unsigned long long)pos.index, (unsigned long long)pos.term, err_name(outcome),
-                    duplicate ? ", duplicate" : "");
+        safety_fail(
+            s, host, "state machine safety",
+            "nodes disagree on entry %llu (term %llu), its outcome (%s%s) or the resulting state",
+            (unsigned long long)pos.index, (unsigned long long)pos.term, err_name(outcome),
+            duplicate ? ", duplicate" : "");
     }
     if (entry->kind == ENTRY_COMMAND && outcome == ERR_OK && !duplicate) {
         struct bytes value = command_value(entry->payload);
         if (s->options.unique_values && value.size > 0) {
-            check_once(s, host, pos.index, value_key(value), value);
+            check_applied_once(s, host, pos.index, value_key(value), value);
         } else if (entry->seq > 0) {
-            check_once(s, host, pos.index, number_key(entry), bytes_of_string("a command"));
+            check_applied_once(s, host, pos.index, sequence_key(entry),
+                               bytes_of_string("a command"));
         }
     }
 }

@@ -1,53 +1,53 @@
-/* What scripts are told, and when they work. */
+/* Invariants on commit delivery, leader-only tasks and script queues. */
 #include <string.h>
 
 #include "base/alloc.h"
 #include "sim/safety_internal.h"
 #include "wire/reader.h"
 
-enum { OWN_REQUESTS_MAX = 64 }; /* of a host: beside those of its tasks */
+enum { INTERNAL_REQUESTS_MAX = 64 }; /* allowance for the script host's internal requests */
 
-static struct timeline_at at_host(const struct safety *s, uint32_t host)
+static struct timeline_at timeline_position(const struct safety *s, uint32_t host)
 {
     return (struct timeline_at){.time_us = world_now_us(s->world), .host = host};
 }
 
 void safety_scripts_started(struct safety *s, uint32_t host)
 {
-    s->hosts[host].told_count = 0;
+    s->hosts[host].cursors_count = 0;
     s->hosts[host].gaps_count = 0;
 }
 
-static void on_said(void *ctx, uint32_t host, const char *line)
+static void on_script_log(void *ctx, uint32_t host, const char *line)
 {
     struct safety *s = ctx;
-    timeline_note(s->timeline, at_host(s, host), "script: %s", line);
+    timeline_note(s->timeline, timeline_position(s, host), "script: %s", line);
 }
 
-static void on_scripts_refused(void *ctx, uint32_t host, const char *why)
+static void on_script_load_failed(void *ctx, uint32_t host, const char *errmsg)
 {
-    safety_fail(ctx, host, "scripts can be loaded", "%s", why);
+    safety_fail(ctx, host, "scripts can be loaded", "%s", errmsg);
 }
 
 /* ---- commits --------------------------------------------------------------------------------- */
 
-static struct told_commits *commits_of(struct watched *h, uint64_t cursor)
+static struct commit_cursor *get_cursor(struct host_model *h, uint64_t cursor)
 {
-    for (size_t i = 0; i < h->told_count; i++) {
-        if (h->told[i].cursor == cursor) {
-            return &h->told[i];
+    for (size_t i = 0; i < h->cursors_count; i++) {
+        if (h->cursors[i].cursor == cursor) {
+            return &h->cursors[i];
         }
     }
-    if (h->told_count == h->told_capacity) {
-        h->told_capacity = h->told_capacity == 0 ? 4 : h->told_capacity * 2;
-        h->told = alloc_resize(h->told, h->told_capacity, sizeof *h->told);
+    if (h->cursors_count == h->cursors_capacity) {
+        h->cursors_capacity = h->cursors_capacity == 0 ? 4 : h->cursors_capacity * 2;
+        h->cursors = alloc_resize(h->cursors, h->cursors_capacity, sizeof *h->cursors);
     }
-    h->told[h->told_count] = (struct told_commits){.cursor = cursor};
-    return &h->told[h->told_count++];
+    h->cursors[h->cursors_count] = (struct commit_cursor){.cursor = cursor};
+    return &h->cursors[h->cursors_count++];
 }
 
-/* Was it said that nothing of [lo, hi) would come? Gaps are told as they arise, and may touch. */
-static bool is_in_gap(const struct watched *h, raft_index lo, raft_index hi)
+/* Returns true if reported gaps cover [lo, hi). Gaps are ordered and may be adjacent. */
+static bool is_in_gap(const struct host_model *h, raft_index lo, raft_index hi)
 {
     for (size_t i = 0; i < h->gaps_count && lo < hi; i++) {
         if (h->gaps[i].from <= lo && lo <= h->gaps[i].to) {
@@ -57,31 +57,33 @@ static bool is_in_gap(const struct watched *h, raft_index lo, raft_index hi)
     return lo >= hi;
 }
 
-static void on_commit_told(void *ctx, uint32_t host, uint64_t cursor, uint64_t index)
+static void on_commit_delivered(void *ctx, uint32_t host, uint64_t cursor, uint64_t index)
 {
     struct safety *s = ctx;
-    struct watched *h = &s->hosts[host];
-    struct told_commits *told = commits_of(h, cursor);
-    s->stats.commits_told++;
+    struct host_model *h = &s->hosts[host];
+    struct commit_cursor *position = get_cursor(h, cursor);
+    s->stats.commits_delivered++;
     if (index > h->last_applied) {
         safety_fail(s, host, "commit hooks: applied first",
-                    "a hook is told of %llu, with %llu applied", (unsigned long long)index,
-                    (unsigned long long)h->last_applied);
-    } else if (told->last != 0 && index <= told->last) {
-        safety_fail(s, host, "commit hooks: once and in order", "a hook is told of %llu after %llu",
-                    (unsigned long long)index, (unsigned long long)told->last);
-    } else if (told->last != 0 && index != told->last + 1 && !is_in_gap(h, told->last + 1, index)) {
+                    "hook received index %llu, but the applied index is %llu",
+                    (unsigned long long)index, (unsigned long long)h->last_applied);
+    } else if (position->last != 0 && index <= position->last) {
+        safety_fail(s, host, "commit hooks: once and in order",
+                    "hook received index %llu after %llu", (unsigned long long)index,
+                    (unsigned long long)position->last);
+    } else if (position->last != 0 && index != position->last + 1 &&
+               !is_in_gap(h, position->last + 1, index)) {
         safety_fail(s, host, "commit hooks: without holes",
-                    "a hook is told of %llu after %llu, and of no gap", (unsigned long long)index,
-                    (unsigned long long)told->last);
+                    "hook received index %llu after %llu without a gap event",
+                    (unsigned long long)index, (unsigned long long)position->last);
     }
-    told->last = index;
+    position->last = index;
 }
 
-static void take_gap(struct safety *s, uint32_t host, struct bytes fields)
+static void record_gap(struct safety *s, uint32_t host, struct bytes fields)
 {
-    struct watched *h = &s->hosts[host];
-    struct told_gap gap = {0};
+    struct host_model *h = &s->hosts[host];
+    struct commit_gap gap = {0};
     struct reader r = reader_of(fields);
     uint32_t count = read_map(&r);
     for (uint32_t i = 0; i < count && r.err == ERR_OK; i++) {
@@ -94,7 +96,7 @@ static void take_gap(struct safety *s, uint32_t host, struct bytes fields)
         h->gaps = alloc_resize(h->gaps, h->gaps_capacity, sizeof *h->gaps);
     }
     h->gaps[h->gaps_count++] = gap;
-    s->stats.gaps_told++;
+    s->stats.gaps_reported++;
 }
 
 static void on_event(void *ctx, uint32_t host, const char *name, raft_term term,
@@ -103,7 +105,7 @@ static void on_event(void *ctx, uint32_t host, const char *name, raft_term term,
     struct safety *s = ctx;
     (void)term;
     if (strcmp(name, "gap") == 0) {
-        take_gap(s, host, fields);
+        record_gap(s, host, fields);
     }
 }
 
@@ -116,8 +118,8 @@ static void on_leader_work(void *ctx, uint32_t host, uint64_t token)
     if (token > s->work_token) {
         s->work_token = token;
     } else if (token < s->work_token && s->options.leader_work) {
-        safety_fail(s, host, "leader-only work excludes each other",
-                    "work under token %llu goes on after work under %llu began",
+        safety_fail(s, host, "leader-only work is exclusive",
+                    "task with token %llu ran after a task with token %llu started",
                     (unsigned long long)token, (unsigned long long)s->work_token);
     }
 }
@@ -126,12 +128,12 @@ static void on_scripts_ran(void *ctx, uint32_t host, const struct sim_script_que
 {
     struct safety *s = ctx;
     struct script_limits limits = s->options.script_limits;
-    script_limits_fill(&limits);
+    script_limits_set_defaults(&limits);
     if (queues->events > limits.events_max || queues->commits > limits.commits_max ||
         queues->pending > limits.requests_max ||
-        queues->requests > limits.requests_max + OWN_REQUESTS_MAX) {
+        queues->requests > limits.requests_max + INTERNAL_REQUESTS_MAX) {
         safety_fail(s, host, "script queues are bounded",
-                    "%llu events, %llu commits, %llu requests pending, %llu on their way",
+                    "%llu events, %llu commits, %llu requests pending, %llu in transit",
                     (unsigned long long)queues->events, (unsigned long long)queues->commits,
                     (unsigned long long)queues->pending, (unsigned long long)queues->requests);
     }
@@ -140,9 +142,9 @@ static void on_scripts_ran(void *ctx, uint32_t host, const struct sim_script_que
 void safety_scripts_watch(struct sim_watch *watch)
 {
     watch->event = on_event;
-    watch->said = on_said;
-    watch->scripts_refused = on_scripts_refused;
+    watch->script_log = on_script_log;
+    watch->script_load_failed = on_script_load_failed;
     watch->leader_work = on_leader_work;
-    watch->commit_told = on_commit_told;
+    watch->commit_delivered = on_commit_delivered;
     watch->scripts_ran = on_scripts_ran;
 }

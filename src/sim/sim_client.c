@@ -11,33 +11,33 @@
 
 enum { VALUE_MAX = 64, KEY_BYTES = 16, REGISTERS_MAX = 64, NAME_BYTES = 16 };
 
-/* The operation that a client waits for. */
+/* A client's pending operation. */
 struct operation {
-    uint32_t number; /* in the history */
+    uint32_t number; /* ID in the history */
     uint32_t key;
     bool is_get;
     uint64_t invoked_us;
-    raft_index floor; /* the newest state of the register that was known to anybody at the start */
-    raft_index index; /* of the state that was set or seen; 0: never set */
+    raft_index floor; /* newest register version observed before invocation */
+    raft_index index; /* version written or read; 0 if never set */
 };
 
 struct client {
     struct sim_clients *all;
     uint32_t number;
     bool busy;
-    uint64_t attempt; /* the one that is waited for; a reply to another is late */
+    uint64_t attempt; /* current attempt ID */
     uint32_t attempts;
-    uint32_t host; /* that answered last */
-    /* The operation under way. */
+    uint32_t host; /* most recently used host */
+    /* Current operation. */
     struct operation operation;
     bool keyed;
-    const char *read; /* how a get is to be served */
+    const char *read; /* read consistency mode */
     uint64_t sequence;
     char value[VALUE_MAX];
     uint8_t key[KEY_BYTES];
 };
 
-/* What a reply finds its way back by. */
+/* Context of a reply callback. */
 struct attempt {
     struct client *client;
     uint64_t number;
@@ -54,24 +54,24 @@ struct sim_clients {
     bool running;
     struct client *clients;
     uint64_t attempts;
-    raft_index newest[REGISTERS_MAX]; /* of each register, as complete operations have shown */
-    struct history *history;          /* what the clients saw */
+    raft_index newest[REGISTERS_MAX]; /* newest version seen by completed operations */
+    struct kv_history *history;
     struct buffer params;
     struct sim_clients_stats stats;
 };
 
 static void on_ready(void *ctx, uint64_t arg);
-static void on_impatient(void *ctx, uint64_t number);
-static void try_somewhere(struct client *c);
+static void on_timeout(void *ctx, uint64_t number);
+static void send_attempt(struct client *c);
 
-/* ---- one operation -------------------------------------------------------------------------- */
+/* ---- operations ------------------------------------------------------------------------------ */
 
 static void register_name(const struct operation *o, char name[NAME_BYTES])
 {
     snprintf(name, NAME_BYTES, "r%u", o->key);
 }
 
-static void note_begin(struct client *c, struct operation *o)
+static void record_invocation(struct client *c, struct operation *o)
 {
     char name[NAME_BYTES];
     register_name(o, name);
@@ -81,13 +81,13 @@ static void note_begin(struct client *c, struct operation *o)
                                     .function = o->is_get ? HISTORY_READ : HISTORY_WRITE,
                                     .key = bytes_of_string(name),
                                     .value = bytes_of_string(c->value),
-                                    .place = o->invoked_us,
+                                    .position = o->invoked_us,
                                 },
                                 &o->number);
     ASSERT(e == ERR_OK);
 }
 
-static const char *draw_read(struct sim_clients *all, const struct operation *o)
+static const char *pick_read_mode(struct sim_clients *all, const struct operation *o)
 {
     bool lease = o->is_get && rng_chance(&all->rng, all->options.lease_gets);
     if (all->options.local_gets > 0 && rng_chance(&all->rng, all->options.local_gets)) {
@@ -96,7 +96,7 @@ static const char *draw_read(struct sim_clients *all, const struct operation *o)
     return lease ? "lease" : "linearizable";
 }
 
-static void begin(struct client *c)
+static void begin_operation(struct client *c)
 {
     struct sim_clients *all = c->all;
     struct operation *o = &c->operation;
@@ -109,7 +109,7 @@ static void begin(struct client *c)
     c->busy = true;
     c->attempts = 0;
     c->sequence++;
-    c->read = draw_read(all, o);
+    c->read = pick_read_mode(all, o);
     c->keyed = !o->is_get && rng_chance(&all->rng, all->options.keyed);
     snprintf(c->value, sizeof c->value, "c%u.%llu.%0*u", c->number, (unsigned long long)c->sequence,
              (int)all->options.value_bytes, 0u);
@@ -117,12 +117,12 @@ static void begin(struct client *c)
         uint64_t word = rng_next(&all->rng);
         memcpy(c->key + i, &word, sizeof word);
     }
-    note_begin(c, o);
-    try_somewhere(c);
+    record_invocation(c, o);
+    send_attempt(c);
 }
 
-/* value: what a get has returned. */
-static void end(struct client *c, enum history_outcome outcome, struct bytes value)
+/* Completes the operation. value is the result of a get. */
+static void end_operation(struct client *c, enum history_outcome outcome, struct bytes value)
 {
     struct sim_clients *all = c->all;
     const struct operation *o = &c->operation;
@@ -137,10 +137,10 @@ static void end(struct client *c, enum history_outcome outcome, struct bytes val
     } else {
         all->stats.sets_done++;
     }
-    world_after(all->world, sim_span_draw(all->options.pause, &all->rng), on_ready, c, 0);
+    world_after(all->world, sim_span_sample(all->options.pause, &all->rng), on_ready, c, 0);
 }
 
-/* ---- asking --------------------------------------------------------------------------------- */
+/* ---- requests -------------------------------------------------------------------------------- */
 
 static void encode_params(struct client *c, const struct operation *o)
 {
@@ -168,43 +168,42 @@ static void encode_params(struct client *c, const struct operation *o)
         }
     }
     write_text(b, "timeout_ms");
-    write_u64(b, c->all->options.patience.max_us / 1000 + 1);
+    write_u64(b, c->all->options.timeout.max_us / 1000 + 1);
 }
 
-static void check_done(struct client *c, const struct operation *o)
+static void check_ordering(struct client *c, const struct operation *o)
 {
     struct sim_clients *all = c->all;
-    if (all->options.unwitnessed) {
+    if (all->options.skip_order_check) {
         return;
     }
     if (o->index < o->floor || (!o->is_get && o->index == o->floor)) {
         safety_fail(all->safety, c->host, "linearizable",
-                    "client %u %s register %u at entry %llu, but entry %llu was known before it "
-                    "began (at %.6f s)",
-                    c->number, o->is_get ? "reads" : "has set", o->key,
-                    (unsigned long long)o->index, (unsigned long long)o->floor,
-                    (double)o->invoked_us / 1e6);
+                    "client %u %s register %u at entry %llu, but entry %llu was observed before "
+                    "the operation started (at %.6f s)",
+                    c->number, o->is_get ? "reads" : "sets", o->key, (unsigned long long)o->index,
+                    (unsigned long long)o->floor, (double)o->invoked_us / 1e6);
     }
     if (o->index > all->newest[o->key]) {
         all->newest[o->key] = o->index;
     }
 }
 
-static void set_answered(struct client *c)
+static void on_set_reply(struct client *c)
 {
     struct operation *o = &c->operation;
     o->index = safety_command_index(c->all->safety, bytes_of_string(c->value));
     if (o->index == 0) {
         safety_fail(c->all->safety, c->host, "acknowledged means applied",
-                    "client %u was told that %s is set, but no node has applied it", c->number,
-                    c->value);
+                    "client %u received an acknowledgment for %s, but no node has applied it",
+                    c->number, c->value);
     }
-    check_done(c, o);
-    end(c, HISTORY_OK, (struct bytes){0});
+    check_ordering(c, o);
+    end_operation(c, HISTORY_OK, (struct bytes){0});
 }
 
-/* The value in {value =, version =}; no data if it is nil, or something else. */
-static struct bytes value_of(struct bytes result)
+/* Extracts the value from {value =, version =}. data is NULL if the value is missing. */
+static struct bytes extract_value(struct bytes result)
 {
     struct bytes value = {0};
     struct reader r = reader_of(result);
@@ -219,10 +218,10 @@ static struct bytes value_of(struct bytes result)
     return value;
 }
 
-static void get_answered(struct client *c, struct bytes result)
+static void on_get_reply(struct client *c, struct bytes result)
 {
     struct operation *o = &c->operation;
-    struct bytes value = value_of(result);
+    struct bytes value = extract_value(result);
     if (value.data != NULL) {
         o->index = safety_command_index(c->all->safety, value);
         if (o->index == 0) {
@@ -231,11 +230,11 @@ static void get_answered(struct client *c, struct bytes result)
                         (int)value.size, (const char *)value.data);
         }
     }
-    check_done(c, o);
-    end(c, HISTORY_OK, value);
+    check_ordering(c, o);
+    end_operation(c, HISTORY_OK, value);
 }
 
-static void answered(void *ctx, const struct node_reply *reply)
+static void on_reply(void *ctx, const struct node_reply *reply)
 {
     struct attempt attempt = *(struct attempt *)ctx;
     free(ctx);
@@ -247,18 +246,18 @@ static void answered(void *ctx, const struct node_reply *reply)
     }
     world_mix(all->world, attempt.number, (uint64_t)reply->err);
     if (reply->err == ERR_OK && c->operation.is_get) {
-        get_answered(c, reply->result);
+        on_get_reply(c, reply->result);
     } else if (reply->err == ERR_OK) {
-        set_answered(c);
+        on_set_reply(c);
     } else {
-        /* Not an answer to the question: the next attempt follows a moment later. */
+        /* The request failed, so retry after a short delay. */
         c->attempt = ++all->attempts;
-        world_after(all->world, sim_span_draw(all->options.pause, &all->rng), on_impatient, c,
+        world_after(all->world, sim_span_sample(all->options.pause, &all->rng), on_timeout, c,
                     c->attempt);
     }
 }
 
-static void try_somewhere(struct client *c)
+static void send_attempt(struct client *c)
 {
     struct sim_clients *all = c->all;
     const struct operation *o = &c->operation;
@@ -272,15 +271,15 @@ static void try_somewhere(struct client *c)
     struct attempt *attempt = NEW(struct attempt);
     *attempt = (struct attempt){.client = c, .number = c->attempt, .operation = o->number};
     struct bytes method = bytes_of_string(o->is_get ? "query" : "propose");
-    if (!sim_process_call(all->hosts[c->host], method, buffer_bytes(&all->params), answered,
+    if (!sim_process_call(all->hosts[c->host], method, buffer_bytes(&all->params), on_reply,
                           attempt)) {
         free(attempt);
     }
-    world_after(all->world, sim_span_draw(all->options.patience, &all->rng), on_impatient, c,
+    world_after(all->world, sim_span_sample(all->options.timeout, &all->rng), on_timeout, c,
                 c->attempt);
 }
 
-static void on_impatient(void *ctx, uint64_t number)
+static void on_timeout(void *ctx, uint64_t number)
 {
     struct client *c = ctx;
     if (!c->busy || number != c->attempt) {
@@ -289,9 +288,9 @@ static void on_impatient(void *ctx, uint64_t number)
     const struct operation *o = &c->operation;
     bool again = (o->is_get || c->keyed) && c->attempts < c->all->options.attempts_max;
     if (again) {
-        try_somewhere(c);
+        send_attempt(c);
     } else {
-        end(c, HISTORY_UNKNOWN, (struct bytes){0});
+        end_operation(c, HISTORY_UNKNOWN, (struct bytes){0});
     }
 }
 
@@ -300,11 +299,11 @@ static void on_ready(void *ctx, uint64_t arg)
     struct client *c = ctx;
     (void)arg;
     if (c->all->running && !c->busy) {
-        begin(c);
+        begin_operation(c);
     }
 }
 
-/* ---- all ------------------------------------------------------------------------------------ */
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
 struct sim_clients *sim_clients_new(struct world *w, struct safety *safety,
                                     struct sim_process *const *hosts, uint32_t hosts_count,
@@ -318,7 +317,7 @@ struct sim_clients *sim_clients_new(struct world *w, struct safety *safety,
     all->hosts = hosts;
     all->hosts_count = hosts_count;
     all->options = *options;
-    rng_seed(&all->rng, world_draw_seed(w));
+    rng_seed(&all->rng, world_next_seed(w));
     all->history = history_new("us");
     all->clients = alloc_zeroed(options->clients, sizeof *all->clients);
     for (uint32_t i = 0; i < options->clients; i++) {
@@ -344,7 +343,7 @@ void sim_clients_start(struct sim_clients *c)
     }
     c->running = true;
     for (uint32_t i = 0; i < c->options.clients; i++) {
-        world_after(c->world, sim_span_draw(c->options.pause, &c->rng), on_ready, &c->clients[i],
+        world_after(c->world, sim_span_sample(c->options.pause, &c->rng), on_ready, &c->clients[i],
                     0);
     }
 }
@@ -359,7 +358,7 @@ const struct sim_clients_stats *sim_clients_stats(const struct sim_clients *c)
     return &c->stats;
 }
 
-const struct history *sim_clients_history(const struct sim_clients *c)
+const struct kv_history *sim_clients_history(const struct sim_clients *c)
 {
     return c->history;
 }

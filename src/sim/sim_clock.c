@@ -4,7 +4,7 @@
 
 enum { MILLION = 1000000 };
 
-static uint64_t elapsed_us(const struct sim_clock *c)
+static uint64_t since_base_us(const struct sim_clock *c)
 {
     uint64_t passed = world_now_us(c->world) - c->base_true_us;
     return passed * (uint64_t)(MILLION + c->rate_ppm) / MILLION;
@@ -12,12 +12,12 @@ static uint64_t elapsed_us(const struct sim_clock *c)
 
 uint64_t sim_clock_now_us(const struct sim_clock *c)
 {
-    return c->base_boot_us + elapsed_us(c);
+    return c->base_boot_us + since_base_us(c);
 }
 
 static int64_t wall_us(const struct sim_clock *c)
 {
-    return c->base_wall_us + (int64_t)elapsed_us(c);
+    return c->base_wall_us + (int64_t)since_base_us(c);
 }
 
 static uint64_t port_now_us(void *ctx)
@@ -67,7 +67,7 @@ uint64_t sim_clock_true_us(const struct sim_clock *c, uint64_t boot_us)
 
 static void rebase(struct sim_clock *c)
 {
-    uint64_t passed = elapsed_us(c);
+    uint64_t passed = since_base_us(c);
     c->base_boot_us += passed;
     c->base_wall_us += (int64_t)passed;
     c->base_true_us = world_now_us(c->world);

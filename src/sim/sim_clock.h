@@ -1,8 +1,8 @@
-/* The clock of one simulated host: true time seen through a rate and jumps.
+/* Clocks of a simulated host, derived from global simulation time ("true time") with drift and
+ * jumps.
  *
- * Two clocks in one, as in port/clock.h: the boot clock, which starts anew with the host and never
- * goes back, and the wall clock, which may be wrong by any amount and step either way. Both run at
- * the host's rate. */
+ * As in port/clock.h, the boot clock is monotonic and resets on reboot, while the wall clock may
+ * have any offset and step in either direction. Both run at the host's rate. */
 #ifndef MK_SIM_SIM_CLOCK_H
 #define MK_SIM_SIM_CLOCK_H
 
@@ -11,20 +11,20 @@
 #include "port/clock.h"
 #include "sim/world.h"
 
-/* In place, owned by the host. */
+/* Embedded in the host. */
 struct sim_clock {
     const struct world *world;
     int32_t rate_ppm;      /* +100000: runs 10 % fast */
-    uint64_t base_true_us; /* at this true time ... */
-    uint64_t base_boot_us; /* ... the boot clock showed this ... */
-    int64_t base_wall_us;  /* ... and the wall clock this */
+    uint64_t base_true_us; /* reference point in true time */
+    uint64_t base_boot_us; /* boot clock at the reference point */
+    int64_t base_wall_us;  /* wall clock at the reference point */
     struct clock_port port;
 };
 
 struct sim_clock_setup {
     int32_t rate_ppm;
-    uint64_t boot_us; /* what the boot clock shows now */
-    int64_t wall_ms;  /* what the wall clock shows now */
+    uint64_t boot_us; /* initial boot clock value */
+    int64_t wall_ms;  /* initial wall clock value */
 };
 
 void sim_clock_init(struct sim_clock *c, const struct world *world,
@@ -32,14 +32,14 @@ void sim_clock_init(struct sim_clock *c, const struct world *world,
 const struct clock_port *sim_clock_port(const struct sim_clock *c);
 
 uint64_t sim_clock_now_us(const struct sim_clock *c);
-/* The first true time at which the boot clock shows at least boot_us, if nothing changes. */
+/* Returns the earliest true time at which the boot clock reaches boot_us at its current rate. */
 uint64_t sim_clock_true_us(const struct sim_clock *c, uint64_t boot_us);
 
 void sim_clock_set_rate(struct sim_clock *c, int32_t rate_ppm);
-/* The boot clock leaps ahead (a lying hypervisor): outside of what leases rely on. */
+/* Steps the boot clock forward, as a faulty hypervisor might. This violates lease assumptions. */
 void sim_clock_jump(struct sim_clock *c, uint64_t ahead_us);
 void sim_clock_jump_wall(struct sim_clock *c, int64_t by_ms);
-/* The host was booted: its boot clock starts at boot_us. The wall clock goes on. */
+/* Resets the boot clock to boot_us. The wall clock is unaffected. */
 void sim_clock_reboot(struct sim_clock *c, uint64_t boot_us);
 
 #endif

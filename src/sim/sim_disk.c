@@ -24,17 +24,17 @@ enum sim_disk_kind sim_disk_kind_by_name(const char *name)
 
 struct search {
     const char *dir;
-    const char *ending;
-    char found[SIM_DISK_NAME_BYTES]; /* with its directory; "": nothing yet */
+    const char *suffix;
+    char found[SIM_DISK_NAME_BYTES]; /* path of the last match, or empty */
 };
 
-/* Names ascend, and with them what the files hold. */
-static void take_last(void *arg, const char *name)
+/* Names are listed in ascending order, so the last match is the newest. */
+static void record_match(void *arg, const char *name)
 {
     struct search *s = arg;
     size_t size = strlen(name);
-    size_t ending = strlen(s->ending);
-    if (size >= ending && strcmp(name + size - ending, s->ending) == 0) {
+    size_t suffix = strlen(s->suffix);
+    if (size >= suffix && strcmp(name + size - suffix, s->suffix) == 0) {
         snprintf(s->found, sizeof s->found, "%s/%s", s->dir, name);
     }
 }
@@ -47,23 +47,25 @@ void sim_disk_find(struct sim_fs *fs, const char *file, char out[SIM_DISK_NAME_B
         snprintf(out, SIM_DISK_NAME_BYTES, "%s", file);
         return;
     }
-    struct search s = {.dir = log ? "wal" : "snapshot", .ending = log ? ".log" : ".snap"};
+    struct search s = {.dir = log ? "wal" : "snapshot", .suffix = log ? ".log" : ".snap"};
     const struct fs_port *port = sim_fs_port(fs);
-    port->v->list(port->ctx, s.dir, take_last, &s);
+    port->v->list(port->ctx, s.dir, record_match, &s);
     memcpy(out, s.found, SIM_DISK_NAME_BYTES);
 }
 
-static enum err flip(struct sim_fs *fs, const struct sim_disk_fault *fault, struct why *why)
+static enum err flip(struct sim_fs *fs, const struct sim_disk_fault *fault, struct errmsg *errmsg)
 {
     char file[SIM_DISK_NAME_BYTES];
     sim_disk_find(fs, fault->file, file);
     uint64_t offset =
         fault->offset_bytes != 0 ? fault->offset_bytes : sim_fs_written_bytes(fs, file) / 2;
     if (file[0] == 0) {
-        return err_why(why, ERR_NOT_FOUND, "there is no file to flip a bit of");
+        return err_format(errmsg, ERR_NOT_FOUND, "cannot flip a bit: no such file");
     }
     if (!sim_fs_flip(fs, file, offset, 1)) {
-        return err_why(why, ERR_NOT_FOUND, "there is no byte %" PRIu64 " in %s", offset, file);
+        return err_format(errmsg, ERR_NOT_FOUND,
+                          "cannot flip a bit: offset %" PRIu64 " does not exist in %s", offset,
+                          file);
     }
     return ERR_OK;
 }
@@ -86,18 +88,19 @@ static void heal(struct sim_process *p)
     }
 }
 
-enum err sim_disk_fault(struct sim_process *p, const struct sim_disk_fault *fault, struct why *why)
+enum err sim_disk_fault(struct sim_process *p, const struct sim_disk_fault *fault,
+                        struct errmsg *errmsg)
 {
-    if (fault->of_scripts && (fault->kind == SIM_DISK_TORN || fault->kind == SIM_DISK_FLIP)) {
-        return err_why(why, ERR_INVALID, "torn and flip are for the disk of the log");
+    if (fault->script_disk && (fault->kind == SIM_DISK_TORN || fault->kind == SIM_DISK_FLIP)) {
+        return err_format(errmsg, ERR_INVALID, "torn and flip apply only to the log disk");
     }
     if (fault->kind == SIM_DISK_OK) {
         heal(p);
         return ERR_OK;
     }
-    struct sim_fs *fs = fault->of_scripts ? sim_files_disk(p->files) : sim_process_disk(p);
+    struct sim_fs *fs = fault->script_disk ? sim_files_disk(p->files) : sim_process_disk(p);
     struct sim_executor *e =
-        fault->of_scripts ? sim_files_executor(p->files) : sim_process_executor(p);
+        fault->script_disk ? sim_files_executor(p->files) : sim_process_executor(p);
     uint64_t slower_us = fault->slower_us != 0 ? fault->slower_us : SIM_DISK_SLOWER_US;
     switch (fault->kind) {
     case SIM_DISK_SLOW:
@@ -119,16 +122,16 @@ enum err sim_disk_fault(struct sim_process *p, const struct sim_disk_fault *faul
         e->tear = true;
         break;
     case SIM_DISK_LOST_NAMES:
-        sim_fs_lose_names(fs);
+        sim_fs_drop_unsynced_names(fs);
         break;
     case SIM_DISK_FULL:
         sim_fs_set_capacity(fs, sim_fs_used_bytes(fs) + fault->free_bytes);
         break;
     case SIM_DISK_FLIP:
-        return flip(fs, fault, why);
+        return flip(fs, fault, errmsg);
     case SIM_DISK_OK:
     case SIM_DISK_KINDS:
-        return err_why(why, ERR_INVALID, "no such disk fault");
+        return err_format(errmsg, ERR_INVALID, "no such disk fault");
     }
     return ERR_OK;
 }

@@ -12,9 +12,9 @@
 #include "sim/sim_programs.h"
 #include "wire/writer.h"
 
-/* From the call to the first instruction of the program. */
-enum { BIRTH_US_MIN = 200, BIRTH_US_MAX = 3000 };
-/* From its release to its end, and that of all that it has started. */
+/* Process startup latency. */
+enum { SPAWN_US_MIN = 200, SPAWN_US_MAX = 3000 };
+/* Delay from a release until the whole process tree has exited. */
 enum { RELEASE_US_MIN = 100, RELEASE_US_MAX = 20000 };
 #define NEVER UINT64_MAX
 
@@ -26,24 +26,24 @@ struct waiter {
 struct child {
     struct sim_exec *exec;
     uint64_t id;
-    char **argv; /* until it is born */
+    char **argv; /* owned copy */
     uint64_t start_call;
-    struct sim_program program; /* its texts are in texts */
+    struct sim_program program; /* output is copied to texts */
     bool read[PROCESS_STREAMS];
     uint64_t token;
-    /* On the host's clock; NEVER: none. The earlier one of the two that follow. */
+    /* Earlier of the two deadlines below, on the host's clock, or NEVER. */
     uint64_t deadline_us;
-    uint64_t lease_until_us; /* of its leadership */
-    uint64_t hold_until_us;  /* 0: it is not held under anything */
-    enum child_state { CHILD_UNBORN, CHILD_RUNS, CHILD_ENDED } state;
+    uint64_t lease_until_us; /* leader lease expiry */
+    uint64_t hold_until_us;  /* lock expiry, or 0 */
+    enum child_state { CHILD_STARTING, CHILD_RUNNING, CHILD_EXITED } state;
     uint64_t run;    /* in sim_programs */
-    uint64_t end_us; /* true time; NEVER: not by itself */
-    int status;      /* with which it ends then, or has ended */
+    uint64_t end_us; /* scheduled exit in true time, or NEVER */
+    int status;      /* scheduled or actual exit status */
     struct slice texts[PROCESS_STREAMS];
     uint64_t read_call[PROCESS_STREAMS], wanted[PROCESS_STREAMS];
     STAILQ_HEAD(, waiter) waiters;
-    bool released;         /* to be forgotten once it has ended, */
-    uint64_t release_call; /* which this call waits for; 0: none */
+    bool released;         /* free the record after exit */
+    uint64_t release_call; /* pending release call, or 0 */
     LIST_ENTRY(child) link;
 };
 
@@ -56,21 +56,20 @@ struct sim_exec {
     LIST_HEAD(, child) children;
 };
 
-/* ---- finding, answering
- * -------------------------------------------------------------------------- */
+/* lookup and replies */
 
-static struct world *world_of(const struct sim_exec *exec)
+static struct world *get_world(const struct sim_exec *exec)
 {
     return exec->process->world;
 }
 
-/* A number of the world's calls: of this child, and of no child of another incarnation. */
-static uint64_t key_of(const struct child *c)
+/* Returns a timer key that identifies the child across incarnations. */
+static uint64_t timer_key(const struct child *c)
 {
     return c->exec->incarnation << 32 | (c->id & UINT32_MAX);
 }
 
-static struct child *find(struct sim_exec *exec, uint64_t id)
+static struct child *find_child(struct sim_exec *exec, uint64_t id)
 {
     struct child *c;
     LIST_FOREACH (c, &exec->children, link) {
@@ -84,29 +83,29 @@ static struct child *find(struct sim_exec *exec, uint64_t id)
 static struct child *find_by_key(struct sim_process *p, uint64_t key)
 {
     struct sim_exec *exec = sim_scripts_exec(p->scripts);
-    return exec != NULL && exec->incarnation == key >> 32 ? find(exec, key & UINT32_MAX) : NULL;
+    return exec != NULL && exec->incarnation == key >> 32 ? find_child(exec, key & UINT32_MAX)
+                                                          : NULL;
 }
 
-static void answer(struct sim_exec *exec, uint64_t call, enum err err, const char *message,
-                   struct buffer *result)
+static void send_reply(struct sim_exec *exec, uint64_t call, enum err err, const char *message,
+                       struct buffer *result)
 {
     script_host_reply(exec->host, call, err, message, slice_copy(buffer_bytes(result)));
     buffer_close(result);
 }
 
-static void answer_error(struct sim_exec *exec, uint64_t call, enum err err, const char *message)
+static void reply_error(struct sim_exec *exec, uint64_t call, enum err err, const char *message)
 {
-    answer(exec, call, err, message, &(struct buffer){0});
+    send_reply(exec, call, err, message, &(struct buffer){0});
 }
 
-/* ---- a life
- * -------------------------------------------------------------------------------------- */
+/* child lifecycle */
 
 static void serve_reader(struct child *c, enum process_stream stream)
 {
     uint64_t call = c->read_call[stream], from = c->wanted[stream];
     size_t size = c->read[stream] ? c->texts[stream].size : 0;
-    if (call == 0 || (from >= size && c->read[stream] && c->state != CHILD_ENDED)) {
+    if (call == 0 || (from >= size && c->read[stream] && c->state != CHILD_EXITED)) {
         return;
     }
     c->read_call[stream] = 0;
@@ -118,17 +117,17 @@ static void serve_reader(struct child *c, enum process_stream stream)
     } else {
         write_nil(&result);
     }
-    answer(c->exec, call, ERR_OK, NULL, &result);
+    send_reply(c->exec, call, ERR_OK, NULL, &result);
 }
 
-static void answer_end(struct child *c, uint64_t call)
+static void reply_exit_status(struct child *c, uint64_t call)
 {
     struct buffer result = {0};
     write_i64(&result, c->status);
-    answer(c->exec, call, ERR_OK, NULL, &result);
+    send_reply(c->exec, call, ERR_OK, NULL, &result);
 }
 
-static uint64_t take_waiter(struct child *c)
+static uint64_t pop_waiter(struct child *c)
 {
     struct waiter *w = STAILQ_FIRST(&c->waiters);
     if (w == NULL) {
@@ -146,7 +145,7 @@ static void child_free(struct child *c)
         free(c->argv[i]);
     }
     free(c->argv);
-    while (take_waiter(c) != 0) {
+    while (pop_waiter(c) != 0) {
     }
     for (int i = 0; i < PROCESS_STREAMS; i++) {
         slice_close(&c->texts[i]);
@@ -154,54 +153,55 @@ static void child_free(struct child *c)
     free(c);
 }
 
-/* It is gone. */
-static void end_release(struct child *c)
+/* Completes the release call and frees the child. */
+static void finish_release(struct child *c)
 {
     if (c->release_call != 0) {
-        answer_error(c->exec, c->release_call, ERR_OK, NULL);
+        reply_error(c->exec, c->release_call, ERR_OK, NULL);
     }
     LIST_REMOVE(c, link);
     child_free(c);
 }
 
-static void end(struct child *c, int status)
+static void record_exit(struct child *c, int status)
 {
     struct sim_exec *exec = c->exec;
-    c->state = CHILD_ENDED;
+    c->state = CHILD_EXITED;
     c->status = status;
-    sim_programs_end(exec->process->options.programs, c->run, status, world_now_us(world_of(exec)));
-    world_mix(world_of(exec), UINT64_C(0x600) | exec->process->options.host, (uint64_t)status);
+    sim_programs_end(exec->process->options.programs, c->run, status,
+                     world_now_us(get_world(exec)));
+    world_mix(get_world(exec), UINT64_C(0x600) | exec->process->options.host, (uint64_t)status);
 }
 
-/* It ends now; whoever waits is told, if there still is anybody. c may be gone then. */
-static void end_and_tell(struct child *c, int status)
+/* Terminates the child and notifies its waiters. May free c. */
+static void exit_and_notify(struct child *c, int status)
 {
-    end(c, status);
+    record_exit(c, status);
     for (int i = 0; i < PROCESS_STREAMS; i++) {
         serve_reader(c, (enum process_stream)i);
     }
     uint64_t call;
-    while ((call = take_waiter(c)) != 0) {
-        answer_end(c, call);
+    while ((call = pop_waiter(c)) != 0) {
+        reply_exit_status(c, call);
     }
     if (c->released) {
-        end_release(c);
+        finish_release(c);
     }
 }
 
-static void on_end(void *ctx, uint64_t key)
+static void on_exit_due(void *ctx, uint64_t key)
 {
     struct child *c = find_by_key(ctx, key);
-    if (c != NULL && c->state == CHILD_RUNS && world_now_us(world_of(c->exec)) >= c->end_us) {
-        end_and_tell(c, c->status);
+    if (c != NULL && c->state == CHILD_RUNNING && world_now_us(get_world(c->exec)) >= c->end_us) {
+        exit_and_notify(c, c->status);
     }
 }
 
-static void end_at(struct child *c, uint64_t end_us, int status)
+static void schedule_exit(struct child *c, uint64_t end_us, int status)
 {
     c->end_us = end_us;
     c->status = status;
-    world_at(world_of(c->exec), end_us, on_end, c->exec->process, key_of(c));
+    world_at(get_world(c->exec), end_us, on_exit_due, c->exec->process, timer_key(c));
 }
 
 static bool is_overdue(const struct child *c)
@@ -211,75 +211,74 @@ static bool is_overdue(const struct child *c)
 
 static void on_deadline(void *ctx, uint64_t key);
 
-/* The guardian looks when the deadline has come, if nobody has moved it by then. */
-static void watch_deadline(struct child *c)
+/* Schedules a check at the child's deadline. */
+static void arm_deadline(struct child *c)
 {
     if (c->deadline_us != NEVER) {
         uint64_t at_us = sim_clock_true_us(&c->exec->process->clock, c->deadline_us);
-        uint64_t now_us = world_now_us(world_of(c->exec));
-        world_at(world_of(c->exec), at_us > now_us ? at_us : now_us + 1, on_deadline,
-                 c->exec->process, key_of(c));
+        uint64_t now_us = world_now_us(get_world(c->exec));
+        world_at(get_world(c->exec), at_us > now_us ? at_us : now_us + 1, on_deadline,
+                 c->exec->process, timer_key(c));
     }
 }
 
 static void on_deadline(void *ctx, uint64_t key)
 {
     struct child *c = find_by_key(ctx, key);
-    if (c == NULL || c->state != CHILD_RUNS) {
+    if (c == NULL || c->state != CHILD_RUNNING) {
         return;
     }
     if (is_overdue(c)) {
-        end_and_tell(c, -SIGKILL);
+        exit_and_notify(c, -SIGKILL);
     } else {
-        watch_deadline(c);
+        arm_deadline(c);
     }
 }
 
-static void note_run(const struct sim_process *p, const struct sim_run *run)
+static void log_run(const struct sim_process *p, const struct sim_run *run)
 {
     char line[128];
-    snprintf(line, sizeof line, "runs %s %s", run->name, run->arguments);
-    line[strcspn(line, "\n")] = 0; /* of a script for the shell, the first line */
-    p->watch->said(p->watch->ctx, p->options.host, line);
+    snprintf(line, sizeof line, "exec %s %s", run->name, run->arguments);
+    line[strcspn(line, "\n")] = 0; /* keep only the first line of a shell script */
+    p->watch->script_log(p->watch->ctx, p->options.host, line);
 }
 
-static void on_birth(void *ctx, uint64_t key)
+static void on_spawn(void *ctx, uint64_t key)
 {
     struct child *c = find_by_key(ctx, key);
-    if (c == NULL || c->state != CHILD_UNBORN) {
+    if (c == NULL || c->state != CHILD_STARTING) {
         return;
     }
     struct sim_exec *exec = c->exec;
     struct sim_process *p = exec->process;
     if (is_overdue(c)) {
-        c->state = CHILD_ENDED;
+        c->state = CHILD_EXITED;
         bool leased = world_now_us(p->world) < c->lease_until_us;
-        answer_error(exec, c->start_call, leased ? ERR_FENCED : ERR_NOT_LEADER,
-                     leased ? "the lock that it is to run under is lost" : "the lease is over");
+        reply_error(exec, c->start_call, leased ? ERR_FENCED : ERR_NOT_LEADER,
+                    leased ? "the required lock was lost" : "the lease has expired");
         return;
     }
     uint64_t now_us = world_now_us(p->world);
-    c->state = CHILD_RUNS;
+    c->state = CHILD_RUNNING;
     c->run = sim_programs_begin(p->options.programs, p->options.host, (const char *const *)c->argv,
                                 c->token, now_us);
     const struct sim_run *run = sim_programs_run(p->options.programs, c->run);
-    note_run(p, run);
+    log_run(p, run);
     world_mix(p->world, UINT64_C(0x500) | p->options.host, c->run);
     c->end_us = NEVER;
-    if (!c->program.for_ever) {
-        end_at(c, now_us + sim_span_draw(c->program.run, &exec->rng), c->program.code);
+    if (!c->program.forever) {
+        schedule_exit(c, now_us + sim_span_sample(c->program.run, &exec->rng), c->program.code);
     }
-    watch_deadline(c);
+    arm_deadline(c);
     struct buffer result = {0};
     write_u64(&result, run->number);
-    answer(exec, c->start_call, ERR_OK, NULL, &result);
+    send_reply(exec, c->start_call, ERR_OK, NULL, &result);
     for (int i = 0; i < PROCESS_STREAMS; i++) {
         serve_reader(c, (enum process_stream)i);
     }
 }
 
-/* ---- the port
- * ------------------------------------------------------------------------------------ */
+/* port operations */
 
 static char **copy_argv(const char *const *argv)
 {
@@ -294,18 +293,18 @@ static char **copy_argv(const char *const *argv)
     return copy;
 }
 
-static void start(void *ctx, uint64_t call, uint64_t id, const struct process_spec *spec)
+static void port_start(void *ctx, uint64_t call, uint64_t id, const struct process_spec *spec)
 {
     struct sim_exec *exec = ctx;
     struct sim_process *p = exec->process;
     const struct sim_program *program =
         sim_programs_find(p->options.programs, p->options.host, spec->argv[0]);
     if (program == NULL) {
-        struct why why;
-        err_why(&why, ERR_NOT_FOUND,
-                "cannot run %s: the scenario has no such program (c:program(\"%s\", { ... }))",
-                spec->argv[0], spec->argv[0]);
-        answer_error(exec, call, ERR_NOT_FOUND, why.text);
+        struct errmsg errmsg;
+        err_format(&errmsg, ERR_NOT_FOUND,
+                   "cannot run %s: the scenario has no such program (c:program(\"%s\", { ... }))",
+                   spec->argv[0], spec->argv[0]);
+        reply_error(exec, call, ERR_NOT_FOUND, errmsg.text);
         return;
     }
     struct child *c = NEW(struct child);
@@ -324,27 +323,27 @@ static void start(void *ctx, uint64_t call, uint64_t id, const struct process_sp
     c->texts[PROCESS_STDERR] = slice_copy(program->errors);
     STAILQ_INIT(&c->waiters);
     LIST_INSERT_HEAD(&exec->children, c, link);
-    world_after(p->world, rng_range(&exec->rng, BIRTH_US_MIN, BIRTH_US_MAX), on_birth, p,
-                key_of(c));
+    world_after(p->world, rng_range(&exec->rng, SPAWN_US_MIN, SPAWN_US_MAX), on_spawn, p,
+                timer_key(c));
 }
 
-static struct child *find_or_answer(struct sim_exec *exec, uint64_t call, uint64_t id)
+static struct child *find_or_fail(struct sim_exec *exec, uint64_t call, uint64_t id)
 {
-    struct child *c = find(exec, id);
+    struct child *c = find_child(exec, id);
     if (c == NULL) {
-        answer_error(exec, call, ERR_NOT_FOUND, "there is no such process");
+        reply_error(exec, call, ERR_NOT_FOUND, "no such process");
     }
     return c;
 }
 
 static void port_read(void *ctx, uint64_t call, uint64_t id, struct process_read what)
 {
-    struct child *c = find_or_answer(ctx, call, id);
+    struct child *c = find_or_fail(ctx, call, id);
     if (c == NULL) {
         return;
     }
     if (c->read_call[what.stream] != 0) {
-        answer_error(ctx, c->read_call[what.stream], ERR_CANCELLED, "somebody else reads");
+        reply_error(ctx, c->read_call[what.stream], ERR_CANCELLED, "superseded by another read");
     }
     c->read_call[what.stream] = call;
     c->wanted[what.stream] = what.offset;
@@ -353,20 +352,20 @@ static void port_read(void *ctx, uint64_t call, uint64_t id, struct process_read
 
 static void port_write(void *ctx, uint64_t call, uint64_t id, struct bytes data)
 {
-    struct child *c = find_or_answer(ctx, call, id);
+    struct child *c = find_or_fail(ctx, call, id);
     (void)data;
-    if (c != NULL && c->state == CHILD_ENDED) {
-        answer_error(ctx, call, ERR_IO, "the process does not read its input");
+    if (c != NULL && c->state == CHILD_EXITED) {
+        reply_error(ctx, call, ERR_IO, "the process has closed its input");
     } else if (c != NULL) {
-        answer_error(ctx, call, ERR_OK, NULL);
+        reply_error(ctx, call, ERR_OK, NULL);
     }
 }
 
 static void port_wait(void *ctx, uint64_t call, uint64_t id)
 {
-    struct child *c = find_or_answer(ctx, call, id);
-    if (c != NULL && c->state == CHILD_ENDED) {
-        answer_end(c, call);
+    struct child *c = find_or_fail(ctx, call, id);
+    if (c != NULL && c->state == CHILD_EXITED) {
+        reply_exit_status(c, call);
     } else if (c != NULL) {
         struct waiter *w = NEW(struct waiter);
         w->call = call;
@@ -379,7 +378,7 @@ static void port_close_input(void *ctx, uint64_t id)
     (void)ctx, (void)id;
 }
 
-/* What it writes it has written as it began. */
+/* No-op, because mock programs write all output at startup. */
 static void port_close_output(void *ctx, uint64_t id)
 {
     (void)ctx, (void)id;
@@ -387,58 +386,58 @@ static void port_close_output(void *ctx, uint64_t id)
 
 static void port_signal(void *ctx, uint64_t id, int number)
 {
-    struct child *c = find(ctx, id);
-    if (c == NULL || c->state != CHILD_RUNS) {
+    struct child *c = find_child(ctx, id);
+    if (c == NULL || c->state != CHILD_RUNNING) {
         return;
     }
-    uint64_t now_us = world_now_us(world_of(c->exec));
-    if (number == SIGKILL || c->program.stopping == SIM_STOP_DIES) {
-        end_at(c, now_us, -number);
+    uint64_t now_us = world_now_us(get_world(c->exec));
+    if (number == SIGKILL || c->program.stopping == SIM_STOP_TERMINATES) {
+        schedule_exit(c, now_us, -number);
     } else if (c->program.stopping == SIM_STOP_EXITS && now_us + c->program.stop_us < c->end_us) {
-        end_at(c, now_us + c->program.stop_us, 0);
+        schedule_exit(c, now_us + c->program.stop_us, 0);
     }
 }
 
 static void port_release(void *ctx, uint64_t call, uint64_t id)
 {
     struct sim_exec *exec = ctx;
-    struct child *c = find(exec, id);
+    struct child *c = find_child(exec, id);
     if (c == NULL) {
         if (call != 0) {
-            answer_error(exec, call, ERR_NOT_FOUND, "there is no such process");
+            reply_error(exec, call, ERR_NOT_FOUND, "no such process");
         }
         return;
     }
     for (int i = 0; i < PROCESS_STREAMS; i++) {
         if (c->read_call[i] != 0) {
-            answer_error(exec, c->read_call[i], ERR_CANCELLED, NULL);
+            reply_error(exec, c->read_call[i], ERR_CANCELLED, NULL);
             c->read_call[i] = 0;
         }
     }
     uint64_t waiting;
-    while ((waiting = take_waiter(c)) != 0) {
-        answer_error(exec, waiting, ERR_CANCELLED, NULL);
+    while ((waiting = pop_waiter(c)) != 0) {
+        reply_error(exec, waiting, ERR_CANCELLED, NULL);
     }
     c->released = true;
     c->release_call = call;
-    if (c->state != CHILD_RUNS) {
-        end_release(c);
+    if (c->state != CHILD_RUNNING) {
+        finish_release(c);
         return;
     }
     uint64_t end_us =
-        world_now_us(world_of(exec)) + rng_range(&exec->rng, RELEASE_US_MIN, RELEASE_US_MAX);
+        world_now_us(get_world(exec)) + rng_range(&exec->rng, RELEASE_US_MIN, RELEASE_US_MAX);
     if (end_us < c->end_us) {
-        end_at(c, end_us, -SIGKILL);
+        schedule_exit(c, end_us, -SIGKILL);
     }
 }
 
-static void move_deadline(struct child *c)
+static void update_deadline(struct child *c)
 {
     uint64_t until_us = process_deadline_us(c->lease_until_us, c->hold_until_us);
     bool sooner = until_us < c->deadline_us;
     c->deadline_us = until_us;
-    if (sooner && c->state == CHILD_RUNS) {
-        watch_deadline(c);
+    if (sooner && c->state == CHILD_RUNNING) {
+        arm_deadline(c);
     }
 }
 
@@ -449,22 +448,21 @@ static void port_lease(void *ctx, uint64_t token, uint64_t until_us)
     LIST_FOREACH (c, &exec->children, link) {
         if (c->token == token) {
             c->lease_until_us = until_us;
-            move_deadline(c);
+            update_deadline(c);
         }
     }
 }
 
 static void port_hold(void *ctx, uint64_t id, uint64_t until_us)
 {
-    struct child *c = find(ctx, id);
+    struct child *c = find_child(ctx, id);
     if (c != NULL && c->hold_until_us != 0) {
         c->hold_until_us = until_us;
-        move_deadline(c);
+        update_deadline(c);
     }
 }
 
-/* ---- life of them all
- * ---------------------------------------------------------------------------- */
+/* lifecycle */
 
 struct sim_exec *sim_exec_new(struct sim_process *p, uint64_t seed)
 {
@@ -474,7 +472,7 @@ struct sim_exec *sim_exec_new(struct sim_process *p, uint64_t seed)
     rng_seed(&exec->rng, seed);
     LIST_INIT(&exec->children);
     exec->port = (struct process_port){.ctx = exec,
-                                       .start = start,
+                                       .start = port_start,
                                        .read = port_read,
                                        .write = port_write,
                                        .wait = port_wait,
@@ -487,7 +485,7 @@ struct sim_exec *sim_exec_new(struct sim_process *p, uint64_t seed)
     return exec;
 }
 
-void sim_exec_answer_to(struct sim_exec *exec, struct script_host *host)
+void sim_exec_set_host(struct sim_exec *exec, struct script_host *host)
 {
     exec->host = host;
 }
@@ -501,10 +499,10 @@ void sim_exec_kill_all(struct sim_exec *exec)
 {
     struct child *c;
     LIST_FOREACH (c, &exec->children, link) {
-        if (c->state == CHILD_RUNS) {
-            end(c, -SIGKILL);
+        if (c->state == CHILD_RUNNING) {
+            record_exit(c, -SIGKILL);
         }
-        c->state = CHILD_ENDED;
+        c->state = CHILD_EXITED;
     }
 }
 
@@ -521,8 +519,8 @@ void sim_exec_clock_changed(struct sim_exec *exec)
 {
     struct child *c;
     LIST_FOREACH (c, &exec->children, link) {
-        if (c->state == CHILD_RUNS) {
-            watch_deadline(c);
+        if (c->state == CHILD_RUNNING) {
+            arm_deadline(c);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 #include "base/assert.h"
 
-static void start_later(struct sim_executor *e);
+static void schedule_next_job(struct sim_executor *e);
 
 static void on_finish(void *ctx, uint64_t generation)
 {
@@ -19,7 +19,7 @@ static void on_finish(void *ctx, uint64_t generation)
     ASSERT(job != NULL);
     e->running = NULL;
     sim_fs_job_end(e->fs);
-    start_later(e);
+    schedule_next_job(e);
     e->finished(e->ctx, job, e->started, sim_fs_syncs(e->fs) > e->syncs);
 }
 
@@ -46,14 +46,14 @@ static void on_start(void *ctx, uint64_t generation)
         e->tear = false;
         e->torn(e->ctx);
     }
-    uint64_t time_us = sim_span_draw(e->rule.job, &e->rng) + e->slower_us;
+    uint64_t time_us = sim_span_sample(e->rule.job, &e->rng) + e->slower_us;
     if (e->rule.stall > 0 && rng_chance(&e->rng, e->rule.stall)) {
-        time_us += sim_span_draw(e->rule.stall_extra, &e->rng);
+        time_us += sim_span_sample(e->rule.stall_extra, &e->rng);
     }
     world_after(e->world, time_us, on_finish, e, generation);
 }
 
-static void start_later(struct sim_executor *e)
+static void schedule_next_job(struct sim_executor *e)
 {
     if (e->first != NULL && e->running == NULL && !e->starting) {
         e->starting = true;
@@ -71,14 +71,14 @@ static void submit(void *ctx, struct executor_job *job)
         e->first = job;
     }
     e->last = job;
-    start_later(e);
+    schedule_next_job(e);
 }
 
 void sim_executor_init(struct sim_executor *e, struct world *world, struct sim_fs *fs,
                        const struct sim_disk_rule *rule)
 {
     *e = (struct sim_executor){.world = world, .fs = fs, .rule = *rule};
-    rng_seed(&e->rng, world_draw_seed(world));
+    rng_seed(&e->rng, world_next_seed(world));
     e->port = (struct executor_port){.ctx = e, .submit = submit};
 }
 

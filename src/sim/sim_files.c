@@ -35,10 +35,10 @@ struct sim_files {
     LIST_HEAD(, job) jobs;
 };
 
-/* ---- the work -------------------------------------------------------------------------------- */
+/* ---- disk jobs ------------------------------------------------------------------------------- */
 
-/* A disk has no folders below its first ones: a path is known by its hash. */
-static void name_of(const char *path, char out[NAME_BYTES])
+/* Maps a path to its hash, because sim_fs does not support nested directories. */
+static void hash_path(const char *path, char out[NAME_BYTES])
 {
     XXH128_hash_t hash = XXH3_128bits(path, strlen(path));
     snprintf(out, NAME_BYTES, "%016" PRIx64 "%016" PRIx64, (uint64_t)hash.high64,
@@ -67,21 +67,22 @@ static enum err read_file(const struct fs_port *fs, const char *name, struct buf
 
 static enum err write_file(const struct fs_port *fs, const char *name, struct bytes data)
 {
-    char made[NAME_BYTES + sizeof ".new"];
+    char temp_name[NAME_BYTES + sizeof ".new"];
     struct fs_file *file;
-    snprintf(made, sizeof made, "%s.new", name);
-    enum err e = fs->v->remove(fs->ctx, made);
+    snprintf(temp_name, sizeof temp_name, "%s.new", name);
+    enum err e = fs->v->remove(fs->ctx, temp_name);
     e = e == ERR_NOT_FOUND ? ERR_OK : e;
-    e = e != ERR_OK ? e : fs->v->open(fs->ctx, made, FS_WRITE | FS_CREATE | FS_EXCLUSIVE, &file);
+    e = e != ERR_OK ? e
+                    : fs->v->open(fs->ctx, temp_name, FS_WRITE | FS_CREATE | FS_EXCLUSIVE, &file);
     if (e != ERR_OK) {
         return e;
     }
     e = data.size > 0 ? fs->v->write(file, 0, &data, 1) : ERR_OK;
     e = e != ERR_OK ? e : fs->v->sync(file);
     fs->v->close(file);
-    e = e != ERR_OK ? e : fs->v->rename(fs->ctx, made, name);
+    e = e != ERR_OK ? e : fs->v->rename(fs->ctx, temp_name, name);
     if (e != ERR_OK) {
-        fs->v->remove(fs->ctx, made);
+        fs->v->remove(fs->ctx, temp_name);
     }
     return e != ERR_OK ? e : fs->v->sync_dir(fs->ctx, ".");
 }
@@ -91,7 +92,7 @@ static void run(struct executor_job *executor_job)
     struct job *job = (struct job *)executor_job;
     const struct fs_port *fs = sim_fs_port(job->files->fs);
     char name[NAME_BYTES];
-    name_of(job->path, name);
+    hash_path(job->path, name);
     job->err = job->writes ? write_file(fs, name, slice_bytes(job->data))
                            : read_file(fs, name, &job->result);
 }
@@ -114,8 +115,7 @@ static void on_finished(void *ctx, struct executor_job *executor_job, uint64_t o
     world_mix(f->process->world, job->call, (uint64_t)job->err);
     if (job->err != ERR_OK) {
         buffer_add_format(&message, "%s: %s", job->path,
-                          job->err == ERR_NOT_FOUND ? "there is no such file"
-                                                    : err_message(job->err));
+                          job->err == ERR_NOT_FOUND ? "no such file" : err_message(job->err));
     }
     script_host_reply(f->host, job->call, job->err,
                       job->err != ERR_OK ? buffer_text(&message) : NULL,
@@ -124,18 +124,18 @@ static void on_finished(void *ctx, struct executor_job *executor_job, uint64_t o
     job_free(job);
 }
 
-/* ---- the port -------------------------------------------------------------------------------- */
+/* ---- port operations ------------------------------------------------------------------------- */
 
-static void make_disk(struct sim_files *f)
+static void ensure_disk(struct sim_files *f)
 {
     static const struct sim_disk_rule rule = {.job = {.min_us = 100, .max_us = 2000}};
     struct sim_process *p = f->process;
     if (f->fs != NULL) {
         return;
     }
-    f->fs = sim_fs_new(world_draw_seed(p->world), p->options.node.name);
+    f->fs = sim_fs_new(world_next_seed(p->world), p->options.node.name);
     f->executor.fs = f->fs;
-    if (f->executor.world == NULL) { /* else it goes on: what it has scheduled must stay stale */
+    if (f->executor.world == NULL) { /* reinitializing would revive stale timers */
         sim_executor_init(&f->executor, p->world, f->fs, &rule);
         f->executor.finished = on_finished;
         f->executor.ctx = f;
@@ -149,19 +149,19 @@ bool sim_files_used(const struct sim_files *f)
 
 struct sim_fs *sim_files_disk(struct sim_files *f)
 {
-    make_disk(f);
+    ensure_disk(f);
     return f->fs;
 }
 
 struct sim_executor *sim_files_executor(struct sim_files *f)
 {
-    make_disk(f);
+    ensure_disk(f);
     return &f->executor;
 }
 
 static struct job *add_job(struct sim_files *f, uint64_t call, const char *path)
 {
-    make_disk(f);
+    ensure_disk(f);
     struct job *job = NEW(struct job);
     job->files = f;
     job->job.run = run;
@@ -171,13 +171,13 @@ static struct job *add_job(struct sim_files *f, uint64_t call, const char *path)
     return job;
 }
 
-static void read_call(void *ctx, uint64_t call, const char *path)
+static void port_read(void *ctx, uint64_t call, const char *path)
 {
     struct sim_files *f = ctx;
     executor_submit(&f->executor.port, &add_job(f, call, path)->job);
 }
 
-static void write_call(void *ctx, uint64_t call, const char *path, struct bytes data)
+static void port_write(void *ctx, uint64_t call, const char *path, struct bytes data)
 {
     struct sim_files *f = ctx;
     struct job *job = add_job(f, call, path);
@@ -186,18 +186,18 @@ static void write_call(void *ctx, uint64_t call, const char *path, struct bytes 
     executor_submit(&f->executor.port, &job->job);
 }
 
-/* ---- life ------------------------------------------------------------------------------------ */
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
 struct sim_files *sim_files_new(struct sim_process *p)
 {
     struct sim_files *f = NEW(struct sim_files);
     f->process = p;
-    f->port = (struct files_port){.ctx = f, .read = read_call, .write = write_call};
+    f->port = (struct files_port){.ctx = f, .read = port_read, .write = port_write};
     LIST_INIT(&f->jobs);
     return f;
 }
 
-void sim_files_answer_to(struct sim_files *f, struct script_host *host)
+void sim_files_set_host(struct sim_files *f, struct script_host *host)
 {
     f->host = host;
 }
@@ -220,7 +220,7 @@ void sim_files_crash(struct sim_files *f, bool host)
     }
     struct job *job;
     while ((job = LIST_FIRST(&f->jobs)) != NULL) {
-        job_free(job); /* NOLINT(clang-analyzer-unix.Malloc): it has left the list */
+        job_free(job); /* NOLINT(clang-analyzer-unix.Malloc): job_free() unlinks */
     }
 }
 

@@ -1,4 +1,4 @@
-/* The disk as a whole: its life, the faults that it is told to have, what it counts. */
+/* Simulated disk: lifecycle, fault injection and counters. */
 #include <stdlib.h>
 
 #include "base/alloc.h"
@@ -76,12 +76,12 @@ void sim_fs_heal(struct sim_fs *fs)
     fs->lose_names = false;
 }
 
-void sim_fs_lose_names(struct sim_fs *fs)
+void sim_fs_drop_unsynced_names(struct sim_fs *fs)
 {
     fs->lose_names = true;
 }
 
-bool sim_fs_enter(struct sim_fs *fs, enum sim_fs_kind kind, enum err *err, bool *partly)
+bool sim_fs_begin_operation(struct sim_fs *fs, enum sim_fs_kind kind, enum err *err, bool *partly)
 {
     *err = ERR_OK;
     *partly = false;
@@ -90,11 +90,11 @@ bool sim_fs_enter(struct sim_fs *fs, enum sim_fs_kind kind, enum err *err, bool 
         *partly = fs->operations == fs->stop_at;
     } else if (kind == SIM_FS_READ && fs->unreadable) {
         *err = ERR_IO;
-        fs->felt.failed++;
+        fs->fault_stats.failed++;
     } else if ((fs->fail_kinds & kind) != 0 && fs->fail_nth > 0 && --fs->fail_nth == 0) {
         *err = fs->fail_err;
         *partly = true;
-        fs->felt.failed++;
+        fs->fault_stats.failed++;
     }
     if (kind != SIM_FS_READ) {
         fs->operations++;
@@ -132,7 +132,7 @@ uint64_t sim_fs_written_bytes(const struct sim_fs *fs, const char *name)
     return size;
 }
 
-/* ---- counts ---------------------------------------------------------------------------------- */
+/* ---- counters -------------------------------------------------------------------------------- */
 
 uint64_t sim_fs_operations(const struct sim_fs *fs)
 {
@@ -153,7 +153,7 @@ uint64_t sim_fs_used_bytes(const struct sim_fs *fs)
     return used;
 }
 
-struct sim_fs_felt sim_fs_felt(const struct sim_fs *fs)
+struct sim_fs_fault_stats sim_fs_fault_stats(const struct sim_fs *fs)
 {
-    return fs->felt;
+    return fs->fault_stats;
 }

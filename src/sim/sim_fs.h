@@ -1,21 +1,19 @@
-/* A simulated disk: struct fs_port in memory, for one node. What is on it survives its processes.
+/* In-memory struct fs_port for one simulated node. It provides exactly the durability guarantees of
+ * port/fs.h.
  *
- * It keeps apart what was written and what would survive a crash of the machine, exactly as
- * port/fs.h promises and not more:
- *   - Each write that was not synced is, when the host crashes, kept, dropped or torn, each for
- *     itself: torn at a byte, or with any of its 512-byte sectors missing.
- *   - The names of a directory change in order: of the changes not yet synced a random number of
- *     the first survive (as with a journalling file system). Directories are independent.
- *   - After a sync that failed, what it should have synced can still be read, and later syncs
- *     succeed, but these bytes never become durable (as Linux does it) unless written again.
- *   - A crash of the process loses nothing, but open files and locks end.
+ * On a host crash, each unsynced write is independently kept, dropped or torn (truncated at any
+ * byte, or missing arbitrary 512-byte sectors). In each directory, a random prefix of the unsynced
+ * changes survives, as in a journaling file system. A process crash loses no data but invalidates
+ * open files and locks.
  *
- * Jobs. The executor of the simulation runs a disk job all at once when it starts, and reports it
- * done later. Between sim_fs_job_begin() and sim_fs_job_end() a crash therefore goes back in time:
- * a random number of the first operations of the job have happened, the next may have happened in
- * part, the rest never did.
+ * After a failed sync, the affected data stays readable and later syncs succeed, but the data is
+ * not made durable unless it is rewritten, as on Linux.
  *
- * Files are sparse: a page takes memory once something other than zeroes was written to it. */
+ * The executor runs a whole disk job at its start time. A crash between sim_fs_job_begin() and
+ * sim_fs_job_end() therefore rolls back to a random operation within the job, which may be
+ * partially applied.
+ *
+ * Files are sparse: a page is allocated on its first nonzero write. */
 #ifndef MK_SIM_SIM_FS_H
 #define MK_SIM_SIM_FS_H
 
@@ -27,20 +25,20 @@
 
 struct sim_fs;
 
-/* path: what fs_vtable.path() answers. All randomness (of crashes) comes from seed. */
+/* Creates a disk. path is returned by fs_vtable.path(), and seed determines crash behavior. */
 struct sim_fs *sim_fs_new(uint64_t seed, const char *path);
-/* Files still open end with it: do not use them any more. Accepts NULL. */
+/* Frees the disk and all open file handles. Accepts NULL. */
 void sim_fs_free(struct sim_fs *fs);
 
 /* Lives as long as fs. */
 const struct fs_port *sim_fs_port(struct sim_fs *fs);
 
-/* Around the run() of a disk job: begin before it, end when its done() is due. */
+/* Bracket a disk job. Call begin before run(), and end when done() is due. */
 void sim_fs_job_begin(struct sim_fs *fs);
 void sim_fs_job_end(struct sim_fs *fs);
 
-/* A crash, of the process or of the whole machine. Files that were open are not usable any more
- * (ERR_IO) but may and should be closed, now or later. A job under way ends (no job_end). */
+/* Simulate a process or host crash. Open files return ERR_IO afterward but should still be closed.
+ * A running job is aborted; do not call sim_fs_job_end(). */
 void sim_fs_crash_process(struct sim_fs *fs);
 void sim_fs_crash_host(struct sim_fs *fs);
 
@@ -56,40 +54,40 @@ enum sim_fs_kind {
     SIM_FS_ANY = (1 << 6) - 1,
 };
 
-/* The nth operation from now (1: the next) among these kinds fails once with err. A write that
- * fails may have been done in part. Replaces an earlier call. */
+/* Fails the nth upcoming operation of these kinds (1 = next) with err. A failed write may be
+ * partially applied. Overrides any earlier call. */
 void sim_fs_fail(struct sim_fs *fs, unsigned kinds, uint64_t nth, enum err err);
 /* Every read fails with ERR_IO from now on. */
 void sim_fs_fail_reads(struct sim_fs *fs);
-/* The disk dies after that many further changing operations (of all kinds but reads): the next has
- * no effect or, if it is a write, part of it; it and all others fail with ERR_IO until a crash. */
+/* Fails the disk after this many more mutating operations. All later operations return ERR_IO until
+ * a crash; the first, if a write, may be partially applied. */
 void sim_fs_stop_after(struct sim_fs *fs, uint64_t operations);
-/* No more than that many bytes in all files together; UINT64_MAX: no limit. */
+/* Limits the total size of all files. UINT64_MAX means unlimited. */
 void sim_fs_set_capacity(struct sim_fs *fs, uint64_t capacity_bytes);
-/* At the next crash of the host no change of a name survives that was not synced. */
-void sim_fs_lose_names(struct sim_fs *fs);
-/* Ends all the above. */
+/* Makes the next host crash drop all unsynced directory changes. */
+void sim_fs_drop_unsynced_names(struct sim_fs *fs);
+/* Clears all of the faults above. */
 void sim_fs_heal(struct sim_fs *fs);
-/* The last write of the job under way is to be cut in two by the crash that comes now: part of it
- * is on the disk afterwards, the rest is not. False if the job has written nothing. */
+/* Makes the upcoming crash tear the running job's last write. Returns false if the job has not
+ * written anything. */
 bool sim_fs_tear(struct sim_fs *fs);
-/* Inverts bits of one byte, on the disk itself. False if there is no such file or byte. */
+/* XORs one stored byte with mask. Returns false if the file or offset does not exist. */
 bool sim_fs_flip(struct sim_fs *fs, const char *name, uint64_t offset_bytes, uint8_t mask);
-/* Has any bit ever been? */
+/* Returns true if sim_fs_flip() has ever succeeded. */
 bool sim_fs_was_flipped(const struct sim_fs *fs);
-/* Bytes of the file up to its last that is not zero; 0 if there is no such file. */
+/* Returns the file size excluding trailing zeros, or 0 if the file does not exist. */
 uint64_t sim_fs_written_bytes(const struct sim_fs *fs, const char *name);
 
-/* Changing operations since sim_fs_new(). */
+/* Returns the total number of mutating operations. */
 uint64_t sim_fs_operations(const struct sim_fs *fs);
-/* Syncs of files that succeeded, since sim_fs_new(). */
+/* Returns the total number of successful file syncs. */
 uint64_t sim_fs_syncs(const struct sim_fs *fs);
 uint64_t sim_fs_used_bytes(const struct sim_fs *fs);
-/* Faults that were felt, since sim_fs_new(). */
-struct sim_fs_felt {
-    uint64_t failed;  /* operations, as sim_fs_fail() asked for */
-    uint64_t no_room; /* operations refused for lack of space */
+/* Counts of injected faults that were triggered. */
+struct sim_fs_fault_stats {
+    uint64_t failed;   /* operations failed by injection */
+    uint64_t no_space; /* operations failed for lack of space */
 };
-struct sim_fs_felt sim_fs_felt(const struct sim_fs *fs);
+struct sim_fs_fault_stats sim_fs_fault_stats(const struct sim_fs *fs);
 
 #endif

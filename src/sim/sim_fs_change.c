@@ -1,5 +1,4 @@
-/* What was done and is not yet durable: taking it back, doing it again in whole or in part, and
- * making it durable. */
+/* Undo log of unsynced changes. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -85,8 +84,8 @@ void sim_fs_change_redo(struct change *c)
     }
 }
 
-/* Bytes that are durable now are not given back when an older, lost change of the same place is. */
-static void shield(struct sim_fs *fs, const struct change *durable)
+/* Updates older undo records so that reverting them cannot overwrite bytes that are now durable. */
+static void protect_durable_range(struct sim_fs *fs, const struct change *durable)
 {
     struct change *c;
     TAILQ_FOREACH (c, &fs->changes, link) {
@@ -113,7 +112,7 @@ static void shield(struct sim_fs *fs, const struct change *durable)
 void sim_fs_change_make_durable(struct sim_fs *fs, struct change *c)
 {
     if (sim_fs_change_is_data(c)) {
-        shield(fs, c);
+        protect_durable_range(fs, c);
     }
     sim_fs_change_free(fs, c);
 }

@@ -1,4 +1,4 @@
-/* What a crash leaves on the disk. */
+/* Computes the disk contents after a crash. */
 #include <stdlib.h>
 
 #include "base/alloc.h"
@@ -6,7 +6,7 @@
 
 enum { SECTOR = 512 };
 
-static void end_process(struct sim_fs *fs)
+static void invalidate_handles(struct sim_fs *fs)
 {
     struct fs_file *file;
     LIST_FOREACH (file, &fs->files, link) {
@@ -21,7 +21,7 @@ static void end_process(struct sim_fs *fs)
 void sim_fs_crash_process(struct sim_fs *fs)
 {
     sim_fs_job_interrupt(fs);
-    end_process(fs);
+    invalidate_handles(fs);
 }
 
 static const struct change *first_name_change(const struct sim_fs *fs)
@@ -35,7 +35,7 @@ static const struct change *first_name_change(const struct sim_fs *fs)
     return NULL;
 }
 
-/* Of the names changed in dir since its last sync, some of the first survive. */
+/* Keeps a random prefix of a directory's unsynced changes. */
 static void crash_names(struct sim_fs *fs, const char *dir)
 {
     uint64_t count = 0;
@@ -57,7 +57,7 @@ static void crash_names(struct sim_fs *fs, const char *dir)
     }
 }
 
-static void tear(struct sim_fs *fs, struct change *c)
+static void tear_write(struct sim_fs *fs, struct change *c)
 {
     if (c->kind == CHANGE_SIZE) {
         sim_fs_change_redo(c);
@@ -91,7 +91,7 @@ static void crash_data(struct sim_fs *fs)
             sim_fs_change_redo(c);
             break;
         case 1:
-            tear(fs, c);
+            tear_write(fs, c);
             break;
         default:
             break;
@@ -100,7 +100,7 @@ static void crash_data(struct sim_fs *fs)
     }
 }
 
-/* A directory that did not survive takes its files along. */
+/* Removes files whose directory was lost. */
 static void drop_orphans(struct sim_fs *fs)
 {
     size_t i = 0;
@@ -127,5 +127,5 @@ void sim_fs_crash_host(struct sim_fs *fs)
     fs->lose_names = false;
     drop_orphans(fs);
     crash_data(fs);
-    end_process(fs);
+    invalidate_handles(fs);
 }

@@ -1,4 +1,4 @@
-/* The bytes of a file: pages, of which those never written to take no memory. */
+/* Sparse, page-based file contents. */
 #include <stdlib.h>
 #include <string.h>
 

@@ -1,10 +1,10 @@
-/* The disk job under way: what it has synced becomes durable when it ends; a crash before that
- * goes back to a moment within it. */
+/* Tracks the running disk job. Its syncs take effect on completion; an earlier crash rolls back to
+ * a point within the job. */
 #include "base/assert.h"
 #include "sim/sim_fs_internal.h"
 
-/* Everything that syncs up to and including this operation covered is durable. */
-static void settle(struct sim_fs *fs, uint64_t upto)
+/* Makes all changes durable that were synced by operations <= upto. */
+static void commit_synced(struct sim_fs *fs, uint64_t upto)
 {
     struct change *c, *next;
     for (c = TAILQ_FIRST(&fs->changes); c != NULL; c = next) {
@@ -28,7 +28,7 @@ void sim_fs_job_end(struct sim_fs *fs)
 {
     ASSERT(fs->in_job);
     fs->in_job = false;
-    settle(fs, fs->operations);
+    commit_synced(fs, fs->operations);
 }
 
 void sim_fs_job_synced(struct sim_fs *fs, struct change *c)
@@ -43,7 +43,7 @@ void sim_fs_job_synced(struct sim_fs *fs, struct change *c)
     }
 }
 
-/* NULL: the job has written nothing that can be cut in two. */
+/* Returns the job's last write that can be torn, or NULL. */
 static const struct change *last_write(const struct sim_fs *fs)
 {
     const struct change *c;
@@ -91,6 +91,6 @@ void sim_fs_job_interrupt(struct sim_fs *fs)
             sim_fs_change_free(fs, c);
         }
     }
-    settle(fs, upto);
+    commit_synced(fs, upto);
     fs->in_job = false;
 }

@@ -1,4 +1,4 @@
-/* The names on the disk: one sorted table, of files and of directories one level deep. */
+/* Directory entries, stored in one sorted table. Directories cannot be nested. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -6,7 +6,7 @@
 #include "base/assert.h"
 #include "sim/sim_fs_internal.h"
 
-static size_t name_place(const struct sim_fs *fs, const char *text, bool *found)
+static size_t search_name(const struct sim_fs *fs, const char *text, bool *found)
 {
     size_t lo = 0, hi = fs->names_count;
     while (lo < hi) {
@@ -24,32 +24,32 @@ static size_t name_place(const struct sim_fs *fs, const char *text, bool *found)
 struct name *sim_fs_name_find(const struct sim_fs *fs, const char *text)
 {
     bool found;
-    size_t place = name_place(fs, text, &found);
-    return found ? &fs->names[place] : NULL;
+    size_t position = search_name(fs, text, &found);
+    return found ? &fs->names[position] : NULL;
 }
 
 void sim_fs_name_add_take(struct sim_fs *fs, const char *text, struct inode *inode)
 {
     bool found;
-    size_t place = name_place(fs, text, &found);
+    size_t position = search_name(fs, text, &found);
     ASSERT(!found);
     fs->names = alloc_resize(fs->names, fs->names_count + 1, sizeof *fs->names);
-    memmove(fs->names + place + 1, fs->names + place,
-            (fs->names_count - place) * sizeof *fs->names);
-    fs->names[place] = (struct name){.text = alloc_string(text), .inode = inode};
+    memmove(fs->names + position + 1, fs->names + position,
+            (fs->names_count - position) * sizeof *fs->names);
+    fs->names[position] = (struct name){.text = alloc_string(text), .inode = inode};
     fs->names_count++;
 }
 
 struct inode *sim_fs_name_take(struct sim_fs *fs, const char *text)
 {
     bool found;
-    size_t place = name_place(fs, text, &found);
+    size_t position = search_name(fs, text, &found);
     ASSERT(found);
-    struct inode *inode = fs->names[place].inode;
-    free(fs->names[place].text);
+    struct inode *inode = fs->names[position].inode;
+    free(fs->names[position].text);
     fs->names_count--;
-    memmove(fs->names + place, fs->names + place + 1,
-            (fs->names_count - place) * sizeof *fs->names);
+    memmove(fs->names + position, fs->names + position + 1,
+            (fs->names_count - position) * sizeof *fs->names);
     return inode;
 }
 

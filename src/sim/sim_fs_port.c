@@ -1,4 +1,4 @@
-/* struct fs_port: the operations as the store sees them, each a change that can be taken back. */
+/* struct fs_port operations. Each mutation adds an undo record. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -6,15 +6,15 @@
 #include "base/assert.h"
 #include "sim/sim_fs_internal.h"
 
-static enum err enter_names(struct sim_fs *fs)
+static enum err begin_dir_operation(struct sim_fs *fs)
 {
     enum err err;
     bool partly;
-    sim_fs_enter(fs, SIM_FS_NAMES, &err, &partly);
+    sim_fs_begin_operation(fs, SIM_FS_NAMES, &err, &partly);
     return err;
 }
 
-static bool usable(const struct fs_file *file)
+static bool is_usable(const struct fs_file *file)
 {
     return file->epoch == file->fs->epoch;
 }
@@ -30,7 +30,7 @@ static enum err fs_open(void *ctx, const char *name, unsigned flags, struct fs_f
         if ((flags & FS_CREATE) == 0 || !sim_fs_dir_exists(fs, name)) {
             return ERR_NOT_FOUND;
         }
-        enum err err = enter_names(fs);
+        enum err err = begin_dir_operation(fs);
         if (err != ERR_OK) {
             return err;
         }
@@ -68,17 +68,17 @@ static enum err fs_read(struct fs_file *file, uint64_t offset, void *out, size_t
     enum err err = ERR_IO;
     bool partly;
     *got = 0;
-    if (!usable(file) || !sim_fs_enter(file->fs, SIM_FS_READ, &err, &partly)) {
+    if (!is_usable(file) || !sim_fs_begin_operation(file->fs, SIM_FS_READ, &err, &partly)) {
         return err;
     }
     uint64_t end = file->inode->size;
-    uint64_t there = offset < end ? end - offset : 0;
-    *got = there < size ? (size_t)there : size;
+    uint64_t available = offset < end ? end - offset : 0;
+    *got = available < size ? (size_t)available : size;
     sim_fs_inode_get(file->inode, offset, out, *got);
     return ERR_OK;
 }
 
-static bool fits(const struct fs_file *file, uint64_t new_size)
+static bool has_capacity(const struct fs_file *file, uint64_t new_size)
 {
     const struct sim_fs *fs = file->fs;
     if (new_size <= file->inode->size || fs->capacity == NEVER) {
@@ -111,27 +111,27 @@ static void write_bytes(struct fs_file *file, uint64_t offset, const uint8_t *da
     }
 }
 
-static enum err fs_write(struct fs_file *file, uint64_t offset, const struct bytes *pieces,
-                         size_t pieces_count)
+static enum err fs_write(struct fs_file *file, uint64_t offset, const struct bytes *chunks,
+                         size_t chunks_count)
 {
     struct sim_fs *fs = file->fs;
     ASSERT(file->writable);
     struct buffer all = {0};
-    for (size_t i = 0; i < pieces_count; i++) {
-        buffer_add_bytes(&all, pieces[i]);
+    for (size_t i = 0; i < chunks_count; i++) {
+        buffer_add_bytes(&all, chunks[i]);
     }
     enum err err = ERR_IO;
     bool partly = false;
     uint64_t size = all.size;
-    if (usable(file) && sim_fs_enter(fs, SIM_FS_WRITE, &err, &partly) &&
-        !fits(file, offset + size)) {
+    if (is_usable(file) && sim_fs_begin_operation(fs, SIM_FS_WRITE, &err, &partly) &&
+        !has_capacity(file, offset + size)) {
         err = ERR_NO_SPACE;
-        fs->felt.no_room++;
+        fs->fault_stats.no_space++;
     }
     if (partly) {
         size = rng_range(&fs->rng, 0, size + 1);
     }
-    if (size > 0 && (err == ERR_OK || (partly && fits(file, offset + size)))) {
+    if (size > 0 && (err == ERR_OK || (partly && has_capacity(file, offset + size)))) {
         write_bytes(file, offset, all.data, size);
     }
     buffer_close(&all);
@@ -143,10 +143,10 @@ static enum err fs_sync(struct fs_file *file)
     struct sim_fs *fs = file->fs;
     enum err err = ERR_IO;
     bool partly;
-    if (!usable(file)) {
+    if (!is_usable(file)) {
         return err;
     }
-    sim_fs_enter(fs, SIM_FS_SYNC, &err, &partly);
+    sim_fs_begin_operation(fs, SIM_FS_SYNC, &err, &partly);
     struct change *c, *next;
     for (c = TAILQ_FIRST(&fs->changes); c != NULL; c = next) {
         next = TAILQ_NEXT(c, link);
@@ -169,14 +169,14 @@ static enum err resize(struct fs_file *file, uint64_t size, bool shrink)
     enum err err = ERR_IO;
     bool partly;
     ASSERT(file->writable);
-    if (!usable(file) || !sim_fs_enter(file->fs, SIM_FS_ALLOCATE, &err, &partly)) {
+    if (!is_usable(file) || !sim_fs_begin_operation(file->fs, SIM_FS_ALLOCATE, &err, &partly)) {
         return err;
     }
     if (size == inode->size || (size < inode->size && !shrink)) {
         return ERR_OK;
     }
-    if (!fits(file, size)) {
-        file->fs->felt.no_room++;
+    if (!has_capacity(file, size)) {
+        file->fs->fault_stats.no_space++;
         return ERR_NO_SPACE;
     }
     struct change content = {.kind = CHANGE_SIZE,
@@ -206,12 +206,12 @@ static enum err fs_allocate(struct fs_file *file, uint64_t size)
 static enum err fs_size(struct fs_file *file, uint64_t *out)
 {
     *out = file->inode->size;
-    return usable(file) ? ERR_OK : ERR_IO;
+    return is_usable(file) ? ERR_OK : ERR_IO;
 }
 
 static enum err fs_lock(struct fs_file *file)
 {
-    if (!usable(file)) {
+    if (!is_usable(file)) {
         return ERR_IO;
     }
     if (file->inode->locked_by != NULL && file->inode->locked_by != file) {
@@ -227,7 +227,7 @@ static enum err fs_rename(void *ctx, const char *from, const char *to)
     ASSERT(sim_fs_dir_length(from) == sim_fs_dir_length(to) &&
            memcmp(from, to, sim_fs_dir_length(from)) == 0);
     ASSERT(strcmp(from, to) != 0);
-    enum err err = enter_names(fs);
+    enum err err = begin_dir_operation(fs);
     if (err != ERR_OK) {
         return err;
     }
@@ -247,7 +247,7 @@ static enum err fs_rename(void *ctx, const char *from, const char *to)
 static enum err fs_remove(void *ctx, const char *name)
 {
     struct sim_fs *fs = ctx;
-    enum err err = enter_names(fs);
+    enum err err = begin_dir_operation(fs);
     if (err != ERR_OK) {
         return err;
     }
@@ -267,7 +267,7 @@ static enum err fs_make_dir(void *ctx, const char *name)
 {
     struct sim_fs *fs = ctx;
     ASSERT(sim_fs_dir_length(name) == 0);
-    enum err err = enter_names(fs);
+    enum err err = begin_dir_operation(fs);
     if (err != ERR_OK) {
         return err;
     }
@@ -285,7 +285,7 @@ static enum err fs_sync_dir(void *ctx, const char *dir)
     struct sim_fs *fs = ctx;
     enum err err;
     bool partly;
-    if (!sim_fs_enter(fs, SIM_FS_SYNC_DIR, &err, &partly)) {
+    if (!sim_fs_begin_operation(fs, SIM_FS_SYNC_DIR, &err, &partly)) {
         return err;
     }
     struct change *c, *next;

@@ -9,32 +9,32 @@
 #include "script/script.h"
 #include "sim/http_servers.h"
 #include "sim/sim_process_internal.h"
-#include "wire/http_answer.h"
+#include "wire/http_reply.h"
 
-/* How long it takes to be refused, or to find out that there is nobody. */
-enum { REFUSAL_US_MIN = 100, REFUSAL_US_MAX = 3000 };
+/* Latency of a failed connection attempt. */
+enum { REJECTION_US_MIN = 100, REJECTION_US_MAX = 3000 };
 
-/* On its way to the server: the world's, not the process's. */
+/* An in-flight request, which may outlive the sending process. */
 struct sim_http_flight {
-    struct sim_process *process; /* which lives as long as the world */
-    uint64_t key;                /* of the exchange; it may be over by then */
+    struct sim_process *process; /* valid for the whole simulation */
+    uint64_t key;                /* identifies the exchange, which may have finished */
     struct http_incoming request;
     char *method, *url;
     struct slice fields, body;
-    enum http_fate fate;
-    uint64_t answer_us; /* true time; before it leaves: how long it takes from then on */
+    enum http_outcome outcome;
+    uint64_t reply_us; /* response time; relative until sent, then absolute */
     LIST_ENTRY(sim_http_flight) link;
 };
 
 struct exchange {
     struct sim_http *http;
     uint64_t number, call;
-    struct sim_http_flight *flight; /* until it has left */
-    uint64_t received;              /* its number among what servers received, once it is */
-    size_t answer_bytes_max;
+    struct sim_http_flight *flight; /* NULL once sent */
+    uint64_t received;              /* request number assigned on arrival */
+    size_t reply_bytes_max;
     uint64_t timeout_us; /* true time */
-    /* What is due, and held up by a pause: the first of these counts. */
-    enum step { STEP_NONE, STEP_LEAVE, STEP_ANSWER, STEP_BREAK, STEP_TIMEOUT } held;
+    /* First step deferred while the process is paused. */
+    enum step { STEP_NONE, STEP_SEND, STEP_REPLY, STEP_BREAK, STEP_TIMEOUT } deferred;
     LIST_ENTRY(exchange) link;
 };
 
@@ -48,20 +48,20 @@ struct sim_http {
     LIST_HEAD(, exchange) exchanges;
 };
 
-/* ---- finding, answering ---------------------------------------------------------------------- */
+/* ---- lookup and replies ---------------------------------------------------------------------- */
 
-static struct world *world_of(const struct sim_http *http)
+static struct world *get_world(const struct sim_http *http)
 {
     return http->process->world;
 }
 
-static uint64_t key_of(const struct exchange *x)
+static uint64_t timer_key(const struct exchange *x)
 {
     return x->http->incarnation << 32 | (x->number & UINT32_MAX);
 }
 
-/* NULL: it is over, or its process has ended. */
-static struct exchange *find(struct sim_process *p, uint64_t key)
+/* Returns NULL if the exchange has finished or its process has exited. */
+static struct exchange *find_exchange(struct sim_process *p, uint64_t key)
 {
     struct sim_http *http = sim_scripts_http(p->scripts);
     struct exchange *x;
@@ -95,111 +95,114 @@ static void exchange_free(struct exchange *x)
     free(x);
 }
 
-static void end(struct exchange *x, enum err err, const char *message, struct buffer *answer)
+static void finish_exchange(struct exchange *x, enum err err, const char *message,
+                            struct buffer *reply)
 {
     script_host_reply(x->http->host, x->call, err, message,
-                      answer != NULL ? slice_copy(buffer_bytes(answer)) : (struct slice){0});
+                      reply != NULL ? slice_copy(buffer_bytes(reply)) : (struct slice){0});
     exchange_free(x);
 }
 
-static void answer(struct exchange *x)
+static void reply(struct exchange *x)
 {
     struct http_servers *servers = x->http->process->options.http_servers;
     struct buffer out = {0};
-    struct http_answer a;
-    http_servers_answer(servers, x->received, &out);
-    if (read_http_answer(buffer_bytes(&out), &a) == ERR_OK && a.body.size > x->answer_bytes_max) {
-        end(x, ERR_TOO_LARGE, "the answer has more bytes than max_body allows", NULL);
+    struct http_reply a;
+    http_servers_write_response(servers, x->received, &out);
+    if (read_http_reply(buffer_bytes(&out), &a) == ERR_OK && a.body.size > x->reply_bytes_max) {
+        finish_exchange(x, ERR_TOO_LARGE, "response exceeds max_body", NULL);
     } else {
-        http_servers_answered(servers, x->received);
-        end(x, ERR_OK, NULL, &out);
+        http_servers_mark_delivered(servers, x->received);
+        finish_exchange(x, ERR_OK, NULL, &out);
     }
     buffer_close(&out);
 }
 
-/* ---- a life ---------------------------------------------------------------------------------- */
+/* ---- request lifecycle ----------------------------------------------------------------------- */
 
-static void at(struct exchange *x, uint64_t time_us, world_fn fn)
+static void schedule(struct exchange *x, uint64_t time_us, world_fn fn)
 {
-    world_at(world_of(x->http), time_us, fn, x->http->process, key_of(x));
+    world_at(get_world(x->http), time_us, fn, x->http->process, timer_key(x));
 }
 
-static void on_answer(void *ctx, uint64_t key);
-static void on_break(void *ctx, uint64_t key);
+static void on_reply(void *ctx, uint64_t key);
+static void on_disconnect(void *ctx, uint64_t key);
 
-/* What has left its host arrives, or is lost, whatever becomes of the host. */
+/* Delivers or drops a sent request, even if the sender has exited. */
 static void on_arrival(void *ctx, uint64_t arg)
 {
     struct sim_http_flight *f = ctx;
     struct sim_process *p = f->process;
-    struct exchange *x = find(p, f->key);
+    struct exchange *x = find_exchange(p, f->key);
     (void)arg;
-    if (f->fate != HTTP_LOST) {
+    if (f->outcome != HTTP_LOST) {
         uint64_t now_us = world_now_us(p->world);
         uint64_t number =
-            http_servers_receive(p->options.http_servers, &f->request, f->fate, now_us);
+            http_servers_receive(p->options.http_servers, &f->request, f->outcome, now_us);
         world_mix(p->world, UINT64_C(0x700) | p->options.host, number);
         if (x != NULL) {
             x->received = number;
         }
     }
-    if (x != NULL && (f->fate == HTTP_ANSWERED || f->fate == HTTP_ERROR)) {
-        at(x, f->answer_us, on_answer);
-    } else if (x != NULL && f->fate != HTTP_NOT_ANSWERED) {
-        at(x, f->answer_us, on_break);
+    if (x != NULL && (f->outcome == HTTP_REPLIED || f->outcome == HTTP_ERROR)) {
+        schedule(x, f->reply_us, on_reply);
+    } else if (x != NULL && f->outcome != HTTP_NO_RESPONSE) {
+        schedule(x, f->reply_us, on_disconnect);
     }
     flight_free(f);
 }
 
-static void take_step(struct exchange *x, enum step step)
+static void run_step(struct exchange *x, enum step step)
 {
     struct sim_http_flight *f = x->flight;
     switch (step) {
-    case STEP_LEAVE:
-        if (f->fate == HTTP_REFUSED) {
-            end(x, ERR_UNREACHABLE, "cannot connect: the scenario's server refuses", NULL);
+    case STEP_SEND:
+        if (f->outcome == HTTP_CONNECT_FAILED) {
+            finish_exchange(x, ERR_UNREACHABLE,
+                            "cannot connect: connection refused by the scenario's server", NULL);
             return;
         }
         x->flight = NULL;
-        f->answer_us += world_now_us(world_of(x->http));
-        world_after(world_of(x->http), (f->answer_us - world_now_us(world_of(x->http))) / 2,
+        f->reply_us += world_now_us(get_world(x->http));
+        world_after(get_world(x->http), (f->reply_us - world_now_us(get_world(x->http))) / 2,
                     on_arrival, f, 0);
         return;
-    case STEP_ANSWER:
-        answer(x);
+    case STEP_REPLY:
+        reply(x);
         return;
     case STEP_BREAK:
-        end(x, ERR_UNREACHABLE, "the connection broke before the whole answer was there", NULL);
+        finish_exchange(x, ERR_UNREACHABLE, "connection closed before the response was complete",
+                        NULL);
         return;
     default:
-        end(x, ERR_TIMEOUT, "the server did not answer in time", NULL);
+        finish_exchange(x, ERR_TIMEOUT, "the server did not respond in time", NULL);
     }
 }
 
 static void step(struct sim_process *p, uint64_t key, enum step what)
 {
-    struct exchange *x = find(p, key);
+    struct exchange *x = find_exchange(p, key);
     if (x == NULL) {
         return;
     }
     if (!p->paused) {
-        take_step(x, what);
-    } else if (x->held == STEP_NONE) {
-        x->held = what;
+        run_step(x, what);
+    } else if (x->deferred == STEP_NONE) {
+        x->deferred = what;
     }
 }
 
-static void on_leave(void *ctx, uint64_t key)
+static void on_send(void *ctx, uint64_t key)
 {
-    step(ctx, key, STEP_LEAVE);
+    step(ctx, key, STEP_SEND);
 }
 
-static void on_answer(void *ctx, uint64_t key)
+static void on_reply(void *ctx, uint64_t key)
 {
-    step(ctx, key, STEP_ANSWER);
+    step(ctx, key, STEP_REPLY);
 }
 
-static void on_break(void *ctx, uint64_t key)
+static void on_disconnect(void *ctx, uint64_t key)
 {
     step(ctx, key, STEP_BREAK);
 }
@@ -213,16 +216,16 @@ void sim_http_resume(struct sim_http *http)
 {
     for (struct exchange *x = LIST_FIRST(&http->exchanges), *next; x != NULL; x = next) {
         next = LIST_NEXT(x, link);
-        if (x->held != STEP_NONE) {
-            bool late = world_now_us(world_of(http)) >= x->timeout_us;
-            enum step held = x->held == STEP_LEAVE && late ? STEP_TIMEOUT : x->held;
-            x->held = STEP_NONE;
-            take_step(x, held);
+        if (x->deferred != STEP_NONE) {
+            bool late = world_now_us(get_world(http)) >= x->timeout_us;
+            enum step deferred = x->deferred == STEP_SEND && late ? STEP_TIMEOUT : x->deferred;
+            x->deferred = STEP_NONE;
+            run_step(x, deferred);
         }
     }
 }
 
-/* ---- the port -------------------------------------------------------------------------------- */
+/* ---- port operations ------------------------------------------------------------------------- */
 
 static struct slice encode_fields(const struct http_spec *spec)
 {
@@ -243,7 +246,7 @@ static struct sim_http_flight *flight_new(struct exchange *x, const char *url,
     struct sim_http_flight *f = NEW(struct sim_http_flight);
     f->process = x->http->process;
     LIST_INSERT_HEAD(&f->process->flights, f, link);
-    f->key = key_of(x);
+    f->key = timer_key(x);
     f->method = alloc_string(spec->method);
     f->url = alloc_string(url);
     f->fields = encode_fields(spec);
@@ -265,38 +268,38 @@ static void request(void *ctx, uint64_t call, const struct http_spec *spec)
     const struct http_server_rule *rule =
         http_servers_find(p->options.http_servers, url_text(spec->url, url));
     if (rule == NULL) {
-        struct why why;
-        err_why(&why, ERR_UNREACHABLE,
-                "cannot connect to %.100s: the scenario has no such server (c:http_server(url, "
-                "{ ... }))",
-                url);
-        script_host_reply(http->host, call, ERR_UNREACHABLE, why.text, (struct slice){0});
+        struct errmsg errmsg;
+        err_format(&errmsg, ERR_UNREACHABLE,
+                   "cannot connect to %.100s: the scenario has no such server (c:http_server(url, "
+                   "{ ... }))",
+                   url);
+        script_host_reply(http->host, call, ERR_UNREACHABLE, errmsg.text, (struct slice){0});
         return;
     }
     char line[URL_TEXT_MAX + 32];
     snprintf(line, sizeof line, "http %s %s", spec->method, url);
-    p->watch->said(p->watch->ctx, p->options.host, line);
+    p->watch->script_log(p->watch->ctx, p->options.host, line);
     struct exchange *x = NEW(struct exchange);
     x->http = http;
     x->number = ++http->numbers;
     x->call = call;
-    x->answer_bytes_max = spec->answer_bytes_max;
+    x->reply_bytes_max = spec->reply_bytes_max;
     LIST_INSERT_HEAD(&http->exchanges, x, link);
     x->flight = flight_new(x, url, spec);
-    x->flight->fate = http_servers_draw(rule, p->options.host, &http->rng);
-    if (x->flight->fate == HTTP_REFUSED) {
-        at(x, now_us + rng_range(&http->rng, REFUSAL_US_MIN, REFUSAL_US_MAX), on_leave);
+    x->flight->outcome = http_servers_pick_outcome(rule, p->options.host, &http->rng);
+    if (x->flight->outcome == HTTP_CONNECT_FAILED) {
+        schedule(x, now_us + rng_range(&http->rng, REJECTION_US_MIN, REJECTION_US_MAX), on_send);
     } else {
-        uint64_t latency_us = sim_span_draw(rule->latency, &http->rng);
+        uint64_t latency_us = sim_span_sample(rule->latency, &http->rng);
         uint64_t connect_us = rng_range(&http->rng, 0, latency_us / 2 + 1);
-        x->flight->answer_us = latency_us - connect_us; /* from when it leaves on */
-        at(x, now_us + connect_us, on_leave);
+        x->flight->reply_us = latency_us - connect_us; /* relative to the send time */
+        schedule(x, now_us + connect_us, on_send);
     }
     x->timeout_us = now_us + spec->timeout_us;
-    at(x, x->timeout_us, on_timeout);
+    schedule(x, x->timeout_us, on_timeout);
 }
 
-static void cancel(void *ctx, uint64_t call)
+static void port_cancel(void *ctx, uint64_t call)
 {
     struct sim_http *http = ctx;
     struct exchange *x;
@@ -308,7 +311,7 @@ static void cancel(void *ctx, uint64_t call)
     }
 }
 
-/* ---- life of them all ------------------------------------------------------------------------ */
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
 struct sim_http *sim_http_new(struct sim_process *p, uint64_t seed)
 {
@@ -317,11 +320,11 @@ struct sim_http *sim_http_new(struct sim_process *p, uint64_t seed)
     http->incarnation = p->incarnations;
     rng_seed(&http->rng, seed);
     LIST_INIT(&http->exchanges);
-    http->port = (struct http_port){.ctx = http, .request = request, .cancel = cancel};
+    http->port = (struct http_port){.ctx = http, .request = request, .cancel = port_cancel};
     return http;
 }
 
-void sim_http_answer_to(struct sim_http *http, struct script_host *host)
+void sim_http_set_host(struct sim_http *http, struct script_host *host)
 {
     http->host = host;
 }
@@ -340,7 +343,7 @@ void sim_http_free(struct sim_http *http)
     free(http);
 }
 
-void sim_http_drop_flights(struct sim_process *p)
+void sim_http_drop_in_flight(struct sim_process *p)
 {
     for (struct sim_http_flight *f = LIST_FIRST(&p->flights), *next; f != NULL; f = next) {
         next = LIST_NEXT(f, link);

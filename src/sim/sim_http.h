@@ -1,11 +1,10 @@
-/* The HTTP requests of the scripts of one simulated process (port/http.h), to the servers of the
- * scenario (http_servers.h).
+/* Simulated HTTP client port (port/http.h), connected to the scenario's mock servers
+ * (http_servers.h).
  *
- * A request takes time: to connect, until it is received, until its answer is there. A process that
- * dies before it is connected has not sent it; what has left is received, whoever is dead by then;
- * an answer finds whoever still lives. While the process is paused nothing of it goes on: it does
- * not send, and takes the answer afterwards. Servers are outside of the cluster: partitions between
- * its nodes do not concern them (http_server_rule.refuses does). */
+ * Connecting, sending and responding each take time. A request is not sent if the process exits
+ * before connecting; once sent, it arrives even if the process exits. A paused process sends
+ * requests and receives responses after it resumes. Cluster partitions do not affect servers; use
+ * http_server_rule.blocked_hosts instead. */
 #ifndef MK_SIM_SIM_HTTP_H
 #define MK_SIM_SIM_HTTP_H
 
@@ -17,16 +16,16 @@ struct script_host;
 struct sim_http;
 struct sim_process;
 
-/* Of the process's present incarnation. */
+/* Creates the port for the node's current incarnation. */
 struct sim_http *sim_http_new(struct sim_process *p, uint64_t seed);
-/* Whom it answers. Before the first call. */
-void sim_http_answer_to(struct sim_http *http, struct script_host *host);
+/* Sets the script host that receives replies. Call before using the port. */
+void sim_http_set_host(struct sim_http *http, struct script_host *host);
 const struct http_port *sim_http_port(const struct sim_http *http);
-/* The process goes on after a pause. */
+/* Runs the steps deferred while the process was paused. */
 void sim_http_resume(struct sim_http *http);
 void sim_http_free(struct sim_http *http);
 
-/* The world ends: what its host has sent and nobody received. */
-void sim_http_drop_flights(struct sim_process *p);
+/* Frees the host's in-flight requests at the end of the simulation. */
+void sim_http_drop_in_flight(struct sim_process *p);
 
 #endif

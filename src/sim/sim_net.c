@@ -9,14 +9,14 @@
 
 enum { NONE = UINT32_MAX };
 
-/* Something on its way. */
-struct flight {
+/* An in-flight frame or exit proof. */
+struct packet {
     uint32_t link;
-    uint32_t next; /* in its link's queue, or among the free ones */
+    uint32_t next; /* next in the link queue or free list */
     struct slice frame;
-    uint8_t bits[SIM_HASH_BYTES]; /* the sender's incarnation hash, or the revealed bits */
-    uint64_t until_us;            /* certificate: not tried again after this */
-    uint64_t disks;               /* datagram: disks_of() when it was sent */
+    uint8_t bits[SIM_HASH_BYTES]; /* sender's incarnation hash, or the exit proof */
+    uint64_t until_us;            /* exit proof: retry deadline */
+    uint64_t disks;               /* datagram: disk_epoch() at send time */
 };
 
 /* The path from one host to another and the sender's connection over it. */
@@ -25,16 +25,16 @@ struct link {
     bool cut;
     bool wanted;
     bool up;
-    bool trying;         /* an attempt to connect is scheduled */
-    uint64_t generation; /* of the connection: calls for an earlier one are stale */
-    uint64_t receiver;   /* generation of the process that the connection leads to */
+    bool connecting;     /* an attempt to connect is scheduled */
+    uint64_t generation; /* connection generation; invalidates stale timers */
+    uint64_t receiver;   /* generation of the receiving process */
     uint64_t last_arrival_us;
-    uint32_t head, tail; /* frames in order */
-    uint32_t due;        /* of these, how many would be there but for the cut */
-    struct sim_net_drop drops[SIM_FRAME_COUNT]; /* no two for the same type */
+    uint32_t head, tail;                        /* frames in order */
+    uint32_t due;                               /* queued frames held back by a cut */
+    struct sim_net_drop drops[SIM_FRAME_COUNT]; /* at most one rule per type */
     uint32_t drops_count;
-    struct sim_net_late lates[SIM_FRAME_COUNT];
-    uint32_t lates_count;
+    struct sim_net_late delays[SIM_FRAME_COUNT];
+    uint32_t delays_count;
     struct sim_net_count sent[SIM_FRAME_COUNT];
 };
 
@@ -43,7 +43,7 @@ struct net_host {
     bool up;
     uint64_t generation;
     uint8_t hash[SIM_HASH_BYTES];
-    uint64_t disk; /* which of those that it has had */
+    uint64_t disk; /* incremented on each wipe */
 };
 
 struct sim_net {
@@ -52,9 +52,9 @@ struct sim_net {
     struct sim_net_options options;
     struct net_host hosts[SIM_NET_HOSTS_MAX];
     struct link links[SIM_NET_HOSTS_MAX * SIM_NET_HOSTS_MAX];
-    struct flight *flights;
-    uint32_t flights_count, flights_capacity;
-    uint32_t flights_free;
+    struct packet *packets;
+    uint32_t packets_count, packets_capacity;
+    uint32_t packets_free;
     struct sim_net_stats stats;
 };
 
@@ -73,7 +73,7 @@ static uint32_t link_to(uint32_t link)
     return link % SIM_NET_HOSTS_MAX;
 }
 
-/* A call for a connection carries the link and the low bits of its generation. */
+/* Packs the link index and connection generation into a timer argument. */
 static uint64_t link_arg(const struct sim_net *net, uint32_t link)
 {
     return net->links[link].generation << 8 | link;
@@ -83,15 +83,15 @@ static bool link_arg_current(const struct sim_net *net, uint64_t arg)
     return link_arg(net, (uint32_t)(arg & 0xff)) == arg;
 }
 
-/* ---- kinds of frames ------------------------------------------------------------------------- */
+/* ---- frame types ----------------------------------------------------------------------------- */
 
-enum sim_frame sim_frame_of(struct bytes frame)
+enum sim_frame sim_frame_classify(struct bytes frame)
 {
     enum raft_message_type type = raft_frame_type(frame);
     if (type != RAFT_MESSAGE_COUNT) {
         return (enum sim_frame)(SIM_FRAME_RAFT + (unsigned)type);
     }
-    return peer_frame_of(frame) == PEER_FRAME_RPC ? SIM_FRAME_RPC : SIM_FRAME_OTHER;
+    return peer_frame_classify(frame) == PEER_FRAME_RPC ? SIM_FRAME_RPC : SIM_FRAME_OTHER;
 }
 
 const char *sim_frame_name(enum sim_frame type)
@@ -126,61 +126,61 @@ static bool is_dropped(struct sim_net *net, struct link *l, enum sim_frame type)
     return false;
 }
 
-/* ---- flights -------------------------------------------------------------------------------- */
+/* ---- packets --------------------------------------------------------------------------------- */
 
-static uint32_t flight_new(struct sim_net *net, uint32_t link)
+static uint32_t packet_new(struct sim_net *net, uint32_t link)
 {
-    uint32_t i = net->flights_free;
+    uint32_t i = net->packets_free;
     if (i != NONE) {
-        net->flights_free = net->flights[i].next;
+        net->packets_free = net->packets[i].next;
     } else {
-        if (net->flights_count == net->flights_capacity) {
-            net->flights_capacity = net->flights_capacity == 0 ? 256 : net->flights_capacity * 2;
-            net->flights = alloc_resize(net->flights, net->flights_capacity, sizeof *net->flights);
+        if (net->packets_count == net->packets_capacity) {
+            net->packets_capacity = net->packets_capacity == 0 ? 256 : net->packets_capacity * 2;
+            net->packets = alloc_resize(net->packets, net->packets_capacity, sizeof *net->packets);
         }
-        i = net->flights_count++;
+        i = net->packets_count++;
     }
-    net->flights[i] = (struct flight){.link = link, .next = NONE};
+    net->packets[i] = (struct packet){.link = link, .next = NONE};
     return i;
 }
 
-static void flight_free(struct sim_net *net, uint32_t i)
+static void packet_free(struct sim_net *net, uint32_t i)
 {
-    struct flight *f = &net->flights[i];
+    struct packet *f = &net->packets[i];
     slice_close(&f->frame);
-    f->next = net->flights_free;
-    net->flights_free = i;
+    f->next = net->packets_free;
+    net->packets_free = i;
 }
 
-static uint64_t draw_latency(struct sim_net *net, const struct sim_net_rule *rule)
+static uint64_t sample_latency(struct sim_net *net, const struct sim_net_rule *rule)
 {
-    uint64_t latency = sim_span_draw(rule->latency, &net->rng);
+    uint64_t latency = sim_span_sample(rule->latency, &net->rng);
     if (rule->slow > 0 && rng_chance(&net->rng, rule->slow)) {
         net->stats.late++;
-        latency += sim_span_draw(rule->slow_extra, &net->rng);
+        latency += sim_span_sample(rule->slow_extra, &net->rng);
     }
     return latency;
 }
 
-/* Of one frame, which may be among those that are late. */
-static uint64_t draw_frame_latency(struct sim_net *net, const struct link *l, enum sim_frame type)
+/* Samples a frame's latency, applying any delay rule for its type. */
+static uint64_t sample_frame_latency(struct sim_net *net, const struct link *l, enum sim_frame type)
 {
-    for (uint32_t i = 0; i < l->lates_count; i++) {
-        const struct sim_net_late *late = &l->lates[i];
+    for (uint32_t i = 0; i < l->delays_count; i++) {
+        const struct sim_net_late *late = &l->delays[i];
         if ((late->types >> type & 1) != 0 && rng_chance(&net->rng, late->probability)) {
             net->stats.late++;
-            return sim_span_draw(late->latency, &net->rng);
+            return sim_span_sample(late->latency, &net->rng);
         }
     }
-    return draw_latency(net, &l->rule);
+    return sample_latency(net, &l->rule);
 }
 
-/* Hands the frame to its receiver, if there is one. The flight ends. */
+/* Delivers the frame if the receiver is up, and frees the packet. */
 static void deliver(struct sim_net *net, uint32_t i, bool accepted)
 {
-    struct flight f = net->flights[i];
-    net->flights[i].frame = (struct slice){0};
-    flight_free(net, i);
+    struct packet f = net->packets[i];
+    net->packets[i].frame = (struct slice){0};
+    packet_free(net, i);
     struct net_host *to = &net->hosts[link_to(f.link)];
     if (accepted && to->up) {
         net->stats.delivered++;
@@ -191,8 +191,8 @@ static void deliver(struct sim_net *net, uint32_t i, bool accepted)
     slice_close(&f.frame);
 }
 
-/* Grows when either side gets a new disk. */
-static uint64_t disks_of(const struct sim_net *net, uint32_t link)
+/* Returns a counter that increases when either endpoint's disk is wiped. */
+static uint64_t disk_epoch(const struct sim_net *net, uint32_t link)
 {
     return net->hosts[link_from(link)].disk + net->hosts[link_to(link)].disk;
 }
@@ -201,8 +201,8 @@ static void on_datagram(void *ctx, uint64_t arg)
 {
     struct sim_net *net = ctx;
     uint32_t i = (uint32_t)arg;
-    const struct flight *f = &net->flights[i];
-    deliver(net, i, !net->links[f->link].cut && f->disks == disks_of(net, f->link));
+    const struct packet *f = &net->packets[i];
+    deliver(net, i, !net->links[f->link].cut && f->disks == disk_epoch(net, f->link));
 }
 
 /* ---- connections ---------------------------------------------------------------------------- */
@@ -211,23 +211,23 @@ static void drop_queue(struct sim_net *net, struct link *l)
 {
     while (l->head != NONE) {
         uint32_t i = l->head;
-        l->head = net->flights[i].next;
-        flight_free(net, i);
+        l->head = net->packets[i].next;
+        packet_free(net, i);
         net->stats.lost++;
     }
     l->tail = NONE;
     l->due = 0;
 }
 
-static void take_in_order(struct sim_net *net, struct link *l)
+static void deliver_next(struct sim_net *net, struct link *l)
 {
     uint32_t i = l->head;
     ASSERT(i != NONE);
-    l->head = net->flights[i].next;
+    l->head = net->packets[i].next;
     if (l->head == NONE) {
         l->tail = NONE;
     }
-    deliver(net, i, l->receiver == net->hosts[link_to(net->flights[i].link)].generation);
+    deliver(net, i, l->receiver == net->hosts[link_to(net->packets[i].link)].generation);
 }
 
 static void on_arrival(void *ctx, uint64_t arg)
@@ -241,37 +241,37 @@ static void on_arrival(void *ctx, uint64_t arg)
         l->due++;
         return;
     }
-    take_in_order(net, l);
+    deliver_next(net, l);
 }
 
-static bool passable_both_ways(const struct sim_net *net, uint32_t link)
+static bool is_path_open(const struct sim_net *net, uint32_t link)
 {
     return !net->links[link].cut && !net->links[link_index(link_to(link), link_from(link))].cut;
 }
 
-static enum err admit(struct net_host *host, uint32_t peer, bool anew)
+static enum err admit(struct net_host *host, uint32_t peer, bool is_new)
 {
     return host->callbacks.admit == NULL ? ERR_OK
-                                         : host->callbacks.admit(host->callbacks.ctx, peer, anew);
+                                         : host->callbacks.admit(host->callbacks.ctx, peer, is_new);
 }
 
-/* Both sides look at each other; the verdict of the one that was dialled is heard by the other. */
-static bool shake_hands(struct sim_net *net, uint32_t link)
+/* Authorizes both endpoints. A rejection by the listener is reported to the dialer. */
+static bool perform_handshake(struct sim_net *net, uint32_t link)
 {
     struct net_host *from = &net->hosts[link_from(link)];
     struct net_host *to = &net->hosts[link_to(link)];
     enum err verdict = admit(to, link_from(link), true);
     if (verdict != ERR_OK) {
-        bool told = verdict != ERR_UNREACHABLE && from->callbacks.refused != NULL;
-        if (told) {
-            from->callbacks.refused(from->callbacks.ctx, link_to(link), verdict);
+        bool notify = verdict != ERR_UNREACHABLE && from->callbacks.rejected != NULL;
+        if (notify) {
+            from->callbacks.rejected(from->callbacks.ctx, link_to(link), verdict);
         }
         return false;
     }
     return admit(from, link_to(link), true) == ERR_OK;
 }
 
-static void connect_later(struct sim_net *net, uint32_t link, uint64_t delay_us);
+static void schedule_connect(struct sim_net *net, uint32_t link, uint64_t delay_us);
 
 static void on_connect(void *ctx, uint64_t arg)
 {
@@ -281,14 +281,14 @@ static void on_connect(void *ctx, uint64_t arg)
     if (!link_arg_current(net, arg)) {
         return;
     }
-    l->trying = false;
+    l->connecting = false;
     struct net_host *from = &net->hosts[link_from(link)];
     struct net_host *to = &net->hosts[link_to(link)];
     if (!l->wanted || !from->up || l->up) {
         return;
     }
-    if (!to->up || !passable_both_ways(net, link) || !shake_hands(net, link)) {
-        connect_later(net, link, sim_span_draw(net->options.connect_again, &net->rng));
+    if (!to->up || !is_path_open(net, link) || !perform_handshake(net, link)) {
+        schedule_connect(net, link, sim_span_sample(net->options.reconnect_delay, &net->rng));
         return;
     }
     l->up = true;
@@ -297,52 +297,52 @@ static void on_connect(void *ctx, uint64_t arg)
     from->callbacks.up(from->callbacks.ctx, link_to(link));
 }
 
-static void connect_later(struct sim_net *net, uint32_t link, uint64_t delay_us)
+static void schedule_connect(struct sim_net *net, uint32_t link, uint64_t delay_us)
 {
     struct link *l = &net->links[link];
-    if (!l->trying) {
-        l->trying = true;
+    if (!l->connecting) {
+        l->connecting = true;
         world_after(net->world, delay_us, on_connect, net, link_arg(net, link));
     }
 }
 
-/* There and back, and the handshake there and back. */
-static uint64_t draw_connect_time(struct sim_net *net, uint32_t link)
+/* Samples one round-trip time for connection setup. */
+static uint64_t sample_connect_time(struct sim_net *net, uint32_t link)
 {
-    return draw_latency(net, &net->links[link].rule) +
-           draw_latency(net, &net->links[link_index(link_to(link), link_from(link))].rule);
+    return sample_latency(net, &net->links[link].rule) +
+           sample_latency(net, &net->links[link_index(link_to(link), link_from(link))].rule);
 }
 
-/* The connection is no more: what was under way is lost, the sender hears of it. */
-static void break_now(struct sim_net *net, uint32_t link)
+/* Closes the connection, drops queued frames and notifies the sender. */
+static void close_connection(struct sim_net *net, uint32_t link)
 {
     struct link *l = &net->links[link];
     bool was_up = l->up;
     drop_queue(net, l);
     l->generation++;
     l->up = false;
-    l->trying = false;
+    l->connecting = false;
     struct net_host *from = &net->hosts[link_from(link)];
     if (!from->up || !l->wanted) {
         return;
     }
-    connect_later(net, link, sim_span_draw(net->options.connect_again, &net->rng));
+    schedule_connect(net, link, sim_span_sample(net->options.reconnect_delay, &net->rng));
     if (was_up) {
         net->stats.breaks++;
         from->callbacks.down(from->callbacks.ctx, link_to(link));
     }
 }
 
-static void on_refusal(void *ctx, uint64_t arg)
+static void on_rejection(void *ctx, uint64_t arg)
 {
     struct sim_net *net = ctx;
     if (link_arg_current(net, arg)) {
-        break_now(net, (uint32_t)(arg & 0xff));
+        close_connection(net, (uint32_t)(arg & 0xff));
     }
 }
 
-/* The time of a connection over a dead path has come, unless the path is whole again. */
-static void on_break(void *ctx, uint64_t arg)
+/* Times out a connection unless its path has recovered. */
+static void on_connection_timeout(void *ctx, uint64_t arg)
 {
     struct sim_net *net = ctx;
     uint32_t link = (uint32_t)(arg & 0xff);
@@ -352,8 +352,8 @@ static void on_break(void *ctx, uint64_t arg)
     struct link *l = &net->links[link];
     bool same_receiver =
         net->hosts[link_to(link)].up && l->receiver == net->hosts[link_to(link)].generation;
-    if (!same_receiver || !passable_both_ways(net, link)) {
-        break_now(net, link);
+    if (!same_receiver || !is_path_open(net, link)) {
+        close_connection(net, link);
     }
 }
 
@@ -361,28 +361,28 @@ static void on_reset(void *ctx, uint64_t arg)
 {
     struct sim_net *net = ctx;
     if (link_arg_current(net, arg) && net->links[arg & 0xff].up) {
-        break_now(net, (uint32_t)(arg & 0xff));
+        close_connection(net, (uint32_t)(arg & 0xff));
     }
 }
 
-static void break_later(struct sim_net *net, uint32_t link)
+static void schedule_timeout(struct sim_net *net, uint32_t link)
 {
     if (net->links[link].up) {
-        world_after(net->world, sim_span_draw(net->options.break_after, &net->rng), on_break, net,
-                    link_arg(net, link));
+        world_after(net->world, sim_span_sample(net->options.break_after, &net->rng),
+                    on_connection_timeout, net, link_arg(net, link));
     }
 }
 
-/* ---- for the hosts -------------------------------------------------------------------------- */
+/* ---- host interface -------------------------------------------------------------------------- */
 
 struct sim_net *sim_net_new(struct world *w, const struct sim_net_options *options)
 {
     ASSERT(options->hosts <= SIM_NET_HOSTS_MAX);
     struct sim_net *net = NEW(struct sim_net);
     net->world = w;
-    rng_seed(&net->rng, world_draw_seed(w));
+    rng_seed(&net->rng, world_next_seed(w));
     net->options = *options;
-    net->flights_free = NONE;
+    net->packets_free = NONE;
     for (uint32_t i = 0; i < SIM_NET_HOSTS_MAX * SIM_NET_HOSTS_MAX; i++) {
         net->links[i] = (struct link){.rule = options->rule, .head = NONE, .tail = NONE};
     }
@@ -394,10 +394,10 @@ void sim_net_free(struct sim_net *net)
     if (net == NULL) {
         return;
     }
-    for (uint32_t i = 0; i < net->flights_count; i++) {
-        slice_close(&net->flights[i].frame);
+    for (uint32_t i = 0; i < net->packets_count; i++) {
+        slice_close(&net->packets[i].frame);
     }
-    free(net->flights);
+    free(net->packets);
     free(net);
 }
 
@@ -428,11 +428,11 @@ void sim_net_process_down(struct sim_net *net, uint32_t host, bool silent)
     h->up = false;
     h->generation++;
     for (uint32_t peer = 0; peer < net->options.hosts; peer++) {
-        /* What it has sent still arrives, unless the host took it along. */
+        /* Frames already sent still arrive unless the host crashed or the path is cut. */
         struct link *outgoing = &net->links[link_index(host, peer)];
         outgoing->wanted = false;
         outgoing->up = false;
-        outgoing->trying = false;
+        outgoing->connecting = false;
         if (silent || outgoing->cut) {
             drop_queue(net, outgoing);
             outgoing->generation++;
@@ -442,16 +442,16 @@ void sim_net_process_down(struct sim_net *net, uint32_t host, bool silent)
             continue;
         }
         if (silent || outgoing->cut) {
-            break_later(net, back);
+            schedule_timeout(net, back);
         } else {
-            world_after(net->world, draw_latency(net, &outgoing->rule), on_reset, net,
+            world_after(net->world, sample_latency(net, &outgoing->rule), on_reset, net,
                         link_arg(net, back));
         }
     }
 }
 
-/* Who would not be let in any more is not kept either. */
-static void review_callers(struct sim_net *net, uint32_t host)
+/* Closes inbound connections from peers that are no longer authorized. */
+static void recheck_inbound(struct sim_net *net, uint32_t host)
 {
     for (uint32_t peer = 0; peer < net->options.hosts; peer++) {
         uint32_t link = link_index(peer, host);
@@ -460,7 +460,7 @@ static void review_callers(struct sim_net *net, uint32_t host)
         }
         enum err verdict = admit(&net->hosts[host], peer, false);
         if (verdict != ERR_OK && verdict != ERR_UNREACHABLE) {
-            world_after(net->world, 0, on_refusal, net, link_arg(net, link));
+            world_after(net->world, 0, on_rejection, net, link_arg(net, link));
         }
     }
 }
@@ -480,13 +480,13 @@ void sim_net_set_peers(struct sim_net *net, uint32_t host, uint32_t peers)
             /* Frames of an earlier process must not come after those of this one. */
             drop_queue(net, l);
             l->generation++;
-            l->trying = false;
-            connect_later(net, link, draw_connect_time(net, link));
+            l->connecting = false;
+            schedule_connect(net, link, sample_connect_time(net, link));
         } else {
             l->up = false;
         }
     }
-    review_callers(net, host);
+    recheck_inbound(net, host);
 }
 
 static void send_datagram(struct sim_net *net, uint32_t link, enum sim_frame type,
@@ -500,12 +500,12 @@ static void send_datagram(struct sim_net *net, uint32_t link, enum sim_frame typ
     uint32_t copies = rng_chance(&net->rng, l->rule.duplicate) ? 2 : 1;
     net->stats.duplicated += copies - 1;
     for (uint32_t copy = 0; copy < copies; copy++) {
-        uint32_t i = flight_new(net, link);
-        struct flight *f = &net->flights[i];
+        uint32_t i = packet_new(net, link);
+        struct packet *f = &net->packets[i];
         f->frame = slice_ref(frame);
-        f->disks = disks_of(net, link);
+        f->disks = disk_epoch(net, link);
         memcpy(f->bits, net->hosts[link_from(link)].hash, SIM_HASH_BYTES);
-        world_after(net->world, draw_frame_latency(net, l, type), on_datagram, net, i);
+        world_after(net->world, sample_frame_latency(net, l, type), on_datagram, net, i);
     }
 }
 
@@ -517,23 +517,23 @@ static void send_in_order(struct sim_net *net, uint32_t link, enum sim_frame typ
         net->stats.lost++;
         return;
     }
-    uint32_t i = flight_new(net, link);
-    struct flight *f = &net->flights[i];
+    uint32_t i = packet_new(net, link);
+    struct packet *f = &net->packets[i];
     f->frame = slice_ref(frame);
     memcpy(f->bits, net->hosts[link_from(link)].hash, SIM_HASH_BYTES);
     if (l->tail == NONE) {
         l->head = i;
     } else {
-        net->flights[l->tail].next = i;
+        net->packets[l->tail].next = i;
     }
     l->tail = i;
-    uint64_t arrival_us = world_now_us(net->world) + draw_frame_latency(net, l, type);
+    uint64_t arrival_us = world_now_us(net->world) + sample_frame_latency(net, l, type);
     if (arrival_us > l->last_arrival_us) {
         l->last_arrival_us = arrival_us;
     }
     world_at(net->world, l->last_arrival_us, on_arrival, net, link_arg(net, link));
     if (l->rule.loss > 0 && rng_chance(&net->rng, l->rule.loss)) {
-        world_after(net->world, draw_latency(net, &l->rule), on_reset, net, link_arg(net, link));
+        world_after(net->world, sample_latency(net, &l->rule), on_reset, net, link_arg(net, link));
     }
 }
 
@@ -545,7 +545,7 @@ void sim_net_send(struct sim_net *net, uint32_t from, uint32_t to, struct slice 
     net->stats.bytes += frame.size;
     uint32_t link = link_index(from, to);
     struct link *l = &net->links[link];
-    enum sim_frame type = sim_frame_of(slice_bytes(frame));
+    enum sim_frame type = sim_frame_classify(slice_bytes(frame));
     l->sent[type].frames++;
     l->sent[type].bytes += frame.size;
     if (is_dropped(net, l, type)) {
@@ -559,33 +559,33 @@ void sim_net_send(struct sim_net *net, uint32_t from, uint32_t to, struct slice 
     }
 }
 
-/* ---- certificates --------------------------------------------------------------------------- */
+/* ---- exit proofs ----------------------------------------------------------------------------- */
 
-static void on_certificate(void *ctx, uint64_t arg)
+static void on_exit_proof(void *ctx, uint64_t arg)
 {
     struct sim_net *net = ctx;
     uint32_t i = (uint32_t)arg;
-    struct flight f = net->flights[i];
+    struct packet f = net->packets[i];
     struct net_host *to = &net->hosts[link_to(f.link)];
-    bool taken = to->up && passable_both_ways(net, f.link) &&
-                 to->callbacks.certificate(to->callbacks.ctx, link_from(f.link), f.bits);
-    uint64_t again_us = sim_span_draw(net->options.connect_again, &net->rng);
-    if (!taken && world_now_us(net->world) + again_us <= f.until_us) {
-        world_after(net->world, again_us, on_certificate, net, i);
+    bool taken = to->up && is_path_open(net, f.link) &&
+                 to->callbacks.exit_proof(to->callbacks.ctx, link_from(f.link), f.bits);
+    uint64_t retry_us = sim_span_sample(net->options.reconnect_delay, &net->rng);
+    if (!taken && world_now_us(net->world) + retry_us <= f.until_us) {
+        world_after(net->world, retry_us, on_exit_proof, net, i);
         return;
     }
-    flight_free(net, i);
+    packet_free(net, i);
 }
 
-void sim_net_certify(struct sim_net *net, uint32_t from, uint32_t to,
-                     const uint8_t revealed[SIM_INCARNATION_BYTES], uint64_t keep_us)
+void sim_net_send_exit_proof(struct sim_net *net, uint32_t from, uint32_t to,
+                             const uint8_t revealed[SIM_INCARNATION_BYTES], uint64_t keep_us)
 {
     uint32_t link = link_index(from, to);
-    uint32_t i = flight_new(net, link);
-    struct flight *f = &net->flights[i];
+    uint32_t i = packet_new(net, link);
+    struct packet *f = &net->packets[i];
     f->until_us = world_now_us(net->world) + keep_us;
     memcpy(f->bits, revealed, SIM_INCARNATION_BYTES);
-    world_after(net->world, draw_latency(net, &net->links[link].rule), on_certificate, net, i);
+    world_after(net->world, sample_latency(net, &net->links[link].rule), on_exit_proof, net, i);
 }
 
 /* ---- faults --------------------------------------------------------------------------------- */
@@ -599,11 +599,11 @@ void sim_net_cut(struct sim_net *net, uint32_t from, uint32_t to, bool cut)
     }
     l->cut = cut;
     if (cut) {
-        break_later(net, link);
-        break_later(net, link_index(to, from));
+        schedule_timeout(net, link);
+        schedule_timeout(net, link_index(to, from));
         return;
     }
-    /* What waited at the cut goes on its way again, before anything sent later. */
+    /* Release the frames held by the cut, ahead of any sent later. */
     uint32_t waiting = l->due;
     l->due = 0;
     for (uint32_t i = 0; i < waiting; i++) {
@@ -623,7 +623,7 @@ void sim_net_heal(struct sim_net *net)
             if (from != to) {
                 sim_net_cut(net, from, to, false);
                 net->links[link_index(from, to)].drops_count = 0;
-                net->links[link_index(from, to)].lates_count = 0;
+                net->links[link_index(from, to)].delays_count = 0;
             }
         }
     }
@@ -648,7 +648,7 @@ void sim_net_drop(struct sim_net *net, uint32_t from, uint32_t to, const struct 
         }
     }
     if (drop->types != 0 && drop->probability > 0) {
-        l->drops[kept++] = *drop; /* there is room: no type is in two rules */
+        l->drops[kept++] = *drop; /* cannot overflow: rules have disjoint types */
     }
     l->drops_count = kept;
 }
@@ -657,16 +657,16 @@ void sim_net_late(struct sim_net *net, uint32_t from, uint32_t to, const struct 
 {
     struct link *l = &net->links[link_index(from, to)];
     uint32_t kept = 0;
-    for (uint32_t i = 0; i < l->lates_count; i++) {
-        l->lates[i].types &= ~late->types;
-        if (l->lates[i].types != 0) {
-            l->lates[kept++] = l->lates[i];
+    for (uint32_t i = 0; i < l->delays_count; i++) {
+        l->delays[i].types &= ~late->types;
+        if (l->delays[i].types != 0) {
+            l->delays[kept++] = l->delays[i];
         }
     }
     if (late->types != 0 && late->probability > 0) {
-        l->lates[kept++] = *late;
+        l->delays[kept++] = *late;
     }
-    l->lates_count = kept;
+    l->delays_count = kept;
 }
 
 void sim_net_delay(struct sim_net *net, uint32_t from, uint32_t to, struct sim_span latency)

@@ -1,4 +1,4 @@
-/* The host: its process opened, ended, called and looked at. */
+/* Simulated host: process startup, termination, calls and accessors. */
 #include <sha2.h>
 #include <stdlib.h>
 #include <string.h>
@@ -23,8 +23,8 @@ void sim_process_hash(const struct sim_process *p, uint8_t hash[SIM_HASH_BYTES])
     SHA256Final(hash, &sha);
 }
 
-/* The node is open: it takes part. */
-static void take_part(struct sim_process *p, struct node *n)
+/* Connects an opened node to the network and starts it. */
+static void start_node(struct sim_process *p, struct node *n)
 {
     p->node = n;
     p->started_us = world_now_us(p->world);
@@ -36,48 +36,48 @@ static void take_part(struct sim_process *p, struct node *n)
     }
     node_start(n);
     sim_scripts_start(p->scripts);
-    sim_process_handle(p, &(struct happening){.kind = HAPPENING_ROUND});
+    sim_process_handle(p, &(struct loop_event){.kind = LOOP_EVENT_ROUND});
 }
 
-/* False: an application cannot be loaded. */
+/* Returns false if an application fails to load. */
 static bool open_scripts(struct sim_process *p)
 {
-    struct why why = {{0}};
-    if (sim_scripts_open(p, &p->scripts, &why) == ERR_OK) {
+    struct errmsg errmsg = {{0}};
+    if (sim_scripts_open(p, &p->scripts, &errmsg) == ERR_OK) {
         return true;
     }
-    sim_process_guardian_ends(p);
-    if (p->watch->scripts_refused != NULL) {
-        p->watch->scripts_refused(p->watch->ctx, p->options.host, why.text);
+    sim_process_guardian_stop(p);
+    if (p->watch->script_load_failed != NULL) {
+        p->watch->script_load_failed(p->watch->ctx, p->options.host, errmsg.text);
     }
     return false;
 }
 
-static void close_scripts(struct sim_process *p, bool planned)
+static void close_scripts(struct sim_process *p, bool graceful)
 {
-    sim_scripts_close(p->scripts, planned);
+    sim_scripts_close(p->scripts, graceful);
     p->scripts = NULL;
 }
 
-static void refused(struct sim_process *p, enum err e, const char *why)
+static void fail_startup(struct sim_process *p, enum err e, const char *errmsg)
 {
     sim_fs_crash_process(p->fs);
-    sim_process_guardian_ends(p);
-    if (p->watch->refused != NULL) {
-        p->watch->refused(p->watch->ctx, p->options.host, e, why);
+    sim_process_guardian_stop(p);
+    if (p->watch->start_failed != NULL) {
+        p->watch->start_failed(p->watch->ctx, p->options.host, e, errmsg);
     }
 }
 
 void sim_process_start(struct sim_process *p)
 {
-    sim_process_forget(p);
+    sim_process_reset_loop(p);
     if (!open_scripts(p)) {
         return;
     }
     const struct node_ports ports = sim_process_ports(p);
     struct node_options options = p->options.node;
     options.id = p->options.ids[p->options.host];
-    memcpy(p->key, &options.id, sizeof options.id); /* as good as any */
+    memcpy(p->key, &options.id, sizeof options.id); /* any unique value works as a key */
     options.key = p->options.keys ? p->key : NULL;
     for (uint32_t i = 0; i < options.members.count; i++) {
         struct membership_member *m = &options.members.at[i];
@@ -87,51 +87,51 @@ void sim_process_start(struct sim_process *p)
         m->id = p->new_disk ? 0 : m->id;
     }
     options.observer = sim_process_observer(p);
-    bool disturbed = p->recovery_operations > 0;
-    if (disturbed) {
+    bool inject_crash = p->recovery_operations > 0;
+    if (inject_crash) {
         sim_fs_stop_after(p->fs, p->recovery_operations);
     }
     struct node *n = NULL;
-    struct why why = {{0}};
-    enum err e = node_open(&options, &ports, &n, &why);
+    struct errmsg errmsg = {{0}};
+    enum err e = node_open(&options, &ports, &n, &errmsg);
     if (e == ERR_OK && p->scripts != NULL) {
         node_set_script_host(n, sim_scripts_host(p->scripts));
     } else if (e != ERR_OK) {
         close_scripts(p, false);
     }
-    if (disturbed) {
+    if (inject_crash) {
         p->recovery_operations = 0;
         if (e != ERR_OK) {
-            sim_process_end(p, SIM_END_HOST);
+            sim_process_terminate(p, SIM_END_HOST);
         }
         sim_fs_heal(p->fs);
     }
     if (e == ERR_OK) {
-        take_part(p, n);
-    } else if (!disturbed) {
-        refused(p, e, why.text);
+        start_node(p, n);
+    } else if (!inject_crash) {
+        fail_startup(p, e, errmsg.text);
     }
 }
 
-/* ---- end ------------------------------------------------------------------------------------- */
+/* ---- termination ----------------------------------------------------------------------------- */
 
-static void end_process(struct sim_process *p, enum sim_end how)
+static void destroy_process(struct sim_process *p, enum sim_end how)
 {
-    if (p->watch->ended != NULL) {
-        p->watch->ended(p->watch->ctx, p->options.host, p->node, how);
+    if (p->watch->exited != NULL) {
+        p->watch->exited(p->watch->ctx, p->options.host, p->node, how);
     }
-    p->ending = true;
+    p->terminating = true;
     sim_executor_reset(&p->executor);
     sim_net_process_down(p->net, p->options.host, how == SIM_END_HOST);
     node_free(p->node);
     p->node = NULL;
     close_scripts(p, how == SIM_END_STOPPED);
     sim_process_drop_backlog(p);
-    sim_process_forget(p);
-    p->ending = false;
+    sim_process_reset_loop(p);
+    p->terminating = false;
 }
 
-void sim_process_end(struct sim_process *p, enum sim_end how)
+void sim_process_terminate(struct sim_process *p, enum sim_end how)
 {
     if (p->node == NULL && !p->guardian && how != SIM_END_HOST) {
         return;
@@ -145,15 +145,15 @@ void sim_process_end(struct sim_process *p, enum sim_end how)
     }
     sim_files_crash(p->files, how == SIM_END_HOST);
     if (had_process) {
-        end_process(p, how);
+        destroy_process(p, how);
     }
     if (how == SIM_END_CRASH || how == SIM_END_KILLED || how == SIM_END_FAILED) {
         if (had_process) {
-            sim_process_guardian_reaps(p, how == SIM_END_CRASH);
+            sim_process_guardian_reap(p, how == SIM_END_CRASH);
         }
         return;
     }
-    sim_process_guardian_ends(p);
+    sim_process_guardian_stop(p);
     if (how == SIM_END_HOST) {
         sim_clock_reboot(&p->clock, rng_range(&p->rng, 1000000, 30000000));
     }
@@ -162,11 +162,11 @@ void sim_process_end(struct sim_process *p, enum sim_end how)
 void sim_process_stop(struct sim_process *p)
 {
     if (p->node != NULL) {
-        sim_process_handle(p, &(struct happening){.kind = HAPPENING_STOP});
+        sim_process_handle(p, &(struct loop_event){.kind = LOOP_EVENT_STOP});
     }
 }
 
-/* ---- for whoever runs the host --------------------------------------------------------------- */
+/* ---- public interface ------------------------------------------------------------------------ */
 
 struct sim_process *sim_process_new(struct world *w, struct sim_net *net,
                                     const struct sim_process_options *options,
@@ -177,14 +177,14 @@ struct sim_process *sim_process_new(struct world *w, struct sim_net *net,
     p->net = net;
     p->options = *options;
     p->watch = watch;
-    rng_seed(&p->rng, world_draw_seed(w));
-    p->fs = sim_fs_new(world_draw_seed(w), options->node.name);
+    rng_seed(&p->rng, world_next_seed(w));
+    p->fs = sim_fs_new(world_next_seed(w), options->node.name);
     p->files = sim_files_new(p);
     sim_clock_init(&p->clock, w, &options->clock);
     sim_executor_init(&p->executor, w, p->fs, &options->disk);
     STAILQ_INIT(&p->backlog);
     LIST_INIT(&p->flights);
-    sim_process_forget(p);
+    sim_process_reset_loop(p);
     sim_process_connect(p);
     return p;
 }
@@ -194,12 +194,12 @@ void sim_process_free(struct sim_process *p)
     if (p == NULL) {
         return;
     }
-    p->ending = true;
+    p->terminating = true;
     sim_fs_crash_process(p->fs);
     sim_files_crash(p->files, false);
     node_free(p->node);
     close_scripts(p, false);
-    sim_http_drop_flights(p);
+    sim_http_drop_in_flight(p);
     sim_process_drop_backlog(p);
     sim_fs_free(p->fs);
     sim_files_free(p->files);
@@ -210,14 +210,14 @@ void sim_process_wipe(struct sim_process *p)
 {
     ASSERT(sim_process_down(p));
     sim_fs_free(p->fs);
-    p->fs = sim_fs_new(world_draw_seed(p->world), p->options.node.name);
+    p->fs = sim_fs_new(world_next_seed(p->world), p->options.node.name);
     p->executor.fs = p->fs;
     p->new_disk = true;
     p->removed = false;
     sim_files_wipe(p->files);
 }
 
-void sim_process_founds_nothing(struct sim_process *p)
+void sim_process_disable_bootstrap(struct sim_process *p)
 {
     p->options.node.members.count = 0;
 }
@@ -230,10 +230,10 @@ void sim_process_crash_in_recovery(struct sim_process *p, uint64_t operations)
 bool sim_process_call(struct sim_process *p, struct bytes method, struct bytes params,
                       node_reply_fn reply, void *ctx)
 {
-    if (p->node == NULL || p->ending) {
+    if (p->node == NULL || p->terminating) {
         return false;
     }
-    struct happening h = {.kind = HAPPENING_CALL, .reply = reply, .ctx = ctx};
+    struct loop_event h = {.kind = LOOP_EVENT_CALL, .reply = reply, .ctx = ctx};
     h.method = slice_copy(method);
     h.frame = slice_copy(params);
     sim_process_handle(p, &h);
@@ -244,7 +244,7 @@ bool sim_process_call(struct sim_process *p, struct bytes method, struct bytes p
 
 bool sim_process_eval(struct sim_process *p, const struct script_eval *eval)
 {
-    if (p->node == NULL || p->ending || p->scripts == NULL) {
+    if (p->node == NULL || p->terminating || p->scripts == NULL) {
         return false;
     }
     script_host_eval(sim_scripts_host(p->scripts), eval);
@@ -253,7 +253,7 @@ bool sim_process_eval(struct sim_process *p, const struct script_eval *eval)
 
 static bool has_scripts(const struct sim_process *p)
 {
-    return p->node != NULL && !p->ending && p->scripts != NULL;
+    return p->node != NULL && !p->terminating && p->scripts != NULL;
 }
 
 uint64_t sim_process_http(struct sim_process *p, const struct script_http_request *request)
@@ -261,17 +261,17 @@ uint64_t sim_process_http(struct sim_process *p, const struct script_http_reques
     return has_scripts(p) ? script_host_http(sim_scripts_host(p->scripts), request) : 0;
 }
 
-void sim_process_http_taken(struct sim_process *p, uint64_t request, size_t bytes)
+void sim_process_http_ack(struct sim_process *p, uint64_t request, size_t bytes)
 {
     if (has_scripts(p)) {
-        script_host_http_taken(sim_scripts_host(p->scripts), request, bytes);
+        script_host_http_ack(sim_scripts_host(p->scripts), request, bytes);
     }
 }
 
-void sim_process_http_left(struct sim_process *p, uint64_t request)
+void sim_process_http_disconnect(struct sim_process *p, uint64_t request)
 {
     if (has_scripts(p)) {
-        script_host_http_left(sim_scripts_host(p->scripts), request);
+        script_host_http_disconnect(sim_scripts_host(p->scripts), request);
     }
 }
 
@@ -287,7 +287,7 @@ bool sim_process_reload(struct sim_process *p,
                                      struct bytes results),
                         void *ctx)
 {
-    if (p->node == NULL || p->ending || p->scripts == NULL) {
+    if (p->node == NULL || p->terminating || p->scripts == NULL) {
         return false;
     }
     script_host_reload(sim_scripts_host(p->scripts),
@@ -304,17 +304,17 @@ struct slice sim_process_metrics(const struct sim_process *p)
                               : (struct slice){0};
 }
 
-/* ---- looking --------------------------------------------------------------------------------- */
+/* ---- accessors ------------------------------------------------------------------------------- */
 
 const char *sim_end_name(enum sim_end end)
 {
     static const char *const names[] = {
         [SIM_END_CRASH] = "process crash",
-        [SIM_END_KILLED] = "process crash, not to be restarted",
+        [SIM_END_KILLED] = "process crash, no restart",
         [SIM_END_GUARDIAN] = "process and guardian crash",
         [SIM_END_HOST] = "host crash",
-        [SIM_END_STOPPED] = "planned stop",
-        [SIM_END_FAILED] = "node gave up",
+        [SIM_END_STOPPED] = "graceful shutdown",
+        [SIM_END_FAILED] = "fatal node error",
     };
     return names[end];
 }

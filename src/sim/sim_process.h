@@ -1,14 +1,13 @@
-/* A simulated host: its disk, its clock, its guardian, and the process of its node.
+/* A simulated host, with three layers.
  *
- *     host      disk and boot clock. Its crash drops what was not synced.
- *     guardian  the page shared with the node. It tells the peers of the node's death, restarts the
- *               node with back-off, and ends with its host or when it is killed itself.
- *     process   one struct node with its executor and connections; a new incarnation each time.
+ * The host owns the disk and boot clock; a host crash loses unsynced data. The guardian owns the
+ * shared page, notifies peers when the node exits, and restarts it with backoff. The process is one
+ * struct node with its executor and connections, and has a new incarnation on each start.
  *
- * The process handles one happening at a time (a frame, a disk job done, a timer), as the real loop
- * does. While it is paused (SIGSTOP) they wait, time goes on, and then all come at once.
+ * Like the real loop, the process handles one event (frame, disk completion, timer) at a time.
+ * While it is paused (SIGSTOP), time advances and events queue up.
  *
- * What happens here is seen by a struct sim_watch: the checker of invariants. */
+ * The invariant checker observes the host through struct sim_watch. */
 #ifndef MK_SIM_SIM_PROCESS_H
 #define MK_SIM_SIM_PROCESS_H
 
@@ -27,82 +26,80 @@
 struct sim_process;
 
 enum sim_end {
-    SIM_END_CRASH,    /* the process died; its guardian certifies that and restarts it */
-    SIM_END_KILLED,   /* the same, but it is not restarted by itself */
-    SIM_END_GUARDIAN, /* guardian and process died; the host lives */
-    SIM_END_HOST,     /* the machine lost power */
-    SIM_END_STOPPED,  /* a planned stop, through to its end */
-    SIM_END_FAILED,   /* the node gave up (its disk failed); not restarted by itself */
+    SIM_END_CRASH,    /* process crash; the guardian sends exit proofs and restarts it */
+    SIM_END_KILLED,   /* process crash without automatic restart */
+    SIM_END_GUARDIAN, /* guardian and process crash; the host stays up */
+    SIM_END_HOST,     /* power loss */
+    SIM_END_STOPPED,  /* graceful shutdown */
+    SIM_END_FAILED,   /* fatal node error, such as disk failure; no restart */
     SIM_ENDS
 };
 const char *sim_end_name(enum sim_end end);
 
-/* What waits between a node and its scripts, in items. */
+/* Lengths of the queues between a node and its scripts. */
 struct sim_script_queues {
-    uint64_t events;   /* for the host */
-    uint64_t commits;  /* for hooks */
-    uint64_t pending;  /* requests without an answer */
-    uint64_t requests; /* for the node */
+    uint64_t events;   /* in the script host's inbox */
+    uint64_t commits;  /* buffered for hooks */
+    uint64_t pending;  /* requests awaiting a reply */
+    uint64_t requests; /* requests not yet read by the node */
 };
 
-/* All are called from the world; host is an index. Any may be NULL. */
+/* Optional observer callbacks, run from the simulation loop. host is a host index. */
 struct sim_watch {
     void *ctx;
-    /* A process is up: opened and recovered, about to take part. */
+    /* Called after recovery, before the node starts. */
     void (*started)(void *ctx, uint32_t host, const struct node *n);
-    /* It is about to be freed. */
-    void (*ended)(void *ctx, uint32_t host, const struct node *n, enum sim_end how);
-    /* node_open() refused. */
-    void (*refused)(void *ctx, uint32_t host, enum err err, const char *why);
+    /* Called before the node is freed. */
+    void (*exited)(void *ctx, uint32_t host, const struct node *n, enum sim_end how);
+    /* Called when node_open() fails. */
+    void (*start_failed)(void *ctx, uint32_t host, enum err err, const char *errmsg);
     void (*stepped)(void *ctx, uint32_t host, const struct raft_event *event,
                     const struct raft_effects *effects);
     void (*applied)(void *ctx, uint32_t host, struct raft_pos pos, const struct entry *entry,
                     enum err outcome, bool duplicate);
-    /* The state was replaced by that of a snapshot, which ends with this entry. */
+    /* Called after restoring a snapshot that ends at last. */
     void (*restored)(void *ctx, uint32_t host, struct raft_pos last);
     void (*sent)(void *ctx, uint32_t host, uint32_t to, struct slice frame);
-    /* The ordinal-th job of this host's disk was done; jobs_started had been started when it
-     * was. */
+    /* Called when the host's disk job number `ordinal` completes. */
     void (*job_done)(void *ctx, uint32_t host, uint64_t ordinal, bool synced);
-    /* The process has handled what happened to it. */
+    /* Called after the process has handled an event. */
     void (*handled)(void *ctx, uint32_t host);
-    /* What hooks are told (node_observer.event, script_observer.event). */
+    /* Called for each hook event (node_observer.event, script_observer.event). */
     void (*event)(void *ctx, uint32_t host, const char *name, raft_term term, struct bytes fields);
-    /* The scripts of the process: a line that was logged, without its time; an application that
-     * could not be loaded, so that nothing starts; leader-only work and commits as in struct
-     * script_observer; what is in their queues after they ran. */
-    void (*said)(void *ctx, uint32_t host, const char *line);
-    void (*scripts_refused)(void *ctx, uint32_t host, const char *why);
+    /* Script callbacks: log lines (without timestamps), load failures that prevent startup,
+     * leader-only tasks and commits (see struct script_observer), and queue lengths after each
+     * run. */
+    void (*script_log)(void *ctx, uint32_t host, const char *line);
+    void (*script_load_failed)(void *ctx, uint32_t host, const char *errmsg);
     void (*leader_work)(void *ctx, uint32_t host, uint64_t token);
-    void (*commit_told)(void *ctx, uint32_t host, uint64_t cursor, uint64_t index);
+    void (*commit_delivered)(void *ctx, uint32_t host, uint64_t cursor, uint64_t index);
     void (*scripts_ran)(void *ctx, uint32_t host, const struct sim_script_queues *queues);
 };
 
 struct sim_process_options {
     uint32_t host;
-    const raft_id
-        *ids; /* of the disks of all hosts, as they are now; borrowed for the life of the process */
+    const raft_id *ids; /* current member ID of each host; borrowed */
     uint32_t hosts;
-    bool keys;                      /* each disk has a key, which the process proves to hold */
+    bool keys;                      /* authenticate peers with per-disk keys */
     struct sim_process *const *all; /* by index; borrowed, filled in before the world runs */
-    struct node_options node;       /* its strings are borrowed likewise */
+    struct node_options node;       /* strings are borrowed */
     struct sim_clock_setup clock;
     struct sim_disk_rule disk;
     struct sim_span start_time;  /* from fork to open */
-    struct sim_span death_time;  /* from death to the certificates */
-    struct sim_span round_delay; /* from the first to the last event of a round */
+    struct sim_span reap_time;   /* from exit to sending exit proofs */
+    struct sim_span round_delay; /* delay before a round ends */
     uint64_t restart_min_us, restart_max_us;
-    const struct script_app *scripts; /* of every process; borrowed */
+    const struct script_app *scripts; /* loaded on every start; borrowed */
     uint32_t scripts_count;
-    bool evals; /* sim_process_eval() also without scripts */
+    bool evals; /* enable sim_process_eval() even without scripts */
     struct script_limits script_limits;
-    struct sim_programs *programs;     /* that scripts may run; borrowed; NULL without scripts */
-    struct http_servers *http_servers; /* that they may ask; likewise */
-    const struct zones_port *zones;    /* for scripts; NULL: there is UTC alone */
-    /* Does the process die of this entry, instead of applying it? NULL: of none. */
-    bool (*dies)(void *ctx, uint32_t host, const struct entry *entry);
-    void *dies_ctx;
-    struct events *events; /* what its nodes tell hooks; borrowed; NULL: not recorded */
+    struct sim_programs *programs;     /* borrowed; NULL without scripts */
+    struct http_servers *http_servers; /* borrowed; NULL without scripts */
+    const struct zones_port *zones;    /* NULL: UTC only */
+    /* Optional predicate that makes the process crash instead of applying an entry. */
+    bool (*should_crash)(void *ctx, uint32_t host, const struct entry *entry);
+    void *should_crash_ctx;
+    struct events *events; /* optional event recorder; borrowed */
 };
 
 struct sim_process *sim_process_new(struct world *w, struct sim_net *net,
@@ -111,57 +108,56 @@ struct sim_process *sim_process_new(struct world *w, struct sim_net *net,
 /* Accepts NULL. */
 void sim_process_free(struct sim_process *p);
 
-/* Start a guardian, which starts the node. The host must be down. */
+/* Starts a guardian, which starts the node. The host must be down. */
 void sim_process_boot(struct sim_process *p);
-/* What its disk holds was put there by somebody else: at its first start it has promised nothing to
- * anybody, and need not keep quiet for as long as a promise lasts. */
-void sim_process_promised_nothing(struct sim_process *p);
-/* Its guardian starts the node again, after SIM_END_KILLED or FAILED; a new guardian does where
- * there is none. The host must be down. */
+/* Skips the startup wait for outstanding promises on the next start. Use for a disk that was
+ * populated externally. */
+void sim_process_skip_promise_wait(struct sim_process *p);
+/* Restarts the node after SIM_END_KILLED or SIM_END_FAILED, starting a guardian if needed. The host
+ * must be down. */
 void sim_process_restart(struct sim_process *p);
-/* End it, in any way but STOPPED. Nothing happens if there is nothing left to end. Not from inside
- * the node: schedule it. */
-void sim_process_end(struct sim_process *p, enum sim_end how);
-/* Ask the node to stop as planned; then the guardian ends too. */
+/* Terminates the process, if any. Use sim_process_stop() for a graceful shutdown. Must not be
+ * called from inside the node. */
+void sim_process_terminate(struct sim_process *p, enum sim_end how);
+/* Requests a graceful shutdown, after which the guardian also exits. */
 void sim_process_stop(struct sim_process *p);
 void sim_process_pause(struct sim_process *p);
 void sim_process_resume(struct sim_process *p);
-/* The host loses power within the recovery of the next start, after that many operations on its
- * disk. */
+/* Injects a power loss during the next recovery, after this many disk operations. */
 void sim_process_crash_in_recovery(struct sim_process *p, uint64_t operations);
-/* After something was done to its node from outside: it goes on as after any event. Not while it is
+/* Reschedules timers and runs checks after the node was modified directly. The process must not be
  * paused. */
-void sim_process_disturbed(struct sim_process *p);
-/* A new, empty disk, which has another id: options.ids says which. The host must be down. */
+void sim_process_after_event(struct sim_process *p);
+/* Installs an empty disk, whose new ID comes from options.ids. The host must be down. */
 void sim_process_wipe(struct sim_process *p);
-/* Its configuration has no first members any more: it waits to be invited. */
-void sim_process_founds_nothing(struct sim_process *p);
-/* After the clock was changed. */
+/* Clears the bootstrap member list, so that the node waits for an invitation. */
+void sim_process_disable_bootstrap(struct sim_process *p);
+/* Reschedules timers after a clock change. */
 void sim_process_clock_changed(struct sim_process *p);
-/* Send the certificates of an earlier death again; false if there was none. */
-bool sim_process_replay_certificate(struct sim_process *p, uint32_t to);
+/* Resends the last exit proof. Returns false if there is none. */
+bool sim_process_replay_exit_proof(struct sim_process *p, uint32_t to);
 
-/* node_call(). False if there is nobody to call. reply comes exactly once, also when the process
- * ends: then with ERR_SHUTDOWN or ERR_UNREACHABLE, which to a client are a broken connection. */
+/* Wraps node_call(). Returns false if no process is running. Otherwise reply is called exactly
+ * once, with ERR_SHUTDOWN or ERR_UNREACHABLE if the process exits first. */
 bool sim_process_call(struct sim_process *p, struct bytes method, struct bytes params,
                       node_reply_fn reply, void *ctx);
 
-/* script_host_eval(). False if there is nobody to ask: then done is not called. It is called
- * exactly once otherwise, when the process ends with ERR_SHUTDOWN. */
+/* Wraps script_host_eval(). Returns false if there is no script host. Otherwise done is called
+ * exactly once, with ERR_SHUTDOWN if the process exits first. */
 bool sim_process_eval(struct sim_process *p, const struct script_eval *eval);
 
-/* script_host_http(). 0 if there is nobody to ask, or it refuses: then done is not called. It
- * is called exactly once otherwise. */
+/* Wraps script_host_http(). Returns 0 if the script host is missing or busy. Otherwise done is
+ * called exactly once. */
 uint64_t sim_process_http(struct sim_process *p, const struct script_http_request *request);
-/* script_host_http_taken(); of the process that took the request. */
-void sim_process_http_taken(struct sim_process *p, uint64_t request, size_t bytes);
-/* script_host_http_left(); likewise. */
-void sim_process_http_left(struct sim_process *p, uint64_t request);
+/* Wraps script_host_http_ack() for a request of the current process. */
+void sim_process_http_ack(struct sim_process *p, uint64_t request, size_t bytes);
+/* Wraps script_host_http_disconnect() for a request of the current process. */
+void sim_process_http_disconnect(struct sim_process *p, uint64_t request);
 
-/* The scripts of later processes, and of script_host_reload(); borrowed. */
+/* Sets the scripts used by later starts and reloads. The array is borrowed. */
 void sim_process_set_scripts(struct sim_process *p, const struct script_app *scripts,
                              uint32_t count);
-/* script_host_reload(), with the scripts that it has. False, and done, as above. */
+/* Reloads the configured scripts. The result and callback behave as in sim_process_eval(). */
 bool sim_process_reload(struct sim_process *p,
                         void (*done)(void *ctx, enum err err, const char *message,
                                      struct bytes results),
@@ -172,11 +168,12 @@ struct slice sim_process_metrics(const struct sim_process *p);
 
 /* NULL if there is no process. */
 struct node *sim_process_node(const struct sim_process *p);
-bool sim_process_running(const struct sim_process *p); /* there is a process, paused or not */
+bool sim_process_running(const struct sim_process *p); /* true even while paused */
 bool sim_process_paused(const struct sim_process *p);
-/* Its node ended because it had been removed: with this disk it will never be a member again. */
+/* Returns true if the node exited because it was removed from the cluster. Its disk can never
+ * rejoin. */
 bool sim_process_removed(const struct sim_process *p);
-/* No process, and none on its way: sim_process_boot() may be called. */
+/* Returns true if no process is running or starting, so sim_process_boot() may be called. */
 bool sim_process_down(const struct sim_process *p);
 uint64_t sim_process_incarnations(const struct sim_process *p);
 struct sim_clock *sim_process_clock(struct sim_process *p);

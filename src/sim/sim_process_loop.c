@@ -1,5 +1,5 @@
-/* The loop of the process: one happening at a time, timers and ends of rounds among them. While the
- * process is paused they wait in the backlog. */
+/* Event loop of a simulated process. Handles one event at a time and queues events while the
+ * process is paused. */
 #include <stdlib.h>
 
 #include "base/alloc.h"
@@ -22,7 +22,7 @@ static void schedule_wake(struct sim_process *p)
 static void on_wake(void *ctx, uint64_t incarnation)
 {
     struct sim_process *p = ctx;
-    /* Timers that were moved ahead leave calls behind. */
+    /* Ignore stale callbacks from rescheduled timers. */
     if (!sim_process_is_current(p, incarnation) || p->wake_us != world_now_us(p->world)) {
         return;
     }
@@ -31,7 +31,7 @@ static void on_wake(void *ctx, uint64_t incarnation)
         return;
     }
     if (node_deadline(p->node) <= sim_clock_now_us(&p->clock)) {
-        sim_process_handle(p, &(struct happening){.kind = HAPPENING_TICK});
+        sim_process_handle(p, &(struct loop_event){.kind = LOOP_EVENT_TICK});
     } else {
         schedule_wake(p);
     }
@@ -45,7 +45,7 @@ static void on_round(void *ctx, uint64_t incarnation)
     }
     p->round_scheduled = false;
     if (!p->paused) {
-        sim_process_handle(p, &(struct happening){.kind = HAPPENING_ROUND});
+        sim_process_handle(p, &(struct loop_event){.kind = LOOP_EVENT_ROUND});
     }
 }
 
@@ -53,7 +53,7 @@ static void on_stopped(void *ctx, uint64_t incarnation)
 {
     struct sim_process *p = ctx;
     if (sim_process_is_current(p, incarnation)) {
-        sim_process_end(p, SIM_END_STOPPED);
+        sim_process_terminate(p, SIM_END_STOPPED);
     }
 }
 
@@ -63,74 +63,74 @@ static void shutdown_done(void *ctx)
     world_after(p->world, 0, on_stopped, p, p->incarnations);
 }
 
-static void dispatch(struct sim_process *p, struct happening *h)
+static void dispatch(struct sim_process *p, struct loop_event *h)
 {
     struct node *n = p->node;
     switch (h->kind) {
-    case HAPPENING_FRAME:
+    case LOOP_EVENT_FRAME:
         node_receive(n, p->options.ids[h->peer], h->bits, h->frame);
         break;
-    case HAPPENING_UP:
+    case LOOP_EVENT_UP:
         node_link_up(n, p->options.ids[h->peer]);
         break;
-    case HAPPENING_DOWN:
+    case LOOP_EVENT_DOWN:
         node_link_down(n, p->options.ids[h->peer]);
         break;
-    case HAPPENING_REFUSED:
+    case LOOP_EVENT_REJECTED:
         if (h->verdict == ERR_NO_CLUSTER) {
-            sim_process_meet(p, h->peer);
+            sim_process_bootstrap_peer(p, h->peer);
         } else {
-            node_refused(n, h->verdict);
+            node_on_rejected(n, h->verdict);
         }
         break;
-    case HAPPENING_FOUNDING:
+    case LOOP_EVENT_BOOTSTRAP:
         node_join(n, slice_bytes(h->frame), NULL);
         break;
-    case HAPPENING_CERTIFICATE:
-        node_certificate(n, p->options.ids[h->peer], h->bits);
+    case LOOP_EVENT_EXIT_PROOF:
+        node_on_exit_proof(n, p->options.ids[h->peer], h->bits);
         break;
-    case HAPPENING_JOB:
+    case LOOP_EVENT_JOB:
         if (p->watch->job_done != NULL) {
             p->watch->job_done(p->watch->ctx, p->options.host, h->ordinal, h->synced);
         }
         h->job->done(h->job);
         break;
-    case HAPPENING_CALL:
+    case LOOP_EVENT_CALL:
         node_call(n, slice_bytes(h->method), slice_bytes(h->frame), h->reply, h->ctx);
         break;
-    case HAPPENING_TICK:
+    case LOOP_EVENT_TICK:
         node_tick(n);
         break;
-    case HAPPENING_ROUND:
+    case LOOP_EVENT_ROUND:
         p->round_wanted = false;
         node_round_end(n);
         break;
-    case HAPPENING_STOP:
+    case LOOP_EVENT_STOP:
         node_shutdown(n, sim_clock_now_us(&p->clock) + STOP_DEADLINE_US, shutdown_done, p);
         break;
-    case HAPPENING_SCRIPTS:
+    case LOOP_EVENT_SCRIPTS:
         sim_scripts_drain(p->scripts);
         break;
     }
 }
 
-static void perform(struct sim_process *p, struct happening *h)
+static void process_event(struct sim_process *p, struct loop_event *h)
 {
     ASSERT(p->node != NULL);
     ASSERT(!p->paused);
     world_mix(p->world, (uint64_t)h->kind << 8 | p->options.host, h->peer);
-    if (h->kind == HAPPENING_FRAME) {
+    if (h->kind == LOOP_EVENT_FRAME) {
         world_mix_bytes(p->world, slice_bytes(h->frame));
     }
     dispatch(p, h);
-    sim_process_disturbed(p);
+    sim_process_after_event(p);
 }
 
-void sim_process_disturbed(struct sim_process *p)
+void sim_process_after_event(struct sim_process *p)
 {
     if (p->round_wanted && !p->round_scheduled) {
         p->round_scheduled = true;
-        world_after(p->world, sim_span_draw(p->options.round_delay, &p->rng), on_round, p,
+        world_after(p->world, sim_span_sample(p->options.round_delay, &p->rng), on_round, p,
                     p->incarnations);
     }
     schedule_wake(p);
@@ -141,50 +141,50 @@ void sim_process_disturbed(struct sim_process *p)
 
 /* ---- the backlog ----------------------------------------------------------------------------- */
 
-static void postpone(struct sim_process *p, const struct happening *h)
+static void enqueue_event(struct sim_process *p, const struct loop_event *h)
 {
-    struct happening *kept = NEW(struct happening);
-    *kept = *h;
-    kept->frame = slice_ref(h->frame);
-    kept->method = slice_ref(h->method);
-    STAILQ_INSERT_TAIL(&p->backlog, kept, link);
+    struct loop_event *copy = NEW(struct loop_event);
+    *copy = *h;
+    copy->frame = slice_ref(h->frame);
+    copy->method = slice_ref(h->method);
+    STAILQ_INSERT_TAIL(&p->backlog, copy, link);
 }
 
-static void happening_free(struct happening *h)
+static void loop_event_free(struct loop_event *h)
 {
     slice_close(&h->frame);
     slice_close(&h->method);
     free(h);
 }
 
-void sim_process_handle(struct sim_process *p, struct happening *h)
+void sim_process_handle(struct sim_process *p, struct loop_event *h)
 {
     if (p->paused || !STAILQ_EMPTY(&p->backlog)) {
-        postpone(p, h);
+        enqueue_event(p, h);
     } else {
-        perform(p, h);
+        process_event(p, h);
     }
 }
 
 void sim_process_drop_backlog(struct sim_process *p)
 {
-    struct happening *h;
+    struct loop_event *h;
     while ((h = STAILQ_FIRST(&p->backlog)) != NULL) {
         STAILQ_REMOVE_HEAD(&p->backlog, link);
-        if (h->kind == HAPPENING_CALL) {
+        if (h->kind == LOOP_EVENT_CALL) {
             h->reply(h->ctx, &(struct node_reply){.err = ERR_UNREACHABLE});
         }
-        happening_free(h);
+        loop_event_free(h);
     }
 }
 
-void sim_process_forget(struct sim_process *p)
+void sim_process_reset_loop(struct sim_process *p)
 {
     p->paused = false;
     p->round_wanted = p->round_scheduled = false;
     p->wake_us = UINT64_MAX;
     p->known_peers = 0;
-    p->gave_up = false;
+    p->failed = false;
 }
 
 /* ---- pauses ---------------------------------------------------------------------------------- */
@@ -202,10 +202,10 @@ static void on_resumed(void *ctx, uint64_t incarnation)
     if (!sim_process_is_current(p, incarnation) || p->paused || STAILQ_EMPTY(&p->backlog)) {
         return;
     }
-    struct happening *h = STAILQ_FIRST(&p->backlog);
+    struct loop_event *h = STAILQ_FIRST(&p->backlog);
     STAILQ_REMOVE_HEAD(&p->backlog, link);
-    perform(p, h);
-    happening_free(h);
+    process_event(p, h);
+    loop_event_free(h);
     world_after(p->world, 0, on_resumed, p, incarnation);
 }
 
@@ -216,9 +216,9 @@ void sim_process_resume(struct sim_process *p)
     }
     p->paused = false;
     sim_scripts_resume(p->scripts);
-    /* Timers are overdue as well as frames, and a loop may look at either first. */
+    /* After a pause, a real loop may process either overdue timers or frames first. */
     if (rng_chance(&p->rng, 0.5)) {
-        perform(p, &(struct happening){.kind = HAPPENING_TICK});
+        process_event(p, &(struct loop_event){.kind = LOOP_EVENT_TICK});
     }
     world_after(p->world, 0, on_resumed, p, p->incarnations);
     schedule_wake(p);

@@ -1,4 +1,4 @@
-/* What the node is given (entropy, transport, its observer), and what network and disk report. */
+/* Node ports (entropy, transport, observer) and callbacks from the simulated network and disk. */
 #include <string.h>
 
 #include "base/assert.h"
@@ -19,7 +19,7 @@ void sim_process_entropy(void *ctx, void *out, size_t size_bytes)
 
 /* ---- from the node --------------------------------------------------------------------------- */
 
-uint32_t sim_process_host_of(const struct sim_process *p, raft_id id)
+uint32_t sim_process_find_host(const struct sim_process *p, raft_id id)
 {
     for (uint32_t i = 0; i < p->options.hosts; i++) {
         if (p->options.ids[i] == id) {
@@ -32,8 +32,8 @@ uint32_t sim_process_host_of(const struct sim_process *p, raft_id id)
 static void transport_send(void *ctx, uint64_t peer, struct slice frame)
 {
     struct sim_process *p = ctx;
-    uint32_t to = sim_process_host_of(p, peer);
-    if (p->ending || to == SIM_NET_HOSTS_MAX || to == p->options.host) {
+    uint32_t to = sim_process_find_host(p, peer);
+    if (p->terminating || to == SIM_NET_HOSTS_MAX || to == p->options.host) {
         return;
     }
     if (p->watch->sent != NULL) {
@@ -42,8 +42,8 @@ static void transport_send(void *ctx, uint64_t peer, struct slice frame)
     sim_net_send(p->net, p->options.host, to, frame);
 }
 
-/* Who listens there, with whatever data directory. */
-static uint32_t host_at(const struct sim_process *p, const char *address)
+/* Returns the host listening on address, regardless of its member ID. */
+static uint32_t find_host_by_address(const struct sim_process *p, const char *address)
 {
     for (uint32_t i = 0; i < p->options.hosts; i++) {
         if (strcmp(p->options.all[i]->options.node.peer_address, address) == 0) {
@@ -56,16 +56,16 @@ static uint32_t host_at(const struct sim_process *p, const char *address)
 static void transport_set_peers(void *ctx, const struct transport_peer *peers, uint32_t peers_count)
 {
     struct sim_process *p = ctx;
-    uint32_t set = 0, known = 0; /* known: by the id of the disk that the host has now */
+    uint32_t set = 0, known = 0; /* known: the peer ID matches the host's current disk */
     for (uint32_t i = 0; i < peers_count; i++) {
-        uint32_t to = host_at(p, peers[i].address);
+        uint32_t to = find_host_by_address(p, peers[i].address);
         if (to != SIM_NET_HOSTS_MAX) {
             set |= UINT32_C(1) << to;
             known |= (uint32_t)(peers[i].id == p->options.ids[to]) << to;
         }
     }
-    if (!p->ending) {
-        /* Under another id it is another peer, with a connection of its own. */
+    if (!p->terminating) {
+        /* A new member ID denotes a different peer, so force a reconnect. */
         sim_net_set_peers(p->net, p->options.host, set & ~(known & ~p->known_peers));
         sim_net_set_peers(p->net, p->options.host, set);
         p->known_peers = known;
@@ -82,7 +82,7 @@ void sim_process_event(struct sim_process *p, const char *name, raft_term term, 
     }
 }
 
-static void on_want_shutdown(void *ctx, uint64_t incarnation)
+static void on_shutdown_requested(void *ctx, uint64_t incarnation)
 {
     struct sim_process *p = ctx;
     if (sim_process_is_current(p, incarnation)) {
@@ -90,23 +90,23 @@ static void on_want_shutdown(void *ctx, uint64_t incarnation)
     }
 }
 
-static void want_shutdown(void *ctx)
+static void request_shutdown(void *ctx)
 {
     struct sim_process *p = ctx;
-    world_after(p->world, 0, on_want_shutdown, p, p->incarnations);
+    world_after(p->world, 0, on_shutdown_requested, p, p->incarnations);
 }
 
-static void want_round_end(void *ctx)
+static void request_round_end(void *ctx)
 {
     struct sim_process *p = ctx;
     p->round_wanted = true;
 }
 
-static void on_gave_up(void *ctx, uint64_t incarnation)
+static void on_fatal_error(void *ctx, uint64_t incarnation)
 {
     struct sim_process *p = ctx;
     if (sim_process_is_current(p, incarnation)) {
-        sim_process_end(p, SIM_END_FAILED);
+        sim_process_terminate(p, SIM_END_FAILED);
     }
 }
 
@@ -114,11 +114,11 @@ static void node_stopped(void *ctx, enum err err, const char *message)
 {
     struct sim_process *p = ctx;
     (void)message;
-    ASSERT(!p->gave_up);
-    p->gave_up = true;
-    p->gave_up_err = err;
+    ASSERT(!p->failed);
+    p->failed = true;
+    p->fatal_err = err;
     p->removed = p->removed || err == ERR_NOT_FOUND;
-    world_after(p->world, 0, on_gave_up, p, p->incarnations);
+    world_after(p->world, 0, on_fatal_error, p, p->incarnations);
 }
 
 static void observe_step(void *ctx, const struct raft_event *event,
@@ -130,23 +130,24 @@ static void observe_step(void *ctx, const struct raft_event *event,
     }
 }
 
-static void on_dead(void *ctx, uint64_t incarnation)
+static void on_crash(void *ctx, uint64_t incarnation)
 {
     struct sim_process *p = ctx;
     if (sim_process_is_current(p, incarnation)) {
-        sim_process_end(p, SIM_END_CRASH);
+        sim_process_terminate(p, SIM_END_CRASH);
     }
 }
 
-/* What its guardian does: guardian/deaths.h. */
+/* Injects a crash while applying an entry and counts it as the real guardian would. */
 static bool observe_applying(void *ctx, struct raft_pos pos, const struct entry *entry)
 {
     struct sim_process *p = ctx;
-    if (p->options.dies == NULL || !p->options.dies(p->options.dies_ctx, p->options.host, entry)) {
+    if (p->options.should_crash == NULL ||
+        !p->options.should_crash(p->options.should_crash_ctx, p->options.host, entry)) {
         return true;
     }
-    guardian_count_death(&p->page.deaths, pos.index);
-    world_after(p->world, 0, on_dead, p, p->incarnations);
+    guardian_record_crash(&p->page.crashes, pos.index);
+    world_after(p->world, 0, on_crash, p, p->incarnations);
     return false;
 }
 
@@ -177,22 +178,22 @@ static void observe_restored(void *ctx, struct raft_pos last)
 static void net_frame(void *ctx, uint32_t from, const uint8_t incarnation[SIM_HASH_BYTES],
                       struct slice frame)
 {
-    struct happening h = {.kind = HAPPENING_FRAME, .peer = from, .frame = frame};
+    struct loop_event h = {.kind = LOOP_EVENT_FRAME, .peer = from, .frame = frame};
     memcpy(h.bits, incarnation, SIM_HASH_BYTES);
     sim_process_handle(ctx, &h);
 }
 
 static void net_up(void *ctx, uint32_t to)
 {
-    sim_process_handle(ctx, &(struct happening){.kind = HAPPENING_UP, .peer = to});
+    sim_process_handle(ctx, &(struct loop_event){.kind = LOOP_EVENT_UP, .peer = to});
 }
 
 static void net_down(void *ctx, uint32_t to)
 {
-    sim_process_handle(ctx, &(struct happening){.kind = HAPPENING_DOWN, .peer = to});
+    sim_process_handle(ctx, &(struct loop_event){.kind = LOOP_EVENT_DOWN, .peer = to});
 }
 
-static enum err net_admit(void *ctx, uint32_t peer, bool anew)
+static enum err net_admit(void *ctx, uint32_t peer, bool is_new)
 {
     struct sim_process *p = ctx;
     const struct sim_process *other = p->options.all[peer];
@@ -201,38 +202,38 @@ static enum err net_admit(void *ctx, uint32_t peer, bool anew)
     }
     uint8_t hash[SIM_HASH_BYTES];
     sim_process_hash(other, hash);
-    struct node_peer about = node_about(other->node);
-    about.incarnation = hash;
-    about.last = anew ? about.last : (struct raft_pos){0};
-    return node_check_peer(p->node, &about, NULL);
+    struct node_peer info = node_identity(other->node);
+    info.incarnation = hash;
+    info.last = is_new ? info.last : (struct raft_pos){0};
+    return node_check_peer(p->node, &info, NULL);
 }
 
-void sim_process_meet(struct sim_process *p, uint32_t peer)
+void sim_process_bootstrap_peer(struct sim_process *p, uint32_t peer)
 {
     struct sim_process *other = p->options.all[peer];
     if (other->node == NULL) {
         return;
     }
-    struct buffer founding = {0};
-    const struct node_peer about = node_about(other->node);
-    if (node_met(p->node, &about, &founding)) {
-        struct happening h = {.kind = HAPPENING_FOUNDING, .peer = p->options.host};
-        h.frame = slice_copy(buffer_bytes(&founding));
+    struct buffer bootstrap = {0};
+    const struct node_peer info = node_identity(other->node);
+    if (node_on_new_peer(p->node, &info, &bootstrap)) {
+        struct loop_event h = {.kind = LOOP_EVENT_BOOTSTRAP, .peer = p->options.host};
+        h.frame = slice_copy(buffer_bytes(&bootstrap));
         sim_process_handle(other, &h);
         slice_close(&h.frame);
     }
-    buffer_close(&founding);
+    buffer_close(&bootstrap);
 }
 
-static void net_refused(void *ctx, uint32_t to, enum err verdict)
+static void net_rejected(void *ctx, uint32_t to, enum err verdict)
 {
     sim_process_handle(
-        ctx, &(struct happening){.kind = HAPPENING_REFUSED, .peer = to, .verdict = verdict});
+        ctx, &(struct loop_event){.kind = LOOP_EVENT_REJECTED, .peer = to, .verdict = verdict});
 }
 
-static bool net_certificate(void *ctx, uint32_t dead, const uint8_t revealed[SIM_INCARNATION_BYTES])
+static bool net_exit_proof(void *ctx, uint32_t dead, const uint8_t revealed[SIM_INCARNATION_BYTES])
 {
-    struct happening h = {.kind = HAPPENING_CERTIFICATE, .peer = dead};
+    struct loop_event h = {.kind = LOOP_EVENT_EXIT_PROOF, .peer = dead};
     memcpy(h.bits, revealed, SIM_INCARNATION_BYTES);
     sim_process_handle(ctx, &h);
     return true;
@@ -241,15 +242,15 @@ static bool net_certificate(void *ctx, uint32_t dead, const uint8_t revealed[SIM
 static void job_finished(void *ctx, struct executor_job *job, uint64_t ordinal, bool synced)
 {
     sim_process_handle(
-        ctx, &(struct happening){
-                 .kind = HAPPENING_JOB, .job = job, .ordinal = ordinal, .synced = synced});
+        ctx, &(struct loop_event){
+                 .kind = LOOP_EVENT_JOB, .job = job, .ordinal = ordinal, .synced = synced});
 }
 
 static void on_torn(void *ctx, uint64_t incarnation)
 {
     struct sim_process *p = ctx;
     if (sim_process_is_current(p, incarnation)) {
-        sim_process_end(p, SIM_END_HOST);
+        sim_process_terminate(p, SIM_END_HOST);
     }
 }
 
@@ -259,7 +260,7 @@ static void job_torn(void *ctx)
     world_after(p->world, 0, on_torn, p, p->incarnations);
 }
 
-/* ---- put together ---------------------------------------------------------------------------- */
+/* ---- setup ----------------------------------------------------------------------------------- */
 
 void sim_process_connect(struct sim_process *p)
 {
@@ -275,8 +276,8 @@ void sim_process_connect(struct sim_process *p)
                                                .up = net_up,
                                                .down = net_down,
                                                .admit = net_admit,
-                                               .refused = net_refused,
-                                               .certificate = net_certificate});
+                                               .rejected = net_rejected,
+                                               .exit_proof = net_exit_proof});
 }
 
 struct node_ports sim_process_ports(struct sim_process *p)
@@ -289,8 +290,8 @@ struct node_ports sim_process_ports(struct sim_process *p)
         .transport = &p->transport,
         .page = &p->page,
         .ctx = p,
-        .want_round_end = want_round_end,
-        .want_shutdown = want_shutdown,
+        .want_round_end = request_round_end,
+        .want_shutdown = request_shutdown,
         .stopped = node_stopped,
     };
 }

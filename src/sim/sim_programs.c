@@ -10,7 +10,7 @@
 enum { FIRST_NUMBER = 1000, FIRST_CAPACITY = 16 };
 
 struct definition {
-    struct sim_program program; /* its name and texts are its own */
+    struct sim_program program; /* owns its name and output */
     struct slice output, errors;
     LIST_ENTRY(definition) link;
 };
@@ -113,7 +113,7 @@ uint64_t sim_programs_begin(struct sim_programs *all, uint32_t host, const char 
                                              .name = alloc_string(argv[0]),
                                              .arguments = join(argv + 1),
                                              .token = token,
-                                             .began_us = now_us};
+                                             .started_us = now_us};
     return all->count++;
 }
 

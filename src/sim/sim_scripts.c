@@ -9,7 +9,7 @@
 #include "sim/sim_http.h"
 #include "sim/sim_process_internal.h"
 
-/* Beyond what the host may have unanswered; how long a thread takes to wake up. */
+/* Queue capacity, well above the pending request limit, and the maximum thread wakeup latency. */
 enum { REQUESTS_QUEUED_MAX = 1 << 16, WAKE_US_MAX = 50 };
 #define NEVER UINT64_MAX
 
@@ -22,9 +22,9 @@ struct sim_scripts {
     struct script_host *host;
     struct sim_exec *exec;
     struct sim_http *http;
-    struct queue requests; /* of struct script_request */
+    struct queue requests; /* holds struct script_request */
     bool started;
-    uint64_t due_us; /* on the host's clock: when it wants to run again */
+    uint64_t due_us; /* next requested run, on the host's clock */
     uint64_t run_us; /* true time of the next scheduled run; NEVER: none */
 };
 
@@ -32,11 +32,11 @@ struct sim_scripts {
 
 static void on_run(void *ctx, uint64_t incarnation);
 
-/* Run at this true time, if not before. */
-static void run_by(struct sim_scripts *s, uint64_t true_us)
+/* Schedules a run no later than true_us. */
+static void schedule_run(struct sim_scripts *s, uint64_t true_us)
 {
     struct sim_process *p = s->process;
-    if (s->started && !p->ending && true_us < s->run_us) {
+    if (s->started && !p->terminating && true_us < s->run_us) {
         s->run_us = true_us;
         world_at(p->world, true_us, on_run, p, s->incarnation);
     }
@@ -44,7 +44,7 @@ static void run_by(struct sim_scripts *s, uint64_t true_us)
 
 static void run_soon(struct sim_scripts *s)
 {
-    run_by(s, world_now_us(s->process->world) + rng_range(&s->rng, 0, WAKE_US_MAX));
+    schedule_run(s, world_now_us(s->process->world) + rng_range(&s->rng, 0, WAKE_US_MAX));
 }
 
 static void run_when_due(struct sim_scripts *s)
@@ -52,11 +52,11 @@ static void run_when_due(struct sim_scripts *s)
     uint64_t at_us = sim_clock_true_us(&s->process->clock, s->due_us);
     uint64_t now_us = world_now_us(s->process->world);
     if (at_us != NEVER) {
-        run_by(s, at_us > now_us ? at_us : now_us + 1);
+        schedule_run(s, at_us > now_us ? at_us : now_us + 1);
     }
 }
 
-static void tell_queues(struct sim_scripts *s)
+static void report_queues(struct sim_scripts *s)
 {
     struct sim_process *p = s->process;
     if (p->watch->scripts_ran == NULL) {
@@ -77,7 +77,7 @@ static void on_run(void *ctx, uint64_t incarnation)
 {
     struct sim_process *p = ctx;
     struct sim_scripts *s = p->scripts;
-    /* Runs that were moved ahead leave calls behind. */
+    /* Ignore stale callbacks from rescheduled runs. */
     if (!sim_process_is_current(p, incarnation) || s->run_us != world_now_us(p->world)) {
         return;
     }
@@ -87,7 +87,7 @@ static void on_run(void *ctx, uint64_t incarnation)
     }
     s->due_us = script_host_run(s->host);
     world_mix(p->world, UINT64_C(0x200) | p->options.host, s->due_us);
-    tell_queues(s);
+    report_queues(s);
     run_when_due(s);
 }
 
@@ -115,9 +115,9 @@ void sim_scripts_clock_changed(struct sim_scripts *s)
     }
 }
 
-/* ---- both ways ------------------------------------------------------------------------------- */
+/* ---- requests and wakeups -------------------------------------------------------------------- */
 
-static void request(void *ctx, struct script_request *request_take)
+static void enqueue_request(void *ctx, struct script_request *request_take)
 {
     struct sim_scripts *s = ctx;
     world_mix(s->process->world, request_take->id, s->process->options.host);
@@ -133,11 +133,11 @@ static void on_requests(void *ctx, uint64_t incarnation)
 {
     struct sim_process *p = ctx;
     if (sim_process_is_current(p, incarnation)) {
-        sim_process_handle(p, &(struct happening){.kind = HAPPENING_SCRIPTS});
+        sim_process_handle(p, &(struct loop_event){.kind = LOOP_EVENT_SCRIPTS});
     }
 }
 
-static void requests_came(void *ctx)
+static void on_queue_ready(void *ctx)
 {
     struct sim_scripts *s = ctx;
     world_after(s->process->world, rng_range(&s->rng, 0, WAKE_US_MAX), on_requests, s->process,
@@ -157,23 +157,22 @@ static void wake(void *ctx)
     run_soon(ctx);
 }
 
-/* ---- what is seen of them -------------------------------------------------------------------- */
+/* ---- observers ------------------------------------------------------------------------------- */
 
-/* "13:21:21.140 info  elected app=web": without the time, which is the timeline's, and the newline.
- */
+/* Forwards a log line to the timeline, stripping its timestamp and newline. */
 static void log_line(void *ctx, const char *line, size_t size_bytes)
 {
     struct sim_scripts *s = ctx;
     struct sim_process *p = s->process;
     const char *space = memchr(line, ' ', size_bytes);
     const char *text = space != NULL ? space + 1 : line;
-    struct buffer said = {0};
-    buffer_add(&said, text, size_bytes - (size_t)(text - line) - 1);
-    world_mix_bytes(p->world, buffer_bytes(&said));
-    if (p->watch->said != NULL) {
-        p->watch->said(p->watch->ctx, p->options.host, buffer_text(&said));
+    struct buffer message = {0};
+    buffer_add(&message, text, size_bytes - (size_t)(text - line) - 1);
+    world_mix_bytes(p->world, buffer_bytes(&message));
+    if (p->watch->script_log != NULL) {
+        p->watch->script_log(p->watch->ctx, p->options.host, buffer_text(&message));
     }
-    buffer_close(&said);
+    buffer_close(&message);
 }
 
 static int64_t log_wall_ms(void *ctx)
@@ -195,8 +194,8 @@ static void observe_commit(void *ctx, uint64_t cursor, uint64_t index)
 {
     struct sim_process *p = ((struct sim_scripts *)ctx)->process;
     world_mix(p->world, UINT64_C(0x400) | p->options.host, index);
-    if (p->watch->commit_told != NULL) {
-        p->watch->commit_told(p->watch->ctx, p->options.host, cursor, index);
+    if (p->watch->commit_delivered != NULL) {
+        p->watch->commit_delivered(p->watch->ctx, p->options.host, cursor, index);
     }
 }
 
@@ -214,7 +213,7 @@ static void fill_entropy(void *ctx, void *out, size_t size_bytes)
     }
 }
 
-/* ---- life ------------------------------------------------------------------------------------ */
+/* ---- lifecycle ------------------------------------------------------------------------------- */
 
 static struct script_host *new_host(struct sim_scripts *s)
 {
@@ -239,7 +238,7 @@ static struct script_host *new_host(struct sim_scripts *s)
                  .version = "simulated",
                  .cluster = o->node.cluster},
         .limits = o->script_limits,
-        .request = request,
+        .request = enqueue_request,
         .wake = wake,
         .ctx = s,
         .observer = {.ctx = s,
@@ -249,7 +248,7 @@ static struct script_host *new_host(struct sim_scripts *s)
     });
 }
 
-enum err sim_scripts_open(struct sim_process *p, struct sim_scripts **out, struct why *why)
+enum err sim_scripts_open(struct sim_process *p, struct sim_scripts **out, struct errmsg *errmsg)
 {
     *out = NULL;
     if (p->options.scripts_count == 0 && !p->options.evals) {
@@ -268,16 +267,16 @@ enum err sim_scripts_open(struct sim_process *p, struct sim_scripts **out, struc
                           .clock = s,
                           .write = log_line,
                           .sink = s};
-    queue_init(&s->requests, REQUESTS_QUEUED_MAX, requests_came, s);
+    queue_init(&s->requests, REQUESTS_QUEUED_MAX, on_queue_ready, s);
     s->exec = sim_exec_new(p, ~seed);
     s->http = sim_http_new(p, seed ^ UINT64_C(0x687474702e6c7561));
     s->host = new_host(s);
-    sim_exec_answer_to(s->exec, s->host);
-    sim_http_answer_to(s->http, s->host);
-    sim_files_answer_to(p->files, s->host);
+    sim_exec_set_host(s->exec, s->host);
+    sim_http_set_host(s->http, s->host);
+    sim_files_set_host(p->files, s->host);
     enum err e = ERR_OK;
     for (uint32_t i = 0; i < p->options.scripts_count && e == ERR_OK; i++) {
-        e = script_host_load(s->host, &p->options.scripts[i], why);
+        e = script_host_load(s->host, &p->options.scripts[i], errmsg);
     }
     if (e != ERR_OK) {
         sim_scripts_close(s, false);
@@ -287,13 +286,13 @@ enum err sim_scripts_open(struct sim_process *p, struct sim_scripts **out, struc
     return ERR_OK;
 }
 
-void sim_scripts_close(struct sim_scripts *s, bool planned)
+void sim_scripts_close(struct sim_scripts *s, bool graceful)
 {
     if (s == NULL) {
         return;
     }
     sim_exec_kill_all(s->exec);
-    if (planned) {
+    if (graceful) {
         script_host_free(s->host);
     } else {
         script_host_kill(s->host);

@@ -1,9 +1,8 @@
-/* The scripts of a simulated process: a script host driven on the world's time, as its thread
- * drives the real one (daemon/scripts.c). What it asks of the node, and what the node tells
- * it, cross as calls of the world, a moment later. It stands still while the process is paused, and
- * is as busy as its scripts are: a script that spins delays others, and nothing else.
+/* Drives a script host in simulated time, in place of the real script thread (daemon/scripts.c).
+ * Messages to and from the node are delivered after a short delay. The host does not run while the
+ * process is paused, and a busy script delays only other scripts.
  *
- * Functions accept NULL: a process without scripts. */
+ * Functions accept NULL for a process without scripts. */
 #ifndef MK_SIM_SIM_SCRIPTS_H
 #define MK_SIM_SIM_SCRIPTS_H
 
@@ -15,26 +14,26 @@
 struct sim_process;
 struct sim_scripts;
 
-/* Of the process that is about to start; *out is NULL if it is to have none. Errors: those of
- * script_host_load(); why names the script and the line. */
-enum err sim_scripts_open(struct sim_process *p, struct sim_scripts **out, struct why *why);
-/* After the node is freed. planned: the process ended in good order, and <close> variables are
- * closed; otherwise nothing of the scripts runs any more. */
-void sim_scripts_close(struct sim_scripts *s, bool planned);
-/* The programs that they run. */
+/* Creates the script host for a starting process, or sets *out to NULL if none is needed. Errors:
+ * see script_host_load(). */
+enum err sim_scripts_open(struct sim_process *p, struct sim_scripts **out, struct errmsg *errmsg);
+/* Frees the script host. Call after freeing the node. <close> handlers run only on graceful
+ * shutdown. */
+void sim_scripts_close(struct sim_scripts *s, bool graceful);
+/* Returns the simulated process port. */
 struct sim_exec *sim_scripts_exec(struct sim_scripts *s);
-/* Their HTTP requests. */
+/* Returns the simulated HTTP port. */
 struct sim_http *sim_scripts_http(struct sim_scripts *s);
-/* Not NULL. */
+/* s must not be NULL. */
 struct script_host *sim_scripts_host(struct sim_scripts *s);
 
-/* The node has started: run. */
+/* Starts running scripts. Call after the node has started. */
 void sim_scripts_start(struct sim_scripts *s);
-/* On the process's loop: pass on to the node what they ask for. */
+/* Forwards queued script requests to the node. Runs on the process's loop. */
 void sim_scripts_drain(struct sim_scripts *s);
-/* The process goes on after a pause. */
+/* Resumes scripts after a pause. */
 void sim_scripts_resume(struct sim_scripts *s);
-/* Deadlines are at other true times now. */
+/* Reschedules deadlines after a clock change. */
 void sim_scripts_clock_changed(struct sim_scripts *s);
 
 #endif

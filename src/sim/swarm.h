@@ -1,15 +1,14 @@
-/* The swarm: one seed draws a cluster, its options, its faults and its load, and runs it in two
- * phases.
+/* Randomized swarm testing. A seed fully determines the cluster, options, faults and workload. Each
+ * run has two phases.
  *
- *   safety    Anything goes: frames lost, late and twice, paths cut, processes killed, hosts losing
- *             power one by one or all at once, pauses, disks that are slow, full, failing, torn and
- *             rotten, clocks that run apart, members that come and go. Nothing is expected but that
- *             no invariant is ever violated.
- *   liveness  Everything is healed and started, faults end. The cluster must elect a leader and
- *             commit within a stated time, and all nodes must come to the same state. Whose disk
- *             has lost something is not among them.
+ * The safety phase injects frame loss, delay and duplication, partitions, process and host crashes,
+ * pauses, disk faults, clock drift and membership changes. The only requirement is that no
+ * invariant is violated.
  *
- * At the end, what the clients saw must be linearizable. A pure function of the seed. */
+ * The liveness phase clears all faults and starts all hosts. The cluster must elect a leader and
+ * commit within a time limit, and all nodes with intact disks must converge.
+ *
+ * Finally, the client history must be linearizable. */
 #ifndef MK_SIM_SWARM_H
 #define MK_SIM_SWARM_H
 
@@ -22,23 +21,22 @@
 
 struct swarm_options {
     uint64_t seed;
-    void (*live)(void *ctx, const char *line); /* the timeline as it happens; NULL: none */
+    void (*live)(void *ctx, const char *line); /* optional timeline callback */
     void *live_ctx;
-    /* Where the cluster under way is to be found while swarm_run() runs, for whoever has to report
-     * a crash of this very program. May be NULL. */
-    struct cluster **under_way;
+    /* If not NULL, points to the running cluster during swarm_run(), for use by a crash handler. */
+    struct cluster **running_cluster;
 };
 
 struct swarm_result {
     bool ok;
-    bool history_judged; /* linearizable without a witness; false: that was too hard to tell */
+    bool history_verified; /* false if the linearizability check was inconclusive */
     uint64_t trace_hash;
     uint64_t simulated_us;
-    uint64_t recovery_us;        /* from the healing to the first commit */
-    uint64_t knobs[SWARM_KNOBS]; /* what the run was made of, and what came of it */
+    uint64_t recovery_us;        /* time from clearing faults to the first commit */
+    uint64_t knobs[SWARM_KNOBS]; /* coverage counters */
 };
 
-/* Append a report for people to out if the run failed. */
+/* Runs one seed. On failure, appends a report to out. */
 void swarm_run(const struct swarm_options *options, struct swarm_result *result,
                struct buffer *out);
 

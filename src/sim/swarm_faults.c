@@ -9,7 +9,7 @@ static const fault_fn FAULTS[FAULT_COUNT] = {
     [FAULT_CRASH_GUARDIAN] = fault_crash_guardian,
     [FAULT_CRASH_HOST] = fault_crash_host,
     [FAULT_CRASH_ALL_HOSTS] = fault_crash_all_hosts,
-    [FAULT_CRASH_PROMISED] = fault_crash_promised,
+    [FAULT_CRASH_PROMISED] = fault_crash_after_promise,
     [FAULT_CRASH_TRANSFER] = fault_crash_transfer,
     [FAULT_CRASH_RECOVERY] = fault_crash_recovery,
     [FAULT_RESTART_LOOP] = fault_restart_loop,
@@ -18,9 +18,9 @@ static const fault_fn FAULTS[FAULT_COUNT] = {
     [FAULT_PARTITION] = fault_partition,
     [FAULT_ONE_WAY] = fault_one_way,
     [FAULT_BRIDGE] = fault_bridge,
-    [FAULT_FORGOTTEN_WORD] = fault_forgotten_word,
+    [FAULT_FORGOTTEN_WORD] = fault_restart_during_promise,
     [FAULT_DROP_TYPE] = fault_drop_type,
-    [FAULT_LATE_TYPE] = fault_late_type,
+    [FAULT_LATE_TYPE] = fault_delay_type,
     [FAULT_SLOW_HOST] = fault_slow_host,
     [FAULT_DISK_STALL] = fault_disk_stall,
     [FAULT_DISK_ERROR] = fault_disk_error,
@@ -32,7 +32,7 @@ static const fault_fn FAULTS[FAULT_COUNT] = {
     [FAULT_CLOCK_RATE] = fault_clock_rate,
     [FAULT_CLOCK_JUMP] = fault_clock_jump,
     [FAULT_TRANSFER] = fault_transfer,
-    [FAULT_CERTIFICATE_REPLAY] = fault_certificate_replay,
+    [FAULT_CERTIFICATE_REPLAY] = fault_exit_proof_replay,
     [FAULT_SNAPSHOT] = fault_snapshot,
     [FAULT_MEMBERS] = fault_members,
 };
@@ -49,7 +49,7 @@ const char *fault_text(enum fault fault)
 
 /* ---- scheduled calls ------------------------------------------------------------------------ */
 
-bool faults_current(const struct faults *f, uint64_t arg)
+bool faults_is_current(const struct faults *f, uint64_t arg)
 {
     return arg >> 8 == f->round;
 }
@@ -59,25 +59,25 @@ struct sim_process *faults_host(const struct faults *f, uint64_t arg)
     return cluster_host(f->cluster, (uint32_t)(arg & 0xff));
 }
 
-void faults_later(struct faults *f, uint64_t delay_us, world_fn fn, uint32_t host)
+void faults_schedule(struct faults *f, uint64_t delay_us, world_fn fn, uint32_t host)
 {
     world_after(cluster_world(f->cluster), delay_us, fn, f, f->round << 8 | host);
 }
 
-uint64_t faults_draw_while(struct faults *f)
+uint64_t faults_random_duration(struct faults *f)
 {
     double units = rng_unit(&f->rng);
     units = 0.05 + 12 * units * units * units;
     return (uint64_t)(units * (double)f->plan.unit_us);
 }
 
-/* ---- which, and when ------------------------------------------------------------------------ */
+/* ---- fault selection ------------------------------------------------------------------------- */
 
-static uint32_t some_host(struct faults *f)
+static uint32_t pick_host(struct faults *f)
 {
-    /* Half of the time whoever leads: there it hurts. */
+    /* Target the leader half of the time, since that is most disruptive. */
     uint32_t leader = cluster_leader(f->cluster);
-    if (leader != CLUSTER_NOBODY && rng_chance(&f->rng, 0.5)) {
+    if (leader != CLUSTER_NO_HOST && rng_chance(&f->rng, 0.5)) {
         return leader;
     }
     return (uint32_t)rng_range(&f->rng, 0, cluster_nodes(f->cluster));
@@ -86,38 +86,39 @@ static uint32_t some_host(struct faults *f)
 static void on_fault(void *ctx, uint64_t arg)
 {
     struct faults *f = ctx;
-    if (!faults_current(f, arg)) {
+    if (!faults_is_current(f, arg)) {
         return;
     }
     uint32_t kind = (uint32_t)rng_range(&f->rng, 0, FAULT_COUNT);
-    if (f->plan.enabled[kind] && FAULTS[kind](f, some_host(f))) {
+    if (f->plan.enabled[kind] && FAULTS[kind](f, pick_host(f))) {
         f->count[kind]++;
     }
-    faults_later(f, sim_span_draw(f->plan.between, &f->rng), on_fault, 0);
+    faults_schedule(f, sim_span_sample(f->plan.interval, &f->rng), on_fault, 0);
 }
 
 void faults_init(struct faults *f, struct cluster *c, const struct fault_plan *plan, uint64_t seed)
 {
     *f = (struct faults){.cluster = c, .plan = *plan, .round = 1};
-    f->flip.host = CLUSTER_NOBODY;
+    f->flip.host = CLUSTER_NO_HOST;
     rng_seed(&f->rng, seed);
 }
 
-/* Changes of the membership take time: they come at a pace of their own, or few would be done. */
+/* Membership changes are slow, so they have a separate schedule to ensure that enough of them
+ * complete. */
 static void on_members(void *ctx, uint64_t arg)
 {
     struct faults *f = ctx;
-    if (faults_current(f, arg)) {
-        f->count[FAULT_MEMBERS] += fault_members(f, some_host(f));
-        faults_later(f, rng_range(&f->rng, 1, 6 * f->plan.unit_us), on_members, 0);
+    if (faults_is_current(f, arg)) {
+        f->count[FAULT_MEMBERS] += fault_members(f, pick_host(f));
+        faults_schedule(f, rng_range(&f->rng, 1, 6 * f->plan.unit_us), on_members, 0);
     }
 }
 
 void faults_start(struct faults *f)
 {
-    faults_later(f, sim_span_draw(f->plan.between, &f->rng), on_fault, 0);
+    faults_schedule(f, sim_span_sample(f->plan.interval, &f->rng), on_fault, 0);
     if (f->plan.enabled[FAULT_MEMBERS]) {
-        faults_later(f, 0, on_members, 0);
+        faults_schedule(f, 0, on_members, 0);
     }
 }
 

@@ -1,4 +1,4 @@
-/* What goes wrong in a run of the swarm, how often, and the undoing of it. */
+/* Fault injection for swarm runs: fault types, scheduling and recovery. */
 #ifndef MK_SIM_SWARM_FAULTS_H
 #define MK_SIM_SWARM_FAULTS_H
 
@@ -15,32 +15,32 @@
     X(CRASH_GUARDIAN, "process and guardian crash")                                                \
     X(CRASH_HOST, "host loses power")                                                              \
     X(CRASH_ALL_HOSTS, "all hosts lose power")                                                     \
-    X(CRASH_PROMISED, "host loses power right after a vote or an acknowledgement")                 \
-    X(CRASH_TRANSFER, "host loses power in the middle of a snapshot's way")                        \
-    X(CRASH_RECOVERY, "host loses power, and again while it recovers")                             \
+    X(CRASH_PROMISED, "power loss right after a vote or acknowledgment")                 \
+    X(CRASH_TRANSFER, "power loss during a snapshot operation")                        \
+    X(CRASH_RECOVERY, "power loss, repeated during recovery")                             \
     X(RESTART_LOOP, "restart loop")                                                                \
-    X(STOP, "planned stop")                                                                        \
+    X(STOP, "graceful shutdown")                                                                        \
     X(PAUSE, "pause (SIGSTOP)")                                                                    \
     X(PARTITION, "partition")                                                                      \
-    X(ONE_WAY, "one-way cut")                                                                      \
-    X(BRIDGE, "partition but for one who sees both sides")                                         \
-    X(FORGOTTEN_WORD, "restarts within promises, then asked by one who was cut off")               \
-    X(DROP_TYPE, "one type of frames is lost")                                                     \
-    X(LATE_TYPE, "one type of frames is late")                                                     \
+    X(ONE_WAY, "one-way partition")                                                                      \
+    X(BRIDGE, "partition with a bridge node")                                         \
+    X(FORGOTTEN_WORD, "restart during a promise, then a vote request")               \
+    X(DROP_TYPE, "frame loss by type")                                                     \
+    X(LATE_TYPE, "frame delay by type")                                                     \
     X(SLOW_HOST, "slow host")                                                                      \
-    X(DISK_STALL, "disk hangs")                                                                    \
+    X(DISK_STALL, "disk stall")                                                                    \
     X(DISK_ERROR, "disk error (EIO)")                                                              \
     X(DISK_FULL, "disk full (ENOSPC)")                                                             \
-    X(TORN_WRITE, "host loses power in the middle of a write")                                     \
-    X(LOST_NAMES, "host loses power, and all names that were not synced")                          \
+    X(TORN_WRITE, "power loss during a write")                                     \
+    X(LOST_NAMES, "power loss drops unsynced directory changes")                          \
     X(BIT_FLIP, "bit flip")                                                                        \
     X(WALL_CLOCK, "wall clock jumps")                                                              \
     X(CLOCK_RATE, "clock rate changes")                                                            \
-    X(CLOCK_JUMP, "boot clock jumps, beyond what leases bear")                                     \
-    X(TRANSFER, "leadership transfer asked for")                                                   \
-    X(CERTIFICATE_REPLAY, "death certificate replayed")                                            \
-    X(SNAPSHOT, "snapshot asked for")                                                              \
-    X(MEMBERS, "change of the membership asked for")
+    X(CLOCK_JUMP, "boot clock jumps beyond the drift bound")                                     \
+    X(TRANSFER, "leadership transfer requested")                                                   \
+    X(CERTIFICATE_REPLAY, "exit proof replayed")                                            \
+    X(SNAPSHOT, "snapshot requested")                                                              \
+    X(MEMBERS, "membership change requested")
 /* clang-format on */
 
 enum fault {
@@ -52,43 +52,43 @@ enum fault {
 const char *fault_text(enum fault fault);
 
 struct fault_plan {
-    uint64_t unit_us;        /* the shortest election timeout: what durations are drawn from */
-    struct sim_span between; /* two faults */
+    uint64_t unit_us;         /* minimum election timeout; the base unit for durations */
+    struct sim_span interval; /* interval between faults */
     bool enabled[FAULT_COUNT];
-    int32_t rate_ppm_max;    /* either way */
-    struct sim_net_rule net; /* what paths and disks are like when nothing is wrong with them */
+    int32_t rate_ppm_max;    /* maximum drift in either direction */
+    struct sim_net_rule net; /* baseline network and disk behavior */
     struct sim_disk_rule disk;
     uint64_t segment_bytes;
 };
 
-/* A bit that is to be another, in the log that was written up to written_bytes when that was looked
- * at: once a batch follows. A flip in the very last one cannot be told from a torn write. */
+/* A pending bit flip within the first written_bytes of a log file. It is applied only after another
+ * batch is written, because corruption in the last batch is indistinguishable from a torn write. */
 struct fault_flip {
-    uint32_t host; /* CLUSTER_NOBODY: none */
+    uint32_t host; /* CLUSTER_NO_HOST if none */
     char file[SIM_DISK_NAME_BYTES];
     uint64_t written_bytes;
 };
 
-/* In place. Lives as long as the cluster's world runs. */
+/* Fault injector state. Must stay valid while the simulation runs. */
 struct faults {
     struct cluster *cluster;
     struct fault_plan plan;
     struct rng rng;
-    uint64_t round;              /* scheduled calls of an earlier round do nothing */
-    uint64_t count[FAULT_COUNT]; /* that took place */
-    struct fault_flip flip;      /* one host in a run, for a majority has to recover */
-    uint32_t crash_promised;     /* hosts to crash at their next promise: a set of bits */
-    uint32_t crash_transfer;     /* likewise, soon after the next step of a snapshot */
+    uint64_t round;              /* incremented to invalidate scheduled callbacks */
+    uint64_t count[FAULT_COUNT]; /* faults injected, by type */
+    struct fault_flip flip;      /* at most one per run, so a majority can recover */
+    uint32_t crash_promised; /* bitmask of hosts to crash after their next vote or acknowledgment */
+    uint32_t crash_transfer; /* bitmask of hosts to crash after their next snapshot step */
     uint32_t loops_left[SIM_NET_HOSTS_MAX];
 };
 
 void faults_init(struct faults *f, struct cluster *c, const struct fault_plan *plan, uint64_t seed);
 void faults_start(struct faults *f);
-/* No new ones; what is wrong stays so until cluster_heal(). */
+/* Stops injecting faults. Active faults persist until cluster_heal(). */
 void faults_stop(struct faults *f);
-/* For cluster_options.promised; ctx is the struct faults. */
-void faults_promised(void *ctx, uint32_t host);
-/* For cluster_options.in_transfer, likewise. */
-void faults_in_transfer(void *ctx, uint32_t host);
+/* Callback for cluster_options.promised. ctx is the struct faults. */
+void faults_on_promise(void *ctx, uint32_t host);
+/* Callback for cluster_options.in_transfer. ctx is the struct faults. */
+void faults_on_snapshot_step(void *ctx, uint32_t host);
 
 #endif

@@ -1,12 +1,12 @@
-/* Clocks, and what operators ask for in the middle of all this. */
+/* Clock faults and operator actions. */
 #include "sim/swarm_faults_internal.h"
 
 bool fault_wall_clock(struct faults *f, uint32_t host)
 {
-    static const int64_t leaps_ms[] = {10000, 5 * 3600 * 1000,
+    static const int64_t jumps_ms[] = {10000, 5 * 3600 * 1000,
                                        INT64_C(15) * 365 * 24 * 3600 * 1000};
-    int64_t most_ms = leaps_ms[rng_range(&f->rng, 0, 3)];
-    int64_t by_ms = (int64_t)rng_range(&f->rng, 0, 2 * (uint64_t)most_ms) - most_ms;
+    int64_t max_ms = jumps_ms[rng_range(&f->rng, 0, 3)];
+    int64_t by_ms = (int64_t)rng_range(&f->rng, 0, 2 * (uint64_t)max_ms) - max_ms;
     cluster_note(f->cluster, host, "fault: wall clock %+lld ms", (long long)by_ms);
     sim_clock_jump_wall(sim_process_clock(cluster_host(f->cluster, host)), by_ms);
     return true;
@@ -34,17 +34,17 @@ bool fault_clock_jump(struct faults *f, uint32_t host)
 bool fault_transfer(struct faults *f, uint32_t host)
 {
     uint32_t leader = cluster_leader(f->cluster);
-    uint32_t target = rng_chance(&f->rng, 0.5) ? host : CLUSTER_NOBODY;
-    cluster_transfer(f->cluster, leader != CLUSTER_NOBODY ? leader : host, target);
+    uint32_t target = rng_chance(&f->rng, 0.5) ? host : CLUSTER_NO_HOST;
+    cluster_transfer(f->cluster, leader != CLUSTER_NO_HOST ? leader : host, target);
     return true;
 }
 
-bool fault_certificate_replay(struct faults *f, uint32_t host)
+bool fault_exit_proof_replay(struct faults *f, uint32_t host)
 {
     bool replayed = false;
     for (uint32_t to = 0; to < cluster_nodes(f->cluster); to++) {
         if (to != host) {
-            replayed |= sim_process_replay_certificate(cluster_host(f->cluster, host), to);
+            replayed |= sim_process_replay_exit_proof(cluster_host(f->cluster, host), to);
         }
     }
     return replayed;
@@ -52,15 +52,14 @@ bool fault_certificate_replay(struct faults *f, uint32_t host)
 
 bool fault_snapshot(struct faults *f, uint32_t host)
 {
-    cluster_ask_snapshot(f->cluster, host, faults_draw_while(f));
+    cluster_request_snapshot(f->cluster, host, faults_random_duration(f));
     return true;
 }
 
 /* ---- members --------------------------------------------------------------------------------- */
 
-/* Mostly somebody who does not vote, if there is one: or hardly anybody would be left in the end.
- */
-static uint32_t draw_subject(struct faults *f, uint32_t host)
+/* Prefers non-voters, so that the cluster does not steadily shrink. */
+static uint32_t pick_member(struct faults *f, uint32_t host)
 {
     uint32_t hosts = cluster_nodes(f->cluster);
     for (uint32_t i = 0; i < hosts && rng_chance(&f->rng, 0.9); i++) {
@@ -72,7 +71,7 @@ static uint32_t draw_subject(struct faults *f, uint32_t host)
     return host;
 }
 
-static enum cluster_change_kind draw_change(struct faults *f, uint32_t host)
+static enum cluster_change_kind pick_change(struct faults *f, uint32_t host)
 {
     const struct membership_member *m = cluster_member(f->cluster, host);
     if (m == NULL) {
@@ -86,21 +85,21 @@ bool fault_members(struct faults *f, uint32_t host)
     static const char *const names[] = {
         [CLUSTER_ADD] = "add", [CLUSTER_PROMOTE] = "promote", [CLUSTER_REMOVE] = "remove"};
     uint32_t leader = cluster_leader(f->cluster);
-    if (leader == CLUSTER_NOBODY) {
+    if (leader == CLUSTER_NO_HOST) {
         return false;
     }
-    struct cluster_change change = {.timeout_us = f->plan.unit_us + faults_draw_while(f)};
-    change.host = draw_subject(f, host);
-    change.kind = draw_change(f, change.host);
+    struct cluster_change change = {.timeout_us = f->plan.unit_us + faults_random_duration(f)};
+    change.host = pick_member(f, host);
+    change.kind = pick_change(f, change.host);
     struct sim_process *subject = cluster_host(f->cluster, change.host);
     if (change.kind == CLUSTER_ADD && sim_process_removed(subject) && sim_process_down(subject)) {
-        cluster_wipe(f->cluster, change.host); /* the old disk is out for good */
+        cluster_wipe(f->cluster, change.host); /* a removed member's disk cannot rejoin */
         sim_process_boot(subject);
     }
-    cluster_note(f->cluster, change.host, "asked for: %s", names[change.kind]);
+    cluster_note(f->cluster, change.host, "requested: %s", names[change.kind]);
     uint32_t through = rng_chance(&f->rng, 0.8)
                            ? leader
                            : (uint32_t)rng_range(&f->rng, 0, cluster_nodes(f->cluster));
-    cluster_ask_change(f->cluster, through, change);
+    cluster_request_change(f->cluster, through, change);
     return true;
 }

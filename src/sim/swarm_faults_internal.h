@@ -1,33 +1,33 @@
-/* What the files of the swarm's faults share. Private.
+/* Fault injector internals.
  *
- *     swarm_faults.c           which fault is next, and when
- *     swarm_faults_process.c   processes and hosts
- *     swarm_faults_path.c      paths between them
- *     swarm_faults_disk.c      disks
- *     swarm_faults_cluster.c   clocks; what operators ask for
+ *   swarm_faults.c: selection and scheduling
+ *   swarm_faults_process.c: process and host faults
+ *   swarm_faults_path.c: network faults
+ *   swarm_faults_disk.c: disk faults
+ *   swarm_faults_cluster.c: clock faults and operator actions
  *
- * A fault never acts from inside the code under test: it is a call of the world. */
+ * Faults always run as scheduled callbacks, never from inside the code under test. */
 #ifndef MK_SIM_SWARM_FAULTS_INTERNAL_H
 #define MK_SIM_SWARM_FAULTS_INTERNAL_H
 
 #include "sim/swarm_faults.h"
 
-/* Scheduled calls carry the round in which they were scheduled, and the host they concern. */
-bool faults_current(const struct faults *f, uint64_t arg);
+/* A callback argument encodes the scheduling round and the target host. */
+bool faults_is_current(const struct faults *f, uint64_t arg);
 struct sim_process *faults_host(const struct faults *f, uint64_t arg);
-void faults_later(struct faults *f, uint64_t delay_us, world_fn fn, uint32_t host);
-/* Mostly short, sometimes ten units and more. */
-uint64_t faults_draw_while(struct faults *f);
+void faults_schedule(struct faults *f, uint64_t delay_us, world_fn fn, uint32_t host);
+/* Returns a random duration of up to about 12 units, skewed toward short values. */
+uint64_t faults_random_duration(struct faults *f);
 
-/* The host is started if it is down. */
+/* Boots the host if it is down. */
 void faults_on_boot(void *ctx, uint64_t arg);
 
-/* One for each fault. False: it did not come about. */
+/* Fault injectors. Each returns false if the fault was not injected. */
 bool fault_crash(struct faults *f, uint32_t host);
 bool fault_crash_guardian(struct faults *f, uint32_t host);
 bool fault_crash_host(struct faults *f, uint32_t host);
 bool fault_crash_all_hosts(struct faults *f, uint32_t host);
-bool fault_crash_promised(struct faults *f, uint32_t host);
+bool fault_crash_after_promise(struct faults *f, uint32_t host);
 bool fault_crash_transfer(struct faults *f, uint32_t host);
 bool fault_crash_recovery(struct faults *f, uint32_t host);
 bool fault_restart_loop(struct faults *f, uint32_t host);
@@ -36,9 +36,9 @@ bool fault_pause(struct faults *f, uint32_t host);
 bool fault_partition(struct faults *f, uint32_t host);
 bool fault_one_way(struct faults *f, uint32_t host);
 bool fault_bridge(struct faults *f, uint32_t host);
-bool fault_forgotten_word(struct faults *f, uint32_t host);
+bool fault_restart_during_promise(struct faults *f, uint32_t host);
 bool fault_drop_type(struct faults *f, uint32_t host);
-bool fault_late_type(struct faults *f, uint32_t host);
+bool fault_delay_type(struct faults *f, uint32_t host);
 bool fault_slow_host(struct faults *f, uint32_t host);
 bool fault_disk_stall(struct faults *f, uint32_t host);
 bool fault_disk_error(struct faults *f, uint32_t host);
@@ -50,7 +50,7 @@ bool fault_wall_clock(struct faults *f, uint32_t host);
 bool fault_clock_rate(struct faults *f, uint32_t host);
 bool fault_clock_jump(struct faults *f, uint32_t host);
 bool fault_transfer(struct faults *f, uint32_t host);
-bool fault_certificate_replay(struct faults *f, uint32_t host);
+bool fault_exit_proof_replay(struct faults *f, uint32_t host);
 bool fault_snapshot(struct faults *f, uint32_t host);
 bool fault_members(struct faults *f, uint32_t host);
 

@@ -52,7 +52,8 @@ static const char source[] =
     "mk.on('leader_elected', function(ev) mk.log.info('leader', { id = ev.leader_id }) end)\n"
     "mk.on('shutdown', function() mk.task.sleep(math.random(unit)) end)\n";
 
-void swarm_script_draw(struct swarm_script *s, struct rng *rng, struct cluster_options *options)
+void swarm_script_configure(struct swarm_script *s, struct rng *rng,
+                            struct cluster_options *options)
 {
     *s = (struct swarm_script){0};
     uint64_t unit_us = options->raft.election_min_us;

@@ -11,29 +11,29 @@ enum { RECORDS = 128, MESSAGES_MAX = 8, HOSTS_MAX = 64 };
 
 struct record {
     struct timeline_at at;
-    uint32_t quiet_before; /* steps between the record before this one and this */
+    uint32_t quiet_before; /* idle steps omitted before this record */
     bool is_step;
     char note[TIMELINE_NOTE_MAX];
-    /* A step. Pointers in event and effects lead into this record, or are NULL. */
+    /* Step data. Pointers in event and effects refer to this record or are NULL. */
     struct raft_event event;
     struct raft_message received;
     struct raft_members members;
     uint32_t proposed_bytes;
     struct raft_effects effects;
     struct raft_message messages[MESSAGES_MAX];
-    uint32_t messages_left_out;
+    uint32_t messages_omitted;
     enum raft_role role;
     raft_term term;
     raft_index last, commit;
 };
 
 struct timeline {
-    struct record records[RECORDS]; /* one is the next: what is written there may not stay */
+    struct record records[RECORDS]; /* the next slot doubles as scratch space */
     uint64_t count;
     uint32_t quiet; /* steps since the last record */
     bool for_scripts;
     raft_index commits[HOSTS_MAX];
-    bool leads[HOSTS_MAX];
+    bool is_leader[HOSTS_MAX];
     void (*live)(void *ctx, const char *line);
     void *live_ctx;
     struct buffer line;
@@ -66,7 +66,7 @@ void timeline_free(struct timeline *t)
     }
 }
 
-/* Without the time on the node's own clock, which begins the line. */
+/* Formats an event without its leading node-local timestamp. */
 static void describe_event(const struct raft_event *event, struct buffer *out)
 {
     struct buffer text = {0};
@@ -102,13 +102,13 @@ static void print_record(const struct record *r, struct buffer *out)
                       (unsigned long long)r->term, (unsigned long long)r->last,
                       (unsigned long long)r->commit);
     raft_describe_effects(&r->effects, out);
-    if (r->messages_left_out > 0) {
-        buffer_add_format(out, " and %u more messages", r->messages_left_out);
+    if (r->messages_omitted > 0) {
+        buffer_add_format(out, " and %u more messages", r->messages_omitted);
     }
     buffer_add_u8(out, '\n');
 }
 
-static void tell(struct timeline *t, const struct record *r)
+static void emit_live(struct timeline *t, const struct record *r)
 {
     if (t->live != NULL) {
         buffer_clear(&t->line);
@@ -117,7 +117,7 @@ static void tell(struct timeline *t, const struct record *r)
     }
 }
 
-static void keep(struct timeline *t, struct record *r)
+static void commit_record(struct timeline *t, struct record *r)
 {
     r->quiet_before = t->quiet;
     t->quiet = 0;
@@ -130,8 +130,8 @@ static bool is_heartbeat(const struct raft_message *m)
            m->type == RAFT_MESSAGE_APPEND_REPLY;
 }
 
-/* A heartbeat, an answer to one, or what comes of either, and all is as it was. An idle cluster
- * makes a hundred such steps a second: before them, nobody would see what went wrong. */
+/* Returns true for heartbeat traffic that changes nothing. An idle cluster produces about 100 such
+ * steps per second, which would bury the relevant events. */
 static bool is_quiet(const struct raft_event *event, const struct raft_effects *effects)
 {
     bool is_event_quiet =
@@ -158,7 +158,7 @@ static const struct raft_members *copy_members(struct record *r, const struct ra
     return &r->members;
 }
 
-/* What points outside of the event is left out: the record outlives it. */
+/* Copies an event, clearing or copying borrowed pointers because the record outlives them. */
 static void copy_event(struct record *r, const struct raft_event *event)
 {
     r->event = *event;
@@ -193,7 +193,7 @@ static void copy_effects(struct record *r, const struct raft_effects *effects)
     r->effects.notes = NULL;
     r->effects.notes_count = 0;
     uint32_t kept = effects->messages_count < MESSAGES_MAX ? effects->messages_count : MESSAGES_MAX;
-    r->messages_left_out = effects->messages_count - kept;
+    r->messages_omitted = effects->messages_count - kept;
     if (kept > 0) {
         memcpy(r->messages, effects->messages, kept * sizeof *r->messages);
     }
@@ -201,12 +201,12 @@ static void copy_effects(struct record *r, const struct raft_effects *effects)
     r->effects.messages_count = kept;
 }
 
-static void note_leader(struct timeline *t, struct timeline_at at, const struct raft *core)
+static void record_leader_change(struct timeline *t, struct timeline_at at, const struct raft *core)
 {
-    bool leads = raft_role(core) == RAFT_LEADER;
-    if (at.host < HOSTS_MAX && leads != t->leads[at.host]) {
-        t->leads[at.host] = leads;
-        timeline_note(t, at, leads ? "leads in term %llu" : "leads no more: term %llu",
+    bool is_leader = raft_role(core) == RAFT_LEADER;
+    if (at.host < HOSTS_MAX && is_leader != t->is_leader[at.host]) {
+        t->is_leader[at.host] = is_leader;
+        timeline_note(t, at, is_leader ? "became leader in term %llu" : "stepped down in term %llu",
                       (unsigned long long)raft_current_term(core));
     }
 }
@@ -215,15 +215,16 @@ void timeline_step(struct timeline *t, struct timeline_at at, const struct raft_
                    const struct raft_effects *effects, const struct raft *core)
 {
     raft_index commit = raft_commit_index(core);
-    bool news = at.host >= HOSTS_MAX || t->commits[at.host] != commit || !is_quiet(event, effects);
+    bool changed =
+        at.host >= HOSTS_MAX || t->commits[at.host] != commit || !is_quiet(event, effects);
     if (t->for_scripts && t->live == NULL) {
-        note_leader(t, at, core);
+        record_leader_change(t, at, core);
         return;
     }
     if (at.host < HOSTS_MAX) {
         t->commits[at.host] = commit;
     }
-    if (!news) {
+    if (!changed) {
         t->quiet++;
         if (t->live == NULL) {
             return;
@@ -238,9 +239,9 @@ void timeline_step(struct timeline *t, struct timeline_at at, const struct raft_
     r->term = raft_current_term(core);
     r->last = raft_last_index(core);
     r->commit = commit;
-    tell(t, r);
-    if (news) {
-        keep(t, r);
+    emit_live(t, r);
+    if (changed) {
+        commit_record(t, r);
     }
 }
 
@@ -253,14 +254,14 @@ void timeline_note(struct timeline *t, struct timeline_at at, const char *format
     va_start(arguments, format);
     vsnprintf(r->note, sizeof r->note, format, arguments);
     va_end(arguments);
-    tell(t, r);
-    keep(t, r);
+    emit_live(t, r);
+    commit_record(t, r);
 }
 
 static void print_quiet(uint32_t steps, struct buffer *out)
 {
     if (steps > 0) {
-        buffer_add_format(out, "       ...  *  %u step%s of heartbeats, nothing new\n", steps,
+        buffer_add_format(out, "       ...  *  %u idle heartbeat step%s\n", steps,
                           steps == 1 ? "" : "s");
     }
 }

@@ -1,7 +1,6 @@
-/* What happened last, for people: shown when a run went wrong, or line by line while it goes.
+/* Human-readable record of recent events, printed after a failure or streamed live.
  *
- * Recording is cheap (a few structs are copied into a ring); the text is made only when asked for.
- */
+ * Recording only copies structs into a ring buffer; text is formatted on demand. */
 #ifndef MK_SIM_TIMELINE_H
 #define MK_SIM_TIMELINE_H
 
@@ -12,34 +11,34 @@
 
 struct timeline;
 
-/* live: called with each line as it happens; NULL: none. */
+/* Creates a timeline. live, if not NULL, is called with each new line. */
 struct timeline *timeline_new(void (*live)(void *ctx, const char *line), void *ctx);
 /* Accepts NULL. */
 void timeline_free(struct timeline *t);
 
-enum { TIMELINE_WORLD = UINT32_MAX }; /* instead of a host: it concerns all */
+enum { TIMELINE_WORLD = UINT32_MAX }; /* pseudo-host for cluster-wide events */
 
 struct timeline_at {
     uint64_t time_us;
     uint32_t host;
 };
 
-/* A step of a core, and how the core stands after it. */
+/* Records a Raft step and the resulting state. */
 void timeline_step(struct timeline *t, struct timeline_at at, const struct raft_event *event,
                    const struct raft_effects *effects, const struct raft *core);
-/* Anything else: a fault, a start, an end. Cut at TIMELINE_NOTE_MAX bytes. */
+/* Records a free-form event such as a fault, start or exit, truncated to TIMELINE_NOTE_MAX
+ * bytes. */
 enum { TIMELINE_NOTE_MAX = 400 };
 void timeline_note(struct timeline *t, struct timeline_at at, const char *format, ...)
     __attribute__((format(printf, 3, 4)));
 
-/* As in timeline_new(), from now on. */
+/* Replaces the live callback. */
 void timeline_set_live(struct timeline *t, void (*live)(void *ctx, const char *line), void *ctx);
 
-/* From now on for who wrote the scripts: of all steps it only says who leads. */
+/* Records only leadership changes instead of all Raft steps, which suits script authors. */
 void timeline_for_scripts(struct timeline *t);
 
-/* Append the last lines_max lines, oldest first. Heartbeats that changed nothing are not among
- * them: between the lines it says how many there were. */
+/* Appends the last lines_max lines, oldest first. Idle heartbeats are collapsed into a count. */
 void timeline_print(const struct timeline *t, uint32_t lines_max, struct buffer *out);
 
 #endif

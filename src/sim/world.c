@@ -23,7 +23,7 @@ struct world {
     uint64_t calls;
     uint64_t hash;
     bool stopped;
-    struct call *heap; /* a heap with four children: half the levels of a binary one */
+    struct call *heap; /* 4-ary heap, half as deep as a binary heap */
     size_t count;
     size_t capacity;
 };
@@ -52,12 +52,12 @@ uint64_t world_now_us(const struct world *w)
     return w->now_us;
 }
 
-uint64_t world_draw_seed(struct world *w)
+uint64_t world_next_seed(struct world *w)
 {
     return rng_next(&w->rng);
 }
 
-static bool earlier(const struct call *a, const struct call *b)
+static bool is_earlier(const struct call *a, const struct call *b)
 {
     return a->time_us != b->time_us ? a->time_us < b->time_us : a->sequence < b->sequence;
 }
@@ -78,7 +78,7 @@ void world_at(struct world *w, uint64_t time_us, world_fn fn, void *ctx, uint64_
     size_t at = w->count++;
     while (at > 0) {
         size_t parent = (at - 1) / HEAP_WIDTH;
-        if (!earlier(&call, &w->heap[parent])) {
+        if (!is_earlier(&call, &w->heap[parent])) {
             break;
         }
         w->heap[at] = w->heap[parent];
@@ -92,7 +92,7 @@ void world_after(struct world *w, uint64_t delay_us, world_fn fn, void *ctx, uin
     world_at(w, w->now_us + delay_us, fn, ctx, arg);
 }
 
-static struct call take_first(struct world *w)
+static struct call pop_earliest(struct world *w)
 {
     ASSERT(w->count > 0);
     struct call first = w->heap[0];
@@ -106,11 +106,11 @@ static struct call take_first(struct world *w)
         }
         size_t least = lo;
         for (size_t i = lo + 1; i < hi; i++) {
-            if (earlier(&w->heap[i], &w->heap[least])) {
+            if (is_earlier(&w->heap[i], &w->heap[least])) {
                 least = i;
             }
         }
-        if (!earlier(&w->heap[least], &last)) {
+        if (!is_earlier(&w->heap[least], &last)) {
             break;
         }
         w->heap[at] = w->heap[least];
@@ -127,7 +127,7 @@ bool world_step(struct world *w, uint64_t until_us)
     if (w->stopped || w->count == 0 || w->heap[0].time_us > until_us) {
         return false;
     }
-    struct call call = take_first(w);
+    struct call call = pop_earliest(w);
     ASSERT(call.time_us >= w->now_us);
     w->now_us = call.time_us;
     w->calls++;

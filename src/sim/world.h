@@ -1,12 +1,10 @@
-/* A simulated world: what happens next, and when.
+/* Discrete-event scheduler of the simulation.
  *
- * Everything that happens in a simulation is a call scheduled here. Calls are made one at a time in
- * the order of (time, sequence), so one seed is the whole run: the same seed makes the same calls
- * in the same order on every machine. Whoever acts mixes what it did into the trace hash; two runs
- * with the same hash did the same.
+ * All activity runs as callbacks ordered by (time, sequence), so a seed fully determines a run on
+ * any platform. Components mix their actions into a trace hash, which identifies equal runs.
  *
- * Times are true time in microseconds since the world began. What a node believes is in
- * sim_clock.h. */
+ * Times are microseconds since the start of the simulation ("true time"). See sim_clock.h for
+ * per-host clocks. */
 #ifndef MK_SIM_WORLD_H
 #define MK_SIM_WORLD_H
 
@@ -18,30 +16,30 @@
 
 struct world;
 
-/* arg is the caller's: an index, a generation. A call cannot be taken back: whoever may lose
- * interest puts a generation into arg and compares it. */
+/* Scheduled callback. Callbacks cannot be canceled; pass a generation number in arg to detect stale
+ * calls. */
 typedef void (*world_fn)(void *ctx, uint64_t arg);
 
 struct world *world_new(uint64_t seed);
-/* Calls not yet made are dropped. Accepts NULL. */
+/* Drops pending callbacks. Accepts NULL. */
 void world_free(struct world *w);
 
 uint64_t world_now_us(const struct world *w);
-/* A seed for a generator of the caller's own, so that the parts do not disturb each other's luck.
- */
-uint64_t world_draw_seed(struct world *w);
+/* Returns a seed for a component's private generator, keeping random streams independent. */
+uint64_t world_next_seed(struct world *w);
 
 void world_at(struct world *w, uint64_t time_us, world_fn fn, void *ctx, uint64_t arg);
 void world_after(struct world *w, uint64_t delay_us, world_fn fn, void *ctx, uint64_t arg);
 
-/* Makes the next call, if it is due by until_us. False when there is none or the world has stopped.
- */
+/* Runs the next callback if it is due by until_us. Returns false if none is due or the simulation
+ * has stopped. */
 bool world_step(struct world *w, uint64_t until_us);
-/* When the next call is due; UINT64_MAX: there is none. */
+/* Returns the time of the next callback, or UINT64_MAX. */
 uint64_t world_next_us(const struct world *w);
-/* Makes all calls due by time_us, and lets that be the time. False if the world stopped. */
+/* Runs all callbacks due by time_us and advances the clock to it. Returns false if the simulation
+ * stopped. */
 bool world_run_until(struct world *w, uint64_t time_us);
-/* No further call is made: something went wrong. */
+/* Stops the simulation after a failure. */
 void world_stop(struct world *w);
 bool world_stopped(const struct world *w);
 

@@ -1,4 +1,4 @@
-/* The rules that hold in every state, each asserted. */
+/* Structural invariant checks for the state tree. */
 #include "base/assert.h"
 #include "state/internal.h"
 #include "state/node.h"
@@ -11,7 +11,7 @@ struct walk {
     struct state_hash hash;
 };
 
-/* Keys under a node are in [lo, hi); NULL is no bound. */
+/* Key range [lo, hi) of a subtree. NULL means unbounded. */
 struct bounds {
     const struct record *lo;
     const struct record *hi;
@@ -26,15 +26,15 @@ static void check_keys(const struct state_node *n, struct bounds b)
         ASSERT(b.lo == NULL || bytes_compare(record_key(b.lo), key) <= 0);
         ASSERT(b.hi == NULL || bytes_compare(key, record_key(b.hi)) < 0);
         ASSERT(i == first || bytes_compare(record_key(n->keys[i - 1]), key) < 0);
-        ASSERT(common_size(key, lowest, n->shared) == n->shared);
+        ASSERT(common_prefix_size(key, lowest, n->shared) == n->shared);
         ASSERT(n->heads[i] == node_head(key, n->shared));
     }
 }
 
 static void check_object(struct walk *w, const struct object *o)
 {
-    ASSERT(o->born > 0);
-    ASSERT(o->born <= w->lifetime->epoch);
+    ASSERT(o->epoch > 0);
+    ASSERT(o->epoch <= w->lifetime->epoch);
     w->object_bytes += o->size_bytes;
 }
 
@@ -69,7 +69,7 @@ static void check_node(struct walk *w, const struct state_node *n, bool is_root,
     }
 }
 
-/* Returns the memory that the tree takes. */
+/* Checks a tree and returns its memory usage. */
 static uint64_t check_tree(const struct lifetime *l, const struct tree *t)
 {
     struct walk w = {.lifetime = l};
@@ -85,7 +85,7 @@ static uint64_t check_tree(const struct lifetime *l, const struct tree *t)
 void state_check(const struct state *s)
 {
     const struct lifetime *l = &s->lifetime;
-    uint64_t reachable = check_tree(l, &s->present) + check_tree(l, &s->incoming);
+    uint64_t reachable = check_tree(l, &s->current) + check_tree(l, &s->incoming);
     const struct state_snapshot *snapshot;
     uint32_t epoch = l->epoch;
     TAILQ_FOREACH (snapshot, &l->live, link) {
@@ -96,8 +96,8 @@ void state_check(const struct state *s)
     snapshot = TAILQ_FIRST(&l->live);
     ASSERT(l->newest == (snapshot != NULL ? snapshot->epoch : 0));
     ASSERT(reachable <= l->object_bytes);
-    /* With nobody else to keep anything, what is allocated is what can be reached: no leak. */
-    if (snapshot == NULL && !lifetime_has_waiting(l) && s->undo_count == 0) {
+    /* Leak check: without snapshots, garbage or undo records, all objects must be reachable. */
+    if (snapshot == NULL && !lifetime_has_garbage(l) && s->undo_count == 0) {
         ASSERT(reachable == l->object_bytes);
     }
 }

@@ -4,8 +4,9 @@
 #include "state/internal.h"
 #include "state/node.h"
 
-/* Take the record at the end of the path, first going to the next leaf if this one is used up. */
-static bool settle_on_record(struct state_cursor *c)
+/* Loads the record at the cursor's path, moving to the next leaf if the current one is
+ * exhausted. */
+static bool load_record(struct state_cursor *c)
 {
     while (c->depth > 0 && c->path[c->depth - 1].at == c->path[c->depth - 1].node->count) {
         c->depth--;
@@ -37,8 +38,8 @@ static bool settle_on_record(struct state_cursor *c)
     return true;
 }
 
-/* Go to the first key >= key, or > key. */
-static bool seek(struct state_cursor *c, struct bytes key, bool beyond)
+/* Seeks to the first key >= key, or > key if exclusive is set. */
+static bool seek(struct state_cursor *c, struct bytes key, bool exclusive)
 {
     bool equal = false;
     c->depth = 0;
@@ -46,20 +47,20 @@ static bool seek(struct state_cursor *c, struct bytes key, bool beyond)
         ASSERT(c->depth < STATE_HEIGHT_MAX);
         size_t at = node->level > 0 ? node_child(node, key) : node_rank(node, key, &equal);
         c->path[c->depth].node = node;
-        c->path[c->depth].at = at + (equal && beyond ? 1 : 0);
+        c->path[c->depth].at = at + (equal && exclusive ? 1 : 0);
         c->depth++;
         node = node->level > 0 ? node->children[at] : NULL;
     }
-    return settle_on_record(c);
+    return load_record(c);
 }
 
 bool state_seek(struct state_cursor *c, const struct state *s, struct bytes key)
 {
     c->state = s;
-    c->root = s->present.root;
+    c->root = s->current.root;
     c->writes = s->writes;
-    if (s->seen != NULL) {
-        seen_note_all(s->seen);
+    if (s->read_set != NULL) {
+        read_set_add_all(s->read_set);
     }
     return seek(c, key, false);
 }
@@ -76,10 +77,10 @@ bool state_next(struct state_cursor *c)
 {
     ASSERT(c->depth > 0);
     if (c->state != NULL && c->writes != c->state->writes) {
-        c->root = c->state->present.root;
+        c->root = c->state->current.root;
         c->writes = c->state->writes;
         return seek(c, bytes_of(c->last, c->last_size), true);
     }
     c->path[c->depth - 1].at++;
-    return settle_on_record(c);
+    return load_record(c);
 }

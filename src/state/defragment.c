@@ -42,14 +42,14 @@ bool state_defragment(struct state *s)
         d->baseline_bytes = l->pool.unused_bytes;
     }
     if (!d->is_running &&
-        l->pool.unused_bytes > d->baseline_bytes + SLACK_BYTES + s->present.bytes / 4) {
+        l->pool.unused_bytes > d->baseline_bytes + SLACK_BYTES + s->current.bytes / 4) {
         d->is_running = true;
         d->baseline_bytes = l->pool.unused_bytes;
     }
     for (size_t cost_bytes = 0; d->is_running && cost_bytes < STEP_BYTES;) {
         struct tree_path path;
-        tree_find(&s->present, bytes_of(d->next, d->next_size), &path);
-        cost_bytes += LEAF_COST_BYTES + tree_defragment(&s->present, l, &path);
+        tree_find(&s->current, bytes_of(d->next, d->next_size), &path);
+        cost_bytes += LEAF_COST_BYTES + tree_defragment(&s->current, l, &path);
         s->writes++;
         d->is_running = advance(d, &path);
     }

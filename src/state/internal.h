@@ -1,4 +1,4 @@
-/* struct state, for the files of this folder. */
+/* Private definition of struct state. */
 #ifndef MK_STATE_INTERNAL_H
 #define MK_STATE_INTERNAL_H
 
@@ -6,14 +6,14 @@
 #include "state/state.h"
 #include "state/tree.h"
 
-/* One write of a transaction. The old record is not in the tree: the journal holds it. */
+/* Undo record for one write. The journal owns the old record. */
 struct undo {
-    struct record *old; /* NULL: there was none */
-    struct record *now; /* NULL: deleted */
+    struct record *old;     /* NULL for an insert. */
+    struct record *current; /* NULL for a delete. */
 };
 
-enum { STATE_PLACES = 1024 };
-LIST_HEAD(seen_keys, state_seen_key);
+enum { STATE_WATCH_BUCKETS = 1024 };
+LIST_HEAD(watch_bucket, state_read_key);
 
 /* Progress of state_defragment(). */
 struct defragment {
@@ -24,20 +24,20 @@ struct defragment {
 };
 
 struct state {
-    struct tree present;
-    uint64_t writes; /* changes whenever the tree may have: cursors compare it */
+    struct tree current;
+    uint64_t writes; /* Modification counter, used to revalidate cursors. */
     struct lifetime lifetime;
     struct defragment defragment;
 
-    struct state_seen *seen; /* of who reads now; NULL: nobody wants to know */
-    /* seen.c: each that is awaited is on one of these, */
-    struct seen_list waiting, waiting_for_any, woken;
-    struct seen_keys awaited[STATE_PLACES]; /* and the keys of `waiting` are here, by hash */
+    struct state_read_set *read_set; /* Read set being recorded, or NULL. */
+    /* Each watched read set is on one of these lists. */
+    struct read_set_list waiting, waiting_for_any, woken;
+    struct watch_bucket watched[STATE_WATCH_BUCKETS]; /* Hash table of the keys in `waiting`. */
 
-    struct state_follower follower;
+    struct state_listener listener;
 
     bool in_transaction;
-    struct tree before; /* the transaction; its root says nothing */
+    struct tree before; /* Totals at the start of the transaction; root is not valid. */
     struct undo *undo;
     size_t undo_count;
     size_t undo_capacity;
@@ -46,13 +46,13 @@ struct state {
     struct tree incoming;
 };
 
-/* ---- seen.c ---- */
+/* ---- read_set.c ------------------------------------------------------------------------------ */
 
-void seen_note(struct state_seen *seen, struct bytes key);
-void seen_note_all(struct state_seen *seen);
-/* A key was written. */
-void seen_changed(struct state *s, struct bytes key);
-void seen_all_changed(struct state *s);
-void seen_init(struct state *s);
+void read_set_add(struct state_read_set *read_set, struct bytes key);
+void read_set_add_all(struct state_read_set *read_set);
+/* Wakes the readers that watch key. */
+void read_sets_wake(struct state *s, struct bytes key);
+void read_sets_wake_all(struct state *s);
+void read_sets_init(struct state *s);
 
 #endif

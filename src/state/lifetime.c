@@ -5,7 +5,7 @@
 
 enum {
     CHUNK_CAPACITY = 252,
-    STEP_BYTES = 4096 /* a page takes the kernel as long as a piece takes us */
+    STEP_BYTES = 4096 /* Unmapping a page costs about as much as freeing an object. */
 };
 
 struct retired_chunk {
@@ -14,18 +14,18 @@ struct retired_chunk {
     size_t count;
     struct object *objects[CHUNK_CAPACITY];
 };
-_Static_assert(sizeof(struct retired_chunk) <= POOL_PIECE_BYTES_MAX, "it comes from a slab");
+_Static_assert(sizeof(struct retired_chunk) <= POOL_OBJECT_BYTES_MAX, "must fit in a slab");
 
-/* A tree that was replaced as a whole, walked from the leaves up. */
-struct doomed_tree {
+/* State of the post-order traversal that frees a replaced tree. */
+struct retired_tree {
     struct object object;
-    uint32_t epoch; /* snapshots before it may see the tree */
+    uint32_t epoch; /* Earlier snapshots may reference the tree. */
     size_t depth;
     struct {
         struct state_node *node;
         size_t at;
     } path[STATE_HEIGHT_MAX];
-    STAILQ_ENTRY(doomed_tree) link;
+    STAILQ_ENTRY(retired_tree) link;
 };
 
 void lifetime_init(struct lifetime *l)
@@ -33,16 +33,16 @@ void lifetime_init(struct lifetime *l)
     *l = (struct lifetime){.epoch = 1};
     TAILQ_INIT(&l->live);
     TAILQ_INIT(&l->released);
-    STAILQ_INIT(&l->doomed);
+    STAILQ_INIT(&l->retired_trees);
     pool_init(&l->pool);
 }
 
 void lifetime_close(struct lifetime *l)
 {
     ASSERT(TAILQ_EMPTY(&l->live));
-    ASSERT(!lifetime_has_waiting(l));
+    ASSERT(!lifetime_has_garbage(l));
     ASSERT(l->object_bytes == 0);
-    ASSERT(l->other_bytes == 0);
+    ASSERT(l->metadata_bytes == 0);
     pool_close(&l->pool);
 }
 
@@ -50,7 +50,7 @@ void *lifetime_alloc(struct lifetime *l, size_t size_bytes)
 {
     ASSERT(size_bytes <= UINT32_MAX);
     struct object *o = pool_alloc(&l->pool, (uint32_t)size_bytes);
-    o->born = l->epoch;
+    o->epoch = l->epoch;
     l->object_bytes += size_bytes;
     return o;
 }
@@ -62,16 +62,16 @@ static void free_object(struct lifetime *l, struct object *o)
     pool_free(&l->pool, o);
 }
 
-/* What keeps the books is in the pool too: no call may wait for a general allocator to tidy up. */
-static void *alloc_other(struct lifetime *l, size_t size_bytes)
+/* Allocates bookkeeping memory from the pool to avoid malloc latency spikes. */
+static void *alloc_metadata(struct lifetime *l, size_t size_bytes)
 {
-    l->other_bytes += size_bytes;
+    l->metadata_bytes += size_bytes;
     return pool_alloc(&l->pool, (uint32_t)size_bytes);
 }
 
-static void free_other(struct lifetime *l, struct object *o)
+static void free_metadata(struct lifetime *l, struct object *o)
 {
-    l->other_bytes -= o->size_bytes;
+    l->metadata_bytes -= o->size_bytes;
     pool_free(&l->pool, o);
 }
 
@@ -79,7 +79,7 @@ static void add_retired(struct lifetime *l, struct state_snapshot *snapshot, str
 {
     struct retired_chunk *chunk = snapshot->retired;
     if (chunk == NULL || chunk->count == CHUNK_CAPACITY) {
-        chunk = alloc_other(l, sizeof *chunk);
+        chunk = alloc_metadata(l, sizeof *chunk);
         chunk->next = snapshot->retired;
         chunk->count = 0;
         snapshot->retired = chunk;
@@ -87,7 +87,7 @@ static void add_retired(struct lifetime *l, struct state_snapshot *snapshot, str
     chunk->objects[chunk->count++] = o;
 }
 
-/* Take one off the list. NULL if it is empty. */
+/* Removes and returns a retired object, or NULL. */
 static struct object *pop_retired(struct lifetime *l, struct state_snapshot *snapshot)
 {
     struct retired_chunk *chunk = snapshot->retired;
@@ -98,20 +98,20 @@ static struct object *pop_retired(struct lifetime *l, struct state_snapshot *sna
     struct object *o = chunk->objects[--chunk->count];
     if (chunk->count == 0) {
         snapshot->retired = chunk->next;
-        free_other(l, &chunk->object);
+        free_metadata(l, &chunk->object);
     }
     return o;
 }
 
-/* A piece that was in the present tree until `epoch`: to the newest snapshot that sees it, if any.
- * Returns the steps it took. */
-static size_t settle(struct lifetime *l, struct object *o, uint32_t epoch)
+/* Frees an object retired in `epoch`, or passes it to the newest snapshot that references it.
+ * Returns the cost in steps. */
+static size_t free_or_defer(struct lifetime *l, struct object *o, uint32_t epoch)
 {
     struct state_snapshot *s = TAILQ_FIRST(&l->live);
     while (s != NULL && s->epoch >= epoch) {
         s = TAILQ_NEXT(s, link);
     }
-    if (s != NULL && o->born <= s->epoch) {
+    if (s != NULL && o->epoch <= s->epoch) {
         add_retired(l, s, o);
         return 1;
     }
@@ -122,7 +122,7 @@ static size_t settle(struct lifetime *l, struct object *o, uint32_t epoch)
 
 void lifetime_retire(struct lifetime *l, struct object *o)
 {
-    settle(l, o, l->epoch);
+    free_or_defer(l, o, l->epoch);
 }
 
 void lifetime_retire_tree(struct lifetime *l, struct state_node *root)
@@ -130,23 +130,22 @@ void lifetime_retire_tree(struct lifetime *l, struct state_node *root)
     if (root == NULL) {
         return;
     }
-    struct doomed_tree *d = alloc_other(l, sizeof *d);
+    struct retired_tree *d = alloc_metadata(l, sizeof *d);
     d->epoch = l->epoch;
     d->depth = 1;
     d->path[0].node = root;
     d->path[0].at = 0;
-    STAILQ_INSERT_TAIL(&l->doomed, d, link);
+    STAILQ_INSERT_TAIL(&l->retired_trees, d, link);
 }
 
-/* Settle one piece, or go down one level. A node's turn comes after all that is under it: until
- * then the walk needs it. */
-static size_t walk_doomed(struct lifetime *l, struct doomed_tree *d)
+/* Advances the traversal by one step. A node is released after its children. */
+static size_t step_retired_tree(struct lifetime *l, struct retired_tree *d)
 {
     struct state_node *node = d->path[d->depth - 1].node;
     size_t at = d->path[d->depth - 1].at++;
     if (at == node->count) {
         d->depth--;
-        return settle(l, &node->object, d->epoch);
+        return free_or_defer(l, &node->object, d->epoch);
     }
     if (node->level > 0) {
         ASSERT(d->depth < STATE_HEIGHT_MAX);
@@ -154,31 +153,31 @@ static size_t walk_doomed(struct lifetime *l, struct doomed_tree *d)
         d->path[d->depth].at = 0;
         d->depth++;
     }
-    return at >= node_first(node) ? settle(l, &node->keys[at]->object, d->epoch) : 1;
+    return at >= node_first(node) ? free_or_defer(l, &node->keys[at]->object, d->epoch) : 1;
 }
 
 static size_t reclaim_released(struct lifetime *l, struct state_snapshot *snapshot)
 {
     struct object *o = pop_retired(l, snapshot);
     if (o != NULL) {
-        return settle(l, o, snapshot->epoch);
+        return free_or_defer(l, o, snapshot->epoch);
     }
     TAILQ_REMOVE(&l->released, snapshot, link);
-    free_other(l, &snapshot->object);
+    free_metadata(l, &snapshot->object);
     return 1;
 }
 
-static size_t reclaim_doomed(struct lifetime *l, struct doomed_tree *d)
+static size_t reclaim_retired_tree(struct lifetime *l, struct retired_tree *d)
 {
-    size_t steps = walk_doomed(l, d);
+    size_t steps = step_retired_tree(l, d);
     if (d->depth == 0) {
-        STAILQ_REMOVE_HEAD(&l->doomed, link);
-        free_other(l, &d->object);
+        STAILQ_REMOVE_HEAD(&l->retired_trees, link);
+        free_metadata(l, &d->object);
     }
     return steps;
 }
 
-/* Returns the steps it took, at least one. */
+/* Does one unit of reclamation and returns its cost, which is at least 1. */
 static size_t reclaim_one(struct lifetime *l)
 {
     if (pool_has_empty(&l->pool)) {
@@ -187,24 +186,24 @@ static size_t reclaim_one(struct lifetime *l)
     if (!TAILQ_EMPTY(&l->released)) {
         return reclaim_released(l, TAILQ_FIRST(&l->released));
     }
-    return reclaim_doomed(l, STAILQ_FIRST(&l->doomed));
+    return reclaim_retired_tree(l, STAILQ_FIRST(&l->retired_trees));
 }
 
 bool lifetime_reclaim(struct lifetime *l, size_t steps_max)
 {
-    while (steps_max > 0 && lifetime_has_waiting(l)) {
+    while (steps_max > 0 && lifetime_has_garbage(l)) {
         size_t steps = reclaim_one(l);
         steps_max -= steps < steps_max ? steps : steps_max;
     }
-    return lifetime_has_waiting(l);
+    return lifetime_has_garbage(l);
 }
 
-struct state_snapshot *lifetime_snapshot(struct lifetime *l, const struct tree *present)
+struct state_snapshot *lifetime_snapshot(struct lifetime *l, const struct tree *current)
 {
-    /* Four thousand million snapshots: one per second for a century. */
+    /* Enough for one snapshot per second for a century. */
     ASSERT(l->epoch < UINT32_MAX);
-    struct state_snapshot *snapshot = alloc_other(l, sizeof *snapshot);
-    snapshot->tree = *present;
+    struct state_snapshot *snapshot = alloc_metadata(l, sizeof *snapshot);
+    snapshot->tree = *current;
     snapshot->retired = NULL;
     snapshot->epoch = l->epoch++;
     l->newest = snapshot->epoch;

@@ -1,14 +1,12 @@
-/* Who can still see a piece of the tree, and freeing it when nobody can.
+/* Epoch-based reclamation for the copy-on-write tree.
  *
- * A snapshot shares the tree with what comes after it. Time is counted in epochs, one per snapshot:
- * whatever is reachable from the present root can be seen by the snapshots since it was born, so
- * one comparison with the newest of them says whether it may be changed in place or has to be
- * copied. What the copy replaces (is *retired*) goes on the list of the newest snapshot, if that
- * can see it. When a snapshot is released, its list is gone through bit by bit: a piece that an
- * older snapshot sees moves to that one's list, others are freed.
+ * Each snapshot ends an epoch. An object created no later than the newest live snapshot is shared
+ * and must be copied before modification. The replaced object is retired to the newest snapshot
+ * that references it. When that snapshot is released, its retired objects are incrementally moved
+ * to an older snapshot or freed.
  *
- * All of this is done by the owner's thread, outside of the pieces themselves: a reader of a
- * snapshot meets no lock, no atomic and no write. */
+ * The owner thread does all bookkeeping outside the objects, so snapshot readers need no locks or
+ * atomics. */
 #ifndef MK_STATE_LIFETIME_H
 #define MK_STATE_LIFETIME_H
 
@@ -25,50 +23,51 @@ struct retired_chunk;
 struct state_snapshot {
     struct object object;
     struct tree tree;
-    uint32_t epoch;                /* it sees what was born up to here */
-    struct retired_chunk *retired; /* while this was the newest to see it */
+    uint32_t epoch;                /* Includes objects created up to this epoch. */
+    struct retired_chunk *retired; /* Retired objects kept alive by this snapshot. */
     TAILQ_ENTRY(state_snapshot) link;
 };
 TAILQ_HEAD(snapshot_list, state_snapshot);
 
-struct doomed_tree;
-STAILQ_HEAD(doomed_list, doomed_tree);
+struct retired_tree;
+STAILQ_HEAD(retired_tree_list, retired_tree);
 
 struct lifetime {
-    uint32_t epoch;                /* the present: that of the next snapshot */
+    uint32_t epoch;                /* Current epoch. */
     uint32_t newest;               /* epoch of the newest live snapshot; 0 if none */
     struct snapshot_list live;     /* newest first */
-    struct snapshot_list released; /* their lists wait to be gone through */
-    struct doomed_list doomed;
+    struct snapshot_list released; /* Snapshots awaiting reclamation. */
+    struct retired_tree_list retired_trees;
     struct pool pool;
     uint64_t object_bytes;
-    uint64_t other_bytes; /* of lists and snapshots */
+    uint64_t metadata_bytes; /* Bookkeeping memory. */
 };
 
 void lifetime_init(struct lifetime *l);
-/* No snapshot is live, nothing waits. */
+/* Requires that all snapshots have been released and reclaimed. */
 void lifetime_close(struct lifetime *l);
 
-/* Memory that begins with a struct object, filled in. */
+/* Allocates an object and initializes its struct object header. */
 void *lifetime_alloc(struct lifetime *l, size_t size_bytes);
-/* A snapshot sees this piece of the present tree: it must not be changed. */
+/* Returns true if a snapshot references this object, which makes it immutable. */
 static inline bool lifetime_is_shared(const struct lifetime *l, const struct object *o)
 {
-    return o->born <= l->newest;
+    return o->epoch <= l->newest;
 }
-/* The present tree has no more use for it. */
+/* Frees an object removed from the current tree once no snapshot references it. */
 void lifetime_retire(struct lifetime *l, struct object *o);
-/* The same for everything under root, bit by bit. Accepts NULL. */
+/* Retires an entire tree incrementally. Accepts NULL. */
 void lifetime_retire_tree(struct lifetime *l, struct state_node *root);
 
-struct state_snapshot *lifetime_snapshot(struct lifetime *l, const struct tree *present);
+struct state_snapshot *lifetime_snapshot(struct lifetime *l, const struct tree *current);
 void lifetime_release(struct lifetime *l, struct state_snapshot *snapshot);
-/* Free or move at most steps_max pieces, or fewer large ones: each 4 KiB that go back to the system
- * are a step too. False when nothing waits any more. */
+/* Does up to steps_max steps of reclamation. Each object, and each 4 KiB freed, counts as a step.
+ * Returns true if work remains. */
 bool lifetime_reclaim(struct lifetime *l, size_t steps_max);
-static inline bool lifetime_has_waiting(const struct lifetime *l)
+static inline bool lifetime_has_garbage(const struct lifetime *l)
 {
-    return !TAILQ_EMPTY(&l->released) || !STAILQ_EMPTY(&l->doomed) || pool_has_empty(&l->pool);
+    return !TAILQ_EMPTY(&l->released) || !STAILQ_EMPTY(&l->retired_trees) ||
+           pool_has_empty(&l->pool);
 }
 
 #endif

@@ -5,7 +5,7 @@
 
 #include "base/assert.h"
 
-/* Below this many useless bytes in all heads of a node they are not worth computing again. */
+/* Heads are recomputed once they share this many leading bytes. */
 enum { HEAD_WASTE_MAX = 4 };
 
 size_t node_size(unsigned level)
@@ -22,7 +22,7 @@ void node_init(struct state_node *n, unsigned level)
     n->level = (uint8_t)level;
 }
 
-size_t common_size(struct bytes a, struct bytes b, size_t limit)
+size_t common_prefix_size(struct bytes a, struct bytes b, size_t limit)
 {
     size_t i = 0;
     size_t end = a.size < b.size ? a.size : b.size;
@@ -33,7 +33,7 @@ size_t common_size(struct bytes a, struct bytes b, size_t limit)
     return i;
 }
 
-/* Zero bytes stand for what a short key does not have: equal heads do not mean equal keys. */
+/* Short keys are zero-padded, so equal heads do not imply equal keys. */
 uint64_t node_head(struct bytes key, size_t shared)
 {
     uint64_t head = 0;
@@ -47,9 +47,9 @@ uint64_t node_head(struct bytes key, size_t shared)
     return head;
 }
 
-/* Slot of the first head >= head in [lo, hi). Without branches: random keys leave nothing to
- * predict. */
-static size_t first_head(const uint64_t *heads, uint64_t head, size_t lo, size_t hi)
+/* Returns the first slot in [lo, hi) with a head >= head. Branchless, because the comparisons are
+ * unpredictable. */
+static size_t head_lower_bound(const uint64_t *heads, uint64_t head, size_t lo, size_t hi)
 {
     while (lo < hi) {
         size_t half = (hi - lo) / 2;
@@ -61,23 +61,23 @@ static size_t first_head(const uint64_t *heads, uint64_t head, size_t lo, size_t
     return lo;
 }
 
-/* An empty key may have no data to add to. */
-static struct bytes after(struct bytes key, size_t shared)
+/* Skips the prefix, avoiding arithmetic on the NULL pointer of an empty key. */
+static struct bytes key_suffix(struct bytes key, size_t shared)
 {
     return shared == 0 ? key : bytes_of(key.data + shared, key.size - shared);
 }
 
-/* Among keys whose head is that of key, which starts at lo. */
-static size_t rank_alike(const struct state_node *n, struct bytes key, uint64_t head, size_t lo,
-                         bool *equal_out)
+/* Searches the keys with an equal head, starting at lo. */
+static size_t rank_equal_heads(const struct state_node *n, struct bytes key, uint64_t head,
+                               size_t lo, bool *equal_out)
 {
-    struct bytes rest = after(key, n->shared);
+    struct bytes rest = key_suffix(key, n->shared);
     size_t hi = n->count;
     while (lo < hi) {
         size_t middle = lo + (hi - lo) / 2;
         int order = -1;
         if (n->heads[middle] == head) {
-            order = bytes_compare(rest, after(record_key(n->keys[middle]), n->shared));
+            order = bytes_compare(rest, key_suffix(record_key(n->keys[middle]), n->shared));
         }
         if (order == 0) {
             *equal_out = true;
@@ -110,11 +110,11 @@ size_t node_rank(const struct state_node *n, struct bytes key, bool *equal_out)
         }
     }
     uint64_t head = node_head(key, n->shared);
-    size_t at = first_head(n->heads, head, first, n->count);
+    size_t at = head_lower_bound(n->heads, head, first, n->count);
     if (at == n->count || n->heads[at] != head) {
         return at;
     }
-    return rank_alike(n, key, head, at, equal_out);
+    return rank_equal_heads(n, key, head, at, equal_out);
 }
 
 size_t node_child(const struct state_node *n, struct bytes key)
@@ -124,8 +124,8 @@ size_t node_child(const struct state_node *n, struct bytes key)
     return equal ? at : at - 1;
 }
 
-/* Look at all keys: shared as large as it can be. */
-static void measure(struct state_node *n)
+/* Recomputes the common prefix and all heads. */
+static void rebuild_heads(struct state_node *n)
 {
     size_t first = node_first(n);
     if (n->count <= first) {
@@ -133,27 +133,27 @@ static void measure(struct state_node *n)
     }
     struct bytes lowest = record_key(n->keys[first]);
     struct bytes highest = record_key(n->keys[n->count - 1]);
-    n->shared = (uint16_t)common_size(lowest, highest, STATE_KEY_BYTES_MAX);
+    n->shared = (uint16_t)common_prefix_size(lowest, highest, STATE_KEY_BYTES_MAX);
     for (size_t i = first; i < n->count; i++) {
         n->heads[i] = node_head(record_key(n->keys[i]), n->shared);
     }
 }
 
-/* After keys have left. Most splits leave heads that tell the keys apart as they are, and then the
- * keys, which are all over the memory, need not be touched. */
-static void measure_if_worth_it(struct state_node *n)
+/* Recomputes the heads after a split only if they have become poor discriminators, because reading
+ * the keys causes cache misses. */
+static void maybe_rebuild_heads(struct state_node *n)
 {
     size_t first = node_first(n);
     if (n->count > first) {
         uint64_t different = n->heads[first] ^ n->heads[n->count - 1];
         if (different >> (64 - 8 * HEAD_WASTE_MAX) == 0) {
-            measure(n);
+            rebuild_heads(n);
         }
     }
 }
 
-/* Slot `at` has a new key: make shared and heads true again. */
-static void measure_one(struct state_node *n, size_t at)
+/* Updates shared and heads for a new key at slot `at`. */
+static void update_head(struct state_node *n, size_t at)
 {
     size_t first = node_first(n);
     size_t last = n->count - 1u;
@@ -162,8 +162,8 @@ static void measure_one(struct state_node *n, size_t at)
         n->shared = (uint16_t)key.size;
     } else {
         struct bytes other = record_key(n->keys[at == first ? last : first]);
-        if (common_size(key, other, n->shared) < n->shared) {
-            measure(n);
+        if (common_prefix_size(key, other, n->shared) < n->shared) {
+            rebuild_heads(n);
             return;
         }
     }
@@ -183,7 +183,7 @@ void node_insert(struct state_node *n, size_t at, struct record *key, struct sta
     }
     n->keys[at] = key;
     n->count++;
-    measure_one(n, at);
+    update_head(n, at);
 }
 
 void node_remove(struct state_node *n, size_t at)
@@ -202,7 +202,7 @@ void node_set_key(struct state_node *n, size_t at, struct record *key)
 {
     ASSERT(at >= node_first(n) && at < n->count);
     n->keys[at] = key;
-    measure_one(n, at);
+    update_head(n, at);
 }
 
 struct record *node_split(struct state_node *left, struct state_node *right, size_t at)
@@ -221,8 +221,8 @@ struct record *node_split(struct state_node *left, struct state_node *right, siz
         separator = right->keys[0];
         right->keys[0] = NULL;
     }
-    measure_if_worth_it(left);
-    measure_if_worth_it(right);
+    maybe_rebuild_heads(left);
+    maybe_rebuild_heads(right);
     return separator;
 }
 
@@ -235,11 +235,11 @@ static void fill(struct state_node *n, size_t count, struct record *const *keys,
         n->keys[0] = NULL;
     }
     n->count = (uint16_t)count;
-    measure(n);
+    rebuild_heads(n);
 }
 
-struct record *node_share_out(struct state_node *left, struct state_node *right,
-                              struct record *separator, size_t left_count)
+struct record *node_redistribute(struct state_node *left, struct state_node *right,
+                                 struct record *separator, size_t left_count)
 {
     struct record *keys[2 * NODE_CAPACITY];
     struct state_node *children[2 * NODE_CAPACITY];

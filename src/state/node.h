@@ -1,10 +1,8 @@
-/* A node of the B+tree: up to NODE_CAPACITY keys in order, in a leaf their records, in an inner
- * node children and the separators between them.
+/* B+tree nodes. A leaf holds records; an inner node holds children and separator keys.
  *
- * Keys of one node mostly begin alike ("users/0004711"). `shared` bytes are known to be the same in
- * all of them, and the eight that follow are in `heads` as a big-endian number. A search compares
- * numbers that lie side by side; it looks at a key itself only to check the shared part and where
- * heads are equal. This file keeps shared and heads true; the tree decides what goes where. */
+ * All keys in a node have a common prefix of `shared` bytes. The next eight bytes of each key are
+ * cached in `heads` as a big-endian integer, so a search rarely dereferences a key. This module
+ * maintains shared and heads; tree.c handles balancing. */
 #ifndef MK_STATE_NODE_H
 #define MK_STATE_NODE_H
 
@@ -16,52 +14,52 @@
 #include "state/record.h"
 
 enum {
-    NODE_CAPACITY = 60,  /* the two kinds of node are just below 1 and 1.5 KiB */
-    NODE_MIN = 15,       /* at least, in all but the root */
-    NODE_MERGED_MAX = 45 /* fuller pairs are evened out instead: no split right after a merge */
+    NODE_CAPACITY = 60,  /* Keeps leaves under 1 KiB and inner nodes under 1.5 KiB. */
+    NODE_MIN = 15,       /* Minimum occupancy, except for the root. */
+    NODE_MERGED_MAX = 45 /* Larger pairs are rebalanced, to avoid a split right after a merge. */
 };
 
 struct state_node {
     struct object object;
-    uint16_t count;  /* of records, or of children */
-    uint16_t shared; /* bytes */
+    uint16_t count;  /* Number of records or children. */
+    uint16_t shared; /* Common prefix length. */
     uint8_t level;   /* 0: a leaf */
     uint64_t heads[NODE_CAPACITY];
-    struct record *keys[NODE_CAPACITY]; /* inner: keys[i] <= all under children[i]; keys[0] none */
-    struct state_node *children[];      /* NODE_CAPACITY of them, or none in a leaf */
+    /* Inner nodes: lower bound of children[i]; keys[0] is unused. */
+    struct record *keys[NODE_CAPACITY];
+    struct state_node *children[]; /* NODE_CAPACITY slots; absent in leaves. */
 };
 
 size_t node_size(unsigned level);
-/* Make a fresh allocation of node_size bytes an empty node; object is left alone. */
+/* Initializes an empty node without touching its object header. */
 void node_init(struct state_node *n, unsigned level);
-/* The first slot that has a key. */
+/* Returns the first slot that has a key. */
 static inline size_t node_first(const struct state_node *n)
 {
     return n->level > 0 ? 1 : 0;
 }
 
-/* Slot of the first key >= key, or count. */
+/* Returns the slot of the first key >= key, or count. */
 size_t node_rank(const struct state_node *n, struct bytes key, bool *equal_out);
-/* Slot of the child that holds the key if any does. Inner nodes. */
+/* Returns the slot of the child whose range contains key. */
 size_t node_child(const struct state_node *n, struct bytes key);
 
-/* Open slot `at`; child is NULL in a leaf. The node is not full. */
+/* Inserts at slot `at`. The node must not be full. child is NULL for a leaf. */
 void node_insert(struct state_node *n, size_t at, struct record *key, struct state_node *child);
 void node_remove(struct state_node *n, size_t at);
-/* Put another key in its place, keeping the order. */
+/* Replaces a key. The new key must preserve the order. */
 void node_set_key(struct state_node *n, size_t at, struct record *key);
-/* Move what is from `at` on into the empty node right. In an inner node the key at `at` leaves for
- * the parent: it is returned. NULL for leaves. */
+/* Moves the slots from `at` onward into the empty node right. Returns the separator for the parent,
+ * or NULL for leaves. */
 struct record *node_split(struct state_node *left, struct state_node *right, size_t at);
-/* Lay out the contents of two neighbours anew, left_count of them in left, the others in right
- * (none is allowed). Separator is the key between them in an inner node, NULL for leaves; the one
- * that is between them afterwards is returned, NULL for leaves and when right is empty. */
-struct record *node_share_out(struct state_node *left, struct state_node *right,
-                              struct record *separator, size_t left_count);
+/* Redistributes two siblings so that left has left_count slots. separator is the key between inner
+ * nodes. Returns the new separator, or NULL for leaves or if right becomes empty. */
+struct record *node_redistribute(struct state_node *left, struct state_node *right,
+                                 struct record *separator, size_t left_count);
 
-/* Bytes that a and b have in common at their beginning, at most limit. */
-size_t common_size(struct bytes a, struct bytes b, size_t limit);
-/* For state_check. */
+/* Returns the length of the common prefix of a and b, up to limit. */
+size_t common_prefix_size(struct bytes a, struct bytes b, size_t limit);
+/* Exposed for state_check(). */
 uint64_t node_head(struct bytes key, size_t shared);
 
 #endif

@@ -6,7 +6,7 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 
-/* AddressSanitizer sees one allocation per slab: tell it which cells are free. */
+/* Free cells are poisoned explicitly, because AddressSanitizer tracks only whole slabs. */
 #if defined(__has_feature)
 #if __has_feature(address_sanitizer)
 #define WITH_ASAN
@@ -22,26 +22,27 @@
 #endif
 
 enum {
-    EXACT_BYTES_MAX = 128, /* up to here a class every 8 bytes, then 8 in each power of two */
+    EXACT_BYTES_MAX = 128, /* 8-byte steps up to this size, then 8 classes per power of two. */
     EXACT_CLASSES = EXACT_BYTES_MAX / 8 + 1,
-    SLAB_BYTES_MIN = 4096,  /* a class's first slab; each further one is twice as large ... */
-    SLAB_DOUBLINGS_MAX = 6, /* ... up to 256 KiB: giving one back takes some 20 us */
+    SLAB_BYTES_MIN = 4096,  /* First slab size in a class; later slabs double. */
+    SLAB_DOUBLINGS_MAX = 6, /* Up to 256 KiB, which takes about 20 µs to unmap. */
     SLAB_CELLS_MIN = 4,
-    MAPPED_BYTES_MIN = 32768 /* what is smaller, a small state has: malloc packs it better */
+    MAPPED_BYTES_MIN = 32768 /* malloc packs smaller slabs better. */
 };
 
-/* A free cell. It keeps its number: cell is at the same place as in struct object. */
+/* A free cell keeps its index at the same offset as struct object. */
 struct free_cell {
     struct free_cell *next;
     uint32_t cell;
 };
-_Static_assert(offsetof(struct free_cell, cell) == offsetof(struct object, cell), "cell stays");
+_Static_assert(offsetof(struct free_cell, cell) == offsetof(struct object, cell),
+               "cell offsets must match");
 
 struct slab {
-    LIST_ENTRY(slab) link; /* while it has room */
+    LIST_ENTRY(slab) link; /* Linked while the slab has free cells. */
     struct free_cell *free;
     uint32_t capacity; /* cells */
-    uint32_t touched;  /* cells that have ever been in use; those behind are free too */
+    uint32_t touched;  /* High-water mark; all later cells are free. */
     uint32_t live;
     uint32_t cell_bytes;
     uint32_t size_bytes;
@@ -53,7 +54,7 @@ struct size_class {
     uint32_t cell_bytes;
 };
 
-/* AddressSanitizer's leak check does not look for pointers in mappings. */
+/* Avoids mmap under AddressSanitizer, whose leak checker does not scan mappings. */
 static bool is_mapped(size_t size_bytes)
 {
 #ifdef WITH_ASAN
@@ -64,7 +65,7 @@ static bool is_mapped(size_t size_bytes)
 #endif
 }
 
-static void *obtain(size_t size_bytes)
+static void *system_alloc(size_t size_bytes)
 {
     if (!is_mapped(size_bytes)) {
         return alloc_bytes(size_bytes);
@@ -72,12 +73,12 @@ static void *obtain(size_t size_bytes)
     void *memory =
         mmap(NULL, size_bytes, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
     ASSERT(memory != MAP_FAILED);
-    /* To fill or split one huge page takes a quarter of a millisecond. Refusal does no harm. */
+    /* Faulting in or splitting a huge page takes about 250 µs. Failure is harmless. */
     (void)madvise(memory, size_bytes, MADV_NOHUGEPAGE);
     return memory;
 }
 
-static void give_back(void *memory, size_t size_bytes)
+static void system_free(void *memory, size_t size_bytes)
 {
     if (!is_mapped(size_bytes)) {
         free(memory);
@@ -87,10 +88,10 @@ static void give_back(void *memory, size_t size_bytes)
     ASSERT(result == 0);
 }
 
-static struct size_class class_of(uint32_t size_bytes)
+static struct size_class size_class_for(uint32_t size_bytes)
 {
     ASSERT(size_bytes >= sizeof(struct object));
-    ASSERT(size_bytes <= POOL_PIECE_BYTES_MAX);
+    ASSERT(size_bytes <= POOL_OBJECT_BYTES_MAX);
     if (size_bytes <= EXACT_BYTES_MAX) {
         uint32_t number = (size_bytes + 7) / 8;
         return (struct size_class){.number = number, .cell_bytes = 8 * number};
@@ -106,14 +107,14 @@ void pool_init(struct pool *p)
 {
     LIST_INIT(&p->empty);
     p->unused_bytes = 0;
-    ASSERT(class_of(POOL_PIECE_BYTES_MAX).number == POOL_CLASSES - 1);
+    ASSERT(size_class_for(POOL_OBJECT_BYTES_MAX).number == POOL_CLASSES - 1);
     for (size_t i = 0; i < POOL_CLASSES; i++) {
         LIST_INIT(&p->classes[i].open);
         p->classes[i].slab_count = 0;
     }
 }
 
-/* Take a slab without pieces out of its class. */
+/* Moves an unused slab to the empty list. */
 static void retire_slab(struct pool *p, uint32_t class_number, struct slab *s)
 {
     ASSERT(s->live == 0);
@@ -130,7 +131,7 @@ size_t pool_trim(struct pool *p)
     ASSERT(s != NULL);
     size_t size_bytes = s->size_bytes;
     LIST_REMOVE(s, link);
-    give_back(s, size_bytes);
+    system_free(s, size_bytes);
     return size_bytes;
 }
 
@@ -153,13 +154,13 @@ static struct slab *add_slab(struct pool *p, struct size_class c)
     uint32_t doublings = p->classes[c.number].slab_count++;
     doublings = doublings < SLAB_DOUBLINGS_MAX ? doublings : SLAB_DOUBLINGS_MAX;
     uint32_t size_bytes = (uint32_t)SLAB_BYTES_MIN << doublings;
-    uint32_t least_bytes = (uint32_t)sizeof(struct slab) + SLAB_CELLS_MIN * c.cell_bytes;
-    size_bytes = size_bytes > least_bytes ? size_bytes : least_bytes;
+    uint32_t min_bytes = (uint32_t)sizeof(struct slab) + SLAB_CELLS_MIN * c.cell_bytes;
+    size_bytes = size_bytes > min_bytes ? size_bytes : min_bytes;
     struct slab *s = LIST_FIRST(&p->empty);
     if (s != NULL && s->size_bytes == size_bytes) {
         LIST_REMOVE(s, link);
     } else {
-        s = obtain(size_bytes);
+        s = system_alloc(size_bytes);
     }
     s->size_bytes = size_bytes;
     s->free = NULL;
@@ -174,8 +175,8 @@ static struct slab *add_slab(struct pool *p, struct size_class c)
     return s;
 }
 
-/* A free cell of s, with its number filled in. */
-static struct object *take_cell(struct slab *s)
+/* Allocates a cell and sets its index. */
+static struct object *alloc_cell(struct slab *s)
 {
     uint8_t *cell = s->cells + (size_t)s->touched * s->cell_bytes;
     if (s->free != NULL) {
@@ -192,18 +193,18 @@ static struct object *take_cell(struct slab *s)
 
 struct object *pool_alloc(struct pool *p, uint32_t size_bytes)
 {
-    if (size_bytes > POOL_PIECE_BYTES_MAX) {
-        struct object *large = obtain(size_bytes);
+    if (size_bytes > POOL_OBJECT_BYTES_MAX) {
+        struct object *large = system_alloc(size_bytes);
         large->size_bytes = size_bytes;
         large->cell = UINT32_MAX;
         return large;
     }
-    struct size_class c = class_of(size_bytes);
+    struct size_class c = size_class_for(size_bytes);
     struct slab *s = LIST_FIRST(&p->classes[c.number].open);
     if (s == NULL) {
         s = add_slab(p, c);
     }
-    struct object *o = take_cell(s);
+    struct object *o = alloc_cell(s);
     p->unused_bytes -= c.cell_bytes;
     o->size_bytes = size_bytes;
     if (++s->live == s->capacity) {
@@ -220,10 +221,10 @@ static struct slab *slab_of(struct object *o, struct size_class c)
 
 bool pool_should_move(const struct pool *p, struct object *o)
 {
-    if (o->size_bytes > POOL_PIECE_BYTES_MAX) {
+    if (o->size_bytes > POOL_OBJECT_BYTES_MAX) {
         return false;
     }
-    struct size_class c = class_of(o->size_bytes);
+    struct size_class c = size_class_for(o->size_bytes);
     const struct slab *s = slab_of(o, c);
     bool is_being_filled = s == LIST_FIRST(&p->classes[c.number].open);
     return !is_being_filled && 4 * s->live < 3 * s->capacity;
@@ -231,11 +232,11 @@ bool pool_should_move(const struct pool *p, struct object *o)
 
 void pool_free(struct pool *p, struct object *o)
 {
-    if (o->size_bytes > POOL_PIECE_BYTES_MAX) {
-        give_back(o, o->size_bytes);
+    if (o->size_bytes > POOL_OBJECT_BYTES_MAX) {
+        system_free(o, o->size_bytes);
         return;
     }
-    struct size_class c = class_of(o->size_bytes);
+    struct size_class c = size_class_for(o->size_bytes);
     uint8_t *at = (uint8_t *)o;
     struct slab *s = slab_of(o, c);
     ASSERT(o->cell < s->touched);
@@ -250,7 +251,7 @@ void pool_free(struct pool *p, struct object *o)
     if (s->live-- == s->capacity) {
         LIST_INSERT_HEAD(open, s, link);
     }
-    /* The last one with room stays: a piece that comes and goes does not make and free slabs. */
+    /* Keep the last open slab to avoid repeatedly creating and freeing it. */
     bool alone = LIST_FIRST(open) == s && LIST_NEXT(s, link) == NULL;
     if (s->live == 0 && !alone) {
         retire_slab(p, c.number, s);

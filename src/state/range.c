@@ -1,4 +1,4 @@
-/* Deleting runs of keys. */
+/* Range and prefix deletion. */
 #include "base/bytes.h"
 #include "state/node.h"
 #include "state/state.h"
@@ -22,7 +22,7 @@ size_t state_delete_prefix(struct state *s, struct bytes prefix, size_t count_ma
     size_t count = 0;
     struct state_cursor c;
     for (bool on = state_seek(&c, s, prefix); on && count < count_max; on = state_next(&c)) {
-        if (common_size(c.key, prefix, prefix.size) < prefix.size) {
+        if (common_prefix_size(c.key, prefix, prefix.size) < prefix.size) {
             break;
         }
         state_delete(s, c.key);

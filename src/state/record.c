@@ -24,8 +24,7 @@ struct record *record_new(struct lifetime *l, struct bytes key, struct bytes val
     return r;
 }
 
-/* The seed stands for the length prefix: it tells ("ab", "c") from ("a", "bc"), which are the same
- * bytes here. */
+/* Seeding with the key length distinguishes ("ab", "c") from ("a", "bc"). */
 struct state_hash record_hash(const struct record *r)
 {
     size_t size = r->object.size_bytes - offsetof(struct record, bytes);
@@ -33,7 +32,7 @@ struct state_hash record_hash(const struct record *r)
     return (struct state_hash){.lo = h.low64, .hi = h.high64};
 }
 
-struct state_hash state_hash_with(struct state_hash sum, struct bytes key, struct bytes value)
+struct state_hash state_hash_add_pair(struct state_hash sum, struct bytes key, struct bytes value)
 {
     XXH3_state_t x;
     XXH3_INITSTATE(&x);

@@ -1,5 +1,5 @@
-/* One entry in one piece of memory, never changed once made. The tree's separators are records too,
- * with an empty value. */
+/* Immutable key-value record in a single allocation. Separator keys are records with an empty
+ * value. */
 #ifndef MK_STATE_RECORD_H
 #define MK_STATE_RECORD_H
 
@@ -18,7 +18,7 @@ struct record {
     uint8_t bytes[]; /* key, then value */
 };
 
-/* Sizes are within the limits. */
+/* The key and value must be within the size limits. */
 struct record *record_new(struct lifetime *l, struct bytes key, struct bytes value);
 
 static inline struct bytes record_key(const struct record *r)
@@ -32,7 +32,7 @@ static inline struct bytes record_value(const struct record *r)
     return bytes_of(r->bytes + r->key_size, r->object.size_bytes - before);
 }
 
-/* Hash of key and value, the same on machines of any byte order. */
+/* Hashes the key and value. The result is independent of byte order. */
 struct state_hash record_hash(const struct record *r);
 
 #endif

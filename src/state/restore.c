@@ -38,12 +38,12 @@ enum err state_restore_end(struct state *s, const struct state_hash *expected)
         state_restore_cancel(s);
         return ERR_CORRUPT;
     }
-    lifetime_retire_tree(&s->lifetime, s->present.root);
-    s->present = s->incoming;
+    lifetime_retire_tree(&s->lifetime, s->current.root);
+    s->current = s->incoming;
     s->incoming = (struct tree){0};
     s->restoring = false;
     s->writes++;
-    seen_all_changed(s);
+    read_sets_wake_all(s);
     return ERR_OK;
 }
 

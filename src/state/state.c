@@ -9,15 +9,15 @@
 #include "state/record.h"
 
 enum {
-    RECLAIM_PER_WRITE = 4, /* as many as a write retires: what waits does not grow without end */
-    UNDO_KEPT_MAX = 1024   /* entries to keep room for between transactions */
+    RECLAIM_PER_WRITE = 4, /* Matches the rate at which writes retire objects. */
+    UNDO_KEPT_MAX = 1024   /* Journal capacity retained between transactions. */
 };
 
 struct state *state_new(void)
 {
     struct state *s = NEW(struct state);
     lifetime_init(&s->lifetime);
-    seen_init(s);
+    read_sets_init(s);
     return s;
 }
 
@@ -32,7 +32,7 @@ void state_free(struct state *s)
     if (s->restoring) {
         state_restore_cancel(s);
     }
-    lifetime_retire_tree(&s->lifetime, s->present.root);
+    lifetime_retire_tree(&s->lifetime, s->current.root);
     lifetime_reclaim(&s->lifetime, SIZE_MAX);
     lifetime_close(&s->lifetime);
     free(s->undo);
@@ -41,7 +41,7 @@ void state_free(struct state *s)
 
 /* --- Reading --- */
 
-static bool value_of(const struct record *r, struct bytes *value_out)
+static bool get_value(const struct record *r, struct bytes *value_out)
 {
     if (r == NULL) {
         return false;
@@ -52,74 +52,76 @@ static bool value_of(const struct record *r, struct bytes *value_out)
 
 bool state_get(const struct state *s, struct bytes key, struct bytes *value_out)
 {
-    if (s->seen != NULL) {
-        seen_note(s->seen, key);
+    if (s->read_set != NULL) {
+        read_set_add(s->read_set, key);
     }
-    return value_of(tree_get(&s->present, key), value_out);
+    return get_value(tree_get(&s->current, key), value_out);
 }
 
 struct state_hash state_hash(const struct state *s)
 {
-    return s->present.hash;
+    return s->current.hash;
 }
 
 uint64_t state_count(const struct state *s)
 {
-    return s->present.count;
+    return s->current.count;
 }
 
 uint64_t state_bytes(const struct state *s)
 {
-    return s->present.bytes;
+    return s->current.bytes;
 }
 
 uint64_t state_charged_bytes(const struct state *s)
 {
-    return s->present.charged_bytes;
+    return s->current.charged_bytes;
 }
 
 uint64_t state_memory_bytes(const struct state *s)
 {
-    return s->lifetime.object_bytes + s->lifetime.other_bytes + sizeof *s +
+    return s->lifetime.object_bytes + s->lifetime.metadata_bytes + sizeof *s +
            s->undo_capacity * sizeof s->undo[0];
 }
 
 /* --- Writing --- */
 
-void state_follow(struct state *s, const struct state_follower *follower)
+void state_set_listener(struct state *s, const struct state_listener *listener)
 {
-    s->follower = *follower;
+    s->listener = *listener;
 }
 
-static void tell(const struct state *s, const struct record *old, const struct record *now)
+static void notify_listener(const struct state *s, const struct record *old,
+                            const struct record *current)
 {
-    const struct state_follower *f = &s->follower;
-    struct bytes key = record_key(now != NULL ? now : old);
+    const struct state_listener *f = &s->listener;
+    struct bytes key = record_key(current != NULL ? current : old);
     if (f->changed != NULL && key.size >= f->prefix.size &&
         memcmp(key.data, f->prefix.data, f->prefix.size) == 0) {
         f->changed(f->ctx, key, old != NULL ? record_value(old) : (struct bytes){0},
-                   now != NULL ? record_value(now) : (struct bytes){0});
+                   current != NULL ? record_value(current) : (struct bytes){0});
     }
 }
 
-/* A write has put `now` in the place of `old`. */
-static void wrote(struct state *s, struct bytes key, struct record *old, struct record *now)
+/* Journals or publishes a write and wakes its watchers. */
+static void finish_write(struct state *s, struct bytes key, struct record *old,
+                         struct record *current)
 {
     s->writes++;
-    seen_changed(s, key);
+    read_sets_wake(s, key);
     if (s->in_transaction) {
         if (s->undo_count == s->undo_capacity) {
             s->undo_capacity = s->undo_capacity > 0 ? 2 * s->undo_capacity : 16;
             s->undo = alloc_resize(s->undo, s->undo_capacity, sizeof s->undo[0]);
         }
-        s->undo[s->undo_count++] = (struct undo){.old = old, .now = now};
+        s->undo[s->undo_count++] = (struct undo){.old = old, .current = current};
     } else {
-        tell(s, old, now);
+        notify_listener(s, old, current);
         if (old != NULL) {
             lifetime_retire(&s->lifetime, &old->object);
         }
     }
-    if (lifetime_has_waiting(&s->lifetime)) {
+    if (lifetime_has_garbage(&s->lifetime)) {
         lifetime_reclaim(&s->lifetime, RECLAIM_PER_WRITE);
     }
 }
@@ -131,14 +133,14 @@ enum err state_set(struct state *s, struct bytes key, struct bytes value)
         return ERR_TOO_LARGE;
     }
     struct tree_path path;
-    if (!tree_find(&s->present, key, &path)) {
-        struct record *now = record_new(&s->lifetime, key, value);
-        tree_insert(&s->present, &s->lifetime, &path, now);
-        wrote(s, key, NULL, now);
+    if (!tree_find(&s->current, key, &path)) {
+        struct record *current = record_new(&s->lifetime, key, value);
+        tree_insert(&s->current, &s->lifetime, &path, current);
+        finish_write(s, key, NULL, current);
     } else if (!bytes_equal(record_value(tree_at(&path)), value)) {
-        struct record *now = record_new(&s->lifetime, key, value);
-        struct record *old = tree_replace(&s->present, &s->lifetime, &path, now);
-        wrote(s, key, old, now);
+        struct record *current = record_new(&s->lifetime, key, value);
+        struct record *old = tree_replace(&s->current, &s->lifetime, &path, current);
+        finish_write(s, key, old, current);
     }
     return ERR_OK;
 }
@@ -147,10 +149,10 @@ bool state_delete(struct state *s, struct bytes key)
 {
     ASSERT(!s->restoring);
     struct tree_path path;
-    if (!tree_find(&s->present, key, &path)) {
+    if (!tree_find(&s->current, key, &path)) {
         return false;
     }
-    wrote(s, key, tree_remove(&s->present, &s->lifetime, &path), NULL);
+    finish_write(s, key, tree_remove(&s->current, &s->lifetime, &path), NULL);
     return true;
 }
 
@@ -162,7 +164,7 @@ void state_begin(struct state *s)
     ASSERT(!s->restoring);
     ASSERT(s->undo_count == 0);
     s->in_transaction = true;
-    s->before = s->present;
+    s->before = s->current;
 }
 
 static void end_transaction(struct state *s)
@@ -180,7 +182,7 @@ void state_commit(struct state *s)
 {
     ASSERT(s->in_transaction);
     for (size_t i = 0; i < s->undo_count; i++) {
-        tell(s, s->undo[i].old, s->undo[i].now);
+        notify_listener(s, s->undo[i].old, s->undo[i].current);
         if (s->undo[i].old != NULL) {
             lifetime_retire(&s->lifetime, &s->undo[i].old->object);
         }
@@ -191,20 +193,20 @@ void state_commit(struct state *s)
 static void undo(struct state *s, struct undo u)
 {
     struct tree_path path;
-    struct bytes key = record_key(u.now != NULL ? u.now : u.old);
-    bool found = tree_find(&s->present, key, &path);
-    ASSERT(found == (u.now != NULL));
-    if (u.now == NULL) {
-        tree_insert(&s->present, &s->lifetime, &path, u.old);
+    struct bytes key = record_key(u.current != NULL ? u.current : u.old);
+    bool found = tree_find(&s->current, key, &path);
+    ASSERT(found == (u.current != NULL));
+    if (u.current == NULL) {
+        tree_insert(&s->current, &s->lifetime, &path, u.old);
         return;
     }
-    ASSERT(tree_at(&path) == u.now);
+    ASSERT(tree_at(&path) == u.current);
     if (u.old == NULL) {
-        tree_remove(&s->present, &s->lifetime, &path);
+        tree_remove(&s->current, &s->lifetime, &path);
     } else {
-        tree_replace(&s->present, &s->lifetime, &path, u.old);
+        tree_replace(&s->current, &s->lifetime, &path, u.old);
     }
-    lifetime_retire(&s->lifetime, &u.now->object);
+    lifetime_retire(&s->lifetime, &u.current->object);
 }
 
 void state_rollback(struct state *s)
@@ -215,9 +217,9 @@ void state_rollback(struct state *s)
         undo(s, s->undo[--s->undo_count]);
     }
     end_transaction(s);
-    ASSERT(s->present.count == s->before.count);
-    ASSERT(s->present.bytes == s->before.bytes);
-    ASSERT(state_hash_equal(s->present.hash, s->before.hash));
+    ASSERT(s->current.count == s->before.count);
+    ASSERT(s->current.bytes == s->before.bytes);
+    ASSERT(state_hash_equal(s->current.hash, s->before.hash));
 }
 
 bool state_in_transaction(const struct state *s)
@@ -231,7 +233,7 @@ struct state_snapshot *state_snapshot_take(struct state *s)
 {
     ASSERT(!s->in_transaction);
     ASSERT(!s->restoring);
-    return lifetime_snapshot(&s->lifetime, &s->present);
+    return lifetime_snapshot(&s->lifetime, &s->current);
 }
 
 void state_snapshot_release(struct state *s, struct state_snapshot *snapshot)
@@ -242,7 +244,7 @@ void state_snapshot_release(struct state *s, struct state_snapshot *snapshot)
 bool state_snapshot_get(const struct state_snapshot *snapshot, struct bytes key,
                         struct bytes *value_out)
 {
-    return value_of(tree_get(&snapshot->tree, key), value_out);
+    return get_value(tree_get(&snapshot->tree, key), value_out);
 }
 
 struct state_hash state_snapshot_hash(const struct state_snapshot *snapshot)

@@ -1,15 +1,15 @@
-/* The state of replicated machines: an ordered map from byte strings to byte strings, with an undo
- * journal, an incremental hash, and snapshots that are a root pointer.
+/* Storage for replicated state machines: an ordered byte-string map with transactions, an
+ * incremental hash and O(1) snapshots.
  *
- * One thread owns a state and makes every call on it. Only a snapshot may be read elsewhere: its
- * reader calls the state_snapshot_ and cursor functions on it, and nothing else. Handing a snapshot
- * to its reader and getting it back must synchronise (a queue does).
+ * A state belongs to one thread. Other threads may only read snapshots, using the snapshot
+ * accessors and cursors. Passing a snapshot between threads requires synchronization, such as a
+ * queue.
  *
- * Keys and values are any bytes, of length zero too; order is that of bytes_compare. Arguments may
- * be borrowed from the same state.
+ * Keys and values are arbitrary, possibly empty, byte strings ordered by bytes_compare(). Arguments
+ * may point into the same state.
  *
- * No call takes longer the more the state holds (beyond the depth of a tree), apart from state_free
- * and state_check. A call on a large value takes as long as copying and hashing it. */
+ * Except for state_free() and state_check(), operations take logarithmic time in the size of the
+ * state, plus the time to copy and hash the value. */
 #ifndef MK_STATE_STATE_H
 #define MK_STATE_STATE_H
 
@@ -28,85 +28,81 @@ struct state;
 struct state_snapshot;
 
 struct state *state_new(void);
-/* Takes time in proportion to the contents: for the end of a process, or of a state emptied by a
- * restore and reclaimed. All snapshots must have been released. Accepts NULL. */
+/* Frees the state in linear time. All snapshots must have been released. Accepts NULL. */
 void state_free(struct state *s);
 
 /* --- Reading and writing --- */
 
-/* False if there is no such key. *value_out is borrowed until the next write. */
+/* Returns false if the key does not exist. *value_out is valid until the next write. */
 bool state_get(const struct state *s, struct bytes key, struct bytes *value_out);
-/* Insert or replace.
- * Errors: ERR_TOO_LARGE (nothing has changed). */
+/* Inserts or replaces a value. Errors: ERR_TOO_LARGE (the state is unchanged). */
 enum err state_set(struct state *s, struct bytes key, struct bytes value);
-/* False if there was no such key. */
+/* Returns false if the key does not exist. */
 bool state_delete(struct state *s, struct bytes key);
-/* Keys in [lo, hi). An empty hi is no upper bound. */
+/* Key range [lo, hi). An empty hi means unbounded. */
 struct state_range {
     struct bytes lo;
     struct bytes hi;
 };
-/* Delete the first keys of a range, at most count_max of them (each costs as much as state_delete).
- * Returns how many: fewer than count_max means that the range is empty now. */
+/* Deletes up to count_max keys from the start of the range. Returns the number deleted. */
 size_t state_delete_range(struct state *s, struct state_range range, size_t count_max);
-/* The same for all keys that begin with prefix. */
+/* Like state_delete_range(), for the keys with a prefix. */
 size_t state_delete_prefix(struct state *s, struct bytes prefix, size_t count_max);
 
 /* --- Waiting for a change --- */
 
-enum { STATE_SEEN_MAX = 8 };
-struct state_seen_key {
+enum { STATE_READ_SET_MAX = 8 };
+struct state_read_key {
     uint64_t hash;
-    LIST_ENTRY(state_seen_key) link;
-    struct state_seen *seen;
+    LIST_ENTRY(state_read_key) link;
+    struct state_read_set *read_set;
 };
-TAILQ_HEAD(seen_list, state_seen);
-/* The keys that a reader has looked at. Zeroed to begin with; the reader's. */
-struct state_seen {
+TAILQ_HEAD(read_set_list, state_read_set);
+/* Keys accessed by a reader. The reader owns this struct and must zero it before use. */
+struct state_read_set {
     void *reader;
-    struct seen_list *list; /* of the state; NULL: it is not awaited */
-    TAILQ_ENTRY(state_seen) link;
-    uint32_t count; /* more than STATE_SEEN_MAX: as if it were all */
-    struct state_seen_key keys[STATE_SEEN_MAX];
+    struct read_set_list *list; /* Current list, or NULL if not watched. */
+    TAILQ_ENTRY(state_read_set) link;
+    uint32_t count; /* Above STATE_READ_SET_MAX, any write matches. */
+    struct state_read_key keys[STATE_READ_SET_MAX];
 };
 
-/* Note which keys are read from here on; NULL: no more. */
-void state_note_reads(struct state *s, struct state_seen *seen);
-/* Wait until the same reads may find something else: now and then they do not. It stays where it is
- * until state_next_woken() returns it, or state_forget(). */
-void state_await(struct state *s, struct state_seen *seen);
-/* Nothing happens unless it is awaited. */
-void state_forget(struct state *s, struct state_seen *seen);
-/* NULL: there is no more. */
-struct state_seen *state_next_woken(struct state *s);
+/* Starts recording reads into read_set. NULL stops recording. */
+void state_track_reads(struct state *s, struct state_read_set *read_set);
+/* Watches a read set for writes. Spurious wake-ups are possible. The struct must remain valid until
+ * state_next_woken() returns it or state_unwatch() is called. */
+void state_watch(struct state *s, struct state_read_set *read_set);
+/* Stops watching a read set. Does nothing if it is not being watched. */
+void state_unwatch(struct state *s, struct state_read_set *read_set);
+/* Removes and returns a woken read set, or NULL. */
+struct state_read_set *state_next_woken(struct state *s);
 
-/* --- Following what changes --- */
+/* ---- Change notifications -------------------------------------------------------------------- */
 
-/* Told of each write that is for good: the value before and after it, both borrowed, without data
- * where there is none. Not told: what a restore replaces. */
-struct state_follower {
-    struct bytes prefix; /* only of keys that begin with this */
+/* Callback for committed writes. before and after are borrowed, and their data is NULL if the key
+ * is absent. Restores are not reported. */
+struct state_listener {
+    struct bytes prefix; /* Key prefix filter. */
     void (*changed)(void *ctx, struct bytes key, struct bytes before, struct bytes after);
     void *ctx;
 };
-/* There is one. It is copied; the prefix stays the caller's. */
-void state_follow(struct state *s, const struct state_follower *follower);
+/* Sets the only listener. The struct is copied, but the prefix is borrowed. */
+void state_set_listener(struct state *s, const struct state_listener *listener);
 
-/* --- Transactions: a rejected command leaves no trace, the hash included --- */
+/* ---- Transactions ---------------------------------------------------------------------------- */
 
-/* Writes from here are journaled. Outside of a transaction they take effect for good at once.
- * Transactions do not nest, and no snapshot or restore begins within one. */
+/* Begins a transaction. Writes outside a transaction commit immediately. Transactions cannot be
+ * nested and cannot contain a snapshot or restore. */
 void state_begin(struct state *s);
-/* Commit and rollback take time in proportion to the writes of the transaction. */
+/* Commit and rollback are linear in the number of writes. Rollback also restores the hash. */
 void state_commit(struct state *s);
 void state_rollback(struct state *s);
 bool state_in_transaction(const struct state *s);
 
-/* --- What the contents amount to --- */
+/* ---- Hash and size --------------------------------------------------------------------------- */
 
-/* The 128-bit sum of a hash of each entry: equal for equal contents, whatever the history and on
- * every machine; zero when empty. It finds nodes that went different ways. It is not proof against
- * someone who forges collisions. */
+/* 128-bit sum of per-entry hashes, used to detect divergence. It is independent of write order and
+ * platform, and zero for an empty state. It is not cryptographically secure. */
 struct state_hash {
     uint64_t lo;
     uint64_t hi;
@@ -125,39 +121,37 @@ static inline struct state_hash state_hash_subtract(struct state_hash a, struct 
     return (struct state_hash){.lo = a.lo - b.lo, .hi = a.hi - b.hi - (a.lo < b.lo)};
 }
 struct state_hash state_hash(const struct state *s);
-/* The sum after one more key: so a hash can be computed without a state. */
-struct state_hash state_hash_with(struct state_hash sum, struct bytes key, struct bytes value);
-/* Entries. */
+/* Adds a key-value pair to a hash, without requiring a state. */
+struct state_hash state_hash_add_pair(struct state_hash sum, struct bytes key, struct bytes value);
+/* Returns the number of entries. */
 uint64_t state_count(const struct state *s);
-/* Keys and values, without what it takes to hold them. */
+/* Returns the total size of keys and values. */
 uint64_t state_bytes(const struct state *s);
 /* Bytes charged per entry for its header and its share of a tree whose nodes are a quarter full. */
 #define STATE_ENTRY_OVERHEAD_BYTES 96
 /* Returns the size that counts against the quota: keys, values and the overhead per entry. It
  * depends only on the contents. System entries, whose keys begin with a zero byte, are excluded. */
 uint64_t state_charged_bytes(const struct state *s);
-/* Allocated in all: the contents, the tree, and what snapshots keep or wait to be reclaimed. An
- * estimate (the allocator's own overhead is left out): for metrics, not for decisions that must be
- * the same on every node. */
+/* Estimates memory usage, including tree nodes, snapshots and garbage. The value differs between
+ * nodes, so use it only for metrics. */
 uint64_t state_memory_bytes(const struct state *s);
 
-/* --- Iteration in order --- */
+/* ---- Ordered iteration ----------------------------------------------------------------------- */
 
 #define STATE_HEIGHT_MAX 12
 
 struct state_node;
 
-/* A place in a state or snapshot. On the stack or wherever the caller likes; owns nothing.
+/* Caller-allocated iterator over a state or snapshot. Needs no cleanup.
  *
- *     struct state_cursor c;
- *     for (bool on = state_seek(&c, s, from); on; on = state_next(&c)) { ... c.key, c.value ... }
+ *   struct state_cursor c;
+ *   for (bool on = state_seek(&c, s, from); on; on = state_next(&c)) { ... }
  *
- * A cursor outlives writes to its state: key and value are then no longer to be read, but
- * state_next goes on (at the cost of a seek) with the first key after the one it stood on, whether
- * or not that is still there. So a loop may delete or change what it passes. */
+ * A write invalidates key and value, but state_next() then seeks to the following key. A loop may
+ * therefore modify or delete entries as it iterates. */
 struct state_cursor {
     struct bytes key;   /* borrowed until the next write */
-    struct bytes value; /* likewise */
+    struct bytes value; /* borrowed until the next write */
 
     /* Private to cursor.c. */
     const struct state *state; /* NULL: over a snapshot */
@@ -169,23 +163,23 @@ struct state_cursor {
         size_t at;
     } path[STATE_HEIGHT_MAX];
     size_t last_size;
-    uint8_t last[STATE_KEY_BYTES_MAX]; /* the key it stands on, to go on from after a write */
+    uint8_t last[STATE_KEY_BYTES_MAX]; /* Copy of the current key, for resuming after a write. */
 };
 
-/* Go to the first key >= key. False if there is none (nor has the cursor a key then). */
+/* Seeks to the first key >= key. Returns false if there is none. */
 bool state_seek(struct state_cursor *c, const struct state *s, struct bytes key);
 bool state_seek_snapshot(struct state_cursor *c, const struct state_snapshot *snapshot,
                          struct bytes key);
-/* Go to the next key. False at the end. The cursor must have a key. */
+/* Advances a valid cursor. Returns false at the end. */
 bool state_next(struct state_cursor *c);
 
 /* --- Snapshots --- */
 
-/* The contents as they are now, unchanged by later writes. O(1). Any number may live at a time. No
- * transaction or restore is open. */
+/* Takes an immutable snapshot in O(1). Multiple snapshots may coexist. Not allowed during a
+ * transaction or restore. */
 struct state_snapshot *state_snapshot_take(struct state *s);
-/* On the owner's thread, once nobody reads it. O(1): what only this snapshot held is freed in later
- * steps. */
+/* Releases a snapshot in O(1); its memory is reclaimed incrementally. Call it on the owner thread
+ * after all readers have finished. */
 void state_snapshot_release(struct state *s, struct state_snapshot *snapshot);
 bool state_snapshot_get(const struct state_snapshot *snapshot, struct bytes key,
                         struct bytes *value_out);
@@ -193,9 +187,9 @@ struct state_hash state_snapshot_hash(const struct state_snapshot *snapshot);
 uint64_t state_snapshot_count(const struct state_snapshot *snapshot);
 uint64_t state_snapshot_bytes(const struct state_snapshot *snapshot);
 
-/* Free what nothing can see any more, at most nodes_max pieces (each 4 KiB of a large one count as
- * another). False when nothing is left to do. Every write does a few by itself; the loop calls this
- * in slices when idle: 256 take some 25 us, and 0.2 ms where pages go back to the system. */
+/* Frees up to nodes_max unreachable objects, counting each 4 KiB as an extra object. Returns true
+ * if work remains. Writes also reclaim a few objects. 256 objects take about 25 µs, or 0.2 ms if
+ * pages are unmapped. */
 bool state_reclaim(struct state *s, size_t nodes_max);
 
 /* Does one step of defragmentation, if deletions have left much memory unused. The contents do not
@@ -203,23 +197,23 @@ bool state_reclaim(struct state *s, size_t nodes_max);
  * more steps are needed. */
 bool state_defragment(struct state *s);
 
-/* --- Replacing everything: a snapshot that came from disk or from the leader --- */
+/* ---- Restoring from a snapshot --------------------------------------------------------------- */
 
-/* The new contents are built beside the old, which stay readable until the end. No transaction is
- * open, and from here to the end there are no writes, transactions or new snapshots. */
+/* Starts building new contents while the old contents remain readable. Writes, transactions and new
+ * snapshots are not allowed until the restore ends. */
 void state_restore_begin(struct state *s);
-/* Errors: ERR_CORRUPT (not greater than the key before), ERR_TOO_LARGE. The pair is not added; the
- * restore stays open. */
+/* Adds a pair in ascending key order. The restore stays open on error. Errors: ERR_CORRUPT (key out
+ * of order), ERR_TOO_LARGE. */
 enum err state_restore_add(struct state *s, struct bytes key, struct bytes value);
-/* Of what was added so far. */
+/* Returns the hash of the pairs added so far. */
 struct state_hash state_restore_hash(const struct state *s);
-/* Make the new contents the state. The old are reclaimed bit by bit. expected may be NULL.
- * Errors: ERR_CORRUPT (the hash is not the expected one: as state_restore_cancel). */
+/* Switches to the new contents and reclaims the old ones incrementally. expected may be NULL.
+ * Errors: ERR_CORRUPT (hash mismatch; the restore is canceled). */
 enum err state_restore_end(struct state *s, const struct state_hash *expected);
-/* Give the new contents up. */
+/* Discards the new contents. */
 void state_restore_cancel(struct state *s);
 
-/* For tests: walk everything, ASSERT each structural rule, recompute the hash. */
+/* Asserts all structural invariants and verifies the hash. For tests. */
 void state_check(const struct state *s);
 
 #endif

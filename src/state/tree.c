@@ -6,7 +6,7 @@
 #include "state/lifetime.h"
 #include "state/node.h"
 
-/* --- Finding --- */
+/* ---- Lookup ---------------------------------------------------------------------------------- */
 
 const struct record *tree_get(const struct tree *t, struct bytes key)
 {
@@ -60,7 +60,7 @@ bool tree_is_end(const struct tree_path *path)
     return true;
 }
 
-/* --- Copying what is shared --- */
+/* ---- Copy-on-write --------------------------------------------------------------------------- */
 
 static struct state_node *new_node(struct lifetime *l, unsigned level)
 {
@@ -69,8 +69,8 @@ static struct state_node *new_node(struct lifetime *l, unsigned level)
     return node;
 }
 
-/* A node that may be changed, in place of this one. The caller points the parent to it. */
-static struct state_node *own(struct lifetime *l, struct state_node *node)
+/* Returns the node, or a copy if it is shared. The caller must update the parent. */
+static struct state_node *make_writable(struct lifetime *l, struct state_node *node)
 {
     if (!lifetime_is_shared(l, &node->object)) {
         return node;
@@ -82,10 +82,10 @@ static struct state_node *own(struct lifetime *l, struct state_node *node)
     return copy;
 }
 
-static void own_path(struct tree *t, struct lifetime *l, struct tree_path *path)
+static void make_path_writable(struct tree *t, struct lifetime *l, struct tree_path *path)
 {
     for (size_t i = 0; i < path->depth; i++) {
-        struct state_node *node = own(l, path->step[i].node);
+        struct state_node *node = make_writable(l, path->step[i].node);
         path->step[i].node = node;
         if (i == 0) {
             t->root = node;
@@ -114,7 +114,7 @@ size_t tree_defragment(struct tree *t, struct lifetime *l, struct tree_path *pat
 {
     size_t copied_bytes = 0;
     struct state_node **link = &t->root;
-    own_path(t, l, path);
+    make_path_writable(t, l, path);
     for (size_t i = 0; i < path->depth; i++) {
         struct state_node *node = relocate(l, &(*link)->object, &copied_bytes);
         size_t at = path->step[i].at;
@@ -143,7 +143,7 @@ static uint64_t charge_of(const struct record *r)
     return r->object.size_bytes - offsetof(struct record, bytes) + STATE_ENTRY_OVERHEAD_BYTES;
 }
 
-static void account(struct tree *t, const struct record *r)
+static void add_to_totals(struct tree *t, const struct record *r)
 {
     t->count++;
     t->charged_bytes += charge_of(r);
@@ -151,7 +151,7 @@ static void account(struct tree *t, const struct record *r)
     t->hash = state_hash_add(t->hash, record_hash(r));
 }
 
-static void discount(struct tree *t, const struct record *r)
+static void subtract_from_totals(struct tree *t, const struct record *r)
 {
     t->count--;
     t->charged_bytes -= charge_of(r);
@@ -159,24 +159,23 @@ static void discount(struct tree *t, const struct record *r)
     t->hash = state_hash_subtract(t->hash, record_hash(r));
 }
 
-/* A key between two neighbouring leaves, no longer than it needs to be. */
+/* Creates the shortest key that separates two adjacent leaves. */
 static struct record *new_separator(struct lifetime *l, const struct state_node *left,
                                     const struct state_node *right)
 {
     struct bytes lower = record_key(left->keys[left->count - 1]);
     struct bytes upper = record_key(right->keys[0]);
-    size_t common = common_size(lower, upper, STATE_KEY_BYTES_MAX);
+    size_t common = common_prefix_size(lower, upper, STATE_KEY_BYTES_MAX);
     ASSERT(common < upper.size);
     return record_new(l, bytes_of(upper.data, common + 1), bytes_of(NULL, 0));
 }
 
-/* Insert into a full node by way of splitting it. Returns the new right neighbour, and in
- * *separator_out the key between the two. */
-static struct state_node *insert_splitting(struct lifetime *l, struct state_node *left, size_t at,
+/* Splits a full node and inserts the key. Returns the new right sibling and sets *separator_out. */
+static struct state_node *split_and_insert(struct lifetime *l, struct state_node *left, size_t at,
                                            struct record *key, struct state_node *child,
                                            struct record **separator_out)
 {
-    /* Keys that come in order are not going to fill the left one up. */
+    /* Split unevenly on append, because sequential inserts never refill the left node. */
     size_t split_at = at == left->count ? NODE_CAPACITY - NODE_MIN : NODE_CAPACITY / 2;
     struct state_node *right = new_node(l, left->level);
     *separator_out = node_split(left, right, split_at);
@@ -204,13 +203,13 @@ static void grow_root(struct tree *t, struct lifetime *l, struct record *separat
 
 void tree_insert(struct tree *t, struct lifetime *l, struct tree_path *path, struct record *r)
 {
-    account(t, r);
+    add_to_totals(t, r);
     if (t->root == NULL) {
         t->root = new_node(l, 0);
         node_insert(t->root, 0, r, NULL);
         return;
     }
-    own_path(t, l, path);
+    make_path_writable(t, l, path);
     struct record *key = r;
     struct state_node *child = NULL;
     for (size_t i = path->depth; i-- > 0;) {
@@ -220,7 +219,7 @@ void tree_insert(struct tree *t, struct lifetime *l, struct tree_path *path, str
             node_insert(node, at, key, child);
             return;
         }
-        child = insert_splitting(l, node, at, key, child, &key);
+        child = split_and_insert(l, node, at, key, child, &key);
     }
     grow_root(t, l, key, child);
 }
@@ -228,32 +227,31 @@ void tree_insert(struct tree *t, struct lifetime *l, struct tree_path *path, str
 struct record *tree_replace(struct tree *t, struct lifetime *l, struct tree_path *path,
                             struct record *r)
 {
-    own_path(t, l, path);
+    make_path_writable(t, l, path);
     struct record *old = tree_at(path);
     struct state_node *leaf = path->step[path->depth - 1].node;
-    /* The key is the same: shared and heads stay true. */
+    /* The key is unchanged, so shared and heads remain valid. */
     leaf->keys[path->step[path->depth - 1].at] = r;
-    discount(t, old);
-    account(t, r);
+    subtract_from_totals(t, old);
+    add_to_totals(t, r);
     return old;
 }
 
 /* --- Removing --- */
 
-/* The node at parent's slot has become too small: merge it with a neighbour, or take some from it.
- * The parent has lost a child in the first case. */
-static void refill(struct lifetime *l, struct state_node *parent, size_t slot)
+/* Fixes an underfull child by merging it with a sibling or borrowing from one. */
+static void rebalance(struct lifetime *l, struct state_node *parent, size_t slot)
 {
     size_t left_slot = slot > 0 ? slot - 1 : 0;
-    struct state_node *left = own(l, parent->children[left_slot]);
-    struct state_node *right = own(l, parent->children[left_slot + 1]);
+    struct state_node *left = make_writable(l, parent->children[left_slot]);
+    struct state_node *right = make_writable(l, parent->children[left_slot + 1]);
     parent->children[left_slot] = left;
     parent->children[left_slot + 1] = right;
 
     size_t count = (size_t)left->count + right->count;
     size_t left_count = count <= NODE_MERGED_MAX ? count : count / 2;
     struct record *old = parent->keys[left_slot + 1];
-    struct record *between = node_share_out(left, right, old, left_count);
+    struct record *between = node_redistribute(left, right, old, left_count);
     if (right->count == 0) {
         node_remove(parent, left_slot + 1);
         lifetime_retire(l, &right->object);
@@ -280,13 +278,13 @@ static void shrink_root(struct tree *t, struct lifetime *l)
 
 struct record *tree_remove(struct tree *t, struct lifetime *l, struct tree_path *path)
 {
-    own_path(t, l, path);
+    make_path_writable(t, l, path);
     struct record *r = tree_at(path);
-    discount(t, r);
+    subtract_from_totals(t, r);
     size_t i = path->depth - 1;
     node_remove(path->step[i].node, path->step[i].at);
     for (; i > 0 && path->step[i].node->count < NODE_MIN; i--) {
-        refill(l, path->step[i - 1].node, path->step[i - 1].at);
+        rebalance(l, path->step[i - 1].node, path->step[i - 1].at);
     }
     shrink_root(t, l);
     return r;

@@ -1,5 +1,5 @@
-/* The B+tree of one version of the contents: a root, and what the entries under it amount to.
- * Changing a tree copies what a snapshot shares (lifetime.h), from the root down to the change. */
+/* Copy-on-write B+tree. A modification copies the shared nodes (lifetime.h) on the path from the
+ * root. */
 #ifndef MK_STATE_TREE_H
 #define MK_STATE_TREE_H
 
@@ -13,7 +13,7 @@
 struct lifetime;
 struct record;
 
-/* Zeroed: empty. */
+/* A zero-initialized tree is empty. */
 struct tree {
     struct state_node *root; /* NULL when empty */
     uint64_t count;
@@ -22,7 +22,7 @@ struct tree {
     struct state_hash hash;
 };
 
-/* The way from the root to a place in a leaf: an existing record's or where one would go. */
+/* Path from the root to a record or insertion point. */
 struct tree_path {
     size_t depth;
     struct {
@@ -31,18 +31,18 @@ struct tree_path {
     } step[STATE_HEIGHT_MAX];
 };
 
-/* NULL if there is none. */
+/* Returns the record, or NULL. */
 const struct record *tree_get(const struct tree *t, struct bytes key);
-/* True if the key is there; *path_out is its place either way. */
+/* Returns true if the key exists. Sets *path_out in either case. */
 bool tree_find(const struct tree *t, struct bytes key, struct tree_path *path_out);
-/* The record at the path, which must be one. */
+/* Returns the record at path, which must exist. */
 struct record *tree_at(const struct tree_path *path);
-/* The path is behind the last record. */
+/* Returns true if path is past the last record. */
 bool tree_is_end(const struct tree_path *path);
 
-/* The following use the path up. Records that leave the tree are the caller's to retire. */
+/* The functions below invalidate the path. The caller must retire the records that they return. */
 void tree_insert(struct tree *t, struct lifetime *l, struct tree_path *path, struct record *r);
-/* Same key, other value. Returns the old record. */
+/* Replaces a record with another that has the same key. Returns the old record. */
 struct record *tree_replace(struct tree *t, struct lifetime *l, struct tree_path *path,
                             struct record *r);
 struct record *tree_remove(struct tree *t, struct lifetime *l, struct tree_path *path);

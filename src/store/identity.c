@@ -27,8 +27,8 @@ static int digit_value(char c)
     return c >= 'a' && c <= 'f' ? c - 'a' + 10 : -1;
 }
 
-/* The name as far as it can stand between quotes in a line; the id if there is none. */
-static void printable(const char *name, uint64_t id, char out[STORE_NAME_BYTES])
+/* Makes a name safe for quoting. Uses the ID if the name is empty. */
+static void sanitize_name(const char *name, uint64_t id, char out[STORE_NAME_BYTES])
 {
     if (name == NULL || name[0] == 0) {
         snprintf(out, STORE_NAME_BYTES, "%" PRIx64, id);
@@ -41,19 +41,19 @@ static void printable(const char *name, uint64_t id, char out[STORE_NAME_BYTES])
     out[i] = 0;
 }
 
-void identity_of_options(const struct store_options *options, const uint8_t uuid[STORE_UUID_BYTES],
-                         struct store_identity *out)
+void identity_from_options(const struct store_options *options,
+                           const uint8_t uuid[STORE_UUID_BYTES], struct store_identity *out)
 {
     *out = (struct store_identity){.node_id = options->node_id, .cluster_id = options->cluster_id};
-    printable(options->cluster_name, out->cluster_id, out->cluster_name);
-    printable(options->node_name, out->node_id, out->node_name);
+    sanitize_name(options->cluster_name, out->cluster_id, out->cluster_name);
+    sanitize_name(options->node_name, out->node_id, out->node_name);
     memcpy(out->uuid, uuid, STORE_UUID_BYTES);
-    buffer_add_bytes(&out->founding, options->founding);
+    buffer_add_bytes(&out->bootstrap, options->bootstrap);
 }
 
 void identity_close(struct store_identity *id)
 {
-    buffer_close(&id->founding);
+    buffer_close(&id->bootstrap);
     buffer_close(&id->roster);
 }
 
@@ -66,7 +66,7 @@ static void format_hex(struct bytes data, struct buffer *text)
     }
 }
 
-static void format(const struct store_identity *id, struct buffer *text)
+static void format_identity(const struct store_identity *id, struct buffer *text)
 {
     buffer_add_format(text, FIRST_LINE "%d\n", FORMAT_VERSION);
     buffer_add_format(text, "cluster %016" PRIx64 " \"%s\"\n", id->cluster_id, id->cluster_name);
@@ -74,7 +74,7 @@ static void format(const struct store_identity *id, struct buffer *text)
     buffer_add_format(text, "storage ");
     format_hex(bytes_of(id->uuid, sizeof id->uuid), text);
     buffer_add_format(text, "\nfounding ");
-    format_hex(buffer_bytes(&id->founding), text);
+    format_hex(buffer_bytes(&id->bootstrap), text);
     if (id->roster.size > 0) {
         buffer_add_format(text, "\nroster ");
         format_hex(buffer_bytes(&id->roster), text);
@@ -82,7 +82,7 @@ static void format(const struct store_identity *id, struct buffer *text)
     buffer_add_format(text, "\n");
 }
 
-/* Pairs of digits, up to the first character that is none. */
+/* Decodes hex pairs up to the first non-hex character. */
 static size_t parse_hex(const char *text, uint8_t *out, size_t size_max)
 {
     size_t size = 0;
@@ -108,8 +108,8 @@ static void parse_hex_line(const char *text, const char *label, struct buffer *o
     }
 }
 
-/* Exactly what format() makes of it, or false. */
-static bool parse(struct buffer *text, struct store_identity *id)
+/* Parses the file. Returns false unless it is in canonical form. */
+static bool parse_identity(struct buffer *text, struct store_identity *id)
 {
     int at = 0;
     unsigned version;
@@ -122,42 +122,43 @@ static bool parse(struct buffer *text, struct store_identity *id)
         at == 0 || parse_hex(from + at, id->uuid, sizeof id->uuid) != sizeof id->uuid) {
         return false;
     }
-    parse_hex_line(from + at, "\nfounding ", &id->founding);
+    parse_hex_line(from + at, "\nfounding ", &id->bootstrap);
     parse_hex_line(from + at, "\nroster ", &id->roster);
-    struct buffer again = {0};
-    format(id, &again);
-    bool same = bytes_equal(buffer_bytes(&again), buffer_bytes(text));
-    buffer_close(&again);
+    struct buffer canonical = {0};
+    format_identity(id, &canonical);
+    bool same = bytes_equal(buffer_bytes(&canonical), buffer_bytes(text));
+    buffer_close(&canonical);
     return same;
 }
 
-enum err identity_write(const struct fs_port *fs, const struct store_identity *id, struct why *why)
+enum err identity_write(const struct fs_port *fs, const struct store_identity *id,
+                        struct errmsg *errmsg)
 {
     struct buffer text = {0};
-    format(id, &text);
-    enum err err = small_file_replace(fs, "identity", &text, why);
+    format_identity(id, &text);
+    enum err err = small_file_replace(fs, "identity", &text, errmsg);
     buffer_close(&text);
     return err;
 }
 
-enum err identity_read(const struct fs_port *fs, struct store_identity *out, struct why *why)
+enum err identity_read(const struct fs_port *fs, struct store_identity *out, struct errmsg *errmsg)
 {
     const char *path = fs->v->path(fs->ctx);
     struct buffer text = {0};
     *out = (struct store_identity){0};
-    enum err err = small_file_read(fs, "identity", &text, why);
+    enum err err = small_file_read(fs, "identity", &text, errmsg);
     if (err == ERR_OK) {
         unsigned version;
-        bool known = parse(&text, out);
+        bool known = parse_identity(&text, out);
         if (sscanf(buffer_text(&text), FIRST_LINE "%u", &version) == 1 &&
             version != FORMAT_VERSION) {
-            err =
-                err_why(why, ERR_VERSION,
-                        "%s was written in format %u, this version of moonkeeper knows format %d: "
-                        "start the version that wrote it",
-                        path, version, FORMAT_VERSION);
+            err = err_format(errmsg, ERR_VERSION,
+                             "%s uses format %u, but this version of moonkeeper supports format "
+                             "%d; use the version that wrote it",
+                             path, version, FORMAT_VERSION);
         } else if (!known) {
-            err = err_why(why, ERR_CORRUPT, "%s/identity cannot be understood: restore it", path);
+            err = err_format(errmsg, ERR_CORRUPT,
+                             "cannot parse %s/identity; restore it from a copy", path);
         }
     }
     buffer_close(&text);
@@ -165,24 +166,24 @@ enum err identity_read(const struct fs_port *fs, struct store_identity *out, str
 }
 
 enum err identity_check(const struct store_options *options, struct store_identity *out,
-                        struct why *why)
+                        struct errmsg *errmsg)
 {
-    enum err err = identity_read(options->fs, out, why);
+    enum err err = identity_read(options->fs, out, errmsg);
     if (err != ERR_OK) {
         return err;
     }
     const char *path = options->fs->v->path(options->fs->ctx);
     if (options->cluster_name != NULL && strcmp(out->cluster_name, options->cluster_name) != 0) {
-        return err_why(why, ERR_WRONG_CLUSTER,
-                       "%s belongs to cluster \"%s\", this node is configured for cluster \"%s\": "
-                       "correct the cluster's name or the data directory in the configuration",
-                       path, out->cluster_name, options->cluster_name);
+        return err_format(errmsg, ERR_WRONG_CLUSTER,
+                          "%s belongs to cluster \"%s\", but this node is configured for cluster "
+                          "\"%s\"; correct the cluster name or data directory",
+                          path, out->cluster_name, options->cluster_name);
     }
     if (options->node_name != NULL && strcmp(out->node_name, options->node_name) != 0) {
-        return err_why(why, ERR_WRONG_NODE,
-                       "%s belongs to node \"%s\", this is configured as node \"%s\": correct the "
-                       "node's name or the data directory in the configuration",
-                       path, out->node_name, options->node_name);
+        return err_format(errmsg, ERR_WRONG_NODE,
+                          "%s belongs to node \"%s\", but this node is configured as \"%s\"; "
+                          "correct the node name or data directory",
+                          path, out->node_name, options->node_name);
     }
     return ERR_OK;
 }

@@ -74,7 +74,7 @@ void wal_index_restart(struct wal *w, struct store_pos base)
     w->last = base;
 }
 
-/* From its first entry above the base on. */
+/* Returns the size of a segment from its first uncompacted entry onward. */
 static uint64_t live_bytes(const struct wal *w, const struct wal_segment *s)
 {
     if (s->count == 0 || s->first_index + s->count - 1 <= w->base.index) {
@@ -116,7 +116,7 @@ uint64_t wal_index_term(const struct wal *w, uint64_t index)
 
 const struct wal_segment *wal_index_find(const struct wal *w, uint64_t index)
 {
-    /* The ranges of the segments ascend and do not overlap, but some may be empty. Most reads are
+    /* Segments are ordered and disjoint but may be empty. Search backward, because most reads are
      * near the end. */
     for (size_t i = w->segments_count; i-- > 0;) {
         const struct wal_segment *s = &w->segments[i];

@@ -1,5 +1,4 @@
-/* An executor without a thread, for tools that have nothing else to do meanwhile: jobs are kept, and
- * run when they are asked for. */
+/* Single-threaded executor for offline tools. Jobs are queued until inline_disk_run() is called. */
 #ifndef MK_STORE_INLINE_DISK_H
 #define MK_STORE_INLINE_DISK_H
 
@@ -12,9 +11,9 @@ struct inline_disk {
     struct executor_job *first, *last;
 };
 
-/* It must stay where it is. */
+/* The struct must not be moved after initialization. */
 void inline_disk_init(struct inline_disk *d);
-/* Runs all jobs, and those that they bring about. False: there were none. */
+/* Runs jobs until the queue is empty. Returns false if there were none. */
 bool inline_disk_run(struct inline_disk *d);
 
 #endif

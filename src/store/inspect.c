@@ -15,52 +15,52 @@ struct inspection {
 
 /* ---- the log -------------------------------------------------------------------------------- */
 
-/* A place in the log. */
-struct place {
+/* Physical position in the log. */
+struct wal_position {
     uint64_t sequence, offset;
 };
 
-static struct place end_of_reading(struct wal *w)
+static struct wal_position scan_end(struct wal *w)
 {
     if (w->segments_count == 0) {
-        return (struct place){0};
+        return (struct wal_position){0};
     }
     const struct wal_segment *s = wal_active(w);
-    return (struct place){.sequence = s->header.sequence, .offset = s->end_bytes};
+    return (struct wal_position){.sequence = s->header.sequence, .offset = s->end_bytes};
 }
 
-static void examine(struct inspection *i)
+static void scan_log(struct inspection *i)
 {
     const struct store_options options = {.fs = i->fs};
     struct inspected *found = &i->found;
     struct wal_torn torn;
     wal_close(&i->wal);
     wal_init(&i->wal, &options, found->identity.uuid);
-    found->damage = wal_examine(&i->wal, &torn, &found->why);
-    found->torn = found->damage == ERR_OK && torn.found;
+    found->corruption = wal_examine(&i->wal, &torn, &found->errmsg);
+    found->torn = found->corruption == ERR_OK && torn.found;
     found->torn_offset = torn.offset;
     segment_name(torn.sequence, found->torn_file);
 }
 
-/* A running node writes and removes files while this reads them, which can look like damage. Read
- * again: real damage stays in the same place. */
-static void examine_running(struct inspection *i)
+/* Concurrent writes and removals can resemble corruption. Rescan, because real corruption stays at
+ * the same position. */
+static void scan_live_log(struct inspection *i)
 {
     enum { ATTEMPTS = 50 };
-    struct place before = {0};
+    struct wal_position before = {0};
     for (int attempt = 0; attempt < ATTEMPTS; attempt++) {
-        examine(i);
-        struct place now = end_of_reading(&i->wal);
-        if (i->found.damage == ERR_OK ||
+        scan_log(i);
+        struct wal_position now = scan_end(&i->wal);
+        if (i->found.corruption == ERR_OK ||
             (now.sequence == before.sequence && now.offset == before.offset)) {
             return;
         }
         before = now;
     }
-    i->found.damage = ERR_OK; /* it ended further on each time: it is being written */
+    i->found.corruption = ERR_OK; /* The position kept moving, so the log is being written. */
 }
 
-static void describe(struct inspection *i)
+static void fill_summary(struct inspection *i)
 {
     const struct wal *w = &i->wal;
     struct inspected *found = &i->found;
@@ -74,25 +74,25 @@ static void describe(struct inspection *i)
 }
 
 enum err inspect_open(const struct fs_port *fs, bool running, struct inspection **out,
-                      struct why *why)
+                      struct errmsg *errmsg)
 {
     struct inspection *i = NEW(struct inspection);
     i->fs = fs;
-    enum err err = identity_read(fs, &i->found.identity, why);
+    enum err err = identity_read(fs, &i->found.identity, errmsg);
     if (err != ERR_OK) {
         inspect_close(i);
         return err != ERR_NOT_FOUND
                    ? err
-                   : err_why(why, err,
-                             "%s is no data directory of a node: there is no file identity in it",
-                             fs->v->path(fs->ctx));
+                   : err_format(errmsg, err,
+                                "%s is not a data directory: the identity file is missing",
+                                fs->v->path(fs->ctx));
     }
     if (running) {
-        examine_running(i);
+        scan_live_log(i);
     } else {
-        examine(i);
+        scan_log(i);
     }
-    describe(i);
+    fill_summary(i);
     *out = i;
     return ERR_OK;
 }
@@ -106,7 +106,7 @@ void inspect_close(struct inspection *i)
     }
 }
 
-const struct inspected *inspect_found(const struct inspection *i)
+const struct inspected *inspect_summary(const struct inspection *i)
 {
     return &i->found;
 }
@@ -123,8 +123,8 @@ void inspect_segment(const struct inspection *i, size_t number, struct inspected
 
 /* ---- entries -------------------------------------------------------------------------------- */
 
-static void give(const struct inspection *i, uint64_t index, const struct store_entry *entry,
-                 void (*each)(void *ctx, const struct inspected_entry *entry), void *ctx)
+static void emit_entry(const struct inspection *i, uint64_t index, const struct store_entry *entry,
+                       void (*each)(void *ctx, const struct inspected_entry *entry), void *ctx)
 {
     const struct wal_segment *s = wal_index_find(&i->wal, index);
     struct inspected_entry given = {.index = index,
@@ -137,20 +137,21 @@ static void give(const struct inspection *i, uint64_t index, const struct store_
 
 enum err inspect_entries(const struct inspection *i, uint64_t lo, uint64_t hi,
                          void (*each)(void *ctx, const struct inspected_entry *entry), void *ctx,
-                         struct why *why)
+                         struct errmsg *errmsg)
 {
-    enum { BYTES_AT_ONCE = 1 << 20 };
+    enum { READ_BYTES_MAX = 1 << 20 };
     const struct inspected *found = &i->found;
     lo = lo < found->first ? found->first : lo;
     hi = hi > found->last.index + 1 ? found->last.index + 1 : hi;
     while (lo < hi) {
         struct store_read part = {0};
-        enum err err = wal_read(&i->wal, lo, hi, BYTES_AT_ONCE, &part.entries, &part.count, why);
+        enum err err =
+            wal_read(&i->wal, lo, hi, READ_BYTES_MAX, &part.entries, &part.count, errmsg);
         if (err != ERR_OK) {
             return err;
         }
         for (uint32_t at = 0; at < part.count; at++) {
-            give(i, lo++, &part.entries[at], each, ctx);
+            emit_entry(i, lo++, &part.entries[at], each, ctx);
         }
         store_read_close(&part);
     }
@@ -164,7 +165,7 @@ struct names {
     size_t count;
 };
 
-static void take_name(void *arg, const char *name)
+static void collect_name(void *arg, const char *name)
 {
     struct names *n = arg;
     struct store_pos last;
@@ -174,33 +175,34 @@ static void take_name(void *arg, const char *name)
     }
 }
 
-static enum err look_at_header(struct snapshot_reader *r, const struct inspection *i,
-                               const char *name, struct store_snapshot *known, struct why *why)
+static enum err read_header(struct snapshot_reader *r, const struct inspection *i, const char *name,
+                            struct store_snapshot *info, struct errmsg *errmsg)
 {
-    enum err err = snapshot_reader_open(r, i->fs, name, i->found.identity.cluster_id, why);
+    enum err err = snapshot_reader_open(r, i->fs, name, i->found.identity.cluster_id, errmsg);
     if (err == ERR_OK) {
-        snapshot_reader_describe(r, known);
+        snapshot_reader_describe(r, info);
     }
     return err;
 }
 
-enum err inspect_snapshots(const struct inspection *i, bool whole,
+enum err inspect_snapshots(const struct inspection *i, bool verify,
                            void (*each)(void *ctx, const struct inspected_snapshot *snapshot),
-                           void *ctx, struct why *why)
+                           void *ctx, struct errmsg *errmsg)
 {
     struct names names = {0};
-    enum err err = i->fs->v->list(i->fs->ctx, "snapshot", take_name, &names);
+    enum err err = i->fs->v->list(i->fs->ctx, "snapshot", collect_name, &names);
     if (err != ERR_OK && err != ERR_NOT_FOUND) {
-        err_why(why, err, "the directory %s/snapshot cannot be listed", i->fs->v->path(i->fs->ctx));
+        err_format(errmsg, err, "cannot list %s/snapshot", i->fs->v->path(i->fs->ctx));
     }
     for (size_t at = 0; at < names.count; at++) {
         struct snapshot_reader r;
-        struct inspected_snapshot s = {.known.last = names.last[at]};
+        struct inspected_snapshot s = {.info.last = names.last[at]};
         snapshot_name(names.last[at], s.file);
-        s.damage = whole ? snapshot_reader_verify(&r, i->fs, names.last[at],
-                                                  i->found.identity.cluster_id, &s.known, &s.why)
-                         : look_at_header(&r, i, s.file, &s.known, &s.why);
-        if (s.damage != ERR_NOT_FOUND) { /* else a node has removed it since */
+        s.corruption =
+            verify ? snapshot_reader_verify(&r, i->fs, names.last[at], i->found.identity.cluster_id,
+                                            &s.info, &s.errmsg)
+                   : read_header(&r, i, s.file, &s.info, &s.errmsg);
+        if (s.corruption != ERR_NOT_FOUND) { /* Skip files removed by a running node. */
             each(ctx, &s);
         }
         snapshot_reader_close(&r);

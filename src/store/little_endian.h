@@ -1,4 +1,4 @@
-/* Numbers as they stand in files. Both return the place behind. */
+/* Little-endian integer encoding. Each function returns a pointer past the value. */
 #ifndef MK_STORE_LITTLE_ENDIAN_H
 #define MK_STORE_LITTLE_ENDIAN_H
 

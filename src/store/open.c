@@ -1,11 +1,11 @@
-/* Opening and closing: whose the directory is, what it holds. */
+/* Opens, initializes and closes a data directory. */
 #include <stdlib.h>
 
 #include "base/alloc.h"
 #include "store/identity.h"
 #include "store/store_internal.h"
 
-static enum err take_lock(struct store *s, struct why *why)
+static enum err take_lock(struct store *s, struct errmsg *errmsg)
 {
     const struct fs_port *fs = s->options.fs;
     enum err err = fs->v->open(fs->ctx, "lock", FS_WRITE | FS_CREATE, &s->lock);
@@ -13,25 +13,26 @@ static enum err take_lock(struct store *s, struct why *why)
         err = fs->v->lock(s->lock);
     }
     if (err == ERR_LOCKED) {
-        return err_why(why, err,
-                       "the data directory %s is in use by another process: does this node run "
-                       "already? Another node needs an id, a directory and ports of its own",
-                       fs->v->path(fs->ctx));
+        return err_format(errmsg, err,
+                          "the data directory %s is in use by another process; each node needs its "
+                          "own ID, directory and ports",
+                          fs->v->path(fs->ctx));
     }
     if (err != ERR_OK) {
-        err_why(why, err, "cannot lock the data directory %s (can this user write there?): %s",
-                fs->v->path(fs->ctx), err_message(err));
+        err_format(errmsg, err, "cannot lock the data directory %s (check write permission): %s",
+                   fs->v->path(fs->ctx), err_message(err));
     }
     return err;
 }
 
-/* A directory without identity: new, or its first start was cut short, or it has lost it. */
-static enum err set_up(struct store *s, struct store_recovered *recovered, struct why *why)
+/* Initializes a directory that has no identity file. Fails if the directory contains data. */
+static enum err init_directory(struct store *s, struct store_recovered *recovered,
+                               struct errmsg *errmsg)
 {
     const struct fs_port *fs = s->options.fs;
     uint8_t uuid[STORE_UUID_BYTES];
     entropy_fill(s->options.entropy, uuid, sizeof uuid);
-    identity_of_options(&s->options, uuid, &s->identity);
+    identity_from_options(&s->options, uuid, &s->identity);
     wal_init(&s->wal, &s->options, uuid);
     enum err err = fs->v->make_dir(fs->ctx, "wal");
     if (err == ERR_OK && s->snapshots.enabled) {
@@ -41,46 +42,46 @@ static enum err set_up(struct store *s, struct store_recovered *recovered, struc
         err = fs->v->sync_dir(fs->ctx, ".");
     }
     if (err != ERR_OK) {
-        return err_why(why, err, "setting up the data directory %s failed: %s",
-                       fs->v->path(fs->ctx), err_message(err));
+        return err_format(errmsg, err, "cannot initialize the data directory %s: %s",
+                          fs->v->path(fs->ctx), err_message(err));
     }
     bool used;
-    err = snapshots_found(s, &used, why);
+    err = snapshots_exist(s, &used, errmsg);
     if (err == ERR_OK && !used) {
-        err = wal_discard_unused(&s->wal, &used, why);
+        err = wal_discard_unused(&s->wal, &used, errmsg);
     }
     if (err == ERR_OK && used) {
-        err = err_why(why, ERR_CORRUPT,
-                      "%s/identity is missing, but there is a log or a snapshot: restore it, "
-                      "or " STORE_REPLACE,
-                      fs->v->path(fs->ctx));
+        err = err_format(errmsg, ERR_CORRUPT,
+                         "%s/identity is missing, but there is a log or a snapshot: restore it, "
+                         "or " STORE_REPLACE,
+                         fs->v->path(fs->ctx));
     }
     if (err == ERR_OK) {
-        err = wal_create(&s->wal, why);
+        err = wal_create(&s->wal, errmsg);
     }
     if (err == ERR_OK) {
-        err = identity_write(fs, &s->identity, why);
+        err = identity_write(fs, &s->identity, errmsg);
     }
     recovered->fresh = err == ERR_OK;
     return err;
 }
 
-static void tell_identity(const struct store *s)
+static void report_identity(const struct store *s)
 {
     if (s->options.identity != NULL) {
         s->options.identity(s->options.ctx, &s->identity);
     }
 }
 
-static enum err deliver(const struct store *s, struct why *why)
+static enum err replay_entries(const struct store *s, struct errmsg *errmsg)
 {
-    enum { BYTES_AT_ONCE = 1 << 20 };
+    enum { READ_BYTES_MAX = 1 << 20 };
     const struct wal *w = &s->wal;
     uint64_t index = w->base.index + 1;
     while (s->options.entry != NULL && index <= w->last.index) {
         struct store_read part = {0};
-        enum err err =
-            wal_read(w, index, w->last.index + 1, BYTES_AT_ONCE, &part.entries, &part.count, why);
+        enum err err = wal_read(w, index, w->last.index + 1, READ_BYTES_MAX, &part.entries,
+                                &part.count, errmsg);
         if (err != ERR_OK) {
             return err;
         }
@@ -92,20 +93,20 @@ static enum err deliver(const struct store *s, struct why *why)
     return ERR_OK;
 }
 
-static enum err recover(struct store *s, struct store_recovered *recovered, struct why *why)
+static enum err recover(struct store *s, struct store_recovered *recovered, struct errmsg *errmsg)
 {
     const struct fs_port *fs = s->options.fs;
-    enum err err = identity_check(&s->options, &s->identity, why);
+    enum err err = identity_check(&s->options, &s->identity, errmsg);
     if (err == ERR_NOT_FOUND) {
-        err = set_up(s, recovered, why);
+        err = init_directory(s, recovered, errmsg);
     } else if (err == ERR_OK) {
         wal_init(&s->wal, &s->options, s->identity.uuid);
-        err = wal_recover(&s->wal, why);
+        err = wal_recover(&s->wal, errmsg);
         if (err == ERR_OK) {
-            err = snapshots_recover(s, why);
+            err = snapshots_recover(s, errmsg);
         }
         if (err == ERR_OK && (err = fs->v->sync_dir(fs->ctx, ".")) != ERR_OK) {
-            err_why(why, err, "syncing the data directory %s failed", fs->v->path(fs->ctx));
+            err_format(errmsg, err, "cannot sync the data directory %s", fs->v->path(fs->ctx));
         }
     }
     recovered->term = s->wal.term;
@@ -116,48 +117,48 @@ static enum err recover(struct store *s, struct store_recovered *recovered, stru
     recovered->incoming = s->snapshots.receiver.last;
     recovered->incoming_bytes = s->snapshots.receiver.bytes;
     if (err == ERR_OK) {
-        tell_identity(s);
-        err = snapshots_deliver(s, why);
+        report_identity(s);
+        err = snapshots_deliver(s, errmsg);
     }
-    return err == ERR_OK ? deliver(s, why) : err;
+    return err == ERR_OK ? replay_entries(s, errmsg) : err;
 }
 
-/* The reserve for term and vote: without it the node starts, but takes no entries. */
-static enum err reserve(struct store *s, struct why *why)
+/* Reserves space for term and vote updates. Without it, the node starts but accepts no entries. */
+static enum err reserve_space(struct store *s, struct errmsg *errmsg)
 {
     enum err err = ERR_OK;
     if (s->wal.spares_count == 0) {
         bool more;
-        struct why reason = {{0}};
-        err = wal_upkeep(&s->wal, &more, &reason);
+        struct errmsg reason = {{0}};
+        err = wal_maintenance(&s->wal, &more, &reason);
         if (err == ERR_NO_SPACE) {
             store_set_full(s, true, reason.text);
             err = ERR_OK;
         }
         if (err != ERR_OK) {
-            err_why(why, err, "%s", reason.text);
+            err_format(errmsg, err, "%s", reason.text);
         }
     }
     struct wal_summary wal;
     store_summarise(&s->wal, &wal);
-    store_take_summary(s, &wal);
+    store_apply_summary(s, &wal);
     return err;
 }
 
 enum err store_open(const struct store_options *options, struct store **out,
-                    struct store_recovered *recovered, struct why *why)
+                    struct store_recovered *recovered, struct errmsg *errmsg)
 {
     struct store *s = NEW(struct store);
     s->options = *options;
     s->snapshots.enabled = options->snapshot != NULL;
     store_init_jobs(s);
     *recovered = (struct store_recovered){0};
-    enum err err = take_lock(s, why);
+    enum err err = take_lock(s, errmsg);
     if (err == ERR_OK) {
-        err = recover(s, recovered, why);
+        err = recover(s, recovered, errmsg);
     }
     if (err == ERR_OK) {
-        err = reserve(s, why);
+        err = reserve_space(s, errmsg);
     }
     if (err != ERR_OK) {
         store_close(s);
@@ -167,7 +168,7 @@ enum err store_open(const struct store_options *options, struct store **out,
     log_info(s->options.log, "store opened", log_bool("fresh", recovered->fresh),
              log_u64("term", recovered->term), log_u64("base", recovered->base.index),
              log_u64("last", recovered->last.index));
-    store_start_upkeep(s);
+    store_start_maintenance(s);
     *out = s;
     return ERR_OK;
 }

@@ -1,10 +1,9 @@
-/* Finding the log on the disk.
+/* Write-ahead log recovery.
  *
- * In all segments but the last, every record up to where the next segment says they end must be
- * sound. In the last, records are taken until one is not. Then either the last batch was torn by a
- * crash, which is legal: nobody was told that it is durable; or something was damaged that others
- * rely on, and this node must not go on without it. A later batch tells: it was written only after
- * the earlier one had been synced. */
+ * Every segment but the last must be valid up to the end offset recorded by its successor. The last
+ * segment is read up to the first invalid record. A torn final batch is safe to discard, because it
+ * was never acknowledged. If a later batch exists, however, the invalid record had already been
+ * synced, so recovery fails with a corruption error. */
 #include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -15,20 +14,21 @@
 #include "store/wal.h"
 #include "store/window.h"
 
-/* The number of a mark, counted from the last batch found: that one or, after it, a torn one of
- * which nothing was found may have left records behind. */
+/* A start marker skips one batch number, because an undetected torn batch may have used it. */
 enum { START_AHEAD = 2 };
 
-static enum err unreadable(const struct wal *w, enum err err, const char *name, struct why *why)
+static enum err read_error(const struct wal *w, enum err err, const char *name,
+                           struct errmsg *errmsg)
 {
-    return err_why(why, err, "reading %s/%s failed: check the disk", w->fs->v->path(w->fs->ctx),
-                   name);
+    return err_format(errmsg, err, "cannot read %s/%s; check the disk", w->fs->v->path(w->fs->ctx),
+                      name);
 }
 
-/* ---- records into memory -------------------------------------------------------------------- */
+/* ---- Replaying records ----------------------------------------------------------------------- */
 
-/* A record that is sound but cannot follow what came before was not written by this program. */
-static bool apply(struct wal *w, const struct record *r, uint64_t at)
+/* Applies a record to the in-memory index. Returns false if it is inconsistent with earlier
+ * records. */
+static bool apply_record(struct wal *w, const struct record *r, uint64_t at)
 {
     switch (r->kind) {
     case RECORD_ENTRY:
@@ -71,11 +71,11 @@ static bool apply(struct wal *w, const struct record *r, uint64_t at)
     return false;
 }
 
-/* How far a scan of a segment has come. */
+/* Segment scan state. */
 struct scan {
     uint64_t at;
-    bool in_batch;     /* the batch w->batch is not complete */
-    uint64_t doubtful; /* the last batch begins here: it may be in the system's cache only */
+    bool in_batch;          /* the batch w->batch is not complete */
+    uint64_t last_batch_at; /* Offset of the last batch, which may not have been synced. */
 };
 
 static bool in_sequence(const struct wal *w, const struct scan *scan, const struct record *r)
@@ -87,30 +87,30 @@ static bool in_sequence(const struct wal *w, const struct scan *scan, const stru
 }
 
 static enum err scan_records(struct wal *w, struct window *v, uint64_t limit, struct scan *scan,
-                             struct why *why)
+                             struct errmsg *errmsg)
 {
     struct wal_segment *s = wal_active(w);
     char name[SEGMENT_NAME_BYTES];
     segment_name(s->header.sequence, name);
-    *scan = (struct scan){.at = SEGMENT_HEADER_BYTES, .doubtful = SEGMENT_HEADER_BYTES};
+    *scan = (struct scan){.at = SEGMENT_HEADER_BYTES, .last_batch_at = SEGMENT_HEADER_BYTES};
     while (scan->at < limit) {
         struct record r;
-        bool sound;
-        enum err err = window_record(v, s->header.salt, scan->at, &r, &sound);
+        bool valid;
+        enum err err = window_record(v, s->header.salt, scan->at, &r, &valid);
         if (err != ERR_OK) {
-            return unreadable(w, err, name, why);
+            return read_error(w, err, name, errmsg);
         }
-        if (!sound || !in_sequence(w, scan, &r)) {
+        if (!valid || !in_sequence(w, scan, &r)) {
             break;
         }
-        if (!apply(w, &r, scan->at)) {
-            return err_why(why, ERR_CORRUPT,
-                           "%s/%s has a record at byte %" PRIu64
-                           " that does not follow from the ones before: " STORE_REPLACE,
-                           w->fs->v->path(w->fs->ctx), name, scan->at);
+        if (!apply_record(w, &r, scan->at)) {
+            return err_format(errmsg, ERR_CORRUPT,
+                              "%s/%s has an inconsistent record at byte %" PRIu64
+                              ": " STORE_REPLACE,
+                              w->fs->v->path(w->fs->ctx), name, scan->at);
         }
         if (!scan->in_batch || r.kind == RECORD_START) {
-            scan->doubtful = scan->at;
+            scan->last_batch_at = scan->at;
         }
         w->batch = r.batch;
         scan->in_batch = !r.ends_batch;
@@ -120,17 +120,17 @@ static enum err scan_records(struct wal *w, struct window *v, uint64_t limit, st
     return ERR_OK;
 }
 
-/* Searches behind the end for the header of a record of this segment. *batch: the highest number
- * of those found, 0: none; *where: its place. */
-static enum err search_rest(const struct wal *w, struct window *v, const struct scan *scan,
-                            uint64_t salt, uint64_t *batch, uint64_t *where)
+/* Searches past the end of the scan for valid record headers. Sets *batch to the highest batch
+ * number found, or 0, and *where to its offset. */
+static enum err find_later_batch(const struct wal *w, struct window *v, const struct scan *scan,
+                                 uint64_t salt, uint64_t *batch, uint64_t *where)
 {
     *batch = 0;
     for (uint64_t at = scan->at; at + RECORD_HEADER_BYTES <= v->file_bytes;
          at += RECORD_ALIGNMENT) {
         const uint8_t *data;
         struct record r;
-        enum err err = window_look(v, at, RECORD_HEADER_BYTES, &data);
+        enum err err = window_peek(v, at, RECORD_HEADER_BYTES, &data);
         if (err != ERR_OK) {
             return err;
         }
@@ -145,14 +145,14 @@ static enum err search_rest(const struct wal *w, struct window *v, const struct 
 /* ---- one segment ---------------------------------------------------------------------------- */
 
 static enum err open_window(const struct wal *w, const char *name, unsigned flags, struct window *v,
-                            struct why *why)
+                            struct errmsg *errmsg)
 {
     enum err err = window_open(v, w->fs, name, flags);
-    return err == ERR_OK ? ERR_OK : unreadable(w, err, name, why);
+    return err == ERR_OK ? ERR_OK : read_error(w, err, name, errmsg);
 }
 
 static enum err read_header(const struct wal *w, uint64_t sequence, struct segment_header *header,
-                            uint64_t *file_bytes, struct why *why)
+                            uint64_t *file_bytes, struct errmsg *errmsg)
 {
     char name[SEGMENT_NAME_BYTES];
     const char *path = w->fs->v->path(w->fs->ctx);
@@ -160,18 +160,18 @@ static enum err read_header(const struct wal *w, uint64_t sequence, struct segme
     const uint8_t *data = NULL;
     *header = (struct segment_header){0};
     segment_name(sequence, name);
-    enum err err = open_window(w, name, FS_READ, &v, why);
-    if (err == ERR_OK && (err = window_look(&v, 0, SEGMENT_HEADER_BYTES, &data)) != ERR_OK) {
-        unreadable(w, err, name, why);
+    enum err err = open_window(w, name, FS_READ, &v, errmsg);
+    if (err == ERR_OK && (err = window_peek(&v, 0, SEGMENT_HEADER_BYTES, &data)) != ERR_OK) {
+        read_error(w, err, name, errmsg);
     }
     if (err == ERR_OK && data == NULL) {
-        err = err_why(why, ERR_CORRUPT, "%s/%s is cut short: " STORE_REPLACE, path, name);
+        err = err_format(errmsg, ERR_CORRUPT, "%s/%s is truncated: " STORE_REPLACE, path, name);
     } else if (err == ERR_OK && (err = segment_header_decode(data, header)) != ERR_OK) {
-        err_why(why, err,
-                err == ERR_VERSION ? "%s/%s was written by another version of moonkeeper: start "
-                                     "that version"
-                                   : "%s/%s is damaged at its beginning: " STORE_REPLACE,
-                path, name);
+        err_format(errmsg, err,
+                   err == ERR_VERSION ? "%s/%s was written by another version of moonkeeper: start "
+                                        "that version"
+                                      : "%s/%s has a corrupt header: " STORE_REPLACE,
+                   path, name);
     }
     *file_bytes = v.file_bytes;
     window_close(&v);
@@ -179,48 +179,48 @@ static enum err read_header(const struct wal *w, uint64_t sequence, struct segme
         return err;
     }
     if (header->sequence != sequence || *file_bytes > UINT32_MAX) {
-        return err_why(
-            why, ERR_CORRUPT,
-            "%s/%s is not the segment that its name says: put the right file in its place", path,
-            name);
+        return err_format(errmsg, ERR_CORRUPT,
+                          "the contents of %s/%s do not match its name; restore the correct file",
+                          path, name);
     }
     return ERR_OK;
 }
 
 static enum err check_owner(const struct wal *w, const struct segment_header *header,
-                            struct why *why)
+                            struct errmsg *errmsg)
 {
     if (memcmp(header->uuid, w->uuid, STORE_UUID_BYTES) == 0) {
         return ERR_OK;
     }
     char name[SEGMENT_NAME_BYTES];
     segment_name(header->sequence, name);
-    return err_why(why, ERR_CORRUPT,
-                   "%s/%s is of another data directory: put the right file in its place",
-                   w->fs->v->path(w->fs->ctx), name);
+    return err_format(errmsg, ERR_CORRUPT,
+                      "%s/%s belongs to another data directory; restore the correct file",
+                      w->fs->v->path(w->fs->ctx), name);
 }
 
-/* Does this segment begin where the log read so far ends? */
-static enum err check_chain(struct wal *w, const struct segment_header *header, struct why *why)
+/* Checks that a segment continues the log recovered so far. */
+static enum err check_chain(struct wal *w, const struct segment_header *header,
+                            struct errmsg *errmsg)
 {
     char name[SEGMENT_NAME_BYTES];
     segment_name(header->sequence, name);
     const struct segment_header *previous = &w->segments[w->segments_count - 1].header;
     if (header->sequence != previous->sequence + 1) {
         segment_name(previous->sequence + 1, name);
-        return err_why(why, ERR_CORRUPT, "%s/%s is missing: put it back, or " STORE_REPLACE,
-                       w->fs->v->path(w->fs->ctx), name);
+        return err_format(errmsg, ERR_CORRUPT, "%s/%s is missing: restore it, or " STORE_REPLACE,
+                          w->fs->v->path(w->fs->ctx), name);
     }
     if (w->last.index == header->last.index && w->last.term == 0) {
-        /* Cut back to an entry that a removed segment held: its term is known only from here. */
+        /* The log was truncated into a removed segment, so only this header has the term. */
         w->last.term = header->last.term;
     }
     if (header->previous_salt != previous->salt || header->first_batch <= w->batch ||
         header->term != w->term || header->vote != w->vote || header->last.index != w->last.index ||
         header->last.term != w->last.term || header->base.index != w->base.index) {
-        return err_why(why, ERR_CORRUPT,
-                       "%s/%s does not continue the segment before it: " STORE_REPLACE,
-                       w->fs->v->path(w->fs->ctx), name);
+        return err_format(errmsg, ERR_CORRUPT,
+                          "%s/%s does not continue the segment before it: " STORE_REPLACE,
+                          w->fs->v->path(w->fs->ctx), name);
     }
     return ERR_OK;
 }
@@ -244,28 +244,28 @@ static void add_segment(struct wal *w, const struct segment_header *header, uint
     w->batch = header->first_batch - 1;
 }
 
-/* A segment that has a successor. */
-static enum err recover_full(struct wal *w, uint64_t end_bytes, struct why *why)
+/* Recovers a segment that has a successor. */
+static enum err recover_sealed(struct wal *w, uint64_t end_bytes, struct errmsg *errmsg)
 {
     char name[SEGMENT_NAME_BYTES];
     segment_name(wal_active(w)->header.sequence, name);
     struct window v;
     struct scan scan;
-    enum err err = open_window(w, name, FS_READ, &v, why);
+    enum err err = open_window(w, name, FS_READ, &v, errmsg);
     if (err == ERR_OK) {
-        err = scan_records(w, &v, end_bytes, &scan, why);
+        err = scan_records(w, &v, end_bytes, &scan, errmsg);
     }
     window_close(&v);
     if (err == ERR_OK && scan.at != end_bytes) {
-        return err_why(why, ERR_CORRUPT,
-                       "%s/%s is damaged at byte %" PRIu64
-                       ", and later segments exist: " STORE_REPLACE,
-                       w->fs->v->path(w->fs->ctx), name, scan.at);
+        return err_format(errmsg, ERR_CORRUPT,
+                          "%s/%s is corrupt at byte %" PRIu64
+                          ", and later segments exist: " STORE_REPLACE,
+                          w->fs->v->path(w->fs->ctx), name, scan.at);
     }
     return err;
 }
 
-/* ---- the end -------------------------------------------------------------------------------- */
+/* ---- The last segment ------------------------------------------------------------------------ */
 
 static enum err rewrite(struct wal *w, struct window *v, uint64_t at, struct bytes content)
 {
@@ -273,13 +273,13 @@ static enum err rewrite(struct wal *w, struct window *v, uint64_t at, struct byt
     return err == ERR_OK ? w->fs->v->sync(v->file) : err;
 }
 
-/* After a sync that failed, the system may show bytes that are not on the disk and call them clean.
- * The last batch, which no other vouches for, is therefore written once more before the sync.
+/* After a failed sync, the kernel may mark unwritten pages as clean. The last batch is therefore
+ * rewritten and synced.
  *
- * Then comes a mark that voids the rest of a torn batch. Its number is one that no record has. Like
- * any batch it vouches for what is before it, so it is written after that was synced. */
+ * A start marker with an unused batch number then invalidates the rest of any torn batch. Like any
+ * batch, the marker implies that earlier data is durable, so it must follow the sync. */
 static enum err make_durable(struct wal *w, struct window *v, const struct scan *scan,
-                             struct why *why)
+                             struct errmsg *errmsg)
 {
     struct wal_segment *s = wal_active(w);
     char name[SEGMENT_NAME_BYTES];
@@ -287,14 +287,14 @@ static enum err make_durable(struct wal *w, struct window *v, const struct scan 
     uint8_t mark[RECORD_HEADER_BYTES];
     struct record r = {.kind = RECORD_START, .batch = w->batch + START_AHEAD, .ends_batch = true};
     record_encode(s->header.salt, &r, (struct bytes){0}, mark);
-    uint64_t size = scan->at - scan->doubtful;
+    uint64_t size = scan->at - scan->last_batch_at;
     const uint8_t *data = NULL;
-    enum err err = window_look(v, scan->doubtful, size, &data);
+    enum err err = window_peek(v, scan->last_batch_at, size, &data);
     if (err != ERR_OK || data == NULL) {
-        return unreadable(w, err != ERR_OK ? err : ERR_IO, name, why);
+        return read_error(w, err != ERR_OK ? err : ERR_IO, name, errmsg);
     }
-    err = rewrite(w, v, scan->doubtful, bytes_of(data, (size_t)size));
-    /* No room for the mark means none for a record: the next segment says where this one ends. */
+    err = rewrite(w, v, scan->last_batch_at, bytes_of(data, (size_t)size));
+    /* If the marker does not fit, no record does, and the next segment records the end offset. */
     if (err == ERR_OK && v->file_bytes - scan->at >= sizeof mark) {
         err = rewrite(w, v, scan->at, bytes_of(mark, sizeof mark));
         s->end_bytes += sizeof mark;
@@ -303,8 +303,8 @@ static enum err make_durable(struct wal *w, struct window *v, const struct scan 
         err = w->fs->v->sync_dir(w->fs->ctx, "wal");
     }
     if (err != ERR_OK) {
-        return err_why(why, err, "making %s/%s durable failed: check the disk",
-                       w->fs->v->path(w->fs->ctx), name);
+        return err_format(errmsg, err, "cannot sync %s/%s; check the disk",
+                          w->fs->v->path(w->fs->ctx), name);
     }
     w->batch = r.batch;
     w->file = v->file;
@@ -312,21 +312,22 @@ static enum err make_durable(struct wal *w, struct window *v, const struct scan 
     return ERR_OK;
 }
 
-/* With all records read: are the oldest entries that are needed there? */
-static enum err check_first(const struct wal *w, struct why *why)
+/* Checks that no entries are missing from the start of the log. */
+static enum err check_first(const struct wal *w, struct errmsg *errmsg)
 {
     uint64_t first = wal_index_first(w);
     if (first <= w->base.index + 1) {
         return ERR_OK;
     }
-    return err_why(why, ERR_CORRUPT,
-                   "%s/wal begins with entry %" PRIu64 " instead of %" PRIu64
-                   ": put the older segments back, or " STORE_REPLACE,
-                   w->fs->v->path(w->fs->ctx), first, w->base.index + 1);
+    return err_format(errmsg, ERR_CORRUPT,
+                      "%s/wal begins with entry %" PRIu64 " instead of %" PRIu64
+                      ": restore the older segments, or " STORE_REPLACE,
+                      w->fs->v->path(w->fs->ctx), first, w->base.index + 1);
 }
 
-/* torn: only look, as wal_examine() does; NULL: recover the log for use. */
-static enum err recover_last(struct wal *w, struct wal_torn *torn, struct why *why)
+/* Recovers the last segment. If torn is non-NULL, reports a torn write without modifying the
+ * file. */
+static enum err recover_last(struct wal *w, struct wal_torn *torn, struct errmsg *errmsg)
 {
     struct wal_segment *s = wal_active(w);
     char name[SEGMENT_NAME_BYTES];
@@ -334,24 +335,24 @@ static enum err recover_last(struct wal *w, struct wal_torn *torn, struct why *w
     struct window v;
     struct scan scan;
     uint64_t later = 0, where = 0;
-    enum err err = open_window(w, name, torn == NULL ? FS_WRITE : FS_READ, &v, why);
+    enum err err = open_window(w, name, torn == NULL ? FS_WRITE : FS_READ, &v, errmsg);
     if (err == ERR_OK) {
-        err = scan_records(w, &v, v.file_bytes, &scan, why);
+        err = scan_records(w, &v, v.file_bytes, &scan, errmsg);
     }
     if (err == ERR_OK) {
-        err = search_rest(w, &v, &scan, s->header.salt, &later, &where);
+        err = find_later_batch(w, &v, &scan, s->header.salt, &later, &where);
         if (err != ERR_OK) {
-            unreadable(w, err, name, why);
+            read_error(w, err, name, errmsg);
         }
     }
     if (err == ERR_OK && later > (scan.in_batch ? w->batch : w->batch + 1)) {
-        err = err_why(why, ERR_CORRUPT,
-                      "%s/%s is damaged at byte %" PRIu64 ": a later batch at byte %" PRIu64
-                      " shows that this is not the torn end of the last write; " STORE_REPLACE,
-                      w->fs->v->path(w->fs->ctx), name, scan.at, where);
+        err = err_format(errmsg, ERR_CORRUPT,
+                         "%s/%s is corrupt at byte %" PRIu64 ": a later batch at byte %" PRIu64
+                         " rules out a torn write; " STORE_REPLACE,
+                         w->fs->v->path(w->fs->ctx), name, scan.at, where);
     }
     if (err == ERR_OK) {
-        err = check_first(w, why);
+        err = check_first(w, errmsg);
     }
     if (err == ERR_OK && torn != NULL) {
         torn->found = scan.in_batch || later > 0;
@@ -361,17 +362,17 @@ static enum err recover_last(struct wal *w, struct wal_torn *torn, struct why *w
         return ERR_OK;
     }
     if (err == ERR_OK && (scan.in_batch || later > 0)) {
-        log_warn(w->log, "cut the torn end of the log", log_text("file", name),
+        log_warn(w->log, "truncated torn write at end of log", log_text("file", name),
                  log_u64("offset", scan.at), log_u64("last_index", w->last.index));
     }
     if (err == ERR_OK) {
-        err = make_durable(w, &v, &scan, why);
+        err = make_durable(w, &v, &scan, errmsg);
     }
     window_close(&v);
     return err;
 }
 
-/* ---- all of it ------------------------------------------------------------------------------ */
+/* ---- The whole log --------------------------------------------------------------------------- */
 
 struct listing {
     uint64_t *segments;
@@ -386,11 +387,11 @@ static void list_name(void *arg, const char *name)
     struct listing *l = arg;
     uint64_t number;
     switch (segment_name_parse(name, &number)) {
-    case NAME_OF_SEGMENT:
+    case NAME_SEGMENT:
         l->segments = alloc_resize(l->segments, l->segments_count + 1, sizeof *l->segments);
         l->segments[l->segments_count++] = number;
         break;
-    case NAME_OF_SPARE:
+    case NAME_SPARE:
         l->spares = alloc_resize(l->spares, l->spares_count + 1, sizeof *l->spares);
         l->spares[l->spares_count++] = number;
         break;
@@ -406,82 +407,83 @@ static void listing_close(struct listing *l)
     free(l->spares);
 }
 
-static enum err list(const struct wal *w, struct listing *l, struct why *why)
+static enum err list_wal_dir(const struct wal *w, struct listing *l, struct errmsg *errmsg)
 {
     *l = (struct listing){0};
     const char *path = w->fs->v->path(w->fs->ctx);
     enum err err = w->fs->v->list(w->fs->ctx, "wal", list_name, l);
     if (err != ERR_OK) {
-        return err_why(why, err == ERR_NOT_FOUND ? ERR_CORRUPT : err,
-                       "the log %s/wal cannot be listed: put it back, or " STORE_REPLACE, path);
+        return err_format(errmsg, err == ERR_NOT_FOUND ? ERR_CORRUPT : err,
+                          "cannot list %s/wal: restore it, or " STORE_REPLACE, path);
     }
     if (l->unknown[0] != 0) {
-        /* It could be a renamed segment: going on could lose its entries. */
-        return err_why(why, ERR_CORRUPT,
-                       "%s/wal/%s does not belong there: undo what put it there, or move it away",
-                       path, l->unknown);
+        /* The file could be a renamed segment, so ignoring it could lose entries. */
+        return err_format(errmsg, ERR_CORRUPT,
+                          "unexpected file %s/wal/%s; restore its original name or move it away",
+                          path, l->unknown);
     }
     return ERR_OK;
 }
 
 static enum err recover_segments(struct wal *w, const struct listing *l, struct wal_torn *torn,
-                                 struct why *why)
+                                 struct errmsg *errmsg)
 {
     struct segment_header next;
     uint64_t next_bytes;
-    enum err err = read_header(w, l->segments[0], &next, &next_bytes, why);
+    enum err err = read_header(w, l->segments[0], &next, &next_bytes, errmsg);
     for (size_t i = 0; err == ERR_OK && i < l->segments_count; i++) {
         const struct segment_header header = next;
-        err = check_owner(w, &header, why);
+        err = check_owner(w, &header, errmsg);
         if (err == ERR_OK && i > 0) {
-            err = check_chain(w, &header, why);
+            err = check_chain(w, &header, errmsg);
         }
         if (err != ERR_OK) {
             break;
         }
         add_segment(w, &header, next_bytes);
         if (i + 1 == l->segments_count) {
-            return recover_last(w, torn, why);
+            return recover_last(w, torn, errmsg);
         }
-        err = read_header(w, l->segments[i + 1], &next, &next_bytes, why);
+        err = read_header(w, l->segments[i + 1], &next, &next_bytes, errmsg);
         if (err == ERR_OK && next.sequence == header.sequence + 1) {
-            err = recover_full(w, next.previous_end_bytes, why);
-        } /* else check_chain will tell */
+            err = recover_sealed(w, next.previous_end_bytes, errmsg);
+        } /* check_chain() reports a gap. */
     }
     return err;
 }
 
-static enum err list_segments(const struct wal *w, struct listing *l, struct why *why)
+static enum err list_segments(const struct wal *w, struct listing *l, struct errmsg *errmsg)
 {
-    enum err err = list(w, l, why);
+    enum err err = list_wal_dir(w, l, errmsg);
     if (err == ERR_OK && l->segments_count == 0) {
-        err = err_why(why, ERR_CORRUPT, "%s/wal has no log in it: put it back, or " STORE_REPLACE,
-                      w->fs->v->path(w->fs->ctx));
+        err = err_format(errmsg, ERR_CORRUPT,
+                         "%s/wal contains no segments: restore them, or " STORE_REPLACE,
+                         w->fs->v->path(w->fs->ctx));
     }
     return err;
 }
 
-enum err wal_examine(struct wal *w, struct wal_torn *torn, struct why *why)
+enum err wal_examine(struct wal *w, struct wal_torn *torn, struct errmsg *errmsg)
 {
     struct listing l;
     *torn = (struct wal_torn){0};
-    enum err err = list_segments(w, &l, why);
+    enum err err = list_segments(w, &l, errmsg);
     if (err == ERR_OK) {
-        err = recover_segments(w, &l, torn, why);
+        err = recover_segments(w, &l, torn, errmsg);
     }
     listing_close(&l);
     return err;
 }
 
-enum err wal_recover(struct wal *w, struct why *why)
+enum err wal_recover(struct wal *w, struct errmsg *errmsg)
 {
     struct listing l;
-    enum err err = list_segments(w, &l, why);
+    enum err err = list_segments(w, &l, errmsg);
     if (err == ERR_OK) {
-        err = recover_segments(w, &l, NULL, why);
+        err = recover_segments(w, &l, NULL, errmsg);
     }
     for (size_t i = 0; err == ERR_OK && i < l.spares_count; i++) {
-        err = wal_adopt_spare(w, l.spares[i], why);
+        err = wal_adopt_spare(w, l.spares[i], errmsg);
     }
     listing_close(&l);
     return err;
@@ -489,41 +491,41 @@ enum err wal_recover(struct wal *w, struct why *why)
 
 /* ---- a new log ------------------------------------------------------------------------------ */
 
-enum err wal_create(struct wal *w, struct why *why)
+enum err wal_create(struct wal *w, struct errmsg *errmsg)
 {
     bool more = true;
     enum err err = ERR_OK;
     while (err == ERR_OK && more) {
-        err = wal_upkeep(w, &more, why);
+        err = wal_maintenance(w, &more, errmsg);
     }
-    return err == ERR_OK ? wal_rotate(w, 0, why) : err;
+    return err == ERR_OK ? wal_rotate(w, 0, errmsg) : err;
 }
 
-static enum err has_records(struct wal *w, uint64_t sequence, bool *found, struct why *why)
+static enum err has_records(struct wal *w, uint64_t sequence, bool *found, struct errmsg *errmsg)
 {
     char name[SEGMENT_NAME_BYTES];
     struct segment_header header;
     struct window v;
     uint64_t bytes, batch, where;
     segment_name(sequence, name);
-    enum err err = read_header(w, sequence, &header, &bytes, why);
-    if (err != ERR_OK || (err = open_window(w, name, FS_READ, &v, why)) != ERR_OK) {
+    enum err err = read_header(w, sequence, &header, &bytes, errmsg);
+    if (err != ERR_OK || (err = open_window(w, name, FS_READ, &v, errmsg)) != ERR_OK) {
         return err;
     }
     const struct scan all = {.at = SEGMENT_HEADER_BYTES};
-    err = search_rest(w, &v, &all, header.salt, &batch, &where);
+    err = find_later_batch(w, &v, &all, header.salt, &batch, &where);
     window_close(&v);
     *found = batch > 0;
-    return err == ERR_OK ? ERR_OK : unreadable(w, err, name, why);
+    return err == ERR_OK ? ERR_OK : read_error(w, err, name, errmsg);
 }
 
-enum err wal_discard_unused(struct wal *w, bool *used, struct why *why)
+enum err wal_discard_unused(struct wal *w, bool *used, struct errmsg *errmsg)
 {
     struct listing l;
     *used = false;
-    enum err err = list(w, &l, why);
+    enum err err = list_wal_dir(w, &l, errmsg);
     if (err == ERR_OK && l.segments_count == 1) {
-        err = has_records(w, l.segments[0], used, why);
+        err = has_records(w, l.segments[0], used, errmsg);
     }
     *used = *used || l.segments_count > 1;
     char name[SEGMENT_NAME_BYTES];
@@ -535,7 +537,7 @@ enum err wal_discard_unused(struct wal *w, bool *used, struct why *why)
         }
         err = w->fs->v->remove(w->fs->ctx, name);
         if (err != ERR_OK) {
-            err_why(why, err, "removing %s/%s failed", w->fs->v->path(w->fs->ctx), name);
+            err_format(errmsg, err, "cannot remove %s/%s", w->fs->v->path(w->fs->ctx), name);
         }
     }
     listing_close(&l);

@@ -8,7 +8,7 @@
 #include "base/assert.h"
 #include "store/little_endian.h"
 
-/* The header: magic, version, checksum of the rest, then the fields in the order of the struct. */
+/* Header layout: magic, version, checksum, then the fields in struct order. */
 static const char magic[7] = {'M', 'K', '-', 'W', 'A', 'L', '\n'};
 enum {
     FORMAT_VERSION = 1,
@@ -50,12 +50,12 @@ enum err segment_header_decode(const uint8_t in[SEGMENT_HEADER_BYTES], struct se
     }
     uint64_t check;
     get_u64(in + HEADER_CHECK_AT, &check);
-    bool sound = check == XXH3_64bits(in + HEADER_FIELDS_AT, HEADER_END - HEADER_FIELDS_AT);
+    bool valid = check == XXH3_64bits(in + HEADER_FIELDS_AT, HEADER_END - HEADER_FIELDS_AT);
     if (in[HEADER_VERSION_AT] != FORMAT_VERSION) {
-        return sound ? ERR_CORRUPT
-                     : ERR_VERSION; /* our layout: only the byte of the version is wrong */
+        return valid ? ERR_CORRUPT
+                     : ERR_VERSION; /* A valid checksum implies a corrupt version byte. */
     }
-    if (!sound) {
+    if (!valid) {
         return ERR_CORRUPT;
     }
     const uint8_t *from = in + HEADER_FIELDS_AT;
@@ -75,11 +75,11 @@ enum err segment_header_decode(const uint8_t in[SEGMENT_HEADER_BYTES], struct se
     return in_range ? ERR_OK : ERR_CORRUPT;
 }
 
-/* A record's header: checksum of the header, checksum of the body, batch, index, term, and a word
- * of body size, kind and flags. */
+/* Record header layout: header checksum, body checksum, batch, index, term, and one word for body
+ * size, kind and flags. */
 enum { RECORD_FIELDS_AT = 8, RECORD_WORD_AT = 40 };
 
-static uint64_t header_check(uint64_t salt, const uint8_t *header)
+static uint64_t header_checksum(uint64_t salt, const uint8_t *header)
 {
     return XXH3_64bits_withSeed(header + RECORD_FIELDS_AT, RECORD_HEADER_BYTES - RECORD_FIELDS_AT,
                                 salt);
@@ -97,7 +97,7 @@ void record_encode(uint64_t salt, struct record *r, struct bytes body,
     to = put_u64(to, r->index);
     to = put_u64(to, r->term);
     put_u64(to, r->body_bytes | (uint64_t)r->kind << 32 | flags << 40);
-    put_u64(out, header_check(salt, out));
+    put_u64(out, header_checksum(salt, out));
 }
 
 bool record_decode(uint64_t salt, const uint8_t in[RECORD_HEADER_BYTES], struct record *out)
@@ -105,13 +105,13 @@ bool record_decode(uint64_t salt, const uint8_t in[RECORD_HEADER_BYTES], struct 
     uint64_t word, check;
     get_u64(in + RECORD_WORD_AT, &word);
     uint64_t kind = word >> 32 & 0xff;
-    /* The cheap test first: a search tries this at every place of a file. */
+    /* Do the cheap checks first, because recovery probes every aligned offset. */
     if (kind == 0 || kind >= RECORD_KIND_END || word >> 41 != 0 ||
         (uint32_t)word > STORE_ENTRY_BYTES_MAX) {
         return false;
     }
     get_u64(in, &check);
-    if (check != header_check(salt, in)) {
+    if (check != header_checksum(salt, in)) {
         return false;
     }
     const uint8_t *from = get_u64(in + RECORD_FIELDS_AT, &out->body_check);
@@ -159,7 +159,7 @@ enum segment_name_kind segment_name_parse(const char *name, uint64_t *number)
         return NAME_UNKNOWN;
     }
     if (strcmp(name + 16, ".log") == 0) {
-        return NAME_OF_SEGMENT;
+        return NAME_SEGMENT;
     }
-    return strcmp(name + 16, ".spare") == 0 ? NAME_OF_SPARE : NAME_UNKNOWN;
+    return strcmp(name + 16, ".spare") == 0 ? NAME_SPARE : NAME_UNKNOWN;
 }

@@ -10,7 +10,7 @@
 
 enum { CHECK_LINE_BYTES = 6 + 16 + 1, NAME_BYTES_MAX = 32 }; /* "check 0123456789abcdef\n" */
 
-static void check_line(struct bytes text, char out[CHECK_LINE_BYTES + 1])
+static void format_checksum_line(struct bytes text, char out[CHECK_LINE_BYTES + 1])
 {
     snprintf(out, CHECK_LINE_BYTES + 1, "check %016" PRIx64 "\n",
              (uint64_t)XXH3_64bits(text.data, text.size));
@@ -18,8 +18,7 @@ static void check_line(struct bytes text, char out[CHECK_LINE_BYTES + 1])
 
 static enum err write_new(const struct fs_port *fs, const char *name, struct bytes content)
 {
-    /* One that is left from an attempt whose sync failed is not written again: what it holds on the
-     * disk is anybody's guess. */
+    /* Do not reuse a leftover file, because its contents are undefined after a failed sync. */
     enum err err = fs->v->remove(fs->ctx, name);
     if (err != ERR_OK && err != ERR_NOT_FOUND) {
         return err;
@@ -31,20 +30,20 @@ static enum err write_new(const struct fs_port *fs, const char *name, struct byt
     }
     err = fs->v->write(file, 0, &content, 1);
     if (err == ERR_OK && fs->v->sync(file) != ERR_OK) {
-        err = ERR_IO; /* even if there was no space: a failed sync is never repeated */
+        err = ERR_IO; /* A failed sync is never retried, even for ENOSPC. */
     }
     fs->v->close(file);
     return err;
 }
 
 enum err small_file_replace(const struct fs_port *fs, const char *name, struct buffer *text,
-                            struct why *why)
+                            struct errmsg *errmsg)
 {
     char line[CHECK_LINE_BYTES + 1];
     char new_name[NAME_BYTES_MAX + sizeof ".new"];
     ASSERT(strlen(name) <= NAME_BYTES_MAX);
     ASSERT(text->size + CHECK_LINE_BYTES <= SMALL_FILE_BYTES_MAX);
-    check_line(buffer_bytes(text), line);
+    format_checksum_line(buffer_bytes(text), line);
     buffer_add(text, line, CHECK_LINE_BYTES);
     snprintf(new_name, sizeof new_name, "%s.new", name);
     enum err err = write_new(fs, new_name, buffer_bytes(text));
@@ -55,7 +54,8 @@ enum err small_file_replace(const struct fs_port *fs, const char *name, struct b
         err = ERR_IO;
     }
     if (err != ERR_OK) {
-        err_why(why, err, "writing %s/%s failed: %s", fs->v->path(fs->ctx), name, err_message(err));
+        err_format(errmsg, err, "cannot write %s/%s: %s", fs->v->path(fs->ctx), name,
+                   err_message(err));
     }
     return err;
 }
@@ -81,7 +81,7 @@ static enum err read_content(const struct fs_port *fs, const char *name, struct 
 }
 
 enum err small_file_read(const struct fs_port *fs, const char *name, struct buffer *text,
-                         struct why *why)
+                         struct errmsg *errmsg)
 {
     char line[CHECK_LINE_BYTES + 1];
     enum err err = read_content(fs, name, text);
@@ -89,12 +89,12 @@ enum err small_file_read(const struct fs_port *fs, const char *name, struct buff
         return err;
     }
     if (err != ERR_OK && err != ERR_CORRUPT) {
-        return err_why(why, err, "reading %s/%s failed: check the disk", fs->v->path(fs->ctx),
-                       name);
+        return err_format(errmsg, err, "cannot read %s/%s; check the disk", fs->v->path(fs->ctx),
+                          name);
     }
     if (err == ERR_OK && text->size >= CHECK_LINE_BYTES) {
         size_t size = text->size - CHECK_LINE_BYTES;
-        check_line(bytes_of(text->data, size), line);
+        format_checksum_line(bytes_of(text->data, size), line);
         if (memcmp(text->data + size, line, CHECK_LINE_BYTES) == 0 &&
             memchr(text->data, 0, size) == NULL) {
             text->size = size;
@@ -102,7 +102,7 @@ enum err small_file_read(const struct fs_port *fs, const char *name, struct buff
             return ERR_OK;
         }
     }
-    return err_why(why, ERR_CORRUPT,
-                   "%s/%s is damaged or was edited: restore it from a copy, or " STORE_REPLACE,
-                   fs->v->path(fs->ctx), name);
+    return err_format(errmsg, ERR_CORRUPT,
+                      "%s/%s is corrupt or was edited: restore it from a copy, or " STORE_REPLACE,
+                      fs->v->path(fs->ctx), name);
 }

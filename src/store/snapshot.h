@@ -1,159 +1,148 @@
-/* Snapshots: files that hold all effects of the log up to one entry. The node saves them from a
- * root of its state, streams them to others, receives and loads theirs; the log is compacted below
- * them, or restarted after one that came in.
+/* Snapshot files: saving, sending, receiving, loading and installing.
  *
- *     store_save(s, &save);                  // a root of the state becomes the snapshot in place
- *     store_hold(s), store_piece(s, &p);     // leader: reading it piece by piece, to send it
- *     store_receive(s, &chunk);              // follower: the pieces of another node's
- *     store_load(s, &load);                  // its pairs, block by block
- *     store_install(s, &install);            // it is in place now, and the log begins after it
+ *   store_save()        writes a state root as the current snapshot
+ *   store_read_chunk()  reads part of a pinned snapshot for sending
+ *   store_receive()     stores a chunk from another node
+ *   store_load()        reads key-value pairs block by block
+ *   store_install()     publishes a received snapshot and resets the log
  *
- * The same state at the same index gives the same bytes on every node, so that a transfer can go
- * on from another node's copy: nothing in a file says who wrote it or when.
+ * Snapshots at the same index are byte-identical on all nodes, so a transfer can resume from a
+ * different node.
  *
- * The disk thread does the work in short jobs. Each job is queued when the one before is done, so a
- * batch of the log never waits for more than one of them.
+ * Work runs on the disk thread as a sequence of short jobs, so a log write waits for at most one
+ * job.
  *
- * All functions are for the loop thread. The structs below belong to the caller: zero them before
- * use and keep them until done() is called. done() is never called from inside a call into the
- * store. It is called with ERR_IO if the disk has failed.
+ * Call all functions from the event loop. The caller owns the request structs, which must be
+ * zero-initialized and kept alive until done() is called. done() is always asynchronous and reports
+ * ERR_IO after a disk failure.
  *
- * A store that was opened without options.snapshot has no snapshots: only store_snapshot() may be
- * called then. */
+ * If the store was opened without options.snapshot, only store_snapshot() may be called. */
 #ifndef MK_STORE_SNAPSHOT_H
 #define MK_STORE_SNAPSHOT_H
 
 #include "state/state.h"
 #include "store/store.h"
 
-enum { STORE_ABOUT_BYTES_MAX = 5 << 20 };
+enum { STORE_META_BYTES_MAX = 5 << 20 };
 
-/* What is known of a snapshot without loading it. */
+/* Snapshot header information. */
 struct store_snapshot {
-    struct store_pos last;  /* it holds the effects of all entries up to this one */
-    uint64_t bytes;         /* of the file */
-    uint64_t pairs;         /* keys with their values */
-    struct state_hash hash; /* of these, as state_hash() */
-    struct bytes about;     /* what the node stores with it, opaque here */
+    struct store_pos last;  /* Last entry included. */
+    uint64_t bytes;         /* File size. */
+    uint64_t pairs;         /* Number of key-value pairs. */
+    struct state_hash hash; /* See state_hash(). */
+    struct bytes meta;      /* Opaque node metadata. */
 };
 
-/* The one in place; last {0, 0}: there is none. Valid until the next save or install is done. */
+/* Returns the current snapshot, whose last is {0, 0} if there is none. Valid until the next save or
+ * install completes. */
 const struct store_snapshot *store_snapshot(const struct store *s);
 
 /* ---- saving --------------------------------------------------------------------------------- */
 
 struct store_save {
-    struct store_pos last;             /* committed, and written with store_write() before */
-    struct bytes about;                /* at most STORE_ABOUT_BYTES_MAX; copied */
-    const struct state_snapshot *root; /* the caller keeps it until done() */
+    struct store_pos last;             /* Must be committed and already passed to store_write(). */
+    struct bytes meta;                 /* Copied; at most STORE_META_BYTES_MAX. */
+    const struct state_snapshot *root; /* Must remain valid until done(). */
     void (*done)(struct store_save *save);
     void *ctx;
 
-    /* The result. ERR_OK: it is in place, durable; the old one is removed once nobody holds it.
-     * ERR_EXISTS: the one in place is as new (it may have been installed since the save began).
-     * ERR_NO_SPACE: the old one is in place; try again later. ERR_CANCELLED: see store_cancel().
-     * ERR_IO: the disk failed. */
+    /* Result. On success, the snapshot is durable and the old one is removed once unpinned. Errors:
+     * ERR_EXISTS (the current snapshot is at least as new), ERR_NO_SPACE (retry later),
+     * ERR_CANCELED, ERR_IO. */
     enum err err;
-    struct why why;
+    struct errmsg errmsg;
 };
 
-/* One at a time: see store_saving(). */
+/* Starts a save. Only one may be in progress; see store_saving(). */
 void store_save(struct store *s, struct store_save *save);
 bool store_saving(const struct store *s);
 
-/* For an orderly stop: a save or a verification under way ends at its next step, with
- * ERR_CANCELLED. Nothing that is in place changes. */
+/* Cancels any save or verification at its next step. The current snapshot is unaffected. */
 void store_cancel(struct store *s);
 
 /* ---- sending -------------------------------------------------------------------------------- */
 
-/* Keeps the file of the current snapshot until store_unhold(), even when a newer one replaces it.
- * NULL: there is none. Each hold needs one unhold. */
-const struct store_snapshot *store_hold(struct store *s);
-void store_unhold(struct store *s, const struct store_snapshot *held);
+/* Pins the current snapshot so that its file survives until the matching store_unpin(). Returns
+ * NULL if there is no snapshot. */
+const struct store_snapshot *store_pin(struct store *s);
+void store_unpin(struct store *s, const struct store_snapshot *held);
 
-struct store_piece {
+struct store_read_chunk {
     const struct store_snapshot *held;
     uint64_t offset_bytes; /* <= held->bytes */
     size_t bytes_max;      /* > 0 */
-    void (*done)(struct store_piece *piece);
+    void (*done)(struct store_read_chunk *chunk);
     void *ctx;
 
-    /* The result, until slice_close(&bytes). ERR_CORRUPT, ERR_IO: the file cannot be read. */
+    /* Result. The caller must close bytes. Errors: ERR_CORRUPT, ERR_IO. */
     enum err err;
-    struct why why;
+    struct errmsg errmsg;
     struct slice bytes;
-    bool end; /* the file ends with these */
+    bool end; /* This is the final chunk. */
 
-    struct executor_job job; /* the store's */
+    struct executor_job job; /* Private. */
     struct store *store;
 };
 
-void store_piece(struct store *s, struct store_piece *piece);
+void store_read_chunk(struct store *s, struct store_read_chunk *chunk);
 
 /* ---- receiving ------------------------------------------------------------------------------ */
 
 struct store_receive {
-    struct store_pos last; /* of the snapshot that the chunk is of */
-    uint64_t offset_bytes; /* 0: begins anew and drops what came in before */
-    struct slice bytes;    /* the caller keeps it until done() */
-    bool end;              /* the last chunk: the whole is verified */
+    struct store_pos last; /* Identifies the snapshot. */
+    uint64_t offset_bytes; /* 0 discards any partial transfer. */
+    struct slice bytes;    /* Must remain valid until done(). */
+    bool end;              /* Final chunk; triggers verification. */
     void (*done)(struct store_receive *chunk);
     void *ctx;
 
-    /* The result. ERR_OK: the chunk is stored. After the last chunk it means more: the whole
-     * snapshot was verified and is durable; see store_incoming(). An unfinished one may survive a
-     * restart in part: see store_recovered.incoming.
-     *   ERR_INVALID    the chunk does not continue the one before
-     *   ERR_BUSY       another snapshot is being verified or installed
-     *   ERR_CORRUPT, ERR_VERSION, ERR_WRONG_CLUSTER
-     *                  the whole snapshot is not what it should be, and was dropped
-     *   ERR_NO_SPACE   likewise dropped
-     *   ERR_CANCELLED, ERR_IO */
+    /* Result. Success for the final chunk means that the snapshot is verified and durable; see
+     * store_incoming(). A partial transfer may survive a restart; see store_recovered.incoming.
+     *
+     * Errors: ERR_INVALID (out-of-order chunk), ERR_BUSY (verification or installation in
+     * progress), ERR_CANCELED, ERR_IO. ERR_CORRUPT, ERR_VERSION, ERR_WRONG_CLUSTER and ERR_NO_SPACE
+     * also discard the transfer. */
     enum err err;
-    struct why why;
+    struct errmsg errmsg;
 
-    struct executor_job job; /* the store's */
+    struct executor_job job; /* Private. */
     struct store *store;
 };
 
-/* Several may be on their way. */
+/* Stores a chunk. Multiple chunks may be in flight. */
 void store_receive(struct store *s, struct store_receive *chunk);
-/* The verified snapshot that waits to be loaded and installed. NULL: none. Valid until it is
- * installed or dropped. */
+/* Returns the verified incoming snapshot, or NULL. Valid until it is installed or dropped. */
 const struct store_snapshot *store_incoming(const struct store *s);
-/* Drops store_incoming(), which must not be NULL: for example, its state could not be loaded. */
+/* Discards the incoming snapshot, which must exist. */
 void store_drop_incoming(struct store *s);
 
 /* ---- loading -------------------------------------------------------------------------------- */
 
-/* Reads a snapshot from its beginning to its end:
- *
- *     load = {.incoming = true, .done = on_block};  store_load(s, &load);
- *     on_block: while (store_load_pair(load, &key, &value)) ...   // in slices, as time allows
- *               load->end or load->err ? store_load_close(load) : store_load(s, load) */
+/* Sequential snapshot read. Call store_load() to request a block. After done(), consume the block
+ * with store_load_pair() and request the next one. Call store_load_close() when end or err is
+ * set. */
 struct store_load {
-    bool incoming; /* store_incoming(), else the one in place (which the load holds) */
+    bool incoming; /* Read the incoming snapshot instead of pinning the current one. */
     void (*done)(struct store_load *load);
     void *ctx;
 
-    /* The result. ERR_OK: a block of pairs is there, or (end) there are no more. ERR_CORRUPT,
-     * ERR_IO: with why. */
+    /* Result. On success, a block is available unless end is set. Errors: ERR_CORRUPT, ERR_IO. */
     enum err err;
-    struct why why;
+    struct errmsg errmsg;
     bool end;
 
-    struct store_load_state *state; /* the store's */
+    struct store_load_state *state; /* Private. */
     struct executor_job job;
     struct store *store;
 };
 
-/* Asks for the next block; the first call asks for the first. */
+/* Requests the next block. */
 void store_load(struct store *s, struct store_load *load);
-/* Takes the next pair of the block. Borrowed until the next call of store_load. False: no more in
- * this block. */
+/* Gets the next pair, which is valid until the next store_load(). Returns false at the end of the
+ * block. */
 bool store_load_pair(struct store_load *load, struct bytes *key, struct bytes *value);
-/* Not between store_load() and done(). Accepts a zeroed object. */
+/* Must not be called while a read is in progress. Accepts a zeroed object. */
 void store_load_close(struct store_load *load);
 
 /* ---- installing ----------------------------------------------------------------------------- */
@@ -162,15 +151,14 @@ struct store_install {
     void (*done)(struct store_install *install);
     void *ctx;
 
-    /* The result. ERR_OK: durable. The snapshot is in place, the log is empty and begins after it;
-     * term and vote are as they were. ERR_IO. */
+    /* Result. On success, the snapshot is durable and the log is empty. The term and vote are
+     * unchanged. Errors: ERR_IO. */
     enum err err;
-    struct why why;
+    struct errmsg errmsg;
 };
 
-/* Puts store_incoming() in place and restarts the log after it. Keeps its place among the calls of
- * store_write(): earlier writes go to the old log, later ones continue the snapshot. While the disk
- * is full it waits like a write. */
+/* Makes the incoming snapshot current and restarts the log after it. The operation is ordered with
+ * store_write() calls and, like them, waits while the disk is full. */
 void store_install(struct store *s, struct store_install *install);
 
 #endif

@@ -1,4 +1,4 @@
-/* Which snapshot is in place, who holds which, and removing those that nobody needs. */
+/* Tracks the current snapshot and pinned snapshots, and removes obsolete files. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -9,79 +9,79 @@
 
 /* ---- files ---------------------------------------------------------------------------------- */
 
-struct snapshot_file *snapshots_add(struct store *s, const struct store_snapshot *known)
+struct snapshot_file *snapshots_add(struct store *s, const struct store_snapshot *info)
 {
     struct snapshot_file *file = NEW(struct snapshot_file);
-    file->known = *known;
-    uint8_t *about = alloc_bytes(known->about.size + 1);
-    if (known->about.size > 0) {
-        memcpy(about, known->about.data, known->about.size);
+    file->info = *info;
+    uint8_t *meta = alloc_bytes(info->meta.size + 1);
+    if (info->meta.size > 0) {
+        memcpy(meta, info->meta.data, info->meta.size);
     }
-    file->known.about.data = about;
+    file->info.meta.data = meta;
     LIST_INSERT_HEAD(&s->snapshots.files, file, link);
     return file;
 }
 
-void snapshots_forget(struct snapshot_file *file)
+void snapshots_free_file(struct snapshot_file *file)
 {
     LIST_REMOVE(file, link);
-    free((uint8_t *)(uintptr_t)file->known.about.data);
+    free((uint8_t *)(uintptr_t)file->info.meta.data);
     free(file);
 }
 
 static void drop_if_unneeded(struct store *s, struct snapshot_file *file)
 {
-    if (file->in_place || file->holds > 0) {
+    if (file->is_current || file->pins > 0) {
         return;
     }
     char name[SNAPSHOT_NAME_BYTES];
-    snapshot_name(file->known.last, name);
+    snapshot_name(file->info.last, name);
     bool named = file->named;
-    snapshots_forget(file);
+    snapshots_free_file(file);
     if (named) {
         snapshots_remove(s, name);
     }
 }
 
-void snapshots_put_in_place(struct store *s, struct snapshot_file *file)
+void snapshots_set_current(struct store *s, struct snapshot_file *file)
 {
-    struct snapshot_file *before = s->snapshots.in_place;
-    ASSERT(before == NULL || before->known.last.index < file->known.last.index);
-    s->snapshots.in_place = file;
-    file->in_place = true;
-    if (before != NULL) {
-        before->in_place = false;
-        drop_if_unneeded(s, before);
+    struct snapshot_file *previous = s->snapshots.current;
+    ASSERT(previous == NULL || previous->info.last.index < file->info.last.index);
+    s->snapshots.current = file;
+    file->is_current = true;
+    if (previous != NULL) {
+        previous->is_current = false;
+        drop_if_unneeded(s, previous);
     }
 }
 
 void snapshots_release(struct store *s, struct snapshot_file *file)
 {
-    ASSERT(file->holds > 0);
-    file->holds--;
+    ASSERT(file->pins > 0);
+    file->pins--;
     drop_if_unneeded(s, file);
 }
 
 const struct store_snapshot *store_snapshot(const struct store *s)
 {
     static const struct store_snapshot none;
-    return s->snapshots.in_place != NULL ? &s->snapshots.in_place->known : &none;
+    return s->snapshots.current != NULL ? &s->snapshots.current->info : &none;
 }
 
-const struct store_snapshot *store_hold(struct store *s)
+const struct store_snapshot *store_pin(struct store *s)
 {
-    if (s->snapshots.in_place == NULL) {
+    if (s->snapshots.current == NULL) {
         return NULL;
     }
-    s->snapshots.in_place->holds++;
-    return &s->snapshots.in_place->known;
+    s->snapshots.current->pins++;
+    return &s->snapshots.current->info;
 }
 
-void store_unhold(struct store *s, const struct store_snapshot *held)
+void store_unpin(struct store *s, const struct store_snapshot *held)
 {
     struct snapshot_file *file;
     LIST_FOREACH (file, &s->snapshots.files, link) {
-        if (&file->known == held) {
+        if (&file->info == held) {
             snapshots_release(s, file);
             return;
         }
@@ -106,7 +106,7 @@ static void removal_run(struct executor_job *job)
 {
     struct removal_job *r = (struct removal_job *)job;
     const struct fs_port *fs = r->store->options.fs;
-    /* Not synced: if it comes back, the next start removes it. */
+    /* No sync is needed, because startup removes a file that reappears. */
     r->err = fs->v->remove(fs->ctx, r->name);
 }
 
@@ -115,7 +115,7 @@ static void removal_done(struct executor_job *job)
     struct removal_job *r = (struct removal_job *)job;
     r->running = false;
     if (r->err != ERR_OK && r->err != ERR_NOT_FOUND) {
-        log_warn(r->store->options.log, "cannot remove a snapshot that is not needed any more",
+        log_warn(r->store->options.log, "cannot remove obsolete snapshot",
                  log_text("file", r->name), log_text("err", err_name(r->err)));
     }
     start_removal(r->store);
@@ -129,7 +129,7 @@ void snapshots_remove(struct store *s, const char *name)
     start_removal(s);
 }
 
-/* ---- life ----------------------------------------------------------------------------------- */
+/* ---- Lifecycle ------------------------------------------------------------------------------- */
 
 void snapshots_init(struct store *s)
 {
@@ -147,7 +147,7 @@ void snapshots_close(struct store *s)
     snapshot_receive_close(s);
     for (struct snapshot_file *file = LIST_FIRST(&s->snapshots.files); file != NULL; file = next) {
         next = LIST_NEXT(file, link);
-        snapshots_forget(file);
+        snapshots_free_file(file);
     }
     free(s->snapshots.removal.names);
     s->snapshots.removal.names = NULL;

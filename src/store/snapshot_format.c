@@ -21,17 +21,17 @@ enum {
 
 /* ---- header --------------------------------------------------------------------------------- */
 
-static uint64_t header_check(const uint8_t *header)
+static uint64_t header_checksum(const uint8_t *header)
 {
     return XXH3_64bits(header + FIELDS_AT, SNAPSHOT_HEADER_BYTES - FIELDS_AT);
 }
 
-void snapshot_header_encode(struct snapshot_header *h, struct bytes about,
+void snapshot_header_encode(struct snapshot_header *h, struct bytes meta,
                             uint8_t out[SNAPSHOT_HEADER_BYTES])
 {
-    ASSERT(about.size <= STORE_ABOUT_BYTES_MAX);
-    h->about_bytes = (uint32_t)about.size;
-    h->about_check = XXH3_64bits(about.data, about.size);
+    ASSERT(meta.size <= STORE_META_BYTES_MAX);
+    h->meta_bytes = (uint32_t)meta.size;
+    h->meta_check = XXH3_64bits(meta.data, meta.size);
     memcpy(out, header_magic, sizeof header_magic);
     out[VERSION_AT] = FORMAT_VERSION;
     uint8_t *to = put_u64(out + FIELDS_AT, h->cluster_id);
@@ -41,10 +41,10 @@ void snapshot_header_encode(struct snapshot_header *h, struct bytes about,
     to = put_u64(to, h->hash.lo);
     to = put_u64(to, h->hash.hi);
     to = put_u64(to, h->content_bytes);
-    to = put_u64(to, h->about_bytes);
-    to = put_u64(to, h->about_check);
+    to = put_u64(to, h->meta_bytes);
+    to = put_u64(to, h->meta_check);
     ASSERT(to == out + SNAPSHOT_HEADER_BYTES);
-    put_u64(out + CHECK_AT, header_check(out));
+    put_u64(out + CHECK_AT, header_checksum(out));
 }
 
 enum err snapshot_header_decode(const uint8_t in[SNAPSHOT_HEADER_BYTES],
@@ -53,14 +53,14 @@ enum err snapshot_header_decode(const uint8_t in[SNAPSHOT_HEADER_BYTES],
     if (memcmp(in, header_magic, sizeof header_magic) != 0) {
         return ERR_CORRUPT;
     }
-    uint64_t check, about_bytes;
+    uint64_t check, meta_bytes;
     get_u64(in + CHECK_AT, &check);
-    bool sound = check == header_check(in);
+    bool valid = check == header_checksum(in);
     if (in[VERSION_AT] != FORMAT_VERSION) {
-        return sound ? ERR_CORRUPT
-                     : ERR_VERSION; /* our layout: only the byte of the version is wrong */
+        return valid ? ERR_CORRUPT
+                     : ERR_VERSION; /* A valid checksum implies a corrupt version byte. */
     }
-    if (!sound) {
+    if (!valid) {
         return ERR_CORRUPT;
     }
     const uint8_t *from = get_u64(in + FIELDS_AT, &out->cluster_id);
@@ -70,25 +70,25 @@ enum err snapshot_header_decode(const uint8_t in[SNAPSHOT_HEADER_BYTES],
     from = get_u64(from, &out->hash.lo);
     from = get_u64(from, &out->hash.hi);
     from = get_u64(from, &out->content_bytes);
-    from = get_u64(from, &about_bytes);
-    get_u64(from, &out->about_check);
-    if (about_bytes > STORE_ABOUT_BYTES_MAX || out->last.index == 0 || out->last.term == 0) {
+    from = get_u64(from, &meta_bytes);
+    get_u64(from, &out->meta_check);
+    if (meta_bytes > STORE_META_BYTES_MAX || out->last.index == 0 || out->last.term == 0) {
         return ERR_CORRUPT;
     }
-    out->about_bytes = (uint32_t)about_bytes;
+    out->meta_bytes = (uint32_t)meta_bytes;
     return ERR_OK;
 }
 
-bool snapshot_about_matches(const struct snapshot_header *h, const uint8_t *about)
+bool snapshot_meta_matches(const struct snapshot_header *h, const uint8_t *meta)
 {
-    return h->about_check == XXH3_64bits(about, h->about_bytes);
+    return h->meta_check == XXH3_64bits(meta, h->meta_bytes);
 }
 
 /* ---- blocks --------------------------------------------------------------------------------- */
 
 enum { BLOCK_FIELDS_AT = 8 };
 
-static uint64_t block_check(const uint8_t *block, uint64_t pairs_bytes)
+static uint64_t block_checksum(const uint8_t *block, uint64_t pairs_bytes)
 {
     return XXH3_64bits(block + BLOCK_FIELDS_AT,
                        SNAPSHOT_BLOCK_HEADER_BYTES - BLOCK_FIELDS_AT + pairs_bytes);
@@ -105,9 +105,9 @@ bool snapshot_block_add(struct buffer *block, struct bytes key, struct bytes val
 {
     ASSERT(key.size <= STATE_KEY_BYTES_MAX);
     ASSERT(value.size <= STATE_VALUE_BYTES_MAX);
-    size_t there = block->size - SNAPSHOT_BLOCK_HEADER_BYTES;
-    size_t more = SNAPSHOT_PAIR_HEADER_BYTES + key.size + value.size;
-    if (there > 0 && there + more > SNAPSHOT_BLOCK_BYTES) {
+    size_t used = block->size - SNAPSHOT_BLOCK_HEADER_BYTES;
+    size_t needed = SNAPSHOT_PAIR_HEADER_BYTES + key.size + value.size;
+    if (used > 0 && used + needed > SNAPSHOT_BLOCK_BYTES) {
         return false;
     }
     uint8_t header[SNAPSHOT_PAIR_HEADER_BYTES];
@@ -124,7 +124,7 @@ void snapshot_block_finish(struct buffer *block, uint32_t pairs)
     ASSERT(bytes > 0);
     ASSERT(bytes <= SNAPSHOT_BLOCK_BYTES_MAX);
     put_u32(put_u32(block->data + BLOCK_FIELDS_AT, (uint32_t)bytes), pairs);
-    put_u64(block->data, block_check(block->data, bytes));
+    put_u64(block->data, block_checksum(block->data, bytes));
 }
 
 bool snapshot_block_decode(const uint8_t in[SNAPSHOT_BLOCK_HEADER_BYTES],
@@ -138,10 +138,10 @@ bool snapshot_block_decode(const uint8_t in[SNAPSHOT_BLOCK_HEADER_BYTES],
 
 bool snapshot_block_matches(const struct snapshot_block_header *h, const uint8_t *in)
 {
-    return h->check == block_check(in, h->bytes);
+    return h->check == block_checksum(in, h->bytes);
 }
 
-enum err snapshot_pair_take(struct bytes *pairs, struct bytes *key, struct bytes *value)
+enum err snapshot_pair_next(struct bytes *pairs, struct bytes *key, struct bytes *value)
 {
     if (pairs->size == 0) {
         return ERR_NOT_FOUND;
@@ -183,38 +183,38 @@ bool snapshot_footer_decode(const uint8_t in[SNAPSHOT_FOOTER_BYTES], struct snap
 
 /* ---- names ---------------------------------------------------------------------------------- */
 
-static void name_with(struct store_pos last, const char *ending, char out[SNAPSHOT_NAME_BYTES])
+static void format_name(struct store_pos last, const char *suffix, char out[SNAPSHOT_NAME_BYTES])
 {
     snprintf(out, SNAPSHOT_NAME_BYTES, "snapshot/%016" PRIx64 "-%016" PRIx64 "%s", last.index,
-             last.term, ending);
+             last.term, suffix);
 }
 
 void snapshot_name(struct store_pos last, char out[SNAPSHOT_NAME_BYTES])
 {
-    name_with(last, ".snap", out);
+    format_name(last, ".snap", out);
 }
 
-void snapshot_new_name(struct store_pos last, char out[SNAPSHOT_NAME_BYTES])
+void snapshot_temp_name(struct store_pos last, char out[SNAPSHOT_NAME_BYTES])
 {
-    name_with(last, ".new", out);
+    format_name(last, ".new", out);
 }
 
-void snapshot_damaged_name(struct store_pos last, char out[SNAPSHOT_NAME_BYTES])
+void snapshot_corrupt_name(struct store_pos last, char out[SNAPSHOT_NAME_BYTES])
 {
-    name_with(last, ".damaged", out);
+    format_name(last, ".damaged", out);
 }
 
 enum snapshot_name_kind snapshot_name_parse(const char *name, struct store_pos *last)
 {
     size_t length = strlen(name);
     if (strcmp(name, "incoming") == 0 || (length > 4 && strcmp(name + length - 4, ".new") == 0)) {
-        return SNAPSHOT_NAME_LEFT_OVER;
+        return SNAPSHOT_NAME_TEMPORARY;
     }
     if (length != INDEX_DIGITS * 2 + sizeof "-.snap" - 1 ||
         sscanf(name, "%16" SCNx64 "-%16" SCNx64, &last->index, &last->term) != 2) {
         return SNAPSHOT_NAME_OTHER;
     }
-    /* Only the name that would be given: sscanf takes more than that. */
+    /* Accept only the canonical name, because sscanf() is lenient. */
     char full[SNAPSHOT_NAME_BYTES];
     snapshot_name(*last, full);
     return strcmp(full + sizeof "snapshot/" - 1, name) == 0 ? SNAPSHOT_NAME : SNAPSHOT_NAME_OTHER;

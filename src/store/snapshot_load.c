@@ -1,5 +1,5 @@
-/* The pairs of a snapshot, block by block: read and verified on the disk thread, taken on the
- * loop. */
+/* Loads a snapshot block by block. The disk thread reads and verifies each block, and the event
+ * loop consumes it. */
 #include <stddef.h>
 #include <stdlib.h>
 
@@ -10,30 +10,30 @@
 struct store_load_state {
     struct snapshot_file *file;
     const char *name;
-    char name_in_place[SNAPSHOT_NAME_BYTES];
+    char current_name[SNAPSHOT_NAME_BYTES];
     struct snapshot_reader reader;
     bool open;
-    struct bytes pairs; /* of the block, not taken yet; points into the reader */
+    struct bytes pairs; /* Unconsumed part of the block; points into the reader. */
 };
 
-static struct store_load *load_of(struct executor_job *job)
+static struct store_load *load_from_job(struct executor_job *job)
 {
     return (struct store_load *)((char *)job - offsetof(struct store_load, job));
 }
 
 static void load_run(struct executor_job *job)
 {
-    struct store_load *l = load_of(job);
+    struct store_load *l = load_from_job(job);
     struct store_load_state *state = l->state;
     const struct store *s = l->store;
     l->err = ERR_OK;
     if (!state->open) {
         l->err = snapshot_reader_open(&state->reader, s->options.fs, state->name,
-                                      s->identity.cluster_id, &l->why);
+                                      s->identity.cluster_id, &l->errmsg);
         state->open = l->err == ERR_OK;
     }
     if (l->err == ERR_OK) {
-        l->err = snapshot_reader_next(&state->reader, &state->pairs, &l->end, &l->why);
+        l->err = snapshot_reader_next(&state->reader, &state->pairs, &l->end, &l->errmsg);
     }
     if (l->err != ERR_OK) {
         state->pairs = (struct bytes){0};
@@ -42,7 +42,7 @@ static void load_run(struct executor_job *job)
 
 static void load_done(struct executor_job *job)
 {
-    struct store_load *l = load_of(job);
+    struct store_load *l = load_from_job(job);
     l->store->snapshots.reads_running--;
     l->done(l);
 }
@@ -50,12 +50,12 @@ static void load_done(struct executor_job *job)
 static void load_begin(struct store *s, struct store_load *load)
 {
     struct store_load_state *state = NEW(struct store_load_state);
-    state->file = load->incoming ? s->snapshots.receiver.whole : s->snapshots.in_place;
+    state->file = load->incoming ? s->snapshots.receiver.complete : s->snapshots.current;
     ASSERT(state->file != NULL);
-    /* Held either way: what is incoming may be put in place, and replaced, while it is read. */
-    state->file->holds++;
-    snapshot_name(state->file->known.last, state->name_in_place);
-    state->name = load->incoming ? SNAPSHOT_INCOMING : state->name_in_place;
+    /* Pin an incoming snapshot too, because it may be installed and replaced during the read. */
+    state->file->pins++;
+    snapshot_name(state->file->info.last, state->current_name);
+    state->name = load->incoming ? SNAPSHOT_INCOMING : state->current_name;
     load->state = state;
     load->store = s;
     load->end = false;
@@ -76,8 +76,8 @@ void store_load(struct store *s, struct store_load *load)
 
 bool store_load_pair(struct store_load *load, struct bytes *key, struct bytes *value)
 {
-    enum err err = snapshot_pair_take(&load->state->pairs, key, value);
-    ASSERT(err != ERR_CORRUPT); /* the reader looked at each */
+    enum err err = snapshot_pair_next(&load->state->pairs, key, value);
+    ASSERT(err != ERR_CORRUPT); /* The reader validated every pair. */
     return err == ERR_OK;
 }
 

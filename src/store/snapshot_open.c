@@ -1,8 +1,8 @@
-/* Finding out at the start which snapshot counts, and bringing the log in line with it.
+/* Selects the snapshot at startup and reconciles the log with it.
  *
- * The newest sound one counts. A damaged one is set aside only where nothing is lost by that: the
- * log, or an older snapshot and the log, still hold all that was in it. A snapshot that the log
- * does not reach is one whose installation was cut short: the log is restarted after it now. */
+ * The newest valid snapshot is used. A corrupt snapshot is set aside only if the log, possibly with
+ * an older snapshot, can reconstruct it. A snapshot beyond the end of the log indicates an
+ * interrupted installation, which is completed by restarting the log. */
 #include <inttypes.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -12,10 +12,10 @@
 #include "store/store_internal.h"
 
 struct listing {
-    struct store_pos *snapshots; /* ascending, as names are listed */
+    struct store_pos *snapshots; /* In ascending order. */
     size_t snapshots_count;
-    char (*left_over)[SNAPSHOT_NAME_BYTES];
-    size_t left_over_count;
+    char (*temporary)[SNAPSHOT_NAME_BYTES];
+    size_t temporary_count;
 };
 
 static void list_name(void *arg, const char *name)
@@ -27,23 +27,22 @@ static void list_name(void *arg, const char *name)
         l->snapshots = alloc_resize(l->snapshots, l->snapshots_count + 1, sizeof *l->snapshots);
         l->snapshots[l->snapshots_count++] = last;
         break;
-    case SNAPSHOT_NAME_LEFT_OVER:
-        l->left_over = alloc_resize(l->left_over, l->left_over_count + 1, sizeof *l->left_over);
-        snprintf(l->left_over[l->left_over_count++], sizeof *l->left_over, "snapshot/%s", name);
+    case SNAPSHOT_NAME_TEMPORARY:
+        l->temporary = alloc_resize(l->temporary, l->temporary_count + 1, sizeof *l->temporary);
+        snprintf(l->temporary[l->temporary_count++], sizeof *l->temporary, "snapshot/%s", name);
         break;
     case SNAPSHOT_NAME_OTHER:
         break;
     }
 }
 
-static enum err list(const struct store *s, struct listing *l, struct why *why)
+static enum err list_snapshots(const struct store *s, struct listing *l, struct errmsg *errmsg)
 {
     const struct fs_port *fs = s->options.fs;
     *l = (struct listing){0};
     enum err err = fs->v->list(fs->ctx, "snapshot", list_name, l);
     if (err != ERR_OK && err != ERR_NOT_FOUND) {
-        err_why(why, err, "the directory %s/snapshot cannot be listed: check the disk",
-                fs->v->path(fs->ctx));
+        err_format(errmsg, err, "cannot list %s/snapshot; check the disk", fs->v->path(fs->ctx));
     }
     return err;
 }
@@ -51,183 +50,184 @@ static enum err list(const struct store *s, struct listing *l, struct why *why)
 static void listing_close(struct listing *l)
 {
     free(l->snapshots);
-    free(l->left_over);
+    free(l->temporary);
 }
 
-enum err snapshots_found(struct store *s, bool *found, struct why *why)
+enum err snapshots_exist(struct store *s, bool *found, struct errmsg *errmsg)
 {
     struct listing l;
     *found = false;
-    enum err err = list(s, &l, why);
+    enum err err = list_snapshots(s, &l, errmsg);
     *found = l.snapshots_count > 0;
     listing_close(&l);
     return err == ERR_NOT_FOUND ? ERR_OK : err;
 }
 
-/* ---- which one counts ----------------------------------------------------------------------- */
+/* ---- Snapshot selection ---------------------------------------------------------------------- */
 
-/* The newest sound one. *sound: how many are up to and including that; those above are damaged and
- * can be spared. */
-static enum err choose(struct store *s, const struct listing *l, size_t *sound, struct why *why)
+/* Selects the newest valid snapshot and sets *valid_count to its position plus one. Any later
+ * snapshots are corrupt but redundant. */
+static enum err select_snapshot(struct store *s, const struct listing *l, size_t *valid_count,
+                                struct errmsg *errmsg)
 {
-    for (*sound = l->snapshots_count; *sound > 0; (*sound)--) {
+    for (*valid_count = l->snapshots_count; *valid_count > 0; (*valid_count)--) {
         struct snapshot_reader r;
-        struct store_snapshot known;
-        struct why reason = {{0}};
-        enum err err = snapshot_reader_verify(&r, s->options.fs, l->snapshots[*sound - 1],
-                                              s->identity.cluster_id, &known, &reason);
+        struct store_snapshot info;
+        struct errmsg reason = {{0}};
+        enum err err = snapshot_reader_verify(&r, s->options.fs, l->snapshots[*valid_count - 1],
+                                              s->identity.cluster_id, &info, &reason);
         if (err == ERR_OK) {
-            struct snapshot_file *file = snapshots_add(s, &known);
+            struct snapshot_file *file = snapshots_add(s, &info);
             file->named = true;
-            snapshots_put_in_place(s, file);
+            snapshots_set_current(s, file);
         }
         snapshot_reader_close(&r);
         if (err == ERR_OK) {
             return ERR_OK;
         }
-        uint64_t before = *sound > 1 ? l->snapshots[*sound - 2].index : 0;
+        uint64_t before = *valid_count > 1 ? l->snapshots[*valid_count - 2].index : 0;
         if (err != ERR_CORRUPT) {
-            return err_why(why, err, "%s", reason.text);
+            return err_format(errmsg, err, "%s", reason.text);
         }
         if (before < s->wal.base.index) {
-            return err_why(why, err, "%s, and the log does not hold what was in it: " STORE_REPLACE,
-                           reason.text);
+            return err_format(errmsg, err, "%s, and the log cannot reconstruct it: " STORE_REPLACE,
+                              reason.text);
         }
-        log_warn(s->options.log, "a snapshot is damaged; the log still holds what was in it",
+        log_warn(s->options.log, "snapshot is corrupt; recovering from the log",
                  log_text("reason", reason.text));
     }
     return ERR_OK;
 }
 
-/* ---- the log and it ------------------------------------------------------------------------- */
+/* ---- Reconciling the log --------------------------------------------------------------------- */
 
-static enum err restart_log(struct store *s, struct store_pos last, struct why *why)
+static enum err restart_log(struct store *s, struct store_pos last, struct errmsg *errmsg)
 {
     size_t done;
     uint64_t bytes;
-    log_info(s->options.log, "the log restarts after a received snapshot",
-             log_u64("index", last.index), log_u64("last_index", s->wal.last.index));
-    return wal_append(&s->wal, &(struct wal_write){.restart = last}, 1, &done, &bytes, why);
+    log_info(s->options.log, "restarting log after received snapshot", log_u64("index", last.index),
+             log_u64("last_index", s->wal.last.index));
+    return wal_append(&s->wal, &(struct wal_write){.restart = last}, 1, &done, &bytes, errmsg);
 }
 
-static enum err reconcile(struct store *s, struct why *why)
+static enum err reconcile(struct store *s, struct errmsg *errmsg)
 {
     const struct wal *w = &s->wal;
     const char *path = s->options.fs->v->path(s->options.fs->ctx);
     struct store_pos last = store_snapshot(s)->last;
     if (last.index < w->base.index || (last.index == w->base.index && last.term != w->base.term)) {
-        return err_why(why, ERR_CORRUPT,
-                       "the log in %s/wal begins after entry %" PRIu64
-                       ", and there is no snapshot in %s/snapshot that reaches it: put it back, "
-                       "or " STORE_REPLACE,
-                       path, w->base.index, path);
+        return err_format(errmsg, ERR_CORRUPT,
+                          "the log in %s/wal begins after entry %" PRIu64
+                          ", but no snapshot in %s/snapshot covers that entry: restore the "
+                          "snapshot, or " STORE_REPLACE,
+                          path, w->base.index, path);
     }
     if (last.term > w->term) {
-        return err_why(why, ERR_CORRUPT,
-                       "the snapshot in %s/snapshot is of term %" PRIu64
-                       ", later than the log's %" PRIu64 ": put the log that belongs to it back, "
-                       "or " STORE_REPLACE,
-                       path, last.term, w->term);
+        return err_format(errmsg, ERR_CORRUPT,
+                          "the snapshot in %s/snapshot has term %" PRIu64
+                          ", later than the log's %" PRIu64
+                          ": restore the matching log, or " STORE_REPLACE,
+                          path, last.term, w->term);
     }
     if (last.index <= w->last.index && wal_index_term(w, last.index) == last.term) {
         return ERR_OK;
     }
-    return restart_log(s, last, why);
+    return restart_log(s, last, errmsg);
 }
 
-/* ---- clearing away -------------------------------------------------------------------------- */
+/* ---- Cleanup --------------------------------------------------------------------------------- */
 
-static enum err clear_away(const struct store *s, const struct listing *l, size_t sound,
-                           struct why *why)
+static enum err remove_stale_files(const struct store *s, const struct listing *l,
+                                   size_t valid_count, struct errmsg *errmsg)
 {
     const struct fs_port *fs = s->options.fs;
-    char name[SNAPSHOT_NAME_BYTES], damaged_name[SNAPSHOT_NAME_BYTES];
+    char name[SNAPSHOT_NAME_BYTES], corrupt_name[SNAPSHOT_NAME_BYTES];
     enum err err = ERR_OK;
-    for (size_t i = 0; err == ERR_OK && i < l->left_over_count; i++) {
-        bool goes_on = s->snapshots.receiver.last.index != 0 &&
-                       strcmp(l->left_over[i], SNAPSHOT_INCOMING) == 0;
-        err = goes_on ? ERR_OK : fs->v->remove(fs->ctx, l->left_over[i]);
+    for (size_t i = 0; err == ERR_OK && i < l->temporary_count; i++) {
+        bool resumed = s->snapshots.receiver.last.index != 0 &&
+                       strcmp(l->temporary[i], SNAPSHOT_INCOMING) == 0;
+        err = resumed ? ERR_OK : fs->v->remove(fs->ctx, l->temporary[i]);
     }
     for (size_t i = 0; err == ERR_OK && i < l->snapshots_count; i++) {
         snapshot_name(l->snapshots[i], name);
-        snapshot_damaged_name(l->snapshots[i], damaged_name);
-        if (i + 1 < sound) {
+        snapshot_corrupt_name(l->snapshots[i], corrupt_name);
+        if (i + 1 < valid_count) {
             err = fs->v->remove(fs->ctx, name);
-        } else if (i + 1 > sound) {
-            err = fs->v->rename(fs->ctx, name, damaged_name);
+        } else if (i + 1 > valid_count) {
+            err = fs->v->rename(fs->ctx, name, corrupt_name);
         }
     }
     if (err != ERR_OK) {
-        return err_why(why, err, "clearing old snapshots away in %s/snapshot failed: %s",
-                       fs->v->path(fs->ctx), err_message(err));
+        return err_format(errmsg, err, "cannot remove old snapshots in %s/snapshot: %s",
+                          fs->v->path(fs->ctx), err_message(err));
     }
     return ERR_OK;
 }
 
-/* The name of the one that counts must be there for good before the log is cut for it. */
-static enum err sync_names(const struct store *s, struct why *why)
+/* The snapshot's directory entry must be durable before the log is discarded. */
+static enum err sync_snapshot_dir(const struct store *s, struct errmsg *errmsg)
 {
     const struct fs_port *fs = s->options.fs;
     enum err err = fs->v->sync_dir(fs->ctx, "snapshot");
     return err == ERR_OK ? ERR_OK
-                         : err_why(why, err, "syncing %s/snapshot failed: check the disk",
-                                   fs->v->path(fs->ctx));
+                         : err_format(errmsg, err, "cannot sync %s/snapshot; check the disk",
+                                      fs->v->path(fs->ctx));
 }
 
-enum err snapshots_recover(struct store *s, struct why *why)
+enum err snapshots_recover(struct store *s, struct errmsg *errmsg)
 {
     const struct fs_port *fs = s->options.fs;
     struct listing l;
-    size_t sound = 0;
+    size_t valid_count = 0;
     if (!s->snapshots.enabled) {
         return ERR_OK;
     }
-    enum err err = list(s, &l, why);
+    enum err err = list_snapshots(s, &l, errmsg);
     if (err == ERR_NOT_FOUND) {
         err = fs->v->make_dir(fs->ctx, "snapshot");
         if (err != ERR_OK) {
-            err_why(why, err, "creating %s/snapshot failed: %s", fs->v->path(fs->ctx),
-                    err_message(err));
+            err_format(errmsg, err, "cannot create %s/snapshot: %s", fs->v->path(fs->ctx),
+                       err_message(err));
         }
     }
     if (err == ERR_OK) {
-        err = choose(s, &l, &sound, why);
+        err = select_snapshot(s, &l, &valid_count, errmsg);
     }
     if (err == ERR_OK) {
-        err = sync_names(s, why);
+        err = sync_snapshot_dir(s, errmsg);
     }
     if (err == ERR_OK) {
-        err = reconcile(s, why);
+        err = reconcile(s, errmsg);
     }
     if (err == ERR_OK) {
-        err = snapshots_resume(s, why);
+        err = snapshots_resume(s, errmsg);
     }
     if (err == ERR_OK) {
-        err = clear_away(s, &l, sound, why);
+        err = remove_stale_files(s, &l, valid_count, errmsg);
     }
     listing_close(&l);
     return err;
 }
 
-/* ---- delivering ----------------------------------------------------------------------------- */
+/* ---- Loading --------------------------------------------------------------------------------- */
 
-enum err snapshots_deliver(struct store *s, struct why *why)
+enum err snapshots_deliver(struct store *s, struct errmsg *errmsg)
 {
-    const struct store_snapshot *known = store_snapshot(s);
-    if (known->last.index == 0) {
+    const struct store_snapshot *info = store_snapshot(s);
+    if (info->last.index == 0) {
         return ERR_OK;
     }
     char name[SNAPSHOT_NAME_BYTES];
     struct snapshot_reader r;
-    snapshot_name(known->last, name);
-    enum err err = s->options.snapshot(s->options.ctx, known, why);
+    snapshot_name(info->last, name);
+    enum err err = s->options.snapshot(s->options.ctx, info, errmsg);
     if (err != ERR_OK) {
         return err;
     }
-    err = snapshot_reader_open(&r, s->options.fs, name, s->identity.cluster_id, why);
+    err = snapshot_reader_open(&r, s->options.fs, name, s->identity.cluster_id, errmsg);
     if (err == ERR_OK) {
-        err = snapshot_reader_pairs(&r, s->options.pair, s->options.ctx, why);
+        err = snapshot_reader_pairs(&r, s->options.pair, s->options.ctx, errmsg);
         snapshot_reader_close(&r);
     }
-    return err == ERR_OK ? s->options.snapshot_end(s->options.ctx, why) : err;
+    return err == ERR_OK ? s->options.snapshot_end(s->options.ctx, errmsg) : err;
 }

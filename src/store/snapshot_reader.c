@@ -8,23 +8,24 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 
-static enum err damaged(const struct snapshot_reader *r, struct why *why)
+static enum err corruption_error(const struct snapshot_reader *r, struct errmsg *errmsg)
 {
-    return err_why(why, ERR_CORRUPT, "%s/%s is damaged at byte %" PRIu64, r->path, r->name, r->at);
+    return err_format(errmsg, ERR_CORRUPT, "%s/%s is corrupt at byte %" PRIu64, r->path, r->name,
+                      r->at);
 }
 
-/* The next size bytes of the file, which count for the check of the whole. */
-static enum err take(struct snapshot_reader *r, uint64_t size, const uint8_t **data,
-                     struct why *why)
+/* Gets the next size bytes without consuming them. */
+static enum err peek(struct snapshot_reader *r, uint64_t size, const uint8_t **data,
+                     struct errmsg *errmsg)
 {
-    enum err err = window_look(&r->window, r->at, size, data);
+    enum err err = window_peek(&r->window, r->at, size, data);
     if (err != ERR_OK) {
-        return err_why(why, err, "reading %s/%s failed: check the disk", r->path, r->name);
+        return err_format(errmsg, err, "cannot read %s/%s; check the disk", r->path, r->name);
     }
-    return *data != NULL ? ERR_OK : damaged(r, why);
+    return *data != NULL ? ERR_OK : corruption_error(r, errmsg);
 }
 
-static void pass(struct snapshot_reader *r, const uint8_t *data, uint64_t size)
+static void consume(struct snapshot_reader *r, const uint8_t *data, uint64_t size)
 {
     XXH3_64bits_update(r->check, data, (size_t)size);
     r->at += size;
@@ -32,38 +33,38 @@ static void pass(struct snapshot_reader *r, const uint8_t *data, uint64_t size)
 
 /* ---- header --------------------------------------------------------------------------------- */
 
-static enum err read_header(struct snapshot_reader *r, struct why *why)
+static enum err read_header(struct snapshot_reader *r, struct errmsg *errmsg)
 {
     const uint8_t *data;
-    enum err err = take(r, SNAPSHOT_HEADER_BYTES, &data, why);
+    enum err err = peek(r, SNAPSHOT_HEADER_BYTES, &data, errmsg);
     if (err != ERR_OK) {
         return err;
     }
     err = snapshot_header_decode(data, &r->header);
     if (err == ERR_VERSION) {
-        return err_why(why, err,
-                       "%s/%s was written by another version of moonkeeper: start that version",
-                       r->path, r->name);
+        return err_format(errmsg, err,
+                          "%s/%s was written by another version of moonkeeper: start that version",
+                          r->path, r->name);
     }
     if (err != ERR_OK) {
-        return damaged(r, why);
+        return corruption_error(r, errmsg);
     }
-    pass(r, data, SNAPSHOT_HEADER_BYTES);
-    err = take(r, r->header.about_bytes, &data, why);
+    consume(r, data, SNAPSHOT_HEADER_BYTES);
+    err = peek(r, r->header.meta_bytes, &data, errmsg);
     if (err != ERR_OK) {
         return err;
     }
-    if (!snapshot_about_matches(&r->header, data)) {
-        return damaged(r, why);
+    if (!snapshot_meta_matches(&r->header, data)) {
+        return corruption_error(r, errmsg);
     }
-    r->about = alloc_bytes(r->header.about_bytes + 1u);
-    memcpy(r->about, data, r->header.about_bytes);
-    pass(r, data, r->header.about_bytes);
+    r->meta = alloc_bytes(r->header.meta_bytes + 1u);
+    memcpy(r->meta, data, r->header.meta_bytes);
+    consume(r, data, r->header.meta_bytes);
     return ERR_OK;
 }
 
 enum err snapshot_reader_open(struct snapshot_reader *r, const struct fs_port *fs, const char *name,
-                              uint64_t cluster_id, struct why *why)
+                              uint64_t cluster_id, struct errmsg *errmsg)
 {
     *r = (struct snapshot_reader){.path = fs->v->path(fs->ctx)};
     snprintf(r->name, sizeof r->name, "%s", name);
@@ -72,15 +73,16 @@ enum err snapshot_reader_open(struct snapshot_reader *r, const struct fs_port *f
     XXH3_64bits_reset(r->check);
     enum err err = window_open(&r->window, fs, name, FS_READ);
     if (err != ERR_OK) {
-        err_why(why, err, "opening %s/%s failed: %s", r->path, name, err_message(err));
+        err_format(errmsg, err, "cannot open %s/%s: %s", r->path, name, err_message(err));
     } else {
-        err = read_header(r, why);
+        err = read_header(r, errmsg);
     }
     if (err == ERR_OK && cluster_id != SNAPSHOT_ANY_CLUSTER && r->header.cluster_id != cluster_id) {
-        err = err_why(why, ERR_WRONG_CLUSTER,
-                      "%s/%s is a snapshot of cluster %016" PRIx64 ", this is %016" PRIx64
-                      ": if moonkeeper restore or moonkeeper recover was cut short, run it again",
-                      r->path, r->name, r->header.cluster_id, cluster_id);
+        err = err_format(
+            errmsg, ERR_WRONG_CLUSTER,
+            "%s/%s belongs to cluster %016" PRIx64 ", not %016" PRIx64
+            "; if moonkeeper restore or moonkeeper recover was interrupted, run it again",
+            r->path, r->name, r->header.cluster_id, cluster_id);
     }
     if (err != ERR_OK) {
         snapshot_reader_close(r);
@@ -92,66 +94,66 @@ void snapshot_reader_close(struct snapshot_reader *r)
 {
     window_close(&r->window);
     XXH3_freeState(r->check);
-    free(r->about);
+    free(r->meta);
     buffer_close(&r->last_key);
     *r = (struct snapshot_reader){0};
 }
 
 /* ---- blocks --------------------------------------------------------------------------------- */
 
-/* Are these so many pairs, each greater than the one before? */
-static bool pairs_sound(struct snapshot_reader *r, struct bytes pairs, uint32_t count)
+/* Checks that the block has exactly count pairs in ascending key order. */
+static bool validate_pairs(struct snapshot_reader *r, struct bytes pairs, uint32_t count)
 {
-    struct bytes key, value, before = buffer_bytes(&r->last_key);
+    struct bytes key, value, previous = buffer_bytes(&r->last_key);
     enum err err;
     uint32_t found = 0;
-    while ((err = snapshot_pair_take(&pairs, &key, &value)) == ERR_OK) {
-        if (r->any_key && bytes_compare(before, key) >= 0) {
+    while ((err = snapshot_pair_next(&pairs, &key, &value)) == ERR_OK) {
+        if (r->has_last_key && bytes_compare(previous, key) >= 0) {
             return false;
         }
-        r->any_key = true;
+        r->has_last_key = true;
         r->content_bytes += key.size + value.size;
-        before = key;
+        previous = key;
         found++;
     }
     if (err != ERR_NOT_FOUND || found != count) {
         return false;
     }
     buffer_clear(&r->last_key);
-    buffer_add_bytes(&r->last_key, before);
+    buffer_add_bytes(&r->last_key, previous);
     return true;
 }
 
-static enum err read_block(struct snapshot_reader *r, struct bytes *pairs, struct why *why)
+static enum err read_block(struct snapshot_reader *r, struct bytes *pairs, struct errmsg *errmsg)
 {
     const uint8_t *data;
     struct snapshot_block_header block;
-    enum err err = take(r, SNAPSHOT_BLOCK_HEADER_BYTES, &data, why);
+    enum err err = peek(r, SNAPSHOT_BLOCK_HEADER_BYTES, &data, errmsg);
     if (err != ERR_OK) {
         return err;
     }
     if (!snapshot_block_decode(data, &block) || block.pairs > r->header.pairs - r->pairs) {
-        return damaged(r, why);
+        return corruption_error(r, errmsg);
     }
     uint64_t size = SNAPSHOT_BLOCK_HEADER_BYTES + (uint64_t)block.bytes;
-    err = take(r, size, &data, why);
+    err = peek(r, size, &data, errmsg);
     if (err != ERR_OK) {
         return err;
     }
     *pairs = bytes_of(data + SNAPSHOT_BLOCK_HEADER_BYTES, block.bytes);
-    if (!snapshot_block_matches(&block, data) || !pairs_sound(r, *pairs, block.pairs)) {
-        return damaged(r, why);
+    if (!snapshot_block_matches(&block, data) || !validate_pairs(r, *pairs, block.pairs)) {
+        return corruption_error(r, errmsg);
     }
     r->pairs += block.pairs;
-    pass(r, data, size);
+    consume(r, data, size);
     return ERR_OK;
 }
 
-static enum err read_footer(struct snapshot_reader *r, struct why *why)
+static enum err read_footer(struct snapshot_reader *r, struct errmsg *errmsg)
 {
     const uint8_t *data;
     struct snapshot_footer footer;
-    enum err err = take(r, SNAPSHOT_FOOTER_BYTES, &data, why);
+    enum err err = peek(r, SNAPSHOT_FOOTER_BYTES, &data, errmsg);
     if (err != ERR_OK) {
         return err;
     }
@@ -160,32 +162,33 @@ static enum err read_footer(struct snapshot_reader *r, struct why *why)
         footer.file_bytes != r->window.file_bytes ||
         footer.file_bytes != r->at + SNAPSHOT_FOOTER_BYTES ||
         r->content_bytes != r->header.content_bytes) {
-        return damaged(r, why);
+        return corruption_error(r, errmsg);
     }
     return ERR_OK;
 }
 
 enum err snapshot_reader_next(struct snapshot_reader *r, struct bytes *pairs, bool *end,
-                              struct why *why)
+                              struct errmsg *errmsg)
 {
     *pairs = (struct bytes){0};
     *end = r->pairs == r->header.pairs;
-    return *end ? read_footer(r, why) : read_block(r, pairs, why);
+    return *end ? read_footer(r, errmsg) : read_block(r, pairs, errmsg);
 }
 
 enum err snapshot_reader_pairs(struct snapshot_reader *r,
                                enum err (*pair)(void *ctx, struct bytes key, struct bytes value),
-                               void *ctx, struct why *why)
+                               void *ctx, struct errmsg *errmsg)
 {
     bool end = false;
     enum err err = ERR_OK;
     while (err == ERR_OK && !end) {
         struct bytes pairs, key, value;
-        err = snapshot_reader_next(r, &pairs, &end, why);
-        while (err == ERR_OK && snapshot_pair_take(&pairs, &key, &value) == ERR_OK) {
+        err = snapshot_reader_next(r, &pairs, &end, errmsg);
+        while (err == ERR_OK && snapshot_pair_next(&pairs, &key, &value) == ERR_OK) {
             err = pair(ctx, key, value);
             if (err != ERR_OK) {
-                err_why(why, err, "%s/%s cannot be loaded: %s", r->path, r->name, err_message(err));
+                err_format(errmsg, err, "cannot load %s/%s: %s", r->path, r->name,
+                           err_message(err));
             }
         }
     }
@@ -195,17 +198,17 @@ enum err snapshot_reader_pairs(struct snapshot_reader *r,
 static enum err add_to_hash(void *ctx, struct bytes key, struct bytes value)
 {
     struct state_hash *sum = ctx;
-    *sum = state_hash_with(*sum, key, value);
+    *sum = state_hash_add_pair(*sum, key, value);
     return ERR_OK;
 }
 
-enum err snapshot_reader_check(struct snapshot_reader *r, struct why *why)
+enum err snapshot_reader_check(struct snapshot_reader *r, struct errmsg *errmsg)
 {
     struct state_hash sum = {0};
-    enum err err = snapshot_reader_pairs(r, add_to_hash, &sum, why);
+    enum err err = snapshot_reader_pairs(r, add_to_hash, &sum, errmsg);
     if (err == ERR_OK && !state_hash_equal(sum, r->header.hash)) {
-        err = err_why(why, ERR_CORRUPT, "%s/%s does not hold the state that its hash says", r->path,
-                      r->name);
+        err = err_format(errmsg, ERR_CORRUPT, "%s/%s does not match its state hash", r->path,
+                         r->name);
     }
     return err;
 }
@@ -216,27 +219,27 @@ void snapshot_reader_describe(const struct snapshot_reader *r, struct store_snap
                                    .bytes = r->window.file_bytes,
                                    .pairs = r->header.pairs,
                                    .hash = r->header.hash,
-                                   .about = bytes_of(r->about, r->header.about_bytes)};
+                                   .meta = bytes_of(r->meta, r->header.meta_bytes)};
 }
 
 enum err snapshot_reader_verify(struct snapshot_reader *r, const struct fs_port *fs,
                                 struct store_pos last, uint64_t cluster_id,
-                                struct store_snapshot *known, struct why *why)
+                                struct store_snapshot *info, struct errmsg *errmsg)
 {
     char name[SNAPSHOT_NAME_BYTES];
     snapshot_name(last, name);
-    enum err err = snapshot_reader_open(r, fs, name, cluster_id, why);
+    enum err err = snapshot_reader_open(r, fs, name, cluster_id, errmsg);
     if (err == ERR_OK && (r->header.last.index != last.index || r->header.last.term != last.term)) {
-        err = err_why(why, ERR_CORRUPT, "%s/%s is not the snapshot that its name says", r->path,
-                      name);
+        err = err_format(errmsg, ERR_CORRUPT, "the contents of %s/%s do not match its name",
+                         r->path, name);
     }
     bool end = false;
     while (err == ERR_OK && !end) {
         struct bytes pairs;
-        err = snapshot_reader_next(r, &pairs, &end, why);
+        err = snapshot_reader_next(r, &pairs, &end, errmsg);
     }
     if (err == ERR_OK) {
-        snapshot_reader_describe(r, known);
+        snapshot_reader_describe(r, info);
     }
     return err;
 }

@@ -1,6 +1,5 @@
-/* A snapshot comes in: its chunks go to one file, which is verified as a whole after the last, a
- * block a job. Installing it: the file gets its name and the log begins after it, both in the job
- * of a batch, in order with the writes. */
+/* Receives snapshot chunks into a single file and then verifies it, one block per job. Installation
+ * renames the file and restarts the log within a write batch, which orders it with other writes. */
 #include <stddef.h>
 
 #include "base/assert.h"
@@ -8,12 +7,12 @@
 
 enum { SYNC_BYTES = 1 << 20 }; /* as in snapshot_writer.c */
 
-static struct store_receive *receive_of(struct executor_job *job)
+static struct store_receive *request_from_job(struct executor_job *job)
 {
     return (struct store_receive *)((char *)job - offsetof(struct store_receive, job));
 }
 
-/* ---- a chunk, on the disk thread ------------------------------------------------------------ */
+/* ---- Writing chunks (disk thread) ------------------------------------------------------------ */
 
 static void close_file(struct receiver *r)
 {
@@ -23,16 +22,16 @@ static void close_file(struct receiver *r)
     }
 }
 
-static void drop(struct receiver *r)
+static void discard_incoming(struct receiver *r)
 {
     const struct fs_port *fs = r->store->options.fs;
     close_file(r);
     r->last = (struct store_pos){0};
-    /* If it stays, the next start removes it. */
+    /* If this fails, the next startup removes the file. */
     fs->v->remove(fs->ctx, SNAPSHOT_INCOMING);
 }
 
-static enum err begin(struct receiver *r, struct store_pos last)
+static enum err create_incoming(struct receiver *r, struct store_pos last)
 {
     const struct fs_port *fs = r->store->options.fs;
     close_file(r);
@@ -43,7 +42,7 @@ static enum err begin(struct receiver *r, struct store_pos last)
             fs->v->open(fs->ctx, SNAPSHOT_INCOMING, FS_WRITE | FS_CREATE | FS_EXCLUSIVE, &r->file);
     }
     if (err == ERR_OK) {
-        err = fs->v->sync_dir(fs->ctx, "snapshot"); /* what is synced of it is found again */
+        err = fs->v->sync_dir(fs->ctx, "snapshot"); /* Allows resuming after a crash. */
     }
     if (err == ERR_OK) {
         r->last = last;
@@ -58,13 +57,13 @@ static enum err write_chunk(struct receiver *r, const struct store_receive *chun
     const struct fs_port *fs = r->store->options.fs;
     enum err err = ERR_OK;
     if (chunk->offset_bytes == 0) {
-        err = begin(r, chunk->last);
+        err = create_incoming(r, chunk->last);
     }
     if (err == ERR_OK && chunk->bytes.size > 0) {
-        struct bytes piece = slice_bytes(chunk->bytes);
-        err = fs->v->write(r->file, chunk->offset_bytes, &piece, 1);
-        r->bytes += piece.size;
-        r->unsynced += piece.size;
+        struct bytes data = slice_bytes(chunk->bytes);
+        err = fs->v->write(r->file, chunk->offset_bytes, &data, 1);
+        r->bytes += data.size;
+        r->unsynced += data.size;
     }
     if (err == ERR_OK && (chunk->end || r->unsynced >= SYNC_BYTES)) {
         err = fs->v->sync(r->file);
@@ -76,7 +75,7 @@ static enum err write_chunk(struct receiver *r, const struct store_receive *chun
     return err;
 }
 
-static bool continues(const struct receiver *r, const struct store_receive *chunk)
+static bool is_next_chunk(const struct receiver *r, const struct store_receive *chunk)
 {
     return chunk->offset_bytes == 0 ||
            (r->file != NULL && r->last.index == chunk->last.index &&
@@ -85,67 +84,70 @@ static bool continues(const struct receiver *r, const struct store_receive *chun
 
 static void chunk_run(struct executor_job *job)
 {
-    struct store_receive *chunk = receive_of(job);
+    struct store_receive *chunk = request_from_job(job);
     struct receiver *r = &chunk->store->snapshots.receiver;
     const struct fs_port *fs = chunk->store->options.fs;
     if (chunk->err != ERR_OK) {
-        return; /* refused at once */
+        return; /* Rejected by store_receive(). */
     }
-    if (!continues(r, chunk)) {
-        chunk->err = err_why(&chunk->why, ERR_INVALID, "not the next chunk of this snapshot");
+    if (!is_next_chunk(r, chunk)) {
+        chunk->err = err_format(&chunk->errmsg, ERR_INVALID, "snapshot chunk is out of sequence");
         return;
     }
     chunk->err = write_chunk(r, chunk);
     if (chunk->err == ERR_OK) {
         return;
     }
-    drop(r);
-    if (err_passes(chunk->err)) { /* a descriptor is space, too: BUSY has another meaning here */
-        chunk->err = err_why(&chunk->why, ERR_NO_SPACE, "no space left for a snapshot (%s/%s)",
-                             fs->v->path(fs->ctx), SNAPSHOT_INCOMING);
+    discard_incoming(r);
+    if (err_is_transient(
+            chunk->err)) { /* Report as NO_SPACE, because BUSY has another meaning here. */
+        chunk->err =
+            err_format(&chunk->errmsg, ERR_NO_SPACE, "no space left for a snapshot (%s/%s)",
+                       fs->v->path(fs->ctx), SNAPSHOT_INCOMING);
     } else {
-        chunk->err = err_why(&chunk->why, ERR_IO, "writing %s/%s failed: check the disk",
-                             fs->v->path(fs->ctx), SNAPSHOT_INCOMING);
+        chunk->err = err_format(&chunk->errmsg, ERR_IO, "cannot write %s/%s; check the disk",
+                                fs->v->path(fs->ctx), SNAPSHOT_INCOMING);
     }
 }
 
-void snapshot_drop_overtaken(struct store *s, struct store_pos saved)
+void snapshot_drop_superseded(struct store *s, struct store_pos saved)
 {
     struct receiver *r = &s->snapshots.receiver;
-    /* Once whole its file is closed, and it is the loop that says what becomes of it. */
+    /* A complete file is already closed and belongs to the event loop. */
     if (r->file != NULL && r->last.index <= saved.index) {
-        drop(r);
+        discard_incoming(r);
     }
 }
 
 /* ---- verifying ------------------------------------------------------------------------------ */
 
-static enum err verify_some(struct receiver *r)
+static enum err verify_block(struct receiver *r)
 {
     const struct store *s = r->store;
-    struct why *why = &r->outcome.why;
-    if (r->reader.about == NULL) {
+    struct errmsg *errmsg = &r->outcome.errmsg;
+    if (r->reader.meta == NULL) {
         enum err err = snapshot_reader_open(&r->reader, s->options.fs, SNAPSHOT_INCOMING,
-                                            s->identity.cluster_id, why);
+                                            s->identity.cluster_id, errmsg);
         if (err != ERR_OK) {
             return err;
         }
         const struct store_pos last = r->reader.header.last;
         if (last.index != r->last.index || last.term != r->last.term) {
-            return err_why(why, ERR_CORRUPT, "the snapshot that came in is not the one announced");
+            return err_format(errmsg, ERR_CORRUPT,
+                              "the received snapshot does not match the announced position");
         }
     }
     struct bytes pairs;
-    return snapshot_reader_next(&r->reader, &pairs, &r->verified, why);
+    return snapshot_reader_next(&r->reader, &pairs, &r->verified, errmsg);
 }
 
 static void verify_run(struct executor_job *job)
 {
     struct receiver *r = (struct receiver *)((char *)job - offsetof(struct receiver, job));
     r->verified = false;
-    r->outcome.err = verify_some(r);
+    r->outcome.err = verify_block(r);
     if (r->outcome.err != ERR_OK) {
-        drop(r);
+        discard_incoming(r);
     }
 }
 
@@ -155,8 +157,8 @@ static void verify_done(struct executor_job *job)
     struct store *s = r->store;
     if (s->status.failed) {
         r->outcome.err = ERR_IO;
-    } else if (r->outcome.err == ERR_OK && r->cancelled) {
-        r->outcome.err = ERR_CANCELLED; /* the file goes when the next comes in, or at a start */
+    } else if (r->outcome.err == ERR_OK && r->canceled) {
+        r->outcome.err = ERR_CANCELLED; /* The next transfer or startup removes the file. */
     }
     if (r->outcome.err == ERR_OK && !r->verified) {
         executor_submit(s->options.disk, &r->job);
@@ -164,30 +166,30 @@ static void verify_done(struct executor_job *job)
     }
     struct store_receive *request = r->request;
     r->request = NULL;
-    r->phase = RECEIVE_PARTS;
+    r->phase = RECEIVE_CHUNKS;
     if (r->outcome.err == ERR_OK) {
-        struct store_snapshot known;
-        snapshot_reader_describe(&r->reader, &known);
-        r->whole = snapshots_add(s, &known);
-        r->whole->holds++; /* by being what is incoming */
-        r->phase = RECEIVE_WHOLE;
+        struct store_snapshot info;
+        snapshot_reader_describe(&r->reader, &info);
+        r->complete = snapshots_add(s, &info);
+        r->complete->pins++; /* Reference held by the receiver. */
+        r->phase = RECEIVE_COMPLETE;
     }
     snapshot_reader_close(&r->reader);
     request->err = r->outcome.err;
-    request->why = r->outcome.why;
+    request->errmsg = r->outcome.errmsg;
     request->done(request);
 }
 
-/* ---- the loop's side ------------------------------------------------------------------------ */
+/* ---- Event loop side ------------------------------------------------------------------------- */
 
 static void chunk_done(struct executor_job *job)
 {
-    struct store_receive *chunk = receive_of(job);
+    struct store_receive *chunk = request_from_job(job);
     struct store *s = chunk->store;
     struct receiver *r = &s->snapshots.receiver;
     r->chunks_running--;
     if (chunk->err == ERR_IO) {
-        store_fail(s, chunk->err, &chunk->why);
+        store_fail(s, chunk->err, &chunk->errmsg);
     }
     if (s->status.failed) {
         chunk->err = ERR_IO;
@@ -199,7 +201,7 @@ static void chunk_done(struct executor_job *job)
         return;
     }
     if (chunk->end && chunk->err != ERR_BUSY) {
-        r->phase = RECEIVE_PARTS;
+        r->phase = RECEIVE_CHUNKS;
     }
     chunk->done(chunk);
 }
@@ -212,10 +214,10 @@ void store_receive(struct store *s, struct store_receive *chunk)
     ASSERT(chunk->last.term > 0);
     chunk->store = s;
     chunk->job = (struct executor_job){.run = chunk_run, .done = chunk_done};
-    chunk->err = r->phase == RECEIVE_PARTS ? ERR_OK : ERR_BUSY;
+    chunk->err = r->phase == RECEIVE_CHUNKS ? ERR_OK : ERR_BUSY;
     if (chunk->err == ERR_OK) {
-        r->cancelled = false;
-        r->phase = chunk->end ? RECEIVE_VERIFY : RECEIVE_PARTS;
+        r->canceled = false;
+        r->phase = chunk->end ? RECEIVE_VERIFY : RECEIVE_CHUNKS;
     }
     r->chunks_running++;
     executor_submit(s->options.disk, &chunk->job);
@@ -224,15 +226,15 @@ void store_receive(struct store *s, struct store_receive *chunk)
 const struct store_snapshot *store_incoming(const struct store *s)
 {
     const struct receiver *r = &s->snapshots.receiver;
-    return r->whole != NULL ? &r->whole->known : NULL;
+    return r->complete != NULL ? &r->complete->info : NULL;
 }
 
-/* Take the verified snapshot out of the receiver. */
-static struct snapshot_file *take_whole(struct receiver *r)
+/* Detaches the verified snapshot from the receiver. */
+static struct snapshot_file *detach_verified(struct receiver *r)
 {
-    struct snapshot_file *file = r->whole;
-    r->whole = NULL;
-    r->phase = RECEIVE_PARTS;
+    struct snapshot_file *file = r->complete;
+    r->complete = NULL;
+    r->phase = RECEIVE_CHUNKS;
     return file;
 }
 
@@ -240,14 +242,15 @@ void store_drop_incoming(struct store *s)
 {
     struct receiver *r = &s->snapshots.receiver;
     ASSERT(s->snapshots.install == NULL);
-    ASSERT(r->whole != NULL);
-    /* The file goes when the next comes in, or at the next start. */
-    snapshots_release(s, take_whole(r));
+    ASSERT(r->complete != NULL);
+    /* The next transfer or startup removes the file. */
+    snapshots_release(s, detach_verified(r));
 }
 
 /* ---- installing ----------------------------------------------------------------------------- */
 
-enum err snapshot_publish_incoming(const struct fs_port *fs, struct store_pos last, struct why *why)
+enum err snapshot_publish_incoming(const struct fs_port *fs, struct store_pos last,
+                                   struct errmsg *errmsg)
 {
     char name[SNAPSHOT_NAME_BYTES];
     snapshot_name(last, name);
@@ -255,50 +258,51 @@ enum err snapshot_publish_incoming(const struct fs_port *fs, struct store_pos la
     if (err == ERR_OK && fs->v->sync_dir(fs->ctx, "snapshot") != ERR_OK) {
         err = ERR_IO;
     }
-    if (err_passes(err)) {
-        return err_why(why, err, "no space to rename a snapshot in %s/snapshot",
-                       fs->v->path(fs->ctx));
+    if (err_is_transient(err)) {
+        return err_format(errmsg, err, "no space to rename a snapshot in %s/snapshot",
+                          fs->v->path(fs->ctx));
     }
     return err == ERR_OK ? ERR_OK
-                         : err_why(why, ERR_IO, "renaming %s/%s failed: check the disk",
-                                   fs->v->path(fs->ctx), SNAPSHOT_INCOMING);
+                         : err_format(errmsg, ERR_IO, "cannot rename %s/%s; check the disk",
+                                      fs->v->path(fs->ctx), SNAPSHOT_INCOMING);
 }
 
-void snapshot_install_done(struct store *s, enum err err, const struct why *why)
+void snapshot_install_done(struct store *s, enum err err, const struct errmsg *errmsg)
 {
     struct store_install *install = s->snapshots.install;
     s->snapshots.install = NULL;
     if (err == ERR_OK) {
-        struct snapshot_file *file = take_whole(&s->snapshots.receiver);
+        struct snapshot_file *file = detach_verified(&s->snapshots.receiver);
         file->named = true;
-        snapshots_put_in_place(s, file);
+        snapshots_set_current(s, file);
         snapshots_release(s, file);
     }
     install->err = err;
-    install->why = *why;
+    install->errmsg = *errmsg;
     install->done(install);
 }
 
-static void refusal_run(struct executor_job *job)
+static void rejection_run(struct executor_job *job)
 {
     (void)job;
 }
 
-static void refusal_done(struct executor_job *job)
+static void rejection_done(struct executor_job *job)
 {
-    const struct why why = {.text = "the disk failed before"};
-    snapshot_install_done(((struct refusal_job *)job)->store, ERR_IO, &why);
+    const struct errmsg errmsg = {.text = "the disk has already failed"};
+    snapshot_install_done(((struct rejection_job *)job)->store, ERR_IO, &errmsg);
 }
 
-/* ---- life ----------------------------------------------------------------------------------- */
+/* ---- Lifecycle ------------------------------------------------------------------------------- */
 
 void snapshot_receive_init(struct store *s)
 {
     struct receiver *r = &s->snapshots.receiver;
     r->store = s;
     r->job = (struct executor_job){.run = verify_run, .done = verify_done};
-    s->snapshots.refusal.store = s;
-    s->snapshots.refusal.job = (struct executor_job){.run = refusal_run, .done = refusal_done};
+    s->snapshots.rejection.store = s;
+    s->snapshots.rejection.job =
+        (struct executor_job){.run = rejection_run, .done = rejection_done};
 }
 
 void snapshot_receive_close(struct store *s)

@@ -1,6 +1,5 @@
-/* What had come in of a snapshot before a restart: its sound beginning is kept, so that the
- * transfer goes on there. A file that lost some of its sectors in a crash is sound up to the first
- * block that does not match its checksum; what follows comes in again. */
+/* Resumes a snapshot transfer after a restart. The file is kept up to its first invalid block, and
+ * the remainder is received again. */
 #include <stdlib.h>
 
 #include "base/alloc.h"
@@ -8,31 +7,31 @@
 
 enum { COPY_BYTES = 1 << 20 };
 
-/* The header and all blocks that are sound. Never the footer: the last chunk always comes in, and
- * makes the whole be verified. Errors: what makes it worth nothing, or ERR_IO. */
-static enum err find_sound(const struct store *s, struct store_pos *last, uint64_t *bytes,
-                           struct why *why)
+/* Finds the size of the valid prefix. The footer is excluded so that a final chunk always arrives
+ * and triggers verification. Errors other than ERR_IO mean that the file is unusable. */
+static enum err find_valid_prefix(const struct store *s, struct store_pos *last, uint64_t *bytes,
+                                  struct errmsg *errmsg)
 {
     struct snapshot_reader r;
     struct bytes pairs;
     bool end = false;
     enum err err =
-        snapshot_reader_open(&r, s->options.fs, SNAPSHOT_INCOMING, s->identity.cluster_id, why);
+        snapshot_reader_open(&r, s->options.fs, SNAPSHOT_INCOMING, s->identity.cluster_id, errmsg);
     if (err != ERR_OK) {
         return err;
     }
     *last = r.header.last;
     do {
         *bytes = r.at;
-        err = snapshot_reader_next(&r, &pairs, &end, why);
+        err = snapshot_reader_next(&r, &pairs, &end, errmsg);
     } while (err == ERR_OK && !end);
     snapshot_reader_close(&r);
     return err == ERR_CORRUPT ? ERR_OK : err;
 }
 
-/* Writes it again where it stands. A sync may have failed before the restart: what it should have
- * made durable can still be read, but no later sync would make it so. */
-static enum err write_again(struct fs_file *file, const struct fs_port *fs, uint64_t bytes)
+/* Rewrites the data in place. If a sync failed before the restart, the data may be readable, but
+ * another sync alone would not make it durable. */
+static enum err rewrite_prefix(struct fs_file *file, const struct fs_port *fs, uint64_t bytes)
 {
     uint8_t *data = alloc_bytes(COPY_BYTES);
     enum err err = ERR_OK;
@@ -43,9 +42,9 @@ static enum err write_again(struct fs_file *file, const struct fs_port *fs, uint
         if (err == ERR_OK && got < size) {
             err = ERR_IO;
         }
-        struct bytes piece = bytes_of(data, size);
+        struct bytes chunk = bytes_of(data, size);
         if (err == ERR_OK) {
-            err = fs->v->write(file, at, &piece, 1);
+            err = fs->v->write(file, at, &chunk, 1);
         }
         if (err == ERR_OK) {
             err = fs->v->sync(file);
@@ -56,49 +55,49 @@ static enum err write_again(struct fs_file *file, const struct fs_port *fs, uint
     return err;
 }
 
-/* Is it of use still? A leader sends only what the log does not hold. */
-static bool is_wanted(const struct store *s, struct store_pos last)
+/* Returns true if neither the log nor the current snapshot covers last. */
+static bool is_still_needed(const struct store *s, struct store_pos last)
 {
     const struct wal *w = &s->wal;
-    bool held = last.index <= w->last.index &&
-                (last.index <= w->base.index || wal_index_term(w, last.index) == last.term);
-    return !held && last.index > store_snapshot(s)->last.index;
+    bool in_log = last.index <= w->last.index &&
+                  (last.index <= w->base.index || wal_index_term(w, last.index) == last.term);
+    return !in_log && last.index > store_snapshot(s)->last.index;
 }
 
-enum err snapshots_resume(struct store *s, struct why *why)
+enum err snapshots_resume(struct store *s, struct errmsg *errmsg)
 {
     const struct fs_port *fs = s->options.fs;
     struct receiver *r = &s->snapshots.receiver;
     struct store_pos last;
     uint64_t bytes;
-    struct why reason = {{0}};
-    enum err err = find_sound(s, &last, &bytes, &reason);
+    struct errmsg reason = {{0}};
+    enum err err = find_valid_prefix(s, &last, &bytes, &reason);
     if (err == ERR_IO) {
-        return err_why(why, err, "%s", reason.text);
+        return err_format(errmsg, err, "%s", reason.text);
     }
-    if (err != ERR_OK || !is_wanted(s, last)) {
-        return ERR_OK; /* it is cleared away with what else was left over */
+    if (err != ERR_OK || !is_still_needed(s, last)) {
+        return ERR_OK; /* The file is removed with the other temporary files. */
     }
     struct fs_file *file;
     err = fs->v->open(fs->ctx, SNAPSHOT_INCOMING, FS_WRITE, &file);
     if (err != ERR_OK) {
-        return err_why(why, err, "opening %s/%s failed: %s", fs->v->path(fs->ctx),
-                       SNAPSHOT_INCOMING, err_message(err));
+        return err_format(errmsg, err, "cannot open %s/%s: %s", fs->v->path(fs->ctx),
+                          SNAPSHOT_INCOMING, err_message(err));
     }
     err = fs->v->truncate(file, bytes);
     if (err == ERR_OK) {
-        err = write_again(file, fs, bytes);
+        err = rewrite_prefix(file, fs, bytes);
     }
     if (err != ERR_OK) {
         fs->v->close(file);
         return err == ERR_NO_SPACE ? ERR_OK
-                                   : err_why(why, err, "writing %s/%s failed: check the disk",
-                                             fs->v->path(fs->ctx), SNAPSHOT_INCOMING);
+                                   : err_format(errmsg, err, "cannot write %s/%s; check the disk",
+                                                fs->v->path(fs->ctx), SNAPSHOT_INCOMING);
     }
     r->file = file;
     r->last = last;
     r->bytes = bytes;
-    log_info(s->options.log, "found a part of a snapshot from before the restart",
-             log_u64("index", last.index), log_u64("bytes", bytes));
+    log_info(s->options.log, "found partially received snapshot", log_u64("index", last.index),
+             log_u64("bytes", bytes));
     return ERR_OK;
 }

@@ -1,27 +1,26 @@
-/* Saving: a root of the state becomes the snapshot in place, step by step. A step is handed to the
- * disk thread when the one before is done, so that batches of the log go in between. */
+/* Saves a snapshot as a sequence of short disk jobs, so that log writes can run between them. */
 #include "base/assert.h"
 #include "store/store_internal.h"
 
-/* Put the snapshot in place, but only once its last entry is durable in the log. So a node that
- * starts finds a snapshot beyond its log only if that was being installed. */
+/* Publishes the snapshot once its last entry is durable in the log. A snapshot ahead of the log at
+ * startup therefore always indicates an interrupted installation. */
 static void publish(struct save_job *j)
 {
     const struct wal *w = &j->store->wal;
     struct store_pos last = j->writer.header.last;
     j->published = false;
     if (w->base.index >= last.index) {
-        j->outcome.err = ERR_EXISTS; /* a newer one was installed meanwhile */
+        j->outcome.err = ERR_EXISTS; /* A newer snapshot was installed in the meantime. */
         return;
     }
     if (w->last.index < last.index) {
         return;
     }
     ASSERT(wal_index_term(w, last.index) == last.term);
-    j->outcome.err = snapshot_writer_publish(&j->writer, &j->outcome.why);
+    j->outcome.err = snapshot_writer_publish(&j->writer, &j->outcome.errmsg);
     j->published = j->outcome.err == ERR_OK;
     if (j->published) {
-        snapshot_drop_overtaken(j->store, last);
+        snapshot_drop_superseded(j->store, last);
     }
 }
 
@@ -31,7 +30,7 @@ static void save_run(struct executor_job *job)
     j->outcome.err = ERR_OK;
     switch (j->step) {
     case SAVE_WRITE:
-        j->outcome.err = snapshot_writer_step(&j->writer, &j->whole, &j->outcome.why);
+        j->outcome.err = snapshot_writer_step(&j->writer, &j->complete, &j->outcome.errmsg);
         break;
     case SAVE_PUBLISH:
         publish(j);
@@ -44,45 +43,45 @@ static void save_run(struct executor_job *job)
     }
 }
 
-static void finish(struct save_job *j, enum err err)
+static void finish_save(struct save_job *j, enum err err)
 {
     struct store_save *request = j->request;
     snapshot_writer_close(&j->writer);
     j->request = NULL;
     request->err = err;
-    request->why = j->outcome.why;
+    request->errmsg = j->outcome.errmsg;
     request->done(request);
 }
 
-static void put_in_place(struct save_job *j)
+static void make_current(struct save_job *j)
 {
     struct store *s = j->store;
     const struct snapshot_header *h = &j->writer.header;
-    const struct store_snapshot known = {.last = h->last,
-                                         .bytes = j->writer.at,
-                                         .pairs = h->pairs,
-                                         .hash = h->hash,
-                                         .about = slice_bytes(j->writer.about)};
-    struct snapshot_file *file = snapshots_add(s, &known);
+    const struct store_snapshot info = {.last = h->last,
+                                        .bytes = j->writer.at,
+                                        .pairs = h->pairs,
+                                        .hash = h->hash,
+                                        .meta = slice_bytes(j->writer.meta)};
+    struct snapshot_file *file = snapshots_add(s, &info);
     file->named = true;
     if (store_snapshot(s)->last.index < h->last.index) {
-        snapshots_put_in_place(s, file);
-        finish(j, ERR_OK);
+        snapshots_set_current(s, file);
+        finish_save(j, ERR_OK);
         return;
     }
-    file->holds++;
-    snapshots_release(s, file); /* it came too late */
-    finish(j, ERR_EXISTS);
+    file->pins++;
+    snapshots_release(s, file); /* Already superseded. */
+    finish_save(j, ERR_EXISTS);
 }
 
-/* Why the save must end now; ERR_OK: it goes on. */
-static enum err objection(const struct save_job *j)
+/* Returns the reason to abort the save, or ERR_OK to continue. */
+static enum err abort_reason(const struct save_job *j)
 {
     const struct store *s = j->store;
     if (j->outcome.err != ERR_OK) {
         return j->outcome.err;
     }
-    if (j->cancelled) {
+    if (j->canceled) {
         return ERR_CANCELLED;
     }
     if (store_snapshot(s)->last.index >= j->writer.header.last.index) {
@@ -97,26 +96,26 @@ static void save_done(struct executor_job *job)
     struct save_job *j = (struct save_job *)job;
     struct store *s = j->store;
     if (j->outcome.err == ERR_IO) {
-        store_fail(s, j->outcome.err, &j->outcome.why);
+        store_fail(s, j->outcome.err, &j->outcome.errmsg);
     }
     if (s->status.failed) {
-        finish(j, ERR_IO);
+        finish_save(j, ERR_IO);
         return;
     }
     if (j->step == SAVE_DISCARD || j->step == SAVE_NOTHING) {
-        finish(j, j->verdict);
+        finish_save(j, j->verdict);
         return;
     }
     if (j->step == SAVE_PUBLISH && j->published) {
-        put_in_place(j);
+        make_current(j);
         return;
     }
-    j->verdict = objection(j);
+    j->verdict = abort_reason(j);
     if (j->verdict != ERR_OK) {
         j->step = SAVE_DISCARD;
     } else if (j->step == SAVE_PUBLISH) {
-        ASSERT(s->status.queued_writes > 0); /* else it would wait for ever */
-    } else if (j->whole) {
+        ASSERT(s->status.queued_writes > 0); /* Otherwise the job would retry forever. */
+    } else if (j->complete) {
         j->step = SAVE_PUBLISH;
     }
     executor_submit(s->options.disk, &j->job);
@@ -128,13 +127,13 @@ void store_save(struct store *s, struct store_save *save)
     ASSERT(s->snapshots.enabled);
     ASSERT(!store_saving(s));
     j->request = save;
-    j->cancelled = false;
+    j->canceled = false;
     j->outcome = (struct outcome){.err = ERR_OK};
     j->verdict = store_snapshot(s)->last.index >= save->last.index ? ERR_EXISTS : ERR_OK;
     j->step = j->verdict == ERR_OK ? SAVE_WRITE : SAVE_NOTHING;
     if (j->step == SAVE_WRITE) {
         snapshot_writer_init(&j->writer, s->options.fs, s->identity.cluster_id, save->last,
-                             save->about, save->root);
+                             save->meta, save->root);
     }
     executor_submit(s->options.disk, &j->job);
 }
@@ -146,8 +145,8 @@ bool store_saving(const struct store *s)
 
 void store_cancel(struct store *s)
 {
-    s->snapshots.save.cancelled = true;
-    s->snapshots.receiver.cancelled = true;
+    s->snapshots.save.canceled = true;
+    s->snapshots.receiver.canceled = true;
 }
 
 void snapshot_save_init(struct store *s)

@@ -1,15 +1,15 @@
-/* Reading a snapshot piece by piece, to send it to another node. */
+/* Reads snapshot chunks for sending to another node. */
 #include <stddef.h>
 
 #include "base/assert.h"
 #include "store/store_internal.h"
 
-static struct store_piece *piece_of(struct executor_job *job)
+static struct store_read_chunk *request_from_job(struct executor_job *job)
 {
-    return (struct store_piece *)((char *)job - offsetof(struct store_piece, job));
+    return (struct store_read_chunk *)((char *)job - offsetof(struct store_read_chunk, job));
 }
 
-static enum err read_piece(struct store_piece *p, struct fs_file *file, const char *name)
+static enum err read_chunk(struct store_read_chunk *p, struct fs_file *file, const char *name)
 {
     const struct fs_port *fs = p->store->options.fs;
     uint64_t left = p->held->bytes - p->offset_bytes;
@@ -18,9 +18,10 @@ static enum err read_piece(struct store_piece *p, struct fs_file *file, const ch
     size_t got;
     enum err err = fs->v->read(file, p->offset_bytes, block->data, size, &got);
     if (err != ERR_OK) {
-        err_why(&p->why, err, "reading %s/%s failed: check the disk", fs->v->path(fs->ctx), name);
+        err_format(&p->errmsg, err, "cannot read %s/%s; check the disk", fs->v->path(fs->ctx),
+                   name);
     } else if (got < size) {
-        err = err_why(&p->why, ERR_CORRUPT, "%s/%s is cut short", fs->v->path(fs->ctx), name);
+        err = err_format(&p->errmsg, ERR_CORRUPT, "%s/%s is truncated", fs->v->path(fs->ctx), name);
     }
     if (err != ERR_OK) {
         blob_unref(block);
@@ -31,39 +32,39 @@ static enum err read_piece(struct store_piece *p, struct fs_file *file, const ch
     return ERR_OK;
 }
 
-static void piece_run(struct executor_job *job)
+static void chunk_run(struct executor_job *job)
 {
-    struct store_piece *p = piece_of(job);
+    struct store_read_chunk *p = request_from_job(job);
     const struct fs_port *fs = p->store->options.fs;
     char name[SNAPSHOT_NAME_BYTES];
     snapshot_name(p->held->last, name);
     struct fs_file *file;
     p->err = fs->v->open(fs->ctx, name, FS_READ, &file);
     if (p->err != ERR_OK) {
-        err_why(&p->why, p->err, "opening %s/%s failed: check the disk", fs->v->path(fs->ctx),
-                name);
+        err_format(&p->errmsg, p->err, "cannot open %s/%s; check the disk", fs->v->path(fs->ctx),
+                   name);
         return;
     }
-    p->err = read_piece(p, file, name);
+    p->err = read_chunk(p, file, name);
     fs->v->close(file);
 }
 
-static void piece_done(struct executor_job *job)
+static void chunk_done(struct executor_job *job)
 {
-    struct store_piece *p = piece_of(job);
+    struct store_read_chunk *p = request_from_job(job);
     p->store->snapshots.reads_running--;
     p->done(p);
 }
 
-void store_piece(struct store *s, struct store_piece *piece)
+void store_read_chunk(struct store *s, struct store_read_chunk *chunk)
 {
-    ASSERT(piece->held != NULL);
-    ASSERT(piece->offset_bytes <= piece->held->bytes);
-    ASSERT(piece->bytes_max > 0);
-    ASSERT(piece->bytes.owner == NULL);
-    piece->store = s;
-    piece->end = false;
-    piece->job = (struct executor_job){.run = piece_run, .done = piece_done};
+    ASSERT(chunk->held != NULL);
+    ASSERT(chunk->offset_bytes <= chunk->held->bytes);
+    ASSERT(chunk->bytes_max > 0);
+    ASSERT(chunk->bytes.owner == NULL);
+    chunk->store = s;
+    chunk->end = false;
+    chunk->job = (struct executor_job){.run = chunk_run, .done = chunk_done};
     s->snapshots.reads_running++;
-    executor_submit(s->options.disk, &piece->job);
+    executor_submit(s->options.disk, &chunk->job);
 }

@@ -3,21 +3,20 @@
 #include "base/assert.h"
 
 enum {
-    /* Written by one step. */
+    /* Maximum bytes written per step. */
     STEP_BYTES = 256 << 10,
-    /* A sync waits for this much at most, and so does a batch of the log behind it. Left to the
-     * end, all of a large snapshot would be written by one sync of seconds. */
+    /* Sync interval. A single final sync of a large snapshot could block log writes for seconds. */
     SYNC_BYTES = 1 << 20,
 };
 
 void snapshot_writer_init(struct snapshot_writer *w, const struct fs_port *fs, uint64_t cluster_id,
-                          struct store_pos last, struct bytes about,
+                          struct store_pos last, struct bytes meta,
                           const struct state_snapshot *root)
 {
     ASSERT(last.index > 0);
     ASSERT(last.term > 0);
-    ASSERT(about.size <= STORE_ABOUT_BYTES_MAX);
-    *w = (struct snapshot_writer){.fs = fs, .root = root, .about = slice_copy(about)};
+    ASSERT(meta.size <= STORE_META_BYTES_MAX);
+    *w = (struct snapshot_writer){.fs = fs, .root = root, .meta = slice_copy(meta)};
     w->header = (struct snapshot_header){.cluster_id = cluster_id,
                                          .last = last,
                                          .pairs = state_snapshot_count(root),
@@ -37,27 +36,27 @@ void snapshot_writer_close(struct snapshot_writer *w)
 {
     close_file(w);
     buffer_close(&w->staged);
-    slice_close(&w->about);
+    slice_close(&w->meta);
     XXH3_freeState(w->check);
     *w = (struct snapshot_writer){0};
 }
 
-static enum err failed(const struct snapshot_writer *w, enum err err, struct why *why)
+static enum err write_error(const struct snapshot_writer *w, enum err err, struct errmsg *errmsg)
 {
     char name[SNAPSHOT_NAME_BYTES];
-    snapshot_new_name(w->header.last, name);
+    snapshot_temp_name(w->header.last, name);
     const char *path = w->fs->v->path(w->fs->ctx);
     if (err == ERR_NO_SPACE) {
-        return err_why(why, err, "no space left for a snapshot (%s/%s)", path, name);
+        return err_format(errmsg, err, "no space left for a snapshot (%s/%s)", path, name);
     }
-    if (err_passes(err)) {
-        return err_why(why, err, "no snapshot can be written to %s/%s for now: %s", path, name,
-                       err_message(err));
+    if (err_is_transient(err)) {
+        return err_format(errmsg, err, "temporarily unable to write snapshot %s/%s: %s", path, name,
+                          err_message(err));
     }
-    return err_why(why, ERR_IO, "writing %s/%s failed: check the disk", path, name);
+    return err_format(errmsg, ERR_IO, "cannot write %s/%s; check the disk", path, name);
 }
 
-/* ---- what comes next ------------------------------------------------------------------------ */
+/* ---- Staging --------------------------------------------------------------------------------- */
 
 static void count_staged(struct snapshot_writer *w, size_t checked)
 {
@@ -69,10 +68,10 @@ static void count_staged(struct snapshot_writer *w, size_t checked)
 static void stage_header(struct snapshot_writer *w)
 {
     uint8_t header[SNAPSHOT_HEADER_BYTES];
-    snapshot_header_encode(&w->header, slice_bytes(w->about), header);
+    snapshot_header_encode(&w->header, slice_bytes(w->meta), header);
     buffer_clear(&w->staged);
     buffer_add(&w->staged, header, sizeof header);
-    buffer_add_bytes(&w->staged, slice_bytes(w->about));
+    buffer_add_bytes(&w->staged, slice_bytes(w->meta));
     count_staged(w, w->staged.size);
 }
 
@@ -103,11 +102,11 @@ static void stage_footer(struct snapshot_writer *w)
 
 /* ---- steps ---------------------------------------------------------------------------------- */
 
-static enum err begin(struct snapshot_writer *w)
+static enum err create_file(struct snapshot_writer *w)
 {
     char name[SNAPSHOT_NAME_BYTES];
-    snapshot_new_name(w->header.last, name);
-    /* One whose sync failed is not written again: what it holds is anybody's guess. */
+    snapshot_temp_name(w->header.last, name);
+    /* Do not reuse a leftover file, because its contents are undefined after a failed sync. */
     enum err err = w->fs->v->remove(w->fs->ctx, name);
     if (err == ERR_OK || err == ERR_NOT_FOUND) {
         err = w->fs->v->open(w->fs->ctx, name, FS_WRITE | FS_CREATE | FS_EXCLUSIVE, &w->file);
@@ -123,59 +122,59 @@ static enum err begin(struct snapshot_writer *w)
     return ERR_OK;
 }
 
-static enum err write_some(struct snapshot_writer *w)
+static enum err write_staged(struct snapshot_writer *w)
 {
     size_t left = w->staged.size - w->staged_written;
-    struct bytes piece =
+    struct bytes chunk =
         bytes_of(w->staged.data + w->staged_written, left < STEP_BYTES ? left : STEP_BYTES);
-    enum err err = w->fs->v->write(w->file, w->at - left, &piece, 1);
-    w->staged_written += piece.size;
-    w->unsynced += piece.size;
+    enum err err = w->fs->v->write(w->file, w->at - left, &chunk, 1);
+    w->staged_written += chunk.size;
+    w->unsynced += chunk.size;
     return err;
 }
 
-enum err snapshot_writer_step(struct snapshot_writer *w, bool *whole, struct why *why)
+enum err snapshot_writer_step(struct snapshot_writer *w, bool *complete, struct errmsg *errmsg)
 {
     enum err err = ERR_OK;
-    *whole = false;
+    *complete = false;
     bool all_written = w->staged_written == w->staged.size;
     if (w->file == NULL) {
-        err = begin(w);
+        err = create_file(w);
     } else if (w->unsynced >= SYNC_BYTES || (all_written && w->sealed)) {
         err = w->fs->v->sync(w->file);
         w->unsynced = 0;
-        *whole = err == ERR_OK && all_written && w->sealed;
+        *complete = err == ERR_OK && all_written && w->sealed;
     } else {
         if (all_written && w->more) {
             stage_block(w);
         } else if (all_written) {
             stage_footer(w);
         }
-        err = write_some(w);
+        err = write_staged(w);
     }
-    if (*whole) {
+    if (*complete) {
         close_file(w);
     }
-    return err == ERR_OK ? ERR_OK : failed(w, err, why);
+    return err == ERR_OK ? ERR_OK : write_error(w, err, errmsg);
 }
 
-enum err snapshot_writer_publish(struct snapshot_writer *w, struct why *why)
+enum err snapshot_writer_publish(struct snapshot_writer *w, struct errmsg *errmsg)
 {
     char new_name[SNAPSHOT_NAME_BYTES], name[SNAPSHOT_NAME_BYTES];
-    snapshot_new_name(w->header.last, new_name);
+    snapshot_temp_name(w->header.last, new_name);
     snapshot_name(w->header.last, name);
     enum err err = w->fs->v->rename(w->fs->ctx, new_name, name);
     if (err == ERR_OK && w->fs->v->sync_dir(w->fs->ctx, "snapshot") != ERR_OK) {
         err = ERR_IO;
     }
-    return err == ERR_OK ? ERR_OK : failed(w, err, why);
+    return err == ERR_OK ? ERR_OK : write_error(w, err, errmsg);
 }
 
 void snapshot_writer_discard(struct snapshot_writer *w)
 {
     char name[SNAPSHOT_NAME_BYTES];
-    snapshot_new_name(w->header.last, name);
+    snapshot_temp_name(w->header.last, name);
     close_file(w);
-    /* If it stays, the next start removes it. */
+    /* If this fails, the next startup removes the file. */
     w->fs->v->remove(w->fs->ctx, name);
 }

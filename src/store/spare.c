@@ -1,11 +1,11 @@
-/* Segments come and go.
+/* Segment rotation and recycling.
  *
- * A new segment takes the place of a spare: a file of full size, allocated, so that what is written
- * to it cannot run out of space, and written with zeroes, because the first write to a block that
- * was only allocated has to change the file system's tables: half as much again for each sync.
- * Zeroes are written while the disk has little to do: store.c. A segment that is no longer needed
- * becomes a spare as it is. The header is synced before the file gets the name of a segment: a file
- * of that name without a valid header is damage. */
+ * New segments are made from spare files. A spare is preallocated so that writes cannot run out of
+ * space. It is also zero-filled while the disk is idle, because the first write to an unwritten
+ * extent updates file system metadata and makes a sync about 50% slower. Obsolete segments become
+ * spares without being cleared.
+ *
+ * The header is synced before the rename, so a segment file without a valid header is corrupt. */
 #include <inttypes.h>
 #include <stdlib.h>
 #include <string.h>
@@ -14,69 +14,69 @@
 #include "base/assert.h"
 #include "store/wal.h"
 
-enum { ZEROES_AT_ONCE = 256 << 10 };
+enum { ZERO_CHUNK_BYTES = 256 << 10 };
 
-static enum err spare_failed(const struct wal *w, enum err err, const char *what, uint64_t number,
-                             struct why *why)
+static enum err spare_error(const struct wal *w, enum err err, const char *operation,
+                            uint64_t number, struct errmsg *errmsg)
 {
     char name[SEGMENT_NAME_BYTES];
     spare_name(number, name);
     if (err == ERR_NO_SPACE) {
-        return err_why(why, err, "no space left for a segment of the log (%s/%s)",
-                       w->fs->v->path(w->fs->ctx), name);
+        return err_format(errmsg, err, "no space left for a log segment (%s/%s)",
+                          w->fs->v->path(w->fs->ctx), name);
     }
-    if (err_passes(err)) {
-        return err_why(why, err, "%s %s/%s failed: too many files are open, or memory is short",
-                       what, w->fs->v->path(w->fs->ctx), name);
+    if (err_is_transient(err)) {
+        return err_format(errmsg, err, "%s %s/%s failed: out of file descriptors or memory",
+                          operation, w->fs->v->path(w->fs->ctx), name);
     }
-    return err_why(why, err, "%s %s/%s failed: check the disk", what, w->fs->v->path(w->fs->ctx),
-                   name);
+    return err_format(errmsg, err, "%s %s/%s failed: check the disk", operation,
+                      w->fs->v->path(w->fs->ctx), name);
 }
 
-/* A file with room for size bytes; not yet written with zeroes. */
-static enum err create(struct wal *w, uint64_t number, uint64_t size, struct why *why)
+/* Creates and preallocates a spare without zero-filling it. */
+static enum err create_spare(struct wal *w, uint64_t number, uint64_t size, struct errmsg *errmsg)
 {
     char name[SEGMENT_NAME_BYTES];
     spare_name(number, name);
     struct fs_file *file;
     enum err err = w->fs->v->open(w->fs->ctx, name, FS_WRITE | FS_CREATE, &file);
     if (err != ERR_OK) {
-        return spare_failed(w, err, "creating", number, why);
+        return spare_error(w, err, "creating", number, errmsg);
     }
     err = w->fs->v->allocate(file, size);
     w->fs->v->close(file);
     if (err != ERR_OK) {
-        spare_failed(w, err, "allocating", number, why);
+        spare_error(w, err, "allocating", number, errmsg);
         w->fs->v->remove(w->fs->ctx, name);
     }
     return err;
 }
 
-static enum err zero_some(struct wal *w, struct wal_spare *spare, struct why *why)
+static enum err zero_next_chunk(struct wal *w, struct wal_spare *spare, struct errmsg *errmsg)
 {
-    static const uint8_t zeroes[ZEROES_AT_ONCE];
+    static const uint8_t zeroes[ZERO_CHUNK_BYTES];
     char name[SEGMENT_NAME_BYTES];
     spare_name(spare->number, name);
     struct fs_file *file;
     enum err err = w->fs->v->open(w->fs->ctx, name, FS_WRITE, &file);
     if (err != ERR_OK) {
-        return spare_failed(w, err, "opening", spare->number, why);
+        return spare_error(w, err, "opening", spare->number, errmsg);
     }
     uint64_t left = w->segment_bytes - spare->zeroed_bytes;
-    struct bytes piece = bytes_of(zeroes, left < sizeof zeroes ? (size_t)left : sizeof zeroes);
-    err = w->fs->v->write(file, spare->zeroed_bytes, &piece, 1);
+    struct bytes chunk = bytes_of(zeroes, left < sizeof zeroes ? (size_t)left : sizeof zeroes);
+    err = w->fs->v->write(file, spare->zeroed_bytes, &chunk, 1);
     if (err == ERR_OK) {
         err = w->fs->v->sync(file) == ERR_OK ? ERR_OK : ERR_IO;
     }
     w->fs->v->close(file);
     if (err != ERR_OK) {
-        return spare_failed(w, err, "writing", spare->number, why);
+        return spare_error(w, err, "writing", spare->number, errmsg);
     }
-    spare->zeroed_bytes += piece.size;
+    spare->zeroed_bytes += chunk.size;
     return ERR_OK;
 }
 
-/* ---- beginning a segment -------------------------------------------------------------------- */
+/* ---- Rotation -------------------------------------------------------------------------------- */
 
 static void fill_header(struct wal *w, struct segment_header *header)
 {
@@ -98,9 +98,9 @@ static void fill_header(struct wal *w, struct segment_header *header)
     }
 }
 
-/* The file with this name becomes the segment with this header. */
-static enum err begin(struct wal *w, const char *name, const struct segment_header *header,
-                      struct fs_file **file)
+/* Writes the header to a spare and renames it to a segment. */
+static enum err activate_spare(struct wal *w, const char *name, const struct segment_header *header,
+                               struct fs_file **file)
 {
     uint8_t page[SEGMENT_HEADER_BYTES];
     char new_name[SEGMENT_NAME_BYTES];
@@ -110,8 +110,8 @@ static enum err begin(struct wal *w, const char *name, const struct segment_head
     if (err != ERR_OK) {
         return err;
     }
-    struct bytes piece = bytes_of(page, sizeof page);
-    err = w->fs->v->write(*file, 0, &piece, 1);
+    struct bytes chunk = bytes_of(page, sizeof page);
+    err = w->fs->v->write(*file, 0, &chunk, 1);
     if (err == ERR_OK && w->fs->v->sync(*file) != ERR_OK) {
         err = ERR_IO;
     }
@@ -139,14 +139,14 @@ static void add_segment(struct wal *w, const struct segment_header *header, stru
     w->file = file;
 }
 
-enum err wal_rotate(struct wal *w, uint64_t bytes, struct why *why)
+enum err wal_rotate(struct wal *w, uint64_t bytes, struct errmsg *errmsg)
 {
     uint64_t size = SEGMENT_HEADER_BYTES + bytes;
     bool fits = size <= w->segment_bytes;
     bool use_spare = fits && w->spares_count > 0;
     uint64_t number = use_spare ? w->spares[0].number : w->spare_number;
     size = fits ? w->segment_bytes : size;
-    enum err err = use_spare ? ERR_OK : create(w, number, size, why);
+    enum err err = use_spare ? ERR_OK : create_spare(w, number, size, errmsg);
     if (err != ERR_OK) {
         return err;
     }
@@ -155,9 +155,9 @@ enum err wal_rotate(struct wal *w, uint64_t bytes, struct why *why)
     struct fs_file *file;
     spare_name(number, name);
     fill_header(w, &header);
-    err = begin(w, name, &header, &file);
+    err = activate_spare(w, name, &header, &file);
     if (err != ERR_OK) {
-        return spare_failed(w, err, "beginning a segment in", number, why);
+        return spare_error(w, err, "initializing a segment in", number, errmsg);
     }
     if (use_spare) {
         w->spares_count--;
@@ -169,10 +169,10 @@ enum err wal_rotate(struct wal *w, uint64_t bytes, struct why *why)
     return ERR_OK;
 }
 
-/* ---- ahead of time -------------------------------------------------------------------------- */
+/* ---- Background maintenance ------------------------------------------------------------------ */
 
-/* The oldest segment holds nothing that is still needed. What it says of term, vote and base is
- * also in the header of the next. */
+/* Returns true if the oldest segment has no live entries. The next segment's header repeats its
+ * term, vote and base. */
 static bool oldest_is_obsolete(const struct wal *w)
 {
     if (w->segments_count < 2) {
@@ -182,8 +182,9 @@ static bool oldest_is_obsolete(const struct wal *w)
     return oldest->count == 0 || oldest->first_index + oldest->count - 1 <= w->base.index;
 }
 
-/* One at a time, each durable before the next, so that no gap can be left by a crash. */
-static enum err retire_oldest(struct wal *w, struct why *why)
+/* Recycles or removes the oldest segment. Each removal is synced so that a crash cannot leave a
+ * gap. */
+static enum err retire_oldest(struct wal *w, struct errmsg *errmsg)
 {
     struct wal_segment *oldest = &w->segments[0];
     char name[SEGMENT_NAME_BYTES], new_name[SEGMENT_NAME_BYTES];
@@ -200,8 +201,8 @@ static enum err retire_oldest(struct wal *w, struct why *why)
         err = ERR_IO;
     }
     if (err != ERR_OK) {
-        return err_why(why, err, "removing the old segment %s/%s failed: check the disk",
-                       w->fs->v->path(w->fs->ctx), name);
+        return err_format(errmsg, err, "cannot remove old segment %s/%s; check the disk",
+                          w->fs->v->path(w->fs->ctx), name);
     }
     if (keep) {
         w->spares[w->spares_count++] =
@@ -223,38 +224,39 @@ static struct wal_spare *spare_to_zero(struct wal *w)
     return NULL;
 }
 
-enum wal_upkeep wal_upkeep_wanted(struct wal *w)
+enum wal_maintenance wal_maintenance_needed(struct wal *w)
 {
-    return oldest_is_obsolete(w) || w->spares_count == 0 ? WAL_UPKEEP_NOW
-           : spare_to_zero(w) != NULL                    ? WAL_UPKEEP_LATER
-                                                         : WAL_UPKEEP_NONE;
+    return oldest_is_obsolete(w) || w->spares_count == 0 ? WAL_MAINTENANCE_NOW
+           : spare_to_zero(w) != NULL                    ? WAL_MAINTENANCE_LATER
+                                                         : WAL_MAINTENANCE_NONE;
 }
 
-enum err wal_upkeep(struct wal *w, bool *more, struct why *why)
+enum err wal_maintenance(struct wal *w, bool *more, struct errmsg *errmsg)
 {
     enum err err = ERR_OK;
     *more = false;
     if (oldest_is_obsolete(w)) {
-        err = retire_oldest(w, why);
+        err = retire_oldest(w, errmsg);
     } else if (w->spares_count == 0) {
-        err = create(w, w->spare_number, w->segment_bytes, why);
+        err = create_spare(w, w->spare_number, w->segment_bytes, errmsg);
         if (err == ERR_OK) {
             w->spares[w->spares_count++] = (struct wal_spare){.number = w->spare_number++};
         }
     } else if (spare_to_zero(w) != NULL) {
         struct wal_spare *spare = spare_to_zero(w);
-        err = zero_some(w, spare, why);
+        err = zero_next_chunk(w, spare, errmsg);
         if (err == ERR_NO_SPACE) {
-            /* The file is allocated. If the file system needs more, zeroes do not help either. */
+            /* The file is preallocated, so this file system does not overwrite in place and zeroing
+             * is useless. */
             spare->zeroed_bytes = w->segment_bytes;
             err = ERR_OK;
         }
     }
-    *more = err == ERR_OK && wal_upkeep_wanted(w) != WAL_UPKEEP_NONE;
+    *more = err == ERR_OK && wal_maintenance_needed(w) != WAL_MAINTENANCE_NONE;
     return err;
 }
 
-enum err wal_adopt_spare(struct wal *w, uint64_t number, struct why *why)
+enum err wal_adopt_spare(struct wal *w, uint64_t number, struct errmsg *errmsg)
 {
     char name[SEGMENT_NAME_BYTES];
     spare_name(number, name);
@@ -262,7 +264,7 @@ enum err wal_adopt_spare(struct wal *w, uint64_t number, struct why *why)
     struct fs_file *file;
     enum err err = w->fs->v->open(w->fs->ctx, name, FS_WRITE, &file);
     if (err != ERR_OK) {
-        return spare_failed(w, err, "opening", number, why);
+        return spare_error(w, err, "opening", number, errmsg);
     }
     uint64_t size;
     err = w->fs->v->size(file, &size);
@@ -270,11 +272,11 @@ enum err wal_adopt_spare(struct wal *w, uint64_t number, struct why *why)
                 w->fs->v->allocate(file, size) == ERR_OK;
     w->fs->v->close(file);
     if (keep) {
-        /* Perhaps not written with zeroes to the end: that only costs time, once. */
+        /* The spare may be only partly zeroed, which affects only performance. */
         w->spares[w->spares_count++] =
             (struct wal_spare){.number = number, .zeroed_bytes = w->segment_bytes};
         return ERR_OK;
     }
     err = w->fs->v->remove(w->fs->ctx, name);
-    return err == ERR_OK ? ERR_OK : spare_failed(w, err, "removing", number, why);
+    return err == ERR_OK ? ERR_OK : spare_error(w, err, "removing", number, errmsg);
 }

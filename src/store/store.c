@@ -1,5 +1,5 @@
-/* The loop's side of the store: what waits, what is under way, and the jobs that carry it to the
- * disk thread. The disk thread touches the wal and what a job carries, nothing else. */
+/* Event loop side of the store: write queues and disk jobs. The disk thread accesses only the WAL
+ * and the running job. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -8,7 +8,7 @@
 #include "store/identity.h"
 #include "store/store_internal.h"
 
-/* With batches of this size, writing zeroes ahead costs the disk more than it saves. */
+/* At this batch size, zero-filling spares costs more than it saves. */
 enum { BUSY_BYTES = 16 << 10 };
 
 /* ---- lists of writes ------------------------------------------------------------------------ */
@@ -33,7 +33,7 @@ static void list_add(struct write_list *l, const struct wal_write *queued)
     }
 }
 
-/* The array of entries has stopped growing: let the writes point into it. */
+/* Points each write at its entries, once the array can no longer be reallocated. */
 static void list_link(struct write_list *l)
 {
     size_t at = 0;
@@ -61,27 +61,26 @@ static void list_close(struct write_list *l)
     *l = (struct write_list){0};
 }
 
-/* ---- what happens when a job is done -------------------------------------------------------- */
+/* ---- Job completion -------------------------------------------------------------------------- */
 
-void store_fail(struct store *s, enum err err, const struct why *why)
+void store_fail(struct store *s, enum err err, const struct errmsg *errmsg)
 {
     if (s->status.failed) {
         return;
     }
     s->status.failed = true;
-    log_error(s->options.log, "the disk failed: nothing more is acknowledged",
-              log_text("err", err_name(err)), log_text("reason", why->text));
-    s->options.failed(s->options.ctx, err, why);
+    log_error(s->options.log, "disk failure; no further writes will be acknowledged",
+              log_text("err", err_name(err)), log_text("reason", errmsg->text));
+    s->options.failed(s->options.ctx, err, errmsg);
     if (s->snapshots.install != NULL) {
-        snapshot_install_done(s, ERR_IO, why);
+        snapshot_install_done(s, ERR_IO, errmsg);
     }
 }
 
-/* For want of a descriptor, or of memory, nothing was begun: the same again at the next poll. */
-static void postpone(const struct store *s, const struct why *why)
+/* Logs a transient error. The operation is retried at the next poll. */
+static void log_transient_error(const struct store *s, const struct errmsg *errmsg)
 {
-    log_warn(s->options.log, "the disk cannot be used for the moment; retrying",
-             log_text("reason", why->text));
+    log_warn(s->options.log, "transient disk error; retrying", log_text("reason", errmsg->text));
 }
 
 void store_set_full(struct store *s, bool full, const char *reason)
@@ -91,10 +90,10 @@ void store_set_full(struct store *s, bool full, const char *reason)
     }
     s->status.full = full;
     if (full) {
-        log_error(s->options.log, "the disk is full: no entries are accepted",
+        log_error(s->options.log, "disk is full; rejecting new entries",
                   log_text("reason", reason));
     } else {
-        log_info(s->options.log, "there is space on the disk again");
+        log_info(s->options.log, "disk space is available again");
     }
 }
 
@@ -103,28 +102,28 @@ void store_summarise(struct wal *w, struct wal_summary *out)
     *out = (struct wal_summary){.segments = w->segments_count,
                                 .spares = w->spares_count,
                                 .log_bytes = wal_index_bytes(w),
-                                .upkeep_wanted = wal_upkeep_wanted(w)};
+                                .maintenance_needed = wal_maintenance_needed(w)};
 }
 
-void store_take_summary(struct store *s, const struct wal_summary *wal)
+void store_apply_summary(struct store *s, const struct wal_summary *wal)
 {
     s->status.segments = wal->segments;
     s->status.spares = wal->spares;
     s->status.log_bytes = wal->log_bytes;
-    s->upkeep_wanted = wal->upkeep_wanted;
+    s->maintenance_needed = wal->maintenance_needed;
 }
 
-void store_start_upkeep(struct store *s)
+void store_start_maintenance(struct store *s)
 {
-    bool wanted = s->upkeep_wanted == WAL_UPKEEP_NOW ||
-                  (s->upkeep_wanted == WAL_UPKEEP_LATER && !s->batch.running && !s->busy);
-    if (wanted && !s->upkeep.running && !s->status.failed) {
-        s->upkeep.running = true;
-        executor_submit(s->options.disk, &s->upkeep.job);
+    bool wanted = s->maintenance_needed == WAL_MAINTENANCE_NOW ||
+                  (s->maintenance_needed == WAL_MAINTENANCE_LATER && !s->batch.running && !s->busy);
+    if (wanted && !s->maintenance.running && !s->status.failed) {
+        s->maintenance.running = true;
+        executor_submit(s->options.disk, &s->maintenance.job);
     }
 }
 
-/* The next batch, if there is something to write and none under way. */
+/* Starts the next batch if writes are queued and no batch is running. */
 static void start_batch(struct store *s)
 {
     struct batch_job *b = &s->batch;
@@ -145,21 +144,22 @@ static void start_batch(struct store *s)
     b->running = true;
     executor_submit(s->options.disk, &b->job);
     if (all_written) {
-        list_clear(&written); /* not before the disk had its work */
+        list_clear(&written); /* Clean up after submitting to reduce latency. */
         s->waiting = written;
     }
 }
 
 /* ---- writing -------------------------------------------------------------------------------- */
 
-/* The log is restarted after a snapshot only when that has its name for good. */
+/* Durably renames the incoming snapshot before the log is restarted. */
 static enum err publish_before_restart(struct batch_job *b)
 {
     const struct wal_write *next = &b->list.writes[b->next];
     if (next->restart.index == 0 || b->published) {
         return ERR_OK;
     }
-    enum err err = snapshot_publish_incoming(b->store->options.fs, next->restart, &b->outcome.why);
+    enum err err =
+        snapshot_publish_incoming(b->store->options.fs, next->restart, &b->outcome.errmsg);
     b->published = err == ERR_OK;
     return err;
 }
@@ -172,12 +172,12 @@ static void batch_run(struct executor_job *job)
     b->outcome.err = publish_before_restart(b);
     if (b->outcome.err == ERR_OK) {
         b->outcome.err = wal_append(w, b->list.writes + b->next, b->list.count - b->next, &b->done,
-                                    &b->bytes, &b->outcome.why);
+                                    &b->bytes, &b->outcome.errmsg);
     }
     store_summarise(w, &b->outcome.wal);
 }
 
-/* The last of the writes just done that somebody waits for. */
+/* Returns the last completed write that has a sequence number, or NULL. */
 static const struct store_write *last_reported(const struct batch_job *b)
 {
     for (size_t i = b->next + b->done; i-- > b->next;) {
@@ -193,20 +193,20 @@ static void batch_done(struct executor_job *job)
     struct batch_job *b = (struct batch_job *)job;
     struct store *s = b->store;
     b->running = false;
-    store_take_summary(s, &b->outcome.wal);
+    store_apply_summary(s, &b->outcome.wal);
     if (s->status.failed) {
         return;
     }
     if (b->outcome.err == ERR_NO_SPACE) {
-        store_set_full(s, true, b->outcome.why.text);
-        return; /* the same again at the next write or poll */
+        store_set_full(s, true, b->outcome.errmsg.text);
+        return; /* Retried at the next write or poll. */
     }
-    if (err_passes(b->outcome.err)) {
-        postpone(s, &b->outcome.why);
+    if (err_is_transient(b->outcome.err)) {
+        log_transient_error(s, &b->outcome.errmsg);
         return;
     }
     if (b->outcome.err != ERR_OK) {
-        store_fail(s, b->outcome.err, &b->outcome.why);
+        store_fail(s, b->outcome.err, &b->outcome.errmsg);
         return;
     }
     s->status.batches++;
@@ -225,12 +225,12 @@ static void batch_done(struct executor_job *job)
     }
     s->busy = b->bytes >= BUSY_BYTES;
     b->next += b->done;
-    bool restarted = b->published; /* a restart is always a batch of its own */
+    bool restarted = b->published; /* A restart is always alone in its batch. */
     b->published = false;
-    start_batch(s); /* the disk first: the report may take its time */
-    store_start_upkeep(s);
+    start_batch(s); /* Keep the disk busy while the callback runs. */
+    store_start_maintenance(s);
     if (restarted) {
-        snapshot_install_done(s, ERR_OK, &b->outcome.why);
+        snapshot_install_done(s, ERR_OK, &b->outcome.errmsg);
     } else if (seq > 0) {
         s->options.durable(s->options.ctx, seq, last);
     }
@@ -243,8 +243,8 @@ static void queue_write(struct store *s, const struct wal_write *write)
     }
     list_add(&s->waiting, write);
     s->status.queued_writes++;
-    s->gathered = s->gathering;
-    if (!s->gathering) {
+    s->has_corked_writes = s->corked;
+    if (!s->corked) {
         start_batch(s);
     }
 }
@@ -261,11 +261,11 @@ void store_write(struct store *s, const struct store_write *write)
     queue_write(s, &(struct wal_write){.content = *write});
 }
 
-void store_gather(struct store *s, bool on)
+void store_cork(struct store *s, bool on)
 {
-    s->gathering = on;
-    if (!on && s->gathered) {
-        s->gathered = false;
+    s->corked = on;
+    if (!on && s->has_corked_writes) {
+        s->has_corked_writes = false;
         start_batch(s);
     }
 }
@@ -294,38 +294,38 @@ void store_install(struct store *s, struct store_install *install)
     s->compacted = incoming->last.index;
     s->snapshots.install = install;
     if (s->status.failed) {
-        executor_submit(s->options.disk, &s->snapshots.refusal.job);
+        executor_submit(s->options.disk, &s->snapshots.rejection.job);
     }
     queue_write(s, &(struct wal_write){.restart = incoming->last});
 }
 
-/* ---- upkeep --------------------------------------------------------------------------------- */
+/* ---- Maintenance ----------------------------------------------------------------------------- */
 
-static void upkeep_run(struct executor_job *job)
+static void maintenance_run(struct executor_job *job)
 {
-    struct upkeep_job *u = (struct upkeep_job *)job;
+    struct maintenance_job *u = (struct maintenance_job *)job;
     struct wal *w = &u->store->wal;
     bool more;
-    u->outcome.err = wal_upkeep(w, &more, &u->outcome.why);
+    u->outcome.err = wal_maintenance(w, &more, &u->outcome.errmsg);
     store_summarise(w, &u->outcome.wal);
 }
 
-static void upkeep_done(struct executor_job *job)
+static void maintenance_done(struct executor_job *job)
 {
-    struct upkeep_job *u = (struct upkeep_job *)job;
+    struct maintenance_job *u = (struct maintenance_job *)job;
     struct store *s = u->store;
     u->running = false;
-    store_take_summary(s, &u->outcome.wal);
+    store_apply_summary(s, &u->outcome.wal);
     if (u->outcome.err == ERR_NO_SPACE) {
-        store_set_full(s, true, u->outcome.why.text);
-    } else if (err_passes(u->outcome.err)) {
-        postpone(s, &u->outcome.why);
+        store_set_full(s, true, u->outcome.errmsg.text);
+    } else if (err_is_transient(u->outcome.err)) {
+        log_transient_error(s, &u->outcome.errmsg);
     } else if (u->outcome.err != ERR_OK) {
-        store_fail(s, u->outcome.err, &u->outcome.why);
+        store_fail(s, u->outcome.err, &u->outcome.errmsg);
     } else {
         store_set_full(s, s->status.spares == 0, "");
-        start_batch(s); /* perhaps one had no space */
-        store_start_upkeep(s);
+        start_batch(s); /* Retry a batch that ran out of space. */
+        store_start_maintenance(s);
     }
 }
 
@@ -336,48 +336,49 @@ const struct store_identity *store_identity(const struct store *s)
     return &s->identity;
 }
 
-enum err store_join(struct store *s, const struct store_identity *joined, struct why *why)
+enum err store_join(struct store *s, const struct store_identity *joined, struct errmsg *errmsg)
 {
     ASSERT(s->identity.cluster_id == 0);
     ASSERT(joined->cluster_id != 0);
-    struct store_identity now = s->identity;
-    now.cluster_id = joined->cluster_id;
-    now.founding = (struct buffer){0};
-    buffer_add_bytes(&now.founding, buffer_bytes(&joined->founding));
-    now.roster = (struct buffer){0};
-    buffer_add_bytes(&now.roster, buffer_bytes(&joined->roster));
+    struct store_identity updated = s->identity;
+    updated.cluster_id = joined->cluster_id;
+    updated.bootstrap = (struct buffer){0};
+    buffer_add_bytes(&updated.bootstrap, buffer_bytes(&joined->bootstrap));
+    updated.roster = (struct buffer){0};
+    buffer_add_bytes(&updated.roster, buffer_bytes(&joined->roster));
     if (joined->cluster_name[0] != 0) {
-        memcpy(now.cluster_name, joined->cluster_name, sizeof now.cluster_name);
+        memcpy(updated.cluster_name, joined->cluster_name, sizeof updated.cluster_name);
     }
     if (joined->node_name[0] != 0) {
-        memcpy(now.node_name, joined->node_name, sizeof now.node_name);
+        memcpy(updated.node_name, joined->node_name, sizeof updated.node_name);
     }
-    enum err err = identity_write(s->options.fs, &now, why);
+    enum err err = identity_write(s->options.fs, &updated, errmsg);
     if (err != ERR_OK) {
-        identity_close(&now);
+        identity_close(&updated);
         return err;
     }
     identity_close(&s->identity);
-    s->identity = now;
+    s->identity = updated;
     return ERR_OK;
 }
 
 /* ---- reading -------------------------------------------------------------------------------- */
 
-static struct store_read *read_of(struct executor_job *job)
+static struct store_read *read_from_job(struct executor_job *job)
 {
     return (struct store_read *)((char *)job - offsetof(struct store_read, job));
 }
 
 static void read_run(struct executor_job *job)
 {
-    struct store_read *r = read_of(job);
-    r->err = wal_read(&r->store->wal, r->lo, r->hi, r->bytes_max, &r->entries, &r->count, &r->why);
+    struct store_read *r = read_from_job(job);
+    r->err =
+        wal_read(&r->store->wal, r->lo, r->hi, r->bytes_max, &r->entries, &r->count, &r->errmsg);
 }
 
 static void read_done(struct executor_job *job)
 {
-    struct store_read *r = read_of(job);
+    struct store_read *r = read_from_job(job);
     r->store->reads_running--;
     r->done(r);
 }
@@ -402,21 +403,21 @@ void store_read_close(struct store_read *read)
     read->count = 0;
 }
 
-/* ---- looking -------------------------------------------------------------------------------- */
+/* ---- Status ---------------------------------------------------------------------------------- */
 
 void store_poll(struct store *s)
 {
     if (s->status.full) {
-        s->upkeep_wanted = WAL_UPKEEP_NOW;
+        s->maintenance_needed = WAL_MAINTENANCE_NOW;
     }
-    store_start_upkeep(s);
+    store_start_maintenance(s);
     start_batch(s);
 }
 
 bool store_idle(const struct store *s)
 {
     return s->waiting.count == 0 && s->batch.next == s->batch.list.count && !s->batch.running &&
-           !s->upkeep.running && s->reads_running == 0 && snapshots_idle(s);
+           !s->maintenance.running && s->reads_running == 0 && snapshots_idle(s);
 }
 
 void store_status(const struct store *s, struct store_status *out)
@@ -424,14 +425,14 @@ void store_status(const struct store *s, struct store_status *out)
     *out = s->status;
 }
 
-/* ---- life ----------------------------------------------------------------------------------- */
+/* ---- Lifecycle ------------------------------------------------------------------------------- */
 
 void store_init_jobs(struct store *s)
 {
     s->batch.store = s;
     s->batch.job = (struct executor_job){.run = batch_run, .done = batch_done};
-    s->upkeep.store = s;
-    s->upkeep.job = (struct executor_job){.run = upkeep_run, .done = upkeep_done};
+    s->maintenance.store = s;
+    s->maintenance.job = (struct executor_job){.run = maintenance_run, .done = maintenance_done};
     snapshots_init(s);
 }
 

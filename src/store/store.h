@@ -1,25 +1,19 @@
-/* The store: a node's write-ahead log, its term and vote, and its identity.
+/* Persistent storage for a node's write-ahead log, term, vote and identity.
  *
- * It lives on two threads. The caller's (the loop) queues writes and hears what became durable; the
- * executor's (the disk thread) does the work. Nothing here but store_open() waits.
+ * The event loop queues writes, the disk thread executes them, and options.durable reports their
+ * completion. Only store_open() and store_join() block.
  *
- *     store_open(&options, &s, &recovered, &why);     // blocking; recovered entries by callback
- *     store_write(s, &write);                         // returns at once
- *     ... later, from the executor's done():  options.durable(ctx, write_seq, last)
+ * Group commit: writes accumulate while a batch is being synced and then form the next batch. Batch
+ * n+1 is written only after batch n is synced, so its presence on disk proves that batch n was
+ * durable.
  *
- * Group commit: while one batch is being written and synced, further writes gather, and go out as
- * the next batch when it returns: one write and one sync for all of them. Batch n+1 is written only
- * after the sync of batch n returned, so on the disk a later batch proves the earlier ones.
+ * After a write or sync fails, options.failed is called once and no more writes complete. A failed
+ * sync is never retried, because the retry could succeed despite data loss. A full disk is not
+ * fatal; see store_accepts_entries(). Neither is a lack of file descriptors or memory, which defers
+ * the write until store_poll().
  *
- * Failure: after the first failed write or sync, `failed` is called once, and nothing is reported
- * durable any more. The store never repeats a failed sync: the second one may succeed although
- * data was lost. Two errors are not failures:
- *   - a full disk: see store_accepts_entries()
- *   - too few descriptors or too little memory to open a file (err_passes()): the write waits for
- *     the next store_poll()
- *
- * All functions are for the loop thread. Only store_open() makes callbacks from inside the call.
- * Callbacks may call the store, except store_close(). */
+ * Call all functions from the event loop. Only store_open() invokes callbacks synchronously.
+ * Callbacks may call any store function except store_close(). */
 #ifndef MK_STORE_STORE_H
 #define MK_STORE_STORE_H
 
@@ -34,10 +28,10 @@
 #include "port/executor.h"
 #include "port/fs.h"
 
-/* What to do where data is damaged for good: the end of an error's message. */
-#define STORE_REPLACE                                                                          \
-    "give this node an empty data directory and have it replaced: moonkeeper members replace " \
-    "NAME, on another one"
+/* Hint appended to errors about unrecoverable corruption. */
+#define STORE_REPLACE                                                      \
+    "empty this node's data directory and run moonkeeper members replace " \
+    "NAME on another node"
 
 struct store;
 struct store_snapshot; /* snapshot.h */
@@ -45,24 +39,24 @@ struct store_snapshot; /* snapshot.h */
 enum {
     STORE_UUID_BYTES = 16,
     STORE_NAME_BYTES = 64,
-    STORE_ENTRY_BYTES_MAX = 64 << 20, /* of one entry's body: more on the disk is damage */
+    STORE_ENTRY_BYTES_MAX = 64 << 20, /* Larger bodies on disk indicate corruption. */
 };
 
-/* The place of an entry; {0, 0} is before the first one. */
+/* Log position. {0, 0} precedes the first entry. */
 struct store_pos {
     uint64_t index;
     uint64_t term;
 };
 
-/* Whose data directory it is. */
+/* Identity of a data directory. */
 struct store_identity {
-    uint64_t node_id; /* made with the directory: another directory is another member */
+    uint64_t node_id; /* Generated with the directory. */
     char node_name[STORE_NAME_BYTES];
-    uint8_t uuid[STORE_UUID_BYTES]; /* of this storage, in the files of its log */
-    uint64_t cluster_id;            /* 0: it belongs to no cluster yet */
+    uint8_t uuid[STORE_UUID_BYTES]; /* Also stored in each segment header. */
+    uint64_t cluster_id;            /* 0 before the node joins a cluster. */
     char cluster_name[STORE_NAME_BYTES];
-    struct buffer founding; /* what the node has to know of how the cluster began; opaque here */
-    struct buffer roster;   /* Members at the time of joining; opaque here. May be empty. */
+    struct buffer bootstrap; /* Opaque bootstrap data. */
+    struct buffer roster;    /* Members at the time of joining; opaque here. May be empty. */
 };
 
 struct store_options {
@@ -71,67 +65,62 @@ struct store_options {
     const struct entropy_port *entropy;
     const struct log *log;  /* may be NULL */
     uint64_t segment_bytes; /* 0: 8 MiB. Rounded up to whole pages. */
-    /* The directory must have these names; NULL: any will do. */
+    /* Expected names. NULL accepts any name. */
     const char *cluster_name;
     const char *node_name;
     /* For a new directory. See struct store_identity. */
     uint64_t node_id;
     uint64_t cluster_id;
-    struct bytes founding;
+    struct bytes bootstrap;
 
-    void *ctx; /* of the callbacks */
-    /* During store_open(), before all else: whose the directory is. Borrowed. May be NULL. */
+    void *ctx; /* Passed to the callbacks. */
+    /* Called first during store_open(), with the borrowed identity. Optional. */
     void (*identity)(void *ctx, const struct store_identity *identity);
-    /* Then, if there is a snapshot: what is known of it, its pairs in order of their keys, and its
-     * end. The pointers in snapshot stay valid as long as those of store_snapshot(). An error that
-     * one of these returns ends store_open(). Set all three, or none: then the store has no
-     * snapshots, and compacted entries are gone. */
-    enum err (*snapshot)(void *ctx, const struct store_snapshot *snapshot, struct why *why);
+    /* Called next if a snapshot exists, with its header, its pairs in key order, and its end.
+     * snapshot has the same lifetime as store_snapshot(). An error aborts store_open(). Set all
+     * three callbacks, or none to disable snapshots. */
+    enum err (*snapshot)(void *ctx, const struct store_snapshot *snapshot, struct errmsg *errmsg);
     enum err (*pair)(void *ctx, struct bytes key, struct bytes value);
-    enum err (*snapshot_end)(void *ctx, struct why *why);
-    /* Then: the entries of the log in order of index, from base.index + 1 on. The first ones may
-     * be in the snapshot too. *recovered is filled in before the first call. body is borrowed. May
-     * be NULL. */
+    enum err (*snapshot_end)(void *ctx, struct errmsg *errmsg);
+    /* Called last, for each entry from base.index + 1 on, after *recovered has been filled in. The
+     * entries may overlap the snapshot. body is borrowed. Optional. */
     void (*entry)(void *ctx, uint64_t index, uint64_t term, struct slice body);
-    /* All writes up to and including write_seq are durable. last is the last entry of the write
-     * write_seq itself, {0, 0} if it had none: the fields of RAFT_EVENT_PERSISTED. */
+    /* Reports that all writes through write_seq are durable. last is that write's final entry, or
+     * {0, 0}. */
     void (*durable)(void *ctx, uint64_t write_seq, struct store_pos last);
-    /* Once: the disk failed. Nothing will be durable any more. */
-    void (*failed)(void *ctx, enum err err, const struct why *why);
+    /* Called once on a fatal disk error. */
+    void (*failed)(void *ctx, enum err err, const struct errmsg *errmsg);
 };
 
 struct store_recovered {
-    bool fresh; /* the data directory was empty: this node has never promised anything */
+    bool fresh; /* The directory was empty, so no promises can exist. */
     uint64_t term;
-    uint64_t vote;         /* 0: nobody */
-    struct store_pos base; /* the log begins after it; {0, 0} if never compacted */
+    uint64_t vote;         /* 0 if none. */
+    struct store_pos base; /* Last compacted entry, or {0, 0}. */
     struct store_pos last; /* the last entry; base if there is none */
-    /* {0, 0}: none. base <= snapshot <= last, and the log's entry at snapshot.index, if it is still
-     * there, has this term. */
+    /* Snapshot position, or {0, 0}. It lies between base and last and matches the log's term at
+     * that index. */
     struct store_pos snapshot;
-    /* A snapshot that was received in part, and ends beyond the log; {0, 0}: none. store_receive()
-     * goes on at incoming_bytes. */
+    /* Partially received snapshot, or {0, 0}. store_receive() can resume at incoming_bytes. */
     struct store_pos incoming;
     uint64_t incoming_bytes;
 };
 
-/* Opens or creates the store in the directory of options->fs: locks it, checks whose it is,
- * recovers the log and makes all that it recovered durable. Blocking.
- * options is copied; what it points to must stay until store_close().
+/* Opens or creates a store: locks the directory, checks its identity, recovers the log and syncs
+ * it. Blocks. options is copied, but the objects it points to must outlive the store.
  *
- * Errors, each with a sentence in why (may be NULL) that names the file and what to do:
- *   ERR_LOCKED         another process has the directory open
- *   ERR_WRONG_CLUSTER  the directory belongs to a cluster of another name
- *   ERR_WRONG_NODE     the directory belongs to a node of another name
- *   ERR_CORRUPT        damage that is not the torn end of the last write; nothing was changed
- *   ERR_VERSION        written by a version with another format
+ * Errors:
+ *   ERR_LOCKED         in use by another process
+ *   ERR_WRONG_CLUSTER  cluster name mismatch
+ *   ERR_WRONG_NODE     node name mismatch
+ *   ERR_CORRUPT        corruption other than a torn final write; no files are changed
+ *   ERR_VERSION        unsupported format
  *   ERR_IO, ERR_NO_SPACE */
 enum err store_open(const struct store_options *options, struct store **out,
-                    struct store_recovered *recovered, struct why *why);
+                    struct store_recovered *recovered, struct errmsg *errmsg);
 
-/* Frees the store and releases the lock. The executor must have stopped: after its last job (an
- * orderly stop), or for good (a simulated crash). Writes that are not yet durable are dropped
- * without a report; store_idle() says whether there are any. Accepts NULL. */
+/* Frees the store and releases its lock. The executor must have stopped. Pending writes are
+ * silently dropped; see store_idle(). Accepts NULL. */
 void store_close(struct store *s);
 
 /* ---- writing -------------------------------------------------------------------------------- */
@@ -141,74 +130,71 @@ struct store_entry {
     struct slice body;
 };
 
-/* Carried out as one: first term and vote, then the truncation, then the entries. After a crash a
- * prefix of these, in this order, may be found. */
+/* A write stores the term and vote, then the truncation, then the entries. A crash may leave any
+ * prefix of this sequence. */
 struct store_write {
-    uint64_t write_seq; /* the caller's number, ascending */
+    uint64_t write_seq; /* Assigned by the caller; must increase. */
     bool hard_state;    /* term and vote are given */
     uint64_t term;
     uint64_t vote;
-    uint64_t truncate_from; /* 0: none; else entries >= it are dropped; never <= the base */
-    uint64_t lo;            /* index of entries[0]; with count > 0 it continues the log */
+    uint64_t truncate_from; /* First index to remove, above the base; 0 for none. */
+    uint64_t lo;            /* Index of entries[0], which must continue the log. */
     uint32_t count;
     const struct store_entry *entries; /* the store takes its own references */
 };
 
-/* Queues a write; never waits, never fails. Reported by `durable`, or `failed`, or, while the disk
- * is full, neither until there is space again. */
+/* Queues a write without blocking. The result is reported through `durable` or `failed`. If the
+ * disk is full, the write waits for space. */
 void store_write(struct store *s, const struct store_write *write);
 
-/* While it is on, writes only gather; the disk begins with them when it is off again. */
-void store_gather(struct store *s, bool on);
+/* While corked, the store queues writes without starting a batch. */
+void store_cork(struct store *s, bool on);
 
-/* False while the disk is full: refuse proposals and appends with ERR_NO_SPACE. One segment is held
- * in reserve for writes that are queued already, and for term and vote. store_poll() notices when
- * there is space again. */
+/* Returns false while the disk is full, in which case the caller must reject new entries. One
+ * segment is reserved for queued writes and for the term and vote. */
 bool store_accepts_entries(const struct store *s);
 
-/* To be called about once a second: looks for space when the disk was full. */
+/* Retries deferred work and checks for free space. Call it about once per second. */
 void store_poll(struct store *s);
 
-/* True when nothing is queued or under way, reads included. */
+/* Returns true if no operations are queued or running. */
 bool store_idle(const struct store *s);
 
 /* ---- reading -------------------------------------------------------------------------------- */
 
-/* A read of entries [lo, hi). The caller owns it and keeps it until done() was called; zero it
- * before use. */
+/* Request to read the entries [lo, hi). The caller must zero-initialize it and keep it alive until
+ * done() is called. */
 struct store_read {
     uint64_t lo, hi;
-    size_t bytes_max;                   /* of bodies; at least one entry is given all the same */
-    void (*done)(struct store_read *r); /* on the loop */
+    size_t bytes_max;                   /* Soft limit; at least one entry is returned. */
+    void (*done)(struct store_read *r); /* Runs on the event loop. */
     void *ctx;
 
-    /* The result, until store_read_close(). ERR_OK: entries lo, lo + 1, ... lo + count - 1; fewer
-     * than asked for when bytes_max is reached, a segment ends (go on from lo + count), or the rest
-     * is not written yet (then count may be 0).
-     * ERR_NOT_FOUND: lo was compacted. ERR_CORRUPT, ERR_IO: with why.
+    /* Result, valid until store_read_close(). The read returns count entries starting at lo. It
+     * stops early at bytes_max, a segment boundary or the end of the written log, so count may be
+     * 0. Errors: ERR_NOT_FOUND (compacted), ERR_CORRUPT, ERR_IO.
      *
-     * The entries are those of the log as it stood on the disk when the read ran. A truncation that
-     * was queued since may have replaced them: use an entry only if its term is still that of its
-     * index in the caller's log. (index, term) identifies the content. */
+     * A concurrent truncation may have replaced the entries. Use an entry only if its term still
+     * matches the caller's log. */
     enum err err;
-    struct why why;
+    struct errmsg errmsg;
     uint32_t count;
     struct store_entry *entries; /* slices of one block */
 
-    struct executor_job job; /* the store's */
+    struct executor_job job; /* Private. */
     struct store *store;
 };
 
-/* Starts a read. done() is called later, never from inside. */
+/* Starts a read. done() is always called asynchronously. */
 void store_read(struct store *s, struct store_read *read);
 /* Frees the result; the struct may be used again. */
 void store_read_close(struct store_read *read);
 
 /* ---- compaction ----------------------------------------------------------------------------- */
 
-/* The entries up to and including upto are no longer needed: something durable (a snapshot)
- * contains their effect. upto must be in the log and durable; at or below the base it does nothing.
- * Whole segments that hold nothing newer are recycled, later, on the disk thread. */
+/* Discards the entries up to and including upto, which must be durable and covered by a durable
+ * snapshot. Does nothing if upto is already compacted. Obsolete segments are recycled in the
+ * background. */
 void store_compact(struct store *s, struct store_pos upto);
 
 /* ---- identity ------------------------------------------------------------------------------- */
@@ -216,18 +202,18 @@ void store_compact(struct store *s, struct store_pos upto);
 const struct store_identity *store_identity(const struct store *s);
 /* Assigns a directory without a cluster to one. Copies the cluster ID, founding, roster and any
  * nonempty names from joined. Blocks until they are durable. Errors: ERR_IO, ERR_NO_SPACE. */
-enum err store_join(struct store *s, const struct store_identity *joined, struct why *why);
+enum err store_join(struct store *s, const struct store_identity *joined, struct errmsg *errmsg);
 
-/* ---- looking -------------------------------------------------------------------------------- */
+/* ---- Status ---------------------------------------------------------------------------------- */
 
 struct store_status {
-    uint64_t batches;       /* written and synced since the start */
-    uint64_t writes;        /* in those */
-    uint64_t bytes;         /* in those, on the disk */
+    uint64_t batches;       /* Batches synced since startup. */
+    uint64_t writes;        /* Writes in those batches. */
+    uint64_t bytes;         /* On-disk size of those batches. */
     uint64_t queued_writes; /* not yet durable */
-    uint64_t segments;      /* of the log, without spares */
+    uint64_t segments;      /* Excludes spares. */
     uint64_t spares;        /* ready for use */
-    uint64_t log_bytes;     /* from the first entry after the base to the end of the log */
+    uint64_t log_bytes;     /* Size of the uncompacted log. */
     bool full;
     bool failed;
 };

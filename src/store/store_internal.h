@@ -1,15 +1,16 @@
-/* The store as its own files see it: what waits, what is under way, and the jobs that carry it to
- * the disk thread. Private.
+/* Private definitions of the store.
  *
- *     store.c             queues, jobs, group commit
- *     open.c              opening and closing
- *     snapshot_files.c    which snapshot is in place, who holds which, removing the others
- *     snapshot_save.c     saving        snapshot_send.c   reading pieces of one
- *     snapshot_receive.c  one comes in  snapshot_load.c   the pairs of one
- *     snapshot_open.c     finding out at the start which one counts
+ *   store.c             write queues and group commit
+ *   open.c              opening and closing
+ *   snapshot_files.c    snapshot pinning and removal
+ *   snapshot_save.c     saving a snapshot
+ *   snapshot_send.c     reading chunks
+ *   snapshot_receive.c  receiving chunks
+ *   snapshot_load.c     reading key-value pairs
+ *   snapshot_open.c     snapshot selection at startup
  *
- * A job's run() is on the disk thread and touches the wal and what the job carries, nothing else;
- * all else here is the loop's. */
+ * A job's run() executes on the disk thread and accesses only the WAL and the job. All other state
+ * belongs to the event loop. */
 #ifndef MK_STORE_STORE_INTERNAL_H
 #define MK_STORE_STORE_INTERNAL_H
 
@@ -21,28 +22,28 @@
 #include "store/store.h"
 #include "store/wal.h"
 
-/* Writes in order, with references to their entries' bodies. */
+/* Ordered list of writes that holds references to their entry bodies. */
 struct write_list {
     struct wal_write *writes;
     size_t count;
     size_t capacity;
-    struct store_entry *entries; /* of all writes, in order */
+    struct store_entry *entries; /* Entries of all writes, in order. */
     size_t entries_count;
     size_t entries_capacity;
 };
 
-/* A copy of some facts about the wal, for the loop: the wal itself belongs to the running job. */
+/* WAL statistics copied for the event loop, which must not access the WAL directly. */
 struct wal_summary {
     uint64_t segments;
     uint64_t spares;
     uint64_t log_bytes;
-    enum wal_upkeep upkeep_wanted;
+    enum wal_maintenance maintenance_needed;
 };
 
-/* How a job ended. */
+/* Job result. */
 struct outcome {
     enum err err;
-    struct why why;
+    struct errmsg errmsg;
     struct wal_summary wal;
 };
 
@@ -51,14 +52,14 @@ struct batch_job {
     struct store *store;
     bool running;
     struct write_list list;
-    size_t next;    /* the writes before it are durable */
-    size_t done;    /* result: how many from next on became so */
-    uint64_t bytes; /* result: of these, on the disk */
-    bool published; /* the snapshot that the next write restarts the log after has its name */
+    size_t next;    /* First write that is not yet durable. */
+    size_t done;    /* Result: number of writes completed. */
+    uint64_t bytes; /* Result: their on-disk size. */
+    bool published; /* The snapshot for the pending log restart has been renamed. */
     struct outcome outcome;
 };
 
-struct upkeep_job {
+struct maintenance_job {
     struct executor_job job;
     struct store *store;
     bool running;
@@ -67,52 +68,52 @@ struct upkeep_job {
 
 /* ---- snapshots ------------------------------------------------------------------------------ */
 
-/* A file on the disk that can be read. */
+/* Complete snapshot file. */
 struct snapshot_file {
-    struct store_snapshot known; /* about is a copy */
-    uint32_t holds;
-    bool named; /* else it is SNAPSHOT_INCOMING */
-    bool in_place;
+    struct store_snapshot info; /* Owns its copy of meta. */
+    uint32_t pins;
+    bool named; /* False while the file is still SNAPSHOT_INCOMING. */
+    bool is_current;
     LIST_ENTRY(snapshot_file) link;
 };
 
 struct save_job {
     struct executor_job job;
     struct store *store;
-    struct store_save *request; /* NULL: none under way */
+    struct store_save *request; /* NULL when idle. */
     enum save_step { SAVE_WRITE, SAVE_PUBLISH, SAVE_DISCARD, SAVE_NOTHING } step;
     struct snapshot_writer writer;
-    bool cancelled;
-    enum err verdict; /* after SAVE_DISCARD and SAVE_NOTHING */
-    bool whole;       /* results: of SAVE_WRITE */
-    bool published;   /* of SAVE_PUBLISH; else the log has to come that far first */
+    bool canceled;
+    enum err verdict; /* Result to report after SAVE_DISCARD or SAVE_NOTHING. */
+    bool complete;    /* Result of SAVE_WRITE. */
+    bool published;   /* Result of SAVE_PUBLISH; false while waiting for the log. */
     struct outcome outcome;
 };
 
-/* The snapshot that comes in. */
+/* State of the incoming snapshot. */
 struct receiver {
-    enum { RECEIVE_PARTS, RECEIVE_VERIFY, RECEIVE_WHOLE } phase; /* the loop's */
+    enum { RECEIVE_CHUNKS, RECEIVE_VERIFY, RECEIVE_COMPLETE } phase; /* Event loop only. */
     uint32_t chunks_running;
-    bool cancelled;
+    bool canceled;
 
-    /* The disk thread's. */
-    struct fs_file *file; /* NULL: nothing has come in, or all of it */
+    /* Disk thread only. */
+    struct fs_file *file; /* Open only during a transfer. */
     struct store_pos last;
     uint64_t bytes;
     uint64_t unsynced;
 
-    /* Verifying: a job of its own, step by step. */
+    /* Incremental verification job. */
     struct executor_job job;
     struct store *store;
-    struct store_receive *request; /* the last chunk's */
+    struct store_receive *request; /* Request for the final chunk. */
     struct snapshot_reader reader;
     bool verified;
     struct outcome outcome;
 
-    struct snapshot_file *whole; /* store_incoming() */
+    struct snapshot_file *complete; /* store_incoming() */
 };
 
-struct refusal_job {
+struct rejection_job {
     struct executor_job job;
     struct store *store;
 };
@@ -121,7 +122,7 @@ struct removal_job {
     struct executor_job job;
     struct store *store;
     bool running;
-    char (*names)[SNAPSHOT_NAME_BYTES]; /* those to be removed after the one under way */
+    char (*names)[SNAPSHOT_NAME_BYTES]; /* Files queued for removal. */
     size_t names_count;
     char name[SNAPSHOT_NAME_BYTES];
     enum err err;
@@ -130,58 +131,57 @@ struct removal_job {
 struct snapshots {
     bool enabled;
     LIST_HEAD(, snapshot_file) files;
-    struct snapshot_file *in_place; /* NULL: none */
+    struct snapshot_file *current; /* NULL: none */
     struct save_job save;
     struct receiver receiver;
-    struct store_install *install; /* its write is queued */
-    struct refusal_job refusal;    /* of an install, after the disk failed */
+    struct store_install *install;  /* Installation in progress, or NULL. */
+    struct rejection_job rejection; /* Fails an installation after a disk failure. */
     struct removal_job removal;
-    uint64_t reads_running; /* pieces and loads */
+    uint64_t reads_running; /* Chunk reads and loads. */
 };
 
 struct store {
     struct store_options options;
     struct store_identity identity;
     struct fs_file *lock;
-    struct wal wal; /* the disk thread's, once store_open() has returned */
+    struct wal wal; /* Owned by the disk thread after store_open(). */
     struct write_list waiting;
     struct batch_job batch;
-    struct upkeep_job upkeep;
+    struct maintenance_job maintenance;
     struct snapshots snapshots;
     uint64_t reads_running;
-    uint64_t last_seq;  /* of the last write taken */
-    uint64_t compacted; /* base.index, once all is written */
-    enum wal_upkeep upkeep_wanted;
-    bool busy;      /* see BUSY_BYTES */
-    bool gathering; /* see store_gather() */
-    bool gathered;  /* a write has come since */
+    uint64_t last_seq;  /* Last queued write. */
+    uint64_t compacted; /* base.index, including queued compactions. */
+    enum wal_maintenance maintenance_needed;
+    bool busy;              /* see BUSY_BYTES */
+    bool corked;            /* See store_cork(). */
+    bool has_corked_writes; /* A write was queued while corked. */
     struct store_status status;
 };
 
 /* ---- store.c -------------------------------------------------------------------------------- */
 
-/* The jobs of a store that is being opened. */
 void store_init_jobs(struct store *s);
 void store_close_jobs(struct store *s);
-/* The disk failed: reported once. */
-void store_fail(struct store *s, enum err err, const struct why *why);
+/* Reports a fatal disk error, at most once. */
+void store_fail(struct store *s, enum err err, const struct errmsg *errmsg);
 void store_set_full(struct store *s, bool full, const char *reason);
 void store_summarise(struct wal *w, struct wal_summary *out);
-void store_take_summary(struct store *s, const struct wal_summary *wal);
-void store_start_upkeep(struct store *s);
+void store_apply_summary(struct store *s, const struct wal_summary *wal);
+void store_start_maintenance(struct store *s);
 
 /* ---- snapshot_files.c ----------------------------------------------------------------------- */
 
 void snapshots_init(struct store *s);
 void snapshots_close(struct store *s);
 bool snapshots_idle(const struct store *s);
-/* Copies what known points to. */
-struct snapshot_file *snapshots_add(struct store *s, const struct store_snapshot *known);
-void snapshots_forget(struct snapshot_file *file);
-/* The file has its final name. The snapshot before it is removed once nobody holds it. */
-void snapshots_put_in_place(struct store *s, struct snapshot_file *file);
+/* Registers a snapshot file, copying info. */
+struct snapshot_file *snapshots_add(struct store *s, const struct store_snapshot *info);
+void snapshots_free_file(struct snapshot_file *file);
+/* Makes a published file the current snapshot. The previous snapshot is removed once unpinned. */
+void snapshots_set_current(struct store *s, struct snapshot_file *file);
 void snapshots_release(struct store *s, struct snapshot_file *file);
-/* Removes a file when there is time. */
+/* Queues a file for background removal. */
 void snapshots_remove(struct store *s, const char *name);
 
 /* ---- snapshot_save.c, snapshot_receive.c ---------------------------------------------------- */
@@ -191,29 +191,29 @@ void snapshot_save_close(struct store *s);
 void snapshot_receive_init(struct store *s);
 void snapshot_receive_close(struct store *s);
 
-/* On the disk thread: the whole that came in gets its name, durably. */
+/* Durably renames the incoming snapshot. Runs on the disk thread. */
 enum err snapshot_publish_incoming(const struct fs_port *fs, struct store_pos last,
-                                   struct why *why);
-/* On the disk thread: one was saved here, so what came in so far of one that is not newer is of no
- * use any more. */
-void snapshot_drop_overtaken(struct store *s, struct store_pos saved);
-/* On the loop: the log was restarted after it, or err: the disk failed. */
-void snapshot_install_done(struct store *s, enum err err, const struct why *why);
+                                   struct errmsg *errmsg);
+/* Discards a partial transfer that a locally saved snapshot has superseded. Runs on the disk
+ * thread. */
+void snapshot_drop_superseded(struct store *s, struct store_pos saved);
+/* Completes an installation. Runs on the event loop. */
+void snapshot_install_done(struct store *s, enum err err, const struct errmsg *errmsg);
 
 /* ---- snapshot_open.c ------------------------------------------------------------------------ */
 
-/* Whether the directory, which has no identity, holds a snapshot. */
-enum err snapshots_found(struct store *s, bool *found, struct why *why);
-/* With the log recovered: which snapshot counts; clears away what was left over, restarts the log
- * if it does not reach the snapshot. Errors: as store_open(). */
-enum err snapshots_recover(struct store *s, struct why *why);
-/* Hands its pairs to the callbacks. */
-enum err snapshots_deliver(struct store *s, struct why *why);
+/* Checks whether the directory contains a snapshot. */
+enum err snapshots_exist(struct store *s, bool *found, struct errmsg *errmsg);
+/* Selects the snapshot after log recovery, removes stale files, and restarts the log if necessary.
+ * Errors: see store_open(). */
+enum err snapshots_recover(struct store *s, struct errmsg *errmsg);
+/* Passes the current snapshot to the recovery callbacks. */
+enum err snapshots_deliver(struct store *s, struct errmsg *errmsg);
 
 /* ---- snapshot_resume.c ---------------------------------------------------------------------- */
 
-/* With the log and the snapshot in place known: keeps what had come in of another one, if that is
- * sound and wanted; receiver.last says so. Errors: as store_open(). */
-enum err snapshots_resume(struct store *s, struct why *why);
+/* Recovers a partial transfer that is still needed and records it in receiver.last. Errors: see
+ * store_open(). */
+enum err snapshots_resume(struct store *s, struct errmsg *errmsg);
 
 #endif

@@ -9,10 +9,9 @@
 enum {
     SEGMENT_BYTES_DEFAULT = 8 << 20,
     SEGMENT_BYTES_MIN = 2 * SEGMENT_HEADER_BYTES,
-    /* A longer batch delays the acknowledgement of its first write more than one sync less gains.
-     */
+    /* In larger batches, the added latency outweighs the saved sync. */
     BATCH_BYTES_MAX = 2 << 20,
-    /* Smaller bodies are copied: cheaper than a piece of their own in the write. */
+    /* Copying a small body is cheaper than adding an I/O vector element. */
     BODY_BYTES_COPIED = 4096,
 };
 
@@ -22,7 +21,7 @@ void wal_init(struct wal *w, const struct store_options *options,
     uint64_t size = options->segment_bytes > 0 ? options->segment_bytes : SEGMENT_BYTES_DEFAULT;
     size = size < SEGMENT_BYTES_MIN ? SEGMENT_BYTES_MIN : size;
     size = (size + SEGMENT_HEADER_BYTES - 1) / SEGMENT_HEADER_BYTES * SEGMENT_HEADER_BYTES;
-    ASSERT(size <= UINT32_MAX / 2); /* places within a segment have 32 bits */
+    ASSERT(size <= UINT32_MAX / 2); /* Segment offsets are 32 bits. */
     *w = (struct wal){.fs = options->fs,
                       .entropy = options->entropy,
                       .log = options->log,
@@ -41,12 +40,12 @@ void wal_close(struct wal *w)
     }
     free(w->segments);
     free(w->runs);
-    free(w->pieces);
+    free(w->chunks);
     buffer_close(&w->staging);
     *w = (struct wal){0};
 }
 
-static uint64_t write_bytes(const struct wal_write *write)
+static uint64_t encoded_size(const struct wal_write *write)
 {
     const struct store_write *content = &write->content;
     uint64_t bytes = content->hard_state ? record_bytes(0) : 0;
@@ -59,22 +58,23 @@ static uint64_t write_bytes(const struct wal_write *write)
     return bytes;
 }
 
-/* How many of the writes make the next batch, and its size: what is left of the segment, or, of a
- * new one (*rotate), as much as there is for it. A write is never split; a restart is alone. */
-static size_t choose(const struct wal *w, const struct wal_write *writes, size_t writes_count,
-                     uint64_t room, uint64_t *bytes, bool *rotate)
+/* Returns the number of writes in the next batch and sets *bytes to its size. Sets *rotate if it
+ * needs a new segment. Writes are never split, and a restart is never combined with other
+ * writes. */
+static size_t plan_batch(const struct wal *w, const struct wal_write *writes, size_t writes_count,
+                         uint64_t free_bytes, uint64_t *bytes, bool *rotate)
 {
-    uint64_t first = write_bytes(&writes[0]);
-    *rotate = first > room;
+    uint64_t first = encoded_size(&writes[0]);
+    *rotate = first > free_bytes;
     if (*rotate) {
-        room = w->segment_bytes - SEGMENT_HEADER_BYTES;
+        free_bytes = w->segment_bytes - SEGMENT_HEADER_BYTES;
     }
-    uint64_t limit = room < BATCH_BYTES_MAX ? room : BATCH_BYTES_MAX;
+    uint64_t limit = free_bytes < BATCH_BYTES_MAX ? free_bytes : BATCH_BYTES_MAX;
     size_t count = 1;
     *bytes = first;
     while (count < writes_count && writes[0].restart.index == 0 &&
            writes[count].restart.index == 0) {
-        uint64_t next = write_bytes(&writes[count]);
+        uint64_t next = encoded_size(&writes[count]);
         if (next > limit || *bytes > limit - next) {
             break;
         }
@@ -86,8 +86,7 @@ static size_t choose(const struct wal *w, const struct wal_write *writes, size_t
 
 /* ---- encoding ------------------------------------------------------------------------------- */
 
-/* A batch in the making. The staging buffer has all its room from the start, so that pieces and
- * `last` can point into it. */
+/* Batch being encoded. The staging buffer is preallocated so that pointers into it stay valid. */
 struct batch {
     struct wal *w;
     uint64_t salt;
@@ -97,20 +96,20 @@ struct batch {
     struct bytes last_body;
 };
 
-static void add_piece(struct wal *w, const uint8_t *data, size_t size)
+static void add_chunk(struct wal *w, const uint8_t *data, size_t size)
 {
-    if (w->pieces_count > 0) {
-        struct bytes *piece = &w->pieces[w->pieces_count - 1];
-        if (piece->data + piece->size == data) {
-            piece->size += size;
+    if (w->chunks_count > 0) {
+        struct bytes *chunk = &w->chunks[w->chunks_count - 1];
+        if (chunk->data + chunk->size == data) {
+            chunk->size += size;
             return;
         }
     }
-    if (w->pieces_count == w->pieces_capacity) {
-        w->pieces_capacity = w->pieces_capacity == 0 ? 16 : w->pieces_capacity * 2;
-        w->pieces = alloc_resize(w->pieces, w->pieces_capacity, sizeof *w->pieces);
+    if (w->chunks_count == w->chunks_capacity) {
+        w->chunks_capacity = w->chunks_capacity == 0 ? 16 : w->chunks_capacity * 2;
+        w->chunks = alloc_resize(w->chunks, w->chunks_capacity, sizeof *w->chunks);
     }
-    w->pieces[w->pieces_count++] = bytes_of(data, size);
+    w->chunks[w->chunks_count++] = bytes_of(data, size);
 }
 
 static void add_staged(struct wal *w, const void *data, size_t size)
@@ -118,7 +117,7 @@ static void add_staged(struct wal *w, const void *data, size_t size)
     ASSERT(w->staging.capacity - w->staging.size >= size);
     uint8_t *at = w->staging.data + w->staging.size;
     buffer_add(&w->staging, data, size);
-    add_piece(w, at, size);
+    add_chunk(w, at, size);
 }
 
 static void add_record(struct batch *b, struct record r, struct bytes body)
@@ -134,7 +133,7 @@ static void add_record(struct batch *b, struct record r, struct bytes body)
     b->last_body = body;
     add_staged(w, header, sizeof header);
     if (body.size > BODY_BYTES_COPIED) {
-        add_piece(w, body.data, body.size);
+        add_chunk(w, body.data, body.size);
     } else if (body.size > 0) {
         add_staged(w, body.data, body.size);
     }
@@ -145,8 +144,8 @@ static void add_record(struct batch *b, struct record r, struct bytes body)
     b->bytes += record_bytes(body.size);
 }
 
-/* The order matters: after a crash a prefix may be found, and no prefix may break a rule of Raft
- * (an entry of a term later than the node's own, say). */
+/* A crash can leave any prefix of the records, so every prefix must satisfy Raft's invariants. For
+ * example, the term is written before entries from that term. */
 static void add_write(struct batch *b, const struct wal_write *write)
 {
     const struct store_write *content = &write->content;
@@ -183,12 +182,13 @@ static void add_write(struct batch *b, const struct wal_write *write)
     }
 }
 
-static void encode(struct batch *b, const struct wal_write *writes, size_t count, uint64_t bytes)
+static void encode_batch(struct batch *b, const struct wal_write *writes, size_t count,
+                         uint64_t bytes)
 {
     struct wal *w = b->w;
     buffer_clear(&w->staging);
     buffer_reserve(&w->staging, (size_t)bytes);
-    w->pieces_count = 0;
+    w->chunks_count = 0;
     for (size_t i = 0; i < count; i++) {
         add_write(b, &writes[i]);
     }
@@ -197,9 +197,9 @@ static void encode(struct batch *b, const struct wal_write *writes, size_t count
     record_encode(b->salt, &b->last, b->last_body, b->last_at);
 }
 
-/* ---- taking in what was written ------------------------------------------------------------- */
+/* ---- Updating the index ---------------------------------------------------------------------- */
 
-static void apply(struct wal *w, const struct wal_write *write, uint64_t *offset)
+static void index_write(struct wal *w, const struct wal_write *write, uint64_t *offset)
 {
     const struct store_write *content = &write->content;
     if (content->hard_state) {
@@ -227,51 +227,51 @@ static void apply(struct wal *w, const struct wal_write *write, uint64_t *offset
     }
 }
 
-static enum err write_and_sync(struct wal *w, uint64_t offset, struct why *why)
+static enum err write_and_sync(struct wal *w, uint64_t offset, struct errmsg *errmsg)
 {
-    enum err err = w->fs->v->write(w->file, offset, w->pieces, w->pieces_count);
-    /* File systems that never overwrite in place need space even here. Nothing was synced and the
-     * same bytes will go to the same place. */
+    enum err err = w->fs->v->write(w->file, offset, w->chunks, w->chunks_count);
+    /* Copy-on-write file systems can run out of space despite preallocation. A retry is safe
+     * because no sync was attempted and it rewrites the same bytes. */
     bool full = err == ERR_NO_SPACE;
     if (err == ERR_OK && w->fs->v->sync(w->file) != ERR_OK) {
-        err = ERR_IO; /* for whatever reason: what it lost cannot be told */
+        err = ERR_IO; /* Any sync failure may have lost data. */
     }
     if (err == ERR_OK) {
         return ERR_OK;
     }
     char name[SEGMENT_NAME_BYTES];
     segment_name(wal_active(w)->header.sequence, name);
-    return err_why(why, err,
-                   full ? "no space to write to %s/%s" : "writing to %s/%s failed: check the disk",
-                   w->fs->v->path(w->fs->ctx), name);
+    return err_format(errmsg, err,
+                      full ? "no space to write to %s/%s" : "cannot write to %s/%s; check the disk",
+                      w->fs->v->path(w->fs->ctx), name);
 }
 
 enum err wal_append(struct wal *w, const struct wal_write *writes, size_t writes_count,
-                    size_t *done, uint64_t *bytes, struct why *why)
+                    size_t *done, uint64_t *bytes, struct errmsg *errmsg)
 {
     ASSERT(writes_count > 0);
     const struct wal_segment *s = wal_active(w);
-    uint64_t room = s->end_bytes < s->size_bytes ? s->size_bytes - s->end_bytes : 0;
+    uint64_t free_bytes = s->end_bytes < s->size_bytes ? s->size_bytes - s->end_bytes : 0;
     bool rotate;
-    size_t count = choose(w, writes, writes_count, room, bytes, &rotate);
+    size_t count = plan_batch(w, writes, writes_count, free_bytes, bytes, &rotate);
     *done = 0;
     if (rotate) {
-        enum err err = wal_rotate(w, *bytes, why);
+        enum err err = wal_rotate(w, *bytes, errmsg);
         if (err != ERR_OK) {
             return err;
         }
         s = wal_active(w);
     }
     struct batch batch = {.w = w, .salt = s->header.salt};
-    encode(&batch, writes, count, *bytes);
+    encode_batch(&batch, writes, count, *bytes);
     uint64_t offset = s->end_bytes;
-    enum err err = write_and_sync(w, offset, why);
+    enum err err = write_and_sync(w, offset, errmsg);
     if (err != ERR_OK) {
         return err;
     }
     w->batch++;
     for (size_t i = 0; i < count; i++) {
-        apply(w, &writes[i], &offset);
+        index_write(w, &writes[i], &offset);
     }
     ASSERT(offset == s->end_bytes + *bytes);
     wal_active(w)->end_bytes = offset;

@@ -1,9 +1,11 @@
-/* The write-ahead log itself: synchronous, on one thread at a time (the disk thread; before that,
- * whoever opens the store). store.c puts it behind queues. Internal to this folder.
+/* Synchronous write-ahead log. Not thread-safe: after store_open(), only the disk thread uses it.
+ * Private to src/store.
  *
- *   wal.c      a batch is written          index.c    where each entry is
- *   spare.c    segments come and go        read.c     entries are read again
- *   recover.c  a log is found on the disk */
+ *   wal.c      batch writes
+ *   index.c    in-memory entry index
+ *   spare.c    segment rotation and recycling
+ *   read.c     entry reads
+ *   recover.c  recovery */
 #ifndef MK_STORE_WAL_H
 #define MK_STORE_WAL_H
 
@@ -16,25 +18,25 @@
 
 struct wal_segment {
     struct segment_header header;
-    uint64_t size_bytes; /* of the file */
-    uint64_t end_bytes;  /* of the records; the next is written here */
-    /* The entries that stand in here: first_index + i is at offsets[i]. */
+    uint64_t size_bytes; /* File size. */
+    uint64_t end_bytes;  /* Offset for the next record. */
+    /* Live entries: entry first_index + i is at offsets[i]. */
     uint64_t first_index;
     uint32_t *offsets;
     size_t count;
     size_t capacity;
 };
 
-/* From index on (to the next run) all entries are of this term. */
+/* Run of entries with the same term, starting at index. */
 struct wal_run {
     uint64_t index;
     uint64_t term;
 };
 
-/* A file of the size of a segment that waits to become one. */
+/* Preallocated file for a future segment. */
 struct wal_spare {
-    uint64_t number;       /* in its name */
-    uint64_t zeroed_bytes; /* written with zeroes so far */
+    uint64_t number;       /* Determines the file name. */
+    uint64_t zeroed_bytes; /* Bytes zero-filled so far. */
 };
 
 enum { WAL_SPARES_MAX = 2 };
@@ -46,13 +48,13 @@ struct wal {
     uint64_t segment_bytes;
     uint8_t uuid[STORE_UUID_BYTES];
 
-    struct wal_segment *segments; /* ascending; the last is the one written to */
+    struct wal_segment *segments; /* In order; the last is active. */
     size_t segments_count;
-    /* A cache of wal_index_bytes(): the bytes in the segments before sequence older_than. 0: not
-     * known, after the base has moved or the log was truncated. */
+    /* Cached live size of the segments before sequence older_than. Setting older_than to 0
+     * invalidates the cache. */
     uint64_t older_than;
     uint64_t older_bytes;
-    struct fs_file *file; /* of the last segment */
+    struct fs_file *file; /* Active segment. */
     uint64_t batch;       /* number of the last batch */
 
     uint64_t term;
@@ -65,15 +67,15 @@ struct wal {
 
     struct wal_spare spares[WAL_SPARES_MAX];
     size_t spares_count;
-    uint64_t spare_number; /* the next */
+    uint64_t spare_number; /* Next spare number. */
 
-    struct buffer staging; /* the batch's records; large bodies are not copied here */
-    struct bytes *pieces;  /* the whole batch: parts of staging, and large bodies */
-    size_t pieces_count;
-    size_t pieces_capacity;
+    struct buffer staging; /* Encoded records, excluding large bodies. */
+    struct bytes *chunks;  /* I/O vector over staging and the large bodies. */
+    size_t chunks_count;
+    size_t chunks_capacity;
 };
 
-/* Sets up an empty object; files are not touched. */
+/* Initializes the WAL without any I/O. */
 void wal_init(struct wal *w, const struct store_options *options,
               const uint8_t uuid[STORE_UUID_BYTES]);
 /* Closes files, frees memory. Accepts a zeroed object. */
@@ -88,76 +90,77 @@ static inline struct wal_segment *wal_active(struct wal *w)
 
 struct wal_write {
     struct store_write content;
-    struct store_pos base; /* not {0, 0}: add a record that the log begins after it */
-    /* Not {0, 0}: drop the whole log and begin anew after it. The write has nothing else then, and
-     * is a batch of its own. */
+    struct store_pos base; /* If nonzero, compact the log up to this position. */
+    /* If nonzero, discard the log and restart after this position. A restart has no other content
+     * and forms its own batch. */
     struct store_pos restart;
 };
 
-/* Writes and syncs one batch: as many of the first writes as fit together, at least one; *done says
- * how many. ERR_NO_SPACE: the log is as it was, try again later. Other errors are final. */
+/* Writes and syncs one batch of at least one write, and sets *done to the number written. After a
+ * transient error such as ERR_NO_SPACE, the log is unchanged and the call may be retried. Other
+ * errors are fatal. */
 enum err wal_append(struct wal *w, const struct wal_write *writes, size_t writes_count,
-                    size_t *done, uint64_t *bytes, struct why *why);
+                    size_t *done, uint64_t *bytes, struct errmsg *errmsg);
 
 /* ---- index.c -------------------------------------------------------------------------------- */
 
-/* Entry {last.index + 1, term} is at this place of the active segment. */
+/* Indexes the next entry at an offset in the active segment. */
 void wal_index_add(struct wal *w, uint64_t term, uint64_t offset_bytes);
 /* Drops entries >= from; from > base.index. */
 void wal_index_truncate(struct wal *w, uint64_t from);
-/* The log begins after base. */
+/* Advances the base of the log. */
 void wal_index_base(struct wal *w, struct store_pos base);
-/* All entries are dropped; the log begins after base, which may be beyond what was the last. */
+/* Drops all entries and sets a new base, which may be past the old end. */
 void wal_index_restart(struct wal *w, struct store_pos base);
-/* From the first entry after the base to the end of the log. */
+/* Returns the size of the uncompacted log. */
 uint64_t wal_index_bytes(struct wal *w);
-/* Term at index <= last.index; 0 if unknown. */
+/* Returns the term at index <= last.index, or 0 if unknown. */
 uint64_t wal_index_term(const struct wal *w, uint64_t index);
-/* The segment in which the entry stands. NULL: none. */
+/* Returns the segment that contains the entry, or NULL. */
 const struct wal_segment *wal_index_find(const struct wal *w, uint64_t index);
-/* The first index that can be read: base.index + 1 unless something is missing. */
+/* Returns the first index present in the segments. */
 uint64_t wal_index_first(const struct wal *w);
 
 /* ---- spare.c -------------------------------------------------------------------------------- */
 
-/* Begins the next segment, with room for that many bytes of records. Errors: as wal_append. */
-enum err wal_rotate(struct wal *w, uint64_t bytes, struct why *why);
-/* One step, short, of what can be done ahead of time: recycle a segment that is no longer needed,
- * or prepare a spare. *more: call again. ERR_NO_SPACE: there is no spare and no room for one. */
-enum err wal_upkeep(struct wal *w, bool *more, struct why *why);
-enum wal_upkeep {
-    WAL_UPKEEP_NONE,
-    WAL_UPKEEP_LATER, /* zeroes for a spare: when the disk has nothing else to do */
-    WAL_UPKEEP_NOW,
+/* Starts a new segment with space for at least `bytes` of records. Errors: see wal_append(). */
+enum err wal_rotate(struct wal *w, uint64_t bytes, struct errmsg *errmsg);
+/* Performs one short maintenance step: recycling an obsolete segment or preparing a spare. Sets
+ * *more if work remains. Errors: ERR_NO_SPACE (cannot allocate a spare). */
+enum err wal_maintenance(struct wal *w, bool *more, struct errmsg *errmsg);
+enum wal_maintenance {
+    WAL_MAINTENANCE_NONE,
+    WAL_MAINTENANCE_LATER, /* Zero-fill a spare when the disk is idle. */
+    WAL_MAINTENANCE_NOW,
 };
-enum wal_upkeep wal_upkeep_wanted(struct wal *w);
-/* A spare file that was found. */
-enum err wal_adopt_spare(struct wal *w, uint64_t number, struct why *why);
+enum wal_maintenance wal_maintenance_needed(struct wal *w);
+/* Reuses or removes a spare found during recovery. */
+enum err wal_adopt_spare(struct wal *w, uint64_t number, struct errmsg *errmsg);
 
 /* ---- read.c --------------------------------------------------------------------------------- */
 
-/* Reads entries from lo on, of one segment, into one block; see store_read(). *entries is to be
- * freed, its bodies closed. */
+/* Reads entries from a single segment; see store_read(). The caller must close the bodies and free
+ * *entries. */
 enum err wal_read(const struct wal *w, uint64_t lo, uint64_t hi, size_t bytes_max,
-                  struct store_entry **entries, uint32_t *count, struct why *why);
+                  struct store_entry **entries, uint32_t *count, struct errmsg *errmsg);
 
 /* ---- recover.c ------------------------------------------------------------------------------ */
 
-/* The first segment of a new log. The directory wal/ exists and is empty. */
-enum err wal_create(struct wal *w, struct why *why);
-/* Finds out what the directory holds, cuts a torn end off, makes what is left durable.
- * Errors: ERR_CORRUPT, ERR_VERSION, ERR_IO, ERR_NO_SPACE, with why. */
-enum err wal_recover(struct wal *w, struct why *why);
-/* Only finds out, and changes nothing. With an error, w holds what was sound before the damage; the
- * last segment's end_bytes is where that is. Errors: as wal_recover(). */
+/* Creates the first segment. The wal directory must exist and be empty. */
+enum err wal_create(struct wal *w, struct errmsg *errmsg);
+/* Recovers the log, discards a torn final write, and syncs the result. Errors: ERR_CORRUPT,
+ * ERR_VERSION, ERR_IO, ERR_NO_SPACE. */
+enum err wal_recover(struct wal *w, struct errmsg *errmsg);
+/* wal_examine() is a read-only wal_recover(). On error, w describes the valid prefix, which ends at
+ * the last segment's end_bytes. */
 struct wal_torn {
-    bool found; /* the last batch is torn, from here on: wal_recover() would cut it off */
+    bool found; /* The last batch is torn at this position. */
     uint64_t sequence;
     uint64_t offset;
 };
-enum err wal_examine(struct wal *w, struct wal_torn *torn, struct why *why);
-/* For a directory without identity, whose first start was perhaps cut short: removes what such a
- * start leaves behind, or changes nothing and says that the log was *used. */
-enum err wal_discard_unused(struct wal *w, bool *used, struct why *why);
+enum err wal_examine(struct wal *w, struct wal_torn *torn, struct errmsg *errmsg);
+/* Removes the files left by an interrupted initialization. If the log contains records, sets *used
+ * and changes nothing. */
+enum err wal_discard_unused(struct wal *w, bool *used, struct errmsg *errmsg);
 
 #endif

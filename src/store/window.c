@@ -4,7 +4,7 @@
 
 #include "base/alloc.h"
 
-/* Read at once, and more only where a record is larger. */
+/* Read size, unless a record is larger. */
 enum { WINDOW_BYTES = 1 << 20 };
 
 enum err window_open(struct window *v, const struct fs_port *fs, const char *name, unsigned flags)
@@ -29,7 +29,7 @@ void window_close(struct window *v)
     *v = (struct window){0};
 }
 
-enum err window_look(struct window *v, uint64_t at, uint64_t size, const uint8_t **out)
+enum err window_peek(struct window *v, uint64_t at, uint64_t size, const uint8_t **out)
 {
     *out = NULL;
     if (at > v->file_bytes || size > v->file_bytes - at) {
@@ -53,17 +53,17 @@ enum err window_look(struct window *v, uint64_t at, uint64_t size, const uint8_t
     return ERR_OK;
 }
 
-enum err window_record(struct window *v, uint64_t salt, uint64_t at, struct record *r, bool *sound)
+enum err window_record(struct window *v, uint64_t salt, uint64_t at, struct record *r, bool *valid)
 {
     const uint8_t *data;
-    *sound = false;
-    enum err err = window_look(v, at, RECORD_HEADER_BYTES, &data);
+    *valid = false;
+    enum err err = window_peek(v, at, RECORD_HEADER_BYTES, &data);
     if (err != ERR_OK || data == NULL || !record_decode(salt, data, r)) {
         return err;
     }
-    err = window_look(v, at, record_bytes(r->body_bytes), &data);
+    err = window_peek(v, at, record_bytes(r->body_bytes), &data);
     if (err == ERR_OK && data != NULL) {
-        *sound = record_body_matches(salt, r, data + RECORD_HEADER_BYTES);
+        *valid = record_body_matches(salt, r, data + RECORD_HEADER_BYTES);
     }
     return err;
 }

@@ -1,5 +1,4 @@
-/* A file seen through a buffer that holds a part of it: for reading a segment from one end to the
- * other without holding it all. */
+/* Sliding read buffer for scanning a file without loading all of it. */
 #ifndef MK_STORE_WINDOW_H
 #define MK_STORE_WINDOW_H
 
@@ -15,19 +14,20 @@ struct window {
     struct fs_file *file; /* owned */
     uint64_t file_bytes;
     uint8_t *data;
-    uint64_t start; /* of data, in the file */
+    uint64_t start; /* File offset of data. */
     size_t size;
     size_t capacity;
 };
 
-/* flags: of fs_vtable.open(). On failure v is closed. Errors: as fs_vtable.open(). */
+/* Opens a file, closing v on failure. See fs_vtable.open() for flags and errors. */
 enum err window_open(struct window *v, const struct fs_port *fs, const char *name, unsigned flags);
 /* Accepts a zeroed object. */
 void window_close(struct window *v);
 
-/* [at, at + size) of the file, valid until the next call. NULL *out: it is not all there. */
-enum err window_look(struct window *v, uint64_t at, uint64_t size, const uint8_t **out);
-/* The record at that place. *sound: there is one, and its body is whole. */
-enum err window_record(struct window *v, uint64_t salt, uint64_t at, struct record *r, bool *sound);
+/* Gets the bytes [at, at + size), which are valid until the next call. Sets *out to NULL if the
+ * range extends past the end of the file. */
+enum err window_peek(struct window *v, uint64_t at, uint64_t size, const uint8_t **out);
+/* Reads the record at an offset. Sets *valid if both of its checksums match. */
+enum err window_record(struct window *v, uint64_t salt, uint64_t at, struct record *r, bool *valid);
 
 #endif

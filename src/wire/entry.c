@@ -15,14 +15,14 @@ void entry_encode(const struct entry *e, struct buffer *out)
     ASSERT(e->machine.size <= ENTRY_MACHINE_NAME_MAX);
 
     bool has_session = memcmp(e->session, no_session, sizeof no_session) != 0;
-    buffer_reserve(out, e->payload.size + 128); /* one growth at most */
+    buffer_reserve(out, e->payload.size + 128); /* Reallocate at most once. */
     write_array(out, ENTRY_FIELDS);
     write_u64(out, e->kind);
     write_str(out, e->machine);
     write_bin(out, bytes_of(e->session, has_session ? sizeof e->session : 0));
     write_u64(out, e->seq);
-    write_i64(out, e->offered_ms);
-    write_i64(out, e->elapsed_ms);
+    write_i64(out, e->first_sent_ms);
+    write_i64(out, e->cluster_time_ms);
     write_i64(out, e->wall_ms);
     write_bin(out, e->payload);
 }
@@ -50,14 +50,14 @@ enum err entry_decode(struct bytes body, struct entry *out)
         reader_fail(&r, ERR_INVALID);
     }
     out->seq = read_u64(&r);
-    out->offered_ms = read_time(&r);
-    out->elapsed_ms = read_time(&r);
+    out->first_sent_ms = read_time(&r);
+    out->cluster_time_ms = read_time(&r);
     out->wall_ms = read_time(&r);
     out->payload = read_bin(&r, SIZE_MAX);
     return reader_end(&r);
 }
 
-enum entry_kind entry_kind_of(struct bytes body)
+enum entry_kind entry_peek_kind(struct bytes body)
 {
     if (body.size < 2 || body.data[0] != ENTRY_HEAD_CODE || body.data[1] >= ENTRY_KIND_COUNT) {
         return ENTRY_KIND_COUNT;
@@ -82,7 +82,7 @@ const char *entry_kind_name(enum entry_kind kind)
         return "time";
     case ENTRY_SKIP:
         return "skip";
-    case ENTRY_RULES:
+    case ENTRY_VERSION:
         return "rules";
     case ENTRY_KIND_COUNT:
         break;

@@ -1,8 +1,8 @@
-/* The body of a log entry: everything but its index and term, which the log keeps.
+/* Log entry bodies. The log stores the index and term separately.
  *
- * On disk and on the wire it is the MessagePack array
- *     [kind, machine, session, seq, offered_ms, elapsed_ms, wall_ms, payload]
- * with session of 16 bytes, or of none when it is all zero. */
+ * The disk and wire format is this MessagePack array:
+ *   [kind, machine, session, seq, first_sent_ms, cluster_time_ms, wall_ms, payload]
+ * session is 16 bytes, or empty if it is all zeros. */
 #ifndef MK_WIRE_ENTRY_H
 #define MK_WIRE_ENTRY_H
 
@@ -11,16 +11,16 @@
 #include "base/bytes.h"
 #include "base/err.h"
 
-/* The numbers are the format: never renumber. */
+/* These values are persisted and must not change. */
 enum entry_kind {
-    ENTRY_NOOP = 0,    /* what a leader begins its term with (§8) */
-    ENTRY_COMMAND = 1, /* for a replicated machine */
-    ENTRY_CONFIG = 2,  /* a struct membership (wire/membership.h) */
-    ENTRY_MACHINE = 3, /* a machine's source enters the cluster */
-    ENTRY_SESSION = 4, /* a session opens */
-    ENTRY_TIME = 5,    /* nothing but the time that it bears */
-    ENTRY_SKIP = 6,    /* the index of an entry that is refused: node/skip.h */
-    ENTRY_RULES = 7,   /* a version of the rules by which entries are applied: node/rules.h */
+    ENTRY_NOOP = 0,    /* First entry of a leader's term (§8). */
+    ENTRY_COMMAND = 1, /* State machine command. */
+    ENTRY_CONFIG = 2,  /* Membership change (wire/membership.h). */
+    ENTRY_MACHINE = 3, /* Installs a state machine. */
+    ENTRY_SESSION = 4, /* Opens a session. */
+    ENTRY_TIME = 5,    /* Records only the timestamps. */
+    ENTRY_SKIP = 6,    /* Skips an earlier entry (skip.h). */
+    ENTRY_VERSION = 7, /* Raises the cluster version (cluster_version.h). */
     ENTRY_KIND_COUNT
 };
 
@@ -33,21 +33,21 @@ struct entry {
     struct bytes machine; /* name; at most ENTRY_MACHINE_NAME_MAX bytes, may be empty */
     uint8_t session[ENTRY_SESSION_BYTES]; /* all zero: none */
     uint64_t seq;
-    int64_t offered_ms; /* of a command with a user's key: elapsed time when it was first offered;
-                           else 0. The key may be forgotten by now (node/sessions.h) */
-    /* All from 0 to ENTRY_TIME_MS_MAX, so that adding to them cannot overflow. */
-    int64_t elapsed_ms; /* the cluster's own clock, see raft/README.md: never less than the previous
-                           entry's. What expires does so by it, and by it alone */
-    int64_t wall_ms;    /* what the leader's clock on the wall showed. It may go back */
+    /* Cluster time when a command with an idempotency key was first sent, otherwise 0. See
+     * sessions.h. */
+    int64_t first_sent_ms;
+    /* Timestamps are limited to [0, ENTRY_TIME_MS_MAX] to prevent overflow. */
+    int64_t cluster_time_ms; /* Never decreases along the log. All expiration uses this clock. */
+    int64_t wall_ms;         /* Leader's wall clock, which may go backward. */
     struct bytes payload;
 };
 
-/* Append the encoding of e to out. */
+/* Appends the encoding of e to out. */
 void entry_encode(const struct entry *e, struct buffer *out);
-/* out's views point into body.
- * Errors: TRUNCATED, INVALID, TOO_LARGE (the machine's name). */
+/* Decodes an entry. The byte fields of out point into body. Errors: TRUNCATED, INVALID, TOO_LARGE
+ * (machine name). */
 enum err entry_decode(struct bytes body, struct entry *out);
-/* Under what a command was proposed. */
+/* Context in which a command was proposed. */
 struct entry_origin {
     uint64_t fence;    /* a fencing token; 0: none */
     struct bytes user; /* Name of the proposing user; empty if no token was used. */
@@ -57,12 +57,12 @@ struct entry_origin {
  * [fence, [cmd, args], user, is_admin]. The caller writes [cmd, args] between the two calls. */
 void entry_begin_command(const struct entry_origin *origin, struct buffer *out);
 void entry_end_command(const struct entry_origin *origin, struct buffer *out);
-/* [cmd, args] of it. */
+/* Returns the [cmd, args] part of a payload and stores its origin in out. */
 struct bytes entry_command(struct bytes payload, struct entry_origin *out);
-/* The kind alone, at the cost of two comparisons; ENTRY_KIND_COUNT if body does not begin like an
- * entry. Says nothing on whether the rest is well formed. */
-enum entry_kind entry_kind_of(struct bytes body);
-/* "noop"; of what is no kind, "unknown". The word that hooks, tests and the CLI have for it. */
+/* Returns an entry's kind without validating the body, or ENTRY_KIND_COUNT if the prefix is
+ * invalid. */
+enum entry_kind entry_peek_kind(struct bytes body);
+/* Returns the name used by hooks and the CLI, such as "noop", or "unknown". */
 const char *entry_kind_name(enum entry_kind kind);
 
 #endif

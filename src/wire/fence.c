@@ -6,7 +6,7 @@
 
 #include "wire/writer.h"
 
-enum err fence_parse(const char *text, struct fence *out, struct why *why)
+enum err fence_parse(const char *text, struct fence *out, struct errmsg *errmsg)
 {
     *out = (struct fence){0};
     if (text == NULL) {
@@ -18,9 +18,9 @@ enum err fence_parse(const char *text, struct fence *out, struct why *why)
     uint64_t token = strtoull(digits, &end, 10);
     if (colon == text || digits[0] < '0' || digits[0] > '9' || *end != 0 || errno != 0 ||
         token == 0) {
-        return err_why(why, ERR_INVALID,
-                       "a fence is LOCK:TOKEN or TOKEN, as in backup:$MOONKEEPER_FENCE, not \"%s\"",
-                       text);
+        return err_format(
+            errmsg, ERR_INVALID,
+            "fence must be LOCK:TOKEN or TOKEN, as in backup:$MOONKEEPER_FENCE, not \"%s\"", text);
     }
     out->lock = bytes_of(text, colon != NULL ? (size_t)(colon - text) : 0);
     out->token = token;

@@ -1,5 +1,5 @@
-/* A fencing token as people write it: "TOKEN" is of a leadership, and for any machine to heed;
- * "LOCK:TOKEN" is of a lock, and for kv. */
+/* Text form of fencing tokens. "TOKEN" is a leadership token, valid for any state machine.
+ * "LOCK:TOKEN" is a kv lock token. */
 #ifndef MK_WIRE_FENCE_H
 #define MK_WIRE_FENCE_H
 
@@ -9,14 +9,14 @@
 #include "base/err.h"
 
 struct fence {
-    struct bytes lock; /* borrowed; empty: it is of a leadership */
-    uint64_t token;    /* 0: there is none */
+    struct bytes lock; /* Borrowed; empty for a leadership token. */
+    uint64_t token;    /* 0 if absent. */
 };
 
-/* text: NULL, there is none. Errors: INVALID. */
-enum err fence_parse(const char *text, struct fence *out, struct why *why);
+/* Parses a fence. A NULL text yields an empty fence. Errors: INVALID. */
+enum err fence_parse(const char *text, struct fence *out, struct errmsg *errmsg);
 
-/* How many pairs it adds to a command's arguments, and to its options. */
+/* A lock fence is sent as a command argument, and a leadership fence as an option. */
 static inline bool fence_is_argument(const struct fence *f)
 {
     return f->lock.size > 0;
@@ -25,7 +25,7 @@ static inline bool fence_is_option(const struct fence *f)
 {
     return f->token != 0 && f->lock.size == 0;
 }
-/* One of these: "fence", and what it is. Where it is neither, nothing. */
+/* Writes the "fence" key and value, unless the fence is empty. */
 void fence_write(const struct fence *f, struct buffer *out);
 
 #endif

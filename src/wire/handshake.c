@@ -12,7 +12,7 @@ enum {
     PROOF_FIELDS = 4,
     SELF_FIELDS = 8,
     HELLO_FIELDS = 2 + SELF_FIELDS,
-    ANSWER_FIELDS = 4 + SELF_FIELDS
+    REPLY_FIELDS = 4 + SELF_FIELDS
 };
 
 static void write_preamble(struct buffer *out, uint32_t fields)
@@ -28,14 +28,14 @@ static void write_self(struct buffer *out, const struct handshake *h)
     write_text(out, h->cluster);
     write_u64(out, h->node_id);
     write_text(out, h->node);
-    write_u64(out, h->founders);
+    write_u64(out, h->bootstrap_hash);
     write_bin(out, bytes_of(h->incarnation.hash, sizeof h->incarnation.hash));
     write_u64(out, h->last.term);
     write_u64(out, h->last.index);
 }
 
-/* The version comes before the number of fields is held against ours: another version may have more
- * of them, and its speaker deserves to hear that it is the version. */
+/* Checks the version before the field count, so that a different version is reported as
+ * ERR_VERSION. */
 static void read_preamble(struct reader *r, uint32_t fields)
 {
     uint32_t count = read_array(r);
@@ -59,7 +59,7 @@ static void read_self(struct reader *r, struct handshake *out)
     read_text(r, out->cluster, sizeof out->cluster);
     out->node_id = read_u64(r);
     read_text(r, out->node, sizeof out->node);
-    out->founders = read_u64(r);
+    out->bootstrap_hash = read_u64(r);
     read_fixed_bin(r, out->incarnation.hash, sizeof out->incarnation.hash);
     out->last.term = read_u64(r);
     out->last.index = read_u64(r);
@@ -101,22 +101,22 @@ enum err handshake_decode(struct bytes frame, struct handshake *out)
     return reader_end(&r);
 }
 
-void handshake_answer_encode(const struct handshake_answer *a, struct buffer *out)
+void handshake_reply_encode(const struct handshake_reply *a, struct buffer *out)
 {
-    write_preamble(out, ANSWER_FIELDS);
+    write_preamble(out, REPLY_FIELDS);
     write_text(out, err_name(a->verdict));
-    write_text(out, a->sentence);
+    write_text(out, a->message);
     write_self(out, &a->self);
 }
 
-enum err handshake_answer_decode(struct bytes frame, struct handshake_answer *out)
+enum err handshake_reply_decode(struct bytes frame, struct handshake_reply *out)
 {
     struct reader r = reader_of(frame);
-    *out = (struct handshake_answer){0};
-    read_preamble(&r, ANSWER_FIELDS);
+    *out = (struct handshake_reply){0};
+    read_preamble(&r, REPLY_FIELDS);
     char verdict[64];
     read_text(&r, verdict, sizeof verdict);
-    read_text(&r, out->sentence, sizeof out->sentence);
+    read_text(&r, out->message, sizeof out->message);
     read_self(&r, &out->self);
     if (r.err == ERR_OK && out->self.node_id == 0 && strcmp(verdict, err_name(ERR_OK)) == 0) {
         reader_fail(&r, ERR_INVALID);

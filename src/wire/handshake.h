@@ -10,7 +10,7 @@
  * rejection <self> is empty, except that a peer of the same cluster receives node_id.
  *
  * A node without a cluster (cluster_id 0) answers "no_cluster" and identifies itself. If it is a
- * member, the dialer sends the join data (node/founding.h) and receives a second answer. */
+ * member, the dialer sends the join data (node/bootstrap.h) and receives a second answer. */
 #ifndef MK_WIRE_HANDSHAKE_H
 #define MK_WIRE_HANDSHAKE_H
 
@@ -22,30 +22,30 @@
 
 enum {
     HANDSHAKE_VERSION = 3,
-    HANDSHAKE_BYTES_MAX = 1024, /* a frame before the handshake is done is never larger, but for */
-    HANDSHAKE_FOUNDING_BYTES_MAX = 32768, /* what a node is told that is in no cluster yet */
+    HANDSHAKE_BYTES_MAX = 1024,            /* Frame size limit during the handshake. */
+    HANDSHAKE_BOOTSTRAP_BYTES_MAX = 32768, /* Limit for the bootstrap frame. */
     HANDSHAKE_NAME_MAX = 63,
     HANDSHAKE_KEY_BYTES = 32,
     HANDSHAKE_PROOF_BYTES = 32,
-    HANDSHAKE_SENTENCE_MAX = 255,
+    HANDSHAKE_MESSAGE_MAX = 255,
 };
 
 struct handshake {
-    uint64_t cluster_id; /* 0: it is in no cluster yet */
+    uint64_t cluster_id; /* 0 before the node joins a cluster. */
     char cluster[HANDSHAKE_NAME_MAX + 1];
     raft_id node_id;
     char node[HANDSHAKE_NAME_MAX + 1];
-    uint64_t founders; /* of a node without a cluster: whom it is to found one with, as a hash */
-    struct raft_incarnation incarnation; /* SHA-256 of the process's 128 bits */
-    struct raft_pos last;                /* of its log */
-    /* Not told, but proved by TLS: the hash of its public key. Zeros in plain. */
+    uint64_t bootstrap_hash;             /* Hash of the initial members. */
+    struct raft_incarnation incarnation; /* SHA-256 of the process's secret. */
+    struct raft_pos last;                /* Last log entry. */
+    /* Public key hash from TLS, or zeros without TLS. Not transmitted. */
     uint8_t key[HANDSHAKE_KEY_BYTES];
 };
 
-struct handshake_answer {
+struct handshake_reply {
     enum err verdict; /* ERR_OK: accepted */
-    char sentence[HANDSHAKE_SENTENCE_MAX + 1];
-    struct handshake self; /* who answers */
+    char message[HANDSHAKE_MESSAGE_MAX + 1];
+    struct handshake self; /* Identity of the responder. */
 };
 
 void handshake_proof_encode(const uint8_t proof[HANDSHAKE_PROOF_BYTES], struct buffer *out);
@@ -53,11 +53,11 @@ void handshake_proof_encode(const uint8_t proof[HANDSHAKE_PROOF_BYTES], struct b
 enum err handshake_proof_decode(struct bytes frame, uint8_t out[HANDSHAKE_PROOF_BYTES]);
 
 void handshake_encode(const struct handshake *h, struct buffer *out);
-/* Errors: VERSION, it speaks another version; TRUNCATED, INVALID, TOO_LARGE. */
+/* Errors: VERSION, TRUNCATED, INVALID, TOO_LARGE. */
 enum err handshake_decode(struct bytes frame, struct handshake *out);
 
-void handshake_answer_encode(const struct handshake_answer *a, struct buffer *out);
-/* An unknown verdict reads as ERR_INVALID, with its sentence. Errors: as above. */
-enum err handshake_answer_decode(struct bytes frame, struct handshake_answer *out);
+void handshake_reply_encode(const struct handshake_reply *a, struct buffer *out);
+/* Decodes a reply. An unknown verdict becomes ERR_INVALID. Errors: see handshake_decode(). */
+enum err handshake_reply_decode(struct bytes frame, struct handshake_reply *out);
 
 #endif

@@ -3,7 +3,7 @@
 #include <endian.h>
 #include <string.h>
 
-/* Per code from 0xc0 to 0xdf: the type, and the bytes of the number after the code. */
+/* Type and argument size for codes 0xc0 to 0xdf. */
 static const struct {
     uint8_t type;
     uint8_t number_bytes;
@@ -40,24 +40,24 @@ enum wire_type head_type(uint8_t code)
     return code >= 0xe0 ? WIRE_INT : (enum wire_type)codes[code - 0xc0].type;
 }
 
-/* Of 1, 2, 4 or 8 bytes. */
-static uint64_t big_endian(const uint8_t *at, uint32_t size_bytes)
+/* Reads a big-endian integer of 1, 2, 4 or 8 bytes. */
+static uint64_t read_big_endian(const uint8_t *at, uint32_t size_bytes)
 {
-    uint16_t two;
-    uint32_t four;
-    uint64_t eight;
+    uint16_t u16;
+    uint32_t u32;
+    uint64_t u64;
     switch (size_bytes) {
     case 1:
         return *at;
     case 2:
-        memcpy(&two, at, sizeof two);
-        return be16toh(two);
+        memcpy(&u16, at, sizeof u16);
+        return be16toh(u16);
     case 4:
-        memcpy(&four, at, sizeof four);
-        return be32toh(four);
+        memcpy(&u32, at, sizeof u32);
+        return be32toh(u32);
     default:
-        memcpy(&eight, at, sizeof eight);
-        return be64toh(eight);
+        memcpy(&u64, at, sizeof u64);
+        return be64toh(u64);
     }
 }
 
@@ -80,7 +80,7 @@ static uint64_t double_bits(uint64_t value, uint32_t size_bytes)
     return value;
 }
 
-/* Values whose code says it all. */
+/* Parses a single-byte header. */
 static void parse_fixed(uint8_t code, struct head *out)
 {
     out->head_bytes = 1;
@@ -102,7 +102,7 @@ static void parse_fixed(uint8_t code, struct head *out)
         out->argument = code == CODE_TRUE;
         break;
     case WIRE_EXT:
-        out->argument = 1 + ((uint64_t)1 << (code - CODE_FIXEXT_1)); /* with the byte of its type */
+        out->argument = 1 + ((uint64_t)1 << (code - CODE_FIXEXT_1)); /* Includes the type byte. */
         break;
     default:
         out->argument = 0;
@@ -129,16 +129,16 @@ enum err head_parse(const uint8_t *at, const uint8_t *end, struct head *out)
         return ERR_TRUNCATED;
     }
     out->head_bytes = 1 + number_bytes;
-    out->argument = big_endian(at + 1, number_bytes);
+    out->argument = read_big_endian(at + 1, number_bytes);
     if (out->type == WIRE_INT) {
         out->argument = sign_extended(out->argument, number_bytes);
         if ((int64_t)out->argument >= 0) {
-            out->type = WIRE_UINT; /* a small number in a signed form is still that number */
+            out->type = WIRE_UINT; /* Normalize non-negative values. */
         }
     } else if (out->type == WIRE_FLOAT) {
         out->argument = double_bits(out->argument, number_bytes);
     } else if (out->type == WIRE_EXT) {
-        out->argument += 1; /* the byte of its type */
+        out->argument += 1; /* Include the type byte. */
     }
     return ERR_OK;
 }

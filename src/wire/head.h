@@ -1,5 +1,4 @@
-/* The first bytes of a MessagePack value: what it is and how much it declares to hold. Private to
- * wire/: the reader and the scan of incomplete messages share it. */
+/* Parses the header of a MessagePack value: its type and declared size. Private to src/wire. */
 #ifndef MK_WIRE_HEAD_H
 #define MK_WIRE_HEAD_H
 
@@ -11,23 +10,23 @@
 
 struct head {
     enum wire_type type;
-    uint32_t head_bytes; /* with the number's own bytes, for fixed-size values */
-    /* BOOL, UINT: the value. INT, FLOAT (as a double): its bits. STR, BIN, EXT: bytes that follow.
-     * ARRAY: values that follow; MAP: pairs. */
+    uint32_t head_bytes; /* Includes the value itself for numeric types. */
+    /* BOOL, UINT: the value. INT, FLOAT (as a double): its bits. STR, BIN, EXT: the byte count.
+     * ARRAY, MAP: the element or pair count. */
     uint64_t argument;
 };
 
-/* Errors: TRUNCATED, the bytes end inside the head; INVALID, the unused code. */
+/* Errors: TRUNCATED (incomplete header), INVALID (reserved code). */
 enum err head_parse(const uint8_t *at, const uint8_t *end, struct head *out);
 enum wire_type head_type(uint8_t code);
 
-/* Bytes that follow the head and belong to the value itself. */
+/* Returns the size of the payload that follows the header. */
 static inline uint64_t head_body_bytes(const struct head *h)
 {
     return h->type == WIRE_STR || h->type == WIRE_BIN || h->type == WIRE_EXT ? h->argument : 0;
 }
 
-/* Values that follow the head and are held by this one. */
+/* Returns the number of directly nested values. */
 static inline uint64_t head_children(const struct head *h)
 {
     if (h->type == WIRE_ARRAY) {

@@ -5,7 +5,7 @@
 
 enum { LENGTH_DIGITS_MAX = 18, CHUNK_DIGITS_MAX = 15 };
 
-/* A character of a method or of a header's name. RFC 9110, 5.6.2. */
+/* Returns true for a token character (RFC 9110 §5.6.2). */
 static bool is_token(char c)
 {
     return (c >= '0' && c <= '9') || (c >= 'A' && c <= 'Z') || (c >= 'a' && c <= 'z') ||
@@ -23,7 +23,7 @@ static const char *end_request_line(struct http_framing *f)
     }
     if (f->spaces != 2 || f->last_word_bytes != 8 || (f->last_word & ~UINT64_C(0xff)) != http_1_x ||
         minor < '0' || minor > '9') {
-        return "a request line that is not METHOD TARGET HTTP/1.1";
+        return "a malformed request line";
     }
     f->is_1_0 = minor == '0';
     f->may_have_body = strncmp(f->line, "POST ", 5) == 0 || strncmp(f->line, "PUT ", 4) == 0 ||
@@ -37,9 +37,9 @@ static const char *end_request_line(struct http_framing *f)
     return NULL;
 }
 
-/* The value of the header in the line, if that is its name, without the spaces around it. NULL: it
- * is another. "?" for a long one: none of those that count here is. */
-static const char *value_of(struct http_framing *f, const char *name)
+/* Returns the trimmed value if the line is the named header, otherwise NULL. An overlong value
+ * yields "?", which is invalid for every framing header. */
+static const char *header_value(struct http_framing *f, const char *name)
 {
     size_t size = strlen(name);
     if (strncasecmp(f->line, name, size) != 0 || f->line[size] != ':') {
@@ -55,11 +55,11 @@ static const char *value_of(struct http_framing *f, const char *name)
     return f->line + size + 1 + strspn(f->line + size + 1, " ");
 }
 
-static const char *take_length(struct http_framing *f, const char *value)
+static const char *parse_content_length(struct http_framing *f, const char *value)
 {
     size_t digits = strspn(value, "0123456789");
     if (digits == 0 || digits > LENGTH_DIGITS_MAX || value[digits] != 0) {
-        return "a Content-Length that is no number";
+        return "an invalid Content-Length";
     }
     if (f->has_length) {
         return "more than one Content-Length";
@@ -71,7 +71,7 @@ static const char *take_length(struct http_framing *f, const char *value)
     return NULL;
 }
 
-static const char *take_coding(struct http_framing *f, const char *value)
+static const char *parse_transfer_encoding(struct http_framing *f, const char *value)
 {
     if (f->is_chunked || strcasecmp(value, "chunked") != 0) {
         return "a Transfer-Encoding other than \"chunked\"";
@@ -80,14 +80,14 @@ static const char *take_coding(struct http_framing *f, const char *value)
     return NULL;
 }
 
-static const char *end_head(struct http_framing *f)
+static const char *end_headers(struct http_framing *f)
 {
     if (f->is_chunked && (f->has_length || f->is_1_0)) {
         return f->has_length ? "Content-Length and Transfer-Encoding"
                              : "a Transfer-Encoding in HTTP/1.0";
     }
     if ((f->is_chunked || f->left > 0) && !f->may_have_body) {
-        return "a body with a method that has none";
+        return "a body with a method that does not allow one";
     }
     if (!f->has_host && !f->is_1_0) {
         return "no Host";
@@ -102,21 +102,21 @@ static const char *end_header(struct http_framing *f)
 {
     const char *value;
     if (f->line_bytes == 0) {
-        return end_head(f);
+        return end_headers(f);
     }
     if (!f->has_name) {
         return "a header without a colon";
     }
-    if ((value = value_of(f, "content-length")) != NULL) {
-        return take_length(f, value);
+    if ((value = header_value(f, "content-length")) != NULL) {
+        return parse_content_length(f, value);
     }
-    if ((value = value_of(f, "transfer-encoding")) != NULL) {
-        return take_coding(f, value);
+    if ((value = header_value(f, "transfer-encoding")) != NULL) {
+        return parse_transfer_encoding(f, value);
     }
-    if (value_of(f, "host") != NULL) {
-        const char *wrong = f->has_host ? "more than one Host" : NULL;
+    if (header_value(f, "host") != NULL) {
+        const char *error = f->has_host ? "more than one Host" : NULL;
         f->has_host = true;
-        return wrong;
+        return error;
     }
     return NULL;
 }
@@ -125,7 +125,7 @@ static const char *end_chunk_size(struct http_framing *f)
 {
     size_t digits = strspn(f->line, "0123456789abcdefABCDEF");
     if (digits == 0 || digits > CHUNK_DIGITS_MAX || f->line[digits] != 0) {
-        return "the size of a chunk that is no number";
+        return "an invalid chunk size";
     }
     f->left = 0;
     for (const char *c = f->line; *c != 0; c++) {
@@ -148,7 +148,7 @@ static const char *end_line(struct http_framing *f)
     case FRAMING_TRAILER:
         if (f->line_bytes > 0) {
             return f->state == FRAMING_TRAILER ? "a trailer"
-                                               : "a chunk that is longer than it says";
+                                               : "a chunk longer than its declared size";
         }
         f->state = f->state == FRAMING_TRAILER ? FRAMING_REQUEST_LINE : FRAMING_CHUNK_SIZE;
         return NULL;
@@ -157,7 +157,7 @@ static const char *end_line(struct http_framing *f)
     }
 }
 
-/* ---- bytes ---------------------------------------------------------------------------------- */
+/* ---- forwarding ------------------------------------------------------------------------------ */
 
 static const char *add_to_line(struct http_framing *f, char c)
 {
@@ -169,7 +169,7 @@ static const char *add_to_line(struct http_framing *f, char c)
     bool in_name = f->state == FRAMING_HEADER && !f->has_name;
     if ((in_method || in_name) && !is_token(c)) {
         if (f->line_bytes == 0 || c != (in_method ? ' ' : ':')) {
-            return in_method ? "a method that is none" : "a header's name that is none";
+            return in_method ? "an invalid method" : "an invalid header name";
         }
         f->has_name = in_name;
         f->in_authorization = in_name && f->authorization != NULL && f->authorization->size == 0 &&
@@ -195,20 +195,20 @@ static void begin_line(struct http_framing *f)
     f->has_cr = f->has_name = f->in_authorization = false;
 }
 
-static const char *take_byte(struct http_framing *f, char c)
+static const char *feed_byte(struct http_framing *f, char c)
 {
     if (!f->has_cr) {
         f->has_cr = c == '\r';
         return f->has_cr ? NULL : add_to_line(f, c);
     }
-    const char *wrong = c == '\n' ? end_line(f) : "a CR within a line";
-    if (wrong == NULL) {
+    const char *error = c == '\n' ? end_line(f) : "a CR within a line";
+    if (error == NULL) {
         begin_line(f);
     }
-    return wrong;
+    return error;
 }
 
-const char *http_framing_take(struct http_framing *f, struct bytes in, size_t *line_bytes,
+const char *http_framing_feed(struct http_framing *f, struct bytes in, size_t *line_bytes,
                               size_t *request_bytes)
 {
     while (in.size > 0) {
@@ -220,11 +220,11 @@ const char *http_framing_take(struct http_framing *f, struct bytes in, size_t *l
                 f->state = f->state == FRAMING_BODY ? FRAMING_REQUEST_LINE : FRAMING_CHUNK_END;
             }
         } else {
-            const char *wrong = take_byte(f, (char)in.data[0]);
-            if (wrong != NULL) {
+            const char *error = feed_byte(f, (char)in.data[0]);
+            if (error != NULL) {
                 *line_bytes = in.size + f->line_bytes + f->has_cr;
                 *request_bytes = in.size + (size_t)f->request_bytes;
-                return wrong;
+                return error;
             }
         }
         bool begins = f->state == FRAMING_REQUEST_LINE && f->line_bytes + (uint32_t)f->has_cr == 0;

@@ -1,11 +1,10 @@
-/* Where HTTP/1.1 requests begin and end, strictly (RFC 9112). libevent's evhttp guesses where a
- * request is ambiguous, and so may a proxy before us: guessing differently, they would see
- * different requests in the same bytes (request smuggling). So all bytes pass here before evhttp
- * sees them, and what has more than one reading is refused.
+/* Strict HTTP/1.1 request framing (RFC 9112). evhttp and an upstream proxy could interpret an
+ * ambiguous request differently, which enables request smuggling. All input is therefore validated
+ * here before evhttp parses it.
  *
- * Refused are, besides what the RFC forbids: a body with a method that has none, codings other than
- * "chunked", extensions and trailers of chunks. A GET may have a body, which says nothing: Patroni
- * sends one. */
+ * In addition to RFC violations, the parser rejects bodies on methods that take none, transfer
+ * codings other than "chunked", chunk extensions and trailers. A GET body is allowed because
+ * Patroni sends one. */
 #ifndef MK_WIRE_HTTP_FRAMING_H
 #define MK_WIRE_HTTP_FRAMING_H
 
@@ -14,7 +13,7 @@
 
 #include "base/bytes.h"
 
-/* Of one connection. Zeroed: before its first byte. */
+/* Per-connection parser state. Initialize it to zero. */
 struct http_framing {
     enum {
         FRAMING_REQUEST_LINE,
@@ -25,16 +24,16 @@ struct http_framing {
         FRAMING_CHUNK_END,
         FRAMING_TRAILER,
     } state;
-    uint64_t left;          /* bytes of the body or chunk */
-    uint64_t request_bytes; /* of the request that is arriving */
-    /* The line that is arriving; only its beginning is kept. */
+    uint64_t left;          /* Bytes remaining in the body or chunk. */
+    uint64_t request_bytes; /* Bytes received for the current request. */
+    /* Prefix of the current line. */
     char line[64];
-    uint32_t line_bytes; /* so far, without its CR */
+    uint32_t line_bytes; /* Line length so far, excluding CR. */
     uint32_t spaces;
-    uint64_t last_word; /* its last eight bytes */
+    uint64_t last_word; /* Last eight bytes of the line. */
     uint32_t last_word_bytes;
     bool has_cr;
-    bool has_name; /* a header's: its colon was there */
+    bool has_name; /* The header's colon has been seen. */
     /* The request. */
     bool is_1_0, may_have_body, has_length, is_chunked, has_host;
     /* Optional, owned by the caller. Receives the value of the latest request's Authorization
@@ -43,10 +42,10 @@ struct http_framing {
     bool in_authorization; /* the current line is that header */
 };
 
-/* Take the next bytes. NULL, or what is wrong with them: then nothing may be taken any more. The
- * wrong line begins *line_bytes before the end of in, and the request that it belongs to
- * *request_bytes before it, which may both be before in. */
-const char *http_framing_take(struct http_framing *f, struct bytes in, size_t *line_bytes,
+/* Validates more input. Returns NULL or an error message, after which the parser must not be used.
+ * On error, the offending line and request start *line_bytes and *request_bytes before the end of
+ * in, possibly in earlier input. */
+const char *http_framing_feed(struct http_framing *f, struct bytes in, size_t *line_bytes,
                               size_t *request_bytes);
 
 #endif

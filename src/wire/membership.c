@@ -21,7 +21,7 @@ enum vote { VOTE_NONE, VOTE_LATER, VOTE_NOW };
 
 /* ---- encoding ------------------------------------------------------------------------------- */
 
-/* All zero stands for none. */
+/* An all-zero hash is encoded as empty. */
 static void write_hash(struct buffer *out, const uint8_t hash[MEMBER_KEY_BYTES])
 {
     static const uint8_t none[MEMBER_KEY_BYTES];
@@ -48,7 +48,7 @@ static void write_invitation(struct buffer *out, const struct membership_invitat
     write_bool(out, invitation->will_vote);
     write_hash(out, invitation->token);
     write_u64(out, invitation->uses);
-    write_i64(out, invitation->end_ms);
+    write_i64(out, invitation->expires_ms);
 }
 
 void membership_encode(const struct membership *m, struct buffer *out)
@@ -118,7 +118,7 @@ static void read_members(struct reader *r, struct membership *out)
     }
 }
 
-/* Nobody is invited twice, nor under the name of a member. */
+/* Reads the invitations, whose names must be unique among members and invitations. */
 static void read_invited(struct reader *r, struct membership *out)
 {
     uint32_t count = read_array(r);
@@ -133,7 +133,7 @@ static void read_invited(struct reader *r, struct membership *out)
         invited->will_vote = read_bool(r);
         read_hash(r, invited->token);
         invited->uses = read_u32_max(r, UINT32_MAX);
-        invited->end_ms = read_i64(r);
+        invited->expires_ms = read_i64(r);
         if (r->err == ERR_OK &&
             (invited->name[0] == 0 || membership_find_name(out, invited->name) != NULL ||
              membership_find_invitation(out, invited->name) != NULL)) {
@@ -143,7 +143,7 @@ static void read_invited(struct reader *r, struct membership *out)
     }
 }
 
-/* A member is not among the removed, nor is any id there twice. */
+/* Reads the removed IDs, which must be unique and must not belong to current members. */
 static void read_removed(struct reader *r, struct membership *out)
 {
     uint32_t count = read_array(r);
@@ -186,7 +186,7 @@ enum err membership_decode(struct bytes payload, struct membership *out)
     return e;
 }
 
-/* ---- founding ------------------------------------------------------------------------------- */
+/* ---- Bootstrap data -------------------------------------------------------------------------- */
 
 void roster_encode(const struct roster *roster, struct buffer *out)
 {
@@ -229,9 +229,9 @@ enum err join_data_decode(struct bytes encoded, struct join_data *out)
     return e == ERR_OK && out->cluster_id == 0 ? ERR_INVALID : e;
 }
 
-/* ---- looking -------------------------------------------------------------------------------- */
+/* ---- Lookups --------------------------------------------------------------------------------- */
 
-enum err membership_check_name(const char *name, struct why *why)
+enum err membership_check_name(const char *name, struct errmsg *errmsg)
 {
     size_t size = strlen(name), good = 0;
     while (good < size &&
@@ -240,8 +240,9 @@ enum err membership_check_name(const char *name, struct why *why)
     }
     return size > 0 && size <= MEMBER_NAME_MAX && good == size
                ? ERR_OK
-               : err_why(why, ERR_INVALID, "a name has 1 to %d letters, digits, '_', '-' and '.'",
-                         MEMBER_NAME_MAX);
+               : err_format(errmsg, ERR_INVALID,
+                            "a name must consist of 1 to %d letters, digits, '_', '-' or '.'",
+                            MEMBER_NAME_MAX);
 }
 
 void membership_to_raft(const struct membership *m, struct raft_members *out)
@@ -358,7 +359,7 @@ bool membership_name_was_removed(const struct membership *m, const char *name)
     return false;
 }
 
-/* ---- changing ------------------------------------------------------------------------------- */
+/* ---- Updates --------------------------------------------------------------------------------- */
 
 void membership_record_removal(struct membership *m, struct membership_removed removed)
 {

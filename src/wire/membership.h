@@ -25,29 +25,29 @@ enum {
     MEMBER_ADDRESS_MAX = 127,
     MEMBER_KEY_BYTES = 32,
     MEMBERSHIP_REMOVED_MAX = 256,
-    MEMBERSHIP_BYTES_MAX = 32768, /* of the encoding */
+    MEMBERSHIP_BYTES_MAX = 32768, /* Maximum encoded size. */
 };
 
 struct membership_member {
-    raft_id id;                           /* of its data directory; 0: not known yet */
+    raft_id id;                           /* 0 if not yet known. */
     char name[MEMBER_NAME_MAX + 1];       /* "n1"; not empty */
-    char address[MEMBER_ADDRESS_MAX + 1]; /* of its peer listener, "host:port"; may be empty */
+    char address[MEMBER_ADDRESS_MAX + 1]; /* Peer address as "host:port"; may be empty. */
     uint64_t address_version;             /* Incremented by each `members update`. */
     bool voter;
-    bool will_vote;                  /* a learner that the leader promotes by itself */
+    bool will_vote;                  /* Learner to be promoted automatically. */
     uint8_t key[MEMBER_KEY_BYTES];   /* all zero: none */
     uint8_t token[MEMBER_KEY_BYTES]; /* Hash of the join token it used. All zero: none. */
 };
 
-/* Whoever answers there under this name with a new data directory becomes a member; or, if there is a
- * token, whoever shows that. */
+/* Admits a new node that presents the token or, if there is no token, responds at the address with
+ * this name. */
 struct membership_invitation {
-    char name[MEMBER_NAME_MAX + 1];       /* of the node, or of the token */
+    char name[MEMBER_NAME_MAX + 1];       /* Node or invitation name. */
     char address[MEMBER_ADDRESS_MAX + 1]; /* "" with a token */
     bool will_vote;
     uint8_t token[MEMBER_KEY_BYTES]; /* all zero: none */
-    uint32_t uses;                   /* so many more may come with it */
-    int64_t end_ms;
+    uint32_t uses;                   /* Remaining uses. */
+    int64_t expires_ms;
 };
 
 struct membership_removed {
@@ -59,16 +59,16 @@ struct membership_removed {
 struct membership {
     uint32_t count;
     struct membership_member at[RAFT_MEMBERS_MAX];
-    uint32_t invited_count; /* with the members no more than RAFT_MEMBERS_MAX */
+    uint32_t invited_count; /* count + invited_count <= RAFT_MEMBERS_MAX */
     struct membership_invitation invited[RAFT_MEMBERS_MAX];
     uint32_t removed_count;
-    struct membership_removed removed[MEMBERSHIP_REMOVED_MAX]; /* the latest ones, oldest first */
+    struct membership_removed removed[MEMBERSHIP_REMOVED_MAX]; /* Recent removals, oldest first. */
 };
 
-/* Append the encoding of m to out. */
+/* Appends the encoding of m to out. */
 void membership_encode(const struct membership *m, struct buffer *out);
-/* Errors: TRUNCATED; INVALID (also: an id of 0 or twice, a name that is empty or there twice, more
- * than RAFT_MEMBERS_MAX members); TOO_LARGE (a name or address); VERSION. */
+/* Errors: TRUNCATED, INVALID (including missing or duplicate IDs or names, and too many members),
+ * TOO_LARGE (name or address), VERSION. */
 enum err membership_decode(struct bytes payload, struct membership *out);
 
 /* The members as of a log position, encoded as [term, index, membership]. It lists no invitations,
@@ -90,27 +90,27 @@ void join_data_encode(const struct join_data *data, struct buffer *out);
 /* Validates all parts. The result points into encoded. Errors: as membership_decode(). */
 enum err join_data_decode(struct bytes encoded, struct join_data *out);
 
-/* May a node have this name? Errors: INVALID, with the rule in why. */
-enum err membership_check_name(const char *name, struct why *why);
+/* Validates a node name. Errors: INVALID. */
+enum err membership_check_name(const char *name, struct errmsg *errmsg);
 void membership_to_raft(const struct membership *m, struct raft_members *out);
-/* Both take NULL for none. */
+/* key may be NULL to indicate no key. */
 void membership_set_key(struct membership_member *m, const uint8_t *key);
 bool membership_has_key(const struct membership_member *m, const uint8_t *key);
-/* NULL if there is none. */
+/* These return NULL if there is no match. */
 const struct membership_member *membership_find(const struct membership *m, raft_id id);
 const struct membership_member *membership_find_name(const struct membership *m, const char *name);
 const struct membership_invitation *membership_find_invitation(const struct membership *m,
                                                                const char *name);
-/* NULL: no invitation has this token. Takes the same time for each token. */
+/* Returns the invitation with this token hash, or NULL. Runs in constant time. */
 const struct membership_invitation *membership_find_token(const struct membership *m,
                                                           const uint8_t hash[MEMBER_KEY_BYTES]);
 bool membership_has_token(const struct membership_invitation *invitation);
 bool membership_was_removed(const struct membership *m, raft_id id);
 bool membership_key_was_removed(const struct membership *m, const uint8_t key[MEMBER_KEY_BYTES]);
-/* Was somebody of this name? */
+/* Returns true if a member with this name was recently removed. */
 bool membership_name_was_removed(const struct membership *m, const char *name);
-/* Take out the member or the invitation, which points into m. The member's id is remembered; of too
- * many, the oldest is forgotten. */
+/* These remove a member or invitation, which must point into m. A member's ID is added to the
+ * removed list, evicting the oldest entry if necessary. */
 void membership_remove(struct membership *m, const struct membership_member *member);
 void membership_withdraw(struct membership *m, const struct membership_invitation *invitation);
 /* Adds a removal record unless it is present, and drops the member if it is listed. */

@@ -9,8 +9,7 @@
 #include "wire/reader.h"
 #include "wire/writer.h"
 
-/* Elements of each message's array, with the five that all have: type, from, to, term,
- * elapsed_us. */
+/* Array length of each message. The common fields are type, from, to, term and cluster_time_us. */
 enum {
     COMMON_FIELDS = 5,
     APPEND_FIELDS = COMMON_FIELDS + 7,
@@ -22,8 +21,7 @@ enum {
     INSTALL_SNAPSHOT_REPLY_FIELDS = COMMON_FIELDS + 6,
 };
 
-/* More than any message's array takes without bodies: its head, 13 numbers of up to 9 bytes, and
- * the 51 bytes of a certificate's two strings. */
+/* Covers the array header, 13 integers of up to 9 bytes, and 51 bytes for an exit proof. */
 enum { MESSAGE_HEAD_BYTES_MAX = 192, ENTRY_HEAD_BYTES_MAX = 9 + 5 };
 
 size_t raft_message_overhead_bytes(const struct raft_message *m)
@@ -47,7 +45,7 @@ static void write_common(struct buffer *out, const struct raft_message *m, uint3
     write_u64(out, m->from);
     write_u64(out, m->to);
     write_u64(out, m->term);
-    write_u64(out, m->elapsed_us);
+    write_u64(out, m->cluster_time_us);
 }
 
 static void write_append(struct buffer *out, const struct raft_append *a,
@@ -77,14 +75,14 @@ static void write_append_reply(struct buffer *out, const struct raft_append_repl
 
 static void write_vote(struct buffer *out, const struct raft_vote *v)
 {
-    bool certified = v->certificate.dead != 0;
+    bool has_proof = v->exit_proof.node_id != 0;
     write_pos(out, v->last);
     write_bool(out, v->prevote);
     write_bool(out, v->transfer);
     write_u64(out, v->transfer_from);
-    write_u64(out, v->certificate.dead);
-    write_bin(out, bytes_of(v->certificate.revealed, certified ? 16 : 0));
-    write_bin(out, bytes_of(v->certificate.incarnation.hash, certified ? 32 : 0));
+    write_u64(out, v->exit_proof.node_id);
+    write_bin(out, bytes_of(v->exit_proof.secret, has_proof ? 16 : 0));
+    write_bin(out, bytes_of(v->exit_proof.incarnation.hash, has_proof ? 32 : 0));
 }
 
 static void write_install_snapshot(struct buffer *out, const struct raft_install_snapshot *s,
@@ -110,7 +108,7 @@ static void write_install_snapshot_reply(struct buffer *out,
     write_u64(out, s->sent_us);
 }
 
-/* Grow once: the size is known up front. */
+/* Reserves space for the entire message. */
 static void reserve(struct buffer *out, const struct raft_message *m,
                     const struct wire_entry *entries, struct bytes chunk)
 {
@@ -173,8 +171,8 @@ static struct raft_pos read_pos(struct reader *r)
     return (struct raft_pos){.index = index, .term = term};
 }
 
-/* The members that a configuration entry installs. */
-static void take_config(struct reader *r, struct bytes payload, struct raft_decoded *out)
+/* Decodes the membership of a configuration entry. */
+static void read_config(struct reader *r, struct bytes payload, struct raft_decoded *out)
 {
     struct membership membership;
     enum err e = membership_decode(payload, &membership);
@@ -202,8 +200,8 @@ static void read_entry(struct reader *r, struct raft_decoded *out, uint32_t i)
         reader_fail(r, e);
         return;
     }
-    /* Its time would become ours, and everything in the state expire. */
-    if ((uint64_t)entry.elapsed_ms > out->message.elapsed_us / 1000) {
+    /* A timestamp ahead of the message's cluster time could expire all state prematurely. */
+    if ((uint64_t)entry.cluster_time_ms > out->message.cluster_time_us / 1000) {
         reader_fail(r, ERR_INVALID);
         return;
     }
@@ -211,7 +209,7 @@ static void read_entry(struct reader *r, struct raft_decoded *out, uint32_t i)
     out->metas[i] = (struct raft_entry){
         .term = term, .size_bytes = (uint32_t)body.size, .is_config = entry.kind == ENTRY_CONFIG};
     if (entry.kind == ENTRY_CONFIG) {
-        take_config(r, entry.payload, out);
+        read_config(r, entry.payload, out);
     }
 }
 
@@ -257,10 +255,10 @@ static void read_vote(struct reader *r, struct raft_vote *v)
     v->prevote = read_bool(r);
     v->transfer = read_bool(r);
     v->transfer_from = read_u64(r);
-    v->certificate.dead = read_u64(r);
-    bool certified = v->certificate.dead != 0;
-    read_fixed_bin(r, v->certificate.revealed, certified ? 16 : 0);
-    read_fixed_bin(r, v->certificate.incarnation.hash, certified ? 32 : 0);
+    v->exit_proof.node_id = read_u64(r);
+    bool has_proof = v->exit_proof.node_id != 0;
+    read_fixed_bin(r, v->exit_proof.secret, has_proof ? 16 : 0);
+    read_fixed_bin(r, v->exit_proof.incarnation.hash, has_proof ? 32 : 0);
 }
 
 static void read_install_snapshot(struct reader *r, struct raft_decoded *out)
@@ -285,7 +283,7 @@ static void read_install_snapshot_reply(struct reader *r, struct raft_install_sn
     s->sent_us = read_u64(r);
 }
 
-static uint32_t fields_of(enum raft_message_type type)
+static uint32_t field_count(enum raft_message_type type)
 {
     static const uint32_t fields[RAFT_MESSAGE_COUNT] = {
         [RAFT_MESSAGE_APPEND] = APPEND_FIELDS,
@@ -299,7 +297,7 @@ static uint32_t fields_of(enum raft_message_type type)
     return fields[type];
 }
 
-/* The five fields that all messages begin with; the type decides how many follow. */
+/* Reads the common fields and checks the array length. */
 static void read_common(struct reader *r, struct raft_message *m)
 {
     uint32_t fields = read_array(r);
@@ -312,13 +310,13 @@ static void read_common(struct reader *r, struct raft_message *m)
         return;
     }
     m->type = (enum raft_message_type)(type - RAFT_WIRE_TYPE_BASE);
-    if (fields != fields_of(m->type)) {
+    if (fields != field_count(m->type)) {
         reader_fail(r, ERR_INVALID);
     }
     m->from = read_u64(r);
     m->to = read_u64(r);
     m->term = read_u64(r);
-    m->elapsed_us = read_u64(r);
+    m->cluster_time_us = read_u64(r);
 }
 
 static void read_fields(struct reader *r, struct raft_decoded *out)
@@ -352,7 +350,7 @@ static void read_fields(struct reader *r, struct raft_decoded *out)
     }
 }
 
-static void forget(struct raft_decoded *d)
+static void reset_decoded(struct raft_decoded *d)
 {
     slice_close(&d->frame);
     d->message = (struct raft_message){0};
@@ -362,8 +360,9 @@ static void forget(struct raft_decoded *d)
 
 enum err raft_message_decode(struct slice frame, struct raft_decoded *out)
 {
-    struct slice next = slice_ref(frame); /* before the old one goes: it may be the same */
-    forget(out);
+    /* Take the reference first, because out may hold the same frame. */
+    struct slice next = slice_ref(frame);
+    reset_decoded(out);
     struct reader r = reader_of(slice_bytes(next));
     read_common(&r, &out->message);
     if (r.err == ERR_OK) {
@@ -372,7 +371,7 @@ enum err raft_message_decode(struct slice frame, struct raft_decoded *out)
     out->frame = next;
     enum err e = reader_end(&r);
     if (e != ERR_OK) {
-        forget(out);
+        reset_decoded(out);
     }
     return e;
 }
@@ -405,7 +404,7 @@ void raft_decoded_close(struct raft_decoded *d)
     *d = (struct raft_decoded){0};
 }
 
-enum peer_frame peer_frame_of(struct bytes frame)
+enum peer_frame peer_frame_classify(struct bytes frame)
 {
     if (frame.size < 2 || (frame.data[0] & 0xf0) != 0x90) {
         return PEER_FRAME_UNKNOWN;

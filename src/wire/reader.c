@@ -11,7 +11,7 @@ void reader_fail(struct reader *r, enum err e)
     if (r->err == ERR_OK) {
         r->err = e;
     }
-    r->at = r->end; /* whatever is read next finds nothing */
+    r->at = r->end; /* Make later reads fail. */
 }
 
 enum err reader_end(struct reader *r)
@@ -27,8 +27,7 @@ enum wire_type reader_peek(const struct reader *r)
     return r->at == r->end ? WIRE_NONE : head_type(*r->at);
 }
 
-/* The heads of one byte below 0xc0: small unsigned integers, short maps, arrays and strings. Most
- * heads are among them, which makes this worth having twice. */
+/* Fast path for the most common headers: positive fixint, fixmap, fixarray and fixstr. */
 static inline bool parse_short(uint8_t code, struct head *out)
 {
     if (code >= 0xc0) {
@@ -42,11 +41,11 @@ static inline bool parse_short(uint8_t code, struct head *out)
     return true;
 }
 
-/* Take a head; false after an error. */
-static inline bool take(struct reader *r, struct head *out)
+/* Reads a header. Returns false on error. */
+static inline bool read_head(struct reader *r, struct head *out)
 {
     if (r->at != r->end && parse_short(*r->at, out)) {
-        r->at++; /* after an error nothing is left */
+        r->at++; /* No error check is needed, because an error empties the input. */
         return true;
     }
     if (r->err != ERR_OK) {
@@ -61,9 +60,9 @@ static inline bool take(struct reader *r, struct head *out)
     return true;
 }
 
-static inline bool take_of(struct reader *r, enum wire_type type, struct head *out)
+static inline bool expect_head(struct reader *r, enum wire_type type, struct head *out)
 {
-    if (!take(r, out)) {
+    if (!read_head(r, out)) {
         return false;
     }
     if (out->type != type) {
@@ -76,19 +75,19 @@ static inline bool take_of(struct reader *r, enum wire_type type, struct head *o
 void read_nil(struct reader *r)
 {
     struct head h;
-    take_of(r, WIRE_NIL, &h);
+    expect_head(r, WIRE_NIL, &h);
 }
 
 bool read_bool(struct reader *r)
 {
     struct head h;
-    return take_of(r, WIRE_BOOL, &h) && h.argument != 0;
+    return expect_head(r, WIRE_BOOL, &h) && h.argument != 0;
 }
 
 uint64_t read_u64(struct reader *r)
 {
     struct head h;
-    return take_of(r, WIRE_UINT, &h) ? h.argument : 0;
+    return expect_head(r, WIRE_UINT, &h) ? h.argument : 0;
 }
 
 uint32_t read_u32_max(struct reader *r, uint32_t max)
@@ -104,7 +103,7 @@ uint32_t read_u32_max(struct reader *r, uint32_t max)
 int64_t read_i64(struct reader *r)
 {
     struct head h;
-    if (!take(r, &h)) {
+    if (!read_head(r, &h)) {
         return 0;
     }
     if (h.type != WIRE_INT && (h.type != WIRE_UINT || h.argument > INT64_MAX)) {
@@ -117,7 +116,7 @@ int64_t read_i64(struct reader *r)
 double read_f64(struct reader *r)
 {
     struct head h;
-    if (!take(r, &h)) {
+    if (!read_head(r, &h)) {
         return 0;
     }
     switch (h.type) {
@@ -136,7 +135,7 @@ double read_f64(struct reader *r)
     }
 }
 
-static struct bytes take_body(struct reader *r, uint64_t size_bytes, size_t max_bytes)
+static struct bytes read_body(struct reader *r, uint64_t size_bytes, size_t max_bytes)
 {
     if (size_bytes > max_bytes) {
         reader_fail(r, ERR_TOO_LARGE);
@@ -154,13 +153,13 @@ static struct bytes take_body(struct reader *r, uint64_t size_bytes, size_t max_
 struct bytes read_str(struct reader *r, size_t max_bytes)
 {
     struct head h;
-    return take_of(r, WIRE_STR, &h) ? take_body(r, h.argument, max_bytes) : (struct bytes){0};
+    return expect_head(r, WIRE_STR, &h) ? read_body(r, h.argument, max_bytes) : (struct bytes){0};
 }
 
 struct bytes read_bin(struct reader *r, size_t max_bytes)
 {
     struct head h;
-    return take_of(r, WIRE_BIN, &h) ? take_body(r, h.argument, max_bytes) : (struct bytes){0};
+    return expect_head(r, WIRE_BIN, &h) ? read_body(r, h.argument, max_bytes) : (struct bytes){0};
 }
 
 struct bytes read_str_or_bin(struct reader *r, size_t max_bytes)
@@ -193,11 +192,12 @@ void read_fixed_bin(struct reader *r, void *out, size_t size_bytes)
     reader_fail(r, ERR_INVALID);
 }
 
-/* Every element takes at least min_bytes, so a count beyond what is left is a lie or a fragment. */
-static uint32_t take_count(struct reader *r, enum wire_type type, uint32_t min_bytes)
+/* Reads an element count and checks that the remaining input can hold that many elements of
+ * min_bytes each. */
+static uint32_t read_count(struct reader *r, enum wire_type type, uint32_t min_bytes)
 {
     struct head h;
-    if (!take_of(r, type, &h)) {
+    if (!expect_head(r, type, &h)) {
         return 0;
     }
     if (h.argument > reader_left(r) / min_bytes) {
@@ -209,50 +209,50 @@ static uint32_t take_count(struct reader *r, enum wire_type type, uint32_t min_b
 
 uint32_t read_array(struct reader *r)
 {
-    return take_count(r, WIRE_ARRAY, 1);
+    return read_count(r, WIRE_ARRAY, 1);
 }
 
 uint32_t read_map(struct reader *r)
 {
-    return take_count(r, WIRE_MAP, 2);
+    return read_count(r, WIRE_MAP, 2);
 }
 
 void read_array_of(struct reader *r, uint32_t count)
 {
     struct head h;
-    if (take_of(r, WIRE_ARRAY, &h) && h.argument != count) {
+    if (expect_head(r, WIRE_ARRAY, &h) && h.argument != count) {
         reader_fail(r, ERR_INVALID);
     }
 }
 
 uint64_t read_skip(struct reader *r)
 {
-    /* Values to come, per level: a counter each, no recursion, whatever the input. */
+    /* Count the remaining values per level to avoid recursion on untrusted input. */
     uint64_t remaining[READER_DEPTH_MAX + 1];
     uint32_t depth = 0;
     remaining[0] = 1;
-    uint64_t passed = 0;
+    uint64_t skipped = 0;
     for (;;) {
         while (remaining[depth] == 0) {
             if (depth == 0) {
-                return passed;
+                return skipped;
             }
             depth--;
         }
         remaining[depth]--;
-        passed++;
+        skipped++;
         struct head h;
-        if (!take(r, &h)) {
-            return passed;
+        if (!read_head(r, &h)) {
+            return skipped;
         }
-        take_body(r, head_body_bytes(&h), SIZE_MAX);
+        read_body(r, head_body_bytes(&h), SIZE_MAX);
         uint64_t children = head_children(&h);
         if (children == 0) {
             continue;
         }
         if (depth == READER_DEPTH_MAX || children > reader_left(r)) {
             reader_fail(r, depth == READER_DEPTH_MAX ? ERR_INVALID : ERR_TRUNCATED);
-            return passed;
+            return skipped;
         }
         remaining[++depth] = children;
     }

@@ -8,15 +8,15 @@
 
 enum { REQUEST_FIELDS = 4, RESPONSE_FIELDS = 4, NOTIFY_FIELDS = 3 };
 
-/* ---- the end of a message ---- */
+/* ---- Message boundaries ---------------------------------------------------------------------- */
 
-/* What may stand first: an array of three or four. */
+/* A message is an array of three or four elements. */
 static bool head_begins_message(const struct head *h)
 {
     return h->type == WIRE_ARRAY && (h->argument == NOTIFY_FIELDS || h->argument == REQUEST_FIELDS);
 }
 
-/* Leave the levels that are complete; at depth 0 the whole message is. */
+/* Pops completed nesting levels. Depth 0 means that the message is complete. */
 static void ascend(struct rpc_scan *s)
 {
     while (s->depth > 0 && s->remaining[s->depth - 1] == 0) {
@@ -24,13 +24,13 @@ static void ascend(struct rpc_scan *s)
     }
 }
 
-/* Step over the value that h heads. */
+/* Advances past a scalar or into a container. */
 static enum err descend(struct rpc_scan *s, const struct head *h, size_t max_bytes,
                         uint32_t max_depth)
 {
     uint64_t body = head_body_bytes(h);
     uint64_t children = head_children(h);
-    /* Every value takes a byte: what is declared is held against the limit before it comes. */
+    /* Each value takes at least one byte, so oversized messages can be rejected early. */
     if (s->position + h->head_bytes + body + children > max_bytes) {
         return ERR_TOO_LARGE;
     }
@@ -55,7 +55,7 @@ enum err rpc_scan(struct rpc_scan *s, struct bytes input, size_t max_bytes, uint
     ASSERT(max_depth <= READER_DEPTH_MAX);
     ASSERT(max_bytes <= UINT32_MAX);
     while (s->position == 0 || s->depth > 0) {
-        if (s->position >= input.size) { /* a string may reach beyond what is here */
+        if (s->position >= input.size) { /* A string may extend past the available input. */
             return ERR_TRUNCATED;
         }
         struct head h;
@@ -111,7 +111,7 @@ enum err rpc_decode(struct bytes message, struct rpc_message *out)
     return reader_end(&r);
 }
 
-bool rpc_request_begins(struct bytes input, uint32_t *msgid)
+bool rpc_peek_request_id(struct bytes input, uint32_t *msgid)
 {
     struct reader r = reader_of(input);
     read_array_of(&r, REQUEST_FIELDS);

@@ -21,20 +21,18 @@ enum { RPC_METHOD_MAX = 128 };
  * validating a request depends on this number, not on its size. */
 enum { RPC_VALUES_MAX = 150000 };
 
-/* Where a scan of an incomplete message stands. Zeroed: at its start. */
+/* State of an incremental message scan. Initialize it to zero. */
 struct rpc_scan {
-    size_t position; /* bytes looked at */
+    size_t position; /* Bytes scanned. */
     uint32_t depth;
     uint64_t values; /* values declared so far; remains valid when the message is complete */
-    uint32_t remaining[READER_DEPTH_MAX]; /* values to come, per level */
+    uint32_t remaining[READER_DEPTH_MAX]; /* Remaining values per nesting level. */
 };
 
-/* Find the end of the message that input begins with. input starts at the same byte in every call
- * until the message is complete and grows in between; no byte is looked at twice.
- * Errors: TRUNCATED, more bytes are needed; INVALID, this is not MessagePack-RPC (told from the
- * first byte where possible) or it nests deeper than max_depth (<= READER_DEPTH_MAX); TOO_LARGE,
- * the message is, or by what it declares must become, larger than max_bytes. On success *size is
- * its length and s is ready for the next message. */
+/* Finds the end of the first message in input. Call it repeatedly with the same start as more data
+ * arrives; each byte is scanned once. On success, sets *size and resets s. Errors: TRUNCATED (more
+ * data needed), INVALID (malformed, or deeper than max_depth, which must not exceed
+ * READER_DEPTH_MAX), TOO_LARGE (actual or declared size over max_bytes). */
 enum err rpc_scan(struct rpc_scan *s, struct bytes input, size_t max_bytes, uint32_t max_depth,
                   size_t *size);
 
@@ -46,34 +44,35 @@ struct rpc_message {
     uint32_t msgid;
     struct bytes method; /* text; request, notify */
     struct bytes params; /* an encoded array; request, notify */
-    struct bytes error;  /* an encoded value, nil when there was none; response */
+    struct bytes error;  /* encoded value, nil on success; response */
     struct bytes result; /* an encoded value; response */
 };
 
 /* Errors: TRUNCATED, INVALID, TOO_LARGE (the method's name). */
 enum err rpc_decode(struct bytes message, struct rpc_message *out);
-/* The number of the request that input begins with, whole or not. False: it begins with none. */
-bool rpc_request_begins(struct bytes input, uint32_t *msgid);
-/* Is this encoded value nil (or nothing at all)? */
+/* Gets the ID of a possibly incomplete request. Returns false if input does not start with a
+ * request. */
+bool rpc_peek_request_id(struct bytes input, uint32_t *msgid);
+/* Returns true if the encoded value is nil or empty. */
 bool rpc_is_nil(struct bytes value);
 
-/* Append a message. params: an encoded array; empty bytes stand for []. result: an encoded value;
- * empty bytes stand for nil. */
+/* These append a message. params and result are already encoded; if empty, they default to [] and
+ * nil. */
 void rpc_write_request(struct buffer *out, uint32_t msgid, struct bytes method,
                        struct bytes params);
 void rpc_write_notify(struct buffer *out, struct bytes method, struct bytes params);
 void rpc_write_result(struct buffer *out, uint32_t msgid, struct bytes result);
 
-/* What a failed request is answered with: the map {code, message, leader?, data?}. */
+/* Error response, encoded as {code, message, leader?, data?}. */
 struct rpc_error {
     struct bytes code;    /* err_name(): "not_leader" */
-    struct bytes message; /* one sentence for people */
-    struct bytes leader;  /* client address of the leader, when it is known; else empty */
-    struct bytes data;    /* an encoded value with more about it; else empty */
+    struct bytes message; /* Human-readable description. */
+    struct bytes leader;  /* Leader's client address, if known. */
+    struct bytes data;    /* Optional encoded details. */
 };
 void rpc_write_error(struct buffer *out, uint32_t msgid, const struct rpc_error *error);
-/* Reads the error of any server: a map as above, or else a plain string, which becomes the message.
- * Unknown keys are skipped. Errors: TRUNCATED, INVALID. */
+/* Decodes an error map, ignoring unknown keys, or a plain message string. Errors: TRUNCATED,
+ * INVALID. */
 enum err rpc_error_decode(struct bytes error, struct rpc_error *out);
 
 #endif

@@ -1,5 +1,5 @@
-/* What `moonkeeper run` adds to each request of its program: the name of the group (lua/REFERENCE.md,
- * lease_grant) in which the program's leases are. scripts/etcd heeds it, too. */
+/* Header that `moonkeeper run` adds to its child's requests. It names the lease group (see
+ * lease_grant in lua/REFERENCE.md) and is also used by scripts/etcd. */
 #ifndef MK_WIRE_RUN_HEADER_H
 #define MK_WIRE_RUN_HEADER_H
 

@@ -9,16 +9,16 @@
 static int append(void *buffer, const char *data, size_t size_bytes)
 {
     struct buffer *b = buffer;
-    uint8_t *place =
+    uint8_t *dest =
         b->capacity - b->size >= size_bytes ? b->data + b->size : buffer_reserve(b, size_bytes);
     if (size_bytes > 0) {
-        memcpy(place, data, size_bytes);
+        memcpy(dest, data, size_bytes);
         b->size += size_bytes;
     }
     return 0;
 }
 
-/* A constant where it is used: msgpack-c's functions are inline, and append() is then too. */
+/* A compound literal lets the compiler inline append() into msgpack-c's functions. */
 #define PACKER(b) (&(msgpack_packer){.data = (b), .callback = append})
 
 void write_nil(struct buffer *b)

@@ -1,7 +1,7 @@
-/* Building MessagePack (https://github.com/msgpack/msgpack/blob/master/spec.md) in a struct buffer.
+/* MessagePack writer (https://github.com/msgpack/msgpack/blob/master/spec.md).
  *
- * A thin skin over msgpack-c's packer, all inline: a value costs a bounds check and a store.
- * Numbers take their shortest form. Nothing here fails: what is built comes from this process. */
+ * A thin wrapper around msgpack-c that appends to a struct buffer. Integers use their shortest
+ * encoding. The functions cannot fail. */
 #ifndef MK_WIRE_WRITER_H
 #define MK_WIRE_WRITER_H
 
@@ -19,14 +19,14 @@ void write_f64(struct buffer *b, double value);
 void write_str(struct buffer *b, struct bytes text);
 void write_text(struct buffer *b, const char *text);
 void write_bin(struct buffer *b, struct bytes data);
-/* Headers: count values (array), or count pairs (map) follow. */
+/* These write a header, which must be followed by count values or pairs. */
 void write_array(struct buffer *b, uint32_t count);
 void write_map(struct buffer *b, uint32_t count);
-/* A pair of a map: its key, and its value. */
+/* These write one key-value pair of a map. */
 void write_text_field(struct buffer *b, const char *key, const char *value);
 void write_u64_field(struct buffer *b, const char *key, uint64_t value);
 void write_bool_field(struct buffer *b, const char *key, bool value);
-/* One value, or several, already encoded. */
+/* Appends values that are already encoded. */
 void write_raw(struct buffer *b, struct bytes values);
 
 #endif

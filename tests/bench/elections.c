@@ -212,8 +212,8 @@ static void arrive(struct trial *t, struct flight f)
     if (f.certificate) {
         step(t, core,
              (struct raft_event){
-                 .type = RAFT_EVENT_CERTIFICATE,
-                 .certificate = {.dead = leader_of(t), .incarnation = dead_process}});
+                 .type = RAFT_EVENT_EXIT_PROOF,
+                 .exit_proof = {.node_id = leader_of(t), .incarnation = dead_process}});
         return;
     }
     struct raft_event event = {.type = RAFT_EVENT_RECEIVE, .receive = {.message = &f.message}};

@@ -193,11 +193,11 @@ static void measure(int leader, size_t size, double seconds)
     uint32_t count = 0;
     uint64_t began = now_ns(), end = began + (uint64_t)(seconds * 1e9), last = began;
     while (last < end && count < SAMPLES_MAX) {
-        uint32_t answered;
+        uint32_t replied;
         memcpy(entry, &count, sizeof count);
         put(leader, entry, size);
-        take(leader, &answered, sizeof answered);
-        must(answered == count, "answer");
+        take(leader, &replied, sizeof replied);
+        must(replied == count, "answer");
         uint64_t now = now_ns();
         samples_ns[count++] = (uint32_t)(now - last);
         last = now;

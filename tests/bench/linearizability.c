@@ -107,7 +107,7 @@ static void spoil(struct made_history *h)
 
 static void run(const struct row *row, bool json, bool first)
 {
-    static const char *const answers[] = {
+    static const char *const replies[] = {
         [LIN_LEGAL] = "legal", [LIN_ILLEGAL] = "illegal", [LIN_GAVE_UP] = "gave up"};
     struct made_options options = *row->options;
     options.seed = 1;
@@ -115,7 +115,7 @@ static void run(const struct row *row, bool json, bool first)
     if (row->spoil) {
         spoil(&made);
     }
-    struct history *h = made_whole(&made);
+    struct kv_history *h = made_whole(&made);
     struct lin_verdict v;
     double start = now();
     enum err e = linearizable_check(h, row->model, NULL, &v);
@@ -125,10 +125,10 @@ static void run(const struct row *row, bool json, bool first)
         printf("%s\"%s_ms\":%.1f", first ? "{" : ",", row->name, seconds * 1e3);
     } else {
         printf("%-18s %8u events  %-8s %10.1f ms  %11llu steps\n", row->name, made.events,
-               answers[v.answer], seconds * 1e3, (unsigned long long)v.steps);
+               replies[v.result], seconds * 1e3, (unsigned long long)v.steps);
     }
     fflush(stdout);
-    ASSERT(v.answer == (row->spoil ? LIN_ILLEGAL : LIN_LEGAL));
+    ASSERT(v.result == (row->spoil ? LIN_ILLEGAL : LIN_LEGAL));
     lin_verdict_close(&v);
     history_free(h);
     made_free(&made);

@@ -38,9 +38,9 @@ int main(int argc, char **argv)
         .lease_reads = strcmp(value_of(argc, argv, "--read", "no"), "lease") == 0,
     };
     struct load_result r;
-    struct why why = {""};
-    if (load_run(&options, &r, &why) != ERR_OK) {
-        fprintf(stderr, "bench_load: %s\n", why.text);
+    struct errmsg errmsg = {""};
+    if (load_run(&options, &r, &errmsg) != ERR_OK) {
+        fprintf(stderr, "bench_load: %s\n", errmsg.text);
         return 1;
     }
     printf("{\"ops_per_s\":%.0f,\"ops\":%llu,\"errors\":%llu,\"first_error\":\"%s\","

@@ -41,9 +41,9 @@ static uint64_t now_ns(void)
     return (uint64_t)t.tv_sec * 1000000000u + (uint64_t)t.tv_nsec;
 }
 
-static void fail(const char *what, const struct why *why)
+static void fail(const char *what, const struct errmsg *errmsg)
 {
-    fprintf(stderr, "bench_machine: %s: %s\n", what, why->text);
+    fprintf(stderr, "bench_machine: %s: %s\n", what, errmsg->text);
     exit(1);
 }
 
@@ -79,7 +79,7 @@ static void build_key(struct buffer *out, const char *command, uint32_t number)
     write_key(out, number);
 }
 
-static enum err apply(struct bench *b, const struct buffer *payload, struct why *why)
+static enum err apply(struct bench *b, const struct buffer *payload, struct errmsg *errmsg)
 {
     b->index++;
     struct machine_command command = {
@@ -88,10 +88,10 @@ static enum err apply(struct bench *b, const struct buffer *payload, struct why 
         .at = {.index = b->index, .term = 3, .elapsed_ms = 86400000 + (int64_t)b->index},
     };
     buffer_clear(&b->result);
-    return machines_apply(b->machines, &command, &b->result, why);
+    return machines_apply(b->machines, &command, &b->result, errmsg);
 }
 
-static enum err query(struct bench *b, const struct buffer *payload, struct why *why)
+static enum err query(struct bench *b, const struct buffer *payload, struct errmsg *errmsg)
 {
     struct machine_query q = {
         .machine = bytes_of_string("kv"),
@@ -100,7 +100,7 @@ static enum err query(struct bench *b, const struct buffer *payload, struct why 
         .at = {.index = b->index, .term = 3},
     };
     buffer_clear(&b->result);
-    return machines_query(b->machines, &q, &b->result, why);
+    return machines_query(b->machines, &q, &b->result, errmsg);
 }
 
 enum operation { SET_NEW, SET, CONFLICT, GET, DELETE, OPERATIONS };
@@ -121,14 +121,14 @@ static double time_batch(struct bench *b, enum operation operation, uint32_t fir
             build_set(b, out, number, operation == CONFLICT);
         }
     }
-    struct why why = {.text = ""};
+    struct errmsg errmsg = {.text = ""};
     enum err expected = operation == CONFLICT ? ERR_CONFLICT : ERR_OK;
     uint64_t start = now_ns();
     for (uint32_t i = 0; i < BATCH; i++) {
-        enum err e =
-            operation == GET ? query(b, &b->payloads[i], &why) : apply(b, &b->payloads[i], &why);
+        enum err e = operation == GET ? query(b, &b->payloads[i], &errmsg)
+                                      : apply(b, &b->payloads[i], &errmsg);
         if (e != expected) {
-            fail(names[operation], &why);
+            fail(names[operation], &errmsg);
         }
     }
     return (double)(now_ns() - start) / BATCH;
@@ -163,18 +163,18 @@ static void measure(struct bench *b, enum operation operation)
 
 static void install_kv(struct bench *b)
 {
-    struct why why = {.text = ""};
+    struct errmsg errmsg = {.text = ""};
     struct buffer source = {0};
     FILE *f = fopen("lua/moonkeeper/machines/kv.sm.lua", "rb");
     if (f == NULL) {
-        snprintf(why.text, sizeof why.text, "no kv.sm.lua: run this from the source folder");
-        fail("open", &why);
+        snprintf(errmsg.text, sizeof errmsg.text, "no kv.sm.lua: run this from the source folder");
+        fail("open", &errmsg);
     }
     source.size = fread(buffer_reserve(&source, 1 << 16), 1, 1 << 16, f);
     fclose(f);
-    struct machine_at at = {.index = ++b->index, .term = 1};
-    if (machines_install(b->machines, &at, buffer_bytes(&source), NULL, &why) != ERR_OK) {
-        fail("install", &why);
+    struct machine_position at = {.index = ++b->index, .term = 1};
+    if (machines_install(b->machines, &at, buffer_bytes(&source), NULL, &errmsg) != ERR_OK) {
+        fail("install", &errmsg);
     }
     buffer_close(&source);
 }
@@ -194,12 +194,12 @@ int main(int argc, char **argv)
             return 2;
         }
     }
-    struct why why = {.text = ""};
+    struct errmsg errmsg = {.text = ""};
     b.state = state_new();
     struct machines_options options = {.state = b.state};
-    b.machines = machines_new(&options, &why);
+    b.machines = machines_new(&options, &errmsg);
     if (b.machines == NULL) {
-        fail("start", &why);
+        fail("start", &errmsg);
     }
     if (b.keys < BATCH) {
         b.keys = BATCH;

@@ -32,7 +32,7 @@ struct load {
 
 struct connection {
     int fd;
-    uint32_t answers; /* still to come */
+    uint32_t replies; /* still to come */
 };
 
 static _Noreturn void give_up(const char *what)
@@ -78,11 +78,11 @@ static void send_batch(struct load *l, struct connection *c)
         }
         sent += (size_t)n;
     }
-    c->answers = l->depth + 1;
+    c->replies = l->depth + 1;
 }
 
 /* Each is a line: +OK, or the number of replicas. */
-static void take_answers(struct connection *c)
+static void take_replies(struct connection *c)
 {
     char text[65536];
     ssize_t n = recv(c->fd, text, sizeof text, 0);
@@ -90,7 +90,7 @@ static void take_answers(struct connection *c)
         give_up(n <= 0 ? "the connection broke" : "Redis answered with an error");
     }
     for (ssize_t i = 0; i < n; i++) {
-        c->answers -= text[i] == '\n';
+        c->replies -= text[i] == '\n';
     }
 }
 
@@ -110,9 +110,9 @@ static void run(struct load *l)
         for (uint32_t i = 0; i < l->connections; i++) {
             struct connection *c = &connections[i];
             if (wait[i].revents != 0) {
-                take_answers(c);
+                take_replies(c);
             }
-            if (c->answers == 0) {
+            if (c->replies == 0) {
                 done += l->depth;
                 send_batch(l, c);
             }

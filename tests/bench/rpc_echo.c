@@ -40,10 +40,10 @@ static void *serve(void *arg)
     return NULL;
 }
 
-static void must(enum err e, const struct why *why)
+static void must(enum err e, const struct errmsg *errmsg)
 {
     if (e != ERR_OK) {
-        fprintf(stderr, "rpc_echo: %s: %s\n", err_name(e), why->text);
+        fprintf(stderr, "rpc_echo: %s: %s\n", err_name(e), errmsg->text);
         exit(1);
     }
 }
@@ -52,17 +52,17 @@ static void must(enum err e, const struct why *why)
 static void round_trip(struct rpc_client **clients, int connections, int pipelined,
                        struct bytes params)
 {
-    struct why why = {0};
+    struct errmsg errmsg = {0};
     struct rpc_message m;
     for (int c = 0; c < connections; c++) {
         for (int i = 0; i < pipelined; i++) {
             rpc_client_queue(clients[c], "propose", params);
         }
-        must(rpc_client_flush(clients[c], TIMEOUT_US, &why), &why);
+        must(rpc_client_flush(clients[c], TIMEOUT_US, &errmsg), &errmsg);
     }
     for (int c = 0; c < connections; c++) {
         for (int i = 0; i < pipelined; i++) {
-            must(rpc_client_receive(clients[c], TIMEOUT_US, &m, &why), &why);
+            must(rpc_client_receive(clients[c], TIMEOUT_US, &m, &errmsg), &errmsg);
         }
     }
 }
@@ -76,16 +76,16 @@ int main(int argc, char **argv)
     const struct rpc_server_options options = {.listen = {.host = "127.0.0.1"}};
     const struct rpc_server_callbacks callbacks = {.on_request = on_request};
     struct rpc_server *server;
-    struct why why = {0};
-    must(rpc_server_open(s.loop, &options, &callbacks, NULL, &server, &why), &why);
+    struct errmsg errmsg = {0};
+    must(rpc_server_open(s.loop, &options, &callbacks, NULL, &server, &errmsg), &errmsg);
     pthread_t thread;
     pthread_create(&thread, NULL, serve, &s);
 
     struct rpc_client **clients = alloc_zeroed((size_t)connections, sizeof(struct rpc_client *));
     for (int c = 0; c < connections; c++) {
         must(rpc_client_open(rpc_server_address(server), (struct rpc_client_keys){0}, TIMEOUT_US,
-                             &clients[c], &why),
-             &why);
+                             &clients[c], &errmsg),
+             &errmsg);
     }
     static const uint8_t value[VALUE_BYTES];
     struct buffer params = {0};

@@ -81,13 +81,13 @@ static struct cluster *start(enum kind kind)
         .clients = 4,
         .registers = 16,
         .pause = {.min_us = 32 * MS, .max_us = 38 * MS},
-        .patience = {.min_us = SECOND, .max_us = 2 * SECOND},
+        .timeout = {.min_us = SECOND, .max_us = 2 * SECOND},
         .attempts_max = 10,
         .value_bytes = 16,
     };
     struct cluster *c = cluster_new(&o);
     cluster_boot_all(c);
-    ASSERT(cluster_await_leader(c, WARM_UP_US) != CLUSTER_NOBODY);
+    ASSERT(cluster_await_leader(c, WARM_UP_US) != CLUSTER_NO_HOST);
     if (kind != IDLE) {
         sim_clients_start(cluster_clients(c));
     }

@@ -32,7 +32,7 @@ struct bench {
     bool over; /* what the writes go on beside has ended */
     struct store_receive chunk;
     const struct store_snapshot *held;
-    struct store_piece piece;
+    struct store_read_chunk piece;
 };
 
 /* Of the times of the writes, in microseconds. */
@@ -58,10 +58,10 @@ static void must(bool ok, const char *what)
     }
 }
 
-static void must_ok(enum err err, const struct why *why)
+static void must_ok(enum err err, const struct errmsg *errmsg)
 {
     if (err != ERR_OK) {
-        fprintf(stderr, "bench_snapshot_store: %s: %s\n", err_name(err), why->text);
+        fprintf(stderr, "bench_snapshot_store: %s: %s\n", err_name(err), errmsg->text);
         exit(1);
     }
 }
@@ -81,17 +81,17 @@ static void on_durable(void *ctx, uint64_t seq, struct store_pos last)
     b->durable = seq;
 }
 
-static void on_failed(void *ctx, enum err err, const struct why *why)
+static void on_failed(void *ctx, enum err err, const struct errmsg *errmsg)
 {
     (void)ctx;
-    must_ok(err, why);
+    must_ok(err, errmsg);
 }
 
-static enum err on_snapshot(void *ctx, const struct store_snapshot *snapshot, struct why *why)
+static enum err on_snapshot(void *ctx, const struct store_snapshot *snapshot, struct errmsg *errmsg)
 {
     (void)ctx;
     (void)snapshot;
-    (void)why;
+    (void)errmsg;
     return ERR_OK;
 }
 
@@ -103,10 +103,10 @@ static enum err on_pair(void *ctx, struct bytes key, struct bytes value)
     return ERR_OK;
 }
 
-static enum err on_snapshot_end(void *ctx, struct why *why)
+static enum err on_snapshot_end(void *ctx, struct errmsg *errmsg)
 {
     (void)ctx;
-    (void)why;
+    (void)errmsg;
     return ERR_OK;
 }
 
@@ -149,8 +149,8 @@ static void open_store(struct bench *b, struct posix_fs *fs)
                                     .durable = on_durable,
                                     .failed = on_failed};
     struct store_recovered recovered;
-    struct why why;
-    must_ok(store_open(&options, &b->store, &recovered, &why), &why);
+    struct errmsg errmsg;
+    must_ok(store_open(&options, &b->store, &recovered, &errmsg), &errmsg);
 }
 
 /* ---- measuring ------------------------------------------------------------------------------ */
@@ -202,42 +202,42 @@ static void print(const struct bench *b, const struct figures *f, bool first)
 static void saved(struct store_save *save)
 {
     struct bench *b = save->ctx;
-    must_ok(save->err, &save->why);
+    must_ok(save->err, &save->errmsg);
     b->over = true;
 }
 
-static void next_piece(struct bench *b);
+static void next_chunk(struct bench *b);
 
 static void received(struct store_receive *chunk)
 {
     struct bench *b = chunk->ctx;
-    must_ok(chunk->err, &chunk->why);
+    must_ok(chunk->err, &chunk->errmsg);
     slice_close(&b->piece.bytes);
     if (chunk->end) {
         b->over = true;
     } else {
-        next_piece(b);
+        next_chunk(b);
     }
 }
 
-static void piece_read(struct store_piece *piece)
+static void chunk_read(struct store_read_chunk *chunk)
 {
-    struct bench *b = piece->ctx;
-    must_ok(piece->err, &piece->why);
+    struct bench *b = chunk->ctx;
+    must_ok(chunk->err, &chunk->errmsg);
     b->chunk = (struct store_receive){.last = b->held->last,
-                                      .offset_bytes = piece->offset_bytes,
-                                      .bytes = piece->bytes,
-                                      .end = piece->end,
+                                      .offset_bytes = chunk->offset_bytes,
+                                      .bytes = chunk->bytes,
+                                      .end = chunk->end,
                                       .done = received,
                                       .ctx = b};
     store_receive(b->store, &b->chunk);
 }
 
-static void next_piece(struct bench *b)
+static void next_chunk(struct bench *b)
 {
     b->piece.offset_bytes = b->chunk.offset_bytes + b->chunk.bytes.size;
     b->piece.bytes = (struct slice){0};
-    store_piece(b->store, &b->piece);
+    store_read_chunk(b->store, &b->piece);
 }
 
 static struct state *make_state(uint64_t megabytes)
@@ -267,14 +267,14 @@ static void run(struct bench *b)
     struct figures saving = measure(b, "save", 0);
     state_snapshot_release(state, root);
     b->over = false;
-    b->held = store_hold(b->store);
-    b->piece = (struct store_piece){
-        .held = b->held, .bytes_max = CHUNK_BYTES, .done = piece_read, .ctx = b};
+    b->held = store_pin(b->store);
+    b->piece = (struct store_read_chunk){
+        .held = b->held, .bytes_max = CHUNK_BYTES, .done = chunk_read, .ctx = b};
     b->chunk = (struct store_receive){0};
-    next_piece(b);
+    next_chunk(b);
     struct figures receiving = measure(b, "receive", 0);
     store_drop_incoming(b->store);
-    store_unhold(b->store, b->held);
+    store_unpin(b->store, b->held);
     if (b->json) {
         printf("{\"megabytes\": %llu, ", (unsigned long long)b->megabytes);
     } else {

@@ -70,10 +70,10 @@ static void on_durable(void *ctx, uint64_t seq, struct store_pos last)
     b->durable = seq;
 }
 
-static void on_failed(void *ctx, enum err err, const struct why *why)
+static void on_failed(void *ctx, enum err err, const struct errmsg *errmsg)
 {
     (void)ctx;
-    fprintf(stderr, "bench_wal: %s: %s\n", err_name(err), why->text);
+    fprintf(stderr, "bench_wal: %s: %s\n", err_name(err), errmsg->text);
     exit(1);
 }
 
@@ -97,9 +97,9 @@ static void open_store(struct bench *b, struct posix_fs *fs)
                                     .durable = on_durable,
                                     .failed = on_failed};
     struct store_recovered recovered;
-    struct why why;
-    if (store_open(&options, &b->store, &recovered, &why) != ERR_OK) {
-        fprintf(stderr, "bench_wal: %s\n", why.text);
+    struct errmsg errmsg;
+    if (store_open(&options, &b->store, &recovered, &errmsg) != ERR_OK) {
+        fprintf(stderr, "bench_wal: %s\n", errmsg.text);
         exit(1);
     }
     b->index = recovered.last.index;

@@ -121,7 +121,7 @@ static void prepare(struct subject *s)
     s->entry = (struct entry){.kind = ENTRY_COMMAND,
                               .machine = bytes_of_string("kv"),
                               .seq = 123456,
-                              .elapsed_ms = 86400123,
+                              .cluster_time_ms = 86400123,
                               .wall_ms = 1700000000123,
                               .payload = bytes_of(payload, sizeof payload)};
     memset(s->entry.session, 0xab, sizeof s->entry.session);

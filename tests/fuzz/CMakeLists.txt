@@ -5,7 +5,7 @@
 #     ninja -C build-fuzz fuzzers && build-fuzz/tests/fuzz/fuzz_rpc tests/fuzz/corpus/rpc
 # Without, each is a test that replays its corpus.
 file(GLOB programs CONFIGURE_DEPENDS fuzz_*.c)
-set(libraries mk_calendar mk_rights mk_sim mk_net mk_node mk_script mk_store mk_state mk_wire mk_raft mk_base)
+set(libraries mk_calendar mk_auth mk_sim mk_net mk_node mk_script mk_store mk_state mk_wire mk_raft mk_base)
 
 if(MK_FUZZ)
     foreach(library ${libraries})

@@ -17,11 +17,11 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     memcpy(text, data, size);
     text[size] = 0;
     struct cron cron;
-    struct why why = {0};
+    struct errmsg errmsg = {0};
     struct time_zone utc;
     time_zone_utc(&utc);
-    if (cron_parse(text, &cron, &why) != ERR_OK) {
-        ASSERT(why.text[0] != 0);
+    if (cron_parse(text, &cron, &errmsg) != ERR_OK) {
+        ASSERT(errmsg.text[0] != 0);
         return 0;
     }
     int64_t at_ms = 1700000000000;

@@ -17,12 +17,12 @@ static void check_entry(struct bytes input)
     struct buffer b = {0};
     entry_encode(&e, &b);
     ASSERT(entry_decode(buffer_bytes(&b), &back) == ERR_OK);
-    ASSERT(entry_kind_of(buffer_bytes(&b)) == e.kind);
+    ASSERT(entry_peek_kind(buffer_bytes(&b)) == e.kind);
     ASSERT(bytes_equal(e.machine, back.machine));
     ASSERT(bytes_equal(e.payload, back.payload));
     ASSERT(memcmp(e.session, back.session, sizeof e.session) == 0);
     ASSERT(e.seq == back.seq);
-    ASSERT(e.elapsed_ms == back.elapsed_ms);
+    ASSERT(e.cluster_time_ms == back.cluster_time_ms);
     ASSERT(e.wall_ms == back.wall_ms);
     buffer_close(&b);
 }

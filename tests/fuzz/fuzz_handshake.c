@@ -3,7 +3,7 @@
 #include <string.h>
 
 #include "base/assert.h"
-#include "wire/death.h"
+#include "wire/exit_proof.h"
 #include "wire/handshake.h"
 #include "wire/membership.h"
 
@@ -15,7 +15,7 @@ static void check_same(const struct handshake *a, const struct handshake *b)
     ASSERT(a->node_id == b->node_id);
     ASSERT(strcmp(a->cluster, b->cluster) == 0);
     ASSERT(strcmp(a->node, b->node) == 0);
-    ASSERT(a->founders == b->founders);
+    ASSERT(a->bootstrap_hash == b->bootstrap_hash);
 }
 
 static void check_hello(struct bytes input)
@@ -32,16 +32,16 @@ static void check_hello(struct bytes input)
     }
 }
 
-static void check_answer(struct bytes input)
+static void check_reply(struct bytes input)
 {
-    struct handshake_answer a, back;
-    if (handshake_answer_decode(input, &a) == ERR_OK) {
+    struct handshake_reply a, back;
+    if (handshake_reply_decode(input, &a) == ERR_OK) {
         struct buffer b = {0};
-        handshake_answer_encode(&a, &b);
+        handshake_reply_encode(&a, &b);
         ASSERT(b.size <= HANDSHAKE_BYTES_MAX);
-        ASSERT(handshake_answer_decode(buffer_bytes(&b), &back) == ERR_OK);
+        ASSERT(handshake_reply_decode(buffer_bytes(&b), &back) == ERR_OK);
         ASSERT(a.verdict == back.verdict);
-        ASSERT(strcmp(a.sentence, back.sentence) == 0);
+        ASSERT(strcmp(a.message, back.message) == 0);
         check_same(&a.self, &back.self);
         buffer_close(&b);
     }
@@ -49,10 +49,10 @@ static void check_answer(struct bytes input)
 
 static void check_death(struct bytes input)
 {
-    struct death death;
-    if (death_decode(input, &death)) {
-        uint8_t again[DEATH_BYTES];
-        death_encode(&death, again);
+    struct exit_proof death;
+    if (exit_proof_decode(input, &death)) {
+        uint8_t again[EXIT_PROOF_BYTES];
+        exit_proof_encode(&death, again);
         ASSERT(bytes_equal(bytes_of(again, sizeof again), input));
     }
 }
@@ -86,6 +86,6 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     check_proof(bytes_of(data, size));
     check_death(bytes_of(data, size));
     check_hello(bytes_of(data, size));
-    check_answer(bytes_of(data, size));
+    check_reply(bytes_of(data, size));
     return 0;
 }

@@ -9,20 +9,20 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
-    struct http_framing whole = {0}, pieces = {0};
-    size_t line = 0, request = 0, piece_line = 0, piece_request = 0, at = 0;
-    const char *wrong = http_framing_take(&whole, bytes_of(data, size), &line, &request);
-    const char *piece_wrong = NULL;
-    for (; at < size && piece_wrong == NULL; at++) {
-        piece_wrong =
-            http_framing_take(&pieces, bytes_of(data + at, 1), &piece_line, &piece_request);
+    struct http_framing whole = {0}, chunks = {0};
+    size_t line = 0, request = 0, chunk_line = 0, chunk_request = 0, at = 0;
+    const char *wrong = http_framing_feed(&whole, bytes_of(data, size), &line, &request);
+    const char *chunk_wrong = NULL;
+    for (; at < size && chunk_wrong == NULL; at++) {
+        chunk_wrong =
+            http_framing_feed(&chunks, bytes_of(data + at, 1), &chunk_line, &chunk_request);
     }
-    ASSERT(wrong == piece_wrong);
+    ASSERT(wrong == chunk_wrong);
     if (wrong != NULL) {
-        ASSERT(line == piece_line + size - at && request == piece_request + size - at);
+        ASSERT(line == chunk_line + size - at && request == chunk_request + size - at);
         ASSERT(line <= request && request <= size);
     } else {
-        ASSERT(whole.state == pieces.state && whole.left == pieces.left);
+        ASSERT(whole.state == chunks.state && whole.left == chunks.left);
     }
     return 0;
 }

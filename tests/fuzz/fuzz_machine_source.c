@@ -12,14 +12,14 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
     struct machine_info info[2];
-    struct why why[2] = {{.text = ""}, {.text = ""}};
+    struct errmsg errmsg[2] = {{.text = ""}, {.text = ""}};
     enum err e[2];
     for (int i = 0; i < 2; i++) {
-        e[i] = machines_check(bytes_of(data, size), &info[i], &why[i]);
+        e[i] = machines_check(bytes_of(data, size), &info[i], &errmsg[i]);
     }
     if (e[0] != ERR_IO && e[1] != ERR_IO) {
         ASSERT(e[0] == e[1]);
-        ASSERT(strcmp(why[0].text, why[1].text) == 0);
+        ASSERT(strcmp(errmsg[0].text, errmsg[1].text) == 0);
     }
     return 0;
 }

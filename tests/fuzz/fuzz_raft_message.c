@@ -55,7 +55,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     struct slice frame = slice_copy(bytes_of(data, size));
     struct raft_decoded d = {0};
     if (raft_message_decode(frame, &d) == ERR_OK) {
-        ASSERT(peer_frame_of(bytes_of(data, size)) != PEER_FRAME_RPC);
+        ASSERT(peer_frame_classify(bytes_of(data, size)) != PEER_FRAME_RPC);
         check(&d);
     }
     raft_decoded_close(&d);

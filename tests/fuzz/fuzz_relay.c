@@ -45,8 +45,8 @@ static struct node *open_node(const struct node_ports *ports)
         memcpy(options.members.at[i].name, (char[]){'n', (char)('1' + i), 0}, 3);
     }
     struct node *n = NULL;
-    struct why why = {""};
-    enum err err = node_open(&options, ports, &n, &why);
+    struct errmsg errmsg = {""};
+    enum err err = node_open(&options, ports, &n, &errmsg);
     ASSERT(err == ERR_OK);
     node_start(n);
     return n;

@@ -4,9 +4,9 @@
 #include <stdint.h>
 #include <string.h>
 
+#include "auth/permissions.h"
+#include "auth/token.h"
 #include "base/assert.h"
-#include "rights/rights.h"
-#include "rights/token.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
@@ -19,20 +19,20 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     struct bytes word = bytes_of(data, end != NULL ? (size_t)(end - data) : size);
     struct buffer header = {0}, token = {0};
     buffer_add_bytes(&header, word);
-    if (token_of_authorization(buffer_text(&header), &token)) {
+    if (token_from_authorization(buffer_text(&header), &token)) {
         uint8_t hash[TOKEN_HASH_BYTES];
         token_hash(buffer_bytes(&token), hash);
         ASSERT(token.size <= size);
     }
-    const struct machine_question q = {.machine = bytes_of_string("kv"),
-                                       .name = word,
-                                       .args = end != NULL ? bytes_of(end + 1, size - word.size - 1)
-                                                           : bytes_of("", 0)};
-    const struct user user = {.rights = bytes_of(some, sizeof some - 1)};
-    struct why why = {""};
-    ASSERT(user_may_ask(&user_nobody, &q, &why) == ERR_DENIED);
-    ASSERT(user_may_ask(&user_owner, &q, &why) == ERR_OK);
-    ASSERT(user_may_ask(&user, &q, &why) == ERR_OK || why.text[0] != 0);
+    const struct machine_request q = {.machine = bytes_of_string("kv"),
+                                      .name = word,
+                                      .args = end != NULL ? bytes_of(end + 1, size - word.size - 1)
+                                                          : bytes_of("", 0)};
+    const struct user user = {.permissions = bytes_of(some, sizeof some - 1)};
+    struct errmsg errmsg = {""};
+    ASSERT(user_authorize(&user_unauthenticated, &q, &errmsg) == ERR_DENIED);
+    ASSERT(user_authorize(&user_owner, &q, &errmsg) == ERR_OK);
+    ASSERT(user_authorize(&user, &q, &errmsg) == ERR_OK || errmsg.text[0] != 0);
     buffer_close(&header);
     buffer_close(&token);
     return 0;

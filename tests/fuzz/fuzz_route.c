@@ -20,12 +20,12 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     memcpy(pattern, data, pattern_size);
     memcpy(path, end != NULL ? end + 1 : data, path_size);
     pattern[pattern_size] = path[path_size] = 0;
-    struct why why = {0};
-    if (route_check(pattern, &why) != ERR_OK) {
-        ASSERT(why.text[0] != 0);
+    struct errmsg errmsg = {0};
+    if (route_check(pattern, &errmsg) != ERR_OK) {
+        ASSERT(errmsg.text[0] != 0);
         return 0;
     }
-    struct route_part parts[ROUTE_NAMES_MAX];
+    struct route_param parts[ROUTE_NAMES_MAX];
     int count = route_match(pattern, path, parts);
     ASSERT(count <= ROUTE_NAMES_MAX);
     for (int i = 0; i < count; i++) {

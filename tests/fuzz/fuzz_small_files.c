@@ -25,14 +25,14 @@ static void write_file(const struct fs_port *fs, const char *name, struct bytes 
 static void read_identity(const struct fs_port *fs)
 {
     struct store_identity identity, again;
-    struct why why = {{0}};
-    enum err err = identity_read(fs, &identity, &why);
-    ASSERT((err == ERR_OK) == (why.text[0] == 0));
+    struct errmsg errmsg = {{0}};
+    enum err err = identity_read(fs, &identity, &errmsg);
+    ASSERT((err == ERR_OK) == (errmsg.text[0] == 0));
     if (err == ERR_OK) {
-        ASSERT(identity_write(fs, &identity, &why) == ERR_OK);
-        ASSERT(identity_read(fs, &again, &why) == ERR_OK);
+        ASSERT(identity_write(fs, &identity, &errmsg) == ERR_OK);
+        ASSERT(identity_read(fs, &again, &errmsg) == ERR_OK);
         ASSERT(again.node_id == identity.node_id && again.cluster_id == identity.cluster_id);
-        ASSERT(bytes_equal(buffer_bytes(&again.founding), buffer_bytes(&identity.founding)));
+        ASSERT(bytes_equal(buffer_bytes(&again.bootstrap), buffer_bytes(&identity.bootstrap)));
         identity_close(&again);
     }
     identity_close(&identity);
@@ -47,10 +47,10 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     const struct fs_port *fs = sim_fs_port(disk);
     struct bytes content = bytes_of(data + 1, size - 1);
     if ((data[0] & 1) != 0) {
-        struct why why = {{0}};
+        struct errmsg errmsg = {{0}};
         struct buffer whole = {0};
         buffer_add_bytes(&whole, content);
-        enum err err = small_file_replace(fs, "identity", &whole, &why);
+        enum err err = small_file_replace(fs, "identity", &whole, &errmsg);
         ASSERT(err == ERR_OK);
         buffer_close(&whole);
     } else {

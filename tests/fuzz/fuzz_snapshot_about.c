@@ -11,13 +11,13 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
-    struct snapshot_about about, again;
+    struct snapshot_meta about, again;
     struct buffer first = {0}, second = {0};
-    if (snapshot_about_decode(bytes_of(data, size), &about) == ERR_OK) {
-        snapshot_about_encode(&about, &first);
-        enum err err = snapshot_about_decode(buffer_bytes(&first), &again);
+    if (snapshot_meta_decode(bytes_of(data, size), &about) == ERR_OK) {
+        snapshot_meta_encode(&about, &first);
+        enum err err = snapshot_meta_decode(buffer_bytes(&first), &again);
         ASSERT(err == ERR_OK);
-        snapshot_about_encode(&again, &second);
+        snapshot_meta_encode(&again, &second);
         ASSERT(bytes_equal(buffer_bytes(&first), buffer_bytes(&second)));
     }
     buffer_close(&first);

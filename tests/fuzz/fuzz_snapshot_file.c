@@ -112,22 +112,22 @@ static void make_file(struct script *s, struct buffer *file)
     buffer_close(&content.blocks);
 }
 
-static void read_all(struct snapshot_reader *r, struct state *state, struct why *why)
+static void read_all(struct snapshot_reader *r, struct state *state, struct errmsg *errmsg)
 {
     enum err err = ERR_OK;
     bool end = false;
     uint64_t pairs = 0;
     while (err == ERR_OK && !end) {
         struct bytes block, key, value;
-        err = snapshot_reader_next(r, &block, &end, why);
-        while (err == ERR_OK && (err = snapshot_pair_take(&block, &key, &value)) == ERR_OK) {
+        err = snapshot_reader_next(r, &block, &end, errmsg);
+        while (err == ERR_OK && (err = snapshot_pair_next(&block, &key, &value)) == ERR_OK) {
             enum err added = state_restore_add(state, key, value);
             ASSERT(added == ERR_OK);
             pairs++;
         }
         err = err == ERR_NOT_FOUND ? ERR_OK : err;
     }
-    ASSERT((err == ERR_OK) == (why->text[0] == 0));
+    ASSERT((err == ERR_OK) == (errmsg->text[0] == 0));
     ASSERT(pairs <= r->header.pairs);
     ASSERT(err != ERR_OK || pairs == r->header.pairs);
 }
@@ -145,19 +145,19 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     }
     enum err err = fs->v->open(fs->ctx, "file", FS_WRITE | FS_CREATE, &to);
     ASSERT(err == ERR_OK);
-    struct bytes piece = buffer_bytes(&file);
-    err = fs->v->write(to, 0, &piece, 1);
+    struct bytes chunk = buffer_bytes(&file);
+    err = fs->v->write(to, 0, &chunk, 1);
     ASSERT(err == ERR_OK);
     fs->v->close(to);
 
-    struct why why = {{0}};
+    struct errmsg errmsg = {{0}};
     struct snapshot_reader r;
-    err = snapshot_reader_open(&r, fs, "file", CLUSTER, &why);
-    ASSERT((err == ERR_OK) == (why.text[0] == 0));
+    err = snapshot_reader_open(&r, fs, "file", CLUSTER, &errmsg);
+    ASSERT((err == ERR_OK) == (errmsg.text[0] == 0));
     if (err == ERR_OK) {
         struct state *state = state_new();
         state_restore_begin(state);
-        read_all(&r, state, &why);
+        read_all(&r, state, &errmsg);
         state_restore_cancel(state);
         snapshot_reader_close(&r);
         state_free(state);

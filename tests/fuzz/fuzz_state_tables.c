@@ -75,11 +75,11 @@ static struct node start(void)
 {
     struct node n = {.state = state_new()};
     struct machines_options options = {.state = n.state, .instructions_max = 300000};
-    struct why why = {""};
-    n.machines = machines_new(&options, &why);
+    struct errmsg errmsg = {""};
+    n.machines = machines_new(&options, &errmsg);
     ASSERT(n.machines != NULL);
-    struct machine_at at = {.index = 1, .term = 1};
-    ASSERT(machines_install(n.machines, &at, bytes_of_string(source), NULL, &why) == ERR_OK);
+    struct machine_position at = {.index = 1, .term = 1};
+    ASSERT(machines_install(n.machines, &at, bytes_of_string(source), NULL, &errmsg) == ERR_OK);
     return n;
 }
 
@@ -94,16 +94,16 @@ static enum err run(struct node *n, struct bytes data)
 {
     struct buffer payload = {0};
     struct buffer result = {0};
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     write_array(&payload, 2);
     write_text(&payload, "run");
     write_bin(&payload, data);
     struct machine_command command = {.machine = bytes_of_string("tables"),
                                       .payload = buffer_bytes(&payload),
                                       .at = {.index = 2, .term = 1}};
-    enum err e = machines_apply(n->machines, &command, &result, &why);
+    enum err e = machines_apply(n->machines, &command, &result, &errmsg);
     ASSERT(e != ERR_IO);
-    ASSERT(strstr(why.text, "differ") == NULL);
+    ASSERT(strstr(errmsg.text, "differ") == NULL);
     buffer_close(&payload);
     buffer_close(&result);
     return e;

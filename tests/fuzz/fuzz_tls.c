@@ -17,7 +17,7 @@ static struct tls *server(void)
     if (tls == NULL) {
         struct buffer pem = {0};
         struct tls_key *key;
-        ASSERT(tls_key_make(&pem, NULL) == ERR_OK);
+        ASSERT(tls_key_generate(&pem, NULL) == ERR_OK);
         ASSERT(tls_key_open(buffer_bytes(&pem), "", &key, NULL) == ERR_OK);
         ASSERT(tls_new(key, &tls, NULL) == ERR_OK);
         tls_key_free(key);
@@ -43,7 +43,8 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     int fds[2];
     size = size < 65536 ? size : 65536; /* what the socket takes */
     ASSERT(socketpair(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK, 0, fds) == 0);
-    struct stream s = {.fd = fds[0], .tls = tls_stream_new(server(), fds[0], TLS_ACCEPTS_KEYS)};
+    struct stream s = {.fd = fds[0],
+                       .tls = tls_stream_new(server(), fds[0], TLS_ROLE_SERVER_MUTUAL)};
     bool good = give(&s, fds[1], bytes_of(data, size / 2));
     bool still_good = give(&s, fds[1], bytes_of(data + size / 2, size - size / 2));
     ASSERT(good || !still_good);

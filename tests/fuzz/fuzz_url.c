@@ -16,9 +16,9 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     memcpy(text, data, size);
     text[size] = 0;
     struct url u, v;
-    struct why why = {0};
-    if (url_parse(text, &u, &why) != ERR_OK) {
-        ASSERT(why.text[0] != 0);
+    struct errmsg errmsg = {0};
+    if (url_parse(text, &u, &errmsg) != ERR_OK) {
+        ASSERT(errmsg.text[0] != 0);
         return 0;
     }
     ASSERT(u.port != 0);

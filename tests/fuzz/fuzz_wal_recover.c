@@ -71,16 +71,16 @@ static void on_durable(void *ctx, uint64_t seq, struct store_pos last)
     b->durable = seq;
 }
 
-static void on_failed(void *ctx, enum err err, const struct why *why)
+static void on_failed(void *ctx, enum err err, const struct errmsg *errmsg)
 {
     (void)ctx;
-    (void)why;
+    (void)errmsg;
     ASSERT(err == ERR_OK); /* this disk does not fail */
 }
 
 static enum err open_store(struct bench *b, struct store **store, struct store_recovered *recovered)
 {
-    struct why why = {{0}};
+    struct errmsg errmsg = {{0}};
     b->entries = 0;
     b->first = NULL;
     b->end = &b->first;
@@ -94,8 +94,8 @@ static enum err open_store(struct bench *b, struct store **store, struct store_r
                                     .entry = on_entry,
                                     .durable = on_durable,
                                     .failed = on_failed};
-    enum err err = store_open(&options, store, recovered, &why);
-    ASSERT((err == ERR_OK) == (why.text[0] == 0));
+    enum err err = store_open(&options, store, recovered, &errmsg);
+    ASSERT((err == ERR_OK) == (errmsg.text[0] == 0));
     if (err == ERR_OK) {
         ASSERT(recovered->last.index == recovered->base.index + b->entries);
     }
@@ -105,11 +105,11 @@ static enum err open_store(struct bench *b, struct store **store, struct store_r
 static void write_at(struct bench *b, uint64_t at, const void *bytes, size_t size)
 {
     const struct fs_port *fs = sim_fs_port(b->disk);
-    struct bytes piece = bytes_of(bytes, size);
+    struct bytes chunk = bytes_of(bytes, size);
     struct fs_file *file;
     enum err err = fs->v->open(fs->ctx, SEGMENT, FS_WRITE, &file);
     ASSERT(err == ERR_OK);
-    err = fs->v->write(file, at, &piece, 1);
+    err = fs->v->write(file, at, &chunk, 1);
     ASSERT(err == ERR_OK);
     fs->v->close(file);
 }

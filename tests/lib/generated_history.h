@@ -220,9 +220,9 @@ static inline struct bytes made_bytes(const char *text)
 }
 
 /* The first events of it, as the checker takes them; places are numbers of events. */
-static inline struct history *made_prefix(const struct made_history *h, uint32_t events)
+static inline struct kv_history *made_prefix(const struct made_history *h, uint32_t events)
 {
-    struct history *out = history_new("event");
+    struct kv_history *out = history_new("event");
     /* Operations are by invocation, and so get the same numbers. */
     uint32_t *returns = alloc_zeroed((size_t)h->events + 1, sizeof *returns);
     uint32_t *invokes = alloc_zeroed((size_t)h->events + 1, sizeof *invokes);
@@ -244,7 +244,7 @@ static inline struct history *made_prefix(const struct made_history *h, uint32_t
                                               .key = bytes_of_string(key),
                                               .value = made_bytes(o->value),
                                               .expected = made_bytes(o->expected),
-                                              .place = event};
+                                              .position = event};
             uint32_t made;
             enum err e = history_invoke(out, &call, &made);
             ASSERT(e == ERR_OK);
@@ -259,7 +259,7 @@ static inline struct history *made_prefix(const struct made_history *h, uint32_t
     return out;
 }
 
-static inline struct history *made_whole(const struct made_history *h)
+static inline struct kv_history *made_whole(const struct made_history *h)
 {
     return made_prefix(h, h->events);
 }

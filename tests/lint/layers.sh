@@ -4,7 +4,7 @@
 set -eu
 cd "$(dirname "$0")/../.."
 
-order="base calendar raft port wire rights state store os net lua machine script node checker sim scenario guardian daemon cli"
+order="base calendar raft port wire auth state store os net lua machine script node checker sim scenario guardian daemon cli"
 
 bad=$(
     allowed=

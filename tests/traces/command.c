@@ -306,9 +306,9 @@ static void run_simple(struct cluster *c, const struct words *w)
     } else if (strcmp(w->at[0], "certificate") == 0) {
         raft_id dead = operand(w, 2);
         uint64_t life = number_of(w, "life", c->nodes[dead].life);
-        event.type = RAFT_EVENT_CERTIFICATE;
-        event.certificate.dead = dead;
-        event.certificate.incarnation = cluster_incarnation(dead, life);
+        event.type = RAFT_EVENT_EXIT_PROOF;
+        event.exit_proof.node_id = dead;
+        event.exit_proof.incarnation = cluster_incarnation(dead, life);
     }
     cluster_step(c, operand(w, 1), &event, NULL);
 }
@@ -419,10 +419,10 @@ static void fill_vote(struct cluster *c, struct raft_message *m, const struct wo
     m->vote.prevote = flag_of(w, "prevote");
     m->vote.transfer_from = number_of(w, "transfer_from", 0);
     m->vote.transfer = m->vote.transfer_from != 0;
-    m->vote.certificate.dead = number_of(w, "certificate", 0);
-    if (m->vote.certificate.dead != 0) {
-        uint64_t life = number_of(w, "life", c->nodes[m->vote.certificate.dead].life);
-        m->vote.certificate.incarnation = cluster_incarnation(m->vote.certificate.dead, life);
+    m->vote.exit_proof.node_id = number_of(w, "certificate", 0);
+    if (m->vote.exit_proof.node_id != 0) {
+        uint64_t life = number_of(w, "life", c->nodes[m->vote.exit_proof.node_id].life);
+        m->vote.exit_proof.incarnation = cluster_incarnation(m->vote.exit_proof.node_id, life);
     }
 }
 
@@ -452,7 +452,7 @@ static void run_receive(struct cluster *c, const struct words *w)
         .from = number_of(w, "from", 0),
         .to = id,
         .term = number_of(w, "term", 0),
-        .elapsed_us = number_of(w, "elapsed", 0),
+        .cluster_time_us = number_of(w, "elapsed", 0),
     };
     bool append = m.type == RAFT_MESSAGE_APPEND;
     switch (m.type) {
@@ -548,7 +548,7 @@ static void run_elapsed(struct cluster *c, const struct words *w)
         const struct raft *core = c->nodes[id].core;
         if (core != NULL) {
             buffer_add_format(c->out, " %" PRIu64 ": %" PRIu64, id,
-                              raft_elapsed_us(core, c->now_us));
+                              raft_cluster_time_us(core, c->now_us));
         }
     }
     buffer_add_format(c->out, "\n");
@@ -629,7 +629,7 @@ static void run_join(struct cluster *c, const struct words *w)
 }
 
 static const struct {
-    const char *verb;
+    const char *subcommand;
     void (*run)(struct cluster *c, const struct words *w);
 } commands[] = {
     {"at", run_at},
@@ -676,7 +676,7 @@ void command_run(struct cluster *c, const char *line)
     c->quiet = strncmp(line, quietly, strlen(quietly)) == 0;
     split(&w, c->quiet ? line + strlen(quietly) : line);
     for (size_t i = 0; w.count > 0 && i < sizeof commands / sizeof commands[0]; i++) {
-        if (strcmp(commands[i].verb, w.at[0]) == 0) {
+        if (strcmp(commands[i].subcommand, w.at[0]) == 0) {
             commands[i].run(c, &w);
             return;
         }

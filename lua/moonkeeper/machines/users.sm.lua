@@ -6,7 +6,7 @@
 --   st.deadlines[key]     user names, ordered by the deadline of their old token (elapsed time)
 --
 -- A token is stored as { hash, login_key }: its SHA-256 and its public key (src/net/login.h).
--- Neither is sufficient to authenticate. Permissions are defined in src/rights/rights.h; unknown
+-- Neither is sufficient to authenticate. Permissions are defined in src/auth/permissions.h; unknown
 -- ones grant nothing.
 --
 -- Once it was in a release it does not change any more, not even in a comment: a new version does.

@@ -31,13 +31,13 @@ static void every_error_has_a_name_that_leads_back_to_it(void **context)
 static void a_long_explanation_is_cut_not_overrun(void **context)
 {
     (void)context;
-    struct why why;
+    struct errmsg errmsg;
     char text[2000];
     memset(text, 'x', sizeof text - 1);
     text[sizeof text - 1] = 0;
-    assert_int_equal(err_why(&why, ERR_IO, "%s", text), ERR_IO);
-    assert_int_equal(strlen(why.text), sizeof why.text - 1);
-    assert_int_equal(err_why(NULL, ERR_IO, "%s", text), ERR_IO);
+    assert_int_equal(err_format(&errmsg, ERR_IO, "%s", text), ERR_IO);
+    assert_int_equal(strlen(errmsg.text), sizeof errmsg.text - 1);
+    assert_int_equal(err_format(NULL, ERR_IO, "%s", text), ERR_IO);
 }
 
 static void slices_keep_their_blob_alive(void **context)
@@ -125,7 +125,7 @@ static void a_queue_is_bounded_ordered_and_wakes_once(void **context)
         assert_ptr_equal(queue_pop(&q), &items[i]);
     }
     assert_null(queue_pop(&q));
-    queue_end(&q);
+    queue_shutdown(&q);
     assert_false(queue_push(&q, &items[0]));
     assert_null(queue_wait(&q));
     queue_close(&q);

@@ -7,8 +7,9 @@
 
 #include <cmocka.h>
 
-static const char *const verbs[] = {"start", "status", "members", "transfer", "propose", "kv"};
-enum { VERBS = sizeof verbs / sizeof verbs[0] };
+static const char *const subcommands[] = {"start",    "status",  "members",
+                                          "transfer", "propose", "kv"};
+enum { SUBCOMMANDS = sizeof subcommands / sizeof subcommands[0] };
 
 static void distance_counts_edits_and_swaps_once(void **state)
 {
@@ -25,18 +26,18 @@ static void distance_counts_edits_and_swaps_once(void **state)
 static void a_typing_error_finds_its_name(void **state)
 {
     (void)state;
-    assert_string_equal(nearest_name("sttaus", verbs, VERBS), "status");
-    assert_string_equal(nearest_name("member", verbs, VERBS), "members");
-    assert_string_equal(nearest_name("vk", verbs, VERBS), "kv");
-    assert_string_equal(nearest_name("trans", verbs, VERBS), "transfer");
+    assert_string_equal(nearest_name("sttaus", subcommands, SUBCOMMANDS), "status");
+    assert_string_equal(nearest_name("member", subcommands, SUBCOMMANDS), "members");
+    assert_string_equal(nearest_name("vk", subcommands, SUBCOMMANDS), "kv");
+    assert_string_equal(nearest_name("trans", subcommands, SUBCOMMANDS), "transfer");
 }
 
 static void a_strange_word_finds_nothing(void **state)
 {
     (void)state;
-    assert_null(nearest_name("banana", verbs, VERBS));
-    assert_null(nearest_name("", verbs, VERBS));
-    assert_null(nearest_name("st", verbs, VERBS)); /* start or status? */
+    assert_null(nearest_name("banana", subcommands, SUBCOMMANDS));
+    assert_null(nearest_name("", subcommands, SUBCOMMANDS));
+    assert_null(nearest_name("st", subcommands, SUBCOMMANDS)); /* start or status? */
 }
 
 static void long_words_are_cut_not_overrun(void **state)

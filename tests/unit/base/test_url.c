@@ -45,11 +45,11 @@ static void what_is_left_out_has_its_default(void **state)
     }
 }
 
-static void what_is_no_url_is_refused_in_words(void **state)
+static void what_is_no_url_is_rejected_in_words(void **state)
 {
     (void)state;
     static const struct {
-        const char *text, *why;
+        const char *text, *errmsg;
     } cases[] = {
         {"", "begins neither with http://"},
         {"ftp://a/", "begins neither with http://"},
@@ -71,15 +71,15 @@ static void what_is_no_url_is_refused_in_words(void **state)
     };
     for (size_t i = 0; i < sizeof cases / sizeof cases[0]; i++) {
         struct url u;
-        struct why why = {""};
-        assert_int_equal(url_parse(cases[i].text, &u, &why), ERR_INVALID);
-        if (strstr(why.text, cases[i].why) == NULL) {
-            fail_msg("%s: expected \"%s\" in \"%s\"", cases[i].text, cases[i].why, why.text);
+        struct errmsg errmsg = {""};
+        assert_int_equal(url_parse(cases[i].text, &u, &errmsg), ERR_INVALID);
+        if (strstr(errmsg.text, cases[i].errmsg) == NULL) {
+            fail_msg("%s: expected \"%s\" in \"%s\"", cases[i].text, cases[i].errmsg, errmsg.text);
         }
     }
 }
 
-static void a_url_that_is_too_long_is_refused(void **state)
+static void a_url_that_is_too_long_is_rejected(void **state)
 {
     (void)state;
     static char text[URL_TEXT_MAX * 2];
@@ -100,8 +100,8 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(a_url_is_taken_apart),
         cmocka_unit_test(what_is_left_out_has_its_default),
-        cmocka_unit_test(what_is_no_url_is_refused_in_words),
-        cmocka_unit_test(a_url_that_is_too_long_is_refused),
+        cmocka_unit_test(what_is_no_url_is_rejected_in_words),
+        cmocka_unit_test(a_url_that_is_too_long_is_rejected),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

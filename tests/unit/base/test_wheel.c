@@ -31,7 +31,7 @@ static void each_is_reported_once_soon_after_it_is_due(void **state)
             wheel_set(&w, t, step % 200 == 0 ? now_us + 30000000 : now_us);
         }
         now_us += step % 1000 == 0 ? 20000000 : rng_range(&rng, 0, 3000);
-        while ((t = wheel_take(&w, now_us)) != NULL) {
+        while ((t = wheel_pop_expired(&w, now_us)) != NULL) {
             assert_false(t->set);
             assert_true(t->due_us <= now_us);
             reported++;
@@ -57,7 +57,7 @@ static void looking_when_told_to_misses_nothing(void **state)
         uint64_t now_us = 5000000, due_us = now_us + in_us;
         wheel_init(&w, now_us);
         wheel_set(&w, &t, due_us);
-        while (wheel_take(&w, now_us) == NULL) {
+        while (wheel_pop_expired(&w, now_us) == NULL) {
             assert_true(wheel_deadline(&w) > now_us);
             now_us = wheel_deadline(&w);
         }

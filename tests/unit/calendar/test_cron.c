@@ -29,9 +29,9 @@ static void expect_next(const char *spec, const struct time_zone *zone, const ch
                         const char *const *expected)
 {
     struct cron cron;
-    struct why why = {0};
-    if (cron_parse(spec, &cron, &why) != ERR_OK) {
-        fail_msg("%s", why.text);
+    struct errmsg errmsg = {0};
+    if (cron_parse(spec, &cron, &errmsg) != ERR_OK) {
+        fail_msg("%s", errmsg.text);
     }
     int64_t at_ms = utc_ms(after);
     for (; *expected != NULL; expected++) {
@@ -135,12 +135,12 @@ static void every_hour_goes_by_the_time_that_has_passed(void **state)
 static void expect_error(const char *spec, const char *message)
 {
     struct cron cron;
-    struct why why = {0};
-    if (cron_parse(spec, &cron, &why) != ERR_INVALID) {
+    struct errmsg errmsg = {0};
+    if (cron_parse(spec, &cron, &errmsg) != ERR_INVALID) {
         fail_msg("'%s' is accepted", spec);
     }
-    if (strstr(why.text, message) == NULL) {
-        fail_msg("'%s': %s", spec, why.text);
+    if (strstr(errmsg.text, message) == NULL) {
+        fail_msg("'%s': %s", spec, errmsg.text);
     }
 }
 
@@ -275,9 +275,9 @@ static void compare_with_scan(const struct random_spec *s, const char *place,
                               const struct time_zone *zone, int64_t from, int64_t to)
 {
     struct cron cron;
-    struct why why = {0};
-    if (cron_parse(s->text, &cron, &why) != ERR_OK) {
-        assert_non_null(strstr(why.text, "never comes"));
+    struct errmsg errmsg = {0};
+    if (cron_parse(s->text, &cron, &errmsg) != ERR_OK) {
+        assert_non_null(strstr(errmsg.text, "never comes"));
         return;
     }
     int64_t after_ms = from * 60000 - 1, next_ms = 0;

@@ -25,7 +25,7 @@ static void days_and_dates_are_inverse(void **state)
     for (int64_t year = -400; year < 2500; year++) {
         for (unsigned month = 1; month <= 12; month++) {
             for (unsigned d = 1; d <= civil_month_days(year, month); d++, day++) {
-                struct civil_date date = civil_date_of(day);
+                struct civil_date date = civil_from_days(day);
                 assert_int_equal(civil_days(year, month, d), day);
                 assert_true(date.year == year && date.month == month && date.day == d);
                 assert_int_equal(civil_weekday(day), weekday);
@@ -158,20 +158,20 @@ static void rules_are_those_of_posix(void **state)
     }
 }
 
-static void what_is_no_time_zone_is_refused(void **state)
+static void what_is_no_time_zone_is_rejected(void **state)
 {
     (void)state;
     struct buffer file = {0};
     zone_file_of_system("Europe/Berlin", &file);
     struct time_zone *zone = malloc(time_zone_size(buffer_bytes(&file)));
-    struct why why;
+    struct errmsg errmsg;
     for (size_t size = 0; size < file.size; size++) {
         uint8_t *part = malloc(size + 1);
         memcpy(part, file.data, size);
         struct bytes bytes = bytes_of(part, size);
         assert_true(time_zone_size(bytes) <= time_zone_size(buffer_bytes(&file)));
-        assert_int_equal(time_zone_read("Part", bytes, zone, &why), ERR_INVALID);
-        assert_non_null(strstr(why.text, "time zone Part"));
+        assert_int_equal(time_zone_read("Part", bytes, zone, &errmsg), ERR_INVALID);
+        assert_non_null(strstr(errmsg.text, "time zone Part"));
         free(part);
     }
     file.data[28 + 3] = 1; /* leap seconds in the first header: its size no longer fits */
@@ -187,7 +187,7 @@ int main(void)
         cmocka_unit_test(offsets_are_those_of_the_c_library),
         cmocka_unit_test(spans_lie_end_to_end),
         cmocka_unit_test(rules_are_those_of_posix),
-        cmocka_unit_test(what_is_no_time_zone_is_refused),
+        cmocka_unit_test(what_is_no_time_zone_is_rejected),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

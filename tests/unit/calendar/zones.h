@@ -24,11 +24,11 @@ static inline void zone_file_of_system(const char *name, struct buffer *out)
 static inline struct time_zone *zone_of_system(const char *name)
 {
     struct buffer file = {0};
-    struct why why = {0};
+    struct errmsg errmsg = {0};
     zone_file_of_system(name, &file);
     struct time_zone *zone = malloc(time_zone_size(buffer_bytes(&file)));
-    if (time_zone_read(name, buffer_bytes(&file), zone, &why) != ERR_OK) {
-        fail_msg("%s", why.text);
+    if (time_zone_read(name, buffer_bytes(&file), zone, &errmsg) != ERR_OK) {
+        fail_msg("%s", errmsg.text);
     }
     buffer_close(&file);
     return zone;

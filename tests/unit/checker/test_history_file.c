@@ -15,14 +15,14 @@
 #include "checker/history_file.h"
 #include "checker/linearizability.h"
 
-#define FOLDER "../shared/histories/"
+#define HISTORY_DIR "../shared/histories/"
 
 enum { CLIENTS = 8, SEEDS = 20 };
 
 static struct buffer read_file(const char *name)
 {
     char path[256];
-    snprintf(path, sizeof path, FOLDER "%s", name);
+    snprintf(path, sizeof path, HISTORY_DIR "%s", name);
     FILE *file = fopen(path, "rb");
     assert_non_null(file);
     struct buffer text = {0};
@@ -37,11 +37,11 @@ static struct buffer read_file(const char *name)
 
 static struct lin_verdict verdict_of(struct bytes text)
 {
-    struct history *h;
+    struct kv_history *h;
     enum history_format format;
-    struct why why;
+    struct errmsg errmsg;
     struct lin_verdict v;
-    assert_int_equal(history_parse(text, &h, &format, &why), ERR_OK);
+    assert_int_equal(history_parse(text, &h, &format, &errmsg), ERR_OK);
     assert_int_equal(
         linearizable_check(h, format == HISTORY_JEPSEN_LOG ? &lin_register : &lin_kv, NULL, &v),
         ERR_OK);
@@ -62,14 +62,14 @@ static struct bytes lines_of(const struct buffer *text, uint32_t lines)
 static void check_text(const char *name, const struct buffer *text, bool is_legal)
 {
     struct lin_verdict v = verdict_of(buffer_bytes(text));
-    if (v.answer != (is_legal ? LIN_LEGAL : LIN_ILLEGAL)) {
-        fail_msg("%s: %s", name, buffer_text(&v.words));
+    if (v.result != (is_legal ? LIN_LEGAL : LIN_ILLEGAL)) {
+        fail_msg("%s: %s", name, buffer_text(&v.explanation));
     }
     if (!is_legal) {
         struct lin_verdict shorter = verdict_of(lines_of(text, v.events - 1));
-        assert_int_equal(shorter.answer, LIN_LEGAL);
+        assert_int_equal(shorter.result, LIN_LEGAL);
         struct lin_verdict same = verdict_of(lines_of(text, v.events));
-        assert_int_equal(same.answer, LIN_ILLEGAL);
+        assert_int_equal(same.result, LIN_ILLEGAL);
         assert_int_equal(same.events, v.events);
         assert_int_equal(same.operation, v.operation);
         lin_verdict_close(&shorter);
@@ -139,7 +139,7 @@ static struct buffer text_of(const struct made_history *h, enum history_format f
     return text;
 }
 
-static bool is_value(const struct history *h, uint32_t number, const char *value)
+static bool is_value(const struct kv_history *h, uint32_t number, const char *value)
 {
     return value == NULL ? number == HISTORY_NIL
                          : bytes_equal(history_value(h, number), bytes_of_string(value));
@@ -147,7 +147,7 @@ static bool is_value(const struct history *h, uint32_t number, const char *value
 
 static void assert_read_as_made(const struct made_history *made, const struct buffer *text)
 {
-    struct history *h;
+    struct kv_history *h;
     enum history_format format;
     assert_int_equal(history_parse(buffer_bytes(text), &h, &format, NULL), ERR_OK);
     uint32_t count;
@@ -226,14 +226,14 @@ static void check_file(const char *name, bool is_legal)
 static void known_verdicts_agree_where_there_are_any(void **state)
 {
     (void)state;
-    DIR *folder = opendir(FOLDER);
-    if (folder == NULL) {
-        print_message("skipped: the optional reference histories are not in " FOLDER "\n");
+    DIR *dir = opendir(HISTORY_DIR);
+    if (dir == NULL) {
+        print_message("skipped: the optional reference histories are not in " HISTORY_DIR "\n");
         skip();
         return;
     }
     struct buffer verdicts = read_file("verdicts.tsv");
-    for (const struct dirent *entry; (entry = readdir(folder)) != NULL;) {
+    for (const struct dirent *entry; (entry = readdir(dir)) != NULL;) {
         const char *name = entry->d_name, *listed = strstr(buffer_text(&verdicts), name);
         bool is_ok = strstr(name, "-ok.") != NULL;
         if (is_ok || strstr(name, "-bad.") != NULL) {
@@ -242,50 +242,50 @@ static void known_verdicts_agree_where_there_are_any(void **state)
             check_file(name, strncmp(listed + strlen(name), "\tlegal", 6) == 0);
         }
     }
-    closedir(folder);
+    closedir(dir);
     buffer_close(&verdicts);
 }
 
 /* ---- the two formats ------------------------------------------------------------------------- */
 
-static void expect_refused(const char *text, const char *reason)
+static void expect_rejected(const char *text, const char *reason)
 {
-    struct history *h;
+    struct kv_history *h;
     enum history_format format;
-    struct why why;
-    assert_int_equal(history_parse(bytes_of_string(text), &h, &format, &why), ERR_INVALID);
-    assert_string_equal(why.text, reason);
+    struct errmsg errmsg;
+    assert_int_equal(history_parse(bytes_of_string(text), &h, &format, &errmsg), ERR_INVALID);
+    assert_string_equal(errmsg.text, reason);
 }
 
-static void what_is_no_history_is_refused_with_its_line(void **state)
+static void what_is_no_history_is_rejected_with_its_line(void **state)
 {
     (void)state;
     const char *const types = "line 1: the type of an event is :invoke, :ok, :fail or :info";
-    expect_refused("", "there is no event in it");
-    expect_refused("\n\n", "there is no event in it");
-    expect_refused("\nhello\n", "line 2: neither a line of Jepsen's log nor an EDN map");
-    expect_refused("jepsen.util - x :invoke :read nil", "line 1: the process is no number");
-    expect_refused("jepsen.util - 1 :begin :read nil", types);
-    expect_refused("jepsen.util - 1 :invoke :add 1",
-                   "line 1: a function is :read, :write, :cas, :get, :put or :append");
-    expect_refused("jepsen.util - 1 :invoke :read", "line 1: a value is missing");
-    expect_refused("jepsen.util - 1 :invoke :read nil nil", "line 1: something follows the value");
-    expect_refused("jepsen.util - 1 :invoke :cas [1 2", "line 1: a pair of values does not end");
-    expect_refused("jepsen.util - 1 :invoke :cas 1",
-                   "line 1: [expected value] belongs to :cas, and :cas to it");
-    expect_refused("jepsen.util - 1 :invoke :write 1\njepsen.util - 1 :invoke :write 1",
-                   "line 2: the process has not returned from its last operation");
-    expect_refused("jepsen.util - 1 :ok :write 1",
-                   "line 1: the process returns from an operation that it did not begin");
-    expect_refused("jepsen.util - 1 :invoke :write 1\njepsen.util - 1 :ok :read 1",
-                   "line 2: the process began another function than it returns from");
-    expect_refused("jepsen.util - 1 :invoke :write 1\n{:process 1, :type :ok, :f :write}",
-                   "line 2: the lines before were in another format");
-    expect_refused("{:process 1, :type :invoke}",
-                   "line 1: an event has a :process, a :type and an :f");
-    expect_refused("{:process 1, :type :invoke, :f :get", "line 1: the map does not end");
-    expect_refused("{:process 1, :key \"a", "line 1: a string does not end");
-    expect_refused("{:process 99999999999999999999}", "line 1: the process is no number");
+    expect_rejected("", "there is no event in it");
+    expect_rejected("\n\n", "there is no event in it");
+    expect_rejected("\nhello\n", "line 2: neither a line of Jepsen's log nor an EDN map");
+    expect_rejected("jepsen.util - x :invoke :read nil", "line 1: the process is no number");
+    expect_rejected("jepsen.util - 1 :begin :read nil", types);
+    expect_rejected("jepsen.util - 1 :invoke :add 1",
+                    "line 1: a function is :read, :write, :cas, :get, :put or :append");
+    expect_rejected("jepsen.util - 1 :invoke :read", "line 1: a value is missing");
+    expect_rejected("jepsen.util - 1 :invoke :read nil nil", "line 1: something follows the value");
+    expect_rejected("jepsen.util - 1 :invoke :cas [1 2", "line 1: a pair of values does not end");
+    expect_rejected("jepsen.util - 1 :invoke :cas 1",
+                    "line 1: [expected value] belongs to :cas, and :cas to it");
+    expect_rejected("jepsen.util - 1 :invoke :write 1\njepsen.util - 1 :invoke :write 1",
+                    "line 2: the process has not returned from its last operation");
+    expect_rejected("jepsen.util - 1 :ok :write 1",
+                    "line 1: the process returns from an operation that it did not begin");
+    expect_rejected("jepsen.util - 1 :invoke :write 1\njepsen.util - 1 :ok :read 1",
+                    "line 2: the process began another function than it returns from");
+    expect_rejected("jepsen.util - 1 :invoke :write 1\n{:process 1, :type :ok, :f :write}",
+                    "line 2: the lines before were in another format");
+    expect_rejected("{:process 1, :type :invoke}",
+                    "line 1: an event has a :process, a :type and an :f");
+    expect_rejected("{:process 1, :type :invoke, :f :get", "line 1: the map does not end");
+    expect_rejected("{:process 1, :key \"a", "line 1: a string does not end");
+    expect_rejected("{:process 99999999999999999999}", "line 1: the process is no number");
 }
 
 static void fields_of_an_edn_map_may_come_in_any_order_with_others(void **state)
@@ -296,7 +296,7 @@ static void fields_of_an_edn_map_may_come_in_any_order_with_others(void **state)
                        "{:process :nemesis, :type :info, :f :start, :value \"x\"}\n"
                        "\n"
                        "{:process 12, :type :ok, :f :put, :key 7, :value \"a\\\"b\"}";
-    struct history *h;
+    struct kv_history *h;
     enum history_format format;
     assert_int_equal(history_parse(bytes_of_string(text), &h, &format, NULL), ERR_OK);
     assert_int_equal(format, HISTORY_EDN_MAPS);
@@ -310,8 +310,8 @@ static void fields_of_an_edn_map_may_come_in_any_order_with_others(void **state)
     assert_true(bytes_equal(history_value(h, o->value), bytes_of_string("a\"b")));
     const struct history_event *events = history_events(h, &count);
     assert_int_equal(count, 2);
-    assert_int_equal(events[0].place, 1);
-    assert_int_equal(events[1].place, 4);
+    assert_int_equal(events[0].position, 1);
+    assert_int_equal(events[1].position, 4);
     history_free(h);
 }
 
@@ -321,7 +321,7 @@ static void a_process_goes_on_after_an_unknown_outcome(void **state)
     const char *text = "jepsen.util - 1 :invoke :write 1\njepsen.util - 1 :info :write :timed-out\n"
                        "jepsen.util - 1 :invoke :read nil\njepsen.util - 1 :ok :read 1\n";
     struct lin_verdict v = verdict_of(bytes_of_string(text));
-    assert_int_equal(v.answer, LIN_LEGAL);
+    assert_int_equal(v.result, LIN_LEGAL);
     lin_verdict_close(&v);
 }
 
@@ -331,7 +331,7 @@ int main(void)
         cmocka_unit_test(a_register_as_jepsens_log),
         cmocka_unit_test(keys_as_edn_maps),
         cmocka_unit_test(known_verdicts_agree_where_there_are_any),
-        cmocka_unit_test(what_is_no_history_is_refused_with_its_line),
+        cmocka_unit_test(what_is_no_history_is_rejected_with_its_line),
         cmocka_unit_test(fields_of_an_edn_map_may_come_in_any_order_with_others),
         cmocka_unit_test(a_process_goes_on_after_an_unknown_outcome),
     };

@@ -16,12 +16,12 @@
 
 static struct lin_verdict verdict_of(const char *text)
 {
-    struct history *h = NULL;
+    struct kv_history *h = NULL;
     enum history_format format;
-    struct why why;
+    struct errmsg errmsg;
     struct lin_verdict v;
-    if (history_parse(bytes_of_string(text), &h, &format, &why) != ERR_OK) {
-        fail_msg("%s", why.text);
+    if (history_parse(bytes_of_string(text), &h, &format, &errmsg) != ERR_OK) {
+        fail_msg("%s", errmsg.text);
     }
     const struct lin_model *m = format == HISTORY_JEPSEN_LOG ? &lin_register : &lin_kv;
     assert_int_equal(linearizable_check(h, m, NULL, &v), ERR_OK);
@@ -32,8 +32,8 @@ static struct lin_verdict verdict_of(const char *text)
 static void expect_legal(const char *text)
 {
     struct lin_verdict v = verdict_of(text);
-    assert_int_equal(v.answer, LIN_LEGAL);
-    assert_int_equal(v.words.size, 0);
+    assert_int_equal(v.result, LIN_LEGAL);
+    assert_int_equal(v.explanation.size, 0);
     lin_verdict_close(&v);
 }
 
@@ -41,9 +41,9 @@ static void expect_legal(const char *text)
 static void expect_illegal(const char *text, uint32_t events, const char *words)
 {
     struct lin_verdict v = verdict_of(text);
-    assert_int_equal(v.answer, LIN_ILLEGAL);
+    assert_int_equal(v.result, LIN_ILLEGAL);
     assert_int_equal(v.events, events);
-    assert_string_equal(buffer_text(&v.words), words);
+    assert_string_equal(buffer_text(&v.explanation), words);
     lin_verdict_close(&v);
 }
 
@@ -192,31 +192,32 @@ static void keys_have_nothing_to_do_with_each_other(void **state)
 static void an_empty_value_is_nil_to_kv_and_another_value_to_a_register(void **state)
 {
     (void)state;
-    struct history *h = history_new("event");
+    struct kv_history *h = history_new("event");
     struct history_call call = {.function = HISTORY_READ};
     uint32_t operation;
     assert_int_equal(history_invoke(h, &call, &operation), ERR_OK);
     assert_int_equal(history_return(h, operation, HISTORY_OK, bytes_of("", 0), 1), ERR_OK);
     struct lin_verdict v;
     assert_int_equal(linearizable_check(h, &lin_kv, NULL, &v), ERR_OK);
-    assert_int_equal(v.answer, LIN_LEGAL);
+    assert_int_equal(v.result, LIN_LEGAL);
     lin_verdict_close(&v);
     assert_int_equal(linearizable_check(h, &lin_register, NULL, &v), ERR_OK);
-    assert_int_equal(v.answer, LIN_ILLEGAL);
+    assert_int_equal(v.result, LIN_ILLEGAL);
     lin_verdict_close(&v);
     history_free(h);
 }
 
-static void a_model_refuses_what_it_does_not_know(void **state)
+static void a_model_rejects_what_it_does_not_know(void **state)
 {
     (void)state;
-    struct history *h = history_new("event");
-    struct history_call call = {.function = HISTORY_APPEND, .value = bytes_of("a", 1), .place = 9};
+    struct kv_history *h = history_new("event");
+    struct history_call call = {
+        .function = HISTORY_APPEND, .value = bytes_of("a", 1), .position = 9};
     uint32_t operation;
     assert_int_equal(history_invoke(h, &call, &operation), ERR_OK);
     struct lin_verdict v;
     assert_int_equal(linearizable_check(h, &lin_register, NULL, &v), ERR_INVALID);
-    assert_string_equal(buffer_text(&v.words), "event 9: the model register knows no append");
+    assert_string_equal(buffer_text(&v.explanation), "event 9: the model register knows no append");
     lin_verdict_close(&v);
     history_free(h);
 }
@@ -224,7 +225,7 @@ static void a_model_refuses_what_it_does_not_know(void **state)
 static void an_operation_returns_once(void **state)
 {
     (void)state;
-    struct history *h = history_new("event");
+    struct kv_history *h = history_new("event");
     struct history_call call = {.function = HISTORY_READ};
     uint32_t operation;
     assert_int_equal(history_invoke(h, &call, &operation), ERR_OK);
@@ -238,18 +239,18 @@ static void an_operation_returns_once(void **state)
 /* Steps are time that does not depend on the machine: this many are well under a second. */
 enum { QUICK_STEPS = 5000000, SEEDS = 5 };
 
-static enum lin_answer answer_of(const struct made_history *made, const struct lin_model *m,
-                                 uint64_t steps_max, uint32_t *operation)
+static enum lin_result reply_of(const struct made_history *made, const struct lin_model *m,
+                                uint64_t steps_max, uint32_t *operation)
 {
     const struct lin_limits limits = {.steps_max = steps_max};
-    struct history *h = made_whole(made);
+    struct kv_history *h = made_whole(made);
     struct lin_verdict v;
     assert_int_equal(linearizable_check(h, m, &limits, &v), ERR_OK);
-    enum lin_answer answer = v.answer;
+    enum lin_result reply = v.result;
     *operation = v.operation;
     lin_verdict_close(&v);
     history_free(h);
-    return answer;
+    return reply;
 }
 
 static void legal_until_a_read_is_stale(struct made_options options, const struct lin_model *m)
@@ -257,9 +258,9 @@ static void legal_until_a_read_is_stale(struct made_options options, const struc
     for (options.seed = 1; options.seed <= SEEDS; options.seed++) {
         struct made_history h = made_history(&options);
         uint32_t operation;
-        assert_int_equal(answer_of(&h, m, QUICK_STEPS, &operation), LIN_LEGAL);
+        assert_int_equal(reply_of(&h, m, QUICK_STEPS, &operation), LIN_LEGAL);
         uint32_t stale = made_stale(&h);
-        assert_int_equal(answer_of(&h, m, 4 * QUICK_STEPS, &operation), LIN_ILLEGAL);
+        assert_int_equal(reply_of(&h, m, 4 * QUICK_STEPS, &operation), LIN_ILLEGAL);
         /* Nothing before it was touched. */
         assert_true(h.operations[operation].returned >= h.operations[stale].invoked);
         made_free(&h);
@@ -307,9 +308,9 @@ static void thousands_of_unknown_operations_are_no_burden(void **state)
                                          .late = 0.05};
     struct made_history h = made_history(&options);
     uint32_t operation;
-    assert_int_equal(answer_of(&h, &lin_register, QUICK_STEPS, &operation), LIN_LEGAL);
+    assert_int_equal(reply_of(&h, &lin_register, QUICK_STEPS, &operation), LIN_LEGAL);
     made_stale(&h);
-    assert_int_equal(answer_of(&h, &lin_register, 8 * QUICK_STEPS, &operation), LIN_ILLEGAL);
+    assert_int_equal(reply_of(&h, &lin_register, 8 * QUICK_STEPS, &operation), LIN_ILLEGAL);
     made_free(&h);
 }
 
@@ -325,15 +326,15 @@ static void it_gives_up_rather_than_run_without_end(void **state)
                                          .unknown = 0.2,
                                          .late = 0.01};
     struct made_history made = made_history(&options);
-    struct history *h = made_whole(&made);
+    struct kv_history *h = made_whole(&made);
     const struct lin_limits few_steps = {.steps_max = 100000};
     const struct lin_limits little_memory = {.memory_max_bytes = 1 << 20};
     const struct lin_limits *limits[] = {&few_steps, &little_memory};
     for (int i = 0; i < 2; i++) {
         struct lin_verdict v;
         assert_int_equal(linearizable_check(h, &lin_register, limits[i], &v), ERR_OK);
-        assert_int_equal(v.answer, LIN_GAVE_UP);
-        assert_true(v.words.size > 0);
+        assert_int_equal(v.result, LIN_GAVE_UP);
+        assert_true(v.explanation.size > 0);
         lin_verdict_close(&v);
     }
     history_free(h);
@@ -354,7 +355,7 @@ int main(void)
         cmocka_unit_test(an_unknown_write_can_be_what_another_one_needs),
         cmocka_unit_test(keys_have_nothing_to_do_with_each_other),
         cmocka_unit_test(an_empty_value_is_nil_to_kv_and_another_value_to_a_register),
-        cmocka_unit_test(a_model_refuses_what_it_does_not_know),
+        cmocka_unit_test(a_model_rejects_what_it_does_not_know),
         cmocka_unit_test(an_operation_returns_once),
         cmocka_unit_test(fifty_clients_of_one_register_until_a_read_is_stale),
         cmocka_unit_test(fifty_clients_of_ten_keys_until_a_read_is_stale),

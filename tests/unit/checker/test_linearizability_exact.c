@@ -136,18 +136,18 @@ static void compare(const struct made_history *h, uint32_t keys, const struct li
     while (shortest <= h->events && is_legal(h, shortest, keys, kv)) {
         shortest++;
     }
-    struct history *whole = made_whole(h);
+    struct kv_history *whole = made_whole(h);
     struct lin_verdict v;
     assert_int_equal(linearizable_check(whole, m, NULL, &v), ERR_OK);
     if (shortest > h->events) {
-        assert_int_equal(v.answer, LIN_LEGAL);
+        assert_int_equal(v.result, LIN_LEGAL);
         tally->legal++;
     } else {
-        assert_int_equal(v.answer, LIN_ILLEGAL);
+        assert_int_equal(v.result, LIN_ILLEGAL);
         assert_true(v.is_shortest);
         assert_int_equal(v.events, shortest);
         assert_int_equal(h->operations[v.operation].returned, shortest - 1);
-        assert_true(v.words.size > 0);
+        assert_true(v.explanation.size > 0);
         tally->illegal++;
         tally->failure_ends_it += h->operations[v.operation].outcome == HISTORY_FAILED;
     }

@@ -12,7 +12,7 @@ static const struct flag flags[] = {
 };
 static const struct usage usage = {
     .synopsis = "pick KEY [VALUE]",
-    .about = "Pick one.",
+    .description = "Pick one.",
     .flags = flags,
     .flags_count = sizeof flags / sizeof flags[0],
     .arguments_min = 1,
@@ -32,7 +32,7 @@ struct parsed {
 /* "pick a --limit 3" */
 static void parse(struct parsed *p, const char *line)
 {
-    *p = (struct parsed){.cli = {.verb = "pick", .timeout_ms = 5000}};
+    *p = (struct parsed){.cli = {.subcommand = "pick", .timeout_ms = 5000}};
     limit = NULL;
     json = false;
     int argc = 0;
@@ -45,7 +45,7 @@ static void parse(struct parsed *p, const char *line)
     print_end(&p->printed);
 }
 
-static void assert_misuse(const char *line, const char *sentence)
+static void assert_usage_error(const char *line, const char *sentence)
 {
     struct parsed p;
     parse(&p, line);
@@ -87,7 +87,7 @@ static void what_follows_two_dashes_is_no_flag(void **state)
     print_free(&p.printed);
 }
 
-static void flags_of_all_verbs_are_taken(void **state)
+static void flags_of_all_subcommands_are_taken(void **state)
 {
     (void)state;
     struct parsed p;
@@ -96,7 +96,7 @@ static void flags_of_all_verbs_are_taken(void **state)
     assert_int_equal(p.cli.output, OUTPUT_JSON);
     assert_string_equal(p.cli.endpoints, "h:1,h:2");
     assert_int_equal(p.cli.timeout_ms, 2000);
-    assert_true(p.cli.colour && p.cli.colour_err);
+    assert_true(p.cli.color && p.cli.color_err);
     print_free(&p.printed);
 }
 
@@ -122,17 +122,18 @@ static void the_environment_counts_less_than_a_flag(void **state)
 static void mistakes_are_told_in_one_sentence(void **state)
 {
     (void)state;
-    assert_misuse("pick", "something is missing; usage: moonkeeper pick KEY [VALUE]");
-    assert_misuse("pick a b c", "too many arguments; usage: moonkeeper pick KEY [VALUE]");
-    assert_misuse("pick a --limt 3", "there is no flag --limt; did you mean --limit?");
-    assert_misuse("pick a --quux", "there is no flag --quux; see moonkeeper pick --help");
-    assert_misuse("pick a -q", "there is no flag -q; see moonkeeper pick --help");
-    assert_misuse("pick a --limit", "--limit needs a value: N");
-    assert_misuse("pick a --json=yes", "--json takes no value");
-    assert_misuse("pick a -o xml", "--output is \"xml\"; it must be table, json or simple");
-    assert_misuse("pick a --timeout soon",
-                  "--timeout is \"soon\"; it must be a time like 500ms or 5s");
-    assert_misuse("pick a --color maybe", "--color is \"maybe\"; it must be auto, always or never");
+    assert_usage_error("pick", "something is missing; usage: moonkeeper pick KEY [VALUE]");
+    assert_usage_error("pick a b c", "too many arguments; usage: moonkeeper pick KEY [VALUE]");
+    assert_usage_error("pick a --limt 3", "there is no flag --limt; did you mean --limit?");
+    assert_usage_error("pick a --quux", "there is no flag --quux; see moonkeeper pick --help");
+    assert_usage_error("pick a -q", "there is no flag -q; see moonkeeper pick --help");
+    assert_usage_error("pick a --limit", "--limit needs a value: N");
+    assert_usage_error("pick a --json=yes", "--json takes no value");
+    assert_usage_error("pick a -o xml", "--output is \"xml\"; it must be table, json or simple");
+    assert_usage_error("pick a --timeout soon",
+                       "--timeout is \"soon\"; it must be a time like 500ms or 5s");
+    assert_usage_error("pick a --color maybe",
+                       "--color is \"maybe\"; it must be auto, always or never");
 }
 
 static void help_lists_own_flags_first(void **state)
@@ -189,21 +190,21 @@ static void numbers_are_whole_and_within_their_limit(void **state)
 
 static const char *first_word(char **argv, int argc)
 {
-    return cli_word_first(argc, argv);
+    return cli_hoist_subcommand(argc, argv);
 }
 
 static void the_word_comes_first_and_its_flags_follow(void **state)
 {
     (void)state;
     char program[] = "moonkeeper", o[] = "-o", format[] = "json", e[] = "--endpoints=h:1",
-         verb[] = "kv", action[] = "get", stray[] = "--strange", dash[] = "-";
-    char *argv[] = {program, o, format, e, verb, action, NULL};
+         subcommand[] = "kv", action[] = "get", stray[] = "--strange", dash[] = "-";
+    char *argv[] = {program, o, format, e, subcommand, action, NULL};
     assert_string_equal(first_word(argv, 6), "kv");
-    char *expected[] = {program, verb, o, format, e, action};
+    char *expected[] = {program, subcommand, o, format, e, action};
     for (size_t i = 0; i < 6; i++) {
         assert_ptr_equal(argv[i], expected[i]);
     }
-    char *unknown[] = {program, stray, verb, NULL};
+    char *unknown[] = {program, stray, subcommand, NULL};
     assert_null(first_word(unknown, 3)); /* is the next word its value? */
     char *only_flags[] = {program, o, format, NULL};
     assert_null(first_word(only_flags, 3));
@@ -215,7 +216,7 @@ static void errors_are_told_to_people_and_to_machines(void **state)
 {
     (void)state;
     struct printed p = {0};
-    struct cli cli = {.verb = "pick"};
+    struct cli cli = {.subcommand = "pick"};
     print_begin(&p);
     assert_int_equal(cli_fail(&cli, ERR_UNREACHABLE, "no \"way\"", "another one"),
                      EXIT_UNREACHABLE);
@@ -244,7 +245,7 @@ static void endpoints_that_make_no_sense_are_a_mistake(void **state)
                  {"a:1,,b:1", EXIT_USAGE}, {"h:-1", EXIT_USAGE}};
     for (size_t i = 0; i < sizeof cases / sizeof cases[0]; i++) {
         struct printed p = {0};
-        struct cli cli = {.verb = "status", .endpoints = cases[i].endpoints};
+        struct cli cli = {.subcommand = "status", .endpoints = cases[i].endpoints};
         print_begin(&p);
         int exit_code = client_check_endpoints(&cli);
         print_end(&p);
@@ -258,7 +259,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(flags_stand_anywhere),
         cmocka_unit_test(what_follows_two_dashes_is_no_flag),
-        cmocka_unit_test(flags_of_all_verbs_are_taken),
+        cmocka_unit_test(flags_of_all_subcommands_are_taken),
         cmocka_unit_test(the_environment_counts_less_than_a_flag),
         cmocka_unit_test(mistakes_are_told_in_one_sentence),
         cmocka_unit_test(help_lists_own_flags_first),

@@ -12,9 +12,9 @@
 static struct slots open_slots(const char *spec, const char *tz)
 {
     struct slots s;
-    struct why why = {""};
-    if (slots_open(spec, tz, &s, &why) != ERR_OK) {
-        fail_msg("%s", why.text);
+    struct errmsg errmsg = {""};
+    if (slots_open(spec, tz, &s, &errmsg) != ERR_OK) {
+        fail_msg("%s", errmsg.text);
     }
     return s;
 }
@@ -23,10 +23,10 @@ static struct slots open_slots(const char *spec, const char *tz)
 static void shows(const struct slots *s, const char *text, const char *expected)
 {
     int64_t at_ms = 0;
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     char shown[SLOT_TEXT_MAX];
-    if (slots_parse_time(s, text, &at_ms, &why) != ERR_OK) {
-        fail_msg("%s", why.text);
+    if (slots_parse_time(s, text, &at_ms, &errmsg) != ERR_OK) {
+        fail_msg("%s", errmsg.text);
     }
     assert_string_equal(slots_text(s, at_ms, shown), expected);
 }
@@ -57,7 +57,7 @@ a_time_that_clocks_leave_out_is_that_of_the_change_and_one_they_show_twice_the_f
     slots_close(&s);
 }
 
-static void what_is_no_time_is_refused(void **state)
+static void what_is_no_time_is_rejected(void **state)
 {
     (void)state;
     static const char *const wrong[] = {"",
@@ -72,9 +72,9 @@ static void what_is_no_time_is_refused(void **state)
     struct slots s = open_slots("@daily", "UTC");
     for (size_t i = 0; i < sizeof wrong / sizeof wrong[0]; i++) {
         int64_t at_ms;
-        struct why why = {""};
-        assert_int_equal(slots_parse_time(&s, wrong[i], &at_ms, &why), ERR_INVALID);
-        assert_non_null(strstr(why.text, "it must be like 2026-03-29"));
+        struct errmsg errmsg = {""};
+        assert_int_equal(slots_parse_time(&s, wrong[i], &at_ms, &errmsg), ERR_INVALID);
+        assert_non_null(strstr(errmsg.text, "it must be like 2026-03-29"));
     }
     slots_close(&s);
 }
@@ -98,11 +98,11 @@ static void a_wrong_expression_or_zone_is_named(void **state)
 {
     (void)state;
     struct slots s;
-    struct why why = {""};
-    assert_int_equal(slots_open("0 0 31 2 *", "UTC", &s, &why), ERR_INVALID);
-    assert_non_null(strstr(why.text, "never comes"));
-    assert_int_equal(slots_open("@daily", "Europe/Nowhere", &s, &why), ERR_NOT_FOUND);
-    assert_non_null(strstr(why.text, "Europe/Nowhere"));
+    struct errmsg errmsg = {""};
+    assert_int_equal(slots_open("0 0 31 2 *", "UTC", &s, &errmsg), ERR_INVALID);
+    assert_non_null(strstr(errmsg.text, "never comes"));
+    assert_int_equal(slots_open("@daily", "Europe/Nowhere", &s, &errmsg), ERR_NOT_FOUND);
+    assert_non_null(strstr(errmsg.text, "Europe/Nowhere"));
 }
 
 int main(void)
@@ -111,7 +111,7 @@ int main(void)
         cmocka_unit_test(a_time_is_that_of_the_zone),
         cmocka_unit_test(
             a_time_that_clocks_leave_out_is_that_of_the_change_and_one_they_show_twice_the_first),
-        cmocka_unit_test(what_is_no_time_is_refused),
+        cmocka_unit_test(what_is_no_time_is_rejected),
         cmocka_unit_test(seconds_are_shown_where_there_are_any_and_changes_of_clocks_are_known),
         cmocka_unit_test(a_wrong_expression_or_zone_is_named),
     };

@@ -32,7 +32,7 @@ static void columns_are_as_wide_as_they_need_to_be(void **state)
     table_free(t);
 }
 
-static void colour_takes_no_room_and_is_off_unless_asked_for(void **state)
+static void color_takes_no_room_and_is_off_unless_asked_for(void **state)
 {
     (void)state;
     struct table *t = table_new("A|B", true);
@@ -122,7 +122,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(columns_are_as_wide_as_they_need_to_be),
-        cmocka_unit_test(colour_takes_no_room_and_is_off_unless_asked_for),
+        cmocka_unit_test(color_takes_no_room_and_is_off_unless_asked_for),
         cmocka_unit_test(what_others_stored_does_not_command_the_terminal),
         cmocka_unit_test(a_row_that_is_cut_short_ends),
         cmocka_unit_test(values_are_found_in_maps),

@@ -11,8 +11,8 @@
 
 static void check_path(void *ctx, const struct daemon_http_path *path)
 {
-    struct why why;
-    assert_int_equal(route_check(path->path, &why), ERR_EXISTS);
+    struct errmsg errmsg;
+    assert_int_equal(route_check(path->path, &errmsg), ERR_EXISTS);
     ++*(int *)ctx;
 }
 

@@ -11,7 +11,7 @@ static void the_first_restart_is_at_once(void **state)
 {
     (void)state;
     uint64_t delay_us = 0;
-    assert_int_equal(backoff_next(&delay_us, 0), BACKOFF_FIRST_US);
+    assert_int_equal(backoff_next(&delay_us, 0), BACKOFF_MIN_US);
 }
 
 static void quick_deaths_double_the_delay_up_to_seconds(void **state)
@@ -21,18 +21,18 @@ static void quick_deaths_double_the_delay_up_to_seconds(void **state)
     for (int i = 0; i < 30; i++) {
         uint64_t next = backoff_next(&delay_us, 1000);
         assert_true(next >= before);
-        assert_true(next <= BACKOFF_LAST_US);
+        assert_true(next <= BACKOFF_MAX_US);
         before = next;
     }
-    assert_int_equal(before, BACKOFF_LAST_US);
+    assert_int_equal(before, BACKOFF_MAX_US);
 }
 
 static void a_long_life_is_forgiven(void **state)
 {
     (void)state;
-    uint64_t delay_us = BACKOFF_LAST_US;
-    assert_int_equal(backoff_next(&delay_us, BACKOFF_FORGIVEN_US), BACKOFF_FIRST_US);
-    assert_int_equal(backoff_next(&delay_us, BACKOFF_FORGIVEN_US - 1), 2 * BACKOFF_FIRST_US);
+    uint64_t delay_us = BACKOFF_MAX_US;
+    assert_int_equal(backoff_next(&delay_us, BACKOFF_RESET_US), BACKOFF_MIN_US);
+    assert_int_equal(backoff_next(&delay_us, BACKOFF_RESET_US - 1), 2 * BACKOFF_MIN_US);
 }
 
 int main(void)

@@ -1,5 +1,5 @@
 /* Which deaths count as those of the entry that the node was applying: real processes. */
-#include "guardian/deaths.h"
+#include "guardian/crashes.h"
 
 #include <setjmp.h>
 #include <signal.h>
@@ -24,7 +24,7 @@ enum { ENTRY = 4711 };
 struct scene {
     char data_dir[64];
     _Atomic int starts;
-    struct guardian_deaths deaths[8]; /* as each start of the node found them */
+    struct guardian_crashes deaths[8]; /* as each start of the node found them */
 };
 
 static struct scene *scene;
@@ -41,7 +41,7 @@ static int tear_down(void **state)
 {
     (void)state;
     char path[128];
-    snprintf(path, sizeof path, "%s/" DEATHS_FILE, scene->data_dir);
+    snprintf(path, sizeof path, "%s/" CRASHES_FILE, scene->data_dir);
     unlink(path);
     rmdir(scene->data_dir);
     munmap(scene, sizeof *scene);
@@ -65,14 +65,14 @@ static int node(void *ctx, const struct guardian_host *host)
 {
     (void)ctx;
     int start = scene->starts++;
-    scene->deaths[start] = host->page->deaths;
+    scene->deaths[start] = host->page->crashes;
     if (start - first == times) {
         return EXIT_SUCCESS;
     }
     atomic_store(&host->page->ready, true); /* else the guardian gives it up */
     guardian_wake(host->wake_fd);
     usleep(20000);
-    atomic_store(&host->page->work_began_cpu_us, 0);
+    atomic_store(&host->page->work_start_cpu_us, 0);
     atomic_store(&host->page->work, ENTRY);
     die();
     return EXIT_FAILURE;
@@ -107,7 +107,7 @@ static void be_killed(void)
 /* As the kernel picks who allocates. */
 static void be_killed_at_work(void)
 {
-    use_processor(DEATHS_WORKED_CPU_US + 50000);
+    use_processor(CRASHES_OOM_CPU_US + 50000);
     kill(getpid(), SIGKILL);
 }
 

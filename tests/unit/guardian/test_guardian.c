@@ -21,7 +21,7 @@
 #include <cmocka.h>
 
 #include "guardian/backoff.h"
-#include "guardian/heir.h"
+#include "guardian/memory_holder.h"
 #include "os/supervisor.h"
 
 enum { DEADLINE_MS = 20000 };
@@ -153,7 +153,7 @@ static void start_family(void)
     const struct supervisor_spec spec = {
         .argv = argv, .environment = none, .deadline_us = UINT64_MAX, .lock_fd = -1};
     struct supervisor *s;
-    struct supervisor_news news;
+    struct supervisor_event news;
     if (supervisor_start(&all, &spec, &s, NULL) != ERR_OK ||
         read(fds[0], text, sizeof text - 1) <= 0 || sscanf(text, "%d", &grandchild) != 1 ||
         !supervisor_read(s, &news)) {
@@ -172,7 +172,7 @@ static int killed_twice(void *ctx, const struct guardian_host *host)
     return 0;
 }
 
-static int refuses(void *ctx, const struct guardian_host *host)
+static int rejects(void *ctx, const struct guardian_host *host)
 {
     (void)ctx;
     begin(host);
@@ -199,7 +199,7 @@ static int ready_then_has_no_future(void *ctx, const struct guardian_host *host)
 {
     (void)ctx;
     begin(host);
-    atomic_store(&host->page->next, GUARDIAN_ENDS);
+    atomic_store(&host->page->next, GUARDIAN_EXIT);
     become_ready(host);
     return 1;
 }
@@ -208,7 +208,7 @@ static int killed_once_and_not_to_be_restarted(void *ctx, const struct guardian_
 {
     (void)ctx;
     if (begin(host) == 1) {
-        atomic_store(&host->page->next, GUARDIAN_WAITS);
+        atomic_store(&host->page->next, GUARDIAN_WAIT);
         become_ready(host);
         raise(SIGKILL);
     }
@@ -244,15 +244,15 @@ static int limits_its_core_files(void *ctx, const struct guardian_host *host)
     const struct supervisor_spec spec = {.argv = argv,
                                          .environment = argv + 3,
                                          .deadline_us = UINT64_MAX,
-                                         .apart = true,
+                                         .detached = true,
                                          .lock_fd = -1};
     struct supervisor *s;
-    struct supervisor_news news = {.kind = SUPERVISOR_BEGAN};
+    struct supervisor_event news = {.kind = SUPERVISOR_STARTED};
     if (getrlimit(RLIMIT_CORE, &own) != 0 || own.rlim_cur > 1 ||
         supervisor_start(&all, &spec, &s, NULL) != ERR_OK) {
         return 2;
     }
-    while (news.kind != SUPERVISOR_ENDED) {
+    while (news.kind != SUPERVISOR_EXITED) {
         supervisor_read(s, &news);
     }
     supervisor_free(s);
@@ -290,7 +290,7 @@ static int killed_once_with_much_memory(void *ctx, const struct guardian_host *h
     (void)ctx;
     if (atomic_load(&scene->starts) == 0) {
         memset(malloc(LARGE_BYTES), 1, LARGE_BYTES);
-        scene->heir = host->page->heir;
+        scene->heir = host->page->memory_holder;
         begin(host);
         wait_for_ever();
     }
@@ -314,7 +314,7 @@ static void a_killed_node_is_started_again_as_somebody_new(void **state)
 static void a_node_that_cannot_start_is_not_tried_again(void **state)
 {
     (void)state;
-    assert_int_equal(status_of(run(refuses)), 2);
+    assert_int_equal(status_of(run(rejects)), 2);
     assert_int_equal(scene->starts, 1);
 }
 
@@ -345,7 +345,7 @@ static void a_guardian_that_is_to_wait_starts_the_node_when_it_is_told_to(void *
     pid_t guardian = run(killed_once_and_not_to_be_restarted);
     EVENTUALLY(scene->node != 0);
     EVENTUALLY(state_of(scene->node) == 'X'); /* reaped */
-    nanosleep(&(struct timespec){.tv_nsec = 20 * BACKOFF_FIRST_US * 1000L}, NULL);
+    nanosleep(&(struct timespec){.tv_nsec = 20 * BACKOFF_MIN_US * 1000L}, NULL);
     assert_int_equal(scene->starts, 1);
     kill(guardian, SIGHUP);
     assert_int_equal(status_of(guardian), 0);
@@ -378,7 +378,7 @@ static uint64_t resident_bytes(pid_t pid)
 static void the_death_of_a_node_is_known_before_its_memory_is_free(void **state)
 {
     (void)state;
-#ifdef HEIR_NONE
+#ifdef MEMORY_HOLDER_DISABLED
     print_message("skipped: sanitizers do not support the CLONE_VM process\n");
     skip();
 #endif
@@ -396,7 +396,7 @@ static void the_death_of_a_node_is_known_before_its_memory_is_free(void **state)
 static void who_kills_the_heir_kills_the_node(void **state)
 {
     (void)state;
-#ifdef HEIR_NONE
+#ifdef MEMORY_HOLDER_DISABLED
     print_message("skipped: sanitizers do not support the CLONE_VM process\n");
     skip();
 #endif

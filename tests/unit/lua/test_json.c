@@ -15,25 +15,25 @@ static void assert_comes_back(const char *in, const char *expected)
 {
     struct buffer packed = {0};
     struct buffer text = {0};
-    struct why why = {.text = ""};
-    if (json_to_msgpack(bytes_of_string(in), &packed, &why) != ERR_OK ||
-        json_from_msgpack(buffer_bytes(&packed), NULL, &text, &why) != ERR_OK) {
-        fail_msg("%s: %s", in, why.text);
+    struct errmsg errmsg = {.text = ""};
+    if (json_to_msgpack(bytes_of_string(in), &packed, &errmsg) != ERR_OK ||
+        json_from_msgpack(buffer_bytes(&packed), NULL, &text, &errmsg) != ERR_OK) {
+        fail_msg("%s: %s", in, errmsg.text);
     }
     assert_string_equal(buffer_text(&text), expected);
     buffer_close(&packed);
     buffer_close(&text);
 }
 
-static void assert_refused(struct bytes in, enum err error, const char *words)
+static void assert_rejected(struct bytes in, enum err error, const char *words)
 {
     struct buffer packed = {0};
-    struct why why = {.text = ""};
+    struct errmsg errmsg = {.text = ""};
     buffer_add_u8(&packed, 'x');
-    assert_int_equal(json_to_msgpack(in, &packed, &why), error);
+    assert_int_equal(json_to_msgpack(in, &packed, &errmsg), error);
     assert_int_equal(packed.size, 1);
-    if (strstr(why.text, words) == NULL) {
-        fail_msg("\"%s\" does not say \"%s\"", why.text, words);
+    if (strstr(errmsg.text, words) == NULL) {
+        fail_msg("\"%s\" does not say \"%s\"", errmsg.text, words);
     }
     buffer_close(&packed);
 }
@@ -89,31 +89,31 @@ static void unpaired_surrogates_are_replaced(void **ctx)
     (void)ctx;
     assert_comes_back("{\"\\ud83d\":\"\\uDE00x\"}", "{\"\ufffd\":\"\ufffdx\"}");
     assert_comes_back("\"\\ud83d\\ud83d\\ude00\\\\ud83d\"", "\"\ufffd\U0001f600\\\\ud83d\"");
-    assert_refused(bytes_of_string("\"\\ud83"), ERR_INVALID, "line 1");
-    assert_refused(bytes_of_string("\"\\ud83d\\"), ERR_INVALID, "line 1");
+    assert_rejected(bytes_of_string("\"\\ud83"), ERR_INVALID, "line 1");
+    assert_rejected(bytes_of_string("\"\\ud83d\\"), ERR_INVALID, "line 1");
 }
 
 static void errors_say_where(void **ctx)
 {
     (void)ctx;
-    assert_refused(bytes_of_string("[1,\n  2,\n  oops]"), ERR_INVALID, "line 3, column ");
-    assert_refused(bytes_of_string(""), ERR_INVALID, "line 1");
-    assert_refused(bytes_of_string("[1] 2"), ERR_INVALID, "end of file expected");
-    assert_refused(bytes_of_string("{\"a\":1,\"a\":2}"), ERR_INVALID, "duplicate");
-    assert_refused(bytes_of_string("1e999"), ERR_INVALID, "overflow");
-    assert_refused(bytes_of_string("NaN"), ERR_INVALID, "line 1");
-    assert_refused(bytes_of_string("\"\xff\""), ERR_INVALID, "decode byte 0xff");
-    assert_refused(bytes_of_string("[[[[[[[[[[[[[[[[[[[[[[[[[\"x\"]]]]]]]]]]]]]]]]]]]]]]]]]"),
-                   ERR_INVALID, "line 1, column 25: nested deeper than 24");
+    assert_rejected(bytes_of_string("[1,\n  2,\n  oops]"), ERR_INVALID, "line 3, column ");
+    assert_rejected(bytes_of_string(""), ERR_INVALID, "line 1");
+    assert_rejected(bytes_of_string("[1] 2"), ERR_INVALID, "end of file expected");
+    assert_rejected(bytes_of_string("{\"a\":1,\"a\":2}"), ERR_INVALID, "duplicate");
+    assert_rejected(bytes_of_string("1e999"), ERR_INVALID, "overflow");
+    assert_rejected(bytes_of_string("NaN"), ERR_INVALID, "line 1");
+    assert_rejected(bytes_of_string("\"\xff\""), ERR_INVALID, "decode byte 0xff");
+    assert_rejected(bytes_of_string("[[[[[[[[[[[[[[[[[[[[[[[[[\"x\"]]]]]]]]]]]]]]]]]]]]]]]]]"),
+                    ERR_INVALID, "line 1, column 25: nested deeper than 24");
 }
 
-static void a_bomb_is_refused_before_memory_is_taken(void **ctx)
+static void a_bomb_is_rejected_before_memory_is_taken(void **ctx)
 {
     (void)ctx;
     size_t size = 1024 * 1024;
     char *text = malloc(size);
     memset(text, '[', size);
-    assert_refused(bytes_of(text, size), ERR_INVALID, "nested");
+    assert_rejected(bytes_of(text, size), ERR_INVALID, "nested");
     for (size_t i = 0; i < size; i += 2) {
         text[i] = i == 0 ? '[' : ',';
         text[i + 1] = ' ';
@@ -121,31 +121,31 @@ static void a_bomb_is_refused_before_memory_is_taken(void **ctx)
     for (size_t i = 1; i + 3 < size; i += 3) {
         memcpy(text + i, "[],", 3);
     }
-    assert_refused(bytes_of(text, size), ERR_TOO_LARGE, "262144 objects and arrays");
+    assert_rejected(bytes_of(text, size), ERR_TOO_LARGE, "262144 objects and arrays");
     free(text);
     struct bytes huge = {.data = (const uint8_t *)"", .size = (size_t)JSON_BYTES_MAX + 1};
-    assert_refused(huge, ERR_TOO_LARGE, "limit");
+    assert_rejected(huge, ERR_TOO_LARGE, "limit");
 }
 
-static void what_json_cannot_say_is_refused(void **ctx)
+static void what_json_cannot_say_is_rejected(void **ctx)
 {
     (void)ctx;
     struct buffer value = {0};
     struct buffer text = {0};
-    struct why why;
+    struct errmsg errmsg;
     write_f64(&value, __builtin_nan(""));
-    assert_int_equal(json_from_msgpack(buffer_bytes(&value), NULL, &text, &why), ERR_INVALID);
+    assert_int_equal(json_from_msgpack(buffer_bytes(&value), NULL, &text, &errmsg), ERR_INVALID);
     buffer_clear(&value);
     write_bin(&value, bytes_of("\xff", 1));
-    assert_int_equal(json_from_msgpack(buffer_bytes(&value), NULL, &text, &why), ERR_INVALID);
+    assert_int_equal(json_from_msgpack(buffer_bytes(&value), NULL, &text, &errmsg), ERR_INVALID);
     buffer_clear(&value);
     write_map(&value, 1);
     write_u64(&value, 1);
     write_nil(&value);
-    assert_int_equal(json_from_msgpack(buffer_bytes(&value), NULL, &text, &why), ERR_INVALID);
-    assert_non_null(strstr(why.text, "keys that are no strings"));
+    assert_int_equal(json_from_msgpack(buffer_bytes(&value), NULL, &text, &errmsg), ERR_INVALID);
+    assert_non_null(strstr(errmsg.text, "keys that are no strings"));
     value.size--;
-    assert_int_equal(json_from_msgpack(buffer_bytes(&value), NULL, &text, &why), ERR_INVALID);
+    assert_int_equal(json_from_msgpack(buffer_bytes(&value), NULL, &text, &errmsg), ERR_INVALID);
     assert_int_equal(text.size, 0);
     buffer_close(&value);
     buffer_close(&text);
@@ -199,8 +199,8 @@ int main(void)
         cmocka_unit_test(large_integers_become_floats),
         cmocka_unit_test(unpaired_surrogates_are_replaced),
         cmocka_unit_test(errors_say_where),
-        cmocka_unit_test(a_bomb_is_refused_before_memory_is_taken),
-        cmocka_unit_test(what_json_cannot_say_is_refused),
+        cmocka_unit_test(a_bomb_is_rejected_before_memory_is_taken),
+        cmocka_unit_test(what_json_cannot_say_is_rejected),
         cmocka_unit_test(what_json_cannot_say_is_shown_to_people),
         cmocka_unit_test(indented_text_is_for_people),
     };

@@ -48,17 +48,17 @@ static void push(lua_State *L, const char *expression)
 static void assert_encodes(lua_State *L, const char *expression, struct bytes expected)
 {
     struct buffer out = {0};
-    struct why why = {.text = ""};
+    struct errmsg errmsg = {.text = ""};
     push(L, expression);
-    if (value_encode(L, -1, SIZE_MAX, &out, &why) != ERR_OK) {
-        fail_msg("%s: %s", expression, why.text);
+    if (value_encode(L, -1, SIZE_MAX, &out, &errmsg) != ERR_OK) {
+        fail_msg("%s: %s", expression, errmsg.text);
     }
     if (!bytes_equal(buffer_bytes(&out), expected)) {
         fail_msg("%s is not encoded as expected", expression);
     }
-    assert_int_equal(value_decode(L, expected, NULL, &why), ERR_OK);
+    assert_int_equal(value_decode(L, expected, NULL, &errmsg), ERR_OK);
     struct buffer again = {0};
-    assert_int_equal(value_encode(L, -1, SIZE_MAX, &again, &why), ERR_OK);
+    assert_int_equal(value_encode(L, -1, SIZE_MAX, &again, &errmsg), ERR_OK);
     assert_true(bytes_equal(buffer_bytes(&again), expected));
     assert_int_equal(lua_gettop(L), 2);
     lua_settop(L, 0);
@@ -111,15 +111,15 @@ static void one_table_has_one_form_whatever_its_history(void **ctx)
     }
 }
 
-static void assert_refused(lua_State *L, const char *expression, enum err error, const char *words)
+static void assert_rejected(lua_State *L, const char *expression, enum err error, const char *words)
 {
     struct buffer out = {0};
-    struct why why = {.text = ""};
+    struct errmsg errmsg = {.text = ""};
     buffer_add_u8(&out, 'x');
     push(L, expression);
-    assert_string_equal(err_name(value_encode(L, -1, 100000, &out, &why)), err_name(error));
-    if (strstr(why.text, words) == NULL) {
-        fail_msg("\"%s\" does not say \"%s\"", why.text, words);
+    assert_string_equal(err_name(value_encode(L, -1, 100000, &out, &errmsg)), err_name(error));
+    if (strstr(errmsg.text, words) == NULL) {
+        fail_msg("\"%s\" does not say \"%s\"", errmsg.text, words);
     }
     assert_int_equal(out.size, 1);
     assert_int_equal(lua_gettop(L), 1);
@@ -127,27 +127,28 @@ static void assert_refused(lua_State *L, const char *expression, enum err error,
     buffer_close(&out);
 }
 
-static void what_is_not_data_is_refused_with_its_place(void **ctx)
+static void what_is_not_data_is_rejected_with_its_place(void **ctx)
 {
     lua_State *L = *ctx;
-    assert_refused(L, "print", ERR_INVALID, "a function is not data");
-    assert_refused(L, "{ a = { 1, { b = print } } }", ERR_INVALID, "(at .a[2].b)");
-    assert_refused(L, "{ [true] = 1 }", ERR_INVALID, "a key is a boolean");
-    assert_refused(L, "{ x = { [{}] = 1 } }", ERR_INVALID, "a key is a table");
-    assert_refused(L, "io.stdout", ERR_INVALID, "a userdata is not data");
-    assert_refused(L, "coroutine.create(print)", ERR_INVALID, "a thread is not data");
-    assert_refused(L, "(function() local t = {} t.t = t return t end)()", ERR_INVALID,
-                   "contains itself");
-    assert_refused(L, "('x'):rep(100001)", ERR_TOO_LARGE, "too large");
-    assert_refused(L, "{ ('x'):rep(50000), y = { ('x'):rep(50001) } }", ERR_TOO_LARGE, "too large");
-    assert_refused(L, "{ [('x'):rep(100001)] = 1 }", ERR_TOO_LARGE, "too large");
-    assert_refused(L,
-                   "(function() local t = {} for i = 1, 70000 do t['k' .. i] = i end return t "
-                   "end)()",
-                   ERR_TOO_LARGE, "entries");
+    assert_rejected(L, "print", ERR_INVALID, "a function is not data");
+    assert_rejected(L, "{ a = { 1, { b = print } } }", ERR_INVALID, "(at .a[2].b)");
+    assert_rejected(L, "{ [true] = 1 }", ERR_INVALID, "a key is a boolean");
+    assert_rejected(L, "{ x = { [{}] = 1 } }", ERR_INVALID, "a key is a table");
+    assert_rejected(L, "io.stdout", ERR_INVALID, "a userdata is not data");
+    assert_rejected(L, "coroutine.create(print)", ERR_INVALID, "a thread is not data");
+    assert_rejected(L, "(function() local t = {} t.t = t return t end)()", ERR_INVALID,
+                    "contains itself");
+    assert_rejected(L, "('x'):rep(100001)", ERR_TOO_LARGE, "too large");
+    assert_rejected(L, "{ ('x'):rep(50000), y = { ('x'):rep(50001) } }", ERR_TOO_LARGE,
+                    "too large");
+    assert_rejected(L, "{ [('x'):rep(100001)] = 1 }", ERR_TOO_LARGE, "too large");
+    assert_rejected(L,
+                    "(function() local t = {} for i = 1, 70000 do t['k' .. i] = i end return t "
+                    "end)()",
+                    ERR_TOO_LARGE, "entries");
 }
 
-static void malformed_input_is_refused(void **ctx)
+static void malformed_input_is_rejected(void **ctx)
 {
     lua_State *L = *ctx;
     static const struct {
@@ -166,9 +167,9 @@ static void malformed_input_is_refused(void **ctx)
         {{(const uint8_t *)"\xdf\x7f\xff\xff\xff\x01\x01", 7}, ERR_TRUNCATED},
     };
     for (size_t i = 0; i < sizeof bad / sizeof *bad; i++) {
-        struct why why = {.text = ""};
-        assert_int_equal(value_decode(L, bad[i].input, NULL, &why), bad[i].error);
-        assert_true(strlen(why.text) > 0);
+        struct errmsg errmsg = {.text = ""};
+        assert_int_equal(value_decode(L, bad[i].input, NULL, &errmsg), bad[i].error);
+        assert_true(strlen(errmsg.text) > 0);
         assert_int_equal(lua_gettop(L), 0);
     }
     uint8_t deep[READER_DEPTH_MAX + 2];
@@ -230,8 +231,8 @@ int main(void)
     const struct CMUnitTest tests[] = {
         TEST(each_kind_of_value_has_its_form),
         TEST(one_table_has_one_form_whatever_its_history),
-        TEST(what_is_not_data_is_refused_with_its_place),
-        TEST(malformed_input_is_refused),
+        TEST(what_is_not_data_is_rejected_with_its_place),
+        TEST(malformed_input_is_rejected),
         TEST(decoding_takes_no_more_memory_than_allowed),
         TEST(utf8_is_told_from_other_bytes),
     };

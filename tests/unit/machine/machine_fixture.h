@@ -35,7 +35,7 @@ struct host {
     lua_State *L;                      /* for arguments, apart from the machines' */
     struct buffer result;
     struct buffer shown;
-    struct why why;
+    struct errmsg errmsg;
 };
 
 static inline void show_value(struct reader *r, struct buffer *out)
@@ -106,13 +106,13 @@ static inline const char *show(struct host *h, struct bytes value)
 /* Append the value of a Lua expression. */
 static inline void add_expression(struct host *h, const char *expression, struct buffer *out)
 {
-    struct why why = {.text = ""};
+    struct errmsg errmsg = {.text = ""};
     lua_pushfstring(h->L, "return %s", expression);
     if (luaL_dostring(h->L, lua_tostring(h->L, -1)) != LUA_OK) {
         fail_msg("%s", lua_tostring(h->L, -1));
     }
-    if (value_encode(h->L, -1, SIZE_MAX, out, &why) != ERR_OK) {
-        fail_msg("%s: %s", expression, why.text);
+    if (value_encode(h->L, -1, SIZE_MAX, out, &errmsg) != ERR_OK) {
+        fail_msg("%s: %s", expression, errmsg.text);
     }
     lua_settop(h->L, 0);
 }
@@ -141,9 +141,9 @@ static inline struct host *host_new_limited(uint64_t instructions_max, size_t me
         .instructions_max = instructions_max,
         .memory_bytes_max = memory_bytes_max,
     };
-    h->machines = machines_new(&options, &h->why);
+    h->machines = machines_new(&options, &h->errmsg);
     if (h->machines == NULL) {
-        fail_msg("%s", h->why.text);
+        fail_msg("%s", h->errmsg.text);
     }
     h->L = new_argument_state();
     return h;
@@ -170,10 +170,10 @@ static inline int64_t elapsed_ms(const struct host *h)
     return 1000000 + (int64_t)h->index + h->passed_ms;
 }
 
-static inline struct machine_at next_entry(struct host *h)
+static inline struct machine_position next_entry(struct host *h)
 {
     h->index++;
-    return (struct machine_at){
+    return (struct machine_position){
         .index = h->index,
         .term = h->term,
         .elapsed_ms = elapsed_ms(h),
@@ -183,9 +183,9 @@ static inline struct machine_at next_entry(struct host *h)
 
 static inline enum err install(struct host *h, const char *source)
 {
-    struct machine_at at = next_entry(h);
-    h->why.text[0] = 0;
-    enum err e = machines_install(h->machines, &at, bytes_of_string(source), NULL, &h->why);
+    struct machine_position at = next_entry(h);
+    h->errmsg.text[0] = 0;
+    enum err e = machines_install(h->machines, &at, bytes_of_string(source), NULL, &h->errmsg);
     assert_false(state_in_transaction(h->state));
     return e;
 }
@@ -193,7 +193,7 @@ static inline enum err install(struct host *h, const char *source)
 static inline void install_ok(struct host *h, const char *source)
 {
     if (install(h, source) != ERR_OK) {
-        fail_msg("%s", h->why.text);
+        fail_msg("%s", h->errmsg.text);
     }
 }
 
@@ -221,8 +221,8 @@ static inline enum err apply(struct host *h, const char *machine, const char *co
         .quota = h->quota,
     };
     buffer_clear(&h->result);
-    h->why.text[0] = 0;
-    enum err e = machines_apply(h->machines, &c, &h->result, &h->why);
+    h->errmsg.text[0] = 0;
+    enum err e = machines_apply(h->machines, &c, &h->result, &h->errmsg);
     assert_false(state_in_transaction(h->state));
     buffer_close(&payload);
     return e;
@@ -245,8 +245,8 @@ static inline enum err query(struct host *h, const char *machine, const char *na
     };
     struct state_hash before = state_hash(h->state);
     buffer_clear(&h->result);
-    h->why.text[0] = 0;
-    enum err e = machines_query(h->machines, &q, &h->result, &h->why);
+    h->errmsg.text[0] = 0;
+    enum err e = machines_query(h->machines, &q, &h->result, &h->errmsg);
     assert_true(state_hash_equal(before, state_hash(h->state)));
     buffer_close(&args);
     return e;
@@ -255,30 +255,30 @@ static inline enum err query(struct host *h, const char *machine, const char *na
 #define assert_applies(h, machine, command, arguments, expected)                \
     do {                                                                        \
         if (apply((h), (machine), (command), (arguments)) != ERR_OK) {          \
-            fail_msg("%s", (h)->why.text);                                      \
+            fail_msg("%s", (h)->errmsg.text);                                   \
         }                                                                       \
         assert_string_equal(show((h), buffer_bytes(&(h)->result)), (expected)); \
     } while (0)
 
-#define assert_answers(h, machine, name, arguments, expected)                   \
+#define assert_replies(h, machine, name, arguments, expected)                   \
     do {                                                                        \
         if (query((h), (machine), (name), (arguments)) != ERR_OK) {             \
-            fail_msg("%s", (h)->why.text);                                      \
+            fail_msg("%s", (h)->errmsg.text);                                   \
         }                                                                       \
         assert_string_equal(show((h), buffer_bytes(&(h)->result)), (expected)); \
     } while (0)
 
 /* The command is refused with this error and a sentence that contains words; nothing has changed.
  */
-#define assert_refused(h, machine, command, arguments, error, words)         \
-    do {                                                                     \
-        struct state_hash hash_before_ = state_hash((h)->state);             \
-        enum err refused_ = apply((h), (machine), (command), (arguments));   \
-        if (strstr((h)->why.text, (words)) == NULL) {                        \
-            fail_msg("\"%s\" does not say \"%s\"", (h)->why.text, (words));  \
-        }                                                                    \
-        assert_string_equal(err_name(refused_), err_name(error));            \
-        assert_true(state_hash_equal(hash_before_, state_hash((h)->state))); \
+#define assert_rejected(h, machine, command, arguments, error, words)          \
+    do {                                                                       \
+        struct state_hash hash_before_ = state_hash((h)->state);               \
+        enum err refused_ = apply((h), (machine), (command), (arguments));     \
+        if (strstr((h)->errmsg.text, (words)) == NULL) {                       \
+            fail_msg("\"%s\" does not say \"%s\"", (h)->errmsg.text, (words)); \
+        }                                                                      \
+        assert_string_equal(err_name(refused_), err_name(error));              \
+        assert_true(state_hash_equal(hash_before_, state_hash((h)->state)));   \
     } while (0)
 
 /* What kv has at key: its value as text, NULL for none, and its version. */

@@ -69,50 +69,50 @@ static void a_large_value_comes_back_and_goes_without_a_trace(void **ctx)
 }
 
 /* A condition that is misspelt would hold, whatever the state is. */
-static void an_argument_that_is_not_known_is_refused(void **ctx)
+static void an_argument_that_is_not_known_is_rejected(void **ctx)
 {
     struct host *h = *ctx;
-    assert_refused(h, "kv", "set", "{key='a', value=1, if_versoin=7}", ERR_REJECTED,
-                   "there is no argument 'if_versoin'; did you mean 'if_version'?");
-    assert_refused(
+    assert_rejected(h, "kv", "set", "{key='a', value=1, if_versoin=7}", ERR_REJECTED,
+                    "there is no argument 'if_versoin'; did you mean 'if_version'?");
+    assert_rejected(
         h, "kv", "set", "{key='a', value=1, zz=1, colour=1}", ERR_REJECTED,
         "there is no argument 'colour'; known: key value if_version lease fence keep_value "
         "keep_lease previous");
-    assert_refused(h, "kv", "set", "{'a', 1}", ERR_REJECTED, "there is no argument '1'");
-    assert_refused(h, "kv", "set", "'a'", ERR_REJECTED, "arguments are a table, not a string");
-    assert_refused(h, "kv", "set", "{key='a', value=1, fence={name='f', tokn=1}}", ERR_REJECTED,
-                   "did you mean 'token'?");
-    assert_refused(h, "kv", "txn", "{ops={{op='set', key='a', value=1, ifversion=1}}}",
-                   ERR_REJECTED, "did you mean 'if_version'?");
-    assert_refused(h, "kv", "txn", "{ops={{op='get', key='a'}}, if_version=1}", ERR_REJECTED,
-                   "'if_version'");
-    assert_refused(h, "kv", "create", "{prefix='a', value=1, if_version=0}", ERR_REJECTED,
-                   "'if_version'");
+    assert_rejected(h, "kv", "set", "{'a', 1}", ERR_REJECTED, "there is no argument '1'");
+    assert_rejected(h, "kv", "set", "'a'", ERR_REJECTED, "arguments are a table, not a string");
+    assert_rejected(h, "kv", "set", "{key='a', value=1, fence={name='f', tokn=1}}", ERR_REJECTED,
+                    "did you mean 'token'?");
+    assert_rejected(h, "kv", "txn", "{ops={{op='set', key='a', value=1, ifversion=1}}}",
+                    ERR_REJECTED, "did you mean 'if_version'?");
+    assert_rejected(h, "kv", "txn", "{ops={{op='get', key='a'}}, if_version=1}", ERR_REJECTED,
+                    "'if_version'");
+    assert_rejected(h, "kv", "create", "{prefix='a', value=1, if_version=0}", ERR_REJECTED,
+                    "'if_version'");
     static const char *const commands[] = {"delete",     "fence",        "lease_grant",
                                            "lease_keep", "lease_revoke", "delete_range"};
     for (size_t i = 0; i < sizeof commands / sizeof *commands; i++) {
-        assert_refused(h, "kv", commands[i], "{other=1}", ERR_REJECTED, "no argument 'other'");
+        assert_rejected(h, "kv", commands[i], "{other=1}", ERR_REJECTED, "no argument 'other'");
     }
     static const char *const queries[] = {"get", "list", "lease", "leases"};
     for (size_t i = 0; i < sizeof queries / sizeof *queries; i++) {
         assert_int_equal(query(h, "kv", queries[i], "{other=1}"), ERR_REJECTED);
-        assert_non_null(strstr(h->why.text, "no argument 'other'"));
+        assert_non_null(strstr(h->errmsg.text, "no argument 'other'"));
     }
 }
 
 static void a_set_may_depend_on_the_version(void **ctx)
 {
     struct host *h = *ctx;
-    assert_refused(h, "kv", "set", "{key='a', value=1, if_version=7}", ERR_CONFLICT,
-                   "the key has version 0, not 7");
+    assert_rejected(h, "kv", "set", "{key='a', value=1, if_version=7}", ERR_CONFLICT,
+                    "the key has version 0, not 7");
     assert_applies(h, "kv", "set", "{key='a', value=1, if_version=0}", "{index=3,version=3}");
-    assert_refused(h, "kv", "set", "{key='a', value=2, if_version=0}", ERR_CONFLICT,
-                   "the key has version 3, not 0");
+    assert_rejected(h, "kv", "set", "{key='a', value=2, if_version=0}", ERR_CONFLICT,
+                    "the key has version 3, not 0");
     assert_string_equal(show(h, buffer_bytes(&h->result)),
                         "{code=\"conflict\",key=\"a\",message=\"the key has version 3, not "
                         "0\",version=3}");
     assert_applies(h, "kv", "set", "{key='a', value=2, if_version=3}", "{index=5,version=5}");
-    assert_refused(h, "kv", "delete", "{key='a', if_version=3}", ERR_CONFLICT, "version 5");
+    assert_rejected(h, "kv", "delete", "{key='a', if_version=3}", ERR_CONFLICT, "version 5");
     assert_applies(h, "kv", "delete", "{key='a', if_version=5}", "{deleted=true,index=7}");
     assert_applies(h, "kv", "delete", "{key='a'}", "{deleted=false,index=8}");
 }
@@ -152,10 +152,10 @@ static void bad_arguments_are_rejected_with_a_reason(void **ctx)
         {"delete_range", "{prefix=1}", "prefix must be a string, not a number"},
     };
     for (size_t i = 0; i < sizeof bad / sizeof *bad; i++) {
-        assert_refused(h, "kv", bad[i].command, bad[i].arguments, ERR_REJECTED, bad[i].reason);
+        assert_rejected(h, "kv", bad[i].command, bad[i].arguments, ERR_REJECTED, bad[i].reason);
     }
-    assert_refused(h, "kv", "get", "{key='k'}", ERR_NOT_FOUND, "has no command \"get\"");
-    assert_refused(h, "nope", "get", "{}", ERR_NOT_FOUND, "no machine is named \"nope\"");
+    assert_rejected(h, "kv", "get", "{key='k'}", ERR_NOT_FOUND, "has no command \"get\"");
+    assert_rejected(h, "nope", "get", "{}", ERR_NOT_FOUND, "no machine is named \"nope\"");
     assert_int_equal(query(h, "kv", "set", "{key='k', value=1}"), ERR_NOT_FOUND);
     assert_applies(h, "kv", "set", "{key=('\\0'):rep(1024), value=1}", "{index=28,version=28}");
 }
@@ -168,29 +168,29 @@ static void a_key_knows_its_history(void **ctx)
     assert_int_equal(apply(h, "kv", "set", "{key='a', value=2}"), ERR_OK);
     assert_applies(h, "kv", "set", "{key='a', value=3, previous=true}",
                    "{index=4,previous={changes=2,created=2,value=2,version=3},version=4}");
-    assert_answers(h, "kv", "get", "{key='a'}", "{changes=3,created=2,index=4,value=3,version=4}");
+    assert_replies(h, "kv", "get", "{key='a'}", "{changes=3,created=2,index=4,value=3,version=4}");
     assert_applies(h, "kv", "delete", "{key='a', previous=true}",
                    "{deleted=true,index=5,previous={changes=3,created=2,value=3,version=4}}");
     assert_applies(h, "kv", "delete", "{key='a', previous=true}",
                    "{deleted=false,index=6,previous=nil}");
     assert_applies(h, "kv", "set", "{key='a', value=1, previous=true}",
                    "{index=7,previous=nil,version=7}");
-    assert_answers(h, "kv", "get", "{key='a'}", "{changes=1,created=7,index=7,value=1,version=7}");
+    assert_replies(h, "kv", "get", "{key='a'}", "{changes=1,created=7,index=7,value=1,version=7}");
 }
 
 static void a_set_may_keep_the_value_or_the_lease(void **ctx)
 {
     struct host *h = *ctx;
-    assert_refused(h, "kv", "set", "{key='a', keep_value=true}", ERR_NOT_FOUND, "could be kept");
+    assert_rejected(h, "kv", "set", "{key='a', keep_value=true}", ERR_NOT_FOUND, "could be kept");
     assert_int_equal(apply(h, "kv", "lease_grant", "{ttl_ms=60000, id=-7}"), ERR_OK);
     assert_int_equal(apply(h, "kv", "set", "{key='a', value={1,{2}}, lease=-7}"), ERR_OK);
     assert_applies(h, "kv", "set", "{key='a', keep_value=true}",
                    "{index=5,value=[1,[2]],version=5}");
-    assert_answers(h, "kv", "get", "{key='a'}",
+    assert_replies(h, "kv", "get", "{key='a'}",
                    "{changes=2,created=4,index=5,value=[1,[2]],version=5}");
     assert_int_equal(apply(h, "kv", "set", "{key='a', keep_value=true, lease=-7}"), ERR_OK);
     assert_int_equal(apply(h, "kv", "set", "{key='a', value=3, keep_lease=true}"), ERR_OK);
-    assert_answers(h, "kv", "get", "{key='a'}",
+    assert_replies(h, "kv", "get", "{key='a'}",
                    "{changes=4,created=4,index=7,lease=-7,value=3,version=7}");
 }
 
@@ -198,17 +198,17 @@ static void a_transaction_does_all_or_nothing(void **ctx)
 {
     struct host *h = *ctx;
     assert_applies(h, "kv", "set", "{key='a', value=1}", "{index=2,version=2}");
-    assert_refused(h, "kv", "txn",
-                   "{ops={{op='set', key='b', value=1}, {op='delete', key='a'}, "
-                   "{op='set', key='c', value=1, if_version=2}}}",
-                   ERR_CONFLICT, "the key has version 0, not 2");
+    assert_rejected(h, "kv", "txn",
+                    "{ops={{op='set', key='b', value=1}, {op='delete', key='a'}, "
+                    "{op='set', key='c', value=1, if_version=2}}}",
+                    ERR_CONFLICT, "the key has version 0, not 2");
     assert_applies(h, "kv", "txn",
                    "{ops={{op='set', key='b', value=2}, {op='get', key='b'}, {op='get', key='c'}, "
                    "{op='delete', key='a'}}}",
                    "{index=4,results=[{index=4,version=4},"
                    "{changes=1,created=4,index=4,value=2,version=4},{index=4},"
                    "{deleted=true,index=4}],succeeded=true}");
-    assert_answers(h, "kv", "list", "{}",
+    assert_replies(h, "kv", "list", "{}",
                    "{index=4,items=[{changes=1,created=4,key=\"b\",value=2,version=4}]}");
     /* What was read stays what it was. */
     assert_applies(h, "kv", "txn",
@@ -282,9 +282,9 @@ static void a_transaction_does_one_thing_or_the_other(void **ctx)
     assert_applies(h, "kv", "txn", either,
                    "{index=3,results=[{changes=1,created=2,index=3,value=1,version=2}],"
                    "succeeded=false}");
-    assert_refused(h, "kv", "txn",
-                   "{compare={{key='a', version=0}}, ops={{op='set', key='a', value=1}}}",
-                   ERR_CONFLICT, "a comparison does not hold");
+    assert_rejected(h, "kv", "txn",
+                    "{compare={{key='a', version=0}}, ops={{op='set', key='a', value=1}}}",
+                    ERR_CONFLICT, "a comparison does not hold");
     /* All comparisons see what was there before. */
     assert_applies(h, "kv", "txn",
                    "{ops={{op='delete', key='a'}, {op='txn', compare={{key='a', version=2}}, "
@@ -295,7 +295,7 @@ static void a_transaction_does_one_thing_or_the_other(void **ctx)
     snprintf(arguments, sizeof arguments,
              "(function() local t = {} for i = 1, 64 do t[i] = {op='get', key='a'} end "
              "return {ops={{op='txn', ops=t}, {op='txn', ops=t}}} end)()");
-    assert_refused(h, "kv", "txn", arguments, ERR_REJECTED, "128 operations at most");
+    assert_rejected(h, "kv", "txn", arguments, ERR_REJECTED, "128 operations at most");
 }
 
 static void set_keys(struct host *h)
@@ -312,20 +312,20 @@ static void a_list_goes_page_by_page_in_order(void **ctx)
 {
     struct host *h = *ctx;
     set_keys(h);
-    assert_answers(h, "kv", "list", "{prefix='b/', limit=2}",
+    assert_replies(h, "kv", "list", "{prefix='b/', limit=2}",
                    "{index=8,items=[{changes=1,created=4,key=\"b/1\",value=2,version=4},"
                    "{changes=1,created=2,key=\"b/2\",value=0,version=2}],next=\"b/2\"}");
-    assert_answers(h, "kv", "list", "{prefix='b/', limit=2, after='b/2', keys_only=true}",
+    assert_replies(h, "kv", "list", "{prefix='b/', limit=2, after='b/2', keys_only=true}",
                    "{index=8,items=[{changes=1,created=6,key=\"b/3\",version=6}]}");
-    assert_answers(h, "kv", "list", "{prefix='zz'}", "{index=8,items=[]}");
-    assert_answers(h, "kv", "list", "{after='b0', keys_only=true}",
+    assert_replies(h, "kv", "list", "{prefix='zz'}", "{index=8,items=[]}");
+    assert_replies(h, "kv", "list", "{after='b0', keys_only=true}",
                    "{index=8,items=[{changes=1,created=5,key=\"c\",version=5}]}");
-    assert_answers(h, "kv", "list", "{from='b/3', to='c', keys_only=true}",
+    assert_replies(h, "kv", "list", "{from='b/3', to='c', keys_only=true}",
                    "{index=8,items=[{changes=1,created=6,key=\"b/3\",version=6},"
                    "{changes=1,created=8,key=\"b0\",version=8}]}");
-    assert_answers(h, "kv", "list", "{count_only=true}", "{count=7,index=8}");
-    assert_answers(h, "kv", "list", "{prefix='b', count_only=true}", "{count=5,index=8}");
-    assert_answers(h, "kv", "list", "{prefix='b', after='b/1', count_only=true}",
+    assert_replies(h, "kv", "list", "{count_only=true}", "{count=7,index=8}");
+    assert_replies(h, "kv", "list", "{prefix='b', count_only=true}", "{count=5,index=8}");
+    assert_replies(h, "kv", "list", "{prefix='b', after='b/1', count_only=true}",
                    "{count=3,index=8}");
     assert_int_equal(query(h, "kv", "list", "{limit=0}"), ERR_REJECTED);
     assert_int_equal(query(h, "kv", "list", "{count_only=true, limit=1}"), ERR_REJECTED);
@@ -341,8 +341,8 @@ static void a_prefix_may_end_with_the_last_byte(void **ctx)
         snprintf(arguments, sizeof arguments, "{key='%s', value=1}", keys[i]);
         assert_int_equal(apply(h, "kv", "set", arguments), ERR_OK);
     }
-    assert_answers(h, "kv", "list", "{prefix='a\\255', count_only=true}", "{count=3,index=7}");
-    assert_answers(h, "kv", "list", "{prefix='\\255', count_only=true}", "{count=2,index=7}");
+    assert_replies(h, "kv", "list", "{prefix='a\\255', count_only=true}", "{count=3,index=7}");
+    assert_replies(h, "kv", "list", "{prefix='\\255', count_only=true}", "{count=2,index=7}");
 }
 
 static void a_range_goes_at_once_or_in_parts(void **ctx)
@@ -356,16 +356,16 @@ static void a_range_goes_at_once_or_in_parts(void **ctx)
                    "{changes=1,created=7,key=\"b\",value=5,version=7},"
                    "{changes=1,created=6,key=\"b/3\",value=4,version=6},"
                    "{changes=1,created=8,key=\"b0\",value=6,version=8}]}");
-    assert_answers(h, "kv", "list", "{count_only=true}", "{count=2,index=10}");
+    assert_replies(h, "kv", "list", "{count_only=true}", "{count=2,index=10}");
     for (int i = 0; i < 1001; i++) {
         char arguments[64];
         snprintf(arguments, sizeof arguments, "{key='many/%d', value=1}", i);
         assert_int_equal(apply(h, "kv", "set", arguments), ERR_OK);
     }
-    assert_refused(h, "kv", "delete_range", "{prefix='many/'}", ERR_TOO_LARGE,
-                   "more than 1000 keys; give a limit");
+    assert_rejected(h, "kv", "delete_range", "{prefix='many/'}", ERR_TOO_LARGE,
+                    "more than 1000 keys; give a limit");
     assert_int_equal(apply(h, "kv", "delete_range", "{prefix='many/', limit=1000}"), ERR_OK);
-    assert_answers(h, "kv", "list", "{count_only=true}", "{count=3,index=1013}");
+    assert_replies(h, "kv", "list", "{count_only=true}", "{count=3,index=1013}");
 }
 
 /* 10,000 are counted at a time. */
@@ -377,9 +377,9 @@ static void a_count_goes_on_where_it_stopped(void **ctx)
         snprintf(arguments, sizeof arguments, "{key='%05d', value=1}", i);
         assert_int_equal(apply(h, "kv", "set", arguments), ERR_OK);
     }
-    assert_answers(h, "kv", "list", "{count_only=true}",
+    assert_replies(h, "kv", "list", "{count_only=true}",
                    "{count=10000,index=10002,next=\"09999\"}");
-    assert_answers(h, "kv", "list", "{count_only=true, after='09999'}", "{count=1,index=10002}");
+    assert_replies(h, "kv", "list", "{count_only=true, after='09999'}", "{count=1,index=10002}");
 }
 
 static void a_page_of_large_values_is_short(void **ctx)
@@ -403,7 +403,7 @@ int main(void)
         TEST(a_set_value_is_read_back_with_its_index_as_version),
         TEST(any_value_comes_back_as_it_was),
         TEST(a_large_value_comes_back_and_goes_without_a_trace),
-        TEST(an_argument_that_is_not_known_is_refused),
+        TEST(an_argument_that_is_not_known_is_rejected),
         TEST(a_set_may_depend_on_the_version),
         TEST(bad_arguments_are_rejected_with_a_reason),
         TEST(a_key_knows_its_history),

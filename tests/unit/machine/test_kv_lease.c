@@ -24,11 +24,12 @@ static void pass(struct host *h, int64_t ms)
 /* In how many ms the machine wants to be woken by an entry of now; -1: not at all. */
 static int64_t wake_in_ms(struct host *h)
 {
-    const struct machine_at now = {.index = h->index, .term = h->term, .elapsed_ms = elapsed_ms(h)};
+    const struct machine_position now = {
+        .index = h->index, .term = h->term, .elapsed_ms = elapsed_ms(h)};
     int64_t in_ms;
     struct state_hash before = state_hash(h->state);
-    bool wanted = machines_wake(h->machines, 0, &now, &in_ms, &h->why);
-    assert_string_equal(h->why.text, "");
+    bool wanted = machines_wake(h->machines, 0, &now, &in_ms, &h->errmsg);
+    assert_string_equal(h->errmsg.text, "");
     assert_true(state_hash_equal(before, state_hash(h->state)));
     return wanted ? in_ms : -1;
 }
@@ -56,7 +57,7 @@ static void a_lease_ends_when_it_is_not_kept_and_takes_its_keys_along(void **ctx
     assert_value(h, "b", "2", 4);
     assert_int_equal(wake_in_ms(h), -1);
     assert_applies(h, "kv", "lease_keep", "{id=2}", "{deleted=[],ended=true,index=9}");
-    assert_refused(h, "kv", "set", "{key='a', value=1, lease=2}", ERR_NOT_FOUND, "has ended");
+    assert_rejected(h, "kv", "set", "{key='a', value=1, lease=2}", ERR_NOT_FOUND, "has ended");
 }
 
 static void a_new_leader_and_its_clock_on_the_wall_change_no_lease(void **ctx)
@@ -70,7 +71,7 @@ static void a_new_leader_and_its_clock_on_the_wall_change_no_lease(void **ctx)
     assert_int_equal(wake_in_ms(h), 400);
     h->term = 3;
     h->wall_ms = 0;
-    assert_answers(h, "kv", "lease", "{id=2}",
+    assert_replies(h, "kv", "lease", "{id=2}",
                    "{count=0,id=2,index=3,owner=\"\",remaining_ms=400,ttl_ms=1000}");
     pass(h, 399);
     assert_applies(h, "kv", "lease_keep", "{id=2}", "{deleted=[],ended=true,index=4}");
@@ -103,7 +104,7 @@ static void keys_that_are_gone_do_not_count_for_their_lease(void **ctx)
     assert_int_equal(apply(h, "kv", "set", "{key='b', value=2, lease=2}"), ERR_OK);
     assert_int_equal(apply(h, "kv", "set", "{key='a', value=2}"), ERR_OK);
     pass(h, 2 - (int64_t)h->index); /* no time has gone by since it was granted */
-    assert_answers(h, "kv", "lease", "{id=2, keys=true}",
+    assert_replies(h, "kv", "lease", "{id=2, keys=true}",
                    "{count=1,id=2,index=2206,keys=[\"b\"],owner=\"\",remaining_ms=60000,"
                    "ttl_ms=60000}");
     assert_applies(h, "kv", "lease_revoke", "{id=2}",
@@ -163,8 +164,8 @@ static void a_lease_holds_so_many_keys_and_no_more(void **ctx)
         snprintf(arguments, sizeof arguments, "{key='k%d', value=1, lease=2}", i);
         assert_int_equal(apply(h, "kv", "set", arguments), ERR_OK);
     }
-    assert_refused(h, "kv", "set", "{key='more', value=1, lease=2}", ERR_REJECTED,
-                   "a lease holds 1024 keys at most");
+    assert_rejected(h, "kv", "set", "{key='more', value=1, lease=2}", ERR_REJECTED,
+                    "a lease holds 1024 keys at most");
     assert_int_equal(apply(h, "kv", "set", "{key='k7', value=2, lease=2}"), ERR_OK);
     assert_int_equal(apply(h, "kv", "lease_revoke", "{id=2}"), ERR_OK);
     assert_int_equal(query(h, "kv", "list", "{}"), ERR_OK);
@@ -182,18 +183,18 @@ static void only_the_newest_token_passes_a_fence(void **ctx)
                    "{index=23,version=23}");
     assert_applies(h, "kv", "set", "{key='a', value=2, fence={name='disk', token=12}}",
                    "{index=24,version=24}");
-    assert_refused(h, "kv", "set", "{key='a', value=3, fence={name='disk', token=10}}", ERR_FENCED,
-                   "the token 10 of disk is not the newest: 12 is");
-    assert_refused(h, "kv", "delete", "{key='a', fence={name='disk', token=11}}", ERR_FENCED,
-                   "not the newest");
-    assert_refused(h, "kv", "fence", "{name='disk', token=11}", ERR_FENCED, "not the newest");
+    assert_rejected(h, "kv", "set", "{key='a', value=3, fence={name='disk', token=10}}", ERR_FENCED,
+                    "the token 10 of disk is not the newest: 12 is");
+    assert_rejected(h, "kv", "delete", "{key='a', fence={name='disk', token=11}}", ERR_FENCED,
+                    "not the newest");
+    assert_rejected(h, "kv", "fence", "{name='disk', token=11}", ERR_FENCED, "not the newest");
     assert_applies(h, "kv", "fence", "{name='other', token=1}", "{index=28}");
-    assert_refused(h, "kv", "txn",
-                   "{ops={{op='set', key='b', value=1}, {op='delete', key='a', "
-                   "fence={name='disk', token=1}}}}",
-                   ERR_FENCED, "not the newest");
-    assert_refused(h, "kv", "fence", "{name='', token=1}", ERR_REJECTED, "1 to 256 bytes");
-    assert_refused(h, "kv", "fence", "{name='x', token=0}", ERR_REJECTED, "positive integer");
+    assert_rejected(h, "kv", "txn",
+                    "{ops={{op='set', key='b', value=1}, {op='delete', key='a', "
+                    "fence={name='disk', token=1}}}}",
+                    ERR_FENCED, "not the newest");
+    assert_rejected(h, "kv", "fence", "{name='', token=1}", ERR_REJECTED, "1 to 256 bytes");
+    assert_rejected(h, "kv", "fence", "{name='x', token=0}", ERR_REJECTED, "positive integer");
 }
 
 static void created_keys_queue_in_the_order_of_the_log(void **ctx)
@@ -203,34 +204,35 @@ static void created_keys_queue_in_the_order_of_the_log(void **ctx)
                    "{index=2,key=\"q/0000000000000002\",version=2}");
     assert_applies(h, "kv", "create", "{prefix='q/', value='second'}",
                    "{index=3,key=\"q/0000000000000003\",version=3}");
-    assert_answers(h, "kv", "list", "{prefix='q/', limit=1}",
+    assert_replies(h, "kv", "list", "{prefix='q/', limit=1}",
                    "{index=3,items=[{changes=1,created=2,key=\"q/0000000000000002\","
                    "value=\"first\",version=2}],"
                    "next=\"q/0000000000000002\"}");
-    assert_refused(h, "kv", "create", "{prefix=('p'):rep(1009), value=1}", ERR_REJECTED,
-                   "1 to 1024 bytes, not 1025");
-    assert_refused(h, "kv", "create", "{value=1}", ERR_REJECTED, "prefix must be a string");
-    assert_refused(h, "kv", "txn",
-                   "{ops={{op='create', prefix='x', value=1}, {op='create', prefix='x', value=2}}}",
-                   ERR_REJECTED, "already; a transaction creates one key under a prefix");
+    assert_rejected(h, "kv", "create", "{prefix=('p'):rep(1009), value=1}", ERR_REJECTED,
+                    "1 to 1024 bytes, not 1025");
+    assert_rejected(h, "kv", "create", "{value=1}", ERR_REJECTED, "prefix must be a string");
+    assert_rejected(
+        h, "kv", "txn",
+        "{ops={{op='create', prefix='x', value=1}, {op='create', prefix='x', value=2}}}",
+        ERR_REJECTED, "already; a transaction creates one key under a prefix");
     assert_applies(h, "kv", "set", "{key='q/0000000000000008', value=1}", "{index=7,version=7}");
-    assert_refused(h, "kv", "create", "{prefix='q/', value=1}", ERR_REJECTED,
-                   "there is a key 'q/0000000000000008' already");
+    assert_rejected(h, "kv", "create", "{prefix='q/', value=1}", ERR_REJECTED,
+                    "there is a key 'q/0000000000000008' already");
 }
 
 static void bad_leases_are_rejected_with_a_reason(void **ctx)
 {
     struct host *h = *ctx;
-    assert_refused(h, "kv", "lease_grant", "{ttl_ms=99}", ERR_REJECTED,
-                   "from 100 to 9000000000000");
-    assert_refused(h, "kv", "lease_grant", "{}", ERR_REJECTED, "ttl_ms must be an integer");
-    assert_refused(h, "kv", "lease_keep", "{id='x'}", ERR_REJECTED, "named by its id");
-    assert_refused(h, "kv", "set", "{key='a', value=1, lease='x'}", ERR_REJECTED,
-                   "named by its id");
+    assert_rejected(h, "kv", "lease_grant", "{ttl_ms=99}", ERR_REJECTED,
+                    "from 100 to 9000000000000");
+    assert_rejected(h, "kv", "lease_grant", "{}", ERR_REJECTED, "ttl_ms must be an integer");
+    assert_rejected(h, "kv", "lease_keep", "{id='x'}", ERR_REJECTED, "named by its id");
+    assert_rejected(h, "kv", "set", "{key='a', value=1, lease='x'}", ERR_REJECTED,
+                    "named by its id");
     assert_applies(h, "kv", "lease_revoke", "{id=77}",
                    "{deleted=[],ended=true,index=6,revoked=false}");
-    assert_answers(h, "kv", "lease", "{id=77}", "{index=6}");
-    assert_refused(h, "kv", "lease_grant", "{ttl_ms=100, id=0}", ERR_REJECTED, "an integer but 0");
+    assert_replies(h, "kv", "lease", "{id=77}", "{index=6}");
+    assert_rejected(h, "kv", "lease_grant", "{ttl_ms=100, id=0}", ERR_REJECTED, "an integer but 0");
 }
 
 /* An id that was chosen may be the index of an entry that is still to come. */
@@ -239,8 +241,8 @@ static void a_lease_may_be_given_its_id(void **ctx)
     struct host *h = *ctx;
     assert_applies(h, "kv", "lease_grant", "{ttl_ms=60000, id=4}",
                    "{deleted=[],id=4,index=2,ttl_ms=60000}");
-    assert_refused(h, "kv", "lease_grant", "{ttl_ms=60000, id=4}", ERR_EXISTS,
-                   "there is a lease 4 already");
+    assert_rejected(h, "kv", "lease_grant", "{ttl_ms=60000, id=4}", ERR_EXISTS,
+                    "there is a lease 4 already");
     assert_applies(h, "kv", "lease_grant", "{ttl_ms=60000}",
                    "{deleted=[],id=6755399441055748,index=4,ttl_ms=60000}");
     assert_applies(h, "kv", "lease_grant", "{ttl_ms=60000}",
@@ -249,8 +251,8 @@ static void a_lease_may_be_given_its_id(void **ctx)
         apply(h, "kv", "lease_grant", "{ttl_ms=9000000000000, id=-9223372036854775807 - 1}"),
         ERR_OK);
     assert_int_equal(apply(h, "kv", "set", "{key='a', value=1, lease=math.mininteger}"), ERR_OK);
-    assert_answers(h, "kv", "leases", "{limit=2}", "{ids=[-9223372036854775808,4],index=7,next=4}");
-    assert_answers(h, "kv", "leases", "{after=4}", "{ids=[5,6755399441055748],index=7}");
+    assert_replies(h, "kv", "leases", "{limit=2}", "{ids=[-9223372036854775808,4],index=7,next=4}");
+    assert_replies(h, "kv", "leases", "{after=4}", "{ids=[5,6755399441055748],index=7}");
     assert_applies(h, "kv", "lease_revoke", "{id=math.mininteger}",
                    "{deleted=[\"a\"],ended=true,index=8,revoked=true}");
 }
@@ -268,7 +270,7 @@ static void leases_of_a_group_end_together(void **ctx)
                    "{deleted=[\"k\"],ended=true,index=8,revoked=true}");
     assert_applies(h, "kv", "lease_revoke", "{group='a'}",
                    "{deleted=[],ended=true,index=9,revoked=false}");
-    assert_answers(h, "kv", "leases", "{}", "{ids=[3,5],index=9}");
+    assert_replies(h, "kv", "leases", "{}", "{ids=[3,5],index=9}");
     for (int i = 0; i < 130; i++) { /* more than one command ends */
         assert_int_equal(apply(h, "kv", "lease_grant", "{ttl_ms=60000, group='b'}"), ERR_OK);
     }
@@ -276,7 +278,7 @@ static void leases_of_a_group_end_together(void **ctx)
                    "{deleted=[],ended=false,index=140,revoked=true}");
     assert_applies(h, "kv", "lease_revoke", "{group='b'}",
                    "{deleted=[],ended=true,index=141,revoked=true}");
-    assert_refused(h, "kv", "lease_grant", "{ttl_ms=60000, group=''}", ERR_REJECTED, "1 to 256");
+    assert_rejected(h, "kv", "lease_grant", "{ttl_ms=60000, group=''}", ERR_REJECTED, "1 to 256");
 }
 
 int main(void)

@@ -29,7 +29,7 @@ __attribute__((format(printf, 3, 4))) static void run(struct host *h, const char
     vsnprintf(arguments, sizeof arguments, format, values);
     va_end(values);
     if (apply(h, "kv", command, arguments) != ERR_OK) {
-        fail_msg("%s %s: %s", command, arguments, h->why.text);
+        fail_msg("%s %s: %s", command, arguments, h->errmsg.text);
     }
 }
 
@@ -45,12 +45,12 @@ static void growth_stops_at_the_quota(void **ctx)
     }
     assert_in_range(count, 100, 20000 / STATE_ENTRY_OVERHEAD_BYTES);
     assert_in_range(state_charged_bytes(h->state), 19800, 20000);
-    assert_refused(h, "m", "add", "{}", ERR_QUOTA_EXCEEDED, "quota set");
-    assert_refused(h, "kv", "txn", "{ops={{op='create', prefix='', value=1}}}", ERR_QUOTA_EXCEEDED,
-                   "quota");
+    assert_rejected(h, "m", "add", "{}", ERR_QUOTA_EXCEEDED, "quota set");
+    assert_rejected(h, "kv", "txn", "{ops={{op='create', prefix='', value=1}}}", ERR_QUOTA_EXCEEDED,
+                    "quota");
     run(h, "set", "{key='r', value=('x'):rep(1500), reserve=true}");
-    assert_refused(h, "kv", "set", "{key='s', value=('x'):rep(1500), reserve=true}",
-                   ERR_QUOTA_EXCEEDED, "quota");
+    assert_rejected(h, "kv", "set", "{key='s', value=('x'):rep(1500), reserve=true}",
+                    ERR_QUOTA_EXCEEDED, "quota");
     run(h, "set", "{key='r', value=('x'):rep(1400)}");
     run(h, "delete_range", "{prefix='0'}");
     run(h, "create", "{prefix='', value=1}");
@@ -73,14 +73,14 @@ static void one_user_cannot_block_the_leases_of_others(void **ctx)
     for (int i = 0; i < 4096; i++) { /* the IDs that would be allocated next */
         run(h, "lease_grant", "{ttl_ms=1000000, id=%d}", 4096 + i);
     }
-    assert_refused(h, "kv", "lease_grant", "{ttl_ms=1000}", ERR_QUOTA_EXCEEDED, "4096");
-    assert_refused(h, "kv", "lease_grant", "{ttl_ms=1000, id=(3 << 51) + 5000}", ERR_REJECTED,
-                   "reserved");
+    assert_rejected(h, "kv", "lease_grant", "{ttl_ms=1000}", ERR_QUOTA_EXCEEDED, "4096");
+    assert_rejected(h, "kv", "lease_grant", "{ttl_ms=1000, id=(3 << 51) + 5000}", ERR_REJECTED,
+                    "reserved");
     run(h, "lease_revoke", "{id=4096}");
     run(h, "lease_grant", "{ttl_ms=1000}");
     become(h, "b");
     run(h, "lease_grant", "{ttl_ms=1000}");
-    assert_in_range(machines_spent(h->machines), 0, 10000);
+    assert_in_range(machines_last_cost(h->machines), 0, 10000);
 }
 
 static void a_removed_user_loses_all_leases(void **ctx)
@@ -93,14 +93,14 @@ static void a_removed_user_loses_all_leases(void **ctx)
     become(h, "");
     run(h, "user_removed", "{name='a'}");
     become(h, "a");
-    assert_refused(h, "kv", "lease_grant", "{ttl_ms=1000}", ERR_DENIED, "was removed");
+    assert_rejected(h, "kv", "lease_grant", "{ttl_ms=1000}", ERR_DENIED, "was removed");
     run(h, "user_added", "{name='a'}");
     run(h, "lease_grant", "{ttl_ms=1000000, id=999}");
-    assert_refused(h, "kv", "lease_keep", "{id=300}", ERR_DENIED, "another user");
+    assert_rejected(h, "kv", "lease_keep", "{id=300}", ERR_DENIED, "another user");
     become(h, "");
     run(h, "wake", "nil");
     run(h, "wake", "nil");
-    assert_answers(h, "kv", "leases", "{}", "{ids=[999],index=308}");
+    assert_replies(h, "kv", "leases", "{}", "{ids=[999],index=308}");
 }
 
 static void the_largest_leases_can_expire(void **ctx)
@@ -146,9 +146,9 @@ static void a_fence_accepts_only_issued_tokens(void **ctx)
     struct host *h = *ctx;
     run(h, "create", "{prefix='lock/a/', value=1}"); /* token 2 holds the lock */
     run(h, "create", "{prefix='lock/a/', value=1}"); /* token 3 waits */
-    assert_refused(h, "kv", "fence", "{name='b', token=1 << 62}", ERR_REJECTED, "not been issued");
-    assert_refused(h, "kv", "delete", "{key='k', fence={name='a', token=3}}", ERR_REJECTED,
-                   "not been issued");
+    assert_rejected(h, "kv", "fence", "{name='b', token=1 << 62}", ERR_REJECTED, "not been issued");
+    assert_rejected(h, "kv", "delete", "{key='k', fence={name='a', token=3}}", ERR_REJECTED,
+                    "not been issued");
     run(h, "fence", "{name='a', token=2}");
     run(h, "delete", "{key='lock/a/0000000000000002'}");
     run(h, "fence", "{name='a', token=3}");

@@ -1,9 +1,9 @@
 /* What a user may ask of kv, and what kv then does: of drawn commands, well formed and not, none that
- * rights/kv.c lets through touches or shows what the user has no right to. */
+ * auth/kv.c lets through touches or shows what the user has no right to. */
 #include "machine_fixture.h"
 
+#include "auth/permissions.h"
 #include "base/rng.h"
-#include "rights/rights.h"
 #include "wire/view.h"
 
 enum { COMMANDS = 100000 };
@@ -128,7 +128,7 @@ static void show_theirs(struct host *h, size_t count, struct buffer *out)
                                         .name = bytes_of_string("get"),
                                         .args = buffer_bytes(&args)};
         buffer_clear(&h->result);
-        assert_int_equal(machines_query(h->machines, &q, &h->result, &h->why), ERR_OK);
+        assert_int_equal(machines_query(h->machines, &q, &h->result, &h->errmsg), ERR_OK);
         buffer_add_format(out, "%s\n", show(h, buffer_bytes(&h->result)));
         buffer_close(&args);
     }
@@ -145,7 +145,7 @@ static enum err run(struct host *h, const char *name, struct bytes args)
                                       .at = next_entry(h),
                                       .user = bytes_of_string("deploy")};
     buffer_clear(&h->result);
-    enum err e = machines_apply(h->machines, &c, &h->result, &h->why);
+    enum err e = machines_apply(h->machines, &c, &h->result, &h->errmsg);
     buffer_close(&payload);
     return e;
 }
@@ -167,14 +167,15 @@ static void try_all(const char *const *given, size_t count, bool sees)
 {
     static const char *const names[] = {"set", "delete", "create", "delete_range", "txn", "txn"};
     struct host *h = host_new();
-    struct buffer rights = {0}, args = {0}, before = {0}, after = {0};
+    struct buffer permissions = {0}, args = {0}, before = {0}, after = {0};
     struct rng rng;
-    uint32_t done = 0, refused = 0;
+    uint32_t done = 0, rejected = 0;
     install_kv(h);
-    write_array(&rights, 2);
-    write_text(&rights, given[0]);
-    write_text(&rights, given[1]);
-    const struct user user = {.name = bytes_of_string("deploy"), .rights = buffer_bytes(&rights)};
+    write_array(&permissions, 2);
+    write_text(&permissions, given[0]);
+    write_text(&permissions, given[1]);
+    const struct user user = {.name = bytes_of_string("deploy"),
+                              .permissions = buffer_bytes(&permissions)};
     fill(h, theirs, THEIRS, "secret");
     show_theirs(h, count, &before);
     rng_seed(&rng, 1);
@@ -185,12 +186,12 @@ static void try_all(const char *const *given, size_t count, bool sees)
         }
         buffer_clear(&args);
         draw_map(&rng, name, 0, &args);
-        struct why why;
-        const struct machine_question q = {.machine = bytes_of_string("kv"),
-                                           .name = bytes_of_string(name),
-                                           .args = buffer_bytes(&args)};
-        if (user_may_ask(&user, &q, &why) != ERR_OK) {
-            refused++;
+        struct errmsg errmsg;
+        const struct machine_request q = {.machine = bytes_of_string("kv"),
+                                          .name = bytes_of_string(name),
+                                          .args = buffer_bytes(&args)};
+        if (user_authorize(&user, &q, &errmsg) != ERR_OK) {
+            rejected++;
             continue;
         }
         done += run(h, name, buffer_bytes(&args)) == ERR_OK;
@@ -200,8 +201,8 @@ static void try_all(const char *const *given, size_t count, bool sees)
             fail_msg("%s %s", name, show(h, buffer_bytes(&args)));
         }
     }
-    assert_true(done > COMMANDS / 20 && refused > COMMANDS / 20);
-    buffer_close(&rights);
+    assert_true(done > COMMANDS / 20 && rejected > COMMANDS / 20);
+    buffer_close(&permissions);
     buffer_close(&args);
     buffer_close(&before);
     buffer_close(&after);

@@ -21,8 +21,8 @@ static void assert_install_fails(struct host *h, const char *source, enum err er
 {
     struct state_hash before = state_hash(h->state);
     assert_string_equal(err_name(install(h, source)), err_name(error));
-    if (strstr(h->why.text, words) == NULL) {
-        fail_msg("\"%s\" does not say \"%s\"", h->why.text, words);
+    if (strstr(h->errmsg.text, words) == NULL) {
+        fail_msg("\"%s\" does not say \"%s\"", h->errmsg.text, words);
     }
     assert_true(state_hash_equal(before, state_hash(h->state)));
 }
@@ -48,9 +48,9 @@ static void the_counter_of_the_manual_counts(void **ctx)
     install_ok(h, COUNTER_1);
     assert_applies(h, "counter", "incr", "{key='a'}", "1");
     assert_applies(h, "counter", "incr", "{key='a', by=41}", "42");
-    assert_answers(h, "counter", "get", "{key='a'}", "42");
-    assert_answers(h, "counter", "get", "{key='b'}", "nil");
-    assert_refused(h, "counter", "incr", "{key=1}", ERR_REJECTED, "key must be a string");
+    assert_replies(h, "counter", "get", "{key='a'}", "42");
+    assert_replies(h, "counter", "get", "{key='b'}", "nil");
+    assert_rejected(h, "counter", "incr", "{key=1}", ERR_REJECTED, "key must be a string");
 }
 
 static void an_upgrade_migrates_and_a_downgrade_is_ignored(void **ctx)
@@ -64,12 +64,12 @@ static void an_upgrade_migrates_and_a_downgrade_is_ignored(void **ctx)
     assert_true(state_hash_equal(before, state_hash(h->state)));
     assert_install_fails(h, COUNTER_1 " -- changed", ERR_CONFLICT, "a change needs a new version");
     install_ok(h, COUNTER_2);
-    assert_answers(h, "counter", "all", "nil", "{at=5,from=1,n={a=1}}");
+    assert_replies(h, "counter", "all", "nil", "{at=5,from=1,n={a=1}}");
     assert_applies(h, "counter", "decr", "{key='a'}", "0");
     before = state_hash(h->state);
     install_ok(h, COUNTER_1);
     assert_true(state_hash_equal(before, state_hash(h->state)));
-    assert_refused(h, "counter", "incr", "{key='a'}", ERR_NOT_FOUND, "no command \"incr\"");
+    assert_rejected(h, "counter", "incr", "{key='a'}", ERR_NOT_FOUND, "no command \"incr\"");
     assert_true(machines_list(h->machines, 0, &info));
     assert_string_equal(info.name, "counter");
     assert_int_equal(info.version, 2);
@@ -89,7 +89,7 @@ static void a_failed_migration_leaves_the_old_machine(void **ctx)
                          "return { name = 'new', version = 1, apply = {},"
                          " init = function(st) st.x = 1; error('no way') end }",
                          ERR_REJECTED, "no way");
-    assert_refused(h, "new", "x", "nil", ERR_NOT_FOUND, "no machine is named");
+    assert_rejected(h, "new", "x", "nil", ERR_NOT_FOUND, "no machine is named");
 }
 
 static void machines_do_not_see_each_other(void **ctx)
@@ -105,8 +105,8 @@ static void machines_do_not_see_each_other(void **ctx)
     install_ok(h, sources[0]);
     assert_applies(h, "kv", "f", "1", "nil");
     assert_applies(h, "kv2", "f", "{2}", "nil");
-    assert_answers(h, "kv", "g", "nil", "{x=1}");
-    assert_answers(h, "kv2", "g", "nil", "{x=[2]}");
+    assert_replies(h, "kv", "g", "nil", "{x=1}");
+    assert_replies(h, "kv2", "g", "nil", "{x=[2]}");
     struct machine_info info;
     assert_true(machines_list(h->machines, 0, &info));
     assert_string_equal(info.name, "kv");
@@ -129,8 +129,8 @@ static void a_snapshot_brings_its_machines_along(void **ctx)
         assert_int_equal(state_restore_add(other->state, c.key, c.value), ERR_OK);
     }
     assert_int_equal(state_restore_end(other->state, NULL), ERR_OK);
-    assert_int_equal(machines_reload(other->machines, &other->why), ERR_OK);
-    assert_refused(other, "m", "f", "nil", ERR_NOT_FOUND, "no machine");
+    assert_int_equal(machines_reload(other->machines, &other->errmsg), ERR_OK);
+    assert_rejected(other, "m", "f", "nil", ERR_NOT_FOUND, "no machine");
     other->index = h->index;
     assert_applies(other, "counter", "incr", "{key='a'}", "2");
     assert_applies(h, "counter", "incr", "{key='a'}", "2");
@@ -139,7 +139,7 @@ static void a_snapshot_brings_its_machines_along(void **ctx)
     host_free(other);
 }
 
-static void what_cannot_be_a_machine_is_refused_with_a_reason(void **ctx)
+static void what_cannot_be_a_machine_is_rejected_with_a_reason(void **ctx)
 {
     struct host *h = *ctx;
     static const struct {
@@ -179,10 +179,11 @@ static void what_cannot_be_a_machine_is_refused_with_a_reason(void **ctx)
     };
     for (size_t i = 0; i < sizeof bad / sizeof *bad; i++) {
         struct machine_info info;
-        struct why why = {.text = ""};
+        struct errmsg errmsg = {.text = ""};
         assert_install_fails(h, bad[i].source, ERR_INVALID, bad[i].reason);
-        assert_int_equal(machines_check(bytes_of_string(bad[i].source), &info, &why), ERR_INVALID);
-        assert_string_equal(why.text, h->why.text);
+        assert_int_equal(machines_check(bytes_of_string(bad[i].source), &info, &errmsg),
+                         ERR_INVALID);
+        assert_string_equal(errmsg.text, h->errmsg.text);
     }
     struct machine_info info;
     assert_int_equal(machines_check(bytes_of_string(COUNTER_2), &info, NULL), ERR_OK);
@@ -248,11 +249,11 @@ static void tables_of_the_file_are_read_only(void **ctx)
                   "   table.unpack(list) } end } }");
     static const char *const writes[] = {"write", "add", "insert", "sort", "deep"};
     for (size_t i = 0; i < sizeof writes / sizeof *writes; i++) {
-        assert_refused(h, "m", writes[i], "nil", ERR_REJECTED, "read-only");
+        assert_rejected(h, "m", writes[i], "nil", ERR_REJECTED, "read-only");
     }
-    assert_refused(h, "m", "global", "nil", ERR_REJECTED, "global variables are read-only");
-    assert_refused(h, "m", "library", "nil", ERR_REJECTED, "libraries are read-only");
-    assert_refused(h, "m", "meta", "nil", ERR_REJECTED, "meta is read-only");
+    assert_rejected(h, "m", "global", "nil", ERR_REJECTED, "global variables are read-only");
+    assert_rejected(h, "m", "library", "nil", ERR_REJECTED, "libraries are read-only");
+    assert_rejected(h, "m", "meta", "nil", ERR_REJECTED, "meta is read-only");
     assert_applies(h, "m", "read", "nil", "[3,20,\"10+20+30\",60,{a={b=1}},[10,20,30],10,20,30]");
 }
 
@@ -310,15 +311,15 @@ static void a_query_cannot_write(void **ctx)
     static const char *const names[] = {"set", "deep", "insert"};
     for (size_t i = 0; i < sizeof names / sizeof *names; i++) {
         assert_int_equal(query(h, "m", names[i], "nil"), ERR_REJECTED);
-        assert_non_null(strstr(h->why.text, "a query cannot write to st"));
+        assert_non_null(strstr(h->errmsg.text, "a query cannot write to st"));
     }
-    assert_answers(h, "m", "caught", "nil", "false");
-    assert_answers(h, "m", "read", "nil", "[1,2]");
+    assert_replies(h, "m", "caught", "nil", "false");
+    assert_replies(h, "m", "read", "nil", "[1,2]");
 }
 
 /* ---- rejections ---------------------------------------------------------------------------- */
 
-static void an_error_rolls_back_and_is_the_answer(void **ctx)
+static void an_error_rolls_back_and_is_the_reply(void **ctx)
 {
     struct host *h = *ctx;
     install_m(
@@ -334,22 +335,22 @@ static void an_error_rolls_back_and_is_the_answer(void **ctx)
            " bad_result = function(st) st.x = 1; return { f = { type } } end,"
            " caught = function(st) local ok, e = pcall(function() st.y = 1; error('x', 0) end)"
            "  return { ok, e, st.y } end }");
-    assert_refused(h, "m", "text", "nil", ERR_REJECTED, "because");
-    assert_refused(h, "m", "place", "nil", ERR_REJECTED, "m:1: because");
-    assert_refused(h, "m", "code", "nil", ERR_FENCED, "newer");
+    assert_rejected(h, "m", "text", "nil", ERR_REJECTED, "because");
+    assert_rejected(h, "m", "place", "nil", ERR_REJECTED, "m:1: because");
+    assert_rejected(h, "m", "code", "nil", ERR_FENCED, "newer");
     assert_string_equal(show(h, buffer_bytes(&h->result)),
                         "{code=\"fenced\",message=\"newer\",token=7}");
-    assert_refused(h, "m", "own", "nil", ERR_REJECTED,
-                   "rejected"); /* never the node's own errors */
-    assert_refused(h, "m", "odd", "nil", ERR_REJECTED, "nil");
-    assert_refused(h, "m", "fun", "nil", ERR_REJECTED, "rejected");
+    assert_rejected(h, "m", "own", "nil", ERR_REJECTED,
+                    "rejected"); /* never the node's own errors */
+    assert_rejected(h, "m", "odd", "nil", ERR_REJECTED, "nil");
+    assert_rejected(h, "m", "fun", "nil", ERR_REJECTED, "rejected");
     assert_string_equal(show(h, buffer_bytes(&h->result)), "nil");
-    assert_refused(h, "m", "runtime", "nil", ERR_REJECTED, "attempt to index a nil value");
-    assert_refused(h, "m", "bad_result", "nil", ERR_REJECTED, "a function is not data (at .f[1])");
+    assert_rejected(h, "m", "runtime", "nil", ERR_REJECTED, "attempt to index a nil value");
+    assert_rejected(h, "m", "bad_result", "nil", ERR_REJECTED, "a function is not data (at .f[1])");
     assert_applies(h, "m", "caught", "nil", "[false,\"x\",1]");
 }
 
-static void a_malformed_payload_is_refused(void **ctx)
+static void a_malformed_payload_is_rejected(void **ctx)
 {
     struct host *h = *ctx;
     install_m(h, "apply = { f = function(st, a) st.a = a return a end }");
@@ -382,7 +383,7 @@ static void a_malformed_payload_is_refused(void **ctx)
         struct machine_command c = {
             .machine = bytes_of_string("m"), .payload = payloads[i], .at = next_entry(h)};
         buffer_clear(&h->result);
-        assert_int_equal(machines_apply(h->machines, &c, &h->result, &h->why), ERR_INVALID);
+        assert_int_equal(machines_apply(h->machines, &c, &h->result, &h->errmsg), ERR_INVALID);
         assert_int_equal(h->result.size, 1);
     }
     assert_true(state_hash_equal(before, state_hash(h->state)));
@@ -393,7 +394,8 @@ static void a_malformed_payload_is_refused(void **ctx)
                             3),
         .at = next_entry(h),
     };
-    assert_int_equal(machines_apply(h->machines, &without_arguments, &h->result, &h->why), ERR_OK);
+    assert_int_equal(machines_apply(h->machines, &without_arguments, &h->result, &h->errmsg),
+                     ERR_OK);
 }
 
 static void meta_says_where_in_the_log_the_command_stands(void **ctx)
@@ -413,7 +415,7 @@ static void meta_says_where_in_the_log_the_command_stands(void **ctx)
     assert_applies(h, "m", "f", "nil", first);
     assert_int_equal(apply(h, "m", "f", "nil"), ERR_OK);
     assert_string_not_equal(show(h, buffer_bytes(&h->result)) + 22, first + 22);
-    assert_refused(h, "m", "empty", "nil", ERR_REJECTED, "interval is empty");
+    assert_rejected(h, "m", "empty", "nil", ERR_REJECTED, "interval is empty");
     free((void *)(uintptr_t)first);
 }
 
@@ -454,7 +456,7 @@ static void a_runaway_ends_and_nothing_catches_that(void **ctx)
                           "apply = { run = function(st) %s end }",
                           runaways[i]);
         install_m(limited, buffer_text(&fields));
-        assert_refused(limited, "m", "run", "nil", ERR_REJECTED, "ran over its instruction limit");
+        assert_rejected(limited, "m", "run", "nil", ERR_REJECTED, "ran over its instruction limit");
         buffer_close(&fields);
         host_free(limited);
     }
@@ -464,9 +466,9 @@ static void a_runaway_ends_and_nothing_catches_that(void **ctx)
 /* Whether it says when; h->why has why not. */
 static bool says_when_to_wake(struct host *h)
 {
-    const struct machine_at now = {.index = 9, .term = 1, .elapsed_ms = 1};
+    const struct machine_position now = {.index = 9, .term = 1, .elapsed_ms = 1};
     int64_t in_ms;
-    return machines_wake(h->machines, 0, &now, &in_ms, &h->why);
+    return machines_wake(h->machines, 0, &now, &in_ms, &h->errmsg);
 }
 
 /* The leader asks it between its heartbeats, again and again. */
@@ -484,7 +486,7 @@ static void wake_may_do_far_less_than_a_command(void **ctx)
     buffer_add_format(&fields, source, 200000);
     install_m(other, buffer_text(&fields));
     assert_false(says_when_to_wake(other));
-    assert_non_null(strstr(other->why.text, "wake ran over its instruction limit"));
+    assert_non_null(strstr(other->errmsg.text, "wake ran over its instruction limit"));
     assert_int_equal(apply(other, "m", "loop", "200000"), ERR_OK);
     host_free(other);
     buffer_close(&fields);
@@ -543,18 +545,18 @@ static void want_of_memory_is_a_failure_of_the_node_and_no_crash(void **ctx)
               " ok = function(st) return st.n end }");
     static const char *const commands[] = {"tables", "caught", "handled"};
     for (size_t i = 0; i < sizeof commands / sizeof *commands; i++) {
-        assert_refused(h, "m", commands[i], "nil", ERR_IO, "need more than 4194304 bytes");
+        assert_rejected(h, "m", commands[i], "nil", ERR_IO, "need more than 4194304 bytes");
         assert_int_equal(h->result.size, 0);
         assert_applies(h, "m", "ok", "nil", "1"); /* the state is as it was */
     }
     enum err deep = apply(h, "m", "deep", "nil");
     assert_true(deep == ERR_IO || deep == ERR_REJECTED);
     host_free(h);
-    struct why why = {.text = ""};
+    struct errmsg errmsg = {.text = ""};
     struct state *state = state_new();
     for (size_t bytes = 1000; bytes < 400000; bytes += 7919) {
         struct machines_options options = {.state = state, .memory_bytes_max = bytes};
-        struct machines *m = machines_new(&options, &why);
+        struct machines *m = machines_new(&options, &errmsg);
         machines_free(m);
     }
     state_free(state);
@@ -573,7 +575,7 @@ static void memory_of_one_size_becomes_that_of_another(void **ctx)
         snprintf(arguments, sizeof arguments, "%d", size);
         enum err e = apply(h, "m", "set", arguments);
         if (e != ERR_OK) {
-            fail_msg("lists of %d: %s", size, h->why.text);
+            fail_msg("lists of %d: %s", size, h->errmsg.text);
         }
     }
     host_free(h);
@@ -596,7 +598,7 @@ static void a_value_that_is_passed_on_costs_by_its_bytes(void **ctx)
                  lengths[i], lists[i]);
         for (int again = 0; again < 2; again++) {
             if (apply(h, "kv", "set", arguments) != ERR_OK) {
-                fail_msg("%s: %s", lists[i], h->why.text);
+                fail_msg("%s: %s", lists[i], h->errmsg.text);
             }
         }
         assert_int_equal(query(h, "kv", "get", "{ key = 'k' }"), ERR_OK);
@@ -617,7 +619,7 @@ static void what_cannot_be_returned_is_an_error_and_nothing_else(void **ctx)
     static const char *const commands[][2] = {
         {"cycle", "nested too deep"}, {"gone", ""}, {"long", "instruction limit"}};
     for (size_t i = 0; i < sizeof commands / sizeof *commands; i++) {
-        assert_refused(h, "m", commands[i][0], "nil", ERR_REJECTED, commands[i][1]);
+        assert_rejected(h, "m", commands[i][0], "nil", ERR_REJECTED, commands[i][1]);
         assert_int_equal(h->result.size, 1);
         assert_int_equal(h->result.data[0], 0xc0); /* nil */
     }
@@ -648,14 +650,14 @@ static void arguments_are_plain_tables(void **ctx)
     assert_applies(h, "m", "through", list, "45451");
     assert_applies(h, "m", "change", list, "[300,\"two\",300]");
     assert_applies(h, "m", "array", list, "300");
-    assert_refused(h, "m", "raise", list, ERR_CONFLICT, "mmm");
+    assert_rejected(h, "m", "raise", list, ERR_CONFLICT, "mmm");
     /* What is too much to look into is no reason for the node to fail. */
-    assert_refused(h, "m", "raise",
-                   "{ e = (function() local t = {} for i = 1, 450000 do t[i] = { 1 } end "
-                   "return t end)() }",
-                   ERR_REJECTED, "the error value is too large");
-    assert_refused(h, "m", "sort", "{ l = { ('x'):rep(300), 1 } }", ERR_REJECTED, "compare");
-    assert_refused(h, "m", "deep", list, ERR_REJECTED, "nested too deep");
+    assert_rejected(h, "m", "raise",
+                    "{ e = (function() local t = {} for i = 1, 450000 do t[i] = { 1 } end "
+                    "return t end)() }",
+                    ERR_REJECTED, "the error value is too large");
+    assert_rejected(h, "m", "sort", "{ l = { ('x'):rep(300), 1 } }", ERR_REJECTED, "compare");
+    assert_rejected(h, "m", "deep", list, ERR_REJECTED, "nested too deep");
     assert_applies(h, "m", "keep", list, "[false,true,\"table\",300]");
 }
 
@@ -671,11 +673,11 @@ static void a_library_function_returns_a_bounded_number_of_values(void **ctx)
     static const char *const too_many[] = {"{9000, 1, -1}", "{9000, 0, -1}", "{9000, -9001, -1}",
                                            "{9000, math.mininteger, math.maxinteger}"};
     for (size_t i = 0; i < sizeof too_many / sizeof *too_many; i++) {
-        assert_refused(h, "m", "count", too_many[i], ERR_REJECTED, "returns at most 8000 values");
+        assert_rejected(h, "m", "count", too_many[i], ERR_REJECTED, "returns at most 8000 values");
     }
 }
 
-static void a_source_that_compiles_slowly_is_refused(void **ctx)
+static void a_source_that_compiles_slowly_is_rejected(void **ctx)
 {
     struct host *h = *ctx;
     static const struct {
@@ -723,7 +725,7 @@ static void machines_keep_a_bounded_amount_outside_of_st(void **ctx)
     }
     assert_int_equal(e, ERR_INVALID);
     assert_in_range(count, 4, 20);
-    assert_non_null(strstr(h->why.text, "keep too much beside their st"));
+    assert_non_null(strstr(h->errmsg.text, "keep too much beside their st"));
 }
 
 static void deep_recursion_is_rejected_alike_whoever_calls(void **ctx)
@@ -733,7 +735,7 @@ static void deep_recursion_is_rejected_alike_whoever_calls(void **ctx)
     install_m(h, "apply = { lua = function() local function f(n) return 1 + f(n + 1) end f(1) end,"
                  " c = function() local function f() return (pcall(f)) end return f() end,"
                  " pattern = function() return ('x'):rep(100, ('y'):rep(10)) ~= nil end }");
-    assert_refused(h, "m", "lua", "nil", ERR_REJECTED, "stack overflow");
+    assert_rejected(h, "m", "lua", "nil", ERR_REJECTED, "stack overflow");
     assert_applies(h, "m", "c", "nil", "true");
     assert_applies(h, "m", "pattern", "nil", "true");
     host_free(h);
@@ -759,12 +761,12 @@ static void what_differs_between_nodes_is_not_there(void **ctx)
         "  end return { next, load, rawget, rawset, rawequal, rawlen, setmetatable, getmetatable,"
         "  collectgarbage, dofile, loadfile, require, io, os, debug, coroutine, print, _G,"
         "  math.random, math.sin, math.exp, math.log, math.pow, string.dump, string.pack } end }");
-    assert_refused(h, "m", "text", "nil", ERR_REJECTED, "no text that is the same");
-    assert_refused(h, "m", "text_f", "nil", ERR_REJECTED, "no text that is the same");
-    assert_refused(h, "m", "format", "nil", ERR_REJECTED, "address");
-    assert_refused(h, "m", "format_zero", "nil", ERR_REJECTED, "address");
-    assert_refused(h, "m", "format_table", "nil", ERR_REJECTED, "no text that is the same");
-    assert_refused(h, "m", "pairs", "nil", ERR_REJECTED, "not a table");
+    assert_rejected(h, "m", "text", "nil", ERR_REJECTED, "no text that is the same");
+    assert_rejected(h, "m", "text_f", "nil", ERR_REJECTED, "no text that is the same");
+    assert_rejected(h, "m", "format", "nil", ERR_REJECTED, "address");
+    assert_rejected(h, "m", "format_zero", "nil", ERR_REJECTED, "address");
+    assert_rejected(h, "m", "format_table", "nil", ERR_REJECTED, "no text that is the same");
+    assert_rejected(h, "m", "pairs", "nil", ERR_REJECTED, "not a table");
     assert_applies(h, "m", "missing", "nil", "{}");
 }
 
@@ -795,7 +797,7 @@ static void plain_tables_behave_the_same_whatever_their_history(void **ctx)
            "  table.sort(t, function() return true end) return #t end,"
            " sort2 = function() local t = { 3, 1, 2 } table.sort(t) return t end }");
     assert_applies(h, "m", "f", "nil", "[8,8,8,4,4,0]");
-    assert_refused(h, "m", "twice", "nil", ERR_REJECTED, "get length of a number value");
+    assert_rejected(h, "m", "twice", "nil", ERR_REJECTED, "get length of a number value");
     assert_applies(h, "m", "length", "nil", "[3,0,-1,5,false,1,\"1b\"]");
     assert_applies(h, "m", "order", "nil", "[-1,3,10,1.5f,\"B\",\"a\",\"z\"]");
     assert_applies(h, "m", "change", "nil", "[1,3,5,7,9]");
@@ -814,7 +816,7 @@ static void nan_has_one_form(void **ctx)
 }
 
 /* The text is part of the state when it is caught. */
-static void why_a_table_is_refused_does_not_depend_on_its_memory(void **ctx)
+static void errmsg_a_table_is_rejected_does_not_depend_on_its_memory(void **ctx)
 {
     struct host *h = *ctx;
     install_m(h,
@@ -823,8 +825,8 @@ static void why_a_table_is_refused_does_not_depend_on_its_memory(void **ctx)
               " through = function() local t = { [true] = 1, [{}] = 2, [mk.null] = 3 }"
               "  for i = 1, 9 do t[i] = i end for _ in pairs(t) do end end }");
     for (int i = 0; i < 20; i++) {
-        assert_refused(h, "m", "back", "nil", ERR_REJECTED, "a key is a function: keys are");
-        assert_refused(h, "m", "through", "nil", ERR_REJECTED, "numbers or strings, not a table");
+        assert_rejected(h, "m", "back", "nil", ERR_REJECTED, "a key is a function: keys are");
+        assert_rejected(h, "m", "through", "nil", ERR_REJECTED, "numbers or strings, not a table");
     }
 }
 
@@ -884,7 +886,7 @@ static void two_nodes_with_different_pasts_stay_equal(void **ctx)
         enum err second = apply(b, "busy", command, arguments);
         assert_int_equal(first, second);
         assert_true(bytes_equal(buffer_bytes(&a->result), buffer_bytes(&b->result)));
-        assert_string_equal(a->why.text, b->why.text);
+        assert_string_equal(a->errmsg.text, b->errmsg.text);
         assert_true(state_hash_equal(state_hash(a->state), state_hash(b->state)));
     }
     host_free(b);
@@ -899,14 +901,14 @@ int main(void)
         TEST(a_failed_migration_leaves_the_old_machine),
         TEST(machines_do_not_see_each_other),
         TEST(a_snapshot_brings_its_machines_along),
-        TEST(what_cannot_be_a_machine_is_refused_with_a_reason),
+        TEST(what_cannot_be_a_machine_is_rejected_with_a_reason),
         TEST(variables_that_outlive_a_command_cannot_be_assigned),
         TEST(tables_of_the_file_are_read_only),
         TEST(an_iterator_cannot_outlive_a_command),
         TEST(all_that_a_file_keeps_is_looked_at),
         TEST(a_query_cannot_write),
-        TEST(an_error_rolls_back_and_is_the_answer),
-        TEST(a_malformed_payload_is_refused),
+        TEST(an_error_rolls_back_and_is_the_reply),
+        TEST(a_malformed_payload_is_rejected),
         TEST(meta_says_where_in_the_log_the_command_stands),
         TEST(a_runaway_ends_and_nothing_catches_that),
         TEST(wake_may_do_far_less_than_a_command),
@@ -917,12 +919,12 @@ int main(void)
         TEST(what_cannot_be_returned_is_an_error_and_nothing_else),
         TEST(arguments_are_plain_tables),
         TEST(a_library_function_returns_a_bounded_number_of_values),
-        TEST(a_source_that_compiles_slowly_is_refused),
+        TEST(a_source_that_compiles_slowly_is_rejected),
         TEST(machines_keep_a_bounded_amount_outside_of_st),
         TEST(deep_recursion_is_rejected_alike_whoever_calls),
         TEST(what_differs_between_nodes_is_not_there),
         TEST(plain_tables_behave_the_same_whatever_their_history),
-        TEST(why_a_table_is_refused_does_not_depend_on_its_memory),
+        TEST(errmsg_a_table_is_rejected_does_not_depend_on_its_memory),
         TEST(nan_has_one_form),
         TEST(two_nodes_with_different_pasts_stay_equal),
     };

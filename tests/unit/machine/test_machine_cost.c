@@ -213,10 +213,10 @@ static void no_command_takes_longer_or_more_than_is_stated(void **ctx)
         size_t bytes = h->machines->memory.peak_bytes;
         if (prints) {
             printf("%6llu ms %6zu MB  %s %.90s\n", (unsigned long long)took, bytes >> 20,
-                   err_name(e), h->why.text);
+                   err_name(e), h->errmsg.text);
         } else if (took > EACH_MS_MAX || bytes > EACH_BYTES_MAX || e == ERR_IO || e == ERR_OK) {
             fail_msg("%s: %llu ms, %zu bytes, %s: %s", bodies[i][0], (unsigned long long)took,
-                     bytes, err_name(e), h->why.text);
+                     bytes, err_name(e), h->errmsg.text);
         }
         buffer_close(&fields);
         host_free(h);

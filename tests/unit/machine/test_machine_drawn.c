@@ -37,10 +37,10 @@ static void restart(struct host *h)
 {
     machines_free(h->machines);
     struct machines_options options = {.state = h->state, .instructions_max = INSTRUCTIONS_MAX};
-    h->machines = machines_new(&options, &h->why);
+    h->machines = machines_new(&options, &h->errmsg);
     assert_non_null(h->machines);
-    if (machines_reload(h->machines, &h->why) != ERR_OK) {
-        fail_msg("after a restart: %s", h->why.text);
+    if (machines_reload(h->machines, &h->errmsg) != ERR_OK) {
+        fail_msg("after a restart: %s", h->errmsg.text);
     }
 }
 
@@ -54,7 +54,7 @@ static void have_a_past(struct host *h)
         assert_int_equal(apply(h, "kv", "set", "{key='k', value={('v'):rep(300)}}"), ERR_OK);
     }
     state_delete_prefix(h->state, bytes_of("", 0), SIZE_MAX);
-    assert_int_equal(machines_reload(h->machines, &h->why), ERR_OK);
+    assert_int_equal(machines_reload(h->machines, &h->errmsg), ERR_OK);
 }
 
 static uint64_t processor_ms(void)
@@ -66,7 +66,7 @@ static uint64_t processor_ms(void)
 
 struct outcome_of {
     enum err err;
-    struct why why;
+    struct errmsg errmsg;
     struct buffer result;
     struct state_hash hash;
 };
@@ -75,21 +75,21 @@ static void compare(uint64_t seed, const char *what, struct host *h, enum err e,
                     struct outcome_of *first, bool is_first)
 {
     if (e == ERR_IO) {
-        fail_msg("seed %llu, %s: a node stops: %s", (unsigned long long)seed, what, h->why.text);
+        fail_msg("seed %llu, %s: a node stops: %s", (unsigned long long)seed, what, h->errmsg.text);
     }
     if (is_first) {
         first->err = e;
-        first->why = h->why;
+        first->errmsg = h->errmsg;
         first->hash = state_hash(h->state);
         buffer_clear(&first->result);
         buffer_add_bytes(&first->result, buffer_bytes(&h->result));
         return;
     }
-    if (e != first->err || strcmp(h->why.text, first->why.text) != 0 ||
+    if (e != first->err || strcmp(h->errmsg.text, first->errmsg.text) != 0 ||
         !bytes_equal(buffer_bytes(&h->result), buffer_bytes(&first->result)) ||
         !state_hash_equal(state_hash(h->state), first->hash)) {
         fail_msg("seed %llu, %s: nodes differ: %s (%s), %s (%s)", (unsigned long long)seed, what,
-                 err_name(first->err), first->why.text, err_name(e), h->why.text);
+                 err_name(first->err), first->errmsg.text, err_name(e), h->errmsg.text);
     }
 }
 

@@ -268,8 +268,8 @@ static enum err run(struct host *h, struct bytes payload)
     const struct machine_command c = {
         .machine = bytes_of_string("kv"), .payload = payload, .at = next_entry(h)};
     buffer_clear(&h->result);
-    h->why.text[0] = 0;
-    return machines_apply(h->machines, &c, &h->result, &h->why);
+    h->errmsg.text[0] = 0;
+    return machines_apply(h->machines, &c, &h->result, &h->errmsg);
 }
 
 static enum err ask(struct host *h, const char *name, struct bytes args)
@@ -279,18 +279,18 @@ static enum err ask(struct host *h, const char *name, struct bytes args)
                                     .args = args,
                                     .at = {.index = h->index, .term = h->term}};
     buffer_clear(&h->result);
-    h->why.text[0] = 0;
-    return machines_query(h->machines, &q, &h->result, &h->why);
+    h->errmsg.text[0] = 0;
+    return machines_query(h->machines, &q, &h->result, &h->errmsg);
 }
 
 static void assert_same(const struct host *in_c, const struct host *in_lua, enum err e, enum err f)
 {
     if (e != f) {
-        print_message("in C: %s %s, in Lua: %s %s\n", err_name(e), in_c->why.text, err_name(f),
-                      in_lua->why.text);
+        print_message("in C: %s %s, in Lua: %s %s\n", err_name(e), in_c->errmsg.text, err_name(f),
+                      in_lua->errmsg.text);
     }
     assert_string_equal(err_name(e), err_name(f));
-    assert_string_equal(in_c->why.text, in_lua->why.text);
+    assert_string_equal(in_c->errmsg.text, in_lua->errmsg.text);
     assert_true(bytes_equal(buffer_bytes(&in_c->result), buffer_bytes(&in_lua->result)));
     assert_true(state_hash_equal(state_hash(in_c->state), state_hash(in_lua->state)));
 }
@@ -322,9 +322,9 @@ static uint32_t compare(uint64_t seed)
         buffer_clear(&payload);
         draw_command(&rng, in_c->index + 1, &payload);
         enum err e = run(in_c, buffer_bytes(&payload));
-        taken += machines_spent(in_c->machines) == 0;
+        taken += machines_last_cost(in_c->machines) == 0;
         enum err f = run(in_lua, buffer_bytes(&payload));
-        assert_true(machines_spent(in_lua->machines) > 0 || f != ERR_OK);
+        assert_true(machines_last_cost(in_lua->machines) > 0 || f != ERR_OK);
         assert_same(in_c, in_lua, e, f);
         if (chance(&rng, 20)) {
             const char *query = chance(&rng, 50) ? "get" : "list";
@@ -392,7 +392,7 @@ static void ranges_of_long_values_are_within_the_limit(void **ctx)
 }
 
 /* Each looks cheap: it is their answers together that are not. */
-static void a_transaction_does_not_answer_more_than_its_machine_may(void **ctx)
+static void a_transaction_does_not_reply_more_than_its_machine_may(void **ctx)
 {
     (void)ctx;
     enum { GETS = 128, VALUE_BYTES = 200 << 10 };
@@ -436,7 +436,7 @@ int main(int argc, char **argv)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(drawn_commands_agree),
         cmocka_unit_test(ranges_of_long_values_are_within_the_limit),
-        cmocka_unit_test(a_transaction_does_not_answer_more_than_its_machine_may),
+        cmocka_unit_test(a_transaction_does_not_reply_more_than_its_machine_may),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -36,7 +36,7 @@ static void add_random_text(struct rng *rng, struct buffer *out)
 
 static void add_random_pattern(struct rng *rng, struct buffer *out)
 {
-    static const char *const pieces[] = {
+    static const char *const chunks[] = {
         "a",       "b",     ".",     "%a",   "%d", "%s",     "%W", "[ab]", "[^a]",
         "[a-c%d]", "[]]",   "[^]-]", "(",    ")",  "()",     "%1", "%b()", "%f[%w]",
         "%f[^%w]", "$",     "^",     "%%",   "%(", "[%]b]",  "%2", "c?",   "a*",
@@ -44,8 +44,8 @@ static void add_random_pattern(struct rng *rng, struct buffer *out)
         "*",       "[a-]",  "%x+",   "(.-)", "%z", "[a-%]]",
     };
     for (uint64_t n = rng_range(rng, 0, 7); n > 0; n--) {
-        const char *piece = pieces[rng_range(rng, 0, sizeof pieces / sizeof *pieces)];
-        buffer_add(out, piece, strlen(piece));
+        const char *chunk = chunks[rng_range(rng, 0, sizeof chunks / sizeof *chunks)];
+        buffer_add(out, chunk, strlen(chunk));
         if (rng_chance(rng, 0.3)) {
             buffer_add_u8(out, (uint8_t) "*+-?"[rng_range(rng, 0, 4)]);
         }
@@ -94,8 +94,8 @@ static void it_finds_what_lua_finds(void **ctx)
         struct machine_command c = {.machine = bytes_of_string("m"),
                                     .payload = buffer_bytes(&payload),
                                     .at = next_entry(h)};
-        if (machines_apply(h->machines, &c, &h->result, &h->why) != ERR_OK) {
-            fail_msg("%s", h->why.text);
+        if (machines_apply(h->machines, &c, &h->result, &h->errmsg) != ERR_OK) {
+            fail_msg("%s", h->errmsg.text);
         }
         if (!bytes_equal(buffer_bytes(&h->result), buffer_bytes(&expected))) {
             fprintf(stderr, "expected %s\n", show(h, buffer_bytes(&expected)));
@@ -123,7 +123,7 @@ static void a_hostile_pattern_ends_at_the_limit(void **ctx)
            " loop = function() while true do ('a'):rep(1000):gsub('a', 'b') end end }");
     static const char *const commands[] = {"find", "lazy", "gsub", "loop"};
     for (size_t i = 0; i < sizeof commands / sizeof *commands; i++) {
-        assert_refused(h, "m", commands[i], "nil", ERR_REJECTED, "ran over its instruction limit");
+        assert_rejected(h, "m", commands[i], "nil", ERR_REJECTED, "ran over its instruction limit");
     }
     assert_int_equal(apply(h, "m", "grow", "nil"), ERR_REJECTED);
     host_free(h);
@@ -138,7 +138,7 @@ static void a_pattern_that_is_none_is_an_error(void **ctx)
                                       "'(x%1)'",       "'%b'", "'%f'", "'[%'", "('x?'):rep(201)",
                                       "('()'):rep(33)"};
     for (size_t i = 0; i < sizeof bad / sizeof *bad; i++) {
-        assert_refused(h, "m", "f", bad[i], ERR_REJECTED, "");
+        assert_rejected(h, "m", "f", bad[i], ERR_REJECTED, "");
     }
     host_free(h);
 }

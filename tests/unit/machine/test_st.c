@@ -146,7 +146,7 @@ static void random_writes_leave_what_a_plain_table_would_hold(void **ctx)
     for (int i = 0; i < 3000; i++) {
         const char *write = random_write(&rng, &arguments);
         if (apply(h, "tree", "twin", write) != ERR_OK) {
-            fail_msg("%s: %s", write, h->why.text);
+            fail_msg("%s: %s", write, h->errmsg.text);
         }
         assert_twins(h, write);
     }
@@ -227,10 +227,10 @@ static void a_range_is_half_open(void **ctx)
         char write[96];
         snprintf(write, sizeof write, "{path={}, key='t', value=%s}", values[i]);
         assert_int_equal(apply(h, "tree", "write", write), ERR_OK);
-        assert_answers(h, "tree", "range", "{path={'t'}, from=2, to=4}", "[2,3]");
-        assert_answers(h, "tree", "range", "{path={'t'}, from=5}", "[5,\"x\",\"y\"]");
-        assert_answers(h, "tree", "range", "{path={'t'}, from='', to='y'}", "[\"x\"]");
-        assert_answers(h, "tree", "range", "{path={'t'}, from=9, to=3}", "[]");
+        assert_replies(h, "tree", "range", "{path={'t'}, from=2, to=4}", "[2,3]");
+        assert_replies(h, "tree", "range", "{path={'t'}, from=5}", "[5,\"x\",\"y\"]");
+        assert_replies(h, "tree", "range", "{path={'t'}, from='', to='y'}", "[\"x\"]");
+        assert_replies(h, "tree", "range", "{path={'t'}, from=9, to=3}", "[]");
     }
 }
 
@@ -253,7 +253,7 @@ static void length_is_the_contiguous_prefix(void **ctx)
         char write[96];
         snprintf(write, sizeof write, "{path={}, key='t', value=%s}", tables[i].value);
         assert_int_equal(apply(h, "tree", "write", write), ERR_OK);
-        assert_answers(h, "tree", "length", "{path={'t'}}", tables[i].length);
+        assert_replies(h, "tree", "length", "{path={'t'}}", tables[i].length);
     }
 }
 
@@ -263,12 +263,12 @@ static void tables_are_copied(void **ctx)
     assert_int_equal(apply(h, "tree", "write", "{path={}, key='a', value={x={y=1}}}"), ERR_OK);
     assert_int_equal(apply(h, "tree", "move", "{from={'a'}, path={}, key='b'}"), ERR_OK);
     assert_int_equal(apply(h, "tree", "write", "{path={'a','x'}, key='y', value=2}"), ERR_OK);
-    assert_answers(h, "tree", "read", "{path={}}", "{a={x={y=2}},b={x={y=1}}}");
+    assert_replies(h, "tree", "read", "{path={}}", "{a={x={y=2}},b={x={y=1}}}");
     /* Into itself: a copy of what it was. */
     assert_int_equal(apply(h, "tree", "move", "{from={'a'}, path={'a'}, key='z'}"), ERR_OK);
-    assert_answers(h, "tree", "read", "{path={'a'}}", "{x={y=2},z={x={y=2}}}");
+    assert_replies(h, "tree", "read", "{path={'a'}}", "{x={y=2},z={x={y=2}}}");
     assert_int_equal(apply(h, "tree", "move", "{from={'a','z'}, path={}, key='a'}"), ERR_OK);
-    assert_answers(h, "tree", "read", "{path={}}", "{a={x={y=2}},b={x={y=1}}}");
+    assert_replies(h, "tree", "read", "{path={}}", "{a={x={y=2}},b={x={y=1}}}");
 }
 
 static void an_array_stays_one_when_it_is_emptied(void **ctx)
@@ -276,7 +276,7 @@ static void an_array_stays_one_when_it_is_emptied(void **ctx)
     struct host *h = *ctx;
     assert_int_equal(apply(h, "tree", "write", "{path={}, key='a', value=mk.array{}}"), ERR_OK);
     assert_int_equal(apply(h, "tree", "write", "{path={}, key='b', value={mk.array{}}}"), ERR_OK);
-    assert_answers(h, "tree", "read", "{path={}}", "{a=[],b=[[]]}");
+    assert_replies(h, "tree", "read", "{path={}}", "{a=[],b=[[]]}");
     static const char *const steps[] = {"value=5", "value=nil"};
     for (size_t i = 0; i < 2; i++) {
         char write[64];
@@ -284,17 +284,17 @@ static void an_array_stays_one_when_it_is_emptied(void **ctx)
         assert_int_equal(apply(h, "tree", "write", write), ERR_OK);
         snprintf(write, sizeof write, "{path={'b', 1}, key=1, %s}", steps[i]);
         assert_int_equal(apply(h, "tree", "write", write), ERR_OK);
-        assert_answers(h, "tree", "read", "{path={}}",
+        assert_replies(h, "tree", "read", "{path={}}",
                        i == 0 ? "{a=[5],b=[[5]]}" : "{a=[],b=[[]]}");
     }
     assert_int_equal(apply(h, "tree", "write", "{path={}, key='a', value={5}}"), ERR_OK);
     assert_int_equal(apply(h, "tree", "write", "{path={'a'}, key=1, value=nil}"), ERR_OK);
     assert_int_equal(apply(h, "tree", "write", "{path={}, key='b', value={c=5}}"), ERR_OK);
     assert_int_equal(apply(h, "tree", "write", "{path={'b'}, key='c', value=nil}"), ERR_OK);
-    assert_answers(h, "tree", "read", "{path={}}", "{a=[],b={}}");
+    assert_replies(h, "tree", "read", "{path={}}", "{a=[],b={}}");
 }
 
-static void what_is_not_data_is_refused_with_its_place(void **ctx)
+static void what_is_not_data_is_rejected_with_its_place(void **ctx)
 {
     struct host *h = *ctx;
     install_m(h,
@@ -314,7 +314,7 @@ static void what_is_not_data_is_refused_with_its_place(void **ctx)
     static const struct {
         const char *command;
         const char *reason;
-    } refused[] = {
+    } rejected[] = {
         {"f", "a function is not data (at .a.print)"},
         {"cycle", "contains itself"},
         {"boolean", "not a boolean"},
@@ -327,8 +327,8 @@ static void what_is_not_data_is_refused_with_its_place(void **ctx)
         {"gone_read", "no longer part of st"},
         {"gone_pairs", "no longer part of st"},
     };
-    for (size_t i = 0; i < sizeof refused / sizeof *refused; i++) {
-        assert_refused(h, "m", refused[i].command, "nil", ERR_REJECTED, refused[i].reason);
+    for (size_t i = 0; i < sizeof rejected / sizeof *rejected; i++) {
+        assert_rejected(h, "m", rejected[i].command, "nil", ERR_REJECTED, rejected[i].reason);
     }
     assert_applies(h, "m", "read", "nil", "true");
 }
@@ -361,7 +361,7 @@ int main(void)
         TEST(length_is_the_contiguous_prefix),
         TEST(tables_are_copied),
         TEST(an_array_stays_one_when_it_is_emptied),
-        TEST(what_is_not_data_is_refused_with_its_place),
+        TEST(what_is_not_data_is_rejected_with_its_place),
         TEST(a_loop_may_change_what_it_passes),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

@@ -23,7 +23,7 @@
 #include "net/socket.h"
 #include "os/loop.h"
 
-enum { PATIENCE_US = 10000000 };
+enum { TIMEOUT_US = 10000000 };
 
 static inline uint64_t now_us(void)
 {
@@ -34,7 +34,7 @@ static inline uint64_t now_us(void)
 /* Rounds of the loop until the condition holds; fails the test if it never does. */
 #define run_until(loop, condition)                           \
     do {                                                     \
-        uint64_t end_us_ = now_us() + PATIENCE_US;           \
+        uint64_t end_us_ = now_us() + TIMEOUT_US;            \
         while (!(condition)) {                               \
             if (now_us() > end_us_) {                        \
                 fail_msg("never came true: %s", #condition); \

@@ -33,7 +33,7 @@ static void addresses_are_read(void **state)
     }
 }
 
-static void nonsense_is_refused_by_name(void **state)
+static void nonsense_is_rejected_by_name(void **state)
 {
     (void)state;
     static const char *bad[] = {"host",     "host:",   "host:x", "host:70000", "host:-1",
@@ -41,9 +41,9 @@ static void nonsense_is_refused_by_name(void **state)
                                 "host:1 2", "",        "[]x:1"};
     for (unsigned i = 0; i < sizeof bad / sizeof bad[0]; i++) {
         struct address a;
-        struct why why = {0};
-        assert_int_equal(address_parse(bad[i], 0, &a, &why), ERR_INVALID);
-        assert_non_null(strstr(why.text, bad[i]));
+        struct errmsg errmsg = {0};
+        assert_int_equal(address_parse(bad[i], 0, &a, &errmsg), ERR_INVALID);
+        assert_non_null(strstr(errmsg.text, bad[i]));
     }
     char long_host[400];
     memset(long_host, 'h', sizeof long_host);
@@ -85,12 +85,12 @@ static void a_port_in_use_is_named_with_what_to_do(void **state)
     struct address a = loopback(0), bound;
     int fd, second;
     assert_int_equal(address_listen(&a, &fd, &bound, NULL), ERR_OK);
-    struct why why = {0};
-    assert_int_equal(address_listen(&bound, &second, NULL, &why), ERR_LOCKED);
+    struct errmsg errmsg = {0};
+    assert_int_equal(address_listen(&bound, &second, NULL, &errmsg), ERR_LOCKED);
     char text[ADDRESS_TEXT_MAX];
-    assert_non_null(strstr(why.text, address_text(&bound, text)));
-    assert_non_null(strstr(why.text, "in use"));
-    assert_non_null(strstr(why.text, "another port"));
+    assert_non_null(strstr(errmsg.text, address_text(&bound, text)));
+    assert_non_null(strstr(errmsg.text, "in use"));
+    assert_non_null(strstr(errmsg.text, "another port"));
     close(fd);
 }
 
@@ -99,34 +99,34 @@ static void an_address_of_another_machine_is_named(void **state)
     (void)state;
     struct address a = {.host = "192.0.2.1", .port = 7117};
     int fd;
-    struct why why = {0};
-    assert_int_equal(address_listen(&a, &fd, NULL, &why), ERR_UNREACHABLE);
-    assert_non_null(strstr(why.text, "192.0.2.1:7117"));
+    struct errmsg errmsg = {0};
+    assert_int_equal(address_listen(&a, &fd, NULL, &errmsg), ERR_UNREACHABLE);
+    assert_non_null(strstr(errmsg.text, "192.0.2.1:7117"));
 }
 
-struct answer {
+struct reply {
     bool came;
     bool found;
     char reason[600];
 };
 
-static void take_answer(void *ctx, const struct address_list *address, const struct why *why)
+static void take_reply(void *ctx, const struct address_list *address, const struct errmsg *errmsg)
 {
-    struct answer *a = ctx;
+    struct reply *a = ctx;
     a->came = true;
     a->found = address != NULL;
-    snprintf(a->reason, sizeof a->reason, "%s", why->text);
+    snprintf(a->reason, sizeof a->reason, "%s", errmsg->text);
 }
 
-static void a_look_up_answers_on_the_loop(void **state)
+static void a_look_up_replies_on_the_loop(void **state)
 {
     (void)state;
     struct loop *l = loop_new();
-    struct answer a = {0}, b = {0};
+    struct reply a = {0}, b = {0};
     struct address here = loopback(7117);
     struct address nowhere = {.host = "no.such.host.invalid", .port = 1};
-    resolver_start(l, &here, take_answer, &a);
-    resolver_start(l, &nowhere, take_answer, &b);
+    resolver_start(l, &here, take_reply, &a);
+    resolver_start(l, &nowhere, take_reply, &b);
     assert_false(a.came);
     run_until(l, a.came && b.came);
     assert_true(a.found);
@@ -135,14 +135,14 @@ static void a_look_up_answers_on_the_loop(void **state)
     loop_free(l);
 }
 
-static void a_look_up_that_is_cancelled_says_nothing(void **state)
+static void a_look_up_that_is_canceled_says_nothing(void **state)
 {
     (void)state;
     struct loop *l = loop_new();
-    struct answer a = {0};
+    struct reply a = {0};
     struct address here = loopback(7117);
     for (int i = 0; i < 50; i++) {
-        struct resolver *r = resolver_start(l, &here, take_answer, &a);
+        struct resolver *r = resolver_start(l, &here, take_reply, &a);
         if (i % 2 == 0) {
             sched_yield(); /* both orders of the two threads happen */
         }
@@ -157,13 +157,13 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(addresses_are_read),
-        cmocka_unit_test(nonsense_is_refused_by_name),
+        cmocka_unit_test(nonsense_is_rejected_by_name),
         cmocka_unit_test(loopback_is_recognised),
         cmocka_unit_test(port_0_tells_which_port_it_became),
         cmocka_unit_test(a_port_in_use_is_named_with_what_to_do),
         cmocka_unit_test(an_address_of_another_machine_is_named),
-        cmocka_unit_test(a_look_up_answers_on_the_loop),
-        cmocka_unit_test(a_look_up_that_is_cancelled_says_nothing),
+        cmocka_unit_test(a_look_up_replies_on_the_loop),
+        cmocka_unit_test(a_look_up_that_is_canceled_says_nothing),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

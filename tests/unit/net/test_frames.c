@@ -71,7 +71,7 @@ static void send_all_sizes(struct stream *from, struct stream *to)
     while (t.count < COUNT) { /* the socket takes a part at a time */
         enum err e = frame_queue_send(&q, from);
         assert_true(e == ERR_OK || e == ERR_BUSY);
-        assert_int_equal(frame_reader_take(&r, to, scratch, FRAME_MAX, take, &t), ERR_OK);
+        assert_int_equal(frame_reader_receive(&r, to, scratch, FRAME_MAX, take, &t), ERR_OK);
     }
     assert_int_equal(q.bytes, 0);
     assert_int_equal(q.count, 0);
@@ -101,15 +101,15 @@ static void so_they_do_by_tls(void **state)
     struct tls_key *key;
     struct tls *tls;
     make_pair(fds);
-    assert_int_equal(tls_key_make(&pem, NULL), ERR_OK);
+    assert_int_equal(tls_key_generate(&pem, NULL), ERR_OK);
     assert_int_equal(tls_key_open(buffer_bytes(&pem), "", &key, NULL), ERR_OK);
     assert_int_equal(tls_new(key, &tls, NULL), ERR_OK);
-    struct stream from = {.fd = fds[0], .tls = tls_stream_new(tls, fds[0], TLS_CONNECTS)};
-    struct stream to = {.fd = fds[1], .tls = tls_stream_new(tls, fds[1], TLS_ACCEPTS_KEYS)};
+    struct stream from = {.fd = fds[0], .tls = tls_stream_new(tls, fds[0], TLS_ROLE_CLIENT)};
+    struct stream to = {.fd = fds[1], .tls = tls_stream_new(tls, fds[1], TLS_ROLE_SERVER_MUTUAL)};
     enum err e = ERR_BUSY;
     while (e != ERR_OK) {
-        e = tls_stream_greet(from.tls, NULL);
-        e = tls_stream_greet(to.tls, NULL) != ERR_OK ? ERR_BUSY : e;
+        e = tls_stream_handshake(from.tls, NULL);
+        e = tls_stream_handshake(to.tls, NULL) != ERR_OK ? ERR_BUSY : e;
     }
     send_all_sizes(&from, &to);
     stream_close(&from);
@@ -140,7 +140,7 @@ static void frames_arrive_byte_by_byte(void **state)
     close(fds[1]);
 }
 
-static void an_oversized_frame_is_refused_from_its_head(void **state)
+static void an_oversized_frame_is_rejected_from_its_head(void **state)
 {
     (void)state;
     int fds[2];
@@ -233,7 +233,7 @@ int main(void)
         cmocka_unit_test(frames_of_all_sizes_arrive_whole_and_in_order),
         cmocka_unit_test(so_they_do_by_tls),
         cmocka_unit_test(frames_arrive_byte_by_byte),
-        cmocka_unit_test(an_oversized_frame_is_refused_from_its_head),
+        cmocka_unit_test(an_oversized_frame_is_rejected_from_its_head),
         cmocka_unit_test(an_end_in_the_middle_is_an_end),
         cmocka_unit_test(a_taker_can_stop_the_reading),
         cmocka_unit_test(a_queue_holds_frames_by_reference_and_lets_them_go),

@@ -4,7 +4,7 @@
 #include "net/http_calls.h"
 #include "net/http_client.h"
 #include "net/http_server.h"
-#include "wire/http_answer.h"
+#include "wire/http_reply.h"
 
 static struct loop *loop;
 static struct http_server *server;
@@ -33,14 +33,14 @@ static void on_request(void *ctx, struct http_call *call, const struct http_requ
     } else if (strcmp(r->path, "/hold") == 0) {
         held[held_count++] = call;
     } else if (strcmp(r->path, "/break") == 0) {
-        http_break(call);
+        http_abort(call);
     } else {
         http_set_header(call, "X-Node", "n1");
         http_reply(call, 404, "text/plain", bytes_of_string("not here"));
     }
 }
 
-static void on_done(void *ctx, enum err err, const char *message, struct bytes answer)
+static void on_done(void *ctx, enum err err, const char *message, struct bytes reply)
 {
     struct outcome *o = ctx;
     assert_false(o->done);
@@ -48,12 +48,12 @@ static void on_done(void *ctx, enum err err, const char *message, struct bytes a
     o->err = err;
     snprintf(o->message, sizeof o->message, "%s", message != NULL ? message : "");
     if (err == ERR_OK) {
-        struct http_answer a;
+        struct http_reply a;
         struct reader r;
-        assert_int_equal(read_http_answer(answer, &a), ERR_OK);
+        assert_int_equal(read_http_reply(reply, &a), ERR_OK);
         o->status = a.status;
         buffer_add_bytes(&o->body, a.body);
-        for (uint32_t i = 2 * http_answer_fields(&a, &r); i > 0; i--) {
+        for (uint32_t i = 2 * http_reply_fields(&a, &r); i > 0; i--) {
             buffer_add_bytes(&o->fields, read_str_or_bin(&r, 1000));
             buffer_add_u8(&o->fields, ';');
         }
@@ -85,7 +85,7 @@ static int end(void **state)
     (void)state;
     http_client_free(client);
     while (held_count > 0) {
-        http_break(held[--held_count]);
+        http_abort(held[--held_count]);
     }
     http_server_close(server);
     loop_free(loop);
@@ -108,7 +108,7 @@ static struct http_exchange *ask(const char *method, const char *text, const cha
                                                 .fields_count = 2,
                                                 .body = bytes_of_string(body),
                                                 .timeout_us = timeout_us,
-                                                .answer_bytes_max = 1000},
+                                                .reply_bytes_max = 1000},
                             on_done, &outcome);
 }
 
@@ -124,11 +124,11 @@ static const char *server_url(const char *target)
     return url_of("127.0.0.1", http_server_address(server)->port, target);
 }
 
-static void a_request_and_its_answer_are_whole(void **state)
+static void a_request_and_its_reply_are_whole(void **state)
 {
     (void)state;
     char expected[200];
-    ask("POST", server_url("/a%20b?c=d"), "hello", PATIENCE_US);
+    ask("POST", server_url("/a%20b?c=d"), "hello", TIMEOUT_US);
     assert_false(outcome.done); /* never from inside */
     run_until(loop, outcome.done);
     assert_int_equal(outcome.err, ERR_OK);
@@ -144,31 +144,31 @@ static void a_request_and_its_answer_are_whole(void **state)
 static void names_are_looked_up(void **state)
 {
     (void)state;
-    ask("GET", url_of("localhost", http_server_address(server)->port, "/"), "", PATIENCE_US);
+    ask("GET", url_of("localhost", http_server_address(server)->port, "/"), "", TIMEOUT_US);
     run_until(loop, outcome.done);
     assert_int_equal(outcome.err, ERR_OK);
-    ask("GET", "http://no-such-host.invalid/", "", PATIENCE_US);
+    ask("GET", "http://no-such-host.invalid/", "", TIMEOUT_US);
     run_until(loop, outcome.done);
     assert_int_equal(outcome.err, ERR_UNREACHABLE);
     assert_non_null(strstr(outcome.message, "no-such-host.invalid"));
 }
 
-static void an_answer_to_head_has_no_body(void **state)
+static void an_reply_to_head_has_no_body(void **state)
 {
     (void)state;
-    ask("HEAD", server_url("/"), "", PATIENCE_US);
+    ask("HEAD", server_url("/"), "", TIMEOUT_US);
     run_until(loop, outcome.done);
     assert_int_equal(outcome.status, 404);
     assert_int_equal(outcome.body.size, 0);
 }
 
-static void who_refuses_is_unreachable(void **state)
+static void who_rejects_is_unreachable(void **state)
 {
     (void)state;
     struct address free_port;
     int fd;
     assert_int_equal(address_reserve(&free_port, &fd, NULL), ERR_OK);
-    ask("GET", url_of("127.0.0.1", free_port.port, "/"), "", PATIENCE_US);
+    ask("GET", url_of("127.0.0.1", free_port.port, "/"), "", TIMEOUT_US);
     run_until(loop, outcome.done);
     assert_int_equal(outcome.err, ERR_UNREACHABLE);
     assert_non_null(strstr(outcome.message, "cannot connect to 127.0.0.1:"));
@@ -178,7 +178,7 @@ static void who_refuses_is_unreachable(void **state)
 static void a_connection_that_breaks_is_unreachable(void **state)
 {
     (void)state;
-    ask("GET", server_url("/break"), "", PATIENCE_US);
+    ask("GET", server_url("/break"), "", TIMEOUT_US);
     run_until(loop, outcome.done);
     assert_int_equal(outcome.err, ERR_UNREACHABLE);
     assert_non_null(strstr(outcome.message, "was lost"));
@@ -197,10 +197,10 @@ static void silence_ends_with_the_timeout(void **state)
     run_for(loop, 5000);
 }
 
-static void a_cancelled_request_closes_its_connection(void **state)
+static void a_canceled_request_closes_its_connection(void **state)
 {
     (void)state;
-    struct http_exchange *x = ask("GET", server_url("/later"), "", PATIENCE_US);
+    struct http_exchange *x = ask("GET", server_url("/later"), "", TIMEOUT_US);
     run_until(loop, kept != NULL);
     assert_true(http_is_open(kept));
     http_client_cancel(x);
@@ -212,7 +212,7 @@ static void a_cancelled_request_closes_its_connection(void **state)
 
 /* ---- answers made by hand ---- */
 
-static void answer_raw(const char *answer, bool close_after)
+static void reply_raw(const char *reply, bool close_after)
 {
     int listener, fd = -1;
     struct address at;
@@ -220,7 +220,7 @@ static void answer_raw(const char *answer, bool close_after)
     assert_int_equal(address_listen(&any, &listener, &at, NULL), ERR_OK);
     ask("GET", url_of("127.0.0.1", at.port, "/"), "", 300000);
     run_until(loop, (fd = accept(listener, NULL, NULL)) >= 0);
-    send_raw(fd, answer, strlen(answer));
+    send_raw(fd, reply, strlen(reply));
     if (close_after) {
         close(fd);
     }
@@ -231,35 +231,35 @@ static void answer_raw(const char *answer, bool close_after)
     close(listener);
 }
 
-static void an_answer_in_chunks_is_put_together(void **state)
+static void an_reply_in_chunks_is_put_together(void **state)
 {
     (void)state;
-    answer_raw(
+    reply_raw(
         "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n2\r\n !\r\n0\r\n\r\n",
         false);
     assert_int_equal(outcome.err, ERR_OK);
     assert_string_equal(buffer_text(&outcome.body), "hello !");
 }
 
-static void an_answer_may_end_with_its_connection(void **state)
+static void an_reply_may_end_with_its_connection(void **state)
 {
     (void)state;
-    answer_raw("HTTP/1.1 200 OK\r\n\r\nall of it", true);
+    reply_raw("HTTP/1.1 200 OK\r\n\r\nall of it", true);
     assert_int_equal(outcome.err, ERR_OK);
     assert_string_equal(buffer_text(&outcome.body), "all of it");
 }
 
-static void an_answer_that_is_cut_short_is_none(void **state)
+static void an_reply_that_is_cut_short_is_none(void **state)
 {
     (void)state;
-    answer_raw("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf", true);
+    reply_raw("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf", true);
     assert_int_equal(outcome.err, ERR_UNREACHABLE);
 }
 
-static void an_answer_that_is_too_large_is_refused(void **state)
+static void an_reply_that_is_too_large_is_rejected(void **state)
 {
     (void)state;
-    answer_raw("HTTP/1.1 200 OK\r\nContent-Length: 1001\r\n\r\n", false);
+    reply_raw("HTTP/1.1 200 OK\r\nContent-Length: 1001\r\n\r\n", false);
     assert_int_equal(outcome.err, ERR_TOO_LARGE);
     assert_non_null(strstr(outcome.message, "1000 bytes"));
 }
@@ -267,16 +267,16 @@ static void an_answer_that_is_too_large_is_refused(void **state)
 static void what_is_not_http_is_told_so(void **state)
 {
     (void)state;
-    answer_raw("220 mail.example ESMTP\r\n\r\n", false);
+    reply_raw("220 mail.example ESMTP\r\n\r\n", false);
     assert_int_equal(outcome.err, ERR_IO);
     assert_non_null(strstr(outcome.message, "not HTTP"));
 }
 
-static void a_redirect_is_an_answer(void **state)
+static void a_redirect_is_an_reply(void **state)
 {
     (void)state;
-    answer_raw("HTTP/1.1 302 Found\r\nLocation: http://127.0.0.1:1/\r\nContent-Length: 0\r\n\r\n",
-               false);
+    reply_raw("HTTP/1.1 302 Found\r\nLocation: http://127.0.0.1:1/\r\nContent-Length: 0\r\n\r\n",
+              false);
     assert_int_equal(outcome.err, ERR_OK);
     assert_int_equal(outcome.status, 302);
 }
@@ -284,9 +284,9 @@ static void a_redirect_is_an_answer(void **state)
 static void interim_responses_are_skipped(void **state)
 {
     (void)state;
-    answer_raw("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n"
-               "HTTP/1.1 200 OK\r\nEmpty:\r\nContent-Length: 2\r\n\r\nok",
-               false);
+    reply_raw("HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 103 Early Hints\r\nLink: </a>\r\n\r\n"
+              "HTTP/1.1 200 OK\r\nEmpty:\r\nContent-Length: 2\r\n\r\nok",
+              false);
     assert_int_equal(outcome.status, 200);
     assert_string_equal(buffer_text(&outcome.fields), "Empty;;Content-Length;2;");
 }
@@ -294,8 +294,8 @@ static void interim_responses_are_skipped(void **state)
 static void chunk_extensions_are_ignored(void **state)
 {
     (void)state;
-    answer_raw("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2;a=b\r\nok\r\n0\r\n\r\n",
-               false);
+    reply_raw("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2;a=b\r\nok\r\n0\r\n\r\n",
+              false);
     assert_string_equal(buffer_text(&outcome.body), "ok");
 }
 
@@ -304,7 +304,7 @@ static void body_limit_applies_without_content_length(void **state)
     (void)state;
     char response[1100];
     snprintf(response, sizeof response, "HTTP/1.1 200 OK\r\n\r\n%01001d", 0);
-    answer_raw(response, false);
+    reply_raw(response, false);
     assert_int_equal(outcome.err, ERR_TOO_LARGE);
 }
 
@@ -319,7 +319,7 @@ static void get_with_proxy(struct http_proxy_settings proxies, const char *url)
                                                       .agent = "us/1",
                                                       .proxies = proxies,
                                                       .connect_to = http_server_address(server)});
-    ask("GET", url, "", PATIENCE_US);
+    ask("GET", url, "", TIMEOUT_US);
     run_until(loop, outcome.done);
 }
 
@@ -376,29 +376,29 @@ static void no_proxy_matches_domains_networks_and_ports(void **state)
 
 /* ---- the port ---- */
 
-static _Atomic unsigned answers;
+static _Atomic unsigned replies;
 
-static void on_call_answered(void *ctx, uint64_t call, enum err err, const char *message,
-                             struct slice result)
+static void on_call_replied(void *ctx, uint64_t call, enum err err, const char *message,
+                            struct slice result)
 {
     (void)ctx, (void)message;
     assert_true(call == 1 || call == 3);
     assert_int_equal(err, ERR_OK);
     assert_true(result.size > 0);
     slice_close(&result);
-    answers++;
+    replies++;
 }
 
-static void the_port_answers_what_is_not_cancelled_and_can_be_stopped(void **state)
+static void the_port_replies_what_is_not_canceled_and_can_be_stopped(void **state)
 {
     (void)state;
     struct http_calls *calls = http_calls_new(&(struct http_calls_options){
-        .agent = "us/1", .proxies = {.no_proxy = "*"}, .answer = on_call_answered});
+        .agent = "us/1", .proxies = {.no_proxy = "*"}, .reply = on_call_replied});
     const struct http_port *port = http_calls_port(calls);
     struct url url;
     struct http_spec spec = {
-        .method = "GET", .url = &url, .timeout_us = PATIENCE_US, .answer_bytes_max = 1000};
-    answers = 0;
+        .method = "GET", .url = &url, .timeout_us = TIMEOUT_US, .reply_bytes_max = 1000};
+    replies = 0;
     assert_int_equal(url_parse(server_url("/later"), &url, NULL), ERR_OK);
     port->request(port->ctx, 2, &spec);
     run_until(loop, kept != NULL);
@@ -408,27 +408,27 @@ static void the_port_answers_what_is_not_cancelled_and_can_be_stopped(void **sta
     port->cancel(port->ctx, 99);
     run_until(loop, !http_is_open(kept));
     port->request(port->ctx, 3, &spec);
-    run_until(loop, answers == 2);
+    run_until(loop, replies == 2);
     http_reply(kept, 200, "text/plain", bytes_of_string("too late"));
     kept = NULL;
     assert_int_equal(url_parse(server_url("/later"), &url, NULL), ERR_OK);
     port->request(port->ctx, 4, &spec);
     run_until(loop, kept != NULL);
     http_calls_free(calls);
-    http_break(kept);
+    http_abort(kept);
     run_for(loop, 5000);
-    assert_int_equal(answers, 2);
+    assert_int_equal(replies, 2);
 }
 
-static _Atomic unsigned refused;
+static _Atomic unsigned rejected;
 
-static void on_refused(void *ctx, uint64_t call, enum err err, const char *message,
-                       struct slice result)
+static void on_rejected(void *ctx, uint64_t call, enum err err, const char *message,
+                        struct slice result)
 {
     (void)ctx, (void)call, (void)message;
     assert_int_equal(err, ERR_BUSY);
     slice_close(&result);
-    refused++;
+    rejected++;
 }
 
 /* 256 MiB, in answers of 16 MiB at most. */
@@ -436,23 +436,23 @@ static void what_requests_may_hold_of_memory_is_bounded(void **state)
 {
     (void)state;
     struct http_calls *calls = http_calls_new(&(struct http_calls_options){
-        .agent = "us/1", .proxies = {.no_proxy = "*"}, .answer = on_refused});
+        .agent = "us/1", .proxies = {.no_proxy = "*"}, .reply = on_rejected});
     const struct http_port *port = http_calls_port(calls);
     struct url url;
     assert_int_equal(url_parse(server_url("/hold"), &url, NULL), ERR_OK);
     const struct http_spec spec = {.method = "GET",
                                    .url = &url,
-                                   .timeout_us = PATIENCE_US,
-                                   .answer_bytes_max = HTTP_BODY_BYTES_MAX};
-    refused = 0;
+                                   .timeout_us = TIMEOUT_US,
+                                   .reply_bytes_max = HTTP_BODY_BYTES_MAX};
+    rejected = 0;
     for (uint64_t call = 1; call <= 18; call++) {
         port->request(port->ctx, call, &spec);
     }
-    run_until(loop, refused == 2);
+    run_until(loop, rejected == 2);
     port->cancel(port->ctx, 1);
     port->request(port->ctx, 19, &spec);
     port->request(port->ctx, 20, &spec);
-    run_until(loop, refused == 3);
+    run_until(loop, rejected == 3);
     http_calls_free(calls);
 }
 
@@ -460,26 +460,26 @@ int main(void)
 {
 #define TEST(name) cmocka_unit_test_setup_teardown(name, begin, end)
     const struct CMUnitTest tests[] = {
-        TEST(a_request_and_its_answer_are_whole),
+        TEST(a_request_and_its_reply_are_whole),
         TEST(names_are_looked_up),
-        TEST(an_answer_to_head_has_no_body),
-        TEST(who_refuses_is_unreachable),
+        TEST(an_reply_to_head_has_no_body),
+        TEST(who_rejects_is_unreachable),
         TEST(a_connection_that_breaks_is_unreachable),
         TEST(silence_ends_with_the_timeout),
-        TEST(a_cancelled_request_closes_its_connection),
-        TEST(an_answer_in_chunks_is_put_together),
-        TEST(an_answer_may_end_with_its_connection),
-        TEST(an_answer_that_is_cut_short_is_none),
-        TEST(an_answer_that_is_too_large_is_refused),
+        TEST(a_canceled_request_closes_its_connection),
+        TEST(an_reply_in_chunks_is_put_together),
+        TEST(an_reply_may_end_with_its_connection),
+        TEST(an_reply_that_is_cut_short_is_none),
+        TEST(an_reply_that_is_too_large_is_rejected),
         TEST(what_is_not_http_is_told_so),
-        TEST(a_redirect_is_an_answer),
+        TEST(a_redirect_is_an_reply),
         TEST(interim_responses_are_skipped),
         TEST(chunk_extensions_are_ignored),
         TEST(body_limit_applies_without_content_length),
         TEST(invalid_proxy_is_reported_without_its_password),
         TEST(no_proxy_matches_domains_networks_and_ports),
         TEST(what_requests_may_hold_of_memory_is_bounded),
-        TEST(the_port_answers_what_is_not_cancelled_and_can_be_stopped),
+        TEST(the_port_replies_what_is_not_canceled_and_can_be_stopped),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -65,7 +65,7 @@ static void exchange(const char *request, const char *expected, struct buffer *i
     close(fd);
 }
 
-static void a_request_is_answered(void **state)
+static void a_request_is_replied(void **state)
 {
     (void)state;
     struct buffer in = {0};
@@ -86,7 +86,7 @@ static void a_body_arrives(void **state)
     buffer_close(&in);
 }
 
-static void an_answer_to_head_has_no_body(void **state)
+static void an_reply_to_head_has_no_body(void **state)
 {
     (void)state;
     struct buffer in = {0};
@@ -105,7 +105,7 @@ static void a_failure_is_json(void **state)
     buffer_close(&in);
 }
 
-static void a_call_is_answered_later(void **state)
+static void a_call_is_replied_later(void **state)
 {
     (void)state;
     int fd = connect_raw(http_server_address(server)->port);
@@ -152,7 +152,7 @@ static void on_disconnect(void *ctx, struct http_call *call)
     disconnects++;
 }
 
-static void a_stream_sends_pieces_and_hears_of_its_end(void **state)
+static void a_stream_sends_chunks_and_hears_of_its_end(void **state)
 {
     (void)state;
     static const char request[] = "GET /later HTTP/1.1\r\nHost: x\r\n\r\n";
@@ -181,10 +181,10 @@ static void a_stream_that_nobody_reads_takes_no_more(void **state)
     run_until(loop, send(fd, request, sizeof request - 1, MSG_NOSIGNAL) > 0);
     run_until(loop, kept != NULL);
     http_stream(kept, 200, "text/event-stream", NULL, NULL);
-    static const uint8_t piece[100000];
+    static const uint8_t chunk[100000];
     bool taken = true;
     for (int i = 0; i < 1000 && taken; i++) {
-        taken = http_stream_write(kept, bytes_of(piece, sizeof piece));
+        taken = http_stream_write(kept, bytes_of(chunk, sizeof chunk));
         loop_round(loop, 0);
     }
     assert_false(taken);
@@ -193,7 +193,7 @@ static void a_stream_that_nobody_reads_takes_no_more(void **state)
     run_for(loop, 5000);
 }
 
-static void what_is_too_large_or_malformed_is_refused(void **state)
+static void what_is_too_large_or_malformed_is_rejected(void **state)
 {
     (void)state;
     struct buffer in = {0};
@@ -243,7 +243,7 @@ static void expect_statuses(const char *requests, size_t pause, const char *expe
 #define PUT "PUT / HTTP/1.1\r\nHost: a\r\n"
 
 static void
-a_request_that_can_be_read_in_two_ways_is_refused_and_the_connection_closed(void **state)
+a_request_that_can_be_read_in_two_ways_is_rejected_and_the_connection_closed(void **state)
 {
     (void)state;
     static const char get[] = GET;
@@ -289,7 +289,7 @@ static void the_body_of_a_get_is_no_request(void **state)
 
 /* Line by line, as a shell's printf: what comes behind the refusal does not cost who asks the
  * answer. */
-static void who_is_refused_in_the_midst_of_speaking_is_told(void **state)
+static void who_is_rejected_in_the_midst_of_speaking_is_told(void **state)
 {
     (void)state;
     static const char *const lines[] = {
@@ -374,19 +374,19 @@ int main(void)
     signal(SIGPIPE, SIG_IGN); /* as the node does */
 #define TEST(name) cmocka_unit_test_setup_teardown(name, begin, end)
     const struct CMUnitTest tests[] = {
-        TEST(a_request_is_answered),
+        TEST(a_request_is_replied),
         TEST(a_body_arrives),
-        TEST(an_answer_to_head_has_no_body),
+        TEST(an_reply_to_head_has_no_body),
         TEST(a_failure_is_json),
-        TEST(a_call_is_answered_later),
+        TEST(a_call_is_replied_later),
         TEST(a_call_outlives_its_connection_and_the_server),
-        TEST(a_stream_sends_pieces_and_hears_of_its_end),
+        TEST(a_stream_sends_chunks_and_hears_of_its_end),
         TEST(a_stream_that_nobody_reads_takes_no_more),
-        TEST(what_is_too_large_or_malformed_is_refused),
+        TEST(what_is_too_large_or_malformed_is_rejected),
         TEST(who_speaks_messagepack_is_told_of_the_port_at_once),
-        TEST(a_request_that_can_be_read_in_two_ways_is_refused_and_the_connection_closed),
+        TEST(a_request_that_can_be_read_in_two_ways_is_rejected_and_the_connection_closed),
         TEST(the_body_of_a_get_is_no_request),
-        TEST(who_is_refused_in_the_midst_of_speaking_is_told),
+        TEST(who_is_rejected_in_the_midst_of_speaking_is_told),
         TEST(garbage_does_no_harm),
         TEST(a_crowd_does_not_keep_the_loop_from_its_other_work),
     };

@@ -4,7 +4,7 @@
 #include <netinet/in.h>
 #include <sys/wait.h>
 
-#include "net/death_notices.h"
+#include "net/exit_notices.h"
 #include "net/frames.h"
 #include "net/links.h"
 
@@ -22,11 +22,11 @@ struct test_node {
     struct buffer last_frame;
     uint8_t revealed[16];
     uint64_t dead;
-    enum err refuse;      /* what check_peer answers */
+    enum err reject;      /* what check_peer answers */
     enum err key_verdict; /* Result of check_key. */
-    unsigned refusals;
-    enum err refused; /* the last verdict on this node */
-    bool lets_go;     /* of all its peers, from inside the next callback */
+    unsigned rejections;
+    enum err rejected; /* the last verdict on this node */
+    bool lets_go;      /* of all its peers, from inside the next callback */
 };
 
 static struct loop *loop;
@@ -38,7 +38,7 @@ static struct test_node nodes[NODES_MAX + 1]; /* by node id */
 static void let_go(struct test_node *n)
 {
     if (n->lets_go) {
-        n->refuse = ERR_NOT_FOUND;
+        n->reject = ERR_NOT_FOUND;
         n->transport.set_peers(n->transport.ctx, NULL, 0);
     }
 }
@@ -79,33 +79,33 @@ static enum err check_key(void *ctx, uint64_t member, const uint8_t hash[HANDSHA
     (void)member;
     const struct test_node *n = ctx;
     assert_memory_equal(hash, tls_key_hash(key), HANDSHAKE_KEY_BYTES);
-    return n->refuse == ERR_NO_CLUSTER ? ERR_DENIED : n->key_verdict;
+    return n->reject == ERR_NO_CLUSTER ? ERR_DENIED : n->key_verdict;
 }
 
 static void refresh(void *ctx, struct handshake *self)
 {
     const struct test_node *n = ctx;
-    if (n->refuse == ERR_NO_CLUSTER) {
+    if (n->reject == ERR_NO_CLUSTER) {
         self->cluster_id = 0;
     }
 }
 
-static enum err check_peer(void *ctx, const struct handshake *peer, struct why *why)
+static enum err check_peer(void *ctx, const struct handshake *peer, struct errmsg *errmsg)
 {
     struct test_node *n = ctx;
     static const uint8_t none[HANDSHAKE_KEY_BYTES];
     assert_memory_equal(peer->key, tls != NULL ? tls_key_hash(key) : none, sizeof none);
-    if (n->refuse != ERR_OK) {
-        return err_why(why, n->refuse, "%s had another disk before", peer->node);
+    if (n->reject != ERR_OK) {
+        return err_format(errmsg, n->reject, "%s had another disk before", peer->node);
     }
     return ERR_OK;
 }
 
-static void on_refused(void *ctx, enum err verdict)
+static void on_rejected(void *ctx, enum err verdict)
 {
     struct test_node *n = ctx;
-    n->refusals++;
-    n->refused = verdict;
+    n->rejections++;
+    n->rejected = verdict;
 }
 
 static void on_certificate(void *ctx, uint64_t dead, const uint8_t revealed[16])
@@ -135,7 +135,7 @@ static void open_with(uint64_t id, const struct links_options *options)
 {
     struct test_node *n = &nodes[id];
     const struct links_callbacks callbacks = {.ctx = n,
-                                              .on_met = more_callbacks.on_met,
+                                              .on_joiner = more_callbacks.on_joiner,
                                               .on_join = more_callbacks.on_join,
                                               .on_frame = on_frame,
                                               .on_up = on_up,
@@ -143,12 +143,12 @@ static void open_with(uint64_t id, const struct links_options *options)
                                               .check_key = check_key,
                                               .refresh = refresh,
                                               .check_peer = check_peer,
-                                              .on_refused = on_refused,
-                                              .on_certificate = on_certificate};
+                                              .on_rejected = on_rejected,
+                                              .on_exit_proof = on_certificate};
     test_log_init(&n->log);
-    struct why why = {0};
-    enum err e = links_open(loop, options, &callbacks, &n->log.log, &n->links, &why);
-    assert_string_equal(why.text, "");
+    struct errmsg errmsg = {0};
+    enum err e = links_open(loop, options, &callbacks, &n->log.log, &n->links, &errmsg);
+    assert_string_equal(errmsg.text, "");
     assert_int_equal(e, ERR_OK);
     n->transport = links_transport(n->links);
 }
@@ -305,7 +305,7 @@ static void a_restarted_node_is_lost_and_found_again(void **state)
     assert_int_equal(nodes[1].last_sender.hash[0], 77);
 }
 
-static void a_peer_that_dials_us_is_dialled_at_once(void **state)
+static void a_peer_that_dials_us_is_dialed_at_once(void **state)
 {
     (void)state;
     open_node(2);
@@ -325,7 +325,7 @@ static void a_peer_that_dials_us_is_dialled_at_once(void **state)
     run_until(loop, nodes[1].ups == 1 && nodes[2].ups == 1);
 }
 
-static void another_cluster_is_refused_and_told_so(void **state)
+static void another_cluster_is_rejected_and_told_so(void **state)
 {
     (void)state;
     open_node(1);
@@ -340,7 +340,7 @@ static void another_cluster_is_refused_and_told_so(void **state)
     assert_non_null(strstr(nodes[1].log.last, "wrong_cluster"));
     assert_non_null(strstr(nodes[1].log.last, "staging"));
     assert_non_null(strstr(nodes[1].log.last, "\\\"test\\\""));
-    assert_int_equal(stats_of(2, 1).refused, ERR_WRONG_CLUSTER);
+    assert_int_equal(stats_of(2, 1).rejected, ERR_WRONG_CLUSTER);
     assert_int_equal(nodes[2].ups, 0);
     unsigned lines = nodes[2].log.lines; /* it goes on trying, quietly */
     run_for(loop, 150000);
@@ -362,51 +362,51 @@ static void a_stranger_learns_no_name_and_no_id(void **state)
     run_until(loop, send(fd, size, sizeof size, MSG_NOSIGNAL) == sizeof size);
     send_raw(fd, hello.data, hello.size);
     run_until(loop, is_closed(fd, &in));
-    struct handshake_answer answer;
+    struct handshake_reply reply;
     assert_true(in.size > 4);
-    assert_int_equal(handshake_answer_decode(bytes_of(in.data + 4, in.size - 4), &answer), ERR_OK);
-    assert_int_equal(answer.verdict, ERR_WRONG_CLUSTER);
+    assert_int_equal(handshake_reply_decode(bytes_of(in.data + 4, in.size - 4), &reply), ERR_OK);
+    assert_int_equal(reply.verdict, ERR_WRONG_CLUSTER);
     const struct handshake nothing = {0};
-    assert_memory_equal(&answer.self, &nothing, sizeof nothing);
-    assert_null(strstr(answer.sentence, known.self.cluster));
-    assert_null(strstr(answer.sentence, known.self.node));
+    assert_memory_equal(&reply.self, &nothing, sizeof nothing);
+    assert_null(strstr(reply.message, known.self.cluster));
+    assert_null(strstr(reply.message, known.self.node));
     close(fd);
     buffer_close(&hello);
     buffer_close(&in);
 }
 
-static void a_refusal_by_the_node_reaches_the_other_sides_log_and_can_end(void **state)
+static void a_rejection_by_the_node_reaches_the_other_sides_log_and_can_end(void **state)
 {
     (void)state;
     open_node(1);
-    nodes[1].refuse = ERR_WRONG_NODE;
+    nodes[1].reject = ERR_WRONG_NODE;
     open_node(2);
     dial(2, 1, port_of(1));
     run_until(loop, nodes[2].log.lines > 0);
     assert_non_null(strstr(nodes[2].log.last, "n2 had another disk before"));
-    assert_int_equal(stats_of(2, 1).refused, ERR_WRONG_NODE);
-    assert_int_equal(nodes[2].refusals, 1);
-    assert_int_equal(nodes[2].refused, ERR_WRONG_NODE);
-    nodes[1].refuse = ERR_OK;
+    assert_int_equal(stats_of(2, 1).rejected, ERR_WRONG_NODE);
+    assert_int_equal(nodes[2].rejections, 1);
+    assert_int_equal(nodes[2].rejected, ERR_WRONG_NODE);
+    nodes[1].reject = ERR_OK;
     run_until(loop, nodes[2].ups == 1);
-    assert_int_equal(stats_of(2, 1).refused, ERR_OK);
+    assert_int_equal(stats_of(2, 1).rejected, ERR_OK);
 }
 
-static void a_dialler_judges_who_answers(void **state)
+static void a_dialer_judges_who_replies(void **state)
 {
     (void)state;
     open_node(1);
     open_node(3);
-    nodes[1].refuse = ERR_OK;
+    nodes[1].reject = ERR_OK;
     dial(1, 2, port_of(3)); /* the address of n2 leads to n3 */
     run_until(loop, nodes[1].log.lines > 0);
     assert_non_null(strstr(nodes[1].log.last, "wrong_node"));
     assert_non_null(strstr(nodes[1].log.last, "n3 answers at"));
-    assert_int_equal(nodes[1].refusals, 0); /* our own judgement is no verdict on us */
+    assert_int_equal(nodes[1].rejections, 0); /* our own judgement is no verdict on us */
     assert_int_equal(nodes[1].ups, 0);
 }
 
-static void a_node_with_our_own_name_is_refused(void **state)
+static void a_node_with_our_own_name_is_rejected(void **state)
 {
     (void)state;
     open_node(1);
@@ -417,7 +417,7 @@ static void a_node_with_our_own_name_is_refused(void **state)
     assert_non_null(strstr(nodes[2].log.last, "both sides are n1"));
 }
 
-static void a_new_address_is_dialled_and_the_old_link_reported_down(void **state)
+static void a_new_address_is_dialed_and_the_old_link_reported_down(void **state)
 {
     (void)state;
     link_two();
@@ -441,7 +441,7 @@ static void a_clone_is_never_heard_and_does_not_displace_the_member(void **state
     dial(3, 1, port_of(1));
     run_until(loop, nodes[3].ups == 1);
     send_bytes(3, 1, "clone", 5);
-    run_until(loop, nodes[3].refused == ERR_WRONG_NODE);
+    run_until(loop, nodes[3].rejected == ERR_WRONG_NODE);
     assert_non_null(nodes[1].transport.duplicate(nodes[1].transport.ctx, 2));
     send_bytes(2, 1, "member", 6);
     run_until(loop, nodes[1].frames > 0);
@@ -506,7 +506,7 @@ static void the_peers_may_change_when_a_link_comes_up_or_breaks(void **state)
     struct links_peer_stats s;
     assert_false(links_peer_stats(nodes[1].links, 2, &s));
     nodes[1].lets_go = false;
-    nodes[1].refuse = ERR_OK;
+    nodes[1].reject = ERR_OK;
     dial(1, 2, port_of(2));
     run_until(loop, nodes[1].ups == 2);
     nodes[1].lets_go = true;
@@ -575,7 +575,7 @@ static void beyond_the_limit_the_first_stranger_makes_room(void **state)
 }
 
 /* A greeting by hand, as node id. */
-static int greet_raw(uint64_t to, uint64_t id, struct buffer *answer)
+static int greet_raw(uint64_t to, uint64_t id, struct buffer *reply)
 {
     struct links_options o = options_of(id);
     struct buffer hello = {0};
@@ -585,12 +585,12 @@ static int greet_raw(uint64_t to, uint64_t id, struct buffer *answer)
     run_until(loop, send(fd, head, 4, MSG_NOSIGNAL) == 4);
     send_raw(fd, hello.data, hello.size);
     buffer_close(&hello);
-    run_until(loop, !is_closed(fd, answer) && answer->size > 4);
-    struct handshake_answer a;
-    assert_int_equal(handshake_answer_decode(bytes_of(answer->data + 4, answer->size - 4), &a),
+    run_until(loop, !is_closed(fd, reply) && reply->size > 4);
+    struct handshake_reply a;
+    assert_int_equal(handshake_reply_decode(bytes_of(reply->data + 4, reply->size - 4), &a),
                      ERR_OK);
     assert_int_equal(a.verdict, ERR_OK);
-    buffer_clear(answer);
+    buffer_clear(reply);
     return fd;
 }
 
@@ -607,7 +607,7 @@ static void an_oversized_frame_ends_the_connection_before_memory_is_taken(void *
     buffer_close(&in);
 }
 
-static void a_ping_is_answered(void **state)
+static void a_ping_is_replied(void **state)
 {
     (void)state;
     open_node(1);
@@ -667,8 +667,8 @@ static struct dummy open_dummy(uint64_t from, uint64_t id)
     struct buffer in = {0};
     run_until(loop, !is_closed(d.fd, &in) && in.size > 4);
     buffer_clear(&in);
-    struct handshake_answer answer = {.verdict = ERR_OK, .self = options_of(id).self};
-    handshake_answer_encode(&answer, &in);
+    struct handshake_reply reply = {.verdict = ERR_OK, .self = options_of(id).self};
+    handshake_reply_encode(&reply, &in);
     uint8_t head[4] = {0, 0, (uint8_t)(in.size >> 8), (uint8_t)in.size};
     send_raw(d.fd, head, 4);
     send_raw(d.fd, in.data, in.size);
@@ -683,7 +683,7 @@ static void close_dummy(struct dummy *d)
     close(d->listening);
 }
 
-static void a_peer_that_answers_no_ping_is_dead(void **state)
+static void a_peer_that_replies_no_ping_is_dead(void **state)
 {
     (void)state;
     struct links_options o = options_of(1);
@@ -751,7 +751,7 @@ static void what_gives_way_is_overtaken_and_bounded(void **state)
     static uint8_t large[256 * 1024];
     struct slice frame = slice_copy(bytes_of(large, sizeof large));
     unsigned taken = 0;
-    while (nodes[1].transport.send_behind(nodes[1].transport.ctx, 2, frame)) {
+    while (nodes[1].transport.send_low_priority(nodes[1].transport.ctx, 2, frame)) {
         taken++;
     }
     slice_close(&frame);
@@ -772,7 +772,7 @@ static void small_frames_give_way_together(void **state)
     link_two();
     struct slice frame = slice_copy(bytes_of("a call of a script, or its answer", 33));
     for (int i = 0; i < 1000; i++) {
-        assert_true(nodes[1].transport.send_behind(nodes[1].transport.ctx, 2, frame));
+        assert_true(nodes[1].transport.send_low_priority(nodes[1].transport.ctx, 2, frame));
     }
     slice_close(&frame);
     unsigned rounds = 0;
@@ -792,85 +792,84 @@ static void a_frame_on_the_wrong_side_ends_the_link(void **state)
 
 /* ---- a node that is in no cluster yet ---- */
 
-static bool on_met(void *ctx, const struct handshake *newcomer, struct buffer *founding)
+static bool on_met(void *ctx, const struct handshake *joiner, struct buffer *bootstrap)
 {
     (void)ctx;
-    buffer_add_format(founding, "%s is one of us", newcomer->node);
-    return newcomer->node_id == 2;
+    buffer_add_format(bootstrap, "%s is one of us", joiner->node);
+    return joiner->node_id == 2;
 }
 
-static enum err on_join(void *ctx, struct bytes founding, struct why *why)
+static enum err on_join(void *ctx, struct bytes bootstrap, struct errmsg *errmsg)
 {
     struct test_node *n = ctx;
-    bool known = bytes_is(founding, "n2 is one of us");
-    n->refuse = known ? ERR_OK : n->refuse;
-    return known ? ERR_OK : err_why(why, ERR_INVALID, "it says something else");
+    bool known = bytes_is(bootstrap, "n2 is one of us");
+    n->reject = known ? ERR_OK : n->reject;
+    return known ? ERR_OK : err_format(errmsg, ERR_INVALID, "it says something else");
 }
 
-static void a_newcomer_is_told_what_it_is_part_of(void **state)
+static void a_joiner_is_told_what_it_is_part_of(void **state)
 {
     (void)state;
-    more_callbacks = (struct links_callbacks){.on_met = on_met, .on_join = on_join};
+    more_callbacks = (struct links_callbacks){.on_joiner = on_met, .on_join = on_join};
     open_node(1);
     for (uint64_t id = 2; id <= 3; id++) {
         open_node(id);
-        nodes[id].refuse = ERR_NO_CLUSTER;
+        nodes[id].reject = ERR_NO_CLUSTER;
     }
     dial(1, 2, port_of(2));
     run_until(loop, nodes[1].ups == 1);
     send_bytes(1, 2, "x", 1);
     run_until(loop, nodes[2].frames == 1);
     dial(1, 3, port_of(3)); /* nobody knows that one */
-    run_until(loop, stats_of(1, 3).refused == ERR_NO_CLUSTER);
+    run_until(loop, stats_of(1, 3).rejected == ERR_NO_CLUSTER);
     more_callbacks = (struct links_callbacks){.ctx = NULL};
 }
 
 /* ---- the guardian ---- */
 
-static void guardian_dial(struct death_notices *d, uint64_t to)
+static void guardian_dial(struct exit_notices *d, uint64_t to)
 {
     char address[32];
     snprintf(address, sizeof address, "127.0.0.1:%u", port_of(to));
     struct transport_peer peer = {.id = to, .name = "n", .address = address};
-    death_notices_set_peers(d, &peer, 1);
+    exit_notices_set_peers(d, &peer, 1);
 }
 
-static struct death_notices *new_guardian(uint64_t peer)
+static struct exit_notices *new_guardian(uint64_t peer)
 {
-    struct death_notices *d =
-        death_notices_new(&(struct death_notices_options){.dial = NULL}, NULL);
+    struct exit_notices *d = exit_notices_new(&(struct exit_notices_options){.dial = NULL}, NULL);
     guardian_dial(d, peer);
     return d;
 }
 
 /* The guardian's poll loop, one round. */
-static void guardian_round(struct death_notices *d)
+static void guardian_round(struct exit_notices *d)
 {
     struct pollfd fds[RAFT_MEMBERS_MAX];
-    uint32_t count = death_notices_prepare(d, fds, RAFT_MEMBERS_MAX);
+    uint32_t count = exit_notices_prepare(d, fds, RAFT_MEMBERS_MAX);
     poll(fds, count, 0);
-    death_notices_step(d, fds, count, now_us());
+    exit_notices_step(d, fds, count, now_us());
 }
 
-static const struct death dead = {.id = 2, .revealed = "0123456789abcde"};
+static const struct exit_proof dead = {.id = 2, .secret = "0123456789abcde"};
 
 static void a_certificate_reaches_the_peers(void **state)
 {
     (void)state;
     open_node(1);
-    struct death_notices *d = new_guardian(1);
+    struct exit_notices *d = new_guardian(1);
     guardian_round(d);
     for (unsigned deaths = 1; deaths <= 2; deaths++) {
-        death_notices_send(d, &dead, now_us(), PATIENCE_US);
+        exit_notices_send(d, &dead, now_us(), TIMEOUT_US);
         run_until(loop, (guardian_round(d), nodes[1].certificates == deaths));
-        assert_int_equal(death_notices_left(d), 0);
+        assert_int_equal(exit_notices_pending(d), 0);
     }
     assert_int_equal(nodes[1].dead, 2);
-    assert_memory_equal(nodes[1].revealed, dead.revealed, 16);
+    assert_memory_equal(nodes[1].revealed, dead.secret, 16);
     assert_int_equal(nodes[1].frames, 0);
     run_for(loop, 50000); /* once each */
     assert_int_equal(nodes[1].certificates, 2);
-    death_notices_free(d);
+    exit_notices_free(d);
 }
 
 static void a_peer_that_returns_in_time_gets_the_certificate(void **state)
@@ -878,36 +877,38 @@ static void a_peer_that_returns_in_time_gets_the_certificate(void **state)
     (void)state;
     open_node(1);
     uint16_t port = port_of(1);
-    struct death_notices *d = new_guardian(1);
+    struct exit_notices *d = new_guardian(1);
     guardian_round(d);
     links_close(nodes[1].links);
     nodes[1].links = NULL;
-    death_notices_send(d, &dead, now_us(), PATIENCE_US);
+    exit_notices_send(d, &dead, now_us(), TIMEOUT_US);
     for (int i = 0; i < 100; i++) {
         guardian_round(d);
     }
-    assert_int_equal(death_notices_left(d), 1);
+    assert_int_equal(exit_notices_pending(d), 1);
     struct links_options o = options_of(1);
     o.listen = loopback(port);
     open_with(1, &o);
     run_until(loop, (guardian_round(d), nodes[1].certificates == 1));
-    death_notices_free(d);
+    exit_notices_free(d);
 }
 
 static uint16_t looked_up_port;
 
-static enum err find_itself(const struct address *a, struct address_list *out, struct why *why)
+static enum err find_itself(const struct address *a, struct address_list *out,
+                            struct errmsg *errmsg)
 {
     (void)a;
     /* Only the second address accepts connections. */
     struct address closed = loopback(1), self = loopback(looked_up_port);
-    enum err e = address_resolve(&closed, out, why);
+    enum err e = address_resolve(&closed, out, errmsg);
     return e != ERR_OK ? e : address_resolve_numeric(&self, &out->at[out->count++]);
 }
 
-static enum err never_answer(const struct address *a, struct address_list *out, struct why *why)
+static enum err never_reply(const struct address *a, struct address_list *out,
+                            struct errmsg *errmsg)
 {
-    (void)a, (void)out, (void)why;
+    (void)a, (void)out, (void)errmsg;
     pause();
     return ERR_TIMEOUT;
 }
@@ -917,13 +918,13 @@ static void a_guardian_looks_up_the_names_of_hosts(void **state)
     (void)state;
     open_node(1);
     looked_up_port = port_of(1);
-    struct death_notices_options o = {.look_up = find_itself};
-    struct death_notices *d = death_notices_new(&o, NULL);
+    struct exit_notices_options o = {.lookup = find_itself};
+    struct exit_notices *d = exit_notices_new(&o, NULL);
     struct transport_peer peer = {.id = 1, .name = "n", .address = "node1.example:1"};
-    death_notices_set_peers(d, &peer, 1);
-    death_notices_send(d, &dead, now_us(), PATIENCE_US);
+    exit_notices_set_peers(d, &peer, 1);
+    exit_notices_send(d, &dead, now_us(), TIMEOUT_US);
     run_until(loop, (guardian_round(d), nodes[1].certificates == 1));
-    death_notices_free(d);
+    exit_notices_free(d);
     assert_true(wait(NULL) > 0);
 }
 
@@ -933,17 +934,17 @@ static void a_guardian_does_not_wait_for_a_name_server(void **state)
 {
     (void)state;
     open_node(1);
-    struct death_notices_options o = {.look_up = never_answer};
-    struct death_notices *d = death_notices_new(&o, NULL);
+    struct exit_notices_options o = {.lookup = never_reply};
+    struct exit_notices *d = exit_notices_new(&o, NULL);
     char address[32];
     snprintf(address, sizeof address, "127.0.0.1:%u", port_of(1));
     struct transport_peer peers[] = {{.id = 3, .name = "n3", .address = "node3.example:1"},
                                      {.id = 1, .name = "n", .address = address}};
-    death_notices_set_peers(d, peers, 2);
+    exit_notices_set_peers(d, peers, 2);
     guardian_round(d);
-    death_notices_send(d, &dead, now_us(), PATIENCE_US);
+    exit_notices_send(d, &dead, now_us(), TIMEOUT_US);
     run_until(loop, (guardian_round(d), nodes[1].certificates == 1));
-    death_notices_free(d);
+    exit_notices_free(d);
 }
 
 static void an_old_certificate_is_not_handed_out(void **state)
@@ -951,18 +952,18 @@ static void an_old_certificate_is_not_handed_out(void **state)
     (void)state;
     open_node(1);
     uint16_t port = port_of(1);
-    struct death_notices *d = new_guardian(1);
+    struct exit_notices *d = new_guardian(1);
     links_close(nodes[1].links);
     nodes[1].links = NULL;
     guardian_round(d);
-    death_notices_send(d, &dead, now_us() - 2000, 1000);
+    exit_notices_send(d, &dead, now_us() - 2000, 1000);
     struct links_options o = options_of(1);
     o.listen = loopback(port);
     open_with(1, &o);
-    run_until(loop, (guardian_round(d), death_notices_left(d) == 0));
+    run_until(loop, (guardian_round(d), exit_notices_pending(d) == 0));
     run_for(loop, 20000);
     assert_int_equal(nodes[1].certificates, 0);
-    death_notices_free(d);
+    exit_notices_free(d);
 }
 
 /* ---- with TLS ------------------------------------------------------------------------------- */
@@ -971,7 +972,7 @@ static int speak_tls(void **state)
 {
     (void)state;
     struct buffer pem = {0};
-    assert_int_equal(tls_key_make(&pem, NULL), ERR_OK);
+    assert_int_equal(tls_key_generate(&pem, NULL), ERR_OK);
     assert_int_equal(tls_key_open(buffer_bytes(&pem), "", &key, NULL), ERR_OK);
     assert_int_equal(tls_new(key, &tls, NULL), ERR_OK);
     buffer_close(&pem);
@@ -986,7 +987,7 @@ static int speak_plain(void **state)
     return 0;
 }
 
-static void who_speaks_no_tls_is_refused_and_told_so(void **state)
+static void who_speaks_no_tls_is_rejected_and_told_so(void **state)
 {
     (void)state;
     open_node(1);
@@ -1006,14 +1007,14 @@ static void who_speaks_no_tls_is_refused_and_told_so(void **state)
 static void who_lacks_the_secret_founds_nothing(void **state)
 {
     (void)state;
-    more_callbacks = (struct links_callbacks){.on_met = on_met, .on_join = on_join};
+    more_callbacks = (struct links_callbacks){.on_joiner = on_met, .on_join = on_join};
     open_node(1);
     struct links_options other = options_of(2);
     other.secret = "somebody else's guess";
     open_with(2, &other);
-    nodes[2].refuse = ERR_NO_CLUSTER;
+    nodes[2].reject = ERR_NO_CLUSTER;
     dial(1, 2, port_of(2));
-    run_until(loop, stats_of(1, 2).refused == ERR_DENIED);
+    run_until(loop, stats_of(1, 2).rejected == ERR_DENIED);
     assert_non_null(strstr(nodes[1].log.last, "need the same secret"));
     more_callbacks = (struct links_callbacks){.ctx = NULL};
 }
@@ -1026,7 +1027,7 @@ static void the_secret_does_not_replace_a_member_key(void **state)
     nodes[1].key_verdict = ERR_DENIED;
     dial(1, 2, port_of(2));
     dial(2, 1, port_of(1));
-    run_until(loop, stats_of(1, 2).refused == ERR_DENIED && stats_of(2, 1).refused == ERR_DENIED);
+    run_until(loop, stats_of(1, 2).rejected == ERR_DENIED && stats_of(2, 1).rejected == ERR_DENIED);
     assert_int_equal(nodes[1].ups + nodes[2].ups, 0);
 }
 
@@ -1038,10 +1039,10 @@ static void only_a_member_can_report_a_removal(void **state)
     nodes[1].key_verdict = ERR_DENIED;
     nodes[2].key_verdict = ERR_NOT_FOUND;
     dial(1, 2, port_of(2));
-    run_until(loop, stats_of(1, 2).refused == ERR_DENIED);
-    assert_int_equal(nodes[1].refusals, 0);
+    run_until(loop, stats_of(1, 2).rejected == ERR_DENIED);
+    assert_int_equal(nodes[1].rejections, 0);
     nodes[1].key_verdict = ERR_OK;
-    run_until(loop, nodes[1].refused == ERR_NOT_FOUND);
+    run_until(loop, nodes[1].rejected == ERR_NOT_FOUND);
 }
 
 static void a_flood_displaces_its_own_connections(void **state)
@@ -1091,20 +1092,20 @@ static void nobody_without_the_secret_takes_a_new_node(void **state)
     (void)state;
     more_callbacks = (struct links_callbacks){.on_join = on_join};
     open_node(2);
-    nodes[2].refuse = ERR_NO_CLUSTER;
+    nodes[2].reject = ERR_NO_CLUSTER;
     struct links_options o = options_of(1);
     struct frame_queue q = {0};
     struct buffer hello = {0};
     struct stream s = {.fd = connect_raw(port_of(2))};
-    s.tls = tls_stream_new(tls, s.fd, TLS_CONNECTS);
-    run_until(loop, tls_stream_greet(s.tls, NULL) == ERR_OK);
+    s.tls = tls_stream_new(tls, s.fd, TLS_ROLE_CLIENT);
+    run_until(loop, tls_stream_handshake(s.tls, NULL) == ERR_OK);
     handshake_encode(&o.self, &hello);
     push_copy(&q, buffer_bytes(&hello));
     push_copy(&q, bytes_of_string("n2 is one of us"));
     assert_int_equal(frame_queue_send(&q, &s), ERR_OK);
     run_until(loop, nodes[2].log.lines > 0);
     assert_non_null(strstr(nodes[2].log.last, "cannot authenticate peer"));
-    assert_int_equal(nodes[2].refuse, ERR_NO_CLUSTER);
+    assert_int_equal(nodes[2].reject, ERR_NO_CLUSTER);
     buffer_close(&hello);
     frame_queue_close(&q);
     stream_close(&s);
@@ -1120,13 +1121,13 @@ int main(void)
         TEST(many_frames_of_a_round_arrive_in_order),
         TEST(a_node_that_is_not_there_yet_is_reached_when_it_is),
         TEST(a_restarted_node_is_lost_and_found_again),
-        TEST(a_peer_that_dials_us_is_dialled_at_once),
-        TEST(another_cluster_is_refused_and_told_so),
+        TEST(a_peer_that_dials_us_is_dialed_at_once),
+        TEST(another_cluster_is_rejected_and_told_so),
         TEST(a_stranger_learns_no_name_and_no_id),
-        TEST(a_refusal_by_the_node_reaches_the_other_sides_log_and_can_end),
-        TEST(a_dialler_judges_who_answers),
-        TEST(a_node_with_our_own_name_is_refused),
-        TEST(a_new_address_is_dialled_and_the_old_link_reported_down),
+        TEST(a_rejection_by_the_node_reaches_the_other_sides_log_and_can_end),
+        TEST(a_dialer_judges_who_replies),
+        TEST(a_node_with_our_own_name_is_rejected),
+        TEST(a_new_address_is_dialed_and_the_old_link_reported_down),
         TEST(a_clone_is_never_heard_and_does_not_displace_the_member),
         TEST(frames_are_held_until_the_registered_address_reaches_their_sender),
         TEST(a_peer_that_is_none_any_more_is_let_go),
@@ -1136,10 +1137,10 @@ int main(void)
         TEST(who_says_nothing_is_closed),
         TEST(beyond_the_limit_the_first_stranger_makes_room),
         TEST(an_oversized_frame_ends_the_connection_before_memory_is_taken),
-        TEST(a_ping_is_answered),
+        TEST(a_ping_is_replied),
         TEST(an_older_connection_of_the_same_node_is_closed),
         TEST(a_silent_connection_is_closed),
-        TEST(a_peer_that_answers_no_ping_is_dead),
+        TEST(a_peer_that_replies_no_ping_is_dead),
         TEST(a_living_peer_is_measured_and_not_lost),
         TEST(what_a_slow_peer_does_not_take_is_dropped_but_small_frames_have_room),
         TEST(what_gives_way_is_overtaken_and_bounded),
@@ -1150,7 +1151,7 @@ int main(void)
         TEST(a_guardian_looks_up_the_names_of_hosts),
         TEST(a_guardian_does_not_wait_for_a_name_server),
         TEST(an_old_certificate_is_not_handed_out),
-        TEST(a_newcomer_is_told_what_it_is_part_of),
+        TEST(a_joiner_is_told_what_it_is_part_of),
     };
     /* Those that have no peer made by hand. */
     const struct CMUnitTest with_tls[] = {
@@ -1159,9 +1160,9 @@ int main(void)
         TEST(many_frames_of_a_round_arrive_in_order),
         TEST(a_node_that_is_not_there_yet_is_reached_when_it_is),
         TEST(a_restarted_node_is_lost_and_found_again),
-        TEST(a_peer_that_dials_us_is_dialled_at_once),
-        TEST(another_cluster_is_refused_and_told_so),
-        TEST(a_refusal_by_the_node_reaches_the_other_sides_log_and_can_end),
+        TEST(a_peer_that_dials_us_is_dialed_at_once),
+        TEST(another_cluster_is_rejected_and_told_so),
+        TEST(a_rejection_by_the_node_reaches_the_other_sides_log_and_can_end),
         TEST(a_clone_is_never_heard_and_does_not_displace_the_member),
         TEST(frames_are_held_until_the_registered_address_reaches_their_sender),
         TEST(a_peer_that_is_none_any_more_is_let_go),
@@ -1172,8 +1173,8 @@ int main(void)
         TEST(beyond_the_limit_the_first_stranger_makes_room),
         TEST(a_living_peer_is_measured_and_not_lost),
         TEST(a_certificate_reaches_the_peers),
-        TEST(a_newcomer_is_told_what_it_is_part_of),
-        TEST(who_speaks_no_tls_is_refused_and_told_so),
+        TEST(a_joiner_is_told_what_it_is_part_of),
+        TEST(who_speaks_no_tls_is_rejected_and_told_so),
         TEST(who_lacks_the_secret_founds_nothing),
         TEST(the_secret_does_not_replace_a_member_key),
         TEST(only_a_member_can_report_a_removal),

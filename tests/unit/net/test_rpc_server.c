@@ -44,11 +44,11 @@ static void on_request(void *ctx, struct rpc_call *call, struct bytes method, st
 static void open_server_with(struct rpc_server_options options,
                              const struct rpc_server_callbacks *callbacks)
 {
-    struct why why = {0};
+    struct errmsg errmsg = {0};
     options.listen = loopback(0);
     test_log_init(&test_log);
-    enum err e = rpc_server_open(loop, &options, callbacks, &test_log.log, &server, &why);
-    assert_string_equal(why.text, "");
+    enum err e = rpc_server_open(loop, &options, callbacks, &test_log.log, &server, &errmsg);
+    assert_string_equal(errmsg.text, "");
     assert_int_equal(e, ERR_OK);
 }
 
@@ -124,7 +124,7 @@ static bool received(struct client *c)
     return true;
 }
 
-static void a_request_is_answered(void **state)
+static void a_request_is_replied(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){0});
@@ -157,7 +157,7 @@ static void a_failure_names_code_sentence_and_leader(void **state)
     close_client(&c);
 }
 
-static void calls_are_answered_later_and_in_any_order(void **state)
+static void calls_are_replied_later_and_in_any_order(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){0});
@@ -230,7 +230,7 @@ static void a_watch_is_told_news_and_hears_of_its_end(void **state)
     assert_int_equal(rpc_server_in_flight(server), 0);
 }
 
-static void a_notification_is_a_call_without_answer(void **state)
+static void a_notification_is_a_call_without_reply(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){0});
@@ -269,7 +269,7 @@ static void requests_arrive_whole_however_they_are_cut(void **state)
     close_client(&c);
 }
 
-static void a_flood_of_requests_is_answered_in_order(void **state)
+static void a_flood_of_requests_is_replied_in_order(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){0});
@@ -281,7 +281,7 @@ static void a_flood_of_requests_is_answered_in_order(void **state)
     }
     size_t sent = 0;
     uint32_t next = 0;
-    uint64_t end_us = now_us() + PATIENCE_US;
+    uint64_t end_us = now_us() + TIMEOUT_US;
     while (next < COUNT && now_us() < end_us) {
         ssize_t n = send(c.fd, b.data + sent, b.size - sent, MSG_NOSIGNAL);
         sent += n > 0 ? (size_t)n : 0;
@@ -300,7 +300,7 @@ static void a_flood_of_requests_is_answered_in_order(void **state)
 
 /* ---- limits ---- */
 
-static void too_many_open_calls_stop_the_reading_until_some_are_answered(void **state)
+static void too_many_open_calls_stop_the_reading_until_some_are_replied(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){.in_flight_max = 10});
@@ -311,18 +311,18 @@ static void too_many_open_calls_stop_the_reading_until_some_are_answered(void **
     run_until(loop, kept_count == 10);
     run_for(loop, 10000);
     assert_int_equal(kept_count, 10);
-    unsigned answered = 0;
-    while (answered < 25) {
-        run_until(loop, kept_count > answered);
-        assert_true(kept_count - answered <= 10);
-        rpc_reply(kept[answered++], (struct bytes){0});
+    unsigned replied = 0;
+    while (replied < 25) {
+        run_until(loop, kept_count > replied);
+        assert_true(kept_count - replied <= 10);
+        rpc_reply(kept[replied++], (struct bytes){0});
     }
     kept_count = 0;
     assert_int_equal(requests, 25);
     close_client(&c);
 }
 
-static void a_client_that_takes_no_answers_is_not_read_and_then_dropped(void **state)
+static void a_client_that_takes_no_replies_is_not_read_and_then_dropped(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){.output_bytes_max = 1 << 20, .stall_timeout_ms = 10});
@@ -347,7 +347,7 @@ static void a_slow_client_gets_everything(void **state)
         request(&c, i, "big");
     }
     size_t bytes = 0;
-    uint64_t end_us = now_us() + PATIENCE_US;
+    uint64_t end_us = now_us() + TIMEOUT_US;
     while (bytes < 100 * 100000 && now_us() < end_us) {
         uint8_t data[50000];
         ssize_t n = recv(c.fd, data, sizeof data, 0);
@@ -368,18 +368,18 @@ static void on_drain(void *ctx)
 }
 
 /* One that reads nothing for now, with calls open. */
-static struct client open_deaf_client(uint32_t answers)
+static struct client open_deaf_client(uint32_t replies)
 {
     struct client c = open_client();
     unsigned before = requests;
-    for (uint32_t i = 0; i < answers; i++) {
+    for (uint32_t i = 0; i < replies; i++) {
         request(&c, i, "keep");
     }
-    run_until(loop, requests == before + answers);
+    run_until(loop, requests == before + replies);
     return c;
 }
 
-static void answer_big(struct rpc_call *call)
+static void reply_big(struct rpc_call *call)
 {
     static uint8_t zeroes[900000];
     struct buffer b = {0};
@@ -388,7 +388,7 @@ static void answer_big(struct rpc_call *call)
     buffer_close(&b);
 }
 
-static void a_call_takes_no_answer_before_the_others_are_read(void **state)
+static void a_call_takes_no_reply_before_the_others_are_read(void **state)
 {
     (void)state;
     enum { CALLS = 50 };
@@ -396,17 +396,17 @@ static void a_call_takes_no_answer_before_the_others_are_read(void **state)
     open_server_with((struct rpc_server_options){0}, &callbacks);
     drained = 0;
     struct client c = open_deaf_client(CALLS);
-    unsigned answered = 0;
-    while (answered < CALLS && rpc_call_takes_answer(kept[answered])) {
-        answer_big(kept[answered++]);
+    unsigned replied = 0;
+    while (replied < CALLS && rpc_call_can_reply(kept[replied])) {
+        reply_big(kept[replied++]);
         run_for(loop, 1000);
     }
     /* What the sockets of the system hold, 1 MiB, and one. */
-    assert_in_range(answered, 2, 12);
+    assert_in_range(replied, 2, 12);
     run_for(loop, 20000);
     assert_int_equal(drained, 0);
     size_t size = 0;
-    while (answered < CALLS) {
+    while (replied < CALLS) {
         unsigned before = drained;
         uint8_t data[65536];
         while (drained == before) {
@@ -414,8 +414,8 @@ static void a_call_takes_no_answer_before_the_others_are_read(void **state)
             size += n > 0 ? (size_t)n : 0;
             loop_round(loop, 100);
         }
-        while (answered < CALLS && rpc_call_takes_answer(kept[answered])) {
-            answer_big(kept[answered++]);
+        while (replied < CALLS && rpc_call_can_reply(kept[replied])) {
+            reply_big(kept[replied++]);
         }
     }
     assert_true(size > 10 * 900000);
@@ -426,7 +426,7 @@ static void a_call_takes_no_answer_before_the_others_are_read(void **state)
 static void too_much_for_all_together_stops_only_who_does_not_read(void **state)
 {
     (void)state;
-    open_server((struct rpc_server_options){.output_bytes_all = 3 << 20});
+    open_server((struct rpc_server_options){.output_bytes_total = 3 << 20});
     struct client deaf[8];
     for (int i = 0; i < 8; i++) {
         deaf[i] = open_deaf_client(20);
@@ -436,8 +436,8 @@ static void too_much_for_all_together_stops_only_who_does_not_read(void **state)
     for (unsigned round = 0; round < 20; round++) {
         for (unsigned i = 0; i < 8; i++) {
             struct rpc_call *call = kept[i * 20 + round];
-            if (call != NULL && rpc_call_takes_answer(call)) {
-                answer_big(call);
+            if (call != NULL && rpc_call_can_reply(call)) {
+                reply_big(call);
                 kept[i * 20 + round] = NULL;
                 given++;
                 run_for(loop, 500);
@@ -445,12 +445,12 @@ static void too_much_for_all_together_stops_only_who_does_not_read(void **state)
         }
     }
     assert_true(given < 8 * 12);
-    unsigned refused = 0;
+    unsigned rejected = 0;
     for (unsigned i = 0; i < 8; i++) {
         struct rpc_call *call = kept[i * 20 + 19];
-        refused += call != NULL && !rpc_call_takes_answer(call);
+        rejected += call != NULL && !rpc_call_can_reply(call);
     }
-    assert_true(refused >= 4);
+    assert_true(rejected >= 4);
     struct client good = open_client();
     for (uint32_t i = 0; i < 30; i++) {
         good.used = 0;
@@ -478,28 +478,28 @@ static void too_much_for_all_together_stops_only_who_does_not_read(void **state)
 static void who_reads_nothing_goes_before_all_together_take_too_much(void **state)
 {
     (void)state;
-    open_server((struct rpc_server_options){.output_bytes_all = 3 << 20});
+    open_server((struct rpc_server_options){.output_bytes_total = 3 << 20});
     enum { DEAF = 40 };
     struct client deaf[DEAF];
-    uint32_t answered = 0;
-    struct buffer answer = {0};
+    uint32_t replied = 0;
+    struct buffer reply = {0};
     static uint8_t zeroes[6 << 20];
-    write_bin(&answer, bytes_of(zeroes, sizeof zeroes));
+    write_bin(&reply, bytes_of(zeroes, sizeof zeroes));
     for (unsigned i = 0; i < DEAF; i++) {
         deaf[i] = open_deaf_client(1);
     }
     for (unsigned i = 0; i < DEAF; i++) {
-        if (rpc_call_takes_answer(kept[i])) {
-            rpc_reply(kept[i], buffer_bytes(&answer));
-            answered++;
+        if (rpc_call_can_reply(kept[i])) {
+            rpc_reply(kept[i], buffer_bytes(&reply));
+            replied++;
         } else {
             rpc_fail(kept[i], ERR_BUSY, NULL, NULL, (struct bytes){0});
         }
     }
     kept_count = 0;
-    buffer_close(&answer);
-    assert_int_equal(answered, 2);
-    run_until(loop, rpc_server_connections(server) == DEAF - answered);
+    buffer_close(&reply);
+    assert_int_equal(replied, 2);
+    run_until(loop, rpc_server_connections(server) == DEAF - replied);
     struct client good = open_client();
     request(&good, 1, "big");
     run_until(loop, received(&good));
@@ -517,7 +517,7 @@ static void results_that_could_not_wait_are_left_out_when_far_too_many(void **st
     open_server((struct rpc_server_options){.output_bytes_max = 1 << 16});
     struct client c = open_deaf_client(100);
     for (unsigned i = 0; i < 100; i++) {
-        answer_big(kept[i]);
+        reply_big(kept[i]);
     }
     kept_count = 0;
     unsigned whole = 0, left_out = 0;
@@ -538,7 +538,7 @@ static void results_that_could_not_wait_are_left_out_when_far_too_many(void **st
 }
 
 /* Sends the beginning of a request, whose answer says why it is refused. */
-static void expect_refusal(const void *begin, size_t size, const char *code, const char *reason)
+static void expect_rejection(const void *begin, size_t size, const char *code, const char *reason)
 {
     struct client c = open_client();
     struct rpc_error e;
@@ -553,18 +553,18 @@ static void expect_refusal(const void *begin, size_t size, const char *code, con
     close_client(&c);
 }
 
-static void a_request_that_cannot_be_taken_is_told_why(void **state)
+static void a_request_that_cannot_be_taken_is_told_errmsg(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){.frame_bytes_max = 1000});
-    expect_refusal("\x94\x00\x01\xa4"
-                   "echo"
-                   "\x91\xc6\x00\x00\x04\x00",
-                   14, "too_large", "1000 bytes");
+    expect_rejection("\x94\x00\x01\xa4"
+                     "echo"
+                     "\x91\xc6\x00\x00\x04\x00",
+                     14, "too_large", "1000 bytes");
     char deep[8 + 40] = "\x94\x00\x01\xa4"
                         "echo";
     memset(deep + 8, '\x91', 40);
-    expect_refusal(deep, sizeof deep, "invalid", "32 levels");
+    expect_rejection(deep, sizeof deep, "invalid", "32 levels");
 }
 
 static void a_message_as_large_as_allowed_passes(void **state)
@@ -636,7 +636,7 @@ static void who_speaks_http_is_told_of_the_port(void **state)
     close_client(&c);
 }
 
-static void who_says_no_more_still_gets_all_answers(void **state)
+static void who_says_no_more_still_gets_all_replies(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){0});
@@ -673,7 +673,7 @@ static void who_says_no_more_and_asked_nothing_is_closed(void **state)
     close_client(&c);
 }
 
-static void garbage_after_good_requests_does_not_take_their_answers_back(void **state)
+static void garbage_after_good_requests_does_not_take_their_replies_back(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){0});
@@ -751,7 +751,7 @@ static void half_requests_share_a_budget(void **state)
     (void)state;
     enum { CLIENTS = 10, SIZE = 60000, REST = 5536 };
     static uint8_t text[SIZE];
-    open_server((struct rpc_server_options){.frame_bytes_max = 70000, .input_bytes_all = 1});
+    open_server((struct rpc_server_options){.frame_bytes_max = 70000, .input_bytes_total = 1});
     struct client c[CLIENTS];
     for (int i = 0; i < CLIENTS; i++) {
         c[i] = open_client();
@@ -823,7 +823,7 @@ static void a_crowd_of_busy_clients_is_served_a_slice_at_a_time(void **state)
     buffer_close(&b);
 }
 
-static void a_server_that_stops_accepting_still_answers(void **state)
+static void a_server_that_stops_accepting_still_replies(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){0});
@@ -843,7 +843,7 @@ static void a_server_that_stops_accepting_still_answers(void **state)
     close_client(&c);
 }
 
-static void answers_that_are_ready_leave_before_the_server_closes(void **state)
+static void replies_that_are_ready_leave_before_the_server_closes(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){0});
@@ -872,10 +872,10 @@ static struct rpc_client *start_threaded(pthread_t *thread)
     open_server((struct rpc_server_options){0});
     pthread_create(thread, NULL, run_server, loop);
     struct rpc_client *c = NULL;
-    struct why why = {0};
+    struct errmsg errmsg = {0};
     enum err e = rpc_client_open(rpc_server_address(server), (struct rpc_client_keys){0},
-                                 PATIENCE_US, &c, &why);
-    assert_string_equal(why.text, "");
+                                 TIMEOUT_US, &c, &errmsg);
+    assert_string_equal(errmsg.text, "");
     assert_int_equal(e, ERR_OK);
     return c;
 }
@@ -893,15 +893,16 @@ static void the_client_gets_results_and_errors(void **state)
     pthread_t thread;
     struct rpc_client *c = start_threaded(&thread);
     struct rpc_outcome out;
-    struct why why = {0};
-    assert_int_equal(rpc_client_call(c, "echo", bytes_of("\x91\x05", 2), PATIENCE_US, &out, &why),
+    struct errmsg errmsg = {0};
+    assert_int_equal(rpc_client_call(c, "echo", bytes_of("\x91\x05", 2), TIMEOUT_US, &out, &errmsg),
                      ERR_OK);
     assert_true(bytes_equal(out.result, bytes_of("\x91\x05", 2)));
-    assert_int_equal(rpc_client_call(c, "fail", (struct bytes){0}, PATIENCE_US, &out, &why),
+    assert_int_equal(rpc_client_call(c, "fail", (struct bytes){0}, TIMEOUT_US, &out, &errmsg),
                      ERR_NOT_LEADER);
-    assert_string_equal(why.text, "this node is not the leader");
+    assert_string_equal(errmsg.text, "this node is not the leader");
     assert_true(bytes_equal(out.error.leader, bytes_of_string("127.0.0.1:7127")));
-    assert_int_equal(rpc_client_call(c, "big", (struct bytes){0}, PATIENCE_US, &out, &why), ERR_OK);
+    assert_int_equal(rpc_client_call(c, "big", (struct bytes){0}, TIMEOUT_US, &out, &errmsg),
+                     ERR_OK);
     assert_true(out.result.size > 100000);
     stop_threaded(thread, c);
 }
@@ -912,12 +913,13 @@ static void the_client_gives_up_in_time(void **state)
     pthread_t thread;
     struct rpc_client *c = start_threaded(&thread);
     struct rpc_outcome out;
-    struct why why = {0};
+    struct errmsg errmsg = {0};
     uint64_t start_us = now_us();
-    assert_int_equal(rpc_client_call(c, "keep", (struct bytes){0}, 20000, &out, &why), ERR_TIMEOUT);
+    assert_int_equal(rpc_client_call(c, "keep", (struct bytes){0}, 20000, &out, &errmsg),
+                     ERR_TIMEOUT);
     assert_true(now_us() - start_us >= 20000);
     /* A late answer to that is not taken for the answer to this. */
-    assert_int_equal(rpc_client_call(c, "echo", bytes_of("\x91\x01", 2), PATIENCE_US, &out, &why),
+    assert_int_equal(rpc_client_call(c, "echo", bytes_of("\x91\x01", 2), TIMEOUT_US, &out, &errmsg),
                      ERR_OK);
     stop_threaded(thread, c);
 }
@@ -931,16 +933,16 @@ static void the_client_pipelines(void **state)
     for (unsigned i = 1; i < 1000; i++) {
         rpc_client_queue(c, "echo", (struct bytes){0});
     }
-    assert_int_equal(rpc_client_flush(c, PATIENCE_US, NULL), ERR_OK);
+    assert_int_equal(rpc_client_flush(c, TIMEOUT_US, NULL), ERR_OK);
     for (unsigned i = 0; i < 1000; i++) {
         struct rpc_message m;
-        assert_int_equal(rpc_client_receive(c, PATIENCE_US, &m, NULL), ERR_OK);
+        assert_int_equal(rpc_client_receive(c, TIMEOUT_US, &m, NULL), ERR_OK);
         assert_int_equal(m.msgid, first + i);
     }
     stop_threaded(thread, c);
 }
 
-static void the_client_tells_a_refused_connection_from_a_lost_one(void **state)
+static void the_client_tells_a_rejected_connection_from_a_lost_one(void **state)
 {
     (void)state;
     pthread_t thread;
@@ -951,41 +953,41 @@ static void the_client_tells_a_refused_connection_from_a_lost_one(void **state)
     rpc_server_close(server);
     server = NULL;
     struct rpc_outcome out;
-    struct why why = {0};
-    enum err e = rpc_client_call(c, "echo", (struct bytes){0}, PATIENCE_US, &out, &why);
+    struct errmsg errmsg = {0};
+    enum err e = rpc_client_call(c, "echo", (struct bytes){0}, TIMEOUT_US, &out, &errmsg);
     assert_true(e == ERR_OUTCOME_UNKNOWN || e == ERR_UNREACHABLE);
     rpc_client_close(c);
-    assert_int_equal(rpc_client_open(&gone, (struct rpc_client_keys){0}, PATIENCE_US, &c, &why),
+    assert_int_equal(rpc_client_open(&gone, (struct rpc_client_keys){0}, TIMEOUT_US, &c, &errmsg),
                      ERR_UNREACHABLE);
-    assert_non_null(strstr(why.text, "cannot reach 127.0.0.1:"));
+    assert_non_null(strstr(errmsg.text, "cannot reach 127.0.0.1:"));
 }
 
 int main(void)
 {
 #define TEST(name) cmocka_unit_test_setup_teardown(name, begin, end)
     const struct CMUnitTest tests[] = {
-        TEST(a_request_is_answered),
+        TEST(a_request_is_replied),
         TEST(a_failure_names_code_sentence_and_leader),
-        TEST(calls_are_answered_later_and_in_any_order),
+        TEST(calls_are_replied_later_and_in_any_order),
         TEST(a_call_outlives_its_connection),
         TEST(a_watch_is_told_news_and_hears_of_its_end),
-        TEST(a_notification_is_a_call_without_answer),
+        TEST(a_notification_is_a_call_without_reply),
         TEST(requests_arrive_whole_however_they_are_cut),
-        TEST(a_flood_of_requests_is_answered_in_order),
-        TEST(too_many_open_calls_stop_the_reading_until_some_are_answered),
-        TEST(a_client_that_takes_no_answers_is_not_read_and_then_dropped),
+        TEST(a_flood_of_requests_is_replied_in_order),
+        TEST(too_many_open_calls_stop_the_reading_until_some_are_replied),
+        TEST(a_client_that_takes_no_replies_is_not_read_and_then_dropped),
         TEST(a_slow_client_gets_everything),
-        TEST(a_call_takes_no_answer_before_the_others_are_read),
+        TEST(a_call_takes_no_reply_before_the_others_are_read),
         TEST(too_much_for_all_together_stops_only_who_does_not_read),
         TEST(who_reads_nothing_goes_before_all_together_take_too_much),
         TEST(results_that_could_not_wait_are_left_out_when_far_too_many),
-        TEST(a_request_that_cannot_be_taken_is_told_why),
+        TEST(a_request_that_cannot_be_taken_is_told_errmsg),
         TEST(a_message_as_large_as_allowed_passes),
         TEST(garbage_is_closed_and_logged_once),
         TEST(who_speaks_http_is_told_of_the_port),
-        TEST(who_says_no_more_still_gets_all_answers),
+        TEST(who_says_no_more_still_gets_all_replies),
         TEST(who_says_no_more_and_asked_nothing_is_closed),
-        TEST(garbage_after_good_requests_does_not_take_their_answers_back),
+        TEST(garbage_after_good_requests_does_not_take_their_replies_back),
         TEST(clients_beyond_the_limit_are_closed),
         TEST(idle_clients_are_closed_but_not_those_that_wait),
         TEST(half_a_request_is_not_waited_for_for_ever),
@@ -993,12 +995,12 @@ int main(void)
         TEST(half_requests_share_a_budget),
         TEST(one_busy_client_does_not_keep_the_others_waiting),
         TEST(a_crowd_of_busy_clients_is_served_a_slice_at_a_time),
-        TEST(a_server_that_stops_accepting_still_answers),
-        TEST(answers_that_are_ready_leave_before_the_server_closes),
+        TEST(a_server_that_stops_accepting_still_replies),
+        TEST(replies_that_are_ready_leave_before_the_server_closes),
         TEST(the_client_gets_results_and_errors),
         TEST(the_client_gives_up_in_time),
         TEST(the_client_pipelines),
-        TEST(the_client_tells_a_refused_connection_from_a_lost_one),
+        TEST(the_client_tells_a_rejected_connection_from_a_lost_one),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -26,7 +26,7 @@ static int make_key(void **state)
     (void)state;
     char text[TLS_HASH_TEXT_MAX];
     struct buffer pem = {0};
-    assert_int_equal(tls_key_make(&pem, NULL), ERR_OK);
+    assert_int_equal(tls_key_generate(&pem, NULL), ERR_OK);
     assert_int_equal(tls_key_open(buffer_bytes(&pem), "", &key, NULL), ERR_OK);
     assert_int_equal(tls_new(key, &tls, NULL), ERR_OK);
     assert_int_equal(tls_hashes_add(&trusted, tls_hash_text(tls_key_hash(key), text), NULL),
@@ -49,13 +49,13 @@ static int free_key(void **state)
 
 static void open_server(struct rpc_server_options options)
 {
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     options.listen = loopback(0);
     test_log_init(&test_log);
     loop = loop_new();
     assert_int_equal(rpc_server_open(loop, &options,
                                      &(struct rpc_server_callbacks){.on_request = on_request},
-                                     &test_log.log, &server, &why),
+                                     &test_log.log, &server, &errmsg),
                      ERR_OK);
 }
 
@@ -74,7 +74,7 @@ static void *run_server(void *arg)
 }
 
 /* Has size bytes come back? */
-static enum err ask(const struct tls_hashes *keys, size_t size, struct why *why)
+static enum err ask(const struct tls_hashes *keys, size_t size, struct errmsg *errmsg)
 {
     pthread_t thread;
     struct rpc_client *c = NULL;
@@ -85,9 +85,9 @@ static enum err ask(const struct tls_hashes *keys, size_t size, struct why *why)
     write_bin(&params, bytes_of(data.data, size));
     pthread_create(&thread, NULL, run_server, loop);
     enum err e = rpc_client_open(rpc_server_address(server),
-                                 (struct rpc_client_keys){.trusted = keys}, PATIENCE_US, &c, why);
+                                 (struct rpc_client_keys){.trusted = keys}, TIMEOUT_US, &c, errmsg);
     if (e == ERR_OK) {
-        e = rpc_client_call(c, "echo", buffer_bytes(&params), PATIENCE_US, &outcome, why);
+        e = rpc_client_call(c, "echo", buffer_bytes(&params), TIMEOUT_US, &outcome, errmsg);
         assert_true(e != ERR_OK || bytes_equal(outcome.result, buffer_bytes(&params)));
     }
     rpc_client_close(c);
@@ -98,15 +98,15 @@ static enum err ask(const struct tls_hashes *keys, size_t size, struct why *why)
     return e;
 }
 
-static void requests_of_all_sizes_are_answered(void **state)
+static void requests_of_all_sizes_are_replied(void **state)
 {
     (void)state;
     static const size_t sizes[] = {0, 16300, 16384, 32768, 3000000};
     for (unsigned i = 0; i < sizeof sizes / sizeof sizes[0]; i++) {
-        struct why why = {""};
+        struct errmsg errmsg = {""};
         open_server((struct rpc_server_options){.tls = tls});
-        assert_int_equal(ask(&trusted, sizes[i], &why), ERR_OK);
-        assert_string_equal(why.text, "");
+        assert_int_equal(ask(&trusted, sizes[i], &errmsg), ERR_OK);
+        assert_string_equal(errmsg.text, "");
         close_server();
     }
 }
@@ -114,10 +114,10 @@ static void requests_of_all_sizes_are_answered(void **state)
 static void a_node_with_another_key_is_not_asked(void **state)
 {
     (void)state;
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     open_server((struct rpc_server_options){.tls = tls});
-    assert_int_equal(ask(&others, 1, &why), ERR_UNREACHABLE);
-    assert_non_null(strstr(why.text, "another key"));
+    assert_int_equal(ask(&others, 1, &errmsg), ERR_UNREACHABLE);
+    assert_non_null(strstr(errmsg.text, "another key"));
     assert_int_equal(rpc_server_requests_total(server), 0);
     close_server();
 }
@@ -125,15 +125,15 @@ static void a_node_with_another_key_is_not_asked(void **state)
 static void who_mistakes_plain_for_tls_is_told(void **state)
 {
     (void)state;
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     open_server((struct rpc_server_options){.tls = tls});
-    assert_int_equal(ask(NULL, 1, &why), ERR_UNREACHABLE);
-    assert_non_null(strstr(why.text, "which speaks TLS"));
+    assert_int_equal(ask(NULL, 1, &errmsg), ERR_UNREACHABLE);
+    assert_non_null(strstr(errmsg.text, "which speaks TLS"));
     assert_non_null(strstr(test_log.last, "it does not speak TLS"));
     close_server();
     open_server((struct rpc_server_options){0});
-    assert_int_equal(ask(&trusted, 1, &why), ERR_UNREACHABLE);
-    assert_non_null(strstr(why.text, "it does not speak TLS"));
+    assert_int_equal(ask(&trusted, 1, &errmsg), ERR_UNREACHABLE);
+    assert_non_null(strstr(errmsg.text, "it does not speak TLS"));
     close_server();
 }
 
@@ -152,21 +152,21 @@ static void greetings_that_never_end_keep_nobody_out(void **state)
     (void)state;
     enum { MAX = 10, STRANGERS = 50 };
     int fds[STRANGERS];
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     open_server((struct rpc_server_options){.tls = tls, .connections_max = MAX});
     for (int i = 0; i < STRANGERS; i++) {
         fds[i] = half_greet();
     }
     run_until(loop, is_closed(fds[STRANGERS - MAX - 1], NULL));
     assert_int_equal(rpc_server_connections(server), MAX);
-    assert_int_equal(ask(&trusted, 1, &why), ERR_OK);
+    assert_int_equal(ask(&trusted, 1, &errmsg), ERR_OK);
     for (int i = 0; i < STRANGERS; i++) {
         close(fds[i]);
     }
     close_server();
 }
 
-static void a_greeting_is_not_waited_for_for_ever(void **state)
+static void a_handshake_is_not_waited_for_for_ever(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){.tls = tls, .request_ms = 10});
@@ -180,11 +180,11 @@ static void a_greeting_is_not_waited_for_for_ever(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(requests_of_all_sizes_are_answered),
+        cmocka_unit_test(requests_of_all_sizes_are_replied),
         cmocka_unit_test(a_node_with_another_key_is_not_asked),
         cmocka_unit_test(who_mistakes_plain_for_tls_is_told),
         cmocka_unit_test(greetings_that_never_end_keep_nobody_out),
-        cmocka_unit_test(a_greeting_is_not_waited_for_for_ever),
+        cmocka_unit_test(a_handshake_is_not_waited_for_for_ever),
     };
     return cmocka_run_group_tests(tests, make_key, free_key);
 }

@@ -21,11 +21,11 @@ struct pair {
 static struct tls_key *new_key(const char *hosts)
 {
     struct buffer pem = {0};
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     struct tls_key *key = NULL;
-    assert_int_equal(tls_key_make(&pem, &why), ERR_OK);
-    if (tls_key_open(buffer_bytes(&pem), hosts, &key, &why) != ERR_OK) {
-        fail_msg("%s", why.text);
+    assert_int_equal(tls_key_generate(&pem, &errmsg), ERR_OK);
+    if (tls_key_open(buffer_bytes(&pem), hosts, &key, &errmsg) != ERR_OK) {
+        fail_msg("%s", errmsg.text);
     }
     buffer_close(&pem);
     return key;
@@ -34,12 +34,12 @@ static struct tls_key *new_key(const char *hosts)
 static int make_sides(void **state)
 {
     (void)state;
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     for (int i = 0; i < 2; i++) {
         keys[i] = new_key("");
-        assert_int_equal(tls_new(keys[i], &sides[i], &why), ERR_OK);
+        assert_int_equal(tls_new(keys[i], &sides[i], &errmsg), ERR_OK);
     }
-    assert_int_equal(tls_new(NULL, &keyless, &why), ERR_OK);
+    assert_int_equal(tls_new(NULL, &keyless, &errmsg), ERR_OK);
     return 0;
 }
 
@@ -57,7 +57,7 @@ static int free_sides(void **state)
 static void open_pair(struct pair *p, struct tls *connects, enum tls_role accepts)
 {
     assert_int_equal(socketpair(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK, 0, p->fds), 0);
-    p->streams[0] = tls_stream_new(connects, p->fds[0], TLS_CONNECTS);
+    p->streams[0] = tls_stream_new(connects, p->fds[0], TLS_ROLE_CLIENT);
     p->streams[1] = tls_stream_new(sides[1], p->fds[1], accepts);
 }
 
@@ -72,12 +72,12 @@ static void close_pair(struct pair *p)
 static void greet(struct pair *p)
 {
     enum err left = ERR_BUSY, right = ERR_BUSY;
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     for (int i = 0; i < SIDES_ROUNDS && (left != ERR_OK || right != ERR_OK); i++) {
-        left = left == ERR_BUSY ? tls_stream_greet(p->streams[0], &why) : left;
-        right = right == ERR_BUSY ? tls_stream_greet(p->streams[1], &why) : right;
+        left = left == ERR_BUSY ? tls_stream_handshake(p->streams[0], &errmsg) : left;
+        right = right == ERR_BUSY ? tls_stream_handshake(p->streams[1], &errmsg) : right;
     }
-    assert_string_equal(why.text, "");
+    assert_string_equal(errmsg.text, "");
     assert_int_equal(left, ERR_OK);
     assert_int_equal(right, ERR_OK);
 }
@@ -100,7 +100,7 @@ static void both_sides_know_the_key_of_the_other(void **state)
     (void)state;
     struct pair p;
     uint8_t hash[TLS_HASH_BYTES], bindings[2][TLS_HASH_BYTES];
-    open_pair(&p, sides[0], TLS_ACCEPTS_KEYS);
+    open_pair(&p, sides[0], TLS_ROLE_SERVER_MUTUAL);
     greet(&p);
     for (int i = 0; i < 2; i++) {
         assert_true(tls_stream_key(p.streams[i], hash));
@@ -111,19 +111,19 @@ static void both_sides_know_the_key_of_the_other(void **state)
     close_pair(&p);
 }
 
-static void who_has_no_key_is_refused_where_one_is_asked_for(void **state)
+static void who_has_no_key_is_rejected_where_one_is_asked_for(void **state)
 {
     (void)state;
     struct pair p;
-    struct why why = {""};
-    open_pair(&p, keyless, TLS_ACCEPTS_KEYS);
+    struct errmsg errmsg = {""};
+    open_pair(&p, keyless, TLS_ROLE_SERVER_MUTUAL);
     enum err e = ERR_BUSY;
     for (int i = 0; i < SIDES_ROUNDS && e == ERR_BUSY; i++) {
-        (void)tls_stream_greet(p.streams[0], NULL);
-        e = tls_stream_greet(p.streams[1], &why);
+        (void)tls_stream_handshake(p.streams[0], NULL);
+        e = tls_stream_handshake(p.streams[1], &errmsg);
     }
     assert_int_equal(e, ERR_UNREACHABLE);
-    assert_non_null(strstr(why.text, "certificate"));
+    assert_non_null(strstr(errmsg.text, "certificate"));
     char data[8];
     assert_true(read_some(p.streams[0], data, sizeof data) <= 0); /* and hears of it */
     close_pair(&p);
@@ -134,7 +134,7 @@ static void a_client_needs_no_key(void **state)
     (void)state;
     struct pair p;
     uint8_t hash[TLS_HASH_BYTES];
-    open_pair(&p, keyless, TLS_ACCEPTS);
+    open_pair(&p, keyless, TLS_ROLE_SERVER);
     greet(&p);
     assert_false(tls_stream_key(p.streams[1], hash));
     assert_true(tls_stream_key(p.streams[0], hash));
@@ -148,15 +148,15 @@ static void a_key_is_the_same_from_its_text(void **state)
     struct tls_key *a, *b;
     char text[TLS_HASH_TEXT_MAX];
     struct tls_hashes hashes = {{0}};
-    assert_int_equal(tls_key_make(&pem, NULL), ERR_OK);
+    assert_int_equal(tls_key_generate(&pem, NULL), ERR_OK);
     assert_int_equal(tls_key_open(buffer_bytes(&pem), "a 10.0.0.1 ::1 b,c", &a, NULL), ERR_OK);
     assert_int_equal(tls_key_open(buffer_bytes(&pem), "", &b, NULL), ERR_OK);
     assert_memory_equal(tls_key_hash(a), tls_key_hash(b), TLS_HASH_BYTES);
     assert_int_equal(tls_hashes_add(&hashes, tls_hash_text(tls_key_hash(a), text), NULL), ERR_OK);
-    assert_true(tls_hashes_have(&hashes, tls_key_hash(b)));
+    assert_true(tls_hashes_contain(&hashes, tls_key_hash(b)));
     tls_key_free(b);
     b = new_key("");
-    assert_false(tls_hashes_have(&hashes, tls_key_hash(b)));
+    assert_false(tls_hashes_contain(&hashes, tls_key_hash(b)));
     tls_key_free(b);
     assert_int_equal(tls_hashes_add(&hashes, "0123,", NULL), ERR_INVALID);
     assert_int_equal(tls_key_open(bytes_of_string("no key"), "", &b, NULL), ERR_CORRUPT);
@@ -193,13 +193,13 @@ static void parts_of_all_sizes_arrive_whole_at_a_slow_reader(void **state)
     for (size_t i = 0; i < sizeof data; i++) {
         data[i] = (uint8_t)(i * 7 + i / 251);
     }
-    open_pair(&p, sides[0], TLS_ACCEPTS);
+    open_pair(&p, sides[0], TLS_ROLE_SERVER);
     greet(&p);
     while (received < sizeof data) {
         ssize_t n =
             tls_stream_write(p.streams[0], parts, parts_of(data + sent, sizeof data - sent, parts));
         assert_true(n >= 0 || errno == EAGAIN);
-        assert_int_equal(tls_stream_wants_room(p.streams[0]), n < 0);
+        assert_int_equal(tls_stream_wants_write(p.streams[0]), n < 0);
         had_to_wait = had_to_wait || n < 0;
         sent += n > 0 ? (size_t)n : 0;
         size_t room = sizeof got - received;
@@ -218,10 +218,10 @@ static void one_side_may_end_and_still_listen(void **state)
     (void)state;
     struct pair p;
     char data[16];
-    open_pair(&p, sides[0], TLS_ACCEPTS);
+    open_pair(&p, sides[0], TLS_ROLE_SERVER);
     greet(&p);
     assert_int_equal(write_some(p.streams[0], "question", 8), 8);
-    tls_stream_end(p.streams[0]);
+    tls_stream_shutdown(p.streams[0]);
     assert_int_equal(read_some(p.streams[1], data, sizeof data), 8);
     assert_true(tls_stream_has_more(p.streams[1])); /* its end, which is read already */
     assert_int_equal(read_some(p.streams[1], data, sizeof data), 0);
@@ -236,13 +236,13 @@ static void who_speaks_no_tls_is_told_apart(void **state)
 {
     (void)state;
     struct pair p;
-    struct why why = {""};
-    open_pair(&p, sides[0], TLS_ACCEPTS);
-    assert_int_equal(tls_stream_greet(p.streams[0], &why), ERR_BUSY);
+    struct errmsg errmsg = {""};
+    open_pair(&p, sides[0], TLS_ROLE_SERVER);
+    assert_int_equal(tls_stream_handshake(p.streams[0], &errmsg), ERR_BUSY);
     send_raw(p.fds[1], "HTTP/1.1 400 Bad Request", 24);
-    assert_int_equal(tls_stream_greet(p.streams[0], &why), ERR_UNREACHABLE);
-    assert_string_equal(why.text, "it does not speak TLS");
-    assert_int_equal(tls_stream_greet(p.streams[0], &why), ERR_UNREACHABLE);
+    assert_int_equal(tls_stream_handshake(p.streams[0], &errmsg), ERR_UNREACHABLE);
+    assert_string_equal(errmsg.text, "it does not speak TLS");
+    assert_int_equal(tls_stream_handshake(p.streams[0], &errmsg), ERR_UNREACHABLE);
     close_pair(&p);
 }
 
@@ -255,11 +255,11 @@ static void random_bytes_end_a_stream(void **state)
         struct pair p;
         uint8_t junk[600];
         char data[16];
-        open_pair(&p, keyless, TLS_ACCEPTS);
+        open_pair(&p, keyless, TLS_ROLE_SERVER);
         if (run % 2 == 0) {
             greet(&p);
         } else { /* a hello, of which some bytes are wrong */
-            (void)tls_stream_greet(p.streams[0], NULL);
+            (void)tls_stream_handshake(p.streams[0], NULL);
             ssize_t size = recv(p.fds[1], junk, sizeof junk, 0);
             assert_true(size > 0);
             for (int i = 0; i < 3; i++) {
@@ -289,13 +289,13 @@ static void a_flood_of_key_updates_ends_the_connection(void **state)
     (void)state;
     struct pair p;
     char byte;
-    open_pair(&p, keyless, TLS_ACCEPTS);
+    open_pair(&p, keyless, TLS_ROLE_SERVER);
     SSL_CTX *context = SSL_CTX_new(TLS_client_method());
     SSL *client = SSL_new(context);
     SSL_set_fd(client, p.fds[0]);
     for (int i = 0; i < SIDES_ROUNDS && !tls_stream_is_up(p.streams[1]); i++) {
         (void)SSL_connect(client);
-        (void)tls_stream_greet(p.streams[1], NULL);
+        (void)tls_stream_handshake(p.streams[1], NULL);
     }
     int accepted = 0;
     do {
@@ -315,7 +315,7 @@ static void one_read_decrypts_a_bounded_number_of_records(void **state)
     struct pair p;
     char data[64 * RECORDS];
     size_t size = 0;
-    open_pair(&p, keyless, TLS_ACCEPTS);
+    open_pair(&p, keyless, TLS_ROLE_SERVER);
     greet(&p);
     for (int i = 0; i < RECORDS; i++) { /* collect the records, then deliver them together */
         assert_int_equal(write_some(p.streams[0], "x", 1), 1);
@@ -333,7 +333,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(both_sides_know_the_key_of_the_other),
-        cmocka_unit_test(who_has_no_key_is_refused_where_one_is_asked_for),
+        cmocka_unit_test(who_has_no_key_is_rejected_where_one_is_asked_for),
         cmocka_unit_test(a_flood_of_key_updates_ends_the_connection),
         cmocka_unit_test(one_read_decrypts_a_bounded_number_of_records),
         cmocka_unit_test(a_client_needs_no_key),

@@ -19,16 +19,16 @@
 enum { MS = 1000, SECOND = 1000 * MS };
 
 /* What a call came to. */
-struct answer {
+struct reply {
     int count; /* of answers */
     enum err err;
     char message[512];
     char result[1024]; /* JSON */
 };
 
-static inline void rig_on_answer(void *ctx, const struct node_reply *reply)
+static inline void rig_on_reply(void *ctx, const struct node_reply *reply)
 {
-    struct answer *a = ctx;
+    struct reply *a = ctx;
     a->count++;
     a->err = reply->err;
     snprintf(a->message, sizeof a->message, "%s", reply->message != NULL ? reply->message : "");
@@ -44,7 +44,7 @@ static inline struct cluster *rig_start_with(const struct cluster_options *o)
 {
     struct cluster *c = cluster_new(o);
     cluster_boot_all(c);
-    assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NOBODY);
+    assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NO_HOST);
     assert_true(cluster_run(c, SECOND)); /* all connections are up, the machine is installed */
     return c;
 }
@@ -64,18 +64,18 @@ static inline void rig_end(struct cluster *c)
 
 /* a must stay until the cluster is freed. */
 static inline void rig_ask(struct cluster *c, uint32_t host, const char *method, const char *params,
-                           struct answer *a)
+                           struct reply *a)
 {
-    *a = (struct answer){0};
+    *a = (struct reply){0};
     struct buffer encoded = {0};
     assert_int_equal(json_to_msgpack(bytes_of_string(params), &encoded, NULL), ERR_OK);
     assert_true(sim_process_call(cluster_host(c, host), bytes_of_string(method),
-                                 buffer_bytes(&encoded), rig_on_answer, a));
+                                 buffer_bytes(&encoded), rig_on_reply, a));
     assert_int_equal(a->count, 0); /* never from inside the call */
     buffer_close(&encoded);
 }
 
-static inline void rig_await(struct cluster *c, const struct answer *a, uint64_t at_most_us)
+static inline void rig_await(struct cluster *c, const struct reply *a, uint64_t at_most_us)
 {
     uint64_t end_us = world_now_us(cluster_world(c)) + at_most_us;
     while (a->count == 0 && world_step(cluster_world(c), end_us)) {
@@ -83,18 +83,18 @@ static inline void rig_await(struct cluster *c, const struct answer *a, uint64_t
     assert_int_equal(a->count, 1);
 }
 
-static inline struct answer rig_call(struct cluster *c, uint32_t host, const char *method,
-                                     const char *params)
+static inline struct reply rig_call(struct cluster *c, uint32_t host, const char *method,
+                                    const char *params)
 {
-    struct answer a;
+    struct reply a;
     rig_ask(c, host, method, params, &a);
     rig_await(c, &a, 20 * SECOND);
     return a;
 }
 
-#define assert_answer(a, result_json)                 \
+#define assert_reply(a, result_json)                  \
     do {                                              \
-        const struct answer got = (a);                \
+        const struct reply got = (a);                 \
         assert_string_equal(got.message, "");         \
         assert_int_equal(got.err, ERR_OK);            \
         assert_string_equal(got.result, result_json); \
@@ -103,15 +103,15 @@ static inline struct answer rig_call(struct cluster *c, uint32_t host, const cha
 /* kv has no such key: there is nothing but the index that the answer knows of. */
 #define assert_no_value(a)                                          \
     do {                                                            \
-        const struct answer got = (a);                              \
+        const struct reply got = (a);                               \
         assert_int_equal(got.err, ERR_OK);                          \
         assert_int_equal(strncmp(got.result, "{\"index\":", 9), 0); \
         assert_null(strchr(got.result, ','));                       \
     } while (0)
 
-#define assert_refused(a, code)                                 \
+#define assert_rejected(a, code)                                \
     do {                                                        \
-        const struct answer got = (a);                          \
+        const struct reply got = (a);                           \
         assert_string_equal(err_name(got.err), err_name(code)); \
     } while (0)
 

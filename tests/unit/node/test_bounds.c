@@ -29,7 +29,7 @@ static struct cluster *start_one_of_three(void)
 }
 
 /* [machine, name, text of a megabyte, {timeout_ms}] */
-static void ask_much(struct cluster *c, const char *method, const char *name, struct answer *a)
+static void ask_much(struct cluster *c, const char *method, const char *name, struct reply *a)
 {
     static char text[MEGABYTE];
     memset(text, 'x', sizeof text);
@@ -41,8 +41,8 @@ static void ask_much(struct cluster *c, const char *method, const char *name, st
     write_map(&params, 1);
     write_text(&params, "timeout_ms");
     write_u64(&params, 500);
-    *a = (struct answer){0};
-    node_call(node_of(c, 0), bytes_of_string(method), buffer_bytes(&params), rig_on_answer, a);
+    *a = (struct reply){0};
+    node_call(node_of(c, 0), bytes_of_string(method), buffer_bytes(&params), rig_on_reply, a);
     buffer_close(&params);
 }
 
@@ -50,12 +50,12 @@ static void ask_much(struct cluster *c, const char *method, const char *name, st
 static void fill_with(const char *method, const char *name)
 {
     struct cluster *c = start_one_of_three();
-    static struct answer a[CALLS];
+    static struct reply a[CALLS];
     for (int times = 0; times < 2; times++) { /* what was answered takes no room any more */
         for (int i = 0; i < CALLS; i++) {
             ask_much(c, method, name, &a[i]);
         }
-        sim_process_disturbed(cluster_host(c, 0));
+        sim_process_after_event(cluster_host(c, 0));
         assert_true(cluster_run(c, 100 * MS));
         int fit = (64 << 20) / MEGABYTE;
         for (int i = 0; i < CALLS; i++) {
@@ -92,7 +92,7 @@ static void forward(struct node *n, uint32_t count, size_t size)
     write_array(&params, count);
     for (uint32_t i = 0; i < count; i++) {
         buffer_clear(&entry);
-        node_opaque_body(bytes_of(text, size), &entry);
+        node_test_entry_encode(bytes_of(text, size), &entry);
         write_bin(&params, buffer_bytes(&entry));
     }
     rpc_write_notify(&frame, bytes_of_string("append"), buffer_bytes(&params));
@@ -117,7 +117,7 @@ static void flood_leader(uint32_t frames, uint32_t count, size_t size, uint32_t 
         }
         assert_int_equal(n->proposals.forwarded_count, fit);
         assert_true(n->proposals.forwarded_bytes <= 32 << 20);
-        sim_process_disturbed(cluster_host(c, leader));
+        sim_process_after_event(cluster_host(c, leader));
         assert_true(cluster_run(c, 10 * SECOND));
         assert_int_equal(n->proposals.forwarded_count, 0);
         assert_int_equal(n->proposals.forwarded_bytes, 0);
@@ -148,7 +148,7 @@ static void what_waits_costs_nothing_until_its_time_is_over(void **ctx)
     enum { WAITING = 65536, TICKS = 1000 };
     struct cluster *c = start_one_of_three();
     struct node *n = node_of(c, 0);
-    static struct answer a[WAITING];
+    static struct reply a[WAITING];
     for (int i = 0; i < WAITING; i++) {
         rig_ask(c, 0, "propose",
                 i % 8 != 0 ? "[\"kv\",\"set\",{\"key\":\"a\"},{\"id\":1,\"timeout_ms\":900}]"
@@ -179,7 +179,7 @@ static void what_waits_for_others_is_1024_at_most(const char *method, const char
                                                   struct cluster *c, uint32_t host)
 {
     enum { ASKED = 1500, FIT = 1024 };
-    static struct answer a[ASKED];
+    static struct reply a[ASKED];
     for (int times = 0; times < 2; times++) { /* what was answered takes no room any more */
         rig_ask(c, host, "propose", "[\"kv\",\"set\",{\"key\":\"k\",\"value\":1}]", &a[0]);
         assert_true(cluster_run(c, SECOND)); /* something that no snapshot holds */
@@ -195,7 +195,7 @@ static void what_waits_for_others_is_1024_at_most(const char *method, const char
     }
 }
 
-static void questions_to_another_node_are_1024_at_most(void **ctx)
+static void queries_to_another_node_are_1024_at_most(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(3);
@@ -222,7 +222,7 @@ static bool is_gone(void *ctx)
     return have_left;
 }
 
-static void ask_for_news(struct cluster *c, struct answer *a)
+static void ask_for_news(struct cluster *c, struct reply *a)
 {
     struct buffer params = {0};
     assert_int_equal(
@@ -230,8 +230,8 @@ static void ask_for_news(struct cluster *c, struct answer *a)
                                         "{\"changed_from\":4,\"timeout_ms\":3600000}]"),
                         &params, NULL),
         ERR_OK);
-    *a = (struct answer){0};
-    const struct node_caller caller = {.reply = rig_on_answer, .ctx = a, .is_gone = is_gone};
+    *a = (struct reply){0};
+    const struct node_caller caller = {.reply = rig_on_reply, .ctx = a, .is_disconnected = is_gone};
     node_call_from(node_of(c, 0), bytes_of_string("query"), buffer_bytes(&params), &caller);
     buffer_close(&params);
 }
@@ -240,27 +240,27 @@ static void who_has_left_makes_room_for_others(void **ctx)
 {
     (void)ctx;
     enum { PLACES = 65536 };
-    struct answer *a = alloc_zeroed(PLACES + 2, sizeof *a);
+    struct reply *a = alloc_zeroed(PLACES + 2, sizeof *a);
     struct cluster *c = rig_start(1);
-    struct answer set = rig_call(c, 0, "propose", "[\"kv\",\"set\",{\"key\":\"a\",\"value\":1}]");
+    struct reply set = rig_call(c, 0, "propose", "[\"kv\",\"set\",{\"key\":\"a\",\"value\":1}]");
     assert_non_null(strstr(set.result, "\"version\":4"));
     have_left = false;
     for (int i = 0; i <= PLACES; i++) {
         ask_for_news(c, &a[i]);
     }
-    sim_process_disturbed(cluster_host(c, 0));
+    sim_process_after_event(cluster_host(c, 0));
     assert_true(cluster_run(c, 2 * SECOND));
     assert_int_equal(a[0].count, 0);
     assert_int_equal(a[PLACES].err, ERR_BUSY);
     have_left = true;
     node_review_reads(node_of(c, 0));
-    sim_process_disturbed(cluster_host(c, 0));
+    sim_process_after_event(cluster_host(c, 0));
     assert_true(cluster_run(c, SECOND));
     have_left = false;
     ask_for_news(c, &a[PLACES + 1]);
     assert_int_equal(a[0].count, 1);
     assert_int_equal(a[PLACES - 1].count, 1);
-    sim_process_disturbed(cluster_host(c, 0));
+    sim_process_after_event(cluster_host(c, 0));
     assert_true(cluster_run(c, SECOND));
     assert_int_equal(a[PLACES + 1].count, 0);
     rig_end(c);
@@ -272,7 +272,7 @@ static void who_asks_for_much_work_waits_at_the_door(void **ctx)
 {
     (void)ctx;
     enum { SPINS = 100 };
-    static struct answer a[SPINS];
+    static struct reply a[SPINS];
     struct cluster *c = rig_start(1);
     assert_int_equal(
         rig_call(c, 0, "load",
@@ -281,7 +281,7 @@ static void who_asks_for_much_work_waits_at_the_door(void **ctx)
             .err,
         ERR_OK);
     for (int i = 0; i < 10; i++) {
-        assert_refused(rig_call(c, 0, "propose", "[\"m\",\"spin\"]"), ERR_REJECTED);
+        assert_rejected(rig_call(c, 0, "propose", "[\"m\",\"spin\"]"), ERR_REJECTED);
     }
     unsigned taken = 0;
     for (int i = 0; i < SPINS; i++) {
@@ -299,7 +299,7 @@ static void who_asks_for_much_work_waits_at_the_door(void **ctx)
         assert_int_equal(rig_call(c, 0, "propose", "[\"m\",\"inc\"]").err, ERR_OK);
     }
     /* One that takes long now and then does not keep out those that do not. */
-    assert_refused(rig_call(c, 0, "propose", "[\"m\",\"spin\"]"), ERR_REJECTED);
+    assert_rejected(rig_call(c, 0, "propose", "[\"m\",\"spin\"]"), ERR_REJECTED);
     for (int i = 0; i < SPINS; i++) {
         rig_ask(c, 0, "propose", "[\"m\",\"inc\"]", &a[i]);
     }
@@ -317,7 +317,7 @@ int main(void)
         cmocka_unit_test(queries_that_wait_take_64_mib_at_most),
         cmocka_unit_test(commands_forwarded_to_a_leader_take_32_mib_at_most),
         cmocka_unit_test(commands_forwarded_to_a_leader_are_65536_at_most),
-        cmocka_unit_test(questions_to_another_node_are_1024_at_most),
+        cmocka_unit_test(queries_to_another_node_are_1024_at_most),
         cmocka_unit_test(those_who_wait_for_a_snapshot_are_1024_at_most),
         cmocka_unit_test(what_waits_costs_nothing_until_its_time_is_over),
         cmocka_unit_test(who_has_left_makes_room_for_others),

@@ -60,7 +60,7 @@ static void write_until_all_are_full(struct cluster *c)
     assert_true(cluster_run(c, SECOND));
 }
 
-static void where_all_disks_are_full_commands_are_refused_and_nothing_else(void **ctx)
+static void where_all_disks_are_full_commands_are_rejected_and_nothing_else(void **ctx)
 {
     (void)ctx;
     uint32_t leader;
@@ -71,9 +71,9 @@ static void where_all_disks_are_full_commands_are_refused_and_nothing_else(void 
     raft_term term = cluster_term(c);
     assert_true(term < first_term + 5);
     for (uint32_t i = 0; i < 3; i++) {
-        struct answer a = rig_call(c, i, "propose", set);
-        assert_refused(a, ERR_NO_SPACE);
-        assert_string_equal(a.message, DISK_FULL_REFUSAL);
+        struct reply a = rig_call(c, i, "propose", set);
+        assert_rejected(a, ERR_NO_SPACE);
+        assert_string_equal(a.message, DISK_FULL_MESSAGE);
         assert_int_equal(rig_call(c, i, "query", get_here).err, ERR_OK);
     }
     assert_int_equal(rig_call(c, leader, "query", get).err, ERR_OK);
@@ -106,7 +106,7 @@ static void a_leader_with_a_full_disk_hands_over_to_a_node_that_has_room(void **
     assert_int_not_equal(next, leader);
     assert_int_equal(cluster_term(c), term + 1);
     for (uint32_t i = 0; i < 3; i++) {
-        assert_refused(rig_call(c, i, "propose", set), i == leader ? ERR_NO_SPACE : ERR_OK);
+        assert_rejected(rig_call(c, i, "propose", set), i == leader ? ERR_NO_SPACE : ERR_OK);
     }
     hurt(c, next, SIM_DISK_FULL); /* the one that is left could not commit anything */
     write_until_full(c, next);
@@ -114,7 +114,7 @@ static void a_leader_with_a_full_disk_hands_over_to_a_node_that_has_room(void **
     assert_int_equal(cluster_leader(c), next);
     assert_int_equal(cluster_term(c), term + 1);
     for (uint32_t i = 0; i < 3; i++) {
-        assert_refused(rig_call(c, i, "propose", set), ERR_NO_SPACE);
+        assert_rejected(rig_call(c, i, "propose", set), ERR_NO_SPACE);
     }
     hurt(c, leader, SIM_DISK_OK);
     assert_true(cluster_run(c, 6 * SECOND));
@@ -122,7 +122,7 @@ static void a_leader_with_a_full_disk_hands_over_to_a_node_that_has_room(void **
     assert_int_equal(cluster_term(c), term + 2);
     assert_int_equal(rig_call(c, leader, "propose", set).err, ERR_OK);
     hurt(c, next, SIM_DISK_OK);
-    assert_true(cluster_await_agreement(c, 5 * SECOND));
+    assert_true(cluster_await_convergence(c, 5 * SECOND));
     for (uint32_t i = 0; i < 3; i++) {
         assert_int_equal(rig_call(c, i, "propose", set).err, ERR_OK);
     }
@@ -173,20 +173,20 @@ static void one_that_does_not_take_over_is_asked_ever_more_rarely(void **ctx)
 }
 
 static uint64_t us_for(struct cluster *c, uint32_t host, const char *method, const char *params,
-                       struct answer *a)
+                       struct reply *a)
 {
     uint64_t began_us = world_now_us(cluster_world(c));
     *a = rig_call(c, host, method, params);
     return world_now_us(cluster_world(c)) - began_us;
 }
 
-static void a_node_with_a_full_disk_refuses_at_the_door_what_it_could_not_answer(void **ctx)
+static void a_node_with_a_full_disk_rejects_at_the_door_what_it_could_not_reply(void **ctx)
 {
     (void)ctx;
     uint32_t leader;
     struct cluster *c = start(&leader);
     uint32_t full = (leader + 1) % 3;
-    struct answer waits, a;
+    struct reply waits, a;
     hurt(c, full, SIM_DISK_FULL);
     write_until_full(c, full);
     assert_true(cluster_run(c, SECOND));
@@ -195,19 +195,19 @@ static void a_node_with_a_full_disk_refuses_at_the_door_what_it_could_not_answer
     rig_ask(c, full, "query",
             "[\"kv\",\"get\",{\"key\":\"k\"},{\"read\":\"local\",\"index\":99999}]", &waits);
     rig_await(c, &waits, 50 * MS);
-    assert_refused(waits, ERR_NO_SPACE);
+    assert_rejected(waits, ERR_NO_SPACE);
     static const char other[] =
         "[\"kv\",\"set\",{\"key\":\"other\",\"value\":2},{\"timeout_ms\":2000}]";
     for (int i = 0; i < 3; i++) {
         assert_true(us_for(c, full, "propose", other, &a) < 10 * MS);
-        assert_refused(a, ERR_NO_SPACE);
-        assert_string_equal(a.message, DISK_FULL_REFUSAL);
+        assert_rejected(a, ERR_NO_SPACE);
+        assert_string_equal(a.message, DISK_FULL_MESSAGE);
         assert_int_equal(rig_call(c, leader, "propose", set).err, ERR_OK);
         assert_true(us_for(c, full, "query", get, &a) < 50 * MS);
-        assert_refused(a, ERR_NO_SPACE);
-        assert_string_equal(a.message, DISK_FULL_REFUSAL);
+        assert_rejected(a, ERR_NO_SPACE);
+        assert_string_equal(a.message, DISK_FULL_MESSAGE);
         assert_true(us_for(c, full, "barrier", "[2000]", &a) < 50 * MS);
-        assert_refused(a, ERR_NO_SPACE);
+        assert_rejected(a, ERR_NO_SPACE);
         assert_int_equal(rig_call(c, full, "read_index", "[2000]").err, ERR_OK);
         assert_int_equal(rig_call(c, full, "query", get_here).err, ERR_OK);
     }
@@ -225,7 +225,7 @@ static uint64_t requests_sent(struct cluster *c, uint32_t from, uint32_t to)
     return sim_net_sent(cluster_net(c), from, to, SIM_FRAME_RPC).frames;
 }
 
-static void a_refusal_goes_to_the_node_that_forwarded_and_to_no_other(void **ctx)
+static void a_rejection_goes_to_the_node_that_forwarded_and_to_no_other(void **ctx)
 {
     (void)ctx;
     uint32_t leader;
@@ -235,8 +235,8 @@ static void a_refusal_goes_to_the_node_that_forwarded_and_to_no_other(void **ctx
     write_until_full(c, leader);
     uint64_t to_asked = requests_sent(c, leader, asked), to_other = requests_sent(c, leader, other);
     for (uint64_t i = 1; i <= 10; i++) {
-        struct answer a = rig_call(c, asked, "propose", set); /* before leadership moves */
-        assert_refused(a, ERR_NO_SPACE);
+        struct reply a = rig_call(c, asked, "propose", set); /* before leadership moves */
+        assert_rejected(a, ERR_NO_SPACE);
         assert_non_null(strstr(a.message, "the disk of the leader is full"));
         assert_int_equal(requests_sent(c, leader, asked), to_asked + i);
     }
@@ -259,7 +259,7 @@ static void a_full_disk_of_one_follower_holds_up_nobody(void **ctx)
                 raft_commit_index(node_raft(sim_process_node(cluster_host(c, leader)))));
     assert_int_equal(raft_leader(behind), leader + 1); /* it hears the heartbeats */
     hurt(c, full, SIM_DISK_OK);
-    assert_true(cluster_await_agreement(c, 5 * SECOND));
+    assert_true(cluster_await_convergence(c, 5 * SECOND));
     rig_end(c);
 }
 
@@ -270,7 +270,7 @@ static void fail_disk_of(uint32_t nth)
     uint32_t host = (leader + nth) % 3;
     hurt(c, host, SIM_DISK_FSYNC_FAIL);
     enum { CALLS = 8 };
-    struct answer writes[CALLS], reads[CALLS];
+    struct reply writes[CALLS], reads[CALLS];
     for (int i = 0; i < CALLS; i++) {
         rig_ask(c, host, "propose", set, &writes[i]);
         rig_ask(c, host, "query", get, &reads[i]);
@@ -291,14 +291,14 @@ static void fail_disk_of(uint32_t nth)
     }
     assert_true(sim_process_down(cluster_host(c, host))); /* and not started again by itself */
     uint32_t next = cluster_leader(c);
-    assert_true(next != CLUSTER_NOBODY && next != host);
+    assert_true(next != CLUSTER_NO_HOST && next != host);
     assert_int_equal(rig_call(c, next, "propose", set).err, ERR_OK);
     cluster_boot_all(c); /* on a disk that works again */
-    assert_true(cluster_await_agreement(c, 5 * SECOND));
+    assert_true(cluster_await_convergence(c, 5 * SECOND));
     rig_end(c);
 }
 
-static void a_node_whose_disk_failed_answers_what_waits_and_ends(void **ctx)
+static void a_node_whose_disk_failed_replies_what_waits_and_ends(void **ctx)
 {
     (void)ctx;
     fail_disk_of(0);
@@ -313,15 +313,15 @@ static void between_failure_and_end_a_node_takes_nothing_on(void **ctx)
     uint32_t leader;
     struct cluster *c = start(&leader);
     struct node *n = sim_process_node(cluster_host(c, leader));
-    const struct why why = {"fdatasync failed"};
-    node_disk_failed(n, ERR_IO, &why);
+    const struct errmsg errmsg = {"fdatasync failed"};
+    node_on_disk_failed(n, ERR_IO, &errmsg);
     assert_int_equal(raft_role(node_raft(n)) == RAFT_LEADER, false);
-    struct answer write, read;
+    struct reply write, read;
     rig_ask(c, leader, "propose", set, &write);
     rig_ask(c, leader, "query", get, &read);
     node_round_end(n);
-    assert_refused(write, ERR_SHUTDOWN);
-    assert_refused(read, ERR_SHUTDOWN);
+    assert_rejected(write, ERR_SHUTDOWN);
+    assert_rejected(read, ERR_SHUTDOWN);
     assert_true(cluster_run(c, SECOND));
     assert_true(sim_process_down(cluster_host(c, leader)));
     rig_end(c);
@@ -330,14 +330,14 @@ static void between_failure_and_end_a_node_takes_nothing_on(void **ctx)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(where_all_disks_are_full_commands_are_refused_and_nothing_else),
+        cmocka_unit_test(where_all_disks_are_full_commands_are_rejected_and_nothing_else),
         cmocka_unit_test(a_leader_with_a_full_disk_hands_over_to_a_node_that_has_room),
         cmocka_unit_test(a_disk_that_is_full_for_a_moment_moves_no_leadership),
         cmocka_unit_test(one_that_does_not_take_over_is_asked_ever_more_rarely),
-        cmocka_unit_test(a_node_with_a_full_disk_refuses_at_the_door_what_it_could_not_answer),
-        cmocka_unit_test(a_refusal_goes_to_the_node_that_forwarded_and_to_no_other),
+        cmocka_unit_test(a_node_with_a_full_disk_rejects_at_the_door_what_it_could_not_reply),
+        cmocka_unit_test(a_rejection_goes_to_the_node_that_forwarded_and_to_no_other),
         cmocka_unit_test(a_full_disk_of_one_follower_holds_up_nobody),
-        cmocka_unit_test(a_node_whose_disk_failed_answers_what_waits_and_ends),
+        cmocka_unit_test(a_node_whose_disk_failed_replies_what_waits_and_ends),
         cmocka_unit_test(between_failure_and_end_a_node_takes_nothing_on),
     };
     return cmocka_run_group_tests_name("node/disk_trouble", tests, NULL, NULL);

@@ -31,13 +31,13 @@ static struct cluster *start_ahead_of_the_hook(void)
     o.scripts_count = 1;
     o.script_limits.commits_max = COMMITS_MAX;
     struct cluster *c = rig_start_with(&o);
-    static struct answer a[COMMANDS];
+    static struct reply a[COMMANDS];
     for (int i = 0; i < COMMANDS; i++) {
         rig_ask(c, 0, "propose", "[\"kv\",\"set\",{\"key\":\"k\",\"value\":1}]", &a[i]);
         assert_true(cluster_run(c, MS / 2));
     }
     rig_await(c, &a[COMMANDS - 1], SECOND);
-    for (int i = 0; i < 100 && node_of(c, 0)->feed.active; i++) {
+    for (int i = 0; i < 100 && node_of(c, 0)->commit_feed.active; i++) {
         assert_true(cluster_run(c, MS)); /* the queue has just been asked to be filled */
     }
     return c;
@@ -59,11 +59,12 @@ static void a_slow_hook_holds_the_feed_back_and_misses_nothing(void **ctx)
     (void)ctx;
     struct cluster *c = start_ahead_of_the_hook();
     const struct node *n = node_of(c, 0);
-    assert_false(n->feed.active); /* the queue is full: the node waits to be asked */
-    assert_in_range(n->feed.next, 1, COMMANDS / 2);
-    assert_null(log_cache_at(&n->log, n->feed.next)); /* from here on it is only on the disk */
+    assert_false(n->commit_feed.active); /* the queue is full: the node waits to be asked */
+    assert_in_range(n->commit_feed.next, 1, COMMANDS / 2);
+    assert_null(
+        log_cache_at(&n->log, n->commit_feed.next)); /* from here on it is only on the disk */
     assert_true(cluster_run(c, COMMANDS * 8 * MS));
-    assert_int_equal(n->feed.next, n->apply.last_applied + 1);
+    assert_int_equal(n->commit_feed.next, n->apply.last_applied + 1);
     assert_true(told(c) >= COMMANDS);
     rig_end(c);
 }
@@ -76,16 +77,16 @@ static void a_read_that_failed_is_tried_again_and_nothing_is_missed(void **ctx)
     for (int times = 0; times < 3; times++) {
         sim_fs_fail(sim_process_disk(cluster_host(c, 0)), SIM_FS_READ, 1, ERR_IO);
         assert_true(cluster_run(c, 100 * MS));
-        assert_true(n->feed.failing);
+        assert_true(n->commit_feed.failing);
         uint64_t before = told(c);
         assert_true(cluster_run(c, 500 * MS)); /* no hurry: a bad disk is not hammered on */
         assert_int_equal(told(c), before);
         assert_true(cluster_run(c, 500 * MS));
-        assert_false(n->feed.failing);
+        assert_false(n->commit_feed.failing);
         assert_true(told(c) > before);
     }
     assert_true(cluster_run(c, COMMANDS * 8 * MS));
-    assert_int_equal(n->feed.next, n->apply.last_applied + 1);
+    assert_int_equal(n->commit_feed.next, n->apply.last_applied + 1);
     assert_true(told(c) >= COMMANDS);
     /* The node is none the worse for it. */
     assert_int_equal(rig_call(c, 0, "propose", "[\"kv\",\"set\",{\"key\":\"k\",\"value\":2}]").err,
@@ -99,11 +100,11 @@ static void a_retry_that_nobody_waits_for_wakes_nobody(void **ctx)
     (void)ctx;
     struct cluster *c = start_ahead_of_the_hook();
     struct node *n = node_of(c, 0);
-    n->feed.active = true;
-    n->feed.failing = true;
-    n->feed.retry_us = node_now(n);
+    n->commit_feed.active = true;
+    n->commit_feed.failing = true;
+    n->commit_feed.retry_us = node_now(n);
     assert_true(node_deadline(n) <= node_now(n));
-    feed_tick(n, node_now(n));
+    commit_feed_tick(n, node_now(n));
     assert_true(node_deadline(n) > node_now(n));
     rig_end(c);
 }

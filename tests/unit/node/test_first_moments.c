@@ -16,7 +16,7 @@ static struct cluster *boot(uint64_t seed)
     }
     cluster_boot_all(c);
     assert_true(cluster_run(c, 20 * MS)); /* all processes are up; nobody leads yet */
-    assert_int_equal(cluster_leader(c), CLUSTER_NOBODY);
+    assert_int_equal(cluster_leader(c), CLUSTER_NO_HOST);
     cluster_heal(c);
     return c;
 }
@@ -31,7 +31,7 @@ static void a_new_cluster_has_a_leader_at_once(void **ctx)
         o.raft.election_max_us = 11 * SECOND;
         struct cluster *c = cluster_new(&o);
         cluster_boot_all(c);
-        assert_int_not_equal(cluster_await_leader(c, SECOND), CLUSTER_NOBODY);
+        assert_int_not_equal(cluster_await_leader(c, SECOND), CLUSTER_NO_HOST);
         rig_end(c);
     }
 }
@@ -42,7 +42,7 @@ static void reads_and_commands_that_wait_for_the_first_leader_find_the_machine(v
     (void)ctx;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
         struct cluster *c = boot(seed);
-        struct answer reads[3], by_lease[3], writes[3];
+        struct reply reads[3], by_lease[3], writes[3];
         for (uint32_t i = 0; i < 3; i++) {
             rig_ask(c, i, "query", get, &reads[i]);
             rig_ask(c, i, "query", get_by_lease, &by_lease[i]);
@@ -66,10 +66,10 @@ static void reads_find_the_machine_from_the_first_leaders_first_moment_on(void *
     (void)ctx;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
         struct cluster *c = boot(seed);
-        while (cluster_leader(c) == CLUSTER_NOBODY) {
+        while (cluster_leader(c) == CLUSTER_NO_HOST) {
             assert_true(cluster_run(c, 100));
         }
-        static struct answer a[3 * 40];
+        static struct reply a[3 * 40];
         for (int i = 0; i < 40; i++) {
             for (uint32_t host = 0; host < 3; host++) {
                 rig_ask(c, host, "query", i % 2 == 0 ? get : get_by_lease, &a[3 * i + (int)host]);
@@ -94,10 +94,10 @@ static void a_machine_that_does_not_install_holds_up_nothing(void **ctx)
     o.kv_source = source;
     o.kv_source_size = sizeof source - 1;
     struct cluster *c = rig_start_with(&o);
-    struct answer a = rig_call(c, cluster_leader(c), "query", get);
-    assert_refused(a, ERR_NOT_FOUND);
+    struct reply a = rig_call(c, cluster_leader(c), "query", get);
+    assert_rejected(a, ERR_NOT_FOUND);
     assert_non_null(strstr(a.message, "no machine is named"));
-    struct answer barrier = rig_call(c, cluster_leader(c), "barrier", "[]");
+    struct reply barrier = rig_call(c, cluster_leader(c), "barrier", "[]");
     assert_int_equal(barrier.err, ERR_OK);
     rig_end(c);
 }
@@ -107,14 +107,14 @@ static void a_submitted_command_goes_behind_the_machine_too(void **ctx)
 {
     (void)ctx;
     struct cluster *c = boot(3);
-    while (cluster_leader(c) == CLUSTER_NOBODY) {
+    while (cluster_leader(c) == CLUSTER_NO_HOST) {
         assert_true(world_step(cluster_world(c), UINT64_MAX));
     }
     struct node *n = sim_process_node(cluster_host(c, cluster_leader(c)));
     struct raft_pos at;
     assert_int_equal(node_submit(n, bytes_of_string("first"), &at), ERR_OK);
     assert_int_equal(at.index, 3); /* the term's first entry, the machine, the command */
-    sim_process_disturbed(cluster_host(c, cluster_leader(c)));
+    sim_process_after_event(cluster_host(c, cluster_leader(c)));
     assert_true(cluster_run(c, SECOND));
     rig_end(c);
 }

@@ -46,7 +46,7 @@ static void parameters_are_held_against_their_method(void **ctx)
         {"transfer", "[]", ERR_NOT_FOUND, "no such voter"},
     };
     for (size_t i = 0; i < sizeof cases / sizeof cases[0]; i++) {
-        struct answer a = rig_call(c, 0, cases[i].method, cases[i].params);
+        struct reply a = rig_call(c, 0, cases[i].method, cases[i].params);
         if (a.err != cases[i].err || strstr(a.message, cases[i].says) == NULL) {
             print_error("%s %s: %s, %s\n", cases[i].method, cases[i].params, err_name(a.err),
                         a.message);
@@ -183,13 +183,13 @@ static void who_guesses_a_token_writes_nothing(void **ctx)
     (void)ctx;
     struct cluster *c = rig_start(3);
     struct node *n = sim_process_node(cluster_host(c, cluster_leader(c)));
-    raft_index last = node_last(n).index;
+    raft_index last = node_last_pos(n).index;
     for (uint32_t host = 0; host < 3; host++) {
-        struct answer a = rig_call(c, host, "members_join", "[\"a guess\",7,\"10.0.0.9:7118\"]");
-        assert_refused(a, ERR_DENIED);
+        struct reply a = rig_call(c, host, "members_join", "[\"a guess\",7,\"10.0.0.9:7118\"]");
+        assert_rejected(a, ERR_DENIED);
         assert_non_null(strstr(a.message, "moonkeeper invite"));
     }
-    assert_int_equal(node_last(n).index, last);
+    assert_int_equal(node_last_pos(n).index, last);
     rig_end(c);
 }
 
@@ -202,7 +202,7 @@ static void no_more_calls_wait_than_were_allowed(void **ctx)
         cluster_isolate(c, i);
     }
     enum { PENDING_MAX = 65536, EXCESS = 3 };
-    static struct answer a[PENDING_MAX + EXCESS];
+    static struct reply a[PENDING_MAX + EXCESS];
     for (int i = 0; i < PENDING_MAX + EXCESS; i++) { /* all with one key: they count as well */
         rig_ask(c, leader, "propose",
                 "[\"kv\",\"set\",{\"key\":\"a\",\"value\":1},{\"id\":1,\"timeout_ms\":100}]",
@@ -225,21 +225,21 @@ static void no_cluster_is_founded_with_one_id_for_two(void **ctx)
 {
     (void)ctx;
     struct cluster_options o = cluster_defaults(1);
-    o.founding = true;
+    o.bootstrap = true;
     struct cluster *c = cluster_new(&o);
     sim_process_boot(cluster_host(c, 0));
     assert_true(cluster_run(c, SECOND));
     struct node *n = sim_process_node(cluster_host(c, 0));
-    struct node_peer peer = {.id = 77, .founders = n->founding.founders};
+    struct node_peer peer = {.id = 77, .bootstrap_hash = n->bootstrap.bootstrap_hash};
     struct buffer none = {0};
     for (uint32_t i = 1; i < 3; i++) {
-        peer.name = n->founding.first.at[i].name;
-        assert_false(node_met(n, &peer, &none));
+        peer.name = n->bootstrap.initial.at[i].name;
+        assert_false(node_on_new_peer(n, &peer, &none));
     }
-    assert_non_null(strstr(node_waits(n), peer.name)); /* it waits for another one */
+    assert_non_null(strstr(node_wait_reason(n), peer.name)); /* it waits for another one */
     peer.id = 78;
-    assert_false(node_met(n, &peer, &none));
-    assert_null(node_waits(n));
+    assert_false(node_on_new_peer(n, &peer, &none));
+    assert_null(node_wait_reason(n));
     rig_end(c);
 }
 

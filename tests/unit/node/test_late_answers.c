@@ -20,7 +20,7 @@ static void await_applied(struct cluster *c, uint32_t host, raft_index index)
  * then the follower is another process, which waits for the answer to a question of its own, and x
  * has changed. Found by the swarm: the late answer was taken for the new one, and the read was
  * stale. */
-static void an_answer_to_a_predecessor_answers_nothing(void **ctx)
+static void an_reply_to_a_predecessor_replies_nothing(void **ctx)
 {
     (void)ctx;
     struct cluster_options o = cluster_defaults(3);
@@ -36,17 +36,17 @@ static void an_answer_to_a_predecessor_answers_nothing(void **ctx)
     raft_index first = node_last_applied(sim_process_node(cluster_host(c, leader)));
 
     path->latency = (struct sim_span){.min_us = 140 * MS, .max_us = 140 * MS + 1};
-    struct answer to_predecessor;
+    struct reply to_predecessor;
     rig_ask(c, follower, "query", get_x, &to_predecessor);
     assert_true(cluster_run(c, 8 * MS)); /* asked, and answered */
     *path = sound;
-    sim_process_end(cluster_host(c, follower), SIM_END_CRASH);
+    sim_process_terminate(cluster_host(c, follower), SIM_END_CRASH);
     await_applied(c, follower, first);
 
     path->loss = 1;
     assert_int_equal(
         rig_call(c, leader, "propose", "[\"kv\",\"set\",{\"key\":\"x\",\"value\":2}]").err, ERR_OK);
-    struct answer to_successor;
+    struct reply to_successor;
     rig_ask(c, follower, "query", get_x, &to_successor);
     assert_true(cluster_run(c, 100 * MS));
     assert_int_equal(to_successor.count, 0);
@@ -74,7 +74,7 @@ static void a_change_behind_a_snapshot_is_not_called_undone(void **ctx)
     uint32_t leader = cluster_leader(c);
     lose_acknowledgements(c, (leader + 1) % 3, leader);
     lose_acknowledgements(c, (leader + 2) % 3, leader);
-    struct answer a;
+    struct reply a;
     rig_ask(c, leader, "members_add", "[\"n9\",\"n9:1\",60000]", &a);
     assert_true(cluster_run(c, 20 * MS));
     cluster_isolate(c, leader);
@@ -92,7 +92,7 @@ static void a_change_behind_a_snapshot_is_not_called_undone(void **ctx)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(an_answer_to_a_predecessor_answers_nothing),
+        cmocka_unit_test(an_reply_to_a_predecessor_replies_nothing),
         cmocka_unit_test(a_change_behind_a_snapshot_is_not_called_undone),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

@@ -5,7 +5,7 @@
 
 #include "rig.h"
 
-static uint64_t field(const struct answer *a, const char *name)
+static uint64_t field(const struct reply *a, const char *name)
 {
     char key[32];
     snprintf(key, sizeof key, "\"%s\":", name);
@@ -16,7 +16,7 @@ static uint64_t field(const struct answer *a, const char *name)
 }
 
 /* Until when its holder may work: true time, counted from before it asked. */
-static uint64_t ask_until(struct cluster *c, uint32_t host, const char *params, struct answer *a)
+static uint64_t ask_until(struct cluster *c, uint32_t host, const char *params, struct reply *a)
 {
     uint64_t asked_us = world_now_us(cluster_world(c));
     *a = rig_call(c, host, "lead", params);
@@ -28,7 +28,7 @@ static uint64_t ask_until(struct cluster *c, uint32_t host, const char *params, 
 static uint64_t await_other(struct cluster *c, uint32_t old)
 {
     uint64_t end_us = world_now_us(cluster_world(c)) + 5 * SECOND;
-    while (cluster_leader(c) == old || cluster_leader(c) == CLUSTER_NOBODY) {
+    while (cluster_leader(c) == old || cluster_leader(c) == CLUSTER_NO_HOST) {
         assert_true(world_step(cluster_world(c), end_us));
     }
     return world_now_us(cluster_world(c));
@@ -39,18 +39,18 @@ static void only_the_leader_lends(void **ctx)
     (void)ctx;
     struct cluster *c = rig_start(3);
     uint32_t leader = cluster_leader(c);
-    struct answer a;
+    struct reply a;
     assert_true(ask_until(c, leader, "[1]", &a) > world_now_us(cluster_world(c)));
     assert_true(field(&a, "token") > 0);
     assert_int_equal(field(&a, "ending"), 0);
     assert_int_equal(ask_until(c, (leader + 1) % 3, "[1]", &a), 0);
     assert_int_equal(field(&a, "token"), 0);
-    assert_refused(rig_call(c, leader, "lead", "[]"), ERR_INVALID);
-    assert_refused(rig_call(c, leader, "lead", "[0]"), ERR_INVALID);
+    assert_rejected(rig_call(c, leader, "lead", "[]"), ERR_INVALID);
+    assert_rejected(rig_call(c, leader, "lead", "[0]"), ERR_INVALID);
     rig_end(c);
 }
 
-static void more_holders_than_there_is_room_for_are_refused(void **ctx)
+static void more_holders_than_there_is_room_for_are_rejected(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(1);
@@ -59,7 +59,7 @@ static void more_holders_than_there_is_room_for_are_refused(void **ctx)
     enum err err = ERR_OK;
     for (int i = 1; i <= 100 && err == ERR_OK; i++) {
         snprintf(params, sizeof params, "[%d]", i);
-        struct answer a = rig_call(c, 0, "lead", params);
+        struct reply a = rig_call(c, 0, "lead", params);
         err = a.err;
         lent += err == ERR_OK;
     }
@@ -76,12 +76,12 @@ static void a_death_is_not_certified_before_what_was_lent_is_over(void **ctx)
     for (int round = 0; round < 2; round++) {
         struct cluster *c = rig_start(3);
         uint32_t leader = cluster_leader(c);
-        struct answer a;
+        struct reply a;
         uint64_t until_us = ask_until(c, leader, "[1]", &a);
         if (round == 1) {
             ask_until(c, leader, "[1,\"done\"]", &a);
         }
-        sim_process_end(cluster_host(c, leader), SIM_END_CRASH);
+        sim_process_terminate(cluster_host(c, leader), SIM_END_CRASH);
         uint64_t other_us = await_other(c, leader);
         if (round == 0) {
             assert_true(other_us > until_us);
@@ -99,7 +99,7 @@ static void a_hand_over_waits_for_its_holders(void **ctx)
     struct cluster *c = rig_start(3);
     struct world *w = cluster_world(c);
     uint32_t leader = cluster_leader(c);
-    struct answer a, transfer;
+    struct reply a, transfer;
     uint64_t until_us = ask_until(c, leader, "[1]", &a);
     rig_ask(c, leader, "transfer", "[null,5000]", &transfer);
     for (int i = 0; i < 40; i++) { /* it stops, and asks meanwhile: a second and more */
@@ -122,7 +122,7 @@ static void a_hand_over_does_not_wait_for_one_that_is_gone(void **ctx)
     (void)ctx;
     struct cluster *c = rig_start(3);
     uint32_t leader = cluster_leader(c);
-    struct answer a, transfer;
+    struct reply a, transfer;
     uint64_t until_us = ask_until(c, leader, "[1]", &a);
     rig_ask(c, leader, "transfer", "[null,5000]", &transfer);
     rig_await(c, &transfer, SECOND);
@@ -138,7 +138,7 @@ static void a_hand_over_that_fails_leaves_the_holders_at_work(void **ctx)
     (void)ctx;
     struct cluster *c = rig_start(3);
     uint32_t leader = cluster_leader(c);
-    struct answer a, transfer;
+    struct reply a, transfer;
     ask_until(c, leader, "[1]", &a);
     rig_ask(c, leader, "transfer", "[null,100]", &transfer);
     while (transfer.count == 0) { /* it does not stop */
@@ -159,16 +159,16 @@ static void a_leader_whose_lease_has_lapsed_is_none(void **ctx)
     struct cluster *c = rig_start(3);
     uint32_t leader = cluster_leader(c);
     const struct node *n = sim_process_node(cluster_host(c, leader));
-    assert_true(node_leads(n));
+    assert_true(node_has_lease(n));
     sim_process_pause(cluster_host(c, (leader + 1) % 3));
     sim_process_pause(cluster_host(c, (leader + 2) % 3));
     unsigned lapsed = 0;
     while (raft_role(node_raft(n)) == RAFT_LEADER) {
         assert_true(world_step(cluster_world(c), UINT64_MAX));
-        lapsed += raft_role(node_raft(n)) == RAFT_LEADER && !node_leads(n);
+        lapsed += raft_role(node_raft(n)) == RAFT_LEADER && !node_has_lease(n);
     }
     assert_true(lapsed > 0);
-    assert_false(node_leads(n));
+    assert_false(node_has_lease(n));
     sim_process_resume(cluster_host(c, (leader + 1) % 3));
     sim_process_resume(cluster_host(c, (leader + 2) % 3));
     rig_end(c);
@@ -179,7 +179,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(a_leader_whose_lease_has_lapsed_is_none),
         cmocka_unit_test(only_the_leader_lends),
-        cmocka_unit_test(more_holders_than_there_is_room_for_are_refused),
+        cmocka_unit_test(more_holders_than_there_is_room_for_are_rejected),
         cmocka_unit_test(a_death_is_not_certified_before_what_was_lent_is_over),
         cmocka_unit_test(a_hand_over_waits_for_its_holders),
         cmocka_unit_test(a_hand_over_does_not_wait_for_one_that_is_gone),

@@ -5,12 +5,12 @@
 
 #include "node/node_internal.h"
 
-static unsigned complaints;
+static unsigned warnings;
 
-static void count_complaint(void *sink, const char *line, size_t size_bytes)
+static void count_warning(void *sink, const char *line, size_t size_bytes)
 {
     (void)sink, (void)size_bytes;
-    complaints += strstr(line, "could not say when to wake it") != NULL;
+    warnings += strstr(line, "could not say when to wake it") != NULL;
 }
 
 static int64_t no_time(void *clock)
@@ -36,28 +36,26 @@ static void a_machine_that_fails_to_say_is_not_asked_with_every_entry(void **ctx
 {
     (void)ctx;
     struct cluster *c = rig_start(1);
-    const struct log log = {.format = LOG_LOGFMT,
-                            .level = LOG_LEVEL_WARN,
-                            .wall_ms = no_time,
-                            .write = count_complaint};
+    const struct log log = {
+        .format = LOG_LOGFMT, .level = LOG_LEVEL_WARN, .wall_ms = no_time, .write = count_warning};
     struct node *n = sim_process_node(cluster_host(c, 0));
     n->ports.log = &log;
-    complaints = 0;
+    warnings = 0;
     assert_int_equal(rig_call(c, 0, "load", SOURCE("1", "error('x')")).err, ERR_OK);
     apply_entries(c, 50);
-    assert_int_equal(complaints, 1);
+    assert_int_equal(warnings, 1);
     assert_true(cluster_run(c, 15 * SECOND)); /* once more, after ten */
     apply_entries(c, 50);
-    assert_int_equal(complaints, 2);
+    assert_int_equal(warnings, 2);
     /* Its next version is asked at once. */
     assert_int_equal(rig_call(c, 0, "load", SOURCE("2", "return 'soon'")).err, ERR_OK);
     apply_entries(c, 50);
-    assert_int_equal(complaints, 3);
+    assert_int_equal(warnings, 3);
     assert_int_equal(rig_call(c, 0, "load", SOURCE("3", "return 1000")).err, ERR_OK);
     raft_index before = raft_last_index(node_raft(n));
     assert_true(cluster_run(c, 1500 * MS));
     assert_true(raft_last_index(node_raft(n)) > before);
-    assert_int_equal(complaints, 3);
+    assert_int_equal(warnings, 3);
     rig_end(c);
 }
 
@@ -84,8 +82,8 @@ static void a_machine_that_is_always_due_leaves_time_to_others(void **ctx)
     char command[400];
     snprintf(command, sizeof command, "[\"%064d\",\"wake\"]", 1);
     rig_call(c, 0, "propose", command);
-    assert_refused(rig_call(c, 0, "propose", "[\"nobody\",\"wake\"]"), ERR_NOT_FOUND);
-    assert_int_equal(n->machine_timers.rests_count, 1);
+    assert_rejected(rig_call(c, 0, "propose", "[\"nobody\",\"wake\"]"), ERR_NOT_FOUND);
+    assert_int_equal(n->machine_timers.throttles_count, 1);
     rig_end(c);
 }
 

@@ -8,12 +8,12 @@ static void a_promise_is_read_back_as_it_was_written(void **ctx)
     (void)ctx;
     static struct guardian_page page;
     struct raft_promise read;
-    assert_true(page_read_promise(&page, &read)); /* none is known to be none */
+    assert_true(guardian_page_read_promise(&page, &read)); /* none is known to be none */
     assert_int_equal(read.leader, 0);
     struct raft_promise written = {.leader = 3, .term = 9, .until_us = 77};
     written.incarnation.hash[31] = 5;
-    page_write_promise(&page, &written);
-    assert_true(page_read_promise(&page, &read));
+    guardian_page_write_promise(&page, &written);
+    assert_true(guardian_page_read_promise(&page, &read));
     assert_memory_equal(&read, &written, sizeof read);
 }
 
@@ -21,12 +21,14 @@ static void a_promise_torn_in_writing_is_unknown_until_the_next(void **ctx)
 {
     (void)ctx;
     static struct guardian_page page;
-    page_write_promise(&page, &(struct raft_promise){.leader = 3, .term = 9, .until_us = 77});
+    guardian_page_write_promise(&page,
+                                &(struct raft_promise){.leader = 3, .term = 9, .until_us = 77});
     atomic_fetch_add(&page.promise_seq, 1); /* killed in the middle */
     struct raft_promise read;
-    assert_false(page_read_promise(&page, &read));
-    page_write_promise(&page, &(struct raft_promise){.leader = 4, .term = 10, .until_us = 99});
-    assert_true(page_read_promise(&page, &read));
+    assert_false(guardian_page_read_promise(&page, &read));
+    guardian_page_write_promise(&page,
+                                &(struct raft_promise){.leader = 4, .term = 10, .until_us = 99});
+    assert_true(guardian_page_read_promise(&page, &read));
     assert_int_equal(read.leader, 4);
 }
 
@@ -59,8 +61,8 @@ static struct node *open_node(struct host *h, const struct entropy_port *entropy
                                      .disk = &h->executor.port,
                                      .page = &h->page};
     struct node *n = NULL;
-    struct why why = {""};
-    assert_int_equal(node_open(&options, &ports, &n, &why), ERR_OK);
+    struct errmsg errmsg = {""};
+    assert_int_equal(node_open(&options, &ports, &n, &errmsg), ERR_OK);
     return n;
 }
 

@@ -28,7 +28,7 @@ static void receive(struct node *n, raft_id from, const char *text)
 }
 
 /* Two nodes that take each other for the leader would send it to and fro. */
-static void what_only_the_leader_answers_goes_one_step_and_no_further(void **ctx)
+static void what_only_the_leader_replies_goes_one_step_and_no_further(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(3);
@@ -44,11 +44,11 @@ static void what_only_the_leader_answers_goes_one_step_and_no_further(void **ctx
     for (size_t i = 0; i < sizeof requests / sizeof requests[0]; i++) {
         uint64_t onward = sent(c, asked, leader), back = sent(c, asked, asking);
         receive(n, node_id(node_of(c, asking)), requests[i]);
-        sim_process_disturbed(cluster_host(c, asked));
+        sim_process_after_event(cluster_host(c, asked));
         assert_true(cluster_run(c, 200 * MS));
         assert_int_equal(sent(c, asked, leader), onward);
         assert_int_equal(sent(c, asked, asking), back + 1); /* it is told to ask somebody else */
-        assert_true(TAILQ_EMPTY(&n->relay.waiting));
+        assert_true(TAILQ_EMPTY(&n->peer_rpc.waiting));
     }
     assert_int_equal(cluster_leader(c), leader);
     rig_end(c);
@@ -62,7 +62,7 @@ static void a_command_forwarded_to_a_follower_ends_there(void **ctx)
     uint32_t leader = cluster_leader(c), asked = (leader + 1) % 3, asking = (leader + 2) % 3;
     struct node *n = node_of(c, asked);
     struct buffer entry = {0}, frame = {0};
-    node_opaque_body(bytes_of_string("x"), &entry);
+    node_test_entry_encode(bytes_of_string("x"), &entry);
     write_array(&frame, 3);
     write_u64(&frame, 2);
     write_text(&frame, "append");
@@ -73,7 +73,7 @@ static void a_command_forwarded_to_a_follower_ends_there(void **ctx)
     uint64_t before = sent(c, asked, leader) + sent(c, asked, asking);
     raft_index last = raft_last_index(node_raft(node_of(c, leader)));
     node_receive(n, node_id(node_of(c, asking)), incarnation, received);
-    sim_process_disturbed(cluster_host(c, asked));
+    sim_process_after_event(cluster_host(c, asked));
     assert_true(cluster_run(c, SECOND));
     assert_int_equal(n->proposals.forwarded_count, 0);
     assert_int_equal(sent(c, asked, leader) + sent(c, asked, asking), before);
@@ -86,13 +86,13 @@ static void a_command_forwarded_to_a_follower_ends_there(void **ctx)
 
 /* Any number of reads: one question to the leader is under way, and a leader that does not answer
  * is not asked faster for it. */
-static void reads_at_a_follower_ask_one_question_at_a_time(void **ctx)
+static void reads_at_a_follower_ask_one_query_at_a_time(void **ctx)
 {
     (void)ctx;
     enum { READS = 1000 };
     struct cluster *c = rig_start(3);
     uint32_t leader = cluster_leader(c), asked = (leader + 1) % 3;
-    static struct answer a[READS];
+    static struct reply a[READS];
     const char *get = "[\"kv\",\"get\",{\"key\":\"k\"},{\"timeout_ms\":9000}]";
     uint64_t before = sent(c, asked, leader);
     for (int i = 0; i < READS; i++) {
@@ -124,9 +124,9 @@ static void reads_at_a_follower_ask_one_question_at_a_time(void **ctx)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(what_only_the_leader_answers_goes_one_step_and_no_further),
+        cmocka_unit_test(what_only_the_leader_replies_goes_one_step_and_no_further),
         cmocka_unit_test(a_command_forwarded_to_a_follower_ends_there),
-        cmocka_unit_test(reads_at_a_follower_ask_one_question_at_a_time),
+        cmocka_unit_test(reads_at_a_follower_ask_one_query_at_a_time),
     };
     return cmocka_run_group_tests_name("node/relay", tests, NULL, NULL);
 }

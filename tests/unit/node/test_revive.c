@@ -10,12 +10,12 @@
 
 #include <cmocka.h>
 
+#include "auth/permissions.h"
 #include "base/alloc.h"
 #include "base/rng.h"
 #include "lua/embed.h"
 #include "node/node_internal.h"
-#include "node/revive.h"
-#include "rights/rights.h"
+#include "node/restore.h"
 #include "sim/sim_fs.h"
 #include "store/inline_disk.h"
 #include "store/inspect.h"
@@ -32,7 +32,7 @@ struct bench {
     struct entropy_port entropy;
     struct clock_port clock;
     int64_t wall_ms;
-    struct revive r;
+    struct restore_env r;
 };
 
 static void fill(void *ctx, void *out, size_t size)
@@ -61,7 +61,8 @@ static void begin(struct bench *b, uint64_t seed)
     b->entropy = (struct entropy_port){.ctx = &b->rng, .fill = fill};
     b->clock = (struct clock_port){.ctx = b, .now_us = now_us, .wall_ms = wall_ms};
     b->wall_ms = WRITTEN_MS;
-    b->r = (struct revive){.fs = sim_fs_port(b->disk), .entropy = &b->entropy, .clock = &b->clock};
+    b->r = (struct restore_env){
+        .fs = sim_fs_port(b->disk), .entropy = &b->entropy, .clock = &b->clock};
 }
 
 static void end(struct bench *b)
@@ -77,11 +78,11 @@ static void on_durable(void *ctx, uint64_t write_seq, struct store_pos last)
     *(struct store_pos *)ctx = last;
 }
 
-static void on_failed(void *ctx, enum err err, const struct why *why)
+static void on_failed(void *ctx, enum err err, const struct errmsg *errmsg)
 {
     (void)ctx;
     (void)err;
-    fail_msg("%s", why->text);
+    fail_msg("%s", errmsg->text);
 }
 
 static void take_machine(struct entry *e, const char *file)
@@ -94,7 +95,8 @@ static void take_machine(struct entry *e, const char *file)
 static struct slice body_of(uint32_t i)
 {
     struct buffer body = {0}, payload = {0};
-    struct entry e = {.kind = ENTRY_NOOP, .elapsed_ms = i, .wall_ms = WRITTEN_MS - COMMANDS + i};
+    struct entry e = {
+        .kind = ENTRY_NOOP, .cluster_time_ms = i, .wall_ms = WRITTEN_MS - COMMANDS + i};
     char text[40] = "";
     if (i == 2) {
         take_machine(&e, "moonkeeper/machines/kv.sm.lua");
@@ -102,7 +104,7 @@ static struct slice body_of(uint32_t i)
         take_machine(&e, "moonkeeper/machines/users.sm.lua");
     } else if (i == 4) {
         e.kind = ENTRY_COMMAND;
-        e.machine = bytes_of_string(RIGHTS_USERS_MACHINE);
+        e.machine = bytes_of_string(AUTH_USERS_MACHINE);
         write_array(&payload, 2);
         write_text(&payload, "add");
         write_map(&payload, 3);
@@ -134,8 +136,8 @@ static struct store *found(struct bench *b, uint32_t first, struct inline_disk *
 {
     struct store *store;
     struct store_recovered recovered;
-    struct why why = {""};
-    struct buffer founding = {0};
+    struct errmsg errmsg = {""};
+    struct buffer bootstrap = {0};
     struct membership members = {.count = 0};
     for (uint32_t id = first; id <= MEMBERS; id++) {
         struct membership_member *m = &members.at[members.count++];
@@ -143,7 +145,7 @@ static struct store *found(struct bench *b, uint32_t first, struct inline_disk *
         snprintf(m->name, sizeof m->name, "n%u", id);
         snprintf(m->address, sizeof m->address, "10.0.0.%u:7118", id);
     }
-    membership_encode(&members, &founding);
+    membership_encode(&members, &bootstrap);
     inline_disk_init(disk);
     const struct store_options options = {.fs = b->r.fs,
                                           .disk = &disk->port,
@@ -151,14 +153,14 @@ static struct store *found(struct bench *b, uint32_t first, struct inline_disk *
                                           .segment_bytes = SEGMENT_BYTES,
                                           .node_id = SURVIVOR,
                                           .cluster_id = CLUSTER,
-                                          .founding = buffer_bytes(&founding),
+                                          .bootstrap = buffer_bytes(&bootstrap),
                                           .cluster_name = "demo",
                                           .node_name = "n3",
                                           .ctx = last,
                                           .durable = on_durable,
                                           .failed = on_failed};
-    assert_int_equal(store_open(&options, &store, &recovered, &why), ERR_OK);
-    buffer_close(&founding);
+    assert_int_equal(store_open(&options, &store, &recovered, &errmsg), ERR_OK);
+    buffer_close(&bootstrap);
     return store;
 }
 
@@ -191,7 +193,7 @@ static void leave_survivor(struct bench *b)
 
 struct started {
     enum err err;
-    struct why why;
+    struct errmsg errmsg;
     uint64_t cluster_id;
     uint64_t id;
     struct raft_pos last;
@@ -223,11 +225,11 @@ static struct started start_node(struct bench *b)
                                                   .append_entries_max = 1,
                                                   .uncommitted_bytes_max = 1}};
     inline_disk_init(&disk);
-    s.err = node_open(&options, &ports, &n, &s.why);
+    s.err = node_open(&options, &ports, &n, &s.errmsg);
     if (s.err == ERR_OK) {
         s.cluster_id = n->cluster_id;
         s.id = n->id;
-        s.last = node_last(n);
+        s.last = node_last_pos(n);
         s.term = raft_current_term(n->raft);
         s.hash = state_hash(n->state);
         s.keys = state_count(n->state);
@@ -241,10 +243,10 @@ static struct started start_node(struct bench *b)
 
 static void assert_revived(const struct started *s, uint64_t times)
 {
-    assert_string_equal(s->why.text, "");
+    assert_string_equal(s->errmsg.text, "");
     assert_int_equal(s->err, ERR_OK);
     assert_true(s->cluster_id != 0 && s->cluster_id != CLUSTER);
-    assert_int_equal(s->last.index, COMMANDS + times * REVIVE_ENTRIES_AHEAD);
+    assert_int_equal(s->last.index, COMMANDS + times * RESTORE_INDEX_GAP);
     assert_true(s->last.term > TERM + 1);
     assert_true(s->term >= s->last.term);
     assert_int_equal(s->members.count, 1);
@@ -254,18 +256,18 @@ static void assert_revived(const struct started *s, uint64_t times)
     assert_true(s->keys >= COMMANDS - 2);
 }
 
-static enum err recover(struct bench *b, struct why *why)
+static enum err recover(struct bench *b, struct errmsg *errmsg)
 {
     struct survivor found;
-    enum err err = revive_look(&b->r, &found, why);
-    return err == ERR_OK ? revive_survivor(&b->r, &found, why) : err;
+    enum err err = restore_inspect(&b->r, &found, errmsg);
+    return err == ERR_OK ? restore_from_survivor(&b->r, &found, errmsg) : err;
 }
 
 static void must_recover(struct bench *b)
 {
-    struct why why = {""};
-    enum err err = recover(b, &why);
-    assert_string_equal(why.text, "");
+    struct errmsg errmsg = {""};
+    enum err err = recover(b, &errmsg);
+    assert_string_equal(errmsg.text, "");
     assert_int_equal(err, ERR_OK);
 }
 
@@ -285,11 +287,11 @@ static void a_survivor_says_what_it_has(void **unused)
     (void)unused;
     struct bench b;
     struct survivor found;
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     begin(&b, 1);
-    assert_int_equal(revive_look(&b.r, &found, &why), ERR_NOT_FOUND);
+    assert_int_equal(restore_inspect(&b.r, &found, &errmsg), ERR_NOT_FOUND);
     leave_survivor(&b);
-    assert_int_equal(revive_look(&b.r, &found, &why), ERR_OK);
+    assert_int_equal(restore_inspect(&b.r, &found, &errmsg), ERR_OK);
     assert_string_equal(found.cluster, "demo");
     assert_string_equal(found.name, "n3");
     assert_int_equal(found.last.index, COMMANDS);
@@ -326,12 +328,12 @@ static void a_second_recovery_before_the_first_start_loses_nothing(void **unused
     (void)unused;
     struct bench b;
     struct survivor found;
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     begin(&b, 1);
     leave_survivor(&b);
     must_recover(&b);
-    assert_int_equal(revive_look(&b.r, &found, &why), ERR_OK);
-    assert_int_equal(found.last.index, COMMANDS + REVIVE_ENTRIES_AHEAD);
+    assert_int_equal(restore_inspect(&b.r, &found, &errmsg), ERR_OK);
+    assert_int_equal(found.last.index, COMMANDS + RESTORE_INDEX_GAP);
     assert_int_equal(found.members.count, 1);
     must_recover(&b);
     struct started s = start_node(&b);
@@ -359,16 +361,16 @@ static void recovery_that_fails_at_any_step_is_finished_by_the_next(void **unuse
     (void)unused;
     struct state_hash hash;
     uint64_t operations = operations_of_recovery(&hash);
-    unsigned refused = 0;
+    unsigned rejected = 0;
     assert_true(operations > 20);
     for (uint64_t n = 0; n < operations; n++) {
         struct bench b;
-        struct why why = {""};
+        struct errmsg errmsg = {""};
         begin(&b, n + 1);
         leave_survivor(&b);
         sim_fs_stop_after(b.disk, n);
-        assert_int_equal(recover(&b, &why), ERR_IO);
-        assert_true(why.text[0] != 0);
+        assert_int_equal(recover(&b, &errmsg), ERR_IO);
+        assert_true(errmsg.text[0] != 0);
         crash(&b, n % 2 != 0);
 
         /* All of the old, all of the new, or no node. */
@@ -376,8 +378,8 @@ static void recovery_that_fails_at_any_step_is_finished_by_the_next(void **unuse
         uint64_t times = 1;
         if (between.err != ERR_OK) {
             assert_int_equal(between.err, ERR_WRONG_CLUSTER);
-            assert_non_null(strstr(between.why.text, "moonkeeper recover"));
-            refused++;
+            assert_non_null(strstr(between.errmsg.text, "moonkeeper recover"));
+            rejected++;
         } else if (between.cluster_id == CLUSTER) {
             assert_int_equal(between.last.index, COMMANDS);
         } else {
@@ -390,7 +392,7 @@ static void recovery_that_fails_at_any_step_is_finished_by_the_next(void **unuse
         assert_true(state_hash_equal(after.hash, hash));
         end(&b);
     }
-    assert_true(refused > 0);
+    assert_true(rejected > 0);
 }
 
 /* ---- a backup ------------------------------------------------------------------------------- */
@@ -410,14 +412,14 @@ static void make_backup(struct bench *b, char name[128])
 }
 
 static enum err restore(struct bench *b, const struct bench *from, const char *name,
-                        struct why *why)
+                        struct errmsg *errmsg)
 {
-    const struct revive_member self = {.cluster = "demo", .name = "n3", .address = "10.0.0.9:1"};
+    const struct restore_member self = {.cluster = "demo", .name = "n3", .address = "10.0.0.9:1"};
     struct snapshot_reader backup;
     struct buffer users = {0};
-    assert_int_equal(snapshot_reader_open(&backup, from->r.fs, name, SNAPSHOT_ANY_CLUSTER, why),
+    assert_int_equal(snapshot_reader_open(&backup, from->r.fs, name, SNAPSHOT_ANY_CLUSTER, errmsg),
                      ERR_OK);
-    enum err err = revive_backup(&b->r, &self, &backup, &users, why);
+    enum err err = restore_from_backup(&b->r, &self, &backup, &users, errmsg);
     snapshot_reader_close(&backup);
     assert_true(err != ERR_OK || strcmp(buffer_text(&users), USER) == 0);
     buffer_close(&users);
@@ -429,22 +431,22 @@ static void a_backup_becomes_a_cluster_in_a_new_directory_only(void **unused)
     (void)unused;
     struct bench from, b;
     char name[128];
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     make_backup(&from, name);
     struct state_hash hash = start_node(&from).hash;
     begin(&b, 2);
-    assert_int_equal(restore(&b, &from, name, &why), ERR_OK);
+    assert_int_equal(restore(&b, &from, name, &errmsg), ERR_OK);
     struct started s = start_node(&b);
     assert_revived(&s, 2);
     assert_string_equal(s.members.at[0].address, "10.0.0.9:1");
     assert_true(state_hash_equal(s.hash, hash));
 
     /* Once more is nothing new; another backup is refused. */
-    assert_int_equal(restore(&b, &from, name, &why), ERR_OK);
+    assert_int_equal(restore(&b, &from, name, &errmsg), ERR_OK);
     assert_int_equal(start_node(&b).cluster_id, s.cluster_id);
     must_recover(&from);
     assert_int_equal(from.r.fs->v->list(from.r.fs->ctx, "snapshot", take_name, name), ERR_OK);
-    assert_int_equal(restore(&b, &from, name, &why), ERR_EXISTS);
+    assert_int_equal(restore(&b, &from, name, &errmsg), ERR_EXISTS);
     assert_int_equal(start_node(&b).cluster_id, s.cluster_id);
     end(&b);
     end(&from);
@@ -457,13 +459,13 @@ static void clusters_of_the_same_state_give_out_nothing_twice(void **unused)
     enum { LIVED_MS = 1000, ENTRIES = 1000000 };
     struct bench from, b;
     char name[128];
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     raft_index first[2];
     make_backup(&from, name);
     for (int i = 0; i < 2; i++) {
         begin(&b, 2);
         b.wall_ms += (i + 1) * LIVED_MS;
-        assert_int_equal(restore(&b, &from, name, &why), ERR_OK);
+        assert_int_equal(restore(&b, &from, name, &errmsg), ERR_OK);
         first[i] = start_node(&b).last.index;
         end(&b);
     }
@@ -485,17 +487,17 @@ static void a_restoration_that_fails_at_any_step_is_finished_by_the_next(void **
     (void)unused;
     struct bench from, b;
     char name[128];
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     make_backup(&from, name);
     begin(&b, 1);
-    assert_int_equal(restore(&b, &from, name, &why), ERR_OK);
+    assert_int_equal(restore(&b, &from, name, &errmsg), ERR_OK);
     uint64_t operations = sim_fs_operations(b.disk);
     end(&b);
     assert_true(operations > 20);
     for (uint64_t n = 0; n < operations; n++) {
         begin(&b, n + 1);
         sim_fs_stop_after(b.disk, n);
-        assert_int_equal(restore(&b, &from, name, &why), ERR_IO);
+        assert_int_equal(restore(&b, &from, name, &errmsg), ERR_IO);
         crash(&b, n % 2 != 0);
         if (n % 3 == 0) { /* somebody starts it */
             struct started between = start_node(&b);
@@ -504,9 +506,9 @@ static void a_restoration_that_fails_at_any_step_is_finished_by_the_next(void **
                 assert_revived(&between, 2);
             }
         }
-        why = (struct why){""};
-        assert_int_equal(restore(&b, &from, name, &why), ERR_OK);
-        assert_string_equal(why.text, "");
+        errmsg = (struct errmsg){""};
+        assert_int_equal(restore(&b, &from, name, &errmsg), ERR_OK);
+        assert_string_equal(errmsg.text, "");
         struct started after = start_node(&b);
         assert_revived(&after, 2);
         end(&b);
@@ -520,34 +522,34 @@ static void no_node_starts_where_a_restoration_was_cut_short(void **unused)
     (void)unused;
     struct bench from, b;
     char name[128];
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     bool whole = false;
-    unsigned refused = 0;
+    unsigned rejected = 0;
     struct inline_disk disk;
     make_backup(&from, name);
     for (uint64_t n = 0; !whole; n += 3) {
         begin(&b, n + 1);
         store_close(found(&b, SURVIVOR, &disk, NULL));
         sim_fs_stop_after(b.disk, n);
-        whole = restore(&b, &from, name, &why) == ERR_OK;
+        whole = restore(&b, &from, name, &errmsg) == ERR_OK;
         crash(&b, n % 2 != 0);
         struct started between = start_node(&b);
         if (between.err != ERR_OK) {
             assert_int_equal(between.err, ERR_WRONG_CLUSTER);
-            assert_non_null(strstr(between.why.text, "moonkeeper restore"));
-            refused++;
+            assert_non_null(strstr(between.errmsg.text, "moonkeeper restore"));
+            rejected++;
         } else if (between.cluster_id == CLUSTER) {
             assert_int_equal(between.term, 0); /* nothing was done yet */
         } else {
             assert_revived(&between, 2);
         }
-        why = (struct why){""};
-        assert_int_equal(restore(&b, &from, name, &why), ERR_OK);
+        errmsg = (struct errmsg){""};
+        assert_int_equal(restore(&b, &from, name, &errmsg), ERR_OK);
         struct started after = start_node(&b);
         assert_revived(&after, 2);
         end(&b);
     }
-    assert_true(refused > 10);
+    assert_true(rejected > 10);
     end(&from);
 }
 

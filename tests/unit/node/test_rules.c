@@ -13,8 +13,8 @@ static struct node *node_of(struct cluster *c, uint32_t host)
 /* From its next start on this host has a program that knows the rules up to `rules`. */
 static void install(struct cluster *c, uint32_t host, uint32_t rules)
 {
-    sim_process_end(cluster_host(c, host), SIM_END_GUARDIAN);
-    cluster_host(c, host)->options.node.rules = rules;
+    sim_process_terminate(cluster_host(c, host), SIM_END_GUARDIAN);
+    cluster_host(c, host)->options.node.max_cluster_version = rules;
     cluster_boot_all(c);
     assert_true(cluster_run(c, 15 * SECOND));
 }
@@ -22,7 +22,7 @@ static void install(struct cluster *c, uint32_t host, uint32_t rules)
 static void assert_rules(struct cluster *c, uint32_t hosts, uint32_t rules)
 {
     for (uint32_t i = 0; i < hosts; i++) {
-        assert_int_equal(node_of(c, i)->rules.now, rules);
+        assert_int_equal(node_of(c, i)->cluster_version.current, rules);
     }
 }
 
@@ -49,19 +49,19 @@ static void rules_change_when_all_members_know_them(void **ctx)
         install(c, i, 3);
     }
     assert_rules(c, 4, 3);
-    assert_true(cluster_await_agreement(c, 10 * SECOND));
+    assert_true(cluster_await_convergence(c, 10 * SECOND));
 
     /* An older program does not guess, whether the version is in its state or ahead in the log. */
     for (uint32_t i = 0; i < 2; i++) {
         install(c, i, 1);
         const struct node *n = node_of(c, i);
-        assert_int_equal(n->stuck.reason, STUCK_RULES);
+        assert_int_equal(n->stuck.reason, STUCK_VERSION);
         assert_int_not_equal(n->stuck.at, 0);
         assert_non_null(strstr(n->stuck.text, "start the version of moonkeeper"));
         install(c, i, 3);
         assert_int_equal(node_of(c, i)->stuck.at, 0);
     }
-    assert_true(cluster_await_agreement(c, 10 * SECOND));
+    assert_true(cluster_await_convergence(c, 10 * SECOND));
     rig_end(c);
 }
 

@@ -52,7 +52,7 @@ static void let_them_expire(struct cluster *c, uint32_t leader, uint32_t next)
  * passes, and leadership changes twice. The last leader is sent the command under a
  * session that has expired in the meantime: all refuse it alike, also the one that was asked, which
  * takes a new session and has the command carried out, once. */
-static void an_expired_session_is_refused_by_all_alike_across_a_change_of_leader(void **ctx)
+static void an_expired_session_is_rejected_by_all_alike_across_a_change_of_leader(void **ctx)
 {
     (void)ctx;
     static struct seen seen[3];
@@ -60,28 +60,28 @@ static void an_expired_session_is_refused_by_all_alike_across_a_change_of_leader
     struct cluster_options o = cluster_defaults(9);
     o.session_ttl_ms = TTL_MS;
     o.applied = on_applied;
-    o.told_ctx = seen;
+    o.observer_ctx = seen;
     struct cluster *c = rig_start_with(&o);
     uint32_t leader = cluster_leader(c), asked = (leader + 1) % 3, third = (leader + 2) % 3;
     assert_int_equal(rig_call(c, leader, "load", load_counter).err, ERR_OK);
-    assert_answer(rig_call(c, asked, "propose", add), "1");
+    assert_reply(rig_call(c, asked, "propose", add), "1");
     assert_true(cluster_run(c, SECOND));
 
     cluster_isolate(c, asked);
-    struct answer a;
+    struct reply a;
     rig_ask(c, asked, "propose", add, &a);
     assert_true(cluster_run(c, SECOND));
     let_them_expire(c, leader, third);
-    assert_answer(rig_call(c, third, "propose", add), "2");
+    assert_reply(rig_call(c, third, "propose", add), "2");
     assert_int_equal(count_expired(&seen[third]), 0);
 
     cluster_heal(c);
-    sim_process_end(cluster_host(c, third), SIM_END_GUARDIAN);
+    sim_process_terminate(cluster_host(c, third), SIM_END_GUARDIAN);
     rig_await(c, &a, 10 * SECOND);
-    assert_answer(a, "3");
+    assert_reply(a, "3");
     cluster_boot_all(c);
     assert_true(cluster_run(c, 3 * SECOND));
-    assert_true(cluster_await_agreement(c, 5 * SECOND)); /* and all states have one hash */
+    assert_true(cluster_await_convergence(c, 5 * SECOND)); /* and all states have one hash */
     assert_int_equal(count_expired(&seen[asked]), 1);
     assert_int_equal(count_expired(&seen[leader]), 1);
     assert_int_equal(seen[asked].count, seen[leader].count);
@@ -90,7 +90,7 @@ static void an_expired_session_is_refused_by_all_alike_across_a_change_of_leader
         assert_int_equal(seen[asked].at[i].outcome, seen[leader].at[i].outcome);
         assert_int_equal(seen[asked].at[i].duplicate, seen[leader].at[i].duplicate);
     }
-    assert_answer(rig_call(c, third, "query", "[\"counter\",\"get\"]"), "3");
+    assert_reply(rig_call(c, third, "query", "[\"counter\",\"get\"]"), "3");
     rig_end(c);
 }
 
@@ -104,32 +104,32 @@ static void a_command_carried_out_before_the_expiry_is_not_carried_out_again(voi
     struct cluster *c = rig_start_with(&o);
     uint32_t leader = cluster_leader(c), asked = (leader + 1) % 3, third = (leader + 2) % 3;
     assert_int_equal(rig_call(c, leader, "load", load_counter).err, ERR_OK);
-    assert_answer(rig_call(c, asked, "propose", add), "1");
+    assert_reply(rig_call(c, asked, "propose", add), "1");
     assert_true(cluster_run(c, SECOND));
 
     sim_net_cut(cluster_net(c), leader, asked, true); /* it gets out, and nothing comes back */
     sim_net_cut(cluster_net(c), third, asked, true);
-    struct answer a;
+    struct reply a;
     rig_ask(c, asked, "propose", add, &a);
     assert_true(cluster_run(c, 20 * MS));
-    assert_answer(rig_call(c, leader, "query", "[\"counter\",\"get\"]"), "2");
+    assert_reply(rig_call(c, leader, "query", "[\"counter\",\"get\"]"), "2");
     let_them_expire(c, leader, third);
-    assert_answer(rig_call(c, third, "propose", add), "3");
-    sim_process_end(cluster_host(c, third), SIM_END_GUARDIAN);
+    assert_reply(rig_call(c, third, "propose", add), "3");
+    sim_process_terminate(cluster_host(c, third), SIM_END_GUARDIAN);
     cluster_heal(c);
     rig_await(c, &a, 10 * SECOND);
-    assert_answer(a, "2"); /* its own apply comes to it in the log, before the expiry */
+    assert_reply(a, "2"); /* its own apply comes to it in the log, before the expiry */
     cluster_boot_all(c);
     assert_true(cluster_run(c, 3 * SECOND));
-    assert_true(cluster_await_agreement(c, 5 * SECOND));
-    assert_answer(rig_call(c, asked, "query", "[\"counter\",\"get\"]"), "3");
+    assert_true(cluster_await_convergence(c, 5 * SECOND));
+    assert_reply(rig_call(c, asked, "query", "[\"counter\",\"get\"]"), "3");
     rig_end(c);
 }
 
 /* A follower forwards a command and is cut off before it hears what became of it. When it is back,
  * a snapshot has taken the place of the entry, and forget_ms have passed. */
-static struct answer ask_and_skip_the_entry(const char *command, uint64_t forget_ms,
-                                            struct answer *count)
+static struct reply ask_and_skip_the_entry(const char *command, uint64_t forget_ms,
+                                           struct reply *count)
 {
     struct cluster_options o = cluster_defaults(1);
     o.session_ttl_ms = TTL_MS;
@@ -137,14 +137,14 @@ static struct answer ask_and_skip_the_entry(const char *command, uint64_t forget
     struct cluster *c = rig_start_with(&o);
     uint32_t leader = cluster_leader(c), asked = (leader + 1) % 3;
     assert_int_equal(rig_call(c, leader, "load", load_counter).err, ERR_OK);
-    assert_answer(rig_call(c, asked, "propose", add), "1");
+    assert_reply(rig_call(c, asked, "propose", add), "1");
     assert_true(cluster_run(c, SECOND));
 
     sim_net_cut(cluster_net(c), leader, asked, true); /* it gets out, and nothing comes back */
-    struct answer a;
+    struct reply a;
     rig_ask(c, asked, "propose", command, &a);
     assert_true(cluster_run(c, 20 * MS));
-    assert_answer(rig_call(c, leader, "query", "[\"counter\",\"get\"]"), "2");
+    assert_reply(rig_call(c, leader, "query", "[\"counter\",\"get\"]"), "2");
     cluster_isolate(c, asked);
     assert_true(cluster_run(c, forget_ms * MS));
     for (int i = 0; i < 30; i++) {
@@ -165,31 +165,31 @@ static void what_nobody_can_tell_after_a_snapshot_is_not_offered_again(void **ct
     (void)ctx;
     static const char *const commands[] = {add, add_with_key};
     for (int i = 0; i < 2; i++) {
-        struct answer count;
-        struct answer a = ask_and_skip_the_entry(commands[i], 2 * TTL_MS, &count);
-        assert_refused(a, ERR_OUTCOME_UNKNOWN);
-        assert_answer(count, "32");
+        struct reply count;
+        struct reply a = ask_and_skip_the_entry(commands[i], 2 * TTL_MS, &count);
+        assert_rejected(a, ERR_OUTCOME_UNKNOWN);
+        assert_reply(count, "32");
     }
 }
 
-static void what_the_snapshot_tells_is_the_answer(void **ctx)
+static void what_the_snapshot_tells_is_the_reply(void **ctx)
 {
     (void)ctx;
-    struct answer count;
-    struct answer a = ask_and_skip_the_entry(add_with_key, 1000, &count);
-    assert_answer(a, "2");
-    assert_answer(count, "32");
+    struct reply count;
+    struct reply a = ask_and_skip_the_entry(add_with_key, 1000, &count);
+    assert_reply(a, "2");
+    assert_reply(count, "32");
     a = ask_and_skip_the_entry(add, 1000, &count);
-    assert_refused(a, ERR_OUTCOME_UNKNOWN); /* it was carried out; results are kept for keys */
-    assert_answer(count, "32");
+    assert_rejected(a, ERR_OUTCOME_UNKNOWN); /* it was carried out; results are kept for keys */
+    assert_reply(count, "32");
 }
 
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(an_expired_session_is_refused_by_all_alike_across_a_change_of_leader),
+        cmocka_unit_test(an_expired_session_is_rejected_by_all_alike_across_a_change_of_leader),
         cmocka_unit_test(what_nobody_can_tell_after_a_snapshot_is_not_offered_again),
-        cmocka_unit_test(what_the_snapshot_tells_is_the_answer),
+        cmocka_unit_test(what_the_snapshot_tells_is_the_reply),
         cmocka_unit_test(a_command_carried_out_before_the_expiry_is_not_carried_out_again),
     };
     return cmocka_run_group_tests_name("node/session_expiry", tests, NULL, NULL);

@@ -37,7 +37,7 @@ static int teardown(void **context)
 static struct entry command(uint8_t session, uint64_t seq, int64_t time_ms)
 {
     struct entry e = {
-        .kind = ENTRY_COMMAND, .seq = seq, .offered_ms = time_ms, .elapsed_ms = time_ms};
+        .kind = ENTRY_COMMAND, .seq = seq, .first_sent_ms = time_ms, .cluster_time_ms = time_ms};
     memset(e.session, session, sizeof e.session);
     return e;
 }
@@ -63,7 +63,7 @@ static enum session_verdict apply(struct world *w, const struct entry *e, struct
     } else {
         *outcome = kept;
     }
-    sessions_expire(&w->sessions, e->elapsed_ms, SESSIONS_EXPIRE_PER_ENTRY);
+    sessions_expire(&w->sessions, e->cluster_time_ms, SESSIONS_EXPIRE_PER_ENTRY);
     return verdict;
 }
 
@@ -85,7 +85,7 @@ static void a_command_is_applied_once(void **context)
     assert_int_equal(apply_seq(w, 1, 1, start_ms), SESSION_DUPLICATE);
 }
 
-static void a_session_that_was_not_opened_is_refused(void **context)
+static void a_session_that_was_not_opened_is_rejected(void **context)
 {
     assert_int_equal(apply_seq(*context, 1, 1, start_ms), SESSION_EXPIRED);
 }
@@ -124,7 +124,7 @@ static void beyond_the_limit_the_oldest_gap_is_closed(void **context)
     assert_int_equal(apply_seq(w, 1, 3, start_ms), SESSION_FRESH);
 }
 
-static void an_expired_session_is_refused_and_cannot_be_opened_again(void **context)
+static void an_expired_session_is_rejected_and_cannot_be_opened_again(void **context)
 {
     struct world *w = *context;
     assert_int_equal(open_session(w, 1, start_ms, start_ms), ERR_OK);
@@ -175,12 +175,12 @@ static void a_users_key_gives_back_the_first_outcome(void **context)
     assert_int_equal(again.err, ERR_CONFLICT);
     assert_true(bytes_equal(again.message, bytes_of_string("no")));
     assert_true(bytes_equal(again.result, bytes_of(result, sizeof result)));
-    assert_false(again.result_forgotten);
+    assert_false(again.result_dropped);
     again = (struct outcome){.err = ERR_OK};
-    e.elapsed_ms = start_ms + ttl_ms;
-    sessions_expire(&w->sessions, e.elapsed_ms, SESSIONS_EXPIRE_PER_ENTRY);
+    e.cluster_time_ms = start_ms + ttl_ms;
+    sessions_expire(&w->sessions, e.cluster_time_ms, SESSIONS_EXPIRE_PER_ENTRY);
     assert_int_equal(apply(w, &e, &again), SESSION_EXPIRED); /* the same call, sent again */
-    e.offered_ms = e.elapsed_ms;
+    e.first_sent_ms = e.cluster_time_ms;
     assert_int_equal(apply(w, &e, &again), SESSION_FRESH); /* another call */
 }
 
@@ -194,7 +194,7 @@ static void a_long_result_of_a_key_is_known_to_be_forgotten(void **context)
     struct outcome outcome = {.err = ERR_OK, .result = buffer_bytes(&result)};
     assert_int_equal(apply(w, &e, &outcome), SESSION_FRESH);
     assert_int_equal(apply(w, &e, &outcome), SESSION_DUPLICATE);
-    assert_true(outcome.result_forgotten);
+    assert_true(outcome.result_dropped);
     buffer_close(&result);
 }
 
@@ -207,7 +207,7 @@ static bool keeps_large_result(struct world *w, uint32_t id, int64_t now_ms)
     struct outcome outcome = {.result = bytes_of(result, sizeof result)};
     assert_int_equal(apply(w, &e, &outcome), SESSION_FRESH);
     assert_int_equal(apply(w, &e, &outcome), SESSION_DUPLICATE);
-    return !outcome.result_forgotten;
+    return !outcome.result_dropped;
 }
 
 static void large_outcomes_share_a_budget(void **context)
@@ -256,17 +256,17 @@ static void what_is_known_beside_the_state_changes_nothing(void **context)
         struct entry e = command(id, rng_range(&rng, 0, 300), time_ms);
         struct outcome a = {.err = ERR_OK};
         struct outcome b = {.err = ERR_OK};
-        sessions_replaced(&fresh.sessions);
+        sessions_reset_cache(&fresh.sessions);
         if (rng_chance(&rng, 0.1)) {
             assert_int_equal(open_session(w, id, time_ms, time_ms),
                              open_session(&fresh, id, time_ms, time_ms));
         }
-        sessions_replaced(&fresh.sessions);
+        sessions_reset_cache(&fresh.sessions);
         assert_int_equal(apply(w, &e, &a), apply(&fresh, &e, &b));
         assert_int_equal(a.err, b.err);
-        sessions_settle(&fresh.sessions);
+        sessions_flush(&fresh.sessions);
         if (rng_chance(&rng, 0.3)) { /* as often as a node gets to the end of a slice */
-            sessions_settle(&w->sessions);
+            sessions_flush(&w->sessions);
             assert_true(
                 state_hash_equal(state_hash(w->sessions.state), state_hash(fresh.sessions.state)));
         }
@@ -284,12 +284,12 @@ static void a_state_that_is_replaced_is_looked_at_again(void **context)
     assert_int_equal(open_session(&older, 2, older_ms, older_ms), ERR_OK);
     struct state *before = w->sessions.state;
     w->sessions.state = older.sessions.state;
-    sessions_replaced(&w->sessions);
+    sessions_reset_cache(&w->sessions);
     assert_int_equal(apply_seq(w, 1, 2, start_ms), SESSION_EXPIRED);
     sessions_expire(&w->sessions, older_ms + ttl_ms, SESSIONS_EXPIRE_PER_ENTRY);
     assert_int_equal(state_count(w->sessions.state), 0);
     w->sessions.state = before;
-    sessions_replaced(&w->sessions);
+    sessions_reset_cache(&w->sessions);
     assert_int_equal(apply_seq(w, 1, 2, start_ms), SESSION_FRESH);
     state_free(older.sessions.state);
 }
@@ -307,10 +307,10 @@ int main(void)
 #define TEST(f) cmocka_unit_test_setup_teardown(f, setup, teardown)
     const struct CMUnitTest tests[] = {
         TEST(a_command_is_applied_once),
-        TEST(a_session_that_was_not_opened_is_refused),
+        TEST(a_session_that_was_not_opened_is_rejected),
         TEST(any_order_of_numbers_is_remembered),
         TEST(beyond_the_limit_the_oldest_gap_is_closed),
-        TEST(an_expired_session_is_refused_and_cannot_be_opened_again),
+        TEST(an_expired_session_is_rejected_and_cannot_be_opened_again),
         TEST(a_session_opened_by_a_clock_that_is_ahead_cannot_come_back_either),
         TEST(a_session_in_use_does_not_expire),
         TEST(a_users_key_gives_back_the_first_outcome),

@@ -11,7 +11,7 @@ struct saved {
 static struct saved save(struct cluster *c)
 {
     struct saved s;
-    struct answer a = rig_call(c, 0, "snapshot", "[]");
+    struct reply a = rig_call(c, 0, "snapshot", "[]");
     assert_int_equal(a.err, ERR_OK);
     assert_int_equal(sscanf(a.result,
                             "{\"index\":%" SCNu64 ",\"term\":%" SCNu64 ",\"bytes\":%" SCNu64 "}",
@@ -21,7 +21,7 @@ static struct saved save(struct cluster *c)
 }
 
 /* Its end, which is no bytes, so that the answer can be shown as JSON. */
-static struct answer read_end(struct cluster *c, uint64_t min, const struct saved *s)
+static struct reply read_end(struct cluster *c, uint64_t min, const struct saved *s)
 {
     char params[96];
     snprintf(params, sizeof params, "[%" PRIu64 ",%" PRIu64 ",%" PRIu64 ",%" PRIu64 "]", min,
@@ -48,14 +48,14 @@ static void what_is_being_read_stays_although_there_is_a_newer_one(void **unused
     }
     write_more(c);
     old[4] = save(c);
-    assert_refused(read_end(c, 0, &old[4]), ERR_NOT_FOUND); /* they are read, this one waits */
+    assert_rejected(read_end(c, 0, &old[4]), ERR_NOT_FOUND); /* they are read, this one waits */
     for (int i = 0; i < 4; i++) {
         snprintf(expected, sizeof expected, "[%" PRIu64 ",%" PRIu64 ",true,\"\"]", old[i].index,
                  old[i].term);
-        assert_answer(read_end(c, 0, &old[i]), expected);
+        assert_reply(read_end(c, 0, &old[i]), expected);
     }
     assert_true(cluster_run(c, 11 * SECOND));
-    assert_refused(read_end(c, 0, &old[0]), ERR_NOT_FOUND); /* nobody has read it for a while */
+    assert_rejected(read_end(c, 0, &old[0]), ERR_NOT_FOUND); /* nobody has read it for a while */
     assert_int_equal(read_end(c, 0, &old[4]).err, ERR_OK);
     rig_end(c);
 }
@@ -76,10 +76,10 @@ static void one_that_is_too_old_is_renewed(void **unused)
     const struct saved newest = {0};
     struct saved s = save(c);
     write_more(c);
-    assert_refused(read_end(c, s.index + 1, &newest), ERR_NOT_FOUND);
+    assert_rejected(read_end(c, s.index + 1, &newest), ERR_NOT_FOUND);
     assert_true(cluster_run(c, SECOND));
     assert_true(index_in_place(c) > s.index);
-    assert_refused(rig_call(c, 0, "snapshot_read", "[0,0,0,\"x\"]"), ERR_INVALID);
+    assert_rejected(rig_call(c, 0, "snapshot_read", "[0,0,0,\"x\"]"), ERR_INVALID);
     rig_end(c);
 }
 

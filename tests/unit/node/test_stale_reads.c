@@ -25,7 +25,7 @@ static struct cluster *start(uint32_t nodes, const struct script_app *script)
 
 static void write_some(struct cluster *c, uint32_t host)
 {
-    static struct answer a[COMMANDS];
+    static struct reply a[COMMANDS];
     for (int i = 0; i < COMMANDS; i++) {
         rig_ask(c, host, "propose", "[\"kv\",\"set\",{\"key\":\"k\",\"value\":1}]", &a[i]);
         assert_true(cluster_run(c, i % 10 == 0 ? MS : 0));
@@ -43,13 +43,13 @@ static struct store_read *read_for_apply(struct node *n)
 
 static struct store_read *read_for_hooks(struct node *n)
 {
-    return n->feed.reading ? &n->feed.read : NULL;
+    return n->commit_feed.reading ? &n->commit_feed.read : NULL;
 }
 
 static struct store_read *read_for_peer(struct node *n)
 {
-    for (uint32_t i = 0; i < n->sender.outlets_count; i++) {
-        struct outlet *o = n->sender.outlets[i];
+    for (uint32_t i = 0; i < n->peers.links_count; i++) {
+        struct peer_link *o = n->peers.links[i];
         if (o->reading && o->read.count > 0) {
             return &o->read;
         }
@@ -79,12 +79,13 @@ static void stale_entries_are_not_applied(void **ctx)
     struct cluster *c = start(3, NULL);
     uint32_t host = (cluster_leader(c) + 1) % 3;
     write_some(c, cluster_leader(c));
-    sim_process_end(cluster_host(c, host), SIM_END_CRASH); /* it applies all of its log again */
+    sim_process_terminate(cluster_host(c, host),
+                          SIM_END_CRASH); /* it applies all of its log again */
     for (int times = 0; times < 3; times++) {
         spoil(c, host, read_for_apply);
     }
     assert_true(cluster_run(c, SECOND));
-    assert_true(cluster_await_agreement(c, 5 * SECOND));
+    assert_true(cluster_await_convergence(c, 5 * SECOND));
     rig_end(c);
 }
 
@@ -112,7 +113,7 @@ static void stale_entries_are_not_told_to_hooks(void **ctx)
         assert_string_not_equal(events_at(e, i)->name, "my.stale");
     }
     assert_true(fed >= COMMANDS);
-    assert_int_equal(node_of(c, 0)->feed.next, node_last_applied(node_of(c, 0)) + 1);
+    assert_int_equal(node_of(c, 0)->commit_feed.next, node_last_applied(node_of(c, 0)) + 1);
     rig_end(c);
 }
 
@@ -121,8 +122,8 @@ static void stale_entries_are_not_sent_to_a_follower(void **ctx)
     (void)ctx;
     struct cluster *c = start(3, NULL);
     uint32_t leader = cluster_leader(c), away = (leader + 1) % 3;
-    sim_process_end(cluster_host(c, away), SIM_END_GUARDIAN);
-    cluster_transfer(c, leader, CLUSTER_NOBODY);
+    sim_process_terminate(cluster_host(c, away), SIM_END_GUARDIAN);
+    cluster_transfer(c, leader, CLUSTER_NO_HOST);
     assert_true(cluster_run(c, SECOND));
     leader = 3 - leader - away;
     assert_int_equal(cluster_leader(c), leader);
@@ -134,7 +135,7 @@ static void stale_entries_are_not_sent_to_a_follower(void **ctx)
     }
     assert_true(cluster_run(c, SECOND));
     assert_int_equal(cluster_leader(c), leader);
-    assert_true(cluster_await_agreement(c, 5 * SECOND));
+    assert_true(cluster_await_convergence(c, 5 * SECOND));
     rig_end(c);
 }
 
@@ -145,7 +146,7 @@ static void a_member_that_is_read_for_can_be_removed(void **ctx)
     (void)ctx;
     struct cluster *c = start(4, NULL);
     uint32_t leader = cluster_leader(c), leaving = (leader + 1) % 4;
-    sim_process_end(cluster_host(c, leaving), SIM_END_GUARDIAN);
+    sim_process_terminate(cluster_host(c, leaving), SIM_END_GUARDIAN);
     write_some(c, leader);
     cluster_boot_all(c);
     struct node *n = node_of(c, leader);
@@ -157,20 +158,20 @@ static void a_member_that_is_read_for_can_be_removed(void **ctx)
     snprintf(params, sizeof params, "[\"n%u\"]", leaving + 1);
     assert_int_equal(rig_call(c, leader, "members_remove", params).err, ERR_OK);
     assert_non_null(read_for_peer(n)); /* the other two have committed it meanwhile */
-    const struct outlet *o = sender_outlet(n, leaving + 1);
+    const struct peer_link *o = peers_find(n, leaving + 1);
     assert_true(o == NULL || !o->up);
     assert_true(cluster_run(c, SECOND));
     assert_null(read_for_peer(n));
     assert_int_equal(cluster_leader(c), leader);
     /* And it may come back. */
-    sim_process_end(cluster_host(c, leaving), SIM_END_GUARDIAN);
+    sim_process_terminate(cluster_host(c, leaving), SIM_END_GUARDIAN);
     cluster_wipe(c, leaving);
     assert_int_equal(
         cluster_change(c, leader, (struct cluster_change){CLUSTER_ADD, leaving, 5 * SECOND}),
         ERR_OK);
     cluster_boot_all(c);
     assert_true(cluster_run(c, 3 * SECOND));
-    assert_true(cluster_await_agreement(c, 5 * SECOND));
+    assert_true(cluster_await_convergence(c, 5 * SECOND));
     rig_end(c);
 }
 

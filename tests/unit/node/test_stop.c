@@ -19,7 +19,7 @@ static void await_stop(struct cluster *c, uint32_t host, uint64_t at_most_us)
     assert_true(sim_process_down(cluster_host(c, host)));
 }
 
-static void a_stop_waits_without_spinning_for_successors_that_do_not_answer(void **ctx)
+static void a_stop_waits_without_spinning_for_successors_that_do_not_reply(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(3);
@@ -30,7 +30,7 @@ static void a_stop_waits_without_spinning_for_successors_that_do_not_answer(void
     await_stop(c, leader, 20 * SECOND);
     sim_process_resume(cluster_host(c, (leader + 1) % 3));
     sim_process_resume(cluster_host(c, (leader + 2) % 3));
-    assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NOBODY);
+    assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NO_HOST);
     rig_end(c);
 }
 
@@ -44,10 +44,10 @@ static void a_stop_waits_without_spinning_for_a_transfer_under_way(void **ctx)
     sim_process_pause(cluster_host(c, target));
     char params[32];
     snprintf(params, sizeof params, "[\"n%u\",10]", target + 1);
-    struct answer transfer;
+    struct reply transfer;
     rig_ask(c, leader, "transfer", params, &transfer);
     rig_await(c, &transfer, 20 * MS);
-    assert_refused(transfer, ERR_TIMEOUT);
+    assert_rejected(transfer, ERR_TIMEOUT);
     sim_process_stop(cluster_host(c, leader));
     await_stop(c, leader, 2 * SECOND);
     assert_int_equal(cluster_leader(c), 3 - leader - target);
@@ -62,9 +62,9 @@ static void a_stop_waits_without_spinning_for_a_command_that_gets_nowhere(void *
     (void)ctx;
     struct cluster *c = rig_start(3);
     uint32_t leader = cluster_leader(c), follower = (leader + 1) % 3;
-    sim_process_end(cluster_host(c, leader), SIM_END_GUARDIAN);
+    sim_process_terminate(cluster_host(c, leader), SIM_END_GUARDIAN);
     sim_process_pause(cluster_host(c, (leader + 2) % 3));
-    struct answer a;
+    struct reply a;
     rig_ask(c, follower, "propose",
             "[\"kv\",\"set\",{\"key\":\"k\",\"value\":1},{\"timeout_ms\":60000}]", &a);
     sim_process_stop(cluster_host(c, follower));
@@ -79,7 +79,7 @@ static void a_stop_waits_without_spinning_for_a_command_that_gets_nowhere(void *
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_stop_waits_without_spinning_for_successors_that_do_not_answer),
+        cmocka_unit_test(a_stop_waits_without_spinning_for_successors_that_do_not_reply),
         cmocka_unit_test(a_stop_waits_without_spinning_for_a_transfer_under_way),
         cmocka_unit_test(a_stop_waits_without_spinning_for_a_command_that_gets_nowhere),
     };

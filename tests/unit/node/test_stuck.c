@@ -20,8 +20,8 @@ static bool dies(void *ctx, uint32_t host, const struct entry *entry)
 static struct cluster *start(struct poison *p)
 {
     struct cluster_options o = cluster_defaults(7);
-    o.dies = dies;
-    o.dies_ctx = p;
+    o.should_crash = dies;
+    o.should_crash_ctx = p;
     return rig_start_with(&o);
 }
 
@@ -49,7 +49,7 @@ static bool all_stuck(struct cluster *c)
         assert_true(condition);                                           \
     } while (0)
 
-static void give_poison(struct cluster *c, struct answer *a)
+static void give_poison(struct cluster *c, struct reply *a)
 {
     rig_ask(c, cluster_leader(c), "propose",
             "[\"kv\",\"set\",{\"key\":\"a\",\"value\":\"deadly\"}]", a);
@@ -68,24 +68,24 @@ static void nodes_stop_before_an_entry_that_they_died_in_twice(void **ctx)
     (void)ctx;
     struct poison p = {.hosts = 7};
     struct cluster *c = start(&p);
-    struct answer lost;
+    struct reply lost;
     give_poison(c, &lost);
     EVENTUALLY(c, all_stuck(c));
     raft_index at = stuck_at(c, 0);
     for (uint32_t i = 0; i < 3; i++) {
         const struct node *n = sim_process_node(cluster_host(c, i));
         assert_int_equal(n->stuck.at, at);
-        assert_int_equal(n->stuck.deaths, 2);
+        assert_int_equal(n->stuck.crashes, 2);
         assert_int_equal(n->apply.last_applied, at - 1);
     }
     /* They lead, follow and answer all the same. */
     uint32_t leader = cluster_await_leader(c, 5 * SECOND);
     (void)leader;
     leader = cluster_leader(c);
-    assert_int_not_equal(leader, CLUSTER_NOBODY);
-    assert_refused(rig_call(c, leader, "propose", "[\"kv\",\"set\",{\"key\":\"b\",\"value\":1}]"),
-                   ERR_STUCK);
-    assert_refused(rig_call(c, leader, "query", "[\"kv\",\"get\",{\"key\":\"b\"}]"), ERR_STUCK);
+    assert_int_not_equal(leader, CLUSTER_NO_HOST);
+    assert_rejected(rig_call(c, leader, "propose", "[\"kv\",\"set\",{\"key\":\"b\",\"value\":1}]"),
+                    ERR_STUCK);
+    assert_rejected(rig_call(c, leader, "query", "[\"kv\",\"get\",{\"key\":\"b\"}]"), ERR_STUCK);
     assert_int_equal(
         rig_call(c, leader, "query", "[\"kv\",\"get\",{\"key\":\"b\"},{\"read\":\"local\"}]").err,
         ERR_OK);
@@ -94,15 +94,16 @@ static void nodes_stop_before_an_entry_that_they_died_in_twice(void **ctx)
     assert_int_equal(ask_skip(c, leader, at + 1000, false), ERR_INVALID);
     assert_true(cluster_run(c, 3 * SECOND)); /* the leader has heard how far the others are */
     assert_int_equal(ask_skip(c, (leader + 1) % 3, at, false), ERR_OK);
-    EVENTUALLY(c, cluster_agreed(c) && stuck_at(c, 0) + stuck_at(c, 1) + stuck_at(c, 2) == 0);
+    EVENTUALLY(c,
+               cluster_has_converged(c) && stuck_at(c, 0) + stuck_at(c, 1) + stuck_at(c, 2) == 0);
     leader = cluster_await_leader(c, 5 * SECOND);
     assert_int_equal(
         rig_call(c, leader, "propose", "[\"kv\",\"set\",{\"key\":\"b\",\"value\":1}]").err, ERR_OK);
     /* Replaying the log comes to the same. */
-    sim_process_end(cluster_host(c, leader), SIM_END_GUARDIAN);
+    sim_process_terminate(cluster_host(c, leader), SIM_END_GUARDIAN);
     assert_true(cluster_run(c, SECOND));
     cluster_boot_all(c);
-    assert_true(cluster_await_agreement(c, 20 * SECOND));
+    assert_true(cluster_await_convergence(c, 20 * SECOND));
     rig_end(c);
 }
 
@@ -119,13 +120,13 @@ static void an_entry_waits_while_a_skip_of_it_is_not_committed(void **ctx)
     write_u64(&payload, next);
     entry_encode(&(struct entry){.kind = ENTRY_SKIP, .payload = buffer_bytes(&payload)}, &body);
     skip_appended(n, skip_at, buffer_bytes(&body));
-    struct answer a;
+    struct reply a;
     rig_ask(c, 0, "propose", set, &a);
     assert_true(cluster_run(c, SECOND));
     assert_int_equal(n->commit_index, next);
     assert_int_equal(node_last_applied(n), next - 1);
     skip_truncate(n, skip_at);
-    node_want_round(n);
+    node_request_round(n);
     rig_await(c, &a, SECOND);
     assert_int_equal(a.err, ERR_OK);
     buffer_close(&payload);
@@ -144,7 +145,7 @@ static void a_node_whose_machines_lack_memory_tries_again(void **ctx)
     char command[20000];
     snprintf(command, sizeof command,
              "[\"kv\",\"set\",{\"key\":\"a\",\"value\":\"x%015000d\",\"previous\":true}]", 1);
-    struct answer a = rig_call(c, 0, "propose", command);
+    struct reply a = rig_call(c, 0, "propose", command);
     assert_int_equal(a.err, ERR_OUTCOME_UNKNOWN);
     assert_int_not_equal(n->stuck.at, 0);
     assert_non_null(strstr(a.message, "memory"));
@@ -174,18 +175,18 @@ static void a_node_that_is_stuck_takes_over_the_state_of_one_that_got_past(void 
     struct poison p = {.hosts = 4};
     struct cluster *c = start(&p);
     make_leader(c, 2);
-    struct answer lost;
+    struct reply lost;
     give_poison(c, &lost);
     EVENTUALLY(c, stuck_at(c, 2) != 0);
     raft_index at = stuck_at(c, 2);
-    EVENTUALLY(c, stuck_at(c, 2) == 0 && cluster_agreed(c));
+    EVENTUALLY(c, stuck_at(c, 2) == 0 && cluster_has_converged(c));
     assert_int_not_equal(cluster_leader(c), 2);
     assert_true(node_last_applied(sim_process_node(cluster_host(c, 2))) >= at);
     /* Its own snapshot holds the entry by now: a restart does not meet it again. */
     EVENTUALLY(c, store_snapshot(sim_process_node(cluster_host(c, 2))->store)->last.index >= at);
-    sim_process_end(cluster_host(c, 2), SIM_END_GUARDIAN);
+    sim_process_terminate(cluster_host(c, 2), SIM_END_GUARDIAN);
     cluster_boot_all(c);
-    assert_true(cluster_await_agreement(c, 20 * SECOND));
+    assert_true(cluster_await_convergence(c, 20 * SECOND));
     assert_int_equal(stuck_at(c, 2), 0);
     rig_end(c);
 }
@@ -197,28 +198,28 @@ static void skip_what_one_had_applied(bool has_snapshot)
     struct cluster *c = start(&p);
     make_leader(c, 0);
     raft_index before = node_last_applied(sim_process_node(cluster_host(c, 0)));
-    struct answer given;
+    struct reply given;
     give_poison(c, &given);
     rig_await(c, &given, 5 * SECOND);
     assert_int_equal(given.err, ERR_OK);
     if (has_snapshot) {
-        struct answer saved = rig_call(c, 0, "snapshot", "[]");
+        struct reply saved = rig_call(c, 0, "snapshot", "[]");
         assert_int_equal(saved.err, ERR_OK);
     }
-    sim_process_end(cluster_host(c, 0), SIM_END_GUARDIAN);
+    sim_process_terminate(cluster_host(c, 0), SIM_END_GUARDIAN);
     EVENTUALLY(c, stuck_at(c, 1) != 0 && stuck_at(c, 2) != 0);
     raft_index at = stuck_at(c, 1);
     assert_true(at > before);
-    EVENTUALLY(c, cluster_leader(c) != CLUSTER_NOBODY);
+    EVENTUALLY(c, cluster_leader(c) != CLUSTER_NO_HOST);
     assert_true(cluster_run(c, 3 * SECOND));
     assert_int_equal(ask_skip(c, cluster_leader(c), at, false), ERR_UNREACHABLE);
     assert_int_equal(ask_skip(c, cluster_leader(c), at, true), ERR_OK);
     cluster_boot_all(c);
-    EVENTUALLY(c, cluster_agreed(c) && stuck_at(c, 0) == 0 &&
+    EVENTUALLY(c, cluster_has_converged(c) && stuck_at(c, 0) == 0 &&
                       node_last_applied(sim_process_node(cluster_host(c, 0))) > at);
     assert_no_value(rig_call(c, 0, "query", "[\"kv\",\"get\",{\"key\":\"a\"}]"));
     /* Where its own snapshot is old enough, no other node is needed. */
-    assert_int_equal(sim_process_node(cluster_host(c, 0))->adopt.from != 0, has_snapshot);
+    assert_int_equal(sim_process_node(cluster_host(c, 0))->resync.from != 0, has_snapshot);
     rig_end(c);
 }
 
@@ -255,10 +256,10 @@ static void a_leaders_snapshot_replaces_a_state_that_waits_to_be_taken_over(void
 
     const struct node *n = sim_process_node(cluster_host(c, 2));
     assert_int_equal(rig_call(c, 2, "snapshot_adopt", "[]").err, ERR_OK);
-    EVENTUALLY(c, n->adopt.whole);
-    assert_true(n->adopt.last.index > n->commit_index);
+    EVENTUALLY(c, n->resync.complete);
+    assert_true(n->resync.last.index > n->commit_index);
     sim_net_heal(cluster_net(c));
-    EVENTUALLY(c, cluster_agreed(c) && stuck_at(c, 2) == 0);
+    EVENTUALLY(c, cluster_has_converged(c) && stuck_at(c, 2) == 0);
     rig_end(c);
 }
 
@@ -299,9 +300,9 @@ static void a_leaders_snapshot_comes_while_a_node_goes_back_to_its_own(void **ct
         assert_true(world_step(cluster_world(c), UINT64_MAX));
         chunk = STAILQ_FIRST(&n->snapshot_install.chunks);
     }
-    n->stuck.refused = n->apply.last_applied + 1;
-    stuck_stop(n, n->stuck.refused, &(struct entry){.kind = ENTRY_SKIP}, STUCK_SKIPPED);
-    EVENTUALLY(c, cluster_agreed(c) && stuck_at(c, 2) == 0);
+    n->stuck.skipped = n->apply.last_applied + 1;
+    stuck_enter(n, n->stuck.skipped, &(struct entry){.kind = ENTRY_SKIP}, STUCK_SKIPPED);
+    EVENTUALLY(c, cluster_has_converged(c) && stuck_at(c, 2) == 0);
     rig_end(c);
 }
 
@@ -313,17 +314,17 @@ static void a_leader_that_takes_over_a_state_is_ready_to_lead(void **ctx)
     struct cluster_options o = cluster_defaults(7);
     o.nodes = 1;
     o.spares = 1;
-    o.dies = dies;
-    o.dies_ctx = &p;
+    o.should_crash = dies;
+    o.should_crash_ctx = &p;
     struct cluster *c = rig_start_with(&o);
     assert_int_equal(cluster_change(c, 0,
                                     (struct cluster_change){
                                         .kind = CLUSTER_ADD, .host = 1, .timeout_us = 10 * SECOND}),
                      ERR_OK);
-    struct answer lost;
+    struct reply lost;
     give_poison(c, &lost);
     EVENTUALLY(c, stuck_at(c, 0) != 0);
-    EVENTUALLY(c, stuck_at(c, 0) == 0 && cluster_agreed(c));
+    EVENTUALLY(c, stuck_at(c, 0) == 0 && cluster_has_converged(c));
     const struct node *n = sim_process_node(cluster_host(c, 0));
     assert_int_equal(n->hook_events.ready_term, raft_current_term(n->raft));
     rig_end(c);

@@ -9,11 +9,11 @@
 
 #include <cmocka.h>
 
-#include "node/wishes.h"
+#include "node/member_change.h"
 
 enum { NOW_MS = 1000, LATER_MS = 2000 };
 
-static struct why why;
+static struct errmsg errmsg;
 
 static struct membership one(void)
 {
@@ -23,16 +23,20 @@ static struct membership one(void)
 
 static enum err invite(struct membership *m, uint8_t token, uint32_t uses)
 {
-    const struct wish w = {
-        .kind = WISH_INVITE, .name = "others", .token = {token}, .uses = uses, .end_ms = LATER_MS};
-    return wish_apply(m, &w, NOW_MS, &why);
+    const struct member_change w = {.kind = MEMBER_CHANGE_INVITE,
+                                    .name = "others",
+                                    .token = {token},
+                                    .uses = uses,
+                                    .expires_ms = LATER_MS};
+    return member_change_apply(m, &w, NOW_MS, &errmsg);
 }
 
 static enum err join_at(struct membership *m, uint8_t token, raft_id id, int64_t now_ms)
 {
-    struct wish w = {.kind = WISH_JOIN, .token = {token}, .id = id, .key = {7, (uint8_t)id}};
+    struct member_change w = {
+        .kind = MEMBER_CHANGE_JOIN, .token = {token}, .id = id, .key = {7, (uint8_t)id}};
     snprintf(w.address, sizeof w.address, "a:%u", (unsigned)id);
-    return wish_apply(m, &w, now_ms, &why);
+    return member_change_apply(m, &w, now_ms, &errmsg);
 }
 
 static enum err join(struct membership *m, uint8_t token, raft_id id)
@@ -40,11 +44,11 @@ static enum err join(struct membership *m, uint8_t token, raft_id id)
     return join_at(m, token, id, NOW_MS);
 }
 
-static enum err ask(struct membership *m, enum wish_kind kind, const char *name)
+static enum err ask(struct membership *m, enum member_change_kind kind, const char *name)
 {
-    struct wish w = {.kind = kind, .token = {9}, .end_ms = LATER_MS};
+    struct member_change w = {.kind = kind, .token = {9}, .expires_ms = LATER_MS};
     snprintf(w.name, sizeof w.name, "%s", name);
-    return wish_apply(m, &w, NOW_MS, &why);
+    return member_change_apply(m, &w, NOW_MS, &errmsg);
 }
 
 static void a_token_lets_so_many_in_and_each_once(void **state)
@@ -76,7 +80,7 @@ static void a_token_ends_by_time_and_by_being_revoked(void **state)
     assert_int_equal(invite(&m, 5, 9), ERR_OK);
     assert_int_equal(join_at(&m, 5, 2, LATER_MS), ERR_DENIED);
     assert_int_equal(join_at(&m, 5, 2, LATER_MS - 1), ERR_OK);
-    assert_int_equal(ask(&m, WISH_REMOVE, "others"), ERR_OK);
+    assert_int_equal(ask(&m, MEMBER_CHANGE_REMOVE, "others"), ERR_OK);
     assert_int_equal(join(&m, 5, 3), ERR_DENIED);
 }
 
@@ -86,13 +90,13 @@ static void a_removed_directory_stays_out_whatever_it_shows(void **state)
     struct membership m = one();
     assert_int_equal(invite(&m, 5, 9), ERR_OK);
     assert_int_equal(join(&m, 5, 2), ERR_OK);
-    assert_int_equal(ask(&m, WISH_REMOVE, "n2"), ERR_OK);
-    assert_int_equal(ask(&m, WISH_REMOVE, "n2"), ERR_EXISTS); /* a retry */
+    assert_int_equal(ask(&m, MEMBER_CHANGE_REMOVE, "n2"), ERR_OK);
+    assert_int_equal(ask(&m, MEMBER_CHANGE_REMOVE, "n2"), ERR_EXISTS); /* a retry */
     assert_int_equal(invite(&m, 6, 9), ERR_OK);
     assert_int_equal(join(&m, 6, 2), ERR_NOT_FOUND);
-    const struct wish old_key = {
-        .kind = WISH_JOIN, .token = {6}, .id = 3, .key = {7, 2}, .address = "a:3"};
-    assert_int_equal(wish_apply(&m, &old_key, NOW_MS, &why), ERR_NOT_FOUND);
+    const struct member_change old_key = {
+        .kind = MEMBER_CHANGE_JOIN, .token = {6}, .id = 3, .key = {7, 2}, .address = "a:3"};
+    assert_int_equal(member_change_apply(&m, &old_key, NOW_MS, &errmsg), ERR_NOT_FOUND);
 }
 
 static void removal_revokes_the_invitation(void **state)
@@ -102,7 +106,7 @@ static void removal_revokes_the_invitation(void **state)
     assert_int_equal(invite(&m, 5, 9), ERR_OK);
     assert_int_equal(join(&m, 5, 2), ERR_OK);
     assert_int_equal(join(&m, 5, 3), ERR_OK);
-    assert_int_equal(ask(&m, WISH_REMOVE, "n2"), ERR_OK);
+    assert_int_equal(ask(&m, MEMBER_CHANGE_REMOVE, "n2"), ERR_OK);
     assert_int_equal(join(&m, 5, 4), ERR_DENIED);
     assert_int_equal(join(&m, 5, 3), ERR_DENIED);
 }
@@ -115,7 +119,7 @@ static void a_member_id_does_not_replace_the_token(void **state)
     assert_int_equal(join(&m, 5, 2), ERR_OK);
     assert_int_equal(join(&m, 6, 2), ERR_DENIED);
     assert_int_equal(join(&m, 5, 2), ERR_EXISTS);
-    assert_int_equal(ask(&m, WISH_PROMOTE, "n2"), ERR_OK);
+    assert_int_equal(ask(&m, MEMBER_CHANGE_PROMOTE, "n2"), ERR_OK);
     assert_int_equal(join(&m, 5, 2), ERR_DENIED);
     assert_int_equal(invite(&m, 6, 1), ERR_OK);
     assert_int_equal(join(&m, 6, 1), ERR_CONFLICT); /* n1 has another key. */
@@ -131,20 +135,20 @@ static void another_directory_takes_the_place_of_a_member(void **state)
     assert_int_equal(invite(&m, 5, 9), ERR_OK);
     assert_int_equal(join(&m, 5, 2), ERR_OK);
     m.at[1].voter = true;
-    assert_int_equal(ask(&m, WISH_REPLACE, "n2"), ERR_OK);
-    assert_int_equal(ask(&m, WISH_REPLACE, "n2"), ERR_EXISTS);
+    assert_int_equal(ask(&m, MEMBER_CHANGE_REPLACE, "n2"), ERR_OK);
+    assert_int_equal(ask(&m, MEMBER_CHANGE_REPLACE, "n2"), ERR_EXISTS);
     assert_int_equal(m.count, 1);
     assert_int_equal(join(&m, 9, 3), ERR_OK); /* it had a key: the new one needs the token */
     assert_string_equal(m.at[1].name, "n2");
     assert_true(m.at[1].will_vote);
     memset(m.at[1].key, 0, sizeof m.at[1].key);
-    assert_int_equal(ask(&m, WISH_REPLACE, "n2"), ERR_OK);
+    assert_int_equal(ask(&m, MEMBER_CHANGE_REPLACE, "n2"), ERR_OK);
     const struct membership_invitation *invited = membership_find_invitation(&m, "n2");
     assert_non_null(invited);
     assert_false(membership_has_token(invited)); /* whoever answers there */
     assert_string_equal(invited->address, "a:3");
-    assert_int_equal(ask(&m, WISH_REPLACE, "n1"), ERR_INVALID); /* the only voter */
-    assert_int_equal(ask(&m, WISH_REPLACE, "n7"), ERR_NOT_FOUND);
+    assert_int_equal(ask(&m, MEMBER_CHANGE_REPLACE, "n1"), ERR_INVALID); /* the only voter */
+    assert_int_equal(ask(&m, MEMBER_CHANGE_REPLACE, "n7"), ERR_NOT_FOUND);
 }
 
 static void a_place_can_have_another_token(void **state)
@@ -153,14 +157,17 @@ static void a_place_can_have_another_token(void **state)
     struct membership m = one();
     assert_int_equal(invite(&m, 5, 9), ERR_OK);
     assert_int_equal(join(&m, 5, 2), ERR_OK);
-    assert_int_equal(ask(&m, WISH_REPLACE, "n2"), ERR_OK);
-    struct wish w = {.kind = WISH_REPLACE, .name = "n2", .token = {8}, .end_ms = 2 * LATER_MS};
-    assert_int_equal(wish_apply(&m, &w, LATER_MS, &why), ERR_OK); /* that of before was lost */
+    assert_int_equal(ask(&m, MEMBER_CHANGE_REPLACE, "n2"), ERR_OK);
+    struct member_change w = {
+        .kind = MEMBER_CHANGE_REPLACE, .name = "n2", .token = {8}, .expires_ms = 2 * LATER_MS};
+    assert_int_equal(member_change_apply(&m, &w, LATER_MS, &errmsg),
+                     ERR_OK); /* that of before was lost */
     assert_int_equal(join(&m, 9, 3), ERR_DENIED);
     assert_int_equal(join_at(&m, 8, 3, LATER_MS), ERR_OK);
     assert_string_equal(m.at[1].name, "n2");
     assert_int_equal(invite(&m, 6, 1), ERR_OK);
-    assert_int_equal(ask(&m, WISH_REPLACE, "others"), ERR_NOT_FOUND); /* a token has no place */
+    assert_int_equal(ask(&m, MEMBER_CHANGE_REPLACE, "others"),
+                     ERR_NOT_FOUND); /* a token has no place */
 }
 
 static void two_are_never_at_one_address_nor_under_one_name(void **state)
@@ -168,12 +175,12 @@ static void two_are_never_at_one_address_nor_under_one_name(void **state)
     (void)state;
     struct membership m = one();
     assert_int_equal(invite(&m, 5, 9), ERR_OK);
-    struct wish w = {.kind = WISH_JOIN, .token = {5}, .id = 2, .address = "a:1"};
-    assert_int_equal(wish_apply(&m, &w, NOW_MS, &why), ERR_CONFLICT);
-    assert_non_null(strstr(why.text, "members replace n1"));
+    struct member_change w = {.kind = MEMBER_CHANGE_JOIN, .token = {5}, .id = 2, .address = "a:1"};
+    assert_int_equal(member_change_apply(&m, &w, NOW_MS, &errmsg), ERR_CONFLICT);
+    assert_non_null(strstr(errmsg.text, "members replace n1"));
     strcpy(w.address, "a:2");
     strcpy(w.name, "n1");
-    assert_int_equal(wish_apply(&m, &w, NOW_MS, &why), ERR_CONFLICT);
+    assert_int_equal(member_change_apply(&m, &w, NOW_MS, &errmsg), ERR_CONFLICT);
     assert_int_equal(m.count, 1);
 }
 
@@ -183,18 +190,19 @@ static void the_name_of_an_invitation_is_taken(void **state)
     (void)state;
     struct membership m = one();
     assert_int_equal(invite(&m, 5, 2), ERR_OK);
-    struct wish w = {.kind = WISH_ADD, .name = "n4", .address = "a:4"};
-    assert_int_equal(wish_apply(&m, &w, NOW_MS, &why), ERR_OK);
-    w = (struct wish){.kind = WISH_JOIN, .name = "n4", .token = {5}, .id = 2, .address = "a:2"};
-    assert_int_equal(wish_apply(&m, &w, NOW_MS, &why), ERR_CONFLICT);
-    assert_non_null(strstr(why.text, "members remove n4"));
+    struct member_change w = {.kind = MEMBER_CHANGE_ADD, .name = "n4", .address = "a:4"};
+    assert_int_equal(member_change_apply(&m, &w, NOW_MS, &errmsg), ERR_OK);
+    w = (struct member_change){
+        .kind = MEMBER_CHANGE_JOIN, .name = "n4", .token = {5}, .id = 2, .address = "a:2"};
+    assert_int_equal(member_change_apply(&m, &w, NOW_MS, &errmsg), ERR_CONFLICT);
+    assert_non_null(strstr(errmsg.text, "members remove n4"));
     strcpy(w.name, "others"); /* its own, which is good for another node */
-    assert_int_equal(wish_apply(&m, &w, NOW_MS, &why), ERR_CONFLICT);
+    assert_int_equal(member_change_apply(&m, &w, NOW_MS, &errmsg), ERR_CONFLICT);
     assert_int_equal(m.count, 1);
 }
 
 /* A configuration that cannot be decoded would abort the leader, and each that follows it. */
-static void the_outcome_of_any_wish_can_be_decoded(void **state)
+static void the_outcome_of_any_member_change_can_be_decoded(void **state)
 {
     (void)state;
     static const char *const names[] = {"n1", "n2", "n3", "others", ""};
@@ -202,16 +210,17 @@ static void the_outcome_of_any_wish_can_be_decoded(void **state)
     struct membership m = one();
     srand(1);
     for (int i = 0; i < 100000; i++) {
-        struct wish w = {.kind = (enum wish_kind)(rand() % (WISH_JOIN + 1)),
-                         .id = 1 + (raft_id)(rand() % 50),
-                         .key = {(uint8_t)(rand() % 2)},
-                         .token = {(uint8_t)(rand() % 4)},
-                         .uses = 1 + (uint32_t)(rand() % 2),
-                         .end_ms = rand() % 2 ? LATER_MS : NOW_MS};
-        strcpy(w.name, names[rand() % (w.kind == WISH_JOIN ? 5 : 4)]);
+        struct member_change w = {.kind =
+                                      (enum member_change_kind)(rand() % (MEMBER_CHANGE_JOIN + 1)),
+                                  .id = 1 + (raft_id)(rand() % 50),
+                                  .key = {(uint8_t)(rand() % 2)},
+                                  .token = {(uint8_t)(rand() % 4)},
+                                  .uses = 1 + (uint32_t)(rand() % 2),
+                                  .expires_ms = rand() % 2 ? LATER_MS : NOW_MS};
+        strcpy(w.name, names[rand() % (w.kind == MEMBER_CHANGE_JOIN ? 5 : 4)]);
         strcpy(w.address, addresses[rand() % 3]);
         struct membership after = m, decoded;
-        if (wish_apply(&after, &w, NOW_MS, &why) != ERR_OK) {
+        if (member_change_apply(&after, &w, NOW_MS, &errmsg) != ERR_OK) {
             continue;
         }
         struct buffer encoded = {0};
@@ -223,18 +232,18 @@ static void the_outcome_of_any_wish_can_be_decoded(void **state)
 }
 
 /* Its node would refuse to start under it. */
-static void a_name_that_no_node_may_have_is_refused(void **state)
+static void a_name_that_no_node_may_have_is_rejected(void **state)
 {
     (void)state;
     struct membership m = one();
     assert_int_equal(invite(&m, 5, 9), ERR_OK);
-    struct wish w = {
-        .kind = WISH_JOIN, .name = "node one", .token = {5}, .id = 2, .address = "a:2"};
-    assert_int_equal(wish_apply(&m, &w, NOW_MS, &why), ERR_INVALID);
-    assert_non_null(strstr(why.text, "a name has 1 to 63 letters"));
+    struct member_change w = {
+        .kind = MEMBER_CHANGE_JOIN, .name = "node one", .token = {5}, .id = 2, .address = "a:2"};
+    assert_int_equal(member_change_apply(&m, &w, NOW_MS, &errmsg), ERR_INVALID);
+    assert_non_null(strstr(errmsg.text, "a name has 1 to 63 letters"));
     w.token[0] = 6; /* a stranger: refused as such, at once */
-    assert_int_equal(wish_apply(&m, &w, NOW_MS, &why), ERR_DENIED);
-    assert_int_equal(ask(&m, WISH_ADD, "n\"2"), ERR_INVALID);
+    assert_int_equal(member_change_apply(&m, &w, NOW_MS, &errmsg), ERR_DENIED);
+    assert_int_equal(ask(&m, MEMBER_CHANGE_ADD, "n\"2"), ERR_INVALID);
     assert_int_equal(m.count, 1);
 }
 
@@ -257,16 +266,16 @@ static void tokens_whose_time_is_over_take_no_room(void **state)
 {
     (void)state;
     struct membership m = one();
-    struct wish w = {.kind = WISH_INVITE, .uses = 1, .end_ms = LATER_MS};
+    struct member_change w = {.kind = MEMBER_CHANGE_INVITE, .uses = 1, .expires_ms = LATER_MS};
     for (uint8_t i = 1; i < RAFT_MEMBERS_MAX; i++) {
         w.token[0] = i;
         snprintf(w.name, sizeof w.name, "token%u", i);
-        assert_int_equal(wish_apply(&m, &w, NOW_MS, &why), ERR_OK);
+        assert_int_equal(member_change_apply(&m, &w, NOW_MS, &errmsg), ERR_OK);
     }
     w.token[0] = RAFT_MEMBERS_MAX;
     snprintf(w.name, sizeof w.name, "another");
-    assert_int_equal(wish_apply(&m, &w, NOW_MS, &why), ERR_TOO_LARGE);
-    assert_int_equal(wish_apply(&m, &w, LATER_MS, &why), ERR_OK);
+    assert_int_equal(member_change_apply(&m, &w, NOW_MS, &errmsg), ERR_TOO_LARGE);
+    assert_int_equal(member_change_apply(&m, &w, LATER_MS, &errmsg), ERR_OK);
     assert_int_equal(m.invited_count, 1);
 }
 
@@ -282,8 +291,8 @@ int main(void)
         cmocka_unit_test(removal_revokes_the_invitation),
         cmocka_unit_test(a_member_id_does_not_replace_the_token),
         cmocka_unit_test(the_name_of_an_invitation_is_taken),
-        cmocka_unit_test(the_outcome_of_any_wish_can_be_decoded),
-        cmocka_unit_test(a_name_that_no_node_may_have_is_refused),
+        cmocka_unit_test(the_outcome_of_any_member_change_can_be_decoded),
+        cmocka_unit_test(a_name_that_no_node_may_have_is_rejected),
         cmocka_unit_test(there_is_an_end_to_members_and_invitations),
         cmocka_unit_test(tokens_whose_time_is_over_take_no_room),
     };

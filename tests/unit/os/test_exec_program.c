@@ -39,7 +39,7 @@ static void write_file(const char *name, mode_t mode)
 }
 
 /* closed/ cannot be read, open/ has a program that runs and one that may not. */
-static int make_folders(void **state)
+static int make_dirs(void **state)
 {
     (void)state;
     assert_non_null(mkdtemp(top));
@@ -52,7 +52,7 @@ static int make_folders(void **state)
     return chmod(in_top("closed"), 0);
 }
 
-static int remove_folders(void **state)
+static int remove_dirs(void **state)
 {
     (void)state;
     unlink(in_top("open/good"));
@@ -81,7 +81,7 @@ static int run(const char *program, const char *path)
     return WEXITSTATUS(status);
 }
 
-static void what_is_nowhere_is_not_found_whatever_folders_may_not_be_read(void **state)
+static void what_is_nowhere_is_not_found_whatever_dirs_may_not_be_read(void **state)
 {
     (void)state;
     char path[256];
@@ -108,8 +108,8 @@ static void a_path_is_told_as_it_is(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(what_is_nowhere_is_not_found_whatever_folders_may_not_be_read),
+        cmocka_unit_test(what_is_nowhere_is_not_found_whatever_dirs_may_not_be_read),
         cmocka_unit_test(a_path_is_told_as_it_is),
     };
-    return cmocka_run_group_tests(tests, make_folders, remove_folders);
+    return cmocka_run_group_tests(tests, make_dirs, remove_dirs);
 }

@@ -67,8 +67,8 @@ static void log_unread_then_read(int write_end, int read_end)
     }
     log_writer_finish(&log); /* nor does the end */
     alarm(0);
-    assert_true(log_lost(&log) > 0);
-    assert_int_equal(read_lines(read_end, LINES), log_lost(&log));
+    assert_true(log_dropped_count(&log) > 0);
+    assert_int_equal(read_lines(read_end, LINES), log_dropped_count(&log));
 
     log_info(&log, "read again", log_u64("n", 0));
     assert_int_equal(read_lines(read_end, 1), 0);

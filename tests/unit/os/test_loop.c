@@ -185,7 +185,7 @@ static void want_flush_late(void *ctx)
 {
     struct seen *s = ctx;
     if (s->count++ == 0) {
-        loop_want(s->loop, LOOP_FLUSH); /* too late for this round: there must be another */
+        loop_schedule(s->loop, LOOP_FLUSH); /* too late for this round: there must be another */
     }
 }
 

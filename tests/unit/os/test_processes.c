@@ -20,7 +20,7 @@
 #include "wire/reader.h"
 
 enum { START = 1, READ, RELEASE, UNKNOWN, LEASE_OVER, LOCK_LOST, CALLS };
-enum { PROGRAM = 7, STRAYS = 20, ANSWER_S = 30 };
+enum { PROGRAM = 7, STRAYS = 20, REPLY_S = 30 };
 
 /* Each stray has a session of its own, and tells its number. */
 #define STRAY "setsid sh -c 'echo $$; exec sleep 100' & "
@@ -29,7 +29,7 @@ enum { PROGRAM = 7, STRAYS = 20, ANSWER_S = 30 };
 static struct {
     pthread_mutex_t lock;
     pthread_cond_t changed;
-    bool answered[CALLS];
+    bool replied[CALLS];
     enum err err[CALLS];
     struct slice result[CALLS];
     long strays[STRAYS];
@@ -52,8 +52,8 @@ static bool is_running(long pid)
     return state != 'Z';
 }
 
-static void on_answer(void *ctx, uint64_t call, enum err err, const char *message,
-                      struct slice result_take)
+static void on_reply(void *ctx, uint64_t call, enum err err, const char *message,
+                     struct slice result_take)
 {
     (void)ctx, (void)message;
     pthread_mutex_lock(&seen.lock);
@@ -62,7 +62,7 @@ static void on_answer(void *ctx, uint64_t call, enum err err, const char *messag
             seen.alive_at_release += is_running(seen.strays[i]);
         }
     }
-    seen.answered[call] = true;
+    seen.replied[call] = true;
     seen.err[call] = err;
     slice_close(&seen.result[call]);
     seen.result[call] = result_take;
@@ -74,14 +74,14 @@ static enum err await(uint64_t call)
 {
     struct timespec limit;
     clock_gettime(CLOCK_REALTIME, &limit);
-    limit.tv_sec += ANSWER_S;
+    limit.tv_sec += REPLY_S;
     pthread_mutex_lock(&seen.lock);
-    while (!seen.answered[call]) {
+    while (!seen.replied[call]) {
         if (pthread_cond_timedwait(&seen.changed, &seen.lock, &limit) != 0) {
             fail_msg("call %d was not answered", (int)call);
         }
     }
-    seen.answered[call] = false;
+    seen.replied[call] = false;
     enum err err = seen.err[call];
     pthread_mutex_unlock(&seen.lock);
     return err;
@@ -112,11 +112,11 @@ static void read_strays(const struct process_port *port)
     buffer_close(&text);
 }
 
-static void a_release_is_answered_when_all_that_a_program_has_started_is_gone(void **state)
+static void a_release_is_replied_when_all_that_a_program_has_started_is_gone(void **state)
 {
     (void)state;
     struct processes *all;
-    const struct processes_options options = {.answer = on_answer};
+    const struct processes_options options = {.reply = on_reply};
     assert_int_equal(processes_open(&options, &all, NULL), ERR_OK);
     const struct process_port *port = processes_port(all);
     const char *const argv[] = {"sh", "-c", BODY, NULL}, *const env[] = {NULL};
@@ -146,7 +146,7 @@ static void what_is_bound_to_something_that_is_over_is_not_started(void **state)
 {
     (void)state;
     struct processes *all;
-    const struct processes_options options = {.answer = on_answer};
+    const struct processes_options options = {.reply = on_reply};
     assert_int_equal(processes_open(&options, &all, NULL), ERR_OK);
     const struct process_port *port = processes_port(all);
     const char *const argv[] = {"sleep", "100", NULL}, *const env[] = {NULL};
@@ -164,15 +164,15 @@ static void what_is_bound_to_something_that_is_over_is_not_started(void **state)
 static void a_node_begins_when_what_an_earlier_one_left_has_ended(void **state)
 {
     (void)state;
-    char folder[] = "/tmp/mk-processes-XXXXXX";
+    char dir[] = "/tmp/mk-processes-XXXXXX";
     int fds[2];
     long pid = 0;
-    assert_non_null(mkdtemp(folder));
+    assert_non_null(mkdtemp(dir));
     assert_int_equal(pipe(fds), 0);
     pid_t earlier = fork();
-    const struct processes_options options = {.answer = on_answer};
+    const struct processes_options options = {.reply = on_reply};
     struct processes *all;
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     assert_int_equal(processes_open(&options, &all, NULL), ERR_OK);
     const struct process_port *port = processes_port(all);
     if (earlier == 0) {
@@ -181,7 +181,7 @@ static void a_node_begins_when_what_an_earlier_one_left_has_ended(void **state)
                                           .env = env,
                                           .read = {[PROCESS_STDOUT] = true},
                                           .lease_until_us = UINT64_MAX};
-        processes_take_over(all, folder, &why);
+        processes_lock_dir(all, dir, &errmsg);
         port->start(port->ctx, START, PROGRAM, &spec);
         await(START);
         port->read(port->ctx, READ, PROGRAM, (struct process_read){PROCESS_STDOUT, 0});
@@ -200,11 +200,11 @@ static void a_node_begins_when_what_an_earlier_one_left_has_ended(void **state)
     pid = strtol(text, NULL, 10);
     assert_true(is_running(pid));
     kill(earlier, SIGKILL);
-    assert_int_equal(processes_take_over(all, folder, &why), ERR_OK);
+    assert_int_equal(processes_lock_dir(all, dir, &errmsg), ERR_OK);
     assert_false(is_running(pid));
     assert_int_equal(waitpid(earlier, NULL, 0), earlier);
     processes_close(all);
-    rmdir(folder);
+    rmdir(dir);
     close(fds[0]);
 }
 
@@ -213,7 +213,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         /* First: it forks, which ThreadSanitizer wants done before there are threads. */
         cmocka_unit_test(a_node_begins_when_what_an_earlier_one_left_has_ended),
-        cmocka_unit_test(a_release_is_answered_when_all_that_a_program_has_started_is_gone),
+        cmocka_unit_test(a_release_is_replied_when_all_that_a_program_has_started_is_gone),
         cmocka_unit_test(what_is_bound_to_something_that_is_over_is_not_started),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

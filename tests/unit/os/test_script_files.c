@@ -17,7 +17,7 @@
 #include "os/script_files.h"
 #include "wire/reader.h"
 
-struct answer {
+struct reply {
     uint64_t call;
     enum err err;
     char *message;
@@ -25,35 +25,35 @@ struct answer {
 };
 
 struct fixture {
-    char folder[64]; /* of the test; the node's own is below */
+    char dir[64]; /* of the test; the node's own is below */
     struct script_files *files;
-    struct queue answers;
+    struct queue replies;
     uint64_t calls;
 };
 
-static void on_answer(void *ctx, uint64_t call, enum err err, const char *message,
-                      struct slice result_take)
+static void on_reply(void *ctx, uint64_t call, enum err err, const char *message,
+                     struct slice result_take)
 {
     struct fixture *f = ctx;
-    struct answer *a = NEW(struct answer);
-    *a = (struct answer){.call = call,
-                         .err = err,
-                         .message = alloc_string(message != NULL ? message : ""),
-                         .result = result_take};
-    assert_true(queue_push(&f->answers, a));
+    struct reply *a = NEW(struct reply);
+    *a = (struct reply){.call = call,
+                        .err = err,
+                        .message = alloc_string(message != NULL ? message : ""),
+                        .result = result_take};
+    assert_true(queue_push(&f->replies, a));
 }
 
 static int set_up(void **state)
 {
     static struct fixture f;
     memset(&f, 0, sizeof f);
-    snprintf(f.folder, sizeof f.folder, "/tmp/moonkeeper-files-XXXXXX");
-    assert_non_null(mkdtemp(f.folder));
-    queue_init(&f.answers, 1000, NULL, NULL);
+    snprintf(f.dir, sizeof f.dir, "/tmp/moonkeeper-files-XXXXXX");
+    assert_non_null(mkdtemp(f.dir));
+    queue_init(&f.replies, 1000, NULL, NULL);
     char own[96];
-    snprintf(own, sizeof own, "%s/own", f.folder);
-    f.files = script_files_new(
-        &(struct script_files_options){.folder = own, .answer = on_answer, .ctx = &f});
+    snprintf(own, sizeof own, "%s/own", f.dir);
+    f.files =
+        script_files_new(&(struct script_files_options){.dir = own, .reply = on_reply, .ctx = &f});
     *state = &f;
     return 0;
 }
@@ -62,9 +62,9 @@ static int tear_down(void **state)
 {
     struct fixture *f = *state;
     script_files_free(f->files);
-    queue_close(&f->answers);
+    queue_close(&f->replies);
     char command[128];
-    snprintf(command, sizeof command, "rm -r %s", f->folder);
+    snprintf(command, sizeof command, "rm -r %s", f->dir);
     return system(command);
 }
 
@@ -76,7 +76,7 @@ static const struct files_port *port(struct fixture *f)
 /* The next answer must be an error of this kind that says this, or OK and this content. */
 static void expect(struct fixture *f, enum err err, const char *text)
 {
-    struct answer *a = queue_wait(&f->answers);
+    struct reply *a = queue_wait(&f->replies);
     assert_int_equal(a->err, err);
     if (err != ERR_OK) {
         if (strstr(a->message, text) == NULL) {
@@ -111,7 +111,7 @@ static void expect_write(struct fixture *f, const char *path, const char *text, 
 static const char *below(const struct fixture *f, const char *name)
 {
     static char path[256];
-    snprintf(path, sizeof path, "%s/%s", f->folder, name);
+    snprintf(path, sizeof path, "%s/%s", f->dir, name);
     return path;
 }
 
@@ -160,12 +160,12 @@ static void a_new_content_keeps_mode_and_link_and_leaves_nothing_beside(void **s
     assert_int_equal(stat(below(f, "real"), &info), 0);
     assert_int_equal(info.st_mode & 07777, 0640);
     char command[128];
-    snprintf(command, sizeof command, "ls -A %s | wc -l | grep -qx 2", f->folder);
+    snprintf(command, sizeof command, "ls -A %s | wc -l | grep -qx 2", f->dir);
     assert_int_equal(system(command), 0);
 }
 
 /* Several nodes may share a folder, and, each in a container, have the same process number. */
-static void what_another_node_is_writing_into_the_same_folder_is_left_alone(void **state)
+static void what_another_node_is_writing_into_the_same_dir_is_left_alone(void **state)
 {
     struct fixture *f = *state;
     char name[32];
@@ -185,7 +185,7 @@ static void what_a_process_that_was_killed_has_left_is_swept(void **state)
     snprintf(command, sizeof command,
              "cd %s && mkdir -p own/a && touch own/.mk-new-7 own/a/.mk-new-8 own/a/b .mk-new-9 &&"
              " ln -s ../.. own/a/out",
-             f->folder);
+             f->dir);
     assert_int_equal(system(command), 0);
     expect_read(f, "a/b", ERR_OK, "");
     assert_int_equal(access(below(f, "own/.mk-new-7"), F_OK), -1);
@@ -211,13 +211,13 @@ static void calls_are_carried_out_in_order_without_waiting(void **state)
     }
 }
 
-static void after_the_stop_nothing_is_answered(void **state)
+static void after_the_stop_nothing_is_replied(void **state)
 {
     struct fixture *f = *state;
     expect_write(f, "n", "x", ERR_OK, NULL);
     script_files_stop(f->files);
     port(f)->read(port(f)->ctx, ++f->calls, "n");
-    assert_null(queue_pop(&f->answers));
+    assert_null(queue_pop(&f->replies));
 }
 
 int main(void)
@@ -228,12 +228,12 @@ int main(void)
         cmocka_unit_test_setup_teardown(a_new_content_keeps_mode_and_link_and_leaves_nothing_beside,
                                         set_up, tear_down),
         cmocka_unit_test_setup_teardown(
-            what_another_node_is_writing_into_the_same_folder_is_left_alone, set_up, tear_down),
+            what_another_node_is_writing_into_the_same_dir_is_left_alone, set_up, tear_down),
         cmocka_unit_test_setup_teardown(what_a_process_that_was_killed_has_left_is_swept, set_up,
                                         tear_down),
         cmocka_unit_test_setup_teardown(calls_are_carried_out_in_order_without_waiting, set_up,
                                         tear_down),
-        cmocka_unit_test_setup_teardown(after_the_stop_nothing_is_answered, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(after_the_stop_nothing_is_replied, set_up, tear_down),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

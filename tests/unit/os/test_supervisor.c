@@ -20,7 +20,7 @@
 
 #include "os/supervisor.h"
 
-enum { MS = 1000, SECOND_US = 1000000, PATIENCE_US = 20 * SECOND_US };
+enum { MS = 1000, SECOND_US = 1000000, TIMEOUT_US = 20 * SECOND_US };
 
 static uint64_t now_us(void)
 {
@@ -42,24 +42,24 @@ static struct supervisor *start_with(const char *script, uint64_t deadline_us, u
                                          .stop_us = stop_us,
                                          .lock_fd = -1};
     struct supervisor *s = NULL;
-    struct why why = {""};
-    if (supervisor_start(&all, &spec, &s, &why) != ERR_OK) {
-        fail_msg("%s", why.text);
+    struct errmsg errmsg = {""};
+    if (supervisor_start(&all, &spec, &s, &errmsg) != ERR_OK) {
+        fail_msg("%s", errmsg.text);
     }
     return s;
 }
 
 static struct supervisor *start(const char *script, uint64_t deadline_us)
 {
-    return start_with(script, deadline_us, PATIENCE_US);
+    return start_with(script, deadline_us, TIMEOUT_US);
 }
 
 /* The next news of one of the two kinds. */
-static struct supervisor_news await(struct supervisor *s, enum supervisor_news_kind kind,
-                                    enum supervisor_news_kind or_kind)
+static struct supervisor_event await(struct supervisor *s, enum supervisor_event_kind kind,
+                                     enum supervisor_event_kind or_kind)
 {
-    struct supervisor_news news;
-    uint64_t until_us = now_us() + PATIENCE_US;
+    struct supervisor_event news;
+    uint64_t until_us = now_us() + TIMEOUT_US;
     for (;;) {
         struct pollfd p = {.fd = supervisor_fd(s), .events = POLLIN};
         assert_true(now_us() < until_us);
@@ -74,12 +74,12 @@ static struct supervisor_news await(struct supervisor *s, enum supervisor_news_k
 
 static pid_t wait_begin(struct supervisor *s)
 {
-    return await(s, SUPERVISOR_BEGAN, SUPERVISOR_BEGAN).pid;
+    return await(s, SUPERVISOR_STARTED, SUPERVISOR_STARTED).pid;
 }
 
-static struct supervisor_news wait_end(struct supervisor *s)
+static struct supervisor_event wait_end(struct supervisor *s)
 {
-    return await(s, SUPERVISOR_ENDED, SUPERVISOR_FAILED);
+    return await(s, SUPERVISOR_EXITED, SUPERVISOR_FAILED);
 }
 
 /* A pipe whose writing end the program, and all that it starts, holds open: it is at its end when
@@ -109,7 +109,7 @@ static uint64_t life_ended(struct life *life)
     char text[64];
     struct pollfd p = {.fd = life->fds[0], .events = POLLIN};
     do {
-        if (poll(&p, 1, PATIENCE_US / MS) == 0) {
+        if (poll(&p, 1, TIMEOUT_US / MS) == 0) {
             fail_msg("something goes on");
         }
     } while (read(life->fds[0], text, sizeof text) > 0);
@@ -130,8 +130,8 @@ static void the_code_of_the_program_is_passed_on(void **state)
 {
     (void)state;
     struct supervisor *s = start("exit 5", UINT64_MAX);
-    struct supervisor_news end = wait_end(s);
-    assert_int_equal(end.kind, SUPERVISOR_ENDED);
+    struct supervisor_event end = wait_end(s);
+    assert_int_equal(end.kind, SUPERVISOR_EXITED);
     assert_false(end.expired);
     assert_int_equal(WEXITSTATUS(end.status), 5);
     supervisor_free(s);
@@ -156,12 +156,12 @@ static void a_program_that_is_not_there_is_told(void **state)
     const struct supervisor_spec spec = {
         .argv = argv, .environment = none, .deadline_us = UINT64_MAX, .lock_fd = -1};
     struct supervisor *s = NULL;
-    struct why why;
-    assert_int_equal(supervisor_start(&all, &spec, &s, &why), ERR_OK);
-    struct supervisor_news news = wait_end(s);
+    struct errmsg errmsg;
+    assert_int_equal(supervisor_start(&all, &spec, &s, &errmsg), ERR_OK);
+    struct supervisor_event news = wait_end(s);
     assert_int_equal(news.kind, SUPERVISOR_FAILED);
-    assert_int_equal(news.number, ENOENT);
-    assert_int_equal(supervisor_failure(&news, argv[0], NULL, &why), ERR_NOT_FOUND);
+    assert_int_equal(news.errnum, ENOENT);
+    assert_int_equal(supervisor_failure(&news, argv[0], NULL, &errmsg), ERR_NOT_FOUND);
     supervisor_free(s);
 }
 
@@ -171,9 +171,9 @@ static void nothing_begins_after_the_deadline(void **state)
     struct life life = life_new();
     struct supervisor *s = start(family(&life), now_us());
     close(life.fds[1]);
-    struct supervisor_news news = wait_end(s);
+    struct supervisor_event news = wait_end(s);
     assert_int_equal(news.kind, SUPERVISOR_FAILED);
-    assert_int_equal(news.number, ETIME);
+    assert_int_equal(news.errnum, ETIME);
     char text[8];
     assert_int_equal(read(life.fds[0], text, sizeof text), 0);
     close(life.fds[0]);
@@ -188,7 +188,7 @@ static void at_the_deadline_all_of_it_is_killed(void **state)
     life_began(&life);
     uint64_t deadline_us = now_us() + 200 * MS;
     supervisor_set_deadline(s, deadline_us);
-    struct supervisor_news end = wait_end(s);
+    struct supervisor_event end = wait_end(s);
     assert_true(end.expired);
     assert_true(now_us() >= deadline_us);
     assert_int_equal(WTERMSIG(end.status), SIGKILL);
@@ -246,7 +246,7 @@ static void a_deadline_can_be_moved_both_ways(void **state)
     struct supervisor *s = start("exec sleep 100", UINT64_MAX);
     wait_begin(s);
     supervisor_set_deadline(s, now_us() + 300 * MS);
-    uint64_t later_us = now_us() + PATIENCE_US;
+    uint64_t later_us = now_us() + TIMEOUT_US;
     supervisor_set_deadline(s, later_us);
     struct pollfd p = {.fd = supervisor_fd(s), .events = POLLIN};
     assert_int_equal(poll(&p, 1, 500), 0);
@@ -290,7 +290,7 @@ static void what_a_program_leaves_behind_is_asked_to_stop(void **state)
     struct life life = life_new();
     char at_term[64], text[64];
     snprintf(at_term, sizeof at_term, "sleep 0.1; echo stopped >&%d; exit", life.fds[1]);
-    struct supervisor *s = start_daemon(&life, at_term, PATIENCE_US);
+    struct supervisor *s = start_daemon(&life, at_term, TIMEOUT_US);
     life_began(&life);
     supervisor_signal(s, SIGUSR1);
     assert_int_equal(WEXITSTATUS(wait_end(s).status), 3);
@@ -356,7 +356,7 @@ static pid_t start_holder(struct life *life, const char *script, uint64_t lives_
 /* And its supervisor, which may be left to us. */
 static void end_holder(pid_t holder)
 {
-    uint64_t until_us = now_us() + PATIENCE_US;
+    uint64_t until_us = now_us() + TIMEOUT_US;
     pid_t ended;
     kill(holder, SIGKILL);
     while ((ended = waitpid(-1, NULL, WNOHANG)) >= 0) {
@@ -407,7 +407,7 @@ static void a_stopped_supervisor_goes_on_at_the_deadline(void **state)
 {
     (void)state;
     struct life life = life_new();
-    struct supervisor *s = start(family(&life), now_us() + PATIENCE_US / 2);
+    struct supervisor *s = start(family(&life), now_us() + TIMEOUT_US / 2);
     pid_t program = wait_begin(s);
     life_began(&life);
     supervisor_set_deadline(s, now_us() + 300 * MS);
@@ -441,7 +441,7 @@ static void what_a_killed_supervisor_leaves_is_killed_by_its_holder(void **state
     assert_int_equal(WTERMSIG(wait_end(s).status), SIGKILL);
     assert_true(life_ended(&life) < SECOND_US);
     supervisor_free(s);
-    struct supervisor_news news;
+    struct supervisor_event news;
     assert_false(supervisor_read(other, &news)); /* it goes on */
     supervisor_free(other);
 }
@@ -491,9 +491,9 @@ static void a_service_begins_again_beside_what_it_has_left(void **state)
                                          .environment = environment,
                                          .deadline_us = UINT64_MAX,
                                          .stop_signal = SIGTERM,
-                                         .stop_us = PATIENCE_US,
-                                         .apart = true,
-                                         .again = true,
+                                         .stop_us = TIMEOUT_US,
+                                         .detached = true,
+                                         .restart = true,
                                          .lock_fd = -1};
     struct supervisor *s = NULL;
     assert_int_equal(supervisor_start(&all, &spec, &s, NULL), ERR_OK);
@@ -503,7 +503,7 @@ static void a_service_begins_again_beside_what_it_has_left(void **state)
     pid_t left = (pid_t)strtol(text, NULL, 10);
     assert_int_equal(kill(left, 0), 0);
     supervisor_signal(s, SIGTERM); /* ends both: it was asked to */
-    struct supervisor_news end = wait_end(s);
+    struct supervisor_event end = wait_end(s);
     assert_int_equal(WTERMSIG(end.status), SIGTERM);
     assert_int_equal(kill(left, 0), -1);
     supervisor_free(s);

@@ -12,11 +12,11 @@ static int32_t local_offset(int64_t at_s)
     static uint8_t file[TIME_ZONE_FILE_MAX];
     static _Alignas(struct time_zone) uint8_t zone[TIME_ZONE_FILE_MAX * 4];
     const struct zones_port *zones = system_zones();
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     size_t size;
-    if (zones->read(zones->ctx, "local", file, sizeof file, &size, &why) != ERR_OK ||
-        time_zone_read("local", bytes_of(file, size), (void *)zone, &why) != ERR_OK) {
-        fail_msg("%s", why.text);
+    if (zones->read(zones->ctx, "local", file, sizeof file, &size, &errmsg) != ERR_OK ||
+        time_zone_read("local", bytes_of(file, size), (void *)zone, &errmsg) != ERR_OK) {
+        fail_msg("%s", errmsg.text);
     }
     return time_zone_span((const void *)zone, at_s).offset_s;
 }

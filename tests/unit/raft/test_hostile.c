@@ -100,7 +100,7 @@ static void fill(struct subject *s, struct raft_message *m, struct raft_entry *e
                                      .prevote = rng_chance(&s->rng, 0.5),
                                      .transfer = rng_chance(&s->rng, 0.2),
                                      .transfer_from = number(s, 6),
-                                     .certificate = {.dead = number(s, 6)}};
+                                     .exit_proof = {.node_id = number(s, 6)}};
         break;
     case RAFT_MESSAGE_VOTE_REPLY:
         m->vote_reply = (struct raft_vote_reply){.granted = rng_chance(&s->rng, 0.7),

@@ -73,22 +73,22 @@ static void a_window_counts_bytes_too(void **state)
     trail_close(&t);
 }
 
-static void only_the_first_refusal_of_a_window_counts(void **state)
+static void only_the_first_rejection_of_a_window_counts(void **state)
 {
     (void)state;
     struct progress p;
     progress_init(&p, 1);
     assert_true(progress_accepted(&p, 3, 10));
     p.next = 9;
-    struct progress_rejection first = {.prev_index = 5, .sent_us = 100, .agree = 3};
-    struct progress_rejection second = {.prev_index = 6, .sent_us = 101, .agree = 3};
+    struct progress_rejection first = {.prev_index = 5, .sent_us = 100, .match_hint = 3};
+    struct progress_rejection second = {.prev_index = 6, .sent_us = 101, .match_hint = 3};
     assert_true(progress_rejected(&p, first, 200));
     assert_int_equal(p.next, 4);
     assert_int_equal(p.mode, RAFT_PROBE);
     progress_sent(&p, 9);
     assert_false(progress_rejected(&p, second, 201));
     /* But that of the probe itself does. */
-    struct progress_rejection probe = {.prev_index = 8, .sent_us = 200, .agree = 3};
+    struct progress_rejection probe = {.prev_index = 8, .sent_us = 200, .match_hint = 3};
     assert_true(progress_rejected(&p, probe, 300));
 }
 
@@ -105,9 +105,9 @@ static void late_replies_change_nothing(void **state)
     assert_false(progress_accepted(&p, 11, 10)); /* beyond the leader's log */
     assert_int_equal(p.match, 7);
     assert_false(
-        progress_rejected(&p, (struct progress_rejection){.prev_index = 7, .agree = 2}, 1));
+        progress_rejected(&p, (struct progress_rejection){.prev_index = 7, .match_hint = 2}, 1));
     assert_false(
-        progress_rejected(&p, (struct progress_rejection){.prev_index = 8, .agree = 2}, 1));
+        progress_rejected(&p, (struct progress_rejection){.prev_index = 8, .match_hint = 2}, 1));
     assert_int_equal(p.next, before.next);
 }
 
@@ -118,24 +118,26 @@ static void next_never_falls_to_match(void **state)
     progress_init(&p, 1);
     assert_true(progress_accepted(&p, 5, 20));
     p.next = 12;
-    assert_true(progress_rejected(&p, (struct progress_rejection){.prev_index = 9, .agree = 0}, 1));
+    assert_true(
+        progress_rejected(&p, (struct progress_rejection){.prev_index = 9, .match_hint = 0}, 1));
     assert_int_equal(p.next, 6);
     assert_int_equal(p.match, 5);
     /* A hint that is no step back is taken as one. */
     progress_sent(&p, 10);
     assert_true(progress_rejected(
-        &p, (struct progress_rejection){.prev_index = 9, .agree = 99, .sent_us = 2}, 3));
+        &p, (struct progress_rejection){.prev_index = 9, .match_hint = 99, .sent_us = 2}, 3));
     assert_int_equal(p.next, 9);
 }
 
-static void an_acknowledgement_overtakes_the_probe(void **state)
+static void an_acknowledgment_overtakes_the_probe(void **state)
 {
     (void)state;
     struct progress p;
     progress_init(&p, 1);
     assert_true(progress_accepted(&p, 3, 20));
     p.next = 9;
-    assert_true(progress_rejected(&p, (struct progress_rejection){.prev_index = 8, .agree = 4}, 1));
+    assert_true(
+        progress_rejected(&p, (struct progress_rejection){.prev_index = 8, .match_hint = 4}, 1));
     /* What was sent before next moved back arrived after all. */
     assert_true(progress_accepted(&p, 8, 20));
     assert_int_equal(p.mode, RAFT_REPLICATE);
@@ -165,10 +167,10 @@ int main(void)
         cmocka_unit_test(a_probe_is_one_append_at_a_time),
         cmocka_unit_test(a_window_bounds_what_is_in_flight),
         cmocka_unit_test(a_window_counts_bytes_too),
-        cmocka_unit_test(only_the_first_refusal_of_a_window_counts),
+        cmocka_unit_test(only_the_first_rejection_of_a_window_counts),
         cmocka_unit_test(late_replies_change_nothing),
         cmocka_unit_test(next_never_falls_to_match),
-        cmocka_unit_test(an_acknowledgement_overtakes_the_probe),
+        cmocka_unit_test(an_acknowledgment_overtakes_the_probe),
         cmocka_unit_test(a_snapshot_stops_appends_until_it_is_installed),
     };
     return cmocka_run_group_tests_name("raft/progress", tests, NULL, NULL);

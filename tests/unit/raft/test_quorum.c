@@ -40,12 +40,12 @@ static void it_is_the_largest_value_that_a_majority_reached(void **state)
         for (uint32_t i = 0; i < count; i++) {
             values[i] = rng_range(&rng, 0, 10);
         }
-        uint64_t answer = reached(values, count);
+        uint64_t reply = reached(values, count);
         uint32_t at_least = 0;
         uint32_t beyond = 0;
         for (uint32_t i = 0; i < count; i++) {
-            at_least += values[i] >= answer;
-            beyond += values[i] > answer;
+            at_least += values[i] >= reply;
+            beyond += values[i] > reply;
         }
         assert_true(at_least > count / 2);
         assert_false(beyond > count / 2);

@@ -712,8 +712,8 @@ static void compact(struct world *w, struct world_node *n)
 static void send_certificates(struct world *w, raft_id dead, uint64_t life)
 {
     struct raft_event event = {
-        .type = RAFT_EVENT_CERTIFICATE,
-        .certificate = {.dead = dead, .incarnation = incarnation_of(dead, life)},
+        .type = RAFT_EVENT_EXIT_PROOF,
+        .exit_proof = {.node_id = dead, .incarnation = incarnation_of(dead, life)},
     };
     for (raft_id id = 1; id <= w->nodes_count; id++) {
         if (w->nodes[id].up && id != dead && rng_chance(&w->rng, 0.7)) {

@@ -44,7 +44,7 @@ static void compare(const struct trail *t, const struct model *m, struct rng *rn
     bool known = index >= m->base && index <= m->last;
     assert_int_equal(trail_term(t, index), known ? m->terms[index] : 0);
     raft_term term = rng_range(rng, 0, m->terms[m->last] + 2);
-    assert_int_equal(trail_agree(t, index, term), model_agree(m, index, term));
+    assert_int_equal(trail_find_match(t, index, term), model_agree(m, index, term));
     assert_int_equal(trail_has(t, (struct raft_pos){.index = index, .term = term}),
                      known && m->terms[index] == term);
     if (m->last == m->base) {
@@ -106,8 +106,8 @@ static void a_snapshot_replaces_it(void **state)
     trail_append(&t, 7, 30);
     trail_append(&t, 8, 40);
     assert_int_equal(trail_bytes(&t, 101, 103), 70);
-    assert_int_equal(trail_agree(&t, 102, 7), 101);
-    assert_int_equal(trail_agree(&t, 102, 6), 100);
+    assert_int_equal(trail_find_match(&t, 102, 7), 101);
+    assert_int_equal(trail_find_match(&t, 102, 6), 100);
     trail_close(&t);
 }
 

@@ -62,10 +62,10 @@ static void on_durable(void *ctx, uint64_t write_seq, struct store_pos last)
     *(uint64_t *)ctx = write_seq;
 }
 
-static void on_failed(void *ctx, enum err err, const struct why *why)
+static void on_failed(void *ctx, enum err err, const struct errmsg *errmsg)
 {
     (void)ctx, (void)err;
-    fail_msg("%s", why->text);
+    fail_msg("%s", errmsg->text);
 }
 
 static void ignore_wake(void *ctx)
@@ -102,7 +102,7 @@ static void write_log(const char *directory, const char *node)
                                              .lo = 1,
                                              .count = 2,
                                              .entries = entries});
-    uint64_t end_us = now_us() + PATIENCE_US;
+    uint64_t end_us = now_us() + TIMEOUT_US;
     while (durable == 0 && now_us() < end_us) {
         disk_thread_drain(disk);
     }
@@ -123,15 +123,15 @@ static void a_log_is_read_from_the_directory_of_its_node_only(void **state)
     assert_non_null(mkdtemp(directory));
     write_log(directory, "n1");
     struct disk_log log;
-    struct why why = {""};
-    assert_int_equal(disk_log_read(directory, "n1", &log, &why), ERR_OK);
+    struct errmsg errmsg = {""};
+    assert_int_equal(disk_log_read(directory, "n1", &log, &errmsg), ERR_OK);
     assert_int_equal(log.base, 0);
     assert_int_equal(log.last, 2);
     assert_int_equal(disk_log_at(&log, 1)->term, 1);
     assert_int_equal(disk_log_at(&log, 2)->term, 2);
     assert_true(disk_log_at(&log, 1)->hash != disk_log_at(&log, 2)->hash);
     disk_log_close(&log);
-    assert_int_equal(disk_log_read(directory, "n2", &log, &why), ERR_WRONG_NODE);
+    assert_int_equal(disk_log_read(directory, "n2", &log, &errmsg), ERR_WRONG_NODE);
     disk_log_close(&log);
     nftw(directory, remove_one, 8, FTW_DEPTH | FTW_PHYS);
 }

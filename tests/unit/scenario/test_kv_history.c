@@ -10,11 +10,11 @@
 
 #include "base/bytes.h"
 #include "lua/json.h"
-#include "scenario/kv_history.h"
+#include "scenario/test_history.h"
 #include "wire/writer.h"
 
 /* One call after the other; arguments and result are JSON. */
-static void call(struct kv_history *h, const char *method, const char *name, const char *args,
+static void call(struct test_history *h, const char *method, const char *name, const char *args,
                  const char *result)
 {
     static uint64_t now_us;
@@ -25,9 +25,9 @@ static void call(struct kv_history *h, const char *method, const char *name, con
     assert_int_equal(json_to_msgpack(bytes_of_string(args), &params, NULL), ERR_OK);
     write_nil(&params);
     assert_int_equal(json_to_msgpack(bytes_of_string(result), &answer, NULL), ERR_OK);
-    uint32_t number = kv_history_begin(h, method, buffer_bytes(&params), ++now_us);
+    uint32_t number = test_history_begin(h, method, buffer_bytes(&params), ++now_us);
     const struct node_reply reply = {.err = ERR_OK, .result = buffer_bytes(&answer)};
-    kv_history_end(h, number, &reply, ++now_us);
+    test_history_end(h, number, &reply, ++now_us);
     buffer_close(&params);
     buffer_close(&answer);
 }
@@ -35,14 +35,14 @@ static void call(struct kv_history *h, const char *method, const char *name, con
 /* Set a/1, do something else, and find it gone. */
 static bool is_explained_after(const char *name, const char *args)
 {
-    struct kv_history *h = kv_history_new();
+    struct test_history *h = test_history_new();
     struct buffer words = {0};
     call(h, "propose", "set", "{\"key\":\"a/1\",\"value\":1}", "{}");
     call(h, "propose", name, args, "{}");
     call(h, "query", "get", "{\"key\":\"a/1\"}", "{\"index\":9}");
-    bool explained = kv_history_check(h, &words);
+    bool explained = test_history_check(h, &words);
     buffer_close(&words);
-    kv_history_free(h);
+    test_history_free(h);
     return explained;
 }
 

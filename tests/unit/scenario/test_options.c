@@ -6,23 +6,23 @@
 
 /* Reads { key = value }; value is MessagePack. */
 static enum err read_one(const char *key, const struct buffer *value, struct target_options *o,
-                         struct why *why)
+                         struct errmsg *errmsg)
 {
     struct buffer map = {0};
     write_map(&map, 1);
     write_text(&map, key);
     buffer_add_bytes(&map, buffer_bytes(value));
-    enum err err = options_read(buffer_bytes(&map), 7, o, why);
+    enum err err = options_read(buffer_bytes(&map), 7, o, errmsg);
     buffer_close(&map);
     return err;
 }
 
-static void refuses(const char *key, struct buffer *value, const char *expected)
+static void rejects(const char *key, struct buffer *value, const char *expected)
 {
     struct target_options o;
-    struct why why = {""};
-    assert_int_equal(read_one(key, value, &o, &why), ERR_INVALID);
-    assert_string_equal(why.text, expected);
+    struct errmsg errmsg = {""};
+    assert_int_equal(read_one(key, value, &o, &errmsg), ERR_INVALID);
+    assert_string_equal(errmsg.text, expected);
     target_options_close(&o);
     buffer_close(value);
 }
@@ -33,8 +33,8 @@ static void what_is_not_said_has_its_default(void **state)
     struct buffer none = {0};
     write_map(&none, 0);
     struct target_options o;
-    struct why why = {""};
-    assert_int_equal(options_read(buffer_bytes(&none), 7, &o, &why), ERR_OK);
+    struct errmsg errmsg = {""};
+    assert_int_equal(options_read(buffer_bytes(&none), 7, &o, &errmsg), ERR_OK);
     assert_int_equal(o.nodes, 3);
     assert_int_equal(o.spares, 0);
     assert_int_equal(o.seed, 7);
@@ -54,64 +54,64 @@ static void one_number_stands_for_both_ends_of_a_span(void **state)
     struct buffer value = {0};
     write_f64(&value, 2.5);
     struct target_options o;
-    struct why why = {""};
-    assert_int_equal(read_one("latency_ms", &value, &o, &why), ERR_OK);
+    struct errmsg errmsg = {""};
+    assert_int_equal(read_one("latency_ms", &value, &o, &errmsg), ERR_OK);
     assert_int_equal(o.latency_min_us, 2500);
     assert_int_equal(o.latency_max_us, 2500);
     target_options_close(&o);
     buffer_close(&value);
 }
 
-static void an_unknown_option_is_refused_with_the_nearest_name(void **state)
+static void an_unknown_option_is_rejected_with_the_nearest_name(void **state)
 {
     (void)state;
     struct buffer value = {0};
     write_u64(&value, 3);
-    refuses("latancy_ms", &value,
+    rejects("latancy_ms", &value,
             "t.cluster: there is no option \"latancy_ms\"; did you mean \"latency_ms\"?");
     write_u64(&value, 3);
-    refuses("zzz", &value, "t.cluster: there is no option \"zzz\"");
+    rejects("zzz", &value, "t.cluster: there is no option \"zzz\"");
 }
 
-static void a_wrong_value_is_refused_with_what_it_ought_to_be(void **state)
+static void a_wrong_value_is_rejected_with_what_it_ought_to_be(void **state)
 {
     (void)state;
     struct buffer value = {0};
     write_text(&value, "three");
-    refuses("n", &value, "t.cluster: n is a number of nodes, 0 to 16");
+    rejects("n", &value, "t.cluster: n is a number of nodes, 0 to 16");
     write_u64(&value, 0);
-    refuses("n", &value, "t.cluster: n and spares are 1 to 16 nodes");
+    rejects("n", &value, "t.cluster: n and spares are 1 to 16 nodes");
     write_u64(&value, 17);
-    refuses("n", &value, "t.cluster: n is a number of nodes, 0 to 16");
+    rejects("n", &value, "t.cluster: n is a number of nodes, 0 to 16");
     write_f64(&value, 1.5);
-    refuses("loss", &value, "t.cluster: loss is a probability, 0 to 1");
+    rejects("loss", &value, "t.cluster: loss is a probability, 0 to 1");
     write_u64(&value, 1);
-    refuses("prevote", &value, "t.cluster: prevote must be true or false, not a number");
+    rejects("prevote", &value, "t.cluster: prevote must be true or false, not a number");
     write_u64(&value, 200);
-    refuses("heartbeat_ms", &value,
+    rejects("heartbeat_ms", &value,
             "t.cluster: heartbeat_ms is 200, which must be below the minimum of election_ms (150), "
             "best a third of it");
     write_array(&value, 2);
     write_u64(&value, 300);
     write_u64(&value, 150);
-    refuses("election_ms", &value,
+    rejects("election_ms", &value,
             "t.cluster: election_ms is {300, 150}; the first (minimum) must be below the second "
             "(maximum)");
     write_text(&value, "fast");
-    refuses("config", &value, "t.cluster: config is a table: what mk.config is to the scripts");
+    rejects("config", &value, "t.cluster: config is a table: what mk.config is to the scripts");
     write_array(&value, 1);
     write_map(&value, 2);
     write_text(&value, "script");
     write_text(&value, "a.lua");
     write_text(&value, "lua_path");
     write_text(&value, "?.lua;lib");
-    refuses("scripts", &value,
+    rejects("scripts", &value,
             "t.cluster: scripts is a list with a \"?\" in each template of a lua_path: "
             "\"lib/?.lua;lib/?/init.lua\"");
     write_map(&value, 1);
     write_text(&value, "entires");
     write_u64(&value, 1);
-    refuses("snapshot", &value, "t.cluster: there is no option \"snapshot.entires\"");
+    rejects("snapshot", &value, "t.cluster: there is no option \"snapshot.entires\"");
 }
 
 static void settings_of_a_configuration_are_options(void **state)
@@ -122,15 +122,15 @@ static void settings_of_a_configuration_are_options(void **state)
     write_text(&value, "proposal_bytes");
     write_u64(&value, 4096);
     struct target_options o;
-    struct why why = {""};
-    assert_int_equal(read_one("limits", &value, &o, &why), ERR_OK);
+    struct errmsg errmsg = {""};
+    assert_int_equal(read_one("limits", &value, &o, &errmsg), ERR_OK);
     assert_int_equal(o.node.proposal_bytes_max, 4096);
     assert_string_equal(buffer_text(&o.settings), "limits = {proposal_bytes = 4096, }, ");
     target_options_close(&o);
     buffer_clear(&value);
     /* Those that say who and where a node is are the target's. */
     write_text(&value, "/tmp");
-    refuses("data_dir", &value, "t.cluster: there is no option \"data_dir\"");
+    rejects("data_dir", &value, "t.cluster: there is no option \"data_dir\"");
 }
 
 static void logs_are_terms_that_never_fall(void **state)
@@ -141,13 +141,13 @@ static void logs_are_terms_that_never_fall(void **state)
     write_array(&value, 2);
     write_u64(&value, 2);
     write_u64(&value, 1);
-    refuses("logs", &value,
+    rejects("logs", &value,
             "t.cluster: logs is for each node a list of terms that never fall, from 1 on");
     write_map(&value, 1);
     write_u64(&value, 4);
     write_array(&value, 1);
     write_u64(&value, 1);
-    refuses("logs", &value, "t.cluster: logs: there is no node 4");
+    rejects("logs", &value, "t.cluster: logs: there is no node 4");
 }
 
 static void a_script_is_named_after_its_file(void **state)
@@ -162,8 +162,8 @@ static void a_script_is_named_after_its_file(void **state)
     write_text(&value, "name");
     write_text(&value, "other");
     struct target_options o;
-    struct why why = {""};
-    assert_int_equal(read_one("scripts", &value, &o, &why), ERR_OK);
+    struct errmsg errmsg = {""};
+    assert_int_equal(read_one("scripts", &value, &o, &errmsg), ERR_OK);
     assert_int_equal(o.scripts_count, 2);
     assert_string_equal(o.scripts[0].name, "worker");
     assert_string_equal(o.scripts[0].path, "scripts/worker.lua");
@@ -172,7 +172,7 @@ static void a_script_is_named_after_its_file(void **state)
     buffer_close(&value);
 }
 
-static void any_bytes_are_taken_or_refused(void **state)
+static void any_bytes_are_taken_or_rejected(void **state)
 {
     (void)state;
     struct buffer map = {0};
@@ -188,8 +188,8 @@ static void any_bytes_are_taken_or_refused(void **state)
     write_text(&map, "a.lua");
     for (size_t size = 0; size < map.size; size++) {
         struct target_options o;
-        struct why why = {""};
-        assert_int_equal(options_read(bytes_of(map.data, size), 1, &o, &why), ERR_INVALID);
+        struct errmsg errmsg = {""};
+        assert_int_equal(options_read(bytes_of(map.data, size), 1, &o, &errmsg), ERR_INVALID);
         target_options_close(&o);
     }
     buffer_close(&map);
@@ -200,12 +200,12 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(what_is_not_said_has_its_default),
         cmocka_unit_test(one_number_stands_for_both_ends_of_a_span),
-        cmocka_unit_test(an_unknown_option_is_refused_with_the_nearest_name),
-        cmocka_unit_test(a_wrong_value_is_refused_with_what_it_ought_to_be),
+        cmocka_unit_test(an_unknown_option_is_rejected_with_the_nearest_name),
+        cmocka_unit_test(a_wrong_value_is_rejected_with_what_it_ought_to_be),
         cmocka_unit_test(settings_of_a_configuration_are_options),
         cmocka_unit_test(logs_are_terms_that_never_fall),
         cmocka_unit_test(a_script_is_named_after_its_file),
-        cmocka_unit_test(any_bytes_are_taken_or_refused),
+        cmocka_unit_test(any_bytes_are_taken_or_rejected),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -4,7 +4,7 @@
 #include "net/frames.h"
 #include "net/listener.h"
 #include "scenario/proxy.h"
-#include "wire/death.h"
+#include "wire/exit_proof.h"
 #include "wire/handshake.h"
 #include "wire/raft_codec.h"
 #include "wire/rpc.h"
@@ -22,7 +22,7 @@ struct heard {
 static struct loop *loop;
 static struct listener *listener;
 static struct proxy *proxy;
-static int dialler, target; /* the two ends; -1: none */
+static int dialer, target; /* the two ends; -1: none */
 static unsigned accepts;
 static struct heard forth, back; /* what the target heard; what the dialler heard */
 static uint8_t scratch[FRAME_SCRATCH_BYTES];
@@ -51,7 +51,7 @@ static void listen_at(struct heard *h, int fd)
 
 /* Rounds of the loop, listening at both ends, until the condition holds. */
 #define eventually(condition) \
-    run_until(loop, (listen_at(&forth, target), listen_at(&back, dialler), (condition)))
+    run_until(loop, (listen_at(&forth, target), listen_at(&back, dialer), (condition)))
 
 static void for_a_while(void)
 {
@@ -59,7 +59,7 @@ static void for_a_while(void)
     while (now_us() < end_us) {
         loop_round(loop, end_us - now_us());
         listen_at(&forth, target);
-        listen_at(&back, dialler);
+        listen_at(&back, dialer);
     }
 }
 
@@ -78,7 +78,7 @@ static void say_hello(void)
     const struct handshake hello = {.cluster = "test", .node_id = 1, .node = "n1"};
     struct buffer frame = {0};
     handshake_encode(&hello, &frame);
-    say(dialler, buffer_bytes(&frame));
+    say(dialer, buffer_bytes(&frame));
     buffer_close(&frame);
 }
 
@@ -87,7 +87,7 @@ static void say_message(enum raft_message_type type, uint64_t term)
     const struct raft_message m = {.type = type, .from = 1, .to = 2, .term = term};
     struct buffer frame = {0};
     raft_message_encode(&m, NULL, (struct bytes){0}, &frame);
-    say(dialler, buffer_bytes(&frame));
+    say(dialer, buffer_bytes(&frame));
     buffer_close(&frame);
 }
 
@@ -104,17 +104,17 @@ static uint64_t term_of(unsigned i)
 
 static void dial(void)
 {
-    dialler = connect_raw(proxy_address(proxy)->port);
-    run_until(loop, socket_connect_result(dialler) == 0 && proxy_connections(proxy) > 0);
+    dialer = connect_raw(proxy_address(proxy)->port);
+    run_until(loop, socket_connect_result(dialer) == 0 && proxy_connections(proxy) > 0);
 }
 
 static void open_with(const struct link_quality *quality)
 {
-    struct why why = {""};
+    struct errmsg errmsg = {""};
     struct address here = loopback(0);
-    assert_int_equal(listener_open(loop, &here, on_accept, NULL, NULL, &listener, &why), ERR_OK);
-    enum err e = proxy_open(loop, listener_address(listener), quality, 1, NULL, &proxy, &why);
-    assert_string_equal(why.text, "");
+    assert_int_equal(listener_open(loop, &here, on_accept, NULL, NULL, &listener, &errmsg), ERR_OK);
+    enum err e = proxy_open(loop, listener_address(listener), quality, 1, NULL, &proxy, &errmsg);
+    assert_string_equal(errmsg.text, "");
     assert_int_equal(e, ERR_OK);
 }
 
@@ -133,7 +133,7 @@ static int begin(void **state)
 {
     (void)state;
     loop = loop_new();
-    dialler = target = -1;
+    dialer = target = -1;
     accepts = 0;
     return 0;
 }
@@ -154,8 +154,8 @@ static int end(void **state)
     listener_close(listener);
     proxy = NULL;
     listener = NULL;
-    if (dialler >= 0) {
-        close(dialler);
+    if (dialer >= 0) {
+        close(dialer);
     }
     if (target >= 0) {
         close(target);
@@ -183,7 +183,7 @@ static void frames_pass_whole_and_in_order(void **state)
     assert_true(bytes_equal(slice_bytes(back.frames[0]), bytes_of("welcome", 7)));
 }
 
-static void a_large_frame_that_comes_in_pieces_passes(void **state)
+static void a_large_frame_that_comes_in_chunks_passes(void **state)
 {
     (void)state;
     connect_node(&plain);
@@ -195,7 +195,7 @@ static void a_large_frame_that_comes_in_pieces_passes(void **state)
     }
     for (size_t at = 0; at < sizeof frame; at += 10001) {
         size_t size = sizeof frame - at < 10001 ? sizeof frame - at : 10001;
-        eventually(send(dialler, frame + at, size, MSG_NOSIGNAL) == (ssize_t)size);
+        eventually(send(dialer, frame + at, size, MSG_NOSIGNAL) == (ssize_t)size);
     }
     eventually(forth.count == 2);
     assert_true(bytes_equal(slice_bytes(forth.frames[1]), bytes_of(frame + 4, SIZE)));
@@ -207,8 +207,8 @@ static void who_closes_is_heard_at_the_other_end_after_what_was_said(void **stat
     struct link_quality slow = {.latency_min_us = 20000, .latency_max_us = 20000};
     connect_node(&slow);
     say_message(RAFT_MESSAGE_VOTE, 7);
-    close(dialler);
-    dialler = -1;
+    close(dialer);
+    dialer = -1;
     eventually(forth.closed);
     assert_int_equal(term_of(1), 7);
     assert_int_equal(proxy_connections(proxy), 0);
@@ -225,7 +225,7 @@ static void a_target_that_is_not_there_ends_the_connection(void **state)
     assert_int_equal(proxy_connections(proxy), 0);
 }
 
-static void a_target_that_does_not_listen_stops_the_dialler(void **state)
+static void a_target_that_does_not_listen_stops_the_dialer(void **state)
 {
     (void)state;
     connect_node(&plain);
@@ -234,7 +234,7 @@ static void a_target_that_does_not_listen_stops_the_dialler(void **state)
     size_t sent = 0;
     unsigned idle = 0;
     while (idle < 20) { /* nothing moves any more */
-        ssize_t n = send(dialler, frame + sent % sizeof frame, sizeof frame - sent % sizeof frame,
+        ssize_t n = send(dialer, frame + sent % sizeof frame, sizeof frame - sent % sizeof frame,
                          MSG_NOSIGNAL);
         sent += n > 0 ? (size_t)n : 0;
         idle = n > 0 ? 0 : idle + 1;
@@ -243,7 +243,7 @@ static void a_target_that_does_not_listen_stops_the_dialler(void **state)
     }
     assert_true(sent > (size_t)16 << 20);
     size_t heard = 0; /* and goes on when it listens */
-    uint64_t end_us = now_us() + PATIENCE_US;
+    uint64_t end_us = now_us() + TIMEOUT_US;
     while (heard < sent / sizeof frame && now_us() < end_us) {
         loop_round(loop, 5000);
         listen_at(&forth, target);
@@ -260,7 +260,7 @@ static void a_cut_holds_everything_and_closes_nothing(void **state)
     connect_node(&plain);
     proxy_cut(proxy, true, true);
     say_message(RAFT_MESSAGE_VOTE, 5);
-    say(dialler, (struct bytes){0});
+    say(dialer, (struct bytes){0});
     say(target, (struct bytes){0});
     for_a_while();
     assert_int_equal(forth.count, 1);
@@ -316,14 +316,14 @@ static void who_dials_across_a_cut_is_connected_when_it_is_mended(void **state)
     eventually(forth.count == 1);
 }
 
-static void who_gives_up_dialling_across_a_cut_leaves_nothing(void **state)
+static void who_gives_up_dialing_across_a_cut_leaves_nothing(void **state)
 {
     (void)state;
     open_with(&plain);
     proxy_cut(proxy, true, true);
     dial();
-    close(dialler);
-    dialler = -1;
+    close(dialer);
+    dialer = -1;
     eventually(proxy_connections(proxy) == 0);
     assert_int_equal(accepts, 0);
 }
@@ -361,10 +361,10 @@ static void pings_and_certificates_are_no_messages(void **state)
     open_with(&plain);
     dial();
     proxy_drop(proxy, &(struct target_drop){.types = TARGET_MESSAGES, .probability = 1});
-    uint8_t death[DEATH_BYTES];
-    death_encode(&(struct death){.id = 1}, death);
-    say(dialler, bytes_of(death, sizeof death));
-    say(dialler, (struct bytes){0});
+    uint8_t death[EXIT_PROOF_BYTES];
+    exit_proof_encode(&(struct exit_proof){.id = 1}, death);
+    say(dialer, bytes_of(death, sizeof death));
+    say(dialer, (struct bytes){0});
     eventually(forth.count == 2);
     assert_int_equal(proxy_rpcs(proxy, TARGET_MESSAGES).count, 0);
 }
@@ -437,7 +437,7 @@ static void messages_are_counted_by_type_also_the_lost_ones(void **state)
     say_message(RAFT_MESSAGE_APPEND_REPLY, 1);
     struct buffer request = {0};
     rpc_write_request(&request, 1, bytes_of_string("propose"), (struct bytes){0});
-    say(dialler, buffer_bytes(&request));
+    say(dialer, buffer_bytes(&request));
     eventually(forth.count == 4);
     assert_int_equal(proxy_rpcs(proxy, TARGET_VOTE).count, 1);
     assert_int_equal(proxy_rpcs(proxy, TARGET_REQUESTS).count, 2);
@@ -451,7 +451,7 @@ static void a_new_rule_replaces_an_old_one_for_its_types(void **state)
 {
     (void)state;
     struct link_rules r;
-    struct link_travel travels[LINK_COPIES_MAX];
+    struct link_delivery travels[LINK_COPIES_MAX];
     link_rules_init(&r, &plain, 1);
     link_rules_drop(&r, &(struct target_drop){.types = TARGET_MESSAGES, .probability = 1});
     link_rules_drop(&r, &(struct target_drop){.types = TARGET_VOTE});
@@ -472,15 +472,15 @@ int main(void)
 #define TEST(name) cmocka_unit_test_setup_teardown(name, begin, end)
     const struct CMUnitTest tests[] = {
         TEST(frames_pass_whole_and_in_order),
-        TEST(a_large_frame_that_comes_in_pieces_passes),
+        TEST(a_large_frame_that_comes_in_chunks_passes),
         TEST(who_closes_is_heard_at_the_other_end_after_what_was_said),
         TEST(a_target_that_is_not_there_ends_the_connection),
-        TEST(a_target_that_does_not_listen_stops_the_dialler),
+        TEST(a_target_that_does_not_listen_stops_the_dialer),
         TEST(a_cut_holds_everything_and_closes_nothing),
         TEST(a_cut_of_one_direction_lets_the_other_pass),
         TEST(who_closes_beyond_a_cut_is_heard_when_it_is_mended),
         TEST(who_dials_across_a_cut_is_connected_when_it_is_mended),
-        TEST(who_gives_up_dialling_across_a_cut_leaves_nothing),
+        TEST(who_gives_up_dialing_across_a_cut_leaves_nothing),
         TEST(a_reset_closes_both_ends_even_across_a_cut),
         TEST(a_drop_takes_its_types_and_no_more_than_its_count),
         TEST(pings_and_certificates_are_no_messages),

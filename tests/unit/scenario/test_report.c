@@ -32,7 +32,7 @@ static void fixture_init(struct fixture *f)
     f->file = (struct scenario_file){.path = "tests/a.lua", .cases = f->cases, .count = 3};
     for (int i = 0; i < 3; i++) {
         f->runs[i].file = &f->file;
-        f->runs[i].took_us = 250000;
+        f->runs[i].duration_us = 250000;
     }
     struct suite_case *failed = &f->runs[1];
     failed->failed_seeds[0] = 7;
@@ -51,7 +51,7 @@ static void fixture_init(struct fixture *f)
                               .files_count = 1,
                               .cases = f->runs,
                               .cases_count = 3,
-                              .took_us = 1500000};
+                              .duration_us = 1500000};
 }
 
 static void fixture_close(struct fixture *f)

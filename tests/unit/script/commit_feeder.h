@@ -44,7 +44,7 @@ static inline bool feed_one(struct fixture *f, uint64_t index)
     write_u64(&payload, index * 10);
     entry_encode(&(struct entry){.kind = ENTRY_COMMAND,
                                  .machine = bytes_of_string("m"),
-                                 .elapsed_ms = (int64_t)index,
+                                 .cluster_time_ms = (int64_t)index,
                                  .payload = buffer_bytes(&payload)},
                  &body);
     struct script_commit commit = {
@@ -72,7 +72,7 @@ static inline void feed_some(struct fixture *f, int most)
 static inline void open_with_feeder(struct fixture *f, struct feeder *node, uint32_t commits_max)
 {
     fixture_init(f);
-    f->answer = on_request;
+    f->reply = on_request;
     f->ctx = node;
     struct script_options options = fixture_options(f);
     options.limits.commits_max = commits_max;

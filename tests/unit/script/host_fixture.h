@@ -46,7 +46,7 @@ struct fixture {
     struct script_request *requests[REQUESTS_MAX];
     size_t requests_count;
     /* Called for each request instead of keeping it, when set. */
-    void (*answer)(struct fixture *f, struct script_request *request);
+    void (*reply)(struct fixture *f, struct script_request *request);
     uint64_t wakes;
     void *ctx;
 };
@@ -75,8 +75,8 @@ static inline void fixture_write(void *sink, const char *line, size_t size_bytes
 static inline void fixture_request(void *ctx, struct script_request *request)
 {
     struct fixture *f = ctx;
-    if (f->answer != NULL) {
-        f->answer(f, request);
+    if (f->reply != NULL) {
+        f->reply(f, request);
         script_request_free(request);
         return;
     }
@@ -136,10 +136,10 @@ static inline void fixture_close(struct fixture *f)
 static inline void load_named(struct fixture *f, const char *name, const char *source)
 {
     struct script_app app = {.name = name, .path = "test.lua", .source = source};
-    struct why why = {0};
-    enum err err = script_host_load(f->host, &app, &why);
+    struct errmsg errmsg = {0};
+    enum err err = script_host_load(f->host, &app, &errmsg);
     if (err != ERR_OK) {
-        fail_msg("%s: %s", err_name(err), why.text);
+        fail_msg("%s: %s", err_name(err), errmsg.text);
     }
 }
 

@@ -28,7 +28,7 @@ static void fill(void *ctx, void *out, size_t size_bytes)
     memset(out, 7, size_bytes);
 }
 
-static enum err check(const char *source, struct bytes config, struct script_checked *out)
+static enum err check(const char *source, struct bytes config, struct script_check_result *out)
 {
     static const struct clock_port clock = {.now_us = now_us, .wall_ms = wall_ms};
     static const struct entropy_port entropy = {.fill = fill};
@@ -47,35 +47,35 @@ static enum err check(const char *source, struct bytes config, struct script_che
 
 #define DECLARE "mk.config.declare { url = { type = 'string', min = 1 } }\n"
 
-static void assert_error(struct script_checked *checked, const char *says)
+static void assert_error(struct script_check_result *checked, const char *says)
 {
     assert_string_equal(buffer_text(&checked->error), says);
 }
 
-static void what_declare_refuses_is_a_mistake_of_the_settings(void **state)
+static void what_declare_rejects_is_a_mistake_of_the_settings(void **state)
 {
     (void)state;
-    struct script_checked c;
+    struct script_check_result c;
     assert_int_equal(check(DECLARE, bytes_of("\x82\xa3urn\xa1u\xa3url\xa0", 12), &c), ERR_INVALID);
-    assert_true(c.declared && c.settings_wrong && !c.waits);
+    assert_true(c.declared && c.config_invalid && !c.blocked);
     assert_error(&c, "config: there is no key 'urn', did you mean 'url'?\n"
                      "config: url must not be empty");
     buffer_close(&c.error);
     assert_int_equal(check(DECLARE, bytes_of("\x81\xa3url\xa1u", 7), &c), ERR_OK);
-    assert_true(c.declared && !c.settings_wrong && !c.waits);
+    assert_true(c.declared && !c.config_invalid && !c.blocked);
     buffer_close(&c.error);
 }
 
 static void what_is_wrong_after_it_is_a_mistake_of_the_script(void **state)
 {
     (void)state;
-    struct script_checked c;
+    struct script_check_result c;
     assert_int_equal(check(DECLARE "error('no', 0)", (struct bytes){0}, &c), ERR_INVALID);
-    assert_true(c.declared && !c.settings_wrong);
+    assert_true(c.declared && !c.config_invalid);
     assert_error(&c, "no");
     buffer_close(&c.error);
     assert_int_equal(check("x = = 1", (struct bytes){0}, &c), ERR_INVALID);
-    assert_false(c.declared || c.settings_wrong);
+    assert_false(c.declared || c.config_invalid);
     assert_error(&c, "a.lua:2: unexpected symbol near '='");
     buffer_close(&c.error);
     assert_int_equal(check("while true do end", (struct bytes){0}, &c), ERR_INVALID);
@@ -99,9 +99,9 @@ static void what_is_raised_for_want_of_settings_is_told_apart(void **state)
         {"error \"module 'a'\"", false},
     };
     for (size_t i = 0; i < sizeof cases / sizeof cases[0]; i++) {
-        struct script_checked c;
+        struct script_check_result c;
         assert_int_equal(check(cases[i].source, (struct bytes){0}, &c), ERR_INVALID);
-        if (c.lacks != cases[i].lacks) {
+        if (c.config_incomplete != cases[i].lacks) {
             fail_msg("%s: %s", cases[i].source, buffer_text(&c.error));
         }
         buffer_close(&c.error);
@@ -124,15 +124,15 @@ static void what_reaches_outside_waits_for_ever(void **state)
         "mk.lock.acquire 'a'",
     };
     for (size_t i = 0; i < sizeof waits / sizeof waits[0]; i++) {
-        struct script_checked c;
+        struct script_check_result c;
         struct buffer source = {0};
         buffer_add_format(&source, "%s\nerror 'it went on'", waits[i]);
         if (check(buffer_text(&source), (struct bytes){0}, &c) != ERR_OK) {
             fail_msg("%s: %s", waits[i], buffer_text(&c.error));
         }
-        assert_true(c.waits);
+        assert_true(c.blocked);
         assert_false(c.declared);
-        assert_string_equal(c.place, " (at a.lua:2)");
+        assert_string_equal(c.location, " (at a.lua:2)");
         buffer_close(&c.error);
         buffer_close(&source);
     }
@@ -141,7 +141,7 @@ static void what_reaches_outside_waits_for_ever(void **state)
 static void nothing_that_the_main_chunk_leaves_behind_is_run(void **state)
 {
     (void)state;
-    struct script_checked c;
+    struct script_check_result c;
     enum err e = check(
         "local guard <close> = setmetatable({}, { __close = function() error 'closed' end })\n"
         "mk.on('leader_elected', function() error 'hook' end, { replay = true })\n"
@@ -153,14 +153,14 @@ static void nothing_that_the_main_chunk_leaves_behind_is_run(void **state)
         (struct bytes){0}, &c);
     assert_error(&c, "");
     assert_int_equal(e, ERR_OK);
-    assert_true(c.waits);
+    assert_true(c.blocked);
     buffer_close(&c.error);
 }
 
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(what_declare_refuses_is_a_mistake_of_the_settings),
+        cmocka_unit_test(what_declare_rejects_is_a_mistake_of_the_settings),
         cmocka_unit_test(what_is_wrong_after_it_is_a_mistake_of_the_script),
         cmocka_unit_test(what_is_raised_for_want_of_settings_is_told_apart),
         cmocka_unit_test(what_reaches_outside_waits_for_ever),

@@ -6,11 +6,11 @@
 static uint32_t reads;
 
 static enum err count_reads(void *ctx, const char *name, void *out, size_t capacity, size_t *size,
-                            struct why *why)
+                            struct errmsg *errmsg)
 {
     (void)ctx;
     reads++;
-    return system_zones()->read(NULL, name, out, capacity, size, why);
+    return system_zones()->read(NULL, name, out, capacity, size, errmsg);
 }
 
 static void with_zones(struct fixture *f, const struct zones_port *zones)

@@ -69,7 +69,7 @@ static void open_with_all(struct fixture *f, struct ports *ports)
     options.http = &ports->http;
     options.files = &ports->files;
     f->host = script_host_new(&options);
-    f->answer = agree;
+    f->reply = agree;
     lead(f, 3, 17, 0);
 }
 
@@ -81,9 +81,9 @@ static void run_example(const char *source, int number)
     char name[32];
     snprintf(name, sizeof name, "example %d", number);
     struct script_app app = {.name = "app", .path = name, .source = source};
-    struct why why = {0};
-    if (script_host_load(f.host, &app, &why) != ERR_OK) {
-        fail_msg("%s", why.text);
+    struct errmsg errmsg = {0};
+    if (script_host_load(f.host, &app, &errmsg) != ERR_OK) {
+        fail_msg("%s", errmsg.text);
     }
     run_for(&f, 100);
     post(&f, "leader_elected", "term", 3);
@@ -136,9 +136,9 @@ static void the_stubs_declare_what_there_is(void **state)
     open_with_all(&f, &ports);
     struct script_app app = {
         .name = "app", .path = "test_stubs.lua", .source = test, .config = buffer_bytes(&config)};
-    struct why why = {0};
-    if (script_host_load(f.host, &app, &why) != ERR_OK) {
-        fail_msg("%s", why.text);
+    struct errmsg errmsg = {0};
+    if (script_host_load(f.host, &app, &errmsg) != ERR_OK) {
+        fail_msg("%s", errmsg.text);
     }
     run_for(&f, 100);
     assert_silent(&f, "NO");

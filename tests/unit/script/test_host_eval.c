@@ -1,16 +1,16 @@
 /* Lua evaluated inside an application: it may wait, it answers once, and it cannot outstay. */
 #include "host_fixture.h"
 
-struct answer {
+struct reply {
     uint32_t calls;
     enum err err;
     char message[300];
     struct buffer results;
 };
 
-static void on_answer(void *ctx, enum err err, const char *message, struct bytes results)
+static void on_reply(void *ctx, enum err err, const char *message, struct bytes results)
 {
-    struct answer *a = ctx;
+    struct reply *a = ctx;
     a->calls++;
     a->err = err;
     snprintf(a->message, sizeof a->message, "%s", message != NULL ? message : "");
@@ -18,14 +18,14 @@ static void on_answer(void *ctx, enum err err, const char *message, struct bytes
     buffer_add_bytes(&a->results, results);
 }
 
-static void ask(struct fixture *f, struct answer *a, const char *app, const char *source)
+static void ask(struct fixture *f, struct reply *a, const char *app, const char *source)
 {
     script_host_eval(
         f->host, &(struct script_eval){
-                     .app = app, .source = bytes_of_string(source), .done = on_answer, .ctx = a});
+                     .app = app, .source = bytes_of_string(source), .done = on_reply, .ctx = a});
 }
 
-static uint64_t only_number(const struct answer *a)
+static uint64_t only_number(const struct reply *a)
 {
     assert_int_equal(a->err, ERR_OK);
     struct reader r = reader_of(buffer_bytes(&a->results));
@@ -35,11 +35,11 @@ static uint64_t only_number(const struct answer *a)
     return number;
 }
 
-static void an_expression_or_a_chunk_answers_its_results(void **state)
+static void an_expression_or_a_chunk_replies_its_results(void **state)
 {
     (void)state;
     struct fixture f;
-    struct answer a = {0};
+    struct reply a = {0};
     fixture_open(&f);
     ask(&f, &a, NULL, "1 + 1");
     assert_int_equal(a.calls, 0);
@@ -64,7 +64,7 @@ static void it_takes_arguments_and_shares_the_globals_of_an_application(void **s
 {
     (void)state;
     struct fixture f;
-    struct answer a = {0};
+    struct reply a = {0};
     fixture_open(&f);
     load(&f, "secret = 40");
     struct buffer args = {0};
@@ -75,14 +75,14 @@ static void it_takes_arguments_and_shares_the_globals_of_an_application(void **s
                                                    .source = bytes_of_string(
                                                        "local a, b = ... return secret + a + b"),
                                                    .args = buffer_bytes(&args),
-                                                   .done = on_answer,
+                                                   .done = on_reply,
                                                    .ctx = &a});
     buffer_close(&args);
     settle(&f);
     assert_int_equal(only_number(&a), 42);
     script_host_eval(f.host, &(struct script_eval){.source = bytes_of_string("select('#', ...)"),
                                                    .args = bytes_of("\x90", 1), /* [] */
-                                                   .done = on_answer,
+                                                   .done = on_reply,
                                                    .ctx = &a});
     settle(&f);
     assert_int_equal(only_number(&a), 0);
@@ -98,7 +98,7 @@ static void it_may_wait_and_ask_the_node(void **state)
 {
     (void)state;
     struct fixture f;
-    struct answer a = {0};
+    struct reply a = {0};
     fixture_open(&f);
     ask(&f, &a, NULL, "mk.task.sleep(100) return (mk.raft.propose('m', 'c', {}))");
     settle(&f);
@@ -114,11 +114,11 @@ static void it_may_wait_and_ask_the_node(void **state)
     fixture_close(&f);
 }
 
-static void an_error_is_the_answer_and_nobody_elses_business(void **state)
+static void an_error_is_the_reply_and_nobody_elses_business(void **state)
 {
     (void)state;
     struct fixture f;
-    struct answer a = {0};
+    struct reply a = {0};
     fixture_open(&f);
     ask(&f, &a, NULL, "error('oh no')");
     settle(&f);
@@ -145,7 +145,7 @@ static void what_it_starts_goes_on_after_it(void **state)
 {
     (void)state;
     struct fixture f;
-    struct answer a = {0};
+    struct reply a = {0};
     fixture_open(&f);
     ask(&f, &a, NULL, "mk.timer.after(50, function() mk.log.info('later') end)");
     settle(&f);
@@ -156,12 +156,12 @@ static void what_it_starts_goes_on_after_it(void **state)
     fixture_close(&f);
 }
 
-static void the_end_of_the_host_is_an_answer_too(void **state)
+static void the_end_of_the_host_is_an_reply_too(void **state)
 {
     (void)state;
     struct fixture f;
-    struct answer waits = {0};
-    struct answer unseen = {0};
+    struct reply waits = {0};
+    struct reply unseen = {0};
     fixture_open(&f);
     ask(&f, &waits, NULL, "mk.task.sleep(1000)");
     settle(&f);
@@ -191,12 +191,12 @@ static void a_killed_host_runs_nothing(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(an_expression_or_a_chunk_answers_its_results),
+        cmocka_unit_test(an_expression_or_a_chunk_replies_its_results),
         cmocka_unit_test(it_takes_arguments_and_shares_the_globals_of_an_application),
         cmocka_unit_test(it_may_wait_and_ask_the_node),
-        cmocka_unit_test(an_error_is_the_answer_and_nobody_elses_business),
+        cmocka_unit_test(an_error_is_the_reply_and_nobody_elses_business),
         cmocka_unit_test(what_it_starts_goes_on_after_it),
-        cmocka_unit_test(the_end_of_the_host_is_an_answer_too),
+        cmocka_unit_test(the_end_of_the_host_is_an_reply_too),
         cmocka_unit_test(a_killed_host_runs_nothing),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

@@ -228,7 +228,7 @@ static void a_command_that_writes_on_after_close_ends_of_that(void **state)
            "first 121 10 121", "closed signal 13\"", "left");
 }
 
-static void misuse_of_a_shell_is_told_at_its_line(void **state)
+static void usage_error_of_a_shell_is_told_at_its_line(void **state)
 {
     (void)state;
     EXPECT("local function try(...) say(select(2, pcall(...))) end\n"
@@ -443,7 +443,7 @@ int main(void)
         cmocka_unit_test(what_io_popen_opens_is_read_as_a_file),
         cmocka_unit_test(what_io_popen_opens_is_written_as_a_file),
         cmocka_unit_test(a_command_that_writes_on_after_close_ends_of_that),
-        cmocka_unit_test(misuse_of_a_shell_is_told_at_its_line),
+        cmocka_unit_test(usage_error_of_a_shell_is_told_at_its_line),
         cmocka_unit_test(a_process_ends_with_its_task),
         cmocka_unit_test(a_killed_task_leaves_nothing),
         cmocka_unit_test(a_command_of_a_shell_ends_with_its_task),

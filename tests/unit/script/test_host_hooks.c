@@ -243,7 +243,7 @@ static void ten_failures_in_a_row_trip_a_hook_for_a_minute(void **state)
     fixture_close(&f);
 }
 
-static void a_hook_that_takes_too_long_is_cancelled(void **state)
+static void a_hook_that_takes_too_long_is_canceled(void **state)
 {
     (void)state;
     struct fixture f;
@@ -419,25 +419,25 @@ static void a_misspelt_event_or_option_is_an_error(void **state)
     fixture_close(&f);
 }
 
-static void a_script_that_does_not_compile_is_refused(void **state)
+static void a_script_that_does_not_compile_is_rejected(void **state)
 {
     (void)state;
     struct fixture f;
     fixture_open(&f);
-    struct why why = {0};
+    struct errmsg errmsg = {0};
     struct script_app app = {.name = "a", .path = "bad.lua", .source = "x =\n\n= 1"};
-    assert_int_equal(script_host_load(f.host, &app, &why), ERR_INVALID);
-    assert_string_equal(why.text, "bad.lua:3: unexpected symbol near '='");
+    assert_int_equal(script_host_load(f.host, &app, &errmsg), ERR_INVALID);
+    assert_string_equal(errmsg.text, "bad.lua:3: unexpected symbol near '='");
     app = (struct script_app){.name = "a", .path = "no/such/file.lua"};
-    assert_int_equal(script_host_load(f.host, &app, &why), ERR_NOT_FOUND);
-    assert_non_null(strstr(why.text, "no/such/file.lua"));
+    assert_int_equal(script_host_load(f.host, &app, &errmsg), ERR_NOT_FOUND);
+    assert_non_null(strstr(errmsg.text, "no/such/file.lua"));
     app = (struct script_app){.name = "a", .path = "tests"};
-    assert_int_equal(script_host_load(f.host, &app, &why), ERR_IO);
+    assert_int_equal(script_host_load(f.host, &app, &errmsg), ERR_IO);
     app = (struct script_app){.name = "a", .path = "b.lua", .source = "\x1bLua binary"};
-    assert_int_equal(script_host_load(f.host, &app, &why), ERR_INVALID);
+    assert_int_equal(script_host_load(f.host, &app, &errmsg), ERR_INVALID);
     load_named(&f, "a", "");
     app = (struct script_app){.name = "a", .path = "x.lua", .source = ""};
-    assert_int_equal(script_host_load(f.host, &app, &why), ERR_EXISTS);
+    assert_int_equal(script_host_load(f.host, &app, &errmsg), ERR_EXISTS);
     fixture_close(&f);
 }
 
@@ -446,16 +446,16 @@ static void a_bundled_script_is_loaded_by_name(void **state)
     (void)state;
     struct fixture f;
     fixture_open(&f);
-    struct why why = {0};
+    struct errmsg errmsg = {0};
     struct script_app app = {.name = "demo", .path = "bundled:demo"};
-    assert_int_equal(script_host_load(f.host, &app, &why), ERR_OK);
+    assert_int_equal(script_host_load(f.host, &app, &errmsg), ERR_OK);
     run_for(&f, 10);
     assert_silent(&f, "script error");
     app = (struct script_app){.name = "b", .path = "bundled:dem"};
-    assert_int_equal(script_host_load(f.host, &app, &why), ERR_NOT_FOUND);
-    assert_non_null(strstr(why.text, "did you mean \"bundled:demo\"? There are: "));
-    assert_int_equal(script_check("bundled:demo", &why), ERR_OK);
-    assert_int_equal(script_check("bundled:", &why), ERR_NOT_FOUND);
+    assert_int_equal(script_host_load(f.host, &app, &errmsg), ERR_NOT_FOUND);
+    assert_non_null(strstr(errmsg.text, "did you mean \"bundled:demo\"? There are: "));
+    assert_int_equal(script_check("bundled:demo", &errmsg), ERR_OK);
+    assert_int_equal(script_check("bundled:", &errmsg), ERR_NOT_FOUND);
     fixture_close(&f);
 }
 
@@ -464,7 +464,7 @@ static void the_modules_of_a_bundled_script_are_its_own(void **state)
     (void)state;
     struct fixture f;
     fixture_open(&f);
-    struct why why = {0};
+    struct errmsg errmsg = {0};
     struct script_app app = {
         .name = "cron",
         .path = "bundled:cron",
@@ -472,7 +472,7 @@ static void the_modules_of_a_bundled_script_are_its_own(void **state)
                      "log(select(2, pcall(require 'cron.plan'.due)))\n"
                      "log(select(2, pcall(require, 'cron.pla')))\n",
     };
-    assert_int_equal(script_host_load(f.host, &app, &why), ERR_OK);
+    assert_int_equal(script_host_load(f.host, &app, &errmsg), ERR_OK);
     run_for(&f, 10);
     assert_said(&f, "function");
     assert_said(&f, "bundled:cron/plan:"); /* where errors are */
@@ -481,12 +481,12 @@ static void the_modules_of_a_bundled_script_are_its_own(void **state)
                               .path = "bundled:demo",
                               .source =
                                   MK "log('other: ' .. select(2, pcall(require, 'cron.plan')))"};
-    assert_int_equal(script_host_load(f.host, &app, &why), ERR_OK);
+    assert_int_equal(script_host_load(f.host, &app, &errmsg), ERR_OK);
     run_for(&f, 10);
     assert_said(&f, "other: module 'cron.plan' not found");
-    assert_int_equal(script_check("bundled:cron", &why), ERR_OK);
-    assert_int_equal(script_check("bundled:cron/plan", &why), ERR_NOT_FOUND);
-    assert_null(strstr(why.text, ", cron/"));
+    assert_int_equal(script_check("bundled:cron", &errmsg), ERR_OK);
+    assert_int_equal(script_check("bundled:cron/plan", &errmsg), ERR_NOT_FOUND);
+    assert_null(strstr(errmsg.text, ", cron/"));
     fixture_close(&f);
 }
 
@@ -647,14 +647,14 @@ int main(void)
         cmocka_unit_test(a_hook_that_throws_leaves_the_others_alone),
         cmocka_unit_test(an_error_hook_that_throws_does_not_loop),
         cmocka_unit_test(ten_failures_in_a_row_trip_a_hook_for_a_minute),
-        cmocka_unit_test(a_hook_that_takes_too_long_is_cancelled),
+        cmocka_unit_test(a_hook_that_takes_too_long_is_canceled),
         cmocka_unit_test(a_call_says_so_when_its_tasks_are_cut),
         cmocka_unit_test(a_main_chunk_that_waits_misses_no_event),
         cmocka_unit_test(a_full_queue_keeps_the_latest_state_and_counts_the_rest),
         cmocka_unit_test(a_full_inbox_keeps_the_latest_state_and_counts_the_rest),
         cmocka_unit_test(a_hook_can_be_disabled_and_removed),
         cmocka_unit_test(a_misspelt_event_or_option_is_an_error),
-        cmocka_unit_test(a_script_that_does_not_compile_is_refused),
+        cmocka_unit_test(a_script_that_does_not_compile_is_rejected),
         cmocka_unit_test(a_bundled_script_is_loaded_by_name),
         cmocka_unit_test(the_modules_of_a_bundled_script_are_its_own),
         cmocka_unit_test(shutdown_hooks_run_within_their_deadline),

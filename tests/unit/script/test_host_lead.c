@@ -173,7 +173,7 @@ static void after_a_stop_no_slice_begins_without_a_lease(void **state)
                 "end)");
     lead(&f, 3, 17, 100);
     run_for(&f, 49);
-    f.answer = stop_for_a_while;
+    f.reply = stop_for_a_while;
     run_for(&f, 2); /* both are ready, in one round; the first one's slice lasts 200 ms */
     assert_said(&f, "closed");
     assert_silent(&f, "worked on");
@@ -202,7 +202,7 @@ static void a_lease_that_was_renewed_meanwhile_is_found(void **state)
                 "end)");
     lead(&f, 3, 17, 100);
     run_for(&f, 49);
-    f.answer = stop_for_a_while_and_renew;
+    f.reply = stop_for_a_while_and_renew;
     run_for(&f, 2);
     assert_said(&f, "worked on");
     fixture_close(&f);

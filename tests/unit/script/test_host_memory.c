@@ -24,7 +24,7 @@ static const char *const script =
     "mk.raft.propose('kv', 'set', {key = 'k', value = mk.null})\n"
     "mk.config.get('a.b') mk.raft.status() mk.info() mk.hooks() hook:stats() hook:remove()\n";
 
-static void answer(struct fixture *f, struct script_request *request)
+static void reply(struct fixture *f, struct script_request *request)
 {
     if (strcmp(request->method, "propose") == 0) {
         struct buffer result = {0};
@@ -46,20 +46,20 @@ static bool run_refusing(uint64_t n)
 {
     struct fixture f;
     fixture_init(&f);
-    f.answer = answer;
+    f.reply = reply;
     struct script_options options = fixture_options(&f);
     f.host = script_host_new(&options);
     f.host->fail_after = n + 1;
     struct script_app app = {.name = "app", .path = "test.lua", .source = script};
-    struct why why = {0};
-    bool refused = true;
-    enum err err = script_host_load(f.host, &app, &why);
+    struct errmsg errmsg = {0};
+    bool rejected = true;
+    enum err err = script_host_load(f.host, &app, &errmsg);
     if (err == ERR_OK) {
         lead(&f, 3, 17, 0);
         run_for(&f, 20);
         follow(&f, 4, "n2");
         run_for(&f, 20);
-        refused = TAILQ_FIRST(&f.host->apps)->memory.fail_after == 0;
+        rejected = TAILQ_FIRST(&f.host->apps)->memory.fail_after == 0;
     } else {
         assert_int_equal(err, ERR_TOO_LARGE);
     }
@@ -70,7 +70,7 @@ static bool run_refusing(uint64_t n)
         assert_said(&f, "the other runs");
     }
     fixture_close(&f);
-    return refused;
+    return rejected;
 }
 
 static void every_allocation_may_fail(void **state)

@@ -104,7 +104,7 @@ static void figures_outlive_a_reload_and_end_with_their_application(void **state
     fixture_close(&f);
 }
 
-static void what_the_format_does_not_have_is_refused(void **state)
+static void what_the_format_does_not_have_is_rejected(void **state)
 {
     (void)state;
     struct fixture f;
@@ -166,7 +166,7 @@ int main(void)
         cmocka_unit_test(figures_stand_on_the_page_in_order),
         cmocka_unit_test(the_same_name_and_labels_are_the_same_series),
         cmocka_unit_test(figures_outlive_a_reload_and_end_with_their_application),
-        cmocka_unit_test(what_the_format_does_not_have_is_refused),
+        cmocka_unit_test(what_the_format_does_not_have_is_rejected),
         cmocka_unit_test(a_label_that_is_new_each_time_does_not_fill_the_memory),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

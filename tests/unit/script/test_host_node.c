@@ -15,7 +15,7 @@ static void expect_params(const struct script_request *request, const char *meth
     assert_memory_equal(request->params.data, params, size_bytes);
 }
 
-static void propose_waits_for_its_answer(void **state)
+static void propose_waits_for_its_reply(void **state)
 {
     (void)state;
     struct fixture f;
@@ -44,7 +44,7 @@ static void propose_waits_for_its_answer(void **state)
     fixture_close(&f);
 }
 
-static void a_cancelled_request_forgets_its_answer(void **state)
+static void a_canceled_request_forgets_its_reply(void **state)
 {
     (void)state;
     struct fixture f;
@@ -102,7 +102,7 @@ static void the_other_requests_have_their_methods(void **state)
     }
 }
 
-static void misuse_raises_and_too_much_is_refused(void **state)
+static void usage_error_raises_and_too_much_is_rejected(void **state)
 {
     (void)state;
     struct fixture f;
@@ -139,7 +139,7 @@ static void one_line(void *ctx, uint64_t call, uint64_t process, struct process_
     buffer_close(&line);
 }
 
-static void a_program_is_looked_after_though_too_many_requests_are_unanswered(void **state)
+static void a_program_is_looked_after_though_too_many_requests_are_outstanding(void **state)
 {
     (void)state;
     struct fixture f;
@@ -382,9 +382,9 @@ static void declared(const char *schema, const char *config, const char *says)
                          "  return 'fine' end))))",
                       config, schema);
     struct script_app app = {.name = "app", .path = "test.lua", .source = buffer_text(&source)};
-    struct why why = {""};
-    if (script_host_load(f.host, &app, &why) != ERR_OK) {
-        fail_msg("%s", why.text);
+    struct errmsg errmsg = {""};
+    if (script_host_load(f.host, &app, &errmsg) != ERR_OK) {
+        fail_msg("%s", errmsg.text);
     }
     settle(&f);
     assert_said(&f, says);
@@ -687,7 +687,7 @@ static void an_index_is_kept_to_however_much_was_applied_meanwhile(void **state)
     struct fixture f;
     struct feeder node = {.count = 20};
     open_with_applied(&f, &node, 5);
-    f.answer = apply_more;
+    f.reply = apply_more;
     load(&f,
          MK "mk.task.spawn(mk.raft.barrier)\n"
             "mk.task.spawn(function()\n"
@@ -737,11 +737,11 @@ static void a_commit_of_another_feed_is_ignored(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(propose_waits_for_its_answer),
-        cmocka_unit_test(a_cancelled_request_forgets_its_answer),
+        cmocka_unit_test(propose_waits_for_its_reply),
+        cmocka_unit_test(a_canceled_request_forgets_its_reply),
         cmocka_unit_test(the_other_requests_have_their_methods),
-        cmocka_unit_test(misuse_raises_and_too_much_is_refused),
-        cmocka_unit_test(a_program_is_looked_after_though_too_many_requests_are_unanswered),
+        cmocka_unit_test(usage_error_raises_and_too_much_is_rejected),
+        cmocka_unit_test(a_program_is_looked_after_though_too_many_requests_are_outstanding),
         cmocka_unit_test(a_mistake_is_named_at_the_line_of_the_script),
         cmocka_unit_test(a_line_of_a_script_has_each_name_once),
         cmocka_unit_test(a_line_from_inside_a_hook_names_it_its_term_and_index),

@@ -4,7 +4,7 @@
 #define MK "local mk = require 'moonkeeper' local log, task = mk.log.info, mk.task\n"
 
 /* What the last reload was answered with, in words: "app reloaded 2;" */
-struct answers {
+struct replies {
     struct buffer text;
     enum err err;
     int count;
@@ -14,7 +14,7 @@ struct answers {
 
 static void on_done(void *ctx, enum err err, const char *message, struct bytes results)
 {
-    struct answers *a = ctx;
+    struct replies *a = ctx;
     a->err = err;
     a->count++;
     slice_close(&a->apps);
@@ -46,13 +46,13 @@ static void on_done(void *ctx, enum err err, const char *message, struct bytes r
     assert_int_equal(reader_end(&r), ERR_OK);
 }
 
-static void answers_close(struct answers *a)
+static void replies_close(struct replies *a)
 {
     buffer_close(&a->text);
     slice_close(&a->apps);
 }
 
-static void reload_apps(struct fixture *f, struct answers *a, const struct script_app *apps,
+static void reload_apps(struct fixture *f, struct replies *a, const struct script_app *apps,
                         uint32_t count)
 {
     a->host = f->host;
@@ -61,14 +61,14 @@ static void reload_apps(struct fixture *f, struct answers *a, const struct scrip
 }
 
 /* The one application anew, and whatever it does without waiting. */
-static void reload_with(struct fixture *f, struct answers *a, const char *source)
+static void reload_with(struct fixture *f, struct replies *a, const char *source)
 {
     const struct script_app app = {.name = "app", .path = "test.lua", .source = source};
     reload_apps(f, a, &app, 1);
     settle(f);
 }
 
-#define assert_answer(a, words)                                \
+#define assert_reply(a, words)                                 \
     do {                                                       \
         assert_string_equal(buffer_text(&(a)->text), (words)); \
     } while (0)
@@ -77,7 +77,7 @@ static void a_new_generation_takes_over(void **state)
 {
     (void)state;
     struct fixture f;
-    struct answers a = {0};
+    struct replies a = {0};
     fixture_open(&f);
     load(&f, MK "mk.on('leader_ready', function() log('old') end)\n"
                 "mk.timer.every(10, function() log('old tick') end)\n"
@@ -89,7 +89,7 @@ static void a_new_generation_takes_over(void **state)
                 "mk.on('reload', function(ev) log('told', {a = ev.app, g = ev.generation}) end)\n"
                 "mk.timer.every(10, function() log('new tick') end)\n"
                 "log('generation ' .. mk.info().generation)");
-    assert_answer(&a, "app reloaded 2;");
+    assert_reply(&a, "app reloaded 2;");
     assert_said(&f, "generation 2");
     assert_said(&f, "told a=app g=2");
     forget(&f);
@@ -98,25 +98,25 @@ static void a_new_generation_takes_over(void **state)
     assert_said(&f, "new app");
     assert_said(&f, "new tick");
     assert_silent(&f, "old");
-    answers_close(&a);
+    replies_close(&a);
     fixture_close(&f);
 }
 
 /* Who asks what runs, once the reload is answered, hears of the new generation. */
-static void what_is_told_of_applications_is_true_when_a_reload_is_answered(void **state)
+static void what_is_told_of_applications_is_true_when_a_reload_is_replied(void **state)
 {
     (void)state;
     struct fixture f;
-    struct answers a = {0};
+    struct replies a = {0};
     fixture_open(&f);
     const struct script_app app = {.name = "app", .path = "test.lua", .source = "local = 1"};
     script_host_load_failed(f.host, &app, "it cannot be loaded");
     settle(&f);
     reload_with(&f, &a, "");
-    assert_answer(&a, "app reloaded 2;");
+    assert_reply(&a, "app reloaded 2;");
     assert_non_null(memmem(slice_bytes(a.apps).data, a.apps.size, "running", 7));
     assert_null(memmem(slice_bytes(a.apps).data, a.apps.size, "failed", 6));
-    answers_close(&a);
+    replies_close(&a);
     fixture_close(&f);
 }
 
@@ -136,14 +136,14 @@ static void a_generation_that_fails_leaves_the_old_one_running(void **state)
     };
     for (size_t i = 0; i < sizeof broken / sizeof broken[0]; i++) {
         struct fixture f;
-        struct answers a = {0};
+        struct replies a = {0};
         fixture_open(&f);
         load(&f, MK "mk.on('error', function(ev) log('error event ' .. ev.where) end)\n"
                     "mk.on('leader_ready', function(ev) log('old ' .. ev.index) end)\n");
         reload_with(&f, &a, broken[i].source);
         post(&f, "leader_ready", "index", 7);
         run_for(&f, 500);
-        assert_answer(&a, "app failed 1;");
+        assert_reply(&a, "app failed 1;");
         assert_said(&f, broken[i].error);
         assert_said(&f, "generation 1 goes on");
         assert_said(&f, "error event reload");
@@ -154,7 +154,7 @@ static void a_generation_that_fails_leaves_the_old_one_running(void **state)
             memmem(slice_bytes(apps).data, apps.size, broken[i].error, strlen(broken[i].error)));
         slice_close(&apps);
         reload_with(&f, &a, MK "mk.on('leader_ready', function(ev) log('new') end)\n");
-        assert_answer(&a, "app reloaded 2;"); /* it does not count */
+        assert_reply(&a, "app reloaded 2;"); /* it does not count */
         post(&f, "leader_ready", "index", 8);
         run_for(&f, 300);
         assert_said(&f, "new");
@@ -162,7 +162,7 @@ static void a_generation_that_fails_leaves_the_old_one_running(void **state)
         assert_null(
             memmem(slice_bytes(apps).data, apps.size, broken[i].error, strlen(broken[i].error)));
         slice_close(&apps);
-        answers_close(&a);
+        replies_close(&a);
         fixture_close(&f);
     }
 }
@@ -171,7 +171,7 @@ static void nothing_of_the_new_begins_before_all_of_the_old_has_ended(void **sta
 {
     (void)state;
     struct fixture f;
-    struct answers a = {0};
+    struct replies a = {0};
     fixture_open(&f);
     load(&f, MK
          "task.spawn(function() task.defer(function() task.sleep(300) log('old task ended') end)\n"
@@ -186,12 +186,12 @@ static void nothing_of_the_new_begins_before_all_of_the_old_has_ended(void **sta
     assert_silent(&f, "new");
     assert_int_equal(a.count, 0);
     run_for(&f, 10);
-    assert_answer(&a, "app reloaded 2;");
+    assert_reply(&a, "app reloaded 2;");
     const char *text = buffer_text(&f.said);
     assert_non_null(strstr(text, "new task"));
     assert_true(strstr(text, "old task ended") < strstr(text, "new task"));
     assert_said(&f, "new timer");
-    answers_close(&a);
+    replies_close(&a);
     fixture_close(&f);
 }
 
@@ -199,7 +199,7 @@ static void a_main_chunk_may_wait_for_what_it_spawns(void **state)
 {
     (void)state;
     struct fixture f;
-    struct answers a = {0};
+    struct replies a = {0};
     fixture_open(&f);
     load(&f, "");
     reload_with(&f, &a,
@@ -208,11 +208,11 @@ static void a_main_chunk_may_wait_for_what_it_spawns(void **state)
                    "task.scope(function() task.spawn(function() log('scoped') end) end)\n"
                    "log('mapped ' .. task.map({1, 2}, 2, function(x) return x end)[2])");
     run_for(&f, 20);
-    assert_answer(&a, "app reloaded 2;");
+    assert_reply(&a, "app reloaded 2;");
     assert_said(&f, "joined 4");
     assert_said(&f, "scoped");
     assert_said(&f, "mapped 2");
-    answers_close(&a);
+    replies_close(&a);
     fixture_close(&f);
 }
 
@@ -220,7 +220,7 @@ static void a_main_chunk_that_never_ends_takes_over_in_time(void **state)
 {
     (void)state;
     struct fixture f;
-    struct answers a = {0};
+    struct replies a = {0};
     fixture_open(&f);
     const char *endless =
         MK "while true do log('loop ' .. mk.info().generation) task.sleep(100) end";
@@ -229,12 +229,12 @@ static void a_main_chunk_that_never_ends_takes_over_in_time(void **state)
     run_for(&f, 4990);
     assert_int_equal(a.count, 0);
     run_for(&f, 200);
-    assert_answer(&a, "app reloaded 2;");
+    assert_reply(&a, "app reloaded 2;");
     forget(&f);
     run_for(&f, 200);
     assert_said(&f, "loop 2");
     assert_silent(&f, "loop 1");
-    answers_close(&a);
+    replies_close(&a);
     fixture_close(&f);
 }
 
@@ -249,7 +249,7 @@ static void while_leader_of_two_generations_never_overlap(void **state)
 {
     (void)state;
     struct fixture f;
-    struct answers a = {0};
+    struct replies a = {0};
     fixture_open(&f);
     load(&f, LEADER("old"));
     lead(&f, 3, 17, 0);
@@ -268,7 +268,7 @@ static void while_leader_of_two_generations_never_overlap(void **state)
     run_for(&f, 1100);
     assert_said(&f, "new begins 30");
     assert_silent(&f, "old");
-    answers_close(&a);
+    replies_close(&a);
     fixture_close(&f);
 }
 
@@ -276,7 +276,7 @@ static void leadership_gained_while_hands_change_begins_once(void **state)
 {
     (void)state;
     struct fixture f;
-    struct answers a = {0};
+    struct replies a = {0};
     fixture_open(&f);
     load(&f, LEADER("old"));
     reload_with(&f, &a, LEADER("new") "task.sleep(50)");
@@ -288,7 +288,7 @@ static void leadership_gained_while_hands_change_begins_once(void **state)
     const char *text = buffer_text(&f.said);
     assert_non_null(strstr(text, "new begins 17"));
     assert_true(strstr(text, "old ends") < strstr(text, "new begins"));
-    answers_close(&a);
+    replies_close(&a);
     fixture_close(&f);
 }
 
@@ -320,7 +320,7 @@ static void each_commit_is_told_once_to_one_of_the_two(void **state)
                                           AUDIT("nil", "task.sleep(3)")};
     for (size_t i = 0; i < 2; i++) {
         struct fixture f;
-        struct answers a = {0};
+        struct replies a = {0};
         struct feeder node = {.count = 60};
         open_with_feeder(&f, &node, 16);
         load(&f, options[i]);
@@ -334,10 +334,10 @@ static void each_commit_is_told_once_to_one_of_the_two(void **state)
             }
         }
         assert_int_equal(a.count, 4);
-        assert_answer(&a, "app reloaded 4;");
+        assert_reply(&a, "app reloaded 4;");
         assert_each_commit_once(&f, 60);
         assert_int_equal(node.rewinds, 0);
-        answers_close(&a);
+        replies_close(&a);
         fixture_close(&f);
     }
 }
@@ -346,7 +346,7 @@ static void a_commit_hook_that_names_an_index_begins_there(void **state)
 {
     (void)state;
     struct fixture f;
-    struct answers a = {0};
+    struct replies a = {0};
     struct feeder node = {.count = 20};
     open_with_feeder(&f, &node, 64);
     f.view.last_applied = 20;
@@ -359,7 +359,7 @@ static void a_commit_hook_that_names_an_index_begins_there(void **state)
     feed_some(&f, 20);
     settle(&f);
     assert_each_commit_once(&f, 20); /* again: it has no state yet */
-    answers_close(&a);
+    replies_close(&a);
     fixture_close(&f);
 }
 
@@ -367,7 +367,7 @@ static void nothing_is_told_again_when_nothing_was_told_yet(void **state)
 {
     (void)state;
     struct fixture f;
-    struct answers a = {0};
+    struct replies a = {0};
     struct feeder node = {.count = 20};
     open_with_feeder(&f, &node, 64);
     f.view.last_applied = 20;
@@ -384,7 +384,7 @@ static void nothing_is_told_again_when_nothing_was_told_yet(void **state)
     feed_some(&f, 100);
     settle(&f);
     assert_said(&f, "commit 21 app");
-    answers_close(&a);
+    replies_close(&a);
     fixture_close(&f);
 }
 
@@ -392,7 +392,7 @@ static void events_that_come_meanwhile_wait_for_the_hook_of_the_same_name(void *
 {
     (void)state;
     struct fixture f;
-    struct answers a = {0};
+    struct replies a = {0};
     fixture_open(&f);
     load(&f, MK "mk.on('leader_ready', function(ev) log('old ' .. ev.index) end, {name = 'h'})");
     post(&f, "leader_ready", "index", 1);
@@ -410,7 +410,7 @@ static void events_that_come_meanwhile_wait_for_the_hook_of_the_same_name(void *
     assert_said(&f, "new 2");
     assert_said(&f, "new 3");
     assert_silent(&f, "new 1");
-    answers_close(&a);
+    replies_close(&a);
     fixture_close(&f);
 }
 
@@ -418,7 +418,7 @@ static void what_is_saved_is_there_when_the_main_chunk_runs(void **state)
 {
     (void)state;
     struct fixture f;
-    struct answers a = {0};
+    struct replies a = {0};
     fixture_open(&f);
     load(&f, MK "assert(mk.saved == nil)\n"
                 "local seen = 0\n"
@@ -431,11 +431,11 @@ static void what_is_saved_is_there_when_the_main_chunk_runs(void **state)
     reload_with(&f, &a, next);
     run_for(&f, 60); /* the call that was under way comes to its end first */
     assert_said(&f, "seen 1 9007199254740993");
-    assert_answer(&a, "app reloaded 2;");
+    assert_reply(&a, "app reloaded 2;");
     reload_with(&f, &a, "");
-    assert_answer(&a, "app failed 2;");
+    assert_reply(&a, "app failed 2;");
     assert_said(&f, "its mk.on_reload function failed: test.lua:3: cannot; generation 2 goes on");
-    answers_close(&a);
+    replies_close(&a);
     fixture_close(&f);
 }
 
@@ -443,20 +443,20 @@ static void what_cannot_be_saved_or_takes_too_long_fails_the_reload(void **state
 {
     (void)state;
     struct fixture f;
-    struct answers a = {0};
+    struct replies a = {0};
     fixture_open(&f);
     load(&f, MK "mk.on_reload(function() return print end)");
     reload_with(&f, &a, "");
-    assert_answer(&a, "app failed 1;");
+    assert_reply(&a, "app failed 1;");
     assert_said(&f, "what its mk.on_reload function returned:");
     fixture_close(&f);
     fixture_open(&f);
     load(&f, MK "mk.on_reload(function() task.sleep(100000) end)");
     reload_with(&f, &a, "");
     run_for(&f, 2100);
-    assert_answer(&a, "app failed 1;");
+    assert_reply(&a, "app failed 1;");
     assert_said(&f, "its mk.on_reload function was ended: it took longer than 2 s");
-    answers_close(&a);
+    replies_close(&a);
     fixture_close(&f);
 }
 
@@ -464,7 +464,7 @@ static void apps_come_and_go_with_the_list(void **state)
 {
     (void)state;
     struct fixture f;
-    struct answers a = {0};
+    struct replies a = {0};
     fixture_open(&f);
     load_named(&f, "a", MK "mk.on('x.y', function() log('A') end)");
     load_named(&f, "b", MK "mk.on('x.y', function() log('B') end)");
@@ -478,18 +478,18 @@ static void apps_come_and_go_with_the_list(void **state)
     };
     reload_apps(&f, &a, apps, 3);
     run_for(&f, 10);
-    assert_answer(&a, "b reloaded 2;c started 1;d failed 0;a ended 0;");
+    assert_reply(&a, "b reloaded 2;c started 1;d failed 0;a ended 0;");
     assert_said(&f, "d.lua:1: d");
     assert_said(&f, "B2");
     assert_silent(&f, "A app");
     struct script_stats stats;
     script_host_stats(f.host, &stats);
     assert_int_equal(stats.apps, 3);
-    answers_close(&a);
+    replies_close(&a);
     fixture_close(&f);
 }
 
-static bool is_told(const struct answers *a, const char *text)
+static bool is_told(const struct replies *a, const char *text)
 {
     return memmem(slice_bytes(a->apps).data, a->apps.size, text, strlen(text)) != NULL;
 }
@@ -498,18 +498,18 @@ static void a_new_one_that_fails_is_shown_until_it_is_mended_or_taken_out(void *
 {
     (void)state;
     struct fixture f;
-    struct answers a = {0};
+    struct replies a = {0};
     fixture_open(&f);
     settle(&f);
     reload_with(&f, &a, "error('first')");
-    assert_answer(&a, "app failed 0;");
+    assert_reply(&a, "app failed 0;");
     assert_true(is_told(&a, "failed") && is_told(&a, "test.lua:1: first"));
     reload_with(&f, &a, "x = = 1");
-    assert_answer(&a, "app failed 0;");
+    assert_reply(&a, "app failed 0;");
     assert_true(is_told(&a, "failed") && is_told(&a, "unexpected symbol"));
     assert_false(is_told(&a, "first"));
     reload_with(&f, &a, "");
-    assert_answer(&a, "app reloaded 2;");
+    assert_reply(&a, "app reloaded 2;");
     assert_true(is_told(&a, "running") && !is_told(&a, "failed"));
     reload_apps(&f, &a, NULL, 0);
     settle(&f);
@@ -517,9 +517,9 @@ static void a_new_one_that_fails_is_shown_until_it_is_mended_or_taken_out(void *
     assert_true(is_told(&a, "again"));
     reload_apps(&f, &a, NULL, 0);
     settle(&f);
-    assert_answer(&a, "app ended 0;");
+    assert_reply(&a, "app ended 0;");
     assert_false(is_told(&a, "app"));
-    answers_close(&a);
+    replies_close(&a);
     fixture_close(&f);
 }
 
@@ -527,26 +527,26 @@ static void one_that_failed_at_the_start_is_told_with_the_last_reason(void **sta
 {
     (void)state;
     struct fixture f;
-    struct answers a = {0};
+    struct replies a = {0};
     fixture_open(&f);
     load(&f, "error('first')");
     reload_with(&f, &a, "error('second')");
-    assert_answer(&a, "app failed 0;");
+    assert_reply(&a, "app failed 0;");
     assert_true(is_told(&a, "second") && !is_told(&a, "first"));
     assert_silent(&f, "goes on");
-    answers_close(&a);
+    replies_close(&a);
     fixture_close(&f);
 }
 
-static void on_http(void *ctx, struct bytes answer)
+static void on_http(void *ctx, struct bytes reply)
 {
-    buffer_add_bytes(ctx, answer);
+    buffer_add_bytes(ctx, reply);
 }
 
-static void get(struct fixture *f, const char *path, struct buffer *answers)
+static void get(struct fixture *f, const char *path, struct buffer *replies)
 {
     const struct script_http_request request = {
-        .method = "GET", .path = path, .query = "", .remote = "", .done = on_http, .ctx = answers};
+        .method = "GET", .path = path, .query = "", .remote = "", .done = on_http, .ctx = replies};
     assert_true(script_host_http(f->host, &request));
     settle(f);
 }
@@ -556,7 +556,7 @@ static void no_request_is_lost_while_hands_change(void **state)
 {
     (void)state;
     struct fixture f;
-    struct answers a = {0};
+    struct replies a = {0};
     struct buffer got = {0};
     fixture_open(&f);
     load(&f,
@@ -584,7 +584,7 @@ static void no_request_is_lost_while_hands_change(void **state)
     run_for(&f, 60);
     assert_non_null(memmem(got.data, got.size, "new a", 5));
     buffer_close(&got);
-    answers_close(&a);
+    replies_close(&a);
     fixture_close(&f);
 }
 
@@ -599,7 +599,7 @@ static void calls_that_do_not_end_hold_a_reload_up_for_two_seconds(void **state)
 {
     (void)state;
     struct fixture f;
-    struct answers a = {0};
+    struct replies a = {0};
     struct buffer got = {0};
     fixture_open(&f);
     load(&f, SLOW);
@@ -613,12 +613,12 @@ static void calls_that_do_not_end_hold_a_reload_up_for_two_seconds(void **state)
     assert_said(&f, "anew");
     assert_int_equal(a.count, 0);
     run_for(&f, 400); /* to clean up */
-    assert_answer(&a, "app reloaded 2;");
+    assert_reply(&a, "app reloaded 2;");
     assert_said(&f, "left");
     assert_silent(&f, "finished");
     assert_true(got.size > 0);
     buffer_close(&got);
-    answers_close(&a);
+    replies_close(&a);
     fixture_close(&f);
 }
 
@@ -626,35 +626,35 @@ static void calls_of_a_generation_that_goes_on_are_left_alone(void **state)
 {
     (void)state;
     struct fixture f;
-    struct answers a = {0};
+    struct replies a = {0};
     fixture_open(&f);
     load(&f, SLOW);
     post(&f, "leader_ready", "index", 1);
     settle(&f);
     reload_with(&f, &a, "error('no')");
     run_for(&f, 2000);
-    assert_answer(&a, "app failed 1;");
+    assert_reply(&a, "app failed 1;");
     run_for(&f, 1400);
     assert_said(&f, "finished");
-    answers_close(&a);
+    replies_close(&a);
     fixture_close(&f);
 }
 
-static void a_second_reload_is_refused_while_one_is_under_way(void **state)
+static void a_second_reload_is_rejected_while_one_is_under_way(void **state)
 {
     (void)state;
     struct fixture f;
-    struct answers a = {0}, b = {0};
+    struct replies a = {0}, b = {0};
     fixture_open(&f);
     load(&f, "");
     reload_with(&f, &a, MK "task.sleep(10)");
     reload_with(&f, &b, "");
-    assert_answer(&b, "another reload is under way");
+    assert_reply(&b, "another reload is under way");
     assert_int_equal(b.err, ERR_BUSY);
     run_for(&f, 20);
-    assert_answer(&a, "app reloaded 2;");
-    answers_close(&a);
-    answers_close(&b);
+    assert_reply(&a, "app reloaded 2;");
+    replies_close(&a);
+    replies_close(&b);
     fixture_close(&f);
 }
 
@@ -662,18 +662,18 @@ static void a_shutdown_gives_it_up_and_the_old_one_is_told(void **state)
 {
     (void)state;
     struct fixture f;
-    struct answers a = {0};
+    struct replies a = {0};
     fixture_open(&f);
     load(&f, MK "mk.on('shutdown', function() log('old leaves') end)");
     reload_with(&f, &a, MK "mk.on('shutdown', function() log('new leaves') end) task.sleep(1000)");
     script_host_shutdown_begin(f.host, f.now_us + 500000);
     run_for(&f, 10);
     assert_said(&f, "old leaves");
-    assert_answer(&a, "app failed 1;");
+    assert_reply(&a, "app failed 1;");
     assert_true(script_host_shutdown_finished(f.host));
     reload_with(&f, &a, "");
     assert_int_equal(a.err, ERR_SHUTDOWN);
-    answers_close(&a);
+    replies_close(&a);
     fixture_close(&f);
 }
 
@@ -683,7 +683,7 @@ static void a_host_can_end_at_any_time(void **state)
     (void)state;
     for (uint64_t ms = 0; ms < 80; ms += 3) {
         struct fixture f;
-        struct answers a = {0};
+        struct replies a = {0};
         fixture_open(&f);
         load(&f, LEADER("old") "mk.on_reload(function() task.sleep(10) return 1 end)\n"
                                "mk.on('x.y', function() task.sleep(20) end) mk.emit('x.y')\n"
@@ -697,7 +697,7 @@ static void a_host_can_end_at_any_time(void **state)
         ms % 2 == 0 ? script_host_free(f.host) : script_host_kill(f.host);
         f.host = NULL;
         assert_int_equal(a.count, 1);
-        answers_close(&a);
+        replies_close(&a);
         fixture_close(&f);
     }
 }
@@ -706,7 +706,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(a_new_generation_takes_over),
-        cmocka_unit_test(what_is_told_of_applications_is_true_when_a_reload_is_answered),
+        cmocka_unit_test(what_is_told_of_applications_is_true_when_a_reload_is_replied),
         cmocka_unit_test(a_generation_that_fails_leaves_the_old_one_running),
         cmocka_unit_test(nothing_of_the_new_begins_before_all_of_the_old_has_ended),
         cmocka_unit_test(a_main_chunk_may_wait_for_what_it_spawns),
@@ -725,7 +725,7 @@ int main(void)
         cmocka_unit_test(no_request_is_lost_while_hands_change),
         cmocka_unit_test(calls_that_do_not_end_hold_a_reload_up_for_two_seconds),
         cmocka_unit_test(calls_of_a_generation_that_goes_on_are_left_alone),
-        cmocka_unit_test(a_second_reload_is_refused_while_one_is_under_way),
+        cmocka_unit_test(a_second_reload_is_rejected_while_one_is_under_way),
         cmocka_unit_test(a_shutdown_gives_it_up_and_the_old_one_is_told),
         cmocka_unit_test(a_host_can_end_at_any_time),
     };

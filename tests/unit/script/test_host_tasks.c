@@ -49,7 +49,7 @@ static void an_error_that_nobody_joins_is_reported(void **state)
            10, "told task test.lua:3: lost", "script error");
 }
 
-static void children_are_cancelled_with_their_parent(void **state)
+static void children_are_canceled_with_their_parent(void **state)
 {
     (void)state;
     EXPECT("local parent = task.spawn(function()\n"
@@ -103,7 +103,7 @@ static void cancellation_raises_at_every_later_wait(void **state)
            10, "1 false cancelled enough", "2 false cancelled enough", "3 false cancelled enough");
 }
 
-static void a_cancelled_task_that_goes_on_is_killed(void **state)
+static void a_canceled_task_that_goes_on_is_killed(void **state)
 {
     (void)state;
     EXPECT("local t = task.spawn(function()\n"
@@ -303,7 +303,7 @@ static void no_wake_up_is_lost_on_the_way_to_the_wait(void **state)
     fixture_close(&f);
 }
 
-static void a_cancelled_waiter_does_not_take_a_wake_up(void **state)
+static void a_canceled_waiter_does_not_take_a_wake_up(void **state)
 {
     (void)state;
     EXPECT("local c = task.channel(1)\n"
@@ -515,11 +515,11 @@ int main(void)
         cmocka_unit_test(the_main_chunk_is_a_task),
         cmocka_unit_test(tasks_return_and_raise_to_who_joins),
         cmocka_unit_test(an_error_that_nobody_joins_is_reported),
-        cmocka_unit_test(children_are_cancelled_with_their_parent),
+        cmocka_unit_test(children_are_canceled_with_their_parent),
         cmocka_unit_test(what_a_function_has_spawned_goes_on_when_it_returns),
         cmocka_unit_test(tasks_of_the_main_chunk_outlive_it),
         cmocka_unit_test(cancellation_raises_at_every_later_wait),
-        cmocka_unit_test(a_cancelled_task_that_goes_on_is_killed),
+        cmocka_unit_test(a_canceled_task_that_goes_on_is_killed),
         cmocka_unit_test(deferred_functions_run_last_first_and_may_wait),
         cmocka_unit_test(an_error_in_a_deferred_function_is_logged_when_the_task_had_one),
         cmocka_unit_test(a_deferred_function_that_passes_on_the_cancellation_logs_nothing),
@@ -531,7 +531,7 @@ int main(void)
         cmocka_unit_test(map_keeps_the_order_and_the_limit),
         cmocka_unit_test(events_and_channels_wake_who_waits),
         cmocka_unit_test(no_wake_up_is_lost_on_the_way_to_the_wait),
-        cmocka_unit_test(a_cancelled_waiter_does_not_take_a_wake_up),
+        cmocka_unit_test(a_canceled_waiter_does_not_take_a_wake_up),
         cmocka_unit_test(timers_fire_do_not_overlap_and_survive_errors),
         cmocka_unit_test(a_timer_made_in_a_hook_outlives_the_call),
         cmocka_unit_test(coroutines_may_wait),

@@ -100,7 +100,7 @@ static void a_long_c_call_does_not_hold_up_the_node(void **state)
     rig_close(&rig);
 }
 
-static void requests_and_answers_cross_threads(void **state)
+static void requests_and_replies_cross_threads(void **state)
 {
     (void)state;
     struct rig rig = {0};
@@ -109,7 +109,7 @@ static void requests_and_answers_cross_threads(void **state)
                    "mk.task.map({1, 2, 3, 4, 5, 6, 7, 8}, 4, function()\n"
                    "  for i = 1, 50 do local n = mk.raft.barrier() sum = sum + n end end)\n"
                    "mk.log.info('sum ' .. sum)");
-    for (int answered = 0; answered < 400; answered++) {
+    for (int replied = 0; replied < 400; replied++) {
         struct script_request *request = queue_wait(&rig.requests);
         struct buffer result = {0};
         write_u64(&result, 2);
@@ -127,7 +127,7 @@ int main(void)
         cmocka_unit_test(what_spins_is_killed),
         cmocka_unit_test(others_get_their_turn_while_one_computes),
         cmocka_unit_test(a_long_c_call_does_not_hold_up_the_node),
-        cmocka_unit_test(requests_and_answers_cross_threads),
+        cmocka_unit_test(requests_and_replies_cross_threads),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -23,7 +23,7 @@ static void write_change(struct buffer *out, const struct kv_node *node, uint64_
     write_u64_field(out, "value", index);
 }
 
-static void answer_changes(struct fixture *f)
+static void reply_changes(struct fixture *f)
 {
     struct kv_node *node = f->ctx;
     struct buffer out = {0};
@@ -57,14 +57,14 @@ static void on_request(struct fixture *f, struct script_request *request)
         read_skip(&r);
         node->from = read_u64(&r);
         node->request = request->id;
-        answer_changes(f);
+        reply_changes(f);
     }
 }
 
 static void open_with(struct fixture *f, struct kv_node *node)
 {
     fixture_init(f);
-    f->answer = on_request;
+    f->reply = on_request;
     f->ctx = node;
     struct script_options options = fixture_options(f);
     f->host = script_host_new(&options);
@@ -87,7 +87,7 @@ static uint64_t busy_us(int watches)
     load(&f, source);
     uint64_t began_us = f.now_us;
     node.last = 1000;
-    answer_changes(&f);
+    reply_changes(&f);
     settle(&f);
     assert_said(&f, "key/7 is 501");
     uint64_t busy = f.now_us - began_us;
@@ -118,11 +118,11 @@ static void who_comes_too_late_is_told_so(void **state)
                 "end");
     node.last = 4;
     node.first = 4;
-    answer_changes(&f);
+    reply_changes(&f);
     settle(&f);
     assert_said(&f, "1: gap 0");
     node.last = 9;
-    answer_changes(&f);
+    reply_changes(&f);
     settle(&f);
     fixture_close(&f);
 }

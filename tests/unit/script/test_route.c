@@ -13,7 +13,7 @@
 static const char *match(const char *pattern, const char *path)
 {
     static struct buffer text;
-    struct route_part parts[ROUTE_NAMES_MAX];
+    struct route_param parts[ROUTE_NAMES_MAX];
     assert_int_equal(route_check(pattern, NULL), ERR_OK);
     int count = route_match(pattern, path, parts);
     buffer_clear(&text);
@@ -63,7 +63,7 @@ static void the_more_that_is_given_the_more_it_counts(void **state)
     assert_int_not_equal(route_compare("/a", "/a/"), 0);
 }
 
-static void what_is_no_pattern_is_refused(void **state)
+static void what_is_no_pattern_is_rejected(void **state)
 {
     (void)state;
     static char many[ROUTE_BYTES_MAX + 2];
@@ -72,9 +72,9 @@ static void what_is_no_pattern_is_refused(void **state)
         strcat(many, "/:a");
     }
     for (size_t i = 0; i < sizeof wrong / sizeof wrong[0]; i++) {
-        struct why why = {""};
-        assert_int_equal(route_check(wrong[i], &why), ERR_INVALID);
-        assert_string_not_equal(why.text, "");
+        struct errmsg errmsg = {""};
+        assert_int_equal(route_check(wrong[i], &errmsg), ERR_INVALID);
+        assert_string_not_equal(errmsg.text, "");
     }
     memset(many, '/', sizeof many - 1);
     assert_int_equal(route_check(many, NULL), ERR_INVALID);
@@ -97,7 +97,7 @@ int main(void)
         cmocka_unit_test(a_pattern_matches_whole_paths),
         cmocka_unit_test(names_stand_for_segments),
         cmocka_unit_test(the_more_that_is_given_the_more_it_counts),
-        cmocka_unit_test(what_is_no_pattern_is_refused),
+        cmocka_unit_test(what_is_no_pattern_is_rejected),
         cmocka_unit_test(the_paths_of_the_node_are_its_own),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

@@ -58,8 +58,8 @@ static inline uint64_t rig_run(void *ctx, uint64_t now_us)
     return script_host_run(((struct rig *)ctx)->host);
 }
 
-static inline void rig_answer(void *ctx, uint64_t call, enum err err, const char *message,
-                              struct slice result_take)
+static inline void rig_reply(void *ctx, uint64_t call, enum err err, const char *message,
+                             struct slice result_take)
 {
     script_host_reply(((struct rig *)ctx)->host, call, err, message, result_take);
 }
@@ -68,7 +68,7 @@ static inline void rig_answer(void *ctx, uint64_t call, enum err err, const char
 static inline void rig_open_processes(struct rig *rig)
 {
     memset(rig, 0, sizeof *rig);
-    const struct processes_options options = {.answer = rig_answer, .ctx = rig};
+    const struct processes_options options = {.reply = rig_reply, .ctx = rig};
     assert_int_equal(processes_open(&options, &rig->processes, NULL), ERR_OK);
 }
 
@@ -101,12 +101,12 @@ static inline void rig_open(struct rig *rig, const char *source)
     };
     rig->host = script_host_new(&options);
     struct script_app app = {.name = "app", .path = "test.lua", .source = source};
-    struct why why = {0};
-    if (script_host_load(rig->host, &app, &why) != ERR_OK) {
-        fail_msg("%s", why.text);
+    struct errmsg errmsg = {0};
+    if (script_host_load(rig->host, &app, &errmsg) != ERR_OK) {
+        fail_msg("%s", errmsg.text);
     }
     struct worker_job job = {.ctx = rig, .run = rig_run};
-    assert_int_equal(worker_start(&job, &rig->clock, "scripts", &rig->worker, &why), ERR_OK);
+    assert_int_equal(worker_start(&job, &rig->clock, "scripts", &rig->worker, &errmsg), ERR_OK);
     atomic_store(&rig->woken, rig->worker);
     worker_wake(rig->worker); /* for what came before */
 }

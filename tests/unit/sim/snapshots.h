@@ -34,7 +34,7 @@ static inline struct cluster *start(const struct cluster_options *o)
 {
     struct cluster *c = cluster_new(o);
     cluster_boot_all(c);
-    assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NOBODY);
+    assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NO_HOST);
     sim_clients_start(cluster_clients(c));
     assert_true(cluster_await_progress(c, 5 * SECOND));
     assert_true(cluster_run(c, 300 * MS)); /* and all connections are up */
@@ -60,7 +60,7 @@ static inline void end(struct cluster *c)
     cluster_boot_all(c);
     bool progress = cluster_await_progress(c, 20 * SECOND);
     sim_clients_stop(cluster_clients(c));
-    bool agreement = progress && cluster_await_agreement(c, 20 * SECOND);
+    bool agreement = progress && cluster_await_convergence(c, 20 * SECOND);
     assert_sound(c);
     assert_true(progress);
     assert_true(agreement);
@@ -117,7 +117,7 @@ static inline void commit_more(struct cluster *c, raft_index entries)
 static inline uint32_t come_back_late(struct cluster *c)
 {
     uint32_t victim = follower_of(cluster_leader(c));
-    sim_process_end(cluster_host(c, victim), SIM_END_KILLED);
+    sim_process_terminate(cluster_host(c, victim), SIM_END_KILLED);
     commit_more(c, 60);
     sim_process_restart(cluster_host(c, victim));
     while (sim_process_node(cluster_host(c, victim)) == NULL) {
@@ -130,7 +130,7 @@ static inline uint32_t come_back_late(struct cluster *c)
 static inline uint32_t leave_behind(struct cluster *c)
 {
     uint32_t victim = follower_of(cluster_leader(c));
-    sim_process_end(cluster_host(c, victim), SIM_END_KILLED);
+    sim_process_terminate(cluster_host(c, victim), SIM_END_KILLED);
     commit_more(c, 60);
     sim_clients_stop(cluster_clients(c));
     assert_true(cluster_run(c, SECOND));
@@ -168,14 +168,14 @@ static inline bool more_are_installed(struct cluster *c, void *before)
 
 /* ---- commands of the test's own ------------------------------------------------------------- */
 
-struct answer {
+struct reply {
     bool came;
     enum err err;
 };
 
-static inline void take_answer(void *ctx, const struct node_reply *reply)
+static inline void take_reply(void *ctx, const struct node_reply *reply)
 {
-    struct answer *a = ctx;
+    struct reply *a = ctx;
     a->came = true;
     a->err = reply->err;
 }
@@ -183,16 +183,16 @@ static inline void take_answer(void *ctx, const struct node_reply *reply)
 static inline bool has_come(struct cluster *c, void *arg)
 {
     (void)c;
-    return ((struct answer *)arg)->came;
+    return ((struct reply *)arg)->came;
 }
 
 /* Until it is answered. */
 static inline enum err call(struct cluster *c, uint32_t host, const char *method,
                             struct buffer *params)
 {
-    struct answer a = {.err = ERR_OK};
+    struct reply a = {.err = ERR_OK};
     assert_true(sim_process_call(cluster_host(c, host), bytes_of_string(method),
-                                 buffer_bytes(params), take_answer, &a));
+                                 buffer_bytes(params), take_reply, &a));
     assert_true(until(c, has_come, &a, 20 * SECOND));
     buffer_close(params);
     return a.err;

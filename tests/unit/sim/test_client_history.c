@@ -26,7 +26,7 @@ static struct cluster *run(const struct cluster_options *o)
 {
     struct cluster *c = cluster_new(o);
     cluster_boot_all(c);
-    assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NOBODY);
+    assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NO_HOST);
     sim_clients_start(cluster_clients(c));
     cluster_run(c, 2 * SECOND);
     return c;
@@ -38,7 +38,7 @@ static const char *rule_violated(const struct cluster *c)
     return v != NULL ? v->rule : "none";
 }
 
-static void honest_answers_pass_both_judges(void **state)
+static void honest_replies_pass_both_judges(void **state)
 {
     (void)state;
     struct cluster_options o = hurried(1);
@@ -64,7 +64,7 @@ static void a_stale_read_is_noticed_without_a_witness(void **state)
     (void)state;
     struct cluster_options o = hurried(1);
     o.clients.local_gets = 0.2;
-    o.clients.unwitnessed = true;
+    o.clients.skip_order_check = true;
     struct cluster *c = run(&o);
     assert_string_equal(rule_violated(c), "none");
     assert_false(cluster_check_history(c));
@@ -75,7 +75,7 @@ static void a_stale_read_is_noticed_without_a_witness(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(honest_answers_pass_both_judges),
+        cmocka_unit_test(honest_replies_pass_both_judges),
         cmocka_unit_test(the_log_as_witness_shows_a_stale_read),
         cmocka_unit_test(a_stale_read_is_noticed_without_a_witness),
     };

@@ -19,7 +19,7 @@ static struct cluster *start_with(const struct cluster_options *o)
 {
     struct cluster *c = cluster_new(o);
     cluster_boot_all(c);
-    assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NOBODY);
+    assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NO_HOST);
     sim_clients_start(cluster_clients(c));
     assert_true(cluster_await_progress(c, 5 * SECOND));
     return c;
@@ -33,10 +33,10 @@ static struct cluster *start(uint64_t seed)
 
 static void hurt(struct cluster *c, uint32_t host, const struct sim_disk_fault *fault)
 {
-    struct why why = {{0}};
-    enum err e = sim_disk_fault(cluster_host(c, host), fault, &why);
+    struct errmsg errmsg = {{0}};
+    enum err e = sim_disk_fault(cluster_host(c, host), fault, &errmsg);
     if (e != ERR_OK) {
-        fail_msg("%s: %s", err_name(e), why.text);
+        fail_msg("%s: %s", err_name(e), errmsg.text);
     }
 }
 
@@ -49,7 +49,7 @@ static void end(struct cluster *c)
     cluster_boot_all(c);
     bool progress = cluster_await_progress(c, 10 * SECOND);
     sim_clients_stop(cluster_clients(c));
-    bool agreement = progress && cluster_await_agreement(c, 10 * SECOND);
+    bool agreement = progress && cluster_await_convergence(c, 10 * SECOND);
     assert_sound(c);
     assert_true(agreement);
     cluster_free(c);
@@ -125,14 +125,14 @@ static void names_that_were_not_synced_are_lost_and_missed_by_nobody(void **stat
             assert_true(cluster_run(c, SECOND / 2));
             uint32_t host = i % 3;
             hurt(c, host, &(struct sim_disk_fault){.kind = SIM_DISK_LOST_NAMES});
-            sim_process_end(cluster_host(c, host), SIM_END_HOST);
+            sim_process_terminate(cluster_host(c, host), SIM_END_HOST);
             cluster_boot_all(c);
         }
         end(c);
     }
 }
 
-static void a_full_disk_refuses_commands_and_recovers_by_itself(void **state)
+static void a_full_disk_rejects_commands_and_recovers_by_itself(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -158,16 +158,16 @@ static void a_flipped_bit_in_the_log_is_found_at_the_start(void **state)
         struct cluster *c = start(seed);
         assert_true(cluster_run(c, SECOND));
         uint32_t host = (cluster_leader(c) + 1) % 3;
-        sim_process_end(cluster_host(c, host), SIM_END_HOST);
+        sim_process_terminate(cluster_host(c, host), SIM_END_HOST);
         hurt(c, host, &(struct sim_disk_fault){.kind = SIM_DISK_FLIP, .file = "log"});
         cluster_boot_all(c);
         assert_true(cluster_run(c, SECOND));
         assert_true(sim_process_down(cluster_host(c, host))); /* it refuses */
         assert_sound(c);
         assert_true(sets_in_a_second(c) > 5);
-        struct why why = {{0}};
+        struct errmsg errmsg = {{0}};
         const struct sim_disk_fault nowhere = {.kind = SIM_DISK_FLIP, .file = "wal/none.log"};
-        assert_int_equal(sim_disk_fault(cluster_host(c, host), &nowhere, &why), ERR_NOT_FOUND);
+        assert_int_equal(sim_disk_fault(cluster_host(c, host), &nowhere, &errmsg), ERR_NOT_FOUND);
         cluster_free(c);
     }
 }
@@ -195,7 +195,7 @@ static void damage_what_follows(struct cluster *c, uint32_t leader)
 }
 
 /* Or it would lead for ever, and what it cannot read would never get to who lacks it. */
-static void a_leader_that_finds_its_log_damaged_makes_way(void **state)
+static void a_leader_that_finds_its_log_corrupt_makes_way(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -209,7 +209,7 @@ static void a_leader_that_finds_its_log_damaged_makes_way(void **state)
         damage_what_follows(c, leader);
         assert_int_equal(cluster_leader(c), leader);
         /* Without the other one, all that is new waits for the one that is behind. */
-        sim_process_end(cluster_host(c, other), SIM_END_HOST);
+        sim_process_terminate(cluster_host(c, other), SIM_END_HOST);
         cluster_heal(c);
         assert_true(cluster_run(c, SECOND));
         assert_true(sim_process_down(cluster_host(c, leader)));
@@ -218,7 +218,7 @@ static void a_leader_that_finds_its_log_damaged_makes_way(void **state)
         assert_true(sim_process_down(cluster_host(c, leader))); /* it refuses */
         assert_true(sets_in_a_second(c) > 5);
         sim_clients_stop(cluster_clients(c));
-        assert_true(cluster_await_agreement(c, 10 * SECOND));
+        assert_true(cluster_await_convergence(c, 10 * SECOND));
         assert_sound(c);
         cluster_free(c);
     }
@@ -235,7 +235,7 @@ static void a_leader_whose_disk_cannot_be_read_makes_way(void **state)
         cluster_isolate(c, behind);
         assert_true(cluster_run(c, SECOND));
         assert_int_equal(cluster_leader(c), leader);
-        sim_process_end(cluster_host(c, other), SIM_END_HOST);
+        sim_process_terminate(cluster_host(c, other), SIM_END_HOST);
         cluster_heal(c);
         hurt(c, leader, &(struct sim_disk_fault){.kind = SIM_DISK_READ_FAIL});
         assert_true(cluster_run(c, SECOND));
@@ -271,7 +271,7 @@ static void what_waits_to_be_read_is_not_asked_for_again(void **state)
             (struct sim_span){.min_us = READ_US, .max_us = READ_US};
         cluster_heal(c);
         assert_int_equal(cluster_leader(c), leader);
-        assert_true(cluster_await_agreement(c, entries * READ_US * 13 / 10));
+        assert_true(cluster_await_convergence(c, entries * READ_US * 13 / 10));
         assert_sound(c);
         cluster_free(c);
     }
@@ -292,9 +292,9 @@ int main(void)
         cmocka_unit_test(after_a_failed_sync_the_node_gives_up_and_the_others_go_on),
         cmocka_unit_test(a_torn_write_ends_the_host_and_its_log_opens_again),
         cmocka_unit_test(names_that_were_not_synced_are_lost_and_missed_by_nobody),
-        cmocka_unit_test(a_full_disk_refuses_commands_and_recovers_by_itself),
+        cmocka_unit_test(a_full_disk_rejects_commands_and_recovers_by_itself),
         cmocka_unit_test(a_flipped_bit_in_the_log_is_found_at_the_start),
-        cmocka_unit_test(a_leader_that_finds_its_log_damaged_makes_way),
+        cmocka_unit_test(a_leader_that_finds_its_log_corrupt_makes_way),
         cmocka_unit_test(a_leader_whose_disk_cannot_be_read_makes_way),
         cmocka_unit_test(what_waits_to_be_read_is_not_asked_for_again),
         cmocka_unit_test(faults_have_names),

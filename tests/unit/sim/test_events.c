@@ -31,7 +31,7 @@ static void a_failover_is_told_in_the_order_in_which_it_happens(void **state)
     struct cluster *c = cluster_new(&o);
     cluster_boot_all(c);
     uint32_t leader = cluster_await_leader(c, 5 * SECOND);
-    assert_true(leader != CLUSTER_NOBODY);
+    assert_true(leader != CLUSTER_NO_HOST);
     const struct events *e = cluster_events(c);
     uint64_t mark = events_end(e);
     cluster_isolate(c, leader);
@@ -64,13 +64,13 @@ static void the_survivor_of_a_majority_tells_that_the_quorum_is_lost(void **stat
     struct cluster *c = cluster_new(&o);
     cluster_boot_all(c);
     uint32_t leader = cluster_await_leader(c, 5 * SECOND);
-    assert_true(leader != CLUSTER_NOBODY);
+    assert_true(leader != CLUSTER_NO_HOST);
     assert_true(cluster_run(c, SECOND));
     const struct events *e = cluster_events(c);
     uint64_t mark = events_end(e);
     uint32_t other = (leader + 1) % 3, survivor = (leader + 2) % 3;
-    sim_process_end(cluster_host(c, other), SIM_END_HOST);
-    sim_process_end(cluster_host(c, leader), SIM_END_HOST);
+    sim_process_terminate(cluster_host(c, other), SIM_END_HOST);
+    sim_process_terminate(cluster_host(c, leader), SIM_END_HOST);
     assert_true(cluster_run(c, 5 * SECOND));
     uint64_t lost = find(e, mark, survivor, "quorum_lost");
     assert_true(lost < events_end(e));

@@ -17,7 +17,7 @@ static struct cluster *start_with(const struct cluster_options *o)
 {
     struct cluster *c = cluster_new(o);
     cluster_boot_all(c);
-    assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NOBODY);
+    assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NO_HOST);
     sim_clients_start(cluster_clients(c));
     assert_true(cluster_await_progress(c, 5 * SECOND));
     assert_true(cluster_run(c, SECOND)); /* and all connections are up */
@@ -38,7 +38,7 @@ static void end(struct cluster *c)
     cluster_boot_all(c);
     bool progress = cluster_await_progress(c, 10 * SECOND);
     sim_clients_stop(cluster_clients(c));
-    bool agreement = progress && cluster_await_agreement(c, 10 * SECOND);
+    bool agreement = progress && cluster_await_convergence(c, 10 * SECOND);
     assert_sound(c);
     assert_true(progress);
     assert_true(agreement);
@@ -61,7 +61,7 @@ struct crash_on_promise {
 static void crash_host(void *ctx, uint64_t host)
 {
     struct crash_on_promise *x = ctx;
-    sim_process_end(cluster_host(x->cluster, (uint32_t)host), SIM_END_HOST);
+    sim_process_terminate(cluster_host(x->cluster, (uint32_t)host), SIM_END_HOST);
     x->armed = true;
 }
 
@@ -105,7 +105,7 @@ static void unsynced_writes_lost_on_all_nodes_at_once(void **state)
         struct cluster *c = start(seed, 5);
         for (int round = 0; round < 5; round++) {
             for (uint32_t i = 0; i < 5; i++) {
-                sim_process_end(cluster_host(c, i), SIM_END_HOST);
+                sim_process_terminate(cluster_host(c, i), SIM_END_HOST);
             }
             cluster_boot_all(c);
             assert_true(cluster_await_progress(c, 10 * SECOND));
@@ -145,7 +145,7 @@ static void a_leader_whose_word_does_not_get_out_is_replaced(void **state)
         }
         assert_true(cluster_run(c, 10 * ET));
         assert_true(cluster_leader(c) != leader);
-        assert_true(cluster_leader(c) != CLUSTER_NOBODY);
+        assert_true(cluster_leader(c) != CLUSTER_NO_HOST);
         assert_int_equal(
             raft_role(node_raft(sim_process_node(cluster_host(c, leader)))) == RAFT_LEADER, false);
         end(c);
@@ -199,7 +199,7 @@ static void a_node_that_rejoins_with_a_term_far_ahead_is_absorbed(void **state)
     o.raft.prevote = false;
     struct cluster *c = cluster_new(&o);
     cluster_boot_all(c);
-    assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NOBODY);
+    assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NO_HOST);
     sim_clients_start(cluster_clients(c));
     uint32_t away = other_than(cluster_leader(c), 3);
     cluster_isolate(c, away);
@@ -224,7 +224,7 @@ static void a_leader_paused_for_3_s_is_replaced_and_serves_no_stale_read(void **
         sim_process_pause(cluster_host(c, leader));
         assert_true(cluster_run(c, 3 * SECOND));
         uint32_t successor = cluster_leader(c);
-        assert_true(successor != leader && successor != CLUSTER_NOBODY);
+        assert_true(successor != leader && successor != CLUSTER_NO_HOST);
         uint64_t gets = sim_clients_stats(cluster_clients(c))->gets_done;
         sim_process_resume(cluster_host(c, leader));
         assert_true(cluster_run(c, SECOND));
@@ -242,7 +242,7 @@ static void a_leader_whose_disk_hangs_for_5_s_gives_way(void **state)
         sim_executor_stall(sim_process_executor(cluster_host(c, leader)), 5 * SECOND);
         assert_true(cluster_run(c, 10 * ET));
         uint32_t successor = cluster_leader(c);
-        assert_true(successor != leader && successor != CLUSTER_NOBODY);
+        assert_true(successor != leader && successor != CLUSTER_NO_HOST);
         assert_true(cluster_run(c, 5 * SECOND));
         end(c);
     }
@@ -255,7 +255,7 @@ static void a_node_restarted_200_times_every_50_ms_does_no_harm(void **state)
     uint32_t victim = other_than(cluster_leader(c), 3);
     uint64_t sets = sim_clients_stats(cluster_clients(c))->sets_done;
     for (int i = 0; i < 200; i++) {
-        sim_process_end(cluster_host(c, victim), SIM_END_CRASH);
+        sim_process_terminate(cluster_host(c, victim), SIM_END_CRASH);
         assert_true(cluster_run(c, 50 * MS));
     }
     assert_true(sim_clients_stats(cluster_clients(c))->sets_done > sets + 100);
@@ -271,10 +271,10 @@ static void a_dead_process_is_replaced_without_waiting_for_a_timeout(void **stat
     for (uint64_t seed = 1; seed <= 4 * SEEDS; seed++) {
         struct cluster *c = start(seed, 3);
         uint32_t leader = cluster_leader(c);
-        sim_process_end(cluster_host(c, leader), SIM_END_CRASH);
+        sim_process_terminate(cluster_host(c, leader), SIM_END_CRASH);
         assert_true(cluster_run(c, 40 * MS));
         uint32_t successor = cluster_leader(c);
-        assert_true(successor != CLUSTER_NOBODY && successor != leader);
+        assert_true(successor != CLUSTER_NO_HOST && successor != leader);
         end(c);
     }
 }
@@ -286,18 +286,18 @@ static void a_replayed_certificate_unseats_nobody(void **state)
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
         struct cluster *c = start(seed, 3);
         uint32_t host = cluster_leader(c);
-        sim_process_end(cluster_host(c, host), SIM_END_CRASH);
+        sim_process_terminate(cluster_host(c, host), SIM_END_CRASH);
         assert_true(cluster_run(c, 2 * SECOND));
         /* Back in office by a transfer of leadership, in a new process. */
         for (int i = 0; i < 50 && cluster_leader(c) != host; i++) {
-            cluster_transfer(c, cluster_leader(c), CLUSTER_NOBODY);
+            cluster_transfer(c, cluster_leader(c), CLUSTER_NO_HOST);
             assert_true(cluster_run(c, 2 * ET));
         }
         if (cluster_leader(c) == host) {
             raft_term term = cluster_term(c);
             for (uint32_t to = 0; to < 3; to++) {
                 if (to != host) {
-                    assert_true(sim_process_replay_certificate(cluster_host(c, host), to));
+                    assert_true(sim_process_replay_exit_proof(cluster_host(c, host), to));
                 }
             }
             assert_true(cluster_run(c, 4 * ET));
@@ -334,12 +334,12 @@ static void restart_within_a_promise(enum sim_end how, int again)
             continue;
         }
         cluster_isolate(c, leader);
-        sim_process_end(cluster_host(c, restarted), how);
+        sim_process_terminate(cluster_host(c, restarted), how);
         cluster_boot_all(c);
         for (int i = 0; i < 12; i++) {
             assert_true(cluster_run(c, 13 * MS)); /* enough for a pre-vote, a vote and a round */
             if (i < 2 * again && i % 2 == 1) {
-                sim_process_end(cluster_host(c, restarted), SIM_END_CRASH);
+                sim_process_terminate(cluster_host(c, restarted), SIM_END_CRASH);
             }
             if (cluster_leader(c) != candidate) {
                 node_campaign(sim_process_node(cluster_host(c, candidate)));
@@ -379,7 +379,7 @@ static void a_planned_stop_hands_over_without_a_timeout(void **state)
         raft_term term = cluster_term(c);
         sim_process_stop(cluster_host(c, leader));
         assert_true(cluster_run(c, 100 * MS));
-        assert_true(cluster_leader(c) != leader && cluster_leader(c) != CLUSTER_NOBODY);
+        assert_true(cluster_leader(c) != leader && cluster_leader(c) != CLUSTER_NO_HOST);
         assert_int_equal(cluster_term(c), term + 1);
         assert_true(cluster_run(c, SECOND));
         assert_true(sim_process_down(cluster_host(c, leader)));

@@ -18,7 +18,7 @@ static struct cluster *start_with(const struct cluster_options *o)
 {
     struct cluster *c = cluster_new(o);
     cluster_boot_all(c);
-    assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NOBODY);
+    assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NO_HOST);
     sim_clients_start(cluster_clients(c));
     assert_true(cluster_await_progress(c, 5 * SECOND));
     return c;
@@ -31,7 +31,7 @@ static void end(struct cluster *c)
     cluster_boot_all(c);
     bool progress = cluster_await_progress(c, 20 * SECOND);
     sim_clients_stop(cluster_clients(c));
-    bool agreement = progress && cluster_await_agreement(c, 20 * SECOND);
+    bool agreement = progress && cluster_await_convergence(c, 20 * SECOND);
     assert_sound(c);
     assert_true(progress);
     assert_true(agreement);
@@ -110,7 +110,7 @@ struct chunks {
 static void on_crash(void *ctx, uint64_t host)
 {
     const struct chunks *k = ctx;
-    sim_process_end(cluster_host(k->cluster, (uint32_t)host), SIM_END_HOST);
+    sim_process_terminate(cluster_host(k->cluster, (uint32_t)host), SIM_END_HOST);
 }
 
 static void on_chunk(void *ctx, uint32_t host)

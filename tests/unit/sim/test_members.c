@@ -18,7 +18,7 @@ static struct cluster *start_with(const struct cluster_options *o)
 {
     struct cluster *c = cluster_new(o);
     cluster_boot_all(c);
-    assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NOBODY);
+    assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NO_HOST);
     sim_clients_start(cluster_clients(c));
     assert_true(cluster_await_progress(c, 5 * SECOND));
     assert_true(cluster_run(c, SECOND)); /* and all connections are up */
@@ -39,7 +39,7 @@ static void end(struct cluster *c)
     cluster_heal(c);
     bool progress = cluster_await_progress(c, 10 * SECOND);
     sim_clients_stop(cluster_clients(c));
-    bool agreement = progress && cluster_await_agreement(c, 10 * SECOND);
+    bool agreement = progress && cluster_await_convergence(c, 10 * SECOND);
     assert_sound(c);
     assert_true(progress);
     assert_true(agreement);
@@ -49,7 +49,7 @@ static void end(struct cluster *c)
 static enum err change(struct cluster *c, enum cluster_change_kind kind, uint32_t host)
 {
     uint32_t leader = cluster_await_leader(c, 5 * SECOND);
-    assert_true(leader != CLUSTER_NOBODY);
+    assert_true(leader != CLUSTER_NO_HOST);
     return cluster_change(
         c, leader, (struct cluster_change){.kind = kind, .host = host, .timeout_us = 5 * SECOND});
 }
@@ -113,7 +113,7 @@ static void one_that_is_added_twice_is_added_once(void **state)
     end(c);
 }
 
-static void what_cannot_be_changed_is_refused(void **state)
+static void what_cannot_be_changed_is_rejected(void **state)
 {
     (void)state;
     struct cluster *c = start(1, 1, 1);
@@ -133,9 +133,9 @@ static void a_cluster_of_one_grows_to_five(void **state)
             assert_int_equal(change(c, CLUSTER_PROMOTE, host), ERR_OK);
         }
         /* Two of five may go. */
-        sim_process_end(cluster_host(c, cluster_leader(c)), SIM_END_HOST);
-        assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NOBODY);
-        sim_process_end(cluster_host(c, cluster_leader(c)), SIM_END_HOST);
+        sim_process_terminate(cluster_host(c, cluster_leader(c)), SIM_END_HOST);
+        assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NO_HOST);
+        sim_process_terminate(cluster_host(c, cluster_leader(c)), SIM_END_HOST);
         assert_true(cluster_await_progress(c, 10 * SECOND));
         assert_string_equal(voters(c, cluster_leader(c)), "1 2 3 4 5");
         cluster_boot_all(c);
@@ -166,7 +166,7 @@ static void a_leader_that_removes_itself_gives_way(void **state)
         assert_int_equal(change(c, CLUSTER_REMOVE, leader), ERR_OK);
         assert_true(cluster_run(c, 2 * SECOND));
         assert_true(cluster_leader(c) != leader);
-        assert_true(cluster_leader(c) != CLUSTER_NOBODY);
+        assert_true(cluster_leader(c) != CLUSTER_NO_HOST);
         assert_false(cluster_is_member(c, leader));
         end(c);
     }
@@ -175,7 +175,7 @@ static void a_leader_that_removes_itself_gives_way(void **state)
 /* Only the one that leaves has the entry that says so, and all start anew: it leads once more, for
  * who lacks the entry cannot. The other one knows nothing to be committed but the first
  * configuration, which this leader was not in, and answers it all the same. */
-static void one_that_leaves_is_answered_after_a_restart_of_all(void **state)
+static void one_that_leaves_is_replied_after_a_restart_of_all(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -194,7 +194,7 @@ static void one_that_leaves_is_answered_after_a_restart_of_all(void **state)
             .kind = CLUSTER_REMOVE, .host = 1, .timeout_us = 100 * MS};
         assert_true(cluster_change(c, 1, leave) != ERR_OK);
         for (uint32_t i = 0; i < 2; i++) {
-            sim_process_end(cluster_host(c, i), SIM_END_KILLED);
+            sim_process_terminate(cluster_host(c, i), SIM_END_KILLED);
             sim_process_restart(cluster_host(c, i));
         }
         sim_net_heal(cluster_net(c));
@@ -206,7 +206,7 @@ static void one_that_leaves_is_answered_after_a_restart_of_all(void **state)
 }
 
 /* It ends by itself, with the reason, and again when it is started; it disturbs nobody. */
-static void a_removed_server_is_refused_when_it_returns(void **state)
+static void a_removed_server_is_rejected_when_it_returns(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -264,17 +264,17 @@ static void a_new_disk_is_another_member(void **state)
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
         struct cluster *c = start(seed, 3, 0);
         uint32_t wiped = (cluster_leader(c) + 1) % 3;
-        sim_process_end(cluster_host(c, wiped), SIM_END_HOST);
+        sim_process_terminate(cluster_host(c, wiped), SIM_END_HOST);
         assert_true(cluster_run(c, SECOND));
         replace_disk(c, wiped);
         assert_true(cluster_run(c, 5 * SECOND));
         assert_false(cluster_is_member(c, wiped));
         assert_non_null(
-            strstr(node_waits(sim_process_node(cluster_host(c, wiped))), "members replace"));
+            strstr(node_wait_reason(sim_process_node(cluster_host(c, wiped))), "members replace"));
         assert_int_equal(change(c, CLUSTER_REMOVE, wiped), ERR_OK);
         assert_int_equal(change(c, CLUSTER_ADD, wiped), ERR_OK);
         assert_int_equal(change(c, CLUSTER_PROMOTE, wiped), ERR_OK);
-        assert_null(node_waits(sim_process_node(cluster_host(c, wiped))));
+        assert_null(node_wait_reason(sim_process_node(cluster_host(c, wiped))));
         end(c);
     }
 }
@@ -286,7 +286,7 @@ static void a_cluster_is_founded_when_all_first_members_are_there(void **state)
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
         struct cluster_options o = cluster_defaults(seed);
-        o.founding = true;
+        o.bootstrap = true;
         struct cluster *c = cluster_new(&o);
         uint32_t late = (uint32_t)seed % 3;
         for (uint32_t i = 0; i < 3; i++) {
@@ -297,7 +297,7 @@ static void a_cluster_is_founded_when_all_first_members_are_there(void **state)
         assert_true(cluster_run(c, 5 * SECOND));
         assert_int_equal(cluster_term(c), 0); /* two of three are not enough */
         cluster_boot_all(c);
-        assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NOBODY);
+        assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NO_HOST);
         sim_clients_start(cluster_clients(c));
         assert_string_equal(voters(c, 2), "1 2 3");
         end(c);
@@ -305,21 +305,21 @@ static void a_cluster_is_founded_when_all_first_members_are_there(void **state)
 }
 
 /* The founder has written down that there is a cluster, and dies before anybody has heard of it. */
-static void a_founding_outlives_any_crash(void **state)
+static void a_bootstrap_outlives_any_crash(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= 10 * SEEDS; seed++) {
         struct cluster_options o = cluster_defaults(seed);
-        o.founding = true;
+        o.bootstrap = true;
         struct cluster *c = cluster_new(&o);
         cluster_boot_all(c);
         for (uint32_t i = 0; i < 20; i++) {
             assert_true(cluster_run(c, 7 * MS));
-            sim_process_end(cluster_host(c, (uint32_t)(seed + i) % 3), SIM_END_HOST);
+            sim_process_terminate(cluster_host(c, (uint32_t)(seed + i) % 3), SIM_END_HOST);
             assert_true(cluster_run(c, 3 * MS));
             cluster_boot_all(c);
         }
-        assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NOBODY);
+        assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NO_HOST);
         sim_clients_start(cluster_clients(c));
         end(c);
     }
@@ -332,7 +332,7 @@ static void new_disks_do_not_outvote_the_one_that_has_the_data(void **state)
         struct cluster *c = start(seed, 3, 0);
         uint32_t keeps = (uint32_t)seed % 3;
         for (uint32_t i = 0; i < 3; i++) {
-            sim_process_end(cluster_host(c, i), SIM_END_HOST);
+            sim_process_terminate(cluster_host(c, i), SIM_END_HOST);
         }
         assert_true(cluster_run(c, SECOND));
         for (uint32_t i = 0; i < 3; i++) {
@@ -342,7 +342,7 @@ static void new_disks_do_not_outvote_the_one_that_has_the_data(void **state)
         }
         cluster_boot_all(c);
         assert_true(cluster_run(c, 10 * SECOND));
-        assert_int_equal(cluster_leader(c), CLUSTER_NOBODY);
+        assert_int_equal(cluster_leader(c), CLUSTER_NO_HOST);
         cluster_free(c);
     }
 }
@@ -447,7 +447,7 @@ static void a_member_that_was_away_learns_new_keys(void **state)
 }
 
 /* What it is told first names the first members, of whom none is left. */
-static void a_newcomer_knows_the_keys_of_those_who_let_it_in(void **state)
+static void a_joiner_knows_the_keys_of_those_who_let_it_in(void **state)
 {
     (void)state;
     struct cluster *c = start_with_keys(1);
@@ -457,7 +457,7 @@ static void a_newcomer_knows_the_keys_of_those_who_let_it_in(void **state)
     for (uint32_t i = 0; i < 3; i++) {
         assert_int_equal(change(c, CLUSTER_REMOVE, i), ERR_OK);
     }
-    sim_process_end(cluster_host(c, N5), SIM_END_HOST);
+    sim_process_terminate(cluster_host(c, N5), SIM_END_HOST);
     assert_true(cluster_run(c, SECOND));
     replace_disk(c, N5);
     assert_int_equal(change(c, CLUSTER_ADD, N5), ERR_OK);
@@ -488,21 +488,21 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(a_new_server_learns_votes_and_leads),
         cmocka_unit_test(one_that_is_added_twice_is_added_once),
-        cmocka_unit_test(what_cannot_be_changed_is_refused),
+        cmocka_unit_test(what_cannot_be_changed_is_rejected),
         cmocka_unit_test(a_cluster_of_one_grows_to_five),
         cmocka_unit_test(any_member_takes_the_order),
         cmocka_unit_test(a_leader_that_removes_itself_gives_way),
-        cmocka_unit_test(one_that_leaves_is_answered_after_a_restart_of_all),
-        cmocka_unit_test(a_removed_server_is_refused_when_it_returns),
+        cmocka_unit_test(one_that_leaves_is_replied_after_a_restart_of_all),
+        cmocka_unit_test(a_removed_server_is_rejected_when_it_returns),
         cmocka_unit_test(a_removed_server_comes_back_with_a_new_disk),
         cmocka_unit_test(a_new_disk_is_another_member),
         cmocka_unit_test(a_cluster_is_founded_when_all_first_members_are_there),
-        cmocka_unit_test(a_founding_outlives_any_crash),
+        cmocka_unit_test(a_bootstrap_outlives_any_crash),
         cmocka_unit_test(new_disks_do_not_outvote_the_one_that_has_the_data),
         cmocka_unit_test(a_change_that_no_majority_hears_of_is_undone),
         cmocka_unit_test(a_member_that_missed_all_changes_finds_its_way_back),
         cmocka_unit_test(a_member_that_was_away_learns_new_keys),
-        cmocka_unit_test(a_newcomer_knows_the_keys_of_those_who_let_it_in),
+        cmocka_unit_test(a_joiner_knows_the_keys_of_those_who_let_it_in),
         cmocka_unit_test(a_learner_that_lags_is_promoted_when_it_has_caught_up),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

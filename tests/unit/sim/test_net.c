@@ -69,7 +69,7 @@ static void open_fixture(struct fixture *f, bool datagrams, struct sim_net_rule 
                                    .hosts = HOSTS,
                                    .datagrams = datagrams,
                                    .rule = rule,
-                                   .connect_again = {.min_us = 10000, .max_us = 20000},
+                                   .reconnect_delay = {.min_us = 10000, .max_us = 20000},
                                    .break_after = {.min_us = SECOND, .max_us = SECOND + 1},
                                });
     for (uint32_t i = 0; i < HOSTS; i++) {
@@ -78,7 +78,7 @@ static void open_fixture(struct fixture *f, bool datagrams, struct sim_net_rule 
                                                    .frame = on_frame,
                                                    .up = on_up,
                                                    .down = on_down,
-                                                   .certificate = on_certificate});
+                                                   .exit_proof = on_certificate});
         start_process(f, i);
     }
     world_run_until(f->w, SECOND);
@@ -217,8 +217,8 @@ static void a_certificate_waits_for_a_cut_to_heal(void **state)
     open_fixture(&f, false, jittery);
     uint8_t revealed[SIM_INCARNATION_BYTES] = {1};
     sim_net_cut(f.net, 0, 1, true);
-    sim_net_certify(f.net, 0, 1, revealed, 5 * SECOND);
-    sim_net_certify(f.net, 0, 2, revealed, 5 * SECOND);
+    sim_net_send_exit_proof(f.net, 0, 1, revealed, 5 * SECOND);
+    sim_net_send_exit_proof(f.net, 0, 2, revealed, 5 * SECOND);
     run(&f, SECOND);
     assert_int_equal(f.hosts[1].certificates, 0);
     assert_int_equal(f.hosts[2].certificates, 1);
@@ -294,8 +294,8 @@ static void kinds_of_frames_have_names(void **state)
     }
     assert_int_equal(sim_frame_by_name("no such thing"), SIM_FRAME_COUNT);
     const uint8_t rpc[] = {0x94, 0, 1};
-    assert_int_equal(sim_frame_of(bytes_of(rpc, sizeof rpc)), SIM_FRAME_RPC);
-    assert_int_equal(sim_frame_of(bytes_of(rpc, 1)), SIM_FRAME_OTHER);
+    assert_int_equal(sim_frame_classify(bytes_of(rpc, sizeof rpc)), SIM_FRAME_RPC);
+    assert_int_equal(sim_frame_classify(bytes_of(rpc, 1)), SIM_FRAME_OTHER);
 }
 
 int main(void)

@@ -26,7 +26,7 @@ static struct cluster *start(struct cluster_options *o, const struct script_app 
     o->scripts_count = count;
     struct cluster *c = cluster_new(o);
     cluster_boot_all(c);
-    assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NOBODY);
+    assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NO_HOST);
     return c;
 }
 
@@ -38,7 +38,7 @@ static struct cluster *start_source(uint64_t seed, const char *source)
     return start(&o, &app, 1);
 }
 
-/* Events of this name, of one host or of all (CLUSTER_NOBODY), from the number on. */
+/* Events of this name, of one host or of all (CLUSTER_NO_HOST), from the number on. */
 static uint64_t count_events(const struct cluster *c, uint64_t from, uint32_t host,
                              const char *name)
 {
@@ -46,7 +46,7 @@ static uint64_t count_events(const struct cluster *c, uint64_t from, uint32_t ho
     uint64_t count = 0;
     for (uint64_t i = from; i < events_end(e); i++) {
         const struct sim_event *event = events_at(e, i);
-        count += (host == CLUSTER_NOBODY || host == event->host) && strcmp(event->name, name) == 0;
+        count += (host == CLUSTER_NO_HOST || host == event->host) && strcmp(event->name, name) == 0;
     }
     return count;
 }
@@ -101,7 +101,7 @@ static void leader_only_work_moves_with_leadership(void **state)
     assert_int_equal(count_events(c, 0, leader, "work.began"), 1);
     assert_true(count_events(c, 0, leader, "work.goes_on") > 20);
     assert_true(last_field(c, leader, "work.goes_on", "applied") > 20);
-    sim_process_end(cluster_host(c, leader), SIM_END_CRASH);
+    sim_process_terminate(cluster_host(c, leader), SIM_END_CRASH);
     uint64_t mark = events_end(cluster_events(c));
     assert_true(cluster_run(c, 2 * SECOND));
     uint32_t next = cluster_leader(c);
@@ -124,7 +124,7 @@ static void a_crash_runs_nothing_and_a_planned_stop_runs_shutdown_hooks(void **s
     assert_true(cluster_run(c, SECOND));
     uint32_t first = cluster_leader(c);
     uint64_t mark = events_end(cluster_events(c));
-    sim_process_end(cluster_host(c, first), SIM_END_HOST);
+    sim_process_terminate(cluster_host(c, first), SIM_END_HOST);
     assert_int_equal(count_events(c, mark, first, "my.closed"), 0);
     assert_true(cluster_run(c, SECOND));
     uint32_t second = (first + 1) % 3;
@@ -154,7 +154,7 @@ static void a_script_begins_anew_with_each_process_and_rests_with_a_paused_one(v
     sim_process_resume(cluster_host(c, 0));
     assert_true(cluster_run(c, SECOND));
     assert_in_range(count_events(c, mark, 0, "my.tick"), 95, 105);
-    sim_process_end(cluster_host(c, 0), SIM_END_CRASH);
+    sim_process_terminate(cluster_host(c, 0), SIM_END_CRASH);
     assert_true(cluster_run(c, SECOND));
     assert_int_equal(count_events(c, 0, 0, "my.start"), 2);
     assert_in_range(last_field(c, 0, "my.tick", "n"), 80, 100);
@@ -247,16 +247,16 @@ static void a_script_that_does_not_load_is_reported(void **state)
 
 /* ---- evaluation ------------------------------------------------------------------------------ */
 
-struct answer {
+struct reply {
     uint32_t calls;
     enum err err;
     char message[200];
     struct buffer results;
 };
 
-static void on_answer(void *ctx, enum err err, const char *message, struct bytes results)
+static void on_reply(void *ctx, enum err err, const char *message, struct bytes results)
 {
-    struct answer *a = ctx;
+    struct reply *a = ctx;
     a->calls++;
     a->err = err;
     snprintf(a->message, sizeof a->message, "%s", message != NULL ? message : "");
@@ -269,10 +269,10 @@ static void lua_is_evaluated_inside_a_node(void **state)
     struct cluster_options o = cluster_defaults(4);
     o.evals = true;
     struct cluster *c = start(&o, NULL, 0);
-    struct answer a = {0};
+    struct reply a = {0};
     const struct script_eval ask = {
         .source = bytes_of_string("mk.task.sleep(50) return mk.raft.status().role, mk.info().id"),
-        .done = on_answer,
+        .done = on_reply,
         .ctx = &a};
     uint32_t leader = cluster_leader(c);
     assert_true(sim_process_eval(cluster_host(c, leader), &ask));
@@ -289,7 +289,7 @@ static void lua_is_evaluated_inside_a_node(void **state)
     buffer_clear(&a.results);
 
     assert_true(sim_process_eval(cluster_host(c, leader), &ask));
-    sim_process_end(cluster_host(c, leader), SIM_END_CRASH);
+    sim_process_terminate(cluster_host(c, leader), SIM_END_CRASH);
     assert_int_equal(a.calls, 2);
     assert_int_equal(a.err, ERR_SHUTDOWN);
     assert_false(sim_process_eval(cluster_host(c, leader), &ask));
@@ -320,7 +320,7 @@ static uint64_t hash_of_a_run(uint64_t seed)
     struct cluster *c = start_source(seed, fickle);
     sim_clients_start(cluster_clients(c));
     cluster_run(c, SECOND);
-    sim_process_end(cluster_host(c, cluster_leader(c)), SIM_END_CRASH);
+    sim_process_terminate(cluster_host(c, cluster_leader(c)), SIM_END_CRASH);
     cluster_run(c, SECOND);
     uint64_t hash = world_trace_hash(cluster_world(c));
     cluster_free(c);

@@ -33,7 +33,7 @@ static void crash_at_each_job_of_an_install(enum sim_end how)
         uint32_t victim = come_back_late(c);
         during = until_job(c, victim, jobs(c, victim) + at);
         if (during) {
-            sim_process_end(cluster_host(c, victim), how);
+            sim_process_terminate(cluster_host(c, victim), how);
             cluster_boot_all(c);
             assert_true(cluster_run(c, 100 * MS));
         }
@@ -70,7 +70,7 @@ static void crash_at_each_job_of_a_save(enum sim_end how)
         while (jobs(c, leader) < job) {
             assert_true(world_step(cluster_world(c), until_us));
         }
-        sim_process_end(cluster_host(c, leader), how);
+        sim_process_terminate(cluster_host(c, leader), how);
         cluster_boot_all(c);
         end(c);
     }
@@ -217,12 +217,12 @@ static const char *snapshot_of(struct cluster *c, uint32_t host, struct newest *
     return newest->name;
 }
 
-static void note_refusal(void *ctx, uint32_t host, enum err err, const char *why)
+static void note_rejection(void *ctx, uint32_t host, enum err err, const char *errmsg)
 {
-    uint32_t *refused = ctx;
+    uint32_t *rejected = ctx;
     (void)host;
-    (void)why;
-    *refused += err == ERR_CORRUPT;
+    (void)errmsg;
+    *rejected += err == ERR_CORRUPT;
 }
 
 /* A bit of the snapshot in place of a node is not what it was, and the log before it is gone. The
@@ -231,10 +231,10 @@ static void a_node_with_a_flipped_bit_in_its_snapshot_never_wins(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= 12; seed += stride()) {
-        uint32_t refused = 0;
+        uint32_t rejected = 0;
         struct cluster_options o = options(seed);
-        o.refused = note_refusal;
-        o.told_ctx = &refused;
+        o.rejected = note_rejection;
+        o.observer_ctx = &rejected;
         struct cluster *c = start(&o);
         sim_clients_stop(cluster_clients(c));
         assert_true(cluster_run(c, SECOND));
@@ -244,15 +244,15 @@ static void a_node_with_a_flipped_bit_in_its_snapshot_never_wins(void **state)
         const char *name = snapshot_of(c, victim, &newest);
         uint64_t bytes = sim_fs_written_bytes(disk, name);
         for (uint32_t i = 0; i < 3; i++) {
-            sim_process_end(cluster_host(c, i), SIM_END_KILLED);
+            sim_process_terminate(cluster_host(c, i), SIM_END_KILLED);
         }
         assert_true(sim_fs_flip(disk, name, bytes * seed / 13, (uint8_t)(1u << seed % 8)));
         sim_process_restart(cluster_host(c, victim));
         sim_process_restart(cluster_host(c, (victim + 1) % 3));
         assert_true(cluster_run(c, 3 * SECOND));
-        assert_true(refused > 0);
+        assert_true(rejected > 0);
         assert_true(sim_process_node(cluster_host(c, victim)) == NULL);
-        assert_int_equal(cluster_leader(c), CLUSTER_NOBODY);
+        assert_int_equal(cluster_leader(c), CLUSTER_NO_HOST);
         sim_process_restart(cluster_host(c, (victim + 2) % 3));
         sim_clients_start(cluster_clients(c));
         end(c);
@@ -261,7 +261,7 @@ static void a_node_with_a_flipped_bit_in_its_snapshot_never_wins(void **state)
 
 /* The leader's own copy is damaged while it leads: who is sent that does not take it, and gets the
  * next one. */
-static void a_damaged_snapshot_is_not_installed(void **state)
+static void a_corrupt_snapshot_is_not_installed(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= 12; seed += stride()) {
@@ -283,7 +283,7 @@ static void a_damaged_snapshot_is_not_installed(void **state)
 
 /* The same, and then nobody writes any more: no policy asks for the next one. In many chunks, or
  * all of it in one. */
-static void a_damaged_snapshot_that_nobody_takes_is_replaced(void **state)
+static void a_corrupt_snapshot_that_nobody_takes_is_replaced(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= 12; seed += stride()) {
@@ -300,7 +300,7 @@ static void a_damaged_snapshot_that_nobody_takes_is_replaced(void **state)
         uint64_t bytes = sim_fs_written_bytes(disk, name);
         assert_true(sim_fs_flip(disk, name, bytes * seed / 13, (uint8_t)(1u << seed % 8)));
         sim_process_restart(cluster_host(c, victim));
-        assert_true(cluster_await_agreement(c, 20 * SECOND));
+        assert_true(cluster_await_convergence(c, 20 * SECOND));
         sim_clients_start(cluster_clients(c));
         end(c);
     }
@@ -316,12 +316,12 @@ static void a_failed_read_delays_no_install_for_long(void **state)
         uint32_t leader = cluster_leader(c);
         uint32_t victim = leave_behind(c);
         struct sim_fs *disk = sim_process_disk(cluster_host(c, leader));
-        uint64_t failed = sim_fs_felt(disk).failed;
+        uint64_t failed = sim_fs_fault_stats(disk).failed;
         sim_fs_fail(disk, SIM_FS_READ, nth, ERR_IO);
         sim_process_restart(cluster_host(c, victim));
         uint64_t installed = installs(c);
         assert_true(until(c, more_are_installed, &installed, 3 * SECOND));
-        assert_int_equal(sim_fs_felt(disk).failed, failed + 1);
+        assert_int_equal(sim_fs_fault_stats(disk).failed, failed + 1);
         assert_int_equal(cluster_leader(c), leader);
         sim_clients_start(cluster_clients(c));
         end(c);
@@ -342,8 +342,8 @@ int main(void)
         cmocka_unit_test(a_snapshot_waits_for_room_on_a_full_disk),
         cmocka_unit_test(a_node_with_a_flipped_bit_in_its_snapshot_never_wins),
         cmocka_unit_test(a_failed_read_delays_no_install_for_long),
-        cmocka_unit_test(a_damaged_snapshot_is_not_installed),
-        cmocka_unit_test(a_damaged_snapshot_that_nobody_takes_is_replaced),
+        cmocka_unit_test(a_corrupt_snapshot_is_not_installed),
+        cmocka_unit_test(a_corrupt_snapshot_that_nobody_takes_is_replaced),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

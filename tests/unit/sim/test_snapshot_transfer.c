@@ -28,11 +28,11 @@ static struct large large(uint64_t seed)
     struct large x = {.c = cluster_new(&o)};
     cluster_boot_all(x.c);
     x.leader = cluster_await_leader(x.c, 5 * SECOND);
-    assert_true(x.leader != CLUSTER_NOBODY);
+    assert_true(x.leader != CLUSTER_NO_HOST);
     assert_true(cluster_run(x.c, SECOND));
     x.victim = follower_of(x.leader);
     x.other = third(x.leader, x.victim);
-    sim_process_end(cluster_host(x.c, x.victim), SIM_END_KILLED);
+    sim_process_terminate(cluster_host(x.c, x.victim), SIM_END_KILLED);
     uint8_t *value = calloc(1, VALUE_BYTES);
     assert_non_null(value);
     for (uint8_t i = 0; i < VALUES; i++) {
@@ -90,15 +90,15 @@ static bool has_it_all(struct cluster *c, void *arg)
 static void assert_same_changes(struct large *x)
 {
     const uint32_t hosts[] = {x->other, x->victim};
-    struct buffer answers[2] = {{0}, {0}};
+    struct buffer replies[2] = {{0}, {0}};
     for (int i = 0; i < 2; i++) {
         struct node *n = sim_process_node(cluster_host(x->c, hosts[i]));
-        assert_true(history_read(n, &(struct history_question){.from = x->index}, &answers[i]));
+        assert_true(kv_history_read(n, &(struct kv_history_query){.from = x->index}, &replies[i]));
     }
-    assert_true(answers[0].size > VALUE_BYTES);
-    assert_true(bytes_equal(buffer_bytes(&answers[0]), buffer_bytes(&answers[1])));
-    buffer_close(&answers[0]);
-    buffer_close(&answers[1]);
+    assert_true(replies[0].size > VALUE_BYTES);
+    assert_true(bytes_equal(buffer_bytes(&replies[0]), buffer_bytes(&replies[1])));
+    buffer_close(&replies[0]);
+    buffer_close(&replies[1]);
 }
 
 static void end_large(struct large *x)
@@ -131,7 +131,7 @@ static void restart_at_each_chunk(enum sim_end how, uint64_t wasted_bytes_max)
         sim_process_restart(cluster_host(x.c, x.victim));
         until_chunk(&x, chunk);
         assert_false(has_it_all(x.c, &x));
-        sim_process_end(cluster_host(x.c, x.victim), how);
+        sim_process_terminate(cluster_host(x.c, x.victim), how);
         cluster_boot_all(x.c);
         uint64_t undelivered = how == SIM_END_HOST ? wait_for_reconnect(&x) : 0;
         assert_true(until(x.c, has_it_all, &x, 20 * SECOND));
@@ -162,7 +162,7 @@ static void a_transfer_goes_on_from_another_leader(void **state)
         struct large x = large(chunk);
         sim_process_restart(cluster_host(x.c, x.victim));
         until_chunk(&x, chunk);
-        sim_process_end(cluster_host(x.c, x.leader), SIM_END_KILLED);
+        sim_process_terminate(cluster_host(x.c, x.leader), SIM_END_KILLED);
         assert_true(until(x.c, has_it_all, &x, 20 * SECOND));
         assert_int_equal(cluster_leader(x.c), x.other);
         assert_in_range(chunk_bytes_sent(&x), 0, (x.chunks + 1) * CHUNK_BYTES + WASTED_BYTES);
@@ -182,7 +182,7 @@ static void a_transfer_begins_anew_where_the_next_leader_has_another_snapshot(vo
         take_snapshot(x.c, x.other);
         sim_process_restart(cluster_host(x.c, x.victim));
         until_chunk(&x, chunk);
-        sim_process_end(cluster_host(x.c, x.leader), SIM_END_KILLED);
+        sim_process_terminate(cluster_host(x.c, x.leader), SIM_END_KILLED);
         assert_true(until(x.c, has_it_all, &x, 20 * SECOND));
         end_large(&x);
     }
@@ -283,7 +283,7 @@ static void a_leader_that_changes_in_the_middle_does_no_harm(void **state)
         if (after % 2 == 0) {
             cluster_transfer(c, cluster_leader(c), third(cluster_leader(c), victim));
         } else {
-            sim_process_end(cluster_host(c, cluster_leader(c)), SIM_END_CRASH);
+            sim_process_terminate(cluster_host(c, cluster_leader(c)), SIM_END_CRASH);
         }
         assert_true(cluster_run(c, SECOND));
         end(c);
@@ -327,7 +327,7 @@ static void a_twin_restored_at_any_index_is_the_same(void **state)
         struct cluster *c = start(&o);
         for (uint32_t round = 0; round < 6; round++) {
             uint32_t victim = (cluster_leader(c) + 1 + round % 2) % 3;
-            sim_process_end(cluster_host(c, victim), SIM_END_KILLED);
+            sim_process_terminate(cluster_host(c, victim), SIM_END_KILLED);
             assert_true(cluster_run(c, (20 + seed * 97 % 300) * MS));
             sim_process_restart(cluster_host(c, victim));
             assert_true(cluster_run(c, SECOND));
@@ -350,7 +350,7 @@ static void sessions_come_with_a_snapshot(void **state)
         struct cluster *c = cluster_new(&o);
         cluster_boot_all(c);
         uint32_t leader = cluster_await_leader(c, 5 * SECOND);
-        assert_true(leader != CLUSTER_NOBODY);
+        assert_true(leader != CLUSTER_NO_HOST);
         assert_true(cluster_run(c, SECOND));
         uint32_t victim = follower_of(leader);
         cluster_isolate(c, victim);
@@ -400,7 +400,7 @@ static void members_come_with_a_snapshot(void **state)
         sim_net_heal(cluster_net(c));
         assert_true(until(c, more_are_installed, &installed, 20 * SECOND));
         assert_int_equal(members_of(c, victim), 4);
-        sim_process_end(cluster_host(c, victim), SIM_END_HOST);
+        sim_process_terminate(cluster_host(c, victim), SIM_END_HOST);
         cluster_boot_all(c);
         assert_true(cluster_run(c, SECOND));
         assert_int_equal(members_of(c, victim), 4);
@@ -429,7 +429,7 @@ static void hooks_are_told_of_what_they_missed(void **state)
         assert_true(cluster_run(c, SECOND));
         assert_true(events_of(c, victim, "gap") > 0);
         assert_int_equal(events_of(c, victim, "my.gap"), events_of(c, victim, "gap"));
-        assert_true(safety_stats(cluster_safety(c))->commits_told > 0);
+        assert_true(safety_stats(cluster_safety(c))->commits_delivered > 0);
         sim_clients_start(cluster_clients(c));
         end(c);
     }

@@ -27,7 +27,7 @@ static void heartbeats_leave_what_went_wrong_in_sight(void **ctx)
     o.live = count_line;
     struct cluster *c = cluster_new(&o);
     cluster_boot_all(c);
-    assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NOBODY);
+    assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NO_HOST);
     assert_true(cluster_run(c, SECOND));
     cluster_note(c, 0, "something went wrong");
     lines_told = 0;

@@ -32,7 +32,7 @@ static struct state_hash rehash(const struct state_snapshot *snapshot)
     struct state_cursor c;
     for (bool on = state_seek_snapshot(&c, snapshot, bytes_of_string("")); on;
          on = state_next(&c)) {
-        hash = state_hash_with(hash, c.key, c.value);
+        hash = state_hash_add_pair(hash, c.key, c.value);
     }
     return hash;
 }

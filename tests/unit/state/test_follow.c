@@ -25,8 +25,8 @@ static void each_write_that_is_for_good_is_told_once(void **state)
     (void)state;
     struct state *s = state_new();
     struct buffer told = {0};
-    state_follow(s, &(struct state_follower){
-                        .prefix = bytes_of_string("k"), .changed = on_change, .ctx = &told});
+    state_set_listener(s, &(struct state_listener){
+                              .prefix = bytes_of_string("k"), .changed = on_change, .ctx = &told});
     set(s, "k1", "a");
     set(s, "k1", "a"); /* changes nothing */
     set(s, "other", "a");

@@ -77,7 +77,7 @@ static void keys_and_values_may_be_empty_and_binary(void **ctx)
     state_free(s);
 }
 
-static void what_is_too_large_is_refused_and_changes_nothing(void **ctx)
+static void what_is_too_large_is_rejected_and_changes_nothing(void **ctx)
 {
     (void)ctx;
     struct state *s = state_new();
@@ -334,7 +334,7 @@ static void a_restore_replaces_everything(void **ctx)
     state_free(s);
 }
 
-static void a_restore_refuses_what_is_out_of_order_or_not_what_was_promised(void **ctx)
+static void a_restore_rejects_what_is_out_of_order_or_not_what_was_promised(void **ctx)
 {
     (void)ctx;
     struct state *s = state_new();
@@ -451,37 +451,37 @@ static void who_has_read_a_key_is_told_that_it_may_have_changed(void **context)
 {
     (void)context;
     struct state *s = state_new();
-    struct state_seen seen = {0}, other = {0}, all = {0};
+    struct state_read_set seen = {0}, other = {0}, all = {0};
     struct bytes value;
     set(s, "a", "1");
-    state_note_reads(s, &seen);
+    state_track_reads(s, &seen);
     state_get(s, text("a"), &value);
     state_get(s, text("missing"), &value);
-    state_note_reads(s, &other);
+    state_track_reads(s, &other);
     state_get(s, text("a"), &value);
-    state_note_reads(s, NULL);
+    state_track_reads(s, NULL);
     state_get(s, text("b"), &value); /* not noted */
-    state_await(s, &seen);
-    state_await(s, &other);
+    state_watch(s, &seen);
+    state_watch(s, &other);
     set(s, "b", "1");
     assert_null(state_next_woken(s));
     set(s, "missing", "1");
     assert_ptr_equal(state_next_woken(s), &seen);
     assert_null(state_next_woken(s));
     set(s, "a", "2");
-    state_forget(s, &other);
+    state_unwatch(s, &other);
     assert_null(state_next_woken(s));
 
     struct state_cursor c;
-    state_note_reads(s, &all);
+    state_track_reads(s, &all);
     state_seek(&c, s, text("")); /* a range: any write may be within */
-    state_note_reads(s, NULL);
-    state_await(s, &all);
+    state_track_reads(s, NULL);
+    state_watch(s, &all);
     assert_null(state_next_woken(s));
     state_delete(s, text("b"));
     assert_ptr_equal(state_next_woken(s), &all);
 
-    state_await(s, &seen);
+    state_watch(s, &seen);
     state_restore_begin(s);
     assert_int_equal(state_restore_end(s, NULL), ERR_OK);
     assert_ptr_equal(state_next_woken(s), &seen);
@@ -493,15 +493,15 @@ static void no_write_to_another_key_wakes_anybody(void **context)
     (void)context;
     enum { READERS = 2000 };
     struct state *s = state_new();
-    struct state_seen *seen = alloc_zeroed(READERS, sizeof seen[0]);
+    struct state_read_set *seen = alloc_zeroed(READERS, sizeof seen[0]);
     struct bytes value;
     char key[32];
     for (int i = 0; i < READERS; i++) {
         snprintf(key, sizeof key, "awaited/%d", i);
-        state_note_reads(s, &seen[i]);
+        state_track_reads(s, &seen[i]);
         state_get(s, text(key), &value);
-        state_note_reads(s, NULL);
-        state_await(s, &seen[i]);
+        state_track_reads(s, NULL);
+        state_watch(s, &seen[i]);
     }
     for (int i = 0; i < 10000; i++) {
         snprintf(key, sizeof key, "other/%d", i);
@@ -520,7 +520,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(an_empty_state_has_nothing),
         cmocka_unit_test(keys_and_values_may_be_empty_and_binary),
-        cmocka_unit_test(what_is_too_large_is_refused_and_changes_nothing),
+        cmocka_unit_test(what_is_too_large_is_rejected_and_changes_nothing),
         cmocka_unit_test(arguments_may_be_borrowed_from_the_state),
         cmocka_unit_test(equal_contents_have_equal_hashes_whatever_the_history),
         cmocka_unit_test(the_hash_knows_where_the_key_ends),
@@ -532,7 +532,7 @@ int main(void)
         cmocka_unit_test(a_rolled_back_transaction_leaves_no_trace),
         cmocka_unit_test(a_state_can_be_freed_in_the_middle_of_anything),
         cmocka_unit_test(a_restore_replaces_everything),
-        cmocka_unit_test(a_restore_refuses_what_is_out_of_order_or_not_what_was_promised),
+        cmocka_unit_test(a_restore_rejects_what_is_out_of_order_or_not_what_was_promised),
         cmocka_unit_test(who_has_read_a_key_is_told_that_it_may_have_changed),
         cmocka_unit_test(no_write_to_another_key_wakes_anybody),
         cmocka_unit_test(a_snapshot_stays_as_it_was),

@@ -10,11 +10,11 @@
 #include "base/rng.h"
 #include "state/pool.h"
 
-enum { PIECES = 3000, HEAD = sizeof(struct object) };
+enum { CHUNKS = 3000, HEAD = sizeof(struct object) };
 
 static uint32_t any_size(struct rng *r)
 {
-    static const uint32_t top[] = {64, 300, 2048, POOL_PIECE_BYTES_MAX, 100000};
+    static const uint32_t top[] = {64, 300, 2048, POOL_OBJECT_BYTES_MAX, 100000};
     return (uint32_t)rng_range(r, HEAD, top[rng_range(r, 0, 5)] + 1);
 }
 
@@ -31,35 +31,35 @@ static void assert_filled(const struct object *o, uint8_t with)
     }
 }
 
-static void pieces_of_all_sizes_keep_out_of_each_other(void **ctx)
+static void chunks_of_all_sizes_keep_out_of_each_other(void **ctx)
 {
     (void)ctx;
-    static struct object *pieces[PIECES];
+    static struct object *chunks[CHUNKS];
     struct rng rng;
     struct pool p;
     rng_seed(&rng, 3);
     pool_init(&p);
     for (unsigned step = 0; step < 40000; step++) {
-        size_t i = rng_range(&rng, 0, PIECES);
-        if (pieces[i] != NULL) {
-            assert_filled(pieces[i], (uint8_t)i);
-            pool_free(&p, pieces[i]);
-            pieces[i] = NULL;
+        size_t i = rng_range(&rng, 0, CHUNKS);
+        if (chunks[i] != NULL) {
+            assert_filled(chunks[i], (uint8_t)i);
+            pool_free(&p, chunks[i]);
+            chunks[i] = NULL;
         } else if (step < 30000) {
             uint32_t size = any_size(&rng);
-            pieces[i] = pool_alloc(&p, size);
-            assert_int_equal(pieces[i]->size_bytes, size);
-            assert_int_equal((uintptr_t)pieces[i] % 8, 0);
-            fill(pieces[i], (uint8_t)i);
+            chunks[i] = pool_alloc(&p, size);
+            assert_int_equal(chunks[i]->size_bytes, size);
+            assert_int_equal((uintptr_t)chunks[i] % 8, 0);
+            fill(chunks[i], (uint8_t)i);
         }
         if (step % 7 == 0 && pool_has_empty(&p)) {
             pool_trim(&p);
         }
     }
-    for (size_t i = 0; i < PIECES; i++) {
-        if (pieces[i] != NULL) {
-            assert_filled(pieces[i], (uint8_t)i);
-            pool_free(&p, pieces[i]);
+    for (size_t i = 0; i < CHUNKS; i++) {
+        if (chunks[i] != NULL) {
+            assert_filled(chunks[i], (uint8_t)i);
+            pool_free(&p, chunks[i]);
         }
     }
     pool_close(&p);
@@ -70,7 +70,7 @@ static void every_size_has_a_place(void **ctx)
     (void)ctx;
     struct pool p;
     pool_init(&p);
-    for (uint32_t size = HEAD; size <= POOL_PIECE_BYTES_MAX + 8; size++) {
+    for (uint32_t size = HEAD; size <= POOL_OBJECT_BYTES_MAX + 8; size++) {
         struct object *a = pool_alloc(&p, size);
         struct object *b = pool_alloc(&p, size);
         fill(a, 1);
@@ -86,15 +86,15 @@ static void every_size_has_a_place(void **ctx)
 static void empty_slabs_go_back_one_at_a_time(void **ctx)
 {
     (void)ctx;
-    static struct object *pieces[PIECES];
+    static struct object *chunks[CHUNKS];
     struct pool p;
     pool_init(&p);
-    for (size_t i = 0; i < PIECES; i++) {
-        pieces[i] = pool_alloc(&p, 1000);
+    for (size_t i = 0; i < CHUNKS; i++) {
+        chunks[i] = pool_alloc(&p, 1000);
     }
     assert_false(pool_has_empty(&p));
-    for (size_t i = 0; i < PIECES; i++) {
-        pool_free(&p, pieces[i]);
+    for (size_t i = 0; i < CHUNKS; i++) {
+        pool_free(&p, chunks[i]);
     }
     size_t total = 0;
     unsigned slabs = 0;
@@ -105,23 +105,23 @@ static void empty_slabs_go_back_one_at_a_time(void **ctx)
         slabs++;
     }
     assert_true(slabs > 5);
-    assert_true(total > PIECES * 1000 * 9 / 10);
+    assert_true(total > CHUNKS * 1000 * 9 / 10);
     pool_close(&p);
 }
 
 static void empty_slabs_are_used_again(void **ctx)
 {
     (void)ctx;
-    static struct object *pieces[PIECES];
+    static struct object *chunks[CHUNKS];
     struct pool p;
     pool_init(&p);
     for (unsigned round = 0; round < 2; round++) {
-        for (size_t i = 0; i < PIECES; i++) {
-            pieces[i] = pool_alloc(&p, round == 0 ? 1000 : 2000);
-            fill(pieces[i], 3);
+        for (size_t i = 0; i < CHUNKS; i++) {
+            chunks[i] = pool_alloc(&p, round == 0 ? 1000 : 2000);
+            fill(chunks[i], 3);
         }
-        for (size_t i = 0; i < PIECES && round == 0; i++) {
-            pool_free(&p, pieces[i]);
+        for (size_t i = 0; i < CHUNKS && round == 0; i++) {
+            pool_free(&p, chunks[i]);
         }
     }
     /* What has not been used is the small slabs that a class begins with. */
@@ -130,9 +130,9 @@ static void empty_slabs_are_used_again(void **ctx)
         left += pool_trim(&p);
     }
     assert_true(left < 256 * 1024);
-    for (size_t i = 0; i < PIECES; i++) {
-        assert_filled(pieces[i], 3);
-        pool_free(&p, pieces[i]);
+    for (size_t i = 0; i < CHUNKS; i++) {
+        assert_filled(chunks[i], 3);
+        pool_free(&p, chunks[i]);
     }
     pool_close(&p);
 }
@@ -140,7 +140,7 @@ static void empty_slabs_are_used_again(void **ctx)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(pieces_of_all_sizes_keep_out_of_each_other),
+        cmocka_unit_test(chunks_of_all_sizes_keep_out_of_each_other),
         cmocka_unit_test(every_size_has_a_place),
         cmocka_unit_test(empty_slabs_go_back_one_at_a_time),
         cmocka_unit_test(empty_slabs_are_used_again),

@@ -46,7 +46,7 @@ static void *read_snapshots(void *arg)
         r->different += !reads_as_taken(snapshot);
         queue_push(&r->done, snapshot);
     }
-    queue_end(&r->done);
+    queue_shutdown(&r->done);
     return NULL;
 }
 
@@ -99,7 +99,7 @@ static void snapshots_are_read_by_another_thread_while_the_owner_writes(void **c
         }
         state_reclaim(s, 100);
     }
-    queue_end(&reader.to_read);
+    queue_shutdown(&reader.to_read);
     struct state_snapshot *back;
     while ((back = queue_wait(&reader.done)) != NULL) {
         state_snapshot_release(s, back);

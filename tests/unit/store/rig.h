@@ -52,7 +52,7 @@ struct rig {
     unsigned reports;
     unsigned failures;
     enum err failure;
-    struct why why;
+    struct errmsg errmsg;
 };
 
 static inline void rig_submit(void *ctx, struct executor_job *job)
@@ -90,27 +90,27 @@ static inline void rig_durable(void *ctx, uint64_t seq, struct store_pos last)
     r->reports++;
 }
 
-static inline void rig_failed(void *ctx, enum err err, const struct why *why)
+static inline void rig_failed(void *ctx, enum err err, const struct errmsg *errmsg)
 {
     struct rig *r = ctx;
     r->failures++;
     r->failure = err;
-    r->why = *why;
+    r->errmsg = *errmsg;
 }
 
 /* ---- snapshots, for stores that have them --------------------------------------------------- */
 
 static inline enum err rig_snapshot(void *ctx, const struct store_snapshot *snapshot,
-                                    struct why *why)
+                                    struct errmsg *errmsg)
 {
     struct rig *r = ctx;
-    (void)why;
+    (void)errmsg;
     assert_null(r->restored);
     assert_int_equal(r->entries_count, 0);
     r->snapshot = *snapshot;
-    assert_true(snapshot->about.size < sizeof r->about);
-    memcpy(r->about, snapshot->about.data, snapshot->about.size);
-    r->about[snapshot->about.size] = 0;
+    assert_true(snapshot->meta.size < sizeof r->about);
+    memcpy(r->about, snapshot->meta.data, snapshot->meta.size);
+    r->about[snapshot->meta.size] = 0;
     r->restored = state_new();
     state_restore_begin(r->restored);
     return ERR_OK;
@@ -122,10 +122,10 @@ static inline enum err rig_pair(void *ctx, struct bytes key, struct bytes value)
     return r->pair_err != ERR_OK ? r->pair_err : state_restore_add(r->restored, key, value);
 }
 
-static inline enum err rig_snapshot_end(void *ctx, struct why *why)
+static inline enum err rig_snapshot_end(void *ctx, struct errmsg *errmsg)
 {
     struct rig *r = ctx;
-    (void)why;
+    (void)errmsg;
     return state_restore_end(r->restored, &r->snapshot.hash);
 }
 
@@ -196,9 +196,9 @@ static inline enum err rig_open(struct rig *r)
     r->durable_seq = 0;
     r->durable_last = (struct store_pos){0};
     r->reports = r->failures = 0;
-    r->why.text[0] = 0;
+    r->errmsg.text[0] = 0;
     r->store = NULL;
-    enum err err = store_open(&r->options, &r->store, &r->recovered, &r->why);
+    enum err err = store_open(&r->options, &r->store, &r->recovered, &r->errmsg);
     if (err == ERR_OK) {
         assert_int_equal(r->recovered.last.index, r->recovered.base.index + r->entries_count);
     }
@@ -209,7 +209,7 @@ static inline void rig_must_open(struct rig *r)
 {
     enum err err = rig_open(r);
     if (err != ERR_OK) {
-        fail_msg("store_open: %s: %s", err_name(err), r->why.text);
+        fail_msg("store_open: %s: %s", err_name(err), r->errmsg.text);
     }
 }
 

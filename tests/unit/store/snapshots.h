@@ -39,7 +39,7 @@ static inline void saving_begin(struct saving *s, struct rig *r, struct state *s
     *s = (struct saving){.state = state, .root = state_snapshot_take(state)};
     snprintf(s->about, sizeof s->about, "about %llu", (unsigned long long)last.index);
     s->save = (struct store_save){.last = last,
-                                  .about = bytes_of(s->about, strlen(s->about)),
+                                  .meta = bytes_of(s->about, strlen(s->about)),
                                   .root = s->root,
                                   .done = saving_done,
                                   .ctx = s};
@@ -60,7 +60,7 @@ static inline enum err rig_save(struct rig *r, struct state *state, struct store
     rig_run(r);
     assert_int_equal(s.done, 1);
     saving_end(&s);
-    r->why = s.save.why;
+    r->errmsg = s.save.errmsg;
     return s.save.err;
 }
 
@@ -115,7 +115,7 @@ static inline enum err rig_receive_part(struct rig *r, struct store_pos last, st
         assert_int_equal(done, 1);
         slice_close(&chunk.bytes);
         err = chunk.err;
-        r->why = chunk.why;
+        r->errmsg = chunk.errmsg;
         at += size;
     }
     return err;
@@ -149,7 +149,7 @@ static inline struct state *rig_load(struct rig *r, bool incoming)
         }
     } while (!load.end && load.err == ERR_OK);
     bool ok = load.err == ERR_OK && state_restore_end(state, &hash) == ERR_OK;
-    r->why = load.why;
+    r->errmsg = load.errmsg;
     store_load_close(&load);
     if (!ok) {
         state_restore_cancel(state);
@@ -173,7 +173,7 @@ static inline enum err rig_install(struct rig *r)
     assert_int_equal(done, 0);
     rig_run(r);
     assert_int_equal(done, 1);
-    r->why = install.why;
+    r->errmsg = install.errmsg;
     return install.err;
 }
 

@@ -71,7 +71,7 @@ static void stop_at(uint64_t seed, uint64_t n, bool host)
         finish(&r, &m);
         assert_int_equal(r.failures, 1);
         assert_int_equal(r.failure, ERR_IO);
-        assert_true(r.why.text[0] != 0);
+        assert_true(r.errmsg.text[0] != 0);
     } else {
         assert_int_equal(err, ERR_IO);
     }
@@ -152,7 +152,7 @@ static void no_space_at_any_operation_is_survived(void **state)
         enum err err = rig_open(&r);
         if (err != ERR_OK) {
             assert_int_equal(err, ERR_NO_SPACE);
-            assert_true(r.why.text[0] != 0);
+            assert_true(r.errmsg.text[0] != 0);
             rig_must_open(&r);
         }
         load(&r, &m, &rng, STEPS);
@@ -237,7 +237,7 @@ static void one_seed(uint64_t seed)
     begin(&r, &m, &rng, seed);
     r.options.segment_bytes = rng_range(&rng, 2, 9) * 4096;
     while (rig_open(&r) != ERR_OK) {
-        fail_msg("seed %llu: %s", (unsigned long long)seed, r.why.text);
+        fail_msg("seed %llu: %s", (unsigned long long)seed, r.errmsg.text);
     }
     for (int life = 0; life < 8; life++) {
         load(&r, &m, &rng, (unsigned)rng_range(&rng, 0, 40));

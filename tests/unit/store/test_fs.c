@@ -42,8 +42,8 @@ static struct fs_file *open_file(const struct disk *d, const char *name, unsigne
 
 static enum err put(const struct disk *d, struct fs_file *file, uint64_t at, const char *text)
 {
-    struct bytes piece = bytes_of_string(text);
-    return d->fs->v->write(file, at, &piece, 1);
+    struct bytes chunk = bytes_of_string(text);
+    return d->fs->v->write(file, at, &chunk, 1);
 }
 
 static void expect(const struct disk *d, struct fs_file *file, uint64_t at, const char *text)
@@ -71,19 +71,19 @@ static void bytes_are_read_as_written(void **state)
 {
     const struct disk *d = *state;
     struct fs_file *file = open_file(d, "a", FS_WRITE | FS_CREATE);
-    struct bytes pieces[200];
+    struct bytes chunks[200];
     for (int i = 0; i < 200; i++) {
-        pieces[i] = bytes_of_string(i % 3 == 0 ? "" : i % 2 == 0 ? "even" : "odd");
+        chunks[i] = bytes_of_string(i % 3 == 0 ? "" : i % 2 == 0 ? "even" : "odd");
     }
-    assert_int_equal(d->fs->v->write(file, 10, pieces, 200), ERR_OK);
+    assert_int_equal(d->fs->v->write(file, 10, chunks, 200), ERR_OK);
     uint64_t size;
     d->fs->v->size(file, &size);
     uint64_t expected = 10;
     for (int i = 0; i < 200; i++) {
-        if (pieces[i].size > 0) {
+        if (chunks[i].size > 0) {
             expect(d, file, expected, i % 2 == 0 ? "even" : "odd");
         }
-        expected += pieces[i].size;
+        expected += chunks[i].size;
     }
     assert_int_equal(size, expected);
     char found[16];
@@ -233,11 +233,11 @@ static void unsynced_writes_are_kept_dropped_or_torn(void **state)
         struct fs_file *file = open_file(&d, "a", FS_WRITE | FS_CREATE);
         uint8_t block[2048], found[2048];
         memset(block, 'x', sizeof block);
-        struct bytes piece = bytes_of(block, sizeof block);
+        struct bytes chunk = bytes_of(block, sizeof block);
         d.fs->v->allocate(file, sizeof block);
         d.fs->v->sync(file);
         d.fs->v->sync_dir(d.fs->ctx, ".");
-        d.fs->v->write(file, 0, &piece, 1);
+        d.fs->v->write(file, 0, &chunk, 1);
         sim_fs_crash_host(d.rig.sim);
         d.fs->v->close(file);
         file = open_file(&d, "a", FS_READ);

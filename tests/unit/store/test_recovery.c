@@ -137,7 +137,7 @@ static void a_flipped_bit_is_noticed_or_in_the_last_batch(void **state)
 {
     (void)state;
     struct rig r;
-    uint64_t last_batch, refused = 0;
+    uint64_t last_batch, rejected = 0;
     small_log(&r, &last_batch);
     struct buffer whole = read_file(&r, FIRST);
     for (uint64_t at = 0; at < end_of_first; at++) {
@@ -152,13 +152,13 @@ static void a_flipped_bit_is_noticed_or_in_the_last_batch(void **state)
         } else {
             assert_int_equal(err, ERR_CORRUPT);
             assert_true(at < last_batch);
-            assert_non_null(strstr(r.why.text, "sim/n1/" FIRST));
-            refused++;
+            assert_non_null(strstr(r.errmsg.text, "sim/n1/" FIRST));
+            rejected++;
         }
         rig_drop(&r);
     }
     /* The header's fields and all records but the last batch; padding matters to nobody. */
-    assert_true(refused > last_batch - SEGMENT_HEADER_BYTES + 100 - 40);
+    assert_true(rejected > last_batch - SEGMENT_HEADER_BYTES + 100 - 40);
     buffer_close(&whole);
     rig_close(&r);
 }
@@ -179,40 +179,40 @@ static void three_segments(struct rig *r)
     rig_drop(r);
 }
 
-static void refused(struct rig *r, const char *named, const char *said)
+static void rejected(struct rig *r, const char *named, const char *said)
 {
     uint64_t operations = sim_fs_operations(r->sim);
     assert_int_equal(rig_open(r), ERR_CORRUPT);
-    if (strstr(r->why.text, named) == NULL || strstr(r->why.text, said) == NULL) {
-        fail_msg("\"%s\" does not name %s and say %s", r->why.text, named, said);
+    if (strstr(r->errmsg.text, named) == NULL || strstr(r->errmsg.text, said) == NULL) {
+        fail_msg("\"%s\" does not name %s and say %s", r->errmsg.text, named, said);
     }
     assert_int_equal(sim_fs_operations(r->sim), operations); /* nothing was changed */
     rig_close(r);
 }
 
-static void damage_in_a_segment_before_the_last_is_refused(void **state)
+static void damage_in_a_segment_before_the_last_is_rejected(void **state)
 {
     (void)state;
     struct rig r;
     three_segments(&r);
     uint64_t end = used(&r, FIRST);
     sim_fs_flip(r.sim, FIRST, end - 9, 4);
-    refused(&r, FIRST, "damaged at byte");
+    rejected(&r, FIRST, "damaged at byte");
 }
 
-static void a_missing_segment_is_refused(void **state)
+static void a_missing_segment_is_rejected(void **state)
 {
     (void)state;
     struct rig r;
     three_segments(&r);
     r.fs->v->remove(r.fs->ctx, SECOND);
-    refused(&r, SECOND, "missing");
+    rejected(&r, SECOND, "missing");
     three_segments(&r);
     r.fs->v->remove(r.fs->ctx, FIRST);
-    refused(&r, "sim/n1/wal", "begins with entry");
+    rejected(&r, "sim/n1/wal", "begins with entry");
 }
 
-static void a_copied_segment_is_refused(void **state)
+static void a_copied_segment_is_rejected(void **state)
 {
     (void)state;
     struct rig r;
@@ -220,10 +220,10 @@ static void a_copied_segment_is_refused(void **state)
     struct buffer content = read_file(&r, THIRD);
     write_file(&r, "wal/0000000000000004.log", buffer_bytes(&content));
     buffer_close(&content);
-    refused(&r, "wal/0000000000000004.log", "not the segment that its name says");
+    rejected(&r, "wal/0000000000000004.log", "not the segment that its name says");
 }
 
-static void a_segment_of_another_directory_is_refused(void **state)
+static void a_segment_of_another_directory_is_rejected(void **state)
 {
     (void)state;
     struct rig r, other;
@@ -236,10 +236,10 @@ static void a_segment_of_another_directory_is_refused(void **state)
     write_file(&r, FIRST, buffer_bytes(&content));
     buffer_close(&content);
     rig_close(&other);
-    refused(&r, FIRST, "another data directory");
+    rejected(&r, FIRST, "another data directory");
 }
 
-static void an_older_version_of_a_segment_is_refused(void **state)
+static void an_older_version_of_a_segment_is_rejected(void **state)
 {
     (void)state;
     struct rig r;
@@ -255,16 +255,16 @@ static void an_older_version_of_a_segment_is_refused(void **state)
     rig_drop(&r);
     write_file(&r, FIRST, buffer_bytes(&content));
     buffer_close(&content);
-    refused(&r, FIRST, "damaged at byte");
+    rejected(&r, FIRST, "damaged at byte");
 }
 
-static void files_that_are_not_segments_are_refused(void **state)
+static void files_that_are_not_segments_are_rejected(void **state)
 {
     (void)state;
     struct rig r;
     three_segments(&r);
     write_file(&r, "wal/0000000000000004.log", (struct bytes){0});
-    refused(&r, "wal/0000000000000004.log", "cut short");
+    rejected(&r, "wal/0000000000000004.log", "cut short");
 
     uint8_t garbage[20000];
     for (size_t i = 0; i < sizeof garbage; i++) {
@@ -272,21 +272,21 @@ static void files_that_are_not_segments_are_refused(void **state)
     }
     three_segments(&r);
     write_file(&r, "wal/0000000000000004.log", bytes_of(garbage, sizeof garbage));
-    refused(&r, "wal/0000000000000004.log", "damaged at its beginning");
+    rejected(&r, "wal/0000000000000004.log", "damaged at its beginning");
 
     three_segments(&r);
     r.fs->v->rename(r.fs->ctx, THIRD, "wal/0000000000000003.log.bak");
-    refused(&r, "0000000000000003.log.bak", "does not belong there");
+    rejected(&r, "0000000000000003.log.bak", "does not belong there");
 
     three_segments(&r);
     r.fs->v->remove(r.fs->ctx, FIRST);
     r.fs->v->remove(r.fs->ctx, SECOND);
     r.fs->v->remove(r.fs->ctx, THIRD);
-    refused(&r, "sim/n1/wal", "no log");
+    rejected(&r, "sim/n1/wal", "no log");
 }
 
 /* A flipped bit in the version alone is damage; another version has a header of its own. */
-static void a_log_of_another_version_is_told_from_a_damaged_one(void **state)
+static void a_log_of_another_version_is_told_from_a_corrupt_one(void **state)
 {
     (void)state;
     struct rig r;
@@ -295,11 +295,11 @@ static void a_log_of_another_version_is_told_from_a_damaged_one(void **state)
     assert_int_equal(rig_open(&r), ERR_CORRUPT);
     sim_fs_flip(r.sim, FIRST, 30, 1);
     assert_int_equal(rig_open(&r), ERR_VERSION);
-    assert_non_null(strstr(r.why.text, "another version of moonkeeper"));
+    assert_non_null(strstr(r.errmsg.text, "another version of moonkeeper"));
     rig_close(&r);
 }
 
-static void a_directory_that_lost_its_identity_is_refused(void **state)
+static void a_directory_that_lost_its_identity_is_rejected(void **state)
 {
     (void)state;
     struct rig r;
@@ -307,11 +307,11 @@ static void a_directory_that_lost_its_identity_is_refused(void **state)
     r.fs->v->remove(r.fs->ctx, "identity");
     enum err err = rig_open(&r);
     assert_int_equal(err, ERR_CORRUPT);
-    assert_non_null(strstr(r.why.text, "sim/n1/identity"));
+    assert_non_null(strstr(r.errmsg.text, "sim/n1/identity"));
     rig_close(&r);
 }
 
-static void an_edited_identity_is_refused(void **state)
+static void an_edited_identity_is_rejected(void **state)
 {
     (void)state;
     struct rig r;
@@ -321,7 +321,7 @@ static void an_edited_identity_is_refused(void **state)
         write_file(&r, "identity", buffer_bytes(&whole));
         sim_fs_flip(r.sim, "identity", at, (uint8_t)(1 << at % 8));
         assert_int_equal(rig_open(&r), ERR_CORRUPT);
-        assert_non_null(strstr(r.why.text, "identity"));
+        assert_non_null(strstr(r.errmsg.text, "identity"));
         rig_drop(&r);
         write_file(&r, "identity", bytes_of(whole.data, (size_t)at));
         assert_int_equal(rig_open(&r), ERR_CORRUPT);
@@ -384,8 +384,8 @@ static void an_identity_survives_a_sync_that_failed_before(void **state)
     const struct bytes long_one = bytes_of_string("n1, n2, n3, n4 and n5"),
                        short_one = bytes_of_string("n1");
     struct store_identity first = {.cluster_id = 2}, second = {.cluster_id = 3};
-    buffer_add_bytes(&first.founding, long_one);
-    buffer_add_bytes(&second.founding, short_one);
+    buffer_add_bytes(&first.bootstrap, long_one);
+    buffer_add_bytes(&second.bootstrap, short_one);
     for (uint64_t seed = 1; seed <= 40; seed++) {
         struct rig r;
         rig_init(&r, seed, false);
@@ -393,19 +393,19 @@ static void an_identity_survives_a_sync_that_failed_before(void **state)
         rig_must_open(&r);
         rig_run(&r);
         sim_fs_fail(r.sim, SIM_FS_SYNC, 1, ERR_IO);
-        assert_int_equal(store_join(r.store, &first, &r.why), ERR_IO);
+        assert_int_equal(store_join(r.store, &first, &r.errmsg), ERR_IO);
         rig_crash(&r, false);
         rig_must_open(&r);
         assert_int_equal(store_identity(r.store)->cluster_id, 0);
-        assert_int_equal(store_join(r.store, &second, &r.why), ERR_OK);
+        assert_int_equal(store_join(r.store, &second, &r.errmsg), ERR_OK);
         rig_crash(&r, true);
         rig_must_open(&r);
         assert_int_equal(store_identity(r.store)->cluster_id, 3);
-        assert_true(bytes_equal(buffer_bytes(&store_identity(r.store)->founding), short_one));
+        assert_true(bytes_equal(buffer_bytes(&store_identity(r.store)->bootstrap), short_one));
         rig_close(&r);
     }
-    buffer_close(&first.founding);
-    buffer_close(&second.founding);
+    buffer_close(&first.bootstrap);
+    buffer_close(&second.bootstrap);
 }
 
 int main(void)
@@ -414,15 +414,15 @@ int main(void)
         cmocka_unit_test(every_prefix_of_the_last_batch_recovers),
         cmocka_unit_test(the_rest_of_a_torn_batch_never_comes_back),
         cmocka_unit_test(a_flipped_bit_is_noticed_or_in_the_last_batch),
-        cmocka_unit_test(damage_in_a_segment_before_the_last_is_refused),
-        cmocka_unit_test(a_missing_segment_is_refused),
-        cmocka_unit_test(a_copied_segment_is_refused),
-        cmocka_unit_test(a_segment_of_another_directory_is_refused),
-        cmocka_unit_test(an_older_version_of_a_segment_is_refused),
-        cmocka_unit_test(files_that_are_not_segments_are_refused),
-        cmocka_unit_test(a_log_of_another_version_is_told_from_a_damaged_one),
-        cmocka_unit_test(a_directory_that_lost_its_identity_is_refused),
-        cmocka_unit_test(an_edited_identity_is_refused),
+        cmocka_unit_test(damage_in_a_segment_before_the_last_is_rejected),
+        cmocka_unit_test(a_missing_segment_is_rejected),
+        cmocka_unit_test(a_copied_segment_is_rejected),
+        cmocka_unit_test(a_segment_of_another_directory_is_rejected),
+        cmocka_unit_test(an_older_version_of_a_segment_is_rejected),
+        cmocka_unit_test(files_that_are_not_segments_are_rejected),
+        cmocka_unit_test(a_log_of_another_version_is_told_from_a_corrupt_one),
+        cmocka_unit_test(a_directory_that_lost_its_identity_is_rejected),
+        cmocka_unit_test(an_edited_identity_is_rejected),
         cmocka_unit_test(an_identity_survives_a_sync_that_failed_before),
         cmocka_unit_test(each_segment_has_a_salt_and_no_record_reads_under_another),
         cmocka_unit_test(bodies_that_look_like_records_are_only_bodies),

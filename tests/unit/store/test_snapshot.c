@@ -30,7 +30,7 @@ static void a_saved_state_is_found_at_the_next_start(void **unused)
     struct rig r;
     begin(&r, 1, 20);
     assert_int_equal(store_snapshot(r.store)->last.index, 0);
-    assert_null(store_hold(r.store));
+    assert_null(store_pin(r.store));
     struct state *state = some_state(5000, 300);
     assert_int_equal(rig_save(&r, state, (struct store_pos){.index = 10, .term = 2}), ERR_OK);
     const struct store_snapshot *known = store_snapshot(r.store);
@@ -140,15 +140,15 @@ static void the_one_before_goes_unless_it_is_held(void **unused)
     assert_int_equal(rig_save(&r, state, (struct store_pos){.index = 10, .term = 2}), ERR_OK);
     assert_int_equal(rig_save(&r, state, (struct store_pos){.index = 20, .term = 2}), ERR_OK);
     assert_false(rig_has_file(&r, "snapshot/000000000000000a-0000000000000002.snap"));
-    const struct store_snapshot *held = store_hold(r.store);
-    assert_ptr_equal(held, store_hold(r.store));
+    const struct store_snapshot *held = store_pin(r.store);
+    assert_ptr_equal(held, store_pin(r.store));
     assert_int_equal(rig_save(&r, state, (struct store_pos){.index = 30, .term = 2}), ERR_OK);
     assert_true(pos_is(store_snapshot(r.store)->last, 30, 2));
     assert_true(rig_has_file(&r, "snapshot/0000000000000014-0000000000000002.snap"));
-    store_unhold(r.store, held);
+    store_unpin(r.store, held);
     rig_run(&r);
     assert_true(rig_has_file(&r, "snapshot/0000000000000014-0000000000000002.snap"));
-    store_unhold(r.store, held);
+    store_unpin(r.store, held);
     rig_run(&r);
     assert_false(rig_has_file(&r, "snapshot/0000000000000014-0000000000000002.snap"));
     assert_int_equal(rig_save(&r, state, (struct store_pos){.index = 30, .term = 2}), ERR_EXISTS);
@@ -160,32 +160,32 @@ static void the_one_before_goes_unless_it_is_held(void **unused)
 
 /* ---- from one node to another --------------------------------------------------------------- */
 
-static void piece_done(struct store_piece *piece)
+static void chunk_done(struct store_read_chunk *chunk)
 {
-    bool *done = piece->ctx;
+    bool *done = chunk->ctx;
     *done = true;
 }
 
 /* The file of the snapshot in place, read piece by piece while another takes its place. */
-static struct slice sent_file(struct rig *r, struct state *state, size_t piece_bytes)
+static struct slice sent_file(struct rig *r, struct state *state, size_t chunk_bytes)
 {
-    const struct store_snapshot *held = store_hold(r->store);
+    const struct store_snapshot *held = store_pin(r->store);
     struct buffer all = {0};
     bool end = false;
     while (!end) {
         bool done = false;
-        struct store_piece piece = {.held = held,
-                                    .offset_bytes = all.size,
-                                    .bytes_max = piece_bytes,
-                                    .done = piece_done,
-                                    .ctx = &done};
-        store_piece(r->store, &piece);
+        struct store_read_chunk chunk = {.held = held,
+                                         .offset_bytes = all.size,
+                                         .bytes_max = chunk_bytes,
+                                         .done = chunk_done,
+                                         .ctx = &done};
+        store_read_chunk(r->store, &chunk);
         rig_run(r);
         assert_true(done);
-        assert_int_equal(piece.err, ERR_OK);
-        buffer_add_bytes(&all, slice_bytes(piece.bytes));
-        end = piece.end;
-        slice_close(&piece.bytes);
+        assert_int_equal(chunk.err, ERR_OK);
+        buffer_add_bytes(&all, slice_bytes(chunk.bytes));
+        end = chunk.end;
+        slice_close(&chunk.bytes);
         if (pos_is(store_snapshot(r->store)->last, 10, 2)) {
             state_fill(state, 0, 1, 1);
             assert_int_equal(rig_save(r, state, (struct store_pos){.index = 11, .term = 2}),
@@ -193,7 +193,7 @@ static struct slice sent_file(struct rig *r, struct state *state, size_t piece_b
         }
     }
     assert_int_equal(all.size, held->bytes);
-    store_unhold(r->store, held);
+    store_unpin(r->store, held);
     rig_run(r);
     struct slice file = slice_copy(buffer_bytes(&all));
     buffer_close(&all);
@@ -218,7 +218,7 @@ static void what_is_sent_is_received_loaded_and_installed(void **unused)
     const struct store_snapshot *incoming = store_incoming(follower.store);
     assert_true(pos_is(incoming->last, 10, 2));
     assert_int_equal(incoming->pairs, 4000);
-    assert_true(bytes_equal(incoming->about, bytes_of("about 10", 8)));
+    assert_true(bytes_equal(incoming->meta, bytes_of("about 10", 8)));
     assert_int_equal(store_snapshot(follower.store)->last.index, 0);
     struct state *loaded = rig_load(&follower, true);
     assert_true(state_hash_equal(state_hash(loaded), hash));
@@ -279,7 +279,7 @@ static void installing_drops_a_longer_log_that_went_another_way(void **unused)
     state_free(state);
 }
 
-static void what_does_not_continue_is_refused(void **unused)
+static void what_does_not_continue_is_rejected(void **unused)
 {
     (void)unused;
     struct state *state = some_state(100, 100);
@@ -333,7 +333,7 @@ static void what_does_not_continue_is_refused(void **unused)
     state_free(state);
 }
 
-static void a_snapshot_of_another_cluster_is_refused(void **unused)
+static void a_snapshot_of_another_cluster_is_rejected(void **unused)
 {
     (void)unused;
     struct state *state = some_state(100, 100);
@@ -344,7 +344,7 @@ static void a_snapshot_of_another_cluster_is_refused(void **unused)
     r.options.cluster_id = 0xc2;
     rig_must_open(&r);
     assert_int_equal(rig_receive(&r, at_10, slice_bytes(file), 1 << 20), ERR_WRONG_CLUSTER);
-    assert_non_null(strstr(r.why.text, "00000000000000c1"));
+    assert_non_null(strstr(r.errmsg.text, "00000000000000c1"));
     slice_close(&file);
     rig_close(&r);
     state_free(state);
@@ -365,7 +365,7 @@ static void every_flipped_byte_is_noticed(void **unused)
         copy[i] ^= (uint8_t)(1 << i % 8);
         enum err err = rig_receive(&r, at_10, bytes_of(copy, file.size), file.size);
         assert_int_equal(err, ERR_CORRUPT);
-        assert_true(r.why.text[0] != 0);
+        assert_true(r.errmsg.text[0] != 0);
     }
     free(copy);
     assert_int_equal(rig_receive(&r, at_10, slice_bytes(file), file.size), ERR_OK);
@@ -380,7 +380,7 @@ static void a_file_that_does_not_hold_what_its_hash_says_is_no_backup(void **unu
     (void)unused;
     for (int wrong = 0; wrong < 2; wrong++) {
         struct rig r;
-        struct why why = {""};
+        struct errmsg errmsg = {""};
         struct snapshot_reader reader;
         struct snapshot_writer writer;
         const struct store_pos last = {.index = 7, .term = 2};
@@ -391,24 +391,24 @@ static void a_file_that_does_not_hold_what_its_hash_says_is_no_backup(void **unu
         snapshot_writer_init(&writer, r.fs, 99, last, (struct bytes){0}, root);
         writer.header.hash.lo += (uint64_t)wrong;
         while (!whole) {
-            assert_int_equal(snapshot_writer_step(&writer, &whole, &why), ERR_OK);
+            assert_int_equal(snapshot_writer_step(&writer, &whole, &errmsg), ERR_OK);
         }
-        assert_int_equal(snapshot_writer_publish(&writer, &why), ERR_OK);
+        assert_int_equal(snapshot_writer_publish(&writer, &errmsg), ERR_OK);
         snapshot_writer_close(&writer);
         state_snapshot_release(state, root);
         state_free(state);
 
         char name[SNAPSHOT_NAME_BYTES];
         snapshot_name(last, name);
-        assert_int_equal(snapshot_reader_open(&reader, r.fs, name, SNAPSHOT_ANY_CLUSTER, &why),
+        assert_int_equal(snapshot_reader_open(&reader, r.fs, name, SNAPSHOT_ANY_CLUSTER, &errmsg),
                          ERR_OK);
-        assert_int_equal(snapshot_reader_check(&reader, &why), wrong ? ERR_CORRUPT : ERR_OK);
+        assert_int_equal(snapshot_reader_check(&reader, &errmsg), wrong ? ERR_CORRUPT : ERR_OK);
         snapshot_reader_close(&reader);
         rig_close(&r);
     }
 }
 
-static void damage_is_refused_where_the_log_does_not_hold_the_rest(void **unused)
+static void damage_is_rejected_where_the_log_does_not_hold_the_rest(void **unused)
 {
     (void)unused;
     struct rig r;
@@ -420,8 +420,8 @@ static void damage_is_refused_where_the_log_does_not_hold_the_rest(void **unused
     rig_drop(&r);
     assert_true(sim_fs_flip(r.sim, "snapshot/000000000000000a-0000000000000002.snap", 500, 0x10));
     assert_int_equal(rig_open(&r), ERR_CORRUPT);
-    assert_non_null(strstr(r.why.text, "snapshot/000000000000000a-0000000000000002.snap"));
-    assert_non_null(strstr(r.why.text, "replace"));
+    assert_non_null(strstr(r.errmsg.text, "snapshot/000000000000000a-0000000000000002.snap"));
+    assert_non_null(strstr(r.errmsg.text, "replace"));
     assert_true(sim_fs_flip(r.sim, "snapshot/000000000000000a-0000000000000002.snap", 500, 0x10));
     rig_must_open(&r);
     rig_close(&r);
@@ -449,7 +449,7 @@ static void damage_is_set_aside_where_the_log_holds_everything(void **unused)
     state_free(state);
 }
 
-static void a_missing_snapshot_is_refused(void **unused)
+static void a_missing_snapshot_is_rejected(void **unused)
 {
     (void)unused;
     struct rig r;
@@ -463,12 +463,12 @@ static void a_missing_snapshot_is_refused(void **unused)
     assert_int_equal(fs->v->remove(fs->ctx, "snapshot/000000000000000a-0000000000000002.snap"),
                      ERR_OK);
     assert_int_equal(rig_open(&r), ERR_CORRUPT);
-    assert_non_null(strstr(r.why.text, "begins after entry 10"));
+    assert_non_null(strstr(r.errmsg.text, "begins after entry 10"));
     rig_close(&r);
     state_free(state);
 }
 
-static void a_directory_without_identity_that_has_a_snapshot_is_refused(void **unused)
+static void a_directory_without_identity_that_has_a_snapshot_is_rejected(void **unused)
 {
     (void)unused;
     struct rig r;
@@ -479,7 +479,7 @@ static void a_directory_without_identity_that_has_a_snapshot_is_refused(void **u
     assert_int_equal(r.fs->v->remove(r.fs->ctx, "identity"), ERR_OK);
     assert_int_equal(r.fs->v->remove(r.fs->ctx, "wal/0000000000000001.log"), ERR_OK);
     assert_int_equal(rig_open(&r), ERR_CORRUPT);
-    assert_non_null(strstr(r.why.text, "identity"));
+    assert_non_null(strstr(r.errmsg.text, "identity"));
     rig_close(&r);
     state_free(state);
 }
@@ -494,7 +494,7 @@ static void a_pair_that_the_node_cannot_take_ends_the_start(void **unused)
     rig_drop(&r);
     r.pair_err = ERR_TOO_LARGE;
     assert_int_equal(rig_open(&r), ERR_TOO_LARGE);
-    assert_true(r.why.text[0] != 0);
+    assert_true(r.errmsg.text[0] != 0);
     rig_forget_restored(&r);
     r.pair_err = ERR_OK;
     rig_must_open(&r);
@@ -512,14 +512,14 @@ int main(void)
         cmocka_unit_test(the_one_before_goes_unless_it_is_held),
         cmocka_unit_test(what_is_sent_is_received_loaded_and_installed),
         cmocka_unit_test(installing_drops_a_longer_log_that_went_another_way),
-        cmocka_unit_test(what_does_not_continue_is_refused),
-        cmocka_unit_test(a_snapshot_of_another_cluster_is_refused),
+        cmocka_unit_test(what_does_not_continue_is_rejected),
+        cmocka_unit_test(a_snapshot_of_another_cluster_is_rejected),
         cmocka_unit_test(every_flipped_byte_is_noticed),
         cmocka_unit_test(a_file_that_does_not_hold_what_its_hash_says_is_no_backup),
-        cmocka_unit_test(damage_is_refused_where_the_log_does_not_hold_the_rest),
+        cmocka_unit_test(damage_is_rejected_where_the_log_does_not_hold_the_rest),
         cmocka_unit_test(damage_is_set_aside_where_the_log_holds_everything),
-        cmocka_unit_test(a_missing_snapshot_is_refused),
-        cmocka_unit_test(a_directory_without_identity_that_has_a_snapshot_is_refused),
+        cmocka_unit_test(a_missing_snapshot_is_rejected),
+        cmocka_unit_test(a_directory_without_identity_that_has_a_snapshot_is_rejected),
         cmocka_unit_test(a_pair_that_the_node_cannot_take_ends_the_start),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

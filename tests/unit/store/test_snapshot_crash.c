@@ -31,7 +31,7 @@ static struct slice file_at(struct store_pos last)
         assert_int_equal(snapshot_writer_step(&w, &whole, NULL), ERR_OK);
     }
     snapshot_writer_close(&w);
-    snapshot_new_name(last, name);
+    snapshot_temp_name(last, name);
     struct slice file = rig_read_file(&r, name);
     sim_fs_free(scratch);
     state_snapshot_release(state, root);
@@ -55,7 +55,7 @@ struct life {
     struct store_receive chunk;
     struct store_install install;
     bool receiving, installing;
-    uint64_t saves, installs, chunks_refused; /* that came to their end */
+    uint64_t saves, installs, chunks_rejected; /* that came to their end */
 };
 
 static void life_saved(struct store_save *save)
@@ -96,7 +96,7 @@ static void start_save(struct life *l)
     l->saving = (struct saving){.state = l->state, .root = state_snapshot_take(l->state)};
     l->saving.save = (struct store_save){
         .last = {.index = index, .term = m->now.terms[index - 1]},
-        .about = bytes_of("x", 1),
+        .meta = bytes_of("x", 1),
         .root = l->saving.root,
         .done = life_saved,
         .ctx = &l->saving,
@@ -155,7 +155,7 @@ static void life_received(struct store_receive *chunk)
     slice_close(&chunk->bytes);
     if (chunk->err != ERR_OK || chunk->end) {
         bool whole = chunk->err == ERR_OK;
-        l->chunks_refused += !whole;
+        l->chunks_rejected += !whole;
         end_receive(l);
         if (whole) {
             install(l);
@@ -428,7 +428,7 @@ static void no_space_at_any_operation_is_survived(void **unused)
         enum err err = rig_open(&l.r);
         if (err != ERR_OK) {
             assert_int_equal(err, ERR_NO_SPACE);
-            assert_true(l.r.why.text[0] != 0);
+            assert_true(l.r.errmsg.text[0] != 0);
             rig_must_open(&l.r);
         }
         load(&l, STEPS);

@@ -102,7 +102,7 @@ static void a_transfer_goes_on_after_power_was_lost_at_any_chunk(void **unused)
     state_free(state);
 }
 
-static void what_is_damaged_comes_in_again(void **unused)
+static void what_is_corrupt_comes_in_again(void **unused)
 {
     (void)unused;
     struct state *state = some_state();
@@ -274,7 +274,7 @@ int main(void)
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(a_transfer_goes_on_after_a_restart_at_any_chunk),
         cmocka_unit_test(a_transfer_goes_on_after_power_was_lost_at_any_chunk),
-        cmocka_unit_test(what_is_damaged_comes_in_again),
+        cmocka_unit_test(what_is_corrupt_comes_in_again),
         cmocka_unit_test(one_that_was_whole_comes_to_its_end_again),
         cmocka_unit_test(what_a_failed_sync_left_is_not_trusted),
         cmocka_unit_test(what_the_log_holds_by_now_is_not_kept),

@@ -113,7 +113,7 @@ static void a_save_without_space_leaves_the_old_one_and_can_be_tried_again(void 
     for (uint64_t room = 0; room < bytes; room += 50000) {
         sim_fs_set_capacity(r.sim, used + room);
         assert_int_equal(rig_save(&r, state, at_20), ERR_NO_SPACE);
-        assert_non_null(strstr(r.why.text, "no space left for a snapshot"));
+        assert_non_null(strstr(r.errmsg.text, "no space left for a snapshot"));
         assert_int_equal(sim_fs_used_bytes(r.sim), used);
         assert_true(pos_is(store_snapshot(r.store)->last, 10, 2));
         assert_true(store_accepts_entries(r.store));

@@ -96,11 +96,11 @@ static void what_gathers_is_written_when_that_is_over(void **state)
     struct rig *r = *state;
     rig_must_open(r);
     rig_run(r);
-    store_gather(r->store, true);
+    store_cork(r->store, true);
     rig_write(r, 1, 1, 1, 1, 50);
     rig_write(r, 2, 2, 1, 1, 50);
     assert_false(rig_step(r));
-    store_gather(r->store, false);
+    store_cork(r->store, false);
     assert_true(rig_step(r));
     assert_int_equal(r->durable_seq, 2);
     assert_int_equal(r->reports, 1);
@@ -232,7 +232,7 @@ static struct store_read read_now(struct rig *r, uint64_t lo, uint64_t hi, size_
     return read;
 }
 
-static void entries_are_read_again_in_pieces(void **state)
+static void entries_are_read_again_in_chunks(void **state)
 {
     struct rig *r = *state;
     rig_must_open(r);
@@ -341,7 +341,7 @@ static void compaction_of_everything_and_truncation_to_the_base_recover(void **s
 
 /* ---- identity ------------------------------------------------------------------------------- */
 
-static void a_directory_of_another_cluster_or_node_is_refused(void **state)
+static void a_directory_of_another_cluster_or_node_is_rejected(void **state)
 {
     struct rig *r = *state;
     rig_must_open(r);
@@ -349,13 +349,13 @@ static void a_directory_of_another_cluster_or_node_is_refused(void **state)
     const char *cluster = r->options.cluster_name;
     r->options.cluster_name = "test";
     assert_int_equal(rig_open(r), ERR_WRONG_CLUSTER);
-    assert_non_null(strstr(r->why.text, "\"prod\""));
-    assert_non_null(strstr(r->why.text, "\"test\""));
+    assert_non_null(strstr(r->errmsg.text, "\"prod\""));
+    assert_non_null(strstr(r->errmsg.text, "\"test\""));
     r->options.cluster_name = cluster;
     r->options.node_name = "n2";
     assert_int_equal(rig_open(r), ERR_WRONG_NODE);
-    assert_non_null(strstr(r->why.text, "\"n1\""));
-    assert_non_null(strstr(r->why.text, "\"n2\""));
+    assert_non_null(strstr(r->errmsg.text, "\"n1\""));
+    assert_non_null(strstr(r->errmsg.text, "\"n2\""));
     r->options.node_name = NULL; /* whosever it is */
     rig_must_open(r);
 }
@@ -372,25 +372,25 @@ static void a_directory_keeps_the_ids_that_it_was_made_with(void **state)
     assert_int_equal(store_identity(r->store)->node_id, 7);
     assert_int_equal(store_identity(r->store)->cluster_id, 0);
     struct store_identity joined = {.cluster_id = 0xc1, .cluster_name = "prod"};
-    struct bytes founding = bytes_of_string("n1 and others");
-    buffer_add_bytes(&joined.founding, founding);
-    assert_int_equal(store_join(r->store, &joined, &r->why), ERR_OK);
-    buffer_close(&joined.founding);
+    struct bytes bootstrap = bytes_of_string("n1 and others");
+    buffer_add_bytes(&joined.bootstrap, bootstrap);
+    assert_int_equal(store_join(r->store, &joined, &r->errmsg), ERR_OK);
+    buffer_close(&joined.bootstrap);
     reopen(r);
     assert_int_equal(store_identity(r->store)->node_id, 7);
     assert_int_equal(store_identity(r->store)->cluster_id, 0xc1);
-    assert_true(bytes_equal(buffer_bytes(&store_identity(r->store)->founding), founding));
+    assert_true(bytes_equal(buffer_bytes(&store_identity(r->store)->bootstrap), bootstrap));
 }
 
-static void a_directory_in_use_is_refused(void **state)
+static void a_directory_in_use_is_rejected(void **state)
 {
     struct rig *r = *state;
     rig_must_open(r);
     struct store *second = NULL;
     struct store_recovered recovered;
-    struct why why;
-    assert_int_equal(store_open(&r->options, &second, &recovered, &why), ERR_LOCKED);
-    assert_non_null(strstr(why.text, r->fs->v->path(r->fs->ctx)));
+    struct errmsg errmsg;
+    assert_int_equal(store_open(&r->options, &second, &recovered, &errmsg), ERR_LOCKED);
+    assert_non_null(strstr(errmsg.text, r->fs->v->path(r->fs->ctx)));
     assert_null(second);
     rig_drop(r);
     rig_must_open(r);
@@ -414,12 +414,12 @@ int main(void)
         BOTH(the_log_goes_on_over_many_segments),
         BOTH(how_long_the_log_is_does_not_depend_on_how_it_came_about),
         BOTH(an_entry_larger_than_a_segment_gets_a_segment_of_its_own),
-        BOTH(entries_are_read_again_in_pieces),
+        BOTH(entries_are_read_again_in_chunks),
         BOTH(a_read_gives_the_log_as_it_stood_when_it_ran),
         BOTH(compacted_segments_are_recycled_and_stale_records_do_not_read_as_new),
         BOTH(compaction_of_everything_and_truncation_to_the_base_recover),
-        BOTH(a_directory_of_another_cluster_or_node_is_refused),
-        BOTH(a_directory_in_use_is_refused),
+        BOTH(a_directory_of_another_cluster_or_node_is_rejected),
+        BOTH(a_directory_in_use_is_rejected),
         BOTH(a_directory_keeps_the_ids_that_it_was_made_with),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

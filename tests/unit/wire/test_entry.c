@@ -10,8 +10,8 @@ static struct entry sample(void)
     struct entry e = {.kind = ENTRY_COMMAND,
                       .machine = bytes_of_string("kv"),
                       .seq = 1234567,
-                      .offered_ms = 86400000,
-                      .elapsed_ms = 86400123,
+                      .first_sent_ms = 86400000,
+                      .cluster_time_ms = 86400123,
                       .wall_ms = 1700000000123,
                       .payload = bytes_of_string("a payload")};
     memset(e.session, 0xab, sizeof e.session);
@@ -38,11 +38,11 @@ static void an_entry_comes_back_as_it_was(void **state)
         assert_bytes(back.machine, e.machine);
         assert_memory_equal(back.session, e.session, sizeof e.session);
         assert_true(back.seq == e.seq);
-        assert_true(back.offered_ms == e.offered_ms);
-        assert_true(back.elapsed_ms == e.elapsed_ms);
+        assert_true(back.first_sent_ms == e.first_sent_ms);
+        assert_true(back.cluster_time_ms == e.cluster_time_ms);
         assert_true(back.wall_ms == e.wall_ms);
         assert_bytes(back.payload, e.payload);
-        assert_int_equal(entry_kind_of(buffer_bytes(&b)), kind);
+        assert_int_equal(entry_peek_kind(buffer_bytes(&b)), kind);
         buffer_close(&b);
     }
 }
@@ -87,13 +87,13 @@ static void each_kind_has_a_name_of_its_own(void **state)
 static void the_kind_of_other_bytes_is_none(void **state)
 {
     (void)state;
-    assert_int_equal(entry_kind_of(bytes_of("", 0)), ENTRY_KIND_COUNT);
-    assert_int_equal(entry_kind_of(bytes_of("\x98", 1)), ENTRY_KIND_COUNT);
-    assert_int_equal(entry_kind_of(bytes_of("\x97\x00", 2)), ENTRY_KIND_COUNT);
-    assert_int_equal(entry_kind_of(bytes_of("\x98\x08", 2)), ENTRY_KIND_COUNT);
+    assert_int_equal(entry_peek_kind(bytes_of("", 0)), ENTRY_KIND_COUNT);
+    assert_int_equal(entry_peek_kind(bytes_of("\x98", 1)), ENTRY_KIND_COUNT);
+    assert_int_equal(entry_peek_kind(bytes_of("\x97\x00", 2)), ENTRY_KIND_COUNT);
+    assert_int_equal(entry_peek_kind(bytes_of("\x98\x08", 2)), ENTRY_KIND_COUNT);
 }
 
-static void a_machine_name_or_session_of_another_size_is_refused(void **state)
+static void a_machine_name_or_session_of_another_size_is_rejected(void **state)
 {
     (void)state;
     char name[ENTRY_MACHINE_NAME_MAX + 2] = {0};
@@ -195,7 +195,7 @@ static void a_membership_comes_back_as_it_was(void **state)
     buffer_close(&b);
 }
 
-static void a_member_twice_or_without_name_is_refused(void **state)
+static void a_member_twice_or_without_name_is_rejected(void **state)
 {
     (void)state;
     struct buffer b = {0};
@@ -246,7 +246,7 @@ static void of_too_many_that_were_removed_the_oldest_is_forgotten(void **state)
     assert_int_equal(m.count, 0);
 }
 
-static void too_many_members_and_other_versions_are_refused(void **state)
+static void too_many_members_and_other_versions_are_rejected(void **state)
 {
     (void)state;
     struct buffer b = {0};
@@ -277,13 +277,13 @@ static void too_many_members_and_other_versions_are_refused(void **state)
     buffer_close(&b);
 }
 
-static void a_time_that_cannot_be_is_refused(void **state)
+static void a_time_that_cannot_be_is_rejected(void **state)
 {
     (void)state;
     const int64_t times[] = {-1, INT64_MIN, ENTRY_TIME_MS_MAX + 1, INT64_MAX};
     for (size_t i = 0; i < sizeof times / sizeof times[0]; i++) {
         struct entry wrong[] = {
-            {.offered_ms = times[i]}, {.elapsed_ms = times[i]}, {.wall_ms = times[i]}};
+            {.first_sent_ms = times[i]}, {.cluster_time_ms = times[i]}, {.wall_ms = times[i]}};
         for (size_t j = 0; j < 3; j++) {
             struct buffer body = {0};
             struct entry e;
@@ -297,17 +297,17 @@ static void a_time_that_cannot_be_is_refused(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_time_that_cannot_be_is_refused),
+        cmocka_unit_test(a_time_that_cannot_be_is_rejected),
         cmocka_unit_test(an_entry_comes_back_as_it_was),
         cmocka_unit_test(an_entry_without_session_is_small),
         cmocka_unit_test(only_a_whole_entry_is_one),
         cmocka_unit_test(each_kind_has_a_name_of_its_own),
         cmocka_unit_test(the_kind_of_other_bytes_is_none),
-        cmocka_unit_test(a_machine_name_or_session_of_another_size_is_refused),
+        cmocka_unit_test(a_machine_name_or_session_of_another_size_is_rejected),
         cmocka_unit_test(a_membership_comes_back_as_it_was),
-        cmocka_unit_test(a_member_twice_or_without_name_is_refused),
+        cmocka_unit_test(a_member_twice_or_without_name_is_rejected),
         cmocka_unit_test(of_too_many_that_were_removed_the_oldest_is_forgotten),
-        cmocka_unit_test(too_many_members_and_other_versions_are_refused),
+        cmocka_unit_test(too_many_members_and_other_versions_are_rejected),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

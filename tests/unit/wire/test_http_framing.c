@@ -10,15 +10,15 @@
 
 /* What is wrong, when it all comes in pieces of so many bytes; bad: how many are of the wrong line
  * and behind it; request: the same, of its request. */
-static const char *take(const char *text, size_t piece, size_t *bad, size_t *request)
+static const char *take(const char *text, size_t chunk, size_t *bad, size_t *request)
 {
     struct http_framing f = {0};
     const char *wrong = NULL;
     size_t size = strlen(text), at = 0;
     *bad = *request = 0;
-    for (; at < size && wrong == NULL; at += piece) {
-        size_t n = piece < size - at ? piece : size - at;
-        wrong = http_framing_take(&f, bytes_of(text + at, n), bad, request);
+    for (; at < size && wrong == NULL; at += chunk) {
+        size_t n = chunk < size - at ? chunk : size - at;
+        wrong = http_framing_feed(&f, bytes_of(text + at, n), bad, request);
         if (wrong != NULL) {
             *bad += size - at - n;
             *request += size - at - n;
@@ -31,16 +31,16 @@ static const char *take(const char *text, size_t piece, size_t *bad, size_t *req
     return wrong;
 }
 
-static void expect(const char *text, const char *words, const char *refused)
+static void expect(const char *text, const char *words, const char *rejected)
 {
-    for (size_t piece = 1; piece <= strlen(text); piece++) {
+    for (size_t chunk = 1; chunk <= strlen(text); chunk++) {
         size_t bad, request;
-        const char *wrong = take(text, piece, &bad, &request);
+        const char *wrong = take(text, chunk, &bad, &request);
         if ((wrong == NULL) != (words == NULL) || (words != NULL && strstr(wrong, words) == NULL)) {
-            fail_msg("\"%s\" in pieces of %zu: %s, not %s", text, piece, wrong, words);
+            fail_msg("\"%s\" in pieces of %zu: %s, not %s", text, chunk, wrong, words);
         }
         if (words != NULL) {
-            assert_string_equal(text + strlen(text) - bad, refused);
+            assert_string_equal(text + strlen(text) - bad, rejected);
             const char *first = strstr(text, PUT "Content-Length: 2\r\n\r\nab");
             assert_int_equal(request, first != NULL ? bad : strlen(text));
         }
@@ -69,7 +69,7 @@ static void requests_are_taken_one_after_the_other(void **ctx)
     }
 }
 
-static void what_has_two_readings_is_refused_from_its_line_on(void **ctx)
+static void what_has_two_readings_is_rejected_from_its_line_on(void **ctx)
 {
     (void)ctx;
     static const struct {
@@ -149,7 +149,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(requests_are_taken_one_after_the_other),
-        cmocka_unit_test(what_has_two_readings_is_refused_from_its_line_on),
+        cmocka_unit_test(what_has_two_readings_is_rejected_from_its_line_on),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

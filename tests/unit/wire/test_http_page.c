@@ -1,7 +1,7 @@
 /* Which requests are those of other web pages. */
 #include "check.h"
 
-#include "wire/http_page.h"
+#include "wire/http_origin.h"
 
 static struct bytes text(const char *value)
 {
@@ -10,7 +10,7 @@ static struct bytes text(const char *value)
 
 static bool is_foreign(const char *fetch_site, const char *origin)
 {
-    return http_page_is_foreign(&(struct http_page){
+    return http_is_cross_origin(&(struct http_origin_headers){
         .fetch_site = text(fetch_site), .origin = text(origin), .host = text("127.0.0.1:7129")});
 }
 
@@ -35,7 +35,7 @@ static void a_page_of_another_host_or_port_is_foreign(void **state)
 static void an_origin_without_a_host_to_compare_with_is_foreign(void **state)
 {
     (void)state;
-    assert_true(http_page_is_foreign(&(struct http_page){.origin = text("http://a")}));
+    assert_true(http_is_cross_origin(&(struct http_origin_headers){.origin = text("http://a")}));
 }
 
 static void what_the_browser_says_of_the_site_counts_more(void **state)

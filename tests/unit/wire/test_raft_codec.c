@@ -53,8 +53,11 @@ static struct raft_pos any_pos(struct rng *rng)
 
 static struct raft_message any_message(struct rng *rng, enum raft_message_type type)
 {
-    struct raft_message m = {
-        .type = type, .from = any(rng), .to = any(rng), .term = any(rng), .elapsed_us = any(rng)};
+    struct raft_message m = {.type = type,
+                             .from = any(rng),
+                             .to = any(rng),
+                             .term = any(rng),
+                             .cluster_time_us = any(rng)};
     switch (type) {
     case RAFT_MESSAGE_APPEND:
         m.append = (struct raft_append){.prev = any_pos(rng),
@@ -78,9 +81,9 @@ static struct raft_message any_message(struct rng *rng, enum raft_message_type t
                                     .transfer = rng_chance(rng, 0.5),
                                     .transfer_from = any(rng)};
         if (rng_chance(rng, 0.5)) {
-            m.vote.certificate.dead = 1 + any(rng) / 2;
-            memset(m.vote.certificate.revealed, 0x11, 16);
-            memset(m.vote.certificate.incarnation.hash, 0x22, 32);
+            m.vote.exit_proof.node_id = 1 + any(rng) / 2;
+            memset(m.vote.exit_proof.secret, 0x11, 16);
+            memset(m.vote.exit_proof.incarnation.hash, 0x22, 32);
         }
         break;
     case RAFT_MESSAGE_VOTE_REPLY:
@@ -145,7 +148,7 @@ static void every_message_comes_back_as_it_was(void **state)
         struct raft_message m = any_message(&rng, (enum raft_message_type)(i % RAFT_MESSAGE_COUNT));
         struct buffer b = {0};
         encode(&m, &b);
-        assert_int_equal(peer_frame_of(buffer_bytes(&b)), PEER_FRAME_RAFT);
+        assert_int_equal(peer_frame_classify(buffer_bytes(&b)), PEER_FRAME_RAFT);
         struct slice frame = slice_copy(buffer_bytes(&b));
         assert_int_equal(raft_message_decode(frame, &d), ERR_OK);
         slice_close(&frame);
@@ -156,7 +159,7 @@ static void every_message_comes_back_as_it_was(void **state)
         assert_int_equal(d.message.type, m.type);
         assert_true(d.message.from == m.from);
         assert_true(d.message.term == m.term);
-        assert_true(d.message.elapsed_us == m.elapsed_us);
+        assert_true(d.message.cluster_time_us == m.cluster_time_us);
         buffer_close(&again);
         buffer_close(&b);
     }
@@ -219,10 +222,10 @@ static void the_overhead_is_an_upper_bound(void **state)
                              .from = UINT64_MAX,
                              .to = UINT64_MAX,
                              .term = UINT64_MAX,
-                             .elapsed_us = UINT64_MAX};
+                             .cluster_time_us = UINT64_MAX};
     m.vote.last = (struct raft_pos){UINT64_MAX, UINT64_MAX};
     m.vote.transfer_from = UINT64_MAX;
-    m.vote.certificate.dead = UINT64_MAX;
+    m.vote.exit_proof.node_id = UINT64_MAX;
     struct buffer b = {0};
     encode(&m, &b);
     assert_true(b.size <= raft_message_overhead_bytes(&m));
@@ -239,7 +242,7 @@ static void write_append_head(struct buffer *b)
     }
 }
 
-static void hostile_appends_are_refused_without_taking_memory(void **state)
+static void hostile_appends_are_rejected_without_taking_memory(void **state)
 {
     (void)state;
     struct buffer b = {0};
@@ -282,15 +285,16 @@ static void hostile_appends_are_refused_without_taking_memory(void **state)
 }
 
 /* It would be ours too, and what the state remembers would expire. */
-static void an_entry_later_than_its_sender_knows_is_refused(void **state)
+static void an_entry_later_than_its_sender_knows_is_rejected(void **state)
 {
     (void)state;
-    const struct entry e = {.kind = ENTRY_NOOP, .elapsed_ms = 5};
+    const struct entry e = {.kind = ENTRY_NOOP, .cluster_time_ms = 5};
     struct buffer body = {0};
     entry_encode(&e, &body);
     const struct wire_entry sent = {.term = 1, .body = buffer_bytes(&body)};
     for (uint64_t elapsed_us = 4999; elapsed_us <= 5000; elapsed_us++) {
-        struct raft_message m = {.type = RAFT_MESSAGE_APPEND, .term = 1, .elapsed_us = elapsed_us};
+        struct raft_message m = {
+            .type = RAFT_MESSAGE_APPEND, .term = 1, .cluster_time_us = elapsed_us};
         m.append.count = 1;
         struct buffer b = {0};
         raft_message_encode(&m, &sent, (struct bytes){0}, &b);
@@ -303,12 +307,12 @@ static void an_entry_later_than_its_sender_knows_is_refused(void **state)
 static void frames_between_peers_are_told_apart(void **state)
 {
     (void)state;
-    assert_int_equal(peer_frame_of(bytes_of("\x94\x00", 2)), PEER_FRAME_RPC);
-    assert_int_equal(peer_frame_of(bytes_of("\x93\x02", 2)), PEER_FRAME_RPC);
-    assert_int_equal(peer_frame_of(bytes_of("\x93\x03", 2)), PEER_FRAME_UNKNOWN);
-    assert_int_equal(peer_frame_of(bytes_of("\x93\x17", 2)), PEER_FRAME_UNKNOWN);
-    assert_int_equal(peer_frame_of(bytes_of("G", 1)), PEER_FRAME_UNKNOWN);
-    assert_int_equal(peer_frame_of(bytes_of("GE", 2)), PEER_FRAME_UNKNOWN);
+    assert_int_equal(peer_frame_classify(bytes_of("\x94\x00", 2)), PEER_FRAME_RPC);
+    assert_int_equal(peer_frame_classify(bytes_of("\x93\x02", 2)), PEER_FRAME_RPC);
+    assert_int_equal(peer_frame_classify(bytes_of("\x93\x03", 2)), PEER_FRAME_UNKNOWN);
+    assert_int_equal(peer_frame_classify(bytes_of("\x93\x17", 2)), PEER_FRAME_UNKNOWN);
+    assert_int_equal(peer_frame_classify(bytes_of("G", 1)), PEER_FRAME_UNKNOWN);
+    assert_int_equal(peer_frame_classify(bytes_of("GE", 2)), PEER_FRAME_UNKNOWN);
 }
 
 int main(void)
@@ -318,8 +322,8 @@ int main(void)
         cmocka_unit_test(an_append_brings_bodies_metas_and_configurations),
         cmocka_unit_test(only_a_whole_message_is_one),
         cmocka_unit_test(the_overhead_is_an_upper_bound),
-        cmocka_unit_test(hostile_appends_are_refused_without_taking_memory),
-        cmocka_unit_test(an_entry_later_than_its_sender_knows_is_refused),
+        cmocka_unit_test(hostile_appends_are_rejected_without_taking_memory),
+        cmocka_unit_test(an_entry_later_than_its_sender_knows_is_rejected),
         cmocka_unit_test(frames_between_peers_are_told_apart),
     };
     return cmocka_run_group_tests(tests, build, drop);

@@ -163,7 +163,7 @@ static void random_bytes_are_judged_as_msgpack_c_judges_them(void **state)
     }
 }
 
-static void nesting_beyond_the_limit_is_refused(void **state)
+static void nesting_beyond_the_limit_is_rejected(void **state)
 {
     (void)state;
     struct buffer b = {0};
@@ -218,7 +218,7 @@ static void the_first_error_stays_and_nothing_is_read_after_it(void **state)
     buffer_close(&b);
 }
 
-static void numbers_out_of_range_are_refused(void **state)
+static void numbers_out_of_range_are_rejected(void **state)
 {
     (void)state;
     struct buffer b = {0};
@@ -247,7 +247,7 @@ static void a_small_number_in_a_long_form_is_that_number(void **state)
     assert_int_equal(reader_end(&r), ERR_OK);
 }
 
-static void text_with_a_zero_byte_or_too_long_is_refused(void **state)
+static void text_with_a_zero_byte_or_too_long_is_rejected(void **state)
 {
     (void)state;
     char out[4];
@@ -277,12 +277,12 @@ int main(void)
         cmocka_unit_test(strings_of_every_header_size_come_back),
         cmocka_unit_test(a_skip_ends_where_msgpack_c_ends),
         cmocka_unit_test(random_bytes_are_judged_as_msgpack_c_judges_them),
-        cmocka_unit_test(nesting_beyond_the_limit_is_refused),
+        cmocka_unit_test(nesting_beyond_the_limit_is_rejected),
         cmocka_unit_test(a_declared_count_is_never_more_than_the_bytes_left),
         cmocka_unit_test(the_first_error_stays_and_nothing_is_read_after_it),
-        cmocka_unit_test(numbers_out_of_range_are_refused),
+        cmocka_unit_test(numbers_out_of_range_are_rejected),
         cmocka_unit_test(a_small_number_in_a_long_form_is_that_number),
-        cmocka_unit_test(text_with_a_zero_byte_or_too_long_is_refused),
+        cmocka_unit_test(text_with_a_zero_byte_or_too_long_is_rejected),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -178,7 +178,7 @@ static void what_is_not_rpc_is_told_from_its_first_byte(void **state)
     assert_int_equal(scan(bytes_of("", 0), MAX_BYTES, DEPTH, &size), ERR_TRUNCATED);
 }
 
-static void a_message_that_must_become_too_large_is_refused_at_once(void **state)
+static void a_message_that_must_become_too_large_is_rejected_at_once(void **state)
 {
     (void)state;
     size_t size;
@@ -210,7 +210,7 @@ static void the_largest_message_allowed_passes(void **state)
     buffer_close(&b);
 }
 
-static void nesting_beyond_the_limit_is_refused(void **state)
+static void nesting_beyond_the_limit_is_rejected(void **state)
 {
     (void)state;
     struct buffer b = {0};
@@ -233,7 +233,7 @@ static void nesting_beyond_the_limit_is_refused(void **state)
     buffer_close(&b);
 }
 
-static void malformed_messages_are_refused(void **state)
+static void malformed_messages_are_rejected(void **state)
 {
     (void)state;
     static const struct {
@@ -263,10 +263,10 @@ int main(void)
         cmocka_unit_test(a_scan_finds_each_end_at_any_chopping),
         cmocka_unit_test(a_long_message_that_trickles_in_is_not_scanned_again_and_again),
         cmocka_unit_test(what_is_not_rpc_is_told_from_its_first_byte),
-        cmocka_unit_test(a_message_that_must_become_too_large_is_refused_at_once),
+        cmocka_unit_test(a_message_that_must_become_too_large_is_rejected_at_once),
         cmocka_unit_test(the_largest_message_allowed_passes),
-        cmocka_unit_test(nesting_beyond_the_limit_is_refused),
-        cmocka_unit_test(malformed_messages_are_refused),
+        cmocka_unit_test(nesting_beyond_the_limit_is_rejected),
+        cmocka_unit_test(malformed_messages_are_rejected),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,0 +1,275 @@
+/* Permission checks for kv commands and queries, which are defined in
+ * lua/moonkeeper/machines/kv.sm.lua. */
+#include <string.h>
+
+#include "auth/internal.h"
+#include "wire/reader.h"
+
+/* Arguments that affect authorization. */
+enum field { KEY, PREFIX, FROM, TO, NAME, FENCE, OP, OPS, OTHERWISE, COMPARE, FIELDS };
+/* All known argument names. Lease ownership is checked when the command is applied. */
+static const char *const fields[] = {
+    [KEY] = "key",
+    [PREFIX] = "prefix",
+    [FROM] = "from",
+    [TO] = "to",
+    [NAME] = "name",
+    [FENCE] = "fence",
+    [OP] = "op",
+    [OPS] = "ops",
+    [OTHERWISE] = "otherwise",
+    [COMPARE] = "compare",
+    "value",
+    "if_version",
+    "lease",
+    "keep_value",
+    "keep_lease",
+    "previous",
+    "after",
+    "limit",
+    "keys_only",
+    "count_only",
+    "token",
+    "version",
+    "created",
+    "changes",
+    "id",
+    "ttl_ms",
+    "keys",
+    "group",
+};
+enum { FIELDS_KNOWN = sizeof fields / sizeof *fields };
+
+struct arguments {
+    struct bytes at[FIELDS_KNOWN]; /* Encoded values; empty if absent. */
+};
+
+/* Bounds the time of one check. A value costs one unit each time it is scanned, which happens twice
+ * for every transaction that encloses it. */
+enum { WORK_MAX = 600000, WORK_PER_MAP = 200 };
+
+struct check {
+    const struct user *user;
+    struct errmsg *errmsg;
+    uint64_t *work; /* units spent so far */
+};
+
+static enum err deny(const struct check *c, const char *reason)
+{
+    return err_format(c->errmsg, ERR_DENIED, "%s; such requests require the \"admin\" permission",
+                      reason);
+}
+
+/* Errors: DENIED (an unknown or duplicate argument), TOO_LARGE (WORK_MAX is exceeded). */
+static enum err read_arguments(const struct check *c, struct bytes encoded, struct arguments *a)
+{
+    struct reader r = reader_of(encoded);
+    enum wire_type type = reader_peek(&r);
+    *a = (struct arguments){0};
+    *c->work += WORK_PER_MAP;
+    if (*c->work > WORK_MAX) {
+        return err_format(c->errmsg, ERR_TOO_LARGE,
+                          "cannot check permissions: the transaction is too complex. Split it.");
+    }
+    if (type == WIRE_NIL || type == WIRE_NONE || (type == WIRE_ARRAY && read_array(&r) == 0)) {
+        return ERR_OK; /* An empty Lua table is encoded as an array. */
+    }
+    uint32_t count = type == WIRE_MAP ? read_map(&r) : 0;
+    for (uint32_t i = 0; i < count; i++) {
+        struct bytes name = read_str_or_bin(&r, SIZE_MAX);
+        const uint8_t *value = r.at;
+        *c->work += read_skip(&r);
+        size_t field = 0;
+        while (field < FIELDS_KNOWN && !bytes_is(name, fields[field])) {
+            field++;
+        }
+        if (r.err != ERR_OK || field == FIELDS_KNOWN || a->at[field].size > 0) {
+            return deny(c, "unknown or duplicate argument");
+        }
+        a->at[field] = bytes_of(value, (size_t)(r.at - value));
+    }
+    return type == WIRE_MAP ? ERR_OK : deny(c, "the arguments are not a map");
+}
+
+/* As in Lua, nil counts as absent. */
+static bool is_present(struct bytes encoded)
+{
+    struct reader r = reader_of(encoded);
+    return encoded.size > 0 && reader_peek(&r) != WIRE_NIL;
+}
+
+/* Reads a string argument, which defaults to the empty string. */
+static enum err read_string(const struct check *c, struct bytes encoded, struct bytes *out)
+{
+    struct reader r = reader_of(encoded);
+    *out = bytes_of("", 0);
+    if (!is_present(encoded)) {
+        return ERR_OK;
+    }
+    *out = read_str_or_bin(&r, SIZE_MAX);
+    return r.err == ERR_OK ? ERR_OK : deny(c, "a key is not a string");
+}
+
+/* Returns the common prefix of all strings in [from, to). */
+static struct bytes common_prefix(struct bytes from, struct bytes to)
+{
+    size_t size = 0;
+    while (size < from.size && size < to.size && from.data[size] == to.data[size]) {
+        size++;
+    }
+    bool is_next = size < from.size && size + 1 == to.size && from.data[size] + 1 == to.data[size];
+    return bytes_of(from.data, size + is_next); /* ["a/", "a0") has the prefix "a/". */
+}
+
+static enum err check_range(const struct check *c, const struct arguments *a,
+                            const char *permission)
+{
+    struct bytes prefix, from, to;
+    enum err e = read_string(c, a->at[PREFIX], &prefix);
+    e = e != ERR_OK ? e : read_string(c, a->at[FROM], &from);
+    e = e != ERR_OK ? e : read_string(c, a->at[TO], &to);
+    if (e != ERR_OK) {
+        return e;
+    }
+    struct bytes all = prefix.size > 0 ? prefix : common_prefix(from, to);
+    bool has_protected =
+        strcmp(permission, "write") == 0 && prefix_has_protected_keys(c->user, all);
+    return user_require(c->user, has_protected ? "admin" : permission, all, c->errmsg);
+}
+
+/* Checks one key. field is KEY, or PREFIX for a key with a generated suffix. */
+static enum err check_key(const struct check *c, const struct arguments *a, enum field field,
+                          const char *permission)
+{
+    struct bytes key;
+    enum err e = read_string(c, a->at[field], &key);
+    return e != ERR_OK ? e : user_require(c->user, permission, key, c->errmsg);
+}
+
+/* Raising a fence locks out the lock holder, so it requires the lock permission. */
+static enum err check_fence(const struct check *c, struct bytes encoded)
+{
+    struct arguments fence;
+    struct bytes name;
+    enum err e = read_arguments(c, encoded, &fence);
+    e = e != ERR_OK ? e : read_string(c, fence.at[NAME], &name);
+    return e != ERR_OK ? e : user_require(c->user, "lock", name, c->errmsg);
+}
+
+/* ---- commands and queries ------------------------------------------------------------------- */
+
+static enum err check_operation(const struct check *c, struct bytes name, struct bytes encoded);
+
+/* Checks each element of a list. */
+static enum err check_all(const struct check *c, struct bytes list,
+                          enum err (*check_item)(const struct check *c, struct bytes encoded))
+{
+    struct reader r = reader_of(list);
+    if (!is_present(list)) {
+        return ERR_OK;
+    }
+    if (reader_peek(&r) != WIRE_ARRAY) {
+        return deny(c, "a transaction clause is not a list");
+    }
+    uint32_t count = read_array(&r);
+    enum err e = ERR_OK;
+    for (uint32_t i = 0; i < count && e == ERR_OK; i++) {
+        e = check_item(c, read_raw(&r));
+    }
+    return e;
+}
+
+static enum err check_comparison(const struct check *c, struct bytes encoded)
+{
+    struct arguments a;
+    enum err e = read_arguments(c, encoded, &a);
+    if (e != ERR_OK) {
+        return e;
+    }
+    return is_present(a.at[KEY]) ? check_key(c, &a, KEY, "read") : check_range(c, &a, "read");
+}
+
+static enum err check_nested_operation(const struct check *c, struct bytes encoded)
+{
+    struct arguments a;
+    struct bytes name;
+    enum err e = read_arguments(c, encoded, &a);
+    e = e != ERR_OK ? e : read_string(c, a.at[OP], &name);
+    return e != ERR_OK ? e : check_operation(c, name, encoded);
+}
+
+static enum err check_transaction(const struct check *c, const struct arguments *a)
+{
+    enum err e = check_all(c, a->at[COMPARE], check_comparison);
+    e = e != ERR_OK ? e : check_all(c, a->at[OPS], check_nested_operation);
+    return e != ERR_OK ? e : check_all(c, a->at[OTHERWISE], check_nested_operation);
+}
+
+/* Any user with write access may use leases. The state machine checks their ownership. */
+static enum err check_lease(const struct check *c)
+{
+    bool writes = user_has_any_scope(c->user, "write") || user_has_any_scope(c->user, "lock") ||
+                  user_has_any_scope(c->user, "programs");
+    return writes ? ERR_OK : user_require(c->user, "write", (struct bytes){0}, c->errmsg);
+}
+
+static enum err check_operation(const struct check *c, struct bytes name, struct bytes encoded)
+{
+    static const struct {
+        const char *name;
+        enum {
+            SCOPE_KEY,
+            SCOPE_NEW_KEY,
+            SCOPE_RANGE,
+            SCOPE_FENCE,
+            SCOPE_LEASE,
+            SCOPE_TRANSACTION
+        } scope;
+        const char *permission;
+    } operations[] = {
+        {"set", SCOPE_KEY, "write"},          {"create", SCOPE_NEW_KEY, "write"},
+        {"delete", SCOPE_KEY, "write"},       {"delete_range", SCOPE_RANGE, "write"},
+        {"get", SCOPE_KEY, "read"},           {"list", SCOPE_RANGE, "read"},
+        {"fence", SCOPE_FENCE, "lock"},       {"lease_grant", SCOPE_LEASE, "write"},
+        {"lease_keep", SCOPE_LEASE, "write"}, {"lease_revoke", SCOPE_LEASE, "write"},
+        {"lease", SCOPE_LEASE, "write"},      {"leases", SCOPE_RANGE, "read"},
+        {"txn", SCOPE_TRANSACTION, NULL},
+    };
+    size_t i = 0, count = sizeof operations / sizeof *operations;
+    while (i < count && !bytes_is(name, operations[i].name)) {
+        i++;
+    }
+    if (i == count) {
+        return deny(c, "no permission rule exists for this kv command");
+    }
+    struct arguments a;
+    enum err e = read_arguments(c, encoded, &a);
+    if (e == ERR_OK && is_present(a.at[FENCE])) {
+        e = check_fence(c, a.at[FENCE]);
+    }
+    if (e != ERR_OK) {
+        return e;
+    }
+    switch (operations[i].scope) {
+    case SCOPE_KEY:
+        return check_key(c, &a, KEY, operations[i].permission);
+    case SCOPE_NEW_KEY:
+        return check_key(c, &a, PREFIX, operations[i].permission);
+    case SCOPE_RANGE:
+        return check_range(c, &a, operations[i].permission);
+    case SCOPE_FENCE:
+        return check_fence(c, encoded);
+    case SCOPE_LEASE:
+        return check_lease(c);
+    case SCOPE_TRANSACTION:
+        return check_transaction(c, &a);
+    }
+    return deny(c, "unknown command");
+}
+
+enum err kv_authorize(const struct user *u, const struct machine_request *q, struct errmsg *errmsg)
+{
+    uint64_t work = 0;
+    return check_operation(&(struct check){.user = u, .errmsg = errmsg, .work = &work}, q->name,
+                           q->args);
+}

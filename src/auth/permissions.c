@@ -1,0 +1,283 @@
+#include "auth/permissions.h"
+
+#include <stdio.h>
+#include <string.h>
+
+#include "auth/internal.h"
+#include "base/nearest.h"
+#include "wire/reader.h"
+
+const struct permission_info permission_table[] = {
+    {"admin", "", "full access, including members, users, state machines, snapshots and scripts"},
+    {"backup", "", "snapshot and read the entire state; moonkeeper backup also needs observe"},
+    {"observe", "", "view status, members, events, hooks and metrics"},
+    {"lead", "", "transfer leadership and run leader-only commands (moonkeeper lead)"},
+    {"programs", "",
+     "read and write the keys that control bundled scripts: tasks*, cron/, worker/, notify/, "
+     "backup/ and their custom prefixes"},
+    {"read", "PREFIX", "read kv keys with this prefix; \"\" matches all keys"},
+    {"write", "PREFIX", "read and write them; keys of bundled scripts and locks are read-only"},
+    {"lock", "NAME", "acquire the locks NAME and NAME/..., and raise their fences"},
+    {"command", "MACHINE", "run commands and queries on a state machine other than kv"},
+    {"query", "MACHINE", "run queries on a state machine other than kv"},
+    {"route", "PATH", "access script HTTP routes with this path prefix"},
+    {0},
+};
+
+/* ["admin"] */
+static const char owner_permissions[] = "\x91\xa5"
+                                        "admin";
+static const char anonymous_permissions[] = "\x96\xa7observe\xa4lead\xa5write\xa4lock\xa7"
+                                            "command\xa5route";
+const struct user user_owner = {.is_owner = true,
+                                .permissions = {.data = (const uint8_t *)owner_permissions,
+                                                .size = sizeof owner_permissions - 1}};
+const struct user user_anonymous = {.permissions = {.data = (const uint8_t *)anonymous_permissions,
+                                                    .size = sizeof anonymous_permissions - 1}};
+const struct user user_unauthenticated = {0};
+
+#define LOCKS "lock/"
+
+/* ---- Parsing --------------------------------------------------------------------------------- */
+
+struct permission {
+    struct bytes word, argument;
+};
+
+static struct permission parse_permission(struct bytes text)
+{
+    const uint8_t *space = text.size > 0 ? memchr(text.data, ' ', text.size) : NULL;
+    if (space == NULL) {
+        return (struct permission){.word = text};
+    }
+    size_t size = (size_t)(space - text.data);
+    return (struct permission){.word = bytes_of(text.data, size),
+                               .argument = bytes_of(space + 1, text.size - size - 1)};
+}
+
+static bool has_prefix(struct bytes text, struct bytes prefix)
+{
+    return prefix.size == 0 ||
+           (text.size >= prefix.size && memcmp(text.data, prefix.data, prefix.size) == 0);
+}
+
+static bool starts_with(struct bytes text, const char *prefix)
+{
+    return has_prefix(text, bytes_of_string(prefix));
+}
+
+enum err permission_validate(const char *permission, struct errmsg *errmsg)
+{
+    const char *names[32];
+    char word[64];
+    size_t count = 0;
+    struct permission granted = parse_permission(bytes_of_string(permission));
+    for (const struct permission_info *r = permission_table; r->name != NULL; r++) {
+        names[count++] = r->name;
+        if (bytes_is(granted.word, r->name)) {
+            return *r->argument != 0 || granted.argument.data == NULL
+                       ? ERR_OK
+                       : err_format(errmsg, ERR_INVALID, "permission %s takes no argument",
+                                    r->name);
+        }
+    }
+    snprintf(word, sizeof word, "%.*s", (int)granted.word.size, (const char *)granted.word.data);
+    const char *nearest = nearest_name(word, names, count);
+    return err_format(errmsg, ERR_INVALID, "unknown permission \"%s\"%s%s", word,
+                      nearest != NULL ? "; did you mean " : "", nearest != NULL ? nearest : "");
+}
+
+/* ---- Matching -------------------------------------------------------------------------------- */
+
+/* Returns true if text starts with "NAME/". An empty name matches everything. */
+static bool is_descendant(struct bytes text, struct bytes name)
+{
+    return name.size == 0 ||
+           (text.size > name.size && has_prefix(text, name) && text.data[name.size] == '/');
+}
+
+/* Returns true if matches(text, prefix) holds for any prefix that requires "programs". The default
+ * prefixes are always protected, so records cannot be planted before a script is enabled. */
+static bool match_protected(const struct user *u, struct bytes text,
+                            bool (*matches)(struct bytes text, struct bytes prefix))
+{
+    static const char *const defaults[] = {"tasks", "cron/", "worker/", "notify/", "backup/"};
+    for (size_t i = 0; i < sizeof defaults / sizeof *defaults; i++) {
+        if (matches(text, bytes_of_string(defaults[i]))) {
+            return true;
+        }
+    }
+    struct reader r = reader_of(u->protected_prefixes);
+    uint32_t count = u->protected_prefixes.size > 0 ? read_array(&r) : 0;
+    for (uint32_t i = 0; i < count; i++) {
+        if (matches(text, read_str_or_bin(&r, SIZE_MAX))) {
+            return true;
+        }
+    }
+    return false;
+}
+
+static bool is_protected(const struct user *u, struct bytes key)
+{
+    return match_protected(u, key, has_prefix);
+}
+
+static bool is_proper_prefix(struct bytes start, struct bytes whole)
+{
+    return start.size < whole.size && has_prefix(whole, start);
+}
+
+static bool covers_key(const struct user *u, const struct permission *granted, bool writes,
+                       struct bytes key)
+{
+    if (bytes_is(granted->word, "programs")) {
+        return is_protected(u, key);
+    }
+    if (bytes_is(granted->word, "lock")) { /* Lock tickets are lock/NAME/<index>. */
+        return starts_with(key, LOCKS) &&
+               is_descendant(bytes_of(key.data + strlen(LOCKS), key.size - strlen(LOCKS)),
+                             granted->argument);
+    }
+    if (writes && (is_protected(u, key) || starts_with(key, LOCKS))) {
+        return false;
+    }
+    return (bytes_is(granted->word, "write") || (!writes && bytes_is(granted->word, "read"))) &&
+           has_prefix(key, granted->argument);
+}
+
+bool prefix_has_protected_keys(const struct user *u, struct bytes prefix)
+{
+    return match_protected(u, prefix, is_proper_prefix) ||
+           has_prefix(bytes_of_string(LOCKS), prefix);
+}
+
+static bool is_admin_machine(struct bytes machine)
+{
+    return bytes_is(machine, AUTH_USERS_MACHINE) || bytes_is(machine, PERMISSIONS_QUOTA_MACHINE);
+}
+
+static bool covers_machine(const struct permission *granted, const char *word, struct bytes machine)
+{
+    return (bytes_is(granted->word, "command") || bytes_is(granted->word, word)) &&
+           !is_admin_machine(machine) &&
+           (granted->argument.size == 0 || bytes_equal(granted->argument, machine));
+}
+
+static bool covers(const struct user *u, const struct permission *granted, const char *word,
+                   struct bytes argument)
+{
+    if (bytes_is(granted->word, "admin") || strcmp(word, "any") == 0) {
+        return true;
+    }
+    if (strcmp(word, "read") == 0 || strcmp(word, "write") == 0) {
+        return covers_key(u, granted, strcmp(word, "write") == 0, argument);
+    }
+    if (strcmp(word, "command") == 0 || strcmp(word, "query") == 0) {
+        return covers_machine(granted, word, argument);
+    }
+    if (!bytes_is(granted->word, word)) {
+        return false;
+    }
+    return strcmp(word, "lock") == 0 ? bytes_equal(argument, granted->argument) ||
+                                           is_descendant(argument, granted->argument)
+                                     : has_prefix(argument, granted->argument);
+}
+
+bool user_has_permission(const struct user *u, const char *word, struct bytes argument)
+{
+    if (u->is_owner) {
+        return true;
+    }
+    struct reader r = reader_of(u->permissions);
+    uint32_t count = u->permissions.size > 0 ? read_array(&r) : 0;
+    for (uint32_t i = 0; i < count; i++) {
+        struct permission granted = parse_permission(read_str_or_bin(&r, SIZE_MAX));
+        if (r.err == ERR_OK && covers(u, &granted, word, argument)) {
+            return true;
+        }
+    }
+    return false;
+}
+
+bool user_has_any_scope(const struct user *u, const char *word)
+{
+    struct reader r = reader_of(u->permissions);
+    uint32_t count = u->permissions.size > 0 ? read_array(&r) : 0;
+    bool found = false;
+    for (uint32_t i = 0; i < count; i++) {
+        struct permission granted = parse_permission(read_str_or_bin(&r, SIZE_MAX));
+        found = found || bytes_is(granted.word, word) || bytes_is(granted.word, "admin");
+    }
+    return found;
+}
+
+bool user_is_read_only(const struct user *u)
+{
+    return !u->is_owner && !user_has_any_scope(u, "write") && !user_has_any_scope(u, "lock") &&
+           !user_has_any_scope(u, "command") && !user_has_any_scope(u, "programs");
+}
+
+/* ---- Error reporting ------------------------------------------------------------------------- */
+
+/* Returns the permission to name in an error. Lock tickets, task keys and the user list require a
+ * different permission than the one requested. */
+static struct permission required_permission(const struct user *u, const char *word,
+                                             struct bytes argument)
+{
+    if (strcmp(word, "write") == 0 && starts_with(argument, LOCKS)) {
+        struct bytes lock = bytes_of(argument.data + strlen(LOCKS), argument.size - strlen(LOCKS));
+        const uint8_t *slash = lock.size > 0 ? memrchr(lock.data, '/', lock.size) : NULL;
+        lock.size = slash != NULL ? (size_t)(slash - lock.data) : lock.size;
+        return (struct permission){.word = bytes_of_string("lock"), .argument = lock};
+    }
+    if (strcmp(word, "write") == 0 && is_protected(u, argument)) {
+        return (struct permission){.word = bytes_of_string("programs")};
+    }
+    if (strcmp(word, "admin") == 0 || is_admin_machine(argument)) {
+        return (struct permission){.word = bytes_of_string("admin")};
+    }
+    return (struct permission){.word = bytes_of_string(word), .argument = argument};
+}
+
+enum err user_require(const struct user *u, const char *word, struct bytes argument,
+                      struct errmsg *errmsg)
+{
+    enum { SHOWN_MAX = 200 };
+    if (user_has_permission(u, word, argument)) {
+        return ERR_OK;
+    }
+    if (u->permissions.size == 0) {
+        return err_format(
+            errmsg, ERR_DENIED,
+            "authentication required; create a token with moonkeeper users add on the node's host");
+    }
+    struct permission missing = required_permission(u, word, argument);
+    size_t size = missing.argument.size < SHOWN_MAX ? missing.argument.size : SHOWN_MAX;
+    return err_format(errmsg, ERR_DENIED, "%s%.*s%s needs the permission \"%.*s%s%.*s\"",
+                      u->name.size > 0 ? "user \"" : "this request", (int)u->name.size,
+                      (const char *)u->name.data, u->name.size > 0 ? "\"" : "",
+                      (int)missing.word.size, (const char *)missing.word.data, size > 0 ? " " : "",
+                      (int)size, (const char *)missing.argument.data);
+}
+
+enum err user_require_permission(const struct user *u, const char *permission,
+                                 struct errmsg *errmsg)
+{
+    char word[16];
+    struct permission wanted = parse_permission(bytes_of_string(permission));
+    snprintf(word, sizeof word, "%.*s", (int)wanted.word.size, (const char *)wanted.word.data);
+    return user_require(u, word, wanted.argument, errmsg);
+}
+
+enum err user_authorize(const struct user *u, const struct machine_request *q,
+                        struct errmsg *errmsg)
+{
+    if (user_has_permission(u, "admin", (struct bytes){0})) {
+        return ERR_OK;
+    }
+    enum err e = user_require(u, "any", (struct bytes){0}, errmsg);
+    return e != ERR_OK ? e
+           : bytes_is(q->machine, "kv")
+               ? kv_authorize(u, q, errmsg)
+               : user_require(u, q->is_query ? "query" : "command", q->machine, errmsg);
+}

@@ -1,0 +1,66 @@
+/* Authorization. A user has a list of permissions, each a name with an optional scope, such as
+ * "write deploy/". A permission without a scope applies everywhere. Unknown permissions grant
+ * nothing. */
+#ifndef MK_AUTH_PERMISSIONS_H
+#define MK_AUTH_PERMISSIONS_H
+
+#include <stdbool.h>
+
+#include "base/bytes.h"
+#include "base/err.h"
+
+#define AUTH_USERS_MACHINE "mk.users" /* Accessible only with "admin". */
+#define PERMISSIONS_QUOTA_MACHINE \
+    "mk.quota" /* built into the node; also restricted to administrators */
+
+/* Terminated by a row with a NULL name. */
+extern const struct permission_info {
+    const char *name;
+    const char *argument; /* "": none */
+    const char *help;
+} permission_table[];
+
+struct user {
+    struct bytes name;        /* Empty for anonymous users. */
+    struct bytes permissions; /* MessagePack array of strings. */
+    struct bytes token;       /* Token hash or member key hash; may be empty. */
+    bool is_owner;            /* The node's owner bypasses all checks. */
+    /* Key prefixes that require "programs" in addition to the built-in ones. A MessagePack array of
+     * strings, or empty. */
+    struct bytes protected_prefixes;
+};
+
+/* Owner of the node or its host. */
+extern const struct user user_owner;
+/* Anonymous user when tokens are not required. Lacks admin, backup and programs. */
+extern const struct user user_anonymous;
+/* Unauthenticated user when tokens are required. Has no permissions. */
+extern const struct user user_unauthenticated;
+
+/* Validates a permission string. Errors: INVALID. */
+enum err permission_validate(const char *permission, struct errmsg *errmsg);
+
+/* Returns true if the user has the permission. argument may be a key or path prefix. */
+bool user_has_permission(const struct user *u, const char *word, struct bytes argument);
+/* Returns true if none of the user's permissions allows a change to replicated state. */
+bool user_is_read_only(const struct user *u);
+/* Requires a permission. Errors: DENIED, with the missing permission in errmsg. */
+enum err user_require(const struct user *u, const char *word, struct bytes argument,
+                      struct errmsg *errmsg);
+
+/* Like user_require(), but takes a permission string such as "write a/". */
+enum err user_require_permission(const struct user *u, const char *permission,
+                                 struct errmsg *errmsg);
+
+/* State machine request to authorize. */
+struct machine_request {
+    struct bytes machine, name;
+    struct bytes args; /* MessagePack */
+    bool is_query;
+};
+/* Of kv, each key, range and fence is looked at, also in nested transactions. What is not
+ * understood is refused. Errors: DENIED, TOO_LARGE. */
+enum err user_authorize(const struct user *u, const struct machine_request *q,
+                        struct errmsg *errmsg);
+
+#endif

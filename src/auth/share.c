@@ -1,0 +1,71 @@
+#include "auth/share.h"
+
+#include <stdlib.h>
+#include <uthash.h>
+#include <xxhash.h>
+
+#include "base/alloc.h"
+#include "base/assert.h"
+
+enum { RESERVE_DIVISOR = 8 };
+
+struct share {
+    share_id user;
+    struct share_pool *pool;
+    uint64_t used;
+    UT_hash_handle hh;
+};
+
+share_id share_id_of(const struct user *user)
+{
+    if (user == NULL || user->is_owner) {
+        return SHARE_EXEMPT;
+    }
+    if (user->name.size == 0) {
+        return user_has_permission(user, "any", (struct bytes){0}) ? SHARE_EXEMPT
+                                                                   : SHARE_UNAUTHENTICATED;
+    }
+    if (user_has_permission(user, "admin", (struct bytes){0})) {
+        return SHARE_EXEMPT;
+    }
+    return XXH3_64bits(user->name.data, user->name.size) | UINT64_C(1) << 63;
+}
+
+bool share_acquire(struct share_pool *pool, share_id user, uint64_t amount, struct share_claim *out)
+{
+    ASSERT(out->share == NULL);
+    if (user == SHARE_EXEMPT || amount == 0) {
+        return true;
+    }
+    struct share *share;
+    HASH_FIND_BYHASHVALUE(hh, pool->shares, &user, sizeof user, (unsigned)user, share);
+    if (pool->used + amount > pool->capacity - pool->capacity / RESERVE_DIVISOR ||
+        (share != NULL && share->used >= pool->capacity - pool->used)) {
+        return false;
+    }
+    if (share == NULL) {
+        share = NEW(struct share);
+        share->user = user;
+        share->pool = pool;
+        HASH_ADD_BYHASHVALUE(hh, pool->shares, user, sizeof user, (unsigned)user, share);
+    }
+    share->used += amount;
+    pool->used += amount;
+    *out = (struct share_claim){.share = share, .amount = amount};
+    return true;
+}
+
+void share_release(struct share_claim *claim)
+{
+    struct share *share = claim->share;
+    if (share == NULL) {
+        return;
+    }
+    share->used -= claim->amount;
+    share->pool->used -= claim->amount;
+    if (share->used == 0) {
+        HASH_DEL(share->pool->shares, share);
+        free(share);
+    }
+    *claim = (struct share_claim){0};
+}

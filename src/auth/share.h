@@ -1,0 +1,49 @@
+/* Divides a node-local resource, such as connections or pending requests, among users.
+ *
+ * A user may acquire more only while holding less than what remains free. One user alone therefore
+ * gets half of the capacity, the next one a quarter, and so on. The last eighth is reserved for
+ * callers that are exempt from these limits. All unauthenticated clients count as one user.
+ *
+ * Exempt callers are not counted; the owner of the resource enforces its overall limit. */
+#ifndef MK_PERMISSIONS_SHARE_H
+#define MK_PERMISSIONS_SHARE_H
+
+#include <stdbool.h>
+#include <stdint.h>
+
+#include "auth/permissions.h"
+
+/* Identifies a user by a hash of its name. */
+typedef uint64_t share_id;
+enum {
+    SHARE_EXEMPT = 0, /* administrators, scripts, peers, and clients that need no token */
+    SHARE_UNAUTHENTICATED = 1,
+};
+
+/* user is NULL for scripts and peers. */
+share_id share_id_of(const struct user *user);
+
+/* Initialize by setting capacity. A pool must outlive its claims and owns no memory without any. */
+struct share_pool {
+    uint64_t capacity; /* in any unit */
+    uint64_t used;
+    struct share *shares; /* hash table of the users that hold a claim */
+};
+
+/* An amount held by one user. A zeroed claim is empty. */
+struct share_claim {
+    struct share *share;
+    uint64_t amount;
+};
+
+/* Fills the empty claim *out. Returns false and leaves it empty if the user is at its limit. */
+bool share_acquire(struct share_pool *pool, share_id user, uint64_t amount,
+                   struct share_claim *out);
+/* Empties the claim. Accepts an empty one. */
+void share_release(struct share_claim *claim);
+
+/* Message for ERR_BUSY. resources is a string literal. */
+#define SHARE_EXCEEDED(resources) \
+    "cannot accept the request: the per-user limit on " resources " is reached. Retry later."
+
+#endif

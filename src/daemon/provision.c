@@ -1,0 +1,490 @@
+#include "daemon/provision.h"
+
+#include <stdio.h>
+#include <string.h>
+#include <unistd.h>
+
+#include "auth/token.h"
+#include "daemon/addresses.h"
+#include "daemon/keys.h"
+#include "guardian/notify.h"
+#include "net/rpc_client.h"
+#include "node/node.h"
+#include "os/disk_thread.h"
+#include "os/loop.h"
+#include "os/posix_fs.h"
+#include "os/system_entropy.h"
+#include "store/identity.h"
+#include "store/small_file.h"
+#include "wire/view.h"
+#include "wire/writer.h"
+
+static const char join_file[] =
+    "join"; /* token on the first line, optional node name on the second */
+
+enum { REQUEST_TIMEOUT_US = 5000000, RETRY_DELAY_US = 1000000, LOG_INTERVAL_US = 10000000 };
+
+/* ---- standalone store access ----------------------------------------------------------------- */
+
+struct directory {
+    struct posix_fs *fs;
+    struct disk_thread *disk;
+    struct store *store;
+    struct store_recovered recovered;
+};
+
+static void ignore_wake(void *ctx)
+{
+    (void)ctx;
+}
+
+static void ignore_durable(void *ctx, uint64_t write_seq, struct store_pos last)
+{
+    (void)ctx, (void)write_seq, (void)last;
+}
+
+static void ignore_failed(void *ctx, enum err err, const struct errmsg *errmsg)
+{
+    (void)ctx, (void)err, (void)errmsg;
+}
+
+static void close_directory(struct directory *d)
+{
+    disk_thread_stop(d->disk);
+    store_close(d->store);
+    posix_fs_close(d->fs);
+    *d = (struct directory){.fs = NULL};
+}
+
+/* Opens the store. identity initializes a new directory; its names may be "". */
+static enum err open_directory(const char *path, const struct store_identity *identity,
+                               struct directory *out, struct errmsg *errmsg)
+{
+    *out = (struct directory){.fs = NULL};
+    enum err e = posix_fs_open(path, &out->fs, errmsg);
+    e = e != ERR_OK ? e : disk_thread_start(ignore_wake, NULL, &out->disk);
+    if (e == ERR_OK) {
+        const struct store_options options = {
+            .fs = posix_fs_port(out->fs),
+            .disk = disk_thread_port(out->disk),
+            .entropy = system_entropy(),
+            .cluster_name = identity->cluster_name[0] != 0 ? identity->cluster_name : NULL,
+            .node_name = identity->node_name[0] != 0 ? identity->node_name : NULL,
+            .node_id = identity->node_id,
+            .cluster_id = identity->cluster_id,
+            .bootstrap = buffer_bytes(&identity->bootstrap),
+            .durable = ignore_durable,
+            .failed = ignore_failed,
+        };
+        e = store_open(&options, &out->store, &out->recovered, errmsg);
+    }
+    if (e != ERR_OK) {
+        close_directory(out);
+    }
+    return e;
+}
+
+static bool has_file(const struct fs_port *fs, const char *name)
+{
+    struct buffer text = {0};
+    enum err e = small_file_read(fs, name, &text, NULL);
+    buffer_close(&text);
+    return e != ERR_NOT_FOUND;
+}
+
+enum err provision_read_names(const char *data_dir, struct provision_names *out,
+                              struct errmsg *errmsg)
+{
+    *out = (struct provision_names){.joining = false};
+    struct posix_fs *fs;
+    struct store_identity identity = {0};
+    if (posix_fs_open_existing(data_dir, &fs, NULL) != ERR_OK) {
+        return ERR_OK; /* The error is reported when the store is opened. */
+    }
+    enum err e = identity_read(posix_fs_port(fs), &identity, errmsg);
+    if (e == ERR_OK && identity.cluster_id != 0) {
+        memcpy(out->cluster, identity.cluster_name, sizeof out->cluster);
+        memcpy(out->node, identity.node_name, sizeof out->node);
+    } else if (e == ERR_OK || e == ERR_NOT_FOUND) {
+        out->joining = has_file(posix_fs_port(fs), join_file);
+        e = ERR_OK;
+    }
+    identity_close(&identity);
+    posix_fs_close(fs);
+    return e;
+}
+
+static void on_wal_entry(void *found, const char *name)
+{
+    const char *end = strrchr(name, '.');
+    *(bool *)found |= end != NULL && strcmp(end, ".log") == 0;
+}
+
+/* Returns ERR_EXISTS if the directory already holds node data. */
+static enum err check_new(const char *path, struct errmsg *errmsg)
+{
+    struct posix_fs *fs;
+    if (posix_fs_open_existing(path, &fs, NULL) != ERR_OK) {
+        return ERR_OK;
+    }
+    struct store_identity identity;
+    enum err e = identity_read(posix_fs_port(fs), &identity, NULL);
+    bool used = e != ERR_NOT_FOUND && (e != ERR_OK || identity.cluster_id != 0);
+    bool has_log = false;
+    (void)posix_fs_port(fs)->v->list(posix_fs_port(fs)->ctx, "wal", on_wal_entry, &has_log);
+    identity_close(&identity);
+    posix_fs_close(fs);
+    if (e == ERR_NOT_FOUND && has_log) {
+        return err_format(errmsg, ERR_EXISTS,
+                          "%s contains a log but no identity file: restore that file, or empty the "
+                          "directory if the data is not needed",
+                          path);
+    }
+    return used
+               ? err_format(
+                     errmsg, ERR_EXISTS,
+                     "%s has the data of a node already: start that (moonkeeper start; "
+                     "moonkeeper invite then prints a token for others); if nobody needs it, "
+                     "remove the directory, or choose another with "
+                     "--data-dir. To update an outdated member list, use moonkeeper join --refresh",
+                     path)
+               : ERR_OK;
+}
+
+/* ---- a new cluster -------------------------------------------------------------------------- */
+
+static void build_initial_identity(const struct config *c,
+                                   const struct membership_invitation *invitation,
+                                   const struct daemon_keys *keys, struct store_identity *out)
+{
+    struct membership first = {.count = 1};
+    struct membership_member *self = &first.at[0];
+    *out = (struct store_identity){.node_id = entropy_u64(system_entropy()) | 1,
+                                   .cluster_id = entropy_u64(system_entropy()) | 1};
+    snprintf(out->cluster_name, sizeof out->cluster_name, "%s", c->cluster);
+    snprintf(out->node_name, sizeof out->node_name, "%s", c->id);
+    *self = (struct membership_member){.id = out->node_id, .voter = true};
+    snprintf(self->name, sizeof self->name, "%s", c->id);
+    snprintf(self->address, sizeof self->address, "%s", c->address);
+    if (keys->key != NULL) {
+        memcpy(self->key, tls_key_hash(keys->key), sizeof self->key);
+    }
+    if (invitation != NULL) {
+        first.invited[first.invited_count++] = *invitation;
+        /* This host has seen the token, so removing it must revoke the token. */
+        memcpy(self->token, invitation->token, sizeof self->token);
+    }
+    membership_encode(&first, &out->bootstrap);
+}
+
+/* Must run before the store is opened, because both take the directory lock. */
+static enum err open_keys(const struct config *c, const struct log *log, struct daemon_keys *out,
+                          struct errmsg *errmsg)
+{
+    struct addresses addresses;
+    struct posix_fs *fs;
+    enum err e = addresses_from_config(c, &addresses, errmsg);
+    e = e != ERR_OK ? e : posix_fs_open(c->data_dir, &fs, errmsg);
+    if (e == ERR_OK) {
+        const struct daemon_keys_options options = {
+            .config = c, .addresses = &addresses, .fs = posix_fs_port(fs), .log = log};
+        e = daemon_keys_open(&options, out, errmsg);
+        posix_fs_close(fs);
+    }
+    return e;
+}
+
+enum err provision_cluster(const struct config *c, const struct membership_invitation *invitation,
+                           struct buffer *keys, struct errmsg *errmsg)
+{
+    struct daemon_keys own = {.key = NULL};
+    struct directory d;
+    enum err e = check_new(c->data_dir, errmsg);
+    e = e != ERR_OK ? e : open_keys(c, NULL, &own, errmsg);
+    if (e == ERR_OK) {
+        struct store_identity identity;
+        build_initial_identity(c, invitation, &own, &identity);
+        e = open_directory(c->data_dir, &identity, &d, errmsg);
+        identity_close(&identity);
+    }
+    if (e == ERR_OK) {
+        close_directory(&d);
+        char hash[TLS_HASH_TEXT_MAX];
+        buffer_add_format(keys, "%s",
+                          own.key != NULL ? tls_hash_text(tls_key_hash(own.key), hash) : "");
+    }
+    daemon_keys_close(&own);
+    return e;
+}
+
+/* ---- joining a cluster ----------------------------------------------------------------------- */
+
+enum err provision_prepare_join(const char *data_dir, const char *token, const char *name,
+                                struct errmsg *errmsg)
+{
+    struct posix_fs *fs;
+    enum err e = check_new(data_dir, errmsg);
+    e = e != ERR_OK ? e : posix_fs_open(data_dir, &fs, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    struct buffer text = {0};
+    buffer_add_format(&text, "%s\n%s\n", token, name != NULL ? name : "");
+    e = small_file_replace(posix_fs_port(fs), join_file, &text, errmsg);
+    explicit_bzero(text.data, text.size);
+    buffer_close(&text);
+    posix_fs_close(fs);
+    return e;
+}
+
+struct join_request {
+    const struct config *config;
+    struct tls_hashes trusted;
+    struct bytes token, name;
+    uint64_t node_id;
+    const uint8_t *key; /* hash; NULL: none */
+    bool refresh;
+};
+
+static void write_params(const struct join_request *j, struct buffer *out)
+{
+    write_array(out, 6);
+    write_str(out, j->token);
+    write_u64(out, j->node_id);
+    if (j->refresh) {
+        write_nil(out);
+    } else {
+        write_text(out, j->config->address);
+    }
+    if (j->key != NULL) {
+        write_bin(out, bytes_of(j->key, TLS_HASH_BYTES));
+    } else {
+        write_nil(out);
+    }
+    if (j->name.size > 0) {
+        write_str(out, j->name);
+    } else {
+        write_nil(out);
+    }
+    write_u64(out, REQUEST_TIMEOUT_US / 1000);
+}
+
+static enum err request_join(const struct join_request *j, const struct address *address,
+                             struct buffer *result, struct errmsg *errmsg)
+{
+    struct rpc_client *client;
+    struct rpc_outcome outcome;
+    struct buffer params = {0};
+    enum err e = rpc_client_open(address, (struct rpc_client_keys){.trusted = &j->trusted},
+                                 REQUEST_TIMEOUT_US, &client, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    write_params(j, &params);
+    e = rpc_client_call(client, "members_join", buffer_bytes(&params), 2 * REQUEST_TIMEOUT_US,
+                        &outcome, errmsg);
+    if (e == ERR_OK) {
+        buffer_add_bytes(result, outcome.result);
+    }
+    explicit_bzero(params.data, params.size);
+    buffer_close(&params);
+    rpc_client_close(client);
+    return e;
+}
+
+/* Returns true if retrying cannot help. */
+static bool is_permanent_error(enum err e)
+{
+    return e == ERR_DENIED || e == ERR_CONFLICT || e == ERR_NOT_FOUND || e == ERR_INVALID ||
+           e == ERR_VERSION;
+}
+
+/* Tries each node in the token once, until success or a permanent error. */
+static enum err try_each_node(const struct join_request *j, struct buffer *result,
+                              struct errmsg *errmsg)
+{
+    struct bytes nodes = token_nodes(j->token);
+    enum err e = ERR_UNREACHABLE;
+    if (nodes.size == 0) {
+        return err_format(errmsg, ERR_INVALID, "the token contains no node addresses");
+    }
+    while (nodes.size > 0 && e != ERR_OK && !is_permanent_error(e)) {
+        const uint8_t *comma = memchr(nodes.data, ',', nodes.size);
+        size_t size = comma != NULL ? (size_t)(comma - nodes.data) : nodes.size;
+        char text[ADDRESS_TEXT_MAX];
+        struct address address;
+        snprintf(text, sizeof text, "%.*s", (int)size, (const char *)nodes.data);
+        e = address_parse(text, DEFAULT_CLIENT_PORT, &address, errmsg);
+        e = e != ERR_OK ? e : request_join(j, &address, result, errmsg);
+        nodes = comma != NULL ? bytes_of(comma + 1, nodes.size - size - 1) : (struct bytes){0};
+    }
+    return e;
+}
+
+static enum err retry_join(const struct join_request *j, const struct log *log,
+                           struct buffer *result, struct errmsg *errmsg)
+{
+    struct clock_port clock = loop_clock();
+    uint64_t logged_us = 0;
+    enum err e;
+    while ((e = try_each_node(j, result, errmsg)) != ERR_OK && !is_permanent_error(e)) {
+        uint64_t now_us = clock_now_us(&clock);
+        if (logged_us == 0) {
+            notify_systemd("READY=1"); /* Do not block system boot while other nodes are down. */
+        }
+        if (logged_us == 0 || now_us - logged_us >= LOG_INTERVAL_US) {
+            logged_us = now_us;
+            log_warn(log, "cannot join the cluster yet; retrying",
+                     log_text("reason", errmsg->text));
+        }
+        usleep(RETRY_DELAY_US);
+    }
+    return e;
+}
+
+static enum err store_join_reply(struct directory *d, struct bytes reply, struct errmsg *errmsg)
+{
+    struct store_identity joined = {0};
+    view_text(reply, "cluster", joined.cluster_name, sizeof joined.cluster_name);
+    view_text(reply, "name", joined.node_name, sizeof joined.node_name);
+    enum err e = node_decode_join_data(view_get(reply, "founding"), &joined);
+    e = e == ERR_OK ? store_join(d->store, &joined, errmsg)
+                    : err_format(errmsg, e, "malformed join reply from the cluster");
+    identity_close(&joined);
+    return e;
+}
+
+static enum err trust_token_keys(struct join_request *j, struct errmsg *errmsg)
+{
+    struct buffer hashes = {0};
+    buffer_add_bytes(&hashes, token_keys(j->token));
+    enum err e =
+        hashes.size == 0 ? ERR_OK : tls_hashes_add(&j->trusted, buffer_text(&hashes), errmsg);
+    buffer_close(&hashes);
+    return e;
+}
+
+/* key is this node's key, or NULL. */
+static enum err join(const struct config *c, struct directory *d, const struct tls_key *key,
+                     const struct log *log, struct buffer *text, struct errmsg *errmsg)
+{
+    struct buffer result = {0};
+    const char *token = buffer_text(text), *name = strchr(token, '\n');
+    struct join_request j = {.config = c,
+                             .node_id = store_identity(d->store)->node_id,
+                             .key = key != NULL ? tls_key_hash(key) : NULL};
+    if (name == NULL) {
+        return err_format(errmsg, ERR_CORRUPT, "%s/%s is corrupt: run moonkeeper join again",
+                          c->data_dir, join_file);
+    }
+    j.token = bytes_of(token, (size_t)(name - token));
+    j.name = bytes_of(name + 1, strcspn(name + 1, "\n"));
+    enum err e = trust_token_keys(&j, errmsg);
+    e = e != ERR_OK ? e : retry_join(&j, log, &result, errmsg);
+    e = e != ERR_OK ? e : store_join_reply(d, buffer_bytes(&result), errmsg);
+    buffer_close(&result);
+    tls_hashes_close(&j.trusted);
+    return e;
+}
+
+enum err provision_join(const struct config *c, const struct log *log, struct errmsg *errmsg)
+{
+    struct directory d;
+    struct buffer text = {0};
+    struct daemon_keys keys = {.key = NULL};
+    const struct store_identity unnamed = {.node_id = entropy_u64(system_entropy()) | 1};
+    enum err e = open_keys(c, log, &keys, errmsg);
+    e = e != ERR_OK ? e : open_directory(c->data_dir, &unnamed, &d, errmsg);
+    if (e != ERR_OK) {
+        daemon_keys_close(&keys);
+        return e;
+    }
+    const struct fs_port *fs = posix_fs_port(d.fs);
+    e = small_file_read(fs, join_file, &text, errmsg);
+    e = e != ERR_OK ? e : join(c, &d, keys.key, log, &text, errmsg);
+    if (e == ERR_OK) { /* The token is no longer needed. */
+        fs->v->remove(fs->ctx, join_file);
+        log_info(log, "joined", log_text("cluster", store_identity(d.store)->cluster_name),
+                 log_text("as", store_identity(d.store)->node_name));
+    }
+    if (text.size > 0) {
+        explicit_bzero(text.data, text.size);
+    }
+    buffer_close(&text);
+    close_directory(&d);
+    daemon_keys_close(&keys);
+    return e;
+}
+
+/* ---- refreshing an outdated member list ----------------------------------------------------- */
+
+static enum err fetch_roster(struct join_request *j, struct store_identity *identity,
+                             struct errmsg *errmsg)
+{
+    struct buffer result = {0};
+    struct join_data data = {0};
+    enum err e = trust_token_keys(j, errmsg);
+    e = e != ERR_OK ? e : try_each_node(j, &result, errmsg);
+    if (e == ERR_OK &&
+        join_data_decode(view_get(buffer_bytes(&result), "founding"), &data) != ERR_OK) {
+        e = err_format(errmsg, ERR_INVALID, "cannot refresh the member list: malformed response");
+    } else if (e == ERR_OK && data.cluster_id != identity->cluster_id) {
+        e = err_format(errmsg, ERR_WRONG_CLUSTER,
+                       "cannot refresh the member list: the token is for another cluster");
+    } else if (e == ERR_OK) {
+        buffer_clear(&identity->roster);
+        buffer_add_bytes(&identity->roster, data.roster);
+    }
+    buffer_close(&result);
+    tls_hashes_close(&j->trusted);
+    return e;
+}
+
+/* The caller holds the lock on the data directory. */
+static enum err refresh_identity(const struct config *c, const struct fs_port *fs,
+                                 const char *token, struct errmsg *errmsg)
+{
+    struct store_identity identity;
+    struct daemon_keys keys = {.key = NULL};
+    enum err e = identity_read(fs, &identity, errmsg);
+    if (e == ERR_NOT_FOUND || (e == ERR_OK && identity.cluster_id == 0)) {
+        e = err_format(errmsg, ERR_NOT_FOUND,
+                       "cannot refresh %s: it is not a member's data directory. Omit --refresh",
+                       c->data_dir);
+    }
+    e = e != ERR_OK ? e : open_keys(c, NULL, &keys, errmsg);
+    struct join_request j = {.config = c,
+                             .token = bytes_of_string(token),
+                             .node_id = identity.node_id,
+                             .key = keys.key != NULL ? tls_key_hash(keys.key) : NULL,
+                             .refresh = true};
+    e = e != ERR_OK ? e : fetch_roster(&j, &identity, errmsg);
+    e = e != ERR_OK ? e : identity_write(fs, &identity, errmsg);
+    daemon_keys_close(&keys);
+    identity_close(&identity);
+    return e;
+}
+
+enum err first_refresh(const struct config *c, const char *token, struct errmsg *errmsg)
+{
+    struct posix_fs *directory;
+    enum err e = posix_fs_open_existing(c->data_dir, &directory, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    const struct fs_port *fs = posix_fs_port(directory);
+    struct fs_file *lock;
+    e = fs->v->open(fs->ctx, "lock", FS_WRITE | FS_CREATE, &lock);
+    if (e == ERR_OK) {
+        e = fs->v->lock(lock);
+        e = e == ERR_OK
+                ? refresh_identity(c, fs, token, errmsg)
+                : err_format(errmsg, e, "cannot refresh %s: it is in use. Stop the node first",
+                             c->data_dir);
+        fs->v->close(lock);
+    } else {
+        err_format(errmsg, e, "cannot lock %s: %s", c->data_dir, err_message(e));
+    }
+    posix_fs_close(directory);
+    return e;
+}

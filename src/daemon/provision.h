@@ -1,0 +1,45 @@
+/* Provisions a data directory for the first node of a cluster or for a joining node.
+ *
+ * The "identity" file is written last, so an interrupted attempt has no effect. All functions
+ * block. */
+#ifndef MK_DAEMON_PROVISION_H
+#define MK_DAEMON_PROVISION_H
+
+#include <stdbool.h>
+
+#include "base/err.h"
+#include "base/log.h"
+#include "node/config.h"
+#include "store/store.h"
+
+/* Names stored in a data directory; "" if unknown. */
+struct provision_names {
+    char cluster[STORE_NAME_BYTES], node[STORE_NAME_BYTES];
+    bool joining; /* has a token and will join at startup */
+};
+/* Reads the names. A missing directory is not an error. Errors: CORRUPT, VERSION, IO. */
+enum err provision_read_names(const char *data_dir, struct provision_names *out,
+                              struct errmsg *errmsg);
+
+/* Creates the data directory of a single-node cluster with an optional invitation. Appends the
+ * node's key hash, if any, to keys. Errors: EXISTS if already initialized; IO, NO_SPACE,
+ * INVALID. */
+enum err provision_cluster(const struct config *config,
+                           const struct membership_invitation *invitation, struct buffer *keys,
+                           struct errmsg *errmsg);
+
+/* Stores a join token from `moonkeeper invite` in a new data directory. If name is NULL, the
+ * cluster assigns one. Errors: as provision_cluster(). */
+enum err provision_prepare_join(const char *data_dir, const char *token, const char *name,
+                                struct errmsg *errmsg);
+
+/* Joins the cluster through the nodes listed in the token, retrying transient errors indefinitely.
+ * Errors: DENIED, CONFLICT, NOT_FOUND, INVALID, VERSION, IO. */
+enum err provision_join(const struct config *config, const struct log *log, struct errmsg *errmsg);
+
+/* Uses an invitation to fetch and persist the current members and keys for a stopped member. Tries
+ * each node in the token once. Errors: LOCKED (the node is running), NOT_FOUND (not a member),
+ * WRONG_CLUSTER, UNREACHABLE, and those of provision_join(). */
+enum err first_refresh(const struct config *config, const char *token, struct errmsg *errmsg);
+
+#endif

@@ -1,0 +1,115 @@
+#include "guardian/crashes.h"
+
+#include <inttypes.h>
+#include <limits.h>
+#include <stdio.h>
+#include <string.h>
+#include <unistd.h>
+
+#include "os/proc.h"
+
+uint64_t crashes_work_cpu_us(const struct guardian_page *page, pid_t node)
+{
+    uint64_t work = atomic_load(&page->work), start_us = atomic_load(&page->work_start_cpu_us);
+    if (work == GUARDIAN_WORK_NONE) {
+        return 0;
+    }
+    uint64_t used_us = process_main_thread_cpu_us(node);
+    bool same =
+        atomic_load(&page->work) == work && atomic_load(&page->work_start_cpu_us) == start_us;
+    return same && used_us > start_us ? used_us - start_us : 0;
+}
+
+const char *crashes_work_name(uint64_t work)
+{
+    return guardian_work_is_entry(work) ? "entry" : work == GUARDIAN_WORK_WAKE ? "wake" : "query";
+}
+
+uint64_t crashes_current_entry(const struct guardian_page *page)
+{
+    uint64_t work = atomic_load(&page->work);
+    return guardian_work_is_entry(work) ? work : 0;
+}
+
+bool crashes_caused_by_work(const struct guardian_page *page, const siginfo_t *info, bool killed)
+{
+    if (atomic_load(&page->work) == GUARDIAN_WORK_NONE) {
+        return false;
+    }
+    if (killed || info->si_code == CLD_EXITED) {
+        return true;
+    }
+    switch (info->si_status) {
+    case SIGSEGV:
+    case SIGBUS:
+    case SIGILL:
+    case SIGFPE:
+    case SIGABRT:
+    case SIGTRAP:
+    case SIGSYS:
+        return true;
+    case SIGKILL:
+        return crashes_work_cpu_us(page, info->si_pid) >= CRASHES_OOM_CPU_US;
+    default:
+        return false;
+    }
+}
+
+/* ---- the file -------------------------------------------------------------------------------- */
+
+static void format_path(const char *data_dir, char out[PATH_MAX])
+{
+    snprintf(out, PATH_MAX, "%s/" CRASHES_FILE, data_dir);
+}
+
+/* Replaces the file atomically. It is not synced, because it only needs to survive process
+ * crashes. */
+static bool write_file(const struct guardian_crashes *crashes, const char *data_dir)
+{
+    char path[PATH_MAX], new_path[PATH_MAX + 4];
+    if (data_dir == NULL) {
+        return true;
+    }
+    format_path(data_dir, path);
+    snprintf(new_path, sizeof new_path, "%s.new", path);
+    FILE *f = fopen(new_path, "we");
+    if (f == NULL) {
+        return false;
+    }
+    int wrote = fprintf(f, MK_VERSION " %" PRIu64 " %" PRIu32 "\n", crashes->entry, crashes->times);
+    return fclose(f) == 0 && wrote > 0 && rename(new_path, path) == 0;
+}
+
+void crashes_load(struct guardian_page *page, const char *data_dir)
+{
+    char path[PATH_MAX], version[32];
+    format_path(data_dir != NULL ? data_dir : "", path);
+    FILE *f = data_dir != NULL ? fopen(path, "re") : NULL;
+    if (f == NULL) {
+        return;
+    }
+    struct guardian_crashes read = {0};
+    if (fscanf(f, "%31s %" SCNu64 " %" SCNu32, version, &read.entry, &read.times) == 3 &&
+        strcmp(version, MK_VERSION) == 0 && guardian_work_is_entry(read.entry)) {
+        page->crashes = read;
+    }
+    fclose(f);
+}
+
+void crashes_record(struct guardian_page *page, const char *data_dir, const struct log *log)
+{
+    uint64_t work = atomic_load(&page->work);
+    guardian_record_crash(&page->crashes, work);
+    if (!guardian_work_is_entry(work)) {
+        log_error(log, "node crashed while running a state machine",
+                  log_text("at", crashes_work_name(work)));
+        return;
+    }
+    log_error(log, "node crashed while applying a log entry", log_u64("entry", work),
+              log_u64("times", page->crashes.times));
+    if (!write_file(&page->crashes, data_dir)) {
+        log_warn(log,
+                 "cannot save the crash count; the entry will be retried if the guardian restarts",
+                 log_text("directory", data_dir));
+    }
+}

@@ -1,0 +1,23 @@
+/* The memory holder is an idle process that shares the node's address space.
+ *
+ * The kernel frees a process's memory before reporting its exit, which would delay failover by at
+ * least 40 ms per gigabyte. While the holder keeps the address space alive, the node's exit is
+ * reported immediately. The guardian then kills the holder. The holder has no file descriptors or
+ * children, so only the next node process has to wait for it. */
+#ifndef MK_GUARDIAN_MEMORY_HOLDER_H
+#define MK_GUARDIAN_MEMORY_HOLDER_H
+
+#include <sys/types.h>
+
+/* ThreadSanitizer would confuse the holder with the node's main thread. */
+#if defined(__has_feature)
+#if __has_feature(thread_sanitizer)
+#define MEMORY_HOLDER_DISABLED
+#endif
+#endif
+
+/* Starts the holder as a child of the guardian. Call it from the node before creating threads.
+ * *holder is set before the holder runs, or is 0 on failure, which only slows failover. */
+void memory_holder_start(pid_t guardian, pid_t *holder);
+
+#endif

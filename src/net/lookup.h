@@ -1,0 +1,23 @@
+/* Resolves host names in child processes, for callers that can neither block nor use threads
+ * (otherwise see resolver.h).
+ *
+ * A child exits on completion, with its parent, or after LOOKUP_TIMEOUT_S. The caller must reap
+ * it. */
+#ifndef MK_NET_LOOKUP_H
+#define MK_NET_LOOKUP_H
+
+#include "net/address.h"
+
+enum { LOOKUP_TIMEOUT_S = 10 };
+
+/* As address_resolve(). */
+typedef enum err lookup_fn(const struct address *a, struct address_list *out,
+                           struct errmsg *errmsg);
+
+/* Starts a lookup. Returns a descriptor that becomes readable on completion and that the caller may
+ * close at any time, or -1 with errno set. */
+int lookup_start(const struct address *a, lookup_fn *resolve);
+/* Reads the result. Errors: those of resolve; UNREACHABLE if the child exited without a result. */
+enum err lookup_result(int fd, struct address_list *out, struct errmsg *errmsg);
+
+#endif

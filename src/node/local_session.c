@@ -1,0 +1,73 @@
+/* Manages the session used for this process's proposals (sessions.h). The session is created for
+ * the first command, opened by a preceding entry, and replaced after a long idle period. */
+#include <string.h>
+
+#include "node/node_internal.h"
+#include "wire/writer.h"
+
+static void create_session(struct node *n)
+{
+    int64_t cluster_time_ms = node_cluster_time_ms(n);
+    struct proposals *p = &n->proposals;
+    entropy_fill(n->ports.entropy, p->session, sizeof p->session);
+    p->session[0] |= 1; /* never all zero */
+    p->opened_ms = cluster_time_ms > 0 ? cluster_time_ms : 1;
+    p->used_us = node_now(n);
+    p->next_seq = 1;
+    p->ring_low = 1;
+    p->open = false;
+    p->opening_sent = false;
+}
+
+void local_session_ensure(struct node *n)
+{
+    struct proposals *p = &n->proposals;
+    uint64_t now_us = node_now(n);
+    /* Upper bound on the cluster time that has passed. */
+    uint64_t idle_ms = (now_us - p->used_us) / 1000;
+    bool stale = idle_ms > (uint64_t)n->sessions.ttl_ms / 4;
+    if (p->opened_ms == 0 || (stale && p->ring_low == p->next_seq)) {
+        create_session(n);
+    }
+    p->used_us = now_us;
+}
+
+void local_session_replace(struct node *n)
+{
+    struct proposals *p = &n->proposals;
+    log_info(n->ports.log, "session expired; opening a new session");
+    TAILQ_CONCAT(&p->sent, &p->queued, link);
+    TAILQ_CONCAT(&p->queued, &p->sent, link);
+    if (p->ring != NULL) {
+        memset(p->ring, 0, p->ring_capacity * sizeof *p->ring);
+    }
+    create_session(n);
+    struct pending *x;
+    TAILQ_FOREACH (x, &p->queued, link) {
+        x->sent = false;
+        if (!x->keyed) {
+            x->sends = 0;
+            pending_assign_seq(p, x);
+        }
+    }
+    node_request_round(n);
+}
+
+bool local_session_needs_opening(const struct node *n)
+{
+    const struct proposals *p = &n->proposals;
+    return p->opened_ms != 0 && !p->open && !p->opening_sent;
+}
+
+void local_session_encode_opening(struct node *n, const struct entry *times, struct buffer *out)
+{
+    struct proposals *p = &n->proposals;
+    struct buffer payload = {0};
+    write_i64(&payload, p->opened_ms);
+    struct entry e = *times;
+    e.kind = ENTRY_SESSION;
+    e.payload = buffer_bytes(&payload);
+    memcpy(e.session, p->session, sizeof e.session);
+    entry_encode(&e, out);
+    buffer_close(&payload);
+}

@@ -1,0 +1,404 @@
+/* Encodes and sends Raft messages. Entry bodies come from the log cache. For a lagging follower
+ * they are read from disk, and its appends are queued in order. */
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/alloc.h"
+#include "base/assert.h"
+#include "node/node_internal.h"
+
+enum {
+    HELD_MAX = 64,            /* Queued appends per peer; the core retransmits any excess. */
+    READ_BYTES_MAX = 1 << 20, /* Per disk read. */
+};
+
+void peers_init(struct peers *s)
+{
+    *s = (struct peers){0};
+}
+
+static void drop_first_held(struct peer_link *o)
+{
+    struct held_append *held = STAILQ_FIRST(&o->held);
+    STAILQ_REMOVE_HEAD(&o->held, link);
+    o->held_count--;
+    free(held);
+}
+
+static void drop_held(struct peer_link *o)
+{
+    while (!STAILQ_EMPTY(&o->held)) {
+        drop_first_held(o);
+    }
+}
+
+static void free_link(struct peer_link *o)
+{
+    drop_held(o);
+    slice_close(&o->stream.chunk.bytes);
+    store_read_close(&o->read);
+    free(o);
+}
+
+void peers_close(struct node *n)
+{
+    struct peers *s = &n->peers;
+    for (uint32_t i = 0; i < s->links_count; i++) {
+        free_link(s->links[i]);
+    }
+    free(s->entries);
+    free(s->writes);
+    slice_close(&s->last_frame);
+    *s = (struct peers){0};
+}
+
+struct peer_link *peers_find(struct node *n, raft_id id)
+{
+    for (uint32_t i = 0; i < n->peers.links_count; i++) {
+        if (n->peers.links[i]->id == id) {
+            return n->peers.links[i];
+        }
+    }
+    return NULL;
+}
+
+static void ensure_link(struct node *n, raft_id id)
+{
+    if (peers_find(n, id) == NULL && n->peers.links_count < PEER_LINKS_MAX) {
+        struct peer_link *o = NEW(struct peer_link);
+        o->id = id;
+        STAILQ_INIT(&o->held);
+        n->peers.links[n->peers.links_count++] = o;
+    }
+}
+
+/* Set of peers to connect to. An ID of 0 is resolved by the handshake. */
+struct peer_set {
+    struct transport_peer peers[PEER_LINKS_MAX];
+    uint32_t count;
+};
+
+static bool peer_set_contains(const struct peer_set *r, raft_id id)
+{
+    uint32_t i = 0;
+    while (i < r->count && r->peers[i].id != id) {
+        i++;
+    }
+    return i < r->count;
+}
+
+static void peer_set_add(const struct node *n, struct peer_set *r, raft_id id, const char *name,
+                         const char *address)
+{
+    /* A member with this node's address is the member that it replaced. */
+    bool is_own = id == n->id || (address[0] != 0 && strcmp(address, n->peer_address) == 0);
+    if (!is_own && r->count < PEER_LINKS_MAX && (id == 0 || !peer_set_contains(r, id))) {
+        r->peers[r->count++] = (struct transport_peer){.id = id, .name = name, .address = address};
+    }
+}
+
+/* Adds the nodes whose IDs are not known yet: initial members and invited nodes. */
+static void add_unidentified_peers(const struct node *n, struct peer_set *r)
+{
+    for (uint32_t i = 0; i < n->bootstrap.initial.count; i++) {
+        if (bootstrap_needs_member(n, i)) {
+            peer_set_add(n, r, 0, n->bootstrap.initial.at[i].name,
+                         n->bootstrap.initial.at[i].address);
+        }
+    }
+    const struct membership *members = members_current(n);
+    for (uint32_t i = 0; i < members->invited_count; i++) {
+        if (!membership_has_token(&members->invited[i])) {
+            peer_set_add(n, r, 0, members->invited[i].name, members->invited[i].address);
+        }
+    }
+}
+
+/* Call with the newest membership first: the first address added for a member is used. */
+static void reach_members(struct node *n, struct peer_set *r, const struct membership *members)
+{
+    for (uint32_t i = 0; i < members->count; i++) {
+        const struct membership_member *m = &members->at[i];
+        if (!peer_set_contains(r, m->id) && !roster_was_removed(n, m->id)) {
+            peer_set_add(n, r, m->id, m->name, address_book_resolve(&n->address_book, m));
+        }
+    }
+}
+
+void peers_sync_members(struct node *n)
+{
+    struct peer_set r = {.count = 0};
+    if (roster_members(n) != NULL) {
+        reach_members(n, &r, roster_members(n));
+    }
+    /* Include every configuration since the last committed one. A leader that is being removed
+     * needs acknowledgments to commit its removal. */
+    for (size_t i = n->members.count; i-- > 0;) {
+        reach_members(n, &r, &n->members.stack[i].members);
+    }
+    add_unidentified_peers(n, &r);
+    /* Free former peers, unless they have a disk read in progress. */
+    for (uint32_t i = n->peers.links_count; i-- > 0;) {
+        struct peer_link *o = n->peers.links[i];
+        if (peer_set_contains(&r, o->id)) {
+            continue;
+        }
+        snapshot_send_stop(n, o);
+        o->up = false; /* The transport reports no link-down event for removed peers. */
+        if (!o->reading && !o->stream.reading) {
+            free_link(o);
+            n->peers.links[i] = n->peers.links[--n->peers.links_count];
+        }
+    }
+    for (uint32_t i = 0; i < r.count; i++) {
+        if (r.peers[i].id != 0) {
+            ensure_link(n, r.peers[i].id);
+        }
+    }
+    if (n->started) {
+        n->ports.transport->set_peers(n->ports.transport->ctx, r.peers, r.count);
+        guardian_page_write_peers(n);
+    }
+}
+
+void peers_send_frame(struct node *n, raft_id to, struct bytes frame)
+{
+    struct slice copy = slice_copy(frame);
+    n->ports.transport->send(n->ports.transport->ctx, to, copy);
+    slice_close(&copy);
+}
+
+bool peers_send_low_priority(struct node *n, raft_id to, struct bytes frame)
+{
+    struct slice copy = slice_copy(frame);
+    bool taken = transport_send_low_priority(n->ports.transport, to, copy);
+    slice_close(&copy);
+    n->counters.messages_sent += taken;
+    n->counters.messages_dropped += !taken;
+    return taken;
+}
+
+struct store_entry *peers_store_entries(struct node *n, raft_index lo, raft_index hi)
+{
+    struct peers *s = &n->peers;
+    size_t count = hi - lo;
+    if (count > s->writes_capacity) {
+        s->writes_capacity = count;
+        s->writes = alloc_resize(s->writes, count, sizeof *s->writes);
+    }
+    for (size_t i = 0; i < count; i++) {
+        const struct log_cache_entry *entry = log_cache_at(&n->log, lo + i);
+        ASSERT(entry != NULL);
+        s->writes[i] = (struct store_entry){.term = entry->term, .body = entry->body};
+    }
+    return s->writes;
+}
+
+static struct wire_entry *scratch_entries(struct peers *s, size_t count)
+{
+    if (count > s->entries_capacity) {
+        s->entries_capacity = count;
+        s->entries = alloc_resize(s->entries, count, sizeof *s->entries);
+    }
+    return s->entries;
+}
+
+static void encode_and_send(struct node *n, const struct raft_message *m,
+                            const struct wire_entry *entries)
+{
+    buffer_clear(&n->scratch);
+    raft_message_encode(m, entries, n->peers.chunk, &n->scratch);
+    peers_send_frame(n, m->to, buffer_bytes(&n->scratch));
+}
+
+static bool is_same_append(const struct raft_message *a, const struct raft_message *b)
+{
+    return a->term == b->term && a->append.prev.index == b->append.prev.index &&
+           a->append.prev.term == b->append.prev.term && a->append.count == b->append.count &&
+           a->append.commit_index == b->append.commit_index && a->append.round == b->append.round &&
+           a->append.sent_us == b->append.sent_us && a->append.lease_us == b->append.lease_us;
+}
+
+/* Sends an append from the log cache. Returns false on a cache miss. */
+static bool send_append_from_cache(struct node *n, const struct raft_message *m)
+{
+    struct peers *s = &n->peers;
+    if (s->last_frame.owner != NULL && is_same_append(m, &s->last)) {
+        n->ports.transport->send(n->ports.transport->ctx, m->to, s->last_frame);
+        return true;
+    }
+    struct wire_entry *entries = scratch_entries(s, m->append.count);
+    for (uint32_t i = 0; i < m->append.count; i++) {
+        const struct log_cache_entry *entry = log_cache_at(&n->log, m->append.prev.index + 1 + i);
+        if (entry == NULL) {
+            return false;
+        }
+        entries[i] = (struct wire_entry){.term = entry->term, .body = slice_bytes(entry->body)};
+    }
+    buffer_clear(&n->scratch);
+    raft_message_encode(m, entries, (struct bytes){0}, &n->scratch);
+    slice_close(&s->last_frame);
+    s->last_frame = slice_copy(buffer_bytes(&n->scratch));
+    s->last = *m;
+    n->ports.transport->send(n->ports.transport->ctx, m->to, s->last_frame);
+    return true;
+}
+
+/* ---- entries from disk ---------------------------------------------------------------------- */
+
+static void drain_held_appends(struct node *n, struct peer_link *o);
+
+/* Returns true if this node is still leader in the message's term, so its log has not been
+ * truncated. */
+static bool is_still_leader(const struct node *n, const struct held_append *held)
+{
+    return node_is_leader(n) && raft_current_term(n->raft) == held->message.term;
+}
+
+/* Sends the entries read from disk if they are still valid. A read stops at a segment boundary, so
+ * this returns true if held has entries left to read. */
+static bool send_held(struct node *n, struct peer_link *o, struct held_append *held)
+{
+    struct raft_message *m = &held->message;
+    if (!is_still_leader(n, held) || !o->up) {
+        return false;
+    }
+    uint32_t count = o->read.count < m->append.count ? o->read.count : m->append.count;
+    struct wire_entry *entries = scratch_entries(&n->peers, count);
+    for (uint32_t i = 0; i < count; i++) {
+        const struct store_entry *read = &o->read.entries[i];
+        if (read->term != raft_term_at(n->raft, m->append.prev.index + 1 + i)) {
+            count = i;
+            break;
+        }
+        entries[i] = (struct wire_entry){.term = read->term, .body = slice_bytes(read->body)};
+    }
+    if (count == 0) {
+        return false;
+    }
+    uint32_t rest = m->append.count - count;
+    m->append.count = count;
+    encode_and_send(n, m, entries);
+    m->append.prev.index += count;
+    m->append.prev.term = entries[count - 1].term;
+    m->append.count = rest;
+    return rest > 0;
+}
+
+/* Corruption and I/O errors are fatal for a leader: it could never replicate the later entries, yet
+ * its heartbeats would prevent an election. After a transient error, the core retransmits the
+ * append. */
+static void on_read_failed(struct node *n, const struct peer_link *o,
+                           const struct held_append *held)
+{
+    const struct store_read *read = &o->read;
+    log_warn(n->ports.log, "cannot read entries for follower",
+             log_text("peer", members_name(n, o->id)), log_text("err", read->errmsg.text));
+    bool permanent = read->err == ERR_CORRUPT || read->err == ERR_IO;
+    if (permanent && is_still_leader(n, held)) {
+        node_on_disk_failed(n, read->err, &read->errmsg);
+    }
+}
+
+static void on_read_done(struct store_read *read)
+{
+    struct peer_link *o = (struct peer_link *)((char *)read - offsetof(struct peer_link, read));
+    struct node *n = read->ctx;
+    struct held_append *held = STAILQ_FIRST(&o->held);
+    bool rest = false;
+    if (held != NULL && read->err == ERR_OK) {
+        rest = send_held(n, o, held);
+    } else if (held != NULL) {
+        on_read_failed(n, o, held);
+    }
+    if (held != NULL && !rest) {
+        drop_first_held(o);
+    }
+    store_read_close(read);
+    o->reading = false; /* Cleared last, because the flag keeps the link from being freed. */
+    drain_held_appends(n, o);
+}
+
+/* Sends queued appends from the cache and starts a disk read on the first cache miss. */
+static void drain_held_appends(struct node *n, struct peer_link *o)
+{
+    if (o->reading || n->failed) {
+        return;
+    }
+    struct held_append *held;
+    while ((held = STAILQ_FIRST(&o->held)) != NULL &&
+           (!is_still_leader(n, held) || !o->up || send_append_from_cache(n, &held->message))) {
+        drop_first_held(o);
+    }
+    if (held == NULL) {
+        return;
+    }
+    o->reading = true;
+    o->read = (struct store_read){
+        .lo = held->message.append.prev.index + 1,
+        .hi = held->message.append.prev.index + 1 + held->message.append.count,
+        .bytes_max = READ_BYTES_MAX,
+        .done = on_read_done,
+        .ctx = n,
+    };
+    store_read(n->store, &o->read);
+}
+
+/* Drops queued appends superseded by a retransmission from prev, except for one with a read in
+ * progress. */
+static void drop_superseded(struct peer_link *o, raft_index prev)
+{
+    struct held_append *held = STAILQ_FIRST(&o->held), *next;
+    for (held = o->reading && held != NULL ? STAILQ_NEXT(held, link) : held; held != NULL;
+         held = next) {
+        next = STAILQ_NEXT(held, link);
+        if (held->message.append.prev.index >= prev) {
+            STAILQ_REMOVE(&o->held, held, held_append, link);
+            o->held_count--;
+            free(held);
+        }
+    }
+}
+
+static void hold_append(struct node *n, struct peer_link *o, const struct raft_message *m)
+{
+    drop_superseded(o, m->append.prev.index);
+    if (o->held_count >= HELD_MAX) {
+        return;
+    }
+    struct held_append *held = NEW(struct held_append);
+    held->message = *m;
+    STAILQ_INSERT_TAIL(&o->held, held, link);
+    o->held_count++;
+    drain_held_appends(n, o);
+}
+
+/* Heartbeats overtake queued appends, so prev is moved back before them. Otherwise the follower
+ * would reject the heartbeat and trigger a retransmission. */
+static void send_heartbeat(struct node *n, const struct raft_message *m)
+{
+    struct raft_message heartbeat = *m;
+    const struct peer_link *o = peers_find(n, m->to);
+    const struct held_append *held = o != NULL ? STAILQ_FIRST(&o->held) : NULL;
+    for (; held != NULL; held = STAILQ_NEXT(held, link)) {
+        const struct raft_append *queued = &held->message.append;
+        if (held->message.term == m->term && queued->prev.index < heartbeat.append.prev.index) {
+            heartbeat.append.prev = queued->prev;
+        }
+    }
+    encode_and_send(n, &heartbeat, NULL);
+}
+
+void peers_send(struct node *n, const struct raft_message *m)
+{
+    if (m->type != RAFT_MESSAGE_APPEND) {
+        encode_and_send(n, m, NULL);
+    } else if (m->append.count == 0) {
+        send_heartbeat(n, m);
+    } else {
+        struct peer_link *o = peers_find(n, m->to);
+        if (o != NULL && (o->held_count > 0 || !send_append_from_cache(n, m))) {
+            hold_append(n, o, m);
+        }
+    }
+}

@@ -1,0 +1,303 @@
+/* Leadership transfer and graceful shutdown.
+ *
+ * Shutdown runs these stages under a single deadline:
+ *
+ *   transfer  stop leader-only work and transfer leadership (thesis §3.10)
+ *   hooks     run shutdown hooks, which can still commit writes
+ *   drain     finish pending requests and reject new ones; transfer again if reelected */
+#include <stdlib.h>
+
+#include "base/alloc.h"
+#include "node/node_internal.h"
+#include "wire/writer.h"
+
+enum { POLL_US = 5000 };
+
+/* ---- transfer ------------------------------------------------------------------------------- */
+
+static void complete_transfer(struct node *n, enum err err, const char *message)
+{
+    struct transfer *t = &n->transfer;
+    if (!t->active) {
+        return;
+    }
+    t->active = false;
+    t->waiting_for_work = false;
+    struct buffer result = {0};
+    if (err == ERR_OK) {
+        write_text(&result, members_name(n, raft_leader(n->raft)));
+    } else if (n->scripts != NULL && n->shutdown.stage == SHUTDOWN_NONE) {
+        script_host_resume_leader_work(n->scripts);
+    }
+    node_reply_later(
+        n, t->reply, t->ctx,
+        &(struct node_reply){.err = err, .message = message, .result = buffer_bytes(&result)});
+    buffer_close(&result);
+}
+
+/* Starts the transfer in the core. Leader-only work must already have stopped. */
+static void transfer_start(struct node *n)
+{
+    struct transfer *t = &n->transfer;
+    t->waiting_for_work = false;
+    struct raft_event event = {
+        .type = RAFT_EVENT_TRANSFER, .now_us = node_now(n), .transfer = {.target = t->target}};
+    node_turn(n, &event);
+    if (n->turn_result == ERR_NOT_FOUND) {
+        complete_transfer(n, ERR_NOT_FOUND, "cannot transfer leadership: no such voter");
+    } else if (n->turn_result != ERR_OK) {
+        complete_transfer(n, n->turn_result, NULL);
+    }
+}
+
+struct leader_check {
+    struct node *n;
+    raft_term term;
+    node_reply_fn reply;
+    void *ctx;
+};
+
+static void on_leadership_confirmed(void *ctx, const struct node_reply *reply)
+{
+    struct leader_check c = *(struct leader_check *)ctx;
+    free(ctx);
+    bool is_leader = node_is_leader(c.n) && raft_current_term(c.n->raft) == c.term;
+    struct buffer name = {0};
+    write_text(&name, c.n->name);
+    struct node_reply response = {.err = reply->err != ERR_OK ? reply->err : ERR_NOT_LEADER};
+    if (reply->err == ERR_OK && is_leader) {
+        response = (struct node_reply){.result = buffer_bytes(&name)};
+    }
+    node_reply(c.n, c.reply, c.ctx, &response);
+    buffer_close(&name);
+}
+
+/* Handles a transfer to this node by confirming its leadership with a quorum. */
+static void confirm_leadership(struct node *n, uint64_t timeout_us, node_reply_fn reply, void *ctx)
+{
+    struct leader_check *c = NEW(struct leader_check);
+    *c = (struct leader_check){
+        .n = n, .term = raft_current_term(n->raft), .reply = reply, .ctx = ctx};
+    reads_add(n, &(struct read_request){.kind = READ_INDEX,
+                                        .level = READ_LINEARIZABLE,
+                                        .timeout_us = timeout_us,
+                                        .caller = {.reply = on_leadership_confirmed, .ctx = c}});
+}
+
+void transfer_begin(struct node *n, raft_id target, uint64_t timeout_us, node_reply_fn reply,
+                    void *ctx)
+{
+    struct transfer *t = &n->transfer;
+    if (t->active || !node_is_leader(n)) {
+        enum err err = t->active ? ERR_BUSY : ERR_NOT_LEADER;
+        const char *message = t->active ? "a leadership transfer is in progress" : NULL;
+        node_reply_later(n, reply, ctx, &(struct node_reply){.err = err, .message = message});
+        return;
+    }
+    if (target == n->id) {
+        confirm_leadership(n, timeout_us, reply, ctx);
+        return;
+    }
+    *t = (struct transfer){
+        .active = true,
+        .target = target,
+        .term = raft_current_term(n->raft),
+        .deadline_us = node_now(n) + timeout_us,
+        .reply = reply,
+        .ctx = ctx,
+    };
+    bool scripts_work = n->scripts != NULL && script_host_has_leader_work(n->scripts);
+    if (scripts_work || delegated_lease_is_active(n)) {
+        t->waiting_for_work = true;
+        t->scripts_idle = n->scripts == NULL;
+        if (n->scripts != NULL) { /* The script host reports when it is idle. */
+            script_host_end_leader_work(n->scripts);
+        }
+        return;
+    }
+    transfer_start(n);
+}
+
+void transfer_resume_if_idle(struct node *n)
+{
+    if (n->transfer.waiting_for_work && n->transfer.scripts_idle && !delegated_lease_is_active(n)) {
+        transfer_start(n);
+    }
+}
+
+void transfer_leader_idle(struct node *n)
+{
+    n->transfer.scripts_idle = true;
+    transfer_resume_if_idle(n);
+}
+
+void transfer_leader_changed(struct node *n)
+{
+    struct transfer *t = &n->transfer;
+    if (!t->active || n->leader == 0) {
+        return;
+    }
+    if (n->leader != n->id) {
+        complete_transfer(n, ERR_OK, NULL);
+    } else if (n->leader_term != t->term) {
+        complete_transfer(n, ERR_CONFLICT, "this node was elected again");
+    }
+}
+
+void transfer_aborted(struct node *n)
+{
+    /* Retry proposals blocked by the transfer, because there may be no commit to unblock them. */
+    n->proposals.blocked = false;
+    node_request_round(n);
+    if (node_is_leader(n)) {
+        complete_transfer(n, ERR_TIMEOUT,
+                          "leadership transfer timed out; this node is still the leader");
+    } else if (n->shutdown.stage == SHUTDOWN_NONE) {
+        complete_transfer(n, ERR_TIMEOUT,
+                          "leadership transfer timed out; an election is in progress");
+    } /* Otherwise transfer_leader_changed() completes the transfer. */
+}
+
+/* ---- Graceful shutdown ----------------------------------------------------------------------- */
+
+/* Returns true if another voter is connected. */
+static bool has_successor(struct node *n)
+{
+    const struct membership *members = members_current(n);
+    for (uint32_t i = 0; i < members->count; i++) {
+        const struct peer_link *o = peers_find(n, members->at[i].id);
+        if (members->at[i].voter && o != NULL && o->up) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Returns true if the cluster has other members but no voter is connected. */
+static bool is_isolated(struct node *n)
+{
+    return members_current(n)->count > 1 && !has_successor(n);
+}
+
+bool shutdown_rejects_requests(struct node *n)
+{
+    return n->shutdown.stage >= SHUTDOWN_DRAIN ||
+           (n->shutdown.stage == SHUTDOWN_HOOKS && is_isolated(n));
+}
+
+static bool is_stopping(const struct node *n)
+{
+    return n->shutdown.stage != SHUTDOWN_NONE && n->shutdown.stage != SHUTDOWN_DONE;
+}
+
+void node_shutdown(struct node *n, uint64_t deadline_us, void (*done)(void *ctx), void *ctx)
+{
+    if (n->shutdown.stage != SHUTDOWN_NONE) {
+        return;
+    }
+    log_info(n->ports.log, "stopping");
+    n->shutdown = (struct node_shutdown_state){
+        .stage = SHUTDOWN_TRANSFER, .deadline_us = deadline_us, .done = done, .ctx = ctx};
+    node_request_round(n);
+}
+
+static bool poll_transfer(struct node *n)
+{
+    if (!has_successor(n)) {
+        return true;
+    }
+    if (!node_is_leader(n)) {
+        /* Wait for the next leader so that pending commands can reach it. After a failed transfer,
+         * that may be this node. Do not wait after quorum loss, as when all nodes stop together. */
+        enum raft_step_down_reason reason = n->hook_events.last_reason;
+        bool transferring = n->transfer.active || reason == RAFT_STEP_DOWN_TRANSFER;
+        return n->leader != 0 || !transferring || reason == RAFT_STEP_DOWN_QUORUM_LOST;
+    }
+    if (!n->transfer.active) {
+        uint64_t now = node_now(n);
+        uint64_t left_us = n->shutdown.deadline_us > now ? n->shutdown.deadline_us - now : 0;
+        transfer_begin(n, 0, left_us, NULL, NULL); /* Retried after POLL_US on failure. */
+    }
+    return false;
+}
+
+/* Transfers leadership again if this node was reelected. Returns true while that is pending. */
+static bool transfer_if_reelected(struct node *n)
+{
+    return (node_is_leader(n) || n->transfer.active) && !poll_transfer(n);
+}
+
+static void finish_shutdown(struct node *n)
+{
+    if (node_is_leader(n)) {
+        struct raft_event event = {.type = RAFT_EVENT_STEP_DOWN,
+                                   .now_us = node_now(n),
+                                   .step_down = {.reason = RAFT_STEP_DOWN_SHUTDOWN}};
+        node_turn(n, &event);
+    }
+    n->shutdown.stage = SHUTDOWN_DONE;
+    node_flush_replies(n);
+    n->shutdown.done(n->shutdown.ctx);
+}
+
+void shutdown_advance(struct node *n)
+{
+    struct node_shutdown_state *s = &n->shutdown;
+    if (!is_stopping(n)) {
+        return;
+    }
+    if (s->stage == SHUTDOWN_TRANSFER && poll_transfer(n)) {
+        s->stage = SHUTDOWN_HOOKS;
+        if (n->scripts != NULL) {
+            script_host_shutdown_begin(n->scripts, s->deadline_us);
+        }
+    }
+    bool hooks_done = n->scripts == NULL || script_host_shutdown_finished(n->scripts);
+    if (s->stage == SHUTDOWN_HOOKS && hooks_done) {
+        s->stage = SHUTDOWN_DRAIN;
+        store_cancel(n->store); /* Abort any snapshot in progress. */
+        node_drained(n);        /* Do not wait for callers that are not reading. */
+    }
+    if (s->stage == SHUTDOWN_HOOKS && is_isolated(n)) { /* The hooks' requests cannot complete. */
+        proposals_fail_all(n);
+        reads_fail_all(n);
+    }
+    if (s->stage == SHUTDOWN_DRAIN) {
+        reads_fail_blocked(n);
+    }
+    bool drained = (n->proposals.count == 0 && n->reads.count == 0) || is_isolated(n);
+    bool finished = s->stage == SHUTDOWN_DRAIN && drained && !transfer_if_reelected(n);
+    if (finished || node_now(n) >= s->deadline_us) {
+        finish_shutdown(n);
+    }
+}
+
+void shutdown_tick(struct node *n, uint64_t now_us)
+{
+    struct transfer *t = &n->transfer;
+    if (t->active && now_us >= t->deadline_us) {
+        complete_transfer(n, ERR_TIMEOUT, "leadership transfer timed out");
+    }
+    transfer_resume_if_idle(n);
+    if (is_stopping(n)) {
+        n->shutdown.poll_us = now_us + POLL_US;
+        node_request_round(n);
+    }
+}
+
+uint64_t shutdown_deadline(const struct node *n)
+{
+    uint64_t at = n->transfer.active ? n->transfer.deadline_us : UINT64_MAX;
+    if (n->transfer.waiting_for_work && n->transfer.scripts_idle && delegated_lease_until(n) < at) {
+        at = delegated_lease_until(n);
+    }
+    if (is_stopping(n)) {
+        at = at < n->shutdown.poll_us ? at : n->shutdown.poll_us;
+    }
+    return at;
+}
+
+void shutdown_close(struct node *n)
+{
+    complete_transfer(n, ERR_SHUTDOWN, NULL);
+}

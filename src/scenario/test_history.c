@@ -1,0 +1,376 @@
+#include "scenario/test_history.h"
+
+#include <stdlib.h>
+#include <string.h>
+#include <uthash.h>
+
+#include "base/alloc.h"
+#include "base/assert.h"
+#include "checker/linearizability.h"
+#include "wire/reader.h"
+
+enum { NAME_MAX_BYTES = 64 };
+
+/* A key excluded because it was used in a transaction or attached to a lease. */
+struct excluded {
+    UT_hash_handle hh;
+    size_t size;
+    uint8_t key[];
+};
+
+/* Keys with from <= key < to. An empty upper bound is unlimited. */
+struct excluded_range {
+    struct slice from, to;
+    bool is_prefix; /* treat from as a prefix */
+};
+
+/* Calls are buffered until the check, when all exclusions are known. */
+struct call {
+    enum history_function function;
+    struct slice key, value;
+    bool has_value; /* false for a delete */
+    struct slice result;
+    bool has_result;
+    enum history_outcome outcome;
+};
+
+struct call_event {
+    uint32_t call;
+    bool is_end;
+    uint64_t time_us;
+};
+
+struct test_history {
+    struct call *calls;
+    uint32_t calls_count, calls_capacity;
+    struct call_event *events;
+    size_t events_count, events_capacity;
+    struct excluded *excluded;
+    struct excluded_range *ranges;
+    size_t ranges_count;
+};
+
+struct test_history *test_history_new(void)
+{
+    return NEW(struct test_history);
+}
+
+void test_history_free(struct test_history *h)
+{
+    if (h == NULL) {
+        return;
+    }
+    for (uint32_t i = 0; i < h->calls_count; i++) {
+        slice_close(&h->calls[i].key);
+        slice_close(&h->calls[i].value);
+        slice_close(&h->calls[i].result);
+    }
+    struct excluded *next, *e = h->excluded;
+    HASH_CLEAR(hh, h->excluded); /* frees only the table; the items remain linked */
+    for (; e != NULL; e = next) {
+        next = e->hh.next;
+        free(e);
+    }
+    for (size_t i = 0; i < h->ranges_count; i++) {
+        slice_close(&h->ranges[i].from);
+        slice_close(&h->ranges[i].to);
+    }
+    free(h->ranges);
+    free(h->calls);
+    free(h->events);
+    free(h);
+}
+
+static void add_event(struct test_history *h, struct call_event m)
+{
+    if (h->events_count == h->events_capacity) {
+        h->events_capacity = h->events_capacity == 0 ? 256 : h->events_capacity * 2;
+        h->events = alloc_resize(h->events, h->events_capacity, sizeof *h->events);
+    }
+    h->events[h->events_count++] = m;
+}
+
+static void exclude(struct test_history *h, struct bytes key)
+{
+    struct excluded *e;
+    HASH_FIND(hh, h->excluded, key.data, key.size, e);
+    if (e == NULL) {
+        e = alloc_zeroed(1, sizeof *e + key.size);
+        e->size = key.size;
+        memcpy(e->key, key.data, key.size);
+        HASH_ADD_KEYPTR(hh, h->excluded, e->key, e->size, e);
+    }
+}
+
+/* ---- reading calls --------------------------------------------------------------------------- */
+
+/* Returns the encoded value of a map field, or empty bytes if absent. */
+static struct bytes field(struct bytes map, const char *name)
+{
+    struct reader r = reader_of(map);
+    struct bytes found = {0};
+    uint32_t count = reader_peek(&r) == WIRE_MAP ? read_map(&r) : 0;
+    for (uint32_t i = 0; i < count && r.err == ERR_OK; i++) {
+        struct bytes key = read_raw(&r);
+        struct bytes value = read_raw(&r);
+        struct reader k = reader_of(key);
+        if (bytes_is(read_str_or_bin(&k, NAME_MAX_BYTES), name)) {
+            found = value;
+        }
+    }
+    return r.err == ERR_OK ? found : (struct bytes){0};
+}
+
+/* Formats a value for reports: strings quoted, integers in decimal, other types as encoded.
+ * Distinct values remain distinct. */
+static struct slice format_value(struct bytes raw)
+{
+    struct reader r = reader_of(raw);
+    struct buffer text = {0};
+    enum wire_type type = reader_peek(&r);
+    if (type == WIRE_STR || type == WIRE_BIN) {
+        buffer_add_u8(&text, '"');
+        buffer_add_bytes(&text, read_str_or_bin(&r, raw.size));
+        buffer_add_u8(&text, '"');
+    } else if (type == WIRE_UINT) {
+        buffer_add_format(&text, "%llu", (unsigned long long)read_u64(&r));
+    } else {
+        buffer_add_bytes(&text, raw);
+    }
+    struct slice copy = slice_copy(buffer_bytes(&text));
+    buffer_close(&text);
+    return copy;
+}
+
+static bool is_nil(struct bytes raw)
+{
+    struct reader r = reader_of(raw);
+    return raw.size == 0 || reader_peek(&r) == WIRE_NIL;
+}
+
+static struct slice text_field(struct bytes map, const char *name)
+{
+    struct bytes raw = field(map, name);
+    struct reader r = reader_of(raw);
+    return slice_copy(raw.size > 0 ? read_str_or_bin(&r, raw.size) : raw);
+}
+
+/* Excludes the keys selected by {prefix =} or {from =, to =}. */
+static void exclude_range(struct test_history *h, struct bytes args)
+{
+    bool is_prefix = field(args, "prefix").size > 0;
+    h->ranges = alloc_resize(h->ranges, h->ranges_count + 1, sizeof *h->ranges);
+    h->ranges[h->ranges_count++] =
+        (struct excluded_range){.from = text_field(args, is_prefix ? "prefix" : "from"),
+                                .to = text_field(args, "to"),
+                                .is_prefix = is_prefix};
+}
+
+static void exclude_operations(struct test_history *h, struct bytes ops);
+
+/* Excludes all keys that a command or transaction operation may modify. */
+static void exclude_all(struct test_history *h, struct bytes args)
+{
+    struct bytes key = field(args, "key");
+    if (key.size > 0) {
+        struct slice name = format_value(key);
+        exclude(h, slice_bytes(name));
+        slice_close(&name);
+    } else if (field(args, "ops").size > 0 || field(args, "compare").size > 0) {
+        exclude_operations(h, field(args, "ops"));
+        exclude_operations(h, field(args, "otherwise"));
+    } else {
+        exclude_range(h, args);
+    }
+}
+
+static void exclude_operations(struct test_history *h, struct bytes ops)
+{
+    struct reader r = reader_of(ops);
+    uint32_t count = reader_peek(&r) == WIRE_ARRAY ? read_array(&r) : 0;
+    for (uint32_t i = 0; i < count && r.err == ERR_OK; i++) {
+        exclude_all(h, read_raw(&r));
+    }
+}
+
+/* Parses a call as a read or write. Returns false if it is not tracked. */
+static bool classify(struct test_history *h, const char *method, struct reader *params,
+                     struct call *call)
+{
+    struct bytes machine = read_str_or_bin(params, NAME_MAX_BYTES);
+    struct bytes name = read_str_or_bin(params, NAME_MAX_BYTES);
+    struct bytes args = read_raw(params);
+    struct bytes options = read_raw(params);
+    if (params->err != ERR_OK || !bytes_is(machine, "kv")) {
+        return false;
+    }
+    if (strcmp(method, "propose") == 0) {
+        if (bytes_is(name, "txn") || bytes_is(name, "create") || bytes_is(name, "delete_range")) {
+            exclude_all(h, args);
+            return false;
+        }
+        if (!bytes_is(name, "set") && !bytes_is(name, "delete")) {
+            return false;
+        }
+        call->function = HISTORY_WRITE;
+        call->has_value = bytes_is(name, "set");
+        call->value = format_value(field(args, "value"));
+    } else {
+        struct reader level = reader_of(field(options, "read"));
+        bool is_local = bytes_is(read_str_or_bin(&level, NAME_MAX_BYTES), "local");
+        if (strcmp(method, "query") != 0 || !bytes_is(name, "get") || is_local) {
+            return false;
+        }
+        call->function = HISTORY_READ;
+    }
+    call->key = format_value(field(args, "key"));
+    if (!is_nil(field(args, "lease"))) {
+        exclude(h, slice_bytes(call->key));
+    }
+    return true;
+}
+
+uint32_t test_history_begin(struct test_history *h, const char *method, struct bytes params,
+                            uint64_t now_us)
+{
+    struct reader r = reader_of(params);
+    struct call call = {.outcome = HISTORY_UNKNOWN};
+    read_array(&r);
+    if (!classify(h, method, &r, &call)) {
+        return TEST_HISTORY_NONE;
+    }
+    if (h->calls_count == h->calls_capacity) {
+        h->calls_capacity = h->calls_capacity == 0 ? 128 : h->calls_capacity * 2;
+        h->calls = alloc_resize(h->calls, h->calls_capacity, sizeof *h->calls);
+    }
+    h->calls[h->calls_count] = call;
+    add_event(h, (struct call_event){.call = h->calls_count, .time_us = now_us});
+    return h->calls_count++;
+}
+
+/* Classifies a reply as success, definite failure or unknown outcome. */
+static enum history_outcome classify_outcome(enum err err)
+{
+    switch (err) {
+    case ERR_OK:
+        return HISTORY_OK;
+    case ERR_NOT_LEADER:
+    case ERR_CONFLICT:
+    case ERR_FENCED:
+    case ERR_NOT_FOUND:
+    case ERR_REJECTED:
+    case ERR_BUSY:
+    case ERR_TOO_LARGE:
+    case ERR_NO_SPACE:
+    case ERR_QUOTA_EXCEEDED:
+    case ERR_INVALID:
+        return HISTORY_FAILED;
+    default:
+        return HISTORY_UNKNOWN;
+    }
+}
+
+void test_history_end(struct test_history *h, uint32_t number, const struct node_reply *reply,
+                      uint64_t now_us)
+{
+    if (number == TEST_HISTORY_NONE) {
+        return;
+    }
+    ASSERT(number < h->calls_count);
+    struct call *call = &h->calls[number];
+    call->outcome = classify_outcome(reply->err);
+    if (call->function == HISTORY_READ) {
+        struct bytes value = field(reply->result, "value");
+        call->has_result = !is_nil(value);
+        call->result = format_value(value);
+    }
+    add_event(h, (struct call_event){.call = number, .is_end = true, .time_us = now_us});
+}
+
+/* ---- the check ------------------------------------------------------------------------------- */
+
+static bool range_contains(const struct excluded_range *range, struct bytes key)
+{
+    struct bytes from = slice_bytes(range->from), to = slice_bytes(range->to);
+    if (range->is_prefix) {
+        return key.size >= from.size && bytes_equal(bytes_of(key.data, from.size), from);
+    }
+    return bytes_compare(key, from) >= 0 && (to.size == 0 || bytes_compare(key, to) < 0);
+}
+
+static bool is_excluded(const struct test_history *h, const struct call *call)
+{
+    const struct excluded *e;
+    HASH_FIND(hh, h->excluded, call->key.data, call->key.size, e);
+    bool found = e != NULL;
+    struct bytes key = bytes_of(call->key.data + 1, call->key.size - 2); /* strip the quotes */
+    for (size_t i = 0; i < h->ranges_count && !found && call->key.size >= 2; i++) {
+        found = range_contains(&h->ranges[i], key);
+    }
+    return found;
+}
+
+static struct bytes optional_bytes(struct slice value, bool has_value)
+{
+    return has_value ? slice_bytes(value) : (struct bytes){0};
+}
+
+static enum err replay_event(struct kv_history *history, const struct test_history *h,
+                             const struct call_event *m, uint32_t *numbers)
+{
+    const struct call *call = &h->calls[m->call];
+    if (is_excluded(h, call)) {
+        return ERR_OK;
+    }
+    if (m->is_end) {
+        return history_return(history, numbers[m->call], call->outcome,
+                              optional_bytes(call->result, call->has_result), m->time_us);
+    }
+    return history_invoke(
+        history,
+        &(struct history_call){.client = m->call,
+                               .function = call->function,
+                               .key = slice_bytes(call->key),
+                               .value = optional_bytes(call->value, call->has_value),
+                               .position = m->time_us},
+        &numbers[m->call]);
+}
+
+static bool run_checker(const struct kv_history *history, struct buffer *explanation)
+{
+    struct lin_verdict verdict;
+    enum err err = linearizable_check(history, &lin_kv, NULL, &verdict);
+    bool legal = err == ERR_OK && verdict.result == LIN_LEGAL;
+    if (!legal) {
+        buffer_add_format(explanation,
+                          "kv client history is %s:\n"
+                          "%s",
+                          verdict.result == LIN_ILLEGAL ? "not linearizable"
+                                                        : "too complex to check",
+                          buffer_text(&verdict.explanation));
+    }
+    lin_verdict_close(&verdict);
+    return legal;
+}
+
+bool test_history_check(const struct test_history *h, struct buffer *explanation)
+{
+    if (h->calls_count == 0) {
+        return true;
+    }
+    struct kv_history *history = history_new("µs");
+    uint32_t *numbers = alloc_zeroed(h->calls_count, sizeof *numbers);
+    enum err err = ERR_OK;
+    for (size_t i = 0; i < h->events_count && err == ERR_OK; i++) {
+        err = replay_event(history, h, &h->events[i], numbers);
+    }
+    bool legal = false;
+    if (err == ERR_OK) {
+        legal = run_checker(history, explanation);
+    } else {
+        buffer_add_format(explanation, "cannot check the kv history: %s", err_message(err));
+    }
+    free(numbers);
+    history_free(history);
+    return legal;
+}

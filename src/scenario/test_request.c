@@ -1,0 +1,106 @@
+#include "scenario/test_request.h"
+
+#include <stdarg.h>
+#include <stdlib.h>
+
+#include "wire/reader.h"
+
+void test_request_reply(struct test_request *a, enum err err, const char *message,
+                        struct bytes result)
+{
+    script_host_reply(a->driver->host, a->id, err, message, slice_copy(result));
+    free(a);
+}
+
+void test_request_reply_nil(struct test_request *a)
+{
+    test_request_reply(a, ERR_OK, NULL, (struct bytes){0});
+}
+
+void test_request_reply_buffer(struct test_request *a, struct buffer *out)
+{
+    test_request_reply(a, ERR_OK, NULL, buffer_bytes(out));
+    buffer_close(out);
+}
+
+void test_request_fail(struct test_request *a, enum err err, const char *format, ...)
+{
+    char text[1024];
+    va_list arguments;
+    va_start(arguments, format);
+    vsnprintf(text, sizeof text, format, arguments);
+    va_end(arguments);
+    test_request_reply(a, err, text, (struct bytes){0});
+}
+
+void test_request_fail_node(struct test_request *a, uint32_t node, enum err err,
+                            const char *message)
+{
+    test_request_fail(a, err, "n%u: %s", node,
+                      message != NULL && message[0] != 0 ? message : err_message(err));
+}
+
+void test_request_forward_reply(void *ctx, const struct node_reply *reply)
+{
+    struct test_request *a = ctx;
+    if (reply->err != ERR_OK) {
+        test_request_fail_node(a, a->node, reply->err, reply->message);
+    } else {
+        test_request_reply(a, ERR_OK, NULL, reply->result);
+    }
+}
+
+bool test_request_next_is_nil(struct test_request *a)
+{
+    return reader_peek(&a->params) == WIRE_NIL || reader_peek(&a->params) == WIRE_NONE;
+}
+
+void test_request_next_text(struct test_request *a, char *out, size_t capacity)
+{
+    out[0] = 0;
+    if (test_request_next_is_nil(a)) {
+        read_skip(&a->params);
+    } else {
+        read_text(&a->params, out, capacity);
+    }
+}
+
+uint32_t test_request_next_node(struct test_request *a)
+{
+    uint64_t node = read_u64(&a->params);
+    const struct target_options *o = &a->cluster->options;
+    if (a->params.err == ERR_OK && (node < 1 || node > o->nodes + o->spares)) {
+        reader_fail(&a->params, ERR_NOT_FOUND);
+    }
+    return a->params.err == ERR_OK ? (uint32_t)node : 0;
+}
+
+bool test_request_next_fields(struct test_request *a, test_option_fn *parse, void *ctx,
+                              const char *known)
+{
+    struct reader *r = &a->params;
+    uint32_t count = reader_peek(r) == WIRE_ARRAY ? read_array(r) : read_map(r);
+    for (uint32_t i = 0; i < count && r->err == ERR_OK; i++) {
+        struct bytes key = read_str_or_bin(r, TEST_REQUEST_NAME_MAX);
+        if (r->err != ERR_OK || !parse(r, key, ctx)) {
+            test_request_fail(a, ERR_INVALID, "unknown option \"%.*s\"; valid options: %s",
+                              (int)key.size, (const char *)key.data, known);
+            return false;
+        }
+    }
+    if (r->err != ERR_OK) {
+        test_request_fail(a, ERR_INVALID, "option has the wrong type; valid options: %s", known);
+        return false;
+    }
+    return true;
+}
+
+uint64_t read_ms_as_us(struct reader *r)
+{
+    double ms = read_f64(r);
+    if (!(ms >= 0 && ms <= 1e9)) {
+        reader_fail(r, ERR_INVALID);
+        return 0;
+    }
+    return (uint64_t)(ms * 1000);
+}

@@ -1,0 +1,58 @@
+/* A pending request from a test script, with helpers to read its parameters and reply. Private to
+ * the driver and its actions (actions.h). Each request gets exactly one reply, which frees it. */
+#ifndef MK_SCENARIO_TEST_REQUEST_H
+#define MK_SCENARIO_TEST_REQUEST_H
+
+#include "scenario/driver.h"
+#include "wire/reader.h"
+
+enum { TEST_REQUEST_NAME_MAX = 64 }; /* maximum length of an option, method or rule name */
+
+struct test_request {
+    struct driver *driver;
+    uint64_t id;
+    struct reader params;
+    struct driver_cluster *cluster;
+    uint32_t node;    /* target node, or 0 */
+    uint32_t to;      /* the other end of a link */
+    uint32_t waiting; /* outstanding node replies */
+    enum err err;     /* first error among the replies */
+    struct errmsg errmsg;
+    uint32_t history;   /* number of the call in the cluster's history */
+    bool ready_only;    /* used by action_leader() */
+    uint64_t best_term; /* highest leader term seen by action_leader() */
+    uint32_t best_node;
+};
+
+/* ---- replies --------------------------------------------------------------------------------- */
+
+void test_request_reply(struct test_request *a, enum err err, const char *message,
+                        struct bytes result);
+void test_request_reply_nil(struct test_request *a);
+/* Replies with the contents of out and closes it. */
+void test_request_reply_buffer(struct test_request *a, struct buffer *out);
+void test_request_fail(struct test_request *a, enum err err, const char *format, ...)
+    __attribute__((format(printf, 3, 4)));
+/* Fails the request with the node name as a prefix. A NULL or empty message selects the default for
+ * err. */
+void test_request_fail_node(struct test_request *a, uint32_t node, enum err err,
+                            const char *message);
+/* Forwards a node's reply to the test. ctx is the request. */
+void test_request_forward_reply(void *ctx, const struct node_reply *reply);
+
+/* ---- parameters ---- */
+
+bool test_request_next_is_nil(struct test_request *a);
+/* Reads the next parameter as a NUL-terminated string; nil becomes "". */
+void test_request_next_text(struct test_request *a, char *out, size_t capacity);
+/* Reads a node number. If it is invalid, returns 0 and sets an error in a->params. */
+uint32_t test_request_next_node(struct test_request *a);
+/* Reads an option map. The callback parses each value and returns false for an unknown key. On
+ * error, fails the request with the option list `known` and returns false. */
+typedef bool test_option_fn(struct reader *r, struct bytes key, void *ctx);
+bool test_request_next_fields(struct test_request *a, test_option_fn *parse, void *ctx,
+                              const char *known);
+/* Reads possibly fractional milliseconds and returns microseconds. */
+uint64_t read_ms_as_us(struct reader *r);
+
+#endif
