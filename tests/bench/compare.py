@@ -1,14 +1,13 @@
 #!/usr/bin/env python3
-"""moonkeeper beside etcd and Redis, in one run on one machine: throughput, latency, failover, memory, start.
+"""Compares moonkeeper with etcd and Redis: throughput, latency, failover, memory and startup.
 
-All: three nodes on loopback, data on the same disk, fsync on, 256-byte values, default settings unless
-a row says otherwise. etcd is loaded through its own gRPC Put with nghttp2's h2load, moonkeeper with
-bench_load (one thread), Redis with bench_redis_load. Two clusters are up and loaded in turn, so that a
-machine whose speed drifts drifts for both; the figures are medians of the turns, the ratios medians of
-the ratios of each pair. README.md says what the figures tell.
+Each system runs three nodes on loopback with data on the same disk, fsync enabled, 256-byte
+values and default settings unless noted. The load generators are h2load (gRPC Put) for etcd,
+bench_load (one thread) for moonkeeper and bench_redis_load for Redis. Measurements alternate
+between two running clusters so that changes in host speed affect both. Results are medians,
+and ratios are medians of the per-pair ratios. See README.md for their interpretation.
 
-    tests/bench/compare.py --build build [--quick] [--json]
-"""
+    tests/bench/compare.py --build build [--quick] [--json]"""
 import argparse
 import base64
 import http.client
@@ -36,7 +35,7 @@ def our_cluster(build):
     return Cluster(os.path.join(build, "moonkeeper"), election="")
 
 
-def say(text):
+def report(text):
     print(text, file=sys.stderr, flush=True)
 
 
@@ -53,14 +52,14 @@ class Etcd:
     """Three etcd processes. election: None for the defaults, or (heartbeat_ms, election_ms)."""
 
     def __init__(self, election=None):
-        self.folder = tempfile.mkdtemp(prefix="etcd-")
+        self.directory = tempfile.mkdtemp(prefix="etcd-")
         ports = free_ports(6)
         self.clients, peers = ports[:3], ports[3:]
         joined = ",".join(f"e{i}=http://127.0.0.1:{p}" for i, p in enumerate(peers))
         self.commands = []
         for i in range(3):
             command = [
-                "etcd", "--name", f"e{i}", "--data-dir", f"{self.folder}/e{i}",
+                "etcd", "--name", f"e{i}", "--data-dir", f"{self.directory}/e{i}",
                 "--listen-client-urls", f"http://127.0.0.1:{self.clients[i]}",
                 "--advertise-client-urls", f"http://127.0.0.1:{self.clients[i]}",
                 "--listen-peer-urls", f"http://127.0.0.1:{peers[i]}",
@@ -86,10 +85,10 @@ class Etcd:
         for p in self.processes:
             p.kill()
             p.wait()
-        shutil.rmtree(self.folder, ignore_errors=True)
+        shutil.rmtree(self.directory, ignore_errors=True)
 
-    def ask(self, i, path, body, timeout=2.0):
-        """The JSON gateway; None if it does not answer well."""
+    def post(self, i, path, body, timeout=2.0):
+        """Sends a request to the JSON gateway. Returns the response, or None on failure."""
         c = http.client.HTTPConnection("127.0.0.1", self.clients[i], timeout=timeout)
         try:
             c.request("POST", path, json.dumps(body))
@@ -102,25 +101,25 @@ class Etcd:
             c.close()
 
     def put(self, i, timeout=2.0):
-        return self.ask(i, "/v3/kv/put", {"key": base64.b64encode(b"probe").decode(),
+        return self.post(i, "/v3/kv/put", {"key": base64.b64encode(b"probe").decode(),
                                           "value": base64.b64encode(VALUE).decode()}, timeout)
 
     def leader(self):
         for i in range(3):
             if self.processes[i] is None or self.processes[i].poll() is not None:
                 continue
-            s = self.ask(i, "/v3/maintenance/status", {})
+            s = self.post(i, "/v3/maintenance/status", {})
             if s and s.get("leader") and s["leader"] == s["header"]["member_id"]:
                 return i
         return None
 
     def load(self, clients, streams, seconds):
-        """Requests per second that were written, mean latency in µs."""
+        """Returns committed writes per second and the mean latency in microseconds."""
         i = wait_until(lambda: (self.leader(),) if self.leader() is not None else None, 20,
                        "etcd's leader")[0]
         key = b"bench/000001"
         message = (b"\x0a" + bytes([len(key)]) + key + b"\x12" + b"\x80\x02" + VALUE)
-        path = os.path.join(self.folder, "put.bin")
+        path = os.path.join(self.directory, "put.bin")
         with open(path, "wb") as f:
             f.write(b"\0" + struct.pack(">I", len(message)) + message)
         before = self.revision(i)
@@ -135,21 +134,22 @@ class Etcd:
         return ops, micros(mean)
 
     def revision(self, i):
-        return int(self.ask(i, "/v3/maintenance/status", {})["header"]["revision"])
+        return int(self.post(i, "/v3/maintenance/status", {})["header"]["revision"])
 
 
 class Redis:
-    """A master and two replicas that sync each write. A weaker promise than ours: WAIT counts the replicas that have
-    received a write, not those that have it on disk, and a master that died takes what it alone knew with it."""
+    """A primary and two replicas that fsync every write. The guarantee is weaker than
+    moonkeeper's: WAIT counts replicas that received a write, not those that persisted it, and
+    unreplicated writes are lost when the primary fails."""
 
     def __init__(self):
-        self.folder = tempfile.mkdtemp(prefix="redis-")
+        self.directory = tempfile.mkdtemp(prefix="redis-")
         self.ports = free_ports(3)
 
     def __enter__(self):
         self.processes = []
         for i, port in enumerate(self.ports):
-            data = os.path.join(self.folder, str(i))
+            data = os.path.join(self.directory, str(i))
             os.mkdir(data)
             command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--dir", data, "--save", "",
                        "--appendonly", "yes", "--appendfsync", "always", "--repl-diskless-sync-delay", "0"]
@@ -163,10 +163,10 @@ class Redis:
         for p in self.processes:
             p.kill()
             p.wait()
-        shutil.rmtree(self.folder, ignore_errors=True)
+        shutil.rmtree(self.directory, ignore_errors=True)
 
     def replicas(self):
-        """How many take part."""
+        """Returns the number of online replicas."""
         try:
             with socket.create_connection(("127.0.0.1", self.ports[0]), 1.0) as s:
                 s.sendall(b"INFO replication\r\n")
@@ -185,23 +185,23 @@ def micros(text):
 
 
 def bench(build, name, **options):
-    """What tests/bench/NAME.c says, with these options."""
+    """Runs the benchmark tests/bench/NAME.c and returns its JSON result."""
     command = [os.path.join(build, "tests/bench", "bench_" + name)]
     for key, value in options.items():
         command += ["--" + key.replace("_", "-"), str(value)]
     return json.loads(subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout)
 
 
-def ours_load(build, endpoint, connections, depth, seconds):
+def run_load(build, endpoint, connections, depth, seconds):
     result = bench(build, "load", endpoint=endpoint, connections=connections, depth=depth, seconds=seconds,
                    value_bytes=256)
     if result["errors"]:
-        say(f"  {result['errors']} errors: {result['first_error']}")
+        report(f"  {result['errors']} errors: {result['first_error']}")
     return result
 
 
-def ready_write(node, seconds=20):
-    """Wait until a write through this node is accepted; its time of acceptance."""
+def wait_for_write(node, seconds=20):
+    """Waits until a write through the node succeeds and returns the completion time."""
     def attempt():
         try:
             client = Client(f"127.0.0.1:{node.client}", 1.0)
@@ -214,23 +214,23 @@ def ready_write(node, seconds=20):
 
 
 def pairs(rounds, ours, theirs):
-    """Measure both in turn; (median of ours, of theirs, of the ratios of each pair)."""
+    """Measures both systems alternately. Returns their medians and the median ratio."""
     measured = []
     for i in range(rounds):
-        # The order alternates too: whoever comes second has no advantage in sum.
+        # Alternate the order to cancel any advantage of running second.
         if i % 2 == 0:
             a, b = ours(), theirs()
         else:
             b, a = theirs(), ours()
         measured.append((a, b))
-        say(f"  pair {i + 1}: {a:.0f} beside {b:.0f}, ratio {a / b:.2f}")
+        report(f"  pair {i + 1}: {a:.0f} vs. {b:.0f}, ratio {a / b:.2f}")
     median = statistics.median
     return (median(a for a, _ in measured), median(b for _, b in measured),
             median(a / b for a, b in measured))
 
 
 def best_shape(shapes, load):
-    """The shape of load that gives the most, found by trying each: nobody loses for want of it."""
+    """Returns the load configuration with the highest throughput."""
     return max(shapes, key=load)
 
 
@@ -238,39 +238,39 @@ def throughput(build, rounds, seconds):
     r = {}
     with our_cluster(build) as c:
         leader = c.wait_leader()
-        ready_write(leader)
+        wait_for_write(leader)
         endpoint = f"127.0.0.1:{leader.client}"
         our_shape = best_shape(
             [(16, 64), (16, 256), (32, 256)],
-            lambda shape: ours_load(build, endpoint, *shape, seconds)["ops_per_s"])
+            lambda shape: run_load(build, endpoint, *shape, seconds)["ops_per_s"])
 
         def our_ops():
-            return ours_load(build, endpoint, *our_shape, seconds)["ops_per_s"]
+            return run_load(build, endpoint, *our_shape, seconds)["ops_per_s"]
 
         def our_us():
-            return ours_load(build, endpoint, 1, 1, seconds)["mean_us"]
+            return run_load(build, endpoint, 1, 1, seconds)["mean_us"]
 
         with Etcd() as e:
             etcd_shape = best_shape([(100, 10), (100, 40), (200, 40)],
                                     lambda shape: e.load(*shape, seconds)[0])
-            say(f"  connections x requests in flight on each: {our_shape} beside {etcd_shape}")
+            report(f"  connections x pipeline depth: {our_shape} vs. {etcd_shape}")
             ops, etcd_ops, ratio = pairs(rounds, our_ops, lambda: e.load(*etcd_shape, seconds)[0])
             r.update(throughput_ratio=round(ratio, 2), ops_per_s=round(ops), etcd_ops_per_s=round(etcd_ops))
             us, etcd_us, ratio = pairs(rounds, our_us, lambda: e.load(1, 1, seconds)[1])
             r.update(latency_ratio=round(ratio, 3), latency_us=round(us), etcd_latency_us=round(etcd_us))
-        say("  latency beside processes that only send, write, sync and acknowledge")
+        report("  latency vs. a baseline that only sends, writes, syncs and acknowledges")
         _, floor_us, ratio = pairs(rounds, our_us, lambda: bench(build, "floor", seconds=seconds,
-                                                                 dir=c.folder)["mean_us"])
+                                                                 dir=c.directory)["mean_us"])
         r.update(latency_floor_ratio=round(ratio, 3), floor_latency_us=round(floor_us))
-        say("  throughput beside Redis")
+        report("  throughput vs. Redis")
         with Redis() as redis:
             _, redis_ops, ratio = pairs(rounds, our_ops, lambda: redis.load(build, 32, 256, seconds))
             r.update(redis_ratio=round(ratio, 2), redis_ops_per_s=round(redis_ops))
     return r
 
 
-def first_write(clients, began):
-    """Time from began until one of these connections, each with one write on its way, succeeds."""
+def first_write(clients, start_time):
+    """Sends one write per connection. Returns the milliseconds until the first succeeds."""
     pending = {}
     for c in clients:
         pending[c] = c.send("propose", "kv", "set", {"key": "probe", "value": VALUE},
@@ -279,7 +279,7 @@ def first_write(clients, began):
         for c, msgid in pending.items():
             try:
                 c.wait(msgid, 0.0005)
-                return (time.monotonic() - began) * 1000
+                return (time.monotonic() - start_time) * 1000
             except TimeoutError:
                 continue
             except BlockingIOError:
@@ -287,8 +287,8 @@ def first_write(clients, began):
 
 
 def fill(node, megabytes):
-    """Values of 16 KiB, written through this node."""
-    ready_write(node)
+    """Fills the store with 16 KiB values."""
+    wait_for_write(node)
     client = Client(f"127.0.0.1:{node.client}", 60.0)
     waiting = []
     for i in range(megabytes * 64):
@@ -309,16 +309,16 @@ def our_failover(build, trials, host=False, megabytes=0):
             leader = c.wait_leader()
             others = [x for x in c.nodes if x is not leader]
             for x in c.nodes:
-                ready_write(x)
+                wait_for_write(x)
             clients = [Client(f"127.0.0.1:{x.client}") for x in others]
-            began = time.monotonic()
+            start_time = time.monotonic()
             leader.kill(guardian=host)
-            times.append(first_write(clients, began))
+            times.append(first_write(clients, start_time))
             for client in clients:
                 client.close()
             if host:
                 leader.start()
-            wait_until(lambda: (leader.status() or {}).get("leader"), 20, "the killed node's return")
+            wait_until(lambda: (leader.status() or {}).get("leader"), 20, "the killed node to rejoin")
     return statistics.median(times), times
 
 
@@ -330,15 +330,15 @@ def etcd_failover(trials, election):
             others = [j for j in range(3) if j != i]
             for j in range(3):
                 wait_until(lambda: e.put(j), 20, "a write")
-            began = time.monotonic()
+            start_time = time.monotonic()
             e.processes[i].kill()
             turn = 0
             while not e.put(others[turn % 2], timeout=0.05):
                 turn += 1
-            times.append((time.monotonic() - began) * 1000)
+            times.append((time.monotonic() - start_time) * 1000)
             e.processes[i].wait()
             e.start(i)
-            wait_until(lambda: e.put(i), 20, "the killed node's return")
+            wait_until(lambda: e.put(i), 20, "the killed node to rejoin")
     return statistics.median(times)
 
 
@@ -346,8 +346,8 @@ def idle_memory(build):
     with our_cluster(build) as c:
         c.wait_leader()
         for x in c.nodes:
-            ready_write(x)
-        time.sleep(5)  # idle is what is measured
+            wait_for_write(x)
+        time.sleep(5)  # Let the nodes become idle.
         ours = max(x.private_kib() for x in c.nodes) / 1024
     with Etcd() as e:
         for i in range(3):
@@ -360,9 +360,9 @@ def idle_memory(build):
 def cold_start(build, trials):
     times = []
     for _ in range(trials):
-        began = time.monotonic()
+        start_time = time.monotonic()
         with our_cluster(build) as c:
-            times.append((ready_write(c.nodes[0]) - began) * 1000)
+            times.append((wait_for_write(c.nodes[0]) - start_time) * 1000)
     return statistics.median(times)
 
 
@@ -370,17 +370,17 @@ def main():
     p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     p.add_argument("--build", default="build")
     p.add_argument("--quick", action="store_true", help="fewer and shorter rounds")
-    p.add_argument("--json", action="store_true", help="end with one JSON line")
+    p.add_argument("--json", action="store_true", help="print the results as one JSON line")
     p.add_argument("--only", help="throughput, failover, memory or start")
     args = p.parse_args()
     rounds, seconds, trials = (4, 2, 5) if args.quick else (12, 3, 30)
     wanted = lambda part: args.only in (None, part)  # noqa: E731
     r = {}
     if wanted("throughput"):
-        say("throughput at saturation, latency at one client")
+        report("throughput at saturation, latency at one client")
         r.update(throughput(args.build, rounds, seconds))
     if wanted("failover"):
-        say("failover: SIGKILL of the leader to the next accepted write")
+        report("failover: SIGKILL of the leader to the next accepted write")
         median, times = our_failover(args.build, trials)
         r["failover_ms_median"] = round(median, 1)
         r["failover_ms_max"] = round(max(times), 1)
@@ -389,14 +389,14 @@ def main():
         r["etcd_failover_ms_median"] = round(etcd_failover(min(trials, 10), None), 1)
         r["etcd_tuned_failover_ms_median"] = round(etcd_failover(min(trials, 10), (10, 100)), 1)
     if wanted("memory"):
-        say("private memory when idle")
+        report("private memory when idle")
         ours, theirs = idle_memory(args.build)
         r["idle_rss_mb"], r["etcd_idle_rss_mb"] = round(ours, 2), round(theirs, 2)
     if wanted("start"):
-        say("cold start to the first accepted write")
+        report("cold start to the first accepted write")
         r["cold_start_ms"] = round(cold_start(args.build, 5), 1)
     for key, value in r.items():
-        say(f"  {key:32} {value}")
+        report(f"  {key:32} {value}")
     if args.json:
         print(json.dumps(r))
 

@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""etcd's JSON gateway and ours (bundled:etcd), in one run on one machine: puts and reads a second.
+"""Compares put and range throughput of the etcd JSON gateway and bundled:etcd.
 
-Three nodes each on loopback, data on the same disk; h2load asks the leader by HTTP/1.1. The two are loaded in turn.
+Both clusters run three nodes on loopback with data on the same disk. h2load sends HTTP/1.1
+requests to the two leaders alternately.
 
-    ./do bench gateway [--seconds 3] [--turns 3]
-"""
+    ./do bench gateway [--seconds 3] [--turns 3]"""
 import argparse
 import base64
 import json
@@ -21,10 +21,10 @@ KEY, VALUE = (base64.b64encode(data).decode() for data in (b"bench/000001", b"v"
 REQUESTS = {"put": ("/v3/kv/put", {"key": KEY, "value": VALUE}), "range": ("/v3/kv/range", {"key": KEY})}
 
 
-def load(port, name, clients, seconds, folder):
-    """Requests a second; all were answered with 200."""
+def load(port, name, clients, seconds, directory):
+    """Returns requests per second. Fails unless all requests succeed."""
     path, request = REQUESTS[name]
-    body = os.path.join(folder, "body")
+    body = os.path.join(directory, "body")
     with open(body, "w", encoding="utf-8") as f:
         json.dump(request, f)
     out = subprocess.run(["h2load", "--h1", "-D", str(seconds), "-c", str(clients), "-t", "1", "-d", body,
@@ -45,7 +45,7 @@ def main():
         print("clients  request       etcd       ours   ratio")
         for clients in 1, 32:
             for name in REQUESTS:
-                turns = [[load(port, name, clients, o.seconds, ours.folder) for port in ports.values()]
+                turns = [[load(port, name, clients, o.seconds, ours.directory) for port in ports.values()]
                          for _ in range(o.turns)]
                 medians = [statistics.median(column) for column in zip(*turns)]
                 ratio = statistics.median(b / a for a, b in turns)

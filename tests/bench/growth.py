@@ -1,13 +1,13 @@
 #!/usr/bin/env python3
-"""How a cluster's figures grow with its voters, its values, its keys, its clients and its log, as a table.
+"""Measures scaling with voter count, value size, key count, client count and log length.
 
-    ./do bench growth                   all of it: some ten minutes, and 12 GB of disk
-    ./do bench growth --small           a thousandth of the keys and entries, one second for each figure
-    ./do bench growth --only keys       one part: voters, values, keys, clients or restart
+    ./do bench growth               all parts: about 10 minutes and 12 GB of disk
+    ./do bench growth --small       1/1000 of the keys and entries, 1 s per measurement
+    ./do bench growth --only keys   one part: voters, values, keys, clients or restart
 
-Real nodes on loopback, fsync on. One thing differs from row to row; the others are 3 voters, values of 256 bytes and
-10,000 keys. "Many clients" are 16 connections with up to 256 requests on their way on each.
-"""
+Nodes run on loopback with fsync enabled. Each row varies one parameter from the baseline of 3
+voters, 256-byte values and 10,000 keys. "Many clients" means 16 connections with up to 256
+requests in flight on each."""
 import argparse
 import json
 import os
@@ -20,7 +20,7 @@ from cluster import Cluster, wait_until  # noqa: E402
 from msgpack_rpc import Client, RpcError  # noqa: E402
 
 CONNECTIONS, DEPTH = 16, 256
-IN_FLIGHT_BYTES = 16 << 20  # as much as a node takes at once is more
+IN_FLIGHT_BYTES = 16 << 20  # Below the node's limit for pending requests.
 PARTS = ("voters", "values", "keys", "clients", "restart")
 
 
@@ -66,7 +66,7 @@ def head(*cells):
 
 
 def sized_row(args, name, voters=3, value_bytes=256, keys=10000):
-    """With so many keys from the start."""
+    """Preloads the keys, measures the cluster and prints one row."""
     depth = max(1, min(DEPTH, IN_FLIGHT_BYTES // CONNECTIONS // value_bytes))
     shape = {"value_bytes": value_bytes, "keys": keys}
     with Cluster(args.binary, n=voters, election="") as c:
@@ -103,40 +103,40 @@ def clients(args):
 
 
 def restart(args):
-    """All nodes are killed and started again: what is in the log, and in no snapshot, is applied anew."""
+    """Measures log replay time after all nodes are killed, with snapshots disabled."""
     for entries in (10_000, 100_000, 1_000_000):
         entries //= args.divisor
         with Cluster(args.binary, election="", extra="snapshot = { entries = 0, bytes = 0 },") as c:
             load(args, leader_of(c), CONNECTIONS, DEPTH, requests=entries, seconds=3600)
             for node in c.nodes:
                 node.kill(guardian=True)
-            began = time.monotonic()
+            start_time = time.monotonic()
             for node in c.nodes:
                 node.start()
             first_write(c.nodes[0])
-            row(f"{entries:,} entries", round((time.monotonic() - began) * 1000))
+            row(f"{entries:,} entries", round((time.monotonic() - start_time) * 1000))
 
 
 def main():
     p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     p.add_argument("binary")
-    p.add_argument("--small", action="store_true", help="to see that it works")
-    p.add_argument("--seconds", type=float, default=5, help="for each figure")
+    p.add_argument("--small", action="store_true", help="run a quick smoke test")
+    p.add_argument("--seconds", type=float, default=5, help="duration of each measurement")
     p.add_argument("--only", choices=PARTS)
     args = p.parse_args()
     args.divisor = 1000 if args.small else 1
     args.seconds = 1 if args.small else args.seconds
     wanted = [args.only] if args.only else PARTS
     if any(part in wanted for part in ("voters", "values", "keys")):
-        head("", "writes a second, many clients", "MB a second", "one client, µs", "memory of the leader, MB")
+        head("", "writes/s, many clients", "MB/s", "one client, µs", "leader memory, MB")
         for part in (voters, values, keys):
             if part.__name__ in wanted:
                 part(args)
     if "clients" in wanted:
-        head("one request at a time each", "writes a second", "median, µs", "99 %, µs")
+        head("one request in flight per client", "writes/s", "median, µs", "99 %, µs")
         clients(args)
     if "restart" in wanted:
-        head("kill -9 of all nodes, with this in the log", "to the next write, ms")
+        head("log length at kill -9 of all nodes", "time to first write, ms")
         restart(args)
 
 

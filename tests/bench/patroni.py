@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""How long PostgreSQL takes no writes when all processes of its primary die: Patroni on moonkeeper, and on etcd.
+"""Compares PostgreSQL write downtime after a primary crash: Patroni on moonkeeper and on etcd.
 
     ./do bench patroni [--rounds 5]
 
-Both have three servers, synchronous mode and the same settings, ttl 20 s among them; the moonkeeper and the etcd have one
-node each, for no node dies."""
+Both setups use three servers in synchronous mode with identical settings (ttl 20 s).
+moonkeeper and etcd run one node each, because only PostgreSQL and Patroni are killed."""
 import argparse
 import os
 import shutil
@@ -19,10 +19,10 @@ from command import BINARY  # noqa: E402
 from postgres import Etcd, Server, Writer, wait_streaming, wait_successor  # noqa: E402
 
 
-def measure(folder, rounds, **where):
-    """Seconds without a write, for each death."""
-    os.chmod(folder, 0o755)
-    servers = [Server(folder, f"pg{i + 1}", ttl=20, **where) for i in range(3)]
+def measure(directory, rounds, **where):
+    """Returns the write downtime of each failover, in seconds."""
+    os.chmod(directory, 0o755)
+    servers = [Server(directory, f"pg{i + 1}", ttl=20, **where) for i in range(3)]
     writer, gaps = Writer(servers), []
     try:
         for server in servers:
@@ -40,9 +40,9 @@ def measure(folder, rounds, **where):
             dead.start()
         wait_streaming(servers)
         lost = writer.end()
-        assert not lost, f"acknowledged, and lost: {lost}"
+        assert not lost, f"acknowledged writes were lost: {lost}"
     finally:
-        writer.over.set()
+        writer.stopping.set()
         for server in servers:
             server.end()
     return sorted(gaps)
@@ -51,21 +51,21 @@ def measure(folder, rounds, **where):
 def on_moonkeeper(rounds):
     with Cluster(BINARY, 1, apps='{ script = "bundled:etcd" }') as cluster:
         cluster.wait_leader()
-        return measure(cluster.folder, rounds, endpoints=f"127.0.0.1:{cluster.nodes[0].client}")
+        return measure(cluster.directory, rounds, endpoints=f"127.0.0.1:{cluster.nodes[0].client}")
 
 
 def on_etcd(rounds):
-    etcd, folder = Etcd(), tempfile.mkdtemp(prefix="moonkeeper-patroni-")
+    etcd, directory = Etcd(), tempfile.mkdtemp(prefix="moonkeeper-patroni-")
     try:
-        return measure(folder, rounds, etcd=etcd.address)
+        return measure(directory, rounds, etcd=etcd.address)
     finally:
         etcd.end()
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 def run():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--rounds", type=int, default=5, help="primaries that die (5)")
+    parser.add_argument("--rounds", type=int, default=5, help="number of failovers (default: 5)")
     rounds = parser.parse_args(sys.argv[2:]).rounds
     for name, side in ("moonkeeper", on_moonkeeper), ("etcd", on_etcd):
         gaps = side(rounds)

@@ -1,13 +1,11 @@
 #!/usr/bin/env python3
-"""How long followers hear nothing from their leader while a large snapshot is taken, sent, or read for a backup.
+"""Measures heartbeat gaps while the leader saves, backs up or sends a large snapshot.
 
-Three real nodes on loopback, a state of --megabytes, clients that write throughout. Measured: the longest
-time between two appends of the leader, as each follower has it (`leader_silence_max_us` in its status), while
-the leader saves a snapshot, while `moonkeeper backup` has it save one and reads it, and while it sends one to a
-follower whose log begins too late. The aim is twice the heartbeat interval. One line of JSON:
+Three nodes run on loopback under continuous write load. The result, one line of JSON, gives
+the longest interval between appends that a follower observed in each phase
+(`leader_silence_max_us` in its status). The target is at most twice the heartbeat interval.
 
-    tests/bench/snapshot_gap.py build/moonkeeper [--megabytes 200]
-"""
+    tests/bench/snapshot_gap.py build/moonkeeper [--megabytes 200]"""
 import argparse
 import json
 import os
@@ -20,7 +18,7 @@ import time
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import Cluster, wait_until  # noqa: E402
 from msgpack_rpc import Client  # noqa: E402
-from persistent import Persistent  # noqa: E402
+from retrying_client import RetryingClient  # noqa: E402
 
 HEARTBEAT_MS = 50
 CONFIG = (f"heartbeat_ms = {HEARTBEAT_MS}, election_ms = {{ 1000, 2000 }},\n"
@@ -34,7 +32,7 @@ class Load(threading.Thread):
         self.nodes, self.stopping, self.count = nodes, threading.Event(), 0
 
     def run(self):
-        client = Persistent(self.nodes, 0)
+        client = RetryingClient(self.nodes, 0)
         while not self.stopping.is_set():
             client.call("propose", "kv", "set", {"key": f"load/{self.count % 1000}", "value": VALUE}, {})
             self.count += 1
@@ -59,7 +57,7 @@ def fill(leader, megabytes):
 
 
 def new_term(c):
-    """The longest silence is that of a term: each measurement begins with one."""
+    """Transfers leadership, because a new term resets leader_silence_max_us."""
     before = c.wait_leader()
     client = Client(f"127.0.0.1:{before.client}", 20.0)
     client.call("transfer", None, 10000, timeout=20.0)
@@ -87,23 +85,23 @@ def main():
 
         leader = new_term(c)
         followers = [n for n in c.nodes if n is not leader]
-        time.sleep(5)  # a span of load alone, to compare with
+        time.sleep(5)  # Baseline: load without a snapshot.
         out["load_only_ms"] = silence_ms(followers)
 
         leader = new_term(c)
         followers = [n for n in c.nodes if n is not leader]
         client = Client(f"127.0.0.1:{leader.client}", 120.0)
-        began = time.monotonic()
+        start_time = time.monotonic()
         client.call("snapshot", 120000, timeout=120.0)
-        out["save_s"] = round(time.monotonic() - began, 2)
+        out["save_s"] = round(time.monotonic() - start_time, 2)
         out["saving_ms"] = silence_ms(followers)
 
         leader = new_term(c)
         followers = [n for n in c.nodes if n is not leader]
-        began = time.monotonic()
-        subprocess.run([c.binary, "backup", os.path.join(c.folder, "backup"), "-e", f"127.0.0.1:{leader.client}"],
+        start_time = time.monotonic()
+        subprocess.run([c.binary, "backup", os.path.join(c.directory, "backup"), "-e", f"127.0.0.1:{leader.client}"],
                        stdout=subprocess.DEVNULL, check=True)
-        out["backup_s"] = round(time.monotonic() - began, 2)
+        out["backup_s"] = round(time.monotonic() - start_time, 2)
         out["backup_ms"] = silence_ms(followers)
 
         client.close()
@@ -116,11 +114,11 @@ def main():
         wait_until(lambda: load.count > before + 50, 60, "writes without the victim")
         client.call("snapshot", 120000, timeout=120.0)
         wait_until(lambda: leader.status(5.0)["snapshot"]["log_begins"] > at + 1, 30, "compaction")
-        began = time.monotonic()
+        start_time = time.monotonic()
         victim.start()
         wait_until(lambda: "snapshot installed" in open(victim.log, errors="replace").read(), 300,
                    "the victim to install the snapshot")
-        out["transfer_s"] = round(time.monotonic() - began, 2)
+        out["transfer_s"] = round(time.monotonic() - start_time, 2)
         out["sending_ms"] = silence_ms([victim, other])
         out["other_follower_ms"] = silence_ms([other])
         load.stopping.set()

@@ -1,8 +1,7 @@
 #!/usr/bin/env python3
-"""What TLS costs: two clusters of three nodes on this machine, one with it and one without, measured in turns.
+"""Measures TLS overhead by alternating between three-node clusters with and without TLS.
 
-    ./do bench tls [ROUNDS]
-"""
+    ./do bench tls [ROUNDS]"""
 import json
 import os
 import re
@@ -29,7 +28,8 @@ def bench(*args):
 
 
 def measure(cluster):
-    """Writes a second of many clients; ms of one write of one client, by the port and by the node's socket, on its host."""
+    """Returns peak writes per second and single-client latency (ms) over TCP and the Unix
+    socket."""
     leader = cluster.wait_settled()
     keys = ["--keys", key_of(leader)] if cluster.tls else []
     by_port = bench("-e", f"127.0.0.1:{leader.client}", *keys)
@@ -41,8 +41,8 @@ def main():
     with Cluster(BINARY, extra=TLS) as tls, Cluster(BINARY) as plain:
         memory = [max(x.private_kib() for x in c.nodes) for c in (tls, plain) if c.wait_settled()]
         pairs = [(measure(tls), measure(plain)) for _ in range(ROUNDS)]
-    for i, (what, unit) in enumerate((("many clients", "writes/s"), ("one client", "ms a write"),
-                                      ("one on the host", "ms a write"))):
+    for i, (what, unit) in enumerate((("many clients", "writes/s"), ("one client", "ms/write"),
+                                      ("Unix socket", "ms/write"))):
         with_tls, without = (statistics.median(pair[side][i] for pair in pairs) for side in (0, 1))
         ratio = statistics.median(a[i] / b[i] for a, b in pairs)
         print(f"{what:16}{with_tls:12.2f} {unit} with TLS, {without:.2f} without: {ratio:.2f} times, median of pairs")

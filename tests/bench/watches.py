@@ -1,11 +1,10 @@
 #!/usr/bin/env python3
-"""What waiting costs who writes: puts per second while a script watches many other keys.
+"""Measures write throughput while a script watches many unrelated keys.
 
-One real node, on which an application follows --watches keys, each in a task of its own; `moonkeeper bench` writes to
-others. One line of JSON for each number of watches:
+An application on a single node watches --watches keys, one task per key, while `moonkeeper
+bench` writes other keys. Prints one line of JSON per watch count.
 
-    tests/bench/watches.py build/moonkeeper [--watches 0 1000 10000] [--seconds 5]
-"""
+    tests/bench/watches.py build/moonkeeper [--watches 0 1000 10000] [--seconds 5]"""
 import argparse
 import json
 import os
@@ -33,7 +32,7 @@ if count == 0 then mk.log.info("all watch") end
 """
 
 
-def said(node, text):
+def has_logged(node, text):
     with open(node.log, encoding="utf-8", errors="replace") as f:
         return text in f.read()
 
@@ -45,16 +44,16 @@ def cpu_seconds(pid):
 
 
 def measure(binary, watches, seconds):
-    folder = tempfile.mkdtemp(prefix="moonkeeper-")
-    path = os.path.join(folder, "watches.lua")
+    directory = tempfile.mkdtemp(prefix="moonkeeper-")
+    path = os.path.join(directory, "watches.lua")
     with open(path, "w") as f:
         f.write(SCRIPT % watches)
-    with Cluster(binary, n=1, folder=folder, apps=f'{{ name = "watches", script = "{path}" }}') as c:
+    with Cluster(binary, n=1, directory=directory, apps=f'{{ name = "watches", script = "{path}" }}') as c:
         node = c.nodes[0]
         c.wait_leader()
-        began = time.monotonic()
-        wait_until(lambda: said(node, "all watch"), 60, "all watches to begin")
-        out = {"watches": watches, "begin_s": round(time.monotonic() - began, 2)}
+        start_time = time.monotonic()
+        wait_until(lambda: has_logged(node, "all watch"), 60, "all watches to begin")
+        out = {"watches": watches, "begin_s": round(time.monotonic() - start_time, 2)}
         before = cpu_seconds(node.node_pid())
         text = subprocess.run([binary, "bench", "-e", f"127.0.0.1:{node.client}", "--for", f"{seconds}s", "-o", "json"],
                               check=True, stdout=subprocess.PIPE, text=True).stdout

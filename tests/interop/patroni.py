@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Patroni on moonkeeper: three PostgreSQL servers under `moonkeeper run`, and a client that writes all the time.
-No transaction that was acknowledged is lost, whatever dies, and a dead primary has a successor at once.
+"""Runs three Patroni servers under `moonkeeper run` with a continuous writer. Checks that
+failover completes and that no acknowledged transaction is lost.
 
-MK_PATRONI_ROUNDS: how many die in each way (1)."""
+MK_PATRONI_ROUNDS sets the number of repetitions of each failure (default: 1)."""
 import os
 import shutil
 import signal
@@ -17,27 +17,27 @@ from postgres import BIN, Etcd, Server, Writer, wait_streaming, wait_successor  
 
 ROUNDS = int(os.environ.get("MK_PATRONI_ROUNDS", 1))
 ALL, LEADER = (), None
-DEATHS = (("all of the primary", ALL), ("its PostgreSQL", ("postgres",)), ("its Patroni", ("patroni",)),
-          ("the leader of moonkeeper", LEADER))
+FAILURES = (("all primary processes", ALL), ("PostgreSQL", ("postgres",)), ("Patroni", ("patroni",)),
+          ("moonkeeper leader", LEADER))
 
 
-@unittest.skipUnless(BIN and shutil.which("patroni"), "there is no Patroni: apt-get install patroni postgresql python3-etcd")
-@unittest.skipUnless(os.geteuid() == 0, "PostgreSQL runs as a user of its own: only root can start it")
+@unittest.skipUnless(BIN and shutil.which("patroni"), "requires Patroni: apt-get install patroni postgresql python3-etcd")
+@unittest.skipUnless(os.geteuid() == 0, "requires root to run PostgreSQL as the postgres user")
 class PatroniTest(unittest.TestCase):
     def setUp(self):
         self.cluster = Cluster(BINARY, apps='{ script = "bundled:etcd" }')
         self.cluster.__enter__()
         self.cluster.wait_leader()
-        os.chmod(self.cluster.folder, 0o755)
+        os.chmod(self.cluster.directory, 0o755)
         wait_until(lambda: all(m["http"] for x in self.cluster.nodes for m in x.status()["members"]), 10, "addresses")
         endpoints = ",".join(f"127.0.0.1:{node.client}" for node in self.cluster.nodes)
         self.endpoints = endpoints
-        self.servers = [Server(self.cluster.folder, f"pg{i + 1}", endpoints) for i in range(3)]
+        self.servers = [Server(self.cluster.directory, f"pg{i + 1}", endpoints) for i in range(3)]
         self.writer = Writer(self.servers)
 
     def tearDown(self):
         error = failure(self)
-        self.writer.over.set()
+        self.writer.stopping.set()
         for server in self.servers:
             if error[0] is not None:
                 print(f"\n---- {server.name}\n{server.log()}", file=sys.stderr)
@@ -45,7 +45,7 @@ class PatroniTest(unittest.TestCase):
         self.cluster.__exit__(*error)
 
     def kill(self, names):
-        """How long nobody could write."""
+        """Kills the named processes and returns the write downtime in seconds."""
         primary = wait_streaming(self.servers)
         self.writer.wait(5)
         at = time.monotonic()
@@ -57,23 +57,23 @@ class PatroniTest(unittest.TestCase):
         if names == ALL:
             self.assertEqual(primary.process.wait(60), 128 + signal.SIGKILL)
             wait_successor(self.servers, primary)
-            primary.start()  # as systemd does
+            primary.start()  # systemd would restart the unit.
         return gap
 
-    def test_nothing_is_lost_whatever_dies(self):
+    def test_crashes_lose_no_writes(self):
         for server in self.servers:
             server.start()
         wait_streaming(self.servers)
         self.writer.begin()
-        for what, names in DEATHS:
+        for what, names in FAILURES:
             gaps = sorted(self.kill(names) for _ in range(ROUNDS))
             print(f"\n    {what} killed: no write for {', '.join(f'{gap:.2f}' for gap in gaps)} s", end="",
                   file=sys.stderr)
         wait_streaming(self.servers)
-        self.assertEqual(self.writer.end(), [], "acknowledged, and lost")
+        self.assertEqual(self.writer.end(), [], "acknowledged writes were lost")
         print(f"\n    {len(self.writer.acknowledged)} writes", file=sys.stderr)
 
-    def test_replicas_go_on_without_moonkeeper(self):
+    def test_replicas_survive_moonkeeper_outage(self):
         for server in self.servers:
             server.ttl = 20
             server.configure()
@@ -85,21 +85,21 @@ class PatroniTest(unittest.TestCase):
         for node in self.cluster.nodes:
             node.kill(guardian=True)
         time.sleep(25)  # longer than the ttl
-        self.assertNotIn(primary.state().get("role"), ("master", "primary"), "it takes no writes any more")
+        self.assertNotIn(primary.state().get("role"), ("master", "primary"), "the primary must be demoted")
         for server, postmaster in replicas.items():
-            self.assertEqual(server.postmaster(), postmaster, f"{server.name} went on")
+            self.assertEqual(server.postmaster(), postmaster, f"{server.name} must keep running")
             os.kill(postmaster[0], 0)
         for node in self.cluster.nodes:
             node.start()
-        if primary.process.poll() is not None:  # by its watchdog; then the unit starts it again
+        if primary.process.poll() is not None:  # The watchdog killed it; systemd would restart the unit.
             self.assertEqual(primary.process.returncode, 7)
             primary.start()
         wait_streaming(self.servers)
         self.writer.wait(5)
-        self.assertEqual(self.writer.end(), [], "acknowledged, and lost")
+        self.assertEqual(self.writer.end(), [], "acknowledged writes were lost")
 
-    def test_it_moves_here_from_etcd(self):
-        """As conf/patroni/README.md says."""
+    def test_migration_from_etcd(self):
+        """Follows the migration procedure in conf/patroni/README.md."""
         etcd = Etcd()
         self.addCleanup(etcd.end)
         for server in self.servers:
@@ -115,10 +115,10 @@ class PatroniTest(unittest.TestCase):
             server.etcd, server.endpoints = None, self.endpoints
             server.configure()
             server.start()
-            wait_until(lambda: primary.state().get("role") in ("master", "primary"), 60, "the old primary as the new one")
+            wait_until(lambda: primary.state().get("role") in ("master", "primary"), 60, "the primary to resume its role")
         wait_streaming(self.servers)
         self.writer.wait(5)
-        self.assertEqual(self.writer.end(), [], "acknowledged, and lost")
+        self.assertEqual(self.writer.end(), [], "acknowledged writes were lost")
 
 
 if __name__ == "__main__":

@@ -1,9 +1,12 @@
 #!/usr/bin/env python3
-"""Three hosts as conf/patroni/README.md has them set up, with its own files: a node of moonkeeper, Patroni and PostgreSQL on each.
-Whatever becomes of the primary's host, nothing that was acknowledged is lost, and two servers never take writes at the same time. Each
-round ends when the old primary streams again.
+"""Tests the files in conf/patroni on three hosts that each run moonkeeper, Patroni and
+PostgreSQL.
 
-MK_PATRONI_ROUNDS: how often each of them happens. Without it a switchover and a cut happen, once: the others take minutes."""
+No failure of the primary's host may lose an acknowledged write or let two servers accept
+writes concurrently. A round ends when the old primary is streaming again.
+
+MK_PATRONI_ROUNDS sets the number of repetitions of each failure. By default only one
+switchover and one partition are tested, because the other failures take minutes."""
 import collections
 import contextlib
 import itertools
@@ -26,11 +29,11 @@ from postgres import AS_POSTGRES, BIN, OURS, Server, send, streaming  # noqa: E4
 
 CONF = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..", "conf", "patroni")
 ROUNDS = int(os.environ.get("MK_PATRONI_ROUNDS", 0))
-TTL = 20  # the shortest that Patroni takes
+TTL = 20  # Patroni's minimum
 
 
-def shipped(name, changes):
-    """A file of conf/patroni, with what its reader is to fill in."""
+def render_config(name, changes):
+    """Returns a file from conf/patroni with its placeholders replaced."""
     with open(os.path.join(CONF, name), encoding="utf-8") as file:
         text = file.read()
     for old, new in changes.items():
@@ -40,52 +43,53 @@ def shipped(name, changes):
 
 
 class HostServer(Server):
-    """PostgreSQL and Patroni beside a node of moonkeeper."""
+    """PostgreSQL and Patroni on the host of a moonkeeper node."""
 
     def __init__(self, host, token):
         self.on, self.token = host, token
-        super().__init__(host.cluster.folder, "pg" + host.name[1:], host=host.host, ports=(5432, 8008))
+        super().__init__(host.cluster.directory, "pg" + host.name[1:], host=host.host, ports=(5432, 8008))
 
     def configure(self):
         with open(self.config, "w", encoding="utf-8") as file:
-            file.write(shipped("patroni.yml", {
-                "/var/lib/postgresql/patroni": f"{self.folder}/data", "/usr/lib/postgresql/17/bin": BIN,
+            file.write(render_config("patroni.yml", {
+                "/var/lib/postgresql/patroni": f"{self.directory}/data", "/usr/lib/postgresql/17/bin": BIN,
                 "name: pg1": f"name: {self.name}", "10.0.0.1:": f"{self.host}:", "/run/patroni/watchdog": self.watchdog,
                 "password: mk_...": f"password: {self.token.split('@')[0]}", "password: ...": "password: secret",
                 "ttl: 30": f"ttl: {TTL}", "loop_wait: 10": "loop_wait: 2", "retry_timeout: 10": "retry_timeout: 5",
-                "  bin_dir:": f"  parameters: {{ unix_socket_directories: {self.folder} }}\n  bin_dir:"}))
-        with open(os.path.join(self.folder, "token"), "w", encoding="utf-8") as file:
+                "  bin_dir:": f"  parameters: {{ unix_socket_directories: {self.directory} }}\n  bin_dir:"}))
+        with open(os.path.join(self.directory, "token"), "w", encoding="utf-8") as file:
             file.write(self.token)
 
     def command(self):
-        unit = shipped("patroni.service", {
-            "/etc/patroni/token": f"{self.folder}/token", "/etc/patroni/patroni.yml": self.config,
+        unit = render_config("patroni.service", {
+            "/etc/patroni/token": f"{self.directory}/token", "/etc/patroni/patroni.yml": self.config,
             "/run/patroni/watchdog": self.watchdog, "/usr/bin/moonkeeper": BINARY})
         start = next(line for line in unit.splitlines() if line.startswith("ExecStart="))
         return self.on.command([*AS_POSTGRES, *shlex.split(start.removeprefix("ExecStart="))])
 
     def psql(self):
-        """By its socket, which needs no network."""
-        return [*AS_POSTGRES, "psql", "-XAtq", "-h", self.folder]
+        """Returns a psql command that uses the Unix socket, which works during a partition."""
+        return [*AS_POSTGRES, "psql", "-XAtq", "-h", self.directory]
 
     def sql(self, text):
         return subprocess.run([*self.psql(), "-c", text], check=True, capture_output=True, text=True, env=environment()).stdout
 
 
-Write = collections.namedtuple("Write", "number server timeline began at")  # began: before it was sent; at: acknowledged
+# began: send time; at: acknowledgment time
+Write = collections.namedtuple("Write", "number server timeline began at")
 
 
 class Client(threading.Thread):
-    """Writes to one server all the time, whatever its role and whatever becomes of the network."""
+    """Writes continuously to one server, regardless of its role and of partitions."""
     numbers = itertools.count(1)
 
     def __init__(self, server):
         super().__init__(daemon=True)
-        self.server, self.over, self.process = server, threading.Event(), None
+        self.server, self.stopping, self.process = server, threading.Event(), None
         self.acknowledged = []
 
     def run(self):
-        while not self.over.is_set():
+        while not self.stopping.is_set():
             self.process = subprocess.Popen(self.server.psql(), text=True, env=environment(), stdin=subprocess.PIPE,
                                             stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
             while self.write():
@@ -95,7 +99,7 @@ class Client(threading.Thread):
             time.sleep(0.1)
 
     def write(self):
-        """False: the connection is lost."""
+        """Attempts one write. Returns False if the connection was lost."""
         number, began = next(self.numbers), time.monotonic()
         try:
             self.process.stdin.write(f"insert into written values ({number}) returning "
@@ -103,20 +107,20 @@ class Client(threading.Thread):
             self.process.stdin.flush()
         except OSError:
             return False
-        answer = self.process.stdout.readline()
-        if answer not in ("", ".\n"):
-            self.acknowledged.append(Write(number, self.server.name, int(answer), began, time.monotonic()))
-            answer = self.process.stdout.readline()
-        return answer != "" and not self.over.is_set()
+        reply = self.process.stdout.readline()
+        if reply not in ("", ".\n"):
+            self.acknowledged.append(Write(number, self.server.name, int(reply), began, time.monotonic()))
+            reply = self.process.stdout.readline()
+        return reply != "" and not self.stopping.is_set()
 
 
-@unittest.skipUnless(BIN and shutil.which("patroni"), "there is no Patroni: apt-get install patroni postgresql python3-etcd")
+@unittest.skipUnless(BIN and shutil.which("patroni"), "requires Patroni: apt-get install patroni postgresql python3-etcd")
 class PatroniHostsTest(unittest.TestCase):
     def setUp(self):
         self.servers, self.clients = [], []
         self.hosts = Hosts(BINARY)
         self.addCleanup(self.end)
-        os.chmod(self.hosts.folder, 0o755)
+        os.chmod(self.hosts.directory, 0o755)
         self.hosts.configure(f'{ELECTION} apps = {{ {{ script = "bundled:etcd" }} }},')
         leader = self.hosts.start()
         with open(os.path.join(CONF, "README.md"), encoding="utf-8") as page:
@@ -131,28 +135,28 @@ class PatroniHostsTest(unittest.TestCase):
     def end(self):
         error = failure(self)
         for client in self.clients:
-            client.over.set()
+            client.stopping.set()
         for server in self.servers:
             if error[0] is not None:
                 print(f"\n---- {server.name}\n{server.log()}", file=sys.stderr)
             server.end()
         self.hosts.__exit__(*error)
 
-    def keep_up(self):
-        """As systemd does, on the hosts that live."""
+    def restart_exited(self):
+        """Restarts exited servers on running hosts, as systemd would."""
         for server in self.servers:
             if server.on.process.poll() is None and (server.process is None or server.process.poll() is not None):
                 server.start()
 
     def settle(self):
-        """The primary, once all others follow it."""
+        """Waits until all replicas are streaming and returns the primary."""
         def settled():
-            self.keep_up()
+            self.restart_exited()
             return streaming(self.servers)
-        return wait_until(settled, 60, "replicas that stream")
+        return wait_until(settled, 60, "streaming replicas")
 
-    def writing(self):
-        """The primary, once it takes writes and the others follow it."""
+    def wait_writable(self):
+        """Waits until the primary accepts writes and returns it."""
         primary = self.settle()
         client = self.clients[self.servers.index(primary)]
         before = len(client.acknowledged)
@@ -160,11 +164,11 @@ class PatroniHostsTest(unittest.TestCase):
         return primary
 
     def gap_since(self, at, old):
-        """How long nobody could write, until another server than the old primary could."""
+        """Waits for a write on a new primary and returns the downtime in seconds."""
         others = [client for client in self.clients if client.server is not old]
 
         def successor():
-            self.keep_up()
+            self.restart_exited()
             return next((c for c in others if c.acknowledged and c.acknowledged[-1].began > at), None)
         new = wait_until(successor, 120, "a write on another server")
         first = next(write.at for write in new.acknowledged if write.began > at)
@@ -172,16 +176,16 @@ class PatroniHostsTest(unittest.TestCase):
         return max(later - earlier for earlier, later in zip(times, times[1:]))
 
     def check(self):
-        """What is acknowledged is there; and once a later timeline takes writes, an earlier one takes none."""
+        """Checks that no acknowledged write is lost and that timelines never overlap in time."""
         writes = sorted(write for client in self.clients for write in client.acknowledged)
-        there = set(map(int, self.settle().sql("select number from written").split()))
-        self.assertEqual([write for write in writes if write.number not in there], [], "acknowledged, and lost")
+        stored = set(map(int, self.settle().sql("select number from written").split()))
+        self.assertEqual([write for write in writes if write.number not in stored], [], "acknowledged writes were lost")
         began, servers = {}, {}
         for write in writes:
             began[write.timeline] = min(write.at, began.get(write.timeline, write.at))
             self.assertEqual(servers.setdefault(write.timeline, write.server), write.server, "two servers on one timeline")
         late = [write for write in writes if any(write.timeline < other and write.began > at for other, at in began.items())]
-        self.assertEqual(late, [], "acknowledged by an old primary beside a new one")
+        self.assertEqual(late, [], "the old primary acknowledged writes after the failover")
         return len(writes)
 
     @contextlib.contextmanager
@@ -197,8 +201,8 @@ class PatroniHostsTest(unittest.TestCase):
         primary.on.heal()
 
     @contextlib.contextmanager
-    def host_death(self, primary):
-        primary.on.die()
+    def host_crash(self, primary):
+        primary.on.crash()
         yield
         primary.on.heal()
         primary.on.start()
@@ -206,7 +210,7 @@ class PatroniHostsTest(unittest.TestCase):
     @contextlib.contextmanager
     def stop(self, primary, spared=OURS):
         stopped = []
-        for pid, name in primary.family():
+        for pid, name in primary.processes():
             if name not in spared:
                 send(pid, signal.SIGSTOP)
                 stopped.append(pid)
@@ -217,20 +221,20 @@ class PatroniHostsTest(unittest.TestCase):
     def stop_all(self, primary):
         return self.stop(primary, spared=())
 
-    def leave_postgres_alone(self, primary):
+    def stop_all_but_postgres(self, primary):
         return self.stop(primary, spared=["postgres"])
 
-    def test_no_two_primaries_and_nothing_lost(self):
-        rounds = {"a switchover": self.switchover, "the primary's host is cut off": self.cut}
+    def test_no_split_brain_or_lost_writes(self):
+        rounds = {"a switchover": self.switchover, "the primary's host is partitioned": self.cut}
         if ROUNDS:
-            rounds |= {"the primary's host dies": self.host_death, "Patroni and PostgreSQL are stopped": self.stop,
-                       "moonkeeper run is stopped, too": self.stop_all, "all but PostgreSQL are stopped": self.leave_postgres_alone}
-        for name, happen in rounds.items():
+            rounds |= {"the primary's host crashes": self.host_crash, "Patroni and PostgreSQL are stopped": self.stop,
+                       "moonkeeper run is stopped, too": self.stop_all, "all but PostgreSQL are stopped": self.stop_all_but_postgres}
+        for name, inject in rounds.items():
             for _ in range(max(1, ROUNDS)):
-                old, at = self.writing(), time.monotonic()
-                with happen(old):
+                old, at = self.wait_writable(), time.monotonic()
+                with inject(old):
                     gap = self.gap_since(at, old)
-                    time.sleep(2)  # both may show now what they take
+                    time.sleep(2)  # Give a split brain time to appear.
                 print(f"\n    {name}: no write for {gap:.1f} s", end="", file=sys.stderr, flush=True)
         print(f"\n    {self.check()} writes", file=sys.stderr)
 

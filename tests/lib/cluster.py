@@ -1,7 +1,6 @@
-"""Real nodes on loopback, for tests and benchmarks: start, find the leader, kill, stop.
+"""Runs a cluster of real nodes on loopback for tests and benchmarks.
 
-No sleeping until things probably happened: every wait polls for its condition, with a deadline.
-"""
+All waits poll for a condition with a deadline instead of sleeping for a fixed time."""
 import http.client
 import os
 import random
@@ -21,21 +20,22 @@ _reserved = []
 
 
 def reserve_port(port=0):
-    """Bind to that port, or to one that nobody has; OSError if somebody has it. It is this program's from now on:
-    nodes, which listen with SO_REUSEADDR, get it, but nobody who asks for any port, nor a connection going out."""
+    """Reserves the port (0: any free port) until the process exits. Raises OSError if it is in
+    use. Nodes can still bind it with SO_REUSEADDR, but the kernel will not assign it as an
+    ephemeral port."""
     s = socket.socket()
     try:
         s.bind(("127.0.0.1", port))
     except OSError:
         s.close()
         raise
-    s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # not before: who reserves it too must fail
+    s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # Set after bind() so that a second reservation fails.
     _reserved.append(s)
     return s.getsockname()[1]
 
 
-def free_base(nodes=3):
-    """The first of the ports that dev takes: three for each node, ten apart."""
+def free_port_base(nodes=3):
+    """Reserves the ports for `moonkeeper dev` (three per node, ten apart) and returns the first."""
     while True:
         base = random.randrange(20000, 30000)
         try:
@@ -50,34 +50,34 @@ def free_ports(count):
     return [reserve_port() for _ in range(count)]
 
 
-def allow_many_files():
-    """So many connections at a time as a test of HTTP makes."""
+def raise_file_limit():
+    """Raises the open file limit for tests that open many connections."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 8192), hard))
 
 
 def wait_until(condition, seconds, what):
-    """The first true value of condition(). AssertionError when the time is over."""
+    """Polls condition() and returns its first true value. Raises AssertionError on timeout."""
     end = time.monotonic() + seconds
     while True:
         value = condition()
         if value:
             return value
         if time.monotonic() > end:
-            raise AssertionError(f"{what}: did not happen within {seconds} s")
+            raise AssertionError(f"timed out after {seconds} s waiting for {what}")
         time.sleep(0.002)
 
 
-LOG_LINES = 25  # of each node, when a test has failed
+LOG_LINES = 25  # Lines printed per node when a test fails.
 
 
 class Node:
     def __init__(self, cluster, name, client, peer, http):
         self.cluster, self.name = cluster, name
         self.client, self.peer, self.http = client, peer, http
-        self.data = os.path.join(cluster.folder, name)
-        self.config = os.path.join(cluster.folder, name + ".lua")
-        self.log = os.path.join(cluster.folder, name + ".log")
+        self.data = os.path.join(cluster.directory, name)
+        self.config = os.path.join(cluster.directory, name + ".lua")
+        self.log = os.path.join(cluster.directory, name + ".log")
         self.process = None
 
     def start(self):
@@ -89,7 +89,7 @@ class Node:
         return self.process.pid
 
     def node_pid(self):
-        """The guardian's first child that is not the heir of one before; None while there is none."""
+        """Returns the PID of the node process, or None. Ignores memory holder processes."""
         try:
             with open(f"/proc/{self.process.pid}/task/{self.process.pid}/children") as f:
                 for child in f.read().split():
@@ -101,7 +101,8 @@ class Node:
         return None
 
     def kill(self, guardian=False):
-        """SIGKILL the node process, or both (the guardian first: it cannot say anything more)."""
+        """Sends SIGKILL to the node. With guardian=True, kills the guardian first so that it
+        cannot send an exit notice."""
         pid = self.node_pid()
         if guardian:
             os.kill(self.guardian_pid(), signal.SIGKILL)
@@ -119,11 +120,11 @@ class Node:
         return self.process.wait(seconds)
 
     def address(self):
-        """Where our own tools ask it: on its socket, if it wants tokens from others."""
+        """Returns the client address, or the Unix socket path if TCP clients need a token."""
         return f"{self.data}/client.sock" if "tokens = true" in self.cluster.extra else f"127.0.0.1:{self.client}"
 
     def status(self, timeout=1.0):
-        """The status map; None if it does not answer."""
+        """Returns the status map, or None if the node does not respond."""
         try:
             client = Client(self.address(), timeout, self.cluster.tls)
         except OSError:
@@ -141,13 +142,13 @@ class Node:
         client.call("propose", "mk.quota", "set", {"bytes": size_bytes})
         client.close()
 
-    def ask_http(self, method, path, body=None):
-        """The status and the text of the answer, on a connection of its own."""
+    def http_request(self, method, path, body=None):
+        """Returns the status and body of an HTTP request on a new connection."""
         connection = http.client.HTTPConnection("127.0.0.1", self.http, timeout=20)
         try:
             connection.request(method, path, body)
-            answer = connection.getresponse()
-            return answer.status, answer.read().decode()
+            response = connection.getresponse()
+            return response.status, response.read().decode()
         finally:
             connection.close()
 
@@ -162,31 +163,31 @@ class Node:
         return total
 
 
-# Long enough for a busy machine to hold nobody up for the length of one. Whoever is after the timeouts themselves says
-# which in `extra`.
+# Long enough to avoid spurious elections on a loaded host. Tests that depend on the election
+# timeout set it in `extra`.
 ELECTION = "election_ms = { 500, 1000 },"
 
 
 class Cluster:
-    """Those of n beyond the first members wait until they are added, and are not started here.
-    election: the timeouts, "" for those that a node has without any."""
+    """A cluster of n nodes. Only the `first` nodes are initial members and start automatically.
+    election is the timeout setting; an empty string selects the node's default."""
 
-    def __init__(self, binary, n=3, folder=None, extra="", apps=None, first=None, election=ELECTION, node_type=Node):
+    def __init__(self, binary, n=3, directory=None, extra="", apps=None, first=None, election=ELECTION, node_type=Node):
         self.first = first or n
         self.binary = os.path.abspath(binary)
-        self.folder = folder or tempfile.mkdtemp(prefix="moonkeeper-")
+        self.directory = directory or tempfile.mkdtemp(prefix="moonkeeper-")
         ports = free_ports(3 * n)
         self.nodes = [
             node_type(self, f"n{i + 1}", ports[3 * i], ports[3 * i + 1], ports[3 * i + 2])
             for i in range(n)]
         self.extra = extra
         self.election = election if n > 1 and "election_ms" not in extra else ""
-        self.flags = []  # of `moonkeeper start`
+        self.flags = []  # extra flags for `moonkeeper start`
         self.tls = "tls = { loopback = true" in extra
         self.set_apps(apps or "")
 
     def set_apps(self, apps):
-        """Write the configurations anew, with these applications (the inside of a Lua list)."""
+        """Rewrites the configuration files. apps is the contents of the Lua `apps` list."""
         members = ", ".join(
             f'{{ id = "{x.name}", peer = "127.0.0.1:{x.peer}", client = "127.0.0.1:{x.client}" }}'
             for x in self.nodes[:self.first])
@@ -198,12 +199,13 @@ class Cluster:
                         f'  apps = {{ {apps} }} }}\n')
 
     def __enter__(self):
-        """All are started, and answer: by then each listens on all its ports."""
+        """Starts the initial members and waits until they respond, at which point all ports are
+        open."""
         try:
             for x in self.nodes[:self.first]:
                 x.start()
             for x in self.nodes[:self.first]:
-                wait_until(x.status, 20, f"an answer of {x.name}")
+                wait_until(x.status, 20, f"{x.name} to respond")
         except BaseException:
             self.__exit__(*sys.exc_info())
             raise
@@ -217,13 +219,13 @@ class Cluster:
             if x.process is not None:
                 x.process.wait()
         if error[0] is None:
-            shutil.rmtree(self.folder, ignore_errors=True)
+            shutil.rmtree(self.directory, ignore_errors=True)
         else:
             self.show_logs()
-            print(f"left for inspection: {self.folder}", file=sys.stderr, flush=True)
+            print(f"left for inspection: {self.directory}", file=sys.stderr, flush=True)
 
     def show_logs(self):
-        """What the nodes said last: all that is left of a test that failed elsewhere."""
+        """Prints the end of each node's log, for diagnosing failures in CI."""
         for x in self.nodes:
             if os.path.exists(x.log):
                 with open(x.log, encoding="utf-8", errors="replace") as f:
@@ -231,7 +233,7 @@ class Cluster:
                 print(f"\n--- the last lines of {x.name}'s log:\n{''.join(last)}", file=sys.stderr, flush=True)
 
     def leader(self, among=None):
-        """The node that says it leads, in the highest term; None if none does."""
+        """Returns the leader with the highest term, or None."""
         best = None
         for x in among or self.nodes:
             status = x.status()
@@ -243,7 +245,8 @@ class Cluster:
         return wait_until(lambda: self.leader(among), seconds, "a leader")
 
     def wait_settled(self, seconds=20):
-        """The leader, whom all follow, and who knows that all have what is committed."""
+        """Waits until all nodes follow one leader and have all committed entries. Returns the
+        leader."""
         def settled():
             seen = [x.status() for x in self.nodes]
             leader = self.leader()

@@ -1,4 +1,4 @@
-"""The binary as a user calls it, for tests of real processes. Run as: test.py BINARY [unittest flags]."""
+"""Helpers for tests that run the binary. Usage: test.py BINARY [unittest flags]."""
 import os
 import subprocess
 import sys
@@ -10,7 +10,7 @@ BINARY = os.path.abspath(sys.argv[1])
 
 
 def environment(extra=None):
-    """Ours without what would change how the binary behaves."""
+    """Returns the environment without the variables that affect the binary."""
     kept = {k: v for k, v in os.environ.items()
             if not k.startswith("MOONKEEPER_") and not k.lower().endswith("_proxy")}
     kept.update(extra or {})
@@ -18,13 +18,14 @@ def environment(extra=None):
 
 
 def moonkeeper(*args, timeout=30, env=None):
-    """Run it to its end. The result has returncode, stdout and stderr (text)."""
+    """Runs the binary and returns a CompletedProcess with text output."""
     return subprocess.run([BINARY, *args], stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
                           stderr=subprocess.PIPE, text=True, timeout=timeout, env=environment(env))
 
 
 def failure(test):
-    """For Cluster.__exit__() in a tearDown: a test that fails leaves its folder."""
+    """Returns the arguments for Cluster.__exit__() in tearDown(), so that failed tests keep
+    their files."""
     result = test._outcome.result
     failed = any(getattr(t, "test_case", t) is test for t, _ in result.failures + result.errors)
     return (AssertionError if failed else None, None, None)

@@ -11,15 +11,15 @@ class Gateway:
         self.connection = http.client.HTTPConnection("127.0.0.1", port, timeout=20)
         self.headers = {}
 
-    def ask(self, call, request, prefix="/v3/"):
-        """The status and the answer."""
+    def post(self, call, request, prefix="/v3/"):
+        """Sends a request and returns the HTTP status and the decoded response."""
         self.connection.request("POST", prefix + call, json.dumps(request), self.headers)
         response = self.connection.getresponse()
         return response.status, json.loads(response.read())
 
 
 class Watch:
-    """The documents of a watch, one after the other."""
+    """Reads the messages of a watch stream."""
     def __init__(self, test, gateway, **request):
         connection = http.client.HTTPConnection("127.0.0.1", gateway.connection.port, timeout=20)
         test.addCleanup(connection.close)
@@ -32,7 +32,7 @@ class Watch:
         return json.loads(self.response.readline())["result"]
 
     def events_until(self, revision):
-        """Lists of events, each of a document."""
+        """Returns one list of events per message, up to the given revision."""
         documents = []
         while not documents or int(documents[-1][-1]["kv"]["mod_revision"]) < revision:
             documents.append(self.next()["events"])

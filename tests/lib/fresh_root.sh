@@ -1,33 +1,33 @@
-# shellcheck shell=sh disable=SC2154 # release: see below
-# A fresh installation of a Debian release in a folder of its own, of which nothing is left behind. Sourced by tests that
-# only root can run. A test starts itself again with --inside, in namespaces whose mounts and processes end with it:
+# shellcheck shell=sh disable=SC2154 # The caller sets $release.
+# Installs a Debian release into a temporary directory. Sourced by tests that require root. A test
+# re-executes itself with --inside in new namespaces, so its mounts and processes cannot outlive it:
 #
 #   case ${1:--} in
 #   --inside) shift; top=$1 mirror=$2 release=$3; shift 3; install_release PACKAGE,...; ...; exit ;;
 #   esac
 #   in_namespaces RELEASE [ARGUMENT...]
 #
-# A test of the package defines usage(), inside(), operate() and, if it needs that, install_it(). Its last line is
-# test_package "$@".
+# A package test defines usage(), inside(), operate() and optionally install_package(), and ends
+# with test_package "$@".
 
-say() {
+log() {
     printf '%s\n' "$*" >&2
 }
 
-# must WORDS COMMAND...
+# must DESCRIPTION COMMAND...: fails the test unless the command succeeds.
 must() {
-    words=$1
+    description=$1
     shift
     "$@" >/tmp/out 2>&1 || {
-        say "FAIL  $words: $*"
+        log "FAIL  $description: $*"
         cat /tmp/out >&2
         exit 1
     }
-    say "ok    $words"
+    log "ok    $description"
 }
 
-# until_so WORDS COMMAND...: within a minute.
-until_so() {
+# eventually DESCRIPTION COMMAND: like must, but retries for up to a minute.
+eventually() {
     for _ in $(seq 600); do
         sh -c "$2" >/dev/null 2>&1 && break
         sleep 0.1
@@ -35,15 +35,15 @@ until_so() {
     must "$1" sh -xc "$2"
 }
 
-# install_release PACKAGE,...: into $root, which is $top/root.
+# install_release PACKAGE,...: installs $release into $root ($top/root).
 install_release() {
     root=$top/root
-    say "installing $release"
+    log "installing $release"
     debootstrap --variant=minbase --include="$1" "$release" "$root" "$mirror" >"$top/log" 2>&1 || {
         tail -n 20 "$top/log" >&2
         exit 1
     }
-    # How this host reaches its mirror, and what it lets pass, holds for this one too.
+    # Inherit the host's apt proxy and validation settings.
     apt-config dump | grep -E '^Acquire::(Check|Retries|https?::)' >"$root/etc/apt/apt.conf.d/host" || true
     cp /etc/hosts /etc/resolv.conf "$root/etc/"
     mount -t proc proc "$root/proc"
@@ -53,15 +53,15 @@ install_release() {
     ln -sf pts/ptmx "$root/dev/ptmx"
 }
 
-# bring PACKAGE: it, and the calling test with what it needs, to /srv/test.
-bring() {
+# copy_test_files PACKAGE: copies the package, the calling test and tests/lib to /srv/test.
+copy_test_files() {
     mkdir -p "$root/srv/test/tests"
     cp "$1" "$root/srv/test"
     cp -R "tests/${0##*/}" tests/lib "$root/srv/test/tests"
 }
 
-# Start systemd in $root, in a control group and a network of its own, and there the calling test with --operate: what this
-# returns is its exit code.
+# Boots systemd in $root with a private cgroup and network, runs the calling test there with
+# --operate, and returns its exit status.
 boot() {
     cat >"$root/etc/systemd/system/operate.service" <<UNIT
 [Unit]
@@ -89,7 +89,7 @@ UNIT
         mount -t tmpfs tmpfs run
         ip link set lo up
         ip address add 10.0.0.1/24 dev lo
-        pivot_root . . # not chroot, out of which nsenter leads
+        pivot_root . . # nsenter would escape a chroot.
         umount -l .
         exec env -i container=fresh_root PATH=/usr/sbin:/usr/bin /sbin/init systemd.unit=operate.service
     ' sh "$root" >"$top/boot" 2>&1 </dev/null || {
@@ -101,10 +101,10 @@ UNIT
     cat "$root/srv/test/operate.log" >&2
 }
 
-# From where this host gets its own release: nothing if apt has no lists.
+# Prints the host's Debian mirror, or nothing if apt has no package lists.
 host_mirror() {
     codename=$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)
-    # shellcheck disable=SC2016 # the names are apt's
+    # shellcheck disable=SC2016 # Expanded by apt.
     apt-get indextargets --format '$(RELEASE) $(REPO_URI)' 'Created-By: Packages' |
         sed -n "s/^$codename //p" | head -n 1
 }
@@ -114,7 +114,7 @@ clean_up() {
     [ -z "$namespaces" ] || kill -KILL "$namespaces" 2>/dev/null || true
     wait
     group=$(findmnt -n -o TARGET -t cgroup2 | head -n 1)/${top##*/}
-    # What was killed in there takes a moment to end.
+    # Killed processes take a moment to leave the cgroup.
     while [ -d "$group" ] && ! find "$group" -depth -type d -exec rmdir {} + 2>/dev/null; do
         sleep 0.1
     done
@@ -123,7 +123,7 @@ clean_up() {
 
 in_namespaces() {
     [ "$(id -u)" -eq 0 ] || {
-        say "$0: only root can install a system into a folder"
+        log "$0: must be run as root"
         exit 2
     }
     mirror=$(host_mirror)
@@ -136,13 +136,13 @@ in_namespaces() {
     namespaces=
     trap clean_up EXIT
     trap 'exit 130' HUP INT TERM
-    # In the background, for a shell hears of a signal only between two commands, or in wait.
+    # Run in the background, because the shell handles signals only between commands or in wait.
     unshare --mount --pid --fork --kill-child "tests/${0##*/}" --inside "$top" "$mirror" "$@" &
     namespaces=$!
     wait "$namespaces"
 }
 
-# test_package RELEASE [PACKAGE.deb]. The other arguments are for the test itself, when it starts itself again.
+# test_package RELEASE [PACKAGE.deb]. The options are used internally for re-execution.
 test_package() {
     export DEBIAN_FRONTEND=noninteractive
     case ${1:--} in
@@ -150,7 +150,7 @@ test_package() {
         shift
         inside "$@"
         ;;
-    --install) install_it ;;
+    --install) install_package ;;
     --operate) operate ;;
     -*)
         usage >&2

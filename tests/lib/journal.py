@@ -1,14 +1,13 @@
-"""A list that several clients append to, each one item at a time: what was applied twice, lost or reordered stands out.
+"""An append-only list workload that detects duplicated, lost and reordered writes.
 
-Each write has a key (`id`) that makes a repetition harmless: one whose answer was lost is sent again, to another node if
-need be, until it is answered. The machine refuses an item that is not the next of its client.
-"""
+Each write has an idempotency key (`id`) and is retried, on any node, until it is
+acknowledged. The state machine rejects an item that is out of sequence for its client."""
 import random
 import threading
 
 from cluster import wait_until
 from msgpack_rpc import Client
-from persistent import Persistent
+from retrying_client import RetryingClient
 
 MACHINE = """
 return {
@@ -50,27 +49,27 @@ class Writer(threading.Thread):
         self.failure = None
 
     def write(self, item):
-        """Through any node, until it is answered."""
-        client = Persistent(self.cluster.nodes, random.randrange(len(self.cluster.nodes)))
-        answer = client.call("propose", "journal", "add", {"client": self.client_name, "item": item},
+        """Appends an item, retrying until a node acknowledges it."""
+        client = RetryingClient(self.cluster.nodes, random.randrange(len(self.cluster.nodes)))
+        reply = client.call("propose", "journal", "add", {"client": self.client_name, "item": item},
                              {"id": f"{self.client_name}-{item}", "timeout_ms": 2000})
         self.retries += client.retries
         client.close()
-        return answer
+        return reply
 
     def run(self):
         try:
             while not self.stopping.is_set():
-                answer = self.write(self.acknowledged + 1)
-                if answer != self.acknowledged + 1:
-                    raise AssertionError(f"item {self.acknowledged + 1} was answered {answer}")
+                reply = self.write(self.acknowledged + 1)
+                if reply != self.acknowledged + 1:
+                    raise AssertionError(f"item {self.acknowledged + 1} returned {reply}")
                 self.acknowledged += 1
         except Exception as e:  # reported by the main thread
             self.failure = e
 
 
 def order_on(node):
-    """The whole list as this node has it, without asking anyone else."""
+    """Returns the node's copy of the list, using local reads."""
     client = Client(f"127.0.0.1:{node.client}", 5.0)
     out, step = [], 2000
     while True:
@@ -84,7 +83,8 @@ def order_on(node):
 
 
 def check(cluster, writers, seconds=30):
-    """All that was acknowledged is there, once, in the same order on all nodes. Returns how many."""
+    """Checks that every acknowledged write appears exactly once, in the same order on all nodes.
+    Returns the number of writes."""
     total = sum(w.acknowledged for w in writers)
     for node in cluster.nodes:
         wait_until(lambda: len(order_on(node)) >= total, seconds, f"{node.name} to catch up")

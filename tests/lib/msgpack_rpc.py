@@ -1,8 +1,7 @@
-"""MessagePack and MessagePack-RPC in a hundred lines, for tests and benchmarks.
+"""A minimal MessagePack codec and MessagePack-RPC client for tests and benchmarks.
 
-Written from the public specifications, apart from the C code, so that a test which uses it also tests
-that what the node speaks is what the specifications say.
-"""
+It is written from the specifications, independently of the C code, so it also checks that the
+node conforms to them."""
 import socket
 import ssl
 import struct
@@ -81,7 +80,7 @@ class _Reader:
         sized = {0xC4: "B", 0xC5: "H", 0xC6: "I", 0xD9: "B", 0xDA: "H", 0xDB: "I",
                  0xDC: "H", 0xDD: "I", 0xDE: "H", 0xDF: "I"}
         if t not in sized:
-            raise ValueError(f"type {t:#x} is not expected here")
+            raise ValueError(f"unexpected type {t:#x}")
         n = self.number(sized[t])
         if t <= 0xC6:
             return self.take(n)
@@ -91,7 +90,7 @@ class _Reader:
 
 
 def unpack_first(data):
-    """(value, bytes used); raises Incomplete."""
+    """Returns the first value and its size in bytes. Raises Incomplete if data is truncated."""
     r = _Reader(data)
     return r.value(), r.at
 
@@ -104,8 +103,8 @@ class RpcError(Exception):
 
 
 class Client:
-    """One connection. Calls may be answered out of order; call() waits for its own. tls: whoever answers;
-    a pair of files, a certificate and its key: shown to them."""
+    """An RPC connection that supports out-of-order replies. tls=True enables TLS without server
+    verification; a (certificate, key) pair of paths also presents a client certificate."""
 
     def __init__(self, address, timeout=5.0, tls=False):
         if address.startswith("/"):
@@ -129,7 +128,7 @@ class Client:
             self.sock = context.wrap_socket(self.sock)
         self.buffer = b""
         self.msgid = 0
-        self.answers = {}
+        self.replies = {}
 
     def send(self, method, *params):
         self.msgid += 1
@@ -138,12 +137,12 @@ class Client:
 
     def wait(self, msgid, timeout=5.0):
         self.sock.settimeout(timeout)
-        while msgid not in self.answers:
+        while msgid not in self.replies:
             try:
-                (kind, answered, error, result), used = unpack_first(self.buffer)
+                (kind, reply_id, error, result), used = unpack_first(self.buffer)
                 self.buffer = self.buffer[used:]
                 assert kind == 1
-                self.answers[answered] = (error, result)
+                self.replies[reply_id] = (error, result)
                 continue
             except Incomplete:
                 pass
@@ -151,7 +150,7 @@ class Client:
             if not data:
                 raise ConnectionError("the node closed the connection")
             self.buffer += data
-        error, result = self.answers.pop(msgid)
+        error, result = self.replies.pop(msgid)
         if error is not None:
             raise RpcError(error)
         return result

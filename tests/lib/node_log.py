@@ -1,4 +1,4 @@
-"""What a node has logged, as dictionaries: logfmt, which is what it writes where there is no terminal."""
+"""Parses a node's logfmt output into dictionaries."""
 import re
 
 PAIR = re.compile(r'([a-zA-Z0-9_.]+)=("(?:[^"\\]|\\.)*"|\S*)')
@@ -14,8 +14,8 @@ def parse(line):
 
 
 def lines(node, msg=None):
-    """Of this node and its predecessors, in order; those with that message, if one is given. The last line
-    may be under way: it is left out until its end is there."""
+    """Returns the node's log records across restarts, optionally filtered by message. Ignores an
+    incomplete last line."""
     with open(node.log, encoding="utf-8", errors="replace") as f:
         text = f.read()
     parsed = (parse(line) for line in text.split("\n")[:-1])

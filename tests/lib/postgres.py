@@ -1,4 +1,4 @@
-"""PostgreSQL servers with Patroni, on moonkeeper or on etcd, and a client that writes all the time."""
+"""Patroni-managed PostgreSQL servers on moonkeeper or etcd, and a continuous writer."""
 import json
 import os
 import pwd
@@ -50,31 +50,32 @@ AS_POSTGRES = ["setpriv", "--reuid", "postgres", "--regid", "postgres", "--init-
 
 def is_ok(url):
     try:
-        with urllib.request.urlopen(url, timeout=2) as answer:
-            return answer.status == 200
+        with urllib.request.urlopen(url, timeout=2) as response:
+            return response.status == 200
     except OSError:
         return False
 
 
 class Server:
-    """A PostgreSQL with its Patroni: below `moonkeeper run` if there are endpoints of nodes, else on an etcd."""
+    """PostgreSQL with Patroni. Runs under `moonkeeper run` if endpoints is set, otherwise uses
+    etcd."""
 
-    def __init__(self, folder, name, endpoints=None, etcd=None, ttl=30, host="127.0.0.1", ports=None):
+    def __init__(self, directory, name, endpoints=None, etcd=None, ttl=30, host="127.0.0.1", ports=None):
         self.name, self.endpoints, self.etcd, self.process = name, endpoints, etcd, None
         self.host, (self.port, self.rest) = host, ports or free_ports(2)
-        self.folder = os.path.join(folder, name)
-        os.mkdir(self.folder)
+        self.directory = os.path.join(directory, name)
+        os.mkdir(self.directory)
         user = pwd.getpwnam("postgres")
-        os.chown(self.folder, user.pw_uid, user.pw_gid)
-        self.watchdog = os.path.join(self.folder, "watchdog")
-        self.config = os.path.join(self.folder, "patroni.yml")
+        os.chown(self.directory, user.pw_uid, user.pw_gid)
+        self.watchdog = os.path.join(self.directory, "watchdog")
+        self.config = os.path.join(self.directory, "patroni.yml")
         self.ttl = ttl
         self.configure()
 
     def configure(self):
         with open(self.config, "w") as file:
             file.write((CONFIG + (WATCHDOG if self.endpoints else "")).format(
-                name=self.name, port=self.port, rest=self.rest, data=os.path.join(self.folder, "data"), bin=BIN,
+                name=self.name, port=self.port, rest=self.rest, data=os.path.join(self.directory, "data"), bin=BIN,
                 watchdog=self.watchdog, ttl=self.ttl))
 
     def stop(self):
@@ -87,21 +88,22 @@ class Server:
         return [*AS_POSTGRES, *run, "env", f"PATRONI_ETCD3_HOST={self.etcd or '{http}'}", "/usr/bin/patroni", self.config]
 
     def start(self):
-        with open(os.path.join(self.folder, "log"), "ab") as log:
-            self.process = subprocess.Popen(self.command(), stdout=log, stderr=log, cwd=self.folder,
-                                            env=environment({"HOME": self.folder}))
+        with open(os.path.join(self.directory, "log"), "ab") as log:
+            self.process = subprocess.Popen(self.command(), stdout=log, stderr=log, cwd=self.directory,
+                                            env=environment({"HOME": self.directory}))
 
     def postmaster(self):
-        """Only below `run` it is below its Patroni."""
+        """Returns the postmaster PID as a list of zero or one items. Without `run`, the
+        postmaster is not a descendant of self.process."""
         try:
-            with open(os.path.join(self.folder, "data", "postmaster.pid")) as file:
+            with open(os.path.join(self.directory, "data", "postmaster.pid")) as file:
                 return [int(file.readline())]
         except (FileNotFoundError, ValueError):
             return []
 
-    def family(self):
-        """Its processes as (pid, name), `run` among them. Each is looked at for children once it was taken: who stops one
-        after the other stops all."""
+    def processes(self):
+        """Yields (pid, name) for each process, including `run`. Children are listed after their
+        parent is yielded, so a caller that stops each process misses none."""
         left = [self.process.pid, *self.postmaster()]
         while left:
             pid = left.pop()
@@ -114,8 +116,8 @@ class Server:
                 pass
 
     def kill(self, *names):
-        """SIGKILL those processes of Patroni and PostgreSQL that are called so; all, if none is named."""
-        for pid, name in list(self.family()):
+        """Sends SIGKILL to the named processes (default: all Patroni and PostgreSQL processes)."""
+        for pid, name in list(self.processes()):
             if name in names or (not names and name not in OURS):
                 send(pid, signal.SIGKILL)
 
@@ -126,19 +128,19 @@ class Server:
             self.process.wait()
 
     def log(self):
-        with open(os.path.join(self.folder, "log"), errors="replace") as log:
+        with open(os.path.join(self.directory, "log"), errors="replace") as log:
             return "".join(log.readlines()[-25:])
 
-    def is_in_step(self):
+    def is_synchronous(self):
         return is_ok(f"http://{self.host}:{self.rest}/sync")
 
     def state(self):
-        """What Patroni says of it; {} while it says nothing."""
+        """Returns the state reported by Patroni, or {} if it is unreachable."""
         try:
-            with urllib.request.urlopen(f"http://{self.host}:{self.rest}/patroni", timeout=2) as answer:
-                return json.loads(answer.read())
-        except urllib.error.HTTPError as answer:
-            return json.loads(answer.read())
+            with urllib.request.urlopen(f"http://{self.host}:{self.rest}/patroni", timeout=2) as response:
+                return json.loads(response.read())
+        except urllib.error.HTTPError as response:
+            return json.loads(response.read())
         except OSError:
             return {}
 
@@ -151,16 +153,16 @@ def send(pid, number):
 
 
 class Writer(threading.Thread):
-    """Writes one number after the other to whoever takes it, and notes what was acknowledged."""
+    """Inserts consecutive numbers on the current primary and records the acknowledged ones."""
 
     def __init__(self, servers):
         super().__init__(daemon=True)
         self.hosts = ",".join("127.0.0.1" for _ in servers)
         self.ports = ",".join(str(server.port) for server in servers)
-        self.acknowledged, self.times, self.over = [], [], threading.Event()
+        self.acknowledged, self.times, self.stopping = [], [], threading.Event()
 
-    def ask(self, sql):
-        """The answer of a server that can write; None: there is none."""
+    def query(self, sql):
+        """Runs SQL on a writable server. Returns the output, or None on failure."""
         target = (f"host={self.hosts} port={self.ports} user=postgres dbname=postgres connect_timeout=2 "
                   "target_session_attrs=read-write")
         done = subprocess.run(["psql", "-XAtq", "-v", "ON_ERROR_STOP=1", target, "-c", sql], capture_output=True,
@@ -169,30 +171,30 @@ class Writer(threading.Thread):
 
     def run(self):
         number = 0
-        while not self.over.is_set():
+        while not self.stopping.is_set():
             number += 1
-            if self.ask(f"insert into written values ({number})") is not None:
+            if self.query(f"insert into written values ({number})") is not None:
                 self.acknowledged.append(number)
                 self.times.append(time.monotonic())
 
     def begin(self):
-        assert self.ask("create table written (number int primary key)") is not None
+        assert self.query("create table written (number int primary key)") is not None
         self.start()
 
     def wait(self, count):
-        """For so many further writes."""
+        """Waits for count more writes."""
         before = len(self.times)
         wait_until(lambda: len(self.times) >= before + count, 60, "writes")
 
     def end(self):
-        """What was acknowledged and is not there."""
-        self.over.set()
+        """Stops writing and returns the acknowledged numbers that were lost."""
+        self.stopping.set()
         self.join()
-        there = {int(number) for number in self.ask("select number from written").split()}
-        return [number for number in self.acknowledged if number not in there]
+        stored = {int(number) for number in self.query("select number from written").split()}
+        return [number for number in self.acknowledged if number not in stored]
 
     def gap_since(self, at):
-        """From then to the first write that was acknowledged later and began after it."""
+        """Waits for writes to resume and returns the longest gap between writes since `at`."""
         wait_until(lambda: self.times and self.times[-1] > at + 0.2, 120, "a write")
         times = [at] + [t for t in self.times if t > at]
         return max(later - earlier for earlier, later in zip(times, times[1:]))
@@ -204,40 +206,40 @@ def primary(servers):
 
 
 class Etcd:
-    """One node, as Debian has it."""
+    """A single etcd node."""
 
     def __init__(self):
         client, peer = free_ports(2)
         self.address = f"127.0.0.1:{client}"
-        self.folder = tempfile.mkdtemp(prefix="moonkeeper-etcd-")
-        with open(os.path.join(self.folder, "log"), "wb") as log:
+        self.directory = tempfile.mkdtemp(prefix="moonkeeper-etcd-")
+        with open(os.path.join(self.directory, "log"), "wb") as log:
             self.process = subprocess.Popen(
-                ["etcd", "--data-dir", os.path.join(self.folder, "etcd"), "--listen-client-urls", f"http://{self.address}",
+                ["etcd", "--data-dir", os.path.join(self.directory, "etcd"), "--listen-client-urls", f"http://{self.address}",
                  "--advertise-client-urls", f"http://{self.address}", "--listen-peer-urls", f"http://127.0.0.1:{peer}",
                  "--initial-advertise-peer-urls", f"http://127.0.0.1:{peer}",
                  "--initial-cluster", f"default=http://127.0.0.1:{peer}"], stdout=log, stderr=log)
-        wait_until(self.answers, 20, "an answer of etcd")
+        wait_until(self.is_healthy, 20, "etcd to respond")
 
-    def answers(self):
+    def is_healthy(self):
         return is_ok(f"http://{self.address}/health")
 
     def end(self):
         self.process.kill()
         self.process.wait()
-        shutil.rmtree(self.folder, ignore_errors=True)
+        shutil.rmtree(self.directory, ignore_errors=True)
 
 
 def streaming(servers):
-    """Who leads, if the others follow it and Patroni knows one that has all that was acknowledged: until then it lets
-    nobody take over, on any store."""
+    """Returns the primary if all replicas are streaming and one is synchronous, otherwise None.
+    Patroni does not fail over without a synchronous replica."""
     leader = primary(servers)
     replicas = leader.state().get("replication", []) if leader else []
     return leader if len([r for r in replicas if r["state"] == "streaming"]) == len(servers) - 1 \
-        and any(s.is_in_step() for s in servers) else None
+        and any(s.is_synchronous() for s in servers) else None
 
 
 def wait_streaming(servers):
-    return wait_until(lambda: streaming(servers), 120, "replicas that stream")
+    return wait_until(lambda: streaming(servers), 120, "streaming replicas")
 
 
 def wait_successor(servers, dead):

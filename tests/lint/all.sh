@@ -1,6 +1,6 @@
 #!/bin/sh
-# What is checked without running the code: all.sh BUILD-FOLDER [CHECK...] (the folder for
-# compile_commands.json; all checks if none is named). Runs them all, then fails if any did.
+# Runs static checks: all.sh BUILD_DIRECTORY [CHECK...] (default: all checks). The directory must
+# contain compile_commands.json. A failed check does not stop the remaining ones.
 set -eu
 cd "$(dirname "$0")/../.."
 build=$1
@@ -29,8 +29,8 @@ format() {
     find src tests -name '*.[ch]' -print0 | xargs -0 clang-format --dry-run -Werror
 }
 
-# The analyzer follows a function through 50,000 states instead of 225,000: a third of the time, and
-# nothing less was found.
+# Limiting the analyzer to 50,000 states per function (default: 225,000) gave the same findings in a
+# third of the time.
 tidy() {
     found=$(find src -name '*.c' -print0 |
         xargs -0 -P "$(nproc)" -n 4 clang-tidy --quiet -p "$build" --extra-arg=-Xclang \
@@ -39,25 +39,25 @@ tidy() {
     [ -z "$found" ] || { echo "$found" && false; }
 }
 
-# Each header can be included first.
+# Checks that each header is self-contained.
 headers() {
     flags=$(pkg-config --cflags lua5.4)
-    # shellcheck disable=SC2086 # flags are several
+    # shellcheck disable=SC2086 # Word splitting is intended.
     find src -name '*.h' -print0 | xargs -0 -P "$(nproc)" -I{} cc -std=gnu11 -fsyntax-only -Isrc $flags -x c {}
 }
 
 lua() {
-    # Machines and the node's own modules have globals of their own; .luacheckrc says which.
+    # .luacheckrc defines the globals of state machines and built-in modules.
     find lua scripts conf tests -name '*.lua' -not -path '*/meta/*' -print0 |
         xargs -0 -r luacheck --quiet
 }
 
-# What runs in a node, with what a node has: the same check that users are told of.
+# Checks node scripts with the luacheck configuration that is shipped to users.
 lua_in_nodes() {
     luacheck --quiet --config lua/moonkeeper.luacheckrc scripts tests/scenarios/scripts
 }
 
-# Every program compiles; nothing is written beside it.
+# Checks Python syntax without writing bytecode files.
 python() {
     { find tests -name '*.py' -print0 && git grep -lz '^#!.*python3' -- tests; } | xargs -0 python3 -c '
 import sys
@@ -85,7 +85,7 @@ check clang-tidy tidy
 for name in $wanted; do
     case "$known " in
     *" $name "*) ;;
-    *) echo "there is no check \"$name\"; there are:$known" && exit 2 ;;
+    *) echo "unknown check \"$name\"; available checks:$known" && exit 2 ;;
     esac
 done
 if [ -n "$failed" ]; then

@@ -1,11 +1,11 @@
 #!/bin/sh
-# What may not be in the code.
+# Checks the sources for forbidden functions and text.
 set -eu
 cd "$(dirname "$0")/../.."
 status=0
 
-# complain REASON FOUND: shows what was found, if anything was.
-complain() {
+# report RULE MATCHES: prints the matches, if any, and marks the check as failed.
+report() {
     if [ -n "$2" ]; then
         echo "$1:"
         echo "$2" | sed 's/^/    /'
@@ -13,7 +13,7 @@ complain() {
     fi
 }
 
-# Calls of C functions, in files outside the folders that may make them. Comments do not count.
+# calls PATTERN DIRECTORIES: prints calls of these C functions outside the allowed directories.
 calls() {
     pattern=$1
     shift
@@ -21,28 +21,28 @@ calls() {
         grep -vE '^[^:]*:[0-9]*: *(/?\*|//)' || true
 }
 
-complain "time comes through port/clock.h" "$(
+report "read the time through port/clock.h" "$(
     calls 'clock_gettime|gettimeofday|time|clock|nanosleep|usleep|sleep' 'os|guardian|daemon|cli'
 )"
-complain "randomness comes through port/entropy.h, or a seeded base/rng.h" "$(
+report "get random numbers from port/entropy.h or a seeded base/rng.h" "$(
     calls 'rand|random|srand|srandom|getrandom|getentropy|arc4random' 'os|guardian|daemon|cli'
 )"
-complain "only the command line reads the environment" "$(
+report "only the command line reads the environment" "$(
     calls 'getenv|secure_getenv|setenv|putenv' 'os|net|guardian|daemon|cli'
 )"
-complain "threads and processes are made in os/, net/, scenario/, guardian/ and cli/" "$(
+report "create threads and processes only in os/, net/, scenario/, guardian/ and cli/" "$(
     calls 'pthread_create|thrd_create|fork|vfork' 'os|net|scenario|guardian|cli'
 )"
-complain "bounded functions only" "$(
+report "bounded functions only" "$(
     calls 'strcpy|strcat|sprintf|vsprintf|gets|strtok|atoi' 'none'
 )"
-complain "ASSERT of base/assert.h is always on; assert is not" "$(calls 'assert' 'none')"
+report "use ASSERT from base/assert.h, which is always enabled" "$(calls 'assert' 'none')"
 
 # The patterns are written so that this file does not match itself.
-complain "paths of one machine" "$(
+report "host-specific paths" "$(
     git grep -nIE '(^|[^a-zA-Z0-9_.~-])/(wor[k]|far[m]|hom[e]|roo[t]|Use[r]s)/' -- . || true
 )"
-complain "unfinished business belongs in an issue" "$(
+report "unfinished work belongs in an issue" "$(
     git grep -nIwE 'TOD[O]|FIXM[E]|XX[X]|HAC[K]' -- src lua scripts tests || true
 )"
 exit $status

@@ -1,6 +1,6 @@
 #!/bin/sh
-# The source of a shipped machine that was in a release never changes again, not even in a comment: clusters
-# keep it in their state, and refuse another one of the same version. Who changes it raises the version.
+# Checks that any change to a released state machine, even to a comment, increases its version.
+# Clusters store the source and reject different source with the same version.
 set -eu
 cd "$(dirname "$0")/../.."
 
@@ -14,7 +14,7 @@ for tag in $(git tag --list 'v*'); do
         [ -f "$path" ] || continue
         released=$(git show "$tag:$path" | version)
         if ! git show "$tag:$path" | cmp -s - "$path" && [ "$(version <"$path")" -le "$released" ]; then
-            echo "$path is not what $tag has as version $released: give it a greater one"
+            echo "$path has changed since $tag: increase its version above $released"
             bad=1
         fi
     done

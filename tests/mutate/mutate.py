@@ -1,15 +1,13 @@
 #!/usr/bin/env python3
-"""Takes each protecting rule away in turn and sees that its test notices.
+"""Mutation testing: disables each safety rule in turn and checks that its test fails.
 
-    tests/mutate/mutate.py                  all rules: builds build-mutate/, prints a table
-    tests/mutate/mutate.py RULE...          these rules
-    tests/mutate/mutate.py --check          only see that each rule is where the table says, and
-                                            that README.md has the table
-    tests/mutate/mutate.py --table          write the table into README.md
-    tests/mutate/mutate.py --who RULE...    which tests notice? (tries many: takes long)
+    tests/mutate/mutate.py                 test all rules, building in build-mutate/
+    tests/mutate/mutate.py RULE...         test the given rules
+    tests/mutate/mutate.py --check         check that the rules and README.md are current
+    tests/mutate/mutate.py --table         regenerate the table in README.md
+    tests/mutate/mutate.py --who RULE...   find the tests that detect a mutation (slow)
 
-Exits with 1 if a rule can be taken away and nobody notices. README.md describes the table.
-"""
+Exits with 1 if a mutation survives. README.md describes the rule format."""
 import argparse
 import os
 import re
@@ -30,7 +28,7 @@ class Edit:
         self.path, self.old, self.new = path, "", ""
 
     def pattern(self):
-        """Whatever the white space: a change of the formatting moves nothing."""
+        """Returns a pattern that ignores whitespace, so that reformatting does not break rules."""
         return re.compile(r"\s+".join(re.escape(word) for word in self.old.split()))
 
 
@@ -40,11 +38,11 @@ class Rule:
         self.says, self.edits, self.test, self.case = "", [], "", ""
 
 
-def read_rules(folder):
+def read_rules(directory):
     rules = []
-    for file in sorted(os.listdir(folder)):
+    for file in sorted(os.listdir(directory)):
         if file.endswith(".rules"):
-            with open(os.path.join(folder, file)) as text:
+            with open(os.path.join(directory, file)) as text:
                 parse(text, f"tests/mutate/{file}", rules)
     return rules
 
@@ -74,34 +72,34 @@ def parse(text, file, rules):
             edit = rules[-1].edits[-1]
             setattr(edit, side, getattr(edit, side) + "\n" + line.strip())
         else:
-            sys.exit(f"{file}:{number}: what is \"{word}\"?")
+            sys.exit(f"{file}:{number}: unknown keyword \"{word}\"")
 
 
 def check(rules):
-    """Each rule stands where the table says, exactly once."""
-    wrong = 0
+    """Checks that each rule is complete and that its edits match the source exactly once."""
+    error_count = 0
     for name in sorted({r.name for r in rules if sum(r.name == o.name for o in rules) > 1}):
-        print(f"{name}: there are two rules of this name")
-        wrong += 1
+        print(f"{name}: duplicate rule name")
+        error_count += 1
     for rule in rules:
         for edit in rule.edits:
             with open(os.path.join(ROOT, edit.path)) as source:
                 found = len(edit.pattern().findall(source.read()))
             if found != 1:
                 print(f"{rule.name}: found {found} times in {edit.path}: {edit.old}")
-                wrong += 1
+                error_count += 1
         if not rule.edits or not rule.test or not rule.says:
-            print(f"{rule.name}: says what, is where, and is caught by whom?")
-            wrong += 1
+            print(f"{rule.name}: a rule needs 'says', 'file' and 'caught by' lines")
+            error_count += 1
         if rule.test.startswith("unit/") and not os.path.exists(os.path.join(ROOT, "tests", rule.test + ".c")):
-            print(f"{rule.name}: there is no {rule.test}")
-            wrong += 1
-    print(f"{len(rules)} rules, {wrong} not in place")
-    return wrong == 0
+            print(f"{rule.name}: test {rule.test} does not exist")
+            error_count += 1
+    print(f"{len(rules)} rules, {error_count} errors")
+    return error_count == 0
 
 
 def with_table(rules):
-    """README.md as it should be: all that is behind its last heading is made from the rules."""
+    """Returns the contents of README.md with the table regenerated."""
     with open(README) as text:
         head, found, _ = text.read().partition(f"\n{TABLE_HEADING}\n")
     assert found, f"README.md has no heading {TABLE_HEADING}"
@@ -115,19 +113,19 @@ def with_table(rules):
     return "\n".join(lines) + "\n"
 
 
-# ---- a copy of the source, one rule at a time taken out of it -------------------------------------
+# ---- Working copy for mutations ------------------------------------------------------------------
 
 
 class Tree:
-    def __init__(self, folder):
-        self.source = os.path.join(folder, "source")
-        self.build_folder = os.path.join(folder, "build")
+    def __init__(self, directory):
+        self.source = os.path.join(directory, "source")
+        self.build_dir = os.path.join(directory, "build")
 
     def update(self):
-        """Only what differs is copied, so that little is built again."""
+        """Copies only changed files, to keep the build incremental."""
         for name in COPIED:
             self._copy(os.path.join(ROOT, name), os.path.join(self.source, name))
-        self._run(["cmake", "-S", self.source, "-B", self.build_folder, "-G", "Ninja",
+        self._run(["cmake", "-S", self.source, "-B", self.build_dir, "-G", "Ninja",
                    "-DCMAKE_BUILD_TYPE=Release", "-DCMAKE_C_FLAGS=-w", "-DMK_TESTS=ON"])
 
     def _copy(self, source, target):
@@ -149,10 +147,10 @@ class Tree:
             sys.exit(f"{' '.join(command)}\n{done.stdout[-4000:]}")
 
     def build(self, targets):
-        self._run(["ninja", "-C", self.build_folder, *targets])
+        self._run(["ninja", "-C", self.build_dir, *targets])
 
     def apply(self, rule):
-        """Returns what undoes it."""
+        """Applies the mutation and returns the original file contents for undo()."""
         before = {}
         for edit in rule.edits:
             path = os.path.join(self.source, edit.path)
@@ -171,18 +169,18 @@ class Tree:
                 out.write(text)
 
     def run(self, test, case):
-        """(passed, output) of a test by its name in ctest, of a range of the swarm's seeds, or of a
-        test of a scenario by its name."""
+        """Runs a ctest test, a range of swarm seeds or a scenario test. Returns (passed,
+        output)."""
         first, _, last = test.removeprefix("swarm:").partition("-")
         if test.startswith("swarm:"):
             seeds = int(last) - int(first) + 1
-            command = [os.path.join(self.build_folder, "moonkeeper"), "test", "--swarm",
+            command = [os.path.join(self.build_dir, "moonkeeper"), "test", "--swarm",
                        "--seed", first, "--seeds", str(seeds)]
         elif test.startswith("scenario/"):
-            command = [os.path.join(self.build_folder, "moonkeeper"), "test",
+            command = [os.path.join(self.build_dir, "moonkeeper"), "test",
                        f"tests/scenarios/{test.removeprefix('scenario/')}.lua", "--filter", case]
         else:
-            command = ["ctest", "--test-dir", self.build_folder, "-R", f"^{re.escape(test)}$",
+            command = ["ctest", "--test-dir", self.build_dir, "-R", f"^{re.escape(test)}$",
                        "--output-on-failure", "--no-tests=error"]
         try:
             done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
@@ -208,11 +206,11 @@ def target_of(test):
     return "raft_traces" if kind == "traces" else test.replace("/", "_")
 
 
-# ---- verdicts ----------------------------------------------------------------------------------------
+# ---- Results -------------------------------------------------------------------------------------
 
 
-def names_the_case(rule, output):
-    """Of a unit test, the named case must be the one that fails, or in which the program died."""
+def expected_case_failed(rule, output):
+    """Returns whether the unit test case that the rule names, if any, failed or crashed."""
     if not rule.case or rule.test == "swarm" or rule.test.startswith("scenario/"):
         return True
     if re.search(r"\[  FAILED  \] " + re.escape(rule.case), output):
@@ -221,7 +219,7 @@ def names_the_case(rule, output):
     return bool(begun) and begun[-1] == rule.case and "[==========] " not in output.split(begun[-1])[-1]
 
 
-def how(output):
+def failure_summary(output):
     for pattern in (r"violated: ([^\n]*)", r"ASSERT[^\n]*", r"assertion failed: [^\n]*",
                     r"\[  ERROR   \] --- ([^\n]*)", r"first difference[^\n]*", r"still running[^\n]*"):
         found = re.search(pattern, output)
@@ -231,7 +229,7 @@ def how(output):
 
 
 def try_rule(tree, rule):
-    """(caught, a word about it)"""
+    """Tests one mutation. Returns (caught, explanation)."""
     before = tree.apply(rule)
     try:
         tree.build([target_of(test_of(rule))])
@@ -240,22 +238,22 @@ def try_rule(tree, rule):
         tree.undo(before)
     if passed:
         return False, "SURVIVES"
-    if not names_the_case(rule, output):
-        return False, f"noticed, but not by {rule.case}"
-    return True, how(output)
+    if not expected_case_failed(rule, output):
+        return False, f"detected, but not by {rule.case}"
+    return True, failure_summary(output)
 
 
-def check_whole(tree, rules):
-    """With all rules in place every one of the tests passes."""
+def check_baseline(tree, rules):
+    """Checks that all tests pass without mutations."""
     tests = sorted({(test_of(r), r.case if r.test.startswith("scenario/") else "") for r in rules})
     tree.build(sorted({target_of(t) for t, _ in tests}))
     for test, case in tests:
         passed, output = tree.run(test, case)
         if not passed:
-            sys.exit(f"{test} fails with every rule in place:\n{output[-4000:]}")
+            sys.exit(f"{test} fails without mutations:\n{output[-4000:]}")
 
 
-def who(tree, rule, tests):
+def find_detecting_tests(tree, rule, tests):
     before = tree.apply(rule)
     try:
         tree.build(sorted({target_of(t) for t in tests}))
@@ -263,18 +261,18 @@ def who(tree, rule, tests):
             passed, output = tree.run(test, "")
             if not passed:
                 cases = re.findall(r"\[  FAILED  \] (\w+)", output)
-                print(f"{rule.name}: {test} {' '.join(dict.fromkeys(cases))} {how(output)}", flush=True)
+                print(f"{rule.name}: {test} {' '.join(dict.fromkeys(cases))} {failure_summary(output)}", flush=True)
     finally:
         tree.undo(before)
-    print(f"{rule.name}: that is all", flush=True)
+    print(f"{rule.name}: done", flush=True)
 
 
 def candidates():
     names = [f"traces/{n.removesuffix('.trace')}"
              for n in sorted(os.listdir(f"{ROOT}/tests/traces")) if n.endswith(".trace")]
-    for folder in ("raft", "store", "node", "sim"):
-        names += [f"unit/{folder}/{n.removesuffix('.c')}"
-                  for n in sorted(os.listdir(f"{ROOT}/tests/unit/{folder}"))
+    for directory in ("raft", "store", "node", "sim"):
+        names += [f"unit/{directory}/{n.removesuffix('.c')}"
+                  for n in sorted(os.listdir(f"{ROOT}/tests/unit/{directory}"))
                   if n.startswith("test_") and n.endswith(".c") and "linear" not in n]
     return [*names, "swarm:1-400"]
 
@@ -282,9 +280,9 @@ def candidates():
 def main():
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("rules", nargs="*", metavar="RULE")
-    parser.add_argument("--check", action="store_true", help="only see that the table is true")
+    parser.add_argument("--check", action="store_true", help="only check that the rules and the table are current")
     parser.add_argument("--table", action="store_true", help="write the table into README.md")
-    parser.add_argument("--who", action="store_true", help="try many tests on each rule")
+    parser.add_argument("--who", action="store_true", help="find the tests that detect each mutation")
     arguments = parser.parse_args()
     rules = read_rules(os.path.join(ROOT, "tests", "mutate"))
     if not check(rules):
@@ -296,21 +294,21 @@ def main():
         return 0
     if arguments.check:
         if read(README).decode() != with_table(rules):
-            print("README.md has another table: tests/mutate/mutate.py --table writes it")
+            print("the table in README.md is outdated: run tests/mutate/mutate.py --table")
             return 1
         return 0
     unknown = set(arguments.rules) - {r.name for r in rules}
     if unknown:
-        sys.exit(f"there is no rule {', '.join(sorted(unknown))}")
+        sys.exit(f"unknown rule: {', '.join(sorted(unknown))}")
     chosen = [r for r in rules if not arguments.rules or r.name in arguments.rules]
     tree = Tree(os.path.join(ROOT, "build-mutate"))
     tree.update()
     if arguments.who:
         for rule in chosen:
-            who(tree, rule, candidates())
+            find_detecting_tests(tree, rule, candidates())
         return 0
-    began = time.monotonic()
-    check_whole(tree, chosen)
+    start_time = time.monotonic()
+    check_baseline(tree, chosen)
     survivors = []
     for rule in chosen:
         caught, word = try_rule(tree, rule)
@@ -318,10 +316,10 @@ def main():
             survivors.append(rule.name)
         print(f"{'caught' if caught else 'FAILED':7}{rule.name:38}{rule.test} {rule.case}\n"
               f"       {rule.says}\n       {word}", flush=True)
-    print(f"{len(chosen) - len(survivors)} of {len(chosen)} rules are missed when they are gone; "
-          f"{time.monotonic() - began:.0f} s")
+    print(f"{len(chosen) - len(survivors)} of {len(chosen)} mutations caught; "
+          f"{time.monotonic() - start_time:.0f} s")
     if survivors:
-        print(f"nobody misses {', '.join(survivors)}")
+        print(f"surviving mutations: {', '.join(survivors)}")
     return 1 if survivors else 0
 
 

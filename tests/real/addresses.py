@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Whom a node cannot reach, and who cannot reach it, stands in its log."""
+"""Tests peer addresses and the reporting of unreachable peers."""
 import os
 import re
 import sys
@@ -27,47 +27,47 @@ class Addresses(unittest.TestCase):
     def lines(self, node, words):
         return [line for line in self.log(node).splitlines() if words in line]
 
-    def test_a_peer_that_stays_away_is_named_once(self):
-        gone, stays = self.cluster.nodes[0], self.cluster.nodes[1]
-        gone.stop()
-        wait_until(lambda: self.lines(stays, "cannot reach peer"), 20, "the line")
-        gone.start()
+    def test_unreachable_peer_is_logged_once(self):
+        stopped, observer = self.cluster.nodes[0], self.cluster.nodes[1]
+        stopped.stop()
+        wait_until(lambda: self.lines(observer, "cannot reach peer"), 20, "the log message")
+        stopped.start()
         self.cluster.wait_settled()
-        line, = self.lines(stays, "cannot reach peer")
-        self.assertIn("peer=" + gone.name, line)
+        line, = self.lines(observer, "cannot reach peer")
+        self.assertIn("peer=" + stopped.name, line)
         self.assertIn("refused", line)
 
-    def test_the_last_of_a_majority_cannot_be_removed(self):
-        """Else the cluster would stop, and with it every way to mend that."""
+    def test_removal_that_loses_quorum_is_rejected(self):
+        """Without a quorum, the cluster could not even undo the removal."""
         self.cluster.wait_settled()
         leader = self.cluster.wait_leader()
         dead, other = [x for x in self.cluster.nodes if x is not leader]
         dead.kill(guardian=True)
-        everybody = ",".join(f"127.0.0.1:{x.client}" for x in self.cluster.nodes if x is not dead)
+        endpoints = ",".join(f"127.0.0.1:{x.client}" for x in self.cluster.nodes if x is not dead)
         wait_until(lambda: any(p["id"] == dead.name and not p["online"] for p in leader.status()["peers"]), 20,
-                   "its silence")
-        done = moonkeeper("-e", everybody, "members", "remove", other.name)
+                   "the peer to be offline")
+        done = moonkeeper("-e", endpoints, "members", "remove", other.name)
         self.assertEqual(done.returncode, 6, done.stderr)
         self.assertIn(f"{dead.name} does not answer", done.stderr)
-        self.assertEqual(moonkeeper("-e", everybody, "kv", "put", "a", "1").returncode, 0)
-        self.assertEqual(moonkeeper("-e", everybody, "members", "remove", dead.name).returncode, 0)
+        self.assertEqual(moonkeeper("-e", endpoints, "kv", "put", "a", "1").returncode, 0)
+        self.assertEqual(moonkeeper("-e", endpoints, "members", "remove", dead.name).returncode, 0)
 
 
 class LongNames(unittest.TestCase):
-    def test_scripts_see_the_whole_address(self):
+    def test_long_address_is_not_truncated(self):
         host = "moonkeeper-0.moonkeeper-headless.some-namespace.svc.cluster.example"
         with Cluster(BINARY, n=1, extra=f'host = "{host}",') as cluster:
             node = cluster.nodes[0]
-            with open(os.path.join(cluster.folder, "see.lua"), "w") as f:
+            with open(os.path.join(cluster.directory, "see.lua"), "w") as f:
                 f.write("""local mk = require "moonkeeper"
                            mk.timer.every(100, function() mk.log.info("seen", { at = mk.raft.status().leader_addr }) end)""")
             node.stop()
-            cluster.set_apps(f'{{ script = "{cluster.folder}/see.lua" }}')
+            cluster.set_apps(f'{{ script = "{cluster.directory}/see.lua" }}')
             node.start()
             wait_until(lambda: f"at={host}:{node.peer}" in Addresses.log(self, node), 20, "the whole address")
 
-    def test_who_listens_everywhere_keeps_its_address(self):
-        """The others cannot dial 0.0.0.0."""
+    def test_wildcard_listener_keeps_its_advertised_address(self):
+        """Peers cannot connect to 0.0.0.0."""
         with Cluster(BINARY, n=1, extra="insecure = true,") as cluster:
             node = cluster.nodes[0]
             node.stop()
@@ -79,7 +79,7 @@ class LongNames(unittest.TestCase):
                 f.write(text)
             node.start()
             cluster.wait_leader()
-            time.sleep(1)  # nothing tells that an address is kept; a wrong one is committed within half a second
+            time.sleep(1)  # There is no event to wait for; a wrong address would commit within 500 ms.
             member, = node.status()["members"]
             self.assertEqual((member["peer"], member["client"]),
                              (f"127.0.0.1:{node.peer}", f"127.0.0.1:{node.client}"))

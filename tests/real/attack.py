@@ -19,7 +19,7 @@ import time
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import allow_many_files  # noqa: E402
+from cluster import raise_file_limit  # noqa: E402
 from command import main  # noqa: E402
 from msgpack_rpc import RpcError, pack  # noqa: E402
 from secured import ENDLESS_QUERY, TIMEOUT, TLS, bearer, https, request, rpc, secured_cluster, users  # noqa: E402
@@ -145,7 +145,7 @@ class Attack(unittest.TestCase):
             self.assertEqual(status, 200, body)
 
     def test_no_election_occurs_and_an_administrator_is_served(self):
-        allow_many_files()
+        raise_file_limit()
         with secured_cluster(**OPTIONS) as cluster:
             leader = cluster.wait_settled()
             admin = users(leader, "add", "boss", "--admin")

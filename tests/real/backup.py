@@ -1,8 +1,5 @@
 #!/usr/bin/env python3
-"""`moonkeeper backup`: what it saves is whole, verified and of one moment, whatever becomes of the node that is asked.
-
-    tests/real/backup.py build/moonkeeper [unittest flags]
-"""
+"""Tests `moonkeeper backup`, `restore` and `recover`, including node failures during a backup."""
 import json
 import os
 import re
@@ -21,8 +18,8 @@ from msgpack_rpc import Client  # noqa: E402
 VALUE = "v" * 50000
 
 
-class MortalNode:
-    """A way to a node that is gone for good after so many bytes of answers."""
+class FailingProxy:
+    """A proxy to a node that shuts down after forwarding bytes_max bytes of replies."""
 
     def __init__(self, node, bytes_max):
         self.node, self.left = node, bytes_max
@@ -34,7 +31,7 @@ class MortalNode:
         while self.left > 0:
             client = self.listener.accept()[0]
             server = socket.create_connection(("127.0.0.1", self.node.client))
-            threading.Thread(target=self.pass_on, args=(client, server), daemon=True).start()
+            threading.Thread(target=self.forward, args=(client, server), daemon=True).start()
             while self.left > 0 and (data := server.recv(65536)):
                 self.left -= len(data)
                 client.sendall(data)
@@ -43,7 +40,7 @@ class MortalNode:
         self.listener.close()
 
     @staticmethod
-    def pass_on(client, server):
+    def forward(client, server):
         try:
             while data := client.recv(65536):
                 server.sendall(data)
@@ -55,7 +52,7 @@ class Backup(unittest.TestCase):
     def setUp(self):
         self.cluster = Cluster(BINARY, extra="snapshot = { entries = 0, bytes = 0 },").__enter__()
         self.leader = self.cluster.wait_settled()
-        self.file = os.path.join(self.cluster.folder, "state.backup")
+        self.file = os.path.join(self.cluster.directory, "state.backup")
         client = Client(f"127.0.0.1:{self.leader.client}", 10.0)
         for i in range(100):
             client.call("propose", "kv", "set", {"key": f"k/{i}", "value": VALUE}, timeout=10.0)
@@ -86,7 +83,7 @@ class Backup(unittest.TestCase):
                 os.remove(path)
 
     def test_dash_writes_to_standard_output(self):
-        staging = os.path.join(self.cluster.folder, "staging")
+        staging = os.path.join(self.cluster.directory, "staging")
         os.mkdir(staging)
         with open(self.file, "wb") as f:
             f.write(subprocess.check_output([BINARY, "backup", "-", "-e", self.leader.address()],
@@ -95,7 +92,7 @@ class Backup(unittest.TestCase):
         self.assertEqual(result.returncode, 0, result.stderr)
         self.assertEqual(os.listdir(staging), [])
 
-    def test_holds_all_that_was_written_before(self):
+    def test_backup_contains_all_earlier_writes(self):
         for node in self.cluster.nodes:
             before = self.leader.status()["commit_index"]
             result = self.backup("-o", "json", ports=[node.client])
@@ -109,7 +106,7 @@ class Backup(unittest.TestCase):
         again = moonkeeper("backup", "--verify", self.file, "-o", "json")
         self.assertEqual(json.loads(again.stdout), found)
 
-    def test_damage_is_found(self):
+    def test_corruption_is_detected(self):
         self.assertEqual(self.backup().returncode, 0)
         with open(self.file, "r+b") as f:
             f.seek(2000000)
@@ -121,27 +118,27 @@ class Backup(unittest.TestCase):
         self.assertEqual(result.returncode, 1)
         self.assertIn("damaged at byte 0", result.stderr)
 
-    def test_goes_on_at_another_node_that_has_the_same(self):
+    def test_download_resumes_on_node_with_same_snapshot(self):
         other = next(n for n in self.cluster.nodes if n is not self.leader)
         wait_until(lambda: self.saved_index(self.leader) == self.saved_index(other), 20, "the same snapshot on two nodes")
-        result = self.backup(ports=[MortalNode(self.leader, 2000000).port, other.client])
+        result = self.backup(ports=[FailingProxy(self.leader, 2000000).port, other.client])
         self.assertEqual((result.returncode, result.stderr), (0, ""))
 
-    def test_begins_anew_at_another_node_that_has_not(self):
+    def test_download_restarts_on_node_with_different_snapshot(self):
         other = next(n for n in self.cluster.nodes if n is not self.leader)
-        result = self.backup(ports=[MortalNode(self.leader, 2000000).port, other.client])
+        result = self.backup(ports=[FailingProxy(self.leader, 2000000).port, other.client])
         self.assertEqual(result.returncode, 0, result.stderr)
         self.assertIn("beginning anew", result.stderr)
 
-    def test_an_older_file_stays_until_the_new_one_is_whole(self):
+    def test_failed_backup_preserves_existing_file(self):
         self.assertEqual(self.backup().returncode, 0)
         before = os.stat(self.file)
-        result = self.backup("--timeout", "1s", ports=[MortalNode(self.leader, 2000000).port])
+        result = self.backup("--timeout", "1s", ports=[FailingProxy(self.leader, 2000000).port])
         self.assertEqual(result.returncode, 4, result.stderr)
         self.assertEqual(os.stat(self.file), before)
         self.assertFalse(os.path.exists(self.file + ".new"))
 
-    def test_without_a_leader_only_if_asked_to(self):
+    def test_backup_without_leader_requires_local(self):
         for node in self.cluster.nodes:
             if node is not self.leader:
                 node.kill(guardian=True)
@@ -153,31 +150,31 @@ class Backup(unittest.TestCase):
         self.assertEqual(result.returncode, 0, result.stderr)
         self.assertTrue(re.search(r"1\d\d keys", result.stdout), result.stdout)
 
-    def test_in_a_directory_the_newest_stay(self):
-        folder = os.path.join(self.cluster.folder, "backups")
-        os.mkdir(folder)
-        other = os.path.join(folder, "of-mine.backup")
+    def test_keep_retains_newest_backups(self):
+        directory = os.path.join(self.cluster.directory, "backups")
+        os.mkdir(directory)
+        other = os.path.join(directory, "of-mine.backup")
         with open(other, "w") as f:
-            f.write("this is no backup")
+            f.write("not a backup")
         files = []
         for _ in range(4):
-            result = moonkeeper("backup", folder, "--keep", "2", "-o", "simple", "-e", f"127.0.0.1:{self.leader.client}")
+            result = moonkeeper("backup", directory, "--keep", "2", "-o", "simple", "-e", f"127.0.0.1:{self.leader.client}")
             self.assertEqual(result.returncode, 0, result.stderr)
             files.append(result.stdout.strip())
             self.assertRegex(files[-1], r"/backups/test-\d{8}T\d{6}Z-\d+\.backup$")
             client = Client(f"127.0.0.1:{self.leader.client}", 10.0)
             client.call("propose", "kv", "set", {"key": "more", "value": 1}, timeout=10.0)
             client.close()
-        self.assertEqual(sorted(os.path.join(folder, f) for f in os.listdir(folder)), sorted(files[2:] + [other]))
+        self.assertEqual(sorted(os.path.join(directory, f) for f in os.listdir(directory)), sorted(files[2:] + [other]))
 
-    def test_the_script_makes_them_and_hands_them_on(self):
+    def test_bundled_script_creates_and_uploads_backups(self):
         client = Client(f"127.0.0.1:{self.leader.client}", 10.0)
         client.call("propose", "kv", "set", {"key": "backup/last", "value": {"at_ms": 0}}, timeout=10.0)
         client.close()
-        folder, taken = (os.path.join(self.cluster.folder, name) for name in ("backups", "taken"))
-        os.mkdir(folder)
+        directory, taken = (os.path.join(self.cluster.directory, name) for name in ("backups", "taken"))
+        os.mkdir(directory)
         os.mkdir(taken)
-        self.cluster.set_apps(f'''{{ script = "bundled:backup", config = {{ directory = "{folder}", keep = 1,
+        self.cluster.set_apps(f'''{{ script = "bundled:backup", config = {{ directory = "{directory}", keep = 1,
             argv = {{ "sh", "-c", "cat > '{taken}/{{name}}'" }} }} }}''')
         for node in self.cluster.nodes:
             self.assertEqual(node.stop(), 0)
@@ -189,11 +186,11 @@ class Backup(unittest.TestCase):
             client.call("query", "kv", "get", {"key": "backup/last"})["value"]), 20, "a backup")
         client.close()
         name = os.path.basename(last["file"])
-        self.assertEqual((os.listdir(folder), os.listdir(taken)), ([name], [name]))
+        self.assertEqual((os.listdir(directory), os.listdir(taken)), ([name], [name]))
         result = moonkeeper("backup", "--verify", os.path.join(taken, name))
         self.assertEqual(result.returncode, 0, result.stderr)
 
-    def test_many_at_the_same_time(self):
+    def test_concurrent_backups(self):
         results = []
         threads = [threading.Thread(target=lambda i=i: results.append(moonkeeper(
             "backup", f"{self.file}-{i}", "--endpoints", f"127.0.0.1:{self.leader.client}"))) for i in range(8)]
@@ -204,13 +201,13 @@ class Backup(unittest.TestCase):
         self.assertEqual([(r.returncode, r.stderr) for r in results], [(0, "")] * 8)
 
 
-class Revive(unittest.TestCase):
-    """What comes after a disaster: a cluster of one, which others join. With keys and tokens: disaster.py."""
+class Restore(unittest.TestCase):
+    """Rebuilds a cluster from one node. disaster.py covers the same with keys and tokens."""
 
     def setUp(self):
         self.cluster = Cluster(BINARY).__enter__()
         self.leader = self.cluster.wait_settled()
-        self.file = os.path.join(self.cluster.folder, "state.backup")
+        self.file = os.path.join(self.cluster.directory, "state.backup")
         self.version = self.put("before", "1")["version"]
 
     def tearDown(self):
@@ -226,31 +223,32 @@ class Revive(unittest.TestCase):
         client.close()
         return result
 
-    def run_here(self, *args):
+    def run_ok(self, *args):
         result = moonkeeper(*args)
         self.assertEqual(result.returncode, 0, result.stderr)
         return result.stdout
 
     def lose(self, nodes):
-        """These nodes' machines burn; what their disks held turns up again later."""
+        """Kills the nodes and moves their data directories aside."""
         for node in nodes:
             node.kill(guardian=True)
         for node in nodes:
             os.rename(node.data, node.data + "-old")
 
     def join_others(self):
-        """The survivor leads alone, and the others join with new directories, as an operator has them."""
+        """Starts the survivor, adds the other nodes with empty directories and verifies the
+        cluster."""
         others = [n for n in self.cluster.nodes if n is not self.leader]
         self.leader.start()
         self.cluster.wait_leader(among=[self.leader])
         at = self.at(self.leader)
         for node in others:
             node.start()
-            self.run_here("members", "add", node.name, f"127.0.0.1:{node.peer}", "-e", at)
-            self.run_here("members", "promote", node.name, "--timeout", "20s", "-e", at)
+            self.run_ok("members", "add", node.name, f"127.0.0.1:{node.peer}", "-e", at)
+            self.run_ok("members", "promote", node.name, "--timeout", "20s", "-e", at)
         self.cluster.wait_settled()
         for node in self.cluster.nodes:
-            self.assertEqual(self.run_here("kv", "get", "before", "-o", "simple", "-e", self.at(node)), "1")
+            self.assertEqual(self.run_ok("kv", "get", "before", "-o", "simple", "-e", self.at(node)), "1")
         self.assertGreater(self.put("after", "2")["version"], self.version + 2 ** 40 - 1)
         returned = others[0]
         returned.kill(guardian=True)
@@ -259,16 +257,16 @@ class Revive(unittest.TestCase):
         returned.start()
         wait_until(lambda: "wrong_cluster" in open(returned.log, errors="replace").read(), 20, "the old disk to be refused")
 
-    def found_by(self, node):
-        """Configurations as of a cluster that this node begins."""
+    def bootstrap_from(self, node):
+        """Configures the node as the only initial member."""
         self.leader = node
         nodes = self.cluster.nodes
         self.cluster.nodes = [node] + [n for n in nodes if n is not node]
         self.cluster.first = 1
         self.cluster.set_apps("")
 
-    def test_a_backup_becomes_a_cluster_again(self):
-        """Two counters are raised in turn meanwhile: it has both as they were at one moment."""
+    def test_restore_from_backup(self):
+        """Two counters are incremented alternately during the backup to verify its consistency."""
         done, acknowledged = threading.Event(), []
 
         def count():
@@ -282,30 +280,30 @@ class Revive(unittest.TestCase):
         writer.start()
         wait_until(lambda: len(acknowledged) > 100, 20, "some writes")
         before = len(acknowledged)
-        self.run_here("backup", self.file, "-e", self.at(self.cluster.nodes[0]))
+        self.run_ok("backup", self.file, "-e", self.at(self.cluster.nodes[0]))
         done.set()
         writer.join()
         self.lose(self.cluster.nodes)
-        self.found_by(self.cluster.nodes[0])
-        self.run_here("restore", self.file, "-c", self.leader.config)
+        self.bootstrap_from(self.cluster.nodes[0])
+        self.run_ok("restore", self.file, "-c", self.leader.config)
         self.join_others()
-        x, y = (int(self.run_here("kv", "get", key, "-o", "simple", "-e", self.at(self.leader))) for key in "xy")
+        x, y = (int(self.run_ok("kv", "get", key, "-o", "simple", "-e", self.at(self.leader))) for key in "xy")
         self.assertIn(x - y, (0, 1))
         self.assertGreaterEqual(y, before)
 
-    def test_the_last_survivor_becomes_a_cluster_again(self):
+    def test_recover_from_last_survivor(self):
         survivor = next(n for n in self.cluster.nodes if n is not self.leader)
-        wait_until(lambda: survivor.status()["last_applied"] >= self.version, 10, "the survivor to have all")
-        refused = moonkeeper("recover", survivor.data, "--yes")
-        self.assertEqual(refused.returncode, 1)
-        self.assertIn("a node runs in", refused.stderr)
+        wait_until(lambda: survivor.status()["last_applied"] >= self.version, 10, "the survivor to catch up")
+        rejected = moonkeeper("recover", survivor.data, "--yes")
+        self.assertEqual(rejected.returncode, 1)
+        self.assertIn("a node runs in", rejected.stderr)
         survivor.kill(guardian=True)
         self.lose([n for n in self.cluster.nodes if n is not survivor])
-        refused = moonkeeper("recover", survivor.data)
-        self.assertEqual(refused.returncode, 1)
-        self.assertIn("nothing was changed", refused.stderr)
-        self.found_by(survivor)
-        self.run_here("recover", survivor.data, "--yes")
+        rejected = moonkeeper("recover", survivor.data)
+        self.assertEqual(rejected.returncode, 1)
+        self.assertIn("nothing was changed", rejected.stderr)
+        self.bootstrap_from(survivor)
+        self.run_ok("recover", survivor.data, "--yes")
         self.join_others()
 
 

@@ -1,8 +1,7 @@
 #!/usr/bin/env python3
-"""Clients that misbehave without a wrong byte: slow, half gone, deaf, very many. The others do not notice.
+"""Checks that slow, stalled, disconnecting or numerous RPC clients do not affect other clients.
 
-garbage.py has the wrong bytes.
-"""
+garbage.py covers malformed input."""
 import os
 import socket
 import struct
@@ -16,14 +15,14 @@ from command import BINARY, failure, main  # noqa: E402
 from msgpack_rpc import Client, Incomplete, pack, unpack_first  # noqa: E402
 
 CONNECTIONS = 200
-CLIENTS_MAX = 300  # what the node is configured to take
-BIG = 2000  # bytes of a value
-# Of one client's answers: 1 MiB unsent, and those to 4096 requests that were under way; a buffer that has
-# grown may be twice what is in it, and is copied when it grows.
+CLIENTS_MAX = 300  # limits.clients
+BIG = 2000  # value size in bytes
+# Memory bound per client: 1 MiB of unsent replies plus the replies to 4096 requests in flight. A
+# buffer can be twice the size of its contents and is copied when it grows.
 HELD_MAX = 48 << 20
 LARGE = 900_000
-LARGE_HELD_MAX = 24 << 20  # 1 MiB and one answer, the copy it is made from, and what the allocator keeps
-SLOW_ANSWER_MS = 500  # a bystander's calls must stay below, on a machine that has other work too
+LARGE_HELD_MAX = 24 << 20  # 1 MiB, one reply, its source copy and allocator overhead
+LATENCY_MAX_MS = 500  # Latency bound for other clients, with a margin for loaded hosts.
 
 
 class Clients(unittest.TestCase):
@@ -45,18 +44,18 @@ class Clients(unittest.TestCase):
         with open(f"/proc/{self.pid}/status") as f:
             return next(int(line.split()[1]) for line in f if line.startswith("VmRSS"))
 
-    def unharmed(self, calls=20):
-        """The same process, and it answers the bystander soon."""
+    def assert_healthy(self, calls=20):
+        """Checks that the node has not restarted and still serves another client promptly."""
         slowest = 0.0
         for i in range(calls):
             begin = time.monotonic()
             self.bystander.call("propose", "kv", "set", {"key": "bystander", "value": i}, {})
             slowest = max(slowest, (time.monotonic() - begin) * 1000)
         self.assertEqual(self.node.node_pid(), self.pid)
-        self.assertLess(slowest, SLOW_ANSWER_MS)
+        self.assertLess(slowest, LATENCY_MAX_MS)
 
-    def answers(self, s, count):
-        """Read so many answers; msgid -> (error, result)."""
+    def replies(self, s, count):
+        """Reads count replies and returns {msgid: (error, result)}."""
         out, data = {}, b""
         while len(out) < count:
             try:
@@ -64,32 +63,32 @@ class Clients(unittest.TestCase):
                 out[msgid], data = (error, result), data[used:]
             except Incomplete:
                 more = s.recv(1 << 20)
-                self.assertTrue(more, f"closed after {len(out)} of {count} answers")
+                self.assertTrue(more, f"closed after {len(out)} of {count} replies")
                 data += more
         return out
 
-    def test_a_request_that_comes_byte_by_byte_is_answered(self):
+    def test_fragmented_request(self):
         request = pack([0, 7, "propose", ["kv", "set", {"key": "slow", "value": 1}, {}]])
         with self.connect() as s:
             s.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             for i, byte in enumerate(request):
                 s.sendall(bytes([byte]))
                 if i % 16 == 0:
-                    self.unharmed(1)
-            self.assertIsNone(self.answers(s, 1)[7][0])
+                    self.assert_healthy(1)
+            self.assertIsNone(self.replies(s, 1)[7][0])
 
-    def test_many_connections_are_all_served_at_once(self):
+    def test_many_concurrent_connections(self):
         clients = [Client(f"127.0.0.1:{self.node.client}", 10) for _ in range(CONNECTIONS)]
         waiting = [(c, c.send("propose", "kv", "set", {"key": f"many/{i}", "value": i}, {}))
                    for i, c in enumerate(clients)]
         for c, msgid in waiting:
             self.assertIn("version", c.wait(msgid, 20))
-        self.unharmed()
+        self.assert_healthy()
         for c in clients:
             c.close()
 
-    def test_connections_beyond_the_limit_are_closed_and_the_others_stay(self):
-        crowd = [self.connect() for _ in range(CLIENTS_MAX + 50)]
+    def test_excess_connections_are_closed(self):
+        connections = [self.connect() for _ in range(CLIENTS_MAX + 50)]
 
         def closed(s):
             s.setblocking(False)
@@ -103,75 +102,75 @@ class Clients(unittest.TestCase):
         gone = set()
 
         def enough():
-            gone.update(i for i, s in enumerate(crowd) if i not in gone and closed(s))
+            gone.update(i for i, s in enumerate(connections) if i not in gone and closed(s))
             return len(gone) >= 50
 
-        wait_until(enough, 10, "the surplus is closed")
-        self.unharmed()
-        for s in crowd:
+        wait_until(enough, 10, "excess connections to close")
+        self.assert_healthy()
+        for s in connections:
             s.close()
-        wait_until(self.node.status, 10, "room for others")
+        wait_until(self.node.status, 10, "a free connection slot")
 
-    def test_clients_that_vanish_with_requests_under_way(self):
+    def test_disconnect_with_requests_in_flight(self):
         for i in range(CONNECTIONS):
             s = self.connect()
             s.sendall(b"".join(pack([0, j, "propose", ["kv", "set", {"key": f"v/{i}/{j}", "value": 1}, {}]])
                                for j in range(20)))
-            if i % 2:  # half of them with a reset, in the face of answers
+            if i % 2:  # Reset half of the connections.
                 s.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             s.close()
-        self.unharmed()
+        self.assert_healthy()
 
-    def test_a_client_that_has_shut_its_sending_side_is_gone(self):
-        """It cannot be told from one that has died: its connection is closed, answered or not."""
+    def test_half_close_disconnects(self):
+        """A half-close is indistinguishable from a disconnect, so pending replies may be
+        dropped."""
         with self.connect() as s:
             s.sendall(b"".join(pack([0, j, "propose", ["kv", "set", {"key": f"half/{j}", "value": j}, {}]])
                                for j in range(50)))
             s.shutdown(socket.SHUT_WR)
             while s.recv(65536):
                 pass
-        self.unharmed()
+        self.assert_healthy()
 
-    def test_a_client_that_never_reads_is_not_read_either(self):
-        """The node keeps a bounded part of the answers, and asks the disk, the log and the others no more
-        than it would without this client. When the client reads at last, every answer is there."""
+    def test_stalled_reader_gets_backpressure(self):
+        """Reply buffering is bounded, and no reply is missing when the client resumes reading."""
         self.bystander.call("propose", "kv", "set", {"key": "big", "value": "x" * BIG}, {})
-        self.unharmed(256)  # from here on the index in an answer, and so each answer, is of one size
+        self.assert_healthy(256)  # Advance the log index so that all later replies have the same size.
         before = self.memory_kib()
         request = pack([0, 1, "query", ["kv", "get", {"key": "big"}, {"read": "local"}]])
         with self.connect() as s:
-            asked = self.ask_until_nobody_listens(s, request * 1000) / len(request)
-            self.assertGreater(asked * BIG, 2 * HELD_MAX, "too little to tell")
-            self.unharmed()
+            asked = self.send_until_blocked(s, request * 1000) / len(request)
+            self.assertGreater(asked * BIG, 2 * HELD_MAX, "too few requests to exercise the limit")
+            self.assert_healthy()
             self.assertLess((self.memory_kib() - before) * 1024, HELD_MAX)
             whole = int(asked)
-            answer = len(self.one_answer(request))
-            left = whole * answer
+            reply = len(self.raw_reply(request))
+            left = whole * reply
             while left > 0:
                 data = s.recv(min(left, 1 << 20))
                 self.assertTrue(data, f"closed with {left} bytes to come")
                 left -= len(data)
-        self.unharmed()
+        self.assert_healthy()
 
-    def test_thousands_of_large_answers_to_a_client_that_never_reads_take_little_memory(self):
-        """The requests fit into the sockets; were their answers worked out at once, 3.6 GB would wait. The
-        client reads at last, slowly at that, beyond the time limit of a query, and gets all it reads."""
+    def test_stalled_reader_with_large_replies_uses_bounded_memory(self):
+        """Computing all replies eagerly would take 3.6 GB. Deferred queries must still succeed
+        when the client reads them after their timeout."""
         self.bystander.call("propose", "kv", "set", {"key": "large", "value": "x" * LARGE}, {})
         before = self.memory_kib()
         with self.connect() as s:
             s.sendall(b"".join(pack([0, i, "query", ["kv", "get", {"key": "large"}, {"timeout_ms": 1000}]])
                                for i in range(4000)))
             for _ in range(20):
-                self.unharmed(5)
+                self.assert_healthy(5)
                 self.assertLess((self.memory_kib() - before) * 1024, LARGE_HELD_MAX)
-            time.sleep(1.2)  # so that the queries' time is over
-            answers = self.answers(s, 60)
-            self.assertEqual([e for e, _ in answers.values() if e is not None], [])
+            time.sleep(1.2)  # Exceed the query timeout.
+            replies = self.replies(s, 60)
+            self.assertEqual([e for e, _ in replies.values() if e is not None], [])
             self.assertLess((self.memory_kib() - before) * 1024, LARGE_HELD_MAX)
-        self.unharmed()
+        self.assert_healthy()
 
-    def ask_until_nobody_listens(self, s, requests):
-        """Send until nothing has been taken for a while; the number of bytes that were."""
+    def send_until_blocked(self, s, requests):
+        """Sends until the node stops reading. Returns the number of bytes sent."""
         s.setblocking(False)
         sent, last = 0, time.monotonic()
         while time.monotonic() - last < 0.3:
@@ -179,11 +178,11 @@ class Clients(unittest.TestCase):
                 sent += s.send(requests[sent % len(requests):])
                 last = time.monotonic()
             except BlockingIOError:
-                self.unharmed(1)
+                self.assert_healthy(1)
         s.settimeout(20)
         return sent
 
-    def one_answer(self, request):
+    def raw_reply(self, request):
         with self.connect() as s:
             s.sendall(request)
             data = b""

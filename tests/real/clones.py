@@ -28,7 +28,7 @@ def copy_directory(source, target):
 class ClusterTest(unittest.TestCase):
     def setUp(self):
         self.cluster = Cluster(BINARY)
-        script = pathlib.Path(self.cluster.folder, "app.lua")
+        script = pathlib.Path(self.cluster.directory, "app.lua")
         script.write_text('require("moonkeeper").log.info("script started")')
         self.apps = f'{{ script = "{script}" }}'
         self.cluster.set_apps(self.apps)
@@ -47,7 +47,7 @@ class ClusterTest(unittest.TestCase):
     def await_quarantine(self, node, reason, remedy):
         wait_until(lambda: quarantine(node) == reason, 20, reason)
         wait_until(lambda: not running_apps(node), 20, "scripts to stop")
-        self.assertEqual(node.ask_http("GET", "/readyz")[0], 503)
+        self.assertEqual(node.http_request("GET", "/readyz")[0], 503)
         self.assertIn(remedy, moonkeeper("-e", node.address(), "kv", "get", "key").stderr)
 
     def await_service(self):

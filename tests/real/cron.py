@@ -1,6 +1,5 @@
 #!/usr/bin/env python3
-"""The bundled script cron on real processes: a run dies with its node and is interrupted, retried only where that
-is asked for; a mistake in its settings is told once, and the node runs on; the verbs of `moonkeeper cron`."""
+"""Tests bundled:cron and the `moonkeeper cron` subcommands on real processes."""
 import json
 import os
 import sys
@@ -12,7 +11,7 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 
-# Writes a line as it starts; its first attempt does not end by itself.
+# Records each start. The first attempt runs until it is killed.
 PROGRAM = 'echo {job} {attempt} $$ >> "$OUT"; [ {attempt} = 2 ] || sleep 600'
 
 
@@ -21,7 +20,7 @@ def job(name, out, more=""):
             f"env = {{ OUT = '{out}' }}, retry_ms = 0, {more} }}")
 
 
-def is_there(pid):
+def is_alive(pid):
     try:
         with open(f"/proc/{pid}/stat") as f:
             return f.read().rsplit(")", 1)[1].split()[0] != "Z"
@@ -33,7 +32,7 @@ class Cron(unittest.TestCase):
     def start(self, jobs, n=3):
         self.cluster = Cluster(BINARY, n=n)
         self.addCleanup(lambda: self.cluster.__exit__(*failure(self)))
-        self.out = os.path.join(self.cluster.folder, "out")
+        self.out = os.path.join(self.cluster.directory, "out")
         listed = ", ".join(jobs(self.out))
         self.cluster.set_apps(f'{{ script = "bundled:cron", config = {{ jobs = {{ {listed} }} }} }}')
         self.cluster.__enter__()
@@ -43,7 +42,7 @@ class Cron(unittest.TestCase):
         return moonkeeper("cron", *args, "-e", f"127.0.0.1:{node.client}")
 
     def listed(self, node, name):
-        """The job as the log has it; None if it is not there yet."""
+        """Returns the job's replicated state, or None if it is not registered yet."""
         done = moonkeeper("kv", "get", f"cron/jobs/{name}", "-o", "json", "-e", f"127.0.0.1:{node.client}")
         return json.loads(done.stdout)["value"] if done.returncode == 0 else None
 
@@ -57,28 +56,28 @@ class Cron(unittest.TestCase):
         with open(self.out) as f:
             return [line.split() for line in f]
 
-    def test_a_run_dies_with_its_node_and_is_retried_only_where_that_is_asked_for(self):
+    def test_interrupted_run_is_retried_only_if_configured(self):
         old = self.start(lambda out: [job("once", out), job("again", out, "retries = 1")])
         wait_until(lambda: self.listed(old, "again") and self.listed(old, "once"), 10, "the jobs")
         for name in ("once", "again"):
             done = self.cron(old, "run", name)
             self.assertEqual(done.returncode, 0, done.stderr)
         first = wait_until(lambda: len(self.starts()) == 2 and self.starts(), 10, "two runs")
-        self.assertTrue(all(is_there(pid) for _, _, pid in first))
-        old = self.cluster.wait_leader()  # a busy machine may have elected another by now
+        self.assertTrue(all(is_alive(pid) for _, _, pid in first))
+        old = self.cluster.wait_leader()  # The leader may have changed on a loaded host.
         old.kill()
         others = [x for x in self.cluster.nodes if x is not old]
         new = self.cluster.wait_leader(among=others)
         again = wait_until(lambda: [x for x in self.starts() if x[:2] == ["again", "2"]], 10, "a retry")
-        self.assertFalse(any(is_there(pid) for _, _, pid in first))
+        self.assertFalse(any(is_alive(pid) for _, _, pid in first))
 
         def run_of(name):
             runs = self.history(new, name)
             return runs and "ended_ms" in runs[0] and runs[0]
-        run = wait_until(lambda: run_of("again"), 10, "its end")
+        run = wait_until(lambda: run_of("again"), 10, "the run to finish")
         self.assertEqual((run["state"], run["attempt"], run["retry_after"]), ("ok", 2, "interrupted"))
         self.assertNotEqual(run["node"], old.name)
-        run = wait_until(lambda: run_of("once"), 10, "its end")
+        run = wait_until(lambda: run_of("once"), 10, "the run to finish")
         self.assertEqual((run["state"], run["attempt"], run["node"]), ("interrupted", 1, old.name))
         self.assertEqual(len(self.starts()), 3, self.starts())
         self.assertEqual(len(again), 1)
@@ -86,12 +85,12 @@ class Cron(unittest.TestCase):
         self.assertRegex(shown.stdout, r"SLOT +STATE +ATTEMPT")
         self.assertRegex(shown.stdout, r"interrupted +1 +" + old.name)
 
-    def test_the_verbs_name_what_is_not_there_and_what_there_will_be(self):
+    def test_subcommands_report_schedules_and_unknown_jobs(self):
         node = self.start(lambda out: [job("nightly", out, "tz = 'Europe/Berlin'")], n=1)
         wait_until(lambda: self.listed(node, "nightly"), 10, "the job")
         self.assertRegex(self.cron(node, "list").stdout, r"nightly +@yearly +Europe/Berlin +waiting +\d+-01-01 00:00")
-        for verb in ("run", "history"):
-            done = self.cron(node, verb, "nighly")
+        for subcommand in ("run", "history"):
+            done = self.cron(node, subcommand, "nighly")
             self.assertEqual(done.returncode, 1)
             self.assertIn('there is no job "nighly"; did you mean "nightly"?', done.stderr)
         done = self.cron(node, "simulate", "--from", "2026-06-01", "--to", "2028-06-01")
@@ -99,10 +98,10 @@ class Cron(unittest.TestCase):
         self.assertRegex(done.stdout, r"2028-01-01 00:00 \+01:00 +Europe/Berlin +nightly")
         self.assertEqual(self.cron(node, "simulate", "--from", "soon").returncode, 2)
 
-    def test_a_slot_that_is_not_run_is_in_the_log_too(self):
+    def test_missed_run_is_logged(self):
         node = self.start(lambda out: [job("nightly", out, "missed = 'skip'")], n=1)
         state = wait_until(lambda: self.listed(node, "nightly"), 10, "the job")
-        state["considered_ms"] -= 366 * 24 * 3600 * 1000  # nobody led for a year
+        state["considered_ms"] -= 366 * 24 * 3600 * 1000  # Simulate a year of downtime.
         done = moonkeeper("kv", "put", "cron/jobs/nightly", json.dumps(state), "--json", "-e",
                           f"127.0.0.1:{node.client}")
         self.assertEqual(done.returncode, 0, done.stderr)
@@ -112,10 +111,10 @@ class Cron(unittest.TestCase):
         def log():
             with open(node.log) as f:
                 return f.read()
-        wait_until(lambda: 'msg="cron: missed"' in log(), 5, "a line")
+        wait_until(lambda: 'msg="cron: missed"' in log(), 5, "the log message")
         self.assertEqual(self.starts(), [])
 
-    def test_a_job_that_this_machine_cannot_read_hides_no_other(self):
+    def test_unknown_time_zone_does_not_hide_other_jobs(self):
         node = self.start(lambda out: [job("nightly", out)], n=1)
         wait_until(lambda: self.listed(node, "nightly"), 10, "the job")
         lost = '{"schedule":"@daily","tz":"Lost/Island","considered_ms":1,"counts":{}}'
@@ -146,16 +145,16 @@ class Cron(unittest.TestCase):
         self.assertEqual([line.split()[0] for line in done.stdout.splitlines()[1:]],
                          ["2026-03-28", "2026-03-29", "2026-03-30"])
 
-    def test_a_mistake_in_the_settings_is_told_once_and_the_node_runs_on(self):
+    def test_invalid_settings_are_logged_once_and_not_fatal(self):
         node = self.start(lambda out: ["{ name = 'a', schedul = '@daily', argv = { 'true' } }"], n=1)
-        told = "config: there is no key 'jobs[1].schedul', did you mean 'schedule'?"
-        wait_until(lambda: f'application "cron" failed: {told}' in
-                   moonkeeper("status", "-e", f"127.0.0.1:{node.client}").stdout, 10, "the mistake in the status")
+        message = "config: there is no key 'jobs[1].schedul', did you mean 'schedule'?"
+        wait_until(lambda: f'application "cron" failed: {message}' in
+                   moonkeeper("status", "-e", f"127.0.0.1:{node.client}").stdout, 10, "the error in the status")
         with self.assertRaises(urllib.error.HTTPError) as caught:
             urllib.request.urlopen(f"http://127.0.0.1:{node.http}/readyz", timeout=5)
         self.assertEqual(caught.exception.code, 503)
         with open(node.log) as f:
-            self.assertEqual(f.read().count(told), 1)
+            self.assertEqual(f.read().count(message), 1)
         done = moonkeeper("kv", "put", "a", "b", "-e", f"127.0.0.1:{node.client}")
         self.assertEqual(done.returncode, 0, done.stderr)
 

@@ -1,9 +1,6 @@
 #!/usr/bin/env python3
-"""Three hosts set up by init and join, of which all or most are lost: restore and recover, and the others join again. Only root can run
-this.
-
-    tests/real/disaster.py build/moonkeeper [unittest flags]
-"""
+"""Tests restore and recover after the loss of most or all hosts of a cluster that was created
+with init and join. Requires root."""
 import os
 import re
 import shutil
@@ -15,7 +12,7 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 from command import BINARY, failure, main  # noqa: E402
 from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
 
-USER = 4711  # a number that no other user has
+USER = 4711  # an unused UID
 
 
 class Disaster(unittest.TestCase):
@@ -26,98 +23,98 @@ class Disaster(unittest.TestCase):
         for host in self.hosts.nodes:
             host.start()
         self.hosts.wait_settled()
-        self.on(first, "kv", "put", "colour", "blue")
+        self.run_on(first, "kv", "put", "color", "blue")
 
     def tearDown(self):
         self.hosts.__exit__(*failure(self))
 
-    def on(self, host, *arguments):
-        """What root types there, and sees."""
+    def run_on(self, host, *arguments):
+        """Runs a moonkeeper command as root on the host and returns its output."""
         done = host.run([BINARY, *arguments])
         self.assertEqual(done.returncode, 0, f"{arguments}: {done.stdout}{done.stderr}")
         return done.stdout
 
     def init(self, host):
-        return self.on(host, "init", "--address", host.host, "--name", host.name)
+        return self.run_on(host, "init", "--address", host.host, "--name", host.name)
 
-    def join(self, said, hosts):
-        """Type there what was printed for them."""
-        token = re.search(r"moonkeeper join (\S+)", said)[1]
+    def join(self, output, hosts):
+        """Joins the hosts with the invitation in the output of init or invite."""
+        token = re.search(r"moonkeeper join (\S+)", output)[1]
         for host in hosts:
-            self.on(host, "join", token, "--name", host.name)
+            self.run_on(host, "join", token, "--name", host.name)
 
     def lose(self, hosts):
-        """These machines burn, and new ones take their places."""
+        """Replaces the hosts with empty ones."""
         for host in hosts:
-            host.die()
-            host.new_disk()
+            host.crash()
+            host.wipe_disk()
             os.remove(host.config)
             host.heal()
 
-    def assert_all_is_well(self):
+    def assert_recovered(self):
         self.hosts.wait_settled()
-        wait_until(lambda: all(m["voter"] for m in self.hosts.nodes[0].status()["members"]), 20, "all to vote")
+        wait_until(lambda: all(m["voter"] for m in self.hosts.nodes[0].status()["members"]), 20, "all members to be voters")
         for host in self.hosts.nodes:
-            self.assertEqual(self.on(host, "kv", "get", "colour", "-o", "simple").strip(), "blue")
+            self.assertEqual(self.run_on(host, "kv", "get", "color", "-o", "simple").strip(), "blue")
 
-    def test_all_are_lost_but_there_is_a_backup(self):
+    def test_restore_after_losing_all_hosts(self):
         first, *others = self.hosts.nodes
-        file = os.path.join(self.hosts.folder, "cluster.backup")
-        self.on(others[0], "backup", file)
+        file = os.path.join(self.hosts.directory, "cluster.backup")
+        self.run_on(others[0], "backup", file)
         self.lose(self.hosts.nodes)
-        said = self.init(first)
-        self.on(first, "restore", file)
-        self.join(said, others)
+        output = self.init(first)
+        self.run_on(first, "restore", file)
+        self.join(output, others)
         for host in self.hosts.nodes:
             host.start()
-        self.assert_all_is_well()
+        self.assert_recovered()
 
-    def test_a_new_data_directory_belongs_to_the_user_of_the_package(self):
-        """And so the node, also when root starts it."""
+    def test_new_data_directory_is_owned_by_the_service_user(self):
+        """The node also runs as that user when root starts it."""
         first, second, third = self.hosts.nodes
-        os.chmod(self.hosts.folder, 0o711)
-        users = os.path.join(self.hosts.folder, "passwd")
+        os.chmod(self.hosts.directory, 0o711)
+        users = os.path.join(self.hosts.directory, "passwd")
         with open("/etc/passwd", encoding="utf-8") as known, open(users, "w", encoding="utf-8") as file:
             file.writelines(line for line in known if not line.startswith("moonkeeper:"))
             file.write(f"moonkeeper:x:{USER}:{USER}::/:/bin/false\n")
-        backup = os.path.join(self.hosts.folder, "cluster.backup")
-        self.on(first, "backup", backup)
-        token = self.on(first, "invite").split()[2]
+        backup = os.path.join(self.hosts.directory, "cluster.backup")
+        self.run_on(first, "backup", backup)
+        token = self.run_on(first, "invite").split()[2]
         self.lose([second, third])
         for host in (second, third):
             host.run(["mount", "--bind", users, "/etc/passwd"], check=True)
-            host.data = os.path.join(self.hosts.folder, host.name, "new", "data")
-        self.on(second, "join", token, "--data-dir", second.data)
-        self.on(third, "init", "--address", third.host, "--data-dir", third.data)
+            host.data = os.path.join(self.hosts.directory, host.name, "new", "data")
+        self.run_on(second, "join", token, "--data-dir", second.data)
+        self.run_on(third, "init", "--address", third.host, "--data-dir", third.data)
         shutil.rmtree(os.path.dirname(third.data))
-        self.on(third, "restore", backup)
+        self.run_on(third, "restore", backup)
         for host in (second, third):
-            for folder in (host.data, os.path.dirname(host.data)):
-                found = os.stat(folder)
+            for directory in (host.data, os.path.dirname(host.data)):
+                found = os.stat(directory)
                 self.assertEqual((found.st_uid, found.st_gid, stat.S_IMODE(found.st_mode)), (USER, USER, 0o700))
         third.start()
         self.hosts.wait_leader(among=[third])
         self.assertEqual(os.stat(f"/proc/{third.node_pid()}").st_uid, USER)
 
-    def test_a_restoration_without_a_configuration_says_what_is_missing(self):
+    def test_restore_without_configuration_suggests_init(self):
         host = self.hosts.nodes[0]
         os.remove(host.config)
-        refused = host.moonkeeper("restore", "/any/file")
-        self.assertEqual(refused.returncode, 1)
-        self.assertIn("moonkeeper init first", refused.stderr)
+        rejected = host.moonkeeper("restore", "/any/file")
+        self.assertEqual(rejected.returncode, 1)
+        self.assertIn("moonkeeper init first", rejected.stderr)
 
-    def test_one_of_three_survives(self):
+    def test_recover_from_one_survivor(self):
         *lost, survivor = self.hosts.nodes
         self.assertEqual(survivor.stop(), 0)
         self.lose(lost)
-        for _ in range(2):  # the second time loses nothing, not even its key
-            self.assertIn("last entry", self.on(survivor, "recover", "--yes"))
+        for _ in range(2):  # Repeating the recovery must preserve the data and the key.
+            self.assertIn("last entry", self.run_on(survivor, "recover", "--yes"))
         survivor.start()
         self.hosts.wait_leader(among=[survivor])
-        self.join(self.on(survivor, "invite", "--hosts", "2"), lost)
+        self.join(self.run_on(survivor, "invite", "--hosts", "2"), lost)
         for host in lost:
             host.start()
-        self.assert_all_is_well()
+        self.assert_recovered()
 
 
 if __name__ == "__main__":

@@ -25,25 +25,26 @@ class OneKeySpace(unittest.TestCase):
     def tearDown(self):
         self.cluster.__exit__(*failure(self))
 
-    def ask(self, call, request, node=0):
-        status, answer = self.gateways[node].ask(call, request)
-        self.assertEqual(status, 200, answer)
-        return answer
+    def post(self, call, request, node=0):
+        status, response = self.gateways[node].post(call, request)
+        self.assertEqual(status, 200, response)
+        return response
 
-    def test_what_one_side_writes_the_other_reads(self):
+    def test_gateway_and_native_api_share_keys(self):
         client = Client(f"127.0.0.1:{self.cluster.nodes[0].client}")
         self.addCleanup(client.close)
-        put = self.ask("kv/put", {"key": text(b"a"), "value": text(b"from etcd")}, 1)
+        put = self.post("kv/put", {"key": text(b"a"), "value": text(b"from etcd")}, 1)
         record = client.call("query", "kv", "get", {"key": "a"})
         self.assertEqual((record["value"], str(record["version"])), ("from etcd", put["header"]["revision"]))
         for value, seen in (7, b"7"), ({"b": [1, True]}, b'{"b":[1,true]}'), ("x", b"x"):
             done = client.call("propose", "kv", "set", {"key": "a", "value": value})
-            kv = self.ask("kv/range", {"key": text(b"a")}, 2)["kvs"][0]
+            kv = self.post("kv/range", {"key": text(b"a")}, 2)["kvs"][0]
             self.assertEqual((kv["value"], kv["mod_revision"]), (text(seen), str(done["version"])))
 
-    def test_who_reads_and_watches_from_there_goes_on_after_a_restart(self):
-        """As Patroni does. The node has nothing but a snapshot, which ends with that revision."""
-        self.ask("kv/put", {"key": text(b"a"), "value": text(b"x")})
+    def test_watch_from_read_revision_after_restart(self):
+        """Patroni does this. After the restart the node has only a snapshot that ends at that
+        revision."""
+        self.post("kv/put", {"key": text(b"a"), "value": text(b"x")})
         leader = self.cluster.wait_leader()
         at = next(i for i, node in enumerate(self.cluster.nodes) if node != leader)
         node = self.cluster.nodes[at]
@@ -54,64 +55,64 @@ class OneKeySpace(unittest.TestCase):
 
         def read():
             try:
-                status, answer = self.gateways[at].ask("kv/range", {"key": text(b"a"), "serializable": True})
-                return status == 200 and answer["header"]["revision"]
+                status, response = self.gateways[at].post("kv/range", {"key": text(b"a"), "serializable": True})
+                return status == 200 and response["header"]["revision"]
             except OSError:
                 self.gateways[at].connection.close()
                 return False
         revision = wait_until(read, 20, "the script")
         watch = Watch(self, self.gateways[at], key=text(b"a"), start_revision=revision)
-        put = self.ask("kv/put", {"key": text(b"a"), "value": text(b"y")}, at)["header"]["revision"]
+        put = self.post("kv/put", {"key": text(b"a"), "value": text(b"y")}, at)["header"]["revision"]
         for wanted in revision, put:
             self.assertEqual(watch.next()["events"][0]["kv"]["mod_revision"], wanted)
 
-    def test_all_of_a_transaction_comes_at_once(self):
+    def test_transaction_events_arrive_in_one_message(self):
         every = {"key": text(b"a"), "range_end": text(b"b")}
         watches = [Watch(self, self.gateways[0], **every) for _ in range(100)]
         for _ in range(5):
-            self.ask("kv/txn", {"success": [{"request_put": {"key": text(b"a%d" % i), "value": text(b"x" * 100)}}
+            self.post("kv/txn", {"success": [{"request_put": {"key": text(b"a%d" % i), "value": text(b"x" * 100)}}
                                             for i in range(128)]})
             for watch in watches:
                 self.assertEqual(len(watch.next()["events"]), 128)
 
-    def test_a_transaction_that_only_reads_is_not_in_the_log(self):
-        put = self.ask("kv/put", {"key": text(b"read"), "value": text(b"x")})
+    def test_read_only_transaction_is_not_logged(self):
+        put = self.post("kv/put", {"key": text(b"read"), "value": text(b"x")})
         reads = {"request_range": {"key": text(b"read")}}
         for txn in {"success": [reads, {"request_txn": {"success": [reads]}}]}, {"success": [reads], "failure": [reads]}:
-            done = self.ask("kv/txn", txn)
+            done = self.post("kv/txn", txn)
             self.assertEqual(done["header"]["revision"], put["header"]["revision"])
             self.assertEqual(done["responses"][0]["response_range"]["kvs"][0]["value"], text(b"x"))
 
-    def test_nodes_say_the_same_of_the_cluster(self):
+    def test_nodes_report_the_same_membership(self):
         urls = {f"http://127.0.0.1:{node.http}" for node in self.cluster.nodes}
 
         def members(node):
-            listed = self.ask("cluster/member/list", {}, node)["members"]
+            listed = self.post("cluster/member/list", {}, node)["members"]
             return {url for member in listed for url in member.get("clientURLs", [])} == urls and listed
         lists = [wait_until(lambda i=i: members(i), 10, "all addresses") for i in range(3)]
-        headers = [self.ask("kv/range", {"key": text(b"a")}, i)["header"] for i in range(3)]
+        headers = [self.post("kv/range", {"key": text(b"a")}, i)["header"] for i in range(3)]
         self.assertEqual(lists[0], lists[1])
         self.assertEqual(len({header["cluster_id"] for header in headers}), 1)
         self.assertEqual({header["member_id"] for header in headers}, {member["ID"] for member in lists[0]})
 
-    def test_more_keys_than_fit_into_one_command(self):
-        count = 20000  # they also take longer than a script may work without a wait
+    def test_range_larger_than_the_command_limit(self):
+        count = 20000  # Also exceeds the time that a script may run without yielding.
         for first in range(0, count, 100):
-            self.ask("kv/txn", {"success": [{"request_put": {"key": text(b"m/%05d" % i), "value": text(b"x" * 200)}}
+            self.post("kv/txn", {"success": [{"request_put": {"key": text(b"m/%05d" % i), "value": text(b"x" * 200)}}
                                             for i in range(first, first + 100)]})
         every = {"key": text(b"m/"), "range_end": text(b"m0")}
-        self.assertEqual(len(self.ask("kv/range", every)["kvs"]), count)
-        some = self.ask("kv/range", {**every, "limit": 1500})
+        self.assertEqual(len(self.post("kv/range", every)["kvs"]), count)
+        some = self.post("kv/range", {**every, "limit": 1500})
         self.assertEqual((len(some["kvs"]), some["count"], some["more"]), (1500, str(count), True))
-        deleted = self.ask("kv/deleterange", {**every, "prev_kv": True})
+        deleted = self.post("kv/deleterange", {**every, "prev_kv": True})
         self.assertEqual((deleted["deleted"], len(deleted["prev_kvs"])), (str(count), count))
 
-    def test_keepalive_takes_a_stream(self):
-        leases = [self.ask("lease/grant", {"TTL": 60})["ID"] for _ in range(2)]
+    def test_keepalive_accepts_a_stream(self):
+        leases = [self.post("lease/grant", {"TTL": 60})["ID"] for _ in range(2)]
         connection = self.gateways[0].connection
         connection.request("POST", "/v3/lease/keepalive", "\n".join(json.dumps({"ID": lease}) for lease in leases))
-        answers = connection.getresponse().read().splitlines()
-        self.assertEqual([json.loads(answer)["result"]["ID"] for answer in answers], leases)
+        responses = connection.getresponse().read().splitlines()
+        self.assertEqual([json.loads(response)["result"]["ID"] for response in responses], leases)
 
 
 class Users(unittest.TestCase):
@@ -124,13 +125,13 @@ class Users(unittest.TestCase):
             self.addCleanup(gateway.connection.close)
 
             def put(key):
-                return gateway.ask("kv/put", {"key": text(key), "value": text(b"x")})[1].get("error")
+                return gateway.post("kv/put", {"key": text(key), "value": text(b"x")})[1].get("error")
             self.assertEqual(put(b"service/a"), "etcdserver: user name is empty")
             for name, password in ("patroni", token[:-60]), ("patroni", ""), ("other", token):
                 self.assertEqual(
-                    gateway.ask("auth/authenticate", {"name": name, "password": password})[1]["error"],
+                    gateway.post("auth/authenticate", {"name": name, "password": password})[1]["error"],
                     "etcdserver: authentication failed, invalid user ID or password")
-            shown = gateway.ask("auth/authenticate", {"name": "patroni", "password": token})[1]["token"]
+            shown = gateway.post("auth/authenticate", {"name": "patroni", "password": token})[1]["token"]
             gateway.headers = {"Authorization": shown}
             self.assertIsNone(put(b"service/a"))
             self.assertEqual(put(b"other"), "etcdserver: permission denied")
@@ -139,7 +140,7 @@ class Users(unittest.TestCase):
             self.assertTrue(watch.created["created"])
             for range_end in b"service1", b"\0":
                 request = {"create_request": {"key": text(b"service/"), "range_end": text(range_end)}}
-                self.assertEqual(gateway.ask("watch", request)[1]["error"], "etcdserver: permission denied")
+                self.assertEqual(gateway.post("watch", request)[1]["error"], "etcdserver: permission denied")
             for command in ("users", "remove", "patroni"), ("kv", "put", "service/a", "secret"):
                 self.assertEqual(moonkeeper(*command, env={"MOONKEEPER_DATA_DIR": node.data}).returncode, 0)
             with self.assertRaises(http.client.IncompleteRead) as broken:

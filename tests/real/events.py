@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""What hooks are told over failovers: each event where and as often as lua/REFERENCE.md says, with its fields."""
+"""Checks the order, count and fields of hook events during failovers against lua/REFERENCE.md."""
 import json
 import os
 import sys
@@ -9,9 +9,9 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 import node_log  # noqa: E402
 from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main  # noqa: E402
-from persistent import Persistent  # noqa: E402
+from retrying_client import RetryingClient  # noqa: E402
 
-# Each process writes a run of its own, once its hooks are there: the log of a node goes on when it is started again.
+# The log file spans restarts, so each process logs "run" after it registers its hooks.
 SCRIPT = """
 local mk = require "moonkeeper"
 for _, name in ipairs { "leader_elected", "leader_ready", "leader_lost", "term_change", "role_change",
@@ -39,7 +39,7 @@ WRITES = 30
 
 
 def runs(node):
-    """The events of each process of this node, in order."""
+    """Returns one list of events for each process of the node."""
     out = []
     for line in node_log.lines(node):
         if line.get("msg") == "run":
@@ -54,43 +54,43 @@ def named(run, name):
 
 
 class Failover(unittest.TestCase):
-    """A leader is killed, comes back, and the next one is stopped as planned."""
+    """Kills the leader, lets it rejoin, and then shuts down its successor gracefully."""
 
     @classmethod
     def setUpClass(cls):
-        # A process that is killed while it writes is not gone before the disk has answered: with
-        # timeouts this long, its guardian says so in time.
+        # A killed process exits only after its disk write completes. Long timeouts ensure that the
+        # exit proof still arrives before an election starts.
         cls.cluster = c = Cluster(BINARY, extra="election_ms = { 1000, 1500 },")
-        path = os.path.join(c.folder, "events.lua")
+        path = os.path.join(c.directory, "events.lua")
         with open(path, "w") as f:
             f.write(SCRIPT)
         c.set_apps(f'{{ name = "events", script = "{path}" }}')
         c.__enter__()
         cls.failed = None
         try:
-            cls.play(c)
+            cls.run_failovers(c)
         except BaseException:
             c.__exit__(*sys.exc_info())
             raise
 
     @classmethod
-    def play(cls, c):
+    def run_failovers(cls, c):
         first = c.wait_leader()
         cls.first_term = first.status()["term"]
         cls.write("a")
         first.kill()
-        cls.led_by_one_in_a_term_after(cls.first_term)
+        cls.wait_leader_after_term(cls.first_term)
         cls.write("b")
         second = c.wait_leader()
         term = second.status()["term"]
         assert second.stop() == 0
-        cls.led_by_one_in_a_term_after(term)
+        cls.wait_leader_after_term(term)
         before = len(runs(second))
         second.start()
-        # A commit hook hears of what is applied from then on that it is there.
+        # Write only after the commit hook is registered.
         wait_until(lambda: len(runs(second)) > before, 10, f"the hooks of {second.name}")
         cls.write("c")
-        cls.led_by_one_in_a_term_after(term)
+        cls.wait_leader_after_term(term)
         index = c.wait_leader().status()["last_applied"]
         for x in c.nodes:
             wait_until(lambda: any(ev["index"] >= index for ev in named(runs(x)[-1], "commit")), 10,
@@ -107,13 +107,13 @@ class Failover(unittest.TestCase):
 
     @classmethod
     def write(cls, prefix):
-        client = Persistent(cls.cluster.nodes)
+        client = RetryingClient(cls.cluster.nodes)
         for i in range(WRITES):
             client.call("propose", "kv", "set", {"key": f"{prefix}{i}", "value": i}, {"id": f"{prefix}{i}"})
         client.close()
 
     @classmethod
-    def led_by_one_in_a_term_after(cls, term):
+    def wait_leader_after_term(cls, term):
         def same():
             seen = [x.status() for x in cls.cluster.nodes if x.process.poll() is None]
             views = {(s["leader"], s["term"]) for s in seen if s}
@@ -122,7 +122,7 @@ class Failover(unittest.TestCase):
         return wait_until(same, 10, f"all to agree on a leader after term {term}")
 
     def all_runs(self):
-        return [(name, run) for name, of_node in self.runs.items() for run in of_node]
+        return [(name, run) for name, node_runs in self.runs.items() for run in node_runs]
 
     def test_every_event_has_its_fields(self):
         seen = set()
@@ -133,19 +133,19 @@ class Failover(unittest.TestCase):
                     self.assertIs(type(ev.get(field)), kind, f"{field} of {ev} on {name}")
         self.assertEqual(seen, set(FIELDS))
 
-    def test_the_events_of_one_hook_come_in_order_none_twice(self):
+    def test_events_are_ordered_and_unique(self):
         for node, run in self.all_runs():
             for name in FIELDS:
                 seqs = [ev["seq"] for ev in named(run, name)]
                 self.assertEqual(seqs, sorted(set(seqs)), f"{name} on {node}")
 
-    def test_every_node_hears_of_each_leader_once_and_of_the_same(self):
+    def test_all_nodes_report_each_leader_once(self):
         leaders = {}
         for name, run in self.all_runs():
             terms = [ev["term"] for ev in named(run, "leader_elected")]
             lost = [ev["term"] for ev in named(run, "leader_lost")]
             self.assertEqual(terms, sorted(terms), name)
-            for term in terms:  # one that is missed for a while, on a busy machine, and found again is told again
+            for term in terms:  # On a loaded host, a leader can be lost and found again in one term.
                 self.assertLessEqual(terms.count(term), 1 + lost.count(term), f"{name}: once in term {term}")
             for ev in named(run, "leader_elected"):
                 leaders.setdefault(ev["term"], set()).add(ev["leader_id"])
@@ -155,12 +155,12 @@ class Failover(unittest.TestCase):
         self.assertGreaterEqual(len(leaders), 3)
         for term, ids in leaders.items():
             self.assertEqual(len(ids), 1, f"term {term}")
-        # Who is there at the end has heard of the leader of the last term.
-        for name, of_node in self.runs.items():
-            last = named(of_node[-1], "leader_elected")[-1]["term"]
+        # Every running process knows the leader of the last term.
+        for name, node_runs in self.runs.items():
+            last = named(node_runs[-1], "leader_elected")[-1]["term"]
             self.assertEqual(last, max(leaders), name)
 
-    def test_a_leader_is_ready_once_and_its_token_is_a_commit_of_its_own(self):
+    def test_leader_ready_fires_once_with_the_noop_index(self):
         tokens = []
         for name, run in self.all_runs():
             own = [ev["term"] for ev in named(run, "leader_elected") if ev["is_self"]]
@@ -174,7 +174,7 @@ class Failover(unittest.TestCase):
         tokens = [token for _, token in sorted(tokens)]
         self.assertEqual(tokens, sorted(set(tokens)))
 
-    def test_terms_only_rise_and_each_change_says_from_where(self):
+    def test_term_changes_form_an_increasing_chain(self):
         for name, run in self.all_runs():
             now = None
             for ev in named(run, "term_change"):
@@ -190,12 +190,12 @@ class Failover(unittest.TestCase):
                 self.assertIn(ev["to"], ROLES - {role})
                 role = ev["to"]
 
-    def test_a_lost_leader_is_named_with_the_reason(self):
+    def test_leader_lost_reports_leader_and_reason(self):
         def lost(name):
             return [ev for node, run in self.all_runs() for ev in named(run, "leader_lost")
                     if ev["last_leader_id"] == name and node != name]
-        # The death was certified by its guardian; a vote that carries the certificate may come first.
-        # The planned stop was announced.
+        # After the kill, a vote request that carries the exit proof may overtake the guardian's
+        # notice. The graceful shutdown is announced by the leader itself.
         reasons = {ev["reason"] for ev in lost(self.killed) if ev["term"] == self.first_term}
         self.assertIn("certificate", reasons)
         self.assertLessEqual(reasons, {"certificate", "higher_term"})
@@ -205,7 +205,7 @@ class Failover(unittest.TestCase):
         self.assertEqual([ev["reason"] for ev in named(run, "step_down")], ["transfer"])
         self.assertIn(named(run, "step_down")[0]["successor_id"], self.runs)
 
-    def test_commits_come_in_order_none_twice_and_all_the_same(self):
+    def test_commits_are_contiguous_and_identical_on_all_nodes(self):
         entries = {}
         for name, run in self.all_runs():
             commits = named(run, "commit")
@@ -220,10 +220,10 @@ class Failover(unittest.TestCase):
         for prefix in "abc":
             for i in range(WRITES):
                 self.assertIn(f"{prefix}{i}", keys)
-        # Those who were there from the first commit on have been given them all.
-        for name, of_node in self.runs.items():
-            if len(of_node) == 1:
-                self.assertEqual(len(named(of_node[0], "commit")), max(entries), name)
+        # Nodes that never restarted have received every commit.
+        for name, node_runs in self.runs.items():
+            if len(node_runs) == 1:
+                self.assertEqual(len(named(node_runs[0], "commit")), max(entries), name)
 
 
 if __name__ == "__main__":

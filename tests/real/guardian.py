@@ -1,9 +1,8 @@
 #!/usr/bin/env python3
-"""Deaths and planned stops of real processes: who notices, how soon, and what happens next.
+"""Tests crash detection, restarts, graceful shutdown and systemd notification.
 
-Election timeouts are set so long here that a leader within TIMEOUT can only mean that the guardian's
-certificate, or the hand-over, did it.
-"""
+The election timeouts are so long that only an exit proof or a leadership transfer can produce
+a new leader within TIMEOUT."""
 import os
 import shutil
 import signal
@@ -24,7 +23,7 @@ TIMEOUT = 2  # seconds, half of the shortest election timeout
 
 
 def is_alive(pid):
-    """Neither gone nor a zombie."""
+    """Returns whether the process exists and is not a zombie."""
     try:
         with open(f"/proc/{pid}/stat") as f:
             return f.read().rsplit(")", 1)[1].split()[0] not in "ZX"
@@ -32,7 +31,7 @@ def is_alive(pid):
         return False
 
 
-class Deaths(unittest.TestCase):
+class Crashes(unittest.TestCase):
     def setUp(self):
         self.cluster = Cluster(BINARY, extra=SLOW)
         self.cluster.__enter__()
@@ -42,12 +41,12 @@ class Deaths(unittest.TestCase):
     def tearDown(self):
         self.cluster.__exit__(None, None, None)
 
-    def test_a_killed_leader_is_replaced_long_before_any_timeout_and_comes_back(self):
-        # Links of a young guardian may still be on their way up.
-        wait_until(lambda: all(x.status() for x in self.cluster.nodes), 10, "all nodes answer")
+    def test_killed_leader_is_replaced_before_the_timeout_and_restarts(self):
+        # The guardian may still be connecting to its peers.
+        wait_until(lambda: all(x.status() for x in self.cluster.nodes), 10, "all nodes to respond")
         old = self.leader.kill()
         self.cluster.wait_leader(TIMEOUT, among=self.others)
-        pid = wait_until(self.leader.node_pid, TIMEOUT, "the node is started again")
+        pid = wait_until(self.leader.node_pid, TIMEOUT, "the node to restart")
         self.assertNotEqual(pid, old)
         wait_until(lambda: (self.leader.status() or {}).get("role") == "follower", 10, "a follower")
 
@@ -55,11 +54,11 @@ class Deaths(unittest.TestCase):
         pid = self.leader.node_pid()
         os.kill(self.leader.guardian_pid(), signal.SIGKILL)
         self.leader.process.wait()
-        wait_until(lambda: not is_alive(pid), 5, "the end of the node")
+        wait_until(lambda: not is_alive(pid), 5, "the node to exit")
 
 
 class Writer(threading.Thread):
-    """Writes one value after the other until it is stopped, or the first error."""
+    """Writes continuously until it is stopped or a write fails."""
 
     def __init__(self, node):
         super().__init__(daemon=True)
@@ -85,8 +84,8 @@ class Writer(threading.Thread):
         self.join()
 
 
-class PlannedStop(unittest.TestCase):
-    def test_leadership_is_handed_over_and_clients_see_no_error(self):
+class GracefulShutdown(unittest.TestCase):
+    def test_leadership_transfers_without_client_errors(self):
         with Cluster(BINARY, extra=SLOW) as cluster:
             leader = cluster.wait_leader(30)
             others = [x for x in cluster.nodes if x is not leader]
@@ -103,7 +102,7 @@ class PlannedStop(unittest.TestCase):
             self.assertIsNone(writer.error)
             self.assertLess(writer.slowest, TIMEOUT)
 
-    def test_all_stop_at_once_without_waiting_for_each_other(self):
+    def test_simultaneous_shutdown_does_not_block(self):
         with Cluster(BINARY) as cluster:
             cluster.wait_leader()
             begin = time.monotonic()
@@ -113,10 +112,10 @@ class PlannedStop(unittest.TestCase):
             self.assertLess(time.monotonic() - begin, 5)
 
 
-class SecondThoughts(unittest.TestCase):
-    def test_a_second_sigterm_ends_it_at_once_and_says_so(self):
-        with tempfile.TemporaryDirectory() as folder:
-            path = os.path.join(folder, "app.lua")
+class ForcedShutdown(unittest.TestCase):
+    def test_second_sigterm_forces_exit(self):
+        with tempfile.TemporaryDirectory() as directory:
+            path = os.path.join(directory, "app.lua")
             with open(path, "w") as f:
                 f.write("""local mk = require "moonkeeper"
                     mk.on("shutdown", function() mk.log.info("held up") mk.task.sleep(60000) end)
@@ -125,27 +124,27 @@ class SecondThoughts(unittest.TestCase):
                          apps=f'{{ name = "app", script = "{path}" }}') as cluster:
                 node = cluster.nodes[0]
 
-                def said(text):
+                def has_logged(text):
                     with open(node.log) as f:
                         return text in f.read()
-                wait_until(lambda: said("listening"), 10, "the script")
+                wait_until(lambda: has_logged("listening"), 10, "the script")
                 node.process.terminate()
-                wait_until(lambda: said("held up"), 10, "the hook")
+                wait_until(lambda: has_logged("held up"), 10, "the hook")
                 node.process.terminate()
                 node.process.wait(10)
-                self.assertTrue(said("stopping at once: asked a second time"))
+                self.assertTrue(has_logged("stopping at once: asked a second time"))
 
 
 class Systemd(unittest.TestCase):
-    def test_systemd_is_told_after_the_main_chunks_ran_also_when_one_fails(self):
-        folder = tempfile.mkdtemp(prefix="moonkeeper-")
+    def test_ready_is_sent_after_main_chunks_even_on_failure(self):
+        directory = tempfile.mkdtemp(prefix="moonkeeper-")
         notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-        notify.bind(os.path.join(folder, "notify"))
+        notify.bind(os.path.join(directory, "notify"))
         notify.settimeout(10)
-        path = os.path.join(folder, "late.lua")
-        with open(path, "w") as f:  # it takes a while: who does not wait for it asks too early
+        path = os.path.join(directory, "late.lua")
+        with open(path, "w") as f:  # A slow script exposes a premature notification.
             f.write("for i = 1, 3000000 do end\nerror('no such luck')\n")
-        os.environ["NOTIFY_SOCKET"] = os.path.join(folder, "notify")
+        os.environ["NOTIFY_SOCKET"] = os.path.join(directory, "notify")
         try:
             with Cluster(BINARY, n=1, apps=f'{{ name = "late", script = "{path}" }}') as cluster:
                 self.assertEqual(notify.recv(100), b"READY=1")
@@ -155,14 +154,14 @@ class Systemd(unittest.TestCase):
         finally:
             del os.environ["NOTIFY_SOCKET"]
             notify.close()
-            shutil.rmtree(folder)
+            shutil.rmtree(directory)
 
-    def test_systemd_is_told_when_it_is_ready_and_when_it_stops(self):
-        folder = tempfile.mkdtemp(prefix="moonkeeper-")
+    def test_ready_and_stopping_are_sent(self):
+        directory = tempfile.mkdtemp(prefix="moonkeeper-")
         notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-        notify.bind(os.path.join(folder, "notify"))
+        notify.bind(os.path.join(directory, "notify"))
         notify.settimeout(10)
-        os.environ["NOTIFY_SOCKET"] = os.path.join(folder, "notify")
+        os.environ["NOTIFY_SOCKET"] = os.path.join(directory, "notify")
         try:
             with Cluster(BINARY, n=1) as cluster:
                 self.assertEqual(notify.recv(100), b"READY=1")
@@ -173,7 +172,7 @@ class Systemd(unittest.TestCase):
         finally:
             del os.environ["NOTIFY_SOCKET"]
             notify.close()
-            shutil.rmtree(folder)
+            shutil.rmtree(directory)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""Three hosts with networks, files and clocks of their own: what happens when a link, a machine or a clock fails, or the program is
-replaced. Only root can run this."""
+"""Tests partitions, host crashes, clock skew, full disks and upgrades on simulated hosts.
+Requires root."""
 import json
 import os
 import re
@@ -15,27 +15,27 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 from cluster import ELECTION  # noqa: E402
 from hosts import Hosts, in_namespaces, wait_until  # noqa: E402
-from persistent import Persistent  # noqa: E402
+from retrying_client import RetryingClient  # noqa: E402
 
 SOURCE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..")
 
 NOBODY = 65534
 
-# The first commit whose data and messages today's program understands.
+# The oldest commit whose disk and wire formats are compatible with the current binary.
 OLDEST = "28c8a3b"
 
 
-def older():
-    """That program, built if need be; MK_OLDER names another one."""
+def older_binary():
+    """Returns the binary of commit OLDEST, building it if necessary. MK_OLDER overrides it."""
     if "MK_OLDER" in os.environ:
         return os.path.abspath(os.environ["MK_OLDER"])
     if subprocess.run(["git", "-C", SOURCE, "cat-file", "-e", OLDEST], stderr=subprocess.DEVNULL, check=False).returncode:
         raise unittest.SkipTest(f"this checkout has no commit {OLDEST} to upgrade from")
-    folder = os.path.join(os.path.dirname(BINARY), "older")
-    build = os.path.join(folder, OLDEST)
+    directory = os.path.join(os.path.dirname(BINARY), "older")
+    build = os.path.join(directory, OLDEST)
     if not os.path.exists(os.path.join(build, "moonkeeper")):
-        shutil.rmtree(folder, ignore_errors=True)
-        source = os.path.join(folder, "source")
+        shutil.rmtree(directory, ignore_errors=True)
+        source = os.path.join(directory, "source")
         os.makedirs(source)
         subprocess.run(f"git -C '{SOURCE}' archive {OLDEST} | tar -x -C '{source}'", shell=True, check=True)
         for step in (["-S", source, "-B", build, "-G", "Ninja", "-DCMAKE_BUILD_TYPE=Debug"],
@@ -45,11 +45,11 @@ def older():
 
 
 class Writer(threading.Thread):
-    """Writes one number after the other; knows the longest that it waited for one."""
+    """Writes continuously and records the maximum latency."""
 
     def __init__(self, hosts):
         super().__init__(daemon=True)
-        self.client, self.stopping = Persistent(hosts.nodes), threading.Event()
+        self.client, self.stopping = RetryingClient(hosts.nodes), threading.Event()
         self.written, self.longest = 0, 0.0
         self.start()
 
@@ -63,7 +63,7 @@ class Writer(threading.Thread):
     def end(self):
         self.stopping.set()
         self.join(20)
-        assert not self.is_alive(), f"a write has waited for long: {self.client.vain}"
+        assert not self.is_alive(), f"a write is stuck: {self.client.last_error}"
 
 
 class ThreeHosts(unittest.TestCase):
@@ -86,66 +86,66 @@ class ThreeHosts(unittest.TestCase):
             wait_until(lambda h=host: h.moonkeeper("kv", "get", key, "-o", "simple").stdout.strip() == value, 20,
                        f"{value} on {host.name}")
 
-    def test_a_leader_that_is_cut_off_is_replaced_and_follows_when_it_is_back(self):
+    def test_partitioned_leader_is_replaced_and_rejoins(self):
         leader = self.start()
         leader.cut()
         new = self.hosts.wait_leader(among=self.hosts.others(leader))
-        self.write(new, "colour", "blue")
+        self.write(new, "color", "blue")
         lost = f'msg="link to peer lost" node={new.name} peer={leader.name} reason='
-        wait_until(lambda: lost in new.log_text(), 20, "the link is lost")
+        wait_until(lambda: lost in new.log_text(), 20, "the link to be lost")
         self.assertIn(lost + "silent", new.log_text())
         leader.heal()
         self.hosts.wait_settled()
-        self.assert_all_have("colour", "blue")
+        self.assert_all_have("color", "blue")
 
-    def test_a_machine_that_dies_is_replaced_and_catches_up(self):
+    def test_crashed_leader_is_replaced_and_catches_up(self):
         leader = self.start()
-        self.write(leader, "colour", "red")
-        leader.die()
+        self.write(leader, "color", "red")
+        leader.crash()
         new = self.hosts.wait_leader(among=self.hosts.others(leader))
-        self.write(new, "colour", "blue")
+        self.write(new, "color", "blue")
         leader.heal()
         leader.start()
         self.hosts.wait_settled()
-        self.assert_all_have("colour", "blue")
+        self.assert_all_have("color", "blue")
 
     def test_clocks_ten_years_ahead_change_nothing(self):
         leader = self.start()
-        self.write(leader, "colour", "blue")
+        self.write(leader, "color", "blue")
         for host in self.hosts.nodes:
             self.assertEqual(host.stop(), 0)
         self.hosts.start(years_ahead=10)
-        self.assert_all_have("colour", "blue")
+        self.assert_all_have("color", "blue")
         for host in self.hosts.nodes:
             self.assertGreater(host.log_text().splitlines()[-1], f"ts={time.gmtime().tm_year + 9}-")
 
-    def test_a_clock_that_differs_is_told(self):
+    def test_clock_skew_is_reported(self):
         self.start()
-        odd = self.hosts.nodes[1]
-        self.assertEqual(odd.stop(), 0)
-        odd.start(years_ahead=1)
+        skewed = self.hosts.nodes[1]
+        self.assertEqual(skewed.stop(), 0)
+        skewed.start(years_ahead=1)
         self.hosts.wait_settled()
         for host in self.hosts.nodes:
             self.assertRegex(host.moonkeeper("status").stdout,
                              r"(?m)^n2: its clock is 3155\d+ s ahead of those of the others")
             self.assertEqual(host.moonkeeper("status").stdout.count("its clock is"), 1)
 
-    def test_a_start_by_root_leaves_the_data_to_its_owner(self):
+    def test_node_started_by_root_runs_as_the_data_owner(self):
         for host in self.hosts.nodes:
             os.chown(host.data, NOBODY, NOBODY)
         self.start()
         for host in self.hosts.nodes:
-            owners = {os.stat(os.path.join(folder, name)).st_uid
-                      for folder, _, names in os.walk(host.data) for name in names}
+            owners = {os.stat(os.path.join(directory, name)).st_uid
+                      for directory, _, names in os.walk(host.data) for name in names}
             self.assertEqual(owners, {NOBODY})
             self.assertEqual(os.stat(f"/proc/{host.node_pid()}").st_uid, NOBODY)
 
-    def test_http_that_others_do_not_reach_is_not_told(self):
+    def test_loopback_http_address_is_not_advertised(self):
         leader = self.start(f'{ELECTION} http = "127.0.0.1:7119",')
         self.assertEqual({member["http"] for member in leader.status()["members"]}, {""})
         self.assertIn("no node has an HTTP address that other hosts reach", leader.moonkeeper("run", "--", "true").stderr)
 
-    def test_a_service_is_not_left_watching_a_host_that_is_gone(self):
+    def test_proxied_watch_closes_when_its_host_is_unreachable(self):
         self.start(f'{ELECTION} apps = {{ {{ script = "bundled:etcd" }} }},')
         first, second, _ = self.hosts.nodes
         token = first.moonkeeper("users", "add", "a", "--write", "a").stdout.split("@")[0]
@@ -153,29 +153,29 @@ class ThreeHosts(unittest.TestCase):
             [BINARY, "run", "--", "curl", "-sN", "-H", f"Authorization: {token}", "-d", '{"create_request": {"key": "YQ=="}}',
              "http://{http}/v3/watch"]), stdout=subprocess.PIPE)
         self.assertIn(b"created", watch.stdout.readline())
-        first.cut()  # it is asked first
+        first.cut()  # The proxy tries this node first.
         watch.communicate(timeout=20)
 
-    def test_a_rolling_upgrade_holds_no_write_up(self):
-        self.start("election_ms = { 4000, 5000 },", binary=older())
+    def test_rolling_upgrade_does_not_stall_writes(self):
+        self.start("election_ms = { 4000, 5000 },", binary=older_binary())
         writer = Writer(self.hosts)
         for host in self.hosts.nodes:
             self.assertEqual(host.stop(), 0)
             host.start()
             self.hosts.wait_settled()
-            wait_until(lambda n=writer.written: writer.written > n + 10, 20, "writes go on")
+            wait_until(lambda n=writer.written: writer.written > n + 10, 20, "writes to resume")
         writer.end()
-        print(f"{writer.written} writes, {writer.longest * 1000:.0f} ms for the longest")
-        self.assertLess(writer.longest, 4, "somebody waited for an election timeout")
+        print(f"{writer.written} writes, maximum latency {writer.longest * 1000:.0f} ms")
+        self.assertLess(writer.longest, 4, "a write waited for an election timeout")
 
 
 class SmallDisks(unittest.TestCase):
     def setUp(self):
         self.hosts = Hosts(BINARY, n=0)
         for i in range(1, 4):
-            folder = os.path.join(self.hosts.folder, f"n{i}")
-            os.mkdir(folder)
-            subprocess.run(["mount", "-t", "tmpfs", "-o", "size=16m", "tmpfs", folder], check=True)
+            directory = os.path.join(self.hosts.directory, f"n{i}")
+            os.mkdir(directory)
+            subprocess.run(["mount", "-t", "tmpfs", "-o", "size=16m", "tmpfs", directory], check=True)
             self.hosts.add()
 
     def tearDown(self):
@@ -183,7 +183,7 @@ class SmallDisks(unittest.TestCase):
             subprocess.run(["umount", "--lazy", os.path.dirname(host.data)], check=False)
         self.hosts.__exit__(*failure(self))
 
-    def test_where_most_disks_are_full_the_status_says_that_nothing_can_be_written(self):
+    def test_status_reports_full_disks_on_a_majority(self):
         self.hosts.configure(f"{ELECTION} limits = {{ segment_bytes = 1048576 }},")
         leader = self.hosts.start()
         self.assertEqual(leader.moonkeeper("status").returncode, 0)
@@ -197,18 +197,18 @@ class SmallDisks(unittest.TestCase):
         def are_full():
             leader.moonkeeper("kv", "put", "k", "x" * 100000, "--timeout", "1s")
             return all(host.status()["disk"]["full"] for host in full)
-        wait_until(are_full, 30, "the disks of two are full")
+        wait_until(are_full, 30, "two disks to be full")
         done = leader.moonkeeper("status")
         self.assertIn("nothing can be written: the disks of 2 of 3 voters are full", done.stdout)
         self.assertEqual(done.returncode, 1)
         for host in full:
             os.remove(os.path.join(host.data, "ballast"))
-        wait_until(lambda: leader.moonkeeper("kv", "put", "k", "v").returncode == 0, 20, "there is room again")
-        wait_until(lambda: leader.moonkeeper("status").returncode == 0, 20, "all is well")
+        wait_until(lambda: leader.moonkeeper("kv", "put", "k", "v").returncode == 0, 20, "writes to resume")
+        wait_until(lambda: leader.moonkeeper("status").returncode == 0, 20, "a healthy status")
 
 
-class ByOneCommandEach(unittest.TestCase):
-    """What operators type, on each host, and nothing else."""
+class InitAndJoin(unittest.TestCase):
+    """Builds clusters using only init, join and the other operator commands."""
 
     def setUp(self):
         self.hosts = Hosts(BINARY)
@@ -216,78 +216,79 @@ class ByOneCommandEach(unittest.TestCase):
     def tearDown(self):
         self.hosts.__exit__(*failure(self))
 
-    def type(self, host, *arguments):
+    def run_on(self, host, *arguments):
         done = host.run([BINARY, *arguments])
         self.assertEqual(done.returncode, 0, done.stderr)
         return done.stdout
 
-    def join(self, host, said):
-        """Type the line that another host has shown, and start the node."""
-        self.type(host, *re.search(r"moonkeeper (join \S+)", said).group(1).split())
+    def join(self, host, output):
+        """Runs the join command that another host printed and starts the node."""
+        self.run_on(host, *re.search(r"moonkeeper (join \S+)", output).group(1).split())
         host.start()
 
     def wait_members(self, **voters):
         def members():
-            return {m["id"]: m["voter"] for m in json.loads(self.type(self.hosts.nodes[1], "members", "-o", "json"))
+            return {m["id"]: m["voter"] for m in json.loads(self.run_on(self.hosts.nodes[1], "members", "-o", "json"))
                     if not m["invited"]}
         wait_until(lambda: members() == voters, 30, f"the members to be {voters}")
 
-    def test_three_hosts_then_a_fourth_then_the_first_has_a_new_disk(self):
+    def test_grow_cluster_and_replace_a_disk(self):
         first, second, third = self.hosts.nodes
-        said = self.type(first, "init", "--address", first.host)
+        output = self.run_on(first, "init", "--address", first.host)
         first.start()
-        self.join(second, said)
-        wait_until(second.status, 20, "the second host has joined")
-        self.join(third, said)
+        self.join(second, output)
+        wait_until(second.status, 20, "the second host to join")
+        self.join(third, output)
         self.wait_members(n1=True, n2=True, n3=True)
-        self.type(third, "kv", "put", "colour", "blue")
+        self.run_on(third, "kv", "put", "color", "blue")
 
-        self.join(self.hosts.add(), self.type(second, "invite"))
-        self.wait_members(n1=True, n2=True, n3=True, n4=False)  # four voters stand no more deaths than three
-        first.die()
-        token = wait_until(lambda: second.run([BINARY, "members", "replace", "n1"]).stdout, 20, "the place of n1")
+        self.join(self.hosts.add(), self.run_on(second, "invite"))
+        # Four voters tolerate one failure, the same as three.
+        self.wait_members(n1=True, n2=True, n3=True, n4=False)
+        first.crash()
+        token = wait_until(lambda: second.run([BINARY, "members", "replace", "n1"]).stdout, 20, "an invitation to replace n1")
         self.wait_members(n2=True, n3=True, n4=True)
 
-        first.new_disk()
+        first.wipe_disk()
         first.heal()
         with open(first.config, "a", encoding="utf-8") as config:
             config.write("-- its operator's settings\n")
         self.join(first, token)
         self.wait_members(n1=False, n2=True, n3=True, n4=True)
-        wait_until(first.status, 20, "it is back")
-        self.assertEqual(self.type(first, "kv", "get", "colour", "-o", "simple").strip(), "blue")
+        wait_until(first.status, 20, "n1 to rejoin")
+        self.assertEqual(self.run_on(first, "kv", "get", "color", "-o", "simple").strip(), "blue")
         self.assertNotIn("refused", first.log_text())
         self.assertNotIn('leader=""', first.log_text())
         with open(first.config, encoding="utf-8") as config:
             self.assertIn("its operator's settings", config.read())
 
-    def test_a_user_elsewhere_needs_one_token(self):
+    def test_remote_user_needs_only_a_token(self):
         first, second, third = self.hosts.nodes
-        said = self.type(first, "init", "--address", first.host)
+        output = self.run_on(first, "init", "--address", first.host)
         first.start()
-        self.join(second, said)
-        self.join(third, said)
-        wait_until(second.status, 20, "the second host has joined")
+        self.join(second, output)
+        self.join(third, output)
+        wait_until(second.status, 20, "the second host to join")
         self.wait_members(n1=True, n2=True, n3=True)
-        token = self.type(first, "users", "add", "deploy", "--write", "deploy/").strip()
-        for verb in (["reload", "--all"], ["hooks"], ["certificates"]):  # root needs no token, wherever its node is
-            self.type(first, *verb)
-        self.type(first, "backup", "/var/lib/moonkeeper/file", "--endpoints", f"{second.host}:7117,{third.host}:7117")
-        with open(os.path.join(self.hosts.folder, "ca.pem"), "w", encoding="utf-8") as pem:
-            pem.write(self.type(first, "certificates"))
-        watcher = self.type(first, "users", "add", "prometheus", "--observe").strip()
+        token = self.run_on(first, "users", "add", "deploy", "--write", "deploy/").strip()
+        for subcommand in (["reload", "--all"], ["hooks"], ["certificates"]):  # Root on a member host needs no token.
+            self.run_on(first, *subcommand)
+        self.run_on(first, "backup", "/var/lib/moonkeeper/file", "--endpoints", f"{second.host}:7117,{third.host}:7117")
+        with open(os.path.join(self.hosts.directory, "ca.pem"), "w", encoding="utf-8") as pem:
+            pem.write(self.run_on(first, "certificates"))
+        watcher = self.run_on(first, "users", "add", "prometheus", "--observe").strip()
         for x in self.hosts.nodes:
             done = subprocess.run(["curl", "-sSf", "--noproxy", "*", "--cacert", pem.name, "-H", f"Authorization: Bearer {watcher}",
                                    f"https://{x.host}:7119/metrics"], capture_output=True, text=True, check=False)
             self.assertEqual((done.returncode, done.stderr), (0, ""))
-        first.die()
+        first.crash()
         wait_until(lambda: "the node of this host is not running" in first.run([BINARY, "status"]).stderr, 10,
-                   "its sockets are closed")
+                   "the node's sockets to close")
         done = moonkeeper("kv", "put", "deploy/version", "12", "--timeout", "20s", env={"MOONKEEPER_TOKEN": token})
         self.assertEqual(done.returncode, 0, done.stderr)
-        self.assertEqual(self.type(second, "kv", "get", "deploy/version", "-o", "simple"), "12")
-        for verb in (["status"], ["kv", "get", "deploy/version"], ["users", "list"]):
-            done = moonkeeper(*verb, "--endpoints", f"{second.host}:7117", "--keys", token.split("#")[1])
+        self.assertEqual(self.run_on(second, "kv", "get", "deploy/version", "-o", "simple"), "12")
+        for subcommand in (["status"], ["kv", "get", "deploy/version"], ["users", "list"]):
+            done = moonkeeper(*subcommand, "--endpoints", f"{second.host}:7117", "--keys", token.split("#")[1])
             self.assertIn("wants a token", done.stderr)
 
 

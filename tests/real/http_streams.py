@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""Answers of scripts that come in pieces: a thousand of them, idle; readers that are slow, that leave, whose node ends."""
+"""Tests streaming responses from scripts: scale, limits, backpressure, disconnects and shutdown."""
 import os
 import socket
 import sys
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import allow_many_files, Cluster, wait_until  # noqa: E402
+from cluster import raise_file_limit, Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main  # noqa: E402
 
 STREAMS = 1000
@@ -28,27 +28,27 @@ mk.http.route("GET", "/flood", function()
     while send(("x"):rep(1000)) do sent = sent + 1000 end
   end }
 end)
-mk.http.route("GET", "/figures", function() return { body = open .. " " .. sent } end)
+mk.http.route("GET", "/counters", function() return { body = open .. " " .. sent } end)
 """
 
 
 class Streams(unittest.TestCase):
     def setUp(self):
-        allow_many_files()
+        raise_file_limit()
         self.cluster = Cluster(BINARY, n=1)
-        script = os.path.join(self.cluster.folder, "streams.lua")
+        script = os.path.join(self.cluster.directory, "streams.lua")
         with open(script, "w", encoding="utf-8") as f:
             f.write(SCRIPT)
         self.cluster.set_apps(f'{{ script = "{script}" }}')
         self.cluster.__enter__()
         self.node = self.cluster.wait_leader()
-        wait_until(lambda: self.node.ask_http("GET", "/figures")[0] == 200, 10, "the script")
+        wait_until(lambda: self.node.http_request("GET", "/counters")[0] == 200, 10, "the script")
 
     def tearDown(self):
         self.cluster.__exit__(*failure(self))
 
-    def figures(self):
-        return [int(x) for x in self.node.ask_http("GET", "/figures")[1].split()]
+    def counters(self):
+        return [int(x) for x in self.node.http_request("GET", "/counters")[1].split()]
 
     def memory_kib(self):
         with open(f"/proc/{self.node.node_pid()}/status") as f:
@@ -68,42 +68,42 @@ class Streams(unittest.TestCase):
             got += more
         return got
 
-    def test_a_thousand_wait_and_all_hear(self):
+    def test_thousand_concurrent_streams(self):
         before = self.memory_kib()
         streams = [self.stream("/news") for _ in range(STREAMS)]
-        for s in streams:  # each piece is a chunk of its own
+        for s in streams:  # Each send() produces one chunk.
             self.assertIn(b"\r\n\r\n8\r\ncreated\n\r\n", self.read_until(s, b"created\n\r\n"))
-        self.assertEqual(self.node.ask_http("PUT", "/kv/news/a", "first")[0], 200)
+        self.assertEqual(self.node.http_request("PUT", "/kv/news/a", "first")[0], 200)
         for s in streams:
             self.assertEqual(self.read_until(s, b"first\n\r\n"), b"6\r\nfirst\n\r\n")
         grown = self.memory_kib() - before
-        print(f"  {grown / STREAMS:.1f} KiB for each", file=sys.stderr)
+        print(f"  {grown / STREAMS:.1f} KiB per stream", file=sys.stderr)
         self.assertLess(grown, 64 * STREAMS)
         for s in streams:
             s.close()
-        wait_until(lambda: self.figures()[0] == 0, 20, "their tasks to end")
+        wait_until(lambda: self.counters()[0] == 0, 20, "the stream tasks to finish")
 
     def test_streams_never_take_the_last_connection(self):
         streams = [self.stream("/news") for _ in range(STREAMS_MAX + 100)]
-        answers = [s.recv(12) for s in streams]
-        self.assertEqual(answers.count(b"HTTP/1.1 200"), STREAMS_MAX)
-        self.assertEqual(answers.count(b"HTTP/1.1 503"), 100)
-        self.assertEqual(self.node.ask_http("GET", "/livez")[0], 200)
+        responses = [s.recv(12) for s in streams]
+        self.assertEqual(responses.count(b"HTTP/1.1 200"), STREAMS_MAX)
+        self.assertEqual(responses.count(b"HTTP/1.1 503"), 100)
+        self.assertEqual(self.node.http_request("GET", "/livez")[0], 200)
 
-    def test_who_sends_waits_for_a_slow_reader(self):
+    def test_slow_reader_blocks_the_sender(self):
         s = self.stream("/flood")
         self.read_until(s, b"x\r\n")
 
-        def stands():
-            sent = self.figures()[1]
-            return sent > 0 and sent == self.figures()[1] == self.figures()[1] and sent
-        sent = wait_until(stands, 20, "the script to wait")
-        self.assertLess(sent, 16 << 20)  # what the kernel takes, and a little
+        def is_stalled():
+            sent = self.counters()[1]
+            return sent > 0 and sent == self.counters()[1] == self.counters()[1] and sent
+        sent = wait_until(is_stalled, 20, "the script to block")
+        self.assertLess(sent, 16 << 20)  # socket buffers plus a margin
         for _ in range(sent // 1000):
             s.recv(65536)
-        wait_until(lambda: self.figures()[1] > sent, 20, "it to go on")
+        wait_until(lambda: self.counters()[1] > sent, 20, "the script to resume")
 
-    def test_a_node_that_ends_does_not_wait_for_them(self):
+    def test_open_streams_do_not_block_shutdown(self):
         s = self.stream("/news")
         self.read_until(s, b"created\n\r\n")
         self.node.stop()

@@ -1,6 +1,5 @@
 #!/usr/bin/env python3
-"""mk.http over https: certificates are held against the system's, and against the name of the host. And by way of a
-proxy, which the environment names as for other programs."""
+"""Tests certificate verification, host name checks and proxy variables in the mk.http client."""
 import http.server
 import os
 import shutil
@@ -44,33 +43,33 @@ class Hello(http.server.BaseHTTPRequestHandler):
 
 
 class Proxy(http.server.BaseHTTPRequestHandler):
-    """Goes to `self.server.target`, whatever it is asked for."""
+    """Records requests and tunnels every CONNECT to `self.server.target`."""
 
-    def note(self):
-        self.server.asked.append((self.command, self.path, self.headers["Proxy-Authorization"]))
+    def record(self):
+        self.server.requests.append((self.command, self.path, self.headers["Proxy-Authorization"]))
 
     def do_GET(self):
-        self.note()
+        self.record()
         self.send_response(200)
         self.send_header("Content-Length", "5")
         self.end_headers()
         self.wfile.write(b"proxy")
 
     def do_CONNECT(self):
-        self.note()
+        self.record()
         if not self.server.target:
             self.send_error(403)
             return
-        there = socket.create_connection(self.server.target)
+        upstream = socket.create_connection(self.server.target)
         self.wfile.write(b"HTTP/1.1 200 Connection established\r\nVia: us\r\n\r\n")
 
-        def pass_on(source, sink):
+        def forward(source, sink):
             while data := source.recv(65536):
                 sink.sendall(data)
             sink.shutdown(socket.SHUT_WR)
-        back = threading.Thread(target=pass_on, args=(there, self.connection), daemon=True)
+        back = threading.Thread(target=forward, args=(upstream, self.connection), daemon=True)
         back.start()
-        pass_on(self.connection, there)
+        forward(self.connection, upstream)
         back.join()
 
     def log_message(self, *args):
@@ -79,9 +78,9 @@ class Proxy(http.server.BaseHTTPRequestHandler):
 
 class Https(unittest.TestCase):
     def setUp(self):
-        self.folder = tempfile.mkdtemp(prefix="moonkeeper-")
-        self.addCleanup(shutil.rmtree, self.folder, True)
-        self.cert, key = os.path.join(self.folder, "cert.pem"), os.path.join(self.folder, "key.pem")
+        self.directory = tempfile.mkdtemp(prefix="moonkeeper-")
+        self.addCleanup(shutil.rmtree, self.directory, True)
+        self.cert, key = os.path.join(self.directory, "cert.pem"), os.path.join(self.directory, "key.pem")
         subprocess.run(["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2",
                         "-subj", "/CN=localhost", "-addext", "subjectAltName=DNS:localhost",
                         "-keyout", key, "-out", self.cert], check=True, capture_output=True)
@@ -89,66 +88,66 @@ class Https(unittest.TestCase):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(self.cert, key)
         self.server.socket = context.wrap_socket(self.server.socket, server_side=True)
-        self.server.handle_error = lambda *args: None  # who refuses our certificate goes
+        self.server.handle_error = lambda *args: None  # Ignore failed handshakes.
         threading.Thread(target=self.server.serve_forever, daemon=True).start()
         self.addCleanup(self.server.server_close)
         self.addCleanup(self.server.shutdown)
 
-    def ask(self, *hosts, **env):
-        """What a node's script got from each of these hosts: {host: text}."""
+    def fetch(self, *hosts, **env):
+        """Fetches each host or URL from a script. Returns {host: log line with the result}."""
         port = self.server.server_address[1]
         urls = {host if "/" in host else f"https://{host}:{port}/": host for host in hosts}
-        config = os.path.join(self.folder, "node.lua")
-        with open(os.path.join(self.folder, "ask.lua"), "w") as f:
+        config = os.path.join(self.directory, "node.lua")
+        with open(os.path.join(self.directory, "ask.lua"), "w") as f:
             f.write(SCRIPT)
         with open(config, "w") as f:
-            f.write(CONFIG % (reserve_port(), reserve_port(), self.folder, self.folder,
+            f.write(CONFIG % (reserve_port(), reserve_port(), self.directory, self.directory,
                               ", ".join(f'"{url}"' for url in urls)))
-        log = os.path.join(self.folder, "log")
+        log = os.path.join(self.directory, "log")
         with open(log, "wb") as f:
             node = subprocess.Popen([BINARY, "start", "-c", config], stderr=f,
                                     env=environment(env))
         try:
-            def said():
+            def log_text():
                 with open(log) as f:
                     return f.read()
-            wait_until(lambda: "all asked" in said(), 30, "all requests to end")
+            wait_until(lambda: "all asked" in log_text(), 30, "all requests to end")
         finally:
             node.terminate()
             node.wait()
-        return {host: next(line for line in said().splitlines() if url in line and "asked" in line)
+        return {host: next(line for line in log_text().splitlines() if url in line and "asked" in line)
                 for url, host in urls.items()}
 
-    def test_a_certificate_of_a_stranger_is_refused_in_words(self):
-        got = self.ask("localhost")
+    def test_untrusted_certificate_is_rejected(self):
+        got = self.fetch("localhost")
         self.assertIn("unreachable", got["localhost"])
         self.assertRegex(got["localhost"], "cannot verify the certificate .* self-signed")
 
-    def test_a_certificate_that_is_trusted_is_for_its_host_alone(self):
-        got = self.ask("localhost", "127.0.0.1", SSL_CERT_FILE=self.cert)
+    def test_host_name_is_verified(self):
+        got = self.fetch("localhost", "127.0.0.1", SSL_CERT_FILE=self.cert)
         self.assertIn("200 hello", got["localhost"])
         self.assertRegex(got["127.0.0.1"], "cannot verify the certificate .* subject name")
 
 
-    def test_a_proxy_of_the_environment_is_asked(self):
+    def test_proxy_environment_variables(self):
         proxy = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Proxy)
         threading.Thread(target=proxy.serve_forever, daemon=True).start()
         self.addCleanup(proxy.server_close)
         self.addCleanup(proxy.shutdown)
-        proxy.target, proxy.asked = self.server.server_address, []
+        proxy.target, proxy.requests = self.server.server_address, []
         port = self.server.server_address[1]
         url = f"http://me:p%40ss@127.0.0.1:{proxy.server_address[1]}"
-        got = self.ask("http://hooks.example/x?y=1", "localhost", "http://in.side.example/",
+        got = self.fetch("http://hooks.example/x?y=1", "localhost", "http://in.side.example/",
                        SSL_CERT_FILE=self.cert, http_proxy=url, HTTPS_PROXY=url, no_proxy="side.example")
         login = "Basic bWU6cEBzcw=="
-        self.assertEqual(proxy.asked, [("GET", "http://hooks.example/x?y=1", login),
+        self.assertEqual(proxy.requests, [("GET", "http://hooks.example/x?y=1", login),
                                        ("CONNECT", f"localhost:{port}", login)])
         self.assertIn("200 proxy", got["http://hooks.example/x?y=1"])
         self.assertIn("200 hello", got["localhost"])
         self.assertIn("in.side.example", got["http://in.side.example/"])
         self.assertIn("unreachable", got["http://in.side.example/"])
         proxy.target = None
-        self.assertIn("response 403", self.ask("localhost", https_proxy=url)["localhost"])
+        self.assertIn("response 403", self.fetch("localhost", https_proxy=url)["localhost"])
 
 
 if __name__ == "__main__":

@@ -1,12 +1,11 @@
 #!/usr/bin/env python3
-"""Nothing acknowledged is ever lost: SIGKILL, again and again, under load.
+"""Checks that repeated SIGKILLs under load lose no acknowledged write.
 
-A real three-node cluster takes writes from several clients while a random node is killed with SIGKILL,
-at least --kills times, half of them together with its guardian. Afterwards every acknowledged write
-must be there once, and in the same order on all nodes (tests/lib/journal.py).
+Several clients write to a three-node cluster while random nodes are killed, half of the time
+together with their guardian. Every acknowledged write must then appear exactly once, in the
+same order on all nodes (see tests/lib/journal.py).
 
-    tests/real/kill9.py build/moonkeeper [--kills 100] [--seed 1]
-"""
+    tests/real/kill9.py build/moonkeeper [--kills 100] [--seed 1]"""
 import argparse
 import os
 import random
@@ -44,16 +43,15 @@ def main():
                 raise AssertionError(f"{victim.name} had no process to kill")
             if both:
                 victim.start()
-            # The next kill comes when the cluster has moved on and the victim answers again: but
-            # not always when it has caught up.
+            # Wait for progress and for the victim to respond, but not for it to catch up.
             wait_until(lambda: sum(w.acknowledged for w in writers) > before or
                        any(w.failure for w in writers), 30, f"progress after kill {kill + 1}")
             wait_until(lambda: victim.node_pid() and victim.status(), 30,
-                       f"{victim.name}'s return after kill {kill + 1}")
+                       f"{victim.name} to restart after kill {kill + 1}")
             failed = [w.failure for w in writers if w.failure]
             if failed:
                 raise failed[0]
-            time.sleep(rng.random() * 0.05)  # so that kills fall at different moments of a write
+            time.sleep(rng.random() * 0.05)  # Vary the timing of kills relative to writes.
 
         stop.set()
         for w in writers:
@@ -62,7 +60,7 @@ def main():
                 raise w.failure
         total = journal.check(c, writers)
         print(f"kill9: {total} acknowledged writes, {sum(w.retries for w in writers)} retries, "
-              f"{args.kills} kills: every one is there, once, in the same order on all nodes")
+              f"{args.kills} kills: none lost, duplicated or reordered")
 
 
 if __name__ == "__main__":

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""`moonkeeper kv watch`: each change once, from a revision on, also after all nodes have started again."""
+"""Tests `moonkeeper kv watch`, including resumption after restarts and compaction."""
 import json
 import os
 import subprocess
@@ -49,7 +49,7 @@ class KvWatch(unittest.TestCase):
         third = self.propose("set", key="a/y", value="ä")
         self.assertEqual(json.loads(watch.stdout.readline())["index"], third)
 
-    def test_what_was_read_before_a_restart_is_where_it_goes_on(self):
+    def test_watch_resumes_after_restart(self):
         read = self.propose("set", key="a", value=1)
         last = self.propose("set", key="a", value=2)
         for node in self.cluster.nodes:
@@ -59,7 +59,7 @@ class KvWatch(unittest.TestCase):
         self.cluster.wait_leader()
         self.assertEqual(json.loads(self.watch("--from", str(read + 1)).stdout.readline())["index"], last)
 
-    def test_a_snapshot_knows_what_its_last_entry_has_changed(self):
+    def test_snapshot_retains_the_changes_of_its_last_entry(self):
         node = self.cluster.nodes[0]
 
         def changes(from_):
@@ -79,15 +79,15 @@ class KvWatch(unittest.TestCase):
             moonkeeper("snapshot", "save", "-e", f"127.0.0.1:{node.client}")
             node.stop()
             node.start()
-            wait_until(node.status, 10, "an answer")
+            wait_until(node.status, 10, "the node to respond")
             with self.subTest(command=command, count=count):
-                if count is None:  # five megabytes are too much
+                if count is None:  # 5 MB of changes are too large to keep in a snapshot.
                     self.assertEqual(changes(last), {"compacted": last + 1})
                 else:
                     self.assertEqual((len(known["changes"]), changes(last)["changes"]), (count, known["changes"]))
                     self.assertEqual(changes(last - 1), {"compacted": last})
 
-    def test_what_is_forgotten_is_named(self):
+    def test_compaction_is_reported(self):
         first = self.propose("set", key="a", value="x")
         for _ in range(24):
             self.propose("set", key="a", value="x" * 900_000)

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""moonkeeper log: what a data directory holds; torn and damaged ones; while a node runs there."""
+"""Tests `moonkeeper log` on valid, torn, corrupt and in-use data directories."""
 import json
 import os
 import shutil
@@ -14,10 +14,10 @@ from command import BINARY, main, moonkeeper  # noqa: E402
 WRITES = 40
 
 
-def contents(folder):
-    """Every file of it, by name: to see that nothing was changed."""
+def contents(directory):
+    """Returns {path: (contents, mtime)} for all files in the directory."""
     found = {}
-    for parent, _, names in os.walk(folder):
+    for parent, _, names in os.walk(directory):
         for name in names:
             path = os.path.join(parent, name)
             with open(path, "rb") as f:
@@ -32,13 +32,13 @@ class Log(unittest.TestCase):
         with cls.cluster as cluster:
             node = cluster.nodes[0]
             cluster.wait_leader()
-            there = ["-e", f"127.0.0.1:{node.client}"]
+            endpoint = ["-e", f"127.0.0.1:{node.client}"]
             for i in range(WRITES):
-                assert moonkeeper("kv", "put", f"k{i}", "v" * 100, *there).returncode == 0
+                assert moonkeeper("kv", "put", f"k{i}", "v" * 100, *endpoint).returncode == 0
                 if i == WRITES // 2:
-                    assert moonkeeper("snapshot", "save", *there).returncode == 0
+                    assert moonkeeper("snapshot", "save", *endpoint).returncode == 0
             assert node.stop() == 0
-            cls.original = cluster.folder + "-data"
+            cls.original = cluster.directory + "-data"
             shutil.copytree(node.data, cls.original)
 
     @classmethod
@@ -53,7 +53,7 @@ class Log(unittest.TestCase):
     def log(self, *args):
         before = contents(self.data)
         done = moonkeeper("log", self.data, *args)
-        self.assertEqual(contents(self.data), before, "it changed something")
+        self.assertEqual(contents(self.data), before, "the data directory was modified")
         return done
 
     def json(self, *args):
@@ -71,7 +71,7 @@ class Log(unittest.TestCase):
             byte = f.read(1)[0]
         self.change(name, offset, bytes([byte ^ 0x40]))
 
-    def test_it_lists_what_there_is(self):
+    def test_lists_entries_segments_and_snapshots(self):
         code, found = self.json()
         self.assertEqual(code, 0)
         self.assertEqual((found["verdict"], found["node"], found["process"], found["torn"],
@@ -100,18 +100,18 @@ class Log(unittest.TestCase):
         self.assertEqual(self.json("--from", str(last + 1))[1]["entries"], [])
         self.assertEqual(self.log("--from", "x").returncode, 2)
 
-    def test_verifying_a_sound_one(self):
+    def test_verify_valid_directory(self):
         done = self.log("--verify")
         self.assertEqual(done.returncode, 0, done.stderr)
         self.assertIn("every checksum", done.stdout)
 
-    def test_a_torn_last_write_is_legal_and_told(self):
+    def test_torn_last_write_is_reported_but_valid(self):
         found = self.json()[1]
         last = found["entries"][-1]
         with open(os.path.join(self.data, last["file"]), "rb") as f:
             f.seek(last["offset"])
             rest = len(f.read())
-        # As a crash leaves it: the header of the last record, and nothing of what follows.
+        # Simulate a torn write: keep only the header of the last record.
         self.change(last["file"], last["offset"] + 48, bytes(rest - 48))
         code, torn = self.json("--verify")
         self.assertEqual((code, torn["verdict"], torn["torn"]),
@@ -119,7 +119,7 @@ class Log(unittest.TestCase):
         self.assertEqual(torn["last"]["index"], last["index"] - 1)
         self.assertIn("the next start cuts it off", self.log().stdout)
 
-    def test_damage_in_the_middle_is_told_with_its_place(self):
+    def test_corruption_is_reported_with_its_offset(self):
         entry = self.json()[1]["entries"][5]
         self.flip(entry["file"], entry["offset"] + 60)
         for args in ((), ("--verify",)):
@@ -128,9 +128,9 @@ class Log(unittest.TestCase):
             self.assertIn(f"{entry['file']} is damaged at byte {entry['offset']}", done.stderr)
         code, found = self.json()
         self.assertEqual((code, found["verdict"]), (1, "damaged"))
-        self.assertEqual(found["entries"][-1]["index"], entry["index"] - 1)  # what was before it
+        self.assertEqual(found["entries"][-1]["index"], entry["index"] - 1)  # Earlier entries are listed.
 
-    def test_a_damaged_snapshot_is_found_by_verifying(self):
+    def test_verify_detects_a_corrupt_snapshot(self):
         snapshot, = self.json()[1]["snapshots"]
         self.flip(snapshot["file"], snapshot["bytes"] // 2)
         self.assertEqual(self.log().returncode, 0)
@@ -138,7 +138,7 @@ class Log(unittest.TestCase):
         self.assertEqual(done.returncode, 1)
         self.assertRegex(done.stderr, f"{snapshot['file']} is damaged at byte [0-9]+")
 
-    def test_what_is_missing_or_foreign_is_told(self):
+    def test_missing_and_unexpected_files_are_reported(self):
         os.rename(os.path.join(self.data, "wal/0000000000000001.log"),
                   os.path.join(self.data, "wal/renamed"))
         done = self.log()
@@ -154,7 +154,7 @@ class Log(unittest.TestCase):
         self.assertEqual(done.returncode, 1)
         self.assertFalse(os.path.exists(self.data + "/nothing"))
 
-    def test_beside_a_node_that_writes(self):
+    def test_concurrent_with_a_writing_node(self):
         with Cluster(BINARY, n=1) as cluster:
             node = cluster.nodes[0]
             cluster.wait_leader()
@@ -179,7 +179,7 @@ class Log(unittest.TestCase):
             finally:
                 end.set()
                 writer.join()
-            self.assertEqual(node.stop(), 0)  # nothing was in its way
+            self.assertEqual(node.stop(), 0)  # The reader did not disturb the node.
 
 
 if __name__ == "__main__":

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Nobody reads the node's log: a shipper that hangs, a paused terminal. That costs log lines, which are counted, and nothing else."""
+"""Checks that a stalled log reader never blocks the node, and that dropped lines are counted."""
 import json
 import os
 import re
@@ -12,7 +12,7 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, environment, failure, main  # noqa: E402
 
-TALK = """
+NOISY_SCRIPT = """
 local mk = require "moonkeeper"
 mk.while_leader("talk", function(lead)
   local line = ("x"):rep(900)
@@ -28,9 +28,9 @@ end)
 class LogReader(unittest.TestCase):
     def setUp(self):
         self.cluster = Cluster(BINARY, n=1)
-        script = os.path.join(self.cluster.folder, "talk.lua")
+        script = os.path.join(self.cluster.directory, "talk.lua")
         with open(script, "w", encoding="utf-8") as f:
-            f.write(TALK)
+            f.write(NOISY_SCRIPT)
         self.cluster.set_apps(f'{{ script = "{script}" }}')
         self.node = self.cluster.nodes[0]
         self.node.process = subprocess.Popen([BINARY, "start", "-c", self.node.config], stdout=subprocess.DEVNULL,
@@ -41,32 +41,32 @@ class LogReader(unittest.TestCase):
         self.cluster.__exit__(*failure(self))
 
     def get(self, path):
-        with urllib.request.urlopen(f"http://127.0.0.1:{self.node.http}{path}", timeout=10) as answer:
-            return answer.read().decode()
+        with urllib.request.urlopen(f"http://127.0.0.1:{self.node.http}{path}", timeout=10) as response:
+            return response.read().decode()
 
     def count(self):
         return json.loads(self.get("/kv/count"))["value"]
 
     def dropped(self):
-        """None while the node does not answer."""
+        """Returns the number of dropped lines, or None if the node does not respond."""
         try:
             return int(re.search(r"^moonkeeper_log_lines_dropped_total (\d+)$", self.get("/metrics"), re.M)[1])
         except OSError:
             return None
 
-    def test_a_log_that_nobody_reads_holds_nobody_up(self):
-        wait_until(self.dropped, 20, "more lines than fit anywhere")
+    def test_stalled_reader_does_not_block_the_node(self):
+        wait_until(self.dropped, 20, "log lines to be dropped")
         before = self.count()
-        wait_until(lambda: self.count() > before + 10, 20, "the script to go on")
+        wait_until(lambda: self.count() > before + 10, 20, "the script to make progress")
 
-        died = self.node.kill()
-        wait_until(lambda: self.node.node_pid() not in (None, died) and self.dropped(), 20,
-                   "the guardian to start it again, and say so to nobody")
+        killed_pid = self.node.kill()
+        wait_until(lambda: self.node.node_pid() not in (None, killed_pid) and self.dropped(), 20,
+                   "the guardian to restart the node")
         self.node.process.terminate()
         self.assertEqual(self.node.process.wait(20), 0)
 
-    def test_who_reads_again_is_told_what_is_missing(self):
-        wait_until(self.dropped, 20, "more lines than fit anywhere")
+    def test_dropped_lines_are_reported_when_reading_resumes(self):
+        wait_until(self.dropped, 20, "log lines to be dropped")
         for line in self.node.process.stderr:
             if b"log lines were dropped here" in line:
                 break

@@ -1,8 +1,5 @@
 #!/usr/bin/env python3
-"""A server joins a running cluster, votes, and leaves again; and what people read meanwhile.
-
-    tests/real/members.py build/moonkeeper
-"""
+"""Tests adding, promoting and removing members of a running cluster."""
 import contextlib
 import json
 import os
@@ -16,7 +13,7 @@ from msgpack_rpc import Client, RpcError  # noqa: E402
 
 
 def cli(cluster, *arguments, endpoint):
-    """(exit code, stdout, stderr) of the command line tool."""
+    """Runs a command and returns (exit code, stdout, stderr)."""
     done = subprocess.run(
         [cluster.binary, *arguments, "--endpoints", f"127.0.0.1:{endpoint.client}", "-o", "json"],
         capture_output=True, text=True, timeout=30)
@@ -46,63 +43,63 @@ def main():
         check(cli(cluster, "kv", "put", "a", "1", endpoint=leader)[0] == 0, "a write")
 
         code, _, err = cli(cluster, "members", "promote", "n4", endpoint=leader)
-        check(code == 1 and "n4 is no member; did you mean" in err, f"promoting a stranger: {code} {err}")
+        check(code == 1 and "n4 is no member; did you mean" in err, f"promoting an unknown node: {code} {err}")
         code, _, err = cli(cluster, "members", "add", "n4", endpoint=leader)
         check(code == 2 and "ADDRESS" in err, f"an address is missing: {code} {err}")
 
         code, _, err = cli(cluster, "members", "add", "n4", "somewhere", endpoint=leader)
-        check(code == 2 and "host:port" in err, f"that is no address: {code} {err}")
+        check(code == 2 and "host:port" in err, f"invalid address: {code} {err}")
 
-        # So it is for those who do not ask by the command line, on any node.
+        # Every node also validates addresses that arrive by RPC.
         for node, address in ((leader, "somewhere"), (follower, "somewhere"), (leader, "127.0.0.1:0")):
             with contextlib.closing(Client(f"127.0.0.1:{node.client}")) as client:
                 try:
-                    check(False, f"{address} was taken: {client.call('members_add', 'n4', address, 5000)}")
+                    check(False, f"{address} was accepted: {client.call('members_add', 'n4', address, 5000)}")
                 except RpcError as e:
                     check(e.code == "invalid" and address in e.message, f"adding {address}: {e}")
 
-        # Started first, it waits; the order goes to a follower, which passes it on.
+        # The new node waits until it is added. The follower forwards the request to the leader.
         new.start()
-        wait_until(lambda: new.status(), 10, "the new node is up")
-        check(new.status()["role"] == "learner", "it does not stand for election")
-        check("members add" in new.status()["waits"], "and says what it waits for")
+        wait_until(lambda: new.status(), 10, "n4 to start")
+        check(new.status()["role"] == "learner", "n4 must not start elections")
+        check("members add" in new.status()["waits"], "n4 must report its wait reason")
         code, out, err = cli(cluster, "members", "add", "n4", f"127.0.0.1:{new.peer}", endpoint=follower)
         check(code == 0 and len(json.loads(out)) == 4, f"adding: {code} {out} {err}")
         code, out, err = cli(cluster, "members", "promote", "n4", endpoint=follower)
         check(code == 0, f"promoting: {code} {out} {err}")
         wait_until(lambda: members(cluster, new) == {"n1": True, "n2": True, "n3": True, "n4": True},
-                   10, "the new node knows that it votes")
+                   10, "n4 to become a voter")
         code, out, _ = cli(cluster, "kv", "get", "a", endpoint=new)
-        check(code == 0 and "1" in out, f"it has the data: {code} {out}")
-        check(cli(cluster, "transfer", "n4", endpoint=leader)[0] == 0, "it takes over")
-        wait_until(lambda: cluster.leader() is new, 10, "n4 leads")
+        check(code == 0 and "1" in out, f"reading from n4: {code} {out}")
+        check(cli(cluster, "transfer", "n4", endpoint=leader)[0] == 0, "transfer to n4")
+        wait_until(lambda: cluster.leader() is new, 10, "n4 to become leader")
 
-        # The leader removes itself: it ends with the reason, and again when it is started.
+        # A removed leader logs the reason and exits, also after a restart.
         code, _, err = cli(cluster, "members", "remove", "n4", endpoint=follower)
         check(code in (0, 5), f"removing the leader: {code} {err}")
         wait_until(lambda: members(cluster, follower) == {"n1": True, "n2": True, "n3": True},
-                   10, "n4 is gone")
+                   10, "n4 to be removed")
         cluster.wait_leader(among=cluster.nodes[:3])
-        check(cli(cluster, "kv", "put", "a", "2", endpoint=follower)[0] == 0, "the others go on")
-        wait_until(lambda: new.process.poll() is not None, 20, "the removed node ends")
-        check("removed from the cluster" in log_of(new), "and says why")
+        check(cli(cluster, "kv", "put", "a", "2", endpoint=follower)[0] == 0, "a write after the removal")
+        wait_until(lambda: new.process.poll() is not None, 20, "the removed node to exit")
+        check("removed from the cluster" in log_of(new), "n4 must log its removal")
         new.start()
-        wait_until(lambda: new.process.poll() is not None, 20, "and again when it is started")
+        wait_until(lambda: new.process.poll() is not None, 20, "the removed node to exit again")
 
-        # Its name and address may be used again, its data directory may not.
+        # The name and address can be reused, but the data directory cannot.
         code, _, err = cli(cluster, "members", "add", "n4", f"127.0.0.1:{new.peer}", endpoint=follower)
         check(code == 0, f"adding it again: {code} {err}")
         new.start()
-        wait_until(lambda: new.process.poll() is not None, 20, "the old directory stays out")
+        wait_until(lambda: new.process.poll() is not None, 20, "the old directory to be rejected")
         shutil.rmtree(new.data)
         new.start()
         check(cli(cluster, "members", "promote", "n4", endpoint=follower)[0] == 0, "promoting it again")
-        wait_until(lambda: (new.status() or {}).get("role") == "follower", 10, "it follows")
+        wait_until(lambda: (new.status() or {}).get("role") == "follower", 10, "n4 to become a follower")
 
-        # One that is asked to remove itself ends before it can say how that went.
+        # A node that removes itself may exit before it replies.
         code, _, err = cli(cluster, "members", "remove", "n4", endpoint=new)
         check(code == 0 or code == 5 and "another node" in err, f"removing itself: {code} {err}")
-        wait_until(lambda: len(members(cluster, follower)) == 3, 10, "n4 is gone once more")
+        wait_until(lambda: len(members(cluster, follower)) == 3, 10, "n4 to be removed again")
         gone = next(node for node in cluster.nodes[:3] if node not in (follower, cluster.wait_leader(among=cluster.nodes[:3])))
         code, _, err = cli(cluster, "members", "remove", gone.name, endpoint=follower)
         check(code == 0 and "Two voters are left" in err, f"from three voters to two: {code} {err}")

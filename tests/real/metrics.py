@@ -1,6 +1,5 @@
 #!/usr/bin/env python3
-"""/metrics: a page that Prometheus reads, whose figures move when what they count happens; and how a
-script that failed is told."""
+"""Tests the format and values of /metrics, and the reporting of failed scripts."""
 import http.client
 import os
 import re
@@ -27,22 +26,23 @@ SAMPLE = re.compile(rf"({NAME})(?:\{{({LABEL}(?:,{LABEL})*)\}})? (\S+)$")
 
 
 def parse(page):
-    """{(name, labels as sorted tuple): value}. ValueError where it is not the text format 0.0.4."""
+    """Parses Prometheus text format 0.0.4 into {(name, sorted labels): value}. Raises ValueError
+    if the page is invalid."""
     kinds, samples, closed, family = {}, {}, set(), None
     if not page.endswith("\n"):
-        raise ValueError("the last line has no end")
+        raise ValueError("missing final newline")
     for line in page.splitlines():
-        told = re.match(rf"# (HELP|TYPE) ({NAME}) (.+)$", line)
-        if told:
-            if told[2] != family:
+        summary = re.match(rf"# (HELP|TYPE) ({NAME}) (.+)$", line)
+        if summary:
+            if summary[2] != family:
                 closed.add(family)
-                family = told[2]
-            if family in closed or told[1] == "TYPE" and family in kinds:
-                raise ValueError(f"{family} comes twice")
-            if told[1] == "TYPE":
-                if told[3] not in ("counter", "gauge", "histogram"):
+                family = summary[2]
+            if family in closed or summary[1] == "TYPE" and family in kinds:
+                raise ValueError(f"duplicate family {family}")
+            if summary[1] == "TYPE":
+                if summary[3] not in ("counter", "gauge", "histogram"):
                     raise ValueError(f"{line}: no such type")
-                kinds[family] = told[3]
+                kinds[family] = summary[3]
             continue
         sample = SAMPLE.match(line)
         if not sample:
@@ -50,9 +50,9 @@ def parse(page):
         name, labels = sample[1], tuple(sorted((x[0], x[1]) for x in re.findall(LABEL, sample[2] or "")))
         base = re.sub("_(bucket|sum|count)$", "", name) if kinds.get(family) == "histogram" else name
         if base != family:
-            raise ValueError(f"{line}: is not of {family}")
+            raise ValueError(f"{line}: not in family {family}")
         if (name, labels) in samples:
-            raise ValueError(f"{line}: comes twice")
+            raise ValueError(f"{line}: duplicate sample")
         samples[name, labels] = float(sample[sample.re.groups])
         if kinds[family] == "counter" and samples[name, labels] < 0:
             raise ValueError(f"{line}: a counter below 0")
@@ -77,8 +77,8 @@ def get(node, path):
     connection = http.client.HTTPConnection("127.0.0.1", node.http, timeout=10)
     try:
         connection.request("GET", path)
-        answer = connection.getresponse()
-        return answer.status, answer.read().decode()
+        response = connection.getresponse()
+        return response.status, response.read().decode()
     finally:
         connection.close()
 
@@ -87,7 +87,7 @@ class Metrics(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
         cls.cluster = Cluster(BINARY)
-        path = os.path.join(cls.cluster.folder, "app.lua")
+        path = os.path.join(cls.cluster.directory, "app.lua")
         with open(path, "w") as f:
             f.write(SCRIPT)
         cls.cluster.set_apps(f'{{ name = "app", script = "{path}" }}')
@@ -100,20 +100,20 @@ class Metrics(unittest.TestCase):
         cls.cluster.__exit__(None, None, None)
 
     def value(self, node, name, **labels):
-        """None if there is no such sample."""
+        """Returns the value of a sample, or None if it is absent."""
         samples = parse(get(node, "/metrics")[1])
         return samples.get(("moonkeeper_" + name, tuple(sorted(labels.items()))))
 
-    def becomes(self, node, name, condition, **labels):
-        def there():
+    def wait_for_value(self, node, name, condition, **labels):
+        def is_satisfied():
             value = self.value(node, name, **labels)
             return value is not None and condition(value)
-        wait_until(there, 20, f"{name} {labels}")
+        wait_until(is_satisfied, 20, f"{name} {labels}")
 
     def put(self, node, *more):
         return moonkeeper("kv", "put", "k", "v", *more, "-e", f"127.0.0.1:{node.client}").returncode
 
-    def test_proposals_are_counted_where_they_were_made(self):
+    def test_proposals_are_counted_on_the_receiving_node(self):
         for node in (self.leader, self.follower):
             before = self.value(node, "raft_proposals_committed_total")
             index = self.value(node, "raft_applied_index")
@@ -123,31 +123,31 @@ class Metrics(unittest.TestCase):
             self.assertEqual(self.value(node, "raft_proposals_committed_total"), before + 3)
             self.assertGreaterEqual(self.value(node, "raft_applied_index"), index + 3)
             self.assertGreaterEqual(self.value(node, "raft_commit_index"), index + 3)
-            self.becomes(node, "disk_fsync_seconds_count", lambda v: v > fsyncs)
+            self.wait_for_value(node, "disk_fsync_seconds_count", lambda v: v > fsyncs)
             self.assertGreater(self.value(node, "disk_fsync_seconds_sum"), 0)
             self.assertEqual(self.value(node, "raft_proposals_pending"), 0)
 
-    def test_refused_proposals_are_counted_by_their_reason(self):
-        def refused():
+    def test_rejected_proposals_are_counted_by_code(self):
+        def rejected():
             return self.value(self.leader, "raft_proposals_rejected_total", code="conflict") or 0
-        before = refused()
+        before = rejected()
         self.assertEqual(self.put(self.leader, "--if-version", "1000000"), 6)
-        self.assertEqual(refused(), before + 1)
+        self.assertEqual(rejected(), before + 1)
 
-    def test_who_leads_and_how_far_the_others_are(self):
+    def test_leadership_and_peer_metrics(self):
         self.assertEqual(self.value(self.leader, "raft_is_leader"), 1)
         self.assertEqual(self.value(self.follower, "raft_is_leader"), 0)
         self.assertEqual(self.value(self.follower, "lease_remaining_seconds"), 0)
-        self.becomes(self.leader, "lease_remaining_seconds", lambda v: v > 0)
+        self.wait_for_value(self.leader, "lease_remaining_seconds", lambda v: v > 0)
         self.assertGreaterEqual(self.value(self.follower, "raft_leader_changes_total"), 1)
-        for node in (self.leader, self.follower):  # a follower measures its links by pings
+        for node in (self.leader, self.follower):  # Followers measure RTT with pings.
             for peer in self.cluster.nodes:
                 if peer is not node:
-                    self.becomes(node, "peer_rtt_seconds", lambda v: 0 < v < 1, peer=peer.name)
+                    self.wait_for_value(node, "peer_rtt_seconds", lambda v: 0 < v < 1, peer=peer.name)
             self.assertIsNone(self.value(node, "peer_rtt_seconds", peer=node.name))
 
-    def test_a_follower_does_not_tell_what_only_the_leader_knows(self):
-        self.becomes(self.follower, "peer_rtt_seconds", lambda v: v > 0, peer=self.leader.name)
+    def test_only_the_leader_reports_replication_progress(self):
+        self.wait_for_value(self.follower, "peer_rtt_seconds", lambda v: v > 0, peer=self.leader.name)
         for peer in self.follower.status()["peers"]:
             self.assertEqual([peer[x] for x in ("match", "next", "lag", "mode")], [None] * 4)
             self.assertNotEqual(peer["rtt_us"], 0)
@@ -155,30 +155,30 @@ class Metrics(unittest.TestCase):
             self.assertGreater(peer["match"], 0)
             self.assertIn(peer["mode"], ("probe", "replicate"))
 
-    def test_hooks_are_timed_and_their_troubles_counted(self):
+    def test_hook_durations_and_errors(self):
         node = self.follower
         quick = {"app": "app", "event": "test.quick", "hook": r"quo\"te"}
         fails = {"app": "app", "event": "test.fails", "hook": "fails"}
         spins = {"app": "app", "event": "test.spins", "hook": "spins"}
-        self.becomes(node, "hook_duration_seconds_count", lambda v: v >= 3, **quick)
-        self.becomes(node, "hook_duration_seconds_sum", lambda v: v > 0, **quick)
-        self.becomes(node, "hook_errors_total", lambda v: v == 1, **fails)
-        self.becomes(node, "hook_killed_total", lambda v: v == 1, **spins)
-        self.becomes(node, "hook_errors_total", lambda v: v == 1, **spins)
-        self.becomes(node, "task_killed_total", lambda v: v == 1, app="app")
-        self.becomes(node, "script_errors_total", lambda v: v >= 2, app="app")
-        self.becomes(node, "lua_memory_bytes", lambda v: v > 10000, app="app")
-        self.becomes(node, "task_running", lambda v: v >= 1, app="app")
-        self.becomes(node, "hook_lag_entries", lambda v: v == 0,
+        self.wait_for_value(node, "hook_duration_seconds_count", lambda v: v >= 3, **quick)
+        self.wait_for_value(node, "hook_duration_seconds_sum", lambda v: v > 0, **quick)
+        self.wait_for_value(node, "hook_errors_total", lambda v: v == 1, **fails)
+        self.wait_for_value(node, "hook_killed_total", lambda v: v == 1, **spins)
+        self.wait_for_value(node, "hook_errors_total", lambda v: v == 1, **spins)
+        self.wait_for_value(node, "task_killed_total", lambda v: v == 1, app="app")
+        self.wait_for_value(node, "script_errors_total", lambda v: v >= 2, app="app")
+        self.wait_for_value(node, "lua_memory_bytes", lambda v: v > 10000, app="app")
+        self.wait_for_value(node, "task_running", lambda v: v >= 1, app="app")
+        self.wait_for_value(node, "hook_lag_entries", lambda v: v == 0,
                      app="app", event="commit", hook="commits")
         self.assertEqual(self.value(node, "app_failed", app="app"), 0)
-        # The kill took the budget of 100 ms of processor time: it is in a bucket above.
+        # The hook ran for its whole CPU budget of 100 ms.
         self.assertEqual(self.value(node, "hook_duration_seconds_bucket", le="0.05", **spins), 0)
         self.assertEqual(self.value(node, "hook_duration_seconds_bucket", le="+Inf", **spins), 1)
 
 
-class Deaths(unittest.TestCase):
-    def test_each_leader_that_comes_to_be_known_is_counted(self):
+class Failover(unittest.TestCase):
+    def test_leader_changes_are_counted(self):
         with Cluster(BINARY) as cluster:
             leader = cluster.wait_leader()
             node = next(x for x in cluster.nodes if x is not leader)
@@ -196,7 +196,7 @@ class FailedScripts(unittest.TestCase):
     def start(self, text, n=1):
         cluster = Cluster(BINARY, n=n)
         self.addCleanup(cluster.__exit__, None, None, None)
-        path = os.path.join(cluster.folder, "app.lua")
+        path = os.path.join(cluster.directory, "app.lua")
         with open(path, "w") as f:
             f.write(text)
         cluster.set_apps(f'{{ name = "app", script = "{path}" }}')
@@ -207,7 +207,7 @@ class FailedScripts(unittest.TestCase):
     def cli(self, node, *args):
         return moonkeeper(*args, "-e", f"127.0.0.1:{node.client}")
 
-    def test_a_main_chunk_that_fails_is_told_everywhere(self):
+    def test_main_chunk_failure_is_reported_everywhere(self):
         node = self.start("local mk = require 'moonkeeper'\nlocal x = nil + 1\n")
         wait_until(lambda: "failed" in get(node, "/readyz")[1], 10, "the failure")
         status, text = get(node, "/readyz")
@@ -216,44 +216,44 @@ class FailedScripts(unittest.TestCase):
         self.assertEqual(get(node, "/livez")[0], 200)
         self.assertIn("app.lua:2:", get(node, "/status")[1])
         self.assertIn('moonkeeper_app_failed{app="app"} 1\n', get(node, "/metrics")[1])
-        for verb in ("status", "hooks"):
-            done = self.cli(node, verb)
+        for subcommand in ("status", "hooks"):
+            done = self.cli(node, subcommand)
             self.assertEqual(done.returncode, 0, done.stderr)
             self.assertRegex(done.stdout, r'n1: application "app" failed: \S*app.lua:2:')
 
-    def test_what_all_nodes_say_is_told_once(self):
+    def test_identical_failures_are_merged(self):
         node = self.start("error('no such thing')\n", n=3)
-        told = r'(?m)^n1, n2, n3: application "app" failed: \S*app.lua:1: no such thing$'
-        wait_until(lambda: re.search(told, self.cli(node, "status").stdout), 10, "one line for all")
-        for verb in ("status", "hooks"):
-            self.assertEqual(self.cli(node, verb).stdout.count("no such thing"), 1)
+        summary = r'(?m)^n1, n2, n3: application "app" failed: \S*app.lua:1: no such thing$'
+        wait_until(lambda: re.search(summary, self.cli(node, "status").stdout), 10, "one line for all nodes")
+        for subcommand in ("status", "hooks"):
+            self.assertEqual(self.cli(node, subcommand).stdout.count("no such thing"), 1)
 
-    def test_what_raises_again_and_again_is_seen_in_the_status(self):
+    def test_repeated_errors_appear_in_status(self):
         node = self.start("local mk = require 'moonkeeper'\nmk.while_leader('w', function() error 'every time' end)\n")
         wait_until(lambda: "every time" in self.cli(node, "status").stdout, 10, "the error")
         self.assertRegex(self.cli(node, "status").stdout,
                          r'n1: application "app": while_leader w: \S*app.lua:2: every time \(\d+ errors? in all\)')
         self.assertRegex(self.cli(node, "hooks").stdout, r"(?m)^n1 +app +while_leader +w +on +\d+ +\d+ +\d+ +- +0$")
 
-    def test_one_that_fails_after_it_waited_is_told_too(self):
+    def test_failure_after_a_yield_is_reported(self):
         node = self.start("local mk = require 'moonkeeper'\nmk.task.sleep(300)\nerror('later')\n")
-        wait_until(lambda: get(node, "/readyz")[0] == 200, 10, "it waits, so it is ready")
+        wait_until(lambda: get(node, "/readyz")[0] == 200, 10, "readiness after the first yield")
         wait_until(lambda: "app.lua:3: later" in get(node, "/readyz")[1], 10, "the failure")
 
-    def test_one_that_is_killed_is_told_too(self):
+    def test_killed_script_is_reported(self):
         node = self.start("while true do end\n")
         wait_until(lambda: "killed: over its budget" in get(node, "/readyz")[1], 20, "the kill")
 
-    def test_one_without_hooks_is_told_how_to_add_one(self):
+    def test_hooks_prints_a_hint_when_empty(self):
         node = self.start("local mk = require 'moonkeeper'\n")
-        wait_until(lambda: get(node, "/readyz")[0] == 200, 10, "it to be ready")
+        wait_until(lambda: get(node, "/readyz")[0] == 200, 10, "readiness")
         self.assertIn('mk.on("leader_elected"', self.cli(node, "hooks").stdout)
         with Cluster(BINARY, n=3) as bare:
             bare.wait_leader()
             self.assertEqual(self.cli(bare.nodes[0], "hooks").stdout.count("n1, n2, n3 run no scripts."), 1)
             bare.nodes[2].stop()
-            for verb in ["hooks"], ["reload", "--all"]:
-                self.assertIn(f"moonkeeper {verb[0]}: n3: cannot reach", self.cli(bare.nodes[0], *verb).stderr)
+            for subcommand in ["hooks"], ["reload", "--all"]:
+                self.assertIn(f"moonkeeper {subcommand[0]}: n3: cannot reach", self.cli(bare.nodes[0], *subcommand).stderr)
 
 
 if __name__ == "__main__":

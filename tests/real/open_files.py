@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
-"""Idle clients take up all descriptors that they can get: log, peers and programs have theirs all the same."""
+"""Checks that idle clients cannot exhaust the file descriptors needed for the log, peers and
+child processes."""
 import os
 import resource
 import socket
@@ -13,7 +14,7 @@ from command import BINARY, environment, failure, main  # noqa: E402
 from msgpack_rpc import Client  # noqa: E402
 
 SOFT, HARD = 200, 256
-CROWD = 300  # at each port
+CONNECTIONS = 300  # per port
 
 PROGRAM = """
 local mk = require "moonkeeper"
@@ -32,7 +33,7 @@ def limit_files():
 class OpenFiles(unittest.TestCase):
     def setUp(self):
         self.cluster = Cluster(BINARY, n=1, extra="limits = { segment_bytes = 65536 },")
-        script = os.path.join(self.cluster.folder, "program.lua")
+        script = os.path.join(self.cluster.directory, "program.lua")
         with open(script, "w", encoding="utf-8") as f:
             f.write(PROGRAM)
         self.cluster.set_apps(f'{{ script = "{script}" }}')
@@ -44,23 +45,23 @@ class OpenFiles(unittest.TestCase):
     def tearDown(self):
         self.cluster.__exit__(*failure(self))
 
-    def test_clients_leave_descriptors_to_log_and_programs(self):
+    def test_descriptors_are_reserved_for_log_and_child_processes(self):
         self.cluster.wait_leader()
         pid = self.node.node_pid()
         before = Client(f"127.0.0.1:{self.node.client}", 10)
-        crowd = [socket.create_connection(("127.0.0.1", port), 10)
-                 for port in (self.node.client, self.node.http, self.node.peer) for _ in range(CROWD)]
-        for s in crowd:
+        connections = [socket.create_connection(("127.0.0.1", port), 10)
+                 for port in (self.node.client, self.node.http, self.node.peer) for _ in range(CONNECTIONS)]
+        for s in connections:
             self.addCleanup(s.close)
         before.call("propose", "kv", "delete", {"key": "limit"}, {})
-        for i in range(40):  # each other one begins a file of the log
+        for i in range(40):  # Every second write starts a new log segment.
             before.call("propose", "kv", "set", {"key": "x", "value": "x" * 40000}, {})
         wait_until(lambda: before.call("query", "kv", "get", {"key": "limit"}, {}).get("value"), 20, "a program to run")
         self.assertEqual(before.call("query", "kv", "get", {"key": "limit"}, {})["value"].strip(), str(SOFT))
         self.assertEqual(self.node.node_pid(), pid)
-        for s in crowd:
+        for s in connections:
             s.close()
-        wait_until(self.node.status, 10, "room for others")
+        wait_until(self.node.status, 10, "a free connection slot")
 
 
 if __name__ == "__main__":

@@ -56,8 +56,8 @@ def exchange(connection, messages):
 class Attacker:
     """Knows every ID, but has no member key, token or secret."""
 
-    def __init__(self, folder, key=None):
-        self.files = os.path.join(folder, "attacker.pem"), key or os.path.join(folder, "attacker.key")
+    def __init__(self, directory, key=None):
+        self.files = os.path.join(directory, "attacker.pem"), key or os.path.join(directory, "attacker.key")
         source = ["-key"] if key else ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-keyout"]
         subprocess.run(["openssl", "req", "-x509", "-new", "-subj", "/CN=x", "-out", self.files[0], *source, self.files[1]],
                        check=True, capture_output=True)
@@ -115,7 +115,7 @@ def forgeries(victim, sender):
 class PeerAuthentication(unittest.TestCase):
     def create(self, count, first):
         self.cluster = Cluster(BINARY, n=count, first=first, extra=TLS + SECRET)
-        self.attacker = Attacker(self.cluster.folder)
+        self.attacker = Attacker(self.cluster.directory)
         return self.cluster.nodes
 
     def tearDown(self):
@@ -218,7 +218,7 @@ class PeerAuthentication(unittest.TestCase):
 
     def test_a_restored_leader_rejects_an_attacker(self):
         n1, n2 = self.create(2, first=1)
-        backup = os.path.join(self.cluster.folder, "backup")
+        backup = os.path.join(self.cluster.directory, "backup")
         self.start(n1)
         self.cli(n1, "kv", "put", "k", "original")
         self.cli(n1, "backup", backup)
@@ -246,7 +246,7 @@ class PeerAuthentication(unittest.TestCase):
         self.assertEqual(n3.status(TIMEOUT)["last_index"], 0)
         self.attack_by_dialing(n3, ids(n2)[1])
         self.attack_by_listening(n3, n2, ids(n2)[1])
-        removed = Attacker(self.cluster.folder, key=os.path.join(n1.data, "key.pem"))
+        removed = Attacker(self.cluster.directory, key=os.path.join(n1.data, "key.pem"))
         hello = forgeries(n3, ids(n1)[1])["hello"]
         self.assertEqual([reply[2] for reply in removed.dial(n3, [hello])], ["not_found"])
         with contextlib.closing(Client(f"127.0.0.1:{n3.client}", TIMEOUT, tls=removed.files)) as client:

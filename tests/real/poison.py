@@ -1,10 +1,7 @@
 #!/usr/bin/env python3
-"""An entry of the log that ends every node that applies it does not stop the cluster for ever.
+"""Tests recovery from a log entry that crashes the nodes that apply it.
 
-The nodes run with --test-poison: a command that has that text kills, or hangs, the process that applies it.
-
-    tests/real/poison.py build/moonkeeper
-"""
+With --test-poison TEXT, a command that contains TEXT kills or hangs the applying process."""
 import os
 import subprocess
 import sys
@@ -43,92 +40,93 @@ def stuck(node):
     return status and status["stuck"]
 
 
-def give_poison(c, text):
-    """Whoever is asked dies of it, or does not know what became of it."""
+def propose_poison(c, text):
+    """Proposes a poison entry. The connection must fail or the outcome must be unknown."""
     try:
         put(c.wait_leader(), "poison", text, seconds=0.5)
     except (OSError, RpcError, EOFError):
         return
-    raise AssertionError("the poison was taken without harm")
+    raise AssertionError("the poison entry was applied")
 
 
 def all_stuck(c):
-    return wait_until(lambda: all(stuck(x) for x in c.nodes) and stuck(c.nodes[0]), 90, "all nodes to stop there")
+    return wait_until(lambda: all(stuck(x) for x in c.nodes) and stuck(c.nodes[0]), 90, "all nodes to be stuck")
 
 
-def an_entry_that_no_node_can_apply_is_skipped_and_nothing_else_is_lost(binary):
+def test_skip_when_all_nodes_are_stuck(binary):
     c = Cluster(binary)
     c.flags = ["--test-poison", "deadly"]
     with c:
         leader = c.wait_leader()
         for i in range(20):
             put(leader, f"k{i}", f"v{i}", 10)
-        give_poison(c, "deadly")
-        where = all_stuck(c)
-        assert where["times"] == 2 and where["machine"] == "kv", where
-        assert "moonkeeper log skip" in where["message"], where
+        propose_poison(c, "deadly")
+        entry = all_stuck(c)
+        assert entry["times"] == 2 and entry["machine"] == "kv", entry
+        assert "moonkeeper log skip" in entry["message"], entry
 
-        # There is a leader, the old state can be read, and commands are answered at once.
+        # A stuck cluster still elects a leader and serves local reads, but rejects commands
+        # immediately.
         leader = c.wait_leader()
         assert get(leader, "k7", read="local") == "v7"
         try:
             put(leader, "a", "b")
-            raise AssertionError("a command was taken by a node that cannot apply it")
+            raise AssertionError("a stuck node accepted a command")
         except RpcError as e:
             assert "stuck" in str(e.code if hasattr(e, "code") else e), e
 
         with urllib.request.urlopen(f"http://127.0.0.1:{leader.http}/metrics") as page:
-            assert f"moonkeeper_stuck_entry {where['index']}" in page.read().decode()
+            assert f"moonkeeper_stuck_entry {entry['index']}" in page.read().decode()
         try:
             urllib.request.urlopen(f"http://127.0.0.1:{leader.http}/readyz")
-            raise AssertionError("a node that is stuck says that it is ready")
+            raise AssertionError("a stuck node reports that it is ready")
         except urllib.error.HTTPError as e:
-            assert e.code == 503 and str(where["index"]) in e.read().decode()
+            assert e.code == 503 and str(entry["index"]) in e.read().decode()
         assert f"{leader.name} is stuck" in command(c, "status", "-o", "table").stdout
 
-        nonsense = command(c, "log", "skip", str(where["index"] - 1))
-        assert nonsense.returncode != 0 and "is applied" in nonsense.stderr, nonsense
-        nonsense = command(c, "log", "skip", "999999")
-        assert nonsense.returncode != 0 and "no committed entry" in nonsense.stderr, nonsense
+        invalid = command(c, "log", "skip", str(entry["index"] - 1))
+        assert invalid.returncode != 0 and "is applied" in invalid.stderr, invalid
+        invalid = command(c, "log", "skip", "999999")
+        assert invalid.returncode != 0 and "no committed entry" in invalid.stderr, invalid
 
-        # A member that is down may have got past.
-        away = next(x for x in c.nodes if x is not leader)
-        away.stop()
-        leader = c.wait_leader(among=[x for x in c.nodes if x is not away])
+        # An offline member might have applied the entry, so skipping requires --force.
+        offline = next(x for x in c.nodes if x is not leader)
+        offline.stop()
+        leader = c.wait_leader(among=[x for x in c.nodes if x is not offline])
         wait_until(lambda: stuck(leader), 20, "the leader to be stuck again")
-        refused = command(c, "log", "skip", str(where["index"]), node=leader)
-        assert refused.returncode != 0 and "--force" in refused.stderr, refused
-        away.start()
-        wait_until(lambda: stuck(away), 20, "the third to be back")
+        rejected = command(c, "log", "skip", str(entry["index"]), node=leader)
+        assert rejected.returncode != 0 and "--force" in rejected.stderr, rejected
+        offline.start()
+        wait_until(lambda: stuck(offline), 20, "the stopped node to restart")
 
-        wait_until(lambda: command(c, "log", "skip", str(where["index"])).returncode == 0, 20, "the skip")
+        wait_until(lambda: command(c, "log", "skip", str(entry["index"])).returncode == 0, 20, "the skip")
         for x in c.nodes:
-            wait_until(lambda: x.status() and not stuck(x), 20, f"{x.name} to go on")
+            wait_until(lambda: x.status() and not stuck(x), 20, f"{x.name} to resume")
             assert put(x, x.name, "after", 10)
         for x in c.nodes:
             assert [get(x, f"k{i}") for i in range(20)] == [f"v{i}" for i in range(20)]
             assert get(x, "poison") is None
-        for x in c.nodes:  # the same after a restart, from the log
+        for x in c.nodes:  # Log replay must skip the entry too.
             x.stop()
             x.start()
         for x in c.nodes:
-            wait_until(lambda: x.status() and x.status()["last_applied"] > where["index"], 20, x.name)
+            wait_until(lambda: x.status() and x.status()["last_applied"] > entry["index"], 20, x.name)
             assert not stuck(x) and get(x, "poison") is None and get(x, "n1") == "after"
 
 
-def a_node_that_alone_cannot_apply_an_entry_takes_over_the_state_of_another(binary):
+def test_resync_when_one_node_is_stuck(binary):
     with Cluster(binary) as c:
-        frail = c.nodes[2]
+        victim = c.nodes[2]
         c.wait_settled()
-        frail.stop()
+        victim.stop()
         c.flags = ["--test-poison", "deadly"]
-        frail.start()
-        wait_until(frail.status, 20, "its return")
+        victim.start()
+        wait_until(victim.status, 20, "the node to restart")
         leader = c.wait_leader(among=c.nodes[:2])
-        put(leader, "large", "x" * 500000, 10)  # several pieces
+        put(leader, "large", "x" * 500000, 10)  # Makes the snapshot span several chunks.
         put(leader, "poison", "deadly", 10)
-        wait_until(lambda: "took over another state" in open(frail.log, encoding="utf-8").read(), 60, "another state")
-        wait_until(lambda: frail.status() and not stuck(frail) and get(frail, "poison", read="local") == "deadly", 20,
+        wait_until(lambda: "took over another state" in open(victim.log, encoding="utf-8").read(), 60, "the resync")
+        wait_until(lambda: victim.status() and not stuck(victim) and get(victim, "poison", read="local") == "deadly", 20,
                    "the entry's effect")
         hashes = lambda: {x.status()["state"]["hash"] for x in c.nodes}  # noqa: E731
         wait_until(lambda: len(hashes()) == 1, 20, "equal states")
@@ -136,8 +134,8 @@ def a_node_that_alone_cannot_apply_an_entry_takes_over_the_state_of_another(bina
 
 def main():
     binary = sys.argv[1]
-    for test in (an_entry_that_no_node_can_apply_is_skipped_and_nothing_else_is_lost,
-                 a_node_that_alone_cannot_apply_an_entry_takes_over_the_state_of_another):
+    for test in (test_skip_when_all_nodes_are_stuck,
+                 test_resync_when_one_node_is_stuck):
         print(test.__name__, flush=True)
         test(binary)
 

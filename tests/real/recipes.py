@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""lua/RECIPES.md, as a reader would try it: the files are saved, the commands are run, and print what is shown. "..."
-stands for anything. What a command shows may come a moment later: one that only reads is repeated, and so is one
-that failed."""
+"""Runs the examples in lua/RECIPES.md and compares their output. "..." matches any text.
+
+Effects can be asynchronous, so read-only commands and failed commands are retried."""
 import os
 import re
 import shutil
@@ -12,7 +12,7 @@ import tempfile
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import free_base, wait_until  # noqa: E402
+from cluster import free_port_base, wait_until  # noqa: E402
 from command import BINARY, environment, main  # noqa: E402
 
 READS = re.compile(r"^cat |^moonkeeper \w+ (get|list|history)\b")
@@ -26,27 +26,27 @@ def pattern(expected):
 class Recipe:
     def __init__(self, text):
         self.title, self.text = text.split("\n", 1)
-        self.folder = tempfile.mkdtemp(prefix="moonkeeper-")
+        self.directory = tempfile.mkdtemp(prefix="moonkeeper-")
         self.cluster = None
-        self.port = free_base()
+        self.port = free_port_base()
         self.environment = environment({"MOONKEEPER_ENDPOINTS": f"127.0.0.1:{self.port}",
-                                        "PATH": self.folder + ":" + os.environ["PATH"]})
-        os.symlink(BINARY, os.path.join(self.folder, "moonkeeper"))
+                                        "PATH": self.directory + ":" + os.environ["PATH"]})
+        os.symlink(BINARY, os.path.join(self.directory, "moonkeeper"))
 
     def close(self):
         if self.cluster:
             self.cluster.send_signal(signal.SIGINT)
             self.cluster.wait(30)
-        shutil.rmtree(self.folder, ignore_errors=True)
+        shutil.rmtree(self.directory, ignore_errors=True)
 
     def start(self, command):
-        with open(os.path.join(self.folder, "output"), "wb") as output:
-            self.cluster = subprocess.Popen(f"exec {command} --port {self.port}", shell=True, cwd=self.folder,
+        with open(os.path.join(self.directory, "output"), "wb") as output:
+            self.cluster = subprocess.Popen(f"exec {command} --port {self.port}", shell=True, cwd=self.directory,
                                             env=self.environment, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
         wait_until(lambda: self.call("moonkeeper status").returncode == 0, 30, "three nodes")
 
     def call(self, command):
-        return subprocess.run(command, shell=True, cwd=self.folder, env=self.environment, stdin=subprocess.DEVNULL,
+        return subprocess.run(command, shell=True, cwd=self.directory, env=self.environment, stdin=subprocess.DEVNULL,
                               stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=120)
 
     def expect(self, command, expected):
@@ -55,20 +55,20 @@ class Recipe:
         def is_final():
             nonlocal last
             last = self.call(command)
-            return last.returncode == 0 and (is_as_shown() or not READS.search(command))
+            return last.returncode == 0 and (matches() or not READS.search(command))
 
-        def is_as_shown():
+        def matches():
             return pattern(expected).fullmatch(last.stdout.strip())
         try:
-            wait_until(is_final, 30, "its output")
+            wait_until(is_final, 30, "the expected output")
         except AssertionError:
             pass
-        if last.returncode != 0 or not is_as_shown():
+        if last.returncode != 0 or not matches():
             raise AssertionError(f"{command} printed\n{last.stdout}\nnot\n{expected}")
 
     def run(self):
         for text, name in re.findall(r"```lua\n(-- (\S+\.lua)\n.*?)```", self.text, re.DOTALL):
-            with open(os.path.join(self.folder, name), "w") as f:
+            with open(os.path.join(self.directory, name), "w") as f:
                 f.write(text)
         for session in re.findall(r"```console\n(.*?)```", self.text, re.DOTALL):
             for command, expected in re.findall(r"^\$ ([^\n]*)\n((?:(?!\$ ).*\n)*)", session, re.MULTILINE):
@@ -79,7 +79,7 @@ class Recipe:
 
 
 class Recipes(unittest.TestCase):
-    def test_each_does_what_it_says(self):
+    def test_recipes_produce_the_documented_output(self):
         with open(PAGE) as f:
             recipes = f.read().split("\n## ")[1:]
         self.assertGreaterEqual(len(recipes), 8)

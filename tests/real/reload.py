@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""Scripts loaded anew in a node that goes on: by SIGHUP to the guardian, to the node, and by `moonkeeper reload`;
-what fails leaves the old generation, and the work of a leader never overlaps."""
+"""Tests script reloading by SIGHUP and by `moonkeeper reload`. A failed reload must keep the old
+generation, and leader tasks of two generations must never overlap."""
 import json
 import os
 import re
@@ -20,20 +20,20 @@ local mk = require "moonkeeper"
 mk.log.info("this is GEN", { generation = mk.info().generation, saved = mk.saved })
 mk.on_reload(function() return "from GEN" end)
 mk.on("commit", function(ev)
-  if ev.cmd == "set" and ev.applied ~= false then mk.log.info("told", { key = ev.args.key }) end
+  if ev.cmd == "set" and ev.applied ~= false then mk.log.info("observed", { key = ev.args.key }) end
 end, { name = "audit" })
 """
 
 FIRST = """
 local mk = require "moonkeeper"
-mk.while_leader("work", function() mk.log.info("it leads") end)
+mk.while_leader("work", function() mk.log.info("leader task started") end)
 mk.on("commit", function(ev)
-  if ev.cmd == "set" and ev.applied ~= false then mk.log.info("told", { key = ev.args.key }) end
+  if ev.cmd == "set" and ev.applied ~= false then mk.log.info("observed", { key = ev.args.key }) end
 end)
 mk.http.route("GET", "/hello", function() return { body = "hello" } end)
 """
 
-# Its program holds a file for as long as it runs: two at once would both be in the log.
+# The child process records its start and exit, which reveals any overlap.
 WORKER = """
 local mk = require "moonkeeper"
 mk.while_leader("worker", function(lead)
@@ -45,8 +45,8 @@ end, { grace_ms = 5000 })
 """
 
 
-# The same of a program that belongs to the application itself, not to a task.
-LASTING = """
+# The same child process, owned by the application instead of a task.
+APP_CHILD = """
 local mk = require "moonkeeper"
 local p = assert(mk.exec.spawn({ "sh", "-c", [[
   trap 'sleep 0.3; echo end GEN >> FILE; exit' TERM; echo begin GEN >> FILE; while :; do sleep 0.05; done]] }))
@@ -55,13 +55,14 @@ local p = assert(mk.exec.spawn({ "sh", "-c", [[
 
 class Reload(unittest.TestCase):
     def start(self, text, n=1):
-        """text: of the application; None: there is none."""
+        """Starts a cluster with the given script source, or without an application if it is
+        None."""
         self.cluster = Cluster(BINARY, n=n)
         self.addCleanup(self.cluster.__exit__, None, None, None)
-        self.script = os.path.join(self.cluster.folder, "app.lua")
+        self.script = os.path.join(self.cluster.directory, "app.lua")
         if text is not None:
             self.write(text)
-            tree = os.path.join(self.cluster.folder, "tree")
+            tree = os.path.join(self.cluster.directory, "tree")
             self.cluster.set_apps(f'{{ name = "app", script = "{self.script}", lua_path = "{tree}/?.lua" }}')
         self.cluster.__enter__()
         return self.cluster.wait_leader()
@@ -70,10 +71,10 @@ class Reload(unittest.TestCase):
         with open(self.script, "w") as f:
             f.write(text)
 
-    def write_part(self, text, folder="app"):
-        """The module app.part of the script; in another folder than "app" the module part of that."""
-        os.makedirs(os.path.join(self.cluster.folder, folder), exist_ok=True)
-        with open(os.path.join(self.cluster.folder, folder, "part.lua"), "w") as f:
+    def write_part(self, text, directory="app"):
+        """Writes the module part.lua into the given subdirectory."""
+        os.makedirs(os.path.join(self.cluster.directory, directory), exist_ok=True)
+        with open(os.path.join(self.cluster.directory, directory, "part.lua"), "w") as f:
             f.write(text)
 
     def log(self, node):
@@ -93,7 +94,7 @@ class Reload(unittest.TestCase):
         except urllib.error.HTTPError as e:
             return e.code
 
-    def test_a_signal_to_the_guardian_or_the_node_loads_scripts_anew(self):
+    def test_sighup_to_guardian_or_node_reloads(self):
         node = self.start(SCRIPT.replace("GEN", "one"))
         self.wait_log(node, "this is one")
         pid = node.node_pid()
@@ -109,16 +110,16 @@ class Reload(unittest.TestCase):
 
     def test_modules_are_found_on_the_lua_path_of_the_configuration(self):
         node = self.start('local _, why = pcall(require, "part") require("moonkeeper").log.info(why)\n')
-        # The script's own folder comes first.
-        self.wait_log(node, "no file '" + self.cluster.folder + "/part/init.lua'")
-        self.assertIn(f"no file '{self.cluster.folder}/tree/part.lua'", self.log(node))
+        # The script's directory is searched first.
+        self.wait_log(node, "no file '" + self.cluster.directory + "/part/init.lua'")
+        self.assertIn(f"no file '{self.cluster.directory}/tree/part.lua'", self.log(node))
         self.write_part('return "a tree of modules"', "tree")
         self.write('require("moonkeeper").log.info("found: " .. require "part")\n')
         for generation in (2, 3):
             self.assertIn("reloaded", self.cli(node, "reload").stdout)
             wait_until(lambda: self.log(node).count("found: a tree of modules") == generation - 1, 10, "the module")
 
-    def test_reload_says_what_became_of_each_application(self):
+    def test_reload_reports_each_outcome(self):
         node = self.start(SCRIPT.replace("GEN", "one"))
         done = self.cli(node, "reload")
         self.assertEqual((done.returncode, done.stderr), (0, ""))
@@ -127,13 +128,13 @@ class Reload(unittest.TestCase):
         self.cluster.set_apps(f'{{ name = "other", script = "{self.script}" }}')
         done = self.cli(node, "reload", "-o", "json")
         self.assertEqual(done.returncode, 0, done.stderr)
-        answer = json.loads(done.stdout)
-        self.assertEqual([(x["app"], x["outcome"], x["generation"]) for x in answer["apps"]],
+        reply = json.loads(done.stdout)
+        self.assertEqual([(x["app"], x["outcome"], x["generation"]) for x in reply["apps"]],
                          [("other", "started", 1), ("app", "ended", 0)])
-        self.assertEqual(answer["restart"], ["heartbeat_ms"])
+        self.assertEqual(reply["restart"], ["heartbeat_ms"])
         self.assertIn("takes effect when the node is restarted", self.log(node))
 
-    def test_a_node_without_scripts_starts_those_that_are_named_since(self):
+    def test_reload_starts_the_first_application(self):
         node = self.start(None)
         self.assertIn("n1 runs no scripts", self.cli(node, "reload").stdout)
         self.write(FIRST)
@@ -142,7 +143,7 @@ class Reload(unittest.TestCase):
         self.assertEqual((done.returncode, done.stderr), (0, ""))
         self.assertRegex(done.stdout, r"(?m)^n1 +app +started +1$")
         self.assertNotIn("restart", done.stdout)
-        self.wait_log(node, "it leads")
+        self.wait_log(node, "leader task started")
         self.assertEqual(self.cli(node, "kv", "put", "k1", "v").returncode, 0)
         self.wait_log(node, "key=k1")
         with urllib.request.urlopen(f"http://127.0.0.1:{node.http}/hello") as r:
@@ -150,7 +151,7 @@ class Reload(unittest.TestCase):
         self.assertRegex(self.cli(node, "reload").stdout, r"(?m)^n1 +app +reloaded +2$")
         self.assertEqual(node.stop(), 0)
 
-    def test_modules_are_loaded_anew_too_and_named_in_what_is_told(self):
+    def test_modules_are_reloaded_and_named_in_errors(self):
         node = self.start("require('moonkeeper').log.info('no part yet')")
         self.wait_log(node, "no part yet")
         self.write("require('moonkeeper').log.info('part ' .. require 'app.part')")
@@ -165,9 +166,9 @@ class Reload(unittest.TestCase):
         self.assertEqual(done.returncode, 1)
         self.assertRegex(done.stderr, r'"app": \S*app/part.lua:2: attempt to index .*; generation 3 goes on')
 
-    def test_what_fails_leaves_the_old_one_and_is_told_everywhere(self):
+    def test_failed_reload_keeps_the_old_generation(self):
         node = self.start(SCRIPT.replace("GEN", "one"))
-        wait_until(lambda: self.ready(node) == 200, 10, "it to have caught up")
+        wait_until(lambda: self.ready(node) == 200, 10, "the node to be ready")
         self.write("local mk = require 'moonkeeper'\nlocal x = nil + 1\n")
         done = self.cli(node, "reload")
         self.assertEqual(done.returncode, 1)
@@ -187,9 +188,9 @@ class Reload(unittest.TestCase):
         done = self.cli(node, "reload", "--all")
         self.assertRegex(done.stderr, r"(?s)reload: n1: .*n1\.lua:.*does not start again with such a file")
 
-    def test_a_new_one_that_fails_is_told_everywhere_until_it_is_mended(self):
+    def test_failed_new_application_is_reported_until_fixed(self):
         node = self.start(None)
-        wait_until(lambda: self.ready(node) == 200, 10, "it to have caught up")
+        wait_until(lambda: self.ready(node) == 200, 10, "the node to be ready")
         self.write("local mk = require 'moonkeeper'\nmk.config.declare { url = { type = 'string' } }\n")
         app = f'{{ name = "app", script = "{self.script}", config = {{ ulr = "x" }} }}'
         self.cluster.set_apps(app)
@@ -202,10 +203,10 @@ class Reload(unittest.TestCase):
         self.assertEqual((self.ready(node), self.failed_gauge(node)), (200, "0"))
 
     def failed_gauge(self, node):
-        with urllib.request.urlopen(f"http://127.0.0.1:{node.http}/metrics", timeout=5) as answer:
-            return re.search(r'(?m)^moonkeeper_app_failed{app="app"} (\d)$', answer.read().decode()).group(1)
+        with urllib.request.urlopen(f"http://127.0.0.1:{node.http}/metrics", timeout=5) as reply:
+            return re.search(r'(?m)^moonkeeper_app_failed{app="app"} (\d)$', reply.read().decode()).group(1)
 
-    def test_a_node_that_is_started_again_takes_part_without_a_broken_script(self):
+    def test_restarted_node_serves_despite_a_broken_script(self):
         node = self.start(SCRIPT.replace("GEN", "one"))
         self.write("local = 1")
         before = node.node_pid()
@@ -220,7 +221,7 @@ class Reload(unittest.TestCase):
         self.wait_log(node, "this is two")
         self.assertEqual(self.ready(node), 200)
 
-    def test_a_configuration_that_is_a_pipe_is_not_waited_for(self):
+    def test_fifo_configuration_is_rejected(self):
         node = self.start(SCRIPT.replace("GEN", "one"))
         os.unlink(node.config)
         os.mkfifo(node.config)
@@ -229,9 +230,9 @@ class Reload(unittest.TestCase):
         self.assertIn("no regular file", done.stderr)
         self.assertEqual(self.cli(node, "kv", "put", "k", "v").returncode, 0)
 
-    def test_commits_are_told_once_across_reloads(self):
+    def test_commits_are_delivered_once_across_reloads(self):
         node = self.start(SCRIPT.replace("GEN", "one"))
-        self.cli(node, "reload")  # answered once the hook is there: a script is told of what comes after
+        self.cli(node, "reload")  # Returns after the commit hook is registered.
         client = Client(f"127.0.0.1:{node.client}", 5)
         self.addCleanup(client.close)
         for i in range(600):
@@ -239,13 +240,13 @@ class Reload(unittest.TestCase):
             if i % 60 == 0:
                 os.kill(node.guardian_pid(), signal.SIGHUP)
         self.wait_log(node, "key=k599")
-        told = [line.split("key=")[1].split()[0] for line in self.log(node).splitlines() if "told" in line]
-        self.assertEqual(told, [f"k{i}" for i in range(600)])
+        delivered = [line.split("key=")[1].split()[0] for line in self.log(node).splitlines() if "observed" in line]
+        self.assertEqual(delivered, [f"k{i}" for i in range(600)])
         self.assertGreater(self.log(node).count("application loaded"), 3)
 
     def start_programs(self):
         node = self.start("")
-        self.output = os.path.join(self.cluster.folder, "program.out")
+        self.output = os.path.join(self.cluster.directory, "program.out")
         return node
 
     def reload_with(self, node, script, generation):
@@ -260,7 +261,7 @@ class Reload(unittest.TestCase):
                 return f.read().split("\n")[:-1]
         wait_until(lambda: lines() == expected, 10, f"{expected}, not {lines()}")
 
-    def test_the_work_of_a_leader_never_overlaps(self):
+    def test_leader_tasks_never_overlap(self):
         node, expected = self.start_programs(), []
         for generation in ("a", "b", "c"):
             self.reload_with(node, WORKER, generation)
@@ -270,9 +271,9 @@ class Reload(unittest.TestCase):
         self.reload_with(node, "", "d")
         self.wait_lines(expected)
 
-    def test_programs_of_the_application_itself_are_asked_to_stop(self):
+    def test_application_children_stop_gracefully(self):
         node = self.start_programs()
-        self.reload_with(node, LASTING, "a")
+        self.reload_with(node, APP_CHILD, "a")
         self.wait_lines(["begin a"])
         self.reload_with(node, "", "b")
         self.wait_lines(["begin a", "end a"])

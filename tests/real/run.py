@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""`moonkeeper run`: the leases of a service end with the last of its processes, not before, and it finds the cluster
-as long as one node answers. Its watchdog kills all of it."""
+"""Tests `moonkeeper run`: lease revocation after the last process exits, proxy failover, and the
+watchdog."""
 import fcntl
 import json
 import os
@@ -18,9 +18,9 @@ from command import BINARY, environment, failure, main, moonkeeper  # noqa: E402
 
 LOST = 7
 TLS = 'secret = "0123456789abcdef", tls = { loopback = true }, tokens = true,'
-TTL = 60  # seconds: whatever ends a lease in these tests, it is not its time
+TTL = 60  # Seconds; long enough that no lease expires during a test.
 
-# Gets a lease and puts a key with it under the name in its first argument; then does what the second one says.
+# Writes the key argv[1] with a new lease, then executes the code in argv[2].
 SERVICE = r"""
 import base64, json, os, signal, sys, time, urllib.request
 
@@ -53,7 +53,7 @@ with urllib.request.urlopen(f"http://{os.environ['MOONKEEPER_HTTP']}/v3/auth/aut
 
 
 def child_of(pid):
-    """Its only one."""
+    """Returns the PID of the only child."""
     with open(f"/proc/{pid}/task/{pid}/children") as file:
         return int(file.read())
 
@@ -74,7 +74,7 @@ class RunTest(unittest.TestCase):
         self.cluster.wait_leader()
         self.all = ",".join(f"127.0.0.1:{node.client}" for node in self.cluster.nodes)
         wait_until(lambda: all(m["http"] for x in self.cluster.nodes for m in x.status()["members"]),
-                   10, "all to have heard of all")
+                   10, "all HTTP addresses to be known")
 
     def tearDown(self):
         error = failure(self)
@@ -85,7 +85,8 @@ class RunTest(unittest.TestCase):
         self.cluster.__exit__(*error)
 
     def run_service(self, name, then, *flags, by=(), **more):
-        """The process of `run`, and the service's first line. by: the command that starts it."""
+        """Starts SERVICE under `run`, prefixed by the command `by`. Returns the `run` process,
+        the service PID and the member URLs."""
         process = subprocess.Popen(
             [*by, BINARY, "-e", self.all, "run", *flags, "--", sys.executable, "-c", SERVICE, name, then],
             env=environment(), stdout=subprocess.PIPE, text=True, **more)
@@ -97,7 +98,7 @@ class RunTest(unittest.TestCase):
         return moonkeeper("-e", self.all, "kv", "get", key).returncode == 0
 
     def test_leases_end_with_the_last_process(self):
-        # A child that has left its session outlives the service, which begins again beside it.
+        # While a detached child survives, the service is restarted and keeps its lease.
         process, pid, _ = self.run_service("a", """
 if os.fork() == 0:
     os.setsid()
@@ -113,25 +114,25 @@ time.sleep(1000)""")
         at = time.monotonic()
         for left in again, child, next_child:
             os.kill(left, signal.SIGKILL)
-        wait_until(lambda: not self.has("a"), TTL / 3, "the lease's end")
+        wait_until(lambda: not self.has("a"), TTL / 3, "the lease to be revoked")
         print(f"\n    the key was gone after {(time.monotonic() - at) * 1000:.0f} ms", end="", file=sys.stderr)
         self.assertEqual(process.wait(20), 128 + signal.SIGKILL)
 
     def test_leases_end_when_run_itself_is_killed(self):
-        for first in None, 1, 2:  # beside it one of its supervisors: the outer, the inner
+        for first in None, 1, 2:  # Also kill no supervisor, the outer one or the inner one.
             with self.subTest(first=first):
                 process, pid, _ = self.run_service("a", "time.sleep(1000)")
                 outer = child_of(process.pid)
                 if first:
                     os.kill(outer if first == 1 else child_of(outer), signal.SIGKILL)
                 process.kill()
-                wait_until(lambda: not self.has("a"), TTL / 3, "the lease's end")
+                wait_until(lambda: not self.has("a"), TTL / 3, "the lease to be revoked")
                 self.assertFalse(is_running(pid))
 
-    @unittest.skipIf(os.geteuid() != 0, "only root can become another user")
-    def test_what_may_not_be_killed_keeps_its_lease(self):
-        """`run` has lost the right to kill processes of others, one of which the service has started."""
-        errors = os.path.join(self.cluster.folder, "errors")
+    @unittest.skipIf(os.geteuid() != 0, "requires root to switch users")
+    def test_unkillable_process_keeps_its_lease(self):
+        """`run` lacks CAP_KILL, and the service starts a process as another user."""
+        errors = os.path.join(self.cluster.directory, "errors")
         with open(errors, "w") as file:
             process, pid, _ = self.run_service("a", """
 import subprocess
@@ -144,11 +145,11 @@ time.sleep(1000)""", by=("setpriv", "--bounding-set", "-kill", "--inh-caps", "-k
         self.addCleanup(lambda: is_running(child) and os.kill(child, signal.SIGKILL))
         os.kill(child_of(child_of(process.pid)), signal.SIGKILL)
 
-        def told():
+        def error_text():
             with open(errors) as file:
                 return file.read()
-        wait_until(told, 20, "a message")
-        self.assertIn(f"process {child} (sleep), which the program has started, may not be killed by this user", told())
+        wait_until(error_text, 20, "a message")
+        self.assertIn(f"process {child} (sleep), which the program has started, may not be killed by this user", error_text())
         self.assertFalse(is_running(pid))
         self.assertTrue(self.has("a"))
         self.assertIsNone(process.poll())
@@ -156,7 +157,7 @@ time.sleep(1000)""", by=("setpriv", "--bounding-set", "-kill", "--inh-caps", "-k
         self.assertEqual(process.wait(20), 128 + signal.SIGKILL)
         self.assertFalse(self.has("a"))
 
-    def test_nobody_waits_for_the_reader_of_stderr(self):
+    def test_full_stderr_pipe_does_not_block(self):
         reader, writer = os.pipe()
         self.addCleanup(os.close, reader)
         os.set_blocking(writer, False)
@@ -168,13 +169,14 @@ time.sleep(1000)""", by=("setpriv", "--bounding-set", "-kill", "--inh-caps", "-k
         process, _, _ = self.run_service("a", """
 with open(os.environ["MOONKEEPER_WATCHDOG"], "w") as pipe:
     pipe.write("nonsense\\nCnonsense\\nCtimeout=1\\n1")
-time.sleep(1000)""", "--watchdog", os.path.join(self.cluster.folder, "watchdog"), stderr=writer)
+time.sleep(1000)""", "--watchdog", os.path.join(self.cluster.directory, "watchdog"), stderr=writer)
         os.close(writer)
         self.assertEqual(process.wait(20), LOST)
         self.assertFalse(self.has("a"))
 
-    def test_only_its_own_leases_end_with_it(self):
-        """No key tells which they are, so nobody can change that; and it does not matter by which path they came."""
+    def test_unrelated_leases_survive(self):
+        """Ownership is not stored in a writable key and does not depend on the API that granted
+        the lease."""
         other = json.loads(moonkeeper("-e", self.all, "propose", "kv", "lease_grant", '{"ttl_ms": 60000}', "-o", "json").stdout)
         process, _, _ = self.run_service("a", """
 def post(path, body=b""):
@@ -187,7 +189,7 @@ command = {"machine": "kv", "command": "lease_grant", "args": {"ttl_ms": 60000}}
 print(post("/lease?ttl_ms=60000")["id"], post("/propose", json.dumps(command).encode()), flush=True)
 sys.stdin.read()""", stdin=subprocess.PIPE)
         _, status = process.stdout.readline().split()
-        self.assertEqual(status, "400", "a lease that would not end with the program is refused")
+        self.assertEqual(status, "400", "a lease that cannot be tracked must be rejected")
         keys = moonkeeper("-e", self.all, "kv", "list", "-o", "json")
         self.assertEqual([item["key"] for item in json.loads(keys.stdout)["items"]], ["a"])
         process.stdin.close()
@@ -195,7 +197,7 @@ sys.stdin.read()""", stdin=subprocess.PIPE)
         left = json.loads(moonkeeper("-e", self.all, "query", "kv", "leases", "{}", "-o", "json").stdout)
         self.assertEqual(left["ids"], [other["id"]])
 
-    def test_a_stop_ends_all(self):
+    def test_sigterm_stops_all_processes(self):
         process, _, _ = self.run_service("a", """
 if os.fork() == 0:
     os.setsid()
@@ -208,10 +210,10 @@ time.sleep(1000)""")
         self.assertEqual(process.wait(20), 3)
         self.assertFalse(self.has("a"))
 
-    def test_the_cluster_is_at_one_address_whichever_node_lives(self):
+    def test_proxy_fails_over_when_a_node_crashes(self):
         process, _, urls = self.run_service("a", """
 for number in range(1000000):
-    while True: # as a client does
+    while True: # Retry, like a real client.
         try:
             put("w", lease=lease)
             break
@@ -219,15 +221,16 @@ for number in range(1000000):
             time.sleep(0.05)
     print(number, os.environ["MOONKEEPER_HTTP"], flush=True)""")
         address = process.stdout.readline().split()[1]
-        self.assertEqual(set(urls), {"http://" + address}, "the members that it is told of are itself")
+        self.assertEqual(set(urls), {"http://" + address}, "all member URLs must point to the proxy")
         for node in self.cluster.nodes:
             node.kill()
             self.cluster.wait_leader()
             for _ in range(20):
-                self.assertTrue(process.stdout.readline(), f"after the death of {node.name}")
+                self.assertTrue(process.stdout.readline(), f"after killing {node.name}")
 
-    def test_a_node_that_hangs_is_left(self):
-        """It is stopped, and so its connections live. A request is answered by another, and a watch ends."""
+    def test_proxy_fails_over_when_a_node_hangs(self):
+        """A suspended node keeps its connections open. Requests must fail over and watches must
+        close."""
         process, _, _ = self.run_service("a", """
 import threading
 body = json.dumps({"create_request": {"key": "YQ=="}}).encode()
@@ -249,70 +252,70 @@ while True:
             pid, at = node.node_pid(), time.monotonic()
             os.kill(pid, signal.SIGSTOP)
             try:
-                answered = 0
-                while answered < 3:
+                replies = 0
+                while replies < 3:
                     begin, end = process.stdout.readline().split()
                     words.append(begin)
                     if begin != "ended" and float(end) > at:
                         self.assertLess(float(end) - float(begin), 5)
-                        answered += float(begin) > at
+                        replies += float(begin) > at
             finally:
                 os.kill(pid, signal.SIGCONT)
-            wait_until(node.status, 10, "the node to go on")
+            wait_until(node.status, 10, "the node to resume")
         while "ended" not in words:
             words.append(process.stdout.readline().split()[0])
 
-    def test_what_a_service_reads_is_never_old(self):
-        """Though it says `serializable`, as Patroni does: a node that is cut off has nothing for it."""
+    def test_proxied_reads_are_never_stale(self):
+        """A partitioned node rejects even `serializable` reads, which Patroni uses."""
         node, *others = self.cluster.nodes
 
         def read(headers):
             request = urllib.request.Request(f"http://127.0.0.1:{node.http}/v3/kv/range", b'{"key": "YQ==", "serializable": true}',
                                              headers)
             try:
-                with urllib.request.urlopen(request, timeout=20) as answer:
-                    return answer.status
-            except urllib.error.HTTPError as answer:
-                return answer.code
-        wait_until(lambda: read({}) == 200, 10, "the node to have caught up")
+                with urllib.request.urlopen(request, timeout=20) as response:
+                    return response.status
+            except urllib.error.HTTPError as response:
+                return response.code
+        wait_until(lambda: read({}) == 200, 10, "the node to catch up")
         for other in others:
             other.kill(guardian=True)
         self.assertEqual(read({}), 200)
         self.assertEqual(read({"Moonkeeper-Run": "a"}), 503)
 
-    def test_who_feeds_the_watchdog_no_longer_is_killed(self):
-        pipe = os.path.join(self.cluster.folder, "watchdog")
+    def test_watchdog_timeout_kills_the_service(self):
+        pipe = os.path.join(self.cluster.directory, "watchdog")
         process, pid, _ = self.run_service("a", """
 pipe = os.open(os.environ["MOONKEEPER_WATCHDOG"], os.O_WRONLY)
 os.write(pipe, b"Ctimeout=3\\n")
 for _ in range(10):
     os.write(pipe, b"1")
     time.sleep(0.5)
-print("hungry", flush=True)
+print("silent", flush=True)
 time.sleep(1000)""", "--watchdog", pipe)
-        self.assertEqual(process.stdout.readline(), "hungry\n", "it was fed for longer than the timeout")
+        self.assertEqual(process.stdout.readline(), "silent\n", "keepalives must extend the timeout")
         self.assertEqual(process.wait(20), LOST)
         self.assertFalse(self.has("a"))
         self.assertFalse(os.path.exists(f"/proc/{pid}"))
         self.assertFalse(os.path.exists(pipe))
 
-    def test_a_watchdog_that_was_closed_in_order_kills_nobody(self):
-        pipe = os.path.join(self.cluster.folder, "watchdog")
+    def test_magic_close_disarms_the_watchdog(self):
+        pipe = os.path.join(self.cluster.directory, "watchdog")
         process, _, _ = self.run_service("a", """
 with open(os.environ["MOONKEEPER_WATCHDOG"], "w") as pipe:
     pipe.write("Ctimeout=1\\n1V")
 time.sleep(3)""", "--watchdog", pipe)
         self.assertEqual(process.wait(20), 0)
 
-    def test_a_watchdog_that_stays_open_ends_by_no_word(self):
+    def test_magic_character_without_close_does_not_disarm(self):
         process, _, _ = self.run_service("a", """
 pipe = os.open(os.environ["MOONKEEPER_WATCHDOG"], os.O_WRONLY)
 os.write(pipe, b"Ctimeout=1\\n1V")
-time.sleep(1000)""", "--watchdog", os.path.join(self.cluster.folder, "watchdog"))
+time.sleep(1000)""", "--watchdog", os.path.join(self.cluster.directory, "watchdog"))
         self.assertEqual(process.wait(20), LOST)
 
-    def test_by_tls_with_a_token(self):
-        """The program shows its own, as a client of etcd does that has a name and a password."""
+    def test_tls_with_a_token(self):
+        """The service authenticates like an etcd client, with a name and a password."""
         with Cluster(BINARY, apps='{ script = "bundled:etcd" }', extra=TLS) as own:
             own.wait_leader()
             wait_until(lambda: all(m["http"] for x in own.nodes for m in x.status()["members"]), 10, "addresses")
@@ -329,11 +332,11 @@ time.sleep(1000)""", "--watchdog", os.path.join(self.cluster.folder, "watchdog")
             self.assertEqual(process.wait(20), 0)
             self.assertNotEqual(moonkeeper("kv", "get", "a", env=here).returncode, 0)
 
-    def test_mistakes_are_told(self):
-        file = os.path.join(self.cluster.folder, "no-pipe")
+    def test_invalid_arguments(self):
+        file = os.path.join(self.cluster.directory, "no-pipe")
         with open(file, "w") as text:
             text.write("precious")
-        lease = os.open(file, os.O_RDWR)  # whoever opens it fails: to open the kernel's watchdog would start it
+        lease = os.open(file, os.O_RDWR)  # A file lease detects any open(), which would arm a real watchdog device.
         self.addCleanup(os.close, lease)
         signal.signal(signal.SIGIO, signal.SIG_IGN)
         fcntl.fcntl(lease, fcntl.F_SETLEASE, fcntl.F_WRLCK)
@@ -343,7 +346,7 @@ time.sleep(1000)""", "--watchdog", os.path.join(self.cluster.folder, "watchdog")
             done = moonkeeper("run", *args, "--", "true")
             self.assertNotEqual(done.returncode, 0)
             self.assertIn(words, done.stderr)
-        self.assertEqual(os.pread(lease, 100, 0), b"precious", "what is not ours stays as it is")
+        self.assertEqual(os.pread(lease, 100, 0), b"precious", "the file must be unchanged")
         self.assertTrue(os.path.exists(file))
         done = moonkeeper("run", "--", "echo", "{watchdog}")
         self.assertEqual(done.returncode, 2)

@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""What `moonkeeper test --real` leaves behind: nothing, unless a test failed; and never a process. And what a
-test that fails in simulation shows to whoever wrote the script."""
+"""Tests the cleanup of files and processes by `moonkeeper test --real`, and the failure output
+of simulated tests."""
 import os
 import re
 import shutil
@@ -26,20 +26,20 @@ end, {{ modes = {{ "real" }} }})
 """
 
 
-def processes(folder):
-    """Processes that were started with something in this folder: guardians and nodes of its clusters."""
+def processes(directory):
+    """Returns the PIDs of processes whose command line mentions the directory."""
     found = []
     for pid in filter(str.isdigit, os.listdir("/proc")):
         try:
             with open(f"/proc/{pid}/cmdline", "rb") as f:
-                if folder.encode() in f.read() and int(pid) != os.getpid():
+                if directory.encode() in f.read() and int(pid) != os.getpid():
                     found.append(int(pid))
         except OSError:
             pass
     return found
 
 
-def is_heir(pid):
+def is_memory_holder(pid):
     with open(f"/proc/{pid}/comm") as f:
         return f.read() == "heir\n"
 
@@ -51,59 +51,59 @@ def parent(pid):
 
 class Runs(unittest.TestCase):
     def setUp(self):
-        self.folder = tempfile.mkdtemp(prefix="moonkeeper-")
-        self.tmp = os.path.join(self.folder, "tmp")
+        self.directory = tempfile.mkdtemp(prefix="moonkeeper-")
+        self.tmp = os.path.join(self.directory, "tmp")
         os.mkdir(self.tmp)
 
     def tearDown(self):
-        shutil.rmtree(self.folder, ignore_errors=True)
+        shutil.rmtree(self.directory, ignore_errors=True)
 
     def start(self, body, *flags):
-        path = os.path.join(self.folder, "test.lua")
+        path = os.path.join(self.directory, "test.lua")
         with open(path, "w") as f:
             f.write(TEST.format(body=body))
         return subprocess.Popen([BINARY, "test", path, "--real", *flags], stdout=subprocess.PIPE,
                                 stderr=subprocess.STDOUT, text=True,
                                 env=environment({"TMPDIR": self.tmp}))
 
-    def run_to_end(self, body, code, *flags):
+    def run_test(self, body, code, *flags):
         process = self.start(body, *flags)
         output, _ = process.communicate(timeout=60)
         self.assertEqual(process.returncode, code, output)
-        wait_until(lambda: not processes(self.tmp), 5, "the end of what was killed")
+        wait_until(lambda: not processes(self.tmp), 5, "all processes to exit")
         return output
 
-    def test_a_test_that_passes_leaves_nothing(self):
-        self.run_to_end('t.ok(c:propose("kv", "set", { key = "a", value = 1 }))', 0)
+    def test_passing_test_removes_its_files(self):
+        self.run_test('t.ok(c:propose("kv", "set", { key = "a", value = 1 }))', 0)
         self.assertEqual(os.listdir(self.tmp), [])
 
-    def test_a_test_that_fails_names_what_it_leaves_and_shows_the_nodes_logs(self):
-        output = self.run_to_end('t.eq(c:leader():term(), "soon")', 1)
+    def test_failing_test_keeps_its_files_and_prints_logs(self):
+        output = self.run_test('t.eq(c:leader():term(), "soon")', 1)
         named = re.search(r"left for looking at: (\S+)", output)
         self.assertIsNotNone(named, output)
         self.assertEqual(os.listdir(self.tmp), [os.path.basename(named.group(1))])
         self.assertTrue(os.path.exists(os.path.join(named.group(1), "n1", "identity")))
         self.assertIn('msg="this node leads"', output)
 
-    def test_a_node_that_dies_by_itself_fails_the_test_whatever_it_is_doing(self):
-        up = os.path.join(self.folder, "up")
+    def test_unexpected_node_crash_fails_the_test(self):
+        up = os.path.join(self.directory, "up")
         process = self.start(f'c:trace("{up}") c:run_until(function() return false end, 20000)')
         wait_until(lambda: os.path.exists(up), 20, "a leader")
-        there = processes(self.tmp)
-        nodes = [pid for pid in there if parent(pid) in there and not is_heir(pid)]
+        pids = processes(self.tmp)
+        nodes = [pid for pid in pids if parent(pid) in pids and not is_memory_holder(pid)]
         self.assertEqual(len(nodes), 3)
         os.kill(nodes[0], signal.SIGKILL)
         output, _ = process.communicate(timeout=15)
         self.assertEqual(process.returncode, 1, output)
         self.assertIn("nobody had asked for that", output)
-        wait_until(lambda: not processes(self.tmp), 5, "the end of what was killed")
+        wait_until(lambda: not processes(self.tmp), 5, "all processes to exit")
 
-    def test_patience_multiplies_what_a_test_waits(self):
-        output = self.run_to_end("c:run_until(function() return false end, 150)", 1, "--patience", "3")
+    def test_timeout_scale_multiplies_timeouts(self):
+        output = self.run_test("c:run_until(function() return false end, 150)", 1, "--patience", "3")
         self.assertIn("not within 450 ms", output)
         self.assertRegex(output, "run it again: .* --real --patience 3\n")
 
-    def test_the_control_socket_is_for_its_user_alone(self):
+    def test_control_socket_is_private(self):
         process = self.start("c:run_for(20000)")
         try:
             def socket():
@@ -118,19 +118,19 @@ class Runs(unittest.TestCase):
         finally:
             process.kill()
             process.communicate()
-        wait_until(lambda: processes(self.tmp) == [], 5, "no process is left")
+        wait_until(lambda: processes(self.tmp) == [], 5, "all processes to exit")
 
     def test_no_process_outlives_a_runner_that_is_killed(self):
         process = self.start("c:run_for(20000)")
         wait_until(lambda: len(processes(self.tmp)) >= 6, 20, "three guardians and their nodes")
         process.kill()
         process.communicate()
-        wait_until(lambda: processes(self.tmp) == [], 5, "no process is left")
+        wait_until(lambda: processes(self.tmp) == [], 5, "all processes to exit")
 
 
 FAILING = HEAD + """
 t.it("a test", function(mode)
-  local c <close> = t.cluster {{ n = 3, mode = mode, scripts = {{ "{folder}/script.lua" }} }}
+  local c <close> = t.cluster {{ n = 3, mode = mode, scripts = {{ "{directory}/script.lua" }} }}
   c:http_server("http://example.com/", {{}})
   c:start()
   c:run_until(function() return #c:http_requests() == 1 end, 5000, "a request")
@@ -147,12 +147,12 @@ mk.while_leader("w", function() mk.http.post("http://example.com/hook", {}) end)
 
 
 class Failures(unittest.TestCase):
-    def test_what_a_script_did_is_shown_and_not_how_it_was_replicated(self):
-        with tempfile.TemporaryDirectory() as folder:
-            for name, text in ("test.lua", FAILING.format(folder=folder)), ("script.lua", SCRIPT):
-                with open(os.path.join(folder, name), "w") as f:
+    def test_failure_output_shows_script_events_without_replication(self):
+        with tempfile.TemporaryDirectory() as directory:
+            for name, text in ("test.lua", FAILING.format(directory=directory)), ("script.lua", SCRIPT):
+                with open(os.path.join(directory, name), "w") as f:
                     f.write(text)
-            done = subprocess.run([BINARY, "test", os.path.join(folder, "test.lua")], stdout=subprocess.PIPE,
+            done = subprocess.run([BINARY, "test", os.path.join(directory, "test.lua")], stdout=subprocess.PIPE,
                                   stderr=subprocess.STDOUT, text=True, env=environment(), timeout=60)
         self.assertEqual(done.returncode, 1, done.stdout)
         for words in "leads in term 1", "script: info  I saw it", "script: http POST http://example.com/hook", "crash":

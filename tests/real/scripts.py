@@ -1,9 +1,7 @@
 #!/usr/bin/env python3
-"""A script that spins delays no heartbeat, causes no election, is killed, and stops no other hook.
+"""Checks that a runaway script is killed without delaying heartbeats or starving other hooks.
 
-On all three nodes, the leader's included, a hook does the worst that a script can do, again and again,
-while the followers measure how long they are without a word from their leader.
-"""
+A hook spins repeatedly on all three nodes while the followers measure heartbeat gaps."""
 import datetime
 import os
 import sys
@@ -18,11 +16,11 @@ from msgpack_rpc import Client  # noqa: E402
 
 HEARTBEAT_MS = 50
 SPIN_SECONDS = 2
-# Nobody stands for election because the machine is busy: what is late is seen in the silence of the leader.
+# Long timeouts avoid spurious elections. Delays still show up as heartbeat gaps.
 TIMES = f"heartbeat_ms = {HEARTBEAT_MS}, election_ms = {{ 1000, 1500 }},"
 
-# The spinning hook is called first; its neighbour and the timer are of the same application, the
-# other application is not. A tripped hook would be spared after ten failures: this one is put anew.
+# The spinning hook runs first and shares its application with the neighbor hook and the timer. It
+# is registered again each time, because ten failures would disable it.
 SCRIPT = """
 local mk = require "moonkeeper"
 local function spin()
@@ -35,7 +33,7 @@ mk.timer.every(150, function()
   mk.on("test.spin", spin, { name = "spinner", priority = 1 })
   mk.emit("test.spin")
 end)
-mk.on("test.spin", function() end, { name = "neighbour" })
+mk.on("test.spin", function() end, { name = "neighbor" })
 """
 BYSTANDER = """
 local mk = require "moonkeeper"
@@ -43,8 +41,8 @@ mk.timer.every(20, function() mk.emit("test.tick") end)
 mk.on("test.tick", function() end, { name = "bystander" })
 """
 
-# One call that no instruction count can interrupt: sorting 1.6 million numbers takes about a second. They
-# are made in portions that stay within the budget; the task is killed when the call returns.
+# An uninterruptible C call: sorting 1.6 million numbers takes about a second. The input is built in
+# steps that stay within the budget, and the task is killed when the call returns.
 LONG_CALL = """
   size = math.min((size or 100000) * 2, 1600000)
   local numbers = {}
@@ -57,19 +55,19 @@ LONG_CALL = """
 """
 
 
-def moment(line):
+def timestamp(line):
     return datetime.datetime.fromisoformat(line["ts"].rstrip("Z"))
 
 
 def long_calls(node):
-    """How long the calls took that ended with the death of their task, in seconds."""
-    began, took = None, []
+    """Returns the durations, in seconds, of the calls after which the task was killed."""
+    start_time, took = None, []
     for line in node_log.lines(node):
         if line.get("msg") == "a long call":
-            began = moment(line)
-        elif line.get("msg") == "script error" and began:
-            took.append((moment(line) - began).total_seconds())
-            began = None
+            start_time = timestamp(line)
+        elif line.get("msg") == "script error" and start_time:
+            took.append((timestamp(line) - start_time).total_seconds())
+            start_time = None
     return took
 
 
@@ -82,21 +80,21 @@ class Spinning(unittest.TestCase):
             client.close()
 
     def spin(self, body, killed=True):
-        """The longest silence is held to its bound. A machine that is busy otherwise delays anybody: so a cluster without
-        scripts runs beside it and shows how much, and the best of three runs counts: a script that delays heartbeats
-        does so in each."""
+        """Checks the longest heartbeat gap against a control cluster without scripts, which
+        measures the delay caused by host load. One of three attempts must pass; a real defect
+        would fail all of them."""
         for attempt in range(3):
             with Cluster(BINARY, extra=TIMES) as control:
                 control.wait_leader()
                 longest = self.spin_once(body, killed)
-                unavoidable = max(self.silences(control))
-            if longest <= 2 * max(HEARTBEAT_MS, unavoidable):
+                baseline = max(self.heartbeat_gaps(control))
+            if longest <= 2 * max(HEARTBEAT_MS, baseline):
                 return
-        self.fail(f"the leader was silent for {longest} ms, without scripts for {unavoidable} ms; "
+        self.fail(f"the leader was silent for {longest} ms, without scripts for {baseline} ms; "
                   f"its interval is {HEARTBEAT_MS} ms")
 
-    def silences(self, cluster):
-        """The longest that the followers were without a word from the leader, in ms."""
+    def heartbeat_gaps(self, cluster):
+        """Returns each follower's longest heartbeat gap in milliseconds."""
         seen = [node.status(5) for node in cluster.nodes]
         return [status["leader_silence_max_us"] / 1000 for status in seen if status["role"] != "leader"]
 
@@ -104,7 +102,7 @@ class Spinning(unittest.TestCase):
         cluster = Cluster(BINARY, extra=TIMES)
         apps = []
         for name, text in (("hostile", SCRIPT % body), ("bystander", BYSTANDER)):
-            path = os.path.join(cluster.folder, name + ".lua")
+            path = os.path.join(cluster.directory, name + ".lua")
             with open(path, "w") as f:
                 f.write(text)
             apps.append(f'{{ name = "{name}", script = "{path}" }}')
@@ -119,26 +117,27 @@ class Spinning(unittest.TestCase):
             if not killed:
                 for node in cluster.nodes:
                     wait_until(lambda: max(long_calls(node), default=0) > 0.5, 30, "a long call")
-            silences = self.silences(cluster)
+            heartbeat_gaps = self.heartbeat_gaps(cluster)
             for node, calls in zip(cluster.nodes, before):
                 status = node.status(5)
                 self.assertEqual((status["leader"], status["term"]), (leader.name, term))
                 wait_until(lambda: self.hook(node, "bystander")["calls"] > calls, 30, f"{node.name}: the bystander")
-                wait_until(lambda: self.hook(node, "neighbour")["calls"] > 0, 30, f"{node.name}: the neighbour")
+                wait_until(lambda: self.hook(node, "neighbor")["calls"] > 0, 30, f"{node.name}: the neighbor")
                 if killed:
-                    # The budget is of processor time: a busy machine takes a while to use it up.
+                    # The budget counts CPU time, which accrues slowly on a loaded host.
                     wait_until(lambda: self.kills(node), 30, f"{node.name} to kill the task")
                     self.assertFalse(node_log.lines(node, "spin returned"))
-            print(f"  longest silence of the leader {max(silences):.1f} ms, slowest write "
+            print(f"  longest heartbeat gap {max(heartbeat_gaps):.1f} ms, slowest write "
                   f"{self.slowest:.1f} ms", file=sys.stderr)
-            self.assertGreater(min(silences), HEARTBEAT_MS / 2)  # it was measured
-            return max(silences)
+            self.assertGreater(min(heartbeat_gaps), HEARTBEAT_MS / 2)  # Verifies that gaps are measured.
+            return max(heartbeat_gaps)
 
     def kills(self, node):
         return [x for x in node_log.lines(node, "script error") if "over its budget" in x["err"]]
 
     def slowest_write(self, leader, seconds):
-        """A few writes, seldom: appends that carry entries would hide late heartbeats."""
+        """Measures write latency. Writes are infrequent because appends would mask late
+        heartbeats."""
         client = Client(f"127.0.0.1:{leader.client}", 5)
         self.slowest, end = 0.0, time.monotonic() + seconds
         while time.monotonic() < end:

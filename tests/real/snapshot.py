@@ -1,13 +1,12 @@
 #!/usr/bin/env python3
-"""Snapshots on real processes: a follower that was away for long is sent the state, and the log stays small.
+"""Tests snapshot transfer, log compaction and restart from a snapshot.
 
-A three-node cluster takes a snapshot every few hundred entries, while clients write. A follower is killed
-with SIGKILL and stays away until all that it lacks is compacted; it must come back by snapshot and hold the
-same state. Again, with kills in the middle of the way. Then all nodes restart from their snapshots. The log
-on the disk must stay within a bound throughout.
+A three-node cluster takes a snapshot every 500 entries under write load. A follower is killed
+and restarted after its missing entries are compacted, so it must install a snapshot. It is
+then killed repeatedly, and finally all nodes restart. The states must match and the log size
+must stay bounded.
 
-    tests/real/snapshot.py build/moonkeeper [--writes 6000]
-"""
+    tests/real/snapshot.py build/moonkeeper [--writes 6000]"""
 import argparse
 import os
 import signal
@@ -17,7 +16,7 @@ import threading
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
 from cluster import Cluster, wait_until  # noqa: E402
 from msgpack_rpc import Client, RpcError  # noqa: E402
-from persistent import Persistent  # noqa: E402
+from retrying_client import RetryingClient  # noqa: E402
 
 SEGMENT_BYTES = 256 << 10
 POLICY = ("snapshot = { entries = 500, bytes = 0, keep_entries = 20, hold_bytes = 100000 },\n"
@@ -25,7 +24,7 @@ POLICY = ("snapshot = { entries = 500, bytes = 0, keep_entries = 20, hold_bytes 
 
 
 class Writer(threading.Thread):
-    """Sets keys until it is told to stop; remembers what was acknowledged."""
+    """Writes keys until stopped and records the acknowledged values."""
 
     def __init__(self, nodes, name):
         super().__init__(daemon=True)
@@ -36,7 +35,7 @@ class Writer(threading.Thread):
         self.failure = None
 
     def run(self):
-        client = Persistent(self.nodes, 0)
+        client = RetryingClient(self.nodes, 0)
         try:
             while not self.stopping.is_set():
                 key = f"{self.client_name}/{self.count % 500}"
@@ -61,8 +60,8 @@ def state(node):
     return status and (status["last_applied"], status["state"]["hash"])
 
 
-def agree(nodes):
-    """All have applied the same, and their states have the same hash."""
+def wait_for_equal_states(nodes):
+    """Waits until all nodes have the same applied index and state hash."""
     def same():
         states = [state(n) for n in nodes]
         return None not in states and len(set(states)) == 1
@@ -70,11 +69,11 @@ def agree(nodes):
 
 
 def log_bytes(node):
-    """What the log takes on the disk, spare segments included."""
+    """Returns the disk usage of the log, including spare segments."""
     total = 0
-    for folder, _, files in os.walk(node.data):
-        if os.path.basename(folder) != "snapshot":
-            total += sum(os.path.getsize(os.path.join(folder, f)) for f in files)
+    for directory, _, files in os.walk(node.data):
+        if os.path.basename(directory) != "snapshot":
+            total += sum(os.path.getsize(os.path.join(directory, f)) for f in files)
     return total
 
 
@@ -92,8 +91,8 @@ def write_more(writers, count):
 EMPTY_LOOP = 'return { name = "slow", version = 1, init = function() end, apply = { go = function() while true do end end } }'
 
 
-def restarts_stay_short(binary):
-    """A few commands may take long to apply: a snapshot saves a restart from that, however short the log is."""
+def check_apply_time_triggers_snapshot(binary):
+    """Slow commands must trigger a snapshot even if the log is short, to bound the replay time."""
     with Cluster(binary, n=1, extra="snapshot = { apply_ms = 100 },") as c:
         node = c.wait_leader()
         client = Client(f"127.0.0.1:{node.client}", 5.0)
@@ -101,8 +100,8 @@ def restarts_stay_short(binary):
         for _ in range(1000):
             try:
                 client.call("propose", "slow", "go")
-            except RpcError as refusal:
-                assert "instruction limit" in str(refusal), refusal
+            except RpcError as rejection:
+                assert "instruction limit" in str(rejection), rejection
             if node.status()["snapshot"]["index"] > 0:
                 break
         else:
@@ -115,7 +114,7 @@ def main():
     p.add_argument("binary")
     p.add_argument("--writes", type=int, default=6000)
     args = p.parse_args()
-    restarts_stay_short(args.binary)
+    check_apply_time_triggers_snapshot(args.binary)
     with Cluster(args.binary, extra=POLICY) as c:
         leader = c.wait_leader()
         client = Client(f"127.0.0.1:{leader.client}", 5.0)
@@ -125,7 +124,7 @@ def main():
         for w in writers:
             w.start()
 
-        # Away for so long that the log has nothing for it.
+        # Keep a follower down until its missing entries are compacted.
         victim = next(n for n in c.nodes if n is not c.wait_leader())
         write_more(writers, 1000)
         at = victim.status()["last_index"]
@@ -134,11 +133,11 @@ def main():
         write_more(writers, args.writes // 2)
         leader = c.wait_leader(among=[n for n in c.nodes if n is not victim])
         wait_until(lambda: leader.status()["snapshot"]["log_begins"] > at + 1, 30,
-                   "the leader to compact what the victim lacks")
+                   "the leader to compact its log")
         victim.start()
         wait_until(lambda: installs(victim) > 0, 60, "the victim to install a snapshot")
 
-        # Killed again and again on the way.
+        # Kill the follower repeatedly while it catches up.
         for _ in range(8):
             victim.kill()
             write_more(writers, 300)
@@ -149,18 +148,18 @@ def main():
         for w in writers:
             w.join(30)
         check(writers)
-        agree(c.nodes)
+        wait_for_equal_states(c.nodes)
         largest = max(log_bytes(n) for n in c.nodes)
 
-        # All start from what they have saved.
+        # Restart all nodes from their snapshots.
         before = state(c.nodes[0])
         for n in c.nodes:
-            assert n.stop() == 0, f"{n.name} did not stop well"
+            assert n.stop() == 0, f"{n.name} did not exit cleanly"
         for n in c.nodes:
             n.start()
         c.wait_leader()
         wait_until(lambda: all(n.status() for n in c.nodes), 30, "all nodes")
-        agree(c.nodes)
+        wait_for_equal_states(c.nodes)
         assert state(c.nodes[0])[0] >= before[0]
         for node in c.nodes:
             reader = Client(f"127.0.0.1:{node.client}", 5.0)
@@ -175,7 +174,7 @@ def main():
         bound = 10 * SEGMENT_BYTES
         assert largest <= bound, f"the log takes {largest} bytes, more than {bound}"
         print(f"snapshot: {total} writes, {installs(victim)} snapshots installed by {victim.name}; at most "
-              f"{largest >> 10} KiB of log on a disk; all nodes hold the same, before and after a restart")
+              f"{largest >> 10} KiB of log per node; states match before and after a restart")
 
 
 if __name__ == "__main__":

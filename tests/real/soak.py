@@ -1,12 +1,14 @@
 #!/usr/bin/env python3
-"""Whatever a cluster accepts, it goes on: ten minutes of everything at once on three real nodes.
+"""Soak test: runs mixed workloads and faults concurrently on three nodes.
 
-Clients write values of all sizes and kinds; machines misbehave; other clients connect, stall or send garbage; whoever
-reads the nodes' logs hangs; nodes are killed, stopped and resumed. At the end all nodes run, have the same state, and
-have lost nothing that was acknowledged; every command was answered in a bounded time.
+Clients write values of all sizes and types, state machine commands exceed their limits, other
+clients stall or send garbage, log readers block, and nodes are killed, restarted and
+suspended. Every request must complete in bounded time. At the end, all nodes must have the
+same state and every acknowledged write.
 
-    tests/real/soak.py build/moonkeeper [--for 600] [--seed 1]        MK_SOAK_SECONDS is the default of --for
-"""
+    tests/real/soak.py build/moonkeeper [--for 600] [--seed 1]
+
+MK_SOAK_SECONDS sets the default for --for."""
 import argparse
 import os
 import random
@@ -22,27 +24,27 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 import journal  # noqa: E402
 from cluster import Cluster, Node, wait_until  # noqa: E402
 from msgpack_rpc import Client, RpcError, pack  # noqa: E402
-from persistent import Persistent  # noqa: E402
+from retrying_client import RetryingClient  # noqa: E402
 
-ANSWER_MAX = 60  # s that a client asks again and again, through elections and pauses, before it counts as a hang
-PAUSE_MAX = 3.0  # s that a node is stopped
-HANG_MAX = 4.0  # s that nobody reads a log
-RUDE_MAX = 150  # connections that are held open
-KEYS = 12  # of each client
+LATENCY_MAX = 60  # seconds per request, including retries
+PAUSE_MAX = 3.0  # seconds that a node is suspended
+HANG_MAX = 4.0  # seconds that a log reader blocks
+STALLED_MAX = 150  # connections that are held open
+KEYS = 12  # per client
 
-# A script that says so much that a log which nobody reads is full at once.
-TALK = """
+# Logs fast enough to fill the pipe whenever its reader blocks.
+NOISY_SCRIPT = """
 local mk = require "moonkeeper"
 mk.while_leader("talk", function(lead)
   while true do
-    mk.log.info("a line that says where I am", { valid_for = lead:remaining_ms(), padding = ("x"):rep(200) })
+    mk.log.info("progress", { valid_for = lead:remaining_ms(), padding = ("x"):rep(200) })
     mk.task.sleep(2)
   end
 end)
 """
 
-# Each command costs more than a command may, or fails in its own way. None is the node's end.
-ODD = """
+# Commands that exceed a limit or fail in some other way. None may crash the node.
+FAULTY = """
 local LONG = 4000000
 return {
   name = "odd", version = 1,
@@ -62,11 +64,11 @@ return {
   query = { spin = function() while true do end end, n = function(st) return st.n or 0 end },
 }
 """
-ODD_COMMANDS = ["spin", "caught", "deep", "hoard", "double", "compare", "fill", "raise", "strange", "find"]
+FAULTY_COMMANDS = ["spin", "caught", "deep", "hoard", "double", "compare", "fill", "raise", "strange", "find"]
 
 
 def sorted_pack(value):
-    """Equal for equal values: a map has no order of its own, and to Lua text is bytes."""
+    """Returns a canonical encoding that ignores map order and treats strings as bytes."""
     if isinstance(value, dict):
         return b"{" + b"".join(sorted(sorted_pack(k) + sorted_pack(v) for k, v in value.items())) + b"}"
     if isinstance(value, list):
@@ -74,15 +76,15 @@ def sorted_pack(value):
     return pack(value.encode() if isinstance(value, str) else value)
 
 
-class HeardNode(Node):
-    """A node whose log goes through a pipe to somebody who hangs now and then."""
+class PipedLogNode(Node):
+    """A node whose log reader blocks at random."""
 
     def start(self):
         self.process = subprocess.Popen([self.cluster.binary, "start", "-c", self.config, *self.cluster.flags],
                                         stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
-        threading.Thread(target=self.listen, args=(self.process.stdout,), daemon=True).start()
+        threading.Thread(target=self.copy_log, args=(self.process.stdout,), daemon=True).start()
 
-    def listen(self, pipe):
+    def copy_log(self, pipe):
         with open(self.log, "ab") as log:
             while data := os.read(pipe.fileno(), 65536):
                 log.write(data)
@@ -94,13 +96,13 @@ class HeardNode(Node):
 
 
 class Actor(threading.Thread):
-    """Does something again and again until it is told to stop; what it raises fails the test."""
+    """Calls act() repeatedly until stopped. An exception fails the test."""
 
     def __init__(self, cluster, seed):
         super().__init__(daemon=True)
         self.cluster, self.rng = cluster, random.Random(seed)
-        self.failure, self.done, self.asking = None, 0, None
-        self.slowest = (0, "")  # seconds until an answer, and to what
+        self.failure, self.done, self.connection = None, 0, None
+        self.slowest = (0, "")  # (latency in seconds, request)
 
     def run(self):
         try:
@@ -110,31 +112,31 @@ class Actor(threading.Thread):
         except Exception as e:  # reported by the main thread
             self.failure = e
 
-    def ask(self, method, *params):
-        """The answer, or the RpcError that says no. Asked until there is one."""
-        client = self.asking = Persistent(self.cluster.nodes, self.rng.randrange(3))
-        began = time.monotonic()
+    def request(self, method, *params):
+        """Retries a call until it completes. Returns the result or the permanent RpcError."""
+        client = self.connection = RetryingClient(self.cluster.nodes, self.rng.randrange(3))
+        start_time = time.monotonic()
         try:
             return client.call(method, *params, timeout=15.0)
         except RpcError as e:
             return e
         finally:
             client.close()
-            took = time.monotonic() - began
+            took = time.monotonic() - start_time
             self.slowest = max(self.slowest, (took, f"{method} {str(params)[:60]}"))
-            if took > ANSWER_MAX:
-                raise AssertionError(f"{method} {str(params)[:80]} was answered after {took:.0f} s")
+            if took > LATENCY_MAX:
+                raise AssertionError(f"{method} {str(params)[:80]} took {took:.0f} s")
 
 
 class KvClient(Actor):
-    """Has keys of its own, and knows what is in them: each write has an id and is sent until it is answered."""
+    """Writes private keys with idempotent retries and checks reads against a local model."""
 
     def __init__(self, cluster, seed, name):
         super().__init__(cluster, seed)
-        self.name, self.kept, self.refused = name, {}, 0
+        self.name, self.model, self.rejected = name, {}, 0
 
     def value(self):
-        """Of any size and kind."""
+        """Returns a value of random size and type."""
         rng = self.rng
         kind = rng.randrange(9)
         if kind == 0:
@@ -145,7 +147,7 @@ class KvClient(Actor):
             return os.urandom(int(10 ** (rng.random() * 5)))
         if kind == 3:
             return [rng.randrange(200)] * rng.randrange(1, 100000)
-        if kind == 4:  # lists of lists, each time of another length
+        if kind == 4:  # nested lists of random length
             size = rng.randrange(1, 40)
             return [[1] * size] * rng.randrange(1, 400000 // (size + 3))
         if kind == 5:
@@ -161,49 +163,49 @@ class KvClient(Actor):
         key = f"{self.name}/{self.rng.randrange(KEYS)}"
         once = {"id": f"{self.name} {self.done}", "timeout_ms": 3000}
         if self.rng.random() < 0.15:
-            answer = self.ask("propose", "kv", "delete", {"key": key}, once)
+            reply = self.request("propose", "kv", "delete", {"key": key}, once)
             value = None
         else:
             value = self.value()
-            answer = self.ask("propose", "kv", "set", {"key": key, "value": value}, once)
-        if isinstance(answer, RpcError):
-            if answer.code not in ("too_large", "rejected", "invalid"):
-                raise answer
-            self.refused += 1
+            reply = self.request("propose", "kv", "set", {"key": key, "value": value}, once)
+        if isinstance(reply, RpcError):
+            if reply.code not in ("too_large", "rejected", "invalid"):
+                raise reply
+            self.rejected += 1
         else:
-            self.kept[key] = value
+            self.model[key] = value
         if self.rng.random() < 0.3:
             self.compare(self.rng.randrange(KEYS))
 
     def compare(self, number):
         key = f"{self.name}/{number}"
-        answer = self.ask("query", "kv", "get", {"key": key}, {"timeout_ms": 3000})
-        if isinstance(answer, RpcError):
-            raise answer
-        got, want = sorted_pack(answer.get("value")), sorted_pack(self.kept.get(key))
+        reply = self.request("query", "kv", "get", {"key": key}, {"timeout_ms": 3000})
+        if isinstance(reply, RpcError):
+            raise reply
+        got, want = sorted_pack(reply.get("value")), sorted_pack(self.model.get(key))
         if got != want:
-            raise AssertionError(f"{key} was {want[:60]!r}, and is {got[:60]!r}")
+            raise AssertionError(f"{key}: expected {want[:60]!r}, got {got[:60]!r}")
 
 
-class OddCaller(Actor):
-    """Everything that is too much is refused, and counting goes on."""
+class FaultyCaller(Actor):
+    """Checks that faulty commands are rejected and do not affect a counter."""
     counted = 0
 
     def act(self):
-        command = self.rng.choice(ODD_COMMANDS)
-        answer = self.ask("propose", "odd", command, {}, {"timeout_ms": 10000})
-        if not isinstance(answer, RpcError) and command != "find":
-            raise AssertionError(f"odd.{command} was accepted: {str(answer)[:100]}")
-        answer = self.ask("propose", "odd", "count", {}, {"id": f"count {self.done}", "timeout_ms": 10000})
+        command = self.rng.choice(FAULTY_COMMANDS)
+        reply = self.request("propose", "odd", command, {}, {"timeout_ms": 10000})
+        if not isinstance(reply, RpcError) and command != "find":
+            raise AssertionError(f"odd.{command} was accepted: {str(reply)[:100]}")
+        reply = self.request("propose", "odd", "count", {}, {"id": f"count {self.done}", "timeout_ms": 10000})
         self.counted += 1
-        if answer != self.counted:
-            raise AssertionError(f"odd.count is {answer}, not {self.counted}")
+        if reply != self.counted:
+            raise AssertionError(f"odd.count is {reply}, not {self.counted}")
         if self.rng.random() < 0.2:
-            self.ask("query", "odd", "spin", {}, {"read": "local", "timeout_ms": 10000})
+            self.request("query", "odd", "spin", {}, {"read": "local", "timeout_ms": 10000})
 
 
-class RudeClient(Actor):
-    """Connects to any port, and stalls in the middle of something, or sends what nobody understands."""
+class StallingClient(Actor):
+    """Connects to a random port and sends an incomplete request or garbage."""
     held = ()
 
     def act(self):
@@ -217,15 +219,15 @@ class RudeClient(Actor):
         try:
             s = socket.create_connection(("127.0.0.1", port), 1)
             s.settimeout(0.2)
-            self.held = [*self.held[-RUDE_MAX:], s]
+            self.held = [*self.held[-STALLED_MAX:], s]
             s.sendall(data)
         except OSError:
-            pass  # refused, or closed meanwhile: its good right
+            pass  # The node may refuse or close the connection.
         time.sleep(0.02)
 
 
-def disturb(cluster, rng):
-    """One fault: it is over when this returns, but for what the cluster still has to do about it."""
+def inject_fault(cluster, rng):
+    """Injects and ends one random fault, without waiting for recovery. Returns its description."""
     node = rng.choice(cluster.nodes)
     kind = rng.choice(["kill", "kill", "kill both", "stop", "pause", "pause guardian"])
     if kind == "kill":
@@ -236,7 +238,7 @@ def disturb(cluster, rng):
     elif kind == "stop":
         code = node.stop(30)
         if code != 0:
-            raise AssertionError(f"{node.name} ended with {code} when it was asked to stop")
+            raise AssertionError(f"{node.name} exited with {code} on SIGTERM")
         node.start()
     else:
         pid = node.node_pid() if kind == "pause" else node.guardian_pid()
@@ -248,7 +250,7 @@ def disturb(cluster, rng):
 
 
 def same_state(cluster):
-    """The hash that all nodes have at one index; None while they are not at one."""
+    """Checks and returns the common state hash, or None while the applied indexes differ."""
     seen = [x.status() for x in cluster.nodes]
     if not all(seen) or len({s["last_applied"] for s in seen}) > 1:
         return None
@@ -266,29 +268,29 @@ def main():
     rng = random.Random(args.seed)
     print(f"soak: {args.seconds:.0f} s, seed {args.seed}", flush=True)
 
-    cluster = Cluster(args.binary, node_type=HeardNode)
+    cluster = Cluster(args.binary, node_type=PipedLogNode)
     cluster.stopping = threading.Event()
-    talk = os.path.join(cluster.folder, "talk.lua")
+    talk = os.path.join(cluster.directory, "talk.lua")
     with open(talk, "w") as f:
-        f.write(TALK)
+        f.write(NOISY_SCRIPT)
     cluster.set_apps(f'{{ script = "{talk}" }}')
     with cluster as c:
         journal.load(c.wait_leader())
         client = Client(f"127.0.0.1:{c.wait_leader().client}", 10.0)
-        client.call("load", ODD, timeout=10.0)
+        client.call("load", FAULTY, timeout=10.0)
         client.close()
         writers = [journal.Writer(c, f"c{i}", c.stopping) for i in range(2)]
-        keepers = [KvClient(c, rng.random(), f"k{i}") for i in range(3)]
-        odd = OddCaller(c, rng.random())
-        actors = [*writers, *keepers, odd, RudeClient(c, rng.random())]
+        kv_clients = [KvClient(c, rng.random(), f"k{i}") for i in range(3)]
+        odd = FaultyCaller(c, rng.random())
+        actors = [*writers, *kv_clients, odd, StallingClient(c, rng.random())]
         for actor in actors:
             actor.start()
 
         faults = []
         end = time.monotonic() + args.seconds
         while time.monotonic() < end:
-            faults.append(disturb(c, rng))
-            wait_until(lambda: all(x.status() for x in c.nodes), 60, f"all nodes to answer after \"{faults[-1]}\"")
+            faults.append(inject_fault(c, rng))
+            wait_until(lambda: all(x.status() for x in c.nodes), 60, f"all nodes to respond after \"{faults[-1]}\"")
             failed = [a.failure for a in actors if a.failure]
             if failed:
                 raise failed[0]
@@ -296,20 +298,20 @@ def main():
 
         c.stopping.set()
         for actor in actors:
-            actor.join(ANSWER_MAX + 30)
+            actor.join(LATENCY_MAX + 30)
             if actor.failure or actor.is_alive():
                 raise actor.failure or AssertionError(
-                    f"{actor.name} still waits for an answer, after {actor.asking.retries} attempts: {actor.asking.vain!r}")
-        c.stopping.clear()  # for the comparing calls; nobody hangs or writes any more
+                    f"{actor.name} has no reply after {actor.connection.retries} attempts: {actor.connection.last_error!r}")
+        c.stopping.clear()  # All actors have stopped; only the final checks remain.
         total = journal.check(c, writers, 60)
-        for keeper in keepers:
+        for kv_client in kv_clients:
             for number in range(KEYS):
-                keeper.compare(number)
-        state = wait_until(lambda: same_state(c), 60, "all nodes to have applied the same")
+                kv_client.compare(number)
+        state = wait_until(lambda: same_state(c), 60, "equal applied indexes")
         slowest = max(a.slowest for a in actors if isinstance(a, Actor))
-        print(f"soak: the slowest answer took {slowest[0]:.1f} s: {slowest[1]}")
-        print(f"soak: {len(faults)} faults, {total} items in order, {sum(k.done for k in keepers)} writes of all kinds "
-              f"({sum(k.refused for k in keepers)} refused), {odd.counted} odd commands: nothing lost, one state {state}")
+        print(f"soak: the slowest request took {slowest[0]:.1f} s: {slowest[1]}")
+        print(f"soak: {len(faults)} faults, {total} items in order, {sum(k.done for k in kv_clients)} writes of all kinds "
+              f"({sum(k.rejected for k in kv_clients)} rejected), {odd.counted} faulty commands: nothing lost, state hash {state}")
 
 
 if __name__ == "__main__":

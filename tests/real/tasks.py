@@ -1,6 +1,5 @@
 #!/usr/bin/env python3
-"""The verbs of `moonkeeper tasks` on real processes: what is submitted is checked against what the nodes offer, lists
-are complete, and a task is cancelled also while it changes."""
+"""Tests the `moonkeeper tasks` subcommands: validation, listing, retry and cancellation."""
 import json
 import os
 import sys
@@ -10,10 +9,10 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 
-FIRST, LISTED = 0xf0000000, 700  # more than a page, of ids that no task of the test has
+FIRST, LISTED = 0xf0000000, 700  # more than one page of unused IDs
 
-# Writes to every task that is not over, again and again.
-RESTLESS = """
+# Keeps modifying every running task to provoke version conflicts.
+UPDATER = """
 local mk = require "moonkeeper"
 mk.task.spawn(function()
   while true do
@@ -33,21 +32,21 @@ class Tasks(unittest.TestCase):
     def start(self, more=""):
         self.cluster = Cluster(BINARY, n=1)
         self.addCleanup(lambda: self.cluster.__exit__(*failure(self)))
-        script = os.path.join(self.cluster.folder, "restless.lua")
+        script = os.path.join(self.cluster.directory, "updater.lua")
         with open(script, "w") as f:
-            f.write(RESTLESS)
+            f.write(UPDATER)
         self.cluster.set_apps("{ script = 'bundled:tasks', config = { nodes = { n1 = { labels = { 'gpu' } } }, "
                               "slots = 20, stop_ms = 100, kinds = { nap = { argv = { 'sleep', '600' } } } } }, "
                               + more.format(script=script))
         self.cluster.__enter__()
         self.node = self.cluster.wait_leader()
-        wait_until(lambda: json.loads(self.kv("list", "tasks/node/", "-o", "json").stdout)["items"], 10, "its offer")
+        wait_until(lambda: json.loads(self.kv("list", "tasks/node/", "-o", "json").stdout)["items"], 10, "the node to register")
 
-    def kv(self, verb, *args):
-        return moonkeeper("kv", verb, "-e", f"127.0.0.1:{self.node.client}", *args)
+    def kv(self, subcommand, *args):
+        return moonkeeper("kv", subcommand, "-e", f"127.0.0.1:{self.node.client}", *args)
 
-    def tasks(self, verb, *args):
-        return moonkeeper("tasks", verb, "-e", f"127.0.0.1:{self.node.client}", *args)
+    def tasks(self, subcommand, *args):
+        return moonkeeper("tasks", subcommand, "-e", f"127.0.0.1:{self.node.client}", *args)
 
     def submit(self, *args):
         done = self.tasks("submit", *args)
@@ -57,24 +56,24 @@ class Tasks(unittest.TestCase):
     def state(self, task):
         return json.loads(self.tasks("show", task, "-o", "json").stdout)["state"]
 
-    def test_what_no_node_can_run_is_refused(self):
+    def test_unknown_kind_or_label_is_rejected(self):
         self.start()
-        for args, told in ((("nop",), 'there is no kind "nop"; did you mean "nap"?'),
+        for args, message in ((("nop",), 'there is no kind "nop"; did you mean "nap"?'),
                            (("--label", "disk", "nap"), 'no node has the label "disk"; there are gpu')):
             done = self.tasks("submit", *args)
             self.assertEqual(done.returncode, 1)
-            self.assertIn(told, done.stderr)
+            self.assertIn(message, done.stderr)
 
-    def test_a_list_says_how_a_program_has_failed(self):
+    def test_list_shows_the_failure_reason(self):
         self.start()
-        for command, told in (("exit 3", "exit code 3"), ("kill -9 $$", "ended by signal KILL")):
+        for command, message in (("exit 3", "exit code 3"), ("kill -9 $$", "ended by signal KILL")):
             task = self.submit("--", "sh", "-c", command)
-            wait_until(lambda: self.state(task) == "failed", 10, "its end")
-            self.assertRegex(self.tasks("list").stdout, f"{task} +failed +n1 +1 .* {told}\n")
+            wait_until(lambda: self.state(task) == "failed", 10, "the task to finish")
+            self.assertRegex(self.tasks("list").stdout, f"{task} +failed +n1 +1 .* {message}\n")
 
-    def test_one_that_kills_its_node_is_tried_once_and_again_when_somebody_wishes(self):
+    def test_task_that_kills_its_node_is_retried_only_manually(self):
         self.start()
-        pid = os.path.join(self.cluster.folder, "node.pid")
+        pid = os.path.join(self.cluster.directory, "node.pid")
 
         def write_pid():
             with open(pid + "~", "w") as f:
@@ -83,8 +82,8 @@ class Tasks(unittest.TestCase):
         write_pid()
         task = self.submit("--", "sh", "-c", f"kill -9 $(cat {pid}); sleep 600")
         for attempt in (1, 2):
-            wait_until(lambda: self.shown(task).get("state") == "failed", 20, "its failure")
-            self.assertEqual(self.shown(task)["attempt"], attempt)
+            wait_until(lambda: self.show(task).get("state") == "failed", 20, "the task to fail")
+            self.assertEqual(self.show(task)["attempt"], attempt)
             self.assertIn("n1 died while it ran", self.tasks("list").stdout)
             write_pid()
             if attempt == 1:
@@ -95,11 +94,11 @@ class Tasks(unittest.TestCase):
         self.assertEqual(done.returncode, 6)
         self.assertRegex(done.stderr, f"the task {nap} is (queued|assigned|running) already")
 
-    def shown(self, task):
+    def show(self, task):
         done = self.tasks("show", task, "-o", "json")
         return json.loads(done.stdout) if done.returncode == 0 else {}
 
-    def test_a_list_is_complete_also_for_machines(self):
+    def test_json_list_includes_all_pages(self):
         self.start()
         record = {"state": "done", "kind": "nap", "attempt": 1}
         ops = [{"op": "set", "key": f"tasks/task/{FIRST + i:016x}", "value": record} for i in range(LISTED)]
@@ -112,14 +111,14 @@ class Tasks(unittest.TestCase):
         self.assertEqual([task["id"] for task in listed], [f"{FIRST + i:x}" for i in range(LISTED)])
         self.assertEqual({task["kind"] for task in listed}, {"nap"})
 
-    def test_a_task_is_cancelled_while_it_changes(self):
-        self.start("{{ name = 'restless', script = '{script}' }}")
+    def test_cancel_despite_concurrent_updates(self):
+        self.start("{{ name = 'updater', script = '{script}' }}")
         for task in [self.submit("--label", "gpu", "nap") for _ in range(10)]:
-            wait_until(lambda: self.state(task) == "running", 10, "its start")
+            wait_until(lambda: self.state(task) == "running", 10, "the task to start")
             done = self.tasks("cancel", task)
             self.assertEqual(done.returncode, 0, done.stderr)
-            wait_until(lambda: self.state(task) == "cancelled", 10, "its end")
-            self.assertEqual(self.tasks("cancel", task).returncode, 0, "it is over, as was asked")
+            wait_until(lambda: self.state(task) == "cancelled", 10, "the task to finish")
+            self.assertEqual(self.tasks("cancel", task).returncode, 0, "cancel must be idempotent")
 
 
 main()

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
-"""TLS on the ports for clients and for HTTP: our tools, curl, certificates that are renewed, and strangers."""
+"""Tests TLS: key pinning, curl compatibility, certificate renewal, bootstrap and handshake
+floods."""
 import http.client
 import os
 import re
@@ -44,42 +45,42 @@ class Tls(unittest.TestCase):
     def tearDown(self):
         self.cluster.__exit__(*failure(self))
 
-    def tool(self, *args, keys=None, expected=0):
+    def cli(self, *args, keys=None, expected=0):
         done = moonkeeper(*args, env={"MOONKEEPER_ENDPOINTS": f"127.0.0.1:{self.node.client}",
                                       "MOONKEEPER_KEYS": keys or self.keys})
         self.assertEqual(done.returncode, expected, done.stderr)
         return done.stdout if expected == 0 else done.stderr
 
-    def test_our_tools_speak_it_to_nodes_whose_keys_they_know(self):
-        self.tool("kv", "put", "a", "1")
-        self.assertEqual(self.tool("kv", "get", "a").strip(), "1")
+    def test_cli_verifies_pinned_keys(self):
+        self.cli("kv", "put", "a", "1")
+        self.assertEqual(self.cli("kv", "get", "a").strip(), "1")
         for x in self.cluster.nodes:
-            self.assertRegex(self.tool("status"), rf"{x.name} +(leader|follower)")
-        self.assertEqual(self.tool("lock", "x", "--", "echo", "held").strip(), "held")
-        rows = self.tool("status", keys=key_of(self.node)).splitlines()  # who names the others
+            self.assertRegex(self.cli("status"), rf"{x.name} +(leader|follower)")
+        self.assertEqual(self.cli("lock", "x", "--", "echo", "held").strip(), "held")
+        rows = self.cli("status", keys=key_of(self.node)).splitlines()  # One node supplies the other keys.
         self.assertEqual(len([row for row in rows if re.search("leader|follower", row)]), 3, rows)
         others = "0" * 64
-        self.assertIn("another key", self.tool("kv", "get", "a", keys=others, expected=UNREACHABLE))
+        self.assertIn("another key", self.cli("kv", "get", "a", keys=others, expected=UNREACHABLE))
 
-    def test_who_speaks_in_plain_is_told_so(self):
+    def test_plaintext_client_gets_a_hint(self):
         done = moonkeeper("status", "-e", f"127.0.0.1:{self.node.client}")
         self.assertEqual(done.returncode, UNREACHABLE)
         self.assertIn("speaks TLS", done.stderr)
         for port in self.node.client, self.node.http:
-            with self.assertRaises(urllib.error.HTTPError) as refusal:
+            with self.assertRaises(urllib.error.HTTPError) as rejection:
                 urllib.request.urlopen(f"http://127.0.0.1:{port}/status", timeout=5)
-            with refusal.exception as answer:
-                self.assertIn("speaks TLS", answer.read().decode())
+            with rejection.exception as response:
+                self.assertIn("speaks TLS", response.read().decode())
 
     def curl(self, *args):
         return subprocess.run(["curl", "-sS", "--max-time", "10", "--noproxy", "*", *args], text=True,
                               stdout=subprocess.PIPE, stderr=subprocess.PIPE)
 
-    def test_curl_trusts_the_certificates_also_when_names_have_changed(self):
+    def test_exported_certificates_stay_valid_after_name_changes(self):
         with tempfile.NamedTemporaryFile("w") as pem:
-            done = moonkeeper("certificates", env={"MOONKEEPER_DATA_DIR": self.node.data})  # on its host
+            done = moonkeeper("certificates", env={"MOONKEEPER_DATA_DIR": self.node.data})  # as the node's owner
             self.assertEqual(done.returncode, 0, done.stderr)
-            self.assertEqual(done.stdout, self.tool("certificates"))
+            self.assertEqual(done.stdout, self.cli("certificates"))
             pem.write(done.stdout)
             pem.flush()
             for round in range(2):
@@ -88,10 +89,10 @@ class Tls(unittest.TestCase):
                     self.assertEqual(done.returncode, 0, done.stderr)
                     self.assertIn('"n1"', done.stdout)
                 strict = ssl.create_default_context(cafile=pem.name)
-                strict.verify_flags |= ssl.VERIFY_X509_STRICT  # as newer versions of Python have it
+                strict.verify_flags |= ssl.VERIFY_X509_STRICT  # the default in newer Python versions
                 with strict.wrap_socket(socket.create_connection(("127.0.0.1", self.node.http)),
-                                        server_hostname="127.0.0.1") as there:
-                    names = {name for _, name in there.getpeercert()["subjectAltName"]}
+                                        server_hostname="127.0.0.1") as session:
+                    names = {name for _, name in session.getpeercert()["subjectAltName"]}
                 self.assertEqual("keeper.example" in names, round == 1)
                 self.node.stop()
                 with open(self.node.config) as f:
@@ -99,11 +100,11 @@ class Tls(unittest.TestCase):
                 with open(self.node.config, "w") as f:
                     f.write(text.replace(TLS, TLS + ' http_names = { "keeper.example" },'))
                 self.node.start()
-                wait_until(self.node.status, 20, "its answer")
+                wait_until(self.node.status, 20, "the node to respond")
         done = self.curl(f"https://127.0.0.1:{self.node.http}/status")
         self.assertIn("certificate", done.stderr)
 
-    def test_its_key_is_for_the_node_alone(self):
+    def test_private_key_is_protected(self):
         path = os.path.join(self.node.data, "key.pem")
         self.assertEqual(os.stat(path).st_mode & 0o777, 0o600)
         self.assertEqual(os.stat(self.node.data).st_mode & 0o777, 0o700)
@@ -111,87 +112,88 @@ class Tls(unittest.TestCase):
             secret = f.read().splitlines()[1]
         self.assertNotIn(secret, log_of(self.node))
 
-    def test_a_member_with_another_key_is_nobody(self):
+    def test_member_with_a_different_key_is_rejected(self):
         self.cluster.wait_settled()
         node = self.node
         node.stop()
         os.remove(os.path.join(node.data, "key.pem"))
         node.start()
         others = self.cluster.nodes[1:]
-        wait_until(lambda: any("does not have the member's key" in log_of(x) for x in others), 20, "the line")
-        self.assertFalse(wait_until(node.status, 20, "its answer")["leader"])
+        wait_until(lambda: any("does not have the member's key" in log_of(x) for x in others), 20, "the log message")
+        self.assertFalse(wait_until(node.status, 20, "the node to respond")["leader"])
 
-    def test_strangers_are_a_burden_to_nobody(self):
+    def test_incomplete_handshakes_do_not_block_clients(self):
         leader = self.cluster.wait_settled()
         before = leader.status()["term"]
-        strangers = []
+        connections = []
         for i in range(1000):
             s = socket.create_connection(("127.0.0.1", leader.client if i % 2 else leader.http))
             s.sendall(b"\x16\x03\x01\x02\x00\x01" + os.urandom(i % 400))
-            strangers.append(s)
+            connections.append(s)
         self.node = leader
-        self.tool("kv", "put", "a", "1")
+        self.cli("kv", "put", "a", "1")
         self.assertEqual(leader.status()["term"], before)
-        for s in strangers:
+        for s in connections:
             s.close()
 
-    def test_a_crowd_of_greetings_does_not_silence_the_leader(self):
-        """Each of them costs it a millisecond or more, and the strangers nothing."""
+    def test_handshake_flood_causes_no_election(self):
+        """Each ClientHello costs the node at least a millisecond and the attacker almost
+        nothing."""
         with open(os.path.join(os.path.dirname(os.path.abspath(__file__)), "../fuzz/corpus/tls/hello"), "rb") as f:
             hello = f.read()
         leader = self.cluster.wait_settled()
         before = leader.status()["term"]
         for port in leader.http, leader.peer:
-            strangers = [socket.create_connection(("127.0.0.1", port)) for _ in range(300)]
-            for s in strangers:
+            connections = [socket.create_connection(("127.0.0.1", port)) for _ in range(300)]
+            for s in connections:
                 s.sendall(hello)
-            for s in strangers:
+            for s in connections:
                 s.settimeout(20)
                 try:
-                    s.recv(1)  # it is greeted in its turn, or has made room for others
+                    s.recv(1)  # The node either replies or evicts the connection.
                 except ConnectionError:
                     pass
                 s.close()
-        self.assertEqual(wait_until(leader.status, 20, "its answer")["term"], before)
+        self.assertEqual(wait_until(leader.status, 20, "the node to respond")["term"], before)
 
-    def test_an_answer_over_https_does_not_wait_for_an_acknowledgement(self):
-        """Its records leave one by one; the kernel would hold back the second for 40 ms."""
-        def took(connection):
-            began = time.monotonic()
+    def test_https_response_is_not_delayed_by_nagle(self):
+        """Nagle's algorithm would delay the second TLS record by 40 ms."""
+        def latency(connection):
+            start_time = time.monotonic()
             connection.request("GET", "/status")
             self.assertEqual(len(connection.getresponse().read()) > 100, True)
-            return time.monotonic() - began
-        anybody = ssl._create_unverified_context()
-        connection = http.client.HTTPSConnection("127.0.0.1", self.node.http, context=anybody, timeout=10)
-        self.assertLess(min(took(connection) for _ in range(20)), 0.03)
+            return time.monotonic() - start_time
+        unverified = ssl._create_unverified_context()
+        connection = http.client.HTTPSConnection("127.0.0.1", self.node.http, context=unverified, timeout=10)
+        self.assertLess(min(latency(connection) for _ in range(20)), 0.03)
 
 
-class OwnerOfAHost(unittest.TestCase):
-    def test_root_speaks_to_all_nodes_without_a_token(self):
+class HostOwner(unittest.TestCase):
+    def test_owner_reaches_all_nodes_without_a_token(self):
         with Cluster(BINARY, extra=TLS + " tokens = true,") as cluster:
             cluster.wait_settled()
-            for verb in ["reload", "--all"], ["hooks"], ["certificates"]:
-                done = moonkeeper(*verb, env={"MOONKEEPER_DATA_DIR": cluster.nodes[0].data})
+            for subcommand in ["reload", "--all"], ["hooks"], ["certificates"]:
+                done = moonkeeper(*subcommand, env={"MOONKEEPER_DATA_DIR": cluster.nodes[0].data})
                 self.assertEqual((done.returncode, done.stderr), (0, ""))
-                for x in cluster.nodes if verb != ["certificates"] else []:
+                for x in cluster.nodes if subcommand != ["certificates"] else []:
                     self.assertRegex(done.stdout, rf"{x.name}\b.* runs? no scripts")
-            with Cluster(BINARY, n=1, extra=TLS) as other:  # its key is no member's
+            with Cluster(BINARY, n=1, extra=TLS) as other:  # a host with a non-member key
                 other.wait_leader()
                 done = moonkeeper("status", "-e", f"127.0.0.1:{cluster.nodes[1].client}", "--keys", key_of(cluster.nodes[1]),
                                   env={"MOONKEEPER_DATA_DIR": other.nodes[0].data})
                 self.assertIn("wants a token", done.stderr)
 
-    def test_a_host_whose_node_was_removed_is_sent_no_more(self):
+    def test_removed_host_loses_its_watches(self):
         with Cluster(BINARY, extra=TLS + " tokens = true,") as cluster:
             first = cluster.wait_settled()
             last = next(x for x in cluster.nodes if x is not first)
-            key, certificate = os.path.join(last.data, "key.pem"), os.path.join(cluster.folder, "last.pem")
+            key, certificate = os.path.join(last.data, "key.pem"), os.path.join(cluster.directory, "last.pem")
             subprocess.run(["openssl", "req", "-x509", "-new", "-key", key, "-subj", "/CN=last", "-out", certificate], check=True)
             owner, root = Client(first.address()), Client(f"127.0.0.1:{first.client}", tls=(certificate, key))
             index = owner.call("propose", "kv", "set", {"key": "a", "value": "before"})["index"]
             self.assertEqual(root.call("changes", "a", index)["changes"][0]["after"]["value"], "before")
             waiting = root.send("changes", "a", index + 1, 20000)
-            root.call("members")  # asked after it
+            root.call("members")  # Ensures that the previous request is pending.
             owner.call("members_remove", last.name)
             owner.call("propose", "kv", "set", {"key": "a", "value": "after"})
             with self.assertRaisesRegex(RpcError, "denied"):
@@ -201,14 +203,14 @@ class OwnerOfAHost(unittest.TestCase):
 
 
 class Tokens(unittest.TestCase):
-    def test_a_token_is_renewed_when_it_knows_no_node_any_more(self):
+    def test_token_with_outdated_keys_can_be_refreshed(self):
         with Cluster(BINARY, extra=TLS + " tokens = true,") as cluster:
             cluster.wait_settled()
             here = {"MOONKEEPER_DATA_DIR": cluster.nodes[0].data}
             token = moonkeeper("users", "add", "deploy", "--write", "a/", env=here).stdout
             nodes, keys = token.strip().split("#")
-            path = os.path.join(cluster.folder, "token")
-            with open(path, "w") as f:  # as from a cluster that was restored from its backup since
+            path = os.path.join(cluster.directory, "token")
+            with open(path, "w") as f:  # Simulate a token issued before a restore.
                 f.write(nodes + "#" + "0" * 64)
             done = moonkeeper("users", "refresh", "--token-file", path)
             self.assertRegex(done.stderr, "(?s)another key.*users refresh as root")
@@ -221,61 +223,61 @@ class Tokens(unittest.TestCase):
             self.assertEqual(moonkeeper("users", "refresh", env={"MOONKEEPER_TOKEN": one_left}).stdout, token)
 
 
-class Founding(unittest.TestCase):
-    def test_who_has_another_secret_is_no_founder(self):
+class Bootstrap(unittest.TestCase):
+    def test_wrong_secret_blocks_bootstrap(self):
         cluster = Cluster(BINARY, extra=TLS)
-        odd = cluster.nodes[2]
-        with open(odd.config) as f:
+        misconfigured = cluster.nodes[2]
+        with open(misconfigured.config) as f:
             text = f.read()
-        with open(odd.config, "w") as f:
+        with open(misconfigured.config, "w") as f:
             f.write(text.replace(SECRET, "fedcba9876543210"))
         with cluster:
-            wait_until(lambda: "did not prove the bootstrap secret" in log_of(cluster.nodes[0]), 20, "the line")
+            wait_until(lambda: "did not prove the bootstrap secret" in log_of(cluster.nodes[0]), 20, "the log message")
             self.assertIsNone(cluster.leader())
             self.assertNotIn(SECRET, "".join(map(log_of, cluster.nodes)))
-            odd.stop()
-            with open(odd.config, "w") as f:
+            misconfigured.stop()
+            with open(misconfigured.config, "w") as f:
                 f.write(text)
-            odd.start()
+            misconfigured.start()
             cluster.wait_settled()
 
 
-    def test_who_was_away_at_the_founding_comes_in_after_all_have_restarted(self):
+    def test_node_absent_at_bootstrap_joins_after_restarts(self):
         cluster = Cluster(BINARY, extra=TLS)
-        first, away, last = cluster.nodes
+        first, absent, last = cluster.nodes
         try:
             first.start()
-            away.start()
+            absent.start()
             wait_until(lambda: (first.status() or {}).get("waits", "").endswith(f"waits for {last.name} (127.0.0.1:{last.peer})"),
-                       20, "the two to have met")
-            away.kill(guardian=True)
+                       20, "the two nodes to connect")
+            absent.kill(guardian=True)
             last.start()
-            wait_until(cluster.leader, 20, "a cluster without it")
+            wait_until(cluster.leader, 20, "a leader")
             for x in first, last:
                 self.assertEqual(x.stop(), 0)
                 x.start()
-            away.start()
+            absent.start()
             cluster.wait_settled()
         finally:
             cluster.__exit__(*failure(self))
 
 
 class Memory(unittest.TestCase):
-    def test_an_idle_node_needs_little(self):
+    def test_idle_memory_usage(self):
         with Cluster(BINARY, extra=TLS) as cluster:
             cluster.wait_settled()
             self.assertLess(max(x.private_kib() for x in cluster.nodes), 4096)
 
 
 class Renewal(unittest.TestCase):
-    """Certificates that others make and renew, as certbot does."""
+    """Externally managed certificates, for example from certbot."""
 
     def setUp(self):
-        self.folder = tempfile.mkdtemp(prefix="moonkeeper-")
-        self.addCleanup(shutil.rmtree, self.folder, True)
+        self.directory = tempfile.mkdtemp(prefix="moonkeeper-")
+        self.addCleanup(shutil.rmtree, self.directory, True)
 
     def path(self, name):
-        return os.path.join(self.folder, name)
+        return os.path.join(self.directory, name)
 
     def make(self, name):
         subprocess.run(["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2", "-subj", f"/CN={name}",
@@ -283,7 +285,7 @@ class Renewal(unittest.TestCase):
         os.rename(self.path("new.key"), self.path("key"))
         os.rename(self.path("new.pem"), self.path("pem"))
 
-    def shown(self, node):
+    def served_certificate(self, node):
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         with context.wrap_socket(socket.create_connection(("127.0.0.1", node.http))) as s:
@@ -294,15 +296,15 @@ class Renewal(unittest.TestCase):
         files = f'certificate = "{self.path("pem")}", key = "{self.path("key")}"'
         with Cluster(BINARY, n=1, extra=TLS.replace("}", f", {files} }}")) as cluster:
             node, = cluster.nodes
-            old = self.shown(node)
+            old = self.served_certificate(node)
             with open(self.path("pem")) as f:
                 self.assertEqual(ssl.DER_cert_to_PEM_cert(old), f.read())
             with open(self.path("pem"), "w") as f:
                 f.write("broken")
-            wait_until(lambda: self.shown(node) and "the new certificate is no good" in log_of(node), 20, "the line")
-            self.assertEqual(self.shown(node), old)
+            wait_until(lambda: self.served_certificate(node) and "the new certificate is no good" in log_of(node), 20, "the log message")
+            self.assertEqual(self.served_certificate(node), old)
             self.make("new")
-            wait_until(lambda: self.shown(node) != old, 20, "the new one")
+            wait_until(lambda: self.served_certificate(node) != old, 20, "the new certificate")
             self.assertEqual(log_of(node).count("the new certificate is no good"), 1)
 
 

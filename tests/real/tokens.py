@@ -23,7 +23,7 @@ class TokenTest(unittest.TestCase):
     def setUp(self):
         self.cluster = Cluster(BINARY, n=self.nodes, extra=SETTINGS).__enter__()
         self.node = self.cluster.wait_settled()
-        self.token_file = os.path.join(self.cluster.folder, "token")
+        self.token_file = os.path.join(self.cluster.directory, "token")
 
     def tearDown(self):
         self.cluster.__exit__(*failure(self))
@@ -64,7 +64,7 @@ class Rotation(TokenTest):
             self.cli("kv", "put", "a/1", "x", token=token)
         third = self.cli("users", "rotate", "app", "--grace", "200ms")
         self.assertFalse(self.can_log_in(first))
-        wait_until(lambda: not self.can_log_in(second), 20, "the grace period ends")
+        wait_until(lambda: not self.can_log_in(second), 20, "the grace period to end")
         fourth = self.cli("users", "rotate", "app")
         self.assertTrue(self.can_log_in(third))
         self.cli("users", "remove", "app")
@@ -79,7 +79,7 @@ class Rotation(TokenTest):
         self.assertIn('"after"', watcher.stdout.readline())
         self.write_token(self.cli("users", "rotate", "app", "--grace", "0"))
         wait_until(lambda: "lease_keep" in self.cli("log", self.node.data).split("rotate app")[1], 20,
-                   "the lease is renewed with the new token")
+                   "a lease renewal with the new token")
         holder.communicate("done\n", timeout=20)
         self.assertEqual(holder.returncode, 0)
         self.assertIn('"before"', watcher.stdout.readline())
@@ -137,16 +137,16 @@ class RemovedMember(TokenTest):
         removed = next(x for x in self.cluster.nodes if x is not self.node)
         owner = Client(self.node.address())
         self.addCleanup(owner.close)
-        wait_until(lambda: all(m.get("http") for m in owner.call("members")), 20, "all HTTP addresses are known")
+        wait_until(lambda: all(m.get("http") for m in owner.call("members")), 20, "all HTTP addresses to be known")
         members = sorted(owner.call("members"), key=lambda m: m["id"] != removed.name)
         self.cli("members", "remove", removed.name)
 
-        def answer_rpc(data):
+        def reply_to_rpc(data):
             _, msgid, method, _ = unpack_first(data)[0]
             return pack([1, msgid, None, members if method == "members" else {"ended": True}])
 
         http = Impostor(removed, lambda _: b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
-        rpc = Impostor(removed, answer_rpc)
+        rpc = Impostor(removed, reply_to_rpc)
         members[0]["http"] = http.address
         status = self.cli("run", "-e", f"{rpc.address},127.0.0.1:{self.node.client}", "--", "curl", "-sS",
                           "-H", f"Authorization: Bearer {secret}", "http://{http}/status", token=token)

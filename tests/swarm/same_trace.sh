@@ -1,5 +1,5 @@
 #!/bin/sh
-# One seed is the whole run: two programs, started anew, come to the same traces, whatever the order.
+# Checks determinism: the same seeds must produce the same traces with any number of jobs.
 set -eu
 hash() {
     "$moonkeeper" test --swarm --seed 900 --seeds 20 --jobs "$1" 2>/dev/null |
@@ -9,6 +9,6 @@ moonkeeper=$1
 first=$(hash 2)
 second=$(hash 1)
 if [ -z "$first" ] || [ "$first" != "$second" ]; then
-    echo "the same seeds left different traces: $first and $second"
+    echo "the same seeds produced different traces: $first and $second"
     exit 1
 fi

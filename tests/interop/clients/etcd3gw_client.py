@@ -1,8 +1,6 @@
-"""What a client of etcd's gateway sees that someone else wrote, for etcd.py: Debian's python3-etcd3gw, which OpenStack
-uses. Prints it as one line of JSON.
+"""Exercises the gateway with OpenStack's etcd3gw client and prints the results as JSON.
 
-    etcd3gw_client.py HTTP-PORT
-"""
+    etcd3gw_client.py HTTP-PORT"""
 import json
 import sys
 

@@ -1,8 +1,7 @@
-"""Two members of a cluster of Patroni's, without PostgreSQL, for etcd.py: Debian's patroni. What one writes the other
-knows by its watch. Prints it as one line of JSON.
+"""Runs a leader election between two Patroni DCS clients, without PostgreSQL, and prints the
+results as JSON. Each client observes the other through its watch.
 
-    patroni_client.py HTTP-PORT...
-"""
+    patroni_client.py HTTP-PORT..."""
 import inspect
 import json
 import sys

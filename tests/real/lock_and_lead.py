@@ -1,10 +1,9 @@
 #!/usr/bin/env python3
-"""`moonkeeper lock` and `moonkeeper lead` on real processes: the program runs under what is held and no longer,
-whatever is done to the one that holds it, to the node, or to the cluster.
+"""Checks that a command under `moonkeeper lock` or `moonkeeper lead` never outlives the lock or
+the leadership, under failures of the holder, the node and the cluster.
 
-A worker, and a child of its that has left its session, write, every two milliseconds, a line with the machine's one
-monotonic clock into a file that all share: the fencing token, the process, the time. Lines tell who worked when.
-"""
+Every 2 ms, a worker and its child (in a separate session) append their fencing token, PID and
+a monotonic timestamp to a shared file. The tests check these records for overlap."""
 import contextlib
 import os
 import pty
@@ -23,9 +22,8 @@ from command import BINARY, environment, failure, main  # noqa: E402
 from msgpack_rpc import Client, Incomplete, pack, unpack_first  # noqa: E402
 
 LOST, NO_LEADER, UNREACHABLE, CONFLICT = 7, 3, 4, 6
-# The program is killed at the end of what is held, and that is sure to be before it can be another's: by a tenth of
-# the ttl, and by 10 ms and a tenth of a lease. The overlap that is allowed is none; a machine that is busy delays
-# lines, it does not hurry them.
+# The command is killed before another holder can start, with a margin of 10% of the TTL (lock) or
+# 10 ms plus 10% of the lease (lead). No overlap is tolerated.
 
 WORKER = """
 import os, signal, sys, time
@@ -35,15 +33,15 @@ if os.fork() == 0:
 fd = os.open(sys.argv[1], os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 stopping = []
 signal.signal(signal.SIGTERM, lambda *_: stopping.append(1))
-patience = float(sys.argv[2]) if len(sys.argv) > 2 else 0
-while not (stopping and patience >= 0):
+stop_delay = float(sys.argv[2]) if len(sys.argv) > 2 else 0
+while not (stopping and stop_delay >= 0):
     now = time.clock_gettime(time.CLOCK_BOOTTIME) * 1000
     os.write(fd, b"%s %d %.3f\\n" % (token.encode(), os.getpid(), now))
     time.sleep(0.002)
-time.sleep(patience)
+time.sleep(stop_delay)
 os.write(fd, b"%s stopped %.3f\\n" % (token.encode(), time.clock_gettime(time.CLOCK_BOOTTIME) * 1000))
 """
-REFUSES = "-1"  # as patience: SIGTERM is not listened to
+IGNORE_SIGTERM = "-1"  # A stop delay that makes the worker ignore SIGTERM.
 
 
 def is_alive(pid):
@@ -55,7 +53,7 @@ def is_alive(pid):
 
 
 class FullNode:
-    """Answers all requests as a node does whose disk is full."""
+    """A fake node that rejects every request with no_space."""
     ERROR = {"code": "no_space", "message": "the disk of this node is full; another node may have room"}
 
     def __enter__(self):
@@ -74,9 +72,9 @@ class FullNode:
     def serve(self):
         with contextlib.suppress(OSError):
             while True:
-                self.refuse(self.listener.accept()[0])
+                self.reject(self.listener.accept()[0])
 
-    def refuse(self, client):
+    def reject(self, client):
         data = b""
         with client, contextlib.suppress(ConnectionError):
             while more := client.recv(1 << 16):
@@ -88,13 +86,13 @@ class FullNode:
                     client.sendall(pack([1, msgid, self.ERROR, None]))
 
 
-class HoldTest(unittest.TestCase):
+class WorkerTest(unittest.TestCase):
     def setUp(self):
         self.started = []
         self.cluster = Cluster(BINARY)
         self.cluster.__enter__()
-        self.worker = os.path.join(self.cluster.folder, "worker.py")
-        self.path = os.path.join(self.cluster.folder, "lines")
+        self.worker = os.path.join(self.cluster.directory, "worker.py")
+        self.path = os.path.join(self.cluster.directory, "lines")
         with open(self.worker, "w") as file:
             file.write(WORKER)
         self.all = ",".join(f"127.0.0.1:{node.client}" for node in self.cluster.nodes)
@@ -110,17 +108,17 @@ class HoldTest(unittest.TestCase):
             process.stderr.close()
         self.cluster.__exit__(*error)
 
-    def begin(self, *args, endpoints=None, **kwargs):
-        """A moonkeeper process, beside this one."""
+    def spawn(self, *args, endpoints=None, **kwargs):
+        """Starts a moonkeeper command in the background."""
         process = subprocess.Popen([BINARY, "-e", endpoints or self.all, *args], env=environment(),
                                    stderr=subprocess.PIPE, text=True, **kwargs)
         self.started.append(process)
         return process
 
-    def begin_work(self, verb, *patience, endpoints=None):
-        return self.begin(*verb, "--", sys.executable, self.worker, self.path, *patience, endpoints=endpoints)
+    def start_worker(self, subcommand, *stop_delay, endpoints=None):
+        return self.spawn(*subcommand, "--", sys.executable, self.worker, self.path, *stop_delay, endpoints=endpoints)
 
-    def run_to_end(self, *args, **kwargs):
+    def run_command(self, *args, **kwargs):
         done = subprocess.run([BINARY, "-e", self.all, *args], env=environment(), text=True, timeout=60,
                               capture_output=True, **kwargs)
         return done.returncode, done.stdout, done.stderr
@@ -134,18 +132,18 @@ class HoldTest(unittest.TestCase):
     def working(self):
         return [(int(token), int(pid), float(at)) for token, pid, at in self.lines() if pid != "stopped"]
 
-    def look_for_family(self, other_than):
-        """Token and process ids of a worker of which both processes have written, and live; None: not yet."""
+    def find_worker(self, other_than):
+        """Returns (token, PIDs) of a live worker and child that have both written, or None."""
         seen = {}
         for token, pid in {(token, pid) for token, pid, _ in self.working() if token not in other_than}:
             if is_alive(pid):
                 seen.setdefault(token, set()).add(pid)
         return next(((token, pids) for token, pids in seen.items() if len(pids) == 2), None)
 
-    def family(self, other_than=()):
-        return wait_until(lambda: self.look_for_family(other_than), 30, "a worker and its child")
+    def wait_for_worker(self, other_than=()):
+        return wait_until(lambda: self.find_worker(other_than), 30, "a worker and its child")
 
-    def check_apart(self, count):
+    def assert_no_overlap(self, count):
         spans = {}
         for token, _, at in self.working():
             first, last = spans.get(token, (at, at))
@@ -157,78 +155,78 @@ class HoldTest(unittest.TestCase):
             self.assertLess(last, first, f"the worker of {token} began too early: {spans}")
 
 
-class LockTest(HoldTest):
+class LockTest(WorkerTest):
     LOCK = ("lock", "job", "--ttl", "2s")
 
-    def test_the_program_gets_the_token_and_its_code_is_passed_on(self):
+    def test_command_receives_token_and_exit_status_is_propagated(self):
         script = "echo $MOONKEEPER_LOCK ${MOONKEEPER_FENCE:-none}; cat; exit 5"
-        code, out, _ = self.run_to_end("lock", "job", "--", "sh", "-c", script, input="from stdin")
+        code, out, _ = self.run_command("lock", "job", "--", "sh", "-c", script, input="from stdin")
         self.assertEqual(code, 5)
         first, rest = out.split("\n", 1)
         self.assertRegex(first, "^job [0-9]+$")
         self.assertEqual(rest, "from stdin")
-        self.assertEqual(self.run_to_end("lock", "job", "--", "sh", "-c", "kill -KILL $$")[0], 128 + 9)
-        code, _, err = self.run_to_end("lock", "job", "--", "no-such-program")
+        self.assertEqual(self.run_command("lock", "job", "--", "sh", "-c", "kill -KILL $$")[0], 128 + 9)
+        code, _, err = self.run_command("lock", "job", "--", "no-such-program")
         self.assertEqual(code, 127)
         self.assertIn("cannot run no-such-program", err)
-        self.assertEqual(self.run_to_end("kv", "list", "lock/", "-o", "simple")[1], "", "all were given back")
+        self.assertEqual(self.run_command("kv", "list", "lock/", "-o", "simple")[1], "", "all locks must be released")
 
-    def test_who_does_not_want_to_wait_is_told_who_has_it(self):
-        holder = self.begin_work(self.LOCK)
-        self.family()
+    def test_wait_timeout_reports_the_holder(self):
+        holder = self.start_worker(self.LOCK)
+        self.wait_for_worker()
         for wait in "0", "200ms":
-            code, _, err = self.run_to_end("lock", "job", "--wait", wait, "--", "true")
+            code, _, err = self.run_command("lock", "job", "--wait", wait, "--", "true")
             self.assertEqual(code, CONFLICT)
             self.assertIn(f"process {holder.pid}", err)
-        self.assertEqual(len(self.run_to_end("kv", "list", "lock/", "-o", "simple")[1].split()), 1)
+        self.assertEqual(len(self.run_command("kv", "list", "lock/", "-o", "simple")[1].split()), 1)
 
-    def test_who_does_not_want_to_wait_does_not_wait_for_nodes_either(self):
+    def test_wait_timeout_also_bounds_connection_attempts(self):
         dead = ",".join(f"127.0.0.1:{port}" for port in free_ports(3))
-        process = self.begin("lock", "job", "--wait", "300ms", "--timeout", "1h", "--", "true", endpoints=dead)
+        process = self.spawn("lock", "job", "--wait", "300ms", "--timeout", "1h", "--", "true", endpoints=dead)
         self.assertEqual(process.wait(60), UNREACHABLE)
 
-    def test_without_a_leader_there_is_no_lock(self):
+    def test_lock_requires_a_leader(self):
         for node in self.cluster.nodes[1:]:
             node.kill(guardian=True)
-        # Before, it would send on what it is asked: whether that was committed nobody could say.
+        # While the node still knows a leader, it forwards requests and their outcome is unknown.
         wait_until(lambda: (self.cluster.nodes[0].status() or {"leader": "?"})["leader"] in (None, ""), 10, "no leader")
         for flags in (("--wait", "0"), ("--wait", "700ms"), ("--timeout", "900ms")):
-            process = self.begin("lock", "job", *flags, "--", "true",
+            process = self.spawn("lock", "job", *flags, "--", "true",
                                  endpoints=f"127.0.0.1:{self.cluster.nodes[0].client}")
             self.assertEqual(process.wait(30), NO_LEADER, f"{flags}: {process.stderr.read()}")
 
-    def test_it_is_handed_on_to_who_waits(self):
-        """Beside other work of the cluster, too: prints how long it takes."""
+    def test_lock_passes_to_the_next_waiter(self):
+        """Also prints the handoff latency in an idle and in a busy cluster."""
         took = []
         for busy in False, True:
             with self.writers(busy):
-                holder = self.begin("lock", "job", stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+                holder = self.spawn("lock", "job", stdin=subprocess.PIPE, stdout=subprocess.PIPE)
                 token = int(holder.stdout.readline())
                 for _ in range(5):
-                    before, next_one = holder, self.begin("lock", "job", stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-                    wait_until(lambda: len(self.run_to_end("kv", "list", "lock/", "-o", "simple")[1].split()) == 2,
-                               20, "the next one's ticket")
+                    before, waiter = holder, self.spawn("lock", "job", stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+                    wait_until(lambda: len(self.run_command("kv", "list", "lock/", "-o", "simple")[1].split()) == 2,
+                               20, "the waiter's ticket")
                     released = time.monotonic()
                     before.stdin.close()
-                    given = int(next_one.stdout.readline())
+                    given = int(waiter.stdout.readline())
                     took.append((time.monotonic() - released) * 1000)
                     self.assertGreater(given, token)
                     self.assertEqual(before.wait(20), 0)
                     before.stdout.close()
-                    holder, token = next_one, given
+                    holder, token = waiter, given
                 holder.stdin.close()
                 self.assertEqual(holder.wait(20), 0)
                 holder.stdout.close()
-        print("\n    handed on after", ", ".join(f"{ms:.1f}" for ms in took[:5]), "ms; in a busy cluster",
+        print("\n    handoff after", ", ".join(f"{ms:.1f}" for ms in took[:5]), "ms; in a busy cluster",
               ", ".join(f"{ms:.1f}" for ms in took[5:]), "ms", end="", file=sys.stderr)
 
     @contextlib.contextmanager
     def writers(self, busy):
-        over = threading.Event()
+        stopping = threading.Event()
 
         def write():
             client = Client(f"127.0.0.1:{self.leader.client}")
-            while not over.is_set():
+            while not stopping.is_set():
                 client.call("propose", "kv", "set", {"key": "busy", "value": 1})
             client.close()
         threads = [threading.Thread(target=write) for _ in range(2 if busy else 0)]
@@ -237,69 +235,69 @@ class LockTest(HoldTest):
         try:
             yield
         finally:
-            over.set()
+            stopping.set()
             for thread in threads:
                 thread.join()
 
-    def test_without_a_program_it_is_held_until_stdin_ends(self):
-        holder = self.begin("lock", "job", stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    def test_lock_without_command_is_held_until_eof(self):
+        holder = self.spawn("lock", "job", stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         token = int(holder.stdout.readline())
-        self.assertEqual(self.run_to_end("lock", "job", "--wait", "0", "--", "true")[0], CONFLICT)
+        self.assertEqual(self.run_command("lock", "job", "--wait", "0", "--", "true")[0], CONFLICT)
         holder.stdin.close()
         self.assertEqual(holder.wait(10), 0)
         holder.stdout.close()
-        code, out, _ = self.run_to_end("lock", "job", "--", "sh", "-c", "echo $MOONKEEPER_FENCE")
+        code, out, _ = self.run_command("lock", "job", "--", "sh", "-c", "echo $MOONKEEPER_FENCE")
         self.assertEqual(code, 0)
         self.assertGreater(int(out), token)
 
-    def test_where_stdin_tells_nothing_it_is_held_until_it_is_given_back_or_the_parent_ends(self):
-        """As in the background of a script (/dev/null), closed, and under cron (a pipe at its end)."""
-        for verb in ("lock", "job"), ("lead",):
-            command = shlex.join([BINARY, "-e", f"127.0.0.1:{self.leader.client}", *verb])
+    def test_unusable_stdin_holds_until_signal_or_parent_exit(self):
+        """Covers /dev/null (background job), a closed descriptor, and a pipe at EOF (cron)."""
+        for subcommand in ("lock", "job"), ("lead",):
+            command = shlex.join([BINARY, "-e", f"127.0.0.1:{self.leader.client}", *subcommand])
             for stdin in "</dev/null", "<&-", "< <(:)":
-                # The shell is told when to end; the first read returns when the writer of that pipe has ended.
+                # The first read waits for EOF on the pipe. The second lets the test end the shell.
                 script = f"exec 9<&0; {{ read 2>/dev/null; exec {command}; }} {stdin} & read line <&9; {{}}"
                 for end in "kill $!; wait $!; exit 0", "exit 0":
                     shell = subprocess.Popen(["bash", "-c", script.replace("{}", end)], stdin=subprocess.PIPE,
                                              stdout=subprocess.PIPE, env=environment())
                     self.assertGreater(int(shell.stdout.readline()), 0)
-                    if verb[0] == "lock":
-                        self.assertEqual(self.run_to_end("lock", "job", "--wait", "0", "--", "true")[0], CONFLICT)
+                    if subcommand[0] == "lock":
+                        self.assertEqual(self.run_command("lock", "job", "--wait", "0", "--", "true")[0], CONFLICT)
                     else:
-                        time.sleep(0.2)  # nothing is waited for: it must not end
-                    self.assertTrue(any(is_alive(pid) for pid in self.children_of(shell.pid)), f"{verb} {stdin}")
+                        time.sleep(0.2)  # Give a premature exit time to occur.
+                    self.assertTrue(any(is_alive(pid) for pid in self.children_of(shell.pid)), f"{subcommand} {stdin}")
                     shell.stdin.close()
                     self.assertEqual(shell.wait(10), 0)
-                    self.assertEqual(shell.stdout.read(), b"", "it ends with that")
+                    self.assertEqual(shell.stdout.read(), b"", "the holder must exit too")
                     shell.stdout.close()
 
-    def test_each_of_the_endpoints_is_tried(self):
+    def test_all_endpoints_are_tried(self):
         dead = [f"127.0.0.1:{port}" for port in free_ports(3)]
         alive = f"127.0.0.1:{self.leader.client}"
         for place in range(4):
             endpoints = ",".join(dead[:place] + [alive] + dead[place:])
-            process = self.begin("lock", "job", "--timeout", "10s", "--", "true", endpoints=endpoints)
+            process = self.spawn("lock", "job", "--timeout", "10s", "--", "true", endpoints=endpoints)
             self.assertEqual(process.wait(20), 0, endpoints)
 
-    def test_a_node_whose_disk_is_full_is_not_the_last_to_be_asked(self):
+    def test_client_fails_over_when_disk_is_full(self):
         with FullNode() as full:
             endpoints = f"{full.address},127.0.0.1:{self.leader.client}"
             for args in ("kv", "put", "k", "v"), ("kv", "get", "k"), ("lock", "job", "--timeout", "10s", "--", "true"):
                 asked = full.asked
-                process = self.begin(*args, endpoints=endpoints, stdout=subprocess.DEVNULL)
+                process = self.spawn(*args, endpoints=endpoints, stdout=subprocess.DEVNULL)
                 self.assertEqual(process.wait(20), 0, args)
                 self.assertGreater(full.asked, asked, args)
-            process = self.begin("snapshot", "save", endpoints=endpoints)  # is wanted of that one
+            process = self.spawn("snapshot", "save", endpoints=endpoints)  # Node-specific, so no failover.
             self.assertEqual(process.wait(20), 1)
             self.assertIn("the disk of this node is full", process.stderr.read())
-            process = self.begin("kv", "put", "k", "v", endpoints=full.address)
+            process = self.spawn("kv", "put", "k", "v", endpoints=full.address)
             self.assertEqual(process.wait(20), 1)
             self.assertIn("make room there", process.stderr.read())
 
-    def test_another_is_asked_when_a_node_dies_before_it_answers(self):
-        self.assertEqual(self.begin("kv", "put", "k", "v", stdout=subprocess.DEVNULL).wait(20), 0)
+    def test_client_fails_over_when_connection_closes(self):
+        self.assertEqual(self.spawn("kv", "put", "k", "v", stdout=subprocess.DEVNULL).wait(20), 0)
         with socket.create_server(("127.0.0.1", 0)) as dying:
-            def take_and_die():
+            def accept_and_close():
                 while True:
                     try:
                         client, _ = dying.accept()
@@ -307,18 +305,18 @@ class LockTest(HoldTest):
                         return
                     client.recv(1)
                     client.close()
-            threading.Thread(target=take_and_die, daemon=True).start()
+            threading.Thread(target=accept_and_close, daemon=True).start()
             endpoints = f"127.0.0.1:{dying.getsockname()[1]},127.0.0.1:{self.leader.client}"
             for args in ("put", "k", "v"), ("get", "k"), ("list",):
-                process = self.begin("kv", *args, endpoints=endpoints, stdout=subprocess.DEVNULL)
+                process = self.spawn("kv", *args, endpoints=endpoints, stdout=subprocess.DEVNULL)
                 self.assertEqual(process.wait(20), 0, args)
             dying.shutdown(socket.SHUT_RDWR)
 
-    def test_one_after_the_other_while_leaders_die(self):
-        workers = [self.begin_work(self.LOCK) for _ in range(4)]
+    def test_mutual_exclusion_during_leader_crashes(self):
+        workers = [self.start_worker(self.LOCK) for _ in range(4)]
         tokens = []
         for round_ in range(4):
-            token, _ = self.family(tokens)
+            token, _ = self.wait_for_worker(tokens)
             tokens.append(token)
             if round_ % 2 == 1:
                 leader = self.cluster.wait_leader()
@@ -326,39 +324,39 @@ class LockTest(HoldTest):
                 self.cluster.wait_leader()
             running = next(w for w in workers if any(True for p in self.children_of(w.pid)))
             running.send_signal(signal.SIGTERM)
-            self.assertEqual(running.wait(20), 0, "the worker listens to SIGTERM and ends with 0")
+            self.assertEqual(running.wait(20), 0, "the worker must exit with 0 on SIGTERM")
             workers.remove(running)
-        self.check_apart(4)
+        self.assert_no_overlap(4)
 
     @staticmethod
     def children_of(pid):
         with open(f"/proc/{pid}/task/{pid}/children") as file:
             return [int(child) for child in file.read().split()]
 
-    def test_a_holder_that_is_stopped_has_lost_it_when_it_goes_on(self):
-        holder = self.begin_work(self.LOCK, REFUSES)
-        token, pids = self.family()
+    def test_suspended_holder_loses_the_lock(self):
+        holder = self.start_worker(self.LOCK, IGNORE_SIGTERM)
+        token, pids = self.wait_for_worker()
         holder.send_signal(signal.SIGSTOP)
-        next_one = self.begin_work(self.LOCK)
-        self.family({token})
+        waiter = self.start_worker(self.LOCK)
+        self.wait_for_worker({token})
         self.assertFalse(any(is_alive(pid) for pid in pids))
         holder.send_signal(signal.SIGCONT)
         self.assertEqual(holder.wait(10), LOST)
         self.assertIn("lost the lock job", holder.stderr.read())
-        self.assertIsNone(next_one.poll())
-        self.check_apart(2)
+        self.assertIsNone(waiter.poll())
+        self.assert_no_overlap(2)
 
-    def test_what_ran_under_a_holder_that_is_killed_is_killed_at_once(self):
-        holder = self.begin_work(("lock", "job", "--ttl", "60s"), REFUSES)
-        _, pids = self.family()
+    def test_killing_the_holder_kills_the_command(self):
+        holder = self.start_worker(("lock", "job", "--ttl", "60s"), IGNORE_SIGTERM)
+        _, pids = self.wait_for_worker()
         holder.kill()
         killed = time.monotonic()
-        wait_until(lambda: not any(is_alive(pid) for pid in pids), 10, "the end of the program")
-        self.assertLess(time.monotonic() - killed, 5, "not by the end of its ttl")
+        wait_until(lambda: not any(is_alive(pid) for pid in pids), 10, "the command to exit")
+        self.assertLess(time.monotonic() - killed, 5, "must not wait for the TTL")
 
-    def test_a_holder_that_is_cut_off_ends_its_program_in_time(self):
-        holder = self.begin_work(self.LOCK, REFUSES)
-        token, pids = self.family()
+    def test_partitioned_holder_kills_the_command_in_time(self):
+        holder = self.start_worker(self.LOCK, IGNORE_SIGTERM)
+        token, pids = self.wait_for_worker()
         for node in self.cluster.nodes:
             os.kill(node.guardian_pid(), signal.SIGSTOP)
             os.kill(node.node_pid(), signal.SIGSTOP)
@@ -366,14 +364,14 @@ class LockTest(HoldTest):
         self.assertEqual(holder.wait(10), LOST)
         self.assertFalse(any(is_alive(pid) for pid in pids))
         last_ms = max(at for t, _, at in self.working() if t == token)
-        self.assertLess(last_ms - stopped_ms, 2000, "the ttl")
+        self.assertLess(last_ms - stopped_ms, 2000, "must stop within the TTL")
         for node in self.cluster.nodes:
             os.kill(node.node_pid(), signal.SIGCONT)
             os.kill(node.guardian_pid(), signal.SIGCONT)
 
-    def test_a_program_that_listens_is_asked_first(self):
-        holder = self.begin_work(self.LOCK)
-        self.family()
+    def test_sigterm_precedes_sigkill(self):
+        holder = self.start_worker(self.LOCK)
+        self.wait_for_worker()
         for node in self.cluster.nodes:
             os.kill(node.node_pid(), signal.SIGSTOP)
         self.assertEqual(holder.wait(10), LOST)
@@ -381,12 +379,12 @@ class LockTest(HoldTest):
         for node in self.cluster.nodes:
             os.kill(node.node_pid(), signal.SIGCONT)
 
-    def test_on_a_terminal_it_is_as_if_it_were_not_there(self):
-        """Ctrl-C reaches the program, once; it may read from the terminal."""
+    def test_terminal_is_passed_through(self):
+        """The command can read from the terminal and receives Ctrl-C exactly once."""
         script = "trap 'n=$((n+1))' INT; echo ready; read line; read line; echo $line interrupted $n"
         pid, terminal = pty.fork()
         if pid == 0:
-            signal.signal(signal.SIGINT, signal.SIG_DFL)  # in the background of a script it is ignored
+            signal.signal(signal.SIGINT, signal.SIG_DFL)  # Background jobs inherit SIG_IGN.
             os.execve(BINARY, [BINARY, "-e", self.all, "lock", "job", "--", "bash", "-c", script], environment())
         seen = b""
 
@@ -404,145 +402,149 @@ class LockTest(HoldTest):
         os.waitpid(pid, 0)
 
 
-class LeadTest(HoldTest):
-    def of(self, node):
+class LeadTest(WorkerTest):
+    def endpoint(self, node):
         return f"127.0.0.1:{node.client}"
 
     def others(self):
         return [node for node in self.cluster.nodes if node is not self.leader]
 
-    def test_it_runs_on_the_leader_and_nowhere_else(self):
-        done = subprocess.run([BINARY, "-e", self.of(self.leader), "lead", "--", "sh", "-c",
+    def test_command_runs_only_on_the_leader(self):
+        done = subprocess.run([BINARY, "-e", self.endpoint(self.leader), "lead", "--", "sh", "-c",
                                "echo $MOONKEEPER_NODE $MOONKEEPER_TERM $MOONKEEPER_FENCE; exit 4"],
                               env=environment(), text=True, capture_output=True, timeout=30)
         self.assertEqual(done.returncode, 4, done.stderr)
         self.assertRegex(done.stdout, f"^{self.leader.name} [0-9]+ [0-9]+$")
         for wait in "0", "300ms":
-            done = subprocess.run([BINARY, "-e", self.of(self.others()[0]), "lead", "--wait", wait, "--", "true"],
+            done = subprocess.run([BINARY, "-e", self.endpoint(self.others()[0]), "lead", "--wait", wait, "--", "true"],
                                   env=environment(), text=True, capture_output=True, timeout=30)
             self.assertEqual(done.returncode, NO_LEADER, done.stderr)
             self.assertIn(f"{self.leader.name} does", done.stderr)
 
-    def begin_on_all(self, *patience):
-        """A worker wherever the leader is: {name: process}."""
-        self.patience = patience
-        self.workers = {node.name: self.begin_work(("lead",), *patience, endpoints=self.of(node))
+    def start_on_all(self, *stop_delay):
+        """Starts `moonkeeper lead` for every node. Returns {node name: process}."""
+        self.stop_delay = stop_delay
+        self.workers = {node.name: self.start_worker(("lead",), *stop_delay, endpoints=self.endpoint(node))
                         for node in self.cluster.nodes}
         return self.workers
 
-    def family(self, other_than=()):
-        """A busy machine may hold up a holder for longer than a lease: it begins again, as a service manager has it.
-        Not that of the first leader once it has worked: its end is looked at."""
-        def look():
+    def wait_for_worker(self, other_than=()):
+        """Restarts holders that lose their lease on a loaded host, as a service manager would.
+        The first leader's holder is not restarted once it has run, because tests check its
+        exit status."""
+        def check():
             for node in self.others() if other_than else self.cluster.nodes:
                 if self.workers[node.name].poll() == LOST:
-                    self.workers[node.name] = self.begin_work(("lead",), *self.patience, endpoints=self.of(node))
-            return self.look_for_family(other_than)
-        found = wait_until(look, 30, "a worker and its child")
+                    self.workers[node.name] = self.start_worker(("lead",), *self.stop_delay, endpoints=self.endpoint(node))
+            return self.find_worker(other_than)
+        found = wait_until(check, 30, "a worker and its child")
         if not other_than:
             self.leader = self.cluster.wait_leader()
         return found
 
-    def test_nobody_else_leads_before_what_a_holder_was_told_is_over(self):
-        """Deaths are certified, and leadership is handed over, but not before that."""
+    def test_no_new_leader_before_the_lease_expires(self):
+        """Neither an exit proof nor a leadership transfer may cut the lease short."""
         def kill():
             self.leader.kill()
 
         def transfer():
-            # The leader itself is asked: one that has just started may not know of it.
-            self.begin("transfer", stdout=subprocess.DEVNULL, endpoints=self.of(self.leader))
+            # Contact the leader directly, because a restarted node may not know it yet.
+            self.spawn("transfer", stdout=subprocess.DEVNULL, endpoints=self.endpoint(self.leader))
 
-        for how in kill, transfer, kill, transfer, kill:
+        for fault in kill, transfer, kill, transfer, kill:
             self.leader = self.cluster.wait_leader()
             wait_until(lambda: all(node.status() for node in self.cluster.nodes), 10, "all nodes")
-            clients = [Client(self.of(node), 5) for node in self.others()]
-            holder = Client(self.of(self.leader), 5)
-            told = wait_until(lambda: self.ask_lead(holder), 10, "a leader that is ready")
+            clients = [Client(self.endpoint(node), 5) for node in self.others()]
+            holder = Client(self.endpoint(self.leader), 5)
+            expiry = wait_until(lambda: self.request_lease(holder), 10, "a leader that is ready")
             term = holder.call("status")["term"]
-            how()
+            fault()
 
-            def sees_another(client):  # or the same again, in another term
+            def sees_new_leader(client):  # or the same node in a later term
                 status = client.call("status")
                 return status["term"] > term and status["leader"]
-            give_up = time.monotonic() + 20
-            while not any(sees_another(client) for client in clients):
-                self.assertLess(time.monotonic(), give_up, "nobody else leads")
+            deadline = time.monotonic() + 20
+            while not any(sees_new_leader(client) for client in clients):
+                self.assertLess(time.monotonic(), deadline, "no new leader")
             seen = time.monotonic()
-            print(f"\n    {how.__name__}: another leads {(seen - told) * 1000:.1f} ms after that", end="",
+            print(f"\n    {fault.__name__}: new leader {(seen - expiry) * 1000:.1f} ms after lease expiry", end="",
                   file=sys.stderr)
-            self.assertGreater(seen, told)
+            self.assertGreater(seen, expiry)
             for client in [*clients, holder]:
                 client.close()
 
     @staticmethod
-    def ask_lead(client):
-        """Until when its holder may work, by time.monotonic()."""
+    def request_lease(client):
+        """Returns the lease expiry in time.monotonic() seconds, or False if the node is not the
+        leader."""
         asked = time.monotonic()
-        answer = client.call("lead", 7)
-        return answer["leads"] and asked + answer["for_us"] / 1e6
+        reply = client.call("lead", 7)
+        return reply["leads"] and asked + reply["for_us"] / 1e6
 
-    def test_it_is_left_in_peace(self):
-        """A busy machine may hold up the node, or who asks it, for longer than a lease, but not each time."""
+    def test_lease_is_renewed_while_leader(self):
+        """Retries, because a loaded host can stall the node or the holder for longer than a
+        lease."""
         codes = []
         while codes[-1:] != [0]:
             self.assertLess(len(codes), 5, codes)
-            codes.append(self.begin("lead", "--", "sleep", "3", endpoints=self.of(self.cluster.wait_leader())).wait(30))
+            codes.append(self.spawn("lead", "--", "sleep", "3", endpoints=self.endpoint(self.cluster.wait_leader())).wait(30))
 
     def check_stopped(self, token):
-        """It had its time to stop, then its child that it left behind, and no other had begun by then."""
+        """Checks that the worker and then its orphaned child stopped gracefully before the next
+        worker started."""
         stopped = [float(at) for t, what, at in self.lines() if what == "stopped" and int(t) == token]
         self.assertEqual(len(stopped), 2)
-        self.assertGreaterEqual(stopped[1] - stopped[0], 700, "the program was asked to stop, and only then its child")
+        self.assertGreaterEqual(stopped[1] - stopped[0], 700, "the child must be signaled after the worker exits")
         self.assertLess(stopped[1], min(at for t, _, at in self.working() if t != token))
 
-    def test_a_planned_hand_over_waits_for_it(self):
-        workers = self.begin_on_all("0.7")
-        token, _ = self.family()
-        self.assertEqual(self.run_to_end("transfer")[0], 0)
-        self.family({token})
+    def test_transfer_waits_for_the_command(self):
+        workers = self.start_on_all("0.7")
+        token, _ = self.wait_for_worker()
+        self.assertEqual(self.run_command("transfer")[0], 0)
+        self.wait_for_worker({token})
         self.assertEqual(workers[self.leader.name].wait(10), LOST)
         self.check_stopped(token)
-        self.check_apart(2)
+        self.assert_no_overlap(2)
 
-    def test_a_planned_stop_waits_for_it(self):
-        workers = self.begin_on_all("0.7")
-        token, _ = self.family()
+    def test_graceful_shutdown_waits_for_the_command(self):
+        workers = self.start_on_all("0.7")
+        token, _ = self.wait_for_worker()
         self.assertEqual(self.leader.stop(), 0)
-        self.family({token})
+        self.wait_for_worker({token})
         self.assertEqual(workers[self.leader.name].wait(10), LOST)
         self.check_stopped(token)
-        self.check_apart(2)
+        self.assert_no_overlap(2)
 
-    def test_it_is_over_before_another_leads_when_the_node_is_killed(self):
-        workers = self.begin_on_all(REFUSES)
-        token, pids = self.family()
+    def test_no_overlap_when_node_is_killed(self):
+        workers = self.start_on_all(IGNORE_SIGTERM)
+        token, pids = self.wait_for_worker()
         self.leader.kill()
-        self.family({token})
+        self.wait_for_worker({token})
         self.assertFalse(any(is_alive(pid) for pid in pids))
         self.assertEqual(workers[self.leader.name].wait(10), LOST)
-        self.check_apart(2)
+        self.assert_no_overlap(2)
 
-    def test_it_is_over_before_another_leads_when_the_node_is_stopped(self):
-        workers = self.begin_on_all(REFUSES)
-        token, pids = self.family()
+    def test_no_overlap_when_node_is_suspended(self):
+        workers = self.start_on_all(IGNORE_SIGTERM)
+        token, pids = self.wait_for_worker()
         node = self.leader.node_pid()
         os.kill(node, signal.SIGSTOP)
-        self.family({token})
+        self.wait_for_worker({token})
         self.assertFalse(any(is_alive(pid) for pid in pids))
         os.kill(node, signal.SIGCONT)
         self.assertEqual(workers[self.leader.name].wait(10), LOST)
-        self.check_apart(2)
+        self.assert_no_overlap(2)
 
-    def test_one_that_is_stopped_itself_has_ended_its_program_in_time(self):
-        workers = self.begin_on_all(REFUSES)
-        token, pids = self.family()
+    def test_no_overlap_when_holder_is_suspended(self):
+        workers = self.start_on_all(IGNORE_SIGTERM)
+        token, pids = self.wait_for_worker()
         workers[self.leader.name].send_signal(signal.SIGSTOP)
         self.leader.kill()
-        self.family({token})
+        self.wait_for_worker({token})
         self.assertFalse(any(is_alive(pid) for pid in pids))
         workers[self.leader.name].send_signal(signal.SIGCONT)
         self.assertEqual(workers[self.leader.name].wait(10), LOST)
-        self.check_apart(2)
+        self.assert_no_overlap(2)
 
 
 if __name__ == "__main__":

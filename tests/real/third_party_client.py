@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""A client that someone else wrote calls status and propose: what we speak is MessagePack-RPC."""
+"""Checks MessagePack-RPC conformance with a third-party client."""
 import json
 import os
 import subprocess
@@ -10,11 +10,11 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 from cluster import Cluster  # noqa: E402
 from command import BINARY, failure, main  # noqa: E402
 
-CLIENT = os.path.join(os.path.dirname(os.path.abspath(__file__)), "foreign", "pynvim_client.py")
+CLIENT = os.path.join(os.path.dirname(os.path.abspath(__file__)), "third_party", "pynvim_client.py")
 
 
 def python_with_pynvim():
-    """Debian's package is for Debian's Python, which need not be the first one on the path."""
+    """Returns an interpreter that has pynvim, or None. Debian installs it for the system Python."""
     for python in (sys.executable, "/usr/bin/python3"):
         if subprocess.run([python, "-c", "import pynvim.msgpack_rpc"], stderr=subprocess.DEVNULL,
                           check=False).returncode == 0:
@@ -22,11 +22,11 @@ def python_with_pynvim():
     return None
 
 
-class ForeignClient(unittest.TestCase):
+class ThirdPartyClient(unittest.TestCase):
     def setUp(self):
         self.python = python_with_pynvim()
         if self.python is None:
-            self.skipTest("there is no pynvim: apt-get install python3-pynvim")
+            self.skipTest("requires pynvim: apt-get install python3-pynvim")
         self.cluster = Cluster(BINARY)
         self.cluster.__enter__()
         self.cluster.wait_settled()
@@ -34,12 +34,12 @@ class ForeignClient(unittest.TestCase):
     def tearDown(self):
         self.cluster.__exit__(*failure(self))
 
-    def test_it_reads_the_status_writes_and_understands_errors(self):
+    def test_status_writes_and_errors(self):
         for node in self.cluster.nodes:  # the leader, and followers that forward
             with self.subTest(node.name):
-                self.conversation(node)
+                self.check_node(node)
 
-    def conversation(self, node):
+    def check_node(self, node):
         done = subprocess.run([self.python, CLIENT, str(node.client)], stdout=subprocess.PIPE,
                               stderr=subprocess.PIPE, timeout=20, text=True, check=False)
         self.assertEqual(done.returncode, 0, done.stderr)

@@ -1,9 +1,8 @@
 #!/usr/bin/env python3
-"""mk.while_leader on real processes: on the leader and nowhere else, undisturbed, and over in time.
+"""Checks that mk.while_leader tasks run only on the leader, continuously and without overlap.
 
-Each piece of work writes, at once, a line of its own into one file when it begins, every few
-milliseconds while it works, and when it is told to end. Lines carry the machine's one monotonic clock.
-"""
+Each task logs a monotonic timestamp when it starts, every few milliseconds while it runs, and
+when it is canceled."""
 import os
 import signal
 import sys
@@ -18,10 +17,10 @@ from msgpack_rpc import Client  # noqa: E402
 
 UNDISTURBED_SECONDS = 3
 KILLS = 5
-ELECTION_MIN_MS, ELECTION_MAX_MS = 500, 1000  # no busy machine takes a leader's lease
+ELECTION_MIN_MS, ELECTION_MAX_MS = 500, 1000  # Long enough to keep the lease on a loaded host.
 TICK_MS = 5
 
-# While it works it says so every 5 ms; a planned hand-over waits until it has ended by itself.
+# A leadership transfer waits for this task to finish.
 SCRIPT = """
 local mk = require "moonkeeper"
 mk.while_leader("work", function(lead)
@@ -33,33 +32,33 @@ mk.while_leader("work", function(lead)
   while true do
     mk.task.sleep(%d)
     lead:check()
-    say("goes on")
+    say("continues")
   end
 end)
 """ % TICK_MS
 
 
 def now_ms():
-    """As mk.time.now_ms() has it."""
+    """Returns the time of the clock that mk.time.now_ms() uses."""
     return time.clock_gettime(time.CLOCK_BOOTTIME) * 1000
 
 
 class Span:
-    """One piece of work, as its lines tell it."""
+    """One execution of the task, reconstructed from the log."""
 
     def __init__(self, node, line):
         self.node, self.token, self.term = node.name, int(line["token"]), int(line["lead_term"])
-        self.begin = self.worked = float(line["at_ms"])
-        self.widest = 0.0
+        self.begin = self.last_tick = float(line["at_ms"])
+        self.max_gap = 0.0
         self.end = None
 
     def __repr__(self):
-        return (f"<{self.node} token {self.token}: {self.begin:.1f} to {self.worked:.1f} ms, "
+        return (f"<{self.node} token {self.token}: {self.begin:.1f} to {self.last_tick:.1f} ms, "
                 f"end {self.end}>")
 
 
 def spans(cluster):
-    """All the work there was, in order of begin."""
+    """Returns all executions, ordered by start time."""
     out = []
     for node in cluster.nodes:
         now = None
@@ -68,13 +67,13 @@ def spans(cluster):
             if what == "work begins":
                 now = Span(node, line)
                 out.append(now)
-            elif what in ("work goes on", "work ends"):
+            elif what in ("work continues", "work ends"):
                 assert now and now.token == int(line["token"]) and now.end is None, (now, line)
                 at = float(line["at_ms"])
                 if what == "work ends":
                     now.end = at
                 else:
-                    now.widest, now.worked = max(now.widest, at - now.worked), at
+                    now.max_gap, now.last_tick = max(now.max_gap, at - now.last_tick), at
     return sorted(out, key=lambda s: s.begin)
 
 
@@ -82,7 +81,7 @@ class WhileLeader(unittest.TestCase):
     def start(self, nodes=3):
         self.cluster = Cluster(
             BINARY, n=nodes, extra=f"election_ms = {{ {ELECTION_MIN_MS}, {ELECTION_MAX_MS} }},")
-        path = os.path.join(self.cluster.folder, "work.lua")
+        path = os.path.join(self.cluster.directory, "work.lua")
         with open(path, "w") as f:
             f.write(SCRIPT)
         self.cluster.set_apps(f'{{ name = "work", script = "{path}" }}')
@@ -94,117 +93,117 @@ class WhileLeader(unittest.TestCase):
     def tearDown(self):
         self.cluster.__exit__(*failure(self))
 
-    def work_of(self, name, after=0):
-        """Wait for work on this node under a newer token."""
+    def wait_for_task(self, name, after=0):
+        """Waits for an execution on the named node with a token greater than `after`."""
         return wait_until(lambda: next((s for s in spans(self.cluster)
                                         if s.node == name and s.token > after), None),
                           10, f"work on {name}")
 
-    def never_two_at_once(self):
+    def assert_no_overlap(self):
         seen = spans(self.cluster)
         for earlier, later in zip(seen, seen[1:]):
-            self.assertLess(earlier.worked, later.begin, f"{earlier} and {later} overlap")
+            self.assertLess(earlier.last_tick, later.begin, f"{earlier} and {later} overlap")
             if (earlier.node, earlier.term) == (later.node, later.term):
-                self.assertEqual(earlier.token, later.token)  # a lease that lapsed and came back
+                self.assertEqual(earlier.token, later.token)  # The lease expired and was renewed.
             else:
                 self.assertLess(earlier.token, later.token, "fencing tokens must increase")
                 self.assertLess(earlier.term, later.term)
         return seen
 
-    def test_it_starts_once_and_is_left_in_peace(self):
-        self.in_peace()
+    def test_task_runs_uninterrupted(self):
+        self.assert_uninterrupted()
 
-    def test_it_is_left_in_peace_on_a_single_node(self):
+    def test_task_runs_uninterrupted_on_a_single_node(self):
         self.cluster.__exit__(None, None, None)
         self.start(nodes=1)
-        self.in_peace()
+        self.assert_uninterrupted()
 
-    def in_peace(self):
+    def assert_uninterrupted(self):
         leader = self.cluster.wait_leader()
-        self.work_of(leader.name)
+        self.wait_for_task(leader.name)
         time.sleep(UNDISTURBED_SECONDS)
-        seen = self.never_two_at_once()
+        seen = self.assert_no_overlap()
         self.assertEqual([s.node for s in seen], [leader.name])
         self.assertIsNone(seen[0].end)
-        self.assertGreater(seen[0].worked - seen[0].begin, UNDISTURBED_SECONDS * 1000 - 500)
-        # It got its turn all the time: no cancellation in between, and none of the node's threads slept.
-        self.assertLess(seen[0].widest, ELECTION_MIN_MS)
+        self.assertGreater(seen[0].last_tick - seen[0].begin, UNDISTURBED_SECONDS * 1000 - 500)
+        # The task was never canceled or starved.
+        self.assertLess(seen[0].max_gap, ELECTION_MIN_MS)
 
-    def test_the_work_begins_anew_when_the_leader_is_killed(self):
+    def test_task_restarts_after_leader_crash(self):
         token = 0
         for kill in range(KILLS):
             leader = self.leader_after(token)
-            token = self.work_of(leader.name, token).token
+            token = self.wait_for_task(leader.name, token).token
             leader.kill(guardian=kill % 2 == 1)
-            self.leader_after(token)  # mostly another; the killed one may be back so soon that it wins
+            self.leader_after(token)  # The killed node may restart fast enough to win again.
             if kill % 2 == 1:
                 leader.start()
-            wait_until(leader.status, 10, "the return of the killed node")
-        self.work_of(self.leader_after(token).name, token)
-        seen = self.never_two_at_once()
+            wait_until(leader.status, 10, "the killed node to restart")
+        self.wait_for_task(self.leader_after(token).name, token)
+        seen = self.assert_no_overlap()
         self.assertGreaterEqual(len({s.node for s in seen}), 2)
         self.assertGreaterEqual(len(seen), KILLS + 1)
 
     def leader_after(self, token):
-        """The node whose work bears a newer token."""
+        """Waits for an execution with a newer token and returns its node."""
         newest = wait_until(lambda: [s for s in spans(self.cluster) if s.token > token], 10,
                             "work under a newer token")[-1]
         return next(x for x in self.cluster.nodes if x.name == newest.node)
 
-    def test_a_planned_stop_ends_the_work_before_the_successor_begins(self):
+    def test_shutdown_stops_the_task_before_the_successor_starts(self):
         leader = self.cluster.wait_leader()
-        first = self.work_of(leader.name)
+        first = self.wait_for_task(leader.name)
         self.assertEqual(leader.stop(), 0)
         others = [x for x in self.cluster.nodes if x is not leader]
         successor = self.cluster.wait_leader(among=others)
-        self.work_of(successor.name, first.token)
-        seen = self.never_two_at_once()
+        self.wait_for_task(successor.name, first.token)
+        seen = self.assert_no_overlap()
         self.assertEqual([s.node for s in seen], [leader.name, successor.name])
-        self.assertIsNotNone(seen[0].end, "the work was not told to end")
+        self.assertIsNotNone(seen[0].end, "the task was not canceled")
         self.assertLess(seen[0].end, seen[1].begin)
 
-    def test_a_transfer_ends_the_work_before_the_successor_begins(self):
+    def test_transfer_stops_the_task_before_the_successor_starts(self):
         leader = self.cluster.wait_leader()
-        token = self.work_of(leader.name).token
+        token = self.wait_for_task(leader.name).token
         for _ in range(3):
             target = next(x for x in self.cluster.nodes if x is not leader)
             client = Client(f"127.0.0.1:{leader.client}", 5)
             self.assertEqual(client.call("transfer", target.name), target.name)
             client.close()
-            leader, token = target, self.work_of(target.name, token).token
-        seen = self.never_two_at_once()
+            leader, token = target, self.wait_for_task(target.name, token).token
+        seen = self.assert_no_overlap()
         self.assertEqual(len(seen), 4)
         for earlier, later in zip(seen, seen[1:]):
             self.assertLess(earlier.end, later.begin)
 
-    def test_without_a_lease_no_work_goes_on_or_begins(self):
+    def test_task_does_not_run_without_a_lease(self):
         leader = self.cluster.wait_leader()
-        self.work_of(leader.name)
+        self.wait_for_task(leader.name)
         pids = [x.node_pid() for x in self.cluster.nodes if x is not leader]
         frozen_ms = now_ms()
         for pid in pids:
             os.kill(pid, signal.SIGSTOP)
-        # The leader needs ELECTION_MAX_MS to find that it leads no more; its lease ends sooner.
+        # The lease expires before the leader steps down, which takes up to ELECTION_MAX_MS.
         time.sleep(ELECTION_MAX_MS / 1000)
-        seen = self.never_two_at_once()
+        seen = self.assert_no_overlap()
         self.assertEqual([s.node for s in seen], [leader.name])
-        self.assertLess(seen[0].worked, frozen_ms + ELECTION_MIN_MS)
+        self.assertLess(seen[0].last_tick, frozen_ms + ELECTION_MIN_MS)
         for pid in pids:
             os.kill(pid, signal.SIGCONT)
-        wait_until(lambda: len(spans(self.cluster)) > 1, 10, "work again")
-        self.never_two_at_once()
+        wait_until(lambda: len(spans(self.cluster)) > 1, 10, "the task to restart")
+        self.assert_no_overlap()
 
-    def test_a_leader_that_is_frozen_has_lost_its_work_when_it_wakes(self):
+    def test_suspended_leader_does_not_resume_its_task(self):
         leader = self.cluster.wait_leader()
-        first = self.work_of(leader.name)
+        first = self.wait_for_task(leader.name)
         pid = leader.node_pid()
         os.kill(pid, signal.SIGSTOP)
         others = [x for x in self.cluster.nodes if x is not leader]
         successor = self.cluster.wait_leader(among=others)
-        self.work_of(successor.name, first.token)
+        self.wait_for_task(successor.name, first.token)
         os.kill(pid, signal.SIGCONT)
         wait_until(lambda: (leader.status() or {}).get("role") == "follower", 10, "a follower")
-        seen = self.never_two_at_once()
+        seen = self.assert_no_overlap()
         self.assertEqual([s.node for s in seen], [leader.name, successor.name])
 
 

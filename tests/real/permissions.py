@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""Who may do what: every method and every HTTP path, asked without a token and with each right; what the node's own
-user may on its host; what a user may do to keys, locks and leases."""
+"""Tests authorization: every RPC method and HTTP path with each permission, access to keys,
+locks and leases, revocation, and local users."""
 import base64
 import hashlib
 import http.client
@@ -17,12 +17,12 @@ from msgpack_rpc import Client, RpcError  # noqa: E402
 
 NOBODY = 65534
 USERS = os.path.join(os.path.dirname(os.path.abspath(__file__)), "../../lua/moonkeeper/machines/users.sm.lua")
-RIGHTS = ["admin", "observe", "lead", "programs", "read a/", "write a/", "lock a", "command jobs", "query jobs", "route /r",
+PERMISSIONS = ["admin", "observe", "lead", "programs", "read a/", "write a/", "lock a", "command jobs", "query jobs", "route /r",
           "backup"]
 ROUTES = """
 local mk = require "moonkeeper"
 local function who(req)
-  return { body = (req.user or "nobody") .. " " .. (req.headers.authorization and "told" or "kept") }
+  return { body = (req.user or "nobody") .. " " .. (req.headers.authorization and "visible" or "hidden") }
 end
 mk.http.route("GET", "/r/closed", who)
 mk.http.route("GET", "/r/public", who, { right = "public" })
@@ -80,14 +80,14 @@ JOBS = """return { name = "jobs", version = 1, init = function(st) st.n = 0 end,
   query = { count = function(st) return st.n end } }"""
 
 
-def table(topic):
-    """What the node's own table has, by name: the right that it needs."""
+def required_permissions(topic):
+    """Returns {name: required permission} from a help topic."""
     rows = json.loads(moonkeeper("help", topic, "-o", "json").stdout)
     return {name: re.search(r"Right: (\w+)$", text).group(1) for name, _, text in rows}
 
 
-def as_nobody(ask):
-    """What ask() returns, an int below 256, in a process of another user."""
+def as_nobody(function):
+    """Runs the function as the user nobody and returns its result, which must be below 256."""
     pid = os.fork()
     if pid == 0:
         status = 255
@@ -95,16 +95,16 @@ def as_nobody(ask):
             os.setgroups([])
             os.setgid(NOBODY)
             os.setuid(NOBODY)
-            status = ask()
+            status = function()
         finally:
             os._exit(status)
     return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
 
 
-def add_user(client, name, *rights):
-    """Its token."""
+def add_user(client, name, *permissions):
+    """Creates a user and returns its token."""
     client.call("propose", "mk.users", "add", {
-        "name": name, "hash": hashlib.sha256(f"secret of {name}".encode()).digest(), "rights": rights})
+        "name": name, "hash": hashlib.sha256(f"secret of {name}".encode()).digest(), "rights": permissions})
     return f"secret of {name}"
 
 
@@ -118,11 +118,11 @@ def add_first_user(node):
 
 
 class Tokens(unittest.TestCase):
-    """A node that asks for tokens, as one does that other machines reach."""
+    """A node that requires tokens."""
     @classmethod
     def setUpClass(cls):
         cls.cluster = Cluster(BINARY, n=1, extra="tokens = true,")
-        script = os.path.join(cls.cluster.folder, "routes.lua")
+        script = os.path.join(cls.cluster.directory, "routes.lua")
         with open(script, "w") as f:
             f.write(ROUTES)
         cls.cluster.set_apps(f'{{ script = "{script}" }}')
@@ -132,17 +132,17 @@ class Tokens(unittest.TestCase):
         with open(USERS) as f:
             cls.owner.call("load", f.read())
         cls.owner.call("load", JOBS)
-        cls.tokens = {right: add_user(cls.owner, f"u{i}", right) for i, right in enumerate(RIGHTS)}
+        cls.tokens = {permission: add_user(cls.owner, f"u{i}", permission) for i, permission in enumerate(PERMISSIONS)}
 
     @classmethod
     def tearDownClass(cls):
         cls.cluster.__exit__(None, None, None)
 
-    def connect(self, right=None):
+    def connect(self, permission=None):
         client = Client(f"127.0.0.1:{self.node.client}")
         self.addCleanup(client.close)
-        if right:
-            client.call("login", self.tokens[right])
+        if permission:
+            client.call("login", self.tokens[permission])
         return client
 
     def is_denied(self, client, method, *params):
@@ -152,40 +152,40 @@ class Tokens(unittest.TestCase):
             return e.code == "denied"
         return False
 
-    def get(self, path, right=None, header=None, **more):
+    def get(self, path, permission=None, header=None, **more):
         connection = http.client.HTTPConnection("127.0.0.1", self.node.http, timeout=10)
         self.addCleanup(connection.close)
-        header = header or right and f"Bearer {self.tokens[right]}"
+        header = header or permission and f"Bearer {self.tokens[permission]}"
         connection.request("GET", path, headers={**({"Authorization": header} if header else {}), **more})
         return connection.getresponse()
 
-    def test_each_method_needs_its_right(self):
-        for method, needed in table("methods").items():
+    def test_each_method_requires_its_permission(self):
+        for method, needed in required_permissions("methods").items():
             if needed == "none":
-                self.assertIn(method, ("login", "members_join"))  # these take tokens themselves
+                self.assertIn(method, ("login", "members_join"))  # These verify a token themselves.
                 continue
             with self.subTest(method=method):
                 self.assertTrue(self.is_denied(self.connect(), method))
-                for right in RIGHTS:
-                    may = right == "admin" or needed in ("any", right)
-                    # Without parameters: those of the machines are another test's.
-                    self.assertEqual(not self.is_denied(self.connect(right), method), may, right)
-        wait_until(lambda: self.node.status()["role"] == "leader", 10, "it leads again")
+                for permission in PERMISSIONS:
+                    allowed = permission == "admin" or needed in ("any", permission)
+                    # test_machines covers the checks that depend on parameters.
+                    self.assertEqual(not self.is_denied(self.connect(permission), method), allowed, permission)
+        wait_until(lambda: self.node.status()["role"] == "leader", 10, "the node to be leader")
 
-    def test_each_path_needs_its_right(self):
-        for path, needed in table("http").items():
+    def test_each_path_requires_its_permission(self):
+        for path, needed in required_permissions("http").items():
             with self.subTest(path=path):
                 self.assertEqual(self.get(path).status == 401, needed != "none")
                 self.assertEqual(needed == "none", path in OPEN_PATHS)
-                for right in RIGHTS:
-                    if path != "/events" or right not in ("admin", "observe"):  # that one has no end
-                        may = right == "admin" or needed in ("any", "none", right)
-                        status = self.get(path, right).status
-                        self.assertTrue(status != 401 and (may or status == 403), (right, status))
+                for permission in PERMISSIONS:
+                    if path != "/events" or permission not in ("admin", "observe"):  # That stream never ends.
+                        allowed = permission == "admin" or needed in ("any", "none", permission)
+                        status = self.get(path, permission).status
+                        self.assertTrue(status != 401 and (allowed or status == 403), (permission, status))
 
-    def test_why_a_node_is_not_ready_is_for_who_may_observe_it(self):
+    def test_readiness_details_require_observe(self):
         cluster = Cluster(BINARY, n=1, extra="tokens = true,")
-        script = os.path.join(cluster.folder, "fails.lua")
+        script = os.path.join(cluster.directory, "fails.lua")
         with open(script, "w") as f:
             f.write('error("because of this")')
         cluster.set_apps(f'{{ script = "{script}" }}')
@@ -193,28 +193,28 @@ class Tokens(unittest.TestCase):
             node = cluster.wait_leader()
             token = add_first_user(node)
             connection = http.client.HTTPConnection("127.0.0.1", node.http, timeout=10)
-            for header, is_told in ({}, False), ({"Authorization": f"Bearer {token}"}, True):
+            for header, has_details in ({}, False), ({"Authorization": f"Bearer {token}"}, True):
                 connection.request("GET", "/readyz", headers=header)
-                answer = connection.getresponse()
-                self.assertEqual((answer.status, b"because of this" in answer.read()), (503, is_told))
+                response = connection.getresponse()
+                self.assertEqual((response.status, b"because of this" in response.read()), (503, has_details))
             connection.close()
 
-    def test_strangers_hear_nothing_of_what_there_is(self):
+    def test_unauthenticated_clients_cannot_probe_paths(self):
         for path in "/", "/nothing", "/r/closed", "/kv/a", "/lease/1/2":
-            answer = self.get(path)
-            self.assertEqual(answer.status, 401)
-            self.assertIn("Basic", answer.getheader("WWW-Authenticate"))
-            self.assertNotIn(b"there is no", answer.read())
+            response = self.get(path)
+            self.assertEqual(response.status, 401)
+            self.assertIn("Basic", response.getheader("WWW-Authenticate"))
+            self.assertNotIn(b"there is no", response.read())
         self.assertTrue(self.is_denied(self.connect(), "nothing"))
-        self.assertTrue(self.is_denied(self.connect(), "login", "a guess"))
-        self.assertEqual(self.get("/status", header="Bearer a guess").status, 401)
+        self.assertTrue(self.is_denied(self.connect(), "login", "wrong token"))
+        self.assertEqual(self.get("/status", header="Bearer wrong token").status, 401)
 
     def test_machines(self):
         for method, name in ("propose", "add"), ("query", "count"):
-            for right in RIGHTS:
-                may = right in ("admin", "command jobs") or (method == "query" and right == "query jobs")
-                self.assertEqual(not self.is_denied(self.connect(right), method, "jobs", name), may, right)
-                self.assertEqual(not self.is_denied(self.connect(right), method, "mk.users", "list"), right == "admin")
+            for permission in PERMISSIONS:
+                allowed = permission in ("admin", "command jobs") or (method == "query" and permission == "query jobs")
+                self.assertEqual(not self.is_denied(self.connect(permission), method, "jobs", name), allowed, permission)
+                self.assertEqual(not self.is_denied(self.connect(permission), method, "mk.users", "list"), permission == "admin")
         self.assertEqual(self.connect("command jobs").call("propose", "jobs", "add"), "u7")
 
     def test_keys(self):
@@ -234,10 +234,10 @@ class Tokens(unittest.TestCase):
         self.connect("programs").call("propose", "kv", "create", {"prefix": "tasks/task/", "value": 1})
 
     def test_keys_over_http(self):
-        def send(method, path, body, right="write a/"):
+        def send(method, path, body, permission="write a/"):
             connection = http.client.HTTPConnection("127.0.0.1", self.node.http, timeout=10)
             self.addCleanup(connection.close)
-            connection.request(method, path, body, {"Authorization": f"Bearer {self.tokens[right]}"})
+            connection.request(method, path, body, {"Authorization": f"Bearer {self.tokens[permission]}"})
             return connection.getresponse().status
         for key, status in ("a/http", 200), ("b/http", 403), ("tasks/http", 403):
             proposal = {"machine": "kv", "command": "set", "args": {"key": key, "value": 1}}
@@ -252,25 +252,25 @@ class Tokens(unittest.TestCase):
             self.assertTrue(self.is_denied(reader, "changes", prefix, 1, 0))
 
     def changes(self, token, prefix):
-        """The key of the next change that this user is sent; None: the stream has ended."""
-        answer = self.get(f"/changes?prefix={prefix}", header=f"Bearer {token}")
-        self.assertEqual(answer.status, 200)
+        """Opens a change stream. Returns a function that reads the next key, or None at the end."""
+        response = self.get(f"/changes?prefix={prefix}", header=f"Bearer {token}")
+        self.assertEqual(response.status, 200)
 
         def read():
-            for line in answer:
+            for line in response:
                 if line.startswith(b"data: "):
                     return json.loads(line[6:])["key"]
             return None
-        self.assertTrue(answer.readline().startswith(b"id: "))
+        self.assertTrue(response.readline().startswith(b"id: "))
         return read
 
-    def test_who_has_fewer_rights_is_sent_no_more(self):
-        """The next change, an instant later, is not for them any more, by whatever way they wait for it."""
-        def replace(name, secret, rights):
+    def test_reduced_permissions_close_streams(self):
+        """No stream or blocking query may deliver a change that is made after the revocation."""
+        def replace(name, secret, permissions):
             self.owner.call("propose", "mk.users", "remove", {"name": name})
-            if rights:
+            if permissions:
                 token = hashlib.sha256(secret.encode()).digest()
-                self.owner.call("propose", "mk.users", "add", {"name": name, "hash": token, "rights": rights})
+                self.owner.call("propose", "mk.users", "add", {"name": name, "hash": token, "rights": permissions})
         cases = ((["read a/", "observe"], ["read b/"], None), (["read a/"], [], None), (["admin"], ["read b/"], None),
                  (["admin"], [], None), (["read a/"], ["read a/"], "another"))
         for i, (had, has, secret) in enumerate(cases):
@@ -293,7 +293,7 @@ class Tokens(unittest.TestCase):
                     with self.assertRaisesRegex(RpcError, "denied"):
                         client.wait(call)
 
-    def test_other_users_are_sent_on(self):
+    def test_revocation_does_not_affect_other_users(self):
         stream = self.changes(self.tokens["read a/"], "a/b")
         add_user(self.owner, "other", "observe")
         self.owner.call("propose", "mk.users", "remove", {"name": "other"})
@@ -316,63 +316,63 @@ class Tokens(unittest.TestCase):
             "key": "a/3", "value": 1, "fence": {"name": "a", "token": 1 << 40}}))
         writer.call("propose", "kv", "lease_revoke", {"id": lease})
 
-    def test_what_one_sends_under_a_key_answers_no_other(self):
+    def test_idempotency_keys_are_per_user(self):
         first = self.connect("write a/").call("propose", "kv", "create", {"prefix": "a/", "value": 1}, {"id": "x"})
         again = self.connect("write a/").call("propose", "kv", "create", {"prefix": "a/", "value": 1}, {"id": "x"})
         other = self.connect("programs").call("propose", "kv", "create", {"prefix": "tasks/", "value": 1}, {"id": "x"})
         self.assertEqual(first, again)
         self.assertTrue(other["key"].startswith("tasks/"))
 
-    def test_routes_of_scripts(self):
-        for path, rights in ("/r/closed", ["admin", "route /r"]), ("/r/observe", ["admin", "observe"]):
-            for right in RIGHTS:
-                self.assertEqual(self.get(path, right).status, 200 if right in rights else 403)
-        self.assertEqual(self.get("/r/public").read(), b"nobody kept")
-        self.assertEqual(self.get("/r/public", "observe").read(), b"u1 kept")
-        self.assertEqual(self.get("/r/public", header="Bearer of the script").read(), b"nobody told")
+    def test_script_routes(self):
+        for path, permissions in ("/r/closed", ["admin", "route /r"]), ("/r/observe", ["admin", "observe"]):
+            for permission in PERMISSIONS:
+                self.assertEqual(self.get(path, permission).status, 200 if permission in permissions else 403)
+        self.assertEqual(self.get("/r/public").read(), b"nobody hidden")
+        self.assertEqual(self.get("/r/public", "observe").read(), b"u1 hidden")
+        self.assertEqual(self.get("/r/public", header="Bearer of the script").read(), b"nobody visible")
         self.assertEqual(self.get("/r/closed", header="Bearer of the script").status, 401)
 
-    def test_who_shows_a_token_of_the_script_is_sent_all(self):
+    def test_public_stream_with_a_script_token_completes(self):
         self.assertEqual(self.get("/r/slow", header="Bearer of the script").read(), b"x" * 15)
 
-    def test_programs_of_scripts_need_no_token(self):
+    def test_child_processes_need_no_token(self):
         self.assertIn(b"u0\n", self.get("/r/program", "admin").read())
 
-    def test_a_route_may_have_the_rights_of_who_asks(self):
-        for right in [None] + RIGHTS:
-            may = right in ("admin", "read a/", "write a/")
-            self.assertEqual(self.get("/r/as_user", right).read(), b"read read" if may else b"denied denied", right)
+    def test_as_user_route_has_caller_permissions(self):
+        for permission in [None] + PERMISSIONS:
+            allowed = permission in ("admin", "read a/", "write a/")
+            self.assertEqual(self.get("/r/as_user", permission).read(), b"read read" if allowed else b"denied denied", permission)
 
     def test_timers_and_hooks_keep_the_permissions_of_the_user(self):
-        for right, expected in ("read a/", b"denied"), ("write a/", b"written"):
-            self.assertEqual(self.get("/r/deferred", right).read(), expected)
+        for permission, expected in ("read a/", b"denied"), ("write a/", b"written"):
+            self.assertEqual(self.get("/r/deferred", permission).read(), expected)
             self.assertEqual(self.get("/r/emit").read(), expected)
         token = add_user(self.owner, "temporary", "write a/")
         self.assertEqual(self.get("/r/deferred", header=f"Bearer {token}").read(), b"written")
         self.owner.call("propose", "mk.users", "remove", {"name": "temporary"})
         self.assertEqual(self.get("/r/emit").read(), b"denied")
 
-    def test_watches_of_routes_have_the_rights_of_who_asks(self):
+    def test_as_user_watch_has_caller_permissions(self):
         index = self.owner.call("propose", "kv", "set", {"key": "a/watch", "value": 0})["index"]
         for query in "", f"?from={index}":
             path = "/r/watch_as_user" + query
-            for right in "observe", "read a/", "admin":
-                answer = self.get(path, right)
-                if right == "observe":
-                    self.assertEqual(answer.read(), b"denied")
+            for permission in "observe", "read a/", "admin":
+                response = self.get(path, permission)
+                if permission == "observe":
+                    self.assertEqual(response.read(), b"denied")
                     continue
-                self.assertEqual(answer.readline(), b"begun\n")
+                self.assertEqual(response.readline(), b"begun\n")
                 self.owner.call("propose", "kv", "set", {"key": "a/watch", "value": 1})
-                self.assertEqual(answer.read(7), b"a/watch")
+                self.assertEqual(response.read(7), b"a/watch")
 
-    def test_browsers_ask_for_a_password(self):
+    def test_basic_authentication(self):
         pair = base64.b64encode(f"me:{self.tokens['observe']}".encode()).decode()
         self.assertEqual(self.get("/", header=f"Basic {pair}").status, 200)
-        # They would send it along for any page that they show.
-        foreign = {"Sec-Fetch-Site": "cross-site"}
-        self.assertEqual(self.get("/r/observe", header=f"Basic {pair}", **foreign).status, 401)
+        # Browsers also attach these credentials to cross-site requests.
+        cross_site = {"Sec-Fetch-Site": "cross-site"}
+        self.assertEqual(self.get("/r/observe", header=f"Basic {pair}", **cross_site).status, 401)
 
-    def test_who_is_removed_is_out_at_once(self):
+    def test_user_removal_takes_effect_immediately(self):
         client, token = self.connect(), add_user(self.owner, "gone", "observe", "read a/")
         client.call("login", token)
         client.call("status")
@@ -382,7 +382,7 @@ class Tokens(unittest.TestCase):
         watch = client.send("query", "kv", "get", {"key": "a/watched"}, {"changed_from": 0, "timeout_ms": 20000})
         self.owner.call("propose", "mk.users", "remove", {"name": "gone"})
         self.assertTrue(self.is_denied(client, "status"))
-        events.read()  # it ends
+        events.read()  # Returns when the stream is closed.
         with self.assertRaises(http.client.IncompleteRead):
             stream.read()
         self.owner.call("propose", "kv", "set", {"key": "a/watched", "value": 1})
@@ -390,7 +390,7 @@ class Tokens(unittest.TestCase):
             client.wait(watch)
 
     def test_many_users(self):
-        """More than the node is told in one answer."""
+        """The user list spans several pages."""
         names = [f"many{i:03}" for i in range(250)]
         tokens = [add_user(self.owner, name, "observe") for name in names]
         listed = moonkeeper("users", "list", "-o", "simple", env={"MOONKEEPER_DATA_DIR": self.node.data}).stdout.split()
@@ -398,25 +398,25 @@ class Tokens(unittest.TestCase):
         for i in 0, 99, 100, 249:
             self.assertEqual(self.connect().call("login", tokens[i])["user"], names[i])
 
-    def test_strangers_keep_nobody_out(self):
+    def test_unauthenticated_clients_cannot_exhaust_connections(self):
         with Cluster(BINARY, n=1, extra="tokens = true, limits = { clients = 8 },") as cluster:
             node = cluster.wait_leader()
             token = add_first_user(node)
             known = Client(f"127.0.0.1:{node.client}")
             known.call("login", token)
-            strangers = [Client(f"127.0.0.1:{node.client}") for _ in range(30)]
-            self.assertTrue(self.is_denied(strangers[-1], "status"))
+            unauthenticated = [Client(f"127.0.0.1:{node.client}") for _ in range(30)]
+            self.assertTrue(self.is_denied(unauthenticated[-1], "status"))
             known.call("status")
-            for client in known, *strangers:
+            for client in known, *unauthenticated:
                 client.close()
 
-    def test_no_token_is_in_the_log_of_the_node(self):
-        self.is_denied(self.connect(), "login", "a guess")
+    def test_tokens_are_not_logged(self):
+        self.is_denied(self.connect(), "login", "wrong token")
         self.connect("admin")
         with open(self.node.log) as f:
             log = f.read()
         self.assertNotIn("secret of", log)
-        self.assertNotIn("a guess", log)
+        self.assertNotIn("wrong token", log)
 
 
 class CommandLine(unittest.TestCase):
@@ -425,44 +425,44 @@ class CommandLine(unittest.TestCase):
         self.assertEqual(done.returncode, code, done.stderr)
         return done
 
-    def test_a_token_has_all_that_is_needed_elsewhere(self):
+    def test_token_suffices_for_remote_access(self):
         with Cluster(BINARY, n=2, extra="tokens = true,") as cluster:
             cluster.wait_leader()
-            here = {"MOONKEEPER_DATA_DIR": cluster.nodes[0].data}  # root, or the node's own user, on the host
-            self.assertIn("2 of 2 nodes answer", self.run_as(here, 0, "status").stdout)
-            self.assertEqual(self.run_as(here, 0, "users", "list", "-o", "json").stdout, "[]\n")
-            added = self.run_as(here, 0, "users", "add", "deploy", "--write", "a/", "--write=b/", "--lock", "deploy")
+            local = {"MOONKEEPER_DATA_DIR": cluster.nodes[0].data}  # as the node's owner
+            self.assertIn("2 of 2 nodes answer", self.run_as(local, 0, "status").stdout)
+            self.assertEqual(self.run_as(local, 0, "users", "list", "-o", "json").stdout, "[]\n")
+            added = self.run_as(local, 0, "users", "add", "deploy", "--write", "a/", "--write=b/", "--lock", "deploy")
             token = added.stdout.strip()
             for node in cluster.nodes:
                 self.assertIn(f"127.0.0.1:{node.client}", token)
-            there = {"MOONKEEPER_TOKEN": token}
+            remote = {"MOONKEEPER_TOKEN": token}
             cluster.nodes[0].stop()
             cluster.nodes[0].start()
             for key in "a/1", "b/1":
-                self.run_as(there, 0, "kv", "put", key, "x")
-            self.run_as(there, 0, "lock", "deploy", "--", "true")
-            self.assertIn('user "deploy" needs the right "write c"', self.run_as(there, 1, "kv", "put", "c", "x").stderr)
-            self.assertIn('the right "lock other"', self.run_as(there, 1, "lock", "other", "--", "true").stderr)
-            self.assertIn('the right "admin"', self.run_as(there, 1, "users", "list").stderr)
-            path = os.path.join(cluster.folder, "token")
+                self.run_as(remote, 0, "kv", "put", key, "x")
+            self.run_as(remote, 0, "lock", "deploy", "--", "true")
+            self.assertIn('user "deploy" needs the right "write c"', self.run_as(remote, 1, "kv", "put", "c", "x").stderr)
+            self.assertIn('the right "lock other"', self.run_as(remote, 1, "lock", "other", "--", "true").stderr)
+            self.assertIn('the right "admin"', self.run_as(remote, 1, "users", "list").stderr)
+            path = os.path.join(cluster.directory, "token")
             with open(path, "w") as f:
                 f.write(added.stdout)
             self.assertEqual(self.run_as({}, 0, "kv", "get", "a/1", "--token-file", path, "-o", "simple").stdout, "x")
-            self.assertIn("is empty", self.run_as(there, 2, "kv", "get", "a/1", "--token-file", os.devnull).stderr)
-            nightly = self.run_as(here, 0, "users", "add", "nightly", "--backup", "--observe").stdout.strip()
-            self.run_as({"MOONKEEPER_TOKEN": nightly}, 0, "backup", cluster.folder)
-            self.assertIn('the right "backup"', self.run_as(there, 1, "backup", os.path.join(cluster.folder, "b")).stderr)
-            self.assertIn("users remove", self.run_as(here, 1, "users", "add", "deploy", "--admin").stderr)
-            self.run_as(here, 0, "users", "remove", "deploy")
-            self.assertIn("token is not known", self.run_as(there, 1, "kv", "get", "a/1").stderr)
+            self.assertIn("is empty", self.run_as(remote, 2, "kv", "get", "a/1", "--token-file", os.devnull).stderr)
+            nightly = self.run_as(local, 0, "users", "add", "nightly", "--backup", "--observe").stdout.strip()
+            self.run_as({"MOONKEEPER_TOKEN": nightly}, 0, "backup", cluster.directory)
+            self.assertIn('the right "backup"', self.run_as(remote, 1, "backup", os.path.join(cluster.directory, "b")).stderr)
+            self.assertIn("users remove", self.run_as(local, 1, "users", "add", "deploy", "--admin").stderr)
+            self.run_as(local, 0, "users", "remove", "deploy")
+            self.assertIn("token is not known", self.run_as(remote, 1, "kv", "get", "a/1").stderr)
 
 
-@unittest.skipUnless(os.geteuid() == 0, "only root can become another user")
-class OnThisHost(unittest.TestCase):
-    """A node that listens on loopback alone asks nobody for a token, but for what runs programs or changes the
-    cluster: that is for root and its own user."""
-    def asks(self, method, *params):
-        """0: done; 1: refused for who asks."""
+@unittest.skipUnless(os.geteuid() == 0, "requires root to switch users")
+class LocalUsers(unittest.TestCase):
+    """A loopback-only node requires no tokens, but only root and the node's owner may run
+    programs or administer the cluster."""
+    def rpc_result(self, method, *params):
+        """Returns 0 on success, 1 if denied, and 2 on any other error."""
         client = Client(f"127.0.0.1:{self.node.client}")
         try:
             client.call(method, *params)
@@ -470,22 +470,22 @@ class OnThisHost(unittest.TestCase):
         except RpcError as e:
             return 1 if e.code == "denied" else 2
 
-    def puts(self, key):
+    def put_result(self, key):
         connection = http.client.HTTPConnection("127.0.0.1", self.node.http, timeout=10)
         connection.request("PUT", f"/kv/{key}", "x")
         return {200: 0, 403: 1}.get(connection.getresponse().status, 2)
 
-    def test_nobody_else_runs_programs(self):
+    def test_other_local_users_cannot_run_programs(self):
         with Cluster(BINARY, n=1) as cluster:
             self.node = cluster.wait_leader()
-            for who, refused in (lambda ask: ask(), 0), (as_nobody, 1):
-                self.assertEqual(who(lambda: self.asks("propose", "kv", "set", {"key": "t", "value": 1})), 0)
-                self.assertEqual(who(lambda: self.puts("t")), 0)
-                self.assertEqual(who(lambda: self.asks("status")), 0)
-                self.assertEqual(who(lambda: self.asks("propose", "kv", "set", {"key": "tasks/x", "value": 1})), refused)
-                self.assertEqual(who(lambda: self.puts("tasks/x")), refused)
-                self.assertEqual(who(lambda: self.asks("snapshot")), refused)
-                self.assertEqual(who(lambda: self.asks("load", JOBS)), refused)
+            for run, rejected in (lambda function: function(), 0), (as_nobody, 1):
+                self.assertEqual(run(lambda: self.rpc_result("propose", "kv", "set", {"key": "t", "value": 1})), 0)
+                self.assertEqual(run(lambda: self.put_result("t")), 0)
+                self.assertEqual(run(lambda: self.rpc_result("status")), 0)
+                self.assertEqual(run(lambda: self.rpc_result("propose", "kv", "set", {"key": "tasks/x", "value": 1})), rejected)
+                self.assertEqual(run(lambda: self.put_result("tasks/x")), rejected)
+                self.assertEqual(run(lambda: self.rpc_result("snapshot")), rejected)
+                self.assertEqual(run(lambda: self.rpc_result("load", JOBS)), rejected)
 
 
 if __name__ == "__main__":

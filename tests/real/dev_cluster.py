@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""moonkeeper dev and demo: a cluster in one terminal, that leaves nothing behind."""
+"""Tests `moonkeeper dev`, `bench` and `demo`, including their cleanup."""
 import json
 import os
 import pty
@@ -14,7 +14,7 @@ import time
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
-from cluster import free_base, wait_until  # noqa: E402
+from cluster import free_port_base, wait_until  # noqa: E402
 from command import BINARY, environment, main, moonkeeper  # noqa: E402
 
 ROOT = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..")
@@ -22,17 +22,17 @@ ROOT = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..")
 
 class Dev(unittest.TestCase):
     def setUp(self):
-        self.folder = tempfile.mkdtemp(prefix="moonkeeper-")
-        self.out = os.path.join(self.folder, "out")
+        self.directory = tempfile.mkdtemp(prefix="moonkeeper-")
+        self.out = os.path.join(self.directory, "out")
         self.process = None
-        self.said_before = 0
-        self.port = free_base()
+        self.output_offset = 0
+        self.port = free_port_base()
 
     def tearDown(self):
         if self.process is not None and self.process.poll() is None:
             self.process.kill()
             self.process.wait()
-        shutil.rmtree(self.folder, ignore_errors=True)
+        shutil.rmtree(self.directory, ignore_errors=True)
 
     def start(self, *args, stdin=None):
         with open(self.out, "wb") as f:
@@ -47,33 +47,34 @@ class Dev(unittest.TestCase):
         return moonkeeper("status", "-e", f"127.0.0.1:{self.port}", "-o", "simple")
 
     def data(self):
-        return wait_until(lambda: re.search(r"data in (\S+)", self.output()), 10, "a name")[1]
+        return wait_until(lambda: re.search(r"data in (\S+)", self.output()), 10, "the data directory path")[1]
 
-    def test_a_cluster_leads_and_ctrl_c_leaves_nothing(self):
+    def test_cluster_starts_and_ctrl_c_cleans_up(self):
         self.start("--nodes", "3")
-        folder = self.data()
+        directory = self.data()
         wait_until(lambda: self.status().stdout.count("follower") == 2 and
                    self.status().returncode == 0, 20, "a leader and two followers")
         children = self.children()
         self.assertEqual(len(children), 3)
-        self.said_before = len(self.output())
+        self.output_offset = len(self.output())
         self.process.send_signal(signal.SIGINT)
         self.assertEqual(self.process.wait(20), 0)
-        self.assertFalse(os.path.exists(folder))
+        self.assertFalse(os.path.exists(directory))
         for pid in children:
             self.assertFalse(os.path.exists(f"/proc/{pid}"))
-        self.ended_quietly(3)
+        self.assert_clean_shutdown(3)
 
-    def ended_quietly(self, nodes):
-        """Nobody misses anybody when all are stopped. (On a busy machine they may before that.)"""
-        output = self.output()[self.said_before:]
+    def assert_clean_shutdown(self, nodes):
+        """Checks that the shutdown logged no warnings. Earlier warnings can result from host
+        load."""
+        output = self.output()[self.output_offset:]
         self.assertEqual(output.count(" stopped\n"), nodes, output)
         self.assertNotIn(" warn ", output)
         self.assertNotIn(" error ", output)
         self.assertNotIn("quorum_lost", output)
 
-    def test_work_of_the_leader_ends_quietly_too(self):
-        script = os.path.join(self.folder, "work.lua")
+    def test_leader_task_stops_without_warnings(self):
+        script = os.path.join(self.directory, "work.lua")
         with open(script, "w") as f:
             f.write("""local mk = require "moonkeeper"
                 mk.while_leader("count", function(lead)
@@ -83,14 +84,14 @@ class Dev(unittest.TestCase):
                 end)""")
         self.start(script)
         self.data()
-        there = ["-e", f"127.0.0.1:{self.port}"]
-        wait_until(lambda: moonkeeper("kv", "get", "count", *there).returncode == 0, 20, "work")
+        endpoints = ["-e", f"127.0.0.1:{self.port}"]
+        wait_until(lambda: moonkeeper("kv", "get", "count", *endpoints).returncode == 0, 20, "work")
         begin = time.monotonic()
-        self.said_before = len(self.output())
+        self.output_offset = len(self.output())
         self.process.send_signal(signal.SIGINT)
         self.assertEqual(self.process.wait(20), 0)
-        self.assertLess(time.monotonic() - begin, 1.5)  # less than what a node waits for its hooks
-        self.ended_quietly(3)
+        self.assertLess(time.monotonic() - begin, 1.5)  # below the timeout for shutdown hooks
+        self.assert_clean_shutdown(3)
 
     def test_typing_kill_kills_the_leader(self):
         pid, terminal = pty.fork()
@@ -113,7 +114,7 @@ class Dev(unittest.TestCase):
         os.write(terminal, b"\x03")
         try:
             read_until(rb"(never)")
-        except OSError:  # it has closed the terminal
+        except OSError:  # The process closed the terminal.
             pass
         self.assertEqual(os.waitpid(pid, 0)[1], 0)
         os.close(terminal)
@@ -130,11 +131,11 @@ class Dev(unittest.TestCase):
         self.process.send_signal(signal.SIGINT)
         self.assertEqual(self.process.wait(20), 0)
 
-    def test_a_configuration_says_all_but_where_the_nodes_are(self):
-        script = os.path.join(self.folder, "beside.lua")
+    def test_configuration_applies_except_for_addresses_and_paths(self):
+        script = os.path.join(self.directory, "extra.lua")
         with open(script, "w") as f:
-            f.write("local mk = require 'moonkeeper' mk.log.info('beside')")
-        config = os.path.join(self.folder, "node.lua")
+            f.write("local mk = require 'moonkeeper' mk.log.info('extra')")
+        config = os.path.join(self.directory, "node.lua")
         with open(config, "w") as f:
             f.write("""return { data_dir = "/nowhere", http = false, heartbeat_ms = 17, election_ms = { 150, 300 },
                 apps = { { script = "bundled:demo" } } }""")
@@ -145,12 +146,12 @@ class Dev(unittest.TestCase):
         def apps():
             status = moonkeeper("status", "-e", f"127.0.0.1:{self.port}", "-o", "json").stdout
             return [app["app"] for app in json.loads(status)["nodes"][0]["apps"]]
-        wait_until(lambda: apps() == ["demo", "beside"], 20, "both applications")
+        wait_until(lambda: apps() == ["demo", "extra"], 20, "both applications")
         self.process.send_signal(signal.SIGINT)
         self.assertEqual(self.process.wait(20), 0)
 
-    def test_a_configuration_with_a_mistake_is_told_at_once(self):
-        config = os.path.join(self.folder, "node.lua")
+    def test_invalid_configuration_fails_immediately(self):
+        config = os.path.join(self.directory, "node.lua")
         with open(config, "w") as f:
             f.write("""return { cluster = "x", id = "a", members = { { id = "a", peer = "10.0.0.1:1" } },
                 apps = { { script = "bundled:dmeo" } } }""")
@@ -159,45 +160,45 @@ class Dev(unittest.TestCase):
         self.assertIn("""apps[1].script: there is no bundled script "dmeo"; did you mean "bundled:demo"?""",
                       done.stderr)
 
-    def leaves_nothing(self, *signals):
+    def assert_cleans_up(self, *signals):
         self.start()
-        folder = self.data()
+        directory = self.data()
         wait_until(lambda: self.status().returncode == 0, 20, "a leader")
         for number in signals:
             self.process.send_signal(number)
         self.process.wait(20)
-        self.assertFalse(os.path.exists(folder))
+        self.assertFalse(os.path.exists(directory))
 
-    def test_a_second_ctrl_c_ends_at_once_and_leaves_nothing(self):
-        self.leaves_nothing(signal.SIGINT, signal.SIGTERM, signal.SIGINT, signal.SIGINT)
+    def test_repeated_ctrl_c_cleans_up(self):
+        self.assert_cleans_up(signal.SIGINT, signal.SIGTERM, signal.SIGINT, signal.SIGINT)
 
-    def test_a_closed_terminal_leaves_nothing(self):
-        self.leaves_nothing(signal.SIGHUP)
+    def test_sighup_cleans_up(self):
+        self.assert_cleans_up(signal.SIGHUP)
 
-    def test_sigterm_leaves_nothing(self):
-        self.leaves_nothing(signal.SIGTERM)
+    def test_sigterm_cleans_up(self):
+        self.assert_cleans_up(signal.SIGTERM)
 
-    def test_a_reader_that_leaves_ends_it_even_if_nothing_is_said(self):
+    def test_closed_stdout_stops_a_silent_cluster(self):
         self.process = subprocess.Popen([BINARY, "dev", "--port", str(self.port), "--log-level", "error"],
                                         stdout=subprocess.PIPE, env=environment(), text=True)
-        folder = re.search(r"data in (\S+)", self.process.stdout.readline())[1]
+        directory = re.search(r"data in (\S+)", self.process.stdout.readline())[1]
         wait_until(lambda: self.status().returncode == 0, 20, "a leader")
         self.process.stdout.close()
         self.process.wait(20)
-        self.assertFalse(os.path.exists(folder))
+        self.assertFalse(os.path.exists(directory))
 
     def children(self):
         with open(f"/proc/{self.process.pid}/task/{self.process.pid}/children") as f:
             return f.read().split()
 
-    def test_a_machine_that_dies_is_missed_and_comes_back(self):
+    def test_killed_guardian_is_reported_and_restarted(self):
         self.start()
-        there = ["-e", ",".join(f"127.0.0.1:{self.port + 10 * i}" for i in range(3))]
+        endpoints = ["-e", ",".join(f"127.0.0.1:{self.port + 10 * i}" for i in range(3))]
 
-        def names_all():
-            return moonkeeper("status", *there, "-o", "simple").stdout.count("follower") == 2
-        wait_until(names_all, 20, "three nodes")
-        self.assertEqual(moonkeeper("kv", "put", "k", "v", *there).returncode, 0)
+        def has_two_followers():
+            return moonkeeper("status", *endpoints, "-o", "simple").stdout.count("follower") == 2
+        wait_until(has_two_followers, 20, "three nodes")
+        self.assertEqual(moonkeeper("kv", "put", "k", "v", *endpoints).returncode, 0)
         guardian = self.children()[0]
         with open(f"/proc/{guardian}/task/{guardian}/children") as f:
             node = f.read().split()[0]
@@ -205,42 +206,42 @@ class Dev(unittest.TestCase):
         try:
             os.kill(int(node), signal.SIGKILL)
         except ProcessLookupError:
-            pass  # it has missed its guardian
-        wait_until(lambda: "killed, guardian and all" in self.output(), 20, "word of it")
-        got = moonkeeper("kv", "get", "k", *there)
+            pass  # The node exited with its guardian.
+        wait_until(lambda: "killed, guardian and all" in self.output(), 20, "the crash report")
+        got = moonkeeper("kv", "get", "k", *endpoints)
         self.assertEqual(got.stdout, "v", got.stderr + self.output())
-        wait_until(names_all, 20, "three nodes again")
-        wait_until(lambda: len(self.children()) == 3, 20, "the guardian among them")
+        wait_until(has_two_followers, 20, "three nodes again")
+        wait_until(lambda: len(self.children()) == 3, 20, "the guardian to restart")
         self.process.send_signal(signal.SIGINT)
         self.assertEqual(self.process.wait(20), 0, self.output())
 
-    def test_nodes_do_not_outlive_the_terminal(self):
+    def test_nodes_do_not_outlive_dev(self):
         self.start("--nodes", "1")
-        folder = self.data()
+        directory = self.data()
         wait_until(lambda: self.status().returncode == 0, 20, "a leader")
         children = self.children()
         self.process.kill()
         self.process.wait()
         for pid in children:
-            wait_until(lambda: not os.path.exists(f"/proc/{pid}"), 20, "the end of the node")
-        shutil.rmtree(folder)
+            wait_until(lambda: not os.path.exists(f"/proc/{pid}"), 20, "the node to exit")
+        shutil.rmtree(directory)
 
-    def test_data_is_kept_where_it_was_asked_to(self):
-        data = os.path.join(self.folder, "kept")
-        there = ["-e", f"127.0.0.1:{self.port}"]
+    def test_explicit_data_directory_is_kept(self):
+        data = os.path.join(self.directory, "kept")
+        endpoints = ["-e", f"127.0.0.1:{self.port}"]
         for first in (True, False):
             self.start("--nodes", "1", "--data-dir", data)
             wait_until(lambda: self.status().returncode == 0, 20, "a leader")
             if first:
-                self.assertEqual(moonkeeper("kv", "put", "k", "v", *there).returncode, 0)
+                self.assertEqual(moonkeeper("kv", "put", "k", "v", *endpoints).returncode, 0)
             else:
-                self.assertEqual(moonkeeper("kv", "get", "k", *there).stdout, "v")
+                self.assertEqual(moonkeeper("kv", "get", "k", *endpoints).stdout, "v")
             self.process.send_signal(signal.SIGTERM)
             self.assertEqual(self.process.wait(20), 0)
         self.assertTrue(os.path.exists(os.path.join(data, "n1")))
 
-    def test_a_broken_script_is_told_and_all_end(self):
-        script = os.path.join(self.folder, "broken.lua")
+    def test_broken_script_stops_the_cluster(self):
+        script = os.path.join(self.directory, "broken.lua")
         with open(script, "w") as f:
             f.write("local = 1\n")
         self.start(script)
@@ -250,12 +251,12 @@ class Dev(unittest.TestCase):
 
 class Bench(unittest.TestCase):
     def setUp(self):
-        self.folder = tempfile.mkdtemp(prefix="moonkeeper-")
-        self.addCleanup(shutil.rmtree, self.folder)
+        self.directory = tempfile.mkdtemp(prefix="moonkeeper-")
+        self.addCleanup(shutil.rmtree, self.directory)
 
     def test_throughput_latency_and_failover_are_measured(self):
-        done = moonkeeper("bench", "--for", "400ms", "--port", str(free_base()), "-o", "json",
-                          timeout=120, env={"TMPDIR": self.folder})
+        done = moonkeeper("bench", "--for", "400ms", "--port", str(free_port_base()), "-o", "json",
+                          timeout=120, env={"TMPDIR": self.directory})
         self.assertEqual(done.returncode, 0, done.stderr)
         result = json.loads(done.stdout)
         for load in ("many_clients", "one_client"):
@@ -263,26 +264,26 @@ class Bench(unittest.TestCase):
             self.assertLessEqual(result[load]["p50_ms"], result[load]["p99_ms"])
             self.assertEqual(result[load]["errors"], 0)
         self.assertGreater(result["failover_ms_median"], 0)
-        self.assertEqual(os.listdir(self.folder), [])
+        self.assertEqual(os.listdir(self.directory), [])
 
-    def test_ctrl_c_ends_it_and_leaves_nothing(self):
-        process = subprocess.Popen([BINARY, "bench", "--for", "1h", "--port", str(free_base())],
-                                   stderr=subprocess.PIPE, text=True, env=environment({"TMPDIR": self.folder}))
+    def test_ctrl_c_cleans_up(self):
+        process = subprocess.Popen([BINARY, "bench", "--for", "1h", "--port", str(free_port_base())],
+                                   stderr=subprocess.PIPE, text=True, env=environment({"TMPDIR": self.directory}))
         while "takes" not in process.stderr.readline():
             pass
         process.send_signal(signal.SIGINT)
         self.assertIn("interrupted", process.stderr.read())
         process.stderr.close()
         self.assertEqual(process.wait(20), 1)
-        self.assertEqual(os.listdir(self.folder), [])
+        self.assertEqual(os.listdir(self.directory), [])
 
-    def test_a_cluster_that_is_not_there(self):
-        self.assertEqual(moonkeeper("bench", "-e", f"127.0.0.1:{free_base()}").returncode, 4)
+    def test_unreachable_cluster(self):
+        self.assertEqual(moonkeeper("bench", "-e", f"127.0.0.1:{free_port_base()}").returncode, 4)
 
 
 class Demo(unittest.TestCase):
-    def test_every_step_of_the_demo_happens(self):
-        done = moonkeeper("demo", "--port", str(free_base()), timeout=120)
+    def test_demo_runs_all_steps(self):
+        done = moonkeeper("demo", "--port", str(free_port_base()), timeout=120)
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
         for part in ("leads, and the first write is committed", "granted its vote",
                      "hook leader_elected", "$ moonkeeper status", "kill -9",
@@ -290,13 +291,13 @@ class Demo(unittest.TestCase):
                      "Everything happened as told"):
             self.assertIn(part, done.stdout)
 
-    def test_a_cluster_that_is_there_is_left_alone(self):
+    def test_demo_avoids_ports_in_use(self):
         with socket.socket() as other:
             try:
                 other.bind(("127.0.0.1", 7117))
                 other.listen()
             except OSError:
-                pass  # somebody has it: as good
+                pass  # The port is already in use, which serves the same purpose.
             process = subprocess.Popen([BINARY, "demo"], env=environment(), stdout=subprocess.PIPE,
                                        stderr=subprocess.STDOUT, text=True)
             shown = process.stdout.readline()
@@ -307,8 +308,8 @@ class Demo(unittest.TestCase):
             process.send_signal(signal.SIGINT)
             process.communicate(timeout=20)
 
-    def test_a_demo_that_is_interrupted_does_not_say_that_all_happened(self):
-        process = subprocess.Popen([BINARY, "demo", "--port", str(free_base())], env=environment(),
+    def test_interrupted_demo_does_not_report_success(self):
+        process = subprocess.Popen([BINARY, "demo", "--port", str(free_port_base())], env=environment(),
                                    stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
         shown = ""
         while "leads, and the first write is committed" not in shown:

@@ -1,11 +1,10 @@
 #!/usr/bin/env python3
-"""Programs that scripts start, on real processes: none outlives its node, and what works for the leader is
-over before another may lead, even when the old leader is stopped and cannot do anything about it.
+"""Checks that child processes of scripts never outlive their node or its leadership, even when
+the node is suspended.
 
-Each worker, a child of its, and a daemon that it has started, which has left its process group, its parent and its environment, writes,
-every few milliseconds, a line with the machine's one monotonic clock into a file that all share: its node's name, its fencing token, the time.
-Lines tell who worked when.
-"""
+Each worker starts a child and a daemon with its own session and an empty environment. Every
+few milliseconds, all three append the node name, fencing token, PID and a monotonic timestamp
+to a shared file. The tests check these records for overlap."""
 import contextlib
 import os
 import signal
@@ -19,8 +18,8 @@ from cluster import Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main, moonkeeper  # noqa: E402
 from msgpack_rpc import Client, RpcError  # noqa: E402
 
-ELECTION_MIN_MS, ELECTION_MAX_MS = 150, 300  # where scripts are to be held up for longer
-LONG_MS = 5000, 10000  # a node that is alone renews its lease itself, and a busy machine may hold it up for long
+ELECTION_MIN_MS, ELECTION_MAX_MS = 150, 300  # For tests that block scripts for longer than a lease.
+LONG_MS = 5000, 10000  # Keeps a single node from losing its lease on a loaded host.
 
 SCRIPT = """
 local mk = require "moonkeeper"
@@ -33,33 +32,34 @@ mk.while_leader("worker", function(lead)
 end, { grace_ms = 1500 })
 """
 
-# The same by the script that comes with moonkeeper.
+# The equivalent configuration for bundled:worker.
 BUNDLED = """{ script = "bundled:worker", config = { workers = {
   { name = "lines", argv = { %r, %r, %r }, stop_ms = 1000, restart_ms = 10 } } } }"""
 
-# Programs one after the other, each numbered in place of the token: some end by themselves, leaving their child and their
-# daemon, some are stopped once their daemon works, as a cron job is whose time is up.
-IN_TURN = """
+# Runs workers sequentially, with a sequence number as their token. Half of them exit and orphan
+# their child and daemon. The others are stopped, like a cron job that times out.
+SEQUENTIAL = """
 local mk = require "moonkeeper"
 local number = 0
 mk.while_leader("in turn", function()
   for i = 1, 6 do
-    number = number + 1 -- not i: where the lease was not renewed in time, all begin again under the same token
+    number = number + 1 -- Unlike i, this stays unique if the task restarts after a lapsed lease.
     local p = assert(mk.exec.spawn({ %r, %r, %r, i %% 2 == 0 and "once" or "on" }, { stdout = "capture", stop_ms = 1000,
       env = { MOONKEEPER_FENCE = number } }))
     p:read_line()
     if i %% 2 == 1 then p:stop() else p:wait() end
   end
-  mk.log.info("all have had their turn")
+  mk.log.info("all workers finished")
 end)
 """
 
-# Several beside each other that do not stop, each with a crowd that has left its group: killing them all takes time.
-HURRIED = """
+# Runs concurrent workers that ignore SIGTERM and have many detached children, so that killing them
+# is slow.
+UNRESPONSIVE = """
 local mk = require "moonkeeper"
 mk.while_leader("worker", function(lead)
   for _ = 1, 8 do
-    mk.task.spawn(function() -- again, should a busy machine have renewed the lease too late for the program
+    mk.task.spawn(function() -- Restart the worker if the lease lapses on a loaded host.
       while true do mk.exec.run({ %r, %r, %r, "crowd" }, { stdout = "drop", stop_ms = 5000 }) end
     end)
   end
@@ -67,27 +67,28 @@ mk.while_leader("worker", function(lead)
 end, { grace_ms = 100 })
 """
 CROWD = 20
-HURRIED_PIDS = 8 * (3 + CROWD)
+UNRESPONSIVE_PIDS = 8 * (3 + CROWD)
 
-# One program after the other, each numbered in place of the token: 10^9 times that, and the time of its start.
-AGAIN = """
+# Restarts the worker in a loop. Each run gets a unique token: 10^9 times the fencing token plus its
+# start time.
+RESTARTING = """
 local mk = require "moonkeeper"
 mk.while_leader("again", function(lead)
   while true do
     local number = lead.token * 1000000000 + mk.time.now_ms() %% 1000000000
     mk.exec.run({ %r, %r, %r }, { stdout = "drop", stop_ms = 300, env = { MOONKEEPER_FENCE = number } })
-    mk.task.sleep(1) -- the next has another number
+    mk.task.sleep(1) -- Ensure a new timestamp.
   end
 end, { grace_ms = 500 })
 """
 
-# Holds up all scripts of its node, within C, where nothing can interrupt it: sorting takes a second and more.
+# Blocks all scripts of the node for at least a second in an uninterruptible C call.
 SPINNER = """
 local mk = require "moonkeeper"
 local list = {}
 for i = 1, 800000 do
   list[i] = i * 7919 % 1000003
-  if i % 50000 == 0 then mk.task.checkpoint() end -- a busy processor is slow
+  if i % 50000 == 0 then mk.task.checkpoint() end -- Stay within the CPU budget.
 end
 mk.on("spin.now", function()
   mk.log.info("spinning")
@@ -141,7 +142,7 @@ os.write(fd, b"%s %s stopped 0\\n" % (name.encode(), token.encode()))
 
 
 class Lines:
-    """What the workers have written."""
+    """The records that the workers have written."""
 
     def __init__(self, path):
         self.path = path
@@ -160,8 +161,8 @@ class Lines:
         return {pid for _, t, pid, _ in self.working() if t == token}
 
     def group(self, token):
-        """The worker, its child, its daemon, while they live; None before all have written. It may be the second of
-        that token: a busy machine can hold up its node for longer than the lease."""
+        """Returns the live PIDs of the worker, child and daemon, or None unless all three have
+        written. One token can have several runs if the lease lapsed on a loaded host."""
         pids = {pid for pid in self.pids(token) if is_alive(pid)}
         return pids if len(pids) == 3 else None
 
@@ -182,14 +183,14 @@ def is_alive(pid):
         return False
 
 
-class ProgramsTest(unittest.TestCase):
+class ChildProcesses(unittest.TestCase):
     def start(self, bundled=False, spinner=False, source=SCRIPT, n=3, flags=(),
               election_ms=(500, 1000)):
         self.cluster = cluster = Cluster(BINARY, n=n, extra="election_ms = { %d, %d }," % election_ms)
         cluster.flags = flags
-        worker = os.path.join(cluster.folder, "worker.py")
-        script = os.path.join(cluster.folder, "script.lua")
-        self.lines = lines = Lines(os.path.join(cluster.folder, "lines"))
+        worker = os.path.join(cluster.directory, "worker.py")
+        script = os.path.join(cluster.directory, "script.lua")
+        self.lines = lines = Lines(os.path.join(cluster.directory, "lines"))
         with open(worker, "w") as file:
             file.write(WORKER)
         with open(script, "w") as file:
@@ -197,7 +198,7 @@ class ProgramsTest(unittest.TestCase):
         apps = (BUNDLED % (sys.executable, worker, lines.path) if bundled else
                 f'{{ name = "worker", script = "{script}" }}')
         if spinner:
-            path = os.path.join(cluster.folder, "spinner.lua")
+            path = os.path.join(cluster.directory, "spinner.lua")
             with open(path, "w") as file:
                 file.write(SPINNER)
             apps += f', {{ name = "spinner", script = "{path}" }}'
@@ -206,7 +207,8 @@ class ProgramsTest(unittest.TestCase):
         return cluster, lines
 
     def tearDown(self):
-        """A cluster in tests ends by SIGKILL of guardians too: then the next ones would clear up."""
+        """Kills leftover workers, because Cluster also kills the guardians that would clean them
+        up."""
         self.cluster.__exit__(*failure(self))
         for pid in filter(str.isdigit, os.listdir("/proc")):
             try:
@@ -216,36 +218,37 @@ class ProgramsTest(unittest.TestCase):
             except OSError:
                 pass
 
-    def worker_of_another(self, lines, tokens):
-        """Wait until there is a worker of a leadership after these."""
+    def wait_for_new_worker(self, lines, tokens):
+        """Waits for a record with a newer token and returns it."""
         return wait_until(
             lambda: next((w for w in reversed(lines.working()) if w[1] > max(tokens, default=0)), None),
             30, "another worker")
 
     def next_group(self, lines, tokens):
-        """Likewise, for all processes of one: its node, its token, their ids. Its token is added to these."""
-        def look():
-            name, token, _, _ = self.worker_of_another(lines, tokens)
+        """Waits for all processes of a newer worker. Adds its token to `tokens` and returns
+        (node, token, PIDs)."""
+        def poll():
+            name, token, _, _ = self.wait_for_new_worker(lines, tokens)
             group = lines.group(token)
             return group and (name, token, group)
-        name, token, group = wait_until(look, 30, "all processes of a worker")
+        name, token, group = wait_until(poll, 30, "all processes of a worker")
         tokens.add(token)
         return next(n for n in self.cluster.nodes if n.name == name), token, group
 
-    def check_apart(self, lines):
+    def assert_no_overlap(self, lines):
         spans = sorted(lines.spans().items())
         for (_, (_, _, last)), (token, (_, first, _)) in zip(spans, spans[1:]):
             print(f"\n    {first - last:.1f} ms without a worker before {token}", end="", file=sys.stderr)
             self.assertLess(last, first, f"the worker of {token} began too early: {spans}")
 
-    def test_the_bundled_worker_comes_and_goes_with_leadership(self):
-        """Killed, stopped for longer than the lease, stopped as planned."""
+    def test_bundled_worker_follows_leadership(self):
+        """Covers a crash, a suspension longer than the lease, and a graceful shutdown."""
         cluster, lines = self.start(bundled=True)
         tokens = set()
 
         node, _, group = self.next_group(lines, tokens)
         node.kill()
-        wait_until(lambda: not any(is_alive(p) for p in group), 10, "the end of its programs")
+        wait_until(lambda: not any(is_alive(p) for p in group), 10, "the child processes to exit")
         node, _, group = self.next_group(lines, tokens)
         pid = node.node_pid()
         os.kill(pid, signal.SIGSTOP)
@@ -254,10 +257,10 @@ class ProgramsTest(unittest.TestCase):
         os.kill(pid, signal.SIGCONT)
         self.assertEqual(other.stop(), 0)
         self.next_group(lines, tokens)
-        self.check_apart(lines)
+        self.assert_no_overlap(lines)
 
-    def test_a_worker_ends_with_the_lease_while_all_scripts_of_its_node_are_held_up(self):
-        """Nothing in the node can look at the clock for its scripts: the guardian does."""
+    def test_worker_dies_at_lease_expiry_while_scripts_are_blocked(self):
+        """The deadline must be enforced outside the blocked script thread."""
         cluster, lines = self.start(spinner=True, election_ms=(ELECTION_MIN_MS, ELECTION_MAX_MS))
         node, token, _ = self.next_group(lines, set())
         client = Client(f"127.0.0.1:{node.client}", 5)
@@ -271,91 +274,91 @@ class ProgramsTest(unittest.TestCase):
         for pid in others:
             os.kill(pid, signal.SIGSTOP)
         frozen_ms = time.clock_gettime(time.CLOCK_BOOTTIME) * 1000
-        killed = wait_until(lambda: logged("budget"), 120, "the end of the spinning")
+        killed = wait_until(lambda: logged("budget"), 120, "the spinning script to be killed")
         spun_until_ms = time.clock_gettime(time.CLOCK_BOOTTIME) * 1000
         for pid in others:
             os.kill(pid, signal.SIGCONT)
         last_ms = lines.spans()[token][2]
-        print(f"\n    {last_ms - frozen_ms:.1f} ms of work after the others were frozen, scripts were held up for "
+        print(f"\n    {last_ms - frozen_ms:.1f} ms of work after the followers were frozen, scripts blocked for "
               f"{spun_until_ms - frozen_ms:.1f} ms", end="", file=sys.stderr)
         self.assertEqual(killed["msg"], "script error")
-        self.assertGreater(spun_until_ms, frozen_ms + 2 * ELECTION_MIN_MS, "or this says nothing")
+        self.assertGreater(spun_until_ms, frozen_ms + 2 * ELECTION_MIN_MS, "the scripts were not blocked long enough")
         self.assertLess(last_ms, frozen_ms + ELECTION_MIN_MS)
 
-    def test_a_killed_node_takes_its_programs_along(self):
+    def test_children_die_with_their_node(self):
         cluster, lines = self.start()
         tokens = set()
         for _ in range(3):
             node, _, group = self.next_group(lines, tokens)
             os.kill(node.node_pid(), signal.SIGKILL)
-            wait_until(lambda: not any(is_alive(p) for p in group), 10, "the end of its programs")
-        self.worker_of_another(lines, tokens)
-        self.check_apart(lines)
+            wait_until(lambda: not any(is_alive(p) for p in group), 10, "the child processes to exit")
+        self.wait_for_new_worker(lines, tokens)
+        self.assert_no_overlap(lines)
 
-    def check_turns(self, cluster, lines):
-        wait_until(lambda: any(line["msg"] == "all have had their turn" for line in node_log.lines(cluster.nodes[0])), 120,
-                   "the last program's end")
+    def check_sequential_runs(self, cluster, lines):
+        wait_until(lambda: any(line["msg"] == "all workers finished" for line in node_log.lines(cluster.nodes[0])), 120,
+                   "the last worker to exit")
         for token in sorted(lines.spans())[-6:]:
             self.assertGreaterEqual(len({pid for _, t, pid, _ in lines.working() if t == token}), 2, token)
-        self.check_apart(lines)
+        self.assert_no_overlap(lines)
         self.assertFalse(any(is_alive(pid) for _, _, pid, _ in lines.working()))
 
-    def test_nothing_of_a_program_is_left_when_the_next_one_begins(self):
-        self.check_turns(*self.start(source=IN_TURN, n=1, election_ms=LONG_MS))
+    def test_descendants_exit_before_the_next_run(self):
+        self.check_sequential_runs(*self.start(source=SEQUENTIAL, n=1, election_ms=LONG_MS))
 
-    def test_nor_where_no_guardian_takes_in_its_orphans(self):
-        self.check_turns(*self.start(source=IN_TURN, n=1, election_ms=LONG_MS, flags=["--no-guardian"]))
+    def test_descendants_exit_without_a_guardian(self):
+        self.check_sequential_runs(*self.start(source=SEQUENTIAL, n=1, election_ms=LONG_MS, flags=["--no-guardian"]))
 
-    def test_a_stopped_leader_has_no_worker_beyond_its_lease(self):
+    def test_suspended_leader_loses_its_worker(self):
         cluster, lines = self.start()
         node, token, group = self.next_group(lines, set())
         os.kill(node.node_pid(), signal.SIGSTOP)
-        self.worker_of_another(lines, {token})
+        self.wait_for_new_worker(lines, {token})
         self.assertFalse(any(is_alive(p) for p in group))
         span = lines.spans()[token]
         os.kill(node.node_pid(), signal.SIGCONT)
-        time.sleep(0.5)  # nothing is waited for: it must not begin to work again
+        time.sleep(0.5)  # Give the old worker time to resume incorrectly.
         self.assertEqual(lines.spans()[token], span)
-        self.check_apart(lines)
+        self.assert_no_overlap(lines)
 
-    def test_a_planned_hand_over_waits_until_workers_that_do_not_stop_are_killed(self):
-        """They, and all that they have started, are gone when another node leads."""
-        cluster, lines = self.start(source=HURRIED, election_ms=(600, 1200))
+    def test_transfer_waits_until_unresponsive_workers_are_killed(self):
+        """The workers and all their descendants must exit before another node becomes leader."""
+        cluster, lines = self.start(source=UNRESPONSIVE, election_ms=(600, 1200))
         tokens, done = set(), False
         while not done:
-            name, token, _, _ = self.worker_of_another(lines, tokens)
+            name, token, _, _ = self.wait_for_new_worker(lines, tokens)
             tokens.add(token)
             node = next(n for n in cluster.nodes if n.name == name)
-            wait_until(lambda: len(lines.pids(token)) >= HURRIED_PIDS or max(lines.spans()) > token, 60, "all processes")
+            wait_until(lambda: len(lines.pids(token)) >= UNRESPONSIVE_PIDS or max(lines.spans()) > token, 60, "all processes")
             client = Client(f"127.0.0.1:{node.client}", 30)
             try:
                 client.call("transfer", None, 20000, timeout=25.0)
                 done = True
-            except RpcError as error:  # so many begin at once that it has lost leadership meanwhile, or cannot be heard
+            except RpcError as error:  # Starting so many processes can cost the node its leadership.
                 print(f"\n    {error}", end="", file=sys.stderr)
                 self.assertLess(len(tokens), 10)
                 continue
             finally:
                 client.close()
             self.assertEqual([pid for pid in lines.pids(token) if is_alive(pid)], [])
-        self.check_apart(lines)
+        self.assert_no_overlap(lines)
 
-    def test_one_is_at_work_whoever_is_killed_or_stopped(self):
-        self.check_victims(*self.start(source=AGAIN))
+    def test_no_overlap_under_process_failures(self):
+        self.check_victims(*self.start(source=RESTARTING))
 
-    def test_nor_are_there_two_where_the_same_node_leads_again(self):
-        """When it was stopped for longer than its lease, it does so under the same token."""
-        self.check_victims(*self.start(source=AGAIN, n=1))
+    def test_no_overlap_under_process_failures_on_a_single_node(self):
+        """A single node keeps its fencing token after a suspension longer than its lease."""
+        self.check_victims(*self.start(source=RESTARTING, n=1))
 
     def check_victims(self, cluster, lines):
-        """The supervisor of the program, its second, the node, its guardian, each alone and one right after the other."""
+        """Kills or suspends the two supervisors, the node and the guardian, singly and in pairs."""
 
         def parent(pid):
             with open(f"/proc/{pid}/stat") as stat:
                 return int(stat.read().rsplit(")", 1)[1].split()[1])
 
-        def at_work():
-            """The node of the last program, its processes, its supervisor."""
+        def current_worker():
+            """Returns the node, PIDs and supervisor PID of the latest worker, or None."""
             name, token, _, _ = (lines.working() or [(None, None, None, None)])[-1]
             group = lines.group(token)
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):
@@ -367,28 +370,28 @@ class ProgramsTest(unittest.TestCase):
                         "stopped node", "paused", "stopped paused", "supervisor paused", "paused supervisor",
                         "supervisor guardian", "guardian supervisor", "second", "second guardian", "second paused",
                         "second supervisor", "supervisor") * int(os.environ.get("MK_ROUNDS", "1")):
-            node, group, supervisor = wait_until(at_work, 30, f"a program, before {victims}")
+            node, group, supervisor = wait_until(current_worker, 30, f"a program, before {victims}")
             pids = {"node": node.node_pid(), "guardian": node.guardian_pid(), "supervisor": supervisor,
                     "second": parent(supervisor)}
             for victim in victims.split():
-                with contextlib.suppress(ProcessLookupError):  # it has followed the one before
+                with contextlib.suppress(ProcessLookupError):  # It may have exited with the previous victim.
                     if victim == "stopped":
                         os.kill(supervisor, signal.SIGSTOP)
-                    elif victim == "paused":  # the node, until its program has ended
+                    elif victim == "paused":  # Suspend the node until its worker has exited.
                         os.kill(pids["node"], signal.SIGSTOP)
                     else:
                         os.kill(pids[victim], signal.SIGKILL)
             if "guardian" in victims:
                 node.process.wait()
                 node.start()
-            wait_until(lambda: not any(is_alive(p) for p in group), 10, f"the end of the program: {victims}")
+            wait_until(lambda: not any(is_alive(p) for p in group), 10, f"the worker to exit: {victims}")
             if "paused" in victims:
                 os.kill(pids["node"], signal.SIGCONT)
-        self.check_apart(lines)
+        self.assert_no_overlap(lines)
 
-    def test_a_planned_hand_over_waits_for_the_worker_to_stop(self):
-        """When that is asked for, and the old leader lives on, so that its guardian has no reason to clear up after it; and
-        when the leader is stopped."""
+    def test_transfer_waits_for_graceful_worker_exit(self):
+        """Covers a shutdown and an explicit transfer, after which the guardian performs no
+        cleanup."""
         cluster, lines = self.start()
         tokens = set()
         for transfer in (True, False):
@@ -398,10 +401,10 @@ class ProgramsTest(unittest.TestCase):
                 self.assertEqual(done.returncode, 0, done.stderr)
             else:
                 os.kill(node.guardian_pid(), signal.SIGTERM)
-            self.worker_of_another(lines, tokens)
+            self.wait_for_new_worker(lines, tokens)
             self.assertIn([node.name, str(token), "stopped", "0"], lines.all())
             self.assertFalse(any(is_alive(p) for p in group))
-        self.check_apart(lines)
+        self.assert_no_overlap(lines)
 
 
 if __name__ == "__main__":

@@ -1,21 +1,21 @@
-"""A client as it should be: one that does not give up when a node does."""
+"""An RPC client that retries and fails over to other nodes."""
 import time
 
 from msgpack_rpc import Client, RpcError
 
-# Another node, or the same one a little later, may well say yes. outcome_unknown is among them: send such
-# a command again only under an id, so that it takes effect once.
+# Transient errors. Because outcome_unknown is included, commands need an idempotency key (`id`) to
+# be applied only once.
 RETRY = {"not_leader", "outcome_unknown", "timeout", "busy", "shutdown", "unreachable"}
 
 
-class Persistent:
-    """Calls until some node of the cluster answers. retries counts the vain attempts, vain is what became of the last."""
+class RetryingClient:
+    """Retries each call until a node replies. Records the retry count and the last error."""
 
     def __init__(self, nodes, first=0):
         self.nodes, self.turn = nodes, first
         self.connection = None
         self.retries = 0
-        self.vain = None
+        self.last_error = None
 
     def call(self, method, *params, timeout=4.0):
         while True:
@@ -27,9 +27,9 @@ class Persistent:
             except RpcError as e:
                 if e.code not in RETRY:
                     raise
-                self.vain = e
+                self.last_error = e
             except OSError as e:
-                self.vain = e
+                self.last_error = e
             self.close()
             self.retries += 1
             self.turn += 1
