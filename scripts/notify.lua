@@ -112,7 +112,7 @@ function Teller:step()
   end
   self.book:trim(over)
   if #pending == 0 then return nil end
-  local pause_ms = self.pace.until_ms - mk.time.elapsed_ms() -- of the leader before
+  local pause_ms = self.pace.until_ms - mk.time.cluster_time_ms() -- of the leader before
   if pause_ms > 0 then return pause_ms end
   local wait_ms, held = self.book:budget_ms(over), self.held
   self.held = wait_ms > 0

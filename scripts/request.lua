@@ -83,7 +83,7 @@ for _, method in ipairs(settings.methods) do
   mk.http.route(method, settings.path, take, {
     timeout_ms = settings.timeout_ms + 1000,
     right = settings.right,
-    other_pages = false, -- each stores something, GET too
+    cross_origin = false, -- each stores something, GET too
   })
 end
 

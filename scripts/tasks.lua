@@ -2,7 +2,7 @@
 --
 -- A task is one key, tasks/task/ID, which holds all there is to know about it:
 --
---   queued -> assigned -> running -> done, failed, cancelled     (or queued again: moved, retried)
+--   queued -> assigned -> running -> done, failed, canceled     (or queued again: moved, retried)
 --
 -- The controller, on the leader, assigns (tasks/controller.lua does what tasks/plan.lua decides). The runner,
 -- on every node, runs what is assigned to its node (tasks/runner.lua; tasks/attempt.lua is one attempt, which

@@ -129,21 +129,21 @@ end
 local function rest(worker, log)
   local until_ms = log.rests_until_ms -- by the clock of the cluster
   if not until_ms then
-    until_ms = mk.time.elapsed_ms() + settings.avoid_ms
+    until_ms = mk.time.cluster_time_ms() + settings.avoid_ms
     mk.log.error("worker: given up: leaders were lost while it began", { worker = worker.name,
-      losses = log.losses, again_in_ms = settings.avoid_ms, start_now = "moonkeeper kv del " .. log.key })
+      losses = log.losses, retry_in_ms = settings.avoid_ms, start_now = "moonkeeper kv del " .. log.key })
     log:write("given_up", { until_ms = until_ms })
   end
   tell_resting(worker.name, ("the worker %s is given up, for leaders were lost with it; %s starts it")
     :format(worker.name, "moonkeeper kv del " .. log.key))
   mk.task.defer(function() tell_resting(worker.name, nil) end)
-  while mk.time.elapsed_ms() < until_ms do
+  while mk.time.cluster_time_ms() < until_ms do
     if log:fetch() == nil then
       mk.log.info("worker: it is started again, as somebody wishes", { worker = worker.name })
       log:went_well()
       return
     end
-    mk.task.sleep(math.min(LOOK_MS, math.max(1, until_ms - mk.time.elapsed_ms())))
+    mk.task.sleep(math.min(LOOK_MS, math.max(1, until_ms - mk.time.cluster_time_ms())))
   end
   log.losses = worker.give_up_after - 1 -- one more attempt
 end
@@ -156,13 +156,13 @@ local function supervise(lead, worker)
     mk.task.spawn(rest, worker, log):join()
   elseif log.losses > 1 then
     mk.log.warn("worker: leaders were lost while it began", { worker = worker.name, losses = log.losses,
-      again_in_ms = pause_ms(worker, log.losses - 1) })
+      retry_in_ms = pause_ms(worker, log.losses - 1) })
     mk.task.sleep(pause_ms(worker, log.losses - 1))
   end
   while true do
     local how = assert(mk.task.spawn(try, worker, log):join())
     local wait_ms = pause_ms(worker, log.failures - 1)
-    mk.log.warn("worker: " .. how, { worker = worker.name, failures = log.failures, again_in_ms = wait_ms })
+    mk.log.warn("worker: " .. how, { worker = worker.name, failures = log.failures, retry_in_ms = wait_ms })
     log:write("waiting", { how = how })
     if log.failures == worker.give_up_after then
       hand_on(lead, worker, how)

@@ -48,7 +48,7 @@ function Process:wait(ms)
   if not self.ended:wait(ms) then
     return nil, core.error("timeout", "the process has not ended in time")
   end
-  if not self.status then return nil, core.error("cancelled", "the process was given up") end
+  if not self.status then return nil, core.error("canceled", "the process was given up") end
   return self.status
 end
 

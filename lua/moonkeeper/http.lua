@@ -159,12 +159,12 @@ function Route:remove() core.http_unroute(self.id) end
 -- Have requests to this node answered: fn(request) -> { status, headers, body }, a task for each. A body that
 -- is a function is called with send(piece), for as long as it likes. path:
 -- "/a/:name" has one segment for :name, "/a/*rest" all that follows: request.params. method "*": any.
--- o: timeout_ms (30000; then 504), other_pages: are requests let in that a browser makes for other web pages?
+-- o: timeout_ms (30000; then 504), cross_origin: are requests let in that a browser makes for other web pages?
 -- (GET and HEAD are, unless false is said; others are not, unless true is.) right: what a user needs for it,
 -- as "observe" or "write a/"; "public": not even a token; unless stated, "route PATH".
 -- as_user: what fn asks of the node it may only where who asks may.
 function http.route(method, path, fn, o)
-  names.check_options(o, { timeout_ms = "number", other_pages = true, right = "string",
+  names.check_options(o, { timeout_ms = "number", cross_origin = true, right = "string",
     as_user = "boolean" }, 2)
   if not methods[method] then
     error(("a method is \"GET\", \"POST\", ..., or \"*\" for any, not %s"):format(tostring(method)), 2)
@@ -174,7 +174,7 @@ function http.route(method, path, fn, o)
   local id, refused = core.http_route(method, path, function(req)
     req.query, req.headers = parse_query(req.query), to_table(req.headers)
     return respond(fn(req), req.method)
-  end, math.ceil(o and o.timeout_ms or ROUTE_TIMEOUT_MS), o and o.other_pages, o and o.right,
+  end, math.ceil(o and o.timeout_ms or ROUTE_TIMEOUT_MS), o and o.cross_origin, o and o.right,
     o and o.as_user)
   if not id then error(refused, 2) end
   return setmetatable({ id = id }, Route)

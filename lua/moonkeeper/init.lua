@@ -44,7 +44,7 @@ local mk = {
   sm = sm,
   task = task,
   timer = timer,
-  time = { now_ms = core.now_ms, wall_ms = core.wall_ms, elapsed_ms = core.elapsed_ms },
+  time = { now_ms = core.now_ms, wall_ms = core.wall_ms, cluster_time_ms = core.cluster_time_ms },
   log = {},
 }
 

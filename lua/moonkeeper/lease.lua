@@ -47,7 +47,7 @@ local function hold(process) core.process_hold(process.handle, process.lease:bou
 local function keep_once(self)
   local asked_ms = core.now_ms()
   local kept = raft.propose("kv", "lease_keep", { id = self.id, ttl_ms = self.ttl_ms },
-    { timeout_ms = math.min(self.ttl_ms // 3, self:remaining_ms()), patient = self.relaxed })
+    { timeout_ms = math.min(self.ttl_ms // 3, self:remaining_ms()), batchable = self.relaxed })
   if kept and kept.ended then
     self:finish()
   elseif kept then
@@ -112,7 +112,7 @@ function Lease:revoke()
   return true
 end
 
--- Where waiting is not possible (a task that was cancelled), it is told and not waited for.
+-- Where waiting is not possible (a task that was canceled), it is told and not waited for.
 function Lease:__close()
   if self.over then return end
   self:finish()

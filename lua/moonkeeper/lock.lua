@@ -106,7 +106,7 @@ local function wait_turn(held, prefix, ttl_ms, until_ms)
   return nil, core.error("fenced", "the lease of the lock ran out while waiting for it")
 end
 
--- Closes a lock, unless it has been passed on by then: an attempt that is cancelled or fails must not
+-- Closes a lock, unless it has been passed on by then: an attempt that is canceled or fails must not
 -- leave its ticket, for others wait behind it.
 local Attempt = {
   __close = function(attempt)
@@ -143,7 +143,7 @@ function lock.acquire(name, opts)
 end
 
 -- Run fn(lock) while holding it: what fn returns; nil and an error when there was no lock to have, or it was
--- lost, in which case fn has been cancelled. However fn ends, the lock is given back when the tasks that it
+-- lost, in which case fn has been canceled. However fn ends, the lock is given back when the tasks that it
 -- spawned have ended, and the processes that it and they ran.
 function lock.with(name, opts, fn)
   if fn == nil then opts, fn = {}, opts end

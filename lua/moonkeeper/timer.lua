@@ -8,7 +8,7 @@ local Timer = {}
 Timer.__index = Timer
 Timer.__name = "timer"
 
-function Timer:cancel() self.task:cancel("the timer was cancelled") end
+function Timer:cancel() self.task:cancel("the timer was canceled") end
 
 -- Each call is a task of its own, so that an error or a kill ends the call and not the timer.
 local function call(fn)

@@ -145,7 +145,7 @@ local function tell_all(batch)
   until not index
 end
 
-local FOLLOWER_FAILED = core.error("cancelled", "cannot follow changes: the script's watch task failed")
+local FOLLOWER_FAILED = core.error("canceled", "cannot follow changes: the script's watch task failed")
 
 -- Fails all watches unless the follower ended normally. Allocates no objects, because the usual cause is
 -- the memory limit. The next new watch starts another follower.

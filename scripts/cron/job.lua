@@ -87,7 +87,7 @@ function Job:start(now_ms)
       local attempt = value.attempt + 1
       record.value = { slot = value.slot, slot_ms = value.slot_ms, retry_after = value.retry_after,
         returned = value.returned,
-        state = "running", attempt = attempt, node = mk.info().id, began_ms = now_ms }
+        state = "running", attempt = attempt, node = mk.info().id, started_ms = now_ms }
       self.records:commit { record }
       self.running = run.start({ lead = self.lead, key = record.key, options = self.options,
         slot = value.slot, attempt = attempt, stop_ms = self.stop_ms }, self.wake)

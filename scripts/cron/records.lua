@@ -107,7 +107,7 @@ function Records:load(running_key)
     local value = record.value
     self.known[record.key] = true
     if not value.ended_ms then self.open[#self.open + 1] = record end
-    local pause_ms = (value.not_before_ms or 0) - mk.time.elapsed_ms()
+    local pause_ms = (value.not_before_ms or 0) - mk.time.cluster_time_ms()
     record.due_ms = mk.time.now_ms() + math.max(0, math.min(pause_ms, o.retry_ms))
   end
   local interrupted = {}
@@ -180,7 +180,7 @@ function Records:ended(record, state, how, is_planned)
   if is_planned and retries > 0 then value.returned = (math.tointeger(value.returned) or 0) + 1 end
   if may_retry and retries > 0 and value.attempt <= retries + (math.tointeger(value.returned) or 0) then
     value.state, value.retry_after = "queued", state
-    value.not_before_ms = mk.time.elapsed_ms() + self.options.retry_ms
+    value.not_before_ms = mk.time.cluster_time_ms() + self.options.retry_ms
     record.due_ms = mk.time.now_ms() + self.options.retry_ms
     return
   end

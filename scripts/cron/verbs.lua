@@ -136,7 +136,7 @@ local function history(args, flags)
   local rows = {}
   for i, item in ipairs(items) do
     local run = item.value
-    local began, ended = math.tointeger(run.began_ms), math.tointeger(run.ended_ms)
+    local began, ended = math.tointeger(run.started_ms), math.tointeger(run.ended_ms)
     rows[i] = {
       job.schedule:text(run.slot_ms), styled(text(run.state)), math.tointeger(run.attempt) or 0,
       text(run.node),

@@ -30,7 +30,7 @@ function pace.new(lead, settings, key, process)
     self.lost, self.pause_ms = self.lost + 1, math.min(self.pause_ms * 2, settings.retry_max_ms)
   end
   if was_lost or record.state == "waiting" then
-    self.until_ms = number(record.until_ms, 0, mk.time.elapsed_ms() + settings.give_up_ms)
+    self.until_ms = number(record.until_ms, 0, mk.time.cluster_time_ms() + settings.give_up_ms)
   end
   return self
 end
@@ -46,7 +46,7 @@ end
 
 function Pace:write(state, wait_ms)
   local record = { state = state, id = self.id, lost = self.lost, pause_ms = self.pause_ms,
-    until_ms = mk.time.elapsed_ms() + wait_ms, process = self.process }
+    until_ms = mk.time.cluster_time_ms() + wait_ms, process = self.process }
   while not mk.kv.set(self.key, record, { fence = self.lead.token, reserve = true, timeout_ms = 2000 }) do
     self.lead:check()
     mk.task.sleep(AGAIN_MS)

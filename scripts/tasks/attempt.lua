@@ -41,7 +41,7 @@ end
 -- Returns the changes to the task.
 local function run(settings, id, value)
   local good, outcome, well = pcall(carry_out, settings, id, value)
-  mk.task.checkpoint() -- raises if it was cancelled
+  mk.task.checkpoint() -- raises if it was canceled
   if not good then outcome, well = { error = tostring(outcome) }, false end
   return plan.after(settings, value, outcome, well)
 end

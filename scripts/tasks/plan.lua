@@ -55,7 +55,7 @@ local function after_failure(settings, value)
   if failures > (kinds.option(settings, value, "retries") or 0) then
     return { state = "failed", failures = failures }
   end
-  local not_before_ms = mk.time.elapsed_ms() + kinds.pause_ms(settings, failures)
+  local not_before_ms = mk.time.cluster_time_ms() + kinds.pause_ms(settings, failures)
   return { state = "queued", failures = failures, node = mk.null, not_before_ms = not_before_ms }
 end
 
@@ -88,13 +88,13 @@ end
 
 -- How long until this may be tried again, by the clock of the cluster. Anybody may have written it.
 local function pause_left_ms(settings, value)
-  local left_ms = (value.not_before_ms or 0) - mk.time.elapsed_ms()
+  local left_ms = (value.not_before_ms or 0) - mk.time.cluster_time_ms()
   return math.min(left_ms, kinds.pause_ms(settings, value.failures or 0))
 end
 
 local function decide_queued(settings, task, seen, now_ms)
   local value = task.value
-  if value.cancel then return { state = "cancelled", ended_ms = now_ms } end
+  if value.cancel then return { state = "canceled", ended_ms = now_ms } end
   local mistake = task.flaw and "it is no task: " .. task.flaw or kinds.mistake(settings, value, seen.labels)
   if mistake then return { state = "failed", error = mistake, ended_ms = now_ms } end
   local wait_ms = pause_left_ms(settings, value)
@@ -112,7 +112,7 @@ function plan.decide(settings, task, seen, away_since, now_ms)
   local wait_ms = seen.present[value.node] and away_since[value.node]
     and away_since[value.node] + settings.move_after_ms - mk.time.now_ms()
   if not seen.present[value.node] or wait_ms and wait_ms <= 0 then
-    if value.cancel then return { state = "cancelled", ended_ms = now_ms } end
+    if value.cancel then return { state = "canceled", ended_ms = now_ms } end
     if value.state == "running" then
       local outcome = { error = value.node .. " was lost while it ran", lost = true }
       return plan.after(settings, value, outcome, false)

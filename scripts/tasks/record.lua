@@ -6,7 +6,7 @@ local record = {}
 
 local RESERVE_PAYLOAD_MAX = 1024 -- bytes of result and output that may use the quota reserve
 
-record.FINISHED = { done = true, failed = true, cancelled = true }
+record.FINISHED = { done = true, failed = true, canceled = true }
 
 local fields = {
   state = "string", node = "string", process = "string", kind = "string", label = "string",

@@ -68,7 +68,7 @@ function Runner:stopped_file() return self.settings.prefix:gsub("[^%w_-]", "_") 
 
 function Runner:run_once(id, number)
   local value = self:update(id, number,
-    { state = "running", process = process, began_ms = mk.time.wall_ms() })
+    { state = "running", process = process, started_ms = mk.time.wall_ms() })
   if not value or value.state ~= "running" or value.cancel then return end
   self:update(id, number, attempt.run(self.settings, id, value))
 end
@@ -98,7 +98,7 @@ function Runner:attend(id)
     -- It is over when all that it has begun has ended, and its lock is given back.
     local good, err = pcall(mk.task.scope, function()
       at_work.job = mk.task.spawn(function()
-        if value.cancel or at_work.cancelled or self.stopping then return end
+        if value.cancel or at_work.canceled or self.stopping then return end
         if value.state == "assigned" then
           return self:run(id, value.attempt, kinds.option(self.settings, value, "exclusive"))
         end
@@ -110,14 +110,14 @@ function Runner:attend(id)
       end)
     end)
     at_work.over:set()
-    if not good and not at_work.cancelled and not self.stopping then
-      mk.task.checkpoint() -- raises if it was this task that was cancelled
+    if not good and not at_work.canceled and not self.stopping then
+      mk.task.checkpoint() -- raises if it was this task that was canceled
       mk.log.warn("tasks: trying again", { id = id, err = tostring(err) })
       mk.task.sleep(AGAIN_MS)
     end
     local now = self.book:fetch(id)
     if now and now.cancel then
-      self:update(id, value.attempt, { state = "cancelled", ended_ms = mk.time.wall_ms() })
+      self:update(id, value.attempt, { state = "canceled", ended_ms = mk.time.wall_ms() })
     end
     value = self:present_work(id)
   end
@@ -131,8 +131,8 @@ function Runner:look_after(id)
     self.running[id] = {}
     mk.task.spawn(self.attend, self, id)
   elseif at_work and at_work.number and (value.cancel or not is_mine(value, at_work.number)) then
-    at_work.cancelled = true
-    if at_work.job then at_work.job:cancel("the task was cancelled, or moved to another node") end
+    at_work.canceled = true
+    if at_work.job then at_work.job:cancel("the task was canceled, or moved to another node") end
   end
 end
 

@@ -6,7 +6,7 @@ local kinds = require "tasks.kinds"
 local tables = require "tasks.tables"
 
 local ID_DIGITS, ATTEMPTS = 16, 20
-local STATES = { "queued", "assigned", "running", "done", "failed", "cancelled" }
+local STATES = { "queued", "assigned", "running", "done", "failed", "canceled" }
 local PREFIX = { "prefix", "KEY", "of the script's keys (tasks)" }
 
 local function prefix_of(flags) return flags.prefix or "tasks" end
@@ -108,7 +108,7 @@ local function text(value) return type(value) == "string" and value or "" end
 local function list_tasks(_, flags)
   if flags.state and not tables.has(STATES, flags.state) then
     local nearest = cli.nearest(flags.state, STATES)
-    cli.misuse(('--state is "%s"; it must be queued, assigned, running, done, failed or cancelled%s'):format(
+    cli.misuse(('--state is "%s"; it must be queued, assigned, running, done, failed or canceled%s'):format(
       flags.state, nearest and "; did you mean " .. nearest .. "?" or ""))
   end
   local tasks, rows = mk.array {}, {}
@@ -156,7 +156,7 @@ local function cancel(args, flags)
     task.cancel = true
     return task
   end)
-  say((state == "assigned" or state == "running") and "it is being stopped" or "cancelled")
+  say((state == "assigned" or state == "running") and "it is being stopped" or "canceled")
 end
 
 -- The record as it was submitted: what attempts have left is gone, but for their number.

@@ -31,7 +31,7 @@
     X(WRONG_CLUSTER, "wrong_cluster", "belongs to another cluster")                                \
     X(WRONG_NODE, "wrong_node", "belongs to another node or to a node whose disk was replaced")    \
     X(VERSION, "version", "protocol or format version is not supported")                           \
-    X(CANCELLED, "cancelled", "the operation was cancelled")                                       \
+    X(CANCELED, "canceled", "the operation was canceled")                                       \
     X(TRUNCATED, "truncated", "more bytes are needed")                                             \
     X(EXPIRED, "expired", "the session has expired")                                               \
     X(STUCK, "stuck", "this node cannot apply the log any further")                                \

@@ -264,7 +264,7 @@ static int run(struct bench *b, unsigned base_port, const char *data_dir)
     }
     local_cluster_close(b->cluster);
     if (interrupt_count() > 0) {
-        return cli_fail(b->cli, ERR_CANCELLED, "interrupted", NULL);
+        return cli_fail(b->cli, ERR_CANCELED, "interrupted", NULL);
     }
     if (e != ERR_OK) {
         return cli_fail(b->cli, e, errmsg.text, NULL);

@@ -44,13 +44,13 @@ static enum err request_lease(struct lead *l, bool done, uint64_t deadline_us, b
         retry_call(h->retry, "lead", buffer_bytes(&params), deadline_us, &result, &sent_us, errmsg);
     struct bytes reply = buffer_bytes(&result);
     uint64_t token = e == ERR_OK ? view_u64(reply, "token") : 0;
-    *leads = e == ERR_OK && view_bool(reply, "leads") && (h->token == 0 || h->token == token);
+    *leads = e == ERR_OK && view_bool(reply, "is_leader") && (h->token == 0 || h->token == token);
     if (*leads) {
-        uint64_t for_us = view_u64(reply, "for_us");
+        uint64_t for_us = view_u64(reply, "duration_us");
         h->token = token;
         h->until_us = sent_us + for_us;
         h->next_us = sent_us + for_us / 4;
-        h->state = view_bool(reply, "ending") ? SUPERVISE_ENDING : SUPERVISE_HELD;
+        h->state = view_bool(reply, "transferring") ? SUPERVISE_ENDING : SUPERVISE_HELD;
         l->term = view_u64(reply, "term");
     }
     if (e == ERR_OK) {
@@ -70,7 +70,7 @@ static void renew(struct supervision *h)
     enum err e = request_lease(l, false, h->until_us, &leads, &errmsg);
     if (e == ERR_OK && !leads) {
         h->state = SUPERVISE_LOST;
-    } else if (e != ERR_OK && e != ERR_CANCELLED) {
+    } else if (e != ERR_OK && e != ERR_CANCELED) {
         h->next_us = h->until_us; /* Retries already ran until the lease expired. */
     }
 }
@@ -103,7 +103,7 @@ static enum err acquire(struct supervision *h, struct errmsg *errmsg)
             return e != ERR_OK ? e : not_leader_error(l, errmsg);
         }
         if (!retry_sleep(h->retry, min_u64(now_us + POLL_US, l->wait_until_us))) {
-            return err_format(errmsg, ERR_CANCELLED, "canceled");
+            return err_format(errmsg, ERR_CANCELED, "canceled");
         }
         if (retry_now_us() >= l->wait_until_us) {
             continue; /* Report the last result. */

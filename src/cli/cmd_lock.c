@@ -67,7 +67,7 @@ static void write_options(struct buffer *params, const struct kv_request *q, uin
     write_text(params, "timeout_ms");
     write_u64(params, timeout_us / 1000);
     if (q->batchable) {
-        write_text(params, "patient");
+        write_text(params, "batchable");
         write_bool(params, true);
     }
     if (q->id != NULL) {
@@ -166,7 +166,7 @@ static void renew(struct supervision *h)
         h->state = SUPERVISE_LOST;
     } else if (e == ERR_OK) {
         update_deadlines(l, sent_us);
-    } else if (e != ERR_CANCELLED) {
+    } else if (e != ERR_CANCELED) {
         h->next_us = retry_now_us() + l->ttl_us / 30; /* Retry soon. */
     }
     buffer_close(&result);
@@ -377,7 +377,7 @@ static enum err wait_for_lock(struct lock *l, struct errmsg *errmsg)
         }
         if (e != ERR_OK && e != ERR_TIMEOUT &&
             !retry_sleep(l->hold.retry, retry_now_us() + RETRY_DELAY_US)) {
-            return err_format(errmsg, ERR_CANCELLED, "canceled");
+            return err_format(errmsg, ERR_CANCELED, "canceled");
         }
         e = check_deadlines(l, errmsg);
         if (e != ERR_OK) {

@@ -82,7 +82,7 @@ static void record_corruption(struct log_report *s, const char *errmsg)
 
 static const char *verdict(const struct log_report *s)
 {
-    return s->corrupt_count > 0 ? "damaged" : s->found->torn ? "torn" : "sound";
+    return s->corrupt_count > 0 ? "corrupt" : s->found->torn ? "torn" : "valid";
 }
 
 static const char *kind_label(enum entry_kind kind)
@@ -117,7 +117,7 @@ static void on_snapshot(void *ctx, const struct inspected_snapshot *snapshot)
     write_u64_field(out, "term", snapshot->info.last.term);
     write_u64_field(out, "bytes", snapshot->info.bytes);
     write_u64_field(out, "pairs", snapshot->info.pairs);
-    put_text_or_nil(out, "damage", corrupt ? snapshot->errmsg.text : NULL);
+    put_text_or_nil(out, "corruption", corrupt ? snapshot->errmsg.text : NULL);
     if (s->cli->output == OUTPUT_TABLE && corrupt) {
         printf("snapshot  %s: corrupt\n", snapshot->file);
     } else if (s->cli->output == OUTPUT_TABLE) {
@@ -176,7 +176,7 @@ static void on_entry(void *ctx, const struct inspected_entry *given)
         put_text_or_nil(out, "command", summary.text[0] != 0 ? summary.text : NULL);
         put_text_or_nil(out, "user", summary.user[0] != 0 ? summary.user : NULL);
         write_u64_field(out, "bytes", given->body.size);
-        write_u64_field(out, "elapsed_ms", (uint64_t)e.cluster_time_ms);
+        write_u64_field(out, "cluster_time_ms", (uint64_t)e.cluster_time_ms);
         write_u64_field(out, "wall_ms", (uint64_t)e.wall_ms);
         write_text_field(out, "file", given->file);
         write_u64_field(out, "offset", given->offset);
@@ -336,7 +336,7 @@ static int print_json(const struct log_report *s)
     write_position(&out, "base", f->base);
     write_position(&out, "last", f->last);
     write_torn(f, &out);
-    put_text_or_nil(&out, "damage", s->corrupt_count > 0 ? s->first_corruption : NULL);
+    put_text_or_nil(&out, "corruption", s->corrupt_count > 0 ? s->first_corruption : NULL);
     write_segments(s, &out);
     write_text(&out, "snapshots");
     write_array(&out, s->snapshots_count);

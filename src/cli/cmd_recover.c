@@ -93,7 +93,7 @@ static int recover(struct cli *cli, const char *directory, bool yes)
         return cli_fail(cli, err, errmsg.text, NULL);
     }
     if (!confirmed) {
-        return cli_fail(cli, ERR_CANCELLED, "nothing was changed",
+        return cli_fail(cli, ERR_CANCELED, "nothing was changed",
                         "--yes to proceed without confirmation");
     }
     if (cli->output == OUTPUT_TABLE) {

@@ -40,7 +40,7 @@ static void print_status(struct bytes node, struct bytes s)
                id, view_u64(s, "index"), view_u64(s, "term"), view_u64(s, "bytes"),
                (double)view_u64(s, "age_ms") / 1e3);
     }
-    printf("; the log begins at %" PRIu64 " and ends at %" PRIu64 "\n", view_u64(s, "log_begins"),
+    printf("; the log begins at %" PRIu64 " and ends at %" PRIu64 "\n", view_u64(s, "first_index"),
            view_u64(node, "last_index"));
     if (view_bool(s, "saving")) {
         puts("a new snapshot is being saved");
@@ -70,10 +70,10 @@ static int request_resync(struct cli *cli)
 {
     if (cli->endpoints != NULL && strchr(cli->endpoints, ',') != NULL) {
         return cli_usage_error(cli,
-                               "snapshot adopt requires a single node: use --endpoints HOST:PORT");
+                               "snapshot resync requires a single node: use --endpoints HOST:PORT");
     }
     struct buffer result = {0};
-    int exit_code = client_request(cli, "snapshot_adopt", (struct bytes){0}, &result);
+    int exit_code = client_request(cli, "snapshot_resync", (struct bytes){0}, &result);
     if (exit_code == EXIT_OK && cli->output == OUTPUT_TABLE) {
         printf("resync from another node started; check progress with moonkeeper status\n");
     }
@@ -84,11 +84,11 @@ static int request_resync(struct cli *cli)
 int cmd_snapshot(struct cli *cli, int argc, char **argv)
 {
     const struct usage usage = {
-        .synopsis = "snapshot save|status|adopt",
+        .synopsis = "snapshot save|status|resync",
         .description =
             "  save     Snapshot the contacted node's applied state, waiting up to --timeout.\n"
             "  status   Show the latest snapshot and the retained log range.\n"
-            "  adopt    Discard the node's state and resync from another node. Use this when\n"
+            "  resync    Discard the node's state and resync from another node. Use this when\n"
             "           moonkeeper status reports that its state has diverged.",
         .arguments_min = 1,
         .arguments_max = 1,
@@ -103,9 +103,9 @@ int cmd_snapshot(struct cli *cli, int argc, char **argv)
     if (strcmp(argv[0], "status") == 0) {
         return show_status(cli);
     }
-    if (strcmp(argv[0], "adopt") == 0) {
+    if (strcmp(argv[0], "resync") == 0) {
         return request_resync(cli);
     }
     return cli_usage_error(
-        cli, "unknown snapshot subcommand \"%s\"; expected save, status or adopt", argv[0]);
+        cli, "unknown snapshot subcommand \"%s\"; expected save, status or resync", argv[0]);
 }

@@ -286,7 +286,7 @@ static void print_writes_blocked(const struct cli *cli, const struct overview *o
 static void print_hints(const struct overview *o, struct bytes own)
 {
     uint64_t quorum = view_u64(own, "quorum");
-    if (!view_is_nil(view_get(own, "waits"))) {
+    if (!view_is_nil(view_get(own, "wait_reason"))) {
         return; /* there is no cluster yet */
     }
     if (o->replied < quorum) {
@@ -307,11 +307,12 @@ static void print_hints(const struct overview *o, struct bytes own)
 static void print_not_joined(const struct cli *cli, struct bytes status)
 {
     char id[64], reason[1024];
-    struct bytes waits = view_get(status, "waits");
+    struct bytes waits = view_get(status, "wait_reason");
     if (!view_is_nil(waits)) {
         printf("%s%s has not joined a cluster: %s%s\n", cli->color ? "\033[33m" : "",
                view_text(status, "id", id, sizeof id),
-               view_text(status, "waits", reason, sizeof reason), cli->color ? "\033[0m" : "");
+               view_text(status, "wait_reason", reason, sizeof reason),
+               cli->color ? "\033[0m" : "");
     }
 }
 
@@ -326,9 +327,9 @@ static void print_peer_error(const struct cli *cli, struct bytes own, const stru
         struct bytes peer = view_at(peers, i);
         char id[64];
         if (strcmp(view_text(peer, "id", id, sizeof id), row->id) == 0 &&
-            !view_is_nil(view_get(peer, "trouble"))) {
+            !view_is_nil(view_get(peer, "error"))) {
             printf("%s%s is unhealthy: %s%s\n", cli->color ? "\033[31m" : "", row->id,
-                   view_text(peer, "trouble", reason, sizeof reason), cli->color ? "\033[0m" : "");
+                   view_text(peer, "error", reason, sizeof reason), cli->color ? "\033[0m" : "");
         }
     }
 }
@@ -372,7 +373,7 @@ static void print_duplicates(const struct cli *cli, const struct row *row)
 static void print_divergence(const struct cli *cli, struct bytes status)
 {
     char message[1024];
-    struct bytes differs = view_get(status, "differs");
+    struct bytes differs = view_get(status, "diverged");
     if (!view_is_nil(differs)) {
         printf("%s%s%s\n", cli->color ? "\033[31m" : "",
                view_text(differs, "message", message, sizeof message), cli->color ? "\033[0m" : "");
@@ -463,8 +464,8 @@ static bool are_all_healthy(const struct overview *o)
     for (uint32_t i = 0; i < o->rows_count; i++) {
         const struct row *row = &o->rows[i];
         struct bytes status = buffer_bytes(&row->status);
-        if (!row->replied || !view_is_nil(view_get(status, "waits")) || has_full_disk(status) ||
-            !view_is_nil(view_get(status, "quarantine"))) {
+        if (!row->replied || !view_is_nil(view_get(status, "wait_reason")) ||
+            has_full_disk(status) || !view_is_nil(view_get(status, "quarantine"))) {
             return false;
         }
     }

@@ -63,12 +63,12 @@ static bool parse_flags(struct test *t, int *exit_code)
     if (t->timeout_scale_text != NULL &&
         (!parse_number(t->timeout_scale_text, TIMEOUT_SCALE_MAX, &timeout_scale) ||
          timeout_scale == 0)) {
-        cli_usage_error(t->cli, "invalid --patience \"%s\": must be between 1 and %d",
+        cli_usage_error(t->cli, "invalid --timeout-scale \"%s\": must be between 1 and %d",
                         t->timeout_scale_text, TIMEOUT_SCALE_MAX);
         return false;
     }
     if (timeout_scale > 0 && !t->options.real) {
-        cli_usage_error(t->cli, "--patience requires --real");
+        cli_usage_error(t->cli, "--timeout-scale requires --real");
         return false;
     }
     t->options.timeout_scale = (uint32_t)timeout_scale;
@@ -250,7 +250,7 @@ int cmd_test(struct cli *cli, int argc, char **argv)
          NULL},
         {"jobs", 'j', "N", "number of parallel processes (default: one per CPU)", &t.jobs_text,
          NULL},
-        {"patience", 0, "N", "with --real, multiply timeouts by N for slow hosts",
+        {"timeout-scale", 0, "N", "with --real, multiply timeouts by N for slow hosts",
          &t.timeout_scale_text, NULL},
         {"format", 0, "FORMAT", "machine-readable output: tap or junit", &t.format_name, NULL},
         {"swarm", 0, NULL, "run randomized fault injection instead of test files", NULL, &t.swarm},

@@ -190,7 +190,7 @@ static int users_add(struct cli *cli, int argc, char **argv)
     if ((exit_code = issue_token(cli, &token, &args)) == EXIT_OK &&
         (exit_code = install_users_machine(cli)) == EXIT_OK) {
         write_text_field(&args, "name", argv[0]);
-        write_text(&args, "rights");
+        write_text(&args, "permissions");
         write_permissions(&grants, &args);
         enum err e = call_users(cli, "propose", "add", &args, &result, &errmsg);
         exit_code = e == ERR_EXISTS ? cli_fail(cli, e, errmsg.text,
@@ -369,7 +369,7 @@ static int users_list(struct cli *cli, int argc, char **argv)
         struct bytes user = view_at(buffer_bytes(&all), i);
         time_t added = (time_t)(view_u64(user, "added_ms") / 1000);
         strftime(since, sizeof since, "%Y-%m-%d", localtime(&added));
-        format_permissions(view_get(user, "rights"), &permissions);
+        format_permissions(view_get(user, "permissions"), &permissions);
         table_cell(t, TABLE_PLAIN, "%s", view_text(user, "name", name, sizeof name));
         table_cell(t, TABLE_PLAIN, "%s", since);
         table_cell(t, TABLE_PLAIN, "%s", buffer_text(&permissions));

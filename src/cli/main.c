@@ -28,7 +28,7 @@ const struct cli_subcommand cli_subcommands[] = {
     {"certificates", "certificates", "print node certificates for HTTPS clients", cmd_certificates},
     {"quota", "quota show|set ...", "show or change the state quota", cmd_quota},
     {"transfer", "transfer [ID]", "transfer leadership to another node", cmd_transfer},
-    {"snapshot", "snapshot save|status|adopt", "manage snapshots or resync a node", cmd_snapshot},
+    {"snapshot", "snapshot save|status|resync", "manage snapshots or resync a node", cmd_snapshot},
     {"backup", "backup FILE|DIRECTORY", "save the cluster state to a file", cmd_backup},
     {"restore", "restore FILE", "create a cluster from a backup", cmd_restore},
     {"recover", "recover [DIR]", "recover from permanent quorum loss", cmd_recover},

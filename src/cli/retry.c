@@ -192,7 +192,7 @@ enum err retry_call(struct retry *s, const char *method, struct bytes params, ui
             node_errmsg = *errmsg;
         }
         if (!retry_sleep(s, now_us + clamp_timeout(deadline_us, PAUSE_US))) {
-            return err_format(errmsg, ERR_CANCELLED, "canceled");
+            return err_format(errmsg, ERR_CANCELED, "canceled");
         }
     } while (retry_now_us() < deadline_us);
     /* The deadline truncated the last attempt, so prefer the earlier error. */

@@ -97,7 +97,7 @@ const struct topic topics[] = {
     {"events", "hook events (* can be replayed)", list_events},
     {"errors", "error codes (err.code) for Lua and clients", list_errors},
     {"http", "HTTP endpoints", list_http},
-    {"rights", "user permissions", list_permissions},
+    {"permissions", "user permissions", list_permissions},
     {"methods", "MessagePack-RPC methods", list_methods},
 };
 const size_t topics_count = sizeof topics / sizeof topics[0];

@@ -15,7 +15,7 @@ void daemon_access_log_failure(struct daemon_access *a, const char *client)
     struct clock_port clock = loop_clock();
     if (log_limit_allows(&a->warnings, clock_now_us(&clock))) {
         log_warn(a->log, "authentication failed: unknown token", log_text("client", client),
-                 log_u64("not_logged", a->warnings.last_suppressed));
+                 log_u64("suppressed", a->warnings.last_suppressed));
     }
 }
 

@@ -5,7 +5,7 @@
 #include "wire/writer.h"
 
 const struct node_method daemon_methods[] = {
-    {"login", NULL, "token; or public key, signature", "{user, rights}",
+    {"login", NULL, "token; or public key, signature", "{user, permissions}",
      "authenticate this connection with a bearer token, or with a signature of the TLS session",
      NULL, 0},
     {"reload", "admin", "", "{apps, restart}", "reload this node's scripts", NULL, 0},
@@ -65,7 +65,7 @@ static void log_in(struct daemon_clients *c, struct rpc_call *call, struct bytes
     write_map(&result, 2);
     write_text(&result, "user");
     write_str(&result, user.name);
-    write_text(&result, "rights");
+    write_text(&result, "permissions");
     write_raw(&result, user.permissions);
     rpc_reply(call, buffer_bytes(&result));
     buffer_close(&result);

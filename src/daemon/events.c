@@ -146,7 +146,7 @@ static void send_cluster_status(struct daemon_events *e, struct status_poll *sta
 {
     struct buffer value = {0}, text = {0};
     write_map(&value, 3);
-    write_text(&value, "asked");
+    write_text(&value, "reported_by");
     write_text(&value, e->id);
     write_text(&value, "nodes");
     write_array(&value, status_poll->nodes_count);

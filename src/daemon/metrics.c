@@ -91,8 +91,8 @@ static void raft_metrics(struct metrics *m, struct bytes s, const struct node *n
     gauge(m, "quota_limit_bytes", "State quota.", number(quota, "limit_bytes"));
     gauge(m, "quota_used_bytes", "State size that counts against the quota.",
           number(quota, "used_bytes"));
-    gauge(m, "state_differs_entry", "Index at which state divergence was detected, or 0.",
-          number(view_get(s, "differs"), "index"));
+    gauge(m, "state_diverged_index", "Index at which state divergence was detected, or 0.",
+          number(view_get(s, "diverged"), "index"));
     counter(m, "raft_leader_changes_total", "Leader changes observed by this node.",
             (double)node_counters(node)->leader_changes);
     gauge(m, "raft_leader_silence_max_seconds",
@@ -125,7 +125,7 @@ static void disk_metrics(struct metrics *m, struct bytes s, struct posix_fs *fs)
     gauge(m, "snapshot_age_seconds", "Age of the last entry in the snapshot.",
           number(snapshot, "age_ms") / 1e3);
     gauge(m, "snapshot_log_first_index", "First entry that is still in the log.",
-          number(snapshot, "log_begins"));
+          number(snapshot, "first_index"));
 }
 
 /* ---- scripts -------------------------------------------------------------------------------- */

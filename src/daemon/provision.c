@@ -347,7 +347,7 @@ static enum err store_join_reply(struct directory *d, struct bytes reply, struct
     struct store_identity joined = {0};
     view_text(reply, "cluster", joined.cluster_name, sizeof joined.cluster_name);
     view_text(reply, "name", joined.node_name, sizeof joined.node_name);
-    enum err e = node_decode_join_data(view_get(reply, "founding"), &joined);
+    enum err e = node_decode_join_data(view_get(reply, "bootstrap"), &joined);
     e = e == ERR_OK ? store_join(d->store, &joined, errmsg)
                     : err_format(errmsg, e, "malformed join reply from the cluster");
     identity_close(&joined);
@@ -426,7 +426,7 @@ static enum err fetch_roster(struct join_request *j, struct store_identity *iden
     enum err e = trust_token_keys(j, errmsg);
     e = e != ERR_OK ? e : try_each_node(j, &result, errmsg);
     if (e == ERR_OK &&
-        join_data_decode(view_get(buffer_bytes(&result), "founding"), &data) != ERR_OK) {
+        join_data_decode(view_get(buffer_bytes(&result), "bootstrap"), &data) != ERR_OK) {
         e = err_format(errmsg, ERR_INVALID, "cannot refresh the member list: malformed response");
     } else if (e == ERR_OK && data.cluster_id != identity->cluster_id) {
         e = err_format(errmsg, ERR_WRONG_CLUSTER,

@@ -16,7 +16,7 @@
 #include "base/log.h"
 #include "port/guardian_page.h"
 
-#define CRASHES_FILE "deaths"
+#define CRASHES_FILE "crashes"
 
 enum {
     CRASHES_HANG_CPU_US = 5000000, /* CPU time limit for one activity. */

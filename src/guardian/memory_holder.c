@@ -23,7 +23,7 @@ static int sleep_until_killed(void *guardian)
 {
     syscall(SYS_close_range, 0, ~0u, 0);
     syscall(SYS_prctl, PR_SET_PDEATHSIG, SIGKILL);
-    syscall(SYS_prctl, PR_SET_NAME, "heir");
+    syscall(SYS_prctl, PR_SET_NAME, "mk-memory");
     syscall(SYS_setpriority, PRIO_PROCESS, 0, NICE);
     while (syscall(SYS_getppid) == (long)(intptr_t)guardian) {
         syscall(SYS_ppoll, NULL, 0, NULL, NULL, 0);

@@ -83,7 +83,7 @@ enum err machines_lint(struct bytes source, struct machine_info *out, struct err
 struct machine_position {
     uint64_t index;
     uint64_t term;
-    int64_t elapsed_ms; /* entry timestamps (wire/entry.h) */
+    int64_t cluster_time_ms; /* entry timestamps (wire/entry.h) */
     int64_t wall_ms;
 };
 

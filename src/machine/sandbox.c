@@ -135,8 +135,8 @@ static int meta_index(lua_State *L)
         lua_pushinteger(L, (lua_Integer)run->at.index);
     } else if (strcmp(name, "term") == 0) {
         lua_pushinteger(L, (lua_Integer)run->at.term);
-    } else if (strcmp(name, "elapsed_ms") == 0) {
-        lua_pushinteger(L, run->at.elapsed_ms);
+    } else if (strcmp(name, "cluster_time_ms") == 0) {
+        lua_pushinteger(L, run->at.cluster_time_ms);
     } else if (strcmp(name, "wall_ms") == 0) {
         lua_pushinteger(L, run->at.wall_ms);
     } else if (strcmp(name, "fence") == 0 && run->fence != 0) {

@@ -38,7 +38,7 @@ static enum err begin_frame(struct frame_reader *r, size_t frame_bytes_max,
         return ERR_TOO_LARGE;
     }
     if (size == 0) {
-        return on_frame(ctx, (struct slice){0}) ? ERR_OK : ERR_CANCELLED;
+        return on_frame(ctx, (struct slice){0}) ? ERR_OK : ERR_CANCELED;
     }
     r->blob = blob_new(size);
     r->filled = 0;
@@ -66,7 +66,7 @@ static enum err feed(struct frame_reader *r, struct bytes in, size_t frame_bytes
                 return ERR_OK;
             }
             if (!deliver(r, on_frame, ctx)) {
-                return ERR_CANCELLED;
+                return ERR_CANCELED;
             }
         }
         while (r->head_size < FRAME_HEAD_BYTES && in.size > 0) {

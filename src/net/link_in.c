@@ -102,7 +102,7 @@ static void log_warning(struct link_in *i, const char *message, enum err e, cons
         log_warn(l->log, message, log_text("peer", i->peer.node[0] != 0 ? i->peer.node : "?"),
                  log_text("source", socket_address_text(&i->source, source)),
                  log_text("err", err_name(e)), log_text("reason", reason),
-                 log_u64("not_logged", l->warnings.last_suppressed));
+                 log_u64("suppressed", l->warnings.last_suppressed));
     }
 }
 

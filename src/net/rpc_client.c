@@ -52,7 +52,7 @@ static enum err wait_for(struct rpc_client *c, short events, uint64_t deadline_u
                              {.fd = c->cancel_fd, .events = POLLIN}};
         int ready = ppoll(p, 2, forever ? NULL : &left, NULL);
         if (ready > 0) {
-            return p[0].revents != 0 ? ERR_OK : err_format(errmsg, ERR_CANCELLED, "canceled");
+            return p[0].revents != 0 ? ERR_OK : err_format(errmsg, ERR_CANCELED, "canceled");
         }
         if (ready == 0) {
             return err_format(errmsg, ERR_TIMEOUT, "timed out waiting for %s", c->address);

@@ -115,7 +115,7 @@ static void log_close(struct rpc_connection *c, enum err e, const char *reason)
         char text[ADDRESS_TEXT_MAX];
         log_warn(s->log, "client connection closed", log_text("err", err_name(e)),
                  log_text("client", socket_address_text(&c->from, text)),
-                 log_text("reason", reason), log_u64("not_logged", s->warnings.last_suppressed));
+                 log_text("reason", reason), log_u64("suppressed", s->warnings.last_suppressed));
     }
 }
 

@@ -161,7 +161,7 @@ static void close_stalled(struct rpc_server *s, uint64_t now_us)
             if (log_limit_allows(&s->warnings, now_us)) {
                 log_warn(s->log, "client connection closed",
                          log_text("reason", "unsent replies exceed the memory limit"),
-                         log_u64("not_logged", s->warnings.last_suppressed));
+                         log_u64("suppressed", s->warnings.last_suppressed));
             }
             rpc_connection_close(c);
         }
@@ -356,7 +356,7 @@ void rpc_server_account_input(struct rpc_connection *c)
         if (log_limit_allows(&s->warnings, clock_now_us(&s->clock))) {
             log_warn(s->log, "client connection closed",
                      log_text("reason", "incomplete requests exceed the memory limit"),
-                     log_u64("not_logged", s->warnings.last_suppressed));
+                     log_u64("suppressed", s->warnings.last_suppressed));
         }
         rpc_connection_close(silent);
     }
@@ -475,7 +475,7 @@ static void on_accept(void *ctx, int fd, const struct socket_address *from)
         if (log_limit_allows(&s->warnings, clock_now_us(&s->clock))) {
             log_warn(s->log, "client rejected: too many connections",
                      log_u64("connections", s->connections_count),
-                     log_u64("not_logged", s->warnings.last_suppressed));
+                     log_u64("suppressed", s->warnings.last_suppressed));
         }
         close(fd);
         return;

@@ -70,7 +70,7 @@ static struct machine_position machine_at(struct raft_pos pos, const struct entr
 {
     return (struct machine_position){.index = pos.index,
                                      .term = pos.term,
-                                     .elapsed_ms = e->cluster_time_ms,
+                                     .cluster_time_ms = e->cluster_time_ms,
                                      .wall_ms = e->wall_ms};
 }
 
@@ -132,8 +132,8 @@ static void install_machine(struct node *n, struct raft_pos pos, const struct en
         write_u64(&n->apply.result, info.version);
         outcome->result = buffer_bytes(&n->apply.result);
     } else if (outcome->err != ERR_IO) {
-        log_warn(n->ports.log, "state machine installation failed", log_text("why", errmsg->text),
-                 log_u64("index", pos.index));
+        log_warn(n->ports.log, "state machine installation failed",
+                 log_text("reason", errmsg->text), log_u64("index", pos.index));
     }
 }
 

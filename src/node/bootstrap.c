@@ -176,7 +176,7 @@ void bootstrap_write_reply(const struct node *n, raft_id joiner, struct buffer *
     write_map(out, 3);
     write_text_field(out, "cluster", n->cluster);
     write_text_field(out, "name", members_name(n, joiner));
-    write_text(out, "founding");
+    write_text(out, "bootstrap");
     write_join_data(n, out);
 }
 

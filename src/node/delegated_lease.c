@@ -55,9 +55,9 @@ static struct delegated_lease *find_slot(struct node *n, uint64_t holder)
 static void write_reply(struct node *n, uint64_t duration_us, struct buffer *result)
 {
     write_map(result, 7);
-    write_text(result, "leads");
+    write_text(result, "is_leader");
     write_bool(result, duration_us > 0);
-    write_text(result, "ending");
+    write_text(result, "transferring");
     write_bool(result, n->transfer.active);
     write_text(result, "node");
     write_text(result, n->name);
@@ -71,7 +71,7 @@ static void write_reply(struct node *n, uint64_t duration_us, struct buffer *res
     write_u64(result, raft_current_term(n->raft));
     write_text(result, "token");
     write_u64(result, duration_us > 0 ? n->hook_events.ready_index : 0);
-    write_text(result, "for_us");
+    write_text(result, "duration_us");
     write_u64(result, duration_us - duration_us / DRIFT_DIVISOR);
 }
 

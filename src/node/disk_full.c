@@ -128,7 +128,7 @@ static void on_transfer_done(void *ctx, const struct node_reply *reply)
     if (reply->err != ERR_OK && reply->err != ERR_SHUTDOWN) {
         log_warn(n->ports.log, "disk is full and leadership transfer failed",
                  log_text("reason", reply->message),
-                 log_u64("again_in_ms", n->disk_full.backoff_us / 1000));
+                 log_u64("retry_in_ms", n->disk_full.backoff_us / 1000));
     }
 }
 
@@ -180,7 +180,7 @@ static void on_status_changed(struct node *n, uint64_t now_us)
     r->full = !r->full;
     r->changed_us = now_us;
     r->logged_no_target = false;
-    notify_peers(n, r->full ? "disk_full" : "disk_room");
+    notify_peers(n, r->full ? "disk_full" : "disk_available");
     if (r->full) {
         r->poll_us = now_us + GRACE_US / 2; /* Recheck before transferring leadership. */
     }

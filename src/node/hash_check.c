@@ -216,7 +216,7 @@ static void format_divergence(struct node *n)
         a->text, sizeof a->text,
         "after entry %" PRIu64
         " the state of %s differs from the majority%s%s; save a copy of its data directory and "
-        "report the bug, then resync it: moonkeeper snapshot adopt --endpoints ITS-CLIENT-ADDRESS",
+        "report the bug, then resync it: moonkeeper snapshot resync --endpoints ITS-CLIENT-ADDRESS",
         a->diverged_index, buffer_text(&names), a->machine[0] != 0 ? ", in machine " : "",
         a->machine);
     buffer_close(&names);
@@ -272,7 +272,7 @@ static void broadcast_result(struct node *n, const struct hash_check *result)
     }
     for (uint32_t i = 0; i < n->peers.links_count; i++) {
         if (n->peers.links[i]->up) {
-            peer_rpc_notify(n, n->peers.links[i]->id, "state_differs", buffer_bytes(&params));
+            peer_rpc_notify(n, n->peers.links[i]->id, "state_diverged", buffer_bytes(&params));
         }
     }
     buffer_close(&params);

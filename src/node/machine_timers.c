@@ -116,7 +116,7 @@ void machine_timers_applied(struct node *n, const struct machine_command *comman
     }
     if (err != ERR_OK && log_limit_allows(&w->rejected, now_us)) {
         log_warn(n->ports.log, "state machine rejected its wake command",
-                 log_text("machine", throttle->machine), log_text("why", errmsg->text));
+                 log_text("machine", throttle->machine), log_text("reason", errmsg->text));
     }
     throttle->until_us = now_us + THROTTLE_US + machines_last_cost(n->machines);
 }
@@ -127,13 +127,13 @@ static void poll_machine(struct node *n, size_t i, const struct machine_info *in
     struct errmsg errmsg;
     const struct machine_position now = {.index = n->apply.last_applied,
                                          .term = n->machine_timers.term,
-                                         .elapsed_ms = node_cluster_time_ms(n),
+                                         .cluster_time_ms = node_cluster_time_ms(n),
                                          .wall_ms = node_wall_ms(n)};
     int64_t in_ms;
     bool wanted = machines_wake(n->machines, i, &now, &in_ms, &errmsg);
     if (errmsg.text[0] != '\0') {
         log_warn(n->ports.log, "state machine wake() failed", log_text("machine", info->name),
-                 log_text("why", errmsg.text));
+                 log_text("reason", errmsg.text));
         struct wake *failed = add_timer(w, info->name);
         failed->version = info->version;
         failed->failed = true;

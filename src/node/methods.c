@@ -50,8 +50,8 @@ static void reply_buffer(const struct call *c, struct buffer *result)
 }
 
 static const struct option_names propose_options = {
-    {"timeout_ms", "forward", "patient", "fence", "id"},
-    "unknown option; valid options: timeout_ms, forward, patient, fence and id"};
+    {"timeout_ms", "forward", "batchable", "fence", "id"},
+    "unknown option; valid options: timeout_ms, forward, batchable, fence and id"};
 static const struct option_names query_options = {
     {"timeout_ms", "read", "index", "changed_from"},
     "unknown option; valid options: timeout_ms, read, index and changed_from"};
@@ -354,7 +354,7 @@ static void call_status(const struct call *c, struct params *p)
         return;
     }
     if (share_id_of(c->caller->user) == SHARE_EXEMPT ? peer_rpc_is_full(n)
-                                                     : relay_is_half_full(n)) {
+                                                     : peer_rpc_is_half_full(n)) {
         reply_status(c, ERR_BUSY, NULL);
         return;
     }
@@ -621,7 +621,7 @@ static void call_snapshot(const struct call *c, struct params *p)
 
 #define OPTIONS_OF_PROPOSE                                                          \
     "Options: timeout_ms; forward (forward to the leader); fence (fencing token); " \
-    "id (idempotency key); patient (allow a short delay for batching)"
+    "id (idempotency key); batchable (allow a short delay for batching)"
 #define OPTIONS_OF_QUERY                                                     \
     "Options: timeout_ms; read (\"linearizable\", \"lease\" or \"local\"); " \
     "index (wait until this entry is applied); "                             \
@@ -674,7 +674,8 @@ const struct node_method node_methods[] = {
      METHOD_LEADER_ONLY},
     {"step_down", "lead", "", "nil", "step down as leader; must be sent to the leader",
      call_step_down, 0},
-    {"lead", "lead", "holder id, [\"done\"]", "{leads, ending, node, leader, term, token, for_us}",
+    {"lead", "lead", "holder id, [\"done\"]",
+     "{is_leader, transferring, node, leader, term, token, duration_us}",
      "acquire, renew or release a leader lease delegated to an external process", call_lead, 0},
     {"snapshot", "backup", "[timeout_ms]", "{index, term, bytes}", "save a snapshot on this node",
      call_snapshot, 0},
@@ -682,7 +683,7 @@ const struct node_method node_methods[] = {
      "read a chunk of the snapshot ending at index, or of the newest snapshot if it includes entry "
      "min",
      call_snapshot_read, 0},
-    {"snapshot_adopt", "admin", "", "nil", "resynchronize this node from another node's snapshot",
+    {"snapshot_resync", "admin", "", "nil", "resynchronize this node from another node's snapshot",
      call_snapshot_adopt, 0},
     {"log_skip", "admin", "index, [force], [timeout_ms]", "{index, at}",
      "skip a log entry that no node can apply", call_log_skip, METHOD_LEADER_ONLY},

@@ -214,9 +214,9 @@ void node_on_exit_proof(struct node *n, raft_id peer, const uint8_t secret[16])
 void node_log_dropped_frame(struct node *n, raft_id peer, const char *reason, enum err e)
 {
     if (log_limit_allows(&n->warnings, node_now(n))) {
-        log_warn(n->ports.log, "dropped peer frame", log_text("what", reason),
+        log_warn(n->ports.log, "dropped peer frame", log_text("reason", reason),
                  log_text("peer", members_name(n, peer)), log_text("err", err_name(e)),
-                 log_u64("not_logged", n->warnings.last_suppressed));
+                 log_u64("suppressed", n->warnings.last_suppressed));
     }
 }
 

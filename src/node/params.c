@@ -93,7 +93,7 @@ static void parse_option(struct params *p, struct options *o, struct bytes key)
         o->timeout_us = params_clamp_timeout(read_u64(&p->r));
     } else if (bytes_is(key, "forward")) {
         o->forward = read_bool(&p->r);
-    } else if (bytes_is(key, "patient")) {
+    } else if (bytes_is(key, "batchable")) {
         o->batchable = read_bool(&p->r);
     } else if (bytes_is(key, "fence")) {
         o->fence = read_u64(&p->r);
@@ -144,7 +144,7 @@ struct options params_options(struct params *p, const struct option_names *known
         parse_option(p, &o, key);
         if (p->r.err != ERR_OK && o.error == NULL) {
             o.error = "an option has the wrong type: timeout_ms, fence, index and changed_from are "
-                      "integers, forward and patient are booleans, read is a string";
+                      "integers, forward and batchable are booleans, read is a string";
         }
     }
     return o;

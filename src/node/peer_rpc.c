@@ -64,7 +64,7 @@ bool peer_rpc_is_full(const struct node *n)
     return n->peer_rpc.count >= WAITING_MAX;
 }
 
-bool relay_is_half_full(const struct node *n)
+bool peer_rpc_is_half_full(const struct node *n)
 {
     return n->peer_rpc.count >= WAITING_MAX / 2;
 }
@@ -320,11 +320,11 @@ void peer_rpc_receive(struct node *n, raft_id from, struct slice frame)
             on_command_rejected(n, m.params);
         } else if (bytes_is(m.method, "disk_full")) {
             disk_full_on_peer_status(n, from, true);
-        } else if (bytes_is(m.method, "disk_room")) {
+        } else if (bytes_is(m.method, "disk_available")) {
             disk_full_on_peer_status(n, from, false);
         } else if (bytes_is(m.method, "online")) {
             presence_on_update(n, from, m.params);
-        } else if (bytes_is(m.method, "state_differs")) {
+        } else if (bytes_is(m.method, "state_diverged")) {
             hash_check_on_result(n, from, m.params);
         } else if (bytes_is(m.method, "message")) {
             script_messages_receive(n, from, m.params);

@@ -37,7 +37,7 @@ void peer_rpc_close(struct node *n);
 /* Returns true if too many requests are pending to forward another client request. */
 bool peer_rpc_is_full(const struct node *n);
 /* The limit for ordinary users; the other half is reserved for administrators. */
-bool relay_is_half_full(const struct node *n);
+bool peer_rpc_is_half_full(const struct node *n);
 /* Calls a method on a peer. Fails with TIMEOUT or UNREACHABLE if no response arrives. */
 void peer_rpc_request(struct node *n, raft_id to, const char *method, struct bytes params,
                       uint64_t timeout_us, node_reply_fn reply, void *ctx);

@@ -434,7 +434,7 @@ static enum err read_query(struct node *n, const struct pending_read *x, struct 
         .is_untrusted = x->user != SHARE_EXEMPT,
         .at = {.index = n->apply.last_applied,
                .term = raft_term_at(n->raft, n->apply.last_applied),
-               .elapsed_ms = node_cluster_time_ms(n),
+               .cluster_time_ms = node_cluster_time_ms(n),
                .wall_ms = node_wall_ms(n)},
     };
     struct bytes credential = read_str_or_bin(&r, SIZE_MAX);

@@ -14,7 +14,7 @@
  * opened, or expired) are refused.
  *
  *     00 's' session               last_ms, low, [from, to) ...; these numbers are done
- *     00 'k' key                   elapsed_ms, error, message, result
+ *     00 'k' key                   cluster_time_ms, error, message, result
  *     00 'e' 's'|'k' expiry_ms id  nothing; in order of expiry
  *     00 'n'                       number of keys
  *     00 'b'                       total size of the large 'k' records, in bytes */

@@ -96,7 +96,7 @@ static void on_save_failed(struct node *n, const struct store_save *save)
     }
     t->retry_us = node_now(n) + (wait_us < RETRY_MAX_US ? wait_us : RETRY_MAX_US);
     t->not_before_us = t->retry_us;
-    if (t->failures++ == 0 && save->err != ERR_CANCELLED) {
+    if (t->failures++ == 0 && save->err != ERR_CANCELED) {
         log_warn(n->ports.log, "cannot save snapshot; the log will grow until a snapshot succeeds",
                  log_text("err", err_name(save->err)), log_text("reason", save->errmsg.text));
     }

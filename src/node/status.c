@@ -128,7 +128,7 @@ static void put_u64_or_nil(struct buffer *out, const char *key, bool known, uint
 static void put_link_error(const struct node *n, struct buffer *out, raft_id peer)
 {
     struct transport_error error;
-    write_text(out, "trouble");
+    write_text(out, "error");
     if (!transport_find_error(n->ports.transport, peer, &error)) {
         write_nil(out);
         return;
@@ -220,7 +220,7 @@ void status_machines(const struct node *n, struct buffer *out)
 static void put_wait_reason(struct node *n, struct buffer *out)
 {
     const char *reason = bootstrap_wait_reason(n);
-    write_text(out, "waits");
+    write_text(out, "wait_reason");
     if (reason != NULL) {
         write_text(out, reason);
     } else {
@@ -231,11 +231,11 @@ static void put_wait_reason(struct node *n, struct buffer *out)
 /* Writes the stuck status, or nil. */
 static void put_stuck(const struct node *n, struct buffer *out)
 {
-    static const char *const reasons[] = {[STUCK_CRASHED] = "died",
+    static const char *const reasons[] = {[STUCK_CRASHED] = "crashed",
                                           [STUCK_FAILED] = "failed",
                                           [STUCK_SKIPPED] = "skipped",
-                                          [STUCK_VERSION] = "rules",
-                                          [STUCK_REQUESTED] = "asked"};
+                                          [STUCK_VERSION] = "version",
+                                          [STUCK_REQUESTED] = "requested"};
     const struct stuck *s = &n->stuck;
     write_text(out, "stuck");
     if (s->at == 0) {
@@ -254,7 +254,7 @@ static void put_stuck(const struct node *n, struct buffer *out)
 static void put_divergence(const struct node *n, struct buffer *out)
 {
     const struct hash_check *a = &n->hash_check;
-    write_text(out, "differs");
+    write_text(out, "diverged");
     if (a->diverged_index == 0) {
         write_nil(out);
         return;
@@ -304,7 +304,7 @@ static void put_snapshot(struct node *n, struct buffer *out)
     write_u64_field(out, "age_ms", age_ms);
     write_bool_field(out, "saving", n->snapshot_take.saving);
     write_bool_field(out, "installing", snapshot_install_busy(n));
-    write_u64_field(out, "log_begins", n->compacted_index + 1);
+    write_u64_field(out, "first_index", n->compacted_index + 1);
     write_u64_field(out, "log_bytes", disk.log_bytes); /* on disk, beyond the snapshot */
 }
 
@@ -375,7 +375,7 @@ void node_status(struct node *n, struct buffer *out)
     put_members(n, out);
     put_peers(n, out, s);
     put_state(n, out);
-    write_u64_field(out, "rules", n->cluster_version.current);
+    write_u64_field(out, "cluster_version", n->cluster_version.current);
     put_wait_reason(n, out);
     put_stuck(n, out);
     write_text(out, "quarantine");

@@ -103,7 +103,7 @@ static void index_page(struct users *u, struct bytes page)
     for (uint32_t i = 0; i < count; i++) {
         struct bytes row = read_raw(&r);
         const struct user user = {.name = decode_string(view_get(row, "name")),
-                                  .permissions = view_get(row, "rights")};
+                                  .permissions = view_get(row, "permissions")};
         add_token(u, user, view_get(row, "token"));
         add_token(u, user, view_get(row, "old_token"));
     }
@@ -243,7 +243,8 @@ enum err users_update_leases(struct node *n, const struct machine_command *appli
         return err_format(errmsg, e, "%s", cause.text);
     }
     if (e != ERR_OK) {
-        log_warn(n->ports.log, "cannot update the leases of a user", log_text("why", cause.text));
+        log_warn(n->ports.log, "cannot update the leases of a user",
+                 log_text("reason", cause.text));
     }
     return ERR_OK;
 }

@@ -129,7 +129,7 @@ void subprocess_read(struct subprocess *r, uint64_t call, struct process_read wh
 {
     struct stream *s = &r->streams[what.stream];
     if (s->call != 0) {
-        reply_error(r, s->call, ERR_CANCELLED, "superseded by another read");
+        reply_error(r, s->call, ERR_CANCELED, "superseded by another read");
     }
     s->call = call;
     s->wanted = what.offset;
@@ -301,11 +301,11 @@ static void log_stuck_process(const struct subprocess *r, const struct superviso
 void subprocess_release(struct subprocess *r, uint64_t call)
 {
     r->release_call = call;
-    fail_calls(r, &r->writes, ERR_CANCELLED, NULL);
-    fail_calls(r, &r->waits, ERR_CANCELLED, NULL);
+    fail_calls(r, &r->writes, ERR_CANCELED, NULL);
+    fail_calls(r, &r->waits, ERR_CANCELED, NULL);
     for (int i = 0; i < PROCESS_STREAMS; i++) {
         if (r->streams[i].call != 0) {
-            reply_error(r, r->streams[i].call, ERR_CANCELLED, NULL);
+            reply_error(r, r->streams[i].call, ERR_CANCELED, NULL);
         }
         close_stream(&r->streams[i]);
     }

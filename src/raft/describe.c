@@ -43,7 +43,7 @@ const char *raft_lost_reason_name(enum raft_leader_lost_reason reason)
 {
     static const char *const names[] = {
         [RAFT_LOST_TIMEOUT] = "timeout",
-        [RAFT_LOST_EXIT_PROOF] = "certificate",
+        [RAFT_LOST_EXIT_PROOF] = "exit_proof",
         [RAFT_LOST_HIGHER_TERM] = "higher_term",
         [RAFT_LOST_STEPPED_DOWN] = "stepped_down",
     };
@@ -117,7 +117,7 @@ static void describe_vote(const struct raft_vote *v, struct buffer *out)
         add_u64(out, "transfer_from", v->transfer_from);
     }
     if (v->exit_proof.node_id != 0) {
-        add_u64(out, "certificate", v->exit_proof.node_id);
+        add_u64(out, "exit_proof", v->exit_proof.node_id);
     }
 }
 

@@ -263,7 +263,7 @@ struct raft_message {
     X(READ, read)                                                                                  \
     X(TRANSFER, transfer)                                                                          \
     X(STEP_DOWN, step_down)                                                                        \
-    X(EXIT_PROOF, certificate)                                                                    \
+    X(EXIT_PROOF, exit_proof)                                                                    \
     X(SNAPSHOT_TAKEN, snapshot_taken)         /* the node compacted its log */          \
     X(SNAPSHOT_SEND, snapshot_send)           /* leader: a chunk is ready to send */          \
     X(SNAPSHOT_CHUNK_STORED, chunk_stored)    /* follower: a received chunk is durable */          \

@@ -70,11 +70,11 @@ static bool parse_server_option(struct reader *r, struct bytes key, void *ctx)
         parse_headers(r, &o->fields);
     } else if (bytes_is(key, "latency_ms")) {
         parse_latency(r, &o->rule.latency);
-    } else if (bytes_is(key, "fails")) {
+    } else if (bytes_is(key, "failure_rate")) {
         o->rule.failure_rate = read_f64(r);
     } else if (bytes_is(key, "down")) {
         o->rule.down = read_bool(r);
-    } else if (bytes_is(key, "refuses")) {
+    } else if (bytes_is(key, "blocked_nodes")) {
         parse_nodes(r, &o->rule.blocked_hosts);
     } else {
         return false;
@@ -121,7 +121,7 @@ static void write_received(struct buffer *out, const struct http_received *r)
     write_raw(out, slice_bytes(r->fields));
     write_text(out, "body");
     write_bin(out, bytes_of(r->body, r->body_size));
-    write_text(out, "answered");
+    write_text(out, "delivered");
     write_bool(out, r->replied);
     if (r->status != 0) {
         write_text(out, "status");

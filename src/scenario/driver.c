@@ -255,7 +255,7 @@ static void write_setup(struct driver *d, const struct scenario_file *file, stru
     write_text(out, d->stage->mode);
     write_text(out, "seed");
     write_u64(out, d->run->seed & INT64_MAX);
-    write_text(out, "patience");
+    write_text(out, "timeout_scale");
     write_u64(out, get_timeout_scale(d->run));
 }
 

@@ -29,7 +29,7 @@ void report_rerun(const struct suite_case *c, const struct report_style *style, 
     if (style->real) {
         buffer_add_format(out, " --real");
         if (style->timeout_scale > 0) {
-            buffer_add_format(out, " --patience %" PRIu32, style->timeout_scale);
+            buffer_add_format(out, " --timeout-scale %" PRIu32, style->timeout_scale);
         }
     } else {
         buffer_add_format(out, " --seed %" PRIu64, c->seed);

@@ -252,7 +252,7 @@ struct target_vtable {
                      struct errmsg *errmsg);
     void (*program)(struct target *t, const struct target_program *program);
     /* Appends all program runs in start order, as an array of {node, name, arguments, pid, token?,
-     * began_ms, ended_ms?, code?, signal?}. Times use the stage's clock. */
+     * started_ms, ended_ms?, code?, signal?}. Times use the stage's clock. */
     void (*programs)(struct target *t, struct buffer *out);
 };
 

@@ -55,7 +55,7 @@ static void write_run(struct buffer *out, const struct sim_run *run)
     write_text(out, run->arguments);
     write_text(out, "pid");
     write_u64(out, run->number);
-    write_ms(out, "began_ms", run->started_us);
+    write_ms(out, "started_ms", run->started_us);
     if (run->token != 0) {
         write_text(out, "token");
         write_u64(out, run->token);

@@ -144,7 +144,7 @@ static void set_handler(lua_State *L, uint64_t id)
     lua_pop(L, 1);
 }
 
-/* Parses the other_pages option. The default allows only GET and HEAD across origins. */
+/* Parses the cross_origin option. The default allows only GET and HEAD across origins. */
 static enum route_origin_policy check_origin_policy(lua_State *L, int index)
 {
     if (lua_isnoneornil(L, index)) {
@@ -166,7 +166,7 @@ static const char *check_route_permission(lua_State *L, int index)
     return permission;
 }
 
-/* http_route(method, pattern, fn, timeout_ms, other_pages, right, as_user) -> id | nil, message
+/* http_route(method, pattern, fn, timeout_ms, cross_origin, right, as_user) -> id | nil, message
  * fn(request) returns status, {name, value, ...}, body. */
 static int core_http_route(lua_State *L)
 {

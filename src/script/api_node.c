@@ -175,8 +175,8 @@ static int core_wall_ms(lua_State *L)
     return 1;
 }
 
-/* elapsed_ms() -> this node's estimate of cluster time */
-static int core_elapsed_ms(lua_State *L)
+/* cluster_time_ms() -> this node's estimate of cluster time */
+static int core_cluster_time_ms(lua_State *L)
 {
     struct script_host *host = thread_app(L)->host;
     struct script_view view;
@@ -456,7 +456,7 @@ void api_node_add(lua_State *L)
         {"info", core_info},
         {"now_ms", core_now_ms},
         {"wall_ms", core_wall_ms},
-        {"elapsed_ms", core_elapsed_ms},
+        {"cluster_time_ms", core_cluster_time_ms},
         {"config", core_config},
         {"declared", core_mark_config_validated},
         {"lacking", core_mark_setting_missing},

@@ -224,12 +224,12 @@ static int on_unparked(lua_State *L, int status, lua_KContext ctx)
 {
     (void)status;
     (void)ctx;
-    static const char *const names[] = {"none", "woken", "timeout", "cancelled"};
+    static const char *const names[] = {"none", "woken", "timeout", "canceled"};
     lua_pushstring(L, names[thread_app(L)->host->current->wake]);
     return 1;
 }
 
-/* park(ms?) -> "woken" | "timeout" | "cancelled". Call check() after a cancellation. */
+/* park(ms?) -> "woken" | "timeout" | "canceled". Call check() after a cancellation. */
 static int core_park(lua_State *L)
 {
     uint64_t until_us = api_opt_deadline_us(L, 1);
@@ -242,7 +242,7 @@ static int core_park(lua_State *L)
         return 1;
     }
     if (task->canceled != ERR_OK && !task->shielded) {
-        lua_pushliteral(L, "cancelled");
+        lua_pushliteral(L, "canceled");
         return 1;
     }
     task_require_waitable(L);
@@ -355,7 +355,7 @@ static int push_outcome(lua_State *L, struct task *task)
         lua_insert(L, -2);
         if (lua_isnil(L, -1)) {
             lua_pop(L, 1);
-            report_push(L, ERR_CANCELLED, task->kill_reason);
+            report_push(L, ERR_CANCELED, task->kill_reason);
         }
         return 2;
     }
@@ -441,7 +441,7 @@ static int core_error(lua_State *L)
 static int task_cancel_method(lua_State *L)
 {
     struct task *task = check_task(L, 1);
-    task_cancel(task, ERR_CANCELLED, luaL_optstring(L, 2, NULL), task_unwind_deadline(task));
+    task_cancel(task, ERR_CANCELED, luaL_optstring(L, 2, NULL), task_unwind_deadline(task));
     return 0;
 }
 
@@ -501,7 +501,7 @@ static int core_cancel_children(lua_State *L)
     const char *reason = luaL_optstring(L, 1, NULL);
     struct task *child;
     TAILQ_FOREACH (child, &task->children, sibling) {
-        task_cancel(child, ERR_CANCELLED, reason, task_unwind_deadline(child));
+        task_cancel(child, ERR_CANCELED, reason, task_unwind_deadline(child));
     }
     return 0;
 }

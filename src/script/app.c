@@ -30,7 +30,7 @@ bool app_protect(struct app *app, lua_CFunction fn, void *arg)
                                                              : "unknown error";
         log_error(app->host->options.log, "cannot deliver event or reply to script",
                   log_text("app", app->name), log_text("err", message),
-                  log_u64("not_logged", app->failures.last_suppressed));
+                  log_u64("suppressed", app->failures.last_suppressed));
     }
     lua_settop(L, 0);
     return status == LUA_OK;

@@ -85,10 +85,10 @@ static int save_outcome(lua_State *L)
         e->err = err_format(&e->errmsg, ERR_REJECTED, "%s", report_text(L, 2));
         break;
     case TASK_WAS_CANCELED:
-        e->err = err_format(&e->errmsg, ERR_CANCELLED, "%s", task->cancel_reason);
+        e->err = err_format(&e->errmsg, ERR_CANCELED, "%s", task->cancel_reason);
         break;
     case TASK_WAS_KILLED:
-        e->err = err_format(&e->errmsg, ERR_CANCELLED, "%s", task->kill_reason);
+        e->err = err_format(&e->errmsg, ERR_CANCELED, "%s", task->kill_reason);
         break;
     }
     return 0;

@@ -9,7 +9,7 @@ const struct event_kind event_kinds[] = {
     {"leader_ready", STATE_LEADING, "index, token",
      "this node is the leader and has committed and applied its first entry"},
     {"leader_lost", STATE_LEADER, "last_leader_id, reason",
-     "the leader was lost; reason: timeout, certificate (its process exited), higher_term or "
+     "the leader was lost; reason: timeout, exit_proof (its process exited), higher_term or "
      "stepped_down"},
     {"term_change", STATE_TERM, "old_term", "this node persisted a new term"},
     {"role_change", STATE_ROLE, "from, to, reason",

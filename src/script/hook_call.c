@@ -106,7 +106,7 @@ static void push_commit(lua_State *L, const struct script_host *host,
         set_text(L, "kind", "unknown");
         return;
     }
-    set_u64(L, "elapsed_ms", (uint64_t)entry.cluster_time_ms);
+    set_u64(L, "cluster_time_ms", (uint64_t)entry.cluster_time_ms);
     set_u64(L, "wall_ms", (uint64_t)entry.wall_ms);
     set_u64(L, "time_ms", (uint64_t)entry.wall_ms); /* common to all events */
     set_text(L, "kind", entry_kind_name(entry.kind));

@@ -173,7 +173,7 @@ static int encode_saved(lua_State *L)
     lua_getiuservalue(L, -1, TASK_UV_RESULT);
     if (save_args->task->outcome == TASK_WAS_CANCELED ||
         save_args->task->outcome == TASK_WAS_KILLED) {
-        err_format(&h->errmsg, ERR_CANCELLED, "mk.on_reload callback was aborted: %s",
+        err_format(&h->errmsg, ERR_CANCELED, "mk.on_reload callback was aborted: %s",
                    save_args->task->canceled != ERR_OK ? save_args->task->cancel_reason
                                                        : save_args->task->kill_reason);
     } else if (save_args->task->outcome == TASK_FAILED) {
@@ -254,7 +254,7 @@ static void cancel_root_tasks(struct app *app, bool is_daemon)
     TAILQ_FOREACH (task, &app->tasks, app_link) {
         if (task->parent == NULL && !is_call(task) && task->lead == NULL &&
             task->is_daemon == is_daemon) {
-            task_cancel(task, ERR_CANCELLED, reload_reason, task_unwind_deadline(task));
+            task_cancel(task, ERR_CANCELED, reload_reason, task_unwind_deadline(task));
         }
     }
 }
@@ -293,7 +293,7 @@ static void cancel_calls(struct app *app)
     struct task *task;
     TAILQ_FOREACH (task, &app->tasks, app_link) {
         if (is_call(task)) {
-            task_cancel(task, ERR_CANCELLED, reload_reason, task_unwind_deadline(task));
+            task_cancel(task, ERR_CANCELED, reload_reason, task_unwind_deadline(task));
         }
     }
 }
@@ -561,7 +561,7 @@ static void complete_reload(struct reload *r, enum err err)
         write_text(&results, "outcome");
         write_text(&results, h->failed           ? "failed"
                              : h->unchanged      ? "unchanged"
-                             : h->staged == NULL ? "ended"
+                             : h->staged == NULL ? "stopped"
                              : h->old == NULL    ? "started"
                                                  : "reloaded");
         write_text(&results, "error");

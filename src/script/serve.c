@@ -364,7 +364,7 @@ void serve_process_acks(struct script_host *host, struct stream_acks *items)
         STAILQ_REMOVE_HEAD(items, link);
         if (s != NULL && item->bytes == 0) {
             close_stream(s);
-            task_cancel(s->task, ERR_CANCELLED, "client disconnected",
+            task_cancel(s->task, ERR_CANCELED, "client disconnected",
                         task_unwind_deadline(s->task));
         } else if (s != NULL) {
             ASSERT(item->bytes <= s->unread_bytes);

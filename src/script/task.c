@@ -270,8 +270,7 @@ static void link_task(struct task *task, const struct task_spec *spec)
                         task->parent->kill_deadline.at_us);
         }
     } else if (app->phase == APP_STOPPING && !task->is_daemon) {
-        task_cancel(task, ERR_CANCELLED, "the script is being unloaded",
-                    task_unwind_deadline(task));
+        task_cancel(task, ERR_CANCELED, "the script is being unloaded", task_unwind_deadline(task));
     } else if (app->phase == APP_STAGED) {
         task->held = true;
     }

@@ -47,7 +47,7 @@ static void propagate_failure(lua_State *L, struct task *task)
             lua_pushvalue(L, 3);
             lua_setiuservalue(L, -2, TASK_UV_CHILD_ERROR);
         }
-        task_cancel(parent, ERR_CANCELLED, "a task in the scope failed",
+        task_cancel(parent, ERR_CANCELED, "a task in the scope failed",
                     task_unwind_deadline(parent));
     } else if (task->kind == TASK_EVAL || has_error_handler(task) ||
                (task->outcome == TASK_WAS_KILLED && task->lease_lost && !task->shielded)) {
@@ -70,7 +70,7 @@ static void propagate_failure(lua_State *L, struct task *task)
 static int store_error(lua_State *L, struct task *task)
 {
     if (task->outcome == TASK_WAS_KILLED) {
-        report_push(L, ERR_CANCELLED, task->kill_reason);
+        report_push(L, ERR_CANCELED, task->kill_reason);
     } else if (task->outcome == TASK_WAS_CANCELED) {
         report_push(L, task->canceled, task->cancel_reason);
     } else if (lua_gettop(task->L) > 0) {
@@ -148,7 +148,7 @@ static void cancel_children(struct task *task)
 {
     struct task *child;
     TAILQ_FOREACH (child, &task->children, sibling) {
-        task_cancel(child, ERR_CANCELLED, "parent task finished", task_unwind_deadline(child));
+        task_cancel(child, ERR_CANCELED, "parent task finished", task_unwind_deadline(child));
     }
 }
 

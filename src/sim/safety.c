@@ -102,7 +102,7 @@ static void on_started(void *ctx, uint32_t host, const struct node *n)
     h->term = raft_current_term(core);
     h->commit_index = raft_commit_index(core);
     h->last_applied = node_last_applied(n);
-    h->applied_elapsed_ms = 0;
+    h->applied_cluster_time_ms = 0;
     h->leader_since = 0;
     h->updated_peers = 0;
     timeline_note(s->timeline, timeline_position(s, host), "started: term %llu, last entry %llu",
@@ -221,13 +221,13 @@ static void on_applied(void *ctx, uint32_t host, struct raft_pos pos, const stru
                     (unsigned long long)h->commit_index);
     }
     h->last_applied = pos.index;
-    if (entry->cluster_time_ms < h->applied_elapsed_ms) {
+    if (entry->cluster_time_ms < h->applied_cluster_time_ms) {
         safety_fail(s, host, "monotonic cluster time",
                     "entry %llu is %lld ms older than its predecessor",
                     (unsigned long long)pos.index,
-                    (long long)(h->applied_elapsed_ms - entry->cluster_time_ms));
+                    (long long)(h->applied_cluster_time_ms - entry->cluster_time_ms));
     }
-    h->applied_elapsed_ms = entry->cluster_time_ms;
+    h->applied_cluster_time_ms = entry->cluster_time_ms;
     safety_log_applied(s, host, pos, entry, outcome, duplicate);
     if (s->options.applied != NULL) {
         s->options.applied(s->options.observer_ctx, host, pos, entry, outcome, duplicate);

@@ -42,7 +42,7 @@ struct host_model {
     raft_id vote;
     raft_index commit_index;
     raft_index last_applied;
-    int64_t applied_elapsed_ms;
+    int64_t applied_cluster_time_ms;
     raft_term leader_since; /* elected in this term and not yet checked for completeness */
     uint64_t updated_peers; /* bitmask of followers whose progress may have changed */
 

@@ -343,7 +343,7 @@ static void port_read(void *ctx, uint64_t call, uint64_t id, struct process_read
         return;
     }
     if (c->read_call[what.stream] != 0) {
-        reply_error(ctx, c->read_call[what.stream], ERR_CANCELLED, "superseded by another read");
+        reply_error(ctx, c->read_call[what.stream], ERR_CANCELED, "superseded by another read");
     }
     c->read_call[what.stream] = call;
     c->wanted[what.stream] = what.offset;
@@ -410,13 +410,13 @@ static void port_release(void *ctx, uint64_t call, uint64_t id)
     }
     for (int i = 0; i < PROCESS_STREAMS; i++) {
         if (c->read_call[i] != 0) {
-            reply_error(exec, c->read_call[i], ERR_CANCELLED, NULL);
+            reply_error(exec, c->read_call[i], ERR_CANCELED, NULL);
             c->read_call[i] = 0;
         }
     }
     uint64_t waiting;
     while ((waiting = pop_waiter(c)) != 0) {
-        reply_error(exec, waiting, ERR_CANCELLED, NULL);
+        reply_error(exec, waiting, ERR_CANCELED, NULL);
     }
     c->released = true;
     c->release_call = call;

@@ -161,7 +161,7 @@ static void count_disks(struct cluster *c, uint64_t *knobs)
         const struct sim_fs_fault_stats stats =
             sim_fs_fault_stats(sim_process_disk(cluster_host(c, i)));
         knobs[SWARM_DISK_FAILED] += stats.failed;
-        knobs[SWARM_DISK_NO_ROOM] += stats.no_space;
+        knobs[SWARM_DISK_NO_SPACE] += stats.no_space;
     }
 }
 
@@ -170,16 +170,16 @@ static void count_raft(struct cluster *c, uint64_t *knobs)
     const struct safety_stats *s = safety_stats(cluster_safety(c));
     knobs[SWARM_ELECTIONS] = s->elections;
     knobs[SWARM_TIMEOUT_NOW] = s->received[RAFT_MESSAGE_TIMEOUT_NOW];
-    knobs[SWARM_CERTIFICATES] = s->exit_proofs;
+    knobs[SWARM_EXIT_PROOFS] = s->exit_proofs;
     knobs[SWARM_CONFIGS] = s->configs;
     knobs[SWARM_COMPACTIONS] = s->snapshots;
     knobs[SWARM_INSTALLS] = s->installs;
     knobs[SWARM_RESTORED] = s->restored;
-    knobs[SWARM_ENDS_CRASH] = s->ends[SIM_END_CRASH];
-    knobs[SWARM_ENDS_GUARDIAN] = s->ends[SIM_END_GUARDIAN];
-    knobs[SWARM_ENDS_HOST] = s->ends[SIM_END_HOST];
-    knobs[SWARM_ENDS_STOPPED] = s->ends[SIM_END_STOPPED];
-    knobs[SWARM_ENDS_FAILED] = s->ends[SIM_END_FAILED];
+    knobs[SWARM_EXITS_CRASH] = s->ends[SIM_END_CRASH];
+    knobs[SWARM_EXITS_GUARDIAN] = s->ends[SIM_END_GUARDIAN];
+    knobs[SWARM_EXITS_HOST] = s->ends[SIM_END_HOST];
+    knobs[SWARM_EXITS_STOPPED] = s->ends[SIM_END_STOPPED];
+    knobs[SWARM_EXITS_FAILED] = s->ends[SIM_END_FAILED];
     knobs[SWARM_REFUSED_CORRUPT] = s->rejected[ERR_CORRUPT];
     knobs[SWARM_REFUSED_OTHER] = s->rejected[ERR_IO] + s->rejected[ERR_NO_SPACE];
     knobs[SWARM_DUPLICATES] = s->duplicates;
@@ -194,8 +194,8 @@ static void count_clients(struct cluster *c, uint64_t *knobs)
     knobs[SWARM_GETS] = clients->gets_done;
     knobs[SWARM_UNKNOWN] = clients->unknown;
     knobs[SWARM_RETRIES] = clients->attempts > operations ? clients->attempts - operations : 0;
-    knobs[SWARM_COMMITS_TOLD] = s->commits_delivered;
-    knobs[SWARM_GAPS_TOLD] = s->gaps_reported;
+    knobs[SWARM_COMMITS_DELIVERED] = s->commits_delivered;
+    knobs[SWARM_GAPS_DELIVERED] = s->gaps_reported;
     knobs[SWARM_LEADER_SLICES] = s->leader_slices;
 }
 

@@ -18,7 +18,7 @@ static const fault_fn FAULTS[FAULT_COUNT] = {
     [FAULT_PARTITION] = fault_partition,
     [FAULT_ONE_WAY] = fault_one_way,
     [FAULT_BRIDGE] = fault_bridge,
-    [FAULT_FORGOTTEN_WORD] = fault_restart_during_promise,
+    [FAULT_RESTART_DURING_PROMISE] = fault_restart_during_promise,
     [FAULT_DROP_TYPE] = fault_drop_type,
     [FAULT_LATE_TYPE] = fault_delay_type,
     [FAULT_SLOW_HOST] = fault_slow_host,
@@ -32,7 +32,7 @@ static const fault_fn FAULTS[FAULT_COUNT] = {
     [FAULT_CLOCK_RATE] = fault_clock_rate,
     [FAULT_CLOCK_JUMP] = fault_clock_jump,
     [FAULT_TRANSFER] = fault_transfer,
-    [FAULT_CERTIFICATE_REPLAY] = fault_exit_proof_replay,
+    [FAULT_EXIT_PROOF_REPLAY] = fault_exit_proof_replay,
     [FAULT_SNAPSHOT] = fault_snapshot,
     [FAULT_MEMBERS] = fault_members,
 };

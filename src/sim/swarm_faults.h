@@ -24,7 +24,7 @@
     X(PARTITION, "partition")                                                                      \
     X(ONE_WAY, "one-way partition")                                                                      \
     X(BRIDGE, "partition with a bridge node")                                         \
-    X(FORGOTTEN_WORD, "restart during a promise, then a vote request")               \
+    X(RESTART_DURING_PROMISE, "restart during a promise, then a vote request")               \
     X(DROP_TYPE, "frame loss by type")                                                     \
     X(LATE_TYPE, "frame delay by type")                                                     \
     X(SLOW_HOST, "slow host")                                                                      \
@@ -38,7 +38,7 @@
     X(CLOCK_RATE, "clock rate changes")                                                            \
     X(CLOCK_JUMP, "boot clock jumps beyond the drift bound")                                     \
     X(TRANSFER, "leadership transfer requested")                                                   \
-    X(CERTIFICATE_REPLAY, "exit proof replayed")                                            \
+    X(EXIT_PROOF_REPLAY, "exit proof replayed")                                            \
     X(SNAPSHOT, "snapshot requested")                                                              \
     X(MEMBERS, "membership change requested")
 /* clang-format on */

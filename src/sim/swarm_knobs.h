@@ -33,18 +33,18 @@
     X(CONNECTIONS_BROKEN, "connections broken")                                                    \
     X(ELECTIONS, "elections")                                                                      \
     X(TIMEOUT_NOW, "leadership transfers (TimeoutNow)")                                          \
-    X(CERTIFICATES, "exit proofs received")                                                 \
+    X(EXIT_PROOFS, "exit proofs received")                                                 \
     X(CONFIGS, "configurations committed")                                                         \
     X(COMPACTIONS, "logs compacted")                                                               \
     X(INSTALLS, "snapshots installed from a leader")                                               \
     X(RESTORED, "restored states checked against replay")                             \
-    X(ENDS_CRASH, "exits: process crash")                                                           \
-    X(ENDS_GUARDIAN, "exits: guardian crash")                                                    \
-    X(ENDS_HOST, "exits: host crash")                                                                     \
-    X(ENDS_STOPPED, "exits: graceful shutdown")                                                          \
-    X(ENDS_FAILED, "exits: fatal node error")                                                       \
+    X(EXITS_CRASH, "exits: process crash")                                                           \
+    X(EXITS_GUARDIAN, "exits: guardian crash")                                                    \
+    X(EXITS_HOST, "exits: host crash")                                                                     \
+    X(EXITS_STOPPED, "exits: graceful shutdown")                                                          \
+    X(EXITS_FAILED, "exits: fatal node error")                                                       \
     X(DISK_FAILED, "operations failed with EIO")                                                   \
-    X(DISK_NO_ROOM, "writes failed with ENOSPC")                                                  \
+    X(DISK_NO_SPACE, "writes failed with ENOSPC")                                                  \
     X(REFUSED_CORRUPT, "failed starts: corruption")                                                  \
     X(REFUSED_OTHER, "failed starts: disk error or full")                                         \
     X(DUPLICATES, "duplicate commands detected")                                      \
@@ -52,8 +52,8 @@
     X(GETS, "gets completed")                                                                       \
     X(UNKNOWN, "operations with unknown outcome")                                                  \
     X(RETRIES, "client retries")                                                        \
-    X(COMMITS_TOLD, "commits delivered to hooks")                                                       \
-    X(GAPS_TOLD, "gaps reported to hooks")                                                             \
+    X(COMMITS_DELIVERED, "commits delivered to hooks")                                                       \
+    X(GAPS_DELIVERED, "gaps reported to hooks")                                                             \
     X(LEADER_SLICES, "slices of leader-only work")
 /* clang-format on */
 

@@ -158,7 +158,7 @@ static void verify_done(struct executor_job *job)
     if (s->status.failed) {
         r->outcome.err = ERR_IO;
     } else if (r->outcome.err == ERR_OK && r->canceled) {
-        r->outcome.err = ERR_CANCELLED; /* The next transfer or startup removes the file. */
+        r->outcome.err = ERR_CANCELED; /* The next transfer or startup removes the file. */
     }
     if (r->outcome.err == ERR_OK && !r->verified) {
         executor_submit(s->options.disk, &r->job);

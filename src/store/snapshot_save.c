@@ -82,7 +82,7 @@ static enum err abort_reason(const struct save_job *j)
         return j->outcome.err;
     }
     if (j->canceled) {
-        return ERR_CANCELLED;
+        return ERR_CANCELED;
     }
     if (store_snapshot(s)->last.index >= j->writer.header.last.index) {
         return ERR_EXISTS;

@@ -83,7 +83,7 @@ const char *entry_kind_name(enum entry_kind kind)
     case ENTRY_SKIP:
         return "skip";
     case ENTRY_VERSION:
-        return "rules";
+        return "version";
     case ENTRY_KIND_COUNT:
         break;
     }

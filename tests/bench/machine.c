@@ -85,7 +85,7 @@ static enum err apply(struct bench *b, const struct buffer *payload, struct errm
     struct machine_command command = {
         .machine = bytes_of_string("kv"),
         .payload = buffer_bytes(payload),
-        .at = {.index = b->index, .term = 3, .elapsed_ms = 86400000 + (int64_t)b->index},
+        .at = {.index = b->index, .term = 3, .cluster_time_ms = 86400000 + (int64_t)b->index},
     };
     buffer_clear(&b->result);
     return machines_apply(b->machines, &command, &b->result, errmsg);

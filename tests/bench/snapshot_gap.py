@@ -113,7 +113,7 @@ def main():
         before = load.count
         wait_until(lambda: load.count > before + 50, 60, "writes without the victim")
         client.call("snapshot", 120000, timeout=120.0)
-        wait_until(lambda: leader.status(5.0)["snapshot"]["log_begins"] > at + 1, 30, "compaction")
+        wait_until(lambda: leader.status(5.0)["snapshot"]["first_index"] > at + 1, 30, "compaction")
         start_time = time.monotonic()
         victim.start()
         wait_until(lambda: "snapshot installed" in open(victim.log, errors="replace").read(), 300,

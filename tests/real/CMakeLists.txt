@@ -27,6 +27,6 @@ endif()
 
 # Scenarios that support the "real" mode are mostly idle, so four run in parallel, with longer
 # timeouts to allow for the added load.
-add_test(NAME real/scenarios COMMAND moonkeeper test ${CMAKE_SOURCE_DIR}/tests/scenarios --real --jobs 4 --patience 4
+add_test(NAME real/scenarios COMMAND moonkeeper test ${CMAKE_SOURCE_DIR}/tests/scenarios --real --jobs 4 --timeout-scale 4
          WORKING_DIRECTORY ${CMAKE_SOURCE_DIR}) # Script paths are relative to it.
 set_tests_properties(real/scenarios PROPERTIES TIMEOUT 900 RUN_SERIAL TRUE LABELS real)

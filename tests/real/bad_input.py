@@ -606,7 +606,7 @@ class Wiped(unittest.TestCase):
         self.assertEqual(wiped.stop(), OK)
         shutil.rmtree(wiped.data)
         wiped.start()
-        wait_until(lambda: "members replace" in ((wiped.status() or {}).get("waits") or ""), 10, "the recovery hint")
+        wait_until(lambda: "members replace" in ((wiped.status() or {}).get("wait_reason") or ""), 10, "the recovery hint")
         done = moonkeeper("status", *endpoint)
         self.assertEqual(done.returncode, ERROR)
         self.assertIn(f"{wiped.name} does not take part: ", done.stdout)

@@ -197,8 +197,8 @@ class Failover(unittest.TestCase):
         # After the kill, a vote request that carries the exit proof may overtake the guardian's
         # notice. The graceful shutdown is announced by the leader itself.
         reasons = {ev["reason"] for ev in lost(self.killed) if ev["term"] == self.first_term}
-        self.assertIn("certificate", reasons)
-        self.assertLessEqual(reasons, {"certificate", "higher_term"})
+        self.assertIn("exit_proof", reasons)
+        self.assertLessEqual(reasons, {"exit_proof", "higher_term"})
         self.assertLessEqual({ev["reason"] for ev in lost(self.stopped)},
                              {"stepped_down", "higher_term"})
         run = next(run for run in self.runs[self.stopped] if named(run, "shutdown"))

@@ -133,7 +133,7 @@ class GracefulShutdown(unittest.TestCase):
         self.assertEqual([line["reason"] for line in downs], ["transfer"] * STOPS)
         lost = {line["reason"] for line in log if line["msg"] == "leader lost"}
         self.assertNotIn("timeout", lost)
-        self.assertNotIn("certificate", lost)
+        self.assertNotIn("exit_proof", lost)
 
     def assert_no_lost_writes(self, writers):
         client = RetryingClient(self.cluster.nodes)

@@ -293,7 +293,7 @@ class Http(WithCluster):
         self.assertEqual(elected["data"]["fields"]["leader_id"], self.leader.name)
         self.assertGreaterEqual(elected["data"]["term"], 1)
         state = self.until(stream, "cluster")["data"]
-        self.assertEqual(state["asked"], self.follower.name)
+        self.assertEqual(state["reported_by"], self.follower.name)
         self.assertEqual(sorted((x["id"], x["role"]) for x in state["nodes"]),
                          sorted((x.name, "leader" if x is self.leader else "follower")
                                 for x in self.cluster.nodes))

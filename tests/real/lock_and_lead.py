@@ -479,7 +479,7 @@ class LeadTest(WorkerTest):
         leader."""
         asked = time.monotonic()
         reply = client.call("lead", 7)
-        return reply["leads"] and asked + reply["for_us"] / 1e6
+        return reply["is_leader"] and asked + reply["duration_us"] / 1e6
 
     def test_lease_is_renewed_while_leader(self):
         """Retries, because a loaded host can stall the node or the holder for longer than a

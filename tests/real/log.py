@@ -75,7 +75,7 @@ class Log(unittest.TestCase):
         code, found = self.json()
         self.assertEqual(code, 0)
         self.assertEqual((found["verdict"], found["node"], found["process"], found["torn"],
-                          found["damage"]), ("sound", "n1", None, None, None))
+                          found["corruption"]), ("valid", "n1", None, None, None))
         entries = found["entries"]
         self.assertEqual([x["index"] for x in entries],
                          list(range(entries[0]["index"], found["last"]["index"] + 1)))
@@ -89,7 +89,7 @@ class Log(unittest.TestCase):
         snapshot, = found["snapshots"]
         self.assertGreater(snapshot["pairs"], WRITES // 2)
         table = self.log().stdout
-        for text in ("n1 of cluster", "wal/0000000000000001.log", "snapshot/", "command", "set k", "sound"):
+        for text in ("n1 of cluster", "wal/0000000000000001.log", "snapshot/", "command", "set k", "valid"):
             self.assertIn(text, table)
         self.assertEqual(self.log("-o", "simple").stdout, "sound\n")
 
@@ -127,7 +127,7 @@ class Log(unittest.TestCase):
             self.assertEqual(done.returncode, 1)
             self.assertIn(f"{entry['file']} is damaged at byte {entry['offset']}", done.stderr)
         code, found = self.json()
-        self.assertEqual((code, found["verdict"]), (1, "damaged"))
+        self.assertEqual((code, found["verdict"]), (1, "corrupt"))
         self.assertEqual(found["entries"][-1]["index"], entry["index"] - 1)  # Earlier entries are listed.
 
     def test_verify_detects_a_corrupt_snapshot(self):

@@ -62,7 +62,7 @@ def main():
         new.start()
         wait_until(lambda: new.status(), 10, "n4 to start")
         check(new.status()["role"] == "learner", "n4 must not start elections")
-        check("members add" in new.status()["waits"], "n4 must report its wait reason")
+        check("members add" in new.status()["wait_reason"], "n4 must report its wait reason")
         code, out, err = cli(cluster, "members", "add", "n4", f"127.0.0.1:{new.peer}", endpoint=follower)
         check(code == 0 and len(json.loads(out)) == 4, f"adding: {code} {out} {err}")
         code, out, err = cli(cluster, "members", "promote", "n4", endpoint=follower)

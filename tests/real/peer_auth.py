@@ -166,7 +166,7 @@ class PeerAuthentication(unittest.TestCase):
         def state():
             status = node.status(TIMEOUT)
             members = [(m["id"], m["peer"], m["key"]) for m in status["members"]]
-            return node.node_pid(), identity(node), status["term"], status.get("waits"), members
+            return node.node_pid(), identity(node), status["term"], status.get("wait_reason"), members
         before = state()
         yield
         self.assertEqual(state(), before)
@@ -202,7 +202,7 @@ class PeerAuthentication(unittest.TestCase):
     def test_bootstrapping_nodes_and_members_reject_an_attacker(self):
         n1, n2, n3 = self.create(3, first=3)
         self.start(n1, n2)
-        wait_until(lambda: "n2 (" not in n1.status(TIMEOUT)["waits"], TIMEOUT, "n1 to contact n2")
+        wait_until(lambda: "n2 (" not in n1.status(TIMEOUT)["wait_reason"], TIMEOUT, "n1 to contact n2")
         self.attack_by_dialing(n1, ids(n2)[1])
         self.attack_by_dialing(n2, ids(n1)[1])
         self.attack_by_listening(n1, n3, 99, expects_new_node=True)

@@ -104,7 +104,7 @@ def as_nobody(function):
 def add_user(client, name, *permissions):
     """Creates a user and returns its token."""
     client.call("propose", "mk.users", "add", {
-        "name": name, "hash": hashlib.sha256(f"secret of {name}".encode()).digest(), "rights": permissions})
+        "name": name, "hash": hashlib.sha256(f"secret of {name}".encode()).digest(), "permissions": permissions})
     return f"secret of {name}"
 
 
@@ -270,7 +270,7 @@ class Tokens(unittest.TestCase):
             self.owner.call("propose", "mk.users", "remove", {"name": name})
             if permissions:
                 token = hashlib.sha256(secret.encode()).digest()
-                self.owner.call("propose", "mk.users", "add", {"name": name, "hash": token, "rights": permissions})
+                self.owner.call("propose", "mk.users", "add", {"name": name, "hash": token, "permissions": permissions})
         cases = ((["read a/", "observe"], ["read b/"], None), (["read a/"], [], None), (["admin"], ["read b/"], None),
                  (["admin"], [], None), (["read a/"], ["read a/"], "another"))
         for i, (had, has, secret) in enumerate(cases):

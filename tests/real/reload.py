@@ -130,7 +130,7 @@ class Reload(unittest.TestCase):
         self.assertEqual(done.returncode, 0, done.stderr)
         reply = json.loads(done.stdout)
         self.assertEqual([(x["app"], x["outcome"], x["generation"]) for x in reply["apps"]],
-                         [("other", "started", 1), ("app", "ended", 0)])
+                         [("other", "started", 1), ("app", "stopped", 0)])
         self.assertEqual(reply["restart"], ["heartbeat_ms"])
         self.assertIn("takes effect when the node is restarted", self.log(node))
 

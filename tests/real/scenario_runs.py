@@ -99,9 +99,9 @@ class Runs(unittest.TestCase):
         wait_until(lambda: not processes(self.tmp), 5, "all processes to exit")
 
     def test_timeout_scale_multiplies_timeouts(self):
-        output = self.run_test("c:run_until(function() return false end, 150)", 1, "--patience", "3")
+        output = self.run_test("c:run_until(function() return false end, 150)", 1, "--timeout-scale", "3")
         self.assertIn("not within 450 ms", output)
-        self.assertRegex(output, "run it again: .* --real --patience 3\n")
+        self.assertRegex(output, "run it again: .* --real --timeout-scale 3\n")
 
     def test_control_socket_is_private(self):
         process = self.start("c:run_for(20000)")

@@ -132,7 +132,7 @@ def main():
         victim.process.wait()
         write_more(writers, args.writes // 2)
         leader = c.wait_leader(among=[n for n in c.nodes if n is not victim])
-        wait_until(lambda: leader.status()["snapshot"]["log_begins"] > at + 1, 30,
+        wait_until(lambda: leader.status()["snapshot"]["first_index"] > at + 1, 30,
                    "the leader to compact its log")
         victim.start()
         wait_until(lambda: installs(victim) > 0, 60, "the victim to install a snapshot")
@@ -169,7 +169,7 @@ def main():
                     assert got["value"] == value, f"{node.name}: {key} is {got}, not {value[:20]}"
             reader.close()
             s = node.status()["snapshot"]
-            assert s["index"] > 0 and s["log_begins"] > 1, f"{node.name}: {s}"
+            assert s["index"] > 0 and s["first_index"] > 1, f"{node.name}: {s}"
         total = sum(w.count for w in writers)
         bound = 10 * SEGMENT_BYTES
         assert largest <= bound, f"the log takes {largest} bytes, more than {bound}"

@@ -117,7 +117,7 @@ class Tasks(unittest.TestCase):
             wait_until(lambda: self.state(task) == "running", 10, "the task to start")
             done = self.tasks("cancel", task)
             self.assertEqual(done.returncode, 0, done.stderr)
-            wait_until(lambda: self.state(task) == "cancelled", 10, "the task to finish")
+            wait_until(lambda: self.state(task) == "canceled", 10, "the task to finish")
             self.assertEqual(self.tasks("cancel", task).returncode, 0, "cancel must be idempotent")
 
 

@@ -248,7 +248,7 @@ class Bootstrap(unittest.TestCase):
         try:
             first.start()
             absent.start()
-            wait_until(lambda: (first.status() or {}).get("waits", "").endswith(f"waits for {last.name} (127.0.0.1:{last.peer})"),
+            wait_until(lambda: (first.status() or {}).get("wait_reason", "").endswith(f"waits for {last.name} (127.0.0.1:{last.peer})"),
                        20, "the two nodes to connect")
             absent.kill(guardian=True)
             last.start()

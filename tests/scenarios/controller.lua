@@ -21,7 +21,7 @@ local function never_twice_at_once(c, ids)
   local runs = c:programs("works")
   for i, run in ipairs(runs) do
     for j = i + 1, #runs do
-      local apart = run.arguments ~= runs[j].arguments or run.ended_ms and run.ended_ms <= runs[j].began_ms
+      local apart = run.arguments ~= runs[j].arguments or run.ended_ms and run.ended_ms <= runs[j].started_ms
       t.ok(apart, "the task " .. run.arguments .. " ran twice at once")
     end
   end

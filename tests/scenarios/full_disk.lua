@@ -23,11 +23,11 @@ end
 
 -- Refused, and not after having waited for its time to be over.
 local function refuses(c, node, call, ...)
-  local began_ms = c:now_ms()
+  local started_ms = c:now_ms()
   local done, err = call(node, ...)
   t.err("no_space", done, err)
   t.match(err.message, "disk of")
-  t.lt(c:now_ms() - began_ms, 100)
+  t.lt(c:now_ms() - started_ms, 100)
 end
 
 for name, size in pairs(sizes) do
@@ -40,13 +40,13 @@ for name, size in pairs(sizes) do
       t.ok(write(full, 1))
       c:disk(full.id, "full")
       fill(c, full, size)
-      local began_ms, done = c:now_ms(), nil
+      local started_ms, done = c:now_ms(), nil
       c:run_until(function()
         local leader = c:leader()
         done = leader and leader.id ~= full.id and write(leader, size)
         return done
       end, 2000, "it is written elsewhere")
-      t.lt(c:now_ms() - began_ms, 2000)
+      t.lt(c:now_ms() - started_ms, 2000)
       local leader = c:wait_leader()
       for _ = 1, 5 do
         t.ok(write(leader, size))

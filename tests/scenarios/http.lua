@@ -24,7 +24,7 @@ t.describe("a request", function()
     t.eq(r.headers["x-made"], "here")
     local all = c:http_requests()
     t.eq(#all, 1)
-    t.eq({ all[1].node, all[1].method, all[1].url, all[1].body, all[1].status, all[1].answered },
+    t.eq({ all[1].node, all[1].method, all[1].url, all[1].body, all[1].status, all[1].delivered },
       { 1, "POST", HOOK .. "?a=1", "b\0dy", 201, true })
     t.eq(all[1].headers["content-type"], "text/plain")
     t.eq(c:http_requests "http://hook.example/other", {})
@@ -35,7 +35,7 @@ t.describe("a request", function()
     c:http_server(HOOK, { status = { 500, 200 }, latency_ms = 1 })
     c:http_server("http://slow.example/", { latency_ms = 3000 })
     c:http_server("http://down.example/", { down = true })
-    c:http_server("http://cut.example/", { refuses = { 1 } })
+    c:http_server("http://cut.example/", { blocked_nodes = { 1 } })
     c:http_server("http://big.example/", { body = ("x"):rep(1000) })
     c:start()
     local node = c:wait_leader()
@@ -73,7 +73,7 @@ t.describe("a request", function()
       local r, err = mk.task.with_timeout(50, function() return mk.http.get "http://slow.example/" end)
       return err.code ]], "timeout")
     c:run_for(1500)
-    for _, request in ipairs(c:http_requests()) do t.eq(request.answered, false) end
+    for _, request in ipairs(c:http_requests()) do t.eq(request.delivered, false) end
   end)
 end)
 
@@ -94,7 +94,7 @@ t.describe("a node that dies in the middle of a request", function()
       local all = c:http_requests()
       if all[1] then
         heard = heard + 1
-        t.eq(all[1].answered, false)
+        t.eq(all[1].delivered, false)
       else
         deaf = deaf + 1
       end
@@ -107,7 +107,7 @@ end)
 t.describe("a server that fails", function()
   t.it("fails in every way, and what is answered was received", function()
     local c <close> = t.cluster { n = 1 }
-    c:http_server(HOOK, { fails = 0.7, latency_ms = { 1, 5 } })
+    c:http_server(HOOK, { failure_rate = 0.7, latency_ms = { 1, 5 } })
     c:start()
     local node = c:wait_leader()
     local seen, ok = {}, 0
@@ -121,7 +121,7 @@ t.describe("a server that fails", function()
     local received, answered = 0, 0
     for _, request in ipairs(c:http_requests()) do
       received = received + 1
-      answered = answered + (request.answered and 1 or 0)
+      answered = answered + (request.delivered and 1 or 0)
     end
     t.eq(answered, ok)
     t.gt(received, answered)

@@ -101,7 +101,7 @@ t.describe("locks", function()
     ]])
     local job = c:programs("job")[1]
     t.ok(job.ended_ms, "the job has ended by the time another has the lock")
-    t.ge(job.ended_ms - job.began_ms, 3000)
+    t.ge(job.ended_ms - job.started_ms, 3000)
     t.le(c:now_ms() - job.ended_ms, 100, "and no later")
   end, { seeds = 5, modes = { "sim" } })
 
@@ -163,7 +163,7 @@ t.describe("locks", function()
       local runs = c:programs("job")
       local killed = runs[before + 1]
       t.eq(killed.signal, "KILL")
-      t.le(killed.ended_ms, runs[before + 2].began_ms, "one after the other")
+      t.le(killed.ended_ms, runs[before + 2].started_ms, "one after the other")
       c:resume(first)
       c:heal()
       c:crash(second)

@@ -45,7 +45,7 @@ t.describe("calls between scripts", function()
     end
     refused("not_found", "n9 is no member", "n9", "echo")
     c:run_until(function() return seen(c, 1).slow_left + seen(c, 2).slow_left == 2 end, 1000,
-      "handlers are cancelled when nobody waits for them any more")
+      "handlers are canceled when nobody waits for them any more")
   end, { seeds = 5, modes = { "sim", "real" } })
 
   t.it("are answered when the handler returns, and what it has spawned goes on", function(mode)

@@ -6,9 +6,9 @@ local function never_two_at_once(c)
   local runs = c:programs("worker")
   for i, run in ipairs(runs) do
     for j = i + 1, #runs do
-      if runs[j].node ~= run.node and (not run.ended_ms or runs[j].began_ms < run.ended_ms) then
+      if runs[j].node ~= run.node and (not run.ended_ms or runs[j].started_ms < run.ended_ms) then
         t.fail(("the worker of n%d began at %.3f ms while that of n%d ran")
-          :format(runs[j].node, runs[j].began_ms, run.node))
+          :format(runs[j].node, runs[j].started_ms, run.node))
       end
     end
   end
@@ -109,7 +109,7 @@ t.describe("what a deferred function of a while_leader runs", function()
       fault(c, leader.id)
       c:run_until(function() return #runs() == 3 and runs()[3].ended_ms end, 5000, "the next one has it")
       t.eq({ runs()[2].node, runs()[2].arguments, runs()[2].code }, { leader.id, "del", 0 })
-      t.le(runs()[2].ended_ms, runs()[3].began_ms)
+      t.le(runs()[2].ended_ms, runs()[3].started_ms)
       t.lt(runs()[3].ended_ms - since, 1000)
       t.eq(#c:http_requests(), 1)
     end, { modes = { "sim" }, seeds = 10 })

@@ -57,7 +57,7 @@ t.describe("cron", function()
     c:run_for(MINUTE)
     local found = cron.runs(c, "a")
     t.eq({ #found, found[1].state, found[2].state, #c:programs "job" }, { 2, "running", "skipped", 1 })
-    t.lt(found[2].ended_ms - found[1].began_ms, 1000)
+    t.lt(found[2].ended_ms - found[1].started_ms, 1000)
   end, { modes = SIM, timeout_ms = DAY })
 
   t.it("gives the program its job, slot and attempt", function(mode)
@@ -116,7 +116,7 @@ t.describe("cron, when the one before still runs,", function()
     local c <close> = overlapping(mode, "queue", 10)
     local last = 0
     for _, run in ipairs(c:programs "job") do
-      t.ge(run.began_ms, last)
+      t.ge(run.started_ms, last)
       last = run.ended_ms or last
     end
     local states = table.concat(cron.states(c, "a"), ", ")
@@ -160,7 +160,7 @@ t.describe("cron, when nobody led at the time,", function()
       "15:00 ok" })
     local runs = c:programs "job"
     t.eq(#runs, 7)
-    for i = 2, 7 do t.ge(runs[i].began_ms, runs[i - 1].ended_ms) end
+    for i = 2, 7 do t.ge(runs[i].started_ms, runs[i - 1].ended_ms) end
   end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
   t.it("none is run", function(mode)
@@ -202,7 +202,7 @@ t.describe("cron, when a run fails,", function()
     t.eq({ run.state, run.code, run.attempt }, { "failed", 3, 3 })
     local runs = c:programs "job"
     t.eq(#runs, 3)
-    t.ge(runs[2].began_ms, runs[1].ended_ms + 5000)
+    t.ge(runs[2].started_ms, runs[1].ended_ms + 5000)
     cron.check_starts(c, 2)
   end, { modes = SIM, timeout_ms = DAY })
 
@@ -250,7 +250,7 @@ t.describe("cron, when a run fails,", function()
       run = cron.runs(c, "again")[1]
       t.eq({ run.state, run.attempt, run.retry_after }, { "ok", 2, "interrupted" })
       t.ne(c:programs("again")[2].node, c:programs("again")[1].node)
-      t.ge(c:programs("again")[2].began_ms, c:programs("again")[1].ended_ms)
+      t.ge(c:programs("again")[2].started_ms, c:programs("again")[1].ended_ms)
       if how == "pause" then c:resume(c:programs("again")[1].node) end
     end, { modes = SIM, seeds = 3, timeout_ms = DAY })
   end
@@ -306,7 +306,7 @@ t.it("cron goes on after its script was loaded anew; what ran is interrupted", f
   t.eq({ cron.runs(c, "a")[1].attempt, cron.runs(c, "a")[1].retry_after }, { 2, "interrupted" })
   local runs = c:programs "job"
   t.eq({ #runs, runs[1].signal }, { 3, "TERM" })
-  t.ge(runs[2].began_ms, runs[1].ended_ms)
+  t.ge(runs[2].started_ms, runs[1].ended_ms)
 end, { modes = SIM, timeout_ms = DAY })
 
 t.describe("cron, when the leader cannot claim a slot,", function()

@@ -422,6 +422,6 @@ t.describe("a program that takes the leader down", function()
     t.eq(killed, 5)
     for _, event in pairs(notices.logged(c)) do t.eq(event.state, "given_up") end
     local runs = c:programs "tell"
-    for i = 1, 4 do t.ge(runs[i + 1].began_ms - runs[i].began_ms, (500 << i - 1) - 10) end
+    for i = 1, 4 do t.ge(runs[i + 1].started_ms - runs[i].started_ms, (500 << i - 1) - 10) end
   end, { modes = { "sim" }, seeds = 5, timeout_ms = 300000 })
 end)

@@ -120,7 +120,7 @@ t.describe("tasks", function()
       local first, again = table.unpack(c:programs("stubborn"), 2 * round - 1)
       t.ne(again.node, first.node, "where there is more room now")
       t.ok(first.ended_ms, "not twice at once")
-      t.le(first.ended_ms, again.began_ms)
+      t.le(first.ended_ms, again.started_ms)
       c:run_for(10000)
       for _, id in ipairs(others) do tasks.cancel(c, id) end
     end
@@ -134,14 +134,14 @@ t.describe("tasks", function()
     tasks.wait(c, tasks.submit(c, { kind = "flaky" }), "failed", 20000)
   end, { seeds = 3, modes = { "sim" } })
 
-  t.it("are cancelled in every state, and their programs with them", function(mode)
+  t.it("are canceled in every state, and their programs with them", function(mode)
     local c <close> = tasks.cluster(mode, { slots = 1 })
     tasks.start(c)
     local ids = {}
     for i = 1, 4 do ids[i] = tasks.submit(c, { argv = { "hangs" }, exclusive = i % 2 == 0 }) end
     c:run_until(function() return #c:programs("hangs") == 2 end, 5000, "two run, two wait")
     for i = 4, 1, -1 do tasks.cancel(c, ids[i]) end
-    for i = 1, 4 do tasks.wait(c, ids[i], "cancelled") end
+    for i = 1, 4 do tasks.wait(c, ids[i], "canceled") end
     for _, run in ipairs(c:programs("hangs")) do t.ok(run.ended_ms, "it was stopped") end
   end, { seeds = 3, modes = { "sim" } })
 
@@ -155,7 +155,7 @@ t.describe("tasks", function()
     tasks.wait(c, id, "done", 30000)
     local first, again = table.unpack(c:programs("slow"), before + 1)
     t.ne(again.node, first.node)
-    t.le(first.ended_ms, again.began_ms)
+    t.le(first.ended_ms, again.started_ms)
     c:restart(first.node)
     c:run_for(2000)
     return first, again
@@ -169,7 +169,7 @@ t.describe("tasks", function()
         t.ok(c:node(id):eval "return mk.raft.snapshot()")
         c:stop(id)
       end)
-      t.le(again.began_ms - first.ended_ms, 1000)
+      t.le(again.started_ms - first.ended_ms, 1000)
       t.eq(t.ok(c:query("kv", "get", { key = "tasks/node/n" .. first.node })).value.slots, 4,
         "slots of a node that is back, whose snapshot has another number")
     end

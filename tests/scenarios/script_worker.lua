@@ -13,7 +13,7 @@ end
 
 local function starts(c, name)
   local list = {}
-  for i, run in ipairs(c:programs(name)) do list[i] = run.began_ms end
+  for i, run in ipairs(c:programs(name)) do list[i] = run.started_ms end
   return list
 end
 
@@ -53,7 +53,7 @@ t.describe("worker", function()
     alone.wait_for(c, "web", first.node)
     local runs = alone.check(c, "web")
     t.eq(runs[1].code, 0)
-    t.ge(runs[1].ended_ms - runs[1].began_ms, 3000)
+    t.ge(runs[1].ended_ms - runs[1].started_ms, 3000)
     t.gt(runs[2].token, runs[1].token)
   end, { seeds = 10 })
 
@@ -137,8 +137,8 @@ t.describe("worker", function()
     local end_ms, killed = c:now_ms() + ms, {}
     while c:now_ms() < end_ms do
       for _, run in ipairs(c:programs(name)) do
-        if not run.ended_ms and not killed[run.began_ms] and c:node(run.node):alive() then
-          killed[run.began_ms] = true
+        if not run.ended_ms and not killed[run.started_ms] and c:node(run.node):alive() then
+          killed[run.started_ms] = true
           killed[#killed + 1] = run
           c:crash(run.node, { auto_restart = true })
         end

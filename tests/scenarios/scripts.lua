@@ -25,10 +25,10 @@ t.describe("scripts in a cluster", function()
 
   -- Stop a node; the function tells how long that took, once it is over.
   local function stop(c, id)
-    local began_ms, took_ms = c:now_ms(), nil
+    local started_ms, took_ms = c:now_ms(), nil
     task.spawn(function()
       c:stop(id)
-      took_ms = c:now_ms() - began_ms
+      took_ms = c:now_ms() - started_ms
     end)
     return function() return took_ms end
   end

@@ -54,7 +54,7 @@ t.describe("watches", function()
       assert(mk.kv.set("a", 1))
       return { err.code, watch:next(1000).key }
     ]])
-    t.eq(result, { "cancelled", "a" })
+    t.eq(result, { "canceled", "a" })
   end, { modes = { "sim" } })
 
   t.it("a slow reader of a long list is told it once", function(mode)
@@ -237,7 +237,7 @@ t.describe("watches", function()
     return { told[1], told[2], told[3], told[5] }
   ]], { want = { 3, 1, 3, 3 } }), { modes = { "sim" } })
 
-  t.it("it ends with the task that began it: returned, cancelled, killed", on_one([[
+  t.it("it ends with the task that began it: returned, canceled, killed", on_one([[
     local ends = {}
     local function begin(name, fn)
       local its = mk.task.event()
@@ -255,13 +255,13 @@ t.describe("watches", function()
       return owner
     end
     begin("returned", function() mk.task.sleep(10) end)
-    begin("cancelled", function() mk.task.sleep(1000) end):cancel()
+    begin("canceled", function() mk.task.sleep(1000) end):cancel()
     mk.task.sleep(20)
     mk.on("error", function() end)
     pcall(function() begin("killed", function() mk.task.sleep(10) while true do end end):join() end)
     mk.task.sleep(10)
     return ends
-  ]], { want = { "cancelled", "returned", "killed" } }), { modes = { "sim" } })
+  ]], { want = { "canceled", "returned", "killed" } }), { modes = { "sim" } })
 
   t.it("one that begins further back is told all of it, and the others nothing twice", on_one([[
     local now <close> = mk.kv.watch("w/")

@@ -303,7 +303,7 @@ static void run_simple(struct cluster *c, const struct words *w)
     } else if (strcmp(w->at[0], "reachable") == 0) {
         event.type = RAFT_EVENT_PEER_REACHABLE;
         event.peer_reachable.id = operand(w, 2);
-    } else if (strcmp(w->at[0], "certificate") == 0) {
+    } else if (strcmp(w->at[0], "exit_proof") == 0) {
         raft_id dead = operand(w, 2);
         uint64_t life = number_of(w, "life", c->nodes[dead].life);
         event.type = RAFT_EVENT_EXIT_PROOF;
@@ -419,7 +419,7 @@ static void fill_vote(struct cluster *c, struct raft_message *m, const struct wo
     m->vote.prevote = flag_of(w, "prevote");
     m->vote.transfer_from = number_of(w, "transfer_from", 0);
     m->vote.transfer = m->vote.transfer_from != 0;
-    m->vote.exit_proof.node_id = number_of(w, "certificate", 0);
+    m->vote.exit_proof.node_id = number_of(w, "exit_proof", 0);
     if (m->vote.exit_proof.node_id != 0) {
         uint64_t life = number_of(w, "life", c->nodes[m->vote.exit_proof.node_id].life);
         m->vote.exit_proof.incarnation = cluster_incarnation(m->vote.exit_proof.node_id, life);
@@ -635,7 +635,7 @@ static const struct {
     {"at", run_at},
     {"beat", run_beat},
     {"campaign", run_simple},
-    {"certificate", run_simple},
+    {"exit_proof", run_simple},
     {"cluster", run_cluster},
     {"compact", run_compact},
     {"crash", run_crash},

@@ -232,7 +232,7 @@ end
 -- Those whose time is over.
 local function end_due(st, meta, deleted)
   return end_some(st, st.deadlines, "", function(_, lease)
-    return lease.deadline <= meta.elapsed_ms
+    return lease.deadline <= meta.cluster_time_ms
   end, meta, deleted)
 end
 
@@ -312,7 +312,7 @@ local function lease_grant(st, args, meta)
   id = id or (st.leases[meta.index] and SPARE_IDS + meta.index) or meta.index
   local owner = meta.user or meta.admin or ""
   local account = charge_account(st, owner, id, meta)
-  local deadline = meta.elapsed_ms + ttl_ms
+  local deadline = meta.cluster_time_ms + ttl_ms
   if member then
     member = member .. format("%016x", id)
     st.groups[member] = id
@@ -341,7 +341,7 @@ local function lease_keep(st, args, meta)
   if lease then
     st.deadlines[deadline_key(lease.deadline, id)] = nil
     lease.ttl_ms = ttl_ms or lease.ttl_ms
-    lease.deadline = meta.elapsed_ms + lease.ttl_ms
+    lease.deadline = meta.cluster_time_ms + lease.ttl_ms
     st.deadlines[deadline_key(lease.deadline, id)] = id
   end
   return { ended = lease == nil, ttl_ms = lease and lease.ttl_ms, index = meta.index, deleted = deleted }
@@ -411,7 +411,7 @@ local function wake(st, meta)
     return 0
   end
   local _, id = first_row(st.deadlines, "")
-  return id and st.leases[id].deadline - meta.elapsed_ms
+  return id and st.leases[id].deadline - meta.cluster_time_ms
 end
 
 -- { id =, keys = true }: `count` keys are attached; which ones, if asked. Of a lease that has ended there is
@@ -425,7 +425,7 @@ local function lease_show(st, args, meta)
     return { index = meta.index }
   end
   check_owner(st, lease, meta)
-  local left, keys = lease.deadline - meta.elapsed_ms, nil
+  local left, keys = lease.deadline - meta.cluster_time_ms, nil
   if flag(args, "keys") then
     keys = mk.array({})
     local first = attached_key(id, "")

@@ -1,6 +1,6 @@
 -- Users and their permissions. Installed by the first `moonkeeper users add`.
 --
---   st.users[name]        { token, rights, added_ms }
+--   st.users[name]        { token, permissions, added_ms }
 --   st.count              number of users
 --   st.old_tokens[name]   { token, deadline }: a rotated token during its grace period
 --   st.deadlines[key]     user names, ordered by the deadline of their old token (elapsed time)
@@ -29,19 +29,19 @@ local function check_name(name)
   end
 end
 
-local function check_rights(rights)
+local function check_rights(permissions)
   local bytes = 0
-  if type(rights) ~= "table" or #rights > RIGHTS_MAX then
-    reject(format("rights are a list of at most %d texts", RIGHTS_MAX))
+  if type(permissions) ~= "table" or #permissions > RIGHTS_MAX then
+    reject(format("permissions are a list of at most %d texts", RIGHTS_MAX))
   end
-  for i = 1, #rights do
-    if type(rights[i]) ~= "string" then
+  for i = 1, #permissions do
+    if type(permissions[i]) ~= "string" then
       reject("a right is a text")
     end
-    bytes = bytes + #rights[i]
+    bytes = bytes + #permissions[i]
   end
   if bytes > RIGHTS_BYTES_MAX then
-    reject(format("the rights of one user have at most %d bytes", RIGHTS_BYTES_MAX))
+    reject(format("the permissions of one user have at most %d bytes", RIGHTS_BYTES_MAX))
   end
 end
 
@@ -74,12 +74,12 @@ local function revoke_old_token(st, name)
   end
 end
 
--- { name =, hash =, login_key =, rights = { "write a/", ... } }
+-- { name =, hash =, login_key =, permissions = { "write a/", ... } }
 local function add(st, args, meta)
-  only(args, "name hash login_key rights")
+  only(args, "name hash login_key permissions")
   local name = args.name
   check_name(name)
-  check_rights(args.rights)
+  check_rights(args.permissions)
   local token = read_token(args)
   if st.users[name] then
     error({ code = "exists", message = format("there is a user %s already", name) })
@@ -87,7 +87,7 @@ local function add(st, args, meta)
   if st.count >= USERS_MAX then
     reject(format("there are %d users, and no room for more", USERS_MAX))
   end
-  st.users[name] = { token, args.rights, meta.wall_ms }
+  st.users[name] = { token, args.permissions, meta.wall_ms }
   st.count = st.count + 1
   return { name = name }
 end
@@ -113,7 +113,7 @@ local function rotate(st, args, meta)
   end
   revoke_old_token(st, name)
   if grace_ms > 0 then
-    local deadline = meta.elapsed_ms + grace_ms
+    local deadline = meta.cluster_time_ms + grace_ms
     st.old_tokens[name] = { mk.copy(user[1]), deadline }
     st.deadlines[deadline_key(deadline, name)] = name
   end
@@ -130,7 +130,7 @@ end
 -- Returns the time in milliseconds until the next grace period ends, or nil.
 local function wake(st, meta)
   local name = next_to_expire(st)
-  return name and st.old_tokens[name][2] - meta.elapsed_ms
+  return name and st.old_tokens[name][2] - meta.cluster_time_ms
 end
 
 -- Revokes one token whose grace period has ended. Proposed by the leader when wake() is due.
@@ -158,7 +158,7 @@ local function list(st, args)
         return { users = users, next = users[count].name }
       end
       count = count + 1
-      local row = { name = name, rights = mk.copy(user[2]), added_ms = user[3] }
+      local row = { name = name, permissions = mk.copy(user[2]), added_ms = user[3] }
       if args.hashes then
         local old = st.old_tokens[name]
         row.token, row.old_token = mk.copy(user[1]), old and mk.copy(old[1])

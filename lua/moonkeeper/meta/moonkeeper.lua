@@ -9,7 +9,7 @@
 local mk = {}
 
 ---@class mk.Error
----@field code "not_leader"|"outcome_unknown"|"timeout"|"conflict"|"fenced"|"not_found"|"rejected"|"busy"|"too_large"|"unreachable"|"shutdown"|"no_space"|"quota_exceeded"|"stuck"|"io"|"cancelled"|"invalid"
+---@field code "not_leader"|"outcome_unknown"|"timeout"|"conflict"|"fenced"|"not_found"|"rejected"|"busy"|"too_large"|"unreachable"|"shutdown"|"no_space"|"quota_exceeded"|"stuck"|"io"|"canceled"|"invalid"
 ---@field message string
 
 -- Events ------------------------------------------------------------------------------------------
@@ -38,7 +38,7 @@ local mk = {}
 ---@field priority integer? higher is called first; 0
 ---@field once boolean?
 ---@field replay boolean? state events: deliver the present state at once
----@field timeout_ms number? a call is cancelled after this; 30000
+---@field timeout_ms number? a call is canceled after this; 30000
 
 ---@class mk.HookStats
 ---@field event string
@@ -137,7 +137,7 @@ local Task = {}
 ---@async
 ---@param ms number?
 function Task:join(ms) end
--- Cancel it: it raises an error with the code "cancelled" where it waits, and at every later wait.
+-- Cancel it: it raises an error with the code "canceled" where it waits, and at every later wait.
 ---@param reason string?
 function Task:cancel(reason) end
 -- Has it ended?
@@ -169,7 +169,7 @@ function Channel:recv(ms) end
 
 mk.task = {}
 -- Run fn in a task of its own, a child of the present one. A task ends when its children have ended; when it fails
--- or is cancelled, they are cancelled. Children of the main chunk belong to the application.
+-- or is canceled, they are canceled. Children of the main chunk belong to the application.
 ---@param fn async fun(...)
 ---@return mk.Task
 function mk.task.spawn(fn, ...) end
@@ -192,7 +192,7 @@ function mk.task.defer(fn) end
 ---@async
 ---@param fn async fun(...)
 function mk.task.scope(fn, ...) end
--- Run fn. Returns what it returns; nil and a timeout if it takes longer than ms: then it is cancelled. In both
+-- Run fn. Returns what it returns; nil and a timeout if it takes longer than ms: then it is canceled. In both
 -- cases it returns when fn, its tasks and their programs have ended.
 ---@async
 ---@param ms number
@@ -264,7 +264,7 @@ function mk.time.now_ms() end
 function mk.time.wall_ms() end
 -- The cluster's own clock, the same on all nodes: for how long there has been a leader.
 ---@return integer ms
-function mk.time.elapsed_ms() end
+function mk.time.cluster_time_ms() end
 
 -- Raft --------------------------------------------------------------------------------------------
 
@@ -579,7 +579,7 @@ mk.lock = {}
 ---@param opts mk.LockOptions?
 ---@return mk.Lock? lock, mk.Error? err
 function mk.lock.acquire(name, opts) end
--- Run fn while holding a lock. Returns what fn returns. If the lock is lost, fn is cancelled, and the result is
+-- Run fn while holding a lock. Returns what fn returns. If the lock is lost, fn is canceled, and the result is
 -- nil and an error (fenced).
 ---@async
 ---@param name string
@@ -709,12 +709,12 @@ function mk.http.post(url, o) end
 ---@class mk.RouteAnswer
 ---@field status integer? 200
 ---@field headers table<string, string|number|(string|number)[]>?
----@field body string|(async fun(send: async fun(piece: string): true?, mk.Error?))|nil a function sends the body piece by piece, each at once, and its return ends it. send waits while the reader is slow. When the reader has gone, the task is cancelled
+---@field body string|(async fun(send: async fun(piece: string): true?, mk.Error?))|nil a function sends the body piece by piece, each at once, and its return ends it. send waits while the reader is slow. When the reader has gone, the task is canceled
 
 ---@class mk.RouteOptions
 ---@field timeout_ms number? then whoever asks gets 504; 30000. It counts until a body that is a function begins
----@field other_pages boolean? requests that a browser makes for other web pages. true: let all in; false: none; nil: GET and HEAD
----@field right string? what who asks needs where the node asks for tokens: "observe", "write a/", ... (moonkeeper help rights); "public": nothing; nil: "route PATH"
+---@field cross_origin boolean? requests that a browser makes for other web pages. true: let all in; false: none; nil: GET and HEAD
+---@field right string? what who asks needs where the node asks for tokens: "observe", "write a/", ... (moonkeeper help permissions); "public": nothing; nil: "route PATH"
 ---@field as_user boolean? check requests to the node against the caller's permissions. Tasks, timers and hooks created by the function inherit them; it cannot register routes or message handlers
 
 ---@class mk.Route

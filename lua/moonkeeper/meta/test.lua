@@ -153,7 +153,7 @@ function Cluster:wipe(id) end
 ---@async
 ---@param id integer
 ---@param opts { scripts: (string|table)[]?, config: table? }?
----@return { app: string, generation: integer, outcome: "reloaded"|"started"|"ended"|"failed", error: string? }[]?, mk.Error?
+---@return { app: string, generation: integer, outcome: "reloaded"|"started"|"stopped"|"failed", error: string? }[]?, mk.Error?
 function Cluster:reload(id, opts) end
 ---Stop it for good, and check it.
 ---@async
@@ -232,7 +232,7 @@ function Cluster:disk(id, kind, opts) end
 ---@field arguments string with spaces in between
 ---@field pid integer
 ---@field token integer? of the leadership that it worked for
----@field began_ms number
+---@field started_ms number
 ---@field ended_ms number? it runs
 ---@field code integer?
 ---@field signal string?
@@ -251,14 +251,14 @@ function Cluster:programs(name) end
 ---counts. On real processes too: requests of nodes come to the test, whatever their URL (http only). The servers
 ---are outside of the cluster: cuts between nodes do not concern them.
 ---@param url string
----@param opts {status: integer|integer[]|nil, body: string?, headers: table<string, string>?, latency_ms: number|[number, number]|nil, fails: number?, down: boolean?, refuses: integer[]?}?
----status: a list is used one after another, the last one for all later requests; fails: the probability that a request
+---@param opts {status: integer|integer[]|nil, body: string?, headers: table<string, string>?, latency_ms: number|[number, number]|nil, failure_rate: number?, down: boolean?, blocked_nodes: integer[]?}?
+---status: a list is used one after another, the last one for all later requests; failure_rate: the probability that a request
 ---fails, in a way that is drawn: refused, broken off before or after it was received, never answered, 503
 function Cluster:http_server(url, opts) end
----The requests that servers received, in the order in which they came. status: of the answer that was sent; answered:
+---The requests that servers received, in the order in which they came. status: of the answer that was sent; delivered:
 ---it arrived, at somebody who still waited for it.
 ---@param url string?
----@return {at_ms: number, node: integer, method: string, url: string, headers: table<string, string>, body: string, status: integer?, answered: boolean}[]
+---@return {at_ms: number, node: integer, method: string, url: string, headers: table<string, string>, body: string, status: integer?, delivered: boolean}[]
 function Cluster:http_requests(url) end
 
 ---@return integer

@@ -29,8 +29,8 @@ end
 
 -- Nothing of what is waited for comes without time going on. Who has waited for long looks less often, by a
 -- thousandth of that time: a condition may be awaited for a simulated week.
-local function pause(c, began_ms)
-  core.sleep(math.max(c.poll_ms, (core.now_ms() - began_ms) // 1000))
+local function pause(c, started_ms)
+  core.sleep(math.max(c.poll_ms, (core.now_ms() - started_ms) // 1000))
 end
 
 -- Cluster -----------------------------------------------------------------------------------------
@@ -45,7 +45,7 @@ function Cluster.new(options, mode)
     hosts = opened.nodes + opened.spares,
     mode = mode,
     poll_ms = mode == "sim" and 1 or 20,
-    patience = core.config().patience, -- how many times as long a wait may take (--patience)
+    timeout_scale = core.config().timeout_scale, -- how many times as long a wait may take (--timeout-scale)
     members = {},
     isolated = {},
     cuts = {},
@@ -266,7 +266,7 @@ function Cluster:http_server(url, opts)
   local given = {}
   for name, value in pairs(check.options("http_server", opts) or {}) do given[name] = value end
   if type(given.status) == "table" then given.status = core.array(given.status) end
-  given.refuses = given.refuses and core.array(given.refuses)
+  given.blocked_nodes = given.blocked_nodes and core.array(given.blocked_nodes)
   ask("cluster_http_server", self.number, url, given)
 end
 
@@ -302,13 +302,13 @@ function Cluster:run_for(ms) core.sleep(check.ms("run_for(ms)", "ms", ms)) end -
 -- Until pred returns something: that. pred may ask whatever a test may.
 function Cluster:run_until(pred, timeout_ms, message)
   check.ms("run_until(pred, timeout_ms, message)", "timeout_ms", timeout_ms)
-  timeout_ms = timeout_ms * self.patience
-  local began_ms = core.now_ms()
-  local end_ms = began_ms + timeout_ms
+  timeout_ms = timeout_ms * self.timeout_scale
+  local started_ms = core.now_ms()
+  local end_ms = started_ms + timeout_ms
   repeat
     local value = pred()
     if value then return value end
-    pause(self, began_ms)
+    pause(self, started_ms)
   until core.now_ms() > end_ms
   expect.raise(("not within %d ms"):format(timeout_ms), message)
 end
@@ -339,14 +339,14 @@ end
 -- Until some node leads, and a no-op of its own is committed.
 function Cluster:wait_leader(timeout_ms, opts)
   timeout_ms = check.ms("wait_leader(timeout_ms, opts)", "timeout_ms", timeout_ms or LEADER_TIMEOUT_MS)
-  timeout_ms = timeout_ms * self.patience
+  timeout_ms = timeout_ms * self.timeout_scale
   local among = check_among(self, "wait_leader", opts)
-  local began_ms = core.now_ms()
-  local end_ms = began_ms + timeout_ms
+  local started_ms = core.now_ms()
+  local end_ms = started_ms + timeout_ms
   repeat
     local found = ask("cluster_leader", self.number, among, true)
     if found then return self.members[found] end
-    pause(self, began_ms)
+    pause(self, started_ms)
   until core.now_ms() > end_ms
   expect.raise(("no leader within %d ms\n%s"):format(timeout_ms, describe(self)))
 end
@@ -386,8 +386,8 @@ end
 function Cluster:submit(bytes, opts)
   check.options("submit", opts)
   if opts and opts.node then return self:node(opts.node):submit(bytes) end
-  local began_ms = core.now_ms()
-  local end_ms = began_ms + (opts and opts.timeout_ms or PROPOSE_TIMEOUT_MS)
+  local started_ms = core.now_ms()
+  local end_ms = started_ms + (opts and opts.timeout_ms or PROPOSE_TIMEOUT_MS)
   local index, err
   repeat
     local leader = self:leader()
@@ -395,7 +395,7 @@ function Cluster:submit(bytes, opts)
       index, err = leader:submit(bytes)
       if index then return index, err end
     end
-    pause(self, began_ms)
+    pause(self, started_ms)
   until core.now_ms() > end_ms
   return nil, err or core.error("not_leader", "there is no leader")
 end

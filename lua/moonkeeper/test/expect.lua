@@ -106,7 +106,7 @@ function expect.describe(err, trace)
   if expect.is_failure(err) then
     told.message, told.where = err.message, err.where
   else
-    local killed = type(err) == "table" and err.code == "cancelled"
+    local killed = type(err) == "table" and err.code == "canceled"
     local text = killed and err.message or tostring(err)
     told.where, told.message = text:match "^([^\n]-%.lua:%d+): (.*)$"
     told.message = told.message or text

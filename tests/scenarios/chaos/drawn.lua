@@ -8,8 +8,8 @@
 --    them, nor where a timer leaves its lock for the scope that it belongs to.
 -- 2. Tokens grow from holder to holder, and nothing is written under one older than one shown before.
 -- 3. When a scope, map, with_timeout or lock.with has returned, no program that was started in it runs; but
---    where the caller was cancelled, it does not wait for that.
--- 4. A task that was cancelled is told so by every later wait, of whatever kind, but in deferred functions.
+--    where the caller was canceled, it does not wait for that.
+-- 4. A task that was canceled is told so by every later wait, of whatever kind, but in deferred functions.
 -- 5. Nothing is told as an error but what scripts threw, and what was killed because it took too long.
 -- 6. When chaos is over and the scripts are asked to stop, all tasks and programs end, and every node can
 --    have every lock.

@@ -18,9 +18,9 @@ end
 local function check_exclusive(id, runs)
   for i, run in ipairs(runs) do
     for j = i + 1, #runs do
-      if not run.ended_ms or runs[j].began_ms < run.ended_ms then
+      if not run.ended_ms or runs[j].started_ms < run.ended_ms then
         t.fail(("the exclusive task %s began on n%d at %.3f ms, while it ran on n%d until %s"):format(id,
-          runs[j].node, runs[j].began_ms, run.node, run.ended_ms or "now"))
+          runs[j].node, runs[j].started_ms, run.node, run.ended_ms or "now"))
       end
     end
   end

@@ -7,7 +7,7 @@ local alone = {}
 function alone.overlap(runs)
   local latest -- of those before, which ends last
   for _, run in ipairs(runs) do
-    if latest and run.began_ms < (latest.ended_ms or math.huge) then return latest, run end
+    if latest and run.started_ms < (latest.ended_ms or math.huge) then return latest, run end
     latest = run
   end
 end
@@ -18,7 +18,7 @@ function alone.check(c, name)
   local first, second = alone.overlap(runs)
   if first then
     t.fail(("%s (token %s) began on n%d at %.3f ms, while that of n%d (token %s) ran until %s"):format(name,
-      second.token or "none", second.node, second.began_ms, first.node, first.token or "none",
+      second.token or "none", second.node, second.started_ms, first.node, first.token or "none",
       first.ended_ms and ("%.3f ms"):format(first.ended_ms) or "now"))
   end
   return runs

@@ -4,7 +4,7 @@ local t = require "moonkeeper.test"
 local drawn = {}
 
 local function of_run(run)
-  return ("%s on n%d at %.3f ms until %s, under %s in %s"):format(run.name, run.node, run.began_ms,
+  return ("%s on n%d at %.3f ms until %s, under %s in %s"):format(run.name, run.node, run.started_ms,
     run.ended_ms and ("%.3f ms (%s)"):format(run.ended_ms, run.signal or run.code) or "now",
     run.arguments:match "^%S+", run.arguments:match "%S+$")
 end
@@ -22,7 +22,7 @@ function drawn.check_alone(runs)
       local name, holder = held:match "^([^:]+):(.+)$"
       local left = { { run = run, holder = holder } }
       for _, other in ipairs(running[name] or {}) do
-        if (other.run.ended_ms or math.huge) > run.began_ms then
+        if (other.run.ended_ms or math.huge) > run.started_ms then
           if other.holder ~= holder then
             t.fail(("two holders of %s have programs at once:\n  %s\n  %s"):format(name, of_run(other.run),
               of_run(run)))
@@ -39,7 +39,7 @@ end
 function drawn.check_blocks(runs, left)
   local over = {}
   for _, ev in ipairs(left) do
-    if not ev.payload.cancelled then over[ev.payload.block] = ev.time_ms + 1 end
+    if not ev.payload.canceled then over[ev.payload.block] = ev.time_ms + 1 end
   end
   for _, run in ipairs(runs) do
     for block in each_of(run.arguments:match "%S+$") do
@@ -91,7 +91,7 @@ end
 -- What scripts are told, apart from the errors that they threw.
 local errors = {
   "drawn", -- theirs
-  "killed: it did not end in time", -- five seconds after it was cancelled, or with the lease
+  "killed: it did not end in time", -- five seconds after it was canceled, or with the lease
   "killed: its deferred functions took too long",
   "killed: over its budget", -- spin
   "^the hook.s timeout_ms is over$",

@@ -25,7 +25,7 @@ function notices.received(c)
   local all = {}
   for i, request in ipairs(c:http_requests(notices.URL)) do
     local notice = mk.json.decode(request.body)
-    notice.at_ms, notice.status, notice.answered = request.at_ms, request.status, request.answered
+    notice.at_ms, notice.status, notice.delivered = request.at_ms, request.status, request.delivered
     notice.key, notice.node = request.headers["idempotency-key"], request.node
     t.eq(notice.key, notice.id, "the idempotency-key is the event's id")
     all[i] = notice
@@ -65,7 +65,7 @@ function notices.check_heard(c)
       t.fail(("%s was accepted at %.3f ms, and sent again at %.3f ms by %s"):format(what, heard_ms[what],
         notice.at_ms, notice.node))
     end
-    if notice.answered and notice.status // 100 == 2 then heard_ms[what] = notice.at_ms end
+    if notice.delivered and notice.status // 100 == 2 then heard_ms[what] = notice.at_ms end
   end
 end
 

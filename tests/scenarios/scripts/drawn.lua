@@ -25,7 +25,7 @@ end
 
 -- Errors that a script has to reckon with: its own, and those of the guide.
 local expected = { not_leader = true, outcome_unknown = true, timeout = true, fenced = true, busy = true,
-  unreachable = true, shutdown = true, cancelled = true, rejected = true, not_found = true, conflict = true }
+  unreachable = true, shutdown = true, canceled = true, rejected = true, not_found = true, conflict = true }
 
 local function is_expected(err)
   if type(err) == "string" then return err:find "drawn" ~= nil end
@@ -59,12 +59,12 @@ local waits = {
   call = function() mk.cluster.call("n1", "drawn", nil, 1) end,
 }
 
-local function is_cancelled() return not pcall(task.checkpoint) end
+local function is_canceled() return not pcall(task.checkpoint) end
 
--- Cancelled once, it is told so by every wait from then on.
-local function check_cancelled()
+-- Canceled once, it is told so by every wait from then on.
+local function check_canceled()
   for name, wait in pairs(waits) do
-    if pcall(wait) then wrong("a task that was cancelled could wait:", name) end
+    if pcall(wait) then wrong("a task that was canceled could wait:", name) end
   end
 end
 
@@ -74,7 +74,7 @@ local function block(at, more, call)
   local inner = within(at, more)
   if more.scope then inner.scope = inner end
   local results = table.pack(pcall(call, inner))
-  tell("left", { block = more.block, cancelled = not results[1] and is_cancelled() })
+  tell("left", { block = more.block, canceled = not results[1] and is_canceled() })
   if not results[1] then error(results[2], 0) end
   check("in a block:", results[3])
   return results[2]
@@ -126,8 +126,8 @@ function words.try(at, stubborn, fn)
   local ok, err = pcall(fn, at)
   if ok then return end
   check("try:", err)
-  if is_cancelled() then
-    check_cancelled()
+  if is_canceled() then
+    check_canceled()
     if not stubborn then error(err, 0) end
   end
 end

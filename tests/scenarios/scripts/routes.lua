@@ -56,8 +56,8 @@ mk.http.route("GET", "/endless", function()
   end }
 end)
 
-mk.http.route("GET", "/own", function() return {} end, { other_pages = false })
-mk.http.route("POST", "/others", function() return {} end, { other_pages = true })
+mk.http.route("GET", "/own", function() return {} end, { cross_origin = false })
+mk.http.route("POST", "/others", function() return {} end, { cross_origin = true })
 
 local gone = mk.http.route("GET", "/gone", function() return {} end)
 mk.http.route("POST", "/remove", function()

@@ -165,7 +165,7 @@ static inline void host_free(struct host *h)
     free(h);
 }
 
-static inline int64_t elapsed_ms(const struct host *h)
+static inline int64_t cluster_time_ms(const struct host *h)
 {
     return 1000000 + (int64_t)h->index + h->passed_ms;
 }
@@ -176,7 +176,7 @@ static inline struct machine_position next_entry(struct host *h)
     return (struct machine_position){
         .index = h->index,
         .term = h->term,
-        .elapsed_ms = elapsed_ms(h),
+        .cluster_time_ms = cluster_time_ms(h),
         .wall_ms = h->wall_ms,
     };
 }
@@ -240,7 +240,7 @@ static inline enum err query(struct host *h, const char *machine, const char *na
         .user = h->user,
         .at = {.index = h->index,
                .term = h->term,
-               .elapsed_ms = elapsed_ms(h),
+               .cluster_time_ms = cluster_time_ms(h),
                .wall_ms = h->wall_ms},
     };
     struct state_hash before = state_hash(h->state);

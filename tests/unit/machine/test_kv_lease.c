@@ -25,7 +25,7 @@ static void pass(struct host *h, int64_t ms)
 static int64_t wake_in_ms(struct host *h)
 {
     const struct machine_position now = {
-        .index = h->index, .term = h->term, .elapsed_ms = elapsed_ms(h)};
+        .index = h->index, .term = h->term, .cluster_time_ms = cluster_time_ms(h)};
     int64_t in_ms;
     struct state_hash before = state_hash(h->state);
     bool wanted = machines_wake(h->machines, 0, &now, &in_ms, &h->errmsg);

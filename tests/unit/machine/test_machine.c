@@ -401,12 +401,13 @@ static void a_malformed_payload_is_rejected(void **ctx)
 static void meta_says_where_in_the_log_the_command_stands(void **ctx)
 {
     struct host *h = *ctx;
-    install_m(h,
-              "apply = { f = function(st, a, meta)"
-              " return { meta.index, meta.term, meta.elapsed_ms, meta.wall_ms, meta.fence or false,"
-              "  meta.random(1, 6), meta.random(10), meta.random() < 1,"
-              "  meta.random(math.mininteger, math.maxinteger) ~= 0 } end,"
-              " empty = function(st, a, meta) return meta.random(2, 1) end }");
+    install_m(
+        h,
+        "apply = { f = function(st, a, meta)"
+        " return { meta.index, meta.term, meta.cluster_time_ms, meta.wall_ms, meta.fence or false,"
+        "  meta.random(1, 6), meta.random(10), meta.random() < 1,"
+        "  meta.random(math.mininteger, math.maxinteger) ~= 0 } end,"
+        " empty = function(st, a, meta) return meta.random(2, 1) end }");
     h->wall_ms = 77;
     assert_int_equal(apply(h, "m", "f", "nil"), ERR_OK);
     const char *first = alloc_string(show(h, buffer_bytes(&h->result)));
@@ -466,7 +467,7 @@ static void a_runaway_ends_and_nothing_catches_that(void **ctx)
 /* Whether it says when; h->why has why not. */
 static bool says_when_to_wake(struct host *h)
 {
-    const struct machine_position now = {.index = 9, .term = 1, .elapsed_ms = 1};
+    const struct machine_position now = {.index = 9, .term = 1, .cluster_time_ms = 1};
     int64_t in_ms;
     return machines_wake(h->machines, 0, &now, &in_ms, &h->errmsg);
 }

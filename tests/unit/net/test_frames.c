@@ -189,7 +189,7 @@ static void a_taker_can_stop_the_reading(void **state)
     struct frame_reader r = {0};
     struct taken t = {.stop_after = 2};
     send_raw(fds[0], "\0\0\0\1a\0\0\0\1b\0\0\0\1c", 15);
-    assert_int_equal(frame_reader_read(&r, fds[1], scratch, FRAME_MAX, take, &t), ERR_CANCELLED);
+    assert_int_equal(frame_reader_read(&r, fds[1], scratch, FRAME_MAX, take, &t), ERR_CANCELED);
     assert_int_equal(t.count, 2);
     frame_reader_close(&r);
     close(fds[0]);

@@ -206,7 +206,7 @@ static void on_disconnect(void *ctx, struct rpc_call *call)
 {
     (void)ctx;
     disconnects++;
-    rpc_fail(call, ERR_CANCELLED, NULL, NULL, (struct bytes){0});
+    rpc_fail(call, ERR_CANCELED, NULL, NULL, (struct bytes){0});
 }
 
 static void a_watch_is_told_news_and_hears_of_its_end(void **state)

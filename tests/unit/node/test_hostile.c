@@ -24,7 +24,7 @@ static void parameters_are_held_against_their_method(void **ctx)
          ERR_INVALID, "propose takes"},
         {"propose", "[\"kv\",\"set\",[],{\"tiemout_ms\":1}]", ERR_INVALID, "known are timeout_ms"},
         {"propose", "[\"kv\",\"set\",[],{\"read\":\"local\"}]", ERR_INVALID,
-         "patient, fence and id"},
+         "batchable, fence and id"},
         {"propose", "[\"kv\",\"set\",[],{},1]", ERR_INVALID, "propose takes"},
         {"query", "[\"kv\",\"get\",[],{\"fence\":1}]", ERR_INVALID, "index and changed_from"},
         {"members", "[1]", ERR_INVALID, "no parameters"},
@@ -144,7 +144,7 @@ static void a_broken_peer_does_not_fill_the_log(void **ctx)
     assert_true(cluster_run(c, 11 * SECOND));
     receive_bytes(n, peer, "\xc1", 1); /* it still does: once in a while, that is said */
     assert_int_equal(lines, 2);
-    assert_non_null(strstr(last_line, "not_logged=2999"));
+    assert_non_null(strstr(last_line, "suppressed=2999"));
     rig_end(c);
 }
 

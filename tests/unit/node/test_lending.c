@@ -21,7 +21,7 @@ static uint64_t ask_until(struct cluster *c, uint32_t host, const char *params, 
     uint64_t asked_us = world_now_us(cluster_world(c));
     *a = rig_call(c, host, "lead", params);
     assert_int_equal(a->err, ERR_OK);
-    return field(a, "leads") != 0 ? asked_us + field(a, "for_us") : 0;
+    return field(a, "is_leader") != 0 ? asked_us + field(a, "duration_us") : 0;
 }
 
 /* When somebody leads in another term. */
@@ -42,7 +42,7 @@ static void only_the_leader_lends(void **ctx)
     struct reply a;
     assert_true(ask_until(c, leader, "[1]", &a) > world_now_us(cluster_world(c)));
     assert_true(field(&a, "token") > 0);
-    assert_int_equal(field(&a, "ending"), 0);
+    assert_int_equal(field(&a, "transferring"), 0);
     assert_int_equal(ask_until(c, (leader + 1) % 3, "[1]", &a), 0);
     assert_int_equal(field(&a, "token"), 0);
     assert_rejected(rig_call(c, leader, "lead", "[]"), ERR_INVALID);
@@ -105,7 +105,7 @@ static void a_hand_over_waits_for_its_holders(void **ctx)
     for (int i = 0; i < 40; i++) { /* it stops, and asks meanwhile: a second and more */
         until_us = ask_until(c, leader, "[1]", &a);
         assert_true(until_us > world_now_us(w));
-        assert_int_equal(field(&a, "ending"), 1);
+        assert_int_equal(field(&a, "transferring"), 1);
         assert_int_equal(ask_until(c, leader, "[2]", &a), 0); /* nobody else begins */
         assert_true(cluster_run(c, 30 * MS));
         assert_int_equal(cluster_leader(c), leader);
@@ -147,7 +147,7 @@ static void a_hand_over_that_fails_leaves_the_holders_at_work(void **ctx)
     }
     assert_int_equal(transfer.err, ERR_TIMEOUT);
     assert_true(ask_until(c, leader, "[1]", &a) > 0);
-    assert_int_equal(field(&a, "ending"), 0);
+    assert_int_equal(field(&a, "transferring"), 0);
     assert_int_equal(cluster_leader(c), leader);
     rig_end(c);
 }

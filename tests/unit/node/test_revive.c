@@ -110,7 +110,7 @@ static struct slice body_of(uint32_t i)
         write_map(&payload, 3);
         write_text_field(&payload, "name", USER);
         write_text_field(&payload, "hash", "0123456789abcdef0123456789abcdef");
-        write_text(&payload, "rights");
+        write_text(&payload, "permissions");
         write_array(&payload, 0);
     } else if (i > 4) {
         e.kind = ENTRY_COMMAND;

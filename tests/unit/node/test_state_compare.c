@@ -50,7 +50,7 @@ static void a_state_that_differs_is_told_on_all_nodes_and_can_be_replaced(void *
             assert_int_equal(a->diverged_count, 1);
             assert_int_equal(a->diverged[0], node_id(node_of(c, odd)));
         }
-        assert_int_equal(rig_call(c, odd, "snapshot_adopt", "[]").err, ERR_OK);
+        assert_int_equal(rig_call(c, odd, "snapshot_resync", "[]").err, ERR_OK);
         assert_true(cluster_run(c, 40 * SECOND));
         for (uint32_t i = 0; i < 3; i++) {
             assert_int_equal(node_of(c, i)->hash_check.diverged_index, 0);

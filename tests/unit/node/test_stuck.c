@@ -255,7 +255,7 @@ static void a_leaders_snapshot_replaces_a_state_that_waits_to_be_taken_over(void
     assert_int_equal(rig_call(c, 1, "snapshot", "[]").err, ERR_OK);
 
     const struct node *n = sim_process_node(cluster_host(c, 2));
-    assert_int_equal(rig_call(c, 2, "snapshot_adopt", "[]").err, ERR_OK);
+    assert_int_equal(rig_call(c, 2, "snapshot_resync", "[]").err, ERR_OK);
     EVENTUALLY(c, n->resync.complete);
     assert_true(n->resync.last.index > n->commit_index);
     sim_net_heal(cluster_net(c));

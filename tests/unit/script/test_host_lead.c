@@ -3,13 +3,13 @@
 
 #define MK "local mk = require 'moonkeeper' local log, task = mk.log.info, mk.task\n"
 
-/* A while_leader that says when it begins, ticks and is cancelled. */
-#define WORKER                                                                                     \
-    MK "hook = mk.while_leader('w', function(lead)\n"                                              \
-       "  log('begin ' .. lead.term .. '/' .. lead.token)\n"                                       \
-       "  task.defer(function() log('deferred') end)\n"                                            \
-       "  local ok, err = pcall(function() while true do task.sleep(10) end end)\n"                \
-       "  log('cancelled ' .. err.code .. ': ' .. err.message .. ' ' .. tostring(lead:valid()))\n" \
+/* A while_leader that says when it begins, ticks and is canceled. */
+#define WORKER                                                                                    \
+    MK "hook = mk.while_leader('w', function(lead)\n"                                             \
+       "  log('begin ' .. lead.term .. '/' .. lead.token)\n"                                      \
+       "  task.defer(function() log('deferred') end)\n"                                           \
+       "  local ok, err = pcall(function() while true do task.sleep(10) end end)\n"               \
+       "  log('canceled ' .. err.code .. ': ' .. err.message .. ' ' .. tostring(lead:valid()))\n" \
        "end)\n"
 
 static void work_begins_with_leadership_and_ends_with_it(void **state)
@@ -31,7 +31,7 @@ static void work_begins_with_leadership_and_ends_with_it(void **state)
     run_for(&f, 500);
     follow(&f, 4, "n2");
     settle(&f);
-    assert_said(&f, "cancelled not_leader: this node leads no longer false");
+    assert_said(&f, "canceled not_leader: this node leads no longer false");
     assert_said(&f, "deferred");
     assert_false(script_host_has_leader_work(f.host));
     lead(&f, 5, 30, 0);
@@ -50,7 +50,7 @@ static void one_leadership_after_another_is_two_runs(void **state)
     settle(&f);
     lead(&f, 5, 40, 0); /* the view in between was never seen */
     settle(&f);
-    assert_said(&f, "cancelled not_leader");
+    assert_said(&f, "canceled not_leader");
     assert_said(&f, "begin 5/40");
     fixture_close(&f);
 }
@@ -116,15 +116,15 @@ static void a_lease_that_is_not_renewed_ends_the_work_before_it_ends(void **stat
         run_for(&f, 50);
         lead(&f, 3, 17, 100);
     }
-    assert_silent(&f, "cancelled");
+    assert_silent(&f, "canceled");
     run_for(&f, 79); /* the margin is 10 ms: notice is given 20 ms before the end */
-    assert_silent(&f, "cancelled");
+    assert_silent(&f, "canceled");
     run_for(&f, 2);
-    assert_said(&f, "cancelled not_leader: the lease was not renewed true");
+    assert_said(&f, "canceled not_leader: the lease was not renewed true");
     assert_false(script_host_has_leader_work(f.host));
     lead(&f, 3, 17, 100); /* it is renewed after all */
     run_for(&f, 20);
-    const char *second = strstr(strstr(buffer_text(&f.said), "cancelled"), "begin 3/17");
+    const char *second = strstr(strstr(buffer_text(&f.said), "canceled"), "begin 3/17");
     assert_non_null(second);
     fixture_close(&f);
 }
@@ -641,7 +641,7 @@ static void removing_a_while_leader_ends_its_work(void **state)
     load(&f, WORKER "mk.timer.after(50, function() hook:remove() end)");
     lead(&f, 3, 17, 0);
     run_for(&f, 60);
-    assert_said(&f, "cancelled not_leader: the while_leader was removed");
+    assert_said(&f, "canceled not_leader: the while_leader was removed");
     assert_false(script_host_has_leader_work(f.host));
     fixture_close(&f);
 }

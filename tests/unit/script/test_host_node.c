@@ -54,7 +54,7 @@ static void a_canceled_request_forgets_its_reply(void **state)
                 "log('next ' .. mk.raft.barrier(7))");
     struct script_request *first = next_request(&f);
     run_for(&f, 10);
-    assert_said(&f, "joined cancelled");
+    assert_said(&f, "joined canceled");
     struct script_request *second = next_request(&f);
     reply_u64(&f, first->id, 1);
     reply_u64(&f, second->id, 2);
@@ -508,10 +508,9 @@ static void a_commit_is_described(void **state)
     assert_true(script_host_wants_commits(f.host));
     feed_some(&f, 1);
     settle(&f);
-    assert_said(
-        &f,
-        "commit args=10 cmd=add elapsed_ms=1 entry_term=2 id=2-1 index=1 kind=command name=commit "
-        "seq=1 size=");
+    assert_said(&f, "commit args=10 cluster_time_ms=1 cmd=add entry_term=2 id=2-1 index=1 "
+                    "kind=command name=commit "
+                    "seq=1 size=");
     assert_said(&f, "sm=m term=0 time_ms=0 wall_ms=0");
     fixture_close(&f);
 }

@@ -61,7 +61,7 @@ static void children_are_canceled_with_their_parent(void **state)
            "  end)\n"
            "end)\n"
            "task.sleep(5) parent:cancel()",
-           100, "child cancelled", "grandchild cancelled");
+           100, "child canceled", "grandchild canceled");
 }
 
 static void what_a_function_has_spawned_goes_on_when_it_returns(void **state)
@@ -100,7 +100,7 @@ static void cancellation_raises_at_every_later_wait(void **state)
            "  end\n"
            "end)\n"
            "task.sleep(1) t:cancel('enough') t:join()",
-           10, "1 false cancelled enough", "2 false cancelled enough", "3 false cancelled enough");
+           10, "1 false canceled enough", "2 false canceled enough", "3 false canceled enough");
 }
 
 static void a_canceled_task_that_goes_on_is_killed(void **state)
@@ -127,7 +127,7 @@ static void deferred_functions_run_last_first_and_may_wait(void **state)
            "end)\n"
            "local v, e = u:join() log(tostring(v) .. e)\n"
            "task.spawn(function() task.defer(function() task.sleep(1e6) log('NO') end) end)",
-           20000, "second", "first", "then cancelled", "niltest.lua:8: in defer",
+           20000, "second", "first", "then canceled", "niltest.lua:8: in defer",
            "its deferred functions took too long");
 }
 
@@ -139,7 +139,7 @@ static void an_error_in_a_deferred_function_is_logged_when_the_task_had_one(void
            "  task.sleep(1000)\n"
            "end)\n"
            "task.sleep(1) t:cancel() local _, err = t:join() log('then ' .. err.code)",
-           10, "script error", "test.lua:3: not tidied up", "then cancelled");
+           10, "script error", "test.lua:3: not tidied up", "then canceled");
 }
 
 static void a_deferred_function_that_passes_on_the_cancellation_logs_nothing(void **state)
@@ -180,7 +180,7 @@ static void a_scope_ends_with_its_last_task(void **state)
            "  task.spawn(function() task.sleep(1000) log('NO') end) error('the scope itself', 0)\n"
            "end)\n"
            "log(tostring(err)  .. ' at ' .. mk.time.now_ms())",
-           2000, "n 3 result! at 1030", "sibling cancelled", "one failed at 1035",
+           2000, "n 3 result! at 1030", "sibling canceled", "one failed at 1035",
            "the scope itself at 1035");
 }
 
@@ -239,7 +239,7 @@ static void with_timeout_waits_no_longer_than_unwinding_may_take(void **state)
                 "end)\n"
                 "task.sleep(1) t:cancel()",
            20000, "it took longer than 50 ms at 6050", "killed: it did not end in time",
-           "done at 11059", "cancelled: killed: over its budget", "its caller at 11",
+           "done at 11059", "canceled: killed: over its budget", "its caller at 11",
            "called at 11");
 }
 
@@ -323,11 +323,11 @@ static void timers_fire_do_not_overlap_and_survive_errors(void **state)
            "  if n == 3 then while true do end end\n"
            "  if n == 4 then task.sleep(25) end\n"
            "end)\n"
-           "mk.timer.after(300, function() t:cancel() log('cancelled at ' .. n) end)\n"
+           "mk.timer.after(300, function() t:cancel() log('canceled at ' .. n) end)\n"
            "mk.timer.after(400, function() log('still ' .. n) end)\n"
            "local x = mk.timer.after(5, function() log('NO') end) x:cancel()",
            500, "tick 1 at 1010", "tick 2 at 1020", "in a timer", "tick 3 at 1030",
-           "tick 4 at 1140", "tick 5 at 1170", "cancelled at 17", "still 17", "where=timer");
+           "tick 4 at 1140", "tick 5 at 1170", "canceled at 17", "still 17", "where=timer");
 }
 
 static void a_timer_made_in_a_hook_outlives_the_call(void **state)

@@ -198,7 +198,7 @@ static void a_stop_ends_a_save_at_its_next_step(void **unused)
     }
     assert_true(jobs <= 3);
     assert_int_equal(saving.done, 1);
-    assert_int_equal(saving.save.err, ERR_CANCELLED);
+    assert_int_equal(saving.save.err, ERR_CANCELED);
     assert_false(rig_has_file(&r, NEW_AT_10));
     assert_true(store_idle(r.store));
     saving_end(&saving);
@@ -228,7 +228,7 @@ static void a_stop_ends_a_verification_at_its_next_step(void **unused)
     store_cancel(other.store);
     rig_step(&other);
     assert_int_equal(done, 1);
-    assert_int_equal(chunk.err, ERR_CANCELLED);
+    assert_int_equal(chunk.err, ERR_CANCELED);
     assert_null(store_incoming(other.store));
     rig_run(&other);
     assert_true(store_idle(other.store));
