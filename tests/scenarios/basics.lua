@@ -230,7 +230,7 @@ t.describe("three nodes", function()
     local leader = c:wait_leader()
     t.ok(c:propose("kv", "set", { key = "x", value = 1 }))
     local wiped = leader.id % 3 + 1
-    t.match(tostring(select(2, pcall(c.wipe, c, wiped))), "it runs")
+    t.match(tostring(select(2, pcall(c.wipe, c, wiped))), "node is running")
     c:crash(wiped, { host = true })
     c:wipe(wiped)
     c:restart(wiped)

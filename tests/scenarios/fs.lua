@@ -11,7 +11,7 @@ t.describe("mk.fs", function()
     end
     local _, code, message = c:node(1):eval("local d, e = mk.fs.read 'other' return d, e.code, tostring(e)")
     t.eq(code, "not_found")
-    t.match(message, "other: there is no such file")
+    t.match(message, "other: no such file")
     for _, how in ipairs { {}, { host = true } } do
       c:crash(1, how)
       c:restart(1)
@@ -68,7 +68,7 @@ t.describe("mk.fs", function()
     t.ok(c:propose("kv", "set", { key = "a", value = 1 }), "the disk of the log was well throughout")
     local good, mistake = pcall(c.disk, c, 1, "flip", { of = "scripts" })
     t.ok(not good)
-    t.match(tostring(mistake), "for the disk of the log")
+    t.match(tostring(mistake), "only to the log disk")
   end, { modes = { "sim" } })
 
   t.it("a path that leads elsewhere is refused", function(mode)

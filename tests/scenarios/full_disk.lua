@@ -26,7 +26,7 @@ local function refuses(c, node, call, ...)
   local started_ms = c:now_ms()
   local done, err = call(node, ...)
   t.err("no_space", done, err)
-  t.match(err.message, "disk of")
+  t.ok(err.message:find "disk is full" or err.message:find "have full disks", err.message)
   t.lt(c:now_ms() - started_ms, 100)
 end
 

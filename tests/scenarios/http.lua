@@ -51,10 +51,10 @@ t.describe("a request", function()
     end
     t.match(select(2, node:eval(ASK, "http://big.example/", { max_body = 999 })), "^too_large: ")
     t.eq(#node:eval(ASK, "http://big.example/", { max_body = 1000 }).body, 1000)
-    t.match(select(2, node:eval(ASK, "hook.example", {})), "^invalid: .* begins neither with http://")
+    t.match(select(2, node:eval(ASK, "hook.example", {})), "^invalid: .* must start with http://")
     for message, o in pairs {
       ["the value of a has a line break"] = { headers = { a = "b\r\nc: d" } },
-      ["a header's name is a word"] = { headers = { ["a:"] = "b" } },
+      ["header name must be an ASCII token"] = { headers = { ["a:"] = "b" } },
       ["there is no option 'methd'"] = { methd = "GET" },
       ["invalid option 'FETCH'"] = { method = "FETCH" },
     } do

@@ -37,13 +37,13 @@ t.describe("calls between scripts", function()
     for to = 1, 2 do
       refused("rejected", "I will not", "n" .. to, "fail")
       refused("rejected", "version", "n" .. to, "refuse")
-      refused("not_found", "no script of that node handles this topic", "n" .. to, "nothing")
+      refused("not_found", "target node has no handler for this topic", "n" .. to, "nothing")
       refused("timeout", "", "n" .. to, "slow", 5000, 100)
       refused("too_large", "", "n" .. to, "echo", ("x"):rep(300000))
       refused("too_large", "", "n" .. to, "large", 300000)
       t.eq(#(call(c:node(1), "n" .. to, "large", 200000)), 200000)
     end
-    refused("not_found", "n9 is no member", "n9", "echo")
+    refused("not_found", "n9 is not a member", "n9", "echo")
     c:run_until(function() return seen(c, 1).slow_left + seen(c, 2).slow_left == 2 end, 1000,
       "handlers are canceled when nobody waits for them any more")
   end, { seeds = 5, modes = { "sim", "real" } })

@@ -183,7 +183,7 @@ t.describe("mk.exec.run in simulation", function()
     c:start()
     local leader = c:wait_leader()
     for _, work in ipairs {
-      [[mk.task.scope(function() -- over its budget
+      [[mk.task.scope(function() -- exceeded the CPU time limit
         mk.task.spawn(job)
         mk.task.sleep(100)
         while true do end

@@ -35,7 +35,7 @@ t.describe("a route", function()
       ["/hello"] = { 404, "not_found" }, ["/hello/"] = { 404, "not_found" },
       ["/hello/a/b"] = { 404, "not_found" },
       ["/echo/x"] = { 405, "invalid" }, ["/raise"] = { 500, "io" }, ["/nothing"] = { 500, "io" },
-      ["/split"] = { 500, "io" }, ["/spin"] = { 500, "processor time" },
+      ["/split"] = { 500, "io" }, ["/spin"] = { 500, "CPU time" },
       ["/slow?ms=5000"] = { 504, "timeout" },
     } do
       local r = node:http("GET", path)
@@ -70,10 +70,10 @@ t.describe("a route", function()
   t.it("that the node, or another script, answers already is refused when it is made", function(mode)
     local _ <close>, node = cluster(mode)
     for path, why in pairs {
-      ["/status"] = "the node answers /status itself", ["/kv/mine"] = "the node answers /kv/mine itself",
-      ["/"] = "the node answers / itself", ["/any"] = "application 'routes' answers %* /any",
-      ["any"] = "a path begins with a slash", ["/:"] = "is followed by a name",
-      ["/*a/b"] = "all that follows",
+      ["/status"] = "path /status is reserved", ["/kv/mine"] = "path /kv/mine is reserved",
+      ["/"] = "path / is reserved", ["/any"] = "application 'routes' already handles %* /any",
+      ["any"] = "must start with a slash", ["/:"] = "must be followed by a name",
+      ["/*a/b"] = "must be the last segment",
     } do
       local r, err = node:eval("local r = mk.http.route('*', ..., function() end) return r", path)
       t.err("rejected", r, err)

@@ -230,7 +230,7 @@ t.describe("cron, when a run fails,", function()
     c:start()
     c:run_for(20 * MINUTE)
     t.eq(cron.runs(c, "a")[1].state, "failed")
-    t.match(cron.runs(c, "a")[1].err, "a string without zero bytes")
+    t.match(cron.runs(c, "a")[1].err, "a string without NUL bytes")
   end, { modes = SIM, timeout_ms = DAY })
 
   for _, how in ipairs { "crash", "isolate", "pause", "stop" } do
@@ -555,7 +555,7 @@ t.describe("cron's settings", function()
     t.match(failure(mode, { good, { name = "b", schedul = "@daily", argv = { "x" } } }),
       "config: there is no key 'jobs%[2%]%.schedul', did you mean 'schedule'%?")
     t.match(failure(mode, { { name = "a", schedule = "0 0 31 2 *", argv = { "x" } } }), "config: jobs%[1%]%."
-      .. "schedule: cron expression '0 0 31 2 %*': day of month: '31' never comes in month '2'")
+      .. "schedule: cron expression '0 0 31 2 %*': day of month: '31' never occurs in month '2'")
     t.match(failure(mode, { { name = "a", schedule = "@daily" } }), "config: jobs%[1%]%.argv is missing")
     t.match(failure(mode, { { name = "a", schedule = "@daily", argv = {} } }),
       "config: jobs%[1%]%.argv must have at least 1")

@@ -91,12 +91,12 @@ end
 -- What scripts are told, apart from the errors that they threw.
 local errors = {
   "drawn", -- theirs
-  "killed: it did not end in time", -- five seconds after it was canceled, or with the lease
-  "killed: its deferred functions took too long",
-  "killed: over its budget", -- spin
-  "^the hook.s timeout_ms is over$",
-  "^tasks that it has spawned took longer than the hook.s timeout_ms$",
-  "^the node is shutting down; generation %d+ goes on$", -- of a reload
+  "killed: did not exit in time", -- five seconds after it was canceled, or with the lease
+  "killed: deferred functions timed out",
+  "killed: exceeded the CPU time limit", -- spin
+  "^hook exceeded timeout_ms$",
+  "^child tasks exceeded the hook.s timeout_ms$",
+  "^the node is shutting down; generation %d+ is still running$", -- of a reload
 }
 
 function drawn.check_errors(events)

@@ -68,9 +68,9 @@ static void an_unknown_option_is_rejected_with_the_nearest_name(void **state)
     struct buffer value = {0};
     write_u64(&value, 3);
     rejects("latancy_ms", &value,
-            "t.cluster: there is no option \"latancy_ms\"; did you mean \"latency_ms\"?");
+            "t.cluster: unknown option \"latancy_ms\"; did you mean \"latency_ms\"?");
     write_u64(&value, 3);
-    rejects("zzz", &value, "t.cluster: there is no option \"zzz\"");
+    rejects("zzz", &value, "t.cluster: unknown option \"zzz\"");
 }
 
 static void a_wrong_value_is_rejected_with_what_it_ought_to_be(void **state)
@@ -78,19 +78,18 @@ static void a_wrong_value_is_rejected_with_what_it_ought_to_be(void **state)
     (void)state;
     struct buffer value = {0};
     write_text(&value, "three");
-    rejects("n", &value, "t.cluster: n is a number of nodes, 0 to 16");
+    rejects("n", &value, "t.cluster: n must be a node count between 0 and 16");
     write_u64(&value, 0);
-    rejects("n", &value, "t.cluster: n and spares are 1 to 16 nodes");
+    rejects("n", &value, "t.cluster: n plus spares must be between 1 and 16");
     write_u64(&value, 17);
-    rejects("n", &value, "t.cluster: n is a number of nodes, 0 to 16");
+    rejects("n", &value, "t.cluster: n must be a node count between 0 and 16");
     write_f64(&value, 1.5);
-    rejects("loss", &value, "t.cluster: loss is a probability, 0 to 1");
+    rejects("loss", &value, "t.cluster: loss must be a probability between 0 and 1");
     write_u64(&value, 1);
     rejects("prevote", &value, "t.cluster: prevote must be true or false, not a number");
     write_u64(&value, 200);
     rejects("heartbeat_ms", &value,
-            "t.cluster: heartbeat_ms is 200, which must be below the minimum of election_ms (150), "
-            "best a third of it");
+            "t.cluster: heartbeat_ms is 200, which must be below the minimum of election_ms (150); one third is recommended");
     write_array(&value, 2);
     write_u64(&value, 300);
     write_u64(&value, 150);
@@ -98,7 +97,7 @@ static void a_wrong_value_is_rejected_with_what_it_ought_to_be(void **state)
             "t.cluster: election_ms is {300, 150}; the first (minimum) must be below the second "
             "(maximum)");
     write_text(&value, "fast");
-    rejects("config", &value, "t.cluster: config is a table: what mk.config is to the scripts");
+    rejects("config", &value, "t.cluster: config must be a table (passed to scripts as mk.config)");
     write_array(&value, 1);
     write_map(&value, 2);
     write_text(&value, "script");
@@ -106,12 +105,12 @@ static void a_wrong_value_is_rejected_with_what_it_ought_to_be(void **state)
     write_text(&value, "lua_path");
     write_text(&value, "?.lua;lib");
     rejects("scripts", &value,
-            "t.cluster: scripts is a list with a \"?\" in each template of a lua_path: "
+            "t.cluster: scripts must be a list whose lua_path templates each contain \"?\", such as "
             "\"lib/?.lua;lib/?/init.lua\"");
     write_map(&value, 1);
     write_text(&value, "entires");
     write_u64(&value, 1);
-    rejects("snapshot", &value, "t.cluster: there is no option \"snapshot.entires\"");
+    rejects("snapshot", &value, "t.cluster: unknown option \"snapshot.entires\"");
 }
 
 static void settings_of_a_configuration_are_options(void **state)
@@ -130,7 +129,7 @@ static void settings_of_a_configuration_are_options(void **state)
     buffer_clear(&value);
     /* Those that say who and where a node is are the target's. */
     write_text(&value, "/tmp");
-    rejects("data_dir", &value, "t.cluster: there is no option \"data_dir\"");
+    rejects("data_dir", &value, "t.cluster: unknown option \"data_dir\"");
 }
 
 static void logs_are_terms_that_never_fall(void **state)
@@ -142,12 +141,12 @@ static void logs_are_terms_that_never_fall(void **state)
     write_u64(&value, 2);
     write_u64(&value, 1);
     rejects("logs", &value,
-            "t.cluster: logs is for each node a list of terms that never fall, from 1 on");
+            "t.cluster: logs must be a list of positive, non-decreasing terms for each node");
     write_map(&value, 1);
     write_u64(&value, 4);
     write_array(&value, 1);
     write_u64(&value, 1);
-    rejects("logs", &value, "t.cluster: logs: there is no node 4");
+    rejects("logs", &value, "t.cluster: logs: node 4 does not exist");
 }
 
 static void a_script_is_named_after_its_file(void **state)

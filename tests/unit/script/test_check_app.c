@@ -79,7 +79,7 @@ static void what_is_wrong_after_it_is_a_mistake_of_the_script(void **state)
     assert_error(&c, "a.lua:2: unexpected symbol near '='");
     buffer_close(&c.error);
     assert_int_equal(check("while true do end", (struct bytes){0}, &c), ERR_INVALID);
-    assert_non_null(strstr(buffer_text(&c.error), "killed: over its budget"));
+    assert_non_null(strstr(buffer_text(&c.error), "killed: exceeded the CPU time limit"));
     buffer_close(&c.error);
 }
 

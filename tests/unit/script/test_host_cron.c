@@ -69,10 +69,10 @@ static void what_is_wrong_is_said(void **state)
              "mk.log.info(select(2, mk.cron.next('* * * * *', 253402300799999)))\n"
              "mk.log.info(select(2, pcall(mk.cron.next, '* * * * *', 1 << 60)))\n"
              "mk.log.info(select(2, pcall(mk.cron.parse, '* * * * *', { zone = 'UTC' })))\n");
-    assert_said(&f, "invalid: cron expression '0 0 31 2 *': day of month: '31' never comes");
+    assert_said(&f, "invalid: cron expression '0 0 31 2 *': day of month: '31' never occurs");
     assert_said(&f, "not_found: time zone 'Europe/Berln': cannot open");
-    assert_said(&f, "invalid: '../../etc/passwd' is not the name of a time zone");
-    assert_said(&f, "not_found: it is not due before the year 10000");
+    assert_said(&f, "invalid: invalid time zone name '../../etc/passwd'");
+    assert_said(&f, "not_found: schedule has no occurrence before the year 10000");
     assert_said(&f, "in the years 0 to 9999");
     assert_said(&f, "there is no option 'zone'; there is tz");
     fixture_close(&f);
@@ -86,7 +86,7 @@ static void without_zones_there_is_utc(void **state)
     load(&f, "local mk = require 'moonkeeper'\n"
              "assert(mk.cron.parse('@daily'))\n"
              "mk.log.info(select(2, mk.cron.parse('@daily', { tz = 'Asia/Tokyo' })))\n");
-    assert_said(&f, "time zone 'Asia/Tokyo': only UTC is there");
+    assert_said(&f, "time zone 'Asia/Tokyo': only UTC is available");
     fixture_close(&f);
 }
 

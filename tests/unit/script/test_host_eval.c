@@ -134,7 +134,7 @@ static void an_error_is_the_reply_and_nobody_elses_business(void **state)
     ask(&f, &a, NULL, "while true do end");
     run_for(&f, 500);
     assert_int_equal(a.err, ERR_CANCELED);
-    assert_non_null(strstr(a.message, "over its budget"));
+    assert_non_null(strstr(a.message, "exceeded the CPU time limit"));
     assert_silent(&f, "script error");
     assert_int_equal(a.calls, 4);
     buffer_close(&a.results);

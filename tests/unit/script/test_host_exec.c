@@ -80,16 +80,16 @@ static void what_cannot_be_run_is_an_error(void **state)
            "try(function() p:write({}) end)\n"
            "try(function() p:read_line('x') end)\n"
            "p:wait()",
-           "not_found: cannot run no-such-program: No such file or directory (it is not in PATH)",
+           "not_found: cannot run no-such-program: No such file or directory (not found in PATH)",
            "io: cannot run /etc/passwd: Permission denied",
            "not_found: cannot run true: cannot enter /no/such/place", "argv is empty",
-           "there is no option 'sdtout'", "there is no signal 'SIGTERM'", "without zero bytes",
-           "t.lua:12: argv is empty", "t.lua:13: argv: a string without zero bytes",
-           "t.lua:14: env: a name is not empty and has no '='",
-           "t.lua:15: there is no signal 'FOO'",
+           "there is no option 'sdtout'", "unknown signal 'SIGTERM'", "without NUL bytes",
+           "t.lua:12: argv is empty", "t.lua:13: argv must be a string without NUL bytes",
+           "t.lua:14: env name must not be empty or contain '='",
+           "t.lua:15: unknown signal 'FOO'",
            "t.lua:16: there is no stdout = 'capure'; did you mean 'capture'?",
            "t.lua:17: stdin of mk.exec.spawn is true or false; process:write gives it text",
-           "t.lua:19: there is no signal 'BAR'", "t.lua:20: write(data): data is a string",
+           "t.lua:19: unknown signal 'BAR'", "t.lua:20: write(data): data must be a string",
            "t.lua:21: a time in ms is a number, not a string");
 }
 
@@ -214,7 +214,7 @@ static void what_io_popen_opens_is_written_as_a_file(void **state)
            "say('unread', tostring(err))\n"
            "f.process:kill()",
            "the same true", "msg=\"HELLO 12\"", "closed nil exit 9\"", "has ended", "after it",
-           "msg=\"1048581\"", "unread io: the process does not read its input");
+           "msg=\"1048581\"", "unread io: the process has closed its stdin");
 }
 
 static void a_command_that_writes_on_after_close_ends_of_that(void **state)
@@ -250,8 +250,8 @@ static void usage_error_of_a_shell_is_told_at_its_line(void **state)
            "t.lua:9: bad argument #2 to 'read' (invalid format)",
            "t.lua:10: bad argument #1 to 'write' (string expected, got table)",
            "t.lua:12: attempt to use a closed file", "t.lua:13: attempt to use a closed file",
-           "t.lua:14: os.execute waits, as mk.exec.run does, which cannot be done here",
-           "t.lua:15: io.popen waits, as mk.exec.spawn does, which cannot be done here");
+           "t.lua:14: os.execute, like mk.exec.run, cannot block across a C-call boundary",
+           "t.lua:15: io.popen, like mk.exec.spawn, cannot block across a C-call boundary");
 }
 
 /* The pid after this word in what was said. */

@@ -225,7 +225,7 @@ static void ten_failures_in_a_row_trip_a_hook_for_a_minute(void **state)
            "  mk.emit('my.report')\n"
            "end)");
     run_for(&f, 500);
-    assert_said(&f, "hook tripped");
+    assert_said(&f, "hook paused after repeated failures");
     run_for(&f, 1000);
     assert_said(&f, "state tripped calls 10 errors 10");
     forget(&f);
@@ -260,8 +260,8 @@ static void a_hook_that_takes_too_long_is_canceled(void **state)
     run_for(&f, 40);
     assert_silent(&f, "woken");
     run_for(&f, 20);
-    assert_said(&f, "woken timeout: the hook's timeout_ms is over");
-    assert_said(&f, "error: hook leader_ready/slow: the hook's timeout_ms is over");
+    assert_said(&f, "woken timeout: hook exceeded timeout_ms");
+    assert_said(&f, "error: hook leader_ready/slow: hook exceeded timeout_ms");
     assert_silent(&f, "went on");
     fixture_close(&f);
 }
@@ -280,7 +280,7 @@ static void a_call_says_so_when_its_tasks_are_cut(void **state)
             "mk.emit('my.go') mk.emit('my.go')");
     run_for(&f, 60);
     assert_said(&f, "timeout");
-    assert_said(&f, "error: hook my.go/slow: tasks that it has spawned took longer than the hook's "
+    assert_said(&f, "error: hook my.go/slow: child tasks exceeded the hook's "
                     "timeout_ms");
     forget(&f);
     run_for(&f, 60);
@@ -411,11 +411,11 @@ static void a_misspelt_event_or_option_is_an_error(void **state)
                 "try(mk.on, 'leader_elected', print, {timeout_ms = 'x'})\n"
                 "try(mk.emit, 'leader_elected', 1)\n"
                 "try(mk.emit, 'my.event', print)\n");
-    assert_said(&f, "there is no event 'leader_elect'; did you mean 'leader_elected'?");
-    assert_said(&f, "there is no option 'nam'; did you mean 'name'?");
+    assert_said(&f, "unknown event 'leader_elect'; did you mean 'leader_elected'?");
+    assert_said(&f, "unknown option 'nam'; did you mean 'name'?");
     assert_said(&f, "function expected");
-    assert_said(&f, "option timeout_ms must be a time in ms");
-    assert_said(&f, "an event of your own needs a '.' in its name");
+    assert_said(&f, "option timeout_ms must be a duration in ms");
+    assert_said(&f, "(custom event names must contain a '.'");
     fixture_close(&f);
 }
 
@@ -453,7 +453,7 @@ static void a_bundled_script_is_loaded_by_name(void **state)
     assert_silent(&f, "script error");
     app = (struct script_app){.name = "b", .path = "bundled:dem"};
     assert_int_equal(script_host_load(f.host, &app, &errmsg), ERR_NOT_FOUND);
-    assert_non_null(strstr(errmsg.text, "did you mean \"bundled:demo\"? There are: "));
+    assert_non_null(strstr(errmsg.text, "did you mean \"bundled:demo\"? Available: "));
     assert_int_equal(script_check("bundled:demo", &errmsg), ERR_OK);
     assert_int_equal(script_check("bundled:", &errmsg), ERR_NOT_FOUND);
     fixture_close(&f);
@@ -630,7 +630,7 @@ static void an_application_says_how_its_main_chunk_fared(void **state)
     fixture_open(&f);
     load(&f, "while true do end");
     run_for(&f, 900);
-    assert_app(&f, "failed", "over its budget");
+    assert_app(&f, "failed", "exceeded the CPU time limit");
     fixture_close(&f);
 }
 

@@ -41,7 +41,7 @@ static void expect_killed(const char *body, const char *error)
     fixture_close(&f);
 }
 
-#define KILLED "over its budget of 100 ms"
+#define KILLED "exceeded the CPU time limit of 100 ms"
 
 static void a_loop_is_killed(void **state)
 {
@@ -52,7 +52,7 @@ static void a_loop_is_killed(void **state)
 static void a_kill_names_the_line_that_ran(void **state)
 {
     (void)state;
-    expect_killed("local x\nwhile true do\nx = 1\nend", KILLED " of processor time (at ");
+    expect_killed("local x\nwhile true do\nx = 1\nend", KILLED " (at ");
     expect_killed("coroutine.wrap(function() while true do end end)()", " (at ");
 }
 
@@ -69,7 +69,7 @@ static void what_cannot_be_interrupted_is_bounded(void **state)
                           "local long = setmetatable({}, { __len = function() return 1 << 62 "
                           "end }) %s",
                           calls[i]);
-        expect_killed(buffer_text(&body), "more than 10000000 elements at once");
+        expect_killed(buffer_text(&body), "too many elements (limit is 10000000 per call)");
         buffer_close(&body);
     }
     expect_killed(
@@ -194,7 +194,7 @@ static void a_close_handler_of_a_killed_task_cannot_wait(void **state)
     expect_killed("local x <close> = setmetatable({}, {__close = function()\n"
                   "  local ok, err = pcall(mk.task.sleep, 10) mk.log.info(err) end})\n"
                   "while true do end",
-                  "cannot wait here");
+                  "cannot block");
     expect_killed("coroutine.wrap(function()\n"
                   "  local x <close> = setmetatable({}, {__close = function()\n"
                   "    local ok, err = pcall(coroutine.yield) mk.log.info(err) end})\n"
@@ -260,10 +260,10 @@ static void a_hostile_pattern_is_an_error(void **state)
 {
     (void)state;
     skip_under_tsan();
-    expect_killed("string.find(('a'):rep(40), ('a?'):rep(40) .. ('a'):rep(40))", "takes too long");
-    expect_killed("string.match(('a'):rep(5000), '.-.-.-.-b')", "takes too long");
-    expect_killed("string.gsub(('a'):rep(200000), '.-b', '')", "takes too long");
-    expect_killed("for _ in string.gmatch(('a'):rep(200000), '.-b') do end", "takes too long");
+    expect_killed("string.find(('a'):rep(40), ('a?'):rep(40) .. ('a'):rep(40))", "exceeded the step limit");
+    expect_killed("string.match(('a'):rep(5000), '.-.-.-.-b')", "exceeded the step limit");
+    expect_killed("string.gsub(('a'):rep(200000), '.-b', '')", "exceeded the step limit");
+    expect_killed("for _ in string.gmatch(('a'):rep(200000), '.-b') do end", "exceeded the step limit");
     expect_killed("string.gsub(('xy'):rep(10000), 'x+', ('z'):rep(10000))", "too large");
     expect_killed("string.gsub(('x'):rep(10000), 'x?', ('z'):rep(10000))", "not enough memory");
     expect_killed("local s, n = ('ab '):rep(300000):gsub('%s+', '_')\n"

@@ -31,7 +31,7 @@ static void work_begins_with_leadership_and_ends_with_it(void **state)
     run_for(&f, 500);
     follow(&f, 4, "n2");
     settle(&f);
-    assert_said(&f, "canceled not_leader: this node leads no longer false");
+    assert_said(&f, "canceled not_leader: this node is no longer the leader false");
     assert_said(&f, "deferred");
     assert_false(script_host_has_leader_work(f.host));
     lead(&f, 5, 30, 0);
@@ -268,7 +268,7 @@ static void a_planned_hand_over_waits_for_the_grace(void **state)
     run_for(&f, 790);
     assert_true(script_host_has_leader_work(f.host));
     assert_int_equal(f.requests_count, 0);
-    assert_said(&f, "not_leader: leadership is being handed over");
+    assert_said(&f, "not_leader: leadership transfer in progress");
     run_for(&f, 20);
     assert_said(&f, "cleaned up");
     struct script_request *request = next_request(&f);
@@ -641,7 +641,7 @@ static void removing_a_while_leader_ends_its_work(void **state)
     load(&f, WORKER "mk.timer.after(50, function() hook:remove() end)");
     lead(&f, 3, 17, 0);
     run_for(&f, 60);
-    assert_said(&f, "canceled not_leader: the while_leader was removed");
+    assert_said(&f, "canceled not_leader: while_leader was removed");
     assert_false(script_host_has_leader_work(f.host));
     fixture_close(&f);
 }

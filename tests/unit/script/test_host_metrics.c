@@ -49,17 +49,17 @@ static void figures_stand_on_the_page_in_order(void **state)
          "local h = metrics.histogram('took_seconds', nil, {buckets = {0.1, 1}})\n"
          "h:observe(0.1) h:observe(0.5) h:observe(3)\n"
          "metrics.gauge('odd', {text = 'say \"hi\"\\n'}):set(0/0)");
-    assert_page(&f, "# HELP moonkeeper_script_depth Of a script.\n"
+    assert_page(&f, "# HELP moonkeeper_script_depth Script-defined metric.\n"
                     "# TYPE moonkeeper_script_depth gauge\n"
                     "moonkeeper_script_depth{app=\"app\"} -2\n"
                     "# HELP moonkeeper_script_jobs_total Jobs.\n"
                     "# TYPE moonkeeper_script_jobs_total counter\n"
                     "moonkeeper_script_jobs_total{app=\"app\",kind=\"1\",queue=\"a\"} 0.5\n"
                     "moonkeeper_script_jobs_total{app=\"app\",kind=\"1\",queue=\"b\"} 3\n"
-                    "# HELP moonkeeper_script_odd Of a script.\n"
+                    "# HELP moonkeeper_script_odd Script-defined metric.\n"
                     "# TYPE moonkeeper_script_odd gauge\n"
                     "moonkeeper_script_odd{app=\"app\",text=\"say \\\"hi\\\"\\n\"} NaN\n"
-                    "# HELP moonkeeper_script_took_seconds Of a script.\n"
+                    "# HELP moonkeeper_script_took_seconds Script-defined metric.\n"
                     "# TYPE moonkeeper_script_took_seconds histogram\n"
                     "moonkeeper_script_took_seconds_bucket{app=\"app\",le=\"0.1\"} 1\n"
                     "moonkeeper_script_took_seconds_bucket{app=\"app\",le=\"1\"} 2\n"
@@ -76,7 +76,7 @@ static void the_same_name_and_labels_are_the_same_series(void **state)
     fixture_open(&f);
     load(&f, MK "for i = 1, 5 do metrics.counter('x_total', {a = 'b'}):add() end collectgarbage()");
     load_named(&f, "other", MK "metrics.counter('x_total', {a = 'b'}):add(10)");
-    assert_page(&f, "# HELP moonkeeper_script_x_total Of a script.\n"
+    assert_page(&f, "# HELP moonkeeper_script_x_total Script-defined metric.\n"
                     "# TYPE moonkeeper_script_x_total counter\n"
                     "moonkeeper_script_x_total{app=\"app\",a=\"b\"} 5\n"
                     "moonkeeper_script_x_total{app=\"other\",a=\"b\"} 10\n");
@@ -93,10 +93,10 @@ static void figures_outlive_a_reload_and_end_with_their_application(void **state
            MK "metrics.counter('x_total'):add(5)\n"
               "metrics.histogram('y', nil, {buckets = {1}}) error('no')");
     reload(&f, "app", MK "metrics.counter('x_total'):add(5) metrics.gauge('y'):set(3)");
-    assert_page(&f, "# HELP moonkeeper_script_x_total Of a script.\n"
+    assert_page(&f, "# HELP moonkeeper_script_x_total Script-defined metric.\n"
                     "# TYPE moonkeeper_script_x_total counter\n"
                     "moonkeeper_script_x_total{app=\"app\"} 15\n"
-                    "# HELP moonkeeper_script_y Of a script.\n"
+                    "# HELP moonkeeper_script_y Script-defined metric.\n"
                     "# TYPE moonkeeper_script_y gauge\n"
                     "moonkeeper_script_y{app=\"app\"} 3\n");
     reload(&f, "another", "");
@@ -122,18 +122,18 @@ static void what_the_format_does_not_have_is_rejected(void **state)
             "metrics.gauge 'mine' try(metrics.counter, 'mine')\n"
             "local c = metrics.counter 'x' try(c.add, c, -1) try(c.add, metrics.gauge 'z')\n"
             "log(tostring(c.set))");
-    assert_said(&f, "'jobs-total' cannot be a metric's name");
-    assert_said(&f, "'' cannot be a metric's name");
-    assert_said(&f, "'x_count' cannot be a metric's name: histograms end so");
-    assert_said(&f, "'app' cannot be a label");
-    assert_said(&f, "'a b' cannot be a label");
-    assert_said(&f, "a label's value is a string, a number or a boolean");
-    assert_said(&f, "a label has no zero bytes");
+    assert_said(&f, "invalid metric name 'jobs-total'");
+    assert_said(&f, "invalid metric name ''");
+    assert_said(&f, "invalid metric name 'x_count': the suffix is reserved for histograms");
+    assert_said(&f, "invalid label 'app'");
+    assert_said(&f, "invalid label 'a b'");
+    assert_said(&f, "label value must be a string, number or boolean");
+    assert_said(&f, "label must not contain NUL bytes");
     assert_said(&f, "there is no option 'helpp'");
-    assert_said(&f, "option buckets is a list of ascending numbers");
-    assert_said(&f, "metric 'taken' is there already, as a gauge of application 'first'");
-    assert_said(&f, "metric 'mine' is there already, as a gauge of application 'app'");
-    assert_said(&f, "a counter does not go down");
+    assert_said(&f, "option buckets must be a list of ascending numbers");
+    assert_said(&f, "metric 'taken' is already registered as a gauge by application 'first'");
+    assert_said(&f, "metric 'mine' is already registered as a gauge by application 'app'");
+    assert_said(&f, "counter increment must not be negative");
     assert_said(&f, "moonkeeper.counter expected");
     fixture_close(&f);
 }

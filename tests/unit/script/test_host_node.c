@@ -195,7 +195,7 @@ static void a_mistake_is_named_at_the_line_of_the_script(void **state)
                 "try(function() task.with_timeout('5s', print) end)\n"
                 "try(function() task.sleep_until 'noon' end)\n"
                 "log('saved ' .. tostring(mk.saved))");
-    assert_said(&f, "t.lua:3: a function is not data");
+    assert_said(&f, "t.lua:3: cannot encode a function");
     assert_said(&f, "t.lua:4: there is no option 'fenc'; did you mean 'fence'?");
     assert_said(&f, "t.lua:5: read is a string, not a number");
     assert_said(&f, "t.lua:6: there is no option 'red'; did you mean 'read'?");
@@ -213,8 +213,8 @@ static void a_mistake_is_named_at_the_line_of_the_script(void **state)
     assert_said(&f, "t.lua:17: there is no option 'timeout'; did you mean 'timeout_ms'?");
     assert_said(&f, "t.lua:18: there is no option 'red'; did you mean 'read'?");
     assert_said(&f, "t.lua:19: ttl_ms is a time in ms, an integer");
-    assert_said(&f, "t.lua:20: next(after_ms): an integer, ms since 1970");
-    assert_said(&f, "t.lua:21: a cron expression is a string");
+    assert_said(&f, "t.lua:20: next(after_ms): after_ms must be an integer Unix time in ms");
+    assert_said(&f, "t.lua:21: cron expression must be a string");
     assert_said(&f, "t.lua:22: a time in ms is a number, not a string");
     assert_said(&f, "t.lua:23: a time in ms is a number, not a string");
     assert_said(&f, "t.lua:24: a time in ms is a number, not a string");
@@ -572,7 +572,7 @@ static void a_tripped_commit_hook_catches_up_and_holds_nobody_up(void **state)
         feed_some(&f, 100);
         run_for(&f, 1);
     }
-    assert_said(&f, "hook tripped");
+    assert_said(&f, "hook paused after repeated failures");
     assert_said(&f, "good has all at");
     assert_silent(&f, "bad has all");
     for (int i = 0; i < 2000; i++) {

@@ -132,7 +132,7 @@ static void a_generation_that_fails_leaves_the_old_one_running(void **state)
         {MK "mk.config.declare { url = { type = 'string', required = true } }",
          "config: url is missing"},
         {MK "task.sleep(20) local x = nil + 1", "attempt to perform arithmetic on a nil value"},
-        {MK "while true do end", "over its budget of 100 ms"},
+        {MK "while true do end", "exceeded the CPU time limit of 100 ms"},
     };
     for (size_t i = 0; i < sizeof broken / sizeof broken[0]; i++) {
         struct fixture f;
@@ -145,7 +145,7 @@ static void a_generation_that_fails_leaves_the_old_one_running(void **state)
         run_for(&f, 500);
         assert_reply(&a, "app failed 1;");
         assert_said(&f, broken[i].error);
-        assert_said(&f, "generation 1 goes on");
+        assert_said(&f, "generation 1 is still running");
         assert_said(&f, "error event reload");
         assert_said(&f, "old 7");
         assert_silent(&f, "new");
@@ -434,7 +434,7 @@ static void what_is_saved_is_there_when_the_main_chunk_runs(void **state)
     assert_reply(&a, "app reloaded 2;");
     reload_with(&f, &a, "");
     assert_reply(&a, "app failed 2;");
-    assert_said(&f, "its mk.on_reload function failed: test.lua:3: cannot; generation 2 goes on");
+    assert_said(&f, "mk.on_reload callback failed: test.lua:3: cannot; generation 2 is still running");
     replies_close(&a);
     fixture_close(&f);
 }
@@ -448,14 +448,14 @@ static void what_cannot_be_saved_or_takes_too_long_fails_the_reload(void **state
     load(&f, MK "mk.on_reload(function() return print end)");
     reload_with(&f, &a, "");
     assert_reply(&a, "app failed 1;");
-    assert_said(&f, "what its mk.on_reload function returned:");
+    assert_said(&f, "cannot serialize the mk.on_reload result:");
     fixture_close(&f);
     fixture_open(&f);
     load(&f, MK "mk.on_reload(function() task.sleep(100000) end)");
     reload_with(&f, &a, "");
     run_for(&f, 2100);
     assert_reply(&a, "app failed 1;");
-    assert_said(&f, "its mk.on_reload function was ended: it took longer than 2 s");
+    assert_said(&f, "mk.on_reload callback was aborted: timed out after 2 s");
     replies_close(&a);
     fixture_close(&f);
 }
@@ -649,7 +649,7 @@ static void a_second_reload_is_rejected_while_one_is_under_way(void **state)
     load(&f, "");
     reload_with(&f, &a, MK "task.sleep(10)");
     reload_with(&f, &b, "");
-    assert_reply(&b, "another reload is under way");
+    assert_reply(&b, "another reload is in progress");
     assert_int_equal(b.err, ERR_BUSY);
     run_for(&f, 20);
     assert_reply(&a, "app reloaded 2;");

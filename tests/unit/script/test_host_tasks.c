@@ -111,7 +111,7 @@ static void a_canceled_task_that_goes_on_is_killed(void **state)
            "  while true do pcall(ch.recv, ch) pcall(task.checkpoint) end\n"
            "end)\n"
            "task.sleep(1) t:cancel() local _, err = t:join() log('ended ' .. err.message)",
-           6000, "ended killed: over its budget");
+           6000, "ended killed: exceeded the CPU time limit");
 }
 
 static void deferred_functions_run_last_first_and_may_wait(void **state)
@@ -128,7 +128,7 @@ static void deferred_functions_run_last_first_and_may_wait(void **state)
            "local v, e = u:join() log(tostring(v) .. e)\n"
            "task.spawn(function() task.defer(function() task.sleep(1e6) log('NO') end) end)",
            20000, "second", "first", "then canceled", "niltest.lua:8: in defer",
-           "its deferred functions took too long");
+           "deferred functions timed out");
 }
 
 static void an_error_in_a_deferred_function_is_logged_when_the_task_had_one(void **state)
@@ -238,8 +238,8 @@ static void with_timeout_waits_no_longer_than_unwinding_may_take(void **state)
                 "  task.with_timeout(1e6, slow, 300, 'called')\n"
                 "end)\n"
                 "task.sleep(1) t:cancel()",
-           20000, "it took longer than 50 ms at 6050", "killed: it did not end in time",
-           "done at 11059", "canceled: killed: over its budget", "its caller at 11",
+           20000, "it took longer than 50 ms at 6050", "killed: did not exit in time",
+           "done at 11059", "canceled: killed: exceeded the CPU time limit", "its caller at 11",
            "called at 11");
 }
 
@@ -392,8 +392,8 @@ static void waiting_across_a_c_call_is_an_error(void **state)
         "  coroutine.wrap(function() task.sleep(1) end)() end) log('2 ' .. e)\n"
         "package.preload.m = function() task.sleep(1) end\n"
         "local _, e = pcall(require, 'm') log('3 ' .. e)",
-        10, "1 test.lua:2: cannot wait here", "cannot wait here: a C function is in between",
-        "3 test.lua:5: cannot wait here");
+        10, "1 test.lua:2: cannot block", "cannot block across a C-call boundary",
+        "3 test.lua:5: cannot block");
 }
 
 static void long_work_shares_the_processor(void **state)
@@ -427,7 +427,7 @@ static void a_loop_over_what_is_there_is_not_killed(void **state)
            "for i = 1, 100 do queue:recv() work() end\n"
            "log('received')\n"
            "task.spawn(function() while true do work() end end)",
-           2000, "sent", "received", "killed: over its budget");
+           2000, "sent", "received", "killed: exceeded the CPU time limit");
 }
 
 static void the_sandbox_keeps_its_promises(void **state)

@@ -26,7 +26,7 @@ static void expect_killed(const char *body)
     rig_open(&rig, buffer_text(&source));
     wait_said(&rig, "loaded");
     post_event(&rig, "leader_ready");
-    wait_said(&rig, "killed: over its budget of 100 ms");
+    wait_said(&rig, "killed: exceeded the CPU time limit of 100 ms");
     wait_said(&rig, "the other hook");
     assert_null(strstr(buffer_text(&rig.said), "it came back"));
     rig_close(&rig);

@@ -37,7 +37,7 @@ static void heartbeats_leave_what_went_wrong_in_sight(void **ctx)
     cluster_timeline(c, LINES, &text);
     const char *note = strstr(buffer_text(&text), "something went wrong\n");
     assert_non_null(note);
-    assert_non_null(strstr(note, " steps of heartbeats, nothing new\n"));
+    assert_non_null(strstr(note, " idle heartbeat steps\n"));
     assert_null(strstr(note, "count=0")); /* an append without entries */
     assert_true(lines_told > 500);        /* whoever follows the run sees each */
     buffer_close(&text);
