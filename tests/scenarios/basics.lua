@@ -1,11 +1,11 @@
--- basics.lua: what every Raft does, on two, three and five nodes, simulated and real.
+-- Basic Raft behavior on two, three and five nodes, in simulation and on real processes.
 local t = require "moonkeeper.test"
 
 local BOTH = { modes = { "sim", "real" }, seeds = 20, timeout_ms = 120000 }
 
--- Have a leader accept value, and at least `least` nodes apply it at its index; again if the leader
--- is lost on the way. Returns that index.
-local function one(c, value, least)
+-- Submits value and waits until at least `least` nodes have applied it, retrying after a leader
+-- change. Returns its log index.
+local function commit_value(c, value, least)
   local end_ms = c:now_ms() + 10000
   repeat
     local index = c:submit(value, { timeout_ms = 5000 })
@@ -13,29 +13,29 @@ local function one(c, value, least)
     while index and c:now_ms() < retry_ms do
       local count, bytes = c:committed(index)
       if count >= least and bytes == value then return index end
-      if count > 0 and bytes ~= value then break end -- another leader's entry took its place
+      if count > 0 and bytes ~= value then break end -- overwritten by another leader
       c:run_for(10)
     end
   until c:now_ms() > end_ms
   t.fail(("%s was not applied by %d nodes within 10 s"):format(value, least))
 end
 
--- The node `steps` after this one, in a circle.
-local function after(c, node, steps)
+-- Returns the node `steps` positions after this node, wrapping around.
+local function next_node(c, node, steps)
   return c:node((node.id - 1 + steps) % c.n + 1)
 end
 
-local function nobody_leads(c, among)
+local function has_no_leader(c, among)
   return c:leader { among = among } == nil
 end
 
 local function follows(node, leader)
-  local of = node:leader()
-  return of and of.id == leader.id and node:term() == leader:term()
+  local known = node:leader()
+  return known and known.id == leader.id and node:term() == leader:term()
 end
 
 t.describe("two nodes", function()
-  local function two(mode, options)
+  local function start_two_nodes(mode, options)
     options.n, options.mode = 2, mode
     options.heartbeat_ms, options.election_ms = 1000, { 1500, 5000 }
     local c = t.cluster(options)
@@ -43,30 +43,30 @@ t.describe("two nodes", function()
     return c
   end
 
-  t.it("both begin as followers; one campaigns, leads, and beats at the interval", function(mode)
-    local c <close> = two(mode, { prevote = false })
+  t.it("start as followers, elect a leader and exchange heartbeats at the set interval", function(mode)
+    local c <close> = start_two_nodes(mode, { prevote = false })
     local function role(id) return c:node(id):role() end
-    local function founded() return role(1) ~= "learner" and role(2) ~= "learner" end
-    c:run_until(founded, 1000, "the cluster's founding")
-    if mode ~= "real" then -- there one may campaign before it is asked
+    local function is_bootstrapped() return role(1) ~= "learner" and role(2) ~= "learner" end
+    c:run_until(is_bootstrapped, 1000, "bootstrap completes")
+    if mode ~= "real" then -- A real node may start an election before it is queried.
       t.eq(role(1), "follower")
       t.eq(role(2), "follower")
     end
     local leader = c:wait_leader(15000)
     t.gt(#c:events { name = "election_started", node = leader.id }, 0)
-    c:run_until(function() return follows(after(c, leader, 1), leader) end, 2000)
+    c:run_until(function() return follows(next_node(c, leader, 1), leader) end, 2000)
     local before = c:rpcs { node = leader.id, type = "append" }
     c:run_for(5000)
-    local beats = c:rpcs { node = leader.id, type = "append" } - before
-    t.ge(beats, 4)
-    t.le(beats, 7)
+    local heartbeats = c:rpcs { node = leader.id, type = "append" } - before
+    t.ge(heartbeats, 4)
+    t.le(heartbeats, 7)
   end, BOTH)
 
-  t.it("without check-quorum, the leader outlasts its follower, which follows at once when it is back",
+  t.it("without check-quorum, the leader keeps its term while its follower restarts",
     function(mode)
-      local c <close> = two(mode, { prevote = false, check_quorum = false })
+      local c <close> = start_two_nodes(mode, { prevote = false, check_quorum = false })
       local leader = c:wait_leader(15000)
-      local follower, term = after(c, leader, 1), leader:term()
+      local follower, term = next_node(c, leader, 1), leader:term()
       c:run_until(function() return follows(follower, leader) end, 2000)
       c:crash(follower.id)
       c:run_for(6000)
@@ -80,34 +80,34 @@ t.describe("two nodes", function()
     end, BOTH)
 
   t.it("with check-quorum, a leader without its follower steps down", function(mode)
-    local c <close> = two(mode, {})
+    local c <close> = start_two_nodes(mode, {})
     local leader = c:wait_leader(15000)
-    c:crash(after(c, leader, 1).id)
+    c:crash(next_node(c, leader, 1).id)
     c:run_until(function() return leader:role() ~= "leader" end, 11000)
     t.eq(#c:events { name = "leader_elected", node = leader.id, since_ms = c:now_ms() }, 0)
   end, BOTH)
 
-  t.it("with pre-vote, the term of a lone survivor does not grow, and it leads again with the other",
+  t.it("with pre-vote, a lone survivor keeps its term until the other node returns",
     function(mode)
-      local c <close> = two(mode, { prevote = true })
+      local c <close> = start_two_nodes(mode, { prevote = true })
       local old = c:wait_leader(15000)
-      local survivor = after(c, old, 1)
+      local survivor = next_node(c, old, 1)
       c:run_until(function() return follows(survivor, old) end, 2000)
       local term = survivor:term()
       c:crash(old.id)
       c:run_for(12000)
       t.eq(survivor:term(), term)
-      t.ok(nobody_leads(c))
+      t.ok(has_no_leader(c))
       c:restart(old.id)
       t.gt(c:wait_leader(15000):term(), term)
       c:check()
     end, BOTH)
 
-  t.it("without pre-vote, it grows from campaign to campaign, and nobody leads before the other is back",
+  t.it("without pre-vote, a lone survivor increases its term but is never elected",
     function(mode)
-      local c <close> = two(mode, { prevote = false })
+      local c <close> = start_two_nodes(mode, { prevote = false })
       local old = c:wait_leader(15000)
-      local survivor, term = after(c, old, 1), old:term()
+      local survivor, term = next_node(c, old, 1), old:term()
       local mark = c:now_ms()
       c:crash(old.id)
       c:run_for(12000)
@@ -120,66 +120,66 @@ t.describe("two nodes", function()
 end)
 
 t.describe("three nodes", function()
-  local function three(mode)
+  local function start_three_nodes(mode)
     local c = t.cluster { n = 3, mode = mode }
     c:start()
     return c
   end
 
   t.it("elect a leader and keep it", function(mode)
-    local c <close> = three(mode)
+    local c <close> = start_three_nodes(mode)
     local leader = c:wait_leader()
     local term = leader:term()
     t.ge(term, 1)
     c:run_until(function()
-      return follows(after(c, leader, 1), leader) and follows(after(c, leader, 2), leader)
+      return follows(next_node(c, leader, 1), leader) and follows(next_node(c, leader, 2), leader)
     end, 2000)
     c:run_for(2000)
     t.eq(c:leader().id, leader.id)
     for _, node in ipairs(c:nodes()) do t.eq(node:term(), term) end
   end, BOTH)
 
-  t.it("elect another when the leader is cut off, and nobody without a majority", function(mode)
-    local c <close> = three(mode)
+  t.it("replace an isolated leader, and elect no leader without a majority", function(mode)
+    local c <close> = start_three_nodes(mode)
     local first = c:wait_leader()
     c:isolate(first.id)
-    local rest = { after(c, first, 1).id, after(c, first, 2).id }
+    local rest = { next_node(c, first, 1).id, next_node(c, first, 2).id }
     local second = c:wait_leader(5000, { among = rest })
     c:connect(first.id)
     c:run_until(function() return follows(first, c:leader() or second) end, 6000)
     second = c:wait_leader()
     c:isolate(second.id)
-    c:isolate(after(c, second, 1).id)
-    c:run_until(function() return nobody_leads(c) end, 3000)
+    c:isolate(next_node(c, second, 1).id)
+    c:run_until(function() return has_no_leader(c) end, 3000)
     c:run_for(2000)
-    t.ok(nobody_leads(c))
-    c:connect(after(c, second, 1).id)
+    t.ok(has_no_leader(c))
+    c:connect(next_node(c, second, 1).id)
     c:wait_leader(6000)
     c:connect(second.id)
     c:wait_leader(6000)
     c:check()
   end, BOTH)
 
-  t.it("agree on commands, each at the next index", function(mode)
-    local c <close> = three(mode)
+  t.it("commit commands at consecutive indexes", function(mode)
+    local c <close> = start_three_nodes(mode)
     c:wait_leader()
-    local last = one(c, "100", 3)
+    local last = commit_value(c, "100", 3)
     for i = 2, 4 do
       t.eq((c:committed(last + 1)), 0)
-      local index = one(c, tostring(100 * i), 3)
+      local index = commit_value(c, tostring(100 * i), 3)
       t.eq(index, last + 1)
       last = index
     end
     c:check()
   end, BOTH)
 
-  t.it("agree without one follower, and not without both", function(mode)
-    local c <close> = three(mode)
-    one(c, "101", 3)
+  t.it("commit with one follower isolated, but not with both", function(mode)
+    local c <close> = start_three_nodes(mode)
+    commit_value(c, "101", 3)
     local leader = c:leader()
-    c:isolate(after(c, leader, 1).id)
-    one(c, "102", 2)
-    one(c, "103", 2)
+    c:isolate(next_node(c, leader, 1).id)
+    commit_value(c, "102", 2)
+    commit_value(c, "103", 2)
     leader = c:wait_leader()
     for id = 1, 3 do
       if id ~= leader.id then c:isolate(id) end
@@ -189,16 +189,16 @@ t.describe("three nodes", function()
     local _, bytes = c:committed(index)
     t.ne(bytes, "104")
     c:heal()
-    one(c, "105", 3)
+    commit_value(c, "105", 3)
     c:check()
   end, BOTH)
 
-  t.it("agree without one leader after the other, and not without two of three", function(mode)
-    local c <close> = three(mode)
-    one(c, "101", 3)
+  t.it("commit after losing one leader, but not after losing two", function(mode)
+    local c <close> = start_three_nodes(mode)
+    commit_value(c, "101", 3)
     c:isolate(c:leader().id)
-    one(c, "102", 2)
-    one(c, "103", 2)
+    commit_value(c, "102", 2)
+    commit_value(c, "103", 2)
     c:isolate(c:leader().id)
     local accepted = {}
     for _, node in ipairs(c:nodes()) do accepted[#accepted + 1] = node:submit("104") end
@@ -208,23 +208,23 @@ t.describe("three nodes", function()
       t.ne(bytes, "104")
     end
     c:heal()
-    one(c, "105", 3)
+    commit_value(c, "105", 3)
     c:check()
   end, BOTH)
 
-  t.it("bring a follower up to date that was cut off", function(mode)
-    local c <close> = three(mode)
-    one(c, "101", 3)
-    local lost = after(c, c:leader(), 1)
+  t.it("bring a reconnected follower up to date", function(mode)
+    local c <close> = start_three_nodes(mode)
+    commit_value(c, "101", 3)
+    local lost = next_node(c, c:leader(), 1)
     c:isolate(lost.id)
-    for i = 102, 105 do one(c, tostring(i), 2) end
+    for i = 102, 105 do commit_value(c, tostring(i), 2) end
     c:connect(lost.id)
-    one(c, "106", 3)
-    one(c, "107", 3)
+    commit_value(c, "106", 3)
+    commit_value(c, "107", 3)
     c:check()
   end, BOTH)
 
-  t.it("go on without a follower whose disk was wiped, until it is added anew", function(mode)
+  t.it("exclude a follower with a wiped disk until it is added again", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode }
     c:start()
     local leader = c:wait_leader()
@@ -240,36 +240,36 @@ t.describe("three nodes", function()
     t.ok(c:propose("kv", "set", { key = "x", value = 2 }))
     t.ok(c:remove(wiped))
     t.ok(c:add(wiped, { timeout_ms = 10000 }))
-    c:run_until(function() return c:node(wiped):role() == "follower" end, 5000, "its vote")
+    c:run_until(function() return c:node(wiped):role() == "follower" end, 5000, "promotion to voter")
     c:check()
   end, BOTH)
 
-  t.it("forget what a leader that was cut off could not commit", function(mode)
-    local c <close> = three(mode)
-    one(c, "101", 3)
+  t.it("discard the uncommitted entries of an isolated leader", function(mode)
+    local c <close> = start_three_nodes(mode)
+    commit_value(c, "101", 3)
     local first = c:leader()
     c:isolate(first.id)
     for i = 102, 104 do t.ok(first:submit(i .. " of the lost leader")) end
-    local index = one(c, "103", 2)
+    local index = commit_value(c, "103", 2)
     local second = c:wait_leader(5000)
     t.ne(second.id, first.id)
     c:isolate(second.id)
     c:connect(first.id)
-    one(c, "104", 2)
+    commit_value(c, "104", 2)
     c:connect(second.id)
-    one(c, "105", 3)
+    commit_value(c, "105", 3)
     local _, bytes = c:committed(index)
     t.eq(bytes, "103")
     c:check()
   end, BOTH)
 
-  t.it("lose nothing when all of them are killed", function(mode)
-    local c <close> = three(mode)
-    local index = one(c, "101", 3)
+  t.it("keep committed entries when all nodes crash", function(mode)
+    local c <close> = start_three_nodes(mode)
+    local index = commit_value(c, "101", 3)
     t.ok(c:propose("kv", "set", { key = "a", value = "kept" }))
     for id = 1, 3 do c:crash(id, { host = id == 2 }) end
     c:start()
-    one(c, "102", 3)
+    commit_value(c, "102", 3)
     local _, bytes = c:committed(index)
     t.eq(bytes, "101")
     t.eq(t.ok(c:query("kv", "get", { key = "a" })).value, "kept")
@@ -278,22 +278,22 @@ t.describe("three nodes", function()
 end)
 
 t.describe("five nodes", function()
-  t.it("go on after two are killed, one of them with its machine, and take them back", function(mode)
+  t.it("tolerate a process crash and a host failure at the same time", function(mode)
     local c <close> = t.cluster { n = 5, mode = mode }
     c:start()
-    one(c, "201", 5)
+    commit_value(c, "201", 5)
     local leader = c:leader()
-    local second = after(c, leader, 2)
+    local second = next_node(c, leader, 2)
     c:crash(leader.id)
     c:crash(second.id, { host = true })
-    one(c, "202", 3)
+    commit_value(c, "202", 3)
     c:restart(leader.id)
     c:restart(second.id)
-    one(c, "203", 5)
+    commit_value(c, "203", 5)
     c:check()
   end, BOTH)
 
-  t.it("replace a leader that is paused, and have it follow when it goes on", function(mode)
+  t.it("replace a paused leader, which resumes as a follower", function(mode)
     local c <close> = t.cluster { n = 5, mode = mode }
     c:start()
     local first = c:wait_leader()
@@ -312,7 +312,7 @@ t.describe("five nodes", function()
 end)
 
 t.describe("a partition", function()
-  t.it("may leave a node that hears both sides", function(mode)
+  t.it("can leave a node connected to both sides", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode }
     c:start()
     local leader = c:wait_leader()
@@ -329,16 +329,16 @@ t.describe("a partition", function()
 end)
 
 t.describe("a cluster", function()
-  t.it("that cannot start ends the test with the reason", function(mode)
+  t.it("reports the cause of a startup failure", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode, scripts = { "tests/scenarios/scripts/nowhere.lua" } }
-    local started, why = pcall(c.start, c)
+    local started, message = pcall(c.start, c)
     t.eq(started, false)
-    t.match(tostring(why), "nowhere.lua")
+    t.match(tostring(message), "nowhere.lua")
   end, { modes = { "real" } })
 end)
 
 t.describe("a node", function()
-  t.it("runs a piece of Lua for a test, and says what went wrong in it", function(mode)
+  t.it("evaluates Lua code and reports its errors", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode }
     c:start()
     local leader = c:wait_leader()
@@ -351,20 +351,20 @@ t.describe("a node", function()
     t.match(tostring(err), "not today")
   end, BOTH)
 
-  t.it("gives a test what its Lua returned: nil is nil, and an error is one", function(mode)
+  t.it("preserves nil values and errors in eval results", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:start()
     local leader = c:wait_leader()
     t.eq(table.pack(leader:eval "return nil, false, nil, 4, nil"), { n = 5, [2] = false, [4] = 4 })
     t.eq(table.pack(leader:eval("return select('#', ...), ...", nil, 2, nil)), { n = 4, 3, nil, 2 })
     t.err("conflict", leader:eval "return mk.kv.set('x', 1, { if_version = 5 })")
-    local passed, why = pcall(t.ok, leader:eval "return mk.kv.set('x', 1, { if_version = 5 })")
+    local passed, message = pcall(t.ok, leader:eval "return mk.kv.set('x', 1, { if_version = 5 })")
     t.eq(passed, false)
-    t.match(tostring(why), "basics.lua:%d+: .*version")
-    t.eq(pcall(t.ok, leader:eval("return { ... }", nil)[1]), false, "null in a table is no value either")
+    t.match(tostring(message), "basics.lua:%d+: .*version")
+    t.eq(pcall(t.ok, leader:eval("return { ... }", nil)[1]), false, "t.ok rejects null")
   end, BOTH)
 
-  t.it("finds the log that it is given, and repairs the others' to match", function(mode)
+  t.it("starts from a preset log and repairs conflicting follower logs", function(mode)
     local c <close> = t.cluster {
       n = 3, mode = mode,
       logs = { { 1, 1, 2, 2 }, { 1, 1, 2, 2, 3, 3 }, { 1, 1, 4 } },
@@ -373,7 +373,7 @@ t.describe("a node", function()
     c:start(3)
     local leader = c:wait_leader()
     t.eq(leader.id, 3)
-    local index = one(c, "new", 2)
+    local index = commit_value(c, "new", 2)
     c:start(2)
     c:run_until(function() return c:node(2):last_applied() >= index end, 5000)
     for at = 1, index do t.eq(c:node(2):log(at).term, leader:log(at).term) end

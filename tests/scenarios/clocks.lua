@@ -1,4 +1,4 @@
--- What clocks on walls show decides nothing that must happen once, or last for its time.
+-- Deduplication and lease expiry must not depend on wall clocks.
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 
@@ -8,39 +8,39 @@ local function remaining(c, lease)
   return t.ok(c:wait_leader():query("kv", "lease", { id = lease })).remaining_ms
 end
 
-local function lasts(c, lease)
+local function lease_exists(c, lease)
   local shown, err = c:wait_leader():query("kv", "lease", { id = lease })
   t.eq(err, nil)
   return shown.id ~= nil
 end
 
-t.describe("a command with a key", function()
-  local wrongs = {
+t.describe("a command with an idempotency key", function()
+  local offsets = {
     ["an hour ahead"] = HOUR + 60000, ["ten years ahead"] = 10 * YEAR, ["ten years behind"] = -10 * YEAR,
   }
-  for name, by in pairs(wrongs) do
+  for name, offset_ms in pairs(offsets) do
     t.it("takes effect once when the next leader's clock is " .. name, function(mode)
       local c <close> = t.cluster { n = 3, mode = mode }
       c:start()
-      local wrong = c:wait_leader().id % 3 + 1
-      c:set_wall(wrong, mk.time.wall_ms() + by)
+      local skewed = c:wait_leader().id % 3 + 1
+      c:set_wall(skewed, mk.time.wall_ms() + offset_ms)
       for i = 1, 3 do
         t.ok(c:wait_leader():propose("kv", "create", { prefix = "paid/", value = 10 }, { id = "invoice 7" }))
-        if i == 1 then t.ok(c:transfer(wrong)) end
+        if i == 1 then t.ok(c:transfer(skewed)) end
       end
       t.eq(#t.ok(c:query("kv", "list", { prefix = "paid/" })).items, 1)
     end, { modes = { "sim" } })
   end
 end)
 
-t.it("a test and its nodes go by the same clock on the wall", function(mode)
+t.it("a test and its nodes share the same wall clock", function(mode)
   local c <close> = t.cluster { n = 1, mode = mode }
   c:start()
   t.lt(math.abs(c:wait_leader():eval "return mk.time.wall_ms()" - mk.time.wall_ms()), 60000)
 end, { modes = { "sim", "real" } })
 
 t.describe("a lease", function()
-  t.it("outlives a change of leaders by what it had left", function(mode)
+  t.it("keeps its remaining time across a leadership transfer", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode }
     c:start()
     c:wait_leader()
@@ -51,27 +51,27 @@ t.describe("a lease", function()
     t.le(remaining(c, lease), 1050)
   end, { modes = { "sim" }, seeds = 10 })
 
-  t.it("ends in time where leadership moves every second", function(mode)
+  t.it("expires on time when leadership is transferred every second", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode }
     c:start()
     c:wait_leader()
     local lease = t.ok(c:propose("kv", "lease_grant", { ttl_ms = 60000 })).id
     local began = c:now_ms()
-    while lasts(c, lease) do
-      t.le(c:now_ms() - began, 63000, "a hand-over takes it some milliseconds")
+    while lease_exists(c, lease) do
+      t.le(c:now_ms() - began, 63000, "each transfer adds only a few milliseconds")
       c:run_for(1000)
       c:transfer()
     end
     t.ge(c:now_ms() - began, 60000 * 0.99)
   end, { modes = { "sim" }, timeout_ms = 2 * HOUR })
 
-  t.it("ends in time where a leader dies every second", function(mode)
+  t.it("expires on time when the leader crashes every second", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode }
     c:start()
     local lease = t.ok(c:wait_leader():propose("kv", "lease_grant", { ttl_ms = 30000 })).id
     local began = c:now_ms()
-    while lasts(c, lease) do
-      -- At most a heartbeat and an election for each.
+    while lease_exists(c, lease) do
+      -- Each crash adds at most one heartbeat interval and one election.
       t.le(c:now_ms() - began, 30000 * 1.5)
       c:run_for(1000)
       local dead = c:wait_leader().id
@@ -82,7 +82,7 @@ t.describe("a lease", function()
     t.ge(c:now_ms() - began, 30000 * 0.99)
   end, { modes = { "sim" }, timeout_ms = 2 * HOUR })
 
-  t.it("waits for a leader that is suspended, and for a majority", function(mode)
+  t.it("does not count down while the leader is suspended or has no quorum", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode }
     c:start()
     local leader = c:wait_leader()
@@ -99,7 +99,7 @@ t.describe("a lease", function()
     t.ge(remaining(c, lease), 7000)
   end, { modes = { "sim" }, timeout_ms = 2 * HOUR, seeds = 5 })
 
-  t.it("of a cluster of one runs on by what was left after a restart", function(mode)
+  t.it("keeps its remaining time when a single-node cluster restarts", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:start()
     local lease = t.ok(c:wait_leader():propose("kv", "lease_grant", { ttl_ms = 600000 })).id
@@ -109,12 +109,12 @@ t.describe("a lease", function()
     c:restart(1)
     local left = remaining(c, lease)
     t.ge(left, 299000)
-    t.le(left, 361000, "a restart of all nodes gives a minute back at most")
+    t.le(left, 361000, "a full restart adds at most one minute")
   end, { modes = { "sim" }, timeout_ms = 2 * HOUR })
 end)
 
-t.describe("what is acknowledged", function()
-  t.it("is committed: a member that was added is one", function(mode)
+t.describe("an acknowledgment", function()
+  t.it("of a membership change implies that the change is committed", function(mode)
     local c <close> = t.cluster { n = 3, spares = 1, mode = mode }
     c:start()
     local leader = c:wait_leader()
@@ -131,7 +131,7 @@ t.describe("what is acknowledged", function()
     t.eq(#c:leader():status().members, 4)
   end, { modes = { "sim" } })
 
-  t.it("is true of leadership too", function(mode)
+  t.it("of a transfer implies that leadership was confirmed", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode }
     c:start()
     local leader = c:wait_leader()
@@ -142,7 +142,7 @@ t.describe("what is acknowledged", function()
 end)
 
 t.describe("a node that has just started", function()
-  t.it("does not say that there is no machine, but that it is catching up", function(mode)
+  t.it("returns busy for local reads until it has caught up", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode }
     c:start()
     t.ok(c:wait_leader():propose("kv", "set", { key = "a", value = 1 }))

@@ -1,10 +1,10 @@
--- A controller and followers for distributed tasks: one of the systems that moonkeeper grew from. The leader
--- is the controller; it hands out tasks (the bundled script tasks), and all nodes know of each other.
+-- Distributed task execution with the bundled tasks script. The leader acts as the controller and
+-- assigns tasks to followers. Every node tracks which peers are online.
 local t = require "moonkeeper.test"
 local tasks = require "lib.tasks"
 
--- What tells whether a task runs twice at once is the world: in simulation the list of all programs, on real
--- processes a lock of the kernel's, without which the program fails with 99.
+-- Overlapping runs are detected independently of the script. The simulator records every process;
+-- real processes take a file lock and exit with 99 if it is already held.
 local FILES = { "basics", "figure2", "locks", "members", "paper", "programs" }
 
 local function submit(c, mode, i)
@@ -15,20 +15,20 @@ local function submit(c, mode, i)
   return tasks.submit(c, { argv = argv, exclusive = true })
 end
 
-local function never_twice_at_once(c, ids)
-  for _, id in ipairs(ids) do t.ne(tasks.get(c, id).code, 99, "it ran twice at once") end
+local function check_no_overlap(c, ids)
+  for _, id in ipairs(ids) do t.ne(tasks.get(c, id).code, 99, "overlapping runs") end
   if c.mode == "real" then return end
   local runs = c:programs("works")
   for i, run in ipairs(runs) do
     for j = i + 1, #runs do
       local apart = run.arguments ~= runs[j].arguments or run.ended_ms and run.ended_ms <= runs[j].started_ms
-      t.ok(apart, "the task " .. run.arguments .. " ran twice at once")
+      t.ok(apart, "the task " .. run.arguments .. " had overlapping runs")
     end
   end
 end
 
--- All of these name the same controller, another than the one that is gone.
-local function one_controller(c, nodes, gone)
+-- Waits until the nodes agree on a controller other than `gone`, and returns it.
+local function wait_for_controller(c, nodes, gone)
   return c:run_until(function()
     local first = c:node(nodes[1]):leader()
     if first == gone then return nil end
@@ -36,11 +36,11 @@ local function one_controller(c, nodes, gone)
       if not first or c:node(id):leader() ~= first then return nil end
     end
     return first
-  end, 20000, "one controller, and all know it")
+  end, 20000, "all nodes agree on the controller")
 end
 
--- All of these were told last that it is offline (or online).
-local function wait_told(c, nodes, id, online)
+-- Waits until every given node reports node `id` as online or offline.
+local function wait_for_presence(c, nodes, id, online)
   local function last(node, name)
     local all = c:events { name = name, node = node }
     for i = #all, 1, -1 do
@@ -53,7 +53,7 @@ local function wait_told(c, nodes, id, online)
       if (last(node, "node_online") > last(node, "node_offline")) ~= online then return false end
     end
     return true
-  end, 20000, ("n%d is %s for all"):format(id, online and "online" or "offline"))
+  end, 20000, ("all nodes report n%d as %s"):format(id, online and "online" or "offline"))
 end
 
 local function others(...)
@@ -70,42 +70,42 @@ local function await_all(c, ids)
 end
 
 t.describe("a controller and its followers", function()
-  t.it("hand over tasks and office, whoever goes", function(mode)
+  t.it("reassign tasks and leadership when any node stops", function(mode)
     local c <close> = tasks.cluster(mode, { slots = 6, lock_ms = 2000, move_after_ms = 200 })
     if mode == "sim" then c:program("works", { run_ms = { 2000, 3000 } }) end
     tasks.start(c)
-    local controller = one_controller(c, { 1, 2, 3 })
+    local controller = wait_for_controller(c, { 1, 2, 3 })
 
-    -- A follower stops: its tasks move.
+    -- The tasks of a stopped follower are reassigned.
     local ids, follower = {}, controller.id % 3 + 1
     for i = 1, #FILES do ids[i] = submit(c, mode, i) end
-    c:run_until(function() return tasks.count(c, "running") == #ids end, 10000, "all run")
+    c:run_until(function() return tasks.count(c, "running") == #ids end, 10000, "all tasks start")
     c:stop(follower)
-    wait_told(c, others(follower), follower, false)
+    wait_for_presence(c, others(follower), follower, false)
     await_all(c, ids)
     for _, id in ipairs(ids) do t.ne(tasks.get(c, id).node, "n" .. follower) end
-    never_twice_at_once(c, ids)
+    check_no_overlap(c, ids)
     c:restart(follower)
-    wait_told(c, { 1, 2, 3 }, follower, true)
+    wait_for_presence(c, { 1, 2, 3 }, follower, true)
 
-    -- Controllers are killed: the tasks go on under the next.
+    -- Tasks continue under a new controller after a crash.
     for _ = 1, 2 do
-      controller = one_controller(c, { 1, 2, 3 })
+      controller = wait_for_controller(c, { 1, 2, 3 })
       for i = 1, #FILES do ids[i] = submit(c, mode, i) end
-      c:run_until(function() return tasks.count(c, "running") > 0 end, 10000, "they run")
+      c:run_until(function() return tasks.count(c, "running") > 0 end, 10000, "a task starts")
       c:crash(controller.id)
       local rest = others(controller.id)
-      one_controller(c, rest, controller)
-      wait_told(c, rest, controller.id, false)
+      wait_for_controller(c, rest, controller)
+      wait_for_presence(c, rest, controller.id, false)
       await_all(c, ids)
-      never_twice_at_once(c, ids)
+      check_no_overlap(c, ids)
       c:restart(controller.id)
-      wait_told(c, { 1, 2, 3 }, controller.id, true)
-      t.ne(one_controller(c, { 1, 2, 3 }), controller, "it is a follower now")
+      wait_for_presence(c, { 1, 2, 3 }, controller.id, true)
+      t.ne(wait_for_controller(c, { 1, 2, 3 }), controller, "the old controller is a follower")
     end
 
-    -- The last of three: no controller, and nothing that needs one.
-    controller = one_controller(c, { 1, 2, 3 })
+    -- A lone survivor has no controller and rejects new tasks.
+    controller = wait_for_controller(c, { 1, 2, 3 })
     local last = controller.id % 3 + 1
     for _, id in ipairs(others(last)) do c:crash(id) end
     c:run_for(3000)
@@ -114,7 +114,7 @@ t.describe("a controller and its followers", function()
     t.err("not_leader", c:node(last):propose("kv", "create", { prefix = "tasks/task/", value = task },
       { timeout_ms = 500 }))
     for _, id in ipairs(others(last)) do c:restart(id) end
-    one_controller(c, { 1, 2, 3 })
+    wait_for_controller(c, { 1, 2, 3 })
     ids = { submit(c, mode, 1) }
     await_all(c, ids)
   end, { seeds = 3, modes = { "sim", "real" }, timeout_ms = 300000 })

@@ -1,11 +1,11 @@
--- A node as Figure 2 of the Raft paper has it: what it keeps, whom it votes for, whom it obeys, what it
--- tells. How well it does so when much goes wrong is in lab_*.lua.
+-- The persistence, voting and term rules in Figure 2 of the Raft paper. The lab_*.lua scenarios
+-- test the same rules under faults.
 local t = require "moonkeeper.test"
 local lab = require "lib.lab"
 
 local BOTH = { modes = { "sim", "real" }, seeds = 20, timeout_ms = 120000 }
 
-t.describe("a node of Figure 2", function()
+t.describe("a Raft node (Figure 2)", function()
   t.it("keeps its term, its vote and its log when it is killed", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode, prevote = false }
     c:start()
@@ -16,7 +16,7 @@ t.describe("a node of Figure 2", function()
         if peer.match < index then return false end
       end
       return lab.committed(c, index) == 3
-    end, 5000, "both followers have acknowledged it")
+    end, 5000, "both followers acknowledge the entry")
     local votes, term = {}, leader:log(index).term
     for id = 1, 3 do
       votes[id] = c:node(id):vote()
@@ -28,7 +28,7 @@ t.describe("a node of Figure 2", function()
       local vote = c:node(id):vote()
       t.ge(vote.term, votes[id].term)
       if vote.term == votes[id].term then t.eq(vote.voted_for, votes[id].voted_for) end
-      -- What the leader itself has is committed without its own disk.
+      -- An entry can commit before it is durable on the leader.
       local entry = c:node(id):log(index)
       if id ~= leader.id or entry then t.eq(entry.term, term) end
     end
@@ -42,18 +42,18 @@ t.describe("a node of Figure 2", function()
     local c <close> = t.cluster { n = 3, mode = mode, prevote = false,
       logs = { { 1, 1, 2 }, { 1, 1, 2 }, { 1, 1, 1, 1 } } }
     c:drop(nil, nil, 1, { type = "vote" })
-    c:drop(3, nil, 0, { type = "vote" }) -- the others hear the third alone: longer, and older
+    c:drop(3, nil, 0, { type = "vote" }) -- Only n3, with a longer but older log, can request votes.
     c:start()
     c:run_until(function()
       return #c:events { name = "election_started", node = 3 } >= 5
-    end, 20000, "it stands five times")
+    end, 20000, "n3 starts five elections")
     t.eq(c:events { name = "leader_elected" }, {})
     c:heal()
     t.ne(c:wait_leader(20000).id, 3)
     c:check()
   end, BOTH)
 
-  t.it("follows whoever is of a later term, and gives up what it could not commit", function(mode)
+  t.it("steps down on a higher term and discards uncommitted entries", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode, check_quorum = false }
     c:start()
     local old = c:wait_leader()
@@ -64,17 +64,17 @@ t.describe("a node of Figure 2", function()
       if id ~= old.id then others[#others + 1] = id end
     end
     local new = c:wait_leader(5000, { among = others })
-    t.eq(old:role(), "leader") -- it cannot know
+    t.eq(old:role(), "leader") -- The isolated leader has not seen the new term.
     t.lt(old:term(), new:term())
     c:connect(old.id)
     c:run_until(function() return old:role() == "follower" and old:term() == new:term() end, 10000)
     local index = t.ok(new:submit "together")
-    c:run_until(function() return lab.committed(c, index) == 3 end, 5000, "it is everywhere")
+    c:run_until(function() return lab.committed(c, index) == 3 end, 5000, "all nodes apply the entry")
     for at = 1, index do t.ne(old:log(at).bytes, "alone") end
     c:check()
   end, BOTH)
 
-  t.it("tells its term and whether it leads", function(mode)
+  t.it("reports its term and role", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode }
     c:start()
     local leader = c:wait_leader()
@@ -86,10 +86,10 @@ t.describe("a node of Figure 2", function()
         if status.term ~= leader:term() then return false end
       end
       return true
-    end, 5000, "all say the same")
+    end, 5000, "all nodes report the same leader and term")
   end, BOTH)
 
-  t.it("that is stopped hands its work over first, and answers nobody afterwards", function(mode)
+  t.it("transfers leadership on shutdown and is unreachable afterward", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode }
     c:start()
     local old = c:wait_leader()
@@ -102,7 +102,7 @@ t.describe("a node of Figure 2", function()
     t.ne(new.id, old.id)
     t.eq(t.ok(new:query("kv", "get", { key = "a" })).value, 1)
     c:start(old.id)
-    c:run_until(function() return old:leader() == new end, 5000, "it follows")
+    c:run_until(function() return old:leader() == new end, 5000, "the old leader rejoins")
     c:check()
   end, BOTH)
 end)

@@ -1,8 +1,8 @@
--- Files of scripts: each node's own, durable once written, never half of one.
+-- Script files are local to each node. Writes are atomic and durable.
 local t = require "moonkeeper.test"
 
 t.describe("mk.fs", function()
-  t.it("each node has its own files, which outlive process and machine once they are written", function(mode)
+  t.it("files are local to a node and survive process and host crashes", function(mode)
     local c <close> = t.cluster { n = 2, mode = mode }
     c:start()
     c:wait_leader()
@@ -20,7 +20,7 @@ t.describe("mk.fs", function()
     end
   end, { modes = { "sim", "real" }, seeds = 3 })
 
-  t.it("a machine that fails in the middle leaves the old content or the new one", function(mode)
+  t.it("a power loss during a write leaves either the old or the new content", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:start()
     c:wait_leader()
@@ -41,10 +41,10 @@ t.describe("mk.fs", function()
       t.ge(number, durable)
       seen[number == round] = true
     end
-    t.ok(seen[true] and seen[false], "at least the first crash came before, and the second after")
+    t.ok(seen[true] and seen[false], "crashes occurred both before and after a write")
   end, { modes = { "sim" }, seeds = 2, timeout_ms = 120000 })
 
-  t.it("a disk that fails is told to who writes or reads, and leaves the old content", function(mode)
+  t.it("a disk error is returned to the caller and preserves the old content", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:start()
     c:wait_leader()
@@ -65,13 +65,13 @@ t.describe("mk.fs", function()
     local began = c:now_ms()
     t.eq(write "new", true)
     t.ge(c:now_ms() - began, 500)
-    t.ok(c:propose("kv", "set", { key = "a", value = 1 }), "the disk of the log was well throughout")
-    local good, mistake = pcall(c.disk, c, 1, "flip", { of = "scripts" })
-    t.ok(not good)
-    t.match(tostring(mistake), "only to the log disk")
+    t.ok(c:propose("kv", "set", { key = "a", value = 1 }), "the log disk is unaffected")
+    local ok, err = pcall(c.disk, c, 1, "flip", { of = "scripts" })
+    t.ok(not ok)
+    t.match(tostring(err), "only to the log disk")
   end, { modes = { "sim" } })
 
-  t.it("a path that leads elsewhere is refused", function(mode)
+  t.it("invalid paths and oversized files are rejected", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:start()
     c:wait_leader()

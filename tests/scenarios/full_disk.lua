@@ -1,8 +1,8 @@
--- A full disk stops the node that has it, not the cluster.
+-- A full disk on one node must not stop the cluster.
 local t = require "moonkeeper.test"
 
--- Small values fill the log piece by piece; one that is larger than what is held in reserve gets stuck on its
--- way to the disk.
+-- Small values fill the log gradually. A value larger than the reserved space stalls in the write
+-- queue.
 local sizes = { small = 20000, large = 400000 }
 
 local function write(node, size)
@@ -21,8 +21,8 @@ local function fill(c, node, size)
   error(tostring(node) .. " is not full")
 end
 
--- Refused, and not after having waited for its time to be over.
-local function refuses(c, node, call, ...)
+-- Checks that the call fails with no_space immediately instead of timing out.
+local function check_rejected(c, node, call, ...)
   local started_ms = c:now_ms()
   local done, err = call(node, ...)
   t.err("no_space", done, err)
@@ -32,7 +32,7 @@ end
 
 for name, size in pairs(sizes) do
   t.describe("a full disk, " .. name .. " values", function()
-    t.it("of the leader: another leads and writes, and the full one says what it cannot do", function(mode)
+    t.it("on the leader: another node takes over and the full node rejects requests", function(mode)
       local c <close> = t.cluster { n = 3, mode = mode }
       c:start()
       local full = c:wait_leader()
@@ -45,26 +45,26 @@ for name, size in pairs(sizes) do
         local leader = c:leader()
         done = leader and leader.id ~= full.id and write(leader, size)
         return done
-      end, 2000, "it is written elsewhere")
+      end, 2000, "a new leader accepts the write")
       t.lt(c:now_ms() - started_ms, 2000)
       local leader = c:wait_leader()
       for _ = 1, 5 do
         t.ok(write(leader, size))
-        refuses(c, full, write, 1)
-        refuses(c, full, read, "linearizable")
+        check_rejected(c, full, write, 1)
+        check_rejected(c, full, read, "linearizable")
         t.ok(read(full, "local"))
       end
       c:run_for(60000)
       t.eq(c:wait_leader().id, leader.id)
       t.le(c:wait_leader():term(), term + 2)
       c:disk(full.id, "ok")
-      c:run_until(function() return (write(full, 1)) end, 5000, "there is room again, so it takes commands")
+      c:run_until(function() return (write(full, 1)) end, 5000, "writes resume")
       t.eq(read(full, "linearizable").value, "x")
       t.ok(c:transfer(full.id))
       t.ok(write(full, size))
     end, { modes = { "sim" }, seeds = 3, timeout_ms = 120000 })
 
-    t.it("of most nodes: a leader with room refuses at once what would not be committed", function(mode)
+    t.it("on a majority: the leader rejects writes immediately", function(mode)
       local c <close> = t.cluster { n = 3, mode = mode }
       c:start()
       local leader = c:wait_leader()
@@ -77,14 +77,14 @@ for name, size in pairs(sizes) do
       c:run_for(3000)
       t.eq(c:wait_leader().id, leader.id)
       for _ = 1, 5 do
-        refuses(c, leader, write, 1)
+        check_rejected(c, leader, write, 1)
         c:run_for(1000)
       end
       for _, node in ipairs(c:nodes()) do c:disk(node.id, "ok") end
-      c:run_until(function() return (write(leader, 1)) end, 5000, "there is room again, so it takes commands")
+      c:run_until(function() return (write(leader, 1)) end, 5000, "writes resume")
     end, { modes = { "sim" }, seeds = 3, timeout_ms = 120000 })
 
-    t.it("of all nodes: leadership does not go round, and all is well once there is room", function(mode)
+    t.it("on all nodes: leadership is stable and writes resume when space is freed", function(mode)
       local c <close> = t.cluster { n = 3, mode = mode }
       c:start()
       local term = c:wait_leader():term()
@@ -96,19 +96,19 @@ for name, size in pairs(sizes) do
         if not done and (not leader or err.code == "no_space") then break end
       end
       c:run_for(60000)
-      local worst = 0
+      local max_term = 0
       for _, node in ipairs(c:nodes()) do
-        worst = math.max(worst, node:term())
+        max_term = math.max(max_term, node:term())
         t.ok(node:alive())
       end
-      t.le(worst, term + 6)
+      t.le(max_term, term + 6)
       for _, node in ipairs(c:nodes()) do c:disk(node.id, "ok") end
       c:run_until(function()
         for _, node in ipairs(c:nodes()) do
           if not write(node, 1) or not read(node, "linearizable") then return false end
         end
         return true
-      end, 10000, "every node takes commands again")
+      end, 10000, "every node accepts commands again")
     end, { modes = { "sim" }, seeds = 3, timeout_ms = 120000 })
   end)
 end

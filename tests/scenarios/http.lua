@@ -1,9 +1,9 @@
--- HTTP: what scripts ask of servers elsewhere. The world tells what was received, not the scripts.
+-- Outgoing HTTP requests from scripts, checked against the test server's request log.
 local t = require "moonkeeper.test"
 
 local HOOK = "http://hook.example/elected"
 
-local ASK = [[
+local REQUEST = [[
   local url, o = ...
   o.url = url
   local r, err = mk.http.request(o)
@@ -11,13 +11,13 @@ local ASK = [[
 ]]
 
 t.describe("a request", function()
-  t.it("is received as it was made, and its answer is returned", function(mode)
+  t.it("reaches the server unchanged and returns the response", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:http_server("http://hook.example/",
       { status = 201, body = "made\n", headers = { ["X-Made"] = "here" } })
     c:start()
     local node = c:wait_leader()
-    local r = node:eval(ASK, HOOK .. "?a=1", { method = "POST", body = "b\0dy",
+    local r = node:eval(REQUEST, HOOK .. "?a=1", { method = "POST", body = "b\0dy",
       headers = { ["content-type"] = "text/plain", Accept = { "a", "b" } } })
     t.eq(r.status, 201)
     t.eq(r.body, "made\n")
@@ -30,7 +30,7 @@ t.describe("a request", function()
     t.eq(c:http_requests "http://hook.example/other", {})
   end)
 
-  t.it("that is not answered fails in time, in words", function(mode)
+  t.it("fails promptly with a descriptive error", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:http_server(HOOK, { status = { 500, 200 }, latency_ms = 1 })
     c:http_server("http://slow.example/", { latency_ms = 3000 })
@@ -39,32 +39,32 @@ t.describe("a request", function()
     c:http_server("http://big.example/", { body = ("x"):rep(1000) })
     c:start()
     local node = c:wait_leader()
-    t.eq(node:eval(ASK, HOOK, {}).status, 500)
-    t.eq(node:eval(ASK, HOOK, {}).status, 200)
-    t.eq(node:eval(ASK, HOOK, {}).status, 200)
+    t.eq(node:eval(REQUEST, HOOK, {}).status, 500)
+    t.eq(node:eval(REQUEST, HOOK, {}).status, 200)
+    t.eq(node:eval(REQUEST, HOOK, {}).status, 200)
     local began = c:now_ms()
-    t.match(select(2, node:eval(ASK, "http://slow.example/", { timeout_ms = 200 })), "^timeout: ")
+    t.match(select(2, node:eval(REQUEST, "http://slow.example/", { timeout_ms = 200 })), "^timeout: ")
     t.ge(c:now_ms() - began, 199)
     t.lt(c:now_ms() - began, 1500)
     for _, host in ipairs { "down", "cut", "none" } do
-      t.match(select(2, node:eval(ASK, ("http://%s.example/"):format(host), {})), "^unreachable: ")
+      t.match(select(2, node:eval(REQUEST, ("http://%s.example/"):format(host), {})), "^unreachable: ")
     end
-    t.match(select(2, node:eval(ASK, "http://big.example/", { max_body = 999 })), "^too_large: ")
-    t.eq(#node:eval(ASK, "http://big.example/", { max_body = 1000 }).body, 1000)
-    t.match(select(2, node:eval(ASK, "hook.example", {})), "^invalid: .* must start with http://")
+    t.match(select(2, node:eval(REQUEST, "http://big.example/", { max_body = 999 })), "^too_large: ")
+    t.eq(#node:eval(REQUEST, "http://big.example/", { max_body = 1000 }).body, 1000)
+    t.match(select(2, node:eval(REQUEST, "hook.example", {})), "^invalid: .* must start with http://")
     for message, o in pairs {
       ["the value of a has a line break"] = { headers = { a = "b\r\nc: d" } },
       ["header name must be an ASCII token"] = { headers = { ["a:"] = "b" } },
       ["there is no option 'methd'"] = { methd = "GET" },
       ["invalid option 'FETCH'"] = { method = "FETCH" },
     } do
-      local r, err = node:eval(ASK, HOOK, o)
+      local r, err = node:eval(REQUEST, HOOK, o)
       t.err("rejected", r, err)
       t.match(err.message, message)
     end
   end)
 
-  t.it("ends with the task that made it", function(mode)
+  t.it("is canceled with its task", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:http_server("http://slow.example/", { latency_ms = { 1000, 1000 } })
     c:start()
@@ -77,9 +77,9 @@ t.describe("a request", function()
   end)
 end)
 
-t.describe("a node that dies in the middle of a request", function()
-  t.it("may or may not have been heard: both are drawn", function()
-    local heard, deaf = 0, 0
+t.describe("a request interrupted by a node crash", function()
+  t.it("reaches the server with some seeds but not with others", function()
+    local arrived, lost = 0, 0
     for seed = 1, 40 do
       local c <close> = t.cluster { n = 1, seed = seed }
       c:http_server(HOOK, { latency_ms = { 10, 20 } })
@@ -93,26 +93,26 @@ t.describe("a node that dies in the middle of a request", function()
       c:run_for(100)
       local all = c:http_requests()
       if all[1] then
-        heard = heard + 1
+        arrived = arrived + 1
         t.eq(all[1].delivered, false)
       else
-        deaf = deaf + 1
+        lost = lost + 1
       end
     end
-    t.gt(heard, 3)
-    t.gt(deaf, 3)
+    t.gt(arrived, 3)
+    t.gt(lost, 3)
   end, { modes = { "sim" } })
 end)
 
-t.describe("a server that fails", function()
-  t.it("fails in every way, and what is answered was received", function()
+t.describe("an unreliable server", function()
+  t.it("produces every kind of failure and records delivered responses", function()
     local c <close> = t.cluster { n = 1 }
     c:http_server(HOOK, { failure_rate = 0.7, latency_ms = { 1, 5 } })
     c:start()
     local node = c:wait_leader()
     local seen, ok = {}, 0
     for _ = 1, 200 do
-      local r, err = node:eval(ASK, HOOK, { timeout_ms = 50 })
+      local r, err = node:eval(REQUEST, HOOK, { timeout_ms = 50 })
       local kind = r and r.status or err:match "^(%w+):"
       seen[kind] = (seen[kind] or 0) + 1
       ok = ok + (r and 1 or 0)

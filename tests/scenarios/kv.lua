@@ -1,15 +1,15 @@
--- mk.kv, as scripts see it.
+-- The mk.kv script API.
 local t = require "moonkeeper.test"
 
-local function on_one(mode, source)
+local function eval_on_single_node(mode, source)
   local c <close> = t.cluster { n = 1, mode = mode }
   c:start()
   return t.ok(c:wait_leader():eval(source))
 end
 
 t.describe("a transaction", function()
-  t.it("takes leases as the other calls do, in nested ones too", function(mode)
-    local found = on_one(mode, [[
+  t.it("accepts lease objects, including in nested transactions", function(mode)
+    local found = eval_on_single_node(mode, [[
       local lease = assert(mk.lease.grant(5000))
       assert(mk.kv.txn {
         { op = "set", key = "a", value = 1, lease = lease },
@@ -22,16 +22,16 @@ t.describe("a transaction", function()
     t.eq(found, { before = 2, after = 0 })
   end, { modes = { "sim", "real" } })
 
-  t.it("says where the token of a leadership belongs", function(mode)
-    t.match(on_one(mode, [[
+  t.it("rejects a fencing token on a single operation with a usage hint", function(mode)
+    t.match(eval_on_single_node(mode, [[
       local _, why = pcall(mk.kv.txn, { { op = "set", key = "a", value = 1, fence = 7 } })
       return why
     ]]), "txn%(ops, { fence = token }%)")
   end, { modes = { "sim" } })
 end)
 
-t.it("a list of more than a megabyte is whole, and counted without its values", function(mode)
-  t.eq(on_one(mode, [[
+t.it("list and count handle more than a megabyte of values", function(mode)
+  t.eq(eval_on_single_node(mode, [[
     for i = 1, 9 do assert(mk.kv.set("k" .. i, ("x"):rep(300000))) end
     return { #mk.kv.list "k", #mk.kv.list({ from = "k3", to = "k5" }), mk.kv.count "k" }
   ]]), { 9, 2, 9 })

@@ -1,23 +1,23 @@
--- Agreement.
+-- Log replication with disconnected leaders and followers.
 local t = require "moonkeeper.test"
 local mk = require "moonkeeper"
 local lab = require "lib.lab"
 
 local SEEDS = 20
 
-t.describe("laboratory: agreement", function()
-  t.it("nothing is applied before it is agreed on", function()
+t.describe("log replication", function()
+  t.it("entries are applied only after they are committed", function()
     local c <close> = lab.cluster(3)
     lab.check_one_leader(c)
     for i = 1, 3 do
       local next_index = lab.one(c, "before " .. i, 3) + 1
-      t.eq(lab.committed(c, next_index), 0, "applied before it was started")
+      t.eq(lab.committed(c, next_index), 0, "applied before it was submitted")
       t.eq(lab.one(c, 100 * i, 3), next_index)
       t.eq(lab.committed(c, next_index), 3)
     end
   end, { modes = { "sim" }, seeds = SEEDS })
 
-  t.it("each command travels once to each follower", function()
+  t.it("each command is sent to each follower once", function()
     local c <close> = lab.cluster(3)
     lab.one(c, 99, 3)
     local _, before = c:rpcs { type = "all" }
@@ -26,7 +26,7 @@ t.describe("laboratory: agreement", function()
     t.le(after - before, 3 * 10 * 5000 + 50000, "bytes sent")
   end, { modes = { "sim" }, seeds = SEEDS })
 
-  t.it("a majority goes on without followers that fail, not without a majority", function()
+  t.it("commits continue through follower failures until the majority is lost", function()
     local c <close> = lab.cluster(3)
     lab.one(c, 101, 3)
     local leader = lab.check_one_leader(c)
@@ -37,12 +37,12 @@ t.describe("laboratory: agreement", function()
     leader = lab.check_one_leader(c)
     local a, b = lab.after(c, leader.id, 1), lab.after(c, leader.id, 2)
     lab.disconnect(c, a, b)
-    local index = t.ok(leader:submit "104") -- it does not know yet that it is alone
+    local index = t.ok(leader:submit "104") -- The leader has not detected the partition yet.
     c:run_for(2000)
-    t.eq(lab.committed(c, index), 0, "nodes that applied what no majority has")
+    t.eq(lab.committed(c, index), 0, "nodes that applied an uncommitted entry")
   end, { modes = { "sim" }, seeds = SEEDS })
 
-  t.it("agreement survives leaders that fail, until there is no majority", function()
+  t.it("commits continue through leader failures until the majority is lost", function()
     local c <close> = lab.cluster(3)
     lab.one(c, 101, 3)
     local first = lab.check_one_leader(c)
@@ -57,7 +57,7 @@ t.describe("laboratory: agreement", function()
     t.eq(lab.committed(c, index), 0)
   end, { modes = { "sim" }, seeds = SEEDS })
 
-  t.it("a follower that comes back catches up", function()
+  t.it("a reconnected follower catches up", function()
     local c <close> = lab.cluster(3)
     lab.one(c, 101, 3)
     local leader = lab.check_one_leader(c)
@@ -70,7 +70,7 @@ t.describe("laboratory: agreement", function()
     lab.one(c, 107, 3)
   end, { modes = { "sim" }, seeds = SEEDS })
 
-  t.it("no agreement when too many are away; all is well when they return", function()
+  t.it("commits stop without a majority and resume when it returns", function()
     local c <close> = lab.cluster(5)
     lab.one(c, 10, 5)
     local leader = lab.check_one_leader(c)
@@ -85,7 +85,7 @@ t.describe("laboratory: agreement", function()
     lab.one(c, 1000, 5)
   end, { modes = { "sim" }, seeds = SEEDS })
 
-  t.it("commands started at once all appear at the indexes that were returned", function()
+  t.it("concurrent commands commit at their returned indexes", function()
     local c <close> = lab.cluster(3)
     local leader = lab.check_one_leader(c)
     c:run_for(100)
@@ -98,19 +98,19 @@ t.describe("laboratory: agreement", function()
     for i = 1, 5 do tasks[i]:join() end
     for i = 1, 5 do
       t.ok(indexes[i], "command " .. i .. " was accepted")
-      c:run_until(function() return lab.committed(c, indexes[i]) == 3 end, 2000, "all apply it")
+      c:run_until(function() return lab.committed(c, indexes[i]) == 3 end, 2000, "all nodes apply it")
       local _, bytes = c:committed(indexes[i])
       t.eq(bytes, tostring(100 + i))
     end
   end, { modes = { "sim" }, seeds = SEEDS })
 
-  t.it("what a partitioned leader alone has vanishes when it rejoins", function()
+  t.it("a partitioned leader's uncommitted entries are discarded when it rejoins", function()
     local c <close> = lab.cluster(3)
     lab.one(c, 101, 3)
     local old = lab.check_one_leader(c)
     lab.disconnect(c, old.id)
-    local first = t.ok(old:submit "102 in vain")
-    for i = 103, 104 do t.ok(old:submit(i .. " in vain")) end
+    local first = t.ok(old:submit "102 uncommitted")
+    for i = 103, 104 do t.ok(old:submit(i .. " uncommitted")) end
     lab.one(c, 103, 2)
     local second = lab.check_one_leader(c)
     lab.disconnect(c, second.id)
@@ -120,46 +120,46 @@ t.describe("laboratory: agreement", function()
     local last = lab.one(c, 105, 3)
     for index = first, last do
       local _, bytes = c:committed(index)
-      t.ok(not (bytes and bytes:find "in vain"), "nothing of them is left")
+      t.ok(not (bytes and bytes:find "uncommitted"), "the entry was discarded")
     end
   end, { modes = { "sim" }, seeds = SEEDS })
 
-  t.it("followers with fifty wrong entries are brought back quickly", function()
+  t.it("followers with 50 conflicting entries are repaired in few round trips", function()
     local c <close> = lab.cluster(5)
     lab.one(c, 0, 5)
-    local function fifty(leader)
+    local function submit_fifty(leader)
       for _ = 1, 50 do t.ok(leader:submit(tostring(math.random(1000000)))) end
     end
-    -- A leader with one follower takes fifty commands that are never committed.
+    -- A leader with one follower accepts 50 commands that never commit.
     local first = lab.check_one_leader(c)
     local id = first.id
-    local with_it = lab.after(c, id, 1)
+    local follower = lab.after(c, id, 1)
     local rest = { lab.after(c, id, 2), lab.after(c, id, 3), lab.after(c, id, 4) }
     lab.disconnect(c, table.unpack(rest))
-    fifty(first)
+    submit_fifty(first)
     c:run_for(75)
-    lab.disconnect(c, id, with_it)
-    -- The other three agree on fifty.
+    lab.disconnect(c, id, follower)
+    -- The other three nodes commit 50 commands.
     lab.connect(c, table.unpack(rest))
     for _ = 1, 50 do lab.one(c, math.random(1000000), 3) end
-    -- Of those, a leader with one follower takes another fifty in vain.
+    -- The new leader loses a follower and accepts 50 more commands that never commit.
     local second = lab.check_one_leader(c)
     local other
     for _, node in ipairs(rest) do
       if node ~= second.id then other = node end
     end
     lab.disconnect(c, other)
-    fifty(second)
+    submit_fifty(second)
     c:run_for(75)
-    -- The first two and the odd one form a majority.
+    -- The first two nodes and the disconnected follower form a majority.
     lab.disconnect(c, table.unpack(rest))
-    lab.connect(c, id, with_it, other)
+    lab.connect(c, id, follower, other)
     local before = c:rpcs { type = "append" }
     for _ = 1, 50 do lab.one(c, math.random(1000000), 3) end
     lab.connect(c, 1, 2, 3, 4, 5)
     lab.one(c, 0, 5)
-    -- Two followers were fifty entries off, and two more after them: entry by entry, that
-    -- alone would be 200 requests.
+    -- Four followers had 50 conflicting entries each. Backing up one entry at a time would take 200
+    -- additional requests.
     t.le(c:rpcs { type = "append" } - before, 51 * 4 * 2 + 120, "append requests")
   end, { modes = { "sim" }, seeds = SEEDS })
 end)

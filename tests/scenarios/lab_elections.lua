@@ -1,14 +1,14 @@
--- Elections.
+-- Leader election with disconnected nodes, and message counts.
 local t = require "moonkeeper.test"
 local lab = require "lib.lab"
 
 local SEEDS = 20
 
-t.describe("laboratory: elections", function()
-  t.it("a first leader, and no second one without cause", function()
+t.describe("leader election", function()
+  t.it("the first leader stays in place when there are no faults", function()
     local c <close> = lab.cluster(3)
     lab.check_one_leader(c)
-    c:run_until(function() return (pcall(lab.check_same_term, c)) end, 1000, "all are reached")
+    c:run_until(function() return (pcall(lab.check_same_term, c)) end, 1000, "all terms match")
     local term = lab.check_same_term(c)
     t.ge(term, 1)
     c:run_for(2000)
@@ -16,7 +16,7 @@ t.describe("laboratory: elections", function()
     lab.check_one_leader(c)
   end, { modes = { "sim" }, seeds = SEEDS })
 
-  t.it("a leader cut off is replaced; two of three are needed", function()
+  t.it("an isolated leader is replaced only if a majority is connected", function()
     local c <close> = lab.cluster(3)
     local first = lab.check_one_leader(c)
     lab.disconnect(c, first.id)
@@ -32,7 +32,7 @@ t.describe("laboratory: elections", function()
     lab.check_one_leader(c)
   end, { modes = { "sim" }, seeds = SEEDS })
 
-  t.it("seven nodes, three of them cut off again and again", function()
+  t.it("seven nodes elect a leader while any three are isolated", function()
     local c <close> = lab.cluster(7)
     lab.check_one_leader(c)
     for _ = 1, 9 do
@@ -50,13 +50,13 @@ t.describe("laboratory: elections", function()
     lab.check_one_leader(c)
   end, { modes = { "sim" }, seeds = SEEDS })
 
-  t.it("electing the first leader takes few messages, and so do agreement and silence", function()
+  t.it("message counts are bounded during election, replication and idle time", function()
     local c <close> = lab.cluster(3)
     local leader = lab.check_one_leader(c)
     local elected = c:rpcs {}
     t.ge(elected, 1)
     t.le(elected, 30, "requests to elect the first leader")
-    c:run_for(100) -- its no-op is behind it
+    c:run_for(100) -- Let the no-op entry commit.
     local term, before = leader:term(), (c:rpcs {})
     local first
     for i = 1, 10 do
@@ -66,36 +66,36 @@ t.describe("laboratory: elections", function()
     end
     c:run_until(function() return lab.committed(c, first + 9) == 3 end, 1000, "all ten applied")
     t.eq(leader:term(), term)
-    t.le(c:rpcs {} - before, 42, "requests for ten agreements")
+    t.le(c:rpcs {} - before, 42, "requests for ten commands")
     before = c:rpcs {}
     c:run_for(1000)
-    t.le(c:rpcs {} - before, 60, "requests in one second of silence")
+    t.le(c:rpcs {} - before, 60, "requests in one idle second")
   end, { modes = { "sim" }, seeds = SEEDS })
 
-  t.it("every node hears once of a leader and term", function()
+  t.it("every node receives one leader_elected event per term", function()
     local c <close> = lab.cluster(5)
     local leader = lab.check_one_leader(c)
     c:run_for(1000)
-    local function heard_once(who, term)
+    local function check_notified_once(who, term)
       for i = 1, c.n do
         local events = c:events { name = "leader_elected", node = i }
         local last = events[#events]
-        t.ok(last, "n" .. i .. " heard of a leader")
+        t.ok(last, "n" .. i .. " received leader_elected")
         t.eq(last.leader_id, "n" .. who.id)
         t.eq(last.term, term)
         local seen = {}
         for _, event in ipairs(events) do
           local key = event.term .. " " .. event.leader_id
-          t.ok(not seen[key], "n" .. i .. " heard twice of " .. key)
+          t.ok(not seen[key], "n" .. i .. " received a duplicate for " .. key)
           seen[key] = true
         end
       end
     end
-    heard_once(leader, leader:term())
+    check_notified_once(leader, leader:term())
     c:crash(leader.id, { auto_restart = true })
-    c:run_until(function() return c:node(leader.id):alive() end, 5000, "its restart")
+    c:run_until(function() return c:node(leader.id):alive() end, 5000, "the node restarts")
     local successor = c:wait_leader(5000)
     c:run_for(1000)
-    heard_once(successor, successor:term())
+    check_notified_once(successor, successor:term())
   end, { modes = { "sim" }, seeds = SEEDS })
 end)

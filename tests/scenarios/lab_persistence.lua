@@ -1,4 +1,4 @@
--- Restarts between agreements, Figure 8, unreliable networks, churn.
+-- Durability of committed entries under restarts, unreliable networks and churn.
 local t = require "moonkeeper.test"
 local mk = require "moonkeeper"
 local lab = require "lib.lab"
@@ -10,8 +10,8 @@ local function restart(c, ...)
   for _, id in ipairs { ... } do c:restart(id) end
 end
 
-t.describe("laboratory: persistence", function()
-  t.it("restarts of leader, followers and all, between agreements", function()
+t.describe("persistence", function()
+  t.it("commits continue after restarting the leader, a follower or all nodes", function()
     local c <close> = lab.cluster(3)
     lab.one(c, 11, 3)
     restart(c, 1, 2, 3)
@@ -33,7 +33,7 @@ t.describe("laboratory: persistence", function()
     lab.one(c, 16, 3)
   end, { modes = { "sim" }, seeds = SEEDS })
 
-  t.it("five nodes, taken away and brought back in turn", function()
+  t.it("commits continue while five nodes crash and restart in rotation", function()
     local c <close> = lab.cluster(5)
     local value = 1
     for _ = 1, 5 do
@@ -60,7 +60,7 @@ t.describe("laboratory: persistence", function()
     lab.one(c, 1000, 5)
   end, { modes = { "sim" }, seeds = SEEDS })
 
-  t.it("a partitioned leader and its follower restart; nothing agreed on is lost", function()
+  t.it("committed entries survive a restart of a partitioned majority", function()
     local c <close> = lab.cluster(3)
     lab.one(c, 101, 3)
     local id = lab.check_one_leader(c).id
@@ -76,7 +76,7 @@ t.describe("laboratory: persistence", function()
     lab.one(c, 104, 3)
   end, { modes = { "sim" }, seeds = SEEDS })
 
-  t.it("Figure 8 a thousand times: the leader crashes soon after it accepts a command", function()
+  t.it("Figure 8: logs converge after 1,000 rounds of leader crashes", function()
     local c <close> = lab.cluster(5)
     lab.one(c, "first", 1)
     local up = 5
@@ -109,8 +109,8 @@ t.describe("laboratory: persistence", function()
   end, { modes = { "sim" }, seeds = 2, timeout_ms = 3600000 })
 end)
 
-t.describe("laboratory: unreliable networks", function()
-  t.it("five nodes agree on what is proposed at the same time", function()
+t.describe("unreliable networks", function()
+  t.it("five nodes commit concurrent proposals", function()
     local c <close> = lab.cluster(5, lab.unreliable)
     local tasks = {}
     for round = 1, 49 do
@@ -124,7 +124,7 @@ t.describe("laboratory: unreliable networks", function()
     lab.one(c, 100, 5)
   end, { modes = { "sim" }, seeds = SEEDS, timeout_ms = 600000 })
 
-  t.it("Figure 8 a thousand times, with replies that come late and in any order", function()
+  t.it("Figure 8: logs converge after 1,000 rounds with delayed and reordered replies", function()
     local c <close> = lab.cluster(5, lab.unreliable)
     lab.one(c, "first", 1)
     local connected = 5
@@ -156,7 +156,7 @@ t.describe("laboratory: unreliable networks", function()
   end, { modes = { "sim" }, seeds = 2, timeout_ms = 3600000 })
 
   for _, network in ipairs { "reliable", "unreliable" } do
-    t.it("churn, " .. network .. ": what a client saw committed stays", function()
+    t.it("churn, " .. network .. ": committed entries are never lost", function()
       local c <close> = lab.cluster(5, lab[network])
       local stop, seen, clients = false, {}, {}
       for client = 1, 3 do
@@ -209,7 +209,7 @@ t.describe("laboratory: unreliable networks", function()
       t.gt(#seen, 0)
       for _, commit in ipairs(seen) do
         local _, bytes = c:committed(commit.index)
-        t.eq(bytes, commit.value, "what a client saw committed")
+        t.eq(bytes, commit.value, "the committed value")
       end
     end, { modes = { "sim" }, seeds = SEEDS, timeout_ms = 600000 })
   end

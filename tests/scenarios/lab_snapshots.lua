@@ -1,4 +1,4 @@
--- Snapshots. A snapshot every ten entries, and no log kept beyond it.
+-- Log compaction with a snapshot every ten entries and no trailing log retained.
 local t = require "moonkeeper.test"
 local lab = require "lib.lab"
 
@@ -8,7 +8,7 @@ local LOG_BYTES_MAX = 2000
 local snapshots = { snapshot = { entries = EVERY, keep_entries = 0 } }
 
 local serial = 0
-local function fresh()
+local function next_command()
   serial = serial + 1
   return "command " .. serial
 end
@@ -25,74 +25,76 @@ local function check_log_bytes(c)
   end, 1000, "logs on disk below " .. LOG_BYTES_MAX .. " bytes")
 end
 
-local function start_some(c, sender)
-  for _ = 1, EVERY // 2 + math.random(0, EVERY - 1) do c:node(sender):submit(fresh()) end
+local function submit_batch(c, sender)
+  for _ = 1, EVERY // 2 + math.random(0, EVERY - 1) do c:node(sender):submit(next_command()) end
 end
 
--- Thirty rounds: a victim, the leader itself every third time, misses enough for it to need a snapshot.
-local function rounds(network, o)
+-- Runs 30 rounds in which one node misses enough entries to need a snapshot. In every third round,
+-- that node is the leader.
+local function run_rounds(network, o)
   local c <close> = lab.cluster(3, network, snapshots)
   local leader = lab.check_one_leader(c).id
-  for _ = 1, EVERY do c:node(leader):submit(fresh()) end -- kv's source alone is longer than the log may be
-  lab.one(c, fresh(), 3)
+  -- Force a snapshot, because the kv source alone exceeds LOG_BYTES_MAX.
+  for _ = 1, EVERY do c:node(leader):submit(next_command()) end
+  lab.one(c, next_command(), 3)
   for i = 0, 29 do
     local victim, sender = lab.after(c, leader, 1), leader
     if i % 3 == 1 then victim, sender = sender, victim end
     if o.disconnect then
       lab.disconnect(c, victim)
-      lab.one(c, fresh(), 2)
+      lab.one(c, next_command(), 2)
     elseif o.crash then
       c:crash(victim)
-      lab.one(c, fresh(), 2)
+      lab.one(c, next_command(), 2)
     end
-    start_some(c, sender)
-    lab.one(c, fresh(), (o.disconnect or o.crash) and 2 or 3)
+    submit_batch(c, sender)
+    lab.one(c, next_command(), (o.disconnect or o.crash) and 2 or 3)
     check_log_bytes(c)
     if o.disconnect then
       lab.connect(c, victim)
     elseif o.crash then
       c:restart(victim)
     end
-    lab.one(c, fresh(), 3)
+    lab.one(c, next_command(), 3)
     leader = lab.check_one_leader(c).id
   end
   t.gt(#c:events { name = "snapshot" }, 10, "snapshots")
 end
 
-t.describe("laboratory: snapshots", function()
+t.describe("snapshots", function()
   local options = { modes = { "sim" }, seeds = SEEDS, timeout_ms = 600000 }
 
-  t.it("the log stays short", function() rounds(lab.reliable, {}) end, options)
-  t.it("a node that was away gets a snapshot", function()
-    rounds(lab.reliable, { disconnect = true })
+  t.it("the log size is bounded", function() run_rounds(lab.reliable, {}) end, options)
+  t.it("a reconnected node receives a snapshot", function()
+    run_rounds(lab.reliable, { disconnect = true })
   end, options)
-  t.it("the same on an unreliable network", function()
-    rounds(lab.unreliable, { disconnect = true })
+  t.it("a reconnected node receives a snapshot over an unreliable network", function()
+    run_rounds(lab.unreliable, { disconnect = true })
   end, options)
-  t.it("a node that had crashed gets a snapshot", function()
-    rounds(lab.reliable, { crash = true })
+  t.it("a restarted node receives a snapshot", function()
+    run_rounds(lab.reliable, { crash = true })
   end, options)
-  t.it("a crashed one, on an unreliable network", function()
-    rounds(lab.unreliable, { crash = true })
+  t.it("a restarted node receives a snapshot over an unreliable network", function()
+    run_rounds(lab.unreliable, { crash = true })
   end, options)
 
-  t.it("all crash, and go on where they were", function()
+  t.it("log indexes keep increasing after all nodes crash", function()
     local c <close> = lab.cluster(3, lab.reliable, snapshots)
-    lab.one(c, fresh(), 3)
+    lab.one(c, next_command(), 3)
     for _ = 1, 5 do
-      start_some(c, lab.check_one_leader(c).id)
-      local value = fresh()
+      submit_batch(c, lab.check_one_leader(c).id)
+      local value = next_command()
       local index = lab.one(c, value, 3)
       for id = 1, 3 do c:crash(id) end
       for id = 1, 3 do c:restart(id) end
-      t.gt(lab.one(c, fresh(), 3), index)
+      t.gt(lab.one(c, next_command(), 3), index)
     end
   end, options)
 
-  t.it("after a restart the state comes from the snapshot", function()
+  t.it("state is restored from the snapshot after a restart", function()
     local c <close> = lab.cluster(3, lab.reliable, snapshots)
     t.ok(c:propose("kv", "set", { key = "x", value = "kept" }, { timeout_ms = 5000 }))
-    for _ = 1, 2 * EVERY do lab.one(c, fresh(), 3) end
+    for _ = 1, 2 * EVERY do lab.one(c, next_command(), 3) end
     c:run_until(function() return #c:events { name = "snapshot" } >= 3 end, 5000, "a snapshot on each node")
     for id = 1, 3 do c:crash(id, { host = true }) end
     for id = 1, 3 do c:restart(id) end
@@ -101,6 +103,6 @@ t.describe("laboratory: snapshots", function()
     t.eq(leader:query("kv", "get", { key = "x" }).value, "kept")
     for id = 1, 3 do c:crash(id, { host = true }) end
     for id = 1, 3 do c:restart(id) end
-    lab.one(c, fresh(), 3)
+    lab.one(c, next_command(), 3)
   end, options)
 end)

@@ -1,9 +1,10 @@
--- Leases and locks of scripts, through crashes, partitions and lost leaders.
+-- Script leases and locks under crashes, partitions and leader changes.
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 
--- A lock is held from its "held" to its "left"; on a node that crashes, to the crash.
-local function holdings(c, crashes)
+-- Returns the intervals in which the lock was held, sorted by token. An interval runs from
+-- lock.held to lock.left or to a crash of the holder.
+local function hold_intervals(c, crashes)
   local list = {}
   for _, ev in ipairs(c:events { name = "lock.held" }) do
     list[#list + 1] = { token = ev.payload.token, node = ev.node, from = ev.time_ms, to = math.huge }
@@ -22,27 +23,27 @@ local function holdings(c, crashes)
   return list
 end
 
-local function check_alone(list)
+local function check_exclusive(list)
   for i = 2, #list do
-    t.le(list[i - 1].to, list[i].from, "one holder at a time, in the order of tokens")
+    t.le(list[i - 1].to, list[i].from, "one holder at a time, in token order")
   end
 end
 
 t.describe("locks", function()
-  t.it("one node at a time holds a lock, and all have their turn", function(mode)
+  t.it("a lock is exclusive and fair", function(mode)
     local c <close> = t.cluster { mode = mode, scripts = { "tests/scenarios/scripts/locked.lua" } }
     c:start()
     c:wait_leader()
     c:run_for(10000)
-    local list, turns = holdings(c, {}), {}
+    local list, turns = hold_intervals(c, {}), {}
     t.ge(#list, 20)
     for _, h in ipairs(list) do turns[h.node] = (turns[h.node] or 0) + 1 end
-    check_alone(list)
-    for id = 1, 3 do t.ge(turns[id], #list // 3 - 1, "who waits is served in order") end
+    check_exclusive(list)
+    for id = 1, 3 do t.ge(turns[id], #list // 3 - 1, "waiters are served in order") end
     t.eq(#c:events { name = "lock.missed" }, 0)
   end, { seeds = 5, modes = { "sim" } })
 
-  t.it("crashes and partitions never give a lock to two", function(mode)
+  t.it("a lock stays exclusive under crashes and partitions", function(mode)
     local c <close> = t.cluster { mode = mode, n = 5, scripts = { "tests/scenarios/scripts/locked.lua" } }
     local crashes = {}
     c:start()
@@ -61,14 +62,14 @@ t.describe("locks", function()
       end
     end
     c:wait_leader(10000)
-    local before = #holdings(c, crashes)
+    local before = #hold_intervals(c, crashes)
     c:run_for(10000)
-    local list = holdings(c, crashes)
-    check_alone(list)
-    t.ge(#list, before + 10, "and afterwards it goes round again")
+    local list = hold_intervals(c, crashes)
+    check_exclusive(list)
+    t.ge(#list, before + 10, "locking resumes after the faults")
   end, { seeds = 10, modes = { "sim" }, timeout_ms = 200000 })
 
-  t.it("who gives up waiting holds up nobody", function(mode)
+  t.it("a waiter that times out does not block later waiters", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:start()
     local leader = c:wait_leader()
@@ -83,11 +84,11 @@ t.describe("locks", function()
     ]]))
     t.eq(gave_up, "timeout")
     t.eq(late, "timeout: the lock job was not free in time")
-    t.ge(others_ms, 0, "the lock is given to another")
+    t.ge(others_ms, 0, "the next waiter acquires the lock")
     t.le(others_ms, 1000)
   end, { seeds = 5, modes = { "sim" } })
 
-  t.it("a lock goes to the next when what ran under it has ended", function(mode)
+  t.it("a lock is released only after the holder's processes exit", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:program("job", { stop_ms = 3000 })
     c:start()
@@ -100,12 +101,12 @@ t.describe("locks", function()
       return mk.lock.acquire("job", { timeout_ms = 20000 }) and true
     ]])
     local job = c:programs("job")[1]
-    t.ok(job.ended_ms, "the job has ended by the time another has the lock")
+    t.ok(job.ended_ms, "the job exits before the lock is reacquired")
     t.ge(job.ended_ms - job.started_ms, 3000)
-    t.le(c:now_ms() - job.ended_ms, 100, "and no later")
+    t.le(c:now_ms() - job.ended_ms, 100, "the lock is released promptly")
   end, { seeds = 5, modes = { "sim" } })
 
-  t.it("what ran under it includes what its tasks have started", function(mode)
+  t.it("release also waits for processes started by child tasks", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:program("job", { ignores_stop = true })
     c:start()
@@ -118,16 +119,16 @@ t.describe("locks", function()
         return mk.lock.with("job", {}, function() return result end)
       ]]):format(stop_ms, fn)), "timeout")
       local runs = c:programs "job"
-      local ended_ms = t.ok(runs[#runs].ended_ms, "the job has ended by the time another has the lock")
-      t.le(c:now_ms() - ended_ms, 100, "and no later")
+      local ended_ms = t.ok(runs[#runs].ended_ms, "the job exits before the lock is reacquired")
+      t.le(c:now_ms() - ended_ms, 100, "the lock is released promptly")
     end
     check(2000, "timed_out")
-    check(5000, "timed_out") -- for as long as it may take at most
+    check(5000, "timed_out") -- the maximum cleanup time
     check(2000, "function() mk.task.spawn(job) mk.task.sleep(500) return 'timeout' end")
     check(2000, "function() return mk.task.spawn(timed_out):join() end")
   end, { seeds = 5, modes = { "sim" } })
 
-  t.it("it is kept for as long as that takes, even when its holder was given up", function(mode)
+  t.it("a canceled holder's lock is renewed until its processes exit", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:program("job", { stop_ms = 4000 })
     c:start()
@@ -136,16 +137,16 @@ t.describe("locks", function()
         mk.lock.with("job", { ttl_ms = 1000 }, function() mk.exec.run({ "job" }, { stop_ms = 4500 }) end)
       end)
       mk.task.sleep(500)
-      holder:cancel() -- and is gone at once
+      holder:cancel() -- the task exits immediately
       return mk.lock.acquire("job", { timeout_ms = 20000 }) and true
     ]])
     local job = c:programs("job")[1]
-    t.ok(job.ended_ms, "the job has ended by the time another has the lock")
-    t.eq(job.code, 0, "undisturbed, four times as late as the lock would have ended")
+    t.ok(job.ended_ms, "the job exits before the lock is reacquired")
+    t.eq(job.code, 0, "the job exits normally after four times the TTL")
     t.le(c:now_ms() - job.ended_ms, 100)
   end, { seeds = 5, modes = { "sim" } })
 
-  t.it("programs of a holder that is stopped or cut off end before another has the lock", function(mode)
+  t.it("processes of a paused or isolated holder are killed before the lock expires", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:program("job", { ignores_stop = true })
     c:start()
@@ -155,15 +156,15 @@ t.describe("locks", function()
       local first, second = round % 3 + 1, (round + 1) % 3 + 1
       mk.task.spawn(function() c:node(first):eval(holds) end)
       local before = #c:programs("job")
-      c:run_until(function() return #c:programs("job") > before or nil end, 10000, "the first runs")
+      c:run_until(function() return #c:programs("job") > before or nil end, 10000, "the first job")
       mk.task.spawn(function() c:node(second):eval(holds) end)
       c:run_for(100)
       if round % 2 == 1 then c:pause(first) else c:isolate(first) end
-      c:run_until(function() return #c:programs("job") > before + 1 or nil end, 10000, "the second runs")
+      c:run_until(function() return #c:programs("job") > before + 1 or nil end, 10000, "the second job")
       local runs = c:programs("job")
       local killed = runs[before + 1]
       t.eq(killed.signal, "KILL")
-      t.le(killed.ended_ms, runs[before + 2].started_ms, "one after the other")
+      t.le(killed.ended_ms, runs[before + 2].started_ms, "the jobs do not overlap")
       c:resume(first)
       c:heal()
       c:crash(second)
@@ -172,7 +173,7 @@ t.describe("locks", function()
     end
   end, { seeds = 3, modes = { "sim" }, timeout_ms = 200000 })
 
-  t.it("programs under locks in each other end before another has any of them", function(mode)
+  t.it("processes under nested locks are killed before either lock expires", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:program("job", { ignores_stop = true })
     c:start()
@@ -188,16 +189,16 @@ t.describe("locks", function()
       end)
       c:run_until(function() return c:programs("job")[round] end, 10000, "the job runs")
       c:run_for(5000)
-      t.eq(c:programs("job")[round].ended_ms, nil, "they are kept")
+      t.eq(c:programs("job")[round].ended_ms, nil, "both locks are renewed")
       c:pause(first)
       c:run_for(2000)
-      t.eq(c:programs("job")[round].signal, "KILL", "the shorter one has run out")
+      t.eq(c:programs("job")[round].signal, "KILL", "the shorter lock has expired")
       c:resume(first)
       c:wait_leader(10000)
     end
   end, { seeds = 3, modes = { "sim" } })
 
-  t.it("a lock survives a time without a leader that is shorter than its own", function(mode)
+  t.it("a lock survives an outage shorter than its TTL", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:start()
     local holder = c:node(c:wait_leader().id % 3 + 1)
@@ -206,14 +207,14 @@ t.describe("locks", function()
         return mk.lock.with("job", { ttl_ms = 6000 }, function() mk.task.sleep(20000) return "done" end)
       ]]
     end)
-    c:run_for(1950) -- it is kept every two seconds, from the first moment on
+    c:run_for(1950) -- just before the first renewal at 2 s
     c:isolate(holder.id)
     c:run_for(2100)
     c:heal()
     t.eq(work:join(), "done")
   end, { seeds = 20, modes = { "sim" } })
 
-  t.it("an error of the work is told as it is, though the lock is lost while all stops", function(mode)
+  t.it("the holder's error is preserved when the lock is lost during cleanup", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:program("job", { stop_ms = 4000 })
     c:start()
@@ -223,17 +224,17 @@ t.describe("locks", function()
         local ok, err = pcall(mk.lock.with, "job", { ttl_ms = 1000 }, function()
           mk.exec.spawn({ "job" }, { stop_ms = 4500 })
           mk.task.sleep(1000)
-          error("of its own", 0)
+          error("holder error", 0)
         end)
         return tostring(err)
       ]]
     end)
     c:run_for(1100)
     c:isolate(holder.id)
-    t.eq(work:join(), "of its own")
+    t.eq(work:join(), "holder error")
   end, { seeds = 5, modes = { "sim" } })
 
-  t.it("who waits far behind others costs the log next to nothing", function(mode)
+  t.it("waiters far back in the queue write few log entries", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:start()
     local leader = c:wait_leader()
@@ -246,10 +247,10 @@ t.describe("locks", function()
     ]])
     local before = leader:commit_index()
     c:run_for(30000)
-    t.le(leader:commit_index() - before, 400, "entries of 100 waiters in 30 s, not 900")
+    t.le(leader:commit_index() - before, 400, "entries written by 100 waiters in 30 s")
   end, { modes = { "sim" } })
 
-  t.it("a thousand that ask at once have it one after the other", function(mode)
+  t.it("1,000 concurrent waiters acquire the lock in token order", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:start()
     local leader = c:wait_leader()
@@ -267,10 +268,10 @@ t.describe("locks", function()
       return { held, wrong }
     ]]), { 1000, 0 })
     t.eq(c:leader():term(), term)
-    t.le(leader:last_index() - index, 5000, "entries: a lease, a ticket, their end, and some that kept them")
+    t.le(leader:last_index() - index, 5000, "entries for leases, tickets, releases and renewals")
   end, { modes = { "sim" }, timeout_ms = 600000 })
 
-  t.it("a question waits for another answer than the one that is known", function(mode)
+  t.it("a query with changed_from blocks until the version changes", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:start()
     local leader = c:wait_leader()
@@ -282,7 +283,7 @@ t.describe("locks", function()
       local _, late = other(set.version, 500)
       mk.task.spawn(function()
         mk.task.sleep(1000)
-        mk.kv.set("b", 1) -- is nobody's business
+        mk.kv.set("b", 1) -- an unrelated key
         mk.task.sleep(1000)
         mk.kv.set("a", 2)
         mk.task.sleep(1000)
@@ -301,7 +302,7 @@ t.describe("locks", function()
     t.eq(gone, true)
   end, { modes = { "sim" } })
 
-  t.it("waiting for a lock takes no longer than it may", function(mode)
+  t.it("acquire honors its timeout across several round trips", function(mode)
     local c <close> = t.cluster { mode = mode, latency_ms = { 200, 200 }, election_ms = { 3000, 6000 },
       heartbeat_ms = 1000 }
     c:start()
@@ -316,7 +317,7 @@ t.describe("locks", function()
     t.eq(code, "outcome_unknown", "one round trip was enough for the lease, not for the ticket")
   end, { seeds = 5, modes = { "sim" } })
 
-  t.it("whoever waits for the end of a lease that nobody keeps any more hears of it", function(mode)
+  t.it("wait_end returns when an abandoned lease expires", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:start()
     local ended = c:wait_leader():eval [[ local lease
@@ -325,7 +326,7 @@ t.describe("locks", function()
     t.eq(ended, { ended = true, valid = false })
   end, { modes = { "sim", "real" } })
 
-  t.it("a lease outlives the death of a leader by what it had left", function(mode)
+  t.it("a lease keeps its remaining time across a leader crash", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:start()
     local leader = c:wait_leader()
@@ -336,11 +337,11 @@ t.describe("locks", function()
     c:wait_leader()
     local elected_ms = c:now_ms()
     c:run_for(500)
-    local function lasts() return t.ok(c:query("kv", "get", { key = "k" })).version end
-    t.ok(lasts())
-    c:run_until(function() return not lasts() end, 10000, "the lease to end")
+    local function key_exists() return t.ok(c:query("kv", "get", { key = "k" })).version end
+    t.ok(key_exists())
+    c:run_until(function() return not key_exists() end, 10000, "the lease expires")
     local took_ms = c:now_ms() - elected_ms
     t.ge(took_ms, 900)
-    t.le(took_ms, 3500, "nothing but the time without a leader, and what was not yet in the log, is added")
+    t.le(took_ms, 3500, "only the election and unlogged time extend the lease")
   end, { seeds = 20, modes = { "sim" } })
 end)

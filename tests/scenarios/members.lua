@@ -1,4 +1,4 @@
--- Changes of the membership, and the counter-example to changing it naively.
+-- Membership changes, including the known counterexample to naive single-server changes.
 local t = require "moonkeeper.test"
 local lab = require "lib.lab"
 
@@ -26,7 +26,7 @@ t.describe("members", function()
     lab.one(c, "on all nodes", 9)
   end, { seeds = 10, modes = { "sim" } })
 
-  t.it("a spare learns, then votes; a member that is removed does neither", function(mode)
+  t.it("a spare node is added as a learner and promoted, and a voter is removed", function(mode)
     local c <close> = t.cluster { n = 3, spares = 1, mode = mode }
     c:start()
     c:wait_leader()
@@ -38,15 +38,15 @@ t.describe("members", function()
     local gone = leader.id % 3 + 1
     t.ok(c:remove(gone))
     lab.one(c, "without", 3)
-    t.ok(c:remove(gone)) -- it is so already: whoever asks again had no answer, or was removed itself
+    t.ok(c:remove(gone)) -- Removal is idempotent, so a client can retry after a lost reply.
     c:check()
   end, REAL_TOO)
 
-  -- C = {1,2,3,4}. S1 leads and makes S5 a voter, which only S5 hears of. S2 leads the next term and
-  -- would remove S1, with S3 alone. Were that possible, S1 could still win by 1, 4 and 5 of its own
-  -- configuration, and forget it. It is not: S2 changes nothing before an entry of its own term is
-  -- committed, which takes three of the four.
-  t.it("nothing is changed before the new leader has committed an entry of its own", function(mode)
+  -- C = {1,2,3,4}. Leader S1 promotes S5, but the entry reaches only S5. S2 wins the next term and
+  -- tries to remove S1 with only S3's acknowledgment. If that committed, S1 could win with the
+  -- votes of {1,4,5} and overwrite the removal. S2 must therefore first commit an entry in its own
+  -- term, which requires three of the four nodes.
+  t.it("a new leader defers changes until it has committed an entry in its term", function(mode)
     local c <close> = t.cluster { n = 4, spares = 1, mode = mode, prevote = false, check_quorum = false }
     local function only_candidate(id)
       c:drop(nil, nil, 1, { type = "vote" })

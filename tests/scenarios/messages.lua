@@ -1,4 +1,4 @@
--- What scripts of different nodes say to each other, and who is online, as all are told.
+-- Calls and messages between scripts on different nodes, and presence events.
 local t = require "moonkeeper.test"
 
 local function cluster(mode, o)
@@ -7,7 +7,7 @@ local function cluster(mode, o)
   return t.cluster(o)
 end
 
--- Call from a node: the value, or nil and {code, message}.
+-- Runs mk.cluster.call on a node. Returns the value and a table {value, code, message}.
 local function call(node, ...)
   local found = t.ok(node:eval([[
     local value, err = mk.cluster.call(...)
@@ -19,7 +19,7 @@ end
 local function seen(c, id) return call(c:node(id), "n" .. id, "seen") end
 
 t.describe("calls between scripts", function()
-  t.it("have one answer: the handler's, or why there is none", function(mode)
+  t.it("return either the handler's result or an error", function(mode)
     local c <close> = cluster(mode)
     c:start()
     c:wait_leader()
@@ -28,36 +28,36 @@ t.describe("calls between scripts", function()
       local value = call(c:node(1), "n" .. to, "echo", { a = 1 })
       t.eq(value, { payload = { a = 1 }, from = "n1", by = "n" .. to })
     end
-    local function refused(code, words, ...)
+    local function check_error(code, pattern, ...)
       local value, err = call(c:node(1), ...)
       t.eq(value, nil)
       t.eq(err.code, code)
-      t.match(err.message, words)
+      t.match(err.message, pattern)
     end
     for to = 1, 2 do
-      refused("rejected", "I will not", "n" .. to, "fail")
-      refused("rejected", "version", "n" .. to, "refuse")
-      refused("not_found", "target node has no handler for this topic", "n" .. to, "nothing")
-      refused("timeout", "", "n" .. to, "slow", 5000, 100)
-      refused("too_large", "", "n" .. to, "echo", ("x"):rep(300000))
-      refused("too_large", "", "n" .. to, "large", 300000)
+      check_error("rejected", "injected failure", "n" .. to, "fail")
+      check_error("rejected", "version", "n" .. to, "refuse")
+      check_error("not_found", "target node has no handler for this topic", "n" .. to, "nothing")
+      check_error("timeout", "", "n" .. to, "slow", 5000, 100)
+      check_error("too_large", "", "n" .. to, "echo", ("x"):rep(300000))
+      check_error("too_large", "", "n" .. to, "large", 300000)
       t.eq(#(call(c:node(1), "n" .. to, "large", 200000)), 200000)
     end
-    refused("not_found", "n9 is not a member", "n9", "echo")
+    check_error("not_found", "n9 is not a member", "n9", "echo")
     c:run_until(function() return seen(c, 1).slow_left + seen(c, 2).slow_left == 2 end, 1000,
-      "handlers are canceled when nobody waits for them any more")
+      "handlers are canceled when the caller times out")
   end, { seeds = 5, modes = { "sim", "real" } })
 
-  t.it("are answered when the handler returns, and what it has spawned goes on", function(mode)
+  t.it("complete when the handler returns, while its child tasks continue", function(mode)
     local c <close> = cluster(mode)
     c:start()
     c:wait_leader()
-    c:run_for(500) -- all are connected
-    t.eq(call(c:node(1), "n2", "later"), "at once")
+    c:run_for(500) -- Let all nodes connect.
+    t.eq(call(c:node(1), "n2", "later"), "accepted")
     c:run_until(function() return seen(c, 2).messages[1] end, 5000)
   end, { modes = { "sim", "real" } })
 
-  t.it("end with an error when the other node dies or is cut off", function(mode)
+  t.it("fail when the target node is down or isolated", function(mode)
     local c <close> = cluster(mode)
     c:start()
     c:wait_leader()
@@ -69,10 +69,10 @@ t.describe("calls between scripts", function()
     c:isolate(2)
     _, err = call(c:node(1), "n2", "echo", 1, 1000)
     t.ok(err.code == "timeout" or err.code == "unreachable")
-    t.eq(call(c:node(1), "n1", "echo", 1).payload, 1, "to oneself works all the same")
+    t.eq(call(c:node(1), "n1", "echo", 1).payload, 1, "a local call still succeeds")
   end, { seeds = 10, modes = { "sim", "real" } })
 
-  t.it("are served beside each other, and too many are refused", function(mode)
+  t.it("are served concurrently up to a limit", function(mode)
     local c <close> = cluster(mode)
     c:start()
     c:wait_leader()
@@ -92,7 +92,7 @@ t.describe("calls between scripts", function()
     t.eq(call(c:node(1), "n2", "echo", 1).payload, 1)
   end, { modes = { "sim", "real" } })
 
-  t.it("lost frames are a timeout, or nothing at all", function(mode)
+  t.it("either succeed or time out on a lossy network", function(mode)
     local c <close> = cluster(mode, { loss = 0.3 })
     c:start()
     c:wait_leader(10000)
@@ -114,7 +114,7 @@ t.describe("calls between scripts", function()
 end)
 
 t.describe("messages between scripts", function()
-  t.it("come to the hooks of the node they are for, in the order in which they were sent", function(mode)
+  t.it("are delivered to the target node's hooks in order", function(mode)
     local c <close> = cluster(mode)
     c:start()
     c:wait_leader()
@@ -127,7 +127,7 @@ t.describe("messages between scripts", function()
       return true
     ]])
     for id, topic in ipairs { "own", "news" } do
-      c:run_until(function() return #seen(c, id).messages == 20 end, 2000, "all of them")
+      c:run_until(function() return #seen(c, id).messages == 20 end, 2000, "all messages arrive")
       for i, message in ipairs(seen(c, id).messages) do
         t.eq(message, { from = "n1", topic = topic, payload = { number = i } })
       end
@@ -135,8 +135,8 @@ t.describe("messages between scripts", function()
     t.eq(c:node(1):eval [[ return select(2, mk.cluster.send("n9", "x")).code ]], "not_found")
   end, { seeds = 3, modes = { "sim", "real" } })
 
-  t.it("in any number disturb no election and lose no leader", function(mode)
-    -- On real processes a machine that is busy otherwise may disturb one.
+  t.it("do not trigger elections when sent in bulk", function(mode)
+    -- Real processes need a longer election timeout on a loaded host.
     local c <close> = cluster(mode, mode == "real" and { election_ms = { 500, 1000 } } or nil)
     c:start()
     local leader = c:wait_leader()
@@ -158,7 +158,7 @@ t.describe("messages between scripts", function()
 end)
 
 t.describe("handlers and configurations", function()
-  t.it("change hands when a script is loaded anew, and stay when that fails", function(mode)
+  t.it("are replaced by a successful reload and kept after a failed reload", function(mode)
     local scripts = { { script = "tests/scenarios/scripts/answerer.lua", name = "app" } }
     local c <close> = t.cluster { mode = mode, n = 1, scripts = scripts,
       config = { version = 1, same = true } }
@@ -170,13 +170,13 @@ t.describe("handlers and configurations", function()
     t.eq(call(node, "n1", "version"), 2)
     t.eq(c:events { name = "answerer.changed" }[1].payload, { app = "app", keys = { "version", "more" } })
     c:reload(1, { scripts = scripts, config = { version = 3, broken = true } })
-    t.eq(call(node, "n1", "version"), 2, "the old one goes on")
+    t.eq(call(node, "n1", "version"), 2, "the old generation keeps running")
     t.eq(#c:events { name = "answerer.changed" }, 1)
   end, { modes = { "sim" } })
 end)
 
--- What a node was told of the members, as its latest word on each.
-local function told(c, node)
+-- Returns a map from member ID to the online state most recently reported on a node.
+local function presence_view(c, node)
   local view = {}
   for _, name in ipairs { "node_online", "node_offline" } do
     for _, ev in ipairs(c:events { name = name, node = node }) do
@@ -185,14 +185,14 @@ local function told(c, node)
       end
     end
   end
-  for id, word in pairs(view) do view[id] = word.online end
+  for id, latest in pairs(view) do view[id] = latest.online end
   return view
 end
 
-local function all_told(c, view, nodes)
+local function views_match(c, view, nodes)
   return function()
     for _, id in ipairs(nodes or { 1, 2, 3 }) do
-      if not pcall(t.eq, told(c, id), view) then return false end
+      if not pcall(t.eq, presence_view(c, id), view) then return false end
     end
     return true
   end
@@ -202,34 +202,34 @@ local function all_but(id) return { n1 = id ~= 1, n2 = id ~= 2, n3 = id ~= 3 } e
 
 local ALL = { n1 = true, n2 = true, n3 = true }
 
-t.describe("who is online", function()
-  t.it("is told to all nodes, of a follower and of a leader, and of their return", function(mode)
+t.describe("presence", function()
+  t.it("is reported on all nodes when a follower or leader stops and returns", function(mode)
     local c <close> = cluster(mode)
     c:start()
-    c:run_until(all_told(c, ALL), 5000, "all are online")
+    c:run_until(views_match(c, ALL), 5000, "all nodes are online")
     for _ = 1, 2 do
       local leader = c:wait_leader()
       local id = leader.id % 3 + 1
       local rest = { leader.id, id % 3 + 1 }
       c:stop(id)
-      c:run_until(all_told(c, all_but(id), rest), 5000, "a follower is offline")
+      c:run_until(views_match(c, all_but(id), rest), 5000, "a follower is offline")
       c:restart(id)
-      c:run_until(all_told(c, ALL), 10000, "it is back")
+      c:run_until(views_match(c, ALL), 10000, "the follower is online again")
       id = c:wait_leader().id
       c:crash(id)
       rest = { id % 3 + 1, (id + 1) % 3 + 1 }
-      c:run_until(all_told(c, all_but(id), rest), 10000, "the leader is offline")
+      c:run_until(views_match(c, all_but(id), rest), 10000, "the leader is offline")
       c:restart(id)
-      c:run_until(all_told(c, ALL), 10000, "it is back as well")
+      c:run_until(views_match(c, ALL), 10000, "the old leader is online again")
     end
     local members = t.ok(c:wait_leader():eval "return mk.cluster.members()")
     for _, m in ipairs(members) do t.eq(m.online, true) end
   end, { seeds = 4, modes = { "sim", "real" }, timeout_ms = 60000 })
 
-  t.it("is not news when only the leader changes", function(mode)
+  t.it("events are not emitted for a leadership transfer", function(mode)
     local c <close> = cluster(mode)
     c:start()
-    c:run_until(all_told(c, ALL), 5000, "all are online")
+    c:run_until(views_match(c, ALL), 5000, "all nodes are online")
     c:run_for(100)
     local mark = c:now_ms()
     for _ = 1, 5 do
@@ -240,11 +240,11 @@ t.describe("who is online", function()
     t.eq(#c:events { name = "node_offline", since_ms = mark }, 0)
   end, { seeds = 5, modes = { "sim" } })
 
-  t.it("a path that comes and goes is told ever more rarely", function(mode)
+  t.it("events for a flapping link are damped", function(mode)
     local c <close> = cluster(mode)
     c:start()
     local leader = c:wait_leader()
-    c:run_until(all_told(c, ALL), 5000, "all are online")
+    c:run_until(views_match(c, ALL), 5000, "all nodes are online")
     local id = leader.id % 3 + 1
     local mark = c:now_ms()
     for _ = 1, 30 do
@@ -254,17 +254,17 @@ t.describe("who is online", function()
       c:run_for(700)
     end
     t.le(#c:events { name = "node_offline", node = leader.id, since_ms = mark }, 8)
-    c:run_until(all_told(c, ALL), 60000, "and in the end it is online for all")
+    c:run_until(views_match(c, ALL), 60000, "all nodes are eventually online")
   end, { seeds = 5, modes = { "sim" }, timeout_ms = 200000 })
 
-  t.it("is replayed to a hook that asks for it, of every node", function(mode)
+  t.it("of every node is replayed to a hook with replay = true", function(mode)
     local c <close> = cluster(mode)
     c:start()
-    c:run_until(all_told(c, ALL), 5000, "all are online")
+    c:run_until(views_match(c, ALL), 5000, "all nodes are online")
     local leader = c:wait_leader()
     local id = leader.id % 3 + 1
     c:crash(id)
-    c:run_until(function() return told(c, leader.id)["n" .. id] == false end, 5000, "it is offline")
+    c:run_until(function() return presence_view(c, leader.id)["n" .. id] == false end, 5000, "offline event")
     local names = t.ok(leader:eval [[
       local names = { online = {}, offline = {} }
       for kind, list in pairs(names) do
@@ -280,7 +280,7 @@ t.describe("who is online", function()
 end)
 
 t.describe("a quorum", function()
-  t.it("is lost on the leader that is cut off, and regained when it knows a leader again", function(mode)
+  t.it("is lost on an isolated leader and regained when it finds a leader", function(mode)
     local c <close> = cluster(mode)
     c:start()
     local leader = c:wait_leader()

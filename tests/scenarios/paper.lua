@@ -4,14 +4,14 @@ local lab = require "lib.lab"
 
 local BOTH = { modes = { "sim", "real" }, seeds = 10, timeout_ms = 120000 }
 
--- What the others ask for is heard by nobody.
+-- Drops the vote requests of all nodes except `id`.
 local function only_candidate(c, id)
   c:drop(nil, nil, 1, { type = "vote" })
   c:drop(id, nil, 0, { type = "vote" })
 end
 
--- This node and no other becomes leader: it stands again and again, more often than the others, whose terms
--- grow too, and yet leaves time for an answer.
+-- Forces the election of node `id`. It campaigns often enough to outpace the other nodes' terms,
+-- while leaving time for vote replies to arrive.
 local function elect(c, id)
   only_candidate(c, id)
   local node, next_ms = c:node(id), c:now_ms()
@@ -30,14 +30,14 @@ local function wait_for_all(c, index, count)
     ("entry %d on %d nodes"):format(index, count))
 end
 
--- Has this committed on so many nodes by this leader. Who refused it its vote may stand before it hears of
--- it, and takes its leadership with the next term: then it leads again.
-local function commit(c, id, what, count)
+-- Commits a value on `count` nodes under leader `id`. A node that denied its vote can depose the
+-- new leader before the first heartbeat arrives, so the election is repeated if necessary.
+local function commit(c, id, value, count)
   local give_up_ms = c:now_ms() + 60000
   repeat
-    t.lt(c:now_ms(), give_up_ms, "n" .. id .. " leads for long enough")
+    t.lt(c:now_ms(), give_up_ms, "n" .. id .. " remains leader long enough to commit")
     local node = elect(c, id)
-    local index, term = node:submit(what)
+    local index, term = node:submit(value)
     local done = index and c:run_until(function()
       if lab.committed(c, index) >= count then return "committed" end
       return node:term() ~= term and "deposed"
@@ -56,10 +56,10 @@ t.describe("Figure 7", function()
     { 1, 1, 1, 2, 2, 2, 3, 3, 3, 3, 3 }, -- (f)
   }
 
-  t.it("whatever the followers' logs, after one proposal they are the leader's", function(mode)
+  t.it("all follower logs match the leader's after one proposal", function(mode)
     local c <close> = t.cluster { n = 7, mode = mode, logs = logs, prevote = false,
       election_ms = { 1000, 2000 } }
-    -- Term 7 has had its leader: node 1 passes it before there is anyone to vote for it.
+    -- Term 7 already had a leader, so advance node 1 to that term before any other voter starts.
     c:start(1)
     c:run_until(function()
       c:node(1):campaign()
@@ -81,13 +81,13 @@ t.describe("Figure 7", function()
   end, BOTH)
 end)
 
--- Figure 8: S1 to S5 are the nodes 1 to 5. An entry of this size fills a message: what follows it in the
--- log comes in the next one.
+-- Figure 8: S1 to S5 are nodes 1 to 5. A LARGE entry fills an append message, so the next entry is
+-- sent separately.
 t.describe("Figure 8", function()
   local LARGE = ("x"):rep(1 << 20)
 
-  -- (a): S1 leads, and has its entry on S2 only. Returns the entry's index and term.
-  local function a(c)
+  -- (a): Leader S1 replicates an entry only to S2. Returns the entry's index and term.
+  local function stage_a(c)
     only_candidate(c, 1)
     c:start()
     local s1 = elect(c, 1)
@@ -100,21 +100,21 @@ t.describe("Figure 8", function()
     return index, term
   end
 
-  -- (b): S5 leads by the votes of S3, S4 and itself, and has an entry of its own at that index.
-  local function b(c, index, old_term)
+  -- (b): S5 is elected by S3, S4 and itself, and appends a different entry at that index.
+  local function stage_b(c, index, old_term)
     c:drop(5, nil, 1, { type = "append" })
     local s5 = elect(c, 5)
-    c:run_until(function() return s5:status().disk.queued == 0 end, 5000, "it is on S5's disk")
+    c:run_until(function() return s5:status().disk.queued == 0 end, 5000, "S5 syncs its log")
     local term = s5:log(index).term
     t.gt(term, old_term)
     c:crash(5)
     return term
   end
 
-  -- (c): S1 leads again, and brings its entry to S3, but nothing after it.
-  local function c_(c, index)
+  -- (c): S1 is reelected and replicates its old entry, but no later entry, to S3.
+  local function stage_c(c, index)
     c:heal()
-    only_candidate(c, 1) -- at once: whoever is elected meanwhile has the others' promise, and stays
+    only_candidate(c, 1) -- Do this first, because promises would keep any other new leader in place.
     c:cut(1, 4)
     c:restart(1)
     local s1, s3 = elect(c, 1), c:node(3)
@@ -124,23 +124,23 @@ t.describe("Figure 8", function()
       local match = {}
       for _, peer in ipairs(s1:status().peers) do match[peer.id] = peer.match end
       return match.n3 == index and match.n2 > index
-    end, 5000, "S1 knows")
+    end, 5000, "S1 receives the acknowledgments")
     c:run_for(500)
     t.eq(s3:last_index(), index)
-    t.lt(s1:commit_index(), index, "what S1 commits by counting an older term's entry")
+    t.lt(s1:commit_index(), index, "S1 must not commit an old entry by counting replicas")
     t.eq(lab.committed(c, index), 0)
   end
 
   local function figure_8(mode)
     local c = t.cluster { n = 5, mode = mode, prevote = false, check_quorum = false,
       fast_failover = false, latency_ms = { 100, 100 }, election_ms = { 1000, 2000 } }
-    local index, old_term = a(c)
-    local s5_term = b(c, index, old_term)
-    c_(c, index)
+    local index, old_term = stage_a(c)
+    local s5_term = stage_b(c, index, old_term)
+    stage_c(c, index)
     return c, index, old_term, s5_term
   end
 
-  t.it("(d): an older term's entry is on a majority, and still overwritten", function(mode)
+  t.it("(d): an entry from an older term can be overwritten even on a majority", function(mode)
     local c, index, _, s5_term = figure_8(mode)
     local _ <close> = c
     c:crash(1)
@@ -154,7 +154,7 @@ t.describe("Figure 8", function()
     c:check()
   end, BOTH)
 
-  t.it("(e): an entry of its own term on a majority commits what is before it", function(mode)
+  t.it("(e): committing an entry from the current term commits all earlier entries", function(mode)
     local c, index, old_term = figure_8(mode)
     local _ <close> = c
     c:drop(1, 3, 0, { type = "append" })
@@ -166,7 +166,7 @@ t.describe("Figure 8", function()
     c:restart(5)
     c:run_until(function()
       return #c:events { name = "election_started", node = 5, since_ms = mark } >= 4
-    end, 20000, "S5 stands for election")
+    end, 20000, "S5 starts four elections")
     t.eq(#c:events { name = "leader_elected", since_ms = mark }, 0)
     commit(c, 3, "of S3", 4)
     t.eq(s5:log(index).term, old_term)

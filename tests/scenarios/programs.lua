@@ -1,13 +1,13 @@
--- Programs that scripts run: leader-only ones are over before another may begin, whatever happens to the
--- leader. The world counts them, not the scripts.
+-- Child processes of scripts. A leader-only process must exit before the next leader starts its
+-- own. The checks use the simulator's process records.
 local t = require "moonkeeper.test"
 
-local function never_two_at_once(c)
+local function check_no_overlap(c)
   local runs = c:programs("worker")
   for i, run in ipairs(runs) do
     for j = i + 1, #runs do
       if runs[j].node ~= run.node and (not run.ended_ms or runs[j].started_ms < run.ended_ms) then
-        t.fail(("the worker of n%d began at %.3f ms while that of n%d ran")
+        t.fail(("the worker on n%d started at %.3f ms while the worker on n%d was running")
           :format(runs[j].node, runs[j].started_ms, run.node))
       end
     end
@@ -28,7 +28,7 @@ local function cluster()
 end
 
 t.describe("a worker on the leader", function()
-  t.it("is never on two nodes at once, through crashes, pauses and partitions", function()
+  t.it("is exclusive under crashes, pauses and partitions", function()
     local c <close> = cluster()
     c:program("worker", { ignores_stop = true })
     c:start()
@@ -46,15 +46,15 @@ t.describe("a worker on the leader", function()
         c:crash(run.node, { host = round % 8 == 2 })
         undo = c.restart
       else
-        moves = c:transfer(run.node % 3 + 1) and true -- not to one that has only just come back
+        moves = c:transfer(run.node % 3 + 1) and true -- may fail if the target just restarted
       end
       wait_worker(c, moves and run.node)
       if undo then undo(c, run.node) end
     end
-    t.ge(#never_two_at_once(c), 10)
+    t.ge(#check_no_overlap(c), 10)
   end, { modes = { "sim" }, seeds = 20, timeout_ms = 600000 })
 
-  t.it("is asked to stop, and has time for it, when leadership is handed over", function()
+  t.it("is stopped gracefully during a leadership transfer", function()
     local c <close> = cluster()
     c:program("worker", { stop_ms = 400 })
     c:start()
@@ -62,12 +62,12 @@ t.describe("a worker on the leader", function()
     c:run_for(50)
     c:stop(run.node)
     wait_worker(c, run.node)
-    local runs = never_two_at_once(c)
+    local runs = check_no_overlap(c)
     t.eq(runs[1].code, 0)
     t.eq(runs[1].arguments, tostring(runs[1].token))
   end, { modes = { "sim" }, seeds = 20 })
 
-  t.it("dies with the node, before its peers are told", function()
+  t.it("is killed before peers are notified of a node crash", function()
     local c <close> = cluster()
     c:program("worker")
     c:start()
@@ -77,37 +77,37 @@ t.describe("a worker on the leader", function()
     t.eq(c:programs("worker")[1].signal, "KILL")
     t.lt(c:programs("worker")[1].ended_ms, mark + 1)
     wait_worker(c, run.node)
-    never_two_at_once(c)
+    check_no_overlap(c)
   end, { modes = { "sim" }, seeds = 20 })
 
-  t.it("is started again when it ends", function()
+  t.it("is restarted when it exits", function()
     local c <close> = cluster()
     c:program("worker", { run_ms = { 100, 200 }, code = 3, stdout = "hello\n" })
     c:start()
     c:run_until(function() return #c:programs("worker") >= 4 end, 10000, "four runs")
     t.eq(c:programs("worker")[1].code, 3)
-    never_two_at_once(c)
+    check_no_overlap(c)
   end, { modes = { "sim" } })
 end)
 
-t.describe("what a deferred function of a while_leader runs", function()
+t.describe("a process started by a deferred function in while_leader", function()
   for what, fault in pairs {
-    ["a hand-over"] = function(c) t.ok(c:transfer()) end,
-    ["a planned stop"] = function(c, id) c:stop(id) end,
-    ["a lost lease"] = function(c, id) c:isolate(id) end,
-    ["a reload"] = function(c, id) t.eq(t.ok(c:reload(id))[1].outcome, "reloaded") end,
+    ["leadership transfer"] = function(c) t.ok(c:transfer()) end,
+    ["graceful shutdown"] = function(c, id) c:stop(id) end,
+    ["lease loss"] = function(c, id) c:isolate(id) end,
+    ["reload"] = function(c, id) t.eq(t.ok(c:reload(id))[1].outcome, "reloaded") end,
   } do
-    t.it("has ended before the next one begins: " .. what, function(mode)
+    t.it("exits before the next run starts: " .. what, function(mode)
       local c <close> = t.cluster { mode = mode, scripts = { "tests/scenarios/scripts/address.lua" } }
       c:program("address", { run_ms = { 1, 3 } })
       c:http_server("http://switch.example/")
       c:start()
       local leader = c:wait_leader()
       local function runs() return c:programs "address" end
-      c:run_until(function() return runs()[1] and runs()[1].ended_ms end, 5000, "it has the address")
+      c:run_until(function() return runs()[1] and runs()[1].ended_ms end, 5000, "the address is added")
       local since = c:now_ms()
       fault(c, leader.id)
-      c:run_until(function() return #runs() == 3 and runs()[3].ended_ms end, 5000, "the next one has it")
+      c:run_until(function() return #runs() == 3 and runs()[3].ended_ms end, 5000, "the address moves")
       t.eq({ runs()[2].node, runs()[2].arguments, runs()[2].code }, { leader.id, "del", 0 })
       t.le(runs()[2].ended_ms, runs()[3].started_ms)
       t.lt(runs()[3].ended_ms - since, 1000)
@@ -117,7 +117,7 @@ t.describe("what a deferred function of a while_leader runs", function()
 end)
 
 t.describe("mk.exec.run in simulation", function()
-  t.it("returns what the scenario says; what is not there is an error", function()
+  t.it("returns the declared result and fails for an undeclared program", function()
     local c <close> = t.cluster { n = 1 }
     c:program("greet", { run_ms = 50, code = 2, stdout = "hello", stderr = "oh" })
     c:program("hang", { stop_ms = 10 })
@@ -132,7 +132,7 @@ t.describe("mk.exec.run in simulation", function()
     t.eq(c:programs("greet")[1].arguments, "me")
   end, { modes = { "sim" } })
 
-  t.it("is what os.execute and io.popen run, under the name of sh", function()
+  t.it("runs os.execute and io.popen as the program sh", function()
     local c <close> = t.cluster { n = 1 }
     c:program("sh", { run_ms = 50, code = 2, stdout = "3 files\nin all\n" })
     c:start()
@@ -146,11 +146,11 @@ t.describe("mk.exec.run in simulation", function()
     t.eq(#c:programs "sh", 3)
     c:program("sh")
     t.eq(node:eval [[ return mk.task.with_timeout(20, os.execute, "sleep 1000") == nil ]], true)
-    c:run_until(function() return c:programs("sh")[4].ended_ms end, 1000, "its end")
+    c:run_until(function() return c:programs("sh")[4].ended_ms end, 1000, "the process exits")
     t.eq(c:programs("sh")[4].signal, "TERM")
   end, { modes = { "sim" } })
 
-  t.it("a scope is over when what its deferred functions have started is", function(mode)
+  t.it("a scope waits for processes started by its deferred functions", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:program("job", { stop_ms = 1000 })
     c:start()
@@ -163,7 +163,7 @@ t.describe("mk.exec.run in simulation", function()
     t.eq(c:programs("job")[1].code, 0)
   end, { modes = { "sim" } })
 
-  t.it("what a function has returned counts, though a program it left behind has to be killed", function()
+  t.it("a function's result is preserved when a leftover process is killed", function()
     local c <close> = t.cluster { n = 1 }
     c:program("stubborn", { ignores_stop = true })
     c:start()
@@ -177,7 +177,7 @@ t.describe("mk.exec.run in simulation", function()
     t.eq(c:programs("stubborn")[1].signal, "KILL")
   end, { modes = { "sim" } })
 
-  t.it("who waits for work that is killed sees all its programs gone", function(mode)
+  t.it("the caller of a killed task resumes only after the task's processes exit", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:program("job", { ignores_stop = true })
     c:start()
@@ -188,7 +188,7 @@ t.describe("mk.exec.run in simulation", function()
         mk.task.sleep(100)
         while true do end
       end)]],
-      [[mk.lock.with("job", function() -- over its time to unwind
+      [[mk.lock.with("job", function() -- exceeds the cleanup timeout
         mk.task.defer(function() mk.task.spawn(job):join() end)
       end)]],
     } do
@@ -197,7 +197,7 @@ t.describe("mk.exec.run in simulation", function()
         return tostring(select(2, pcall(function() %s end)))
       ]]):format(work)), "killed")
       local runs = c:programs "job"
-      t.eq(runs[#runs].signal, "KILL", "and no sooner")
+      t.eq(runs[#runs].signal, "KILL", "the process was killed before the call returned")
     end
     t.eq(#c:programs "job", 2)
   end, { modes = { "sim" }, seeds = 5 })

@@ -1,10 +1,10 @@
--- Scripts loaded anew in a cluster that works: nothing is told twice or left out, and leader-only work of two
--- generations never overlaps.
+-- Reloading scripts in a running cluster. No event is lost or duplicated, and the leader-only work
+-- of two generations never overlaps.
 local t = require "moonkeeper.test"
 local alone = require "lib.alone"
 local chaos = require "lib.chaos"
 
-local TOLD = { scripts = { { script = "tests/scenarios/scripts/told.lua", name = "app" } } }
+local RECORDER = { scripts = { { script = "tests/scenarios/scripts/told.lua", name = "app" } } }
 local BROKEN = { scripts = { { script = "tests/scenarios/scripts/broken.lua", name = "app" } } }
 local LISTENERS = { scripts = { { script = "tests/scenarios/scripts/listeners.lua", name = "app" } } }
 
@@ -15,15 +15,15 @@ local function value(c, key)
 end
 
 t.describe("reload", function()
-  t.it("each commit is told to exactly one generation, whatever fails to load in between", function(mode)
-    local c <close> = t.cluster { n = 3, mode = mode, scripts = TOLD.scripts }
+  t.it("each commit is delivered to exactly one generation, even across failed reloads", function(mode)
+    local c <close> = t.cluster { n = 3, mode = mode, scripts = RECORDER.scripts }
     c:start()
     c:wait_leader()
     for i = 1, 40 do
       t.ok(c:propose("kv", "set", { key = ("job/%02d"):format(i), value = i }))
       if i % 4 == 0 then
         local id = i // 4 % 3 + 1
-        local apps = t.ok(c:reload(id, i % 16 == 0 and BROKEN or TOLD))
+        local apps = t.ok(c:reload(id, i % 16 == 0 and BROKEN or RECORDER))
         t.eq(apps[1].outcome, i % 16 == 0 and "failed" or "reloaded")
       end
     end
@@ -32,10 +32,10 @@ t.describe("reload", function()
         if not value(c, ("told/n%d/job/40"):format(id)) then return false end
       end
       return true
-    end, 10000, "all are told of the last")
+    end, 10000, "all nodes receive the last commit")
     for id = 1, 3 do
       for i = 1, 40 do
-        t.ok(value(c, ("told/n%d/job/%02d"):format(id, i)), ("n%d was told of %d"):format(id, i))
+        t.ok(value(c, ("told/n%d/job/%02d"):format(id, i)), ("n%d received job %d"):format(id, i))
         t.eq(value(c, ("twice/n%d/job/%02d"):format(id, i)), nil)
       end
     end
@@ -43,11 +43,11 @@ t.describe("reload", function()
     for id = 1, 3 do
       c:run_until(function()
         return c:node(id):metrics()['moonkeeper_script_told_total{app="app"}'] == 40
-      end, 2000, "figures go on")
+      end, 2000, "metrics persist across reloads")
     end
   end, { modes = { "sim", "real" }, seeds = 3, timeout_ms = 60000 })
 
-  t.it("a script finds the modules on its lua_path, and without it is not loaded", function(mode)
+  t.it("a script loads modules from its lua_path and fails without it", function(mode)
     local script = {
       script = "tests/scenarios/scripts/borrower.lua",
       lua_path = "tests/scenarios/scripts/tree/?.lua",
@@ -62,24 +62,24 @@ t.describe("reload", function()
     t.eq(t.ok(c:reload(1, { scripts = { script } }))[1].outcome, "reloaded")
   end, { modes = { "sim", "real" } })
 
-  t.it("a commit hook is told nothing of before it, and with an index all from there on", function(mode)
+  t.it("a commit hook receives past entries only with from_index", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:start()
     local node = c:wait_leader()
-    local function told(name) return node:metrics()["moonkeeper_script_" .. name .. '_total{app="app"}'] end
+    local function count(name) return node:metrics()["moonkeeper_script_" .. name .. '_total{app="app"}'] end
     t.ok(c:propose("kv", "set", { key = "a", value = 1 }))
-    local anew = 0 -- by each generation
+    local total = 0 -- total over all generations
     for _ = 1, 3 do
       t.ok(c:reload(1, LISTENERS))
-      anew = anew + node:status().last_applied
-      c:run_until(function() return told "from_one" == anew end, 5000, "all that there is")
-      t.eq(told "from_now" or 0, 0)
+      total = total + node:status().last_applied
+      c:run_until(function() return count "from_one" == total end, 5000, "the log is replayed")
+      t.eq(count "from_now" or 0, 0)
     end
     t.ok(c:propose("kv", "set", { key = "a", value = 2 }))
-    c:run_until(function() return told "from_now" == 1 and told "from_one" == anew + 1 end, 5000, "the next")
+    c:run_until(function() return count "from_now" == 1 and count "from_one" == total + 1 end, 5000, "delivery")
   end, { modes = { "sim" } })
 
-  t.it("a bundled script with the configuration that it had goes on, and so does what it runs", function(mode)
+  t.it("a bundled script is reloaded only if its configuration changed", function(mode)
     local job = { name = "a", schedule = "@yearly", argv = { "job" } }
     local function setting() return { scripts = { "bundled:cron" }, config = { jobs = { job } } } end
     local c <close> = t.cluster { n = 3, mode = mode, scripts = setting().scripts, config = setting().config }
@@ -98,17 +98,17 @@ t.describe("reload", function()
     t.eq({ #c:programs "job", c:programs("job")[1].signal }, { 1, "TERM" })
     c:run_until(function()
       return (value(c, "cron/jobs/a").last or {}).state == "interrupted"
-    end, 10000, "its end")
+    end, 10000, "the run is recorded as interrupted")
   end, { modes = { "sim" }, timeout_ms = 60000 })
 
-  t.it("a failed one says why, and a node that was down has the new scripts when it starts", function(mode)
-    local c <close> = t.cluster { n = 1, mode = mode, scripts = TOLD.scripts }
+  t.it("a failed reload reports its error, and a restarted node loads the new scripts", function(mode)
+    local c <close> = t.cluster { n = 1, mode = mode, scripts = RECORDER.scripts }
     c:start()
     c:wait_leader()
     local apps = t.ok(c:reload(1, BROKEN))
     t.eq(apps[1].generation, 1)
     t.match(apps[1].error, "broken.lua:8: broken on purpose")
-    c:reload(1, TOLD)
+    c:reload(1, RECORDER)
     c:crash(1)
     local duty = { script = "tests/scenarios/scripts/duty.lua", name = "duty" }
     t.err("unreachable", c:reload(1, { scripts = { duty }, config = { pause_ms = 1 } }))
@@ -117,7 +117,7 @@ t.describe("reload", function()
     c:run_until(function() return value(c, "duty") == "n1" end, 10000, "the other script runs")
   end, { modes = { "sim", "real" } })
 
-  t.it("the program of a leader never runs twice, in chaos", function(mode)
+  t.it("a leader-only process stays exclusive under reloads and random faults", function(mode)
     local worker = { scripts = { { script = "tests/scenarios/scripts/worker.lua", name = "worker" } } }
     local c <close> = t.cluster { n = 3, mode = mode, scripts = worker.scripts }
     c:program("worker", { stop_ms = 400 })

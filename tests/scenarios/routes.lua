@@ -1,4 +1,4 @@
--- mk.http.route: requests to a node that its scripts answer.
+-- HTTP requests served by scripts through mk.http.route.
 local t = require "moonkeeper.test"
 local mk = require "moonkeeper"
 
@@ -10,7 +10,7 @@ local function cluster(mode, n)
 end
 
 t.describe("a route", function()
-  t.it("is found by path and method, and answers", function(mode)
+  t.it("is matched by path and method", function(mode)
     local c <close>, node = cluster(mode)
     c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
     t.eq(node:http("GET", "/hello/you?from=me+and%20you&from=x").body, "hello you, me and you")
@@ -28,7 +28,7 @@ t.describe("a route", function()
     t.eq(node:http("HEAD", "/hello/you").status, 200)
   end)
 
-  t.it("that does not exist, fails, spins or sleeps is answered in words", function(mode)
+  t.it("returns a JSON error when it is missing, fails or exceeds a time limit", function(mode)
     local c <close>, node = cluster(mode)
     c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
     for path, expected in pairs {
@@ -47,7 +47,7 @@ t.describe("a route", function()
     t.eq(node:http("GET", "/hello/you").body, "hello you, nobody")
   end)
 
-  t.it("answers when its function returns, and what that has spawned goes on", function(mode)
+  t.it("responds when its handler returns, while child tasks continue", function(mode)
     local c <close>, node = cluster(mode)
     c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
     local started_ms = c:now_ms()
@@ -57,7 +57,7 @@ t.describe("a route", function()
     t.eq(#c:events { name = "error" }, 0)
   end)
 
-  t.it("can wait for the cluster, and can be removed", function(mode)
+  t.it("can block on cluster operations and can be removed", function(mode)
     local c <close>, node = cluster(mode, 3)
     c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
     t.eq(node:http("GET", "/kvset?value=a%20b").status, 200)
@@ -67,9 +67,9 @@ t.describe("a route", function()
     t.eq(node:http("GET", "/gone").status, 404)
   end)
 
-  t.it("that the node, or another script, answers already is refused when it is made", function(mode)
+  t.it("cannot be registered with a reserved, duplicate or malformed path", function(mode)
     local _ <close>, node = cluster(mode)
-    for path, why in pairs {
+    for path, pattern in pairs {
       ["/status"] = "path /status is reserved", ["/kv/mine"] = "path /kv/mine is reserved",
       ["/"] = "path / is reserved", ["/any"] = "application 'routes' already handles %* /any",
       ["any"] = "must start with a slash", ["/:"] = "must be followed by a name",
@@ -77,20 +77,20 @@ t.describe("a route", function()
     } do
       local r, err = node:eval("local r = mk.http.route('*', ..., function() end) return r", path)
       t.err("rejected", r, err)
-      t.match(err.message, why, path)
-      t.match(err.message, "eval:1: ", "it is the line of the script that is named")
+      t.match(err.message, pattern, path)
+      t.match(err.message, "eval:1: ", "the error includes the script's line number")
     end
     t.ok(node:eval "mk.http.route('GET', '/:all', function() return { body = 'rest' } end) return true")
     t.eq(node:http("GET", "/unknown").body, "rest")
   end)
 
-  t.it("is all that a simulated node answers, and it says so", function(mode)
+  t.it("that is built in returns a hint to use --real in simulation", function(mode)
     local c <close>, node = cluster(mode)
     c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
     t.match(node:http("GET", "/status").body, "moonkeeper test %-%-real")
   end, { modes = { "sim" } })
 
-  t.it("of a node that does not run is unreachable", function(mode)
+  t.it("is unreachable while its node is down", function(mode)
     local c <close>, node = cluster(mode)
     c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
     c:crash(1)
@@ -103,8 +103,8 @@ t.describe("a route", function()
   end)
 end)
 
-t.describe("an answer in pieces", function()
-  t.it("comes whole, however long it takes", function(mode)
+t.describe("a streaming response", function()
+  t.it("is delivered in full regardless of the route timeout", function(mode)
     local c <close>, node = cluster(mode)
     c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
     local r = node:http("GET", "/count/5?ms=100")
@@ -116,14 +116,14 @@ t.describe("an answer in pieces", function()
     t.eq(node:http("GET", "/any").status, 200)
   end)
 
-  t.it("that fails on the way does not look complete", function(mode)
+  t.it("is aborted when its handler fails", function(mode)
     local c <close>, node = cluster(mode)
     c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
     t.err("unreachable", node:http("GET", "/count/5?fail=3"))
     t.err("unreachable", node:http("GET", "/count/5?fail=5"))
   end)
 
-  t.it("has its task canceled when the reader leaves", function(mode)
+  t.it("has its task canceled when the client disconnects", function(mode)
     local c <close>, node = cluster(mode)
     c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
     t.err("timeout", node:http("GET", "/endless", "", { timeout_ms = 500 }))
@@ -131,7 +131,7 @@ t.describe("an answer in pieces", function()
     t.eq(#c:events { name = "error" }, 0)
   end)
 
-  t.it("ends with its script, and holds up no reload", function(mode)
+  t.it("is closed when its script is unloaded and does not delay the reload", function(mode)
     local c <close>, node = cluster(mode)
     c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
     local ended
@@ -147,25 +147,25 @@ t.describe("an answer in pieces", function()
     t.eq(ended, "unreachable")
   end)
 
-  t.it("is no request that others wait behind: a thousand fit", function()
+  t.it("does not block other requests, even with 1,000 open streams", function()
     local c <close>, node = cluster("sim")
     c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
-    local answers, tasks = {}, {}
+    local responses, tasks = {}, {}
     for _ = 1, 1000 do
       tasks[#tasks + 1] = mk.task.spawn(function()
         local r, err = node:http("GET", "/count/2?ms=3000")
         local kind = r and r.body or err.code
-        answers[kind] = (answers[kind] or 0) + 1
+        responses[kind] = (responses[kind] or 0) + 1
       end)
     end
     t.eq(node:http("GET", "/any").status, 200)
     for _, task in ipairs(tasks) do task:join() end
-    t.eq(answers, { ["1\n2\n"] = 1000 })
+    t.eq(responses, { ["1\n2\n"] = 1000 })
   end, { modes = { "sim" } })
 end)
 
 t.describe("routes", function()
-  t.it("go with their application", function(mode)
+  t.it("are removed with their application", function(mode)
     local c <close>, node = cluster(mode)
     c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
     t.ok(c:reload(1, { scripts = { "tests/scenarios/scripts/webhook.lua" } }))
@@ -175,26 +175,26 @@ t.describe("routes", function()
   end)
 end)
 
-t.describe("too many requests", function()
-  t.it("are refused, and those that came first are answered", function()
+t.describe("requests beyond the limit", function()
+  t.it("are rejected while earlier requests complete", function()
     local c <close>, node = cluster("sim")
     c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
-    local answers, tasks = {}, {}
+    local responses, tasks = {}, {}
     for i = 1, 2100 do
       tasks[i] = mk.task.spawn(function()
         local r = node:http("GET", "/slow?ms=200")
         local kind = r and r.status or "refused"
-        answers[kind] = (answers[kind] or 0) + 1
+        responses[kind] = (responses[kind] or 0) + 1
       end)
     end
     for _, task in ipairs(tasks) do task:join() end
-    t.eq(answers, { [200] = 2048, refused = 52 })
+    t.eq(responses, { [200] = 2048, refused = 52 })
     t.eq(node:http("GET", "/any").status, 200)
   end, { modes = { "sim" } })
 end)
 
-t.describe("a web page", function()
-  t.it("of somebody else cannot write", function(mode)
+t.describe("a cross-origin request", function()
+  t.it("cannot write unless the route allows it", function(mode)
     local c <close>, node = cluster(mode)
     c:run_until(function() return node:http("GET", "/any").status == 200 end, 5000)
     local from = { headers = { Origin = "http://evil.example" } }

@@ -1,4 +1,4 @@
--- The promises of the bundled script backup. That the files are sound: tests/real/backup.py.
+-- The bundled backup script. tests/real/backup.py verifies the contents of backup files.
 local t = require "moonkeeper.test"
 local cron = require "lib.cron"
 
@@ -18,8 +18,8 @@ end
 
 local function last(c) return t.ok(c:wait_leader(10 * MINUTE):eval "return (mk.kv.get 'backup/last')") end
 
-t.describe("the script backup", function()
-  t.it("has the leader make one at each time", function(mode)
+t.describe("the backup script", function()
+  t.it("takes a backup on the leader at each scheduled time", function(mode)
     local c <close> = cluster(mode, { keep = 3 })
     c:start()
     c:run_for(3 * HOUR)
@@ -31,7 +31,7 @@ t.describe("the script backup", function()
     t.eq(last(c).file, FILE)
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("gives the file to a program", function(mode)
+  t.it("passes the backup file to the configured command", function(mode)
     local c <close> = cluster(mode, { argv = { "upload", "{name}" } })
     c:start()
     c:run_for(HOUR)
@@ -40,7 +40,7 @@ t.describe("the script backup", function()
     t.eq(runs[2].arguments, ('-c exec "$@" < "$0" %s upload test-20240101T120000Z-7.backup'):format(FILE))
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("makes up for what came while nobody led", function(mode)
+  t.it("catches up on a backup missed during an outage", function(mode)
     local c <close> = cluster(mode, { schedule = "0 12 * * *" })
     c:start()
     c:run_for(5 * MINUTE)
@@ -56,7 +56,7 @@ t.describe("the script backup", function()
     t.eq(#c:programs "sh", 2)
   end, { modes = SIM, timeout_ms = 2 * DAY })
 
-  t.it("tries again after a failure, and says so in the status", function(mode)
+  t.it("retries after a failure and raises a status alert", function(mode)
     local c <close> = cluster(mode, {}, { run_ms = 10, code = 1, stderr = "no space" })
     c:start()
     c:run_for(30 * MINUTE)
@@ -71,7 +71,7 @@ t.describe("the script backup", function()
     t.eq(#c:wait_leader():status().apps[1].alerts, 0)
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("goes on where the clock of a leader was ahead", function(mode)
+  t.it("resumes its schedule after the leader's clock was ahead", function(mode)
     local c <close> = cluster(mode, {})
     c:start()
     local leader = c:wait_leader(10 * MINUTE)

@@ -1,4 +1,4 @@
--- The promises of the bundled script cron, one by one. In chaos: chaos/cron.lua.
+-- Guarantees of the bundled cron script. See chaos/cron.lua for tests under random faults.
 local t = require "moonkeeper.test"
 local cron = require "lib.cron"
 
@@ -19,7 +19,7 @@ t.describe("cron", function()
     cron.check_starts(c, 0)
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("runs from its file as from the binary, with its modules", function(mode)
+  t.it("can be loaded from its source file, including its modules", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "*/10 * * * *" } },
       { scripts = { "scripts/cron.lua" } })
     c:program("job", { run_ms = 1000 })
@@ -29,7 +29,7 @@ t.describe("cron", function()
     t.eq(cron.states(c, "a"), { "12:10 ok" })
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("runs what is asked for besides, once, on the next leader too", function(mode)
+  t.it("runs each manual request once, including after a failover", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "@yearly" } })
     c:program("job", { run_ms = 1000 })
     c:start()
@@ -46,7 +46,7 @@ t.describe("cron", function()
     t.eq(t.ok(c:wait_leader():eval 'return mk.kv.list("cron/requests/")'), {})
   end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
-  t.it("answers all that is asked for at the same time", function(mode)
+  t.it("records a run for each concurrent manual request", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "@yearly" } })
     c:program("job", { run_ms = 5 * MINUTE })
     c:start()
@@ -60,7 +60,7 @@ t.describe("cron", function()
     t.lt(found[2].ended_ms - found[1].started_ms, 1000)
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("gives the program its job, slot and attempt", function(mode)
+  t.it("substitutes known placeholders in argv", function(mode)
     local argv = { "sh", "{job}-{slot}", "{other}" }
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "0 * * * *", argv = argv } })
     c:program("sh", { run_ms = 10 })
@@ -70,7 +70,7 @@ t.describe("cron", function()
     t.eq(c:programs("sh")[1].arguments, "a-2024-01-01T13:00:00Z {other}")
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("drops a record as it ends, when another one is all that is kept", function(mode)
+  t.it("drops a finished record immediately when the history is full", function(mode)
     local jobs = { { name = "a", schedule = "* * * * *", history = 1, overlap = "queue" } }
     local c <close> = cron.cluster(mode, jobs)
     c:program("job", { run_ms = 1.5 * MINUTE })
@@ -82,7 +82,7 @@ t.describe("cron", function()
     t.le(#cron.runs(c, "a"), 3)
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("keeps no more history than it is told to", function(mode)
+  t.it("trims the history to the configured length", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "* * * * *", history = 5 } })
     c:program("job", { run_ms = 1000 })
     cron.set(c, "2024-01-01 12:00")
@@ -94,7 +94,7 @@ t.describe("cron", function()
   end, { modes = SIM, timeout_ms = DAY })
 end)
 
-t.describe("cron, when the one before still runs,", function()
+t.describe("cron, when the previous run is still active,", function()
   local function overlapping(mode, overlap, minutes)
     local c = cron.cluster(mode, { { name = "a", schedule = "* * * * *", overlap = overlap } })
     c:program("job", { run_ms = 2.5 * MINUTE })
@@ -112,7 +112,7 @@ t.describe("cron, when the one before still runs,", function()
     t.match(states, "12:%d%d ok, 12:%d%d skipped, 12:%d%d skipped, 12:%d%d running")
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("queues it", function(mode)
+  t.it("queues the slot", function(mode)
     local c <close> = overlapping(mode, "queue", 10)
     local last = 0
     for _, run in ipairs(c:programs "job") do
@@ -123,7 +123,7 @@ t.describe("cron, when the one before still runs,", function()
     t.match(states, "ok, 12:%d%d ok, 12:%d%d running, 12:%d%d queued, 12:%d%d queued")
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("kills the one before", function(mode)
+  t.it("kills the previous run", function(mode)
     local c <close> = overlapping(mode, "kill", 4.5)
     local states = table.concat(cron.states(c, "a"), ", ")
     t.match(states, "killed, 12:%d%d killed, 12:%d%d running$")
@@ -131,9 +131,9 @@ t.describe("cron, when the one before still runs,", function()
   end, { modes = SIM, timeout_ms = DAY })
 end)
 
-t.describe("cron, when nobody led at the time,", function()
+t.describe("cron, after a period without a leader,", function()
   -- All nodes are down from 12:05 to 15:05.
-  local function after_a_gap(mode, job)
+  local function cluster_after_outage(mode, job)
     job.name, job.schedule = "a", "0,30 * * * *"
     local c = cron.cluster(mode, { job })
     c:program("job", { run_ms = 1000 })
@@ -147,15 +147,15 @@ t.describe("cron, when nobody led at the time,", function()
     return c
   end
 
-  t.it("one run makes up for all", function(mode)
-    local c <close> = after_a_gap(mode, {})
+  t.it("runs only the latest missed slot by default", function(mode)
+    local c <close> = cluster_after_outage(mode, {})
     t.eq(cron.states(c, "a"), { "12:00 ok", "12:30 missed", "13:00 missed", "13:30 missed", "14:00 missed",
       "14:30 missed", "15:00 ok" })
     t.eq(#c:programs "job", 2)
   end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
-  t.it("all are run, one after the other", function(mode)
-    local c <close> = after_a_gap(mode, { missed = "run_all" })
+  t.it("runs all missed slots sequentially with run_all", function(mode)
+    local c <close> = cluster_after_outage(mode, { missed = "run_all" })
     t.eq(cron.states(c, "a"), { "12:00 ok", "12:30 ok", "13:00 ok", "13:30 ok", "14:00 ok", "14:30 ok",
       "15:00 ok" })
     local runs = c:programs "job"
@@ -163,19 +163,19 @@ t.describe("cron, when nobody led at the time,", function()
     for i = 2, 7 do t.ge(runs[i].started_ms, runs[i - 1].ended_ms) end
   end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
-  t.it("none is run", function(mode)
-    local c <close> = after_a_gap(mode, { missed = "skip" })
+  t.it("runs no missed slot with skip", function(mode)
+    local c <close> = cluster_after_outage(mode, { missed = "skip" })
     t.eq(cron.states(c, "a")[7], "15:00 missed")
     t.eq(#c:programs "job", 1)
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("those are run that are still within the window", function(mode)
-    local c <close> = after_a_gap(mode, { missed = "skip", window_ms = 70 * MINUTE })
+  t.it("runs missed slots that are within window_ms", function(mode)
+    local c <close> = cluster_after_outage(mode, { missed = "skip", window_ms = 70 * MINUTE })
     t.eq(cron.states(c, "a"), { "12:00 ok", "12:30 missed", "13:00 missed", "13:30 missed", "14:00 ok",
       "14:30 ok", "15:00 ok" })
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("an election takes nobody's slot away", function(mode)
+  t.it("runs a slot that came due during an election", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "* * * * *", missed = "skip" } },
       { heartbeat_ms = 1000, election_ms = { 3000, 6000 } })
     c:program("job", { run_ms = 1000 })
@@ -191,7 +191,7 @@ t.describe("cron, when nobody led at the time,", function()
 end)
 
 t.describe("cron, when a run fails,", function()
-  t.it("tries it again as often as retries says", function(mode)
+  t.it("retries the configured number of times", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "0 * * * *", retries = 2,
       retry_ms = 5000 } })
     c:program("job", { run_ms = 1000, code = 3 })
@@ -206,7 +206,7 @@ t.describe("cron, when a run fails,", function()
     cron.check_starts(c, 2)
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("stops what takes too long", function(mode)
+  t.it("stops a process that exceeds timeout_ms", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "0 * * * *", timeout_ms = 30000 } })
     c:program("job")
     cron.set(c, "2024-01-01 11:50")
@@ -215,7 +215,7 @@ t.describe("cron, when a run fails,", function()
     t.eq({ cron.runs(c, "a")[1].state, cron.runs(c, "a")[1].signal }, { "timeout", "TERM" })
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("says why a program could not be started", function(mode)
+  t.it("records why the program could not be started", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "0 * * * *" } })
     cron.set(c, "2024-01-01 11:50")
     c:start()
@@ -224,7 +224,7 @@ t.describe("cron, when a run fails,", function()
     t.match(cron.runs(c, "a")[1].err, "no such program")
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("ends the run too when the call that starts the program is refused", function(mode)
+  t.it("records the error raised for invalid arguments", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "0 * * * *", argv = { "job", "a\0b" } } })
     cron.set(c, "2024-01-01 11:50")
     c:start()
@@ -234,7 +234,7 @@ t.describe("cron, when a run fails,", function()
   end, { modes = SIM, timeout_ms = DAY })
 
   for _, how in ipairs { "crash", "isolate", "pause", "stop" } do
-    t.it("leaves it interrupted when its node is lost: " .. how, function(mode)
+    t.it("marks the run as interrupted when its node is lost: " .. how, function(mode)
       local c <close> = cron.cluster(mode, { { name = "once", schedule = "0 * * * *" },
         { name = "again", schedule = "1 * * * *", argv = { "again", "{slot}" }, retries = 1 } })
       c:program("job", { run_ms = 5 * MINUTE })
@@ -256,10 +256,10 @@ t.describe("cron, when a run fails,", function()
   end
 end)
 
-t.it("cron counts the attempts of a leader that was out of touch, and leads on", function(mode)
+t.it("cron counts attempts interrupted by a brief loss of the leader lease", function(mode)
   local c <close> = t.cluster { n = 3, mode = mode, scripts = { "bundled:cron" },
     config = { jobs = { { name = "j", schedule = "0 * * * *", argv = { "job" }, retries = 1 } } } }
-  c:program("job", {}) -- until it is stopped
+  c:program("job", {}) -- runs until stopped
   c:set_wall(nil, cron.time "2024-01-01 11:59" + 55000)
   c:start()
   c:run_for(8000)
@@ -273,7 +273,7 @@ t.it("cron counts the attempts of a leader that was out of touch, and leads on",
   t.eq(#c:programs "job", 2)
 end, { modes = SIM, seeds = 5 })
 
-t.it("cron counts no attempt that a hand-over ended, and starts nothing again without retries", function(mode)
+t.it("cron does not count attempts ended by a transfer, and reruns only jobs with retries", function(mode)
   local c <close> = cron.cluster(mode, { { name = "once", schedule = "0 * * * *" },
     { name = "again", schedule = "0 * * * *", argv = { "again", "{slot}" }, retries = 1 } })
   c:program("job", { run_ms = 5 * MINUTE })
@@ -291,7 +291,7 @@ t.it("cron counts no attempt that a hand-over ended, and starts nothing again wi
   t.eq({ cron.runs(c, "once")[1].state, #c:programs "job" }, { "interrupted", 1 })
 end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
-t.it("cron goes on after its script was loaded anew; what ran is interrupted", function(mode)
+t.it("cron interrupts active runs on reload and then resumes", function(mode)
   local job = { name = "a", schedule = "0,10 * * * *", retries = 1 }
   local c <close> = cron.cluster(mode, { job })
   c:program("job", { run_ms = 3 * MINUTE })
@@ -299,7 +299,7 @@ t.it("cron goes on after its script was loaded anew; what ran is interrupted", f
   c:start()
   local leader = c:run_until(function() return #c:programs "job" == 1 and c:leader() end, HOUR)
   c:run_for(MINUTE)
-  job.history = 50 -- else there is nothing to be loaded
+  job.history = 50 -- An unchanged configuration would not be reloaded.
   t.ok(c:reload(leader.id, { scripts = { "bundled:cron" }, config = { jobs = { job } } }))
   c:run_for(20 * MINUTE)
   t.eq(cron.states(c, "a"), { "12:00 ok", "12:10 ok" })
@@ -310,9 +310,9 @@ t.it("cron goes on after its script was loaded anew; what ran is interrupted", f
 end, { modes = SIM, timeout_ms = DAY })
 
 t.describe("cron, when the leader cannot claim a slot,", function()
-  -- The leader's first run of 12:00 fails, is to be tried again after 20 s, and 5 s before that the leader is
-  -- cut off: while its lease lasts it believes to lead, but nobody stores its claim.
-  local function cut_off_before_a_claim(mode)
+  -- The 12:00 run fails and is due for a retry after 20 s. The leader is isolated 5 s before the
+  -- retry, so its lease is still valid but its claim cannot commit.
+  local function isolate_before_claim(mode)
     local c = cron.cluster(mode, { { name = "a", schedule = "0 * * * *", retries = 1, retry_ms = 20000 } },
       { heartbeat_ms = 2000 })
     c:program("job", { run_ms = 1000, code = 1 })
@@ -325,8 +325,8 @@ t.describe("cron, when the leader cannot claim a slot,", function()
     return c, leader
   end
 
-  t.it("the next one does, and no attempt is made twice", function(mode)
-    local c <close>, old = cut_off_before_a_claim(mode)
+  t.it("the next leader claims it without duplicating an attempt", function(mode)
+    local c <close>, old = isolate_before_claim(mode)
     c:run_for(10 * MINUTE)
     local runs = cron.check_starts(c, 1) and c:programs "job"
     t.eq(#runs, 2)
@@ -336,8 +336,8 @@ t.describe("cron, when the leader cannot claim a slot,", function()
     t.eq({ cron.runs(c, "a")[1].state, cron.runs(c, "a")[1].node }, { "ok", "n" .. runs[2].node })
   end, { modes = SIM, seeds = 2, timeout_ms = DAY })
 
-  t.it("it does as soon as the others are back, though the answer was late", function(mode)
-    local c <close>, leader = cut_off_before_a_claim(mode)
+  t.it("the claim completes when the partition heals", function(mode)
+    local c <close>, leader = isolate_before_claim(mode)
     c:run_for(12000)
     c:connect(leader.id)
     c:run_for(10 * MINUTE)
@@ -347,7 +347,7 @@ t.describe("cron, when the leader cannot claim a slot,", function()
     t.eq(#c:programs "job", 2)
   end, { modes = SIM, seeds = 2, timeout_ms = DAY })
 
-  t.it("what was put there by hand and is none of it does no harm", function(mode)
+  t.it("malformed job and run records are ignored", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "0 * * * *" } })
     c:program("job", { run_ms = 1000 })
     cron.set(c, "2024-01-01 12:05")
@@ -359,11 +359,11 @@ t.describe("cron, when the leader cannot claim a slot,", function()
       { op = "set", key = "cron/runs/a/queued", value = { state = "queued" } },
     } ]])
     c:run_for(80 * MINUTE)
-    t.eq(cron.state(c, "a").counts, { ok = 1 }) -- of 13:00
+    t.eq(cron.state(c, "a").counts, { ok = 1 }) -- the 13:00 slot
     t.eq(#c:programs "job", 1)
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("what was changed by hand in between is kept, and nothing is lost", function(mode)
+  t.it("a concurrent manual change to the job record is preserved", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "0 * * * *" } })
     c:program("job", { run_ms = 1000 })
     cron.set(c, "2024-01-01 11:50")
@@ -418,7 +418,7 @@ t.describe("cron and clocks", function()
     t.eq(#c:programs "job", 2)
   end, { modes = SIM, seeds = 2, timeout_ms = DAY })
 
-  t.it("a clock that is set, ahead and back, starts no slot twice and loses none", function(mode)
+  t.it("stepping the clock forward and back neither repeats nor loses a slot", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "*/10 * * * *", missed = "run_all",
       overlap = "queue" } })
     c:program("job", { run_ms = 1000 })
@@ -436,7 +436,7 @@ t.describe("cron and clocks", function()
     cron.check_starts(c, 0)
   end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
-  t.it("what ran while the clock was ahead does not run again when its record is gone", function(mode)
+  t.it("a slot run while the clock was ahead is not repeated after its record is trimmed", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "* * * * *", history = 1 } })
     c:program("job", { run_ms = 1000 })
     cron.set(c, "2024-01-01 12:00")
@@ -447,10 +447,10 @@ t.describe("cron and clocks", function()
     cron.set(c, "2024-01-01 12:10")
     c:run_for(40 * MINUTE)
     cron.check_starts(c, 0)
-    t.ge(#c:programs "job", 43) -- what the clock went over is run when its time has come
+    t.ge(#c:programs "job", 43) -- Slots skipped by the jump run when they come due.
   end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
-  t.it("a clock that is set again and again starts no slot twice; the job's key stays small", function(mode)
+  t.it("repeated clock steps repeat no slot and keep the job record bounded", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "* * * * *", history = 1 } })
     c:program("job", { run_ms = 1000 })
     c:start()
@@ -465,7 +465,7 @@ t.describe("cron and clocks", function()
 
   for _, wrong in ipairs { "2036-01-01 00:00", "2024-01-01 15:00", "1970-01-02 00:00" } do
     for _, minutes in ipairs { 0.5, 20 } do
-      t.it(("jobs run as soon as a clock is right that showed %s for %g minutes"):format(wrong, minutes),
+      t.it(("jobs resume promptly after the clock showed %s for %g minutes"):format(wrong, minutes),
         function(mode)
           local c <close> = cron.cluster(mode, { { name = "a", schedule = "* * * * *" } })
           c:program("job", { run_ms = 1000 })
@@ -489,7 +489,7 @@ t.describe("cron and clocks", function()
     end
   end
 
-  t.it("jobs go on when a leader dies whose clock was years ahead, and start no slot twice", function(mode)
+  t.it("jobs continue without repeats across leaders whose clocks are years apart", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "* * * * *" } })
     c:program("job", { run_ms = 1000 })
     cron.set(c, "2024-01-01 12:00")
@@ -504,7 +504,7 @@ t.describe("cron and clocks", function()
     cron.check_starts(c, 0)
   end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
-  t.it("a job whose key is deleted begins anew, and runs no slot again that has a record", function(mode)
+  t.it("deleting a job's key does not repeat slots that have a run record", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "*/10 * * * *", missed = "run_all" } })
     c:program("job", { run_ms = 1000 })
     cron.set(c, "2024-01-01 12:05")
@@ -521,7 +521,7 @@ t.describe("cron and clocks", function()
     cron.check_starts(c, 0)
   end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
-  t.it("the night in which clocks are put forward, and that in which they are put back", function(mode)
+  t.it("a daily job runs once on each daylight saving transition", function(mode)
     local jobs = { { name = "a", schedule = "30 2 * * *", tz = "Europe/Berlin" },
       { name = "b", schedule = "30 * * * *", tz = "Europe/Berlin" } }
     for _, job in ipairs(jobs) do job.argv = { "job", "{slot}", "{attempt}" } end
@@ -533,45 +533,45 @@ t.describe("cron and clocks", function()
       c:start()
       c:run_for(4 * HOUR)
       t.eq(cron.states(c, "a"), states)
-      t.eq(#cron.runs(c, "b"), 4) -- goes by the time that passes
+      t.eq(#cron.runs(c, "b"), 4) -- An hourly job follows elapsed time.
     end
   end, { modes = SIM, timeout_ms = DAY })
 end)
 
-t.describe("cron's settings", function()
-  local function failure(mode, jobs)
+t.describe("cron configuration", function()
+  local function load_error(mode, jobs)
     local c <close> = t.cluster { n = 1, mode = mode, scripts = { "bundled:cron" }, config = { jobs = jobs } }
     c:start()
     local node = c:wait_leader()
     c:run_for(300)
-    t.ok(c:propose("kv", "set", { key = "a", value = 1 })) -- the node runs on
+    t.ok(c:propose("kv", "set", { key = "a", value = 1 })) -- The node keeps running.
     local app = t.ok(node:status()).apps[1]
     return app.state == "failed" and app.error
   end
 
-  t.it("a mistake is one error that says where and what would be right", function(mode)
+  t.it("an invalid setting produces an error with its path and the expected value", function(mode)
     local good = { name = "a", schedule = "@daily", argv = { "x" } }
-    t.eq(failure(mode, { good }), false)
-    t.match(failure(mode, { good, { name = "b", schedul = "@daily", argv = { "x" } } }),
+    t.eq(load_error(mode, { good }), false)
+    t.match(load_error(mode, { good, { name = "b", schedul = "@daily", argv = { "x" } } }),
       "config: there is no key 'jobs%[2%]%.schedul', did you mean 'schedule'%?")
-    t.match(failure(mode, { { name = "a", schedule = "0 0 31 2 *", argv = { "x" } } }), "config: jobs%[1%]%."
+    t.match(load_error(mode, { { name = "a", schedule = "0 0 31 2 *", argv = { "x" } } }), "config: jobs%[1%]%."
       .. "schedule: cron expression '0 0 31 2 %*': day of month: '31' never occurs in month '2'")
-    t.match(failure(mode, { { name = "a", schedule = "@daily" } }), "config: jobs%[1%]%.argv is missing")
-    t.match(failure(mode, { { name = "a", schedule = "@daily", argv = {} } }),
+    t.match(load_error(mode, { { name = "a", schedule = "@daily" } }), "config: jobs%[1%]%.argv is missing")
+    t.match(load_error(mode, { { name = "a", schedule = "@daily", argv = {} } }),
       "config: jobs%[1%]%.argv must have at least 1")
-    t.match(failure(mode, { { name = "a", schedule = "@daily", argv = { "x" }, overlap = "skp" } }),
+    t.match(load_error(mode, { { name = "a", schedule = "@daily", argv = { "x" }, overlap = "skp" } }),
       "config: jobs%[1%]%.overlap must be one of skip, queue, kill, it is skp")
-    t.match(failure(mode, { { name = "a", schedule = "@daily", argv = { "x" }, tz = "Europe/Berln" } }),
+    t.match(load_error(mode, { { name = "a", schedule = "@daily", argv = { "x" }, tz = "Europe/Berln" } }),
       "config: jobs%[1%]%.tz: ")
-    t.match(failure(mode, { { name = "a", schedule = "@daily", argv = { "x" }, env = { ["A=B"] = "x" } } }),
+    t.match(load_error(mode, { { name = "a", schedule = "@daily", argv = { "x" }, env = { ["A=B"] = "x" } } }),
       "config: jobs%[1%]%.env: 'A=B' is no name of a variable")
-    t.match(failure(mode, { good, good }),
+    t.match(load_error(mode, { good, good }),
       "config: jobs%[2%]%.name must be unique, jobs%[1%]%.name is 'a' too")
-    t.match(failure(mode, { { name = "a b", schedule = "@daily", argv = { "x" } } }),
+    t.match(load_error(mode, { { name = "a b", schedule = "@daily", argv = { "x" } } }),
       "config: jobs%[1%]%.name: a name has letters")
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("keys of jobs that nobody knows any more, however odd, keep no job from running", function(mode)
+  t.it("malformed records of removed jobs do not block other jobs", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "* * * * *" } })
     c:program("job", { run_ms = 10 })
     cron.set(c, "2024-01-01 12:05")
@@ -589,13 +589,13 @@ t.describe("cron's settings", function()
     t.eq(#c:programs "job", before + 10)
   end, { modes = SIM, timeout_ms = DAY })
 
-  t.it("a schedule that has changed begins anew; a job that is gone stays in the history", function(mode)
+  t.it("a changed schedule starts from now, and a removed job keeps its history", function(mode)
     local c <close> = cron.cluster(mode, { { name = "a", schedule = "@yearly" } })
     c:program("job", { run_ms = 10 })
     cron.set(c, "2024-01-01 12:05")
     c:start()
     local leader = c:wait_leader(10 * MINUTE)
-    c:run_for(1000) -- it has read what there is
+    c:run_for(1000) -- Let the script load its state.
     local old = [[local slot = mk.time.wall_ms() - 10 * 3600 * 1000
       local function set(name, schedule)
         assert(mk.kv.set("cron/jobs/" .. name, { schedule = schedule, tz = "UTC", argv = { "job" },
@@ -615,7 +615,7 @@ t.describe("cron's settings", function()
     t.eq({ cron.state(c, "gone").counts, cron.state(c, "a").schedule },
       { { interrupted = 1, skipped = 1 }, "@yearly" })
     local runs = c:programs "job"
-    t.eq(#runs, 1) -- what was queued of the old one
+    t.eq(#runs, 1) -- the run queued under the old schedule
     t.eq(cron.state(c, "a").counts, { interrupted = 1, ok = 1 })
   end, { modes = SIM, timeout_ms = DAY })
 end)
@@ -641,9 +641,9 @@ t.it("a simulated week of cron with 50 failovers: every slot is accounted for", 
   local runs, states, starts = cron.runs(c, "a"), {}, cron.check_starts(c, 1)
   for i, run in ipairs(runs) do
     states[run.state] = (states[run.state] or 0) + 1
-    if i > 1 then t.eq(run.slot_ms - runs[i - 1].slot_ms, 10 * MINUTE, "no slot is left out") end
+    if i > 1 then t.eq(run.slot_ms - runs[i - 1].slot_ms, 10 * MINUTE, "no slot is missing") end
     t.eq(starts[run.slot] or 0, run.attempt, run.slot)
   end
   t.ge(#runs, SLOTS)
-  t.eq({ ok = states.ok, interrupted = states.interrupted }, states) -- nothing else became of any
+  t.eq({ ok = states.ok, interrupted = states.interrupted }, states) -- No other state occurs.
 end, { modes = SIM, timeout_ms = 8 * DAY })

@@ -1,4 +1,4 @@
--- scripts/notify.lua: what happens to the cluster is told to somebody, once it is accepted no more.
+-- The bundled notify script delivers each cluster event until the receiver accepts it.
 local t = require "moonkeeper.test"
 local notices = require "lib.notices"
 
@@ -22,7 +22,7 @@ local function wait_for(c, id)
 end
 
 t.describe("an election", function()
-  t.it("is told once, whoever leads by then", function(mode)
+  t.it("is reported once across leader changes", function(mode)
     local c <close> = notices.cluster(mode, config { events = { "leader_elected" } })
     c:http_server(notices.URL, { latency_ms = { 1, 20 } })
     c:start()
@@ -39,18 +39,18 @@ t.describe("an election", function()
     local seen = {}
     for _, notice in ipairs(notices.received(c)) do
       local is_new = not seen[notice.id] or mode == "real" or notice.token > seen[notice.id]
-      t.ok(is_new, "told twice: " .. notice.id)
+      t.ok(is_new, "duplicate notification: " .. notice.id)
       seen[notice.id] = notice.token
     end
   end, { modes = { "sim", "real" }, seeds = 10 })
 
-  t.it("is told by the next leader when the receiver had nothing to say to this one", function(mode)
+  t.it("is reported by the next leader if the receiver was down", function(mode)
     local c <close> = notices.cluster(mode, config())
     c:http_server(notices.URL, { down = true })
     c:start()
     local old = c:wait_leader()
     local id = "leader_elected-" .. old:term()
-    c:run_until(function() return notices.logged(c)[id] end, 10000, "it is in the log")
+    c:run_until(function() return notices.logged(c)[id] end, 10000, "the event is committed")
     c:crash(old.id)
     local new = c:wait_leader(10000)
     c:http_server(notices.URL, { status = { 500, 503, 200 } })
@@ -59,9 +59,9 @@ t.describe("an election", function()
     notices.check(c, 50)
   end, { modes = { "sim", "real" }, seeds = 10 })
 
-  t.it("is not told again when it was accepted during a reload, and the log had no room", function(mode)
+  t.it("is not resent when it was accepted during a reload with a full disk", function(mode)
     local c <close> = notices.cluster(mode, config { events = { "leader_elected" } },
-      { n = 1, limits = { segment_bytes = 256 * 1024 }, -- soon full
+      { n = 1, limits = { segment_bytes = 256 * 1024 }, -- fills up quickly
         script = "tests/scenarios/scripts/late_notify.lua" })
     c:http_server(notices.URL, { latency_ms = { 400, 400 } })
     c:start()
@@ -71,7 +71,7 @@ t.describe("an election", function()
     c:run_until(function()
       node:propose("kv", "set", { key = "k", value = ("x"):rep(20000) }, { timeout_ms = 10 })
       return node:status().disk.full
-    end, 300, "it refuses commands")
+    end, 300, "the disk is full")
     t.eq(t.ok(c:reload(1))[1].outcome, "reloaded")
     c:disk(1, "ok")
     c:run_for(5000)
@@ -80,8 +80,8 @@ t.describe("an election", function()
   end, { modes = { "sim" }, seeds = 3 })
 end)
 
-t.describe("what was accepted when the lease lapsed", function()
-  t.it("is not sent again by the leader that leads on", function(mode)
+t.describe("a notification accepted just before the lease expires", function()
+  t.it("is not resent when the same leader regains its lease", function(mode)
     local c <close> = notices.cluster(mode, config { events = { "member_added" } },
       { spares = 1, election_ms = { 3000, 6000 } })
     c:http_server(notices.URL, { latency_ms = 20 })
@@ -89,75 +89,75 @@ t.describe("what was accepted when the lease lapsed", function()
     local leader = c:wait_leader(20000)
     local term = leader:term()
     t.ok(c:add(4, { voter = false }))
-    c:run_until(function() return #notices.received(c) == 1 end, 10000, "it is told")
-    c:isolate(leader.id) -- what the receiver says is heard, and not committed
-    c:run_for(2850) -- leases are shorter, by the drift of clocks; nobody campaigns before 2950
+    c:run_until(function() return #notices.received(c) == 1 end, 10000, "the first notification")
+    c:isolate(leader.id) -- The response arrives, but the acceptance cannot commit.
+    c:run_for(2850) -- The lease expires early to allow for drift; no election starts before 2950 ms.
     for id = 1, 3 do
       if id ~= leader.id then c:disk(id, "slow", { ms = 200 }) end
     end
-    c:heal() -- and the lease is renewed long before the entry is on their disks
+    c:heal() -- The lease is renewed well before the entry is durable on the followers.
     c:run_for(1000)
     notices.check(c, 60)
     notices.check_heard(c)
     t.eq(#notices.received(c), 1)
-    t.eq(c:wait_leader():term(), term, "it leads in the same term")
+    t.eq(c:wait_leader():term(), term, "the term is unchanged")
   end, { modes = { "sim" }, seeds = 5 })
 end)
 
 t.describe("a leader that loses its quorum", function()
-  t.it("says so at once, and tells nobody twice", function(mode)
+  t.it("reports the loss immediately and only once", function(mode)
     local c <close> = notices.cluster(mode, config { events = { "quorum_lost", "quorum_regained" } })
     c:http_server(notices.URL)
     c:start()
     local leader = c:wait_leader()
     c:isolate(leader.id)
-    c:run_until(function() return #notices.received(c) == 1 end, 10000, "told while it is alone")
+    c:run_until(function() return #notices.received(c) == 1 end, 10000, "quorum_lost is sent")
     t.eq(notices.received(c)[1].event, "quorum_lost")
     t.eq(notices.received(c)[1].node, leader.id)
     c:heal()
-    c:run_until(function() return #notices.received(c) == 2 end, 10000, "told that it is over")
+    c:run_until(function() return #notices.received(c) == 2 end, 10000, "quorum_regained is sent")
     t.eq(notices.received(c)[2].event, "quorum_regained")
     notices.check(c, 50)
   end, { modes = { "sim", "real" }, seeds = 5 })
 
-  t.it("says so by whoever is left when it dies with the majority", function(mode)
+  t.it("is reported by the survivor if a majority crashes", function(mode)
     local c <close> = notices.cluster(mode, config { events = { "quorum_lost", "quorum_regained" } })
     c:http_server(notices.URL)
     c:start()
     local leader = c:wait_leader()
     for id = 1, 3 do
-      c:run_until(function() return c:node(id):leader() end, 10000, "all know it")
+      c:run_until(function() return c:node(id):leader() end, 10000, "all nodes know the leader")
     end
     local other, survivor = leader.id % 3 + 1, (leader.id + 1) % 3 + 1
     c:crash(other)
     c:crash(leader.id)
-    c:run_until(function() return #notices.received(c) >= 1 end, 10000, "the survivor tells it")
+    c:run_until(function() return #notices.received(c) >= 1 end, 10000, "quorum_lost is sent")
     local notice = notices.received(c)[1]
     t.eq(notice.event, "quorum_lost")
     t.eq(notice.node, survivor)
     t.eq(notice.about, { reachable = 1, needed = 2 })
     c:restart(other)
-    c:run_until(function() return #notices.received(c) >= 2 end, 10000, "and that it is over")
+    c:run_until(function() return #notices.received(c) >= 2 end, 10000, "quorum_regained is sent")
     t.eq(notices.received(c)[2].event, "quorum_regained")
     notices.check(c, 50)
   end, { modes = { "sim", "real" }, seeds = 5 })
 
-  t.it("says so also while it has something else that cannot be written down", function(mode)
+  t.it("reports the loss even while an earlier event cannot commit", function(mode)
     local c <close> = notices.cluster(mode, config { events = { "leader_elected", "quorum_lost" } })
     c:http_server(notices.URL)
     c:start()
     local leader = c:wait_leader()
-    c:isolate(leader.id) -- its election is not in the log yet
+    c:isolate(leader.id) -- The election event is not committed yet.
     c:run_until(function()
       for _, notice in ipairs(notices.received(c)) do
         if notice.event == "quorum_lost" and notice.node == leader.id then return true end
       end
-    end, 10000, "told while it is alone, whatever others tell")
+    end, 10000, "the isolated leader sends quorum_lost")
     c:heal()
     notices.check(c, 50)
   end, { modes = { "sim" }, seeds = 5 })
 
-  t.it("says so until somebody accepts it", function(mode)
+  t.it("retries the notification until it is accepted", function(mode)
     local c <close> = notices.cluster(mode, config { events = { "quorum_lost" } })
     c:http_server(notices.URL, { status = { 500, 503, 200 } })
     c:start()
@@ -165,7 +165,7 @@ t.describe("a leader that loses its quorum", function()
     for id = 1, 3 do
       if id ~= leader.id then c:crash(id) end
     end
-    c:run_until(function() return #notices.received(c) == 3 end, 10000, "told while there is no quorum")
+    c:run_until(function() return #notices.received(c) == 3 end, 10000, "retries without a quorum")
     c:run_for(2000)
     t.eq(#notices.received(c), 3)
     t.eq(notices.received(c)[3].status, 200)
@@ -174,14 +174,14 @@ t.describe("a leader that loses its quorum", function()
     end
     c:wait_leader(10000)
     notices.check(c, 50)
-    t.eq(#notices.received(c), 3, "and not again")
+    t.eq(#notices.received(c), 3, "the notification is not resent")
   end, { modes = { "sim" }, seeds = 5 })
 end)
 
-t.describe("members that come and go", function()
-  t.it("are told", function(mode)
+t.describe("membership changes", function()
+  t.it("are reported in order", function(mode)
     local events = { "member_added", "member_promoted", "member_removed" }
-    -- An election in between, on a busy machine, would be no fault.
+    -- A longer timeout avoids spurious elections on a loaded host.
     local c <close> = notices.cluster(mode, config { events = events },
       { spares = 1, election_ms = mode == "real" and { 500, 1000 } or nil })
     c:http_server(notices.URL)
@@ -197,8 +197,8 @@ t.describe("members that come and go", function()
   end, { modes = { "sim", "real" }, seeds = 5 })
 end)
 
-t.describe("a storm", function()
-  t.it("is told of a few times, and the rest in summaries", function()
+t.describe("a burst of events", function()
+  t.it("is rate limited, and the excess is summarized", function()
     local c <close> = notices.cluster("sim",
       config { most = 3, window_ms = 40000, events = { "leader_elected" } })
     c:http_server(notices.URL)
@@ -207,7 +207,7 @@ t.describe("a storm", function()
     for _ = 1, 12 do
       local leader = c:wait_leader(10000)
       elections["leader_elected-" .. leader:term()] = true
-      c:run_for(300 + math.random(1200)) -- time to write it down
+      c:run_for(300 + math.random(1200)) -- Let the event commit.
       c:crash(leader.id)
       c:wait_leader(10000)
       c:restart(leader.id)
@@ -220,95 +220,95 @@ t.describe("a storm", function()
       named[notice.id] = true
       for _, event in ipairs(notice.events or {}) do named[event.id] = true end
     end
-    for i = 4, #at do t.gt(at[i] - at[i - 3], 29000, "three in a window") end -- clocks are up to 10 s apart
-    for id in pairs(elections) do t.ok(named[id], id .. " is told or part of a summary") end
+    for i = 4, #at do t.gt(at[i] - at[i - 3], 29000, "three per window") end -- clocks are up to 10 s apart
+    for id in pairs(elections) do t.ok(named[id], id .. " is sent or summarized") end
     t.lt(#at, 10)
   end, { modes = { "sim" }, seeds = 5, timeout_ms = 300000 })
 end)
 
-t.describe("what nobody accepts", function()
+t.describe("a rejected notification", function()
   local T, YEAR = 1700000000000, 365 * 24 * 3600 * 1000
 
-  local function refused(give_up_ms)
+  local function start_with_failing_receiver(give_up_ms)
     local c = notices.cluster("sim",
       config { give_up_ms = give_up_ms, events = { "leader_elected" }, retry_ms = 100, retry_max_ms = 1000 })
     c:http_server(notices.URL, { status = 503 })
     c:set_wall(nil, T)
     c:start()
     local leader = c:wait_leader()
-    c:run_until(function() return #notices.received(c) > 0 end, 10000, "it is told")
+    c:run_until(function() return #notices.received(c) > 0 end, 10000, "the first notification")
     return c, leader, notices.received(c)[1].id
   end
 
-  t.it("is given up after give_up_ms", function()
-    local c <close>, _, id = refused(10000)
+  t.it("is abandoned after give_up_ms", function()
+    local c <close>, _, id = start_with_failing_receiver(10000)
     c:run_for(8000)
     t.eq(notices.logged(c)[id].state, "pending")
     c:run_for(5000)
     t.eq(notices.logged(c)[id].state, "given_up")
   end, { modes = { "sim" } })
 
-  t.it("is not given up because a clock was set", function()
-    local c <close>, leader, id = refused(20000)
+  t.it("is not abandoned because of a clock step", function()
+    local c <close>, leader, id = start_with_failing_receiver(20000)
     c:set_wall(nil, T + YEAR)
     c:run_for(5000)
-    c:crash(leader.id) -- the next one hears of it with that clock
+    c:crash(leader.id) -- The next leader loads the event under the stepped clock.
     c:wait_leader(10000)
     c:run_for(5000)
     t.eq(notices.logged(c)[id].state, "pending")
     c:http_server(notices.URL)
-    c:run_until(function() return notices.logged(c)[id].state == "accepted" end, 10000, "it is accepted")
+    c:run_until(function() return notices.logged(c)[id].state == "accepted" end, 10000, "acceptance")
   end, { modes = { "sim" }, seeds = 3 })
 end)
 
-t.describe("what is no event, among the keys of events,", function()
-  t.it("keeps none from being told", function()
+t.describe("a malformed event record", function()
+  t.it("does not block other notifications", function()
     local c <close> = notices.cluster("sim", config { events = { "leader_elected" } })
     c:http_server(notices.URL)
     c:start()
     c:wait_leader()
     t.ok(c:propose("kv", "set", { key = "notify/events/odd", value = 7 }))
     t.ok(c:propose("kv", "set", { key = "notify/events/pending", value = { state = "pending" } }))
-    local told = #notices.received(c)
+    local before = #notices.received(c)
     c:crash(c:wait_leader().id)
     c:wait_leader(10000)
-    c:run_until(function() return #notices.received(c) > told end, 10000, "the next leader tells")
+    c:run_until(function() return #notices.received(c) > before end, 10000, "a new notification")
   end, { modes = { "sim" }, seeds = 2 })
 end)
 
 t.describe("a new leader whose clock is behind", function()
-  t.it("waits no longer than a window", function()
+  t.it("waits at most one rate limit window", function()
     local c <close> = notices.cluster("sim",
       config { most = 1, window_ms = 5000, events = { "leader_elected" } })
     c:http_server(notices.URL)
     c:set_wall(nil, 1700000000000)
     c:start()
     local leader = c:wait_leader()
-    c:run_until(function() return #notices.received(c) == 1 end, 10000, "the first is told")
+    c:run_until(function() return #notices.received(c) == 1 end, 10000, "the first notification")
     for id = 1, 3 do
       if id ~= leader.id then c:set_wall(id, 1700000000000 - 3600000) end
     end
     c:crash(leader.id)
     c:wait_leader(10000)
-    c:run_until(function() return #notices.received(c) == 2 end, 8000, "the second is told")
+    c:run_until(function() return #notices.received(c) == 2 end, 8000, "the second notification")
   end, { modes = { "sim" }, seeds = 3 })
 end)
 
-t.describe("a program", function()
-  t.it("is told as a webhook is", function()
+t.describe("a notification command", function()
+  t.it("is retried until it succeeds", function()
     local c <close> = notices.cluster("sim",
       config { argv = { "tell", "the-team" }, events = { "leader_elected" } })
     c:program("tell", { run_ms = 10, code = 1, stderr = "nobody there" })
     c:start()
     c:wait_leader()
-    c:run_until(function() return #c:programs "tell" >= 3 end, 10000, "it is tried again")
+    c:run_until(function() return #c:programs "tell" >= 3 end, 10000, "two retries")
     c:program("tell", { run_ms = 10 })
     c:run_until(function()
       for _, value in pairs(notices.logged(c)) do
         if value.state ~= "accepted" then return false end
       end
       return true
-    end, 10000, "it is accepted")
+    end, 10000, "acceptance")
     local count = #c:programs "tell"
     c:run_for(5000)
     t.eq(#c:programs "tell", count)
@@ -316,8 +316,8 @@ t.describe("a program", function()
   end, { modes = { "sim" }, seeds = 3 })
 end)
 
-t.describe("the log", function()
-  t.it("does not grow for ever, and what has gone from it is not told again", function()
+t.describe("the event history", function()
+  t.it("is bounded, and trimmed events are not resent", function()
     local c <close> = notices.cluster("sim", config { keep = 10, events = { "term_change", "member_added" } },
       { n = 1, spares = 1 })
     c:http_server(notices.URL, { latency_ms = 0 })
@@ -343,8 +343,8 @@ t.describe("the log", function()
   end, { modes = { "sim" }, timeout_ms = 600000 })
 end)
 
-t.describe("settings that make no sense", function()
-  t.it("are told in one sentence, and the node runs on", function()
+t.describe("invalid settings", function()
+  t.it("produce a specific error and leave the node running", function()
     for message, settings in pairs {
       ["either url %(a webhook%) or argv"] = { url = "http://a/", argv = { "b" } },
       ["did you mean 'retry_ms'"] = { url = "http://a/", retry_m = 1 },
@@ -363,14 +363,14 @@ t.describe("settings that make no sense", function()
   end, { modes = { "sim" } })
 end)
 
-t.describe("a receiver that asks to be left alone", function()
+t.describe("Retry-After", function()
   local function gaps(c)
     local list, received = {}, notices.received(c)
     for i = 2, #received do list[i - 1] = (received[i].at_ms - received[i - 1].at_ms) / 1000 end
     return list
   end
 
-  t.it("is, also by the next leader", function(mode)
+  t.it("is honored across leader changes", function(mode)
     local c <close> = notices.cluster(mode, config { events = { "leader_elected" } })
     c:http_server(notices.URL, { status = { 429, 503, 429, 200 }, headers = { ["Retry-After"] = "30" } })
     c:set_wall(nil, 1700000000000)
@@ -382,14 +382,14 @@ t.describe("a receiver that asks to be left alone", function()
       c:crash(leader.id)
       c:restart(leader.id)
     end
-    c:run_until(function() return #notices.received(c) >= 4 end, 100000, "it is told in the end")
+    c:run_until(function() return #notices.received(c) >= 4 end, 100000, "the fourth attempt")
     for i = 1, 3 do
       t.ge(gaps(c)[i], 29.9)
       t.le(gaps(c)[i], 35)
     end
   end, { modes = { "sim" }, seeds = 5, timeout_ms = 200000 })
 
-  t.it("may say until when, by its own clock", function(mode)
+  t.it("can be a date relative to the receiver's clock", function(mode)
     local c <close> = notices.cluster(mode, config { events = { "leader_elected" } }, { n = 1 })
     c:http_server(notices.URL, { status = { 503, 200 }, headers = {
       date = "Sun, 06 Nov 1994 08:49:37 GMT", ["retry-after"] = "Sunday, 06-Nov-94 08:49:57 GMT" } })
@@ -400,8 +400,8 @@ t.describe("a receiver that asks to be left alone", function()
   end, { modes = { "sim" } })
 end)
 
-t.describe("a program that takes the leader down", function()
-  t.it("is run a few times, with pauses that grow, and then no more", function(mode)
+t.describe("a command that crashes the leader", function()
+  t.it("is retried with backoff and then abandoned", function(mode)
     local c <close> = notices.cluster(mode,
       config { argv = { "tell" }, events = { "member_added" }, retry_ms = 500,
         retry_max_ms = 60000 }, { spares = 1 })

@@ -1,4 +1,4 @@
--- scripts/request.lua: an HTTP request to any node is stored by all of them (scenario A4).
+-- The bundled request script replicates an HTTP request sent to any node.
 local t = require "moonkeeper.test"
 
 local function cluster(mode, config)
@@ -7,13 +7,13 @@ local function cluster(mode, config)
   c:start()
   local leader = c:wait_leader()
   for _, node in ipairs(c:nodes()) do
-    c:run_until(function() return node:http("POST", "/nobody").status == 404 end, 5000) -- its scripts run
+    c:run_until(function() return node:http("POST", "/nobody").status == 404 end, 5000) -- scripts loaded
   end
   return c, leader
 end
 
--- What a node has by itself, whatever the others say.
-local function has(node, key)
+-- Returns the value of a key in the node's local state, or nil.
+local function local_value(node, key)
   local found = node:query("kv", "get", { key = key }, { read = "local" })
   return type(found) == "table" and found.value or nil
 end
@@ -24,7 +24,7 @@ local function send(node, method, age, opts)
 end
 
 t.describe("a request to any node", function()
-  t.it("is OK once a majority has it, and then every node has it", function(mode)
+  t.it("succeeds once stored on a majority and eventually reaches every node", function(mode)
     local c <close> = cluster(mode)
     for id = 1, 3 do
       for _, method in ipairs { "GET", "POST" } do
@@ -32,17 +32,17 @@ t.describe("a request to any node", function()
         t.eq(r.status, 200)
         local index, at = tonumber(key:match "%x+$", 16), 0
         for _, node in ipairs(c:nodes()) do at = at + (node:last_index() >= index and 1 or 0) end
-        t.ge(at, 2, "nodes that have it as it is answered")
+        t.ge(at, 2, "nodes that have the entry at response time")
         for _, node in ipairs(c:nodes()) do
-          c:run_until(function() return has(node, key) end, 5000, "every node has it")
-          t.eq(has(node, key).query.age, tostring(id))
-          t.eq(has(node, key).method, method)
+          c:run_until(function() return local_value(node, key) end, 5000, "every node applies the entry")
+          t.eq(local_value(node, key).query.age, tostring(id))
+          t.eq(local_value(node, key).method, method)
         end
       end
     end
   end, { modes = { "sim", "real" }, seeds = 25 })
 
-  t.it("is refused where a browser makes it for another page, or by other methods", function(mode)
+  t.it("is rejected if it is cross-origin or uses a disallowed method", function(mode)
     local c <close> = cluster(mode, { methods = { "GET", "PUT" } })
     local node = c:node(math.random(3))
     local function status(method, headers)
@@ -59,7 +59,7 @@ t.describe("a request to any node", function()
     t.eq(#t.ok(c:query("kv", "list", { prefix = "request/stored/", limit = 100 })).items, 4)
   end, { modes = { "sim", "real" } })
 
-  t.it("that was OK survives the node that answered it", function(mode)
+  t.it("survives a crash of the node that acknowledged it", function(mode)
     local c <close> = cluster(mode)
     local id = math.random(3)
     local r, key = send(c:node(id), "POST", 7)
@@ -69,12 +69,12 @@ t.describe("a request to any node", function()
     t.eq(t.ok(leader:query("kv", "get", { key = key })).value.query.age, "7")
   end, { modes = { "sim", "real" }, seeds = 25 })
 
-  t.it("is refused with the reason, and in time, where there is no leader", function(mode)
+  t.it("fails promptly with not_leader when there is no leader", function(mode)
     local c <close>, leader = cluster(mode, { timeout_ms = 1000 })
     c:crash(leader.id)
     c:crash(leader.id % 3 + 1)
     local survivor = c:node((leader.id + 1) % 3 + 1)
-    c:run_until(function() return not survivor:leader() end, 5000, "it knows no leader")
+    c:run_until(function() return not survivor:leader() end, 5000, "the leader is lost")
     local started_ms = c:now_ms()
     local r = send(survivor, "GET", 1)
     t.eq(r.status, 503)
@@ -85,7 +85,7 @@ t.describe("a request to any node", function()
     c:run_until(function() return send(survivor, "GET", 2).status == 200 end, 10000, "a majority is back")
   end, { modes = { "sim", "real" }, seeds = 10 })
 
-  t.it("with an idempotency-key is stored once, however often it is sent", function(mode)
+  t.it("is stored once when retried with an idempotency key", function(mode)
     local c <close> = cluster(mode)
     local opts = { headers = { ["Idempotency-Key"] = "order-17" } }
     for i = 1, 4 do
@@ -96,7 +96,7 @@ t.describe("a request to any node", function()
     t.eq(t.ok(c:query("kv", "get", { key = "request/named/order-17" })).value.query.age, "1")
   end, { modes = { "sim", "real" }, seeds = 5 })
 
-  t.it("is not OK under the idempotency-key of another, nor under one that is none", function(mode)
+  t.it("is rejected if its idempotency key is reused or malformed", function(mode)
     local c <close> = cluster(mode)
     local opts = { headers = { ["Idempotency-Key"] = "order-17" } }
     t.eq(send(c:node(1), "POST", 1, opts).status, 200)
@@ -109,7 +109,7 @@ t.describe("a request to any node", function()
     t.eq(#t.ok(c:query("kv", "list", { prefix = "request/" })).items, 1, "nothing else was stored")
   end, { modes = { "sim" }, seeds = 3 })
 
-  t.it("goes when there are more than are kept", function(mode)
+  t.it("is deleted when the retention limit is exceeded", function(mode)
     local c <close> = cluster(mode, { keep = 5 })
     for i = 1, 12 do t.eq(send(c:node(1), "GET", i).status, 200) end
     c:run_until(function()
@@ -119,8 +119,8 @@ t.describe("a request to any node", function()
   end, { modes = { "sim" } })
 end)
 
-t.describe("settings that make no sense", function()
-  t.it("are told in one sentence that names the key, and the node runs on", function()
+t.describe("invalid settings", function()
+  t.it("produce an error that names the key and leave the node running", function()
     for message, settings in pairs {
       ["config: path: it must begin with a slash"] = { path = "req" },
       ["config: timeout_ms must be integer"] = { timeout_ms = "2s" },

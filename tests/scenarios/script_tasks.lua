@@ -1,10 +1,10 @@
--- The promises of the bundled script tasks, one by one. In chaos: chaos/tasks.lua.
+-- Guarantees of the bundled tasks script. See chaos/tasks.lua for tests under random faults.
 local t = require "moonkeeper.test"
 local mk = require "moonkeeper"
 local tasks = require "lib.tasks"
 
 t.describe("tasks", function()
-  t.it("are run once each, by followers, and tell how they ended", function(mode)
+  t.it("run once each on followers and record their outcome", function(mode)
     local c <close> = tasks.cluster(mode)
     local leader = tasks.start(c)
     local good, bad = {}, tasks.submit(c, { argv = { "fails" } })
@@ -14,7 +14,7 @@ t.describe("tasks", function()
     t.eq({ failed.code, failed.output, failed.attempt }, { 3, "oh\n", 1 })
     local runs = c:programs("works")
     t.eq(#runs, 10)
-    for _, run in ipairs(runs) do t.ne(run.node, leader.id, "the leader has nothing while others can") end
+    for _, run in ipairs(runs) do t.ne(run.node, leader.id, "followers are preferred") end
   end, { seeds = 4, modes = { "sim" } })
 
   t.it("finish when the state quota is exhausted, but cannot be submitted", function(mode)
@@ -30,7 +30,7 @@ t.describe("tasks", function()
     t.match(tasks.wait(c, ids[20], "done").error, "quota is exhausted")
   end, { seeds = 2, modes = { "sim" } })
 
-  t.it("fill the slots of nodes evenly, and wait for room", function(mode)
+  t.it("are spread evenly across nodes and wait for a free slot", function(mode)
     local c <close> = tasks.cluster(mode, { slots = 2 })
     tasks.start(c)
     for _ = 1, 6 do tasks.submit(c, { argv = { "works" } }) end
@@ -43,7 +43,7 @@ t.describe("tasks", function()
     c:run_until(function() return tasks.count(c, "done") == 6 end, 10000, "all are done")
   end, { seeds = 3, modes = { "sim" } })
 
-  t.it("go where their label is, also if that is the leader", function(mode)
+  t.it("run on a node with the required label, even if it is the leader", function(mode)
     local c <close> = tasks.cluster(mode, { nodes = { n2 = { labels = { "gpu" } } } })
     tasks.start(c)
     for round = 1, 2 do
@@ -59,10 +59,10 @@ t.describe("tasks", function()
     t.match(value.error, "there is no kind 'paint'; there are flaky, greet, hasty, repeated, stubborn, sum")
   end, { seeds = 3, modes = { "sim" } })
 
-  t.it("that are none are failed with what is wrong, and hold up no other", function(mode)
+  t.it("with malformed records fail without blocking other tasks", function(mode)
     local c <close> = tasks.cluster(mode)
     tasks.start(c)
-    local wrong = {
+    local malformed = {
       { 5, "no table" }, { "text", "no table" }, { { state = "queued" }, "neither a kind nor argv" },
       { { state = "queued", attempt = "x", argv = { "works" } }, "attempt must be of type integer" },
       { { state = "assigned", node = "n2", attempt = 1, argv = { "works", 5 } },
@@ -70,11 +70,11 @@ t.describe("tasks", function()
       { { state = "running", node = 5, attempt = 1.5, argv = { "works" }, retries = "many" },
         "must be of type" },
     }
-    for i, record in ipairs(wrong) do
+    for i, record in ipairs(malformed) do
       t.ok(c:propose("kv", "set", { key = "tasks/task/odd" .. i, value = record[1] }))
     end
     t.ok(c:propose("kv", "set", { key = "tasks/node/n9", value = 5 }))
-    for i, record in ipairs(wrong) do t.match(tasks.wait(c, "odd" .. i, "failed").error, record[2]) end
+    for i, record in ipairs(malformed) do t.match(tasks.wait(c, "odd" .. i, "failed").error, record[2]) end
     local short = t.ok(c:propose("kv", "create",
       { prefix = "tasks/task/", value = { state = "queued", argv = { "works" } } }))
     tasks.wait(c, short.key:match "[^/]*$", "done")
@@ -82,7 +82,7 @@ t.describe("tasks", function()
     t.eq(#c:programs("works"), 1)
   end, { seeds = 3, modes = { "sim" } })
 
-  t.it("of a kind are programs or functions, with arguments and results", function(mode)
+  t.it("with a kind run its command or handler and record the result", function(mode)
     local c <close> = tasks.cluster(mode)
     tasks.start(c)
     t.eq(tasks.wait(c, tasks.submit(c, { kind = "sum", args = { 1, 2, 3 } }), "done").result, 6)
@@ -91,7 +91,7 @@ t.describe("tasks", function()
     t.eq(tasks.wait(c, tasks.submit(c, { kind = "greet" }), "done").output, "hello\n")
   end, { seeds = 3, modes = { "sim" } })
 
-  t.it("are tried again as often as they say", function(mode)
+  t.it("honor their retries and timeout_ms settings", function(mode)
     local c <close> = tasks.cluster(mode)
     tasks.start(c)
     local value = tasks.wait(c, tasks.submit(c, { kind = "flaky" }), "failed", 20000)
@@ -101,7 +101,7 @@ t.describe("tasks", function()
     t.match(timed_out.error, "longer than timeout_ms")
   end, { seeds = 3, modes = { "sim" } })
 
-  t.it("are not tried again before the programs of a handler that failed or was given up end", function(mode)
+  t.it("are retried only after the failed handler's processes have exited", function(mode)
     local c <close> = tasks.cluster(mode)
     tasks.start(c)
     local function wait_for_runs(name, count)
@@ -109,7 +109,7 @@ t.describe("tasks", function()
     end
     for round, kind in ipairs { "stubborn", "stubborn", "hasty" } do
       local others = { tasks.submit(c, { argv = { "hangs" } }), tasks.submit(c, { argv = { "hangs" } }) }
-      wait_for_runs("hangs", 2 * round) -- one on each node that does not lead
+      wait_for_runs("hangs", 2 * round) -- one on each follower
       tasks.submit(c, { kind = kind, exclusive = round == 1 })
       wait_for_runs("stubborn", 2 * round - 1)
       local node = "n" .. c:programs("stubborn")[2 * round - 1].node
@@ -118,23 +118,23 @@ t.describe("tasks", function()
       end
       wait_for_runs("stubborn", 2 * round)
       local first, again = table.unpack(c:programs("stubborn"), 2 * round - 1)
-      t.ne(again.node, first.node, "where there is more room now")
-      t.ok(first.ended_ms, "not twice at once")
+      t.ne(again.node, first.node, "the retry runs on the less loaded node")
+      t.ok(first.ended_ms, "the attempts do not overlap")
       t.le(first.ended_ms, again.started_ms)
       c:run_for(10000)
       for _, id in ipairs(others) do tasks.cancel(c, id) end
     end
   end, { seeds = 3, modes = { "sim" }, timeout_ms = 100000 })
 
-  t.it("wait for another attempt no longer than they should, whatever the clocks say", function(mode)
+  t.it("are retried on time despite clock skew", function(mode)
     local c <close> = tasks.cluster(mode)
     c:set_wall(nil, 1700000000000)
     local leader = tasks.start(c)
-    c:set_wall(leader.id, 1700000000000 - 3600000) -- others say when to try again
+    c:set_wall(leader.id, 1700000000000 - 3600000) -- The followers' clocks set the retry time.
     tasks.wait(c, tasks.submit(c, { kind = "flaky" }), "failed", 20000)
   end, { seeds = 3, modes = { "sim" } })
 
-  t.it("are canceled in every state, and their programs with them", function(mode)
+  t.it("can be canceled while queued or running", function(mode)
     local c <close> = tasks.cluster(mode, { slots = 1 })
     tasks.start(c)
     local ids = {}
@@ -142,16 +142,17 @@ t.describe("tasks", function()
     c:run_until(function() return #c:programs("hangs") == 2 end, 5000, "two run, two wait")
     for i = 4, 1, -1 do tasks.cancel(c, ids[i]) end
     for i = 1, 4 do tasks.wait(c, ids[i], "canceled") end
-    for _, run in ipairs(c:programs("hangs")) do t.ok(run.ended_ms, "it was stopped") end
+    for _, run in ipairs(c:programs("hangs")) do t.ok(run.ended_ms, "the process was stopped") end
   end, { seeds = 3, modes = { "sim" } })
 
-  -- Its program is ended by that, and begun again on another: the runs.
-  local function run_elsewhere(c, exclusive, retries, take_away)
+  -- Starts a task, stops its node with stop_node, and checks that another node reruns it. Returns
+  -- both runs.
+  local function run_elsewhere(c, exclusive, retries, stop_node)
     local id = tasks.submit(c, { argv = { "slow" }, exclusive = exclusive, retries = retries })
     local before = #c:programs("slow")
-    c:run_until(function() return #c:programs("slow") == before + 1 end, 5000, "it runs")
+    c:run_until(function() return #c:programs("slow") == before + 1 end, 5000, "the task starts")
     local run = c:programs("slow")[before + 1]
-    take_away(run.node)
+    stop_node(run.node)
     tasks.wait(c, id, "done", 30000)
     local first, again = table.unpack(c:programs("slow"), before + 1)
     t.ne(again.node, first.node)
@@ -161,7 +162,7 @@ t.describe("tasks", function()
     return first, again
   end
 
-  t.it("of a node that is stopped are run elsewhere at once, exclusive ones too", function(mode)
+  t.it("move immediately on graceful shutdown, even if they are exclusive", function(mode)
     local c <close> = tasks.cluster(mode, { move_after_ms = 60000, lock_ms = 60000 })
     tasks.start(c)
     for round = 1, 2 do
@@ -171,11 +172,11 @@ t.describe("tasks", function()
       end)
       t.le(again.started_ms - first.ended_ms, 1000)
       t.eq(t.ok(c:query("kv", "get", { key = "tasks/node/n" .. first.node })).value.slots, 4,
-        "slots of a node that is back, whose snapshot has another number")
+        "the restarted node advertises its slots despite the stale snapshot")
     end
   end, { seeds = 3, modes = { "sim" }, timeout_ms = 200000 })
 
-  t.it("of a node that crashed are run elsewhere soon", function(mode)
+  t.it("move to another node after a crash", function(mode)
     local c <close> = tasks.cluster(mode)
     tasks.start(c)
     for round = 1, 2 do
@@ -183,11 +184,11 @@ t.describe("tasks", function()
     end
   end, { seeds = 3, modes = { "sim" }, timeout_ms = 200000 })
 
-  t.it("are tried as often as they say, also when their node dies of each attempt", function(mode)
+  t.it("respect the retry limit when every attempt crashes the node", function(mode)
     local c <close> = tasks.cluster(mode)
     tasks.start(c)
     for retries = 0, 2 do
-      for _, how in ipairs { {}, { auto_restart = true } } do -- moved by the leader, or found by the node
+      for _, how in ipairs { {}, { auto_restart = true } } do -- detected by the leader, or on restart
         local before = #c:programs("hangs")
         local id = tasks.submit(c, { argv = { "hangs" }, retries = retries })
         c:run_until(function()
@@ -199,21 +200,21 @@ t.describe("tasks", function()
             if not how.auto_restart then c:restart(last.node) end
           end
           return tasks.get(c, id).state == "failed"
-        end, 60000, "it has failed")
+        end, 60000, "the task fails")
         t.eq(#c:programs("hangs") - before, 1 + retries)
         t.match(tasks.get(c, id).error, "while it ran")
       end
     end
   end, { seeds = 3, modes = { "sim" }, timeout_ms = 600000 })
 
-  t.it("have their attempt back when all nodes are stopped, or scripts are loaded anew", function(mode)
+  t.it("do not use up an attempt on reload or graceful shutdown", function(mode)
     local c <close> = tasks.cluster(mode)
     tasks.start(c)
     local id = tasks.submit(c, { argv = { "slow" } })
     c:run_until(function() return #tasks.running(c, "slow") == 1 end, 5000)
     local config = { kinds = { other = { argv = { "works" } } } }
     for node = 1, 3 do t.ok(c:reload(node, { scripts = { "bundled:tasks" }, config = config })) end
-    c:run_until(function() return #c:programs("slow") == 2 end, 5000, "it runs again")
+    c:run_until(function() return #c:programs("slow") == 2 end, 5000, "the task restarts")
     c:run_for(200)
     local stops = {}
     for node = 1, 3 do stops[node] = mk.task.spawn(function() c:stop(node) end) end
@@ -222,19 +223,19 @@ t.describe("tasks", function()
     t.eq(tasks.wait(c, id, "done", 30000).failures, nil)
   end, { seeds = 5, modes = { "sim" }, timeout_ms = 200000 })
 
-  t.it("that become more than a command may carry have failed, and say so", function(mode)
+  t.it("fail when their record exceeds the command size limit", function(mode)
     local c <close> = tasks.cluster(mode)
     tasks.start(c)
     local by_result = tasks.submit(c, { kind = "repeated", args = ("x"):rep(1000000) })
-    local at_once = tasks.submit(c, { argv = { "works" }, args = ("x"):rep((1 << 20) - 160) })
-    for _, id in ipairs { by_result, at_once } do
+    local by_args = tasks.submit(c, { argv = { "works" }, args = ("x"):rep((1 << 20) - 160) })
+    for _, id in ipairs { by_result, by_args } do
       local value = tasks.wait(c, id, "failed")
       t.match(value.error, "more than a command may carry")
       t.eq(value.args, nil)
     end
   end, { seeds = 2, modes = { "sim" } })
 
-  t.it("that may be moved are spread over a node that is back, and then stay", function(mode)
+  t.it("that are movable are rebalanced once when a node returns", function(mode)
     local c <close> = tasks.cluster(mode, { rebalance_ms = 1000 })
     local leader = tasks.start(c)
     local back = leader.id % 3 + 1
@@ -247,14 +248,14 @@ t.describe("tasks", function()
       local here = 0
       for _, run in ipairs(tasks.running(c, "hangs")) do here = here + (run.node == back and 1 or 0) end
       return here == 2
-    end, 20000, "two of four are on the node that is back")
+    end, 20000, "two of the four tasks move to the restarted node")
     c:run_for(3000)
     local started = #c:programs("hangs")
     c:run_for(10000)
-    t.eq(#c:programs("hangs"), started, "nothing is moved any more")
+    t.eq(#c:programs("hangs"), started, "no further task is moved")
   end, { seeds = 3, modes = { "sim" }, timeout_ms = 200000 })
 
-  t.it("that are over are forgotten, those first that ended first", function(mode)
+  t.it("are trimmed from the history in order of completion", function(mode)
     local c <close> = tasks.cluster(mode, { history = 5 })
     tasks.start(c)
     local first, last = tasks.submit(c, { argv = { "slow" } }), nil
@@ -264,13 +265,13 @@ t.describe("tasks", function()
     t.eq(tasks.get(c, last).state, "done")
     t.eq(tasks.wait(c, first, "done").attempt, 1)
     c:run_for(1000)
-    t.eq(tasks.get(c, first).state, "done", "it was the last to end")
+    t.eq(tasks.get(c, first).state, "done", "the last task to finish is retained")
   end, { seeds = 3, modes = { "sim" } })
 end)
 
-t.describe("settings that cannot be", function()
-  t.it("are one clear error, and the node runs on", function(mode)
-    local function error_of(config)
+t.describe("invalid settings", function()
+  t.it("produce a single error and leave the node running", function(mode)
+    local function load_error(config)
       local c <close> = t.cluster { mode = mode, n = 1, scripts = { "bundled:tasks" }, config = config }
       c:start()
       local leader = c:wait_leader()
@@ -281,11 +282,11 @@ t.describe("settings that cannot be", function()
       return errors[1].message
     end
     local nodes = { n1 = { labels = { "gpu" } } }
-    t.match(error_of { kinds = { a = { argv = { "x" }, label = "gpuu" } }, nodes = nodes },
+    t.match(load_error { kinds = { a = { argv = { "x" }, label = "gpuu" } }, nodes = nodes },
       "config: kinds.a.label: no node has the label 'gpuu'; there are gpu")
-    t.match(error_of { kinds = { a = {} } }, "config: kinds.a must have either argv or handler")
-    t.match(error_of { kinds = { a = { handler = "nothing.there" } } },
+    t.match(load_error { kinds = { a = {} } }, "config: kinds.a must have either argv or handler")
+    t.match(load_error { kinds = { a = { handler = "nothing.there" } } },
       "config: kinds.a.handler: there is no function nothing.there")
-    t.match(error_of { slot = 3 }, "there is no key 'slot', did you mean 'slots'")
+    t.match(load_error { slot = 3 }, "there is no key 'slot', did you mean 'slots'")
   end, { modes = { "sim" } })
 end)

@@ -1,8 +1,8 @@
--- The bundled script worker: started, started again, stopped in time, handed on.
+-- The bundled worker script: startup, restart, graceful stop and failover.
 local t = require "moonkeeper.test"
 local alone = require "lib.alone"
 
-t.requires "sim" -- programs
+t.requires "sim" -- for c:program()
 
 local function cluster(worker, more)
   worker.name, worker.argv = worker.name or "web", worker.argv or { "web", "--port", "80" }
@@ -17,7 +17,7 @@ local function starts(c, name)
   return list
 end
 
--- What a key holds, or nil.
+-- Returns the value of a key, or nil.
 local function kv(c, key)
   local found, err = c:query("kv", "get", { key = key })
   t.eq(err, nil)
@@ -25,7 +25,7 @@ local function kv(c, key)
 end
 
 t.describe("worker", function()
-  t.it("runs on the leader, follows it through crashes, and tells where it is", function()
+  t.it("runs on the current leader and publishes its location", function()
     local c <close> = cluster { stop_ms = 500, well_after_ms = 100 }
     c:program("web", { stop_ms = 100 })
     c:start()
@@ -35,7 +35,7 @@ t.describe("worker", function()
       t.eq(run.arguments, "--port 80")
       c:run_until(function() return (kv(c, "worker/workers/web") or {}).pid == run.pid end, 2000, "the key")
       t.eq(kv(c, "worker/workers/web").node, "n" .. run.node)
-      c:run_until(function() return kv(c, "worker/workers/web").failures == 0 end, 2000, "it runs well")
+      c:run_until(function() return kv(c, "worker/workers/web").failures == 0 end, 2000, "a stable run")
       c:crash(run.node)
       alone.wait_for(c, "web", run.node)
       c:restart(run.node)
@@ -43,7 +43,7 @@ t.describe("worker", function()
     t.eq(#alone.check(c, "web"), 6)
   end, { seeds = 10 })
 
-  t.it("is given its time to stop before the next one starts", function()
+  t.it("stops gracefully before the next instance starts", function()
     local c <close> = cluster { stop_ms = 4000 }
     c:program("web", { stop_ms = 3000 })
     c:start()
@@ -57,7 +57,7 @@ t.describe("worker", function()
     t.gt(runs[2].token, runs[1].token)
   end, { seeds = 10 })
 
-  t.it("starts again with a pause that doubles up to a limit, and is short after it ran well", function()
+  t.it("restarts with capped exponential backoff that resets after a stable run", function()
     local c <close> = cluster { restart_ms = 100, restart_max_ms = 1000, well_after_ms = 500,
       give_up_after = 0 }
     c:program("web", { run_ms = 50, code = 1 })
@@ -75,7 +75,7 @@ t.describe("worker", function()
     t.le(at[9] - at[8] - 600, 160)
   end)
 
-  t.it("hands leadership on when this host cannot run it, and not back", function()
+  t.it("moves leadership away from a host on which it keeps failing", function()
     local c <close> = cluster { restart_ms = 100, give_up_after = 3 }
     c:program("web")
     c:start()
@@ -94,7 +94,7 @@ t.describe("worker", function()
     alone.check(c, "web")
   end, { seeds = 10, timeout_ms = 200000 })
 
-  t.it("a program that is not there counts as one that fails", function()
+  t.it("treats a missing executable as a failure", function()
     local c <close> = cluster { restart_ms = 100, give_up_after = 2 }
     c:program("web", { node = 2 })
     c:start()
@@ -106,7 +106,7 @@ t.describe("worker", function()
     end
   end, { seeds = 10 })
 
-  t.it("where no host can run it, leadership goes round once, and then rests", function()
+  t.it("tries each node once and then stops transferring leadership for avoid_ms", function()
     local c <close> = cluster({ restart_ms = 100, restart_max_ms = 1000, give_up_after = 3 },
       { avoid_ms = 300000 })
     c:program("web", { run_ms = 10, code = 1 })
@@ -121,7 +121,7 @@ t.describe("worker", function()
     t.ge(#c:events { name = "leader_ready", since_ms = mark }, 1)
   end, { seeds = 3, timeout_ms = 600000 })
 
-  t.it("a node that has run it well again is as good as any other", function()
+  t.it("clears a node's failure record after a stable run", function()
     local c <close> = cluster { restart_ms = 100, give_up_after = 2, well_after_ms = 1000 }
     c:program("web", { run_ms = 10, code = 1 })
     c:start()
@@ -132,7 +132,8 @@ t.describe("worker", function()
     t.eq(kv(c, "worker/given_up/n" .. run.node), nil)
   end, { seeds = 5 })
 
-  -- A program that takes its node down with it, for so long. Returns how many it has.
+  -- For `ms` milliseconds, crashes every node that starts the program. Returns the number of
+  -- crashes.
   local function poison(c, name, ms)
     local end_ms, killed = c:now_ms() + ms, {}
     while c:now_ms() < end_ms do
@@ -148,7 +149,7 @@ t.describe("worker", function()
     return #killed
   end
 
-  t.it("that takes leaders down is given up, and started again when somebody wishes", function()
+  t.it("that crashes leaders is disabled until its record is deleted", function()
     local c <close> = t.cluster { n = 3, scripts = { "scripts/worker.lua" }, config = {
       avoid_ms = 300000, workers = { { name = "good", argv = { "good" } },
         { name = "poison", argv = { "poison" } } } } }
@@ -158,34 +159,34 @@ t.describe("worker", function()
     t.eq(poison(c, "poison", 100000), 5)
     t.eq(kv(c, "worker/workers/poison").state, "given_up")
     t.eq(kv(c, "worker/workers/poison").losses, 5)
-    t.eq(kv(c, "worker/workers/good").failures, 0, "it is blamed for nothing")
+    t.eq(kv(c, "worker/workers/good").failures, 0, "the other worker is not blamed")
     t.eq(c:wait_leader():metrics()['moonkeeper_script_worker_given_up{app="worker"}'], 1)
     c:run_until(function()
       local alert = c:wait_leader():status().apps[1].alerts[1]
       return alert and alert:find "the worker poison is given up"
-    end, 2000, "the status tells it")
+    end, 2000, "a status alert")
     c:transfer()
-    t.eq(poison(c, "poison", 20000), 0, "nor does another leader start it")
+    t.eq(poison(c, "poison", 20000), 0, "the next leader does not start the worker")
     t.ok(c:propose("kv", "delete", { key = "worker/workers/poison" }))
     alone.wait_for(c, "poison")
     alone.check(c, "good")
   end, { seeds = 3, timeout_ms = 600000 })
 
-  t.it("that takes leaders down is tried again after a while, and with another command at once", function()
+  t.it("that crashes leaders is retried after avoid_ms or a command change", function()
     local c <close> = cluster({ give_up_after = 3 }, { avoid_ms = 60000 })
     c:program("web")
-    c:program("mended")
+    c:program("fixed")
     c:start()
     t.eq(poison(c, "web", 50000), 3)
     t.eq(poison(c, "web", 60000), 1)
     for id = 1, 3 do
       c:reload(id, { scripts = { "scripts/worker.lua" },
-        config = { workers = { { name = "web", argv = { "mended" } } } } })
+        config = { workers = { { name = "web", argv = { "fixed" } } } } })
     end
-    alone.wait_for(c, "mended")
+    alone.wait_for(c, "fixed")
   end, { seeds = 3, timeout_ms = 600000 })
 
-  t.it("follows a leadership that goes round while leaders are paused", function()
+  t.it("fails over each time the leader is paused", function()
     local c <close> = cluster { give_up_after = 0, restart_ms = 100, restart_max_ms = 200 }
     c:program("web")
     c:start()
@@ -199,17 +200,17 @@ t.describe("worker", function()
     alone.check(c, "web")
   end, { seeds = 5, timeout_ms = 300000 })
 
-  t.it("is tried again at once when its leader was paused, and leads on", function()
+  t.it("restarts immediately when a paused leader regains its lease", function()
     local c <close> = t.cluster { n = 1, scripts = { "scripts/worker.lua" },
       config = { workers = { { name = "web", argv = { "web" }, restart_ms = 100 } } } }
     c:program("web")
     c:start()
-    for lost = 1, 2 do -- from then on workers are tried one at a time
+    for lost = 1, 2 do -- After two crashes, workers are started one at a time.
       c:run_until(function() return #c:programs("web") == lost end, 5000, "a worker")
       c:crash(1)
       c:restart(1)
     end
-    c:run_until(function() return #c:programs("web") == 3 end, 5000, "a worker that is tried")
+    c:run_until(function() return #c:programs("web") == 3 end, 5000, "a trial run")
     c:pause(1)
     c:run_for(200) -- longer than its lease
     c:resume(1)
@@ -218,7 +219,7 @@ t.describe("worker", function()
     alone.check(c, "web")
   end, { seeds = 5 })
 
-  t.it("attempts that a hand-over ended do not count", function()
+  t.it("does not count attempts ended by a leadership transfer", function()
     local c <close> = cluster { stop_ms = 500, give_up_after = 2 }
     c:program("web", { stop_ms = 100 })
     c:start()
@@ -230,7 +231,7 @@ t.describe("worker", function()
     t.eq(#alone.check(c, "web"), 7)
   end, { seeds = 5 })
 
-  t.it("several run side by side", function()
+  t.it("supervises several processes independently", function()
     local c <close> = t.cluster { n = 3, scripts = { "scripts/worker.lua" }, config = { workers = {
       { name = "a", argv = { "a" } }, { name = "b", argv = { "b" }, restart_ms = 100 } } } }
     c:program("a")
@@ -244,7 +245,7 @@ t.describe("worker", function()
     alone.check(c, "b")
   end, { seeds = 5 })
 
-  t.it("a wrong setting is told with its name, and the node runs on", function()
+  t.it("reports an invalid setting by name and leaves the node running", function()
     local function failure(config)
       local c <close> = t.cluster { n = 1, scripts = { "scripts/worker.lua" }, config = config }
       c:start()
@@ -266,8 +267,8 @@ t.describe("worker", function()
   end)
 end)
 
-t.describe("the example of the API", function()
-  t.it("runs as it is written", function()
+t.describe("the API documentation example", function()
+  t.it("runs unmodified", function()
     local c <close> = t.cluster { n = 3, scripts = { "tests/scenarios/scripts/api_worker.lua" },
       config = { worker = { argv = { "web" } } } }
     c:program("web", { stop_ms = 2000 })

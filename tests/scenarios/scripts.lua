@@ -1,4 +1,4 @@
--- Users' scripts inside a cluster, on its time.
+-- User scripts running in a test cluster.
 local t = require "moonkeeper.test"
 local task = require "moonkeeper.task"
 
@@ -9,21 +9,22 @@ local function value(c, key)
 end
 
 t.describe("scripts in a cluster", function()
-  t.it("who is on duty follows the leader, across a failover and a day", function(mode)
+  t.it("leader-only work fails over and its timer runs for a simulated day", function(mode)
     local c <close> = t.cluster { mode = mode, scripts = { "tests/scenarios/scripts/duty.lua" },
       config = { pause_ms = 1000 }, heartbeat_ms = 500, election_ms = { 1500, 3000 } }
     c:start()
     local first = c:wait_leader()
-    c:run_until(function() return value(c, "duty") == "n" .. first.id end, 10000, "the first on duty")
+    c:run_until(function() return value(c, "duty") == "n" .. first.id end, 10000, "the first write")
     c:crash(first.id)
     local second = c:wait_leader(10000)
     t.ne(second, first)
-    c:run_until(function() return value(c, "duty") == "n" .. second.id end, 10000, "the second on duty")
+    c:run_until(function() return value(c, "duty") == "n" .. second.id end, 10000, "the second write")
     c:run_for(24 * 3600 * 1000 + 1000)
     t.eq(value(c, "hours"), 24)
   end, { seeds = 1, modes = { "sim" }, timeout_ms = 2 * 24 * 3600 * 1000 })
 
-  -- Stop a node; the function tells how long that took, once it is over.
+  -- Starts a graceful shutdown. Returns a function that gives its duration in ms, or nil while it
+  -- is in progress.
   local function stop(c, id)
     local started_ms, took_ms = c:now_ms(), nil
     task.spawn(function()
@@ -33,21 +34,21 @@ t.describe("scripts in a cluster", function()
     return function() return took_ms end
   end
 
-  t.it("who is elected while its shutdown hooks run begins no work, and hands on at their end", function(mode)
+  t.it("a node elected during shutdown starts no leader work and transfers leadership", function(mode)
     local c <close> = t.cluster { mode = mode, scripts = { "tests/scenarios/scripts/leaver.lua" } }
     c:start()
     local follower = c:wait_leader().id % 3 + 1
-    c:run_until(function() return #c:events { name = "leaver.works" } == 1 end, 5000, "the leader works")
+    c:run_until(function() return #c:events { name = "leaver.works" } == 1 end, 5000, "leader work starts")
     local stopped = stop(c, follower)
     c:run_for(500)
     t.ok(c:transfer(follower))
-    c:run_until(stopped, 10000, "it has stopped")
+    c:run_until(stopped, 10000, "the node stops")
     t.le(stopped(), 2000)
     t.eq(#c:events { name = "leaver.works", node = follower }, 0)
     t.eq(c:events({ name = "step_down", node = follower })[1].reason, "transfer")
   end, { seeds = 3, modes = { "sim" } })
 
-  t.it("what a shutdown hook writes is not waited for when all others have gone", function(mode)
+  t.it("a write in a shutdown hook does not block once all peers have stopped", function(mode)
     local c <close> = t.cluster { mode = mode, scripts = { "tests/scenarios/scripts/leaver.lua" } }
     c:start()
     c:wait_leader()
@@ -58,7 +59,7 @@ t.describe("scripts in a cluster", function()
     for id = 1, 3 do t.le(stopped[id](), 2500, "n" .. id) end
   end, { seeds = 3, modes = { "sim" } })
 
-  t.it("Lua runs on a node, with mk", function(mode)
+  t.it("eval has access to the mk module", function(mode)
     local c <close> = t.cluster { mode = mode, n = 1 }
     c:start()
     local leader = c:wait_leader()
@@ -67,19 +68,19 @@ t.describe("scripts in a cluster", function()
     t.err("rejected", leader:eval("error('no')"))
   end)
 
-  t.it("a script that has another node lead is told who does, or that it cannot", function(mode)
+  t.it("transfer_leadership returns the new leader, and step_down requires leadership", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:start()
     local first = c:wait_leader()
-    local heir = first.id % 3 + 1
-    t.eq(first:eval("return mk.raft.transfer_leadership(...)", "n" .. heir), "n" .. heir)
+    local successor = first.id % 3 + 1
+    t.eq(first:eval("return mk.raft.transfer_leadership(...)", "n" .. successor), "n" .. successor)
     local second = c:wait_leader()
     local other = c:node(second.id % 3 + 1)
     t.eq(other:eval "local _, err = mk.raft.step_down() return err.code", "not_leader")
     t.eq(second:eval "return mk.raft.step_down()", true)
   end)
 
-  t.it("a write that shows a fencing token is told and watched as any other", function(mode)
+  t.it("fenced writes are delivered to commit hooks and watches", function(mode)
     local c <close> = t.cluster { mode = mode, n = 1 }
     c:start()
     local leader = c:wait_leader()
@@ -92,30 +93,30 @@ t.describe("scripts in a cluster", function()
         for ev in mk.kv.watch "a/" do watched[#watched + 1] = ev.type .. " " .. ev.key end
       end)
       mk.kv.set("a/plain", 1) ]]
-    -- A watch begins with what there is: what came and went before that, it does not tell.
+    -- Wait for the watch to start, because it does not report earlier changes.
     c:run_until(function() return leader:eval "#watched" == 1 end, 5000, "the watch's first change")
     leader:eval [[
       writer = mk.while_leader("writer", function(lead)
         mk.kv.set("a/fenced", 1, { fence = lead.token })
         mk.kv.delete("a/fenced", { fence = lead.token })
       end) ]]
-    c:run_until(function() return leader:eval "#watched + #told" == 6 end, 5000, "three changes, told twice")
+    c:run_until(function() return leader:eval "#watched + #told" == 6 end, 5000, "three events on each")
     t.eq(leader:eval "watched", { "set a/plain", "set a/fenced", "delete a/fenced" })
     t.eq(leader:eval "told", { "set a/plain", "set a/fenced", "delete a/fenced" })
   end)
 
-  t.it("a script brings its state machine along, and the next leader goes on with it", function(mode)
+  t.it("a state machine loaded by a script keeps its state across a failover", function(mode)
     local c <close> = t.cluster { mode = mode, scripts = { "tests/scenarios/scripts/tally.lua" } }
     c:start()
     local first = c:wait_leader()
     local before
     c:run_until(function()
-      before = value(c, "terms") -- of each leadership: on a busy machine the first may not be the only one
+      before = value(c, "terms") -- A loaded host may have had more than one election.
       return before and before >= 1
-    end, 10000, "the first leader has counted")
+    end, 10000, "the first increment")
     c:crash(first.id)
     c:wait_leader(10000)
-    c:run_until(function() return (value(c, "terms") or 0) > before end, 10000, "the next has counted on")
+    c:run_until(function() return (value(c, "terms") or 0) > before end, 10000, "the next increment")
     t.gt(t.ok(c:query("tally", "get", { name = "terms" })), before)
   end, { seeds = 2, modes = { "sim", "real" } })
 end)

@@ -1,6 +1,6 @@
--- two_nodes.lua: a survivor of two campaigns, never leads, and wins when the other returns
+-- In a two-node cluster, the survivor of a crash cannot win an election until its peer returns.
 local t = require "moonkeeper.test"
-t.it("a lone survivor of two never leads; rejoin elects", function(mode)
+t.it("two nodes elect a leader only when both are running", function(mode)
   local c <close> = t.cluster { n = 2, mode = mode, prevote = false }
   c:start()
   local old = c:wait_leader(3000)

@@ -1,4 +1,4 @@
--- Watches of scripts: each is told what it asked for, however many there are.
+-- Event delivery, ordering and lifetime of mk.kv.watch.
 local t = require "moonkeeper.test"
 
 local function fill(c, prefix, count)
@@ -57,7 +57,7 @@ t.describe("watches", function()
     t.eq(result, { "canceled", "a" })
   end, { modes = { "sim" } })
 
-  t.it("a slow reader of a long list is told it once", function(mode)
+  t.it("a slow reader receives a large initial listing once", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:start()
     local leader = c:wait_leader()
@@ -77,7 +77,7 @@ t.describe("watches", function()
     t.eq(told, { gap = 0, set = 4352 })
   end, { modes = { "sim" } })
 
-  t.it("what is written under a fencing token is told as well", function(mode)
+  t.it("fenced writes are delivered", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:start()
     local told = t.ok(c:wait_leader():eval [[
@@ -89,7 +89,7 @@ t.describe("watches", function()
     t.eq(told, { "set", "w/1", "fenced" })
   end, { modes = { "sim" } })
 
-  t.it("a reader that was left behind is told so once, and what there is", function(mode)
+  t.it("a lagging reader receives one gap event and then the current keys", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:start()
     local leader = c:wait_leader()
@@ -108,7 +108,7 @@ t.describe("watches", function()
     t.eq(told, { gap = 1, set = 128, synced = 1 })
   end, { modes = { "sim" } })
 
-  t.it("of more than fits its memory a slow reader is told in part after a gap, and then all", function(mode)
+  t.it("a backlog larger than the memory limit becomes a gap and a full listing", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:start()
     local told = t.ok(c:wait_leader():eval([[
@@ -123,7 +123,7 @@ t.describe("watches", function()
     t.eq(told, { gap = 1, set = 100, synced = 1 })
   end, { modes = { "sim" } })
 
-  t.it("a watch misses nothing, not even through snapshots and restarts", function(mode)
+  t.it("a watch misses no change across snapshots and restarts", function(mode)
     local c <close> = t.cluster { mode = mode, scripts = { "tests/scenarios/scripts/mirror.lua" },
       snapshot = { entries = 20, keep_entries = 5 } }
     c:start()
@@ -166,7 +166,7 @@ t.describe("watches", function()
     t.eq(#c:events { name = "error" }, 0)
   end, { seeds = 10, modes = { "sim" }, timeout_ms = 200000 })
 
-  t.it("a new generation of the script watches in place of the old one", function(mode)
+  t.it("a reloaded script replaces the watches of the old generation", function(mode)
     local c <close> = t.cluster { mode = mode, scripts = { "tests/scenarios/scripts/mirror.lua" } }
     c:start()
     c:wait_leader()
@@ -178,7 +178,7 @@ t.describe("watches", function()
     t.eq(#c:events { name = "error" }, 0)
   end, { seeds = 5, modes = { "sim" } })
 
-  local function on_one(source, opts)
+  local function eval_test(source, opts)
     return function(mode)
       local c <close> = t.cluster { n = 1, mode = mode }
       c:start()
@@ -189,7 +189,7 @@ t.describe("watches", function()
     end
   end
 
-  t.it("each is told what begins with its prefix, in the order of the log", on_one([[
+  t.it("each watch receives the changes under its prefix in log order", eval_test([[
     local told, prefixes = {}, { "", "a", "a/", "a/b", "b", "a/b/c" }
     for i, prefix in ipairs(prefixes) do
       local keys = {}
@@ -210,7 +210,7 @@ t.describe("watches", function()
   ]], { want = { "a/b+ b+ a/b- a+ a/b/c+", "a/b+ a/b- a+ a/b/c+", "a/b+ a/b- a/b/c+", "a/b+ a/b- a/b/c+",
     "b+", "a/b/c+" } }), { modes = { "sim" } })
 
-  t.it("what one does with its event is not seen by another", on_one([[
+  t.it("each watch receives its own copy of an event", eval_test([[
     local first <close> = mk.kv.watch "k"
     local second <close> = mk.kv.watch "k"
     assert(mk.kv.set("k", { list = { 1 }, none = mk.array {} }))
@@ -220,7 +220,7 @@ t.describe("watches", function()
     return { ev.key, ev.value.list[1], mk.json.encode(ev.value.none) }
   ]], { want = { "k", 1, "[]" } }), { modes = { "sim" } })
 
-  t.it("one that is closed while others are told hears nothing more, and the others all", on_one([[
+  t.it("closing a watch during delivery does not affect other watches", eval_test([[
     local watches, told = {}, {}
     for i = 1, 5 do
       watches[i], told[i] = mk.kv.watch "w/", 0
@@ -237,7 +237,7 @@ t.describe("watches", function()
     return { told[1], told[2], told[3], told[5] }
   ]], { want = { 3, 1, 3, 3 } }), { modes = { "sim" } })
 
-  t.it("it ends with the task that began it: returned, canceled, killed", on_one([[
+  t.it("a watch closes when its task returns, is canceled or is killed", eval_test([[
     local ends = {}
     local function begin(name, fn)
       local its = mk.task.event()
@@ -263,7 +263,7 @@ t.describe("watches", function()
     return ends
   ]], { want = { "canceled", "returned", "killed" } }), { modes = { "sim" } })
 
-  t.it("one that begins further back is told all of it, and the others nothing twice", on_one([[
+  t.it("a watch from an earlier index causes no duplicates on other watches", eval_test([[
     local now <close> = mk.kv.watch("w/")
     local first = assert(mk.kv.txn { { op = "set", key = "w/a", value = 1 },
       { op = "set", key = "w/b", value = 1 } })
@@ -284,7 +284,7 @@ t.describe("watches", function()
     return table.concat(told, " ")
   ]], { want = "w/a w/b w/c | w/a w/b w/c w/cd | w/cd | w/c w/cd |" }), { modes = { "sim" } })
 
-  t.it("it tells what there was before", on_one([[
+  t.it("an event includes the previous value", eval_test([[
     local a = assert(mk.kv.set("w/a", 1)).index
     assert(mk.kv.txn { { op = "set", key = "x", value = 1 }, { op = "set", key = "w/a", value = 2 } })
     assert(mk.kv.delete "w/a")
@@ -299,7 +299,7 @@ t.describe("watches", function()
   ]], { want = { { "set", 1, 0, 1, 0 }, { "set", 2, 1, 2, 1 }, { "delete", 0, 2, 0, 2 } } }),
     { modes = { "sim" } })
 
-  t.it("it begins where a read has ended, also after a restart", function(mode)
+  t.it("a watch can resume from the index of a read, even after a restart", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:start()
     c:wait_leader()
@@ -320,7 +320,7 @@ t.describe("watches", function()
     end
   end, { modes = { "sim" } })
 
-  t.it("a long list hides nothing that changes meanwhile", on_one([[
+  t.it("changes made during a large initial listing are delivered", eval_test([[
     local seen, synced, count, stale = {}, false, 0, 0
     mk.task.spawn(function()
       for ev in mk.kv.watch("w/", { initial = true }) do
@@ -337,7 +337,7 @@ t.describe("watches", function()
     return { synced, count > 3, stale }
   ]], { keys = 30000, want = { true, true, 0 } }), { modes = { "sim" }, seeds = 3 })
 
-  t.it("ten thousand begin at once, each with what there is", on_one([[
+  t.it("10,000 watches can start concurrently with an initial listing", eval_test([[
     local synced, told, all = 0, 0, mk.task.event()
     for i = 1, 10000 do
       mk.task.spawn(function()

@@ -1,4 +1,4 @@
--- The script of a first user: the node that is elected says so to a webhook, and tries again.
+-- The webhook example: a newly elected leader posts to a webhook and retries on failure.
 local t = require "moonkeeper.test"
 local mk = require "moonkeeper"
 
@@ -15,25 +15,25 @@ local function elections(c)
     told[i] = mk.json.decode(request.body)
     t.eq(request.headers["idempotency-key"], "elected-" .. told[i].term)
     t.eq(request.headers["content-type"], "application/json")
-    t.eq(told[i].leader, "n" .. request.node, "who is elected says so")
+    t.eq(told[i].leader, "n" .. request.node, "the new leader sends the request")
   end
   return told
 end
 
 t.describe("webhook.lua", function()
-  t.it("tells each election once, when the hook takes it", function(mode)
+  t.it("posts each election once when the receiver accepts it", function(mode)
     local c <close> = cluster(mode)
     c:http_server(URL, { status = 204, latency_ms = { 1, 20 } })
     c:start()
     for round = 1, 2 do
       local leader = c:wait_leader()
-      c:run_until(function() return #elections(c) == round end, 10000, "it is told")
+      c:run_until(function() return #elections(c) == round end, 10000, "the request arrives")
       t.eq(elections(c)[round].term, leader:term())
       if round == 1 then c:crash(leader.id) end
     end
   end, { modes = { "sim", "real" }, seeds = 10 })
 
-  t.it("tries again, longer and longer, and gives up with an error", function(mode)
+  t.it("retries with backoff and finally raises an error", function(mode)
     local c <close> = cluster(mode)
     c:http_server(URL, { status = { 500, 200 } })
     c:start()

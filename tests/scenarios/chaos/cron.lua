@@ -1,13 +1,14 @@
--- cron in chaos: a slot never starts more often than its retries allow, and is left out only by policy. The
--- world counts the programs, whose arguments are their slots.
+-- The cron script under random faults. A slot never starts more often than its retries allow and is
+-- skipped only by policy. Each process has its slot as an argument, so the simulator's records
+-- identify every start.
 local t = require "moonkeeper.test"
 local chaos = require "lib.chaos"
 local cron = require "lib.cron"
 
--- The world and the log tell the same: of the slots between the first and the last, none is left out, and
--- those that the log says were run are those that were.
-local function account(c, name, runs, retries, policy)
-  local starts, returned = {}, {} -- attempts that a hand-over gave back
+-- Checks that the run records cover consecutive slots and match the processes that were started.
+-- Returns the number of records.
+local function check_runs(c, name, runs, retries, policy)
+  local starts, returned = {}, {} -- returned: attempts refunded after a transfer
   for _, run in ipairs(runs) do returned[run.slot] = run.returned end
   for _, run in ipairs(c:programs(name)) do
     local slot, attempt = run.arguments:match "(%S+) (%S+)"
@@ -17,8 +18,8 @@ local function account(c, name, runs, retries, policy)
     t.le(starts[slot], retries + 1 + (returned[slot] or 0), name .. ": starts of " .. slot)
   end
   for i, run in ipairs(runs) do
-    if i > 1 then t.eq(run.slot_ms - runs[i - 1].slot_ms, cron.MINUTE, name .. ": no slot is left out") end
-    t.ok(run.ended_ms, run.slot .. " is over")
+    if i > 1 then t.eq(run.slot_ms - runs[i - 1].slot_ms, cron.MINUTE, name .. ": no slot is missing") end
+    t.ok(run.ended_ms, run.slot .. " has finished")
     local started, claimed = starts[run.slot] or 0, run.attempt
     t.le(started, claimed, run.slot)
     if run.state ~= "interrupted" and not run.retry_after then t.eq(started, claimed, run.slot) end
@@ -27,8 +28,8 @@ local function account(c, name, runs, retries, policy)
   return #runs
 end
 
-t.describe("cron in chaos", function()
-  t.it("starts no slot twice and leaves none out", function(mode)
+t.describe("cron under random faults", function()
+  t.it("neither repeats nor loses a slot", function(mode)
     local jobs = {
       { name = "once", argv = { "once", "{slot}", "{attempt}" }, missed = "skip" },
       { name = "all", argv = { "all", "{slot}", "{attempt}" }, missed = "run_all", overlap = "queue",
@@ -43,19 +44,19 @@ t.describe("cron in chaos", function()
     for id = 1, 3 do c:set_wall(id, cron.time "2024-01-01 12:00" + math.random(-20000, 20000)) end
     c:start()
     chaos.run(c, { seconds = 600, every_ms = { 500, 30000 }, lasts_ms = { 100, 60000 } })
-    local runs = {} -- as they were when all were over: the next slot may begin with the next read
+    local runs = {} -- Keep these records, because another slot may start before a later read.
     c:run_until(function()
-      local under_way = 0
+      local active = 0
       for _, job in ipairs(jobs) do
         runs[job.name] = cron.runs(c, job.name)
-        for _, run in ipairs(runs[job.name]) do under_way = under_way + (run.ended_ms and 0 or 1) end
+        for _, run in ipairs(runs[job.name]) do active = active + (run.ended_ms and 0 or 1) end
       end
-      return under_way == 0
-    end, 30 * cron.MINUTE, "all runs are over")
-    account(c, "once", runs.once, 0, { ok = true, interrupted = true, missed = true, skipped = true })
-    account(c, "all", runs.all, 2, { ok = true, failed = true, interrupted = true })
+      return active == 0
+    end, 30 * cron.MINUTE, "all runs finish")
+    check_runs(c, "once", runs.once, 0, { ok = true, interrupted = true, missed = true, skipped = true })
+    check_runs(c, "all", runs.all, 2, { ok = true, failed = true, interrupted = true })
     local killed = { ok = true, killed = true, interrupted = true, missed = true }
-    local slots = account(c, "kill", runs.kill, 0, killed)
+    local slots = check_runs(c, "kill", runs.kill, 0, killed)
     t.ge(slots, 8)
   end, { modes = { "sim" }, seeds = 3, timeout_ms = 3 * cron.HOUR })
 end)

@@ -1,28 +1,28 @@
--- Scripts that nobody has thought of, drawn by the seed, in chaos: locks in locks, tasks, timeouts, errors,
--- programs that do not listen, handlers that ask for locks themselves, and reloads in between. When a seed
--- fails, its two scripts are printed; scripts/drawn.lua has their words.
+-- Randomly generated scripts under random faults and reloads. The scripts combine nested locks,
+-- tasks, timeouts, errors, handlers and processes that ignore SIGTERM. A failing seed prints both
+-- scripts; scripts/random_runtime.lua defines the operations that they call.
 --
--- What must be so (lib/drawn.lua judges):
--- 1. Programs under the name of a lock or while_leader never run beside those of another holder of it, or of
---    another run; a program counts for all the locks around it. Not for mk.lock.acquire, which ends none of
---    them, nor where a timer leaves its lock for the scope that it belongs to.
--- 2. Tokens grow from holder to holder, and nothing is written under one older than one shown before.
--- 3. When a scope, map, with_timeout or lock.with has returned, no program that was started in it runs; but
---    where the caller was canceled, it does not wait for that.
--- 4. A task that was canceled is told so by every later wait, of whatever kind, but in deferred functions.
--- 5. Nothing is told as an error but what scripts threw, and what was killed because it took too long.
--- 6. When chaos is over and the scripts are asked to stop, all tasks and programs end, and every node can
---    have every lock.
+-- Invariants (see lib/script_invariants.lua):
+-- 1. Processes of different holders of a lock, or of different runs of a while_leader, never
+--    overlap. A process belongs to all enclosing locks. This excludes mk.lock.acquire, which does
+--    not stop processes, and timers, which belong to the enclosing scope instead of the lock.
+-- 2. Tokens increase from holder to holder, and no write succeeds with a superseded token.
+-- 3. When scope, map, with_timeout or lock.with returns, all processes started inside it have
+--    exited, unless the caller was canceled.
+-- 4. Every blocking call in a canceled task raises an error, except in deferred functions.
+-- 5. The only reported errors are those raised by the script and those caused by time limits.
+-- 6. After the faults end and the scripts are stopped, all tasks and processes exit, and every node
+--    can acquire every lock.
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 local chaos = require "lib.chaos"
-local drawing = require "lib.drawing"
-local drawn = require "lib.drawn"
+local generator = require "lib.drawing"
+local invariants = require "lib.drawn"
 
 local SCRIPT = "tests/scenarios/scripts/drawn.lua"
 local SECONDS = 20
 
-local function programs(c)
+local function declare_programs(c)
   c:program("quick", { run_ms = { 5, 300 } })
   c:program("slow", { run_ms = { 100, 8000 } })
   c:program("polite", { run_ms = { 1000, 30000 }, stop_ms = math.random(2000) })
@@ -30,18 +30,18 @@ local function programs(c)
   c:program("endless", { stop_ms = math.random(3) == 1 and 300 or nil })
 end
 
-local function draw(names)
+local function generate_configs(names)
   local sources = {}
   for _, name in ipairs(names) do
-    sources[#sources + 1] = { source = drawing.script() }
+    sources[#sources + 1] = { source = generator.script() }
     print(("---- script %s"):format(name))
     print(sources[#sources].source)
   end
   return sources
 end
 
--- Is there a task of the script, or a program, left?
-local function busy(c)
+-- Returns true if any task of the script or any process is still running.
+local function is_busy(c)
   for id = 1, c.n do
     local status = c:node(id):status()
     if not status then return true end
@@ -55,11 +55,11 @@ local function busy(c)
   return false
 end
 
-t.describe("scripts that were drawn, in chaos", function()
-  t.it("keep what the guide promises", function(mode)
-    local configs = draw { "1", "2" }
+t.describe("generated scripts under random faults", function()
+  t.it("preserve the documented guarantees", function(mode)
+    local configs = generate_configs { "1", "2" }
     local c <close> = t.cluster { n = 3, mode = mode, scripts = { SCRIPT }, config = configs[1] }
-    programs(c)
+    declare_programs(c)
     c:start()
     local reloads = {}
     chaos.run(c, { seconds = SECONDS, every_ms = { 50, 2000 }, lasts_ms = { 50, 8000 }, between = function()
@@ -73,17 +73,17 @@ t.describe("scripts that were drawn, in chaos", function()
     end })
     for _, reload in ipairs(reloads) do reload:join() end
     local since_ms = c:now_ms()
-    repeat -- a node may just have been started again
+    repeat -- A node that is still restarting can miss the event.
       for id = 1, c.n do c:node(id):eval 'mk.emit("drawn.stop")' end
       c:run_for(500)
       t.le(c:now_ms() - since_ms, 120000, "all tasks and programs end")
-    until not busy(c)
+    until not is_busy(c)
     for id = 1, c.n do
-      for _, lock in ipairs(drawing.locks) do
+      for _, lock in ipairs(generator.locks) do
         t.ok(c:node(id):eval(("return mk.lock.with(%q, { timeout_ms = 20000 }, function() return true end)")
           :format(lock)))
       end
     end
-    drawn.judge(c)
+    invariants.judge(c)
   end, { modes = { "sim" }, seeds = 3, timeout_ms = 900000 })
 end)

@@ -1,5 +1,5 @@
--- scripts/notify.lua in chaos: what is in the log is told, and never again once its acceptance is committed.
--- The world tells what was received and when.
+-- The notify script under random faults. Every committed event is delivered, and none is resent
+-- after its acceptance commits. The checks use the test server's request log.
 local t = require "moonkeeper.test"
 local chaos = require "lib.chaos"
 local notices = require "lib.notices"
@@ -14,14 +14,14 @@ local function cluster_in_chaos(mode, faults)
   return c
 end
 
-t.describe("notifications, in chaos", function()
-  t.it("are told, and never again once it is committed that they were accepted", function(mode)
+t.describe("notifications under random faults", function()
+  t.it("are delivered and are not resent after their acceptance commits", function(mode)
     local c <close> = cluster_in_chaos(mode)
     t.gt(notices.check(c, 60), 3)
   end, { modes = { "sim" }, seeds = 2, timeout_ms = 600000 })
 
-  -- All faults but pauses: an answer that comes to a process that is stopped is heard by nobody.
-  t.it("are not sent again by a node that has heard that they were accepted", function(mode)
+  -- Pauses are excluded because a paused node may never process the response.
+  t.it("are not resent by a node that received the acceptance", function(mode)
     local c <close> = cluster_in_chaos(mode, { "crash", "crash_host", "crash_again", "stop", "clock",
       "transfer", "isolate", "partition", "partition", "cut", "cut", "slow", "loss" })
     notices.check(c, 60)

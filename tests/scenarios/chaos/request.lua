@@ -1,11 +1,11 @@
--- scripts/request.lua in chaos: what was answered with OK is on every node in the end, and nothing is there
--- twice.
+-- The request script under random faults. Every acknowledged request eventually reaches all nodes,
+-- and no request is stored twice.
 local t = require "moonkeeper.test"
 local mk = require "moonkeeper"
 local chaos = require "lib.chaos"
 
-t.describe("an HTTP request to any node, in chaos", function()
-  t.it("that was answered with OK is never lost, and none is stored twice", function(mode)
+t.describe("an HTTP request under random faults", function()
+  t.it("is never lost after acknowledgment and never stored twice", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode, scripts = { "bundled:request" } }
     c:start()
     c:wait_leader()
@@ -31,7 +31,7 @@ t.describe("an HTTP request to any node, in chaos", function()
     t.gt(oks, 20)
     local last = c:leader():commit_index()
     for _, node in ipairs(c:nodes()) do
-      c:run_until(function() return (node:last_applied() or 0) >= last end, 20000, "all is applied")
+      c:run_until(function() return (node:last_applied() or 0) >= last end, 20000, "catch-up")
       local found, after = {}, nil
       repeat
         local page = t.ok(node:query("kv", "list",
@@ -44,7 +44,7 @@ t.describe("an HTTP request to any node, in chaos", function()
         after = page.next
       until after == nil or after == mk.null
       for age in pairs(stored) do
-        t.ok(found[age], ("request %d was OK and %s does not have it"):format(age, node))
+        t.ok(found[age], ("acknowledged request %d is missing on %s"):format(age, node))
       end
     end
   end, { modes = { "sim" }, seeds = 4, timeout_ms = 300000 })

@@ -1,11 +1,11 @@
--- Whatever happens, no task that was submitted is lost, and an exclusive one is never run twice at once. The
--- world counts the programs, not the script.
+-- The tasks script under random faults. No submitted task is lost, and runs of an exclusive task
+-- never overlap. The checks use the simulator's process records.
 local t = require "moonkeeper.test"
 local chaos = require "lib.chaos"
 local tasks = require "lib.tasks"
 
--- Runs of "works" by the id of their task.
-local function by_task(c)
+-- Returns the runs of the program "works", grouped by task ID.
+local function runs_by_task(c)
   local all = {}
   for _, run in ipairs(c:programs("works")) do
     local id = run.arguments
@@ -26,15 +26,15 @@ local function check_exclusive(id, runs)
   end
 end
 
-local function ran_well(runs)
+local function has_successful_run(runs)
   for _, run in ipairs(runs or {}) do
     if run.code == 0 then return true end
   end
   return false
 end
 
-t.describe("tasks, in chaos", function()
-  t.it("are all done in the end, exclusive ones never twice at once", function(mode)
+t.describe("tasks under random faults", function()
+  t.it("all complete, and runs of an exclusive task never overlap", function(mode)
     local c <close> = tasks.cluster(mode, { slots = 4, rebalance_ms = 2000, lock_ms = 2000,
       move_after_ms = 100 })
     c:program("works", { run_ms = { 50, 8000 }, ignores_stop = math.random(3) == 1 })
@@ -55,11 +55,11 @@ t.describe("tasks, in chaos", function()
       end
       return true
     end, 120000, "all are done")
-    local runs, count = by_task(c), 0
+    local runs, count = runs_by_task(c), 0
     for id, exclusive in pairs(submitted) do
       count = count + 1
       t.eq(tasks.get(c, id).state, "done")
-      t.ok(ran_well(runs[id]), "its program ran to its end")
+      t.ok(has_successful_run(runs[id]), "the task's process exited successfully")
       if exclusive then check_exclusive(id, runs[id]) end
     end
     t.gt(count, 5)

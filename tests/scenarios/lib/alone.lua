@@ -1,18 +1,18 @@
--- Of programs of which one may run at a time, in the whole cluster: what the world has seen.
+-- Checks for programs that must have at most one running instance in the cluster.
 local t = require "moonkeeper.test"
 
 local alone = {}
 
--- The first two runs that overlap, or nil.
+-- Returns the first two runs that overlap, or nil.
 function alone.overlap(runs)
-  local latest -- of those before, which ends last
+  local latest -- the previous run
   for _, run in ipairs(runs) do
     if latest and run.started_ms < (latest.ended_ms or math.huge) then return latest, run end
     latest = run
   end
 end
 
--- Fails if two runs of the program overlapped; returns all of them.
+-- Fails if two runs of the program overlapped. Returns all runs.
 function alone.check(c, name)
   local runs = c:programs(name)
   local first, second = alone.overlap(runs)
@@ -24,7 +24,7 @@ function alone.check(c, name)
   return runs
 end
 
--- Waits until the program runs: on another node than this, if one is given. That run.
+-- Waits until the program is running on a node other than `other_than` (optional). Returns the run.
 function alone.wait_for(c, name, other_than)
   return c:run_until(function()
     local runs = c:programs(name)

@@ -1,10 +1,10 @@
--- What tests of cron share: a cluster with jobs, what the world saw of their runs, what the log says of them.
+-- Helpers for cron tests: cluster setup, run records and checks of process starts.
 local t = require "moonkeeper.test"
 
 local cron = { MINUTE = 60 * 1000, HOUR = 3600 * 1000, DAY = 24 * 3600 * 1000 }
 
--- A slow cluster is quickly simulated. Jobs have the argv { "job", "{slot}", "{attempt}" } unless they say
--- otherwise.
+-- Creates a cluster with long Raft timeouts, which speed up simulation. The default argv of a job
+-- is { "job", "{slot}", "{attempt}" }.
 function cron.cluster(mode, jobs, o)
   for _, job in ipairs(jobs) do
     job.argv = job.argv or { "job", "{slot}", "{attempt}" }
@@ -15,7 +15,7 @@ function cron.cluster(mode, jobs, o)
   return t.cluster(options)
 end
 
--- The ms since 1970 of a time in UTC: "2024-03-31 00:30".
+-- Converts a UTC time such as "2024-03-31 00:30" to Unix time in ms.
 function cron.time(text)
   local year, month, day, hour, min = text:match "(%d+)-(%d+)-(%d+) (%d+):(%d+)"
   local days = 0
@@ -26,7 +26,7 @@ function cron.time(text)
   return (days + day - 1) * cron.DAY + hour * cron.HOUR + min * cron.MINUTE
 end
 
--- Set all clocks, before the start or later.
+-- Sets the wall clock of every node. May be called before the cluster starts.
 function cron.set(c, text) c:set_wall(nil, cron.time(text)) end
 
 local function read(c, source, ...)
@@ -34,7 +34,7 @@ local function read(c, source, ...)
   return t.ok(leader:eval(source, ...))
 end
 
--- The records of a job, oldest first.
+-- Returns the run records of a job, oldest first.
 function cron.runs(c, job)
   local runs = {}
   for _, item in ipairs(read(c, "return mk.kv.list(...)", "cron/runs/" .. job .. "/")) do
@@ -45,14 +45,14 @@ end
 
 function cron.state(c, job) return read(c, "return (mk.kv.get(...))", "cron/jobs/" .. job) end
 
--- { "22:20 ok", ... }
+-- Returns the time and state of each run, such as { "22:20 ok", ... }.
 function cron.states(c, job)
   local states = {}
   for i, run in ipairs(cron.runs(c, job)) do states[i] = run.slot:match "T(%d+:%d+)" .. " " .. run.state end
   return states
 end
 
--- Wait until the job has so many records, of which none is under way.
+-- Waits until the job has at least `count` records and none is queued or running.
 function cron.settle(c, job, count, ms)
   c:run_until(function()
     local runs = cron.runs(c, job)
@@ -63,8 +63,8 @@ function cron.settle(c, job, count, ms)
   end, ms or cron.HOUR, ("%d settled runs of %s"):format(count, job))
 end
 
--- The world's view: no slot was started more often than its retries allow, and no attempt twice. Returns the
--- starts, by slot.
+-- Checks that no slot exceeded its retries and no attempt started twice. Returns the number of
+-- starts per slot.
 function cron.check_starts(c, retries)
   local starts, attempts = {}, {}
   for _, run in ipairs(c:programs "job") do

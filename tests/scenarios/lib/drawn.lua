@@ -1,31 +1,32 @@
--- Judges what the world has seen of scripts that were drawn (lib/drawing.lua, scripts/drawn.lua).
+-- Checks the processes and events of generated scripts against the invariants listed in
+-- chaos/random_scripts.lua.
 local t = require "moonkeeper.test"
 
-local drawn = {}
+local invariants = {}
 
-local function of_run(run)
+local function format_run(run)
   return ("%s on n%d at %.3f ms until %s, under %s in %s"):format(run.name, run.node, run.started_ms,
     run.ended_ms and ("%.3f ms (%s)"):format(run.ended_ms, run.signal or run.code) or "now",
     run.arguments:match "^%S+", run.arguments:match "%S+$")
 end
 
-local function each_of(list)
+local function split(list)
   return list == "-" and function() end or list:gmatch "[^,]+"
 end
 
--- Of one name there is one holder at a time: programs of two never overlap, and a program counts for all that
--- it runs under.
-function drawn.check_alone(runs)
-  local running = {} -- by name, runs that may not have ended yet
+-- Checks that processes of different holders of a lock never overlap. A process belongs to all
+-- enclosing locks.
+function invariants.check_alone(runs)
+  local running = {} -- lock name -> runs that may still be active
   for _, run in ipairs(runs) do
-    for held in each_of(run.arguments:match "^%S+") do
+    for held in split(run.arguments:match "^%S+") do
       local name, holder = held:match "^([^:]+):(.+)$"
       local left = { { run = run, holder = holder } }
       for _, other in ipairs(running[name] or {}) do
         if (other.run.ended_ms or math.huge) > run.started_ms then
           if other.holder ~= holder then
-            t.fail(("two holders of %s have programs at once:\n  %s\n  %s"):format(name, of_run(other.run),
-              of_run(run)))
+            t.fail(("processes of two holders of %s overlap:\n  %s\n  %s"):format(name, format_run(other.run),
+              format_run(run)))
           end
           left[#left + 1] = other
         end
@@ -35,43 +36,45 @@ function drawn.check_alone(runs)
   end
 end
 
--- When a block is over, so are the programs that were started in it. (Events have whole ms.)
-function drawn.check_blocks(runs, left)
+-- Checks that processes exit before their enclosing block returns. Event times are truncated to
+-- milliseconds.
+function invariants.check_blocks(runs, left)
   local over = {}
   for _, ev in ipairs(left) do
     if not ev.payload.canceled then over[ev.payload.block] = ev.time_ms + 1 end
   end
   for _, run in ipairs(runs) do
-    for block in each_of(run.arguments:match "%S+$") do
+    for block in split(run.arguments:match "%S+$") do
       if over[block] and (run.ended_ms or math.huge) > over[block] then
-        t.fail(("block %s returned at %d ms, and a program of it ran on:\n  %s"):format(block,
-          over[block] - 1, of_run(run)))
+        t.fail(("block %s returned at %d ms while its process was running:\n  %s"):format(block,
+          over[block] - 1, format_run(run)))
       end
     end
   end
 end
 
--- Tokens grow from holder to holder. A leadership has one for all its runs, and for all names.
-function drawn.check_tokens(held, leads)
+-- Checks that tokens increase from holder to holder. All while_leader runs in a term share one
+-- token.
+function invariants.check_tokens(held, leads)
   local last = {}
   for _, ev in ipairs(held) do
     local lock = ev.payload.lock
-    t.gt(ev.payload.token, last[lock] or 0, ("the token of %s at %d ms, after the last one"):format(lock,
+    t.gt(ev.payload.token, last[lock] or 0, ("the token of %s at %d ms"):format(lock,
       ev.time_ms))
     last[lock] = ev.payload.token
   end
   local newest = 0
   for _, ev in ipairs(leads) do
-    t.ge(ev.payload.token, newest, ("the token of a leadership at %d ms"):format(ev.time_ms))
+    t.ge(ev.payload.token, newest, ("the leader token at %d ms"):format(ev.time_ms))
     newest = ev.payload.token
   end
 end
 
--- Nothing is written under a token when something has been written under a newer one before it began.
-function drawn.check_fences(writes, wrote)
+-- Checks that no write succeeds if a write with a newer token completed before it started.
+function invariants.check_fences(writes, wrote)
   local began = {}
   for _, ev in ipairs(writes) do began[ev.payload.id] = ev.time_ms end
-  local newest, done = {}, {} -- by name: the newest token whose writing had ended by then
+  local newest, done = {}, {} -- per fence: the highest token, and the writes that raised it
   for _, ev in ipairs(wrote) do
     local w = ev.payload
     for _, before in ipairs(done[w.fence] or {}) do
@@ -88,38 +91,38 @@ function drawn.check_fences(writes, wrote)
   end
 end
 
--- What scripts are told, apart from the errors that they threw.
+-- Patterns of expected error events.
 local errors = {
-  "drawn", -- theirs
-  "killed: did not exit in time", -- five seconds after it was canceled, or with the lease
+  "drawn", -- raised by the script
+  "killed: did not exit in time", -- 5 s after cancellation, or at lease expiry
   "killed: deferred functions timed out",
   "killed: exceeded the CPU time limit", -- spin
   "^hook exceeded timeout_ms$",
   "^child tasks exceeded the hook.s timeout_ms$",
-  "^the node is shutting down; generation %d+ is still running$", -- of a reload
+  "^the node is shutting down; generation %d+ is still running$", -- an interrupted reload
 }
 
-function drawn.check_errors(events)
+function invariants.check_errors(events)
   for _, ev in ipairs(events) do
     local is_expected = false
     for _, pattern in ipairs(errors) do is_expected = is_expected or ev.message:find(pattern) end
     if not is_expected then
-      t.fail(("n%d told an error at %d ms, %s: %s"):format(ev.node, ev.time_ms, ev.where, ev.message))
+      t.fail(("n%d reported an error at %d ms, %s: %s"):format(ev.node, ev.time_ms, ev.where, ev.message))
     end
   end
 end
 
-function drawn.judge(c)
+function invariants.judge(c)
   local runs = c:programs()
-  local function told(what) return c:events { name = "drawn." .. what } end
-  for _, ev in ipairs(told "wrong") do
+  local function events_named(what) return c:events { name = "drawn." .. what } end
+  for _, ev in ipairs(events_named "wrong") do
     t.fail(("n%d at %d ms: %s"):format(ev.node, ev.time_ms, ev.payload.text))
   end
-  drawn.check_alone(runs)
-  drawn.check_blocks(runs, told "left")
-  drawn.check_tokens(told "held", told "leads")
-  drawn.check_fences(told "writes", told "wrote")
-  drawn.check_errors(c:events { name = "error" })
+  invariants.check_alone(runs)
+  invariants.check_blocks(runs, events_named "left")
+  invariants.check_tokens(events_named "held", events_named "leads")
+  invariants.check_fences(events_named "writes", events_named "wrote")
+  invariants.check_errors(c:events { name = "error" })
 end
 
-return drawn
+return invariants

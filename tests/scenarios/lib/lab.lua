@@ -1,13 +1,13 @@
--- What the laboratory scenarios share: opaque commands and agreement on them, as the well-known test
--- suite for student Raft implementations has it.
+-- Helpers for the lab_*.lua scenarios, which replicate opaque commands. The scenarios are modeled
+-- on the well-known test suite for student Raft implementations.
 local t = require "moonkeeper.test"
 
 local lab = {}
 
--- No added delay, nothing lost.
+-- No delay and no loss.
 lab.reliable = { latency_ms = 0 }
 
--- A tenth of the requests and a tenth of the replies are lost, and see below.
+-- Drops 10% of requests and replies. lab.cluster() also adds delays.
 lab.unreliable = { latency_ms = 0, loss = 0.1 }
 
 function lab.cluster(n, network, more)
@@ -16,14 +16,14 @@ function lab.cluster(n, network, more)
     for key, value in pairs(given) do options[key] = value end
   end
   local c = t.cluster(options)
-  -- Requests take their time, each its own: they overtake each other.
+  -- Independent delays reorder the requests.
   if network == lab.unreliable then c:delay(nil, nil, 0, 26, { type = "requests" }) end
   c:start()
   return c
 end
 
--- Two thirds of the replies come 200 + rand(0..rand(0..1999)) ms later. The inner number is drawn for each
--- link, so this is to be called again and again.
+-- Delays two thirds of the replies by 200 + rand(0..rand(0..1999)) ms. The inner bound is chosen
+-- once per link and call, so call this function repeatedly.
 function lab.reorder_replies(c)
   for from = 1, c.n do
     for to = 1, c.n do
@@ -34,7 +34,7 @@ function lab.reorder_replies(c)
   end
 end
 
--- The i-th node after this one, around the ring.
+-- Returns the ID of the i-th node after `id`, wrapping around.
 function lab.after(c, id, i) return (id - 1 + i) % c.n + 1 end
 
 function lab.disconnect(c, ...)
@@ -45,17 +45,16 @@ function lab.connect(c, ...)
   for _, id in ipairs { ... } do c:connect(id) end
 end
 
--- Who takes part: up and connected.
-local function is_there(c, id) return c:node(id):alive() and not c:is_isolated(id) end
+local function is_reachable(c, id) return c:node(id):alive() and not c:is_isolated(id) end
 
--- The one leader among the nodes that are up and connected, at most one in each term.
+-- Waits for a leader among the reachable nodes and returns it. Fails if a term has two leaders.
 function lab.check_one_leader(c)
   local leader
   c:run_until(function()
     local by_term, newest = {}, 0
     for i = 1, c.n do
       local node = c:node(i)
-      local now = is_there(c, i) and node:state()
+      local now = is_reachable(c, i) and node:state()
       if now and now.role == "leader" then
         t.ok(not by_term[now.term], "two leaders in term " .. now.term)
         by_term[now.term] = node
@@ -70,7 +69,7 @@ end
 
 function lab.check_no_leader(c)
   for i = 1, c.n do
-    if is_there(c, i) then
+    if is_reachable(c, i) then
       t.ne(c:node(i):role(), "leader", "n" .. i .. " leads without a majority")
     end
   end
@@ -82,25 +81,25 @@ function lab.check_same_term(c)
   return term
 end
 
--- Hands the command to a connected leader that takes it: the index that it will have if it is committed.
+-- Submits a command to a reachable leader. Returns its log index, or nil if no leader accepts it.
 function lab.start(c, value)
   for i = 1, c.n do
-    if is_there(c, i) and c:node(i):role() == "leader" then
+    if is_reachable(c, i) and c:node(i):role() == "leader" then
       local index = c:node(i):submit(value)
       if index then return index end
     end
   end
 end
 
--- Within ten seconds a leader accepts the value, and at least k nodes apply it at that index.
+-- Submits a value and waits up to 10 s for at least k nodes to apply it. Returns its log index.
 function lab.one(c, value, k)
   value = tostring(value)
   local deadline = c:now_ms() + 10000
   while c:now_ms() < deadline do
     local index = lab.start(c, value)
     if index then
-      local patience = c:now_ms() + 2000
-      while c:now_ms() < patience do
+      local retry_at_ms = c:now_ms() + 2000
+      while c:now_ms() < retry_at_ms do
         local count, bytes = c:committed(index)
         if count >= k and bytes == value then return index end
         c:run_for(2)
@@ -109,7 +108,7 @@ function lab.one(c, value, k)
       c:run_for(10)
     end
   end
-  t.fail(("value %s was not agreed on by %d nodes within ten seconds"):format(value, k))
+  t.fail(("value %s was not applied by %d nodes within 10 s"):format(value, k))
 end
 
 function lab.committed(c, index) return (c:committed(index)) end

@@ -1,4 +1,4 @@
--- What a receiver of scripts/notify.lua has got, and what the log says of it.
+-- Helpers that compare the notifications sent by scripts/notify.lua with its event records.
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 
@@ -7,7 +7,8 @@ local notices = {}
 notices.URL = "http://hook.example/cluster"
 notices.PREFIX = "notify/events/"
 
--- options: of t.cluster, and script, if it is not the bundled one.
+-- Creates a cluster. `options` accepts the options of t.cluster, plus `script` to replace the
+-- bundled script.
 function notices.cluster(mode, config, options)
   local o = { n = 3, mode = mode, script = "bundled:notify" }
   for name, value in pairs(options or {}) do o[name] = value end
@@ -20,7 +21,7 @@ function notices.cluster(mode, config, options)
   return c
 end
 
--- What was received, as Lua values, with when and how it was answered.
+-- Returns the decoded notifications with their arrival times and response statuses.
 function notices.received(c)
   local all = {}
   for i, request in ipairs(c:http_requests(notices.URL)) do
@@ -33,7 +34,7 @@ function notices.received(c)
   return all
 end
 
--- The events in the log: id -> value.
+-- Returns the stored events as a map from ID to record.
 function notices.logged(c)
   local found, after = {}, nil
   repeat
@@ -44,7 +45,7 @@ function notices.logged(c)
   return found
 end
 
--- When the acceptance of each was known to be committed: the first time that a node applied it.
+-- Returns a map from event ID to the time at which a node first applied its acceptance.
 function notices.committed(c)
   local at = {}
   for _, request in ipairs(c:http_requests()) do
@@ -54,24 +55,24 @@ function notices.committed(c)
   return at
 end
 
--- Nothing is sent again under one token once a node has heard, under that token, that it was accepted,
--- whether or not it could be committed: there the node itself remembers it.
--- Where no process is stopped as the answer comes, and its task ended for that.
+-- Checks that a node never resends a notification under the same token after receiving its
+-- acceptance, even if the acceptance could not commit. Valid only without pauses, which can cancel
+-- the task before it processes the response.
 function notices.check_heard(c)
-  local heard_ms = {}
+  local accepted_ms = {}
   for _, notice in ipairs(notices.received(c)) do
     local what = notice.id .. " under token " .. notice.token
-    if heard_ms[what] then
-      t.fail(("%s was accepted at %.3f ms, and sent again at %.3f ms by %s"):format(what, heard_ms[what],
+    if accepted_ms[what] then
+      t.fail(("%s was accepted at %.3f ms, and sent again at %.3f ms by %s"):format(what, accepted_ms[what],
         notice.at_ms, notice.node))
     end
-    if notice.delivered and notice.status // 100 == 2 then heard_ms[what] = notice.at_ms end
+    if notice.delivered and notice.status // 100 == 2 then accepted_ms[what] = notice.at_ms end
   end
 end
 
--- All that is in the log was told or is part of a summary, and nothing was told again once that was
--- committed.
--- late_ms: how long a request may be on its way. Returns how many were told.
+-- Checks that every stored event was delivered or summarized, and that none was resent after its
+-- acceptance committed. late_ms is the maximum request latency. Returns the number of accepted
+-- events.
 function notices.check(c, late_ms)
   local logged = c:run_until(function()
     local all = notices.logged(c)
@@ -79,33 +80,33 @@ function notices.check(c, late_ms)
       if value.state == "pending" then return nil end
     end
     return all
-  end, 120000, "all is told")
-  local committed, taken = nil, {}
+  end, 120000, "no event is pending")
+  local committed, accepted = nil, {}
   c:run_until(function()
     committed = notices.committed(c)
     for id, value in pairs(logged) do
       if value.state == "accepted" and not committed[id] then return false end
     end
     return true
-  end, 20000, "some node has said of all that is accepted that it heard of that")
+  end, 20000, "every acceptance is reported as applied")
   for _, notice in ipairs(notices.received(c)) do
-    taken[notice.id] = taken[notice.id] or notice.status == 200
+    accepted[notice.id] = accepted[notice.id] or notice.status == 200
     local at_ms, value = committed[notice.id], logged[notice.id]
     if at_ms and notice.at_ms > at_ms + late_ms and not (value and notice.token < value.token) then
-      t.fail(("%s was told at %.3f ms (token %d), and its acceptance committed by %.3f ms (token %d)"):format(
+      t.fail(("%s was sent at %.3f ms (token %d), but its acceptance committed by %.3f ms (token %d)"):format(
         notice.id, notice.at_ms, notice.token, at_ms, value and value.token or 0))
     end
   end
-  local told = 0
+  local count = 0
   for id, value in pairs(logged) do
     if value.state == "accepted" then
-      told = told + 1
-      t.ok(taken[id], id .. " is said to be accepted, and nobody accepted it")
+      count = count + 1
+      t.ok(accepted[id], id .. " is recorded as accepted, but the receiver never accepted it")
     else
       t.eq(value.state, "summed", id)
     end
   end
-  return told
+  return count
 end
 
 return notices

@@ -1,9 +1,9 @@
--- For tests of the bundled script tasks: clusters that run it, and what a client does.
+-- Cluster setup and client operations for tests of the bundled tasks script.
 local t = require "moonkeeper.test"
 
 local tasks = {}
 
--- Programs are there: works, fails, slow, hangs, stubborn.
+-- Creates a cluster with the test task kinds and, in simulation, the programs that they run.
 function tasks.cluster(mode, config, o)
   config, o = config or {}, o or {}
   config.kinds = {
@@ -28,7 +28,7 @@ function tasks.cluster(mode, config, o)
   return c
 end
 
--- Started, with a leader, and every node has said what it has to offer. The leader.
+-- Starts the cluster and waits until every node has advertised its slots. Returns the leader.
 function tasks.start(c)
   c:start()
   local leader = c:wait_leader()
@@ -38,7 +38,7 @@ function tasks.start(c)
   return leader
 end
 
--- Its id.
+-- Submits a task and returns its ID.
 function tasks.submit(c, value)
   value.state, value.attempt = "queued", 0
   local created = t.ok(c:propose("kv", "create", { prefix = "tasks/task/", value = value }))
@@ -52,11 +52,11 @@ end
 
 function tasks.wait(c, id, state, ms)
   local value
-  local function is_there()
+  local function has_state()
     value = tasks.get(c, id)
     return value.state == state
   end
-  if not pcall(c.run_until, c, is_there, ms or 10000) then
+  if not pcall(c.run_until, c, has_state, ms or 10000) then
     t.fail(("task %s is not %s, but %s on %s after %s attempts: %s, code %s, signal %s, %s"):format(id, state,
       value.state, value.node, value.attempt, value.error, value.code, value.signal, value.output))
   end
@@ -81,7 +81,7 @@ function tasks.count(c, state)
   return count
 end
 
--- Runs of a program that have not ended.
+-- Returns the active runs of a program.
 function tasks.running(c, name)
   local list = {}
   for _, run in ipairs(c:programs(name)) do

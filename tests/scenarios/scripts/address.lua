@@ -1,4 +1,4 @@
--- The leader has the address; a deferred function gives it back.
+-- Assigns a virtual address to the leader and releases it in a deferred function.
 local mk = require "moonkeeper"
 
 mk.while_leader("address", function()

@@ -1,4 +1,4 @@
--- Answers calls with its version, and fails after that when it is told to: for tests of reloading.
+-- Replies to calls with the configured version. Fails to load if config.broken is set.
 local mk = require "moonkeeper"
 
 mk.cluster.handle("version", function() return mk.config.get "version" end)

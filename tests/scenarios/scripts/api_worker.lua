@@ -1,5 +1,5 @@
 -- luacheck: no max line length
--- worker.lua: a process that runs on the leader and nowhere else
+-- worker.lua: runs a process only on the leader
 local mk = require "moonkeeper"
 mk.while_leader("worker", function(lead)
   while true do
@@ -9,4 +9,4 @@ mk.while_leader("worker", function(lead)
     mk.log.warn("worker exited", { code = st.code, signal = st.signal })
     mk.task.sleep(1000)
   end
-end, { grace_ms = 6000 })       -- a planned hand-over waits up to 6 s for it to stop
+end, { grace_ms = 6000 })       -- a leadership transfer waits up to 6 s for the process to exit

@@ -1,4 +1,4 @@
--- A main chunk that works for a while, then fails: what a reload must survive.
+-- Registers hooks and tasks and then fails, to test the rollback of a reload.
 local mk = require "moonkeeper"
 
 mk.on("commit", function() mk.kv.set("broken", true) end, { name = "told" })

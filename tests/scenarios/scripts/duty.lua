@@ -1,4 +1,4 @@
--- Keeps the name of the node on duty in kv: the leader's, and how many hours it has been.
+-- Stores the leader's ID and the number of hours that it has been leader in kv.
 local mk = require "moonkeeper"
 mk.while_leader("duty", function(lead)
   mk.kv.set("duty", mk.info().id)

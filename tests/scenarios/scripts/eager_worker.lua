@@ -1,5 +1,5 @@
--- How not to do it: a program that is started and stopped as elections are heard of. A leader that is cut
--- off, or stopped, hears of none. The test of the tests in chaos/.
+-- A deliberately incorrect script that starts and stops a process on election events, which an
+-- isolated or paused leader does not receive. It verifies that the chaos tests detect overlaps.
 local mk = require "moonkeeper"
 
 local elected, over = mk.task.event(), mk.task.event()

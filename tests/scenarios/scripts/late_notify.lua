@@ -1,4 +1,4 @@
--- notify, whose main chunk takes half a second each time that it is loaded anew.
+-- Wraps the notify script so that each reload takes 500 ms.
 local mk = require "moonkeeper"
 
 if mk.saved then mk.task.sleep(500) end

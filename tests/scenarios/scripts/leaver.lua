@@ -1,5 +1,5 @@
--- Takes its leave slowly, n3 the slowest: its shutdown hook writes until its time is over. Works when its
--- node leads.
+-- Delays shutdown with a hook that keeps writing, longest on n3. Emits an event when leader work
+-- starts.
 local mk = require "moonkeeper"
 
 mk.on("shutdown", function()

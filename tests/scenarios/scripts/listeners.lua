@@ -1,5 +1,5 @@
--- Two commit hooks beside each other, and how much each was told: one begins with the next commit, one with
--- the whole log.
+-- Counts the events of two commit hooks: one starts at the next commit, and one replays the whole
+-- log.
 local mk = require "moonkeeper"
 
 for name, from in pairs { from_now = false, from_one = 1 } do

@@ -1,4 +1,4 @@
--- Holds the lock "job" again and again, for a moment each time, and says so.
+-- Repeatedly acquires the lock "job", emitting an event on each acquisition and release.
 local mk = require "moonkeeper"
 
 local function work(lock)

@@ -1,4 +1,4 @@
--- Answers calls in several ways, and remembers what messages it was told.
+-- Registers call handlers for messages.lua and records received messages.
 local mk = require "moonkeeper"
 
 local messages, slow_left = mk.array {}, 0
@@ -8,14 +8,14 @@ mk.cluster.handle("seen", function() return { messages = messages, slow_left = s
 mk.cluster.handle("echo", function(payload, from)
   return { payload = payload, from = from, by = mk.info().id }
 end)
-mk.cluster.handle("fail", function() error("I will not") end)
+mk.cluster.handle("fail", function() error("injected failure") end)
 mk.cluster.handle("refuse", function() return mk.kv.set("refused", 1, { if_version = 5 }) end)
 mk.cluster.handle("later", function()
   mk.task.spawn(function()
     mk.task.sleep(100)
     mk.emit("my.later")
   end)
-  return "at once"
+  return "accepted"
 end)
 mk.on("my.later", function() messages[#messages + 1] = { topic = "later" } end)
 mk.cluster.handle("slow", function(ms)

@@ -1,4 +1,4 @@
--- Mirrors the keys under "w/" in this node's memory, and says what it has on "mirror.ask".
+-- Mirrors the keys under "w/" in memory and emits them in response to "mirror.ask".
 local mk = require "moonkeeper"
 
 local mirror, collected, last, synced, gaps = {}, {}, 0, false, 0
@@ -16,7 +16,7 @@ mk.task.spawn(function()
       last = math.max(last, ev.index)
     else
       if synced then
-        assert(ev.index >= last, "an event came twice or out of order") -- a transaction has one index
+        assert(ev.index >= last, "duplicate or reordered event") -- a transaction has one index
         last = ev.index
       end
       collected[ev.key] = ev.type == "set" and ev.value or nil

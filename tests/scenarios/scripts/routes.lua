@@ -1,4 +1,4 @@
--- Paths of all kinds, for tests/scenarios/routes.lua.
+-- Routes for tests/scenarios/routes.lua.
 local mk = require "moonkeeper"
 
 mk.http.route("GET", "/hello/:name", function(req)
@@ -38,7 +38,7 @@ mk.http.route("POST", "/later", function(req)
   return { status = 202 }
 end, { timeout_ms = 300 })
 
--- Piece by piece: so many, one each ms milliseconds.
+-- Streams the numbers from 1 to :to, one every `ms` milliseconds.
 mk.http.route("GET", "/count/:to", function(req)
   return { headers = { ["content-type"] = "application/x-ndjson" }, body = function(send)
     for i = 1, tonumber(req.params.to) do

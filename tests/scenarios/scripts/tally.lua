@@ -1,9 +1,9 @@
--- A script that brings its state machine along, and uses it on the leader.
+-- Loads a custom state machine and uses it on the leader.
 local mk = require "moonkeeper"
 
 mk.while_leader("tally", function()
   local missing, err = mk.sm.load "no_such_file.sm.lua"
-  assert(not missing and err.code == "not_found", "a file that is not there is not_found")
+  assert(not missing and err.code == "not_found", "a missing file must return not_found")
   local tally = assert(mk.sm.load "tally.sm.lua")
   assert(tally.name == "tally" and tally.version == 1)
   assert(tally:propose("add", { name = "terms", by = 1 }))

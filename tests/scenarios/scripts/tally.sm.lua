@@ -1,4 +1,4 @@
--- Counts what it is told to.
+-- A state machine with named counters.
 return {
   name = "tally",
   version = 1,

@@ -1,5 +1,5 @@
--- Writes down which commits it is told of, and by which generation: told/NODE/KEY, and twice/... for those it
--- is told of again.
+-- Records the generation that received each commit under seen/NODE/KEY, and duplicates under
+-- twice/NODE/KEY.
 local mk = require "moonkeeper"
 
 local told = mk.metrics.counter("told_total")

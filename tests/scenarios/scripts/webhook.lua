@@ -1,4 +1,4 @@
--- webhook.lua: tell the team who leads (the example of the guide, in one hook)
+-- webhook.lua: posts each election to a webhook (the guide's example as a single hook)
 local mk = require "moonkeeper"
 mk.on("leader_elected", function(ev)
   mk.log.info("leader elected", { leader = ev.leader_id, term = ev.term })

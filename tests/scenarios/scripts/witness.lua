@@ -1,5 +1,5 @@
--- Tells the world when this node has applied that a notification was accepted: for
--- tests/scenarios/lib/notices.lua.
+-- Sends a request to the test server when this node applies the acceptance of a notification. Used
+-- by tests/scenarios/lib/notices.lua.
 local mk = require "moonkeeper"
 
 mk.on("commit", function(ev)

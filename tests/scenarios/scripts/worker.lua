@@ -1,4 +1,4 @@
--- A process on the leader and nowhere else, as simple as it can be.
+-- A minimal script that runs a process only on the leader.
 local mk = require "moonkeeper"
 
 mk.while_leader("worker", function(lead)
