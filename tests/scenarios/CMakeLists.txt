@@ -1,9 +1,9 @@
-# Scenarios in Lua: `moonkeeper test` on this folder, in simulation. On real processes: tests/real.
+# Runs the Lua scenarios in simulation. tests/real runs them on real processes.
 math(EXPR scenarios_timeout "600 * ${MK_TIMEOUT_FACTOR}")
 add_test(NAME scenarios/simulated COMMAND moonkeeper test ${CMAKE_CURRENT_SOURCE_DIR}
          WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
 set_tests_properties(scenarios/simulated PROPERTIES TIMEOUT ${scenarios_timeout} PROCESSORS 2)
-# Invariants under drawn faults, a few seeds of each. More: moonkeeper test tests/scenarios/chaos --seeds 500
+# Checks invariants under random faults with a few seeds each. Pass --seeds 500 for a longer run.
 add_test(NAME scenarios/chaos COMMAND moonkeeper test ${CMAKE_CURRENT_SOURCE_DIR}/chaos
          WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
 set_tests_properties(scenarios/chaos PROPERTIES TIMEOUT ${scenarios_timeout} PROCESSORS 2)
@@ -12,7 +12,7 @@ add_test(NAME scenarios/same_seed_same_trace
          WORKING_DIRECTORY ${CMAKE_SOURCE_DIR})
 set_tests_properties(scenarios/same_seed_same_trace PROPERTIES TIMEOUT ${scenarios_timeout} PROCESSORS 2)
 
-# What `moonkeeper test` takes, says and exits with.
+# Checks the arguments, output and exit codes of `moonkeeper test`.
 add_test(NAME scenarios/runner
          COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/runner.py $<TARGET_FILE:moonkeeper>)
 set_tests_properties(scenarios/runner PROPERTIES TIMEOUT ${scenarios_timeout} PROCESSORS 2)

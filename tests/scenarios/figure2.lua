@@ -33,7 +33,7 @@ t.describe("a Raft node (Figure 2)", function()
       if id ~= leader.id or entry then t.eq(entry.term, term) end
     end
     c:heal()
-    lab.one(c, "and more", 3)
+    lab.commit(c, "and more", 3)
     t.eq(select(2, c:committed(index)), "kept")
     c:check()
   end, BOTH)

@@ -24,8 +24,8 @@ t.describe("a transaction", function()
 
   t.it("rejects a fencing token on a single operation with a usage hint", function(mode)
     t.match(eval_on_single_node(mode, [[
-      local _, why = pcall(mk.kv.txn, { { op = "set", key = "a", value = 1, fence = 7 } })
-      return why
+      local _, err = pcall(mk.kv.txn, { { op = "set", key = "a", value = 1, fence = 7 } })
+      return err
     ]]), "txn%(ops, { fence = token }%)")
   end, { modes = { "sim" } })
 end)

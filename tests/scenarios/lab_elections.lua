@@ -76,12 +76,12 @@ t.describe("leader election", function()
     local c <close> = lab.cluster(5)
     local leader = lab.check_one_leader(c)
     c:run_for(1000)
-    local function check_notified_once(who, term)
+    local function check_notified_once(winner, term)
       for i = 1, c.n do
         local events = c:events { name = "leader_elected", node = i }
         local last = events[#events]
         t.ok(last, "n" .. i .. " received leader_elected")
-        t.eq(last.leader_id, "n" .. who.id)
+        t.eq(last.leader_id, "n" .. winner.id)
         t.eq(last.term, term)
         local seen = {}
         for _, event in ipairs(events) do

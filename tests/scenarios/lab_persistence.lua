@@ -13,37 +13,37 @@ end
 t.describe("persistence", function()
   t.it("commits continue after restarting the leader, a follower or all nodes", function()
     local c <close> = lab.cluster(3)
-    lab.one(c, 11, 3)
+    lab.commit(c, 11, 3)
     restart(c, 1, 2, 3)
-    lab.one(c, 12, 3)
+    lab.commit(c, 12, 3)
     local leader = lab.check_one_leader(c)
     restart(c, leader.id)
-    lab.one(c, 13, 3)
+    lab.commit(c, 13, 3)
     leader = lab.check_one_leader(c)
     c:crash(leader.id)
-    lab.one(c, 14, 2)
+    lab.commit(c, 14, 2)
     c:restart(leader.id)
     c:run_until(function() return c:node(leader.id):last_applied() >= c:leader():commit_index() end, 5000,
       "the old leader catches up")
     leader = lab.check_one_leader(c)
     local follower = lab.after(c, leader.id, 1)
     c:crash(follower)
-    lab.one(c, 15, 2)
+    lab.commit(c, 15, 2)
     c:restart(follower)
-    lab.one(c, 16, 3)
+    lab.commit(c, 16, 3)
   end, { modes = { "sim" }, seeds = SEEDS })
 
   t.it("commits continue while five nodes crash and restart in rotation", function()
     local c <close> = lab.cluster(5)
     local value = 1
     for _ = 1, 5 do
-      lab.one(c, 10 + value, 5)
+      lab.commit(c, 10 + value, 5)
       value = value + 1
       local id = lab.check_one_leader(c).id
       local function nth(i) return lab.after(c, id, i) end
       c:crash(nth(1))
       c:crash(nth(2))
-      lab.one(c, 10 + value, 3)
+      lab.commit(c, 10 + value, 3)
       value = value + 1
       for i = 0, 4 do
         if i ~= 1 and i ~= 2 then c:crash(nth(i)) end
@@ -52,33 +52,33 @@ t.describe("persistence", function()
       c:restart(nth(2))
       c:run_for(1000)
       c:restart(nth(3))
-      lab.one(c, 10 + value, 3)
+      lab.commit(c, 10 + value, 3)
       value = value + 1
       c:restart(nth(4))
       c:restart(nth(0))
     end
-    lab.one(c, 1000, 5)
+    lab.commit(c, 1000, 5)
   end, { modes = { "sim" }, seeds = SEEDS })
 
   t.it("committed entries survive a restart of a partitioned majority", function()
     local c <close> = lab.cluster(3)
-    lab.one(c, 101, 3)
+    lab.commit(c, 101, 3)
     local id = lab.check_one_leader(c).id
     local a, b = lab.after(c, id, 1), lab.after(c, id, 2)
     lab.disconnect(c, b)
-    lab.one(c, 102, 2)
+    lab.commit(c, 102, 2)
     c:crash(id)
     c:crash(a)
     lab.connect(c, b)
     c:restart(id)
-    lab.one(c, 103, 2)
+    lab.commit(c, 103, 2)
     c:restart(a)
-    lab.one(c, 104, 3)
+    lab.commit(c, 104, 3)
   end, { modes = { "sim" }, seeds = SEEDS })
 
   t.it("Figure 8: logs converge after 1,000 rounds of leader crashes", function()
     local c <close> = lab.cluster(5)
-    lab.one(c, "first", 1)
+    lab.commit(c, "first", 1)
     local up = 5
     for i = 1, 1000 do
       local leader
@@ -105,7 +105,7 @@ t.describe("persistence", function()
     for id = 1, 5 do
       if not c:node(id):alive() then c:restart(id) end
     end
-    lab.one(c, "last", 5)
+    lab.commit(c, "last", 5)
   end, { modes = { "sim" }, seeds = 2, timeout_ms = 3600000 })
 end)
 
@@ -115,18 +115,18 @@ t.describe("unreliable networks", function()
     local tasks = {}
     for round = 1, 49 do
       for j = 1, 4 do
-        tasks[#tasks + 1] = mk.task.spawn(function() lab.one(c, ("%d/%d"):format(round, j), 1) end)
+        tasks[#tasks + 1] = mk.task.spawn(function() lab.commit(c, ("%d/%d"):format(round, j), 1) end)
       end
-      lab.one(c, round, 1)
+      lab.commit(c, round, 1)
     end
     for _, task in ipairs(tasks) do task:join() end
     c:heal()
-    lab.one(c, 100, 5)
+    lab.commit(c, 100, 5)
   end, { modes = { "sim" }, seeds = SEEDS, timeout_ms = 600000 })
 
   t.it("Figure 8: logs converge after 1,000 rounds with delayed and reordered replies", function()
     local c <close> = lab.cluster(5, lab.unreliable)
-    lab.one(c, "first", 1)
+    lab.commit(c, "first", 1)
     local connected = 5
     for i = 1, 1000 do
       if i >= 200 then lab.reorder_replies(c) end
@@ -152,7 +152,7 @@ t.describe("unreliable networks", function()
       end
     end
     c:heal()
-    lab.one(c, "last", 5)
+    lab.commit(c, "last", 5)
   end, { modes = { "sim" }, seeds = 2, timeout_ms = 3600000 })
 
   for _, network in ipairs { "reliable", "unreliable" } do
@@ -205,7 +205,7 @@ t.describe("unreliable networks", function()
       stop = true
       for _, client in ipairs(clients) do client:join() end
       c:run_for(1000)
-      lab.one(c, "the end", 5)
+      lab.commit(c, "the end", 5)
       t.gt(#seen, 0)
       for _, commit in ipairs(seen) do
         local _, bytes = c:committed(commit.index)

@@ -36,26 +36,26 @@ local function run_rounds(network, o)
   local leader = lab.check_one_leader(c).id
   -- Force a snapshot, because the kv source alone exceeds LOG_BYTES_MAX.
   for _ = 1, EVERY do c:node(leader):submit(next_command()) end
-  lab.one(c, next_command(), 3)
+  lab.commit(c, next_command(), 3)
   for i = 0, 29 do
     local victim, sender = lab.after(c, leader, 1), leader
     if i % 3 == 1 then victim, sender = sender, victim end
     if o.disconnect then
       lab.disconnect(c, victim)
-      lab.one(c, next_command(), 2)
+      lab.commit(c, next_command(), 2)
     elseif o.crash then
       c:crash(victim)
-      lab.one(c, next_command(), 2)
+      lab.commit(c, next_command(), 2)
     end
     submit_batch(c, sender)
-    lab.one(c, next_command(), (o.disconnect or o.crash) and 2 or 3)
+    lab.commit(c, next_command(), (o.disconnect or o.crash) and 2 or 3)
     check_log_bytes(c)
     if o.disconnect then
       lab.connect(c, victim)
     elseif o.crash then
       c:restart(victim)
     end
-    lab.one(c, next_command(), 3)
+    lab.commit(c, next_command(), 3)
     leader = lab.check_one_leader(c).id
   end
   t.gt(#c:events { name = "snapshot" }, 10, "snapshots")
@@ -80,21 +80,21 @@ t.describe("snapshots", function()
 
   t.it("log indexes keep increasing after all nodes crash", function()
     local c <close> = lab.cluster(3, lab.reliable, snapshots)
-    lab.one(c, next_command(), 3)
+    lab.commit(c, next_command(), 3)
     for _ = 1, 5 do
       submit_batch(c, lab.check_one_leader(c).id)
       local value = next_command()
-      local index = lab.one(c, value, 3)
+      local index = lab.commit(c, value, 3)
       for id = 1, 3 do c:crash(id) end
       for id = 1, 3 do c:restart(id) end
-      t.gt(lab.one(c, next_command(), 3), index)
+      t.gt(lab.commit(c, next_command(), 3), index)
     end
   end, options)
 
   t.it("state is restored from the snapshot after a restart", function()
     local c <close> = lab.cluster(3, lab.reliable, snapshots)
     t.ok(c:propose("kv", "set", { key = "x", value = "kept" }, { timeout_ms = 5000 }))
-    for _ = 1, 2 * EVERY do lab.one(c, next_command(), 3) end
+    for _ = 1, 2 * EVERY do lab.commit(c, next_command(), 3) end
     c:run_until(function() return #c:events { name = "snapshot" } >= 3 end, 5000, "a snapshot on each node")
     for id = 1, 3 do c:crash(id, { host = true }) end
     for id = 1, 3 do c:restart(id) end
@@ -103,6 +103,6 @@ t.describe("snapshots", function()
     t.eq(leader:query("kv", "get", { key = "x" }).value, "kept")
     for id = 1, 3 do c:crash(id, { host = true }) end
     for id = 1, 3 do c:restart(id) end
-    lab.one(c, next_command(), 3)
+    lab.commit(c, next_command(), 3)
   end, options)
 end)

@@ -22,22 +22,22 @@ t.describe("members", function()
       if id == 3 then t.ok(c:transfer(2)) end
       c:run_for(300)
     end
-    t.ok(c:transfer(1)) -- lab.one() submits only to initial members.
-    lab.one(c, "on all nodes", 9)
+    t.ok(c:transfer(1)) -- lab.commit() submits only to initial members.
+    lab.commit(c, "on all nodes", 9)
   end, { seeds = 10, modes = { "sim" } })
 
   t.it("a spare node is added as a learner and promoted, and a voter is removed", function(mode)
     local c <close> = t.cluster { n = 3, spares = 1, mode = mode }
     c:start()
     c:wait_leader()
-    lab.one(c, "before", 3)
+    lab.commit(c, "before", 3)
     t.eq(names(t.ok(c:add(4, { voter = false }))), "n1 n2 n3 n4?")
-    lab.one(c, "with a learner", 4)
+    lab.commit(c, "with a learner", 4)
     t.eq(names(t.ok(c:add(4))), "n1 n2 n3 n4")
     local leader = c:leader()
     local gone = leader.id % 3 + 1
     t.ok(c:remove(gone))
-    lab.one(c, "without", 3)
+    lab.commit(c, "without", 3)
     t.ok(c:remove(gone)) -- Removal is idempotent, so a client can retry after a lost reply.
     c:check()
   end, REAL_TOO)
@@ -56,7 +56,7 @@ t.describe("members", function()
     c:start()
     t.eq(c:wait_leader(30000).id, 1)
     t.ok(c:add(5, { voter = false }))
-    lab.one(c, "common", 5)
+    lab.commit(c, "common", 5)
 
     c:partition({ 1, 5 }, { 2, 3, 4 })
     local index = c:node(1):last_index()
@@ -73,7 +73,7 @@ t.describe("members", function()
     only_candidate(1)
     t.eq(c:wait_leader(30000, { among = { 1, 4, 5 } }).id, 1)
     c:heal()
-    lab.one(c, "in the end", 5)
+    lab.commit(c, "in the end", 5)
     c:check()
   end, SEEDS)
 end)

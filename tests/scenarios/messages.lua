@@ -159,7 +159,7 @@ end)
 
 t.describe("handlers and configurations", function()
   t.it("are replaced by a successful reload and kept after a failed reload", function(mode)
-    local scripts = { { script = "tests/scenarios/scripts/answerer.lua", name = "app" } }
+    local scripts = { { script = "tests/scenarios/scripts/responder.lua", name = "app" } }
     local c <close> = t.cluster { mode = mode, n = 1, scripts = scripts,
       config = { version = 1, same = true } }
     c:start()
@@ -168,10 +168,10 @@ t.describe("handlers and configurations", function()
     t.eq(call(node, "n1", "version"), 1)
     t.ok(c:reload(1, { scripts = scripts, config = { version = 2, same = true, more = 1 } }))
     t.eq(call(node, "n1", "version"), 2)
-    t.eq(c:events { name = "answerer.changed" }[1].payload, { app = "app", keys = { "version", "more" } })
+    t.eq(c:events { name = "responder.changed" }[1].payload, { app = "app", keys = { "version", "more" } })
     c:reload(1, { scripts = scripts, config = { version = 3, broken = true } })
     t.eq(call(node, "n1", "version"), 2, "the old generation keeps running")
-    t.eq(#c:events { name = "answerer.changed" }, 1)
+    t.eq(#c:events { name = "responder.changed" }, 1)
   end, { modes = { "sim" } })
 end)
 

@@ -68,7 +68,7 @@ t.describe("Figure 7", function()
     only_candidate(c, 1)
     c:start()
     local leader = elect(c, 1) -- 2, 3, 6 and 7 can vote for it
-    lab.one(c, "one proposal", 7)
+    lab.commit(c, "one proposal", 7)
     local last = leader:last_index()
     wait_for_all(c, last, 7)
     for at = 1, last do

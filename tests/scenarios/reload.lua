@@ -1,10 +1,10 @@
 -- Reloading scripts in a running cluster. No event is lost or duplicated, and the leader-only work
 -- of two generations never overlaps.
 local t = require "moonkeeper.test"
-local alone = require "lib.alone"
+local singleton = require "lib.singleton"
 local chaos = require "lib.chaos"
 
-local RECORDER = { scripts = { { script = "tests/scenarios/scripts/told.lua", name = "app" } } }
+local RECORDER = { scripts = { { script = "tests/scenarios/scripts/commit_recorder.lua", name = "app" } } }
 local BROKEN = { scripts = { { script = "tests/scenarios/scripts/broken.lua", name = "app" } } }
 local LISTENERS = { scripts = { { script = "tests/scenarios/scripts/listeners.lua", name = "app" } } }
 
@@ -29,27 +29,27 @@ t.describe("reload", function()
     end
     c:run_until(function()
       for id = 1, 3 do
-        if not value(c, ("told/n%d/job/40"):format(id)) then return false end
+        if not value(c, ("seen/n%d/job/40"):format(id)) then return false end
       end
       return true
     end, 10000, "all nodes receive the last commit")
     for id = 1, 3 do
       for i = 1, 40 do
-        t.ok(value(c, ("told/n%d/job/%02d"):format(id, i)), ("n%d received job %d"):format(id, i))
+        t.ok(value(c, ("seen/n%d/job/%02d"):format(id, i)), ("n%d received job %d"):format(id, i))
         t.eq(value(c, ("twice/n%d/job/%02d"):format(id, i)), nil)
       end
     end
     t.eq(value(c, "broken"), nil)
     for id = 1, 3 do
       c:run_until(function()
-        return c:node(id):metrics()['moonkeeper_script_told_total{app="app"}'] == 40
+        return c:node(id):metrics()['moonkeeper_script_seen_total{app="app"}'] == 40
       end, 2000, "metrics persist across reloads")
     end
   end, { modes = { "sim", "real" }, seeds = 3, timeout_ms = 60000 })
 
   t.it("a script loads modules from its lua_path and fails without it", function(mode)
     local script = {
-      script = "tests/scenarios/scripts/borrower.lua",
+      script = "tests/scenarios/scripts/module_user.lua",
       lua_path = "tests/scenarios/scripts/tree/?.lua",
     }
     local c <close> = t.cluster { n = 1, mode = mode, scripts = { script } }
@@ -76,7 +76,8 @@ t.describe("reload", function()
       t.eq(count "from_now" or 0, 0)
     end
     t.ok(c:propose("kv", "set", { key = "a", value = 2 }))
-    c:run_until(function() return count "from_now" == 1 and count "from_one" == total + 1 end, 5000, "delivery")
+    c:run_until(function() return count "from_now" == 1 and count "from_one" == total + 1 end, 5000,
+      "the next commit")
   end, { modes = { "sim" } })
 
   t.it("a bundled script is reloaded only if its configuration changed", function(mode)
@@ -129,8 +130,8 @@ t.describe("reload", function()
         reloads = reloads + 1
       end
     end })
-    alone.wait_for(c, "worker")
-    alone.check(c, "worker")
+    singleton.wait_for(c, "worker")
+    singleton.check(c, "worker")
     t.gt(reloads, 0)
   end, { modes = { "sim" }, seeds = 3, timeout_ms = 300000 })
 end)

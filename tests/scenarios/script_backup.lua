@@ -12,7 +12,7 @@ local function cluster(mode, config, program)
   local c = t.cluster { n = 3, mode = mode, scripts = { "bundled:backup" }, config = config,
     heartbeat_ms = 10000, election_ms = { 30000, 60000 } }
   c:program("sh", program or { run_ms = 1000, stdout = FILE .. "\n" })
-  cron.set(c, "2024-01-01 11:50")
+  cron.set_clocks(c, "2024-01-01 11:50")
   return c
 end
 

@@ -62,7 +62,7 @@ t.describe("an election", function()
   t.it("is not resent when it was accepted during a reload with a full disk", function(mode)
     local c <close> = notices.cluster(mode, config { events = { "leader_elected" } },
       { n = 1, limits = { segment_bytes = 256 * 1024 }, -- fills up quickly
-        script = "tests/scenarios/scripts/late_notify.lua" })
+        script = "tests/scenarios/scripts/slow_notify.lua" })
     c:http_server(notices.URL, { latency_ms = { 400, 400 } })
     c:start()
     local node = c:wait_leader()
@@ -98,7 +98,7 @@ t.describe("a notification accepted just before the lease expires", function()
     c:heal() -- The lease is renewed well before the entry is durable on the followers.
     c:run_for(1000)
     notices.check(c, 60)
-    notices.check_heard(c)
+    notices.check_no_resend(c)
     t.eq(#notices.received(c), 1)
     t.eq(c:wait_leader():term(), term, "the term is unchanged")
   end, { modes = { "sim" }, seeds = 5 })

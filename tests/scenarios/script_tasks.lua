@@ -271,7 +271,7 @@ end)
 
 t.describe("invalid settings", function()
   t.it("produce a single error and leave the node running", function(mode)
-    local function load_error(config)
+    local function error_of(config)
       local c <close> = t.cluster { mode = mode, n = 1, scripts = { "bundled:tasks" }, config = config }
       c:start()
       local leader = c:wait_leader()
@@ -282,11 +282,11 @@ t.describe("invalid settings", function()
       return errors[1].message
     end
     local nodes = { n1 = { labels = { "gpu" } } }
-    t.match(load_error { kinds = { a = { argv = { "x" }, label = "gpuu" } }, nodes = nodes },
+    t.match(error_of { kinds = { a = { argv = { "x" }, label = "gpuu" } }, nodes = nodes },
       "config: kinds.a.label: no node has the label 'gpuu'; there are gpu")
-    t.match(load_error { kinds = { a = {} } }, "config: kinds.a must have either argv or handler")
-    t.match(load_error { kinds = { a = { handler = "nothing.there" } } },
+    t.match(error_of { kinds = { a = {} } }, "config: kinds.a must have either argv or handler")
+    t.match(error_of { kinds = { a = { handler = "nothing.there" } } },
       "config: kinds.a.handler: there is no function nothing.there")
-    t.match(load_error { slot = 3 }, "there is no key 'slot', did you mean 'slots'")
+    t.match(error_of { slot = 3 }, "there is no key 'slot', did you mean 'slots'")
   end, { modes = { "sim" } })
 end)

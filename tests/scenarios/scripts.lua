@@ -35,21 +35,21 @@ t.describe("scripts in a cluster", function()
   end
 
   t.it("a node elected during shutdown starts no leader work and transfers leadership", function(mode)
-    local c <close> = t.cluster { mode = mode, scripts = { "tests/scenarios/scripts/leaver.lua" } }
+    local c <close> = t.cluster { mode = mode, scripts = { "tests/scenarios/scripts/slow_shutdown.lua" } }
     c:start()
     local follower = c:wait_leader().id % 3 + 1
-    c:run_until(function() return #c:events { name = "leaver.works" } == 1 end, 5000, "leader work starts")
+    c:run_until(function() return #c:events { name = "work.started" } == 1 end, 5000, "leader work starts")
     local stopped = stop(c, follower)
     c:run_for(500)
     t.ok(c:transfer(follower))
     c:run_until(stopped, 10000, "the node stops")
     t.le(stopped(), 2000)
-    t.eq(#c:events { name = "leaver.works", node = follower }, 0)
+    t.eq(#c:events { name = "work.started", node = follower }, 0)
     t.eq(c:events({ name = "step_down", node = follower })[1].reason, "transfer")
   end, { seeds = 3, modes = { "sim" } })
 
   t.it("a write in a shutdown hook does not block once all peers have stopped", function(mode)
-    local c <close> = t.cluster { mode = mode, scripts = { "tests/scenarios/scripts/leaver.lua" } }
+    local c <close> = t.cluster { mode = mode, scripts = { "tests/scenarios/scripts/slow_shutdown.lua" } }
     c:start()
     c:wait_leader()
     c:run_for(500)
@@ -85,9 +85,9 @@ t.describe("scripts in a cluster", function()
     c:start()
     local leader = c:wait_leader()
     leader:eval [[
-      told, watched = {}, {}
+      seen, watched = {}, {}
       mk.on("commit", function(ev)
-        if ev.cmd then told[#told + 1] = ev.cmd .. " " .. ev.args.key end
+        if ev.cmd then seen[#seen + 1] = ev.cmd .. " " .. ev.args.key end
       end)
       mk.task.spawn(function()
         for ev in mk.kv.watch "a/" do watched[#watched + 1] = ev.type .. " " .. ev.key end
@@ -100,9 +100,9 @@ t.describe("scripts in a cluster", function()
         mk.kv.set("a/fenced", 1, { fence = lead.token })
         mk.kv.delete("a/fenced", { fence = lead.token })
       end) ]]
-    c:run_until(function() return leader:eval "#watched + #told" == 6 end, 5000, "three events on each")
+    c:run_until(function() return leader:eval "#watched + #seen" == 6 end, 5000, "three events on each")
     t.eq(leader:eval "watched", { "set a/plain", "set a/fenced", "delete a/fenced" })
-    t.eq(leader:eval "told", { "set a/plain", "set a/fenced", "delete a/fenced" })
+    t.eq(leader:eval "seen", { "set a/plain", "set a/fenced", "delete a/fenced" })
   end)
 
   t.it("a state machine loaded by a script keeps its state across a failover", function(mode)

@@ -18,10 +18,10 @@ t.describe("watches", function()
     for _, item in ipairs(c:query("kv", "list", { prefix = "w/", limit = 1000 }).items) do
       want[item.key] = item.value
     end
-    for id = 1, 3 do c:node(id):eval("mk.emit('mirror.ask')") end
-    c:run_until(function() return #c:events { name = "mirror.told", since_ms = since_ms } >= 3 end, 1000)
+    for id = 1, 3 do c:node(id):eval("mk.emit('mirror.request')") end
+    c:run_until(function() return #c:events { name = "mirror.dump", since_ms = since_ms } >= 3 end, 1000)
     local agree = true
-    for _, ev in ipairs(c:events { name = "mirror.told", since_ms = since_ms }) do
+    for _, ev in ipairs(c:events { name = "mirror.dump", since_ms = since_ms }) do
       agree = agree and pcall(t.eq, ev.payload.keys, want)
     end
     return agree
@@ -66,61 +66,61 @@ t.describe("watches", function()
       for i = first, first + 127 do ops[#ops + 1] = { op = "set", key = "w/" .. i, value = i } end
       t.ok(c:propose("kv", "txn", { ops = ops }))
     end
-    local told = t.ok(leader:eval [[
-      local told = { gap = 0, set = 0 }
+    local seen = t.ok(leader:eval [[
+      local seen = { gap = 0, set = 0 }
       for ev in mk.kv.watch("w/", { initial = true }) do
-        if ev.type == "synced" then return told end
-        told[ev.type] = told[ev.type] + 1
-        if told.set % 100 == 1 then assert(mk.kv.set("w/0", told.set)) end
+        if ev.type == "synced" then return seen end
+        seen[ev.type] = seen[ev.type] + 1
+        if seen.set % 100 == 1 then assert(mk.kv.set("w/0", seen.set)) end
       end
     ]])
-    t.eq(told, { gap = 0, set = 4352 })
+    t.eq(seen, { gap = 0, set = 4352 })
   end, { modes = { "sim" } })
 
   t.it("fenced writes are delivered", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:start()
-    local told = t.ok(c:wait_leader():eval [[
+    local seen = t.ok(c:wait_leader():eval [[
       local changes <close> = mk.kv.watch("w/")
       mk.while_leader("writer", function(lead) assert(mk.kv.set("w/1", "fenced", { fence = lead.token })) end)
       local ev = assert(changes:next(1000))
       return { ev.type, ev.key, ev.value }
     ]])
-    t.eq(told, { "set", "w/1", "fenced" })
+    t.eq(seen, { "set", "w/1", "fenced" })
   end, { modes = { "sim" } })
 
   t.it("a lagging reader receives one gap event and then the current keys", function(mode)
     local c <close> = t.cluster { mode = mode }
     c:start()
     local leader = c:wait_leader()
-    local told = t.ok(leader:eval [[
-      local told = {}
+    local seen = t.ok(leader:eval [[
+      local seen = {}
       local changes <close> = mk.kv.watch("w/")
       local ops = {}
       for i = 1, 128 do ops[i] = { op = "set", key = "w/" .. i, value = i } end
       for _ = 1, 40 do assert(mk.raft.propose("kv", "txn", { ops = ops })) end
       for ev in changes do
         if ev.type == "gap" then assert(mk.kv.set("w/1", "new")) end
-        told[ev.type] = (told[ev.type] or 0) + 1
-        if ev.type == "synced" then return told end
+        seen[ev.type] = (seen[ev.type] or 0) + 1
+        if ev.type == "synced" then return seen end
       end
     ]])
-    t.eq(told, { gap = 1, set = 128, synced = 1 })
+    t.eq(seen, { gap = 1, set = 128, synced = 1 })
   end, { modes = { "sim" } })
 
   t.it("a backlog larger than the memory limit becomes a gap and a full listing", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:start()
-    local told = t.ok(c:wait_leader():eval([[
-      local told = { set = 0 }
+    local seen = t.ok(c:wait_leader():eval([[
+      local seen = { set = 0 }
       local changes <close> = mk.kv.watch("w/")
       for i = 1, 100 do assert(mk.kv.set("w/" .. i, ("x"):rep(900000))) end -- an application has 64 MB
       for ev in changes do
-        told[ev.type] = (told[ev.type] or 0) + 1
-        if ev.type == "synced" then return told end
+        seen[ev.type] = (seen[ev.type] or 0) + 1
+        if ev.type == "synced" then return seen end
       end
     ]]))
-    t.eq(told, { gap = 1, set = 100, synced = 1 })
+    t.eq(seen, { gap = 1, set = 100, synced = 1 })
   end, { modes = { "sim" } })
 
   t.it("a watch misses no change across snapshots and restarts", function(mode)
@@ -190,10 +190,10 @@ t.describe("watches", function()
   end
 
   t.it("each watch receives the changes under its prefix in log order", eval_test([[
-    local told, prefixes = {}, { "", "a", "a/", "a/b", "b", "a/b/c" }
+    local seen, prefixes = {}, { "", "a", "a/", "a/b", "b", "a/b/c" }
     for i, prefix in ipairs(prefixes) do
       local keys = {}
-      told[i] = keys
+      seen[i] = keys
       mk.task.spawn(function()
         for ev in mk.kv.watch(prefix) do keys[#keys + 1] = ev.key .. (ev.value and "+" or "-") end
       end)
@@ -205,8 +205,8 @@ t.describe("watches", function()
     assert(mk.kv.set("a", 1))
     assert(mk.kv.set("a/b/c", 1))
     mk.task.sleep(10)
-    for i, keys in ipairs(told) do told[i] = table.concat(keys, " ") end
-    return told
+    for i, keys in ipairs(seen) do seen[i] = table.concat(keys, " ") end
+    return seen
   ]], { want = { "a/b+ b+ a/b- a+ a/b/c+", "a/b+ a/b- a+ a/b/c+", "a/b+ a/b- a/b/c+", "a/b+ a/b- a/b/c+",
     "b+", "a/b/c+" } }), { modes = { "sim" } })
 
@@ -221,12 +221,12 @@ t.describe("watches", function()
   ]], { want = { "k", 1, "[]" } }), { modes = { "sim" } })
 
   t.it("closing a watch during delivery does not affect other watches", eval_test([[
-    local watches, told = {}, {}
+    local watches, seen = {}, {}
     for i = 1, 5 do
-      watches[i], told[i] = mk.kv.watch "w/", 0
+      watches[i], seen[i] = mk.kv.watch "w/", 0
       mk.task.spawn(function()
         for ev in watches[i] do
-          told[i] = told[i] + 1
+          seen[i] = seen[i] + 1
           if i == 2 then watches[2]:close() watches[4]:close() end
         end
       end)
@@ -234,7 +234,7 @@ t.describe("watches", function()
     for i = 1, 3 do assert(mk.kv.set("w/" .. i, i)) end
     mk.task.sleep(10)
     for i = 1, 5 do watches[i]:close() end
-    return { told[1], told[2], told[3], told[5] }
+    return { seen[1], seen[2], seen[3], seen[5] }
   ]], { want = { 3, 1, 3, 3 } }), { modes = { "sim" } })
 
   t.it("a watch closes when its task returns, is canceled or is killed", eval_test([[
@@ -268,12 +268,12 @@ t.describe("watches", function()
     local first = assert(mk.kv.txn { { op = "set", key = "w/a", value = 1 },
       { op = "set", key = "w/b", value = 1 } })
     assert(mk.kv.set("w/c", 1))
-    local told = {}
+    local seen = {}
     local function read(watch, ms)
       for ev in function() return (watch:next(ms)) end do
-        told[#told + 1] = ev.type == "set" and ev.key or ev.type
+        seen[#seen + 1] = ev.type == "set" and ev.key or ev.type
       end
-      told[#told + 1] = "|"
+      seen[#seen + 1] = "|"
     end
     read(now, 10)
     local from = mk.kv.list("w/")[1].version
@@ -281,21 +281,21 @@ t.describe("watches", function()
     local more <close> = mk.kv.watch("w/c", { from = from + 1 })
     assert(mk.kv.set("w/cd", 1))
     read(back, 10) read(now, 10) read(more, 10)
-    return table.concat(told, " ")
+    return table.concat(seen, " ")
   ]], { want = "w/a w/b w/c | w/a w/b w/c w/cd | w/cd | w/c w/cd |" }), { modes = { "sim" } })
 
   t.it("an event includes the previous value", eval_test([[
     local a = assert(mk.kv.set("w/a", 1)).index
     assert(mk.kv.txn { { op = "set", key = "x", value = 1 }, { op = "set", key = "w/a", value = 2 } })
     assert(mk.kv.delete "w/a")
-    local told = {}
+    local seen = {}
     local watch <close> = mk.kv.watch("w/", { from = a })
     for i = 1, 3 do
       local ev = watch:next(1000)
       local previous = ev.previous or {}
-      told[i] = { ev.type, ev.value or 0, previous.value or 0, ev.changes or 0, ev.index - a }
+      seen[i] = { ev.type, ev.value or 0, previous.value or 0, ev.changes or 0, ev.index - a }
     end
-    return told
+    return seen
   ]], { want = { { "set", 1, 0, 1, 0 }, { "set", 2, 1, 2, 1 }, { "delete", 0, 2, 0, 2 } } }),
     { modes = { "sim" } })
 
@@ -338,11 +338,11 @@ t.describe("watches", function()
   ]], { keys = 30000, want = { true, true, 0 } }), { modes = { "sim" }, seeds = 3 })
 
   t.it("10,000 watches can start concurrently with an initial listing", eval_test([[
-    local synced, told, all = 0, 0, mk.task.event()
+    local synced, seen, all = 0, 0, mk.task.event()
     for i = 1, 10000 do
       mk.task.spawn(function()
         for ev in mk.kv.watch(("w/%d/"):format(i), { initial = true }) do
-          if ev.type == "synced" then synced = synced + 1 else told = told + 1 end
+          if ev.type == "synced" then synced = synced + 1 else seen = seen + 1 end
           if synced == 10000 then all:set() end
         end
       end)
@@ -350,6 +350,6 @@ t.describe("watches", function()
     all:wait()
     for i = 1, 10000, 1000 do assert(mk.kv.set(("w/%d/x"):format(i), i)) end
     mk.task.sleep(10)
-    return { synced, told }
+    return { synced, seen }
   ]], { want = { 10000, 10 } }), { modes = { "sim" } })
 end)

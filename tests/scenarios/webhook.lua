@@ -10,14 +10,14 @@ local function cluster(mode)
 end
 
 local function elections(c)
-  local told = {}
+  local seen = {}
   for i, request in ipairs(c:http_requests(URL)) do
-    told[i] = mk.json.decode(request.body)
-    t.eq(request.headers["idempotency-key"], "elected-" .. told[i].term)
+    seen[i] = mk.json.decode(request.body)
+    t.eq(request.headers["idempotency-key"], "elected-" .. seen[i].term)
     t.eq(request.headers["content-type"], "application/json")
-    t.eq(told[i].leader, "n" .. request.node, "the new leader sends the request")
+    t.eq(seen[i].leader, "n" .. request.node, "the new leader sends the request")
   end
-  return told
+  return seen
 end
 
 t.describe("webhook.lua", function()

@@ -22,9 +22,9 @@ t.describe("notifications under random faults", function()
 
   -- Pauses are excluded because a paused node may never process the response.
   t.it("are not resent by a node that received the acceptance", function(mode)
-    local c <close> = cluster_in_chaos(mode, { "crash", "crash_host", "crash_again", "stop", "clock",
+    local c <close> = cluster_in_chaos(mode, { "crash", "crash_host", "crash_restart", "stop", "clock",
       "transfer", "isolate", "partition", "partition", "cut", "cut", "slow", "loss" })
     notices.check(c, 60)
-    notices.check_heard(c)
+    notices.check_no_resend(c)
   end, { modes = { "sim" }, seeds = 2, timeout_ms = 600000 })
 end)

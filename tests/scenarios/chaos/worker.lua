@@ -2,7 +2,7 @@
 -- simulator's process records.
 local t = require "moonkeeper.test"
 local chaos = require "lib.chaos"
-local alone = require "lib.alone"
+local singleton = require "lib.singleton"
 
 t.describe("a leader-only worker under random faults", function()
   t.it("is exclusive and eventually runs", function(mode)
@@ -11,8 +11,8 @@ t.describe("a leader-only worker under random faults", function()
     c:program("worker", { ignores_stop = stubborn, stop_ms = not stubborn and 400 or nil })
     c:start()
     chaos.run(c, { seconds = 60 })
-    alone.wait_for(c, "worker")
-    alone.check(c, "worker")
+    singleton.wait_for(c, "worker")
+    singleton.check(c, "worker")
   end, { modes = { "sim" }, seeds = 4, timeout_ms = 300000 })
 
   t.it("is exclusive and eventually runs under the bundled worker script", function(mode)
@@ -30,8 +30,8 @@ t.describe("a leader-only worker under random faults", function()
     c:start()
     chaos.run(c, { seconds = 60 })
     for _, name in ipairs { "a", "b" } do
-      alone.wait_for(c, name)
-      alone.check(c, name)
+      singleton.wait_for(c, name)
+      singleton.check(c, name)
     end
   end, { modes = { "sim" }, seeds = 4, timeout_ms = 300000 })
 
@@ -49,19 +49,19 @@ t.describe("a leader-only worker under random faults", function()
       c:drop(leader.id, other, 0)
       c:run_for(300)
     end
-    alone.check(c, "worker")
+    singleton.check(c, "worker")
   end, { modes = { "sim" }, seeds = 10, timeout_ms = 300000 })
 
   t.it("is detected on two nodes if it relies only on election events", function(mode)
     local c <close> = t.cluster { n = 3, mode = mode,
-      scripts = { "tests/scenarios/scripts/eager_worker.lua" } }
+      scripts = { "tests/scenarios/scripts/unsafe_worker.lua" } }
     c:program("worker")
     c:start()
     local rounds = 0
     repeat -- A single round misses the overlap for about 2 in 1,000 seeds.
       rounds = rounds + 1
       chaos.run(c, { seconds = 60, faults = { "pause", "partition", "isolate" } })
-    until rounds == 5 or alone.overlap(c:programs("worker"))
-    t.ok(alone.overlap(c:programs("worker")), "the faults expose an overlap")
+    until rounds == 5 or singleton.overlap(c:programs("worker"))
+    t.ok(singleton.overlap(c:programs("worker")), "the faults expose an overlap")
   end, { modes = { "sim" }, timeout_ms = 300000 })
 end)

@@ -41,7 +41,7 @@ local node_faults = {
     begin = function(c, id) c:crash(id, { host = true }) end,
     finish = function(c, id) c:restart(id) end,
   },
-  crash_again = { -- The guardian restarts the node immediately.
+  crash_restart = { -- The guardian restarts the node immediately.
     begin = function(c, id) c:crash(id, { auto_restart = true }) end,
     finish = function(c, id)
       if not c:node(id):alive() then c:restart(id) end
@@ -99,7 +99,7 @@ local network_faults = {
 
 -- Scheduling
 
-local DEFAULTS = { "crash", "crash", "crash_host", "crash_again", "stop", "pause", "pause", "clock",
+local DEFAULTS = { "crash", "crash", "crash_host", "crash_restart", "stop", "pause", "pause", "clock",
   "transfer", "transfer", "isolate", "partition", "partition", "cut", "slow", "loss" }
 
 -- Returns the requested faults that the cluster's mode supports.

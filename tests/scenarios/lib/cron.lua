@@ -27,7 +27,7 @@ function cron.time(text)
 end
 
 -- Sets the wall clock of every node. May be called before the cluster starts.
-function cron.set(c, text) c:set_wall(nil, cron.time(text)) end
+function cron.set_clocks(c, text) c:set_wall(nil, cron.time(text)) end
 
 local function read(c, source, ...)
   local leader = c:wait_leader(10 * cron.MINUTE)

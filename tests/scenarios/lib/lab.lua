@@ -82,7 +82,7 @@ function lab.check_same_term(c)
 end
 
 -- Submits a command to a reachable leader. Returns its log index, or nil if no leader accepts it.
-function lab.start(c, value)
+function lab.submit(c, value)
   for i = 1, c.n do
     if is_reachable(c, i) and c:node(i):role() == "leader" then
       local index = c:node(i):submit(value)
@@ -92,11 +92,11 @@ function lab.start(c, value)
 end
 
 -- Submits a value and waits up to 10 s for at least k nodes to apply it. Returns its log index.
-function lab.one(c, value, k)
+function lab.commit(c, value, k)
   value = tostring(value)
   local deadline = c:now_ms() + 10000
   while c:now_ms() < deadline do
-    local index = lab.start(c, value)
+    local index = lab.submit(c, value)
     if index then
       local retry_at_ms = c:now_ms() + 2000
       while c:now_ms() < retry_at_ms do

@@ -58,7 +58,7 @@ end
 -- Checks that a node never resends a notification under the same token after receiving its
 -- acceptance, even if the acceptance could not commit. Valid only without pauses, which can cancel
 -- the task before it processes the response.
-function notices.check_heard(c)
+function notices.check_no_resend(c)
   local accepted_ms = {}
   for _, notice in ipairs(notices.received(c)) do
     local what = notice.id .. " under token " .. notice.token

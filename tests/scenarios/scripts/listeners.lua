@@ -3,6 +3,6 @@
 local mk = require "moonkeeper"
 
 for name, from in pairs { from_now = false, from_one = 1 } do
-  local told = mk.metrics.counter(name .. "_total")
-  mk.on("commit", function() told:add() end, { name = name, from_index = from or nil })
+  local seen = mk.metrics.counter(name .. "_total")
+  mk.on("commit", function() seen:add() end, { name = name, from_index = from or nil })
 end

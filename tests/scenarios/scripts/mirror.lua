@@ -1,10 +1,10 @@
--- Mirrors the keys under "w/" in memory and emits them in response to "mirror.ask".
+-- Mirrors the keys under "w/" in memory and emits them in response to "mirror.request".
 local mk = require "moonkeeper"
 
 local mirror, collected, last, synced, gaps = {}, {}, 0, false, 0
 
-mk.on("mirror.ask", function()
-  mk.emit("mirror.told", { keys = synced and mirror or mk.null, gaps = gaps, last = last })
+mk.on("mirror.request", function()
+  mk.emit("mirror.dump", { keys = synced and mirror or mk.null, gaps = gaps, last = last })
 end)
 
 mk.task.spawn(function()

@@ -89,7 +89,8 @@ static void a_wrong_value_is_rejected_with_what_it_ought_to_be(void **state)
     rejects("prevote", &value, "t.cluster: prevote must be true or false, not a number");
     write_u64(&value, 200);
     rejects("heartbeat_ms", &value,
-            "t.cluster: heartbeat_ms is 200, which must be below the minimum of election_ms (150); one third is recommended");
+            "t.cluster: heartbeat_ms is 200, which must be below the minimum of election_ms (150); "
+            "one third is recommended");
     write_array(&value, 2);
     write_u64(&value, 300);
     write_u64(&value, 150);
@@ -104,9 +105,10 @@ static void a_wrong_value_is_rejected_with_what_it_ought_to_be(void **state)
     write_text(&value, "a.lua");
     write_text(&value, "lua_path");
     write_text(&value, "?.lua;lib");
-    rejects("scripts", &value,
-            "t.cluster: scripts must be a list whose lua_path templates each contain \"?\", such as "
-            "\"lib/?.lua;lib/?/init.lua\"");
+    rejects(
+        "scripts", &value,
+        "t.cluster: scripts must be a list whose lua_path templates each contain \"?\", such as "
+        "\"lib/?.lua;lib/?/init.lua\"");
     write_map(&value, 1);
     write_text(&value, "entires");
     write_u64(&value, 1);

@@ -89,7 +89,7 @@ static void it_takes_arguments_and_shares_the_globals_of_an_application(void **s
     ask(&f, &a, "nobody", "1");
     settle(&f);
     assert_int_equal(a.err, ERR_NOT_FOUND);
-    assert_non_null(strstr(a.message, "no application 'nobody'"));
+    assert_non_null(strstr(a.message, "unknown application 'nobody'"));
     buffer_close(&a.results);
     fixture_close(&f);
 }

@@ -260,10 +260,12 @@ static void a_hostile_pattern_is_an_error(void **state)
 {
     (void)state;
     skip_under_tsan();
-    expect_killed("string.find(('a'):rep(40), ('a?'):rep(40) .. ('a'):rep(40))", "exceeded the step limit");
+    expect_killed("string.find(('a'):rep(40), ('a?'):rep(40) .. ('a'):rep(40))",
+                  "exceeded the step limit");
     expect_killed("string.match(('a'):rep(5000), '.-.-.-.-b')", "exceeded the step limit");
     expect_killed("string.gsub(('a'):rep(200000), '.-b', '')", "exceeded the step limit");
-    expect_killed("for _ in string.gmatch(('a'):rep(200000), '.-b') do end", "exceeded the step limit");
+    expect_killed("for _ in string.gmatch(('a'):rep(200000), '.-b') do end",
+                  "exceeded the step limit");
     expect_killed("string.gsub(('xy'):rep(10000), 'x+', ('z'):rep(10000))", "too large");
     expect_killed("string.gsub(('x'):rep(10000), 'x?', ('z'):rep(10000))", "not enough memory");
     expect_killed("local s, n = ('ab '):rep(300000):gsub('%s+', '_')\n"

@@ -434,7 +434,8 @@ static void what_is_saved_is_there_when_the_main_chunk_runs(void **state)
     assert_reply(&a, "app reloaded 2;");
     reload_with(&f, &a, "");
     assert_reply(&a, "app failed 2;");
-    assert_said(&f, "mk.on_reload callback failed: test.lua:3: cannot; generation 2 is still running");
+    assert_said(&f,
+                "mk.on_reload callback failed: test.lua:3: cannot; generation 2 is still running");
     replies_close(&a);
     fixture_close(&f);
 }

@@ -200,7 +200,8 @@ static void a_script_that_spins_delays_scripts_and_nothing_else(void **state)
     assert_true(cluster_run(c, 2 * SECOND));
     for (uint32_t host = 0; host < 3; host++) {
         assert_int_equal(count_events(c, mark, host, "my.spin"), 1);
-        assert_int_equal(count_events(c, mark, host, "error"), 1); /* killed exceeded the CPU time limit */
+        assert_int_equal(count_events(c, mark, host, "error"),
+                         1); /* killed exceeded the CPU time limit */
         assert_in_range(count_events(c, mark, host, "my.tick"), 150, 200);
     }
     assert_int_equal(cluster_term(c), term);

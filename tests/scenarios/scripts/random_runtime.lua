@@ -13,7 +13,7 @@ local number = 0
 local stopping, hooks = false, {}
 local ops = { pcall = pcall }
 
-local function report(what, payload) mk.emit("drawn." .. what, payload) end
+local function report(what, payload) mk.emit("generated." .. what, payload) end
 
 local function report_violation(...) report("wrong", { text = table.concat({ ... }, " ") }) end
 
@@ -27,7 +27,7 @@ local expected = { not_leader = true, outcome_unknown = true, timeout = true, fe
   unreachable = true, shutdown = true, canceled = true, rejected = true, not_found = true, conflict = true }
 
 local function is_expected(err)
-  if type(err) == "string" then return err:find "drawn" ~= nil end
+  if type(err) == "string" then return err:find "generated" ~= nil end
   local ok, code = pcall(function() return err.code end)
   return ok and expected[code] or false
 end
@@ -51,16 +51,16 @@ local waits = {
   channel = function() task.channel(1):recv(1) end,
   join = function() task.spawn(function() end):join() end,
   scope = function() task.scope(function() end) end,
-  get = function() mk.kv.get "drawn" end,
-  lock = function() mk.lock.acquire("drawn", { timeout_ms = 1 }) end,
-  with = function() mk.lock.with("drawn", { timeout_ms = 1 }, function() end) end,
+  get = function() mk.kv.get "generated" end,
+  lock = function() mk.lock.acquire("generated", { timeout_ms = 1 }) end,
+  with = function() mk.lock.with("generated", { timeout_ms = 1 }, function() end) end,
   run = function() mk.exec.run { "quick", "-", "-" } end,
-  call = function() mk.cluster.call("n1", "drawn", nil, 1) end,
+  call = function() mk.cluster.call("n1", "generated", nil, 1) end,
 }
 
 local function is_canceled() return not pcall(task.checkpoint) end
 
--- Canceled once, it is told so by every wait from then on.
+-- Canceled once, it is seen so by every wait from then on.
 local function check_canceled()
   for name, wait in pairs(waits) do
     if pcall(wait) then report_violation("a canceled task was able to block:", name) end
@@ -86,7 +86,7 @@ function ops.sleep(_, ms) task.sleep(ms) end
 
 function ops.chance(_, percent) return math.random(100) <= percent end
 
-function ops.fail(_, name) error("drawn: " .. name, 0) end
+function ops.fail(_, name) error("generated: " .. name, 0) end
 
 function ops.spin(_, count)
   local sum = 0
@@ -271,7 +271,7 @@ end
 
 function ops.tick() report("tick") end
 
-function ops.hand_over(at)
+function ops.transfer(at)
   if at.lead then mk.raft.transfer_leadership(nil, 1000) end
 end
 
@@ -314,12 +314,12 @@ function ops.handler(topic, fn)
 end
 
 function ops.hook(o, fn)
-  hooks[#hooks + 1] = mk.on("drawn.tick", function() fn(root) end, o)
+  hooks[#hooks + 1] = mk.on("generated.tick", function() fn(root) end, o)
 end
 
-mk.on("drawn.stop", function()
+mk.on("generated.stop", function()
   stopping = true
   for _, hook in ipairs(hooks) do hook:remove() end
 end)
 
-assert(load(mk.config.get "source", "=drawn", "t", ops))()
+assert(load(mk.config.get "source", "=generated", "t", ops))()

@@ -16,10 +16,10 @@
 local mk = require "moonkeeper"
 local t = require "moonkeeper.test"
 local chaos = require "lib.chaos"
-local generator = require "lib.drawing"
-local invariants = require "lib.drawn"
+local generator = require "lib.script_generator"
+local invariants = require "lib.script_invariants"
 
-local SCRIPT = "tests/scenarios/scripts/drawn.lua"
+local SCRIPT = "tests/scenarios/scripts/random_runtime.lua"
 local SECONDS = 20
 
 local function declare_programs(c)
@@ -46,7 +46,7 @@ local function is_busy(c)
     local status = c:node(id):status()
     if not status then return true end
     for _, app in ipairs(status.apps) do
-      if app.app == "drawn" and app.tasks > 0 then return true end
+      if app.app == "random_runtime" and app.tasks > 0 then return true end
     end
   end
   for _, run in ipairs(c:programs()) do
@@ -74,7 +74,7 @@ t.describe("generated scripts under random faults", function()
     for _, reload in ipairs(reloads) do reload:join() end
     local since_ms = c:now_ms()
     repeat -- A node that is still restarting can miss the event.
-      for id = 1, c.n do c:node(id):eval 'mk.emit("drawn.stop")' end
+      for id = 1, c.n do c:node(id):eval 'mk.emit("generated.stop")' end
       c:run_for(500)
       t.le(c:now_ms() - since_ms, 120000, "all tasks and programs end")
     until not is_busy(c)
@@ -84,6 +84,6 @@ t.describe("generated scripts under random faults", function()
           :format(lock)))
       end
     end
-    invariants.judge(c)
+    invariants.check_all(c)
   end, { modes = { "sim" }, seeds = 3, timeout_ms = 900000 })
 end)

@@ -1,10 +1,10 @@
 -- Checks for programs that must have at most one running instance in the cluster.
 local t = require "moonkeeper.test"
 
-local alone = {}
+local singleton = {}
 
 -- Returns the first two runs that overlap, or nil.
-function alone.overlap(runs)
+function singleton.overlap(runs)
   local latest -- the previous run
   for _, run in ipairs(runs) do
     if latest and run.started_ms < (latest.ended_ms or math.huge) then return latest, run end
@@ -13,9 +13,9 @@ function alone.overlap(runs)
 end
 
 -- Fails if two runs of the program overlapped. Returns all runs.
-function alone.check(c, name)
+function singleton.check(c, name)
   local runs = c:programs(name)
-  local first, second = alone.overlap(runs)
+  local first, second = singleton.overlap(runs)
   if first then
     t.fail(("%s (token %s) began on n%d at %.3f ms, while that of n%d (token %s) ran until %s"):format(name,
       second.token or "none", second.node, second.started_ms, first.node, first.token or "none",
@@ -25,7 +25,7 @@ function alone.check(c, name)
 end
 
 -- Waits until the program is running on a node other than `other_than` (optional). Returns the run.
-function alone.wait_for(c, name, other_than)
+function singleton.wait_for(c, name, other_than)
   return c:run_until(function()
     local runs = c:programs(name)
     local last = runs[#runs]
@@ -33,4 +33,4 @@ function alone.wait_for(c, name, other_than)
   end, 20000, name .. " runs")
 end
 
-return alone
+return singleton

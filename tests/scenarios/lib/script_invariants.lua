@@ -16,7 +16,7 @@ end
 
 -- Checks that processes of different holders of a lock never overlap. A process belongs to all
 -- enclosing locks.
-function invariants.check_alone(runs)
+function invariants.check_exclusive(runs)
   local running = {} -- lock name -> runs that may still be active
   for _, run in ipairs(runs) do
     for held in split(run.arguments:match "^%S+") do
@@ -93,7 +93,7 @@ end
 
 -- Patterns of expected error events.
 local errors = {
-  "drawn", -- raised by the script
+  "generated", -- raised by the script
   "killed: did not exit in time", -- 5 s after cancellation, or at lease expiry
   "killed: deferred functions timed out",
   "killed: exceeded the CPU time limit", -- spin
@@ -112,13 +112,13 @@ function invariants.check_errors(events)
   end
 end
 
-function invariants.judge(c)
+function invariants.check_all(c)
   local runs = c:programs()
-  local function events_named(what) return c:events { name = "drawn." .. what } end
+  local function events_named(what) return c:events { name = "generated." .. what } end
   for _, ev in ipairs(events_named "wrong") do
     t.fail(("n%d at %d ms: %s"):format(ev.node, ev.time_ms, ev.payload.text))
   end
-  invariants.check_alone(runs)
+  invariants.check_exclusive(runs)
   invariants.check_blocks(runs, events_named "left")
   invariants.check_tokens(events_named "held", events_named "leads")
   invariants.check_fences(events_named "writes", events_named "wrote")

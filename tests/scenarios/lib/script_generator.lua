@@ -90,7 +90,7 @@ function kinds.tick(out)
 end
 
 function kinds.check(out) write(out, "check(at)") end
-function kinds.hand_over(out) write(out, "hand_over(at)") end
+function kinds.transfer(out) write(out, "transfer(at)") end
 function kinds.lead_spawn(out, rank) enclose(out, rank, "lead_spawn(at, ") end
 function kinds.spin(out) write(out, "spin(at, %d)", ms(1000, 300000)) end
 
@@ -120,7 +120,7 @@ end
 
 -- Repeating a name increases its weight.
 local leaves = { "sleep", "run", "run", "run", "run", "run", "start", "start", "fail", "event", "channel",
-  "call", "tick", "check", "hand_over", "spin" }
+  "call", "tick", "check", "transfer", "spin" }
 local blocks = { "spawn", "spawn", "spawn", "defer", "scope", "scope", "map", "within_ms", "within_ms", "try",
   "try", "in_coroutine", "every", "after", "lead_spawn", "lease", "hold", "lock", "lock", "lock", "lock",
   "lock", "lock" }

@@ -11,6 +11,6 @@ mk.on("shutdown", function()
 end, { timeout_ms = 20000 })
 
 mk.while_leader("work", function(lead)
-  mk.emit("leaver.works", { token = lead.token })
+  mk.emit("work.started", { token = lead.token })
   while true do mk.task.sleep(100) end
 end)

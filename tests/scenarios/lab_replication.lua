@@ -10,30 +10,30 @@ t.describe("log replication", function()
     local c <close> = lab.cluster(3)
     lab.check_one_leader(c)
     for i = 1, 3 do
-      local next_index = lab.one(c, "before " .. i, 3) + 1
+      local next_index = lab.commit(c, "before " .. i, 3) + 1
       t.eq(lab.committed(c, next_index), 0, "applied before it was submitted")
-      t.eq(lab.one(c, 100 * i, 3), next_index)
+      t.eq(lab.commit(c, 100 * i, 3), next_index)
       t.eq(lab.committed(c, next_index), 3)
     end
   end, { modes = { "sim" }, seeds = SEEDS })
 
   t.it("each command is sent to each follower once", function()
     local c <close> = lab.cluster(3)
-    lab.one(c, 99, 3)
+    lab.commit(c, 99, 3)
     local _, before = c:rpcs { type = "all" }
-    for i = 1, 10 do lab.one(c, ("%04d "):format(i):rep(1000), 3) end
+    for i = 1, 10 do lab.commit(c, ("%04d "):format(i):rep(1000), 3) end
     local _, after = c:rpcs { type = "all" }
     t.le(after - before, 3 * 10 * 5000 + 50000, "bytes sent")
   end, { modes = { "sim" }, seeds = SEEDS })
 
   t.it("commits continue through follower failures until the majority is lost", function()
     local c <close> = lab.cluster(3)
-    lab.one(c, 101, 3)
+    lab.commit(c, 101, 3)
     local leader = lab.check_one_leader(c)
     lab.disconnect(c, lab.after(c, leader.id, 1))
-    lab.one(c, 102, 2)
+    lab.commit(c, 102, 2)
     c:run_for(1000)
-    lab.one(c, 103, 2)
+    lab.commit(c, 103, 2)
     leader = lab.check_one_leader(c)
     local a, b = lab.after(c, leader.id, 1), lab.after(c, leader.id, 2)
     lab.disconnect(c, a, b)
@@ -44,12 +44,12 @@ t.describe("log replication", function()
 
   t.it("commits continue through leader failures until the majority is lost", function()
     local c <close> = lab.cluster(3)
-    lab.one(c, 101, 3)
+    lab.commit(c, 101, 3)
     local first = lab.check_one_leader(c)
     lab.disconnect(c, first.id)
-    lab.one(c, 102, 2)
+    lab.commit(c, 102, 2)
     c:run_for(1000)
-    lab.one(c, 103, 2)
+    lab.commit(c, 103, 2)
     local second = lab.check_one_leader(c)
     lab.disconnect(c, second.id)
     local index = t.ok(second:submit "104")
@@ -59,20 +59,20 @@ t.describe("log replication", function()
 
   t.it("a reconnected follower catches up", function()
     local c <close> = lab.cluster(3)
-    lab.one(c, 101, 3)
+    lab.commit(c, 101, 3)
     local leader = lab.check_one_leader(c)
     local away = lab.after(c, leader.id, 1)
     lab.disconnect(c, away)
-    for i = 102, 105 do lab.one(c, i, 2) end
+    for i = 102, 105 do lab.commit(c, i, 2) end
     lab.connect(c, away)
-    lab.one(c, 106, 3)
+    lab.commit(c, 106, 3)
     c:run_for(1000)
-    lab.one(c, 107, 3)
+    lab.commit(c, 107, 3)
   end, { modes = { "sim" }, seeds = SEEDS })
 
   t.it("commits stop without a majority and resume when it returns", function()
     local c <close> = lab.cluster(5)
-    lab.one(c, 10, 5)
+    lab.commit(c, 10, 5)
     local leader = lab.check_one_leader(c)
     local away = { lab.after(c, leader.id, 1), lab.after(c, leader.id, 2), lab.after(c, leader.id, 3) }
     lab.disconnect(c, table.unpack(away))
@@ -81,8 +81,8 @@ t.describe("log replication", function()
     t.eq(lab.committed(c, index), 0)
     lab.connect(c, table.unpack(away))
     lab.check_one_leader(c)
-    lab.one(c, 30, 5)
-    lab.one(c, 1000, 5)
+    lab.commit(c, 30, 5)
+    lab.commit(c, 1000, 5)
   end, { modes = { "sim" }, seeds = SEEDS })
 
   t.it("concurrent commands commit at their returned indexes", function()
@@ -106,18 +106,18 @@ t.describe("log replication", function()
 
   t.it("a partitioned leader's uncommitted entries are discarded when it rejoins", function()
     local c <close> = lab.cluster(3)
-    lab.one(c, 101, 3)
+    lab.commit(c, 101, 3)
     local old = lab.check_one_leader(c)
     lab.disconnect(c, old.id)
     local first = t.ok(old:submit "102 uncommitted")
     for i = 103, 104 do t.ok(old:submit(i .. " uncommitted")) end
-    lab.one(c, 103, 2)
+    lab.commit(c, 103, 2)
     local second = lab.check_one_leader(c)
     lab.disconnect(c, second.id)
     lab.connect(c, old.id)
-    lab.one(c, 104, 2)
+    lab.commit(c, 104, 2)
     lab.connect(c, second.id)
-    local last = lab.one(c, 105, 3)
+    local last = lab.commit(c, 105, 3)
     for index = first, last do
       local _, bytes = c:committed(index)
       t.ok(not (bytes and bytes:find "uncommitted"), "the entry was discarded")
@@ -126,7 +126,7 @@ t.describe("log replication", function()
 
   t.it("followers with 50 conflicting entries are repaired in few round trips", function()
     local c <close> = lab.cluster(5)
-    lab.one(c, 0, 5)
+    lab.commit(c, 0, 5)
     local function submit_fifty(leader)
       for _ = 1, 50 do t.ok(leader:submit(tostring(math.random(1000000)))) end
     end
@@ -141,7 +141,7 @@ t.describe("log replication", function()
     lab.disconnect(c, id, follower)
     -- The other three nodes commit 50 commands.
     lab.connect(c, table.unpack(rest))
-    for _ = 1, 50 do lab.one(c, math.random(1000000), 3) end
+    for _ = 1, 50 do lab.commit(c, math.random(1000000), 3) end
     -- The new leader loses a follower and accepts 50 more commands that never commit.
     local second = lab.check_one_leader(c)
     local other
@@ -155,9 +155,9 @@ t.describe("log replication", function()
     lab.disconnect(c, table.unpack(rest))
     lab.connect(c, id, follower, other)
     local before = c:rpcs { type = "append" }
-    for _ = 1, 50 do lab.one(c, math.random(1000000), 3) end
+    for _ = 1, 50 do lab.commit(c, math.random(1000000), 3) end
     lab.connect(c, 1, 2, 3, 4, 5)
-    lab.one(c, 0, 5)
+    lab.commit(c, 0, 5)
     -- Four followers had 50 conflicting entries each. Backing up one entry at a time would take 200
     -- additional requests.
     t.le(c:rpcs { type = "append" } - before, 51 * 4 * 2 + 120, "append requests")
