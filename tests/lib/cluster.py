@@ -94,7 +94,7 @@ class Node:
             with open(f"/proc/{self.process.pid}/task/{self.process.pid}/children") as f:
                 for child in f.read().split():
                     with open(f"/proc/{child}/comm") as name:
-                        if name.read() != "heir\n":
+                        if name.read() != "mk-memory\n":
                             return int(child)
         except (FileNotFoundError, ProcessLookupError):
             pass

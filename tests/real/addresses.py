@@ -48,7 +48,7 @@ class Addresses(unittest.TestCase):
                    "the peer to be offline")
         done = moonkeeper("-e", endpoints, "members", "remove", other.name)
         self.assertEqual(done.returncode, 6, done.stderr)
-        self.assertIn(f"{dead.name} does not answer", done.stderr)
+        self.assertIn(f"{dead.name} is unreachable", done.stderr)
         self.assertEqual(moonkeeper("-e", endpoints, "kv", "put", "a", "1").returncode, 0)
         self.assertEqual(moonkeeper("-e", endpoints, "members", "remove", dead.name).returncode, 0)
 

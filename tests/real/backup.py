@@ -113,10 +113,10 @@ class Backup(unittest.TestCase):
             f.write(b"V")
         result = moonkeeper("backup", "--verify", self.file)
         self.assertEqual(result.returncode, 1)
-        self.assertRegex(result.stderr, r"state\.backup is damaged at byte \d+")
+        self.assertRegex(result.stderr, r"state\.backup is corrupt at byte \d+")
         result = moonkeeper("backup", "--verify", self.leader.config)
         self.assertEqual(result.returncode, 1)
-        self.assertIn("damaged at byte 0", result.stderr)
+        self.assertIn("corrupt at byte 0", result.stderr)
 
     def test_download_resumes_on_node_with_same_snapshot(self):
         other = next(n for n in self.cluster.nodes if n is not self.leader)
@@ -128,7 +128,7 @@ class Backup(unittest.TestCase):
         other = next(n for n in self.cluster.nodes if n is not self.leader)
         result = self.backup(ports=[FailingProxy(self.leader, 2000000).port, other.client])
         self.assertEqual(result.returncode, 0, result.stderr)
-        self.assertIn("beginning anew", result.stderr)
+        self.assertIn("restarting the download", result.stderr)
 
     def test_failed_backup_preserves_existing_file(self):
         self.assertEqual(self.backup().returncode, 0)
@@ -296,7 +296,7 @@ class Restore(unittest.TestCase):
         wait_until(lambda: survivor.status()["last_applied"] >= self.version, 10, "the survivor to catch up")
         rejected = moonkeeper("recover", survivor.data, "--yes")
         self.assertEqual(rejected.returncode, 1)
-        self.assertIn("a node runs in", rejected.stderr)
+        self.assertIn("a node is running in", rejected.stderr)
         survivor.kill(guardian=True)
         self.lose([n for n in self.cluster.nodes if n is not survivor])
         rejected = moonkeeper("recover", survivor.data)

@@ -90,7 +90,7 @@ class Start(unittest.TestCase):
         self.assert_fails(ERROR, "no/such.lua", "No such file", config="no/such.lua")
 
     def test_id_must_be_a_member(self):
-        self.assert_fails(USAGE, 'id is "n7"', "n1, n2", flags=["--id", "n7"])
+        self.assert_fails(USAGE, 'id "n7" is not listed', "n1, n2", flags=["--id", "n7"])
 
     def test_invalid_address(self):
         self.assert_fails(USAGE, "client", "7117x", config=self.config(client='"127.0.0.1:7117x"'))
@@ -98,12 +98,12 @@ class Start(unittest.TestCase):
     def test_bootstrap_over_a_network_requires_a_secret(self):
         members = '{ { id = "n1", peer = "0.0.0.0:7118" }, { id = "n2", peer = "10.0.0.2:7118" } }'
         self.assert_fails(USAGE, "the same secret", "openssl rand", config=self.config(members=members))
-        self.assert_fails(USAGE, "could be guessed", config=self.config(members=members, secret='"short"'))
+        self.assert_fails(USAGE, "secret is too short", config=self.config(members=members, secret='"short"'))
 
     def test_check_starts_nothing(self):
         done = moonkeeper("start", "-c", self.config(), "--check")
         self.assertEqual(done.returncode, OK)
-        self.assertIn("fine", done.stdout)
+        self.assertIn(": ok", done.stdout)
         self.assertFalse(os.path.exists(os.path.join(self.directory, "data")))
 
     # Scripts
@@ -155,7 +155,7 @@ class Start(unittest.TestCase):
                              "mk.config.declare { }\n")
         done = moonkeeper("start", "-c", config, "--check")
         self.assertEqual((done.returncode, done.stderr), (OK, ""))
-        self.assertIn("broken: looked at up to its first wait (at ", done.stdout)
+        self.assertIn("broken: checked up to its first wait (at ", done.stdout)
         self.assertIn("broken.lua:2", done.stdout)
         self.assertFalse(os.path.exists(touched))
 
@@ -243,7 +243,7 @@ class Offline(unittest.TestCase):
     def test_missing_and_superfluous_arguments(self):
         self.assert_fails(USAGE, "kv", "put", "a", messages=["kv put KEY VALUE"])
         self.assert_fails(USAGE, "status", "all", messages=["too many"])
-        self.assert_fails(USAGE, "status", "--timeout", messages=["needs a value"])
+        self.assert_fails(USAGE, "status", "--timeout", messages=["requires a value"])
         self.assert_fails(USAGE, "status", "--timeout", "soon", messages=["500ms"])
         self.assert_fails(USAGE, "status", "-o", "xml", messages=["table, json or simple"])
         self.assert_fails(USAGE, "propose", "kv", "set", "{", messages=["ARGS: JSON, line 1, column 1"])
@@ -270,7 +270,7 @@ class Offline(unittest.TestCase):
             wrong("b.sm.lua", "return {}\n", "b.sm.lua:")
             kv = os.path.join(os.path.dirname(__file__), "../../lua/moonkeeper/machines/kv.sm.lua")
             done = self.assert_fails(ERROR, "lint", kv, "no/such.lua", messages=["no/such.lua"])
-            self.assertIn("kv.sm.lua: fine", done.stdout)
+            self.assertIn("kv.sm.lua: ok", done.stdout)
 
     def test_lint_runs_main_chunk_until_first_yield(self):
         with tempfile.TemporaryDirectory() as directory:
@@ -285,17 +285,17 @@ class Offline(unittest.TestCase):
             lint(ERROR, "mk.on('leader_redy', print)", "a.lua:2:", "did you mean 'leader_ready'?")
             lint(ERROR, "mk.config.get('n', 1).x = 2", "a.lua:2:")
             lint(ERROR, "error({}, 0)", "a.lua: (error object is a table value)")
-            lint(OK, f"os.execute('touch {directory}/done') error 'not so far'", "a.lua: fine\n")
+            lint(OK, f"os.execute('touch {directory}/done') error 'not so far'", "a.lua: ok\n")
             self.assertFalse(os.path.exists(os.path.join(directory, "done")))
             # Scripts that need settings from a configuration file.
-            short = "a.lua: fine, as far as it comes without settings (-c FILE)\n  "
+            short = "a.lua: ok, partially checked without settings (use -c FILE)\n  "
             needs_settings = "mk.config.declare { url = { type = 'string', required = true } } mk.no_such()"
             lint(OK, needs_settings.replace("mk.no_such()", "error 'not so far'"), short + "config: url is missing\n")
             lint(ERROR, needs_settings, "a.lua:2: there is no mk.no_such")
             # Code that the main chunk does not execute.
             lint(ERROR, "-- mk.a\nprint 'mk.b' --[[ mk.c\n]]\nmk.on('commit', function() mk.kv.lst() end)",
                  "a.lua:5: there is no mk.kv.lst; did you mean 'mk.kv.list'?")
-            lint(OK, "x = { mk = {} } print(x.mk.d, mk.saved and mk.saved.e)", "a.lua: fine\n")
+            lint(OK, "x = { mk = {} } print(x.mk.d, mk.saved and mk.saved.e)", "a.lua: ok\n")
             lint(OK, "assert(mk.config.get 'url')", short)
             lint(OK, "error('config: one of url and argv is needed', 0)", short)
             lint(ERROR, "mk.config.declare { n = { type = 'integer' } } mk.no_such()", "a.lua:2:")
@@ -308,7 +308,7 @@ class Offline(unittest.TestCase):
                             f' apps = {{ {{ script = "{directory}/a.lua", config = {settings} }} }} }}')
             configure("{ url = 'x' }")
             lint(ERROR, needs_settings, "application a: ", "a.lua:2: there is no mk.no_such", flags=["-c", config])
-            lint(OK, needs_settings.replace("mk.no_such()", ""), "node.lua: fine\n", flags=["-c", config])
+            lint(OK, needs_settings.replace("mk.no_such()", ""), "node.lua: ok\n", flags=["-c", config])
             configure("{ ulr = 'x' }")
             lint(USAGE, needs_settings, "config: there is no key 'ulr'", "config: url is missing", flags=["-c", config])
         self.assert_fails(USAGE, "lint", messages=["lint -c FILE"])
@@ -324,7 +324,7 @@ class Offline(unittest.TestCase):
             for path in (config, only_apps):
                 done = moonkeeper("lint", "-c", path)
                 self.assertEqual((done.returncode, done.stderr), (OK, ""))
-                self.assertIn(f"{path}: fine\n", done.stdout)
+                self.assertIn(f"{path}: ok\n", done.stdout)
 
     def test_lint_checks_state_machine_globals(self):
         def machine(body):
@@ -333,9 +333,9 @@ class Offline(unittest.TestCase):
                     + body + "\nend } }\n")
         with tempfile.TemporaryDirectory() as directory:
             path = os.path.join(directory, "m.sm.lua")
-            for body, messages in (("return next(st)", "line 4: a machine has no next; there are assert, error, "),
-                               ("return math.random(3)", "line 4: a machine has no math.random; there are abs, "),
-                               ("st.a = 1\nreturn os.time()", "line 5: a machine has no os; there are"),
+            for body, messages in (("return next(st)", "line 4: next is not available in state machines; available: assert, error, "),
+                               ("return math.random(3)", "line 4: math.random is not available in state machines; available: abs, "),
+                               ("st.a = 1\nreturn os.time()", "line 5: os is not available in state machines; available:"),
                                ("local next = args.next return next, args.next, 'math.random', meta.random(3)", None),
                                ("return floor(2.5), rep('a', 3), mk.array {}, #st, table.concat(args)", None)):
                 with open(path, "w") as f:
@@ -350,7 +350,7 @@ class Offline(unittest.TestCase):
         done = moonkeeper("lint", *["bundled:" + name for name in names])
         self.assertEqual((done.returncode, done.stderr), (OK, ""))
         for name in names:
-            self.assertIn(f"bundled:{name}: fine", done.stdout)
+            self.assertIn(f"bundled:{name}: ok", done.stdout)
             conf = os.path.join(root, "conf", name + ".lua")
             if os.path.exists(conf):
                 checked = moonkeeper("lint", "-c", conf)
@@ -377,7 +377,7 @@ class Offline(unittest.TestCase):
         done = self.assert_fails(UNREACHABLE, "-o", "json", "-e", f"127.0.0.1:{port}", "kv", "get", "a")
         self.assertEqual(json.loads(done.stderr)["error"]["code"], "unreachable")
         self.assert_fails(UNREACHABLE, "kv", "-e", f"127.0.0.1:{port}", "get", "a")
-        self.assert_fails(USAGE, "-o", "json", messages=["which verb?"])
+        self.assert_fails(USAGE, "-o", "json", messages=["missing command"])
         self.assert_fails(USAGE, "--timout", "1s", "status", messages=["did you mean --timeout?"])
 
     def test_lock_requires_a_name(self):
@@ -490,12 +490,12 @@ class Online(unittest.TestCase):
         status = json.loads(done.stdout)
         self.assertEqual([n["id"] for n in status["nodes"]], ["n1", "n2", "n3"])
         self.assertEqual(sum(n["role"] == "leader" for n in status["nodes"]), 1)
-        self.assertIn("3 of 3 nodes answer", self.call(OK, "status").stdout)
+        self.assertIn("3 of 3 nodes reachable", self.call(OK, "status").stdout)
 
     def test_state_machine_errors_are_reported(self):
         self.assertIn("nosuch", self.call(ERROR, "propose", "nosuch", "cmd").stderr)
         self.assertIn("nosuch", self.call(ERROR, "propose", "kv", "nosuch").stderr)
-        self.assertIn('no member "n9"', self.call(ERROR, "transfer", "n9").stderr)
+        self.assertIn('unknown member "n9"', self.call(ERROR, "transfer", "n9").stderr)
 
     def test_no_forward_fails_on_a_follower(self):
         leader = self.cluster.wait_leader().name
@@ -506,12 +506,12 @@ class Online(unittest.TestCase):
 
     def test_transfer_to_the_leader_is_a_noop(self):
         leader = self.cluster.wait_leader().name
-        self.assertEqual(self.call(OK, "transfer", leader).stdout, f"{leader} leads now\n")
+        self.assertEqual(self.call(OK, "transfer", leader).stdout, f"{leader} is now the leader\n")
 
     def test_transfer_names_the_new_leader(self):
         leader = self.cluster.wait_leader().name
         target = next(x.name for x in self.cluster.nodes if x.name != leader)
-        self.assertEqual(self.call(OK, "transfer", target).stdout, f"{target} leads now\n")
+        self.assertEqual(self.call(OK, "transfer", target).stdout, f"{target} is now the leader\n")
         wait_until(lambda: (self.cluster.leader() or leader) != leader, 10, "another leader")
 
 
@@ -537,7 +537,7 @@ class Online(unittest.TestCase):
             self.assertRegex(self.call(OK, "machines", "list").stdout, r"(?m)^counter +2  [0-9a-f]{16}$")
             write(1, "st.n = 1")
             self.assertEqual(self.call(OK, "machines", "load", path).stdout,
-                             "counter: version 2 is installed, and stays: this one is older (1)\n")
+                             "counter: version 2 is installed; ignoring older version 1\n")
 
     def test_a_value_may_come_from_stdin(self):
         for args, text, expected in ((["-"], "from\nstdin\n", "from\nstdin\n"), (["--json", "-"], "[1]", [1])):
@@ -560,12 +560,12 @@ class Online(unittest.TestCase):
 
     def test_wrong_port_is_diagnosed(self):
         node = self.cluster.nodes[0]
-        for port, messages in ((node.http, "this is the HTTP port"), (node.peer, "for other nodes")):
+        for port, messages in ((node.http, "this is the HTTP port"), (node.peer, "this is the peer port")):
             done = moonkeeper("kv", "put", "a", "b", "-e", f"127.0.0.1:{port}", timeout=3)
             self.assertEqual(done.returncode, UNREACHABLE, done.stderr)
-            self.assertIn("does not take this request", done.stderr)
+            self.assertIn("rejected the request", done.stderr)
             self.assertIn(messages, done.stderr)
-        for port, messages in ((node.client, "this is the client port"), (node.peer, "for other nodes")):
+        for port, messages in ((node.client, "this is the client port"), (node.peer, "this is the peer port")):
             with self.assertRaises(urllib.error.HTTPError) as rejection:
                 urllib.request.urlopen(f"http://127.0.0.1:{port}/status", timeout=3)
             with rejection.exception as reply:
@@ -609,8 +609,8 @@ class Wiped(unittest.TestCase):
         wait_until(lambda: "members replace" in ((wiped.status() or {}).get("wait_reason") or ""), 10, "the recovery hint")
         done = moonkeeper("status", *endpoint)
         self.assertEqual(done.returncode, ERROR)
-        self.assertIn(f"{wiped.name} does not take part: ", done.stdout)
-        self.assertIn(f"{wiped.name} is in no cluster", done.stdout)
+        self.assertIn(f"{wiped.name} is unhealthy: ", done.stdout)
+        self.assertIn(f"{wiped.name} has not joined a cluster", done.stdout)
 
 
 class OlderCopy(unittest.TestCase):
@@ -662,8 +662,8 @@ class NoQuorum(unittest.TestCase):
             done = moonkeeper("status", *endpoint)
             self.assertEqual(done.returncode, NO_LEADER)
             self.assertIn("there is no leader", done.stdout)
-            self.assertIn("n1 is in no cluster", done.stdout)
-            self.assertIn("waits for n2", done.stdout)
+            self.assertIn("n1 has not joined a cluster", done.stdout)
+            self.assertIn("waiting for n2", done.stdout)
             for other in cluster.nodes[1:]:
                 other.start()
             cluster.wait_leader()
@@ -678,12 +678,12 @@ class NoQuorum(unittest.TestCase):
             self.assertEqual(attempts(), ["1", "2", "4", "8"])  # Logging backs off exponentially.
             done = moonkeeper("status", *endpoint)
             self.assertEqual(done.returncode, NO_LEADER)
-            self.assertIn("1 of 3 nodes answer", done.stdout)
-            self.assertRegex(done.stdout, "try: starting nodes until 2 answer, .*moonkeeper recover")
+            self.assertIn("1 of 3 nodes reachable", done.stdout)
+            self.assertRegex(done.stdout, "try: starting nodes until 2 are reachable, .*moonkeeper recover")
             hung = [node.guardian_pid(), node.node_pid()]
             for pid in hung:
                 os.kill(pid, signal.SIGSTOP)
-            wait_until(lambda: "This one hangs" in moonkeeper("status", "--timeout", "300ms", *endpoint).stderr, 10,
+            wait_until(lambda: "This node is hung" in moonkeeper("status", "--timeout", "300ms", *endpoint).stderr, 10,
                        "the unresponsive node to be reported")
             for pid in reversed(hung):
                 os.kill(pid, signal.SIGCONT)

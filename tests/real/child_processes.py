@@ -274,7 +274,7 @@ class ChildProcesses(unittest.TestCase):
         for pid in others:
             os.kill(pid, signal.SIGSTOP)
         frozen_ms = time.clock_gettime(time.CLOCK_BOOTTIME) * 1000
-        killed = wait_until(lambda: logged("budget"), 120, "the spinning script to be killed")
+        killed = wait_until(lambda: logged("CPU time limit"), 120, "the spinning script to be killed")
         spun_until_ms = time.clock_gettime(time.CLOCK_BOOTTIME) * 1000
         for pid in others:
             os.kill(pid, signal.SIGCONT)

@@ -105,12 +105,12 @@ class Dev(unittest.TestCase):
                 seen += os.read(terminal, 10000)
             seen = seen[found.end():]
             return found[1]
-        first = read_until(rb"(n\d).* this node leads")
+        first = read_until(rb"(n\d).* became leader")
         os.write(terminal, b"kill\n")
         self.assertEqual(read_until(rb"SIGKILL to (n\d)"), first)
-        self.assertNotEqual(read_until(rb"(n\d).* this node leads"), first)
+        self.assertNotEqual(read_until(rb"(n\d).* became leader"), first)
         os.write(terminal, b"kill n9\n")
-        read_until(rb"(no such node) runs now")
+        read_until(rb"(no such node) is running")
         os.write(terminal, b"\x03")
         try:
             read_until(rb"(never)")
@@ -121,12 +121,12 @@ class Dev(unittest.TestCase):
 
     def test_kill_is_also_read_from_a_pipe(self):
         self.start(stdin=subprocess.PIPE)
-        wait_until(lambda: "this node leads" in self.output(), 20, "a leader")
+        wait_until(lambda: "became leader" in self.output(), 20, "a leader")
         for part in b"kill n8\nki", b"ll n9\nkill n2\n":
             self.process.stdin.write(part)
             self.process.stdin.flush()
         wait_until(lambda: "SIGKILL to n2" in self.output(), 10, "the kill")
-        self.assertEqual(self.output().count("no such node runs now"), 2)
+        self.assertEqual(self.output().count("no such node is running"), 2)
         self.process.stdin.close()
         self.process.send_signal(signal.SIGINT)
         self.assertEqual(self.process.wait(20), 0)
@@ -157,7 +157,7 @@ class Dev(unittest.TestCase):
                 apps = { { script = "bundled:dmeo" } } }""")
         done = moonkeeper("dev", "-c", config)
         self.assertEqual(done.returncode, 2)
-        self.assertIn("""apps[1].script: there is no bundled script "dmeo"; did you mean "bundled:demo"?""",
+        self.assertIn("""apps[1].script: unknown bundled script "dmeo"; did you mean "bundled:demo"?""",
                       done.stderr)
 
     def assert_cleans_up(self, *signals):
@@ -207,7 +207,7 @@ class Dev(unittest.TestCase):
             os.kill(int(node), signal.SIGKILL)
         except ProcessLookupError:
             pass  # The node exited with its guardian.
-        wait_until(lambda: "killed, guardian and all" in self.output(), 20, "the crash report")
+        wait_until(lambda: "killed along with its guardian" in self.output(), 20, "the crash report")
         got = moonkeeper("kv", "get", "k", *endpoints)
         self.assertEqual(got.stdout, "v", got.stderr + self.output())
         wait_until(has_two_followers, 20, "three nodes again")
@@ -269,8 +269,7 @@ class Bench(unittest.TestCase):
     def test_ctrl_c_cleans_up(self):
         process = subprocess.Popen([BINARY, "bench", "--for", "1h", "--port", str(free_port_base())],
                                    stderr=subprocess.PIPE, text=True, env=environment({"TMPDIR": self.directory}))
-        while "takes" not in process.stderr.readline():
-            pass
+        self.assertTrue(any("measuring throughput" in line for line in process.stderr))
         process.send_signal(signal.SIGINT)
         self.assertIn("interrupted", process.stderr.read())
         process.stderr.close()
@@ -285,10 +284,10 @@ class Demo(unittest.TestCase):
     def test_demo_runs_all_steps(self):
         done = moonkeeper("demo", "--port", str(free_port_base()), timeout=120)
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
-        for part in ("leads, and the first write is committed", "granted its vote",
+        for part in ("is the leader; the first write committed", "granted its vote",
                      "hook leader_elected", "$ moonkeeper status", "kill -9",
-                     "the next write was committed", "is back as a follower",
-                     "Everything happened as told"):
+                     "the next write committed", "is back as a follower",
+                     "Demo completed successfully"):
             self.assertIn(part, done.stdout)
 
     def test_demo_avoids_ports_in_use(self):
@@ -301,7 +300,7 @@ class Demo(unittest.TestCase):
             process = subprocess.Popen([BINARY, "demo"], env=environment(), stdout=subprocess.PIPE,
                                        stderr=subprocess.STDOUT, text=True)
             shown = process.stdout.readline()
-            while "first write is committed" not in shown:
+            while "first write committed" not in shown:
                 line = process.stdout.readline()
                 self.assertNotEqual(line, "", shown)
                 shown += line
@@ -312,7 +311,7 @@ class Demo(unittest.TestCase):
         process = subprocess.Popen([BINARY, "demo", "--port", str(free_port_base())], env=environment(),
                                    stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
         shown = ""
-        while "leads, and the first write is committed" not in shown:
+        while "is the leader; the first write committed" not in shown:
             line = process.stdout.readline()
             self.assertNotEqual(line, "", shown)
             shown += line
@@ -320,8 +319,8 @@ class Demo(unittest.TestCase):
         shown = process.stdout.read()
         process.stdout.close()
         self.assertEqual(process.wait(20), 1, shown)
-        self.assertIn("Interrupted before the end", shown)
-        self.assertNotIn("Everything happened", shown)
+        self.assertIn("Interrupted; the remaining steps were skipped", shown)
+        self.assertNotIn("Demo completed", shown)
 
 
 if __name__ == "__main__":

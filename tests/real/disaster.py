@@ -101,7 +101,7 @@ class Disaster(unittest.TestCase):
         os.remove(host.config)
         rejected = host.moonkeeper("restore", "/any/file")
         self.assertEqual(rejected.returncode, 1)
-        self.assertIn("moonkeeper init first", rejected.stderr)
+        self.assertIn("moonkeeper init to create the configuration", rejected.stderr)
 
     def test_recover_from_one_survivor(self):
         *lost, survivor = self.hosts.nodes

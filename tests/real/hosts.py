@@ -127,8 +127,8 @@ class ThreeHosts(unittest.TestCase):
         self.hosts.wait_settled()
         for host in self.hosts.nodes:
             self.assertRegex(host.moonkeeper("status").stdout,
-                             r"(?m)^n2: its clock is 3155\d+ s ahead of those of the others")
-            self.assertEqual(host.moonkeeper("status").stdout.count("its clock is"), 1)
+                             r"(?m)^n2: clock is 3155\d+ s ahead of the other nodes")
+            self.assertEqual(host.moonkeeper("status").stdout.count("clock is"), 1)
 
     def test_node_started_by_root_runs_as_the_data_owner(self):
         for host in self.hosts.nodes:
@@ -199,7 +199,7 @@ class SmallDisks(unittest.TestCase):
             return all(host.status()["disk"]["full"] for host in full)
         wait_until(are_full, 30, "two disks to be full")
         done = leader.moonkeeper("status")
-        self.assertIn("nothing can be written: the disks of 2 of 3 voters are full", done.stdout)
+        self.assertIn("writes are blocked: the disks of 2 of 3 voters are full", done.stdout)
         self.assertEqual(done.returncode, 1)
         for host in full:
             os.remove(os.path.join(host.data, "ballast"))
@@ -257,7 +257,7 @@ class InitAndJoin(unittest.TestCase):
         self.wait_members(n1=False, n2=True, n3=True, n4=True)
         wait_until(first.status, 20, "n1 to rejoin")
         self.assertEqual(self.run_on(first, "kv", "get", "color", "-o", "simple").strip(), "blue")
-        self.assertNotIn("refused", first.log_text())
+        self.assertNotRegex(first.log_text(), "refused|rejected")
         self.assertNotIn('leader=""', first.log_text())
         with open(first.config, encoding="utf-8") as config:
             self.assertIn("its operator's settings", config.read())
@@ -282,14 +282,14 @@ class InitAndJoin(unittest.TestCase):
                                    f"https://{x.host}:7119/metrics"], capture_output=True, text=True, check=False)
             self.assertEqual((done.returncode, done.stderr), (0, ""))
         first.crash()
-        wait_until(lambda: "the node of this host is not running" in first.run([BINARY, "status"]).stderr, 10,
+        wait_until(lambda: "the local node is not running" in first.run([BINARY, "status"]).stderr, 10,
                    "the node's sockets to close")
         done = moonkeeper("kv", "put", "deploy/version", "12", "--timeout", "20s", env={"MOONKEEPER_TOKEN": token})
         self.assertEqual(done.returncode, 0, done.stderr)
         self.assertEqual(self.run_on(second, "kv", "get", "deploy/version", "-o", "simple"), "12")
         for subcommand in (["status"], ["kv", "get", "deploy/version"], ["users", "list"]):
             done = moonkeeper(*subcommand, "--endpoints", f"{second.host}:7117", "--keys", token.split("#")[1])
-            self.assertIn("wants a token", done.stderr)
+            self.assertIn("authentication required", done.stderr)
 
 
 if __name__ == "__main__":

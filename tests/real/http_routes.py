@@ -109,7 +109,7 @@ class Http(WithCluster):
             wait_until(node.status, 10, "the node to respond")
             self.assert_response(node, "/livez", 200, "ok\n")
             unready = self.request(node, "GET", "/readyz")
-            self.assertEqual((unready.status, "waits for n2" in unready.body), (503, True), unready.body)
+            self.assertEqual((unready.status, "waiting for n2" in unready.body), (503, True), unready.body)
             self.assert_response(node, "/leader", 503, "not the leader\n")
             self.assert_error(self.request(node, "PUT", "/kv/a?redirect=1", "x"), 503, "not_leader")
         finally:
@@ -228,8 +228,8 @@ class Http(WithCluster):
     def test_invalid_parameters_and_headers_are_rejected(self):
         self.request(self.leader, "PUT", "/kv/kept", "mine")
         for query, words in (("if_versoin=0", "did you mean if_version"), ("if_version", "if_version"),
-                             ("if_version=x", "whole number"), ("if_version=-1", "whole number"),
-                             ("if_version=0&if_version=1", "more than once"), ("color=1", "known are")):
+                             ("if_version=x", "non-negative integer"), ("if_version=-1", "non-negative integer"),
+                             ("if_version=0&if_version=1", "is repeated"), ("color=1", "valid parameters")):
             for method in "PUT", "DELETE":
                 message = self.assert_error(self.request(self.leader, method, "/kv/kept?" + query, method == "PUT" and "yours"), 400, "invalid")
                 self.assertIn(words, message)

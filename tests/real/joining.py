@@ -115,14 +115,14 @@ class Joining(unittest.TestCase):
         token = self.bootstrap()[1]
         done = self.host().set_up("join", token, "--name", "node one")
         self.assertNotEqual(done.returncode, OK)
-        self.assertIn("a name has 1 to 63 letters", done.stderr)
+        self.assertIn("a name must consist of 1 to 63 letters", done.stderr)
 
     def test_init_with_an_invalid_name_creates_no_files(self):
         for wrong in ("--name", "n 1"), ("--cluster", "my cluster"):
             host = self.host()
             before = sorted(os.listdir(host.directory))
             done = host.set_up("init", *wrong)
-            self.assertIn("a name has 1 to 63 letters", done.stderr)
+            self.assertIn("a name must consist of 1 to 63 letters", done.stderr)
             self.assertEqual(sorted(os.listdir(host.directory)), before)
 
     def test_the_order_of_starts_does_not_matter(self):
@@ -160,7 +160,7 @@ class Joining(unittest.TestCase):
         self.wait_members(first, {"n1": True, "n2": True, "n3": True})
         done = first.cli("members", "replace", "n2")
         self.assertEqual(done.returncode, 6, done.stderr)
-        self.assertIn("is alive", done.stderr)
+        self.assertIn("is still running", done.stderr)
         name = "n2" if "as=n2" in second.log() else "n3"
         second.kill()
         shutil.rmtree(second.data())
@@ -180,7 +180,7 @@ class Joining(unittest.TestCase):
         for peer in ("n2", "n3"):
             wait_until(lambda p=peer: f'"link to peer up" node=n1 peer={p}' in first.log()[before:], 20, f"a link to {peer}")
         wait_until(lambda: first.status().get("leader"), 20, "the node to rejoin")
-        self.assertNotIn("another data directory", first.log()[before:])
+        self.assertNotIn("data directory does not match", first.log()[before:])
 
     def test_missing_identity_file_is_detected(self):
         first, token = self.bootstrap()
@@ -188,12 +188,12 @@ class Joining(unittest.TestCase):
         os.remove(os.path.join(first.data(), "identity"))
         for done in (first.set_up("init"), first.set_up("join", token)):
             self.assertEqual(done.returncode, ERROR, done.stdout)
-            self.assertIn("has lost its file identity", done.stderr)
+            self.assertIn("contains a log but no identity file", done.stderr)
 
     def test_node_name_init_is_reserved(self):
         done = self.host().set_up("init", "--name", "init")
         self.assertEqual(done.returncode, 2, done.stdout)
-        self.assertIn("the name of the token", done.stderr)
+        self.assertIn("reserved for the initial join token", done.stderr)
 
     def test_existing_data_is_not_overwritten(self):
         first, token = self.bootstrap()

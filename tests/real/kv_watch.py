@@ -93,7 +93,7 @@ class KvWatch(unittest.TestCase):
             self.propose("set", key="a", value="x" * 900_000)
         out, err = self.watch("--from", str(first)).communicate(timeout=20)
         self.assertEqual(out, "")
-        self.assertRegex(err, r"changes before revision \d+ are forgotten")
+        self.assertRegex(err, r"changes before revision \d+ have been compacted")
 
 
 if __name__ == "__main__":

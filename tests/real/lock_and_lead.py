@@ -54,7 +54,7 @@ def is_alive(pid):
 
 class FullNode:
     """A fake node that rejects every request with no_space."""
-    ERROR = {"code": "no_space", "message": "the disk of this node is full; another node may have room"}
+    ERROR = {"code": "no_space", "message": "this node's disk is full; try another node"}
 
     def __enter__(self):
         self.asked = 0
@@ -289,10 +289,10 @@ class LockTest(WorkerTest):
                 self.assertGreater(full.asked, asked, args)
             process = self.spawn("snapshot", "save", endpoints=endpoints)  # Node-specific, so no failover.
             self.assertEqual(process.wait(20), 1)
-            self.assertIn("the disk of this node is full", process.stderr.read())
+            self.assertIn("this node's disk is full", process.stderr.read())
             process = self.spawn("kv", "put", "k", "v", endpoints=full.address)
             self.assertEqual(process.wait(20), 1)
-            self.assertIn("make room there", process.stderr.read())
+            self.assertIn("free some space", process.stderr.read())
 
     def test_client_fails_over_when_connection_closes(self):
         self.assertEqual(self.spawn("kv", "put", "k", "v", stdout=subprocess.DEVNULL).wait(20), 0)
@@ -419,7 +419,7 @@ class LeadTest(WorkerTest):
             done = subprocess.run([BINARY, "-e", self.endpoint(self.others()[0]), "lead", "--wait", wait, "--", "true"],
                                   env=environment(), text=True, capture_output=True, timeout=30)
             self.assertEqual(done.returncode, NO_LEADER, done.stderr)
-            self.assertIn(f"{self.leader.name} does", done.stderr)
+            self.assertIn(f"the leader is {self.leader.name}", done.stderr)
 
     def start_on_all(self, *stop_delay):
         """Starts `moonkeeper lead` for every node. Returns {node name: process}."""

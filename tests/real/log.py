@@ -103,7 +103,7 @@ class Log(unittest.TestCase):
     def test_verify_valid_directory(self):
         done = self.log("--verify")
         self.assertEqual(done.returncode, 0, done.stderr)
-        self.assertIn("every checksum", done.stdout)
+        self.assertIn("all log and snapshot checksums verified", done.stdout)
 
     def test_torn_last_write_is_reported_but_valid(self):
         found = self.json()[1]
@@ -117,7 +117,7 @@ class Log(unittest.TestCase):
         self.assertEqual((code, torn["verdict"], torn["torn"]),
                          (0, "torn", {"file": last["file"], "offset": last["offset"]}))
         self.assertEqual(torn["last"]["index"], last["index"] - 1)
-        self.assertIn("the next start cuts it off", self.log().stdout)
+        self.assertIn("will be truncated at the next start", self.log().stdout)
 
     def test_corruption_is_reported_with_its_offset(self):
         entry = self.json()[1]["entries"][5]
@@ -125,7 +125,7 @@ class Log(unittest.TestCase):
         for args in ((), ("--verify",)):
             done = self.log(*args)
             self.assertEqual(done.returncode, 1)
-            self.assertIn(f"{entry['file']} is damaged at byte {entry['offset']}", done.stderr)
+            self.assertIn(f"{entry['file']} is corrupt at byte {entry['offset']}", done.stderr)
         code, found = self.json()
         self.assertEqual((code, found["verdict"]), (1, "corrupt"))
         self.assertEqual(found["entries"][-1]["index"], entry["index"] - 1)  # Earlier entries are listed.
@@ -136,20 +136,20 @@ class Log(unittest.TestCase):
         self.assertEqual(self.log().returncode, 0)
         done = self.log("--verify")
         self.assertEqual(done.returncode, 1)
-        self.assertRegex(done.stderr, f"{snapshot['file']} is damaged at byte [0-9]+")
+        self.assertRegex(done.stderr, f"{snapshot['file']} is corrupt at byte [0-9]+")
 
     def test_missing_and_unexpected_files_are_reported(self):
         os.rename(os.path.join(self.data, "wal/0000000000000001.log"),
                   os.path.join(self.data, "wal/renamed"))
         done = self.log()
         self.assertEqual(done.returncode, 1)
-        self.assertIn("wal/renamed does not belong there", done.stderr)
+        self.assertIn(f"unexpected file {self.data}/wal/renamed", done.stderr)
         self.flip("identity", 60)
         self.assertEqual(self.log().returncode, 1)
         os.remove(os.path.join(self.data, "identity"))
         done = self.log()
         self.assertEqual(done.returncode, 1)
-        self.assertIn("is no data directory of a node", done.stderr)
+        self.assertIn("is not a data directory", done.stderr)
         done = moonkeeper("log", self.data + "/nothing")
         self.assertEqual(done.returncode, 1)
         self.assertFalse(os.path.exists(self.data + "/nothing"))

@@ -68,7 +68,7 @@ class LogReader(unittest.TestCase):
     def test_dropped_lines_are_reported_when_reading_resumes(self):
         wait_until(self.dropped, 20, "log lines to be dropped")
         for line in self.node.process.stderr:
-            if b"log lines were dropped here" in line:
+            if b"log lines dropped: reader too slow" in line:
                 break
         self.assertRegex(line.decode(), r"dropped=[1-9]")
 

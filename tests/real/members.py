@@ -43,7 +43,7 @@ def main():
         check(cli(cluster, "kv", "put", "a", "1", endpoint=leader)[0] == 0, "a write")
 
         code, _, err = cli(cluster, "members", "promote", "n4", endpoint=leader)
-        check(code == 1 and "n4 is no member; did you mean" in err, f"promoting an unknown node: {code} {err}")
+        check(code == 1 and "n4 is not a member; did you mean" in err, f"promoting an unknown node: {code} {err}")
         code, _, err = cli(cluster, "members", "add", "n4", endpoint=leader)
         check(code == 2 and "ADDRESS" in err, f"an address is missing: {code} {err}")
 
@@ -102,7 +102,7 @@ def main():
         wait_until(lambda: len(members(cluster, follower)) == 3, 10, "n4 to be removed again")
         gone = next(node for node in cluster.nodes[:3] if node not in (follower, cluster.wait_leader(among=cluster.nodes[:3])))
         code, _, err = cli(cluster, "members", "remove", gone.name, endpoint=follower)
-        check(code == 0 and "Two voters are left" in err, f"from three voters to two: {code} {err}")
+        check(code == 0 and "Only two voters remain" in err, f"from three voters to two: {code} {err}")
     print("members: ok")
 
 

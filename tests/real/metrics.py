@@ -232,7 +232,7 @@ class FailedScripts(unittest.TestCase):
         node = self.start("local mk = require 'moonkeeper'\nmk.while_leader('w', function() error 'every time' end)\n")
         wait_until(lambda: "every time" in self.cli(node, "status").stdout, 10, "the error")
         self.assertRegex(self.cli(node, "status").stdout,
-                         r'n1: application "app": while_leader w: \S*app.lua:2: every time \(\d+ errors? in all\)')
+                         r'n1: application "app": while_leader w: \S*app.lua:2: every time \(\d+ errors? total\)')
         self.assertRegex(self.cli(node, "hooks").stdout, r"(?m)^n1 +app +while_leader +w +on +\d+ +\d+ +\d+ +- +0$")
 
     def test_failure_after_a_yield_is_reported(self):
@@ -242,7 +242,7 @@ class FailedScripts(unittest.TestCase):
 
     def test_killed_script_is_reported(self):
         node = self.start("while true do end\n")
-        wait_until(lambda: "killed: over its budget" in get(node, "/readyz")[1], 20, "the kill")
+        wait_until(lambda: "killed: exceeded the CPU time limit" in get(node, "/readyz")[1], 20, "the kill")
 
     def test_hooks_prints_a_hint_when_empty(self):
         node = self.start("local mk = require 'moonkeeper'\n")

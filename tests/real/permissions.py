@@ -83,7 +83,7 @@ JOBS = """return { name = "jobs", version = 1, init = function(st) st.n = 0 end,
 def required_permissions(topic):
     """Returns {name: required permission} from a help topic."""
     rows = json.loads(moonkeeper("help", topic, "-o", "json").stdout)
-    return {name: re.search(r"Right: (\w+)$", text).group(1) for name, _, text in rows}
+    return {name: re.search(r"Permission: (\w+)$", text).group(1) for name, _, text in rows}
 
 
 def as_nobody(function):
@@ -204,7 +204,7 @@ class Tokens(unittest.TestCase):
             response = self.get(path)
             self.assertEqual(response.status, 401)
             self.assertIn("Basic", response.getheader("WWW-Authenticate"))
-            self.assertNotIn(b"there is no", response.read())
+            self.assertEqual(response.read(), self.get("/status").read(), "the body must not depend on the path")
         self.assertTrue(self.is_denied(self.connect(), "nothing"))
         self.assertTrue(self.is_denied(self.connect(), "login", "wrong token"))
         self.assertEqual(self.get("/status", header="Bearer wrong token").status, 401)
@@ -227,9 +227,9 @@ class Tokens(unittest.TestCase):
                      {"compare": [{"key": "b", "version": 0}], "ops": []},
                      {"ops": [], "otherwise": [{"op": "delete_range", "prefix": ""}]}):
             self.assertTrue(self.is_denied(writer, "propose", "kv", "txn", args), args)
-        with self.assertRaisesRegex(RpcError, 'the right "write b/c"'):
+        with self.assertRaisesRegex(RpcError, 'the permission "write b/c"'):
             writer.call("propose", "kv", "set", {"key": "b/c", "value": 1})
-        with self.assertRaisesRegex(RpcError, 'the right "programs"'):
+        with self.assertRaisesRegex(RpcError, 'the permission "programs"'):
             writer.call("propose", "kv", "create", {"prefix": "tasks/task/", "value": 1})
         self.connect("programs").call("propose", "kv", "create", {"prefix": "tasks/task/", "value": 1})
 
@@ -429,7 +429,7 @@ class CommandLine(unittest.TestCase):
         with Cluster(BINARY, n=2, extra="tokens = true,") as cluster:
             cluster.wait_leader()
             local = {"MOONKEEPER_DATA_DIR": cluster.nodes[0].data}  # as the node's owner
-            self.assertIn("2 of 2 nodes answer", self.run_as(local, 0, "status").stdout)
+            self.assertIn("2 of 2 nodes reachable", self.run_as(local, 0, "status").stdout)
             self.assertEqual(self.run_as(local, 0, "users", "list", "-o", "json").stdout, "[]\n")
             added = self.run_as(local, 0, "users", "add", "deploy", "--write", "a/", "--write=b/", "--lock", "deploy")
             token = added.stdout.strip()
@@ -441,9 +441,9 @@ class CommandLine(unittest.TestCase):
             for key in "a/1", "b/1":
                 self.run_as(remote, 0, "kv", "put", key, "x")
             self.run_as(remote, 0, "lock", "deploy", "--", "true")
-            self.assertIn('user "deploy" needs the right "write c"', self.run_as(remote, 1, "kv", "put", "c", "x").stderr)
-            self.assertIn('the right "lock other"', self.run_as(remote, 1, "lock", "other", "--", "true").stderr)
-            self.assertIn('the right "admin"', self.run_as(remote, 1, "users", "list").stderr)
+            self.assertIn('user "deploy" needs the permission "write c"', self.run_as(remote, 1, "kv", "put", "c", "x").stderr)
+            self.assertIn('the permission "lock other"', self.run_as(remote, 1, "lock", "other", "--", "true").stderr)
+            self.assertIn('the permission "admin"', self.run_as(remote, 1, "users", "list").stderr)
             path = os.path.join(cluster.directory, "token")
             with open(path, "w") as f:
                 f.write(added.stdout)
@@ -451,10 +451,10 @@ class CommandLine(unittest.TestCase):
             self.assertIn("is empty", self.run_as(remote, 2, "kv", "get", "a/1", "--token-file", os.devnull).stderr)
             nightly = self.run_as(local, 0, "users", "add", "nightly", "--backup", "--observe").stdout.strip()
             self.run_as({"MOONKEEPER_TOKEN": nightly}, 0, "backup", cluster.directory)
-            self.assertIn('the right "backup"', self.run_as(remote, 1, "backup", os.path.join(cluster.directory, "b")).stderr)
+            self.assertIn('the permission "backup"', self.run_as(remote, 1, "backup", os.path.join(cluster.directory, "b")).stderr)
             self.assertIn("users remove", self.run_as(local, 1, "users", "add", "deploy", "--admin").stderr)
             self.run_as(local, 0, "users", "remove", "deploy")
-            self.assertIn("token is not known", self.run_as(remote, 1, "kv", "get", "a/1").stderr)
+            self.assertIn("unknown or revoked token", self.run_as(remote, 1, "kv", "get", "a/1").stderr)
 
 
 @unittest.skipUnless(os.geteuid() == 0, "requires root to switch users")

@@ -85,9 +85,9 @@ def test_skip_when_all_nodes_are_stuck(binary):
         assert f"{leader.name} is stuck" in command(c, "status", "-o", "table").stdout
 
         invalid = command(c, "log", "skip", str(entry["index"] - 1))
-        assert invalid.returncode != 0 and "is applied" in invalid.stderr, invalid
+        assert invalid.returncode != 0 and "is already applied" in invalid.stderr, invalid
         invalid = command(c, "log", "skip", "999999")
-        assert invalid.returncode != 0 and "no committed entry" in invalid.stderr, invalid
+        assert invalid.returncode != 0 and "is not committed" in invalid.stderr, invalid
 
         # An offline member might have applied the entry, so skipping requires --force.
         offline = next(x for x in c.nodes if x is not leader)
@@ -125,7 +125,7 @@ def test_resync_when_one_node_is_stuck(binary):
         leader = c.wait_leader(among=c.nodes[:2])
         put(leader, "large", "x" * 500000, 10)  # Makes the snapshot span several chunks.
         put(leader, "poison", "deadly", 10)
-        wait_until(lambda: "took over another state" in open(victim.log, encoding="utf-8").read(), 60, "the resync")
+        wait_until(lambda: "state resynchronized" in open(victim.log, encoding="utf-8").read(), 60, "the resync")
         wait_until(lambda: victim.status() and not stuck(victim) and get(victim, "poison", read="local") == "deadly", 20,
                    "the entry's effect")
         hashes = lambda: {x.status()["state"]["hash"] for x in c.nodes}  # noqa: E731

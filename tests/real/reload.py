@@ -132,7 +132,7 @@ class Reload(unittest.TestCase):
         self.assertEqual([(x["app"], x["outcome"], x["generation"]) for x in reply["apps"]],
                          [("other", "started", 1), ("app", "stopped", 0)])
         self.assertEqual(reply["restart"], ["heartbeat_ms"])
-        self.assertIn("takes effect when the node is restarted", self.log(node))
+        self.assertIn("setting changed; restart required", self.log(node))
 
     def test_reload_starts_the_first_application(self):
         node = self.start(None)
@@ -164,7 +164,7 @@ class Reload(unittest.TestCase):
         self.write_part("local x = 1\nreturn x.y.z\n")
         done = self.cli(node, "reload")
         self.assertEqual(done.returncode, 1)
-        self.assertRegex(done.stderr, r'"app": \S*app/part.lua:2: attempt to index .*; generation 3 goes on')
+        self.assertRegex(done.stderr, r'"app": \S*app/part.lua:2: attempt to index .*; generation 3 is still running')
 
     def test_failed_reload_keeps_the_old_generation(self):
         node = self.start(SCRIPT.replace("GEN", "one"))
@@ -173,11 +173,11 @@ class Reload(unittest.TestCase):
         done = self.cli(node, "reload")
         self.assertEqual(done.returncode, 1)
         self.assertRegex(done.stdout, r"(?m)^n1 +app +failed +1$")
-        self.assertRegex(done.stderr, r'application "app": \S*app.lua:2: attempt to perform .*; generation 1 goes on')
-        self.assertRegex(self.log(node), r"where=reload err=.*app.lua:2: attempt .*generation 1 goes on")
+        self.assertRegex(done.stderr, r'application "app": \S*app.lua:2: attempt to perform .*; generation 1 is still running')
+        self.assertRegex(self.log(node), r"where=reload err=.*app.lua:2: attempt .*generation 1 is still running")
         self.assertEqual(self.ready(node), 200)
         status = self.cli(node, "status").stdout
-        self.assertRegex(status, r'n1: application "app" was not reloaded, generation 1 goes on: \S*app.lua:2:')
+        self.assertRegex(status, r'n1: cannot reload application "app", generation 1 is still running: \S*app.lua:2:')
         self.assertEqual(self.cli(node, "kv", "put", "k1", "v").returncode, 0)
         self.wait_log(node, "key=k1")
         with open(node.config, "a") as f:
@@ -186,7 +186,7 @@ class Reload(unittest.TestCase):
         self.assertEqual(done.returncode, 1)
         self.assertIn("n1.lua", done.stderr)
         done = self.cli(node, "reload", "--all")
-        self.assertRegex(done.stderr, r"(?s)reload: n1: .*n1\.lua:.*does not start again with such a file")
+        self.assertRegex(done.stderr, r"(?s)reload: n1: .*n1\.lua:.*cannot restart until the file is valid")
 
     def test_failed_new_application_is_reported_until_fixed(self):
         node = self.start(None)
@@ -227,7 +227,7 @@ class Reload(unittest.TestCase):
         os.mkfifo(node.config)
         done = self.cli(node, "reload", "--timeout", "5s")
         self.assertEqual(done.returncode, 1)
-        self.assertIn("no regular file", done.stderr)
+        self.assertIn("not a regular file", done.stderr)
         self.assertEqual(self.cli(node, "kv", "put", "k", "v").returncode, 0)
 
     def test_commits_are_delivered_once_across_reloads(self):

@@ -149,7 +149,7 @@ time.sleep(1000)""", by=("setpriv", "--bounding-set", "-kill", "--inh-caps", "-k
             with open(errors) as file:
                 return file.read()
         wait_until(error_text, 20, "a message")
-        self.assertIn(f"process {child} (sleep), which the program has started, may not be killed by this user", error_text())
+        self.assertIn(f"descendant process {child} (sleep) cannot be killed by this user", error_text())
         self.assertFalse(is_running(pid))
         self.assertTrue(self.has("a"))
         self.assertIsNone(process.poll())
@@ -340,9 +340,9 @@ time.sleep(1000)""", "--watchdog", os.path.join(self.cluster.directory, "watchdo
         self.addCleanup(os.close, lease)
         signal.signal(signal.SIGIO, signal.SIG_IGN)
         fcntl.fcntl(lease, fcntl.F_SETLEASE, fcntl.F_WRLCK)
-        for args, words in ((("--http", "0.0.0.0:0"), "address of this host alone"),
-                            (("--watchdog", file), "no pipe"),
-                            (("--watchdog", "/nowhere/pipe"), "cannot make the pipe")):
+        for args, words in ((("--http", "0.0.0.0:0"), "must be a loopback address"),
+                            (("--watchdog", file), "is not a FIFO"),
+                            (("--watchdog", "/nowhere/pipe"), "cannot create FIFO")):
             done = moonkeeper("run", *args, "--", "true")
             self.assertNotEqual(done.returncode, 0)
             self.assertIn(words, done.stderr)

@@ -41,7 +41,7 @@ def processes(directory):
 
 def is_memory_holder(pid):
     with open(f"/proc/{pid}/comm") as f:
-        return f.read() == "heir\n"
+        return f.read() == "mk-memory\n"
 
 
 def parent(pid):
@@ -79,11 +79,11 @@ class Runs(unittest.TestCase):
 
     def test_failing_test_keeps_its_files_and_prints_logs(self):
         output = self.run_test('t.eq(c:leader():term(), "soon")', 1)
-        named = re.search(r"left for looking at: (\S+)", output)
+        named = re.search(r"data preserved in (\S+)", output)
         self.assertIsNotNone(named, output)
         self.assertEqual(os.listdir(self.tmp), [os.path.basename(named.group(1))])
         self.assertTrue(os.path.exists(os.path.join(named.group(1), "n1", "identity")))
-        self.assertIn('msg="this node leads"', output)
+        self.assertIn('msg="became leader"', output)
 
     def test_unexpected_node_crash_fails_the_test(self):
         up = os.path.join(self.directory, "up")
@@ -95,13 +95,13 @@ class Runs(unittest.TestCase):
         os.kill(nodes[0], signal.SIGKILL)
         output, _ = process.communicate(timeout=15)
         self.assertEqual(process.returncode, 1, output)
-        self.assertIn("nobody had asked for that", output)
+        self.assertRegex(output, r"n\d (exited|crashed) unexpectedly")
         wait_until(lambda: not processes(self.tmp), 5, "all processes to exit")
 
     def test_timeout_scale_multiplies_timeouts(self):
         output = self.run_test("c:run_until(function() return false end, 150)", 1, "--timeout-scale", "3")
         self.assertIn("not within 450 ms", output)
-        self.assertRegex(output, "run it again: .* --real --timeout-scale 3\n")
+        self.assertRegex(output, "to reproduce: .* --real --timeout-scale 3\n")
 
     def test_control_socket_is_private(self):
         process = self.start("c:run_for(20000)")
@@ -155,7 +155,7 @@ class Failures(unittest.TestCase):
             done = subprocess.run([BINARY, "test", os.path.join(directory, "test.lua")], stdout=subprocess.PIPE,
                                   stderr=subprocess.STDOUT, text=True, env=environment(), timeout=60)
         self.assertEqual(done.returncode, 1, done.stdout)
-        for words in "leads in term 1", "script: info  I saw it", "script: http POST http://example.com/hook", "crash":
+        for words in "became leader in term 1", "script: info  I saw it", "script: http POST http://example.com/hook", "crash":
             self.assertIn(words, done.stdout)
         self.assertNotIn("persisted", done.stdout)
 

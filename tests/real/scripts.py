@@ -133,7 +133,7 @@ class Spinning(unittest.TestCase):
             return max(heartbeat_gaps)
 
     def kills(self, node):
-        return [x for x in node_log.lines(node, "script error") if "over its budget" in x["err"]]
+        return [x for x in node_log.lines(node, "script error") if "exceeded the CPU time limit" in x["err"]]
 
     def slowest_write(self, leader, seconds):
         """Measures write latency. Writes are infrequent because appends would mask late

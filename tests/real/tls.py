@@ -60,17 +60,17 @@ class Tls(unittest.TestCase):
         rows = self.cli("status", keys=key_of(self.node)).splitlines()  # One node supplies the other keys.
         self.assertEqual(len([row for row in rows if re.search("leader|follower", row)]), 3, rows)
         others = "0" * 64
-        self.assertIn("another key", self.cli("kv", "get", "a", keys=others, expected=UNREACHABLE))
+        self.assertIn("untrusted key", self.cli("kv", "get", "a", keys=others, expected=UNREACHABLE))
 
     def test_plaintext_client_gets_a_hint(self):
         done = moonkeeper("status", "-e", f"127.0.0.1:{self.node.client}")
         self.assertEqual(done.returncode, UNREACHABLE)
-        self.assertIn("speaks TLS", done.stderr)
+        self.assertIn("requires TLS", done.stderr)
         for port in self.node.client, self.node.http:
             with self.assertRaises(urllib.error.HTTPError) as rejection:
                 urllib.request.urlopen(f"http://127.0.0.1:{port}/status", timeout=5)
             with rejection.exception as response:
-                self.assertIn("speaks TLS", response.read().decode())
+                self.assertIn("requires TLS", response.read().decode())
 
     def curl(self, *args):
         return subprocess.run(["curl", "-sS", "--max-time", "10", "--noproxy", "*", *args], text=True,
@@ -181,7 +181,7 @@ class HostOwner(unittest.TestCase):
                 other.wait_leader()
                 done = moonkeeper("status", "-e", f"127.0.0.1:{cluster.nodes[1].client}", "--keys", key_of(cluster.nodes[1]),
                                   env={"MOONKEEPER_DATA_DIR": other.nodes[0].data})
-                self.assertIn("wants a token", done.stderr)
+                self.assertIn("authentication required", done.stderr)
 
     def test_removed_host_loses_its_watches(self):
         with Cluster(BINARY, extra=TLS + " tokens = true,") as cluster:
@@ -213,7 +213,7 @@ class Tokens(unittest.TestCase):
             with open(path, "w") as f:  # Simulate a token issued before a restore.
                 f.write(nodes + "#" + "0" * 64)
             done = moonkeeper("users", "refresh", "--token-file", path)
-            self.assertRegex(done.stderr, "(?s)another key.*users refresh as root")
+            self.assertRegex(done.stderr, "(?s)untrusted key.*users refresh as root")
             line = moonkeeper("users", "refresh", env=here).stdout
             self.assertIn(keys, line)
             words = line.split(" >")[0].replace("--token-file token", f"--token-file {path}").split()[1:]
@@ -248,7 +248,7 @@ class Bootstrap(unittest.TestCase):
         try:
             first.start()
             absent.start()
-            wait_until(lambda: (first.status() or {}).get("wait_reason", "").endswith(f"waits for {last.name} (127.0.0.1:{last.peer})"),
+            wait_until(lambda: (first.status() or {}).get("wait_reason", "").endswith(f"waiting for {last.name} (127.0.0.1:{last.peer})"),
                        20, "the two nodes to connect")
             absent.kill(guardian=True)
             last.start()
@@ -301,11 +301,11 @@ class Renewal(unittest.TestCase):
                 self.assertEqual(ssl.DER_cert_to_PEM_cert(old), f.read())
             with open(self.path("pem"), "w") as f:
                 f.write("broken")
-            wait_until(lambda: self.served_certificate(node) and "the new certificate is no good" in log_of(node), 20, "the log message")
+            wait_until(lambda: self.served_certificate(node) and "cannot load the new certificate" in log_of(node), 20, "the log message")
             self.assertEqual(self.served_certificate(node), old)
             self.make("new")
             wait_until(lambda: self.served_certificate(node) != old, 20, "the new certificate")
-            self.assertEqual(log_of(node).count("the new certificate is no good"), 1)
+            self.assertEqual(log_of(node).count("cannot load the new certificate"), 1)
 
 
 if __name__ == "__main__":

@@ -60,18 +60,18 @@ class Files(Runner):
 
     def test_endless_main_chunk_is_killed(self):
         path = self.file(HEAD + "while true do end\n")
-        self.assert_usage_error(f"{path}: killed: over its budget", path)
+        self.assert_usage_error(f"{path}: killed: exceeded the CPU time limit", path)
 
     def test_missing_file(self):
         path = os.path.join(self.directory, "missing.lua")
         self.assert_usage_error(f"{path}: No such file or directory", path)
 
     def test_directory_without_tests(self):
-        self.assert_usage_error(f"{self.directory}: there is no .lua file in it", self.directory)
+        self.assert_usage_error(f"{self.directory}: no .lua files found", self.directory)
 
     def test_file_without_tests(self):
         path = self.file("local _ = 1\n")
-        self.assert_usage_error(f"there is no test in {path}", path)
+        self.assert_usage_error(f"no tests found in {path}", path)
 
     def test_unknown_test_option(self):
         path = self.file(HEAD + 't.it("a", function() end, { seed = 3 })\n')
@@ -90,10 +90,10 @@ class Files(Runner):
 class Flags(Runner):
     def test_invalid_values(self):
         path = self.file(HEAD + PASSES)
-        self.assert_usage_error('--seed is "x"; it must be a whole number', path, "--seed", "x")
-        self.assert_usage_error('--seeds is "0"; it must be a whole number from 1 on', path, "--seeds", "0")
-        self.assert_usage_error('--jobs is "0"; it must be 1 to', path, "--jobs", "0")
-        self.assert_usage_error('--format is "xml"; it must be tap or junit', path, "--format", "xml")
+        self.assert_usage_error('invalid --seed "x": must be a non-negative integer', path, "--seed", "x")
+        self.assert_usage_error('invalid --seeds "0": must be a positive integer', path, "--seeds", "0")
+        self.assert_usage_error('invalid --jobs "0": must be between 1 and', path, "--jobs", "0")
+        self.assert_usage_error('invalid --format "xml": must be tap or junit', path, "--format", "xml")
         self.assert_usage_error("did you mean --format?", path, "--fromat", "tap")
         self.assert_usage_error('no test has "nothing" in its name', path, "--filter", "nothing")
 
@@ -104,9 +104,9 @@ class Flags(Runner):
 
     def test_skipping_every_test_is_an_error(self):
         for flags in (), ("--format", "tap"):
-            self.assertIn("no test has run: all are for a run with --real\n", self.run_text(HEAD + SKIPS, *flags, code=2).stderr)
+            self.assertIn("all tests were skipped: they require a run with --real\n", self.run_text(HEAD + SKIPS, *flags, code=2).stderr)
         sim = HEAD + 't.requires "sim"\n' + PASSES
-        self.assertIn("no test has run: all are for a run without --real\n", self.run_text(sim, "--real", code=2).stderr)
+        self.assertIn("all tests were skipped: they require a run without --real\n", self.run_text(sim, "--real", code=2).stderr)
         self.assertIn("1 passed, 0 failed, 1 skipped", self.run_text(HEAD + PASSES + SKIPS).stdout)
 
     def test_filter_matches_the_qualified_name(self):
@@ -132,7 +132,7 @@ class Failures(Runner):
     def test_failure_reports_line_seed_and_rerun_command(self):
         output = self.assert_fails("t.eq({ a = 1 }, { a = 2 })", "test.lua:3: the tables differ")
         self.assertIn(".a: got 1, expected 2", output)
-        rerun = re.search(r"run it again: (.*)", output).group(1)
+        rerun = re.search(r"to reproduce: (.*)", output).group(1)
         self.assertIn("--filter it --seed 1", rerun)
         again = subprocess.run(rerun, shell=True, stdout=subprocess.PIPE, text=True, timeout=60,
                                env=environment())
@@ -140,9 +140,9 @@ class Failures(Runner):
         self.assertIn("0 passed, 1 failed; 1 runs", again.stdout)
 
     def test_only_the_seeds_that_failed_are_named(self):
-        output = self.assert_fails("t.ne(math.random(4), 1)", "it failed with",
+        output = self.assert_fails("t.ne(math.random(4), 1)", "failed with",
                              options="{ seeds = 40 }")
-        first = re.search(r"it failed with (\d+) of 40 seeds: .*; this is seed (\d+)", output)
+        first = re.search(r"failed with (\d+) of 40 seeds: .*; this is seed (\d+)", output)
         self.assertGreater(int(first.group(1)), 0)
         self.assertLess(int(first.group(1)), 40)
         path = os.path.join(self.directory, "test.lua")
@@ -152,10 +152,10 @@ class Failures(Runner):
     def test_failure_prints_recent_cluster_events(self):
         output = self.assert_fails("local c <close> = t.cluster { n = 3, mode = mode } c:start()\n"
                              "  t.eq(c:wait_leader(), nil)", "test.lua:4: ")
-        self.assertRegex(output, r"what happened last \(s, node, what\)\n(.*\n)* +0\.\d+  n\d ")
+        self.assertRegex(output, r"recent events \(seconds, node, event\)\n(.*\n)* +0\.\d+  n\d ")
 
     def test_misspelled_option_suggests_a_correction(self):
-        self.assert_fails("t.cluster { latancy_ms = 3 }", "test.lua:3: t.cluster: there is no option "
+        self.assert_fails("t.cluster { latancy_ms = 3 }", "test.lua:3: t.cluster: unknown option "
                     '"latancy_ms"; did you mean "latency_ms"?')
 
     def test_unknown_node(self):
@@ -203,12 +203,12 @@ class Failures(Runner):
     def test_endless_loop_fails_only_its_test(self):
         text = HEAD + 't.it("spins", function() while true do end end)\n' + PASSES
         output = self.run_text(text, code=1).stdout
-        self.assertIn("killed: over its budget", output)
+        self.assertIn("killed: exceeded the CPU time limit", output)
         self.assertIn("1 passed, 1 failed", output)
 
     def test_timeout_uses_simulated_time(self):
         self.assert_fails("local mk = require 'moonkeeper' while true do mk.task.sleep(1000) end",
-                    "test.lua:2: it did not end within 5000 ms (timeout_ms)",
+                    "test.lua:2: test timed out after 5000 ms (timeout_ms)",
                     options="{ timeout_ms = 5000 }")
 
     def test_background_task_error_fails_the_test(self):
@@ -229,7 +229,7 @@ class Failures(Runner):
             output = runner.communicate(timeout=60)[0]
         self.assertEqual(runner.returncode, 1, output)
         self.assertIn("FAIL  dies", output)
-        self.assertIn("the process of the test died of signal 9", output)
+        self.assertIn("test process was terminated by signal 9", output)
         self.assertIn("1 passed, 1 failed", output)
 
     def wait_for_child(self, runner):
