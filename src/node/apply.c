@@ -7,6 +7,7 @@
 #include "base/assert.h"
 #include "node/node_internal.h"
 #include "wire/reader.h"
+#include "wire/view.h"
 #include "wire/writer.h"
 
 enum {
@@ -74,6 +75,41 @@ static struct machine_position machine_at(struct raft_pos pos, const struct entr
                                      .wall_ms = e->wall_ms};
 }
 
+/* Notifies kv of a successful "add" or "remove" command of the users machine, as part of the same
+ * log entry, so that a removed user's leases are revoked. Errors: IO, as for machines_apply(). */
+static enum err update_user_leases(struct node *n, const struct machine_command *applied,
+                                   struct errmsg *errmsg)
+{
+    struct reader r = reader_of(view_at(applied->payload, 0));
+    struct bytes name = read_str_or_bin(&r, SIZE_MAX);
+    if (!bytes_is(name, "add") && !bytes_is(name, "remove")) {
+        return ERR_OK;
+    }
+    struct buffer payload = {0}, result = {0};
+    write_array(&payload, 2);
+    write_text(&payload, bytes_is(name, "add") ? "user_added" : "user_removed");
+    write_map(&payload, 1);
+    write_text(&payload, "name");
+    write_raw(&payload, view_get(view_at(applied->payload, 1), "name"));
+    const struct machine_command command = {
+        .machine = bytes_of_string("kv"), .payload = buffer_bytes(&payload), .at = applied->at};
+    struct state_hash before = state_hash(n->state);
+    struct errmsg cause = {""};
+    enum err e = machines_apply(n->machines, &command, &result, &cause);
+    hash_check_update(n, command.machine, before);
+    buffer_close(&payload);
+    buffer_close(&result);
+    if (e == ERR_IO) { /* The entry is half applied, so only a restart can retry it. */
+        apply_stop(n, e, cause.text);
+        return err_format(errmsg, e, "%s", cause.text);
+    }
+    if (e != ERR_OK) {
+        log_warn(n->ports.log, "cannot update the leases of a user",
+                 log_text("reason", cause.text));
+    }
+    return ERR_OK;
+}
+
 #define SKIPPED_MESSAGE "an operator skipped this log entry because no node could apply it"
 
 static enum err run_command(struct node *n, struct raft_pos pos, const struct entry *e,
@@ -106,7 +142,7 @@ static enum err run_command(struct node *n, struct raft_pos pos, const struct en
     }
     machine_timers_applied(n, &command, err, errmsg);
     if (changes_users && err == ERR_OK) {
-        return users_update_leases(n, &command, errmsg);
+        return update_user_leases(n, &command, errmsg);
     }
     return err;
 }

@@ -83,11 +83,6 @@ void bootstrap_init(struct node *n, const struct membership *initial)
     }
 }
 
-bool bootstrap_needs_member(const struct node *n, uint32_t i)
-{
-    return n->cluster_id == 0 && n->bootstrap.is_coordinator && n->bootstrap.initial.at[i].id == 0;
-}
-
 /* ---- Joining --------------------------------------------------------------------------------- */
 
 static enum err join_cluster(struct node *n, const struct store_identity *joined,
@@ -103,7 +98,8 @@ static enum err join_cluster(struct node *n, const struct store_identity *joined
     n->cluster_id = joined->cluster_id;
     roster_load(n);
     members_replace(n, 0, &initial);
-    node_restart_core(n);
+    raft_free(n->raft);
+    node_start_raft(n, &(struct store_recovered){.fresh = true}, 0);
     peers_sync_members(n);
     node_request_round(n);
     return ERR_OK;

@@ -28,8 +28,6 @@ struct bootstrap {
 uint64_t bootstrap_try_immediate(const struct node *n, const struct membership *initial,
                                  struct buffer *out);
 void bootstrap_init(struct node *n, const struct membership *initial);
-/* Returns true if this node still needs to contact initial member i. */
-bool bootstrap_needs_member(const struct node *n, uint32_t i);
 /* Explains why this node has not joined a cluster, or returns NULL if it has. The string is in the
  * scratch buffer. */
 const char *bootstrap_wait_reason(struct node *n);

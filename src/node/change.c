@@ -25,7 +25,7 @@ static void finish_change(struct node *n, enum err err, const char *message)
     if (err == ERR_OK && c->request.change.kind == MEMBER_CHANGE_JOIN) {
         bootstrap_write_reply(n, c->request.change.id, &members);
     } else if (err == ERR_OK) {
-        status_members(n, &members);
+        member_list_write_all(n, &members);
     }
     node_reply_later(
         n, c->request.reply, c->request.ctx,

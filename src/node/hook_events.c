@@ -274,10 +274,8 @@ void hook_events_note(struct node *n, const struct raft_note *note)
     case RAFT_NOTE_TRANSFER_ABORTED:
         log_warn(n->ports.log, "leadership transfer aborted",
                  log_text("target", members_name(n, note->transfer.target)));
-        transfer_aborted(n);
         break;
     case RAFT_NOTE_LOG_CONFLICT:
-        quarantine_record_conflict(n);
         break;
     case RAFT_NOTE_PROMISE_VOIDED:
         log_debug(n->ports.log, "promise to previous leader voided");
@@ -373,7 +371,7 @@ static void fill_view_peers(struct node *n, struct script_view *view,
         const struct peer_link *o = peers_find(n, m->id);
         text_copy(peer->id, sizeof peer->id, m->name);
         text_copy(peer->addr, sizeof peer->addr, m->address);
-        text_copy(peer->http, sizeof peer->http, status_http_address(n, m->id));
+        text_copy(peer->http, sizeof peer->http, peers_http_address(n, m->id));
         peer->voter = m->voter;
         peer->online = m->id == n->id || (o != NULL && o->up);
         peer->reachable = presence_is_online(n, m->id);

@@ -86,24 +86,6 @@ void members_truncate(struct node *n, raft_index from)
     }
 }
 
-static void emit_member_events(struct node *n, const struct membership *from,
-                               const struct membership *to, raft_index index)
-{
-    for (uint32_t i = 0; i < to->count; i++) {
-        const struct membership_member *before = membership_find(from, to->at[i].id);
-        if (before == NULL) {
-            hook_events_member(n, "member_added", &to->at[i], index);
-        } else if (to->at[i].voter && !before->voter) {
-            hook_events_member(n, "member_promoted", &to->at[i], index);
-        }
-    }
-    for (uint32_t i = 0; i < from->count; i++) {
-        if (membership_find(to, from->at[i].id) == NULL) {
-            hook_events_member(n, "member_removed", &from->at[i], index);
-        }
-    }
-}
-
 /* Drops the configurations that precede a committed one. */
 static void drop_configs_before(struct members *m, size_t at)
 {
@@ -111,38 +93,13 @@ static void drop_configs_before(struct members *m, size_t at)
     memmove(m->stack, m->stack + at, m->count * sizeof *m->stack);
 }
 
-void members_recovered(struct node *n, raft_index snapshot)
+void members_compact(struct node *n, raft_index index)
 {
     size_t at = n->members.count - 1;
-    while (at > 0 && n->members.stack[at].index > snapshot) {
+    while (at > 0 && n->members.stack[at].index > index) {
         at--;
     }
     drop_configs_before(&n->members, at);
-}
-
-void members_applied(struct node *n, raft_index index)
-{
-    struct members *m = &n->members;
-    size_t at = m->count - 1;
-    while (at > 0 && m->stack[at].index != index) {
-        at--;
-    }
-    if (at == 0) {
-        return; /* Already installed from a snapshot. */
-    }
-    emit_member_events(n, &m->stack[at - 1].members, &m->stack[at].members, index);
-    drop_configs_before(m, at);
-    if (n->started) {
-        peers_sync_members(n);
-        roster_broadcast(n);
-    }
-}
-
-void members_apply_through(struct node *n, raft_index index)
-{
-    while (n->members.count > 1 && n->members.stack[1].index <= index) {
-        members_applied(n, n->members.stack[1].index);
-    }
 }
 
 const struct membership *members_committed(const struct node *n)

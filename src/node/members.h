@@ -31,17 +31,13 @@ enum err members_append(struct node *n, raft_index index, struct bytes payload);
 /* Like members_append(), but takes an entry body that was validated on receipt. */
 void members_append_received(struct node *n, raft_index index, struct bytes body);
 void members_truncate(struct node *n, raft_index from);
-/* Finishes recovery when the log overlaps the snapshot. Members removed before the snapshot are not
- * contacted again. */
-void members_recovered(struct node *n, raft_index snapshot);
-/* Handles a committed configuration entry. Removed members are rejected from now on. */
-void members_applied(struct node *n, raft_index index);
-/* Handles all configuration entries up to index after a resync. */
-void members_apply_through(struct node *n, raft_index index);
 /* Returns the latest membership known to be committed. */
 const struct membership *members_committed(const struct node *n);
 /* Returns a member's name, or "" if the ID is unknown. */
 const char *members_name(const struct node *n, raft_id id);
 const char *members_address(const struct node *n, raft_id id);
+
+/* Drops the configurations that were superseded at or before a committed index. */
+void members_compact(struct node *n, raft_index index);
 
 #endif

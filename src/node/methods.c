@@ -99,7 +99,7 @@ static void call_members(const struct call *c, struct params *p)
 {
     (void)p;
     struct buffer out = {0};
-    status_members(c->n, &out);
+    member_list_write_all(c->n, &out);
     reply_buffer(c, &out);
 }
 

@@ -1,12 +1,10 @@
 #include "node/node.h"
 
 #include <sha2.h>
-#include <stdio.h>
-#include <stdlib.h>
 #include <string.h>
 
-#include "base/alloc.h"
 #include "base/assert.h"
+#include "base/min.h"
 #include "node/node_internal.h"
 
 /* ---- the turn ------------------------------------------------------------------------------- */
@@ -31,6 +29,9 @@ static void add_to_log(struct node *n, const struct raft_event *event, raft_inde
     raft_term term = raft_current_term(n->raft);
     if (event->type == RAFT_EVENT_PROPOSE) {
         batch_append_to_log(n, term, lo, hi);
+        for (raft_index i = lo; i < hi; i++) {
+            skip_appended(n, i, slice_bytes(log_cache_at(&n->log, i)->body));
+        }
         return;
     }
     ASSERT(hi == lo + 1);
@@ -71,6 +72,16 @@ static void persist(struct node *n, const struct raft_event *event, const struct
     store_write(n->store, &write);
 }
 
+static void dispatch_note(struct node *n, const struct raft_note *note)
+{
+    hook_events_note(n, note);
+    if (note->type == RAFT_NOTE_TRANSFER_ABORTED) {
+        transfer_aborted(n);
+    } else if (note->type == RAFT_NOTE_LOG_CONFLICT) {
+        quarantine_record_conflict(n);
+    }
+}
+
 void node_turn(struct node *n, const struct raft_event *event)
 {
     ASSERT(!n->in_turn);
@@ -99,7 +110,7 @@ void node_turn(struct node *n, const struct raft_event *event)
         reads_on_result(n, &fx.reads[i]);
     }
     for (uint32_t i = 0; i < fx.notes_count; i++) {
-        hook_events_note(n, &fx.notes[i]);
+        dispatch_note(n, &fx.notes[i]);
     }
     n->turn_result = fx.result;
     hook_events_check_lease(n, event->now_us);
@@ -114,61 +125,6 @@ void node_turn(struct node *n, const struct raft_event *event)
 
 /* ---- events --------------------------------------------------------------------------------- */
 
-uint64_t node_now(const struct node *n)
-{
-    return clock_now_us(n->ports.clock);
-}
-
-uint64_t node_cluster_time_us(const struct node *n)
-{
-    return raft_cluster_time_us(n->raft, node_now(n));
-}
-
-int64_t node_cluster_time_ms(const struct node *n)
-{
-    return (int64_t)(node_cluster_time_us(n) / 1000);
-}
-
-int64_t node_wall_ms(const struct node *n)
-{
-    int64_t wall_ms = clock_wall_ms(n->ports.clock);
-    if (wall_ms < 0) {
-        return 0;
-    }
-    return wall_ms < ENTRY_TIME_MS_MAX ? wall_ms : ENTRY_TIME_MS_MAX;
-}
-
-void node_stamp_entry(const struct node *n, uint64_t now_us, struct entry *e)
-{
-    e->cluster_time_ms = (int64_t)(raft_cluster_time_us(n->raft, now_us) / 1000);
-    e->wall_ms = node_wall_ms(n);
-}
-
-bool node_is_leader(const struct node *n)
-{
-    return raft_role(n->raft) == RAFT_LEADER;
-}
-
-void node_request_round(struct node *n)
-{
-    if (n->started && !n->round_wanted && n->ports.want_round_end != NULL) {
-        n->round_wanted = true;
-        n->ports.want_round_end(n->ports.ctx);
-    }
-}
-
-void node_fail(struct node *n, enum err err, const char *message)
-{
-    if (n->failed) {
-        return;
-    }
-    n->failed = true;
-    log_error(n->ports.log, message, log_text("err", err_name(err)));
-    if (n->ports.stopped != NULL) {
-        n->ports.stopped(n->ports.ctx, err, message);
-    }
-}
-
 void node_on_durable(void *ctx, uint64_t write_seq, struct store_pos last)
 {
     struct node *n = ctx;
@@ -182,16 +138,6 @@ void node_on_durable(void *ctx, uint64_t write_seq, struct store_pos last)
     if (!STAILQ_EMPTY(&n->snapshot_take.waiters)) {
         node_request_round(n); /* A snapshot may be waiting for this write. */
     }
-}
-
-void node_on_disk_failed(void *ctx, enum err err, const struct errmsg *errmsg)
-{
-    struct node *n = ctx;
-    struct raft_event event = {.type = RAFT_EVENT_STEP_DOWN,
-                               .now_us = node_now(n),
-                               .step_down = {.reason = RAFT_STEP_DOWN_DISK}};
-    node_turn(n, &event);
-    node_fail(n, err, errmsg->text);
 }
 
 static void hash_exit_proof(struct raft_exit_proof *proof)
@@ -209,15 +155,6 @@ void node_on_exit_proof(struct node *n, raft_id peer, const uint8_t secret[16])
     memcpy(event.exit_proof.secret, secret, 16);
     hash_exit_proof(&event.exit_proof);
     node_turn(n, &event);
-}
-
-void node_log_dropped_frame(struct node *n, raft_id peer, const char *reason, enum err e)
-{
-    if (log_limit_allows(&n->warnings, node_now(n))) {
-        log_warn(n->ports.log, "dropped peer frame", log_text("reason", reason),
-                 log_text("peer", members_name(n, peer)), log_text("err", err_name(e)),
-                 log_u64("suppressed", n->warnings.last_suppressed));
-    }
 }
 
 /* Handles a Raft frame. Returns false if its values are implausible. */
@@ -270,7 +207,7 @@ bool node_receive(struct node *n, raft_id peer, const uint8_t incarnation[32], s
     case PEER_FRAME_RAFT:
         return quarantine_isolates(n) || receive_raft(n, peer, incarnation, frame);
     case PEER_FRAME_RPC:
-        peer_rpc_receive(n, peer, frame);
+        peer_methods_dispatch(n, peer, frame);
         break;
     case PEER_FRAME_UNKNOWN:
         node_log_dropped_frame(n, peer, "frame of unknown type", ERR_INVALID);
@@ -290,7 +227,7 @@ void node_link_up(struct node *n, raft_id peer)
         .type = RAFT_EVENT_PEER_REACHABLE, .now_us = node_now(n), .peer_reachable = {.id = peer}};
     node_turn(n, &event);
     roster_send(n, peer); /* First, because the peer may not know this node yet. */
-    peer_rpc_send_node_info(n, peer);
+    peer_methods_send_node_info(n, peer);
     rollback_send_evidence(n, peer);
     proposals_link_up(n, peer);
     snapshot_send_link_up(n, peer);
@@ -416,33 +353,41 @@ void node_campaign(struct node *n)
 
 /* ---- Timers ---------------------------------------------------------------------------------- */
 
-static uint64_t earliest(uint64_t a, uint64_t b)
-{
-    return a < b ? a : b;
-}
+/* Subsystem timers, in the order in which they run. A tick function is called whenever any timer
+ * expires and must check its own deadline. */
+static const struct {
+    uint64_t (*deadline)(const struct node *n);
+    void (*tick)(struct node *n, uint64_t now_us);
+} timers[] = {
+    {proposals_deadline, proposals_tick},
+    {reads_deadline, reads_tick},
+    {peer_rpc_deadline, peer_rpc_tick},
+    {script_messages_deadline, script_messages_tick},
+    {presence_deadline, presence_tick},
+    {shutdown_deadline, shutdown_tick},
+    {change_deadline, change_tick},
+    {reconcile_deadline, reconcile_tick},
+    {commit_feed_deadline, commit_feed_tick},
+    {machine_timers_deadline, machine_timers_tick},
+    {snapshot_take_deadline, snapshot_take_tick},
+    {snapshot_send_deadline, snapshot_send_tick},
+    {stuck_deadline, stuck_tick},
+    {resync_deadline, resync_tick},
+    {hash_check_deadline, hash_check_tick},
+    {quarantine_deadline, quarantine_tick},
+    {cluster_version_deadline, cluster_version_tick},
+    {skip_deadline, skip_tick},
+    {disk_full_deadline, disk_full_tick},
+};
+enum { TIMERS = sizeof timers / sizeof timers[0] };
 
 uint64_t node_deadline(const struct node *n)
 {
     uint64_t at = raft_deadline(n->raft);
-    at = earliest(at, proposals_deadline(n));
-    at = earliest(at, reads_deadline(n));
-    at = earliest(at, peer_rpc_deadline(n));
-    at = earliest(at, script_messages_deadline(n));
-    at = earliest(at, presence_deadline(n));
-    at = earliest(at, shutdown_deadline(n));
-    at = earliest(at, change_deadline(n));
-    at = earliest(at, reconcile_deadline(n));
-    at = earliest(at, commit_feed_deadline(n));
-    at = earliest(at, machine_timers_deadline(n));
-    at = earliest(at, snapshot_take_deadline(n));
-    at = earliest(at, snapshot_send_deadline(n));
-    at = earliest(at, stuck_deadline(n));
-    at = earliest(at, resync_deadline(n));
-    at = earliest(at, hash_check_deadline(n));
-    at = earliest(at, quarantine_deadline(n));
-    at = earliest(at, cluster_version_deadline(n));
-    at = earliest(at, skip_deadline(n));
-    return earliest(at, disk_full_deadline(n));
+    for (size_t i = 0; i < TIMERS; i++) {
+        at = min_u64(at, timers[i].deadline(n));
+    }
+    return at;
 }
 
 void node_tick(struct node *n)
@@ -452,32 +397,15 @@ void node_tick(struct node *n)
         struct raft_event event = {.type = RAFT_EVENT_TIMEOUT, .now_us = now};
         node_turn(n, &event);
     }
-    proposals_tick(n, now);
-    reads_tick(n, now);
-    peer_rpc_tick(n, now);
-    script_messages_tick(n, now);
-    if (now >= presence_deadline(n)) {
-        presence_tick(n, now);
+    for (size_t i = 0; i < TIMERS; i++) {
+        timers[i].tick(n, now);
     }
-    shutdown_tick(n, now);
-    change_tick(n, now);
-    reconcile_tick(n, now);
-    commit_feed_tick(n, now);
-    machine_timers_tick(n, now);
-    snapshot_take_tick(n, now);
-    snapshot_send_tick(n, now);
-    stuck_tick(n, now);
-    resync_tick(n, now);
-    hash_check_tick(n, now);
-    quarantine_tick(n, now);
-    cluster_version_tick(n, now);
-    skip_tick(n, now);
-    disk_full_tick(n, now);
 }
 
 /* ---- the end of a round --------------------------------------------------------------------- */
 
-void node_check_leader_change(struct node *n)
+/* Notifies the subsystems if the term or leader has changed. Intermediate changes are coalesced. */
+static void check_leader_change(struct node *n)
 {
     raft_term term = raft_current_term(n->raft);
     raft_id leader = raft_leader(n->raft);
@@ -492,58 +420,6 @@ void node_check_leader_change(struct node *n)
     transfer_leader_changed(n);
     snapshot_send_leader_changed(n);
     reconcile_schedule(n);
-}
-
-void node_reply_later(struct node *n, node_reply_fn reply, void *ctx, const struct node_reply *r)
-{
-    if (reply == NULL) {
-        return;
-    }
-    struct deferred_reply *ready = NEW(struct deferred_reply);
-    ready->err = r->err;
-    ready->message = r->message != NULL ? alloc_string(r->message) : NULL;
-    ready->result = r->result.size > 0 ? slice_copy(r->result) : (struct slice){0};
-    ready->reply = reply;
-    ready->ctx = ctx;
-    STAILQ_INSERT_TAIL(&n->deferred_replies, ready, link);
-    node_request_round(n);
-}
-
-void node_flush_replies(struct node *n)
-{
-    struct deferred_reply *ready;
-    while ((ready = STAILQ_FIRST(&n->deferred_replies)) != NULL) {
-        STAILQ_REMOVE_HEAD(&n->deferred_replies, link);
-        node_reply(n, ready->reply, ready->ctx,
-                   &(struct node_reply){.err = ready->err,
-                                        .message = ready->message,
-                                        .result = slice_bytes(ready->result)});
-        free(ready->message);
-        slice_close(&ready->result);
-        free(ready);
-    }
-}
-
-void node_reply(struct node *n, node_reply_fn reply, void *ctx, const struct node_reply *r)
-{
-    struct node_reply full = *r;
-    char text[160];
-    if (full.err == ERR_NOT_LEADER && full.message == NULL) {
-        full.message = "no leader is known to this node";
-        if (n->leader != 0 && n->leader != n->id) {
-            snprintf(text, sizeof text, "this node, %s, is not the leader; %s is", n->name,
-                     members_name(n, n->leader));
-            full.message = text;
-        }
-    } else if (full.err != ERR_OK && full.message == NULL) {
-        full.message = err_message(full.err);
-    }
-    if (full.err == ERR_NOT_LEADER && full.leader == NULL) {
-        full.leader = status_leader_client_address(n);
-    }
-    if (reply != NULL) {
-        reply(ctx, &full);
-    }
 }
 
 enum { RECLAIM_CHUNKS = 256 }; /* About 30 µs of work. */
@@ -561,7 +437,7 @@ void node_round_end(struct node *n)
     if (!n->started) {
         return;
     }
-    node_check_leader_change(n);
+    check_leader_change(n);
     /* Replicate before writing locally; followers are on the critical path. */
     store_cork(n->store, true);
     batch_round(n);
@@ -596,58 +472,19 @@ void node_round_end(struct node *n)
     }
 }
 
-/* ---- Accessors ------------------------------------------------------------------------------- */
-
-raft_id node_id(const struct node *n)
+enum err node_submit(struct node *n, struct bytes command, struct raft_pos *at)
 {
-    return n->id;
-}
-
-const char *node_name(const struct node *n)
-{
-    return n->name;
-}
-
-bool node_has_lease(const struct node *n)
-{
-    return raft_has_lease(n->raft, node_now(n));
-}
-
-const struct raft *node_raft(const struct node *n)
-{
-    return n->raft;
-}
-
-const struct state *node_state(const struct node *n)
-{
-    return n->state;
-}
-
-raft_index node_last_applied(const struct node *n)
-{
-    return n->apply.last_applied;
-}
-
-const struct membership *node_members(const struct node *n)
-{
-    return members_current(n);
-}
-
-struct raft_pos node_last_pos(const struct node *n)
-{
-    raft_index last = raft_last_index(n->raft);
-    return (struct raft_pos){.index = last, .term = raft_term_at(n->raft, last)};
-}
-
-bool node_log_entry(const struct node *n, raft_index index, raft_term *term, struct bytes *body)
-{
-    const struct log_cache_entry *entry = log_cache_at(&n->log, index);
-    if (entry == NULL) {
-        return false;
+    if (!node_is_leader(n)) {
+        return ERR_NOT_LEADER;
     }
-    *term = entry->term;
-    *body = slice_bytes(entry->body);
-    return true;
+    if (command.size > n->options.proposal_bytes_max) {
+        return ERR_TOO_LARGE;
+    }
+    if (!store_accepts_entries(n->store)) {
+        return ERR_NO_SPACE;
+    }
+    check_leader_change(n); /* Install the built-in state machine before the first command. */
+    return test_entry_append(n, command, at);
 }
 
 const char *node_wait_reason(struct node *n)

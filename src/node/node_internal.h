@@ -1,14 +1,5 @@
-/* Definition of struct node and shared helpers. Private to src/node.
- *
- * Each subsystem declares its state in its own header and is embedded in struct node. The other
- * files are:
- *
- *   open.c          startup, recovery and cleanup
- *   node.c          event handling, turns and rounds
- *   methods.c       RPC methods
- *   load.c          queue size reporting
- *   test_entries.c  no-op entries for log tests
- *   snapshot_*.c    snapshot creation, transfer and installation */
+/* Definition of struct node, the context that all layers of src/node share. Each subsystem declares
+ * its state in its own header and is embedded here. */
 #ifndef MK_NODE_NODE_INTERNAL_H
 #define MK_NODE_NODE_INTERNAL_H
 
@@ -22,6 +13,7 @@
 #include "node/change.h"
 #include "node/cluster_version.h"
 #include "node/commit_feed.h"
+#include "node/context.h"
 #include "node/delegated_lease.h"
 #include "node/disk_full.h"
 #include "node/guardian_page.h"
@@ -31,8 +23,10 @@
 #include "node/leader_contact.h"
 #include "node/log_cache.h"
 #include "node/machine_timers.h"
+#include "node/member_list.h"
 #include "node/members.h"
 #include "node/node.h"
+#include "node/peer_methods.h"
 #include "node/peer_rpc.h"
 #include "node/peers.h"
 #include "node/presence.h"
@@ -41,6 +35,7 @@
 #include "node/quota.h"
 #include "node/reads.h"
 #include "node/reconcile.h"
+#include "node/replies.h"
 #include "node/resync.h"
 #include "node/rollback.h"
 #include "node/roster.h"
@@ -49,23 +44,15 @@
 #include "node/shutdown.h"
 #include "node/skip.h"
 #include "node/snapshots.h"
-#include "node/status.h"
 #include "node/stuck.h"
+#include "node/updates.h"
 #include "node/users.h"
 #include "script/script.h"
 #include "store/store.h"
 #include "wire/raft_codec.h"
 
-/* Reply deferred to the end of the round, so that node_call() never invokes its callback
- * directly. */
-struct deferred_reply {
-    STAILQ_ENTRY(deferred_reply) link;
-    enum err err;
-    char *message;
-    struct slice result;
-    node_reply_fn reply;
-    void *ctx;
-};
+/* This file exists in the data directory while a restore is incomplete. */
+#define RESTORE_MARKER_FILE "restoring"
 
 struct node {
     struct node_options options; /* strings are copies */
@@ -140,33 +127,10 @@ struct node {
     struct node_counters counters;
 };
 
-/* Restarts the Raft core after the node joins a cluster. */
-void node_restart_core(struct node *n);
-
-/* node.c */
+/* Steps the Raft core and executes its effects. This is the only function that a layer may call
+ * in a higher layer. Not reentrant. */
 void node_turn(struct node *n, const struct raft_event *event);
-uint64_t node_now(const struct node *n);
-void node_request_round(struct node *n);
-/* Queues a reply for the end of the round. The message and result are copied. */
-void node_reply_later(struct node *n, node_reply_fn reply, void *ctx, const struct node_reply *r);
-/* Replies immediately, filling in a default message and leader hint. Must not be called from
- * node_call(). */
-void node_reply(struct node *n, node_reply_fn reply, void *ctx, const struct node_reply *r);
-void node_flush_replies(struct node *n);
-/* Logs a dropped frame, subject to rate limiting. */
-void node_log_dropped_frame(struct node *n, raft_id peer, const char *reason, enum err e);
-/* These return the cluster time and wall-clock time, within the range allowed in an entry. */
-int64_t node_cluster_time_ms(const struct node *n);
-int64_t node_wall_ms(const struct node *n);
-/* Sets the timestamps of an entry. */
-void node_stamp_entry(const struct node *n, uint64_t now_us, struct entry *e);
-/* Store callbacks. */
+/* Store callback for a completed write. ctx is the node. */
 void node_on_durable(void *ctx, uint64_t write_seq, struct store_pos last);
-void node_on_disk_failed(void *ctx, enum err err, const struct errmsg *errmsg);
-/* Reports a fatal error. */
-void node_fail(struct node *n, enum err err, const char *message);
-bool node_is_leader(const struct node *n);
-/* Notifies the subsystems if the term or leader has changed. Intermediate changes are coalesced. */
-void node_check_leader_change(struct node *n);
 
 #endif

@@ -5,7 +5,7 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "node/node_internal.h"
-#include "node/restore.h"
+#include "store/small_file.h"
 #include "wire/reader.h"
 
 enum {
@@ -13,7 +13,6 @@ enum {
     DEFAULT_PROPOSAL_BYTES = 1 << 20,
     DEFAULT_CACHE_BYTES = 16 << 20,
     DEFAULT_SESSION_TTL_MS = 3600 * 1000,
-    DEFAULT_COMMIT_DELAY_US = 1000,
 };
 
 /* State collected during recovery, before the Raft core is created. */
@@ -121,31 +120,7 @@ static void on_log_entry(void *ctx, uint64_t index, uint64_t term, struct slice 
 static void start_core(struct node *n, const struct store_recovered *recovered,
                        const struct recovery *recovery)
 {
-    struct raft_options options = n->options.raft;
-    options.self = n->id;
-    options.seed = entropy_u64(n->ports.entropy);
-    if (options.commit_delay_us == 0) {
-        options.commit_delay_us = DEFAULT_COMMIT_DELAY_US;
-    }
-    struct raft_boot boot = {
-        .now_us = node_now(n),
-        .term = recovered->term,
-        .vote = recovered->vote,
-        .cluster_time_us = (uint64_t)recovery->cluster_time_ms * 1000,
-        .snapshot = {.index = recovered->base.index, .term = recovered->base.term},
-        .incoming = {.index = recovered->incoming.index, .term = recovered->incoming.term},
-        .incoming_bytes = recovered->incoming_bytes,
-    };
-    membership_to_raft(&n->members.stack[0].members, &boot.members);
-    struct guardian_page *page = n->ports.page;
-    bool known = guardian_page_read_promise(page, &boot.promise);
-    if ((page->guardian_is_new && !recovered->fresh) || !known) {
-        /* Earlier promises are unknown, so wait until the longest possible one has expired. */
-        uint64_t drift_us = options.lease_us * options.drift_permille / 1000;
-        page->quiet_until_us = boot.now_us + options.lease_us + 2 * drift_us;
-    }
-    boot.quiet_until_us = page->quiet_until_us;
-    n->raft = raft_new(&options, &boot);
+    node_start_raft(n, recovered, recovery->cluster_time_ms);
     size_t config = 1;
     for (size_t i = 0; i < recovery->count; i++) {
         struct raft_members members;
@@ -156,12 +131,6 @@ static void start_core(struct node *n, const struct store_recovered *recovered,
         raft_restore(n->raft, recovery->entries[i], is_config ? &members : NULL);
     }
     raft_restore_committed(n->raft, recovered->snapshot.index);
-}
-
-void node_restart_core(struct node *n)
-{
-    raft_free(n->raft);
-    start_core(n, &(struct store_recovered){.fresh = true}, &(struct recovery){.count = 0});
 }
 
 static void copy_options(struct node *n, const struct node_options *options)
@@ -237,6 +206,19 @@ static enum err open_store(struct node *n, struct store_recovered *recovered,
     return e;
 }
 
+/* Checks for an interrupted restore. Errors: WRONG_CLUSTER (interrupted), IO. */
+static enum err check_restore_complete(const struct fs_port *fs, struct errmsg *errmsg)
+{
+    struct buffer text = {0};
+    enum err err = small_file_read(fs, RESTORE_MARKER_FILE, &text, errmsg);
+    buffer_close(&text);
+    return err == ERR_NOT_FOUND
+               ? ERR_OK
+               : err_format(errmsg, ERR_WRONG_CLUSTER,
+                            "a restore into %s was interrupted; run moonkeeper restore again",
+                            fs->v->path(fs->ctx));
+}
+
 enum err node_open(const struct node_options *options, const struct node_ports *ports,
                    struct node **out, struct errmsg *errmsg)
 {
@@ -260,7 +242,7 @@ enum err node_open(const struct node_options *options, const struct node_ports *
 
     struct store_recovered recovered;
     struct recovery recovery = {0};
-    enum err e = restore_check_complete(ports->fs, errmsg);
+    enum err e = check_restore_complete(ports->fs, errmsg);
     e = e == ERR_OK ? open_machines(n, errmsg) : e;
     if (e == ERR_OK) {
         e = open_store(n, &recovered, &recovery, errmsg);
@@ -284,7 +266,7 @@ enum err node_open(const struct node_options *options, const struct node_ports *
     n->commit_index = recovered.snapshot.index;
     n->compacted_index = recovered.base.index;
     start_core(n, &recovered, &recovery);
-    members_recovered(n, recovered.snapshot.index);
+    members_compact(n, recovered.snapshot.index);
     roster_load(n);
     free(recovery.entries);
     e = address_book_load(ports->fs, &n->address_book, errmsg);

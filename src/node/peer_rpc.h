@@ -6,6 +6,7 @@
 
 #include "node/node.h"
 #include "raft/raft.h"
+#include "wire/rpc.h"
 
 /* Outgoing request awaiting a response. */
 struct peer_rpc_pending {
@@ -50,10 +51,8 @@ enum err peer_rpc_request_low_priority(struct node *n, const struct peer_rpc_cal
                                        struct bytes params);
 enum err peer_rpc_notify_low_priority(struct node *n, raft_id to, const char *method,
                                       struct bytes params);
-void peer_rpc_receive(struct node *n, raft_id from, struct slice frame);
+void peer_rpc_on_response(struct node *n, raft_id from, const struct rpc_message *m);
 void peer_rpc_link_down(struct node *n, raft_id peer);
-/* Sends this node's name, addresses and supported version to a peer. */
-void peer_rpc_send_node_info(struct node *n, raft_id peer);
 void peer_rpc_tick(struct node *n, uint64_t now_us);
 uint64_t peer_rpc_deadline(const struct node *n);
 

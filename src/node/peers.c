@@ -101,7 +101,7 @@ static void peer_set_add(const struct node *n, struct peer_set *r, raft_id id, c
 static void add_unidentified_peers(const struct node *n, struct peer_set *r)
 {
     for (uint32_t i = 0; i < n->bootstrap.initial.count; i++) {
-        if (bootstrap_needs_member(n, i)) {
+        if (peers_needs_initial_member(n, i)) {
             peer_set_add(n, r, 0, n->bootstrap.initial.at[i].name,
                          n->bootstrap.initial.at[i].address);
         }
@@ -143,7 +143,7 @@ void peers_sync_members(struct node *n)
         if (peer_set_contains(&r, o->id)) {
             continue;
         }
-        snapshot_send_stop(n, o);
+        peers_stop_snapshot(n, o);
         o->up = false; /* The transport reports no link-down event for removed peers. */
         if (!o->reading && !o->stream.reading) {
             free_link(o);
@@ -401,4 +401,57 @@ void peers_send(struct node *n, const struct raft_message *m)
             hold_append(n, o, m);
         }
     }
+}
+
+const char *peers_client_address(struct node *n, raft_id id)
+{
+    if (id == n->id) {
+        return n->client_address;
+    }
+    const struct peer_link *o = peers_find(n, id);
+    return o != NULL ? o->client_address : "";
+}
+
+const char *peers_http_address(struct node *n, raft_id id)
+{
+    if (id == n->id) {
+        return n->http_address;
+    }
+    const struct peer_link *o = peers_find(n, id);
+    return o != NULL ? o->http_address : "";
+}
+
+const char *node_leader_http_address(struct node *n)
+{
+    const char *address = peers_http_address(n, raft_leader(n->raft));
+    return address[0] != 0 ? address : NULL;
+}
+
+bool peers_needs_initial_member(const struct node *n, uint32_t i)
+{
+    return n->cluster_id == 0 && n->bootstrap.is_coordinator && n->bootstrap.initial.at[i].id == 0;
+}
+
+void peers_release_snapshot(struct node *n, struct snapshot_stream *s, uint64_t restart_us)
+{
+    s->restart_us = restart_us;
+    s->due_us = restart_us;
+    s->releasing = s->reading;
+    if (s->reading) {
+        return;
+    }
+    slice_close(&s->chunk.bytes);
+    if (s->held != NULL) {
+        store_unpin(n->store, s->held);
+        s->held = NULL;
+    }
+    s->stored_bytes = 0;
+    s->next_bytes = 0;
+    s->backing_off = false;
+}
+
+void peers_stop_snapshot(struct node *n, struct peer_link *o)
+{
+    o->stream.active = false;
+    peers_release_snapshot(n, &o->stream, 0);
 }

@@ -67,4 +67,15 @@ struct store_entry *peers_store_entries(struct node *n, raft_index lo, raft_inde
 /* Updates the peer set to match the membership. */
 void peers_sync_members(struct node *n);
 
+/* Returns a member's client address, or "" if it is unknown. */
+const char *peers_client_address(struct node *n, raft_id id);
+/* Returns a member's HTTP address, or "" if it is unknown or disabled. */
+const char *peers_http_address(struct node *n, raft_id id);
+/* Returns true if this node still needs to contact initial member i. */
+bool peers_needs_initial_member(const struct node *n, uint32_t i);
+/* Releases the snapshot and schedules a restart at restart_us. If a read is in progress,
+ * its callback completes the release. */
+void peers_release_snapshot(struct node *n, struct snapshot_stream *s, uint64_t restart_us);
+void peers_stop_snapshot(struct node *n, struct peer_link *o);
+
 #endif

@@ -221,6 +221,9 @@ static void check_members(struct node *n, uint64_t now_us)
 
 void presence_tick(struct node *n, uint64_t now_us)
 {
+    if (now_us < presence_deadline(n)) {
+        return;
+    }
     struct presence *p = &n->presence;
     if (p->term != raft_current_term(n->raft)) {
         begin_term(n, now_us);

@@ -134,7 +134,6 @@ void batch_append_to_log(struct node *n, raft_term term, raft_index lo, raft_ind
         if (b->is_config) {
             members_append_received(n, lo + i, slice_bytes(body));
         }
-        skip_appended(n, lo + i, slice_bytes(body));
     }
     blob_unref(bodies);
 }

@@ -170,4 +170,7 @@ enum err batch_propose_config(struct node *n, const struct membership *members,
 /* Proposes a timestamp-only entry, which also serves as a commit barrier. */
 enum err batch_propose_time(struct node *n, struct raft_pos *at);
 
+/* Appends a test entry on the leader, after all queued proposals. Errors: as for node_submit(). */
+enum err test_entry_append(struct node *n, struct bytes command, struct raft_pos *at);
+
 #endif

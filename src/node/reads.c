@@ -13,6 +13,7 @@
  *     held     whoever asked has answers enough to take (node_caller.takes)
  *     same     the answer is the one that is known already: it waits until something that the query
  *              has looked at is written. Meanwhile it costs next to nothing */
+#include <stdio.h>
 #include <stdlib.h>
 
 #include "base/alloc.h"
@@ -512,10 +513,29 @@ static void serve_query(struct node *n, struct pending_read *x)
     complete_read(n, x, &reply);
 }
 
+/* Writes the installed state machines as [{name, version, hash}, ...]. */
+static void write_machines(const struct node *n, struct buffer *out)
+{
+    struct machine_info info;
+    size_t count = 0;
+    while (machines_list(n->machines, count, &info)) {
+        count++;
+    }
+    write_array(out, (uint32_t)count);
+    for (size_t i = 0; machines_list(n->machines, i, &info); i++) {
+        char hash[17];
+        snprintf(hash, sizeof hash, "%016llx", (unsigned long long)info.hash);
+        write_map(out, 3);
+        write_text_field(out, "name", info.name);
+        write_u64_field(out, "version", info.version);
+        write_text_field(out, "hash", hash);
+    }
+}
+
 static void serve_machines(struct node *n, struct pending_read *x)
 {
     struct buffer machines = {0};
-    status_machines(n, &machines);
+    write_machines(n, &machines);
     complete_read(n, x, &(struct node_reply){.err = ERR_OK, .result = buffer_bytes(&machines)});
     buffer_close(&machines);
 }

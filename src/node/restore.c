@@ -206,36 +206,23 @@ static enum err create_cluster(const struct restore_env *r, struct restore_plan 
 
 /* ---- Marker file ----------------------------------------------------------------------------- */
 
-static const char restoring_file[] = "restoring";
-
-enum err restore_check_complete(const struct fs_port *fs, struct errmsg *errmsg)
-{
-    struct buffer text = {0};
-    enum err err = small_file_read(fs, restoring_file, &text, errmsg);
-    buffer_close(&text);
-    return err == ERR_NOT_FOUND
-               ? ERR_OK
-               : err_format(errmsg, ERR_WRONG_CLUSTER,
-                            "a restore into %s was interrupted; run moonkeeper restore again",
-                            fs->v->path(fs->ctx));
-}
-
 static enum err create_marker(const struct restore_env *r, struct errmsg *errmsg)
 {
     struct buffer text = {0};
-    enum err err = small_file_replace(r->fs, restoring_file, &text, errmsg);
+    enum err err = small_file_replace(r->fs, RESTORE_MARKER_FILE, &text, errmsg);
     buffer_close(&text);
     return err;
 }
 
 static enum err remove_marker(const struct restore_env *r, struct errmsg *errmsg)
 {
-    enum err err = r->fs->v->remove(r->fs->ctx, restoring_file);
+    enum err err = r->fs->v->remove(r->fs->ctx, RESTORE_MARKER_FILE);
     err = err == ERR_NOT_FOUND ? ERR_OK : err;
     err = err == ERR_OK ? r->fs->v->sync_dir(r->fs->ctx, ".") : err;
-    return err == ERR_OK ? ERR_OK
-                         : err_format(errmsg, err, "cannot remove %s/%s: %s",
-                                      r->fs->v->path(r->fs->ctx), restoring_file, err_message(err));
+    return err == ERR_OK
+               ? ERR_OK
+               : err_format(errmsg, err, "cannot remove %s/%s: %s", r->fs->v->path(r->fs->ctx),
+                            RESTORE_MARKER_FILE, err_message(err));
 }
 
 /* ---- from a backup --------------------------------------------------------------------------- */

@@ -28,9 +28,6 @@
 /* Assumes that the lost members were at most about a million terms ahead. */
 #define RESTORE_TERM_GAP (UINT64_C(1) << 20)
 
-/* Checks for an interrupted restore. Errors: WRONG_CLUSTER (interrupted), IO. */
-enum err restore_check_complete(const struct fs_port *fs, struct errmsg *errmsg);
-
 struct restore_env {
     const struct fs_port *fs; /* Data directory. */
     const struct entropy_port *entropy;

@@ -111,27 +111,6 @@ void roster_broadcast(struct node *n)
     }
 }
 
-/* Addresses have their own versions (address_book.h), so even an outdated roster can update them. */
-static void learn_addresses(struct node *n, const struct membership *source)
-{
-    if (address_book_merge(&n->address_book, members_current(n), source)) {
-        peers_sync_members(n);
-        roster_broadcast(n);
-        reconcile_schedule(n);
-        node_request_round(n);
-    }
-}
-
-void roster_round(struct node *n)
-{
-    if (roster_members(n) != NULL) { /* The log may have added members since the roster arrived. */
-        learn_addresses(n, roster_members(n));
-    }
-    if (n->roster.broadcast_term != node_last_pos(n).term) {
-        roster_broadcast(n);
-    }
-}
-
 /* ---- receiving ------------------------------------------------------------------------------ */
 
 void roster_load(struct node *n)
@@ -142,25 +121,4 @@ void roster_load(struct node *n)
         raft_pos_before(node_last_pos(n), stored.pos)) {
         n->roster.received = stored;
     }
-}
-
-void roster_receive(struct node *n, raft_id from, struct bytes encoded)
-{
-    struct roster next, *current = &n->roster.received;
-    enum err e = roster_decode(encoded, &next);
-    if (e != ERR_OK) {
-        node_log_dropped_frame(n, from, "malformed member list", e);
-        return;
-    }
-    learn_addresses(n, &next.members);
-    if (!raft_pos_before(node_last_pos(n), next.pos) || raft_pos_before(next.pos, current->pos)) {
-        return;
-    }
-    /* The sender may not know yet that the latest removal is committed. */
-    if (current->members.removed_count > 0) {
-        membership_record_removal(&next.members,
-                                  current->members.removed[current->members.removed_count - 1]);
-    }
-    *current = next;
-    peers_sync_members(n);
 }

@@ -30,9 +30,5 @@ bool roster_was_removed(const struct node *n, raft_id id);
 void roster_write(const struct node *n, struct buffer *out);
 void roster_send(struct node *n, raft_id peer);
 void roster_broadcast(struct node *n);
-/* Broadcasts when the log enters a new term, which can undo an uncommitted membership change. */
-void roster_round(struct node *n);
-/* Adopts an encoded roster if it is newer than both the log and the current roster. */
-void roster_receive(struct node *n, raft_id from, struct bytes encoded);
 
 #endif

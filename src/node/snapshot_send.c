@@ -37,32 +37,6 @@ static struct peer_link *stream_link(struct snapshot_stream *s)
 
 /* ---- Stopping a transfer --------------------------------------------------------------------- */
 
-/* Releases the snapshot and schedules a restart at restart_us. If a read is in progress,
- * on_read_done() completes the release. */
-static void release_snapshot(struct node *n, struct snapshot_stream *s, uint64_t restart_us)
-{
-    s->restart_us = restart_us;
-    s->due_us = restart_us;
-    s->releasing = s->reading;
-    if (s->reading) {
-        return;
-    }
-    slice_close(&s->chunk.bytes);
-    if (s->held != NULL) {
-        store_unpin(n->store, s->held);
-        s->held = NULL;
-    }
-    s->stored_bytes = 0;
-    s->next_bytes = 0;
-    s->backing_off = false;
-}
-
-void snapshot_send_stop(struct node *n, struct peer_link *o)
-{
-    o->stream.active = false;
-    release_snapshot(n, &o->stream, 0);
-}
-
 /* ---- chunks --------------------------------------------------------------------------------- */
 
 static void fill_window(struct node *n, struct snapshot_stream *s);
@@ -90,7 +64,7 @@ static void send_chunk(struct node *n, struct snapshot_stream *s)
     n->peers.chunk = (struct bytes){0};
     slice_close(&s->chunk.bytes);
     if (n->turn_result != ERR_OK) {
-        snapshot_send_stop(n, o); /* Leadership was lost, or the peer has caught up. */
+        peers_stop_snapshot(n, o); /* Leadership was lost, or the peer has caught up. */
     }
 }
 
@@ -101,14 +75,14 @@ static void on_read_done(struct store_read_chunk *chunk)
     struct node *n = chunk->ctx;
     s->reading = false;
     if (s->releasing) {
-        release_snapshot(n, s, s->restart_us);
+        peers_release_snapshot(n, s, s->restart_us);
         return;
     }
     if (chunk->err != ERR_OK) {
         log_warn(n->ports.log, "cannot read snapshot for follower",
                  log_text("peer", members_name(n, stream_link(s)->id)),
                  log_text("reason", chunk->errmsg.text));
-        release_snapshot(n, s, node_now(n) + backoff_us(n, s));
+        peers_release_snapshot(n, s, node_now(n) + backoff_us(n, s));
         s->restarts++;
         return;
     }
@@ -179,7 +153,7 @@ void snapshot_send_needed(struct node *n, raft_id peer)
     }
     s->active = true;
     s->restarts = 0;
-    release_snapshot(n, s, node_now(n)); /* Start on the next tick, outside this turn. */
+    peers_release_snapshot(n, s, node_now(n)); /* Start on the next tick, outside this turn. */
     node_request_round(n);
 }
 
@@ -190,7 +164,7 @@ static void on_installed(struct node *n, struct peer_link *o)
              log_u64("index", s->held->last.index),
              log_u64("took_ms", (node_now(n) - s->start_us) / 1000));
     hook_events_snapshot(n, "sent", s->held, o->id);
-    snapshot_send_stop(n, o);
+    peers_stop_snapshot(n, o);
 }
 
 /* Records the peer's progress, which may exceed the bytes sent if it resumed an earlier
@@ -219,7 +193,7 @@ static void restart_transfer(struct node *n, struct snapshot_stream *s, uint64_t
         snapshot_take_renew(n);
     }
     if (!is_current || s->backing_off) {
-        release_snapshot(n, s, restart_us);
+        peers_release_snapshot(n, s, restart_us);
     }
     s->sent_last = false;
 }
@@ -303,7 +277,7 @@ void snapshot_send_leader_changed(struct node *n)
         return; /* Keep transfers started in this term. */
     }
     for (uint32_t i = 0; i < n->peers.links_count; i++) {
-        snapshot_send_stop(n, n->peers.links[i]);
+        peers_stop_snapshot(n, n->peers.links[i]);
     }
 }
 
@@ -312,7 +286,7 @@ void snapshot_send_newer(struct node *n)
     for (uint32_t i = 0; i < n->peers.links_count; i++) {
         struct peer_link *o = n->peers.links[i];
         if (o->stream.active && !o->up) {
-            release_snapshot(n, &o->stream, node_now(n));
+            peers_release_snapshot(n, &o->stream, node_now(n));
         }
     }
 }

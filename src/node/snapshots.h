@@ -113,7 +113,6 @@ void snapshot_send_link_up(struct node *n, raft_id peer);
 void snapshot_send_leader_changed(struct node *n);
 /* Switches disconnected peers to a newly created snapshot. */
 void snapshot_send_newer(struct node *n);
-void snapshot_send_stop(struct node *n, struct peer_link *o);
 void snapshot_send_tick(struct node *n, uint64_t now_us);
 uint64_t snapshot_send_deadline(const struct node *n);
 

@@ -5,37 +5,6 @@
 #include "node/node_internal.h"
 #include "wire/writer.h"
 
-/* Returns a member's client address, or "" if unknown. */
-static const char *client_address(struct node *n, raft_id id)
-{
-    if (id == n->id) {
-        return n->client_address;
-    }
-    const struct peer_link *o = peers_find(n, id);
-    return o != NULL ? o->client_address : "";
-}
-
-const char *status_http_address(struct node *n, raft_id id)
-{
-    if (id == n->id) {
-        return n->http_address;
-    }
-    const struct peer_link *o = peers_find(n, id);
-    return o != NULL ? o->http_address : "";
-}
-
-const char *node_leader_http_address(struct node *n)
-{
-    const char *address = status_http_address(n, raft_leader(n->raft));
-    return address[0] != 0 ? address : NULL;
-}
-
-const char *status_leader_client_address(struct node *n)
-{
-    const char *address = client_address(n, raft_leader(n->raft));
-    return address[0] != 0 ? address : NULL;
-}
-
 static const char *progress_name(enum raft_progress_mode mode)
 {
     switch (mode) {
@@ -47,71 +16,6 @@ static const char *progress_name(enum raft_progress_mode mode)
         break;
     }
     return "snapshot";
-}
-
-/* Formats a key in hexadecimal. An absent key yields "". */
-static const char *key_text(const uint8_t key[MEMBER_KEY_BYTES], char out[2 * MEMBER_KEY_BYTES + 1])
-{
-    static const uint8_t none[MEMBER_KEY_BYTES];
-    out[0] = 0;
-    for (size_t i = 0; i < MEMBER_KEY_BYTES && memcmp(key, none, sizeof none) != 0; i++) {
-        snprintf(out + 2 * i, 3, "%02x", key[i]);
-    }
-    return out;
-}
-
-static void put_member(struct node *n, struct buffer *out, const struct membership_member *m)
-{
-    char key[2 * MEMBER_KEY_BYTES + 1];
-    write_map(out, 7);
-    write_text_field(out, "id", m->name);
-    write_text_field(out, "peer", address_book_resolve(&n->address_book, m));
-    write_text_field(out, "client", client_address(n, m->id));
-    write_text_field(out, "http", status_http_address(n, m->id));
-    write_bool_field(out, "voter", m->voter);
-    write_text_field(out, "key", key_text(m->key, key));
-    write_text(out, "invited");
-    write_nil(out);
-}
-
-/* Writes an invitation, omitting its token. */
-static void put_invitation(struct node *n, struct buffer *out,
-                           const struct membership_invitation *i)
-{
-    int64_t left_ms = i->expires_ms - node_cluster_time_ms(n);
-    bool has_token = membership_has_token(i);
-    write_map(out, 7);
-    write_text_field(out, "id", i->name);
-    write_text_field(out, "peer", i->address);
-    write_text_field(out, "client", "");
-    write_text_field(out, "http", "");
-    write_bool_field(out, "voter", false);
-    write_text_field(out, "key", "");
-    write_text(out, "invited"); /* Remaining uses and lifetime; zeros if there is no token. */
-    write_map(out, 2);
-    write_u64_field(out, "hosts", has_token ? i->uses : 0);
-    write_u64_field(out, "left_ms", has_token && left_ms > 0 ? (uint64_t)left_ms : 0);
-}
-
-static void put_members(struct node *n, struct buffer *out)
-{
-    const struct membership *members = members_current(n);
-    write_array(out, members->count);
-    for (uint32_t i = 0; i < members->count; i++) {
-        put_member(n, out, &members->at[i]);
-    }
-}
-
-void status_members(struct node *n, struct buffer *out)
-{
-    const struct membership *members = members_current(n);
-    write_array(out, members->count + members->invited_count);
-    for (uint32_t i = 0; i < members->count; i++) {
-        put_member(n, out, &members->at[i]);
-    }
-    for (uint32_t i = 0; i < members->invited_count; i++) {
-        put_invitation(n, out, &members->invited[i]);
-    }
 }
 
 static void put_u64_or_nil(struct buffer *out, const char *key, bool known, uint64_t value)
@@ -196,24 +100,6 @@ static void put_state(struct node *n, struct buffer *out)
     write_text_field(out, "hash", text);
     write_text(out, "quota");
     quota_write_status(n, out);
-}
-
-void status_machines(const struct node *n, struct buffer *out)
-{
-    struct machine_info info;
-    size_t count = 0;
-    while (machines_list(n->machines, count, &info)) {
-        count++;
-    }
-    write_array(out, (uint32_t)count);
-    for (size_t i = 0; machines_list(n->machines, i, &info); i++) {
-        char hash[17];
-        snprintf(hash, sizeof hash, "%016llx", (unsigned long long)info.hash);
-        write_map(out, 3);
-        write_text_field(out, "name", info.name);
-        write_u64_field(out, "version", info.version);
-        write_text_field(out, "hash", hash);
-    }
 }
 
 /* Writes the reason for waiting to join a cluster, or nil. */
@@ -363,7 +249,7 @@ void node_status(struct node *n, struct buffer *out)
     write_text_field(out, "role", raft_role_name(s->role));
     write_u64_field(out, "term", s->durable_term);
     write_text_field(out, "leader", members_name(n, s->leader));
-    write_text_field(out, "leader_addr", client_address(n, s->leader));
+    write_text_field(out, "leader_addr", peers_client_address(n, s->leader));
     write_u64_field(out, "commit_index", s->commit_index);
     write_u64_field(out, "last_applied", n->apply.last_applied);
     write_u64_field(out, "last_index", s->last.index);
@@ -372,7 +258,7 @@ void node_status(struct node *n, struct buffer *out)
     write_u64_field(out, "leader_silence_max_us", leader_contact_longest_us(n));
     write_u64_field(out, "pending", node_pending(n));
     write_text(out, "members");
-    put_members(n, out);
+    member_list_write(n, out);
     put_peers(n, out, s);
     put_state(n, out);
     write_u64_field(out, "cluster_version", n->cluster_version.current);

@@ -32,19 +32,9 @@ struct bytes node_test_entry_command(const struct entry *e)
     return reader_end(&r) == ERR_OK ? command : (struct bytes){0};
 }
 
-enum err node_submit(struct node *n, struct bytes command, struct raft_pos *at)
+enum err test_entry_append(struct node *n, struct bytes command, struct raft_pos *at)
 {
-    if (!node_is_leader(n)) {
-        return ERR_NOT_LEADER;
-    }
-    if (command.size > n->options.proposal_bytes_max) {
-        return ERR_TOO_LARGE;
-    }
-    if (!store_accepts_entries(n->store)) {
-        return ERR_NO_SPACE;
-    }
-    node_check_leader_change(n); /* Install the built-in state machine before the first command. */
-    batch_round(n);              /* Flush earlier proposals to preserve order. */
+    batch_round(n); /* Flush earlier proposals to preserve order. */
     if (!TAILQ_EMPTY(&n->proposals.queued) || n->proposals.forwarded_count > 0) {
         return ERR_BUSY;
     }

@@ -217,38 +217,6 @@ enum err users_authorize(struct node *n, const struct user *user, const struct m
     return user_authorize(&subject, q, errmsg);
 }
 
-enum err users_update_leases(struct node *n, const struct machine_command *applied,
-                             struct errmsg *errmsg)
-{
-    struct bytes name = decode_string(view_at(applied->payload, 0));
-    if (!bytes_is(name, "add") && !bytes_is(name, "remove")) {
-        return ERR_OK;
-    }
-    struct buffer payload = {0}, result = {0};
-    write_array(&payload, 2);
-    write_text(&payload, bytes_is(name, "add") ? "user_added" : "user_removed");
-    write_map(&payload, 1);
-    write_text(&payload, "name");
-    write_str(&payload, decode_string(view_get(view_at(applied->payload, 1), "name")));
-    const struct machine_command command = {
-        .machine = bytes_of_string("kv"), .payload = buffer_bytes(&payload), .at = applied->at};
-    struct state_hash before = state_hash(n->state);
-    struct errmsg cause = {""};
-    enum err e = machines_apply(n->machines, &command, &result, &cause);
-    hash_check_update(n, command.machine, before);
-    buffer_close(&payload);
-    buffer_close(&result);
-    if (e == ERR_IO) { /* The entry is half applied, so only a restart can retry it. */
-        apply_stop(n, e, cause.text);
-        return err_format(errmsg, e, "%s", cause.text);
-    }
-    if (e != ERR_OK) {
-        log_warn(n->ports.log, "cannot update the leases of a user",
-                 log_text("reason", cause.text));
-    }
-    return ERR_OK;
-}
-
 enum err users_reauthorize(struct node *n, struct bytes id, const struct machine_request *q,
                            struct errmsg *errmsg)
 {

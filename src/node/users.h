@@ -23,10 +23,6 @@ void users_close(struct node *n);
 /* Like user_authorize(), but also enforces the prefixes that scripts have protected. */
 enum err users_authorize(struct node *n, const struct user *user, const struct machine_request *q,
                          struct errmsg *errmsg);
-/* Notifies kv of a successful "add" or "remove" command of the users machine, as part of the same
- * log entry, so that a removed user's leases are revoked. Errors: IO, as for machines_apply(). */
-enum err users_update_leases(struct node *n, const struct machine_command *applied,
-                             struct errmsg *errmsg);
 /* Rechecks permissions for a deferred query. id is a user name, token hash or member key hash.
  * Errors: DENIED. */
 enum err users_reauthorize(struct node *n, struct bytes id, const struct machine_request *q,
