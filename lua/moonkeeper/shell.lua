@@ -1,5 +1,5 @@
 -- os.execute and io.popen, which libraries for plain Lua call: a shell, run as mk.exec runs any program.
--- src/script/shell.c puts them in their places, and looks at the arguments.
+-- src/script/sandbox/shell.c puts them in their places, and looks at the arguments.
 local core = require "moonkeeper.core"
 local exec = require "moonkeeper.exec"
 local retry_while_busy = require "moonkeeper.retry_while_busy"

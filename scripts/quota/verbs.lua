@@ -1,4 +1,4 @@
--- moonkeeper quota: shows and changes the replicated state quota (src/node/quota.h).
+-- moonkeeper quota: shows and changes the replicated state quota (src/node/requests/quota.h).
 local cli = require "cli"
 
 local UNITS = {

@@ -4,7 +4,7 @@
 
 #include "base/alloc.h"
 #include "cli/read_file.h"
-#include "node/config_options.h"
+#include "node/options.h"
 #include "os/loop.h"
 #include "os/system_entropy.h"
 #include "os/system_zones.h"

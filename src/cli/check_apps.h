@@ -4,7 +4,7 @@
 
 #include "base/bytes.h"
 #include "cli/cli.h"
-#include "node/config.h"
+#include "config/config.h"
 
 /* Reports all errors in the applications configured in path. Appends a line to notes for each
  * application whose settings could not be checked. Returns EXIT_USAGE for invalid settings and

@@ -9,7 +9,7 @@
 #include "base/bytes.h"
 #include "base/err.h"
 #include "base/exit_codes.h"
-#include "net/tls_key.h"
+#include "net/tls/key.h"
 
 enum output { OUTPUT_TABLE, OUTPUT_JSON, OUTPUT_SIMPLE };
 

@@ -8,13 +8,13 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
+#include "backup/backup.h"
 #include "base/alloc.h"
 #include "cli/cli.h"
 #include "cli/client.h"
 #include "cli/fetch_snapshot.h"
 #include "cli/paths.h"
 #include "cli/utc.h"
-#include "node/backup.h"
 #include "os/posix_fs.h"
 #include "wire/view.h"
 #include "wire/writer.h"

@@ -3,7 +3,7 @@
 
 #include "cli/cli.h"
 #include "cli/client.h"
-#include "net/rpc_client.h"
+#include "net/rpc/client.h"
 #include "wire/membership.h"
 #include "wire/view.h"
 

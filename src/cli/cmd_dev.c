@@ -8,8 +8,8 @@
 #include "cli/local_cluster.h"
 #include "cli/log_line.h"
 #include "cli/retry.h"
+#include "config/config.h"
 #include "daemon/addresses.h"
-#include "node/config.h"
 #include "os/loop.h"
 #include "script/script.h"
 

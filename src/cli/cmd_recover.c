@@ -5,12 +5,12 @@
 #include <string.h>
 #include <unistd.h>
 
+#include "backup/restore.h"
 #include "cli/cli.h"
 #include "cli/client.h"
 #include "cli/node_config.h"
 #include "cli/paths.h"
 #include "cli/utc.h"
-#include "node/restore.h"
 #include "os/loop.h"
 #include "os/posix_fs.h"
 #include "os/system_entropy.h"

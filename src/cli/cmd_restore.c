@@ -3,15 +3,15 @@
 #include <stdio.h>
 #include <string.h>
 
+#include "backup/backup.h"
+#include "backup/restore.h"
 #include "cli/cli.h"
 #include "cli/node_config.h"
 #include "cli/paths.h"
 #include "cli/utc.h"
 #include "daemon/addresses.h"
 #include "daemon/keys.h"
-#include "net/tls_key.h"
-#include "node/backup.h"
-#include "node/restore.h"
+#include "net/tls/key.h"
 #include "os/loop.h"
 #include "os/posix_fs.h"
 #include "os/system_entropy.h"

@@ -11,7 +11,7 @@
 #include "cli/table.h"
 #include "cli/token_text.h"
 #include "lua/embed.h"
-#include "net/login.h"
+#include "net/rpc/login.h"
 #include "wire/reader.h"
 #include "wire/view.h"
 #include "wire/writer.h"

@@ -13,9 +13,9 @@
 #include "cli/client.h"
 #include "cli/paths.h"
 #include "cli/read_file.h"
+#include "config/config.h"
 #include "daemon/addresses.h"
 #include "net/address.h"
-#include "node/config.h"
 #include "wire/view.h"
 
 enum { TOKEN_BYTES_MAX = 64 << 10, STATUS_MAX_US = 2000000 };

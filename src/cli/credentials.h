@@ -6,7 +6,7 @@
 
 #include "cli/cli.h"
 #include "net/address.h"
-#include "net/rpc_client.h"
+#include "net/rpc/client.h"
 
 /* Loads cli->token from --token-file or MOONKEEPER_TOKEN, and sets cli->trusted unless --keys was
  * given. Reports errors and returns the exit code. */

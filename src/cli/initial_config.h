@@ -3,7 +3,7 @@
 #define MK_CLI_INITIAL_CONFIG_H
 
 #include "base/err.h"
-#include "node/config.h"
+#include "config/config.h"
 
 struct initial_config {
     const char *path;     /* configuration file; NULL: PATHS_CONFIG */

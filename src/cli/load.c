@@ -13,7 +13,7 @@
 #include "base/rng.h"
 #include "cli/client.h"
 #include "cli/interrupt.h"
-#include "net/rpc_client.h"
+#include "net/rpc/client.h"
 #include "net/stream.h"
 #include "wire/rpc.h"
 #include "wire/writer.h"

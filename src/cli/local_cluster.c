@@ -17,8 +17,8 @@
 #include "base/bytes.h"
 #include "cli/client.h"
 #include "cli/paths.h"
-#include "os/child.h"
 #include "os/loop.h"
+#include "os/process/child.h"
 #include "wire/view.h"
 #include "wire/writer.h"
 

@@ -9,10 +9,10 @@
 #include "cli/client.h"
 #include "cli/slots.h"
 #include "cli/table.h"
+#include "config/config.h"
 #include "lua/embed.h"
 #include "lua/json.h"
 #include "lua/value.h"
-#include "node/config.h"
 #include "os/loop.h"
 #include "wire/writer.h"
 

@@ -2,11 +2,11 @@
 
 #include <stdio.h>
 
+#include "backup/restore.h"
 #include "cli/node_config.h"
 #include "cli/paths.h"
 #include "daemon/addresses.h"
-#include "node/address_book.h"
-#include "node/restore.h"
+#include "node/core/address_book.h"
 #include "os/posix_fs.h"
 
 static enum err update_under_lock(const struct fs_port *fs, const struct offline_update *update,

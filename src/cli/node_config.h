@@ -2,7 +2,7 @@
 #ifndef MK_CLI_NODE_CONFIG_H
 #define MK_CLI_NODE_CONFIG_H
 
-#include "node/config.h"
+#include "config/config.h"
 
 /* Applies the MOONKEEPER_* environment variables. Errors: INVALID. */
 enum err node_config_apply_env(struct config *c, struct errmsg *errmsg);

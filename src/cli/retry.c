@@ -10,7 +10,7 @@
 #include "cli/client.h"
 #include "cli/credentials.h"
 #include "net/address.h"
-#include "net/rpc_client.h"
+#include "net/rpc/client.h"
 #include "os/loop.h"
 
 enum {

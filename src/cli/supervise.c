@@ -16,7 +16,7 @@
 
 #include "base/assert.h"
 #include "base/min.h"
-#include "os/supervisor.h"
+#include "os/process/supervisor.h"
 
 enum { GRACEFUL_STOP_MIN_US = 500000, ORPHAN_POLL_MS = 100 };
 enum { SIGNALED = 128, CODE_NOT_FOUND = 127, CODE_NOT_EXECUTABLE = 126 }; /* shell conventions */

@@ -1,7 +1,7 @@
 /* Runs a command only while a lease is valid. The lease is a lock (`moonkeeper lock`), leadership
  * (`lead`) or a watchdog timer (`run`).
  *
- * Renewals extend the deadline. The supervisor (os/supervisor.h) kills the command at the deadline
+ * Renewals extend the deadline. The supervisor (os/process/supervisor.h) kills the command at the deadline
  * even if this process fails; time permitting, the command gets SIGTERM first. Signals are
  * forwarded to the command. */
 #ifndef MK_CLI_SUPERVISE_H
@@ -27,7 +27,7 @@ struct supervision {
     const char *loss_message; /* message such as "lost the lock backup" */
     uint64_t stop_us;         /* delay between SIGTERM and SIGKILL */
     /* Service mode: the command runs in its own process group, is restarted if it leaves children
-     * behind (os/supervisor.h), and gets no SIGTERM before the deadline. */
+     * behind (os/process/supervisor.h), and gets no SIGTERM before the deadline. */
     bool is_service;
     int wake_fd; /* triggers a renewal when readable; -1: none */
     /* Cleanup command that the supervisor runs after the child exits if this process was killed.

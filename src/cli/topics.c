@@ -9,11 +9,11 @@
 #include "cli/cli.h"
 #include "cli/client.h"
 #include "cli/help.h"
+#include "config/schema.h"
 #include "daemon/clients.h"
 #include "daemon/http.h"
-#include "node/config_schema.h"
-#include "node/methods.h"
-#include "script/event_kinds.h"
+#include "node/api/methods.h"
+#include "script/hooks/event_kinds.h"
 #include "wire/writer.h"
 
 /* ---- the topics ----------------------------------------------------------------------------- */

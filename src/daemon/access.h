@@ -10,8 +10,8 @@
 
 #include "base/log.h"
 #include "base/log_limit.h"
-#include "net/http_server.h"
-#include "net/rpc_server.h"
+#include "net/http/server.h"
+#include "net/rpc/server.h"
 #include "node/node.h"
 
 struct daemon_access {
@@ -50,7 +50,7 @@ bool daemon_access_revalidate(struct daemon_access *a, struct http_call *call,
                               struct daemon_stream_auth *auth);
 /* Logs an authentication failure, rate-limited and without the token. */
 void daemon_access_log_failure(struct daemon_access *a, const char *client);
-/* Authenticates the call's connection. params is [token] or [public key, signature] (net/login.h).
+/* Authenticates the call's connection. params is [token] or [public key, signature] (net/rpc/login.h).
  * Errors: INVALID, DENIED, those of node_find_user(). */
 enum err daemon_access_log_in(struct daemon_access *a, struct rpc_call *call, struct bytes params,
                               struct user *out, struct errmsg *errmsg);

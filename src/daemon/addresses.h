@@ -5,8 +5,8 @@
 #include <stdbool.h>
 
 #include "base/err.h"
+#include "config/config.h"
 #include "net/address.h"
-#include "node/config.h"
 
 enum { DEFAULT_CLIENT_PORT = 7117, DEFAULT_PEER_PORT = 7118, DEFAULT_HTTP_PORT = 7119 };
 

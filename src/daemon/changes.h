@@ -9,7 +9,7 @@
 #define MK_DAEMON_CHANGES_H
 
 #include "daemon/access.h"
-#include "net/http_server.h"
+#include "net/http/server.h"
 #include "node/node.h"
 #include "os/loop.h"
 

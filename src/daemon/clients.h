@@ -4,7 +4,7 @@
 
 #include "daemon/access.h"
 #include "daemon/reload.h"
-#include "node/methods.h"
+#include "node/api/methods.h"
 
 struct daemon_clients {
     struct daemon_access *access;

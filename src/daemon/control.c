@@ -7,7 +7,7 @@
 
 #include "base/alloc.h"
 #include "daemon/eval.h"
-#include "net/rpc_server.h"
+#include "net/rpc/server.h"
 #include "wire/reader.h"
 #include "wire/writer.h"
 

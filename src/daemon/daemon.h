@@ -4,9 +4,9 @@
 #define MK_DAEMON_DAEMON_H
 
 #include "base/log.h"
+#include "config/config.h"
 #include "guardian/guardian.h"
-#include "net/dial_map.h"
-#include "node/config.h"
+#include "net/peer/dial_map.h"
 
 /* Test-only options. Zero disables them. */
 struct daemon_test {

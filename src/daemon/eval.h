@@ -2,7 +2,7 @@
 #ifndef MK_DAEMON_EVAL_H
 #define MK_DAEMON_EVAL_H
 
-#include "net/rpc_server.h"
+#include "net/rpc/server.h"
 #include "os/loop.h"
 #include "script/script.h"
 

@@ -10,7 +10,7 @@
 
 #include "base/bytes.h"
 #include "daemon/access.h"
-#include "net/http_server.h"
+#include "net/http/server.h"
 #include "node/node.h"
 #include "os/loop.h"
 

@@ -14,7 +14,7 @@
 #include "daemon/routes.h"
 #include "lua/embed.h"
 #include "lua/json.h"
-#include "net/http_server.h"
+#include "net/http/server.h"
 #include "wire/http_origin.h"
 #include "wire/reader.h"
 #include "wire/view.h"

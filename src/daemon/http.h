@@ -7,7 +7,7 @@
 #include "base/log.h"
 #include "daemon/access.h"
 #include "net/address.h"
-#include "net/rpc_server.h"
+#include "net/rpc/server.h"
 #include "node/node.h"
 #include "os/loop.h"
 #include "os/posix_fs.h"

@@ -4,7 +4,7 @@
 
 #include "daemon/converter.h"
 #include "daemon/http.h"
-#include "net/http_server.h"
+#include "net/http/server.h"
 
 /* Maximum parameter size, equal to the request line limit. */
 enum { HTTP_VALUE_BYTES_MAX = 16 << 10 };

@@ -4,10 +4,10 @@
 
 #include "base/err.h"
 #include "base/log.h"
+#include "config/config.h"
 #include "daemon/addresses.h"
-#include "net/tls.h"
-#include "net/tls_server.h"
-#include "node/config.h"
+#include "net/tls/server.h"
+#include "net/tls/tls.h"
 #include "port/fs.h"
 
 /* Zeroed if the node does not use TLS. */

@@ -4,7 +4,7 @@
 
 #include "base/log.h"
 #include "base/metrics.h"
-#include "net/rpc_server.h"
+#include "net/rpc/server.h"
 #include "node/node.h"
 #include "os/posix_fs.h"
 #include "script/script.h"

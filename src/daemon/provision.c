@@ -8,7 +8,7 @@
 #include "daemon/addresses.h"
 #include "daemon/keys.h"
 #include "guardian/notify.h"
-#include "net/rpc_client.h"
+#include "net/rpc/client.h"
 #include "node/node.h"
 #include "os/disk_thread.h"
 #include "os/loop.h"

@@ -9,7 +9,7 @@
 
 #include "base/err.h"
 #include "base/log.h"
-#include "node/config.h"
+#include "config/config.h"
 #include "store/store.h"
 
 /* Names stored in a data directory; "" if unknown. */

@@ -5,7 +5,7 @@
 
 #include "base/log.h"
 #include "daemon/daemon.h"
-#include "net/rpc_server.h"
+#include "net/rpc/server.h"
 #include "os/loop.h"
 
 struct daemon_reload;

@@ -3,7 +3,7 @@
 #define MK_DAEMON_ROUTES_H
 
 #include "daemon/access.h"
-#include "net/http_server.h"
+#include "net/http/server.h"
 #include "os/loop.h"
 #include "script/script.h"
 

@@ -4,7 +4,7 @@
 
 #include "base/err.h"
 #include "base/log.h"
-#include "node/config.h"
+#include "config/config.h"
 #include "node/node.h"
 #include "os/loop.h"
 

@@ -6,7 +6,7 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "os/proc.h"
+#include "os/process/proc.h"
 
 uint64_t crashes_work_cpu_us(const struct guardian_page *page, pid_t node)
 {

@@ -20,11 +20,11 @@
 #include "guardian/memory_holder.h"
 #include "guardian/notify.h"
 #include "guardian/page.h"
-#include "net/exit_notices.h"
+#include "net/peer/exit_notices.h"
 #include "os/alarm.h"
-#include "os/proc.h"
+#include "os/process/proc.h"
+#include "os/process/supervisor.h"
 #include "os/rlimits.h"
-#include "os/supervisor.h"
 
 enum {
     POLL_US = 1000000,         /* Page polling interval, in case a wake-up is lost. */

@@ -7,11 +7,11 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "lua/value.h"
-#include "machine/bytecode.h"
-#include "machine/cost.h"
 #include "machine/internal.h"
 #include "machine/packed.h"
-#include "machine/sandbox.h"
+#include "machine/sandbox/bytecode.h"
+#include "machine/sandbox/cost.h"
+#include "machine/sandbox/sandbox.h"
 
 enum {
     /* Strings of this size are never interned, so creating one always allocates. */

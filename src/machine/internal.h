@@ -7,8 +7,8 @@
 #include "base/log.h"
 #include "machine/kv.h"
 #include "machine/machine.h"
-#include "machine/memory.h"
 #include "machine/run.h"
+#include "machine/sandbox/memory.h"
 #include "machine/st.h"
 #include "state/state.h"
 

@@ -8,8 +8,8 @@
 #include <string.h>
 
 #include "base/alloc.h"
-#include "machine/freeze.h"
 #include "machine/internal.h"
+#include "machine/sandbox/freeze.h"
 
 enum { WORD_MAX = 64, WORDS_MAX = 1024, FIELDS_MAX = 64, GROUP = 50 };
 

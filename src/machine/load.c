@@ -6,9 +6,9 @@
 
 #include "base/alloc.h"
 #include "base/assert.h"
-#include "machine/freeze.h"
 #include "machine/internal.h"
-#include "machine/source.h"
+#include "machine/sandbox/freeze.h"
+#include "machine/sandbox/source.h"
 
 /* Budget for running and validating the main chunk, which blocks the node's event loop. */
 enum { LOAD_INSTRUCTIONS_MAX = 1000000 };

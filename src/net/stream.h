@@ -8,7 +8,7 @@
 #include <sys/uio.h>
 
 #include "base/err.h"
-#include "net/tls.h"
+#include "net/tls/tls.h"
 
 struct stream {
     int fd;                 /* -1: none */
@@ -20,7 +20,7 @@ enum { STREAM_PEEK_BYTES = 4 };
 /* Peeks at the first bytes; *size is 0 at EOF. Errors: BUSY if no data has arrived, UNREACHABLE. */
 enum err stream_peek(const struct stream *s, uint8_t first[STREAM_PEEK_BYTES], size_t *size);
 
-/* These behave as in net/tls.h, or as readv(2) and sendmsg(2) without TLS. */
+/* These behave as in net/tls/tls.h, or as readv(2) and sendmsg(2) without TLS. */
 ssize_t stream_read(struct stream *s, const struct iovec *parts, int count);
 ssize_t stream_write(struct stream *s, const struct iovec *parts, int count);
 static inline ssize_t stream_read_some(struct stream *s, void *data, size_t size)

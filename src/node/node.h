@@ -221,7 +221,7 @@ void node_review_reads(struct node *n);
  * BUSY (still catching up); see also machines_query(). */
 enum err node_find_user(struct node *n, const uint8_t token_hash[32], struct user *out,
                         struct errmsg *errmsg);
-/* Like node_find_user(), but by the token's public login key (net/login.h). The caller must verify
+/* Like node_find_user(), but by the token's public login key (net/rpc/login.h). The caller must verify
  * that the client holds the private key. */
 enum err node_find_login_key(struct node *n, struct bytes key, struct user *out,
                              struct errmsg *errmsg);

@@ -8,7 +8,7 @@
 #include "os/disk_thread.h"
 #include "os/posix_fs.h"
 #include "os/system_entropy.h"
-#include "store/snapshot.h"
+#include "store/snapshot/snapshot.h"
 #include "store/store.h"
 
 static void on_entry(void *ctx, uint64_t index, uint64_t term, struct slice body)

@@ -58,7 +58,7 @@ bool driver_await(struct driver *d, const bool *flag, uint64_t timeout_us);
 /* Callback for script_options.request. ctx is the driver. */
 void driver_request(void *ctx, struct script_request *request_take);
 
-/* ---- actions_cluster.c ----------------------------------------------------------------------- */
+/* ---- cluster.c ----------------------------------------------------------------------- */
 
 /* Checks a cluster, unless it was abandoned, and stops it. done receives an error message, or NULL
  * on success. */

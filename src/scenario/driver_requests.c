@@ -3,7 +3,7 @@
 #include <string.h>
 
 #include "base/alloc.h"
-#include "scenario/actions.h"
+#include "scenario/actions/actions.h"
 #include "wire/reader.h"
 
 static const struct {

@@ -1,4 +1,4 @@
-/* Runner for `moonkeeper test --swarm`. Runs each swarm seed (sim/swarm.h) in its own process. */
+/* Runner for `moonkeeper test --swarm`. Runs each swarm seed (sim/swarm/swarm.h) in its own process. */
 #ifndef MK_SCENARIO_SWARM_SUITE_H
 #define MK_SCENARIO_SWARM_SUITE_H
 
@@ -7,7 +7,7 @@
 
 #include "base/bytes.h"
 #include "base/err.h"
-#include "sim/swarm.h"
+#include "sim/swarm/swarm.h"
 
 struct swarm_suite;
 

@@ -102,7 +102,7 @@ struct target_delay { /* replaces the latency of the link */
 /* ---- simulation-only faults ------------------------------------------------------------------ */
 
 struct target_disk {
-    const char *kind; /* "ok", "slow", "stall", "fsync_fail", ...: sim/sim_disk.h */
+    const char *kind; /* "ok", "slow", "stall", "fsync_fail", ...: sim/fs/disk.h */
     double ms;        /* slow: extra latency per job; 0 for the default */
     uint64_t bytes;   /* full: free bytes left */
     const char *file; /* flip: name within the data directory; NULL: the newest segment */
@@ -187,7 +187,7 @@ struct target_vtable {
     /* Removes all cuts and rules. */
     void (*heal)(struct target *t);
 
-    /* Calls a client RPC method (node/methods.c). Errors: UNREACHABLE (the node is not running or
+    /* Calls a client RPC method (node/api/methods.c). Errors: UNREACHABLE (the node is not running or
      * exits during the call). */
     void (*call)(struct target *t, uint32_t node, const char *method, struct bytes params,
                  node_reply_fn reply, void *ctx);

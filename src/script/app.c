@@ -8,13 +8,13 @@
 
 #include "base/alloc.h"
 #include "lua/value.h"
-#include "script/api.h"
+#include "script/api/api.h"
 #include "script/bundled.h"
-#include "script/hook.h"
+#include "script/hooks/hook.h"
 #include "script/report.h"
-#include "script/sandbox.h"
+#include "script/sandbox/sandbox.h"
 #include "script/serve.h"
-#include "script/task.h"
+#include "script/tasks/task.h"
 #include "script/thread.h"
 
 bool app_protect(struct app *app, lua_CFunction fn, void *arg)

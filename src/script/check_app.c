@@ -4,7 +4,7 @@
 
 #include "base/alloc.h"
 #include "script/app.h"
-#include "script/task.h"
+#include "script/tasks/task.h"
 
 /* A main chunk that runs this long without an error passes the check. */
 enum { MAIN_US = 5000000 };

@@ -8,7 +8,7 @@
 #include "lua/value.h"
 #include "script/app.h"
 #include "script/report.h"
-#include "script/task.h"
+#include "script/tasks/task.h"
 #include "wire/reader.h"
 #include "wire/writer.h"
 

@@ -8,13 +8,13 @@
 #include "base/assert.h"
 #include "script/app.h"
 #include "script/eval.h"
-#include "script/hook.h"
-#include "script/preempt.h"
+#include "script/hooks/hook.h"
 #include "script/reload.h"
 #include "script/report.h"
-#include "script/request.h"
+#include "script/sandbox/preempt.h"
 #include "script/serve.h"
-#include "script/task.h"
+#include "script/tasks/request.h"
+#include "script/tasks/task.h"
 #include "wire/writer.h"
 
 /* Limits on a single script_host_run() call. */

@@ -7,8 +7,8 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "script/eval.h"
-#include "script/event_kinds.h"
-#include "script/handler.h"
+#include "script/hooks/event_kinds.h"
+#include "script/hooks/handler.h"
 #include "script/host.h"
 #include "script/serve.h"
 

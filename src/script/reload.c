@@ -7,14 +7,14 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "lua/value.h"
-#include "script/api.h"
+#include "script/api/api.h"
 #include "script/app.h"
 #include "script/bundled.h"
 #include "script/config_change.h"
-#include "script/hook.h"
+#include "script/hooks/hook.h"
 #include "script/report.h"
 #include "script/serve.h"
-#include "script/task.h"
+#include "script/tasks/task.h"
 #include "wire/writer.h"
 
 /* Phase timeouts. A save timeout fails the reload; the others advance to the next phase. A main

@@ -4,7 +4,7 @@
 #include <stdio.h>
 #include <string.h>
 
-#include "script/hook.h"
+#include "script/hooks/hook.h"
 #include "script/host.h"
 #include "wire/writer.h"
 

@@ -8,9 +8,9 @@
 #include "base/alloc.h"
 #include "base/assert.h"
 #include "base/json_text.h"
-#include "script/api.h"
+#include "script/api/api.h"
 #include "script/app.h"
-#include "script/task.h"
+#include "script/tasks/task.h"
 #include "wire/http_origin.h"
 #include "wire/http_reply.h"
 

@@ -8,10 +8,10 @@
 #include <stdint.h>
 
 #include "sim/events.h"
-#include "sim/safety.h"
+#include "sim/process/process.h"
+#include "sim/safety/safety.h"
 #include "sim/sim_client.h"
 #include "sim/sim_net.h"
-#include "sim/sim_process.h"
 #include "sim/timeline.h"
 #include "sim/world.h"
 

@@ -14,8 +14,8 @@
 #include <stdint.h>
 
 #include "checker/history.h"
-#include "sim/safety.h"
-#include "sim/sim_process.h"
+#include "sim/process/process.h"
+#include "sim/safety/safety.h"
 #include "sim/world.h"
 
 struct sim_clients_options {

@@ -8,7 +8,7 @@
 
 #include "base/alloc.h"
 #include "script/script.h"
-#include "sim/sim_process_internal.h"
+#include "sim/process/internal.h"
 #include "sim/sim_programs.h"
 #include "wire/writer.h"
 

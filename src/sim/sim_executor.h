@@ -1,7 +1,7 @@
 /* Simulated disk thread. Runs one job at a time, each taking simulated time.
  *
  * A job's run() executes in full when the job starts, and completion is reported after a delay. A
- * crash during the delay rolls the disk back to a point within the job (sim_fs.h). */
+ * crash during the delay rolls the disk back to a point within the job (fs.h). */
 #ifndef MK_SIM_SIM_EXECUTOR_H
 #define MK_SIM_SIM_EXECUTOR_H
 
@@ -9,7 +9,7 @@
 #include <stdint.h>
 
 #include "port/executor.h"
-#include "sim/sim_fs.h"
+#include "sim/fs/fs.h"
 #include "sim/sim_net.h"
 #include "sim/world.h"
 

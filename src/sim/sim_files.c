@@ -9,7 +9,7 @@
 
 #include "base/alloc.h"
 #include "script/script.h"
-#include "sim/sim_process_internal.h"
+#include "sim/process/internal.h"
 #include "wire/writer.h"
 
 enum { NAME_BYTES = 32 + 1 };

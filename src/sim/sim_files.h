@@ -1,5 +1,5 @@
 /* Simulated file port for scripts (port/files.h), backed by a separate disk with the crash
- * semantics of sim_fs.h. Each call is one disk job. A crash during a write leaves either the old or
+ * semantics of fs.h. Each call is one disk job. A crash during a write leaves either the old or
  * the new file. */
 #ifndef MK_SIM_SIM_FILES_H
 #define MK_SIM_SIM_FILES_H

@@ -8,7 +8,7 @@
 #include "base/alloc.h"
 #include "script/script.h"
 #include "sim/http_servers.h"
-#include "sim/sim_process_internal.h"
+#include "sim/process/internal.h"
 #include "wire/http_reply.h"
 
 /* Latency of a failed connection attempt. */

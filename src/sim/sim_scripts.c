@@ -5,9 +5,9 @@
 
 #include "base/alloc.h"
 #include "base/queue.h"
+#include "sim/process/internal.h"
 #include "sim/sim_exec.h"
 #include "sim/sim_http.h"
-#include "sim/sim_process_internal.h"
 
 /* Queue capacity, well above the pending request limit, and the maximum thread wakeup latency. */
 enum { REQUESTS_QUEUED_MAX = 1 << 16, WAKE_US_MAX = 50 };

@@ -4,7 +4,7 @@
 #include <stdlib.h>
 
 #include "base/alloc.h"
-#include "store/snapshot_reader.h"
+#include "store/snapshot/reader.h"
 #include "store/wal.h"
 
 struct inspection {

@@ -4,7 +4,7 @@
 #define MK_STORE_INSPECT_H
 
 #include "store/identity.h"
-#include "store/snapshot.h"
+#include "store/snapshot/snapshot.h"
 #include "store/store.h"
 
 enum { INSPECT_NAME_BYTES = 64 };

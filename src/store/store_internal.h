@@ -2,12 +2,12 @@
  *
  *   store.c             write queues and group commit
  *   open.c              opening and closing
- *   snapshot_files.c    snapshot pinning and removal
- *   snapshot_save.c     saving a snapshot
+ *   files.c    snapshot pinning and removal
+ *   save.c     saving a snapshot
  *   snapshot_send.c     reading chunks
- *   snapshot_receive.c  receiving chunks
- *   snapshot_load.c     reading key-value pairs
- *   snapshot_open.c     snapshot selection at startup
+ *   receive.c  receiving chunks
+ *   load.c     reading key-value pairs
+ *   open.c     snapshot selection at startup
  *
  * A job's run() executes on the disk thread and accesses only the WAL and the job. All other state
  * belongs to the event loop. */
@@ -16,9 +16,9 @@
 
 #include <sys/queue.h>
 
-#include "store/snapshot.h"
-#include "store/snapshot_reader.h"
-#include "store/snapshot_writer.h"
+#include "store/snapshot/reader.h"
+#include "store/snapshot/snapshot.h"
+#include "store/snapshot/writer.h"
 #include "store/store.h"
 #include "store/wal.h"
 
@@ -170,7 +170,7 @@ void store_summarise(struct wal *w, struct wal_summary *out);
 void store_apply_summary(struct store *s, const struct wal_summary *wal);
 void store_start_maintenance(struct store *s);
 
-/* ---- snapshot_files.c ----------------------------------------------------------------------- */
+/* ---- files.c ----------------------------------------------------------------------- */
 
 void snapshots_init(struct store *s);
 void snapshots_close(struct store *s);
@@ -184,7 +184,7 @@ void snapshots_release(struct store *s, struct snapshot_file *file);
 /* Queues a file for background removal. */
 void snapshots_remove(struct store *s, const char *name);
 
-/* ---- snapshot_save.c, snapshot_receive.c ---------------------------------------------------- */
+/* ---- save.c, receive.c ---------------------------------------------------- */
 
 void snapshot_save_init(struct store *s);
 void snapshot_save_close(struct store *s);
@@ -200,7 +200,7 @@ void snapshot_drop_superseded(struct store *s, struct store_pos saved);
 /* Completes an installation. Runs on the event loop. */
 void snapshot_install_done(struct store *s, enum err err, const struct errmsg *errmsg);
 
-/* ---- snapshot_open.c ------------------------------------------------------------------------ */
+/* ---- open.c ------------------------------------------------------------------------ */
 
 /* Checks whether the directory contains a snapshot. */
 enum err snapshots_exist(struct store *s, bool *found, struct errmsg *errmsg);
@@ -210,7 +210,7 @@ enum err snapshots_recover(struct store *s, struct errmsg *errmsg);
 /* Passes the current snapshot to the recovery callbacks. */
 enum err snapshots_deliver(struct store *s, struct errmsg *errmsg);
 
-/* ---- snapshot_resume.c ---------------------------------------------------------------------- */
+/* ---- resume.c ---------------------------------------------------------------------- */
 
 /* Recovers a partial transfer that is still needed and records it in receiver.last. Errors: see
  * store_open(). */

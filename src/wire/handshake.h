@@ -10,7 +10,7 @@
  * rejection <self> is empty, except that a peer of the same cluster receives node_id.
  *
  * A node without a cluster (cluster_id 0) answers "no_cluster" and identifies itself. If it is a
- * member, the dialer sends the join data (node/bootstrap.h) and receives a second answer. */
+ * member, the dialer sends the join data (node/membership/bootstrap.h) and receives a second answer. */
 #ifndef MK_WIRE_HANDSHAKE_H
 #define MK_WIRE_HANDSHAKE_H
 

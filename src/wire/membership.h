@@ -72,7 +72,7 @@ void membership_encode(const struct membership *m, struct buffer *out);
 enum err membership_decode(struct bytes payload, struct membership *out);
 
 /* The members as of a log position, encoded as [term, index, membership]. It lists no invitations,
- * and only committed removals. See node/roster.h. */
+ * and only committed removals. See node/core/roster.h. */
 struct roster {
     struct raft_pos pos;
     struct membership members;

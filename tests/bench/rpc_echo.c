@@ -9,8 +9,8 @@
 #include <time.h>
 
 #include "base/alloc.h"
-#include "net/rpc_client.h"
-#include "net/rpc_server.h"
+#include "net/rpc/client.h"
+#include "net/rpc/server.h"
 
 enum { VALUE_BYTES = 256, TIMEOUT_US = 5000000 };
 

@@ -18,7 +18,7 @@
 #include "os/disk_thread.h"
 #include "os/posix_fs.h"
 #include "os/system_entropy.h"
-#include "store/snapshot.h"
+#include "store/snapshot/snapshot.h"
 
 enum { ENTRY_BYTES = 256, VALUE_BYTES = 1000, CHUNK_BYTES = 256 << 10, QUIET_WRITES = 1000 };
 

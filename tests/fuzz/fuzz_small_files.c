@@ -6,7 +6,7 @@
 
 #include "base/assert.h"
 #include "base/bytes.h"
-#include "sim/sim_fs.h"
+#include "sim/fs/fs.h"
 #include "store/identity.h"
 #include "store/small_file.h"
 

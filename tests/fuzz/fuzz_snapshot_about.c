@@ -5,7 +5,7 @@
 
 #include "base/assert.h"
 #include "base/bytes.h"
-#include "node/snapshots.h"
+#include "node/apply/snapshots.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 

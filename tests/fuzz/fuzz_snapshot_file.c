@@ -9,9 +9,9 @@
 
 #include "base/assert.h"
 #include "base/bytes.h"
-#include "sim/sim_fs.h"
+#include "sim/fs/fs.h"
 #include "store/little_endian.h"
-#include "store/snapshot_reader.h"
+#include "store/snapshot/reader.h"
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 

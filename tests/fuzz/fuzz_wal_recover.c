@@ -8,7 +8,7 @@
 
 #include "base/assert.h"
 #include "base/bytes.h"
-#include "sim/sim_fs.h"
+#include "sim/fs/fs.h"
 #include "store/segment.h"
 #include "store/store.h"
 

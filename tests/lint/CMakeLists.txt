@@ -1,3 +1,5 @@
 # What is generated from declarations is up to date: ./do reference
 add_test(NAME lint/reference COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/reference.py $<TARGET_FILE:moonkeeper> --check)
 add_test(NAME lint/summary COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/summary.py)
+add_test(NAME lint/node_layers COMMAND_EXPAND_LISTS
+         COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/node_layers.py $<TARGET_OBJECTS:mk_node>)

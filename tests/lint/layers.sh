@@ -1,33 +1,33 @@
 #!/bin/sh
-# A folder of src/ may include only itself and the folders above it in this list (ARCHITECTURE.md).
-# Of raft/, others may include raft.h only.
+# A directory of src/ may include headers only from itself and from earlier directories in the list.
+# The only public header of raft/ is raft.h. node_layers.py checks the layers inside node/.
 set -eu
 cd "$(dirname "$0")/../.."
 
-order="base calendar raft port wire auth state store os net lua machine script node checker sim scenario guardian daemon cli"
+order="base calendar raft port wire auth state store os net lua machine script config node backup checker sim scenario guardian daemon cli"
 
 bad=$(
     allowed=
-    for folder in $order; do
-        allowed="$allowed $folder"
-        [ -d "src/$folder" ] || continue
+    for dir in $order; do
+        allowed="$allowed $dir"
+        [ -d "src/$dir" ] || continue
         # file:line:included path
-        grep -nH '^#include "' "src/$folder"/*.[ch] 2>/dev/null |
+        grep -rn --include='*.[ch]' '^#include "' "src/$dir" |
             sed 's/^\([^:]*:[0-9]*\):#include "\([^"]*\)".*/\1 \2/' |
-            while read -r place included; do
+            while read -r location included; do
                 case " $allowed " in
                 *" ${included%%/*} "*) ;;
-                *) echo "$place: $folder/ may not include $included: only$allowed" ;;
+                *) echo "$location: $dir/ may not include $included: only$allowed" ;;
                 esac
                 case $included in
                 raft/raft.h) ;;
-                raft/*) [ "$folder" = raft ] ||
-                    echo "$place: of raft/, only raft.h may be included elsewhere" ;;
+                raft/*) [ "$dir" = raft ] ||
+                    echo "$location: raft.h is the only public header of raft/" ;;
                 esac
             done
     done
-    for folder in src/*/; do
-        name=$(basename "$folder")
+    for dir in src/*/; do
+        name=$(basename "$dir")
         case " $order " in
         *" $name "*) ;;
         *) echo "src/$name: not in the list of tests/lint/layers.sh" ;;

@@ -12,7 +12,7 @@ sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), ".."
 from cluster import raise_file_limit, Cluster, wait_until  # noqa: E402
 from command import BINARY, failure, main  # noqa: E402
 
-CONNECTIONS_MAX = 2048  # from http_server.h
+CONNECTIONS_MAX = 2048  # from server.h
 LARGE = 900_000
 HELD_MAX_KIB = 96 << 10  # 32 MiB each for input and output, one response with its copies, and allocator overhead.
 TIMEOUT = 20

@@ -5,7 +5,7 @@
 --   st.old_tokens[name]   { token, deadline }: a rotated token during its grace period
 --   st.deadlines[key]     user names, ordered by the deadline of their old token (elapsed time)
 --
--- A token is stored as { hash, login_key }: its SHA-256 and its public key (src/net/login.h).
+-- A token is stored as { hash, login_key }: its SHA-256 and its public key (src/net/rpc/login.h).
 -- Neither is sufficient to authenticate. Permissions are defined in src/auth/permissions.h; unknown
 -- ones grant nothing.
 --

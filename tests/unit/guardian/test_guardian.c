@@ -22,7 +22,7 @@
 
 #include "guardian/backoff.h"
 #include "guardian/memory_holder.h"
-#include "os/supervisor.h"
+#include "os/process/supervisor.h"
 
 enum { DEADLINE_MS = 20000 };
 

@@ -3,7 +3,7 @@
 
 #include <fcntl.h>
 
-#include "net/frames.h"
+#include "net/peer/frames.h"
 
 enum { FRAME_MAX = 1 << 20 };
 

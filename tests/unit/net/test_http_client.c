@@ -1,9 +1,9 @@
 /* HTTP requests to a server of ours, and to sockets that answer by hand. */
 #include "check.h"
 
-#include "net/http_calls.h"
-#include "net/http_client.h"
-#include "net/http_server.h"
+#include "net/http/calls.h"
+#include "net/http/client.h"
+#include "net/http/server.h"
 #include "wire/http_reply.h"
 
 static struct loop *loop;

@@ -1,7 +1,7 @@
 /* Which proxy is asked, by the variables that all programs have for it. */
 #include "check.h"
 
-#include "net/http_proxy.h"
+#include "net/http/proxy.h"
 
 static const char *find(const struct http_proxy_settings *settings, const char *text)
 {

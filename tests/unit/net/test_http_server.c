@@ -3,7 +3,7 @@
 
 #include <signal.h>
 
-#include "net/http_server.h"
+#include "net/http/server.h"
 #include "wire/reader.h"
 #include "wire/rpc.h"
 

@@ -4,9 +4,9 @@
 #include <netinet/in.h>
 #include <sys/wait.h>
 
-#include "net/exit_notices.h"
-#include "net/frames.h"
-#include "net/links.h"
+#include "net/peer/exit_notices.h"
+#include "net/peer/frames.h"
+#include "net/peer/links.h"
 
 enum { NODES_MAX = 3 };
 

@@ -3,9 +3,9 @@
 
 #include <sys/stat.h>
 
-#include "net/dial_map.h"
-#include "net/rpc_channel.h"
-#include "net/rpc_server.h"
+#include "net/peer/dial_map.h"
+#include "net/rpc/channel.h"
+#include "net/rpc/server.h"
 
 static struct loop *loop;
 static struct rpc_server *server;

@@ -4,8 +4,8 @@
 
 #include <pthread.h>
 
-#include "net/rpc_client.h"
-#include "net/rpc_server.h"
+#include "net/rpc/client.h"
+#include "net/rpc/server.h"
 #include "wire/reader.h"
 #include "wire/rpc.h"
 #include "wire/writer.h"

@@ -3,9 +3,9 @@
 
 #include <pthread.h>
 
-#include "net/rpc_client.h"
-#include "net/rpc_server.h"
-#include "net/tls.h"
+#include "net/rpc/client.h"
+#include "net/rpc/server.h"
+#include "net/tls/tls.h"
 #include "wire/writer.h"
 
 static struct tls_key *key;

@@ -5,7 +5,7 @@
 
 #include <openssl/ssl.h>
 
-#include "net/tls.h"
+#include "net/tls/tls.h"
 
 enum { SIDES_ROUNDS = 20 };
 

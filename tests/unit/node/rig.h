@@ -1,4 +1,4 @@
-/* Nodes on the simulated world, asked one method at a time, in JSON. All invariants of sim/safety.h
+/* Nodes on the simulated world, asked one method at a time, in JSON. All invariants of sim/safety/safety.h
  * are checked throughout. */
 #ifndef MK_TESTS_NODE_RIG_H
 #define MK_TESTS_NODE_RIG_H

@@ -1,4 +1,4 @@
-#include "node/config.h"
+#include "config/config.h"
 
 #include <setjmp.h>
 #include <stdarg.h>

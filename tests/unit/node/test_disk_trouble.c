@@ -1,9 +1,9 @@
 /* What people see of a disk that is full, and of one that fails. That nothing is acknowledged which
- * is not on the disk is what sim/safety_durable.c checks throughout. */
+ * is not on the disk is what sim/safety/durable.c checks throughout. */
 #include "rig.h"
 
 #include "node/node_internal.h"
-#include "sim/sim_disk.h"
+#include "sim/fs/disk.h"
 
 static const char set[] = "[\"kv\",\"set\",{\"key\":\"k\",\"value\":1},{\"timeout_ms\":2000}]";
 static const char get[] = "[\"kv\",\"get\",{\"key\":\"k\"},{\"timeout_ms\":2000}]";

@@ -1,6 +1,6 @@
 /* The feed of committed entries to commit hooks: as fast as they take them, none left out, whatever
  * is still in memory. That a hook is told each index once, in order, without holes, and that its
- * queue is bounded, is what sim/safety_scripts.c checks throughout. */
+ * queue is bounded, is what sim/safety/scripts.c checks throughout. */
 #include "rig.h"
 
 #include "node/node_internal.h"

@@ -11,12 +11,12 @@
 #include <cmocka.h>
 
 #include "auth/permissions.h"
+#include "backup/restore.h"
 #include "base/alloc.h"
 #include "base/rng.h"
 #include "lua/embed.h"
 #include "node/node_internal.h"
-#include "node/restore.h"
-#include "sim/sim_fs.h"
+#include "sim/fs/fs.h"
 #include "store/inline_disk.h"
 #include "store/inspect.h"
 #include "wire/writer.h"

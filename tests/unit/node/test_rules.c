@@ -3,7 +3,7 @@
 #include "rig.h"
 
 #include "node/node_internal.h"
-#include "sim/sim_process_internal.h"
+#include "sim/process/internal.h"
 
 static struct node *node_of(struct cluster *c, uint32_t host)
 {

@@ -8,7 +8,7 @@
 #include <string.h>
 
 #include "base/rng.h"
-#include "node/sessions.h"
+#include "node/requests/sessions.h"
 #include "wire/writer.h"
 
 static const int64_t ttl_ms = 1000000;

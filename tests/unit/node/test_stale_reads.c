@@ -1,6 +1,6 @@
 /* A read of the log can overtake a truncation in the queue of the disk thread and bring entries of
  * another term than the log has by now. Here it is the test that has them be of another term; what
- * the node makes of them, sim/safety.h checks against what is right. */
+ * the node makes of them, sim/safety/safety.h checks against what is right. */
 #include "rig.h"
 
 #include "node/node_internal.h"

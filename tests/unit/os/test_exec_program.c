@@ -1,6 +1,6 @@
 /* Why a program could not be run, told by one that is nowhere, one that may not be run, and a PATH
  * with folders that this user may not read. */
-#include "os/exec_program.h"
+#include "os/process/exec_program.h"
 
 #include <errno.h>
 #include <fcntl.h>

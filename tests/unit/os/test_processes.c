@@ -1,5 +1,5 @@
 /* What is told of programs, and when. Real processes, no script host. */
-#include "os/processes.h"
+#include "os/process/processes.h"
 
 #include <pthread.h>
 #include <setjmp.h>

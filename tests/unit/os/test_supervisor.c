@@ -18,7 +18,7 @@
 #include <time.h>
 #include <unistd.h>
 
-#include "os/supervisor.h"
+#include "os/process/supervisor.h"
 
 enum { MS = 1000, SECOND_US = 1000000, TIMEOUT_US = 20 * SECOND_US };
 

@@ -1,9 +1,9 @@
 /* A proxy between two ends that the test plays itself: real sockets, driven by one loop. */
 #include "../net/check.h"
 
-#include "net/frames.h"
 #include "net/listener.h"
-#include "scenario/proxy.h"
+#include "net/peer/frames.h"
+#include "scenario/real/proxy.h"
 #include "wire/exit_proof.h"
 #include "wire/handshake.h"
 #include "wire/raft_codec.h"

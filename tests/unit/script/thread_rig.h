@@ -10,7 +10,7 @@
 #include "base/queue.h"
 #include "host_fixture.h"
 #include "os/loop.h"
-#include "os/processes.h"
+#include "os/process/processes.h"
 #include "os/script_timer.h"
 #include "os/system_entropy.h"
 #include "os/worker.h"

@@ -1,5 +1,5 @@
 /* Scenarios of snapshots on a simulated cluster: a node that was away is sent one. All invariants
- * (sim/safety.h) are checked throughout; among them, that a state restored is the one that
+ * (sim/safety/safety.h) are checked throughout; among them, that a state restored is the one that
  * replaying gives. Header only: each test program is one file. */
 #ifndef MK_TESTS_SIM_SNAPSHOTS_H
 #define MK_TESTS_SIM_SNAPSHOTS_H

@@ -10,7 +10,7 @@
 #include <cmocka.h>
 
 #include "sim/cluster.h"
-#include "sim/sim_disk.h"
+#include "sim/fs/disk.h"
 #include "sound.h"
 
 enum { SEEDS = 5, MS = 1000, SECOND = 1000 * MS, READ_US = 5 * MS };

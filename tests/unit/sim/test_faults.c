@@ -1,5 +1,5 @@
 /* Faults seen in the field, each as a scenario on a simulated cluster, over several seeds. All
- * invariants (sim/safety.h) are checked throughout. ET is the shortest election timeout. */
+ * invariants (sim/safety/safety.h) are checked throughout. ET is the shortest election timeout. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>

@@ -9,7 +9,7 @@
 #include <cmocka.h>
 
 #include "sim/cluster.h"
-#include "sim/sim_disk.h"
+#include "sim/fs/disk.h"
 #include "sound.h"
 
 enum { SEEDS = 3, MS = 1000, SECOND = 1000 * MS };
@@ -42,7 +42,7 @@ static void end(struct cluster *c)
 /* ---- what is slow ---------------------------------------------------------------------------- */
 
 /* Its disk and all its paths: the leader goes on at its pace, and its memory does not grow with
- * what the follower lacks ("memory is bounded" in sim/safety.h, after each event). */
+ * what the follower lacks ("memory is bounded" in sim/safety/safety.h, after each event). */
 static void a_follower_100_times_slower_costs_the_leader_no_memory(void **state)
 {
     (void)state;

@@ -1,4 +1,4 @@
-/* Members come and go on a simulated cluster, under all invariants (sim/safety.h): one at a time,
+/* Members come and go on a simulated cluster, under all invariants (sim/safety/safety.h): one at a time,
  * by way of a learner (thesis §4), and whoever has left, or has lost its disk, is refused. */
 #include <setjmp.h>
 #include <stdarg.h>

@@ -19,9 +19,9 @@
 #include "base/assert.h"
 #include "base/rng.h"
 #include "os/posix_fs.h"
-#include "sim/sim_fs.h"
+#include "sim/fs/fs.h"
 #include "state/state.h"
-#include "store/snapshot.h"
+#include "store/snapshot/snapshot.h"
 #include "store/store.h"
 
 struct rig {

@@ -1,8 +1,8 @@
 /* Snapshots on a disk that behaves: saving, sending, receiving, installing, and what a start finds.
  */
 #include "snapshots.h"
-#include "store/snapshot_reader.h"
-#include "store/snapshot_writer.h"
+#include "store/snapshot/reader.h"
+#include "store/snapshot/writer.h"
 
 /* A store in term 2 with so many entries, all durable. */
 static void begin(struct rig *r, uint64_t seed, uint64_t entries)

@@ -3,7 +3,7 @@
  * never neither. */
 #include "model.h"
 #include "snapshots.h"
-#include "store/snapshot_writer.h"
+#include "store/snapshot/writer.h"
 
 /* The state after index entries: the same wherever it is made. */
 static struct state *state_at(uint64_t index)

@@ -1,0 +1,30 @@
+/* Inspects backups, which are standalone snapshot files. The functions block and need no running
+ * node. */
+#ifndef MK_BACKUP_BACKUP_H
+#define MK_BACKUP_BACKUP_H
+
+#include <stdint.h>
+
+#include "base/err.h"
+#include "port/fs.h"
+#include "store/store.h"
+#include "wire/membership.h"
+
+struct backup_info {
+    uint64_t cluster_id;
+    struct store_pos last; /* Last entry included. */
+    int64_t wall_ms;       /* Timestamp of that entry. */
+    uint64_t pairs;
+    uint64_t bytes; /* File size. */
+    struct membership members;
+};
+
+/* Reads and verifies only the header. Errors: see backup_check(). */
+enum err backup_read_header(const struct fs_port *fs, const char *name, struct backup_info *out,
+                            struct errmsg *errmsg);
+/* Verifies all checksums, the key order and the state hash. Errors: NOT_FOUND, CORRUPT, VERSION,
+ * IO. */
+enum err backup_check(const struct fs_port *fs, const char *name, struct backup_info *out,
+                      struct errmsg *errmsg);
+
+#endif

@@ -1,0 +1,534 @@
+#include "backup/restore.h"
+
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "auth/permissions.h"
+#include "base/alloc.h"
+#include "machine/machine.h"
+#include "node/node_internal.h"
+#include "store/identity.h"
+#include "store/inline_disk.h"
+#include "store/inspect.h"
+#include "store/small_file.h"
+#include "store/snapshot/reader.h"
+#include "store/snapshot/writer.h"
+#include "wire/view.h"
+#include "wire/writer.h"
+
+/* ---- Cleanup after an interrupted attempt ---------------------------------------------------- */
+
+static void remove_if_wrong_cluster(void *ctx, const struct inspected_snapshot *s)
+{
+    const struct restore_env *r = ctx;
+    if (s->corruption == ERR_WRONG_CLUSTER) {
+        r->fs->v->remove(r->fs->ctx, s->file); /* If this fails, the next step reports an error. */
+    }
+}
+
+/* Opens the directory for inspection. Sets *out to NULL if it is new. */
+static enum err open_inspection(const struct restore_env *r, struct inspection **out,
+                                struct errmsg *errmsg)
+{
+    struct errmsg reason = {""};
+    *out = NULL;
+    enum err err = inspect_open(r->fs, false, out, &reason);
+    return err == ERR_OK || err == ERR_NOT_FOUND ? ERR_OK
+                                                 : err_format(errmsg, err, "%s", reason.text);
+}
+
+/* Removes snapshots from other clusters. Takes the lock, because a running node may have just
+ * joined one. */
+static enum err remove_stale_snapshots(const struct restore_env *r, struct errmsg *errmsg)
+{
+    const struct fs_port *fs = r->fs;
+    struct inspection *i;
+    struct fs_file *lock;
+    enum err err = fs->v->open(fs->ctx, "lock", FS_WRITE | FS_CREATE, &lock);
+    if (err != ERR_OK) {
+        return err_format(errmsg, err, "cannot write to %s: %s", fs->v->path(fs->ctx),
+                          err_message(err));
+    }
+    err = fs->v->lock(lock);
+    if (err != ERR_OK) {
+        err_format(errmsg, err, "a node is running in %s; stop it first", fs->v->path(fs->ctx));
+    } else if ((err = open_inspection(r, &i, errmsg)) == ERR_OK && i != NULL) {
+        err = inspect_snapshots(i, false, remove_if_wrong_cluster, (void *)(uintptr_t)r, errmsg);
+        inspect_close(i);
+    }
+    fs->v->close(lock);
+    return err;
+}
+
+/* ---- Step 1: the term ------------------------------------------------------------------------ */
+
+struct term_update {
+    struct inline_disk disk;
+    struct store *store;
+    struct store_recovered recovered;
+    uint64_t term;
+    enum err err;
+    struct errmsg *errmsg;
+};
+
+static void on_durable(void *ctx, uint64_t write_seq, struct store_pos last)
+{
+    struct term_update *term_update = ctx;
+    (void)write_seq;
+    (void)last;
+    term_update->err = ERR_OK;
+}
+
+static void on_failed(void *ctx, enum err err, const struct errmsg *errmsg)
+{
+    struct term_update *term_update = ctx;
+    term_update->err = err_format(term_update->errmsg, err, "%s", errmsg->text);
+}
+
+/* Opens or creates the log and raises its term past both the current term and `above`. The caller
+ * must close the store, even on failure. */
+static enum err raise_term(const struct restore_env *r, const struct restore_member *self,
+                           uint64_t above, struct term_update *out, struct errmsg *errmsg)
+{
+    *out = (struct term_update){.err = ERR_NO_SPACE, .errmsg = errmsg};
+    inline_disk_init(&out->disk);
+    const struct store_options options = {.fs = r->fs,
+                                          .disk = &out->disk.port,
+                                          .entropy = r->entropy,
+                                          .segment_bytes = r->segment_bytes,
+                                          .node_id = entropy_u64(r->entropy) | 1,
+                                          .cluster_name = self != NULL ? self->cluster : NULL,
+                                          .node_name = self != NULL ? self->name : NULL,
+                                          .ctx = out,
+                                          .durable = on_durable,
+                                          .failed = on_failed};
+    enum err err = store_open(&options, &out->store, &out->recovered, errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
+    out->term = (out->recovered.term > above ? out->recovered.term : above) + RESTORE_TERM_GAP;
+    store_write(out->store,
+                &(struct store_write){.write_seq = 1, .hard_state = true, .term = out->term});
+    inline_disk_run(&out->disk);
+    return out->err == ERR_NO_SPACE
+               ? err_format(errmsg, out->err, "no space left in %s", r->fs->v->path(r->fs->ctx))
+               : out->err;
+}
+
+/* ---- steps 2 and 3: the snapshot and the identity ------------------------------------------- */
+
+/* Returns the new cluster's start index, given the last entry's index and timestamp. */
+static uint64_t new_start_index(const struct restore_env *r, uint64_t last, int64_t wall_ms)
+{
+    enum { YEARS_MAX = 9 }; /* Keeps a wrong clock from exhausting the index range. */
+    const int64_t age_max_ms = INT64_C(1000) * 3600 * 24 * 365 * YEARS_MAX;
+    int64_t age_ms = clock_wall_ms(r->clock) - wall_ms;
+    age_ms = age_ms < 0 ? 0 : age_ms > age_max_ms ? age_max_ms : age_ms;
+    return last + RESTORE_INDEX_GAP + (uint64_t)age_ms * RESTORE_ENTRIES_PER_MS;
+}
+
+struct restore_plan {
+    const struct store_identity *before;
+    const struct restore_member *self;
+    struct snapshot_meta meta; /* Initially holds the old cluster's members. */
+    struct store_pos last;
+    const struct state_snapshot *root;
+    bool keeps_invitations; /* Preserve the invitations created by `init`. */
+};
+
+static enum err write_snapshot(const struct restore_env *r, const struct restore_plan *v,
+                               uint64_t cluster_id, struct errmsg *errmsg)
+{
+    const struct fs_port *fs = r->fs;
+    struct snapshot_writer w;
+    struct buffer meta = {0};
+    bool done = false;
+    snapshot_meta_encode(&v->meta, &meta);
+    snapshot_writer_init(&w, fs, cluster_id, v->last, buffer_bytes(&meta), v->root);
+    enum err err = fs->v->make_dir(fs->ctx, "snapshot");
+    err = err == ERR_OK ? fs->v->sync_dir(fs->ctx, ".") : err;
+    if (err != ERR_OK) {
+        err_format(errmsg, err, "cannot create %s/snapshot: %s", fs->v->path(fs->ctx),
+                   err_message(err));
+    }
+    while (err == ERR_OK && !done) {
+        err = snapshot_writer_step(&w, &done, errmsg);
+    }
+    if (err == ERR_OK) {
+        err = snapshot_writer_publish(&w, errmsg);
+    }
+    snapshot_writer_close(&w);
+    buffer_close(&meta);
+    return err;
+}
+
+/* Preserves the invitations created by `init`, rebasing their expiration onto the restored cluster
+ * time. */
+static void keep_invitations(const struct restore_plan *v, struct membership *members)
+{
+    struct membership first;
+    if (!v->keeps_invitations ||
+        membership_decode(buffer_bytes(&v->before->bootstrap), &first) != ERR_OK) {
+        return;
+    }
+    members->invited_count = first.invited_count;
+    for (uint32_t i = 0; i < first.invited_count; i++) {
+        members->invited[i] = first.invited[i];
+        memcpy(members->at[0].token, first.invited[i].token, MEMBER_KEY_BYTES);
+        members->invited[i].expires_ms += v->meta.cluster_time_ms;
+    }
+}
+
+/* Writes the snapshot and the identity. The caller must hold the directory lock. */
+static enum err create_cluster(const struct restore_env *r, struct restore_plan *v,
+                               struct errmsg *errmsg)
+{
+    struct store_identity now = {.node_id = entropy_u64(r->entropy) | 1,
+                                 .cluster_id = entropy_u64(r->entropy) | 1};
+    struct membership *members = &v->meta.members;
+    memcpy(now.uuid, v->before->uuid, sizeof now.uuid);
+    snprintf(now.cluster_name, sizeof now.cluster_name, "%s", v->self->cluster);
+    snprintf(now.node_name, sizeof now.node_name, "%s", v->self->name);
+    *members = (struct membership){.count = 1, .at = {{.id = now.node_id, .voter = true}}};
+    snprintf(members->at[0].name, sizeof members->at[0].name, "%s", v->self->name);
+    snprintf(members->at[0].address, sizeof members->at[0].address, "%s", v->self->address);
+    membership_set_key(&members->at[0], v->self->key);
+    keep_invitations(v, members);
+    membership_encode(members, &now.bootstrap);
+    enum err err = write_snapshot(r, v, now.cluster_id, errmsg);
+    if (err == ERR_OK) {
+        err = identity_write(r->fs, &now, errmsg);
+    }
+    identity_close(&now);
+    return err;
+}
+
+/* ---- Marker file ----------------------------------------------------------------------------- */
+
+static enum err create_marker(const struct restore_env *r, struct errmsg *errmsg)
+{
+    struct buffer text = {0};
+    enum err err = small_file_replace(r->fs, RESTORE_MARKER_FILE, &text, errmsg);
+    buffer_close(&text);
+    return err;
+}
+
+static enum err remove_marker(const struct restore_env *r, struct errmsg *errmsg)
+{
+    enum err err = r->fs->v->remove(r->fs->ctx, RESTORE_MARKER_FILE);
+    err = err == ERR_NOT_FOUND ? ERR_OK : err;
+    err = err == ERR_OK ? r->fs->v->sync_dir(r->fs->ctx, ".") : err;
+    return err == ERR_OK
+               ? ERR_OK
+               : err_format(errmsg, err, "cannot remove %s/%s: %s", r->fs->v->path(r->fs->ctx),
+                            RESTORE_MARKER_FILE, err_message(err));
+}
+
+/* ---- from a backup --------------------------------------------------------------------------- */
+
+static enum err add_pair(void *ctx, struct bytes key, struct bytes value)
+{
+    return state_restore_add(ctx, key, value);
+}
+
+static enum err load_state(struct snapshot_reader *reader, struct state *state,
+                           struct errmsg *errmsg)
+{
+    state_restore_begin(state);
+    enum err err = snapshot_reader_pairs(reader, add_pair, state, errmsg);
+    if (err != ERR_OK) {
+        state_restore_cancel(state);
+        return err;
+    }
+    err = state_restore_end(state, &reader->header.hash);
+    return err == ERR_OK ? ERR_OK
+                         : err_format(errmsg, err, "%s/%s does not match its state hash",
+                                      reader->path, reader->name);
+}
+
+struct snapshot_scan {
+    const struct snapshot_header *backup;
+    bool any;
+    bool is_done;
+};
+
+static void match_snapshot(void *ctx, const struct inspected_snapshot *s)
+{
+    struct snapshot_scan *snapshot_scan = ctx;
+    snapshot_scan->any = true;
+    snapshot_scan->is_done =
+        snapshot_scan->is_done ||
+        (s->corruption == ERR_OK &&
+         s->info.last.index >= snapshot_scan->backup->last.index + RESTORE_INDEX_GAP &&
+         state_hash_equal(s->info.hash, snapshot_scan->backup->hash));
+}
+
+/* Returns true if the directory has no cluster, or was created by `init` and never started. */
+static bool is_unused(const struct inspected *found)
+{
+    struct membership first;
+    const struct store_identity *id = &found->identity;
+    return found->last.index == 0 &&
+           (id->cluster_id == 0 ||
+            (membership_decode(buffer_bytes(&id->bootstrap), &first) == ERR_OK &&
+             first.count == 1 && first.at[0].id == id->node_id));
+}
+
+/* Checks that the directory is unused. Sets *is_done if it already contains this backup. */
+static enum err check_new(const struct restore_env *r, const struct snapshot_header *backup,
+                          bool *is_done, struct errmsg *errmsg)
+{
+    struct inspection *i;
+    struct snapshot_scan snapshot_scan = {.backup = backup};
+    enum err err = open_inspection(r, &i, errmsg);
+    if (err != ERR_OK || i == NULL) {
+        return err;
+    }
+    err = inspect_snapshots(i, false, match_snapshot, &snapshot_scan, errmsg);
+    bool is_new = !snapshot_scan.any && is_unused(inspect_summary(i));
+    inspect_close(i);
+    *is_done = snapshot_scan.is_done;
+    if (err == ERR_OK && !is_new && !snapshot_scan.is_done) {
+        err = err_format(errmsg, ERR_EXISTS,
+                         "%s already contains cluster data; restore requires a new directory: move "
+                         "it away or pass a different --data-dir",
+                         r->fs->v->path(r->fs->ctx));
+    }
+    return err;
+}
+
+/* Appends one page of user names and advances the cursor `after`, which is empty at the end. */
+static enum err list_page(struct machines *machines, char after[MEMBER_NAME_MAX + 2],
+                          struct buffer *names, struct errmsg *errmsg)
+{
+    struct buffer page = {0}, args = {0};
+    write_map(&args, *after != 0);
+    if (*after != 0) {
+        write_text_field(&args, "after", after);
+    }
+    const struct machine_query query = {.machine = bytes_of_string(AUTH_USERS_MACHINE),
+                                        .name = bytes_of_string("list"),
+                                        .args = buffer_bytes(&args)};
+    enum err err = machines_query(machines, &query, &page, errmsg);
+    struct bytes users = view_get(buffer_bytes(&page), "users");
+    for (uint32_t i = 0; err == ERR_OK && i < view_count(users); i++) {
+        char name[MEMBER_NAME_MAX + 2];
+        view_text(view_at(users, i), "name", name, sizeof name);
+        buffer_add_format(names, "%s%s", names->size > 0 ? ", " : "", name);
+    }
+    view_text(buffer_bytes(&page), "next", after, MEMBER_NAME_MAX + 2);
+    buffer_close(&page);
+    buffer_close(&args);
+    return err;
+}
+
+/* Appends a comma-separated list of the users in the state. */
+static enum err list_users(struct state *state, struct buffer *names, struct errmsg *errmsg)
+{
+    struct machines *machines = machines_new(&(struct machines_options){.state = state}, errmsg);
+    enum err err = machines != NULL ? machines_reload(machines, errmsg) : ERR_INVALID;
+    struct errmsg reason = {""};
+    char after[MEMBER_NAME_MAX + 2] = "";
+    do {
+        err = err == ERR_OK ? list_page(machines, after, names, &reason) : err;
+    } while (err == ERR_OK && *after != 0);
+    machines_free(machines);
+    if (err == ERR_NOT_FOUND) { /* The state machine is installed with the first user. */
+        return ERR_OK;
+    }
+    return reason.text[0] != 0 ? err_format(errmsg, err, "%s", reason.text) : err;
+}
+
+static enum err install_state(const struct restore_env *r, const struct restore_member *self,
+                              const struct snapshot_reader *reader, struct state *state,
+                              struct errmsg *errmsg)
+{
+    struct store_snapshot known;
+    struct term_update term_update;
+    struct restore_plan v = {.self = self, .last = reader->header.last, .keeps_invitations = true};
+    snapshot_reader_describe(reader, &known);
+    enum err err = snapshot_meta_decode(known.meta, &v.meta);
+    if (err != ERR_OK) {
+        return err_format(errmsg, err, "%s/%s: %s", reader->path, reader->name, err_message(err));
+    }
+    v.meta.last_changes = (struct bytes){0}; /* The last index changes. */
+    err = raise_term(r, self, v.last.term, &term_update, errmsg);
+    if (err == ERR_OK) {
+        struct state_snapshot *root = state_snapshot_take(state);
+        v.before = store_identity(term_update.store);
+        v.last.index = new_start_index(r, v.last.index, v.meta.wall_ms);
+        v.last.term = term_update.term;
+        v.root = root;
+        err = create_cluster(r, &v, errmsg);
+        state_snapshot_release(state, root);
+    }
+    store_close(term_update.store);
+    return err;
+}
+
+enum err restore_from_backup(const struct restore_env *r, const struct restore_member *self,
+                             struct snapshot_reader *backup, struct buffer *users,
+                             struct errmsg *errmsg)
+{
+    bool is_done = false;
+    struct state *state = state_new();
+    enum err err = remove_stale_snapshots(r, errmsg);
+    err = err == ERR_OK ? check_new(r, &backup->header, &is_done, errmsg) : err;
+    err = err == ERR_OK && !is_done ? create_marker(r, errmsg) : err;
+    err = err == ERR_OK ? load_state(backup, state, errmsg) : err;
+    err = err == ERR_OK ? list_users(state, users, errmsg) : err;
+    if (err == ERR_OK && !is_done) {
+        err = install_state(r, self, backup, state, errmsg);
+    }
+    err = err == ERR_OK ? remove_marker(r, errmsg) : err;
+    state_free(state);
+    return err;
+}
+
+/* ---- from a survivor ------------------------------------------------------------------------- */
+
+static void on_inspected_snapshot(void *ctx, const struct inspected_snapshot *s)
+{
+    struct survivor *out = ctx;
+    struct snapshot_meta meta;
+    if (s->corruption == ERR_OK && snapshot_meta_decode(s->info.meta, &meta) == ERR_OK) {
+        out->members = meta.members;
+        out->wall_ms = meta.wall_ms;
+        out->snapshot_index = s->info.last.index;
+        out->last = s->info.last.index > out->last.index ? s->info.last : out->last;
+    }
+}
+
+static void on_inspected_entry(void *ctx, const struct inspected_entry *given)
+{
+    struct survivor *out = ctx;
+    struct entry e;
+    if (entry_decode(given->body, &e) != ERR_OK) {
+        return;
+    }
+    out->wall_ms = e.wall_ms;
+    if (e.kind == ENTRY_CONFIG) {
+        membership_decode(e.payload, &out->members);
+    }
+}
+
+enum err restore_inspect(const struct restore_env *r, struct survivor *out, struct errmsg *errmsg)
+{
+    struct inspection *i;
+    *out = (struct survivor){0};
+    enum err err = inspect_open(r->fs, false, &i, errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
+    const struct inspected *found = inspect_summary(i);
+    const struct store_identity *id = &found->identity;
+    out->last = found->last;
+    out->cluster_id = id->cluster_id;
+    out->node_id = id->node_id;
+    snprintf(out->cluster, sizeof out->cluster, "%s", id->cluster_name);
+    snprintf(out->name, sizeof out->name, "%s", id->node_name);
+    err = found->corruption != ERR_OK
+              ? err_format(errmsg, found->corruption, "%s", found->errmsg.text)
+              : ERR_OK;
+    if (err == ERR_OK && id->cluster_id != 0) {
+        err = membership_decode(buffer_bytes(&id->bootstrap), &out->members);
+    }
+    err = err == ERR_OK ? inspect_snapshots(i, false, on_inspected_snapshot, out, errmsg) : err;
+    if (err == ERR_OK) { /* A restored directory keeps the old log until its first start. */
+        err = inspect_entries(i, out->snapshot_index + 1, UINT64_MAX, on_inspected_entry, out,
+                              errmsg);
+    }
+    struct address_book book;
+    if (err == ERR_OK && (err = address_book_load(r->fs, &book, errmsg)) == ERR_OK) {
+        address_book_apply(&book, &out->members);
+    }
+    inspect_close(i);
+    return err;
+}
+
+/* Placeholder values; this node is never started. */
+static const struct raft_options offline_raft_options = {.election_min_us = 1,
+                                                         .election_max_us = 1,
+                                                         .heartbeat_us = 1,
+                                                         .window_entries = 1,
+                                                         .window_bytes = 1,
+                                                         .append_entries_max = 1,
+                                                         .uncommitted_bytes_max = 1};
+
+/* Applies the entire log, treating every entry as committed. */
+static enum err apply_all(struct node *n, struct inline_disk *disk, struct errmsg *errmsg)
+{
+    raft_index last = raft_last_index(n->raft), before = 0;
+    raft_restore_committed(n->raft, last);
+    n->commit_index = last;
+    bool progressed = true;
+    while (n->apply.last_applied < last && progressed) {
+        before = n->apply.last_applied;
+        apply_slice(n);
+        progressed = inline_disk_run(disk) || n->apply.last_applied > before;
+    }
+    if (n->apply.last_applied == last) {
+        return ERR_OK;
+    }
+    const char *reason = node_stuck_reason(n);
+    return err_format(errmsg, ERR_STUCK, "%s",
+                      reason != NULL ? reason : "the log cannot be applied");
+}
+
+static enum err restore_node(const struct restore_env *r, const struct restore_member *self,
+                             struct node *n, struct inline_disk *disk, struct errmsg *errmsg)
+{
+    enum err err = apply_all(n, disk, errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
+    struct state_snapshot *root = state_snapshot_take(n->state);
+    struct restore_plan v = {
+        .before = store_identity(n->store),
+        .self = self,
+        .meta = {.cluster_time_ms = n->apply.cluster_time_ms, .wall_ms = n->apply.wall_ms},
+        .last = {.index = new_start_index(r, n->apply.last_applied, n->apply.wall_ms),
+                 .term = raft_current_term(n->raft)},
+        .root = root};
+    err = create_cluster(r, &v, errmsg);
+    state_snapshot_release(n->state, root);
+    return err;
+}
+
+enum err restore_from_survivor(const struct restore_env *r, const struct survivor *source,
+                               struct errmsg *errmsg)
+{
+    const struct membership_member *member = membership_find(&source->members, source->node_id);
+    const struct restore_member self = {.cluster = source->cluster,
+                                        .name = source->name,
+                                        .address = member != NULL ? member->address : "",
+                                        .key = member != NULL ? member->key : NULL};
+    struct term_update term_update = {0};
+    enum err err = remove_stale_snapshots(r, errmsg);
+    if (err == ERR_OK) {
+        err = raise_term(r, NULL, 0, &term_update, errmsg);
+        store_close(term_update.store);
+    }
+    if (err != ERR_OK) {
+        return err;
+    }
+    struct inline_disk disk;
+    struct guardian_page *page = NEW(struct guardian_page);
+    struct node *n;
+    const struct node_ports ports = {
+        .clock = r->clock, .entropy = r->entropy, .fs = r->fs, .disk = &disk.port, .page = page};
+    const struct node_options options = {.name = source->name,
+                                         .cluster = source->cluster,
+                                         .raft = offline_raft_options,
+                                         .segment_bytes = r->segment_bytes};
+    inline_disk_init(&disk);
+    err = node_open(&options, &ports, &n, errmsg);
+    if (err == ERR_OK) {
+        err = restore_node(r, &self, n, &disk, errmsg);
+        inline_disk_run(&disk);
+        node_free(n);
+    }
+    free(page);
+    return err;
+}

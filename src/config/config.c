@@ -1,0 +1,417 @@
+#include "config/config.h"
+
+#include <inttypes.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/alloc.h"
+#include "base/assert.h"
+#include "config/schema.h"
+#include "script/bundled.h"
+#include "script/script.h"
+
+static const char default_client[] = "127.0.0.1:7117";
+
+void config_close(struct config *c)
+{
+    settings_close(config_schema, c);
+    free(c->address);
+    free(c->path);
+    *c = (struct config){0};
+}
+
+uint32_t config_changes(const struct config *a, const struct config *b,
+                        const char *names[CONFIG_CHANGES_MAX])
+{
+    uint32_t count = 0;
+    for (const struct setting *s = config_schema; s->key != NULL; s++) {
+        if (strcmp(s->key, "apps") != 0 && !setting_equal(s, a, b)) {
+            ASSERT(count < CONFIG_CHANGES_MAX);
+            names[count++] = s->key;
+        }
+    }
+    return count;
+}
+
+/* ---- overrides ------------------------------------------------------------------------------ */
+
+/* Finds a flag by name or, if name is NULL, by position *i. Writes its full name, such as
+ * "log_level", to out. */
+static const struct setting *find_flag(const struct setting *settings, const char *group,
+                                       const char *name, unsigned *i, char out[CONFIG_FLAG_MAX])
+{
+    const struct setting *found = NULL;
+    for (const struct setting *s = settings; s->key != NULL && found == NULL; s++) {
+        if (s->kind == SETTING_GROUP) {
+            char prefix[CONFIG_FLAG_MAX];
+            snprintf(prefix, sizeof prefix, "%s_", s->key);
+            found = find_flag(s->settings, prefix, name, i, out);
+        } else if (s->is_flag) {
+            snprintf(out, CONFIG_FLAG_MAX, "%s%s", group, s->key);
+            found = (name != NULL ? strcmp(name, out) == 0 : (*i)-- == 0) ? s : NULL;
+        }
+    }
+    return found;
+}
+
+bool config_flag(unsigned i, char out[CONFIG_FLAG_MAX])
+{
+    return find_flag(config_schema, "", NULL, &i, out) != NULL;
+}
+
+static enum err set_bool(bool *member, const char *key, const char *value, struct errmsg *errmsg)
+{
+    bool is_true = strcmp(value, "true") == 0 || strcmp(value, "1") == 0;
+    if (!is_true && strcmp(value, "false") != 0 && strcmp(value, "0") != 0) {
+        return err_format(errmsg, ERR_INVALID, "%s must be true or false, not \"%s\"", key, value);
+    }
+    *member = is_true;
+    return ERR_OK;
+}
+
+enum err config_set(struct config *c, const char *key, const char *value, struct errmsg *errmsg)
+{
+    char name[CONFIG_FLAG_MAX];
+    unsigned any = 0;
+    const struct setting *s = find_flag(config_schema, "", key, &any, name);
+    if (s == NULL) {
+        return err_format(errmsg, ERR_NOT_FOUND, "unknown setting \"%s\"", key);
+    }
+    if (s->kind == SETTING_BOOL) {
+        return set_bool(setting_member(s, c), key, value, errmsg);
+    }
+    char **text = setting_member(s, c);
+    free(*text);
+    *text = s->kind == SETTING_ADDRESS && strcmp(value, "off") == 0 ? NULL : alloc_string(value);
+    return ERR_OK;
+}
+
+/* ---- Validation ------------------------------------------------------------------------------ */
+
+static enum err check_name(const struct config *c, const char *setting, const char *name,
+                           struct errmsg *errmsg)
+{
+    struct errmsg rule;
+    return membership_check_name(name, &rule) == ERR_OK
+               ? ERR_OK
+               : err_format(errmsg, ERR_INVALID, "%s: %s is \"%s\"; %s", c->path, setting, name,
+                            rule.text);
+}
+
+static enum err check_member_pair(const struct config *c, uint32_t i, uint32_t j,
+                                  struct errmsg *errmsg)
+{
+    const struct config_member *a = &c->members[i], *b = &c->members[j];
+    if (strcmp(a->id, b->id) == 0) {
+        return err_format(errmsg, ERR_INVALID,
+                          "%s: members[%u] and members[%u] have the same id \"%s\"", c->path, i + 1,
+                          j + 1, a->id);
+    }
+    if (strcmp(a->peer, b->peer) == 0) {
+        return err_format(
+            errmsg, ERR_INVALID,
+            "%s: members[%u] and members[%u] have the same peer address %s; each node "
+            "needs its own",
+            c->path, i + 1, j + 1, a->peer);
+    }
+    if (a->client != NULL && b->client != NULL && strcmp(a->client, b->client) == 0) {
+        return err_format(errmsg, ERR_INVALID,
+                          "%s: members[%u] and members[%u] have the same client address %s; each "
+                          "node needs its own",
+                          c->path, i + 1, j + 1, a->client);
+    }
+    return ERR_OK;
+}
+
+static enum err check_members(const struct config *c, struct errmsg *errmsg)
+{
+    for (uint32_t i = 0; i < c->members_count; i++) {
+        const struct config_member *m = &c->members[i];
+        char setting[32];
+        snprintf(setting, sizeof setting, "members[%u].id", i + 1);
+        enum err e = check_name(c, setting, m->id, errmsg);
+        if (e != ERR_OK) {
+            return e;
+        }
+        if (strlen(m->peer) > MEMBER_ADDRESS_MAX) {
+            return err_format(errmsg, ERR_INVALID, "%s: members[%u].peer is longer than %d bytes",
+                              c->path, i + 1, MEMBER_ADDRESS_MAX);
+        }
+        for (uint32_t j = 0; j < i; j++) {
+            e = check_member_pair(c, j, i, errmsg);
+            if (e != ERR_OK) {
+                return e;
+            }
+        }
+    }
+    return ERR_OK;
+}
+
+static const struct config_member *find_self(const struct config *c)
+{
+    for (uint32_t i = 0; i < c->members_count; i++) {
+        if (strcmp(c->members[i].id, c->id) == 0) {
+            return &c->members[i];
+        }
+    }
+    return NULL;
+}
+
+/* Validates the host and strips the brackets from an IPv6 address. */
+static enum err normalize_host(struct config *c, struct errmsg *errmsg)
+{
+    enum { HOST_MAX = MEMBER_ADDRESS_MAX - (int)(sizeof "[]:65535" - 1) };
+    if (c->host == NULL) {
+        return ERR_OK;
+    }
+    size_t size = strlen(c->host);
+    if (size > 2 && c->host[0] == '[' && c->host[size - 1] == ']') {
+        memmove(c->host, c->host + 1, size - 2);
+        c->host[size - 2] = 0;
+    }
+    const char *colon = strchr(c->host, ':');
+    if (colon != NULL && strchr(colon + 1, ':') == NULL) {
+        return err_format(errmsg, ERR_INVALID,
+                          "%s: host is \"%s\"; it must be a name or an address without a port",
+                          c->path, c->host);
+    }
+    return size <= HOST_MAX ? ERR_OK
+                            : err_format(errmsg, ERR_INVALID, "%s: host is longer than %d bytes",
+                                         c->path, HOST_MAX);
+}
+
+bool config_is_wildcard_address(const char *address)
+{
+    return strncmp(address, "0.0.0.0:", 8) == 0 || strncmp(address, "[::]:", 5) == 0;
+}
+
+static bool has_dns_name(const char *address)
+{
+    return address[0] != '[' && address[strspn(address, "0123456789.:")] != 0;
+}
+
+/* Derives the peer listen address and the advertised address. */
+static enum err derive_peer_address(struct config *c, struct errmsg *errmsg)
+{
+    const struct config_member *self = find_self(c);
+    if (c->peer == NULL && c->members_count == 0) {
+        return err_format(
+            errmsg, ERR_INVALID,
+            "%s: peer is missing; set it to the peer listen address, such as \"HOST:7118\"",
+            c->path);
+    }
+    if (c->peer == NULL && self == NULL) {
+        struct buffer known = {0};
+        for (uint32_t i = 0; i < c->members_count; i++) {
+            buffer_add_format(&known, "%s%s", i > 0 ? ", " : "", c->members[i].id);
+        }
+        err_format(errmsg, ERR_INVALID,
+                   "%s: id \"%s\" is not listed in members (%s); if this is intended, set peer = "
+                   "\"HOST:7118\"",
+                   c->path, c->id, buffer_text(&known));
+        buffer_close(&known);
+        return ERR_INVALID;
+    }
+    if (c->peer == NULL) {
+        c->peer = alloc_string(self->peer);
+    }
+    const char *port = strrchr(c->peer, ':');
+    if (port == NULL || strlen(c->peer) > MEMBER_ADDRESS_MAX) {
+        return err_format(errmsg, ERR_INVALID, "%s: peer is \"%s\"; it must be HOST:PORT", c->path,
+                          c->peer);
+    }
+    struct buffer address = {0};
+    if (c->host == NULL) {
+        bool is_listed =
+            self != NULL && (config_is_wildcard_address(c->peer) || has_dns_name(self->peer));
+        buffer_add_format(&address, "%s", is_listed ? self->peer : c->peer);
+    } else {
+        buffer_add_format(&address, strchr(c->host, ':') != NULL ? "[%s]%s" : "%s%s", c->host,
+                          port);
+    }
+    free(c->address);
+    c->address = alloc_string(buffer_text(&address));
+    buffer_close(&address);
+    return ERR_OK;
+}
+
+static enum err check_identity(const struct config *c, struct errmsg *errmsg)
+{
+    const char *missing = c->cluster == NULL ? "cluster" : c->id == NULL ? "id" : NULL;
+    return missing == NULL
+               ? ERR_OK
+               : err_format(errmsg, ERR_INVALID,
+                            "%s: %s is missing and the data directory is not initialized; run "
+                            "moonkeeper init to create a cluster or moonkeeper join to join one",
+                            c->path, missing);
+}
+
+enum err config_check_times(const struct config *c, struct errmsg *errmsg)
+{
+    if (c->election_min_ms >= c->election_max_ms) {
+        return err_format(errmsg, ERR_INVALID,
+                          "%s: election_ms is {%" PRIu64 ", %" PRIu64
+                          "}; the first (minimum) must be below the second (maximum)",
+                          c->path, c->election_min_ms, c->election_max_ms);
+    }
+    if (c->heartbeat_ms >= c->election_min_ms) {
+        return err_format(errmsg, ERR_INVALID,
+                          "%s: heartbeat_ms is %" PRIu64
+                          ", which must be below the minimum of election_ms (%" PRIu64
+                          "); one third is recommended",
+                          c->path, c->heartbeat_ms, c->election_min_ms);
+    }
+    return ERR_OK;
+}
+
+/* Checks that a bundled script exists. Script files are checked at load time. */
+static enum err check_script(const struct config *c, uint32_t i, struct errmsg *errmsg)
+{
+    struct bytes text;
+    struct errmsg reason = {""};
+    if (is_bundled_path(c->apps[i].script) &&
+        bundled_find(c->apps[i].script, &text, &reason) != ERR_OK) {
+        return err_format(errmsg, ERR_INVALID, "%s: apps[%u].script: %s", c->path, i + 1,
+                          reason.text);
+    }
+    return ERR_OK;
+}
+
+bool config_lua_path_is_invalid(const char *lua_path, struct bytes *template)
+{
+    while (lua_path != NULL) {
+        size_t size = strcspn(lua_path, ";");
+        if (memchr(lua_path, '?', size) == NULL) {
+            *template = bytes_of(lua_path, size);
+            return true;
+        }
+        lua_path = lua_path[size] == ';' ? lua_path + size + 1 : NULL;
+    }
+    return false;
+}
+
+static enum err check_lua_path(const struct config *c, uint32_t i, struct errmsg *errmsg)
+{
+    struct bytes template;
+    if (!config_lua_path_is_invalid(c->apps[i].lua_path, &template)) {
+        return ERR_OK;
+    }
+    return err_format(errmsg, ERR_INVALID,
+                      "%s: apps[%u].lua_path: missing \"?\" in \"%.*s\"; expected a list like "
+                      "\"/usr/share/lua/5.4/?.lua;/usr/share/lua/5.4/?/init.lua\"",
+                      c->path, i + 1, (int)(template.size < 200 ? template.size : 200),
+                      (const char *)template.data);
+}
+
+static void set_default_app_name(struct config_app *app)
+{
+    char name[SCRIPT_NAME_MAX];
+    if (app->name == NULL) {
+        script_default_name(app->script, name);
+        app->name = alloc_string(name);
+    }
+}
+
+static enum err check_apps(const struct config *c, struct errmsg *errmsg)
+{
+    for (uint32_t i = 0; i < c->apps_count; i++) {
+        char setting[32];
+        snprintf(setting, sizeof setting, "apps[%u].name", i + 1);
+        enum err bad = check_script(c, i, errmsg);
+        bad = bad != ERR_OK ? bad : check_lua_path(c, i, errmsg);
+        if (bad != ERR_OK) {
+            return bad;
+        }
+        set_default_app_name(&c->apps[i]);
+        enum err e = check_name(c, setting, c->apps[i].name, errmsg);
+        if (e != ERR_OK) {
+            return e;
+        }
+        for (uint32_t j = 0; j < i; j++) {
+            if (strcmp(c->apps[i].name, c->apps[j].name) == 0) {
+                return err_format(errmsg, ERR_INVALID,
+                                  "%s: apps[%u] and apps[%u] are both named \"%s\"", c->path, j + 1,
+                                  i + 1, c->apps[i].name);
+            }
+        }
+    }
+    return ERR_OK;
+}
+
+static enum err check_log(const struct config *c, struct errmsg *errmsg)
+{
+    enum log_level level;
+    enum log_format format;
+    if (!log_level_parse(c->log_level, &level)) {
+        return err_format(errmsg, ERR_INVALID,
+                          "%s: log level \"%s\" must be one of debug, info, warn, error, off",
+                          c->path, c->log_level);
+    }
+    if (c->log_format != NULL && !log_format_parse(c->log_format, &format)) {
+        return err_format(errmsg, ERR_INVALID,
+                          "%s: log format \"%s\" must be one of console, logfmt, json", c->path,
+                          c->log_format);
+    }
+    return ERR_OK;
+}
+
+static enum err check_tls(const struct config *c, struct errmsg *errmsg)
+{
+    enum { SECRET_MIN = 16 };
+    if (c->secret != NULL && strlen(c->secret) < SECRET_MIN) {
+        return err_format(errmsg, ERR_INVALID,
+                          "%s: secret is too short; generate one with openssl rand -hex 32",
+                          c->path);
+    }
+    if ((c->tls_certificate == NULL) != (c->tls_key == NULL)) {
+        return err_format(errmsg, ERR_INVALID, "%s: tls has a %s without a %s; both are required",
+                          c->path, c->tls_key == NULL ? "certificate" : "key",
+                          c->tls_key == NULL ? "key" : "certificate");
+    }
+    return ERR_OK;
+}
+
+enum err config_check(struct config *c, struct errmsg *errmsg)
+{
+    enum err e = check_identity(c, errmsg);
+    e = e != ERR_OK ? e : check_name(c, "cluster", c->cluster, errmsg);
+    e = e != ERR_OK ? e : check_name(c, "id", c->id, errmsg);
+    e = e != ERR_OK ? e : check_members(c, errmsg);
+    e = e != ERR_OK ? e : normalize_host(c, errmsg);
+    e = e != ERR_OK ? e : derive_peer_address(c, errmsg);
+    e = e != ERR_OK ? e : config_check_times(c, errmsg);
+    e = e != ERR_OK ? e : check_apps(c, errmsg);
+    e = e != ERR_OK ? e : check_log(c, errmsg);
+    e = e != ERR_OK ? e : check_tls(c, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    if (c->data_dir == NULL) {
+        return err_format(errmsg, ERR_INVALID,
+                          "%s: data_dir is missing; set it in the file or pass --data-dir",
+                          c->path);
+    }
+    if (c->client == NULL) {
+        const struct config_member *self = find_self(c);
+        bool configured = self != NULL && self->client != NULL;
+        c->client = alloc_string(configured ? self->client : default_client);
+    }
+    return ERR_OK;
+}
+
+void config_membership(const struct config *c, struct membership *out)
+{
+    ASSERT(c->members_count <= RAFT_MEMBERS_MAX);
+    *out = (struct membership){0};
+    for (uint32_t i = 0; i < c->members_count; i++) {
+        struct membership_member *m = &out->at[out->count++];
+        ASSERT(strlen(c->members[i].id) <= MEMBER_NAME_MAX);
+        ASSERT(strlen(c->members[i].peer) <= MEMBER_ADDRESS_MAX);
+        m->voter = true;
+        snprintf(m->name, sizeof m->name, "%s", c->members[i].id);
+        bool is_sole_member = c->members_count == 1 && find_self(c) != NULL;
+        snprintf(m->address, sizeof m->address, "%s",
+                 is_sole_member ? c->address : c->members[i].peer);
+    }
+}

@@ -1,0 +1,278 @@
+#include "config/schema.h"
+
+#include <stdlib.h>
+#include <string.h>
+
+#include "config/config.h"
+
+/* Declares a setting stored in a field of the struct named by OF. Extra arguments initialize other
+ * fields of struct setting. */
+#define SETTING(name, type, member, words, ...)                                             \
+    {                                                                                       \
+        .key = name, .kind = SETTING_##type, .offset = offsetof(OF, member), .help = words, \
+        __VA_ARGS__                                                                         \
+    }
+#define GROUP(name, table, words, ...)                                                    \
+    {                                                                                     \
+        .key = name, .kind = SETTING_GROUP, .settings = table, .help = words, __VA_ARGS__ \
+    }
+#define END         \
+    {               \
+        .key = NULL \
+    }
+
+#define OF struct config_member
+static const struct setting member_settings[] = {
+    SETTING("id", TEXT, id, "member name", .required = true),
+    SETTING("peer", TEXT, peer, "address for peer connections", .required = true),
+    SETTING("client", TEXT, client, "address for client connections"),
+    END,
+};
+#undef OF
+
+#define OF struct config_app
+static const struct setting app_settings[] = {
+    SETTING("name", TEXT, name, "application name; defaults to the script name"),
+    SETTING("script", TEXT, script, "script path, or \"bundled:NAME\" for a bundled script",
+            .required = true),
+    SETTING("lua_path", TEXT, lua_path,
+            "module search path in package.path format, searched after the script's directory"),
+    SETTING("config", DATA, config, "application settings, available through mk.config"),
+    END,
+};
+#undef OF
+
+#define OF struct config
+static const struct setting log_settings[] = {
+    SETTING("level", TEXT, log_level, "minimum log level: debug, info, warn, error or off",
+            .def = "\"info\"", .is_flag = true),
+    SETTING("format", TEXT, log_format,
+            "log format: console, logfmt or json; defaults to console on a terminal and logfmt "
+            "otherwise",
+            .is_flag = true),
+    END,
+};
+
+#define LARGE (INT64_C(1) << 48)
+
+static const struct setting snapshot_settings[] = {
+    SETTING("entries", INTEGER, snapshot.entries,
+            "number of new log entries that triggers a snapshot; 0 disables this trigger",
+            .def = "200000", .max = LARGE, .simulated = true),
+    SETTING("bytes", INTEGER, snapshot.bytes, "log growth in bytes that triggers a snapshot",
+            .def = "67108864", .max = LARGE, .simulated = true),
+    SETTING("apply_ms", INTEGER, snapshot.apply_ms,
+            "total apply time that triggers a snapshot, which bounds replay time at restart; 0 "
+            "disables this trigger",
+            .def = "2000", .max = LARGE),
+    SETTING("keep_entries", INTEGER, snapshot.keep_entries,
+            "number of log entries retained before a snapshot, for lagging followers",
+            .def = "10000", .max = LARGE, .simulated = true),
+    SETTING("hold_bytes", INTEGER, snapshot.hold_bytes,
+            "maximum additional log bytes retained while a follower or commit hook needs them",
+            .def = "67108864", .max = LARGE, .simulated = true),
+    END,
+};
+
+static const struct setting limits_settings[] = {
+    SETTING("proposal_bytes", INTEGER, limits.proposal_bytes, "maximum command size in bytes",
+            .def = "1048576", .min = 1024, .max = CONFIG_PROPOSAL_BYTES_MAX, .simulated = true),
+    SETTING("pending", INTEGER, limits.pending, "maximum number of pending commands and reads",
+            .def = "65536", .min = 16, .max = 1 << 24, .simulated = true),
+    SETTING("cache_bytes", INTEGER, limits.cache_bytes, "size of the in-memory log cache in bytes",
+            .def = "16777216", .min = 64 << 10, .max = INT64_C(1) << 36, .simulated = true),
+    SETTING("segment_bytes", INTEGER, limits.segment_bytes, "size of a log segment file in bytes",
+            .def = "8388608", .min = 64 << 10, .max = 1 << 30, .simulated = true),
+    SETTING(
+        "clients", INTEGER, limits.clients,
+        "maximum number of client connections; reduced if the open file limit (ulimit -n) is low",
+        .def = "1024", .min = 1, .max = 1 << 16),
+    SETTING("public_body_bytes", INTEGER, limits.public_body_bytes,
+            "maximum HTTP request body size without a token, where tokens are required",
+            .def = "8192", .min = 1024, .max = 1 << 20),
+    SETTING("script_memory_bytes", INTEGER, limits.script_memory_bytes,
+            "memory limit per application in bytes", .def = "67108864", .min = 1 << 20,
+            .max = INT64_C(1) << 36, .simulated = true),
+    SETTING("script_budget_ms", INTEGER, limits.script_budget_ms,
+            "maximum CPU time that a task may use without yielding", .def = "100", .min = 1,
+            .max = 60000, .simulated = true),
+    END,
+};
+
+static const struct setting tls_settings[] = {
+    SETTING("certificate", TEXT, tls_certificate,
+            "PEM certificate chain for HTTPS, reloaded when the file changes; defaults to a "
+            "generated certificate"),
+    SETTING("key", TEXT, tls_key, "private key file for the certificate"),
+    SETTING("loopback", BOOL, tls_loopback, "use TLS on loopback addresses too", .def = "false"),
+    END,
+};
+
+const struct setting config_schema[] = {
+    SETTING("cluster", TEXT, cluster,
+            "cluster name; defaults to the name stored in the data directory"),
+    SETTING("id", TEXT, id, "node name; defaults to the name stored in the data directory",
+            .is_flag = true),
+    SETTING(
+        "members", LIST, members,
+        "initial cluster members; must be identical on all of them and is ignored after bootstrap",
+        .max = CONFIG_MEMBERS_MAX, .settings = member_settings,
+        .count_offset = offsetof(OF, members_count), .size = sizeof(struct config_member)),
+    SETTING("peer", TEXT, peer,
+            "listen address for peers; defaults to this node's entry in members", .is_flag = true),
+    SETTING("host", TEXT, host,
+            "host name or address advertised to other nodes; defaults to the listen address",
+            .is_flag = true),
+    SETTING("client", TEXT, client,
+            "listen address for clients; defaults to this node's entry in members",
+            .is_flag = true),
+    SETTING("http", ADDRESS, http, "listen address for HTTP, or \"off\" to disable it",
+            .def = "\"127.0.0.1:7119\"", .is_flag = true),
+    SETTING(
+        "http_names", NAMES, http_names,
+        "host names accepted in HTTP requests, in addition to the node's addresses and host name",
+        .max = 64),
+    SETTING("http_proxy", TEXT, http_proxy,
+            "proxy for HTTP requests from scripts; defaults to the environment variable"),
+    SETTING("https_proxy", TEXT, https_proxy,
+            "proxy for HTTPS requests from scripts; defaults to the environment variable"),
+    SETTING("no_proxy", TEXT, no_proxy, "hosts that bypass the proxy, or \"*\" for all hosts"),
+    SETTING("data_dir", TEXT, data_dir,
+            "directory for the log, snapshots and node identity; required here or as a flag",
+            .is_flag = true),
+    SETTING("election_ms", RANGE, election_min_ms,
+            "minimum and maximum of the randomized election timeout", .def = "{ 150, 170 }",
+            .min = 1, .max = 3600000, .simulated = true),
+    SETTING("heartbeat_ms", INTEGER, heartbeat_ms,
+            "leader heartbeat interval; should be at most one third of election_ms", .def = "50",
+            .min = 1, .max = 60000, .simulated = true),
+    SETTING("stop_ms", INTEGER, stop_ms, "graceful shutdown timeout", .def = "10000",
+            .max = 3600000),
+    SETTING("prevote", BOOL, prevote,
+            "run a pre-vote before each election; if disabled, the maximum election timeout is "
+            "raised to at least twice the minimum",
+            .def = "true", .simulated = true),
+    SETTING("check_quorum", BOOL, check_quorum, "step down as leader when a quorum is unreachable",
+            .def = "true", .simulated = true),
+    SETTING(
+        "fast_failover", BOOL, fast_failover,
+        "start an election immediately when a guardian proves that the leader process has exited",
+        .def = "true", .simulated = true),
+    SETTING("insecure", BOOL, insecure,
+            "allow listening on non-loopback addresses without TLS or tokens", .def = "false",
+            .is_flag = true),
+    SETTING("tokens", BOOL, tokens, "require token authentication on loopback addresses too",
+            .def = "false"),
+    SETTING("open_metrics", BOOL, open_metrics, "serve /metrics without authentication",
+            .def = "false"),
+    SETTING("core_dumps", BOOL, core_dumps, "enable core dumps, which delay failover after a crash",
+            .def = "false"),
+    SETTING("secret", TEXT, secret,
+            "long random secret that authenticates the initial members on non-loopback addresses; "
+            "used only during bootstrap"),
+    GROUP("tls", tls_settings, "TLS settings"),
+    GROUP("log", log_settings, "logging settings"),
+    GROUP("limits", limits_settings, "resource limits", .simulated = true),
+    GROUP("snapshot", snapshot_settings, "snapshot and log retention settings", .simulated = true),
+    SETTING("apps", LIST, apps, "applications to run, each in its own Lua state",
+            .max = CONFIG_APPS_MAX, .settings = app_settings,
+            .count_offset = offsetof(OF, apps_count), .size = sizeof(struct config_app),
+            .appends = true),
+    END,
+};
+#undef OF
+
+/* ---- Schema operations ----------------------------------------------------------------------- */
+
+static uint32_t list_count(const struct setting *s, const void *object)
+{
+    uint32_t count;
+    memcpy(&count, (const char *)object + s->count_offset, sizeof count);
+    return count;
+}
+
+static void close_list(const struct setting *s, void *object)
+{
+    char **elements = setting_member(s, object);
+    for (uint32_t i = 0; i < list_count(s, object); i++) {
+        settings_close(s->settings, *elements + i * s->size);
+    }
+    free(*elements);
+    *elements = NULL;
+    memset((char *)object + s->count_offset, 0, sizeof(uint32_t));
+}
+
+void setting_close(const struct setting *s, void *object)
+{
+    switch (s->kind) {
+    case SETTING_TEXT:
+    case SETTING_ADDRESS:
+    case SETTING_NAMES: {
+        char **text = setting_member(s, object);
+        free(*text);
+        *text = NULL;
+        break;
+    }
+    case SETTING_GROUP:
+        settings_close(s->settings, object);
+        break;
+    case SETTING_LIST:
+        close_list(s, object);
+        break;
+    case SETTING_DATA:
+        buffer_close(setting_member(s, object));
+        break;
+    default:
+        break;
+    }
+}
+
+void settings_close(const struct setting *settings, void *object)
+{
+    for (const struct setting *s = settings; s->key != NULL; s++) {
+        setting_close(s, object);
+    }
+}
+
+static bool settings_equal(const struct setting *settings, const void *a, const void *b)
+{
+    bool same = true;
+    for (const struct setting *s = settings; s->key != NULL && same; s++) {
+        same = setting_equal(s, a, b);
+    }
+    return same;
+}
+
+static bool strings_equal(const char *a, const char *b)
+{
+    return a == NULL || b == NULL ? a == b : strcmp(a, b) == 0;
+}
+
+bool setting_equal(const struct setting *s, const void *a, const void *b)
+{
+    const void *x = setting_value(s, a), *y = setting_value(s, b);
+    switch (s->kind) {
+    case SETTING_TEXT:
+    case SETTING_ADDRESS:
+    case SETTING_NAMES:
+        return strings_equal(*(char *const *)x, *(char *const *)y);
+    case SETTING_BOOL:
+        return *(const bool *)x == *(const bool *)y;
+    case SETTING_INTEGER:
+        return memcmp(x, y, sizeof(uint64_t)) == 0;
+    case SETTING_RANGE:
+        return memcmp(x, y, 2 * sizeof(uint64_t)) == 0;
+    case SETTING_GROUP:
+        return settings_equal(s->settings, a, b);
+    case SETTING_DATA:
+        return bytes_equal(buffer_bytes(x), buffer_bytes(y));
+    case SETTING_LIST:
+        break;
+    }
+    bool same = list_count(s, a) == list_count(s, b);
+    for (uint32_t i = 0; same && i < list_count(s, a); i++) {
+        same = settings_equal(s->settings, *(char *const *)x + i * s->size,
+                              *(char *const *)y + i * s->size);
+    }
+    return same;
+}

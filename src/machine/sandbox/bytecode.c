@@ -1,0 +1,262 @@
+#include "machine/sandbox/bytecode.h"
+
+#include <lauxlib.h>
+#include <string.h>
+
+#include "base/bytes.h"
+#include "machine/run.h"
+#include "machine/sandbox/cost.h"
+#include "machine/sandbox/opcode.h"
+
+enum {
+    HEADER_BYTES = 4 + 1 + 1 + 6 + 3 + 8 + 8,
+    UPVALUES_MAX = 256,
+    NESTING_MAX = 200, /* the compiler's own limit on nested functions */
+    NO_ROOT_UPVALUE = 0,
+};
+
+enum constant {
+    CONSTANT_NIL = 0x00,
+    CONSTANT_FALSE = 0x01,
+    CONSTANT_TRUE = 0x11,
+    CONSTANT_INTEGER = 0x03,
+    CONSTANT_FLOAT = 0x13,
+    CONSTANT_SHORT_STRING = 0x04,
+    CONSTANT_LONG_STRING = 0x14,
+};
+
+struct dump {
+    const uint8_t *at;
+    const uint8_t *end;
+    bool bad;
+    struct machine_bytecode *found;
+};
+
+static const uint8_t *consume(struct dump *d, size_t size_bytes)
+{
+    if (d->bad || size_bytes > (size_t)(d->end - d->at)) {
+        d->bad = true;
+        return NULL;
+    }
+    const uint8_t *start = d->at;
+    d->at += size_bytes;
+    return start;
+}
+
+static uint8_t consume_byte(struct dump *d)
+{
+    const uint8_t *byte = consume(d, 1);
+    return byte != NULL ? *byte : 0;
+}
+
+/* Reads a big-endian base-128 integer whose last byte has the high bit set. */
+static size_t consume_size(struct dump *d)
+{
+    size_t size = 0;
+    for (;;) {
+        uint8_t byte = consume_byte(d);
+        if (d->bad || size >= SIZE_MAX >> 7) {
+            d->bad = true;
+            return 0;
+        }
+        size = size << 7 | (byte & 0x7f);
+        if ((byte & 0x80) != 0) {
+            return size;
+        }
+    }
+}
+
+static void skip_array(struct dump *d, size_t each_bytes)
+{
+    size_t count = consume_size(d);
+    if (count > (size_t)(d->end - d->at)) {
+        d->bad = true;
+        return;
+    }
+    consume(d, count * each_bytes);
+}
+
+static void skip_string(struct dump *d)
+{
+    size_t size = consume_size(d); /* length + 1, or 0 for NULL */
+    if (size > 1) {
+        consume(d, size - 1);
+    }
+}
+
+static void skip_constants(struct dump *d)
+{
+    for (size_t left = consume_size(d); left > 0 && !d->bad; left--) {
+        switch (consume_byte(d)) {
+        case CONSTANT_NIL:
+        case CONSTANT_FALSE:
+        case CONSTANT_TRUE:
+            break;
+        case CONSTANT_INTEGER:
+        case CONSTANT_FLOAT:
+            consume(d, 8);
+            break;
+        case CONSTANT_SHORT_STRING:
+        case CONSTANT_LONG_STRING:
+            skip_string(d);
+            break;
+        default:
+            d->bad = true;
+        }
+    }
+}
+
+static void skip_debug(struct dump *d)
+{
+    skip_array(d, 1);                                                  /* lines */
+    for (size_t left = consume_size(d); left > 0 && !d->bad; left--) { /* absolute lines */
+        consume_size(d);
+        consume_size(d);
+    }
+    for (size_t left = consume_size(d); left > 0 && !d->bad; left--) { /* local variables */
+        skip_string(d);
+        consume_size(d);
+        consume_size(d);
+    }
+    for (size_t left = consume_size(d); left > 0 && !d->bad; left--) { /* names of upvalues */
+        skip_string(d);
+    }
+}
+
+/* Maps a function's upvalues to those of the root function. */
+struct upvalues {
+    size_t count;
+    int root_index[UPVALUES_MAX];
+};
+
+/* Returns true if instruction i can process a large number of values. */
+static bool has_variable_cost(uint32_t i, uint32_t before, uint32_t following)
+{
+    switch (opcode_of(i)) {
+    case OPCODE_VARARG:
+        return true;
+    case OPCODE_LOADNIL:
+        return operand_b(i) >= MACHINE_COST_VALUES;
+    case OPCODE_NEWTABLE:
+        return table_slots(i, following) > 4 * MACHINE_COST_VALUES;
+    case OPCODE_RETURN: /* a recursive `return x, f()` accumulates results */
+        return operand_b(i) == 0 && operand_a(before) > operand_a(i);
+    default:
+        return false;
+    }
+}
+
+static void scan_instructions(struct dump *d, struct bytes code, const struct upvalues *up)
+{
+    uint32_t before = 0;
+    for (size_t i = 0; i + 4 <= code.size; i += 4) {
+        uint32_t instruction;
+        uint32_t following = 0;
+        memcpy(&instruction, code.data + i, sizeof instruction);
+        if (i + 8 <= code.size) {
+            memcpy(&following, code.data + i + 4, sizeof following);
+        }
+        size_t upvalue = (size_t)operand_b(instruction);
+        if (opcode_of(instruction) == OPCODE_SETUPVAL && upvalue < up->count &&
+            up->root_index[upvalue] != NO_ROOT_UPVALUE) {
+            d->found->assigned_upvalue = up->root_index[upvalue];
+        }
+        d->found->has_variable_cost =
+            d->found->has_variable_cost || has_variable_cost(instruction, before, following);
+        before = instruction;
+    }
+}
+
+/* Parses a function prototype. outer is NULL for the root function. */
+static void read_function(struct dump *d, const struct upvalues *outer, int nesting)
+{
+    skip_string(d);  /* source */
+    consume_size(d); /* first line */
+    consume_size(d); /* last line */
+    consume(d, 3);   /* parameters, vararg, stack size */
+    size_t instructions = consume_size(d);
+    if (d->bad || instructions > (size_t)(d->end - d->at) / 4 || nesting > NESTING_MAX) {
+        d->bad = true;
+        return;
+    }
+    struct bytes code = bytes_of(consume(d, instructions * 4), instructions * 4);
+    if (code.data == NULL) {
+        return;
+    }
+    skip_constants(d);
+    struct upvalues up = {.count = consume_size(d)};
+    if (up.count > UPVALUES_MAX) {
+        d->bad = true;
+        return;
+    }
+    for (size_t i = 0; i < up.count; i++) {
+        bool in_stack = consume_byte(d) != 0;
+        uint8_t number = consume_byte(d);
+        consume_byte(d); /* kind */
+        if (outer == NULL) {
+            up.root_index[i] = (int)i + 1;
+        } else if (!in_stack && number < outer->count) {
+            up.root_index[i] = outer->root_index[number];
+        }
+    }
+    scan_instructions(d, code, &up);
+    for (size_t left = consume_size(d); left > 0 && !d->bad; left--) {
+        read_function(d, &up, nesting + 1);
+    }
+    skip_debug(d);
+}
+
+static bool is_supported_header(const uint8_t *header)
+{
+    static const uint8_t expected[] = {0x1b, 'L',  'u',  'a',  0x54, 0x00, 0x19, 0x93,
+                                       '\r', '\n', 0x1a, '\n', 4,    8,    8};
+    return memcmp(header, expected, sizeof expected) == 0;
+}
+
+static int add_to_buffer(lua_State *L, const void *data, size_t size, void *ctx)
+{
+    (void)L;
+    buffer_add(ctx, data, size);
+    return 0;
+}
+
+enum err machine_bytecode_analyze(lua_State *L, int index, struct machine_bytecode *out)
+{
+    struct buffer bytes = {0};
+    *out = (struct machine_bytecode){.assigned_upvalue = NO_ROOT_UPVALUE};
+    lua_pushvalue(L, index);
+    lua_dump(L, add_to_buffer, &bytes, 0);
+    lua_pop(L, 1);
+    struct dump d = {.at = bytes.data, .end = bytes.data + bytes.size, .found = out};
+    const uint8_t *header = consume(&d, HEADER_BYTES);
+    d.bad = d.bad || !is_supported_header(header);
+    consume_byte(&d); /* upvalues of the root */
+    read_function(&d, NULL, 0);
+    bool bad = d.bad || d.at != d.end;
+    size_t size = bytes.size;
+    buffer_close(&bytes);
+    machine_charge(L, 1 + size / 4);
+    return bad ? ERR_VERSION : ERR_OK;
+}
+
+/* Returns assigned_upvalue for the function that source returns, or -1 on failure. */
+static int analyze_source(lua_State *L, const char *source)
+{
+    struct machine_bytecode found = {.assigned_upvalue = -1};
+    if (luaL_loadbufferx(L, source, strlen(source), "=check", "t") == LUA_OK &&
+        lua_pcall(L, 0, 1, 0) == LUA_OK && lua_isfunction(L, -1) &&
+        machine_bytecode_analyze(L, -1, &found) != ERR_OK) {
+        found.assigned_upvalue = -1;
+    }
+    lua_pop(L, 1);
+    return found.assigned_upvalue;
+}
+
+bool machine_bytecode_is_supported(lua_State *L)
+{
+    /* The first test assigns to the file-level `b`; the second assigns only to a parameter. */
+    return analyze_source(L, "local a, b = 1.5, 'x'\n"
+                             "return function(t) return function() t = a; b = nil end end") == 2 &&
+           analyze_source(L, "local a, b = 1.5, 'x'\n"
+                             "return function(t) return function() t = a; return b end end") == 0;
+}

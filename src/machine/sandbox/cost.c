@@ -1,0 +1,208 @@
+#include "machine/sandbox/cost.h"
+
+#include <lauxlib.h>
+#include <stddef.h>
+#include <stdint.h>
+
+#include "machine/internal.h"
+#include "machine/sandbox/opcode.h"
+
+enum {
+    FRAME_REGISTERS_MAX = 255,
+    /* Sampling interval. It is prime so that loops are not always sampled at the same instruction.
+     * A final partial interval is not charged. */
+    INSTRUCTIONS_PER_STEP = 997,
+};
+
+/* Leading fields of Lua's CallInfo for a Lua function. */
+struct call_record {
+    void *function;
+    void *top;
+    void *previous;
+    void *next;
+    const uint32_t *next_instruction;
+};
+
+/* Returns a pointer to the instruction about to execute. */
+static const uint32_t *instruction_at(const lua_Debug *ar)
+{
+    return ((const struct call_record *)(const void *)ar->i_ci)->next_instruction - 1;
+}
+
+/* Variable arguments have negative numbers, registers positive ones. [-0, +0, -] */
+static bool has_value(lua_State *L, const lua_Debug *ar, int number)
+{
+    if (lua_getlocal(L, ar, number) == NULL) {
+        return false;
+    }
+    lua_pop(L, 1);
+    return true;
+}
+
+/* Estimates the number of values from number onward in the direction of step. Overestimates by at
+ * most 2x. */
+static uint64_t count_values(lua_State *L, const lua_Debug *ar, int number, int step)
+{
+    uint64_t count = 0;
+    for (uint64_t more = 1; more < INT32_MAX / 4; more *= 2) {
+        if (!has_value(L, ar, number + step * (int)(more - 1))) {
+            break;
+        }
+        count = more * 2;
+    }
+    return count;
+}
+
+static uint64_t string_units(lua_State *L, const lua_Debug *ar, int a_register)
+{
+    uint64_t size = 0;
+    if (lua_getlocal(L, ar, a_register + 1) != NULL) {
+        size = lua_type(L, -1) == LUA_TSTRING ? lua_rawlen(L, -1) : 0;
+        lua_pop(L, 1);
+    }
+    return size >= MACHINE_COST_STRING_BYTES ? size / 16 : 0;
+}
+
+/* String-to-number coercion scans every byte. */
+static uint64_t number_units(lua_State *L, const lua_Debug *ar, int a_register)
+{
+    return 8 * string_units(L, ar, a_register);
+}
+
+/* Estimates the number of stack values beyond the addressable registers. */
+static uint64_t open_units(lua_State *L, const lua_Debug *ar)
+{
+    return count_values(L, ar, FRAME_REGISTERS_MAX + 1, 1);
+}
+
+/* Returns the operand-dependent cost. Inspects only registers that the instruction reads, because
+ * others may be dead or differ between nodes. */
+static uint64_t operand_cost(lua_State *L, const lua_Debug *ar, const uint32_t *at)
+{
+    uint32_t i = *at;
+    enum opcode opcode = opcode_of(i);
+    if (opcode >= OPCODE_ADDI && opcode <= OPCODE_SHR) {
+        return number_units(L, ar, operand_b(i)) +
+               (opcode >= OPCODE_ADD ? number_units(L, ar, operand_c(i)) : 0);
+    }
+    switch (opcode) {
+    case OPCODE_LOADNIL:
+        return (uint64_t)operand_b(i);
+    case OPCODE_NEWTABLE:
+        return table_slots(at[0], at[1]);
+    case OPCODE_GETTABLE:
+        return string_units(L, ar, operand_c(i));
+    case OPCODE_SELF:
+        return operand_k(i) ? 0 : string_units(L, ar, operand_c(i));
+    case OPCODE_SETTABLE:
+        return string_units(L, ar, operand_b(i));
+    case OPCODE_UNM:
+    case OPCODE_BNOT:
+        return number_units(L, ar, operand_b(i));
+    case OPCODE_EQ:
+    case OPCODE_LT:
+    case OPCODE_LE:
+        return string_units(L, ar, operand_a(i)) + string_units(L, ar, operand_b(i));
+    case OPCODE_EQK:
+        return string_units(L, ar, operand_a(i));
+    case OPCODE_FORPREP:
+        return number_units(L, ar, operand_a(i)) + number_units(L, ar, operand_a(i) + 1) +
+               number_units(L, ar, operand_a(i) + 2);
+    case OPCODE_CALL:
+    case OPCODE_TAILCALL:
+    case OPCODE_RETURN:
+    case OPCODE_SETLIST:
+        return operand_b(i) == 0 ? open_units(L, ar) : 0;
+    case OPCODE_VARARG:
+        return count_values(L, ar, -1, -1);
+    default:
+        return 0;
+    }
+}
+
+static uint64_t base_cost(uint32_t instruction)
+{
+    return opcode_of(instruction) == OPCODE_CONCAT ? 32 : 1;
+}
+
+/* Returns true if the instruction stores nil, or a possibly nil constant, in a plain table. */
+static bool removes_element(lua_State *L, const lua_Debug *ar, uint32_t i)
+{
+    enum opcode opcode = opcode_of(i);
+    if (opcode < OPCODE_SETTABLE || opcode > OPCODE_SETFIELD ||
+        lua_getlocal(L, ar, operand_a(i) + 1) == NULL) {
+        return false;
+    }
+    bool removes = lua_istable(L, -1);
+    lua_pop(L, 1);
+    if (removes && !operand_k(i) && lua_getlocal(L, ar, operand_c(i) + 1) != NULL) {
+        removes = lua_isnil(L, -1);
+        lua_pop(L, 1);
+    }
+    return removes;
+}
+
+static void on_instruction(lua_State *L, lua_Debug *ar)
+{
+    const uint32_t *at = instruction_at(ar);
+    machine_current_run(L)->meter.removed += removes_element(L, ar, *at) ? 1 : 0;
+    machine_charge(L, base_cost(*at) + operand_cost(L, ar, at));
+    machine_collect(machine_current_run(L)->machines);
+}
+
+static void on_sample(lua_State *L, lua_Debug *ar)
+{
+    machine_current_run(L)->meter.removed +=
+        removes_element(L, ar, *instruction_at(ar)) ? INSTRUCTIONS_PER_STEP : 0;
+    machine_charge(L, INSTRUCTIONS_PER_STEP * base_cost(*instruction_at(ar)));
+    machine_collect(machine_current_run(L)->machines);
+}
+
+void machine_cost_begin(lua_State *L, bool precise)
+{
+    lua_sethook(L, precise ? on_instruction : on_sample, LUA_MASKCOUNT,
+                precise ? 1 : INSTRUCTIONS_PER_STEP);
+}
+
+/* ---- Lua compatibility check ----------------------------------------------------------------- */
+
+/* Observations from running `local a, b = 40, 2; return a == b`. */
+struct probe {
+    int loads;
+    bool compares;
+};
+
+static const char probe_key;
+
+static void probe_hook(lua_State *L, lua_Debug *ar)
+{
+    lua_rawgetp(L, LUA_REGISTRYINDEX, &probe_key);
+    struct probe *probe = lua_touserdata(L, -1);
+    lua_pop(L, 1);
+    uint32_t i = *instruction_at(ar);
+    if (opcode_of(i) == OPCODE_LOADI && operand_a(i) == probe->loads) {
+        probe->loads++;
+    } else if (opcode_of(i) == OPCODE_EQ && probe->loads == 2) {
+        lua_getlocal(L, ar, operand_a(i) + 1);
+        lua_getlocal(L, ar, operand_b(i) + 1);
+        probe->compares = lua_tointeger(L, -2) == 40 && lua_tointeger(L, -1) == 2;
+        lua_pop(L, 2);
+    }
+}
+
+bool machine_cost_is_supported(lua_State *L)
+{
+    struct probe probe = {0};
+    lua_pushlightuserdata(L, &probe);
+    lua_rawsetp(L, LUA_REGISTRYINDEX, &probe_key);
+    lua_Hook before = lua_gethook(L);
+    int mask = lua_gethookmask(L);
+    int count = lua_gethookcount(L);
+    lua_sethook(L, probe_hook, LUA_MASKCOUNT, 1);
+    bool ran = luaL_dostring(L, "local a, b = 40, 2 return a == b") == LUA_OK;
+    lua_sethook(L, before, mask, count);
+    lua_pop(L, 1);
+    lua_pushnil(L);
+    lua_rawsetp(L, LUA_REGISTRYINDEX, &probe_key);
+    return ran && probe.compares;
+}

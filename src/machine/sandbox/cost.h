@@ -1,0 +1,32 @@
+/* Instruction metering for state machines.
+ *
+ * Normally a count hook samples about one instruction in a thousand and charges the whole interval
+ * at that instruction's cost; concatenation costs about 30 times as much as addition. Some
+ * instructions take time proportional to their operands, such as comparing long strings or copying
+ * varargs. When a command could execute these, the hook switches to charging every instruction by
+ * its operands. The switch depends only on the command, so the result is deterministic.
+ *
+ * Lua does not expose the next instruction, so it is read from CallInfo, whose leading fields are
+ * the same in all 5.4 releases. machine_cost_is_supported() verifies this layout. */
+#ifndef MK_MACHINE_SANDBOX_COST_H
+#define MK_MACHINE_SANDBOX_COST_H
+
+#include <stdbool.h>
+
+#include <lua.h>
+
+enum {
+    /* Shorter strings incur no extra cost. */
+    MACHINE_COST_STRING_BYTES = 2048,
+    /* Number of values an instruction may process at no extra cost. */
+    MACHINE_COST_VALUES = 16,
+};
+
+/* Installs the metering hook, which examines every instruction if precise is true. Safe to call
+ * from the allocator. */
+void machine_cost_begin(lua_State *L, bool precise);
+
+/* Returns true if the hook decodes instructions correctly with the linked Lua. [-0, +0, m] */
+bool machine_cost_is_supported(lua_State *L);
+
+#endif

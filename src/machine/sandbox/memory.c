@@ -1,0 +1,198 @@
+#include "machine/sandbox/memory.h"
+
+#include <stdbool.h>
+#include <stdint.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/assert.h"
+
+enum {
+    PAGE_ALIGNMENT = 64 * 1024, /* allows finding a block's page by masking */
+    /* leaves space for the malloc header, so pages pack tightly */
+    PAGE_BYTES = PAGE_ALIGNMENT - 64,
+    EMPTY_KEPT_MAX = 16,
+};
+
+struct machine_page {
+    LIST_ENTRY(machine_page) entry; /* in the open or empty list; unlinked when full */
+    void *free;                     /* intrusive free list */
+    uint32_t used_count;
+    uint32_t step;         /* block size */
+    uint32_t fresh_offset; /* start of the never-allocated area */
+    _Alignas(MACHINE_POOL_STEP) unsigned char blocks[];
+};
+
+static bool is_pooled(size_t bytes)
+{
+    return bytes <= MACHINE_POOL_BYTES_MAX;
+}
+
+static size_t size_class(size_t bytes)
+{
+    return (bytes - 1) / MACHINE_POOL_STEP;
+}
+
+static struct machine_page *page_of(void *block)
+{
+    return (struct machine_page *)((uintptr_t)block & ~(uintptr_t)(PAGE_ALIGNMENT - 1));
+}
+
+static bool is_full(const struct machine_page *page)
+{
+    return page->free == NULL && page->fresh_offset + page->step > PAGE_BYTES;
+}
+
+static bool fits_limit(const struct machine_memory *m, size_t more_bytes)
+{
+    return more_bytes <= m->limit_bytes && m->used_bytes <= m->limit_bytes - more_bytes;
+}
+
+/* over_cap allows a shrinking reallocation to exceed the limit temporarily. */
+static struct machine_page *open_page(struct machine_memory *m, size_t class, bool over_cap)
+{
+    struct machine_page *page = LIST_FIRST(&m->empty);
+    if (page != NULL) {
+        LIST_REMOVE(page, entry);
+        m->empty_count--;
+    } else {
+        void *fresh;
+        if ((!fits_limit(m, PAGE_BYTES) && !over_cap) ||
+            posix_memalign(&fresh, PAGE_ALIGNMENT, PAGE_BYTES) != 0) {
+            return NULL;
+        }
+        page = fresh;
+        m->used_bytes += PAGE_BYTES;
+    }
+    page->free = NULL;
+    page->used_count = 0;
+    page->step = (uint32_t)(class + 1) * MACHINE_POOL_STEP;
+    page->fresh_offset = sizeof *page;
+    LIST_INSERT_HEAD(&m->open[class], page, entry);
+    return page;
+}
+
+static void *pool_alloc(struct machine_memory *m, size_t bytes, bool over_cap)
+{
+    size_t class = size_class(bytes);
+    struct machine_page *page = LIST_FIRST(&m->open[class]);
+    if (page == NULL && (page = open_page(m, class, over_cap)) == NULL) {
+        return NULL;
+    }
+    void *block = page->free;
+    if (block != NULL) {
+        memcpy(&page->free, block, sizeof page->free);
+    } else {
+        block = (unsigned char *)page + page->fresh_offset;
+        page->fresh_offset += page->step;
+    }
+    page->used_count++;
+    if (is_full(page)) {
+        LIST_REMOVE(page, entry);
+    }
+    return block;
+}
+
+static void close_page(struct machine_memory *m, struct machine_page *page)
+{
+    LIST_REMOVE(page, entry);
+    if (m->empty_count < EMPTY_KEPT_MAX) {
+        LIST_INSERT_HEAD(&m->empty, page, entry);
+        m->empty_count++;
+    } else {
+        m->used_bytes -= PAGE_BYTES;
+        free(page);
+    }
+}
+
+static void pool_free(struct machine_memory *m, void *block)
+{
+    struct machine_page *page = page_of(block);
+    struct machine_page_list *open = &m->open[page->step / MACHINE_POOL_STEP - 1];
+    if (is_full(page)) {
+        LIST_INSERT_HEAD(open, page, entry);
+    }
+    memcpy(block, &page->free, sizeof page->free);
+    page->free = block;
+    page->used_count--;
+    /* Keep the last page of each size class to avoid thrashing. */
+    if (page->used_count == 0 && (LIST_FIRST(open) != page || LIST_NEXT(page, entry) != NULL)) {
+        close_page(m, page);
+    }
+}
+
+static void *allocate_block(struct machine_memory *m, size_t bytes, bool over_cap)
+{
+    if (is_pooled(bytes)) {
+        return pool_alloc(m, bytes, over_cap);
+    }
+    void *block = fits_limit(m, bytes) ? malloc(bytes) : NULL;
+    m->used_bytes += block != NULL ? bytes : 0;
+    return block;
+}
+
+static void free_block(struct machine_memory *m, void *block, size_t bytes)
+{
+    if (is_pooled(bytes)) {
+        pool_free(m, block);
+    } else {
+        m->used_bytes -= bytes;
+        free(block);
+    }
+}
+
+static void *resize_large(struct machine_memory *m, void *old, size_t old_bytes, size_t new_bytes)
+{
+    if (new_bytes > old_bytes && !fits_limit(m, new_bytes - old_bytes)) {
+        return NULL;
+    }
+    void *block = realloc(old, new_bytes);
+    if (block == NULL) {
+        return new_bytes <= old_bytes ? old : NULL;
+    }
+    m->used_bytes += new_bytes - old_bytes;
+    return block;
+}
+
+void *machine_memory_resize(struct machine_memory *m, void *old, size_t old_bytes, size_t new_bytes)
+{
+    m->peak_bytes = m->used_bytes > m->peak_bytes ? m->used_bytes : m->peak_bytes;
+    if (old == NULL || old_bytes == 0) {
+        return new_bytes > 0 ? allocate_block(m, new_bytes, false) : NULL;
+    }
+    if (new_bytes == 0) {
+        free_block(m, old, old_bytes);
+        return NULL;
+    }
+    if (!is_pooled(old_bytes) && !is_pooled(new_bytes)) {
+        return resize_large(m, old, old_bytes, new_bytes);
+    }
+    if (is_pooled(old_bytes) && is_pooled(new_bytes) &&
+        size_class(old_bytes) == size_class(new_bytes)) {
+        return old;
+    }
+    void *block = allocate_block(m, new_bytes, new_bytes < old_bytes);
+    if (block == NULL) {
+        return NULL;
+    }
+    memcpy(block, old, old_bytes < new_bytes ? old_bytes : new_bytes);
+    free_block(m, old, old_bytes);
+    return block;
+}
+
+void machine_memory_close(struct machine_memory *m)
+{
+    for (size_t i = 0; i < sizeof m->open / sizeof *m->open; i++) {
+        struct machine_page *page = LIST_FIRST(&m->open[i]);
+        if (page != NULL) {
+            ASSERT(page->used_count == 0);
+            LIST_REMOVE(page, entry);
+            free(page);
+        }
+    }
+    while (!LIST_EMPTY(&m->empty)) {
+        struct machine_page *page = LIST_FIRST(&m->empty);
+        LIST_REMOVE(page, entry);
+        free(page);
+    }
+}

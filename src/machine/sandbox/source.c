@@ -1,0 +1,196 @@
+#include "machine/sandbox/source.h"
+
+#include <stdbool.h>
+#include <string.h>
+
+/* The compiler scans a list for each jump and all enclosing functions for each name. These limits
+ * keep worst-case compilation at about 100 ms. */
+enum { JUMPS_MAX = 4096, FUNCTIONS_NESTED_MAX = 16, BLOCKS_NESTED_MAX = 200 };
+
+/* Scanner state. Strings and comments are skipped whole, because they may contain '#'. */
+struct scan {
+    const uint8_t *at;
+    const uint8_t *end;
+    unsigned line;
+    unsigned jumps;
+    unsigned functions; /* current function nesting depth */
+    unsigned blocks;
+    bool is_function[BLOCKS_NESTED_MAX];
+};
+
+static bool is_name_byte(uint8_t c)
+{
+    return (c >= 'a' && c <= 'z') || (c >= 'A' && c <= 'Z') || (c >= '0' && c <= '9') || c == '_';
+}
+
+static void step(struct scan *s)
+{
+    if (*s->at == '\n') {
+        s->line++;
+    }
+    s->at++;
+}
+
+/* Returns the level of the long bracket at the current '[', or -1 if it is not a long bracket. */
+static int long_bracket_level(const struct scan *s)
+{
+    const uint8_t *at = s->at + 1;
+    int level = 0;
+    while (at < s->end && *at == '=') {
+        level++;
+        at++;
+    }
+    return at < s->end && *at == '[' ? level : -1;
+}
+
+static void skip_long_bracket(struct scan *s, int level)
+{
+    s->at += level + 2;
+    for (; s->at < s->end; step(s)) {
+        if (*s->at != ']') {
+            continue;
+        }
+        const uint8_t *close = s->at + 1;
+        int equals = 0;
+        while (close < s->end && *close == '=' && equals < level) {
+            close++;
+            equals++;
+        }
+        if (equals == level && close < s->end && *close == ']') {
+            s->at = close + 1;
+            return;
+        }
+    }
+}
+
+static void skip_comment(struct scan *s)
+{
+    s->at += 2;
+    if (s->at < s->end && *s->at == '[') {
+        int level = long_bracket_level(s);
+        if (level >= 0) {
+            skip_long_bracket(s, level);
+            return;
+        }
+    }
+    while (s->at < s->end && *s->at != '\n' && *s->at != '\r') {
+        s->at++;
+    }
+}
+
+static void skip_string(struct scan *s)
+{
+    uint8_t quote = *s->at++;
+    while (s->at < s->end && *s->at != quote) {
+        if (*s->at == '\\' && s->end - s->at > 1) {
+            s->at++; /* skip the escaped character */
+        } else if (*s->at == '\n') {
+            return; /* unterminated; the compiler reports the error */
+        }
+        step(s);
+    }
+    if (s->at < s->end) {
+        s->at++;
+    }
+}
+
+static struct bytes scan_name(struct scan *s)
+{
+    const uint8_t *start = s->at;
+    while (s->at < s->end && is_name_byte(*s->at)) {
+        s->at++;
+    }
+    return bytes_of(start, (size_t)(s->at - start));
+}
+
+static bool is_one_of(struct bytes name, const char *const *words)
+{
+    while (*words != NULL && !bytes_is(name, *words)) {
+        words++;
+    }
+    return *words != NULL;
+}
+
+/* Enforces the jump and nesting limits that bound compilation time. */
+static enum err check_word(struct scan *s, struct bytes word, struct errmsg *errmsg)
+{
+    static const char *const jumps[] = {"and", "or", "elseif", "break", "goto", NULL};
+    static const char *const opening[] = {"function", "if", "do", "repeat", NULL};
+    static const char *const closing[] = {"end", "until", NULL};
+    if (is_one_of(word, jumps)) {
+        s->jumps++;
+    } else if (is_one_of(word, opening) && s->blocks < BLOCKS_NESTED_MAX) {
+        s->is_function[s->blocks] = bytes_is(word, "function");
+        s->functions += s->is_function[s->blocks++] ? 1 : 0;
+    } else if (is_one_of(word, closing) && s->blocks > 0) {
+        s->functions -= s->is_function[--s->blocks] ? 1 : 0;
+    }
+    if (s->jumps > JUMPS_MAX) {
+        return err_format(
+            errmsg, ERR_INVALID,
+            "line %u: too many uses of and, or, elseif, break, goto and :: (limit is %d)", s->line,
+            JUMPS_MAX);
+    }
+    if (s->functions > FUNCTIONS_NESTED_MAX || s->blocks == BLOCKS_NESTED_MAX) {
+        return err_format(errmsg, ERR_INVALID,
+                          "line %u: nesting is too deep (limit is %d functions and %d blocks)",
+                          s->line, FUNCTIONS_NESTED_MAX, BLOCKS_NESTED_MAX - 1);
+    }
+    return ERR_OK;
+}
+
+/* Scans the next token and sets *replacement if it must be rewritten. */
+static enum err scan_token(struct scan *s, const char **replacement, struct errmsg *errmsg)
+{
+    uint8_t c = *s->at;
+    uint8_t following = s->end - s->at > 1 ? s->at[1] : 0;
+    if (c == '-' && following == '-') {
+        skip_comment(s);
+    } else if (c == '"' || c == '\'') {
+        skip_string(s);
+    } else if (c == '[' && long_bracket_level(s) >= 0) {
+        skip_long_bracket(s, long_bracket_level(s));
+    } else if (is_name_byte(c)) {
+        struct bytes name = scan_name(s);
+        if (bytes_is(name, "_ENV") || bytes_is(name, MACHINE_LENGTH_NAME)) {
+            return err_format(errmsg, ERR_INVALID,
+                              "line %u: %.*s is not available in state machines", s->line,
+                              (int)name.size, (const char *)name.data);
+        }
+        return check_word(s, name, errmsg);
+    } else if (c == ':' && following == ':') {
+        s->at += 2;
+        return check_word(s, bytes_of_string("goto"), errmsg);
+    } else if (c == '^') {
+        return err_format(errmsg, ERR_INVALID,
+                          "line %u: ^ is not available in state machines because its rounding "
+                          "depends on the CPU; use multiplication or shifts (1 << n)",
+                          s->line);
+    } else {
+        *replacement = c == '#' ? MACHINE_LENGTH_NAME "^" : NULL;
+        step(s);
+    }
+    return ERR_OK;
+}
+
+enum err machine_source_translate(struct bytes source, struct buffer *out, struct errmsg *errmsg)
+{
+    /* Cache the global in a local for speed. Omit the newline to preserve line numbers. */
+    const char *prologue = "local " MACHINE_LENGTH_NAME " <const> = " MACHINE_LENGTH_NAME " ";
+    buffer_add_bytes(out, bytes_of_string(prologue));
+    struct scan s = {.at = source.data, .end = source.data + source.size, .line = 1};
+    while (s.at < s.end) {
+        const uint8_t *start = s.at;
+        const char *replacement = NULL;
+        enum err e = scan_token(&s, &replacement, errmsg);
+        if (e != ERR_OK) {
+            return e;
+        }
+        if (replacement != NULL) {
+            buffer_add(out, replacement, strlen(replacement));
+        } else {
+            buffer_add(out, start, (size_t)(s.at - start));
+        }
+    }
+    return ERR_OK;
+}

@@ -1,0 +1,198 @@
+/* String library for state machines. Wraps the safe standard functions and charges per byte. */
+#include <lauxlib.h>
+#include <lualib.h>
+#include <string.h>
+
+#include "lua/string_pattern.h"
+#include "lua/value.h"
+#include "machine/run.h"
+#include "machine/sandbox/sandbox.h"
+#include "machine/st.h"
+
+enum { UNITS_PER_CONVERSION = 64, UNITS_PER_LONG_CONVERSION = 128 };
+
+/* Charges for all string arguments. */
+static void charge_arguments(lua_State *L)
+{
+    for (int i = lua_gettop(L); i > 0; i--) {
+        if (lua_type(L, i) == LUA_TSTRING) {
+            machine_charge_bytes(L, lua_rawlen(L, i));
+        }
+    }
+}
+
+/* Upvalue: the original function, which must have no upvalues of its own. */
+static int call_original(lua_State *L)
+{
+    charge_arguments(L);
+    int results = lua_tocfunction(L, lua_upvalueindex(1))(L);
+    machine_charge(L, (uint64_t)results);
+    return results;
+}
+
+/* string.byte and utf8.codepoint may return a value for each byte. */
+static int call_original_multi(lua_State *L)
+{
+    lua_Integer from = luaL_optinteger(L, 2, 1);
+    lua_Integer to = luaL_optinteger(L, 3, from);
+    lua_Integer size = lua_type(L, 1) == LUA_TSTRING ? (lua_Integer)lua_rawlen(L, 1) : 0;
+    from = from < 0 ? from + size + 1 : from;
+    to = to < 0 ? to + size + 1 : to;
+    from = from < 1 ? 1 : from;
+    to = to > size ? size : to;
+    if (from <= to && to - from >= MACHINE_VALUES_MAX) {
+        return luaL_error(L, "too many results (limit is %d)", MACHINE_VALUES_MAX);
+    }
+    return call_original(L);
+}
+
+/* string.rep(s, n, separator?) */
+static int string_rep(lua_State *L)
+{
+    size_t size;
+    size_t separator_size;
+    luaL_checklstring(L, 1, &size);
+    lua_Integer count = luaL_checkinteger(L, 2);
+    luaL_optlstring(L, 3, "", &separator_size);
+    size_t each = size + separator_size;
+    if (count > 0 && each > 0) {
+        if ((lua_Unsigned)count > MACHINE_STRING_BYTES_MAX / each) {
+            return luaL_error(L, "the resulting string is too large");
+        }
+        machine_charge_bytes(L, (size_t)count * each);
+    }
+    if (each == 0) { /* the standard version would loop count times */
+        lua_pushliteral(L, "");
+        return 1;
+    }
+    return lua_tocfunction(L, lua_upvalueindex(1))(L);
+}
+
+/* string.format(format, ...): rejects arguments that would print an address. */
+static int string_format(lua_State *L)
+{
+    size_t size;
+    const char *at = luaL_checklstring(L, 1, &size);
+    const char *end = at + size;
+    int argument = 1;
+    while (at < end && (at = memchr(at, '%', (size_t)(end - at))) != NULL) {
+        at++;
+        at += strspn(at, "-+ #0123456789.");
+        machine_charge(L, *at == 'f' ? UNITS_PER_LONG_CONVERSION : UNITS_PER_CONVERSION);
+        argument += *at != '%';
+        if (*at == 'q' && lua_type(L, argument) == LUA_TSTRING) {
+            machine_charge(L,
+                           lua_rawlen(L, argument)); /* control bytes expand to numeric escapes */
+        }
+        if (*at == 'p') {
+            return luaL_error(L, "%%p prints an address, which differs between nodes");
+        }
+        at += at < end ? 1 : 0;
+    }
+    for (int i = 2; i <= lua_gettop(L); i++) {
+        int type = lua_type(L, i);
+        if (type != LUA_TNIL && type != LUA_TBOOLEAN && type != LUA_TNUMBER &&
+            type != LUA_TSTRING) {
+            return luaL_argerror(L, i, "cannot be converted to a string deterministically");
+        }
+    }
+    charge_arguments(L);
+    return lua_tocfunction(L, lua_upvalueindex(1))(L);
+}
+
+/* ---- metered pattern matching ---------------------------------------------------------------- */
+
+static struct meter *get_meter(lua_State *L)
+{
+    return &machine_current_run(L)->meter;
+}
+
+static size_t string_bytes_max(lua_State *L)
+{
+    (void)L;
+    return MACHINE_STRING_BYTES_MAX;
+}
+
+static void on_exhausted(lua_State *L)
+{
+    st_raise_exhausted(L);
+}
+
+static const struct string_budget budget = {.meter = get_meter,
+                                            .exhausted = on_exhausted,
+                                            .string_bytes_max = string_bytes_max,
+                                            .is_table = st_is_proxy};
+
+static int string_find(lua_State *L)
+{
+    return string_pattern_find(L, &budget);
+}
+
+static int string_match(lua_State *L)
+{
+    return string_pattern_match(L, &budget);
+}
+
+static int string_gmatch(lua_State *L)
+{
+    return string_pattern_gmatch(L, &budget);
+}
+
+static int string_gsub(lua_State *L)
+{
+    return string_pattern_gsub(L, &budget);
+}
+
+/* Wraps functions of the module on top of the stack and stores them in the table below it. */
+static void wrap(lua_State *L, const char *const *names, lua_CFunction wrapper)
+{
+    for (; *names != NULL; names++) {
+        lua_getfield(L, -1, *names);
+        lua_pushcclosure(L, wrapper, 1);
+        lua_setfield(L, -3, *names);
+    }
+}
+
+void machine_string_charge_arithmetic(lua_State *L)
+{
+    static const char *const operators[] = {"__add", "__sub", "__mul",  "__div",
+                                            "__mod", "__unm", "__idiv", NULL};
+    lua_pushvalue(L, -1);
+    wrap(L, operators, call_original);
+    lua_pop(L, 1);
+}
+
+void machine_string_push(lua_State *L)
+{
+    static const char *const stock[] = {"char", "len", "lower", "reverse", "sub", "upper", NULL};
+    static const char *const many[] = {"byte", NULL};
+    static const char *const rep[] = {"rep", NULL};
+    static const char *const format[] = {"format", NULL};
+    static const luaL_Reg own[] = {
+        {"find", string_find},
+        {"match", string_match},
+        {"gmatch", string_gmatch},
+        {"gsub", string_gsub},
+        {NULL, NULL},
+    };
+    luaL_newlib(L, own);
+    luaL_requiref(L, LUA_STRLIBNAME, luaopen_string, 0);
+    wrap(L, stock, call_original);
+    wrap(L, many, call_original_multi);
+    wrap(L, rep, string_rep);
+    wrap(L, format, string_format);
+    lua_pop(L, 1);
+}
+
+void machine_utf8_push(lua_State *L)
+{
+    static const char *const stock[] = {"char", "codes", "len", "offset", NULL};
+    static const char *const many[] = {"codepoint", NULL};
+    lua_newtable(L);
+    luaL_requiref(L, LUA_UTF8LIBNAME, luaopen_utf8, 0);
+    wrap(L, stock, call_original);
+    wrap(L, many, call_original_multi);
+    lua_getfield(L, -1, "charpattern");
+    lua_setfield(L, -3, "charpattern");
+    lua_pop(L, 1);
+}

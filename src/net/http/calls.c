@@ -1,0 +1,280 @@
+#include "net/http/calls.h"
+
+#include <pthread.h>
+#include <signal.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/queue.h>
+
+#include "base/alloc.h"
+#include "base/queue.h"
+#include "net/http/client.h"
+
+/* Limits on concurrent requests, their total memory, and queued commands. */
+enum { CALLS_MAX = 256, CALLS_BYTES_MAX = 256 << 20, COMMANDS_MAX = 4096 };
+
+/* A request or cancellation from the script thread. */
+struct command {
+    uint64_t call;
+    bool cancels;
+    struct http_spec spec; /* points into the fields below */
+    struct url url;
+    struct http_field *fields;
+    struct slice body;
+};
+
+struct call {
+    struct http_calls *all;
+    uint64_t number;
+    size_t bytes_max; /* request body size plus response limit */
+    struct http_exchange *exchange;
+    LIST_ENTRY(call) link;
+};
+
+struct http_calls {
+    struct http_calls_options options;
+    struct http_port port;
+    struct address override;
+    char *agent;
+    struct loop *loop;
+    struct http_client *client;
+    struct queue commands;
+    pthread_t thread;
+    pthread_mutex_t lock; /* protects started and stopped */
+    bool started, stopped;
+    LIST_HEAD(, call) calls; /* this and later fields belong to the HTTP thread */
+    uint32_t count;
+    size_t bytes_max; /* sum over all calls */
+};
+
+/* ---- commands -------------------------------------------------------------------------------- */
+
+static void command_free(struct command *o)
+{
+    for (size_t i = 0; i < o->spec.fields_count; i++) {
+        free((void *)(uintptr_t)o->fields[i].name);
+        free((void *)(uintptr_t)o->fields[i].value);
+    }
+    free(o->fields);
+    slice_close(&o->body);
+    free(o);
+}
+
+static struct command *command_new(uint64_t call, const struct http_spec *spec)
+{
+    struct command *o = NEW(struct command);
+    o->call = call;
+    o->spec = *spec;
+    o->url = *spec->url;
+    o->spec.url = &o->url;
+    o->fields = alloc_zeroed(spec->fields_count + 1, sizeof *o->fields);
+    for (size_t i = 0; i < spec->fields_count; i++) {
+        o->fields[i].name = alloc_string(spec->fields[i].name);
+        o->fields[i].value = alloc_string(spec->fields[i].value);
+    }
+    o->spec.fields = o->fields;
+    o->body = slice_copy(spec->body);
+    o->spec.body = slice_bytes(o->body);
+    return o;
+}
+
+/* ---- on the thread --------------------------------------------------------------------------- */
+
+static void call_free(struct call *c)
+{
+    LIST_REMOVE(c, link);
+    c->all->count--;
+    c->all->bytes_max -= c->bytes_max;
+    free(c);
+}
+
+static void on_done(void *ctx, enum err err, const char *message, struct bytes reply)
+{
+    struct call *c = ctx;
+    const struct http_calls_options *o = &c->all->options;
+    o->reply(o->ctx, c->number, err, message, slice_copy(reply));
+    call_free(c);
+}
+
+static void reject(struct http_calls *all, uint64_t call)
+{
+    all->options.reply(all->options.ctx, call, ERR_BUSY, "too many concurrent HTTP requests",
+                       (struct slice){0});
+}
+
+static void start_call(struct http_calls *all, const struct command *o)
+{
+    size_t bytes_max = o->body.size + o->spec.reply_bytes_max;
+    if (all->count == CALLS_MAX || bytes_max > CALLS_BYTES_MAX - all->bytes_max) {
+        reject(all, o->call);
+        return;
+    }
+    struct call *c = NEW(struct call);
+    c->all = all;
+    c->number = o->call;
+    LIST_INSERT_HEAD(&all->calls, c, link);
+    all->count++;
+    c->bytes_max = bytes_max;
+    all->bytes_max += bytes_max;
+    c->exchange = http_client_send(all->client, &o->spec, on_done, c);
+}
+
+static void cancel(struct http_calls *all, uint64_t number)
+{
+    struct call *c;
+    LIST_FOREACH (c, &all->calls, link) {
+        if (c->number == number) {
+            http_client_cancel(c->exchange);
+            call_free(c);
+            return;
+        }
+    }
+}
+
+static void process_commands(void *ctx)
+{
+    struct http_calls *all = ctx;
+    struct command *o;
+    while ((o = queue_pop(&all->commands)) != NULL) {
+        if (o->cancels) {
+            cancel(all, o->call);
+        } else {
+            start_call(all, o);
+        }
+        command_free(o);
+    }
+}
+
+static void *thread_main(void *ctx)
+{
+    struct http_calls *all = ctx;
+    loop_run(all->loop);
+    return NULL;
+}
+
+/* ---- on the scripts' thread ------------------------------------------------------------------ */
+
+static void wake_loop(void *ctx)
+{
+    struct http_calls *all = ctx;
+    loop_wake(all->loop);
+}
+
+static bool start(struct http_calls *all)
+{
+    sigset_t every, before;
+    all->loop = loop_new();
+    all->client = http_client_new(&(struct http_client_options){.loop = all->loop,
+                                                                .agent = all->agent,
+                                                                .connect_to = all->options.override,
+                                                                .proxies = all->options.proxies});
+    loop_on_wake(all->loop, process_commands, all);
+    sigfillset(&every);
+    pthread_sigmask(SIG_SETMASK, &every, &before);
+    all->started = pthread_create(&all->thread, NULL, thread_main, all) == 0;
+    pthread_sigmask(SIG_SETMASK, &before, NULL);
+    if (all->started) {
+        pthread_setname_np(all->thread, "http");
+    } else {
+        http_client_free(all->client);
+        loop_free(all->loop);
+    }
+    return all->started;
+}
+
+/* Queues a command. On failure, the caller keeps ownership. */
+static bool submit_command(struct http_calls *all, struct command *o)
+{
+    pthread_mutex_lock(&all->lock);
+    bool taken = !all->stopped && (all->started || start(all)) && queue_push(&all->commands, o);
+    pthread_mutex_unlock(&all->lock);
+    return taken;
+}
+
+static void port_request(void *ctx, uint64_t call, const struct http_spec *spec)
+{
+    struct http_calls *all = ctx;
+    struct command *o = command_new(call, spec);
+    if (!submit_command(all, o)) {
+        command_free(o);
+        reject(all, call);
+    }
+}
+
+/* If the queue is full, the cancellation is lost and the request runs until its timeout. */
+static void port_cancel(void *ctx, uint64_t call)
+{
+    struct http_calls *all = ctx;
+    struct command *o = NEW(struct command);
+    o->call = call;
+    o->cancels = true;
+    if (!submit_command(all, o)) {
+        command_free(o);
+    }
+}
+
+/* ---- lifecycle ------------------------------------------------------------------------------- */
+
+struct http_calls *http_calls_new(const struct http_calls_options *options)
+{
+    struct http_calls *all = NEW(struct http_calls);
+    all->options = *options;
+    all->agent = alloc_string(options->agent);
+    if (options->override != NULL) {
+        all->override = *options->override;
+        all->options.override = &all->override;
+        all->options.proxies.no_proxy = "*";
+    }
+    all->port = (struct http_port){.ctx = all, .request = port_request, .cancel = port_cancel};
+    pthread_mutex_init(&all->lock, NULL);
+    queue_init(&all->commands, COMMANDS_MAX, wake_loop, all);
+    LIST_INIT(&all->calls);
+    return all;
+}
+
+void http_calls_stop(struct http_calls *all)
+{
+    if (all == NULL) {
+        return;
+    }
+    pthread_mutex_lock(&all->lock);
+    bool stopped = all->stopped;
+    all->stopped = true;
+    pthread_mutex_unlock(&all->lock);
+    if (stopped) {
+        return;
+    }
+    if (all->started) {
+        loop_stop(all->loop);
+        pthread_join(all->thread, NULL);
+        for (struct call *c = LIST_FIRST(&all->calls), *next; c != NULL; c = next) {
+            next = LIST_NEXT(c, link);
+            call_free(c);
+        }
+        http_client_free(all->client);
+    }
+    struct command *o;
+    while ((o = queue_pop(&all->commands)) != NULL) {
+        command_free(o);
+    }
+}
+
+void http_calls_free(struct http_calls *all)
+{
+    if (all == NULL) {
+        return;
+    }
+    http_calls_stop(all);
+    if (all->started) {
+        loop_free(all->loop);
+    }
+    queue_close(&all->commands);
+    pthread_mutex_destroy(&all->lock);
+    free(all->agent);
+    free(all);
+}
+
+const struct http_port *http_calls_port(const struct http_calls *all)
+{
+    return &all->port;
+}

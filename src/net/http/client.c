@@ -1,0 +1,400 @@
+#include "net/http/client.h"
+
+#include <stdlib.h>
+#include <string.h>
+#include <strings.h>
+#include <sys/queue.h>
+
+#include <event2/event.h>
+
+#include "base/alloc.h"
+#include "base/assert.h"
+#include "net/http/libcurl.h"
+#include "wire/http_reply.h"
+
+enum { HEADER_BYTES_MAX = 64 << 10 };
+
+struct http_exchange {
+    struct http_client *client;
+    char *host; /* Host and port, for error messages. */
+    CURL *easy; /* NULL if libcurl could not be loaded. */
+    struct curl_slist *headers, *connect_to;
+    /* Fires at the timeout, or immediately after completion. The callback always runs from this
+     * timer, so that it can safely start or cancel other requests. */
+    struct loop_timer *timer;
+
+    size_t header_bytes;
+    struct buffer body;
+    size_t body_bytes_max;
+    enum err err; /* ERR_TIMEOUT until the transfer completes. */
+    struct errmsg errmsg;
+    char curl_error[CURL_ERROR_SIZE];
+
+    http_client_done *done;
+    void *ctx;
+    LIST_ENTRY(http_exchange) link;
+};
+
+struct http_client {
+    struct loop *loop;
+    char *agent;
+    struct buffer connect_to; /* Rule for CURLOPT_CONNECT_TO, or empty. */
+    struct http_proxy_settings proxies;
+    CURLM *multi;             /* NULL before the first request. */
+    struct loop_timer *timer; /* Drives libcurl's internal timeouts. */
+    LIST_HEAD(, http_exchange) exchanges;
+};
+
+/* ---- Responses ------------------------------------------------------------------------------- */
+
+static size_t on_header(char *data, size_t size, size_t count, void *ctx)
+{
+    (void)data;
+    struct http_exchange *x = ctx;
+    x->header_bytes += size * count;
+    return x->header_bytes <= HEADER_BYTES_MAX ? size * count : CURL_WRITEFUNC_ERROR;
+}
+
+static size_t on_body(char *data, size_t size, size_t count, void *ctx)
+{
+    struct http_exchange *x = ctx;
+    if (size * count > x->body_bytes_max - x->body.size) {
+        return CURL_WRITEFUNC_ERROR;
+    }
+    buffer_add(&x->body, data, size * count);
+    return size * count;
+}
+
+static void encode_response(const struct http_exchange *x, struct buffer *out)
+{
+    struct buffer pairs = {0}, fields = {0};
+    uint32_t count = 0;
+    struct curl_header *header = NULL;
+    while ((header = libcurl.easy_nextheader(x->easy, CURLH_HEADER, -1, header)) != NULL) {
+        write_text(&pairs, header->name);
+        /* Some libcurl versions leave the line terminator in an empty value. */
+        write_str(&pairs, bytes_of(header->value, strcspn(header->value, "\r\n")));
+        count += 2;
+    }
+    write_array(&fields, count);
+    buffer_add_bytes(&fields, buffer_bytes(&pairs));
+    long status = 0;
+    libcurl.easy_getinfo(x->easy, CURLINFO_RESPONSE_CODE, &status);
+    write_http_reply(out, &(struct http_reply){.status = (int)status,
+                                               .fields = buffer_bytes(&fields),
+                                               .body = buffer_bytes(&x->body)});
+    buffer_close(&pairs);
+    buffer_close(&fields);
+}
+
+static enum err translate_result(struct http_exchange *x, CURLcode code)
+{
+    const char *detail = x->curl_error[0] != 0 ? x->curl_error : libcurl.easy_strerror(code);
+    if (x->header_bytes > HEADER_BYTES_MAX) {
+        return err_format(&x->errmsg, ERR_TOO_LARGE, "response headers from %s exceed %d bytes",
+                          x->host, HEADER_BYTES_MAX);
+    }
+    switch (code) {
+    case CURLE_OK:
+        return ERR_OK;
+    case CURLE_OPERATION_TIMEDOUT:
+        return ERR_TIMEOUT;
+    case CURLE_WRITE_ERROR:
+    case CURLE_FILESIZE_EXCEEDED:
+        return err_format(&x->errmsg, ERR_TOO_LARGE, "response from %s exceeds %zu bytes", x->host,
+                          x->body_bytes_max);
+    case CURLE_UNSUPPORTED_PROTOCOL:
+    case CURLE_WEIRD_SERVER_REPLY:
+        return err_format(&x->errmsg, ERR_IO, "response from %s is not HTTP: %s", x->host, detail);
+    case CURLE_GOT_NOTHING:
+    case CURLE_PARTIAL_FILE:
+    case CURLE_RECV_ERROR:
+    case CURLE_SEND_ERROR:
+        return err_format(&x->errmsg, ERR_UNREACHABLE, "connection to %s was lost: %s", x->host,
+                          detail);
+    case CURLE_PEER_FAILED_VERIFICATION:
+        return err_format(&x->errmsg, ERR_UNREACHABLE, "cannot verify the certificate of %s: %s",
+                          x->host, detail);
+    default:
+        /* libcurl quotes a malformed proxy URL in full, including its password. */
+        if (code == CURLE_COULDNT_RESOLVE_PROXY || strstr(detail, "Unsupported proxy") != NULL) {
+            detail = "invalid or unresolvable proxy; check http_proxy and https_proxy";
+        }
+        return err_format(&x->errmsg, ERR_UNREACHABLE, "cannot connect to %s: %s", x->host, detail);
+    }
+}
+
+static void complete_exchange(struct http_exchange *x, enum err err)
+{
+    x->err = err;
+    loop_timer_set(x->timer, 0);
+}
+
+static void on_exchange_timer(void *ctx)
+{
+    struct http_exchange *x = ctx;
+    struct buffer response = {0};
+    if (x->err == ERR_OK) {
+        encode_response(x, &response);
+    } else if (x->err == ERR_TIMEOUT) {
+        x->err = err_format(&x->errmsg, ERR_TIMEOUT, "request to %s timed out", x->host);
+    }
+    x->done(x->ctx, x->err, x->err != ERR_OK ? x->errmsg.text : NULL, buffer_bytes(&response));
+    buffer_close(&response);
+    http_client_cancel(x);
+}
+
+/* ---- Event loop integration ------------------------------------------------------------------ */
+
+static void run_transfers(struct http_client *c, curl_socket_t fd, int ready)
+{
+    int remaining;
+    libcurl.multi_socket_action(c->multi, fd, ready, &remaining);
+    for (CURLMsg *m; (m = libcurl.multi_info_read(c->multi, &remaining)) != NULL;) {
+        void *x = NULL;
+        libcurl.easy_getinfo(m->easy_handle, CURLINFO_PRIVATE, &x);
+        complete_exchange(x, translate_result(x, m->data.result));
+    }
+}
+
+static void on_socket_ready(evutil_socket_t fd, short events, void *ctx)
+{
+    run_transfers(ctx, fd,
+                  ((events & EV_READ) != 0 ? CURL_CSELECT_IN : 0) |
+                      ((events & EV_WRITE) != 0 ? CURL_CSELECT_OUT : 0));
+}
+
+static void on_multi_timer(void *ctx)
+{
+    run_transfers(ctx, CURL_SOCKET_TIMEOUT, 0);
+}
+
+static int watch_socket(CURL *easy, curl_socket_t fd, int wanted, void *ctx, void *old_event)
+{
+    (void)easy;
+    struct http_client *c = ctx;
+    if (old_event != NULL) {
+        event_free(old_event);
+    }
+    if (wanted != CURL_POLL_REMOVE) {
+        int events = EV_PERSIST | ((wanted & CURL_POLL_IN) != 0 ? EV_READ : 0) |
+                     ((wanted & CURL_POLL_OUT) != 0 ? EV_WRITE : 0);
+        struct event *event = event_new(loop_base(c->loop), fd, (short)events, on_socket_ready, c);
+        ASSERT(event != NULL);
+        event_add(event, NULL);
+        libcurl.multi_assign(c->multi, fd, event);
+    }
+    return 0;
+}
+
+static int set_multi_timer(CURLM *multi, long delay_ms, void *ctx)
+{
+    (void)multi;
+    struct http_client *c = ctx;
+    if (delay_ms < 0) {
+        loop_timer_stop(c->timer);
+    } else {
+        loop_timer_set(c->timer, (uint64_t)delay_ms * 1000);
+    }
+    return 0;
+}
+
+static enum err open_multi(struct http_client *c, struct errmsg *errmsg)
+{
+    enum err e = libcurl_load(errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    c->multi = libcurl.multi_init();
+    if (c->multi == NULL) {
+        return err_format(errmsg, ERR_IO,
+                          "cannot initialize libcurl: out of memory or file descriptors");
+    }
+    libcurl.multi_setopt(c->multi, CURLMOPT_SOCKETFUNCTION, watch_socket);
+    libcurl.multi_setopt(c->multi, CURLMOPT_SOCKETDATA, c);
+    libcurl.multi_setopt(c->multi, CURLMOPT_TIMERFUNCTION, set_multi_timer);
+    libcurl.multi_setopt(c->multi, CURLMOPT_TIMERDATA, c);
+    return ERR_OK;
+}
+
+/* ---- Requests -------------------------------------------------------------------------------- */
+
+static void append_line(struct curl_slist **list, const char *line)
+{
+    *list = libcurl.slist_append(*list, line);
+    ASSERT(*list != NULL);
+}
+
+/* Scripts cannot override the headers that control message framing. */
+static bool is_framing_header(const char *name)
+{
+    return strcasecmp(name, "connection") == 0 || strcasecmp(name, "content-length") == 0 ||
+           strcasecmp(name, "transfer-encoding") == 0;
+}
+
+static void set_headers(struct http_exchange *x, const struct http_spec *spec)
+{
+    struct buffer line = {0};
+    for (size_t i = 0; i < spec->fields_count; i++) {
+        const struct http_field *field = &spec->fields[i];
+        if (!is_framing_header(field->name)) {
+            buffer_clear(&line);
+            /* In libcurl, "Name;" sends an empty value and "Name:" suppresses a default header. */
+            buffer_add_format(&line, "%s%s%s", field->name, field->value[0] != 0 ? ": " : ";",
+                              field->value);
+            append_line(&x->headers, buffer_text(&line));
+        }
+    }
+    buffer_close(&line);
+    append_line(&x->headers, "Connection: close");
+    append_line(&x->headers, "Content-Type:");
+    append_line(&x->headers, "Expect:");
+    libcurl.easy_setopt(x->easy, CURLOPT_HTTPHEADER, x->headers);
+    libcurl.easy_setopt(x->easy, CURLOPT_USERAGENT, x->client->agent);
+}
+
+static void set_method_and_body(CURL *easy, const struct http_spec *spec)
+{
+    if (strcmp(spec->method, "HEAD") == 0) {
+        libcurl.easy_setopt(easy, CURLOPT_NOBODY, 1L);
+        return;
+    }
+    libcurl.easy_setopt(easy, CURLOPT_CUSTOMREQUEST, spec->method);
+    libcurl.easy_setopt(easy, CURLOPT_MAXFILESIZE_LARGE, (curl_off_t)spec->reply_bytes_max);
+    if (spec->body.size > 0 || strcmp(spec->method, "POST") == 0 ||
+        strcmp(spec->method, "PUT") == 0 || strcmp(spec->method, "PATCH") == 0) {
+        libcurl.easy_setopt(easy, CURLOPT_POSTFIELDSIZE_LARGE, (curl_off_t)spec->body.size);
+        CURLcode code = libcurl.easy_setopt(
+            easy, CURLOPT_COPYPOSTFIELDS, spec->body.size > 0 ? (const char *)spec->body.data : "");
+        ASSERT(code == CURLE_OK);
+    }
+}
+
+static void set_destination(struct http_exchange *x, const struct url *url)
+{
+    struct http_client *c = x->client;
+    char text[URL_TEXT_MAX];
+    libcurl.easy_setopt(x->easy, CURLOPT_URL, url_text(url, text));
+    libcurl.easy_setopt(x->easy, CURLOPT_PATH_AS_IS, 1L);
+    libcurl.easy_setopt(x->easy, CURLOPT_PROXY, http_proxy_select(&c->proxies, url));
+    libcurl.easy_setopt(x->easy, CURLOPT_NOPROXY, "");
+    if (c->connect_to.size > 0) {
+        append_line(&x->connect_to, buffer_text(&c->connect_to));
+        libcurl.easy_setopt(x->easy, CURLOPT_CONNECT_TO, x->connect_to);
+    }
+}
+
+static curl_socket_t open_socket(void *ctx, curlsocktype purpose, struct curl_sockaddr *address)
+{
+    (void)ctx, (void)purpose;
+    return socket(address->family, address->socktype | SOCK_CLOEXEC, address->protocol);
+}
+
+static void set_connection_options(CURL *easy)
+{
+    libcurl.easy_setopt(easy, CURLOPT_HTTP_VERSION, (long)CURL_HTTP_VERSION_1_1);
+    libcurl.easy_setopt(easy, CURLOPT_FORBID_REUSE, 1L);
+    libcurl.easy_setopt(easy, CURLOPT_DNS_CACHE_TIMEOUT, 0L);
+    libcurl.easy_setopt(easy, CURLOPT_NOSIGNAL, 1L);
+    libcurl.easy_setopt(easy, CURLOPT_OPENSOCKETFUNCTION, open_socket);
+    /* Without this option, canceling a request blocks until its DNS lookup finishes. */
+    libcurl.easy_setopt(easy, CURLOPT_QUICK_EXIT, 1L);
+    libcurl.easy_setopt(easy, CURLOPT_SSLVERSION, (long)CURL_SSLVERSION_TLSv1_2);
+    const char *ca_file = getenv("SSL_CERT_FILE"), *ca_dir = getenv("SSL_CERT_DIR");
+    if (ca_file != NULL) {
+        libcurl.easy_setopt(easy, CURLOPT_CAINFO, ca_file);
+    }
+    /* Clearing the default CA directory lets libcurl cache the parsed CA bundle. */
+    if (ca_dir != NULL || ca_file == NULL) {
+        libcurl.easy_setopt(easy, CURLOPT_CAPATH, ca_dir);
+    }
+}
+
+static void start_transfer(struct http_exchange *x, const struct http_spec *spec)
+{
+    x->easy = libcurl.easy_init();
+    ASSERT(x->easy != NULL);
+    libcurl.easy_setopt(x->easy, CURLOPT_PRIVATE, x);
+    libcurl.easy_setopt(x->easy, CURLOPT_ERRORBUFFER, x->curl_error);
+    libcurl.easy_setopt(x->easy, CURLOPT_HEADERFUNCTION, on_header);
+    libcurl.easy_setopt(x->easy, CURLOPT_HEADERDATA, x);
+    libcurl.easy_setopt(x->easy, CURLOPT_WRITEFUNCTION, on_body);
+    libcurl.easy_setopt(x->easy, CURLOPT_WRITEDATA, x);
+    set_connection_options(x->easy);
+    set_destination(x, spec->url);
+    set_headers(x, spec);
+    set_method_and_body(x->easy, spec);
+    CURLMcode code = libcurl.multi_add_handle(x->client->multi, x->easy);
+    ASSERT(code == CURLM_OK);
+}
+
+struct http_exchange *http_client_send(struct http_client *c, const struct http_spec *spec,
+                                       http_client_done *done, void *ctx)
+{
+    char host[URL_TEXT_MAX];
+    struct http_exchange *x = NEW(struct http_exchange);
+    x->client = c;
+    x->host = alloc_string(url_host_text(spec->url, host));
+    x->body_bytes_max = spec->reply_bytes_max;
+    x->err = ERR_TIMEOUT;
+    x->done = done;
+    x->ctx = ctx;
+    x->timer = loop_timer_new(c->loop, on_exchange_timer, x);
+    LIST_INSERT_HEAD(&c->exchanges, x, link);
+    enum err e = c->multi != NULL ? ERR_OK : open_multi(c, &x->errmsg);
+    if (e == ERR_OK) {
+        loop_timer_set(x->timer, spec->timeout_us);
+        start_transfer(x, spec);
+    } else {
+        complete_exchange(x, e);
+    }
+    return x;
+}
+
+void http_client_cancel(struct http_exchange *x)
+{
+    LIST_REMOVE(x, link);
+    if (x->easy != NULL) {
+        libcurl.multi_remove_handle(x->client->multi, x->easy);
+        libcurl.easy_cleanup(x->easy);
+        libcurl.slist_free_all(x->headers);
+        libcurl.slist_free_all(x->connect_to);
+    }
+    loop_timer_free(x->timer);
+    buffer_close(&x->body);
+    free(x->host);
+    free(x);
+}
+
+struct http_client *http_client_new(const struct http_client_options *options)
+{
+    struct http_client *c = NEW(struct http_client);
+    c->loop = options->loop;
+    c->agent = alloc_string(options->agent);
+    c->proxies = options->proxies;
+    c->timer = loop_timer_new(c->loop, on_multi_timer, c);
+    if (options->connect_to != NULL) {
+        char text[ADDRESS_TEXT_MAX];
+        buffer_add_format(&c->connect_to, "::%s", address_text(options->connect_to, text));
+    }
+    LIST_INIT(&c->exchanges);
+    return c;
+}
+
+void http_client_free(struct http_client *c)
+{
+    if (c == NULL) {
+        return;
+    }
+    for (struct http_exchange *x = LIST_FIRST(&c->exchanges), *next; x != NULL; x = next) {
+        next = LIST_NEXT(x, link);
+        http_client_cancel(x);
+    }
+    if (c->multi != NULL) {
+        libcurl.multi_cleanup(c->multi);
+    }
+    loop_timer_free(c->timer);
+    buffer_close(&c->connect_to);
+    free(c->agent);
+    free(c);
+}

@@ -1,0 +1,40 @@
+/* Asynchronous HTTP/1.1 client: runs libcurl's multi interface on an event loop.
+ *
+ * Each request uses a new connection, because libcurl may resend a POST when a reused connection
+ * fails. Redirects are returned to the caller. HTTPS certificates are verified against the host
+ * name and the system trust store, which SSL_CERT_FILE and SSL_CERT_DIR override. */
+#ifndef MK_NET_HTTP_CLIENT_H
+#define MK_NET_HTTP_CLIENT_H
+
+#include "net/address.h"
+#include "net/http/proxy.h"
+#include "os/loop.h"
+#include "port/http.h"
+
+struct http_client;
+struct http_exchange;
+
+struct http_client_options {
+    struct loop *loop;
+    const char *agent; /* Default User-Agent header. Copied. */
+    /* Address that replaces the host and port of every URL in tests, or NULL. Copied. */
+    const struct address *connect_to;
+    struct http_proxy_settings proxies; /* Borrowed for the lifetime of the client. */
+};
+
+struct http_client *http_client_new(const struct http_client_options *options);
+/* Cancels all requests without calling their callbacks. Accepts NULL. */
+void http_client_free(struct http_client *c);
+
+/* Completion callback. Called once from the loop, never from inside http_client_send(). On success,
+ * response is encoded as in wire/http_reply.h; on failure, message describes the error. Both are
+ * borrowed. Errors: as in port/http.h, except BUSY. */
+typedef void http_client_done(void *ctx, enum err err, const char *message, struct bytes response);
+
+/* Starts a request. spec is borrowed for the call. The exchange is valid until done is called. */
+struct http_exchange *http_client_send(struct http_client *c, const struct http_spec *spec,
+                                       http_client_done *done, void *ctx);
+/* Closes the connection and frees the exchange without calling its callback. */
+void http_client_cancel(struct http_exchange *x);
+
+#endif

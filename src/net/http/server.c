@@ -1,0 +1,616 @@
+#include "net/http/server.h"
+
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+
+#include <event2/buffer.h>
+#include <event2/bufferevent.h>
+#include <event2/event.h>
+#include <event2/http.h>
+#include <event2/keyvalq_struct.h>
+#include <event2/listener.h>
+#include <sys/queue.h>
+
+#include "base/alloc.h"
+#include "base/assert.h"
+#include "base/json_text.h"
+#include "net/http/streams.h"
+#include "net/socket.h"
+#include "wire/writer.h"
+
+/* A call outlives its connection and stays allocated until its owner completes it. */
+struct http_call {
+    LIST_ENTRY(http_call) entry;
+    struct http_server *server;     /* NULL: closed */
+    struct evhttp_request *request; /* NULL after disconnect */
+    bool streaming;
+    bool aborted; /* aborted; freed with the connection */
+    void (*on_disconnect)(void *ctx, struct http_call *call);
+    void (*on_sent)(void *ctx);
+    void *ctx;
+};
+
+struct http_server {
+    struct http_server_options options;
+    struct http_server_callbacks callbacks;
+    const struct log *log;
+    struct evhttp *http;
+    struct evconnlistener *listener; /* owned by evhttp */
+    struct http_streams *streams;
+    struct tls_plaintext_handler plaintext_handler;
+    struct address address;
+    LIST_HEAD(, http_call) calls;
+    bool closing;
+    struct loop_timer *pause; /* resumes accepting */
+    LIST_ENTRY(http_server) entry;
+};
+
+/* Lets the listener's error callback find its server, since evhttp owns the callback argument. */
+static LIST_HEAD(, http_server) servers = LIST_HEAD_INITIALIZER(servers);
+
+/* ---- requests ---- */
+
+static const struct {
+    enum evhttp_cmd_type evhttp_type;
+    enum http_method method;
+} methods[] = {
+    {EVHTTP_REQ_GET, HTTP_GET},       {EVHTTP_REQ_HEAD, HTTP_HEAD},
+    {EVHTTP_REQ_POST, HTTP_POST},     {EVHTTP_REQ_PUT, HTTP_PUT},
+    {EVHTTP_REQ_DELETE, HTTP_DELETE}, {EVHTTP_REQ_OPTIONS, HTTP_OPTIONS},
+    {EVHTTP_REQ_PATCH, HTTP_PATCH},
+};
+enum { METHODS = sizeof methods / sizeof methods[0] };
+enum { KEEPALIVE_S = 120 }; /* TCP keepalive timeout for streaming responses */
+
+static enum http_method request_method(struct evhttp_request *request)
+{
+    unsigned i = 0;
+    while (i < METHODS && methods[i].evhttp_type != evhttp_request_get_command(request)) {
+        i++;
+    }
+    ASSERT(i < METHODS); /* evhttp admits only the methods allowed in new_http(). */
+    return methods[i].method;
+}
+
+const char *http_method_name(enum http_method method)
+{
+    static const char *const names[] = {
+        [HTTP_GET] = "GET",     [HTTP_HEAD] = "HEAD",     [HTTP_POST] = "POST",
+        [HTTP_PUT] = "PUT",     [HTTP_DELETE] = "DELETE", [HTTP_OPTIONS] = "OPTIONS",
+        [HTTP_PATCH] = "PATCH",
+    };
+    return names[method];
+}
+
+static struct bufferevent *request_stream(struct evhttp_request *request)
+{
+    return evhttp_connection_get_bufferevent(evhttp_request_get_connection(request));
+}
+
+static void end_call(struct http_call *call)
+{
+    if (call->server != NULL) {
+        LIST_REMOVE(call, entry);
+    }
+    free(call);
+}
+
+static void on_closing(void *ctx)
+{
+    const struct http_server *s = ctx;
+    if (!s->closing && s->callbacks.on_closing != NULL) {
+        s->callbacks.on_closing(s->callbacks.ctx);
+    }
+}
+
+static void on_connection_lost(void *ctx, void *gone)
+{
+    struct http_server *s = ctx;
+    struct http_call *call = gone;
+    if (!s->closing) {
+        /* On disconnect, evhttp leaves an unanswered request for the application to free, except
+         * during evhttp_free(). */
+        evhttp_request_free(call->request);
+    }
+    call->request = NULL;
+    on_closing(s);
+    if (call->streaming && call->on_disconnect != NULL) {
+        call->on_disconnect(call->ctx, call);
+    }
+    if (call->aborted) {
+        end_call(call);
+    }
+}
+
+static void dispatch_request(struct http_server *s, struct evhttp_request *request,
+                             const char *path, const char *query)
+{
+    struct http_call *call = NEW(struct http_call);
+    call->server = s;
+    call->request = request;
+    LIST_INSERT_HEAD(&s->calls, call, entry);
+    http_streams_begin_call(s->streams, request_stream(request), call);
+    struct evbuffer *body = evhttp_request_get_input_buffer(request);
+    size_t size = evbuffer_get_length(body);
+    struct http_request r = {
+        .method = request_method(request),
+        .path = path,
+        .query = query == NULL ? "" : query,
+        .body = bytes_of(size == 0 ? NULL : evbuffer_pullup(body, -1), size),
+    };
+    s->callbacks.on_request(s->callbacks.ctx, call, &r);
+}
+
+static void on_request(struct evhttp_request *request, void *ctx)
+{
+    const struct evhttp_uri *uri = evhttp_request_get_evhttp_uri(request);
+    const char *encoded = uri == NULL ? NULL : evhttp_uri_get_path(uri);
+    size_t size = 0;
+    char *path =
+        encoded == NULL || *encoded == 0 ? alloc_string("/") : evhttp_uridecode(encoded, 0, &size);
+    /* An embedded NUL could make the checked path differ from the path that is used. */
+    if (path == NULL || path[0] != '/' || (size > 0 && strlen(path) != size)) {
+        evhttp_send_error(request, HTTP_BADREQUEST, NULL);
+    } else {
+        dispatch_request(ctx, request, path, evhttp_uri_get_query(uri));
+    }
+    free(path);
+}
+
+const char *http_target(const struct http_call *call)
+{
+    const char *target = call->request == NULL ? NULL : evhttp_request_get_uri(call->request);
+    return target != NULL && *target == '/' ? target : "/";
+}
+
+const char *http_header(const struct http_call *call, const char *name)
+{
+    if (call->request == NULL) {
+        return NULL;
+    }
+    return evhttp_find_header(evhttp_request_get_input_headers(call->request), name);
+}
+
+bool http_query(const struct http_request *request, const char *key, char *out, size_t capacity)
+{
+    struct evkeyvalq pairs = {0};
+    if (evhttp_parse_query_str(request->query, &pairs) != 0) {
+        return false;
+    }
+    const char *value = evhttp_find_header(&pairs, key);
+    bool fits = value != NULL && strlen(value) < capacity;
+    if (fits) {
+        memcpy(out, value, strlen(value) + 1);
+    }
+    evhttp_clear_headers(&pairs);
+    return fits;
+}
+
+static bool is_one_of(const char *name, const char *const *known)
+{
+    while (*known != NULL && strcmp(*known, name) != 0) {
+        known++;
+    }
+    return *known != NULL;
+}
+
+bool http_query_find_invalid(const struct http_request *request, const char *const *known,
+                             char *name, size_t capacity)
+{
+    struct evkeyvalq pairs = {0};
+    const struct evkeyval *pair, *other;
+    if (*request->query == 0) {
+        return false;
+    }
+    if (evhttp_parse_query_str(request->query, &pairs) != 0) {
+        snprintf(name, capacity, "%s", request->query);
+        return true;
+    }
+    bool invalid = false;
+    TAILQ_FOREACH (pair, &pairs, next) {
+        invalid = invalid || !is_one_of(pair->key, known);
+        for (other = TAILQ_FIRST(&pairs); other != pair && !invalid;
+             other = TAILQ_NEXT(other, next)) {
+            invalid = strcmp(other->key, pair->key) == 0;
+        }
+        if (invalid) {
+            snprintf(name, capacity, "%s", pair->key);
+            break;
+        }
+    }
+    evhttp_clear_headers(&pairs);
+    return invalid;
+}
+
+void http_write_headers(const struct http_call *call, struct buffer *out)
+{
+    const struct evkeyval *header;
+    uint32_t count = 0;
+    if (call->request == NULL) {
+        write_array(out, 0);
+        return;
+    }
+    const struct evkeyvalq *headers = evhttp_request_get_input_headers(call->request);
+    TAILQ_FOREACH (header, headers, next) {
+        count++;
+    }
+    write_array(out, 2 * count);
+    TAILQ_FOREACH (header, headers, next) {
+        write_text(out, header->key);
+        write_text(out, header->value);
+    }
+}
+
+const char *http_remote(const struct http_call *call, char out[ADDRESS_TEXT_MAX])
+{
+    struct socket_address a = {.size = sizeof a.storage};
+    out[0] = 0;
+    if (call->request != NULL && getpeername(bufferevent_getfd(request_stream(call->request)),
+                                             (struct sockaddr *)&a.storage, &a.size) == 0) {
+        socket_address_text(&a, out);
+    }
+    return out;
+}
+
+bool http_is_from_owner(const struct http_call *call)
+{
+    return call->request != NULL &&
+           http_streams_is_from_owner(call->server->streams, request_stream(call->request));
+}
+
+bool http_is_open(const struct http_call *call)
+{
+    char next;
+    return call->request != NULL && recv(bufferevent_getfd(request_stream(call->request)), &next, 1,
+                                         MSG_PEEK | MSG_DONTWAIT) != 0;
+}
+
+bool http_is_closing(const struct http_call *call)
+{
+    return call->request == NULL ||
+           http_streams_is_closing(call->server->streams, request_stream(call->request));
+}
+
+void *http_context(const struct http_call *call)
+{
+    return call->server->callbacks.ctx;
+}
+
+bool http_admit(struct http_call *call, share_id user)
+{
+    return http_streams_admit(call->server->streams, request_stream(call->request), user);
+}
+
+share_id http_user(const struct http_call *call)
+{
+    return call->request == NULL
+               ? SHARE_UNAUTHENTICATED
+               : http_streams_user(call->server->streams, request_stream(call->request));
+}
+
+/* ---- responses ------------------------------------------------------------------------------- */
+
+/* Detaches the call from its connection, which may then serve another request. */
+static struct evhttp_request *detach_request(struct http_call *call)
+{
+    struct evhttp_request *request = call->request;
+    if (request != NULL) {
+        http_streams_end_call(call->server->streams, request_stream(request));
+        call->request = NULL;
+    }
+    return request;
+}
+
+void http_set_header(struct http_call *call, const char *name, const char *value)
+{
+    if (call->request != NULL) {
+        struct evkeyvalq *headers = evhttp_request_get_output_headers(call->request);
+        evhttp_remove_header(headers, name);
+        evhttp_add_header(headers, name, value);
+    }
+}
+
+void http_add_header(struct http_call *call, const char *name, const char *value)
+{
+    if (call->request != NULL) {
+        evhttp_add_header(evhttp_request_get_output_headers(call->request), name, value);
+    }
+}
+
+static void set_length(struct http_call *call, size_t size)
+{
+    char length[32];
+    snprintf(length, sizeof length, "%zu", size);
+    http_set_header(call, "Content-Length", length);
+}
+
+void http_reply(struct http_call *call, int status, const char *content_type, struct bytes body)
+{
+    ASSERT(!call->streaming);
+    if (status != HTTP_NOTMODIFIED) { /* On a 304, these headers would describe the cached body. */
+        http_set_header(call, "Content-Type", content_type);
+        set_length(call, body.size); /* HEAD reports the length that GET would return. */
+    }
+    struct evhttp_request *request = detach_request(call);
+    if (request != NULL) {
+        struct evbuffer *out = evhttp_request_get_output_buffer(request);
+        if (evhttp_request_get_command(request) != EVHTTP_REQ_HEAD) {
+            evbuffer_add(out, body.data, body.size);
+        }
+        evhttp_send_reply(request, status, NULL, NULL);
+    }
+    end_call(call);
+}
+
+void http_fail(struct http_call *call, int status, enum err e, const char *message)
+{
+    struct buffer body = {0};
+    buffer_add_format(&body, "{\"error\":{\"code\":\"%s\",\"message\":", err_name(e));
+    json_add_text(&body, bytes_of_string(message == NULL ? err_message(e) : message));
+    buffer_add_format(&body, "}}\n");
+    http_reply(call, status, "application/json", buffer_bytes(&body));
+    buffer_close(&body);
+}
+
+void http_abort(struct http_call *call)
+{
+    call->on_disconnect = NULL;
+    call->on_sent = NULL;
+    if (call->request == NULL) {
+        end_call(call);
+        return;
+    }
+    call->aborted = true;
+    /* evhttp then frees the connection. */
+    shutdown(bufferevent_getfd(request_stream(call->request)), SHUT_RDWR);
+}
+
+/* ---- streams ---- */
+
+bool http_can_stream(const struct http_call *call)
+{
+    const struct http_server *s = call->server;
+    const struct http_call *other;
+    uint32_t count = 0;
+    if (s == NULL) {
+        return false;
+    }
+    if (s->options.authenticator != NULL && http_user(call) == SHARE_EXEMPT) {
+        return true;
+    }
+    LIST_FOREACH (other, &s->calls, entry) {
+        count += other->streaming;
+    }
+    return count < s->options.connections_max / 4 * 3;
+}
+
+void http_stream(struct http_call *call, int status, const char *content_type,
+                 void (*on_disconnect)(void *ctx, struct http_call *call), void *ctx)
+{
+    ASSERT(!call->streaming);
+    call->streaming = true;
+    call->on_disconnect = on_disconnect;
+    call->ctx = ctx;
+    http_set_header(call, "Content-Type", content_type);
+    if (call->request != NULL) {
+        struct bufferevent *stream = request_stream(call->request);
+        /* Replace the idle timeout with TCP keepalive. */
+        evhttp_connection_set_timeout(evhttp_request_get_connection(call->request), 0);
+        socket_set_keepalive(bufferevent_getfd(stream), KEEPALIVE_S);
+        struct evbuffer *body = evhttp_request_get_input_buffer(call->request);
+        evbuffer_drain(body, evbuffer_get_length(body));
+        http_streams_release(call->server->streams, stream);
+        evhttp_send_reply_start(call->request, status, NULL);
+    }
+}
+
+void http_stream_on_drain(struct http_call *call, void (*on_sent)(void *ctx))
+{
+    call->on_sent = on_sent;
+}
+
+static void on_chunk_sent(struct evhttp_connection *connection, void *ctx)
+{
+    (void)connection;
+    struct http_call *call = ctx;
+    if (call->on_sent != NULL) {
+        call->on_sent(call->ctx);
+    }
+}
+
+bool http_stream_write(struct http_call *call, struct bytes chunk)
+{
+    ASSERT(call->streaming);
+    if (call->request == NULL || evhttp_request_get_command(call->request) == EVHTTP_REQ_HEAD) {
+        return false;
+    }
+    struct evhttp_connection *connection = evhttp_request_get_connection(call->request);
+    struct bufferevent *stream = evhttp_connection_get_bufferevent(connection);
+    if (evbuffer_get_length(bufferevent_get_output(stream)) >
+        call->server->options.body_bytes_max) {
+        return false;
+    }
+    struct evbuffer *out = evbuffer_new();
+    ASSERT(out != NULL);
+    evbuffer_add(out, chunk.data, chunk.size);
+    evhttp_send_reply_chunk_with_cb(call->request, out, on_chunk_sent, call);
+    evbuffer_free(out);
+    return true;
+}
+
+void http_stream_end(struct http_call *call)
+{
+    ASSERT(call->streaming);
+    struct evhttp_request *request = detach_request(call);
+    if (request != NULL) {
+        evhttp_send_reply_end(request);
+    }
+    end_call(call);
+}
+
+/* ---- lifecycle ------------------------------------------------------------------------------- */
+
+static void set_default(uint32_t *option, uint32_t value)
+{
+    if (*option == 0) {
+        *option = value;
+    }
+}
+
+static struct bufferevent *new_stream(struct event_base *base, void *ctx)
+{
+    struct http_server *s = ctx;
+    struct bufferevent *stream =
+        s->options.tls != NULL ? tls_server_stream(s->options.tls, base, &s->plaintext_handler)
+                               : bufferevent_socket_new(base, -1, 0);
+    ASSERT(stream != NULL);
+    /* evhttp keeps reading during a response, so limit buffering to one full request. */
+    bufferevent_setwatermark(stream, EV_READ, 0,
+                             (size_t)s->options.header_bytes_max + s->options.body_bytes_max);
+    http_streams_add(s->streams, stream);
+    return stream;
+}
+
+static void on_plaintext(void *ctx, struct bufferevent *stream, struct bytes first)
+{
+    struct http_server *s = ctx;
+    http_streams_reject(s->streams, stream, first);
+}
+
+static void set_accepting(void *ctx, bool wanted)
+{
+    struct http_server *s = ctx;
+    if (wanted) {
+        evconnlistener_enable(s->listener);
+    } else {
+        evconnlistener_disable(s->listener);
+    }
+}
+
+/* Pauses accepting to avoid a busy loop when descriptors are exhausted. */
+static void on_accept_failed(struct evconnlistener *listener, void *ctx)
+{
+    (void)ctx;
+    enum { PAUSE_US = 100000 };
+    struct http_server *s;
+    LIST_FOREACH (s, &servers, entry) {
+        if (s->listener == listener) {
+            evconnlistener_disable(listener);
+            loop_timer_set(s->pause, PAUSE_US);
+        }
+    }
+}
+
+static void resume_accepting(void *ctx)
+{
+    struct http_server *s = ctx;
+    http_streams_update_accepting(s->streams);
+}
+
+static struct http_streams *new_streams(struct loop *loop, struct http_server *s)
+{
+    const struct http_streams_options options = {
+        .connections_max = s->options.connections_max,
+        .received_bytes_max = s->options.received_bytes_max,
+        .unsent_bytes_max = s->options.unsent_bytes_max,
+        .request_ms = s->options.request_ms,
+        .encrypted = s->options.tls != NULL,
+        .authenticator = s->options.authenticator,
+        .body_bytes_max = s->options.body_bytes_max,
+        .public_bytes_max = s->options.public_bytes_max,
+        .closing = on_closing,
+        .accept = set_accepting,
+        .on_disconnect = on_connection_lost,
+        .ctx = s,
+    };
+    return http_streams_new(loop, &options, s->log);
+}
+
+static struct evhttp *new_http(struct loop *loop, struct http_server *s)
+{
+    struct evhttp *http = evhttp_new(loop_base(loop));
+    ASSERT(http != NULL);
+    ev_uint16_t allowed = 0;
+    for (unsigned i = 0; i < METHODS; i++) {
+        allowed = (ev_uint16_t)(allowed | methods[i].evhttp_type);
+    }
+    evhttp_set_allowed_methods(http, allowed);
+    evhttp_set_max_headers_size(http, (ev_ssize_t)s->options.header_bytes_max);
+    evhttp_set_max_body_size(http, (ev_ssize_t)s->options.body_bytes_max);
+    evhttp_set_timeout(http, (int)s->options.timeout_s);
+    evhttp_set_default_content_type(http, NULL);
+    evhttp_set_gencb(http, on_request, s);
+    evhttp_set_bevcb(http, new_stream, s);
+    return http;
+}
+
+enum err http_server_open(struct loop *loop, const struct http_server_options *options,
+                          const struct http_server_callbacks *callbacks, const struct log *log,
+                          struct http_server **out, struct errmsg *errmsg)
+{
+    int fd;
+    struct address bound;
+    enum err e = address_listen(&options->listen, &fd, &bound, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    struct http_server *s = NEW(struct http_server);
+    s->options = *options;
+    set_default(&s->options.header_bytes_max, 16u << 10);
+    set_default(&s->options.body_bytes_max, 4u << 20);
+    set_default(&s->options.public_bytes_max, 8u << 10);
+    set_default(&s->options.timeout_s, 60);
+    set_default(&s->options.connections_max, 2048);
+    set_default(&s->options.received_bytes_max, 32u << 20);
+    set_default(&s->options.unsent_bytes_max, 32u << 20);
+    set_default(&s->options.request_ms, 30000);
+    s->callbacks = *callbacks;
+    s->log = log;
+    s->address = bound;
+    LIST_INIT(&s->calls);
+    s->plaintext_handler = (struct tls_plaintext_handler){.ctx = s, .callback = on_plaintext};
+    s->streams = new_streams(loop, s);
+    s->http = new_http(loop, s);
+    struct evhttp_bound_socket *socket = evhttp_accept_socket_with_handle(s->http, fd);
+    if (socket == NULL) {
+        char text[ADDRESS_TEXT_MAX];
+        e = err_format(errmsg, ERR_IO, "cannot accept HTTP connections on %s",
+                       address_text(&bound, text));
+        evhttp_free(s->http);
+        http_streams_free(s->streams);
+        close(fd);
+        free(s);
+        return e;
+    }
+    s->listener = evhttp_bound_socket_get_listener(socket);
+    s->pause = loop_timer_new(loop, resume_accepting, s);
+    evconnlistener_set_error_cb(s->listener, on_accept_failed);
+    LIST_INSERT_HEAD(&servers, s, entry);
+    *out = s;
+    return ERR_OK;
+}
+
+void http_server_close(struct http_server *s)
+{
+    if (s == NULL) {
+        return;
+    }
+    s->closing = true;
+    LIST_REMOVE(s, entry);
+    loop_timer_free(s->pause);
+    evhttp_free(s->http); /* This notifies open calls. */
+    struct http_call *call;
+    while ((call = LIST_FIRST(&s->calls)) != NULL) {
+        LIST_REMOVE(call, entry);
+        call->server = NULL; /* The owner still completes the call. */
+    }
+    http_streams_free(s->streams);
+    free(s);
+}
+
+const struct address *http_server_address(const struct http_server *s)
+{
+    return &s->address;
+}

@@ -1,0 +1,132 @@
+/* HTTP/1.1 server based on libevent's evhttp.
+ *
+ * A call may be completed asynchronously and stays valid even if its connection closes. Complete
+ * each call exactly once, with http_reply(), http_abort(), or http_stream() followed by
+ * http_stream_end(). */
+#ifndef MK_NET_HTTP_SERVER_H
+#define MK_NET_HTTP_SERVER_H
+
+#include <stdbool.h>
+#include <stdint.h>
+
+#include "base/bytes.h"
+#include "base/err.h"
+#include "base/log.h"
+#include "net/address.h"
+#include "net/authenticator.h"
+#include "net/tls/server.h"
+#include "os/loop.h"
+
+struct http_server;
+struct http_call;
+
+struct http_server_options {
+    struct address listen;  /* port 0: any */
+    struct tls_server *tls; /* NULL: no TLS */
+    /* Borrowed. NULL: clients need not authenticate, and no per-user limits apply. */
+    const struct authenticator *authenticator;
+    /* Zero selects the default shown in brackets. */
+    uint32_t header_bytes_max; /* [16 KiB] */
+    uint32_t body_bytes_max;   /* [4 MiB] */
+    uint32_t public_bytes_max; /* [8 KiB] body size limit for unauthenticated clients */
+    uint32_t timeout_s;        /* [60] idle timeout */
+    uint32_t request_ms;       /* [30000] time limit for receiving a request */
+    /* Server-wide limits; see streams.h for the eviction policy. */
+    uint32_t connections_max;    /* [2048] */
+    uint32_t received_bytes_max; /* [32 MiB] pending request data */
+    uint32_t unsent_bytes_max;   /* [32 MiB] unsent response data */
+};
+
+enum http_method {
+    HTTP_GET,
+    HTTP_HEAD,
+    HTTP_POST,
+    HTTP_PUT,
+    HTTP_DELETE,
+    HTTP_OPTIONS,
+    HTTP_PATCH
+};
+
+/* "GET" */
+const char *http_method_name(enum http_method method);
+
+/* Valid only during on_request. */
+struct http_request {
+    enum http_method method;
+    const char *path;  /* percent-decoded, begins with '/' */
+    const char *query; /* as sent, without the '?'; "" when there is none */
+    struct bytes body;
+};
+
+struct http_server_callbacks {
+    void *ctx;
+    void (*on_request)(void *ctx, struct http_call *call, const struct http_request *request);
+    /* http_is_closing() has become true for some call. May be NULL. */
+    void (*on_closing)(void *ctx);
+};
+
+/* Errors: as address_listen(). */
+enum err http_server_open(struct loop *loop, const struct http_server_options *options,
+                          const struct http_server_callbacks *callbacks, const struct log *log,
+                          struct http_server **out, struct errmsg *errmsg);
+/* Closes the server. Completing an open call afterward sends nothing. Accepts NULL. */
+void http_server_close(struct http_server *s);
+const struct address *http_server_address(const struct http_server *s);
+
+/* Returns the raw path and query, or "/" after disconnect. */
+const char *http_target(const struct http_call *call);
+/* Returns a request header by case-insensitive name, or NULL. */
+const char *http_header(const struct http_call *call, const char *name);
+/* Copies a decoded query parameter. Returns false if it is missing or too long. */
+bool http_query(const struct http_request *request, const char *key, char *out, size_t capacity);
+
+/* Returns true if a parameter is malformed, repeated or not in the NULL-terminated known list, and
+ * copies its possibly truncated name. */
+bool http_query_find_invalid(const struct http_request *request, const char *const *known,
+                             char *name, size_t capacity);
+
+/* Writes the request headers as a MessagePack array [name, value, ...]. */
+void http_write_headers(const struct http_call *call, struct buffer *out);
+/* Returns true if the client is a local process of root or the node's user. */
+bool http_is_from_owner(const struct http_call *call);
+/* Formats the client address, or "" after disconnect. Returns out. */
+const char *http_remote(const struct http_call *call, char out[ADDRESS_TEXT_MAX]);
+/* Returns true if the client is connected. A half-close counts as a disconnect. */
+bool http_is_open(const struct http_call *call);
+/* Returns true, at most a second late, if the client has closed or half-closed the connection. */
+bool http_is_closing(const struct http_call *call);
+/* Returns the ctx of the server's callbacks. The server must be open. */
+void *http_context(const struct http_call *call);
+
+/* Charges the connection and the request body to a user. Call it at most once, from on_request.
+ * Returns false if the user is at its limit; the caller must then reject the request. */
+bool http_admit(struct http_call *call, share_id user);
+/* Returns the user to whom the connection is charged. */
+share_id http_user(const struct http_call *call);
+
+/* Replace or add a response header. Call before responding. */
+void http_set_header(struct http_call *call, const char *name, const char *value);
+void http_add_header(struct http_call *call, const char *name, const char *value);
+/* Sends a response and completes the call. Omits the body for HEAD. */
+void http_reply(struct http_call *call, int status, const char *content_type, struct bytes body);
+/* Closes the connection, even in mid-response, and completes the call. */
+void http_abort(struct http_call *call);
+/* Sends {"error":{"code":...,"message":...}} and completes the call. message defaults to
+ * err_message(e). */
+void http_fail(struct http_call *call, int status, enum err e, const char *message);
+
+/* Returns false if streams use 3/4 of all connections and the client is not an administrator. */
+bool http_can_stream(const struct http_call *call);
+/* Starts a chunked response. on_disconnect may be NULL. http_stream_end() is required even after a
+ * disconnect. */
+void http_stream(struct http_call *call, int status, const char *content_type,
+                 void (*on_disconnect)(void *ctx, struct http_call *call), void *ctx);
+/* Calls on_sent with the stream's ctx whenever all queued chunks have been written. */
+void http_stream_on_drain(struct http_call *call, void (*on_sent)(void *ctx));
+/* Queues a chunk. Returns false after disconnect, for HEAD, or if more than body_bytes_max is
+ * unsent. */
+bool http_stream_write(struct http_call *call, struct bytes chunk);
+/* Finishes the response and completes the call. */
+void http_stream_end(struct http_call *call);
+
+#endif

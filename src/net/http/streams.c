@@ -1,0 +1,607 @@
+#include "net/http/streams.h"
+
+#include <fcntl.h>
+#include <stdlib.h>
+#include <sys/queue.h>
+#include <sys/socket.h>
+#include <uthash.h>
+
+#include <event2/buffer.h>
+#include <event2/event.h>
+#include <event2/http.h>
+
+#include "base/alloc.h"
+#include "base/assert.h"
+#include "base/log_limit.h"
+#include "net/linger.h"
+#include "net/peer_user.h"
+#include "net/socket.h"
+#include "net/tls/server.h"
+#include "net/wrong_port.h"
+#include "wire/http_framing.h"
+
+enum {
+    SWEEP_US = 1000000,
+    SMALL_REQUEST_BYTES = 4 << 10, /* bounded by the number of connections alone */
+    READ_AHEAD_BYTES = 32 << 10,   /* request headers and one TLS record */
+    ARRIVALS_MAX = 32,             /* accepts per loop round; evhttp has no limit of its own */
+};
+
+struct connection {
+    struct http_streams *set;
+    struct bufferevent *bev; /* owned by the evhttp connection */
+    UT_hash_handle hh;       /* by bev, in order of arrival */
+    bool attached;           /* close callback installed */
+    void *call;              /* current request, or NULL */
+    bool evicted;            /* shut down and excluded from the totals */
+    bool rejected;           /* further input is ignored */
+    struct http_framing framing;
+    struct buffer authorization;    /* filled by framing */
+    struct evhttp_connection *http; /* set on adoption */
+    share_id user;
+    struct share_claim slot;      /* in set->slots */
+    struct share_claim body;      /* in set->bodies, while a request is pending */
+    bool revoked;                 /* the user was removed while a request was pending */
+    bool closing;                 /* the client has sent EOF while a request was pending */
+    bool owner_checked, is_owner; /* cached result of peer_is_owner() */
+    uint64_t since_us;            /* start of the idle period or partial request */
+    uint64_t progress_us;         /* time of the last write progress */
+    size_t received_bytes;        /* current request */
+    size_t unsent_bytes;
+};
+
+struct http_streams {
+    struct http_streams_options options;
+    struct clock_port clock;
+    const struct log *log;
+    struct connection *streams;
+    struct loop *loop;
+    struct share_pool slots;  /* connections per user */
+    struct share_pool bodies; /* bytes of pending requests per user */
+    uint64_t users_version;   /* authenticator version at the last sweep */
+    uint64_t sweep_us;        /* earliest time of the next sweep */
+    struct loop_timer *timer;
+    struct event *attach_event;
+    uint32_t arrivals;           /* accepts since the last attach pass */
+    struct lingering *lingering; /* rejected connections being drained */
+    size_t received_bytes;
+    size_t unsent_bytes;
+    struct log_limit warnings;
+};
+
+static uint64_t now_us(const struct http_streams *set)
+{
+    return clock_now_us(&set->clock);
+}
+
+static uint32_t stream_count(const struct http_streams *set)
+{
+    return HASH_COUNT(set->streams);
+}
+
+static struct connection *find(struct http_streams *set, struct bufferevent *bev)
+{
+    struct connection *s;
+    HASH_FIND_PTR(set->streams, &bev, s);
+    return s;
+}
+
+/* ---- users ---------------------------------------------------------------------------------- */
+
+static void set_user(struct connection *s, share_id user)
+{
+    const struct http_streams_options *o = &s->set->options;
+    size_t body_bytes_max = user == SHARE_UNAUTHENTICATED ? o->public_bytes_max : o->body_bytes_max;
+    share_release(&s->slot);
+    s->user = user;
+    evhttp_connection_set_max_body_size(s->http, (ev_ssize_t)body_bytes_max);
+}
+
+/* Returns false and leaves the connection unauthenticated if the user has too many. */
+static bool charge_connection(struct connection *s, share_id user)
+{
+    if (s->user == user && user != SHARE_UNAUTHENTICATED) {
+        return true;
+    }
+    set_user(s, user);
+    bool admitted = share_acquire(&s->set->slots, user, 1, &s->slot);
+    if (!admitted) {
+        set_user(s, SHARE_UNAUTHENTICATED);
+    }
+    return admitted;
+}
+
+static share_id identify(struct connection *s)
+{
+    const struct authenticator *a = s->set->options.authenticator;
+    return a->identify_http(a->ctx, buffer_text(&s->authorization));
+}
+
+/* Raises the body size limit if the request carries a valid token. This runs before evhttp sees
+ * the end of the headers, where it would reject a large body with 413. */
+static void authenticate_early(struct connection *s)
+{
+    if (s->user == SHARE_UNAUTHENTICATED && s->call == NULL &&
+        s->received_bytes + s->framing.left > s->set->options.public_bytes_max) {
+        share_id user = identify(s);
+        if (user != SHARE_UNAUTHENTICATED) {
+            (void)charge_connection(s, user);
+        }
+    }
+}
+
+/* Treats the connections of removed users as unauthenticated. */
+static void revalidate_users(struct http_streams *set)
+{
+    const struct authenticator *a = set->options.authenticator;
+    if (a == NULL || a->version(a->ctx) == set->users_version) {
+        return;
+    }
+    set->users_version = a->version(a->ctx);
+    for (struct connection *s = set->streams; s != NULL; s = s->hh.next) {
+        if (s->attached && s->user != SHARE_UNAUTHENTICATED && identify(s) != s->user) {
+            set_user(s, SHARE_UNAUTHENTICATED);
+            s->revoked = s->call != NULL;
+            s->since_us = now_us(set);
+        }
+    }
+}
+
+/* Unread input means that the node is slow, not the client. It extends the deadline, but not beyond
+ * the time allowed for any request. */
+static bool missed_authentication_deadline(struct connection *s, uint64_t now)
+{
+    char byte;
+    if (s->user != SHARE_UNAUTHENTICATED || (s->call != NULL && !s->revoked)) {
+        return false;
+    }
+    if (s->call == NULL && s->unsent_bytes == 0 &&
+        now - s->since_us < (uint64_t)s->set->options.request_ms * 1000 &&
+        recv(bufferevent_getfd(s->bev), &byte, 1, MSG_PEEK | MSG_DONTWAIT) > 0) {
+        s->progress_us = now;
+    }
+    uint64_t active_us = s->progress_us > s->since_us ? s->progress_us : s->since_us;
+    return now - active_us > AUTHENTICATION_TIMEOUT_US;
+}
+
+bool http_streams_admit(struct http_streams *set, struct bufferevent *bev, share_id user)
+{
+    struct connection *s = find(set, bev);
+    if (s == NULL || set->options.authenticator == NULL) {
+        return true;
+    }
+    size_t bytes = s->received_bytes > SMALL_REQUEST_BYTES ? s->received_bytes : 0;
+    return charge_connection(s, user) && share_acquire(&set->bodies, user, bytes, &s->body);
+}
+
+share_id http_streams_user(struct http_streams *set, struct bufferevent *bev)
+{
+    const struct connection *s = find(set, bev);
+    return s != NULL ? s->user : SHARE_UNAUTHENTICATED;
+}
+
+bool http_streams_is_closing(struct http_streams *set, struct bufferevent *bev)
+{
+    const struct connection *s = find(set, bev);
+    return s == NULL || s->closing;
+}
+
+/* ---- eviction -------------------------------------------------------------------------------- */
+
+static void release_bytes(struct connection *s)
+{
+    s->set->received_bytes -= s->received_bytes;
+    s->set->unsent_bytes -= s->unsent_bytes;
+    s->received_bytes = s->unsent_bytes = 0;
+}
+
+static void shut_down(struct connection *s)
+{
+    release_bytes(s);
+    s->evicted = true;
+    shutdown(bufferevent_getfd(s->bev), SHUT_RDWR);
+}
+
+static void evict(struct connection *s, const char *reason)
+{
+    struct http_streams *set = s->set;
+    shut_down(s);
+    if (log_limit_allows(&set->warnings, now_us(set))) {
+        log_warn(set->log, "closed an HTTP connection", log_text("reason", reason),
+                 log_u64("connections", stream_count(set)),
+                 log_u64("suppressed", set->warnings.last_suppressed));
+    }
+}
+
+/* Returns the connection with the earliest since(), ignoring those for which it is 0.
+ * Administrators are chosen last. */
+static struct connection *find_oldest(struct http_streams *set,
+                                      uint64_t (*since)(const struct connection *s))
+{
+    struct connection *found[2] = {NULL, NULL};
+    for (struct connection *s = set->streams; s != NULL; s = s->hh.next) {
+        struct connection **best = &found[s->user == SHARE_EXEMPT];
+        uint64_t at = s->evicted || !s->attached ? 0 : since(s);
+        if (at != 0 && (*best == NULL || at < since(*best))) {
+            *best = s;
+        }
+    }
+    return found[0] != NULL ? found[0] : found[1];
+}
+
+static uint64_t unauthenticated_since(const struct connection *s)
+{
+    return s->call != NULL || s->user != SHARE_UNAUTHENTICATED ? 0 : s->since_us;
+}
+
+static uint64_t unserved_since(const struct connection *s)
+{
+    return s->call != NULL ? 0 : s->since_us;
+}
+
+static uint64_t incomplete_since(const struct connection *s)
+{
+    return s->call != NULL || s->received_bytes == 0 ? 0 : s->since_us;
+}
+
+/* Selects connections that buffer a large incomplete request, or input behind a pending one. */
+static uint64_t buffering_since(const struct connection *s)
+{
+    size_t bytes =
+        s->call == NULL ? s->received_bytes : evbuffer_get_length(bufferevent_get_input(s->bev));
+    return bytes > SMALL_REQUEST_BYTES ? s->since_us : 0;
+}
+
+static uint64_t unread_since(const struct connection *s)
+{
+    return s->unsent_bytes == 0 ? 0 : s->progress_us;
+}
+
+static void enforce_memory_limits(struct http_streams *set)
+{
+    struct connection *s;
+    while (set->received_bytes > set->options.received_bytes_max &&
+           (s = find_oldest(set, buffering_since)) != NULL) {
+        evict(s, "incomplete requests exceed the memory limit");
+    }
+    while (set->unsent_bytes > set->options.unsent_bytes_max &&
+           (s = find_oldest(set, unread_since)) != NULL) {
+        evict(s, "unsent responses exceed the memory limit");
+    }
+}
+
+/* ---- forwarding ------------------------------------------------------------------------------ */
+
+/* Sends a wrong-port hint if the first bytes are not HTTP. */
+static void send_wrong_port_hint(const struct connection *s, struct evbuffer *in)
+{
+    uint8_t first[4];
+    ev_ssize_t size = evbuffer_copyout(in, first, sizeof first);
+    if (size > 0 && (first[0] < 'A' || first[0] > 'Z') && !s->set->options.encrypted) {
+        wrong_port_reply(
+            &(struct stream){.fd = bufferevent_getfd(s->bev)}, bytes_of(first, (size_t)size),
+            "this is the HTTP port of a moonkeeper node; RPC clients must use the client port");
+    }
+}
+
+/* Replaces the trailing bytes with an invalid line, so that evhttp serves earlier requests,
+ * responds with 400 and closes. */
+static void inject_bad_request(struct connection *s, struct evbuffer *in, size_t bytes)
+{
+    struct evbuffer *good = evbuffer_new();
+    ASSERT(good != NULL);
+    evbuffer_remove_buffer(in, good, evbuffer_get_length(in) - bytes);
+    evbuffer_drain(in, bytes);
+    evbuffer_add_buffer(in, good);
+    evbuffer_add(in, "?\r\n", 3);
+    evbuffer_free(good);
+    bufferevent_disable(s->bev, EV_READ);
+}
+
+/* Sends 400 directly and suppresses evhttp's response, which would misreport a malformed body as
+ * too large. */
+static void reject_body(struct connection *s)
+{
+    static const char reply[] =
+        "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Length: 0\r\n\r\n";
+    if (s->unsent_bytes == 0 && !s->set->options.encrypted) {
+        int fd = bufferevent_getfd(s->bev);
+        (void)send(fd, reply, sizeof reply - 1, MSG_NOSIGNAL);
+        shutdown(fd, SHUT_WR);
+    }
+}
+
+static void log_rejection(struct http_streams *set, const char *reason)
+{
+    if (log_limit_allows(&set->warnings, now_us(set))) {
+        log_warn(set->log, "HTTP request rejected", log_text("reason", reason),
+                 log_u64("suppressed", set->warnings.last_suppressed));
+    }
+}
+
+void http_streams_reject(struct http_streams *set, struct bufferevent *stream, struct bytes first)
+{
+    struct connection *s = find(set, stream);
+    if (s != NULL) {
+        s->rejected = true;
+        log_rejection(set, "client did not use TLS");
+        wrong_port_reply(&(struct stream){.fd = bufferevent_getfd(stream)}, first,
+                         "this is the HTTP port of a moonkeeper node and requires TLS: use "
+                         "https:// instead of http://");
+    }
+}
+
+/* Validates the last new_bytes of the input. */
+static void check_framing(struct connection *s, struct evbuffer *in, size_t new_bytes)
+{
+    struct evbuffer_iovec part;
+    struct evbuffer_ptr at;
+    const char *reason = NULL;
+    size_t line_bytes = 0, request_bytes = 0;
+    while (new_bytes > 0 && reason == NULL) {
+        evbuffer_ptr_set(in, &at, evbuffer_get_length(in) - new_bytes, EVBUFFER_PTR_SET);
+        evbuffer_peek(in, -1, &at, &part, 1);
+        size_t size = part.iov_len < new_bytes ? part.iov_len : new_bytes;
+        reason = http_framing_feed(&s->framing, bytes_of(part.iov_base, size), &line_bytes,
+                                   &request_bytes);
+        new_bytes -= size;
+    }
+    if (reason == NULL) {
+        return;
+    }
+    s->rejected = true;
+    send_wrong_port_hint(s, in);
+    log_rejection(s->set, reason);
+    bool is_whole = request_bytes + new_bytes <= evbuffer_get_length(in);
+    if (!is_whole && s->framing.state > FRAMING_HEADER) {
+        reject_body(s);
+    }
+    inject_bad_request(s, in, (is_whole ? request_bytes : line_bytes) + new_bytes);
+}
+
+static void on_input(struct evbuffer *in, const struct evbuffer_cb_info *info, void *ctx)
+{
+    struct connection *s = ctx;
+    loop_limit_client_events(s->set->loop);
+    if (s->evicted || s->rejected || info->n_added == 0) {
+        return;
+    }
+    check_framing(s, in, info->n_added);
+    if (s->received_bytes == 0) {
+        s->since_us = now_us(s->set);
+    }
+    s->received_bytes += info->n_added;
+    s->set->received_bytes += info->n_added;
+    authenticate_early(s);
+    if (s->user == SHARE_UNAUTHENTICATED &&
+        s->received_bytes > s->set->options.public_bytes_max + READ_AHEAD_BYTES) {
+        evict(s, "too much data before authentication");
+    }
+    enforce_memory_limits(s->set);
+}
+
+static void on_output(struct evbuffer *out, const struct evbuffer_cb_info *info, void *ctx)
+{
+    struct connection *s = ctx;
+    struct http_streams *set = s->set;
+    loop_limit_client_events(set->loop);
+    if (s->evicted) {
+        return;
+    }
+    if (s->unsent_bytes == 0 || info->n_deleted > 0) {
+        s->progress_us = now_us(set);
+    }
+    size_t left = evbuffer_get_length(out);
+    set->unsent_bytes += left - s->unsent_bytes;
+    s->unsent_bytes = left;
+    enforce_memory_limits(set);
+}
+
+/* ---- connection tracking --------------------------------------------------------------------- */
+
+static void remove_connection(struct connection *s)
+{
+    release_bytes(s);
+    share_release(&s->slot);
+    share_release(&s->body);
+    buffer_close(&s->authorization);
+    HASH_DEL(s->set->streams, s);
+    free(s);
+}
+
+static void on_closed(struct evhttp_connection *connection, void *ctx)
+{
+    (void)connection;
+    struct connection *s = ctx;
+    struct http_streams *set = s->set;
+    void *call = s->call;
+    loop_limit_client_events(set->loop);
+    int rest = s->rejected ? fcntl(bufferevent_getfd(s->bev), F_DUPFD_CLOEXEC, 0) : -1;
+    if (rest >= 0) { /* The client may still be sending the rejected request. */
+        lingering_add(set->lingering, rest);
+    }
+    evbuffer_remove_cb(bufferevent_get_input(s->bev), on_input, s);
+    evbuffer_remove_cb(bufferevent_get_output(s->bev), on_output, s);
+    remove_connection(s);
+    loop_timer_set(set->timer, 0);
+    if (call != NULL) {
+        set->options.on_disconnect(set->options.ctx, call);
+    }
+}
+
+/* Installs close callbacks on new connections, before any input is read. This is deferred because
+ * evhttp creates the connection after the bufferevent, and exposes it only as the callback
+ * argument. */
+static void attach_connections(evutil_socket_t fd, short what, void *ctx)
+{
+    (void)fd, (void)what;
+    struct http_streams *set = ctx;
+    for (struct connection *s = set->streams; s != NULL; s = s->hh.next) {
+        void *connection = NULL;
+        if (!s->attached) {
+            bufferevent_getcb(s->bev, NULL, NULL, NULL, &connection);
+            ASSERT(connection != NULL);
+            evhttp_connection_set_closecb(connection, on_closed, s);
+            /* TLS writes a response in parts, which Nagle's algorithm would delay by 40 ms. */
+            socket_set_no_delay(bufferevent_getfd(s->bev));
+            if (set->options.encrypted) {
+                tls_server_throttle_handshake(s->bev, set->loop);
+            }
+            s->http = connection;
+            set_user(s, set->options.authenticator != NULL ? SHARE_UNAUTHENTICATED : SHARE_EXEMPT);
+            s->attached = true;
+        }
+    }
+    set->arrivals = 0;
+    http_streams_update_accepting(set);
+}
+
+/* Keeps accepting at the limit if another connection can be evicted. */
+void http_streams_update_accepting(struct http_streams *set)
+{
+    bool can_accept =
+        set->arrivals < ARRIVALS_MAX && (stream_count(set) < set->options.connections_max ||
+                                         find_oldest(set, unserved_since) != NULL);
+    set->options.accept(set->options.ctx, can_accept);
+}
+
+static void check_connection(struct connection *s, uint64_t now)
+{
+    const struct http_streams_options *o = &s->set->options;
+    uint64_t since_us = incomplete_since(s);
+    if (since_us != 0 && now - since_us > (uint64_t)o->request_ms * 1000) {
+        evict(s, "request timed out");
+    } else if (missed_authentication_deadline(s, now)) {
+        shut_down(s); /* not logged: idle health check connections end this way */
+    } else if (s->call != NULL && !s->closing && (bufferevent_get_enabled(s->bev) & EV_READ) == 0 &&
+               socket_peer_closed(bufferevent_getfd(s->bev))) {
+        s->closing = true; /* evhttp does not read while a request is pending */
+        o->closing(o->ctx);
+    }
+}
+
+/* Runs periodically, and whenever a connection has closed. */
+static void sweep(void *ctx)
+{
+    struct http_streams *set = ctx;
+    revalidate_users(set);
+    uint64_t now = now_us(set);
+    if (now >= set->sweep_us) {
+        set->sweep_us = now + SWEEP_US;
+        for (struct connection *s = set->streams; s != NULL; s = s->hh.next) {
+            check_connection(s, now);
+        }
+    }
+    http_streams_update_accepting(set);
+    if (stream_count(set) > 0) {
+        loop_timer_set(set->timer, set->sweep_us - now);
+    }
+}
+
+void http_streams_add(struct http_streams *set, struct bufferevent *bev)
+{
+    if (stream_count(set) == 0) {
+        loop_timer_set(set->timer, SWEEP_US);
+    }
+    struct connection *s = NEW(struct connection);
+    s->set = set;
+    s->bev = bev;
+    s->framing.authorization = &s->authorization;
+    s->since_us = now_us(set);
+    evbuffer_add_cb(bufferevent_get_input(bev), on_input, s);
+    evbuffer_add_cb(bufferevent_get_output(bev), on_output, s);
+    if (stream_count(set) >= set->options.connections_max) {
+        struct connection *old = find_oldest(set, unauthenticated_since);
+        old = old != NULL ? old : find_oldest(set, unserved_since);
+        if (old != NULL) {
+            evict(old, "too many connections");
+        }
+    }
+    HASH_ADD_PTR(set->streams, bev, s);
+    event_active(set->attach_event, EV_TIMEOUT, 0);
+    set->arrivals++;
+    http_streams_update_accepting(set);
+}
+
+void http_streams_begin_call(struct http_streams *set, struct bufferevent *bev, void *call)
+{
+    struct connection *s = find(set, bev);
+    if (s != NULL) {
+        s->call = call;
+    }
+}
+
+bool http_streams_is_from_owner(struct http_streams *set, struct bufferevent *bev)
+{
+    struct connection *s = find(set, bev);
+    if (s != NULL && !s->owner_checked) {
+        s->is_owner = peer_is_owner(bufferevent_getfd(bev));
+        s->owner_checked = true;
+    }
+    return s != NULL && s->is_owner;
+}
+
+void http_streams_release(struct http_streams *set, struct bufferevent *bev)
+{
+    struct connection *s = find(set, bev);
+    if (s != NULL) {
+        share_release(&s->body);
+        set->received_bytes -= s->received_bytes;
+        s->received_bytes = 0;
+    }
+}
+
+void http_streams_end_call(struct http_streams *set, struct bufferevent *bev)
+{
+    struct connection *s = find(set, bev);
+    if (s == NULL) {
+        return;
+    }
+    s->call = NULL;
+    s->revoked = s->closing = false;
+    share_release(&s->body);
+    if (s->user == SHARE_UNAUTHENTICATED) {
+        share_release(&s->slot);
+    }
+    s->since_us = now_us(set);
+    if (!s->evicted) { /* Any buffered input belongs to the next request. */
+        size_t next = evbuffer_get_length(bufferevent_get_input(bev));
+        set->received_bytes += next - s->received_bytes;
+        s->received_bytes = next;
+    }
+}
+
+/* ---- lifecycle ------------------------------------------------------------------------------- */
+
+struct http_streams *http_streams_new(struct loop *loop, const struct http_streams_options *options,
+                                      const struct log *log)
+{
+    struct http_streams *set = NEW(struct http_streams);
+    set->options = *options;
+    set->clock = loop_clock();
+    set->log = log;
+    set->loop = loop;
+    set->slots.capacity = options->connections_max;
+    set->bodies.capacity = options->received_bytes_max;
+    set->timer = loop_timer_new(loop, sweep, set);
+    set->lingering = lingering_new(loop);
+    set->attach_event = event_new(loop_base(loop), -1, 0, attach_connections, set);
+    ASSERT(set->attach_event != NULL);
+    event_priority_set(set->attach_event, 0);
+    return set;
+}
+
+void http_streams_free(struct http_streams *set)
+{
+    if (set == NULL) {
+        return;
+    }
+    struct connection *s, *next;
+    HASH_ITER (hh, set->streams, s, next) {
+        remove_connection(s);
+    }
+    loop_timer_free(set->timer);
+    event_free(set->attach_event);
+    lingering_free(set->lingering);
+    free(set);
+}

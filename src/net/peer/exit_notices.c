@@ -1,0 +1,303 @@
+#include "net/peer/exit_notices.h"
+
+#include <endian.h>
+#include <errno.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/socket.h>
+#include <unistd.h>
+
+#include "base/alloc.h"
+#include "base/assert.h"
+#include "net/address.h"
+#include "net/peer/frames.h"
+#include "net/socket.h"
+
+enum {
+    NOTICE_BYTES = FRAME_HEAD_BYTES + EXIT_PROOF_BYTES,
+    CONNECT_TIMEOUT_US = 1000000,
+    RETRY_US = 20000,
+    LOOKUP_TIMEOUT_US = LOOKUP_TIMEOUT_S * 1000000,
+    LOOKUP_INTERVAL_US = 60 * 1000000, /* DNS records may change */
+};
+
+/* Delivery state for one peer. */
+struct recipient {
+    uint64_t id;
+    char name[ADDRESS_TEXT_MAX];
+    char address[ADDRESS_TEXT_MAX];
+    struct address_list to; /* Empty until the host name has been resolved. */
+    int lookup_fd;          /* -1 if no lookup is in progress */
+    uint64_t lookup_us;
+    bool notified;   /* the latest notice needs no further delivery */
+    int fd;          /* connection in progress, or -1 */
+    uint64_t due_us; /* next retry or connect timeout */
+};
+
+struct exit_notices {
+    struct exit_notices_options options;
+    const struct log *log;
+    struct recipient recipients[RAFT_MEMBERS_MAX];
+    uint32_t count;
+    uint8_t notice[NOTICE_BYTES];
+    uint64_t until_us; /* retry deadline; 0 before the first notice */
+};
+
+struct exit_notices *exit_notices_new(const struct exit_notices_options *options,
+                                      const struct log *log)
+{
+    struct exit_notices *d = NEW(struct exit_notices);
+    d->options = *options;
+    if (d->options.lookup == NULL) {
+        d->options.lookup = address_resolve;
+    }
+    d->log = log;
+    return d;
+}
+
+static void close_fd(int *fd)
+{
+    if (*fd >= 0) {
+        close(*fd);
+    }
+    *fd = -1;
+}
+
+static void close_recipient(struct recipient *l)
+{
+    close_fd(&l->fd);
+    close_fd(&l->lookup_fd);
+}
+
+void exit_notices_free(struct exit_notices *d)
+{
+    if (d == NULL) {
+        return;
+    }
+    for (uint32_t i = 0; i < d->count; i++) {
+        close_recipient(&d->recipients[i]);
+    }
+    free(d);
+}
+
+/* ---- peers ---------------------------------------------------------------------------------- */
+
+static void init_recipient(const struct exit_notices *d, struct recipient *l,
+                           const struct transport_peer *peer)
+{
+    *l = (struct recipient){.id = peer->id, .fd = -1, .lookup_fd = -1, .notified = true};
+    snprintf(l->name, sizeof l->name, "%s", peer->name);
+    snprintf(l->address, sizeof l->address, "%s",
+             dial_map_address(d->options.dial, peer->name, peer->address));
+}
+
+static bool is_current_peer(const struct exit_notices *d, const struct recipient *l,
+                            const struct transport_peer *peers, uint32_t peers_count)
+{
+    for (uint32_t i = 0; i < peers_count; i++) {
+        const char *address = dial_map_address(d->options.dial, peers[i].name, peers[i].address);
+        if (peers[i].id == l->id && strcmp(address, l->address) == 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
+static bool is_known(const struct exit_notices *d, uint64_t id)
+{
+    for (uint32_t i = 0; i < d->count; i++) {
+        if (d->recipients[i].id == id) {
+            return true;
+        }
+    }
+    return false;
+}
+
+void exit_notices_set_peers(struct exit_notices *d, const struct transport_peer *peers,
+                            uint32_t peers_count)
+{
+    ASSERT(peers_count <= RAFT_MEMBERS_MAX);
+    uint32_t kept = 0;
+    for (uint32_t i = 0; i < d->count; i++) {
+        if (is_current_peer(d, &d->recipients[i], peers, peers_count)) {
+            d->recipients[kept++] = d->recipients[i];
+        } else {
+            close_recipient(&d->recipients[i]);
+        }
+    }
+    d->count = kept;
+    for (uint32_t i = 0; i < peers_count; i++) {
+        if (!is_known(d, peers[i].id)) {
+            init_recipient(d, &d->recipients[d->count++], &peers[i]);
+        }
+    }
+}
+
+/* ---- name resolution ------------------------------------------------------------------------- */
+
+/* Must not block on DNS: during a partition, the guardian still has to kill a former leader's
+ * children on time. */
+static void start_lookup(struct exit_notices *d, struct recipient *l, uint64_t now_us)
+{
+    struct address address;
+    struct errmsg errmsg = {0};
+    close_fd(&l->lookup_fd);
+    l->lookup_us = now_us + LOOKUP_INTERVAL_US;
+    if (address_parse(l->address, 0, &address, &errmsg) != ERR_OK) {
+        log_warn(d->log, "guardian cannot resolve peer", log_text("peer", l->name),
+                 log_text("address", l->address), log_text("reason", errmsg.text));
+    } else if (address_resolve_numeric(&address, &l->to.at[0]) == ERR_OK) {
+        l->to.count = 1;
+        l->lookup_us = UINT64_MAX;
+    } else {
+        l->lookup_fd = lookup_start(&address, d->options.lookup);
+        l->lookup_us = now_us + LOOKUP_TIMEOUT_US;
+    }
+}
+
+/* Stores the lookup result, keeping the old address on failure. */
+static void finish_lookup(struct recipient *l, uint64_t now_us)
+{
+    struct address_list to;
+    if (lookup_result(l->lookup_fd, &to, NULL) == ERR_OK) {
+        l->to = to;
+    }
+    close_fd(&l->lookup_fd);
+    l->lookup_us = now_us + LOOKUP_INTERVAL_US;
+}
+
+/* ---- sending --------------------------------------------------------------------------------- */
+
+/* Writes the notice and closes the socket. The kernel completes delivery; there is no reply. */
+static void send_notice(struct exit_notices *d, struct recipient *l, uint64_t now_us)
+{
+    ssize_t written = send(l->fd, d->notice, sizeof d->notice, MSG_NOSIGNAL);
+    if (written < 0 && (errno == EAGAIN || errno == ENOTCONN || errno == EINTR)) {
+        return; /* still connecting */
+    }
+    l->notified = written == (ssize_t)sizeof d->notice;
+    close_fd(&l->fd);
+    l->due_us = now_us + RETRY_US;
+}
+
+static void dial(struct exit_notices *d, struct recipient *l, uint64_t now_us)
+{
+    close_fd(&l->fd);
+    l->due_us = now_us + RETRY_US;
+    if (address_list_remaining(&l->to) == 0) {
+        l->to.tried = 0;
+    }
+    l->fd = socket_connect_next(&l->to);
+    if (l->fd >= 0) {
+        l->due_us = now_us + CONNECT_TIMEOUT_US;
+        send_notice(d, l, now_us); /* A local connection may already be established. */
+    }
+}
+
+static bool needs_notice(const struct exit_notices *d, const struct recipient *l, uint64_t now_us)
+{
+    return !l->notified && now_us < d->until_us;
+}
+
+void exit_notices_send(struct exit_notices *d, const struct exit_proof *proof, uint64_t now_us,
+                       uint64_t keep_us)
+{
+    uint32_t size = htobe32(EXIT_PROOF_BYTES);
+    memcpy(d->notice, &size, sizeof size);
+    exit_proof_encode(proof, d->notice + FRAME_HEAD_BYTES);
+    d->until_us = now_us + keep_us;
+    for (uint32_t i = 0; i < d->count; i++) {
+        d->recipients[i].notified = false;
+        d->recipients[i].to.tried = 0;
+        dial(d, &d->recipients[i], now_us);
+    }
+}
+
+uint32_t exit_notices_pending(const struct exit_notices *d)
+{
+    uint32_t left = 0;
+    for (uint32_t i = 0; i < d->count; i++) {
+        left += !d->recipients[i].notified;
+    }
+    return left;
+}
+
+uint32_t exit_notices_connecting(const struct exit_notices *d)
+{
+    uint32_t count = 0;
+    for (uint32_t i = 0; i < d->count; i++) {
+        count += d->recipients[i].fd >= 0;
+    }
+    return count;
+}
+
+/* ---- the caller's poll loop ----------------------------------------------------------------- */
+
+/* Returns the connection's descriptor, or else the lookup's. */
+static int poll_fd(const struct recipient *l)
+{
+    return l->fd >= 0 ? l->fd : l->lookup_fd;
+}
+
+uint32_t exit_notices_prepare(struct exit_notices *d, struct pollfd *fds, uint32_t fds_max)
+{
+    uint32_t count = 0;
+    for (uint32_t i = 0; i < d->count && count < fds_max; i++) {
+        const struct recipient *l = &d->recipients[i];
+        if (poll_fd(l) >= 0) {
+            fds[count++] =
+                (struct pollfd){.fd = poll_fd(l), .events = l->fd >= 0 ? POLLOUT : POLLIN};
+        }
+    }
+    return count;
+}
+
+uint64_t exit_notices_deadline_us(const struct exit_notices *d)
+{
+    uint64_t due_us = UINT64_MAX;
+    for (uint32_t i = 0; i < d->count; i++) {
+        const struct recipient *l = &d->recipients[i];
+        due_us = l->lookup_us < due_us ? l->lookup_us : due_us;
+        due_us = !l->notified && l->due_us < due_us ? l->due_us : due_us;
+    }
+    return due_us;
+}
+
+static bool is_fd_ready(int fd, const struct pollfd *fds, uint32_t fds_count)
+{
+    for (uint32_t i = 0; i < fds_count; i++) {
+        if (fds[i].fd == fd) {
+            return fds[i].revents != 0;
+        }
+    }
+    return false;
+}
+
+static void step_recipient(struct exit_notices *d, struct recipient *l, bool ready, uint64_t now_us)
+{
+    if (ready && l->fd >= 0) {
+        send_notice(d, l, now_us);
+    } else if (ready) {
+        finish_lookup(l, now_us);
+    }
+    if (now_us >= l->lookup_us) {
+        start_lookup(d, l, now_us);
+    }
+    if (needs_notice(d, l, now_us) && now_us >= l->due_us) {
+        dial(d, l, now_us);
+    } else if (!l->notified && now_us >= d->until_us) {
+        l->notified = true; /* The peer's election timeout has expired by now. */
+        close_fd(&l->fd);
+    }
+}
+
+void exit_notices_step(struct exit_notices *d, const struct pollfd *fds, uint32_t fds_count,
+                       uint64_t now_us)
+{
+    for (uint32_t i = 0; i < d->count; i++) {
+        struct recipient *l = &d->recipients[i];
+        bool ready = poll_fd(l) >= 0 && is_fd_ready(poll_fd(l), fds, fds_count);
+        step_recipient(d, l, ready, now_us);
+    }
+}

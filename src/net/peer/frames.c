@@ -1,0 +1,238 @@
+#include "net/peer/frames.h"
+
+#include <endian.h>
+#include <errno.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/alloc.h"
+#include "base/assert.h"
+
+enum { READS_PER_EVENT = 4, FRAMES_PER_WRITE = 64 };
+
+/* ---- receiving ---- */
+
+static uint32_t decode_length(const uint8_t head[FRAME_HEAD_BYTES])
+{
+    uint32_t value;
+    memcpy(&value, head, sizeof value);
+    return be32toh(value);
+}
+
+static bool deliver(struct frame_reader *r, frame_callback *on_frame, void *ctx)
+{
+    struct slice frame = slice_of_take(r->blob);
+    r->blob = NULL;
+    bool keep_reading = on_frame(ctx, frame);
+    slice_close(&frame);
+    return keep_reading;
+}
+
+/* Starts a frame once its header is complete. */
+static enum err begin_frame(struct frame_reader *r, size_t frame_bytes_max,
+                            frame_callback *on_frame, void *ctx)
+{
+    uint32_t size = decode_length(r->head);
+    r->head_size = 0;
+    if (size > frame_bytes_max) {
+        return ERR_TOO_LARGE;
+    }
+    if (size == 0) {
+        return on_frame(ctx, (struct slice){0}) ? ERR_OK : ERR_CANCELED;
+    }
+    r->blob = blob_new(size);
+    r->filled = 0;
+    return ERR_OK;
+}
+
+/* Copies bytes from *in into the current frame. */
+static void fill_frame(struct frame_reader *r, struct bytes *in)
+{
+    size_t wanted = r->blob->size - r->filled;
+    size_t size = in->size < wanted ? in->size : wanted;
+    memcpy(r->blob->data + r->filled, in->data, size);
+    r->filled += size;
+    in->data += size;
+    in->size -= size;
+}
+
+static enum err feed(struct frame_reader *r, struct bytes in, size_t frame_bytes_max,
+                     frame_callback *on_frame, void *ctx)
+{
+    for (;;) {
+        if (r->blob != NULL) {
+            fill_frame(r, &in);
+            if (r->filled < r->blob->size) {
+                return ERR_OK;
+            }
+            if (!deliver(r, on_frame, ctx)) {
+                return ERR_CANCELED;
+            }
+        }
+        while (r->head_size < FRAME_HEAD_BYTES && in.size > 0) {
+            r->head[r->head_size++] = *in.data++;
+            in.size--;
+        }
+        if (r->head_size < FRAME_HEAD_BYTES) {
+            return ERR_OK;
+        }
+        enum err e = begin_frame(r, frame_bytes_max, on_frame, ctx);
+        if (e != ERR_OK) {
+            return e;
+        }
+    }
+}
+
+/* Reads the rest of a partial frame directly into its blob, and any further bytes into scratch. */
+static ssize_t read_into(struct frame_reader *r, struct stream *s, uint8_t *scratch, size_t *direct)
+{
+    *direct = r->blob == NULL ? 0 : r->blob->size - r->filled;
+    if (*direct == 0) {
+        return stream_read_some(s, scratch, FRAME_SCRATCH_BYTES);
+    }
+    struct iovec parts[] = {{.iov_base = r->blob->data + r->filled, .iov_len = *direct},
+                            {.iov_base = scratch, .iov_len = FRAME_SCRATCH_BYTES}};
+    return stream_read(s, parts, 2);
+}
+
+enum err frame_reader_receive(struct frame_reader *r, struct stream *s, uint8_t *scratch,
+                              size_t frame_bytes_max, frame_callback *on_frame, void *ctx)
+{
+    for (int i = 0; i < READS_PER_EVENT; i++) {
+        size_t direct;
+        ssize_t got = read_into(r, s, scratch, &direct);
+        if (got < 0 && (errno == EAGAIN || errno == EINTR)) {
+            return ERR_OK;
+        }
+        if (got <= 0) {
+            return ERR_UNREACHABLE;
+        }
+        size_t size = (size_t)got;
+        size_t placed = size < direct ? size : direct;
+        r->filled += placed;
+        enum err e = feed(r, bytes_of(scratch, size - placed), frame_bytes_max, on_frame, ctx);
+        if (e != ERR_OK || size < direct + FRAME_SCRATCH_BYTES) {
+            return e;
+        }
+    }
+    return ERR_OK; /* Yield to other connections; the loop reports any remaining data. */
+}
+
+void frame_reader_close(struct frame_reader *r)
+{
+    blob_unref(r->blob);
+    *r = (struct frame_reader){0};
+}
+
+/* ---- sending ---- */
+
+struct frame_queued {
+    uint8_t head[FRAME_HEAD_BYTES];
+    struct slice frame;
+};
+
+static struct frame_queued *queued_at(struct frame_queue *q, uint32_t i)
+{
+    return &q->ring[(q->first + i) & (q->capacity - 1)];
+}
+
+static void grow(struct frame_queue *q)
+{
+    uint32_t capacity = q->capacity == 0 ? 16 : 2 * q->capacity;
+    struct frame_queued *ring = alloc_zeroed(capacity, sizeof *ring);
+    for (uint32_t i = 0; i < q->count; i++) {
+        ring[i] = *queued_at(q, i);
+    }
+    free(q->ring);
+    q->ring = ring;
+    q->capacity = capacity;
+    q->first = 0;
+}
+
+void frame_queue_push(struct frame_queue *q, struct slice frame)
+{
+    ASSERT(frame.size <= UINT32_MAX);
+    if (q->count == q->capacity) {
+        grow(q);
+    }
+    struct frame_queued *item = queued_at(q, q->count++);
+    uint32_t size = htobe32((uint32_t)frame.size);
+    memcpy(item->head, &size, sizeof size);
+    item->frame = slice_ref(frame);
+    q->bytes += FRAME_HEAD_BYTES + frame.size;
+}
+
+/* Adds an iovec for base, omitting the *skip bytes already sent. */
+static int add_part(struct iovec *part, const uint8_t *base, size_t size, size_t *skip)
+{
+    if (size <= *skip) {
+        *skip -= size;
+        return 0;
+    }
+    *part =
+        (struct iovec){.iov_base = (uint8_t *)(uintptr_t)(base + *skip), .iov_len = size - *skip};
+    *skip = 0;
+    return 1;
+}
+
+static int build_iov(struct frame_queue *q, struct iovec parts[2 * FRAMES_PER_WRITE])
+{
+    int count = 0;
+    size_t skip = q->sent_bytes;
+    for (uint32_t i = 0; i < q->count && i < FRAMES_PER_WRITE; i++) {
+        const struct frame_queued *item = queued_at(q, i);
+        count += add_part(&parts[count], item->head, FRAME_HEAD_BYTES, &skip);
+        count += add_part(&parts[count], item->frame.data, item->frame.size, &skip);
+    }
+    return count;
+}
+
+/* Releases fully written frames. */
+static void advance(struct frame_queue *q, size_t written)
+{
+    q->bytes -= written;
+    q->sent_bytes += written;
+    while (q->count > 0) {
+        struct frame_queued *item = queued_at(q, 0);
+        size_t size = FRAME_HEAD_BYTES + item->frame.size;
+        if (q->sent_bytes < size) {
+            return;
+        }
+        q->sent_bytes -= size;
+        slice_close(&item->frame);
+        q->first = (q->first + 1) & (q->capacity - 1);
+        q->count--;
+    }
+}
+
+void frame_queue_move(struct frame_queue *from, struct frame_queue *to)
+{
+    ASSERT(from->count > 0);
+    ASSERT(from->sent_bytes == 0);
+    struct slice frame = slice_ref(queued_at(from, 0)->frame);
+    frame_queue_push(to, frame);
+    advance(from, FRAME_HEAD_BYTES + frame.size);
+    slice_close(&frame);
+}
+
+enum err frame_queue_send(struct frame_queue *q, struct stream *s)
+{
+    while (q->count > 0) {
+        struct iovec parts[2 * FRAMES_PER_WRITE];
+        ssize_t written = stream_write(s, parts, build_iov(q, parts));
+        if (written < 0) {
+            return errno == EAGAIN || errno == EINTR ? ERR_BUSY : ERR_UNREACHABLE;
+        }
+        advance(q, (size_t)written);
+    }
+    return ERR_OK;
+}
+
+void frame_queue_close(struct frame_queue *q)
+{
+    while (q->count > 0) {
+        slice_close(&queued_at(q, --q->count)->frame);
+    }
+    free(q->ring);
+    *q = (struct frame_queue){0};
+}

@@ -1,0 +1,435 @@
+/* Inbound peer connections: authentication, handshake, then frames. A connection from a guardian
+ * carries a single exit notice instead. */
+#include "net/peer/links_internal.h"
+
+#include <netinet/in.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+
+#include "base/alloc.h"
+#include "base/assert.h"
+#include "net/wrong_port.h"
+
+enum { PONGS_MAX = 64 };
+
+static void on_readable(evutil_socket_t fd, short what, void *ctx);
+static void on_writable(evutil_socket_t fd, short what, void *ctx);
+static void on_timer(void *ctx);
+
+static bool is_authenticated(const struct link_in *i)
+{
+    return i->state > LINK_IN_AUTHENTICATING;
+}
+
+static struct bytes host_of(const struct socket_address *a)
+{
+    const struct sockaddr_in *v4 = (const void *)&a->storage;
+    const struct sockaddr_in6 *v6 = (const void *)&a->storage;
+    return a->storage.ss_family == AF_INET6 ? bytes_of(&v6->sin6_addr, sizeof v6->sin6_addr)
+                                            : bytes_of(&v4->sin_addr, sizeof v4->sin_addr);
+}
+
+/* Closes the oldest unauthenticated connection, preferably one from the same host, so that a flood
+ * displaces its own connections and not a member's handshake. Returns false if there is none. */
+static bool evict_unauthenticated(struct links *l, const struct socket_address *source)
+{
+    struct link_in *i, *victim = NULL;
+    TAILQ_FOREACH (i, &l->inbound, entry) {
+        if (is_authenticated(i)) {
+            continue;
+        }
+        if (bytes_equal(host_of(&i->source), host_of(source))) {
+            victim = i;
+            break;
+        }
+        victim = victim != NULL ? victim : i;
+    }
+    if (victim != NULL) {
+        link_in_close(victim);
+    }
+    return victim != NULL;
+}
+
+void link_in_new(struct links *l, int fd, const struct socket_address *source)
+{
+    if (l->inbound_count >= l->options.connections_max && !evict_unauthenticated(l, source)) {
+        close(fd);
+        return;
+    }
+    struct link_in *i = NEW(struct link_in);
+    i->links = l;
+    i->stream.fd = fd;
+    i->source = *source;
+    i->readable = links_event(l, fd, EV_READ | EV_PERSIST, on_readable, i);
+    i->writable = links_event(l, fd, EV_WRITE, on_writable, i);
+    i->timer = loop_timer_new(l->loop, on_timer, i);
+    event_add(i->readable, NULL);
+    loop_timer_set(i->timer, (uint64_t)l->options.handshake_timeout_ms * 1000);
+    TAILQ_INSERT_TAIL(&l->inbound, i, entry);
+    l->inbound_count++;
+}
+
+void link_in_close(struct link_in *i)
+{
+    if (i->closed) {
+        return;
+    }
+    i->closed = true;
+    event_free(i->readable);
+    event_free(i->writable);
+    loop_timer_free(i->timer);
+    stream_close(&i->stream);
+    TAILQ_REMOVE(&i->links->inbound, i, entry);
+    i->links->inbound_count--;
+    TAILQ_INSERT_TAIL(&i->links->closed, i, entry);
+}
+
+void link_in_free(struct link_in *i)
+{
+    ASSERT(i->closed);
+    frame_reader_close(&i->reader);
+    frame_queue_close(&i->queue);
+    free(i);
+}
+
+/* Logs a warning under a shared rate limit, since any host can connect. */
+static void log_warning(struct link_in *i, const char *message, enum err e, const char *reason)
+{
+    struct links *l = i->links;
+    if (log_limit_allows(&l->warnings, links_now_us(l))) {
+        char source[ADDRESS_TEXT_MAX];
+        log_warn(l->log, message, log_text("peer", i->peer.node[0] != 0 ? i->peer.node : "?"),
+                 log_text("source", socket_address_text(&i->source, source)),
+                 log_text("err", err_name(e)), log_text("reason", reason),
+                 log_u64("suppressed", l->warnings.last_suppressed));
+    }
+}
+
+static void write_queue(struct link_in *i)
+{
+    enum err e = frame_queue_send(&i->queue, &i->stream);
+    if (e == ERR_BUSY) {
+        event_add(i->writable, NULL);
+    } else if (e != ERR_OK) {
+        link_in_close(i);
+    }
+}
+
+static void send_reply(struct link_in *i, const struct handshake_reply *a)
+{
+    struct buffer encoded = {0};
+    handshake_reply_encode(a, &encoded);
+    struct slice frame = slice_copy(buffer_bytes(&encoded));
+    buffer_close(&encoded);
+    frame_queue_push(&i->queue, frame);
+    slice_close(&frame);
+    write_queue(i);
+}
+
+/* Answers a hello. A node of another cluster receives no details; they are in this node's log. */
+static void send_handshake_reply(struct link_in *i, enum err verdict, const struct errmsg *errmsg)
+{
+    ASSERT(is_authenticated(i));
+    const struct handshake *self = &i->links->options.self;
+    struct handshake_reply a = {.verdict = verdict};
+    const char *message = errmsg->text;
+    if (verdict == ERR_OK || verdict == ERR_NO_CLUSTER) {
+        a.self = *links_self(i->links);
+    } else if (i->peer.cluster_id == self->cluster_id) {
+        a.self.node_id = self->node_id; /* Peers act only on rejections from a member. */
+    } else if (verdict == ERR_WRONG_CLUSTER) {
+        message = "peer is in another cluster: if it was recreated by restore or recover, empty "
+                  "this data directory and rejoin (moonkeeper invite)";
+    }
+    memcpy(a.message, message, strnlen(message, HANDSHAKE_MESSAGE_MAX));
+    send_reply(i, &a);
+}
+
+/* Closes older connections from the same peer. A peer dials only once, so they are stale. */
+static void close_predecessor(struct link_in *i)
+{
+    struct link_in *other, *next;
+    for (other = TAILQ_FIRST(&i->links->inbound); other != NULL; other = next) {
+        next = TAILQ_NEXT(other, entry);
+        if (other != i && other->state == LINK_IN_UP && other->peer.node_id == i->peer.node_id) {
+            link_in_close(other);
+        }
+    }
+}
+
+void link_in_admit(struct link_in *i)
+{
+    i->state = LINK_IN_UP;
+    i->received_us = links_now_us(i->links);
+    close_predecessor(i);
+    event_add(i->readable, NULL);
+    loop_timer_set(i->timer, (uint64_t)i->links->options.dead_after_ms * 1000);
+}
+
+/* Completes the handshake. The peer may send frames from now on. */
+static void accept_peer(struct link_in *i)
+{
+    struct link_out *outbound = links_find(i->links, i->peer.node_id);
+    if (dial_back_is_required(i)) {
+        i->state = LINK_IN_VERIFYING;
+        event_del(i->readable);
+        loop_timer_set(i->timer, (uint64_t)i->links->options.dead_after_ms * 1000);
+        link_out_probe(outbound);
+    } else {
+        link_in_admit(i);
+        if (outbound != NULL) {
+            link_out_retry_now(outbound);
+        }
+    }
+    send_handshake_reply(i, ERR_OK, &(struct errmsg){""});
+}
+
+static void reject_peer(struct link_in *i, enum err e, const struct errmsg *errmsg)
+{
+    log_warning(i, "handshake rejected", e, errmsg->text);
+    send_handshake_reply(i, e, errmsg);
+    link_in_close(i);
+}
+
+static void handle_hello(struct link_in *i, struct bytes frame)
+{
+    struct errmsg errmsg = {0};
+    enum err e = handshake_decode(frame, &i->peer);
+    link_auth_copy_key(&i->stream, &i->peer);
+    if (e == ERR_VERSION) {
+        err_format(&errmsg, e, "peer protocol version mismatch: this node uses version %d",
+                   HANDSHAKE_VERSION);
+    } else if (e != ERR_OK) {
+        log_warning(i, "connection closed: invalid handshake", e, err_message(e));
+        link_in_close(i);
+        return;
+    } else {
+        e = dial_back_judge(i, links_check_peer(i->links, &i->peer, &errmsg), &errmsg);
+    }
+    if (e == ERR_OK) {
+        accept_peer(i);
+    } else if (e == ERR_NO_CLUSTER) {
+        send_handshake_reply(i, e, &errmsg);
+        i->state = i->peer.cluster_id != 0 ? LINK_IN_JOINING : LINK_IN_HANDSHAKE;
+    } else {
+        reject_peer(i, e, &errmsg);
+    }
+}
+
+/* Handles bootstrap data from a member that claims this node for its cluster. */
+static void handle_bootstrap(struct link_in *i, struct bytes frame)
+{
+    const struct links_callbacks *callbacks = &i->links->callbacks;
+    struct errmsg errmsg = {0};
+    enum err e = callbacks->on_join == NULL ? ERR_NO_CLUSTER
+                                            : callbacks->on_join(callbacks->ctx, frame, &errmsg);
+    e = e != ERR_OK ? e : links_check_peer(i->links, &i->peer, &errmsg);
+    if (e == ERR_OK) {
+        accept_peer(i);
+    } else {
+        reject_peer(i, e, &errmsg);
+    }
+}
+
+/* Handles an exit proof from a guardian. It is self-authenticating and needs no reply. */
+static void handle_exit_proof(struct link_in *i, const struct exit_proof *proof)
+{
+    const struct links_callbacks *callbacks = &i->links->callbacks;
+    link_in_close(i);
+    if (callbacks->on_exit_proof != NULL) {
+        callbacks->on_exit_proof(callbacks->ctx, proof->id, proof->secret);
+    }
+}
+
+/* Rejects an unauthenticated peer with a fixed text that discloses nothing about this node. */
+static void deny(struct link_in *i, enum err verdict, const char *reason)
+{
+    struct handshake_reply a = {.verdict = verdict};
+    memcpy(a.message, reason, strnlen(reason, HANDSHAKE_MESSAGE_MAX));
+    log_warning(i, "cannot authenticate peer", verdict, reason);
+    send_reply(i, &a);
+    link_in_close(i);
+}
+
+/* The bootstrap secret authenticates a peer only while this node has no cluster. */
+static void authenticate(struct link_in *i, struct bytes frame)
+{
+    struct links *l = i->links;
+    enum err e = link_auth_check_key(l, &i->stream, 0);
+    enum link_proof proof = link_auth_check_proof(l, &i->stream, LINK_DIALER, frame);
+    if (e == ERR_NOT_FOUND) {
+        deny(i, e, "the connecting node was removed from the cluster");
+        return;
+    }
+    if (e != ERR_OK && (proof != LINK_PROOF_VALID || links_self(l)->cluster_id != 0)) {
+        deny(i, ERR_DENIED,
+             "unknown key. If the accepting node missed membership changes, run moonkeeper join "
+             "--refresh there. New nodes need the same secret. After restore or recover, empty "
+             "the other data directories and join again (moonkeeper invite)");
+        return;
+    }
+    i->state = LINK_IN_HANDSHAKE;
+    tls_stream_limit_input(i->stream.tls, SIZE_MAX);
+    if (proof == LINK_PROOF_ABSENT) {
+        handle_hello(i, frame);
+    } else {
+        link_auth_queue_proof(l, &i->stream, LINK_ACCEPTOR, &i->queue);
+        write_queue(i);
+    }
+}
+
+/* Handles the only frame that an unauthenticated peer can send. */
+static void take_first_frame(struct link_in *i, struct bytes frame)
+{
+    struct exit_proof proof;
+    if (i->stream.tls != NULL) {
+        authenticate(i, frame);
+    } else if (exit_proof_decode(frame, &proof)) {
+        handle_exit_proof(i, &proof);
+    } else if (i->links->options.tls != NULL) {
+        deny(i, ERR_INVALID,
+             "the peer port requires TLS. Use the same insecure setting on all nodes");
+    } else {
+        i->state = LINK_IN_HANDSHAKE; /* Without TLS, the network is trusted. */
+        handle_hello(i, frame);
+    }
+}
+
+static void reply_ping(struct link_in *i)
+{
+    if (i->queue.count >= PONGS_MAX) { /* The peer does not read the replies. */
+        link_in_close(i);
+    } else {
+        frame_queue_push(&i->queue, (struct slice){0});
+        write_queue(i);
+    }
+}
+
+static void deliver(struct link_in *i, struct slice frame)
+{
+    struct links *l = i->links;
+    struct link_out *outbound = links_find(l, i->peer.node_id);
+    if (outbound != NULL) {
+        outbound->stats.received_frames++;
+        outbound->stats.received_bytes += frame.size;
+    }
+    if (!l->callbacks.on_frame(l->callbacks.ctx, i->peer.node_id, &i->peer.incarnation, frame)) {
+        link_in_close(i);
+    }
+}
+
+static bool on_frame(void *ctx, struct slice frame)
+{
+    struct link_in *i = ctx;
+    switch (i->state) {
+    case LINK_IN_ACCEPTED:
+    case LINK_IN_AUTHENTICATING:
+        take_first_frame(i, slice_bytes(frame));
+        break;
+    case LINK_IN_HANDSHAKE:
+        handle_hello(i, slice_bytes(frame));
+        break;
+    case LINK_IN_JOINING:
+        handle_bootstrap(i, slice_bytes(frame));
+        break;
+    case LINK_IN_VERIFYING: /* The peer did not wait for the answer to its hello. */
+        link_in_close(i);
+        break;
+    case LINK_IN_UP:
+        if (frame.size == 0) {
+            reply_ping(i);
+        } else {
+            deliver(i, frame);
+        }
+        break;
+    }
+    return !i->closed;
+}
+
+/* Detects TLS from the first byte, because exit proofs arrive unencrypted. Returns false if no data
+ * has arrived. */
+static bool detect_tls(struct link_in *i)
+{
+    uint8_t first[STREAM_PEEK_BYTES];
+    size_t size;
+    struct tls *tls = i->links->options.tls;
+    if (stream_peek(&i->stream, first, &size) == ERR_BUSY) {
+        return false;
+    }
+    i->state = LINK_IN_AUTHENTICATING;
+    if (tls != NULL && size > 0 && tls_is_handshake_byte(first[0])) {
+        link_auth_start_tls(i->links, &i->stream, TLS_ROLE_SERVER_MUTUAL);
+    }
+    return true;
+}
+
+static void on_readable(evutil_socket_t fd, short what, void *ctx)
+{
+    (void)fd, (void)what;
+    struct link_in *i = ctx;
+    i->received_us = links_now_us(i->links);
+    if (i->state == LINK_IN_ACCEPTED && !detect_tls(i)) {
+        return;
+    }
+    bool throttled = !is_authenticated(i) && i->stream.tls != NULL;
+    if (throttled && i->received_us < i->links->next_handshake_us) {
+        return; /* Throttled; retry in the next round. */
+    }
+    size_t limit = i->state == LINK_IN_JOINING ? HANDSHAKE_BOOTSTRAP_BYTES_MAX
+                   : i->state == LINK_IN_UP    ? i->links->options.frame_bytes_max
+                                               : HANDSHAKE_BYTES_MAX;
+    enum err e =
+        frame_reader_receive(&i->reader, &i->stream, i->links->scratch, limit, on_frame, i);
+    if (throttled) {
+        uint64_t now_us = links_now_us(i->links);
+        i->links->next_handshake_us = now_us + (now_us - i->received_us);
+    }
+    if (e == ERR_TOO_LARGE) {
+        struct bytes head = bytes_of(i->reader.head, sizeof i->reader.head);
+        bool unauthenticated = i->state != LINK_IN_UP; /* probably another protocol */
+        log_warning(i, "connection closed: oversized frame", e,
+                    unauthenticated ? wrong_port_guess(head, err_message(e)) : err_message(e));
+        if (unauthenticated) {
+            wrong_port_reply(&i->stream, head,
+                             "this is the peer port of a moonkeeper node; RPC and HTTP clients use "
+                             "separate ports");
+        }
+    }
+    if (e == ERR_UNREACHABLE && !is_authenticated(i) && i->stream.tls != NULL) {
+        log_warning(i, "connection closed: no handshake", e, tls_stream_error(i->stream.tls));
+    }
+    if (e != ERR_OK) {
+        link_in_close(i);
+        return;
+    }
+    links_rearm_read(&i->stream, i->readable);
+    if (stream_wants_write(&i->stream)) {
+        event_add(i->writable, NULL);
+    }
+}
+
+static void on_writable(evutil_socket_t fd, short what, void *ctx)
+{
+    (void)fd, (void)what;
+    write_queue(ctx);
+}
+
+static void on_timer(void *ctx)
+{
+    struct link_in *i = ctx;
+    uint64_t dead_us = (uint64_t)i->links->options.dead_after_ms * 1000;
+    uint64_t silent_us = links_now_us(i->links) - i->received_us;
+    if (i->state == LINK_IN_UP && silent_us < dead_us) {
+        loop_timer_set(i->timer, dead_us - silent_us);
+        return;
+    }
+    if (i->state == LINK_IN_VERIFYING) {
+        log_warning(i, "cannot verify peer", ERR_UNREACHABLE,
+                    "dialing its registered address does not reach this process. If the member has "
+                    "moved, run moonkeeper members update");
+    } else if (i->state != LINK_IN_UP) {
+        log_warning(i, "connection closed: no handshake", ERR_TIMEOUT, "timed out");
+    }
+    link_in_close(i);
+}

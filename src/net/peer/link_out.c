@@ -1,0 +1,644 @@
+/* Outbound peer connections. Each cycles through waiting, resolving, connecting, handshake and
+ * up. */
+#include "net/peer/links_internal.h"
+
+#include <errno.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+
+#include "base/alloc.h"
+#include "base/assert.h"
+#include "net/socket.h"
+
+enum {
+    /* Small frames (heartbeats, votes, replies) may exceed the queue limit by a reserve, so that a
+     * backlog of entries cannot block them. */
+    SMALL_FRAME_BYTES = 4096,
+    SMALL_RESERVE_BYTES = 256 * 1024,
+    /* Low-priority frames: queue limit, kernel send buffer low-water mark, and batch size. */
+    LOW_PRIORITY_BYTES_MAX = 4 << 20,
+    LOW_PRIORITY_UNSENT_BYTES = 64 * 1024,
+    LOW_PRIORITY_BATCH_BYTES = 16 * 1024,
+    UNREACHABLE_WARN_US = 2000000,
+    /* A link outlives an address change by this long, so that the member at the previous address
+     * can help to commit the change. */
+    ADDRESS_GRACE_US = 1000000,
+    ROUND_TRIP_WEIGHT = 8, /* each sample has weight 1/N */
+};
+
+static void on_timer(void *ctx);
+static void on_readable(evutil_socket_t fd, short what, void *ctx);
+static void on_writable(evutil_socket_t fd, short what, void *ctx);
+
+struct link_out *link_out_new(struct links *l, const struct transport_peer *peer)
+{
+    struct link_out *o = NEW(struct link_out);
+    o->links = l;
+    o->peer = peer->id;
+    o->name = alloc_string(peer->name);
+    o->address = alloc_string(dial_map_address(l->options.dial, peer->name, peer->address));
+    o->stream.fd = -1;
+    o->state = LINK_WAITING;
+    o->timer = loop_timer_new(l->loop, on_timer, o);
+    loop_timer_set(o->timer, 0);
+    return o;
+}
+
+/* Closes the connection and drops its queued frames. */
+static void disconnect(struct link_out *o)
+{
+    resolver_cancel(o->resolver);
+    o->resolver = NULL;
+    if (o->dirty) {
+        TAILQ_REMOVE(&o->links->dirty, o, dirty_entry);
+        o->dirty = false;
+    }
+    if (o->readable != NULL) {
+        event_free(o->readable);
+        event_free(o->writable);
+        o->readable = o->writable = NULL;
+    }
+    stream_close(&o->stream);
+    o->stats.dropped_frames += o->queue.count + o->low_priority.count;
+    frame_queue_close(&o->queue);
+    frame_queue_close(&o->low_priority);
+    frame_reader_close(&o->reader);
+    o->blocked = false;
+    o->ping_us = 0;
+    o->redial_us = 0;
+    o->state = LINK_WAITING;
+}
+
+void link_out_drop(struct link_out *o)
+{
+    disconnect(o);
+    loop_timer_stop(o->timer);
+    o->removed = true;
+    TAILQ_REMOVE(&o->links->outbound, o, entry);
+    TAILQ_INSERT_TAIL(&o->links->removed, o, entry);
+}
+
+void link_out_free(struct link_out *o)
+{
+    ASSERT(o->removed);
+    loop_timer_free(o->timer);
+    free(o->name);
+    free(o->address);
+    free(o);
+}
+
+static void report_down(struct link_out *o)
+{
+    if (o->reported) {
+        o->reported = false;
+        o->links->callbacks.on_down(o->links->callbacks.ctx, o->peer);
+    }
+}
+
+/* Returns an exponential backoff with jitter, so that nodes do not reconnect in lockstep. */
+static uint32_t next_backoff_us(struct link_out *o)
+{
+    const struct links_options *options = &o->links->options;
+    uint32_t max_us = options->backoff_max_ms * 1000;
+    uint32_t wait_us = o->backoff_us == 0 ? options->backoff_min_ms * 1000 : o->backoff_us;
+    o->backoff_us = wait_us > max_us / 2 ? max_us : 2 * wait_us;
+    return (uint32_t)rng_range(&o->links->rng, wait_us / 2, wait_us + 1);
+}
+
+static void retry_later(struct link_out *o)
+{
+    disconnect(o);
+    loop_timer_set(o->timer, address_list_remaining(&o->candidates) > 0 ? 0 : next_backoff_us(o));
+}
+
+/* Records a failed attempt. Logs once per outage, after a grace period for peers that are still
+ * starting. */
+static void record_failure(struct link_out *o, const char *reason)
+{
+    uint64_t now_us = links_now_us(o->links);
+    err_format(&o->error, ERR_UNREACHABLE, "%s", reason);
+    if (o->down_since_us == 0) {
+        o->down_since_us = now_us;
+    } else if (!o->outage_logged && now_us - o->down_since_us >= UNREACHABLE_WARN_US) {
+        o->outage_logged = true;
+        log_warn(o->links->log, "cannot reach peer", log_text("peer", o->name),
+                 log_text("address", o->address), log_text("reason", reason));
+    }
+}
+
+/* Handles a broken connection. A stable link is redialed immediately in case the peer just
+ * restarted; a flapping link keeps backing off. */
+static void fail_link(struct link_out *o, const char *reason)
+{
+    uint64_t stable_us = (uint64_t)o->links->options.backoff_max_ms * 1000;
+    bool was_stable = o->state == LINK_UP && links_now_us(o->links) - o->up_us >= stable_us;
+    if (o->state == LINK_UP) {
+        err_format(&o->error, ERR_UNREACHABLE, "%s", reason);
+        o->down_since_us = links_now_us(o->links);
+        log_info(o->links->log, "link to peer lost", log_text("peer", o->name),
+                 log_text("reason", reason));
+    } else {
+        record_failure(o, reason);
+    }
+    if (was_stable) {
+        disconnect(o);
+        o->backoff_us = 0;
+        loop_timer_set(o->timer, 0);
+    } else {
+        retry_later(o);
+    }
+    report_down(o);
+}
+
+static void redial(struct link_out *o)
+{
+    disconnect(o);
+    o->backoff_us = 0;
+    loop_timer_set(o->timer, 0); /* The timer callback also reports the link as down. */
+}
+
+void link_out_set_address(struct link_out *o, const char *address)
+{
+    free(o->address);
+    o->address = alloc_string(address);
+    o->candidates = (struct address_list){0};
+    o->outage_logged = false;
+    if (o->state == LINK_UP) {
+        o->redial_us = links_now_us(o->links) + ADDRESS_GRACE_US;
+    } else {
+        redial(o);
+    }
+}
+
+void link_out_retry_now(struct link_out *o)
+{
+    if (o->state == LINK_WAITING && o->stats.rejected == ERR_OK) {
+        o->backoff_us = 0;
+        loop_timer_set(o->timer, 0);
+    }
+}
+
+/* ---- dialing --------------------------------------------------------------------------------- */
+
+static void log_warning(struct link_out *o, const char *message, enum err e, const char *reason)
+{
+    err_format(&o->error, e, "%s", reason);
+    o->down_since_us = o->down_since_us != 0 ? o->down_since_us : links_now_us(o->links);
+    if (log_limit_allows(&o->warnings, links_now_us(o->links))) {
+        log_warn(o->links->log, message, log_text("peer", o->name), log_text("address", o->address),
+                 log_text("err", err_name(e)), log_text("reason", reason));
+    }
+}
+
+static void connect_next(struct link_out *o)
+{
+    int fd = socket_connect_next(&o->candidates);
+    if (fd < 0) {
+        log_warning(o, "cannot dial peer", ERR_UNREACHABLE, strerror(errno));
+        retry_later(o);
+        return;
+    }
+    o->stream.fd = fd;
+    o->state = LINK_CONNECTING;
+    socket_set_user_timeout(fd, o->links->options.dead_after_ms);
+    socket_set_notsent_lowat(fd, LOW_PRIORITY_UNSENT_BYTES);
+    o->readable = links_event(o->links, fd, EV_READ | EV_PERSIST, on_readable, o);
+    o->writable = links_event(o->links, fd, EV_WRITE, on_writable, o);
+    event_add(o->writable, NULL);
+    loop_timer_set(o->timer, (uint64_t)o->links->options.handshake_timeout_ms * 1000);
+}
+
+static void on_resolved(void *ctx, const struct address_list *to, const struct errmsg *errmsg)
+{
+    struct link_out *o = ctx;
+    o->resolver = NULL;
+    if (to == NULL) {
+        log_warning(o, "cannot dial peer", ERR_UNREACHABLE, errmsg->text);
+        retry_later(o);
+    } else {
+        o->candidates = *to;
+        connect_next(o);
+    }
+}
+
+static void dial(struct link_out *o)
+{
+    struct address address;
+    struct errmsg errmsg = {0};
+    struct socket_address to;
+    if (address_list_remaining(&o->candidates) > 0) {
+        connect_next(o);
+    } else if (address_parse(o->address, 0, &address, &errmsg) != ERR_OK) {
+        log_warning(o, "cannot dial peer", ERR_INVALID, errmsg.text);
+        retry_later(o);
+    } else if (address_resolve_numeric(&address, &to) == ERR_OK) {
+        o->candidates = (struct address_list){.at = {to}, .count = 1};
+        connect_next(o);
+    } else {
+        o->state = LINK_RESOLVING; /* DNS has its own timeout. */
+        o->resolver = resolver_start(o->links->loop, &address, on_resolved, o);
+    }
+}
+
+/* ---- handshake ------------------------------------------------------------------------------- */
+
+/* Moves a batch of low-priority frames to the empty main queue. A new Raft frame then waits behind
+ * at most the low-water mark, one batch and one frame. Batching preserves throughput when loop
+ * rounds are long. */
+static void promote_low_priority(struct link_out *o)
+{
+    if (o->low_priority.count == 0 || o->state != LINK_UP) {
+        return;
+    }
+    do {
+        frame_queue_move(&o->low_priority, &o->queue);
+    } while (o->low_priority.count > 0 && o->queue.bytes < LOW_PRIORITY_BATCH_BYTES);
+    event_add(o->writable, NULL);
+}
+
+static void write_queue(struct link_out *o)
+{
+    switch (frame_queue_send(&o->queue, &o->stream)) {
+    case ERR_OK:
+        o->blocked = false;
+        promote_low_priority(o);
+        break;
+    case ERR_BUSY:
+        o->blocked = true;
+        event_add(o->writable, NULL);
+        break;
+    default:
+        fail_link(o, "write failed");
+        break;
+    }
+}
+
+static void send_hello(struct link_out *o)
+{
+    struct buffer hello = {0};
+    handshake_encode(links_self(o->links), &hello);
+    struct slice frame = slice_copy(buffer_bytes(&hello));
+    buffer_close(&hello);
+    frame_queue_push(&o->queue, frame);
+    slice_close(&frame);
+    o->state = LINK_HANDSHAKE;
+    write_queue(o);
+}
+
+/* Uses the maximum backoff after either side rejects the handshake. */
+static void reject(struct link_out *o, enum err e, const char *reason)
+{
+    o->stats.rejected = e;
+    o->backoff_us = o->links->options.backoff_max_ms * 1000;
+    log_warning(o, "no link to peer: handshake rejected", e, reason);
+    retry_later(o);
+}
+
+static void finish_authentication(struct link_out *o)
+{
+    tls_stream_limit_input(o->stream.tls, SIZE_MAX);
+    send_hello(o);
+}
+
+/* Runs after the TLS handshake. An unknown key receives nothing, except for a proof of the
+ * bootstrap secret at an address where a new node is expected. A known member also receives the
+ * proof, because it may not have the join data yet and then knows no keys. */
+static void authenticate(struct link_out *o)
+{
+    enum err e = link_auth_check_key(o->links, &o->stream, o->peer);
+    bool may_be_new = e == ERR_DENIED && o->peer == 0;
+    if (o->links->options.secret != NULL && (e == ERR_OK || may_be_new)) {
+        o->state = LINK_AUTHENTICATING;
+        link_auth_queue_proof(o->links, &o->stream, LINK_DIALER, &o->queue);
+        write_queue(o);
+    } else if (e == ERR_OK) {
+        finish_authentication(o);
+    } else if (o->peer == 0) {
+        reject(o, ERR_DENIED,
+               "cannot authenticate the new node. Join it with an empty data directory and a token "
+               "(moonkeeper invite)");
+    } else {
+        reject(o, ERR_DENIED,
+               "the process at this address does not have the member's key. If the member lost its "
+               "data directory or key.pem, run moonkeeper members replace. If this node missed "
+               "membership changes, run moonkeeper join --refresh");
+    }
+}
+
+static void continue_tls(struct link_out *o)
+{
+    struct errmsg errmsg = {0};
+    enum err e = tls_stream_handshake(o->stream.tls, &errmsg);
+    if (e == ERR_OK) {
+        authenticate(o);
+    } else if (e != ERR_BUSY) {
+        fail_link(o, errmsg.text);
+    } else if (stream_wants_write(&o->stream)) {
+        event_add(o->writable, NULL);
+    }
+}
+
+static void start_handshake(struct link_out *o)
+{
+    int failed = socket_connect_result(o->stream.fd);
+    if (failed != 0) {
+        fail_link(o, strerror(failed));
+        return;
+    }
+    event_add(o->readable, NULL);
+    if (o->links->options.tls == NULL) {
+        send_hello(o);
+        return;
+    }
+    link_auth_start_tls(o->links, &o->stream, TLS_ROLE_CLIENT);
+    o->state = LINK_TLS;
+    continue_tls(o);
+}
+
+/* Queues bootstrap data for an uninitialized node that belongs to this cluster. Returns true if
+ * queued; the node then replies again. */
+static bool send_bootstrap(struct link_out *o, const struct handshake *joiner)
+{
+    const struct links_callbacks *callbacks = &o->links->callbacks;
+    struct buffer bootstrap = {0};
+    bool sent = callbacks->on_joiner != NULL &&
+                strcmp(joiner->cluster, o->links->options.self.cluster) == 0 &&
+                callbacks->on_joiner(callbacks->ctx, joiner, &bootstrap);
+    if (sent) {
+        struct slice frame = slice_copy(buffer_bytes(&bootstrap));
+        frame_queue_push(&o->queue, frame);
+        slice_close(&frame);
+    }
+    buffer_close(&bootstrap);
+    return sent;
+}
+
+static bool is_from_dialed_member(const struct link_out *o, const struct handshake_reply *reply)
+{
+    if (o->peer == 0) {
+        return false;
+    }
+    return o->stream.tls != NULL ? link_auth_check_key(o->links, &o->stream, o->peer) == ERR_OK
+                                 : reply->self.node_id == o->peer;
+}
+
+static enum err check_handshake_reply(struct link_out *o, const struct handshake_reply *reply,
+                                      struct errmsg *errmsg)
+{
+    const struct links_callbacks *callbacks = &o->links->callbacks;
+    if (reply->verdict != ERR_OK) {
+        if (callbacks->on_rejected != NULL && is_from_dialed_member(o, reply)) {
+            callbacks->on_rejected(callbacks->ctx, reply->verdict);
+        }
+        return err_format(errmsg, reply->verdict, "%s", reply->message);
+    }
+    if (reply->self.node_id != o->peer) {
+        return err_format(
+            errmsg, ERR_WRONG_NODE, "found %s at %s, %s", reply->self.node, o->address,
+            o->peer == 0 ? "but its data directory is not new"
+                         : "but its data directory does not match the member at that address");
+    }
+    return links_check_peer(o->links, &reply->self, errmsg);
+}
+
+static void mark_up(struct link_out *o)
+{
+    o->state = LINK_UP;
+    o->candidates = (struct address_list){0};
+    o->down_since_us = 0;
+    o->outage_logged = false;
+    o->stats.rejected = ERR_OK;
+    o->stats.connects++;
+    o->up_us = links_now_us(o->links);
+    loop_timer_set(o->timer, (uint64_t)o->links->options.ping_after_ms * 1000);
+    log_info(o->links->log, "link to peer up", log_text("peer", o->name),
+             log_text("address", o->address));
+    report_down(o); /* Report the loss of any previous connection first. */
+    o->reported = true;
+    o->links->callbacks.on_up(o->links->callbacks.ctx, o->peer);
+}
+
+/* ---- up ---- */
+
+static void handle_pong(struct link_out *o)
+{
+    if (o->ping_us == 0) {
+        return;
+    }
+    dial_back_ping_replied(o);
+    uint64_t took_us = links_now_us(o->links) - o->ping_us;
+    uint64_t *smoothed = &o->stats.round_trip_us;
+    *smoothed = *smoothed == 0
+                    ? took_us
+                    : (*smoothed * (ROUND_TRIP_WEIGHT - 1) + took_us) / ROUND_TRIP_WEIGHT;
+    o->ping_us = 0;
+}
+
+/* Handles the answer of an authenticated peer. Returns false if the connection was closed. */
+static bool take_reply(struct link_out *o, struct bytes frame)
+{
+    struct errmsg errmsg = {0};
+    struct handshake_reply reply;
+    enum err e = handshake_reply_decode(frame, &reply);
+    link_auth_copy_key(&o->stream, &reply.self);
+    if (e != ERR_OK) {
+        err_format(&errmsg, e, "malformed or incompatible handshake reply");
+    } else if (reply.verdict == ERR_NO_CLUSTER && send_bootstrap(o, &reply.self)) {
+        write_queue(o);
+        return o->state == LINK_HANDSHAKE;
+    } else if (reply.verdict == ERR_NO_CLUSTER && o->peer == 0) {
+        retry_later(o); /* This is expected while bootstrapping. */
+        return false;
+    } else {
+        e = check_handshake_reply(o, &reply, &errmsg);
+    }
+    if (e != ERR_OK) {
+        reject(o, e, errmsg.text);
+        return false;
+    }
+    dial_back_connected(o, &reply.self.incarnation);
+    mark_up(o);
+    return o->state == LINK_UP;
+}
+
+/* Handles the reply to this node's proof. Returns false if the connection was closed. */
+static bool take_proof(struct link_out *o, struct bytes frame)
+{
+    bool is_member = link_auth_check_key(o->links, &o->stream, o->peer) == ERR_OK;
+    enum link_proof proof = link_auth_check_proof(o->links, &o->stream, LINK_ACCEPTOR, frame);
+    if (is_member && proof == LINK_PROOF_ABSENT) {
+        return take_reply(o, frame); /* The member rejected this node. */
+    }
+    if (is_member || (o->peer == 0 && proof == LINK_PROOF_VALID)) {
+        finish_authentication(o);
+    } else {
+        reject(o, ERR_DENIED,
+               "the peer did not prove the bootstrap secret. Configure the same secret on both "
+               "nodes. If the cluster already exists, use moonkeeper invite or moonkeeper members "
+               "replace");
+    }
+    return o->state == LINK_HANDSHAKE;
+}
+
+static bool on_frame(void *ctx, struct slice frame)
+{
+    struct link_out *o = ctx;
+    if (o->state == LINK_AUTHENTICATING) {
+        return take_proof(o, slice_bytes(frame));
+    }
+    if (o->state == LINK_HANDSHAKE) {
+        return take_reply(o, slice_bytes(frame));
+    }
+    if (frame.size > 0) {
+        fail_link(o, "unexpected frame on outbound link");
+        return false;
+    }
+    handle_pong(o);
+    return true;
+}
+
+static void on_readable(evutil_socket_t fd, short what, void *ctx)
+{
+    (void)fd, (void)what;
+    struct link_out *o = ctx;
+    if (o->state == LINK_TLS) {
+        continue_tls(o);
+        return;
+    }
+    errno = 0;
+    enum err e = frame_reader_receive(&o->reader, &o->stream, o->links->scratch,
+                                      HANDSHAKE_BYTES_MAX, on_frame, o);
+    if (e == ERR_OK) {
+        links_rearm_read(&o->stream, o->readable);
+    } else if (e == ERR_UNREACHABLE) {
+        fail_link(o, errno == ETIMEDOUT ? "silent" : "closed by peer");
+    } else if (e == ERR_TOO_LARGE) {
+        fail_link(o, "oversized frame");
+    }
+}
+
+static void on_writable(evutil_socket_t fd, short what, void *ctx)
+{
+    (void)fd, (void)what;
+    struct link_out *o = ctx;
+    if (o->state == LINK_CONNECTING) {
+        start_handshake(o);
+    } else if (o->state == LINK_TLS) {
+        continue_tls(o);
+    } else {
+        write_queue(o);
+    }
+}
+
+static void mark_dirty(struct link_out *o)
+{
+    if (!o->dirty && !o->blocked) {
+        o->dirty = true;
+        TAILQ_INSERT_TAIL(&o->links->dirty, o, dirty_entry);
+        loop_schedule(o->links->loop, LOOP_FLUSH);
+    }
+}
+
+static void check_liveness(struct link_out *o)
+{
+    const struct links_options *options = &o->links->options;
+    uint64_t now_us = links_now_us(o->links);
+    if (o->redial_us != 0 && now_us >= o->redial_us) {
+        redial(o);
+        return;
+    }
+    if (o->ping_us != 0 && now_us - o->ping_us >= (uint64_t)options->dead_after_ms * 1000) {
+        fail_link(o, "silent");
+        return;
+    }
+    if (o->ping_us == 0) {
+        o->ping_us = now_us;
+        frame_queue_push(&o->queue, (struct slice){0});
+        mark_dirty(o);
+    }
+    loop_timer_set(o->timer, (uint64_t)options->ping_after_ms * 1000);
+}
+
+void link_out_probe(struct link_out *o)
+{
+    if (o->redial_us != 0) {
+        redial(o);
+    } else if (o->state == LINK_UP) {
+        loop_timer_set(o->timer, 0);
+    } else {
+        link_out_retry_now(o);
+    }
+}
+
+static void on_timer(void *ctx)
+{
+    struct link_out *o = ctx;
+    switch (o->state) {
+    case LINK_WAITING:
+        report_down(o);
+        if (!o->removed) {
+            dial(o);
+        }
+        break;
+    case LINK_CONNECTING:
+    case LINK_TLS:
+    case LINK_AUTHENTICATING:
+    case LINK_HANDSHAKE:
+        log_warning(o, "cannot reach peer", ERR_TIMEOUT, "timed out");
+        retry_later(o);
+        break;
+    case LINK_UP:
+        check_liveness(o);
+        break;
+    case LINK_RESOLVING:
+        break;
+    }
+}
+
+/* ---- sending ---- */
+
+static bool has_capacity(const struct link_out *o, size_t size_bytes)
+{
+    size_t limit = o->links->options.queue_bytes_max;
+    if (size_bytes <= SMALL_FRAME_BYTES) {
+        limit += SMALL_RESERVE_BYTES;
+    }
+    return o->queue.count == 0 || o->queue.bytes + size_bytes <= limit;
+}
+
+void link_out_send(struct link_out *o, struct slice frame)
+{
+    ASSERT(frame.size > 0);
+    ASSERT(frame.size <= o->links->options.frame_bytes_max);
+    if (o->state != LINK_UP || !has_capacity(o, frame.size)) {
+        o->stats.dropped_frames++;
+        return;
+    }
+    frame_queue_push(&o->queue, frame);
+    o->stats.sent_frames++;
+    o->stats.sent_bytes += frame.size;
+    mark_dirty(o);
+}
+
+bool link_out_send_low_priority(struct link_out *o, struct slice frame)
+{
+    ASSERT(frame.size > 0);
+    ASSERT(frame.size <= o->links->options.frame_bytes_max);
+    if (o->state != LINK_UP || o->low_priority.bytes + frame.size > LOW_PRIORITY_BYTES_MAX) {
+        o->stats.dropped_frames++;
+        return false;
+    }
+    frame_queue_push(&o->low_priority, frame);
+    o->stats.sent_frames++;
+    o->stats.sent_bytes += frame.size;
+    mark_dirty(o);
+    return true;
+}
+
+void link_out_flush(struct link_out *o)
+{
+    if (o->stream.fd >= 0 && !o->blocked) {
+        write_queue(o);
+    }
+}

@@ -1,0 +1,476 @@
+#include <errno.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/socket.h>
+#include <unistd.h>
+
+#include "base/alloc.h"
+#include "base/assert.h"
+#include "net/rpc/server_internal.h"
+#include "net/wrong_port.h"
+
+enum {
+    BUFFER_KEEP_BYTES = 64 * 1024,
+    UNAUTHENTICATED_BYTES_MAX = 8 * 1024, /* of one request, and of unsent responses */
+    UNAUTHENTICATED_CALLS_MAX = 16,
+    REQUESTS_PER_CLOCK_CHECK = 16,
+};
+
+static void mark_ready(struct rpc_connection *c)
+{
+    if (c->ready == NULL) {
+        c->ready = &c->server->ready[c->class];
+        TAILQ_INSERT_TAIL(c->ready, c, ready_entry);
+        loop_schedule(c->server->loop, LOOP_INTAKE);
+    }
+}
+
+static void on_readable(evutil_socket_t fd, short what, void *ctx)
+{
+    (void)fd, (void)what;
+    mark_ready(ctx);
+}
+
+static void on_writable(evutil_socket_t fd, short what, void *ctx)
+{
+    (void)fd, (void)what;
+    struct rpc_connection *c = ctx;
+    c->blocked = false;
+    loop_limit_client_events(c->server->loop);
+    rpc_connection_flush(c);
+}
+
+void rpc_connection_new(struct rpc_server *s, int fd, const struct socket_address *from)
+{
+    struct rpc_connection *c = NEW(struct rpc_connection);
+    c->server = s;
+    c->stream.fd = fd;
+    c->from = *from;
+    c->active_us = c->begun_us = clock_now_us(&s->clock);
+    c->class = s->options.authenticator != NULL ? RPC_CLASS_UNAUTHENTICATED : RPC_CLASS_EXEMPT;
+    c->login_deadline_us = c->begun_us + AUTHENTICATION_TIMEOUT_US;
+    LIST_INIT(&c->calls);
+    c->readable = event_new(loop_base(s->loop), fd, EV_READ | EV_PERSIST, on_readable, c);
+    c->writable = event_new(loop_base(s->loop), fd, EV_WRITE, on_writable, c);
+    ASSERT(c->readable != NULL && c->writable != NULL);
+    event_add(c->readable, NULL);
+    TAILQ_INSERT_TAIL(&s->connections, c, entry);
+    s->connections_count++;
+}
+
+void rpc_connection_free_if_unused(struct rpc_connection *c)
+{
+    if (!c->closed || c->in_flight > 0 || c->busy > 0) {
+        return;
+    }
+    struct rpc_server *s = c->server;
+    TAILQ_REMOVE(&s->connections, c, entry);
+    buffer_close(&c->in);
+    buffer_close(&c->out);
+    free(c->client);
+    free(c);
+    rpc_server_free_if_unused(s);
+}
+
+void rpc_connection_close(struct rpc_connection *c)
+{
+    if (c->closed) {
+        return;
+    }
+    c->closed = true;
+    c->busy++;
+    c->server->connections_count--;
+    c->out_sent = c->out.size; /* Discard unsent output. */
+    rpc_server_account_output(c);
+    c->server->buffered -= c->buffered;
+    c->buffered = 0;
+    share_release(&c->slot);
+    if (c->ready != NULL) {
+        TAILQ_REMOVE(c->ready, c, ready_entry);
+    }
+    if (c->dirty) {
+        TAILQ_REMOVE(&c->server->dirty, c, dirty_entry);
+    }
+    event_free(c->readable);
+    event_free(c->writable);
+    stream_close(&c->stream);
+    struct rpc_call *next;
+    for (struct rpc_call *call = LIST_FIRST(&c->calls); call != NULL; call = next) {
+        next = LIST_NEXT(call, entry);
+        if (call->on_disconnect != NULL) {
+            call->on_disconnect(call->ctx, call);
+        }
+    }
+    c->busy--;
+    rpc_connection_free_if_unused(c);
+}
+
+/* ---- input ----------------------------------------------------------------------------------- */
+
+static void log_close(struct rpc_connection *c, enum err e, const char *reason)
+{
+    struct rpc_server *s = c->server;
+    if (log_limit_allows(&s->warnings, clock_now_us(&s->clock))) {
+        char text[ADDRESS_TEXT_MAX];
+        log_warn(s->log, "client connection closed", log_text("err", err_name(e)),
+                 log_text("client", socket_address_text(&c->from, text)),
+                 log_text("reason", reason), log_u64("suppressed", s->warnings.last_suppressed));
+    }
+}
+
+static void reject_connection(struct rpc_connection *c, enum err e, struct bytes input)
+{
+    log_close(c, e,
+              e == ERR_TOO_LARGE ? "oversized message"
+                                 : wrong_port_guess(input, "not MessagePack-RPC"));
+    wrong_port_reply(&c->stream, input,
+                     "this is the client port (MessagePack-RPC) of a moonkeeper node; HTTP uses a "
+                     "separate port");
+    rpc_connection_close(c);
+}
+
+/* Sends an error for an oversized or malformed request with a readable ID. Further input is
+ * discarded until EOF or the request timeout, because closing immediately could discard the
+ * error. */
+static bool reject_request(struct rpc_connection *c, enum err e, struct bytes input)
+{
+    uint32_t msgid;
+    char text[128];
+    if (!rpc_peek_request_id(input, &msgid)) {
+        return false;
+    }
+    if (e == ERR_TOO_LARGE && c->class == RPC_CLASS_UNAUTHENTICATED) {
+        e = ERR_DENIED;
+        snprintf(
+            text, sizeof text,
+            "cannot accept more than %d bytes before authentication. Log in with a token first.",
+            UNAUTHENTICATED_BYTES_MAX);
+    } else if (e == ERR_TOO_LARGE && c->scan.values > RPC_VALUES_MAX) {
+        snprintf(text, sizeof text, "cannot accept the request: it has more than %d values",
+                 RPC_VALUES_MAX);
+    } else if (e == ERR_TOO_LARGE) {
+        snprintf(text, sizeof text, "request exceeds the limit of %u bytes",
+                 c->server->options.frame_bytes_max);
+    } else {
+        snprintf(text, sizeof text,
+                 "the request is not [0, msgid, method, params], or nests deeper than %d levels",
+                 READER_DEPTH_MAX);
+    }
+    const struct rpc_error error = {.code = bytes_of_string(err_name(e)),
+                                    .message = bytes_of_string(text)};
+    rpc_write_error(&c->out, msgid, &error);
+    c->discarding = true;
+    rpc_connection_mark_dirty(c);
+    return true;
+}
+
+/* Above the server-wide output limit, only connections with no unsent output may proceed. */
+bool rpc_connection_has_capacity(struct rpc_connection *c)
+{
+    struct rpc_server *s = c->server;
+    size_t unsent = rpc_connection_unsent(c);
+    if (rpc_server_is_full(c)) {
+        s->full = s->throttled = true;
+        return false;
+    }
+    if (unsent > 0 && s->unsent >= s->options.output_bytes_total) {
+        s->throttled = true;
+        return false;
+    }
+    return unsent < s->options.output_bytes_max;
+}
+
+static bool can_dispatch(struct rpc_connection *c)
+{
+    if (c->class == RPC_CLASS_UNAUTHENTICATED) { /* logging in must work on a full server */
+        return c->in_flight < UNAUTHENTICATED_CALLS_MAX &&
+               rpc_connection_unsent(c) < UNAUTHENTICATED_BYTES_MAX;
+    }
+    return c->in_flight < c->server->options.in_flight_max && rpc_connection_has_capacity(c);
+}
+
+static void pause_reading(struct rpc_connection *c)
+{
+    c->paused = true;
+    event_del(c->readable);
+}
+
+void rpc_connection_resume(struct rpc_connection *c)
+{
+    const struct rpc_server_options *o = &c->server->options;
+    if (!c->paused || c->closed || c->eof || c->server->draining) {
+        return;
+    }
+    /* Wait until usage drops to half, to avoid toggling the read event too often. */
+    if (c->in_flight > o->in_flight_max / 2 || rpc_connection_unsent(c) > o->output_bytes_max / 2 ||
+        !can_dispatch(c)) {
+        return;
+    }
+    c->paused = false;
+    c->begun_us = clock_now_us(&c->server->clock);
+    event_add(c->readable, NULL);
+    c->backlog = c->in.size > 0;
+    if (c->backlog || stream_has_more(&c->stream)) {
+        mark_ready(c);
+    }
+}
+
+/* Finds the end of the next request and enforces the size limits. Errors: as rpc_scan(). */
+static enum err scan_request(struct rpc_connection *c, struct bytes input, size_t *size)
+{
+    if (c->class == RPC_CLASS_UNAUTHENTICATED) {
+        rpc_server_identify(c); /* a member's TLS key needs no login */
+    }
+    size_t bytes_max = c->class == RPC_CLASS_UNAUTHENTICATED ? UNAUTHENTICATED_BYTES_MAX
+                                                             : c->server->options.frame_bytes_max;
+    enum err e = rpc_scan(&c->scan, input, bytes_max, READER_DEPTH_MAX, size);
+    return c->scan.values > RPC_VALUES_MAX ? ERR_TOO_LARGE : e;
+}
+
+/* Dispatches the complete messages in input. Returns the number of bytes consumed. */
+static size_t parse(struct rpc_connection *c, struct bytes input)
+{
+    size_t used = 0;
+    for (uint32_t count = 1; !c->closed && used < input.size; count++) {
+        if (count % REQUESTS_PER_CLOCK_CHECK == 0 &&
+            clock_now_us(&c->server->clock) >= c->server->intake_end_us) {
+            c->backlog = true;
+            mark_ready(c);
+            break;
+        }
+        if (!can_dispatch(c) || c->server->draining) {
+            pause_reading(c);
+            break;
+        }
+        struct bytes rest = bytes_of(input.data + used, input.size - used);
+        size_t size = 0;
+        struct rpc_message m;
+        enum err e = scan_request(c, rest, &size);
+        if (e == ERR_TRUNCATED) {
+            break;
+        }
+        if (e == ERR_OK) {
+            e = rpc_decode(bytes_of(rest.data, size), &m);
+        }
+        if (e == ERR_OK && m.type == RPC_RESPONSE) { /* The server never sends requests. */
+            e = ERR_INVALID;
+        }
+        if (e != ERR_OK) {
+            if (!reject_request(c, e, rest)) {
+                reject_connection(c, e, rest);
+            }
+            break;
+        }
+        used += size;
+        rpc_server_dispatch(c, &m);
+    }
+    /* NOLINTNEXTLINE(clang-analyzer-unix.Malloc): busy prevents freeing */
+    return c->discarding ? input.size : used;
+}
+
+static void buffer_remainder(struct rpc_connection *c, struct bytes input, size_t used)
+{
+    if (used > 0 || c->in.size == 0) { /* Restart the request timer for the next message. */
+        c->begun_us = clock_now_us(&c->server->clock);
+    }
+    if (input.data == c->in.data) {
+        buffer_consume(&c->in, used);
+    } else {
+        buffer_add(&c->in, input.data + used, input.size - used);
+    }
+    if (c->in.size == 0 && c->in.capacity > 0) {
+        buffer_close(&c->in); /* idle connections hold no memory */
+    }
+    rpc_server_account_input(c);
+}
+
+/* Handles EOF. Pending requests still get replies, since the client may have only half-closed; a
+ * full close is detected on the next write. */
+static void handle_eof(struct rpc_connection *c)
+{
+    c->eof = true;
+    event_del(c->readable);
+    rpc_connection_report_eof(c);
+}
+
+void rpc_connection_report_eof(struct rpc_connection *c)
+{
+    c->closing = true;
+    c->busy++;
+    struct rpc_call *next;
+    for (struct rpc_call *call = LIST_FIRST(&c->calls); call != NULL; call = next) {
+        next = LIST_NEXT(call, entry);
+        if (call->on_disconnect != NULL) { /* Such a call might otherwise never complete. */
+            call->on_disconnect(call->ctx, call);
+        }
+    }
+    c->busy--;
+    rpc_connection_close_if_done(c);
+}
+
+void rpc_connection_close_if_done(struct rpc_connection *c)
+{
+    if (c->eof && !c->closed && c->in_flight == 0 && rpc_connection_unsent(c) == 0) {
+        rpc_connection_close(c);
+    } else {
+        rpc_connection_free_if_unused(c);
+    }
+}
+
+bool rpc_connection_in_handshake(const struct rpc_connection *c)
+{
+    return c->server->options.tls != NULL &&
+           (c->stream.tls == NULL || !tls_stream_is_up(c->stream.tls));
+}
+
+/* Starts TLS. Returns false if the client sent plaintext or nothing yet. */
+static bool begin_tls(struct rpc_connection *c)
+{
+    uint8_t first[STREAM_PEEK_BYTES];
+    size_t size;
+    enum err e = stream_peek(&c->stream, first, &size);
+    if (e == ERR_OK && size > 0 && tls_is_handshake_byte(first[0])) {
+        c->stream.tls = tls_stream_new(c->server->options.tls, c->stream.fd, TLS_ROLE_SERVER);
+        return true;
+    }
+    if (e == ERR_OK && size > 0) {
+        /* Closing a socket with unread data would discard the response. */
+        (void)stream_read_some(&c->stream, c->server->scratch, RPC_SCRATCH_BYTES);
+        log_close(c, ERR_INVALID, "client did not use TLS");
+        wrong_port_reply(
+            &c->stream, bytes_of(first, size),
+            "this is the client port of a moonkeeper node and requires TLS: use a token (create "
+            "one with moonkeeper users add on its host) or pass its key with --keys");
+    }
+    if (e != ERR_BUSY) {
+        rpc_connection_close(c);
+    }
+    return false;
+}
+
+/* Reads once into the scratch buffer. Returns 0 if there is no data, after handling any EOF or
+ * error. */
+static size_t read_some(struct rpc_connection *c)
+{
+    if (c->server->options.tls != NULL && c->stream.tls == NULL && !begin_tls(c)) {
+        return 0;
+    }
+    ssize_t got = stream_read_some(&c->stream, c->server->scratch, RPC_SCRATCH_BYTES);
+    int saved_errno = errno;
+    if (stream_has_more(&c->stream)) {
+        mark_ready(c);
+    }
+    if (stream_wants_write(&c->stream) && !c->blocked) { /* The TLS handshake has pending output. */
+        c->blocked = true;
+        event_add(c->writable, NULL);
+    }
+    if (got > 0) {
+        return (size_t)got;
+    }
+    if (got == 0) {
+        handle_eof(c);
+    } else if (saved_errno != EAGAIN && saved_errno != EINTR) {
+        if (saved_errno == EPROTO) {
+            log_close(c, ERR_INVALID, tls_stream_error(c->stream.tls));
+        }
+        rpc_connection_close(c);
+    }
+    return 0;
+}
+
+static void process_input(struct rpc_connection *c)
+{
+    struct bytes input = buffer_bytes(&c->in);
+    if (c->paused) {
+        return;
+    }
+    if (c->backlog) {
+        c->backlog = false;
+        if (stream_has_more(&c->stream)) { /* epoll does not report what TLS has read ahead */
+            mark_ready(c);
+        }
+    } else {
+        size_t got = read_some(c);
+        if (got == 0) {
+            return;
+        }
+        if (c->discarding) {
+            return;
+        }
+        input = bytes_of(c->server->scratch, got);
+        if (c->in.size > 0) {
+            buffer_add_bytes(&c->in, input);
+            input = buffer_bytes(&c->in);
+        }
+        c->active_us = clock_now_us(&c->server->clock);
+    }
+    size_t used = parse(c, input);
+    if (!c->closed) { /* NOLINT(clang-analyzer-unix.Malloc): busy prevents freeing */
+        buffer_remainder(c, input, used);
+    }
+}
+
+void rpc_connection_intake(struct rpc_connection *c)
+{
+    c->busy++;
+    process_input(c);
+    c->busy--; /* NOLINT(clang-analyzer-unix.Malloc): busy prevented freeing */
+    rpc_connection_free_if_unused(c);
+}
+
+/* ---- output ---------------------------------------------------------------------------------- */
+
+void rpc_connection_mark_dirty(struct rpc_connection *c)
+{
+    rpc_server_account_output(c);
+    if (!c->dirty && !c->blocked) {
+        c->dirty = true;
+        TAILQ_INSERT_TAIL(&c->server->dirty, c, dirty_entry);
+        loop_schedule(c->server->loop, LOOP_FLUSH);
+    }
+}
+
+/* Resets the flushed output buffer, releasing it if it has grown large. */
+static void reset_output(struct rpc_connection *c)
+{
+    c->out_sent = 0;
+    if (c->out.capacity > BUFFER_KEEP_BYTES) {
+        buffer_close(&c->out);
+    } else {
+        buffer_clear(&c->out);
+    }
+}
+
+void rpc_connection_flush(struct rpc_connection *c)
+{
+    size_t unsent = rpc_connection_unsent(c);
+    if (c->closed || c->blocked || (unsent == 0 && !stream_wants_write(&c->stream))) {
+        return;
+    }
+    ssize_t sent = stream_write_some(&c->stream, c->out.data + c->out_sent, unsent);
+    if (sent < 0 && errno != EAGAIN && errno != EINTR) {
+        rpc_connection_close(c);
+        return;
+    }
+    if (sent > 0) {
+        c->out_sent += (size_t)sent;
+        c->active_us = clock_now_us(&c->server->clock);
+    }
+    if (c->out_sent == c->out.size && !stream_wants_write(&c->stream)) {
+        reset_output(c);
+        if (c->discarding && c->in_flight == 0) {
+            stream_shutdown(&c->stream);
+        }
+    } else {
+        if (c->out_sent > c->out.size / 2) {
+            buffer_consume(&c->out, c->out_sent);
+            c->out_sent = 0;
+        }
+        c->blocked = true;
+        event_add(c->writable, NULL);
+    }
+    rpc_server_account_output(c);
+    rpc_connection_resume(c);
+    rpc_connection_close_if_done(c);
+}

@@ -1,0 +1,33 @@
+/* Proof that a client holds a token, valid for one TLS session only.
+ *
+ * A token pins the keys of the members that existed when it was issued, so a client can still
+ * connect to a removed member. That host has a copy of the user table, which rules out symmetric
+ * schemes: with SCRAM, the stored verifier and one observed exchange suffice to impersonate the
+ * user (RFC 5802, section 9). The client therefore signs, and the cluster stores a public key:
+ *
+ *     private key = HMAC-SHA256(key = "moonkeeper login key", token secret), as an Ed25519 seed
+ *     signature   = Ed25519(private key, tls_stream_binding())
+ */
+#ifndef MK_NET_RPC_LOGIN_H
+#define MK_NET_RPC_LOGIN_H
+
+#include "base/bytes.h"
+#include "base/err.h"
+#include "net/tls/tls.h"
+
+enum { LOGIN_KEY_BYTES = 32, LOGIN_SIGNATURE_BYTES = 64 };
+
+struct login_proof {
+    uint8_t key[LOGIN_KEY_BYTES];
+    uint8_t signature[LOGIN_SIGNATURE_BYTES];
+};
+
+/* Derives the public key from the secret part of a token. Errors: IO. */
+enum err login_public_key(struct bytes secret, uint8_t out[LOGIN_KEY_BYTES], struct errmsg *errmsg);
+/* Creates the proof for an established session. Errors: IO. */
+enum err login_prove(const struct tls_stream *session, struct bytes secret, struct login_proof *out,
+                     struct errmsg *errmsg);
+/* Returns true if the holder of proof->key created the proof for this session. */
+bool login_verify(const struct tls_stream *session, const struct login_proof *proof);
+
+#endif

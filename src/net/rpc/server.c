@@ -1,0 +1,600 @@
+#include "net/rpc/server.h"
+#include "net/peer_user.h"
+
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+
+#include "base/alloc.h"
+#include "base/assert.h"
+#include "net/rpc/server_internal.h"
+#include "net/socket.h"
+
+enum {
+    INTAKE_US = 1000, /* time budget per round for reading clients */
+    TICK_US = 1000000,
+    SPARE_CALLS_MAX = 4096,
+    SMALL_BYTES = 4096,
+    CONNECTION_LIMIT_FACTOR = 16, /* hard limit per connection, as a multiple of output_bytes_max */
+    SERVER_LIMIT_FACTOR = 4,      /* hard server-wide limit, as a multiple of output_bytes_total */
+    STALLED_US = 1000000,
+};
+
+/* ---- calls ---- */
+
+static struct rpc_call *alloc_call(struct rpc_server *s)
+{
+    struct rpc_call *call = LIST_FIRST(&s->spare);
+    if (call == NULL) {
+        return NEW(struct rpc_call);
+    }
+    LIST_REMOVE(call, entry);
+    s->spare_count--;
+    *call = (struct rpc_call){0};
+    return call;
+}
+
+void rpc_server_dispatch(struct rpc_connection *c, const struct rpc_message *m)
+{
+    struct rpc_server *s = c->server;
+    struct rpc_call *call = alloc_call(s);
+    call->connection = c;
+    call->msgid = m->msgid;
+    call->is_notification = m->type == RPC_NOTIFY;
+    LIST_INSERT_HEAD(&c->calls, call, entry);
+    c->in_flight++;
+    s->in_flight++;
+    s->requests_total++;
+    s->callbacks.on_request(s->callbacks.ctx, call, m->method, m->params);
+}
+
+static void end_call(struct rpc_call *call)
+{
+    struct rpc_connection *c = call->connection;
+    struct rpc_server *s = c->server;
+    ASSERT(c->in_flight > 0);
+    LIST_REMOVE(call, entry);
+    c->in_flight--;
+    s->in_flight--;
+    call->connection = NULL; /* Makes a second reply fail an assertion. */
+    if (s->spare_count < SPARE_CALLS_MAX && !s->closed) {
+        LIST_INSERT_HEAD(&s->spare, call, entry);
+        s->spare_count++;
+    } else {
+        free(call);
+    }
+    rpc_connection_resume(c);
+    rpc_connection_close_if_done(c);
+}
+
+/* ---- users ---- */
+
+static bool is_administrator(const struct rpc_connection *c)
+{
+    return c->server->options.authenticator != NULL && c->class == RPC_CLASS_EXEMPT;
+}
+
+void rpc_server_identify(struct rpc_connection *c)
+{
+    struct rpc_server *s = c->server;
+    const struct authenticator *a = s->options.authenticator;
+    share_id user = a->identify_rpc(a->ctx, &(struct rpc_call){.connection = c});
+    if (c->class != RPC_CLASS_UNAUTHENTICATED) {
+        c->login_deadline_us = clock_now_us(&s->clock) + AUTHENTICATION_TIMEOUT_US;
+    }
+    if (c->class == RPC_CLASS_USER && c->user == user) {
+        return;
+    }
+    share_release(&c->slot);
+    c->user = user;
+    c->class = RPC_CLASS_UNAUTHENTICATED;
+    if (user == SHARE_UNAUTHENTICATED) {
+        return;
+    }
+    if (share_acquire(&s->slots, user, 1, &c->slot)) {
+        c->class = user == SHARE_EXEMPT ? RPC_CLASS_EXEMPT : RPC_CLASS_USER;
+    } else {
+        c->has_identity = false;
+        s->rejected_total++;
+    }
+}
+
+bool rpc_call_admit(struct rpc_call *call)
+{
+    struct rpc_connection *c = call->connection;
+    if (c->server->options.authenticator != NULL) {
+        rpc_server_identify(c);
+    }
+    return c->class != RPC_CLASS_UNAUTHENTICATED;
+}
+
+/* Treats the connections of removed users as unauthenticated. */
+static void revalidate_users(struct rpc_server *s)
+{
+    const struct authenticator *a = s->options.authenticator;
+    if (a == NULL || a->version(a->ctx) == s->users_version) {
+        return;
+    }
+    s->users_version = a->version(a->ctx);
+    struct rpc_connection *c;
+    TAILQ_FOREACH (c, &s->connections, entry) {
+        if (!c->closed && c->class != RPC_CLASS_UNAUTHENTICATED) {
+            rpc_server_identify(c);
+        }
+    }
+}
+
+/* A pending call extends the deadline, because members_join carries its own token. */
+static bool missed_login_deadline(const struct rpc_connection *c, uint64_t now_us)
+{
+    return c->class == RPC_CLASS_UNAUTHENTICATED && c->in_flight == 0 &&
+           now_us >= c->login_deadline_us;
+}
+
+/* ---- output backpressure --------------------------------------------------------------------- */
+
+/* Resumes connections paused by the server-wide output limit. */
+static void resume_all(struct rpc_server *s)
+{
+    s->throttled = false;
+    struct rpc_connection *c;
+    TAILQ_FOREACH (c, &s->connections, entry) {
+        rpc_connection_resume(c);
+    }
+}
+
+bool rpc_server_is_full(const struct rpc_connection *c)
+{
+    uint64_t factor = is_administrator(c) ? SERVER_LIMIT_FACTOR + 1 : SERVER_LIMIT_FACTOR;
+    return c->server->unsent >= factor * c->server->options.output_bytes_total;
+}
+
+/* Closes connections that are not reading their replies, so that they cannot block other
+ * clients. */
+static void close_stalled(struct rpc_server *s, uint64_t now_us)
+{
+    struct rpc_connection *next;
+    for (struct rpc_connection *c = TAILQ_FIRST(&s->connections);
+         c != NULL && s->unsent > s->options.output_bytes_total / 2; c = next) {
+        next = TAILQ_NEXT(c, entry);
+        if (!c->closed && c->counted > 0 && now_us - c->active_us >= STALLED_US) {
+            if (log_limit_allows(&s->warnings, now_us)) {
+                log_warn(s->log, "client connection closed",
+                         log_text("reason", "unsent replies exceed the memory limit"),
+                         log_u64("suppressed", s->warnings.last_suppressed));
+            }
+            rpc_connection_close(c);
+        }
+    }
+    s->full = s->unsent > s->options.output_bytes_total / 2;
+}
+
+void rpc_server_account_output(struct rpc_connection *c)
+{
+    struct rpc_server *s = c->server;
+    const struct rpc_server_options *o = &s->options;
+    size_t unsent = rpc_connection_unsent(c);
+    s->unsent = s->unsent - c->counted + unsent;
+    c->counted = unsent;
+    bool drained = c->needs_drain && unsent <= o->output_bytes_max / 2;
+    if (drained) {
+        c->needs_drain = false;
+    }
+    if (s->throttled && s->unsent <= o->output_bytes_total / 2) {
+        resume_all(s);
+        drained = true;
+    }
+    if (drained && s->callbacks.on_drain != NULL) {
+        s->callbacks.on_drain(s->callbacks.ctx);
+    }
+}
+
+bool rpc_call_can_reply(struct rpc_call *call)
+{
+    struct rpc_connection *c = call->connection;
+    if (c->closed || rpc_connection_has_capacity(c)) {
+        return true;
+    }
+    c->needs_drain = true;
+    return false;
+}
+
+bool rpc_call_is_from_owner(struct rpc_call *call)
+{
+    struct rpc_connection *c = call->connection;
+    if (!c->owner_checked) {
+        c->is_owner = !c->closed && peer_is_owner(c->stream.fd);
+        c->owner_checked = true;
+    }
+    return c->is_owner;
+}
+
+bool rpc_call_verify_login(struct rpc_call *call, const struct login_proof *proof)
+{
+    struct rpc_connection *c = call->connection;
+    if (c->stream.tls == NULL || c->login_checked) {
+        return false;
+    }
+    c->login_checked = true;
+    return login_verify(c->stream.tls, proof);
+}
+
+bool rpc_call_key(const struct rpc_call *call, uint8_t out[TLS_HASH_BYTES])
+{
+    const struct tls_stream *s = call->connection->stream.tls;
+    return s != NULL && tls_stream_key(s, out);
+}
+
+const uint8_t *rpc_call_identity(const struct rpc_call *call)
+{
+    return call->connection->has_identity ? call->connection->identity : NULL;
+}
+
+void rpc_call_set_identity(struct rpc_call *call, const uint8_t mark[RPC_IDENTITY_BYTES])
+{
+    memcpy(call->connection->identity, mark, RPC_IDENTITY_BYTES);
+    call->connection->has_identity = true;
+}
+
+static bool expects_reply(const struct rpc_call *call)
+{
+    ASSERT(call->connection != NULL);
+    return !call->connection->closed && !call->is_notification;
+}
+
+/* Returns true if a result must be dropped. Committed commands produce results regardless of
+ * backpressure. */
+static bool exceeds_output_limit(const struct rpc_call *call, size_t size)
+{
+    const struct rpc_connection *c = call->connection;
+    return size > SMALL_BYTES &&
+           (rpc_server_is_full(c) ||
+            rpc_connection_unsent(c) >
+                (size_t)CONNECTION_LIMIT_FACTOR * c->server->options.output_bytes_max);
+}
+
+void rpc_reply(struct rpc_call *call, struct bytes result)
+{
+    if (expects_reply(call) && exceeds_output_limit(call, result.size)) {
+        rpc_fail(
+            call, ERR_OUTCOME_UNKNOWN,
+            "the request succeeded, but its result was dropped because too many replies are unread",
+            NULL, (struct bytes){0});
+        return;
+    }
+    if (expects_reply(call)) {
+        rpc_write_result(&call->connection->out, call->msgid, result);
+        rpc_connection_mark_dirty(call->connection);
+    }
+    end_call(call);
+}
+
+void rpc_fail(struct rpc_call *call, enum err e, const char *message, const char *leader,
+              struct bytes data)
+{
+    if (expects_reply(call)) {
+        struct rpc_error error = {
+            .code = bytes_of_string(err_name(e)),
+            .message = bytes_of_string(message == NULL ? err_message(e) : message),
+            .leader = leader == NULL ? (struct bytes){0} : bytes_of_string(leader),
+            .data = data,
+        };
+        rpc_write_error(&call->connection->out, call->msgid, &error);
+        rpc_connection_mark_dirty(call->connection);
+    }
+    end_call(call);
+}
+
+bool rpc_call_is_notification(const struct rpc_call *call)
+{
+    return call->is_notification;
+}
+
+bool rpc_call_connected(const struct rpc_call *call)
+{
+    return !call->connection->closed;
+}
+
+bool rpc_call_is_closing(const struct rpc_call *call)
+{
+    return call->connection->closed || call->connection->closing;
+}
+
+void rpc_call_on_disconnect(struct rpc_call *call, void (*cb)(void *ctx, struct rpc_call *call),
+                            void *ctx)
+{
+    call->on_disconnect = cb;
+    call->ctx = ctx;
+}
+
+bool rpc_call_notify(struct rpc_call *call, struct bytes method, struct bytes params)
+{
+    struct rpc_connection *c = call->connection;
+    if (c->closed || rpc_connection_unsent(c) >= c->server->options.output_bytes_max) {
+        return false;
+    }
+    rpc_write_notify(&c->out, method, params);
+    rpc_connection_mark_dirty(c);
+    return true;
+}
+
+const char *rpc_call_client(const struct rpc_call *call)
+{
+    struct rpc_connection *c = call->connection;
+    if (c->client == NULL) {
+        char text[ADDRESS_TEXT_MAX];
+        c->client = alloc_string(socket_address_text(&c->from, text));
+    }
+    return c->client;
+}
+
+/* ---- incomplete requests --------------------------------------------------------------------- */
+
+/* Returns the connection other than c whose incomplete request has been stalled the longest.
+ * Administrators are chosen last. */
+static struct rpc_connection *find_longest_idle(const struct rpc_connection *c)
+{
+    struct rpc_connection *x, *found = NULL;
+    TAILQ_FOREACH (x, &c->server->connections, entry) {
+        if (x != c && !x->closed && !x->paused && x->buffered > 0 &&
+            (found == NULL ||
+             (is_administrator(x) == is_administrator(found) ? x->active_us < found->active_us
+                                                             : is_administrator(found)))) {
+            found = x;
+        }
+    }
+    return found;
+}
+
+void rpc_server_account_input(struct rpc_connection *c)
+{
+    struct rpc_server *s = c->server;
+    s->buffered = s->buffered - c->buffered + c->in.size;
+    c->buffered = c->in.size;
+    struct rpc_connection *silent;
+    while (s->buffered > s->options.input_bytes_total && (silent = find_longest_idle(c)) != NULL) {
+        if (log_limit_allows(&s->warnings, clock_now_us(&s->clock))) {
+            log_warn(s->log, "client connection closed",
+                     log_text("reason", "incomplete requests exceed the memory limit"),
+                     log_u64("suppressed", s->warnings.last_suppressed));
+        }
+        rpc_connection_close(silent);
+    }
+}
+
+static bool is_request_overdue(const struct rpc_connection *c, uint64_t now_us)
+{
+    enum { BYTES_PER_S = 16 << 10 };
+    uint64_t allowed_us = (uint64_t)c->server->options.request_ms * 1000 +
+                          (uint64_t)c->in.size * 1000000 / BYTES_PER_S;
+    return (c->in.size > 0 || c->discarding || rpc_connection_in_handshake(c)) && !c->paused &&
+           now_us - c->begun_us > allowed_us;
+}
+
+/* ---- rounds ---- */
+
+static void intake_queue(struct rpc_server *s, struct rpc_queue *ready)
+{
+    s->intake_end_us = clock_now_us(&s->clock) + INTAKE_US;
+    struct rpc_connection *c;
+    while ((c = TAILQ_FIRST(ready)) != NULL) {
+        TAILQ_REMOVE(ready, c, ready_entry);
+        c->ready = NULL;
+        rpc_connection_intake(c);
+        if (clock_now_us(&s->clock) >= s->intake_end_us) {
+            break;
+        }
+    }
+    if (!TAILQ_EMPTY(ready)) { /* The remaining connections keep their queue order. */
+        loop_skip_wait(s->loop);
+    }
+}
+
+static void read_ready_clients(void *ctx)
+{
+    struct rpc_server *s = ctx;
+    for (int i = 0; i < RPC_CLASSES; i++) {
+        if (!TAILQ_EMPTY(&s->ready[i])) {
+            intake_queue(s, &s->ready[i]);
+        }
+    }
+}
+
+static void flush(void *ctx)
+{
+    struct rpc_server *s = ctx;
+    struct rpc_connection *c;
+    while ((c = TAILQ_FIRST(&s->dirty)) != NULL) {
+        TAILQ_REMOVE(&s->dirty, c, dirty_entry);
+        c->dirty = false;
+        rpc_connection_flush(c);
+    }
+}
+
+/* Returns true if the connection has exceeded its stall or idle timeout. */
+static bool is_stale(const struct rpc_connection *c, uint64_t silent_us)
+{
+    const struct rpc_server_options *o = &c->server->options;
+    bool stalled = rpc_connection_unsent(c) > 0 || (c->in.size > 0 && !c->paused);
+    if (stalled) {
+        return silent_us >= (uint64_t)o->stall_timeout_ms * 1000;
+    }
+    return o->idle_timeout_ms > 0 && c->in_flight == 0 &&
+           silent_us >= (uint64_t)o->idle_timeout_ms * 1000;
+}
+
+static void tick(void *ctx)
+{
+    struct rpc_server *s = ctx;
+    revalidate_users(s);
+    uint64_t now_us = clock_now_us(&s->clock);
+    struct rpc_connection *next;
+    for (struct rpc_connection *c = TAILQ_FIRST(&s->connections); c != NULL; c = next) {
+        next = TAILQ_NEXT(c, entry);
+        if (c->closed) {
+            continue;
+        }
+        if (c->ready != NULL && rpc_connection_in_handshake(c)) { /* the delay is the node's */
+            c->login_deadline_us = now_us + AUTHENTICATION_TIMEOUT_US;
+        }
+        if (is_stale(c, now_us - c->active_us) || is_request_overdue(c, now_us) ||
+            missed_login_deadline(c, now_us)) {
+            rpc_connection_close(c);
+        } else if (c->paused && socket_peer_closed(c->stream.fd)) {
+            rpc_connection_report_eof(c); /* a paused connection is not read */
+        }
+    }
+    if (s->full) {
+        close_stalled(s, now_us);
+    }
+    loop_timer_set(s->tick, TICK_US);
+}
+
+/* Closes the oldest unauthenticated connection, so that such connections cannot lock out
+ * clients. */
+static void evict_unauthenticated(struct rpc_server *s)
+{
+    struct rpc_connection *c = TAILQ_FIRST(&s->connections);
+    while (c != NULL && (c->closed || (!rpc_connection_in_handshake(c) &&
+                                       c->class != RPC_CLASS_UNAUTHENTICATED))) {
+        c = TAILQ_NEXT(c, entry);
+    }
+    if (c != NULL) {
+        rpc_connection_close(c);
+    }
+}
+
+static void on_accept(void *ctx, int fd, const struct socket_address *from)
+{
+    struct rpc_server *s = ctx;
+    if (s->connections_count >= s->options.connections_max) {
+        evict_unauthenticated(s);
+    }
+    if (s->connections_count >= s->options.connections_max) {
+        s->rejected_total++;
+        if (log_limit_allows(&s->warnings, clock_now_us(&s->clock))) {
+            log_warn(s->log, "client rejected: too many connections",
+                     log_u64("connections", s->connections_count),
+                     log_u64("suppressed", s->warnings.last_suppressed));
+        }
+        close(fd);
+        return;
+    }
+    rpc_connection_new(s, fd, from);
+}
+
+/* ---- lifecycle ------------------------------------------------------------------------------- */
+
+static void set_default(uint32_t *option, uint32_t value)
+{
+    if (*option == 0) {
+        *option = value;
+    }
+}
+
+enum err rpc_server_open(struct loop *loop, const struct rpc_server_options *options,
+                         const struct rpc_server_callbacks *callbacks, const struct log *log,
+                         struct rpc_server **out, struct errmsg *errmsg)
+{
+    struct rpc_server *s = NEW(struct rpc_server);
+    s->loop = loop;
+    s->clock = loop_clock();
+    s->options = *options;
+    set_default(&s->options.frame_bytes_max, 4u << 20);
+    set_default(&s->options.in_flight_max, 4096);
+    set_default(&s->options.output_bytes_max, 1u << 20);
+    set_default(&s->options.output_bytes_total, 64u << 20);
+    set_default(&s->options.connections_max, 1024);
+    set_default(&s->options.input_bytes_total, 32u << 20);
+    if (s->options.input_bytes_total / 4 < s->options.frame_bytes_max) {
+        s->options.input_bytes_total = 4 * s->options.frame_bytes_max;
+    }
+    set_default(&s->options.request_ms, 30000);
+    set_default(&s->options.stall_timeout_ms, 30000);
+    s->slots.capacity = s->options.connections_max;
+    s->callbacks = *callbacks;
+    s->log = log;
+    TAILQ_INIT(&s->connections);
+    for (int i = 0; i < RPC_CLASSES; i++) {
+        TAILQ_INIT(&s->ready[i]);
+    }
+    TAILQ_INIT(&s->dirty);
+    LIST_INIT(&s->spare);
+    enum err e = listener_open(loop, &options->listen, on_accept, s, log, &s->listener, errmsg);
+    if (e != ERR_OK) {
+        free(s);
+        return e;
+    }
+    s->address = *listener_address(s->listener);
+    s->tick = loop_timer_new(loop, tick, s);
+    loop_timer_set(s->tick, TICK_US);
+    loop_at_round_end(loop, LOOP_INTAKE, read_ready_clients, s);
+    loop_at_round_end(loop, LOOP_FLUSH, flush, s);
+    *out = s;
+    return ERR_OK;
+}
+
+void rpc_server_stop_accepting(struct rpc_server *s)
+{
+    s->draining = true;
+    listener_close(s->listener);
+    s->listener = NULL;
+}
+
+void rpc_server_free_if_unused(struct rpc_server *s)
+{
+    if (!s->closed || !TAILQ_EMPTY(&s->connections)) {
+        return;
+    }
+    struct rpc_call *call;
+    while ((call = LIST_FIRST(&s->spare)) != NULL) {
+        LIST_REMOVE(call, entry);
+        free(call);
+    }
+    free(s);
+}
+
+void rpc_server_close(struct rpc_server *s)
+{
+    if (s == NULL) {
+        return;
+    }
+    s->callbacks.on_drain = NULL; /* The callback's owner may already be freed. */
+    rpc_server_stop_accepting(s);
+    flush(s);
+    loop_at_round_end_remove(s->loop, LOOP_INTAKE, read_ready_clients, s);
+    loop_at_round_end_remove(s->loop, LOOP_FLUSH, flush, s);
+    loop_timer_free(s->tick);
+    struct rpc_connection *next;
+    for (struct rpc_connection *c = TAILQ_FIRST(&s->connections); c != NULL; c = next) {
+        next = TAILQ_NEXT(c, entry);
+        rpc_connection_close(c);
+    }
+    s->closed = true;
+    rpc_server_free_if_unused(s);
+}
+
+const struct address *rpc_server_address(const struct rpc_server *s)
+{
+    return &s->address;
+}
+
+uint32_t rpc_server_connections(const struct rpc_server *s)
+{
+    return s->connections_count;
+}
+
+uint64_t rpc_server_rejected_total(const struct rpc_server *s)
+{
+    return s->rejected_total;
+}
+
+uint64_t rpc_server_requests_total(const struct rpc_server *s)
+{
+    return s->requests_total;
+}
+
+uint32_t rpc_server_in_flight(const struct rpc_server *s)
+{
+    return s->in_flight;
+}

@@ -1,0 +1,252 @@
+#include "net/tls/key.h"
+
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include <arpa/inet.h>
+#include <sha2.h>
+
+#include "base/alloc.h"
+#include "net/tls/internal.h"
+
+/* ---- hashes --------------------------------------------------------------------------------- */
+
+/* Hashes and frees der. size is the return value of i2d_*(). */
+static bool hash_der(unsigned char *der, int size, uint8_t out[TLS_HASH_BYTES])
+{
+    if (size <= 0) {
+        return false;
+    }
+    SHA2_CTX sha;
+    SHA256Init(&sha);
+    SHA256Update(&sha, der, (size_t)size);
+    SHA256Final(out, &sha);
+    OPENSSL_free(der);
+    return true;
+}
+
+static bool hash_pair(EVP_PKEY *pair, uint8_t out[TLS_HASH_BYTES])
+{
+    unsigned char *der = NULL;
+    int size = i2d_PUBKEY(pair, &der);
+    return hash_der(der, size, out);
+}
+
+bool tls_hash_certificate_key(X509 *certificate, uint8_t out[TLS_HASH_BYTES])
+{
+    unsigned char *der = NULL;
+    int size = i2d_X509_PUBKEY(X509_get_X509_PUBKEY(certificate), &der);
+    return hash_der(der, size, out);
+}
+
+const char *tls_hash_text(const uint8_t hash[TLS_HASH_BYTES], char out[TLS_HASH_TEXT_MAX])
+{
+    for (unsigned i = 0; i < TLS_HASH_BYTES; i++) {
+        snprintf(out + (size_t)2 * i, 3, "%02x", hash[i]);
+    }
+    return out;
+}
+
+static bool parse_hash(const char *text, size_t size, uint8_t out[TLS_HASH_BYTES])
+{
+    if (size != (size_t)2 * TLS_HASH_BYTES || strspn(text, "0123456789abcdef") < size) {
+        return false;
+    }
+    for (unsigned i = 0; i < TLS_HASH_BYTES; i++) {
+        const char digits[] = {text[2 * i], text[2 * i + 1], 0};
+        out[i] = (uint8_t)strtoul(digits, NULL, 16);
+    }
+    return true;
+}
+
+enum err tls_hashes_add(struct tls_hashes *h, const char *text, struct errmsg *errmsg)
+{
+    do {
+        uint8_t hash[TLS_HASH_BYTES];
+        size_t size = strcspn(text, ",");
+        if (!parse_hash(text, size, hash)) {
+            return err_format(errmsg, ERR_INVALID,
+                              "invalid key hash \"%.*s\": expected 64 lowercase hex digits, with "
+                              "commas between hashes",
+                              (int)size, text);
+        }
+        buffer_add(&h->all, hash, sizeof hash);
+        text += size;
+    } while (*text++ == ',');
+    return ERR_OK;
+}
+
+bool tls_hashes_contain(const struct tls_hashes *h, const uint8_t hash[TLS_HASH_BYTES])
+{
+    bool found = false;
+    for (size_t at = 0; at < h->all.size; at += TLS_HASH_BYTES) {
+        found = found || memcmp(h->all.data + at, hash, TLS_HASH_BYTES) == 0; /* not secret */
+    }
+    return found;
+}
+
+void tls_hashes_close(struct tls_hashes *h)
+{
+    buffer_close(&h->all);
+}
+
+/* ---- exit proofs ----------------------------------------------------------------------------- */
+
+/* Converts "host 10.0.0.1" to "DNS:host,IP:10.0.0.1". Skips names with special characters, which
+ * could inject entries. */
+static void format_alt_names(const char *hosts, struct buffer *out)
+{
+    static const char plain[] =
+        "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789.:-_*";
+    for (const char *at = hosts; *at != 0; at += strspn(at, " ")) {
+        char host[256];
+        struct in6_addr number;
+        size_t size = strcspn(at, " ");
+        snprintf(host, sizeof host, "%.*s", (int)size, at);
+        bool is_number =
+            inet_pton(AF_INET, host, &number) == 1 || inet_pton(AF_INET6, host, &number) == 1;
+        if (size > 0 && size < sizeof host && strspn(host, plain) == size &&
+            (is_number || strchr(host, ':') == NULL)) {
+            buffer_add_format(out, "%s%s:%s", out->size > 0 ? "," : "", is_number ? "IP" : "DNS",
+                              host);
+        }
+        at += size;
+    }
+}
+
+static bool add_extension(X509 *certificate, X509 *issuer, int kind, const char *value)
+{
+    X509V3_CTX about = {0};
+    X509V3_set_ctx(&about, issuer, certificate, NULL, NULL, 0);
+    X509_EXTENSION *extension = X509V3_EXT_conf_nid(NULL, &about, kind, value);
+    bool added = extension != NULL && X509_add_ext(certificate, extension, -1) == 1;
+    X509_EXTENSION_free(extension);
+    return added;
+}
+
+/* Sets an unlimited validity period, so that wrong clocks do not matter. */
+static bool set_dates(X509 *certificate)
+{
+    return ASN1_TIME_set_string(X509_getm_notBefore(certificate), "19700101000000Z") == 1 &&
+           ASN1_TIME_set_string(X509_getm_notAfter(certificate), "99991231235959Z") == 1;
+}
+
+/* Creates a certificate, self-issued if issuer is NULL. */
+static X509 *new_certificate(const struct tls_key *k, const char *name, X509 *issuer)
+{
+    X509 *c = X509_new();
+    bool made = c != NULL && X509_set_version(c, X509_VERSION_3) == 1 &&
+                ASN1_INTEGER_set(X509_get_serialNumber(c), issuer == NULL) == 1 && set_dates(c) &&
+                X509_set_pubkey(c, k->pair) == 1 &&
+                X509_NAME_add_entry_by_txt(X509_get_subject_name(c), "CN", MBSTRING_ASC,
+                                           (const unsigned char *)name, -1, -1, 0) == 1 &&
+                X509_set_issuer_name(c, X509_get_subject_name(issuer != NULL ? issuer : c)) == 1 &&
+                add_extension(c, c, NID_subject_key_identifier, "hash");
+    if (!made) {
+        X509_free(c);
+        return NULL;
+    }
+    return c;
+}
+
+static bool make_ca(struct tls_key *k)
+{
+    char name[64], hash[TLS_HASH_TEXT_MAX];
+    /* The name must be unique per key, because clients look up issuers by name. */
+    snprintf(name, sizeof name, "moonkeeper %.16s", tls_hash_text(k->hash, hash));
+    k->ca = new_certificate(k, name, NULL);
+    return k->ca != NULL &&
+           add_extension(k->ca, k->ca, NID_basic_constraints, "critical,CA:TRUE") &&
+           add_extension(k->ca, k->ca, NID_key_usage, "critical,keyCertSign,digitalSignature") &&
+           X509_sign(k->ca, k->pair, EVP_sha256()) > 0;
+}
+
+static bool make_certificate(struct tls_key *k, const char *hosts)
+{
+    struct buffer names = {0};
+    format_alt_names(hosts, &names);
+    k->certificate = new_certificate(k, "moonkeeper", k->ca);
+    bool made = k->certificate != NULL &&
+                add_extension(k->certificate, k->ca, NID_authority_key_identifier, "keyid") &&
+                add_extension(k->certificate, k->ca, NID_basic_constraints, "critical,CA:FALSE") &&
+                (names.size == 0 ||
+                 add_extension(k->certificate, k->ca, NID_subject_alt_name, buffer_text(&names))) &&
+                X509_sign(k->certificate, k->pair, EVP_sha256()) > 0;
+    buffer_close(&names);
+    return made;
+}
+
+bool tls_key_use(const struct tls_key *k, SSL_CTX *context)
+{
+    return SSL_CTX_use_certificate(context, k->certificate) == 1 &&
+           SSL_CTX_use_PrivateKey(context, k->pair) == 1 &&
+           SSL_CTX_add1_chain_cert(context, k->ca) == 1;
+}
+
+/* ---- keys ----------------------------------------------------------------------------------- */
+
+const char *tls_pop_error(void)
+{
+    unsigned long error = ERR_peek_error();
+    const char *text = ERR_reason_error_string(error);
+    ERR_clear_error();
+    return text != NULL ? text : error == 0 ? "the connection was closed" : "unknown error";
+}
+
+enum err tls_key_generate(struct buffer *pem, struct errmsg *errmsg)
+{
+    enum err e = ERR_OK;
+    EVP_PKEY *pair = EVP_PKEY_Q_keygen(NULL, NULL, "EC", "P-256");
+    BIO *text = BIO_new(BIO_s_mem());
+    char *data = NULL;
+    if (pair != NULL && text != NULL &&
+        PEM_write_bio_PKCS8PrivateKey(text, pair, NULL, NULL, 0, NULL, NULL) == 1) {
+        long size = BIO_get_mem_data(text, &data);
+        buffer_add(pem, data, (size_t)size);
+        explicit_bzero(data, (size_t)size);
+    } else {
+        e = err_format(errmsg, ERR_IO, "cannot generate a key: %s", tls_pop_error());
+    }
+    BIO_free(text);
+    EVP_PKEY_free(pair);
+    return e;
+}
+
+enum err tls_key_open(struct bytes pem, const char *hosts, struct tls_key **out,
+                      struct errmsg *errmsg)
+{
+    enum err e = ERR_OK;
+    struct tls_key *k = NEW(struct tls_key);
+    BIO *text = BIO_new_mem_buf(pem.data, (int)pem.size);
+    char no_password[] = "";
+    k->pair = PEM_read_bio_PrivateKey(text, NULL, NULL, no_password);
+    BIO_free(text);
+    if (k->pair == NULL || !hash_pair(k->pair, k->hash)) {
+        e = err_format(errmsg, ERR_CORRUPT, "no valid private key: %s", tls_pop_error());
+    } else if (!make_ca(k) || !make_certificate(k, hosts)) {
+        e = err_format(errmsg, ERR_IO, "cannot create a certificate: %s", tls_pop_error());
+    }
+    if (e != ERR_OK) {
+        tls_key_free(k);
+        return e;
+    }
+    *out = k;
+    return ERR_OK;
+}
+
+void tls_key_free(struct tls_key *k)
+{
+    if (k == NULL) {
+        return;
+    }
+    X509_free(k->certificate);
+    X509_free(k->ca);
+    EVP_PKEY_free(k->pair);
+    free(k);
+}
+
+const uint8_t *tls_key_hash(const struct tls_key *k)
+{
+    return k->hash;
+}

@@ -1,0 +1,215 @@
+#include "net/tls/server.h"
+
+#include <stdlib.h>
+#include <string.h>
+#include <sys/stat.h>
+
+#include "base/alloc.h"
+#include "base/assert.h"
+#include "net/tls/internal.h"
+#include "net/tls/tls.h"
+#include "os/loop.h"
+
+enum { RELOAD_CHECK_US = 1000000 };
+
+/* File identity, used to detect certificate renewal. */
+struct version {
+    dev_t device;
+    ino_t inode;
+    off_t size;
+    struct timespec changed;
+};
+
+struct tls_server {
+    struct tls_server_options options;
+    struct clock_port clock;
+    SSL_CTX *context;
+    struct version certificate, private_key; /* as of the last load attempt */
+    uint64_t checked_us;
+    const struct tls_plaintext_handler *plaintext_handler;
+    struct loop *loop; /* on which handshakes run */
+};
+
+/* ---- exit proofs ----------------------------------------------------------------------------- */
+
+static struct version file_version(const char *path)
+{
+    struct stat s;
+    struct version v;
+    memset(&v, 0, sizeof v); /* Clear the padding for memcmp(). */
+    if (stat(path, &s) == 0) {
+        v.device = s.st_dev;
+        v.inode = s.st_ino;
+        v.size = s.st_size;
+        v.changed = s.st_mtim;
+    }
+    return v;
+}
+
+static enum err load_certificate_files(const struct tls_server_options *o, SSL_CTX *context,
+                                       struct errmsg *errmsg)
+{
+    const char *bad_file = NULL;
+    if (SSL_CTX_use_certificate_chain_file(context, o->certificate_file) != 1) {
+        bad_file = o->certificate_file;
+    } else if (SSL_CTX_use_PrivateKey_file(context, o->private_key_file, SSL_FILETYPE_PEM) != 1) {
+        bad_file = o->private_key_file;
+    }
+    return bad_file == NULL ? ERR_OK
+                            : err_format(errmsg, ERR_INVALID, "%s: %s", bad_file, tls_pop_error());
+}
+
+static enum err configure_context(const struct tls_server_options *o, SSL_CTX *c,
+                                  struct errmsg *errmsg)
+{
+    SSL_CTX_set_options(c, SSL_OP_NO_RENEGOTIATION | SSL_OP_NO_TICKET);
+    tls_limit_key_updates(c);
+    SSL_CTX_set_mode(c, SSL_MODE_RELEASE_BUFFERS);
+    SSL_CTX_set_session_cache_mode(c, SSL_SESS_CACHE_OFF);
+    if (SSL_CTX_set_min_proto_version(c, TLS1_2_VERSION) != 1 ||
+        SSL_CTX_set_num_tickets(c, 0) != 1 ||
+        (o->certificate_file == NULL && !tls_key_use(o->key, c))) {
+        return err_format(errmsg, ERR_IO, "cannot set up TLS for HTTP: %s", tls_pop_error());
+    }
+    return o->certificate_file != NULL ? load_certificate_files(o, c, errmsg) : ERR_OK;
+}
+
+static enum err new_context(const struct tls_server_options *o, SSL_CTX **out,
+                            struct errmsg *errmsg)
+{
+    ERR_clear_error();
+    SSL_CTX *c = SSL_CTX_new(TLS_method());
+    ASSERT(c != NULL); /* Allocation failure is fatal. */
+    enum err e = configure_context(o, c, errmsg);
+    if (e != ERR_OK) {
+        SSL_CTX_free(c);
+        return e;
+    }
+    *out = c;
+    return ERR_OK;
+}
+
+/* Returns true if the files changed since the previous call. */
+static bool check_files_changed(struct tls_server *s)
+{
+    const struct version certificate = file_version(s->options.certificate_file),
+                         private_key = file_version(s->options.private_key_file);
+    bool changed = memcmp(&certificate, &s->certificate, sizeof certificate) != 0 ||
+                   memcmp(&private_key, &s->private_key, sizeof private_key) != 0;
+    s->certificate = certificate;
+    s->private_key = private_key;
+    return changed;
+}
+
+static void maybe_reload(struct tls_server *s)
+{
+    uint64_t now_us = clock_now_us(&s->clock);
+    if (s->options.certificate_file == NULL || now_us - s->checked_us < RELOAD_CHECK_US) {
+        return;
+    }
+    s->checked_us = now_us;
+    struct errmsg errmsg = {""};
+    SSL_CTX *context;
+    if (!check_files_changed(s)) {
+        return;
+    }
+    if (new_context(&s->options, &context, &errmsg) != ERR_OK) {
+        log_error(s->options.log, "cannot load the new certificate; keeping the old one",
+                  log_text("err", errmsg.text));
+        return;
+    }
+    SSL_CTX_free(s->context); /* Existing connections hold their own reference. */
+    s->context = context;
+    log_info(s->options.log, "HTTPS certificate reloaded",
+             log_text("file", s->options.certificate_file));
+}
+
+/* ---- streams -------------------------------------------------------------------------------- */
+
+/* Inspects the first record header to detect plaintext clients. */
+static void on_record_header(int written, int version, int type, const void *data, size_t size,
+                             SSL *ssl, void *stream)
+{
+    (void)version;
+    if (written == 0 && type == SSL3_RT_HEADER) {
+        const struct tls_server *site = SSL_get_ex_data(ssl, 0);
+        const struct tls_plaintext_handler *s = site->plaintext_handler;
+        struct bytes first = bytes_of(data, size);
+        SSL_set_msg_callback(ssl, NULL);
+        if (!tls_is_handshake_byte(first.data[0])) {
+            s->callback(s->ctx, stream, first);
+        }
+    }
+}
+
+/* OpenSSL calls this around each read and write until the handshake is complete. */
+static long on_bio_event(BIO *b, int operation, const char *data, size_t size, int number,
+                         long more, int outcome,
+                         size_t *done) /* NOLINT(readability-non-const-parameter): OpenSSL's type */
+{
+    (void)data, (void)size, (void)number, (void)more, (void)done;
+    if (operation != BIO_CB_READ && operation != BIO_CB_WRITE) {
+        return outcome; /* This also runs during teardown, when ssl is no longer valid. */
+    }
+    SSL *ssl = (SSL *)(void *)BIO_get_callback_arg(b);
+    struct tls_server *s = SSL_get_ex_data(ssl, 0);
+    loop_limit_client_events(s->loop);
+    if (SSL_is_init_finished(ssl) == 1) {
+        BIO_set_callback_ex(b, NULL);
+    }
+    return outcome;
+}
+
+void tls_server_throttle_handshake(struct bufferevent *stream, struct loop *loop)
+{
+    SSL *ssl = bufferevent_openssl_get_ssl(stream);
+    BIO *b = SSL_get_rbio(ssl);
+    struct tls_server *s = SSL_get_ex_data(ssl, 0);
+    s->loop = loop;
+    BIO_set_callback_arg(b, (char *)ssl);
+    BIO_set_callback_ex(b, on_bio_event);
+}
+
+struct bufferevent *tls_server_stream(struct tls_server *s, struct event_base *base,
+                                      const struct tls_plaintext_handler *plaintext_handler)
+{
+    maybe_reload(s);
+    SSL *ssl = SSL_new(s->context);
+    ASSERT(ssl != NULL && SSL_set_ex_data(ssl, 0, s) == 1);
+    s->plaintext_handler = plaintext_handler;
+    struct bufferevent *stream = bufferevent_openssl_socket_new(
+        base, -1, ssl, BUFFEREVENT_SSL_ACCEPTING, BEV_OPT_CLOSE_ON_FREE);
+    ASSERT(stream != NULL);
+    SSL_set_msg_callback(ssl, on_record_header);
+    SSL_set_msg_callback_arg(ssl, stream);
+    return stream;
+}
+
+/* ---- lifecycle ------------------------------------------------------------------------------- */
+
+enum err tls_server_new(const struct tls_server_options *options, struct tls_server **out,
+                        struct errmsg *errmsg)
+{
+    enum err e = ERR_OK;
+    struct tls_server *s = NEW(struct tls_server);
+    s->options = *options;
+    s->clock = loop_clock();
+    if (options->certificate_file != NULL) {
+        (void)check_files_changed(s);
+    }
+    e = new_context(options, &s->context, errmsg);
+    if (e != ERR_OK) {
+        free(s);
+        return e;
+    }
+    *out = s;
+    return ERR_OK;
+}
+
+void tls_server_free(struct tls_server *s)
+{
+    if (s != NULL) {
+        SSL_CTX_free(s->context);
+        free(s);
+    }
+}

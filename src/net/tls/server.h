@@ -1,0 +1,43 @@
+/* TLS for the HTTP server, using the node's own certificate (key.h) or certificate files. The
+ * files are checked for changes on new connections; if they are invalid, the old certificate stays
+ * in use. */
+#ifndef MK_NET_TLS_SERVER_H
+#define MK_NET_TLS_SERVER_H
+
+#include <event2/bufferevent.h>
+
+#include "base/bytes.h"
+#include "base/err.h"
+#include "base/log.h"
+#include "net/tls/key.h"
+
+struct loop;
+struct tls_server;
+
+struct tls_server_options {
+    const struct tls_key *key;    /* used if no files are given */
+    const char *certificate_file; /* PEM certificate chain; may be NULL */
+    const char *private_key_file; /* PEM */
+    const struct log *log;
+};
+
+/* Errors: IO; INVALID if the files cannot be loaded. */
+enum err tls_server_new(const struct tls_server_options *options, struct tls_server **out,
+                        struct errmsg *errmsg);
+/* Accepts NULL. */
+void tls_server_free(struct tls_server *s);
+
+/* Callback that receives the first bytes from a client that does not use TLS. */
+struct tls_plaintext_handler {
+    void *ctx;
+    void (*callback)(void *ctx, struct bufferevent *stream, struct bytes first);
+};
+
+/* Creates a bufferevent for a new connection. The handler must outlive it. */
+struct bufferevent *tls_server_stream(struct tls_server *s, struct event_base *base,
+                                      const struct tls_plaintext_handler *plaintext_handler);
+
+/* Subjects the handshake to loop_limit_client_events(). Call it once the stream has its socket. */
+void tls_server_throttle_handshake(struct bufferevent *stream, struct loop *loop);
+
+#endif

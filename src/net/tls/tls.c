@@ -1,0 +1,494 @@
+#include "net/tls/tls.h"
+
+#include <errno.h>
+#include <limits.h>
+#include <pthread.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/socket.h>
+
+#include "base/alloc.h"
+#include "base/assert.h"
+#include "net/tls/internal.h"
+
+enum {
+    RECORD_BYTES = 16 * 1024, /* maximum plaintext per TLS record */
+    WRITE_BYTES = 8 * RECORD_BYTES,
+    READ_BYTES = 64 * 1024,
+    RECORDS_PER_READ_MAX = 512, /* a record may hold a single byte */
+    KEY_UPDATES_MAX = 128,      /* per connection; a key lasts for hundreds of gigabytes */
+    UNSENT_BYTES_MAX = 1 << 20,
+    CERTIFICATES_BYTES_MAX = 16 * 1024,
+};
+
+struct tls {
+    SSL_CTX *context;
+    BIO_METHOD *descriptor;
+    uint8_t scratch[RECORD_BYTES]; /* coalesces small writes */
+};
+
+struct tls_stream {
+    struct tls *tls;
+    SSL *ssl;
+    int fd;
+    uint8_t first; /* first byte received */
+    bool received;
+    bool would_block;  /* the last read would have blocked */
+    bool eof;          /* socket EOF */
+    bool failed;       /* ssl must not be used again */
+    int errnum;        /* errno of a socket failure */
+    const char *error; /* static OpenSSL error string */
+    bool more;
+    bool filled;       /* the last recv() filled its buffer */
+    struct buffer out; /* unsent ciphertext */
+    size_t out_sent;
+    size_t input_left_bytes; /* SIZE_MAX: unlimited. */
+    size_t unreported_bytes; /* plaintext bytes encrypted but not yet reported as written */
+};
+
+/* ---- socket BIO ------------------------------------------------------------------------------ */
+
+static int descriptor_read(BIO *b, char *out, int size)
+{
+    struct tls_stream *s = BIO_get_data(b);
+    BIO_clear_retry_flags(b);
+    if (s->input_left_bytes == 0) {
+        s->error = "too much data before authentication";
+        return -1;
+    }
+    size = (size_t)size < s->input_left_bytes ? size : (int)s->input_left_bytes;
+    ssize_t got = recv(s->fd, out, (size_t)size, 0);
+    if (got > 0 && s->input_left_bytes != SIZE_MAX) {
+        s->input_left_bytes -= (size_t)got;
+    }
+    if (got < 0 && (errno == EAGAIN || errno == EINTR)) {
+        BIO_set_retry_read(b);
+        s->would_block = true;
+    } else if (got < 0) {
+        s->errnum = errno;
+    }
+    if (got > 0 && !s->received) {
+        s->received = true;
+        s->first = (uint8_t)out[0];
+    }
+    s->eof = s->eof || got == 0;
+    s->filled = got == size;
+    return (int)got;
+}
+
+/* Buffers records so that they are sent in one system call. */
+static int descriptor_write(BIO *b, const char *data, int size)
+{
+    struct tls_stream *s = BIO_get_data(b);
+    BIO_clear_retry_flags(b);
+    /* The peer is triggering responses without reading them. */
+    if (s->out.size > UNSENT_BYTES_MAX) {
+        return -1;
+    }
+    buffer_add(&s->out, data, (size_t)size);
+    return size;
+}
+
+static long descriptor_control(BIO *b, int command, long number, void *data)
+{
+    (void)b, (void)number, (void)data;
+    return command == BIO_CTRL_FLUSH;
+}
+
+/* Sends buffered ciphertext. Returns false with errno set on failure. */
+static bool flush_output(struct tls_stream *s)
+{
+    while (s->out_sent < s->out.size) {
+        ssize_t sent =
+            send(s->fd, s->out.data + s->out_sent, s->out.size - s->out_sent, MSG_NOSIGNAL);
+        if (sent < 0) {
+            return errno == EAGAIN || errno == EINTR;
+        }
+        s->out_sent += (size_t)sent;
+    }
+    s->out_sent = 0;
+    buffer_close(&s->out); /* idle connections hold no memory */
+    return true;
+}
+
+/* ---- error handling -------------------------------------------------------------------------- */
+
+/* Records a failure and clears OpenSSL's error queue. Clearing it before every call, as
+ * SSL_get_error() expects, would cost 10% on small records. */
+static void fail(struct tls_stream *s)
+{
+    s->failed = true;
+    const char *error = tls_pop_error();
+    s->error = s->error != NULL ? s->error : error;
+}
+
+/* Translates an unsuccessful SSL call to -1 with errno set, or 0 at EOF. */
+static ssize_t translate_result(struct tls_stream *s, int returned)
+{
+    if (s->would_block) {
+        errno = EAGAIN;
+        return -1;
+    }
+    if (SSL_get_error(s->ssl, returned) == SSL_ERROR_ZERO_RETURN) {
+        return 0;
+    }
+    fail(s);
+    errno = s->errnum != 0 ? s->errnum : EPROTO;
+    return s->eof ? 0 : -1;
+}
+
+const char *tls_stream_error(const struct tls_stream *s)
+{
+    return s->error != NULL ? s->error : "the connection was closed";
+}
+
+/* ---- the handshake -------------------------------------------------------------------------- */
+
+enum err tls_stream_handshake(struct tls_stream *s, struct errmsg *errmsg)
+{
+    s->would_block = false;
+    int done = s->failed ? -1 : SSL_do_handshake(s->ssl);
+    ssize_t outcome = done == 1 ? 1 : translate_result(s, done);
+    int number = errno;
+    if (!flush_output(s)) {
+        return err_format(errmsg, ERR_UNREACHABLE, "%s", strerror(errno));
+    }
+    if (outcome == 1) {
+        s->more = SSL_has_pending(s->ssl) == 1; /* Data may have arrived with the handshake. */
+        return ERR_OK;
+    }
+    if (outcome < 0 && number == EAGAIN) {
+        return ERR_BUSY;
+    }
+    enum { ALERT = 0x15 };
+    if (s->received && !tls_is_handshake_byte(s->first) && s->first != ALERT) {
+        return err_format(errmsg, ERR_UNREACHABLE, "peer does not use TLS");
+    }
+    return err_format(errmsg, ERR_UNREACHABLE, "TLS: %s", tls_stream_error(s));
+}
+
+bool tls_stream_is_up(const struct tls_stream *s)
+{
+    return SSL_is_init_finished(s->ssl) == 1;
+}
+
+bool tls_stream_key(const struct tls_stream *s, uint8_t out[TLS_HASH_BYTES])
+{
+    X509 *certificate = SSL_get0_peer_certificate(s->ssl);
+    return certificate != NULL && tls_hash_certificate_key(certificate, out);
+}
+
+bool tls_stream_ca_certificate(const struct tls_stream *s, struct buffer *pem)
+{
+    const STACK_OF(X509) *chain = SSL_get_peer_cert_chain(s->ssl);
+    BIO *text = BIO_new(BIO_s_mem());
+    char *data = NULL;
+    bool found = chain != NULL && text != NULL && sk_X509_num(chain) > 1 &&
+                 PEM_write_bio_X509(text, sk_X509_value(chain, sk_X509_num(chain) - 1)) == 1;
+    if (found) {
+        long size = BIO_get_mem_data(text, &data);
+        buffer_add(pem, data, (size_t)size);
+    }
+    BIO_free(text);
+    return found;
+}
+
+bool tls_stream_binding(const struct tls_stream *s, uint8_t out[TLS_HASH_BYTES])
+{
+    static const char label[] = "EXPORTER-moonkeeper-binding";
+    return SSL_export_keying_material(s->ssl, out, TLS_HASH_BYTES, label, sizeof label - 1, NULL, 0,
+                                      0) == 1;
+}
+
+bool tls_stream_prove(const struct tls_stream *s, const char *secret, struct bytes text,
+                      uint8_t out[TLS_HASH_BYTES])
+{
+    uint8_t binding[TLS_HASH_BYTES];
+    struct buffer all = {0};
+    if (!tls_stream_binding(s, binding)) {
+        return false;
+    }
+    buffer_add(&all, binding, sizeof binding);
+    buffer_add_bytes(&all, text);
+    bool made =
+        HMAC(EVP_sha256(), secret, (int)strlen(secret), all.data, all.size, out, NULL) != NULL;
+    buffer_close(&all);
+    return made;
+}
+
+/* ---- reading -------------------------------------------------------------------------------- */
+
+/* Reads as much of part as is available. Sets *outcome if the last SSL_read() failed. */
+static size_t read_part(struct tls_stream *s, struct iovec part, bool *waits, ssize_t *outcome)
+{
+    size_t filled = 0;
+    for (int i = 0; i < RECORDS_PER_READ_MAX && filled < part.iov_len && !*waits; i++) {
+        size_t left = part.iov_len - filled;
+        s->would_block = false;
+        int got = SSL_read(s->ssl, (uint8_t *)part.iov_base + filled,
+                           left > INT_MAX ? INT_MAX : (int)left);
+        if (got <= 0) {
+            *outcome = translate_result(s, got);
+            *waits = true;
+            return filled;
+        }
+        filled += (size_t)got;
+        /* With nothing buffered, wait for the socket to become readable. */
+        *waits = SSL_has_pending(s->ssl) == 0;
+    }
+    return filled;
+}
+
+ssize_t tls_stream_read(struct tls_stream *s, const struct iovec *parts, int count)
+{
+    ssize_t total = 0, outcome = 1;
+    bool waits = false;
+    if (s->failed) {
+        errno = EPROTO;
+        return -1;
+    }
+    for (int i = 0; i < count && !waits; i++) {
+        size_t filled = read_part(s, parts[i], &waits, &outcome);
+        total += (ssize_t)filled;
+        if (filled < parts[i].iov_len) {
+            break;
+        }
+    }
+    int number = outcome < 0 ? errno : 0;
+    /* An EOF consumed along with the last data also requires another read. */
+    s->more = !waits || s->filled || (total > 0 && outcome != 1 && number != EAGAIN);
+    if (!flush_output(s)) { /* handshake or key update output */
+        return -1;
+    }
+    errno = number;
+    return total > 0 || outcome == 1 ? total : outcome;
+}
+
+void tls_stream_limit_input(struct tls_stream *s, size_t size_bytes)
+{
+    s->input_left_bytes = size_bytes;
+}
+
+bool tls_stream_has_more(const struct tls_stream *s)
+{
+    return s->more;
+}
+
+/* ---- writing -------------------------------------------------------------------------------- */
+
+/* Position in an iovec array. */
+struct cursor {
+    const struct iovec *parts;
+    int count;
+    size_t used; /* offset in parts[0] */
+};
+
+static size_t copy_some(struct cursor *c, uint8_t *to, size_t space)
+{
+    size_t left = c->parts->iov_len - c->used;
+    size_t size = left < space ? left : space;
+    if (to != NULL) {
+        memcpy(to, (const uint8_t *)c->parts->iov_base + c->used, size);
+    }
+    c->used += size;
+    if (c->used == c->parts->iov_len) {
+        c->parts++;
+        c->count--;
+        c->used = 0;
+    }
+    return size;
+}
+
+/* Returns the next record's plaintext, copying to scratch only if it spans several parts. */
+static struct bytes next_record(struct cursor *c, uint8_t scratch[RECORD_BYTES])
+{
+    if (c->count == 1 || c->parts->iov_len - c->used >= RECORD_BYTES) {
+        const uint8_t *data = (const uint8_t *)c->parts->iov_base + c->used;
+        return bytes_of(data, copy_some(c, NULL, RECORD_BYTES));
+    }
+    size_t size = 0;
+    while (c->count > 0 && size < RECORD_BYTES) {
+        size += copy_some(c, scratch + size, RECORD_BYTES - size);
+    }
+    return bytes_of(scratch, size);
+}
+
+/* Encrypts up to WRITE_BYTES. Any short write is fatal; it can only result from an error or an
+ * incomplete key update. */
+static bool encrypt(struct tls_stream *s, const struct iovec *parts, int count)
+{
+    struct cursor at = {.parts = parts, .count = count};
+    while (at.count > 0 && s->unreported_bytes < WRITE_BYTES) {
+        struct bytes record = next_record(&at, s->tls->scratch);
+        if (record.size > 0 &&
+            SSL_write(s->ssl, record.data, (int)record.size) != (int)record.size) {
+            fail(s);
+            errno = EPROTO;
+            return false;
+        }
+        s->unreported_bytes += record.size;
+    }
+    return true;
+}
+
+ssize_t tls_stream_write(struct tls_stream *s, const struct iovec *parts, int count)
+{
+    if (s->failed) {
+        errno = EPROTO;
+        return -1;
+    }
+    if (!flush_output(s)) {
+        return -1;
+    }
+    if (s->out.size == 0 && s->unreported_bytes == 0 &&
+        (!encrypt(s, parts, count) || !flush_output(s))) {
+        return -1;
+    }
+    if (s->out.size > 0) {
+        errno = EAGAIN;
+        return -1;
+    }
+    ssize_t sent = count > 0 ? (ssize_t)s->unreported_bytes : 0;
+    s->unreported_bytes -= (size_t)sent;
+    return sent;
+}
+
+bool tls_stream_wants_write(const struct tls_stream *s)
+{
+    return s->out.size > 0;
+}
+
+void tls_stream_shutdown(struct tls_stream *s)
+{
+    if (!s->failed && tls_stream_is_up(s)) {
+        if (SSL_shutdown(s->ssl) < 0) {
+            fail(s);
+        }
+        (void)flush_output(s);
+    }
+}
+
+/* ---- key updates ---------------------------------------------------------------------------- */
+
+static int key_updates_index; /* of the counter in each connection's ex_data */
+
+static void allocate_key_updates_index(void)
+{
+    key_updates_index = SSL_get_ex_new_index(0, NULL, NULL, NULL, NULL);
+    ASSERT(key_updates_index > 0);
+}
+
+static void count_key_update(const SSL *connection, int where, int value)
+{
+    (void)value;
+    if ((where & SSL_CB_LOOP) == 0 || (SSL_get_state(connection) != TLS_ST_SR_KEY_UPDATE &&
+                                       SSL_get_state(connection) != TLS_ST_CR_KEY_UPDATE)) {
+        return;
+    }
+    SSL *ssl = (SSL *)(uintptr_t)connection;
+    uintptr_t count = (uintptr_t)SSL_get_ex_data(ssl, key_updates_index) + 1;
+    if (count > KEY_UPDATES_MAX || SSL_set_ex_data(ssl, key_updates_index, (void *)count) != 1) {
+        SSL_set_shutdown(ssl, SSL_RECEIVED_SHUTDOWN);
+    }
+}
+
+void tls_limit_key_updates(SSL_CTX *context)
+{
+    static pthread_once_t once = PTHREAD_ONCE_INIT;
+    pthread_once(&once, allocate_key_updates_index);
+    SSL_CTX_set_info_callback(context, count_key_update);
+}
+
+/* ---- lifecycle ------------------------------------------------------------------------------- */
+
+/* Accepts any certificate, because the caller checks the key hash. The handshake still proves
+ * possession of the key. */
+static int accept_any_certificate(X509_STORE_CTX *verification, void *ctx)
+{
+    (void)verification, (void)ctx;
+    return 1;
+}
+
+static bool configure_context(struct tls *t, const struct tls_key *key)
+{
+    SSL_CTX *c = t->context;
+    char algorithms[] = "ECDSA+SHA256", groups[] = "X25519:P-256";
+    tls_limit_key_updates(c);
+    SSL_CTX_set_cert_verify_callback(c, accept_any_certificate, NULL);
+    SSL_CTX_set_mode(c, SSL_MODE_ACCEPT_MOVING_WRITE_BUFFER);
+    SSL_CTX_set_session_cache_mode(c, SSL_SESS_CACHE_OFF);
+    SSL_CTX_set_max_cert_list(c, CERTIFICATES_BYTES_MAX);
+    return SSL_CTX_set_min_proto_version(c, TLS1_3_VERSION) == 1 &&
+           SSL_CTX_set1_sigalgs_list(c, algorithms) == 1 &&
+           SSL_CTX_set1_groups_list(c, groups) == 1 &&
+           SSL_CTX_set_ciphersuites(c, "TLS_AES_128_GCM_SHA256:TLS_CHACHA20_POLY1305_SHA256") ==
+               1 &&
+           SSL_CTX_set_num_tickets(c, 0) == 1 && (key == NULL || tls_key_use(key, c));
+}
+
+enum err tls_new(const struct tls_key *key, struct tls **out, struct errmsg *errmsg)
+{
+    enum err e = ERR_OK;
+    struct tls *t = NEW(struct tls);
+    t->context = SSL_CTX_new(TLS_method());
+    t->descriptor = BIO_meth_new(BIO_TYPE_SOURCE_SINK, "descriptor");
+    if (t->context == NULL || t->descriptor == NULL || !configure_context(t, key)) {
+        e = err_format(errmsg, ERR_IO, "cannot set up TLS: %s", tls_pop_error());
+        tls_free(t);
+        return e;
+    }
+    BIO_meth_set_read(t->descriptor, descriptor_read);
+    BIO_meth_set_write(t->descriptor, descriptor_write);
+    BIO_meth_set_ctrl(t->descriptor, descriptor_control);
+    *out = t;
+    return ERR_OK;
+}
+
+void tls_free(struct tls *t)
+{
+    if (t == NULL) {
+        return;
+    }
+    SSL_CTX_free(t->context);
+    BIO_meth_free(t->descriptor);
+    free(t);
+}
+
+struct tls_stream *tls_stream_new(struct tls *t, int fd, enum tls_role role)
+{
+    struct tls_stream *s = NEW(struct tls_stream);
+    s->tls = t;
+    s->fd = fd;
+    s->input_left_bytes = SIZE_MAX;
+    s->ssl = SSL_new(t->context);
+    BIO *b = BIO_new(t->descriptor);
+    ASSERT(s->ssl != NULL && b != NULL); /* Allocation failure is fatal. */
+    BIO_set_data(b, s);
+    BIO_set_init(b, 1);
+    SSL_set_bio(s->ssl, b, b);
+    SSL_set_read_ahead(s->ssl, 1);
+    SSL_set_default_read_buffer_len(s->ssl, READ_BYTES);
+    if (role == TLS_ROLE_CLIENT) {
+        SSL_set_connect_state(s->ssl);
+    } else {
+        int must = role == TLS_ROLE_SERVER_MUTUAL ? SSL_VERIFY_FAIL_IF_NO_PEER_CERT : 0;
+        /* The few peer connections keep their 80 KB buffers; reallocating them costs 10% on small
+         * records. */
+        long mode = role == TLS_ROLE_SERVER_MUTUAL ? 0 : SSL_MODE_RELEASE_BUFFERS;
+        SSL_set_mode(s->ssl, mode);
+        SSL_set_accept_state(s->ssl);
+        SSL_set_verify(s->ssl, SSL_VERIFY_PEER | must, NULL);
+    }
+    return s;
+}
+
+void tls_stream_free(struct tls_stream *s)
+{
+    if (s == NULL) {
+        return;
+    }
+    tls_stream_shutdown(s);
+    SSL_free(s->ssl);
+    buffer_close(&s->out);
+    free(s);
+}

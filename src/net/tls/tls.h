@@ -1,0 +1,77 @@
+/* TLS 1.3 for peer and CLI connections. Endpoints are identified only by their key hash
+ * (key.h), which the caller must check.
+ *
+ * A stream wraps a borrowed non-blocking socket. Reads and writes follow the conventions of
+ * readv(2) and sendmsg(2). */
+#ifndef MK_NET_TLS_TLS_H
+#define MK_NET_TLS_TLS_H
+
+#include <stdbool.h>
+#include <stdint.h>
+#include <sys/types.h>
+#include <sys/uio.h>
+
+#include "base/err.h"
+#include "net/tls/key.h"
+
+struct tls;
+struct tls_stream;
+
+/* Creates a context that presents key, which may be NULL for clients. Errors: IO. */
+enum err tls_new(const struct tls_key *key, struct tls **out, struct errmsg *errmsg);
+/* Frees the context. Free its streams first. Accepts NULL. */
+void tls_free(struct tls *t);
+
+enum tls_role {
+    TLS_ROLE_CLIENT,
+    TLS_ROLE_SERVER,        /* client key optional */
+    TLS_ROLE_SERVER_MUTUAL, /* client key required */
+};
+
+struct tls_stream *tls_stream_new(struct tls *t, int fd, enum tls_role role);
+/* Sends close_notify if possible without blocking, and frees the stream. Accepts NULL. */
+void tls_stream_free(struct tls_stream *s);
+
+/* Breaks the connection if the peer sends more than size_bytes from now on, including handshake
+ * messages and record overhead. SIZE_MAX, the default, removes the limit. */
+void tls_stream_limit_input(struct tls_stream *s, size_t size_bytes);
+
+/* Advances the handshake, which reads also do implicitly. Errors: BUSY (call again when readable),
+ * UNREACHABLE. */
+enum err tls_stream_handshake(struct tls_stream *s, struct errmsg *errmsg);
+bool tls_stream_is_up(const struct tls_stream *s);
+/* Copies the peer's key hash after the handshake. Returns false if it presented no key. */
+bool tls_stream_key(const struct tls_stream *s, uint8_t out[TLS_HASH_BYTES]);
+/* Appends the server's CA certificate as PEM after the handshake. Returns false if there is
+ * none. */
+bool tls_stream_ca_certificate(const struct tls_stream *s, struct buffer *pem);
+/* Exports a 32-byte channel binding after the handshake. */
+bool tls_stream_binding(const struct tls_stream *s, uint8_t out[TLS_HASH_BYTES]);
+
+/* Computes an HMAC of the channel binding and text, keyed with secret. */
+bool tls_stream_prove(const struct tls_stream *s, const char *secret, struct bytes text,
+                      uint8_t out[TLS_HASH_BYTES]);
+
+/* Returns the number of bytes read, 0 at EOF, or -1 with errno set. */
+ssize_t tls_stream_read(struct tls_stream *s, const struct iovec *parts, int count);
+/* Returns true if the caller must read again without waiting for the socket. */
+bool tls_stream_has_more(const struct tls_stream *s);
+/* Returns the number of bytes sent, or -1 with errno set. Requires a completed handshake. After
+ * EAGAIN, retry with the same data, which is already encrypted. */
+ssize_t tls_stream_write(struct tls_stream *s, const struct iovec *parts, int count);
+/* Returns true if output is buffered. The caller must then write, even zero bytes, when the socket
+ * is writable. */
+bool tls_stream_wants_write(const struct tls_stream *s);
+/* Sends close_notify. Call after all data is sent. */
+void tls_stream_shutdown(struct tls_stream *s);
+
+/* Returns OpenSSL's error message for a failed stream. */
+const char *tls_stream_error(const struct tls_stream *s);
+
+/* Returns true if the byte starts a TLS handshake record. */
+static inline bool tls_is_handshake_byte(uint8_t first)
+{
+    return first == 0x16;
+}
+
+#endif

@@ -1,0 +1,38 @@
+/* Method table shared by RPC clients, scripts, HTTP and peers.
+ *
+ * To add a method, add a row and a handler in methods.c. The row drives usage errors, forwarding
+ * rules, `moonkeeper help methods` and the reference documentation. */
+#ifndef MK_NODE_API_METHODS_H
+#define MK_NODE_API_METHODS_H
+
+#include "base/bytes.h"
+
+struct call;
+struct params;
+
+enum {
+    /* Handled only by the leader. Forwarded at most once, which prevents loops between nodes that
+     * each consider the other the leader. */
+    METHOD_LEADER_ONLY = 1,
+    /* Available on a quarantined node. */
+    METHOD_DIAGNOSTIC = 2,
+};
+
+struct node_method {
+    const char *name;
+    /* Required permission, or "any". The handler may check more. NULL if the method does its own
+     * authentication. */
+    const char *permission;
+    const char *params; /* Parameter synopsis; [bracketed] parameters may be omitted or nil. */
+    const char *reply;
+    const char *help;
+    void (*call)(const struct call *c, struct params *p);
+    unsigned flags;
+};
+
+/* Terminated by a row with a NULL name. */
+extern const struct node_method node_methods[];
+/* Returns the method with this name, or NULL. */
+const struct node_method *node_method_find(struct bytes name);
+
+#endif

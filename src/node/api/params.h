@@ -1,0 +1,54 @@
+/* Sequential parser for method parameters. Trailing parameters may be omitted or nil. Errors are
+ * sticky and are reported by params_end(). */
+#ifndef MK_NODE_API_PARAMS_H
+#define MK_NODE_API_PARAMS_H
+
+#include "node/requests/reads.h"
+#include "wire/entry.h"
+#include "wire/reader.h"
+
+enum { DEFAULT_TIMEOUT_MS = 5000, COMMAND_NAME_MAX = 256 };
+
+struct params {
+    struct reader r;
+    uint32_t left;
+};
+
+/* Advances to the next parameter. Returns false if it is missing or nil. */
+bool params_next(struct params *p);
+/* Returns the next parameter in encoded form, or nil if it is missing. */
+struct bytes params_raw(struct params *p);
+/* Reads a required string parameter. */
+struct bytes params_text(struct params *p, size_t size_max);
+uint64_t params_clamp_timeout(uint64_t timeout_ms);
+uint64_t params_timeout_us(struct params *p);
+/* Returns false if any parameter was malformed or there are too many. */
+bool params_end(struct params *p);
+
+/* Options accepted by a method. Unknown options are rejected to catch typos. */
+struct option_names {
+    const char *at[6]; /* NULL-terminated. */
+    const char *rejection;
+};
+
+struct options {
+    uint64_t timeout_us;
+    bool forward;
+    bool batchable;
+    bool fenced;
+    uint64_t fence;
+    bool keyed;
+    uint8_t key[ENTRY_SESSION_BYTES];
+    enum read_level level;
+    raft_index index;
+    bool awaits_change;
+    uint64_t version;
+    const char *error; /* Error message, or NULL. */
+};
+
+struct options params_options(struct params *p, const struct option_names *known);
+enum read_level params_level(struct options *o, struct bytes text);
+/* Scopes the idempotency key to a user so that different users' keys cannot collide. */
+void params_scope_key(struct options *o, struct bytes user);
+
+#endif

@@ -1,0 +1,191 @@
+#include "node/api/peer_methods.h"
+
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/alloc.h"
+#include "node/api/methods.h"
+#include "node/node_internal.h"
+#include "wire/reader.h"
+#include "wire/rpc.h"
+#include "wire/writer.h"
+
+enum { ENTRY_BYTES_MAX = 64 << 20 };
+
+void peer_methods_send_node_info(struct node *n, raft_id peer)
+{
+    struct buffer params = {0};
+    write_array(&params, 3);
+    write_text(&params, n->client_address);
+    write_text(&params, n->http_address);
+    write_u64(&params, cluster_version_supported(n));
+    peer_rpc_notify(n, peer, "about", buffer_bytes(&params));
+    buffer_close(&params);
+}
+
+static void on_node_info(struct node *n, raft_id from, struct bytes params)
+{
+    struct peer_link *o;
+    char client[sizeof o->client_address], http[sizeof o->http_address];
+    struct reader r = reader_of(params);
+    read_array_of(&r, 3);
+    read_text(&r, client, sizeof client);
+    read_text(&r, http, sizeof http);
+    uint32_t max_version = read_u32_max(&r, UINT32_MAX);
+    if (reader_end(&r) != ERR_OK) {
+        return;
+    }
+    o = peers_find(n, from);
+    if (o != NULL) {
+        memcpy(o->client_address, client, sizeof client);
+        memcpy(o->http_address, http, sizeof http);
+        o->max_version = max_version;
+        reconcile_schedule(n);
+    }
+}
+
+static void on_forwarded_entries(struct node *n, raft_id from, struct bytes params)
+{
+    struct reader r = reader_of(params);
+    uint32_t count = read_array(&r);
+    for (uint32_t i = 0; i < count; i++) {
+        struct bytes body = read_bin(&r, ENTRY_BYTES_MAX);
+        if (r.err != ERR_OK) {
+            return;
+        }
+        proposals_add_forwarded(n, from, body);
+    }
+}
+
+static void on_command_rejected(struct node *n, raft_id from, struct bytes params)
+{
+    (void)from;
+    uint8_t session[ENTRY_SESSION_BYTES];
+    char code[32];
+    struct reader r = reader_of(params);
+    read_array_of(&r, 3);
+    read_fixed_bin(&r, session, sizeof session);
+    uint64_t seq = read_u64(&r);
+    read_text(&r, code, sizeof code);
+    if (reader_end(&r) == ERR_OK && err_from_name(code) != ERR_COUNT &&
+        err_from_name(code) != ERR_OK) {
+        proposals_rejected(n, session, seq, err_from_name(code));
+    }
+}
+
+static void on_disk_full(struct node *n, raft_id from, struct bytes params)
+{
+    (void)params;
+    disk_full_on_peer_status(n, from, true);
+}
+
+static void on_disk_available(struct node *n, raft_id from, struct bytes params)
+{
+    (void)params;
+    disk_full_on_peer_status(n, from, false);
+}
+
+static const struct {
+    const char *name;
+    void (*handle)(struct node *n, raft_id from, struct bytes params);
+} notifications[] = {
+    {"append", on_forwarded_entries},            /* [entry, ...] */
+    {"refused", on_command_rejected},            /* [session, seq, error] */
+    {"about", on_node_info},                     /* [client address, HTTP address, version] */
+    {"acknowledged", rollback_receive_evidence}, /* [index, term] */
+    {"members", roster_receive},                 /* See roster_write(). */
+    {"disk_full", on_disk_full},                 /* [] */
+    {"disk_available", on_disk_available},       /* [] */
+    {"online", presence_on_update},              /* [term, number, members] */
+    {"state_diverged", hash_check_on_result},    /* See hash_check.h. */
+    {"message", script_messages_receive},        /* [topic, payload] */
+};
+
+/* Unknown notifications are ignored because a peer may run a newer version. */
+static void receive_notification(struct node *n, raft_id from, const struct rpc_message *m)
+{
+    for (size_t i = 0; i < sizeof notifications / sizeof notifications[0]; i++) {
+        if (bytes_is(m->method, notifications[i].name)) {
+            notifications[i].handle(n, from, m->params);
+            return;
+        }
+    }
+}
+
+struct incoming_request {
+    struct node *n;
+    raft_id from;
+    uint32_t msgid;
+    bool low_priority; /* Send the response at low priority. */
+};
+
+static void send_response(void *ctx, const struct node_reply *reply)
+{
+    struct incoming_request *in = ctx;
+    struct buffer frame = {0};
+    if (reply->err == ERR_OK) {
+        rpc_write_result(&frame, in->msgid, reply->result);
+    } else {
+        struct rpc_error error = {.code = bytes_of_string(err_name(reply->err)),
+                                  .message = bytes_of_string(reply->message),
+                                  .data = reply->result};
+        rpc_write_error(&frame, in->msgid, &error);
+    }
+    if (in->low_priority) {
+        peers_send_low_priority(in->n, in->from, buffer_bytes(&frame));
+    } else {
+        peers_send_frame(in->n, in->from, buffer_bytes(&frame));
+    }
+    buffer_close(&frame);
+    free(in);
+}
+
+static bool is_leader_only(struct bytes name)
+{
+    const struct node_method *method = node_method_find(name);
+    return method != NULL && (method->flags & METHOD_LEADER_ONLY) != 0;
+}
+
+static void receive_request(struct node *n, raft_id from, const struct rpc_message *m)
+{
+    struct incoming_request *in = NEW(struct incoming_request);
+    *in = (struct incoming_request){.n = n, .from = from, .msgid = m->msgid};
+    in->low_priority = bytes_is(m->method, "message_call") || bytes_is(m->method, "snapshot_read");
+    if (bytes_is(m->method, "message_call")) {
+        script_messages_receive_call(n, from, m->params, send_response, in);
+        return;
+    }
+    if (bytes_is(m->method, "state_compare")) {
+        struct buffer sums = {0};
+        hash_check_write_reply(n, m->params, &sums);
+        node_reply_later(n, send_response, in, &(struct node_reply){.result = buffer_bytes(&sums)});
+        buffer_close(&sums);
+        return;
+    }
+    if (!node_is_leader(n) && is_leader_only(m->method)) {
+        node_reply_later(n, send_response, in, &(struct node_reply){.err = ERR_NOT_LEADER});
+        return;
+    }
+    node_call(n, m->method, m->params, send_response, in);
+}
+
+void peer_methods_dispatch(struct node *n, raft_id from, struct slice frame)
+{
+    struct rpc_message m;
+    enum err e = rpc_decode(slice_bytes(frame), &m);
+    if (e != ERR_OK) {
+        node_log_dropped_frame(n, from, "malformed request", e);
+        return;
+    }
+    switch (m.type) {
+    case RPC_REQUEST:
+        receive_request(n, from, &m);
+        break;
+    case RPC_RESPONSE:
+        peer_rpc_on_response(n, from, &m);
+        break;
+    case RPC_NOTIFY:
+        receive_notification(n, from, &m);
+        break;
+    }
+}

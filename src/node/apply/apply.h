@@ -1,0 +1,52 @@
+/* Applies committed entries to the state machines. Private to src/node. */
+#ifndef MK_NODE_APPLY_APPLY_H
+#define MK_NODE_APPLY_APPLY_H
+
+#include "base/bytes.h"
+#include "base/err.h"
+#include "raft/raft.h"
+#include "store/store.h"
+
+struct node;
+struct snapshot_meta;
+
+struct recent_result {
+    raft_index index;
+    enum err err;
+    bool repeated; /* The command was a duplicate. */
+    struct slice result;
+};
+
+/* Limits on results cached for commit hooks. A hook that lags further receives entries without
+ * results. */
+enum { RECENT_RESULTS = 4096, RECENT_BYTES_MAX = 16 << 20 };
+
+struct apply {
+    raft_index last_applied;
+    raft_index fencing_token; /* Index of the latest no-op, which is the current fencing token. */
+    int64_t cluster_time_ms;  /* Timestamps of the last applied entry. */
+    int64_t wall_ms;
+    bool reading; /* waiting for entries from disk */
+    bool failed;  /* Applying has stopped after a fatal error. */
+    struct store_read read;
+    struct buffer result; /* scratch */
+    /* Ring of RECENT_RESULTS slots; allocated only for commit hooks. */
+    struct recent_result *recent;
+    raft_index recent_first; /* Lowest index that may be cached. */
+    size_t recent_bytes;
+};
+
+void apply_close(struct node *n);
+/* Applies committed entries for about one millisecond. Returns true if more are ready. */
+bool apply_slice(struct node *n);
+/* Resets derived state after a snapshot is installed. */
+void apply_on_state_replaced(struct node *n, raft_index last_applied,
+                             const struct snapshot_meta *meta);
+/* Loads the current fencing token from the state. */
+void apply_load_fencing_token(struct node *n);
+/* Stops applying entries, steps down and marks the node as failed. */
+void apply_stop(struct node *n, enum err err, const char *message);
+/* Returns the cached result of an entry, or NULL. */
+const struct recent_result *apply_recent_result(const struct node *n, raft_index index);
+
+#endif

@@ -1,0 +1,31 @@
+/* The cluster version selects the semantics for applying entries: limits, built-in functions and
+ * state layout. Private to src/node.
+ *
+ * The version is replicated state, so every node and every replay applies an entry identically.
+ * Nodes advertise their highest supported version on each new link. Once all members support a
+ * newer version, the leader appends an ENTRY_VERSION, which takes effect at the next entry. A node
+ * that encounters an unsupported version becomes stuck (stuck.h).
+ *
+ * To change the semantics, increment the supported version in machines.h and keep both behaviors,
+ * selecting between them by the version in the state. */
+#ifndef MK_NODE_APPLY_CLUSTER_VERSION_H
+#define MK_NODE_APPLY_CLUSTER_VERSION_H
+
+#include "node/node.h"
+
+struct cluster_version {
+    uint32_t current; /* Version stored in the state. */
+    uint64_t check_us;
+};
+
+/* Returns the highest version that this binary supports. */
+uint32_t cluster_version_supported(const struct node *n);
+/* Reloads the version after the state is replaced. */
+void cluster_version_reload(struct node *n);
+/* Returns the version in an ENTRY_VERSION, or 0 if the entry is malformed. */
+uint32_t cluster_version_decode(const struct entry *e);
+void cluster_version_apply(struct node *n, const struct entry *e);
+void cluster_version_tick(struct node *n, uint64_t now_us);
+uint64_t cluster_version_deadline(const struct node *n);
+
+#endif

@@ -1,0 +1,421 @@
+#include "node/apply/hash_check.h"
+
+#include <inttypes.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/alloc.h"
+#include "base/text.h"
+#include "node/node_internal.h"
+#include "wire/reader.h"
+#include "wire/writer.h"
+
+enum { CHECK_INTERVAL_US = 10000000, REPLY_TIMEOUT_US = 2000000 };
+
+/* ---- sums ----------------------------------------------------------------------------------- */
+
+static bool is_zero(struct state_hash h)
+{
+    return (h.lo | h.hi) == 0;
+}
+
+static struct machine_sum *find_or_add_sum(struct machine_sums *s, struct bytes name)
+{
+    size_t at = 0;
+    while (at < s->count && bytes_compare(bytes_of_string(s->list[at].name), name) < 0) {
+        at++;
+    }
+    if (at < s->count && bytes_is(name, s->list[at].name)) {
+        return &s->list[at];
+    }
+    if (s->count == s->capacity) {
+        s->capacity = s->capacity == 0 ? 4 : 2 * s->capacity;
+        s->list = alloc_resize(s->list, s->capacity, sizeof *s->list);
+    }
+    memmove(s->list + at + 1, s->list + at, (s->count - at) * sizeof *s->list);
+    s->count++;
+    struct machine_sum *sum = &s->list[at];
+    *sum = (struct machine_sum){0};
+    snprintf(sum->name, sizeof sum->name, "%.*s", (int)name.size, (const char *)name.data);
+    return sum;
+}
+
+static void add_to_sum(struct machine_sums *s, struct bytes machine, struct state_hash delta)
+{
+    if (!is_zero(delta) && machine.size > 0 && machine.size <= ENTRY_MACHINE_NAME_MAX) {
+        struct machine_sum *sum = find_or_add_sum(s, machine);
+        sum->hash = state_hash_add(sum->hash, delta);
+    }
+}
+
+void hash_check_update(struct node *n, struct bytes machine, struct state_hash before)
+{
+    add_to_sum(&n->hash_check.sums, machine, state_hash_subtract(state_hash(n->state), before));
+}
+
+static void encode_sums(const struct node *n, struct buffer *out)
+{
+    const struct machine_sums *s = &n->hash_check.sums;
+    struct state_hash all = state_hash(n->state);
+    uint32_t machines = 0; /* State machines with data. */
+    for (size_t i = 0; i < s->count; i++) {
+        machines += !is_zero(s->list[i].hash);
+    }
+    write_array(out, machines + 1);
+    write_array(out, 3);
+    write_text(out, "");
+    write_u64(out, all.hi);
+    write_u64(out, all.lo);
+    for (size_t i = 0; i < s->count; i++) {
+        if (is_zero(s->list[i].hash)) {
+            continue;
+        }
+        write_array(out, 3);
+        write_text(out, s->list[i].name);
+        write_u64(out, s->list[i].hash.hi);
+        write_u64(out, s->list[i].hash.lo);
+    }
+}
+
+void hash_check_on_applied(struct node *n, raft_index index)
+{
+    if (index % HASH_CHECK_INTERVAL != 0) {
+        return;
+    }
+    sessions_flush(&n->sessions);
+    struct hash_check_point *p =
+        &n->hash_check.points[index / HASH_CHECK_INTERVAL % HASH_CHECK_POINTS];
+    struct buffer sums = {0};
+    encode_sums(n, &sums);
+    slice_close(&p->sums);
+    *p = (struct hash_check_point){.index = index, .sums = slice_copy(buffer_bytes(&sums))};
+    buffer_close(&sums);
+}
+
+/* ---- Snapshot restore ------------------------------------------------------------------------ */
+
+void hash_check_restore_begin(struct node *n)
+{
+    n->hash_check.restoring.count = 0;
+}
+
+void hash_check_restore_pair(struct node *n, struct bytes key, struct state_hash before)
+{
+    struct bytes machine = {0};
+    if (key.size > 1 && key.data[0] == MACHINES_KEY_DATA) {
+        const uint8_t *end = memchr(key.data + 1, 0, key.size - 1);
+        machine = bytes_of(key.data + 1, end != NULL ? (size_t)(end - key.data) - 1 : 0);
+    } else if (key.size > 2 && key.data[0] == MACHINES_KEY_SYSTEM &&
+               key.data[1] == MACHINES_KEY_SOURCES) {
+        machine = bytes_of(key.data + 2, key.size - 2);
+    }
+    add_to_sum(&n->hash_check.restoring, machine,
+               state_hash_subtract(state_restore_hash(n->state), before));
+}
+
+void hash_check_restore_end(struct node *n)
+{
+    struct machine_sums old = n->hash_check.sums;
+    n->hash_check.sums = n->hash_check.restoring;
+    n->hash_check.restoring = old;
+    for (int i = 0; i < HASH_CHECK_POINTS; i++) { /* Discard the old state's checkpoints. */
+        slice_close(&n->hash_check.points[i].sums);
+        n->hash_check.points[i].index = 0;
+    }
+}
+
+/* ---- comparing ------------------------------------------------------------------------------ */
+
+/* Returns this node's sums at index, or an empty slice if they are unavailable. */
+static struct slice sums_at(struct node *n, raft_index index)
+{
+    const struct hash_check_point *p =
+        &n->hash_check.points[index / HASH_CHECK_INTERVAL % HASH_CHECK_POINTS];
+    if (index == 0 || node_may_diverge_at(n, index) || snapshot_install_busy(n)) {
+        return (struct slice){0};
+    }
+    if (p->index == index) {
+        return slice_ref(p->sums);
+    }
+    if (index != n->apply.last_applied) {
+        return (struct slice){0};
+    }
+    struct buffer now = {0};
+    encode_sums(n, &now);
+    struct slice sums = slice_copy(buffer_bytes(&now));
+    buffer_close(&now);
+    return sums;
+}
+
+/* Compares the first sum, the hash of the whole state. */
+static bool same_state(struct bytes a, struct bytes b)
+{
+    struct reader x = reader_of(a), y = reader_of(b);
+    read_array(&x);
+    read_array(&y);
+    return bytes_equal(read_raw(&x), read_raw(&y));
+}
+
+/* Finds the first state machine whose hash differs, or "" if there is none. */
+static void find_diverged_machine(struct bytes a, struct bytes b,
+                                  char out[ENTRY_MACHINE_NAME_MAX + 1])
+{
+    struct reader x = reader_of(a), y = reader_of(b);
+    uint32_t count_x = read_array(&x), count_y = read_array(&y);
+    out[0] = 0;
+    read_skip(&x);
+    read_skip(&y);
+    for (uint32_t i = 1; i < count_x || i < count_y; i++) {
+        struct bytes of_x = i < count_x ? read_raw(&x) : (struct bytes){0};
+        struct bytes of_y = i < count_y ? read_raw(&y) : (struct bytes){0};
+        if (!bytes_equal(of_x, of_y)) {
+            struct reader r = reader_of(of_x.size > 0 ? of_x : of_y);
+            read_array(&r);
+            read_text(&r, out, ENTRY_MACHINE_NAME_MAX + 1);
+            return;
+        }
+    }
+}
+
+void hash_check_write_reply(struct node *n, struct bytes params, struct buffer *out)
+{
+    struct reader r = reader_of(params);
+    read_array_of(&r, 1);
+    raft_index index = read_u64(&r);
+    struct slice sums = reader_end(&r) == ERR_OK ? sums_at(n, index) : (struct slice){0};
+    write_bin(out, slice_bytes(sums));
+    slice_close(&sums);
+}
+
+/* ---- the result ----------------------------------------------------------------------------- */
+
+const char *node_divergence(const struct node *n)
+{
+    return n->hash_check.diverged_index != 0 ? n->hash_check.text : NULL;
+}
+
+bool hash_check_has_diverged(const struct node *n, raft_id id)
+{
+    for (uint32_t i = 0; i < n->hash_check.diverged_count; i++) {
+        if (n->hash_check.diverged[i] == id) {
+            return true;
+        }
+    }
+    return false;
+}
+
+static void format_divergence(struct node *n)
+{
+    struct hash_check *a = &n->hash_check;
+    struct buffer names = {0};
+    for (uint32_t i = 0; i < a->diverged_count; i++) {
+        buffer_add_format(&names, "%s%s", i > 0 ? ", " : "", members_name(n, a->diverged[i]));
+    }
+    snprintf(
+        a->text, sizeof a->text,
+        "after entry %" PRIu64
+        " the state of %s differs from the majority%s%s; save a copy of its data directory and "
+        "report the bug, then resync it: moonkeeper snapshot resync --endpoints ITS-CLIENT-ADDRESS",
+        a->diverged_index, buffer_text(&names), a->machine[0] != 0 ? ", in machine " : "",
+        a->machine);
+    buffer_close(&names);
+}
+
+static void record_result(struct node *n, const struct hash_check *result)
+{
+    struct hash_check *a = &n->hash_check;
+    bool unchanged =
+        a->diverged_index != 0 && result->diverged_index != 0 &&
+        a->diverged_count == result->diverged_count &&
+        memcmp(a->diverged, result->diverged, a->diverged_count * sizeof a->diverged[0]) == 0;
+    bool resolved = a->diverged_index != 0 && result->diverged_index == 0;
+    a->diverged_index = unchanged ? a->diverged_index
+                                  : result->diverged_index; /* Keep the index of first detection. */
+    a->diverged_count = result->diverged_count;
+    memcpy(a->diverged, result->diverged, sizeof a->diverged);
+    text_copy(a->machine, sizeof a->machine, result->machine);
+    if (a->diverged_index != 0 && !unchanged) {
+        format_divergence(n);
+        log_error(n->ports.log, a->text, log_u64("entry", a->diverged_index),
+                  log_text("machine", a->machine));
+    } else if (resolved) {
+        log_info(n->ports.log, "state divergence resolved");
+    }
+}
+
+void hash_check_on_result(struct node *n, raft_id from, struct bytes params)
+{
+    struct hash_check result = {0};
+    struct reader r = reader_of(params);
+    read_array_of(&r, 3);
+    result.diverged_index = read_u64(&r);
+    read_text(&r, result.machine, sizeof result.machine);
+    uint32_t count = read_array(&r);
+    for (uint32_t i = 0; i < count && i < RAFT_MEMBERS_MAX; i++) {
+        result.diverged[result.diverged_count++] = read_u64(&r);
+    }
+    if (reader_end(&r) == ERR_OK && from == raft_leader(n->raft)) {
+        record_result(n, &result);
+    }
+}
+
+static void broadcast_result(struct node *n, const struct hash_check *result)
+{
+    struct buffer params = {0};
+    write_array(&params, 3);
+    write_u64(&params, result->diverged_index);
+    write_text(&params, result->machine);
+    write_array(&params, result->diverged_count);
+    for (uint32_t i = 0; i < result->diverged_count; i++) {
+        write_u64(&params, result->diverged[i]);
+    }
+    for (uint32_t i = 0; i < n->peers.links_count; i++) {
+        if (n->peers.links[i]->up) {
+            peer_rpc_notify(n, n->peers.links[i]->id, "state_diverged", buffer_bytes(&params));
+        }
+    }
+    buffer_close(&params);
+}
+
+/* ---- Running a check ------------------------------------------------------------------------- */
+
+/* Returns the most common state. The leader's reply comes first and wins ties. */
+static const struct hash_check_reply *find_majority(const struct hash_check *a)
+{
+    const struct hash_check_reply *best = &a->replies[0];
+    uint32_t best_count = 0;
+    for (uint32_t i = 0; i < a->replies_count; i++) {
+        uint32_t count = 0;
+        for (uint32_t j = 0; j < a->replies_count; j++) {
+            count += same_state(slice_bytes(a->replies[i].sums), slice_bytes(a->replies[j].sums));
+        }
+        if (count > best_count) {
+            best = &a->replies[i];
+            best_count = count;
+        }
+    }
+    return best;
+}
+
+static void clear_replies(struct hash_check *a)
+{
+    for (uint32_t i = 0; i < a->replies_count; i++) {
+        slice_close(&a->replies[i].sums);
+    }
+    a->replies_count = 0;
+    a->check_index = 0;
+}
+
+static void finish_check(struct node *n)
+{
+    struct hash_check *a = &n->hash_check;
+    struct hash_check result = {0};
+    const struct hash_check_reply *majority = find_majority(a);
+    struct bytes expected = slice_bytes(majority->sums);
+    for (uint32_t i = 0; i < a->replies_count; i++) {
+        struct bytes sums = slice_bytes(a->replies[i].sums);
+        if (!same_state(sums, expected)) {
+            result.diverged_index = a->check_index;
+            result.diverged[result.diverged_count++] = a->replies[i].id;
+            find_diverged_machine(sums, expected, result.machine);
+        }
+    }
+    bool all = a->replies_count == members_current(n)->count;
+    if (result.diverged_index != 0 || (a->diverged_index != 0 && all)) {
+        broadcast_result(n, &result);
+        record_result(n, &result);
+    }
+    clear_replies(a);
+}
+
+struct check_request {
+    struct node *n;
+    raft_id id;
+    raft_index index;
+};
+
+static void on_reply(void *ctx, const struct node_reply *reply)
+{
+    const struct check_request q = *(struct check_request *)ctx;
+    free(ctx);
+    struct hash_check *a = &q.n->hash_check;
+    if (a->check_index != q.index) {
+        return;
+    }
+    struct reader r = reader_of(reply->result);
+    struct bytes sums = reply->err == ERR_OK ? read_bin(&r, SIZE_MAX) : (struct bytes){0};
+    if (sums.size > 0 && r.err == ERR_OK && a->replies_count < RAFT_MEMBERS_MAX) {
+        a->replies[a->replies_count++] =
+            (struct hash_check_reply){.id = q.id, .sums = slice_copy(sums)};
+    }
+    if (--a->waiting == 0) {
+        finish_check(q.n);
+    }
+}
+
+/* Chooses the index to compare: last_applied when idle, or the second most recent checkpoint under
+ * load, when followers lag. */
+static raft_index choose_index(struct node *n)
+{
+    struct hash_check *a = &n->hash_check;
+    raft_index now = n->apply.last_applied, before = a->last_index;
+    a->last_index = now;
+    return now - before < HASH_CHECK_INTERVAL || now < 2 * HASH_CHECK_INTERVAL
+               ? now
+               : now - now % HASH_CHECK_INTERVAL - HASH_CHECK_INTERVAL;
+}
+
+static void start_check(struct node *n)
+{
+    struct hash_check *a = &n->hash_check;
+    clear_replies(a);
+    raft_index index = choose_index(n);
+    struct slice own = sums_at(n, index);
+    if (own.size == 0) {
+        return;
+    }
+    a->check_index = index;
+    a->waiting = 0;
+    a->replies[a->replies_count++] = (struct hash_check_reply){.id = n->id, .sums = own};
+    struct buffer params = {0};
+    write_array(&params, 1);
+    write_u64(&params, index);
+    const struct membership *members = members_current(n);
+    for (uint32_t i = 0; i < members->count; i++) {
+        const struct peer_link *o = peers_find(n, members->at[i].id);
+        if (o != NULL && o->up && !peer_rpc_is_full(n)) {
+            struct check_request *q = NEW(struct check_request);
+            *q = (struct check_request){.n = n, .id = o->id, .index = index};
+            a->waiting++;
+            peer_rpc_request(n, o->id, "state_compare", buffer_bytes(&params), REPLY_TIMEOUT_US,
+                             on_reply, q);
+        }
+    }
+    buffer_close(&params);
+}
+
+/* ---- Timers ---------------------------------------------------------------------------------- */
+
+void hash_check_tick(struct node *n, uint64_t now_us)
+{
+    if (now_us >= hash_check_deadline(n)) {
+        n->hash_check.check_us = now_us + CHECK_INTERVAL_US;
+        start_check(n);
+    }
+}
+
+uint64_t hash_check_deadline(const struct node *n)
+{
+    return node_is_leader(n) && members_current(n)->count > 1 ? n->hash_check.check_us : UINT64_MAX;
+}
+
+void hash_check_close(struct node *n)
+{
+    clear_replies(&n->hash_check);
+    for (int i = 0; i < HASH_CHECK_POINTS; i++) {
+        slice_close(&n->hash_check.points[i].sums);
+    }
+    free(n->hash_check.sums.list);
+    free(n->hash_check.restoring.list);
+}

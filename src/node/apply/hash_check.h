@@ -1,0 +1,76 @@
+/* Detects state divergence between nodes. Private to src/node.
+ *
+ * Every 10 s, the leader collects each member's state hashes at one index and broadcasts the
+ * result:
+ *
+ *   request state_compare [index]                -> sums, or empty if unavailable
+ *   notify  state_differs [index, machine, ids]  diverged nodes; index 0 if none
+ *
+ * sums contains the overall hash followed by one hash per state machine, sorted by name. State
+ * hashes are additive (state.h), so they are maintained incrementally. */
+#ifndef MK_NODE_APPLY_HASH_CHECK_H
+#define MK_NODE_APPLY_HASH_CHECK_H
+
+#include "node/node.h"
+#include "state/state.h"
+
+enum {
+    /* Checkpoint interval in entries. Checkpoints give the nodes a common index to compare. */
+    HASH_CHECK_INTERVAL = 256,
+    HASH_CHECK_POINTS = 64, /* Checkpoints retained. */
+};
+
+struct machine_sum {
+    char name[ENTRY_MACHINE_NAME_MAX + 1];
+    struct state_hash hash;
+};
+
+struct machine_sums {
+    struct machine_sum *list; /* Sorted by name. */
+    size_t count, capacity;
+};
+
+struct hash_check_point {
+    raft_index index; /* 0: none */
+    struct slice sums;
+};
+
+struct hash_check_reply {
+    raft_id id;
+    struct slice sums; /* Empty if unavailable. */
+};
+
+struct hash_check {
+    struct machine_sums sums;
+    struct machine_sums restoring; /* Sums of the state being restored. */
+    struct hash_check_point points[HASH_CHECK_POINTS];
+    /* Check in progress on the leader. */
+    uint64_t check_us;      /* Time of the next check. */
+    raft_index check_index; /* 0 if no check is in progress. */
+    raft_index last_index;  /* last_applied at the previous check. */
+    struct hash_check_reply replies[RAFT_MEMBERS_MAX];
+    uint32_t replies_count, waiting;
+    /* The last result. */
+    raft_index diverged_index; /* Index at which divergence was detected, or 0. */
+    char machine[ENTRY_MACHINE_NAME_MAX + 1];
+    raft_id diverged[RAFT_MEMBERS_MAX]; /* Nodes that differ from the majority. */
+    uint32_t diverged_count;
+    char text[512]; /* Human-readable description. */
+};
+
+/* Updates a state machine's sum, given the state hash before its command. */
+void hash_check_update(struct node *n, struct bytes machine, struct state_hash before);
+void hash_check_on_applied(struct node *n, raft_index index);
+/* These rebuild the sums while a snapshot is restored. */
+void hash_check_restore_begin(struct node *n);
+void hash_check_restore_pair(struct node *n, struct bytes key, struct state_hash before);
+void hash_check_restore_end(struct node *n);
+/* Writes the reply to a state_compare request. */
+void hash_check_write_reply(struct node *n, struct bytes params, struct buffer *out);
+void hash_check_on_result(struct node *n, raft_id from, struct bytes params);
+bool hash_check_has_diverged(const struct node *n, raft_id id);
+void hash_check_tick(struct node *n, uint64_t now_us);
+uint64_t hash_check_deadline(const struct node *n);
+void hash_check_close(struct node *n);
+
+#endif

@@ -1,0 +1,48 @@
+/* Leader-side timers that wake state machines and periodically persist cluster time. Private to
+ * src/node. */
+#ifndef MK_NODE_APPLY_MACHINE_TIMERS_H
+#define MK_NODE_APPLY_MACHINE_TIMERS_H
+
+#include "base/log_limit.h"
+#include "machine/machine.h"
+#include "raft/raft.h"
+
+struct node;
+
+/* Wake-up time requested by a state machine. */
+struct wake {
+    char machine[MACHINE_NAME_BYTES_MAX + 1];
+    uint64_t version;
+    uint64_t due_us;
+    bool failed; /* wake() failed and is not retried before due_us. */
+};
+
+/* Rate limit for a state machine's wake commands, which consume CPU time on every node. */
+struct wake_throttle {
+    char machine[MACHINE_NAME_BYTES_MAX + 1];
+    uint64_t until_us; /* Earliest time of the next wake-up. */
+    uint32_t wakes;    /* Consecutive wake-ups at the maximum rate. */
+};
+
+struct machine_timers {
+    struct wake *list;
+    size_t count, capacity;
+    raft_term term;                  /* Term of the last poll. */
+    raft_index polled_index;         /* last_applied at the last poll. */
+    uint64_t earliest_us;            /* UINT64_MAX: none */
+    uint64_t record_us;              /* Next time to persist cluster time, or UINT64_MAX. */
+    struct wake_throttle *throttles; /* One per state machine woken during this leadership. */
+    size_t throttles_count;
+    struct log_limit rejected;
+};
+
+void machine_timers_init(struct node *n);
+void machine_timers_close(struct node *n);
+void machine_timers_round(struct node *n);
+void machine_timers_tick(struct node *n, uint64_t now_us);
+/* Updates the rate limit after a wake command is applied. */
+void machine_timers_applied(struct node *n, const struct machine_command *command, enum err err,
+                            const struct errmsg *errmsg);
+uint64_t machine_timers_deadline(const struct node *n);
+
+#endif

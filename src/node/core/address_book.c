@@ -1,0 +1,157 @@
+#include "node/core/address_book.h"
+
+#include <inttypes.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "node/core/member_change.h"
+#include "store/small_file.h"
+
+static const char file_name[] = "addresses"; /* One line per record: ID VERSION ADDRESS. */
+
+/* Offline updates on different hosts can produce equal versions. Comparing the text makes all nodes
+ * choose the same address. */
+static bool supersedes(const struct address_record *record, uint64_t version, const char *address)
+{
+    return record->version > version ||
+           (record->version == version && strcmp(record->address, address) > 0);
+}
+
+const struct address_record *address_book_find(const struct address_book *book,
+                                               const struct membership_member *member)
+{
+    for (uint32_t i = 0; i < book->count; i++) {
+        const struct address_record *record = &book->at[i];
+        if (record->id == member->id &&
+            supersedes(record, member->address_version, member->address)) {
+            return record;
+        }
+    }
+    return NULL;
+}
+
+const char *address_book_resolve(const struct address_book *book,
+                                 const struct membership_member *member)
+{
+    const struct address_record *record = address_book_find(book, member);
+    return record != NULL ? record->address : member->address;
+}
+
+bool address_book_apply(const struct address_book *book, struct membership *members)
+{
+    bool changed = false;
+    for (uint32_t i = 0; i < members->count; i++) {
+        struct membership_member *member = &members->at[i];
+        const struct address_record *record = address_book_find(book, member);
+        if (record != NULL) {
+            member->address_version = record->version;
+            memcpy(member->address, record->address, sizeof member->address);
+            changed = true;
+        }
+    }
+    return changed;
+}
+
+static bool add_record(struct address_book *book, const struct membership *members,
+                       const struct address_record *record)
+{
+    const struct membership_member *member = membership_find(members, record->id);
+    if (member == NULL || !supersedes(record, member->address_version, member->address)) {
+        return false;
+    }
+    const struct address_record *known = address_book_find(book, member);
+    if (known != NULL && !supersedes(record, known->version, known->address)) {
+        return false;
+    }
+    /* Keeping at most one record per current member guarantees a free slot. */
+    for (uint32_t i = book->count; i-- > 0;) {
+        if (book->at[i].id == record->id || membership_find(members, book->at[i].id) == NULL) {
+            book->at[i] = book->at[--book->count];
+        }
+    }
+    book->at[book->count++] = *record;
+    return true;
+}
+
+bool address_book_merge(struct address_book *book, const struct membership *members,
+                        const struct membership *source)
+{
+    bool changed = false;
+    for (uint32_t i = 0; i < source->count; i++) {
+        const struct membership_member *m = &source->at[i];
+        struct address_record record = {.id = m->id, .version = m->address_version};
+        memcpy(record.address, m->address, sizeof record.address);
+        changed |= record.version > 0 && add_record(book, members, &record);
+    }
+    return changed;
+}
+
+/* Returns the start of the next line, or NULL if the line is malformed. */
+static const char *parse_record(const char *line, struct address_record *out)
+{
+    char *rest;
+    out->id = strtoull(line, &rest, 16);
+    out->version = strtoull(rest, &rest, 10);
+    if (*rest++ != ' ') {
+        return NULL;
+    }
+    size_t size = strcspn(rest, "\n");
+    if (size > MEMBER_ADDRESS_MAX || rest[size] != '\n') {
+        return NULL;
+    }
+    memcpy(out->address, rest, size);
+    out->address[size] = 0;
+    return rest + size + 1;
+}
+
+enum err address_book_load(const struct fs_port *fs, struct address_book *out,
+                           struct errmsg *errmsg)
+{
+    struct buffer text = {0};
+    *out = (struct address_book){.count = 0};
+    enum err e = small_file_read(fs, file_name, &text, errmsg);
+    const char *line = e == ERR_OK ? buffer_text(&text) : "";
+    while (line != NULL && *line != 0) {
+        line = out->count < RAFT_MEMBERS_MAX ? parse_record(line, &out->at[out->count++]) : NULL;
+    }
+    if (line == NULL || e == ERR_CORRUPT) {
+        e = err_format(errmsg, ERR_CORRUPT,
+                       "cannot read %s/%s: the file is damaged. Delete it and repeat moonkeeper "
+                       "members update --offline",
+                       fs->v->path(fs->ctx), file_name);
+    }
+    buffer_close(&text);
+    return e == ERR_NOT_FOUND ? ERR_OK : e;
+}
+
+static enum err save_addresses(const struct fs_port *fs, const struct membership *members,
+                               struct errmsg *errmsg)
+{
+    struct buffer text = {0};
+    for (uint32_t i = 0; i < members->count; i++) {
+        const struct membership_member *m = &members->at[i];
+        buffer_add_format(&text, "%016" PRIx64 " %" PRIu64 " %s\n", m->id, m->address_version,
+                          m->address);
+    }
+    enum err e = small_file_replace(fs, file_name, &text, errmsg);
+    buffer_close(&text);
+    return e;
+}
+
+enum err address_book_update_file(const struct fs_port *fs, const struct membership *members,
+                                  const char *name, const char *address, struct errmsg *errmsg)
+{
+    if (strlen(name) > MEMBER_NAME_MAX || strlen(address) > MEMBER_ADDRESS_MAX) {
+        return err_format(errmsg, ERR_INVALID,
+                          "cannot update member: the limits are %d bytes for the name and %d bytes "
+                          "for the address",
+                          MEMBER_NAME_MAX, MEMBER_ADDRESS_MAX);
+    }
+    struct member_change update = {.kind = MEMBER_CHANGE_UPDATE};
+    snprintf(update.name, sizeof update.name, "%s", name);
+    snprintf(update.address, sizeof update.address, "%s", address);
+    struct membership updated = *members;
+    enum err e = member_change_apply(&updated, &update, 0, errmsg);
+    return e == ERR_OK || e == ERR_EXISTS ? save_addresses(fs, &updated, errmsg) : e;
+}

@@ -1,0 +1,44 @@
+/* Peer addresses that may be newer than the membership in this node's log.
+ *
+ * A node cannot rely on the log alone for addresses, because it needs them to receive the log.
+ * Every `members update` therefore increments the member's address version, and the highest version
+ * wins regardless of its source: the log, a roster (roster.h), or the file "addresses" that
+ * `members update --offline` writes to the data directory. */
+#ifndef MK_NODE_CORE_ADDRESS_BOOK_H
+#define MK_NODE_CORE_ADDRESS_BOOK_H
+
+#include "port/fs.h"
+#include "wire/membership.h"
+
+struct address_record {
+    raft_id id;
+    uint64_t version;
+    char address[MEMBER_ADDRESS_MAX + 1];
+};
+
+struct address_book {
+    uint32_t count;
+    struct address_record at[RAFT_MEMBERS_MAX];
+};
+
+/* Returns the member's record if it supersedes the membership entry, otherwise NULL. */
+const struct address_record *address_book_find(const struct address_book *book,
+                                               const struct membership_member *member);
+/* Returns the member's current address, borrowed from book or member. */
+const char *address_book_resolve(const struct address_book *book,
+                                 const struct membership_member *member);
+/* Copies superseding records into members. Returns true if members changed. */
+bool address_book_apply(const struct address_book *book, struct membership *members);
+/* Stores the addresses in source that supersede those of members. Returns true if there were any. */
+bool address_book_merge(struct address_book *book, const struct membership *members,
+                        const struct membership *source);
+
+/* Reads the file "addresses"; a missing file is an empty book. Blocks. Errors: CORRUPT, IO. */
+enum err address_book_load(const struct fs_port *fs, struct address_book *out,
+                           struct errmsg *errmsg);
+/* Changes one address in the file. members comes from restore_inspect(), and the caller holds the data
+ * directory lock. Blocks. Errors: NOT_FOUND, CONFLICT, INVALID, IO, NO_SPACE. */
+enum err address_book_update_file(const struct fs_port *fs, const struct membership *members,
+                                  const char *name, const char *address, struct errmsg *errmsg);
+
+#endif

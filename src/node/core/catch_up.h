@@ -1,0 +1,29 @@
+/* Tracks whether the node has caught up since startup. Private to src/node.
+ *
+ * After a restart, entries past the snapshot are not known to be committed, so the state may be
+ * older than replies sent before the restart. The node has caught up once it has applied the commit
+ * index first reported by the leader and an entry from that leader's term (§8), and the built-in
+ * state machine is installed. */
+#ifndef MK_NODE_CORE_CATCH_UP_H
+#define MK_NODE_CORE_CATCH_UP_H
+
+#include "raft/raft.h"
+
+struct node;
+
+#define CATCH_UP_MESSAGE                                                     \
+    "this node has just started and is catching up with the cluster; retry " \
+    "shortly or use another node"
+
+struct catch_up {
+    bool done;
+    raft_term term;   /* Term of the most recent leader. */
+    raft_index index; /* Highest commit index in the first append from any leader. */
+};
+
+/* Must be called for each received message, after the core has processed it. */
+void catch_up_on_message(struct node *n, const struct raft_message *m);
+/* Checks whether the node has caught up. */
+void catch_up_round(struct node *n);
+
+#endif

@@ -1,0 +1,163 @@
+#include "node/core/context.h"
+
+#include "node/node_internal.h"
+
+enum {
+    DEFAULT_COMMIT_DELAY_US = 1000,
+};
+
+void node_start_raft(struct node *n, const struct store_recovered *recovered,
+                     int64_t cluster_time_ms)
+{
+    struct raft_options options = n->options.raft;
+    options.self = n->id;
+    options.seed = entropy_u64(n->ports.entropy);
+    if (options.commit_delay_us == 0) {
+        options.commit_delay_us = DEFAULT_COMMIT_DELAY_US;
+    }
+    struct raft_boot boot = {
+        .now_us = node_now(n),
+        .term = recovered->term,
+        .vote = recovered->vote,
+        .cluster_time_us = (uint64_t)cluster_time_ms * 1000,
+        .snapshot = {.index = recovered->base.index, .term = recovered->base.term},
+        .incoming = {.index = recovered->incoming.index, .term = recovered->incoming.term},
+        .incoming_bytes = recovered->incoming_bytes,
+    };
+    membership_to_raft(&n->members.stack[0].members, &boot.members);
+    struct guardian_page *page = n->ports.page;
+    bool known = guardian_page_read_promise(page, &boot.promise);
+    if ((page->guardian_is_new && !recovered->fresh) || !known) {
+        /* Earlier promises are unknown, so wait until the longest possible one has expired. */
+        uint64_t drift_us = options.lease_us * options.drift_permille / 1000;
+        page->quiet_until_us = boot.now_us + options.lease_us + 2 * drift_us;
+    }
+    boot.quiet_until_us = page->quiet_until_us;
+    n->raft = raft_new(&options, &boot);
+}
+
+uint64_t node_cluster_time_us(const struct node *n)
+{
+    return raft_cluster_time_us(n->raft, node_now(n));
+}
+
+uint64_t node_now(const struct node *n)
+{
+    return clock_now_us(n->ports.clock);
+}
+
+int64_t node_cluster_time_ms(const struct node *n)
+{
+    return (int64_t)(node_cluster_time_us(n) / 1000);
+}
+
+int64_t node_wall_ms(const struct node *n)
+{
+    int64_t wall_ms = clock_wall_ms(n->ports.clock);
+    if (wall_ms < 0) {
+        return 0;
+    }
+    return wall_ms < ENTRY_TIME_MS_MAX ? wall_ms : ENTRY_TIME_MS_MAX;
+}
+
+void node_stamp_entry(const struct node *n, uint64_t now_us, struct entry *e)
+{
+    e->cluster_time_ms = (int64_t)(raft_cluster_time_us(n->raft, now_us) / 1000);
+    e->wall_ms = node_wall_ms(n);
+}
+
+bool node_is_leader(const struct node *n)
+{
+    return raft_role(n->raft) == RAFT_LEADER;
+}
+
+void node_request_round(struct node *n)
+{
+    if (n->started && !n->round_wanted && n->ports.want_round_end != NULL) {
+        n->round_wanted = true;
+        n->ports.want_round_end(n->ports.ctx);
+    }
+}
+
+void node_fail(struct node *n, enum err err, const char *message)
+{
+    if (n->failed) {
+        return;
+    }
+    n->failed = true;
+    log_error(n->ports.log, message, log_text("err", err_name(err)));
+    if (n->ports.stopped != NULL) {
+        n->ports.stopped(n->ports.ctx, err, message);
+    }
+}
+
+void node_on_disk_failed(void *ctx, enum err err, const struct errmsg *errmsg)
+{
+    struct node *n = ctx;
+    struct raft_event event = {.type = RAFT_EVENT_STEP_DOWN,
+                               .now_us = node_now(n),
+                               .step_down = {.reason = RAFT_STEP_DOWN_DISK}};
+    node_turn(n, &event);
+    node_fail(n, err, errmsg->text);
+}
+
+void node_log_dropped_frame(struct node *n, raft_id peer, const char *reason, enum err e)
+{
+    if (log_limit_allows(&n->warnings, node_now(n))) {
+        log_warn(n->ports.log, "dropped peer frame", log_text("reason", reason),
+                 log_text("peer", members_name(n, peer)), log_text("err", err_name(e)),
+                 log_u64("suppressed", n->warnings.last_suppressed));
+    }
+}
+
+raft_id node_id(const struct node *n)
+{
+    return n->id;
+}
+
+const char *node_name(const struct node *n)
+{
+    return n->name;
+}
+
+bool node_has_lease(const struct node *n)
+{
+    return raft_has_lease(n->raft, node_now(n));
+}
+
+const struct raft *node_raft(const struct node *n)
+{
+    return n->raft;
+}
+
+const struct state *node_state(const struct node *n)
+{
+    return n->state;
+}
+
+raft_index node_last_applied(const struct node *n)
+{
+    return n->apply.last_applied;
+}
+
+const struct membership *node_members(const struct node *n)
+{
+    return members_current(n);
+}
+
+struct raft_pos node_last_pos(const struct node *n)
+{
+    raft_index last = raft_last_index(n->raft);
+    return (struct raft_pos){.index = last, .term = raft_term_at(n->raft, last)};
+}
+
+bool node_log_entry(const struct node *n, raft_index index, raft_term *term, struct bytes *body)
+{
+    const struct log_cache_entry *entry = log_cache_at(&n->log, index);
+    if (entry == NULL) {
+        return false;
+    }
+    *term = entry->term;
+    *body = slice_bytes(entry->body);
+    return true;
+}

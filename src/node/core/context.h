@@ -1,0 +1,27 @@
+/* Clocks, error reporting and other helpers that every layer of the node uses. */
+#ifndef MK_NODE_CORE_CONTEXT_H
+#define MK_NODE_CORE_CONTEXT_H
+
+#include "node/node.h"
+
+struct store_recovered;
+
+/* Creates the Raft core from the recovered state. The caller restores the log entries. */
+void node_start_raft(struct node *n, const struct store_recovered *recovered,
+                     int64_t cluster_time_ms);
+uint64_t node_now(const struct node *n);
+/* These return the cluster time and wall-clock time, within the range allowed in an entry. */
+int64_t node_cluster_time_ms(const struct node *n);
+int64_t node_wall_ms(const struct node *n);
+/* Sets the timestamps of an entry. */
+void node_stamp_entry(const struct node *n, uint64_t now_us, struct entry *e);
+bool node_is_leader(const struct node *n);
+void node_request_round(struct node *n);
+/* Reports a fatal error. */
+void node_fail(struct node *n, enum err err, const char *message);
+/* Steps down and reports a fatal storage error. ctx is the node. */
+void node_on_disk_failed(void *ctx, enum err err, const struct errmsg *errmsg);
+/* Logs a dropped frame, subject to rate limiting. */
+void node_log_dropped_frame(struct node *n, raft_id peer, const char *reason, enum err e);
+
+#endif

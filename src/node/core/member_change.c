@@ -1,0 +1,432 @@
+#include "node/core/member_change.h"
+
+#include <stdio.h>
+#include <string.h>
+
+#include "auth/token.h"
+#include "base/nearest.h"
+
+static struct membership_member *find_name(struct membership *m, const char *name)
+{
+    for (uint32_t i = 0; i < m->count; i++) {
+        if (strcmp(m->at[i].name, name) == 0) {
+            return &m->at[i];
+        }
+    }
+    return NULL;
+}
+
+static struct membership_invitation *find_invitation(struct membership *m, const char *name)
+{
+    for (uint32_t i = 0; i < m->invited_count; i++) {
+        if (strcmp(m->invited[i].name, name) == 0) {
+            return &m->invited[i];
+        }
+    }
+    return NULL;
+}
+
+/* Returns the name of the member or invitation that uses this address, or NULL. */
+static const char *find_member_by_address(const struct membership *m, const char *address)
+{
+    for (uint32_t i = 0; i < m->count; i++) {
+        if (strcmp(m->at[i].address, address) == 0) {
+            return m->at[i].name;
+        }
+    }
+    for (uint32_t i = 0; i < m->invited_count; i++) {
+        if (strcmp(m->invited[i].address, address) == 0) {
+            return m->invited[i].name;
+        }
+    }
+    return NULL;
+}
+
+/* Invites the node at an address. It becomes a member when it responds with a new data directory.
+ * Errors: EXISTS, CONFLICT, TOO_LARGE, INVALID. */
+static enum err invite_by_address(struct membership *m, const struct member_change *change,
+                                  struct errmsg *errmsg)
+{
+    if (membership_check_name(change->name, errmsg) != ERR_OK) {
+        return ERR_INVALID;
+    }
+    const struct membership_member *known = find_name(m, change->name);
+    struct membership_invitation *invited = find_invitation(m, change->name);
+    if (known != NULL) {
+        return strcmp(known->address, change->address) == 0
+                   ? ERR_EXISTS
+                   : err_format(
+                         errmsg, ERR_CONFLICT,
+                         "cannot add %s: it is already a member at %s. To change its address, "
+                         "use moonkeeper members update",
+                         change->name, known->address);
+    }
+    const char *owner = find_member_by_address(m, change->address);
+    if (owner != NULL) {
+        return strcmp(owner, change->name) == 0
+                   ? ERR_EXISTS
+                   : err_format(errmsg, ERR_CONFLICT,
+                                "%s is the peer address of another member, %s", change->address,
+                                owner);
+    }
+    if (invited == NULL && m->count + m->invited_count == RAFT_MEMBERS_MAX) {
+        return err_format(errmsg, ERR_TOO_LARGE,
+                          "the cluster has reached the limit of %d members; remove one first",
+                          RAFT_MEMBERS_MAX);
+    }
+    if (invited == NULL) {
+        invited = &m->invited[m->invited_count++];
+    }
+    *invited = (struct membership_invitation){.will_vote = false};
+    snprintf(invited->name, sizeof invited->name, "%s", change->name);
+    snprintf(invited->address, sizeof invited->address, "%s", change->address);
+    return ERR_OK;
+}
+
+static uint32_t count_voters(const struct membership *m)
+{
+    uint32_t voters = 0;
+    for (uint32_t i = 0; i < m->count; i++) {
+        voters += m->at[i].voter;
+    }
+    return voters;
+}
+
+/* Withdraws the invitation with this token hash, and ends the retries of members that used it.
+ * token may point into m. */
+static void revoke_token(struct membership *m, const uint8_t token[MEMBER_KEY_BYTES])
+{
+    uint8_t revoked[MEMBER_KEY_BYTES];
+    memcpy(revoked, token, sizeof revoked);
+    const struct membership_invitation *invited = membership_find_token(m, revoked);
+    if (invited != NULL) {
+        membership_withdraw(m, invited);
+    }
+    for (uint32_t i = 0; i < m->count; i++) {
+        if (token_hash_equal(m->at[i].token, revoked)) {
+            memset(m->at[i].token, 0, sizeof m->at[i].token);
+        }
+    }
+}
+
+static enum err remove_member(struct membership *m, struct membership_member *member,
+                              struct errmsg *errmsg)
+{
+    if (member->voter && count_voters(m) == 1) {
+        return err_format(errmsg, ERR_INVALID, "%s is the only voter: promote another member first",
+                          member->name);
+    }
+    revoke_token(m, member->token);
+    membership_remove(m, member);
+    return ERR_OK;
+}
+
+static enum err unknown_member_error(const struct membership *m, const char *name,
+                                     struct errmsg *errmsg)
+{
+    const char *names[RAFT_MEMBERS_MAX];
+    for (uint32_t i = 0; i < m->count; i++) {
+        names[i] = m->at[i].name;
+    }
+    const char *nearest = nearest_name(name, names, m->count);
+    if (nearest != NULL) {
+        return err_format(errmsg, ERR_NOT_FOUND, "%s is not a member; did you mean %s?", name,
+                          nearest);
+    }
+    return err_format(errmsg, ERR_NOT_FOUND, "%s is not a member", name);
+}
+
+static struct membership_invitation *find_invitation_by_token(struct membership *m,
+                                                              const struct member_change *change)
+{
+    const struct membership_invitation *found = membership_find_token(m, change->token);
+    return found != NULL ? &m->invited[found - m->invited] : NULL;
+}
+
+/* Drops expired invitations. Replacement invitations are kept so that they can be reissued. */
+static void drop_expired_invitations(struct membership *m, int64_t now_ms)
+{
+    for (uint32_t i = m->invited_count; i-- > 0;) {
+        const struct membership_invitation *invited = &m->invited[i];
+        if (membership_has_token(invited) && invited->address[0] == 0 &&
+            now_ms >= invited->expires_ms) {
+            membership_withdraw(m, invited);
+        }
+    }
+}
+
+static enum err invite_by_token(struct membership *m, const struct member_change *change,
+                                int64_t now_ms, struct errmsg *errmsg)
+{
+    drop_expired_invitations(m, now_ms);
+    if (find_invitation_by_token(m, change) != NULL) {
+        return ERR_EXISTS;
+    }
+    if (find_name(m, change->name) != NULL || find_invitation(m, change->name) != NULL) {
+        return err_format(errmsg, ERR_CONFLICT, "a member or invitation named %s already exists",
+                          change->name);
+    }
+    if (m->count + m->invited_count == RAFT_MEMBERS_MAX) {
+        return err_format(
+            errmsg, ERR_TOO_LARGE,
+            "the cluster has reached the limit of %d members and invitations; remove one first",
+            RAFT_MEMBERS_MAX);
+    }
+    struct membership_invitation *invited = &m->invited[m->invited_count++];
+    *invited = (struct membership_invitation){
+        .will_vote = true, .uses = change->uses, .expires_ms = change->expires_ms};
+    memcpy(invited->name, change->name, sizeof invited->name);
+    memcpy(invited->token, change->token, sizeof invited->token);
+    return ERR_OK;
+}
+
+/* Picks the first unused name of the form "nN". */
+static void next_name(const struct membership *m, char out[MEMBER_NAME_MAX + 1])
+{
+    unsigned number = 0;
+    do {
+        snprintf(out, MEMBER_NAME_MAX + 1, "n%u", ++number);
+    } while (membership_find_name(m, out) != NULL || membership_find_invitation(m, out) != NULL);
+}
+
+static bool is_key_in_use(const struct membership *m, const uint8_t key[MEMBER_KEY_BYTES])
+{
+    for (uint32_t i = 0; i < m->count; i++) {
+        if (membership_has_key(&m->at[i], key) && !membership_has_key(&m->at[i], NULL)) {
+            return true;
+        }
+    }
+    return false;
+}
+
+static enum err check_new_member(const struct membership *m, const struct member_change *change,
+                                 struct errmsg *errmsg)
+{
+    if (change->name[0] != 0 && membership_check_name(change->name, errmsg) != ERR_OK) {
+        return ERR_INVALID;
+    }
+    if (membership_was_removed(m, change->id) || membership_key_was_removed(m, change->key)) {
+        return err_format(
+            errmsg, ERR_NOT_FOUND,
+            "cannot join: this ID or key belongs to a removed member. Use an empty data directory");
+    }
+    if (change->address[0] == 0) {
+        return err_format(
+            errmsg, ERR_NOT_FOUND,
+            "cannot refresh the member list: no member of this cluster has this ID and "
+            "key. Join with an empty data directory");
+    }
+    if (membership_find(m, change->id) != NULL || is_key_in_use(m, change->key)) {
+        return err_format(
+            errmsg, ERR_CONFLICT,
+            "cannot join: this ID or key belongs to another member. Use an empty data directory");
+    }
+    return ERR_OK;
+}
+
+static enum err add_member(struct membership *m, struct membership_invitation *invited,
+                           const struct member_change *change, struct errmsg *errmsg)
+{
+    struct membership_member member = {.id = change->id, .will_vote = invited->will_vote};
+    memcpy(member.name, change->name, sizeof member.name);
+    memcpy(member.address, change->address, sizeof member.address);
+    memcpy(member.key, change->key, sizeof member.key);
+    memcpy(member.token, change->token, sizeof member.token);
+    bool is_replacement = invited->address[0] != 0;
+    if (is_replacement) {
+        memcpy(member.name, invited->name, sizeof member.name);
+        invited->address[0] = 0;
+    } else if (member.name[0] == 0) {
+        next_name(m, member.name);
+    }
+    const char *owner = find_member_by_address(m, member.address);
+    if (find_name(m, member.name) != NULL || owner != NULL) {
+        return err_format(errmsg, ERR_CONFLICT,
+                          "%s is already a member at %s; to replace it, run on a member: "
+                          "moonkeeper members replace %s",
+                          owner != NULL ? owner : member.name,
+                          owner != NULL ? member.address : "another address",
+                          owner != NULL ? owner : member.name);
+    }
+    const struct membership_invitation *other = find_invitation(m, member.name);
+    if (other != NULL && (other != invited || invited->uses > 1)) {
+        return err_format(errmsg, ERR_CONFLICT,
+                          "an invitation named %s already exists; choose another name, or withdraw "
+                          "it on a member: moonkeeper members remove %s",
+                          member.name, member.name);
+    }
+    if (--invited->uses == 0) {
+        membership_withdraw(m, invited);
+    }
+    if (m->count + m->invited_count == RAFT_MEMBERS_MAX) {
+        return err_format(errmsg, ERR_TOO_LARGE, "the cluster has reached the limit of %d members",
+                          RAFT_MEMBERS_MAX);
+    }
+    m->at[m->count++] = member;
+    return ERR_OK;
+}
+
+/* An existing member uses an invitation to fetch the current roster. Only one token is recorded per
+ * member, so its previous token is revoked now instead of at its removal. */
+static enum err refresh_member(struct membership *m, struct membership_invitation *invited,
+                               struct membership_member *member, struct errmsg *errmsg)
+{
+    const struct membership_invitation used = *invited;
+    if (used.address[0] != 0) {
+        return err_format(
+            errmsg, ERR_CONFLICT,
+            "cannot refresh %s: this token is reserved for replacing %s. Create another "
+            "with moonkeeper invite",
+            member->name, used.name);
+    }
+    if (--invited->uses == 0) {
+        membership_withdraw(m, invited);
+    }
+    if (!token_hash_equal(member->token, used.token)) {
+        revoke_token(m, member->token);
+        memcpy(member->token, used.token, sizeof member->token);
+    }
+    return ERR_OK;
+}
+
+/* IDs and key hashes are public, so every outcome other than ERR_DENIED requires a token. */
+static enum err join_member(struct membership *m, const struct member_change *change,
+                            int64_t now_ms, struct errmsg *errmsg)
+{
+    const struct membership_member *known = membership_find(m, change->id);
+    bool is_member = known != NULL && membership_has_key(known, change->key);
+    if (is_member && !known->voter && token_hash_equal(known->token, change->token)) {
+        return ERR_EXISTS; /* A retry. The first attempt may have used up the invitation. */
+    }
+    struct membership_invitation *invited = find_invitation_by_token(m, change);
+    if (invited == NULL || now_ms >= invited->expires_ms) {
+        return err_format(errmsg, ERR_DENIED,
+                          "cannot join: the token is unknown, used up, expired or revoked. Run "
+                          "moonkeeper invite on a member to create another");
+    }
+    if (is_member) {
+        return refresh_member(m, invited, &m->at[known - m->at], errmsg);
+    }
+    enum err e = check_new_member(m, change, errmsg);
+    return e != ERR_OK ? e : add_member(m, invited, change, errmsg);
+}
+
+static enum err promote(struct membership_member *member)
+{
+    bool voter = member->voter;
+    member->voter = true;
+    member->will_vote = false;
+    return voter ? ERR_EXISTS : ERR_OK;
+}
+
+static void set_invitation_token(struct membership_invitation *invited,
+                                 const struct member_change *change)
+{
+    memcpy(invited->token, change->token, sizeof invited->token);
+    invited->uses = 1;
+    invited->expires_ms = change->expires_ms;
+}
+
+/* Issues a new token for a pending replacement, in case the previous token was lost. */
+static enum err reissue_replacement(struct membership *m, const struct member_change *change,
+                                    struct errmsg *errmsg)
+{
+    struct membership_invitation *invited = find_invitation(m, change->name);
+    if (invited == NULL || invited->address[0] == 0) {
+        return unknown_member_error(m, change->name, errmsg);
+    }
+    if (!membership_has_token(invited) || find_invitation_by_token(m, change) == invited) {
+        return ERR_EXISTS;
+    }
+    set_invitation_token(invited, change);
+    return ERR_OK;
+}
+
+static enum err replace_member(struct membership *m, const struct member_change *change,
+                               struct errmsg *errmsg)
+{
+    struct membership_member *member = find_name(m, change->name);
+    if (member == NULL) {
+        return reissue_replacement(m, change, errmsg);
+    }
+    static const uint8_t none[MEMBER_KEY_BYTES];
+    const struct membership_member old = *member;
+    enum err e = remove_member(m, member, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    struct membership_invitation *invited = &m->invited[m->invited_count++];
+    *invited = (struct membership_invitation){.will_vote = old.voter || old.will_vote};
+    memcpy(invited->name, old.name, sizeof invited->name);
+    memcpy(invited->address, old.address, sizeof invited->address);
+    if (memcmp(old.key, none, sizeof none) != 0) {
+        set_invitation_token(invited, change);
+    }
+    return ERR_OK;
+}
+
+static enum err update_address(struct membership *m, const struct member_change *change,
+                               struct errmsg *errmsg)
+{
+    struct membership_member *member = find_name(m, change->name);
+    if (member == NULL) {
+        return unknown_member_error(m, change->name, errmsg);
+    }
+    if (strcmp(member->address, change->address) == 0) {
+        return ERR_EXISTS;
+    }
+    const char *owner = find_member_by_address(m, change->address);
+    if (owner != NULL) {
+        return err_format(errmsg, ERR_CONFLICT,
+                          "cannot update %s: %s is the address of %s. Update or remove %s first",
+                          change->name, change->address, owner, owner);
+    }
+    memcpy(member->address, change->address, sizeof member->address);
+    member->address_version++;
+    return ERR_OK;
+}
+
+/* Promotes or removes a member or an invitation. */
+static enum err promote_or_remove(struct membership *m, const struct member_change *change,
+                                  struct errmsg *errmsg)
+{
+    struct membership_member *member = find_name(m, change->name);
+    struct membership_invitation *invited = find_invitation(m, change->name);
+    bool removes = change->kind == MEMBER_CHANGE_REMOVE;
+    if (member != NULL) {
+        return removes ? remove_member(m, member, errmsg) : promote(member);
+    }
+    if (invited != NULL && removes) {
+        const struct membership_invitation withdrawn = *invited;
+        membership_withdraw(m, invited);
+        revoke_token(m, withdrawn.token);
+        return ERR_OK;
+    }
+    if (invited != NULL) {
+        return ERR_BUSY;
+    }
+    bool already_removed = removes && membership_name_was_removed(m, change->name);
+    return already_removed ? ERR_EXISTS
+                           : unknown_member_error(m, change->name, errmsg); /* Retried request. */
+}
+
+enum err member_change_apply(struct membership *m, const struct member_change *change,
+                             int64_t now_ms, struct errmsg *errmsg)
+{
+    switch (change->kind) {
+    case MEMBER_CHANGE_ADD:
+        return invite_by_address(m, change, errmsg);
+    case MEMBER_CHANGE_INVITE:
+        return invite_by_token(m, change, now_ms, errmsg);
+    case MEMBER_CHANGE_JOIN:
+        return join_member(m, change, now_ms, errmsg);
+    case MEMBER_CHANGE_REPLACE:
+        return replace_member(m, change, errmsg);
+    case MEMBER_CHANGE_UPDATE:
+        return update_address(m, change, errmsg);
+    case MEMBER_CHANGE_PROMOTE:
+    case MEMBER_CHANGE_REMOVE:
+        break;
+    }
+    return promote_or_remove(m, change, errmsg);
+}

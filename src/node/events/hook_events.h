@@ -1,0 +1,41 @@
+/* Publishes node events to the log, hooks and the script view. Private to src/node. */
+#ifndef MK_NODE_EVENTS_HOOK_EVENTS_H
+#define MK_NODE_EVENTS_HOOK_EVENTS_H
+
+#include "base/bytes.h"
+#include "raft/raft.h"
+#include "script/script.h"
+#include "store/store.h"
+#include "wire/membership.h"
+
+struct node;
+
+struct hook_events {
+    uint64_t seq;            /* Sequence number of the last event. */
+    uint64_t lease_until_us; /* Last value published to scripts. */
+    raft_term ready_term;    /* Term in which this node applied its own no-op as leader. */
+    raft_index ready_index;
+    bool quorum_lost;        /* quorum_lost was emitted without a later quorum_regained. */
+    struct buffer fields;    /* scratch */
+    struct script_view view; /* scratch */
+    enum raft_step_down_reason last_reason;
+};
+
+void hook_events_note(struct node *n, const struct raft_note *note);
+void hook_events_leader_ready(struct node *n, raft_index index);
+/* Emits an event to hooks and the observer. fields is a MessagePack map. */
+void hook_events_emit(struct node *n, const char *name, raft_term term, struct bytes fields);
+/* Emits a snapshot event. kind is "created", "sent" or "installed". */
+void hook_events_snapshot(struct node *n, const char *kind, const struct store_snapshot *s,
+                          raft_id peer);
+/* Emits a presence event. first is true if the member's status was previously unknown. */
+void hook_events_presence(struct node *n, raft_id member, bool online, int64_t seen_ms, bool first);
+/* Publishes the current view to scripts. */
+void hook_events_publish_view(struct node *n);
+/* Marks the view as stale if the lease or cluster time has changed significantly. Called after each
+ * turn. */
+void hook_events_check_lease(struct node *n, uint64_t now_us);
+void hook_events_member(struct node *n, const char *event, const struct membership_member *m,
+                        raft_index index);
+
+#endif

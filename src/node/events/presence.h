@@ -1,0 +1,39 @@
+/* Member online status, as reported by the leader. Private to src/node. */
+#ifndef MK_NODE_EVENTS_PRESENCE_H
+#define MK_NODE_EVENTS_PRESENCE_H
+
+#include "base/bytes.h"
+#include "raft/raft.h"
+
+struct node;
+
+struct presence_member {
+    raft_id id;
+    bool known; /* A status has been reported. */
+    bool online;
+    int64_t seen_ms; /* Last contact, by the leader's wall clock. */
+    /* Leader only. */
+    uint64_t contact_since_us; /* Start of continuous contact, or 0. */
+    uint64_t online_us;        /* Time this leader last marked the member online, or 0. */
+    uint64_t hold_us;
+};
+
+struct presence {
+    struct presence_member members[RAFT_MEMBERS_MAX];
+    uint32_t count;
+    raft_term term; /* Term of the last update. */
+    uint64_t seq;   /* Sequence number within that term. */
+    /* Leader only. */
+    uint64_t leader_since_us;
+    uint64_t check_us;     /* Time of the next check. */
+    uint64_t broadcast_us; /* Time of the next broadcast. */
+};
+
+/* Returns the status last reported by the leader. */
+bool presence_is_online(struct node *n, raft_id id);
+void presence_on_update(struct node *n, raft_id from, struct bytes params);
+void presence_link_up(struct node *n, raft_id peer);
+void presence_tick(struct node *n, uint64_t now_us);
+uint64_t presence_deadline(const struct node *n);
+
+#endif

@@ -1,0 +1,39 @@
+/* Messaging between scripts on different nodes. Private to src/node. */
+#ifndef MK_NODE_EVENTS_SCRIPT_MESSAGES_H
+#define MK_NODE_EVENTS_SCRIPT_MESSAGES_H
+
+#include <sys/queue.h>
+
+#include "node/node.h"
+#include "raft/raft.h"
+
+/* Incoming call awaiting a reply from a local script. */
+struct message_call {
+    TAILQ_ENTRY(message_call) link;
+    uint64_t id;
+    uint64_t deadline_us;
+    node_reply_fn reply;
+    void *ctx;
+};
+
+struct script_messages {
+    TAILQ_HEAD(, message_call) waiting; /* oldest first */
+    uint32_t count;
+    uint64_t last_id;
+};
+
+void script_messages_init(struct node *n);
+void script_messages_close(struct node *n);
+/* These handle requests from local scripts. See script.h for the parameters. */
+void script_messages_call(struct node *n, struct bytes params, node_reply_fn reply, void *ctx);
+void script_messages_send(struct node *n, struct bytes params, node_reply_fn reply, void *ctx);
+void script_messages_reply(struct node *n, struct bytes params);
+/* Handles an incoming call: [topic, payload, timeout_ms]. */
+void script_messages_receive_call(struct node *n, raft_id from, struct bytes params,
+                                  node_reply_fn reply, void *ctx);
+/* Handles an incoming message: [topic, payload]. */
+void script_messages_receive(struct node *n, raft_id from, struct bytes params);
+void script_messages_tick(struct node *n, uint64_t now_us);
+uint64_t script_messages_deadline(const struct node *n);
+
+#endif

@@ -1,0 +1,39 @@
+/* How a node with a new data directory gets into a cluster. Private to this folder.
+ *
+ * A new directory has a member id of its own and no cluster. The node waits until
+ *
+ *   - the first members that its configuration names are all there, each with a new directory. The
+ *     one whose name comes first asks the others, founds the cluster, and tells them. It needs all
+ *     of them, never a majority: new disks must not outvote one that has data;
+ *   - or a member of a cluster dials it that has its id in the membership.
+ *
+ * The node then persists the cluster ID, the initial members and a roster (roster.h). The initial
+ * members apply until the log replaces them. The list in the configuration is not used again. */
+#ifndef MK_NODE_MEMBERSHIP_BOOTSTRAP_H
+#define MK_NODE_MEMBERSHIP_BOOTSTRAP_H
+
+#include "node/node.h"
+#include "wire/membership.h"
+
+struct bootstrap {
+    struct membership initial; /* Configured members; an ID is 0 until that member is contacted. */
+    uint64_t bootstrap_hash;   /* Hash of the cluster name and initial member names. */
+    bool is_coordinator;       /* This node coordinates the bootstrap. */
+    /* Peer that knows this node by a different ID, which indicates a replaced disk. */
+    char claimed_by[MEMBER_NAME_MAX + 1];
+};
+
+/* Bootstraps immediately if this node is the only initial member or all IDs are given (in tests).
+ * Encodes the members into out and returns the cluster ID, or returns 0 if the node must wait. */
+uint64_t bootstrap_try_immediate(const struct node *n, const struct membership *initial,
+                                 struct buffer *out);
+void bootstrap_init(struct node *n, const struct membership *initial);
+/* Explains why this node has not joined a cluster, or returns NULL if it has. The string is in the
+ * scratch buffer. */
+const char *bootstrap_wait_reason(struct node *n);
+/* Writes the reply to a join request, including the bootstrap data for node_join(). */
+void bootstrap_write_reply(const struct node *n, raft_id joiner, struct buffer *out);
+/* Records a connection attempt received before this node has joined a cluster. */
+void bootstrap_on_peer_attempt(struct node *n, const struct node_peer *peer);
+
+#endif

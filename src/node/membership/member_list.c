@@ -1,0 +1,72 @@
+#include "node/membership/member_list.h"
+
+#include <stdio.h>
+#include <string.h>
+
+#include "node/node_internal.h"
+#include "wire/writer.h"
+
+/* Formats a key in hexadecimal. An absent key yields "". */
+static const char *key_text(const uint8_t key[MEMBER_KEY_BYTES], char out[2 * MEMBER_KEY_BYTES + 1])
+{
+    static const uint8_t none[MEMBER_KEY_BYTES];
+    out[0] = 0;
+    for (size_t i = 0; i < MEMBER_KEY_BYTES && memcmp(key, none, sizeof none) != 0; i++) {
+        snprintf(out + 2 * i, 3, "%02x", key[i]);
+    }
+    return out;
+}
+
+static void put_member(struct node *n, struct buffer *out, const struct membership_member *m)
+{
+    char key[2 * MEMBER_KEY_BYTES + 1];
+    write_map(out, 7);
+    write_text_field(out, "id", m->name);
+    write_text_field(out, "peer", address_book_resolve(&n->address_book, m));
+    write_text_field(out, "client", peers_client_address(n, m->id));
+    write_text_field(out, "http", peers_http_address(n, m->id));
+    write_bool_field(out, "voter", m->voter);
+    write_text_field(out, "key", key_text(m->key, key));
+    write_text(out, "invited");
+    write_nil(out);
+}
+
+/* Writes an invitation, omitting its token. */
+static void put_invitation(struct node *n, struct buffer *out,
+                           const struct membership_invitation *i)
+{
+    int64_t left_ms = i->expires_ms - node_cluster_time_ms(n);
+    bool has_token = membership_has_token(i);
+    write_map(out, 7);
+    write_text_field(out, "id", i->name);
+    write_text_field(out, "peer", i->address);
+    write_text_field(out, "client", "");
+    write_text_field(out, "http", "");
+    write_bool_field(out, "voter", false);
+    write_text_field(out, "key", "");
+    write_text(out, "invited"); /* Remaining uses and lifetime; zeros if there is no token. */
+    write_map(out, 2);
+    write_u64_field(out, "hosts", has_token ? i->uses : 0);
+    write_u64_field(out, "left_ms", has_token && left_ms > 0 ? (uint64_t)left_ms : 0);
+}
+
+void member_list_write(struct node *n, struct buffer *out)
+{
+    const struct membership *members = members_current(n);
+    write_array(out, members->count);
+    for (uint32_t i = 0; i < members->count; i++) {
+        put_member(n, out, &members->at[i]);
+    }
+}
+
+void member_list_write_all(struct node *n, struct buffer *out)
+{
+    const struct membership *members = members_current(n);
+    write_array(out, members->count + members->invited_count);
+    for (uint32_t i = 0; i < members->count; i++) {
+        put_member(n, out, &members->at[i]);
+    }
+    for (uint32_t i = 0; i < members->invited_count; i++) {
+        put_invitation(n, out, &members->invited[i]);
+    }
+}

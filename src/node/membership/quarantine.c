@@ -1,0 +1,210 @@
+#include "node/membership/quarantine.h"
+
+#include <inttypes.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "node/node_internal.h"
+#include "store/small_file.h"
+#include "wire/writer.h"
+
+enum { SAVE_RETRY_US = 1000000 };
+
+/* Contains the member ID and the commit index. `recover` assigns a new ID, which voids the file. */
+static const char conflict_file[] = "conflict";
+
+static const char *const reason_names[] = {[QUARANTINE_ROLLED_BACK] = "rolled_back",
+                                           [QUARANTINE_ADDRESS_MISMATCH] = "address_mismatch",
+                                           [QUARANTINE_LOG_CONFLICT] = "log_conflict"};
+
+/* ---- log conflicts -------------------------------------------------------------------------- */
+
+static struct node *node_of_job(struct executor_job *job)
+{
+    return (struct node *)((char *)job - offsetof(struct node, quarantine.save_job));
+}
+
+/* Runs on the disk thread. The fields that it reads no longer change. */
+static void save_conflict(struct executor_job *job)
+{
+    struct node *n = node_of_job(job);
+    struct buffer text = {0};
+    buffer_add_format(&text, "%016" PRIx64 " %" PRIu64 "\n", n->id, n->quarantine.conflict_index);
+    n->quarantine.save_result = small_file_replace(n->ports.fs, conflict_file, &text, NULL);
+    buffer_close(&text);
+}
+
+static void finish_save(struct executor_job *job)
+{
+    struct node *n = node_of_job(job);
+    if (n->quarantine.save_result != ERR_OK) {
+        log_error(n->ports.log,
+                  "cannot record the log conflict; copy the data directory before restarting",
+                  log_text("err", err_message(n->quarantine.save_result)));
+        n->quarantine.save_due_us = node_now(n) + SAVE_RETRY_US;
+    }
+}
+
+static void start_save(struct node *n)
+{
+    struct quarantine *q = &n->quarantine;
+    q->save_due_us = UINT64_MAX;
+    q->save_job = (struct executor_job){.run = save_conflict, .done = finish_save};
+    executor_submit(n->ports.disk, &q->save_job);
+}
+
+static enum err load_conflict(struct node *n, struct errmsg *errmsg)
+{
+    struct buffer text = {0};
+    char *rest;
+    enum err e = small_file_read(n->ports.fs, conflict_file, &text, errmsg);
+    if (e == ERR_OK && strtoull(buffer_text(&text), &rest, 16) == n->id) {
+        n->quarantine.conflict_index = strtoull(rest, NULL, 10);
+    }
+    buffer_close(&text);
+    return e == ERR_NOT_FOUND ? ERR_OK : e;
+}
+
+void quarantine_record_conflict(struct node *n)
+{
+    if (n->quarantine.conflict_index == 0) {
+        n->quarantine.conflict_index = n->commit_index;
+        start_save(n);
+        node_request_round(n);
+    }
+}
+
+void quarantine_tick(struct node *n, uint64_t now_us)
+{
+    if (now_us >= n->quarantine.save_due_us) {
+        start_save(n);
+    }
+}
+
+uint64_t quarantine_deadline(const struct node *n)
+{
+    return n->quarantine.save_due_us;
+}
+
+/* ---- state changes -------------------------------------------------------------------------- */
+
+static bool has_address_mismatch(const struct node *n)
+{
+    const char *registered = members_address(n, n->id);
+    if (n->peer_address[0] == 0 || registered[0] == 0 || strcmp(registered, n->peer_address) == 0) {
+        return false;
+    }
+    if (!n->started || n->quarantine.reason == QUARANTINE_ADDRESS_MISMATCH) {
+        return true;
+    }
+    /* A running node may be needed to commit the update of its own address. */
+    const struct membership_member *committed = membership_find(members_committed(n), n->id);
+    return committed != NULL && strcmp(committed->address, registered) == 0;
+}
+
+static enum quarantine_reason diagnose(const struct node *n, bool rolled_back,
+                                       struct errmsg *message)
+{
+    if (n->quarantine.conflict_index != 0) {
+        err_format(
+            message, ERR_STUCK,
+            "log conflict: the leader contradicts entries that this node committed (up to "
+            "index %" PRIu64 "), probably because another member's disk was rolled back. This "
+            "node may hold the only copy of acknowledged writes; copy its data directory. To "
+            "keep its history, stop all nodes and run moonkeeper recover on its host. To "
+            "discard it, run moonkeeper members replace %s on another member",
+            n->quarantine.conflict_index, n->name);
+        return QUARANTINE_LOG_CONFLICT;
+    }
+    if (has_address_mismatch(n)) {
+        err_format(
+            message, ERR_STUCK,
+            "this node is registered at %s but advertises %s. If it has moved, run moonkeeper "
+            "members update %s %s on another member (without a quorum: with --offline on every "
+            "host). If it is a clone, stop it; otherwise correct its configuration",
+            members_address(n, n->id), n->peer_address, n->name, n->peer_address);
+        return QUARANTINE_ADDRESS_MISMATCH;
+    }
+    if (rolled_back) {
+        err_format(
+            message, ERR_STUCK,
+            "this node has lost entries that it acknowledged: its data directory is an older "
+            "copy. It catches up after the next election; start all members, or run moonkeeper "
+            "transfer if there is a leader");
+        return QUARANTINE_ROLLED_BACK;
+    }
+    return QUARANTINE_NONE;
+}
+
+static void log_state(const struct node *n)
+{
+    const struct quarantine *q = &n->quarantine;
+    if (q->reason == QUARANTINE_NONE) {
+        log_info(n->ports.log, "quarantine ended");
+    } else {
+        log_error(n->ports.log, "node quarantined", log_text("reason", reason_names[q->reason]),
+                  log_text("detail", q->message.text));
+    }
+}
+
+static void set_vote_floor(struct node *n, struct raft_pos floor)
+{
+    struct raft_pos *current = &n->quarantine.vote_floor;
+    if (floor.index != current->index || floor.term != current->term) {
+        *current = floor;
+        node_turn(n, &(struct raft_event){.type = RAFT_EVENT_VOTE_FLOOR,
+                                          .now_us = node_now(n),
+                                          .vote_floor = floor});
+        node_request_round(n);
+    }
+}
+
+enum err quarantine_open(struct node *n, struct errmsg *errmsg)
+{
+    struct quarantine *q = &n->quarantine;
+    q->save_due_us = UINT64_MAX;
+    enum err e = load_conflict(n, errmsg);
+    q->reason = diagnose(n, false, &q->message);
+    if (q->reason != QUARANTINE_NONE) {
+        log_state(n);
+    }
+    return e;
+}
+
+void quarantine_review(struct node *n)
+{
+    struct quarantine *q = &n->quarantine;
+    enum quarantine_reason before = q->reason;
+    struct raft_pos floor = rollback_review(n);
+    q->reason = diagnose(n, floor.index != 0, &q->message);
+    set_vote_floor(n, quarantine_isolates(n) ? RAFT_POS_MAX : floor);
+    if (q->reason == before) {
+        return;
+    }
+    log_state(n);
+    if (q->reason != QUARANTINE_NONE) {
+        proposals_fail_all(n);
+        reads_fail_all(n);
+    }
+}
+
+bool quarantine_isolates(const struct node *n)
+{
+    return n->quarantine.conflict_index != 0 || n->quarantine.reason == QUARANTINE_ADDRESS_MISMATCH;
+}
+
+const char *node_quarantine(const struct node *n)
+{
+    return n->quarantine.reason != QUARANTINE_NONE ? n->quarantine.message.text : NULL;
+}
+
+void quarantine_write_status(const struct node *n, struct buffer *out)
+{
+    if (n->quarantine.reason == QUARANTINE_NONE) {
+        write_nil(out);
+        return;
+    }
+    write_map(out, 2);
+    write_text_field(out, "reason", reason_names[n->quarantine.reason]);
+    write_text_field(out, "message", n->quarantine.message.text);
+}

@@ -1,0 +1,44 @@
+/* Keeps a node out of service while its data directory may be a clone, an older copy, or the only
+ * good copy. A quarantined node does not campaign, serve clients or run scripts. It keeps its peer
+ * links and answers `status`. Private to this directory. */
+#ifndef MK_NODE_MEMBERSHIP_QUARANTINE_H
+#define MK_NODE_MEMBERSHIP_QUARANTINE_H
+
+#include "node/node.h"
+
+enum quarantine_reason {
+    QUARANTINE_NONE,
+    /* The node lost acknowledged entries (rollback.h). It receives the log, and votes only for
+     * candidates that have those entries. Ends when it has caught up. */
+    QUARANTINE_ROLLED_BACK,
+    /* The advertised address is not the registered one. Ends with `members update`. */
+    QUARANTINE_ADDRESS_MISMATCH,
+    /* A leader contradicted a committed entry. Permanent: the file "conflict" records it, because
+     * a restarted node no longer knows its commit index and would let the leader truncate. */
+    QUARANTINE_LOG_CONFLICT,
+};
+
+struct quarantine {
+    enum quarantine_reason reason;
+    struct errmsg message;      /* Cause and remedy. */
+    struct raft_pos vote_floor; /* Value last given to the Raft core. */
+    raft_index conflict_index;  /* Commit index when the conflict was found; 0: no conflict. */
+    uint64_t save_due_us;       /* When to write the file "conflict"; UINT64_MAX: not due. */
+    struct executor_job save_job;
+    enum err save_result;
+};
+
+/* Determines the initial state, after log recovery. Blocks. Errors: CORRUPT, IO. */
+enum err quarantine_open(struct node *n, struct errmsg *errmsg);
+/* Enters or leaves quarantine as required. Must not be called during a turn. */
+void quarantine_review(struct node *n);
+/* Handles RAFT_NOTE_LOG_CONFLICT. */
+void quarantine_record_conflict(struct node *n);
+/* Returns true if the node must ignore Raft messages and accept no data from its peers. */
+bool quarantine_isolates(const struct node *n);
+void quarantine_tick(struct node *n, uint64_t now_us);
+uint64_t quarantine_deadline(const struct node *n);
+/* Appends the status value: nil or {reason, message}. */
+void quarantine_write_status(const struct node *n, struct buffer *out);
+
+#endif

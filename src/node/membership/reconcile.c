@@ -1,0 +1,138 @@
+#include "node/membership/reconcile.h"
+
+#include <stdio.h>
+#include <string.h>
+
+#include "node/node_internal.h"
+
+enum { POLL_US = 100000, RETRY_US = 20000 };
+
+void reconcile_init(struct node *n)
+{
+    n->reconcile.due_us = UINT64_MAX;
+}
+
+void reconcile_schedule(struct node *n)
+{
+    if (node_is_leader(n)) {
+        n->reconcile.due_us = node_now(n);
+    }
+}
+
+void reconcile_on_new_peer(struct node *n, const struct node_peer *peer)
+{
+    struct reconcile *c = &n->reconcile;
+    if (membership_find_invitation(members_current(n), peer->name) == NULL || !node_is_leader(n)) {
+        return;
+    }
+    uint32_t at = 0;
+    while (at < c->joiners_count && strcmp(c->joiners[at].name, peer->name) != 0) {
+        at++;
+    }
+    if (at == JOINERS_MAX) {
+        return; /* The peer will be contacted again. */
+    }
+    c->joiners_count += at == c->joiners_count;
+    c->joiners[at].id = peer->id;
+    membership_set_key(&c->joiners[at], peer->key);
+    snprintf(c->joiners[at].name, sizeof c->joiners[at].name, "%s", peer->name);
+    reconcile_schedule(n);
+}
+
+/* ---- Each function makes one change to m or returns false ------------------------------------ */
+
+static bool admit_joiner(struct node *n, struct membership *m)
+{
+    struct reconcile *c = &n->reconcile;
+    while (c->joiners_count > 0) {
+        const struct membership_member *joiner = &c->joiners[c->joiners_count - 1];
+        const struct membership_invitation *invited = membership_find_invitation(m, joiner->name);
+        if (invited != NULL && !membership_has_token(invited) &&
+            membership_find(m, joiner->id) == NULL && !membership_was_removed(m, joiner->id) &&
+            !membership_key_was_removed(m, joiner->key)) {
+            struct membership_member member = {.id = joiner->id, .will_vote = invited->will_vote};
+            memcpy(member.name, invited->name, sizeof member.name);
+            memcpy(member.address, invited->address, sizeof member.address);
+            membership_set_key(&member, joiner->key);
+            membership_withdraw(m, invited);
+            m->at[m->count++] = member;
+            return true;
+        }
+        c->joiners_count--;
+    }
+    return false;
+}
+
+static bool has_caught_up(const struct node *n, raft_id id)
+{
+    for (uint32_t i = 0; i < n->status.peers_count; i++) {
+        const struct raft_peer_status *p = &n->status.peers[i];
+        if (p->id == id) {
+            return p->mode == RAFT_REPLICATE &&
+                   p->match + n->options.raft.window_entries >= n->status.last.index;
+        }
+    }
+    return false;
+}
+
+/* An even number of voters adds no fault tolerance, so an odd-sized cluster waits until two
+ * learners are ready and promotes them consecutively. */
+static bool promote_learner(struct node *n, struct membership *m)
+{
+    struct membership_member *ready = NULL;
+    uint32_t ready_count = 0, voters = 0;
+    raft_status(n->raft, &n->status);
+    for (uint32_t i = 0; i < m->count; i++) {
+        struct membership_member *member = &m->at[i];
+        voters += member->voter;
+        if (member->will_vote && has_caught_up(n, member->id)) {
+            ready = member;
+            ready_count++;
+        }
+    }
+    if (ready_count < (voters % 2 == 0 ? 1 : 2)) {
+        return false;
+    }
+    ready->voter = true;
+    ready->will_vote = false;
+    return true;
+}
+
+static bool has_pending_promotion(const struct membership *m)
+{
+    for (uint32_t i = 0; i < m->count; i++) {
+        if (m->at[i].will_vote) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* ---- Timers ---------------------------------------------------------------------------------- */
+
+void reconcile_tick(struct node *n, uint64_t now_us)
+{
+    struct reconcile *c = &n->reconcile;
+    if (now_us < c->due_us) {
+        return;
+    }
+    c->due_us = UINT64_MAX;
+    if (!node_is_leader(n)) {
+        c->joiners_count = 0;
+        return;
+    }
+    struct membership members = *members_current(n);
+    if (admit_joiner(n, &members) || promote_learner(n, &members) ||
+        address_book_apply(&n->address_book, &members)) {
+        struct raft_pos at;
+        batch_propose_config(n, &members, &at); /* Fails if another change is in progress. */
+        c->due_us = now_us + RETRY_US;
+    } else if (has_pending_promotion(&members)) {
+        c->due_us = now_us + POLL_US;
+    }
+}
+
+uint64_t reconcile_deadline(const struct node *n)
+{
+    return n->reconcile.due_us;
+}

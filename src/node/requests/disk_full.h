@@ -1,0 +1,39 @@
+/* Handling of a full disk; see store/README.md for detection. Private to src/node. */
+#ifndef MK_NODE_REQUESTS_DISK_FULL_H
+#define MK_NODE_REQUESTS_DISK_FULL_H
+
+#include "raft/raft.h"
+
+struct node;
+
+struct disk_full {
+    bool full;           /* as of the last tick */
+    uint64_t changed_us; /* Time when full last changed. */
+    uint64_t poll_us;    /* Time of the next disk poll and peer notification. */
+    uint64_t
+        quorum_full_until_us; /* Leader: no quorum has free space until this time; otherwise 0. */
+    /* Leadership transfer state. */
+    uint64_t next_attempt_us; /* Earliest time of the next attempt. */
+    uint64_t backoff_us;      /* Current backoff, or 0. */
+    raft_id last_target;      /* Target of the last attempt, or 0. */
+    bool logged_no_target;    /* The lack of a transfer target has been logged. */
+};
+
+/* Error message for rejected local requests. */
+#define DISK_FULL_MESSAGE "this node's disk is full; try another node"
+
+/* Returns an error message if this node or a quorum lacks space for new commands, otherwise
+ * NULL. */
+const char *disk_full_reason(const struct node *n);
+
+/* Returns true if the local log cannot grow. Requests that depend on new entries must be rejected
+ * so that clients try another node. */
+bool disk_full_locally(const struct node *n);
+/* Returns the last index that can be applied without more disk space. */
+raft_index disk_full_last_index(struct node *n);
+/* Records a peer's disk status. */
+void disk_full_on_peer_status(struct node *n, raft_id peer, bool full);
+void disk_full_tick(struct node *n, uint64_t now_us);
+uint64_t disk_full_deadline(const struct node *n);
+
+#endif

@@ -1,0 +1,176 @@
+/* Tracks proposed commands until they complete. Implemented in proposals.c, pending.c (lookup
+ * table), local_session.c (deduplication) and proposal_batches.c (batching and forwarding). Private
+ * to src/node. */
+#ifndef MK_NODE_REQUESTS_PROPOSALS_H
+#define MK_NODE_REQUESTS_PROPOSALS_H
+
+#include <sys/queue.h>
+
+#include "auth/share.h"
+#include "base/wheel.h"
+#include "node/node.h"
+#include "node/requests/sessions.h"
+#include "wire/entry.h"
+#include "wire/membership.h"
+
+/* Locally submitted command awaiting its result. */
+struct pending {
+    TAILQ_ENTRY(pending) link; /* in queued or in sent */
+    /* Other calls with the same idempotency key. Only the first call is on a list. */
+    struct pending *next_same_key, *previous_same_key;
+    enum entry_kind kind;
+    bool keyed; /* session holds an idempotency key and seq is 0. */
+    bool sent;  /* On the sent list. */
+    bool batchable;
+    uint8_t session[ENTRY_SESSION_BYTES];
+    uint64_t seq;
+    struct slice content; /* State machine name followed by the payload. */
+    size_t machine_size;
+    uint64_t instructions;                              /* Estimated cost. */
+    struct share_claim bytes_claim, instructions_claim; /* in the pools of struct proposals */
+    struct wheel_timer deadline;
+    uint64_t sent_us;
+    uint32_t sends;        /* If 0, the command cannot have committed. */
+    int64_t first_sent_ms; /* Cluster time of the first send. */
+    node_reply_fn reply;
+    void *ctx;
+};
+TAILQ_HEAD(pending_list, pending);
+
+struct keyed_pending; /* Defined in pending.c. */
+
+/* Entry forwarded to this leader by another node. */
+struct forwarded {
+    STAILQ_ENTRY(forwarded) link;
+    raft_id from;      /* Node to notify on rejection. */
+    struct slice body; /* Encoded entry; the leader sets its timestamps. */
+};
+
+/* Batch being proposed to the core. */
+struct batch {
+    uint32_t *sizes_bytes;
+    uint32_t count, capacity;
+    uint32_t pending_count;               /* Entries from the queued list. */
+    uint32_t forwarded_count;             /* Entries from the forwarded list. */
+    raft_id forwarders[RAFT_MEMBERS_MAX]; /* Distinct nodes waiting for the commit. */
+    uint32_t forwarders_count;
+    bool has_machine, has_opening;
+    bool is_config; /* The batch is a single configuration entry. */
+};
+
+struct proposals {
+    /* The session of this process (sessions.h). */
+    uint8_t session[ENTRY_SESSION_BYTES];
+    int64_t opened_ms; /* Cluster time at creation, or 0 if there is no session. */
+    uint64_t used_us;
+    uint64_t next_seq;
+    bool open;         /* The opening entry has been applied. */
+    bool opening_sent; /* Sent to the current leader. */
+    /* Pending commands, indexed by seq & (ring_capacity - 1) for seq in [ring_low, next_seq). */
+    struct pending **ring;
+    size_t ring_capacity;
+    uint64_t ring_low;
+    struct keyed_pending *keyed;
+    struct pending_list queued; /* Waiting to be sent. */
+    uint64_t delay_until_us;    /* End of the delay for batchable commands, or 0. */
+    struct pending_list sent;   /* Appended or forwarded, oldest first. */
+    struct wheel deadlines;
+    uint32_t count;                      /* Number of pending calls. */
+    uint64_t bytes;                      /* Total content size. */
+    uint64_t instructions;               /* Total estimated cost. */
+    struct share_pool bytes_pool;        /* commands of users, weighted by size */
+    struct share_pool instructions_pool; /* long commands of users */
+    STAILQ_HEAD(, forwarded) forwarded;
+    uint32_t forwarded_count;
+    uint64_t forwarded_bytes;
+    bool install_kv;            /* Propose the built-in kv state machine first. */
+    bool kv_is_new;             /* kv was not installed when this node became leader. */
+    raft_index install_index;   /* Index of the entry that installs kv, or 0. */
+    bool blocked;               /* The core is busy until the next commit. */
+    uint64_t resend_timeout_us; /* Retransmission timeout for forwarded commands. */
+    struct batch batch;
+};
+
+/* proposals.c */
+struct proposal {
+    enum entry_kind kind;
+    struct bytes machine;
+    struct bytes payload;
+    const struct user *user; /* whose limits apply; NULL: none */
+    const uint8_t *key;      /* Idempotency key of ENTRY_SESSION_BYTES, or NULL. */
+    uint64_t timeout_us;
+    bool forward;
+    bool batchable; /* May be delayed to share a disk write. */
+    node_reply_fn reply;
+    void *ctx;
+};
+void proposals_init(struct node *n);
+void proposals_close(struct node *n);
+/* Fails all pending commands at shutdown. */
+void proposals_fail_all(struct node *n);
+void proposals_add(struct node *n, const struct proposal *p);
+/* Queues an encoded entry on the leader. from is the forwarding node; if it is this node,
+ * rejections are not reported. */
+void proposals_add_forwarded(struct node *n, raft_id from, struct bytes body);
+/* Fails all pending commands because the node is stuck. */
+void proposals_on_stuck(struct node *n);
+/* Handles the leader's rejection of a forwarded command. */
+void proposals_rejected(struct node *n, const uint8_t *session, uint64_t seq, enum err err);
+/* Completes the pending command, if any, that matches an applied entry. */
+void proposals_applied(struct node *n, const struct entry *e, enum session_verdict verdict,
+                       const struct outcome *outcome);
+void proposals_leader_changed(struct node *n);
+/* Returns true while the first leader is still installing the kv state machine. Reads must wait for
+ * it. */
+bool proposals_is_installing_kv(const struct node *n);
+/* Resolves pending commands that may be covered by a newly installed snapshot. */
+void proposals_on_snapshot_installed(struct node *n);
+void proposals_link_up(struct node *n, raft_id peer);
+void proposals_tick(struct node *n, uint64_t now_us);
+uint64_t proposals_deadline(const struct node *n);
+
+/* pending.c */
+/* Assigns the session's next sequence number to x. */
+void pending_assign_seq(struct proposals *p, struct pending *x);
+/* Registers x under an idempotency key. Returns false if it was attached to an existing call. */
+bool pending_register_key(struct proposals *p, struct pending *x, const uint8_t *key);
+/* Returns the pending command, or NULL. */
+struct pending *pending_find(struct proposals *p, const uint8_t *session, uint64_t seq);
+/* Completes and frees x and all calls that share its key. */
+void pending_reply(struct node *n, struct pending *x, const struct node_reply *reply);
+void pending_reply_error(struct node *n, struct pending *x, enum err err);
+/* Fails only x, leaving other calls with the same key pending. */
+void pending_expire(struct node *n, struct pending *x, enum err err);
+
+/* local_session.c */
+/* Creates a session if none exists or the current one may have expired. */
+void local_session_ensure(struct node *n);
+/* Requeues all pending commands under a new session after the old one was rejected or expired. None
+ * of them can have been applied; proposals_on_snapshot_installed() has already failed the uncertain
+ * ones. */
+void local_session_replace(struct node *n);
+/* Returns true if the opening entry must precede the next command. */
+bool local_session_needs_opening(const struct node *n);
+/* Encodes the opening entry with the timestamps from times. */
+void local_session_encode_opening(struct node *n, const struct entry *times, struct buffer *out);
+
+/* proposal_batches.c */
+/* Proposes queued commands or forwards them to the leader. */
+void batch_round(struct node *n);
+/* Adds the proposed batch to the log cache as entries [lo, hi). */
+void batch_append_to_log(struct node *n, raft_term term, raft_index lo, raft_index hi);
+void batch_drop_forwarded(struct proposals *p, uint32_t count);
+/* Timestamps and proposes a single entry. config is the new membership, or NULL. Errors: NO_SPACE
+ * or any raft_effects.result. */
+enum err batch_propose_entry(struct node *n, const struct entry *e,
+                             const struct raft_members *config, struct raft_pos *at);
+/* Proposes a configuration entry. */
+enum err batch_propose_config(struct node *n, const struct membership *members,
+                              struct raft_pos *at);
+/* Proposes a timestamp-only entry, which also serves as a commit barrier. */
+enum err batch_propose_time(struct node *n, struct raft_pos *at);
+
+/* Appends a test entry on the leader, after all queued proposals. Errors: as for node_submit(). */
+enum err test_entry_append(struct node *n, struct bytes command, struct raft_pos *at);
+
+#endif

@@ -1,0 +1,40 @@
+/* The replicated limit on the data of all state machines. Private to this directory.
+ *
+ * This module stores the limit and reports on it; machines_apply() enforces it. Session records
+ * have a fixed budget of their own (sessions.h). If they shared the quota, recording the outcome
+ * of a delete could use more space than the delete frees.
+ *
+ *     00 'q'   [limit_bytes, reserve_limit_bytes]; absent until the quota is first set */
+#ifndef MK_NODE_REQUESTS_QUOTA_H
+#define MK_NODE_REQUESTS_QUOTA_H
+
+#include "base/log_limit.h"
+#include "machine/machine.h"
+
+struct node;
+
+/* These values decide the outcome of commands, so they must be the same on all nodes. */
+enum {
+    QUOTA_DEFAULT_BYTES = 64 << 20,
+    QUOTA_MIN_BYTES = 64 << 10,
+    QUOTA_RESERVE_BYTES = 8 << 20,
+};
+#define QUOTA_MAX_BYTES (UINT64_C(1) << 40)
+
+struct quota {
+    struct machine_quota limits; /* copy of the replicated record */
+    bool usage_logged;           /* the current usage warning has been logged */
+    bool memory_logged;          /* likewise for the memory warning */
+    struct log_limit usage_log;
+};
+
+/* Reads the quota from the state. Call it whenever the state has been created or replaced. */
+void quota_load(struct node *n);
+/* Applies a command for PERMISSIONS_QUOTA_MACHINE. The only one is ["set", {bytes}]. Errors: INVALID. */
+enum err quota_apply(struct node *n, struct bytes payload, struct errmsg *errmsg);
+/* Logs the warnings that have become active since the last call. */
+void quota_log_warnings(struct node *n);
+/* Appends the map {limit_bytes, reserve_limit_bytes, used_bytes, warnings}. */
+void quota_write_status(const struct node *n, struct buffer *out);
+
+#endif

@@ -1,0 +1,86 @@
+/* Linearizable, lease and local reads. Private to src/node. */
+#ifndef MK_NODE_REQUESTS_READS_H
+#define MK_NODE_REQUESTS_READS_H
+
+#include <sys/queue.h>
+
+#include "auth/share.h"
+#include "base/wheel.h"
+#include "node/node.h"
+#include "raft/raft.h"
+#include "state/state.h"
+
+enum read_level { READ_LINEARIZABLE, READ_LEASE, READ_LOCAL };
+
+enum read_kind {
+    READ_QUERY,    /* State machine query. */
+    READ_MACHINES, /* List of state machines. */
+    READ_CHANGES,  /* kv changes; see kv_history.h. */
+    READ_BARRIER,  /* Returns the read index once it is applied locally. */
+    READ_INDEX,    /* Returns the read index without waiting for it to be applied. */
+};
+
+struct read_batch;
+TAILQ_HEAD(read_queue, read_batch);
+
+struct pending_read {
+    TAILQ_ENTRY(pending_read) link; /* Link in the batch. */
+    struct read_batch *batch;
+    enum read_kind kind;
+    struct slice query; /* [machine, name, args, user, credential] */
+    struct wheel_timer deadline;
+    struct state_read_set *read_set; /* Keys read by a blocking query, or NULL. */
+    uint64_t version; /* Result version to wait past; for READ_CHANGES, the start index. */
+    bool long_poll;   /* READ_CHANGES: block until a change exists. */
+    bool was_held;    /* Was delayed by the caller's backpressure. */
+    struct node_caller caller;
+    raft_index min_index; /* read_request.index */
+    share_id user;
+    struct share_claim bytes_claim, future_claim; /* in the pools of struct reads */
+    uint64_t users_version; /* node_users_generation() at the last permission check */
+    TAILQ_ENTRY(pending_read) review_link;
+};
+
+struct reads {
+    /* See reads.c for the stages. */
+    struct read_queue fresh, requested, indexed, starting, ready, held, unchanged;
+    struct wheel deadlines;
+    uint32_t count;
+    uint64_t query_bytes;
+    uint64_t next_token;
+    uint64_t request_token;         /* Token of the outstanding request to the leader, or 0. */
+    uint64_t retry_us;              /* Next time to retry the fresh queue. */
+    struct share_pool bytes_pool;   /* all reads, weighted by size */
+    struct share_pool future_pool;  /* reads that wait for an index beyond the next log entry */
+    TAILQ_HEAD(, read_lane) lanes;  /* users with servable reads, in round-robin order */
+    TAILQ_HEAD(, pending_read) all; /* least recently reviewed first */
+    uint64_t lanes_resume_us;       /* lanes are paused until this time; 0: not paused */
+    uint32_t unreviewed;            /* number of reads at the front of all that need a review */
+};
+
+struct read_request {
+    enum read_kind kind;
+    enum read_level level;
+    struct bytes query; /* READ_QUERY, READ_CHANGES: write_query() in methods.c */
+    raft_index index;   /* Minimum index to wait for, or 0. */
+    bool awaits_change; /* Block until the result's version differs from version. */
+    uint64_t version;
+    bool long_poll; /* READ_CHANGES: block until there is a change at or after version. */
+    uint64_t timeout_us;
+    struct node_caller caller;
+};
+void reads_init(struct node *n);
+/* Fails all pending reads at shutdown. */
+void reads_fail_all(struct node *n);
+void reads_add(struct node *n, const struct read_request *r);
+void reads_round(struct node *n);
+void reads_on_result(struct node *n, const struct raft_read_result *result);
+void reads_leader_changed(struct node *n);
+/* Fails reads that are waiting for future entries. Called during shutdown. */
+void reads_fail_blocked(struct node *n);
+/* Serves reads that are ready. Returns true if more are ready. */
+bool reads_serve(struct node *n);
+void reads_tick(struct node *n, uint64_t now_us);
+uint64_t reads_deadline(const struct node *n);
+
+#endif

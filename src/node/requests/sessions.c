@@ -1,0 +1,462 @@
+#include "node/requests/sessions.h"
+
+#include <string.h>
+
+#include "base/assert.h"
+#include "machine/machine.h"
+#include "wire/reader.h"
+#include "wire/writer.h"
+
+/* ---- keys and records ----------------------------------------------------------------------- */
+
+enum { RECORD_BYTES = 32, RANGE_BYTES = 18 }; /* Maximum encoded sizes. */
+
+struct key_text {
+    uint8_t text[2 + 8 + 1 + ENTRY_SESSION_BYTES];
+    size_t size;
+};
+
+static struct bytes key_bytes(const struct key_text *k)
+{
+    return bytes_of(k->text, k->size);
+}
+
+static struct key_text record_key(char kind, const uint8_t *id)
+{
+    struct key_text k = {.text = {MACHINES_KEY_SYSTEM, (uint8_t)kind}, .size = 2};
+    memcpy(k.text + 2, id, ENTRY_SESSION_BYTES);
+    k.size += ENTRY_SESSION_BYTES;
+    return k;
+}
+
+static struct key_text expiry_key(int64_t expiry_ms, char kind, const uint8_t *id)
+{
+    struct key_text k = {.text = {MACHINES_KEY_SYSTEM, 'e', (uint8_t)kind}, .size = 3};
+    for (int shift = 56; shift >= 0; shift -= 8) {
+        k.text[k.size++] = (uint8_t)((uint64_t)expiry_ms >> shift);
+    }
+    memcpy(k.text + k.size, id, ENTRY_SESSION_BYTES);
+    k.size += ENTRY_SESSION_BYTES;
+    return k;
+}
+
+static const struct bytes empty;
+
+static void put(struct sessions *s, const struct key_text *key, struct bytes value)
+{
+    enum err e = state_set(s->state, key_bytes(key), value);
+    ASSERT(e == ERR_OK);
+}
+
+static void put_expiry(struct sessions *s, int64_t expiry_ms, char kind, const uint8_t *id)
+{
+    struct key_text key = expiry_key(expiry_ms, kind, id);
+    put(s, &key, empty);
+    if (expiry_ms < s->next_expiry_ms) {
+        s->next_expiry_ms = expiry_ms;
+    }
+}
+
+static void store_session(struct sessions *s, const uint8_t *id,
+                          const struct session_record *record)
+{
+    struct buffer value = {0};
+    buffer_reserve(&value, RECORD_BYTES + record->ranges_count * (size_t)RANGE_BYTES);
+    write_array(&value, 2 + 2 * record->ranges_count);
+    write_i64(&value, record->last_ms);
+    write_u64(&value, record->low);
+    for (uint32_t i = 0; i < record->ranges_count; i++) {
+        write_u64(&value, record->ranges[i].from);
+        write_u64(&value, record->ranges[i].to);
+    }
+    struct key_text key = record_key('s', id);
+    put(s, &key, buffer_bytes(&value));
+    buffer_close(&value);
+}
+
+void sessions_flush(struct sessions *s)
+{
+    if (s->dirty) {
+        s->dirty = false;
+        store_session(s, s->latest_id, &s->latest);
+    }
+}
+
+/* Loads a session into the cache. Returns NULL if it does not exist. */
+static struct session_record *load_session(struct sessions *s, const uint8_t *id)
+{
+    if (s->has_latest && memcmp(s->latest_id, id, sizeof s->latest_id) == 0) {
+        return &s->latest;
+    }
+    sessions_flush(s);
+    struct key_text key = record_key('s', id);
+    struct bytes value;
+    if (!state_get(s->state, key_bytes(&key), &value)) {
+        return NULL;
+    }
+    struct session_record *out = &s->latest;
+    struct reader r = reader_of(value);
+    uint32_t fields = read_array(&r);
+    out->last_ms = read_i64(&r);
+    out->low = read_u64(&r);
+    out->ranges_count = (fields - 2) / 2;
+    ASSERT(out->ranges_count <= SESSIONS_RANGES_MAX);
+    for (uint32_t i = 0; i < out->ranges_count; i++) {
+        out->ranges[i].from = read_u64(&r);
+        out->ranges[i].to = read_u64(&r);
+    }
+    ASSERT(reader_end(&r) == ERR_OK); /* The record is checksummed and written only by this file. */
+    s->has_latest = true;
+    memcpy(s->latest_id, id, sizeof s->latest_id);
+    return out;
+}
+
+/* ---- Applied sequence numbers ---------------------------------------------------------------- */
+
+static bool session_has(const struct session_record *r, uint64_t seq)
+{
+    if (seq <= r->low) {
+        return true;
+    }
+    for (uint32_t i = 0; i < r->ranges_count; i++) {
+        if (seq >= r->ranges[i].from && seq < r->ranges[i].to) {
+            return true;
+        }
+    }
+    return false;
+}
+
+static void remove_range(struct session_record *r, uint32_t at)
+{
+    memmove(&r->ranges[at], &r->ranges[at + 1], (r->ranges_count - at - 1) * sizeof r->ranges[0]);
+    r->ranges_count--;
+}
+
+/* Merges the first range into low. Commands in the gap can no longer be applied. */
+static void close_first_gap(struct session_record *r)
+{
+    r->low = r->ranges[0].to - 1;
+    remove_range(r, 0);
+}
+
+static void session_add(struct session_record *r, uint64_t seq)
+{
+    uint32_t at = 0;
+    while (at < r->ranges_count && r->ranges[at].to < seq) {
+        at++;
+    }
+    if (at < r->ranges_count && r->ranges[at].to == seq) {
+        r->ranges[at].to++;
+        if (at + 1 < r->ranges_count && r->ranges[at + 1].from == seq + 1) {
+            r->ranges[at].to = r->ranges[at + 1].to;
+            remove_range(r, at + 1);
+        }
+    } else if (at < r->ranges_count && r->ranges[at].from == seq + 1) {
+        r->ranges[at].from = seq;
+    } else {
+        memmove(&r->ranges[at + 1], &r->ranges[at], (r->ranges_count - at) * sizeof r->ranges[0]);
+        r->ranges[at] = (struct seq_range){.from = seq, .to = seq + 1};
+        r->ranges_count++;
+    }
+    while (r->ranges_count > 0 && r->ranges[0].from == r->low + 1) {
+        close_first_gap(r);
+    }
+    if (r->ranges_count > SESSIONS_RANGES_MAX) {
+        close_first_gap(r);
+    }
+}
+
+/* ---- Idempotency keys ------------------------------------------------------------------------ */
+
+enum counter { COUNTER_KEYS = 'n', COUNTER_LARGE_BYTES = 'b' };
+
+static uint64_t get_counter(const struct sessions *s, enum counter counter)
+{
+    const uint8_t name[] = {MACHINES_KEY_SYSTEM, (uint8_t)counter};
+    struct bytes value;
+    if (!state_get(s->state, bytes_of(name, sizeof name), &value)) {
+        return 0;
+    }
+    struct reader r = reader_of(value);
+    return read_u64(&r);
+}
+
+static void set_counter(struct sessions *s, enum counter counter, uint64_t count)
+{
+    struct buffer value = {0};
+    write_u64(&value, count);
+    struct key_text key = {.text = {MACHINES_KEY_SYSTEM, (uint8_t)counter}, .size = 2};
+    put(s, &key, buffer_bytes(&value));
+    buffer_close(&value);
+}
+
+/* Finds the record of the given kind that expires first. */
+static bool first_expiry(const struct sessions *s, char kind, int64_t *expiry_ms,
+                         struct key_text *out)
+{
+    const uint8_t from[] = {MACHINES_KEY_SYSTEM, 'e', (uint8_t)kind};
+    struct state_cursor c;
+    if (!state_seek(&c, s->state, bytes_of(from, sizeof from)) || c.key.size != sizeof out->text ||
+        memcmp(c.key.data, from, sizeof from) != 0) {
+        return false;
+    }
+    memcpy(out->text, c.key.data, c.key.size);
+    out->size = c.key.size;
+    uint64_t time = 0;
+    for (int i = 0; i < 8; i++) {
+        time = time << 8 | out->text[3 + i];
+    }
+    *expiry_ms = (int64_t)time;
+    return true;
+}
+
+/* Returns true if the key may have been stored and then evicted. */
+static bool may_be_evicted(const struct sessions *s, const struct entry *e)
+{
+    /* Leave a margin: after a full cluster restart, the original entry's timestamp can be up to a
+     * minute earlier than first_sent_ms. */
+    if (e->cluster_time_ms - e->first_sent_ms >= s->ttl_ms - s->ttl_ms / 16) {
+        return true;
+    }
+    int64_t expiry_ms;
+    struct key_text oldest;
+    return get_counter(s, COUNTER_KEYS) >= SESSIONS_KEYS_MAX &&
+           first_expiry(s, 'k', &expiry_ms, &oldest) && expiry_ms - s->ttl_ms > e->first_sent_ms;
+}
+
+static enum session_verdict check_key(const struct sessions *s, const struct entry *e,
+                                      struct outcome *outcome)
+{
+    struct key_text key = record_key('k', e->session);
+    struct bytes value;
+    if (!state_get(s->state, key_bytes(&key), &value)) {
+        return may_be_evicted(s, e) ? SESSION_EXPIRED : SESSION_FRESH;
+    }
+    struct reader r = reader_of(value);
+    read_array_of(&r, 4);
+    read_i64(&r);
+    outcome->err = (enum err)read_u32_max(&r, ERR_COUNT - 1);
+    outcome->message = read_str(&r, SIZE_MAX);
+    outcome->result_dropped = reader_peek(&r) == WIRE_EXT;
+    outcome->result = read_raw(&r);
+    ASSERT(reader_end(&r) == ERR_OK);
+    return SESSION_DUPLICATE;
+}
+
+static void encode_outcome(const struct entry *e, const struct outcome *outcome, struct buffer *out)
+{
+    write_array(out, 4);
+    write_i64(out, e->cluster_time_ms);
+    write_u64(out, outcome->err);
+    write_str(out, outcome->message);
+    if (outcome->result_dropped || outcome->result.size > SESSIONS_RESULT_BYTES_MAX) {
+        /* fixext 1, type 0: a marker that no state machine can return. */
+        static const uint8_t dropped_marker[] = {0xd4, 0, 0};
+        write_raw(out, bytes_of(dropped_marker, sizeof dropped_marker));
+    } else if (outcome->result.size == 0) {
+        write_nil(out);
+    } else {
+        write_raw(out, outcome->result);
+    }
+}
+
+/* Charges an outcome record to the budget. Returns false if it does not fit. */
+static bool charge_outcome(struct sessions *s, size_t size_bytes)
+{
+    if (size_bytes <= SESSIONS_SMALL_RECORD_BYTES) {
+        return true;
+    }
+    uint64_t total_bytes = get_counter(s, COUNTER_LARGE_BYTES) + size_bytes;
+    if (total_bytes > SESSIONS_LARGE_RECORDS_BYTES_MAX) {
+        return false;
+    }
+    set_counter(s, COUNTER_LARGE_BYTES, total_bytes);
+    return true;
+}
+
+static void refund_outcome(struct sessions *s, const struct key_text *key)
+{
+    struct bytes record;
+    if (state_get(s->state, key_bytes(key), &record) && record.size > SESSIONS_SMALL_RECORD_BYTES) {
+        set_counter(s, COUNTER_LARGE_BYTES, get_counter(s, COUNTER_LARGE_BYTES) - record.size);
+    }
+}
+
+static void record_key_outcome(struct sessions *s, const struct entry *e,
+                               const struct outcome *outcome)
+{
+    struct buffer value = {0};
+    encode_outcome(e, outcome, &value);
+    if (!charge_outcome(s, value.size)) {
+        const struct outcome brief = {.err = outcome->err,
+                                      .message = bytes_of_string(err_message(outcome->err)),
+                                      .result_dropped = outcome->err == ERR_OK};
+        buffer_clear(&value);
+        encode_outcome(e, &brief, &value);
+        ASSERT(value.size <= SESSIONS_SMALL_RECORD_BYTES);
+    }
+    struct key_text key = record_key('k', e->session);
+    put(s, &key, buffer_bytes(&value));
+    put_expiry(s, e->cluster_time_ms + s->ttl_ms, 'k', e->session);
+    buffer_close(&value);
+    uint64_t keys = get_counter(s, COUNTER_KEYS) + 1;
+    set_counter(s, COUNTER_KEYS, keys);
+    if (keys > SESSIONS_KEYS_MAX) {
+        s->next_expiry_ms = 0; /* Force eviction of the oldest key. */
+    }
+}
+
+/* ---- Public functions ------------------------------------------------------------------------ */
+
+static bool has_session(const struct entry *e)
+{
+    static const uint8_t none[ENTRY_SESSION_BYTES];
+    return memcmp(e->session, none, sizeof none) != 0;
+}
+
+enum session_verdict sessions_check(struct sessions *s, const struct entry *e,
+                                    struct outcome *outcome)
+{
+    *outcome = (struct outcome){.err = ERR_OK};
+    if (!has_session(e)) {
+        return SESSION_FRESH;
+    }
+    if (e->seq == 0) {
+        return check_key(s, e, outcome);
+    }
+    const struct session_record *record = load_session(s, e->session);
+    if (record == NULL) {
+        return SESSION_EXPIRED;
+    }
+    return session_has(record, e->seq) ? SESSION_DUPLICATE : SESSION_FRESH;
+}
+
+/* Extends a session's expiration, at most once per ttl_ms / 16. */
+static void touch_session(struct sessions *s, const uint8_t *id, struct session_record *record,
+                          int64_t time_ms)
+{
+    if (time_ms - record->last_ms < s->ttl_ms / 16) {
+        return;
+    }
+    struct key_text old = expiry_key(record->last_ms + s->ttl_ms, 's', id);
+    bool existed = state_delete(s->state, key_bytes(&old));
+    ASSERT(existed);
+    record->last_ms = time_ms;
+    put_expiry(s, time_ms + s->ttl_ms, 's', id);
+}
+
+void sessions_record(struct sessions *s, const struct entry *e, const struct outcome *outcome)
+{
+    if (!has_session(e)) {
+        return;
+    }
+    if (e->seq == 0) {
+        record_key_outcome(s, e, outcome);
+        return;
+    }
+    struct session_record *record = load_session(s, e->session);
+    ASSERT(record != NULL); /* sessions_check() returned SESSION_FRESH. */
+    session_add(record, e->seq);
+    touch_session(s, e->session, record, e->cluster_time_ms);
+    s->dirty = true;
+}
+
+enum err sessions_open(struct sessions *s, const struct entry *e)
+{
+    struct reader r = reader_of(e->payload);
+    int64_t opened_ms = read_i64(&r);
+    if (reader_end(&r) != ERR_OK || opened_ms < 0 || opened_ms > ENTRY_TIME_MS_MAX ||
+        !has_session(e)) {
+        return ERR_INVALID;
+    }
+    if (load_session(s, e->session) != NULL) {
+        return ERR_OK;
+    }
+    /* A session lasts at least ttl_ms past opened_ms, so a duplicate opening entry cannot recreate
+     * an expired session. Cluster time is monotonic, so the rejection is permanent. */
+    if (e->cluster_time_ms - opened_ms > s->ttl_ms / 2) {
+        return ERR_EXPIRED;
+    }
+    const struct session_record record = {
+        .last_ms = opened_ms > e->cluster_time_ms ? opened_ms : e->cluster_time_ms};
+    store_session(s, e->session, &record);
+    put_expiry(s, record.last_ms + s->ttl_ms, 's', e->session);
+    return ERR_OK;
+}
+
+/* Removes up to records_max records that have expired or are among the `excess` oldest. Returns the
+ * number removed. */
+static uint64_t expire_records(struct sessions *s, char kind, int64_t time_ms, uint64_t excess,
+                               uint32_t records_max)
+{
+    uint64_t removed = 0;
+    while (removed < records_max) {
+        int64_t expiry_ms;
+        struct key_text expiry;
+        if (!first_expiry(s, kind, &expiry_ms, &expiry) ||
+            (expiry_ms > time_ms && removed >= excess)) {
+            break;
+        }
+        struct key_text record = record_key(kind, expiry.text + 11);
+        if (kind == 'k') {
+            refund_outcome(s, &record);
+        }
+        bool existed = state_delete(s->state, key_bytes(&record));
+        ASSERT(existed);
+        state_delete(s->state, key_bytes(&expiry));
+        s->has_latest = false;
+        removed++;
+    }
+    return removed;
+}
+
+/* Returns the next expiration time, or 0 if there are excess keys to evict. */
+static int64_t next_due_ms(const struct sessions *s, uint64_t keys)
+{
+    int64_t due_ms = INT64_MAX;
+    int64_t expiry_ms;
+    struct key_text key;
+    if (first_expiry(s, 's', &expiry_ms, &key)) {
+        due_ms = expiry_ms;
+    }
+    if (first_expiry(s, 'k', &expiry_ms, &key) && expiry_ms < due_ms) {
+        due_ms = expiry_ms;
+    }
+    return keys > SESSIONS_KEYS_MAX ? 0 : due_ms;
+}
+
+void sessions_expire(struct sessions *s, int64_t time_ms, uint32_t records_max)
+{
+    if (time_ms < s->next_expiry_ms) {
+        return;
+    }
+    sessions_flush(s);
+    expire_records(s, 's', time_ms, 0, records_max);
+    uint64_t keys = get_counter(s, COUNTER_KEYS);
+    if (keys > 0) {
+        uint64_t excess = keys > SESSIONS_KEYS_MAX ? keys - SESSIONS_KEYS_MAX : 0;
+        uint64_t removed = expire_records(s, 'k', time_ms, excess, records_max);
+        if (removed > 0) {
+            keys -= removed;
+            set_counter(s, COUNTER_KEYS, keys);
+        }
+    }
+    s->next_expiry_ms = next_due_ms(s, keys);
+}
+
+bool sessions_has(struct sessions *s, const uint8_t *id)
+{
+    return load_session(s, id) != NULL;
+}
+
+bool sessions_have_expirations(const struct sessions *s)
+{
+    return s->next_expiry_ms != INT64_MAX;
+}
+
+void sessions_reset_cache(struct sessions *s)
+{
+    s->has_latest = false;
+    s->dirty = false;
+    s->next_expiry_ms = 0;
+}

@@ -1,0 +1,109 @@
+/* Deduplication of commands: a command that arrives in the log twice takes effect once.
+ *
+ * A session belongs to one process that proposes. It is opened by an entry of its own, and numbers
+ * its commands; the replicated state keeps which numbers were applied (thesis §6.3). The proposer
+ * learns a result by applying the entry itself, so results are not kept.
+ *
+ * A key is a name that a user gave to one command ("id" of a proposal). The user may repeat the
+ * command through another node, so the outcome is kept, as long as a session is; beyond a limit the
+ * oldest are dropped. A command that is so old that its key may have been dropped is refused.
+ *
+ * Everything is kept in struct state, under the system prefix: it is part of the hash and of
+ * snapshots, and the same on all nodes. Time is the elapsed time in the entries, which never goes
+ * back, so records expire at the same index on all nodes. Commands of an unknown session (never
+ * opened, or expired) are refused.
+ *
+ *     00 's' session               last_ms, low, [from, to) ...; these numbers are done
+ *     00 'k' key                   cluster_time_ms, error, message, result
+ *     00 'e' 's'|'k' expiry_ms id  nothing; in order of expiry
+ *     00 'n'                       number of keys
+ *     00 'b'                       total size of the large 'k' records, in bytes */
+#ifndef MK_NODE_REQUESTS_SESSIONS_H
+#define MK_NODE_REQUESTS_SESSIONS_H
+
+#include <stdbool.h>
+#include <stdint.h>
+
+#include "base/bytes.h"
+#include "base/err.h"
+#include "state/state.h"
+#include "wire/entry.h"
+
+/* These limits affect command outcomes and must be identical on all nodes. */
+enum {
+    SESSIONS_RANGES_MAX = 128,        /* Gaps per session before the oldest is closed. */
+    SESSIONS_KEYS_MAX = 100000,       /* Stored idempotency keys. */
+    SESSIONS_RESULT_BYTES_MAX = 4096, /* Larger results are not stored. */
+    /* Outcome records above the first size share a budget of the second size. When it is exhausted,
+     * only the error code is kept. Together with SESSIONS_KEYS_MAX this bounds memory use. */
+    SESSIONS_SMALL_RECORD_BYTES = 128,
+    SESSIONS_LARGE_RECORDS_BYTES_MAX = 8 << 20,
+    SESSIONS_EXPIRE_PER_ENTRY = 4,
+    SESSIONS_EXPIRE_PER_TIME = 256, /* Per ENTRY_TIME, so that idle clusters also clean up. */
+};
+
+struct seq_range {
+    uint64_t from, to; /* [from, to) */
+};
+
+/* Applied sequence numbers: all up to low, plus the sorted, non-adjacent ranges. */
+struct session_record {
+    int64_t last_ms; /* Last use, accurate to ttl_ms / 16. */
+    uint64_t low;
+    uint32_t ranges_count;
+    struct seq_range ranges[SESSIONS_RANGES_MAX + 1];
+};
+
+/* Initialize state and ttl_ms and zero the rest. The other fields cache the most recently used
+ * session and the next expiration. sessions_flush() writes the cached record back. */
+struct sessions {
+    struct state *state; /* borrowed */
+    int64_t ttl_ms;
+    bool has_latest;
+    uint8_t latest_id[ENTRY_SESSION_BYTES];
+    struct session_record latest;
+    bool dirty;             /* latest has unflushed changes. */
+    int64_t next_expiry_ms; /* Lower bound on the next expiration, or 0 if unknown. */
+};
+
+/* Outcome of a command. The byte fields are borrowed. */
+struct outcome {
+    enum err err;
+    struct bytes message;
+    struct bytes result; /* MessagePack */
+    bool result_dropped;
+};
+
+enum session_verdict {
+    SESSION_FRESH,     /* Apply the command, then call sessions_record(). */
+    SESSION_DUPLICATE, /* Already applied. */
+    SESSION_EXPIRED,   /* Reject the command. */
+};
+
+/* Checks whether a command is a duplicate. e->session is a session ID if e->seq > 0 and an
+ * idempotency key otherwise; a command with neither is always fresh. For a duplicate key, *outcome
+ * receives the original outcome, valid until the next write. */
+enum session_verdict sessions_check(struct sessions *s, const struct entry *e,
+                                    struct outcome *outcome);
+/* Records an applied command. The outcome is stored only for idempotency keys. */
+void sessions_record(struct sessions *s, const struct entry *e, const struct outcome *outcome);
+
+/* Writes the cached record to the state. Must be called before the state is hashed or saved. */
+void sessions_flush(struct sessions *s);
+
+/* Returns true if the session exists. */
+bool sessions_has(struct sessions *s, const uint8_t *id);
+/* Returns true if any record may be waiting to expire. */
+bool sessions_have_expirations(const struct sessions *s);
+
+/* Applies an ENTRY_SESSION, whose payload is the proposer's cluster time. Idempotent. Errors:
+ * EXPIRED (too old to distinguish from an expired session), INVALID. */
+enum err sessions_open(struct sessions *s, const struct entry *e);
+
+/* Removes expired records and excess keys, up to records_max of each kind. */
+void sessions_expire(struct sessions *s, int64_t time_ms, uint32_t records_max);
+
+/* Clears the cache after the state is replaced. */
+void sessions_reset_cache(struct sessions *s);
+
+#endif

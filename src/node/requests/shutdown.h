@@ -1,0 +1,50 @@
+/* Graceful shutdown and leadership transfer. Private to src/node. */
+#ifndef MK_NODE_REQUESTS_SHUTDOWN_H
+#define MK_NODE_REQUESTS_SHUTDOWN_H
+
+#include "node/node.h"
+#include "raft/raft.h"
+
+enum shutdown_stage {
+    SHUTDOWN_NONE,
+    SHUTDOWN_TRANSFER,
+    SHUTDOWN_HOOKS,
+    SHUTDOWN_DRAIN,
+    SHUTDOWN_DONE
+};
+
+struct transfer {
+    bool active;
+    bool waiting_for_work; /* Waiting for scripts and delegated leases to finish. */
+    bool scripts_idle;     /* Scripts have stopped their leader-only work. */
+    raft_id target;
+    raft_term term;
+    uint64_t deadline_us;
+    node_reply_fn reply; /* NULL for internal transfers. */
+    void *ctx;
+};
+
+struct node_shutdown_state {
+    enum shutdown_stage stage;
+    uint64_t deadline_us;
+    uint64_t poll_us; /* Time of the next progress check. */
+    void (*done)(void *ctx);
+    void *ctx;
+};
+
+void transfer_begin(struct node *n, raft_id target, uint64_t timeout_us, node_reply_fn reply,
+                    void *ctx);
+void transfer_leader_changed(struct node *n);
+void transfer_aborted(struct node *n);
+void transfer_leader_idle(struct node *n);
+/* Continues a pending transfer if all leader-only work has stopped. */
+void transfer_resume_if_idle(struct node *n);
+/* Returns true if requests must be rejected because the node is draining, or is isolated during
+ * shutdown. */
+bool shutdown_rejects_requests(struct node *n);
+void shutdown_tick(struct node *n, uint64_t now_us);
+void shutdown_advance(struct node *n);
+uint64_t shutdown_deadline(const struct node *n);
+void shutdown_close(struct node *n);
+
+#endif

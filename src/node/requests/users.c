@@ -1,0 +1,235 @@
+#include "node/requests/users.h"
+
+#include <stdlib.h>
+#include <string.h>
+
+#include "auth/token.h"
+#include "base/alloc.h"
+#include "node/node_internal.h"
+#include "wire/reader.h"
+#include "wire/view.h"
+#include "wire/writer.h"
+
+enum { PAGES_MAX = 64 };
+
+/* One valid token. A user has two during the grace period of a rotation. */
+struct known_user {
+    uint8_t hash[TOKEN_HASH_BYTES];
+    struct bytes login_key; /* Public key (net/rpc/login.h); empty for a bearer-only token. */
+    struct user user;
+};
+
+void users_close(struct node *n)
+{
+    buffer_close(&n->users.pages);
+    free(n->users.all);
+    n->users = (struct users){.generation = n->users.generation};
+}
+
+void users_machine_changed(struct node *n, struct bytes machine)
+{
+    if (machine.size == 0 || bytes_is(machine, AUTH_USERS_MACHINE)) {
+        n->users.is_current = false;
+        n->users.generation++;
+        node_review_reads(n);
+    }
+}
+
+uint64_t node_users_generation(const struct node *n)
+{
+    return n->users.generation;
+}
+
+/* Appends the page of users that follows `after`. Errors: see machines_query(). */
+static enum err read_page(struct node *n, struct bytes after, struct errmsg *errmsg)
+{
+    struct buffer args = {0};
+    write_map(&args, 1u + (after.size > 0));
+    write_bool_field(&args, "hashes", true);
+    if (after.size > 0) {
+        write_text(&args, "after");
+        write_str(&args, after);
+    }
+    const struct machine_query query = {.machine = bytes_of_string(AUTH_USERS_MACHINE),
+                                        .name = bytes_of_string("list"),
+                                        .args = buffer_bytes(&args)};
+    enum err e = machines_query(n->machines, &query, &n->users.pages, errmsg);
+    buffer_close(&args);
+    return e;
+}
+
+static struct bytes decode_string(struct bytes encoded)
+{
+    struct reader r = reader_of(encoded);
+    return read_str_or_bin(&r, SIZE_MAX);
+}
+
+struct log_field users_log_actor(struct bytes name)
+{
+    return name.size > 0 ? log_raw("by", name) : log_text("by", "(host)");
+}
+
+void users_log_change(struct node *n, const struct machine_command *command, struct bytes actor)
+{
+    if (!bytes_is(command->machine, AUTH_USERS_MACHINE)) {
+        return;
+    }
+    struct bytes change = decode_string(view_at(command->payload, 0));
+    struct bytes name = decode_string(view_get(buffer_bytes(&n->apply.result), "name"));
+    if (name.size > 0) {
+        log_info(
+            n->ports.log, "user changed",
+            log_raw("change", bytes_is(change, "wake") ? bytes_of_string("grace_ended") : change),
+            log_raw("user", name), users_log_actor(actor), log_u64("index", command->at.index));
+    }
+}
+
+static void add_token(struct users *u, struct user user, struct bytes token)
+{
+    struct bytes hash = decode_string(view_get(token, "hash"));
+    if (hash.size == TOKEN_HASH_BYTES) {
+        struct known_user *known = &u->all[u->count++];
+        *known = (struct known_user){.login_key = decode_string(view_get(token, "login_key")),
+                                     .user = user};
+        memcpy(known->hash, hash.data, hash.size);
+    }
+}
+
+static void index_page(struct users *u, struct bytes page)
+{
+    struct reader r = reader_of(view_get(page, "users"));
+    uint32_t count = read_array(&r);
+    u->all = alloc_resize(u->all, u->count + 2 * count + 1, sizeof *u->all);
+    for (uint32_t i = 0; i < count; i++) {
+        struct bytes row = read_raw(&r);
+        const struct user user = {.name = decode_string(view_get(row, "name")),
+                                  .permissions = view_get(row, "permissions")};
+        add_token(u, user, view_get(row, "token"));
+        add_token(u, user, view_get(row, "old_token"));
+    }
+}
+
+/* Reloads the cache, leaving it empty on failure. Errors: see machines_query(). */
+static enum err reload_users(struct node *n, struct errmsg *errmsg)
+{
+    struct users *u = &n->users;
+    size_t starts[PAGES_MAX + 1] = {0};
+    struct bytes after = {0};
+    uint32_t pages = 0;
+    enum err e;
+    users_close(n);
+    do { /* Record offsets, because the buffer may be reallocated. */
+        e = read_page(n, after, errmsg);
+        struct bytes page = bytes_of(u->pages.data + starts[pages], u->pages.size - starts[pages]);
+        after = e == ERR_OK ? decode_string(view_get(page, "next")) : (struct bytes){0};
+        starts[++pages] = u->pages.size;
+    } while (after.size > 0 && pages < PAGES_MAX);
+    if (e == ERR_NOT_FOUND) { /* The state machine is installed with the first user. */
+        u->is_current = true;
+        return ERR_OK;
+    }
+    for (uint32_t i = 0; e == ERR_OK && i < pages; i++) {
+        index_page(u, bytes_of(u->pages.data + starts[i], starts[i + 1] - starts[i]));
+    }
+    u->is_current = e == ERR_OK;
+    return e;
+}
+
+/* Returns true if this node has applied an entry from the current leader, and therefore has all
+ * users added in earlier terms (§8). */
+static bool is_up_to_date(const struct node *n)
+{
+    return n->catch_up.done && raft_leader(n->raft) != 0 &&
+           raft_term_at(n->raft, n->apply.last_applied) == raft_current_term(n->raft);
+}
+
+typedef bool user_match_fn(const struct known_user *known, struct bytes wanted);
+
+static bool has_hash(const struct known_user *known, struct bytes hash)
+{
+    return token_hash_equal(known->hash, hash.data);
+}
+
+static bool has_login_key(const struct known_user *known, struct bytes key)
+{
+    return key.size > 0 && bytes_equal(known->login_key, key);
+}
+
+static bool has_name(const struct known_user *known, struct bytes name)
+{
+    return bytes_equal(known->user.name, name);
+}
+
+static enum err find_user(struct node *n, user_match_fn *matches, struct bytes wanted,
+                          struct user *out, struct errmsg *errmsg)
+{
+    enum err e = ERR_OK;
+    if (!n->users.is_current) {
+        guardian_page_set_work(n, GUARDIAN_WORK_QUERY);
+        e = reload_users(n, errmsg);
+        guardian_page_set_work(n, GUARDIAN_WORK_NONE);
+    }
+    const struct known_user *found = NULL;
+    for (uint32_t i = 0; i < n->users.count; i++) { /* No early exit, to avoid a timing leak. */
+        if (matches(&n->users.all[i], wanted)) {
+            found = &n->users.all[i];
+        }
+    }
+    if (found != NULL) {
+        *out = found->user;
+        out->token = bytes_of(found->hash, sizeof found->hash);
+    } else if (e == ERR_OK && is_up_to_date(n)) {
+        e = err_format(errmsg, ERR_DENIED, "unknown or revoked token");
+    } else if (e == ERR_OK) {
+        e = err_format(errmsg, ERR_BUSY,
+                       "cannot verify the token yet: the node has no leader or is catching up");
+    }
+    return e;
+}
+
+enum err node_find_user(struct node *n, const uint8_t token_hash[32], struct user *out,
+                        struct errmsg *errmsg)
+{
+    return find_user(n, has_hash, bytes_of(token_hash, TOKEN_HASH_BYTES), out, errmsg);
+}
+
+enum err node_find_login_key(struct node *n, struct bytes key, struct user *out,
+                             struct errmsg *errmsg)
+{
+    return find_user(n, has_login_key, key, out, errmsg);
+}
+
+enum err users_find_by_name(struct node *n, struct bytes name, struct user *out,
+                            struct errmsg *errmsg)
+{
+    enum err e = find_user(n, has_name, name, out, errmsg);
+    out->token = (struct bytes){0}; /* the identity must outlast a token rotation */
+    return e;
+}
+
+enum err users_authorize(struct node *n, const struct user *user, const struct machine_request *q,
+                         struct errmsg *errmsg)
+{
+    struct user subject = *user;
+    if (!user->is_owner) {
+        subject.protected_prefixes = machines_protected_prefixes(n->machines);
+    }
+    return user_authorize(&subject, q, errmsg);
+}
+
+enum err users_reauthorize(struct node *n, struct bytes id, const struct machine_request *q,
+                           struct errmsg *errmsg)
+{
+    if (id.size == MEMBER_KEY_BYTES && node_has_member_key(n, id.data)) {
+        return ERR_OK;
+    }
+    enum err e = n->users.is_current ? ERR_OK : reload_users(n, errmsg);
+    for (uint32_t i = 0; e == ERR_OK && i < n->users.count; i++) {
+        const struct known_user *known = &n->users.all[i];
+        if (bytes_equal(known->user.name, id) ||
+            bytes_equal(bytes_of(known->hash, sizeof known->hash), id)) {
+            return users_authorize(n, &known->user, q, errmsg);
+        }
+    }
+    return e != ERR_OK ? e : err_format(errmsg, ERR_DENIED, "the user has been removed");
+}

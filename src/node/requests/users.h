@@ -1,0 +1,42 @@
+/* In-memory cache of the mk.users state machine for token lookups. Reloaded on demand after a
+ * change. Private to src/node. */
+#ifndef MK_NODE_REQUESTS_USERS_H
+#define MK_NODE_REQUESTS_USERS_H
+
+#include "auth/permissions.h"
+#include "base/bytes.h"
+#include "base/log.h"
+
+struct node;
+struct known_user;
+struct machine_command;
+
+struct users {
+    bool is_current;
+    uint64_t generation; /* Incremented on each invalidation. */
+    struct buffer pages; /* Query results that back the entries in all. */
+    struct known_user *all;
+    uint32_t count;
+};
+
+void users_close(struct node *n);
+/* Like user_authorize(), but also enforces the prefixes that scripts have protected. */
+enum err users_authorize(struct node *n, const struct user *user, const struct machine_request *q,
+                         struct errmsg *errmsg);
+/* Rechecks permissions for a deferred query. id is a user name, token hash or member key hash.
+ * Errors: DENIED. */
+enum err users_reauthorize(struct node *n, struct bytes id, const struct machine_request *q,
+                           struct errmsg *errmsg);
+/* Invalidates the cache if machine is mk.users, or is empty to indicate all state machines. */
+void users_machine_changed(struct node *n, struct bytes machine);
+/* Returns the log field that names the user responsible for a change. An empty name stands for a
+ * member's host or a script. */
+struct log_field users_log_actor(struct bytes name);
+/* Logs a successfully applied command if it belongs to the users state machine. */
+void users_log_change(struct node *n, const struct machine_command *command, struct bytes actor);
+/* Finds a user by name. out is valid until the user table changes.
+ * Errors: as node_find_user(). */
+enum err users_find_by_name(struct node *n, struct bytes name, struct user *out,
+                            struct errmsg *errmsg);
+
+#endif

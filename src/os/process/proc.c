@@ -1,0 +1,182 @@
+#include "os/process/proc.h"
+
+#include <ctype.h>
+#include <dirent.h>
+#include <fcntl.h>
+#include <inttypes.h>
+#include <signal.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <unistd.h>
+
+#include "base/bytes.h"
+
+/* Visits the numeric entries of a directory. */
+static void each_pid_entry(const char *path, process_visit_fn *visit, void *ctx)
+{
+    DIR *directory = opendir(path);
+    if (directory == NULL) {
+        return;
+    }
+    const struct dirent *entry;
+    while ((entry = readdir(directory)) != NULL) {
+        if (isdigit((unsigned char)entry->d_name[0])) {
+            visit(ctx, (pid_t)strtol(entry->d_name, NULL, 10));
+        }
+    }
+    closedir(directory);
+}
+
+/* Reads a file to EOF, since procfs does not report sizes. */
+static const char *read_file(const char *path, struct buffer *out)
+{
+    enum { CHUNK_BYTES = 4096 };
+    int fd = open(path, O_RDONLY | O_CLOEXEC);
+    ssize_t got = fd >= 0 ? 1 : 0;
+    while (got > 0) {
+        got = read(fd, buffer_reserve(out, CHUNK_BYTES), CHUNK_BYTES);
+        out->size += got > 0 ? (size_t)got : 0;
+    }
+    if (fd >= 0) {
+        close(fd);
+    }
+    return buffer_text(out);
+}
+
+uint64_t process_main_thread_cpu_us(pid_t pid)
+{
+    char path[64];
+    uint64_t user = 0, system = 0;
+    struct buffer text = {0};
+    snprintf(path, sizeof path, "/proc/%d/task/%d/stat", (int)pid, (int)pid);
+    /* The parenthesized name may itself contain ')'. */
+    const char *rest = strrchr(read_file(path, &text), ')');
+    if (rest != NULL) {
+        sscanf(rest + 1, " %*c %*d %*d %*d %*d %*d %*u %*u %*u %*u %*u %" SCNu64 " %" SCNu64, &user,
+               &system);
+    }
+    buffer_close(&text);
+    return (user + system) * 1000000 / (uint64_t)sysconf(_SC_CLK_TCK);
+}
+
+/* ---- children ------------------------------------------------------------------------------- */
+
+struct children {
+    pid_t parent;
+    struct buffer pids;
+};
+
+static void add_pid(struct children *c, pid_t pid)
+{
+    buffer_add(&c->pids, &pid, sizeof pid);
+}
+
+/* Adds the children forked by one thread. */
+static void add_thread_children(void *ctx, pid_t thread)
+{
+    struct children *c = ctx;
+    char path[96];
+    snprintf(path, sizeof path, "/proc/%d/task/%d/children", (int)c->parent, (int)thread);
+    struct buffer list = {0};
+    const char *at = read_file(path, &list);
+    char *end;
+    for (long pid; (pid = strtol(at, &end, 10)) > 0; at = end) {
+        add_pid(c, (pid_t)pid);
+    }
+    buffer_close(&list);
+}
+
+static void add_if_child(void *ctx, pid_t pid)
+{
+    struct children *c = ctx;
+    char path[64];
+    int parent = 0;
+    snprintf(path, sizeof path, "/proc/%d/stat", (int)pid);
+    struct buffer stat = {0};
+    /* The parenthesized name may itself contain ')'. */
+    const char *rest = strrchr(read_file(path, &stat), ')');
+    if (rest != NULL && sscanf(rest + 1, " %*c %d", &parent) == 1 && parent == c->parent) {
+        add_pid(c, pid);
+    }
+    buffer_close(&stat);
+}
+
+static void add_children(struct children *c, pid_t parent)
+{
+    char path[64];
+    c->parent = parent;
+    snprintf(path, sizeof path, "/proc/self/task/%d/children", (int)gettid());
+    if (access(path, F_OK) == 0) {
+        snprintf(path, sizeof path, "/proc/%d/task", (int)parent);
+        each_pid_entry(path, add_thread_children, c);
+    } else { /* Without CONFIG_PROC_CHILDREN, scan all processes. */
+        each_pid_entry("/proc", add_if_child, c);
+    }
+}
+
+/* This check is race-free: the kernel appends new children to the list and rechecks before
+ * reporting its end. */
+bool process_is_only_child(pid_t pid)
+{
+    char path[64], alone[16];
+    snprintf(path, sizeof path, "/proc/self/task/%d/children", (int)gettid());
+    snprintf(alone, sizeof alone, "%d ", (int)pid);
+    struct buffer list = {0};
+    bool is_alone = strcmp(read_file(path, &list), alone) == 0;
+    buffer_close(&list);
+    return is_alone;
+}
+
+/* ---- walks ---------------------------------------------------------------------------------- */
+
+static void walk_tree(pid_t root, bool recursive, process_visit_fn *visit, void *ctx)
+{
+    enum { PIDS_MAX = 1 << 22 }; /* Linux PID limit; bounds a walk over a changing tree */
+    struct children c = {0};
+    add_children(&c, root);
+    for (size_t i = 0; i < PIDS_MAX && i < c.pids.size / sizeof(pid_t); i++) {
+        pid_t pid;
+        memcpy(&pid, c.pids.data + i * sizeof pid, sizeof pid);
+        if (recursive) { /* List the children first, because killing the parent reparents them. */
+            add_children(&c, pid);
+        }
+        visit(ctx, pid);
+    }
+    buffer_close(&c.pids);
+}
+
+void process_each_child(pid_t parent, process_visit_fn *visit, void *ctx)
+{
+    walk_tree(parent, false, visit, ctx);
+}
+
+void process_each_descendant(pid_t root, process_visit_fn *visit, void *ctx)
+{
+    walk_tree(root, true, visit, ctx);
+}
+
+/* The process may already be reaped, but PID reuse is unlikely because PIDs are allocated
+ * cyclically. */
+static void kill_one(void *ctx, pid_t pid)
+{
+    (void)ctx;
+    kill(pid, SIGKILL);
+}
+
+void process_kill_descendants(pid_t root)
+{
+    process_each_descendant(root, kill_one, NULL);
+}
+
+void process_name(pid_t pid, char out[PROCESS_NAME_MAX])
+{
+    char path[64];
+    snprintf(path, sizeof path, "/proc/%d/comm", (int)pid);
+    int fd = open(path, O_RDONLY | O_CLOEXEC);
+    ssize_t got = fd >= 0 ? read(fd, out, PROCESS_NAME_MAX) : 0;
+    out[got > 0 ? got - 1 : 0] = 0; /* Strip the newline. */
+    if (fd >= 0) {
+        close(fd);
+    }
+}

@@ -1,0 +1,31 @@
+/* Process tree inspection through proc(5). */
+#ifndef MK_OS_PROCESS_PROC_H
+#define MK_OS_PROCESS_PROC_H
+
+#include <stdbool.h>
+#include <stdint.h>
+#include <sys/types.h>
+
+typedef void process_visit_fn(void *ctx, pid_t pid);
+
+/* Calls visit for each child, including zombies. It may miss concurrently forked or reparented
+ * children, or all of them if descriptors run out; only waitpid(2) can prove that none remain. */
+void process_each_child(pid_t parent, process_visit_fn *visit, void *ctx);
+/* Calls visit for each descendant of root, breadth first, with the same caveats. */
+void process_each_descendant(pid_t root, process_visit_fn *visit, void *ctx);
+
+/* Returns true if pid is certainly the calling thread's only child. */
+bool process_is_only_child(pid_t pid);
+
+/* Returns the main thread's CPU time in microseconds (10 ms resolution), or 0 if unknown. Works for
+ * zombies. */
+uint64_t process_main_thread_cpu_us(pid_t pid);
+
+enum { PROCESS_NAME_MAX = 16 };
+/* Copies the process name, or "" if the process does not exist. */
+void process_name(pid_t pid, char out[PROCESS_NAME_MAX]);
+
+/* Sends SIGKILL to all descendants of root. */
+void process_kill_descendants(pid_t root);
+
+#endif

@@ -1,0 +1,410 @@
+#include "os/process/processes.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <poll.h>
+#include <signal.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/file.h>
+#include <unistd.h>
+
+#include "base/alloc.h"
+#include "os/process/processes_internal.h"
+
+/* ---- commands ------------------------------------------------------------------------------- */
+
+enum command_kind {
+    COMMAND_START,
+    COMMAND_READ,
+    COMMAND_WRITE,
+    COMMAND_WAIT,
+    COMMAND_CLOSE_INPUT,
+    COMMAND_CLOSE_OUTPUT,
+    COMMAND_SIGNAL,
+    COMMAND_HOLD,
+    COMMAND_RELEASE,
+};
+
+struct command {
+    enum command_kind kind;
+    uint64_t call; /* 0: no reply expected */
+    uint64_t process;
+    struct process_spec spec; /* START; owns its strings */
+    struct process_read read;
+    struct buffer data;
+    int signal;
+    uint64_t until_us; /* HOLD */
+    STAILQ_ENTRY(command) link;
+};
+
+static void free_strings(const char *const *strings)
+{
+    for (size_t i = 0; strings != NULL && strings[i] != NULL; i++) {
+        free((void *)(uintptr_t)strings[i]);
+    }
+    free((void *)(uintptr_t)strings);
+}
+
+static const char *const *copy_strings(const char *const *strings)
+{
+    size_t count = 0;
+    while (strings[count] != NULL) {
+        count++;
+    }
+    const char **copy = alloc_zeroed(count + 1, sizeof *copy);
+    for (size_t i = 0; i < count; i++) {
+        copy[i] = alloc_string(strings[i]);
+    }
+    return copy;
+}
+
+static void command_free(struct command *c)
+{
+    free_strings(c->spec.argv);
+    free_strings(c->spec.env);
+    free((void *)(uintptr_t)c->spec.cwd);
+    buffer_close(&c->data);
+    free(c);
+}
+
+static void command(void *ctx, struct command command)
+{
+    struct processes *all = ctx;
+    struct command *c = NEW(struct command);
+    *c = command;
+    pthread_mutex_lock(&all->lock);
+    STAILQ_INSERT_TAIL(&all->commands, c, link);
+    pthread_mutex_unlock(&all->lock);
+    loop_wake(all->loop);
+}
+
+static void port_start(void *ctx, uint64_t call, uint64_t process, const struct process_spec *spec)
+{
+    struct process_spec copy = *spec;
+    copy.argv = copy_strings(spec->argv);
+    copy.env = copy_strings(spec->env);
+    copy.cwd = spec->cwd != NULL ? alloc_string(spec->cwd) : NULL;
+    command(ctx, (struct command){
+                     .kind = COMMAND_START, .call = call, .process = process, .spec = copy});
+}
+
+static void port_read(void *ctx, uint64_t call, uint64_t process, struct process_read what)
+{
+    command(ctx,
+            (struct command){.kind = COMMAND_READ, .call = call, .process = process, .read = what});
+}
+
+static void port_write(void *ctx, uint64_t call, uint64_t process, struct bytes data)
+{
+    struct command c = {.kind = COMMAND_WRITE, .call = call, .process = process};
+    buffer_add_bytes(&c.data, data);
+    command(ctx, c);
+}
+
+static void port_wait(void *ctx, uint64_t call, uint64_t process)
+{
+    command(ctx, (struct command){.kind = COMMAND_WAIT, .call = call, .process = process});
+}
+
+static void port_close_input(void *ctx, uint64_t process)
+{
+    command(ctx, (struct command){.kind = COMMAND_CLOSE_INPUT, .process = process});
+}
+
+static void port_close_output(void *ctx, uint64_t process)
+{
+    command(ctx, (struct command){.kind = COMMAND_CLOSE_OUTPUT, .process = process});
+}
+
+static void port_signal(void *ctx, uint64_t process, int saved_errno)
+{
+    command(ctx,
+            (struct command){.kind = COMMAND_SIGNAL, .process = process, .signal = saved_errno});
+}
+
+static void port_hold(void *ctx, uint64_t process, uint64_t until_us)
+{
+    command(ctx, (struct command){.kind = COMMAND_HOLD, .process = process, .until_us = until_us});
+}
+
+static void port_release(void *ctx, uint64_t call, uint64_t process)
+{
+    command(ctx, (struct command){.kind = COMMAND_RELEASE, .call = call, .process = process});
+}
+
+static void execute_command(struct processes *all, struct command *c)
+{
+    if (c->kind == COMMAND_START) {
+        subprocess_start(all, c->call, c->process, &c->spec);
+        return;
+    }
+    struct subprocess *r = subprocess_find(all, c->process);
+    if (r == NULL) {
+        if (c->call != 0) {
+            processes_reply(all, c->call, ERR_NOT_FOUND, "no such process", (struct slice){0});
+        }
+        return;
+    }
+    switch (c->kind) {
+    case COMMAND_START:
+        break;
+    case COMMAND_READ:
+        subprocess_read(r, c->call, c->read);
+        break;
+    case COMMAND_WRITE:
+        subprocess_write(r, c->call, buffer_bytes(&c->data));
+        break;
+    case COMMAND_WAIT:
+        subprocess_wait(r, c->call);
+        break;
+    case COMMAND_CLOSE_INPUT:
+        subprocess_close_input(r);
+        break;
+    case COMMAND_CLOSE_OUTPUT:
+        subprocess_close_output(r);
+        break;
+    case COMMAND_SIGNAL:
+        subprocess_signal(r, c->signal);
+        break;
+    case COMMAND_HOLD:
+        processes_set_lock_deadline(all, r, c->until_us);
+        break;
+    case COMMAND_RELEASE:
+        subprocess_release(r, c->call);
+        break;
+    }
+}
+
+static void on_wake(void *ctx)
+{
+    struct processes *all = ctx;
+    struct commands due = STAILQ_HEAD_INITIALIZER(due);
+    pthread_mutex_lock(&all->lock);
+    STAILQ_CONCAT(&due, &all->commands);
+    pthread_mutex_unlock(&all->lock);
+    struct command *c;
+    while ((c = STAILQ_FIRST(&due)) != NULL) {
+        STAILQ_REMOVE_HEAD(&due, link);
+        execute_command(all, c);
+        command_free(c);
+    }
+}
+
+void processes_reply(struct processes *all, uint64_t call, enum err err, const char *message,
+                     struct slice result_take)
+{
+    all->options.reply(all->options.ctx, call, err, message, result_take);
+}
+
+/* ---- leases --------------------------------------------------------------------------------- */
+
+/* The caller holds the lock. */
+static void set_deadline(struct subprocess *r)
+{
+    supervisor_set_deadline(r->supervisor,
+                            process_deadline_us(r->lease_until_us, r->hold_until_us));
+}
+
+/* Returns the lease deadline, including extensions since the spawn request. The caller holds the
+ * lock. */
+static uint64_t lease_deadline_us(const struct processes *all, uint64_t token,
+                                  uint64_t lease_until_us)
+{
+    bool later = token != 0 && all->token == token && all->lease_until_us > lease_until_us;
+    return later ? all->lease_until_us : lease_until_us;
+}
+
+uint64_t processes_lease_deadline_us(struct processes *all, const struct process_spec *spec)
+{
+    pthread_mutex_lock(&all->lock);
+    uint64_t until_us = lease_deadline_us(all, spec->token, spec->lease_until_us);
+    pthread_mutex_unlock(&all->lock);
+    return until_us;
+}
+
+void processes_add(struct processes *all, struct subprocess *r)
+{
+    pthread_mutex_lock(&all->lock);
+    LIST_INSERT_HEAD(&all->subprocesses, r, link);
+    all->running_count++;
+    uint64_t until_us = lease_deadline_us(all, r->token, r->lease_until_us);
+    if (until_us != r->lease_until_us) {
+        r->lease_until_us = until_us;
+        set_deadline(r);
+    }
+    pthread_mutex_unlock(&all->lock);
+}
+
+void processes_remove(struct processes *all, struct subprocess *r)
+{
+    pthread_mutex_lock(&all->lock);
+    LIST_REMOVE(r, link);
+    pthread_mutex_unlock(&all->lock);
+}
+
+void processes_unbind(struct processes *all, struct subprocess *r)
+{
+    pthread_mutex_lock(&all->lock);
+    all->running_count--;
+    r->token = r->hold_until_us = 0;
+    pthread_mutex_unlock(&all->lock);
+}
+
+void processes_set_lock_deadline(struct processes *all, struct subprocess *r, uint64_t until_us)
+{
+    pthread_mutex_lock(&all->lock);
+    if (r->hold_until_us != 0) {
+        r->hold_until_us = until_us;
+        set_deadline(r);
+    }
+    pthread_mutex_unlock(&all->lock);
+}
+
+static void port_lease(void *ctx, uint64_t token, uint64_t until_us)
+{
+    struct processes *all = ctx;
+    struct subprocess *r;
+    pthread_mutex_lock(&all->lock);
+    all->token = token;
+    all->lease_until_us = until_us;
+    LIST_FOREACH (r, &all->subprocesses, link) {
+        if (token != 0 && r->token == token) {
+            r->lease_until_us = until_us;
+            set_deadline(r);
+        }
+    }
+    pthread_mutex_unlock(&all->lock);
+}
+
+/* ---- lifecycle ------------------------------------------------------------------------------- */
+
+static void *thread_main(void *ctx)
+{
+    struct processes *all = ctx;
+    loop_run(all->loop);
+    return NULL;
+}
+
+enum err processes_open(const struct processes_options *options, struct processes **out,
+                        struct errmsg *errmsg)
+{
+    struct processes *all = NEW(struct processes);
+    all->options = *options;
+    all->port = (struct process_port){.ctx = all,
+                                      .start = port_start,
+                                      .read = port_read,
+                                      .write = port_write,
+                                      .wait = port_wait,
+                                      .close_input = port_close_input,
+                                      .close_output = port_close_output,
+                                      .signal = port_signal,
+                                      .hold = port_hold,
+                                      .release = port_release,
+                                      .lease = port_lease};
+    all->loop = loop_new();
+    all->lock_fd = -1;
+    LIST_INIT(&all->subprocesses);
+    LIST_INIT(&all->supervisors);
+    STAILQ_INIT(&all->commands);
+    pthread_mutex_init(&all->lock, NULL);
+    loop_on_wake(all->loop, on_wake, all);
+    /* Block all signals in the new thread. */
+    sigset_t every, before;
+    sigfillset(&every);
+    pthread_sigmask(SIG_SETMASK, &every, &before);
+    int failed = pthread_create(&all->thread, NULL, thread_main, all);
+    pthread_sigmask(SIG_SETMASK, &before, NULL);
+    if (failed != 0) {
+        loop_free(all->loop);
+        pthread_mutex_destroy(&all->lock);
+        free(all);
+        return err_format(errmsg, ERR_IO, "cannot start the process thread: %s", strerror(failed));
+    }
+    pthread_setname_np(all->thread, "processes");
+    *out = all;
+    return ERR_OK;
+}
+
+enum err processes_lock_dir(struct processes *all, const char *data_dir, struct errmsg *errmsg)
+{
+    enum { TIMEOUT_MS = 5000 };
+    int fd = open(data_dir, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
+    if (fd < 0) {
+        return err_format(errmsg, ERR_IO, "cannot open %s: %s", data_dir, strerror(errno));
+    }
+    for (int ms = 0; flock(fd, LOCK_EX | LOCK_NB) != 0; ms++) {
+        if (errno != EWOULDBLOCK || ms == TIMEOUT_MS) {
+            int saved_errno = errno;
+            close(fd);
+            return saved_errno != EWOULDBLOCK
+                       ? err_format(errmsg, ERR_IO, "cannot lock %s: %s", data_dir,
+                                    strerror(saved_errno))
+                       : err_format(
+                             errmsg, ERR_BUSY,
+                             "child processes from a previous run are still running after SIGKILL; "
+                             "look under the mk-supervisor processes that have %s open",
+                             data_dir);
+        }
+        poll(NULL, 0, 1);
+    }
+    all->lock_fd = fd;
+    return ERR_OK;
+}
+
+/* Kills all children in parallel. Any survivors are left to the guardian. */
+static void kill_all(struct processes *all)
+{
+    enum { TIMEOUT_MS = 2000 };
+    struct subprocess *r, *next;
+    LIST_FOREACH (r, &all->subprocesses, link) {
+        supervisor_kill(r->supervisor);
+    }
+    for (int ms = 0; ms < TIMEOUT_MS && !LIST_EMPTY(&all->subprocesses); ms++) {
+        for (r = LIST_FIRST(&all->subprocesses); r != NULL; r = next) {
+            next = LIST_NEXT(r, link);
+            if (subprocess_has_exited(r)) {
+                subprocess_free(r);
+            }
+        }
+        poll(NULL, 0, LIST_EMPTY(&all->subprocesses) ? 0 : 1);
+    }
+    while ((r = LIST_FIRST(&all->subprocesses)) != NULL) {
+        subprocess_free(r);
+    }
+}
+
+void processes_stop(struct processes *all)
+{
+    if (all == NULL || all->stopped) {
+        return;
+    }
+    all->stopped = true;
+    loop_stop(all->loop);
+    pthread_join(all->thread, NULL);
+    kill_all(all);
+}
+
+void processes_close(struct processes *all)
+{
+    if (all == NULL) {
+        return;
+    }
+    processes_stop(all);
+    struct command *c;
+    while ((c = STAILQ_FIRST(&all->commands)) != NULL) {
+        STAILQ_REMOVE_HEAD(&all->commands, link);
+        command_free(c);
+    }
+    if (all->lock_fd >= 0) {
+        close(all->lock_fd);
+    }
+    loop_free(all->loop);
+    pthread_mutex_destroy(&all->lock);
+    free(all);
+}
+
+const struct process_port *processes_port(const struct processes *all)
+{
+    return &all->port;
+}

@@ -1,0 +1,37 @@
+/* Implements port/process.h. Child processes of scripts are managed on a dedicated thread, so
+ * spawning and pipe I/O block neither the consensus loop nor scripts. Each child runs under a
+ * supervisor (os/process/supervisor.h) that enforces its deadline. */
+#ifndef MK_OS_PROCESS_PROCESSES_H
+#define MK_OS_PROCESS_PROCESSES_H
+
+#include <stdint.h>
+
+#include "base/bytes.h"
+#include "base/err.h"
+#include "port/process.h"
+
+struct log;
+
+struct processes_options {
+    const struct log *log; /* borrowed */
+    /* Completes a port call on the process thread. Takes ownership of the result. */
+    void (*reply)(void *ctx, uint64_t call, enum err err, const char *message,
+                  struct slice result_take);
+    void *ctx;
+};
+
+struct processes;
+
+/* Errors: IO. */
+enum err processes_open(const struct processes_options *options, struct processes **out,
+                        struct errmsg *errmsg);
+/* Waits for the supervisors of a previous run to release their lock on the data directory, then
+ * takes it. Call before starting any child. Errors: IO, BUSY after five seconds. */
+enum err processes_lock_dir(struct processes *all, const char *data_dir, struct errmsg *errmsg);
+/* Kills all children and joins the thread. Pending and later calls get no reply. Accepts NULL. */
+void processes_stop(struct processes *all);
+/* Stops the thread if needed and frees it. Accepts NULL. */
+void processes_close(struct processes *all);
+const struct process_port *processes_port(const struct processes *all);
+
+#endif

@@ -1,0 +1,115 @@
+/* Definitions shared by processes.c (thread, commands, leases) and subprocess.c (one child
+ * process). */
+#ifndef MK_OS_PROCESS_PROCESSES_INTERNAL_H
+#define MK_OS_PROCESS_PROCESSES_INTERNAL_H
+
+#include <pthread.h>
+#include <sys/queue.h>
+
+#include "os/loop.h"
+#include "os/process/processes.h"
+#include "os/process/spawn.h"
+
+enum { RUNNING_MAX = 256 };
+
+struct event;
+
+/* A pending write or wait call. */
+struct waiting_call {
+    uint64_t call;
+    uint64_t at; /* stream offset at which a write completes */
+    STAILQ_ENTRY(waiting_call) link;
+};
+STAILQ_HEAD(waiting_calls, waiting_call);
+
+struct stream {
+    int fd; /* -1 after EOF */
+    struct event *readable;
+    struct buffer buffered;
+    uint64_t begin;  /* stream offset of the buffered data */
+    uint64_t call;   /* pending read, or 0 */
+    uint64_t wanted; /* offset of the pending read */
+};
+
+struct subprocess {
+    struct processes *all;
+    uint64_t id;
+    struct supervisor *supervisor;
+    struct event *supervisor_readable;
+    uint64_t start_call; /* 0 once completed */
+    char *program, *cwd; /* for messages */
+    struct stream streams[PROCESS_STREAMS];
+    int input; /* -1: closed */
+    struct event *writable;
+    struct buffer unwritten;
+    uint64_t written; /* total bytes written */
+    bool close_wanted;
+    struct waiting_calls writes;
+    struct waiting_calls waits;
+    /* Deadline state, protected by the lock. */
+    uint64_t token; /* leadership fencing token, or 0 */
+    uint64_t lease_until_us;
+    uint64_t hold_until_us; /* lock deadline, or 0 */
+    bool exited;
+    bool released;         /* free after exit */
+    uint64_t release_call; /* pending release call, or 0 */
+    int status;
+    LIST_ENTRY(subprocess) link;
+};
+LIST_HEAD(subprocess_list, subprocess);
+
+struct command;
+STAILQ_HEAD(commands, command);
+
+struct processes {
+    struct processes_options options;
+    struct process_port port;
+    struct loop *loop;
+    pthread_t thread;
+    bool stopped;
+    struct supervisors supervisors; /* accessed only by the process thread */
+    int lock_fd;                    /* data directory lock, or -1 */
+
+    pthread_mutex_t lock;
+    struct commands commands;
+    struct subprocess_list subprocesses; /* modified only by the process thread */
+    unsigned running_count;              /* children that have not exited */
+    /* Current leader lease, which any thread may extend. */
+    uint64_t token;
+    uint64_t lease_until_us;
+};
+
+/* ---- subprocess.c (process thread only) ------------------------------------------------------ */
+
+/* Starts a child process and replies to the call. */
+void subprocess_start(struct processes *all, uint64_t call, uint64_t id,
+                      const struct process_spec *spec);
+/* Returns NULL if the process is unknown or released. */
+struct subprocess *subprocess_find(struct processes *all, uint64_t id);
+void subprocess_read(struct subprocess *r, uint64_t call, struct process_read what);
+void subprocess_write(struct subprocess *r, uint64_t call, struct bytes data);
+void subprocess_wait(struct subprocess *r, uint64_t call);
+void subprocess_close_input(struct subprocess *r);
+void subprocess_close_output(struct subprocess *r);
+void subprocess_signal(struct subprocess *r, int signal);
+void subprocess_release(struct subprocess *r, uint64_t call);
+/* Frees the process without completing its pending calls. */
+void subprocess_free(struct subprocess *r);
+/* Polls for the exit of the whole process tree. Used after the thread has stopped. */
+bool subprocess_has_exited(struct subprocess *r);
+
+/* ---- processes.c ----------------------------------------------------------------------------- */
+
+void processes_reply(struct processes *all, uint64_t call, enum err err, const char *message,
+                     struct slice result_take);
+/* Returns the current lease deadline for the spec's leadership. */
+uint64_t processes_lease_deadline_us(struct processes *all, const struct process_spec *spec);
+/* Registers a process, applying any lease extension made during startup. */
+void processes_add(struct processes *all, struct subprocess *r);
+/* Detaches an exited process from its lease and lock. */
+void processes_unbind(struct processes *all, struct subprocess *r);
+void processes_remove(struct processes *all, struct subprocess *r);
+/* Updates the deadline of the lock that the process runs under. */
+void processes_set_lock_deadline(struct processes *all, struct subprocess *r, uint64_t until_us);
+
+#endif

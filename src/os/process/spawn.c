@@ -1,0 +1,101 @@
+#include "os/process/spawn.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <string.h>
+#include <unistd.h>
+
+/* ---- pipes ---------------------------------------------------------------------------------- */
+
+enum { INPUT = 0, OUTPUT = 1, ENDS_PIPES = 3 };
+
+/* Child and parent ends of stdin, stdout and stderr; -1 if unused. */
+struct ends {
+    int child[ENDS_PIPES];
+    int parent[ENDS_PIPES];
+};
+
+static void close_one(int *fd)
+{
+    if (*fd >= 0) {
+        close(*fd);
+        *fd = -1;
+    }
+}
+
+static void close_ends(int fds[ENDS_PIPES])
+{
+    for (int i = 0; i < ENDS_PIPES; i++) {
+        close_one(&fds[i]);
+    }
+}
+
+/* Moves a descriptor above 2 so that dup2() in the child cannot overwrite it. */
+static bool move_above_stdio(int *fd)
+{
+    if (*fd >= 0 && *fd <= STDERR_FILENO) {
+        int moved = fcntl(*fd, F_DUPFD_CLOEXEC, STDERR_FILENO + 1);
+        close(*fd);
+        *fd = moved;
+    }
+    return *fd >= 0;
+}
+
+static bool open_pipe(struct ends *ends, int i, bool piped)
+{
+    if (!piped) {
+        ends->child[i] = open("/dev/null", (i == 0 ? O_RDONLY : O_WRONLY) | O_CLOEXEC);
+        return move_above_stdio(&ends->child[i]);
+    }
+    int fds[2];
+    if (pipe2(fds, O_CLOEXEC) != 0) {
+        return false;
+    }
+    ends->child[i] = fds[i == 0 ? 0 : 1];
+    ends->parent[i] = fds[i == 0 ? 1 : 0];
+    return move_above_stdio(&ends->child[i]) && move_above_stdio(&ends->parent[i]) &&
+           fcntl(ends->parent[i], F_SETFL, O_NONBLOCK) == 0;
+}
+
+static bool open_pipes(const struct process_spec *spec, struct ends *ends)
+{
+    *ends = (struct ends){{-1, -1, -1}, {-1, -1, -1}};
+    return open_pipe(ends, 0, spec->input) && open_pipe(ends, 1, spec->read[PROCESS_STDOUT]) &&
+           open_pipe(ends, 2, spec->read[PROCESS_STDERR]);
+}
+
+/* ---- the program ---------------------------------------------------------------------------- */
+
+enum err spawn(struct supervisors *all, const struct process_spec *spec, int lock_fd,
+               struct spawned *out, struct errmsg *errmsg)
+{
+    struct ends ends;
+    if (!open_pipes(spec, &ends)) {
+        int saved_errno = errno;
+        close_ends(ends.child);
+        close_ends(ends.parent);
+        return err_format(errmsg, ERR_IO, "cannot run %s: cannot create a pipe: %s", spec->argv[0],
+                          strerror(saved_errno));
+    }
+    const struct supervisor_spec supervised = {
+        .argv = spec->argv,
+        .environment = spec->env,
+        .cwd = spec->cwd,
+        .stdio = ends.child,
+        .deadline_us = process_deadline_us(spec->lease_until_us, spec->hold_until_us),
+        .stop_us = spec->stop_us,
+        .stop_signal = spec->stop_signal,
+        .detached = true,
+        .lock_fd = lock_fd,
+    };
+    enum err e = supervisor_start(all, &supervised, &out->supervisor, errmsg);
+    close_ends(ends.child);
+    if (e != ERR_OK) {
+        close_ends(ends.parent);
+        return e;
+    }
+    out->input = ends.parent[0];
+    out->output[PROCESS_STDOUT] = ends.parent[1];
+    out->output[PROCESS_STDERR] = ends.parent[2];
+    return ERR_OK;
+}

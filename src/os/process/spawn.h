@@ -1,0 +1,19 @@
+/* Spawns a script's child process with pipes. */
+#ifndef MK_OS_PROCESS_SPAWN_H
+#define MK_OS_PROCESS_SPAWN_H
+
+#include "os/process/supervisor.h"
+#include "port/process.h"
+
+/* Pipe descriptors are non-blocking, or -1 if unused. */
+struct spawned {
+    struct supervisor *supervisor;
+    int input;
+    int output[PROCESS_STREAMS];
+};
+
+/* Spawns a child without waiting for exec. See supervisor_spec for lock_fd. Errors: IO. */
+enum err spawn(struct supervisors *all, const struct process_spec *spec, int lock_fd,
+               struct spawned *out, struct errmsg *errmsg);
+
+#endif

@@ -1,0 +1,445 @@
+/* The owner's side of a supervisor. */
+#include <errno.h>
+#include <fcntl.h>
+#include <poll.h>
+#include <signal.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/mman.h>
+#include <sys/pidfd.h>
+#include <sys/prctl.h>
+#include <sys/socket.h>
+#include <sys/wait.h>
+#include <unistd.h>
+
+#include "base/alloc.h"
+#include "base/bytes.h"
+#include "os/loop.h"
+#include "os/process/proc.h"
+#include "os/process/supervisor_internal.h"
+#include "os/rlimits.h"
+
+enum {
+    STDIO = 3,
+    TIMEOUT_US = 2000000, /* killed processes normally exit within milliseconds */
+};
+
+struct supervisor {
+    _Atomic pid_t pid; /* 0: reaped */
+    int fd;
+    struct supervisor_shared *shared;
+    struct supervisors *all;
+    bool ended;
+    bool has_cleanup; /* stays running until supervisor_free() */
+    struct supervisor_event last;
+    LIST_ENTRY(supervisor) link;
+};
+
+/* ---- shared parameters ----------------------------------------------------------------------- */
+
+static bool has_name(const char *variable, const char *other)
+{
+    size_t size = strcspn(other, "=");
+    return strncmp(variable, other, size) == 0 && variable[size] == '=';
+}
+
+static bool is_replaced(const char *variable, const char *const *by)
+{
+    for (size_t i = 0; by[i] != NULL; i++) {
+        if (has_name(variable, by[i])) {
+            return true;
+        }
+    }
+    return false;
+}
+
+static void add_string(struct buffer *strings, const char *text, size_t *count)
+{
+    buffer_add(strings, text, strlen(text) + 1);
+    *count += 1;
+}
+
+/* Appends the inherited environment without MOONKEEPER_* variables, then the added variables. The
+ * last definition of a name wins. */
+static void add_environment(struct buffer *strings, const char *const *added, size_t *count)
+{
+    static const char prefix[] = "MOONKEEPER_";
+    for (size_t i = 0; environ[i] != NULL; i++) {
+        if (strncmp(environ[i], prefix, sizeof prefix - 1) != 0 &&
+            !is_replaced(environ[i], added)) {
+            add_string(strings, environ[i], count);
+        }
+    }
+    for (size_t i = 0; added[i] != NULL; i++) {
+        if (!is_replaced(added[i], added + i + 1)) {
+            add_string(strings, added[i], count);
+        }
+    }
+}
+
+/* Writes the parameters to shared memory. Returns the memfd, or -1. */
+static int create_shared(const struct supervisor_spec *spec, const sigset_t *mask,
+                         struct supervisor_shared **out)
+{
+    struct supervisor_shared head = {.deadline_us = spec->deadline_us,
+                                     .stop_us = spec->stop_us,
+                                     .stop_signal = spec->stop_signal,
+                                     .detached = spec->detached,
+                                     .restart = spec->restart,
+                                     .has_cwd = spec->cwd != NULL,
+                                     .owner = getpid()};
+    struct buffer strings = {0};
+    size_t unused = 0;
+    for (size_t i = 0; spec->argv[i] != NULL; i++) {
+        add_string(&strings, spec->argv[i], &head.arguments_count);
+    }
+    add_environment(&strings, spec->environment, &head.environment_count);
+    for (size_t i = 0; spec->cleanup_argv != NULL && spec->cleanup_argv[i] != NULL; i++) {
+        add_string(&strings, spec->cleanup_argv[i], &head.cleanup_argc);
+    }
+    add_string(&strings, spec->cwd != NULL ? spec->cwd : "", &unused);
+    head.size_bytes = sizeof head + strings.size;
+    if (spec->detached) {
+        sigemptyset(&head.mask);
+    } else {
+        head.mask = *mask;
+    }
+    *out = MAP_FAILED;
+    int fd = memfd_create("supervisor", MFD_CLOEXEC);
+    if (fd >= 0 && ftruncate(fd, (off_t)head.size_bytes) == 0) {
+        *out = mmap(NULL, head.size_bytes, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
+    }
+    if (*out != MAP_FAILED) {
+        memcpy(*out, &head, sizeof head);
+        memcpy((*out)->strings, strings.data, strings.size);
+    } else if (fd >= 0) {
+        int number = errno;
+        close(fd);
+        errno = number;
+        fd = -1;
+    }
+    buffer_close(&strings);
+    return fd;
+}
+
+/* ---- spawning -------------------------------------------------------------------------------- */
+
+struct spawn_args {
+    const struct supervisor_spec *spec;
+    int fds[SUPERVISOR_ARGUMENTS]; /* indexed by argv position; -1: none */
+    char *argv[SUPERVISOR_ARGUMENTS + 1];
+    struct supervisor_shared *shared;
+};
+
+/* Resets all dispositions, because ignored signals stay ignored across exec. */
+static void reset_signals(void)
+{
+    for (int i = 1; i < NSIG; i++) {
+        signal(i, SIG_DFL);
+    }
+}
+
+/* Runs after vfork() with all signals blocked, so it must use only async-signal-safe calls. */
+static void exec_supervisor(struct spawn_args *b)
+{
+    if (b->spec->detached) {
+        reset_signals();
+        close_range(STDERR_FILENO + 1, ~0u, CLOSE_RANGE_CLOEXEC);
+    }
+    for (int i = 0; b->spec->stdio != NULL && i < STDIO; i++) {
+        dup2(b->spec->stdio[i], i);
+    }
+    for (int i = SUPERVISOR_OWNER; i < SUPERVISOR_ARGUMENTS; i++) {
+        fcntl(b->fds[i], F_SETFD, 0);
+    }
+    rlimits_restore();
+    execve("/proc/self/exe", b->argv, environ);
+    b->shared->supervisor_failed = errno;
+    _exit(EXIT_FAILURE);
+}
+
+/* Isolates vfork() in its own frame, because it can clobber the caller's registers. */
+static __attribute__((noinline)) pid_t vfork_supervisor(struct spawn_args *b)
+{
+    pid_t pid = vfork(); /* NOLINT(clang-analyzer-security.insecureAPI.vfork) */
+    if (pid == 0) {
+        exec_supervisor(b); /* NOLINT(clang-analyzer-unix.Vfork) */
+        _exit(EXIT_FAILURE);
+    }
+    return pid;
+}
+
+static pid_t spawn_supervisor(const struct supervisor_spec *spec, int socket_fd, int shared_fd,
+                              struct supervisor_shared *shared)
+{
+    char numbers[SUPERVISOR_ARGUMENTS][16];
+    struct spawn_args b = {.spec = spec,
+                           .fds = {[SUPERVISOR_OWNER] = socket_fd,
+                                   [SUPERVISOR_SHARED] = shared_fd,
+                                   [SUPERVISOR_LOCK] = spec->lock_fd},
+                           .argv = {(char *)(uintptr_t)supervisor_name},
+                           .shared = shared};
+    for (int i = SUPERVISOR_OWNER; i < SUPERVISOR_ARGUMENTS; i++) {
+        snprintf(numbers[i], sizeof numbers[i], "%d", b.fds[i]);
+        b.argv[i] = numbers[i];
+    }
+    pid_t pid = vfork_supervisor(&b);
+    int failed = pid > 0 ? shared->supervisor_failed : 0;
+    if (failed != 0) {
+        waitpid(pid, NULL, 0);
+        errno = failed;
+        return -1;
+    }
+    return pid;
+}
+
+/* Moves a descriptor above the standard descriptors. */
+static int move_above_stdio(int fd)
+{
+    if (fd < 0 || fd > STDERR_FILENO) {
+        return fd;
+    }
+    int moved = fcntl(fd, F_DUPFD_CLOEXEC, STDERR_FILENO + 1);
+    close(fd);
+    return moved;
+}
+
+static bool setup_and_spawn(struct supervisor *s, const struct supervisor_spec *spec,
+                            const sigset_t *mask)
+{
+    int fds[2];
+    if (socketpair(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC, 0, fds) != 0) {
+        return false;
+    }
+    s->fd = move_above_stdio(fds[0]);
+    int theirs = move_above_stdio(fds[1]);
+    int shared_fd = move_above_stdio(create_shared(spec, mask, &s->shared));
+    s->pid = s->fd >= 0 && theirs >= 0 && shared_fd >= 0
+                 ? spawn_supervisor(spec, theirs, shared_fd, s->shared)
+                 : -1;
+    int number = errno;
+    close(theirs);
+    close(shared_fd);
+    errno = number;
+    return s->pid > 0;
+}
+
+enum err supervisor_start(struct supervisors *all, const struct supervisor_spec *spec,
+                          struct supervisor **out, struct errmsg *errmsg)
+{
+    struct supervisor *s = NEW(struct supervisor);
+    *s = (struct supervisor){
+        .fd = -1, .shared = MAP_FAILED, .all = all, .has_cleanup = spec->cleanup_argv != NULL};
+    LIST_INSERT_HEAD(all, s, link);
+    prctl(PR_SET_CHILD_SUBREAPER, 1);
+    sigset_t every, before;
+    sigfillset(&every);
+    pthread_sigmask(SIG_SETMASK, &every, &before);
+    bool started = setup_and_spawn(s, spec, &before);
+    int number = errno;
+    *out = started ? s : NULL;
+    pthread_sigmask(SIG_SETMASK, &before, NULL);
+    if (!started) {
+        s->pid = 0;
+        supervisor_free(s);
+        return err_format(errmsg, ERR_IO, "cannot run %s: cannot start its supervisor: %s",
+                          spec->argv[0], strerror(number));
+    }
+    return ERR_OK;
+}
+
+/* ---- monitoring ------------------------------------------------------------------------------ */
+
+int supervisor_fd(const struct supervisor *s)
+{
+    return s->fd;
+}
+
+/* Result of a scan for the orphans of killed supervisors. */
+struct orphans {
+    const struct supervisors *known;
+    pid_t found;   /* any orphan, or 0 */
+    bool rejected; /* kill() failed with EPERM */
+};
+
+static void kill_orphan(void *ctx, pid_t pid)
+{
+    struct orphans *orphans = ctx;
+    const struct supervisor *s;
+    LIST_FOREACH (s, orphans->known, link) {
+        if (s->pid == pid || s->shared->standby_pid == pid) {
+            return;
+        }
+    }
+    orphans->found = pid;
+    orphans->rejected = kill(pid, SIGKILL) != 0 && errno == EPERM;
+    process_kill_descendants(pid);
+    waitpid(pid, NULL, WNOHANG); /* The next scan finds its reparented children. */
+}
+
+static struct orphans kill_orphans(const struct supervisors *all)
+{
+    struct orphans orphans = {.known = all};
+    process_each_child(getpid(), kill_orphan, &orphans);
+    return orphans;
+}
+
+bool supervisor_kill_orphans(const struct supervisors *all)
+{
+    return kill_orphans(all).found != 0;
+}
+
+/* Kills orphans until none remain or the timeout expires. Records any survivor in event. */
+static void wait_for_orphans(const struct supervisors *all, struct supervisor_event *event)
+{
+    struct clock_port clock = loop_clock();
+    uint64_t deadline_us = clock_now_us(&clock) + TIMEOUT_US;
+    struct orphans orphans;
+    while ((orphans = kill_orphans(all)).found != 0 && clock_now_us(&clock) < deadline_us) {
+        poll(NULL, 0, 1);
+    }
+    event->pid = orphans.found;
+    event->errnum = orphans.rejected ? EPERM : 0;
+    process_name(orphans.found, event->name);
+}
+
+static size_t read_prefix(const char *path, char *out, size_t capacity)
+{
+    int fd = open(path, O_RDONLY | O_CLOEXEC);
+    ssize_t got = fd >= 0 ? read(fd, out, capacity - 1) : 0;
+    if (fd >= 0) {
+        close(fd);
+    }
+    return got > 0 ? (size_t)got : 0;
+}
+
+/* Identifies a supervisor by its command line, which matches ours until it calls exec. */
+static bool is_supervisor(pid_t pid)
+{
+    char path[64], theirs[256] = "", ours[256] = "";
+    snprintf(path, sizeof path, "/proc/%d/cmdline", (int)pid);
+    size_t size = read_prefix(path, theirs, sizeof theirs);
+    return strcmp(theirs, supervisor_name) == 0 ||
+           (size == read_prefix("/proc/self/cmdline", ours, sizeof ours) &&
+            memcmp(theirs, ours, size) == 0);
+}
+
+static void kill_unless_supervisor(void *ctx, pid_t pid)
+{
+    (void)ctx;
+    if (!is_supervisor(pid)) {
+        kill(pid, SIGKILL);
+        process_kill_descendants(pid);
+    }
+}
+
+void supervisor_kill_node_orphans(pid_t node)
+{
+    process_each_child(node, kill_unless_supervisor, NULL);
+}
+
+/* Sends SIGCONT in case the supervisor was stopped. */
+static void wake(const struct supervisor *s)
+{
+    if (s->pid > 0) {
+        kill(s->pid, SIGCONT);
+    }
+}
+
+/* Reaps the monitor unless it is waiting to run cleanup_argv. If the supervisor was killed, first
+ * gives the monitor time to kill the tree; survivors are reparented to this process. */
+static void reap(struct supervisor *s, bool was_killed)
+{
+    wake(s);
+    bool is_running = true;
+    for (int ms = 0;
+         was_killed && is_running && s->shared->standby_pid == 0 && ms < TIMEOUT_US / 1000; ms++) {
+        is_running = waitpid(s->pid, NULL, WNOHANG) == 0;
+        poll(NULL, 0, is_running ? 1 : 0);
+    }
+    if (was_killed && is_running && s->shared->standby_pid == 0) {
+        kill(s->pid, SIGKILL);
+    }
+    if (is_running && (was_killed ? s->shared->standby_pid == 0 : !s->has_cleanup)) {
+        waitpid(s->pid, NULL, 0);
+        is_running = false;
+    }
+    s->pid = is_running ? s->pid : 0;
+    s->ended = true;
+}
+
+bool supervisor_read(struct supervisor *s, struct supervisor_event *out)
+{
+    if (!s->ended) {
+        ssize_t got = recv(s->fd, &s->last, sizeof s->last, MSG_DONTWAIT);
+        if (got < 0) {
+            return false;
+        }
+        if (got != (ssize_t)sizeof s->last) {
+            reap(s, true);
+            s->last = (struct supervisor_event){.kind = SUPERVISOR_EXITED, .status = SIGKILL};
+            wait_for_orphans(s->all, &s->last);
+        } else if (s->last.kind == SUPERVISOR_EXITED || s->last.kind == SUPERVISOR_FAILED) {
+            reap(s, false);
+        }
+    }
+    *out = s->last;
+    return true;
+}
+
+void supervisor_signal(struct supervisor *s, int number)
+{
+    uint8_t byte = (uint8_t)number;
+    send(s->fd, &byte, sizeof byte, MSG_NOSIGNAL | MSG_DONTWAIT);
+    wake(s);
+}
+
+void supervisor_set_deadline(struct supervisor *s, uint64_t deadline_us)
+{
+    uint64_t before = atomic_exchange(&s->shared->deadline_us, deadline_us);
+    if (deadline_us < before) { /* An extension is noticed when the old deadline fires. */
+        supervisor_signal(s, 0);
+    }
+}
+
+void supervisor_kill(struct supervisor *s)
+{
+    shutdown(s->fd, SHUT_WR);
+    wake(s);
+}
+
+void supervisor_free(struct supervisor *s)
+{
+    if (s == NULL) {
+        return;
+    }
+    if (s->fd >= 0) {
+        supervisor_kill(s);
+        close(s->fd);
+    }
+    if (s->shared != MAP_FAILED) {
+        s->shared->cleanup_done = true;
+        pid_t last = s->pid > 0 ? s->pid : s->shared->standby_pid;
+        if (s->has_cleanup && s->ended && last > 0) {
+            kill(last, SIGCONT);
+            waitpid(last, NULL, 0);
+        }
+        munmap(s->shared, s->shared->size_bytes);
+    }
+    LIST_REMOVE(s, link);
+    free(s);
+}
+
+enum err supervisor_failure(const struct supervisor_event *event, const char *program,
+                            const char *cwd, struct errmsg *errmsg)
+{
+    enum err e = event->errnum == ENOENT ? ERR_NOT_FOUND : ERR_IO;
+    if (event->cwd) {
+        return err_format(errmsg, e, "cannot run %s: cannot enter %s: %s", program, cwd,
+                          strerror(event->errnum));
+    }
+    bool is_looked_up = event->errnum == ENOENT && strchr(program, '/') == NULL;
+    return err_format(errmsg, e, "cannot run %s: %s%s", program, strerror(event->errnum),
+                      is_looked_up ? " (not found in PATH)" : "");
+}

@@ -1,0 +1,101 @@
+/* Runs a program under a supervisor process that can kill its whole process tree. Used by scripts,
+ * `moonkeeper lock` and `moonkeeper lead`.
+ *
+ *   owner (node or CLI) -> monitor -> supervisor -> program
+ *
+ * The supervisor is a subreaper, so descendants cannot escape by changing their process group,
+ * session or user. The program has finished when the supervisor has no children.
+ *
+ * When the program exits, remaining descendants get stop_signal, and SIGKILL after stop_us (unless
+ * restart is set). When the deadline passes or the owner cancels or exits, the whole tree is killed
+ * immediately.
+ *
+ * A stopped supervisor gets SIGCONT from its monitor, and from the kernel at the deadline or on the
+ * owner's exit. If either the supervisor or the monitor is killed, the other kills the tree. If
+ * both are killed, the owner, also a subreaper, kills the orphans; the guardian does so for a
+ * crashed or stopped node. With cleanup_argv, the last of the two waits for the owner and runs that
+ * command if the owner dies.
+ *
+ * The supervisor re-executes this binary to avoid copying a large node's page tables. Times are
+ * microseconds of CLOCK_BOOTTIME, which includes suspend. */
+#ifndef MK_OS_PROCESS_SUPERVISOR_H
+#define MK_OS_PROCESS_SUPERVISOR_H
+
+#include <stdbool.h>
+#include <stdint.h>
+#include <sys/queue.h>
+#include <sys/types.h>
+
+#include "base/err.h"
+
+struct supervisor;
+/* All supervisors of one owner, which must have no other children. Not thread-safe. */
+LIST_HEAD(supervisors, supervisor);
+
+struct supervisor_spec {
+    const char *const *argv; /* NULL-terminated; argv[0] is looked up in PATH */
+    /* NULL-terminated "NAME=value" list, added to the inherited environment minus its MOONKEEPER_*
+     * variables. */
+    const char *const *environment;
+    const char *cwd;  /* NULL: inherit */
+    const int *stdio; /* three descriptors above 2; NULL: inherit */
+    uint64_t deadline_us;
+    uint64_t stop_us; /* delay between stop_signal and SIGKILL for leftover processes */
+    int stop_signal;
+    /* If set, the program gets its own process group, default signal dispositions and only stdio,
+     * and signals go to the group. Otherwise it inherits the owner's terminal, group and ignored
+     * signals, and signals go only to the program. */
+    bool detached;
+    /* Restart the program if it exits while descendants are running, unless it was sent SIGINT,
+     * SIGTERM or SIGQUIT. */
+    bool restart;
+    int lock_fd; /* kept open until the whole tree has exited; -1: none */
+    /* If the owner dies before supervisor_free(), this binary is run with these arguments
+     * (including argv[0]) and the owner's environment once the tree has exited. May be NULL. */
+    const char *const *cleanup_argv;
+};
+
+struct supervisor_event {
+    enum supervisor_event_kind {
+        SUPERVISOR_STARTED, /* the program started or restarted as pid */
+        SUPERVISOR_STUCK,   /* pid survived SIGKILL, or could not be signaled (errnum) */
+        SUPERVISOR_FAILED,  /* final event: the program could not be executed */
+        /* final event; pid is set if a killed supervisor left an unkillable orphan */
+        SUPERVISOR_EXITED,
+    } kind;
+    pid_t pid;
+    int errnum;    /* errno; ETIME with FAILED if the deadline had passed */
+    bool cwd;      /* FAILED: chdir() failed */
+    int status;    /* EXITED: the program's wait(2) status */
+    bool expired;  /* EXITED: killed at the deadline */
+    char name[16]; /* name of the unkillable process */
+};
+
+/* Starts a supervisor without waiting for the program. *out is set before signals are unblocked, so
+ * handlers can forward them. Errors: IO. */
+enum err supervisor_start(struct supervisors *all, const struct supervisor_spec *spec,
+                          struct supervisor **out, struct errmsg *errmsg);
+/* Returns a descriptor that is readable when an event is pending. */
+int supervisor_fd(const struct supervisor *s);
+/* Reads the next event, if any. The final event is returned repeatedly. */
+bool supervisor_read(struct supervisor *s, struct supervisor_event *out);
+
+/* Extends or shortens the deadline. Thread-safe. */
+void supervisor_set_deadline(struct supervisor *s, uint64_t deadline_us);
+/* Signals the program (see detached). SIGKILL goes to the whole tree. Async-signal-safe. */
+void supervisor_signal(struct supervisor *s, int number);
+/* Kills the orphans of killed supervisors. Returns false if there are none. */
+bool supervisor_kill_orphans(const struct supervisors *all);
+/* Kills the whole tree immediately. The exit event is still delivered. */
+void supervisor_kill(struct supervisor *s);
+/* Kills any remaining processes without waiting and frees s. Accepts NULL. */
+void supervisor_free(struct supervisor *s);
+
+/* Kills orphans reparented to a stopped node. Used by the guardian. */
+void supervisor_kill_node_orphans(pid_t node);
+
+/* Converts a FAILED event to an error code and message. */
+enum err supervisor_failure(const struct supervisor_event *event, const char *program,
+                            const char *cwd, struct errmsg *errmsg);
+
+#endif

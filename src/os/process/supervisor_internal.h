@@ -1,0 +1,42 @@
+/* Definitions shared by the owner (supervisor.c) and the supervisor process
+ * (supervisor_process.c). */
+#ifndef MK_OS_PROCESS_SUPERVISOR_INTERNAL_H
+#define MK_OS_PROCESS_SUPERVISOR_INTERNAL_H
+
+#include <signal.h>
+#include <stdatomic.h>
+
+#include "os/process/supervisor.h"
+
+/* argv[0] of a supervisor. It differs from "moonkeeper" so that supervisors survive `killall
+ * moonkeeper` and can clean up. */
+extern const char supervisor_name[];
+
+/* Positions of the descriptor numbers in argv. */
+enum { SUPERVISOR_OWNER = 1, SUPERVISOR_SHARED, SUPERVISOR_LOCK, SUPERVISOR_ARGUMENTS };
+
+/* Parameters and state in shared memory.
+ *
+ * The owner also sends signal numbers over a socket, one byte each; 0 means that the deadline
+ * changed. Shutting down the socket kills the process tree. */
+struct supervisor_shared {
+    _Atomic uint64_t deadline_us;
+    uint64_t stop_us;
+    int stop_signal;
+    bool detached;
+    bool restart;
+    bool has_cwd;
+    pid_t owner;
+    sigset_t mask; /* the program's signal mask */
+    /* errno from executing the supervisor and the program, respectively; 0 on success. */
+    _Atomic int supervisor_failed, failed;
+    atomic_bool failed_at_cwd;
+    /* Process waiting to run cleanup_argv if the owner dies, or 0. */
+    _Atomic pid_t standby_pid;
+    atomic_bool cleanup_done; /* the owner has finished its own cleanup */
+    size_t size_bytes;
+    size_t arguments_count, environment_count, cleanup_argc;
+    char strings[]; /* NUL-terminated argv, environment, cleanup_argv and cwd */
+};
+
+#endif

@@ -1,0 +1,484 @@
+/* The supervisor and monitor processes. */
+#include <errno.h>
+#include <fcntl.h>
+#include <poll.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/mman.h>
+#include <sys/prctl.h>
+#include <sys/signalfd.h>
+#include <sys/socket.h>
+#include <sys/stat.h>
+#include <sys/wait.h>
+#include <time.h>
+#include <unistd.h>
+
+#include "base/alloc.h"
+#include "base/min.h"
+#include "os/loop.h"
+#include "os/process/exec_program.h"
+#include "os/process/proc.h"
+#include "os/process/supervisor_internal.h"
+
+const char supervisor_name[] = "mk-supervisor";
+
+enum {
+    TIMER_REPEAT_NS = 10000000, /* see wait_until() */
+    KILL_INTERVAL_US = 10000,   /* rescan interval, to catch newly forked or reparented processes */
+    STUCK_INTERVAL_US = 500000,
+    STUCK_US = 2000000,         /* killed processes normally exit within milliseconds */
+    RESTART_DELAY_US = 1000000, /* gives descendants time to exit before a restart */
+};
+
+enum { STDIO = 3 }; /* the program's stdio is saved at 3 to 5; see detach_from_owner() */
+
+struct supervisor_state {
+    struct supervisor_shared *shared;
+    char **argv, **environment, **cleanup_argv, *cwd;
+    int owner_fd;
+    int signal_fd; /* above 2 until the program runs */
+    timer_t timer;
+    pid_t monitor;      /* original parent */
+    int tty_signal;     /* pending terminal signal, or 0 */
+    pid_t program;      /* 0 after exit */
+    uint64_t exited_us; /* time of the program's exit */
+    bool terminating;   /* termination requested; do not restart */
+    bool detached;
+    bool canceled;       /* the owner canceled or exited */
+    uint64_t stop_by_us; /* SIGKILL time for leftover processes; UINT64_MAX if unset */
+    uint64_t killed_us;  /* 0: not yet */
+    bool stuck_reported;
+    struct supervisor_event last;
+};
+
+static uint64_t now_us(void)
+{
+    struct clock_port clock = loop_clock();
+    return clock_now_us(&clock);
+}
+
+static void send_event(const struct supervisor_state *s, const struct supervisor_event *event)
+{
+    send(s->owner_fd, event, sizeof *event, MSG_NOSIGNAL);
+}
+
+/* ---- the program ---------------------------------------------------------------------------- */
+
+/* Saves a terminal signal that arrived before the program joined the owner's process group. */
+static void save_tty_signal(struct supervisor_state *s)
+{
+    const struct timespec no_wait = {0};
+    siginfo_t info;
+    sigset_t tty_signal;
+    sigemptyset(&tty_signal);
+    sigaddset(&tty_signal, SIGINT);
+    sigaddset(&tty_signal, SIGQUIT);
+    if (!s->shared->detached && sigtimedwait(&tty_signal, &info, &no_wait) > 0 &&
+        info.si_code == SI_KERNEL) {
+        s->tty_signal = info.si_signo;
+    }
+}
+
+static void fail(const struct supervisor_state *s, int number)
+{
+    s->shared->failed = number;
+    _exit(EXIT_FAILURE);
+}
+
+/* Runs after vfork(), so it must use only async-signal-safe calls. */
+static void exec_child(const struct supervisor_state *s, pid_t supervisor)
+{
+    prctl(PR_SET_PDEATHSIG, SIGKILL);
+    if (getppid() != supervisor) {
+        _exit(EXIT_FAILURE);
+    }
+    if (s->shared->detached) {
+        setpgid(0, 0);
+    }
+    for (int i = 0; s->detached && i < STDIO; i++) {
+        if (dup2(STDIO + i, i) < 0) {
+            close(i);
+        }
+    }
+    if (now_us() >= atomic_load(&s->shared->deadline_us)) {
+        fail(s, ETIME);
+    }
+    if (s->cwd != NULL && chdir(s->cwd) != 0) {
+        int number = errno;
+        s->shared->failed_at_cwd = true;
+        fail(s, number);
+    }
+    sigprocmask(SIG_SETMASK, &s->shared->mask, NULL);
+    exec_program((const char *const *)s->argv, s->environment);
+    fail(s, errno);
+}
+
+static __attribute__((noinline)) pid_t vfork_child(const struct supervisor_state *s)
+{
+    pid_t supervisor = getpid();
+    pid_t pid = vfork(); /* NOLINT(clang-analyzer-security.insecureAPI.vfork) */
+    if (pid == 0) {
+        exec_child(s, supervisor); /* NOLINT(clang-analyzer-unix.Vfork) */
+        _exit(EXIT_FAILURE);
+    }
+    return pid;
+}
+
+/* Spawns the program and waits for exec or failure, using a close-on-exec pipe. vfork(2) alone is
+ * not enough, because ThreadSanitizer replaces it with fork(2). */
+static pid_t spawn_child(const struct supervisor_state *s)
+{
+    int fds[2];
+    if (pipe2(fds, O_CLOEXEC) != 0) {
+        return -1;
+    }
+    pid_t pid = vfork_child(s);
+    int number = errno;
+    char nothing;
+    close(fds[1]);
+    ssize_t got = read(fds[0], &nothing, 1);
+    (void)got;
+    close(fds[0]);
+    errno = number;
+    return pid;
+}
+
+static bool start_program(struct supervisor_state *s)
+{
+    save_tty_signal(s);
+    s->program = spawn_child(s);
+    struct supervisor_event event = {.kind = SUPERVISOR_STARTED, .pid = s->program};
+    int failed = s->program < 0 ? errno : s->shared->failed;
+    if (failed != 0) {
+        event = (struct supervisor_event){
+            .kind = SUPERVISOR_FAILED, .errnum = failed, .cwd = s->shared->failed_at_cwd};
+        waitpid(s->program, NULL, 0);
+    } else if (s->tty_signal != 0) {
+        kill(s->program, s->tty_signal);
+    }
+    send_event(s, &event);
+    return event.kind == SUPERVISOR_STARTED;
+}
+
+/* ---- termination ----------------------------------------------------------------------------- */
+
+/* Reaps exited children. Returns false if none remain. */
+static bool reap(struct supervisor_state *s)
+{
+    int status;
+    pid_t pid;
+    while ((pid = waitpid(-1, &status, WNOHANG)) > 0) {
+        if (pid == s->program) {
+            s->program = 0;
+            s->exited_us = now_us();
+            s->last.status = status;
+        }
+    }
+    return pid == 0;
+}
+
+struct sweep {
+    int signal;
+    struct supervisor_event stuck;
+};
+
+static void signal_one(void *ctx, pid_t pid)
+{
+    struct sweep *sweep = ctx;
+    bool rejected = kill(pid, sweep->signal) != 0 && errno == EPERM;
+    if (rejected || sweep->stuck.pid == 0) {
+        sweep->stuck.pid = pid;
+        sweep->stuck.errnum = rejected ? EPERM : sweep->stuck.errnum;
+    }
+}
+
+static struct supervisor_event signal_all(int number)
+{
+    struct sweep sweep = {.signal = number, .stuck = {.kind = SUPERVISOR_STUCK}};
+    process_each_descendant(getpid(), signal_one, &sweep);
+    return sweep.stuck;
+}
+
+/* Reports a process that belongs to another user or is in uninterruptible sleep. The supervisor
+ * keeps waiting, since the process may still use protected resources. */
+static void report_stuck(struct supervisor_state *s, struct supervisor_event *stuck)
+{
+    process_name(stuck->pid, stuck->name);
+    send_event(s, stuck);
+    s->stuck_reported = true;
+}
+
+static void kill_all(struct supervisor_state *s, uint64_t now)
+{
+    s->killed_us = s->killed_us != 0 ? s->killed_us : now;
+    struct supervisor_event stuck = signal_all(SIGKILL);
+    if (!s->stuck_reported && stuck.pid != 0 && now - s->killed_us > STUCK_US) {
+        report_stuck(s, &stuck);
+    }
+}
+
+/* ---- waiting -------------------------------------------------------------------------------- */
+
+/* Waits for an event or the deadline. The timer sends SIGCONT repeatedly, so SIGSTOP cannot defeat
+ * the deadline. */
+static void wait_until(struct supervisor_state *s, uint64_t until_us)
+{
+    struct itimerspec when = {.it_value = {.tv_sec = (time_t)(until_us / 1000000),
+                                           .tv_nsec = (long)(until_us % 1000000) * 1000 + 1},
+                              .it_interval = {.tv_nsec = TIMER_REPEAT_NS}};
+    if (until_us == UINT64_MAX) {
+        when = (struct itimerspec){0};
+    }
+    timer_settime(s->timer, TIMER_ABSTIME, &when, NULL);
+    struct pollfd fds[] = {{.fd = s->signal_fd, .events = POLLIN},
+                           {.fd = s->canceled ? -1 : s->owner_fd, .events = POLLIN}};
+    poll(fds, 2, -1);
+    struct signalfd_siginfo info;
+    while (read(s->signal_fd, &info, sizeof info) > 0) {
+    }
+}
+
+static void forward_signal(struct supervisor_state *s, int number)
+{
+    if (number == SIGKILL) {
+        s->canceled = true;
+        return;
+    }
+    s->terminating |= number == SIGINT || number == SIGTERM || number == SIGQUIT;
+    if (number != 0 && s->program > 0) {
+        kill(s->shared->detached ? -s->program : s->program, number);
+    }
+}
+
+static void read_owner_signals(struct supervisor_state *s)
+{
+    uint8_t number;
+    ssize_t got;
+    while (!s->canceled && (got = recv(s->owner_fd, &number, sizeof number, MSG_DONTWAIT)) >= 0) {
+        if (got == 0) {
+            s->canceled = true;
+        } else {
+            forward_signal(s, number);
+        }
+    }
+}
+
+static bool should_restart(const struct supervisor_state *s)
+{
+    return s->program == 0 && s->shared->restart && !s->terminating && s->killed_us == 0;
+}
+
+/* Restarts the program. A failure, for example during an upgrade, is retried. */
+static void restart_program(struct supervisor_state *s)
+{
+    s->shared->failed = 0;
+    s->program = spawn_child(s);
+    if (s->program < 0) {
+        s->program = 0;
+        s->exited_us = now_us();
+    } else if (s->shared->failed == 0) {
+        send_event(s, &(struct supervisor_event){.kind = SUPERVISOR_STARTED, .pid = s->program});
+    }
+}
+
+static void supervise(struct supervisor_state *s)
+{
+    while (reap(s)) {
+        read_owner_signals(s);
+        s->canceled |= getppid() != s->monitor;
+        uint64_t now = now_us(), deadline_us = atomic_load(&s->shared->deadline_us);
+        bool restart = should_restart(s);
+        if (restart && now >= s->exited_us + RESTART_DELAY_US) {
+            restart_program(s);
+        } else if (!restart && s->program == 0 && s->stop_by_us == UINT64_MAX) {
+            s->stop_by_us = now + s->shared->stop_us;
+            signal_all(s->shared->stop_signal);
+        }
+        s->last.expired |= (s->program != 0 || restart) && now >= deadline_us;
+        uint64_t end_us = min_u64(deadline_us, s->stop_by_us);
+        if (s->canceled || now >= end_us || s->killed_us != 0) {
+            kill_all(s, now);
+            end_us = now + (s->stuck_reported ? STUCK_INTERVAL_US : KILL_INTERVAL_US);
+        }
+        wait_until(s,
+                   should_restart(s) ? min_u64(end_us, s->exited_us + RESTART_DELAY_US) : end_us);
+    }
+}
+
+/* ---- monitor process ------------------------------------------------------------------------- */
+
+/* Runs in the supervisor's parent with only the lock open. Kills the tree if the supervisor is
+ * killed, because the owner may be dead too. */
+static void run_monitor(pid_t supervisor, int lock_fd)
+{
+    const struct timespec soon = {.tv_nsec = KILL_INTERVAL_US * 1000};
+    sigset_t events;
+    sigemptyset(&events);
+    sigaddset(&events, SIGCHLD);
+    sigaddset(&events, SIGCONT);
+    setsid();
+    dup2(lock_fd, STDIN_FILENO);
+    close_range(lock_fd < 0 ? 0 : 1, ~0u, 0);
+    for (pid_t pid; (pid = waitpid(-1, NULL, WNOHANG)) >= 0;) {
+        if (pid > 0) {
+            supervisor = pid == supervisor ? 0 : supervisor;
+        } else if (supervisor > 0) {
+            kill(supervisor, SIGCONT); /* The supervisor may have been stopped. */
+            sigwaitinfo(&events, NULL);
+        } else {
+            process_kill_descendants(getpid());
+            sigtimedwait(&events, NULL, &soon);
+        }
+    }
+}
+
+/* ---- the process ---------------------------------------------------------------------------- */
+
+static char **unpack_strings(char **at, size_t count)
+{
+    char **list = alloc_zeroed(count + 1, sizeof *list);
+    for (size_t i = 0; i < count; i++) {
+        list[i] = *at;
+        *at += strlen(*at) + 1;
+    }
+    return list;
+}
+
+static bool map_shared(struct supervisor_state *s, int fd)
+{
+    struct stat file;
+    if (fstat(fd, &file) != 0 || (size_t)file.st_size < sizeof *s->shared) {
+        return false;
+    }
+    s->shared = mmap(NULL, (size_t)file.st_size, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
+    close(fd);
+    if (s->shared == MAP_FAILED) {
+        return false;
+    }
+    char *at = s->shared->strings;
+    s->argv = unpack_strings(&at, s->shared->arguments_count);
+    s->environment = unpack_strings(&at, s->shared->environment_count);
+    s->cleanup_argv = unpack_strings(&at, s->shared->cleanup_argc);
+    s->cwd = s->shared->has_cwd ? at : NULL;
+    return true;
+}
+
+static bool open_events(struct supervisor_state *s)
+{
+    sigset_t events;
+    sigemptyset(&events);
+    sigaddset(&events, SIGCHLD);
+    sigaddset(&events, SIGCONT);
+    int fd = signalfd(-1, &events, SFD_CLOEXEC | SFD_NONBLOCK);
+    s->signal_fd = fcntl(fd, F_DUPFD_CLOEXEC, STDERR_FILENO + 1);
+    close(fd);
+    struct sigevent event = {.sigev_notify = SIGEV_SIGNAL, .sigev_signo = SIGCONT};
+    return s->signal_fd >= 0 && timer_create(CLOCK_BOOTTIME, &event, &s->timer) == 0;
+}
+
+/* Closes inherited descriptors, keeping the program's stdio only for restarts, and leaves the
+ * owner's process group to avoid its signals. Also leaves the session: otherwise the program's exit
+ * could orphan the owner's group (e.g. under cron), and the kernel would send it SIGHUP if the
+ * owner were stopped. */
+static void detach_from_owner(struct supervisor_state *s, int lock_fd)
+{
+    int stdio[STDIO];
+    for (int i = 0; i < STDIO; i++) {
+        stdio[i] = s->shared->restart ? fcntl(i, F_DUPFD_CLOEXEC, 2 * STDIO) : -1;
+    }
+    setsid();
+    dup2(s->owner_fd, STDIN_FILENO);
+    if (dup2(lock_fd, STDOUT_FILENO) < 0) {
+        close(STDOUT_FILENO);
+    }
+    dup2(s->signal_fd, STDERR_FILENO);
+    for (int i = 0; i < STDIO; i++) {
+        if (dup3(stdio[i], STDIO + i, O_CLOEXEC) < 0) {
+            close(STDIO + i);
+        }
+    }
+    close_range(2 * STDIO, ~0u, 0);
+    s->owner_fd = STDIN_FILENO;
+    s->signal_fd = STDERR_FILENO;
+    s->detached = true;
+}
+
+/* Waits for the owner to finish cleanup, and executes cleanup_argv if the owner dies first. */
+static void wait_for_owner_cleanup(const struct supervisor_state *s)
+{
+    enum { POLL_MS = 2 };
+    sigset_t none;
+    if (s->cleanup_argv[0] == NULL) {
+        return;
+    }
+    s->shared->standby_pid = getpid();
+    close_range(0, ~0u, 0); /* The owner sees EOF. */
+    while (getppid() == s->shared->owner && !s->shared->cleanup_done) {
+        poll(NULL, 0, POLL_MS);
+    }
+    if (s->shared->cleanup_done) {
+        return;
+    }
+    for (int i = 0; i < STDIO; i++) {
+        open("/dev/null", O_RDWR);
+    }
+    sigemptyset(&none);
+    sigprocmask(SIG_SETMASK, &none, NULL);
+    execve("/proc/self/exe", s->cleanup_argv, environ);
+}
+
+static int parse_fd(const char *number)
+{
+    return (int)strtol(number, NULL, 10);
+}
+
+static int run(char **argv)
+{
+    int lock_fd = parse_fd(argv[SUPERVISOR_LOCK]);
+    struct supervisor_state s = {.owner_fd = parse_fd(argv[SUPERVISOR_OWNER]),
+                                 .monitor = getpid(),
+                                 .stop_by_us = UINT64_MAX,
+                                 .last = {.kind = SUPERVISOR_EXITED}};
+    prctl(PR_SET_NAME, supervisor_name);
+    prctl(PR_SET_PDEATHSIG, SIGCONT);
+    signal(SIGCHLD, SIG_DFL); /* waitpid() does not work if SIGCHLD is ignored. */
+    fcntl(s.owner_fd, F_SETFD, FD_CLOEXEC);
+    fcntl(lock_fd, F_SETFD, FD_CLOEXEC);
+    if (!map_shared(&s, parse_fd(argv[SUPERVISOR_SHARED])) || getppid() != s.shared->owner ||
+        prctl(PR_SET_CHILD_SUBREAPER, 1) != 0) {
+        return EXIT_FAILURE;
+    }
+    save_tty_signal(&s);
+    pid_t supervisor = fork();
+    if (supervisor > 0) {
+        run_monitor(supervisor, lock_fd);
+        wait_for_owner_cleanup(&s);
+        return EXIT_SUCCESS;
+    }
+    prctl(PR_SET_PDEATHSIG, SIGCONT);
+    if (supervisor < 0 || prctl(PR_SET_CHILD_SUBREAPER, 1) != 0 || !open_events(&s)) {
+        return EXIT_FAILURE;
+    }
+    /* Start before detaching so that the program stays in the owner's session. */
+    if (start_program(&s)) {
+        detach_from_owner(&s, lock_fd);
+        supervise(&s);
+        /* Without a monitor, the owner detects the exit and reaps this process. */
+        if (getppid() == s.monitor) {
+            send_event(&s, &s.last);
+        } else {
+            wait_for_owner_cleanup(&s);
+        }
+    }
+    return EXIT_SUCCESS;
+}
+
+/* Runs before main(), so any binary that links this file, including tests, can act as a
+ * supervisor. */
+static __attribute__((constructor)) void run_as_supervisor(int argc, char **argv)
+{
+    if (argc == SUPERVISOR_ARGUMENTS && strcmp(argv[0], supervisor_name) == 0) {
+        _exit(run(argv));
+    }
+}

@@ -1,0 +1,58 @@
+/* Test actions: one handler per request from lua/moonkeeper/test/. Each handler replies exactly
+ * once, possibly asynchronously. Parameters are documented at the definitions. Private to the
+ * driver. */
+#ifndef MK_SCENARIO_ACTIONS_ACTIONS_H
+#define MK_SCENARIO_ACTIONS_ACTIONS_H
+
+#include "scenario/test_request.h"
+
+/* ---- test.c -------------------------------------------------------------------------- */
+
+void action_loaded(struct test_request *a);
+void action_ended(struct test_request *a);
+
+/* ---- cluster.c ----------------------------------------------------------------------- */
+
+void action_open(struct test_request *a);
+void action_close(struct test_request *a);
+
+/* ---- faults.c ------------------------------------------------------------------------ */
+
+void action_start(struct test_request *a);
+void action_stop(struct test_request *a);
+void action_crash(struct test_request *a);
+void action_pause(struct test_request *a);
+void action_wipe(struct test_request *a);
+void action_reload(struct test_request *a);
+void action_alive(struct test_request *a);
+void action_message_types(struct test_request *a);
+void action_cut(struct test_request *a);
+void action_heal(struct test_request *a);
+void action_delay(struct test_request *a);
+void action_drop(struct test_request *a);
+void action_rpcs(struct test_request *a);
+void action_skew(struct test_request *a);
+void action_set_wall(struct test_request *a);
+void action_disk(struct test_request *a);
+
+/* ---- programs.c ---------------------------------------------------------------------- */
+
+void action_program(struct test_request *a);
+void action_programs(struct test_request *a);
+
+/* ---- http.c -------------------------------------------------------------------------- */
+
+void action_http_server(struct test_request *a);
+void action_http_requests(struct test_request *a);
+void action_http(struct test_request *a);
+
+/* ---- nodes.c ------------------------------------------------------------------------- */
+
+void action_leader(struct test_request *a);
+void action_control(struct test_request *a);
+void action_call(struct test_request *a);
+void action_events(struct test_request *a);
+void action_check(struct test_request *a);
+void action_trace(struct test_request *a);
+
+#endif

@@ -1,0 +1,147 @@
+/* Actions that create and close clusters. */
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/alloc.h"
+#include "scenario/actions/actions.h"
+#include "scenario/options.h"
+#include "wire/reader.h"
+#include "wire/writer.h"
+
+enum { CLOSED_LINES = 50 };
+
+void driver_cluster_preserve(struct driver_cluster *c)
+{
+    if (c->target != NULL && c->target->vtable->preserve != NULL) {
+        c->target->vtable->preserve(c->target);
+    }
+}
+
+void driver_cluster_free(struct driver_cluster *c)
+{
+    if (c->target != NULL) {
+        c->target->vtable->close(c->target);
+        c->target = NULL;
+    }
+    if (c->trace != NULL) {
+        fclose(c->trace);
+        c->trace = NULL;
+    }
+    test_history_free(c->history);
+    c->history = NULL;
+    buffer_close(&c->closed);
+    for (uint32_t i = 0; i < TARGET_NODES_MAX; i++) {
+        target_options_free(c->reloaded[i]);
+    }
+    target_options_close(&c->options);
+}
+
+/* cluster_open [options] -> {number, nodes, spares} */
+void action_open(struct test_request *a)
+{
+    struct driver *d = a->driver;
+    if (d->clusters_count == DRIVER_CLUSTERS_MAX) {
+        test_request_fail(a, ERR_INVALID, "a test can create at most %d clusters",
+                          DRIVER_CLUSTERS_MAX);
+        return;
+    }
+    struct errmsg errmsg = {""};
+    struct driver_cluster *c = NEW(struct driver_cluster);
+    enum err err = options_read(read_raw(&a->params), d->run->seed, &c->options, &errmsg);
+    if (err == ERR_OK) {
+        err = d->stage->vtable->open(d->stage, &c->options, &c->target, &errmsg);
+    }
+    if (err != ERR_OK) {
+        target_options_close(&c->options);
+        free(c);
+        test_request_fail(a, err, "%s", errmsg.text);
+        return;
+    }
+    c->history = test_history_new();
+    c->has_other_writers = c->options.scripts_count > 0;
+    c->target->vtable->set_live(c->target, d->run->live, d->run->live_ctx);
+    d->clusters = alloc_resize(d->clusters, d->clusters_count + 1, sizeof *d->clusters);
+    d->clusters[d->clusters_count++] = c;
+    struct buffer out = {0};
+    write_map(&out, 3);
+    write_text(&out, "number");
+    write_u64(&out, d->clusters_count);
+    write_text(&out, "nodes");
+    write_u64(&out, c->options.nodes);
+    write_text(&out, "spares");
+    write_u64(&out, c->options.spares);
+    test_request_reply_buffer(a, &out);
+}
+
+struct final_check {
+    struct driver *driver;
+    struct driver_cluster *cluster;
+    void (*done)(void *ctx, const char *errmsg);
+    void *ctx;
+};
+
+static void on_final_check(void *ctx, const struct node_reply *reply)
+{
+    struct final_check *e = ctx;
+    struct driver_cluster *c = e->cluster;
+    struct buffer errmsg = {0};
+    if (reply->err == ERR_SHUTDOWN && e->driver->ended) {
+        /* The driver is already closing the cluster. */
+    } else if (reply->err != ERR_OK) {
+        buffer_add_format(&errmsg, "%s",
+                          reply->message != NULL ? reply->message : err_message(reply->err));
+    } else if (!c->has_other_writers) {
+        test_history_check(c->history, &errmsg);
+    }
+    e->done(e->ctx, errmsg.size > 0 ? buffer_text(&errmsg) : NULL);
+    buffer_close(&errmsg);
+    free(e);
+}
+
+void driver_cluster_finish(struct driver *d, struct driver_cluster *c,
+                           void (*done)(void *ctx, const char *errmsg), void *ctx)
+{
+    struct final_check *e = NEW(struct final_check);
+    *e = (struct final_check){.driver = d, .cluster = c, .done = done, .ctx = ctx};
+    c->target->vtable->check(c->target, NULL, true, on_final_check, e);
+}
+
+/* Only marks the cluster as finished, because a target cannot be closed from its own reply
+ * callback. */
+static void on_closed(void *ctx, const char *errmsg)
+{
+    struct test_request *a = ctx;
+    if (errmsg != NULL) {
+        test_request_fail(a, ERR_REJECTED, "%s", errmsg);
+        return;
+    }
+    a->cluster->abandoned = true;
+    a->cluster->ended = true;
+    test_request_reply_nil(a);
+}
+
+void driver_close_finished(struct driver *d)
+{
+    for (uint32_t i = 0; i < d->clusters_count; i++) {
+        struct driver_cluster *c = d->clusters[i];
+        if (c->ended && c->target != NULL) {
+            c->target->vtable->timeline(c->target, CLOSED_LINES, &c->closed);
+            d->result->trace_hash =
+                d->result->trace_hash * 31 + c->target->vtable->trace_hash(c->target);
+            c->target->vtable->close(c->target);
+            c->target = NULL;
+        }
+    }
+}
+
+/* cluster_close [cluster, check]. If check is false, the cluster stays open to preserve its
+ * timeline. */
+void action_close(struct test_request *a)
+{
+    if (read_bool(&a->params)) {
+        driver_cluster_finish(a->driver, a->cluster, on_closed, a);
+    } else {
+        a->cluster->abandoned = true;
+        test_request_reply_nil(a);
+    }
+}

@@ -1,0 +1,246 @@
+/* Actions that call and inspect nodes. */
+#include <errno.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/alloc.h"
+#include "scenario/actions/actions.h"
+#include "wire/reader.h"
+#include "wire/writer.h"
+
+/* ---- node calls ------------------------------------------------------------------------------ */
+
+/* State reported by a node. */
+struct node_state {
+    bool is_leader, ready;
+    uint64_t term;
+};
+
+static struct node_state read_state(struct bytes map)
+{
+    struct node_state s = {0};
+    struct reader r = reader_of(map);
+    uint32_t count = read_map(&r);
+    for (uint32_t i = 0; i < count && r.err == ERR_OK; i++) {
+        struct bytes key = read_str_or_bin(&r, TEST_REQUEST_NAME_MAX);
+        if (bytes_is(key, "role")) {
+            s.is_leader = bytes_is(read_str_or_bin(&r, TEST_REQUEST_NAME_MAX), "leader");
+        } else if (bytes_is(key, "ready")) {
+            s.ready = read_bool(&r);
+        } else if (bytes_is(key, "term")) {
+            s.term = read_u64(&r);
+        } else {
+            read_skip(&r);
+        }
+    }
+    return s;
+}
+
+static void finish_leader_query(struct test_request *a)
+{
+    if (--a->waiting > 0) {
+        return;
+    }
+    struct buffer out = {0};
+    if (a->best_node == 0) {
+        write_nil(&out);
+    } else {
+        write_u64(&out, a->best_node);
+    }
+    test_request_reply_buffer(a, &out);
+}
+
+struct state_query {
+    struct test_request *request;
+    uint32_t node;
+};
+
+static void on_state(void *ctx, const struct node_reply *reply)
+{
+    struct state_query *query = ctx;
+    struct test_request *a = query->request;
+    if (reply->err == ERR_OK) {
+        struct node_state s = read_state(reply->result);
+        if (s.is_leader && s.term > a->best_term) {
+            a->best_term = s.term;
+            a->best_node = s.ready || !a->ready_only ? query->node : 0;
+        }
+    }
+    free(query);
+    finish_leader_query(a);
+}
+
+static uint32_t read_node_set(struct test_request *a)
+{
+    if (test_request_next_is_nil(a)) {
+        read_skip(&a->params);
+        return UINT32_MAX;
+    }
+    uint32_t set = 0;
+    uint32_t count =
+        reader_peek(&a->params) == WIRE_MAP ? read_map(&a->params) : read_array(&a->params);
+    for (uint32_t i = 0; i < count && a->params.err == ERR_OK; i++) {
+        uint32_t node = test_request_next_node(a);
+        set |= node > 0 ? UINT32_C(1) << node : 0;
+    }
+    return set;
+}
+
+/* cluster_leader [cluster, among or nil, ready] -> leader with the highest term, or nil */
+void action_leader(struct test_request *a)
+{
+    struct target *t = a->cluster->target;
+    uint32_t among = read_node_set(a);
+    a->ready_only = read_bool(&a->params);
+    a->waiting = 1;
+    struct buffer params = {0};
+    write_array(&params, 0);
+    for (uint32_t node = 1; node <= a->cluster->options.nodes + a->cluster->options.spares;
+         node++) {
+        if ((among & UINT32_C(1) << node) == 0 || !t->vtable->alive(t, node) ||
+            t->vtable->paused(t, node)) {
+            continue;
+        }
+        struct state_query *query = NEW(struct state_query);
+        *query = (struct state_query){.request = a, .node = node};
+        a->waiting++;
+        t->vtable->control(t, node, "state", buffer_bytes(&params), on_state, query);
+    }
+    buffer_close(&params);
+    finish_leader_query(a);
+}
+
+/* node_control [cluster, node, method, params] */
+void action_control(struct test_request *a)
+{
+    struct target *t = a->cluster->target;
+    char method[TEST_REQUEST_NAME_MAX];
+    test_request_next_text(a, method, sizeof method);
+    a->cluster->has_other_writers |= strcmp(method, "eval") == 0;
+    t->vtable->control(t, a->node, method, read_raw(&a->params), test_request_forward_reply, a);
+}
+
+static void on_call_reply(void *ctx, const struct node_reply *reply)
+{
+    struct test_request *a = ctx;
+    struct stage *stage = a->driver->stage;
+    if (a->cluster->history != NULL) {
+        test_history_end(a->cluster->history, a->history, reply, stage->vtable->now_us(stage));
+    }
+    test_request_forward_reply(a, reply);
+}
+
+/* node_call [cluster, node, method, params] */
+void action_call(struct test_request *a)
+{
+    struct target *t = a->cluster->target;
+    struct stage *stage = a->driver->stage;
+    char method[TEST_REQUEST_NAME_MAX];
+    test_request_next_text(a, method, sizeof method);
+    struct bytes params = read_raw(&a->params);
+    a->history =
+        test_history_begin(a->cluster->history, method, params, stage->vtable->now_us(stage));
+    t->vtable->call(t, a->node, method, params, on_call_reply, a);
+}
+
+/* ---- inspection ------------------------------------------------------------------------------ */
+
+struct events_options {
+    struct target_events_filter filter;
+    char name[TEST_REQUEST_NAME_MAX];
+};
+
+static bool parse_events_option(struct reader *r, struct bytes key, void *ctx)
+{
+    struct events_options *o = ctx;
+    if (bytes_is(key, "name")) {
+        read_text(r, o->name, sizeof o->name);
+        o->filter.name = o->name;
+    } else if (bytes_is(key, "node")) {
+        o->filter.node = (uint32_t)read_u64(r);
+    } else if (bytes_is(key, "since_ms")) {
+        o->filter.since_us = read_ms_as_us(r);
+    } else {
+        return false;
+    }
+    return true;
+}
+
+/* cluster_events [cluster, {name, node, since_ms}] -> array */
+void action_events(struct test_request *a)
+{
+    struct events_options o = {0};
+    if (test_request_next_fields(a, parse_events_option, &o, "name, node, since_ms")) {
+        a->cluster->target->vtable->events(a->cluster->target, &o.filter,
+                                           test_request_forward_reply, a);
+    }
+}
+
+static void on_checked(void *ctx, const struct node_reply *reply)
+{
+    struct test_request *a = ctx;
+    struct buffer errmsg = {0};
+    if (reply->err != ERR_OK) {
+        test_request_fail(a, reply->err, "%s", reply->message != NULL ? reply->message : "");
+    } else if (a->history != TEST_HISTORY_NONE &&
+               !test_history_check(a->cluster->history, &errmsg)) {
+        test_request_fail(a, ERR_REJECTED, "%s", buffer_text(&errmsg));
+    } else {
+        test_request_reply_nil(a);
+    }
+    buffer_close(&errmsg);
+}
+
+static bool is_rule(const char *rule)
+{
+    size_t i = 0;
+    while (target_rules[i] != NULL && strcmp(target_rules[i], rule) != 0) {
+        i++;
+    }
+    return target_rules[i] != NULL;
+}
+
+/* cluster_check [cluster, rule or nil] */
+void action_check(struct test_request *a)
+{
+    struct target *t = a->cluster->target;
+    char rule[TEST_REQUEST_NAME_MAX];
+    test_request_next_text(a, rule, sizeof rule);
+    bool linearizable = strcmp(rule, "linearizable") == 0;
+    bool all = rule[0] == 0 && !a->cluster->has_other_writers;
+    a->history = all || linearizable ? 0 : TEST_HISTORY_NONE;
+    if (linearizable) {
+        on_checked(a, &(struct node_reply){.err = ERR_OK});
+    } else if (rule[0] != 0 && !is_rule(rule)) {
+        test_request_fail(a, ERR_INVALID,
+                          "unknown rule \"%s\"; valid rules: election_safety, log_matching, "
+                          "leader_completeness, state_machine_safety, durability, linearizable",
+                          rule);
+    } else {
+        t->vtable->check(t, rule[0] != 0 ? rule : NULL, false, on_checked, a);
+    }
+}
+
+static void write_line(void *ctx, const char *line)
+{
+    fputs(line, ctx);
+}
+
+/* cluster_trace [cluster, path] */
+void action_trace(struct test_request *a)
+{
+    struct driver_cluster *c = a->cluster;
+    char path[1024];
+    test_request_next_text(a, path, sizeof path);
+    FILE *file = fopen(path, "w");
+    if (file == NULL) {
+        test_request_fail(a, err_from_errno(errno), "%s: %s", path, strerror(errno));
+        return;
+    }
+    c->target->vtable->set_live(c->target, write_line, file);
+    if (c->trace != NULL) {
+        fclose(c->trace);
+    }
+    c->trace = file;
+    test_request_reply_nil(a);
+}

@@ -1,0 +1,83 @@
+/* Actions that define mock programs for mk.exec and list their runs. Simulation only. */
+#include "scenario/actions/actions.h"
+#include "wire/reader.h"
+
+enum { TEXT_BYTES_MAX = 1 << 20 };
+
+static bool parse_run_ms(struct reader *r, struct target_program *p)
+{
+    p->forever = false;
+    if (reader_peek(r) != WIRE_ARRAY) {
+        p->run_min_us = p->run_max_us = read_ms_as_us(r);
+        return true;
+    }
+    read_array_of(r, 2);
+    p->run_min_us = read_ms_as_us(r);
+    p->run_max_us = read_ms_as_us(r);
+    return true;
+}
+
+static bool parse_program_option(struct reader *r, struct bytes key, void *ctx)
+{
+    struct target_program *p = ctx;
+    if (bytes_is(key, "run_ms")) {
+        return parse_run_ms(r, p);
+    }
+    if (bytes_is(key, "node")) {
+        p->node = read_u32_max(r, UINT32_MAX);
+        return true;
+    }
+    if (bytes_is(key, "code")) {
+        p->code = (int)read_u32_max(r, 255);
+    } else if (bytes_is(key, "stdout")) {
+        p->output = read_str_or_bin(r, TEXT_BYTES_MAX);
+    } else if (bytes_is(key, "stderr")) {
+        p->errors = read_str_or_bin(r, TEXT_BYTES_MAX);
+    } else if (bytes_is(key, "stop_ms")) {
+        p->handles_stop = true;
+        p->stop_us = read_ms_as_us(r);
+    } else if (bytes_is(key, "ignores_stop")) {
+        p->ignores_stop = read_bool(r);
+    } else {
+        return false;
+    }
+    return true;
+}
+
+/* cluster_program [cluster, name, {run_ms, code, stdout, stderr, stop_ms, ignores_stop,
+ * node}] */
+void action_program(struct test_request *a)
+{
+    struct target *t = a->cluster->target;
+    struct target_program p = {.forever = true};
+    char name[TEST_REQUEST_NAME_MAX];
+    test_request_next_text(a, name, sizeof name);
+    p.name = name;
+    if (!test_request_next_fields(a, parse_program_option, &p,
+                                  "run_ms, code, stdout, stderr, stop_ms, ignores_stop, node")) {
+        return;
+    }
+    if (t->vtable->program == NULL) {
+        test_request_fail(a, ERR_INVALID,
+                          "mock programs require simulation: use t.requires(\"sim\")");
+    } else if (name[0] == 0 || p.run_min_us > p.run_max_us) {
+        test_request_fail(a, ERR_INVALID, "usage: program(name, { run_ms = { min, max }, ... })");
+    } else {
+        t->vtable->program(t, &p);
+        test_request_reply_nil(a);
+    }
+}
+
+/* cluster_programs [cluster] -> array */
+void action_programs(struct test_request *a)
+{
+    struct target *t = a->cluster->target;
+    if (t->vtable->programs == NULL) {
+        test_request_fail(a, ERR_INVALID,
+                          "listing program runs requires simulation: use t.requires(\"sim\")");
+        return;
+    }
+    struct buffer out = {0};
+    t->vtable->programs(t, &out);
+    test_request_reply_buffer(a, &out);
+}

@@ -1,0 +1,133 @@
+#include "scenario/real/timeline.h"
+
+#include <inttypes.h>
+#include <stdarg.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <time.h>
+
+#include "base/alloc.h"
+
+enum { LINES_KEPT = 1024, LINE_MAX = 512 };
+
+struct line {
+    uint64_t time_us;
+    char *text; /* formatted line */
+};
+
+struct real_timeline {
+    int64_t wall_ms;
+    void (*live)(void *ctx, const char *line);
+    void *live_ctx;
+    struct line ring[LINES_KEPT]; /* the oldest is at begin % LINES_KEPT */
+    uint64_t begin, end;
+};
+
+static struct line *line_at(const struct real_timeline *t, uint64_t i)
+{
+    return (struct line *)&t->ring[i % LINES_KEPT];
+}
+
+struct real_timeline *real_timeline_new(int64_t wall_ms)
+{
+    struct real_timeline *t = NEW(struct real_timeline);
+    t->wall_ms = wall_ms;
+    return t;
+}
+
+void real_timeline_free(struct real_timeline *t)
+{
+    if (t == NULL) {
+        return;
+    }
+    for (; t->begin < t->end; t->begin++) {
+        free(line_at(t, t->begin)->text);
+    }
+    free(t);
+}
+
+void real_timeline_set_live(struct real_timeline *t, void (*live)(void *ctx, const char *line),
+                            void *ctx)
+{
+    t->live = live;
+    t->live_ctx = ctx;
+}
+
+static void add_line(struct real_timeline *t, uint64_t time_us, uint32_t node, const char *text)
+{
+    char line[LINE_MAX], label[16] = "--";
+    if (node != 0) {
+        snprintf(label, sizeof label, "n%" PRIu32, node);
+    }
+    snprintf(line, sizeof line, "%4" PRIu64 ".%06" PRIu64 "  %-3s %s", time_us / 1000000,
+             time_us % 1000000, label, text);
+    if (t->live != NULL) {
+        t->live(t->live_ctx, line);
+    }
+    if (t->end - t->begin == LINES_KEPT) {
+        free(line_at(t, t->begin++)->text);
+    }
+    uint64_t position = t->end++;
+    for (; position > t->begin && line_at(t, position - 1)->time_us > time_us; position--) {
+        *line_at(t, position) = *line_at(t, position - 1);
+    }
+    *line_at(t, position) = (struct line){.time_us = time_us, .text = alloc_string(line)};
+}
+
+void real_timeline_note(struct real_timeline *t, uint64_t time_us, uint32_t node,
+                        const char *format, ...)
+{
+    char text[LINE_MAX];
+    va_list args;
+    va_start(args, format);
+    vsnprintf(text, sizeof text, format, args);
+    va_end(args);
+    add_line(t, time_us, node, text);
+}
+
+/* "ts=2026-11-21T14:23:17.123Z level=info msg=..." */
+static bool parse_timestamp(const char *line, int64_t *wall_ms, const char **rest)
+{
+    struct tm tm = {0};
+    int ms, used = 0;
+    if (sscanf(line, "ts=%d-%d-%dT%d:%d:%d.%dZ level=%n", &tm.tm_year, &tm.tm_mon, &tm.tm_mday,
+               &tm.tm_hour, &tm.tm_min, &tm.tm_sec, &ms, &used) != 7 ||
+        used == 0) {
+        return false;
+    }
+    tm.tm_year -= 1900;
+    tm.tm_mon -= 1;
+    *wall_ms = (int64_t)timegm(&tm) * 1000 + ms;
+    *rest = line + used;
+    return true;
+}
+
+void real_timeline_log(struct real_timeline *t, uint64_t time_us, uint32_t node, const char *line)
+{
+    int64_t wall_ms;
+    const char *text = line;
+    if (parse_timestamp(line, &wall_ms, &text)) {
+        uint64_t stamp_us = wall_ms > t->wall_ms ? (uint64_t)(wall_ms - t->wall_ms) * 1000 : 0;
+        /* Timestamps are truncated to milliseconds. Round up so that a line never precedes its
+         * cause. */
+        stamp_us += 999;
+        time_us = stamp_us < time_us ? stamp_us : time_us; /* but never later than the read time */
+    }
+    char message[LINE_MAX], name[24];
+    snprintf(name, sizeof name, " node=n%" PRIu32, node); /* redundant with the line prefix */
+    snprintf(message, sizeof message, "%s", text);
+    char *at_name = strstr(message, name);
+    if (at_name != NULL) {
+        memmove(at_name, at_name + strlen(name), strlen(at_name + strlen(name)) + 1);
+    }
+    add_line(t, time_us, node, message);
+}
+
+void real_timeline_print(const struct real_timeline *t, uint32_t lines_max, struct buffer *out)
+{
+    uint64_t first = t->end - t->begin > lines_max ? t->end - lines_max : t->begin;
+    for (uint64_t i = first; i < t->end; i++) {
+        buffer_add_format(out, "%s\n", line_at(t, i)->text);
+    }
+}

@@ -1,0 +1,80 @@
+/* The "moonkeeper.core" module: the C functions underlying the Lua API in lua/moonkeeper/. Each
+ * api_*.c file registers its own functions. The public API is defined in lua/moonkeeper/init.lua
+ * and documented in lua/moonkeeper/meta/. */
+#ifndef MK_SCRIPT_API_API_H
+#define MK_SCRIPT_API_API_H
+
+#include <lua.h>
+#include <stdbool.h>
+#include <stdint.h>
+
+#include "base/bytes.h"
+
+/* Opens "moonkeeper.core". Stack: [-0, +1]. Raises: out of memory. */
+int api_core_open(lua_State *L);
+/* Registers metatables and the app configuration. Call once per state, before any script runs.
+ * Stack: [-0, +0]. */
+void api_prepare(lua_State *L, struct bytes config);
+
+/* Sets mk.saved to the value saved by the previous generation. Stack: [-0, +0]. Raises: out of
+ * memory, invalid encoding. */
+void api_set_saved(lua_State *L, struct bytes saved);
+/* Pushes the mk.on_reload callback. If unset, pushes nil and returns false. Stack: [-0, +1]. */
+bool api_push_on_reload(lua_State *L);
+
+/* Pushes the core.on_end callback, which stops the app's child processes. If unset, pushes nil and
+ * returns false. Stack: [-0, +1]. */
+bool api_push_on_end(lua_State *L);
+
+/* Register functions in the table on top of the stack. Stack: [-0, +0]. Raises: out of memory. */
+void api_changes_add(lua_State *L);
+void api_cluster_add(lua_State *L);
+void api_cron_add(lua_State *L);
+void api_exec_add(lua_State *L);
+void api_fs_add(lua_State *L);
+void api_http_add(lua_State *L);
+void api_task_add(lua_State *L);
+void api_hook_add(lua_State *L);
+void api_lead_add(lua_State *L);
+void api_metrics_add(lua_State *L);
+void api_modules_add(lua_State *L); /* modules.c */
+void api_node_add(lua_State *L);
+
+/* Register metatables. Stack: [-0, +0]. */
+void api_cluster_prepare(lua_State *L);
+void api_cron_prepare(lua_State *L);
+void api_exec_prepare(lua_State *L);
+void api_task_prepare(lua_State *L);
+void api_hook_prepare(lua_State *L);
+void api_http_prepare(lua_State *L);
+void api_lead_prepare(lua_State *L);
+void api_metrics_prepare(lua_State *L);
+
+/* Open mk.json, mk.msgpack and mk.base64. Stack: [-0, +1]. */
+int api_json_open(lua_State *L);
+int api_msgpack_open(lua_State *L);
+int api_base64_open(lua_State *L);
+
+/* Validates and converts the HTTP header list {name, value, ...} at index. The result borrows the
+ * list's strings. Stack: [-0, +1]. Raises: invalid header. */
+struct http_field;
+struct http_field *api_push_fields(lua_State *L, int index, size_t *count);
+/* Pushes the handler function of a route. Stack: [-0, +1]. */
+void api_push_route_handler(lua_State *L, uint64_t id);
+
+struct task;
+/* Pushes the handle passed to a while_leader callback. Stack: [-0, +1]. Raises: out of memory. */
+void api_lead_push(lua_State *L, uint64_t term, uint64_t token);
+/* Raises not_leader if the task is a leader task and leadership has been lost. Called before
+ * starting a process or sending a request. Stack: [-0, +0]. */
+void api_lead_require(lua_State *L, const struct task *task);
+
+/* Raises an error if the optional table at index has a key missing from the NULL-terminated
+ * list. */
+void api_check_options(lua_State *L, int index, const char *const *known);
+
+/* Converts the timeout in ms at index to an absolute deadline, or UINT64_MAX if absent or nil.
+ * Raises: non-numeric or negative timeout. */
+uint64_t api_opt_deadline_us(lua_State *L, int index);
+
+#endif

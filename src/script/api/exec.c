@@ -1,0 +1,466 @@
+/* moonkeeper.core: process primitives for lua/moonkeeper/exec.lua. A process handle is a userdata
+ * that holds an ID. See script/tasks/process.h for ownership rules. */
+#include <lauxlib.h>
+#include <signal.h>
+#include <string.h>
+
+#include "port/process.h"
+#include "script/api/api.h"
+#include "script/hooks/hook.h"
+#include "script/report.h"
+#include "script/tasks/request.h"
+#include "script/tasks/task.h"
+#include "script/thread.h"
+
+#define PROCESS_TYPE "moonkeeper.process"
+
+enum { ARGUMENTS_MAX = 4096, DATA_BYTES_MAX = 8 << 20 };
+
+static const struct process_port *get_process_port(lua_State *L)
+{
+    return thread_app(L)->host->options.processes;
+}
+
+static uint64_t check_process(lua_State *L)
+{
+    return *(const uint64_t *)luaL_checkudata(L, 1, PROCESS_TYPE);
+}
+
+/* ---- string lists ---------------------------------------------------------------------------- */
+
+/* C array of Lua-owned strings, anchored in a table on the stack. */
+struct strings {
+    const char **items;
+    int anchor;
+    lua_Integer count;
+    lua_Integer capacity;
+};
+
+/* Allocates a list for capacity strings plus a NULL terminator. Stack: [-0, +2]. */
+static struct strings strings_new(lua_State *L, lua_Integer capacity)
+{
+    struct strings s = {.capacity = capacity};
+    lua_createtable(L, (int)capacity, 0);
+    s.anchor = lua_gettop(L);
+    s.items = lua_newuserdatauv(L, ((size_t)capacity + 1) * sizeof *s.items, 0);
+    s.items[0] = NULL;
+    return s;
+}
+
+/* Pops a string and appends it to the list. Stack: [-1, +0]. */
+static void strings_add(lua_State *L, struct strings *s)
+{
+    s->items[s->count] = lua_tostring(L, -1);
+    s->items[++s->count] = NULL;
+    lua_rawseti(L, s->anchor, s->count);
+}
+
+/* Raises a usage error at the calling script line if condition is false. Stack: [-0, +0]. */
+static void check_usage(lua_State *L, bool condition, const char *message)
+{
+    if (!condition) {
+        report_usage_error(L, message);
+    }
+}
+
+/* Checks that the value is a string with no embedded NUL bytes. Stack: [-0, +0]. */
+static void check_text(lua_State *L, int index, const char *what)
+{
+    if (lua_type(L, index) == LUA_TNUMBER) {
+        lua_tostring(L, index);
+    }
+    size_t size;
+    const char *text = lua_tolstring(L, index, &size);
+    if (text == NULL || strlen(text) != size) {
+        report_usage_error(L, lua_pushfstring(L, "%s must be a string without NUL bytes", what));
+    }
+}
+
+/* Builds argv from the table at index 1. Stack: [-0, +2]. */
+static struct strings push_argv(lua_State *L)
+{
+    luaL_checktype(L, 1, LUA_TTABLE);
+    lua_Integer count = luaL_len(L, 1);
+    check_usage(L, count >= 1, "argv is empty: { \"program\", \"argument\", ... }");
+    check_usage(L, count <= ARGUMENTS_MAX, "argv: too many arguments");
+    struct strings s = strings_new(L, count);
+    for (lua_Integer i = 1; i <= count; i++) {
+        lua_geti(L, 1, i);
+        check_text(L, -1, "argv");
+        strings_add(L, &s);
+    }
+    return s;
+}
+
+enum { BUILTIN_VARIABLES = 5 };
+
+static size_t strings_count(const char *const *strings)
+{
+    size_t count = 0;
+    while (strings != NULL && strings[count] != NULL) {
+        count++;
+    }
+    return count;
+}
+
+static void add_builtin_variables(lua_State *L, struct strings *s)
+{
+    struct script_host *host = thread_app(L)->host;
+    const struct task *task = host->current;
+    struct script_view view;
+    inbox_view(&host->inbox, &view);
+    lua_pushfstring(L, "MOONKEEPER_NODE=%s", host->node_id);
+    strings_add(L, s);
+    lua_pushfstring(L, "MOONKEEPER_TERM=%I",
+                    (LUAI_UACINT)(task->lead != NULL ? task->lead->lead.term : view.term));
+    strings_add(L, s);
+    lua_pushfstring(L, "MOONKEEPER_INDEX=%I", (LUAI_UACINT)view.last_applied);
+    strings_add(L, s);
+    if (task->lead != NULL) {
+        lua_pushfstring(L, "MOONKEEPER_FENCE=%I", (LUAI_UACINT)task->lead->lead.token);
+        strings_add(L, s);
+    }
+    const struct task *call = hook_enclosing_call(task);
+    if (call != NULL) {
+        const struct hook *hook = call->owner;
+        lua_pushfstring(L, "MOONKEEPER_EVENT=%s", hook->event);
+        strings_add(L, s);
+    }
+    for (size_t i = 0; i < strings_count(host->options.environment); i++) {
+        lua_pushstring(L, host->options.environment[i]);
+        strings_add(L, s);
+    }
+}
+
+/* Builds the environment. Entries in the table at index override the built-in variables. Stack:
+ * [-0, +2]. */
+static struct strings push_env(lua_State *L, int index)
+{
+    bool given = !lua_isnil(L, index);
+    lua_Integer count = 0;
+    if (given) {
+        check_usage(L, lua_istable(L, index), "env must be a table { NAME = value }");
+        for (lua_pushnil(L); lua_next(L, index) != 0; lua_pop(L, 1)) {
+            count++;
+        }
+    }
+    check_usage(L, count <= ARGUMENTS_MAX, "env: too many variables");
+    const char *const *host_env = thread_app(L)->host->options.environment;
+    struct strings s =
+        strings_new(L, count + BUILTIN_VARIABLES + (lua_Integer)strings_count(host_env));
+    add_builtin_variables(L, &s);
+    if (!given) {
+        return s;
+    }
+    for (lua_pushnil(L); lua_next(L, index) != 0 && s.count < s.capacity;) {
+        check_usage(L, lua_type(L, -2) == LUA_TSTRING, "env names must be strings");
+        check_text(L, -2, "env name");
+        check_text(L, -1, "env value");
+        const char *name = lua_tostring(L, -2);
+        check_usage(L, name[0] != 0 && strchr(name, '=') == NULL,
+                    "env name must not be empty or contain '='");
+        lua_pushfstring(L, "%s=%s", name, lua_tostring(L, -1));
+        strings_add(L, &s);
+        lua_pop(L, 1);
+    }
+    return s;
+}
+
+/* ---- signals --------------------------------------------------------------------------------- */
+
+static const struct {
+    const char *name;
+    int number;
+} signals[] = {
+    {"HUP", SIGHUP},   {"INT", SIGINT},   {"QUIT", SIGQUIT}, {"ILL", SIGILL},   {"TRAP", SIGTRAP},
+    {"ABRT", SIGABRT}, {"BUS", SIGBUS},   {"FPE", SIGFPE},   {"KILL", SIGKILL}, {"USR1", SIGUSR1},
+    {"SEGV", SIGSEGV}, {"USR2", SIGUSR2}, {"PIPE", SIGPIPE}, {"ALRM", SIGALRM}, {"TERM", SIGTERM},
+    {"CONT", SIGCONT}, {"STOP", SIGSTOP}, {"TSTP", SIGTSTP}, {"XCPU", SIGXCPU}, {"XFSZ", SIGXFSZ},
+    {"SYS", SIGSYS},
+};
+enum { SIGNALS = sizeof signals / sizeof signals[0] };
+
+static int check_signal(lua_State *L, int index)
+{
+    if (lua_type(L, index) != LUA_TSTRING) {
+        return report_usage_error(L, "signal must be a name, such as \"TERM\"");
+    }
+    const char *name = lua_tostring(L, index);
+    for (size_t i = 0; i < SIGNALS; i++) {
+        if (strcmp(name, signals[i].name) == 0) {
+            return signals[i].number;
+        }
+    }
+    return report_usage_error(
+        L,
+        lua_pushfstring(L, "unknown signal '%s'; expected TERM, INT, HUP, USR1, KILL, ...", name));
+}
+
+/* ---- start ----------------------------------------------------------------------------------- */
+
+static bool get_bool_option(lua_State *L, const char *name)
+{
+    lua_getfield(L, 2, name);
+    bool value = lua_toboolean(L, -1);
+    lua_pop(L, 1);
+    return value;
+}
+
+/* Returns NULL for a main chunk or eval task, whose processes are owned by the app. */
+static struct task *get_process_owner(struct task *task)
+{
+    return task->kind == TASK_MAIN || task->kind == TASK_EVAL ? NULL : task;
+}
+
+static void set_lease(struct script_host *host, const struct task *task, struct process_spec *spec)
+{
+    spec->lease_until_us = UINT64_MAX;
+    if (task->lead == NULL) {
+        return;
+    }
+    struct script_view view;
+    inbox_view(&host->inbox, &view);
+    spec->token = task->lead->lead.token;
+    uint64_t margin_us = host->options.limits.lease_margin_us;
+    spec->lease_until_us = view.lease_until_us > margin_us ? view.lease_until_us - margin_us : 0;
+}
+
+/* Continuation of core_process_start(). The process handle is at stack index 3. */
+static int on_started(lua_State *L, int status, lua_KContext ctx)
+{
+    (void)status;
+    (void)ctx;
+    struct task *task = thread_app(L)->host->current;
+    int results = request_result(L);
+    if (results == 2) {
+        uint64_t *id = lua_touserdata(L, 3);
+        process_release(task->app->host, *id);
+        return 2;
+    }
+    lua_pushvalue(L, 3);
+    lua_insert(L, -2);
+    lua_pushboolean(L, get_process_owner(task) != NULL);
+    return 3;
+}
+
+/* Returns the until_ms option (expiry of the guarding lock or lease) in microseconds, or 0 if
+ * unset. */
+static uint64_t get_deadline_option(lua_State *L)
+{
+    lua_getfield(L, 2, "until_ms");
+    lua_Integer until_ms = lua_isnil(L, -1) ? 0 : luaL_checkinteger(L, -1);
+    lua_pop(L, 1);
+    return until_ms > 0 ? (uint64_t)until_ms * 1000 : 0;
+}
+
+/* Reads the stop signal and grace period for leftover child processes. */
+static void read_stop_options(lua_State *L, struct process_spec *spec)
+{
+    lua_getfield(L, 2, "stop_signal");
+    spec->stop_signal = check_signal(L, -1);
+    lua_getfield(L, 2, "stop_ms");
+    lua_Number ms = luaL_checknumber(L, -1);
+    spec->stop_us = ms > 0 && ms < 1e12 ? (uint64_t)(ms * 1000) : 0;
+    lua_pop(L, 2);
+}
+
+/* process_start(argv, {env, cwd, input, stdout, stderr, until_ms, stop_signal, stop_ms})
+ *   -> process, pid, owned_by_task | nil, err
+ * input, stdout and stderr enable the corresponding pipes. The process is killed at until_ms unless
+ * process_hold extends the deadline. stop_signal and stop_ms apply to leftover child processes. */
+static int core_process_start(lua_State *L)
+{
+    luaL_checktype(L, 2, LUA_TTABLE);
+    lua_settop(L, 2);
+    const struct process_port *port = get_process_port(L);
+    struct task *task = task_require_waitable(L);
+    struct script_host *host = task->app->host;
+    if (port == NULL) {
+        return luaL_error(L, "process execution is not available in this context");
+    }
+    api_lead_require(L, task);
+    uint64_t *id = lua_newuserdatauv(L, sizeof *id, 0);
+    *id = 0;
+    luaL_setmetatable(L, PROCESS_TYPE);
+    lua_getfield(L, 2, "env");
+    lua_getfield(L, 2, "cwd");
+    if (!lua_isnil(L, 5)) {
+        check_text(L, 5, "cwd");
+    }
+    struct strings argv = push_argv(L);
+    struct strings env = push_env(L, 4);
+    struct process_spec spec = {
+        .argv = argv.items,
+        .env = env.items,
+        .cwd = lua_tostring(L, 5),
+        .input = get_bool_option(L, "input"),
+        .read = {[PROCESS_STDOUT] = get_bool_option(L, "stdout"),
+                 [PROCESS_STDERR] = get_bool_option(L, "stderr")},
+    };
+    set_lease(host, task, &spec);
+    spec.hold_until_us = get_deadline_option(L);
+    read_stop_options(L, &spec);
+    uint64_t call = request_begin(L);
+    if (call == 0) {
+        return report_fail(L, ERR_BUSY, "too many pending requests");
+    }
+    *id = process_add(task->app, get_process_owner(task));
+    port->start(port->ctx, call, *id, &spec);
+    return request_await(L, UINT64_MAX, on_started);
+}
+
+/* ---- I/O and process control ----------------------------------------------------------------- */
+
+static int on_reply(lua_State *L, int status, lua_KContext ctx)
+{
+    (void)status;
+    (void)ctx;
+    return request_result(L);
+}
+
+/* process_read(process, "stdout" | "stderr", offset, ms?) -> bytes | nil at EOF | nil, err */
+static int core_process_read(lua_State *L)
+{
+    static const char *const names[] = {"stdout", "stderr", NULL};
+    uint64_t id = check_process(L);
+    struct process_read what = {
+        .stream = (enum process_stream)luaL_checkoption(L, 2, NULL, names),
+        .offset = (uint64_t)luaL_checkinteger(L, 3),
+    };
+    uint64_t until_us = api_opt_deadline_us(L, 4);
+    task_require_waitable(L);
+    uint64_t call = request_begin(L);
+    if (call == 0) {
+        return report_fail(L, ERR_BUSY, "too many pending requests");
+    }
+    get_process_port(L)->read(get_process_port(L)->ctx, call, id, what);
+    return request_await(L, until_us, on_reply);
+}
+
+/* process_write(process, data) -> nil | nil, err */
+static int core_process_write(lua_State *L)
+{
+    uint64_t id = check_process(L);
+    size_t size;
+    const char *data = lua_tolstring(L, 2, &size);
+    check_usage(L, data != NULL, "write(data): data must be a string");
+    check_usage(L, size <= DATA_BYTES_MAX, "write(data): data exceeds 8 MiB");
+    task_require_waitable(L);
+    uint64_t call = request_begin(L);
+    if (call == 0) {
+        return report_fail(L, ERR_BUSY, "too many pending requests");
+    }
+    get_process_port(L)->write(get_process_port(L)->ctx, call, id, bytes_of(data, size));
+    return request_await(L, UINT64_MAX, on_reply);
+}
+
+static int on_exited(lua_State *L, int status, lua_KContext ctx)
+{
+    (void)status;
+    (void)ctx;
+    int results = request_result(L);
+    if (results == 1) {
+        process_mark_exited(thread_app(L)->host, check_process(L));
+    }
+    return results;
+}
+
+/* process_wait(process) -> exit code or negated signal number | nil, err */
+static int core_process_wait(lua_State *L)
+{
+    uint64_t id = check_process(L);
+    task_require_waitable(L);
+    uint64_t call = request_begin(L);
+    if (call == 0) {
+        return report_fail(L, ERR_BUSY, "too many pending requests");
+    }
+    get_process_port(L)->wait(get_process_port(L)->ctx, call, id);
+    return request_await(L, UINT64_MAX, on_exited);
+}
+
+/* process_close_input(process) */
+static int core_process_close_input(lua_State *L)
+{
+    get_process_port(L)->close_input(get_process_port(L)->ctx, check_process(L));
+    return 0;
+}
+
+/* process_close_output(process): closes the stdout pipe */
+static int core_process_close_output(lua_State *L)
+{
+    get_process_port(L)->close_output(get_process_port(L)->ctx, check_process(L));
+    return 0;
+}
+
+/* process_signal(process, "TERM") */
+static int core_process_signal(lua_State *L)
+{
+    uint64_t id = check_process(L);
+    get_process_port(L)->signal(get_process_port(L)->ctx, id, check_signal(L, 2));
+    return 0;
+}
+
+/* process_hold(process, until_ms) */
+static int core_process_hold(lua_State *L)
+{
+    uint64_t id = check_process(L);
+    lua_Integer until_ms = luaL_checkinteger(L, 2);
+    get_process_port(L)->hold(get_process_port(L)->ctx, id,
+                              until_ms > 0 ? (uint64_t)until_ms * 1000 : 1);
+    return 0;
+}
+
+/* signal_name(number) -> name, such as "TERM" */
+static int core_signal_name(lua_State *L)
+{
+    lua_Integer number = luaL_checkinteger(L, 1);
+    for (size_t i = 0; i < SIGNALS; i++) {
+        if (signals[i].number == number) {
+            lua_pushstring(L, signals[i].name);
+            return 1;
+        }
+    }
+    lua_pushfstring(L, "%I", (LUAI_UACINT)number);
+    return 1;
+}
+
+static int core_signal_number(lua_State *L)
+{
+    lua_pushinteger(L, check_signal(L, 1));
+    return 1;
+}
+
+/* Releases an unreachable handle. exec.lua keeps a reference to every running process. */
+static int process_gc(lua_State *L)
+{
+    process_release(thread_app(L)->host, check_process(L));
+    return 0;
+}
+
+void api_exec_prepare(lua_State *L)
+{
+    luaL_newmetatable(L, PROCESS_TYPE);
+    lua_pushcfunction(L, process_gc);
+    lua_setfield(L, -2, "__gc");
+    lua_pushliteral(L, "process");
+    lua_setfield(L, -2, "__metatable");
+    lua_pop(L, 1);
+}
+
+void api_exec_add(lua_State *L)
+{
+    static const luaL_Reg functions[] = {
+        {"process_start", core_process_start},
+        {"process_read", core_process_read},
+        {"process_write", core_process_write},
+        {"process_wait", core_process_wait},
+        {"process_close_input", core_process_close_input},
+        {"process_close_output", core_process_close_output},
+        {"process_signal", core_process_signal},
+        {"process_hold", core_process_hold},
+        {"signal_name", core_signal_name},
+        {"signal_number", core_signal_number},
+        {NULL, NULL},
+    };
+    luaL_setfuncs(L, functions, 0);
+}

@@ -1,0 +1,101 @@
+/* moonkeeper.core: file access. */
+#include <lauxlib.h>
+#include <string.h>
+
+#include "port/files.h"
+#include "script/api/api.h"
+#include "script/report.h"
+#include "script/tasks/request.h"
+#include "script/tasks/task.h"
+#include "script/thread.h"
+
+static const struct files_port *get_files_port(lua_State *L)
+{
+    const struct files_port *port = thread_app(L)->host->options.files;
+    if (port == NULL) {
+        luaL_error(L, "file access is not available in this context");
+    }
+    return port;
+}
+
+static bool is_valid_component(const char *part, size_t size)
+{
+    return size > 0 && !(size == 1 && part[0] == '.') &&
+           !(size == 2 && part[0] == '.' && part[1] == '.');
+}
+
+/* Validates a relative or absolute file path. */
+static const char *check_path(lua_State *L, int index)
+{
+    size_t size;
+    const char *path = luaL_checklstring(L, index, &size);
+    luaL_argcheck(L, size <= FILES_PATH_MAX && strlen(path) == size, index,
+                  "path must be 1 to 1024 bytes long and contain no NUL bytes");
+    for (const char *part = path[0] == '/' ? path + 1 : path;;) {
+        size_t part_size = strcspn(part, "/");
+        luaL_argcheck(L, is_valid_component(part, part_size), index,
+                      "path must not contain empty, '.' or '..' components");
+        if (part[part_size] == 0) {
+            return path;
+        }
+        part += part_size + 1;
+    }
+}
+
+static int on_read(lua_State *L, int status, lua_KContext ctx)
+{
+    (void)status;
+    (void)ctx;
+    return request_result(L);
+}
+
+static int on_written(lua_State *L, int status, lua_KContext ctx)
+{
+    (void)status;
+    (void)ctx;
+    if (request_result(L) == 2) {
+        return 2;
+    }
+    lua_pushboolean(L, true);
+    return 1;
+}
+
+/* fs.read(path) -> data | nil, err */
+static int fs_read(lua_State *L)
+{
+    const char *path = check_path(L, 1);
+    const struct files_port *port = get_files_port(L);
+    task_require_waitable(L);
+    uint64_t call = request_begin(L);
+    if (call == 0) {
+        return report_fail(L, ERR_BUSY, "too many pending requests");
+    }
+    port->read(port->ctx, call, path);
+    return request_await(L, UINT64_MAX, on_read);
+}
+
+/* fs.write(path, data) -> true | nil, err */
+static int fs_write(lua_State *L)
+{
+    size_t size;
+    const char *path = check_path(L, 1);
+    const char *data = luaL_checklstring(L, 2, &size);
+    const struct files_port *port = get_files_port(L);
+    task_require_waitable(L);
+    if (size > FILES_BYTES_MAX) {
+        return report_fail(L, ERR_TOO_LARGE, "file exceeds 4 MiB");
+    }
+    uint64_t call = request_begin(L);
+    if (call == 0) {
+        return report_fail(L, ERR_BUSY, "too many pending requests");
+    }
+    port->write(port->ctx, call, path, bytes_of(data, size));
+    return request_await(L, UINT64_MAX, on_written);
+}
+
+void api_fs_add(lua_State *L)
+{
+    static const luaL_Reg functions[] = {{"read", fs_read}, {"write", fs_write}, {NULL, NULL}};
+    luaL_newlib(L, functions);
+    lua_setfield(L, -2, "fs");
+}

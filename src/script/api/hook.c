@@ -1,0 +1,352 @@
+/* moonkeeper.core: hooks and events. */
+#include <lauxlib.h>
+#include <string.h>
+
+#include "base/assert.h"
+#include "base/nearest.h"
+#include "lua/value.h"
+#include "script/api/api.h"
+#include "script/hooks/event_kinds.h"
+#include "script/hooks/hook.h"
+#include "script/report.h"
+#include "script/thread.h"
+#include "wire/writer.h"
+
+static struct hook *check_hook(lua_State *L)
+{
+    return luaL_checkudata(L, 1, HOOK_TYPE);
+}
+
+/* ---- options --------------------------------------------------------------------------------- */
+
+/* Reads a duration in ms from the optional table at index and returns it in microseconds. */
+static uint64_t get_duration_option(lua_State *L, int index, const char *key, uint64_t default_ms)
+{
+    uint64_t ms = default_ms;
+    if (lua_istable(L, index)) {
+        if (lua_getfield(L, index, key) != LUA_TNIL) {
+            int ok;
+            lua_Number value = lua_tonumberx(L, -1, &ok);
+            if (!ok || value < 0 || value > 1e12) {
+                luaL_error(L, "option %s must be a duration in ms", key);
+            }
+            ms = (uint64_t)value;
+        }
+        lua_pop(L, 1);
+    }
+    return ms * 1000;
+}
+
+static bool get_bool_option(lua_State *L, int index, const char *key)
+{
+    bool on = false;
+    if (lua_istable(L, index)) {
+        lua_getfield(L, index, key);
+        on = lua_toboolean(L, -1);
+        lua_pop(L, 1);
+    }
+    return on;
+}
+
+/* Returns a string option, borrowed from the options table. */
+static const char *get_string_option(lua_State *L, int index, const char *key, size_t size_max)
+{
+    const char *text = NULL;
+    if (lua_istable(L, index)) {
+        int type = lua_getfield(L, index, key);
+        if (type != LUA_TNIL && type != LUA_TSTRING) {
+            luaL_error(L, "option %s must be a string", key);
+        }
+        text = lua_tostring(L, -1);
+        if (text != NULL && lua_rawlen(L, -1) >= size_max) {
+            luaL_error(L, "option %s is too long", key);
+        }
+        lua_pop(L, 1);
+    }
+    return text;
+}
+
+static size_t count_names(const char *const *names)
+{
+    size_t count = 0;
+    while (names[count] != NULL) {
+        count++;
+    }
+    return count;
+}
+
+/* Rejects unknown options so that typos are not silently ignored. */
+void api_check_options(lua_State *L, int index, const char *const *known)
+{
+    if (lua_isnoneornil(L, index)) {
+        return;
+    }
+    luaL_checktype(L, index, LUA_TTABLE);
+    lua_pushnil(L);
+    while (lua_next(L, index) != 0) {
+        const char *key = lua_type(L, -2) == LUA_TSTRING ? lua_tostring(L, -2) : "?";
+        size_t i = 0;
+        while (known[i] != NULL && strcmp(known[i], key) != 0) {
+            i++;
+        }
+        if (known[i] == NULL) {
+            const char *suggestion = nearest_name(key, known, count_names(known));
+            luaL_error(L,
+                       suggestion != NULL ? "unknown option '%s'; did you mean '%s'?"
+                                          : "unknown option '%s'",
+                       key, suggestion);
+        }
+        lua_pop(L, 1);
+    }
+}
+
+/* ---- registration ---------------------------------------------------------------------------- */
+
+/* Pushes an error message if the event name is invalid, otherwise nil. */
+static void push_event_name_error(lua_State *L, const char *event)
+{
+    const char *names[EVENT_KINDS_MAX];
+    size_t count = 0;
+    bool known = strchr(event, '.') != NULL; /* custom event */
+    for (; event_kinds[count].name != NULL; count++) {
+        ASSERT(count < EVENT_KINDS_MAX);
+        names[count] = event_kinds[count].name;
+        known = known || strcmp(names[count], event) == 0;
+    }
+    if (known) {
+        lua_pushnil(L);
+        return;
+    }
+    const char *suggestion = nearest_name(event, names, count);
+    lua_pushfstring(L,
+                    suggestion != NULL
+                        ? "unknown event '%s'; did you mean '%s'?"
+                        : "unknown event '%s' (custom event names must contain a '.')",
+                    event, suggestion);
+}
+
+/* wrong_event(name) -> error message, or nil if the name is valid */
+static int core_event_name_error(lua_State *L)
+{
+    push_event_name_error(L, luaL_checkstring(L, 1));
+    return 1;
+}
+
+static const char *check_event(lua_State *L, int index)
+{
+    size_t size;
+    const char *event = luaL_checklstring(L, index, &size);
+    luaL_argcheck(L, size < sizeof((struct hook *)0)->event, index, "event name is too long");
+    push_event_name_error(L, event);
+    if (!lua_isnil(L, -1)) {
+        luaL_error(L, "%s", lua_tostring(L, -1));
+    }
+    lua_pop(L, 1);
+    return event;
+}
+
+static int register_hook(lua_State *L, struct task *owner)
+{
+    static const char *const options[] = {"name",       "priority",   "once", "replay",
+                                          "timeout_ms", "from_index", NULL};
+    const char *event = check_event(L, 1);
+    luaL_checktype(L, 2, LUA_TFUNCTION);
+    api_check_options(L, 3, options);
+    struct hook_spec spec = {
+        .event = event,
+        .name = get_string_option(L, 3, "name", SCRIPT_NAME_MAX),
+        .once = get_bool_option(L, 3, "once"),
+        .replay = get_bool_option(L, 3, "replay"),
+        .timeout_us = get_duration_option(L, 3, "timeout_ms", 30000),
+        .owner = owner,
+    };
+    if (lua_istable(L, 3) && lua_getfield(L, 3, "priority") != LUA_TNIL) {
+        spec.priority = luaL_checkinteger(L, -1);
+    }
+    if (lua_istable(L, 3) && lua_getfield(L, 3, "from_index") != LUA_TNIL) {
+        lua_Integer from = luaL_checkinteger(L, -1);
+        luaL_argcheck(L, from > 0 && strcmp(event, "commit") == 0, 3,
+                      "from_index must be a positive log index and requires a commit hook");
+        spec.from_index = (uint64_t)from;
+    }
+    luaL_argcheck(L, !spec.replay || event_state_of(event) != STATE_NONE, 3,
+                  "only state events can be replayed");
+    lua_pushvalue(L, 2);
+    hook_add(L, &spec, strcmp(event, "commit") == 0 ? HOOK_COMMIT : HOOK_EVENT);
+    return 1;
+}
+
+/* on(event, fn, opts?) -> Hook */
+static int core_on(lua_State *L)
+{
+    return register_hook(L, NULL);
+}
+
+/* on_in_scope(event, fn, opts?) -> Hook. The hook is removed when the current scope exits. */
+static int core_on_in_scope(lua_State *L)
+{
+    return register_hook(L, task_scope(thread_app(L)->host->current));
+}
+
+/* while_leader(name, fn, opts?) -> Hook */
+static int core_while_leader(lua_State *L)
+{
+    static const char *const options[] = {"grace_ms", "settle_ms", "on_error", NULL};
+    static const char *const reactions[] = {"retry", "step_down", "stop", NULL};
+    size_t size;
+    const char *name = luaL_checklstring(L, 1, &size);
+    luaL_argcheck(L, size > 0 && size < SCRIPT_NAME_MAX, 1, "name is empty or too long");
+    luaL_checktype(L, 2, LUA_TFUNCTION);
+    api_check_options(L, 3, options);
+    struct hook_spec spec = {.event = "while_leader", .name = name};
+    uint64_t grace_us = get_duration_option(L, 3, "grace_ms", 2000);
+    uint64_t settle_us = get_duration_option(L, 3, "settle_ms", 0);
+    const char *reaction = get_string_option(L, 3, "on_error", 32);
+    int on_error = LEAD_RETRY;
+    if (reaction != NULL) {
+        lua_pushstring(L, reaction);
+        on_error = luaL_checkoption(L, lua_gettop(L), NULL, reactions);
+    }
+    lua_pushvalue(L, 2);
+    struct hook *hook = hook_add(L, &spec, HOOK_LEAD);
+    hook->lead.grace_us = grace_us;
+    hook->lead.settle_us = settle_us;
+    hook->lead.on_error = (enum lead_on_error)on_error;
+    lead_schedule(hook);
+    return 1;
+}
+
+/* next_index() -> index of the first commit not yet visible to scripts */
+static int core_next_index(lua_State *L)
+{
+    lua_pushinteger(L, (lua_Integer)feed_next_index(thread_app(L)->host));
+    return 1;
+}
+
+/* hooks(event?) -> array of the app's hooks, in call order */
+static int core_hooks(lua_State *L)
+{
+    struct app *app = thread_app(L);
+    const char *event = luaL_optstring(L, 1, NULL);
+    struct hook *hook;
+    lua_Integer count = 0;
+    lua_newtable(L);
+    TAILQ_FOREACH (hook, app_hook_list(app), link) {
+        if (hook->app == app && (event == NULL || strcmp(hook->event, event) == 0)) {
+            hook_push(L, hook);
+            lua_rawseti(L, -2, ++count);
+        }
+    }
+    return 1;
+}
+
+/* emit(event, payload): dispatches an event to all apps on this node */
+static int core_emit(lua_State *L)
+{
+    const char *event = check_event(L, 1);
+    luaL_argcheck(L, strchr(event, '.') != NULL, 1, "custom event names must contain a '.'");
+    struct buffer fields = {0};
+    struct errmsg errmsg = {0};
+    lua_settop(L, 2);
+    write_map(&fields, 1);
+    write_text(&fields, "payload");
+    enum err err = value_encode(L, 2, VALUE_BYTES_MAX, &fields, &errmsg);
+    if (err == ERR_OK) {
+        hooks_emit(thread_app(L)->host, event, buffer_bytes(&fields));
+    }
+    buffer_close(&fields);
+    if (err != ERR_OK) {
+        return luaL_error(L, "%s", errmsg.text);
+    }
+    return 0;
+}
+
+/* ---- Hook ------------------------------------------------------------------------------------ */
+
+static int remove_method(lua_State *L)
+{
+    hook_remove(check_hook(L));
+    return 0;
+}
+
+static int enable_method(lua_State *L)
+{
+    hook_enable(check_hook(L), true);
+    lua_settop(L, 1);
+    return 1;
+}
+
+static int disable_method(lua_State *L)
+{
+    hook_enable(check_hook(L), false);
+    lua_settop(L, 1);
+    return 1;
+}
+
+static void set_count(lua_State *L, const char *key, uint64_t value)
+{
+    lua_pushinteger(L, (lua_Integer)value);
+    lua_setfield(L, -2, key);
+}
+
+/* Hook:stats() -> {event, name, calls, errors, dropped, lag, p99_us, state} */
+static int stats_method(lua_State *L)
+{
+    const struct hook *hook = check_hook(L);
+    lua_createtable(L, 0, 8);
+    lua_pushstring(L, hook->event);
+    lua_setfield(L, -2, "event");
+    lua_pushstring(L, hook->name);
+    lua_setfield(L, -2, "name");
+    lua_pushstring(L, hook_state_name(hook->state));
+    lua_setfield(L, -2, "state");
+    set_count(L, "calls", hook->calls);
+    set_count(L, "errors", hook->errors);
+    set_count(L, "dropped", hook->dropped);
+    set_count(L, "lag", hook_lag(hook));
+    set_count(L, "p99_us", hook_p99_us(hook));
+    return 1;
+}
+
+static int hook_tostring(lua_State *L)
+{
+    const struct hook *hook = check_hook(L);
+    lua_pushfstring(L, "hook %s/%s (%s)", hook->event, hook->name, hook_state_name(hook->state));
+    return 1;
+}
+
+void api_hook_prepare(lua_State *L)
+{
+    static const luaL_Reg methods[] = {
+        {"remove", remove_method},
+        {"enable", enable_method},
+        {"disable", disable_method},
+        {"stats", stats_method},
+        {NULL, NULL},
+    };
+    luaL_newmetatable(L, HOOK_TYPE);
+    luaL_newlib(L, methods);
+    lua_setfield(L, -2, "__index");
+    lua_pushcfunction(L, hook_tostring);
+    lua_setfield(L, -2, "__tostring");
+    lua_pushcfunction(L, remove_method); /* local hook <close> = mk.on(...) */
+    lua_setfield(L, -2, "__close");
+    lua_pushliteral(L, "hook");
+    lua_setfield(L, -2, "__metatable");
+    lua_pop(L, 1);
+}
+
+void api_hook_add(lua_State *L)
+{
+    static const luaL_Reg functions[] = {
+        {"on", core_on},
+        {"on_in_scope", core_on_in_scope},
+        {"while_leader", core_while_leader},
+        {"next_index", core_next_index},
+        {"hooks", core_hooks},
+        {"emit", core_emit},
+        {"wrong_event", core_event_name_error},
+        {NULL, NULL},
+    };
+    luaL_setfuncs(L, functions, 0);
+}

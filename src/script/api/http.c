@@ -1,0 +1,286 @@
+/* moonkeeper.core: HTTP client and routing primitives for lua/moonkeeper/http.lua. */
+#include <lauxlib.h>
+#include <string.h>
+
+#include "port/http.h"
+#include "script/api/api.h"
+#include "script/hooks/hook.h"
+#include "script/report.h"
+#include "script/serve.h"
+#include "script/tasks/request.h"
+#include "script/tasks/task.h"
+#include "script/thread.h"
+
+enum { US_PER_MS = 1000 };
+
+/* Cancels the request of a task that was canceled or killed. */
+static void cancel_request(struct script_host *host, uint64_t call)
+{
+    host->options.http->cancel(host->options.http->ctx, call);
+}
+
+/* Returns true if the text is a valid header name (RFC 9110 §5.6.2). */
+static bool is_token(const char *text, size_t size)
+{
+    static const char marks[] = "!#$%&'*+-.^_`|~";
+    for (size_t i = 0; i < size; i++) {
+        char c = text[i];
+        bool letter = (c >= '0' && c <= '9') || (c >= 'A' && c <= 'Z') || (c >= 'a' && c <= 'z');
+        if (c == 0 || (!letter && strchr(marks, c) == NULL)) {
+            return false;
+        }
+    }
+    return size > 0;
+}
+
+/* Rejects control characters to prevent header injection. */
+static bool is_valid_header_value(const char *text, size_t size)
+{
+    for (size_t i = 0; i < size; i++) {
+        if (((unsigned char)text[i] < ' ' && text[i] != '\t') || text[i] == 127) {
+            return false;
+        }
+    }
+    return true;
+}
+
+struct http_field *api_push_fields(lua_State *L, int index, size_t *count)
+{
+    luaL_checktype(L, index, LUA_TTABLE);
+    lua_Integer texts = luaL_len(L, index);
+    luaL_argcheck(L, texts / 2 <= HTTP_FIELDS_MAX, index, "too many headers");
+    *count = (size_t)texts / 2;
+    struct http_field *fields = lua_newuserdatauv(L, (*count + 1) * sizeof *fields, 0);
+    size_t total = 0;
+    for (size_t i = 0; i < *count; i++) {
+        size_t name_size, value_size;
+        lua_rawgeti(L, index, (lua_Integer)(2 * i + 1));
+        lua_rawgeti(L, index, (lua_Integer)(2 * i + 2));
+        const char *name = luaL_checklstring(L, -2, &name_size);
+        const char *value = luaL_checklstring(L, -1, &value_size);
+        luaL_argcheck(L, is_token(name, name_size), index, "header name must be an ASCII token");
+        luaL_argcheck(L, is_valid_header_value(value, value_size), index,
+                      "header value must not contain line breaks or other control characters");
+        total += name_size + value_size;
+        fields[i] = (struct http_field){.name = name, .value = value};
+        lua_pop(L, 2);
+    }
+    luaL_argcheck(L, total <= HTTP_FIELD_BYTES_MAX, index, "headers exceed 16 KiB");
+    return fields;
+}
+
+static int on_response(lua_State *L, int status, lua_KContext ctx)
+{
+    (void)status;
+    (void)ctx;
+    return request_result(L);
+}
+
+static const struct http_port *get_http_port(lua_State *L)
+{
+    const struct http_port *port = thread_app(L)->host->options.http;
+    if (port == NULL) {
+        luaL_error(L, "HTTP requests are not available in this context");
+    }
+    return port;
+}
+
+/* http_request(method, url, {name, value, ...}, body, timeout_ms, max_body)
+ *   -> {status, {name, value, ...}, body} | nil, err */
+static int core_http_request(lua_State *L)
+{
+    static const char *const methods[] = {"GET",    "HEAD",    "POST",  "PUT",
+                                          "DELETE", "OPTIONS", "PATCH", NULL};
+    struct url url;
+    struct errmsg errmsg = {""};
+    size_t body_size;
+    struct http_spec spec = {.method = methods[luaL_checkoption(L, 1, NULL, methods)]};
+    const char *text = luaL_checkstring(L, 2);
+    spec.fields = api_push_fields(L, 3, &spec.fields_count);
+    const char *body = luaL_checklstring(L, 4, &body_size);
+    luaL_argcheck(L, body_size <= HTTP_BODY_BYTES_MAX, 4, "body exceeds 16 MiB");
+    lua_Integer timeout_ms = luaL_checkinteger(L, 5), reply_max = luaL_checkinteger(L, 6);
+    luaL_argcheck(L, timeout_ms >= 1 && timeout_ms <= INT32_MAX, 5,
+                  "timeout_ms must be at least 1");
+    luaL_argcheck(L, reply_max >= 0 && reply_max <= HTTP_BODY_BYTES_MAX, 6,
+                  "max_body must be between 0 and 16 MiB");
+    const struct http_port *port = get_http_port(L);
+    struct task *task = task_require_waitable(L);
+    api_lead_require(L, task);
+    if (url_parse(text, &url, &errmsg) != ERR_OK) {
+        return report_fail(L, ERR_INVALID, errmsg.text);
+    }
+    spec.url = &url;
+    spec.body = bytes_of(body, body_size);
+    spec.timeout_us = (uint64_t)timeout_ms * US_PER_MS;
+    spec.reply_bytes_max = (size_t)reply_max;
+    uint64_t call = request_begin(L);
+    if (call == 0) {
+        return report_fail(L, ERR_BUSY, "too many pending requests");
+    }
+    task->cancel_request = cancel_request;
+    port->request(port->ctx, call, &spec);
+    return request_await(L, UINT64_MAX, on_response);
+}
+
+/* ---- routes ---------------------------------------------------------------------------------- */
+
+/* Registry key of the route handler table, indexed by route ID. */
+static const char handlers_key;
+
+void api_push_route_handler(lua_State *L, uint64_t id)
+{
+    lua_rawgetp(L, LUA_REGISTRYINDEX, &handlers_key);
+    lua_rawgeti(L, -1, (lua_Integer)id);
+    lua_remove(L, -2);
+}
+
+/* Stack: [-1, +0]. */
+static void set_handler(lua_State *L, uint64_t id)
+{
+    lua_rawgetp(L, LUA_REGISTRYINDEX, &handlers_key);
+    lua_insert(L, -2);
+    lua_rawseti(L, -2, (lua_Integer)id);
+    lua_pop(L, 1);
+}
+
+/* Parses the cross_origin option. The default allows only GET and HEAD across origins. */
+static enum route_origin_policy check_origin_policy(lua_State *L, int index)
+{
+    if (lua_isnoneornil(L, index)) {
+        return ROUTE_ORIGIN_READ_ONLY;
+    }
+    luaL_checktype(L, index, LUA_TBOOLEAN);
+    return lua_toboolean(L, index) ? ROUTE_ORIGIN_ANY : ROUTE_ORIGIN_SAME;
+}
+
+/* Returns the validated permission name, or NULL if the argument is nil. */
+static const char *check_route_permission(lua_State *L, int index)
+{
+    struct errmsg errmsg;
+    const char *permission = luaL_optstring(L, index, NULL);
+    if (permission != NULL && strcmp(permission, "public") != 0 &&
+        permission_validate(permission, &errmsg) != ERR_OK) {
+        luaL_argerror(L, index, errmsg.text);
+    }
+    return permission;
+}
+
+/* http_route(method, pattern, fn, timeout_ms, cross_origin, right, as_user) -> id | nil, message
+ * fn(request) returns status, {name, value, ...}, body. */
+static int core_http_route(lua_State *L)
+{
+    static const char *const methods[] = {"*",      "GET",     "HEAD",  "POST", "PUT",
+                                          "DELETE", "OPTIONS", "PATCH", NULL};
+    const char *method = methods[luaL_checkoption(L, 1, NULL, methods)];
+    size_t size;
+    const char *pattern = luaL_checklstring(L, 2, &size);
+    luaL_argcheck(L, strlen(pattern) == size, 2, "pattern contains a NUL byte");
+    luaL_checktype(L, 3, LUA_TFUNCTION);
+    lua_Integer timeout_ms = luaL_checkinteger(L, 4);
+    luaL_argcheck(L, timeout_ms >= 1 && timeout_ms <= INT32_MAX, 4,
+                  "timeout_ms must be at least 1");
+    task_require_script_permissions(L, "register a route");
+    uint64_t id, replaced;
+    struct errmsg errmsg = {""};
+    const struct route spec = {.method = (char *)(uintptr_t)method,
+                               .pattern = (char *)(uintptr_t)pattern,
+                               .timeout_us = (uint64_t)timeout_ms * US_PER_MS,
+                               .origin_policy = check_origin_policy(L, 5),
+                               .permission = (char *)(uintptr_t)check_route_permission(L, 6),
+                               .as_user = lua_toboolean(L, 7)};
+    if (route_add(thread_app(L), &spec, &id, &replaced, &errmsg) != ERR_OK) {
+        lua_pushnil(L);
+        lua_pushstring(L, errmsg.text);
+        return 2;
+    }
+    if (replaced != 0) {
+        lua_pushnil(L);
+        set_handler(L, replaced);
+    }
+    lua_pushvalue(L, 3);
+    set_handler(L, id);
+    lua_pushinteger(L, (lua_Integer)id);
+    return 1;
+}
+
+/* http_stream(status, {name, value, ...}) -> id | nil, err
+ * Starts a chunked response to the current task's request. Fails if the request is no longer
+ * pending. */
+static int core_http_stream(lua_State *L)
+{
+    size_t count;
+    struct buffer list = {0};
+    lua_Integer status = luaL_checkinteger(L, 1);
+    serve_check_status(L, status);
+    const struct http_field *fields = api_push_fields(L, 2, &count);
+    serve_write_fields(&list, fields, count);
+    struct served *s = serve_stream(thread_app(L)->host->current, (int)status, buffer_bytes(&list));
+    buffer_close(&list);
+    if (s == NULL) {
+        return report_fail(L, ERR_TIMEOUT, "response was already sent");
+    }
+    lua_pushinteger(L, (lua_Integer)s->id);
+    return 1;
+}
+
+/* Expects the stream ID at stack index 1 and the chunk at index 2. */
+static int send_chunk(lua_State *L, int status, lua_KContext ctx)
+{
+    (void)status;
+    (void)ctx;
+    struct task *task = task_require_waitable(L);
+    size_t size;
+    const char *chunk = lua_tolstring(L, 2, &size);
+    struct served *s = serve_find_stream(task->app->host, (uint64_t)lua_tointeger(L, 1));
+    if (s == NULL) {
+        return report_fail(L, ERR_UNREACHABLE, "response stream is closed");
+    }
+    if (s->unread_bytes >= STREAM_WINDOW_BYTES) {
+        task_enqueue_waiter(task, &s->senders);
+        return task_wait(L, UINT64_MAX, send_chunk, 0);
+    }
+    task->burst_us = 0;
+    if (size > 0) { /* an empty chunk would terminate the body */
+        serve_chunk(s, bytes_of(chunk, size));
+    }
+    lua_pushboolean(L, true);
+    return 1;
+}
+
+/* http_send(id, chunk) -> true | nil, err. Blocks while the send window is full. */
+static int core_http_send(lua_State *L)
+{
+    size_t size;
+    luaL_checkinteger(L, 1);
+    luaL_checklstring(L, 2, &size);
+    luaL_argcheck(L, size <= HTTP_BODY_BYTES_MAX, 2, "chunk exceeds 16 MiB");
+    lua_settop(L, 2);
+    return send_chunk(L, LUA_OK, 0);
+}
+
+/* http_unroute(id) */
+static int core_http_unroute(lua_State *L)
+{
+    lua_Integer id = luaL_checkinteger(L, 1);
+    route_remove(thread_app(L), (uint64_t)id);
+    lua_pushnil(L);
+    set_handler(L, (uint64_t)id);
+    return 0;
+}
+
+void api_http_prepare(lua_State *L)
+{
+    lua_newtable(L);
+    lua_rawsetp(L, LUA_REGISTRYINDEX, &handlers_key);
+}
+
+void api_http_add(lua_State *L)
+{
+    static const luaL_Reg functions[] = {
+        {"http_request", core_http_request}, {"http_route", core_http_route},
+        {"http_unroute", core_http_unroute}, {"http_stream", core_http_stream},
+        {"http_send", core_http_send},       {NULL, NULL},
+    };
+    luaL_setfuncs(L, functions, 0);
+}

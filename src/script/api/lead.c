@@ -1,0 +1,127 @@
+/* moonkeeper.core: the leadership handle passed to while_leader callbacks. Its spawn, on and every
+ * methods delegate to the enclosing scope (lua/moonkeeper/lead.lua). */
+#include <lauxlib.h>
+#include <string.h>
+
+#include "script/api/api.h"
+#include "script/hooks/hook.h"
+#include "script/host.h"
+#include "script/report.h"
+#include "script/tasks/task.h"
+#include "script/thread.h"
+
+#define LEAD_TYPE "moonkeeper.lead"
+
+/* Registry key of the method table, which Lua code extends. */
+static const char methods_key;
+
+struct lead_handle {
+    uint64_t term;
+    uint64_t token;
+    uint64_t losses; /* leadership loss count at creation */
+};
+
+static struct lead_handle *check_handle(lua_State *L)
+{
+    return luaL_checkudata(L, 1, LEAD_TYPE);
+}
+
+void api_lead_push(lua_State *L, uint64_t term, uint64_t token)
+{
+    struct lead_handle *handle = lua_newuserdatauv(L, sizeof *handle, 0);
+    *handle = (struct lead_handle){
+        .term = term, .token = token, .losses = thread_app(L)->host->leadership.losses};
+    luaL_setmetatable(L, LEAD_TYPE);
+}
+
+static void raise_if_not_leader(lua_State *L, const char *reason)
+{
+    if (reason != NULL) {
+        report_raise(L, ERR_NOT_LEADER, reason);
+    }
+}
+
+void api_lead_require(lua_State *L, const struct task *task)
+{
+    if (task->lead != NULL) {
+        raise_if_not_leader(L, lead_loss_reason(task->app->host, task->lead->lead.token));
+    }
+}
+
+/* lead:valid() -> boolean */
+static int lead_valid(lua_State *L)
+{
+    lua_pushboolean(L, lead_is_valid(thread_app(L)->host, check_handle(L)->token));
+    return 1;
+}
+
+/* lead:is_lost() -> boolean. True if leadership was lost rather than transferred. The node may
+ * regain leadership with the same token. */
+static int lead_is_lost(lua_State *L)
+{
+    lua_pushboolean(L, check_handle(L)->losses != thread_app(L)->host->leadership.losses);
+    return 1;
+}
+
+/* lead:remaining_ms() -> time until leader tasks are stopped, unless the lease is renewed */
+static int lead_remaining(lua_State *L)
+{
+    uint64_t us = lead_remaining_us(thread_app(L)->host, check_handle(L)->token);
+    lua_pushinteger(L, (lua_Integer)(us / 1000));
+    return 1;
+}
+
+/* lead:check(): raises an error if leadership has ended */
+static int lead_check(lua_State *L)
+{
+    raise_if_not_leader(L, lead_stop_reason(thread_app(L)->host, check_handle(L)->token));
+    return 0;
+}
+
+static int lead_index(lua_State *L)
+{
+    const struct lead_handle *handle = check_handle(L);
+    const char *key = luaL_checkstring(L, 2);
+    if (strcmp(key, "term") == 0) {
+        lua_pushinteger(L, (lua_Integer)handle->term);
+    } else if (strcmp(key, "token") == 0) {
+        lua_pushinteger(L, (lua_Integer)handle->token);
+    } else {
+        lua_rawgetp(L, LUA_REGISTRYINDEX, &methods_key);
+        lua_pushvalue(L, 2);
+        lua_rawget(L, -2);
+    }
+    return 1;
+}
+
+/* lead_methods() -> method table of the handle */
+static int core_lead_methods(lua_State *L)
+{
+    lua_rawgetp(L, LUA_REGISTRYINDEX, &methods_key);
+    return 1;
+}
+
+void api_lead_prepare(lua_State *L)
+{
+    static const luaL_Reg methods[] = {
+        {"valid", lead_valid},
+        {"is_lost", lead_is_lost},
+        {"remaining_ms", lead_remaining},
+        {"check", lead_check},
+        {NULL, NULL},
+    };
+    luaL_newlib(L, methods);
+    lua_rawsetp(L, LUA_REGISTRYINDEX, &methods_key);
+    luaL_newmetatable(L, LEAD_TYPE);
+    lua_pushcfunction(L, lead_index);
+    lua_setfield(L, -2, "__index");
+    lua_pushliteral(L, "lead");
+    lua_setfield(L, -2, "__metatable");
+    lua_pop(L, 1);
+}
+
+void api_lead_add(lua_State *L)
+{
+    lua_pushcfunction(L, core_lead_methods);
+    lua_setfield(L, -2, "lead_methods");
+}

@@ -1,0 +1,498 @@
+/* moonkeeper.core: node requests, status, clocks, logging and configuration. */
+#include <lauxlib.h>
+#include <stdio.h>
+#include <string.h>
+
+#include "base/text.h"
+#include "lua/value.h"
+#include "script/api/api.h"
+#include "script/report.h"
+#include "script/tasks/request.h"
+#include "script/tasks/task.h"
+#include "script/thread.h"
+#include "wire/writer.h"
+
+/* Registry key: the app's configuration. */
+static const char config_key;
+/* Registry keys: the previous generation's saved value and the lifecycle callbacks. */
+static const char saved_key;
+static const char on_reload_key;
+static const char on_end_key;
+
+/* Encodes all arguments after the first as an array. Errors: see value_encode(). */
+static enum err write_params(lua_State *L, struct buffer *params, struct errmsg *errmsg)
+{
+    int count = lua_gettop(L);
+    enum err err = ERR_OK;
+    write_array(params, (uint32_t)count - 1);
+    for (int i = 2; i <= count && err == ERR_OK; i++) {
+        err = value_encode(L, i, VALUE_BYTES_MAX, params, errmsg);
+    }
+    return err;
+}
+
+/* request(method, ...) -> result | nil, err. Calls an RPC method on the local node. */
+static int core_request(lua_State *L)
+{
+    const char *method = luaL_checkstring(L, 1);
+    task_require_waitable(L);
+    struct buffer params = {0};
+    struct errmsg errmsg = {0};
+    enum err err = write_params(L, &params, &errmsg);
+    if (err == ERR_OK) {
+        return request_wait(L, method, &params);
+    }
+    buffer_close(&params);
+    return err == ERR_TOO_LARGE ? report_fail(L, err, errmsg.text)
+                                : report_usage_error(L, errmsg.text);
+}
+
+/* asks_as_user() -> true if the task's requests are checked against a user's permissions */
+static int core_runs_as_user(lua_State *L)
+{
+    const struct task *task = thread_app(L)->host->current;
+    lua_pushboolean(L, task != NULL && task->principal.size > 0);
+    return 1;
+}
+
+/* tell(method): sends a request without waiting for the reply */
+static int core_notify(lua_State *L)
+{
+    const char *method = luaL_checkstring(L, 1);
+    struct buffer params = {0};
+    struct errmsg errmsg = {0};
+    if (write_params(L, &params, &errmsg) != ERR_OK) {
+        buffer_close(&params);
+        return luaL_error(L, "%s", errmsg.text);
+    }
+    request_send(thread_app(L)->host, method, &params);
+    return 0;
+}
+
+/* ---- status ---------------------------------------------------------------------------------- */
+
+static void set_text(lua_State *L, const char *key, const char *value)
+{
+    if (value != NULL && value[0] != 0) {
+        lua_pushstring(L, value);
+        lua_setfield(L, -2, key);
+    }
+}
+
+static void set_u64(lua_State *L, const char *key, uint64_t value)
+{
+    lua_pushinteger(L, (lua_Integer)value);
+    lua_setfield(L, -2, key);
+}
+
+static void set_bool(lua_State *L, const char *key, bool value)
+{
+    lua_pushboolean(L, value);
+    lua_setfield(L, -2, key);
+}
+
+static void push_peers(lua_State *L, const struct script_view *view)
+{
+    uint32_t count = view->peers_count < SCRIPT_PEERS_MAX ? view->peers_count : SCRIPT_PEERS_MAX;
+    lua_createtable(L, (int)count, 0);
+    for (uint32_t i = 0; i < count; i++) {
+        const struct script_peer *peer = &view->peers[i];
+        lua_createtable(L, 0, 6);
+        set_text(L, "id", peer->id);
+        set_text(L, "addr", peer->addr);
+        set_bool(L, "voter", peer->voter);
+        set_bool(L, "online", peer->online);
+        if (view->role == SCRIPT_LEADER) {
+            set_u64(L, "match", peer->match);
+            if (peer->rtt_us > 0) { /* 0 until measured */
+                set_u64(L, "rtt_us", peer->rtt_us);
+            }
+        }
+        lua_rawseti(L, -2, (lua_Integer)i + 1);
+    }
+    value_mark_array(L, -1);
+}
+
+/* status() -> {role, term, leader_id, ...} */
+static int core_status(lua_State *L)
+{
+    struct script_view view;
+    inbox_view(&thread_app(L)->host->inbox, &view);
+    lua_createtable(L, 0, 12);
+    set_text(L, "role", script_role_name(view.role));
+    set_u64(L, "term", view.term);
+    set_text(L, "leader_id", view.leader_id);
+    set_text(L, "leader_addr", view.leader_addr);
+    set_u64(L, "commit_index", view.commit_index);
+    set_u64(L, "last_applied", view.last_applied);
+    set_u64(L, "last_index", view.last_index);
+    set_u64(L, "quorum", view.quorum);
+    set_bool(L, "leader_ready", view.leader_ready);
+    push_peers(L, &view);
+    lua_setfield(L, -2, "peers");
+    return 1;
+}
+
+/* is_leader() -> true if this node is a ready leader with a valid lease */
+static int core_is_leader(lua_State *L)
+{
+    struct script_host *host = thread_app(L)->host;
+    struct script_view view;
+    inbox_view(&host->inbox, &view);
+    lua_pushboolean(L, view.role == SCRIPT_LEADER && view.leader_ready &&
+                           view.lease_until_us > host_now_us(host));
+    return 1;
+}
+
+/* info() -> {id, addr, version, cluster, uptime_ms, app, generation, simulated} */
+static int core_info(lua_State *L)
+{
+    const struct app *app = thread_app(L);
+    const struct script_host *host = app->host;
+    lua_createtable(L, 0, 8);
+    set_text(L, "id", host->node_id);
+    set_text(L, "addr", host->node_addr);
+    set_text(L, "version", host->node_version);
+    set_text(L, "cluster", host->node_cluster);
+    set_text(L, "app", app->name);
+    set_u64(L, "generation", app->generation);
+    set_u64(L, "uptime_ms", (host_now_us(host) - host->started_us) / 1000);
+    set_bool(L, "simulated", host->options.simulated);
+    return 1;
+}
+
+/* now_ms() -> monotonic time */
+static int core_now_ms(lua_State *L)
+{
+    lua_pushinteger(L, (lua_Integer)(host_now_us(thread_app(L)->host) / 1000));
+    return 1;
+}
+
+/* wall_ms() -> Unix time */
+static int core_wall_ms(lua_State *L)
+{
+    lua_pushinteger(L, (lua_Integer)clock_wall_ms(thread_app(L)->host->options.clock));
+    return 1;
+}
+
+/* cluster_time_ms() -> this node's estimate of cluster time */
+static int core_cluster_time_ms(lua_State *L)
+{
+    struct script_host *host = thread_app(L)->host;
+    struct script_view view;
+    inbox_view(&host->inbox, &view);
+    uint64_t now_us = host_now_us(host);
+    uint64_t to_us = now_us < view.lease_until_us ? now_us : view.lease_until_us;
+    uint64_t since_us = to_us > view.cluster_time_at_us ? to_us - view.cluster_time_at_us : 0;
+    lua_pushinteger(L, (lua_Integer)((view.cluster_time_us + since_us) / 1000));
+    return 1;
+}
+
+/* config() -> the app's configuration; the same table every time */
+static int core_config(lua_State *L)
+{
+    lua_rawgetp(L, LUA_REGISTRYINDEX, &config_key);
+    return 1;
+}
+
+/* declared(valid): records the result of validating the configuration against a schema */
+static int core_mark_config_validated(lua_State *L)
+{
+    struct app *app = thread_app(L);
+    app->config_valid = (!app->declared || app->config_valid) && lua_toboolean(L, 1);
+    app->declared = true;
+    return 0;
+}
+
+/* lacking(): records that the script accessed a missing setting */
+static int core_mark_setting_missing(lua_State *L)
+{
+    thread_app(L)->missing_settings = true;
+    return 0;
+}
+
+/* alert(name, text | nil): sets or clears an alert in the node status */
+static int core_alert(lua_State *L)
+{
+    struct app *app = thread_app(L);
+    const char *name = luaL_checkstring(L, 1), *text = luaL_optstring(L, 2, NULL);
+    luaL_argcheck(L, name[0] != 0 && strlen(name) < sizeof app->alerts[0].name, 1,
+                  "name is empty or too long");
+    struct alert *free_slot = NULL, *same = NULL;
+    for (size_t i = SCRIPT_ALERTS; i-- > 0;) {
+        struct alert *alert = &app->alerts[i];
+        same = strcmp(alert->name, name) == 0 ? alert : same;
+        free_slot = alert->name[0] == 0 ? alert : free_slot;
+    }
+    same = same != NULL ? same : free_slot;
+    if (same == NULL) {
+        return luaL_error(L, "too many alerts (limit is %d)", SCRIPT_ALERTS);
+    }
+    text_copy(same->name, sizeof same->name, text != NULL ? name : "");
+    text_copy(same->text, sizeof same->text, text != NULL ? text : "");
+    app->host->unpublished = true;
+    return 0;
+}
+
+/* ---- generations ----------------------------------------------------------------------------- */
+
+/* on_reload(fn | nil): the result of fn becomes mk.saved in the next generation */
+static int core_on_reload(lua_State *L)
+{
+    if (!lua_isnil(L, 1)) {
+        luaL_checktype(L, 1, LUA_TFUNCTION);
+    }
+    lua_settop(L, 1);
+    lua_rawsetp(L, LUA_REGISTRYINDEX, &on_reload_key);
+    return 0;
+}
+
+bool api_push_on_reload(lua_State *L)
+{
+    return lua_rawgetp(L, LUA_REGISTRYINDEX, &on_reload_key) == LUA_TFUNCTION;
+}
+
+/* on_end(fn): called as a task when this generation ends */
+static int core_on_end(lua_State *L)
+{
+    luaL_checktype(L, 1, LUA_TFUNCTION);
+    lua_settop(L, 1);
+    lua_rawsetp(L, LUA_REGISTRYINDEX, &on_end_key);
+    return 0;
+}
+
+bool api_push_on_end(lua_State *L)
+{
+    return lua_rawgetp(L, LUA_REGISTRYINDEX, &on_end_key) == LUA_TFUNCTION;
+}
+
+/* saved() -> value saved by the previous generation, or nil */
+static int core_saved(lua_State *L)
+{
+    lua_rawgetp(L, LUA_REGISTRYINDEX, &saved_key);
+    return 1;
+}
+
+void api_set_saved(lua_State *L, struct bytes saved)
+{
+    struct errmsg errmsg = {0};
+    if (value_decode(L, saved, NULL, &errmsg) != ERR_OK) {
+        luaL_error(L, "%s", errmsg.text);
+    }
+    lua_rawsetp(L, LUA_REGISTRYINDEX, &saved_key);
+}
+
+/* ---- log ------------------------------------------------------------------------------------- */
+
+enum { LOG_FIELDS_MAX = 16 };
+
+/* Converts the value at index to a log field, anchoring any string on the stack. Stack: [-0,
+ * +1]. */
+static struct log_field to_log_field(lua_State *L, const char *key, int index)
+{
+    switch (lua_type(L, index)) {
+    case LUA_TBOOLEAN:
+        lua_pushnil(L);
+        return log_bool(key, lua_toboolean(L, index));
+    case LUA_TNUMBER:
+        lua_pushnil(L);
+        return lua_isinteger(L, index) ? log_i64(key, lua_tointeger(L, index))
+                                       : log_f64(key, lua_tonumber(L, index));
+    default: {
+        size_t size;
+        const char *text = luaL_tolstring(L, index, &size);
+        return log_raw(key, bytes_of(text, size));
+    }
+    }
+}
+
+/* Collects the first LOG_FIELDS_MAX string keys in sorted order. The keys are borrowed from the
+ * table. */
+static size_t collect_sorted_keys(lua_State *L, int index, const char **keys)
+{
+    size_t count = 0;
+    lua_pushnil(L);
+    while (lua_next(L, index) != 0) {
+        lua_pop(L, 1);
+        const char *key = lua_type(L, -1) == LUA_TSTRING ? lua_tostring(L, -1) : NULL;
+        size_t at = count;
+        if (key == NULL || (at == LOG_FIELDS_MAX && strcmp(keys[at - 1], key) < 0)) {
+            continue;
+        }
+        at = at == LOG_FIELDS_MAX ? at - 1 : count++;
+        for (; at > 0 && strcmp(keys[at - 1], key) > 0; at--) {
+            keys[at] = keys[at - 1];
+        }
+        keys[at] = key;
+    }
+    return count;
+}
+
+/* Pushes a unique log field name. Appends an underscore if key, ignoring trailing underscores,
+ * collides with a built-in field. Stack: [-0, +1]. */
+static const char *push_field_name(lua_State *L, const char *key)
+{
+    static const char *const reserved[] = {"ts",  "level", "msg",  "node",
+                                           "app", "hook",  "term", "index"};
+    size_t size = strlen(key);
+    while (size > 0 && key[size - 1] == '_') {
+        size--;
+    }
+    bool taken = false;
+    for (size_t i = 0; i < sizeof reserved / sizeof *reserved; i++) {
+        taken = taken || (strlen(reserved[i]) == size && memcmp(reserved[i], key, size) == 0);
+    }
+    return lua_pushfstring(L, "%s%s", key, taken ? "_" : "");
+}
+
+struct builtin_fields {
+    struct log_field at[REPORT_FIELDS_MAX];
+    size_t count;
+};
+
+/* Removes the built-in field named key if it equals the value on top of the stack. Returns true if
+ * removed. Stack: [-0, +0]. */
+static bool remove_duplicate_field(lua_State *L, const char *key, struct builtin_fields *builtin)
+{
+    for (size_t i = 0; i < builtin->count; i++) {
+        struct log_field *field = &builtin->at[i];
+        if (strcmp(field->key, key) != 0) {
+            continue;
+        }
+        bool same =
+            field->kind == LOG_FIELD_U64
+                ? lua_isinteger(L, -1) && (uint64_t)lua_tointeger(L, -1) == field->u64
+                : lua_type(L, -1) == LUA_TSTRING && bytes_is(field->text, lua_tostring(L, -1));
+        if (same) {
+            builtin->count--;
+            memmove(field, field + 1, (builtin->count - i) * sizeof *field);
+        }
+        return same;
+    }
+    return false;
+}
+
+/* Converts the table at index to log fields sorted by key. The strings remain on the stack. */
+static size_t push_fields(lua_State *L, int index, struct builtin_fields *builtin,
+                          struct log_field *fields)
+{
+    const char *keys[LOG_FIELDS_MAX];
+    luaL_checkstack(L, LOG_FIELDS_MAX * 4 + 8, NULL);
+    size_t count = collect_sorted_keys(L, index, keys);
+    int first = lua_gettop(L) + 1;
+    for (size_t i = 0; i < count; i++) {
+        lua_pushstring(L, keys[i]); /* __tostring may modify the table */
+    }
+    for (size_t i = 0; i < count; i++) {
+        const char *key = lua_tostring(L, first + (int)i);
+        const char *name = push_field_name(L, key);
+        lua_pushvalue(L, first + (int)i);
+        lua_rawget(L, index);
+        fields[i] =
+            to_log_field(L, remove_duplicate_field(L, key, builtin) ? key : name, lua_gettop(L));
+    }
+    return count;
+}
+
+/* log(level, message, fields?) */
+static int core_log(lua_State *L)
+{
+    static const char *const levels[] = {"debug", "info", "warn", "error", NULL};
+    const struct app *app = thread_app(L);
+    const struct log *log = app->host->options.log;
+    int level = luaL_checkoption(L, 1, NULL, levels);
+    size_t size;
+    const char *message = luaL_tolstring(L, 2, &size);
+    struct log_field fields[LOG_FIELDS_MAX + REPORT_FIELDS_MAX];
+    struct builtin_fields builtin;
+    if (log == NULL || level < (int)log->level) {
+        return 0;
+    }
+    size_t count = 0;
+    builtin.count = report_fields(app, app->host->current, builtin.at);
+    if (lua_istable(L, 3)) {
+        count = push_fields(L, 3, &builtin, fields);
+    }
+    memcpy(fields + count, builtin.at, builtin.count * sizeof *builtin.at);
+    count += builtin.count;
+    log_write(log, (enum log_level)level, bytes_of(message, size), fields, count);
+    return 0;
+}
+
+/* ---- registration ---------------------------------------------------------------------------- */
+
+void api_prepare(lua_State *L, struct bytes config)
+{
+    api_task_prepare(L);
+    api_hook_prepare(L);
+    api_lead_prepare(L);
+    api_metrics_prepare(L);
+    api_cluster_prepare(L);
+    api_cron_prepare(L);
+    api_exec_prepare(L);
+    api_http_prepare(L);
+    struct errmsg errmsg = {0};
+    if (config.size == 0) {
+        lua_newtable(L);
+    } else if (value_decode(L, config, NULL, &errmsg) != ERR_OK) {
+        luaL_error(L, "configuration: %s", errmsg.text);
+    }
+    lua_rawsetp(L, LUA_REGISTRYINDEX, &config_key);
+}
+
+static int core_array(lua_State *L)
+{
+    return value_array(L);
+}
+
+void api_node_add(lua_State *L)
+{
+    static const luaL_Reg functions[] = {
+        {"request", core_request},
+        {"asks_as_user", core_runs_as_user},
+        {"tell", core_notify},
+        {"status", core_status},
+        {"is_leader", core_is_leader},
+        {"info", core_info},
+        {"now_ms", core_now_ms},
+        {"wall_ms", core_wall_ms},
+        {"cluster_time_ms", core_cluster_time_ms},
+        {"config", core_config},
+        {"declared", core_mark_config_validated},
+        {"lacking", core_mark_setting_missing},
+        {"alert", core_alert},
+        {"on_reload", core_on_reload},
+        {"on_end", core_on_end},
+        {"saved", core_saved},
+        {"log", core_log},
+        {"array", core_array},
+        {NULL, NULL},
+    };
+    luaL_setfuncs(L, functions, 0);
+    value_push_null(L);
+    lua_setfield(L, -2, "null");
+}
+
+int api_core_open(lua_State *L)
+{
+    lua_newtable(L);
+    api_task_add(L);
+    api_changes_add(L);
+    api_hook_add(L);
+    api_lead_add(L);
+    api_metrics_add(L);
+    api_modules_add(L);
+    api_node_add(L);
+    api_cluster_add(L);
+    api_cron_add(L);
+    api_exec_add(L);
+    api_fs_add(L);
+    api_http_add(L);
+    api_json_open(L);
+    lua_setfield(L, -2, "json");
+    api_msgpack_open(L);
+    lua_setfield(L, -2, "msgpack");
+    api_base64_open(L);
+    lua_setfield(L, -2, "base64");
+    return 1;
+}

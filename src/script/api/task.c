@@ -1,0 +1,581 @@
+/* moonkeeper.core: tasks and waiting. */
+#include <lauxlib.h>
+#include <stdio.h>
+#include <string.h>
+
+#include "script/api/api.h"
+#include "script/report.h"
+#include "script/sandbox/preempt.h"
+#include "script/tasks/task.h"
+#include "script/thread.h"
+
+uint64_t api_opt_deadline_us(lua_State *L, int index)
+{
+    if (lua_isnoneornil(L, index)) {
+        return UINT64_MAX;
+    }
+    int is_number;
+    lua_Number ms = lua_tonumberx(L, index, &is_number);
+    if (!is_number) {
+        report_usage_error(L, lua_pushfstring(L, "duration in ms must be a number, got %s",
+                                              luaL_typename(L, index)));
+    } else if (!(ms >= 0)) {
+        report_usage_error(L, "duration must not be negative");
+    }
+    uint64_t now_us = host_now_us(thread_app(L)->host);
+    return ms < 1e15 ? now_us + (uint64_t)(ms * 1000) : UINT64_MAX - 1;
+}
+
+static struct task *check_task(lua_State *L, int index)
+{
+    return luaL_checkudata(L, index, TASK_TYPE);
+}
+
+/* Returns the parent for a new task. Tasks spawned by a main chunk or eval have no parent, so they
+ * outlive the chunk. */
+static struct task *get_spawn_parent(lua_State *L)
+{
+    struct task *task = thread_app(L)->host->current;
+    return task != NULL && task->kind != TASK_MAIN && task->kind != TASK_EVAL ? task : NULL;
+}
+
+/* Spawns the function at index 1, passing the rest of the stack as arguments. */
+static int spawn(lua_State *L, struct task *parent, const char *where)
+{
+    luaL_checktype(L, 1, LUA_TFUNCTION);
+    struct task_spec spec = {.kind = TASK_SPAWNED,
+                             .parent = parent,
+                             .creator = thread_app(L)->host->current,
+                             .where = where};
+    task_spawn(L, &spec, lua_gettop(L) - 1);
+    return 1;
+}
+
+static const char *inherited_label(const struct task *parent)
+{
+    return parent != NULL ? parent->where : "task";
+}
+
+/* Marks the task on top of the stack as a user-visible task that its parent waits for. */
+static int mark_as_work(lua_State *L)
+{
+    struct task *task = lua_touserdata(L, -1);
+    task->is_work = true;
+    task->awaits_work = true;
+    return 1;
+}
+
+/* spawn(fn, ...) -> Task. Spawns an internal helper of the current task. */
+static int core_spawn(lua_State *L)
+{
+    struct task *parent = get_spawn_parent(L);
+    return spawn(L, parent, inherited_label(parent));
+}
+
+/* spawn_work(fn, ...) -> Task. Spawns a child that the current task waits for before finishing. */
+static int core_spawn_work(lua_State *L)
+{
+    core_spawn(L);
+    return mark_as_work(L);
+}
+
+/* spawn_named(where, fn, ...) -> Task. Like spawn_work, with a label for error messages. */
+static int core_spawn_named(lua_State *L)
+{
+    char where[TASK_WHERE_MAX];
+    snprintf(where, sizeof where, "%s", luaL_checkstring(L, 1));
+    lua_remove(L, 1);
+    spawn(L, get_spawn_parent(L), where);
+    return mark_as_work(L);
+}
+
+/* spawn_in_scope(fn, ...) -> Task. Spawns a child of the enclosing scope. */
+static int core_spawn_in_scope(lua_State *L)
+{
+    struct task *parent = task_scope(get_spawn_parent(L));
+    spawn(L, parent, inherited_label(parent));
+    return mark_as_work(L);
+}
+
+static int spawn_lasting(lua_State *L, const struct task *creator)
+{
+    luaL_checktype(L, 1, LUA_TFUNCTION);
+    const struct task_spec spec = {.kind = TASK_SPAWNED,
+                                   .creator = creator,
+                                   .where = inherited_label(get_spawn_parent(L)),
+                                   .is_daemon = true};
+    task_spawn(L, &spec, lua_gettop(L) - 1);
+    return 1;
+}
+
+/* spawn_lasting(fn, ...) -> Task. Spawns a parentless task that is canceled last when the app
+ * stops. */
+static int core_spawn_daemon(lua_State *L)
+{
+    return spawn_lasting(L, thread_app(L)->host->current);
+}
+
+/* spawn_shared(fn, ...) -> Task, like spawn_lasting but always with the script's permissions. For
+ * library tasks that serve several users. */
+static int core_spawn_shared(lua_State *L)
+{
+    return spawn_lasting(L, NULL);
+}
+
+/* spawn_scope(fn, ...) -> Task. Spawns a scope, which fails if any of its children fails. */
+static int core_spawn_scope(lua_State *L)
+{
+    struct task *parent = get_spawn_parent(L);
+    spawn(L, parent, inherited_label(parent));
+    struct task *task = lua_touserdata(L, -1);
+    task->is_scope = true;
+    task->fails_with_child = true;
+    return 1;
+}
+
+/* current() -> Task */
+static int core_current(lua_State *L)
+{
+    struct task *task = thread_app(L)->host->current;
+    if (task == NULL) {
+        lua_pushnil(L);
+    } else {
+        task_push(L, task);
+    }
+    return 1;
+}
+
+/* nearest(t) -> t[task] for the current task or its closest ancestor with an entry, or nil */
+static int core_lookup_inherited(lua_State *L)
+{
+    luaL_checktype(L, 1, LUA_TTABLE);
+    for (struct task *task = thread_app(L)->host->current; task != NULL; task = task->parent) {
+        lua_settop(L, 1);
+        task_push(L, task);
+        if (lua_rawget(L, 1) != LUA_TNIL) {
+            return 1;
+        }
+    }
+    lua_pushnil(L);
+    return 1;
+}
+
+/* ---- sleeping -------------------------------------------------------------------------------- */
+
+static int on_woken(lua_State *L, int status, lua_KContext ctx)
+{
+    (void)status;
+    (void)ctx;
+    task_wake_reason(L);
+    return 0;
+}
+
+/* sleep(ms) */
+static int core_sleep(lua_State *L)
+{
+    luaL_checknumber(L, 1);
+    uint64_t until_us = api_opt_deadline_us(L, 1);
+    task_require_waitable(L);
+    return task_wait(L, until_us, on_woken, 0);
+}
+
+/* sleep_until(deadline_ms): the deadline uses the core.now_ms clock */
+static int core_sleep_until(lua_State *L)
+{
+    lua_Number at_ms = luaL_checknumber(L, 1);
+    task_require_waitable(L);
+    uint64_t at_us = at_ms <= 0 ? 0 : at_ms < 1e15 ? (uint64_t)(at_ms * 1000) : UINT64_MAX - 1;
+    return task_wait(L, at_us, on_woken, 0);
+}
+
+/* until_ms(ms?) -> deadline on the core.now_ms clock, or nil if ms is absent. Errors are reported
+ * at the calling script line. */
+static int core_until_ms(lua_State *L)
+{
+    uint64_t until_us = api_opt_deadline_us(L, 1);
+    if (until_us == UINT64_MAX) {
+        lua_pushnil(L);
+    } else {
+        lua_pushinteger(L, (lua_Integer)(until_us / 1000));
+    }
+    return 1;
+}
+
+/* checkpoint(): yields, resets the CPU budget, and raises an error if the task was canceled. In
+ * simulation, also sleeps for the CPU time consumed. */
+static int core_checkpoint(lua_State *L)
+{
+    struct task *task = task_require_waitable(L);
+    struct script_host *host = task->app->host;
+    uint64_t used_us = host->options.preempt == NULL ? preempt_used_us(task) + 1 : 0;
+    return task_wait(L, host_now_us(host) + used_us, on_woken, 0);
+}
+
+/* park and wake (primitives for events, channels and joins) */
+
+/* ticket() -> ID of the current task's next wait */
+static int core_ticket(lua_State *L)
+{
+    lua_pushinteger(L, (lua_Integer)task_require_waitable(L)->ticket);
+    return 1;
+}
+
+static int on_unparked(lua_State *L, int status, lua_KContext ctx)
+{
+    (void)status;
+    (void)ctx;
+    static const char *const names[] = {"none", "woken", "timeout", "canceled"};
+    lua_pushstring(L, names[thread_app(L)->host->current->wake]);
+    return 1;
+}
+
+/* park(ms?) -> "woken" | "timeout" | "canceled". Call check() after a cancellation. */
+static int core_park(lua_State *L)
+{
+    uint64_t until_us = api_opt_deadline_us(L, 1);
+    struct task *task = thread_app(L)->host->current;
+    if (task->woken_early) {
+        task->woken_early = false;
+        task->ticket++;
+        task->burst_us = 0;
+        lua_pushliteral(L, "woken");
+        return 1;
+    }
+    if (task->canceled != ERR_OK && !task->shielded) {
+        lua_pushliteral(L, "canceled");
+        return 1;
+    }
+    task_require_waitable(L);
+    return task_wait(L, until_us, on_unparked, 0);
+}
+
+/* wake(task, ticket) -> true if the task was in that wait or about to enter it */
+static int core_wake(lua_State *L)
+{
+    struct task *task = check_task(L, 1);
+    bool is_next = (lua_Integer)task->ticket == luaL_checkinteger(L, 2);
+    bool waits = task->state == TASK_WAITING && is_next;
+    bool will_wait = (task->state == TASK_READY || task->state == TASK_RUNNING) && is_next;
+    if (waits) {
+        task_wake(task, WAKE_CALL);
+    } else if (will_wait) { /* preempted before parking */
+        task->woken_early = true;
+    }
+    lua_pushboolean(L, waits || will_wait);
+    return 1;
+}
+
+/* check(): raises an error if the current task was canceled */
+static int core_check(lua_State *L)
+{
+    task_check_canceled(L);
+    return 0;
+}
+
+/* advance(): like check(), but also resets the CPU budget. Queue consumers call this so that
+ * draining a backlog is not mistaken for a busy loop. */
+static int core_reset_budget(lua_State *L)
+{
+    task_check_canceled(L);
+    struct task *task = thread_app(L)->host->current;
+    if (task != NULL) {
+        task->burst_us = 0;
+    }
+    return 0;
+}
+
+/* undivided(fn, ...) -> results of fn. Calls fn with preemption disabled. Intended for short
+ * critical sections; fn cannot block. */
+static int core_call_atomic(lua_State *L)
+{
+    struct task *task = thread_app(L)->host->current;
+    bool outer = task->no_preempt;
+    task->no_preempt = true;
+    int status = lua_pcall(L, lua_gettop(L) - 1, LUA_MULTRET, 0);
+    task->no_preempt = outer;
+    return status == LUA_OK ? lua_gettop(L) : lua_error(L);
+}
+
+/* task exit notifications */
+
+/* follow_end() -> current task, after registering it with wait_next_exit(). Returns nil in a main chunk
+ * or eval, whose resources live as long as the app. */
+static int core_watch_exit(lua_State *L)
+{
+    struct task *task = get_spawn_parent(L);
+    if (task == NULL) {
+        lua_pushnil(L);
+        return 1;
+    }
+    lua_rawgetp(L, LUA_REGISTRYINDEX, &task_exits_key);
+    task_push(L, task);
+    lua_pushvalue(L, -1);
+    lua_rawsetp(L, -3, task);
+    task->exit_watched = true;
+    return 1;
+}
+
+static int wait_next_exit(lua_State *L, int status, lua_KContext ctx)
+{
+    struct app *app = thread_app(L);
+    (void)status;
+    (void)ctx;
+    app->exit_waiter = NULL;
+    struct task *self = task_require_waitable(L);
+    struct task *task = TAILQ_FIRST(&app->exited_tasks);
+    if (task == NULL) {
+        app->exit_waiter = self;
+        return task_wait(L, UINT64_MAX, wait_next_exit, 0);
+    }
+    lua_rawgetp(L, LUA_REGISTRYINDEX, &task_exits_key);
+    lua_rawgetp(L, -1, task);
+    lua_pushnil(L);
+    lua_rawsetp(L, -3, task);
+    TAILQ_REMOVE(&app->exited_tasks, task, exit_link);
+    task->exit_watched = false;
+    task->exit_queued = false;
+    return 1;
+}
+
+/* wait_next_exit() -> next registered task that was canceled or finished. Blocks until there is such a
+ * task. Only one task per app may call this. */
+static int core_next_exit(lua_State *L)
+{
+    return wait_next_exit(L, LUA_OK, 0);
+}
+
+/* ---- Task ------------------------------------------------------------------------------------ */
+
+/* Pushes the results or error of the finished task at stack index 1. */
+static int push_outcome(lua_State *L, struct task *task)
+{
+    lua_getiuservalue(L, 1, TASK_UV_RESULT);
+    if (task->outcome != TASK_RETURNED) {
+        lua_pushnil(L);
+        lua_insert(L, -2);
+        if (lua_isnil(L, -1)) {
+            lua_pop(L, 1);
+            report_push(L, ERR_CANCELED, task->kill_reason);
+        }
+        return 2;
+    }
+    if (!lua_istable(L, -1)) {
+        return 0;
+    }
+    int table = lua_gettop(L);
+    lua_getfield(L, table, "n");
+    int count = (int)lua_tointeger(L, -1);
+    luaL_checkstack(L, count, "results");
+    for (int i = 1; i <= count; i++) {
+        lua_rawgeti(L, table, i);
+    }
+    return count;
+}
+
+static int on_joined(lua_State *L, int status, lua_KContext ctx)
+{
+    (void)status;
+    (void)ctx;
+    enum task_wake wake = task_wake_reason(L);
+    struct task *task = lua_touserdata(L, 1);
+    if (task->state != TASK_ENDED) {
+        return wake == WAKE_TIME ? report_fail(L, ERR_TIMEOUT, NULL) : 0;
+    }
+    return push_outcome(L, task);
+}
+
+/* Task:join(ms?) -> results | nil, err */
+static int task_join(lua_State *L)
+{
+    struct task *task = check_task(L, 1);
+    if (task->state == TASK_ENDED) {
+        task_check_canceled(L);
+        return push_outcome(L, task);
+    }
+    uint64_t until_us = api_opt_deadline_us(L, 2);
+    struct task *self = task_require_waitable(L);
+    luaL_argcheck(L, self != task, 1, "a task cannot join itself");
+    task_join_wait(self, task, true);
+    return task_wait(L, until_us, on_joined, 0);
+}
+
+/* wait_task(task): waits for the task to finish without consuming its error */
+static int core_wait_task(lua_State *L)
+{
+    struct task *task = check_task(L, 1);
+    if (task->state == TASK_ENDED) {
+        return 0;
+    }
+    struct task *self = task_require_waitable(L);
+    luaL_argcheck(L, self != task, 1, "a task cannot wait for itself");
+    task_join_wait(self, task, false);
+    return task_wait(L, UINT64_MAX, on_woken, 0);
+}
+
+/* failed(task) -> true if the task raised an error, was canceled or was killed */
+static int core_failed(lua_State *L)
+{
+    struct task *task = check_task(L, 1);
+    lua_pushboolean(L, task->state == TASK_ENDED && task->outcome != TASK_RETURNED);
+    return 1;
+}
+
+/* was_killed(task) -> true if the task exceeded its CPU budget or unwind deadline */
+static int core_was_killed(lua_State *L)
+{
+    struct task *task = check_task(L, 1);
+    lua_pushboolean(L, task->state == TASK_ENDED && task->outcome == TASK_WAS_KILLED);
+    return 1;
+}
+
+/* error(code, message) -> an error object */
+static int core_error(lua_State *L)
+{
+    enum err code = err_from_name(luaL_checkstring(L, 1));
+    luaL_argcheck(L, code != ERR_COUNT, 1, "unknown error code");
+    report_push(L, code, luaL_optstring(L, 2, NULL));
+    return 1;
+}
+
+/* Task:cancel(reason?) */
+static int task_cancel_method(lua_State *L)
+{
+    struct task *task = check_task(L, 1);
+    task_cancel(task, ERR_CANCELED, luaL_optstring(L, 2, NULL), task_unwind_deadline(task));
+    return 0;
+}
+
+/* Task:done() -> boolean */
+static int task_done(lua_State *L)
+{
+    lua_pushboolean(L, check_task(L, 1)->state == TASK_ENDED);
+    return 1;
+}
+
+static int task_tostring(lua_State *L)
+{
+    static const char *const states[] = {[TASK_READY] = "ready",
+                                         [TASK_RUNNING] = "running",
+                                         [TASK_WAITING] = "waiting",
+                                         [TASK_ENDING] = "ending",
+                                         [TASK_ENDED] = "ended"};
+    struct task *task = check_task(L, 1);
+    lua_pushfstring(L, "task %I (%s): %s", (LUAI_UACINT)task->id, states[task->state], task->where);
+    return 1;
+}
+
+/* ---- scopes and deferred functions ----------------------------------------------------------- */
+
+static int on_children_finished(lua_State *L, int status, lua_KContext ctx)
+{
+    (void)status;
+    (void)ctx;
+    struct task *task = thread_app(L)->host->current;
+    task->awaits_children = false;
+    task_push(L, task);
+    lua_getiuservalue(L, -1, TASK_UV_CHILD_ERROR);
+    lua_pushnil(L);
+    lua_setiuservalue(L, -3, TASK_UV_CHILD_ERROR); /* report only once */
+    return 1;
+}
+
+/* join_children() -> first child error, or nil. Cancellation does not interrupt the wait, because
+ * it propagates to the children. */
+static int core_join_children(lua_State *L)
+{
+    struct task *task = thread_app(L)->host->current;
+    if (task == NULL || task->blocked > 0 || !lua_isyieldable(L)) {
+        return luaL_error(L, "cannot block in this context");
+    }
+    if (TAILQ_EMPTY(&task->children)) {
+        return on_children_finished(L, LUA_OK, 0);
+    }
+    task->awaits_children = true;
+    return task_wait(L, UINT64_MAX, on_children_finished, 0);
+}
+
+/* cancel_children(reason) */
+static int core_cancel_children(lua_State *L)
+{
+    struct task *task = thread_app(L)->host->current;
+    const char *reason = luaL_optstring(L, 1, NULL);
+    struct task *child;
+    TAILQ_FOREACH (child, &task->children, sibling) {
+        task_cancel(child, ERR_CANCELED, reason, task_unwind_deadline(child));
+    }
+    return 0;
+}
+
+/* defer(fn): runs fn when the current task exits, unless it is killed. Deferred functions run in
+ * LIFO order. */
+static int core_defer(lua_State *L)
+{
+    luaL_checktype(L, 1, LUA_TFUNCTION);
+    struct task *task = thread_app(L)->host->current;
+    if (task == NULL || !task_push(L, task)) {
+        return luaL_error(L, "defer must be called from a task");
+    }
+    if (lua_getiuservalue(L, -1, TASK_UV_DEFERRED) != LUA_TTABLE) {
+        lua_pop(L, 1);
+        lua_newtable(L);
+        lua_pushvalue(L, -1);
+        lua_setiuservalue(L, -3, TASK_UV_DEFERRED);
+    }
+    lua_pushvalue(L, 1);
+    lua_rawseti(L, -2, (lua_Integer)lua_rawlen(L, -2) + 1);
+    return 0;
+}
+
+void api_task_prepare(lua_State *L)
+{
+    static const luaL_Reg methods[] = {
+        {"join", task_join},
+        {"cancel", task_cancel_method},
+        {"done", task_done},
+        {NULL, NULL},
+    };
+    luaL_newmetatable(L, TASK_TYPE);
+    luaL_newlib(L, methods);
+    lua_setfield(L, -2, "__index");
+    lua_pushcfunction(L, task_tostring);
+    lua_setfield(L, -2, "__tostring");
+    lua_pushliteral(L, "task");
+    lua_setfield(L, -2, "__metatable");
+    lua_pop(L, 1);
+}
+
+void api_task_add(lua_State *L)
+{
+    static const luaL_Reg functions[] = {
+        {"spawn", core_spawn},
+        {"spawn_work", core_spawn_work},
+        {"spawn_named", core_spawn_named},
+        {"spawn_in_scope", core_spawn_in_scope},
+        {"spawn_lasting", core_spawn_daemon},
+        {"spawn_shared", core_spawn_shared},
+        {"spawn_scope", core_spawn_scope},
+        {"current", core_current},
+        {"nearest", core_lookup_inherited},
+        {"sleep", core_sleep},
+        {"sleep_until", core_sleep_until},
+        {"until_ms", core_until_ms},
+        {"checkpoint", core_checkpoint},
+        {"ticket", core_ticket},
+        {"park", core_park},
+        {"wake", core_wake},
+        {"check", core_check},
+        {"advance", core_reset_budget},
+        {"undivided", core_call_atomic},
+        {"follow_end", core_watch_exit},
+        {"next_end", core_next_exit},
+        {"wait_task", core_wait_task},
+        {"failed", core_failed},
+        {"was_killed", core_was_killed},
+        {"error", core_error},
+        {"join_children", core_join_children},
+        {"cancel_children", core_cancel_children},
+        {"defer", core_defer},
+        {NULL, NULL},
+    };
+    luaL_setfuncs(L, functions, 0);
+}

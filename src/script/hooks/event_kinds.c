@@ -1,0 +1,59 @@
+#include "script/hooks/event_kinds.h"
+
+#include <stddef.h>
+#include <string.h>
+
+const struct event_kind event_kinds[] = {
+    {"leader_elected", STATE_LEADER, "leader_id, addr, is_self",
+     "a leader was elected; fires on each node when it learns the result"},
+    {"leader_ready", STATE_LEADING, "index, token",
+     "this node is the leader and has committed and applied its first entry"},
+    {"leader_lost", STATE_LEADER, "last_leader_id, reason",
+     "the leader was lost; reason: timeout, exit_proof (its process exited), higher_term or "
+     "stepped_down"},
+    {"term_change", STATE_TERM, "old_term", "this node persisted a new term"},
+    {"role_change", STATE_ROLE, "from, to, reason",
+     "this node changed role: follower, pre_candidate, candidate, leader or learner"},
+    {"step_down", STATE_LEADING, "reason, successor_id?",
+     "this node is no longer the leader; reason: higher_term, quorum_lost, transfer, removed, "
+     "requested, shutdown or disk"},
+    {"election_started", STATE_NONE, "attempt, prevote, votes_needed",
+     "this node started an election"},
+    {"quorum_lost", STATE_NONE, "reachable, needed",
+     "the leader, or a leaderless node on its second election attempt, cannot reach a quorum"},
+    {"quorum_regained", STATE_NONE, "reachable, needed",
+     "this node can reach a quorum again or has found a leader"},
+    {"commit", STATE_NONE,
+     "index, entry_term, kind, sm?, cmd?, args?, user?, size, id, result?, applied?, err?",
+     "a log entry was applied locally; delivered in order, at most once per run. applied is false "
+     "if the entry was rejected (see err) or was a duplicate"},
+    {"gap", STATE_NONE, "from, to",
+     "a range of commits was installed from a snapshot and will not be delivered individually"},
+    {"snapshot", STATE_NONE, "kind, index, entry_term, bytes, peer?",
+     "kind: created, installed (from peer) or sent (to peer)"},
+    {"member_added", STATE_NONE, "id, addr, voter, index", "a learner joined the cluster"},
+    {"member_promoted", STATE_NONE, "id, addr, voter, index", "a learner was promoted to voter"},
+    {"member_removed", STATE_NONE, "id, addr, voter, index",
+     "a member was removed from the cluster"},
+    {"node_online", STATE_ONLINE, "id, addr, last_seen_ms",
+     "the leader regained contact with a member; fires on all nodes"},
+    {"node_offline", STATE_ONLINE, "id, addr, last_seen_ms",
+     "the leader lost contact with a member; fires on all nodes"},
+    {"message", STATE_NONE, "from, topic, payload", "a message sent with mk.cluster.send arrived"},
+    {"config_change", STATE_NONE, "app, keys",
+     "a reload changed an application's configuration; keys lists the changed settings"},
+    {"reload", STATE_NONE, "app, generation", "an application was reloaded"},
+    {"shutdown", STATE_NONE, "deadline_ms",
+     "this node is shutting down; hooks must finish within deadline_ms"},
+    {"error", STATE_NONE, "app, where, message, traceback, count", "a script raised an error"},
+    {NULL, STATE_NONE, NULL, NULL},
+};
+
+enum event_state event_state_of(const char *name)
+{
+    const struct event_kind *kind = event_kinds;
+    while (kind->name != NULL && strcmp(kind->name, name) != 0) {
+        kind++;
+    }
+    return kind->state;
+}

@@ -1,0 +1,225 @@
+#include "script/hooks/feed.h"
+
+#include <stdlib.h>
+
+#include "base/alloc.h"
+#include "base/assert.h"
+#include "script/hooks/hook.h"
+#include "script/tasks/request.h"
+#include "wire/writer.h"
+
+void feed_init(struct commit_feed *feed, uint32_t commits_max)
+{
+    *feed = (struct commit_feed){.capacity = 16};
+    while (feed->capacity < commits_max) {
+        feed->capacity *= 2;
+    }
+}
+
+static struct commit_item **ring_slot(struct commit_feed *feed, uint64_t position)
+{
+    return &feed->ring[position & (feed->capacity - 1)];
+}
+
+void feed_close(struct commit_feed *feed)
+{
+    for (; feed->lo < feed->hi; feed->lo++) {
+        commit_item_free(*ring_slot(feed, feed->lo));
+    }
+    free(feed->ring);
+    feed->ring = NULL;
+}
+
+bool script_host_wants_commits(const struct script_host *host)
+{
+    return atomic_load_explicit(&host->feed.wanted, memory_order_relaxed);
+}
+
+/* ---- requesting commits ---------------------------------------------------------------------- */
+
+static void request_commits(struct script_host *host, uint64_t from_index, bool keep_waiting)
+{
+    uint64_t number = inbox_new_feed(&host->inbox, keep_waiting);
+    struct buffer params = {0};
+    write_array(&params, 2);
+    write_u64(&params, from_index);
+    write_u64(&params, number);
+    request_send(host, "commit_resume", &params);
+}
+
+static void drop_window(struct script_host *host)
+{
+    struct commit_feed *feed = &host->feed;
+    uint32_t count = (uint32_t)(feed->hi - feed->lo);
+    size_t bytes = 0;
+    for (; feed->lo < feed->hi; feed->lo++) {
+        bytes += commit_item_bytes(*ring_slot(feed, feed->lo));
+        commit_item_free(*ring_slot(feed, feed->lo));
+    }
+    inbox_release_commits(&host->inbox, count, bytes);
+}
+
+/* Restarts the feed at the lowest index that a hook still needs. */
+static void rewind_feed(struct script_host *host)
+{
+    uint64_t from = UINT64_MAX;
+    struct hook *hook;
+    TAILQ_FOREACH (hook, &host->hooks, link) {
+        if (hook->kind == HOOK_COMMIT && hook->state != HOOK_OFF && !hook->cursor.parked &&
+            hook->cursor.next_index < from) {
+            from = hook->cursor.next_index;
+        }
+    }
+    ASSERT(from != UINT64_MAX);
+    drop_window(host);
+    TAILQ_FOREACH (hook, &host->hooks, link) {
+        if (hook->kind == HOOK_COMMIT) {
+            hook->cursor.position = host->feed.hi;
+        }
+    }
+    host->feed.last_index = from - 1;
+    request_commits(host, from, false);
+}
+
+/* Positions the cursor at next_index, rewinding the feed if necessary. */
+static void seek_cursor(struct script_host *host, struct hook *hook)
+{
+    struct commit_feed *feed = &host->feed;
+    hook->cursor.position = feed->lo;
+    uint64_t first =
+        feed->lo < feed->hi ? (*ring_slot(feed, feed->lo))->index : feed->last_index + 1;
+    if (hook->cursor.next_index < first) {
+        rewind_feed(host);
+    }
+}
+
+/* ---- subscriptions --------------------------------------------------------------------------- */
+
+/* Either the view or the feed may be ahead, so use the maximum. */
+uint64_t feed_next_index(struct script_host *host)
+{
+    struct script_view view;
+    inbox_view(&host->inbox, &view);
+    uint64_t seen = host->feed.last_index;
+    return (view.last_applied > seen ? view.last_applied : seen) + 1;
+}
+
+void feed_subscribe(struct script_host *host, struct hook *hook, uint64_t from_index)
+{
+    struct commit_feed *feed = &host->feed;
+    uint64_t next = feed_next_index(host);
+    if (from_index == 0) {
+        from_index = next;
+    }
+    hook->cursor =
+        (struct feed_cursor){.position = feed->hi, .next_index = from_index, .id = ++host->cursors};
+    atomic_store_explicit(&feed->wanted, true, memory_order_relaxed);
+    if (!feed->running) {
+        if (feed->ring == NULL) {
+            feed->ring = alloc_zeroed(feed->capacity, sizeof(struct commit_item *));
+        }
+        feed->running = true;
+        /* Start no later than the next commit, because other hooks may subscribe. */
+        uint64_t from = from_index < next ? from_index : next;
+        feed->last_index = from - 1;
+        request_commits(host, from, false);
+    } else {
+        seek_cursor(host, hook);
+    }
+}
+
+void feed_unsubscribe(struct script_host *host, struct hook *leaving)
+{
+    struct hook *hook;
+    TAILQ_FOREACH (hook, &host->hooks, link) {
+        if (hook != leaving && hook->kind == HOOK_COMMIT && hook->state != HOOK_OFF) {
+            return;
+        }
+    }
+    struct commit_feed *feed = &host->feed;
+    atomic_store_explicit(&feed->wanted, false, memory_order_relaxed);
+    feed->running = false;
+    drop_window(host);
+    inbox_new_feed(&host->inbox, false); /* discard in-flight commits */
+}
+
+void feed_park(struct script_host *host, struct hook *hook)
+{
+    (void)host;
+    hook->cursor.parked = true;
+}
+
+void feed_unpark(struct script_host *host, struct hook *hook)
+{
+    hook->cursor.parked = false;
+    seek_cursor(host, hook);
+}
+
+/* ---- window ---------------------------------------------------------------------------------- */
+
+void feed_append_take(struct script_host *host, struct commit_items *items)
+{
+    struct commit_feed *feed = &host->feed;
+    struct commit_item *item;
+    bool any = !STAILQ_EMPTY(items);
+    while ((item = STAILQ_FIRST(items)) != NULL) {
+        STAILQ_REMOVE_HEAD(items, link);
+        ASSERT(feed->hi - feed->lo < feed->capacity);
+        *ring_slot(feed, feed->hi) = item;
+        feed->hi++;
+        feed->last_index = item->index;
+    }
+    struct hook *hook;
+    if (any) {
+        TAILQ_FOREACH (hook, &host->hooks, link) {
+            if (hook->kind == HOOK_COMMIT) {
+                hook_wake(hook);
+            }
+        }
+    }
+}
+
+bool feed_peek(struct script_host *host, struct hook *hook, const struct commit_item **out)
+{
+    struct commit_feed *feed = &host->feed;
+    struct feed_cursor *cursor = &hook->cursor;
+    for (; cursor->position < feed->hi; cursor->position++) {
+        struct commit_item *item = *ring_slot(feed, cursor->position);
+        if (item->index >= cursor->next_index) {
+            *out = item;
+            return true;
+        }
+    }
+    return false;
+}
+
+void feed_advance(struct hook *hook, const struct commit_item *item)
+{
+    hook->cursor.position++;
+    hook->cursor.next_index = item->index + 1;
+}
+
+void feed_release(struct script_host *host)
+{
+    struct commit_feed *feed = &host->feed;
+    if (!feed->running) {
+        return;
+    }
+    uint64_t keep = feed->hi;
+    struct hook *hook;
+    TAILQ_FOREACH (hook, &host->hooks, link) {
+        if (hook->kind == HOOK_COMMIT && hook->state != HOOK_OFF && !hook->cursor.parked &&
+            hook->cursor.position < keep) {
+            keep = hook->cursor.position;
+        }
+    }
+    uint32_t count = 0;
+    size_t bytes = 0;
+    for (; feed->lo < keep; feed->lo++, count++) {
+        bytes += commit_item_bytes(*ring_slot(feed, feed->lo));
+        commit_item_free(*ring_slot(feed, feed->lo));
+    }
+    if (inbox_release_commits(&host->inbox, count, bytes)) {
+        request_commits(host, feed->last_index + 1, true);
+    }
+}

@@ -1,0 +1,59 @@
+/* Commit feed: a sliding window over the log, in which each commit hook has its own cursor. When
+ * the window is full, the node pauses delivery until half of it is free and the host sends
+ * "commit_resume". Slow hooks therefore lag but never miss commits.
+ *
+ * A tripped hook does not block other hooks. The window advances without it and is rewound when the
+ * hook recovers; the other hooks skip commits they have already processed. */
+#ifndef MK_SCRIPT_HOOKS_FEED_H
+#define MK_SCRIPT_HOOKS_FEED_H
+
+#include <stdatomic.h>
+#include <stdbool.h>
+#include <stdint.h>
+
+#include "script/inbox.h"
+
+struct hook;
+struct script_host;
+
+/* Read position of a commit hook. */
+struct feed_cursor {
+    uint64_t position;   /* window position of the next item */
+    uint64_t next_index; /* lowest log index still to deliver */
+    bool parked;         /* does not pin the window */
+    uint64_t id;         /* subscription ID reported to the observer */
+};
+
+struct commit_feed {
+    struct commit_item **ring;
+    uint64_t capacity; /* power of two */
+    uint64_t lo;       /* positions [lo, hi) are in the window */
+    uint64_t hi;
+    uint64_t last_index; /* newest commit received, initially the start index - 1 */
+    bool running;
+    atomic_bool wanted;
+};
+
+void feed_init(struct commit_feed *feed, uint32_t commits_max);
+void feed_close(struct commit_feed *feed);
+
+/* Subscribes a commit hook at from_index, or after the last applied entry if from_index is 0. */
+void feed_subscribe(struct script_host *host, struct hook *hook, uint64_t from_index);
+/* Returns the index of the first commit not yet visible to scripts. */
+uint64_t feed_next_index(struct script_host *host);
+/* Unsubscribes a hook that was removed or disabled. */
+void feed_unsubscribe(struct script_host *host, struct hook *hook);
+/* Suspend and resume the subscription of a tripped hook. */
+void feed_park(struct script_host *host, struct hook *hook);
+void feed_unpark(struct script_host *host, struct hook *hook);
+
+/* Appends commits to the window and takes ownership of them. */
+void feed_append_take(struct script_host *host, struct commit_items *items);
+/* Sets *out to the hook's next commit (borrowed). Returns false if the hook is caught up. */
+bool feed_peek(struct script_host *host, struct hook *hook, const struct commit_item **out);
+/* Advances the hook's cursor past item. */
+void feed_advance(struct hook *hook, const struct commit_item *item);
+/* Frees commits consumed by all hooks and resumes delivery if it was paused. */
+void feed_release(struct script_host *host);
+
+#endif

@@ -1,0 +1,138 @@
+/* Hooks: script callbacks for events.
+ *
+ * Calls of one hook run sequentially in event order. Calls of different hooks run as concurrent
+ * tasks, started by priority and then by registration order. Each hook has a bounded event queue;
+ * commit hooks read from the feed instead (feed.h).
+ *
+ * A hook is a userdata, anchored in the registry until it has been removed and its last call has
+ * finished. A while_leader (lead.h) is also a hook, with a name, state and statistics. */
+#ifndef MK_SCRIPT_HOOKS_HOOK_H
+#define MK_SCRIPT_HOOKS_HOOK_H
+
+#include "base/histogram.h"
+#include "script/host.h"
+#include "script/tasks/task.h"
+
+#define HOOK_TYPE "moonkeeper.hook"
+enum { HOOK_UV_FUNCTION = 1, HOOK_UV_ASKER, HOOK_UV_COUNT = 2 };
+
+/* Reference-counted event shared by hooks. Script thread only. */
+struct queued_event {
+    uint32_t references;
+    uint64_t at_us; /* arrival time on the host's clock */
+    struct script_event *event;
+};
+
+enum hook_state { HOOK_ON, HOOK_TRIPPED, HOOK_OFF };
+enum hook_kind { HOOK_EVENT, HOOK_COMMIT, HOOK_LEAD };
+
+enum { HOOK_DURATIONS = 256, HOOK_FAILURES_TO_TRIP = 10, HOOK_TRIP_US = 60000000 };
+
+struct hook_spec {
+    const char *event;
+    const char *name; /* NULL to generate a name */
+    lua_Integer priority;
+    bool once;
+    bool replay;
+    uint64_t from_index; /* first commit to deliver; 0 for the next commit */
+    uint64_t timeout_us;
+    struct task *owner; /* task that bounds the hook's lifetime; NULL if app-owned */
+};
+
+struct hook {
+    struct app *app;
+    char event[sizeof((struct script_event *)0)->name];
+    char name[SCRIPT_NAME_MAX];
+    char where[TASK_WHERE_MAX]; /* task label, e.g. "hook commit/audit" */
+    enum hook_kind kind;
+    enum hook_state state;
+    bool removed;
+    bool once;
+    bool unnamed; /* name was generated */
+    bool replay;
+    lua_Integer priority;
+    uint64_t order;
+    uint64_t timeout_us;
+    uint64_t from_index;
+    struct task *owner;
+    TAILQ_ENTRY(hook) link;
+    TAILQ_ENTRY(hook) due_link;
+    struct hook *predecessor; /* hook being replaced during a reload */
+    bool due;                 /* on host->due_hooks */
+
+    struct queued_event **queue; /* ring buffer */
+    uint32_t queue_head;
+    uint32_t queue_count;
+    uint32_t queue_capacity;
+    size_t queue_bytes; /* total size of queued event fields */
+    uint64_t dropped;
+    struct task *call; /* running call, or NULL */
+    uint64_t call_start_us;
+    struct deadline timeout;
+
+    struct feed_cursor cursor; /* HOOK_COMMIT */
+    struct lead lead;          /* HOOK_LEAD */
+
+    uint64_t calls;
+    uint64_t errors;
+    uint64_t killed;
+    uint32_t failures; /* consecutive failures */
+    uint64_t trip_us;  /* duration of the next circuit breaker pause */
+    struct deadline trip;
+    uint32_t durations_us[HOOK_DURATIONS]; /* ring buffer of recent call durations */
+    struct histogram durations;            /* all call durations */
+};
+
+/* Initializes hook support in a Lua state. Stack: [-0, +0]. Raises: out of memory. */
+void hooks_open(lua_State *L);
+
+/* Registers the function on top of the stack. Stack: [-1, +1 (hook)]. Raises: out of memory. */
+struct hook *hook_add(lua_State *L, const struct hook_spec *spec, enum hook_kind kind);
+void hook_remove(struct hook *hook);
+void hook_enable(struct hook *hook, bool on);
+/* Removes the hooks owned by a finished task. */
+void hooks_remove_by_owner(const struct task *owner);
+/* Returns true if the task owns any hook. */
+bool task_owns_hooks(const struct task *owner);
+
+/* Pushes the hook. If it has been released, pushes nil and returns false. Stack: [-0, +1]. */
+bool hook_push(lua_State *L, const struct hook *hook);
+
+/* Schedules hook_dispatch() on the host's loop. Calls are never started from inside Lua. */
+void hook_wake(struct hook *hook);
+/* Activates a hook after a reload. It inherits the queued events of old, the previous generation's
+ * hook of the same name (may be NULL). The app must no longer be staged. */
+void hook_activate(struct hook *hook, struct hook *old);
+/* Returns the host's hook list, or the app's private list while it is staged. */
+struct hook_list *app_hook_list(struct app *app);
+/* Starts the next call if an event is queued. Frees the hook if it was removed. */
+void hook_dispatch(struct hook *hook);
+/* Completion callback for hook tasks. Updates statistics and the circuit breaker, then schedules
+ * the next call. */
+void hook_on_call_finished(struct task *task);
+/* Unanchors a removed, idle hook so that it can be garbage collected. */
+void hook_release(struct hook *hook);
+/* Dequeues an event and transfers its reference to the caller. Returns NULL if the queue is
+ * empty. */
+struct queued_event *hook_dequeue(struct hook *hook);
+void queued_event_release(struct queued_event *queued);
+
+/* Returns the enclosing hook task, whose owner field is the hook, or NULL. */
+const struct task *hook_enclosing_call(const struct task *task);
+
+/* Assigns a sequence number and queues the event for all matching hooks. Takes ownership. */
+void hooks_deliver(struct script_host *host, struct script_event *event_take);
+/* Creates and delivers an event that originates in the script host. */
+void hooks_emit(struct script_host *host, const char *name, struct bytes fields);
+
+uint64_t hook_p99_us(const struct hook *hook);
+/* Returns the number of events or commits pending for this hook. */
+uint64_t hook_lag(const struct hook *hook);
+const char *hook_state_name(enum hook_state state);
+/* Drops all hooks of an app before its Lua state is closed. */
+void hooks_drop_all(struct app *app);
+
+/* Gives hook->call the permissions of the task that registered the hook. Stack: [-0, +0]. */
+void hook_restrict_call(lua_State *L, struct hook *hook);
+
+#endif

@@ -1,0 +1,20 @@
+/* Lua allocator that enforces a memory limit. When an allocation fails, Lua runs a full collection,
+ * retries, and then raises "not enough memory". */
+#ifndef MK_SCRIPT_SANDBOX_MEMORY_H
+#define MK_SCRIPT_SANDBOX_MEMORY_H
+
+#include <stddef.h>
+#include <stdint.h>
+
+struct memory {
+    size_t used_bytes;
+    size_t limit_bytes;
+    /* Fault injection: a value of n + 1 fails the nth allocation from now and its retry after the
+     * emergency collection. 0 disables injection. */
+    uint64_t fail_after;
+};
+
+/* A lua_Alloc; ud is a struct memory. */
+void *memory_resize(void *ud, void *old, size_t old_size, size_t new_size);
+
+#endif

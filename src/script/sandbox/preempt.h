@@ -1,0 +1,44 @@
+/* Script preemption.
+ *
+ * In real time, a signal calls preempt_tick() on the script thread once per time slice. This arms a
+ * one-instruction count hook on the running lua_State; a permanent hook would halve performance. In
+ * simulation, the hook is always on and each instruction counts as 10 ns.
+ *
+ * The hook checks the CPU time used since the task last blocked. After one slice, the task yields
+ * to the scheduler (YIELD_PREEMPT). If it exceeds its budget, it yields permanently (YIELD_KILL)
+ * and its threads are closed.
+ *
+ * If the task cannot yield (in a table.sort comparator, a metamethod called from C, or a message
+ * handler), the hook instead raises an error at every instruction until the stack unwinds. pcall,
+ * xpcall, coroutine.resume and wrap propagate this error (guard.c, coroutine.c). A long-running C
+ * function cannot be interrupted, but it delays only other scripts. */
+#ifndef MK_SCRIPT_SANDBOX_PREEMPT_H
+#define MK_SCRIPT_SANDBOX_PREEMPT_H
+
+#include "script/tasks/task.h"
+
+/* Start and stop the preemption timer. */
+void preempt_start(struct script_host *host);
+void preempt_stop(struct script_host *host);
+
+/* Mark the start and end of a task's time slice. */
+void preempt_begin(struct task *task);
+void preempt_end(struct task *task);
+/* Records L as the running coroutine. */
+void preempt_enter(struct task *task, lua_State *L);
+/* Returns the CPU time used since the task last blocked. */
+uint64_t preempt_used_us(const struct task *task);
+
+/* Kills the running task, by raising an error, if it has exceeded its budget. For long C functions.
+ * instructions is the cost charged in simulation. Stack: [-0, +0]. */
+void preempt_check_budget(lua_State *L, uint64_t instructions);
+
+/* Charges a fixed instruction cost for a caught error, because stack unwinding takes time but
+ * executes no instructions. */
+void preempt_charge_error(struct task *task);
+
+/* Closes the <close> variables of a suspended or dead coroutine, allowing one fifth of the CPU
+ * budget. */
+void preempt_close_thread(struct task *task, lua_State *L);
+
+#endif

@@ -1,0 +1,28 @@
+/* Global environment for app scripts: the Lua standard libraries, minus functions that block, load
+ * bytecode, exit the process or bypass preemption. */
+#ifndef MK_SCRIPT_SANDBOX_SANDBOX_H
+#define MK_SCRIPT_SANDBOX_SANDBOX_H
+
+#include <lauxlib.h>
+#include <lua.h>
+
+struct script_app;
+
+/* Stack: [-0, +0]. Raises: out of memory. */
+void sandbox_open(lua_State *L, const struct script_app *app);
+
+/* guard.c: installs the restricted pcall, xpcall and setmetatable. Stack: [-0, +0]. */
+void guard_open(lua_State *L);
+/* Install bounded versions of long-running C functions in the library on top of the stack. Stack:
+ * [-0, +0]. */
+void string_bounded_open(lua_State *L);
+void table_bounded_open(lua_State *L);
+/* Replaces functions in the library on top of the stack. Each wrapper receives the original as an
+ * upvalue. Stack: [-0, +0]. */
+void sandbox_wrap(lua_State *L, const luaL_Reg *functions);
+/* modules.c: package and require. Stack: [-0, +0]. */
+void modules_open(lua_State *L, const struct script_app *app);
+/* shell.c: installs os.execute and io.popen. Call after modules_open(). Stack: [-0, +0]. */
+void shell_open(lua_State *L);
+
+#endif

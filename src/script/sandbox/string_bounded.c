@@ -1,0 +1,119 @@
+/* Bounded string.find, match, gmatch, gsub and rep for apps. The standard matcher cannot be
+ * interrupted, so it is used only when the worst case is cheap. Patterns that may backtrack
+ * excessively use a matcher with a step limit. */
+#include <lauxlib.h>
+
+#include "lua/string_pattern.h"
+#include "script/host.h"
+#include "script/sandbox/sandbox.h"
+#include "script/thread.h"
+
+/* STEPS_FAST_MAX limits the standard matcher to a few ms. The bounded matcher gets roughly one CPU
+ * budget, plus a few passes over the subject. */
+enum { STEPS_FAST_MAX = 1000000, STEPS_MAX = 20000000, STEPS_PER_BYTE = 4 };
+
+/* Estimates whether the standard matcher could be slow. Each repetition multiplies the cost by the
+ * subject length, and each `?` doubles it. Escaped characters and sets are counted too; a false
+ * positive merely selects the bounded matcher. */
+static bool may_be_slow(size_t subject_size, const char *pattern, size_t pattern_size)
+{
+    size_t positions = subject_size + 1;
+    size_t steps = positions;
+    for (size_t i = 0; i < pattern_size; i++) {
+        switch (pattern[i]) {
+        case '*':
+        case '+':
+        case '-':
+        case 'b': /* %b scans for the closing delimiter */
+            steps *= positions;
+            break;
+        case '?':
+            steps *= 2;
+            break;
+        default:
+            continue;
+        }
+        if (steps > STEPS_FAST_MAX) {
+            return true;
+        }
+    }
+    return false;
+}
+
+static struct meter *reset_meter(lua_State *L)
+{
+    struct meter *meter = &thread_app(L)->host->string_meter;
+    size_t size = lua_type(L, 1) == LUA_TSTRING ? lua_rawlen(L, 1) : 0;
+    meter_fill(meter, STEPS_MAX + (uint64_t)size * STEPS_PER_BYTE);
+    return meter;
+}
+
+static void on_exhausted(lua_State *L)
+{
+    luaL_error(L, "pattern match exceeded the step limit");
+}
+
+/* The result is built outside the state's memory, and then copied into it. */
+static size_t string_bytes_max(lua_State *L)
+{
+    const struct memory *memory = &thread_app(L)->memory;
+    return memory->limit_bytes - memory->used_bytes;
+}
+
+static const struct string_budget budget = {
+    .meter = reset_meter, .exhausted = on_exhausted, .string_bytes_max = string_bytes_max};
+
+/* Selects the standard or bounded matcher. Upvalue: the original function, which reports argument
+ * errors. */
+static int dispatch_matcher(lua_State *L,
+                            int (*bounded)(lua_State *L, const struct string_budget *budget))
+{
+    if (lua_isstring(L, 1) && lua_isstring(L, 2)) {
+        size_t subject_size;
+        size_t pattern_size;
+        lua_tolstring(L, 1, &subject_size);
+        const char *pattern = lua_tolstring(L, 2, &pattern_size);
+        if (may_be_slow(subject_size, pattern, pattern_size)) {
+            return bounded(L, &budget);
+        }
+    }
+    return lua_tocfunction(L, lua_upvalueindex(1))(L);
+}
+
+static int find(lua_State *L)
+{
+    return dispatch_matcher(L, string_pattern_find);
+}
+
+static int match(lua_State *L)
+{
+    return dispatch_matcher(L, string_pattern_match);
+}
+
+static int gmatch(lua_State *L)
+{
+    return dispatch_matcher(L, string_pattern_gmatch);
+}
+
+static int gsub(lua_State *L)
+{
+    return dispatch_matcher(L, string_pattern_gsub);
+}
+
+/* Short-circuits empty strings, for which the standard version would still loop count times. */
+static int rep(lua_State *L)
+{
+    if (lua_type(L, 1) == LUA_TSTRING && lua_rawlen(L, 1) + lua_rawlen(L, 3) == 0 &&
+        lua_type(L, 3) != LUA_TNUMBER) {
+        lua_settop(L, 1);
+        return 1;
+    }
+    return lua_tocfunction(L, lua_upvalueindex(1))(L);
+}
+
+void string_bounded_open(lua_State *L)
+{
+    static const luaL_Reg functions[] = {{"find", find}, {"match", match}, {"gmatch", gmatch},
+                                         {"gsub", gsub}, {"rep", rep},     {NULL, NULL}};
+    sandbox_wrap(L, functions);
+}

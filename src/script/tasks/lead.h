@@ -1,0 +1,84 @@
+/* mk.while_leader: leader-only tasks.
+ *
+ * A task starts settle_ms after this node has become leader and applied its no-op entry. The task
+ * and its children are canceled when leadership ends. If the lease is not renewed, they are
+ * canceled two safety margins before it expires and killed one margin before it expires.
+ *
+ * During a leadership transfer (script_host_end_leader_work), tasks have grace_ms to finish. */
+#ifndef MK_SCRIPT_TASKS_LEAD_H
+#define MK_SCRIPT_TASKS_LEAD_H
+
+#include <stdbool.h>
+#include <stdint.h>
+
+#include "base/err.h"
+#include "script/tasks/deadlines.h"
+
+struct hook;
+struct script_host;
+struct task;
+
+/* The script host's view of this node's leadership. */
+struct leadership {
+    bool active;
+    uint64_t term;
+    uint64_t token;
+    uint64_t losses;      /* number of unplanned lease or leadership losses */
+    uint64_t ended_token; /* token of the leadership being transferred, or 0 */
+    bool idle_wanted;     /* send "leader_idle" when the last task has ended */
+    uint32_t tasks;       /* number of leader-only tasks */
+    struct deadline lease_timer;
+};
+
+enum lead_on_error { LEAD_RETRY, LEAD_STEP_DOWN, LEAD_STOP };
+
+/* State of a while_leader hook. */
+struct lead {
+    uint64_t grace_us;
+    uint64_t settle_us;
+    enum lead_on_error on_error;
+    uint64_t done_token; /* token under which the hook must not run again */
+    uint64_t token;      /* token of the current or last run */
+    uint64_t term;
+    uint64_t retry_us;
+    struct deadline start; /* settle or retry timer */
+    uint32_t tasks;        /* live tasks, which may outlive the callback */
+};
+
+enum { LEAD_RETRY_US = 1000000, LEAD_RETRY_MAX_US = 60000000 };
+
+void lead_init(struct script_host *host);
+/* Starts or stops leader-only tasks according to the current view. */
+void lead_update(struct script_host *host);
+/* lead_end_work() cancels leader-only tasks before a leadership transfer; reason may be NULL for
+ * the default message. lead_resume_work() restarts them if the transfer is aborted. */
+void lead_end_work(struct script_host *host, const char *reason);
+void lead_resume_work(struct script_host *host);
+/* Schedules a newly registered or enabled while_leader if this node is the leader. */
+void lead_schedule(struct hook *hook);
+void lead_stop(struct hook *hook, const char *reason);
+/* Starts the callback if it is due. */
+void lead_dispatch(struct hook *hook);
+/* Handles completion of the callback and applies the on_error policy. */
+void lead_on_finished(struct hook *hook, const struct task *task);
+/* Returns true if the token is current and the lease has not expired. */
+bool lead_is_valid(struct script_host *host, uint64_t token);
+/* Returns the reason why tasks with this token must stop, or NULL if they may continue. */
+const char *lead_stop_reason(struct script_host *host, uint64_t token);
+/* Like lead_stop_reason(), but ignores a transfer in progress, during which deferred functions may
+ * still run. */
+const char *lead_loss_reason(struct script_host *host, uint64_t token);
+/* Returns the time until leader-only tasks are canceled unless the lease is renewed, or 0 if
+ * leadership has ended. */
+uint64_t lead_remaining_us(struct script_host *host, uint64_t token);
+
+/* Checks the lease before each time slice of a leader-only task, because the process may have been
+ * suspended (SIGSTOP). If the lease has expired even in the latest view, stops the tasks
+ * immediately. */
+void lead_check_lease(struct script_host *host);
+
+/* Associates a task with a while_leader hook (may be NULL) for the task's lifetime. */
+void lead_attach_task(struct task *task, struct hook *hook);
+void lead_detach_task(struct task *task);
+
+#endif

@@ -1,0 +1,144 @@
+#include "script/tasks/process.h"
+
+#include <stdlib.h>
+
+#include "base/alloc.h"
+#include "script/tasks/request.h"
+#include "script/tasks/task.h"
+
+uint64_t process_add(struct app *app, struct task *owner)
+{
+    struct process *p = NEW(struct process);
+    *p = (struct process){.id = ++app->host->process_ids, .app = app, .owner = owner};
+    LIST_INSERT_HEAD(&app->host->processes, p, link);
+    return p->id;
+}
+
+static struct process *find_process(struct script_host *host, uint64_t id)
+{
+    struct process *p;
+    LIST_FOREACH (p, &host->processes, link) {
+        if (p->id == id) {
+            return p;
+        }
+    }
+    return NULL;
+}
+
+void process_mark_exited(struct script_host *host, uint64_t id)
+{
+    struct process *p = find_process(host, id);
+    if (p != NULL) {
+        p->exited = true;
+    }
+}
+
+static void remove_process(struct process *p)
+{
+    LIST_REMOVE(p, link);
+    free(p);
+}
+
+static void port_release(struct script_host *host, const struct process *p)
+{
+    host->options.processes->release(host->options.processes->ctx, p->release, p->id);
+}
+
+/* Returns false if the release will complete asynchronously. */
+static bool release(struct script_host *host, struct process *p)
+{
+    if (p->release != 0) {
+        return false;
+    }
+    if (p->exited) {
+        port_release(host, p);
+        remove_process(p);
+        return true;
+    }
+    p->release = request_internal_id(host);
+    port_release(host, p);
+    return false;
+}
+
+void process_release(struct script_host *host, uint64_t id)
+{
+    struct process *p = find_process(host, id);
+    if (p != NULL) {
+        release(host, p);
+    }
+}
+
+bool process_release_by_task(struct task *owner)
+{
+    struct script_host *host = owner->app->host;
+    bool all_exited = true;
+    for (struct process *p = LIST_FIRST(&host->processes), *next; p != NULL; p = next) {
+        next = LIST_NEXT(p, link);
+        if (p->owner == owner) {
+            all_exited &= release(host, p);
+        }
+    }
+    return all_exited;
+}
+
+bool process_release_by_app(struct app *app)
+{
+    bool all_exited = true;
+    for (struct process *p = LIST_FIRST(&app->host->processes), *next; p != NULL; p = next) {
+        next = LIST_NEXT(p, link);
+        if (p->app == app) {
+            all_exited &= release(app->host, p);
+        }
+    }
+    return all_exited;
+}
+
+/* Returns true if the owner has no other process. */
+static bool is_last(const struct script_host *host, const struct process *process)
+{
+    const struct process *p;
+    LIST_FOREACH (p, &host->processes, link) {
+        if (p != process && p->owner == process->owner) {
+            return false;
+        }
+    }
+    return true;
+}
+
+void process_on_released(struct script_host *host, uint64_t call)
+{
+    struct process *p;
+    LIST_FOREACH (p, &host->processes, link) {
+        if (p->release == call) {
+            struct task *done = p->owner != NULL && is_last(host, p) ? p->owner : NULL;
+            remove_process(p);
+            if (done != NULL) {
+                task_try_finish(done);
+            }
+            return;
+        }
+    }
+}
+
+void process_detach_task(const struct task *owner)
+{
+    struct process *p;
+    LIST_FOREACH (p, &owner->app->host->processes, link) {
+        if (p->owner == owner) {
+            p->owner = NULL;
+        }
+    }
+}
+
+void process_detach_app(struct app *app)
+{
+    for (struct process *p = LIST_FIRST(&app->host->processes), *next; p != NULL; p = next) {
+        next = LIST_NEXT(p, link);
+        if (p->app == app) {
+            if (p->release == 0) {
+                port_release(app->host, p);
+            }
+            remove_process(p);
+        }
+    }
+}

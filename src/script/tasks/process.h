@@ -1,0 +1,46 @@
+/* Ownership of processes started by scripts through port/process.h. Each process belongs to a task
+ * or app and is killed when its owner finishes.
+ *
+ * A task finishes only after its processes and their descendants have exited. Leadership transfers,
+ * lock releases and reloads therefore wait for them too. */
+#ifndef MK_SCRIPT_TASKS_PROCESS_H
+#define MK_SCRIPT_TASKS_PROCESS_H
+
+#include <stdbool.h>
+#include <stdint.h>
+#include <sys/queue.h>
+
+struct app;
+struct script_host;
+struct task;
+
+struct process {
+    uint64_t id;
+    struct app *app;
+    struct task *owner; /* NULL if owned by the app */
+    bool exited;        /* the whole process tree has exited */
+    uint64_t release;   /* ID of the pending release call, or 0 */
+    LIST_ENTRY(process) link;
+};
+LIST_HEAD(process_list, process);
+
+/* Maximum wait for a killed process. It may stay in uninterruptible I/O longer, but cannot run any
+ * more code. */
+enum { PROCESS_KILL_TIMEOUT_US = 30000000 };
+
+/* Registers a process and returns its ID. If owner is NULL, the app owns the process. */
+uint64_t process_add(struct app *app, struct task *owner);
+/* Records that the process has exited. */
+void process_mark_exited(struct script_host *host, uint64_t id);
+/* Kills the process if necessary and frees its record after it exits. Ignores unknown IDs. */
+void process_release(struct script_host *host, uint64_t id);
+/* Completes a release call, which may allow the owner to finish. Ignores unknown call IDs. */
+void process_on_released(struct script_host *host, uint64_t release);
+/* Release all processes of a task or app. Return true if all have already exited. */
+bool process_release_by_task(struct task *owner);
+bool process_release_by_app(struct app *app);
+/* Detach the remaining processes from an owner that is being destroyed. */
+void process_detach_task(const struct task *owner);
+void process_detach_app(struct app *app);
+
+#endif

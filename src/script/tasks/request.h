@@ -1,0 +1,32 @@
+/* Requests from scripts to the node. */
+#ifndef MK_SCRIPT_TASKS_REQUEST_H
+#define MK_SCRIPT_TASKS_REQUEST_H
+
+#include "script/host.h"
+
+/* Sends an internal request and ignores the reply. Consumes params, a MessagePack array. */
+void request_send(struct script_host *host, const char *method, struct buffer *params);
+/* Returns a nonzero ID for an internal request that no task waits for. */
+uint64_t request_internal_id(struct script_host *host);
+
+/* Sends a request and blocks the current task until the result or nil, err is available. Consumes
+ * params. Call task_require_waitable() first, with nothing that can raise in between. Use only as
+ * `return request_wait(...)`. */
+int request_wait(lua_State *L, const char *method, struct buffer *params);
+/* Like request_wait(), but continues in k, which finds the undecoded reply in the task. */
+int request_wait_then(lua_State *L, const char *method, struct buffer *params, lua_KFunction k);
+
+/* The individual steps of request_wait(), for requests to ports. request_begin() returns an ID for
+ * script_host_reply(), or 0 if too many requests are pending. request_await() blocks until the
+ * reply or until_us, then continues in k. Nothing may raise between the two calls. */
+uint64_t request_begin(lua_State *L);
+int request_await(lua_State *L, uint64_t until_us, lua_KFunction k);
+/* Pushes the result or nil, err, and returns the count. Raises an error if the task was canceled.
+ * Stack: [-0, +1 or +2]. */
+int request_result(lua_State *L);
+
+/* Delivers a reply to the waiting task. Takes ownership of message and result. */
+void request_complete(struct script_host *host, uint64_t id, enum err err, char *message_take,
+                      struct slice result_take);
+
+#endif

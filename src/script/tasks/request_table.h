@@ -1,0 +1,35 @@
+/* Table of pending task requests. An ID combines a slot and a generation, so late replies to
+ * canceled requests are ignored. */
+#ifndef MK_SCRIPT_TASKS_REQUEST_TABLE_H
+#define MK_SCRIPT_TASKS_REQUEST_TABLE_H
+
+#include <stdbool.h>
+#include <stddef.h>
+#include <stdint.h>
+
+struct task;
+
+struct request_slot {
+    struct task *task; /* NULL if the slot is free */
+    uint32_t generation;
+    uint32_t next_free; /* slot + 1; 0: none */
+};
+
+/* A zeroed table is empty. */
+struct request_table {
+    struct request_slot *slots;
+    uint32_t count;
+    uint32_t capacity;
+    uint32_t free;
+    uint32_t pending;
+};
+
+void request_table_close(struct request_table *all);
+/* Registers a request and returns its nonzero ID. */
+uint64_t request_table_add(struct request_table *all, struct task *task);
+/* Removes a request and returns the waiting task, or NULL. */
+struct task *request_table_take(struct request_table *all, uint64_t id);
+/* Removes a request whose task has stopped waiting. */
+void request_table_remove(struct request_table *all, uint64_t id);
+
+#endif

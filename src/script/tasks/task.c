@@ -1,0 +1,525 @@
+#include "script/tasks/task.h"
+
+#include <lauxlib.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/assert.h"
+#include "base/text.h"
+#include "script/hooks/hook.h"
+#include "script/report.h"
+#include "script/sandbox/preempt.h"
+#include "script/thread.h"
+
+const char task_anchors_key;
+const char task_exits_key;
+const char task_pool_key;
+
+void tasks_open(lua_State *L)
+{
+    luaL_newmetatable(L, TASK_TYPE);
+    lua_pop(L, 1);
+    lua_newtable(L);
+    lua_rawsetp(L, LUA_REGISTRYINDEX, &task_anchors_key);
+    lua_newtable(L);
+    lua_rawsetp(L, LUA_REGISTRYINDEX, &task_exits_key);
+    lua_newtable(L);
+    lua_rawsetp(L, LUA_REGISTRYINDEX, &task_pool_key);
+}
+
+bool task_push(lua_State *L, const struct task *task)
+{
+    lua_rawgetp(L, LUA_REGISTRYINDEX, &task_anchors_key);
+    lua_rawgetp(L, -1, task);
+    lua_remove(L, -2);
+    return !lua_isnil(L, -1);
+}
+
+/* ---- task entry point ------------------------------------------------------------------------ */
+
+static int main_done(lua_State *L, int status, lua_KContext ctx);
+
+/* Message handler: saves the traceback and propagates the error. */
+static int on_error(lua_State *L)
+{
+    struct task *task = thread_app(L)->host->current;
+    if (task->raising || !task_push(L, task)) {
+        lua_settop(L, 1);
+        return 1;
+    }
+    luaL_traceback(L, L, NULL, 1);
+    if (!task->failed) {
+        lua_setiuservalue(L, -2, TASK_UV_TRACEBACK);
+    } else if (report_code(L, 1) != task->canceled) {
+        /* A deferred function failed. The task keeps its first error, so report this error now
+         * unless it only repeats the cancellation. */
+        const char *traceback = lua_tostring(L, -1);
+        report_error(task->app, task, task->where, report_text(L, 1), traceback,
+                     task->app->errors + 1);
+    }
+    lua_settop(L, 1);
+    return 1;
+}
+
+/* Pushes the next deferred function, or returns false if none remain. Stack: [-0, +1 on
+ * success]. */
+static bool next_deferred(lua_State *L, struct task *task)
+{
+    task_push(L, task);
+    lua_getiuservalue(L, -1, TASK_UV_DEFERRED);
+    lua_remove(L, -2);
+    if (!lua_istable(L, -1)) {
+        lua_pop(L, 1);
+        return false;
+    }
+    lua_Integer n = (lua_Integer)lua_rawlen(L, -1);
+    if (n == 0) {
+        lua_pop(L, 1);
+        return false;
+    }
+    lua_rawgeti(L, -1, n);
+    lua_pushnil(L);
+    lua_rawseti(L, -3, n);
+    lua_remove(L, -2);
+    return true;
+}
+
+static bool has_working_child(const struct task *task)
+{
+    const struct task *child;
+    TAILQ_FOREACH (child, &task->children, sibling) {
+        if (child->is_work) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Returns true if the task must stay alive for its work children or, in a while_leader, for hooks
+ * that it registered. */
+static bool has_work_left(const struct task *task)
+{
+    return task->awaits_work && !task->failed && task->canceled == ERR_OK &&
+           (has_working_child(task) || (task->kind == TASK_LEAD && task_owns_hooks(task)));
+}
+
+bool task_is_awaiting_children(const struct task *task)
+{
+    if (!task->awaits_children || !task->has_returned) {
+        return task->awaits_children && !TAILQ_EMPTY(&task->children);
+    }
+    return has_working_child(task) || has_work_left(task);
+}
+
+/* Waits for work children, saving the results for early completion. The stack holds the message
+ * handler, then the results. */
+static int await_work(lua_State *L, struct task *task)
+{
+    int count = lua_gettop(L) - 1;
+    if (task->completes_early && !task->has_returned) {
+        luaL_checkstack(L, 4, "results");
+        task_push(L, task);
+        lua_createtable(L, count, 1);
+        for (int i = 1; i <= count; i++) {
+            lua_pushvalue(L, i + 1);
+            lua_rawseti(L, -2, i);
+        }
+        lua_pushinteger(L, count);
+        lua_setfield(L, -2, "n");
+        lua_setiuservalue(L, -2, TASK_UV_RESULT);
+        lua_pop(L, 1);
+    }
+    task->has_returned = true;
+    task->awaits_children = true;
+    return task_wait(L, UINT64_MAX, main_done, 0);
+}
+
+/* Runs deferred functions. The stack holds the message handler, then the results or error. */
+static int run_deferred(lua_State *L, struct task *task)
+{
+    while (next_deferred(L, task)) {
+        task->shielded = true;
+        task_set_kill_deadline(task, task_unwind_deadline(task),
+                               "killed: deferred functions timed out");
+        int status = lua_pcallk(L, 0, 0, 1, 0, main_done);
+        if (status != LUA_OK) {
+            return main_done(L, status, 0);
+        }
+    }
+    return has_work_left(task) ? await_work(L, task) : lua_gettop(L) - 1;
+}
+
+static int main_done(lua_State *L, int status, lua_KContext ctx)
+{
+    struct task *task = thread_app(L)->host->current;
+    if (status != LUA_OK && status != LUA_YIELD) {
+        if (task->raising) {
+            return lua_error(L);
+        }
+        /* A deferred function's error replaces success, not an earlier error: see on_error(). */
+        if (task->failed) {
+            lua_pop(L, 1);
+        } else {
+            if (lua_gettop(L) > 2) {
+                lua_replace(L, 2);
+            }
+            lua_settop(L, 2);
+            task->failed = true;
+        }
+    }
+    (void)ctx;
+    task->awaits_children = false;
+    return has_work_left(task) ? await_work(L, task) : run_deferred(L, task);
+}
+
+static int task_main(lua_State *L)
+{
+    lua_pushcfunction(L, on_error);
+    lua_insert(L, 1);
+    int status = lua_pcallk(L, lua_gettop(L) - 2, LUA_MULTRET, 1, 0, main_done);
+    return main_done(L, status, 0);
+}
+
+/* ---- start ----------------------------------------------------------------------------------- */
+
+static void on_alarm(struct deadline *d)
+{
+    struct task *task = (struct task *)((char *)d - offsetof(struct task, alarm));
+    task_wake(task, WAKE_TIME);
+}
+
+static void on_kill_deadline(struct deadline *d)
+{
+    struct task *task = (struct task *)((char *)d - offsetof(struct task, kill_deadline));
+    if (task->state == TASK_ENDING) {
+        task_force_finish(task);
+    } else {
+        task_kill_overdue(task);
+    }
+}
+
+struct task_list *task_ready_queue(const struct task *task)
+{
+    struct script_host *host = task->app->host;
+    return task->user == SHARE_EXEMPT ? &host->ready : &host->users_ready;
+}
+
+void task_make_ready(struct task *task)
+{
+    task->state = TASK_READY;
+    if (!task->queued && !task->held) {
+        task->queued = true;
+        TAILQ_INSERT_TAIL(task_ready_queue(task), task, run_link);
+    }
+}
+
+void task_unhold(struct task *task)
+{
+    if (task->held) {
+        task->held = false;
+        task_make_ready(task);
+    }
+}
+
+/* Pushes a pooled or new thread. Stack: [-0, +1]. */
+static lua_State *acquire_thread(lua_State *L, struct app *app)
+{
+    lua_rawgetp(L, LUA_REGISTRYINDEX, &task_pool_key);
+    if (app->pooled > 0) {
+        lua_rawgeti(L, -1, app->pooled);
+        lua_pushnil(L);
+        lua_rawseti(L, -3, app->pooled);
+        app->pooled--;
+    } else {
+        lua_State *thread = lua_newthread(L);
+        thread_init(thread, app);
+        thread_set(thread, THREAD_TASK, true);
+    }
+    lua_remove(L, -2);
+    return lua_tothread(L, -1);
+}
+
+static void link_task(struct task *task, const struct task_spec *spec)
+{
+    struct app *app = task->app;
+    task->id = ++app->host->task_ids;
+    task->kind = spec->kind;
+    task->awaits_work =
+        spec->kind == TASK_HOOK || spec->kind == TASK_LEAD || spec->kind == TASK_CALL;
+    task->on_finish = spec->on_finish;
+    task->owner = spec->owner;
+    task->is_daemon = spec->is_daemon;
+    task->parent = spec->parent;
+    task->user = spec->parent != NULL ? spec->parent->user : spec->user;
+    if (spec->creator != NULL) {
+        task->principal = slice_ref(spec->creator->principal);
+    }
+    lead_attach_task(task, spec->parent != NULL ? spec->parent->lead : spec->lead);
+    task->alarm.fire = on_alarm;
+    task->kill_deadline.fire = on_kill_deadline;
+    text_copy(task->where, sizeof task->where, spec->where);
+    TAILQ_INIT(&task->children);
+    TAILQ_INIT(&task->joiners);
+    TAILQ_INSERT_TAIL(&app->tasks, task, app_link);
+    app->tasks_count++;
+    if (task->parent != NULL) {
+        TAILQ_INSERT_TAIL(&task->parent->children, task, sibling);
+        if (task->parent->canceled != ERR_OK) {
+            task_cancel(task, task->parent->canceled, task->parent->cancel_reason,
+                        task->parent->kill_deadline.at_us);
+        }
+    } else if (app->phase == APP_STOPPING && !task->is_daemon) {
+        task_cancel(task, ERR_CANCELED, "the script is being unloaded", task_unwind_deadline(task));
+    } else if (app->phase == APP_STAGED) {
+        task->held = true;
+    }
+    task_make_ready(task);
+}
+
+void task_require_script_permissions(lua_State *L, const char *action)
+{
+    const struct task *task = thread_app(L)->host->current;
+    if (task != NULL && task->principal.size > 0) {
+        report_raise(
+            L, ERR_DENIED,
+            lua_pushfstring(
+                L, "cannot %s in an as_user route: it would run with the script's permissions",
+                action));
+    }
+}
+
+struct task *task_spawn(lua_State *L, const struct task_spec *spec, int arguments)
+{
+    struct app *app = thread_app(L);
+    luaL_checkstack(L, 6, "tasks");
+    if (app->tasks_count >= app->host->options.limits.tasks_max) {
+        report_raise(L, ERR_BUSY, "too many tasks");
+    }
+    struct task *task = lua_newuserdatauv(L, sizeof *task, TASK_UV_COUNT);
+    memset(task, 0, sizeof *task);
+    luaL_setmetatable(L, TASK_TYPE);
+    lua_insert(L, -(arguments + 2));
+    lua_State *thread = acquire_thread(L, app);
+    lua_setiuservalue(L, -(arguments + 3), TASK_UV_THREAD);
+    if (!lua_checkstack(thread, arguments + 8)) {
+        luaL_error(L, "too many arguments");
+    }
+    lua_rawgetp(L, LUA_REGISTRYINDEX, &task_anchors_key);
+    lua_pushvalue(L, -(arguments + 3));
+    lua_rawsetp(L, -2, task);
+    lua_pop(L, 1);
+    /* Nothing below can raise. */
+    lua_pushcfunction(thread, task_main);
+    lua_xmove(L, thread, arguments + 1);
+    task->app = app;
+    task->L = thread;
+    task->arguments = (uint32_t)arguments + 1;
+    link_task(task, spec);
+    return task;
+}
+
+/* ---- waiting --------------------------------------------------------------------------------- */
+
+void task_check_canceled(lua_State *L)
+{
+    struct task *task = thread_app(L)->host->current;
+    if (task != NULL && task->canceled != ERR_OK && !task->shielded) {
+        report_raise(L, task->canceled, task->cancel_reason);
+    }
+}
+
+bool task_can_wait(lua_State *L)
+{
+    const struct task *task = thread_app(L)->host->current;
+    return task != NULL && task->blocked == 0 && !task->closing && lua_isyieldable(L);
+}
+
+struct task *task_require_waitable(lua_State *L)
+{
+    if (!task_can_wait(L)) {
+        luaL_error(L, "cannot block across a C-call boundary (table.sort, require, a metamethod "
+                      "called from C, ...)");
+    }
+    task_check_canceled(L);
+    return thread_app(L)->host->current;
+}
+
+int task_wait(lua_State *L, uint64_t until_us, lua_KFunction k, lua_KContext ctx)
+{
+    struct task *task = thread_app(L)->host->current;
+    struct script_host *host = task->app->host;
+    ASSERT(task->state == TASK_RUNNING);
+    task->state = TASK_WAITING;
+    task->wake = WAKE_NONE;
+    if (until_us != UINT64_MAX) {
+        deadline_set(&host->deadlines, &task->alarm, until_us);
+    }
+    host->yield = YIELD_WAIT;
+    return lua_yieldk(L, 0, ctx, k);
+}
+
+enum task_wake task_wake_reason(lua_State *L)
+{
+    task_check_canceled(L);
+    return thread_app(L)->host->current->wake;
+}
+
+void task_join_wait(struct task *self, struct task *other, bool handles_error)
+{
+    task_unhold(other); /* a staged app's main chunk may join a held task */
+    self->handles_error = handles_error;
+    task_enqueue_waiter(self, &other->joiners);
+}
+
+void task_enqueue_waiter(struct task *self, struct task_list *list)
+{
+    self->wait_queue = list;
+    TAILQ_INSERT_TAIL(list, self, join_link);
+}
+
+void task_clear_wait(struct task *task)
+{
+    struct script_host *host = task->app->host;
+    deadline_clear(&host->deadlines, &task->alarm);
+    if (task->wait_queue != NULL) {
+        TAILQ_REMOVE(task->wait_queue, task, join_link);
+        task->wait_queue = NULL;
+    }
+    if (task->request_id != 0) {
+        request_table_remove(&host->requests, task->request_id);
+        if (task->cancel_request != NULL) {
+            task->cancel_request(host, task->request_id);
+        }
+        task->request_id = 0;
+    }
+}
+
+void task_wake(struct task *task, enum task_wake wake)
+{
+    if (task->state != TASK_WAITING) {
+        return;
+    }
+    task_clear_wait(task);
+    task->wake = wake;
+    task->ticket++;
+    task->burst_us = 0;
+    task_make_ready(task);
+}
+
+/* ---- cancellation ---------------------------------------------------------------------------- */
+
+uint64_t task_unwind_deadline(const struct task *task)
+{
+    return host_now_us(task->app->host) + TASK_UNWIND_US;
+}
+
+void task_notify_exit(struct task *task)
+{
+    struct app *app = task->app;
+    if (task->exit_watched && !task->exit_queued) {
+        task->exit_queued = true;
+        TAILQ_INSERT_TAIL(&app->exited_tasks, task, exit_link);
+        if (app->exit_waiter != NULL) {
+            task_wake(app->exit_waiter, WAKE_CALL);
+        }
+    }
+}
+
+void task_cancel(struct task *task, enum err code, const char *reason, uint64_t end_us)
+{
+    ASSERT(code != ERR_OK);
+    if (task->state == TASK_ENDED) {
+        return;
+    }
+    task_set_kill_deadline(task, end_us, "killed: did not exit in time after cancellation");
+    if (task->canceled == ERR_OK && task->state != TASK_ENDING) {
+        task->canceled = code;
+        text_copy(task->cancel_reason, sizeof task->cancel_reason, reason != NULL ? reason : "");
+        task_notify_exit(task);
+        if (!task->shielded && !task_is_awaiting_children(task)) {
+            task_wake(task, WAKE_CANCEL);
+        }
+    }
+    struct task *child;
+    TAILQ_FOREACH (child, &task->children, sibling) {
+        task_cancel(child, code, reason, end_us);
+    }
+}
+
+void task_kill(struct task *task, const char *reason)
+{
+    if (task->state == TASK_ENDED) {
+        return;
+    }
+    struct task *child;
+    TAILQ_FOREACH (child, &task->children, sibling) {
+        task_kill(child, reason);
+    }
+    if (task->state == TASK_ENDING) {
+        return;
+    }
+    if (!task->kill_requested) {
+        task->kill_requested = true;
+        text_copy(task->kill_reason, sizeof task->kill_reason, reason);
+    }
+    if (task->state != TASK_RUNNING) {
+        task_clear_wait(task);
+        task_make_ready(task);
+    }
+}
+
+void task_set_kill_deadline(struct task *task, uint64_t at_us, const char *reason)
+{
+    struct deadline *d = &task->kill_deadline;
+    if (task->state >= TASK_ENDING || (deadline_is_set(d) && d->at_us <= at_us)) {
+        return;
+    }
+    task->end_reason = reason;
+    deadline_set(&task->app->host->deadlines, d, at_us);
+}
+
+/* Returns true for a leader-only task whose leadership has ended or is being transferred. */
+static bool has_lost_lease(const struct task *task)
+{
+    return task->lead != NULL && !lead_is_valid(task->app->host, task->lead->lead.token);
+}
+
+/* If the task is only waiting for overdue children, kills them instead so that its deferred
+ * functions can clean up. This is not allowed once the lease is invalid. */
+static bool kill_overdue_children(struct task *task)
+{
+    if (!(task->shielded || task->has_returned) || !task->awaits_children || task->overdue ||
+        has_lost_lease(task)) {
+        return false;
+    }
+    task->overdue = true;
+    struct task *child;
+    TAILQ_FOREACH (child, &task->children, sibling) {
+        task_kill(child, task->end_reason);
+    }
+    struct script_host *host = task->app->host;
+    deadline_set(&host->deadlines, &task->kill_deadline,
+                 host_now_us(host) + PROCESS_KILL_TIMEOUT_US);
+    return true;
+}
+
+void task_kill_overdue(struct task *task)
+{
+    if (kill_overdue_children(task)) {
+        return;
+    }
+    char reason[2 * TASK_WHERE_MAX];
+    bool has_reason = task->cancel_reason[0] != 0;
+    snprintf(reason, sizeof reason, "%s%s%s", task->end_reason, has_reason ? ": " : "",
+             has_reason ? task->cancel_reason : "");
+    task_kill(task, reason);
+}
+
+struct task *task_scope(struct task *task)
+{
+    while (task != NULL && !task->is_scope) {
+        task = task->parent;
+    }
+    return task;
+}

@@ -1,0 +1,218 @@
+/* Tasks: coroutines scheduled round-robin in time slices.
+ *
+ * A task is a full userdata, anchored in the registry until it finishes so that C lists can point
+ * to it.
+ *
+ * A task belongs to a parent task or to the app. A parent waits for its work children (such as
+ * mk.task.spawn tasks) before finishing. Helper children (such as watch readers) are instead
+ * canceled when the parent finishes, and are reparented while they unwind.
+ *
+ * To block, a binding calls `return task_wait(L, until, k, ctx)`, which yields the whole coroutine
+ * chain to the scheduler. After task_wake(), execution continues in k. The continuation first calls
+ * task_wake_reason(), which raises an error if the task was canceled. */
+#ifndef MK_SCRIPT_TASKS_TASK_H
+#define MK_SCRIPT_TASKS_TASK_H
+
+#include "auth/share.h"
+#include "script/host.h"
+
+enum task_kind { TASK_MAIN, TASK_SPAWNED, TASK_HOOK, TASK_LEAD, TASK_EVAL, TASK_CALL };
+enum task_state {
+    TASK_READY,
+    TASK_RUNNING,
+    TASK_WAITING,
+    TASK_ENDING, /* code has finished; processes or children remain */
+    TASK_ENDED
+};
+enum task_outcome { TASK_RETURNED, TASK_FAILED, TASK_WAS_CANCELED, TASK_WAS_KILLED };
+enum task_wake { WAKE_NONE, WAKE_CALL, WAKE_TIME, WAKE_CANCEL };
+
+/* Registry keys: live tasks indexed by address, and the thread pool. */
+extern const char task_anchors_key;
+extern const char task_pool_key;
+/* Registry key: tasks registered for exit notification, indexed by address. */
+extern const char task_exits_key;
+
+/* Metatable name and user value slots of a task. */
+#define TASK_TYPE "moonkeeper.task"
+enum {
+    TASK_UV_THREAD = 1,
+    TASK_UV_RESULT,
+    TASK_UV_TRACEBACK,
+    TASK_UV_DEFERRED,
+    TASK_UV_CHILD_ERROR,
+    TASK_UV_COUNT = 5
+};
+
+enum { TASK_WHERE_MAX = 128 };
+
+struct task {
+    struct app *app;
+    lua_State *L;
+    uint64_t id;
+    enum task_kind kind;
+    enum task_state state;
+    enum task_outcome outcome;
+    char where[TASK_WHERE_MAX]; /* label for messages, e.g. "hook leader_elected/webhook" */
+
+    struct hook *lead; /* owning while_leader hook, or NULL */
+    /* Effective user as [name, permissions]; empty if unrestricted. */
+    struct slice principal;
+    share_id user; /* for scheduling: the client whose HTTP request it serves */
+    struct task *parent;
+    struct task_list children;
+    bool is_scope;         /* owns timers created by descendants */
+    bool is_call;          /* serves a request; drained before the app stops */
+    bool is_daemon;        /* background service; canceled after regular tasks */
+    bool fails_with_child; /* canceled when a child fails */
+    bool awaits_children;  /* in an uncancelable wait for its children */
+    bool is_work;          /* the parent waits for this task */
+    bool awaits_work;      /* waits for work children before finishing */
+    bool has_returned;     /* function has returned; work children remain */
+    bool completes_early;  /* on_finish runs before waiting for children */
+    bool no_preempt;       /* inside a short critical section */
+    bool exit_watched;     /* registered for exit notification */
+    bool exit_queued;      /* on app->exited_tasks */
+    TAILQ_ENTRY(task) exit_link;
+    TAILQ_ENTRY(task) sibling;
+    TAILQ_ENTRY(task) app_link;
+    TAILQ_ENTRY(task) run_link;
+    bool queued; /* on task_ready_queue() */
+    bool held;   /* suspended until its staged app is activated (reload.h) */
+
+    /* Waiting. */
+    enum task_wake wake;
+    uint64_t ticket;  /* ID of the current or last wait */
+    bool woken_early; /* woken between core.ticket() and core.park() */
+    struct deadline alarm;
+    uint64_t request_id; /* pending request, or 0 */
+    /* Optional callback to cancel the request if the wait ends before the reply arrives. */
+    void (*cancel_request)(struct script_host *host, uint64_t request_id);
+    enum err reply_err;
+    char *reply_message;
+    struct slice reply;
+    struct task_list *wait_queue; /* current wait queue (via join_link), or NULL */
+    bool handles_error;           /* consumes the joined task's error, which is not logged */
+    struct task_list joiners;
+    TAILQ_ENTRY(task) join_link;
+
+    /* Cancellation. */
+    enum err canceled; /* ERR_OK if not canceled */
+    char cancel_reason[TASK_WHERE_MAX];
+    bool shielded;       /* running deferred functions, which may block despite cancellation */
+    bool kill_requested; /* close the task instead of resuming it */
+    bool raising;        /* killed while unable to yield; every instruction raises */
+    char kill_reason[TASK_WHERE_MAX];
+    bool lease_lost;               /* lease was lost, so a kill does not count as an error */
+    struct deadline kill_deadline; /* time at which the task is killed with end_reason */
+    const char *end_reason;
+    bool overdue; /* deadline was extended while the children are killed */
+
+    /* CPU accounting; see preempt.h. */
+    uint64_t burst_us; /* CPU time of completed slices since the last wait */
+    uint32_t blocked;  /* number of enclosing non-yieldable frames */
+    bool closing;
+    lua_State **nest; /* active nested coroutines, outermost first */
+    uint32_t nest_count;
+    uint32_t nest_capacity;
+
+    uint32_t arguments; /* argument count for the first resume */
+    bool failed;        /* function raised an error, stored as the result */
+    bool reusable;      /* thread finished cleanly and can be pooled */
+    /* Optional completion callback, called once before the children are reparented. See also
+     * completes_early. */
+    void (*on_finish)(struct task *task);
+    void *owner;
+    /* Term and index (0 if none) of the event that started a TASK_HOOK. */
+    uint64_t event_term;
+    uint64_t event_index;
+};
+
+struct task_spec {
+    share_id user; /* see struct task */
+    enum task_kind kind;
+    struct task *parent;
+    const struct task *creator; /* Task whose permissions are inherited; NULL: the script's. */
+    struct hook *lead;          /* used only if parent is NULL */
+    const char *where;          /* copied; may be truncated */
+    void (*on_finish)(struct task *task);
+    void *owner;
+    bool is_daemon; /* see struct task */
+};
+
+/* Initializes task support in a Lua state. Stack: [-0, +0]. Raises: out of memory. */
+void tasks_open(lua_State *L);
+/* Pushes the task. If it has finished, pushes nil and returns false. Stack: [-0, +1]. */
+bool task_push(lua_State *L, const struct task *task);
+
+/* Schedules a new task for the function and arguments on top of the stack. Stack: [-(1 +
+ * arguments), +1 (task)]. Raises: out of memory, too many tasks. */
+struct task *task_spawn(lua_State *L, const struct task_spec *spec, int arguments);
+
+/* Raises `denied` if the running task has a user's permissions. action completes "cannot ...".
+ * Stack: [-0, +0]. */
+void task_require_script_permissions(lua_State *L, const char *action);
+
+/* Returns false if L cannot yield, for example inside a sort comparator or require. Stack: [-0,
+ * +0]. */
+bool task_can_wait(lua_State *L);
+/* Returns the current task. Raises an error if it cannot block or was canceled. Stack: [-0, +0]. */
+struct task *task_require_waitable(lua_State *L);
+/* Blocks until task_wake() or until_us (UINT64_MAX for no limit). Use only as `return
+ * task_wait(...)`. */
+int task_wait(lua_State *L, uint64_t until_us, lua_KFunction k, lua_KContext ctx);
+/* Returns the reason for the wakeup. Raises an error if the task was canceled. Stack: [-0, +0]. */
+enum task_wake task_wake_reason(lua_State *L);
+/* Wakes the task if it is waiting. */
+void task_wake(struct task *task, enum task_wake wake);
+/* Arranges for self to wake when other finishes. Call before task_wait(). */
+void task_join_wait(struct task *self, struct task *other, bool handles_error);
+/* Adds self to a wait queue until it wakes. Call before task_wait(). */
+void task_enqueue_waiter(struct task *self, struct task_list *list);
+/* Raises an error if the current task was canceled. Stack: [-0, +0]. */
+void task_check_canceled(lua_State *L);
+
+/* Cancels a task and its descendants: current and future waits raise code. Tasks still running at
+ * end_us are killed. Repeated calls keep the first code and reason and the earliest deadline. */
+void task_cancel(struct task *task, enum err code, const char *reason, uint64_t end_us);
+/* Default grace period for a canceled task. */
+enum { TASK_UNWIND_US = 5000000 };
+uint64_t task_unwind_deadline(const struct task *task);
+/* Kills a task and its descendants when they are next scheduled. Only their <close> handlers run,
+ * with a reduced CPU budget. */
+void task_kill(struct task *task, const char *reason);
+/* Schedules task_kill() no later than at_us. reason must be a static string. */
+void task_set_kill_deadline(struct task *task, uint64_t at_us, const char *reason);
+/* Handles an expired kill deadline. A task that is only waiting for its children gets an extension
+ * while they are killed. */
+void task_kill_overdue(struct task *task);
+
+/* Returns true if the task is waiting for unfinished children. */
+bool task_is_awaiting_children(const struct task *task);
+
+/* Returns the innermost enclosing scope, which may be task itself, or NULL for app scope. */
+struct task *task_scope(struct task *task);
+
+/* Makes a held task runnable. Does nothing for other tasks. */
+void task_unhold(struct task *task);
+/* Queues an exit notification for a canceled or finished task, if the script requested one. */
+void task_notify_exit(struct task *task);
+/* Adds the task to the run queue. */
+void task_make_ready(struct task *task);
+/* Returns the queue that holds the task while it is ready. */
+struct task_list *task_ready_queue(const struct task *task);
+/* Clears the task's timer, wait queue entry and pending request. */
+void task_clear_wait(struct task *task);
+
+/* Called when a process or child task exits. Finishes a TASK_ENDING task once it has no processes
+ * and, if it was killed, no children. */
+void task_try_finish(struct task *task);
+/* Finishes a TASK_ENDING task without waiting for its processes or children. */
+void task_force_finish(struct task *task);
+
+/* Runs a task for one time slice. The task must be ready and dequeued. */
+void task_run(struct task *task);
+/* Closes and drops all tasks of an app before its Lua state is closed. */
+void task_drop_all(struct app *app);
+
+#endif

@@ -1,0 +1,425 @@
+/* Task scheduling: running time slices and finishing tasks. */
+#include <inttypes.h>
+#include <lauxlib.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/assert.h"
+#include "script/app.h"
+#include "script/hooks/hook.h"
+#include "script/report.h"
+#include "script/sandbox/preempt.h"
+#include "script/tasks/task.h"
+#include "script/thread.h"
+
+enum { POOL_MAX = 64 };
+
+/* ---- completion ------------------------------------------------------------------------------ */
+
+static bool has_error_handler(const struct task *task)
+{
+    const struct task *joiner;
+    TAILQ_FOREACH (joiner, &task->joiners, join_link) {
+        if (joiner->handles_error) {
+            return true;
+        }
+    }
+    return false;
+}
+
+/* Records a main chunk failure. Returns true if a reload in progress will report it. */
+static bool record_main_failure(const struct task *task, const char *message, const char *traceback)
+{
+    if (task->kind == TASK_MAIN) {
+        app_mark_failed(task->app, message, traceback);
+    }
+    return task->kind == TASK_MAIN && task->app->phase == APP_STAGED;
+}
+
+/* Propagates a failure to the enclosing scope or a joining task, or else logs it. Expects the task
+ * at stack index 2 and the error at index 3. */
+static void propagate_failure(lua_State *L, struct task *task)
+{
+    struct task *parent = task->parent;
+    if (parent != NULL && parent->fails_with_child && parent->canceled == ERR_OK) {
+        if (task_push(L, parent)) {
+            lua_pushvalue(L, 3);
+            lua_setiuservalue(L, -2, TASK_UV_CHILD_ERROR);
+        }
+        task_cancel(parent, ERR_CANCELED, "a task in the scope failed",
+                    task_unwind_deadline(parent));
+    } else if (task->kind == TASK_EVAL || has_error_handler(task) ||
+               (task->outcome == TASK_WAS_KILLED && task->lease_lost && !task->shielded)) {
+        return;
+    } else if (task->outcome == TASK_WAS_KILLED) {
+        if (!record_main_failure(task, task->kill_reason, NULL)) {
+            report_error(task->app, task, task->where, task->kill_reason, NULL,
+                         task->app->errors + 1);
+        }
+    } else {
+        const char *message = report_text(L, 3);
+        lua_getiuservalue(L, 2, TASK_UV_TRACEBACK);
+        const char *traceback = lua_tostring(L, -1);
+        if (!record_main_failure(task, message, traceback)) {
+            report_error(task->app, task, task->where, message, traceback, task->app->errors + 1);
+        }
+    }
+}
+
+static int store_error(lua_State *L, struct task *task)
+{
+    if (task->outcome == TASK_WAS_KILLED) {
+        report_push(L, ERR_CANCELED, task->kill_reason);
+    } else if (task->outcome == TASK_WAS_CANCELED) {
+        report_push(L, task->canceled, task->cancel_reason);
+    } else if (lua_gettop(task->L) > 0) {
+        lua_xmove(task->L, L, 1);
+        if (task->canceled != ERR_OK && report_code(L, 3) == task->canceled) {
+            task->outcome = TASK_WAS_CANCELED;
+        }
+    } else {
+        lua_pushliteral(L, "unknown error");
+    }
+    lua_pushvalue(L, 3);
+    lua_setiuservalue(L, 2, TASK_UV_RESULT);
+    if (task->outcome != TASK_WAS_CANCELED) {
+        propagate_failure(L, task);
+    }
+    return 0;
+}
+
+/* Stores the packed results or the error in the task's user value. Runs under app_protect(). */
+static int store_result(lua_State *L)
+{
+    struct task *task = lua_touserdata(L, 1);
+    luaL_checkstack(L, 8, NULL);
+    task_push(L, task);
+    if (task->outcome != TASK_RETURNED) {
+        return store_error(L, task);
+    }
+    int results = lua_gettop(task->L);
+    if ((task->kind == TASK_SPAWNED || task->kind == TASK_EVAL || task->kind == TASK_CALL) &&
+        results > 0) {
+        luaL_checkstack(L, results + 4, "results");
+        lua_createtable(L, results, 1);
+        lua_xmove(task->L, L, results);
+        for (int i = results; i >= 1; i--) {
+            lua_rawseti(L, 3, i);
+        }
+        lua_pushinteger(L, results);
+        lua_setfield(L, 3, "n");
+        lua_setiuservalue(L, 2, TASK_UV_RESULT);
+    }
+    return 0;
+}
+
+/* Unanchors the task and returns its thread to the pool. Runs under app_protect(). */
+static int release(lua_State *L)
+{
+    struct task *task = lua_touserdata(L, 1);
+    struct app *app = task->app;
+    if (task->reusable && app->pooled < POOL_MAX) {
+        lua_settop(task->L, 0);
+        lua_rawgetp(L, LUA_REGISTRYINDEX, &task_pool_key);
+        task_push(L, task);
+        lua_getiuservalue(L, -1, TASK_UV_THREAD);
+        lua_rawseti(L, -3, app->pooled + 1);
+        app->pooled++;
+        lua_pushnil(L);
+        lua_setiuservalue(L, -2, TASK_UV_THREAD);
+    }
+    lua_rawgetp(L, LUA_REGISTRYINDEX, &task_anchors_key);
+    lua_pushnil(L);
+    lua_rawsetp(L, -2, task);
+    return 0;
+}
+
+/* Returns the former parent, or NULL. */
+static struct task *unlink_from_parent(struct task *task)
+{
+    if (task->parent != NULL) {
+        TAILQ_REMOVE(&task->parent->children, task, sibling);
+    }
+    return task->parent;
+}
+
+static void cancel_children(struct task *task)
+{
+    struct task *child;
+    TAILQ_FOREACH (child, &task->children, sibling) {
+        task_cancel(child, ERR_CANCELED, "parent task finished", task_unwind_deadline(child));
+    }
+}
+
+/* Children that are still unwinding now belong to the task's parent. */
+static void reparent_children(struct task *task)
+{
+    struct task *child;
+    while ((child = TAILQ_FIRST(&task->children)) != NULL) {
+        TAILQ_REMOVE(&task->children, child, sibling);
+        child->parent = task->parent;
+        if (task->parent != NULL) {
+            TAILQ_INSERT_TAIL(&task->parent->children, child, sibling);
+        }
+    }
+}
+
+static void drop_resources(struct task *task)
+{
+    struct script_host *host = task->app->host;
+    task_clear_wait(task);
+    deadline_clear(&host->deadlines, &task->kill_deadline);
+    if (task->queued) {
+        TAILQ_REMOVE(task_ready_queue(task), task, run_link);
+        task->queued = false;
+    }
+    slice_close(&task->reply);
+    slice_close(&task->principal);
+    free(task->reply_message);
+    task->reply_message = NULL;
+    free(task->nest);
+    task->nest = NULL;
+    task->nest_count = 0;
+}
+
+/* Formats the task's current source location as " (at worker.lua:7)", or "" if unknown. */
+static void format_location(struct task *task, char *out, size_t size)
+{
+    lua_State *L = task->nest_count > 0 ? task->nest[task->nest_count - 1] : task->L;
+    lua_Debug at;
+    out[0] = 0;
+    for (int level = 0; lua_getstack(L, level, &at) != 0; level++) {
+        lua_getinfo(L, "Sl", &at);
+        if (at.currentline > 0) {
+            snprintf(out, size, " (at %s:%d)", at.short_src, at.currentline);
+            return;
+        }
+    }
+}
+
+static void set_budget_kill_reason(struct task *task, const char *location)
+{
+    snprintf(task->kill_reason, sizeof task->kill_reason,
+             "killed: exceeded the CPU time limit of %" PRIu64 " ms%s",
+             task->app->host->options.limits.budget_us / 1000, location);
+}
+
+/* Finalizes the task and wakes all waiters. */
+static void finalize_task(struct task *task)
+{
+    struct app *app = task->app;
+    enum task_outcome outcome = task->outcome;
+    task->state = TASK_ENDED;
+    drop_resources(task);
+    task_notify_exit(task);
+    if (app->exit_waiter == task) {
+        app->exit_waiter = NULL;
+    }
+    if (outcome == TASK_WAS_KILLED) {
+        app->tasks_killed++;
+        app->host->stats.tasks_killed++;
+        if (task->kill_reason[0] == 0) {
+            set_budget_kill_reason(task, "");
+        }
+    }
+    bool kept = app_protect(app, store_result, task);
+    if (!kept && task->outcome != TASK_RETURNED) {
+        record_main_failure(task, "main chunk failed; not enough memory to report the error", NULL);
+    } else if (task->kind == TASK_MAIN) {
+        app_mark_started(app);
+    }
+    app->main_ended |= task->kind == TASK_MAIN;
+    if (task->on_finish != NULL) {
+        task->on_finish(task);
+    }
+    struct task *joiner;
+    while ((joiner = TAILQ_FIRST(&task->joiners)) != NULL) {
+        task_wake(joiner, WAKE_CALL); /* removes the joiner from the list */
+    }
+    cancel_children(task);
+    reparent_children(task);
+    process_detach_task(task);
+    struct task *parent = unlink_from_parent(task);
+    TAILQ_REMOVE(&app->tasks, task, app_link);
+    app->tasks_count--;
+    lead_detach_task(task);
+    app_protect(app, release, task); /* may free the task */
+    if (parent != NULL && parent->awaits_children && !task_is_awaiting_children(parent)) {
+        task_wake(parent, WAKE_CALL);
+    }
+    if (parent != NULL && TAILQ_EMPTY(&parent->children)) {
+        task_try_finish(parent);
+    }
+}
+
+/* Kills the task's remaining processes and returns true if nothing is left to wait for. A killed
+ * task also waits for its children, so that joining it covers the whole subtree. */
+static bool release_dependents(struct task *task)
+{
+    bool waits = task->outcome == TASK_WAS_KILLED && !TAILQ_EMPTY(&task->children);
+    return process_release_by_task(task) && !waits;
+}
+
+static void finish(struct task *task, enum task_outcome outcome)
+{
+    struct script_host *host = task->app->host;
+    task->outcome = outcome;
+    if (release_dependents(task)) {
+        finalize_task(task);
+        return;
+    }
+    drop_resources(task);
+    task->state = TASK_ENDING;
+    deadline_set(&host->deadlines, &task->kill_deadline,
+                 host_now_us(host) + PROCESS_KILL_TIMEOUT_US);
+    cancel_children(task);
+}
+
+void task_try_finish(struct task *task)
+{
+    if (task->state == TASK_ENDING && release_dependents(task)) {
+        finalize_task(task);
+    }
+}
+
+void task_force_finish(struct task *task)
+{
+    ASSERT(task->state == TASK_ENDING);
+    finalize_task(task);
+}
+
+/* Closes the task's coroutines, innermost first, to run their <close> handlers. */
+static void close_threads(struct task *task)
+{
+    task->burst_us = 0;
+    task->closing = true;
+    preempt_begin(task);
+    while (task->nest_count > 0) {
+        lua_State *co = task->nest[--task->nest_count];
+        thread_set(co, THREAD_WAITING, false);
+        preempt_close_thread(task, co);
+    }
+    preempt_close_thread(task, task->L);
+    preempt_end(task);
+}
+
+static void kill_now(struct task *task)
+{
+    close_threads(task);
+    finish(task, TASK_WAS_KILLED);
+}
+
+/* ---- time slices ----------------------------------------------------------------------------- */
+
+/* Calls on_finish as soon as the function has returned, if completes_early is set. */
+static void complete_early(struct task *task)
+{
+    if (task->has_returned && task->completes_early && task->on_finish != NULL) {
+        task->outcome = TASK_RETURNED;
+        task->on_finish(task);
+        task->on_finish = NULL;
+    }
+}
+
+static void handle_yield(struct task *task)
+{
+    struct script_host *host = task->app->host;
+    switch (host->yield) {
+    case YIELD_WAIT:
+        ASSERT(task->state == TASK_WAITING);
+        if (task->kill_requested) {
+            kill_now(task);
+        } else if (task->kind == TASK_MAIN) {
+            app_mark_started(task->app);
+        } else {
+            complete_early(task);
+        }
+        break;
+    case YIELD_PREEMPT:
+        task_make_ready(task);
+        break;
+    case YIELD_USER: /* yield from a C module, with no resumer */
+        snprintf(task->kill_reason, sizeof task->kill_reason,
+                 "killed: attempt to yield from outside a coroutine");
+        kill_now(task);
+        break;
+    case YIELD_KILL:
+        if (task->kill_reason[0] == 0) {
+            char location[LUA_IDSIZE + 32];
+            format_location(task, location, sizeof location);
+            set_budget_kill_reason(task, location);
+        }
+        kill_now(task);
+        break;
+    }
+}
+
+static void observe_leader_work(const struct task *task)
+{
+    const struct script_observer *observer = &task->app->host->options.observer;
+    if (task->lead != NULL && observer->leader_work != NULL) {
+        observer->leader_work(observer->ctx, task->lead->lead.token);
+    }
+}
+
+/* Rechecks the lease and kill deadline, because the process may have been suspended since this
+ * round began. */
+static void kill_if_overdue(struct task *task)
+{
+    struct script_host *host = task->app->host;
+    if (task->lead != NULL) {
+        lead_check_lease(host);
+    }
+    if (deadline_is_set(&task->kill_deadline) && task->kill_deadline.at_us <= host_now_us(host)) {
+        task_kill_overdue(task);
+    }
+}
+
+void task_run(struct task *task)
+{
+    struct app *app = task->app;
+    ASSERT(task->state == TASK_READY);
+    kill_if_overdue(task);
+    if (task->kill_requested) {
+        kill_now(task);
+        return;
+    }
+    if (task->arguments > 0 && task->canceled != ERR_OK) {
+        lua_settop(task->L, 0); /* canceled before starting */
+        task->reusable = true;
+        finish(task, TASK_WAS_CANCELED);
+        return;
+    }
+    task->state = TASK_RUNNING;
+    int arguments = (int)task->arguments;
+    task->arguments = 0;
+    int results = 0;
+    observe_leader_work(task);
+    preempt_begin(task);
+    int status = lua_resume(task->L, app->main, arguments, &results);
+    preempt_end(task);
+    if (status == LUA_YIELD) {
+        handle_yield(task);
+    } else if (status == LUA_OK) {
+        task->reusable = true;
+        finish(task, task->failed ? TASK_FAILED : TASK_RETURNED);
+    } else {
+        finish(task, task->raising ? TASK_WAS_KILLED : TASK_FAILED);
+    }
+}
+
+void task_drop_all(struct app *app)
+{
+    struct task *task;
+    TAILQ_FOREACH (task, &app->tasks, app_link) {
+        task->on_finish = NULL;
+        if (!app->host->dead) {
+            close_threads(task);
+        }
+        drop_resources(task);
+        task->state = TASK_ENDED;
+    }
+    TAILQ_INIT(&app->tasks);
+    app->tasks_count = 0;
+}

@@ -1,0 +1,365 @@
+/* Simulated host: process startup, termination, calls and accessors. */
+#include <sha2.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "base/alloc.h"
+#include "base/assert.h"
+#include "sim/process/internal.h"
+#include "sim/sim_http.h"
+
+bool sim_process_is_current(const struct sim_process *p, uint64_t incarnation)
+{
+    return p->node != NULL && incarnation == p->incarnations;
+}
+
+/* ---- start ----------------------------------------------------------------------------------- */
+
+void sim_process_hash(const struct sim_process *p, uint8_t hash[SIM_HASH_BYTES])
+{
+    SHA2_CTX sha;
+    SHA256Init(&sha);
+    SHA256Update(&sha, p->page.incarnation, sizeof p->page.incarnation);
+    SHA256Final(hash, &sha);
+}
+
+/* Connects an opened node to the network and starts it. */
+static void start_node(struct sim_process *p, struct node *n)
+{
+    p->node = n;
+    p->started_us = world_now_us(p->world);
+    uint8_t hash[SIM_HASH_BYTES];
+    sim_process_hash(p, hash);
+    sim_net_process_up(p->net, p->options.host, hash);
+    if (p->watch->started != NULL) {
+        p->watch->started(p->watch->ctx, p->options.host, n);
+    }
+    node_start(n);
+    sim_scripts_start(p->scripts);
+    sim_process_handle(p, &(struct loop_event){.kind = LOOP_EVENT_ROUND});
+}
+
+/* Returns false if an application fails to load. */
+static bool open_scripts(struct sim_process *p)
+{
+    struct errmsg errmsg = {{0}};
+    if (sim_scripts_open(p, &p->scripts, &errmsg) == ERR_OK) {
+        return true;
+    }
+    sim_process_guardian_stop(p);
+    if (p->watch->script_load_failed != NULL) {
+        p->watch->script_load_failed(p->watch->ctx, p->options.host, errmsg.text);
+    }
+    return false;
+}
+
+static void close_scripts(struct sim_process *p, bool graceful)
+{
+    sim_scripts_close(p->scripts, graceful);
+    p->scripts = NULL;
+}
+
+static void fail_startup(struct sim_process *p, enum err e, const char *errmsg)
+{
+    sim_fs_crash_process(p->fs);
+    sim_process_guardian_stop(p);
+    if (p->watch->start_failed != NULL) {
+        p->watch->start_failed(p->watch->ctx, p->options.host, e, errmsg);
+    }
+}
+
+void sim_process_start(struct sim_process *p)
+{
+    sim_process_reset_loop(p);
+    if (!open_scripts(p)) {
+        return;
+    }
+    const struct node_ports ports = sim_process_ports(p);
+    struct node_options options = p->options.node;
+    options.id = p->options.ids[p->options.host];
+    memcpy(p->key, &options.id, sizeof options.id); /* any unique value works as a key */
+    options.key = p->options.keys ? p->key : NULL;
+    for (uint32_t i = 0; i < options.members.count; i++) {
+        struct membership_member *m = &options.members.at[i];
+        if (p->options.keys) {
+            memcpy(m->key, &m->id, sizeof m->id);
+        }
+        m->id = p->new_disk ? 0 : m->id;
+    }
+    options.observer = sim_process_observer(p);
+    bool inject_crash = p->recovery_operations > 0;
+    if (inject_crash) {
+        sim_fs_stop_after(p->fs, p->recovery_operations);
+    }
+    struct node *n = NULL;
+    struct errmsg errmsg = {{0}};
+    enum err e = node_open(&options, &ports, &n, &errmsg);
+    if (e == ERR_OK && p->scripts != NULL) {
+        node_set_script_host(n, sim_scripts_host(p->scripts));
+    } else if (e != ERR_OK) {
+        close_scripts(p, false);
+    }
+    if (inject_crash) {
+        p->recovery_operations = 0;
+        if (e != ERR_OK) {
+            sim_process_terminate(p, SIM_END_HOST);
+        }
+        sim_fs_heal(p->fs);
+    }
+    if (e == ERR_OK) {
+        start_node(p, n);
+    } else if (!inject_crash) {
+        fail_startup(p, e, errmsg.text);
+    }
+}
+
+/* ---- termination ----------------------------------------------------------------------------- */
+
+static void destroy_process(struct sim_process *p, enum sim_end how)
+{
+    if (p->watch->exited != NULL) {
+        p->watch->exited(p->watch->ctx, p->options.host, p->node, how);
+    }
+    p->terminating = true;
+    sim_executor_reset(&p->executor);
+    sim_net_process_down(p->net, p->options.host, how == SIM_END_HOST);
+    node_free(p->node);
+    p->node = NULL;
+    close_scripts(p, how == SIM_END_STOPPED);
+    sim_process_drop_backlog(p);
+    sim_process_reset_loop(p);
+    p->terminating = false;
+}
+
+void sim_process_terminate(struct sim_process *p, enum sim_end how)
+{
+    if (p->node == NULL && !p->guardian && how != SIM_END_HOST) {
+        return;
+    }
+    world_mix(p->world, UINT64_C(0x100) | p->options.host, how);
+    bool had_process = p->node != NULL;
+    if (how == SIM_END_HOST) {
+        sim_fs_crash_host(p->fs);
+    } else {
+        sim_fs_crash_process(p->fs);
+    }
+    sim_files_crash(p->files, how == SIM_END_HOST);
+    if (had_process) {
+        destroy_process(p, how);
+    }
+    if (how == SIM_END_CRASH || how == SIM_END_KILLED || how == SIM_END_FAILED) {
+        if (had_process) {
+            sim_process_guardian_reap(p, how == SIM_END_CRASH);
+        }
+        return;
+    }
+    sim_process_guardian_stop(p);
+    if (how == SIM_END_HOST) {
+        sim_clock_reboot(&p->clock, rng_range(&p->rng, 1000000, 30000000));
+    }
+}
+
+void sim_process_stop(struct sim_process *p)
+{
+    if (p->node != NULL) {
+        sim_process_handle(p, &(struct loop_event){.kind = LOOP_EVENT_STOP});
+    }
+}
+
+/* ---- public interface ------------------------------------------------------------------------ */
+
+struct sim_process *sim_process_new(struct world *w, struct sim_net *net,
+                                    const struct sim_process_options *options,
+                                    const struct sim_watch *watch)
+{
+    struct sim_process *p = NEW(struct sim_process);
+    p->world = w;
+    p->net = net;
+    p->options = *options;
+    p->watch = watch;
+    rng_seed(&p->rng, world_next_seed(w));
+    p->fs = sim_fs_new(world_next_seed(w), options->node.name);
+    p->files = sim_files_new(p);
+    sim_clock_init(&p->clock, w, &options->clock);
+    sim_executor_init(&p->executor, w, p->fs, &options->disk);
+    STAILQ_INIT(&p->backlog);
+    LIST_INIT(&p->flights);
+    sim_process_reset_loop(p);
+    sim_process_connect(p);
+    return p;
+}
+
+void sim_process_free(struct sim_process *p)
+{
+    if (p == NULL) {
+        return;
+    }
+    p->terminating = true;
+    sim_fs_crash_process(p->fs);
+    sim_files_crash(p->files, false);
+    node_free(p->node);
+    close_scripts(p, false);
+    sim_http_drop_in_flight(p);
+    sim_process_drop_backlog(p);
+    sim_fs_free(p->fs);
+    sim_files_free(p->files);
+    free(p);
+}
+
+void sim_process_wipe(struct sim_process *p)
+{
+    ASSERT(sim_process_down(p));
+    sim_fs_free(p->fs);
+    p->fs = sim_fs_new(world_next_seed(p->world), p->options.node.name);
+    p->executor.fs = p->fs;
+    p->new_disk = true;
+    p->removed = false;
+    sim_files_wipe(p->files);
+}
+
+void sim_process_disable_bootstrap(struct sim_process *p)
+{
+    p->options.node.members.count = 0;
+}
+
+void sim_process_crash_in_recovery(struct sim_process *p, uint64_t operations)
+{
+    p->recovery_operations = operations;
+}
+
+bool sim_process_call(struct sim_process *p, struct bytes method, struct bytes params,
+                      node_reply_fn reply, void *ctx)
+{
+    if (p->node == NULL || p->terminating) {
+        return false;
+    }
+    struct loop_event h = {.kind = LOOP_EVENT_CALL, .reply = reply, .ctx = ctx};
+    h.method = slice_copy(method);
+    h.frame = slice_copy(params);
+    sim_process_handle(p, &h);
+    slice_close(&h.method);
+    slice_close(&h.frame);
+    return true;
+}
+
+bool sim_process_eval(struct sim_process *p, const struct script_eval *eval)
+{
+    if (p->node == NULL || p->terminating || p->scripts == NULL) {
+        return false;
+    }
+    script_host_eval(sim_scripts_host(p->scripts), eval);
+    return true;
+}
+
+static bool has_scripts(const struct sim_process *p)
+{
+    return p->node != NULL && !p->terminating && p->scripts != NULL;
+}
+
+uint64_t sim_process_http(struct sim_process *p, const struct script_http_request *request)
+{
+    return has_scripts(p) ? script_host_http(sim_scripts_host(p->scripts), request) : 0;
+}
+
+void sim_process_http_ack(struct sim_process *p, uint64_t request, size_t bytes)
+{
+    if (has_scripts(p)) {
+        script_host_http_ack(sim_scripts_host(p->scripts), request, bytes);
+    }
+}
+
+void sim_process_http_disconnect(struct sim_process *p, uint64_t request)
+{
+    if (has_scripts(p)) {
+        script_host_http_disconnect(sim_scripts_host(p->scripts), request);
+    }
+}
+
+void sim_process_set_scripts(struct sim_process *p, const struct script_app *scripts,
+                             uint32_t count)
+{
+    p->options.scripts = scripts;
+    p->options.scripts_count = count;
+}
+
+bool sim_process_reload(struct sim_process *p,
+                        void (*done)(void *ctx, enum err err, const char *message,
+                                     struct bytes results),
+                        void *ctx)
+{
+    if (p->node == NULL || p->terminating || p->scripts == NULL) {
+        return false;
+    }
+    script_host_reload(sim_scripts_host(p->scripts),
+                       &(struct script_reload){.apps = p->options.scripts,
+                                               .apps_count = p->options.scripts_count,
+                                               .done = done,
+                                               .ctx = ctx});
+    return true;
+}
+
+struct slice sim_process_metrics(const struct sim_process *p)
+{
+    return p->scripts != NULL ? script_host_metrics(sim_scripts_host(p->scripts))
+                              : (struct slice){0};
+}
+
+/* ---- accessors ------------------------------------------------------------------------------- */
+
+const char *sim_end_name(enum sim_end end)
+{
+    static const char *const names[] = {
+        [SIM_END_CRASH] = "process crash",
+        [SIM_END_KILLED] = "process crash, no restart",
+        [SIM_END_GUARDIAN] = "process and guardian crash",
+        [SIM_END_HOST] = "host crash",
+        [SIM_END_STOPPED] = "graceful shutdown",
+        [SIM_END_FAILED] = "fatal node error",
+    };
+    return names[end];
+}
+
+struct node *sim_process_node(const struct sim_process *p)
+{
+    return p->node;
+}
+
+bool sim_process_running(const struct sim_process *p)
+{
+    return p->node != NULL;
+}
+
+bool sim_process_removed(const struct sim_process *p)
+{
+    return p->removed;
+}
+
+bool sim_process_paused(const struct sim_process *p)
+{
+    return p->paused;
+}
+
+bool sim_process_down(const struct sim_process *p)
+{
+    return p->node == NULL && !p->restarting;
+}
+
+uint64_t sim_process_incarnations(const struct sim_process *p)
+{
+    return p->incarnations;
+}
+
+struct sim_clock *sim_process_clock(struct sim_process *p)
+{
+    return &p->clock;
+}
+
+struct sim_fs *sim_process_disk(struct sim_process *p)
+{
+    return p->fs;
+}
+
+struct sim_executor *sim_process_executor(struct sim_process *p)
+{
+    return &p->executor;
+}

@@ -1,0 +1,147 @@
+/* Safety checker internals.
+ *
+ *   safety.c: observer callbacks, roles, terms, votes and leases
+ *   log.c: log contents, commits and applied entries
+ *   time.c: rate of cluster time
+ *   durable.c: durability
+ *   scripts.c: commit delivery and leader-only tasks
+ *   load.c: memory bounds */
+#ifndef MK_SIM_SAFETY_INTERNAL_H
+#define MK_SIM_SAFETY_INTERNAL_H
+
+#include "base/pair_map.h"
+#include "sim/safety/safety.h"
+#include "wire/raft_codec.h"
+
+/* A write requested by the Raft core that is not yet known to be durable. */
+struct pending_write {
+    uint64_t jobs_started; /* only later disk jobs can contain this write */
+    bool hard_state;
+    raft_term term;
+    raft_id vote;
+    raft_index truncate_from, lo, hi;
+};
+
+/* Delivery position of a commit hook. */
+struct commit_cursor {
+    uint64_t cursor;
+    uint64_t last; /* last delivered index */
+};
+
+/* Inclusive range of commits reported to hooks as a gap. */
+struct commit_gap {
+    raft_index from, to;
+};
+
+/* The checker's model of one host. */
+struct host_model {
+    const struct node *node; /* NULL: no process */
+    /* As of the last step of this process. */
+    enum raft_role role;
+    raft_term term;
+    raft_id vote;
+    raft_index commit_index;
+    raft_index last_applied;
+    int64_t applied_cluster_time_ms;
+    raft_term leader_since; /* elected in this term and not yet checked for completeness */
+    uint64_t updated_peers; /* bitmask of followers whose progress may have changed */
+
+    /* log.c: hashes[i] is the hash of log entries [1, i]. */
+    uint64_t *hashes;
+    uint32_t *voters; /* voter bitmask in effect after each entry */
+    raft_index length;
+    size_t capacity;
+
+    /* durable.c: upper bound on the durable state. */
+    struct pending_write *writes;
+    size_t writes_count, writes_capacity;
+    raft_term durable_term;
+    raft_id durable_vote;
+    raft_index durable_index;
+    /* State announced to peers, which must survive restarts. */
+    raft_term promised_term;
+    raft_index promised_index;
+    uint64_t promised_hash; /* prefix hash at promised_index */
+
+    /* scripts.c: reset on each restart. */
+    struct commit_cursor *cursors;
+    size_t cursors_count, cursors_capacity;
+    struct commit_gap *gaps;
+    size_t gaps_count, gaps_capacity;
+};
+
+struct committed {
+    uint64_t hash;         /* prefix hash */
+    raft_term term;        /* term in which the commit was first observed */
+    uint64_t applied_hash; /* hash of entry, outcome and state; 0 until applied */
+    uint64_t state_hash;   /* hash of the resulting state; 0 until applied */
+};
+
+struct safety {
+    struct world *world;
+    struct timeline *timeline;
+    struct safety_options options;
+    struct sim_watch watch;
+    bool failed;
+    struct safety_violation violation;
+    struct host_model hosts[SIM_NET_HOSTS_MAX];
+    struct pair_map leaders;     /* (term, 0) -> host + 1 */
+    struct pair_map votes;       /* (id, term) -> candidate */
+    struct pair_map prefixes;    /* (index, term) -> hash of the prefix */
+    struct pair_map configs;     /* (prefix hash at a config entry, 0) -> voters */
+    struct pair_map commands;    /* (session, number) or (value, 1) -> index */
+    struct committed *committed; /* by index */
+    raft_index committed_count;  /* [1, committed_count] */
+    size_t committed_capacity;
+    uint64_t elapsed_us;         /* highest cluster time seen on any node */
+    int64_t min_lead_us;         /* minimum lead of cluster time over the fastest allowed clock */
+    uint64_t work_token;         /* highest fencing token used by a leader-only task */
+    struct raft_decoded decoded; /* scratch */
+    struct raft_status status;   /* scratch */
+    struct safety_stats stats;
+};
+
+uint64_t safety_hash(uint64_t a, uint64_t b);
+
+/* time.c: after each step. */
+void safety_time_check(struct safety *s, uint32_t host);
+
+/* log.c */
+void safety_log_started(struct safety *s, uint32_t host);
+/* Records a log truncation requested by the Raft core. */
+void safety_log_truncated(struct safety *s, uint32_t host, raft_index from);
+/* Records newly appended entries and checks the log against other nodes. */
+void safety_log_check(struct safety *s, uint32_t host);
+void safety_log_applied(struct safety *s, uint32_t host, struct raft_pos pos,
+                        const struct entry *entry, enum err outcome, bool duplicate);
+/* Replaces the host's modeled log with the committed prefix ending at base. */
+void safety_log_replaced(struct safety *s, uint32_t host, struct raft_pos base);
+/* Checks a state restored from a snapshot at index last. */
+void safety_log_restored(struct safety *s, uint32_t host, raft_index last);
+/* Returns true if an operator's skip request covers an entry up to index. Until the skip is
+ * applied, nodes may legitimately diverge (node/apply/skip.h). */
+bool safety_log_is_disputed(const struct safety *s, raft_index index);
+/* Returns the voter bitmask of the latest configuration in the host's log. */
+uint32_t safety_log_voters(const struct safety *s, uint32_t host);
+uint64_t safety_log_hash(const struct safety *s, uint32_t host, raft_index index);
+
+/* scripts.c */
+void safety_scripts_watch(struct sim_watch *watch);
+void safety_scripts_started(struct safety *s, uint32_t host);
+
+/* load.c */
+void safety_load_check(struct safety *s, uint32_t host);
+
+/* durable.c */
+void safety_durable_started(struct safety *s, uint32_t host);
+/* Records that a durable snapshot has replaced the host's log. */
+void safety_durable_replaced(struct safety *s, uint32_t host, raft_index last);
+void safety_durable_record_write(struct safety *s, uint32_t host,
+                                 const struct raft_effects *effects);
+void safety_durable_synced(struct safety *s, uint32_t host, uint64_t ordinal);
+void safety_durable_check_message(struct safety *s, uint32_t host, const struct raft_message *m);
+/* Returns true if the log prefix is durable on a majority of voters. */
+bool safety_durable_on_majority(const struct safety *s, uint32_t voters, raft_index index,
+                                uint64_t hash);
+
+#endif

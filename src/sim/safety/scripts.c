@@ -1,0 +1,150 @@
+/* Invariants on commit delivery, leader-only tasks and script queues. */
+#include <string.h>
+
+#include "base/alloc.h"
+#include "sim/safety/internal.h"
+#include "wire/reader.h"
+
+enum { INTERNAL_REQUESTS_MAX = 64 }; /* allowance for the script host's internal requests */
+
+static struct timeline_at timeline_position(const struct safety *s, uint32_t host)
+{
+    return (struct timeline_at){.time_us = world_now_us(s->world), .host = host};
+}
+
+void safety_scripts_started(struct safety *s, uint32_t host)
+{
+    s->hosts[host].cursors_count = 0;
+    s->hosts[host].gaps_count = 0;
+}
+
+static void on_script_log(void *ctx, uint32_t host, const char *line)
+{
+    struct safety *s = ctx;
+    timeline_note(s->timeline, timeline_position(s, host), "script: %s", line);
+}
+
+static void on_script_load_failed(void *ctx, uint32_t host, const char *errmsg)
+{
+    safety_fail(ctx, host, "scripts can be loaded", "%s", errmsg);
+}
+
+/* ---- commits --------------------------------------------------------------------------------- */
+
+static struct commit_cursor *get_cursor(struct host_model *h, uint64_t cursor)
+{
+    for (size_t i = 0; i < h->cursors_count; i++) {
+        if (h->cursors[i].cursor == cursor) {
+            return &h->cursors[i];
+        }
+    }
+    if (h->cursors_count == h->cursors_capacity) {
+        h->cursors_capacity = h->cursors_capacity == 0 ? 4 : h->cursors_capacity * 2;
+        h->cursors = alloc_resize(h->cursors, h->cursors_capacity, sizeof *h->cursors);
+    }
+    h->cursors[h->cursors_count] = (struct commit_cursor){.cursor = cursor};
+    return &h->cursors[h->cursors_count++];
+}
+
+/* Returns true if reported gaps cover [lo, hi). Gaps are ordered and may be adjacent. */
+static bool is_in_gap(const struct host_model *h, raft_index lo, raft_index hi)
+{
+    for (size_t i = 0; i < h->gaps_count && lo < hi; i++) {
+        if (h->gaps[i].from <= lo && lo <= h->gaps[i].to) {
+            lo = h->gaps[i].to + 1;
+        }
+    }
+    return lo >= hi;
+}
+
+static void on_commit_delivered(void *ctx, uint32_t host, uint64_t cursor, uint64_t index)
+{
+    struct safety *s = ctx;
+    struct host_model *h = &s->hosts[host];
+    struct commit_cursor *position = get_cursor(h, cursor);
+    s->stats.commits_delivered++;
+    if (index > h->last_applied) {
+        safety_fail(s, host, "commit hooks: applied first",
+                    "hook received index %llu, but the applied index is %llu",
+                    (unsigned long long)index, (unsigned long long)h->last_applied);
+    } else if (position->last != 0 && index <= position->last) {
+        safety_fail(s, host, "commit hooks: once and in order",
+                    "hook received index %llu after %llu", (unsigned long long)index,
+                    (unsigned long long)position->last);
+    } else if (position->last != 0 && index != position->last + 1 &&
+               !is_in_gap(h, position->last + 1, index)) {
+        safety_fail(s, host, "commit hooks: without holes",
+                    "hook received index %llu after %llu without a gap event",
+                    (unsigned long long)index, (unsigned long long)position->last);
+    }
+    position->last = index;
+}
+
+static void record_gap(struct safety *s, uint32_t host, struct bytes fields)
+{
+    struct host_model *h = &s->hosts[host];
+    struct commit_gap gap = {0};
+    struct reader r = reader_of(fields);
+    uint32_t count = read_map(&r);
+    for (uint32_t i = 0; i < count && r.err == ERR_OK; i++) {
+        struct bytes key = read_str(&r, SIZE_MAX);
+        raft_index value = read_u64(&r);
+        *(bytes_is(key, "from") ? &gap.from : &gap.to) = value;
+    }
+    if (h->gaps_count == h->gaps_capacity) {
+        h->gaps_capacity = h->gaps_capacity == 0 ? 4 : h->gaps_capacity * 2;
+        h->gaps = alloc_resize(h->gaps, h->gaps_capacity, sizeof *h->gaps);
+    }
+    h->gaps[h->gaps_count++] = gap;
+    s->stats.gaps_reported++;
+}
+
+static void on_event(void *ctx, uint32_t host, const char *name, raft_term term,
+                     struct bytes fields)
+{
+    struct safety *s = ctx;
+    (void)term;
+    if (strcmp(name, "gap") == 0) {
+        record_gap(s, host, fields);
+    }
+}
+
+/* ---- work and queues ------------------------------------------------------------------------- */
+
+static void on_leader_work(void *ctx, uint32_t host, uint64_t token)
+{
+    struct safety *s = ctx;
+    s->stats.leader_slices++;
+    if (token > s->work_token) {
+        s->work_token = token;
+    } else if (token < s->work_token && s->options.leader_work) {
+        safety_fail(s, host, "leader-only work is exclusive",
+                    "task with token %llu ran after a task with token %llu started",
+                    (unsigned long long)token, (unsigned long long)s->work_token);
+    }
+}
+
+static void on_scripts_ran(void *ctx, uint32_t host, const struct sim_script_queues *queues)
+{
+    struct safety *s = ctx;
+    struct script_limits limits = s->options.script_limits;
+    script_limits_set_defaults(&limits);
+    if (queues->events > limits.events_max || queues->commits > limits.commits_max ||
+        queues->pending > limits.requests_max ||
+        queues->requests > limits.requests_max + INTERNAL_REQUESTS_MAX) {
+        safety_fail(s, host, "script queues are bounded",
+                    "%llu events, %llu commits, %llu requests pending, %llu in transit",
+                    (unsigned long long)queues->events, (unsigned long long)queues->commits,
+                    (unsigned long long)queues->pending, (unsigned long long)queues->requests);
+    }
+}
+
+void safety_scripts_watch(struct sim_watch *watch)
+{
+    watch->event = on_event;
+    watch->script_log = on_script_log;
+    watch->script_load_failed = on_script_load_failed;
+    watch->leader_work = on_leader_work;
+    watch->commit_delivered = on_commit_delivered;
+    watch->scripts_ran = on_scripts_ran;
+}

@@ -1,0 +1,25 @@
+/* Checks that cluster time never advances faster than the drift bound allows over any interval,
+ * regardless of leader changes and wall clocks. This ensures that leases and sessions never expire
+ * early. */
+#include "sim/safety/internal.h"
+
+enum { ROUNDING_US = 100 };
+
+void safety_time_check(struct safety *s, uint32_t host)
+{
+    if (!s->options.leases) {
+        return;
+    }
+    for (uint32_t i = 0; i < s->options.hosts; i++) {
+        uint64_t known_us = s->hosts[i].node != NULL ? node_cluster_time_us(s->hosts[i].node) : 0;
+        s->elapsed_us = known_us > s->elapsed_us ? known_us : s->elapsed_us;
+    }
+    uint64_t allowed_us = world_now_us(s->world) * (1000 + s->options.drift_permille) / 1000;
+    int64_t ahead_us = (int64_t)s->elapsed_us - (int64_t)allowed_us;
+    if (ahead_us > s->min_lead_us + ROUNDING_US) {
+        safety_fail(s, host, "cluster time respects the drift bound",
+                    "cluster time gained %lld us on the fastest allowed clock",
+                    (long long)(ahead_us - s->min_lead_us));
+    }
+    s->min_lead_us = ahead_us < s->min_lead_us ? ahead_us : s->min_lead_us;
+}

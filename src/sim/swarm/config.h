@@ -1,0 +1,20 @@
+/* Generates a swarm run's cluster options, workload and fault plan from a seed. */
+#ifndef MK_SIM_SWARM_CONFIG_H
+#define MK_SIM_SWARM_CONFIG_H
+
+#include <stdint.h>
+
+#include "base/rng.h"
+#include "sim/cluster.h"
+#include "sim/swarm/faults.h"
+
+struct swarm_config {
+    struct cluster_options cluster;
+    struct fault_plan plan;
+    uint64_t safety_us;   /* duration of the safety phase */
+    uint64_t recovery_us; /* time limit for an election and commit after faults are cleared */
+};
+
+struct swarm_config swarm_config(struct rng *rng, uint64_t seed);
+
+#endif

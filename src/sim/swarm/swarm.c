@@ -1,0 +1,268 @@
+#include "sim/swarm/swarm.h"
+
+#include "sim/fs/disk.h"
+#include "sim/swarm/config.h"
+#include "sim/swarm/script.h"
+
+enum { MS = 1000 };
+
+/* ---- liveness phase -------------------------------------------------------------------------- */
+
+/* Clears all faults and restores healthy network and disk behavior. */
+static void restore_health(struct cluster *c)
+{
+    const struct cluster_options healthy = cluster_defaults(0);
+    uint32_t hosts = cluster_nodes(c);
+    for (uint32_t i = 0; i < hosts; i++) {
+        struct sim_process *p = cluster_host(c, i);
+        sim_process_executor(p)->rule = healthy.disk;
+        sim_disk_fault(p, &(struct sim_disk_fault){.kind = SIM_DISK_OK}, NULL);
+        for (uint32_t j = 0; j < hosts; j++) {
+            *sim_net_rule(cluster_net(c), i, j) = healthy.net;
+        }
+    }
+    cluster_heal(c);
+    cluster_boot_all(c);
+    sim_clients_start(cluster_clients(c)); /* a fault may have stopped the clients */
+}
+
+/* Returns false for a removed member or a host that stopped because of disk corruption. */
+static bool must_recover(struct cluster *c, uint32_t host)
+{
+    struct sim_process *p = cluster_host(c, host);
+    bool corrupted = sim_fs_was_flipped(sim_process_disk(p)) && !sim_process_running(p);
+    return !corrupted && (cluster_leader(c) == CLUSTER_NO_HOST || cluster_is_member(c, host));
+}
+
+/* Advances the simulation by 10 ms, restarting nodes that exited after the faults were cleared. */
+static bool advance_recovery(struct cluster *c)
+{
+    for (uint32_t i = 0; i < cluster_nodes(c); i++) {
+        if (must_recover(c, i) && sim_process_down(cluster_host(c, i))) {
+            sim_process_boot(cluster_host(c, i));
+        }
+    }
+    return cluster_run(c, 10 * MS);
+}
+
+static bool await_commit(struct cluster *c, uint64_t timeout_us)
+{
+    const struct sim_clients_stats *stats = sim_clients_stats(cluster_clients(c));
+    uint64_t sets = stats->sets_done;
+    uint64_t until_us = world_now_us(cluster_world(c)) + timeout_us;
+    while (stats->sets_done == sets) {
+        if (world_now_us(cluster_world(c)) >= until_us || !advance_recovery(c)) {
+            return false;
+        }
+    }
+    return true;
+}
+
+static bool all_running(struct cluster *c)
+{
+    for (uint32_t i = 0; i < cluster_nodes(c); i++) {
+        if (must_recover(c, i) && !sim_process_running(cluster_host(c, i))) {
+            return false;
+        }
+    }
+    return true;
+}
+
+/* Sums the applied indexes of all running nodes. */
+static uint64_t total_applied(struct cluster *c)
+{
+    uint64_t sum = 0;
+    for (uint32_t i = 0; i < cluster_nodes(c); i++) {
+        const struct node *n = sim_process_node(cluster_host(c, i));
+        sum += n != NULL ? node_last_applied(n) : 0;
+    }
+    return sum;
+}
+
+/* Waits for convergence. Catch-up speed depends on the replication window, so the timeout applies
+ * only to periods without progress. */
+static bool await_convergence(struct cluster *c, uint64_t timeout_us)
+{
+    uint64_t highest = 0;
+    uint64_t progress_us = world_now_us(cluster_world(c));
+    while (!all_running(c) || !cluster_has_converged(c)) {
+        uint64_t now_us = world_now_us(cluster_world(c));
+        uint64_t applied = total_applied(c);
+        if (applied > highest) {
+            highest = applied;
+            progress_us = now_us;
+        }
+        if (now_us >= progress_us + timeout_us || !advance_recovery(c)) {
+            return false;
+        }
+    }
+    return true;
+}
+
+/* Checks that no node reports state divergence, which none of the injected faults can cause. */
+static void check_alarms(struct cluster *c)
+{
+    for (uint32_t i = 0; i < cluster_nodes(c); i++) {
+        const struct node *n = sim_process_node(cluster_host(c, i));
+        if (n != NULL && node_divergence(n) != NULL) {
+            safety_fail(cluster_safety(c), i, "no false alarm", "%s", node_divergence(n));
+        }
+    }
+}
+
+static void run_liveness(struct cluster *c, const struct swarm_config *d,
+                         struct swarm_result *result)
+{
+    struct safety *safety = cluster_safety(c);
+    cluster_note(c, TIMELINE_WORLD, "liveness phase: fault injection stopped");
+    restore_health(c);
+    uint64_t healed_us = world_now_us(cluster_world(c));
+    if (!await_commit(c, d->recovery_us)) {
+        safety_fail(safety, 0, "liveness", "no commit within %.3f s after all faults were cleared",
+                    (double)d->recovery_us / 1e6);
+        return;
+    }
+    result->recovery_us = world_now_us(cluster_world(c)) - healed_us;
+    sim_clients_stop(cluster_clients(c));
+    if (!await_convergence(c, d->recovery_us)) {
+        safety_fail(safety, 0, "liveness",
+                    "nodes have not converged and made no progress for %.3f s",
+                    (double)d->recovery_us / 1e6);
+    }
+    check_alarms(c);
+}
+
+/* ---- coverage counters ----------------------------------------------------------------------- */
+
+static void count_options(const struct cluster_options *o, uint64_t *knobs)
+{
+    knobs[SWARM_NODES_1 + o->nodes - 1] = 1;
+    knobs[SWARM_SPARES] = o->spares > 0;
+    knobs[o->datagrams ? SWARM_DATAGRAMS : SWARM_CONNECTIONS] = 1;
+    knobs[o->leases ? SWARM_CLOCKS_WITHIN : SWARM_CLOCKS_BEYOND] = 1;
+    knobs[SWARM_PREVOTE_OFF] = !o->raft.prevote;
+    knobs[SWARM_CHECK_QUORUM_OFF] = !o->raft.check_quorum;
+    knobs[SWARM_FAST_FAILOVER_OFF] = !o->raft.fast_failover;
+    knobs[SWARM_SCRIPTS] = o->scripts_count > 0;
+}
+
+static void count_network(struct cluster *c, uint64_t *knobs)
+{
+    const struct sim_net_stats *net = sim_net_stats(cluster_net(c));
+    knobs[SWARM_FRAMES_LOST] = net->lost;
+    knobs[SWARM_FRAMES_DOUBLED] = net->duplicated;
+    knobs[SWARM_FRAMES_LATE] = net->late;
+    knobs[SWARM_CONNECTIONS_BROKEN] = net->breaks;
+}
+
+static void count_disks(struct cluster *c, uint64_t *knobs)
+{
+    for (uint32_t i = 0; i < cluster_nodes(c); i++) {
+        const struct sim_fs_fault_stats stats =
+            sim_fs_fault_stats(sim_process_disk(cluster_host(c, i)));
+        knobs[SWARM_DISK_FAILED] += stats.failed;
+        knobs[SWARM_DISK_NO_SPACE] += stats.no_space;
+    }
+}
+
+static void count_raft(struct cluster *c, uint64_t *knobs)
+{
+    const struct safety_stats *s = safety_stats(cluster_safety(c));
+    knobs[SWARM_ELECTIONS] = s->elections;
+    knobs[SWARM_TIMEOUT_NOW] = s->received[RAFT_MESSAGE_TIMEOUT_NOW];
+    knobs[SWARM_EXIT_PROOFS] = s->exit_proofs;
+    knobs[SWARM_CONFIGS] = s->configs;
+    knobs[SWARM_COMPACTIONS] = s->snapshots;
+    knobs[SWARM_INSTALLS] = s->installs;
+    knobs[SWARM_RESTORED] = s->restored;
+    knobs[SWARM_EXITS_CRASH] = s->ends[SIM_END_CRASH];
+    knobs[SWARM_EXITS_GUARDIAN] = s->ends[SIM_END_GUARDIAN];
+    knobs[SWARM_EXITS_HOST] = s->ends[SIM_END_HOST];
+    knobs[SWARM_EXITS_STOPPED] = s->ends[SIM_END_STOPPED];
+    knobs[SWARM_EXITS_FAILED] = s->ends[SIM_END_FAILED];
+    knobs[SWARM_REFUSED_CORRUPT] = s->rejected[ERR_CORRUPT];
+    knobs[SWARM_REFUSED_OTHER] = s->rejected[ERR_IO] + s->rejected[ERR_NO_SPACE];
+    knobs[SWARM_DUPLICATES] = s->duplicates;
+}
+
+static void count_clients(struct cluster *c, uint64_t *knobs)
+{
+    const struct safety_stats *s = safety_stats(cluster_safety(c));
+    const struct sim_clients_stats *clients = sim_clients_stats(cluster_clients(c));
+    uint64_t operations = clients->sets_done + clients->gets_done + clients->unknown;
+    knobs[SWARM_SETS] = clients->sets_done;
+    knobs[SWARM_GETS] = clients->gets_done;
+    knobs[SWARM_UNKNOWN] = clients->unknown;
+    knobs[SWARM_RETRIES] = clients->attempts > operations ? clients->attempts - operations : 0;
+    knobs[SWARM_COMMITS_DELIVERED] = s->commits_delivered;
+    knobs[SWARM_GAPS_DELIVERED] = s->gaps_reported;
+    knobs[SWARM_LEADER_SLICES] = s->leader_slices;
+}
+
+static void collect_coverage(struct cluster *c, const struct swarm_config *d,
+                             const struct faults *faults, uint64_t *knobs)
+{
+    count_options(&d->cluster, knobs);
+    count_network(c, knobs);
+    count_disks(c, knobs);
+    count_raft(c, knobs);
+    count_clients(c, knobs);
+    for (uint32_t i = 0; i < FAULT_COUNT; i++) {
+        knobs[SWARM_FAULTS + i] = faults->count[i];
+    }
+}
+
+/* ---- entry point ----------------------------------------------------------------------------- */
+
+static void prepare(struct swarm_config *d, const struct swarm_options *options,
+                    struct faults *faults)
+{
+    d->cluster.promised = faults_on_promise;
+    d->cluster.promised_ctx = faults;
+    d->cluster.in_transfer = faults_on_snapshot_step;
+    d->cluster.in_transfer_ctx = faults;
+    d->cluster.live = options->live;
+    d->cluster.live_ctx = options->live_ctx;
+}
+
+void swarm_run(const struct swarm_options *options, struct swarm_result *result, struct buffer *out)
+{
+    struct rng rng;
+    rng_seed(&rng, options->seed ^ UINT64_C(0x5357524d));
+    struct swarm_config d = swarm_config(&rng, options->seed);
+    struct swarm_script script;
+    struct rng script_rng; /* separate stream, so scripts do not perturb other choices */
+    rng_seed(&script_rng, options->seed ^ UINT64_C(0x4c7561));
+    swarm_script_configure(&script, &script_rng, &d.cluster);
+    struct faults faults = {0};
+    prepare(&d, options, &faults);
+
+    struct cluster *c = cluster_new(&d.cluster);
+    if (options->running_cluster != NULL) {
+        *options->running_cluster = c;
+    }
+    faults_init(&faults, c, &d.plan, rng_next(&rng));
+    cluster_boot_all(c);
+    sim_clients_start(cluster_clients(c));
+    faults_start(&faults);
+    bool healthy = cluster_run(c, d.safety_us);
+    faults_stop(&faults);
+    *result = (struct swarm_result){.ok = true};
+    if (healthy) {
+        run_liveness(c, &d, result);
+    }
+    bool no_violation = safety_violation(cluster_safety(c)) == NULL;
+    result->history_verified = no_violation && cluster_check_history(c);
+    result->ok = safety_violation(cluster_safety(c)) == NULL;
+    result->trace_hash = world_trace_hash(cluster_world(c));
+    result->simulated_us = world_now_us(cluster_world(c));
+    collect_coverage(c, &d, &faults, result->knobs);
+    if (!result->ok) {
+        cluster_report(c, out);
+    }
+    if (options->running_cluster != NULL) {
+        *options->running_cluster = NULL;
+    }
+    cluster_free(c);
+    swarm_script_close(&script);
+}

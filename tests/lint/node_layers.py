@@ -1,0 +1,39 @@
+#!/usr/bin/env python3
+"""Checks the order of the layers in src/node: node_layers.py OBJECT_FILE...
+
+A layer may reference only symbols that are defined in the same or an earlier layer. The check reads
+object files because all layers include the same header for struct node."""
+import os
+import subprocess
+import sys
+
+LAYERS = ["node/core", "node/events", "node/requests", "node/membership", "node/apply", "node/api",
+          "node"]
+# Every layer submits events to the Raft core through this function.
+ALLOWED = {"node_turn"}
+
+
+def list_symbols(path, option):
+    output = subprocess.check_output(["nm", "--extern-only", "--portability", option, path], text=True)
+    return {line.split()[0] for line in output.splitlines()}
+
+
+def layer_of(path):
+    directory = os.path.dirname(path.rpartition("/src/")[2])
+    if directory not in LAYERS:
+        sys.exit(f"src/{directory} is not a known layer; add it to {sys.argv[0]}")
+    return LAYERS.index(directory)
+
+
+def main(objects):
+    owners = {name: layer_of(path) for path in objects for name in list_symbols(path, "--defined-only")}
+    if not ALLOWED <= owners.keys():
+        return "cannot find the symbols of src/node in the object files"
+    return "\n".join(
+        f"{path.rpartition('/src/')[2]}: {name} belongs to the higher layer {LAYERS[owners[name]]}"
+        for path in objects for name in sorted(list_symbols(path, "--undefined-only") - ALLOWED)
+        if owners.get(name, 0) > layer_of(path)) or 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
