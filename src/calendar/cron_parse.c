@@ -153,7 +153,7 @@ static enum err parse_item(struct parse *p, uint64_t *set)
         if (e == ERR_OK && !single) {
             p->at++;
             e = parse_value(p, &range.to);
-            if (p->field == &fields[WEEKDAY] && range.to == 0) {
+            if (p->field == &fields[WEEKDAY] && range.to == 0 && range.from > 0) {
                 range.to = 7; /* "fri-sun" */
             }
         }
