@@ -167,7 +167,7 @@ static enum err scan_token(struct scan *s, const char **replacement, struct errm
                           "depends on the CPU; use multiplication or shifts (1 << n)",
                           s->line);
     } else {
-        *replacement = c == '#' ? MACHINE_LENGTH_NAME "^" : NULL;
+        *replacement = c == '#' ? " " MACHINE_LENGTH_NAME "^" : NULL;
         step(s);
     }
     return ERR_OK;

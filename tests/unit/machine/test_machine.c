@@ -786,7 +786,7 @@ static void plain_tables_behave_the_same_whatever_their_history(void **ctx)
            " return { #grown, #filled, #holes, #late, #{ 1, 2, nil, 4 }, #{ nil, nil, 3 } } end,"
            " twice = function() return ##'' end,"
            " length = function() return { #{ 1, 2, 3 }, #{ n = 1 }, -#{ 1 }, 2 * #{ 1, 2 } + 1,"
-           "  not #{}, #({ 1 }), #'a' .. 'b' } end,"
+           "  not#{}, #({ 1 }), #'a' .. 'b' } end,"
            " order = function() local list = {} for k, v in pairs({ z = 1, a = 2, [3] = 3,"
            "  [1.5] = 4, [-1] = 5, [10] = 6, B = 7 }) do list[#list + 1] = k end return list end,"
            " change = function() local t, list = {}, {} for i = 1, 9 do t[i] = i end"
