@@ -1,4 +1,4 @@
-/* The library that everything stands on. */
+/* Tests for error codes, buffers, slices, random numbers, queues and logging. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -15,7 +15,7 @@
 #include "base/queue.h"
 #include "base/rng.h"
 
-static void every_error_has_a_name_that_leads_back_to_it(void **context)
+static void error_names_round_trip(void **context)
 {
     (void)context;
     for (unsigned i = 0; i < ERR_COUNT; i++) {
@@ -28,7 +28,7 @@ static void every_error_has_a_name_that_leads_back_to_it(void **context)
     assert_int_equal(err_from_errno(EMFILE), ERR_BUSY);
 }
 
-static void a_long_explanation_is_cut_not_overrun(void **context)
+static void long_error_message_is_truncated(void **context)
 {
     (void)context;
     struct errmsg errmsg;
@@ -63,7 +63,7 @@ static void bytes_are_ordered_as_unsigned_then_by_length(void **context)
     assert_true(bytes_compare(bytes_of("", 0), bytes_of("", 0)) == 0);
 }
 
-static void a_buffer_grows_and_consumes(void **context)
+static void buffer_grows_and_consumes(void **context)
 {
     (void)context;
     struct buffer b = {0};
@@ -78,12 +78,12 @@ static void a_buffer_grows_and_consumes(void **context)
     buffer_close(&b);
 }
 
-static void the_same_seed_gives_the_same_numbers(void **context)
+static void same_seed_produces_same_sequence(void **context)
 {
     (void)context;
     struct rng r;
     rng_seed(&r, 1);
-    /* Fixed for ever: seeds of failing runs are named in tests. */
+    /* The sequence must never change, because regression tests refer to specific seeds. */
     assert_int_equal(rng_next(&r), UINT64_C(0xb3f2af6d0fc710c5));
     rng_seed(&r, 42);
     uint64_t counts[10] = {0};
@@ -108,7 +108,7 @@ static void count_wake(void *ctx)
     ((struct wakes *)ctx)->count++;
 }
 
-static void a_queue_is_bounded_ordered_and_wakes_once(void **context)
+static void queue_is_bounded_ordered_and_wakes_once(void **context)
 {
     (void)context;
     struct wakes wakes = {0};
@@ -141,7 +141,7 @@ static void *producer(void *arg)
     return NULL;
 }
 
-static void a_queue_loses_nothing_between_threads(void **context)
+static void queue_loses_nothing_between_threads(void **context)
 {
     (void)context;
     struct queue q;
@@ -166,19 +166,19 @@ static int64_t fixed_time(void *clock)
     return INT64_C(1700000000123);
 }
 
-static void keep_line(void *sink, const char *line, size_t size_bytes)
+static void capture_line(void *sink, const char *line, size_t size_bytes)
 {
     buffer_add(sink, line, size_bytes);
 }
 
-static void log_lines_are_whole_and_escaped(void **context)
+static void log_lines_are_complete_and_escaped(void **context)
 {
     (void)context;
     struct buffer out = {0};
     struct log log = {.level = LOG_LEVEL_INFO,
                       .format = LOG_JSON,
                       .wall_ms = fixed_time,
-                      .write = keep_line,
+                      .write = capture_line,
                       .sink = &out,
                       .node = "n1"};
     log_info(&log, "a \"quoted\"\nline", log_text("key", "a\\b"), log_u64("n", 7),
@@ -199,11 +199,12 @@ static void log_lines_are_whole_and_escaped(void **context)
     log_info(NULL, "a silent log");
 }
 
-static void log_lines_are_valid_whatever_bytes_are_in_them(void **context)
+static void log_lines_are_valid_for_arbitrary_bytes(void **context)
 {
     (void)context;
     struct buffer out = {0};
-    struct log log = {.format = LOG_JSON, .wall_ms = fixed_time, .write = keep_line, .sink = &out};
+    struct log log = {
+        .format = LOG_JSON, .wall_ms = fixed_time, .write = capture_line, .sink = &out};
     const struct log_field fields[] = {log_raw("nul", bytes_of("a\0b", 3)),
                                        log_text("latin\xe9", "\xff"), log_text("cut", "\xe2\x82"),
                                        log_f64("none", NAN), log_f64("much", -INFINITY)};
@@ -225,16 +226,16 @@ static void log_lines_are_valid_whatever_bytes_are_in_them(void **context)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(every_error_has_a_name_that_leads_back_to_it),
-        cmocka_unit_test(a_long_explanation_is_cut_not_overrun),
+        cmocka_unit_test(error_names_round_trip),
+        cmocka_unit_test(long_error_message_is_truncated),
         cmocka_unit_test(slices_keep_their_blob_alive),
         cmocka_unit_test(bytes_are_ordered_as_unsigned_then_by_length),
-        cmocka_unit_test(a_buffer_grows_and_consumes),
-        cmocka_unit_test(the_same_seed_gives_the_same_numbers),
-        cmocka_unit_test(a_queue_is_bounded_ordered_and_wakes_once),
-        cmocka_unit_test(a_queue_loses_nothing_between_threads),
-        cmocka_unit_test(log_lines_are_whole_and_escaped),
-        cmocka_unit_test(log_lines_are_valid_whatever_bytes_are_in_them),
+        cmocka_unit_test(buffer_grows_and_consumes),
+        cmocka_unit_test(same_seed_produces_same_sequence),
+        cmocka_unit_test(queue_is_bounded_ordered_and_wakes_once),
+        cmocka_unit_test(queue_loses_nothing_between_threads),
+        cmocka_unit_test(log_lines_are_complete_and_escaped),
+        cmocka_unit_test(log_lines_are_valid_for_arbitrary_bytes),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,4 +1,4 @@
-/* Base64: both ways, and what is none. */
+/* Tests for Base64 encoding and decoding. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -9,7 +9,7 @@
 
 #include "base/base64.h"
 
-static void both_ways(void **state)
+static void rfc_vectors_round_trip(void **state)
 {
     (void)state;
     static const struct {
@@ -34,7 +34,7 @@ static void both_ways(void **state)
     }
 }
 
-static void what_is_none_leaves_nothing(void **state)
+static void invalid_input_produces_no_output(void **state)
 {
     (void)state;
     static const char *const none[] = {
@@ -51,8 +51,8 @@ static void what_is_none_leaves_nothing(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(both_ways),
-        cmocka_unit_test(what_is_none_leaves_nothing),
+        cmocka_unit_test(rfc_vectors_round_trip),
+        cmocka_unit_test(invalid_input_produces_no_output),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

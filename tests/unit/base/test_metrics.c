@@ -1,4 +1,4 @@
-/* The page of metrics: what a Prometheus server reads. */
+/* Tests for the Prometheus text exposition format. */
 #include <math.h>
 #include <setjmp.h>
 #include <stdarg.h>
@@ -10,7 +10,7 @@
 
 #include "base/metrics.h"
 
-static void a_family_says_what_it_is_before_its_samples(void **state)
+static void family_metadata_precedes_samples(void **state)
 {
     (void)state;
     struct metrics m = {.prefix = "mk_"};
@@ -26,7 +26,7 @@ static void a_family_says_what_it_is_before_its_samples(void **state)
     buffer_close(&m.out);
 }
 
-static void labels_cannot_break_out_of_their_quotes(void **state)
+static void label_values_are_escaped(void **state)
 {
     (void)state;
     struct metrics m = {.prefix = ""};
@@ -37,7 +37,7 @@ static void labels_cannot_break_out_of_their_quotes(void **state)
     buffer_close(&m.out);
 }
 
-static void numbers_are_written_whole(void **state)
+static void numbers_keep_full_precision(void **state)
 {
     (void)state;
     static const struct {
@@ -62,7 +62,7 @@ static void numbers_are_written_whole(void **state)
     buffer_close(&m.out);
 }
 
-static void a_duration_on_a_bound_is_within_it(void **state)
+static void bucket_bounds_are_inclusive(void **state)
 {
     (void)state;
     struct histogram h = {0};
@@ -103,10 +103,10 @@ static void buckets_are_cumulative_and_end_with_the_count(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_family_says_what_it_is_before_its_samples),
-        cmocka_unit_test(labels_cannot_break_out_of_their_quotes),
-        cmocka_unit_test(numbers_are_written_whole),
-        cmocka_unit_test(a_duration_on_a_bound_is_within_it),
+        cmocka_unit_test(family_metadata_precedes_samples),
+        cmocka_unit_test(label_values_are_escaped),
+        cmocka_unit_test(numbers_keep_full_precision),
+        cmocka_unit_test(bucket_bounds_are_inclusive),
         cmocka_unit_test(buckets_are_cumulative_and_end_with_the_count),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

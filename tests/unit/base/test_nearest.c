@@ -23,7 +23,7 @@ static void distance_counts_edits_and_swaps_once(void **state)
     assert_int_equal(nearest_distance("kitten", "sitting"), 3);
 }
 
-static void a_typing_error_finds_its_name(void **state)
+static void typo_matches_nearest_name(void **state)
 {
     (void)state;
     assert_string_equal(nearest_name("sttaus", subcommands, SUBCOMMANDS), "status");
@@ -32,15 +32,15 @@ static void a_typing_error_finds_its_name(void **state)
     assert_string_equal(nearest_name("trans", subcommands, SUBCOMMANDS), "transfer");
 }
 
-static void a_strange_word_finds_nothing(void **state)
+static void unrelated_word_has_no_match(void **state)
 {
     (void)state;
     assert_null(nearest_name("banana", subcommands, SUBCOMMANDS));
     assert_null(nearest_name("", subcommands, SUBCOMMANDS));
-    assert_null(nearest_name("st", subcommands, SUBCOMMANDS)); /* start or status? */
+    assert_null(nearest_name("st", subcommands, SUBCOMMANDS)); /* Ambiguous: start or status. */
 }
 
-static void long_words_are_cut_not_overrun(void **state)
+static void long_words_are_truncated(void **state)
 {
     (void)state;
     char a[300], b[300];
@@ -56,9 +56,9 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(distance_counts_edits_and_swaps_once),
-        cmocka_unit_test(a_typing_error_finds_its_name),
-        cmocka_unit_test(a_strange_word_finds_nothing),
-        cmocka_unit_test(long_words_are_cut_not_overrun),
+        cmocka_unit_test(typo_matches_nearest_name),
+        cmocka_unit_test(unrelated_word_has_no_match),
+        cmocka_unit_test(long_words_are_truncated),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -22,7 +22,7 @@ static const char *const words[] = {"build/moonkeeper",
                                     "!x",
                                     "\xc3\xa9"};
 
-static void a_shell_reads_one_word_as_it_was(void **state)
+static void quoted_word_round_trips_through_shell(void **state)
 {
     (void)state;
     for (size_t i = 0; i < sizeof words / sizeof words[0]; i++) {
@@ -40,7 +40,7 @@ static void a_shell_reads_one_word_as_it_was(void **state)
     }
 }
 
-static void a_plain_word_has_no_quotes(void **state)
+static void plain_word_is_not_quoted(void **state)
 {
     (void)state;
     struct buffer word = {0};
@@ -52,8 +52,8 @@ static void a_plain_word_has_no_quotes(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_shell_reads_one_word_as_it_was),
-        cmocka_unit_test(a_plain_word_has_no_quotes),
+        cmocka_unit_test(quoted_word_round_trips_through_shell),
+        cmocka_unit_test(plain_word_is_not_quoted),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

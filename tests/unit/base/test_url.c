@@ -1,4 +1,4 @@
-/* URLs: what is accepted means one thing only, and nothing in it can end a request line. */
+/* Tests for URL parsing. An accepted URL must be unambiguous and safe to put in a request line. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -9,7 +9,7 @@
 
 #include "base/url.h"
 
-static void a_url_is_taken_apart(void **state)
+static void url_is_split_into_components(void **state)
 {
     (void)state;
     struct url u;
@@ -23,7 +23,7 @@ static void a_url_is_taken_apart(void **state)
     assert_string_equal(url_host_text(&u, text), "hook.example:8080");
 }
 
-static void what_is_left_out_has_its_default(void **state)
+static void omitted_components_use_defaults(void **state)
 {
     (void)state;
     static const struct {
@@ -45,25 +45,25 @@ static void what_is_left_out_has_its_default(void **state)
     }
 }
 
-static void what_is_no_url_is_rejected_in_words(void **state)
+static void invalid_url_is_rejected_with_reason(void **state)
 {
     (void)state;
     static const struct {
         const char *text, *errmsg;
     } cases[] = {
-        {"", "begins neither with http://"},
-        {"ftp://a/", "begins neither with http://"},
-        {"http:/a", "begins neither with http://"},
-        {"httpx://a", "begins neither with http://"},
-        {"http://", "no host"},
-        {"http:///x", "no host"},
-        {"http://a:/", "no host"},
-        {"http://a:0/", "no host"},
-        {"http://a:65536/", "no host"},
-        {"http://a:1x/", "no host"},
-        {"http://a b/", "no host"},
-        {"http://[::1/", "no host"},
-        {"http://[::1]x/", "no host"},
+        {"", "must start with http://"},
+        {"ftp://a/", "must start with http://"},
+        {"http:/a", "must start with http://"},
+        {"httpx://a", "must start with http://"},
+        {"http://", "expected host"},
+        {"http:///x", "expected host"},
+        {"http://a:/", "expected host"},
+        {"http://a:0/", "expected host"},
+        {"http://a:65536/", "expected host"},
+        {"http://a:1x/", "expected host"},
+        {"http://a b/", "expected host"},
+        {"http://[::1/", "expected host"},
+        {"http://[::1]x/", "expected host"},
         {"http://me:secret@a/", "authorization"},
         {"http://a/b c", "percent-encoded"},
         {"http://a/b\r\nX: y", "percent-encoded"},
@@ -79,7 +79,7 @@ static void what_is_no_url_is_rejected_in_words(void **state)
     }
 }
 
-static void a_url_that_is_too_long_is_rejected(void **state)
+static void oversized_url_is_rejected(void **state)
 {
     (void)state;
     static char text[URL_TEXT_MAX * 2];
@@ -98,10 +98,10 @@ static void a_url_that_is_too_long_is_rejected(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_url_is_taken_apart),
-        cmocka_unit_test(what_is_left_out_has_its_default),
-        cmocka_unit_test(what_is_no_url_is_rejected_in_words),
-        cmocka_unit_test(a_url_that_is_too_long_is_rejected),
+        cmocka_unit_test(url_is_split_into_components),
+        cmocka_unit_test(omitted_components_use_defaults),
+        cmocka_unit_test(invalid_url_is_rejected_with_reason),
+        cmocka_unit_test(oversized_url_is_rejected),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,4 +1,4 @@
-/* The timer wheel against a plain array. */
+/* Compares the timer wheel with a reference model based on an array. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -11,7 +11,7 @@
 
 enum { TIMERS = 3000, STEPS = 20000 };
 
-static void each_is_reported_once_soon_after_it_is_due(void **state)
+static void timer_fires_once_soon_after_deadline(void **state)
 {
     (void)state;
     static struct wheel w;
@@ -27,7 +27,7 @@ static void each_is_reported_once_soon_after_it_is_due(void **state)
             wheel_clear(&w, t);
         } else if (step % 100 != 0) {
             wheel_set(&w, t, now_us + rng_range(&rng, 0, 1000000));
-        } else { /* further than the wheel reaches, or now */
+        } else { /* Beyond the wheel's range, or due immediately. */
             wheel_set(&w, t, step % 200 == 0 ? now_us + 30000000 : now_us);
         }
         now_us += step % 1000 == 0 ? 20000000 : rng_range(&rng, 0, 3000);
@@ -48,7 +48,7 @@ static void each_is_reported_once_soon_after_it_is_due(void **state)
     assert_true(reported > STEPS / 4);
 }
 
-static void looking_when_told_to_misses_nothing(void **state)
+static void polling_at_next_deadline_misses_no_timer(void **state)
 {
     (void)state;
     struct wheel w;
@@ -68,8 +68,8 @@ static void looking_when_told_to_misses_nothing(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(each_is_reported_once_soon_after_it_is_due),
-        cmocka_unit_test(looking_when_told_to_misses_nothing),
+        cmocka_unit_test(timer_fires_once_soon_after_deadline),
+        cmocka_unit_test(polling_at_next_deadline_misses_no_timer),
     };
     return cmocka_run_group_tests_name("base/wheel", tests, NULL, NULL);
 }

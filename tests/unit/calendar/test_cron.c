@@ -1,5 +1,5 @@
-/* Cron expressions: what they mean, what is refused, and, against a scan of every minute, when they
- * are due while clocks are changed. */
+/* Tests for cron expression parsing and scheduling. Behavior around DST transitions is compared
+ * with a brute-force scan of every minute. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -16,7 +16,7 @@
 #include "calendar/cron.h"
 #include "zones.h"
 
-/* "2024-02-29 10:30" as UTC. */
+/* Parses a UTC time such as "2024-02-29 10:30". */
 static int64_t utc_ms(const char *text)
 {
     int year;
@@ -41,14 +41,14 @@ static void expect_next(const char *spec, const struct time_zone *zone, const ch
             char text[32];
             struct tm tm;
             strftime(text, sizeof text, "%F %R:%S", gmtime_r(&at, &tm));
-            fail_msg("%s: %s, not %s", spec, text, *expected);
+            fail_msg("%s: got %s, expected %s", spec, text, *expected);
         }
     }
 }
 #define EXPECT(spec, zone, after, ...) \
     expect_next((spec), (zone), (after), (const char *const[]){__VA_ARGS__, NULL})
 
-static void fields_mean_what_crontab_says(void **state)
+static void fields_follow_crontab_semantics(void **state)
 {
     (void)state;
     struct time_zone utc;
@@ -65,9 +65,9 @@ static void fields_mean_what_crontab_says(void **state)
     EXPECT("0 0 * * 7", &utc, "2024-03-01 00:00", "2024-03-03 00:00", "2024-03-10 00:00");
     EXPECT("0 0 13 * fri", &utc, "2024-09-01 00:00", "2024-09-06 00:00", "2024-09-13 00:00",
            "2024-09-20 00:00", "2024-09-27 00:00", "2024-10-04 00:00", "2024-10-11 00:00",
-           "2024-10-13 00:00"); /* either */
+           "2024-10-13 00:00"); /* Either day field may match. */
     EXPECT("0 0 */13 * fri", &utc, "2024-09-01 00:00", "2024-09-27 00:00",
-           "2024-11-01 00:00"); /* both: the 1st, 14th and 27th */
+           "2024-11-01 00:00"); /* Both must match: the 1st, 14th and 27th. */
     EXPECT("@hourly", &utc, "2024-12-31 23:00", "2025-01-01 00:00");
     EXPECT(" @Daily\n", &utc, "2024-12-31 23:00", "2025-01-01 00:00", "2025-01-02 00:00");
     EXPECT("@weekly", &utc, "2024-12-31 23:00", "2025-01-05 00:00");
@@ -76,7 +76,7 @@ static void fields_mean_what_crontab_says(void **state)
     EXPECT("0 12 1 1 *", &utc, "1960-06-01 00:00", "1961-01-01 12:00");
 }
 
-static void what_is_due_now_is_not_next(void **state)
+static void next_occurrence_is_strictly_later(void **state)
 {
     (void)state;
     struct time_zone utc;
@@ -94,25 +94,27 @@ static void what_is_due_now_is_not_next(void **state)
     assert_true(cron_next(&cron, &utc, CRON_TIME_MIN_MS, &next_ms));
 }
 
-/* 2024: clocks go from 02:00 to 03:00 on 31 March and from 03:00 back to 02:00 on 27 October. */
-static void a_time_that_clocks_leave_out_is_due_at_the_change(void **state)
+/* In 2024, DST moves clocks from 02:00 to 03:00 on March 31 and from 03:00 to 02:00 on October
+ * 27. */
+static void skipped_time_fires_at_dst_transition(void **state)
 {
     (void)state;
-    struct time_zone *berlin = zone_of_system("Europe/Berlin");
+    struct time_zone *berlin = load_system_zone("Europe/Berlin");
     EXPECT("30 2 * * *", berlin, "2024-03-30 00:00", "2024-03-30 01:30", "2024-03-31 01:00",
            "2024-04-01 00:30");
     EXPECT("*/20 2 * * *", berlin, "2024-03-30 02:00", "2024-03-31 01:00", "2024-04-01 00:00");
     EXPECT("0 3 * * *", berlin, "2024-03-30 12:00", "2024-03-31 01:00", "2024-04-01 01:00");
-    struct time_zone *apia = zone_of_system("Pacific/Apia"); /* there was no 30 December 2011 */
+    struct time_zone *apia =
+        load_system_zone("Pacific/Apia"); /* Samoa skipped December 30, 2011. */
     EXPECT("0 9,17 30 12 *", apia, "2011-01-01 00:00", "2011-12-30 10:00", "2012-12-29 19:00");
     free(berlin);
     free(apia);
 }
 
-static void a_time_that_clocks_show_twice_is_due_once(void **state)
+static void repeated_time_fires_once(void **state)
 {
     (void)state;
-    struct time_zone *berlin = zone_of_system("Europe/Berlin");
+    struct time_zone *berlin = load_system_zone("Europe/Berlin");
     EXPECT("30 2 * * *", berlin, "2024-10-26 00:00", "2024-10-26 00:30", "2024-10-27 00:30",
            "2024-10-28 01:30");
     EXPECT("30 2 * * *", berlin, "2024-10-27 01:10", "2024-10-28 01:30"); /* the second 02:10 */
@@ -121,10 +123,10 @@ static void a_time_that_clocks_show_twice_is_due_once(void **state)
     free(berlin);
 }
 
-static void every_hour_goes_by_the_time_that_has_passed(void **state)
+static void hourly_schedule_follows_elapsed_time(void **state)
 {
     (void)state;
-    struct time_zone *berlin = zone_of_system("Europe/Berlin");
+    struct time_zone *berlin = load_system_zone("Europe/Berlin");
     EXPECT("30 * * * *", berlin, "2024-03-31 00:00", "2024-03-31 00:30", "2024-03-31 01:30");
     EXPECT("30 * * * *", berlin, "2024-10-27 00:00", "2024-10-27 00:30", "2024-10-27 01:30",
            "2024-10-27 02:30");
@@ -138,14 +140,14 @@ static void expect_error(const char *spec, const char *message)
     struct cron cron;
     struct errmsg errmsg = {0};
     if (cron_parse(spec, &cron, &errmsg) != ERR_INVALID) {
-        fail_msg("'%s' is accepted", spec);
+        fail_msg("'%s' was unexpectedly accepted", spec);
     }
     if (strstr(errmsg.text, message) == NULL) {
         fail_msg("'%s': %s", spec, errmsg.text);
     }
 }
 
-static void errors_name_the_field_and_what_is_wrong(void **state)
+static void errors_report_field_and_cause(void **state)
 {
     (void)state;
     expect_error("60 * * * *", "'60 * * * *': minute: 60 is not in 0-59");
@@ -154,8 +156,8 @@ static void errors_name_the_field_and_what_is_wrong(void **state)
     expect_error("* * * 13 *", "month: 13 is not in 1-12");
     expect_error("* * * * 8", "day of week: 8 is not in 0-7");
     expect_error("99999999999999999999 * * * *", "99999999999999999999 is not in 0-59");
-    expect_error("* * * juni *", "month: 'juni' is not known; names are jan, feb, ...");
-    expect_error("mon * * * *", "minute: 'mon' is no number");
+    expect_error("* * * juni *", "month: unknown name 'juni'; valid names are jan, feb, ...");
+    expect_error("mon * * * *", "minute: 'mon' is not a number");
     expect_error("10-5 * * * *", "minute: the range 10-5 goes backwards");
     expect_error("5/15 * * * *", "minute: a step needs a range: 5-59/15, or */15");
     expect_error("*/0 * * * *", "minute: the step '0' is not in 1-59");
@@ -163,36 +165,36 @@ static void errors_name_the_field_and_what_is_wrong(void **state)
     expect_error("*/ * * * *", "minute: the step '' is not");
     expect_error("1,,2 * * * *", "minute: a value is missing");
     expect_error("1- * * * *", "minute: a value is missing");
-    expect_error("* * ? * *", "day of month: '?' is not understood here");
-    expect_error("* * 5x * *", "day of month: 'x' is not understood here");
-    expect_error("* * * *", "it has 4 fields, not 5");
-    expect_error("0 * * * * *", "it has 6 fields, not 5: minute, hour, day of month, month, day of "
-                                "week (there is none for seconds)");
-    expect_error("", "it has 0 fields");
-    expect_error("0 0 31 2 *", "day of month: '31' never comes in month '2'");
-    expect_error("0 0 31 feb,apr,jun *", "day of month: '31' never comes in month 'feb,apr,jun'");
-    expect_error("0 0 30,31 2 */2", "never comes");
+    expect_error("* * ? * *", "day of month: unexpected character '?'");
+    expect_error("* * 5x * *", "day of month: unexpected character 'x'");
+    expect_error("* * * *", "found 4 fields, expected 5");
+    expect_error("0 * * * * *", "found 6 fields, expected 5: minute, hour, day of month, month, "
+                                "day of week (seconds are not supported)");
+    expect_error("", "found 0 fields");
+    expect_error("0 0 31 2 *", "day of month: '31' never occurs in month '2'");
+    expect_error("0 0 31 feb,apr,jun *", "day of month: '31' never occurs in month 'feb,apr,jun'");
+    expect_error("0 0 30,31 2 */2", "never occurs");
     expect_error("@hourli", "did you mean @hourly");
-    expect_error("@reboot", "it names no time");
-    expect_error("@every 5m", "there are @hourly");
+    expect_error("@reboot", "not supported; put startup code");
+    expect_error("@every 5m", "use @hourly");
     struct cron cron;
-    assert_int_equal(cron_parse("0 0 31 2 mon", &cron, NULL), ERR_OK); /* Mondays do come */
+    assert_int_equal(cron_parse("0 0 31 2 mon", &cron, NULL), ERR_OK); /* Still matches Mondays. */
     assert_int_equal(cron_parse("0 0 31 1,2 *", &cron, NULL), ERR_OK);
     assert_int_equal(cron_parse("0 0 29 2 *", &cron, NULL), ERR_OK);
 }
 
-/* ---- against a scan of every minute ---------------------------------------------------------- */
+/* ---- Comparison with a brute-force scan ------------------------------------------------------ */
 
-static unsigned below(struct rng *rng, unsigned n)
+static unsigned random_below(struct rng *rng, unsigned n)
 {
     return (unsigned)rng_range(rng, 0, n);
 }
 
-/* A random field: its text, and its members, by a way of its own. */
+/* Generates the text of a random field and computes its values independently of the parser. */
 static bool random_field(struct rng *rng, unsigned min, unsigned max, char *text, bool *members)
 {
     memset(members, 0, 64 * sizeof *members);
-    switch (below(rng, 4)) {
+    switch (random_below(rng, 4)) {
     case 0:
         strcpy(text, "*");
         for (unsigned i = min; i <= max; i++) {
@@ -200,7 +202,7 @@ static bool random_field(struct rng *rng, unsigned min, unsigned max, char *text
         }
         return true;
     case 1: {
-        unsigned step = 2 + below(rng, (max - min) / 2);
+        unsigned step = 2 + random_below(rng, (max - min) / 2);
         sprintf(text, "*/%u", step);
         for (unsigned i = min; i <= max; i += step) {
             members[i] = true;
@@ -208,8 +210,8 @@ static bool random_field(struct rng *rng, unsigned min, unsigned max, char *text
         return true;
     }
     case 2: {
-        unsigned from = min + below(rng, max - min + 1);
-        unsigned to = from + below(rng, max - from + 1);
+        unsigned from = min + random_below(rng, max - min + 1);
+        unsigned to = from + random_below(rng, max - from + 1);
         sprintf(text, "%u-%u", from, to);
         for (unsigned i = from; i <= to; i++) {
             members[i] = true;
@@ -217,8 +219,8 @@ static bool random_field(struct rng *rng, unsigned min, unsigned max, char *text
         return false;
     }
     default: {
-        unsigned a = min + below(rng, max - min + 1);
-        unsigned b = min + below(rng, max - min + 1);
+        unsigned a = min + random_below(rng, max - min + 1);
+        unsigned b = min + random_below(rng, max - min + 1);
         sprintf(text, "%u,%u", a, b);
         members[a] = members[b] = true;
         return false;
@@ -237,8 +239,8 @@ static void random_spec(struct rng *rng, struct random_spec *s)
     char parts[5][32];
     random_field(rng, 0, 59, parts[0], s->minutes);
     random_field(rng, 0, 23, parts[1], s->hours);
-    if (below(rng, 3) > 0) { /* around the changes of clocks, as a rule */
-        unsigned hour = below(rng, 4);
+    if (random_below(rng, 3) > 0) { /* Prefer hours near DST transitions. */
+        unsigned hour = random_below(rng, 4);
         memset(s->hours, 0, sizeof s->hours);
         sprintf(parts[1], "%u", hour);
         s->hours[hour] = true;
@@ -272,13 +274,13 @@ static bool matches(const struct random_spec *s, int64_t local_minute)
 
 enum { AROUND_CHANGE_S = 3 * 3600 };
 
-static void compare_with_scan(const struct random_spec *s, const char *place,
+static void compare_with_scan(const struct random_spec *s, const char *zone_name,
                               const struct time_zone *zone, int64_t from, int64_t to)
 {
     struct cron cron;
     struct errmsg errmsg = {0};
     if (cron_parse(s->text, &cron, &errmsg) != ERR_OK) {
-        assert_non_null(strstr(errmsg.text, "never comes"));
+        assert_non_null(strstr(errmsg.text, "never occurs"));
         return;
     }
     int64_t after_ms = from * 60000 - 1, next_ms = 0;
@@ -302,12 +304,12 @@ static void compare_with_scan(const struct random_spec *s, const char *place,
             if (minute >= from && minute * 60 - span.from_s < AROUND_CHANGE_S) {
                 int64_t again_ms;
                 assert_true(cron_next(&cron, zone, minute * 60000, &again_ms));
-                assert_int_equal(again_ms, next_ms); /* wherever one asks from */
+                assert_int_equal(again_ms, next_ms); /* Independent of the starting time. */
             }
             continue;
         }
         if (!due || next_ms != minute * 60000) {
-            fail_msg("'%s' in %s: next after %lld is %lld, the scan %s at %lld", s->text, place,
+            fail_msg("'%s' in %s: next after %lld is %lld, the scan %s at %lld", s->text, zone_name,
                      (long long)after_ms, (long long)next_ms, due ? "is due" : "is not due",
                      (long long)minute * 60000);
         }
@@ -316,24 +318,25 @@ static void compare_with_scan(const struct random_spec *s, const char *place,
     }
 }
 
-static void next_is_what_a_scan_of_every_minute_finds(void **state)
+static void next_occurrence_matches_brute_force_scan(void **state)
 {
     (void)state;
-    static const char *const places[] = {
+    static const char *const zone_names[] = {
         "Europe/Berlin",  "America/New_York", "Australia/Lord_Howe", "Pacific/Apia",
         "America/Havana", "Antarctica/Troll", "Africa/Casablanca",   "Asia/Kathmandu",
     };
     enum { SPECS = 12 };
     struct rng rng;
     rng_seed(&rng, 7);
-    for (size_t i = 0; i < sizeof places / sizeof places[0]; i++) {
-        struct time_zone *zone = zone_of_system(places[i]);
+    for (size_t i = 0; i < sizeof zone_names / sizeof zone_names[0]; i++) {
+        struct time_zone *zone = load_system_zone(zone_names[i]);
         for (int n = 0; n < SPECS; n++) {
             struct random_spec spec;
             random_spec(&rng, &spec);
-            /* Two years that the file lists, two that only its rule knows. */
-            int64_t year = n % 2 == 0 ? 2010 + (int64_t)below(&rng, 4) : 2045;
-            compare_with_scan(&spec, places[i], zone, civil_days(year, 11, 1) * 1440,
+            /* Alternate between years with explicit transitions and years covered only by the TZ
+             * rule. */
+            int64_t year = n % 2 == 0 ? 2010 + (int64_t)random_below(&rng, 4) : 2045;
+            compare_with_scan(&spec, zone_names[i], zone, civil_days(year, 11, 1) * 1440,
                               civil_days(year + 2, 1, 10) * 1440);
         }
         free(zone);
@@ -343,13 +346,13 @@ static void next_is_what_a_scan_of_every_minute_finds(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(fields_mean_what_crontab_says),
-        cmocka_unit_test(what_is_due_now_is_not_next),
-        cmocka_unit_test(a_time_that_clocks_leave_out_is_due_at_the_change),
-        cmocka_unit_test(a_time_that_clocks_show_twice_is_due_once),
-        cmocka_unit_test(every_hour_goes_by_the_time_that_has_passed),
-        cmocka_unit_test(errors_name_the_field_and_what_is_wrong),
-        cmocka_unit_test(next_is_what_a_scan_of_every_minute_finds),
+        cmocka_unit_test(fields_follow_crontab_semantics),
+        cmocka_unit_test(next_occurrence_is_strictly_later),
+        cmocka_unit_test(skipped_time_fires_at_dst_transition),
+        cmocka_unit_test(repeated_time_fires_once),
+        cmocka_unit_test(hourly_schedule_follows_elapsed_time),
+        cmocka_unit_test(errors_report_field_and_cause),
+        cmocka_unit_test(next_occurrence_matches_brute_force_scan),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

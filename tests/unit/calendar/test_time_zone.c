@@ -1,5 +1,4 @@
-/* Time zones: what is read from files of the tz database agrees with the C library, and what is no
- * such file is refused. */
+/* Tests that TZif parsing agrees with the C library and rejects invalid files. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -14,7 +13,7 @@
 #include "calendar/civil.h"
 #include "zones.h"
 
-static void days_and_dates_are_inverse(void **state)
+static void day_numbers_and_dates_round_trip(void **state)
 {
     (void)state;
     assert_int_equal(civil_days(1970, 1, 1), 0);
@@ -35,7 +34,7 @@ static void days_and_dates_are_inverse(void **state)
     }
 }
 
-static const char *const places[] = {
+static const char *const zone_names[] = {
     "Europe/Berlin",
     "America/New_York",
     "Australia/Lord_Howe",
@@ -57,13 +56,13 @@ static const char *const places[] = {
     "UTC",
 };
 
-/* About every day, and at the moments around each change, for four centuries. */
-static void offsets_are_those_of_the_c_library(void **state)
+/* Samples four centuries about once a day and around every transition. */
+static void offsets_match_libc(void **state)
 {
     (void)state;
-    for (size_t i = 0; i < sizeof places / sizeof places[0]; i++) {
-        struct time_zone *zone = zone_of_system(places[i]);
-        setenv("TZ", places[i], 1);
+    for (size_t i = 0; i < sizeof zone_names / sizeof zone_names[0]; i++) {
+        struct time_zone *zone = load_system_zone(zone_names[i]);
+        setenv("TZ", zone_names[i], 1);
         tzset();
         time_t at = -(time_t)5000000000, end = 9000000000;
         while (at < end) {
@@ -72,7 +71,7 @@ static void offsets_are_those_of_the_c_library(void **state)
             assert_true(span.from_s <= at && at < span.to_s);
             assert_non_null(localtime_r(&at, &tm));
             if (tm.tm_gmtoff != span.offset_s) {
-                fail_msg("%s at %lld: %d, the C library says %ld", places[i], (long long)at,
+                fail_msg("%s at %lld: %d, libc returns %ld", zone_names[i], (long long)at,
                          span.offset_s, tm.tm_gmtoff);
             }
             at = at < span.to_s - 1 && span.to_s - 1 < at + 100000 ? (time_t)span.to_s - 1
@@ -83,10 +82,10 @@ static void offsets_are_those_of_the_c_library(void **state)
     }
 }
 
-static void spans_lie_end_to_end(void **state)
+static void spans_are_contiguous(void **state)
 {
     (void)state;
-    struct time_zone *zone = zone_of_system("Europe/Berlin");
+    struct time_zone *zone = load_system_zone("Europe/Berlin");
     int64_t at = -5000000000;
     int changes = 0;
     while (at < 9000000000) {
@@ -106,7 +105,7 @@ static void check_rule(const char *text, const char *moment_before, int32_t offs
 {
     struct zone_rule rule;
     if (!zone_rule_parse(bytes_of_string(text), &rule)) {
-        fail_msg("%s is refused", text);
+        fail_msg("cannot parse %s", text);
     }
     struct time_zone_span span = zone_rule_span(&rule, at_s);
     if (span.offset_s != offset_s) {
@@ -114,17 +113,17 @@ static void check_rule(const char *text, const char *moment_before, int32_t offs
     }
 }
 
-static void rules_are_those_of_posix(void **state)
+static void tz_rules_follow_posix(void **state)
 {
     (void)state;
     const char *berlin = "CET-1CEST,M3.5.0,M10.5.0/3";
     int64_t march = civil_days(2050, 3, 27) * SECONDS_PER_DAY + 3600; /* 01:00 UTC */
     int64_t october = civil_days(2050, 10, 30) * SECONDS_PER_DAY + 3600;
-    check_rule(berlin, "a second before summer", 3600, march - 1);
-    check_rule(berlin, "summer begins", 7200, march);
-    check_rule(berlin, "its last second", 7200, october - 1);
+    check_rule(berlin, "a second before DST", 3600, march - 1);
+    check_rule(berlin, "start of DST", 7200, march);
+    check_rule(berlin, "last second of DST", 7200, october - 1);
     check_rule(berlin, "winter", 3600, october);
-    check_rule("EST5EDT,0/0,J365/25", "summer time all year", -14400, march);
+    check_rule("EST5EDT,0/0,J365/25", "DST all year", -14400, march);
     check_rule("EST5EDT,0/0,J365/25", "the turn of the year", -14400,
                civil_days(2050, 1, 1) * SECONDS_PER_DAY + 5 * 3600 - 1);
     check_rule("<-02>2<-01>,M3.5.0/-1,M10.5.0/0", "Greenland", -7200, march - 1);
@@ -153,16 +152,16 @@ static void rules_are_those_of_posix(void **state)
     for (size_t i = 0; i < sizeof wrong / sizeof wrong[0]; i++) {
         struct zone_rule rule;
         if (zone_rule_parse(bytes_of_string(wrong[i]), &rule)) {
-            fail_msg("'%s' is accepted", wrong[i]);
+            fail_msg("'%s' was unexpectedly accepted", wrong[i]);
         }
     }
 }
 
-static void what_is_no_time_zone_is_rejected(void **state)
+static void invalid_zone_file_is_rejected(void **state)
 {
     (void)state;
     struct buffer file = {0};
-    zone_file_of_system("Europe/Berlin", &file);
+    read_system_zone_file("Europe/Berlin", &file);
     struct time_zone *zone = malloc(time_zone_size(buffer_bytes(&file)));
     struct errmsg errmsg;
     for (size_t size = 0; size < file.size; size++) {
@@ -174,7 +173,8 @@ static void what_is_no_time_zone_is_rejected(void **state)
         assert_non_null(strstr(errmsg.text, "time zone Part"));
         free(part);
     }
-    file.data[28 + 3] = 1; /* leap seconds in the first header: its size no longer fits */
+    /* The leap second count no longer matches the size of the first block. */
+    file.data[28 + 3] = 1;
     assert_int_equal(time_zone_read("Berlin", buffer_bytes(&file), zone, NULL), ERR_INVALID);
     free(zone);
     buffer_close(&file);
@@ -183,11 +183,11 @@ static void what_is_no_time_zone_is_rejected(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(days_and_dates_are_inverse),
-        cmocka_unit_test(offsets_are_those_of_the_c_library),
-        cmocka_unit_test(spans_lie_end_to_end),
-        cmocka_unit_test(rules_are_those_of_posix),
-        cmocka_unit_test(what_is_no_time_zone_is_rejected),
+        cmocka_unit_test(day_numbers_and_dates_round_trip),
+        cmocka_unit_test(offsets_match_libc),
+        cmocka_unit_test(spans_are_contiguous),
+        cmocka_unit_test(tz_rules_follow_posix),
+        cmocka_unit_test(invalid_zone_file_is_rejected),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

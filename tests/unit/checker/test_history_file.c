@@ -1,6 +1,5 @@
-/* Histories as text: what is read is what was written, in both formats; the checker says of it what
- * is known, and what it calls the shortest illegal prefix is illegal, and legal without its last
- * event. And what is no history is refused. */
+/* Tests for history files in both formats: round trips, known verdicts and syntax errors. Also
+ * verifies that the reported illegal prefix is minimal. */
 #include <dirent.h>
 #include <setjmp.h>
 #include <stdarg.h>
@@ -35,7 +34,7 @@ static struct buffer read_file(const char *name)
     return text;
 }
 
-static struct lin_verdict verdict_of(struct bytes text)
+static struct lin_verdict run_checker(struct bytes text)
 {
     struct kv_history *h;
     enum history_format format;
@@ -49,8 +48,8 @@ static struct lin_verdict verdict_of(struct bytes text)
     return v;
 }
 
-/* Its first lines; all lines of these files are events. */
-static struct bytes lines_of(const struct buffer *text, uint32_t lines)
+/* Returns the first `lines` lines of the text. Each line is one event. */
+static struct bytes first_lines(const struct buffer *text, uint32_t lines)
 {
     const uint8_t *at = text->data, *end = text->data + text->size;
     for (uint32_t i = 0; i < lines; i++) {
@@ -61,14 +60,14 @@ static struct bytes lines_of(const struct buffer *text, uint32_t lines)
 
 static void check_text(const char *name, const struct buffer *text, bool is_legal)
 {
-    struct lin_verdict v = verdict_of(buffer_bytes(text));
+    struct lin_verdict v = run_checker(buffer_bytes(text));
     if (v.result != (is_legal ? LIN_LEGAL : LIN_ILLEGAL)) {
         fail_msg("%s: %s", name, buffer_text(&v.explanation));
     }
     if (!is_legal) {
-        struct lin_verdict shorter = verdict_of(lines_of(text, v.events - 1));
+        struct lin_verdict shorter = run_checker(first_lines(text, v.events - 1));
         assert_int_equal(shorter.result, LIN_LEGAL);
-        struct lin_verdict same = verdict_of(lines_of(text, v.events));
+        struct lin_verdict same = run_checker(first_lines(text, v.events));
         assert_int_equal(same.result, LIN_ILLEGAL);
         assert_int_equal(same.events, v.events);
         assert_int_equal(same.operation, v.operation);
@@ -78,7 +77,7 @@ static void check_text(const char *name, const struct buffer *text, bool is_lega
     lin_verdict_close(&v);
 }
 
-/* ---- histories of our own making ------------------------------------------------------------- */
+/* ---- Generated histories --------------------------------------------------------------------- */
 
 static void add_value(struct buffer *text, const char *value, bool quoted)
 {
@@ -103,14 +102,14 @@ static void add_line(struct buffer *text, const struct made_operation *o, const 
         add_value(text, o->expected, is_edn);
         buffer_add_format(text, " ");
     }
-    /* A read has no value before it has returned. */
+    /* A read has a value only in its response. */
     bool is_known = o->function != HISTORY_READ || strcmp(type, "ok") == 0;
     add_value(text, is_known ? o->value : NULL, is_edn);
     buffer_add_format(text, "%s%s\n", is_cas ? "]" : "", is_edn ? "}" : "");
 }
 
-/* A client whose operation has no known outcome says so before it begins another one. */
-static struct buffer text_of(const struct made_history *h, enum history_format format)
+/* Formats a history. An unknown outcome is recorded before the client's next invocation. */
+static struct buffer format_history(const struct made_history *h, enum history_format format)
 {
     static const char *const types[] = {[HISTORY_OK] = "ok", [HISTORY_FAILED] = "fail"};
     struct buffer text = {0};
@@ -145,7 +144,8 @@ static bool is_value(const struct kv_history *h, uint32_t number, const char *va
                          : bytes_equal(history_value(h, number), bytes_of_string(value));
 }
 
-static void assert_read_as_made(const struct made_history *made, const struct buffer *text)
+static void assert_parsed_history_matches(const struct made_history *made,
+                                          const struct buffer *text)
 {
     struct kv_history *h;
     enum history_format format;
@@ -166,7 +166,7 @@ static void assert_read_as_made(const struct made_history *made, const struct bu
     history_free(h);
 }
 
-static void what_is_written_is_read(struct made_options options, enum history_format format)
+static void check_round_trip(struct made_options options, enum history_format format)
 {
     for (options.seed = 1; options.seed <= SEEDS; options.seed++) {
         struct made_history h = made_history(&options);
@@ -174,45 +174,45 @@ static void what_is_written_is_read(struct made_options options, enum history_fo
             if (stale) {
                 made_stale(&h);
             }
-            struct buffer text = text_of(&h, format);
-            assert_read_as_made(&h, &text);
-            check_text(stale ? "with a stale read" : "as made", &text, !stale);
+            struct buffer text = format_history(&h, format);
+            assert_parsed_history_matches(&h, &text);
+            check_text(stale ? "with a stale read" : "unmodified", &text, !stale);
             buffer_close(&text);
         }
         made_free(&h);
     }
 }
 
-static void a_register_as_jepsens_log(void **state)
+static void register_history_round_trips_as_jepsen_log(void **state)
 {
     (void)state;
-    what_is_written_is_read((struct made_options){.clients = CLIENTS,
-                                                  .operations = 500,
-                                                  .keys = 1,
-                                                  .reads = 0.5,
-                                                  .compares = 0.2,
-                                                  .failed = 0.05,
-                                                  .unknown = 0.05,
-                                                  .late = 0.05},
-                            HISTORY_JEPSEN_LOG);
+    check_round_trip((struct made_options){.clients = CLIENTS,
+                                           .operations = 500,
+                                           .keys = 1,
+                                           .reads = 0.5,
+                                           .compares = 0.2,
+                                           .failed = 0.05,
+                                           .unknown = 0.05,
+                                           .late = 0.05},
+                     HISTORY_JEPSEN_LOG);
 }
 
-static void keys_as_edn_maps(void **state)
+static void kv_history_round_trips_as_edn(void **state)
 {
     (void)state;
-    what_is_written_is_read((struct made_options){.clients = CLIENTS,
-                                                  .operations = 1000,
-                                                  .keys = 4,
-                                                  .reads = 0.5,
-                                                  .compares = 0.1,
-                                                  .appends = 0.2,
-                                                  .failed = 0.05,
-                                                  .unknown = 0.05,
-                                                  .late = 0.05},
-                            HISTORY_EDN_MAPS);
+    check_round_trip((struct made_options){.clients = CLIENTS,
+                                           .operations = 1000,
+                                           .keys = 4,
+                                           .reads = 0.5,
+                                           .compares = 0.1,
+                                           .appends = 0.2,
+                                           .failed = 0.05,
+                                           .unknown = 0.05,
+                                           .late = 0.05},
+                     HISTORY_EDN_MAPS);
 }
 
-/* ---- histories that were given to us --------------------------------------------------------- */
+/* ---- Reference histories --------------------------------------------------------------------- */
 
 static void check_file(const char *name, bool is_legal)
 {
@@ -221,9 +221,9 @@ static void check_file(const char *name, bool is_legal)
     buffer_close(&text);
 }
 
-/* What is in no repository but may lie beside it: verdicts.tsv has file and verdict, and files
- * named NAME-ok and NAME-bad say it themselves. */
-static void known_verdicts_agree_where_there_are_any(void **state)
+/* Uses optional histories from outside the repository. The expected verdict comes from verdicts.tsv
+ * or from the file name (NAME-ok, NAME-bad). */
+static void reference_histories_have_expected_verdicts(void **state)
 {
     (void)state;
     DIR *dir = opendir(HISTORY_DIR);
@@ -246,7 +246,7 @@ static void known_verdicts_agree_where_there_are_any(void **state)
     buffer_close(&verdicts);
 }
 
-/* ---- the two formats ------------------------------------------------------------------------- */
+/* ---- Parsing --------------------------------------------------------------------------------- */
 
 static void expect_rejected(const char *text, const char *reason)
 {
@@ -257,38 +257,38 @@ static void expect_rejected(const char *text, const char *reason)
     assert_string_equal(errmsg.text, reason);
 }
 
-static void what_is_no_history_is_rejected_with_its_line(void **state)
+static void syntax_error_reports_line_number(void **state)
 {
     (void)state;
-    const char *const types = "line 1: the type of an event is :invoke, :ok, :fail or :info";
-    expect_rejected("", "there is no event in it");
-    expect_rejected("\n\n", "there is no event in it");
-    expect_rejected("\nhello\n", "line 2: neither a line of Jepsen's log nor an EDN map");
-    expect_rejected("jepsen.util - x :invoke :read nil", "line 1: the process is no number");
+    const char *const types = "line 1: event type must be :invoke, :ok, :fail or :info";
+    expect_rejected("", "history contains no events");
+    expect_rejected("\n\n", "history contains no events");
+    expect_rejected("\nhello\n", "line 2: expected a Jepsen log line or an EDN map");
+    expect_rejected("jepsen.util - x :invoke :read nil", "line 1: process must be a number");
     expect_rejected("jepsen.util - 1 :begin :read nil", types);
     expect_rejected("jepsen.util - 1 :invoke :add 1",
-                    "line 1: a function is :read, :write, :cas, :get, :put or :append");
+                    "line 1: function must be :read, :write, :cas, :get, :put or :append");
     expect_rejected("jepsen.util - 1 :invoke :read", "line 1: a value is missing");
-    expect_rejected("jepsen.util - 1 :invoke :read nil nil", "line 1: something follows the value");
-    expect_rejected("jepsen.util - 1 :invoke :cas [1 2", "line 1: a pair of values does not end");
+    expect_rejected("jepsen.util - 1 :invoke :read nil nil",
+                    "line 1: trailing text after the value");
+    expect_rejected("jepsen.util - 1 :invoke :cas [1 2", "line 1: unterminated value pair");
     expect_rejected("jepsen.util - 1 :invoke :cas 1",
-                    "line 1: [expected value] belongs to :cas, and :cas to it");
+                    "line 1: [expected value] is required for :cas and invalid otherwise");
     expect_rejected("jepsen.util - 1 :invoke :write 1\njepsen.util - 1 :invoke :write 1",
                     "line 2: the process has not returned from its last operation");
-    expect_rejected("jepsen.util - 1 :ok :write 1",
-                    "line 1: the process returns from an operation that it did not begin");
+    expect_rejected("jepsen.util - 1 :ok :write 1", "line 1: return without a matching invocation");
     expect_rejected("jepsen.util - 1 :invoke :write 1\njepsen.util - 1 :ok :read 1",
-                    "line 2: the process began another function than it returns from");
+                    "line 2: return does not match the invoked function");
     expect_rejected("jepsen.util - 1 :invoke :write 1\n{:process 1, :type :ok, :f :write}",
-                    "line 2: the lines before were in another format");
+                    "line 2: format differs from the preceding lines");
     expect_rejected("{:process 1, :type :invoke}",
-                    "line 1: an event has a :process, a :type and an :f");
-    expect_rejected("{:process 1, :type :invoke, :f :get", "line 1: the map does not end");
-    expect_rejected("{:process 1, :key \"a", "line 1: a string does not end");
-    expect_rejected("{:process 99999999999999999999}", "line 1: the process is no number");
+                    "line 1: event must have :process, :type and :f");
+    expect_rejected("{:process 1, :type :invoke, :f :get", "line 1: unterminated map");
+    expect_rejected("{:process 1, :key \"a", "line 1: unterminated string");
+    expect_rejected("{:process 99999999999999999999}", "line 1: process must be a number");
 }
 
-static void fields_of_an_edn_map_may_come_in_any_order_with_others(void **state)
+static void edn_map_allows_reordered_and_extra_fields(void **state)
 {
     (void)state;
     const char *text = "{:index 0 :error [:a {:b \"}\"}] :value \"a\\\"b\" :f :put :key 7 :type "
@@ -315,12 +315,12 @@ static void fields_of_an_edn_map_may_come_in_any_order_with_others(void **state)
     history_free(h);
 }
 
-static void a_process_goes_on_after_an_unknown_outcome(void **state)
+static void process_continues_after_unknown_outcome(void **state)
 {
     (void)state;
     const char *text = "jepsen.util - 1 :invoke :write 1\njepsen.util - 1 :info :write :timed-out\n"
                        "jepsen.util - 1 :invoke :read nil\njepsen.util - 1 :ok :read 1\n";
-    struct lin_verdict v = verdict_of(bytes_of_string(text));
+    struct lin_verdict v = run_checker(bytes_of_string(text));
     assert_int_equal(v.result, LIN_LEGAL);
     lin_verdict_close(&v);
 }
@@ -328,12 +328,12 @@ static void a_process_goes_on_after_an_unknown_outcome(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_register_as_jepsens_log),
-        cmocka_unit_test(keys_as_edn_maps),
-        cmocka_unit_test(known_verdicts_agree_where_there_are_any),
-        cmocka_unit_test(what_is_no_history_is_rejected_with_its_line),
-        cmocka_unit_test(fields_of_an_edn_map_may_come_in_any_order_with_others),
-        cmocka_unit_test(a_process_goes_on_after_an_unknown_outcome),
+        cmocka_unit_test(register_history_round_trips_as_jepsen_log),
+        cmocka_unit_test(kv_history_round_trips_as_edn),
+        cmocka_unit_test(reference_histories_have_expected_verdicts),
+        cmocka_unit_test(syntax_error_reports_line_number),
+        cmocka_unit_test(edn_map_allows_reordered_and_extra_fields),
+        cmocka_unit_test(process_continues_after_unknown_outcome),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

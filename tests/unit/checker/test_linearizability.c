@@ -1,4 +1,4 @@
-/* What the checker calls legal and illegal, and how it explains it; and that it answers in time. */
+/* Tests for the linearizability checker's verdicts, explanations and search cost. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -10,11 +10,11 @@
 #include "checker/history_file.h"
 #include "checker/linearizability.h"
 
-/* ---- small histories ------------------------------------------------------------------------- */
+/* ---- Small histories ------------------------------------------------------------------------- */
 
 #define R(text) "INFO  jepsen.util - " text "\n"
 
-static struct lin_verdict verdict_of(const char *text)
+static struct lin_verdict run_checker(const char *text)
 {
     struct kv_history *h = NULL;
     enum history_format format;
@@ -31,23 +31,23 @@ static struct lin_verdict verdict_of(const char *text)
 
 static void expect_legal(const char *text)
 {
-    struct lin_verdict v = verdict_of(text);
+    struct lin_verdict v = run_checker(text);
     assert_int_equal(v.result, LIN_LEGAL);
     assert_int_equal(v.explanation.size, 0);
     lin_verdict_close(&v);
 }
 
-/* Illegal from this event on, and explained with these words. */
+/* Asserts the length of the shortest illegal prefix and the text of the explanation. */
 static void expect_illegal(const char *text, uint32_t events, const char *words)
 {
-    struct lin_verdict v = verdict_of(text);
+    struct lin_verdict v = run_checker(text);
     assert_int_equal(v.result, LIN_ILLEGAL);
     assert_int_equal(v.events, events);
     assert_string_equal(buffer_text(&v.explanation), words);
     lin_verdict_close(&v);
 }
 
-static void a_read_returns_what_was_written_or_is_being_written(void **state)
+static void read_returns_completed_or_concurrent_write(void **state)
 {
     (void)state;
     expect_legal(R("0 :invoke :read nil") R("0 :ok :read nil") R("0 :invoke :write 1")
@@ -55,21 +55,20 @@ static void a_read_returns_what_was_written_or_is_being_written(void **state)
                          R("1 :invoke :read nil") R("1 :ok :read 1"));
 }
 
-static void a_stale_read_is_illegal(void **state)
+static void stale_read_is_illegal(void **state)
 {
     (void)state;
-    expect_illegal(R("0 :invoke :write 1") R("0 :ok :write 1") R("0 :invoke :write 2")
-                       R("0 :ok :write 2") R("1 :invoke :read nil") R("1 :ok :read 1")
-                           R("0 :invoke :write 1") R("0 :ok :write 1"),
-                   6,
-                   "client 1 read \"1\" (line 5 to 6), which no order of the operations explains\n"
-                   "  client 0 wrote \"1\" (line 1 to 2), but after that client 0 wrote \"2\" "
-                   "(line 3 to 4)\n"
-                   "  what it could have been: \"2\"\n"
-                   "the shortest illegal prefix has 6 of 8 events; it ends at line 6\n");
+    expect_illegal(
+        R("0 :invoke :write 1") R("0 :ok :write 1") R("0 :invoke :write 2") R("0 :ok :write 2")
+            R("1 :invoke :read nil") R("1 :ok :read 1") R("0 :invoke :write 1") R("0 :ok :write 1"),
+        6,
+        "client 1 read \"1\" (line 5 to 6), which no order of the operations explains\n"
+        "  client 0 wrote \"1\" (line 1 to 2), but after that client 0 wrote \"2\" (line 3 to 4)\n"
+        "  possible values: \"2\"\n"
+        "the shortest illegal prefix has 6 of 8 events; it ends at line 6\n");
 }
 
-static void a_value_does_not_come_back(void **state)
+static void overwritten_value_cannot_reappear(void **state)
 {
     (void)state;
     expect_illegal(R("0 :invoke :write 1") R("0 :ok :write 1") R("0 :invoke :write 2")
@@ -77,30 +76,30 @@ static void a_value_does_not_come_back(void **state)
                            R("1 :ok :read 1") R("0 :ok :write 2"),
                    7,
                    "client 1 read \"1\" (line 6 to 7), which no order of the operations explains\n"
-                   "  what it could have been: \"2\"\n"
+                   "  possible values: \"2\"\n"
                    "the shortest illegal prefix has 7 of 8 events; it ends at line 7\n");
 }
 
-static void a_value_that_nobody_wrote_is_illegal(void **state)
+static void reading_unwritten_value_is_illegal(void **state)
 {
     (void)state;
     expect_illegal(
         R("0 :invoke :write 1") R("1 :invoke :read nil") R("1 :ok :read 7") R("0 :ok :write 1"), 3,
         "client 1 read \"7\" (line 2 to 3), which no order of the operations explains\n"
-        "  \"7\" had not been written by anybody\n"
-        "  what it could have been: \"1\" or nil\n"
+        "  \"7\" had never been written\n"
+        "  possible values: \"1\" or nil\n"
         "the shortest illegal prefix has 3 of 4 events; it ends at line 3\n");
 }
 
-static void a_lost_update_is_illegal(void **state)
+static void lost_update_is_illegal(void **state)
 {
     (void)state;
     expect_illegal(R("0 :invoke :write 1") R("0 :ok :write 1") R("0 :invoke :cas [1 2]")
                        R("1 :invoke :cas [1 3]") R("0 :ok :cas [1 2]") R("1 :ok :cas [1 3]"),
                    6,
-                   "client 1 replaced \"1\" by \"3\" (line 4 to 6), which no order of the "
+                   "client 1 replaced \"1\" with \"3\" (line 4 to 6), which no order of the "
                    "operations explains\n"
-                   "  what it could have been: \"2\"\n"
+                   "  possible values: \"2\"\n"
                    "the shortest illegal prefix has 6 of 6 events; it ends at line 6\n");
     expect_illegal(
         "{:process 0, :type :invoke, :f :append, :key \"k\", :value \"a\"}\n"
@@ -111,14 +110,14 @@ static void a_lost_update_is_illegal(void **state)
         "{:process 1, :type :ok, :f :get, :key \"k\", :value \"b\"}\n",
         6,
         "key \"k\": client 1 read \"b\" (line 5 to 6), which no order of the operations explains\n"
-        "  it lacks what client 0 appended \"a\" (line 1 to 3)\n"
-        "  what it could have been, in one of the orders: \"ab\"\n"
-        "  what was read, from the same byte on:         \"b\"\n"
-        "  (they agree for 0 bytes; the one has 2, the other 1)\n"
+        "  missing append: client 0 appended \"a\" (line 1 to 3)\n"
+        "  value in one legal order: \"ab\"\n"
+        "  value read:               \"b\"\n"
+        "  (the first 0 bytes match; the lengths are 2 and 1)\n"
         "the shortest illegal prefix has 6 of 6 events; it ends at line 6\n");
 }
 
-static void what_failed_did_not_happen(void **state)
+static void failed_operation_has_no_effect(void **state)
 {
     (void)state;
     expect_legal(R("0 :invoke :write 1") R("0 :fail :write 1") R("1 :invoke :read nil")
@@ -127,60 +126,60 @@ static void what_failed_did_not_happen(void **state)
                        R("1 :ok :read 1"),
                    4,
                    "client 1 read \"1\" (line 3 to 4), which no order of the operations explains\n"
-                   "  \"1\" had not been written by anybody\n"
-                   "  what it could have been: nil\n"
+                   "  \"1\" had never been written\n"
+                   "  possible values: nil\n"
                    "the shortest illegal prefix has 4 of 4 events; it ends at line 4\n");
 }
 
-static void word_of_a_failure_can_be_what_makes_it_illegal(void **state)
+static void failure_response_can_make_history_illegal(void **state)
 {
     (void)state;
     expect_illegal(R("0 :invoke :write 1") R("1 :invoke :read nil") R("1 :ok :read 1")
                        R("0 :fail :write 1") R("1 :invoke :read nil"),
                    4,
-                   "client 0 did not write \"1\" (line 1 to 4), as was heard there; but without "
-                   "that:\n"
+                   "client 0 did not write \"1\" (line 1 to 4), according to its response; without "
+                   "that operation:\n"
                    "client 1 read \"1\" (line 2 to 3), which no order of the operations explains\n"
-                   "  \"1\" had not been written by anybody\n"
-                   "  what it could have been: nil\n"
+                   "  \"1\" had never been written\n"
+                   "  possible values: nil\n"
                    "the shortest illegal prefix has 4 of 5 events; it ends at line 4\n");
 }
 
-static void what_is_unknown_may_happen_once_at_any_later_time(void **state)
+static void unknown_operation_takes_effect_at_most_once(void **state)
 {
     (void)state;
-    /* Never. */
+    /* The write may never take effect. */
     expect_legal(R("0 :invoke :write 1") R("0 :info :write :timed-out") R("1 :invoke :read nil")
                      R("1 :ok :read nil"));
-    /* Later, after it was not there. */
+    /* The write may take effect after a read that missed it. */
     expect_legal(R("0 :invoke :write 1") R("0 :info :write :timed-out") R("1 :invoke :read nil")
                      R("1 :ok :read nil") R("1 :invoke :read nil") R("1 :ok :read 1"));
-    /* Not twice. */
+    /* The write cannot take effect twice. */
     expect_illegal(R("0 :invoke :write 1") R("0 :info :write :timed-out") R("1 :invoke :read nil")
                        R("1 :ok :read 1") R("1 :invoke :write 2") R("1 :ok :write 2")
                            R("1 :invoke :read nil") R("1 :ok :read 1"),
                    8,
                    "client 1 read \"1\" (line 7 to 8), which no order of the operations explains\n"
-                   "  what it could have been: \"2\"\n"
+                   "  possible values: \"2\"\n"
                    "the shortest illegal prefix has 8 of 8 events; it ends at line 8\n");
-    /* Not before it was asked for. */
+    /* The write cannot take effect before its invocation. */
     expect_illegal(R("1 :invoke :read nil") R("1 :ok :read 1") R("0 :invoke :write 1")
                        R("0 :info :write :timed-out"),
                    2,
                    "client 1 read \"1\" (line 1 to 2), which no order of the operations explains\n"
-                   "  \"1\" had not been written by anybody\n"
-                   "  what it could have been: nil\n"
+                   "  \"1\" had never been written\n"
+                   "  possible values: nil\n"
                    "the shortest illegal prefix has 2 of 4 events; it ends at line 2\n");
 }
 
-static void an_unknown_write_can_be_what_another_one_needs(void **state)
+static void unknown_write_can_enable_another(void **state)
 {
     (void)state;
     expect_legal(R("0 :invoke :write 1") R("0 :info :write :timed-out") R("2 :invoke :cas [1 2]")
                      R("2 :info :cas :timed-out") R("1 :invoke :read nil") R("1 :ok :read 2"));
 }
 
-static void keys_have_nothing_to_do_with_each_other(void **state)
+static void keys_are_independent(void **state)
 {
     (void)state;
     expect_legal("{:process 0, :type :invoke, :f :put, :key \"a\", :value \"1\"}\n"
@@ -189,7 +188,7 @@ static void keys_have_nothing_to_do_with_each_other(void **state)
                  "{:process 0, :type :ok, :f :get, :key \"b\", :value \"\"}\n");
 }
 
-static void an_empty_value_is_nil_to_kv_and_another_value_to_a_register(void **state)
+static void empty_value_equals_nil_only_in_kv_model(void **state)
 {
     (void)state;
     struct kv_history *h = history_new("event");
@@ -207,7 +206,7 @@ static void an_empty_value_is_nil_to_kv_and_another_value_to_a_register(void **s
     history_free(h);
 }
 
-static void a_model_rejects_what_it_does_not_know(void **state)
+static void model_rejects_unsupported_operations(void **state)
 {
     (void)state;
     struct kv_history *h = history_new("event");
@@ -217,12 +216,13 @@ static void a_model_rejects_what_it_does_not_know(void **state)
     assert_int_equal(history_invoke(h, &call, &operation), ERR_OK);
     struct lin_verdict v;
     assert_int_equal(linearizable_check(h, &lin_register, NULL, &v), ERR_INVALID);
-    assert_string_equal(buffer_text(&v.explanation), "event 9: the model register knows no append");
+    assert_string_equal(buffer_text(&v.explanation),
+                        "event 9: the register model does not support append");
     lin_verdict_close(&v);
     history_free(h);
 }
 
-static void an_operation_returns_once(void **state)
+static void operation_returns_once(void **state)
 {
     (void)state;
     struct kv_history *h = history_new("event");
@@ -234,13 +234,14 @@ static void an_operation_returns_once(void **state)
     history_free(h);
 }
 
-/* ---- large ones ------------------------------------------------------------------------------ */
+/* ---- Large histories ------------------------------------------------------------------------- */
 
-/* Steps are time that does not depend on the machine: this many are well under a second. */
+/* Search steps are a host-independent measure of time. This many take well under a second. */
 enum { QUICK_STEPS = 5000000, SEEDS = 5 };
 
-static enum lin_result reply_of(const struct made_history *made, const struct lin_model *m,
-                                uint64_t steps_max, uint32_t *operation)
+static enum lin_result check_generated_history(const struct made_history *made,
+                                               const struct lin_model *m, uint64_t steps_max,
+                                               uint32_t *operation)
 {
     const struct lin_limits limits = {.steps_max = steps_max};
     struct kv_history *h = made_whole(made);
@@ -253,50 +254,50 @@ static enum lin_result reply_of(const struct made_history *made, const struct li
     return reply;
 }
 
-static void legal_until_a_read_is_stale(struct made_options options, const struct lin_model *m)
+static void check_stale_read_is_detected(struct made_options options, const struct lin_model *m)
 {
     for (options.seed = 1; options.seed <= SEEDS; options.seed++) {
         struct made_history h = made_history(&options);
         uint32_t operation;
-        assert_int_equal(reply_of(&h, m, QUICK_STEPS, &operation), LIN_LEGAL);
+        assert_int_equal(check_generated_history(&h, m, QUICK_STEPS, &operation), LIN_LEGAL);
         uint32_t stale = made_stale(&h);
-        assert_int_equal(reply_of(&h, m, 4 * QUICK_STEPS, &operation), LIN_ILLEGAL);
-        /* Nothing before it was touched. */
+        assert_int_equal(check_generated_history(&h, m, 4 * QUICK_STEPS, &operation), LIN_ILLEGAL);
+        /* The history before the stale read is unmodified. */
         assert_true(h.operations[operation].returned >= h.operations[stale].invoked);
         made_free(&h);
     }
 }
 
-static void fifty_clients_of_one_register_until_a_read_is_stale(void **state)
+static void stale_register_read_is_found_among_fifty_clients(void **state)
 {
     (void)state;
-    legal_until_a_read_is_stale((struct made_options){.clients = 50,
-                                                      .operations = 3750,
-                                                      .keys = 1,
-                                                      .reads = 0.5,
-                                                      .compares = 0.1,
-                                                      .failed = 0.05,
-                                                      .unknown = 0.05,
-                                                      .late = 0.02},
-                                &lin_register);
+    check_stale_read_is_detected((struct made_options){.clients = 50,
+                                                       .operations = 3750,
+                                                       .keys = 1,
+                                                       .reads = 0.5,
+                                                       .compares = 0.1,
+                                                       .failed = 0.05,
+                                                       .unknown = 0.05,
+                                                       .late = 0.02},
+                                 &lin_register);
 }
 
-static void fifty_clients_of_ten_keys_until_a_read_is_stale(void **state)
+static void stale_kv_read_is_found_among_fifty_clients(void **state)
 {
     (void)state;
-    legal_until_a_read_is_stale((struct made_options){.clients = 50,
-                                                      .operations = 3750,
-                                                      .keys = 10,
-                                                      .reads = 0.5,
-                                                      .appends = 0.3,
-                                                      .failed = 0.05,
-                                                      .unknown = 0.05,
-                                                      .late = 0.02},
-                                &lin_kv);
+    check_stale_read_is_detected((struct made_options){.clients = 50,
+                                                       .operations = 3750,
+                                                       .keys = 10,
+                                                       .reads = 0.5,
+                                                       .appends = 0.3,
+                                                       .failed = 0.05,
+                                                       .unknown = 0.05,
+                                                       .late = 0.02},
+                                 &lin_kv);
 }
 
-/* Each of them doubles the number of subsets. */
-static void thousands_of_unknown_operations_are_no_burden(void **state)
+/* Each operation with an unknown outcome doubles the naive search space. */
+static void checker_scales_to_thousands_of_unknown_operations(void **state)
 {
     (void)state;
     const struct made_options options = {.seed = 1,
@@ -308,13 +309,15 @@ static void thousands_of_unknown_operations_are_no_burden(void **state)
                                          .late = 0.05};
     struct made_history h = made_history(&options);
     uint32_t operation;
-    assert_int_equal(reply_of(&h, &lin_register, QUICK_STEPS, &operation), LIN_LEGAL);
+    assert_int_equal(check_generated_history(&h, &lin_register, QUICK_STEPS, &operation),
+                     LIN_LEGAL);
     made_stale(&h);
-    assert_int_equal(reply_of(&h, &lin_register, 8 * QUICK_STEPS, &operation), LIN_ILLEGAL);
+    assert_int_equal(check_generated_history(&h, &lin_register, 8 * QUICK_STEPS, &operation),
+                     LIN_ILLEGAL);
     made_free(&h);
 }
 
-static void it_gives_up_rather_than_run_without_end(void **state)
+static void search_stops_at_step_limit(void **state)
 {
     (void)state;
     const struct made_options options = {.seed = 1,
@@ -344,23 +347,23 @@ static void it_gives_up_rather_than_run_without_end(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_read_returns_what_was_written_or_is_being_written),
-        cmocka_unit_test(a_stale_read_is_illegal),
-        cmocka_unit_test(a_value_does_not_come_back),
-        cmocka_unit_test(a_value_that_nobody_wrote_is_illegal),
-        cmocka_unit_test(a_lost_update_is_illegal),
-        cmocka_unit_test(what_failed_did_not_happen),
-        cmocka_unit_test(word_of_a_failure_can_be_what_makes_it_illegal),
-        cmocka_unit_test(what_is_unknown_may_happen_once_at_any_later_time),
-        cmocka_unit_test(an_unknown_write_can_be_what_another_one_needs),
-        cmocka_unit_test(keys_have_nothing_to_do_with_each_other),
-        cmocka_unit_test(an_empty_value_is_nil_to_kv_and_another_value_to_a_register),
-        cmocka_unit_test(a_model_rejects_what_it_does_not_know),
-        cmocka_unit_test(an_operation_returns_once),
-        cmocka_unit_test(fifty_clients_of_one_register_until_a_read_is_stale),
-        cmocka_unit_test(fifty_clients_of_ten_keys_until_a_read_is_stale),
-        cmocka_unit_test(thousands_of_unknown_operations_are_no_burden),
-        cmocka_unit_test(it_gives_up_rather_than_run_without_end),
+        cmocka_unit_test(read_returns_completed_or_concurrent_write),
+        cmocka_unit_test(stale_read_is_illegal),
+        cmocka_unit_test(overwritten_value_cannot_reappear),
+        cmocka_unit_test(reading_unwritten_value_is_illegal),
+        cmocka_unit_test(lost_update_is_illegal),
+        cmocka_unit_test(failed_operation_has_no_effect),
+        cmocka_unit_test(failure_response_can_make_history_illegal),
+        cmocka_unit_test(unknown_operation_takes_effect_at_most_once),
+        cmocka_unit_test(unknown_write_can_enable_another),
+        cmocka_unit_test(keys_are_independent),
+        cmocka_unit_test(empty_value_equals_nil_only_in_kv_model),
+        cmocka_unit_test(model_rejects_unsupported_operations),
+        cmocka_unit_test(operation_returns_once),
+        cmocka_unit_test(stale_register_read_is_found_among_fifty_clients),
+        cmocka_unit_test(stale_kv_read_is_found_among_fifty_clients),
+        cmocka_unit_test(checker_scales_to_thousands_of_unknown_operations),
+        cmocka_unit_test(search_stops_at_step_limit),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

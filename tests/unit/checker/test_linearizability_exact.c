@@ -1,5 +1,5 @@
-/* The checker against one that tries every order: on small histories both give the same answer and
- * the same shortest illegal prefix. The histories are legal ones with a few answers replaced. */
+/* Compares the checker with a brute-force search on small histories. Both must report the same
+ * verdict and shortest illegal prefix. Inputs are legal histories with a few mutated responses. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -12,7 +12,7 @@
 
 enum { OPERATIONS = 8, HISTORIES = 10000, TEXT_MAX = 128 };
 
-/* ---- every order ----------------------------------------------------------------------------- */
+/* ---- Brute-force checker --------------------------------------------------------------------- */
 
 struct orders {
     const struct made_history *h;
@@ -27,7 +27,7 @@ struct text {
     char bytes[TEXT_MAX];
 };
 
-static bool happened(const struct orders *s, uint32_t i)
+static bool has_returned(const struct orders *s, uint32_t i)
 {
     return s->h->operations[i].returned < s->events;
 }
@@ -40,8 +40,9 @@ static bool is_text(const struct orders *s, const struct text *state, const char
     return !state->is_nil && strcmp(state->bytes, value) == 0;
 }
 
-/* False if it is illegal in this state. */
-static bool take_effect(const struct orders *s, const struct made_operation *o, struct text *state)
+/* Applies an operation to the state. Returns false if the operation is illegal. */
+static bool apply_operation(const struct orders *s, const struct made_operation *o,
+                            struct text *state)
 {
     char before[TEXT_MAX];
     snprintf(before, sizeof before, "%s", o->function == HISTORY_APPEND ? state->bytes : "");
@@ -59,7 +60,7 @@ static bool take_effect(const struct orders *s, const struct made_operation *o, 
 static bool must_wait(const struct orders *s, uint32_t i)
 {
     for (uint32_t j = 0; j < s->h->count; j++) {
-        if (!s->placed[j] && happened(s, j) &&
+        if (!s->placed[j] && has_returned(s, j) &&
             s->h->operations[j].returned < s->h->operations[i].invoked) {
             return true;
         }
@@ -71,14 +72,14 @@ static bool has_order(struct orders *s, struct text state)
 {
     bool is_complete = true;
     for (uint32_t i = 0; i < s->h->count; i++) {
-        is_complete &= s->placed[i] || !happened(s, i);
+        is_complete &= s->placed[i] || !has_returned(s, i);
     }
     for (uint32_t i = 0; i < s->h->count && !is_complete; i++) {
         const struct made_operation *o = &s->h->operations[i];
         struct text next = state;
-        bool is_unheard_read = o->function == HISTORY_READ && !happened(s, i);
+        bool is_unheard_read = o->function == HISTORY_READ && !has_returned(s, i);
         if (s->placed[i] || o->invoked >= s->events || is_unheard_read || must_wait(s, i) ||
-            !take_effect(s, o, &next)) {
+            !apply_operation(s, o, &next)) {
             continue;
         }
         s->placed[i] = true;
@@ -95,7 +96,7 @@ static bool is_legal(const struct made_history *h, uint32_t events, uint32_t key
         for (uint32_t i = 0; i < h->count; i++) {
             const struct made_operation *o = &h->operations[i];
             s.placed[i] =
-                (kv && o->key != key) || (happened(&s, i) && o->outcome == HISTORY_FAILED);
+                (kv && o->key != key) || (has_returned(&s, i) && o->outcome == HISTORY_FAILED);
         }
         if (!has_order(&s, (struct text){.is_nil = !kv})) {
             return false;
@@ -104,10 +105,10 @@ static bool is_legal(const struct made_history *h, uint32_t events, uint32_t key
     return true;
 }
 
-/* ---- wrong answers --------------------------------------------------------------------------- */
+/* ---- Mutated histories ----------------------------------------------------------------------- */
 
-/* Replace what a read returned by something that was written, or by nil. */
-static void spoil(struct made_history *h, struct rng *rng)
+/* Replaces the result of a read with a written value or nil. */
+static void mutate_history(struct made_history *h, struct rng *rng)
 {
     struct made_operation *o = &h->operations[rng_range(rng, 0, h->count)];
     const struct made_operation *other = &h->operations[rng_range(rng, 0, h->count)];
@@ -125,7 +126,7 @@ static void spoil(struct made_history *h, struct rng *rng)
 }
 
 struct tally {
-    uint32_t legal, illegal, failure_ends_it;
+    uint32_t legal, illegal, ending_in_failure;
 };
 
 static void compare(const struct made_history *h, uint32_t keys, const struct lin_model *m,
@@ -149,7 +150,7 @@ static void compare(const struct made_history *h, uint32_t keys, const struct li
         assert_int_equal(h->operations[v.operation].returned, shortest - 1);
         assert_true(v.explanation.size > 0);
         tally->illegal++;
-        tally->failure_ends_it += h->operations[v.operation].outcome == HISTORY_FAILED;
+        tally->ending_in_failure += h->operations[v.operation].outcome == HISTORY_FAILED;
     }
     lin_verdict_close(&v);
     history_free(whole);
@@ -164,18 +165,18 @@ static void compare_many(struct made_options options, const struct lin_model *m)
         options.seed = seed;
         struct made_history h = made_history(&options);
         for (uint64_t wrong = rng_range(&rng, 0, 4); wrong > 0; wrong--) {
-            spoil(&h, &rng);
+            mutate_history(&h, &rng);
         }
         compare(&h, options.keys, m, &tally);
         made_free(&h);
     }
-    /* It says something only if there was enough of each. */
+    /* The comparison is meaningful only if each verdict occurs often enough. */
     assert_true(tally.legal > HISTORIES / 10);
     assert_true(tally.illegal > HISTORIES / 10);
-    assert_true(tally.failure_ends_it > HISTORIES / 1000);
+    assert_true(tally.ending_in_failure > HISTORIES / 1000);
 }
 
-static void a_register_of_few_values(void **state)
+static void verdicts_match_for_register_with_few_values(void **state)
 {
     (void)state;
     compare_many((struct made_options){.clients = 4,
@@ -190,7 +191,7 @@ static void a_register_of_few_values(void **state)
                  &lin_register);
 }
 
-static void a_register_where_each_value_is_written_once(void **state)
+static void verdicts_match_for_unique_writes(void **state)
 {
     (void)state;
     compare_many((struct made_options){.clients = 5,
@@ -204,7 +205,7 @@ static void a_register_where_each_value_is_written_once(void **state)
                  &lin_register);
 }
 
-static void keys_with_appends(void **state)
+static void verdicts_match_for_appends(void **state)
 {
     (void)state;
     compare_many((struct made_options){.clients = 4,
@@ -220,7 +221,7 @@ static void keys_with_appends(void **state)
                  &lin_kv);
 }
 
-static void several_keys(void **state)
+static void verdicts_match_for_multiple_keys(void **state)
 {
     (void)state;
     compare_many((struct made_options){.clients = 3,
@@ -239,10 +240,10 @@ static void several_keys(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_register_of_few_values),
-        cmocka_unit_test(a_register_where_each_value_is_written_once),
-        cmocka_unit_test(keys_with_appends),
-        cmocka_unit_test(several_keys),
+        cmocka_unit_test(verdicts_match_for_register_with_few_values),
+        cmocka_unit_test(verdicts_match_for_unique_writes),
+        cmocka_unit_test(verdicts_match_for_appends),
+        cmocka_unit_test(verdicts_match_for_multiple_keys),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

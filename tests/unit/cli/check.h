@@ -1,4 +1,4 @@
-/* What the tests of cli/ share: what a verb prints, kept instead of shown. */
+/* Helpers that capture stdout and stderr for the CLI tests. */
 #ifndef MK_TESTS_CLI_CHECK_H
 #define MK_TESTS_CLI_CHECK_H
 
@@ -20,7 +20,7 @@ struct printed {
     FILE *out_before, *err_before;
 };
 
-static inline void print_begin(struct printed *p)
+static inline void capture_begin(struct printed *p)
 {
     fflush(NULL);
     p->out_before = stdout;
@@ -29,7 +29,7 @@ static inline void print_begin(struct printed *p)
     stderr = open_memstream(&p->err, &p->err_size);
 }
 
-static inline void print_end(struct printed *p)
+static inline void capture_end(struct printed *p)
 {
     fclose(stdout);
     fclose(stderr);
@@ -37,7 +37,7 @@ static inline void print_end(struct printed *p)
     stderr = p->err_before;
 }
 
-static inline void print_free(struct printed *p)
+static inline void capture_free(struct printed *p)
 {
     free(p->out);
     free(p->err);

@@ -1,4 +1,4 @@
-/* Flags, their environment, durations, words; and how mistakes are told. */
+/* Tests for command-line parsing, environment variables and usage errors. */
 #include "check.h"
 
 #include "cli/client.h"
@@ -7,7 +7,7 @@ static const char *limit;
 static bool json;
 
 static const struct flag flags[] = {
-    {"limit", 'l', "N", "at most so many", &limit, NULL},
+    {"limit", 'l', "N", "maximum results", &limit, NULL},
     {"json", 0, NULL, "as JSON", NULL, &json},
 };
 static const struct usage usage = {
@@ -29,7 +29,7 @@ struct parsed {
     struct printed printed;
 };
 
-/* "pick a --limit 3" */
+/* Parses a command line such as "pick a --limit 3". */
 static void parse(struct parsed *p, const char *line)
 {
     *p = (struct parsed){.cli = {.subcommand = "pick", .timeout_ms = 5000}};
@@ -40,25 +40,25 @@ static void parse(struct parsed *p, const char *line)
     for (char *word = strtok(p->text, " "); word != NULL; word = strtok(NULL, " ")) {
         p->argv[argc++] = word;
     }
-    print_begin(&p->printed);
+    capture_begin(&p->printed);
     p->count = cli_parse(&p->cli, argc, p->argv, &usage, &p->exit_code);
-    print_end(&p->printed);
+    capture_end(&p->printed);
 }
 
-static void assert_usage_error(const char *line, const char *sentence)
+static void assert_usage_error(const char *line, const char *message)
 {
     struct parsed p;
     parse(&p, line);
     assert_int_equal(p.count, -1);
     assert_int_equal(p.exit_code, EXIT_USAGE);
     char expected[300];
-    snprintf(expected, sizeof expected, "moonkeeper pick: %s\n", sentence);
+    snprintf(expected, sizeof expected, "moonkeeper pick: %s\n", message);
     assert_string_equal(p.printed.err, expected);
     assert_string_equal(p.printed.out, "");
-    print_free(&p.printed);
+    capture_free(&p.printed);
 }
 
-static void flags_stand_anywhere(void **state)
+static void flags_are_accepted_in_any_position(void **state)
 {
     (void)state;
     static const char *const lines[] = {"pick --limit 3 a b --json", "pick a -l3 b --json",
@@ -71,11 +71,11 @@ static void flags_stand_anywhere(void **state)
         assert_string_equal(p.argv[1], "b");
         assert_string_equal(limit, "3");
         assert_true(json);
-        print_free(&p.printed);
+        capture_free(&p.printed);
     }
 }
 
-static void what_follows_two_dashes_is_no_flag(void **state)
+static void double_dash_ends_flag_parsing(void **state)
 {
     (void)state;
     struct parsed p;
@@ -84,10 +84,10 @@ static void what_follows_two_dashes_is_no_flag(void **state)
     assert_string_equal(p.argv[0], "--json");
     assert_string_equal(p.argv[1], "-");
     assert_false(json);
-    print_free(&p.printed);
+    capture_free(&p.printed);
 }
 
-static void flags_of_all_subcommands_are_taken(void **state)
+static void global_flags_are_accepted(void **state)
 {
     (void)state;
     struct parsed p;
@@ -97,46 +97,46 @@ static void flags_of_all_subcommands_are_taken(void **state)
     assert_string_equal(p.cli.endpoints, "h:1,h:2");
     assert_int_equal(p.cli.timeout_ms, 2000);
     assert_true(p.cli.color && p.cli.color_err);
-    print_free(&p.printed);
+    capture_free(&p.printed);
 }
 
-static void the_environment_counts_less_than_a_flag(void **state)
+static void flags_override_environment(void **state)
 {
     (void)state;
     struct parsed p;
     setenv("MOONKEEPER_LIMIT", "7", 1);
     setenv("MOONKEEPER_TIMEOUT", "1m", 1);
-    setenv("MOONKEEPER_OUTPUT", "", 1); /* as good as none */
+    setenv("MOONKEEPER_OUTPUT", "", 1); /* Empty is equivalent to unset. */
     parse(&p, "pick a");
     assert_string_equal(limit, "7");
     assert_int_equal(p.cli.timeout_ms, 60000);
-    print_free(&p.printed);
+    capture_free(&p.printed);
     parse(&p, "pick a --limit 8");
     assert_string_equal(limit, "8");
-    print_free(&p.printed);
+    capture_free(&p.printed);
     unsetenv("MOONKEEPER_LIMIT");
     unsetenv("MOONKEEPER_TIMEOUT");
     unsetenv("MOONKEEPER_OUTPUT");
 }
 
-static void mistakes_are_told_in_one_sentence(void **state)
+static void usage_errors_are_one_line(void **state)
 {
     (void)state;
-    assert_usage_error("pick", "something is missing; usage: moonkeeper pick KEY [VALUE]");
+    assert_usage_error("pick", "missing argument; usage: moonkeeper pick KEY [VALUE]");
     assert_usage_error("pick a b c", "too many arguments; usage: moonkeeper pick KEY [VALUE]");
-    assert_usage_error("pick a --limt 3", "there is no flag --limt; did you mean --limit?");
-    assert_usage_error("pick a --quux", "there is no flag --quux; see moonkeeper pick --help");
-    assert_usage_error("pick a -q", "there is no flag -q; see moonkeeper pick --help");
-    assert_usage_error("pick a --limit", "--limit needs a value: N");
+    assert_usage_error("pick a --limt 3", "unknown flag --limt; did you mean --limit?");
+    assert_usage_error("pick a --quux", "unknown flag --quux; see moonkeeper pick --help");
+    assert_usage_error("pick a -q", "unknown flag -q; see moonkeeper pick --help");
+    assert_usage_error("pick a --limit", "--limit requires a value: N");
     assert_usage_error("pick a --json=yes", "--json takes no value");
-    assert_usage_error("pick a -o xml", "--output is \"xml\"; it must be table, json or simple");
+    assert_usage_error("pick a -o xml", "invalid --output \"xml\": must be table, json or simple");
     assert_usage_error("pick a --timeout soon",
-                       "--timeout is \"soon\"; it must be a time like 500ms or 5s");
+                       "invalid --timeout \"soon\": must be a duration such as 500ms or 5s");
     assert_usage_error("pick a --color maybe",
-                       "--color is \"maybe\"; it must be auto, always or never");
+                       "invalid --color \"maybe\": must be auto, always or never");
 }
 
-static void help_lists_own_flags_first(void **state)
+static void help_lists_subcommand_flags_first(void **state)
 {
     (void)state;
     struct parsed p;
@@ -144,12 +144,15 @@ static void help_lists_own_flags_first(void **state)
     assert_int_equal(p.count, -1);
     assert_int_equal(p.exit_code, EXIT_OK);
     static const char expected[] =
-        "Usage: moonkeeper pick KEY [VALUE]\n\nPick one.\n\nFlags:\n"
-        "  -l, --limit N                  at most so many\n"
-        "      --json                     as JSON\n\nFlags of every verb:\n"
-        "  -e, --endpoints HOST:PORT,...  client addresses of nodes, tried in turn\n";
+        "Usage: moonkeeper pick KEY [VALUE]\n\n"
+        "Pick one.\n\n"
+        "Flags:\n"
+        "  -l, --limit N                  maximum results\n"
+        "      --json                     as JSON\n\n"
+        "Global flags:\n"
+        "  -e, --endpoints HOST:PORT,...  node client addresses, tried in order\n";
     assert_memory_equal(p.printed.out, expected, sizeof expected - 1);
-    print_free(&p.printed);
+    capture_free(&p.printed);
 }
 
 static void durations_have_units(void **state)
@@ -171,7 +174,7 @@ static void durations_have_units(void **state)
     }
 }
 
-static void numbers_are_whole_and_within_their_limit(void **state)
+static void numbers_must_be_integers_in_range(void **state)
 {
     (void)state;
     static const char *const bad[] = {"",    "-1",   "+1",  " 1", "1 ",
@@ -188,53 +191,53 @@ static void numbers_are_whole_and_within_their_limit(void **state)
     assert_true(n == UINT64_MAX);
 }
 
-static const char *first_word(char **argv, int argc)
+static const char *hoist_subcommand(char **argv, int argc)
 {
     return cli_hoist_subcommand(argc, argv);
 }
 
-static void the_word_comes_first_and_its_flags_follow(void **state)
+static void subcommand_is_moved_before_flags(void **state)
 {
     (void)state;
     char program[] = "moonkeeper", o[] = "-o", format[] = "json", e[] = "--endpoints=h:1",
          subcommand[] = "kv", action[] = "get", stray[] = "--strange", dash[] = "-";
     char *argv[] = {program, o, format, e, subcommand, action, NULL};
-    assert_string_equal(first_word(argv, 6), "kv");
+    assert_string_equal(hoist_subcommand(argv, 6), "kv");
     char *expected[] = {program, subcommand, o, format, e, action};
     for (size_t i = 0; i < 6; i++) {
         assert_ptr_equal(argv[i], expected[i]);
     }
     char *unknown[] = {program, stray, subcommand, NULL};
-    assert_null(first_word(unknown, 3)); /* is the next word its value? */
+    assert_null(hoist_subcommand(unknown, 3)); /* The next argument could be the flag's value. */
     char *only_flags[] = {program, o, format, NULL};
-    assert_null(first_word(only_flags, 3));
+    assert_null(hoist_subcommand(only_flags, 3));
     char *stdin_word[] = {program, dash, NULL};
-    assert_string_equal(first_word(stdin_word, 2), "-");
+    assert_string_equal(hoist_subcommand(stdin_word, 2), "-");
 }
 
-static void errors_are_told_to_people_and_to_machines(void **state)
+static void errors_are_printed_as_text_or_json(void **state)
 {
     (void)state;
     struct printed p = {0};
     struct cli cli = {.subcommand = "pick"};
-    print_begin(&p);
+    capture_begin(&p);
     assert_int_equal(cli_fail(&cli, ERR_UNREACHABLE, "no \"way\"", "another one"),
                      EXIT_UNREACHABLE);
     cli.output = OUTPUT_JSON;
     assert_int_equal(cli_fail(&cli, ERR_CONFLICT, NULL, NULL), EXIT_CONFLICT);
-    print_end(&p);
+    capture_end(&p);
     assert_string_equal(
         p.err, "moonkeeper pick: no \"way\"\n  try: another one\n"
                "{\"error\":{\"code\":\"conflict\",\"message\":\"the expected version does not "
                "match\"}}\n");
-    print_free(&p);
+    capture_free(&p);
     assert_int_equal(cli_exit_code(ERR_NOT_LEADER), EXIT_NO_LEADER);
     assert_int_equal(cli_exit_code(ERR_TIMEOUT), EXIT_OUTCOME_UNKNOWN);
     assert_int_equal(cli_exit_code(ERR_FENCED), EXIT_CONFLICT);
     assert_int_equal(cli_exit_code(ERR_IO), EXIT_ERROR);
 }
 
-static void endpoints_that_make_no_sense_are_a_mistake(void **state)
+static void invalid_endpoints_are_a_usage_error(void **state)
 {
     (void)state;
     static const struct {
@@ -246,28 +249,28 @@ static void endpoints_that_make_no_sense_are_a_mistake(void **state)
     for (size_t i = 0; i < sizeof cases / sizeof cases[0]; i++) {
         struct printed p = {0};
         struct cli cli = {.subcommand = "status", .endpoints = cases[i].endpoints};
-        print_begin(&p);
+        capture_begin(&p);
         int exit_code = client_check_endpoints(&cli);
-        print_end(&p);
+        capture_end(&p);
         assert_int_equal(exit_code, cases[i].exit_code);
-        print_free(&p);
+        capture_free(&p);
     }
 }
 
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(flags_stand_anywhere),
-        cmocka_unit_test(what_follows_two_dashes_is_no_flag),
-        cmocka_unit_test(flags_of_all_subcommands_are_taken),
-        cmocka_unit_test(the_environment_counts_less_than_a_flag),
-        cmocka_unit_test(mistakes_are_told_in_one_sentence),
-        cmocka_unit_test(help_lists_own_flags_first),
+        cmocka_unit_test(flags_are_accepted_in_any_position),
+        cmocka_unit_test(double_dash_ends_flag_parsing),
+        cmocka_unit_test(global_flags_are_accepted),
+        cmocka_unit_test(flags_override_environment),
+        cmocka_unit_test(usage_errors_are_one_line),
+        cmocka_unit_test(help_lists_subcommand_flags_first),
         cmocka_unit_test(durations_have_units),
-        cmocka_unit_test(numbers_are_whole_and_within_their_limit),
-        cmocka_unit_test(the_word_comes_first_and_its_flags_follow),
-        cmocka_unit_test(errors_are_told_to_people_and_to_machines),
-        cmocka_unit_test(endpoints_that_make_no_sense_are_a_mistake),
+        cmocka_unit_test(numbers_must_be_integers_in_range),
+        cmocka_unit_test(subcommand_is_moved_before_flags),
+        cmocka_unit_test(errors_are_printed_as_text_or_json),
+        cmocka_unit_test(invalid_endpoints_are_a_usage_error),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

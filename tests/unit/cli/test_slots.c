@@ -1,4 +1,4 @@
-/* Slots for people: the times of cron expressions as clocks show them. */
+/* Tests for parsing and formatting cron slots in local time. */
 #include "cli/slots.h"
 
 #include <setjmp.h>
@@ -19,8 +19,8 @@ static struct slots open_slots(const char *spec, const char *tz)
     return s;
 }
 
-/* The time, parsed and printed again, is this. */
-static void shows(const struct slots *s, const char *text, const char *expected)
+/* Parses a time, formats it again and compares the result. */
+static void assert_formats_as(const struct slots *s, const char *text, const char *expected)
 {
     int64_t at_ms = 0;
     struct errmsg errmsg = {""};
@@ -31,33 +31,32 @@ static void shows(const struct slots *s, const char *text, const char *expected)
     assert_string_equal(slots_text(s, at_ms, shown), expected);
 }
 
-static void a_time_is_that_of_the_zone(void **state)
+static void time_is_interpreted_in_zone(void **state)
 {
     (void)state;
     struct slots utc = open_slots("@daily", "UTC"), berlin = open_slots("@daily", "Europe/Berlin");
-    shows(&utc, "2026-01-02", "2026-01-02 00:00 +00:00");
-    shows(&utc, "2026-01-02 03:04", "2026-01-02 03:04 +00:00");
-    shows(&berlin, "2026-01-02T03:04", "2026-01-02 03:04 +01:00");
-    shows(&berlin, "2026-07-02 03:04", "2026-07-02 03:04 +02:00");
-    shows(&berlin, "2026-07-02T23:04Z", "2026-07-03 01:04 +02:00");
+    assert_formats_as(&utc, "2026-01-02", "2026-01-02 00:00 +00:00");
+    assert_formats_as(&utc, "2026-01-02 03:04", "2026-01-02 03:04 +00:00");
+    assert_formats_as(&berlin, "2026-01-02T03:04", "2026-01-02 03:04 +01:00");
+    assert_formats_as(&berlin, "2026-07-02 03:04", "2026-07-02 03:04 +02:00");
+    assert_formats_as(&berlin, "2026-07-02T23:04Z", "2026-07-03 01:04 +02:00");
     slots_close(&utc);
     slots_close(&berlin);
 }
 
-static void
-a_time_that_clocks_leave_out_is_that_of_the_change_and_one_they_show_twice_the_first(void **state)
+static void skipped_and_repeated_times_resolve_to_earliest_instant(void **state)
 {
     (void)state;
     struct slots s = open_slots("@daily", "Europe/Berlin");
-    shows(&s, "2026-03-29 01:59", "2026-03-29 01:59 +01:00");
-    shows(&s, "2026-03-29 02:30", "2026-03-29 03:00 +02:00");
-    shows(&s, "2026-03-29 03:00", "2026-03-29 03:00 +02:00");
-    shows(&s, "2026-10-25 02:30", "2026-10-25 02:30 +02:00");
-    shows(&s, "2026-10-25T01:30Z", "2026-10-25 02:30 +01:00");
+    assert_formats_as(&s, "2026-03-29 01:59", "2026-03-29 01:59 +01:00");
+    assert_formats_as(&s, "2026-03-29 02:30", "2026-03-29 03:00 +02:00");
+    assert_formats_as(&s, "2026-03-29 03:00", "2026-03-29 03:00 +02:00");
+    assert_formats_as(&s, "2026-10-25 02:30", "2026-10-25 02:30 +02:00");
+    assert_formats_as(&s, "2026-10-25T01:30Z", "2026-10-25 02:30 +01:00");
     slots_close(&s);
 }
 
-static void what_is_no_time_is_rejected(void **state)
+static void invalid_time_is_rejected(void **state)
 {
     (void)state;
     static const char *const wrong[] = {"",
@@ -74,12 +73,12 @@ static void what_is_no_time_is_rejected(void **state)
         int64_t at_ms;
         struct errmsg errmsg = {""};
         assert_int_equal(slots_parse_time(&s, wrong[i], &at_ms, &errmsg), ERR_INVALID);
-        assert_non_null(strstr(errmsg.text, "it must be like 2026-03-29"));
+        assert_non_null(strstr(errmsg.text, "expected a format such as 2026-03-29"));
     }
     slots_close(&s);
 }
 
-static void seconds_are_shown_where_there_are_any_and_changes_of_clocks_are_known(void **state)
+static void seconds_and_dst_transitions_are_reported(void **state)
 {
     (void)state;
     struct slots s = open_slots("30 2 * * *", "Europe/Berlin");
@@ -94,13 +93,13 @@ static void seconds_are_shown_where_there_are_any_and_changes_of_clocks_are_know
     slots_close(&s);
 }
 
-static void a_wrong_expression_or_zone_is_named(void **state)
+static void invalid_expression_or_zone_is_reported(void **state)
 {
     (void)state;
     struct slots s;
     struct errmsg errmsg = {""};
     assert_int_equal(slots_open("0 0 31 2 *", "UTC", &s, &errmsg), ERR_INVALID);
-    assert_non_null(strstr(errmsg.text, "never comes"));
+    assert_non_null(strstr(errmsg.text, "never occurs"));
     assert_int_equal(slots_open("@daily", "Europe/Nowhere", &s, &errmsg), ERR_NOT_FOUND);
     assert_non_null(strstr(errmsg.text, "Europe/Nowhere"));
 }
@@ -108,12 +107,11 @@ static void a_wrong_expression_or_zone_is_named(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_time_is_that_of_the_zone),
-        cmocka_unit_test(
-            a_time_that_clocks_leave_out_is_that_of_the_change_and_one_they_show_twice_the_first),
-        cmocka_unit_test(what_is_no_time_is_rejected),
-        cmocka_unit_test(seconds_are_shown_where_there_are_any_and_changes_of_clocks_are_known),
-        cmocka_unit_test(a_wrong_expression_or_zone_is_named),
+        cmocka_unit_test(time_is_interpreted_in_zone),
+        cmocka_unit_test(skipped_and_repeated_times_resolve_to_earliest_instant),
+        cmocka_unit_test(invalid_time_is_rejected),
+        cmocka_unit_test(seconds_and_dst_transitions_are_reported),
+        cmocka_unit_test(invalid_expression_or_zone_is_reported),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

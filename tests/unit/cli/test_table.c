@@ -1,4 +1,4 @@
-/* Tables for people, and looking into answers. */
+/* Tests for table output and for field lookup in replies. */
 #include "check.h"
 
 #include "cli/table.h"
@@ -16,7 +16,7 @@ static void assert_prints(const struct table *t, const char *expected)
     free(text);
 }
 
-static void columns_are_as_wide_as_they_need_to_be(void **state)
+static void columns_fit_their_content(void **state)
 {
     (void)state;
     struct table *t = table_new("NODE|>LAG|ADDRESS", false);
@@ -32,7 +32,7 @@ static void columns_are_as_wide_as_they_need_to_be(void **state)
     table_free(t);
 }
 
-static void color_takes_no_room_and_is_off_unless_asked_for(void **state)
+static void color_is_optional_and_has_no_width(void **state)
 {
     (void)state;
     struct table *t = table_new("A|B", true);
@@ -42,7 +42,7 @@ static void color_takes_no_room_and_is_off_unless_asked_for(void **state)
     table_free(t);
 }
 
-static void what_others_stored_does_not_command_the_terminal(void **state)
+static void control_characters_are_sanitized(void **state)
 {
     (void)state;
     struct table *t = table_new("KEY", false);
@@ -51,7 +51,7 @@ static void what_others_stored_does_not_command_the_terminal(void **state)
     table_free(t);
 }
 
-static void a_row_that_is_cut_short_ends(void **state)
+static void incomplete_row_is_terminated(void **state)
 {
     (void)state;
     struct table *t = table_new("A|B", false);
@@ -94,7 +94,7 @@ static void values_are_found_in_maps(void **state)
     buffer_close(&b);
 }
 
-static void what_is_not_there_or_of_another_type_reads_as_nothing(void **state)
+static void missing_or_mistyped_field_reads_as_empty(void **state)
 {
     (void)state;
     struct buffer b = {0};
@@ -109,7 +109,7 @@ static void what_is_not_there_or_of_another_type_reads_as_nothing(void **state)
     assert_int_equal(view_get(map, "x").size, 0);
     assert_true(view_is_nil(view_get(map, "x")));
     assert_int_equal(view_at(map, 0).size, 0);
-    for (size_t size = 0; size < map.size; size++) { /* cut anywhere */
+    for (size_t size = 0; size < map.size; size++) { /* Truncate at every offset. */
         view_u64(bytes_of(map.data, size), "n");
         view_at(bytes_of(map.data, size), 0);
     }
@@ -121,12 +121,12 @@ static void what_is_not_there_or_of_another_type_reads_as_nothing(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(columns_are_as_wide_as_they_need_to_be),
-        cmocka_unit_test(color_takes_no_room_and_is_off_unless_asked_for),
-        cmocka_unit_test(what_others_stored_does_not_command_the_terminal),
-        cmocka_unit_test(a_row_that_is_cut_short_ends),
+        cmocka_unit_test(columns_fit_their_content),
+        cmocka_unit_test(color_is_optional_and_has_no_width),
+        cmocka_unit_test(control_characters_are_sanitized),
+        cmocka_unit_test(incomplete_row_is_terminated),
         cmocka_unit_test(values_are_found_in_maps),
-        cmocka_unit_test(what_is_not_there_or_of_another_type_reads_as_nothing),
+        cmocka_unit_test(missing_or_mistyped_field_reads_as_empty),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,4 +1,4 @@
-/* Scripts cannot take a path that the node answers itself: script/route.c knows all of http.c. */
+/* Checks that scripts cannot register a route for any of the node's built-in HTTP paths. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -16,7 +16,7 @@ static void check_path(void *ctx, const struct daemon_http_path *path)
     ++*(int *)ctx;
 }
 
-static void no_path_of_the_node_is_free(void **state)
+static void builtin_paths_are_reserved(void **state)
 {
     (void)state;
     int count = 0;
@@ -26,6 +26,6 @@ static void no_path_of_the_node_is_free(void **state)
 
 int main(void)
 {
-    const struct CMUnitTest tests[] = {cmocka_unit_test(no_path_of_the_node_is_free)};
+    const struct CMUnitTest tests[] = {cmocka_unit_test(builtin_paths_are_reserved)};
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -7,14 +7,14 @@
 
 #include <cmocka.h>
 
-static void the_first_restart_is_at_once(void **state)
+static void first_restart_is_immediate(void **state)
 {
     (void)state;
     uint64_t delay_us = 0;
     assert_int_equal(backoff_next(&delay_us, 0), BACKOFF_MIN_US);
 }
 
-static void quick_deaths_double_the_delay_up_to_seconds(void **state)
+static void repeated_crashes_double_delay_up_to_limit(void **state)
 {
     (void)state;
     uint64_t delay_us = 0, before = 0;
@@ -27,7 +27,7 @@ static void quick_deaths_double_the_delay_up_to_seconds(void **state)
     assert_int_equal(before, BACKOFF_MAX_US);
 }
 
-static void a_long_life_is_forgiven(void **state)
+static void long_uptime_resets_backoff(void **state)
 {
     (void)state;
     uint64_t delay_us = BACKOFF_MAX_US;
@@ -38,9 +38,9 @@ static void a_long_life_is_forgiven(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(the_first_restart_is_at_once),
-        cmocka_unit_test(quick_deaths_double_the_delay_up_to_seconds),
-        cmocka_unit_test(a_long_life_is_forgiven),
+        cmocka_unit_test(first_restart_is_immediate),
+        cmocka_unit_test(repeated_crashes_double_delay_up_to_limit),
+        cmocka_unit_test(long_uptime_resets_backoff),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

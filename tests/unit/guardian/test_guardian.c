@@ -1,4 +1,5 @@
-/* The guardian with nodes that do nothing but die in some way: real processes, no network. */
+/* Tests the guardian with stub nodes that exit in various ways. Uses real processes but no
+ * network. */
 #include "guardian/guardian.h"
 
 #include <inttypes.h>
@@ -26,8 +27,8 @@
 
 enum { DEADLINE_MS = 20000 };
 
-/* What the test, the guardian and its node all see. */
-struct scene {
+/* Memory shared by the test, the guardian and the node. */
+struct shared {
     _Atomic int starts;
     _Atomic int node;
     _Atomic int child, grandchild;
@@ -36,7 +37,7 @@ struct scene {
     bool new_guardian[8];
 };
 
-static struct scene *scene;
+static struct shared *shared;
 
 static uint64_t now_us(void)
 {
@@ -48,14 +49,14 @@ static uint64_t now_us(void)
 static int set_up(void **state)
 {
     (void)state;
-    scene = mmap(NULL, sizeof *scene, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
-    return scene == MAP_FAILED;
+    shared = mmap(NULL, sizeof *shared, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
+    return shared == MAP_FAILED;
 }
 
 static int tear_down(void **state)
 {
     (void)state;
-    munmap(scene, sizeof *scene);
+    munmap(shared, sizeof *shared);
     return 0;
 }
 
@@ -70,7 +71,7 @@ static pid_t run(int (*node)(void *ctx, const struct guardian_host *host))
     return pid;
 }
 
-static int status_of(pid_t pid)
+static int wait_for_exit(pid_t pid)
 {
     int status;
     assert_int_equal(waitpid(pid, &status, 0), pid);
@@ -78,7 +79,7 @@ static int status_of(pid_t pid)
     return WEXITSTATUS(status);
 }
 
-/* Poll until the condition holds. */
+/* Polls until the condition is true. */
 #define EVENTUALLY(condition)                                         \
     do {                                                              \
         uint64_t until_us_ = now_us() + DEADLINE_MS * UINT64_C(1000); \
@@ -88,8 +89,8 @@ static int status_of(pid_t pid)
         }                                                             \
     } while (0)
 
-/* As proc(5) has it; 'X': gone. */
-static char state_of(pid_t pid)
+/* Returns the process state from proc(5), or 'X' if the process does not exist. */
+static char process_state(pid_t pid)
 {
     char path[64], state = 'X';
     snprintf(path, sizeof path, "/proc/%d/stat", (int)pid);
@@ -104,22 +105,22 @@ static char state_of(pid_t pid)
     return state;
 }
 
-/* Gone or a zombie. */
+/* Returns true if the process has exited, even if it is still a zombie. */
 static bool is_dead(pid_t pid)
 {
-    char state = state_of(pid);
+    char state = process_state(pid);
     return state == 'Z' || state == 'X';
 }
 
-/* ---- nodes ---------------------------------------------------------------------------------- */
+/* ---- Stub nodes ------------------------------------------------------------------------------ */
 
-static int begin(const struct guardian_host *host)
+static int record_start(const struct guardian_host *host)
 {
-    int start = atomic_load(&scene->starts);
-    memcpy(scene->incarnations[start], host->page->incarnation, 16);
-    scene->new_guardian[start] = host->page->guardian_is_new;
-    scene->node = getpid();
-    return atomic_fetch_add(&scene->starts, 1) + 1;
+    int start = atomic_load(&shared->starts);
+    memcpy(shared->incarnations[start], host->page->incarnation, 16);
+    shared->new_guardian[start] = host->page->guardian_is_new;
+    shared->node = getpid();
+    return atomic_fetch_add(&shared->starts, 1) + 1;
 }
 
 static void become_ready(const struct guardian_host *host)
@@ -128,16 +129,16 @@ static void become_ready(const struct guardian_host *host)
     guardian_wake(host->wake_fd);
 }
 
-static void wait_for_ever(void)
+static void wait_forever(void)
 {
     for (;;) {
         pause();
     }
 }
 
-/* A program, and a daemon that it has started: without a parent, in a session of its own, with
- * another environment. */
-static void start_family(void)
+/* Starts a child process that spawns a daemon. The daemon is orphaned and has its own session and
+ * environment. */
+static void start_descendants(void)
 {
     static struct supervisors all = LIST_HEAD_INITIALIZER(all);
     int fds[2], grandchild;
@@ -159,30 +160,30 @@ static void start_family(void)
         !supervisor_read(s, &news)) {
         _exit(99);
     }
-    scene->child = news.pid;
-    scene->grandchild = grandchild;
+    shared->child = news.pid;
+    shared->grandchild = grandchild;
 }
 
-static int killed_twice(void *ctx, const struct guardian_host *host)
+static int crash_twice(void *ctx, const struct guardian_host *host)
 {
     (void)ctx;
-    if (begin(host) < 3) {
+    if (record_start(host) < 3) {
         raise(SIGKILL);
     }
     return 0;
 }
 
-static int rejects(void *ctx, const struct guardian_host *host)
+static int fail_at_startup(void *ctx, const struct guardian_host *host)
 {
     (void)ctx;
-    begin(host);
+    record_start(host);
     return 2;
 }
 
-static int loses_its_disk(void *ctx, const struct guardian_host *host)
+static int exit_with_disk_error(void *ctx, const struct guardian_host *host)
 {
     (void)ctx;
-    begin(host);
+    record_start(host);
     become_ready(host);
     return GUARDIAN_EXIT_STORAGE;
 }
@@ -190,24 +191,24 @@ static int loses_its_disk(void *ctx, const struct guardian_host *host)
 static int ready_then_fails_once(void *ctx, const struct guardian_host *host)
 {
     (void)ctx;
-    int start = begin(host);
+    int start = record_start(host);
     become_ready(host);
     return start == 1 ? 1 : 0;
 }
 
-static int ready_then_has_no_future(void *ctx, const struct guardian_host *host)
+static int fail_permanently(void *ctx, const struct guardian_host *host)
 {
     (void)ctx;
-    begin(host);
+    record_start(host);
     atomic_store(&host->page->next, GUARDIAN_EXIT);
     become_ready(host);
     return 1;
 }
 
-static int killed_once_and_not_to_be_restarted(void *ctx, const struct guardian_host *host)
+static int crash_with_restart_deferred(void *ctx, const struct guardian_host *host)
 {
     (void)ctx;
-    if (begin(host) == 1) {
+    if (record_start(host) == 1) {
         atomic_store(&host->page->next, GUARDIAN_WAIT);
         become_ready(host);
         raise(SIGKILL);
@@ -215,27 +216,28 @@ static int killed_once_and_not_to_be_restarted(void *ctx, const struct guardian_
     return 0;
 }
 
-static int dies_with_a_family(void *ctx, const struct guardian_host *host)
+static int crash_with_descendants(void *ctx, const struct guardian_host *host)
 {
     (void)ctx;
-    if (begin(host) == 1) {
-        start_family();
+    if (record_start(host) == 1) {
+        start_descendants();
         raise(SIGKILL);
     }
-    return state_of(scene->child) == 'X' && state_of(scene->grandchild) == 'X' ? 0 : 1;
+    return process_state(shared->child) == 'X' && process_state(shared->grandchild) == 'X' ? 0 : 1;
 }
 
-static int stops_with_a_family(void *ctx, const struct guardian_host *host)
+static int stop_with_descendants(void *ctx, const struct guardian_host *host)
 {
     (void)ctx;
-    begin(host);
-    start_family();
+    record_start(host);
+    start_descendants();
     raise(SIGSTOP);
     return 0;
 }
 
-/* Exits with 0 if the node writes no core files, and its programs may as we may. */
-static int limits_its_core_files(void *ctx, const struct guardian_host *host)
+/* Exits with 0 if core dumps are disabled for the node but its children inherit the original
+ * limit. */
+static int check_core_limits(void *ctx, const struct guardian_host *host)
 {
     (void)ctx, (void)host;
     struct rlimit own;
@@ -259,104 +261,104 @@ static int limits_its_core_files(void *ctx, const struct guardian_host *host)
     return WEXITSTATUS(news.status);
 }
 
-static int waits_for_term(void *ctx, const struct guardian_host *host)
+static int wait_for_sigterm(void *ctx, const struct guardian_host *host)
 {
     (void)ctx;
     sigset_t set;
     sigemptyset(&set);
     sigaddset(&set, SIGTERM);
     sigprocmask(SIG_BLOCK, &set, NULL);
-    begin(host);
+    record_start(host);
     become_ready(host);
     int signal_number;
     sigwait(&set, &signal_number);
     return 0;
 }
 
-static int ignores_term(void *ctx, const struct guardian_host *host)
+static int ignore_sigterm(void *ctx, const struct guardian_host *host)
 {
     (void)ctx;
     signal(SIGTERM, SIG_IGN);
-    begin(host);
+    record_start(host);
     become_ready(host);
-    wait_for_ever();
+    wait_forever();
     return 0;
 }
 
 enum { LARGE_BYTES = 64 << 20 };
 
-static int killed_once_with_much_memory(void *ctx, const struct guardian_host *host)
+static int crash_with_large_heap(void *ctx, const struct guardian_host *host)
 {
     (void)ctx;
-    if (atomic_load(&scene->starts) == 0) {
+    if (atomic_load(&shared->starts) == 0) {
         memset(malloc(LARGE_BYTES), 1, LARGE_BYTES);
-        scene->heir = host->page->memory_holder;
-        begin(host);
-        wait_for_ever();
+        shared->heir = host->page->memory_holder;
+        record_start(host);
+        wait_forever();
     }
-    begin(host);
-    return is_dead(scene->heir) ? 0 : 1;
+    record_start(host);
+    return is_dead(shared->heir) ? 0 : 1;
 }
 
-/* ---- tests ---------------------------------------------------------------------------------- */
+/* ---- Tests ----------------------------------------------------------------------------------- */
 
-static void a_killed_node_is_started_again_as_somebody_new(void **state)
+static void killed_node_restarts_with_new_incarnation(void **state)
 {
     (void)state;
-    assert_int_equal(status_of(run(killed_twice)), 0);
-    assert_int_equal(scene->starts, 3);
-    assert_memory_not_equal(scene->incarnations[0], scene->incarnations[1], 16);
-    assert_memory_not_equal(scene->incarnations[1], scene->incarnations[2], 16);
-    assert_true(scene->new_guardian[0]);
-    assert_false(scene->new_guardian[1] || scene->new_guardian[2]);
+    assert_int_equal(wait_for_exit(run(crash_twice)), 0);
+    assert_int_equal(shared->starts, 3);
+    assert_memory_not_equal(shared->incarnations[0], shared->incarnations[1], 16);
+    assert_memory_not_equal(shared->incarnations[1], shared->incarnations[2], 16);
+    assert_true(shared->new_guardian[0]);
+    assert_false(shared->new_guardian[1] || shared->new_guardian[2]);
 }
 
-static void a_node_that_cannot_start_is_not_tried_again(void **state)
+static void startup_failure_is_not_retried(void **state)
 {
     (void)state;
-    assert_int_equal(status_of(run(rejects)), 2);
-    assert_int_equal(scene->starts, 1);
+    assert_int_equal(wait_for_exit(run(fail_at_startup)), 2);
+    assert_int_equal(shared->starts, 1);
 }
 
-static void a_node_whose_disk_failed_is_not_started_again(void **state)
+static void node_is_not_restarted_after_disk_failure(void **state)
 {
     (void)state;
-    assert_int_equal(status_of(run(loses_its_disk)), GUARDIAN_EXIT_STORAGE);
-    assert_int_equal(scene->starts, 1);
+    assert_int_equal(wait_for_exit(run(exit_with_disk_error)), GUARDIAN_EXIT_STORAGE);
+    assert_int_equal(shared->starts, 1);
 }
 
-static void a_node_that_was_ready_and_fails_is_started_again(void **state)
+static void node_is_restarted_after_runtime_failure(void **state)
 {
     (void)state;
-    assert_int_equal(status_of(run(ready_then_fails_once)), 0);
-    assert_int_equal(scene->starts, 2);
+    assert_int_equal(wait_for_exit(run(ready_then_fails_once)), 0);
+    assert_int_equal(shared->starts, 2);
 }
 
-static void a_node_that_says_it_has_no_future_takes_its_guardian_with_it(void **state)
+static void permanent_failure_stops_guardian(void **state)
 {
     (void)state;
-    assert_int_equal(status_of(run(ready_then_has_no_future)), 1);
-    assert_int_equal(scene->starts, 1);
+    assert_int_equal(wait_for_exit(run(fail_permanently)), 1);
+    assert_int_equal(shared->starts, 1);
 }
 
-static void a_guardian_that_is_to_wait_starts_the_node_when_it_is_told_to(void **state)
+static void deferred_restart_waits_for_request(void **state)
 {
     (void)state;
-    pid_t guardian = run(killed_once_and_not_to_be_restarted);
-    EVENTUALLY(scene->node != 0);
-    EVENTUALLY(state_of(scene->node) == 'X'); /* reaped */
+    pid_t guardian = run(crash_with_restart_deferred);
+    EVENTUALLY(shared->node != 0);
+    EVENTUALLY(process_state(shared->node) == 'X'); /* reaped */
     nanosleep(&(struct timespec){.tv_nsec = 20 * BACKOFF_MIN_US * 1000L}, NULL);
-    assert_int_equal(scene->starts, 1);
+    assert_int_equal(shared->starts, 1);
     kill(guardian, SIGHUP);
-    assert_int_equal(status_of(guardian), 0);
-    assert_int_equal(scene->starts, 2);
+    assert_int_equal(wait_for_exit(guardian), 0);
+    assert_int_equal(shared->starts, 2);
 }
 
-static void what_a_dead_node_left_is_gone_before_it_starts_again(void **state)
+static void orphans_are_killed_before_restart(void **state)
 {
     (void)state;
-    assert_int_equal(status_of(run(dies_with_a_family)), 0);
-    assert_int_equal(scene->starts, 2);
+    assert_int_equal(wait_for_exit(run(crash_with_descendants)), 0);
+    assert_int_equal(shared->starts, 2);
 }
 
 static uint64_t resident_bytes(pid_t pid)
@@ -374,53 +376,53 @@ static uint64_t resident_bytes(pid_t pid)
     return pages * (uint64_t)sysconf(_SC_PAGESIZE);
 }
 
-/* To free it takes time, in which nobody could be elected in its place. */
-static void the_death_of_a_node_is_known_before_its_memory_is_free(void **state)
+/* Freeing a large address space is slow and would delay the election of a new leader. */
+static void exit_is_detected_before_memory_is_freed(void **state)
 {
     (void)state;
 #ifdef MEMORY_HOLDER_DISABLED
     print_message("skipped: sanitizers do not support the CLONE_VM process\n");
     skip();
 #endif
-    pid_t guardian = run(killed_once_with_much_memory);
-    EVENTUALLY(scene->starts == 1);
+    pid_t guardian = run(crash_with_large_heap);
+    EVENTUALLY(shared->starts == 1);
     kill(guardian, SIGSTOP);
-    kill(scene->node, SIGKILL);
-    EVENTUALLY(state_of(scene->node) == 'Z');
-    assert_true(resident_bytes(scene->heir) >= LARGE_BYTES);
+    kill(shared->node, SIGKILL);
+    EVENTUALLY(process_state(shared->node) == 'Z');
+    assert_true(resident_bytes(shared->heir) >= LARGE_BYTES);
     kill(guardian, SIGCONT);
-    assert_int_equal(status_of(guardian), 0);
-    assert_int_equal(scene->starts, 2);
+    assert_int_equal(wait_for_exit(guardian), 0);
+    assert_int_equal(shared->starts, 2);
 }
 
-static void who_kills_the_heir_kills_the_node(void **state)
+static void killing_memory_holder_kills_node(void **state)
 {
     (void)state;
 #ifdef MEMORY_HOLDER_DISABLED
     print_message("skipped: sanitizers do not support the CLONE_VM process\n");
     skip();
 #endif
-    pid_t guardian = run(killed_once_with_much_memory);
-    EVENTUALLY(scene->starts == 1);
-    assert_int_not_equal(scene->heir, 0);
-    kill(scene->heir, SIGKILL);
-    assert_int_equal(status_of(guardian), 0);
-    assert_int_equal(scene->starts, 2);
+    pid_t guardian = run(crash_with_large_heap);
+    EVENTUALLY(shared->starts == 1);
+    assert_int_not_equal(shared->heir, 0);
+    kill(shared->heir, SIGKILL);
+    assert_int_equal(wait_for_exit(guardian), 0);
+    assert_int_equal(shared->starts, 2);
 }
 
-static void no_core_files_are_for_the_node_not_for_its_programs(void **state)
+static void core_dumps_are_disabled_only_for_node(void **state)
 {
     (void)state;
     enum { BLOCK = 512 };
     pid_t parent = fork();
     if (parent == 0) {
-        /* Sanitizers would set a limit of their own. */
+        /* Prevent the sanitizers from changing the core size limit. */
         setenv("ASAN_OPTIONS", "disable_coredump=0", 1);
         setenv("TSAN_OPTIONS", "disable_coredump=0", 1);
         const struct rlimit given = {.rlim_cur = 8 * BLOCK, .rlim_max = 16 * BLOCK};
-        _exit(setrlimit(RLIMIT_CORE, &given) == 0 ? status_of(run(limits_its_core_files)) : 3);
+        _exit(setrlimit(RLIMIT_CORE, &given) == 0 ? wait_for_exit(run(check_core_limits)) : 3);
     }
-    assert_int_equal(status_of(parent), 0);
+    assert_int_equal(wait_for_exit(parent), 0);
 }
 
 static pid_t parent_of(pid_t pid)
@@ -435,75 +437,75 @@ static pid_t parent_of(pid_t pid)
     return parent;
 }
 
-/* It comes to the node, which can do nothing about it. */
-static void what_a_killed_supervisor_leaves_ends_while_the_node_is_stopped(void **state)
+/* The orphans are reparented to the node, which cannot kill them while it is stopped. */
+static void supervisor_orphans_are_killed_while_node_is_stopped(void **state)
 {
     (void)state;
-    pid_t guardian = run(stops_with_a_family);
-    EVENTUALLY(scene->grandchild != 0 && state_of(scene->node) == 'T');
-    assert_false(is_dead(scene->grandchild));
-    kill(parent_of(scene->child), SIGKILL);
-    EVENTUALLY(is_dead(scene->child) && is_dead(scene->grandchild));
-    assert_int_equal(state_of(scene->node), 'T');
-    kill(scene->node, SIGCONT);
-    assert_int_equal(status_of(guardian), 0);
+    pid_t guardian = run(stop_with_descendants);
+    EVENTUALLY(shared->grandchild != 0 && process_state(shared->node) == 'T');
+    assert_false(is_dead(shared->grandchild));
+    kill(parent_of(shared->child), SIGKILL);
+    EVENTUALLY(is_dead(shared->child) && is_dead(shared->grandchild));
+    assert_int_equal(process_state(shared->node), 'T');
+    kill(shared->node, SIGCONT);
+    assert_int_equal(wait_for_exit(guardian), 0);
 }
 
-static void a_node_does_not_outlive_its_guardian(void **state)
+static void node_does_not_outlive_its_guardian(void **state)
 {
     (void)state;
-    pid_t guardian = run(waits_for_term);
-    EVENTUALLY(scene->node != 0);
+    pid_t guardian = run(wait_for_sigterm);
+    EVENTUALLY(shared->node != 0);
     kill(guardian, SIGKILL);
     assert_int_equal(waitpid(guardian, NULL, 0), guardian);
-    EVENTUALLY(is_dead(scene->node));
+    EVENTUALLY(is_dead(shared->node));
 }
 
-static void the_first_term_is_a_planned_stop(void **state)
+static void first_sigterm_shuts_down_gracefully(void **state)
 {
     (void)state;
-    pid_t guardian = run(waits_for_term);
-    EVENTUALLY(scene->node != 0);
+    pid_t guardian = run(wait_for_sigterm);
+    EVENTUALLY(shared->node != 0);
     kill(guardian, SIGTERM);
-    assert_int_equal(status_of(guardian), 0);
-    assert_int_equal(scene->starts, 1);
+    assert_int_equal(wait_for_exit(guardian), 0);
+    assert_int_equal(shared->starts, 1);
 }
 
-static void the_second_term_ends_at_once(void **state)
+static void second_sigterm_exits_immediately(void **state)
 {
     (void)state;
-    pid_t guardian = run(ignores_term);
-    EVENTUALLY(scene->node != 0);
+    pid_t guardian = run(ignore_sigterm);
+    EVENTUALLY(shared->node != 0);
     uint64_t until_us = now_us() + DEADLINE_MS * UINT64_C(1000);
     int status;
-    while (waitpid(guardian, &status, WNOHANG) == 0) { /* signals of one kind may be merged */
+    while (waitpid(guardian, &status, WNOHANG) == 0) { /* Identical signals may be coalesced. */
         assert_true(now_us() < until_us);
         kill(guardian, SIGTERM);
         nanosleep(&(struct timespec){.tv_nsec = 1000000}, NULL);
     }
     assert_true(WIFEXITED(status));
     assert_int_equal(WEXITSTATUS(status), 1);
-    assert_true(is_dead(scene->node));
+    assert_true(is_dead(shared->node));
 }
 
 int main(void)
 {
 #define TEST(name) cmocka_unit_test_setup_teardown(name, set_up, tear_down)
     const struct CMUnitTest tests[] = {
-        TEST(a_killed_node_is_started_again_as_somebody_new),
-        TEST(a_node_that_cannot_start_is_not_tried_again),
-        TEST(a_node_whose_disk_failed_is_not_started_again),
-        TEST(a_node_that_was_ready_and_fails_is_started_again),
-        TEST(a_node_that_says_it_has_no_future_takes_its_guardian_with_it),
-        TEST(a_guardian_that_is_to_wait_starts_the_node_when_it_is_told_to),
-        TEST(what_a_dead_node_left_is_gone_before_it_starts_again),
-        TEST(the_death_of_a_node_is_known_before_its_memory_is_free),
-        TEST(who_kills_the_heir_kills_the_node),
-        TEST(no_core_files_are_for_the_node_not_for_its_programs),
-        TEST(what_a_killed_supervisor_leaves_ends_while_the_node_is_stopped),
-        TEST(a_node_does_not_outlive_its_guardian),
-        TEST(the_first_term_is_a_planned_stop),
-        TEST(the_second_term_ends_at_once),
+        TEST(killed_node_restarts_with_new_incarnation),
+        TEST(startup_failure_is_not_retried),
+        TEST(node_is_not_restarted_after_disk_failure),
+        TEST(node_is_restarted_after_runtime_failure),
+        TEST(permanent_failure_stops_guardian),
+        TEST(deferred_restart_waits_for_request),
+        TEST(orphans_are_killed_before_restart),
+        TEST(exit_is_detected_before_memory_is_freed),
+        TEST(killing_memory_holder_kills_node),
+        TEST(core_dumps_are_disabled_only_for_node),
+        TEST(supervisor_orphans_are_killed_while_node_is_stopped),
+        TEST(node_does_not_outlive_its_guardian),
+        TEST(first_sigterm_shuts_down_gracefully),
+        TEST(second_sigterm_exits_immediately),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

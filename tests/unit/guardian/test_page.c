@@ -10,17 +10,17 @@
 
 static const uint8_t first[16] = {1}, second[16] = {2};
 
-static struct guardian_page *mapped(void)
+static struct guardian_page *map_page(void)
 {
     struct guardian_page *page;
     assert_int_equal(page_map(&page, NULL), ERR_OK);
     return page;
 }
 
-static void only_the_first_start_is_under_a_new_guardian(void **state)
+static void only_first_start_reports_new_guardian(void **state)
 {
     (void)state;
-    struct guardian_page *page = mapped();
+    struct guardian_page *page = map_page();
     page_prepare(page, first);
     assert_true(page->guardian_is_new);
     assert_int_equal(page->starts, 1);
@@ -30,10 +30,10 @@ static void only_the_first_start_is_under_a_new_guardian(void **state)
     page_unmap(page);
 }
 
-static void a_promise_outlives_the_node(void **state)
+static void promise_survives_node_restart(void **state)
 {
     (void)state;
-    struct guardian_page *page = mapped();
+    struct guardian_page *page = map_page();
     page_prepare(page, first);
     page->promise = (struct guardian_promise){.leader = 7, .term = 3, .until_us = 99};
     atomic_fetch_add(&page->promise_seq, 2);
@@ -43,13 +43,13 @@ static void a_promise_outlives_the_node(void **state)
     page_unmap(page);
 }
 
-static void a_half_written_promise_counts_as_forgotten(void **state)
+static void torn_promise_is_treated_as_lost(void **state)
 {
     (void)state;
-    struct guardian_page *page = mapped();
+    struct guardian_page *page = map_page();
     page_prepare(page, first);
     page->promise.leader = 7;
-    atomic_store(&page->promise_seq, 5); /* killed while writing */
+    atomic_store(&page->promise_seq, 5); /* Simulate a crash during the write. */
     page_prepare(page, second);
     assert_true(page->guardian_is_new);
     assert_int_equal(page->promise.leader, 0);
@@ -60,7 +60,7 @@ static void a_half_written_promise_counts_as_forgotten(void **state)
 static void peers_are_read_once_per_change_and_never_torn(void **state)
 {
     (void)state;
-    struct guardian_page *page = mapped();
+    struct guardian_page *page = map_page();
     struct guardian_peer peers[GUARDIAN_PEERS_MAX];
     uint32_t seen = 0, count = 0;
     page_prepare(page, first);
@@ -79,10 +79,10 @@ static void peers_are_read_once_per_change_and_never_torn(void **state)
     page_unmap(page);
 }
 
-static void peers_that_cannot_be_are_not_believed(void **state)
+static void invalid_peer_list_is_ignored(void **state)
 {
     (void)state;
-    struct guardian_page *page = mapped();
+    struct guardian_page *page = map_page();
     struct guardian_peer peers[GUARDIAN_PEERS_MAX];
     uint32_t seen = 0, count = 0;
     page_prepare(page, first);
@@ -101,11 +101,11 @@ static void peers_that_cannot_be_are_not_believed(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(only_the_first_start_is_under_a_new_guardian),
-        cmocka_unit_test(a_promise_outlives_the_node),
-        cmocka_unit_test(a_half_written_promise_counts_as_forgotten),
+        cmocka_unit_test(only_first_start_reports_new_guardian),
+        cmocka_unit_test(promise_survives_node_restart),
+        cmocka_unit_test(torn_promise_is_treated_as_lost),
         cmocka_unit_test(peers_are_read_once_per_change_and_never_torn),
-        cmocka_unit_test(peers_that_cannot_be_are_not_believed),
+        cmocka_unit_test(invalid_peer_list_is_ignored),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,4 +1,4 @@
-/* JSON <-> MessagePack. */
+/* Tests for conversion between JSON and MessagePack. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -11,7 +11,7 @@
 #include "lua/json.h"
 #include "wire/writer.h"
 
-static void assert_comes_back(const char *in, const char *expected)
+static void assert_round_trip(const char *in, const char *expected)
 {
     struct buffer packed = {0};
     struct buffer text = {0};
@@ -33,12 +33,12 @@ static void assert_rejected(struct bytes in, enum err error, const char *words)
     assert_int_equal(json_to_msgpack(in, &packed, &errmsg), error);
     assert_int_equal(packed.size, 1);
     if (strstr(errmsg.text, words) == NULL) {
-        fail_msg("\"%s\" does not say \"%s\"", errmsg.text, words);
+        fail_msg("\"%s\" does not contain \"%s\"", errmsg.text, words);
     }
     buffer_close(&packed);
 }
 
-static void what_goes_in_comes_back(void **ctx)
+static void values_round_trip(void **ctx)
 {
     (void)ctx;
     static const char *const same[] = {
@@ -65,35 +65,35 @@ static void what_goes_in_comes_back(void **ctx)
         "1e+20",
     };
     for (size_t i = 0; i < sizeof same / sizeof *same; i++) {
-        assert_comes_back(same[i], same[i]);
+        assert_round_trip(same[i], same[i]);
     }
-    assert_comes_back(" [ 1 , 2.50, \"\\u00e6\" ] ", "[1,2.5,\"æ\"]");
-    assert_comes_back("1e2", "100.0");
-    assert_comes_back("-0.0", "-0.0");
-    assert_comes_back("3.141592653589793", "3.141592653589793");
+    assert_round_trip(" [ 1 , 2.50, \"\\u00e6\" ] ", "[1,2.5,\"æ\"]");
+    assert_round_trip("1e2", "100.0");
+    assert_round_trip("-0.0", "-0.0");
+    assert_round_trip("3.141592653589793", "3.141592653589793");
 }
 
 static void large_integers_become_floats(void **ctx)
 {
     (void)ctx;
-    assert_comes_back("[9223372036854775808,9223372036854775807]",
+    assert_round_trip("[9223372036854775808,9223372036854775807]",
                       "[9.223372036854776e+18,9223372036854775807]");
-    assert_comes_back("[-9223372036854775809,-9223372036854775808]",
+    assert_round_trip("[-9223372036854775809,-9223372036854775808]",
                       "[-9.223372036854776e+18,-9223372036854775808]");
-    assert_comes_back("[100000000000000000000,0.500000000000000000000,\"100000000000000000000\"]",
+    assert_round_trip("[100000000000000000000,0.500000000000000000000,\"100000000000000000000\"]",
                       "[1e+20,0.5,\"100000000000000000000\"]");
 }
 
 static void unpaired_surrogates_are_replaced(void **ctx)
 {
     (void)ctx;
-    assert_comes_back("{\"\\ud83d\":\"\\uDE00x\"}", "{\"\ufffd\":\"\ufffdx\"}");
-    assert_comes_back("\"\\ud83d\\ud83d\\ude00\\\\ud83d\"", "\"\ufffd\U0001f600\\\\ud83d\"");
+    assert_round_trip("{\"\\ud83d\":\"\\uDE00x\"}", "{\"\ufffd\":\"\ufffdx\"}");
+    assert_round_trip("\"\\ud83d\\ud83d\\ude00\\\\ud83d\"", "\"\ufffd\U0001f600\\\\ud83d\"");
     assert_rejected(bytes_of_string("\"\\ud83"), ERR_INVALID, "line 1");
     assert_rejected(bytes_of_string("\"\\ud83d\\"), ERR_INVALID, "line 1");
 }
 
-static void errors_say_where(void **ctx)
+static void errors_report_position(void **ctx)
 {
     (void)ctx;
     assert_rejected(bytes_of_string("[1,\n  2,\n  oops]"), ERR_INVALID, "line 3, column ");
@@ -107,7 +107,7 @@ static void errors_say_where(void **ctx)
                     ERR_INVALID, "line 1, column 25: nested deeper than 24");
 }
 
-static void a_bomb_is_rejected_before_memory_is_taken(void **ctx)
+static void excessive_input_is_rejected_before_allocation(void **ctx)
 {
     (void)ctx;
     size_t size = 1024 * 1024;
@@ -127,7 +127,7 @@ static void a_bomb_is_rejected_before_memory_is_taken(void **ctx)
     assert_rejected(huge, ERR_TOO_LARGE, "limit");
 }
 
-static void what_json_cannot_say_is_rejected(void **ctx)
+static void unrepresentable_values_are_rejected(void **ctx)
 {
     (void)ctx;
     struct buffer value = {0};
@@ -143,7 +143,7 @@ static void what_json_cannot_say_is_rejected(void **ctx)
     write_u64(&value, 1);
     write_nil(&value);
     assert_int_equal(json_from_msgpack(buffer_bytes(&value), NULL, &text, &errmsg), ERR_INVALID);
-    assert_non_null(strstr(errmsg.text, "keys that are no strings"));
+    assert_non_null(strstr(errmsg.text, "non-string keys"));
     value.size--;
     assert_int_equal(json_from_msgpack(buffer_bytes(&value), NULL, &text, &errmsg), ERR_INVALID);
     assert_int_equal(text.size, 0);
@@ -151,7 +151,7 @@ static void what_json_cannot_say_is_rejected(void **ctx)
     buffer_close(&text);
 }
 
-static void indented_text_is_for_people(void **ctx)
+static void pretty_output_is_indented(void **ctx)
 {
     (void)ctx;
     struct buffer packed = {0};
@@ -165,7 +165,7 @@ static void indented_text_is_for_people(void **ctx)
     buffer_close(&text);
 }
 
-static void what_json_cannot_say_is_shown_to_people(void **ctx)
+static void display_mode_shows_unrepresentable_values(void **ctx)
 {
     (void)ctx;
     const struct json_style style = {.lenient = true};
@@ -195,14 +195,14 @@ static void what_json_cannot_say_is_shown_to_people(void **ctx)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(what_goes_in_comes_back),
+        cmocka_unit_test(values_round_trip),
         cmocka_unit_test(large_integers_become_floats),
         cmocka_unit_test(unpaired_surrogates_are_replaced),
-        cmocka_unit_test(errors_say_where),
-        cmocka_unit_test(a_bomb_is_rejected_before_memory_is_taken),
-        cmocka_unit_test(what_json_cannot_say_is_rejected),
-        cmocka_unit_test(what_json_cannot_say_is_shown_to_people),
-        cmocka_unit_test(indented_text_is_for_people),
+        cmocka_unit_test(errors_report_position),
+        cmocka_unit_test(excessive_input_is_rejected_before_allocation),
+        cmocka_unit_test(unrepresentable_values_are_rejected),
+        cmocka_unit_test(display_mode_shows_unrepresentable_values),
+        cmocka_unit_test(pretty_output_is_indented),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

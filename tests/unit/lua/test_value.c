@@ -1,4 +1,4 @@
-/* Lua values <-> MessagePack. */
+/* Tests for conversion between Lua values and MessagePack. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -35,7 +35,7 @@ static int tear_down(void **ctx)
     return 0;
 }
 
-/* Push the value of an expression. */
+/* Evaluates a Lua expression and pushes the result. */
 static void push(lua_State *L, const char *expression)
 {
     lua_pushfstring(L, "return %s", expression);
@@ -68,7 +68,7 @@ static void assert_encodes(lua_State *L, const char *expression, struct bytes ex
 #define ENCODES(expression, literal) \
     assert_encodes(*ctx, (expression), bytes_of((literal), sizeof(literal) - 1))
 
-static void each_kind_of_value_has_its_form(void **ctx)
+static void each_type_has_expected_encoding(void **ctx)
 {
     ENCODES("nil", "\xc0");
     ENCODES("mk.null", "\xc0");
@@ -96,7 +96,7 @@ static void each_kind_of_value_has_its_form(void **ctx)
             "b\x01");
 }
 
-static void one_table_has_one_form_whatever_its_history(void **ctx)
+static void table_encoding_is_canonical(void **ctx)
 {
     lua_State *L = *ctx;
     static const char *const histories[] = {
@@ -119,7 +119,7 @@ static void assert_rejected(lua_State *L, const char *expression, enum err error
     push(L, expression);
     assert_string_equal(err_name(value_encode(L, -1, 100000, &out, &errmsg)), err_name(error));
     if (strstr(errmsg.text, words) == NULL) {
-        fail_msg("\"%s\" does not say \"%s\"", errmsg.text, words);
+        fail_msg("\"%s\" does not contain \"%s\"", errmsg.text, words);
     }
     assert_int_equal(out.size, 1);
     assert_int_equal(lua_gettop(L), 1);
@@ -127,15 +127,15 @@ static void assert_rejected(lua_State *L, const char *expression, enum err error
     buffer_close(&out);
 }
 
-static void what_is_not_data_is_rejected_with_its_place(void **ctx)
+static void unserializable_value_is_rejected_with_path(void **ctx)
 {
     lua_State *L = *ctx;
-    assert_rejected(L, "print", ERR_INVALID, "a function is not data");
+    assert_rejected(L, "print", ERR_INVALID, "cannot encode a function");
     assert_rejected(L, "{ a = { 1, { b = print } } }", ERR_INVALID, "(at .a[2].b)");
-    assert_rejected(L, "{ [true] = 1 }", ERR_INVALID, "a key is a boolean");
-    assert_rejected(L, "{ x = { [{}] = 1 } }", ERR_INVALID, "a key is a table");
-    assert_rejected(L, "io.stdout", ERR_INVALID, "a userdata is not data");
-    assert_rejected(L, "coroutine.create(print)", ERR_INVALID, "a thread is not data");
+    assert_rejected(L, "{ [true] = 1 }", ERR_INVALID, "invalid key of type boolean");
+    assert_rejected(L, "{ x = { [{}] = 1 } }", ERR_INVALID, "invalid key of type table");
+    assert_rejected(L, "io.stdout", ERR_INVALID, "cannot encode a userdata");
+    assert_rejected(L, "coroutine.create(print)", ERR_INVALID, "cannot encode a thread");
     assert_rejected(L, "(function() local t = {} t.t = t return t end)()", ERR_INVALID,
                     "contains itself");
     assert_rejected(L, "('x'):rep(100001)", ERR_TOO_LARGE, "too large");
@@ -183,18 +183,18 @@ static void malformed_input_is_rejected(void **ctx)
                      ERR_INVALID);
 }
 
-static void decoding_takes_no_more_memory_than_allowed(void **ctx)
+static void decoding_respects_memory_limit(void **ctx)
 {
     lua_State *L = *ctx;
     uint8_t many[10005] = {0xdd, 0, 0, 10000 >> 8, 10000 & 0xff};
-    memset(many + 5, 0x90, 10000); /* 10,000 empty arrays: a byte each, a table each */
+    memset(many + 5, 0x90, 10000); /* 10,000 empty arrays; each byte decodes to a table. */
     struct value_limits limits = {.memory_bytes_max = 100000};
     assert_int_equal(value_decode(L, bytes_of(many, sizeof many), &limits, NULL), ERR_TOO_LARGE);
     limits.memory_bytes_max = 1000000;
     assert_int_equal(value_decode(L, bytes_of(many, sizeof many), &limits, NULL), ERR_OK);
 }
 
-static void utf8_is_told_from_other_bytes(void **ctx)
+static void utf8_is_distinguished_from_binary(void **ctx)
 {
     (void)ctx;
     static const char *const valid[] = {"",
@@ -229,12 +229,12 @@ int main(void)
 {
 #define TEST(name) cmocka_unit_test_setup_teardown(name, set_up, tear_down)
     const struct CMUnitTest tests[] = {
-        TEST(each_kind_of_value_has_its_form),
-        TEST(one_table_has_one_form_whatever_its_history),
-        TEST(what_is_not_data_is_rejected_with_its_place),
+        TEST(each_type_has_expected_encoding),
+        TEST(table_encoding_is_canonical),
+        TEST(unserializable_value_is_rejected_with_path),
         TEST(malformed_input_is_rejected),
-        TEST(decoding_takes_no_more_memory_than_allowed),
-        TEST(utf8_is_told_from_other_bytes),
+        TEST(decoding_respects_memory_limit),
+        TEST(utf8_is_distinguished_from_binary),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,5 +1,5 @@
-/* Machines on a state of their own, driven by text: arguments are Lua expressions, results are
- * shown as text. Included by the tests of machines; each is one translation unit. */
+/* Fixture that runs state machines on a standalone state. Arguments are given as Lua expressions,
+ * and results are formatted as text. */
 #ifndef TESTS_UNIT_SCRIPT_MACHINE_FIXTURE_H
 #define TESTS_UNIT_SCRIPT_MACHINE_FIXTURE_H
 
@@ -26,13 +26,13 @@
 struct host {
     struct state *state;
     struct machines *machines;
-    uint64_t index;    /* of the last entry */
-    uint64_t term;     /* of the next one */
-    int64_t passed_ms; /* beyond the millisecond from entry to entry */
+    uint64_t index;    /* Index of the last entry. */
+    uint64_t term;     /* Term of the next entry. */
+    int64_t passed_ms; /* Time added to the default of 1 ms per entry. */
     int64_t wall_ms;
     struct bytes user;                 /* sender of commands and queries; empty: an administrator */
     const struct machine_quota *quota; /* NULL: unlimited */
-    lua_State *L;                      /* for arguments, apart from the machines' */
+    lua_State *L;                      /* Separate Lua state for evaluating arguments. */
     struct buffer result;
     struct buffer shown;
     struct errmsg errmsg;
@@ -93,7 +93,7 @@ static inline void show_value(struct reader *r, struct buffer *out)
     }
 }
 
-/* The MessagePack value as text; borrowed until the next call. */
+/* Formats a MessagePack value. The result is valid until the next call. */
 static inline const char *show(struct host *h, struct bytes value)
 {
     struct reader r = reader_of(value);
@@ -103,7 +103,7 @@ static inline const char *show(struct host *h, struct bytes value)
     return buffer_text(&h->shown);
 }
 
-/* Append the value of a Lua expression. */
+/* Evaluates a Lua expression and appends its encoded value. */
 static inline void add_expression(struct host *h, const char *expression, struct buffer *out)
 {
     struct errmsg errmsg = {.text = ""};
@@ -197,7 +197,7 @@ static inline void install_ok(struct host *h, const char *source)
     }
 }
 
-/* Install a machine "m" with the given fields: "init = ..., apply = {...}". */
+/* Installs a state machine "m" with the given fields, such as "init = ..., apply = {...}". */
 static inline void install_m(struct host *h, const char *fields)
 {
     struct buffer source = {0};
@@ -268,20 +268,20 @@ static inline enum err query(struct host *h, const char *machine, const char *na
         assert_string_equal(show((h), buffer_bytes(&(h)->result)), (expected)); \
     } while (0)
 
-/* The command is refused with this error and a sentence that contains words; nothing has changed.
- */
-#define assert_rejected(h, machine, command, arguments, error, words)          \
-    do {                                                                       \
-        struct state_hash hash_before_ = state_hash((h)->state);               \
-        enum err refused_ = apply((h), (machine), (command), (arguments));     \
-        if (strstr((h)->errmsg.text, (words)) == NULL) {                       \
-            fail_msg("\"%s\" does not say \"%s\"", (h)->errmsg.text, (words)); \
-        }                                                                      \
-        assert_string_equal(err_name(refused_), err_name(error));              \
-        assert_true(state_hash_equal(hash_before_, state_hash((h)->state)));   \
+/* Asserts that the command fails with `error`, that the message contains `words`, and that the
+ * state is unchanged. */
+#define assert_rejected(h, machine, command, arguments, error, words)              \
+    do {                                                                           \
+        struct state_hash hash_before_ = state_hash((h)->state);                   \
+        enum err refused_ = apply((h), (machine), (command), (arguments));         \
+        if (strstr((h)->errmsg.text, (words)) == NULL) {                           \
+            fail_msg("\"%s\" does not contain \"%s\"", (h)->errmsg.text, (words)); \
+        }                                                                          \
+        assert_string_equal(err_name(refused_), err_name(error));                  \
+        assert_true(state_hash_equal(hash_before_, state_hash((h)->state)));       \
     } while (0)
 
-/* What kv has at key: its value as text, NULL for none, and its version. */
+/* Asserts the value and version of a kv key. A NULL value means that the key must not exist. */
 static inline void assert_value(struct host *h, const char *key, const char *value,
                                 uint64_t version)
 {
@@ -301,7 +301,7 @@ static inline void assert_value(struct host *h, const char *key, const char *val
     }
 }
 
-/* A file, whole; freed by the caller. Tests run in the source folder. */
+/* Reads a file relative to the source directory. The caller must free the result. */
 static inline char *read_text_file(const char *path)
 {
     FILE *f = fopen(path, "rb");

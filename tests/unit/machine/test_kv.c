@@ -1,4 +1,4 @@
-/* The shipped key-value machine. */
+/* Tests for the built-in key-value state machine. */
 #include "machine_fixture.h"
 
 static int set_up(void **ctx)
@@ -15,7 +15,7 @@ static int tear_down(void **ctx)
     return 0;
 }
 
-static void a_set_value_is_read_back_with_its_index_as_version(void **ctx)
+static void set_uses_log_index_as_version(void **ctx)
 {
     struct host *h = *ctx;
     assert_applies(h, "kv", "set", "{key='a', value=42}", "{index=2,version=2}");
@@ -25,7 +25,7 @@ static void a_set_value_is_read_back_with_its_index_as_version(void **ctx)
     assert_value(h, "b", NULL, 0);
 }
 
-static void any_value_comes_back_as_it_was(void **ctx)
+static void values_round_trip(void **ctx)
 {
     struct host *h = *ctx;
     static const struct {
@@ -52,8 +52,9 @@ static void any_value_comes_back_as_it_was(void **ctx)
     }
 }
 
-/* Small values are stored inline, large ones spread: nobody can tell. */
-static void a_large_value_comes_back_and_goes_without_a_trace(void **ctx)
+/* Small values are stored inline and large values across several keys. Clients must see no
+ * difference. */
+static void large_value_round_trips_and_is_fully_deleted(void **ctx)
 {
     struct host *h = *ctx;
     struct state_hash empty = state_hash(h->state);
@@ -68,18 +69,17 @@ static void a_large_value_comes_back_and_goes_without_a_trace(void **ctx)
     assert_true(state_hash_equal(empty, state_hash(h->state)));
 }
 
-/* A condition that is misspelt would hold, whatever the state is. */
-static void an_argument_that_is_not_known_is_rejected(void **ctx)
+/* If a misspelled condition were ignored, the write would become unconditional. */
+static void unknown_argument_is_rejected(void **ctx)
 {
     struct host *h = *ctx;
     assert_rejected(h, "kv", "set", "{key='a', value=1, if_versoin=7}", ERR_REJECTED,
-                    "there is no argument 'if_versoin'; did you mean 'if_version'?");
-    assert_rejected(
-        h, "kv", "set", "{key='a', value=1, zz=1, colour=1}", ERR_REJECTED,
-        "there is no argument 'colour'; known: key value if_version lease fence keep_value "
-        "keep_lease previous");
-    assert_rejected(h, "kv", "set", "{'a', 1}", ERR_REJECTED, "there is no argument '1'");
-    assert_rejected(h, "kv", "set", "'a'", ERR_REJECTED, "arguments are a table, not a string");
+                    "unknown argument 'if_versoin'; did you mean 'if_version'?");
+    assert_rejected(h, "kv", "set", "{key='a', value=1, zz=1, colour=1}", ERR_REJECTED,
+                    "unknown argument 'colour'; expected: key value if_version lease fence "
+                    "keep_value keep_lease previous");
+    assert_rejected(h, "kv", "set", "{'a', 1}", ERR_REJECTED, "unknown argument '1'");
+    assert_rejected(h, "kv", "set", "'a'", ERR_REJECTED, "arguments must be a table, got string");
     assert_rejected(h, "kv", "set", "{key='a', value=1, fence={name='f', tokn=1}}", ERR_REJECTED,
                     "did you mean 'token'?");
     assert_rejected(h, "kv", "txn", "{ops={{op='set', key='a', value=1, ifversion=1}}}",
@@ -91,16 +91,17 @@ static void an_argument_that_is_not_known_is_rejected(void **ctx)
     static const char *const commands[] = {"delete",     "fence",        "lease_grant",
                                            "lease_keep", "lease_revoke", "delete_range"};
     for (size_t i = 0; i < sizeof commands / sizeof *commands; i++) {
-        assert_rejected(h, "kv", commands[i], "{other=1}", ERR_REJECTED, "no argument 'other'");
+        assert_rejected(h, "kv", commands[i], "{other=1}", ERR_REJECTED,
+                        "unknown argument 'other'");
     }
     static const char *const queries[] = {"get", "list", "lease", "leases"};
     for (size_t i = 0; i < sizeof queries / sizeof *queries; i++) {
         assert_int_equal(query(h, "kv", queries[i], "{other=1}"), ERR_REJECTED);
-        assert_non_null(strstr(h->errmsg.text, "no argument 'other'"));
+        assert_non_null(strstr(h->errmsg.text, "unknown argument 'other'"));
     }
 }
 
-static void a_set_may_depend_on_the_version(void **ctx)
+static void conditional_set_checks_version(void **ctx)
 {
     struct host *h = *ctx;
     assert_rejected(h, "kv", "set", "{key='a', value=1, if_version=7}", ERR_CONFLICT,
@@ -132,7 +133,7 @@ static void bad_arguments_are_rejected_with_a_reason(void **ctx)
         {"set", "{key='k'}", "value is missing"},
         {"set", "{key='k', value=1, if_version='x'}", "if_version must be an integer"},
         {"set", "{key='k', value=1, if_version=-1}", "if_version must be an integer"},
-        {"set", "nil", "arguments are a table, not a nil"},
+        {"set", "nil", "arguments must be a table, got nil"},
         {"delete", "{}", "key must be a string"},
         {"txn", "{}", "ops must be a list"},
         {"txn", "{ops={{op='drop'}}}", "operation 1 must have op"},
@@ -155,13 +156,13 @@ static void bad_arguments_are_rejected_with_a_reason(void **ctx)
         assert_rejected(h, "kv", bad[i].command, bad[i].arguments, ERR_REJECTED, bad[i].reason);
     }
     assert_rejected(h, "kv", "get", "{key='k'}", ERR_NOT_FOUND, "has no command \"get\"");
-    assert_rejected(h, "nope", "get", "{}", ERR_NOT_FOUND, "no machine is named \"nope\"");
+    assert_rejected(h, "nope", "get", "{}", ERR_NOT_FOUND, "unknown state machine \"nope\"");
     assert_int_equal(query(h, "kv", "set", "{key='k', value=1}"), ERR_NOT_FOUND);
     assert_applies(h, "kv", "set", "{key=('\\0'):rep(1024), value=1}", "{index=28,version=28}");
 }
 
-/* Which log entry made a key, which changed it last, how many did. */
-static void a_key_knows_its_history(void **ctx)
+/* Covers the creation index, the modification index and the modification count. */
+static void key_metadata_tracks_modifications(void **ctx)
 {
     struct host *h = *ctx;
     assert_int_equal(apply(h, "kv", "set", "{key='a', value=1}"), ERR_OK);
@@ -178,7 +179,7 @@ static void a_key_knows_its_history(void **ctx)
     assert_replies(h, "kv", "get", "{key='a'}", "{changes=1,created=7,index=7,value=1,version=7}");
 }
 
-static void a_set_may_keep_the_value_or_the_lease(void **ctx)
+static void set_can_preserve_value_or_lease(void **ctx)
 {
     struct host *h = *ctx;
     assert_rejected(h, "kv", "set", "{key='a', keep_value=true}", ERR_NOT_FOUND, "could be kept");
@@ -194,7 +195,7 @@ static void a_set_may_keep_the_value_or_the_lease(void **ctx)
                    "{changes=4,created=4,index=7,lease=-7,value=3,version=7}");
 }
 
-static void a_transaction_does_all_or_nothing(void **ctx)
+static void transaction_is_atomic(void **ctx)
 {
     struct host *h = *ctx;
     assert_applies(h, "kv", "set", "{key='a', value=1}", "{index=2,version=2}");
@@ -210,7 +211,7 @@ static void a_transaction_does_all_or_nothing(void **ctx)
                    "{deleted=true,index=4}],succeeded=true}");
     assert_replies(h, "kv", "list", "{}",
                    "{index=4,items=[{changes=1,created=4,key=\"b\",value=2,version=4}]}");
-    /* What was read stays what it was. */
+    /* Later writes in a transaction do not alter the results of earlier reads. */
     assert_applies(h, "kv", "txn",
                    "{ops={{op='get', key='b'}, {op='list'}, {op='set', key='b', value={{1}}}, "
                    "{op='get', key='b'}}}",
@@ -220,8 +221,9 @@ static void a_transaction_does_all_or_nothing(void **ctx)
                    "succeeded=true}");
 }
 
-/* {compare, does it hold?} with a = "x" set at 3 and 4, b = 7 set at 5, under lease 2. */
-static void a_comparison_looks_at_one_field(void **ctx)
+/* Each case is a comparison and its expected result. Key a = "x" is set at indexes 3 and 4, and b =
+ * 7 at index 5 with lease 2. */
+static void comparison_tests_one_field(void **ctx)
 {
     struct host *h = *ctx;
     assert_int_equal(apply(h, "kv", "lease_grant", "{ttl_ms=600000}"), ERR_OK);
@@ -244,7 +246,7 @@ static void a_comparison_looks_at_one_field(void **ctx)
         {"op='>', key='a', value='w'", true},
         {"op='<', key='a', value='w'", false},
         {"op='<', key='b', value=7.5", true},
-        {"op='<', key='b', value='8'", false}, /* a number is no text */
+        {"op='<', key='b', value='8'", false}, /* Type mismatch. */
         {"op='>', key='a', version=3", true},
         {"key='t', value={n=1, l={1,2}}", true},
         {"key='t', value={n=1, l={1,2,3}}", false},
@@ -272,7 +274,7 @@ static void a_comparison_looks_at_one_field(void **ctx)
     }
 }
 
-static void a_transaction_does_one_thing_or_the_other(void **ctx)
+static void transaction_runs_exactly_one_branch(void **ctx)
 {
     struct host *h = *ctx;
     const char *either = "{compare={{key='a', version=0}}, ops={{op='set', key='a', value=1}}, "
@@ -285,7 +287,7 @@ static void a_transaction_does_one_thing_or_the_other(void **ctx)
     assert_rejected(h, "kv", "txn",
                     "{compare={{key='a', version=0}}, ops={{op='set', key='a', value=1}}}",
                     ERR_CONFLICT, "a comparison does not hold");
-    /* All comparisons see what was there before. */
+    /* All comparisons use the state from before the transaction. */
     assert_applies(h, "kv", "txn",
                    "{ops={{op='delete', key='a'}, {op='txn', compare={{key='a', version=2}}, "
                    "ops={{op='set', key='b', value=1}}, otherwise={}}}}",
@@ -308,7 +310,7 @@ static void set_keys(struct host *h)
     }
 }
 
-static void a_list_goes_page_by_page_in_order(void **ctx)
+static void list_is_paginated_in_key_order(void **ctx)
 {
     struct host *h = *ctx;
     set_keys(h);
@@ -331,7 +333,7 @@ static void a_list_goes_page_by_page_in_order(void **ctx)
     assert_int_equal(query(h, "kv", "list", "{count_only=true, limit=1}"), ERR_REJECTED);
 }
 
-static void a_prefix_may_end_with_the_last_byte(void **ctx)
+static void prefix_may_end_with_0xff(void **ctx)
 {
     struct host *h = *ctx;
     static const char *const keys[] = {"a\\255", "a\\255\\255", "a\\255b",
@@ -345,7 +347,7 @@ static void a_prefix_may_end_with_the_last_byte(void **ctx)
     assert_replies(h, "kv", "list", "{prefix='\\255', count_only=true}", "{count=2,index=7}");
 }
 
-static void a_range_goes_at_once_or_in_parts(void **ctx)
+static void range_is_deleted_whole_or_in_batches(void **ctx)
 {
     struct host *h = *ctx;
     set_keys(h);
@@ -368,8 +370,8 @@ static void a_range_goes_at_once_or_in_parts(void **ctx)
     assert_replies(h, "kv", "list", "{count_only=true}", "{count=3,index=1013}");
 }
 
-/* 10,000 are counted at a time. */
-static void a_count_goes_on_where_it_stopped(void **ctx)
+/* One query counts at most 10,000 keys. */
+static void count_is_resumable(void **ctx)
 {
     struct host *h = *ctx;
     for (int i = 0; i < 10001; i++) {
@@ -382,7 +384,7 @@ static void a_count_goes_on_where_it_stopped(void **ctx)
     assert_replies(h, "kv", "list", "{count_only=true, after='09999'}", "{count=1,index=10002}");
 }
 
-static void a_page_of_large_values_is_short(void **ctx)
+static void page_size_is_limited_in_bytes(void **ctx)
 {
     struct host *h = *ctx;
     for (int i = 1; i <= 9; i++) {
@@ -400,22 +402,22 @@ int main(void)
 {
 #define TEST(name) cmocka_unit_test_setup_teardown(name, set_up, tear_down)
     const struct CMUnitTest tests[] = {
-        TEST(a_set_value_is_read_back_with_its_index_as_version),
-        TEST(any_value_comes_back_as_it_was),
-        TEST(a_large_value_comes_back_and_goes_without_a_trace),
-        TEST(an_argument_that_is_not_known_is_rejected),
-        TEST(a_set_may_depend_on_the_version),
+        TEST(set_uses_log_index_as_version),
+        TEST(values_round_trip),
+        TEST(large_value_round_trips_and_is_fully_deleted),
+        TEST(unknown_argument_is_rejected),
+        TEST(conditional_set_checks_version),
         TEST(bad_arguments_are_rejected_with_a_reason),
-        TEST(a_key_knows_its_history),
-        TEST(a_set_may_keep_the_value_or_the_lease),
-        TEST(a_transaction_does_all_or_nothing),
-        TEST(a_comparison_looks_at_one_field),
-        TEST(a_transaction_does_one_thing_or_the_other),
-        TEST(a_list_goes_page_by_page_in_order),
-        TEST(a_prefix_may_end_with_the_last_byte),
-        TEST(a_range_goes_at_once_or_in_parts),
-        TEST(a_count_goes_on_where_it_stopped),
-        TEST(a_page_of_large_values_is_short),
+        TEST(key_metadata_tracks_modifications),
+        TEST(set_can_preserve_value_or_lease),
+        TEST(transaction_is_atomic),
+        TEST(comparison_tests_one_field),
+        TEST(transaction_runs_exactly_one_branch),
+        TEST(list_is_paginated_in_key_order),
+        TEST(prefix_may_end_with_0xff),
+        TEST(range_is_deleted_whole_or_in_batches),
+        TEST(count_is_resumable),
+        TEST(page_size_is_limited_in_bytes),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,5 +1,5 @@
-/* Leases, fences and queues of the shipped key-value machine. Between two entries of these tests
- * one millisecond passes, and as much more as pass() says. */
+/* Tests for leases, fencing tokens and queues in the kv state machine. Time advances by 1 ms per
+ * entry, plus any amount given to advance_time(). */
 #include "machine_fixture.h"
 
 static int set_up(void **ctx)
@@ -16,12 +16,12 @@ static int tear_down(void **ctx)
     return 0;
 }
 
-static void pass(struct host *h, int64_t ms)
+static void advance_time(struct host *h, int64_t ms)
 {
     h->passed_ms += ms;
 }
 
-/* In how many ms the machine wants to be woken by an entry of now; -1: not at all. */
+/* Returns the milliseconds until the state machine's next wakeup, or -1 if none is scheduled. */
 static int64_t wake_in_ms(struct host *h)
 {
     const struct machine_position now = {
@@ -34,7 +34,7 @@ static int64_t wake_in_ms(struct host *h)
     return wanted ? in_ms : -1;
 }
 
-static void a_lease_ends_when_it_is_not_kept_and_takes_its_keys_along(void **ctx)
+static void lease_expiry_deletes_attached_keys(void **ctx)
 {
     struct host *h = *ctx;
     assert_int_equal(wake_in_ms(h), -1);
@@ -44,12 +44,12 @@ static void a_lease_ends_when_it_is_not_kept_and_takes_its_keys_along(void **ctx
     assert_applies(h, "kv", "set", "{key='a', value=1, lease=2}", "{index=3,version=3}");
     assert_applies(h, "kv", "set", "{key='b', value=2}", "{index=4,version=4}");
     assert_value(h, "a", "1", 3);
-    pass(h, 900);
+    advance_time(h, 900);
     assert_int_equal(wake_in_ms(h), 98);
-    assert_applies(h, "kv", "wake", "nil", "{deleted=[],index=5}"); /* too early: nothing */
+    assert_applies(h, "kv", "wake", "nil", "{deleted=[],index=5}"); /* Not yet expired. */
     assert_applies(h, "kv", "lease_keep", "{id=2}", "{deleted=[],ended=false,index=6,ttl_ms=1000}");
     assert_int_equal(wake_in_ms(h), 1000);
-    pass(h, 998);
+    advance_time(h, 998);
     assert_int_equal(wake_in_ms(h), 2);
     assert_applies(h, "kv", "wake", "nil", "{deleted=[],index=7}");
     assert_applies(h, "kv", "wake", "nil", "{deleted=[\"a\"],index=8}");
@@ -60,24 +60,25 @@ static void a_lease_ends_when_it_is_not_kept_and_takes_its_keys_along(void **ctx
     assert_rejected(h, "kv", "set", "{key='a', value=1, lease=2}", ERR_NOT_FOUND, "has ended");
 }
 
-static void a_new_leader_and_its_clock_on_the_wall_change_no_lease(void **ctx)
+static void leases_ignore_leader_and_wall_clock_changes(void **ctx)
 {
     struct host *h = *ctx;
     assert_int_equal(apply(h, "kv", "lease_grant", "{ttl_ms=1000}"), ERR_OK);
-    pass(h, 599);
+    advance_time(h, 599);
     h->term = 2;
     h->wall_ms += 3600 * 1000;
-    assert_applies(h, "kv", "wake", "nil", "{deleted=[],index=3}"); /* 600 ms of it are over */
+    /* 600 ms of the TTL have elapsed. */
+    assert_applies(h, "kv", "wake", "nil", "{deleted=[],index=3}");
     assert_int_equal(wake_in_ms(h), 400);
     h->term = 3;
     h->wall_ms = 0;
     assert_replies(h, "kv", "lease", "{id=2}",
                    "{count=0,id=2,index=3,owner=\"\",remaining_ms=400,ttl_ms=1000}");
-    pass(h, 399);
+    advance_time(h, 399);
     assert_applies(h, "kv", "lease_keep", "{id=2}", "{deleted=[],ended=true,index=4}");
 }
 
-static void a_key_set_anew_without_the_lease_stays(void **ctx)
+static void overwrite_without_lease_detaches_key(void **ctx)
 {
     struct host *h = *ctx;
     assert_int_equal(apply(h, "kv", "lease_grant", "{ttl_ms=1000}"), ERR_OK);
@@ -88,11 +89,11 @@ static void a_key_set_anew_without_the_lease_stays(void **ctx)
     assert_value(h, "a", "2", 4);
 }
 
-static void keys_that_are_gone_do_not_count_for_their_lease(void **ctx)
+static void deleted_keys_do_not_count_toward_lease_limit(void **ctx)
 {
     struct host *h = *ctx;
     assert_int_equal(apply(h, "kv", "lease_grant", "{ttl_ms=60000}"), ERR_OK);
-    for (int i = 0; i < 1100; i++) { /* more than a lease may hold at a time */
+    for (int i = 0; i < 1100; i++) { /* Exceeds the limit on keys per lease. */
         char arguments[64];
         snprintf(arguments, sizeof arguments, "{key='%d', value=1, lease=2}", i);
         assert_int_equal(apply(h, "kv", "set", arguments), ERR_OK);
@@ -103,7 +104,7 @@ static void keys_that_are_gone_do_not_count_for_their_lease(void **ctx)
     assert_int_equal(apply(h, "kv", "set", "{key='b', value=1, lease=2}"), ERR_OK);
     assert_int_equal(apply(h, "kv", "set", "{key='b', value=2, lease=2}"), ERR_OK);
     assert_int_equal(apply(h, "kv", "set", "{key='a', value=2}"), ERR_OK);
-    pass(h, 2 - (int64_t)h->index); /* no time has gone by since it was granted */
+    advance_time(h, 2 - (int64_t)h->index); /* Rewind to the time of the grant. */
     assert_replies(h, "kv", "lease", "{id=2, keys=true}",
                    "{count=1,id=2,index=2206,keys=[\"b\"],owner=\"\",remaining_ms=60000,"
                    "ttl_ms=60000}");
@@ -112,7 +113,7 @@ static void keys_that_are_gone_do_not_count_for_their_lease(void **ctx)
     assert_value(h, "a", "2", 2206);
 }
 
-static void a_lease_leaves_no_trace_when_it_is_over(void **ctx)
+static void finished_lease_leaves_no_state(void **ctx)
 {
     struct host *h = *ctx;
     assert_int_equal(apply(h, "kv", "wake", "nil"), ERR_OK);
@@ -126,36 +127,36 @@ static void a_lease_leaves_no_trace_when_it_is_over(void **ctx)
         {"lease_revoke", "{id=3}"},
     };
     for (size_t i = 0; i < sizeof life / sizeof *life; i++) {
-        pass(h, -1); /* no time goes by */
+        advance_time(h, -1); /* Keep the clock unchanged. */
         assert_int_equal(apply(h, "kv", life[i].command, life[i].arguments), ERR_OK);
         assert_false(i < 3 && state_hash_equal(empty, state_hash(h->state)));
     }
     assert_true(state_hash_equal(empty, state_hash(h->state)));
 }
 
-static void leases_end_in_the_order_of_their_deadlines_some_at_a_time(void **ctx)
+static void leases_expire_in_deadline_order_in_batches(void **ctx)
 {
     struct host *h = *ctx;
     assert_int_equal(apply(h, "kv", "lease_grant", "{ttl_ms=3000}"), ERR_OK);
     assert_int_equal(apply(h, "kv", "lease_grant", "{ttl_ms=1000}"), ERR_OK);
     assert_int_equal(apply(h, "kv", "set", "{key='late', value=1, lease=2}"), ERR_OK);
     assert_int_equal(apply(h, "kv", "set", "{key='soon', value=1, lease=3}"), ERR_OK);
-    pass(h, 2000);
+    advance_time(h, 2000);
     assert_applies(h, "kv", "wake", "nil", "{deleted=[\"soon\"],index=6}");
     for (int i = 0; i < 300; i++) {
         assert_int_equal(apply(h, "kv", "lease_grant", "{ttl_ms=400}"), ERR_OK);
     }
-    pass(h, 600);
+    advance_time(h, 600);
     for (int i = 0; i < 2; i++) {
         assert_applies(h, "kv", "wake", "nil",
                        i == 0 ? "{deleted=[],index=307}" : "{deleted=[],index=308}");
-        assert_int_equal(wake_in_ms(h), 0); /* more to do, in a command of its own */
+        assert_int_equal(wake_in_ms(h), 0); /* The remaining leases need another command. */
     }
     assert_int_equal(apply(h, "kv", "wake", "nil"), ERR_OK);
-    assert_in_range(wake_in_ms(h), 1, 500); /* "late" is left */
+    assert_in_range(wake_in_ms(h), 1, 500); /* Only "late" remains. */
 }
 
-static void a_lease_holds_so_many_keys_and_no_more(void **ctx)
+static void keys_per_lease_are_limited(void **ctx)
 {
     struct host *h = *ctx;
     assert_int_equal(apply(h, "kv", "lease_grant", "{ttl_ms=86400000}"), ERR_OK);
@@ -174,10 +175,10 @@ static void a_lease_holds_so_many_keys_and_no_more(void **ctx)
     assert_string_equal(show(h, buffer_bytes(&h->result)), expected);
 }
 
-static void only_the_newest_token_passes_a_fence(void **ctx)
+static void fence_accepts_only_newest_token(void **ctx)
 {
     struct host *h = *ctx;
-    h->index += 20; /* tokens are past log indexes */
+    h->index += 20; /* Tokens must be past log indexes. */
     assert_applies(h, "kv", "fence", "{name='disk', token=10}", "{index=22}");
     assert_applies(h, "kv", "set", "{key='a', value=1, fence={name='disk', token=10}}",
                    "{index=23,version=23}");
@@ -197,7 +198,7 @@ static void only_the_newest_token_passes_a_fence(void **ctx)
     assert_rejected(h, "kv", "fence", "{name='x', token=0}", ERR_REJECTED, "positive integer");
 }
 
-static void created_keys_queue_in_the_order_of_the_log(void **ctx)
+static void created_keys_are_in_log_order(void **ctx)
 {
     struct host *h = *ctx;
     assert_applies(h, "kv", "create", "{prefix='q/', value='first'}",
@@ -235,8 +236,8 @@ static void bad_leases_are_rejected_with_a_reason(void **ctx)
     assert_rejected(h, "kv", "lease_grant", "{ttl_ms=100, id=0}", ERR_REJECTED, "an integer but 0");
 }
 
-/* An id that was chosen may be the index of an entry that is still to come. */
-static void a_lease_may_be_given_its_id(void **ctx)
+/* A client-chosen ID can collide with the index of a future entry. */
+static void client_can_choose_lease_id(void **ctx)
 {
     struct host *h = *ctx;
     assert_applies(h, "kv", "lease_grant", "{ttl_ms=60000, id=4}",
@@ -257,7 +258,7 @@ static void a_lease_may_be_given_its_id(void **ctx)
                    "{deleted=[\"a\"],ended=true,index=8,revoked=true}");
 }
 
-static void leases_of_a_group_end_together(void **ctx)
+static void lease_group_is_revoked_together(void **ctx)
 {
     struct host *h = *ctx;
     assert_int_equal(apply(h, "kv", "lease_grant", "{ttl_ms=60000, group='a'}"), ERR_OK);
@@ -271,7 +272,7 @@ static void leases_of_a_group_end_together(void **ctx)
     assert_applies(h, "kv", "lease_revoke", "{group='a'}",
                    "{deleted=[],ended=true,index=9,revoked=false}");
     assert_replies(h, "kv", "leases", "{}", "{ids=[3,5],index=9}");
-    for (int i = 0; i < 130; i++) { /* more than one command ends */
+    for (int i = 0; i < 130; i++) { /* More leases than one command can revoke. */
         assert_int_equal(apply(h, "kv", "lease_grant", "{ttl_ms=60000, group='b'}"), ERR_OK);
     }
     assert_applies(h, "kv", "lease_revoke", "{group='b'}",
@@ -285,18 +286,18 @@ int main(void)
 {
 #define TEST(name) cmocka_unit_test_setup_teardown(name, set_up, tear_down)
     const struct CMUnitTest tests[] = {
-        TEST(a_lease_ends_when_it_is_not_kept_and_takes_its_keys_along),
-        TEST(a_new_leader_and_its_clock_on_the_wall_change_no_lease),
-        TEST(a_key_set_anew_without_the_lease_stays),
-        TEST(keys_that_are_gone_do_not_count_for_their_lease),
-        TEST(a_lease_leaves_no_trace_when_it_is_over),
-        TEST(leases_end_in_the_order_of_their_deadlines_some_at_a_time),
-        TEST(a_lease_holds_so_many_keys_and_no_more),
-        TEST(only_the_newest_token_passes_a_fence),
-        TEST(created_keys_queue_in_the_order_of_the_log),
+        TEST(lease_expiry_deletes_attached_keys),
+        TEST(leases_ignore_leader_and_wall_clock_changes),
+        TEST(overwrite_without_lease_detaches_key),
+        TEST(deleted_keys_do_not_count_toward_lease_limit),
+        TEST(finished_lease_leaves_no_state),
+        TEST(leases_expire_in_deadline_order_in_batches),
+        TEST(keys_per_lease_are_limited),
+        TEST(fence_accepts_only_newest_token),
+        TEST(created_keys_are_in_log_order),
         TEST(bad_leases_are_rejected_with_a_reason),
-        TEST(a_lease_may_be_given_its_id),
-        TEST(leases_of_a_group_end_together),
+        TEST(client_can_choose_lease_id),
+        TEST(lease_group_is_revoked_together),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

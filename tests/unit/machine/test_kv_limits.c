@@ -14,7 +14,7 @@ static int tear_down(void **ctx)
     return 0;
 }
 
-static void become(struct host *h, const char *user)
+static void set_user(struct host *h, const char *user)
 {
     h->user = bytes_of_string(user);
 }
@@ -59,7 +59,7 @@ static void growth_stops_at_the_quota(void **ctx)
 static void renewals_work_when_the_reserve_is_exhausted(void **ctx)
 {
     struct host *h = *ctx;
-    become(h, "a");
+    set_user(h, "a");
     run(h, "lease_grant", "{id=1, ttl_ms=100}");
     h->quota = &(struct machine_quota){0};
     run(h, "lease_keep", "{id=1, ttl_ms=9000000000000}");
@@ -69,7 +69,7 @@ static void renewals_work_when_the_reserve_is_exhausted(void **ctx)
 static void one_user_cannot_block_the_leases_of_others(void **ctx)
 {
     struct host *h = *ctx;
-    become(h, "a");
+    set_user(h, "a");
     for (int i = 0; i < 4096; i++) { /* the IDs that would be allocated next */
         run(h, "lease_grant", "{ttl_ms=1000000, id=%d}", 4096 + i);
     }
@@ -78,32 +78,32 @@ static void one_user_cannot_block_the_leases_of_others(void **ctx)
                     "reserved");
     run(h, "lease_revoke", "{id=4096}");
     run(h, "lease_grant", "{ttl_ms=1000}");
-    become(h, "b");
+    set_user(h, "b");
     run(h, "lease_grant", "{ttl_ms=1000}");
     assert_in_range(machines_last_cost(h->machines), 0, 10000);
 }
 
-static void a_removed_user_loses_all_leases(void **ctx)
+static void removed_user_loses_all_leases(void **ctx)
 {
     struct host *h = *ctx;
-    become(h, "a");
+    set_user(h, "a");
     for (int i = 1; i <= 300; i++) {
         run(h, "lease_grant", "{ttl_ms=1000000, id=%d}", i);
     }
-    become(h, "");
+    set_user(h, "");
     run(h, "user_removed", "{name='a'}");
-    become(h, "a");
+    set_user(h, "a");
     assert_rejected(h, "kv", "lease_grant", "{ttl_ms=1000}", ERR_DENIED, "was removed");
     run(h, "user_added", "{name='a'}");
     run(h, "lease_grant", "{ttl_ms=1000000, id=999}");
     assert_rejected(h, "kv", "lease_keep", "{id=300}", ERR_DENIED, "another user");
-    become(h, "");
+    set_user(h, "");
     run(h, "wake", "nil");
     run(h, "wake", "nil");
     assert_replies(h, "kv", "leases", "{}", "{ids=[999],index=308}");
 }
 
-static void the_largest_leases_can_expire(void **ctx)
+static void largest_leases_can_expire(void **ctx)
 {
     struct host *h = *ctx;
     for (int id = 1; id <= 128; id++) {
@@ -119,21 +119,21 @@ static void the_largest_leases_can_expire(void **ctx)
 static void lease_responses_hide_the_keys_of_others(void **ctx)
 {
     struct host *h = *ctx;
-    become(h, "a");
+    set_user(h, "a");
     run(h, "lease_grant", "{id=1, ttl_ms=100}");
     run(h, "set", "{key='a/1', value=1, lease=1}");
     run(h, "lease_grant", "{id=2, ttl_ms=9000, group='g'}");
     run(h, "set", "{key='a/2', value=1, lease=2}");
     h->passed_ms += 200;
-    become(h, "b");
+    set_user(h, "b");
     assert_applies(h, "kv", "lease_grant", "{id=3, ttl_ms=100}",
                    "{deleted=[],id=3,index=6,ttl_ms=100}");
     assert_applies(h, "kv", "lease_revoke", "{group='g'}",
                    "{deleted=[],ended=true,index=7,revoked=true}");
     run(h, "set", "{key='b/1', value=1, lease=3}");
-    become(h, "");
+    set_user(h, "");
     run(h, "set", "{key='secret', value=1, lease=3}");
-    become(h, "b");
+    set_user(h, "b");
     assert_int_equal(query(h, "kv", "lease", "{id=3, keys=true}"), ERR_OK);
     assert_non_null(strstr(show(h, buffer_bytes(&h->result)), "keys=[\"b/1\"]"));
     assert_applies(h, "kv", "lease_revoke", "{id=3}",
@@ -141,7 +141,7 @@ static void lease_responses_hide_the_keys_of_others(void **ctx)
     assert_value(h, "secret", NULL, 0);
 }
 
-static void a_fence_accepts_only_issued_tokens(void **ctx)
+static void fence_accepts_only_issued_tokens(void **ctx)
 {
     struct host *h = *ctx;
     run(h, "create", "{prefix='lock/a/', value=1}"); /* token 2 holds the lock */
@@ -161,10 +161,10 @@ int main(void)
         TEST(growth_stops_at_the_quota),
         TEST(renewals_work_when_the_reserve_is_exhausted),
         TEST(one_user_cannot_block_the_leases_of_others),
-        TEST(a_removed_user_loses_all_leases),
-        TEST(the_largest_leases_can_expire),
+        TEST(removed_user_loses_all_leases),
+        TEST(largest_leases_can_expire),
         TEST(lease_responses_hide_the_keys_of_others),
-        TEST(a_fence_accepts_only_issued_tokens),
+        TEST(fence_accepts_only_issued_tokens),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,4 +1,4 @@
-/* Machines: what enters, what a command may do, and that every node ends up with the same. */
+/* Tests for state machine installation, sandboxing, resource limits and determinism. */
 #include "machine/internal.h"
 #include "machine_fixture.h"
 
@@ -22,12 +22,12 @@ static void assert_install_fails(struct host *h, const char *source, enum err er
     struct state_hash before = state_hash(h->state);
     assert_string_equal(err_name(install(h, source)), err_name(error));
     if (strstr(h->errmsg.text, words) == NULL) {
-        fail_msg("\"%s\" does not say \"%s\"", h->errmsg.text, words);
+        fail_msg("\"%s\" does not contain \"%s\"", h->errmsg.text, words);
     }
     assert_true(state_hash_equal(before, state_hash(h->state)));
 }
 
-/* ---- installing ---------------------------------------------------------------------------- */
+/* ---- Installation ---------------------------------------------------------------------------- */
 
 #define COUNTER_1                                                                \
     "return { name = 'counter', version = 1, init = function(st) st.n = {} end," \
@@ -42,7 +42,7 @@ static void assert_install_fails(struct host *h, const char *source, enum err er
     " apply = { decr = function(st, a) st.n[a.key] = st.n[a.key] - 1 return st.n[a.key] end }," \
     " query = { all = function(st) return st end } }"
 
-static void the_counter_of_the_manual_counts(void **ctx)
+static void documented_counter_example_works(void **ctx)
 {
     struct host *h = *ctx;
     install_ok(h, COUNTER_1);
@@ -53,7 +53,7 @@ static void the_counter_of_the_manual_counts(void **ctx)
     assert_rejected(h, "counter", "incr", "{key=1}", ERR_REJECTED, "key must be a string");
 }
 
-static void an_upgrade_migrates_and_a_downgrade_is_ignored(void **ctx)
+static void upgrade_migrates_and_downgrade_is_ignored(void **ctx)
 {
     struct host *h = *ctx;
     struct machine_info info;
@@ -62,7 +62,7 @@ static void an_upgrade_migrates_and_a_downgrade_is_ignored(void **ctx)
     struct state_hash before = state_hash(h->state);
     install_ok(h, COUNTER_1);
     assert_true(state_hash_equal(before, state_hash(h->state)));
-    assert_install_fails(h, COUNTER_1 " -- changed", ERR_CONFLICT, "a change needs a new version");
+    assert_install_fails(h, COUNTER_1 " -- changed", ERR_CONFLICT, "increment the version");
     install_ok(h, COUNTER_2);
     assert_replies(h, "counter", "all", "nil", "{at=5,from=1,n={a=1}}");
     assert_applies(h, "counter", "decr", "{key='a'}", "0");
@@ -76,7 +76,7 @@ static void an_upgrade_migrates_and_a_downgrade_is_ignored(void **ctx)
     assert_false(machines_list(h->machines, 1, &info));
 }
 
-static void a_failed_migration_leaves_the_old_machine(void **ctx)
+static void failed_migration_keeps_old_version(void **ctx)
 {
     struct host *h = *ctx;
     install_ok(h, COUNTER_1);
@@ -89,10 +89,10 @@ static void a_failed_migration_leaves_the_old_machine(void **ctx)
                          "return { name = 'new', version = 1, apply = {},"
                          " init = function(st) st.x = 1; error('no way') end }",
                          ERR_REJECTED, "no way");
-    assert_rejected(h, "new", "x", "nil", ERR_NOT_FOUND, "no machine is named");
+    assert_rejected(h, "new", "x", "nil", ERR_NOT_FOUND, "unknown state machine");
 }
 
-static void machines_do_not_see_each_other(void **ctx)
+static void machines_are_isolated(void **ctx)
 {
     struct host *h = *ctx;
     static const char *const sources[] = {
@@ -112,14 +112,14 @@ static void machines_do_not_see_each_other(void **ctx)
     assert_string_equal(info.name, "kv");
 }
 
-static void a_snapshot_brings_its_machines_along(void **ctx)
+static void snapshot_replaces_installed_machines(void **ctx)
 {
     struct host *h = *ctx;
     install_ok(h, COUNTER_1);
     install_kv(h);
     assert_applies(h, "counter", "incr", "{key='a'}", "1");
     assert_int_equal(apply(h, "kv", "set", "{key='a', value={x=1}}"), ERR_OK);
-    /* Another node, with a machine that the snapshot does not have. */
+    /* The second node has a state machine that is not in the snapshot. */
     struct host *other = host_new();
     install_m(other, "apply = { f = function(st) st.x = 1 end }");
     assert_applies(other, "m", "f", "nil", "nil");
@@ -130,7 +130,7 @@ static void a_snapshot_brings_its_machines_along(void **ctx)
     }
     assert_int_equal(state_restore_end(other->state, NULL), ERR_OK);
     assert_int_equal(machines_reload(other->machines, &other->errmsg), ERR_OK);
-    assert_rejected(other, "m", "f", "nil", ERR_NOT_FOUND, "no machine");
+    assert_rejected(other, "m", "f", "nil", ERR_NOT_FOUND, "unknown state machine");
     other->index = h->index;
     assert_applies(other, "counter", "incr", "{key='a'}", "2");
     assert_applies(h, "counter", "incr", "{key='a'}", "2");
@@ -139,7 +139,7 @@ static void a_snapshot_brings_its_machines_along(void **ctx)
     host_free(other);
 }
 
-static void what_cannot_be_a_machine_is_rejected_with_a_reason(void **ctx)
+static void invalid_definition_is_rejected_with_reason(void **ctx)
 {
     struct host *h = *ctx;
     static const struct {
@@ -148,26 +148,28 @@ static void what_cannot_be_a_machine_is_rejected_with_a_reason(void **ctx)
     } bad[] = {
         {"return {", "expected"},
         {"x = 1", "global variables are read-only"},
-        {"", "the file returns no table"},
-        {"return 1", "the file returns no table"},
+        {"", "source must return a table"},
+        {"return 1", "source must return a table"},
         {"return { version = 1, apply = {} }", "name must be"},
         {"return { name = 'Kv', version = 1, apply = {} }", "name must be"},
         {"return { name = 'kv', apply = {} }", "version must be"},
         {"return { name = 'kv', version = 1.5, apply = {} }", "version must be"},
         {"return { name = 'kv', version = 1 }", "apply must be a table"},
-        {"return { name = 'kv', version = 1, apply = { f = 1 } }", "apply holds functions"},
-        {"return { name = 'kv', version = 1, apply = {}, qery = {} }", "but no qery"},
+        {"return { name = 'kv', version = 1, apply = { f = 1 } }",
+         "apply must be a table of named functions"},
+        {"return { name = 'kv', version = 1, apply = {}, qery = {} }",
+         "unknown state machine field qery"},
         {"return { name = 'kv', version = 1, apply = {}, snapshot = function() end }",
-         "a machine has no snapshot: all of st is saved"},
+         "state machines cannot define snapshot: st is saved"},
         {"return { name = 'kv', version = 1, apply = {}, restore = function() end }",
-         "a machine has no restore: all of st is saved"},
+         "state machines cannot define restore: st is saved"},
         {"error('at load')", "at load"},
         {"error({})", "rejected the command"},
         {"while true do end", "instruction limit"},
         {"local s = 'x' while true do s = s .. s end", "instruction limit"},
         {"\x1bLua", "unexpected symbol"},
         {"return 2 ^ 3", "^ is not available"},
-        {"\n\nlocal _ENV = {}", "line 3: the name _ENV"},
+        {"\n\nlocal _ENV = {}", "line 3: _ENV is not available"},
         {"local t = {} return setmetatable(t, t)", "attempt to call a nil value"},
         {"return load('return 1')", "attempt to call a nil value"},
         {"return require('moonkeeper')", "attempt to call a nil value"},
@@ -191,9 +193,9 @@ static void what_cannot_be_a_machine_is_rejected_with_a_reason(void **ctx)
     assert_int_equal(info.version, 2);
 }
 
-/* ---- nothing but st outlives a command ----------------------------------------------------- */
+/* ---- Isolation between commands -------------------------------------------------------------- */
 
-static void variables_that_outlive_a_command_cannot_be_assigned(void **ctx)
+static void file_scope_variables_are_read_only(void **ctx)
 {
     struct host *h = *ctx;
     static const struct {
@@ -202,7 +204,7 @@ static void variables_that_outlive_a_command_cannot_be_assigned(void **ctx)
     } bad[] = {
         {"local n = 0 return { name = 'm', version = 1, apply = {\n"
          "f = function() n = n + 1 end } }",
-         "m:2: the function assigns to 'n'"},
+         "m:2: function assigns to 'n'"},
         {"local n = 0 local function add() n = n + 1 end\n"
          "return { name = 'm', version = 1, apply = { f = function() add() end } }",
          "assigns to 'n'"},
@@ -219,7 +221,7 @@ static void variables_that_outlive_a_command_cannot_be_assigned(void **ctx)
     for (size_t i = 0; i < sizeof bad / sizeof *bad; i++) {
         assert_install_fails(h, bad[i].source, ERR_INVALID, bad[i].reason);
     }
-    /* Assigning while loading, and to variables of the command, is fine. */
+    /* Assignments at load time and to the command's local variables are allowed. */
     install_m(h, "apply = { f = function(st, a) local sum = 0"
                  " local function add(x) sum = sum + x end"
                  " for _, x in ipairs(a) do add(x) end return sum end }");
@@ -231,7 +233,7 @@ static void variables_that_outlive_a_command_cannot_be_assigned(void **ctx)
     assert_applies(h, "n", "f", "nil", "2");
 }
 
-static void tables_of_the_file_are_read_only(void **ctx)
+static void file_scope_tables_are_read_only(void **ctx)
 {
     struct host *h = *ctx;
     install_ok(h, "local list, deep = { 10, 20, 30 }, { a = { b = 1 } }\n"
@@ -257,19 +259,19 @@ static void tables_of_the_file_are_read_only(void **ctx)
     assert_applies(h, "m", "read", "nil", "[3,20,\"10+20+30\",60,{a={b=1}},[10,20,30],10,20,30]");
 }
 
-/* It would go on where the last command stopped, or a query, or not, after a restart. */
-static void an_iterator_cannot_outlive_a_command(void **ctx)
+/* A saved iterator's position would depend on earlier queries and restarts. */
+static void iterator_cannot_outlive_a_command(void **ctx)
 {
     struct host *h = *ctx;
     static const char *const sources[][2] = {
         {"local letters = ('abc'):gmatch('.') return { name = 'm', version = 1, apply = {"
          " take = function() return letters() end } }",
-         "'letters' is an iterator"},
+         "iterator 'letters'"},
         {"local t = { step = pairs({ 1, 2 }) } return { name = 'm', version = 1, apply = {"
          " take = function() return t.step() end } }",
-         "'step' is an iterator"},
+         "iterator 'step'"},
         {"return { name = 'm', version = 1, apply = { take = ('abc'):gmatch('.') } }",
-         "'take' is an iterator"},
+         "iterator 'take'"},
     };
     for (size_t i = 0; i < sizeof sources / sizeof *sources; i++) {
         assert_install_fails(h, sources[i][0], ERR_INVALID, sources[i][1]);
@@ -281,8 +283,8 @@ static void an_iterator_cannot_outlive_a_command(void **ctx)
     assert_applies(h, "m", "take", "nil", "\"b\"");
 }
 
-/* Tables and functions that refer to each other, as deep as they like and in any order. */
-static void all_that_a_file_keeps_is_looked_at(void **ctx)
+/* Covers deeply nested and cyclic references between tables and functions. */
+static void all_reachable_values_are_checked(void **ctx)
 {
     struct host *h = *ctx;
     const char *format =
@@ -299,7 +301,7 @@ static void all_that_a_file_keeps_is_looked_at(void **ctx)
     buffer_close(&source);
 }
 
-static void a_query_cannot_write(void **ctx)
+static void query_cannot_write(void **ctx)
 {
     struct host *h = *ctx;
     install_m(h, "init = function(st) st.t = { 1, 2 } end, apply = {}, query = {"
@@ -317,9 +319,9 @@ static void a_query_cannot_write(void **ctx)
     assert_replies(h, "m", "read", "nil", "[1,2]");
 }
 
-/* ---- rejections ---------------------------------------------------------------------------- */
+/* ---- Rejected commands ----------------------------------------------------------------------- */
 
-static void an_error_rolls_back_and_is_the_reply(void **ctx)
+static void error_rolls_back_and_is_returned(void **ctx)
 {
     struct host *h = *ctx;
     install_m(
@@ -341,16 +343,17 @@ static void an_error_rolls_back_and_is_the_reply(void **ctx)
     assert_string_equal(show(h, buffer_bytes(&h->result)),
                         "{code=\"fenced\",message=\"newer\",token=7}");
     assert_rejected(h, "m", "own", "nil", ERR_REJECTED,
-                    "rejected"); /* never the node's own errors */
+                    "rejected"); /* Scripts cannot raise internal error codes. */
     assert_rejected(h, "m", "odd", "nil", ERR_REJECTED, "nil");
     assert_rejected(h, "m", "fun", "nil", ERR_REJECTED, "rejected");
     assert_string_equal(show(h, buffer_bytes(&h->result)), "nil");
     assert_rejected(h, "m", "runtime", "nil", ERR_REJECTED, "attempt to index a nil value");
-    assert_rejected(h, "m", "bad_result", "nil", ERR_REJECTED, "a function is not data (at .f[1])");
+    assert_rejected(h, "m", "bad_result", "nil", ERR_REJECTED,
+                    "cannot encode a function (at .f[1])");
     assert_applies(h, "m", "caught", "nil", "[false,\"x\",1]");
 }
 
-static void a_malformed_payload_is_rejected(void **ctx)
+static void malformed_payload_is_rejected(void **ctx)
 {
     struct host *h = *ctx;
     install_m(h, "apply = { f = function(st, a) st.a = a return a end }");
@@ -398,7 +401,7 @@ static void a_malformed_payload_is_rejected(void **ctx)
                      ERR_OK);
 }
 
-static void meta_says_where_in_the_log_the_command_stands(void **ctx)
+static void meta_reports_log_position(void **ctx)
 {
     struct host *h = *ctx;
     install_m(
@@ -412,7 +415,7 @@ static void meta_says_where_in_the_log_the_command_stands(void **ctx)
     assert_int_equal(apply(h, "m", "f", "nil"), ERR_OK);
     const char *first = alloc_string(show(h, buffer_bytes(&h->result)));
     assert_int_equal(strncmp(first, "[2,1,1000002,77,false,", 22), 0);
-    h->index--; /* the same entry gives the same numbers, another entry others */
+    h->index--; /* Random numbers depend only on the entry. */
     assert_applies(h, "m", "f", "nil", first);
     assert_int_equal(apply(h, "m", "f", "nil"), ERR_OK);
     assert_string_not_equal(show(h, buffer_bytes(&h->result)) + 22, first + 22);
@@ -420,9 +423,9 @@ static void meta_says_where_in_the_log_the_command_stands(void **ctx)
     free((void *)(uintptr_t)first);
 }
 
-/* ---- limits -------------------------------------------------------------------------------- */
+/* ---- Limits ---------------------------------------------------------------------------------- */
 
-static void a_runaway_ends_and_nothing_catches_that(void **ctx)
+static void instruction_limit_cannot_be_caught(void **ctx)
 {
     struct host *h = *ctx;
     static const char *const runaways[] = {
@@ -457,23 +460,23 @@ static void a_runaway_ends_and_nothing_catches_that(void **ctx)
                           "apply = { run = function(st) %s end }",
                           runaways[i]);
         install_m(limited, buffer_text(&fields));
-        assert_rejected(limited, "m", "run", "nil", ERR_REJECTED, "ran over its instruction limit");
+        assert_rejected(limited, "m", "run", "nil", ERR_REJECTED, "exceeded the instruction limit");
         buffer_close(&fields);
         host_free(limited);
     }
     (void)h;
 }
 
-/* Whether it says when; h->why has why not. */
-static bool says_when_to_wake(struct host *h)
+/* Returns true if wake() yields a wakeup time. On failure, h->errmsg holds the cause. */
+static bool has_wake_time(struct host *h)
 {
     const struct machine_position now = {.index = 9, .term = 1, .cluster_time_ms = 1};
     int64_t in_ms;
     return machines_wake(h->machines, 0, &now, &in_ms, &h->errmsg);
 }
 
-/* The leader asks it between its heartbeats, again and again. */
-static void wake_may_do_far_less_than_a_command(void **ctx)
+/* The leader calls wake() frequently on the thread that sends heartbeats. */
+static void wake_has_lower_instruction_limit(void **ctx)
 {
     struct host *h = *ctx;
     const char *source = "apply = { loop = function(st, a) for i = 1, a do end end },"
@@ -481,25 +484,25 @@ static void wake_may_do_far_less_than_a_command(void **ctx)
     struct buffer fields = {0};
     buffer_add_format(&fields, source, 50000);
     install_m(h, buffer_text(&fields));
-    assert_true(says_when_to_wake(h));
+    assert_true(has_wake_time(h));
     struct host *other = host_new();
     buffer_clear(&fields);
     buffer_add_format(&fields, source, 200000);
     install_m(other, buffer_text(&fields));
-    assert_false(says_when_to_wake(other));
-    assert_non_null(strstr(other->errmsg.text, "wake ran over its instruction limit"));
+    assert_false(has_wake_time(other));
+    assert_non_null(strstr(other->errmsg.text, "wake exceeded its instruction limit"));
     assert_int_equal(apply(other, "m", "loop", "200000"), ERR_OK);
     host_free(other);
     buffer_close(&fields);
 }
 
-static void the_limit_falls_on_the_same_instruction_everywhere(void **ctx)
+static void instruction_limit_is_deterministic(void **ctx)
 {
     (void)ctx;
     struct host *a = host_new_limited(500000, 0);
     struct host *b = host_new_limited(500000, 0);
     struct host *hosts[] = {a, b};
-    /* b has a past. */
+    /* Give b a different execution history. */
     install_kv(b);
     for (int i = 0; i < 500; i++) {
         assert_int_equal(apply(b, "kv", "set", "{key='k', value={('v'):rep(300)}}"), ERR_OK);
@@ -510,7 +513,7 @@ static void the_limit_falls_on_the_same_instruction_everywhere(void **ctx)
                   "apply = { run = function(st, a) st.n = 0; for i = 1, a do st.n = st.n + 1;"
                   " local s = ('x'):rep(100 + i % 100); local t = { s, s .. s } end end }");
     }
-    /* Bisect for the largest loop that passes: the same one on both. */
+    /* Bisect for the longest loop within the limit. Both nodes must agree. */
     uint64_t largest[2];
     for (size_t i = 0; i < 2; i++) {
         uint64_t low = 1;
@@ -531,7 +534,7 @@ static void the_limit_falls_on_the_same_instruction_everywhere(void **ctx)
     host_free(a);
 }
 
-static void want_of_memory_is_a_failure_of_the_node_and_no_crash(void **ctx)
+static void out_of_memory_fails_node_cleanly(void **ctx)
 {
     (void)ctx;
     struct host *h = host_new_limited(UINT64_C(1) << 40, 4 * 1024 * 1024);
@@ -546,9 +549,9 @@ static void want_of_memory_is_a_failure_of_the_node_and_no_crash(void **ctx)
               " ok = function(st) return st.n end }");
     static const char *const commands[] = {"tables", "caught", "handled"};
     for (size_t i = 0; i < sizeof commands / sizeof *commands; i++) {
-        assert_rejected(h, "m", commands[i], "nil", ERR_IO, "need more than 4194304 bytes");
+        assert_rejected(h, "m", commands[i], "nil", ERR_IO, "memory limit of 4194304 bytes");
         assert_int_equal(h->result.size, 0);
-        assert_applies(h, "m", "ok", "nil", "1"); /* the state is as it was */
+        assert_applies(h, "m", "ok", "nil", "1"); /* The state is unchanged. */
     }
     enum err deep = apply(h, "m", "deep", "nil");
     assert_true(deep == ERR_IO || deep == ERR_REJECTED);
@@ -563,8 +566,8 @@ static void want_of_memory_is_a_failure_of_the_node_and_no_crash(void **ctx)
     state_free(state);
 }
 
-/* Each write has tables of another size than the ones before. */
-static void memory_of_one_size_becomes_that_of_another(void **ctx)
+/* Each write allocates tables of a different size class. */
+static void memory_is_reused_across_size_classes(void **ctx)
 {
     (void)ctx;
     struct host *h = host_new_limited(10000000, 24 * 1024 * 1024);
@@ -582,8 +585,8 @@ static void memory_of_one_size_becomes_that_of_another(void **ctx)
     host_free(h);
 }
 
-/* Of a million bytes, on the thread that sends the heartbeats. */
-static void a_value_that_is_passed_on_costs_by_its_bytes(void **ctx)
+/* These 1 MB values are processed on the thread that sends heartbeats. */
+static void forwarded_value_is_charged_by_size(void **ctx)
 {
     struct host *h = host_new_limited(1000000, 0);
     (void)ctx;
@@ -609,7 +612,7 @@ static void a_value_that_is_passed_on_costs_by_its_bytes(void **ctx)
     host_free(h);
 }
 
-static void what_cannot_be_returned_is_an_error_and_nothing_else(void **ctx)
+static void unserializable_result_is_an_ordinary_error(void **ctx)
 {
     struct host *h = *ctx;
     install_m(h, "apply = { cycle = function() local t = { 1, 2 } t[3] = t return t end,"
@@ -627,7 +630,7 @@ static void what_cannot_be_returned_is_an_error_and_nothing_else(void **ctx)
     assert_applies(h, "m", "mine", "nil", "[[[1]],5]");
 }
 
-/* Scripts cannot tell whether a table of the arguments has been looked into before. */
+/* Lazy decoding of arguments must be invisible to scripts. */
 static void arguments_are_plain_tables(void **ctx)
 {
     struct host *h = *ctx;
@@ -652,7 +655,7 @@ static void arguments_are_plain_tables(void **ctx)
     assert_applies(h, "m", "change", list, "[300,\"two\",300]");
     assert_applies(h, "m", "array", list, "300");
     assert_rejected(h, "m", "raise", list, ERR_CONFLICT, "mmm");
-    /* What is too much to look into is no reason for the node to fail. */
+    /* An argument that is too large to decode must not cause a node failure. */
     assert_rejected(h, "m", "raise",
                     "{ e = (function() local t = {} for i = 1, 450000 do t[i] = { 1 } end "
                     "return t end)() }",
@@ -662,8 +665,7 @@ static void arguments_are_plain_tables(void **ctx)
     assert_applies(h, "m", "keep", list, "[false,true,\"table\",300]");
 }
 
-/* Lua's compiler counts no instructions, and takes the square of some lengths. */
-static void a_library_function_returns_a_bounded_number_of_values(void **ctx)
+static void library_function_returns_a_bounded_number_of_values(void **ctx)
 {
     struct host *h = *ctx;
     install_ok(h, "return { name = 'm', version = 1, apply = { count = function(st, a)"
@@ -674,11 +676,13 @@ static void a_library_function_returns_a_bounded_number_of_values(void **ctx)
     static const char *const too_many[] = {"{9000, 1, -1}", "{9000, 0, -1}", "{9000, -9001, -1}",
                                            "{9000, math.mininteger, math.maxinteger}"};
     for (size_t i = 0; i < sizeof too_many / sizeof *too_many; i++) {
-        assert_rejected(h, "m", "count", too_many[i], ERR_REJECTED, "returns at most 8000 values");
+        assert_rejected(h, "m", "count", too_many[i], ERR_REJECTED,
+                        "too many results (limit is 8000)");
     }
 }
 
-static void a_source_that_compiles_slowly_is_rejected(void **ctx)
+/* Compilation is not subject to the instruction limit and takes quadratic time on some input. */
+static void source_that_compiles_slowly_is_rejected(void **ctx)
 {
     struct host *h = *ctx;
     static const struct {
@@ -686,12 +690,14 @@ static void a_source_that_compiles_slowly_is_rejected(void **ctx)
         int times;
         const char *words;
     } sources[] = {
-        {"local x = 1 local y = x", " or x", " ", 25000, "line 1: a machine has at most 4096 of"},
-        {"local x = 1 local y = x", " and x", " ", 25000, "at most 4096 of"},
-        {"local x = 1 if x then", "\nelseif x then", " end ", 25000, "line 4098: a machine has"},
-        {"while true do ", "if x then break end ", "end ", 25000, "at most 4096 of"},
-        {"do ", "goto e ", "::e:: end ", 25000, "at most 4096 of"},
-        {"local x = ", "function() return ", "1 ", 20, "at most 16 functions within each other"},
+        {"local x = 1 local y = x", " or x", " ", 25000,
+         "line 1: too many uses of and, or, elseif, break, goto and :: (limit is 4096)"},
+        {"local x = 1 local y = x", " and x", " ", 25000, "(limit is 4096)"},
+        {"local x = 1 if x then", "\nelseif x then", " end ", 25000, "line 4098: too many uses of"},
+        {"while true do ", "if x then break end ", "end ", 25000, "(limit is 4096)"},
+        {"do ", "goto e ", "::e:: end ", 25000, "(limit is 4096)"},
+        {"local x = ", "function() return ", "1 ", 20,
+         "nesting is too deep (limit is 16 functions"},
         {"", "do ", "", 250, "and 199 blocks"},
     };
     for (size_t i = 0; i < sizeof sources / sizeof *sources; i++) {
@@ -708,7 +714,7 @@ static void a_source_that_compiles_slowly_is_rejected(void **ctx)
     }
 }
 
-/* What files keep outside of st is there on every node, for good. */
+/* Data retained outside st permanently occupies memory on every node. */
 static void machines_keep_a_bounded_amount_outside_of_st(void **ctx)
 {
     struct host *h = *ctx;
@@ -726,10 +732,10 @@ static void machines_keep_a_bounded_amount_outside_of_st(void **ctx)
     }
     assert_int_equal(e, ERR_INVALID);
     assert_in_range(count, 4, 20);
-    assert_non_null(strstr(h->errmsg.text, "keep too much beside their st"));
+    assert_non_null(strstr(h->errmsg.text, "hold too much data outside st"));
 }
 
-static void deep_recursion_is_rejected_alike_whoever_calls(void **ctx)
+static void recursion_limit_is_independent_of_caller(void **ctx)
 {
     (void)ctx;
     struct host *h = host_new_limited(10000000, 0);
@@ -742,9 +748,9 @@ static void deep_recursion_is_rejected_alike_whoever_calls(void **ctx)
     host_free(h);
 }
 
-/* ---- determinism --------------------------------------------------------------------------- */
+/* ---- Determinism ----------------------------------------------------------------------------- */
 
-static void what_differs_between_nodes_is_not_there(void **ctx)
+static void nondeterministic_features_are_unavailable(void **ctx)
 {
     struct host *h = *ctx;
     install_m(
@@ -762,19 +768,19 @@ static void what_differs_between_nodes_is_not_there(void **ctx)
         "  end return { next, load, rawget, rawset, rawequal, rawlen, setmetatable, getmetatable,"
         "  collectgarbage, dofile, loadfile, require, io, os, debug, coroutine, print, _G,"
         "  math.random, math.sin, math.exp, math.log, math.pow, string.dump, string.pack } end }");
-    assert_rejected(h, "m", "text", "nil", ERR_REJECTED, "no text that is the same");
-    assert_rejected(h, "m", "text_f", "nil", ERR_REJECTED, "no text that is the same");
+    assert_rejected(h, "m", "text", "nil", ERR_REJECTED, "to a string deterministically");
+    assert_rejected(h, "m", "text_f", "nil", ERR_REJECTED, "to a string deterministically");
     assert_rejected(h, "m", "format", "nil", ERR_REJECTED, "address");
     assert_rejected(h, "m", "format_zero", "nil", ERR_REJECTED, "address");
-    assert_rejected(h, "m", "format_table", "nil", ERR_REJECTED, "no text that is the same");
+    assert_rejected(h, "m", "format_table", "nil", ERR_REJECTED, "to a string deterministically");
     assert_rejected(h, "m", "pairs", "nil", ERR_REJECTED, "not a table");
     assert_applies(h, "m", "missing", "nil", "{}");
 }
 
-static void plain_tables_behave_the_same_whatever_their_history(void **ctx)
+static void table_behavior_is_independent_of_insertion_order(void **ctx)
 {
     struct host *h = *ctx;
-    /* Tables with the same contents, grown in different ways: in plain Lua `#` tells them apart. */
+    /* Build equal tables in different orders. In standard Lua, `#` can differ between them. */
     install_m(
         h, "apply = { f = function(st, n)"
            " local grown, filled, holes = {}, { 1, 2, 3, 4, nil, 6, 7, 8 }, {}"
@@ -806,7 +812,7 @@ static void plain_tables_behave_the_same_whatever_their_history(void **ctx)
     assert_applies(h, "m", "sort2", "nil", "[1,2,3]");
 }
 
-static void nan_has_one_form(void **ctx)
+static void nan_is_canonical(void **ctx)
 {
     struct host *h = *ctx;
     install_m(h, "apply = { a = function(st) st.x = 0/0 end, b = function(st) st.x = -(0/0) end }");
@@ -816,8 +822,8 @@ static void nan_has_one_form(void **ctx)
     assert_true(state_hash_equal(positive, state_hash(h->state)));
 }
 
-/* The text is part of the state when it is caught. */
-static void errmsg_a_table_is_rejected_does_not_depend_on_its_memory(void **ctx)
+/* A script can catch the error and store its message in the replicated state. */
+static void table_error_message_is_deterministic(void **ctx)
 {
     struct host *h = *ctx;
     install_m(h,
@@ -826,12 +832,13 @@ static void errmsg_a_table_is_rejected_does_not_depend_on_its_memory(void **ctx)
               " through = function() local t = { [true] = 1, [{}] = 2, [mk.null] = 3 }"
               "  for i = 1, 9 do t[i] = i end for _ in pairs(t) do end end }");
     for (int i = 0; i < 20; i++) {
-        assert_rejected(h, "m", "back", "nil", ERR_REJECTED, "a key is a function: keys are");
-        assert_rejected(h, "m", "through", "nil", ERR_REJECTED, "numbers or strings, not a table");
+        assert_rejected(h, "m", "back", "nil", ERR_REJECTED,
+                        "invalid key of type function: keys must be");
+        assert_rejected(h, "m", "through", "nil", ERR_REJECTED, "number or string keys, got table");
     }
 }
 
-/* Commands that do a bit of everything, chosen by the entry. */
+/* State machine that runs a pseudorandom mix of operations, seeded by the entry. */
 static const char busy_machine[] =
     "local function shuffle(list, meta)\n"
     "  for i = #list, 2, -1 do local j = meta.random(i) list[i], list[j] = list[j], list[i] end\n"
@@ -864,11 +871,11 @@ static const char busy_machine[] =
     "  drop = function(st, a, meta) st.users['u' .. a.n] = nil table.remove(st.log, 1) end,\n"
     "} }";
 
-static void two_nodes_with_different_pasts_stay_equal(void **ctx)
+static void replicas_agree_despite_different_execution_histories(void **ctx)
 {
     struct host *a = *ctx;
-    /* The seed of the string hash comes from addresses and the clock, so two states differ anyway;
-     * b also has had other things to do, is reloaded now and then, and answers queries. */
+    /* The string hash seeds of the two Lua states already differ. In addition, b runs unrelated
+     * work, is reloaded periodically and serves queries. */
     struct host *b = host_new_limited(0, 100 * 1024 * 1024);
     install_ok(a, busy_machine);
     install_ok(b, busy_machine);
@@ -897,37 +904,37 @@ int main(void)
 {
 #define TEST(name) cmocka_unit_test_setup_teardown(name, set_up, tear_down)
     const struct CMUnitTest tests[] = {
-        TEST(the_counter_of_the_manual_counts),
-        TEST(an_upgrade_migrates_and_a_downgrade_is_ignored),
-        TEST(a_failed_migration_leaves_the_old_machine),
-        TEST(machines_do_not_see_each_other),
-        TEST(a_snapshot_brings_its_machines_along),
-        TEST(what_cannot_be_a_machine_is_rejected_with_a_reason),
-        TEST(variables_that_outlive_a_command_cannot_be_assigned),
-        TEST(tables_of_the_file_are_read_only),
-        TEST(an_iterator_cannot_outlive_a_command),
-        TEST(all_that_a_file_keeps_is_looked_at),
-        TEST(a_query_cannot_write),
-        TEST(an_error_rolls_back_and_is_the_reply),
-        TEST(a_malformed_payload_is_rejected),
-        TEST(meta_says_where_in_the_log_the_command_stands),
-        TEST(a_runaway_ends_and_nothing_catches_that),
-        TEST(wake_may_do_far_less_than_a_command),
-        TEST(the_limit_falls_on_the_same_instruction_everywhere),
-        TEST(want_of_memory_is_a_failure_of_the_node_and_no_crash),
-        TEST(memory_of_one_size_becomes_that_of_another),
-        TEST(a_value_that_is_passed_on_costs_by_its_bytes),
-        TEST(what_cannot_be_returned_is_an_error_and_nothing_else),
+        TEST(documented_counter_example_works),
+        TEST(upgrade_migrates_and_downgrade_is_ignored),
+        TEST(failed_migration_keeps_old_version),
+        TEST(machines_are_isolated),
+        TEST(snapshot_replaces_installed_machines),
+        TEST(invalid_definition_is_rejected_with_reason),
+        TEST(file_scope_variables_are_read_only),
+        TEST(file_scope_tables_are_read_only),
+        TEST(iterator_cannot_outlive_a_command),
+        TEST(all_reachable_values_are_checked),
+        TEST(query_cannot_write),
+        TEST(error_rolls_back_and_is_returned),
+        TEST(malformed_payload_is_rejected),
+        TEST(meta_reports_log_position),
+        TEST(instruction_limit_cannot_be_caught),
+        TEST(wake_has_lower_instruction_limit),
+        TEST(instruction_limit_is_deterministic),
+        TEST(out_of_memory_fails_node_cleanly),
+        TEST(memory_is_reused_across_size_classes),
+        TEST(forwarded_value_is_charged_by_size),
+        TEST(unserializable_result_is_an_ordinary_error),
         TEST(arguments_are_plain_tables),
-        TEST(a_library_function_returns_a_bounded_number_of_values),
-        TEST(a_source_that_compiles_slowly_is_rejected),
+        TEST(library_function_returns_a_bounded_number_of_values),
+        TEST(source_that_compiles_slowly_is_rejected),
         TEST(machines_keep_a_bounded_amount_outside_of_st),
-        TEST(deep_recursion_is_rejected_alike_whoever_calls),
-        TEST(what_differs_between_nodes_is_not_there),
-        TEST(plain_tables_behave_the_same_whatever_their_history),
-        TEST(errmsg_a_table_is_rejected_does_not_depend_on_its_memory),
-        TEST(nan_has_one_form),
-        TEST(two_nodes_with_different_pasts_stay_equal),
+        TEST(recursion_limit_is_independent_of_caller),
+        TEST(nondeterministic_features_are_unavailable),
+        TEST(table_behavior_is_independent_of_insertion_order),
+        TEST(table_error_message_is_deterministic),
+        TEST(nan_is_canonical),
+        TEST(replicas_agree_despite_different_execution_histories),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

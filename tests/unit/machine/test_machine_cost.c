@@ -1,8 +1,8 @@
-/* Whatever a command does ends in a bounded time and memory, with the same verdict everywhere.
+/* Checks that every command finishes deterministically within bounded time and memory. Each case
+ * maximizes the work done by a single Lua instruction or library call. To print the cost of each
+ * case, run:
  *
- *     test_machine_cost [INSTRUCTIONS_MAX [NAME]]     prints what each of them took
- *
- * Each body is written to make as much of one instruction, or of one call, as Lua allows. */
+ *     test_machine_cost [INSTRUCTIONS_MAX [NAME]] */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -20,14 +20,13 @@
 enum { INSTRUCTIONS_MAX = 1000000 };
 
 static uint64_t instructions_max = INSTRUCTIONS_MAX;
-static bool prints;
-static const char *only = "";
+static bool verbose;
+static const char *name_filter = "";
 
-/* Of processor time, for a million instructions: ten times what an ordinary machine takes, for
- * sanitizers and the like. */
+/* CPU time limit per million instructions. Includes a tenfold margin for sanitizer builds. */
 static const uint64_t EACH_MS_MAX = 3000;
-/* An element that a command inserts takes 40 bytes at most, and a table that grows is there twice.
- */
+/* An inserted element uses at most 40 bytes, and resizing a table temporarily doubles its
+ * memory. */
 static const size_t EACH_BYTES_MAX = 100u * 1024 * 1024;
 
 static const char *const bodies[][2] = {
@@ -177,24 +176,24 @@ static const char *const bodies[][2] = {
     {"random", "while true do meta.random() end"},
 };
 
-static uint64_t processor_ms(void)
+static uint64_t cpu_time_ms(void)
 {
     struct timespec t;
     clock_gettime(CLOCK_THREAD_CPUTIME_ID, &t);
     return (uint64_t)t.tv_sec * 1000 + (uint64_t)t.tv_nsec / 1000000;
 }
 
-static void no_command_takes_longer_or_more_than_is_stated(void **ctx)
+static void commands_stay_within_time_and_memory_bounds(void **ctx)
 {
     (void)ctx;
     for (size_t i = 0; i < sizeof bodies / sizeof *bodies; i++) {
-        if (strstr(bodies[i][0], only) == NULL) {
+        if (strstr(bodies[i][0], name_filter) == NULL) {
             continue;
         }
         struct host *h = host_new_limited(instructions_max, 0);
         struct buffer fields = {0};
         buffer_add_format(&fields, "apply = { run = function(st, args, meta) %s ", bodies[i][1]);
-        /* What names a variable in a message goes through the whole function. */
+        /* Finding a variable name for an error message scans the whole function. */
         for (int n = 0; strstr(bodies[i][0], "in_long") != NULL && n < 30000; n++) {
             buffer_add_format(&fields, "a = b ");
         }
@@ -203,15 +202,15 @@ static void no_command_takes_longer_or_more_than_is_stated(void **ctx)
                               ? "end local x = a.b end while true do pcall(f) end"
                               : "");
         install_m(h, buffer_text(&fields));
-        if (prints) {
+        if (verbose) {
             printf("%-26s", bodies[i][0]);
             fflush(stdout);
         }
-        uint64_t began = processor_ms();
+        uint64_t began = cpu_time_ms();
         enum err e = apply(h, "m", "run", "nil");
-        uint64_t took = processor_ms() - began;
+        uint64_t took = cpu_time_ms() - began;
         size_t bytes = h->machines->memory.peak_bytes;
-        if (prints) {
+        if (verbose) {
             printf("%6llu ms %6zu MB  %s %.90s\n", (unsigned long long)took, bytes >> 20,
                    err_name(e), h->errmsg.text);
         } else if (took > EACH_MS_MAX || bytes > EACH_BYTES_MAX || e == ERR_IO || e == ERR_OK) {
@@ -225,13 +224,13 @@ static void no_command_takes_longer_or_more_than_is_stated(void **ctx)
 
 int main(int argc, char **argv)
 {
-    only = argc > 2 ? argv[2] : "";
+    name_filter = argc > 2 ? argv[2] : "";
     if (argc > 1) {
         instructions_max = strtoull(argv[1], NULL, 10);
-        prints = true;
+        verbose = true;
     }
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(no_command_takes_longer_or_more_than_is_stated),
+        cmocka_unit_test(commands_stay_within_time_and_memory_bounds),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,5 +1,5 @@
-/* The shipped kv in C against itself in Lua: the same drawn commands, well formed and not, give the
- * same answers and the same states. More of them: unit_script_test_machine_kv FIRST_SEED SEEDS. */
+/* Differential test of the C and Lua implementations of kv. Random commands, including malformed
+ * ones, must produce the same replies and states. To run more seeds, pass FIRST_SEED SEEDS. */
 #include "machine_fixture.h"
 
 #include "base/rng.h"
@@ -7,7 +7,7 @@
 
 enum { COMMANDS = 20000, SEEDS_IN_CI = 5, KEYS = 24 };
 
-/* ---- drawing -------------------------------------------------------------------------------- */
+/* ---- Command generation ---------------------------------------------------------------------- */
 
 static bool chance(struct rng *rng, uint32_t percent)
 {
@@ -20,7 +20,7 @@ static void add_raw(struct buffer *out, const char *bytes, size_t size)
 }
 #define RAW(out, text) add_raw((out), (text), sizeof(text) - 1)
 
-static void draw_key(struct rng *rng, struct buffer *out)
+static void generate_key(struct rng *rng, struct buffer *out)
 {
     static const char *const odd[] = {"", "a\xff", "\xff\xff", "\xc3\xa4", "a b", "\xc3"};
     char text[1100];
@@ -30,7 +30,7 @@ static void draw_key(struct rng *rng, struct buffer *out)
         memset(text, 'x', sizeof text);
         size = 1020 + rng_range(rng, 0, 8);
     } else if (chance(rng, 3)) {
-        text[0] = 0; /* escaped in paths */
+        text[0] = 0; /* NUL is escaped in paths. */
     } else if (chance(rng, 5)) {
         n = (uint32_t)rng_range(rng, 0, sizeof odd / sizeof *odd);
         size = (size_t)snprintf(text, sizeof text, "%s", odd[n]);
@@ -45,7 +45,7 @@ static void draw_key(struct rng *rng, struct buffer *out)
     }
 }
 
-static void draw_value(struct rng *rng, struct buffer *out, uint32_t depth)
+static void generate_value(struct rng *rng, struct buffer *out, uint32_t depth)
 {
     switch (rng_range(rng, 0, depth > 3 ? 12 : 16)) {
     case 0:
@@ -58,23 +58,23 @@ static void draw_value(struct rng *rng, struct buffer *out, uint32_t depth)
         write_i64(out, (int64_t)rng_next(rng) >> rng_range(rng, 0, 64));
         return;
     case 3:
-        RAW(out, "\xcd\x00\x07"); /* 7, longer than it must be */
+        RAW(out, "\xcd\x00\x07"); /* Non-minimal encoding of 7. */
         return;
     case 4:
-        RAW(out, "\xca\x3f\x80\x00\x00"); /* 1.0, a short float */
+        RAW(out, "\xca\x3f\x80\x00\x00"); /* 1.0 as a float32. */
         return;
     case 5:
         write_f64(out, chance(rng, 20) ? 0.0 / 0.0 : (double)rng_range(rng, 0, 9) / 2 - 1);
         return;
     case 6:
-        RAW(out, "\xd9\x01y"); /* "y", longer than it must be */
+        RAW(out, "\xd9\x01y"); /* Non-minimal encoding of "y". */
         return;
     case 7:
         write_bin(out, bytes_of("\x00\xfe text", rng_range(rng, 0, 8)));
         return;
     case 8:
         if (chance(rng, 3)) {
-            RAW(out, "\xcf\xff\xff\xff\xff\xff\xff\xff\xff"); /* no integer of Lua */
+            RAW(out, "\xcf\xff\xff\xff\xff\xff\xff\xff\xff"); /* Exceeds the Lua integer range. */
             return;
         }
         if (chance(rng, 3)) {
@@ -88,7 +88,7 @@ static void draw_value(struct rng *rng, struct buffer *out, uint32_t depth)
         uint32_t count = (uint32_t)rng_range(rng, 0, 5);
         write_array(out, count);
         for (uint32_t i = 0; i < count; i++) {
-            draw_value(rng, out, depth + 1);
+            generate_value(rng, out, depth + 1);
         }
         return;
     }
@@ -96,7 +96,7 @@ static void draw_value(struct rng *rng, struct buffer *out, uint32_t depth)
     case 15: {
         uint32_t count = (uint32_t)rng_range(rng, 0, chance(rng, 3) ? 90 : 5);
         write_map(out, count);
-        for (uint32_t i = 0; i < count; i++) { /* in any order, and twice */
+        for (uint32_t i = 0; i < count; i++) { /* Unordered keys, possibly duplicated. */
             if (chance(rng, 40)) {
                 write_i64(out, (int64_t)rng_range(rng, 0, 5));
             } else {
@@ -104,7 +104,7 @@ static void draw_value(struct rng *rng, struct buffer *out, uint32_t depth)
                 snprintf(name, sizeof name, "f%u", (unsigned)rng_range(rng, 0, 100));
                 write_text(out, name);
             }
-            draw_value(rng, out, depth + 1);
+            generate_value(rng, out, depth + 1);
         }
         return;
     }
@@ -116,45 +116,45 @@ static void draw_value(struct rng *rng, struct buffer *out, uint32_t depth)
     }
 }
 
-static void draw_version(struct rng *rng, uint64_t index, struct buffer *out)
+static void generate_version(struct rng *rng, uint64_t index, struct buffer *out)
 {
     if (chance(rng, 5)) {
-        draw_value(rng, out, 4);
+        generate_value(rng, out, 4);
     } else {
         write_u64(out, chance(rng, 40) ? 0 : index - rng_range(rng, 0, index < 50 ? index : 50));
     }
 }
 
-struct drawn_field {
+struct field_spec {
     const char *name;
     uint32_t percent;
 };
 
-static void draw_field(struct rng *rng, uint64_t index, const char *name, struct buffer *out)
+static void generate_field(struct rng *rng, uint64_t index, const char *name, struct buffer *out)
 {
     write_text(out, name);
     if (strcmp(name, "key") == 0) {
-        draw_key(rng, out);
+        generate_key(rng, out);
     } else if (strcmp(name, "prefix") == 0) {
         write_text(out, chance(rng, 50) ? "q/" : "k");
     } else if (strcmp(name, "if_version") == 0) {
-        draw_version(rng, index, out);
+        generate_version(rng, index, out);
     } else if (strcmp(name, "lease") == 0) {
         write_u64(out, 2 + rng_range(rng, 0, 3));
     } else if (strcmp(name, "value") == 0) {
-        draw_value(rng, out, 0);
+        generate_value(rng, out, 0);
     } else {
         write_bool(out, chance(rng, 80));
     }
 }
 
-/* The arguments of an operation; op is NULL when it is a command by itself. */
-static void draw_arguments(struct rng *rng, uint64_t index, const char *name, const char *op,
-                           struct buffer *out)
+/* Generates the arguments of an operation. op is NULL outside a transaction. */
+static void generate_arguments(struct rng *rng, uint64_t index, const char *name, const char *op,
+                               struct buffer *out)
 {
-    static const struct drawn_field all[] = {{"key", 98},       {"value", 98},     {"prefix", 98},
-                                             {"if_version", 8}, {"lease", 4},      {"previous", 4},
-                                             {"keep_value", 2}, {"keep_lease", 2}, {"other", 1}};
+    static const struct field_spec all[] = {{"key", 98},       {"value", 98},     {"prefix", 98},
+                                            {"if_version", 8}, {"lease", 4},      {"previous", 4},
+                                            {"keep_value", 2}, {"keep_lease", 2}, {"other", 1}};
     const char *fields[16];
     uint32_t count = 0;
     bool is_create = strcmp(name, "create") == 0;
@@ -169,7 +169,7 @@ static void draw_arguments(struct rng *rng, uint64_t index, const char *name, co
         }
     }
     if (count > 0 && chance(rng, 1)) {
-        fields[count++] = fields[0]; /* twice */
+        fields[count++] = fields[0]; /* Duplicate field. */
     }
     write_map(out, count + (op != NULL));
     uint32_t op_at = (uint32_t)rng_range(rng, 0, count + 1);
@@ -178,12 +178,12 @@ static void draw_arguments(struct rng *rng, uint64_t index, const char *name, co
             write_text_field(out, "op", op);
         }
         if (i < count) {
-            draw_field(rng, index, fields[i], out);
+            generate_field(rng, index, fields[i], out);
         }
     }
 }
 
-static void draw_transaction(struct rng *rng, uint64_t index, struct buffer *out)
+static void generate_transaction(struct rng *rng, uint64_t index, struct buffer *out)
 {
     static const char *const ops[] = {"set", "set", "get", "delete", "create", "list"};
     uint32_t count = (uint32_t)rng_range(rng, 0, 6);
@@ -193,9 +193,9 @@ static void draw_transaction(struct rng *rng, uint64_t index, struct buffer *out
         write_text(out, "compare");
         write_array(out, 1);
         write_map(out, 2);
-        draw_field(rng, index, "key", out);
+        generate_field(rng, index, "key", out);
         write_text(out, "version");
-        draw_version(rng, index, out);
+        generate_version(rng, index, out);
         write_text(out, "otherwise");
         write_array(out, 0);
     }
@@ -203,11 +203,11 @@ static void draw_transaction(struct rng *rng, uint64_t index, struct buffer *out
     write_array(out, count);
     for (uint32_t i = 0; i < count; i++) {
         const char *op = ops[rng_range(rng, 0, chance(rng, 10) ? 6 : 5)];
-        draw_arguments(rng, index, op, op, out);
+        generate_arguments(rng, index, op, op, out);
     }
 }
 
-static void draw_command(struct rng *rng, uint64_t index, struct buffer *out)
+static void generate_command(struct rng *rng, uint64_t index, struct buffer *out)
 {
     static const char *const names[] = {"set", "set", "set", "delete", "create", "txn", "txn"};
     const char *name = names[rng_range(rng, 0, sizeof names / sizeof *names)];
@@ -221,17 +221,17 @@ static void draw_command(struct rng *rng, uint64_t index, struct buffer *out)
     }
     write_text(out, name);
     if (strcmp(name, "txn") == 0) {
-        draw_transaction(rng, index, out);
+        generate_transaction(rng, index, out);
     } else {
-        draw_arguments(rng, index, name, NULL, out);
+        generate_arguments(rng, index, name, NULL, out);
     }
     if (chance(rng, 1)) {
-        write_nil(out); /* too much */
+        write_nil(out); /* Trailing data. */
     }
 }
 
-/* Of a list: mostly good. */
-static void draw_range(struct rng *rng, struct buffer *out)
+/* Generates mostly valid arguments for a list query. */
+static void generate_range(struct rng *rng, struct buffer *out)
 {
     static const char *const names[] = {"prefix", "from",      "to",         "after",
                                         "limit",  "keys_only", "count_only", "colour"};
@@ -247,7 +247,7 @@ static void draw_range(struct rng *rng, struct buffer *out)
         if (i < 4 && chance(rng, 40)) {
             write_text(&pairs, chance(rng, 50) ? "k" : "");
         } else if (i < 4) {
-            draw_key(rng, &pairs);
+            generate_key(rng, &pairs);
         } else if (i == 4) {
             write_u64(&pairs, chance(rng, 95) ? rng_range(rng, 1, KEYS) : chance(rng, 50) * 1001);
         } else if (chance(rng, 2)) {
@@ -261,7 +261,7 @@ static void draw_range(struct rng *rng, struct buffer *out)
     buffer_close(&pairs);
 }
 
-/* ---- comparing ------------------------------------------------------------------------------ */
+/* ---- Comparison ------------------------------------------------------------------------------ */
 
 static enum err run(struct host *h, struct bytes payload)
 {
@@ -272,7 +272,7 @@ static enum err run(struct host *h, struct bytes payload)
     return machines_apply(h->machines, &c, &h->result, &h->errmsg);
 }
 
-static enum err ask(struct host *h, const char *name, struct bytes args)
+static enum err run_query(struct host *h, const char *name, struct bytes args)
 {
     const struct machine_query q = {.machine = bytes_of_string("kv"),
                                     .name = bytes_of_string(name),
@@ -295,7 +295,8 @@ static void assert_same(const struct host *in_c, const struct host *in_lua, enum
     assert_true(state_hash_equal(state_hash(in_c->state), state_hash(in_lua->state)));
 }
 
-/* A kv whose states compare: the source is not among what it keeps. */
+/* Creates a host with `appended` added to the kv source. The source is excluded from the state
+ * comparison. */
 static struct host *new_kv(const char *appended)
 {
     struct host *h = host_new();
@@ -310,7 +311,7 @@ static struct host *new_kv(const char *appended)
     return h;
 }
 
-/* Returns how many commands were done in C. */
+/* Runs one seed and returns the number of commands that the C implementation handled. */
 static uint32_t compare(uint64_t seed)
 {
     struct host *in_c = new_kv(""), *in_lua = new_kv("\n");
@@ -320,7 +321,7 @@ static uint32_t compare(uint64_t seed)
     rng_seed(&rng, seed);
     for (uint32_t i = 0; i < COMMANDS; i++) {
         buffer_clear(&payload);
-        draw_command(&rng, in_c->index + 1, &payload);
+        generate_command(&rng, in_c->index + 1, &payload);
         enum err e = run(in_c, buffer_bytes(&payload));
         taken += machines_last_cost(in_c->machines) == 0;
         enum err f = run(in_lua, buffer_bytes(&payload));
@@ -330,12 +331,12 @@ static uint32_t compare(uint64_t seed)
             const char *query = chance(&rng, 50) ? "get" : "list";
             buffer_clear(&payload);
             if (strcmp(query, "get") == 0) {
-                draw_arguments(&rng, 1, query, NULL, &payload);
+                generate_arguments(&rng, 1, query, NULL, &payload);
             } else {
-                draw_range(&rng, &payload);
+                generate_range(&rng, &payload);
             }
-            e = ask(in_c, query, buffer_bytes(&payload));
-            assert_same(in_c, in_lua, e, ask(in_lua, query, buffer_bytes(&payload)));
+            e = run_query(in_c, query, buffer_bytes(&payload));
+            assert_same(in_c, in_lua, e, run_query(in_lua, query, buffer_bytes(&payload)));
         }
     }
     buffer_close(&payload);
@@ -344,7 +345,7 @@ static uint32_t compare(uint64_t seed)
     return taken;
 }
 
-static void drawn_commands_agree(void **ctx)
+static void c_and_lua_agree_on_random_commands(void **ctx)
 {
     (void)ctx;
     for (uint64_t seed = 1; seed <= SEEDS_IN_CI; seed++) {
@@ -352,7 +353,7 @@ static void drawn_commands_agree(void **ctx)
     }
 }
 
-/* What a value takes counts when it is read, not when the record around it is looked at. */
+/* A value's size is charged only when the value is read, not when its record is visited. */
 static void ranges_of_long_values_are_within_the_limit(void **ctx)
 {
     (void)ctx;
@@ -377,7 +378,7 @@ static void ranges_of_long_values_are_within_the_limit(void **ctx)
         write_map(&payload, 2);
         write_text_field(&payload, "prefix", "k");
         write_u64_field(&payload, "limit", VALUES);
-        assert_string_equal(err_name(ask(h, "list", buffer_bytes(&payload))), "ok");
+        assert_string_equal(err_name(run_query(h, "list", buffer_bytes(&payload))), "ok");
         assert_int_equal(view_count(view_get(buffer_bytes(&h->result), "items")), 261);
         buffer_clear(&payload);
         write_array(&payload, 2);
@@ -391,8 +392,8 @@ static void ranges_of_long_values_are_within_the_limit(void **ctx)
     }
 }
 
-/* Each looks cheap: it is their answers together that are not. */
-static void a_transaction_does_not_reply_more_than_its_machine_may(void **ctx)
+/* Each operation is cheap, but the combined reply exceeds the limit. */
+static void transaction_reply_size_is_limited(void **ctx)
 {
     (void)ctx;
     enum { GETS = 128, VALUE_BYTES = 200 << 10 };
@@ -434,9 +435,9 @@ int main(int argc, char **argv)
         return 0;
     }
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(drawn_commands_agree),
+        cmocka_unit_test(c_and_lua_agree_on_random_commands),
         cmocka_unit_test(ranges_of_long_values_are_within_the_limit),
-        cmocka_unit_test(a_transaction_does_not_reply_more_than_its_machine_may),
+        cmocka_unit_test(transaction_reply_size_is_limited),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,10 +1,11 @@
-/* The bounded matcher against Lua's own: random patterns on random strings, through the string
- * library of machines; and the patterns that the bound is for. */
+/* Compares the bounded pattern matcher with standard Lua on random input, and checks that
+ * pathological patterns hit the limit. */
 #include "machine_fixture.h"
 
 #include "base/rng.h"
 
-/* All four functions; of errors that there is one (fuzz/pattern compares their words, too). */
+/* Calls all four pattern functions. Only the presence of errors is compared; fuzz/pattern also
+ * compares their messages. */
 #define PROBE                                                                                      \
     "function(a)\n"                                                                                \
     "  local s, p, results = a[1], a[2], {}\n"                                                     \
@@ -52,7 +53,7 @@ static void add_random_pattern(struct rng *rng, struct buffer *out)
     }
 }
 
-/* What the probe gives in plain Lua. */
+/* Runs the probe in standard Lua. */
 static void probe_plain(lua_State *L, struct bytes arguments, struct buffer *out)
 {
     lua_getglobal(L, "probe");
@@ -64,7 +65,7 @@ static void probe_plain(lua_State *L, struct bytes arguments, struct buffer *out
     lua_settop(L, 0);
 }
 
-static void it_finds_what_lua_finds(void **ctx)
+static void matches_agree_with_standard_lua(void **ctx)
 {
     (void)ctx;
     struct host *h = host_new();
@@ -110,7 +111,7 @@ static void it_finds_what_lua_finds(void **ctx)
     host_free(h);
 }
 
-static void a_hostile_pattern_ends_at_the_limit(void **ctx)
+static void pathological_pattern_hits_limit(void **ctx)
 {
     (void)ctx;
     struct host *h = host_new_limited(1000000, 0);
@@ -123,13 +124,13 @@ static void a_hostile_pattern_ends_at_the_limit(void **ctx)
            " loop = function() while true do ('a'):rep(1000):gsub('a', 'b') end end }");
     static const char *const commands[] = {"find", "lazy", "gsub", "loop"};
     for (size_t i = 0; i < sizeof commands / sizeof *commands; i++) {
-        assert_rejected(h, "m", commands[i], "nil", ERR_REJECTED, "ran over its instruction limit");
+        assert_rejected(h, "m", commands[i], "nil", ERR_REJECTED, "exceeded the instruction limit");
     }
     assert_int_equal(apply(h, "m", "grow", "nil"), ERR_REJECTED);
     host_free(h);
 }
 
-static void a_pattern_that_is_none_is_an_error(void **ctx)
+static void malformed_pattern_is_an_error(void **ctx)
 {
     (void)ctx;
     struct host *h = host_new();
@@ -146,9 +147,9 @@ static void a_pattern_that_is_none_is_an_error(void **ctx)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(it_finds_what_lua_finds),
-        cmocka_unit_test(a_hostile_pattern_ends_at_the_limit),
-        cmocka_unit_test(a_pattern_that_is_none_is_an_error),
+        cmocka_unit_test(matches_agree_with_standard_lua),
+        cmocka_unit_test(pathological_pattern_hits_limit),
+        cmocka_unit_test(malformed_pattern_is_an_error),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,11 +1,10 @@
-/* `st` against a plain Lua table: the same random operations on both must look the same. And what a
- * plain table would not do. */
+/* Compares `st` with a plain Lua table under random operations, and tests the intended
+ * differences. */
 #include "machine_fixture.h"
 
 #include "base/rng.h"
 
-/* Commands that work on the table that a path leads to, in st and in a copy of it as a plain table.
- */
+/* State machine whose commands modify the table at a given path, both in st and in a plain copy. */
 static const char tree_machine[] =
     "local function walk(t, path)\n"
     "  for i = 1, #path do if type(t) ~= 'table' then return nil end t = t[path[i]] end\n"
@@ -89,7 +88,7 @@ static void add_random_value(struct rng *rng, struct buffer *out, int depth)
     case 0:
         buffer_add_format(out, "%s", scalars[rng_range(rng, 0, sizeof scalars / sizeof *scalars)]);
         return;
-    case 1: /* large enough that a few of them make a table that is not inline */
+    case 1: /* A few of these exceed the inline table size. */
         buffer_add_format(out, "('x'):rep(%d)", (int)rng_range(rng, 0, 3000));
         return;
     case 2:
@@ -123,8 +122,8 @@ static const char *random_write(struct rng *rng, struct buffer *out)
     return buffer_text(out);
 }
 
-/* The first and second, third and fourth elements of the result are equal. */
-static void assert_twins(struct host *h, const char *arguments)
+/* Asserts that result[1] equals result[2] and result[3] equals result[4]. */
+static void assert_pairs_equal(struct host *h, const char *arguments)
 {
     struct reader r = reader_of(buffer_bytes(&h->result));
     assert_int_equal(read_array(&r), 4);
@@ -137,7 +136,7 @@ static void assert_twins(struct host *h, const char *arguments)
     }
 }
 
-static void random_writes_leave_what_a_plain_table_would_hold(void **ctx)
+static void random_writes_match_plain_table(void **ctx)
 {
     struct host *h = *ctx;
     struct rng rng;
@@ -148,12 +147,12 @@ static void random_writes_leave_what_a_plain_table_would_hold(void **ctx)
         if (apply(h, "tree", "twin", write) != ERR_OK) {
             fail_msg("%s: %s", write, h->errmsg.text);
         }
-        assert_twins(h, write);
+        assert_pairs_equal(h, write);
     }
     buffer_close(&arguments);
 }
 
-static void one_history_gives_one_state(void **ctx)
+static void same_commands_produce_same_state(void **ctx)
 {
     struct host *a = *ctx;
     struct host *b = host_new();
@@ -164,7 +163,7 @@ static void one_history_gives_one_state(void **ctx)
     for (int i = 0; i < 2000; i++) {
         const char *write = random_write(&rng, &arguments);
         assert_int_equal(apply(a, "tree", "write", write), ERR_OK);
-        /* The other one reads a lot in between, and forgets its Lua state now and then. */
+        /* Node b also serves queries and periodically recreates its Lua state. */
         assert_int_equal(query(b, "tree", "read", "{path={}}"), ERR_OK);
         assert_int_equal(apply(b, "tree", "write", write), ERR_OK);
         if (i % 100 == 0) {
@@ -176,7 +175,7 @@ static void one_history_gives_one_state(void **ctx)
     host_free(b);
 }
 
-static void everything_deleted_leaves_nothing(void **ctx)
+static void deleting_all_keys_leaves_no_state(void **ctx)
 {
     struct host *h = *ctx;
     struct state_hash empty = state_hash(h->state);
@@ -197,7 +196,7 @@ static void everything_deleted_leaves_nothing(void **ctx)
     buffer_close(&arguments);
 }
 
-static void keys_come_in_order(void **ctx)
+static void keys_are_iterated_in_order(void **ctx)
 {
     struct host *h = *ctx;
     assert_int_equal(apply(h, "tree", "write", "{path={}, key='t', value={}}"), ERR_OK);
@@ -218,7 +217,7 @@ static void keys_come_in_order(void **ctx)
     buffer_close(&expected);
 }
 
-static void a_range_is_half_open(void **ctx)
+static void range_is_half_open(void **ctx)
 {
     struct host *h = *ctx;
     static const char *const values[] = {"{1,2,3,4,5,x=1,y=2}",
@@ -264,14 +263,14 @@ static void tables_are_copied(void **ctx)
     assert_int_equal(apply(h, "tree", "move", "{from={'a'}, path={}, key='b'}"), ERR_OK);
     assert_int_equal(apply(h, "tree", "write", "{path={'a','x'}, key='y', value=2}"), ERR_OK);
     assert_replies(h, "tree", "read", "{path={}}", "{a={x={y=2}},b={x={y=1}}}");
-    /* Into itself: a copy of what it was. */
+    /* Assigning a table into itself stores a copy of its previous contents. */
     assert_int_equal(apply(h, "tree", "move", "{from={'a'}, path={'a'}, key='z'}"), ERR_OK);
     assert_replies(h, "tree", "read", "{path={'a'}}", "{x={y=2},z={x={y=2}}}");
     assert_int_equal(apply(h, "tree", "move", "{from={'a','z'}, path={}, key='a'}"), ERR_OK);
     assert_replies(h, "tree", "read", "{path={}}", "{a={x={y=2}},b={x={y=1}}}");
 }
 
-static void an_array_stays_one_when_it_is_emptied(void **ctx)
+static void emptied_array_remains_an_array(void **ctx)
 {
     struct host *h = *ctx;
     assert_int_equal(apply(h, "tree", "write", "{path={}, key='a', value=mk.array{}}"), ERR_OK);
@@ -294,7 +293,7 @@ static void an_array_stays_one_when_it_is_emptied(void **ctx)
     assert_replies(h, "tree", "read", "{path={}}", "{a=[],b={}}");
 }
 
-static void what_is_not_data_is_rejected_with_its_place(void **ctx)
+static void unserializable_value_is_rejected_with_path(void **ctx)
 {
     struct host *h = *ctx;
     install_m(h,
@@ -315,14 +314,14 @@ static void what_is_not_data_is_rejected_with_its_place(void **ctx)
         const char *command;
         const char *reason;
     } rejected[] = {
-        {"f", "a function is not data (at .a.print)"},
+        {"f", "cannot encode a function (at .a.print)"},
         {"cycle", "contains itself"},
-        {"boolean", "not a boolean"},
+        {"boolean", "got boolean"},
         {"nan", "NaN"},
-        {"null", "not a nil"},
+        {"null", "got nil"},
         {"deep", "nested"},
-        {"long", "4096 bytes at most"},
-        {"meta", "a userdata is not data"},
+        {"long", "at most 4096 bytes"},
+        {"meta", "cannot serialize userdata"},
         {"gone", "no longer part of st"},
         {"gone_read", "no longer part of st"},
         {"gone_pairs", "no longer part of st"},
@@ -333,7 +332,7 @@ static void what_is_not_data_is_rejected_with_its_place(void **ctx)
     assert_applies(h, "m", "read", "nil", "true");
 }
 
-static void a_loop_may_change_what_it_passes(void **ctx)
+static void table_can_be_modified_during_iteration(void **ctx)
 {
     struct host *h = *ctx;
     install_m(h,
@@ -353,16 +352,16 @@ int main(void)
 {
 #define TEST(name) cmocka_unit_test_setup_teardown(name, set_up, tear_down)
     const struct CMUnitTest tests[] = {
-        TEST(random_writes_leave_what_a_plain_table_would_hold),
-        TEST(one_history_gives_one_state),
-        TEST(everything_deleted_leaves_nothing),
-        TEST(keys_come_in_order),
-        TEST(a_range_is_half_open),
+        TEST(random_writes_match_plain_table),
+        TEST(same_commands_produce_same_state),
+        TEST(deleting_all_keys_leaves_no_state),
+        TEST(keys_are_iterated_in_order),
+        TEST(range_is_half_open),
         TEST(length_is_the_contiguous_prefix),
         TEST(tables_are_copied),
-        TEST(an_array_stays_one_when_it_is_emptied),
-        TEST(what_is_not_data_is_rejected_with_its_place),
-        TEST(a_loop_may_change_what_it_passes),
+        TEST(emptied_array_remains_an_array),
+        TEST(unserializable_value_is_rejected_with_path),
+        TEST(table_can_be_modified_during_iteration),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

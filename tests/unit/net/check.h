@@ -1,4 +1,4 @@
-/* What the tests of net/ share: real sockets on loopback, driven by a loop, never by sleeping. */
+/* Helpers for the network tests, which use real loopback sockets and an event loop. */
 #ifndef MK_TESTS_NET_CHECK_H
 #define MK_TESTS_NET_CHECK_H
 
@@ -31,19 +31,19 @@ static inline uint64_t now_us(void)
     return clock_now_us(&clock);
 }
 
-/* Rounds of the loop until the condition holds; fails the test if it never does. */
-#define run_until(loop, condition)                           \
-    do {                                                     \
-        uint64_t end_us_ = now_us() + TIMEOUT_US;            \
-        while (!(condition)) {                               \
-            if (now_us() > end_us_) {                        \
-                fail_msg("never came true: %s", #condition); \
-            }                                                \
-            loop_round((loop), 20000);                       \
-        }                                                    \
+/* Runs the event loop until the condition is true. Fails the test on timeout. */
+#define run_until(loop, condition)                                \
+    do {                                                          \
+        uint64_t end_us_ = now_us() + TIMEOUT_US;                 \
+        while (!(condition)) {                                    \
+            if (now_us() > end_us_) {                             \
+                fail_msg("timed out waiting for %s", #condition); \
+            }                                                     \
+            loop_round((loop), 20000);                            \
+        }                                                         \
     } while (0)
 
-/* Rounds for so long, for what must not happen. */
+/* Runs the event loop for a fixed time, to check that an event does not occur. */
 static inline void run_for(struct loop *loop, uint64_t duration_us)
 {
     uint64_t end_us = now_us() + duration_us;
@@ -57,7 +57,7 @@ static inline struct address loopback(uint16_t port)
     return (struct address){.host = "127.0.0.1", .port = port};
 }
 
-/* A connection made by hand, non-blocking. */
+/* Opens a raw nonblocking connection. */
 static inline int connect_raw(uint16_t port)
 {
     struct address a = loopback(port);
@@ -73,7 +73,8 @@ static inline void send_raw(int fd, const void *data, size_t size)
     assert_int_equal(send(fd, data, size, MSG_NOSIGNAL), (ssize_t)size);
 }
 
-/* Has the other side closed this connection? Reads (and appends to in, if given) what is there. */
+/* Returns true if the peer closed the connection. Drains pending input into `in`, which may be
+ * NULL. */
 static inline bool is_closed(int fd, struct buffer *in)
 {
     for (;;) {
@@ -89,7 +90,7 @@ static inline bool is_closed(int fd, struct buffer *in)
     }
 }
 
-/* A log that counts its lines and keeps the last one. */
+/* Log sink that counts lines and stores the last line. */
 struct test_log {
     struct log log;
     unsigned lines;

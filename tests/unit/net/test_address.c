@@ -1,11 +1,11 @@
-/* "host:port", and listening on it. */
+/* Tests for address parsing, listening and name resolution. */
 #include "check.h"
 
 #include <sched.h>
 
 #include "net/resolver.h"
 
-static void addresses_are_read(void **state)
+static void addresses_are_parsed(void **state)
 {
     (void)state;
     static const struct {
@@ -33,7 +33,7 @@ static void addresses_are_read(void **state)
     }
 }
 
-static void nonsense_is_rejected_by_name(void **state)
+static void invalid_address_is_named_in_error(void **state)
 {
     (void)state;
     static const char *bad[] = {"host",     "host:",   "host:x", "host:70000", "host:-1",
@@ -52,7 +52,7 @@ static void nonsense_is_rejected_by_name(void **state)
     assert_int_equal(address_parse(long_host, 0, &a, NULL), ERR_INVALID);
 }
 
-static void loopback_is_recognised(void **state)
+static void loopback_is_recognized(void **state)
 {
     (void)state;
     static const char *yes[] = {"127.0.0.1:1", "127.9.9.9:1", "[::1]:1", "localhost:1", ":1"};
@@ -68,7 +68,7 @@ static void loopback_is_recognised(void **state)
     }
 }
 
-static void port_0_tells_which_port_it_became(void **state)
+static void port_0_reports_assigned_port(void **state)
 {
     (void)state;
     struct address a = loopback(0), bound;
@@ -79,7 +79,7 @@ static void port_0_tells_which_port_it_became(void **state)
     close(fd);
 }
 
-static void a_port_in_use_is_named_with_what_to_do(void **state)
+static void port_in_use_error_includes_remedy(void **state)
 {
     (void)state;
     struct address a = loopback(0), bound;
@@ -94,7 +94,7 @@ static void a_port_in_use_is_named_with_what_to_do(void **state)
     close(fd);
 }
 
-static void an_address_of_another_machine_is_named(void **state)
+static void nonlocal_address_is_reported(void **state)
 {
     (void)state;
     struct address a = {.host = "192.0.2.1", .port = 7117};
@@ -105,65 +105,65 @@ static void an_address_of_another_machine_is_named(void **state)
 }
 
 struct reply {
-    bool came;
+    bool received;
     bool found;
     char reason[600];
 };
 
-static void take_reply(void *ctx, const struct address_list *address, const struct errmsg *errmsg)
+static void on_resolved(void *ctx, const struct address_list *address, const struct errmsg *errmsg)
 {
     struct reply *a = ctx;
-    a->came = true;
+    a->received = true;
     a->found = address != NULL;
     snprintf(a->reason, sizeof a->reason, "%s", errmsg->text);
 }
 
-static void a_look_up_replies_on_the_loop(void **state)
+static void lookup_completes_on_event_loop(void **state)
 {
     (void)state;
     struct loop *l = loop_new();
     struct reply a = {0}, b = {0};
     struct address here = loopback(7117);
     struct address nowhere = {.host = "no.such.host.invalid", .port = 1};
-    resolver_start(l, &here, take_reply, &a);
-    resolver_start(l, &nowhere, take_reply, &b);
-    assert_false(a.came);
-    run_until(l, a.came && b.came);
+    resolver_start(l, &here, on_resolved, &a);
+    resolver_start(l, &nowhere, on_resolved, &b);
+    assert_false(a.received);
+    run_until(l, a.received && b.received);
     assert_true(a.found);
     assert_false(b.found);
     assert_non_null(strstr(b.reason, "no.such.host.invalid"));
     loop_free(l);
 }
 
-static void a_look_up_that_is_canceled_says_nothing(void **state)
+static void canceled_lookup_skips_callback(void **state)
 {
     (void)state;
     struct loop *l = loop_new();
     struct reply a = {0};
     struct address here = loopback(7117);
     for (int i = 0; i < 50; i++) {
-        struct resolver *r = resolver_start(l, &here, take_reply, &a);
+        struct resolver *r = resolver_start(l, &here, on_resolved, &a);
         if (i % 2 == 0) {
-            sched_yield(); /* both orders of the two threads happen */
+            sched_yield(); /* Exercise both thread orderings. */
         }
         resolver_cancel(r);
     }
     run_for(l, 5000);
-    assert_false(a.came);
+    assert_false(a.received);
     loop_free(l);
 }
 
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(addresses_are_read),
-        cmocka_unit_test(nonsense_is_rejected_by_name),
-        cmocka_unit_test(loopback_is_recognised),
-        cmocka_unit_test(port_0_tells_which_port_it_became),
-        cmocka_unit_test(a_port_in_use_is_named_with_what_to_do),
-        cmocka_unit_test(an_address_of_another_machine_is_named),
-        cmocka_unit_test(a_look_up_replies_on_the_loop),
-        cmocka_unit_test(a_look_up_that_is_canceled_says_nothing),
+        cmocka_unit_test(addresses_are_parsed),
+        cmocka_unit_test(invalid_address_is_named_in_error),
+        cmocka_unit_test(loopback_is_recognized),
+        cmocka_unit_test(port_0_reports_assigned_port),
+        cmocka_unit_test(port_in_use_error_includes_remedy),
+        cmocka_unit_test(nonlocal_address_is_reported),
+        cmocka_unit_test(lookup_completes_on_event_loop),
+        cmocka_unit_test(canceled_lookup_skips_callback),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

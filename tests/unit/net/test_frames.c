@@ -1,4 +1,4 @@
-/* Frames over a socket pair. */
+/* Tests for message framing over a socket pair. */
 #include "check.h"
 
 #include <fcntl.h>
@@ -14,7 +14,7 @@ static void make_pair(int fds[2])
     assert_int_equal(socketpair(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK, 0, fds), 0);
 }
 
-struct taken {
+struct received {
     unsigned count;
     size_t sizes[64];
     size_t bytes;
@@ -22,7 +22,7 @@ struct taken {
     unsigned stop_after; /* 0: never */
 };
 
-static uint32_t sum_of(const uint8_t *data, size_t size)
+static uint32_t byte_sum(const uint8_t *data, size_t size)
 {
     uint32_t sum = 0;
     for (size_t i = 0; i < size; i++) {
@@ -31,12 +31,12 @@ static uint32_t sum_of(const uint8_t *data, size_t size)
     return sum;
 }
 
-static bool take(void *ctx, struct slice frame)
+static bool on_frame(void *ctx, struct slice frame)
 {
-    struct taken *t = ctx;
+    struct received *t = ctx;
     t->sizes[t->count++ % 64] = frame.size;
     t->bytes += frame.size;
-    t->sum += sum_of(frame.data, frame.size);
+    t->sum += byte_sum(frame.data, frame.size);
     return t->stop_after == 0 || t->count < t->stop_after;
 }
 
@@ -46,7 +46,7 @@ static void push(struct frame_queue *q, size_t size, uint8_t seed, uint32_t *sum
     for (size_t i = 0; i < size; i++) {
         b->data[i] = (uint8_t)(seed + i * 7);
     }
-    *sum += sum_of(b->data, size);
+    *sum += byte_sum(b->data, size);
     struct slice s = slice_of_take(b);
     frame_queue_push(q, s);
     slice_close(&s);
@@ -60,7 +60,7 @@ static void send_all_sizes(struct stream *from, struct stream *to)
     enum { COUNT = sizeof sizes / sizeof sizes[0] };
     struct frame_queue q = {0};
     struct frame_reader r = {0};
-    struct taken t = {0};
+    struct received t = {0};
     uint32_t sum = 0;
     size_t bytes = 0;
     for (unsigned i = 0; i < COUNT; i++) {
@@ -68,21 +68,21 @@ static void send_all_sizes(struct stream *from, struct stream *to)
         bytes += sizes[i];
     }
     assert_int_equal(q.bytes, bytes + COUNT * FRAME_HEAD_BYTES);
-    while (t.count < COUNT) { /* the socket takes a part at a time */
+    while (t.count < COUNT) { /* Writes may be partial. */
         enum err e = frame_queue_send(&q, from);
         assert_true(e == ERR_OK || e == ERR_BUSY);
-        assert_int_equal(frame_reader_receive(&r, to, scratch, FRAME_MAX, take, &t), ERR_OK);
+        assert_int_equal(frame_reader_receive(&r, to, scratch, FRAME_MAX, on_frame, &t), ERR_OK);
     }
     assert_int_equal(q.bytes, 0);
     assert_int_equal(q.count, 0);
     assert_memory_equal(t.sizes, sizes, sizeof sizes);
     assert_int_equal(t.sum, sum);
-    assert_null(r.blob); /* no memory between frames */
+    assert_null(r.blob); /* No buffer is held between frames. */
     frame_queue_close(&q);
     frame_reader_close(&r);
 }
 
-static void frames_of_all_sizes_arrive_whole_and_in_order(void **state)
+static void frames_of_all_sizes_arrive_intact_and_in_order(void **state)
 {
     (void)state;
     int fds[2];
@@ -93,7 +93,7 @@ static void frames_of_all_sizes_arrive_whole_and_in_order(void **state)
     stream_close(&to);
 }
 
-static void so_they_do_by_tls(void **state)
+static void frames_arrive_intact_over_tls(void **state)
 {
     (void)state;
     int fds[2];
@@ -126,10 +126,10 @@ static void frames_arrive_byte_by_byte(void **state)
     make_pair(fds);
     static const uint8_t stream[] = {0, 0, 0, 2, 'a', 'b', 0, 0, 0, 0, 0, 0, 0, 1, 'c'};
     struct frame_reader r = {0};
-    struct taken t = {0};
+    struct received t = {0};
     for (size_t i = 0; i < sizeof stream; i++) {
         send_raw(fds[0], stream + i, 1);
-        assert_int_equal(frame_reader_read(&r, fds[1], scratch, FRAME_MAX, take, &t), ERR_OK);
+        assert_int_equal(frame_reader_read(&r, fds[1], scratch, FRAME_MAX, on_frame, &t), ERR_OK);
     }
     assert_int_equal(t.count, 3);
     assert_int_equal(t.sizes[0], 2);
@@ -140,63 +140,66 @@ static void frames_arrive_byte_by_byte(void **state)
     close(fds[1]);
 }
 
-static void an_oversized_frame_is_rejected_from_its_head(void **state)
+static void oversized_frame_is_rejected_at_header(void **state)
 {
     (void)state;
     int fds[2];
     make_pair(fds);
     struct frame_reader r = {0};
-    struct taken t = {0};
+    struct received t = {0};
     send_raw(fds[0], "\xff\xff\xff\xff", 4);
-    assert_int_equal(frame_reader_read(&r, fds[1], scratch, FRAME_MAX, take, &t), ERR_TOO_LARGE);
+    assert_int_equal(frame_reader_read(&r, fds[1], scratch, FRAME_MAX, on_frame, &t),
+                     ERR_TOO_LARGE);
     assert_null(r.blob);
     assert_int_equal(t.count, 0);
     frame_reader_close(&r);
 
     r = (struct frame_reader){0};
     send_raw(fds[0], "\x00\x10\x00\x00", 4); /* exactly the limit */
-    assert_int_equal(frame_reader_read(&r, fds[1], scratch, FRAME_MAX, take, &t), ERR_OK);
+    assert_int_equal(frame_reader_read(&r, fds[1], scratch, FRAME_MAX, on_frame, &t), ERR_OK);
     frame_reader_close(&r);
     r = (struct frame_reader){0};
     send_raw(fds[0], "\x00\x10\x00\x01", 4);
-    assert_int_equal(frame_reader_read(&r, fds[1], scratch, FRAME_MAX, take, &t), ERR_TOO_LARGE);
+    assert_int_equal(frame_reader_read(&r, fds[1], scratch, FRAME_MAX, on_frame, &t),
+                     ERR_TOO_LARGE);
     frame_reader_close(&r);
     close(fds[0]);
     close(fds[1]);
 }
 
-static void an_end_in_the_middle_is_an_end(void **state)
+static void eof_inside_frame_closes_stream(void **state)
 {
     (void)state;
     int fds[2];
     make_pair(fds);
     struct frame_reader r = {0};
-    struct taken t = {0};
+    struct received t = {0};
     send_raw(fds[0], "\0\0\0\x09half", 8);
     close(fds[0]);
-    assert_int_equal(frame_reader_read(&r, fds[1], scratch, FRAME_MAX, take, &t), ERR_OK);
-    assert_int_equal(frame_reader_read(&r, fds[1], scratch, FRAME_MAX, take, &t), ERR_UNREACHABLE);
+    assert_int_equal(frame_reader_read(&r, fds[1], scratch, FRAME_MAX, on_frame, &t), ERR_OK);
+    assert_int_equal(frame_reader_read(&r, fds[1], scratch, FRAME_MAX, on_frame, &t),
+                     ERR_UNREACHABLE);
     assert_int_equal(t.count, 0);
     frame_reader_close(&r);
     close(fds[1]);
 }
 
-static void a_taker_can_stop_the_reading(void **state)
+static void callback_can_stop_reading(void **state)
 {
     (void)state;
     int fds[2];
     make_pair(fds);
     struct frame_reader r = {0};
-    struct taken t = {.stop_after = 2};
+    struct received t = {.stop_after = 2};
     send_raw(fds[0], "\0\0\0\1a\0\0\0\1b\0\0\0\1c", 15);
-    assert_int_equal(frame_reader_read(&r, fds[1], scratch, FRAME_MAX, take, &t), ERR_CANCELED);
+    assert_int_equal(frame_reader_read(&r, fds[1], scratch, FRAME_MAX, on_frame, &t), ERR_CANCELED);
     assert_int_equal(t.count, 2);
     frame_reader_close(&r);
     close(fds[0]);
     close(fds[1]);
 }
 
-static void a_queue_holds_frames_by_reference_and_lets_them_go(void **state)
+static void queue_retains_and_releases_frames(void **state)
 {
     (void)state;
     struct blob *b = blob_new(100);
@@ -230,13 +233,13 @@ static void writing_to_a_closed_stream_is_an_error(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(frames_of_all_sizes_arrive_whole_and_in_order),
-        cmocka_unit_test(so_they_do_by_tls),
+        cmocka_unit_test(frames_of_all_sizes_arrive_intact_and_in_order),
+        cmocka_unit_test(frames_arrive_intact_over_tls),
         cmocka_unit_test(frames_arrive_byte_by_byte),
-        cmocka_unit_test(an_oversized_frame_is_rejected_from_its_head),
-        cmocka_unit_test(an_end_in_the_middle_is_an_end),
-        cmocka_unit_test(a_taker_can_stop_the_reading),
-        cmocka_unit_test(a_queue_holds_frames_by_reference_and_lets_them_go),
+        cmocka_unit_test(oversized_frame_is_rejected_at_header),
+        cmocka_unit_test(eof_inside_frame_closes_stream),
+        cmocka_unit_test(callback_can_stop_reading),
+        cmocka_unit_test(queue_retains_and_releases_frames),
         cmocka_unit_test(writing_to_a_closed_stream_is_an_error),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

@@ -1,4 +1,4 @@
-/* HTTP requests to a server of ours, and to sockets that answer by hand. */
+/* Tests the HTTP client against the built-in server and against raw canned responses. */
 #include "check.h"
 
 #include "net/http/calls.h"
@@ -9,7 +9,7 @@
 static struct loop *loop;
 static struct http_server *server;
 static struct http_client *client;
-static struct http_call *kept, *held[32];
+static struct http_call *pending_call, *held[32];
 static unsigned held_count;
 static struct buffer seen; /* "POST /path body=..." */
 
@@ -29,7 +29,7 @@ static void on_request(void *ctx, struct http_call *call, const struct http_requ
                       r->path, r->query, http_header(call, "host"), http_header(call, "user-agent"),
                       http_header(call, "color"), (int)r->body.size, (const char *)r->body.data);
     if (strcmp(r->path, "/later") == 0) {
-        kept = call;
+        pending_call = call;
     } else if (strcmp(r->path, "/hold") == 0) {
         held[held_count++] = call;
     } else if (strcmp(r->path, "/break") == 0) {
@@ -60,10 +60,10 @@ static void on_done(void *ctx, enum err err, const char *message, struct bytes r
     }
 }
 
-static int begin(void **state)
+static int set_up(void **state)
 {
     (void)state;
-    kept = NULL;
+    pending_call = NULL;
     loop = loop_new();
     const struct http_server_options options = {.listen = loopback(0)};
     const struct http_server_callbacks callbacks = {.on_request = on_request};
@@ -73,14 +73,14 @@ static int begin(void **state)
     return 0;
 }
 
-static void forget_outcome(void)
+static void reset_outcome(void)
 {
     buffer_close(&outcome.body);
     buffer_close(&outcome.fields);
     outcome = (struct outcome){0};
 }
 
-static int end(void **state)
+static int tear_down(void **state)
 {
     (void)state;
     http_client_free(client);
@@ -90,17 +90,17 @@ static int end(void **state)
     http_server_close(server);
     loop_free(loop);
     buffer_close(&seen);
-    forget_outcome();
+    reset_outcome();
     return 0;
 }
 
-static struct http_exchange *ask(const char *method, const char *text, const char *body,
-                                 uint64_t timeout_us)
+static struct http_exchange *send_request(const char *method, const char *text, const char *body,
+                                          uint64_t timeout_us)
 {
     struct url url;
     assert_int_equal(url_parse(text, &url, NULL), ERR_OK);
     const struct http_field fields[] = {{"Color", "blue"}, {"Connection", "keep-alive"}};
-    forget_outcome();
+    reset_outcome();
     return http_client_send(client,
                             &(struct http_spec){.method = method,
                                                 .url = &url,
@@ -112,7 +112,7 @@ static struct http_exchange *ask(const char *method, const char *text, const cha
                             on_done, &outcome);
 }
 
-static const char *url_of(const char *host, uint16_t port, const char *target)
+static const char *format_url(const char *host, uint16_t port, const char *target)
 {
     static char text[200];
     snprintf(text, sizeof text, "http://%s:%u%s", host, port, target);
@@ -121,15 +121,15 @@ static const char *url_of(const char *host, uint16_t port, const char *target)
 
 static const char *server_url(const char *target)
 {
-    return url_of("127.0.0.1", http_server_address(server)->port, target);
+    return format_url("127.0.0.1", http_server_address(server)->port, target);
 }
 
-static void a_request_and_its_reply_are_whole(void **state)
+static void request_and_response_arrive_intact(void **state)
 {
     (void)state;
     char expected[200];
-    ask("POST", server_url("/a%20b?c=d"), "hello", TIMEOUT_US);
-    assert_false(outcome.done); /* never from inside */
+    send_request("POST", server_url("/a%20b?c=d"), "hello", TIMEOUT_US);
+    assert_false(outcome.done); /* The callback is never synchronous. */
     run_until(loop, outcome.done);
     assert_int_equal(outcome.err, ERR_OK);
     assert_int_equal(outcome.status, 404);
@@ -141,76 +141,77 @@ static void a_request_and_its_reply_are_whole(void **state)
     assert_string_equal(buffer_text(&seen), expected);
 }
 
-static void names_are_looked_up(void **state)
+static void host_names_are_resolved(void **state)
 {
     (void)state;
-    ask("GET", url_of("localhost", http_server_address(server)->port, "/"), "", TIMEOUT_US);
+    send_request("GET", format_url("localhost", http_server_address(server)->port, "/"), "",
+                 TIMEOUT_US);
     run_until(loop, outcome.done);
     assert_int_equal(outcome.err, ERR_OK);
-    ask("GET", "http://no-such-host.invalid/", "", TIMEOUT_US);
+    send_request("GET", "http://no-such-host.invalid/", "", TIMEOUT_US);
     run_until(loop, outcome.done);
     assert_int_equal(outcome.err, ERR_UNREACHABLE);
     assert_non_null(strstr(outcome.message, "no-such-host.invalid"));
 }
 
-static void an_reply_to_head_has_no_body(void **state)
+static void head_response_has_no_body(void **state)
 {
     (void)state;
-    ask("HEAD", server_url("/"), "", TIMEOUT_US);
+    send_request("HEAD", server_url("/"), "", TIMEOUT_US);
     run_until(loop, outcome.done);
     assert_int_equal(outcome.status, 404);
     assert_int_equal(outcome.body.size, 0);
 }
 
-static void who_rejects_is_unreachable(void **state)
+static void refused_connection_reports_unreachable(void **state)
 {
     (void)state;
     struct address free_port;
     int fd;
     assert_int_equal(address_reserve(&free_port, &fd, NULL), ERR_OK);
-    ask("GET", url_of("127.0.0.1", free_port.port, "/"), "", TIMEOUT_US);
+    send_request("GET", format_url("127.0.0.1", free_port.port, "/"), "", TIMEOUT_US);
     run_until(loop, outcome.done);
     assert_int_equal(outcome.err, ERR_UNREACHABLE);
     assert_non_null(strstr(outcome.message, "cannot connect to 127.0.0.1:"));
     close(fd);
 }
 
-static void a_connection_that_breaks_is_unreachable(void **state)
+static void broken_connection_reports_unreachable(void **state)
 {
     (void)state;
-    ask("GET", server_url("/break"), "", TIMEOUT_US);
+    send_request("GET", server_url("/break"), "", TIMEOUT_US);
     run_until(loop, outcome.done);
     assert_int_equal(outcome.err, ERR_UNREACHABLE);
     assert_non_null(strstr(outcome.message, "was lost"));
 }
 
-static void silence_ends_with_the_timeout(void **state)
+static void unanswered_request_times_out(void **state)
 {
     (void)state;
     uint64_t began_us = now_us();
-    ask("GET", server_url("/later"), "", 50000);
+    send_request("GET", server_url("/later"), "", 50000);
     run_until(loop, outcome.done);
     assert_int_equal(outcome.err, ERR_TIMEOUT);
-    assert_true(now_us() - began_us >= 40000); /* libevent counts from when it last woke */
-    assert_non_null(kept);
-    http_reply(kept, 200, "text/plain", bytes_of_string("too late"));
+    assert_true(now_us() - began_us >= 40000); /* libevent uses a cached start time. */
+    assert_non_null(pending_call);
+    http_reply(pending_call, 200, "text/plain", bytes_of_string("too late"));
     run_for(loop, 5000);
 }
 
-static void a_canceled_request_closes_its_connection(void **state)
+static void canceled_request_closes_its_connection(void **state)
 {
     (void)state;
-    struct http_exchange *x = ask("GET", server_url("/later"), "", TIMEOUT_US);
-    run_until(loop, kept != NULL);
-    assert_true(http_is_open(kept));
+    struct http_exchange *x = send_request("GET", server_url("/later"), "", TIMEOUT_US);
+    run_until(loop, pending_call != NULL);
+    assert_true(http_is_open(pending_call));
     http_client_cancel(x);
-    run_until(loop, !http_is_open(kept));
-    http_reply(kept, 200, "text/plain", bytes_of_string("too late"));
+    run_until(loop, !http_is_open(pending_call));
+    http_reply(pending_call, 200, "text/plain", bytes_of_string("too late"));
     run_for(loop, 5000);
     assert_false(outcome.done);
 }
 
-/* ---- answers made by hand ---- */
+/* ---- Canned responses ------------------------------------------------------------------------ */
 
 static void reply_raw(const char *reply, bool close_after)
 {
@@ -218,7 +219,7 @@ static void reply_raw(const char *reply, bool close_after)
     struct address at;
     struct address any = loopback(0);
     assert_int_equal(address_listen(&any, &listener, &at, NULL), ERR_OK);
-    ask("GET", url_of("127.0.0.1", at.port, "/"), "", 300000);
+    send_request("GET", format_url("127.0.0.1", at.port, "/"), "", 300000);
     run_until(loop, (fd = accept(listener, NULL, NULL)) >= 0);
     send_raw(fd, reply, strlen(reply));
     if (close_after) {
@@ -231,7 +232,7 @@ static void reply_raw(const char *reply, bool close_after)
     close(listener);
 }
 
-static void an_reply_in_chunks_is_put_together(void **state)
+static void chunked_response_is_reassembled(void **state)
 {
     (void)state;
     reply_raw(
@@ -241,7 +242,7 @@ static void an_reply_in_chunks_is_put_together(void **state)
     assert_string_equal(buffer_text(&outcome.body), "hello !");
 }
 
-static void an_reply_may_end_with_its_connection(void **state)
+static void response_can_be_delimited_by_close(void **state)
 {
     (void)state;
     reply_raw("HTTP/1.1 200 OK\r\n\r\nall of it", true);
@@ -249,14 +250,14 @@ static void an_reply_may_end_with_its_connection(void **state)
     assert_string_equal(buffer_text(&outcome.body), "all of it");
 }
 
-static void an_reply_that_is_cut_short_is_none(void **state)
+static void truncated_response_is_an_error(void **state)
 {
     (void)state;
     reply_raw("HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf", true);
     assert_int_equal(outcome.err, ERR_UNREACHABLE);
 }
 
-static void an_reply_that_is_too_large_is_rejected(void **state)
+static void oversized_response_is_rejected(void **state)
 {
     (void)state;
     reply_raw("HTTP/1.1 200 OK\r\nContent-Length: 1001\r\n\r\n", false);
@@ -264,7 +265,7 @@ static void an_reply_that_is_too_large_is_rejected(void **state)
     assert_non_null(strstr(outcome.message, "1000 bytes"));
 }
 
-static void what_is_not_http_is_told_so(void **state)
+static void non_http_response_is_reported(void **state)
 {
     (void)state;
     reply_raw("220 mail.example ESMTP\r\n\r\n", false);
@@ -272,7 +273,7 @@ static void what_is_not_http_is_told_so(void **state)
     assert_non_null(strstr(outcome.message, "not HTTP"));
 }
 
-static void a_redirect_is_an_reply(void **state)
+static void redirect_is_not_followed(void **state)
 {
     (void)state;
     reply_raw("HTTP/1.1 302 Found\r\nLocation: http://127.0.0.1:1/\r\nContent-Length: 0\r\n\r\n",
@@ -319,7 +320,7 @@ static void get_with_proxy(struct http_proxy_settings proxies, const char *url)
                                                       .agent = "us/1",
                                                       .proxies = proxies,
                                                       .connect_to = http_server_address(server)});
-    ask("GET", url, "", TIMEOUT_US);
+    send_request("GET", url, "", TIMEOUT_US);
     run_until(loop, outcome.done);
 }
 
@@ -374,7 +375,7 @@ static void no_proxy_matches_domains_networks_and_ports(void **state)
     }
 }
 
-/* ---- the port ---- */
+/* ---- HTTP port interface --------------------------------------------------------------------- */
 
 static _Atomic unsigned replies;
 
@@ -389,7 +390,7 @@ static void on_call_replied(void *ctx, uint64_t call, enum err err, const char *
     replies++;
 }
 
-static void the_port_replies_what_is_not_canceled_and_can_be_stopped(void **state)
+static void port_completes_uncanceled_calls_and_stops(void **state)
 {
     (void)state;
     struct http_calls *calls = http_calls_new(&(struct http_calls_options){
@@ -401,21 +402,21 @@ static void the_port_replies_what_is_not_canceled_and_can_be_stopped(void **stat
     replies = 0;
     assert_int_equal(url_parse(server_url("/later"), &url, NULL), ERR_OK);
     port->request(port->ctx, 2, &spec);
-    run_until(loop, kept != NULL);
+    run_until(loop, pending_call != NULL);
     assert_int_equal(url_parse(server_url("/now"), &url, NULL), ERR_OK);
     port->request(port->ctx, 1, &spec);
     port->cancel(port->ctx, 2);
     port->cancel(port->ctx, 99);
-    run_until(loop, !http_is_open(kept));
+    run_until(loop, !http_is_open(pending_call));
     port->request(port->ctx, 3, &spec);
     run_until(loop, replies == 2);
-    http_reply(kept, 200, "text/plain", bytes_of_string("too late"));
-    kept = NULL;
+    http_reply(pending_call, 200, "text/plain", bytes_of_string("too late"));
+    pending_call = NULL;
     assert_int_equal(url_parse(server_url("/later"), &url, NULL), ERR_OK);
     port->request(port->ctx, 4, &spec);
-    run_until(loop, kept != NULL);
+    run_until(loop, pending_call != NULL);
     http_calls_free(calls);
-    http_abort(kept);
+    http_abort(pending_call);
     run_for(loop, 5000);
     assert_int_equal(replies, 2);
 }
@@ -431,8 +432,8 @@ static void on_rejected(void *ctx, uint64_t call, enum err err, const char *mess
     rejected++;
 }
 
-/* 256 MiB, in answers of 16 MiB at most. */
-static void what_requests_may_hold_of_memory_is_bounded(void **state)
+/* The total budget is 256 MiB, and each response can use up to 16 MiB. */
+static void request_memory_is_bounded(void **state)
 {
     (void)state;
     struct http_calls *calls = http_calls_new(&(struct http_calls_options){
@@ -458,28 +459,28 @@ static void what_requests_may_hold_of_memory_is_bounded(void **state)
 
 int main(void)
 {
-#define TEST(name) cmocka_unit_test_setup_teardown(name, begin, end)
+#define TEST(name) cmocka_unit_test_setup_teardown(name, set_up, tear_down)
     const struct CMUnitTest tests[] = {
-        TEST(a_request_and_its_reply_are_whole),
-        TEST(names_are_looked_up),
-        TEST(an_reply_to_head_has_no_body),
-        TEST(who_rejects_is_unreachable),
-        TEST(a_connection_that_breaks_is_unreachable),
-        TEST(silence_ends_with_the_timeout),
-        TEST(a_canceled_request_closes_its_connection),
-        TEST(an_reply_in_chunks_is_put_together),
-        TEST(an_reply_may_end_with_its_connection),
-        TEST(an_reply_that_is_cut_short_is_none),
-        TEST(an_reply_that_is_too_large_is_rejected),
-        TEST(what_is_not_http_is_told_so),
-        TEST(a_redirect_is_an_reply),
+        TEST(request_and_response_arrive_intact),
+        TEST(host_names_are_resolved),
+        TEST(head_response_has_no_body),
+        TEST(refused_connection_reports_unreachable),
+        TEST(broken_connection_reports_unreachable),
+        TEST(unanswered_request_times_out),
+        TEST(canceled_request_closes_its_connection),
+        TEST(chunked_response_is_reassembled),
+        TEST(response_can_be_delimited_by_close),
+        TEST(truncated_response_is_an_error),
+        TEST(oversized_response_is_rejected),
+        TEST(non_http_response_is_reported),
+        TEST(redirect_is_not_followed),
         TEST(interim_responses_are_skipped),
         TEST(chunk_extensions_are_ignored),
         TEST(body_limit_applies_without_content_length),
         TEST(invalid_proxy_is_reported_without_its_password),
         TEST(no_proxy_matches_domains_networks_and_ports),
-        TEST(what_requests_may_hold_of_memory_is_bounded),
-        TEST(the_port_replies_what_is_not_canceled_and_can_be_stopped),
+        TEST(request_memory_is_bounded),
+        TEST(port_completes_uncanceled_calls_and_stops),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

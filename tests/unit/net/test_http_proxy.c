@@ -1,4 +1,4 @@
-/* Which proxy is asked, by the variables that all programs have for it. */
+/* Tests for proxy selection from settings and the standard environment variables. */
 #include "check.h"
 
 #include "net/http/proxy.h"
@@ -23,7 +23,7 @@ static int clear(void **state)
     return 0;
 }
 
-static void the_environment_names_it(void **state)
+static void environment_selects_proxy(void **state)
 {
     (void)state;
     const struct http_proxy_settings none = {0};
@@ -31,7 +31,7 @@ static void the_environment_names_it(void **state)
     setenv("HTTP_PROXY", "http://upper:1", 1);
     assert_string_equal(find(&none, "http://a.example/"), "http://upper:1");
     assert_string_equal(find(&none, "https://a.example/"), "");
-    setenv("REQUEST_METHOD", "GET", 1); /* CGI: a client may have set it */
+    setenv("REQUEST_METHOD", "GET", 1); /* Under CGI, a client can set HTTP_PROXY. */
     assert_string_equal(find(&none, "http://a.example/"), "");
     setenv("http_proxy", "lower:2/", 1);
     assert_string_equal(find(&none, "http://a.example/"), "lower:2/");
@@ -43,7 +43,7 @@ static void the_environment_names_it(void **state)
     assert_string_equal(find(&none, "https://a.example/"), "");
 }
 
-static void a_setting_counts_more(void **state)
+static void setting_overrides_environment(void **state)
 {
     (void)state;
     setenv("http_proxy", "environment:1", 1);
@@ -57,8 +57,8 @@ int main(void)
 {
 #define TEST(name) cmocka_unit_test_setup(name, clear)
     const struct CMUnitTest tests[] = {
-        TEST(the_environment_names_it),
-        TEST(a_setting_counts_more),
+        TEST(environment_selects_proxy),
+        TEST(setting_overrides_environment),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,4 +1,4 @@
-/* The HTTP server, spoken to by hand. */
+/* Tests the HTTP server with raw socket clients. */
 #include "check.h"
 
 #include <signal.h>
@@ -9,7 +9,7 @@
 
 static struct loop *loop;
 static struct http_server *server;
-static struct http_call *kept;
+static struct http_call *pending_call;
 static unsigned disconnects;
 static char seen[512];
 
@@ -23,7 +23,7 @@ static void on_request(void *ctx, struct http_call *call, const struct http_requ
              r->query, lag, agent == NULL ? "" : agent, (int)r->body.size,
              (const char *)r->body.data);
     if (strcmp(r->path, "/later") == 0) {
-        kept = call;
+        pending_call = call;
     } else if (strcmp(r->path, "/fail") == 0) {
         http_fail(call, 503, ERR_NOT_LEADER, "no \"leader\"\n");
     } else {
@@ -32,10 +32,10 @@ static void on_request(void *ctx, struct http_call *call, const struct http_requ
     }
 }
 
-static int begin(void **state)
+static int set_up(void **state)
 {
     (void)state;
-    kept = NULL;
+    pending_call = NULL;
     disconnects = 0;
     loop = loop_new();
     const struct http_server_options options = {.listen = loopback(0), .body_bytes_max = 10000};
@@ -44,7 +44,7 @@ static int begin(void **state)
     return 0;
 }
 
-static int end(void **state)
+static int tear_down(void **state)
 {
     (void)state;
     http_server_close(server);
@@ -52,7 +52,7 @@ static int end(void **state)
     return 0;
 }
 
-/* Send a request and wait for the end of the connection (or for what is expected). */
+/* Sends a request and waits until the expected text arrives or the connection closes. */
 static void exchange(const char *request, const char *expected, struct buffer *in)
 {
     int fd = connect_raw(http_server_address(server)->port);
@@ -65,7 +65,7 @@ static void exchange(const char *request, const char *expected, struct buffer *i
     close(fd);
 }
 
-static void a_request_is_replied(void **state)
+static void request_receives_response(void **state)
 {
     (void)state;
     struct buffer in = {0};
@@ -77,7 +77,7 @@ static void a_request_is_replied(void **state)
     buffer_close(&in);
 }
 
-static void a_body_arrives(void **state)
+static void request_body_is_delivered(void **state)
 {
     (void)state;
     struct buffer in = {0};
@@ -86,7 +86,7 @@ static void a_body_arrives(void **state)
     buffer_close(&in);
 }
 
-static void an_reply_to_head_has_no_body(void **state)
+static void head_response_has_no_body(void **state)
 {
     (void)state;
     struct buffer in = {0};
@@ -95,7 +95,7 @@ static void an_reply_to_head_has_no_body(void **state)
     buffer_close(&in);
 }
 
-static void a_failure_is_json(void **state)
+static void error_response_is_json(void **state)
 {
     (void)state;
     struct buffer in = {0};
@@ -105,14 +105,14 @@ static void a_failure_is_json(void **state)
     buffer_close(&in);
 }
 
-static void a_call_is_replied_later(void **state)
+static void response_can_be_deferred(void **state)
 {
     (void)state;
     int fd = connect_raw(http_server_address(server)->port);
     static const char request[] = "GET /later HTTP/1.1\r\nHost: x\r\n\r\n";
     run_until(loop, send(fd, request, sizeof request - 1, MSG_NOSIGNAL) > 0);
-    run_until(loop, kept != NULL);
-    http_reply(kept, 200, "text/plain", bytes_of_string("at last"));
+    run_until(loop, pending_call != NULL);
+    http_reply(pending_call, 200, "text/plain", bytes_of_string("at last"));
     struct buffer in = {0};
     run_until(loop, !is_closed(fd, &in) && strstr(buffer_text(&in), "at last") != NULL);
     /* The connection serves the next request. */
@@ -123,26 +123,26 @@ static void a_call_is_replied_later(void **state)
     buffer_close(&in);
 }
 
-static void a_call_outlives_its_connection_and_the_server(void **state)
+static void call_outlives_its_connection_and_the_server(void **state)
 {
     (void)state;
     static const char request[] = "GET /later HTTP/1.1\r\nHost: x\r\n\r\n";
     int fd = connect_raw(http_server_address(server)->port);
     run_until(loop, send(fd, request, sizeof request - 1, MSG_NOSIGNAL) > 0);
-    run_until(loop, kept != NULL);
+    run_until(loop, pending_call != NULL);
     close(fd);
     run_for(loop, 5000);
-    http_reply(kept, 200, "text/plain", bytes_of_string("to nobody"));
+    http_reply(pending_call, 200, "text/plain", bytes_of_string("to nobody"));
 
-    kept = NULL;
+    pending_call = NULL;
     fd = connect_raw(http_server_address(server)->port);
     run_until(loop, send(fd, request, sizeof request - 1, MSG_NOSIGNAL) > 0);
-    run_until(loop, kept != NULL);
+    run_until(loop, pending_call != NULL);
     http_server_close(server);
     server = NULL;
-    assert_null(http_header(kept, "Host"));
-    http_set_header(kept, "X", "y");
-    http_fail(kept, 500, ERR_SHUTDOWN, NULL);
+    assert_null(http_header(pending_call, "Host"));
+    http_set_header(pending_call, "X", "y");
+    http_fail(pending_call, 500, ERR_SHUTDOWN, NULL);
     close(fd);
 }
 
@@ -152,48 +152,48 @@ static void on_disconnect(void *ctx, struct http_call *call)
     disconnects++;
 }
 
-static void a_stream_sends_chunks_and_hears_of_its_end(void **state)
+static void stream_sends_chunks_and_reports_disconnect(void **state)
 {
     (void)state;
     static const char request[] = "GET /later HTTP/1.1\r\nHost: x\r\n\r\n";
     int fd = connect_raw(http_server_address(server)->port);
     run_until(loop, send(fd, request, sizeof request - 1, MSG_NOSIGNAL) > 0);
-    run_until(loop, kept != NULL);
-    http_stream(kept, 200, "text/event-stream", on_disconnect, NULL);
+    run_until(loop, pending_call != NULL);
+    http_stream(pending_call, 200, "text/event-stream", on_disconnect, NULL);
     struct buffer in = {0};
-    assert_true(http_stream_write(kept, bytes_of_string("data: 1\n\n")));
+    assert_true(http_stream_write(pending_call, bytes_of_string("data: 1\n\n")));
     run_until(loop, !is_closed(fd, &in) && strstr(buffer_text(&in), "data: 1") != NULL);
-    assert_true(http_stream_write(kept, bytes_of_string("data: 2\n\n")));
+    assert_true(http_stream_write(pending_call, bytes_of_string("data: 2\n\n")));
     run_until(loop, !is_closed(fd, &in) && strstr(buffer_text(&in), "data: 2") != NULL);
     assert_non_null(strstr(buffer_text(&in), "text/event-stream"));
     close(fd);
     run_until(loop, disconnects == 1);
-    assert_false(http_stream_write(kept, bytes_of_string("data: 3\n\n")));
-    http_stream_end(kept);
+    assert_false(http_stream_write(pending_call, bytes_of_string("data: 3\n\n")));
+    http_stream_end(pending_call);
     buffer_close(&in);
 }
 
-static void a_stream_that_nobody_reads_takes_no_more(void **state)
+static void unread_stream_applies_backpressure(void **state)
 {
     (void)state;
     static const char request[] = "GET /later HTTP/1.1\r\nHost: x\r\n\r\n";
     int fd = connect_raw(http_server_address(server)->port);
     run_until(loop, send(fd, request, sizeof request - 1, MSG_NOSIGNAL) > 0);
-    run_until(loop, kept != NULL);
-    http_stream(kept, 200, "text/event-stream", NULL, NULL);
+    run_until(loop, pending_call != NULL);
+    http_stream(pending_call, 200, "text/event-stream", NULL, NULL);
     static const uint8_t chunk[100000];
     bool taken = true;
     for (int i = 0; i < 1000 && taken; i++) {
-        taken = http_stream_write(kept, bytes_of(chunk, sizeof chunk));
+        taken = http_stream_write(pending_call, bytes_of(chunk, sizeof chunk));
         loop_round(loop, 0);
     }
     assert_false(taken);
-    http_stream_end(kept);
+    http_stream_end(pending_call);
     close(fd);
     run_for(loop, 5000);
 }
 
-static void what_is_too_large_or_malformed_is_rejected(void **state)
+static void oversized_or_malformed_request_is_rejected(void **state)
 {
     (void)state;
     struct buffer in = {0};
@@ -212,11 +212,11 @@ static void what_is_too_large_or_malformed_is_rejected(void **state)
     exchange(buffer_text(&large), " 400 ", &in);
     buffer_close(&large);
     buffer_close(&in);
-    assert_null(kept);
+    assert_null(pending_call);
 }
 
-/* The statuses of all answers until the connection is closed. pause: the server sees so many bytes
- * before the others come. */
+/* Asserts the status codes of all responses until the connection closes. The server receives the
+ * first `pause` bytes before the rest are sent. */
 static void expect_statuses(const char *requests, size_t pause, const char *expected)
 {
     struct buffer in = {0}, statuses = {0};
@@ -242,13 +242,12 @@ static void expect_statuses(const char *requests, size_t pause, const char *expe
 #define GET "GET / HTTP/1.1\r\nHost: a\r\n"
 #define PUT "PUT / HTTP/1.1\r\nHost: a\r\n"
 
-static void
-a_request_that_can_be_read_in_two_ways_is_rejected_and_the_connection_closed(void **state)
+static void ambiguous_request_is_rejected_and_connection_closed(void **state)
 {
     (void)state;
     static const char get[] = GET;
     static const struct {
-        const char *sound, *wrong; /* nothing is wrong before the second part */
+        const char *valid, *invalid; /* Valid prefix and invalid remainder. */
     } cases[] = {
         {PUT "Content-Length: 1\r\n", "Content-Length: 45\r\n\r\nx"},
         {PUT, "Transfer-Encoding : chunked\r\n\r\n"},
@@ -264,18 +263,18 @@ a_request_that_can_be_read_in_two_ways_is_rejected_and_the_connection_closed(voi
     };
     for (size_t i = 0; i < sizeof cases / sizeof *cases; i++) {
         struct buffer text = {0};
-        buffer_add_format(&text, "%s%s%s\r\n", cases[i].sound, cases[i].wrong, get);
+        buffer_add_format(&text, "%s%s%s\r\n", cases[i].valid, cases[i].invalid, get);
         expect_statuses(buffer_text(&text), 0, "400 ");
-        expect_statuses(buffer_text(&text), strlen(cases[i].sound), "400 ");
-        buffer_clear(&text); /* behind others: they are answered first */
+        expect_statuses(buffer_text(&text), strlen(cases[i].valid), "400 ");
+        buffer_clear(&text); /* Earlier pipelined requests are served first. */
         buffer_add_format(&text, "%s\r\n%sContent-Length: 2\r\n\r\nab%s%s%s\r\n", get, PUT,
-                          cases[i].sound, cases[i].wrong, get);
+                          cases[i].valid, cases[i].invalid, get);
         expect_statuses(buffer_text(&text), 0, "200 200 400 ");
         buffer_close(&text);
     }
 }
 
-static void the_body_of_a_get_is_no_request(void **state)
+static void get_body_is_not_parsed_as_request(void **state)
 {
     (void)state;
     static const char requests[] =
@@ -287,9 +286,9 @@ static void the_body_of_a_get_is_no_request(void **state)
     }
 }
 
-/* Line by line, as a shell's printf: what comes behind the refusal does not cost who asks the
- * answer. */
-static void who_is_rejected_in_the_midst_of_speaking_is_told(void **state)
+/* Sends the request line by line. Data that arrives after the rejection must not cause the client
+ * to lose the response. */
+static void client_rejected_mid_request_receives_response(void **state)
 {
     (void)state;
     static const char *const lines[] = {
@@ -306,7 +305,7 @@ static void who_is_rejected_in_the_midst_of_speaking_is_told(void **state)
     buffer_close(&in);
 }
 
-static void garbage_does_no_harm(void **state)
+static void server_survives_garbage(void **state)
 {
     (void)state;
     static const struct {
@@ -325,12 +324,12 @@ static void garbage_does_no_harm(void **state)
     buffer_close(&in);
 }
 
-static void who_speaks_messagepack_is_told_of_the_port_at_once(void **state)
+static void msgpack_client_gets_wrong_port_error(void **state)
 {
     (void)state;
     struct buffer in = {0};
     int fd = connect_raw(http_server_address(server)->port);
-    static const char request[] = "\x94\x00\x01\xa6status\x90"; /* without a line's end */
+    static const char request[] = "\x94\x00\x01\xa6status\x90"; /* No line terminator. */
     run_until(loop, send(fd, request, sizeof request - 1, MSG_NOSIGNAL) > 0);
     run_until(loop, is_closed(fd, &in));
     struct rpc_message m;
@@ -344,51 +343,51 @@ static void who_speaks_messagepack_is_told_of_the_port_at_once(void **state)
     buffer_close(&in);
 }
 
-/* So many descriptors are open. */
-static int count_open(void)
+/* Returns the number of open file descriptors. */
+static int count_open_fds(void)
 {
     int next = dup(STDERR_FILENO);
     close(next);
     return next;
 }
 
-static void a_crowd_does_not_keep_the_loop_from_its_other_work(void **state)
+static void connection_burst_does_not_starve_loop(void **state)
 {
     (void)state;
-    enum { CROWD = 100, AT_ONCE = 32 };
-    int fds[CROWD];
-    for (int i = 0; i < CROWD; i++) {
+    enum { CLIENTS = 100, PER_ROUND = 32 };
+    int fds[CLIENTS];
+    for (int i = 0; i < CLIENTS; i++) {
         fds[i] = connect_raw(http_server_address(server)->port);
     }
-    int before = count_open();
+    int before = count_open_fds();
     loop_round(loop, 20000);
-    assert_in_range(count_open() - before, 1, AT_ONCE);
-    run_until(loop, count_open() - before == CROWD);
-    for (int i = 0; i < CROWD; i++) {
+    assert_in_range(count_open_fds() - before, 1, PER_ROUND);
+    run_until(loop, count_open_fds() - before == CLIENTS);
+    for (int i = 0; i < CLIENTS; i++) {
         close(fds[i]);
     }
 }
 
 int main(void)
 {
-    signal(SIGPIPE, SIG_IGN); /* as the node does */
-#define TEST(name) cmocka_unit_test_setup_teardown(name, begin, end)
+    signal(SIGPIPE, SIG_IGN); /* The node also ignores SIGPIPE. */
+#define TEST(name) cmocka_unit_test_setup_teardown(name, set_up, tear_down)
     const struct CMUnitTest tests[] = {
-        TEST(a_request_is_replied),
-        TEST(a_body_arrives),
-        TEST(an_reply_to_head_has_no_body),
-        TEST(a_failure_is_json),
-        TEST(a_call_is_replied_later),
-        TEST(a_call_outlives_its_connection_and_the_server),
-        TEST(a_stream_sends_chunks_and_hears_of_its_end),
-        TEST(a_stream_that_nobody_reads_takes_no_more),
-        TEST(what_is_too_large_or_malformed_is_rejected),
-        TEST(who_speaks_messagepack_is_told_of_the_port_at_once),
-        TEST(a_request_that_can_be_read_in_two_ways_is_rejected_and_the_connection_closed),
-        TEST(the_body_of_a_get_is_no_request),
-        TEST(who_is_rejected_in_the_midst_of_speaking_is_told),
-        TEST(garbage_does_no_harm),
-        TEST(a_crowd_does_not_keep_the_loop_from_its_other_work),
+        TEST(request_receives_response),
+        TEST(request_body_is_delivered),
+        TEST(head_response_has_no_body),
+        TEST(error_response_is_json),
+        TEST(response_can_be_deferred),
+        TEST(call_outlives_its_connection_and_the_server),
+        TEST(stream_sends_chunks_and_reports_disconnect),
+        TEST(unread_stream_applies_backpressure),
+        TEST(oversized_or_malformed_request_is_rejected),
+        TEST(msgpack_client_gets_wrong_port_error),
+        TEST(ambiguous_request_is_rejected_and_connection_closed),
+        TEST(get_body_is_not_parsed_as_request),
+        TEST(client_rejected_mid_request_receives_response),
+        TEST(server_survives_garbage),
+        TEST(connection_burst_does_not_starve_loop),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

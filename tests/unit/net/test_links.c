@@ -1,4 +1,4 @@
-/* Links between nodes, over real sockets on loopback. All nodes of a test share one loop. */
+/* Tests for peer links over real loopback sockets. All nodes in a test share one event loop. */
 #include "check.h"
 
 #include <netinet/in.h>
@@ -15,29 +15,29 @@ struct test_node {
     struct transport_port transport;
     struct test_log log;
     unsigned ups, downs, frames, certificates;
-    unsigned small_at; /* which of the frames was the last small one; 0: none */
+    unsigned small_at; /* Position of the last small frame, or 0. */
     uint64_t last_peer;
     uint64_t bytes;
     struct raft_incarnation last_sender;
     struct buffer last_frame;
     uint8_t revealed[16];
     uint64_t dead;
-    enum err reject;      /* what check_peer answers */
+    enum err reject;      /* Result of check_peer. */
     enum err key_verdict; /* Result of check_key. */
     unsigned rejections;
-    enum err rejected; /* the last verdict on this node */
-    bool lets_go;      /* of all its peers, from inside the next callback */
+    enum err rejected;        /* Last rejection that this node received. */
+    bool should_remove_peers; /* Remove all peers during the next callback. */
 };
 
 static struct loop *loop;
 static struct tls_key *key;
-static struct tls *tls;                       /* that all nodes speak; NULL: none */
-static struct test_node nodes[NODES_MAX + 1]; /* by node id */
+static struct tls *tls;                       /* TLS context of all nodes, or NULL. */
+static struct test_node nodes[NODES_MAX + 1]; /* Indexed by node ID. */
 
-/* As a node does in the middle of a turn: a configuration without them came in. */
-static void let_go(struct test_node *n)
+/* Simulates a configuration change that removes all peers in the middle of a turn. */
+static void maybe_remove_peers(struct test_node *n)
 {
-    if (n->lets_go) {
+    if (n->should_remove_peers) {
         n->reject = ERR_NOT_FOUND;
         n->transport.set_peers(n->transport.ctx, NULL, 0);
     }
@@ -54,7 +54,7 @@ static bool on_frame(void *ctx, uint64_t peer, const struct raft_incarnation *se
     n->last_sender = *sender;
     buffer_clear(&n->last_frame);
     buffer_add_bytes(&n->last_frame, slice_bytes(frame));
-    let_go(n);
+    maybe_remove_peers(n);
     return true;
 }
 
@@ -63,7 +63,7 @@ static void on_up(void *ctx, uint64_t peer)
     struct test_node *n = ctx;
     n->ups++;
     n->last_peer = peer;
-    let_go(n);
+    maybe_remove_peers(n);
 }
 
 static void on_down(void *ctx, uint64_t peer)
@@ -71,7 +71,7 @@ static void on_down(void *ctx, uint64_t peer)
     struct test_node *n = ctx;
     n->downs++;
     n->last_peer = peer;
-    let_go(n);
+    maybe_remove_peers(n);
 }
 
 static enum err check_key(void *ctx, uint64_t member, const uint8_t hash[HANDSHAKE_KEY_BYTES])
@@ -96,7 +96,7 @@ static enum err check_peer(void *ctx, const struct handshake *peer, struct errms
     static const uint8_t none[HANDSHAKE_KEY_BYTES];
     assert_memory_equal(peer->key, tls != NULL ? tls_key_hash(key) : none, sizeof none);
     if (n->reject != ERR_OK) {
-        return err_format(errmsg, n->reject, "%s had another disk before", peer->node);
+        return err_format(errmsg, n->reject, "%s has a different data directory", peer->node);
     }
     return ERR_OK;
 }
@@ -108,7 +108,7 @@ static void on_rejected(void *ctx, enum err verdict)
     n->rejected = verdict;
 }
 
-static void on_certificate(void *ctx, uint64_t dead, const uint8_t revealed[16])
+static void on_exit_proof(void *ctx, uint64_t dead, const uint8_t revealed[16])
 {
     struct test_node *n = ctx;
     n->certificates++;
@@ -116,7 +116,7 @@ static void on_certificate(void *ctx, uint64_t dead, const uint8_t revealed[16])
     memcpy(n->revealed, revealed, 16);
 }
 
-static struct links_options options_of(uint64_t id)
+static struct links_options default_options(uint64_t id)
 {
     struct links_options o = {
         .listen = loopback(0), .seed = id, .tls = tls, .secret = "the founders know it"};
@@ -129,14 +129,14 @@ static struct links_options options_of(uint64_t id)
     return o;
 }
 
-static struct links_callbacks more_callbacks; /* on_met and on_join, of nodes that are opened now */
+static struct links_callbacks join_callbacks; /* Join callbacks for subsequently opened nodes. */
 
 static void open_with(uint64_t id, const struct links_options *options)
 {
     struct test_node *n = &nodes[id];
     const struct links_callbacks callbacks = {.ctx = n,
-                                              .on_joiner = more_callbacks.on_joiner,
-                                              .on_join = more_callbacks.on_join,
+                                              .on_joiner = join_callbacks.on_joiner,
+                                              .on_join = join_callbacks.on_join,
                                               .on_frame = on_frame,
                                               .on_up = on_up,
                                               .on_down = on_down,
@@ -144,7 +144,7 @@ static void open_with(uint64_t id, const struct links_options *options)
                                               .refresh = refresh,
                                               .check_peer = check_peer,
                                               .on_rejected = on_rejected,
-                                              .on_exit_proof = on_certificate};
+                                              .on_exit_proof = on_exit_proof};
     test_log_init(&n->log);
     struct errmsg errmsg = {0};
     enum err e = links_open(loop, options, &callbacks, &n->log.log, &n->links, &errmsg);
@@ -155,7 +155,7 @@ static void open_with(uint64_t id, const struct links_options *options)
 
 static void open_node(uint64_t id)
 {
-    struct links_options o = options_of(id);
+    struct links_options o = default_options(id);
     open_with(id, &o);
 }
 
@@ -187,7 +187,7 @@ static struct links_peer_stats stats_of(uint64_t node, uint64_t peer)
     return s;
 }
 
-static int begin(void **state)
+static int set_up(void **state)
 {
     (void)state;
     memset(nodes, 0, sizeof nodes);
@@ -195,7 +195,7 @@ static int begin(void **state)
     return 0;
 }
 
-static int end(void **state)
+static int tear_down(void **state)
 {
     (void)state;
     for (unsigned i = 1; i <= NODES_MAX; i++) {
@@ -206,7 +206,7 @@ static int end(void **state)
     return 0;
 }
 
-/* n1 and n2, linked both ways. */
+/* Opens n1 and n2 and connects them in both directions. */
 static void link_two(void)
 {
     open_node(1);
@@ -216,7 +216,7 @@ static void link_two(void)
     run_until(loop, nodes[1].ups == 1 && nodes[2].ups == 1);
 }
 
-static void frames_go_both_ways_with_their_senders_incarnation(void **state)
+static void frames_carry_sender_incarnation_in_both_directions(void **state)
 {
     (void)state;
     link_two();
@@ -232,7 +232,7 @@ static void frames_go_both_ways_with_their_senders_incarnation(void **state)
     assert_int_equal(stats_of(1, 2).received_bytes, 3);
 }
 
-static void a_large_frame_arrives_as_it_was(void **state)
+static void large_frame_arrives_intact(void **state)
 {
     (void)state;
     link_two();
@@ -249,7 +249,7 @@ static void a_large_frame_arrives_as_it_was(void **state)
     free(data);
 }
 
-static void many_frames_of_a_round_arrive_in_order(void **state)
+static void batched_frames_arrive_in_order(void **state)
 {
     (void)state;
     link_two();
@@ -263,7 +263,7 @@ static void many_frames_of_a_round_arrive_in_order(void **state)
     assert_int_equal(stats_of(1, 2).dropped_frames, 0);
 }
 
-static void a_node_that_is_not_there_yet_is_reached_when_it_is(void **state)
+static void dialing_retries_until_peer_starts(void **state)
 {
     (void)state;
     open_node(2);
@@ -276,7 +276,7 @@ static void a_node_that_is_not_there_yet_is_reached_when_it_is(void **state)
     assert_int_equal(nodes[1].ups, 0);
     send_bytes(1, 2, "lost", 4);
     assert_int_equal(stats_of(1, 2).dropped_frames, 1);
-    struct links_options o = options_of(2);
+    struct links_options o = default_options(2);
     o.listen = loopback(port);
     open_with(2, &o);
     run_until(loop, nodes[1].ups == 1);
@@ -284,7 +284,7 @@ static void a_node_that_is_not_there_yet_is_reached_when_it_is(void **state)
     run_until(loop, nodes[2].frames == 1);
 }
 
-static void a_restarted_node_is_lost_and_found_again(void **state)
+static void link_reconnects_after_peer_restart(void **state)
 {
     (void)state;
     link_two();
@@ -293,7 +293,7 @@ static void a_restarted_node_is_lost_and_found_again(void **state)
     nodes[2].links = NULL;
     run_until(loop, nodes[1].downs == 1);
     assert_false(stats_of(1, 2).up);
-    struct links_options o = options_of(2);
+    struct links_options o = default_options(2);
     o.listen = loopback(port);
     memset(o.self.incarnation.hash, 77, sizeof o.self.incarnation.hash);
     open_with(2, &o);
@@ -305,54 +305,54 @@ static void a_restarted_node_is_lost_and_found_again(void **state)
     assert_int_equal(nodes[1].last_sender.hash[0], 77);
 }
 
-static void a_peer_that_dials_us_is_dialed_at_once(void **state)
+static void inbound_connection_triggers_immediate_dial(void **state)
 {
     (void)state;
     open_node(2);
     uint16_t port = port_of(2);
     links_close(nodes[2].links);
     nodes[2].links = NULL;
-    struct links_options o = options_of(1);
-    o.backoff_min_ms = 60000; /* back-off alone would take a minute */
+    struct links_options o = default_options(1);
+    o.backoff_min_ms = 60000; /* A regular retry would take a minute. */
     o.backoff_max_ms = 60000;
     open_with(1, &o);
     dial(1, 2, port);
-    run_for(loop, 30000); /* it has tried and waits */
-    o = options_of(2);
+    run_for(loop, 30000); /* Let the first attempt fail. */
+    o = default_options(2);
     o.listen = loopback(port);
     open_with(2, &o);
     dial(2, 1, port_of(1));
     run_until(loop, nodes[1].ups == 1 && nodes[2].ups == 1);
 }
 
-static void another_cluster_is_rejected_and_told_so(void **state)
+static void cluster_mismatch_is_rejected_and_reported(void **state)
 {
     (void)state;
     open_node(1);
-    struct links_options o = options_of(2);
+    struct links_options o = default_options(2);
     o.self.cluster_id = 100;
     strcpy(o.self.cluster, "staging");
     open_with(2, &o);
     dial(2, 1, port_of(1));
     run_until(loop, nodes[2].log.lines > 0 && nodes[1].log.lines > 0);
     assert_non_null(strstr(nodes[2].log.last, "wrong_cluster"));
-    assert_non_null(strstr(nodes[2].log.last, "it is of another cluster"));
+    assert_non_null(strstr(nodes[2].log.last, "peer is in another cluster"));
     assert_non_null(strstr(nodes[1].log.last, "wrong_cluster"));
     assert_non_null(strstr(nodes[1].log.last, "staging"));
     assert_non_null(strstr(nodes[1].log.last, "\\\"test\\\""));
     assert_int_equal(stats_of(2, 1).rejected, ERR_WRONG_CLUSTER);
     assert_int_equal(nodes[2].ups, 0);
-    unsigned lines = nodes[2].log.lines; /* it goes on trying, quietly */
+    unsigned lines = nodes[2].log.lines; /* Retries are not logged. */
     run_for(loop, 150000);
     assert_int_equal(nodes[2].log.lines, lines);
     assert_int_equal(nodes[1].log.lines, 1);
 }
 
-static void a_stranger_learns_no_name_and_no_id(void **state)
+static void unknown_peer_receives_no_name_or_id(void **state)
 {
     (void)state;
     open_node(1);
-    struct links_options known = options_of(1), guess = options_of(2);
+    struct links_options known = default_options(1), guess = default_options(2);
     struct buffer hello = {0}, in = {0};
     guess.self.cluster_id = 1;
     strcpy(guess.self.cluster, "guess");
@@ -375,7 +375,7 @@ static void a_stranger_learns_no_name_and_no_id(void **state)
     buffer_close(&in);
 }
 
-static void a_rejection_by_the_node_reaches_the_other_sides_log_and_can_end(void **state)
+static void rejection_is_logged_by_peer_and_is_recoverable(void **state)
 {
     (void)state;
     open_node(1);
@@ -383,7 +383,7 @@ static void a_rejection_by_the_node_reaches_the_other_sides_log_and_can_end(void
     open_node(2);
     dial(2, 1, port_of(1));
     run_until(loop, nodes[2].log.lines > 0);
-    assert_non_null(strstr(nodes[2].log.last, "n2 had another disk before"));
+    assert_non_null(strstr(nodes[2].log.last, "n2 has a different data directory"));
     assert_int_equal(stats_of(2, 1).rejected, ERR_WRONG_NODE);
     assert_int_equal(nodes[2].rejections, 1);
     assert_int_equal(nodes[2].rejected, ERR_WRONG_NODE);
@@ -392,50 +392,50 @@ static void a_rejection_by_the_node_reaches_the_other_sides_log_and_can_end(void
     assert_int_equal(stats_of(2, 1).rejected, ERR_OK);
 }
 
-static void a_dialer_judges_who_replies(void **state)
+static void dialer_verifies_peer_identity(void **state)
 {
     (void)state;
     open_node(1);
     open_node(3);
     nodes[1].reject = ERR_OK;
-    dial(1, 2, port_of(3)); /* the address of n2 leads to n3 */
+    dial(1, 2, port_of(3)); /* n3 listens at n2's address. */
     run_until(loop, nodes[1].log.lines > 0);
     assert_non_null(strstr(nodes[1].log.last, "wrong_node"));
     assert_non_null(strstr(nodes[1].log.last, "n3 answers at"));
-    assert_int_equal(nodes[1].rejections, 0); /* our own judgement is no verdict on us */
+    assert_int_equal(nodes[1].rejections, 0); /* Rejecting a peer does not call on_rejected. */
     assert_int_equal(nodes[1].ups, 0);
 }
 
-static void a_node_with_our_own_name_is_rejected(void **state)
+static void duplicate_node_name_is_rejected(void **state)
 {
     (void)state;
     open_node(1);
-    struct links_options o = options_of(1);
+    struct links_options o = default_options(1);
     open_with(2, &o);
     dial(2, 3, port_of(1));
     run_until(loop, nodes[2].log.lines > 0);
-    assert_non_null(strstr(nodes[2].log.last, "both sides are n1"));
+    assert_non_null(strstr(nodes[2].log.last, "both ends are n1"));
 }
 
-static void a_new_address_is_dialed_and_the_old_link_reported_down(void **state)
+static void address_change_replaces_link(void **state)
 {
     (void)state;
     link_two();
-    struct links_options o = options_of(2);
+    struct links_options o = default_options(2);
     open_with(3, &o); /* n2 on another port */
     dial(1, 2, port_of(3));
-    assert_int_equal(nodes[1].downs, 0); /* never from inside set_peers() */
+    assert_int_equal(nodes[1].downs, 0); /* set_peers() never calls back synchronously. */
     run_until(loop, nodes[1].downs == 1 && nodes[1].ups == 2);
     send_bytes(1, 2, "x", 1);
     run_until(loop, nodes[3].frames == 1);
     assert_int_equal(nodes[2].frames, 0);
 }
 
-static void a_clone_is_never_heard_and_does_not_displace_the_member(void **state)
+static void clone_is_ignored_and_does_not_displace_member(void **state)
 {
     (void)state;
     link_two();
-    struct links_options o = options_of(2);
+    struct links_options o = default_options(2);
     memset(o.self.incarnation.hash, 77, sizeof o.self.incarnation.hash);
     open_with(3, &o);
     dial(3, 1, port_of(1));
@@ -466,50 +466,50 @@ static void frames_are_held_until_the_registered_address_reaches_their_sender(vo
     run_until(loop, nodes[1].frames == 1);
 }
 
-static void a_peer_that_is_none_any_more_is_let_go(void **state)
+static void removed_peer_is_disconnected(void **state)
 {
     (void)state;
     link_two();
     nodes[1].transport.set_peers(nodes[1].transport.ctx, NULL, 0);
     struct links_peer_stats s;
     assert_false(links_peer_stats(nodes[1].links, 2, &s));
-    send_bytes(1, 2, "x", 1); /* to nobody */
+    send_bytes(1, 2, "x", 1); /* The peer no longer exists. */
     run_for(loop, 30000);
     assert_int_equal(nodes[2].frames, 0);
-    assert_int_equal(nodes[1].downs, 0); /* who removes a peer knows */
+    assert_int_equal(nodes[1].downs, 0); /* Explicit removal does not call on_down. */
 }
 
-static void the_peers_may_change_from_inside_a_frame(void **state)
+static void peers_can_change_in_frame_callback(void **state)
 {
     (void)state;
     link_two();
-    nodes[2].lets_go = true;
+    nodes[2].should_remove_peers = true;
     for (int i = 0; i < 10; i++) {
-        send_bytes(1, 2, "configuration", 13); /* these arrive together */
+        send_bytes(1, 2, "configuration", 13); /* These frames arrive in one read. */
     }
     run_until(loop, nodes[2].frames > 0 && nodes[1].downs > 0);
     run_for(loop, 30000);
-    assert_int_equal(nodes[2].frames, 1); /* nothing more of who is not let in any more */
+    assert_int_equal(nodes[2].frames, 1); /* Later frames from the removed peer are dropped. */
     struct links_peer_stats s;
     assert_false(links_peer_stats(nodes[2].links, 1, &s));
 }
 
-static void the_peers_may_change_when_a_link_comes_up_or_breaks(void **state)
+static void peers_can_change_in_link_callbacks(void **state)
 {
     (void)state;
     open_node(1);
     open_node(2);
-    nodes[1].lets_go = true;
+    nodes[1].should_remove_peers = true;
     dial(1, 2, port_of(2));
     run_until(loop, nodes[1].ups == 1);
     run_for(loop, 30000);
     struct links_peer_stats s;
     assert_false(links_peer_stats(nodes[1].links, 2, &s));
-    nodes[1].lets_go = false;
+    nodes[1].should_remove_peers = false;
     nodes[1].reject = ERR_OK;
     dial(1, 2, port_of(2));
     run_until(loop, nodes[1].ups == 2);
-    nodes[1].lets_go = true;
+    nodes[1].should_remove_peers = true;
     links_close(nodes[2].links);
     nodes[2].links = NULL;
     run_until(loop, nodes[1].downs == 1);
@@ -517,9 +517,9 @@ static void the_peers_may_change_when_a_link_comes_up_or_breaks(void **state)
     assert_false(links_peer_stats(nodes[1].links, 2, &s));
 }
 
-/* ---- strangers ---- */
+/* ---- Unauthenticated connections ------------------------------------------------------------- */
 
-static void garbage_is_closed_and_logged_once(void **state)
+static void garbage_closes_connection_and_is_logged_once(void **state)
 {
     (void)state;
     link_two();
@@ -545,10 +545,10 @@ static void garbage_is_closed_and_logged_once(void **state)
     run_until(loop, nodes[1].frames == 1);
 }
 
-static void who_says_nothing_is_closed(void **state)
+static void handshake_times_out(void **state)
 {
     (void)state;
-    struct links_options o = options_of(1);
+    struct links_options o = default_options(1);
     o.handshake_timeout_ms = 30;
     open_with(1, &o);
     int fd = connect_raw(port_of(1));
@@ -556,11 +556,11 @@ static void who_says_nothing_is_closed(void **state)
     close(fd);
 }
 
-/* So that those who connect and say nothing keep no peer out. */
-static void beyond_the_limit_the_first_stranger_makes_room(void **state)
+/* Idle unauthenticated connections must not lock out real peers. */
+static void oldest_unauthenticated_connection_is_evicted(void **state)
 {
     (void)state;
-    struct links_options o = options_of(1);
+    struct links_options o = default_options(1);
     o.connections_max = 2;
     open_with(1, &o);
     int first = connect_raw(port_of(1)), second = connect_raw(port_of(1));
@@ -574,10 +574,10 @@ static void beyond_the_limit_the_first_stranger_makes_room(void **state)
     close(third);
 }
 
-/* A greeting by hand, as node id. */
-static int greet_raw(uint64_t to, uint64_t id, struct buffer *reply)
+/* Performs a handshake as node `id` on a raw socket. */
+static int handshake_raw(uint64_t to, uint64_t id, struct buffer *reply)
 {
-    struct links_options o = options_of(id);
+    struct links_options o = default_options(id);
     struct buffer hello = {0};
     handshake_encode(&o.self, &hello);
     uint8_t head[4] = {0, 0, (uint8_t)(hello.size >> 8), (uint8_t)hello.size};
@@ -594,25 +594,25 @@ static int greet_raw(uint64_t to, uint64_t id, struct buffer *reply)
     return fd;
 }
 
-static void an_oversized_frame_ends_the_connection_before_memory_is_taken(void **state)
+static void oversized_frame_closes_connection_before_allocation(void **state)
 {
     (void)state;
     open_node(1);
     struct buffer in = {0};
-    int fd = greet_raw(1, 2, &in);
-    send_raw(fd, "\x01\x00\x00\x01", 4); /* 16 MiB and a byte */
+    int fd = handshake_raw(1, 2, &in);
+    send_raw(fd, "\x01\x00\x00\x01", 4); /* 16 MiB + 1. */
     run_until(loop, is_closed(fd, &in));
     assert_non_null(strstr(nodes[1].log.last, "too_large"));
     close(fd);
     buffer_close(&in);
 }
 
-static void a_ping_is_replied(void **state)
+static void ping_receives_reply(void **state)
 {
     (void)state;
     open_node(1);
     struct buffer in = {0};
-    int fd = greet_raw(1, 2, &in);
+    int fd = handshake_raw(1, 2, &in);
     send_raw(fd, "\0\0\0\0\0\0\0\0", 8);
     run_until(loop, !is_closed(fd, &in) && in.size == 8);
     assert_memory_equal(in.data, "\0\0\0\0\0\0\0\0", 8);
@@ -620,14 +620,14 @@ static void a_ping_is_replied(void **state)
     buffer_close(&in);
 }
 
-static void an_older_connection_of_the_same_node_is_closed(void **state)
+static void new_connection_replaces_old_connection(void **state)
 {
     (void)state;
     open_node(1);
     struct buffer in = {0};
-    int old = greet_raw(1, 2, &in);
-    int other = greet_raw(1, 3, &in);
-    int new = greet_raw(1, 2, &in);
+    int old = handshake_raw(1, 2, &in);
+    int other = handshake_raw(1, 3, &in);
+    int new = handshake_raw(1, 2, &in);
     run_until(loop, is_closed(old, NULL));
     assert_false(is_closed(other, NULL));
     assert_false(is_closed(new, NULL));
@@ -637,20 +637,20 @@ static void an_older_connection_of_the_same_node_is_closed(void **state)
     buffer_close(&in);
 }
 
-static void a_silent_connection_is_closed(void **state)
+static void idle_connection_is_closed(void **state)
 {
     (void)state;
-    struct links_options o = options_of(1);
+    struct links_options o = default_options(1);
     o.dead_after_ms = 40;
     open_with(1, &o);
     struct buffer in = {0};
-    int fd = greet_raw(1, 2, &in);
+    int fd = handshake_raw(1, 2, &in);
     run_until(loop, is_closed(fd, NULL));
     close(fd);
     buffer_close(&in);
 }
 
-/* A listener by hand that accepts, answers as node id, and then neither reads nor writes. */
+/* Fake peer that completes the handshake and then stops reading and writing. */
 struct dummy {
     int listening, fd;
     uint16_t port;
@@ -667,7 +667,7 @@ static struct dummy open_dummy(uint64_t from, uint64_t id)
     struct buffer in = {0};
     run_until(loop, !is_closed(d.fd, &in) && in.size > 4);
     buffer_clear(&in);
-    struct handshake_reply reply = {.verdict = ERR_OK, .self = options_of(id).self};
+    struct handshake_reply reply = {.verdict = ERR_OK, .self = default_options(id).self};
     handshake_reply_encode(&reply, &in);
     uint8_t head[4] = {0, 0, (uint8_t)(in.size >> 8), (uint8_t)in.size};
     send_raw(d.fd, head, 4);
@@ -683,10 +683,10 @@ static void close_dummy(struct dummy *d)
     close(d->listening);
 }
 
-static void a_peer_that_replies_no_ping_is_dead(void **state)
+static void ping_timeout_closes_link(void **state)
 {
     (void)state;
-    struct links_options o = options_of(1);
+    struct links_options o = default_options(1);
     o.ping_after_ms = 5;
     o.dead_after_ms = 40;
     open_with(1, &o);
@@ -695,10 +695,10 @@ static void a_peer_that_replies_no_ping_is_dead(void **state)
     close_dummy(&d);
 }
 
-static void a_living_peer_is_measured_and_not_lost(void **state)
+static void responsive_peer_stays_connected_and_reports_rtt(void **state)
 {
     (void)state;
-    struct links_options o = options_of(1);
+    struct links_options o = default_options(1);
     o.ping_after_ms = 2;
     o.dead_after_ms = 40;
     open_with(1, &o);
@@ -711,10 +711,10 @@ static void a_living_peer_is_measured_and_not_lost(void **state)
     assert_true(stats_of(1, 2).round_trip_us < 20000);
 }
 
-static void what_a_slow_peer_does_not_take_is_dropped_but_small_frames_have_room(void **state)
+static void slow_peer_queue_reserves_space_for_small_frames(void **state)
 {
     (void)state;
-    struct links_options o = options_of(1);
+    struct links_options o = default_options(1);
     o.queue_bytes_max = 1 << 20;
     open_with(1, &o);
     struct dummy d = open_dummy(1, 2);
@@ -728,14 +728,14 @@ static void what_a_slow_peer_does_not_take_is_dropped_but_small_frames_have_room
     assert_true(s.dropped_frames > 0);
     assert_true(s.queued_bytes <= o.queue_bytes_max);
     for (uint64_t dropped = s.dropped_frames; stats_of(1, 2).dropped_frames == dropped;) {
-        send_bytes(1, 2, large, 5000); /* to the brim */
+        send_bytes(1, 2, large, 5000); /* Fill the queue completely. */
     }
     uint64_t dropped = stats_of(1, 2).dropped_frames;
     for (int i = 0; i < 1000; i++) {
         send_bytes(1, 2, "heartbeat", 9);
     }
     assert_int_equal(stats_of(1, 2).dropped_frames, dropped);
-    /* Once it reads again, what was kept arrives. */
+    /* Queued frames arrive when the peer resumes reading. */
     struct buffer in = {0};
     uint64_t expected = stats_of(1, 2).sent_bytes + 4 * stats_of(1, 2).sent_frames;
     run_until(loop, !is_closed(d.fd, &in) && in.size == expected);
@@ -744,7 +744,7 @@ static void what_a_slow_peer_does_not_take_is_dropped_but_small_frames_have_room
     close_dummy(&d);
 }
 
-static void what_gives_way_is_overtaken_and_bounded(void **state)
+static void low_priority_frames_yield_and_are_bounded(void **state)
 {
     (void)state;
     link_two();
@@ -760,13 +760,13 @@ static void what_gives_way_is_overtaken_and_bounded(void **state)
     loop_round(loop, 0);
     send_bytes(1, 2, "heartbeat", 9);
     run_until(loop, nodes[2].small_at > 0);
-    assert_true(nodes[2].small_at < taken / 2); /* it waited for what was on its way, no more */
+    assert_true(nodes[2].small_at < taken / 2); /* Delayed only by frames already in flight. */
     run_until(loop, nodes[2].frames == taken + 1);
 }
 
-/* A machine with more to do than cores has a round every few milliseconds: a thousand small frames
- * must not take a thousand. */
-static void small_frames_give_way_together(void **state)
+/* On an overloaded host a round takes milliseconds, so small frames must not be sent one per
+ * round. */
+static void small_low_priority_frames_are_batched(void **state)
 {
     (void)state;
     link_two();
@@ -780,7 +780,7 @@ static void small_frames_give_way_together(void **state)
     assert_in_range(rounds, 2, 100);
 }
 
-static void a_frame_on_the_wrong_side_ends_the_link(void **state)
+static void frame_in_wrong_direction_closes_link(void **state)
 {
     (void)state;
     open_node(1);
@@ -790,9 +790,9 @@ static void a_frame_on_the_wrong_side_ends_the_link(void **state)
     close_dummy(&d);
 }
 
-/* ---- a node that is in no cluster yet ---- */
+/* ---- Joining nodes --------------------------------------------------------------------------- */
 
-static bool on_met(void *ctx, const struct handshake *joiner, struct buffer *bootstrap)
+static bool on_joiner(void *ctx, const struct handshake *joiner, struct buffer *bootstrap)
 {
     (void)ctx;
     buffer_add_format(bootstrap, "%s is one of us", joiner->node);
@@ -807,10 +807,10 @@ static enum err on_join(void *ctx, struct bytes bootstrap, struct errmsg *errmsg
     return known ? ERR_OK : err_format(errmsg, ERR_INVALID, "it says something else");
 }
 
-static void a_joiner_is_told_what_it_is_part_of(void **state)
+static void joiner_receives_bootstrap_data(void **state)
 {
     (void)state;
-    more_callbacks = (struct links_callbacks){.on_joiner = on_met, .on_join = on_join};
+    join_callbacks = (struct links_callbacks){.on_joiner = on_joiner, .on_join = on_join};
     open_node(1);
     for (uint64_t id = 2; id <= 3; id++) {
         open_node(id);
@@ -820,12 +820,12 @@ static void a_joiner_is_told_what_it_is_part_of(void **state)
     run_until(loop, nodes[1].ups == 1);
     send_bytes(1, 2, "x", 1);
     run_until(loop, nodes[2].frames == 1);
-    dial(1, 3, port_of(3)); /* nobody knows that one */
+    dial(1, 3, port_of(3)); /* Unknown node. */
     run_until(loop, stats_of(1, 3).rejected == ERR_NO_CLUSTER);
-    more_callbacks = (struct links_callbacks){.ctx = NULL};
+    join_callbacks = (struct links_callbacks){.ctx = NULL};
 }
 
-/* ---- the guardian ---- */
+/* ---- Exit notices from the guardian ---------------------------------------------------------- */
 
 static void guardian_dial(struct exit_notices *d, uint64_t to)
 {
@@ -842,7 +842,7 @@ static struct exit_notices *new_guardian(uint64_t peer)
     return d;
 }
 
-/* The guardian's poll loop, one round. */
+/* Runs one iteration of the guardian's poll loop. */
 static void guardian_round(struct exit_notices *d)
 {
     struct pollfd fds[RAFT_MEMBERS_MAX];
@@ -853,7 +853,7 @@ static void guardian_round(struct exit_notices *d)
 
 static const struct exit_proof dead = {.id = 2, .secret = "0123456789abcde"};
 
-static void a_certificate_reaches_the_peers(void **state)
+static void exit_proof_reaches_peers(void **state)
 {
     (void)state;
     open_node(1);
@@ -867,12 +867,12 @@ static void a_certificate_reaches_the_peers(void **state)
     assert_int_equal(nodes[1].dead, 2);
     assert_memory_equal(nodes[1].revealed, dead.secret, 16);
     assert_int_equal(nodes[1].frames, 0);
-    run_for(loop, 50000); /* once each */
+    run_for(loop, 50000); /* Check that no duplicates arrive. */
     assert_int_equal(nodes[1].certificates, 2);
     exit_notices_free(d);
 }
 
-static void a_peer_that_returns_in_time_gets_the_certificate(void **state)
+static void reconnecting_peer_receives_exit_proof(void **state)
 {
     (void)state;
     open_node(1);
@@ -886,7 +886,7 @@ static void a_peer_that_returns_in_time_gets_the_certificate(void **state)
         guardian_round(d);
     }
     assert_int_equal(exit_notices_pending(d), 1);
-    struct links_options o = options_of(1);
+    struct links_options o = default_options(1);
     o.listen = loopback(port);
     open_with(1, &o);
     run_until(loop, (guardian_round(d), nodes[1].certificates == 1));
@@ -895,8 +895,8 @@ static void a_peer_that_returns_in_time_gets_the_certificate(void **state)
 
 static uint16_t looked_up_port;
 
-static enum err find_itself(const struct address *a, struct address_list *out,
-                            struct errmsg *errmsg)
+static enum err resolve_to_loopback(const struct address *a, struct address_list *out,
+                                    struct errmsg *errmsg)
 {
     (void)a;
     /* Only the second address accepts connections. */
@@ -905,20 +905,20 @@ static enum err find_itself(const struct address *a, struct address_list *out,
     return e != ERR_OK ? e : address_resolve_numeric(&self, &out->at[out->count++]);
 }
 
-static enum err never_reply(const struct address *a, struct address_list *out,
-                            struct errmsg *errmsg)
+static enum err block_in_resolver(const struct address *a, struct address_list *out,
+                                  struct errmsg *errmsg)
 {
     (void)a, (void)out, (void)errmsg;
     pause();
     return ERR_TIMEOUT;
 }
 
-static void a_guardian_looks_up_the_names_of_hosts(void **state)
+static void guardian_resolves_host_names(void **state)
 {
     (void)state;
     open_node(1);
     looked_up_port = port_of(1);
-    struct exit_notices_options o = {.lookup = find_itself};
+    struct exit_notices_options o = {.lookup = resolve_to_loopback};
     struct exit_notices *d = exit_notices_new(&o, NULL);
     struct transport_peer peer = {.id = 1, .name = "n", .address = "node1.example:1"};
     exit_notices_set_peers(d, &peer, 1);
@@ -928,13 +928,13 @@ static void a_guardian_looks_up_the_names_of_hosts(void **state)
     assert_true(wait(NULL) > 0);
 }
 
-/* It was looked up on the spot: until the name server's time was over, the guardian killed no child
- * at its deadline, and told nobody of a death. */
-static void a_guardian_does_not_wait_for_a_name_server(void **state)
+/* Regression test: a blocking DNS lookup kept the guardian from enforcing child deadlines and
+ * sending exit notices. */
+static void guardian_does_not_block_on_dns(void **state)
 {
     (void)state;
     open_node(1);
-    struct exit_notices_options o = {.lookup = never_reply};
+    struct exit_notices_options o = {.lookup = block_in_resolver};
     struct exit_notices *d = exit_notices_new(&o, NULL);
     char address[32];
     snprintf(address, sizeof address, "127.0.0.1:%u", port_of(1));
@@ -947,7 +947,7 @@ static void a_guardian_does_not_wait_for_a_name_server(void **state)
     exit_notices_free(d);
 }
 
-static void an_old_certificate_is_not_handed_out(void **state)
+static void expired_exit_proof_is_not_sent(void **state)
 {
     (void)state;
     open_node(1);
@@ -957,7 +957,7 @@ static void an_old_certificate_is_not_handed_out(void **state)
     nodes[1].links = NULL;
     guardian_round(d);
     exit_notices_send(d, &dead, now_us() - 2000, 1000);
-    struct links_options o = options_of(1);
+    struct links_options o = default_options(1);
     o.listen = loopback(port);
     open_with(1, &o);
     run_until(loop, (guardian_round(d), exit_notices_pending(d) == 0));
@@ -966,9 +966,9 @@ static void an_old_certificate_is_not_handed_out(void **state)
     exit_notices_free(d);
 }
 
-/* ---- with TLS ------------------------------------------------------------------------------- */
+/* ---- TLS ------------------------------------------------------------------------------------- */
 
-static int speak_tls(void **state)
+static int enable_tls(void **state)
 {
     (void)state;
     struct buffer pem = {0};
@@ -979,7 +979,7 @@ static int speak_tls(void **state)
     return 0;
 }
 
-static int speak_plain(void **state)
+static int disable_tls(void **state)
 {
     (void)state;
     tls_free(tls);
@@ -987,11 +987,11 @@ static int speak_plain(void **state)
     return 0;
 }
 
-static void who_speaks_no_tls_is_rejected_and_told_so(void **state)
+static void plaintext_peer_is_rejected_and_notified(void **state)
 {
     (void)state;
     open_node(1);
-    struct links_options plain = options_of(2);
+    struct links_options plain = default_options(2);
     plain.tls = NULL;
     open_with(2, &plain);
     dial(2, 1, port_of(1));
@@ -1000,26 +1000,26 @@ static void who_speaks_no_tls_is_rejected_and_told_so(void **state)
     dial(1, 2, port_of(2));
     nodes[1].log.lines = 0;
     run_until(loop, nodes[1].log.lines > 0);
-    assert_non_null(strstr(nodes[1].log.last, "it does not speak TLS"));
+    assert_non_null(strstr(nodes[1].log.last, "peer does not use TLS"));
     assert_int_equal(nodes[1].ups + nodes[2].ups, 0);
 }
 
-static void who_lacks_the_secret_founds_nothing(void **state)
+static void bootstrap_requires_secret(void **state)
 {
     (void)state;
-    more_callbacks = (struct links_callbacks){.on_joiner = on_met, .on_join = on_join};
+    join_callbacks = (struct links_callbacks){.on_joiner = on_joiner, .on_join = on_join};
     open_node(1);
-    struct links_options other = options_of(2);
+    struct links_options other = default_options(2);
     other.secret = "somebody else's guess";
     open_with(2, &other);
     nodes[2].reject = ERR_NO_CLUSTER;
     dial(1, 2, port_of(2));
     run_until(loop, stats_of(1, 2).rejected == ERR_DENIED);
     assert_non_null(strstr(nodes[1].log.last, "need the same secret"));
-    more_callbacks = (struct links_callbacks){.ctx = NULL};
+    join_callbacks = (struct links_callbacks){.ctx = NULL};
 }
 
-static void the_secret_does_not_replace_a_member_key(void **state)
+static void secret_does_not_replace_a_member_key(void **state)
 {
     (void)state;
     open_node(1);
@@ -1045,10 +1045,10 @@ static void only_a_member_can_report_a_removal(void **state)
     run_until(loop, nodes[1].rejected == ERR_NOT_FOUND);
 }
 
-static void a_flood_displaces_its_own_connections(void **state)
+static void flood_displaces_its_own_connections(void **state)
 {
     (void)state;
-    struct links_options o = options_of(1);
+    struct links_options o = default_options(1);
     o.connections_max = 2;
     open_with(1, &o);
     struct sockaddr_in address = {.sin_family = AF_INET, .sin_addr = {htonl(INADDR_LOOPBACK + 1)}};
@@ -1086,14 +1086,14 @@ static void push_copy(struct frame_queue *q, struct bytes data)
     slice_close(&frame);
 }
 
-/* A node that does not care whom it tells this. */
-static void nobody_without_the_secret_takes_a_new_node(void **state)
+/* Uses a client that sends bootstrap data without authenticating the recipient. */
+static void enrolling_joiner_requires_secret(void **state)
 {
     (void)state;
-    more_callbacks = (struct links_callbacks){.on_join = on_join};
+    join_callbacks = (struct links_callbacks){.on_join = on_join};
     open_node(2);
     nodes[2].reject = ERR_NO_CLUSTER;
-    struct links_options o = options_of(1);
+    struct links_options o = default_options(1);
     struct frame_queue q = {0};
     struct buffer hello = {0};
     struct stream s = {.fd = connect_raw(port_of(2))};
@@ -1109,79 +1109,79 @@ static void nobody_without_the_secret_takes_a_new_node(void **state)
     buffer_close(&hello);
     frame_queue_close(&q);
     stream_close(&s);
-    more_callbacks = (struct links_callbacks){.ctx = NULL};
+    join_callbacks = (struct links_callbacks){.ctx = NULL};
 }
 
 int main(void)
 {
-#define TEST(name) cmocka_unit_test_setup_teardown(name, begin, end)
+#define TEST(name) cmocka_unit_test_setup_teardown(name, set_up, tear_down)
     const struct CMUnitTest tests[] = {
-        TEST(frames_go_both_ways_with_their_senders_incarnation),
-        TEST(a_large_frame_arrives_as_it_was),
-        TEST(many_frames_of_a_round_arrive_in_order),
-        TEST(a_node_that_is_not_there_yet_is_reached_when_it_is),
-        TEST(a_restarted_node_is_lost_and_found_again),
-        TEST(a_peer_that_dials_us_is_dialed_at_once),
-        TEST(another_cluster_is_rejected_and_told_so),
-        TEST(a_stranger_learns_no_name_and_no_id),
-        TEST(a_rejection_by_the_node_reaches_the_other_sides_log_and_can_end),
-        TEST(a_dialer_judges_who_replies),
-        TEST(a_node_with_our_own_name_is_rejected),
-        TEST(a_new_address_is_dialed_and_the_old_link_reported_down),
-        TEST(a_clone_is_never_heard_and_does_not_displace_the_member),
+        TEST(frames_carry_sender_incarnation_in_both_directions),
+        TEST(large_frame_arrives_intact),
+        TEST(batched_frames_arrive_in_order),
+        TEST(dialing_retries_until_peer_starts),
+        TEST(link_reconnects_after_peer_restart),
+        TEST(inbound_connection_triggers_immediate_dial),
+        TEST(cluster_mismatch_is_rejected_and_reported),
+        TEST(unknown_peer_receives_no_name_or_id),
+        TEST(rejection_is_logged_by_peer_and_is_recoverable),
+        TEST(dialer_verifies_peer_identity),
+        TEST(duplicate_node_name_is_rejected),
+        TEST(address_change_replaces_link),
+        TEST(clone_is_ignored_and_does_not_displace_member),
         TEST(frames_are_held_until_the_registered_address_reaches_their_sender),
-        TEST(a_peer_that_is_none_any_more_is_let_go),
-        TEST(the_peers_may_change_from_inside_a_frame),
-        TEST(the_peers_may_change_when_a_link_comes_up_or_breaks),
-        TEST(garbage_is_closed_and_logged_once),
-        TEST(who_says_nothing_is_closed),
-        TEST(beyond_the_limit_the_first_stranger_makes_room),
-        TEST(an_oversized_frame_ends_the_connection_before_memory_is_taken),
-        TEST(a_ping_is_replied),
-        TEST(an_older_connection_of_the_same_node_is_closed),
-        TEST(a_silent_connection_is_closed),
-        TEST(a_peer_that_replies_no_ping_is_dead),
-        TEST(a_living_peer_is_measured_and_not_lost),
-        TEST(what_a_slow_peer_does_not_take_is_dropped_but_small_frames_have_room),
-        TEST(what_gives_way_is_overtaken_and_bounded),
-        TEST(small_frames_give_way_together),
-        TEST(a_frame_on_the_wrong_side_ends_the_link),
-        TEST(a_certificate_reaches_the_peers),
-        TEST(a_peer_that_returns_in_time_gets_the_certificate),
-        TEST(a_guardian_looks_up_the_names_of_hosts),
-        TEST(a_guardian_does_not_wait_for_a_name_server),
-        TEST(an_old_certificate_is_not_handed_out),
-        TEST(a_joiner_is_told_what_it_is_part_of),
+        TEST(removed_peer_is_disconnected),
+        TEST(peers_can_change_in_frame_callback),
+        TEST(peers_can_change_in_link_callbacks),
+        TEST(garbage_closes_connection_and_is_logged_once),
+        TEST(handshake_times_out),
+        TEST(oldest_unauthenticated_connection_is_evicted),
+        TEST(oversized_frame_closes_connection_before_allocation),
+        TEST(ping_receives_reply),
+        TEST(new_connection_replaces_old_connection),
+        TEST(idle_connection_is_closed),
+        TEST(ping_timeout_closes_link),
+        TEST(responsive_peer_stays_connected_and_reports_rtt),
+        TEST(slow_peer_queue_reserves_space_for_small_frames),
+        TEST(low_priority_frames_yield_and_are_bounded),
+        TEST(small_low_priority_frames_are_batched),
+        TEST(frame_in_wrong_direction_closes_link),
+        TEST(exit_proof_reaches_peers),
+        TEST(reconnecting_peer_receives_exit_proof),
+        TEST(guardian_resolves_host_names),
+        TEST(guardian_does_not_block_on_dns),
+        TEST(expired_exit_proof_is_not_sent),
+        TEST(joiner_receives_bootstrap_data),
     };
-    /* Those that have no peer made by hand. */
+    /* Tests that do not use a raw socket peer. */
     const struct CMUnitTest with_tls[] = {
-        TEST(frames_go_both_ways_with_their_senders_incarnation),
-        TEST(a_large_frame_arrives_as_it_was),
-        TEST(many_frames_of_a_round_arrive_in_order),
-        TEST(a_node_that_is_not_there_yet_is_reached_when_it_is),
-        TEST(a_restarted_node_is_lost_and_found_again),
-        TEST(a_peer_that_dials_us_is_dialed_at_once),
-        TEST(another_cluster_is_rejected_and_told_so),
-        TEST(a_rejection_by_the_node_reaches_the_other_sides_log_and_can_end),
-        TEST(a_clone_is_never_heard_and_does_not_displace_the_member),
+        TEST(frames_carry_sender_incarnation_in_both_directions),
+        TEST(large_frame_arrives_intact),
+        TEST(batched_frames_arrive_in_order),
+        TEST(dialing_retries_until_peer_starts),
+        TEST(link_reconnects_after_peer_restart),
+        TEST(inbound_connection_triggers_immediate_dial),
+        TEST(cluster_mismatch_is_rejected_and_reported),
+        TEST(rejection_is_logged_by_peer_and_is_recoverable),
+        TEST(clone_is_ignored_and_does_not_displace_member),
         TEST(frames_are_held_until_the_registered_address_reaches_their_sender),
-        TEST(a_peer_that_is_none_any_more_is_let_go),
-        TEST(the_peers_may_change_from_inside_a_frame),
-        TEST(the_peers_may_change_when_a_link_comes_up_or_breaks),
-        TEST(garbage_is_closed_and_logged_once),
-        TEST(who_says_nothing_is_closed),
-        TEST(beyond_the_limit_the_first_stranger_makes_room),
-        TEST(a_living_peer_is_measured_and_not_lost),
-        TEST(a_certificate_reaches_the_peers),
-        TEST(a_joiner_is_told_what_it_is_part_of),
-        TEST(who_speaks_no_tls_is_rejected_and_told_so),
-        TEST(who_lacks_the_secret_founds_nothing),
-        TEST(the_secret_does_not_replace_a_member_key),
+        TEST(removed_peer_is_disconnected),
+        TEST(peers_can_change_in_frame_callback),
+        TEST(peers_can_change_in_link_callbacks),
+        TEST(garbage_closes_connection_and_is_logged_once),
+        TEST(handshake_times_out),
+        TEST(oldest_unauthenticated_connection_is_evicted),
+        TEST(responsive_peer_stays_connected_and_reports_rtt),
+        TEST(exit_proof_reaches_peers),
+        TEST(joiner_receives_bootstrap_data),
+        TEST(plaintext_peer_is_rejected_and_notified),
+        TEST(bootstrap_requires_secret),
+        TEST(secret_does_not_replace_a_member_key),
         TEST(only_a_member_can_report_a_removal),
-        TEST(a_flood_displaces_its_own_connections),
+        TEST(flood_displaces_its_own_connections),
         TEST(input_before_authentication_is_limited),
-        TEST(nobody_without_the_secret_takes_a_new_node),
+        TEST(enrolling_joiner_requires_secret),
     };
     int failed = cmocka_run_group_tests(tests, NULL, NULL);
-    return failed + cmocka_run_group_tests(with_tls, speak_tls, speak_plain);
+    return failed + cmocka_run_group_tests(with_tls, enable_tls, disable_tls);
 }

@@ -1,4 +1,5 @@
-/* The client on the loop, over a Unix socket and over TCP; and where to dial whom. */
+/* Tests for the asynchronous RPC client over TCP and Unix sockets, and for dial address
+ * overrides. */
 #include "check.h"
 
 #include <sys/stat.h>
@@ -10,20 +11,21 @@
 static struct loop *loop;
 static struct rpc_server *server;
 static struct rpc_channel *channel;
-static struct rpc_call *kept; /* the call that "keep" leaves open */
+static struct rpc_call *pending_call; /* Call left pending by the "keep" method. */
 static unsigned replies, notifies, breaks;
-static struct rpc_reply last; /* without what it points to */
+static struct rpc_reply last; /* Last reply; its pointers are not valid. */
 static char last_message[256];
 static bool close_in_reply;
 
-/* "echo" answers its parameters, "fail" fails, "notify" says something more, "keep" stays open. */
+/* Test methods: "echo" returns its parameters, "fail" returns an error, "notify" also sends a
+ * notification, and "keep" leaves the call pending. */
 static void on_request(void *ctx, struct rpc_call *call, struct bytes method, struct bytes params)
 {
     (void)ctx;
     if (bytes_equal(method, bytes_of_string("fail"))) {
         rpc_fail(call, ERR_NOT_LEADER, "ask n2", "127.0.0.1:7127", (struct bytes){0});
     } else if (bytes_equal(method, bytes_of_string("keep"))) {
-        kept = call;
+        pending_call = call;
     } else {
         if (bytes_equal(method, bytes_of_string("notify"))) {
             rpc_call_notify(call, bytes_of_string("event"), params);
@@ -45,7 +47,7 @@ static void on_broken(void *ctx)
     breaks++;
 }
 
-static void take_reply(void *ctx, const struct rpc_reply *reply)
+static void on_reply(void *ctx, const struct rpc_reply *reply)
 {
     (void)ctx;
     replies++;
@@ -75,28 +77,28 @@ static void open_tcp(void)
     open_at(&here);
 }
 
-static void ask(const char *method, uint64_t timeout_us)
+static void send_request(const char *method, uint64_t timeout_us)
 {
-    rpc_channel_call(channel, method, bytes_of("\x91\x07", 2), timeout_us, take_reply, NULL);
+    rpc_channel_call(channel, method, bytes_of("\x91\x07", 2), timeout_us, on_reply, NULL);
 }
 
-static int begin(void **state)
+static int set_up(void **state)
 {
     (void)state;
     loop = loop_new();
     replies = notifies = breaks = 0;
-    kept = NULL;
+    pending_call = NULL;
     close_in_reply = false;
     return 0;
 }
 
-static int end(void **state)
+static int tear_down(void **state)
 {
     (void)state;
     rpc_channel_close(channel);
     channel = NULL;
-    if (kept != NULL) {
-        rpc_reply(kept, (struct bytes){0});
+    if (pending_call != NULL) {
+        rpc_reply(pending_call, (struct bytes){0});
     }
     rpc_server_close(server);
     server = NULL;
@@ -104,62 +106,62 @@ static int end(void **state)
     return 0;
 }
 
-static void requests_are_replied_and_notifications_heard(void **state)
+static void replies_and_notifications_are_delivered(void **state)
 {
     (void)state;
     open_tcp();
-    ask("echo", 0);
-    assert_int_equal(replies, 0); /* never from inside */
+    send_request("echo", 0);
+    assert_int_equal(replies, 0); /* The callback is never synchronous. */
     run_until(loop, replies == 1);
     assert_int_equal(last.err, ERR_OK);
     assert_int_equal(last.result.size, 2);
-    ask("notify", 0);
+    send_request("notify", 0);
     run_until(loop, replies == 2 && notifies == 1);
 }
 
-static void errors_come_with_their_code_and_sentence(void **state)
+static void errors_include_code_and_message(void **state)
 {
     (void)state;
     open_tcp();
-    ask("fail", 0);
+    send_request("fail", 0);
     run_until(loop, replies == 1);
     assert_int_equal(last.err, ERR_NOT_LEADER);
     assert_string_equal(last_message, "ask n2");
     assert_non_null(last.leader);
 }
 
-static void what_is_not_replied_in_time_is_a_timeout_and_the_rest_goes_on(void **state)
+static void timeout_does_not_affect_other_calls(void **state)
 {
     (void)state;
     open_tcp();
-    ask("keep", 10000);
+    send_request("keep", 10000);
     run_until(loop, replies == 1);
     assert_int_equal(last.err, ERR_TIMEOUT);
-    rpc_reply(kept, (struct bytes){0}); /* too late: to no effect */
-    kept = NULL;
-    ask("echo", 0);
+    rpc_reply(pending_call, (struct bytes){0}); /* The late reply is ignored. */
+    pending_call = NULL;
+    send_request("echo", 0);
     run_until(loop, replies == 2);
     assert_int_equal(last.err, ERR_OK);
 }
 
-static void what_is_open_when_the_connection_breaks_is_unreachable(void **state)
+static void disconnect_fails_pending_calls(void **state)
 {
     (void)state;
     open_tcp();
-    ask("keep", 0);
-    run_until(loop, kept != NULL);
+    send_request("keep", 0);
+    run_until(loop, pending_call != NULL);
     rpc_server_close(server);
     server = NULL;
     run_until(loop, breaks == 1);
     assert_int_equal(replies, 1);
     assert_int_equal(last.err, ERR_UNREACHABLE);
-    ask("echo", 0);
+    send_request("echo", 0);
     run_until(loop, replies == 2);
     assert_int_equal(last.err, ERR_UNREACHABLE);
     assert_int_equal(breaks, 1);
 }
 
-static void nobody_there_is_told_once(void **state)
+static void connect_failure_is_reported_once(void **state)
 {
     (void)state;
     open_tcp();
@@ -167,29 +169,29 @@ static void nobody_there_is_told_once(void **state)
     struct address nowhere = loopback(1);
     const struct rpc_channel_callbacks heard = {.on_broken = on_broken};
     channel = rpc_channel_open(loop, &nowhere, &heard);
-    ask("echo", 0);
+    send_request("echo", 0);
     run_until(loop, breaks == 1);
     assert_int_equal(last.err, ERR_UNREACHABLE);
 }
 
-static void it_can_be_closed_from_inside_an_reply(void **state)
+static void channel_can_be_closed_in_reply_callback(void **state)
 {
     (void)state;
     open_tcp();
     close_in_reply = true;
-    ask("echo", 0);
-    ask("keep", 0);
+    send_request("echo", 0);
+    send_request("keep", 0);
     run_until(loop, replies == 2);
     assert_int_equal(last.err, ERR_UNREACHABLE);
 }
 
-static void a_socket_with_a_path_is_for_its_user_alone_and_made_anew(void **state)
+static void unix_socket_is_private_and_replaces_stale_file(void **state)
 {
     (void)state;
     char directory[] = "/tmp/moonkeeper-XXXXXX", path[64];
     assert_non_null(mkdtemp(directory));
     snprintf(path, sizeof path, "%s/socket", directory);
-    FILE *left = fopen(path, "w"); /* by one that was killed */
+    FILE *left = fopen(path, "w"); /* Stale file from a killed process. */
     assert_non_null(left);
     fclose(left);
     struct address local;
@@ -199,14 +201,14 @@ static void a_socket_with_a_path_is_for_its_user_alone_and_made_anew(void **stat
     assert_int_equal(stat(path, &st), 0);
     assert_true(S_ISSOCK(st.st_mode));
     assert_int_equal(st.st_mode & 0777, 0600);
-    ask("echo", 0);
+    send_request("echo", 0);
     run_until(loop, replies == 1);
     assert_int_equal(last.err, ERR_OK);
     unlink(path);
     rmdir(directory);
 }
 
-static void a_path_that_is_too_long_is_named(void **state)
+static void oversized_socket_path_is_reported(void **state)
 {
     (void)state;
     char path[200];
@@ -219,7 +221,7 @@ static void a_path_that_is_too_long_is_named(void **state)
     assert_non_null(strstr(errmsg.text, "too long"));
 }
 
-static void where_to_dial_is_told_by_name(void **state)
+static void dial_overrides_are_selected_by_name(void **state)
 {
     (void)state;
     struct dial_map map;
@@ -237,17 +239,17 @@ static void where_to_dial_is_told_by_name(void **state)
 
 int main(void)
 {
-#define TEST(name) cmocka_unit_test_setup_teardown(name, begin, end)
+#define TEST(name) cmocka_unit_test_setup_teardown(name, set_up, tear_down)
     const struct CMUnitTest tests[] = {
-        TEST(requests_are_replied_and_notifications_heard),
-        TEST(errors_come_with_their_code_and_sentence),
-        TEST(what_is_not_replied_in_time_is_a_timeout_and_the_rest_goes_on),
-        TEST(what_is_open_when_the_connection_breaks_is_unreachable),
-        TEST(nobody_there_is_told_once),
-        TEST(it_can_be_closed_from_inside_an_reply),
-        TEST(a_socket_with_a_path_is_for_its_user_alone_and_made_anew),
-        cmocka_unit_test(a_path_that_is_too_long_is_named),
-        cmocka_unit_test(where_to_dial_is_told_by_name),
+        TEST(replies_and_notifications_are_delivered),
+        TEST(errors_include_code_and_message),
+        TEST(timeout_does_not_affect_other_calls),
+        TEST(disconnect_fails_pending_calls),
+        TEST(connect_failure_is_reported_once),
+        TEST(channel_can_be_closed_in_reply_callback),
+        TEST(unix_socket_is_private_and_replaces_stale_file),
+        cmocka_unit_test(oversized_socket_path_is_reported),
+        cmocka_unit_test(dial_overrides_are_selected_by_name),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,5 +1,5 @@
-/* The RPC server over real sockets; clients by hand on the same loop, and the blocking client
- * against a server on a thread of its own. */
+/* Tests the RPC server over real sockets. Raw clients share the server's event loop; tests of the
+ * blocking client run the server on a separate thread. */
 #include "check.h"
 
 #include <pthread.h>
@@ -15,11 +15,12 @@ enum { CALLS_MAX = 5000 };
 static struct loop *loop;
 static struct rpc_server *server;
 static struct test_log test_log;
-static struct rpc_call *kept[CALLS_MAX]; /* calls that "keep" leaves open */
-static unsigned kept_count, requests, disconnects;
+static struct rpc_call *pending_calls[CALLS_MAX]; /* Calls left pending by the "keep" method. */
+static unsigned pending_count, requests, disconnects;
 static char last_method[RPC_METHOD_MAX + 1];
 
-/* "echo" answers its parameters, "fail" fails, "big" answers 100 kB, all others stay open. */
+/* Test methods: "echo" returns its parameters, "fail" returns an error, and "big" returns 100 kB.
+ * All other calls stay pending. */
 static void on_request(void *ctx, struct rpc_call *call, struct bytes method, struct bytes params)
 {
     (void)ctx;
@@ -36,8 +37,8 @@ static void on_request(void *ctx, struct rpc_call *call, struct bytes method, st
         rpc_reply(call, buffer_bytes(&b));
         buffer_close(&b);
     } else {
-        assert_true(kept_count < CALLS_MAX);
-        kept[kept_count++] = call;
+        assert_true(pending_count < CALLS_MAX);
+        pending_calls[pending_count++] = call;
     }
 }
 
@@ -57,27 +58,27 @@ static void open_server(struct rpc_server_options options)
     open_server_with(options, &(struct rpc_server_callbacks){.on_request = on_request});
 }
 
-static int begin(void **state)
+static int set_up(void **state)
 {
     (void)state;
-    kept_count = requests = disconnects = 0;
+    pending_count = requests = disconnects = 0;
     loop = loop_new();
     return 0;
 }
 
-static int end(void **state)
+static int tear_down(void **state)
 {
     (void)state;
     rpc_server_close(server);
     server = NULL;
-    while (kept_count > 0) { /* answers after the end, to no effect */
-        rpc_reply(kept[--kept_count], (struct bytes){0});
+    while (pending_count > 0) { /* Replies after close are ignored. */
+        rpc_reply(pending_calls[--pending_count], (struct bytes){0});
     }
     loop_free(loop);
     return 0;
 }
 
-/* ---- a client by hand ---- */
+/* ---- Raw client ------------------------------------------------------------------------------ */
 
 struct client {
     int fd;
@@ -109,8 +110,8 @@ static void request(struct client *c, uint32_t msgid, const char *method)
     buffer_close(&b);
 }
 
-/* The next message, if it is there. */
-static bool received(struct client *c)
+/* Reads the next message. Returns false if none is available. */
+static bool try_receive(struct client *c)
 {
     is_closed(c->fd, &c->in);
     size_t size;
@@ -124,7 +125,7 @@ static bool received(struct client *c)
     return true;
 }
 
-static void a_request_is_replied(void **state)
+static void request_receives_reply(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){0});
@@ -132,7 +133,7 @@ static void a_request_is_replied(void **state)
     struct buffer b = {0};
     rpc_write_request(&b, 7, bytes_of_string("echo"), bytes_of("\x92\x01\xa1x", 4));
     send_raw(c.fd, b.data, b.size);
-    run_until(loop, received(&c));
+    run_until(loop, try_receive(&c));
     assert_int_equal(c.last.type, RPC_RESPONSE);
     assert_int_equal(c.last.msgid, 7);
     assert_true(rpc_is_nil(c.last.error));
@@ -142,13 +143,13 @@ static void a_request_is_replied(void **state)
     run_until(loop, rpc_server_connections(server) == 0);
 }
 
-static void a_failure_names_code_sentence_and_leader(void **state)
+static void error_includes_code_message_and_leader(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){0});
     struct client c = open_client();
     request(&c, 1, "fail");
-    run_until(loop, received(&c));
+    run_until(loop, try_receive(&c));
     struct rpc_error e;
     assert_int_equal(rpc_error_decode(c.last.error, &e), ERR_OK);
     assert_true(bytes_equal(e.code, bytes_of_string("not_leader")));
@@ -157,7 +158,7 @@ static void a_failure_names_code_sentence_and_leader(void **state)
     close_client(&c);
 }
 
-static void calls_are_replied_later_and_in_any_order(void **state)
+static void replies_can_be_deferred_and_reordered(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){0});
@@ -165,17 +166,17 @@ static void calls_are_replied_later_and_in_any_order(void **state)
     for (uint32_t i = 0; i < 3; i++) {
         request(&c, i, "keep");
     }
-    run_until(loop, kept_count == 3);
+    run_until(loop, pending_count == 3);
     assert_int_equal(rpc_server_in_flight(server), 3);
-    assert_false(received(&c));
+    assert_false(try_receive(&c));
     static const uint8_t values[] = {10, 11, 12};
     static const unsigned order[] = {2, 0, 1};
     for (unsigned i = 0; i < 3; i++) {
-        rpc_reply(kept[order[i]], bytes_of(&values[order[i]], 1));
+        rpc_reply(pending_calls[order[i]], bytes_of(&values[order[i]], 1));
     }
-    kept_count = 0;
+    pending_count = 0;
     for (unsigned i = 0; i < 3; i++) {
-        run_until(loop, received(&c));
+        run_until(loop, try_receive(&c));
         assert_int_equal(c.last.msgid, order[i]);
         assert_int_equal(c.last.result.data[0], values[order[i]]);
     }
@@ -183,22 +184,22 @@ static void calls_are_replied_later_and_in_any_order(void **state)
     close_client(&c);
 }
 
-static void a_call_outlives_its_connection(void **state)
+static void call_outlives_its_connection(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){0});
     struct client c = open_client();
     request(&c, 1, "keep");
     request(&c, 2, "keep");
-    run_until(loop, kept_count == 2);
-    const struct linger reset = {.l_onoff = 1}; /* a mere end would leave it half open */
+    run_until(loop, pending_count == 2);
+    const struct linger reset = {.l_onoff = 1}; /* Send RST; FIN would only half-close. */
     setsockopt(c.fd, SOL_SOCKET, SO_LINGER, &reset, sizeof reset);
     close_client(&c);
-    run_until(loop, !rpc_call_connected(kept[0]));
+    run_until(loop, !rpc_call_connected(pending_calls[0]));
     assert_int_equal(rpc_server_connections(server), 0);
-    rpc_reply(kept[0], (struct bytes){0});
-    rpc_fail(kept[1], ERR_TIMEOUT, "late", NULL, (struct bytes){0});
-    kept_count = 0;
+    rpc_reply(pending_calls[0], (struct bytes){0});
+    rpc_fail(pending_calls[1], ERR_TIMEOUT, "late", NULL, (struct bytes){0});
+    pending_count = 0;
     assert_int_equal(rpc_server_in_flight(server), 0);
 }
 
@@ -209,28 +210,29 @@ static void on_disconnect(void *ctx, struct rpc_call *call)
     rpc_fail(call, ERR_CANCELED, NULL, NULL, (struct bytes){0});
 }
 
-static void a_watch_is_told_news_and_hears_of_its_end(void **state)
+static void watch_sends_notifications_and_reports_disconnect(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){0});
     struct client c = open_client();
     request(&c, 1, "watch");
     request(&c, 2, "watch");
-    run_until(loop, kept_count == 2);
-    assert_non_null(strstr(rpc_call_client(kept[0]), "127.0.0.1:"));
-    rpc_call_on_disconnect(kept[0], on_disconnect, NULL);
-    rpc_call_on_disconnect(kept[1], on_disconnect, NULL);
-    assert_true(rpc_call_notify(kept[0], bytes_of_string("changed"), bytes_of("\x91\x05", 2)));
-    run_until(loop, received(&c));
+    run_until(loop, pending_count == 2);
+    assert_non_null(strstr(rpc_call_client(pending_calls[0]), "127.0.0.1:"));
+    rpc_call_on_disconnect(pending_calls[0], on_disconnect, NULL);
+    rpc_call_on_disconnect(pending_calls[1], on_disconnect, NULL);
+    assert_true(
+        rpc_call_notify(pending_calls[0], bytes_of_string("changed"), bytes_of("\x91\x05", 2)));
+    run_until(loop, try_receive(&c));
     assert_int_equal(c.last.type, RPC_NOTIFY);
     assert_true(bytes_equal(c.last.method, bytes_of_string("changed")));
     close_client(&c);
     run_until(loop, disconnects == 2);
-    kept_count = 0;
+    pending_count = 0;
     assert_int_equal(rpc_server_in_flight(server), 0);
 }
 
-static void a_notification_is_a_call_without_reply(void **state)
+static void notification_receives_no_reply(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){0});
@@ -240,15 +242,15 @@ static void a_notification_is_a_call_without_reply(void **state)
     rpc_write_notify(&b, bytes_of_string("fail"), (struct bytes){0});
     rpc_write_request(&b, 3, bytes_of_string("echo"), (struct bytes){0});
     send_raw(c.fd, b.data, b.size);
-    run_until(loop, received(&c));
+    run_until(loop, try_receive(&c));
     assert_int_equal(requests, 3);
-    assert_int_equal(c.last.msgid, 3); /* the first that is answered */
-    assert_false(received(&c));
+    assert_int_equal(c.last.msgid, 3); /* Notifications receive no reply. */
+    assert_false(try_receive(&c));
     buffer_close(&b);
     close_client(&c);
 }
 
-static void requests_arrive_whole_however_they_are_cut(void **state)
+static void fragmented_requests_are_reassembled(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){0});
@@ -262,14 +264,14 @@ static void requests_arrive_whole_however_they_are_cut(void **state)
         loop_round(loop, 1000);
     }
     for (uint32_t i = 0; i < 3; i++) {
-        run_until(loop, received(&c));
+        run_until(loop, try_receive(&c));
         assert_int_equal(c.last.msgid, i);
     }
     buffer_close(&b);
     close_client(&c);
 }
 
-static void a_flood_of_requests_is_replied_in_order(void **state)
+static void pipelined_requests_are_served_in_order(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){0});
@@ -286,7 +288,7 @@ static void a_flood_of_requests_is_replied_in_order(void **state)
         ssize_t n = send(c.fd, b.data + sent, b.size - sent, MSG_NOSIGNAL);
         sent += n > 0 ? (size_t)n : 0;
         loop_round(loop, 1000);
-        while (received(&c)) {
+        while (try_receive(&c)) {
             assert_int_equal(c.last.msgid, next);
             next++;
         }
@@ -298,9 +300,9 @@ static void a_flood_of_requests_is_replied_in_order(void **state)
     close_client(&c);
 }
 
-/* ---- limits ---- */
+/* ---- Limits ---------------------------------------------------------------------------------- */
 
-static void too_many_open_calls_stop_the_reading_until_some_are_replied(void **state)
+static void in_flight_limit_pauses_reading(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){.in_flight_max = 10});
@@ -308,21 +310,21 @@ static void too_many_open_calls_stop_the_reading_until_some_are_replied(void **s
     for (uint32_t i = 0; i < 25; i++) {
         request(&c, i, "keep");
     }
-    run_until(loop, kept_count == 10);
+    run_until(loop, pending_count == 10);
     run_for(loop, 10000);
-    assert_int_equal(kept_count, 10);
+    assert_int_equal(pending_count, 10);
     unsigned replied = 0;
     while (replied < 25) {
-        run_until(loop, kept_count > replied);
-        assert_true(kept_count - replied <= 10);
-        rpc_reply(kept[replied++], (struct bytes){0});
+        run_until(loop, pending_count > replied);
+        assert_true(pending_count - replied <= 10);
+        rpc_reply(pending_calls[replied++], (struct bytes){0});
     }
-    kept_count = 0;
+    pending_count = 0;
     assert_int_equal(requests, 25);
     close_client(&c);
 }
 
-static void a_client_that_takes_no_replies_is_not_read_and_then_dropped(void **state)
+static void stalled_client_is_paused_then_dropped(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){.output_bytes_max = 1 << 20, .stall_timeout_ms = 10});
@@ -333,12 +335,12 @@ static void a_client_that_takes_no_replies_is_not_read_and_then_dropped(void **s
         request(&c, i, "big");
     }
     run_for(loop, 50000);
-    assert_true(requests < 200); /* 20 MB were asked for; it stopped reading on the way */
+    assert_true(requests < 200); /* The server stopped reading before it queued all 20 MB. */
     run_until(loop, rpc_server_connections(server) == 0);
     close_client(&c);
 }
 
-static void a_slow_client_gets_everything(void **state)
+static void slow_client_receives_all_replies(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){.output_bytes_max = 1 << 18});
@@ -367,8 +369,8 @@ static void on_drain(void *ctx)
     drained++;
 }
 
-/* One that reads nothing for now, with calls open. */
-static struct client open_deaf_client(uint32_t replies)
+/* Opens a client that has pending calls and does not read. */
+static struct client open_stalled_client(uint32_t replies)
 {
     struct client c = open_client();
     unsigned before = requests;
@@ -388,20 +390,20 @@ static void reply_big(struct rpc_call *call)
     buffer_close(&b);
 }
 
-static void a_call_takes_no_reply_before_the_others_are_read(void **state)
+static void full_output_queue_defers_replies(void **state)
 {
     (void)state;
     enum { CALLS = 50 };
     const struct rpc_server_callbacks callbacks = {.on_request = on_request, .on_drain = on_drain};
     open_server_with((struct rpc_server_options){0}, &callbacks);
     drained = 0;
-    struct client c = open_deaf_client(CALLS);
+    struct client c = open_stalled_client(CALLS);
     unsigned replied = 0;
-    while (replied < CALLS && rpc_call_can_reply(kept[replied])) {
-        reply_big(kept[replied++]);
+    while (replied < CALLS && rpc_call_can_reply(pending_calls[replied])) {
+        reply_big(pending_calls[replied++]);
         run_for(loop, 1000);
     }
-    /* What the sockets of the system hold, 1 MiB, and one. */
+    /* The bound is the kernel socket buffers, plus 1 MiB, plus one reply. */
     assert_in_range(replied, 2, 12);
     run_for(loop, 20000);
     assert_int_equal(drained, 0);
@@ -414,31 +416,32 @@ static void a_call_takes_no_reply_before_the_others_are_read(void **state)
             size += n > 0 ? (size_t)n : 0;
             loop_round(loop, 100);
         }
-        while (replied < CALLS && rpc_call_can_reply(kept[replied])) {
-            reply_big(kept[replied++]);
+        while (replied < CALLS && rpc_call_can_reply(pending_calls[replied])) {
+            reply_big(pending_calls[replied++]);
         }
     }
     assert_true(size > 10 * 900000);
-    kept_count = 0;
+    pending_count = 0;
     close_client(&c);
 }
 
-static void too_much_for_all_together_stops_only_who_does_not_read(void **state)
+static void global_output_limit_blocks_only_stalled_clients(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){.output_bytes_total = 3 << 20});
     struct client deaf[8];
     for (int i = 0; i < 8; i++) {
-        deaf[i] = open_deaf_client(20);
+        deaf[i] = open_stalled_client(20);
     }
-    /* In turn, each as long as it takes some: together they are given little more than the sum. */
+    /* Reply round-robin until every client is blocked. The total must stay close to the global
+     * limit. */
     unsigned given = 0;
     for (unsigned round = 0; round < 20; round++) {
         for (unsigned i = 0; i < 8; i++) {
-            struct rpc_call *call = kept[i * 20 + round];
+            struct rpc_call *call = pending_calls[i * 20 + round];
             if (call != NULL && rpc_call_can_reply(call)) {
                 reply_big(call);
-                kept[i * 20 + round] = NULL;
+                pending_calls[i * 20 + round] = NULL;
                 given++;
                 run_for(loop, 500);
             }
@@ -447,7 +450,7 @@ static void too_much_for_all_together_stops_only_who_does_not_read(void **state)
     assert_true(given < 8 * 12);
     unsigned rejected = 0;
     for (unsigned i = 0; i < 8; i++) {
-        struct rpc_call *call = kept[i * 20 + 19];
+        struct rpc_call *call = pending_calls[i * 20 + 19];
         rejected += call != NULL && !rpc_call_can_reply(call);
     }
     assert_true(rejected >= 4);
@@ -457,25 +460,25 @@ static void too_much_for_all_together_stops_only_who_does_not_read(void **state)
         buffer_clear(&good.in);
         good.scan = (struct rpc_scan){0};
         request(&good, i, "big");
-        run_until(loop, received(&good));
+        run_until(loop, try_receive(&good));
         assert_int_equal(good.last.msgid, i);
     }
     close_client(&good);
     unsigned left = 0;
-    for (unsigned i = 0; i < kept_count; i++) {
-        if (kept[i] != NULL) {
-            kept[left++] = kept[i];
+    for (unsigned i = 0; i < pending_count; i++) {
+        if (pending_calls[i] != NULL) {
+            pending_calls[left++] = pending_calls[i];
         }
     }
-    kept_count = left;
+    pending_count = left;
     for (int i = 0; i < 8; i++) {
         close_client(&deaf[i]);
     }
     run_until(loop, rpc_server_connections(server) == 0);
 }
 
-/* Each has room for one answer, for it holds none yet. */
-static void who_reads_nothing_goes_before_all_together_take_too_much(void **state)
+/* A client with an empty output queue can always accept one reply. */
+static void stalled_clients_are_dropped_to_bound_total_output(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){.output_bytes_total = 3 << 20});
@@ -486,23 +489,23 @@ static void who_reads_nothing_goes_before_all_together_take_too_much(void **stat
     static uint8_t zeroes[6 << 20];
     write_bin(&reply, bytes_of(zeroes, sizeof zeroes));
     for (unsigned i = 0; i < DEAF; i++) {
-        deaf[i] = open_deaf_client(1);
+        deaf[i] = open_stalled_client(1);
     }
     for (unsigned i = 0; i < DEAF; i++) {
-        if (rpc_call_can_reply(kept[i])) {
-            rpc_reply(kept[i], buffer_bytes(&reply));
+        if (rpc_call_can_reply(pending_calls[i])) {
+            rpc_reply(pending_calls[i], buffer_bytes(&reply));
             replied++;
         } else {
-            rpc_fail(kept[i], ERR_BUSY, NULL, NULL, (struct bytes){0});
+            rpc_fail(pending_calls[i], ERR_BUSY, NULL, NULL, (struct bytes){0});
         }
     }
-    kept_count = 0;
+    pending_count = 0;
     buffer_close(&reply);
     assert_int_equal(replied, 2);
     run_until(loop, rpc_server_connections(server) == DEAF - replied);
     struct client good = open_client();
     request(&good, 1, "big");
-    run_until(loop, received(&good));
+    run_until(loop, try_receive(&good));
     assert_true(rpc_is_nil(good.last.error));
     close_client(&good);
     for (unsigned i = 0; i < DEAF; i++) {
@@ -511,18 +514,18 @@ static void who_reads_nothing_goes_before_all_together_take_too_much(void **stat
     run_until(loop, rpc_server_connections(server) == 0);
 }
 
-static void results_that_could_not_wait_are_left_out_when_far_too_many(void **state)
+static void results_are_omitted_when_output_overflows(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){.output_bytes_max = 1 << 16});
-    struct client c = open_deaf_client(100);
+    struct client c = open_stalled_client(100);
     for (unsigned i = 0; i < 100; i++) {
-        reply_big(kept[i]);
+        reply_big(pending_calls[i]);
     }
-    kept_count = 0;
+    pending_count = 0;
     unsigned whole = 0, left_out = 0;
     for (unsigned i = 0; i < 100; i++) {
-        run_until(loop, received(&c));
+        run_until(loop, try_receive(&c));
         bool error = !rpc_is_nil(c.last.error);
         struct rpc_error e;
         if (error) {
@@ -537,13 +540,13 @@ static void results_that_could_not_wait_are_left_out_when_far_too_many(void **st
     close_client(&c);
 }
 
-/* Sends the beginning of a request, whose answer says why it is refused. */
-static void expect_rejection(const void *begin, size_t size, const char *code, const char *reason)
+/* Sends the start of a request and asserts the error code and message of the reply. */
+static void expect_rejection(const void *prefix, size_t size, const char *code, const char *reason)
 {
     struct client c = open_client();
     struct rpc_error e;
-    send_raw(c.fd, begin, size);
-    run_until(loop, received(&c));
+    send_raw(c.fd, prefix, size);
+    run_until(loop, try_receive(&c));
     assert_int_equal(rpc_error_decode(c.last.error, &e), ERR_OK);
     assert_true(bytes_equal(e.code, bytes_of_string(code)));
     assert_non_null(memmem(e.message.data, e.message.size, reason, strlen(reason)));
@@ -553,7 +556,7 @@ static void expect_rejection(const void *begin, size_t size, const char *code, c
     close_client(&c);
 }
 
-static void a_request_that_cannot_be_taken_is_told_errmsg(void **state)
+static void unacceptable_request_receives_error(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){.frame_bytes_max = 1000});
@@ -567,7 +570,7 @@ static void a_request_that_cannot_be_taken_is_told_errmsg(void **state)
     expect_rejection(deep, sizeof deep, "invalid", "32 levels");
 }
 
-static void a_message_as_large_as_allowed_passes(void **state)
+static void maximum_size_message_is_accepted(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){0});
@@ -584,14 +587,14 @@ static void a_message_as_large_as_allowed_passes(void **state)
         sent += n > 0 ? (size_t)n : 0;
         loop_round(loop, 100);
     }
-    run_until(loop, kept_count == 1);
+    run_until(loop, pending_count == 1);
     free(data);
     buffer_close(&params);
     buffer_close(&b);
     close_client(&c);
 }
 
-static void garbage_is_closed_and_logged_once(void **state)
+static void garbage_closes_connection_and_is_logged_once(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){0});
@@ -601,9 +604,9 @@ static void garbage_is_closed_and_logged_once(void **state)
         size_t size;
     } garbage[] = {
         {"GET / HTTP/1.1\r\n\r\n", 18}, {"\x16\x03\x01\x02\x00\x01\x00", 7}, {"\xc1", 1},
-        {"\x94\x01\x01\xc0\xc0", 5},  /* a response to nothing */
-        {"\x94\x00\x01\x05\x90", 5},  /* a method that is a number */
-        {"\x94\x00\x01\xa1m\x80", 6}, /* parameters that are a map */
+        {"\x94\x01\x01\xc0\xc0", 5},  /* Unsolicited response. */
+        {"\x94\x00\x01\x05\x90", 5},  /* Numeric method. */
+        {"\x94\x00\x01\xa1m\x80", 6}, /* Parameters in a map. */
         {"\x94\x94\x94\x94", 4},
     };
     for (unsigned i = 0; i < sizeof garbage / sizeof garbage[0]; i++) {
@@ -620,11 +623,11 @@ static void garbage_is_closed_and_logged_once(void **state)
     }
     assert_int_equal(test_log.lines, 1);
     request(&good, 1, "echo");
-    run_until(loop, received(&good));
+    run_until(loop, try_receive(&good));
     close_client(&good);
 }
 
-static void who_speaks_http_is_told_of_the_port(void **state)
+static void http_client_gets_wrong_port_error(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){0});
@@ -636,7 +639,7 @@ static void who_speaks_http_is_told_of_the_port(void **state)
     close_client(&c);
 }
 
-static void who_says_no_more_still_gets_all_replies(void **state)
+static void half_closed_client_receives_all_replies(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){0});
@@ -644,20 +647,20 @@ static void who_says_no_more_still_gets_all_replies(void **state)
     request(&c, 1, "keep");
     request(&c, 2, "echo");
     shutdown(c.fd, SHUT_WR);
-    run_until(loop, received(&c));
+    run_until(loop, try_receive(&c));
     assert_int_equal(c.last.msgid, 2);
-    run_until(loop, kept_count == 1);
+    run_until(loop, pending_count == 1);
     run_for(loop, 5000);
     assert_int_equal(rpc_server_connections(server), 1);
-    rpc_reply(kept[--kept_count], (struct bytes){0});
-    run_until(loop, received(&c));
+    rpc_reply(pending_calls[--pending_count], (struct bytes){0});
+    run_until(loop, try_receive(&c));
     assert_int_equal(c.last.msgid, 1);
     run_until(loop, is_closed(c.fd, NULL));
     assert_int_equal(rpc_server_connections(server), 0);
     close_client(&c);
 }
 
-static void who_says_no_more_and_asked_nothing_is_closed(void **state)
+static void half_closed_client_without_calls_is_closed(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){0});
@@ -666,24 +669,24 @@ static void who_says_no_more_and_asked_nothing_is_closed(void **state)
     run_until(loop, is_closed(c.fd, NULL));
     assert_int_equal(rpc_server_connections(server), 0);
     close_client(&c);
-    c = open_client(); /* half a request is no question */
+    c = open_client(); /* A partial request is not a pending call. */
     send_raw(c.fd, "\x94\x00", 2);
     shutdown(c.fd, SHUT_WR);
     run_until(loop, is_closed(c.fd, NULL));
     close_client(&c);
 }
 
-static void garbage_after_good_requests_does_not_take_their_replies_back(void **state)
+static void replies_are_delivered_despite_later_garbage(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){0});
     struct client c = open_client();
     request(&c, 1, "keep");
     request(&c, 2, "keep");
-    run_until(loop, kept_count == 2);
+    run_until(loop, pending_count == 2);
     send_raw(c.fd, "garbage", 7);
     run_until(loop, is_closed(c.fd, NULL));
-    assert_false(rpc_call_connected(kept[0]));
+    assert_false(rpc_call_connected(pending_calls[0]));
     close_client(&c);
 }
 
@@ -699,12 +702,12 @@ static void clients_beyond_the_limit_are_closed(void **state)
     run_until(loop, rpc_server_connections(server) == 1);
     struct client c = open_client();
     request(&c, 1, "echo");
-    run_until(loop, received(&c));
+    run_until(loop, try_receive(&c));
     close_client(&b);
     close_client(&c);
 }
 
-static void idle_clients_are_closed_but_not_those_that_wait(void **state)
+static void idle_timeout_exempts_clients_with_pending_calls(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){.idle_timeout_ms = 10});
@@ -712,14 +715,14 @@ static void idle_clients_are_closed_but_not_those_that_wait(void **state)
     request(&waiting, 1, "keep");
     run_until(loop, is_closed(idle.fd, NULL));
     assert_int_equal(rpc_server_connections(server), 1);
-    rpc_reply(kept[0], (struct bytes){0});
-    kept_count = 0;
-    run_until(loop, received(&waiting));
+    rpc_reply(pending_calls[0], (struct bytes){0});
+    pending_count = 0;
+    run_until(loop, try_receive(&waiting));
     close_client(&idle);
     close_client(&waiting);
 }
 
-static void half_a_request_is_not_waited_for_for_ever(void **state)
+static void stalled_request_times_out(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){.stall_timeout_ms = 10});
@@ -729,7 +732,7 @@ static void half_a_request_is_not_waited_for_for_ever(void **state)
     close_client(&c);
 }
 
-static void a_request_that_comes_in_drops_is_not_waited_for_for_ever(void **state)
+static void trickled_request_times_out(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){.request_ms = 10});
@@ -738,15 +741,16 @@ static void a_request_that_comes_in_drops_is_not_waited_for_for_ever(void **stat
              "\x94\x00\x01\xa4"
              "echo\x91\xc6\x00\x01\x00\x00",
              14);
-    while (!is_closed(c.fd, NULL)) { /* it is never silent */
+    while (!is_closed(c.fd, NULL)) { /* Keep the connection active. */
         send(c.fd, "x", 1, MSG_NOSIGNAL);
         run_for(loop, 10000);
     }
     close_client(&c);
 }
 
-/* What all have sent of requests that are not whole is bounded; who goes on is served. */
-static void half_requests_share_a_budget(void **state)
+/* Memory for partial requests is bounded across clients. A client that completes its request is
+ * still served. */
+static void partial_requests_share_a_budget(void **state)
 {
     (void)state;
     enum { CLIENTS = 10, SIZE = 60000, REST = 5536 };
@@ -762,16 +766,17 @@ static void half_requests_share_a_budget(void **state)
         send_raw(c[i].fd, text, sizeof text);
         run_for(loop, 10000);
     }
-    run_until(loop, rpc_server_connections(server) <= 5); /* of four messages, and what is left */
+    /* The budget covers four messages and a remainder. */
+    run_until(loop, rpc_server_connections(server) <= 5);
     assert_true(is_closed(c[0].fd, NULL));
     send_raw(c[CLIENTS - 1].fd, text, REST);
-    run_until(loop, received(&c[CLIENTS - 1]));
+    run_until(loop, try_receive(&c[CLIENTS - 1]));
     for (int i = 0; i < CLIENTS; i++) {
         close_client(&c[i]);
     }
 }
 
-static void one_busy_client_does_not_keep_the_others_waiting(void **state)
+static void busy_client_does_not_starve_others(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){0});
@@ -786,7 +791,7 @@ static void one_busy_client_does_not_keep_the_others_waiting(void **state)
     }
     request(&other, 1, "echo");
     unsigned rounds = 0;
-    while (!received(&other)) {
+    while (!try_receive(&other)) {
         loop_round(loop, 10000);
         rounds++;
     }
@@ -796,7 +801,7 @@ static void one_busy_client_does_not_keep_the_others_waiting(void **state)
     close_client(&other);
 }
 
-static void a_crowd_of_busy_clients_is_served_a_slice_at_a_time(void **state)
+static void busy_clients_are_served_in_time_slices(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){0});
@@ -812,7 +817,8 @@ static void a_crowd_of_busy_clients_is_served_a_slice_at_a_time(void **state)
     for (unsigned i = 0; i < CLIENTS; i++) {
         send_raw(crowd[i].fd, b.data, b.size);
     }
-    /* All of them are ready. One round does not take them all: a peer may have something to say. */
+    /* All clients are readable. A round must serve only some of them, so that peer traffic is not
+     * starved. */
     loop_round(loop, 1000000);
     assert_true(requests > 0);
     assert_true(requests < CLIENTS * REQUESTS);
@@ -823,43 +829,43 @@ static void a_crowd_of_busy_clients_is_served_a_slice_at_a_time(void **state)
     buffer_close(&b);
 }
 
-static void a_server_that_stops_accepting_still_replies(void **state)
+static void server_replies_after_it_stops_accepting(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){0});
     struct client c = open_client();
     uint16_t port = rpc_server_address(server)->port;
     request(&c, 1, "keep");
-    run_until(loop, kept_count == 1);
+    run_until(loop, pending_count == 1);
     rpc_server_stop_accepting(server);
     request(&c, 2, "keep");
     int late = connect_raw(port);
     run_until(loop, is_closed(late, NULL));
     close(late);
-    assert_int_equal(kept_count, 1);
-    rpc_reply(kept[0], (struct bytes){0});
-    kept_count = 0;
-    run_until(loop, received(&c));
+    assert_int_equal(pending_count, 1);
+    rpc_reply(pending_calls[0], (struct bytes){0});
+    pending_count = 0;
+    run_until(loop, try_receive(&c));
     close_client(&c);
 }
 
-static void replies_that_are_ready_leave_before_the_server_closes(void **state)
+static void queued_replies_are_flushed_on_close(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){0});
     struct client c = open_client();
     request(&c, 1, "keep");
-    run_until(loop, kept_count == 1);
-    rpc_fail(kept[0], ERR_SHUTDOWN, NULL, NULL, (struct bytes){0});
-    kept_count = 0;
+    run_until(loop, pending_count == 1);
+    rpc_fail(pending_calls[0], ERR_SHUTDOWN, NULL, NULL, (struct bytes){0});
+    pending_count = 0;
     rpc_server_close(server);
     server = NULL;
-    run_until(loop, received(&c));
+    run_until(loop, try_receive(&c));
     assert_false(rpc_is_nil(c.last.error));
     close_client(&c);
 }
 
-/* ---- the blocking client ---- */
+/* ---- Blocking client ------------------------------------------------------------------------- */
 
 static void *run_server(void *arg)
 {
@@ -887,7 +893,7 @@ static void stop_threaded(pthread_t thread, struct rpc_client *c)
     pthread_join(thread, NULL);
 }
 
-static void the_client_gets_results_and_errors(void **state)
+static void client_gets_results_and_errors(void **state)
 {
     (void)state;
     pthread_t thread;
@@ -907,7 +913,7 @@ static void the_client_gets_results_and_errors(void **state)
     stop_threaded(thread, c);
 }
 
-static void the_client_gives_up_in_time(void **state)
+static void client_call_times_out(void **state)
 {
     (void)state;
     pthread_t thread;
@@ -918,13 +924,13 @@ static void the_client_gives_up_in_time(void **state)
     assert_int_equal(rpc_client_call(c, "keep", (struct bytes){0}, 20000, &out, &errmsg),
                      ERR_TIMEOUT);
     assert_true(now_us() - start_us >= 20000);
-    /* A late answer to that is not taken for the answer to this. */
+    /* A late reply to the timed-out call must not be matched to the next call. */
     assert_int_equal(rpc_client_call(c, "echo", bytes_of("\x91\x01", 2), TIMEOUT_US, &out, &errmsg),
                      ERR_OK);
     stop_threaded(thread, c);
 }
 
-static void the_client_pipelines(void **state)
+static void client_pipelines_requests(void **state)
 {
     (void)state;
     pthread_t thread;
@@ -942,7 +948,7 @@ static void the_client_pipelines(void **state)
     stop_threaded(thread, c);
 }
 
-static void the_client_tells_a_rejected_connection_from_a_lost_one(void **state)
+static void client_distinguishes_refused_and_lost_connections(void **state)
 {
     (void)state;
     pthread_t thread;
@@ -964,43 +970,43 @@ static void the_client_tells_a_rejected_connection_from_a_lost_one(void **state)
 
 int main(void)
 {
-#define TEST(name) cmocka_unit_test_setup_teardown(name, begin, end)
+#define TEST(name) cmocka_unit_test_setup_teardown(name, set_up, tear_down)
     const struct CMUnitTest tests[] = {
-        TEST(a_request_is_replied),
-        TEST(a_failure_names_code_sentence_and_leader),
-        TEST(calls_are_replied_later_and_in_any_order),
-        TEST(a_call_outlives_its_connection),
-        TEST(a_watch_is_told_news_and_hears_of_its_end),
-        TEST(a_notification_is_a_call_without_reply),
-        TEST(requests_arrive_whole_however_they_are_cut),
-        TEST(a_flood_of_requests_is_replied_in_order),
-        TEST(too_many_open_calls_stop_the_reading_until_some_are_replied),
-        TEST(a_client_that_takes_no_replies_is_not_read_and_then_dropped),
-        TEST(a_slow_client_gets_everything),
-        TEST(a_call_takes_no_reply_before_the_others_are_read),
-        TEST(too_much_for_all_together_stops_only_who_does_not_read),
-        TEST(who_reads_nothing_goes_before_all_together_take_too_much),
-        TEST(results_that_could_not_wait_are_left_out_when_far_too_many),
-        TEST(a_request_that_cannot_be_taken_is_told_errmsg),
-        TEST(a_message_as_large_as_allowed_passes),
-        TEST(garbage_is_closed_and_logged_once),
-        TEST(who_speaks_http_is_told_of_the_port),
-        TEST(who_says_no_more_still_gets_all_replies),
-        TEST(who_says_no_more_and_asked_nothing_is_closed),
-        TEST(garbage_after_good_requests_does_not_take_their_replies_back),
+        TEST(request_receives_reply),
+        TEST(error_includes_code_message_and_leader),
+        TEST(replies_can_be_deferred_and_reordered),
+        TEST(call_outlives_its_connection),
+        TEST(watch_sends_notifications_and_reports_disconnect),
+        TEST(notification_receives_no_reply),
+        TEST(fragmented_requests_are_reassembled),
+        TEST(pipelined_requests_are_served_in_order),
+        TEST(in_flight_limit_pauses_reading),
+        TEST(stalled_client_is_paused_then_dropped),
+        TEST(slow_client_receives_all_replies),
+        TEST(full_output_queue_defers_replies),
+        TEST(global_output_limit_blocks_only_stalled_clients),
+        TEST(stalled_clients_are_dropped_to_bound_total_output),
+        TEST(results_are_omitted_when_output_overflows),
+        TEST(unacceptable_request_receives_error),
+        TEST(maximum_size_message_is_accepted),
+        TEST(garbage_closes_connection_and_is_logged_once),
+        TEST(http_client_gets_wrong_port_error),
+        TEST(half_closed_client_receives_all_replies),
+        TEST(half_closed_client_without_calls_is_closed),
+        TEST(replies_are_delivered_despite_later_garbage),
         TEST(clients_beyond_the_limit_are_closed),
-        TEST(idle_clients_are_closed_but_not_those_that_wait),
-        TEST(half_a_request_is_not_waited_for_for_ever),
-        TEST(a_request_that_comes_in_drops_is_not_waited_for_for_ever),
-        TEST(half_requests_share_a_budget),
-        TEST(one_busy_client_does_not_keep_the_others_waiting),
-        TEST(a_crowd_of_busy_clients_is_served_a_slice_at_a_time),
-        TEST(a_server_that_stops_accepting_still_replies),
-        TEST(replies_that_are_ready_leave_before_the_server_closes),
-        TEST(the_client_gets_results_and_errors),
-        TEST(the_client_gives_up_in_time),
-        TEST(the_client_pipelines),
-        TEST(the_client_tells_a_rejected_connection_from_a_lost_one),
+        TEST(idle_timeout_exempts_clients_with_pending_calls),
+        TEST(stalled_request_times_out),
+        TEST(trickled_request_times_out),
+        TEST(partial_requests_share_a_budget),
+        TEST(busy_client_does_not_starve_others),
+        TEST(busy_clients_are_served_in_time_slices),
+        TEST(server_replies_after_it_stops_accepting),
+        TEST(queued_replies_are_flushed_on_close),
+        TEST(client_gets_results_and_errors),
+        TEST(client_call_times_out),
+        TEST(client_pipelines_requests),
+        TEST(client_distinguishes_refused_and_lost_connections),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,4 +1,5 @@
-/* Clients of a port that speaks TLS. test_rpc_server.c has all that is the same in plain. */
+/* TLS-specific tests for the client port. See test_rpc_server.c for transport-independent
+ * behavior. */
 #include "check.h"
 
 #include <pthread.h>
@@ -10,7 +11,7 @@
 
 static struct tls_key *key;
 static struct tls *tls;
-static struct tls_hashes trusted, others;
+static struct tls_hashes trusted, other_keys;
 static struct loop *loop;
 static struct rpc_server *server;
 static struct test_log test_log;
@@ -32,7 +33,7 @@ static int make_key(void **state)
     assert_int_equal(tls_hashes_add(&trusted, tls_hash_text(tls_key_hash(key), text), NULL),
                      ERR_OK);
     text[0] = text[0] == '0' ? '1' : '0';
-    assert_int_equal(tls_hashes_add(&others, text, NULL), ERR_OK);
+    assert_int_equal(tls_hashes_add(&other_keys, text, NULL), ERR_OK);
     buffer_close(&pem);
     return 0;
 }
@@ -41,7 +42,7 @@ static int free_key(void **state)
 {
     (void)state;
     tls_hashes_close(&trusted);
-    tls_hashes_close(&others);
+    tls_hashes_close(&other_keys);
     tls_free(tls);
     tls_key_free(key);
     return 0;
@@ -65,7 +66,7 @@ static void close_server(void)
     loop_free(loop);
 }
 
-/* ---- our own client, which waits, while another thread serves ------------------------------- */
+/* ---- Blocking client with the server on another thread --------------------------------------- */
 
 static void *run_server(void *arg)
 {
@@ -73,8 +74,8 @@ static void *run_server(void *arg)
     return NULL;
 }
 
-/* Has size bytes come back? */
-static enum err ask(const struct tls_hashes *keys, size_t size, struct errmsg *errmsg)
+/* Sends `size` bytes to the server and checks that they are echoed. */
+static enum err call_echo(const struct tls_hashes *keys, size_t size, struct errmsg *errmsg)
 {
     pthread_t thread;
     struct rpc_client *c = NULL;
@@ -98,56 +99,56 @@ static enum err ask(const struct tls_hashes *keys, size_t size, struct errmsg *e
     return e;
 }
 
-static void requests_of_all_sizes_are_replied(void **state)
+static void requests_of_all_sizes_are_served(void **state)
 {
     (void)state;
     static const size_t sizes[] = {0, 16300, 16384, 32768, 3000000};
     for (unsigned i = 0; i < sizeof sizes / sizeof sizes[0]; i++) {
         struct errmsg errmsg = {""};
         open_server((struct rpc_server_options){.tls = tls});
-        assert_int_equal(ask(&trusted, sizes[i], &errmsg), ERR_OK);
+        assert_int_equal(call_echo(&trusted, sizes[i], &errmsg), ERR_OK);
         assert_string_equal(errmsg.text, "");
         close_server();
     }
 }
 
-static void a_node_with_another_key_is_not_asked(void **state)
+static void untrusted_server_key_is_rejected(void **state)
 {
     (void)state;
     struct errmsg errmsg = {""};
     open_server((struct rpc_server_options){.tls = tls});
-    assert_int_equal(ask(&others, 1, &errmsg), ERR_UNREACHABLE);
-    assert_non_null(strstr(errmsg.text, "another key"));
+    assert_int_equal(call_echo(&other_keys, 1, &errmsg), ERR_UNREACHABLE);
+    assert_non_null(strstr(errmsg.text, "untrusted key"));
     assert_int_equal(rpc_server_requests_total(server), 0);
     close_server();
 }
 
-static void who_mistakes_plain_for_tls_is_told(void **state)
+static void tls_and_plaintext_mismatch_is_reported(void **state)
 {
     (void)state;
     struct errmsg errmsg = {""};
     open_server((struct rpc_server_options){.tls = tls});
-    assert_int_equal(ask(NULL, 1, &errmsg), ERR_UNREACHABLE);
-    assert_non_null(strstr(errmsg.text, "which speaks TLS"));
-    assert_non_null(strstr(test_log.last, "it does not speak TLS"));
+    assert_int_equal(call_echo(NULL, 1, &errmsg), ERR_UNREACHABLE);
+    assert_non_null(strstr(errmsg.text, "requires TLS"));
+    assert_non_null(strstr(test_log.last, "peer does not use TLS"));
     close_server();
     open_server((struct rpc_server_options){0});
-    assert_int_equal(ask(&trusted, 1, &errmsg), ERR_UNREACHABLE);
-    assert_non_null(strstr(errmsg.text, "it does not speak TLS"));
+    assert_int_equal(call_echo(&trusted, 1, &errmsg), ERR_UNREACHABLE);
+    assert_non_null(strstr(errmsg.text, "peer does not use TLS"));
     close_server();
 }
 
-/* ---- strangers ------------------------------------------------------------------------------ */
+/* ---- Unauthenticated connections ------------------------------------------------------------- */
 
-/* A connection, which says the beginning of a hello. */
-static int half_greet(void)
+/* Opens a connection and sends a partial ClientHello. */
+static int send_partial_hello(void)
 {
     int fd = connect_raw(rpc_server_address(server)->port);
     run_until(loop, send(fd, "\x16\x03\x01\x02", 4, MSG_NOSIGNAL) > 0);
     return fd;
 }
 
-static void greetings_that_never_end_keep_nobody_out(void **state)
+static void stalled_handshakes_do_not_block_clients(void **state)
 {
     (void)state;
     enum { MAX = 10, STRANGERS = 50 };
@@ -155,22 +156,22 @@ static void greetings_that_never_end_keep_nobody_out(void **state)
     struct errmsg errmsg = {""};
     open_server((struct rpc_server_options){.tls = tls, .connections_max = MAX});
     for (int i = 0; i < STRANGERS; i++) {
-        fds[i] = half_greet();
+        fds[i] = send_partial_hello();
     }
     run_until(loop, is_closed(fds[STRANGERS - MAX - 1], NULL));
     assert_int_equal(rpc_server_connections(server), MAX);
-    assert_int_equal(ask(&trusted, 1, &errmsg), ERR_OK);
+    assert_int_equal(call_echo(&trusted, 1, &errmsg), ERR_OK);
     for (int i = 0; i < STRANGERS; i++) {
         close(fds[i]);
     }
     close_server();
 }
 
-static void a_handshake_is_not_waited_for_for_ever(void **state)
+static void handshake_times_out(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){.tls = tls, .request_ms = 10});
-    int silent = connect_raw(rpc_server_address(server)->port), half = half_greet();
+    int silent = connect_raw(rpc_server_address(server)->port), half = send_partial_hello();
     run_until(loop, is_closed(silent, NULL) && is_closed(half, NULL));
     close(silent);
     close(half);
@@ -180,11 +181,11 @@ static void a_handshake_is_not_waited_for_for_ever(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(requests_of_all_sizes_are_replied),
-        cmocka_unit_test(a_node_with_another_key_is_not_asked),
-        cmocka_unit_test(who_mistakes_plain_for_tls_is_told),
-        cmocka_unit_test(greetings_that_never_end_keep_nobody_out),
-        cmocka_unit_test(a_handshake_is_not_waited_for_for_ever),
+        cmocka_unit_test(requests_of_all_sizes_are_served),
+        cmocka_unit_test(untrusted_server_key_is_rejected),
+        cmocka_unit_test(tls_and_plaintext_mismatch_is_reported),
+        cmocka_unit_test(stalled_handshakes_do_not_block_clients),
+        cmocka_unit_test(handshake_times_out),
     };
     return cmocka_run_group_tests(tests, make_key, free_key);
 }

@@ -1,4 +1,4 @@
-/* TLS streams over socket pairs. */
+/* Tests for TLS streams over socket pairs. */
 #include "check.h"
 
 #include <sys/uio.h>
@@ -9,7 +9,7 @@
 
 enum { SIDES_ROUNDS = 20 };
 
-/* Two sides, each with a key of its own. */
+/* Each endpoint has its own key. */
 static struct tls_key *keys[2];
 static struct tls *sides[2], *keyless;
 
@@ -69,7 +69,7 @@ static void close_pair(struct pair *p)
     }
 }
 
-static void greet(struct pair *p)
+static void complete_handshake(struct pair *p)
 {
     enum err left = ERR_BUSY, right = ERR_BUSY;
     struct errmsg errmsg = {""};
@@ -93,15 +93,15 @@ static ssize_t read_some(struct tls_stream *s, void *data, size_t size)
     return tls_stream_read(s, &(struct iovec){.iov_base = data, .iov_len = size}, 1);
 }
 
-/* ---- keys ----------------------------------------------------------------------------------- */
+/* ---- Keys ------------------------------------------------------------------------------------ */
 
-static void both_sides_know_the_key_of_the_other(void **state)
+static void both_sides_learn_peer_key(void **state)
 {
     (void)state;
     struct pair p;
     uint8_t hash[TLS_HASH_BYTES], bindings[2][TLS_HASH_BYTES];
     open_pair(&p, sides[0], TLS_ROLE_SERVER_MUTUAL);
-    greet(&p);
+    complete_handshake(&p);
     for (int i = 0; i < 2; i++) {
         assert_true(tls_stream_key(p.streams[i], hash));
         assert_memory_equal(hash, tls_key_hash(keys[1 - i]), sizeof hash);
@@ -111,7 +111,7 @@ static void both_sides_know_the_key_of_the_other(void **state)
     close_pair(&p);
 }
 
-static void who_has_no_key_is_rejected_where_one_is_asked_for(void **state)
+static void missing_key_is_rejected_when_required(void **state)
 {
     (void)state;
     struct pair p;
@@ -125,23 +125,23 @@ static void who_has_no_key_is_rejected_where_one_is_asked_for(void **state)
     assert_int_equal(e, ERR_UNREACHABLE);
     assert_non_null(strstr(errmsg.text, "certificate"));
     char data[8];
-    assert_true(read_some(p.streams[0], data, sizeof data) <= 0); /* and hears of it */
+    assert_true(read_some(p.streams[0], data, sizeof data) <= 0); /* The client sees the failure. */
     close_pair(&p);
 }
 
-static void a_client_needs_no_key(void **state)
+static void client_needs_no_key(void **state)
 {
     (void)state;
     struct pair p;
     uint8_t hash[TLS_HASH_BYTES];
     open_pair(&p, keyless, TLS_ROLE_SERVER);
-    greet(&p);
+    complete_handshake(&p);
     assert_false(tls_stream_key(p.streams[1], hash));
     assert_true(tls_stream_key(p.streams[0], hash));
     close_pair(&p);
 }
 
-static void a_key_is_the_same_from_its_text(void **state)
+static void key_round_trips_through_pem(void **state)
 {
     (void)state;
     struct buffer pem = {0};
@@ -165,10 +165,10 @@ static void a_key_is_the_same_from_its_text(void **state)
     buffer_close(&pem);
 }
 
-/* ---- bytes ---------------------------------------------------------------------------------- */
+/* ---- Data transfer --------------------------------------------------------------------------- */
 
-/* What is left to send, in parts of all sizes. */
-static int parts_of(const uint8_t *data, size_t size, struct iovec parts[])
+/* Splits the remaining data into buffers of varying sizes. */
+static int split_into_iovecs(const uint8_t *data, size_t size, struct iovec parts[])
 {
     static const size_t sizes[] = {1,     2, 16383, 16384,  16385,  32768, 0,
                                    40000, 5, 7,     131071, 131072, 3,     500000};
@@ -182,7 +182,7 @@ static int parts_of(const uint8_t *data, size_t size, struct iovec parts[])
     return count;
 }
 
-static void parts_of_all_sizes_arrive_whole_at_a_slow_reader(void **state)
+static void vectored_writes_reach_slow_reader_intact(void **state)
 {
     (void)state;
     static uint8_t data[2 << 20], got[sizeof data];
@@ -194,10 +194,10 @@ static void parts_of_all_sizes_arrive_whole_at_a_slow_reader(void **state)
         data[i] = (uint8_t)(i * 7 + i / 251);
     }
     open_pair(&p, sides[0], TLS_ROLE_SERVER);
-    greet(&p);
+    complete_handshake(&p);
     while (received < sizeof data) {
-        ssize_t n =
-            tls_stream_write(p.streams[0], parts, parts_of(data + sent, sizeof data - sent, parts));
+        ssize_t n = tls_stream_write(p.streams[0], parts,
+                                     split_into_iovecs(data + sent, sizeof data - sent, parts));
         assert_true(n >= 0 || errno == EAGAIN);
         assert_int_equal(tls_stream_wants_write(p.streams[0]), n < 0);
         had_to_wait = had_to_wait || n < 0;
@@ -213,26 +213,26 @@ static void parts_of_all_sizes_arrive_whole_at_a_slow_reader(void **state)
     close_pair(&p);
 }
 
-static void one_side_may_end_and_still_listen(void **state)
+static void half_closed_stream_can_still_read(void **state)
 {
     (void)state;
     struct pair p;
     char data[16];
     open_pair(&p, sides[0], TLS_ROLE_SERVER);
-    greet(&p);
+    complete_handshake(&p);
     assert_int_equal(write_some(p.streams[0], "question", 8), 8);
     tls_stream_shutdown(p.streams[0]);
     assert_int_equal(read_some(p.streams[1], data, sizeof data), 8);
-    assert_true(tls_stream_has_more(p.streams[1])); /* its end, which is read already */
+    assert_true(tls_stream_has_more(p.streams[1])); /* The close notification is buffered. */
     assert_int_equal(read_some(p.streams[1], data, sizeof data), 0);
     assert_int_equal(write_some(p.streams[1], "answer", 6), 6);
     assert_int_equal(read_some(p.streams[0], data, sizeof data), 6);
     close_pair(&p);
 }
 
-/* ---- others --------------------------------------------------------------------------------- */
+/* ---- Invalid input --------------------------------------------------------------------------- */
 
-static void who_speaks_no_tls_is_told_apart(void **state)
+static void plaintext_peer_is_detected(void **state)
 {
     (void)state;
     struct pair p;
@@ -241,13 +241,13 @@ static void who_speaks_no_tls_is_told_apart(void **state)
     assert_int_equal(tls_stream_handshake(p.streams[0], &errmsg), ERR_BUSY);
     send_raw(p.fds[1], "HTTP/1.1 400 Bad Request", 24);
     assert_int_equal(tls_stream_handshake(p.streams[0], &errmsg), ERR_UNREACHABLE);
-    assert_string_equal(errmsg.text, "it does not speak TLS");
+    assert_string_equal(errmsg.text, "peer does not use TLS");
     assert_int_equal(tls_stream_handshake(p.streams[0], &errmsg), ERR_UNREACHABLE);
     close_pair(&p);
 }
 
-/* Whatever comes after a good beginning ends the stream, and nothing else. */
-static void random_bytes_end_a_stream(void **state)
+/* Garbage after a valid prefix must close the stream cleanly. */
+static void random_bytes_close_stream(void **state)
 {
     (void)state;
     srand(1);
@@ -257,8 +257,8 @@ static void random_bytes_end_a_stream(void **state)
         char data[16];
         open_pair(&p, keyless, TLS_ROLE_SERVER);
         if (run % 2 == 0) {
-            greet(&p);
-        } else { /* a hello, of which some bytes are wrong */
+            complete_handshake(&p);
+        } else { /* A ClientHello with corrupted bytes. */
             (void)tls_stream_handshake(p.streams[0], NULL);
             ssize_t size = recv(p.fds[1], junk, sizeof junk, 0);
             assert_true(size > 0);
@@ -284,7 +284,7 @@ static void random_bytes_end_a_stream(void **state)
     }
 }
 
-static void a_flood_of_key_updates_ends_the_connection(void **state)
+static void key_update_flood_closes_connection(void **state)
 {
     (void)state;
     struct pair p;
@@ -316,7 +316,7 @@ static void one_read_decrypts_a_bounded_number_of_records(void **state)
     char data[64 * RECORDS];
     size_t size = 0;
     open_pair(&p, keyless, TLS_ROLE_SERVER);
-    greet(&p);
+    complete_handshake(&p);
     for (int i = 0; i < RECORDS; i++) { /* collect the records, then deliver them together */
         assert_int_equal(write_some(p.streams[0], "x", 1), 1);
         size += (size_t)read(p.fds[1], data + size, sizeof data - size);
@@ -332,16 +332,16 @@ static void one_read_decrypts_a_bounded_number_of_records(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(both_sides_know_the_key_of_the_other),
-        cmocka_unit_test(who_has_no_key_is_rejected_where_one_is_asked_for),
-        cmocka_unit_test(a_flood_of_key_updates_ends_the_connection),
+        cmocka_unit_test(both_sides_learn_peer_key),
+        cmocka_unit_test(missing_key_is_rejected_when_required),
+        cmocka_unit_test(key_update_flood_closes_connection),
         cmocka_unit_test(one_read_decrypts_a_bounded_number_of_records),
-        cmocka_unit_test(a_client_needs_no_key),
-        cmocka_unit_test(a_key_is_the_same_from_its_text),
-        cmocka_unit_test(parts_of_all_sizes_arrive_whole_at_a_slow_reader),
-        cmocka_unit_test(one_side_may_end_and_still_listen),
-        cmocka_unit_test(who_speaks_no_tls_is_told_apart),
-        cmocka_unit_test(random_bytes_end_a_stream),
+        cmocka_unit_test(client_needs_no_key),
+        cmocka_unit_test(key_round_trips_through_pem),
+        cmocka_unit_test(vectored_writes_reach_slow_reader_intact),
+        cmocka_unit_test(half_closed_stream_can_still_read),
+        cmocka_unit_test(plaintext_peer_is_detected),
+        cmocka_unit_test(random_bytes_close_stream),
     };
     return cmocka_run_group_tests(tests, make_sides, free_sides);
 }

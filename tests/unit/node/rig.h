@@ -1,5 +1,5 @@
-/* Nodes on the simulated world, asked one method at a time, in JSON. All invariants of sim/safety/safety.h
- * are checked throughout. */
+/* Fixture that calls methods on simulated nodes, with JSON parameters and results. The invariants
+ * in sim/safety/ are checked continuously. */
 #ifndef MK_TESTS_NODE_RIG_H
 #define MK_TESTS_NODE_RIG_H
 
@@ -18,9 +18,9 @@
 
 enum { MS = 1000, SECOND = 1000 * MS };
 
-/* What a call came to. */
+/* Outcome of a call. */
 struct reply {
-    int count; /* of answers */
+    int count; /* Number of replies received. */
     enum err err;
     char message[512];
     char result[1024]; /* JSON */
@@ -45,7 +45,7 @@ static inline struct cluster *rig_start_with(const struct cluster_options *o)
     struct cluster *c = cluster_new(o);
     cluster_boot_all(c);
     assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NO_HOST);
-    assert_true(cluster_run(c, SECOND)); /* all connections are up, the machine is installed */
+    assert_true(cluster_run(c, SECOND)); /* Wait for all links and the kv state machine. */
     return c;
 }
 
@@ -62,16 +62,16 @@ static inline void rig_end(struct cluster *c)
     cluster_free(c);
 }
 
-/* a must stay until the cluster is freed. */
-static inline void rig_ask(struct cluster *c, uint32_t host, const char *method, const char *params,
-                           struct reply *a)
+/* Starts a call without waiting for the reply. `a` must remain valid until the cluster is freed. */
+static inline void rig_send(struct cluster *c, uint32_t host, const char *method,
+                            const char *params, struct reply *a)
 {
     *a = (struct reply){0};
     struct buffer encoded = {0};
     assert_int_equal(json_to_msgpack(bytes_of_string(params), &encoded, NULL), ERR_OK);
     assert_true(sim_process_call(cluster_host(c, host), bytes_of_string(method),
                                  buffer_bytes(&encoded), rig_on_reply, a));
-    assert_int_equal(a->count, 0); /* never from inside the call */
+    assert_int_equal(a->count, 0); /* The callback is never synchronous. */
     buffer_close(&encoded);
 }
 
@@ -87,7 +87,7 @@ static inline struct reply rig_call(struct cluster *c, uint32_t host, const char
                                     const char *params)
 {
     struct reply a;
-    rig_ask(c, host, method, params, &a);
+    rig_send(c, host, method, params, &a);
     rig_await(c, &a, 20 * SECOND);
     return a;
 }
@@ -100,7 +100,7 @@ static inline struct reply rig_call(struct cluster *c, uint32_t host, const char
         assert_string_equal(got.result, result_json); \
     } while (0)
 
-/* kv has no such key: there is nothing but the index that the answer knows of. */
+/* Asserts that a kv read found no key, so the reply contains only the index. */
 #define assert_no_value(a)                                          \
     do {                                                            \
         const struct reply got = (a);                               \

@@ -1,4 +1,4 @@
-/* How much may wait in a node: each bound is reached, holds, and is given back. */
+/* Tests that each limit on pending work is enforced and that capacity is released afterward. */
 #include <stdlib.h>
 
 #include <time.h>
@@ -18,7 +18,7 @@ static struct node *node_of(struct cluster *c, uint32_t host)
     return sim_process_node(cluster_host(c, host));
 }
 
-/* One of three nodes, and no other to be heard: nothing gets anywhere. */
+/* Starts only one of three nodes, so that no request can complete. */
 static struct cluster *start_one_of_three(void)
 {
     struct cluster_options o = cluster_defaults(7);
@@ -28,8 +28,9 @@ static struct cluster *start_one_of_three(void)
     return c;
 }
 
-/* [machine, name, text of a megabyte, {timeout_ms}] */
-static void ask_much(struct cluster *c, const char *method, const char *name, struct reply *a)
+/* Sends a call with the parameters [machine, name, 1 MB string, {timeout_ms}]. */
+static void send_large_request(struct cluster *c, const char *method, const char *name,
+                               struct reply *a)
 {
     static char text[MEGABYTE];
     memset(text, 'x', sizeof text);
@@ -46,14 +47,15 @@ static void ask_much(struct cluster *c, const char *method, const char *name, st
     buffer_close(&params);
 }
 
-/* As many as 64 MiB hold, whichever of the two it is. */
-static void fill_with(const char *method, const char *name)
+/* Fills the 64 MiB limit with commands or queries. */
+static void check_pending_bytes_limit(const char *method, const char *name)
 {
     struct cluster *c = start_one_of_three();
     static struct reply a[CALLS];
-    for (int times = 0; times < 2; times++) { /* what was answered takes no room any more */
+    /* The second pass shows that capacity was released. */
+    for (int times = 0; times < 2; times++) {
         for (int i = 0; i < CALLS; i++) {
-            ask_much(c, method, name, &a[i]);
+            send_large_request(c, method, name, &a[i]);
         }
         sim_process_after_event(cluster_host(c, 0));
         assert_true(cluster_run(c, 100 * MS));
@@ -65,25 +67,25 @@ static void fill_with(const char *method, const char *name)
         assert_true(cluster_run(c, SECOND));
         for (int i = 0; i < fit; i++) {
             assert_int_equal(a[i].count, 1);
-            assert_int_equal(a[i].err, ERR_NOT_LEADER); /* nobody leads: that is why */
+            assert_int_equal(a[i].err, ERR_NOT_LEADER); /* The cluster has no leader. */
         }
     }
     rig_end(c);
 }
 
-static void commands_that_wait_take_64_mib_at_most(void **ctx)
+static void pending_commands_are_limited_to_64_mib(void **ctx)
 {
     (void)ctx;
-    fill_with("propose", "set");
+    check_pending_bytes_limit("propose", "set");
 }
 
-static void queries_that_wait_take_64_mib_at_most(void **ctx)
+static void pending_queries_are_limited_to_64_mib(void **ctx)
 {
     (void)ctx;
-    fill_with("query", "get");
+    check_pending_bytes_limit("query", "get");
 }
 
-/* From a peer, a frame with that many commands of that size. */
+/* Delivers a peer frame with `count` forwarded commands of `size` bytes each. */
 static void forward(struct node *n, uint32_t count, size_t size)
 {
     static const uint8_t incarnation[32] = {1};
@@ -104,7 +106,8 @@ static void forward(struct node *n, uint32_t count, size_t size)
     buffer_close(&frame);
 }
 
-/* The log takes them in afterwards, and then there is room for as many again. */
+/* Checks that the leader accepts `fit` commands, and as many again after appending them to the
+ * log. */
 static void flood_leader(uint32_t frames, uint32_t count, size_t size, uint32_t fit)
 {
     struct cluster *c = rig_start(3);
@@ -112,7 +115,7 @@ static void flood_leader(uint32_t frames, uint32_t count, size_t size, uint32_t 
     struct node *n = node_of(c, leader);
     for (int times = 0; times < 2; times++) {
         raft_index before = raft_last_index(node_raft(n));
-        for (uint32_t i = 0; i < frames; i++) { /* in one round */
+        for (uint32_t i = 0; i < frames; i++) { /* All frames arrive in one round. */
             forward(n, count, size);
         }
         assert_int_equal(n->proposals.forwarded_count, fit);
@@ -127,22 +130,21 @@ static void flood_leader(uint32_t frames, uint32_t count, size_t size, uint32_t 
     rig_end(c);
 }
 
-static void commands_forwarded_to_a_leader_take_32_mib_at_most(void **ctx)
+static void forwarded_commands_are_limited_to_32_mib(void **ctx)
 {
     (void)ctx;
     flood_leader(40, 1, MEGABYTE, (32 << 20) / (MEGABYTE + 64));
 }
 
-static void commands_forwarded_to_a_leader_are_65536_at_most(void **ctx)
+static void forwarded_commands_are_limited_to_65536(void **ctx)
 {
     (void)ctx;
     flood_leader(7, 10000, 1, 65536);
 }
 
-/* As many as may wait, most of them under one key, cost a round as little as none; and when the
- * time of all is over at once, that is over quickly too: a chain of those with one key was walked
- * for each of them once. */
-static void what_waits_costs_nothing_until_its_time_is_over(void **ctx)
+/* Pending calls must not slow down a round, and expiring all of them must be fast. Regression test:
+ * expiry took quadratic time when many calls shared an idempotency key. */
+static void pending_calls_are_cheap_to_hold_and_expire(void **ctx)
 {
     (void)ctx;
     enum { WAITING = 65536, TICKS = 1000 };
@@ -150,10 +152,10 @@ static void what_waits_costs_nothing_until_its_time_is_over(void **ctx)
     struct node *n = node_of(c, 0);
     static struct reply a[WAITING];
     for (int i = 0; i < WAITING; i++) {
-        rig_ask(c, 0, "propose",
-                i % 8 != 0 ? "[\"kv\",\"set\",{\"key\":\"a\"},{\"id\":1,\"timeout_ms\":900}]"
-                           : "[\"kv\",\"set\",{\"key\":\"a\"},{\"timeout_ms\":900}]",
-                &a[i]);
+        rig_send(c, 0, "propose",
+                 i % 8 != 0 ? "[\"kv\",\"set\",{\"key\":\"a\"},{\"id\":1,\"timeout_ms\":900}]"
+                            : "[\"kv\",\"set\",{\"key\":\"a\"},{\"timeout_ms\":900}]",
+                 &a[i]);
     }
     clock_t began = clock();
     for (int i = 0; i < TICKS; i++) {
@@ -161,31 +163,32 @@ static void what_waits_costs_nothing_until_its_time_is_over(void **ctx)
         reads_tick(n, node_now(n));
     }
     double ticks_s = (double)(clock() - began) / CLOCKS_PER_SEC;
-    assert_true(ticks_s / TICKS < 500e-6); /* 0.1 us on an idle machine */
+    assert_true(ticks_s / TICKS < 500e-6); /* 0.1 us on an idle host. */
     began = clock();
     assert_true(cluster_run(c, SECOND));
     double end_s = (double)(clock() - began) / CLOCKS_PER_SEC;
     for (int i = 0; i < WAITING; i++) {
         assert_int_equal(a[i].count, 1);
     }
-    assert_true(end_s < 3); /* 0.03 s on an idle machine; it was 20 s */
-    print_message("a tick %.2f us, the end of all %.0f ms\n", ticks_s / TICKS * 1e6, end_s * 1e3);
+    assert_true(end_s < 3); /* 0.03 s on an idle host; 20 s with the bug. */
+    print_message("tick: %.2f us, expiry of all calls: %.0f ms\n", ticks_s / TICKS * 1e6,
+                  end_s * 1e3);
     rig_end(c);
 }
 
-/* What another node, or the disk, is asked for by clients is looked at in each round: that stays
- * little, however many ask. */
-static void what_waits_for_others_is_1024_at_most(const char *method, const char *params,
-                                                  struct cluster *c, uint32_t host)
+/* Calls that wait for a peer or the disk are scanned in every round, so their number is limited. */
+static void check_waiter_limit(const char *method, const char *params, struct cluster *c,
+                               uint32_t host)
 {
     enum { ASKED = 1500, FIT = 1024 };
     static struct reply a[ASKED];
-    for (int times = 0; times < 2; times++) { /* what was answered takes no room any more */
-        rig_ask(c, host, "propose", "[\"kv\",\"set\",{\"key\":\"k\",\"value\":1}]", &a[0]);
-        assert_true(cluster_run(c, SECOND)); /* something that no snapshot holds */
+    /* The second pass shows that capacity was released. */
+    for (int times = 0; times < 2; times++) {
+        rig_send(c, host, "propose", "[\"kv\",\"set\",{\"key\":\"k\",\"value\":1}]", &a[0]);
+        assert_true(cluster_run(c, SECOND)); /* Advance the log past the last snapshot. */
         assert_int_equal(a[0].err, ERR_OK);
         for (int i = 0; i < ASKED; i++) {
-            rig_ask(c, host, method, params, &a[i]);
+            rig_send(c, host, method, params, &a[i]);
         }
         assert_true(cluster_run(c, 10 * SECOND));
         for (int i = 0; i < ASKED; i++) {
@@ -195,34 +198,34 @@ static void what_waits_for_others_is_1024_at_most(const char *method, const char
     }
 }
 
-static void queries_to_another_node_are_1024_at_most(void **ctx)
+static void peer_queries_are_limited_to_1024(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(3);
     uint32_t leader = cluster_leader(c), asked = (leader + 1) % 3;
     char params[32];
     snprintf(params, sizeof params, "[\"n%u\"]", leader + 1);
-    what_waits_for_others_is_1024_at_most("status", params, c, asked);
+    check_waiter_limit("status", params, c, asked);
     rig_end(c);
 }
 
-static void those_who_wait_for_a_snapshot_are_1024_at_most(void **ctx)
+static void snapshot_waiters_are_limited_to_1024(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(1);
-    what_waits_for_others_is_1024_at_most("snapshot", "[]", c, 0);
+    check_waiter_limit("snapshot", "[]", c, 0);
     rig_end(c);
 }
 
-static bool have_left;
+static bool disconnected;
 
-static bool is_gone(void *ctx)
+static bool is_disconnected(void *ctx)
 {
     (void)ctx;
-    return have_left;
+    return disconnected;
 }
 
-static void ask_for_news(struct cluster *c, struct reply *a)
+static void request_changes(struct cluster *c, struct reply *a)
 {
     struct buffer params = {0};
     assert_int_equal(
@@ -231,12 +234,13 @@ static void ask_for_news(struct cluster *c, struct reply *a)
                         &params, NULL),
         ERR_OK);
     *a = (struct reply){0};
-    const struct node_caller caller = {.reply = rig_on_reply, .ctx = a, .is_disconnected = is_gone};
+    const struct node_caller caller = {
+        .reply = rig_on_reply, .ctx = a, .is_disconnected = is_disconnected};
     node_call_from(node_of(c, 0), bytes_of_string("query"), buffer_bytes(&params), &caller);
     buffer_close(&params);
 }
 
-static void who_has_left_makes_room_for_others(void **ctx)
+static void disconnected_callers_release_capacity(void **ctx)
 {
     (void)ctx;
     enum { PLACES = 65536 };
@@ -244,20 +248,20 @@ static void who_has_left_makes_room_for_others(void **ctx)
     struct cluster *c = rig_start(1);
     struct reply set = rig_call(c, 0, "propose", "[\"kv\",\"set\",{\"key\":\"a\",\"value\":1}]");
     assert_non_null(strstr(set.result, "\"version\":4"));
-    have_left = false;
+    disconnected = false;
     for (int i = 0; i <= PLACES; i++) {
-        ask_for_news(c, &a[i]);
+        request_changes(c, &a[i]);
     }
     sim_process_after_event(cluster_host(c, 0));
     assert_true(cluster_run(c, 2 * SECOND));
     assert_int_equal(a[0].count, 0);
     assert_int_equal(a[PLACES].err, ERR_BUSY);
-    have_left = true;
+    disconnected = true;
     node_review_reads(node_of(c, 0));
     sim_process_after_event(cluster_host(c, 0));
     assert_true(cluster_run(c, SECOND));
-    have_left = false;
-    ask_for_news(c, &a[PLACES + 1]);
+    disconnected = false;
+    request_changes(c, &a[PLACES + 1]);
     assert_int_equal(a[0].count, 1);
     assert_int_equal(a[PLACES - 1].count, 1);
     sim_process_after_event(cluster_host(c, 0));
@@ -267,8 +271,8 @@ static void who_has_left_makes_room_for_others(void **ctx)
     free(a);
 }
 
-/* All together they would keep the others for as long as they take. */
-static void who_asks_for_much_work_waits_at_the_door(void **ctx)
+/* Admitting all expensive commands together would delay other clients by their total run time. */
+static void expensive_commands_are_throttled_on_admission(void **ctx)
 {
     (void)ctx;
     enum { SPINS = 100 };
@@ -285,7 +289,7 @@ static void who_asks_for_much_work_waits_at_the_door(void **ctx)
     }
     unsigned taken = 0;
     for (int i = 0; i < SPINS; i++) {
-        rig_ask(c, 0, "propose", "[\"m\",\"spin\"]", &a[i]);
+        rig_send(c, 0, "propose", "[\"m\",\"spin\"]", &a[i]);
     }
     assert_int_equal(rig_call(c, 0, "propose", "[\"kv\",\"set\",{\"key\":\"a\",\"value\":1}]").err,
                      ERR_OK);
@@ -298,10 +302,10 @@ static void who_asks_for_much_work_waits_at_the_door(void **ctx)
     for (int i = 0; i < 50; i++) {
         assert_int_equal(rig_call(c, 0, "propose", "[\"m\",\"inc\"]").err, ERR_OK);
     }
-    /* One that takes long now and then does not keep out those that do not. */
+    /* An occasional expensive command does not throttle cheap commands. */
     assert_rejected(rig_call(c, 0, "propose", "[\"m\",\"spin\"]"), ERR_REJECTED);
     for (int i = 0; i < SPINS; i++) {
-        rig_ask(c, 0, "propose", "[\"m\",\"inc\"]", &a[i]);
+        rig_send(c, 0, "propose", "[\"m\",\"inc\"]", &a[i]);
     }
     for (int i = 0; i < SPINS; i++) {
         rig_await(c, &a[i], SECOND);
@@ -313,15 +317,15 @@ static void who_asks_for_much_work_waits_at_the_door(void **ctx)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(commands_that_wait_take_64_mib_at_most),
-        cmocka_unit_test(queries_that_wait_take_64_mib_at_most),
-        cmocka_unit_test(commands_forwarded_to_a_leader_take_32_mib_at_most),
-        cmocka_unit_test(commands_forwarded_to_a_leader_are_65536_at_most),
-        cmocka_unit_test(queries_to_another_node_are_1024_at_most),
-        cmocka_unit_test(those_who_wait_for_a_snapshot_are_1024_at_most),
-        cmocka_unit_test(what_waits_costs_nothing_until_its_time_is_over),
-        cmocka_unit_test(who_has_left_makes_room_for_others),
-        cmocka_unit_test(who_asks_for_much_work_waits_at_the_door),
+        cmocka_unit_test(pending_commands_are_limited_to_64_mib),
+        cmocka_unit_test(pending_queries_are_limited_to_64_mib),
+        cmocka_unit_test(forwarded_commands_are_limited_to_32_mib),
+        cmocka_unit_test(forwarded_commands_are_limited_to_65536),
+        cmocka_unit_test(peer_queries_are_limited_to_1024),
+        cmocka_unit_test(snapshot_waiters_are_limited_to_1024),
+        cmocka_unit_test(pending_calls_are_cheap_to_hold_and_expire),
+        cmocka_unit_test(disconnected_callers_release_capacity),
+        cmocka_unit_test(expensive_commands_are_throttled_on_admission),
     };
     return cmocka_run_group_tests_name("node/bounds", tests, NULL, NULL);
 }

@@ -1,14 +1,15 @@
-/* Commands, reads and transfers: each is answered once, where it was asked, and takes effect once.
- */
+/* Tests that commands, reads and leadership transfers take effect once and get exactly one reply,
+ * from the node that received them. */
 #include "rig.h"
 
-/* Its source says what it is; `add` returns the sum, so a command applied twice shows. */
+/* Counter state machine. `add` returns the total, which reveals a command that was applied
+ * twice. */
 static const char load_counter[] =
     "[\"return { name='counter', version=3, init=function(st) st.n=0 end, apply={"
     " add=function(st,a) st.n=st.n+a; return st.n end, fail=function(st,a) st.n=9; error(a) end },"
     " query={ get=function(st) return st.n end } }\"]";
 
-static struct cluster *start_counting(uint32_t nodes, uint32_t *leader)
+static struct cluster *start_with_counter(uint32_t nodes, uint32_t *leader)
 {
     struct cluster *c = rig_start(nodes);
     *leader = cluster_leader(c);
@@ -17,27 +18,27 @@ static struct cluster *start_counting(uint32_t nodes, uint32_t *leader)
     return c;
 }
 
-static uint32_t after(uint32_t host)
+static uint32_t next_host(uint32_t host)
 {
     return (host + 1) % 3;
 }
 
-static void a_command_is_replied_where_it_was_asked(void **ctx)
+static void receiving_node_replies_to_command(void **ctx)
 {
     (void)ctx;
     uint32_t leader;
-    struct cluster *c = start_counting(3, &leader);
+    struct cluster *c = start_with_counter(3, &leader);
     assert_reply(rig_call(c, leader, "propose", "[\"counter\",\"add\",1]"), "1");
-    /* A follower forwards, and answers by its own apply. */
-    assert_reply(rig_call(c, after(leader), "propose", "[\"counter\",\"add\",1]"), "2");
+    /* A follower forwards the command and replies after applying it locally. */
+    assert_reply(rig_call(c, next_host(leader), "propose", "[\"counter\",\"add\",1]"), "2");
     assert_reply(
-        rig_call(c, after(leader), "query", "[\"counter\",\"get\",null,{\"read\":\"local\"}]"),
+        rig_call(c, next_host(leader), "query", "[\"counter\",\"get\",null,{\"read\":\"local\"}]"),
         "2");
     rig_end(c);
 }
 
-/* Others hear of a commit when the leader has something else to say to them. */
-static void who_forwarded_a_command_is_told_of_its_commit_at_once(void **ctx)
+/* Other followers learn of the commit only with the leader's next message. */
+static void forwarding_node_learns_of_commit_immediately(void **ctx)
 {
     (void)ctx;
     struct cluster_options o = cluster_defaults(7);
@@ -45,33 +46,34 @@ static void who_forwarded_a_command_is_told_of_its_commit_at_once(void **ctx)
     struct cluster *c = rig_start_with(&o);
     for (int i = 0; i < 10; i++) {
         struct reply a;
-        rig_ask(c, after(cluster_leader(c)), "propose", "[\"kv\",\"set\",{\"key\":\"a\"}]", &a);
+        rig_send(c, next_host(cluster_leader(c)), "propose", "[\"kv\",\"set\",{\"key\":\"a\"}]",
+                 &a);
         rig_await(c, &a, 10 * MS);
     }
     rig_end(c);
 }
 
-static void a_follower_told_not_to_forward_names_the_reason(void **ctx)
+static void follower_rejects_command_when_forwarding_is_disabled(void **ctx)
 {
     (void)ctx;
     uint32_t leader;
-    struct cluster *c = start_counting(3, &leader);
+    struct cluster *c = start_with_counter(3, &leader);
     assert_rejected(
-        rig_call(c, after(leader), "propose", "[\"counter\",\"add\",1,{\"forward\":false}]"),
+        rig_call(c, next_host(leader), "propose", "[\"counter\",\"add\",1,{\"forward\":false}]"),
         ERR_NOT_LEADER);
     rig_end(c);
 }
 
-static void commands_under_way_survive_their_leader_once(void **ctx)
+static void in_flight_commands_apply_once_after_failover(void **ctx)
 {
     (void)ctx;
     enum { COMMANDS = 40 };
     uint32_t leader;
-    struct cluster *c = start_counting(3, &leader);
-    uint32_t asked = after(leader);
+    struct cluster *c = start_with_counter(3, &leader);
+    uint32_t asked = next_host(leader);
     static struct reply a[COMMANDS];
     for (int i = 0; i < COMMANDS; i++) {
-        rig_ask(c, asked, "propose", "[\"counter\",\"add\",1]", &a[i]);
+        rig_send(c, asked, "propose", "[\"counter\",\"add\",1]", &a[i]);
         assert_true(cluster_run(c, i % 2 == 0 ? 300 : 0));
     }
     sim_process_terminate(cluster_host(c, leader), SIM_END_GUARDIAN);
@@ -87,23 +89,23 @@ static void commands_under_way_survive_their_leader_once(void **ctx)
     rig_end(c);
 }
 
-static void a_key_has_one_outcome_wherever_it_comes_from(void **ctx)
+static void idempotency_key_has_same_outcome_on_all_nodes(void **ctx)
 {
     (void)ctx;
     uint32_t leader;
-    struct cluster *c = start_counting(3, &leader);
+    struct cluster *c = start_with_counter(3, &leader);
     const char *add = "[\"counter\",\"add\",5,{\"id\":\"k\"}]";
     assert_reply(rig_call(c, leader, "propose", add), "5");
     assert_reply(rig_call(c, leader, "propose", add), "5");
-    assert_reply(rig_call(c, after(leader), "propose", add), "5");
-    /* A variable of the shell that is not set, say. */
+    assert_reply(rig_call(c, next_host(leader), "propose", add), "5");
+    /* An empty key, as from an unset shell variable, is invalid. */
     assert_rejected(rig_call(c, leader, "propose", "[\"counter\",\"add\",5,{\"id\":\"\"}]"),
                     ERR_INVALID);
-    /* At the same time, through two nodes. */
+    /* Submit the same key concurrently through two nodes. */
     const char *race = "[\"counter\",\"add\",5,{\"id\":[\"race\",1]}]";
     struct reply here, there;
-    rig_ask(c, leader, "propose", race, &here);
-    rig_ask(c, after(leader), "propose", race, &there);
+    rig_send(c, leader, "propose", race, &here);
+    rig_send(c, next_host(leader), "propose", race, &there);
     rig_await(c, &here, SECOND);
     rig_await(c, &there, SECOND);
     assert_reply(here, "10");
@@ -111,34 +113,34 @@ static void a_key_has_one_outcome_wherever_it_comes_from(void **ctx)
     rig_end(c);
 }
 
-static void a_keys_rejection_is_its_outcome_too(void **ctx)
+static void idempotency_key_remembers_rejection(void **ctx)
 {
     (void)ctx;
     uint32_t leader;
-    struct cluster *c = start_counting(3, &leader);
+    struct cluster *c = start_with_counter(3, &leader);
     const char *fail = "[\"counter\",\"fail\",\"no such luck\",{\"id\":\"f\"}]";
     struct reply first = rig_call(c, leader, "propose", fail);
     assert_int_equal(first.err, ERR_REJECTED);
     assert_non_null(strstr(first.message, "no such luck"));
-    struct reply again = rig_call(c, after(leader), "propose", fail);
+    struct reply again = rig_call(c, next_host(leader), "propose", fail);
     assert_int_equal(again.err, ERR_REJECTED);
     assert_string_equal(again.message, first.message);
     assert_reply(rig_call(c, leader, "query", "[\"counter\",\"get\"]"), "0");
     rig_end(c);
 }
 
-static void calls_that_share_a_key_wait_each_for_its_own_time(void **ctx)
+static void calls_sharing_a_key_have_independent_timeouts(void **ctx)
 {
     (void)ctx;
     uint32_t leader;
-    struct cluster *c = start_counting(3, &leader);
+    struct cluster *c = start_with_counter(3, &leader);
     for (uint32_t i = 0; i < 3; i++) {
         cluster_isolate(c, i);
     }
     struct reply a[3];
-    rig_ask(c, leader, "propose", "[\"counter\",\"add\",1,{\"id\":1,\"timeout_ms\":300}]", &a[0]);
-    rig_ask(c, leader, "propose", "[\"counter\",\"add\",1,{\"id\":1,\"timeout_ms\":9000}]", &a[1]);
-    rig_ask(c, leader, "propose", "[\"counter\",\"add\",1,{\"id\":1,\"timeout_ms\":100}]", &a[2]);
+    rig_send(c, leader, "propose", "[\"counter\",\"add\",1,{\"id\":1,\"timeout_ms\":300}]", &a[0]);
+    rig_send(c, leader, "propose", "[\"counter\",\"add\",1,{\"id\":1,\"timeout_ms\":9000}]", &a[1]);
+    rig_send(c, leader, "propose", "[\"counter\",\"add\",1,{\"id\":1,\"timeout_ms\":100}]", &a[2]);
     assert_true(cluster_run(c, 400 * MS));
     assert_int_equal(a[0].count, 1);
     assert_int_equal(a[1].count, 0);
@@ -150,11 +152,11 @@ static void calls_that_share_a_key_wait_each_for_its_own_time(void **ctx)
     rig_end(c);
 }
 
-static void only_the_newest_leaderships_token_is_accepted(void **ctx)
+static void only_current_leadership_token_is_accepted(void **ctx)
 {
     (void)ctx;
     uint32_t leader;
-    struct cluster *c = start_counting(3, &leader);
+    struct cluster *c = start_with_counter(3, &leader);
     struct raft_status status;
     raft_status(node_raft(sim_process_node(cluster_host(c, leader))), &status);
     char params[96];
@@ -162,7 +164,7 @@ static void only_the_newest_leaderships_token_is_accepted(void **ctx)
         uint64_t token;
         enum err err;
     } cases[] = {
-        {0, ERR_FENCED}, /* what a node that does not lead has for a token */
+        {0, ERR_FENCED}, /* The token of a node that is not the leader. */
         {status.noop_index - 1, ERR_FENCED},
         {status.noop_index, ERR_OK},
         {status.noop_index + 1, ERR_FENCED},
@@ -176,22 +178,22 @@ static void only_the_newest_leaderships_token_is_accepted(void **ctx)
     rig_end(c);
 }
 
-static void a_wall_clock_hours_ahead_delays_no_command(void **ctx)
+static void wall_clock_skew_does_not_delay_commands(void **ctx)
 {
     (void)ctx;
     uint32_t leader;
-    struct cluster *c = start_counting(3, &leader);
-    uint32_t follower = after(leader);
+    struct cluster *c = start_with_counter(3, &leader);
+    uint32_t follower = next_host(leader);
     sim_clock_jump_wall(sim_process_clock(cluster_host(c, follower)), 5 * 3600 * 1000);
     assert_reply(rig_call(c, follower, "propose", "[\"counter\",\"add\",1]"), "1");
     rig_end(c);
 }
 
-static void reads_through_a_follower_see_what_was_acknowledged(void **ctx)
+static void follower_reads_see_acknowledged_writes(void **ctx)
 {
     (void)ctx;
     uint32_t leader;
-    struct cluster *c = start_counting(3, &leader);
+    struct cluster *c = start_with_counter(3, &leader);
     char expected[16];
     for (int i = 1; i <= 20; i++) {
         struct reply a = rig_call(c, leader, "propose", "[\"counter\",\"add\",1]");
@@ -199,16 +201,16 @@ static void reads_through_a_follower_see_what_was_acknowledged(void **ctx)
         assert_reply(a, expected);
         const char *query = i % 2 == 0 ? "[\"counter\",\"get\"]"
                                        : "[\"counter\",\"get\",null,{\"read\":\"lease\"}]";
-        assert_reply(rig_call(c, after(leader), "query", query), expected);
+        assert_reply(rig_call(c, next_host(leader), "query", query), expected);
     }
     rig_end(c);
 }
 
-static void a_leader_that_is_cut_off_serves_no_linearizable_read(void **ctx)
+static void partitioned_leader_serves_no_linearizable_read(void **ctx)
 {
     (void)ctx;
     uint32_t leader;
-    struct cluster *c = start_counting(3, &leader);
+    struct cluster *c = start_with_counter(3, &leader);
     cluster_isolate(c, leader);
     struct reply cut =
         rig_call(c, leader, "query", "[\"counter\",\"get\",null,{\"timeout_ms\":900}]");
@@ -218,15 +220,15 @@ static void a_leader_that_is_cut_off_serves_no_linearizable_read(void **ctx)
     rig_end(c);
 }
 
-static void a_read_asks_the_next_leader_without_waiting_for_the_last(void **ctx)
+static void read_is_retried_promptly_on_leader_change(void **ctx)
 {
     (void)ctx;
     uint32_t leader;
-    struct cluster *c = start_counting(3, &leader);
-    uint32_t follower = after(leader);
+    struct cluster *c = start_with_counter(3, &leader);
+    uint32_t follower = next_host(leader);
     cluster_isolate(c, leader);
     struct reply a;
-    rig_ask(c, follower, "query", "[\"counter\",\"get\"]", &a);
+    rig_send(c, follower, "query", "[\"counter\",\"get\"]", &a);
     while (cluster_leader(c) == leader) {
         assert_true(cluster_run(c, MS));
     }
@@ -235,12 +237,12 @@ static void a_read_asks_the_next_leader_without_waiting_for_the_last(void **ctx)
     rig_end(c);
 }
 
-static void a_barrier_is_replied_once_that_index_is_applied_here(void **ctx)
+static void barrier_waits_for_local_apply(void **ctx)
 {
     (void)ctx;
     uint32_t leader;
-    struct cluster *c = start_counting(3, &leader);
-    uint32_t follower = after(leader);
+    struct cluster *c = start_with_counter(3, &leader);
+    uint32_t follower = next_host(leader);
     struct reply a = rig_call(c, follower, "barrier", "[]");
     assert_int_equal(a.err, ERR_OK);
     char applied[32];
@@ -250,32 +252,33 @@ static void a_barrier_is_replied_once_that_index_is_applied_here(void **ctx)
     rig_end(c);
 }
 
-static void a_transfer_replies_with_who_leads(void **ctx)
+static void transfer_returns_new_leader(void **ctx)
 {
     (void)ctx;
     uint32_t leader;
-    struct cluster *c = start_counting(3, &leader);
+    struct cluster *c = start_with_counter(3, &leader);
     char params[32], name[16];
-    uint32_t next = after(leader);
+    uint32_t next = next_host(leader);
     snprintf(params, sizeof params, "[\"n%u\"]", next + 1);
     snprintf(name, sizeof name, "\"n%u\"", next + 1);
-    assert_reply(rig_call(c, after(next), "transfer", params), name); /* through a follower */
+    assert_reply(rig_call(c, next_host(next), "transfer", params), name); /* through a follower */
     assert_int_equal(cluster_leader(c), next);
     uint64_t began_us = world_now_us(cluster_world(c));
-    assert_reply(rig_call(c, next, "transfer", params), name); /* to itself: nothing to do */
+    /* A transfer to the leader is a no-op. */
+    assert_reply(rig_call(c, next, "transfer", params), name);
     assert_true(world_now_us(cluster_world(c)) - began_us < 50 * MS);
     assert_rejected(rig_call(c, next, "transfer", "[\"nobody\"]"), ERR_NOT_FOUND);
     rig_end(c);
 }
 
-static void a_transfer_to_who_does_not_reply_is_given_up(void **ctx)
+static void transfer_to_unresponsive_node_is_aborted(void **ctx)
 {
     (void)ctx;
     uint32_t leader;
-    struct cluster *c = start_counting(3, &leader);
-    cluster_isolate(c, after(leader));
+    struct cluster *c = start_with_counter(3, &leader);
+    cluster_isolate(c, next_host(leader));
     char params[32];
-    snprintf(params, sizeof params, "[\"n%u\"]", after(leader) + 1);
+    snprintf(params, sizeof params, "[\"n%u\"]", next_host(leader) + 1);
     assert_rejected(rig_call(c, leader, "transfer", params), ERR_TIMEOUT);
     assert_int_equal(cluster_await_leader(c, SECOND), leader); /* in a new term */
     assert_reply(rig_call(c, leader, "propose", "[\"counter\",\"add\",1]"), "1");
@@ -287,46 +290,46 @@ static bool has_lease(struct cluster *c, uint32_t host)
     return raft_lease_until(node_raft(sim_process_node(cluster_host(c, host)))) != 0;
 }
 
-/* The leader has given its lease up, for good in its term, to one that does not take over. Until
- * there is a term with a lease, which comes at once, reads are answered through ReadIndex. */
-static void a_transfer_that_fails_leaves_no_leader_without_a_lease(void **ctx)
+/* A transfer gives up the leader's lease for the rest of the term. If the transfer fails, a new
+ * term must start promptly. Reads use ReadIndex until then. */
+static void leader_regains_lease_after_failed_transfer(void **ctx)
 {
     (void)ctx;
     uint32_t leader;
-    struct cluster *c = start_counting(3, &leader);
+    struct cluster *c = start_with_counter(3, &leader);
     raft_term term = cluster_term(c);
-    sim_process_pause(cluster_host(c, after(leader)));
+    sim_process_pause(cluster_host(c, next_host(leader)));
     char params[32];
-    snprintf(params, sizeof params, "[\"n%u\"]", after(leader) + 1);
+    snprintf(params, sizeof params, "[\"n%u\"]", next_host(leader) + 1);
     struct reply transfer, read;
     uint64_t began_us = world_now_us(cluster_world(c));
-    rig_ask(c, leader, "transfer", params, &transfer);
+    rig_send(c, leader, "transfer", params, &transfer);
     assert_true(cluster_run(c, 5 * MS));
     assert_false(has_lease(c, leader));
     do {
-        rig_ask(c, leader, "query", "[\"counter\",\"get\",null,{\"read\":\"lease\"}]", &read);
+        rig_send(c, leader, "query", "[\"counter\",\"get\",null,{\"read\":\"lease\"}]", &read);
         rig_await(c, &read, 30 * MS);
         assert_reply(read, "0");
     } while (!has_lease(c, leader) && world_now_us(cluster_world(c)) - began_us < SECOND);
     assert_true(world_now_us(cluster_world(c)) - began_us <
-                200 * MS); /* 150 of them for the target */
+                200 * MS); /* Includes the 150 ms transfer timeout. */
     assert_rejected(transfer, ERR_TIMEOUT);
     assert_int_equal(cluster_leader(c), leader);
     assert_int_equal(cluster_term(c), term + 1);
-    sim_process_resume(cluster_host(c, after(leader)));
+    sim_process_resume(cluster_host(c, next_host(leader)));
     assert_true(cluster_run(c, SECOND));
     assert_int_equal(cluster_leader(c), leader);
     rig_end(c);
 }
 
-/* If the first of its choice does not take over, it leads again, and asks the other. */
+/* If the first transfer target does not take over, the leader must try the other follower. */
 static void stop_with_one_successor(uint32_t nth)
 {
     uint32_t leader;
-    struct cluster *c = start_counting(3, &leader);
-    uint32_t willing = nth == 0 ? after(leader) : after(after(leader));
+    struct cluster *c = start_with_counter(3, &leader);
+    uint32_t willing = nth == 0 ? next_host(leader) : next_host(next_host(leader));
     sim_process_stop(cluster_host(c, leader));
-    for (uint32_t i = 0; i < 3; i++) { /* which of the two it likes better is its own affair */
+    for (uint32_t i = 0; i < 3; i++) { /* The leader may prefer either follower. */
         if (i != leader) {
             sim_process_pause(cluster_host(c, i));
         }
@@ -343,21 +346,21 @@ static void stop_with_one_successor(uint32_t nth)
     rig_end(c);
 }
 
-static void a_planned_stop_hands_over_in_the_end(void **ctx)
+static void shutdown_retries_leadership_transfer(void **ctx)
 {
     (void)ctx;
     stop_with_one_successor(0);
     stop_with_one_successor(1);
 }
 
-static void a_planned_stop_ends(void **ctx)
+static void graceful_shutdown_always_finishes(void **ctx)
 {
     (void)ctx;
     for (uint32_t nodes = 1; nodes <= 3; nodes += 2) {
         uint32_t leader;
-        struct cluster *c = start_counting(nodes, &leader);
+        struct cluster *c = start_with_counter(nodes, &leader);
         struct reply under_way;
-        rig_ask(c, leader, "propose", "[\"counter\",\"add\",1]", &under_way);
+        rig_send(c, leader, "propose", "[\"counter\",\"add\",1]", &under_way);
         sim_process_stop(cluster_host(c, leader));
         assert_true(cluster_run(c, 400 * MS));
         assert_true(sim_process_down(cluster_host(c, leader)));
@@ -370,7 +373,8 @@ static void a_planned_stop_ends(void **ctx)
             sim_process_stop(cluster_host(c, follower));
             assert_true(cluster_run(c, 400 * MS));
             assert_true(sim_process_down(cluster_host(c, follower)));
-            /* The last one cannot commit anything: the stop still ends, by its deadline. */
+            /* The last node cannot commit anything, but its shutdown still finishes by the
+             * deadline. */
             sim_process_stop(cluster_host(c, next));
             assert_true(cluster_run(c, 6 * SECOND));
             assert_true(sim_process_down(cluster_host(c, next)));
@@ -379,7 +383,7 @@ static void a_planned_stop_ends(void **ctx)
     }
 }
 
-static void a_follower_far_behind_is_served_from_disk(void **ctx)
+static void lagging_follower_is_served_from_disk(void **ctx)
 {
     (void)ctx;
     struct cluster_options o = cluster_defaults(11);
@@ -388,11 +392,11 @@ static void a_follower_far_behind_is_served_from_disk(void **ctx)
     struct cluster *c = rig_start_with(&o);
     uint32_t leader = cluster_leader(c);
     assert_int_equal(rig_call(c, leader, "load", load_counter).err, ERR_OK);
-    sim_process_terminate(cluster_host(c, after(leader)), SIM_END_GUARDIAN);
+    sim_process_terminate(cluster_host(c, next_host(leader)), SIM_END_GUARDIAN);
     enum { COMMANDS = 2000 };
     static struct reply a[COMMANDS];
     for (int i = 0; i < COMMANDS; i++) {
-        rig_ask(c, leader, "propose", "[\"counter\",\"add\",1]", &a[i]);
+        rig_send(c, leader, "propose", "[\"counter\",\"add\",1]", &a[i]);
         assert_true(cluster_run(c, i % 50 == 0 ? 2 * MS : 0));
     }
     rig_await(c, &a[COMMANDS - 1], 5 * SECOND);
@@ -408,25 +412,25 @@ static void a_follower_far_behind_is_served_from_disk(void **ctx)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_command_is_replied_where_it_was_asked),
-        cmocka_unit_test(who_forwarded_a_command_is_told_of_its_commit_at_once),
-        cmocka_unit_test(a_follower_told_not_to_forward_names_the_reason),
-        cmocka_unit_test(commands_under_way_survive_their_leader_once),
-        cmocka_unit_test(a_key_has_one_outcome_wherever_it_comes_from),
-        cmocka_unit_test(a_keys_rejection_is_its_outcome_too),
-        cmocka_unit_test(calls_that_share_a_key_wait_each_for_its_own_time),
-        cmocka_unit_test(only_the_newest_leaderships_token_is_accepted),
-        cmocka_unit_test(a_wall_clock_hours_ahead_delays_no_command),
-        cmocka_unit_test(reads_through_a_follower_see_what_was_acknowledged),
-        cmocka_unit_test(a_leader_that_is_cut_off_serves_no_linearizable_read),
-        cmocka_unit_test(a_read_asks_the_next_leader_without_waiting_for_the_last),
-        cmocka_unit_test(a_barrier_is_replied_once_that_index_is_applied_here),
-        cmocka_unit_test(a_transfer_replies_with_who_leads),
-        cmocka_unit_test(a_transfer_to_who_does_not_reply_is_given_up),
-        cmocka_unit_test(a_transfer_that_fails_leaves_no_leader_without_a_lease),
-        cmocka_unit_test(a_planned_stop_hands_over_in_the_end),
-        cmocka_unit_test(a_planned_stop_ends),
-        cmocka_unit_test(a_follower_far_behind_is_served_from_disk),
+        cmocka_unit_test(receiving_node_replies_to_command),
+        cmocka_unit_test(forwarding_node_learns_of_commit_immediately),
+        cmocka_unit_test(follower_rejects_command_when_forwarding_is_disabled),
+        cmocka_unit_test(in_flight_commands_apply_once_after_failover),
+        cmocka_unit_test(idempotency_key_has_same_outcome_on_all_nodes),
+        cmocka_unit_test(idempotency_key_remembers_rejection),
+        cmocka_unit_test(calls_sharing_a_key_have_independent_timeouts),
+        cmocka_unit_test(only_current_leadership_token_is_accepted),
+        cmocka_unit_test(wall_clock_skew_does_not_delay_commands),
+        cmocka_unit_test(follower_reads_see_acknowledged_writes),
+        cmocka_unit_test(partitioned_leader_serves_no_linearizable_read),
+        cmocka_unit_test(read_is_retried_promptly_on_leader_change),
+        cmocka_unit_test(barrier_waits_for_local_apply),
+        cmocka_unit_test(transfer_returns_new_leader),
+        cmocka_unit_test(transfer_to_unresponsive_node_is_aborted),
+        cmocka_unit_test(leader_regains_lease_after_failed_transfer),
+        cmocka_unit_test(shutdown_retries_leadership_transfer),
+        cmocka_unit_test(graceful_shutdown_always_finishes),
+        cmocka_unit_test(lagging_follower_is_served_from_disk),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

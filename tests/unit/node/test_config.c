@@ -19,29 +19,29 @@ static enum err load(const char *text, struct config *c, struct errmsg *errmsg)
     return e != ERR_OK ? e : config_check(c, errmsg);
 }
 
-/* The text is refused with exactly this sentence. */
-static void rejected(const char *text, const char *sentence)
+/* Asserts that loading fails with exactly this message. */
+static void assert_error_equals(const char *text, const char *message)
 {
     struct config c;
     struct errmsg errmsg = {""};
     assert_int_equal(load(text, &c, &errmsg), ERR_INVALID);
-    assert_string_equal(errmsg.text, sentence);
+    assert_string_equal(errmsg.text, message);
     config_close(&c);
 }
 
-/* The text is refused with a sentence that holds this. */
-static void rejected_with(const char *text, const char *part)
+/* Asserts that loading fails with a message that contains `part`. */
+static void assert_error_contains(const char *text, const char *part)
 {
     struct config c;
     struct errmsg errmsg = {""};
     assert_int_equal(load(text, &c, &errmsg), ERR_INVALID);
     if (strstr(errmsg.text, part) == NULL) {
-        fail_msg("\"%s\" does not hold \"%s\"", errmsg.text, part);
+        fail_msg("\"%s\" does not contain \"%s\"", errmsg.text, part);
     }
     config_close(&c);
 }
 
-static void the_smallest_file_gets_the_defaults(void **state)
+static void minimal_config_uses_defaults(void **state)
 {
     (void)state;
     struct config c;
@@ -64,7 +64,7 @@ static void the_smallest_file_gets_the_defaults(void **state)
     config_close(&c);
 }
 
-static void http_is_off_by_the_word_that_the_flag_takes(void **state)
+static void http_can_be_set_to_off(void **state)
 {
     (void)state;
     struct config c;
@@ -74,7 +74,7 @@ static void http_is_off_by_the_word_that_the_flag_takes(void **state)
     config_close(&c);
 }
 
-static void every_key_of_the_contract_is_read(void **state)
+static void all_documented_keys_are_parsed(void **state)
 {
     (void)state;
     struct config c;
@@ -98,7 +98,7 @@ static void every_key_of_the_contract_is_read(void **state)
     assert_int_equal(e, ERR_OK);
     assert_int_equal(c.members_count, 3);
     assert_string_equal(c.id, "n2");
-    assert_string_equal(c.client, "127.0.0.1:7137"); /* from its member */
+    assert_string_equal(c.client, "127.0.0.1:7137"); /* Taken from the member entry. */
     assert_null(c.http);
     assert_string_equal(c.http_names, "a.example b");
     assert_int_equal(c.election_min_ms, 100);
@@ -127,11 +127,11 @@ static void every_key_of_the_contract_is_read(void **state)
     assert_int_equal(m.count, 3);
     assert_true(m.at[2].voter);
     assert_string_equal(m.at[2].address, "127.0.0.1:7148");
-    assert_int_equal(m.at[0].id, 0); /* its data directory makes it */
+    assert_int_equal(m.at[0].id, 0); /* The ID comes from the data directory. */
     config_close(&c);
 }
 
-static void the_others_reach_it_by_its_host(void **state)
+static void advertised_address_uses_host(void **state)
 {
     (void)state;
     static const char *const hosts[][2] = {{"moon1.example.com", "moon1.example.com:7118"},
@@ -143,7 +143,8 @@ static void the_others_reach_it_by_its_host(void **state)
         char text[256];
         snprintf(text, sizeof text, "return {" MINIMUM ", host='%s'}", hosts[i][0]);
         assert_int_equal(load(text, &c, &errmsg), ERR_OK);
-        assert_int_equal(config_check(&c, &errmsg), ERR_OK); /* a second time, after a flag */
+        /* Checked again after flags are applied. */
+        assert_int_equal(config_check(&c, &errmsg), ERR_OK);
         assert_string_equal(c.address, hosts[i][1]);
         assert_string_equal(c.host, hosts[i][0][0] == '[' ? "fd00::1" : hosts[i][0]);
         config_close(&c);
@@ -153,124 +154,134 @@ static void the_others_reach_it_by_its_host(void **state)
     assert_int_equal(load("return {" MINIMUM ", peer='0.0.0.0:7118'}", &c, &errmsg), ERR_OK);
     assert_string_equal(c.address, "127.0.0.1:7118"); /* as in members */
     config_close(&c);
-    rejected("return {" MINIMUM ", host='moon1:7118'}",
-             "node.lua: host is \"moon1:7118\"; it must be a name or an address without a port");
+    assert_error_equals(
+        "return {" MINIMUM ", host='moon1:7118'}",
+        "node.lua: host is \"moon1:7118\"; it must be a name or an address without a port");
     char text[256];
     snprintf(text, sizeof text, "return {" MINIMUM ", host='%0120d'}", 0);
-    rejected_with(text, "host is longer than 119 bytes");
+    assert_error_contains(text, "host is longer than 119 bytes");
 }
 
-static void an_unknown_key_names_the_nearest_one_and_its_place(void **state)
+static void unknown_key_error_has_path_and_suggestion(void **state)
 {
     (void)state;
-    rejected("return {" MINIMUM ", election=1}",
-             "node.lua: unknown key election; did you mean \"election_ms\"?");
-    rejected("return {" MINIMUM ", hartbeat_ms=1}",
-             "node.lua: unknown key hartbeat_ms; did you mean \"heartbeat_ms\"?");
-    rejected("return {" MINIMUM ", log={levle='info'}}",
-             "node.lua: unknown key log.levle; did you mean \"level\"?");
-    rejected("return {cluster='c', id='a', members={{id='a', pear='x'}}}",
-             "node.lua: unknown key members[1].pear; did you mean \"peer\"?");
-    rejected("return {" MINIMUM ", apps={{name='w', script='w.lua', banana=1}}}",
-             "node.lua: unknown key apps[1].banana; known here are: name, script, "
-             "lua_path, config");
-    rejected("return {" MINIMUM ", zz=1, yy=2, xx=3, ww=4, clint='x'}",
-             "node.lua: unknown key clint; did you mean \"client\"?");
+    assert_error_equals("return {" MINIMUM ", election=1}",
+                        "node.lua: unknown key election; did you mean \"election_ms\"?");
+    assert_error_equals("return {" MINIMUM ", hartbeat_ms=1}",
+                        "node.lua: unknown key hartbeat_ms; did you mean \"heartbeat_ms\"?");
+    assert_error_equals("return {" MINIMUM ", log={levle='info'}}",
+                        "node.lua: unknown key log.levle; did you mean \"level\"?");
+    assert_error_equals("return {cluster='c', id='a', members={{id='a', pear='x'}}}",
+                        "node.lua: unknown key members[1].pear; did you mean \"peer\"?");
+    assert_error_equals(
+        "return {" MINIMUM ", apps={{name='w', script='w.lua', banana=1}}}",
+        "node.lua: unknown key apps[1].banana; valid keys: name, script, lua_path, config");
+    assert_error_equals("return {" MINIMUM ", zz=1, yy=2, xx=3, ww=4, clint='x'}",
+                        "node.lua: unknown key clint; did you mean \"client\"?");
 }
 
-static void a_wrong_type_says_what_is_expected(void **state)
+static void type_error_names_expected_type(void **state)
 {
     (void)state;
-    rejected("return {" MINIMUM ", heartbeat_ms='5'}",
-             "node.lua: heartbeat_ms must be a whole number, not a string");
-    rejected("return {" MINIMUM ", heartbeat_ms=2.5}",
-             "node.lua: heartbeat_ms is 2.5, but must be a whole number");
-    rejected("return {" MINIMUM ", heartbeat_ms=0}",
-             "node.lua: heartbeat_ms is 0, but must be between 1 and 60000");
-    rejected("return {" MINIMUM ", limits={proposal_bytes=2097153}}",
-             "node.lua: limits.proposal_bytes is 2097153, but must be between 1024 and 2097152");
-    rejected("return {" MINIMUM ", prevote=1}",
-             "node.lua: prevote must be true or false, not a number");
-    rejected("return {" MINIMUM ", client=7117}", "node.lua: client must be text, not a number");
-    rejected("return {" MINIMUM ", http=true}",
-             "node.lua: http must be an address, or \"off\", not a boolean");
-    rejected("return {cluster='c', id='a', members='n1'}",
-             "node.lua: members must be a list, not a string");
-    rejected("return {cluster='c', id='a', members={}}",
-             "node.lua: peer is missing: where this node listens for the others, as \"HOST:7118\"");
-    rejected("return {cluster='c', id='a', members={n1={id='n1'}}}",
-             "node.lua: members must be a list, without names or holes");
-    rejected("return {" MINIMUM ", election_ms={150}}",
-             "node.lua: election_ms has 1 elements; it must have between 2 and 2");
-    rejected("return {" MINIMUM ", [7]=1}",
-             "node.lua: the table has a number as a key; its keys are names");
-    rejected_with("return {" MINIMUM ", apps={{name='w', script='w', config={f=function() end}}}}",
-                  "apps[1].config");
+    assert_error_equals("return {" MINIMUM ", heartbeat_ms='5'}",
+                        "node.lua: heartbeat_ms must be an integer, not a string");
+    assert_error_equals("return {" MINIMUM ", heartbeat_ms=2.5}",
+                        "node.lua: heartbeat_ms is 2.5, but must be an integer");
+    assert_error_equals("return {" MINIMUM ", heartbeat_ms=0}",
+                        "node.lua: heartbeat_ms is 0, but must be between 1 and 60000");
+    assert_error_equals(
+        "return {" MINIMUM ", limits={proposal_bytes=2097153}}",
+        "node.lua: limits.proposal_bytes is 2097153, but must be between 1024 and 2097152");
+    assert_error_equals("return {" MINIMUM ", prevote=1}",
+                        "node.lua: prevote must be true or false, not a number");
+    assert_error_equals("return {" MINIMUM ", client=7117}",
+                        "node.lua: client must be a string, not a number");
+    assert_error_equals("return {" MINIMUM ", http=true}",
+                        "node.lua: http must be an address, or \"off\", not a boolean");
+    assert_error_equals("return {cluster='c', id='a', members='n1'}",
+                        "node.lua: members must be a list, not a string");
+    assert_error_equals(
+        "return {cluster='c', id='a', members={}}",
+        "node.lua: peer is missing; set it to the peer listen address, such as \"HOST:7118\"");
+    assert_error_equals("return {cluster='c', id='a', members={n1={id='n1'}}}",
+                        "node.lua: members must be a list, without names or holes");
+    assert_error_equals("return {" MINIMUM ", election_ms={150}}",
+                        "node.lua: election_ms has 1 elements; it must have between 2 and 2");
+    assert_error_equals("return {" MINIMUM ", [7]=1}",
+                        "node.lua: the table has a number as a key; keys must be strings");
+    assert_error_contains("return {" MINIMUM
+                          ", apps={{name='w', script='w', config={f=function() end}}}}",
+                          "apps[1].config");
 }
 
-static void a_missing_key_is_named(void **state)
+static void missing_key_is_reported(void **state)
 {
     (void)state;
-    rejected("return {id='a'}",
-             "node.lua: cluster is missing, and no data directory says it: "
-             "moonkeeper init makes one for a new cluster, moonkeeper join for one "
-             "that is there");
-    rejected("return {cluster='c', id='a', members={{id='a'}}}",
-             "node.lua: members[1].peer is missing");
-    rejected_with("return {cluster='c', id='a', members={{id='a', peer='x:1'}}}",
-                  "data_dir is missing");
-    rejected_with("return {cluster='c', data_dir='d', members={{id='a', peer='x:1'}}}",
-                  "id is missing, and no data directory says it");
-    rejected_with("return 5", "must return a table");
-    rejected_with("", "must return a table");
+    assert_error_equals("return {id='a'}",
+                        "node.lua: cluster is missing and the data directory is not initialized; "
+                        "run moonkeeper init to create a cluster or moonkeeper join to join one");
+    assert_error_equals("return {cluster='c', id='a', members={{id='a'}}}",
+                        "node.lua: members[1].peer is missing");
+    assert_error_contains("return {cluster='c', id='a', members={{id='a', peer='x:1'}}}",
+                          "data_dir is missing");
+    assert_error_contains("return {cluster='c', data_dir='d', members={{id='a', peer='x:1'}}}",
+                          "id is missing and the data directory is not initialized");
+    assert_error_contains("return 5", "must return a table");
+    assert_error_contains("", "must return a table");
 }
 
-static void values_must_fit_together(void **state)
+static void inconsistent_values_are_rejected(void **state)
 {
     (void)state;
-    rejected("return {" MINIMUM ", election_ms={300, 150}}",
-             "node.lua: election_ms is {300, 150}; the first (minimum) must be below the second "
-             "(maximum)");
-    rejected("return {" MINIMUM ", heartbeat_ms=150}",
-             "node.lua: heartbeat_ms is 150, which must be below the minimum of election_ms (150), "
-             "best a third of it");
-    rejected(
+    assert_error_equals(
+        "return {" MINIMUM ", election_ms={300, 150}}",
+        "node.lua: election_ms is {300, 150}; the first (minimum) must be below the second "
+        "(maximum)");
+    assert_error_equals("return {" MINIMUM ", heartbeat_ms=150}",
+                        "node.lua: heartbeat_ms is 150, which must be below the minimum of "
+                        "election_ms (150); one third is recommended");
+    assert_error_equals(
         "return {cluster='c', id='n9', data_dir='d', members={{id='a', peer='x:1'}, {id='b', "
         "peer='x:2'}}}",
-        "node.lua: id is \"n9\", which is none of the first members (a, b); if that is right, say "
-        "where it listens for the others: peer = \"HOST:7118\"");
-    rejected_with("return {cluster='c', id='a', data_dir='d', members={{id='a', peer='x:1'}, "
-                  "{id='a', peer='x:2'}}}",
-                  "members[1] and members[2] have the same id \"a\"");
-    rejected_with("return {cluster='c', id='a', data_dir='d', members={{id='a', peer='x:1'}, "
-                  "{id='b', peer='x:1'}}}",
-                  "have the same peer address x:1");
-    rejected_with("return {" MINIMUM ", apps={{name='w', script='a'}, {name='w', script='b'}}}",
-                  "are both named \"w\"");
-    rejected_with("return {" MINIMUM ", log={level='loud'}}", "none of debug, info, warn");
-    rejected_with("return {cluster='a b', id='a', data_dir='d', members={{id='a', peer='x:1'}}}",
-                  "cluster is \"a b\"");
+        "node.lua: id \"n9\" is not listed in members (a, b); if this is intended, set peer = "
+        "\"HOST:7118\"");
+    assert_error_contains(
+        "return {cluster='c', id='a', data_dir='d', members={{id='a', peer='x:1'}, "
+        "{id='a', peer='x:2'}}}",
+        "members[1] and members[2] have the same id \"a\"");
+    assert_error_contains(
+        "return {cluster='c', id='a', data_dir='d', members={{id='a', peer='x:1'}, "
+        "{id='b', peer='x:1'}}}",
+        "have the same peer address x:1");
+    assert_error_contains("return {" MINIMUM
+                          ", apps={{name='w', script='a'}, {name='w', script='b'}}}",
+                          "are both named \"w\"");
+    assert_error_contains("return {" MINIMUM ", log={level='loud'}}",
+                          "must be one of debug, info, warn");
+    assert_error_contains(
+        "return {cluster='a b', id='a', data_dir='d', members={{id='a', peer='x:1'}}}",
+        "cluster is \"a b\"");
 }
 
-static void the_file_runs_in_an_empty_environment(void **state)
+static void file_runs_in_an_empty_environment(void **state)
 {
     (void)state;
-    rejected_with("return os.getenv('HOME')", "node.lua:1: attempt to index a nil value");
-    rejected_with("print('x')", "node.lua:1: attempt to call a nil value");
-    rejected_with("return {cluster=('x'):rep(10)}", "node.lua:1:");
-    rejected_with("return {cluster=}", "node.lua:1: unexpected symbol");
-    rejected_with("\x1bLua", "node.lua: attempt to load a binary chunk");
+    assert_error_contains("return os.getenv('HOME')", "node.lua:1: attempt to index a nil value");
+    assert_error_contains("print('x')", "node.lua:1: attempt to call a nil value");
+    assert_error_contains("return {cluster=('x'):rep(10)}", "node.lua:1:");
+    assert_error_contains("return {cluster=}", "node.lua:1: unexpected symbol");
+    assert_error_contains("\x1bLua", "node.lua: attempt to load a binary chunk");
 }
 
-static void a_file_without_end_is_stopped(void **state)
+static void infinite_loop_is_stopped(void **state)
 {
     (void)state;
-    rejected_with("while true do end", "node.lua:1: the file does not come to an end");
-    rejected_with("local s = 'x' while true do s = s .. s end", "not enough memory");
-    rejected_with("local t = {} for i = 1, 1e9 do t[i] = {} end", "not enough memory");
+    assert_error_contains("while true do end", "node.lua:1: instruction limit exceeded");
+    assert_error_contains("local s = 'x' while true do s = s .. s end", "not enough memory");
+    assert_error_contains("local t = {} for i = 1, 1e9 do t[i] = {} end", "not enough memory");
 }
 
-static void a_flag_or_the_environment_overrides_the_file(void **state)
+static void flags_and_environment_override_file(void **state)
 {
     (void)state;
     struct config c;
@@ -296,7 +307,7 @@ static void a_flag_or_the_environment_overrides_the_file(void **state)
     config_close(&c);
 }
 
-static void an_application_without_a_name_is_called_after_its_script(void **state)
+static void app_name_defaults_to_script_name(void **state)
 {
     (void)state;
     struct config c;
@@ -310,11 +321,11 @@ static void an_application_without_a_name_is_called_after_its_script(void **stat
     assert_string_equal(c.apps[1].name, "b_c.v2");
     assert_string_equal(c.apps[2].name, "mine");
     config_close(&c);
-    rejected_with("return {" MINIMUM ", apps={{script='a.lua'}, {script='b/a.lua'}}}",
-                  "apps[1] and apps[2] are both named \"a\"");
+    assert_error_contains("return {" MINIMUM ", apps={{script='a.lua'}, {script='b/a.lua'}}}",
+                          "apps[1] and apps[2] are both named \"a\"");
 }
 
-static void a_lua_path_is_a_list_of_templates(void **state)
+static void lua_path_is_a_list_of_templates(void **state)
 {
     (void)state;
     struct config c;
@@ -325,24 +336,26 @@ static void a_lua_path_is_a_list_of_templates(void **state)
                      ERR_OK);
     assert_string_equal(c.apps[0].lua_path, "/l/?.lua;m/?/init.lua");
     config_close(&c);
-    rejected_with("return {" MINIMUM ", apps={{script='a.lua', lua_path='?.lua;/usr/share/lua'}}}",
-                  "apps[1].lua_path: there is no \"?\" in \"/usr/share/lua\"; it is a list like ");
-    rejected_with("return {" MINIMUM ", apps={{script='a.lua', lua_path='?.lua;;'}}}",
-                  "apps[1].lua_path: there is no \"?\" in \"\"");
-    rejected_with("return {" MINIMUM ", apps={{script='a.lua', lua_path=''}}}", "apps[1].lua_path");
-    rejected_with("return {" MINIMUM ", apps={{script='a.lua', lua_path={'?.lua'}}}}",
-                  "apps[1].lua_path");
+    assert_error_contains(
+        "return {" MINIMUM ", apps={{script='a.lua', lua_path='?.lua;/usr/share/lua'}}}",
+        "apps[1].lua_path: missing \"?\" in \"/usr/share/lua\"; expected a list like ");
+    assert_error_contains("return {" MINIMUM ", apps={{script='a.lua', lua_path='?.lua;;'}}}",
+                          "apps[1].lua_path: missing \"?\" in \"\"");
+    assert_error_contains("return {" MINIMUM ", apps={{script='a.lua', lua_path=''}}}",
+                          "apps[1].lua_path");
+    assert_error_contains("return {" MINIMUM ", apps={{script='a.lua', lua_path={'?.lua'}}}}",
+                          "apps[1].lua_path");
 }
 
-static void a_bundled_script_that_is_not_there_names_the_nearest(void **state)
+static void unknown_bundled_script_gets_suggestion(void **state)
 {
     (void)state;
-    rejected_with("return {" MINIMUM ", apps={{script='bundled:dmeo'}}}",
-                  "node.lua: apps[1].script: there is no bundled script \"dmeo\"; did you mean "
-                  "\"bundled:demo\"? There are: ");
+    assert_error_contains("return {" MINIMUM ", apps={{script='bundled:dmeo'}}}",
+                          "node.lua: apps[1].script: unknown bundled script \"dmeo\"; did you mean "
+                          "\"bundled:demo\"? Available: ");
 }
 
-static void an_overlay_replaces_what_it_states_and_adds_applications(void **state)
+static void overlay_overrides_settings_and_adds_apps(void **state)
 {
     (void)state;
     struct config c;
@@ -380,7 +393,7 @@ static void an_overlay_replaces_what_it_states_and_adds_applications(void **stat
     config_close(&c);
 }
 
-static void a_missing_file_is_named(void **state)
+static void missing_file_is_reported(void **state)
 {
     (void)state;
     struct config c;
@@ -394,22 +407,22 @@ static void a_missing_file_is_named(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(the_smallest_file_gets_the_defaults),
-        cmocka_unit_test(every_key_of_the_contract_is_read),
-        cmocka_unit_test(http_is_off_by_the_word_that_the_flag_takes),
-        cmocka_unit_test(the_others_reach_it_by_its_host),
-        cmocka_unit_test(an_unknown_key_names_the_nearest_one_and_its_place),
-        cmocka_unit_test(a_wrong_type_says_what_is_expected),
-        cmocka_unit_test(a_missing_key_is_named),
-        cmocka_unit_test(values_must_fit_together),
-        cmocka_unit_test(the_file_runs_in_an_empty_environment),
-        cmocka_unit_test(a_file_without_end_is_stopped),
-        cmocka_unit_test(a_flag_or_the_environment_overrides_the_file),
-        cmocka_unit_test(an_application_without_a_name_is_called_after_its_script),
-        cmocka_unit_test(a_lua_path_is_a_list_of_templates),
-        cmocka_unit_test(a_bundled_script_that_is_not_there_names_the_nearest),
-        cmocka_unit_test(an_overlay_replaces_what_it_states_and_adds_applications),
-        cmocka_unit_test(a_missing_file_is_named),
+        cmocka_unit_test(minimal_config_uses_defaults),
+        cmocka_unit_test(all_documented_keys_are_parsed),
+        cmocka_unit_test(http_can_be_set_to_off),
+        cmocka_unit_test(advertised_address_uses_host),
+        cmocka_unit_test(unknown_key_error_has_path_and_suggestion),
+        cmocka_unit_test(type_error_names_expected_type),
+        cmocka_unit_test(missing_key_is_reported),
+        cmocka_unit_test(inconsistent_values_are_rejected),
+        cmocka_unit_test(file_runs_in_an_empty_environment),
+        cmocka_unit_test(infinite_loop_is_stopped),
+        cmocka_unit_test(flags_and_environment_override_file),
+        cmocka_unit_test(app_name_defaults_to_script_name),
+        cmocka_unit_test(lua_path_is_a_list_of_templates),
+        cmocka_unit_test(unknown_bundled_script_gets_suggestion),
+        cmocka_unit_test(overlay_overrides_settings_and_adds_apps),
+        cmocka_unit_test(missing_file_is_reported),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,9 +1,10 @@
-/* What clients and peers say wrongly: one clear error each, and the node goes on. */
+/* Tests that invalid input from clients and peers produces a clear error and does not harm the
+ * node. */
 #include "rig.h"
 
 #include "node/node_internal.h"
 
-static void parameters_are_held_against_their_method(void **ctx)
+static void method_parameters_are_validated(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(1);
@@ -22,7 +23,8 @@ static void parameters_are_held_against_their_method(void **ctx)
         {"propose",
          "[\"0123456789012345678901234567890123456789012345678901234567890123x\",\"set\"]",
          ERR_INVALID, "propose takes"},
-        {"propose", "[\"kv\",\"set\",[],{\"tiemout_ms\":1}]", ERR_INVALID, "known are timeout_ms"},
+        {"propose", "[\"kv\",\"set\",[],{\"tiemout_ms\":1}]", ERR_INVALID,
+         "valid options: timeout_ms"},
         {"propose", "[\"kv\",\"set\",[],{\"read\":\"local\"}]", ERR_INVALID,
          "batchable, fence and id"},
         {"propose", "[\"kv\",\"set\",[],{},1]", ERR_INVALID, "propose takes"},
@@ -42,7 +44,7 @@ static void parameters_are_held_against_their_method(void **ctx)
         {"read_index", "[\"soon\"]", ERR_INVALID, "takes"},
         {"barrier", "[100,\"local\"]", ERR_INVALID, "takes"},
         {"transfer", "[7]", ERR_INVALID, "transfer takes"},
-        {"transfer", "[\"n9\"]", ERR_NOT_FOUND, "no member"},
+        {"transfer", "[\"n9\"]", ERR_NOT_FOUND, "not a member"},
         {"transfer", "[]", ERR_NOT_FOUND, "no such voter"},
     };
     for (size_t i = 0; i < sizeof cases / sizeof cases[0]; i++) {
@@ -58,7 +60,7 @@ static void parameters_are_held_against_their_method(void **ctx)
     rig_end(c);
 }
 
-static void frames_of_a_broken_peer_change_nothing(void **ctx)
+static void malformed_peer_frames_have_no_effect(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(3);
@@ -85,7 +87,7 @@ static void frames_of_a_broken_peer_change_nothing(void **ctx)
     for (size_t i = 0; i < sizeof texts / sizeof texts[0]; i++) {
         struct buffer encoded = {0};
         assert_int_equal(json_to_msgpack(bytes_of_string(texts[i]), &encoded, NULL), ERR_OK);
-        for (size_t size = 0; size <= encoded.size; size++) { /* cut short, too */
+        for (size_t size = 0; size <= encoded.size; size++) { /* Include every truncation. */
             struct slice frame = slice_copy(bytes_of(encoded.data, size));
             node_receive(n, peer, incarnation, frame);
             slice_close(&frame);
@@ -102,14 +104,14 @@ static void frames_of_a_broken_peer_change_nothing(void **ctx)
 static unsigned lines;
 static char last_line[512];
 
-static void take_line(void *sink, const char *line, size_t size_bytes)
+static void capture_line(void *sink, const char *line, size_t size_bytes)
 {
     (void)sink;
     lines++;
     snprintf(last_line, sizeof last_line, "%.*s", (int)size_bytes, line);
 }
 
-static int64_t no_time(void *clock)
+static int64_t zero_clock(void *clock)
 {
     (void)clock;
     return 0;
@@ -123,33 +125,35 @@ static void receive_bytes(struct node *n, raft_id from, const char *bytes, size_
     slice_close(&frame);
 }
 
-static void a_broken_peer_does_not_fill_the_log(void **ctx)
+static void malformed_frame_warnings_are_rate_limited(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(3);
     uint32_t leader = cluster_leader(c);
     struct node *n = sim_process_node(cluster_host(c, leader));
     raft_id peer = node_id(n) == 1 ? 2 : 1;
-    const struct log log = {
-        .format = LOG_LOGFMT, .level = LOG_LEVEL_WARN, .wall_ms = no_time, .write = take_line};
+    const struct log log = {.format = LOG_LOGFMT,
+                            .level = LOG_LEVEL_WARN,
+                            .wall_ms = zero_clock,
+                            .write = capture_line};
     n->ports.log = &log;
     lines = 0;
     for (int i = 0; i < 1000; i++) {
-        receive_bytes(n, peer, "\x93\x10", 2); /* Raft, cut short */
-        receive_bytes(n, peer, "\x93\x00", 2); /* a request, cut short */
-        receive_bytes(n, peer, "\xc1", 1);     /* neither */
+        receive_bytes(n, peer, "\x93\x10", 2); /* Truncated Raft message. */
+        receive_bytes(n, peer, "\x93\x00", 2); /* Truncated RPC request. */
+        receive_bytes(n, peer, "\xc1", 1);     /* Unknown frame type. */
     }
     assert_int_equal(lines, 1);
     assert_non_null(strstr(last_line, members_name(n, peer)));
     assert_true(cluster_run(c, 11 * SECOND));
-    receive_bytes(n, peer, "\xc1", 1); /* it still does: once in a while, that is said */
+    receive_bytes(n, peer, "\xc1", 1); /* The warning is repeated periodically. */
     assert_int_equal(lines, 2);
     assert_non_null(strstr(last_line, "suppressed=2999"));
     rig_end(c);
 }
 
-/* There may be none above it, to be elected in. */
-static void a_term_that_no_cluster_gets_to_is_an_attack_or_a_fault(void **ctx)
+/* Accepting a huge term could leave no higher term for future elections. */
+static void implausible_term_is_rejected(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(3);
@@ -158,7 +162,8 @@ static void a_term_that_no_cluster_gets_to_is_an_attack_or_a_fault(void **ctx)
     raft_term term = raft_current_term(n->raft);
     raft_id peer = node_id(n) == 1 ? 2 : 1;
     static const uint8_t incarnation[32] = {1};
-    /* [type, from, to, term, elapsed time, ...]: a granted vote, and an append with its lease. */
+    /* Format: [type, from, to, term, cluster time, ...]. The cases are granted votes and an append
+     * with a lease. */
     static const char *const texts[] = {
         "[19,1,1,4611686018427387903,0,true,false]", "[19,1,1,1099511640000,0,true,false]",
         "[19,1,1,1,9000000000000000000,true,false]",
@@ -178,7 +183,7 @@ static void a_term_that_no_cluster_gets_to_is_an_attack_or_a_fault(void **ctx)
     rig_end(c);
 }
 
-static void who_guesses_a_token_writes_nothing(void **ctx)
+static void guessed_token_causes_no_log_write(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(3);
@@ -193,7 +198,7 @@ static void who_guesses_a_token_writes_nothing(void **ctx)
     rig_end(c);
 }
 
-static void no_more_calls_wait_than_were_allowed(void **ctx)
+static void pending_calls_are_limited(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(3);
@@ -203,10 +208,11 @@ static void no_more_calls_wait_than_were_allowed(void **ctx)
     }
     enum { PENDING_MAX = 65536, EXCESS = 3 };
     static struct reply a[PENDING_MAX + EXCESS];
-    for (int i = 0; i < PENDING_MAX + EXCESS; i++) { /* all with one key: they count as well */
-        rig_ask(c, leader, "propose",
-                "[\"kv\",\"set\",{\"key\":\"a\",\"value\":1},{\"id\":1,\"timeout_ms\":100}]",
-                &a[i]);
+    /* Calls that share a key count individually. */
+    for (int i = 0; i < PENDING_MAX + EXCESS; i++) {
+        rig_send(c, leader, "propose",
+                 "[\"kv\",\"set\",{\"key\":\"a\",\"value\":1},{\"id\":1,\"timeout_ms\":100}]",
+                 &a[i]);
     }
     assert_true(cluster_run(c, 50 * MS));
     for (int i = 0; i < EXCESS; i++) {
@@ -220,8 +226,8 @@ static void no_more_calls_wait_than_were_allowed(void **ctx)
     rig_end(c);
 }
 
-/* Such members could not be decoded. */
-static void no_cluster_is_founded_with_one_id_for_two(void **ctx)
+/* A membership with duplicate IDs cannot be decoded. */
+static void bootstrap_rejects_duplicate_member_ids(void **ctx)
 {
     (void)ctx;
     struct cluster_options o = cluster_defaults(1);
@@ -236,7 +242,8 @@ static void no_cluster_is_founded_with_one_id_for_two(void **ctx)
         peer.name = n->bootstrap.initial.at[i].name;
         assert_false(node_on_new_peer(n, &peer, &none));
     }
-    assert_non_null(strstr(node_wait_reason(n), peer.name)); /* it waits for another one */
+    /* Bootstrap still waits for this member. */
+    assert_non_null(strstr(node_wait_reason(n), peer.name));
     peer.id = 78;
     assert_false(node_on_new_peer(n, &peer, &none));
     assert_null(node_wait_reason(n));
@@ -246,13 +253,13 @@ static void no_cluster_is_founded_with_one_id_for_two(void **ctx)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(parameters_are_held_against_their_method),
-        cmocka_unit_test(frames_of_a_broken_peer_change_nothing),
-        cmocka_unit_test(a_broken_peer_does_not_fill_the_log),
-        cmocka_unit_test(a_term_that_no_cluster_gets_to_is_an_attack_or_a_fault),
-        cmocka_unit_test(who_guesses_a_token_writes_nothing),
-        cmocka_unit_test(no_more_calls_wait_than_were_allowed),
-        cmocka_unit_test(no_cluster_is_founded_with_one_id_for_two),
+        cmocka_unit_test(method_parameters_are_validated),
+        cmocka_unit_test(malformed_peer_frames_have_no_effect),
+        cmocka_unit_test(malformed_frame_warnings_are_rate_limited),
+        cmocka_unit_test(implausible_term_is_rejected),
+        cmocka_unit_test(guessed_token_causes_no_log_write),
+        cmocka_unit_test(pending_calls_are_limited),
+        cmocka_unit_test(bootstrap_rejects_duplicate_member_ids),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

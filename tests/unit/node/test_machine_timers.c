@@ -1,4 +1,5 @@
-/* Machines that say when to wake them. What they do then: tests/scenarios, with leases. */
+/* Tests the scheduling of state machine wakeups. The lease tests in tests/scenarios cover their
+ * effects. */
 #include <string.h>
 
 #include "rig.h"
@@ -10,10 +11,10 @@ static unsigned warnings;
 static void count_warning(void *sink, const char *line, size_t size_bytes)
 {
     (void)sink, (void)size_bytes;
-    warnings += strstr(line, "could not say when to wake it") != NULL;
+    warnings += strstr(line, "state machine wake() failed") != NULL;
 }
 
-static int64_t no_time(void *clock)
+static int64_t zero_clock(void *clock)
 {
     (void)clock;
     return 0;
@@ -30,24 +31,26 @@ static void apply_entries(struct cluster *c, int count)
     }
 }
 
-/* One that ran into its limit was asked again with every entry: the leader had no time left for
- * heartbeats, and the log none for anything else. */
-static void a_machine_that_fails_to_say_is_not_asked_with_every_entry(void **ctx)
+/* Regression test: a wake() that hit its instruction limit was called after every entry, which
+ * starved heartbeats and flooded the log. */
+static void failing_wake_is_retried_with_backoff(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(1);
-    const struct log log = {
-        .format = LOG_LOGFMT, .level = LOG_LEVEL_WARN, .wall_ms = no_time, .write = count_warning};
+    const struct log log = {.format = LOG_LOGFMT,
+                            .level = LOG_LEVEL_WARN,
+                            .wall_ms = zero_clock,
+                            .write = count_warning};
     struct node *n = sim_process_node(cluster_host(c, 0));
     n->ports.log = &log;
     warnings = 0;
     assert_int_equal(rig_call(c, 0, "load", SOURCE("1", "error('x')")).err, ERR_OK);
     apply_entries(c, 50);
     assert_int_equal(warnings, 1);
-    assert_true(cluster_run(c, 15 * SECOND)); /* once more, after ten */
+    assert_true(cluster_run(c, 15 * SECOND)); /* One retry, after 10 seconds. */
     apply_entries(c, 50);
     assert_int_equal(warnings, 2);
-    /* Its next version is asked at once. */
+    /* A new version is called immediately. */
     assert_int_equal(rig_call(c, 0, "load", SOURCE("2", "return 'soon'")).err, ERR_OK);
     apply_entries(c, 50);
     assert_int_equal(warnings, 3);
@@ -59,8 +62,9 @@ static void a_machine_that_fails_to_say_is_not_asked_with_every_entry(void **ctx
     rig_end(c);
 }
 
-/* It had all of the leader's time, and its log an entry with every write. */
-static void a_machine_that_is_always_due_leaves_time_to_others(void **ctx)
+/* Regression test: such a state machine monopolized the leader and added an entry to every log
+ * write. */
+static void always_due_machine_is_rate_limited(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(1);
@@ -78,7 +82,7 @@ static void a_machine_that_is_always_due_leaves_time_to_others(void **ctx)
     before = raft_last_index(node_raft(n));
     assert_true(cluster_run(c, 10 * SECOND));
     assert_in_range(raft_last_index(node_raft(n)) - before, 5, 11);
-    /* Whoever else proposes it, and for whom, adds nothing. */
+    /* Wake commands proposed by clients must not create timer state. */
     char command[400];
     snprintf(command, sizeof command, "[\"%064d\",\"wake\"]", 1);
     rig_call(c, 0, "propose", command);
@@ -90,8 +94,8 @@ static void a_machine_that_is_always_due_leaves_time_to_others(void **ctx)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_machine_that_fails_to_say_is_not_asked_with_every_entry),
-        cmocka_unit_test(a_machine_that_is_always_due_leaves_time_to_others),
+        cmocka_unit_test(failing_wake_is_retried_with_backoff),
+        cmocka_unit_test(always_due_machine_is_rate_limited),
     };
     return cmocka_run_group_tests_name("node/wakes", tests, NULL, NULL);
 }

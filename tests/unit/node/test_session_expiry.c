@@ -1,10 +1,10 @@
-/* Sessions expire by the elapsed time of committed entries: on every node at the same entry,
- * whoever leads, whatever the nodes' own clocks say. */
+/* Tests that sessions expire by cluster time, at the same entry on every node, regardless of leader
+ * changes and local clocks. */
 #include "rig.h"
 
 enum { TTL_MS = 20 * 1000, OUTCOMES = 64 };
 
-/* What became of the commands that were applied, host by host. */
+/* Outcomes of the commands that one host applied. */
 struct seen {
     struct {
         raft_index index;
@@ -40,19 +40,18 @@ static const char load_counter[] =
     " query={ get=function(st) return st.n end } }\"]";
 static const char add[] = "[\"counter\",\"add\",1,{\"timeout_ms\":60000}]";
 
-/* The leader hands over, and leads no more when sessions of before have expired. */
-static void let_them_expire(struct cluster *c, uint32_t leader, uint32_t next)
+/* Transfers leadership and runs until the existing sessions have expired. */
+static void expire_sessions(struct cluster *c, uint32_t leader, uint32_t next)
 {
     cluster_transfer(c, leader, next);
     assert_true(cluster_run(c, (TTL_MS + 1000) * MS));
     assert_int_equal(cluster_leader(c), next);
 }
 
-/* A follower has a session and goes deaf, with a command on its hands that reached nobody. Time
- * passes, and leadership changes twice. The last leader is sent the command under a
- * session that has expired in the meantime: all refuse it alike, also the one that was asked, which
- * takes a new session and has the command carried out, once. */
-static void an_expired_session_is_rejected_by_all_alike_across_a_change_of_leader(void **ctx)
+/* A follower is partitioned with an undelivered command. Its session expires while leadership
+ * changes twice. All nodes must reject the resent command. The follower then opens a new session,
+ * and the command is applied exactly once. */
+static void expired_session_is_rejected_consistently_across_leader_changes(void **ctx)
 {
     (void)ctx;
     static struct seen seen[3];
@@ -62,16 +61,16 @@ static void an_expired_session_is_rejected_by_all_alike_across_a_change_of_leade
     o.applied = on_applied;
     o.observer_ctx = seen;
     struct cluster *c = rig_start_with(&o);
-    uint32_t leader = cluster_leader(c), asked = (leader + 1) % 3, third = (leader + 2) % 3;
+    uint32_t leader = cluster_leader(c), origin = (leader + 1) % 3, third = (leader + 2) % 3;
     assert_int_equal(rig_call(c, leader, "load", load_counter).err, ERR_OK);
-    assert_reply(rig_call(c, asked, "propose", add), "1");
+    assert_reply(rig_call(c, origin, "propose", add), "1");
     assert_true(cluster_run(c, SECOND));
 
-    cluster_isolate(c, asked);
+    cluster_isolate(c, origin);
     struct reply a;
-    rig_ask(c, asked, "propose", add, &a);
+    rig_send(c, origin, "propose", add, &a);
     assert_true(cluster_run(c, SECOND));
-    let_them_expire(c, leader, third);
+    expire_sessions(c, leader, third);
     assert_reply(rig_call(c, third, "propose", add), "2");
     assert_int_equal(count_expired(&seen[third]), 0);
 
@@ -81,71 +80,71 @@ static void an_expired_session_is_rejected_by_all_alike_across_a_change_of_leade
     assert_reply(a, "3");
     cluster_boot_all(c);
     assert_true(cluster_run(c, 3 * SECOND));
-    assert_true(cluster_await_convergence(c, 5 * SECOND)); /* and all states have one hash */
-    assert_int_equal(count_expired(&seen[asked]), 1);
+    assert_true(cluster_await_convergence(c, 5 * SECOND)); /* Also compares state hashes. */
+    assert_int_equal(count_expired(&seen[origin]), 1);
     assert_int_equal(count_expired(&seen[leader]), 1);
-    assert_int_equal(seen[asked].count, seen[leader].count);
-    for (uint32_t i = 0; i < seen[asked].count; i++) { /* at the same entries */
-        assert_int_equal(seen[asked].at[i].index, seen[leader].at[i].index);
-        assert_int_equal(seen[asked].at[i].outcome, seen[leader].at[i].outcome);
-        assert_int_equal(seen[asked].at[i].duplicate, seen[leader].at[i].duplicate);
+    assert_int_equal(seen[origin].count, seen[leader].count);
+    for (uint32_t i = 0; i < seen[origin].count; i++) { /* Outcomes must match entry by entry. */
+        assert_int_equal(seen[origin].at[i].index, seen[leader].at[i].index);
+        assert_int_equal(seen[origin].at[i].outcome, seen[leader].at[i].outcome);
+        assert_int_equal(seen[origin].at[i].duplicate, seen[leader].at[i].duplicate);
     }
     assert_reply(rig_call(c, third, "query", "[\"counter\",\"get\"]"), "3");
     rig_end(c);
 }
 
-/* The same when the command was carried out before the session expired, and nobody could tell the
- * one that asked: it is not carried out again, under whatever session. */
-static void a_command_carried_out_before_the_expiry_is_not_carried_out_again(void **ctx)
+/* The command is applied before the session expires, but the follower does not learn the outcome.
+ * The command must not be applied again under a new session. */
+static void command_applied_before_expiry_is_not_repeated(void **ctx)
 {
     (void)ctx;
     struct cluster_options o = cluster_defaults(9);
     o.session_ttl_ms = TTL_MS;
     struct cluster *c = rig_start_with(&o);
-    uint32_t leader = cluster_leader(c), asked = (leader + 1) % 3, third = (leader + 2) % 3;
+    uint32_t leader = cluster_leader(c), origin = (leader + 1) % 3, third = (leader + 2) % 3;
     assert_int_equal(rig_call(c, leader, "load", load_counter).err, ERR_OK);
-    assert_reply(rig_call(c, asked, "propose", add), "1");
+    assert_reply(rig_call(c, origin, "propose", add), "1");
     assert_true(cluster_run(c, SECOND));
 
-    sim_net_cut(cluster_net(c), leader, asked, true); /* it gets out, and nothing comes back */
-    sim_net_cut(cluster_net(c), third, asked, true);
+    sim_net_cut(cluster_net(c), leader, origin, true); /* One-way partition. */
+    sim_net_cut(cluster_net(c), third, origin, true);
     struct reply a;
-    rig_ask(c, asked, "propose", add, &a);
+    rig_send(c, origin, "propose", add, &a);
     assert_true(cluster_run(c, 20 * MS));
     assert_reply(rig_call(c, leader, "query", "[\"counter\",\"get\"]"), "2");
-    let_them_expire(c, leader, third);
+    expire_sessions(c, leader, third);
     assert_reply(rig_call(c, third, "propose", add), "3");
     sim_process_terminate(cluster_host(c, third), SIM_END_GUARDIAN);
     cluster_heal(c);
     rig_await(c, &a, 10 * SECOND);
-    assert_reply(a, "2"); /* its own apply comes to it in the log, before the expiry */
+    assert_reply(a, "2"); /* The follower applies the entry before the expiry. */
     cluster_boot_all(c);
     assert_true(cluster_run(c, 3 * SECOND));
     assert_true(cluster_await_convergence(c, 5 * SECOND));
-    assert_reply(rig_call(c, asked, "query", "[\"counter\",\"get\"]"), "3");
+    assert_reply(rig_call(c, origin, "query", "[\"counter\",\"get\"]"), "3");
     rig_end(c);
 }
 
-/* A follower forwards a command and is cut off before it hears what became of it. When it is back,
- * a snapshot has taken the place of the entry, and forget_ms have passed. */
-static struct reply ask_and_skip_the_entry(const char *command, uint64_t forget_ms,
-                                           struct reply *count)
+/* Forwards a command through a follower and partitions it before the outcome is known. When the
+ * follower reconnects, forget_ms have passed and a snapshot has replaced the entry. */
+static struct reply propose_and_catch_up_by_snapshot(const char *command, uint64_t forget_ms,
+                                                     struct reply *count)
 {
     struct cluster_options o = cluster_defaults(1);
     o.session_ttl_ms = TTL_MS;
     o.snapshot = (struct node_snapshot_options){.entries = 10, .keep_entries = 1};
     struct cluster *c = rig_start_with(&o);
-    uint32_t leader = cluster_leader(c), asked = (leader + 1) % 3;
+    uint32_t leader = cluster_leader(c), origin = (leader + 1) % 3;
     assert_int_equal(rig_call(c, leader, "load", load_counter).err, ERR_OK);
-    assert_reply(rig_call(c, asked, "propose", add), "1");
+    assert_reply(rig_call(c, origin, "propose", add), "1");
     assert_true(cluster_run(c, SECOND));
 
-    sim_net_cut(cluster_net(c), leader, asked, true); /* it gets out, and nothing comes back */
+    sim_net_cut(cluster_net(c), leader, origin, true); /* One-way partition. */
     struct reply a;
-    rig_ask(c, asked, "propose", command, &a);
+    rig_send(c, origin, "propose", command, &a);
     assert_true(cluster_run(c, 20 * MS));
     assert_reply(rig_call(c, leader, "query", "[\"counter\",\"get\"]"), "2");
-    cluster_isolate(c, asked);
+    cluster_isolate(c, origin);
     assert_true(cluster_run(c, forget_ms * MS));
     for (int i = 0; i < 30; i++) {
         assert_int_equal(rig_call(c, cluster_leader(c), "propose", add).err, ERR_OK);
@@ -153,44 +152,44 @@ static struct reply ask_and_skip_the_entry(const char *command, uint64_t forget_
     cluster_heal(c);
     rig_await(c, &a, 20 * SECOND);
     assert_true(cluster_run(c, 3 * SECOND));
-    *count = rig_call(c, asked, "query", "[\"counter\",\"get\"]");
+    *count = rig_call(c, origin, "query", "[\"counter\",\"get\"]");
     rig_end(c);
     return a;
 }
 
 static const char add_with_key[] = "[\"counter\",\"add\",1,{\"timeout_ms\":60000,\"id\":\"7\"}]";
 
-static void what_nobody_can_tell_after_a_snapshot_is_not_offered_again(void **ctx)
+static void command_with_unknown_outcome_is_not_resubmitted(void **ctx)
 {
     (void)ctx;
     static const char *const commands[] = {add, add_with_key};
     for (int i = 0; i < 2; i++) {
         struct reply count;
-        struct reply a = ask_and_skip_the_entry(commands[i], 2 * TTL_MS, &count);
+        struct reply a = propose_and_catch_up_by_snapshot(commands[i], 2 * TTL_MS, &count);
         assert_rejected(a, ERR_OUTCOME_UNKNOWN);
         assert_reply(count, "32");
     }
 }
 
-static void what_the_snapshot_tells_is_the_reply(void **ctx)
+static void outcome_is_recovered_from_snapshot(void **ctx)
 {
     (void)ctx;
     struct reply count;
-    struct reply a = ask_and_skip_the_entry(add_with_key, 1000, &count);
+    struct reply a = propose_and_catch_up_by_snapshot(add_with_key, 1000, &count);
     assert_reply(a, "2");
     assert_reply(count, "32");
-    a = ask_and_skip_the_entry(add, 1000, &count);
-    assert_rejected(a, ERR_OUTCOME_UNKNOWN); /* it was carried out; results are kept for keys */
+    a = propose_and_catch_up_by_snapshot(add, 1000, &count);
+    assert_rejected(a, ERR_OUTCOME_UNKNOWN); /* Applied, but results are kept only for keys. */
     assert_reply(count, "32");
 }
 
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(an_expired_session_is_rejected_by_all_alike_across_a_change_of_leader),
-        cmocka_unit_test(what_nobody_can_tell_after_a_snapshot_is_not_offered_again),
-        cmocka_unit_test(what_the_snapshot_tells_is_the_reply),
-        cmocka_unit_test(a_command_carried_out_before_the_expiry_is_not_carried_out_again),
+        cmocka_unit_test(expired_session_is_rejected_consistently_across_leader_changes),
+        cmocka_unit_test(command_with_unknown_outcome_is_not_resubmitted),
+        cmocka_unit_test(outcome_is_recovered_from_snapshot),
+        cmocka_unit_test(command_applied_before_expiry_is_not_repeated),
     };
     return cmocka_run_group_tests_name("node/session_expiry", tests, NULL, NULL);
 }

@@ -1,4 +1,4 @@
-/* Each command takes effect once, whoever sends it again and when. */
+/* Tests command deduplication by sessions and idempotency keys. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -75,7 +75,7 @@ static enum session_verdict apply_seq(struct world *w, uint8_t session, uint64_t
     return apply(w, &e, &outcome);
 }
 
-static void a_command_is_applied_once(void **context)
+static void command_is_applied_once(void **context)
 {
     struct world *w = *context;
     assert_int_equal(open_session(w, 1, start_ms, start_ms), ERR_OK);
@@ -85,12 +85,12 @@ static void a_command_is_applied_once(void **context)
     assert_int_equal(apply_seq(w, 1, 1, start_ms), SESSION_DUPLICATE);
 }
 
-static void a_session_that_was_not_opened_is_rejected(void **context)
+static void unopened_session_is_rejected(void **context)
 {
     assert_int_equal(apply_seq(*context, 1, 1, start_ms), SESSION_EXPIRED);
 }
 
-static void any_order_of_numbers_is_remembered(void **context)
+static void out_of_order_sequence_numbers_are_tracked(void **context)
 {
     struct world *w = *context;
     enum { NUMBERS = 200 };
@@ -113,7 +113,7 @@ static void any_order_of_numbers_is_remembered(void **context)
     assert_int_equal(apply_seq(w, 1, NUMBERS + 1, start_ms), SESSION_FRESH);
 }
 
-static void beyond_the_limit_the_oldest_gap_is_closed(void **context)
+static void oldest_gap_is_closed_at_range_limit(void **context)
 {
     struct world *w = *context;
     assert_int_equal(open_session(w, 1, start_ms, start_ms), ERR_OK);
@@ -124,7 +124,7 @@ static void beyond_the_limit_the_oldest_gap_is_closed(void **context)
     assert_int_equal(apply_seq(w, 1, 3, start_ms), SESSION_FRESH);
 }
 
-static void an_expired_session_is_rejected_and_cannot_be_opened_again(void **context)
+static void expired_session_cannot_be_used_or_reopened(void **context)
 {
     struct world *w = *context;
     assert_int_equal(open_session(w, 1, start_ms, start_ms), ERR_OK);
@@ -136,7 +136,7 @@ static void an_expired_session_is_rejected_and_cannot_be_opened_again(void **con
     assert_int_equal(state_count(w->sessions.state), 0);
 }
 
-static void a_session_opened_by_a_clock_that_is_ahead_cannot_come_back_either(void **context)
+static void session_with_future_timestamp_cannot_be_reopened(void **context)
 {
     struct world *w = *context;
     int64_t ahead = start_ms + ttl_ms / 2;
@@ -151,7 +151,7 @@ static void a_session_opened_by_a_clock_that_is_ahead_cannot_come_back_either(vo
     assert_int_equal(state_count(w->sessions.state), 0);
 }
 
-static void a_session_in_use_does_not_expire(void **context)
+static void active_session_does_not_expire(void **context)
 {
     struct world *w = *context;
     assert_int_equal(open_session(w, 1, start_ms, start_ms), ERR_OK);
@@ -161,7 +161,7 @@ static void a_session_in_use_does_not_expire(void **context)
     }
 }
 
-static void a_users_key_gives_back_the_first_outcome(void **context)
+static void idempotency_key_returns_first_outcome(void **context)
 {
     struct world *w = *context;
     static const uint8_t result[] = {42};
@@ -179,12 +179,12 @@ static void a_users_key_gives_back_the_first_outcome(void **context)
     again = (struct outcome){.err = ERR_OK};
     e.cluster_time_ms = start_ms + ttl_ms;
     sessions_expire(&w->sessions, e.cluster_time_ms, SESSIONS_EXPIRE_PER_ENTRY);
-    assert_int_equal(apply(w, &e, &again), SESSION_EXPIRED); /* the same call, sent again */
+    assert_int_equal(apply(w, &e, &again), SESSION_EXPIRED); /* A retry of the same call. */
     e.first_sent_ms = e.cluster_time_ms;
-    assert_int_equal(apply(w, &e, &again), SESSION_FRESH); /* another call */
+    assert_int_equal(apply(w, &e, &again), SESSION_FRESH); /* A new call. */
 }
 
-static void a_long_result_of_a_key_is_known_to_be_forgotten(void **context)
+static void oversized_result_is_marked_as_discarded(void **context)
 {
     struct world *w = *context;
     struct buffer result = {0};
@@ -223,7 +223,7 @@ static void large_outcomes_share_a_budget(void **context)
     assert_true(keeps_large_result(w, 1, start_ms + ttl_ms));
 }
 
-static void the_number_of_keys_is_bounded(void **context)
+static void number_of_keys_is_bounded(void **context)
 {
     struct world *w = *context;
     for (uint32_t i = 0; i < SESSIONS_KEYS_MAX + 1000; i++) {
@@ -236,14 +236,14 @@ static void the_number_of_keys_is_bounded(void **context)
     struct entry first = command(0, 0, start_ms);
     first.session[15] = 1;
     struct outcome outcome = {.err = ERR_OK};
-    assert_int_equal(apply(w, &first, &outcome), SESSION_EXPIRED); /* never a second time */
-    /* A record and an expiry for each, and the count. */
+    assert_int_equal(apply(w, &first, &outcome), SESSION_EXPIRED); /* Never applied twice. */
+    /* Each key has a record and an expiry entry. One more entry holds the count. */
     assert_in_range(state_count(w->sessions.state), 1, 2 * (SESSIONS_KEYS_MAX + 8) + 1);
 }
 
-/* What a fresh look at the state says must be what one says that knows the state so far: otherwise
- * a node that restarts or restores a snapshot goes another way than the rest. */
-static void what_is_known_beside_the_state_changes_nothing(void **context)
+/* Cached session data must give the same verdicts as the stored state. Otherwise a node would
+ * diverge after a restart or snapshot restore. */
+static void cache_does_not_affect_verdicts(void **context)
 {
     struct world *w = *context;
     struct world fresh = {.sessions = {.state = state_new(), .ttl_ms = ttl_ms}};
@@ -265,7 +265,7 @@ static void what_is_known_beside_the_state_changes_nothing(void **context)
         assert_int_equal(apply(w, &e, &a), apply(&fresh, &e, &b));
         assert_int_equal(a.err, b.err);
         sessions_flush(&fresh.sessions);
-        if (rng_chance(&rng, 0.3)) { /* as often as a node gets to the end of a slice */
+        if (rng_chance(&rng, 0.3)) { /* Simulate the end of an apply time slice. */
             sessions_flush(&w->sessions);
             assert_true(
                 state_hash_equal(state_hash(w->sessions.state), state_hash(fresh.sessions.state)));
@@ -274,7 +274,7 @@ static void what_is_known_beside_the_state_changes_nothing(void **context)
     state_free(fresh.sessions.state);
 }
 
-static void a_state_that_is_replaced_is_looked_at_again(void **context)
+static void cache_is_invalidated_when_state_is_replaced(void **context)
 {
     struct world *w = *context;
     assert_int_equal(open_session(w, 1, start_ms, start_ms), ERR_OK);
@@ -294,7 +294,7 @@ static void a_state_that_is_replaced_is_looked_at_again(void **context)
     state_free(older.sessions.state);
 }
 
-static void without_a_session_nothing_is_remembered(void **context)
+static void sessionless_commands_are_not_recorded(void **context)
 {
     struct world *w = *context;
     assert_int_equal(apply_seq(w, 0, 1, start_ms), SESSION_FRESH);
@@ -306,20 +306,20 @@ int main(void)
 {
 #define TEST(f) cmocka_unit_test_setup_teardown(f, setup, teardown)
     const struct CMUnitTest tests[] = {
-        TEST(a_command_is_applied_once),
-        TEST(a_session_that_was_not_opened_is_rejected),
-        TEST(any_order_of_numbers_is_remembered),
-        TEST(beyond_the_limit_the_oldest_gap_is_closed),
-        TEST(an_expired_session_is_rejected_and_cannot_be_opened_again),
-        TEST(a_session_opened_by_a_clock_that_is_ahead_cannot_come_back_either),
-        TEST(a_session_in_use_does_not_expire),
-        TEST(a_users_key_gives_back_the_first_outcome),
-        TEST(a_long_result_of_a_key_is_known_to_be_forgotten),
-        TEST(the_number_of_keys_is_bounded),
+        TEST(command_is_applied_once),
+        TEST(unopened_session_is_rejected),
+        TEST(out_of_order_sequence_numbers_are_tracked),
+        TEST(oldest_gap_is_closed_at_range_limit),
+        TEST(expired_session_cannot_be_used_or_reopened),
+        TEST(session_with_future_timestamp_cannot_be_reopened),
+        TEST(active_session_does_not_expire),
+        TEST(idempotency_key_returns_first_outcome),
+        TEST(oversized_result_is_marked_as_discarded),
+        TEST(number_of_keys_is_bounded),
         TEST(large_outcomes_share_a_budget),
-        TEST(what_is_known_beside_the_state_changes_nothing),
-        TEST(a_state_that_is_replaced_is_looked_at_again),
-        TEST(without_a_session_nothing_is_remembered),
+        TEST(cache_does_not_affect_verdicts),
+        TEST(cache_is_invalidated_when_state_is_replaced),
+        TEST(sessionless_commands_are_not_recorded),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

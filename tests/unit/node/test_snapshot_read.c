@@ -1,4 +1,4 @@
-/* Reading a node's snapshot from outside, for a backup or by another node. */
+/* Tests reading a node's snapshot over RPC, as backups and other nodes do. */
 #include <inttypes.h>
 
 #include "rig.h"
@@ -20,7 +20,7 @@ static struct saved save(struct cluster *c)
     return s;
 }
 
-/* Its end, which is no bytes, so that the answer can be shown as JSON. */
+/* Reads at the end of the file. The reply has no binary data, so it can be converted to JSON. */
 static struct reply read_end(struct cluster *c, uint64_t min, const struct saved *s)
 {
     char params[96];
@@ -35,32 +35,32 @@ static void write_more(struct cluster *c)
                      ERR_OK);
 }
 
-static void what_is_being_read_stays_although_there_is_a_newer_one(void **unused)
+static void snapshot_is_retained_while_being_read(void **unused)
 {
     (void)unused;
     struct cluster *c = rig_start(1);
     struct saved old[6];
     char expected[64];
-    for (int i = 0; i < 4; i++) { /* so many at a time */
+    for (int i = 0; i < 4; i++) { /* The maximum number of pinned snapshots. */
         write_more(c);
         old[i] = save(c);
         assert_int_equal(read_end(c, 0, &old[i]).err, ERR_OK);
     }
     write_more(c);
     old[4] = save(c);
-    assert_rejected(read_end(c, 0, &old[4]), ERR_NOT_FOUND); /* they are read, this one waits */
+    assert_rejected(read_end(c, 0, &old[4]), ERR_NOT_FOUND); /* All pins are in use. */
     for (int i = 0; i < 4; i++) {
         snprintf(expected, sizeof expected, "[%" PRIu64 ",%" PRIu64 ",true,\"\"]", old[i].index,
                  old[i].term);
         assert_reply(read_end(c, 0, &old[i]), expected);
     }
     assert_true(cluster_run(c, 11 * SECOND));
-    assert_rejected(read_end(c, 0, &old[0]), ERR_NOT_FOUND); /* nobody has read it for a while */
+    assert_rejected(read_end(c, 0, &old[0]), ERR_NOT_FOUND); /* The idle pin has expired. */
     assert_int_equal(read_end(c, 0, &old[4]).err, ERR_OK);
     rig_end(c);
 }
 
-static uint64_t index_in_place(struct cluster *c)
+static uint64_t current_snapshot_index(struct cluster *c)
 {
     struct buffer status = {0};
     node_status(sim_process_node(cluster_host(c, 0)), &status);
@@ -69,7 +69,7 @@ static uint64_t index_in_place(struct cluster *c)
     return index;
 }
 
-static void one_that_is_too_old_is_renewed(void **unused)
+static void outdated_snapshot_triggers_new_save(void **unused)
 {
     (void)unused;
     struct cluster *c = rig_start(1);
@@ -78,7 +78,7 @@ static void one_that_is_too_old_is_renewed(void **unused)
     write_more(c);
     assert_rejected(read_end(c, s.index + 1, &newest), ERR_NOT_FOUND);
     assert_true(cluster_run(c, SECOND));
-    assert_true(index_in_place(c) > s.index);
+    assert_true(current_snapshot_index(c) > s.index);
     assert_rejected(rig_call(c, 0, "snapshot_read", "[0,0,0,\"x\"]"), ERR_INVALID);
     rig_end(c);
 }
@@ -86,8 +86,8 @@ static void one_that_is_too_old_is_renewed(void **unused)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(what_is_being_read_stays_although_there_is_a_newer_one),
-        cmocka_unit_test(one_that_is_too_old_is_renewed),
+        cmocka_unit_test(snapshot_is_retained_while_being_read),
+        cmocka_unit_test(outdated_snapshot_triggers_new_save),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,6 +1,6 @@
-/* A read of the log can overtake a truncation in the queue of the disk thread and bring entries of
- * another term than the log has by now. Here it is the test that has them be of another term; what
- * the node makes of them, sim/safety/safety.h checks against what is right. */
+/* A log read can overtake a truncation in the disk thread's queue and return entries from a stale
+ * term. These tests inject such entries, and the invariants in sim/safety/ verify the node's
+ * response. */
 #include "rig.h"
 
 #include "node/node_internal.h"
@@ -16,25 +16,25 @@ static struct cluster *start(uint32_t nodes, const struct script_app *script)
 {
     struct cluster_options o = cluster_defaults(1);
     o.nodes = nodes;
-    o.cache_bytes_max = 256; /* next to nothing of the log stays in memory */
+    o.cache_bytes_max = 256; /* Force log reads from disk. */
     o.scripts = script;
     o.scripts_count = script != NULL;
     o.script_limits.commits_max = 4;
     return rig_start_with(&o);
 }
 
-static void write_some(struct cluster *c, uint32_t host)
+static void write_entries(struct cluster *c, uint32_t host)
 {
     static struct reply a[COMMANDS];
     for (int i = 0; i < COMMANDS; i++) {
-        rig_ask(c, host, "propose", "[\"kv\",\"set\",{\"key\":\"k\",\"value\":1}]", &a[i]);
+        rig_send(c, host, "propose", "[\"kv\",\"set\",{\"key\":\"k\",\"value\":1}]", &a[i]);
         assert_true(cluster_run(c, i % 10 == 0 ? MS : 0));
     }
     rig_await(c, &a[COMMANDS - 1], 5 * SECOND);
 }
 
-/* Which of a node's reads. */
-typedef struct store_read *(*read_of_fn)(struct node *n);
+/* Selects one of a node's log reads. */
+typedef struct store_read *(*select_read_fn)(struct node *n);
 
 static struct store_read *read_for_apply(struct node *n)
 {
@@ -57,14 +57,14 @@ static struct store_read *read_for_peer(struct node *n)
     return NULL;
 }
 
-/* Waits for such a read that has something, and is not reported yet, and makes it stale. */
-static void spoil(struct cluster *c, uint32_t host, read_of_fn read_of)
+/* Waits for a read that has completed but is not yet reported, and makes its entries stale. */
+static void make_read_stale(struct cluster *c, uint32_t host, select_read_fn select_read)
 {
     struct store_read *read = NULL;
     for (int i = 0; i < 100000 && (read == NULL || read->count == 0); i++) {
         assert_true(world_step(cluster_world(c), UINT64_MAX));
         struct node *n = node_of(c, host);
-        read = n != NULL ? read_of(n) : NULL;
+        read = n != NULL ? select_read(n) : NULL;
     }
     assert_non_null(read);
     assert_true(read->count > 0);
@@ -78,18 +78,17 @@ static void stale_entries_are_not_applied(void **ctx)
     (void)ctx;
     struct cluster *c = start(3, NULL);
     uint32_t host = (cluster_leader(c) + 1) % 3;
-    write_some(c, cluster_leader(c));
-    sim_process_terminate(cluster_host(c, host),
-                          SIM_END_CRASH); /* it applies all of its log again */
+    write_entries(c, cluster_leader(c));
+    sim_process_terminate(cluster_host(c, host), SIM_END_CRASH); /* Forces a full log replay. */
     for (int times = 0; times < 3; times++) {
-        spoil(c, host, read_for_apply);
+        make_read_stale(c, host, read_for_apply);
     }
     assert_true(cluster_run(c, SECOND));
     assert_true(cluster_await_convergence(c, 5 * SECOND));
     rig_end(c);
 }
 
-static void stale_entries_are_not_told_to_hooks(void **ctx)
+static void stale_entries_are_not_delivered_to_hooks(void **ctx)
 {
     (void)ctx;
     static const struct script_app script = {
@@ -101,9 +100,9 @@ static void stale_entries_are_not_told_to_hooks(void **ctx)
                   "end)\n",
     };
     struct cluster *c = start(1, &script);
-    write_some(c, 0);
+    write_entries(c, 0);
     for (int times = 0; times < 3; times++) {
-        spoil(c, 0, read_for_hooks);
+        make_read_stale(c, 0, read_for_hooks);
     }
     assert_true(cluster_run(c, COMMANDS * 10 * MS));
     const struct events *e = cluster_events(c);
@@ -127,11 +126,11 @@ static void stale_entries_are_not_sent_to_a_follower(void **ctx)
     assert_true(cluster_run(c, SECOND));
     leader = 3 - leader - away;
     assert_int_equal(cluster_leader(c), leader);
-    assert_int_equal(cluster_term(c), 2); /* so there was an earlier one to be of */
-    write_some(c, leader);
+    assert_int_equal(cluster_term(c), 2); /* An earlier term exists for the stale entries. */
+    write_entries(c, leader);
     cluster_boot_all(c);
     for (int times = 0; times < 3; times++) {
-        spoil(c, leader, read_for_peer);
+        make_read_stale(c, leader, read_for_peer);
     }
     assert_true(cluster_run(c, SECOND));
     assert_int_equal(cluster_leader(c), leader);
@@ -139,15 +138,15 @@ static void stale_entries_are_not_sent_to_a_follower(void **ctx)
     rig_end(c);
 }
 
-/* The configuration is in effect within the turn that appends it: the connections change there and
- * then, while the disk is still reading for one that leaves. */
-static void a_member_that_is_read_for_can_be_removed(void **ctx)
+/* A configuration takes effect in the turn that appends it, so a peer can be removed while a disk
+ * read for it is in progress. */
+static void member_can_be_removed_during_log_read(void **ctx)
 {
     (void)ctx;
     struct cluster *c = start(4, NULL);
     uint32_t leader = cluster_leader(c), leaving = (leader + 1) % 4;
     sim_process_terminate(cluster_host(c, leaving), SIM_END_GUARDIAN);
-    write_some(c, leader);
+    write_entries(c, leader);
     cluster_boot_all(c);
     struct node *n = node_of(c, leader);
     while (read_for_peer(n) == NULL) {
@@ -157,13 +156,13 @@ static void a_member_that_is_read_for_can_be_removed(void **ctx)
     char params[32];
     snprintf(params, sizeof params, "[\"n%u\"]", leaving + 1);
     assert_int_equal(rig_call(c, leader, "members_remove", params).err, ERR_OK);
-    assert_non_null(read_for_peer(n)); /* the other two have committed it meanwhile */
+    assert_non_null(read_for_peer(n)); /* The removal committed during the read. */
     const struct peer_link *o = peers_find(n, leaving + 1);
     assert_true(o == NULL || !o->up);
     assert_true(cluster_run(c, SECOND));
     assert_null(read_for_peer(n));
     assert_int_equal(cluster_leader(c), leader);
-    /* And it may come back. */
+    /* The removed node can rejoin. */
     sim_process_terminate(cluster_host(c, leaving), SIM_END_GUARDIAN);
     cluster_wipe(c, leaving);
     assert_int_equal(
@@ -179,9 +178,9 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(stale_entries_are_not_applied),
-        cmocka_unit_test(stale_entries_are_not_told_to_hooks),
+        cmocka_unit_test(stale_entries_are_not_delivered_to_hooks),
         cmocka_unit_test(stale_entries_are_not_sent_to_a_follower),
-        cmocka_unit_test(a_member_that_is_read_for_can_be_removed),
+        cmocka_unit_test(member_can_be_removed_during_log_read),
     };
     return cmocka_run_group_tests_name("node/stale_reads", tests, NULL, NULL);
 }

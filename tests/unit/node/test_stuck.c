@@ -1,5 +1,5 @@
-/* An entry that ends every process that applies it: nodes stop before it, and go on when an
- * operator has it refused. What the guardian does for it: unit/guardian/test_deaths.c. */
+/* Tests entries that crash the process that applies them. Nodes stop before such an entry and
+ * resume when an operator skips it. See unit/guardian/test_crashes.c for crash counting. */
 #include "rig.h"
 
 #include "machine/internal.h"
@@ -7,10 +7,10 @@
 #include "wire/writer.h"
 
 struct poison {
-    uint32_t hosts; /* a set: who dies of it */
+    uint32_t hosts; /* Bit mask of the hosts that crash on the entry. */
 };
 
-static bool dies(void *ctx, uint32_t host, const struct entry *entry)
+static bool should_crash(void *ctx, uint32_t host, const struct entry *entry)
 {
     const struct poison *p = ctx;
     return (p->hosts >> host & 1) != 0 && entry->kind == ENTRY_COMMAND &&
@@ -20,7 +20,7 @@ static bool dies(void *ctx, uint32_t host, const struct entry *entry)
 static struct cluster *start(struct poison *p)
 {
     struct cluster_options o = cluster_defaults(7);
-    o.should_crash = dies;
+    o.should_crash = should_crash;
     o.should_crash_ctx = p;
     return rig_start_with(&o);
 }
@@ -49,13 +49,13 @@ static bool all_stuck(struct cluster *c)
         assert_true(condition);                                           \
     } while (0)
 
-static void give_poison(struct cluster *c, struct reply *a)
+static void propose_poison(struct cluster *c, struct reply *a)
 {
-    rig_ask(c, cluster_leader(c), "propose",
-            "[\"kv\",\"set\",{\"key\":\"a\",\"value\":\"deadly\"}]", a);
+    rig_send(c, cluster_leader(c), "propose",
+             "[\"kv\",\"set\",{\"key\":\"a\",\"value\":\"deadly\"}]", a);
 }
 
-static enum err ask_skip(struct cluster *c, uint32_t host, raft_index index, bool force)
+static enum err request_skip(struct cluster *c, uint32_t host, raft_index index, bool force)
 {
     char params[64];
     snprintf(params, sizeof params, "[%llu,%s]", (unsigned long long)index,
@@ -63,13 +63,13 @@ static enum err ask_skip(struct cluster *c, uint32_t host, raft_index index, boo
     return rig_call(c, host, "log_skip", params).err;
 }
 
-static void nodes_stop_before_an_entry_that_they_died_in_twice(void **ctx)
+static void nodes_stop_before_entry_that_crashed_twice(void **ctx)
 {
     (void)ctx;
     struct poison p = {.hosts = 7};
     struct cluster *c = start(&p);
     struct reply lost;
-    give_poison(c, &lost);
+    propose_poison(c, &lost);
     EVENTUALLY(c, all_stuck(c));
     raft_index at = stuck_at(c, 0);
     for (uint32_t i = 0; i < 3; i++) {
@@ -78,7 +78,7 @@ static void nodes_stop_before_an_entry_that_they_died_in_twice(void **ctx)
         assert_int_equal(n->stuck.crashes, 2);
         assert_int_equal(n->apply.last_applied, at - 1);
     }
-    /* They lead, follow and answer all the same. */
+    /* Stuck nodes still elect a leader, replicate and serve requests. */
     uint32_t leader = cluster_await_leader(c, 5 * SECOND);
     (void)leader;
     leader = cluster_leader(c);
@@ -90,16 +90,16 @@ static void nodes_stop_before_an_entry_that_they_died_in_twice(void **ctx)
         rig_call(c, leader, "query", "[\"kv\",\"get\",{\"key\":\"b\"},{\"read\":\"local\"}]").err,
         ERR_OK);
 
-    assert_int_equal(ask_skip(c, leader, at - 1, false), ERR_CONFLICT);
-    assert_int_equal(ask_skip(c, leader, at + 1000, false), ERR_INVALID);
-    assert_true(cluster_run(c, 3 * SECOND)); /* the leader has heard how far the others are */
-    assert_int_equal(ask_skip(c, (leader + 1) % 3, at, false), ERR_OK);
+    assert_int_equal(request_skip(c, leader, at - 1, false), ERR_CONFLICT);
+    assert_int_equal(request_skip(c, leader, at + 1000, false), ERR_INVALID);
+    assert_true(cluster_run(c, 3 * SECOND)); /* Let the leader learn the followers' progress. */
+    assert_int_equal(request_skip(c, (leader + 1) % 3, at, false), ERR_OK);
     EVENTUALLY(c,
                cluster_has_converged(c) && stuck_at(c, 0) + stuck_at(c, 1) + stuck_at(c, 2) == 0);
     leader = cluster_await_leader(c, 5 * SECOND);
     assert_int_equal(
         rig_call(c, leader, "propose", "[\"kv\",\"set\",{\"key\":\"b\",\"value\":1}]").err, ERR_OK);
-    /* Replaying the log comes to the same. */
+    /* Log replay yields the same state. */
     sim_process_terminate(cluster_host(c, leader), SIM_END_GUARDIAN);
     assert_true(cluster_run(c, SECOND));
     cluster_boot_all(c);
@@ -107,8 +107,8 @@ static void nodes_stop_before_an_entry_that_they_died_in_twice(void **ctx)
     rig_end(c);
 }
 
-/* It may be replaced yet: then the entry is to be applied after all. */
-static void an_entry_waits_while_a_skip_of_it_is_not_committed(void **ctx)
+/* An uncommitted skip can still be overwritten, in which case the entry must be applied. */
+static void entry_waits_for_uncommitted_skip(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(1);
@@ -121,7 +121,7 @@ static void an_entry_waits_while_a_skip_of_it_is_not_committed(void **ctx)
     entry_encode(&(struct entry){.kind = ENTRY_SKIP, .payload = buffer_bytes(&payload)}, &body);
     skip_appended(n, skip_at, buffer_bytes(&body));
     struct reply a;
-    rig_ask(c, 0, "propose", set, &a);
+    rig_send(c, 0, "propose", set, &a);
     assert_true(cluster_run(c, SECOND));
     assert_int_equal(n->commit_index, next);
     assert_int_equal(node_last_applied(n), next - 1);
@@ -134,8 +134,8 @@ static void an_entry_waits_while_a_skip_of_it_is_not_committed(void **ctx)
     rig_end(c);
 }
 
-/* A shortage of this node is no verdict on the command, nor the end of the node. */
-static void a_node_whose_machines_lack_memory_tries_again(void **ctx)
+/* A local memory shortage must neither reject the command nor terminate the node. */
+static void apply_is_retried_after_out_of_memory(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(1);
@@ -168,21 +168,22 @@ static void make_leader(struct cluster *c, uint32_t host)
     assert_int_equal(cluster_leader(c), host);
 }
 
-/* Two of three can apply it: the third takes over their state, and does not lead until then. */
-static void a_node_that_is_stuck_takes_over_the_state_of_one_that_got_past(void **ctx)
+/* Two of three nodes can apply the entry. The third must not be the leader until it has
+ * resynced. */
+static void stuck_node_resyncs_from_healthy_peer(void **ctx)
 {
     (void)ctx;
     struct poison p = {.hosts = 4};
     struct cluster *c = start(&p);
     make_leader(c, 2);
     struct reply lost;
-    give_poison(c, &lost);
+    propose_poison(c, &lost);
     EVENTUALLY(c, stuck_at(c, 2) != 0);
     raft_index at = stuck_at(c, 2);
     EVENTUALLY(c, stuck_at(c, 2) == 0 && cluster_has_converged(c));
     assert_int_not_equal(cluster_leader(c), 2);
     assert_true(node_last_applied(sim_process_node(cluster_host(c, 2))) >= at);
-    /* Its own snapshot holds the entry by now: a restart does not meet it again. */
+    /* Once the local snapshot covers the entry, a restart does not apply it again. */
     EVENTUALLY(c, store_snapshot(sim_process_node(cluster_host(c, 2))->store)->last.index >= at);
     sim_process_terminate(cluster_host(c, 2), SIM_END_GUARDIAN);
     cluster_boot_all(c);
@@ -191,15 +192,16 @@ static void a_node_that_is_stuck_takes_over_the_state_of_one_that_got_past(void 
     rig_end(c);
 }
 
-/* The only node that got past was away when the entry was skipped: it goes back. */
-static void skip_what_one_had_applied(bool has_snapshot)
+/* The only node that applied the entry is offline when the entry is skipped, so it must roll
+ * back. */
+static void check_skip_of_applied_entry(bool has_snapshot)
 {
     struct poison p = {.hosts = 6};
     struct cluster *c = start(&p);
     make_leader(c, 0);
     raft_index before = node_last_applied(sim_process_node(cluster_host(c, 0)));
     struct reply given;
-    give_poison(c, &given);
+    propose_poison(c, &given);
     rig_await(c, &given, 5 * SECOND);
     assert_int_equal(given.err, ERR_OK);
     if (has_snapshot) {
@@ -212,32 +214,32 @@ static void skip_what_one_had_applied(bool has_snapshot)
     assert_true(at > before);
     EVENTUALLY(c, cluster_leader(c) != CLUSTER_NO_HOST);
     assert_true(cluster_run(c, 3 * SECOND));
-    assert_int_equal(ask_skip(c, cluster_leader(c), at, false), ERR_UNREACHABLE);
-    assert_int_equal(ask_skip(c, cluster_leader(c), at, true), ERR_OK);
+    assert_int_equal(request_skip(c, cluster_leader(c), at, false), ERR_UNREACHABLE);
+    assert_int_equal(request_skip(c, cluster_leader(c), at, true), ERR_OK);
     cluster_boot_all(c);
     EVENTUALLY(c, cluster_has_converged(c) && stuck_at(c, 0) == 0 &&
                       node_last_applied(sim_process_node(cluster_host(c, 0))) > at);
     assert_no_value(rig_call(c, 0, "query", "[\"kv\",\"get\",{\"key\":\"a\"}]"));
-    /* Where its own snapshot is old enough, no other node is needed. */
+    /* A resync is needed only if the local snapshot includes the skipped entry. */
     assert_int_equal(sim_process_node(cluster_host(c, 0))->resync.from != 0, has_snapshot);
     rig_end(c);
 }
 
-static void a_node_that_had_applied_what_was_skipped_goes_back(void **ctx)
+static void node_rolls_back_skipped_entry(void **ctx)
 {
     (void)ctx;
-    skip_what_one_had_applied(false);
+    check_skip_of_applied_entry(false);
 }
 
-static void a_node_whose_snapshot_has_what_was_skipped_takes_over_another_state(void **ctx)
+static void node_resyncs_if_snapshot_includes_skipped_entry(void **ctx)
 {
     (void)ctx;
-    skip_what_one_had_applied(true);
+    check_skip_of_applied_entry(true);
 }
 
-/* The state that it took from another is newer than its log, which ends where the leader's begins:
- * the leader's snapshot takes that one's place. */
-static void a_leaders_snapshot_replaces_a_state_that_waits_to_be_taken_over(void **ctx)
+/* The resynced state is ahead of the node's log, and the leader has compacted the missing entries.
+ * The leader's snapshot must replace the resynced state. */
+static void leader_snapshot_replaces_pending_resync(void **ctx)
 {
     (void)ctx;
     struct cluster_options o = cluster_defaults(7);
@@ -263,7 +265,7 @@ static void a_leaders_snapshot_replaces_a_state_that_waits_to_be_taken_over(void
     rig_end(c);
 }
 
-/* Its digits are `number`, behind so many zeroes. */
+/* Writes `number`, zero-padded to size_bytes. */
 static void write_value(struct cluster *c, int key, int number, int size_bytes)
 {
     static char command[300000];
@@ -272,15 +274,15 @@ static void write_value(struct cluster *c, int key, int number, int size_bytes)
     assert_int_equal(rig_call(c, 0, "propose", command).err, ERR_OK);
 }
 
-/* Both are loaded into the same place: the leader has to send its own again. */
-static void a_leaders_snapshot_comes_while_a_node_goes_back_to_its_own(void **ctx)
+/* Both snapshots load into the same staging state, so the leader has to resend its snapshot. */
+static void leader_snapshot_can_arrive_during_rollback(void **ctx)
 {
     (void)ctx;
     struct cluster_options o = cluster_defaults(7);
     o.snapshot.keep_entries = 0;
     struct cluster *c = rig_start_with(&o);
     make_leader(c, 0);
-    for (int i = 0; i < 8; i++) { /* a block each: loading it takes longer than the leader's */
+    for (int i = 0; i < 8; i++) { /* One block per value slows the local load. */
         write_value(c, i, i, 260000);
     }
     for (uint32_t i = 0; i < 3; i++) {
@@ -306,15 +308,15 @@ static void a_leaders_snapshot_comes_while_a_node_goes_back_to_its_own(void **ct
     rig_end(c);
 }
 
-/* There is no other voter: it goes on leading, and may act as a leader once it has the state. */
-static void a_leader_that_takes_over_a_state_is_ready_to_lead(void **ctx)
+/* The only voter remains the leader and becomes ready once the resync completes. */
+static void leader_is_ready_after_resync(void **ctx)
 {
     (void)ctx;
     struct poison p = {.hosts = 1};
     struct cluster_options o = cluster_defaults(7);
     o.nodes = 1;
     o.spares = 1;
-    o.should_crash = dies;
+    o.should_crash = should_crash;
     o.should_crash_ctx = &p;
     struct cluster *c = rig_start_with(&o);
     assert_int_equal(cluster_change(c, 0,
@@ -322,7 +324,7 @@ static void a_leader_that_takes_over_a_state_is_ready_to_lead(void **ctx)
                                         .kind = CLUSTER_ADD, .host = 1, .timeout_us = 10 * SECOND}),
                      ERR_OK);
     struct reply lost;
-    give_poison(c, &lost);
+    propose_poison(c, &lost);
     EVENTUALLY(c, stuck_at(c, 0) != 0);
     EVENTUALLY(c, stuck_at(c, 0) == 0 && cluster_has_converged(c));
     const struct node *n = sim_process_node(cluster_host(c, 0));
@@ -333,15 +335,15 @@ static void a_leader_that_takes_over_a_state_is_ready_to_lead(void **ctx)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(nodes_stop_before_an_entry_that_they_died_in_twice),
-        cmocka_unit_test(an_entry_waits_while_a_skip_of_it_is_not_committed),
-        cmocka_unit_test(a_node_whose_machines_lack_memory_tries_again),
-        cmocka_unit_test(a_node_that_is_stuck_takes_over_the_state_of_one_that_got_past),
-        cmocka_unit_test(a_node_that_had_applied_what_was_skipped_goes_back),
-        cmocka_unit_test(a_node_whose_snapshot_has_what_was_skipped_takes_over_another_state),
-        cmocka_unit_test(a_leader_that_takes_over_a_state_is_ready_to_lead),
-        cmocka_unit_test(a_leaders_snapshot_replaces_a_state_that_waits_to_be_taken_over),
-        cmocka_unit_test(a_leaders_snapshot_comes_while_a_node_goes_back_to_its_own),
+        cmocka_unit_test(nodes_stop_before_entry_that_crashed_twice),
+        cmocka_unit_test(entry_waits_for_uncommitted_skip),
+        cmocka_unit_test(apply_is_retried_after_out_of_memory),
+        cmocka_unit_test(stuck_node_resyncs_from_healthy_peer),
+        cmocka_unit_test(node_rolls_back_skipped_entry),
+        cmocka_unit_test(node_resyncs_if_snapshot_includes_skipped_entry),
+        cmocka_unit_test(leader_is_ready_after_resync),
+        cmocka_unit_test(leader_snapshot_replaces_pending_resync),
+        cmocka_unit_test(leader_snapshot_can_arrive_during_rollback),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,5 +1,5 @@
-/* Why a program could not be run, told by one that is nowhere, one that may not be run, and a PATH
- * with folders that this user may not read. */
+/* Tests the errors reported for missing programs, non-executable files and unreadable PATH
+ * directories. */
 #include "os/process/exec_program.h"
 
 #include <errno.h>
@@ -18,57 +18,59 @@
 
 enum { NOBODY = 65534, RAN = 200 };
 
-static char top[] = "/tmp/mk-exec-XXXXXX";
+static char temp_dir[] = "/tmp/mk-exec-XXXXXX";
 
-static const char *in_top(const char *name)
+static const char *temp_path(const char *name)
 {
     static char path[2][64];
     static unsigned turn;
     turn ^= 1;
-    snprintf(path[turn], sizeof path[turn], "%s/%s", top, name);
+    snprintf(path[turn], sizeof path[turn], "%s/%s", temp_dir, name);
     return path[turn];
 }
 
 static void write_file(const char *name, mode_t mode)
 {
-    int fd = open(in_top(name), O_WRONLY | O_CREAT | O_EXCL, 0600);
+    int fd = open(temp_path(name), O_WRONLY | O_CREAT | O_EXCL, 0600);
     assert_true(fd >= 0);
     assert_int_equal(dprintf(fd, "#!/bin/sh\nexit %d\n", RAN), 19);
     assert_int_equal(fchmod(fd, mode), 0);
     close(fd);
 }
 
-/* closed/ cannot be read, open/ has a program that runs and one that may not. */
+/* Creates closed/, which is unreadable, and open/, with one executable and one non-executable
+ * file. */
 static int make_dirs(void **state)
 {
     (void)state;
-    assert_non_null(mkdtemp(top));
-    assert_int_equal(chmod(top, 0755), 0);
-    assert_int_equal(mkdir(in_top("open"), 0755), 0);
-    assert_int_equal(mkdir(in_top("closed"), 0755), 0);
-    assert_int_equal(mkdir(in_top("open/folder"), 0755), 0);
+    assert_non_null(mkdtemp(temp_dir));
+    assert_int_equal(chmod(temp_dir, 0755), 0);
+    assert_int_equal(mkdir(temp_path("open"), 0755), 0);
+    assert_int_equal(mkdir(temp_path("closed"), 0755), 0);
+    assert_int_equal(mkdir(temp_path("open/folder"), 0755), 0);
     write_file("open/good", 0755);
     write_file("open/not-for-you", 0644);
-    return chmod(in_top("closed"), 0);
+    return chmod(temp_path("closed"), 0);
 }
 
 static int remove_dirs(void **state)
 {
     (void)state;
-    unlink(in_top("open/good"));
-    unlink(in_top("open/not-for-you"));
-    rmdir(in_top("open/folder"));
-    rmdir(in_top("open"));
-    rmdir(in_top("closed"));
-    return rmdir(top);
+    unlink(temp_path("open/good"));
+    unlink(temp_path("open/not-for-you"));
+    rmdir(temp_path("open/folder"));
+    rmdir(temp_path("open"));
+    rmdir(temp_path("closed"));
+    return rmdir(temp_dir);
 }
 
-/* As an ordinary user, for root may read all folders: errno, or RAN. */
+/* Runs a program as an unprivileged user, because root can read any directory. Returns errno or
+ * RAN. */
 static int run(const char *program, const char *path)
 {
     pid_t pid = fork();
     if (pid == 0) {
-        if (setenv("PATH", path, 1) != 0 || chdir(in_top("open")) != 0 ||
+        if (setenv("PATH", path, 1) != 0 || chdir(temp_path("open")) != 0 ||
             (getuid() == 0 && setuid(NOBODY) != 0)) {
             _exit(EXIT_FAILURE);
         }
@@ -81,23 +83,23 @@ static int run(const char *program, const char *path)
     return WEXITSTATUS(status);
 }
 
-static void what_is_nowhere_is_not_found_whatever_dirs_may_not_be_read(void **state)
+static void missing_program_is_enoent_despite_unreadable_dirs(void **state)
 {
     (void)state;
     char path[256];
-    snprintf(path, sizeof path, "%s:%s:/etc/passwd", in_top("closed"), in_top("open"));
+    snprintf(path, sizeof path, "%s:%s:/etc/passwd", temp_path("closed"), temp_path("open"));
     assert_int_equal(run("no-such-program", path), ENOENT);
     assert_int_equal(run("folder", path), ENOENT);
     assert_int_equal(run("good", path), RAN);
     assert_int_equal(run("not-for-you", path), EACCES);
-    /* A file among the folders, and nothing else. */
+    /* The only PATH entry is a regular file. */
     assert_int_equal(run("good", "/etc/passwd"), ENOENT);
-    /* No name at all is the current folder. */
+    /* An empty PATH entry means the current directory. */
     assert_int_equal(run("not-for-you", ":/etc/passwd"), EACCES);
     assert_int_equal(run("no-such-program", ":/etc/passwd"), ENOENT);
 }
 
-static void a_path_is_told_as_it_is(void **state)
+static void explicit_path_reports_original_errno(void **state)
 {
     (void)state;
     assert_int_equal(run("./not-for-you", "/bin"), EACCES);
@@ -108,8 +110,8 @@ static void a_path_is_told_as_it_is(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(what_is_nowhere_is_not_found_whatever_dirs_may_not_be_read),
-        cmocka_unit_test(a_path_is_told_as_it_is),
+        cmocka_unit_test(missing_program_is_enoent_despite_unreadable_dirs),
+        cmocka_unit_test(explicit_path_reports_original_errno),
     };
     return cmocka_run_group_tests(tests, make_dirs, remove_dirs);
 }

@@ -1,4 +1,4 @@
-/* Whoever writes log lines waits for nobody who reads them. */
+/* Tests that logging never blocks on a slow reader. */
 #include "../net/check.h"
 
 #include <fcntl.h>
@@ -7,23 +7,23 @@
 
 #include "os/log_writer.h"
 
-enum { LINES = 40000 /* more than the queue takes */, READ_MS = 10000, TOO_LONG_S = 60 };
+enum { LINES = 40000 /* exceeds the queue capacity */, READ_MS = 10000, TIMEOUT_S = 60 };
 
-static int64_t no_time(void *clock)
+static int64_t zero_clock(void *clock)
 {
     (void)clock;
     return 0;
 }
 
-/* The number behind key, or -1. */
+/* Returns the number that follows `key`, or -1. */
 static long number_after(const char *line, const char *key)
 {
     const char *at = strstr(line, key);
     return at != NULL ? atol(at + strlen(key)) : -1;
 }
 
-/* What the next line stands for: itself, or those that were dropped in its place. */
-static long take_line(const char *line, long next, long *dropped)
+/* Checks one line, which is either the next message or a count of dropped messages. */
+static long check_line(const char *line, long next, long *dropped)
 {
     long gap = number_after(line, " dropped=");
     if (gap < 0) {
@@ -34,7 +34,7 @@ static long take_line(const char *line, long next, long *dropped)
     return gap;
 }
 
-/* Each line comes, in order, or is counted. Returns how many were dropped. */
+/* Checks that every line arrives in order or is counted as dropped. Returns the number dropped. */
 static long read_lines(int fd, long lines)
 {
     struct buffer got = {0};
@@ -48,7 +48,7 @@ static long read_lines(int fd, long lines)
         uint8_t *end;
         while (got.size > 0 && (end = memchr(got.data, '\n', got.size)) != NULL) {
             *end = 0;
-            next += take_line((char *)got.data, next, &dropped);
+            next += check_line((char *)got.data, next, &dropped);
             buffer_consume(&got, (size_t)(end - got.data) + 1);
         }
     }
@@ -57,52 +57,53 @@ static long read_lines(int fd, long lines)
     return dropped;
 }
 
-static void log_unread_then_read(int write_end, int read_end)
+static void check_stalled_reader(int write_end, int read_end)
 {
-    struct log log = {.format = LOG_LOGFMT, .wall_ms = no_time};
+    struct log log = {.format = LOG_LOGFMT, .wall_ms = zero_clock};
     log_writer_start(&log, write_end);
-    alarm(TOO_LONG_S); /* ends this program if a line waits */
+    alarm(TIMEOUT_S); /* Kills the test if a write blocks. */
     for (uint64_t n = 0; n < LINES; n++) {
         log_info(&log, "a line that nobody reads for now", log_u64("n", n));
     }
-    log_writer_finish(&log); /* nor does the end */
+    log_writer_finish(&log); /* Must not block either. */
     alarm(0);
     assert_true(log_dropped_count(&log) > 0);
     assert_int_equal(read_lines(read_end, LINES), log_dropped_count(&log));
 
     log_info(&log, "read again", log_u64("n", 0));
     assert_int_equal(read_lines(read_end, 1), 0);
-    assert_int_equal(fcntl(write_end, F_GETFL) & O_NONBLOCK, 0); /* it is not ours alone */
+    /* Other processes share these flags. */
+    assert_int_equal(fcntl(write_end, F_GETFL) & O_NONBLOCK, 0);
 }
 
-static void nobody_waits_for_the_reader_of_a_pipe(void **state)
+static void full_pipe_does_not_block(void **state)
 {
     (void)state;
     int ends[2];
     assert_int_equal(pipe(ends), 0);
-    log_unread_then_read(ends[1], ends[0]);
+    check_stalled_reader(ends[1], ends[0]);
 }
 
-static void nobody_waits_for_the_reader_of_a_socket(void **state)
+static void full_socket_does_not_block(void **state)
 {
     (void)state;
     int ends[2];
     assert_int_equal(socketpair(AF_UNIX, SOCK_STREAM, 0, ends), 0);
-    log_unread_then_read(ends[1], ends[0]);
+    check_stalled_reader(ends[1], ends[0]);
 }
 
-static void nobody_waits_for_a_terminal_that_is_paused(void **state)
+static void paused_terminal_does_not_block(void **state)
 {
     (void)state;
     int screen = posix_openpt(O_RDWR | O_NOCTTY);
     assert_true(screen >= 0 && grantpt(screen) == 0 && unlockpt(screen) == 0);
     int terminal = open(ptsname(screen), O_RDWR | O_NOCTTY);
     assert_true(terminal >= 0);
-    log_unread_then_read(terminal, screen);
+    check_stalled_reader(terminal, screen);
 }
 
-/* As with one of another user. */
-static void nobody_waits_although_a_pipe_cannot_be_opened_again(void **state)
+/* This happens when the pipe belongs to another user. */
+static void pipe_that_cannot_be_reopened_does_not_block(void **state)
 {
     (void)state;
     int ends[2];
@@ -111,10 +112,10 @@ static void nobody_waits_although_a_pipe_cannot_be_opened_again(void **state)
     assert_int_equal(getrlimit(RLIMIT_NOFILE, &before), 0);
     struct rlimit none = {.rlim_cur = 0, .rlim_max = before.rlim_max};
     assert_int_equal(setrlimit(RLIMIT_NOFILE, &none), 0);
-    struct log log = {.format = LOG_LOGFMT, .wall_ms = no_time};
+    struct log log = {.format = LOG_LOGFMT, .wall_ms = zero_clock};
     log_writer_start(&log, ends[1]);
     assert_int_equal(setrlimit(RLIMIT_NOFILE, &before), 0);
-    alarm(TOO_LONG_S);
+    alarm(TIMEOUT_S);
     for (uint64_t n = 0; n < LINES; n++) {
         log_info(&log, "a line that nobody reads for now", log_u64("n", n));
     }
@@ -122,14 +123,14 @@ static void nobody_waits_although_a_pipe_cannot_be_opened_again(void **state)
     assert_true(read_lines(ends[0], LINES) > 0);
 }
 
-/* What was said before a crash is there after it. */
-static void a_line_is_written_at_once_where_that_needs_no_waiting(void **state)
+/* Synchronous writes ensure that the last lines before a crash are not lost. */
+static void line_is_written_synchronously_when_possible(void **state)
 {
     (void)state;
     int ends[2];
     char text[256] = "";
     assert_int_equal(pipe(ends), 0);
-    struct log log = {.format = LOG_LOGFMT, .wall_ms = no_time};
+    struct log log = {.format = LOG_LOGFMT, .wall_ms = zero_clock};
     log_writer_start(&log, ends[1]);
     fcntl(ends[0], F_SETFL, O_NONBLOCK);
     log_info(&log, "the last word");
@@ -140,11 +141,11 @@ static void a_line_is_written_at_once_where_that_needs_no_waiting(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(nobody_waits_for_the_reader_of_a_pipe),
-        cmocka_unit_test(nobody_waits_for_the_reader_of_a_socket),
-        cmocka_unit_test(nobody_waits_for_a_terminal_that_is_paused),
-        cmocka_unit_test(nobody_waits_although_a_pipe_cannot_be_opened_again),
-        cmocka_unit_test(a_line_is_written_at_once_where_that_needs_no_waiting),
+        cmocka_unit_test(full_pipe_does_not_block),
+        cmocka_unit_test(full_socket_does_not_block),
+        cmocka_unit_test(paused_terminal_does_not_block),
+        cmocka_unit_test(pipe_that_cannot_be_reopened_does_not_block),
+        cmocka_unit_test(line_is_written_synchronously_when_possible),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,4 +1,4 @@
-/* The event loop and the worker thread. */
+/* Tests for the event loop and the worker thread. */
 #include "../net/check.h"
 
 #include <pthread.h>
@@ -12,11 +12,11 @@ struct seen {
     struct loop *loop;
     unsigned count;
     uint64_t at_us;
-    uint64_t next_us; /* to set the deadline to again */
+    uint64_t next_us; /* Used by the callback to rearm the deadline. */
     char order[32];
 };
 
-static void note_time(void *ctx)
+static void record_time(void *ctx)
 {
     struct seen *s = ctx;
     s->count++;
@@ -26,11 +26,11 @@ static void note_time(void *ctx)
     }
 }
 
-static void the_deadline_comes_on_time(void **state)
+static void deadline_has_submillisecond_precision(void **state)
 {
     (void)state;
     struct seen s = {.loop = loop_new()};
-    loop_on_deadline(s.loop, note_time, &s);
+    loop_on_deadline(s.loop, record_time, &s);
     uint64_t best_us = UINT64_MAX;
     for (unsigned i = 1; i <= 10; i++) {
         uint64_t due_us = now_us() + 1500 + i * 137;
@@ -39,16 +39,17 @@ static void the_deadline_comes_on_time(void **state)
         assert_true(s.at_us >= due_us);
         best_us = s.at_us - due_us < best_us ? s.at_us - due_us : best_us;
     }
-    /* A loaded machine may be late now and then, a timer in milliseconds always is. */
+    /* Use the best attempt: load delays some wakeups, but a millisecond-resolution timer delays all
+     * of them. */
     assert_true(best_us < 1000);
     loop_free(s.loop);
 }
 
-static void a_deadline_that_is_past_comes_at_once_and_once(void **state)
+static void past_deadline_fires_once_immediately(void **state)
 {
     (void)state;
     struct seen s = {.loop = loop_new()};
-    loop_on_deadline(s.loop, note_time, &s);
+    loop_on_deadline(s.loop, record_time, &s);
     loop_set_deadline(s.loop, 1);
     loop_round(s.loop, 1000000);
     assert_int_equal(s.count, 1);
@@ -57,22 +58,22 @@ static void a_deadline_that_is_past_comes_at_once_and_once(void **state)
     loop_free(s.loop);
 }
 
-static void a_deadline_can_be_moved_both_ways(void **state)
+static void deadline_can_be_moved_both_ways(void **state)
 {
     (void)state;
     struct seen s = {.loop = loop_new()};
-    loop_on_deadline(s.loop, note_time, &s);
+    loop_on_deadline(s.loop, record_time, &s);
     uint64_t start_us = now_us();
     loop_set_deadline(s.loop, start_us + 2000);
     loop_round(s.loop, 0);
-    loop_set_deadline(s.loop, start_us + 30000); /* later: the early alarm must not count */
+    loop_set_deadline(s.loop, start_us + 30000); /* Postpone the deadline. */
     run_until(s.loop, s.count == 1);
     assert_true(s.at_us >= start_us + 30000);
     start_us = now_us();
     loop_set_deadline(s.loop, start_us + 5000000);
     loop_wake(s.loop);
-    loop_round(s.loop, UINT64_MAX); /* the alarm is set, and something else ends the wait */
-    loop_set_deadline(s.loop, start_us + 3000); /* earlier: the late alarm must not be waited for */
+    loop_round(s.loop, UINT64_MAX);             /* Arms the timer; another event ends the wait. */
+    loop_set_deadline(s.loop, start_us + 3000); /* Move the deadline earlier. */
     run_until(s.loop, s.count == 2);
     assert_true(s.at_us < start_us + 4000000);
     loop_set_deadline(s.loop, now_us() + 3000);
@@ -82,11 +83,11 @@ static void a_deadline_can_be_moved_both_ways(void **state)
     loop_free(s.loop);
 }
 
-static void the_deadline_may_set_the_next_one(void **state)
+static void deadline_callback_can_rearm(void **state)
 {
     (void)state;
     struct seen s = {.loop = loop_new()};
-    loop_on_deadline(s.loop, note_time, &s);
+    loop_on_deadline(s.loop, record_time, &s);
     s.next_us = 1;
     loop_set_deadline(s.loop, 1);
     for (unsigned i = 1; i <= 5; i++) {
@@ -103,17 +104,17 @@ static void append(struct seen *s, char c)
     s->order[size + 1] = 0;
 }
 
-static void in_intake(void *ctx)
+static void on_intake(void *ctx)
 {
     append(ctx, 'i');
 }
 
-static void in_work(void *ctx)
+static void on_work(void *ctx)
 {
     append(ctx, 'w');
 }
 
-static void in_flush(void *ctx)
+static void on_flush(void *ctx)
 {
     append(ctx, 'f');
 }
@@ -123,13 +124,13 @@ static void on_woken(void *ctx)
     append(ctx, 'e');
 }
 
-static void a_round_has_its_order(void **state)
+static void round_phases_run_in_order(void **state)
 {
     (void)state;
     struct seen s = {.loop = loop_new()};
-    loop_at_round_end(s.loop, LOOP_FLUSH, in_flush, &s);
-    loop_at_round_end(s.loop, LOOP_WORK, in_work, &s);
-    loop_at_round_end(s.loop, LOOP_INTAKE, in_intake, &s);
+    loop_at_round_end(s.loop, LOOP_FLUSH, on_flush, &s);
+    loop_at_round_end(s.loop, LOOP_WORK, on_work, &s);
+    loop_at_round_end(s.loop, LOOP_INTAKE, on_intake, &s);
     loop_on_wake(s.loop, on_woken, &s);
     loop_wake(s.loop);
     loop_wake(s.loop);
@@ -145,7 +146,7 @@ static void remove_both(void *ctx)
     struct seen *s = ctx;
     s->count++;
     loop_at_round_end_remove(s->loop, LOOP_WORK, remove_both, s);
-    loop_at_round_end_remove(s->loop, LOOP_WORK, in_work, s);
+    loop_at_round_end_remove(s->loop, LOOP_WORK, on_work, s);
 }
 
 static void hooks_can_be_removed_while_they_run(void **state)
@@ -153,8 +154,8 @@ static void hooks_can_be_removed_while_they_run(void **state)
     (void)state;
     struct seen s = {.loop = loop_new()};
     loop_at_round_end(s.loop, LOOP_WORK, remove_both, &s);
-    loop_at_round_end(s.loop, LOOP_WORK, in_work, &s);
-    loop_at_round_end(s.loop, LOOP_WORK, in_flush, &s);
+    loop_at_round_end(s.loop, LOOP_WORK, on_work, &s);
+    loop_at_round_end(s.loop, LOOP_WORK, on_flush, &s);
     loop_round(s.loop, 0);
     loop_round(s.loop, 0);
     assert_int_equal(s.count, 1);
@@ -165,35 +166,35 @@ static void hooks_can_be_removed_while_they_run(void **state)
 static void work_in_two_parts(void *ctx)
 {
     struct seen *s = ctx;
-    in_work(s);
+    on_work(s);
     loop_flush(s->loop);
-    in_work(s);
+    on_work(s);
 }
 
-static void a_work_hook_can_flush_in_between(void **state)
+static void work_hook_can_flush_early(void **state)
 {
     (void)state;
     struct seen s = {.loop = loop_new()};
     loop_at_round_end(s.loop, LOOP_WORK, work_in_two_parts, &s);
-    loop_at_round_end(s.loop, LOOP_FLUSH, in_flush, &s);
+    loop_at_round_end(s.loop, LOOP_FLUSH, on_flush, &s);
     loop_round(s.loop, 0);
     assert_string_equal(s.order, "wfwf");
     loop_free(s.loop);
 }
 
-static void want_flush_late(void *ctx)
+static void schedule_late_flush(void *ctx)
 {
     struct seen *s = ctx;
     if (s->count++ == 0) {
-        loop_schedule(s->loop, LOOP_FLUSH); /* too late for this round: there must be another */
+        loop_schedule(s->loop, LOOP_FLUSH); /* Too late for this round, so it forces another. */
     }
 }
 
-static void what_is_wanted_late_makes_another_round(void **state)
+static void late_scheduling_triggers_another_round(void **state)
 {
     (void)state;
     struct seen s = {.loop = loop_new()};
-    loop_at_round_end(s.loop, LOOP_FLUSH, want_flush_late, &s);
+    loop_at_round_end(s.loop, LOOP_FLUSH, schedule_late_flush, &s);
     loop_wake(s.loop);
     loop_round(s.loop, UINT64_MAX);
     uint64_t start_us = now_us();
@@ -207,8 +208,8 @@ static void timers_fire_once_and_can_be_stopped(void **state)
 {
     (void)state;
     struct seen s = {.loop = loop_new()}, never = {.loop = s.loop};
-    struct loop_timer *t = loop_timer_new(s.loop, note_time, &s);
-    struct loop_timer *stopped = loop_timer_new(s.loop, note_time, &never);
+    struct loop_timer *t = loop_timer_new(s.loop, record_time, &s);
+    struct loop_timer *stopped = loop_timer_new(s.loop, record_time, &never);
     uint64_t start_us = now_us();
     loop_timer_set(t, 3000);
     loop_timer_set(stopped, 1000);
@@ -227,15 +228,15 @@ static void signals_arrive_on_the_loop(void **state)
 {
     (void)state;
     struct seen s = {.loop = loop_new()};
-    loop_on_signal(s.loop, SIGUSR1, note_time, &s);
+    loop_on_signal(s.loop, SIGUSR1, record_time, &s);
     raise(SIGUSR1);
     run_until(s.loop, s.count == 1);
     loop_free(s.loop);
 }
 
-/* ---- threads ---- */
+/* ---- Threads --------------------------------------------------------------------------------- */
 
-struct crowd {
+struct wakeup_test {
     struct loop *loop;
     atomic_uint pushed;
     atomic_uint woken;
@@ -244,11 +245,10 @@ struct crowd {
 
 enum { ITEMS = 1000 };
 
-/* One wake for each item, the next item as soon as the last was seen: while the loop is still in
- * the callback that saw it. */
+/* Wakes the loop once per item, while the callback for the previous item is still running. */
 static void *push_many(void *arg)
 {
-    struct crowd *c = arg;
+    struct wakeup_test *c = arg;
     for (unsigned i = 0; i < ITEMS; i++) {
         unsigned mine = atomic_fetch_add(&c->pushed, 1) + 1;
         loop_wake(c->loop);
@@ -260,21 +260,21 @@ static void *push_many(void *arg)
     return NULL;
 }
 
-static void look(void *ctx)
+static void on_item(void *ctx)
 {
-    struct crowd *c = ctx;
+    struct wakeup_test *c = ctx;
     unsigned seen = atomic_load(&c->pushed);
     atomic_store(&c->seen, seen);
     while (seen < ITEMS && atomic_load(&c->woken) <= seen) {
-        sched_yield(); /* the next wake comes while this one is still being handled */
+        sched_yield(); /* Let the next wakeup arrive during this callback. */
     }
 }
 
-static void no_wake_from_another_thread_is_lost(void **state)
+static void cross_thread_wakeups_are_not_lost(void **state)
 {
     (void)state;
-    struct crowd c = {.loop = loop_new()};
-    loop_on_wake(c.loop, look, &c);
+    struct wakeup_test c = {.loop = loop_new()};
+    loop_on_wake(c.loop, on_item, &c);
     pthread_t thread;
     pthread_create(&thread, NULL, push_many, &c);
     run_until(c.loop, atomic_load(&c.seen) == ITEMS);
@@ -282,18 +282,18 @@ static void no_wake_from_another_thread_is_lost(void **state)
     loop_free(c.loop);
 }
 
-static void *stop_it(void *arg)
+static void *stop_loop(void *arg)
 {
     loop_stop(arg);
     return NULL;
 }
 
-static void a_loop_is_stopped_from_another_thread(void **state)
+static void loop_can_be_stopped_from_another_thread(void **state)
 {
     (void)state;
     struct loop *l = loop_new();
     pthread_t thread;
-    pthread_create(&thread, NULL, stop_it, l);
+    pthread_create(&thread, NULL, stop_loop, l);
     loop_run(l);
     pthread_join(thread, NULL);
     loop_free(l);
@@ -313,7 +313,7 @@ static uint64_t run_job(void *ctx, uint64_t at_us)
     return j->next_in_us == 0 ? UINT64_MAX : at_us + j->next_in_us;
 }
 
-static void a_worker_runs_when_woken(void **state)
+static void worker_runs_when_woken(void **state)
 {
     (void)state;
     struct job j = {.loop = loop_new()};
@@ -329,7 +329,7 @@ static void a_worker_runs_when_woken(void **state)
     loop_free(j.loop);
 }
 
-static void a_worker_runs_when_its_time_has_come(void **state)
+static void worker_runs_at_deadline(void **state)
 {
     (void)state;
     struct job j = {.loop = loop_new(), .next_in_us = 2000};
@@ -347,20 +347,20 @@ static void a_worker_runs_when_its_time_has_come(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(the_deadline_comes_on_time),
-        cmocka_unit_test(a_deadline_that_is_past_comes_at_once_and_once),
-        cmocka_unit_test(a_deadline_can_be_moved_both_ways),
-        cmocka_unit_test(the_deadline_may_set_the_next_one),
-        cmocka_unit_test(a_round_has_its_order),
+        cmocka_unit_test(deadline_has_submillisecond_precision),
+        cmocka_unit_test(past_deadline_fires_once_immediately),
+        cmocka_unit_test(deadline_can_be_moved_both_ways),
+        cmocka_unit_test(deadline_callback_can_rearm),
+        cmocka_unit_test(round_phases_run_in_order),
         cmocka_unit_test(hooks_can_be_removed_while_they_run),
-        cmocka_unit_test(a_work_hook_can_flush_in_between),
-        cmocka_unit_test(what_is_wanted_late_makes_another_round),
+        cmocka_unit_test(work_hook_can_flush_early),
+        cmocka_unit_test(late_scheduling_triggers_another_round),
         cmocka_unit_test(timers_fire_once_and_can_be_stopped),
         cmocka_unit_test(signals_arrive_on_the_loop),
-        cmocka_unit_test(no_wake_from_another_thread_is_lost),
-        cmocka_unit_test(a_loop_is_stopped_from_another_thread),
-        cmocka_unit_test(a_worker_runs_when_woken),
-        cmocka_unit_test(a_worker_runs_when_its_time_has_come),
+        cmocka_unit_test(cross_thread_wakeups_are_not_lost),
+        cmocka_unit_test(loop_can_be_stopped_from_another_thread),
+        cmocka_unit_test(worker_runs_when_woken),
+        cmocka_unit_test(worker_runs_at_deadline),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,4 +1,4 @@
-/* Files for the log when the process has no descriptor left. */
+/* Tests that log files can be opened when the process is out of file descriptors. */
 #include "../net/check.h"
 
 #include <fcntl.h>
@@ -8,7 +8,7 @@
 
 enum { LIMIT = 64 };
 
-static void the_log_finds_a_descriptor_when_others_have_taken_all(void **state)
+static void log_uses_reserved_descriptors(void **state)
 {
     (void)state;
     char path[] = "/tmp/mk-posix-fs-XXXXXX";
@@ -20,7 +20,7 @@ static void the_log_finds_a_descriptor_when_others_have_taken_all(void **state)
     assert_int_equal(posix_fs_open(path, &fs, NULL), ERR_OK);
     const struct fs_port *port = posix_fs_port(fs);
     assert_int_equal(port->v->make_dir(port->ctx, "wal"), ERR_OK);
-    assert_int_equal(port->v->sync_dir(port->ctx, "wal"), ERR_OK); /* as at the start of a node */
+    assert_int_equal(port->v->sync_dir(port->ctx, "wal"), ERR_OK); /* As during node startup. */
 
     assert_int_equal(getrlimit(RLIMIT_NOFILE, &before), 0);
     const struct rlimit low = {.rlim_cur = LIMIT, .rlim_max = before.rlim_max};
@@ -28,7 +28,7 @@ static void the_log_finds_a_descriptor_when_others_have_taken_all(void **state)
     while ((taken[count] = open("/dev/null", O_RDONLY)) >= 0) {
         count++;
     }
-    for (int i = 0; i < 3; i++) { /* what one gives back is kept for the next */
+    for (int i = 0; i < 3; i++) { /* Closing a file replenishes the reserve. */
         assert_int_equal(port->v->open(port->ctx, "wal/1", FS_WRITE | FS_CREATE, &file), ERR_OK);
         assert_int_equal(port->v->sync_dir(port->ctx, "wal"), ERR_OK);
         port->v->close(file);
@@ -48,7 +48,7 @@ static void the_log_finds_a_descriptor_when_others_have_taken_all(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(the_log_finds_a_descriptor_when_others_have_taken_all),
+        cmocka_unit_test(log_uses_reserved_descriptors),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,4 +1,4 @@
-/* What is told of programs, and when. Real processes, no script host. */
+/* Tests the process port with real processes and no script host. */
 #include "os/process/processes.h"
 
 #include <pthread.h>
@@ -20,11 +20,12 @@
 #include "wire/reader.h"
 
 enum { START = 1, READ, RELEASE, UNKNOWN, LEASE_OVER, LOCK_LOST, CALLS };
-enum { PROGRAM = 7, STRAYS = 20, REPLY_S = 30 };
+enum { PROGRAM = 7, ORPHANS = 20, REPLY_S = 30 };
 
-/* Each stray has a session of its own, and tells its number. */
-#define STRAY "setsid sh -c 'echo $$; exec sleep 100' & "
-#define BODY  "trap '' TERM; i=0; while [ $i -lt 20 ]; do " STRAY "i=$((i+1)); done; wait; sleep 100"
+/* Each orphan starts its own session and prints its PID. */
+#define ORPHAN "setsid sh -c 'echo $$; exec sleep 100' & "
+#define BODY \
+    "trap '' TERM; i=0; while [ $i -lt 20 ]; do " ORPHAN "i=$((i+1)); done; wait; sleep 100"
 
 static struct {
     pthread_mutex_t lock;
@@ -32,12 +33,12 @@ static struct {
     bool replied[CALLS];
     enum err err[CALLS];
     struct slice result[CALLS];
-    long strays[STRAYS];
+    long orphans[ORPHANS];
     unsigned strays_count;
     unsigned alive_at_release;
 } seen = {.lock = PTHREAD_MUTEX_INITIALIZER, .changed = PTHREAD_COND_INITIALIZER};
 
-/* A zombie that somebody else is to reap does not. */
+/* Returns true if the process exists and is not a zombie. */
 static bool is_running(long pid)
 {
     char path[64], state = 'Z';
@@ -59,7 +60,7 @@ static void on_reply(void *ctx, uint64_t call, enum err err, const char *message
     pthread_mutex_lock(&seen.lock);
     if (call == RELEASE) {
         for (unsigned i = 0; i < seen.strays_count; i++) {
-            seen.alive_at_release += is_running(seen.strays[i]);
+            seen.alive_at_release += is_running(seen.orphans[i]);
         }
     }
     seen.replied[call] = true;
@@ -78,7 +79,7 @@ static enum err await(uint64_t call)
     pthread_mutex_lock(&seen.lock);
     while (!seen.replied[call]) {
         if (pthread_cond_timedwait(&seen.changed, &seen.lock, &limit) != 0) {
-            fail_msg("call %d was not answered", (int)call);
+            fail_msg("no reply to call %d", (int)call);
         }
     }
     seen.replied[call] = false;
@@ -87,12 +88,12 @@ static enum err await(uint64_t call)
     return err;
 }
 
-/* The numbers of all strays, from the program's output. */
-static void read_strays(const struct process_port *port)
+/* Reads the PIDs of all orphans from the child's output. */
+static void read_orphan_pids(const struct process_port *port)
 {
     struct buffer text = {0};
     unsigned lines = 0;
-    while (lines < STRAYS) {
+    while (lines < ORPHANS) {
         port->read(port->ctx, READ, PROGRAM, (struct process_read){PROCESS_STDOUT, text.size});
         assert_int_equal(await(READ), ERR_OK);
         struct reader reader = reader_of(slice_bytes(seen.result[READ]));
@@ -105,14 +106,14 @@ static void read_strays(const struct process_port *port)
     }
     char *at = (char *)(uintptr_t)buffer_text(&text);
     pthread_mutex_lock(&seen.lock);
-    for (seen.strays_count = 0; seen.strays_count < STRAYS; seen.strays_count++) {
-        seen.strays[seen.strays_count] = strtol(at, &at, 10);
+    for (seen.strays_count = 0; seen.strays_count < ORPHANS; seen.strays_count++) {
+        seen.orphans[seen.strays_count] = strtol(at, &at, 10);
     }
     pthread_mutex_unlock(&seen.lock);
     buffer_close(&text);
 }
 
-static void a_release_is_replied_when_all_that_a_program_has_started_is_gone(void **state)
+static void release_completes_after_all_descendants_exit(void **state)
 {
     (void)state;
     struct processes *all;
@@ -127,9 +128,9 @@ static void a_release_is_replied_when_all_that_a_program_has_started_is_gone(voi
                                       .lease_until_us = UINT64_MAX};
     port->start(port->ctx, START, PROGRAM, &spec);
     assert_int_equal(await(START), ERR_OK);
-    read_strays(port);
-    for (unsigned i = 0; i < STRAYS; i++) {
-        assert_true(is_running(seen.strays[i]));
+    read_orphan_pids(port);
+    for (unsigned i = 0; i < ORPHANS; i++) {
+        assert_true(is_running(seen.orphans[i]));
     }
     port->release(port->ctx, RELEASE, PROGRAM);
     assert_int_equal(await(RELEASE), ERR_OK);
@@ -142,7 +143,7 @@ static void a_release_is_replied_when_all_that_a_program_has_started_is_gone(voi
     }
 }
 
-static void what_is_bound_to_something_that_is_over_is_not_started(void **state)
+static void process_is_not_started_after_lease_or_lock_loss(void **state)
 {
     (void)state;
     struct processes *all;
@@ -160,8 +161,8 @@ static void what_is_bound_to_something_that_is_over_is_not_started(void **state)
     processes_close(all);
 }
 
-/* Killed together with its guardian, say, and started again at once. */
-static void a_node_begins_when_what_an_earlier_one_left_has_ended(void **state)
+/* Simulates an immediate restart after the node and its guardian were both killed. */
+static void startup_waits_for_orphans_of_previous_node(void **state)
 {
     (void)state;
     char dir[] = "/tmp/mk-processes-XXXXXX";
@@ -176,7 +177,7 @@ static void a_node_begins_when_what_an_earlier_one_left_has_ended(void **state)
     assert_int_equal(processes_open(&options, &all, NULL), ERR_OK);
     const struct process_port *port = processes_port(all);
     if (earlier == 0) {
-        const char *const argv[] = {"sh", "-c", STRAY "wait", NULL}, *const env[] = {NULL};
+        const char *const argv[] = {"sh", "-c", ORPHAN "wait", NULL}, *const env[] = {NULL};
         const struct process_spec spec = {.argv = argv,
                                           .env = env,
                                           .read = {[PROCESS_STDOUT] = true},
@@ -211,10 +212,11 @@ static void a_node_begins_when_what_an_earlier_one_left_has_ended(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        /* First: it forks, which ThreadSanitizer wants done before there are threads. */
-        cmocka_unit_test(a_node_begins_when_what_an_earlier_one_left_has_ended),
-        cmocka_unit_test(a_release_is_replied_when_all_that_a_program_has_started_is_gone),
-        cmocka_unit_test(what_is_bound_to_something_that_is_over_is_not_started),
+        /* This test must run first, because ThreadSanitizer requires forking before any thread
+         * starts. */
+        cmocka_unit_test(startup_waits_for_orphans_of_previous_node),
+        cmocka_unit_test(release_completes_after_all_descendants_exit),
+        cmocka_unit_test(process_is_not_started_after_lease_or_lock_loss),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,5 +1,5 @@
-/* Files of scripts on the real file system: whole, in order, and never a wait for what may not
- * come. */
+/* Tests that script file operations on the real file system are atomic, ordered and never block
+ * indefinitely. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -25,7 +25,7 @@ struct reply {
 };
 
 struct fixture {
-    char dir[64]; /* of the test; the node's own is below */
+    char dir[64]; /* Test directory, which contains the node's directory. */
     struct script_files *files;
     struct queue replies;
     uint64_t calls;
@@ -73,7 +73,7 @@ static const struct files_port *port(struct fixture *f)
     return script_files_port(f->files);
 }
 
-/* The next answer must be an error of this kind that says this, or OK and this content. */
+/* Asserts the next reply's status. `text` is the expected content, or part of the error message. */
 static void expect(struct fixture *f, enum err err, const char *text)
 {
     struct reply *a = queue_wait(&f->replies);
@@ -108,77 +108,77 @@ static void expect_write(struct fixture *f, const char *path, const char *text, 
     expect(f, err, message);
 }
 
-static const char *below(const struct fixture *f, const char *name)
+static const char *temp_path(const struct fixture *f, const char *name)
 {
     static char path[256];
     snprintf(path, sizeof path, "%s/%s", f->dir, name);
     return path;
 }
 
-static void what_was_written_is_read(void **state)
+static void file_contents_round_trip(void **state)
 {
     struct fixture *f = *state;
-    expect_read(f, "state.json", ERR_NOT_FOUND, "state.json: there is no such file");
+    expect_read(f, "state.json", ERR_NOT_FOUND, "state.json: no such file");
     expect_write(f, "state.json", "one", ERR_OK, NULL);
     expect_read(f, "state.json", ERR_OK, "one");
     expect_write(f, "state.json", "", ERR_OK, NULL);
     expect_read(f, "state.json", ERR_OK, "");
     expect_write(f, "a/b/c.txt", "below", ERR_OK, NULL);
-    expect_read(f, below(f, "own/a/b/c.txt"), ERR_OK, "below");
-    expect_write(f, below(f, "abs.txt"), "absolute", ERR_OK, NULL);
-    expect_read(f, below(f, "abs.txt"), ERR_OK, "absolute");
-    assert_int_equal(access(below(f, "own/state.json"), F_OK), 0);
+    expect_read(f, temp_path(f, "own/a/b/c.txt"), ERR_OK, "below");
+    expect_write(f, temp_path(f, "abs.txt"), "absolute", ERR_OK, NULL);
+    expect_read(f, temp_path(f, "abs.txt"), ERR_OK, "absolute");
+    assert_int_equal(access(temp_path(f, "own/state.json"), F_OK), 0);
 }
 
 static void failures_name_the_path_and_the_reason(void **state)
 {
     struct fixture *f = *state;
-    expect_write(f, below(f, "no/folder.txt"), "x", ERR_NOT_FOUND,
-                 "no/folder.txt: there is no such folder");
+    expect_write(f, temp_path(f, "no/folder.txt"), "x", ERR_NOT_FOUND,
+                 "no/folder.txt: no such directory");
     expect_write(f, "a/b", "x", ERR_OK, NULL);
-    expect_read(f, "a", ERR_IO, "a: it is no plain file");
+    expect_read(f, "a", ERR_IO, "a: not a regular file");
     expect_write(f, "a", "x", ERR_IO, "a: Is a directory");
     expect_write(f, "a/b/c", "x", ERR_IO, "a/b/c: Not a directory");
-    assert_int_equal(mkfifo(below(f, "pipe"), 0600), 0);
-    expect_read(f, below(f, "pipe"), ERR_IO, "it is no plain file");
-    assert_int_equal(truncate(below(f, "own/a/b"), FILES_BYTES_MAX + 1), 0);
-    expect_read(f, "a/b", ERR_TOO_LARGE, "a/b: it is larger than 4 MiB");
-    expect_read(f, "/dev/zero", ERR_IO, "it is no plain file");
+    assert_int_equal(mkfifo(temp_path(f, "pipe"), 0600), 0);
+    expect_read(f, temp_path(f, "pipe"), ERR_IO, "not a regular file");
+    assert_int_equal(truncate(temp_path(f, "own/a/b"), FILES_BYTES_MAX + 1), 0);
+    expect_read(f, "a/b", ERR_TOO_LARGE, "a/b: file is larger than 4 MiB");
+    expect_read(f, "/dev/zero", ERR_IO, "not a regular file");
 }
 
-static void a_new_content_keeps_mode_and_link_and_leaves_nothing_beside(void **state)
+static void overwrite_preserves_mode_and_symlink(void **state)
 {
     struct fixture *f = *state;
     struct stat info;
-    expect_write(f, below(f, "real"), "one", ERR_OK, NULL);
-    assert_int_equal(chmod(below(f, "real"), 0640), 0);
-    assert_int_equal(symlink("real", below(f, "link")), 0);
-    expect_write(f, below(f, "link"), "two", ERR_OK, NULL);
-    expect_read(f, below(f, "real"), ERR_OK, "two");
-    assert_int_equal(lstat(below(f, "link"), &info), 0);
+    expect_write(f, temp_path(f, "real"), "one", ERR_OK, NULL);
+    assert_int_equal(chmod(temp_path(f, "real"), 0640), 0);
+    assert_int_equal(symlink("real", temp_path(f, "link")), 0);
+    expect_write(f, temp_path(f, "link"), "two", ERR_OK, NULL);
+    expect_read(f, temp_path(f, "real"), ERR_OK, "two");
+    assert_int_equal(lstat(temp_path(f, "link"), &info), 0);
     assert_true(S_ISLNK(info.st_mode));
-    assert_int_equal(stat(below(f, "real"), &info), 0);
+    assert_int_equal(stat(temp_path(f, "real"), &info), 0);
     assert_int_equal(info.st_mode & 07777, 0640);
     char command[128];
     snprintf(command, sizeof command, "ls -A %s | wc -l | grep -qx 2", f->dir);
     assert_int_equal(system(command), 0);
 }
 
-/* Several nodes may share a folder, and, each in a container, have the same process number. */
-static void what_another_node_is_writing_into_the_same_dir_is_left_alone(void **state)
+/* Nodes in different containers can share a directory and have the same PID. */
+static void temporary_files_of_other_nodes_are_preserved(void **state)
 {
     struct fixture *f = *state;
     char name[32];
     snprintf(name, sizeof name, ".mk-new-%u", (unsigned)getpid());
-    FILE *theirs = fopen(below(f, name), "we");
+    FILE *theirs = fopen(temp_path(f, name), "we");
     assert_non_null(theirs);
-    expect_write(f, below(f, "ours"), "ours", ERR_OK, NULL);
-    expect_read(f, below(f, "ours"), ERR_OK, "ours");
-    assert_int_equal(access(below(f, name), F_OK), 0);
+    expect_write(f, temp_path(f, "ours"), "ours", ERR_OK, NULL);
+    expect_read(f, temp_path(f, "ours"), ERR_OK, "ours");
+    assert_int_equal(access(temp_path(f, name), F_OK), 0);
     fclose(theirs);
 }
 
-static void what_a_process_that_was_killed_has_left_is_swept(void **state)
+static void stale_temporary_files_are_removed(void **state)
 {
     struct fixture *f = *state;
     char command[300];
@@ -188,13 +188,14 @@ static void what_a_process_that_was_killed_has_left_is_swept(void **state)
              f->dir);
     assert_int_equal(system(command), 0);
     expect_read(f, "a/b", ERR_OK, "");
-    assert_int_equal(access(below(f, "own/.mk-new-7"), F_OK), -1);
-    assert_int_equal(access(below(f, "own/a/.mk-new-8"), F_OK), -1);
-    assert_int_equal(access(below(f, ".mk-new-9"), F_OK), 0); /* not below the node's own folder */
+    assert_int_equal(access(temp_path(f, "own/.mk-new-7"), F_OK), -1);
+    assert_int_equal(access(temp_path(f, "own/a/.mk-new-8"), F_OK), -1);
+    assert_int_equal(access(temp_path(f, ".mk-new-9"), F_OK),
+                     0); /* Outside the node's directory. */
     expect_read(f, ".mk-new-9", ERR_NOT_FOUND, "no such file");
 }
 
-static void calls_are_carried_out_in_order_without_waiting(void **state)
+static void calls_run_asynchronously_in_order(void **state)
 {
     struct fixture *f = *state;
     for (int i = 0; i < 20; i++) {
@@ -211,7 +212,7 @@ static void calls_are_carried_out_in_order_without_waiting(void **state)
     }
 }
 
-static void after_the_stop_nothing_is_replied(void **state)
+static void no_replies_are_sent_after_stop(void **state)
 {
     struct fixture *f = *state;
     expect_write(f, "n", "x", ERR_OK, NULL);
@@ -223,17 +224,14 @@ static void after_the_stop_nothing_is_replied(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test_setup_teardown(what_was_written_is_read, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(file_contents_round_trip, set_up, tear_down),
         cmocka_unit_test_setup_teardown(failures_name_the_path_and_the_reason, set_up, tear_down),
-        cmocka_unit_test_setup_teardown(a_new_content_keeps_mode_and_link_and_leaves_nothing_beside,
-                                        set_up, tear_down),
-        cmocka_unit_test_setup_teardown(
-            what_another_node_is_writing_into_the_same_dir_is_left_alone, set_up, tear_down),
-        cmocka_unit_test_setup_teardown(what_a_process_that_was_killed_has_left_is_swept, set_up,
+        cmocka_unit_test_setup_teardown(overwrite_preserves_mode_and_symlink, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(temporary_files_of_other_nodes_are_preserved, set_up,
                                         tear_down),
-        cmocka_unit_test_setup_teardown(calls_are_carried_out_in_order_without_waiting, set_up,
-                                        tear_down),
-        cmocka_unit_test_setup_teardown(after_the_stop_nothing_is_replied, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(stale_temporary_files_are_removed, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(calls_run_asynchronously_in_order, set_up, tear_down),
+        cmocka_unit_test_setup_teardown(no_replies_are_sent_after_stop, set_up, tear_down),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,5 +1,5 @@
-/* One program under a supervisor: it is over when all that it has started is, at its deadline at
- * the latest, and with whoever holds it. Real processes. */
+/* Tests the supervisor with real processes. A program is finished when all its descendants have
+ * exited. It is killed at its deadline or when the supervisor's owner exits. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -54,90 +54,92 @@ static struct supervisor *start(const char *script, uint64_t deadline_us)
     return start_with(script, deadline_us, TIMEOUT_US);
 }
 
-/* The next news of one of the two kinds. */
+/* Waits for the next event of either kind. */
 static struct supervisor_event await(struct supervisor *s, enum supervisor_event_kind kind,
                                      enum supervisor_event_kind or_kind)
 {
-    struct supervisor_event news;
+    struct supervisor_event event;
     uint64_t until_us = now_us() + TIMEOUT_US;
     for (;;) {
         struct pollfd p = {.fd = supervisor_fd(s), .events = POLLIN};
         assert_true(now_us() < until_us);
         poll(&p, 1, 1000);
-        while (supervisor_read(s, &news)) {
-            if (news.kind == kind || news.kind == or_kind) {
-                return news;
+        while (supervisor_read(s, &event)) {
+            if (event.kind == kind || event.kind == or_kind) {
+                return event;
             }
         }
     }
 }
 
-static pid_t wait_begin(struct supervisor *s)
+static pid_t wait_started(struct supervisor *s)
 {
     return await(s, SUPERVISOR_STARTED, SUPERVISOR_STARTED).pid;
 }
 
-static struct supervisor_event wait_end(struct supervisor *s)
+static struct supervisor_event wait_exited(struct supervisor *s)
 {
     return await(s, SUPERVISOR_EXITED, SUPERVISOR_FAILED);
 }
 
-/* A pipe whose writing end the program, and all that it starts, holds open: it is at its end when
- * the last of them is gone. Lines in it are process ids. */
-struct life {
+/* Pipe whose write end is inherited by the program and its descendants, so EOF means that all of
+ * them have exited. The processes write their PIDs to it. */
+struct tracker {
     int fds[2];
 };
 
-static struct life life_new(void)
+static struct tracker tracker_new(void)
 {
-    struct life life;
-    assert_int_equal(pipe(life.fds), 0);
-    return life;
+    struct tracker tracker;
+    assert_int_equal(pipe(tracker.fds), 0);
+    return tracker;
 }
 
-static void life_began(struct life *life)
+static void tracker_wait_started(struct tracker *tracker)
 {
     char text[64];
-    close(life->fds[1]);
-    assert_true(read(life->fds[0], text, sizeof text) > 0);
+    close(tracker->fds[1]);
+    assert_true(read(tracker->fds[0], text, sizeof text) > 0);
 }
 
-/* How long it went on, in µs. */
-static uint64_t life_ended(struct life *life)
+/* Waits for all processes to exit and returns the time waited, in microseconds. */
+static uint64_t tracker_wait_exited(struct tracker *tracker)
 {
     uint64_t from_us = now_us();
     char text[64];
-    struct pollfd p = {.fd = life->fds[0], .events = POLLIN};
+    struct pollfd p = {.fd = tracker->fds[0], .events = POLLIN};
     do {
         if (poll(&p, 1, TIMEOUT_US / MS) == 0) {
-            fail_msg("something goes on");
+            fail_msg("a descendant is still running");
         }
-    } while (read(life->fds[0], text, sizeof text) > 0);
-    close(life->fds[0]);
+    } while (read(tracker->fds[0], text, sizeof text) > 0);
+    close(tracker->fds[0]);
     return now_us() - from_us;
 }
 
-/* It, a child of its, and one that has left its session, all writing into fd. */
-static const char *family(const struct life *life)
+/* Returns a script that starts one ordinary child and one child in a new session. All three
+ * processes hold the pipe. */
+static const char *process_tree_script(const struct tracker *tracker)
 {
     static char script[300];
     snprintf(script, sizeof script,
-             "setsid sh -c 'echo 1 >&%d; sleep 100' & sleep 100 & sleep 100; true", life->fds[1]);
+             "setsid sh -c 'echo 1 >&%d; sleep 100' & sleep 100 & sleep 100; true",
+             tracker->fds[1]);
     return script;
 }
 
-static void the_code_of_the_program_is_passed_on(void **state)
+static void exit_code_is_reported(void **state)
 {
     (void)state;
     struct supervisor *s = start("exit 5", UINT64_MAX);
-    struct supervisor_event end = wait_end(s);
+    struct supervisor_event end = wait_exited(s);
     assert_int_equal(end.kind, SUPERVISOR_EXITED);
     assert_false(end.expired);
     assert_int_equal(WEXITSTATUS(end.status), 5);
     supervisor_free(s);
 }
 
-static void the_environment_is_ours_with_what_was_added(void **state)
+static void environment_is_inherited_and_extended(void **state)
 {
     (void)state;
     setenv("MOONKEEPER_FENCE", "1", 1);
@@ -145,11 +147,11 @@ static void the_environment_is_ours_with_what_was_added(void **state)
     setenv("OTHER", "y", 1);
     struct supervisor *s =
         start("test \"$MOONKEEPER_FENCE.$MOONKEEPER_ENDPOINTS.$OTHER\" = 17..y", UINT64_MAX);
-    assert_int_equal(wait_end(s).status, 0);
+    assert_int_equal(wait_exited(s).status, 0);
     supervisor_free(s);
 }
 
-static void a_program_that_is_not_there_is_told(void **state)
+static void missing_program_is_reported(void **state)
 {
     (void)state;
     const char *const argv[] = {"no-such-program-here", NULL}, *const none[] = {NULL};
@@ -158,45 +160,45 @@ static void a_program_that_is_not_there_is_told(void **state)
     struct supervisor *s = NULL;
     struct errmsg errmsg;
     assert_int_equal(supervisor_start(&all, &spec, &s, &errmsg), ERR_OK);
-    struct supervisor_event news = wait_end(s);
-    assert_int_equal(news.kind, SUPERVISOR_FAILED);
-    assert_int_equal(news.errnum, ENOENT);
-    assert_int_equal(supervisor_failure(&news, argv[0], NULL, &errmsg), ERR_NOT_FOUND);
+    struct supervisor_event event = wait_exited(s);
+    assert_int_equal(event.kind, SUPERVISOR_FAILED);
+    assert_int_equal(event.errnum, ENOENT);
+    assert_int_equal(supervisor_failure(&event, argv[0], NULL, &errmsg), ERR_NOT_FOUND);
     supervisor_free(s);
 }
 
-static void nothing_begins_after_the_deadline(void **state)
+static void program_is_not_started_after_deadline(void **state)
 {
     (void)state;
-    struct life life = life_new();
-    struct supervisor *s = start(family(&life), now_us());
-    close(life.fds[1]);
-    struct supervisor_event news = wait_end(s);
-    assert_int_equal(news.kind, SUPERVISOR_FAILED);
-    assert_int_equal(news.errnum, ETIME);
+    struct tracker tracker = tracker_new();
+    struct supervisor *s = start(process_tree_script(&tracker), now_us());
+    close(tracker.fds[1]);
+    struct supervisor_event event = wait_exited(s);
+    assert_int_equal(event.kind, SUPERVISOR_FAILED);
+    assert_int_equal(event.errnum, ETIME);
     char text[8];
-    assert_int_equal(read(life.fds[0], text, sizeof text), 0);
-    close(life.fds[0]);
+    assert_int_equal(read(tracker.fds[0], text, sizeof text), 0);
+    close(tracker.fds[0]);
     supervisor_free(s);
 }
 
-static void at_the_deadline_all_of_it_is_killed(void **state)
+static void deadline_kills_all_descendants(void **state)
 {
     (void)state;
-    struct life life = life_new();
-    struct supervisor *s = start(family(&life), UINT64_MAX);
-    life_began(&life);
+    struct tracker tracker = tracker_new();
+    struct supervisor *s = start(process_tree_script(&tracker), UINT64_MAX);
+    tracker_wait_started(&tracker);
     uint64_t deadline_us = now_us() + 200 * MS;
     supervisor_set_deadline(s, deadline_us);
-    struct supervisor_event end = wait_end(s);
+    struct supervisor_event end = wait_exited(s);
     assert_true(end.expired);
     assert_true(now_us() >= deadline_us);
     assert_int_equal(WTERMSIG(end.status), SIGKILL);
-    life_ended(&life);
+    tracker_wait_exited(&tracker);
     supervisor_free(s);
 }
 
-/* The first child of a process that has held one program: its supervisor. */
+/* Returns the first child of a process. For an owner, this is its supervisor. */
 static pid_t child_of(pid_t parent)
 {
     char path[64], text[64] = "";
@@ -220,13 +222,14 @@ static pid_t parent_of(pid_t pid)
     return parent;
 }
 
-/* Right after a sleep of the machine that went past it, too: the clock of its timer goes on. */
-static void the_deadline_counts_time_asleep(void **state)
+/* The timer's clock must advance during system suspend, so that an overdue deadline fires on
+ * resume. */
+static void deadline_includes_suspend_time(void **state)
 {
     (void)state;
     char path[64], text[512] = "", clock[32];
     struct supervisor *s = start("exec sleep 100", now_us() + 1000 * (uint64_t)SECOND_US);
-    snprintf(path, sizeof path, "/proc/%d/timers", (int)parent_of(wait_begin(s)));
+    snprintf(path, sizeof path, "/proc/%d/timers", (int)parent_of(wait_started(s)));
     snprintf(clock, sizeof clock, "ClockID: %d\n", CLOCK_BOOTTIME);
     FILE *timers = fopen(path, "re");
     if (timers == NULL) {
@@ -240,39 +243,39 @@ static void the_deadline_counts_time_asleep(void **state)
     supervisor_free(s);
 }
 
-static void a_deadline_can_be_moved_both_ways(void **state)
+static void deadline_can_be_moved_both_ways(void **state)
 {
     (void)state;
     struct supervisor *s = start("exec sleep 100", UINT64_MAX);
-    wait_begin(s);
+    wait_started(s);
     supervisor_set_deadline(s, now_us() + 300 * MS);
     uint64_t later_us = now_us() + TIMEOUT_US;
     supervisor_set_deadline(s, later_us);
     struct pollfd p = {.fd = supervisor_fd(s), .events = POLLIN};
     assert_int_equal(poll(&p, 1, 500), 0);
     supervisor_set_deadline(s, now_us());
-    assert_true(wait_end(s).expired);
+    assert_true(wait_exited(s).expired);
     assert_true(now_us() < later_us);
     supervisor_free(s);
 }
 
-static void signals_are_passed_on(void **state)
+static void signals_are_forwarded(void **state)
 {
     (void)state;
-    struct life life = life_new();
+    struct tracker tracker = tracker_new();
     char script[100];
     snprintf(script, sizeof script, "trap 'exit 9' USR1; echo 1 >&%d; while :; do sleep 0.01; done",
-             life.fds[1]);
+             tracker.fds[1]);
     struct supervisor *s = start(script, UINT64_MAX);
-    life_began(&life);
+    tracker_wait_started(&tracker);
     supervisor_signal(s, SIGUSR1);
-    assert_int_equal(WEXITSTATUS(wait_end(s).status), 9);
+    assert_int_equal(WEXITSTATUS(wait_exited(s).status), 9);
     supervisor_free(s);
-    close(life.fds[0]);
+    close(tracker.fds[0]);
 }
 
-/* As daemons do: no parent, a session of its own, another environment. It does this at SIGTERM. */
-static struct supervisor *start_daemon(const struct life *life, const char *at_term,
+/* Starts an orphaned daemon with its own session and environment. It runs at_term on SIGTERM. */
+static struct supervisor *start_daemon(const struct tracker *tracker, const char *at_term,
                                        uint64_t stop_us)
 {
     char script[400];
@@ -280,111 +283,111 @@ static struct supervisor *start_daemon(const struct life *life, const char *at_t
              "trap 'exit 3' USR1; (env -i PATH=\"$PATH\" setsid sh -c '"
              "trap \"%s\" TERM; echo 1 >&%d; while :; do sleep 0.01; done' &); "
              "while :; do sleep 0.01; done",
-             at_term, life->fds[1]);
+             at_term, tracker->fds[1]);
     return start_with(script, UINT64_MAX, stop_us);
 }
 
-static void what_a_program_leaves_behind_is_asked_to_stop(void **state)
+static void orphans_receive_sigterm(void **state)
 {
     (void)state;
-    struct life life = life_new();
+    struct tracker tracker = tracker_new();
     char at_term[64], text[64];
-    snprintf(at_term, sizeof at_term, "sleep 0.1; echo stopped >&%d; exit", life.fds[1]);
-    struct supervisor *s = start_daemon(&life, at_term, TIMEOUT_US);
-    life_began(&life);
+    snprintf(at_term, sizeof at_term, "sleep 0.1; echo stopped >&%d; exit", tracker.fds[1]);
+    struct supervisor *s = start_daemon(&tracker, at_term, TIMEOUT_US);
+    tracker_wait_started(&tracker);
     supervisor_signal(s, SIGUSR1);
-    assert_int_equal(WEXITSTATUS(wait_end(s).status), 3);
-    ssize_t size = read(life.fds[0], text, sizeof text);
+    assert_int_equal(WEXITSTATUS(wait_exited(s).status), 3);
+    ssize_t size = read(tracker.fds[0], text, sizeof text);
     assert_int_equal(size, strlen("stopped\n"));
-    assert_int_equal(life_ended(&life) / SECOND_US, 0);
+    assert_int_equal(tracker_wait_exited(&tracker) / SECOND_US, 0);
     supervisor_free(s);
 }
 
-static void what_does_not_stop_is_killed(void **state)
+static void orphans_ignoring_sigterm_are_killed(void **state)
 {
     (void)state;
-    struct life life = life_new();
-    struct supervisor *s = start_daemon(&life, "", 200 * MS);
-    life_began(&life);
+    struct tracker tracker = tracker_new();
+    struct supervisor *s = start_daemon(&tracker, "", 200 * MS);
+    tracker_wait_started(&tracker);
     uint64_t from_us = now_us();
     supervisor_signal(s, SIGUSR1);
-    assert_int_equal(WEXITSTATUS(wait_end(s).status), 3);
+    assert_int_equal(WEXITSTATUS(wait_exited(s).status), 3);
     assert_true(now_us() >= from_us + 200 * MS);
-    life_ended(&life);
+    tracker_wait_exited(&tracker);
     supervisor_free(s);
 }
 
-/* While it is looked for, it goes on giving birth, in sessions of their own, to what loses its
- * parent at once and becomes other programs. */
-static void who_forks_all_the_time_does_not_get_away(void **state)
+/* While the supervisor scans for descendants, the program keeps forking orphans that call setsid()
+ * and exec(). */
+static void continuously_forking_program_cannot_escape(void **state)
 {
     (void)state;
-    struct life life = life_new();
+    struct tracker tracker = tracker_new();
     char script[300];
     snprintf(script, sizeof script,
              "setsid sh -c 'while :; do setsid sh -c \"setsid sleep 100 & exec sleep 0.003\" & "
              "echo 1 >&%d; done' & sleep 0.3; exit 4",
-             life.fds[1]);
+             tracker.fds[1]);
     struct supervisor *s = start_with(script, UINT64_MAX, 0);
-    life_began(&life);
-    assert_int_equal(WEXITSTATUS(wait_end(s).status), 4);
-    assert_true(life_ended(&life) < SECOND_US);
+    tracker_wait_started(&tracker);
+    assert_int_equal(WEXITSTATUS(wait_exited(s).status), 4);
+    assert_true(tracker_wait_exited(&tracker) < SECOND_US);
     supervisor_free(s);
 }
 
-/* A process that holds a supervisor, does this to itself, and waits. The program may live for so
- * long from its beginning. */
-static pid_t start_holder(struct life *life, const char *script, uint64_t lives_us,
-                          int signal_number)
+/* Forks an owner process that starts a supervisor, sends itself signal_number and waits. The
+ * program's deadline is lives_us after its start. */
+static pid_t start_owner(struct tracker *tracker, const char *script, uint64_t lives_us,
+                         int signal_number)
 {
-    pid_t holder = fork();
-    assert_true(holder >= 0);
-    if (holder == 0) {
+    pid_t owner = fork();
+    assert_true(owner >= 0);
+    if (owner == 0) {
         struct supervisor *s = start(script, UINT64_MAX);
-        close(life->fds[1]);
-        wait_begin(s);
+        close(tracker->fds[1]);
+        wait_started(s);
         supervisor_set_deadline(s, lives_us == UINT64_MAX ? UINT64_MAX : now_us() + lives_us);
         raise(signal_number);
         for (;;) {
             pause();
         }
     }
-    life_began(life);
-    return holder;
+    tracker_wait_started(tracker);
+    return owner;
 }
 
-/* And its supervisor, which may be left to us. */
-static void end_holder(pid_t holder)
+/* Kills the owner and reaps its supervisor, which may have been reparented to this process. */
+static void kill_owner(pid_t owner)
 {
     uint64_t until_us = now_us() + TIMEOUT_US;
     pid_t ended;
-    kill(holder, SIGKILL);
+    kill(owner, SIGKILL);
     while ((ended = waitpid(-1, NULL, WNOHANG)) >= 0) {
         assert_true(ended > 0 || now_us() < until_us);
         usleep(ended > 0 ? 0 : 1000);
     }
 }
 
-static void a_stopped_holder_does_not_prolong_it(void **state)
+static void stopped_owner_does_not_extend_deadline(void **state)
 {
     (void)state;
-    struct life life = life_new();
+    struct tracker tracker = tracker_new();
     uint64_t from_us = now_us();
-    pid_t holder = start_holder(&life, family(&life), 300 * MS, SIGSTOP);
-    life_ended(&life);
+    pid_t owner = start_owner(&tracker, process_tree_script(&tracker), 300 * MS, SIGSTOP);
+    tracker_wait_exited(&tracker);
     assert_true(now_us() >= from_us + 300 * MS);
-    end_holder(holder);
+    kill_owner(owner);
 }
 
-/* Where no shell with job control looks after the group that the holder is in. */
-static void nobody_in_its_group_is_hung_up_when_a_stopped_holder_loses_its_program(void **state)
+/* Covers a process group that is not managed by a job control shell. */
+static void stopped_owners_group_receives_no_sighup(void **state)
 {
     (void)state;
     pid_t alone = fork();
     assert_true(alone >= 0);
     if (alone == 0) {
         setsid();
-        a_stopped_holder_does_not_prolong_it(NULL);
+        stopped_owner_does_not_extend_deadline(NULL);
         _exit(0);
     }
     int status;
@@ -393,93 +396,94 @@ static void nobody_in_its_group_is_hung_up_when_a_stopped_holder_loses_its_progr
     assert_int_equal(WEXITSTATUS(status), 0);
 }
 
-static void it_dies_with_its_holder(void **state)
+static void program_is_killed_when_owner_exits(void **state)
 {
     (void)state;
-    struct life life = life_new();
-    pid_t holder = start_holder(&life, family(&life), UINT64_MAX, SIGCONT);
-    kill(holder, SIGKILL);
-    life_ended(&life);
-    end_holder(holder);
+    struct tracker tracker = tracker_new();
+    pid_t owner = start_owner(&tracker, process_tree_script(&tracker), UINT64_MAX, SIGCONT);
+    kill(owner, SIGKILL);
+    tracker_wait_exited(&tracker);
+    kill_owner(owner);
 }
 
-static void a_stopped_supervisor_goes_on_at_the_deadline(void **state)
+static void stopped_supervisor_resumes_at_deadline(void **state)
 {
     (void)state;
-    struct life life = life_new();
-    struct supervisor *s = start(family(&life), now_us() + TIMEOUT_US / 2);
-    pid_t program = wait_begin(s);
-    life_began(&life);
+    struct tracker tracker = tracker_new();
+    struct supervisor *s = start(process_tree_script(&tracker), now_us() + TIMEOUT_US / 2);
+    pid_t program = wait_started(s);
+    tracker_wait_started(&tracker);
     supervisor_set_deadline(s, now_us() + 300 * MS);
     kill(parent_of(program), SIGSTOP);
-    assert_true(wait_end(s).expired);
-    life_ended(&life);
+    assert_true(wait_exited(s).expired);
+    tracker_wait_exited(&tracker);
     supervisor_free(s);
 }
 
-static void a_stopped_supervisor_goes_on_when_its_holder_dies(void **state)
+static void stopped_supervisor_resumes_when_owner_exits(void **state)
 {
     (void)state;
-    struct life life = life_new();
-    pid_t holder = start_holder(&life, family(&life), UINT64_MAX, SIGCONT);
-    kill(child_of(holder), SIGSTOP);
-    kill(holder, SIGKILL);
-    life_ended(&life);
-    end_holder(holder);
+    struct tracker tracker = tracker_new();
+    pid_t owner = start_owner(&tracker, process_tree_script(&tracker), UINT64_MAX, SIGCONT);
+    kill(child_of(owner), SIGSTOP);
+    kill(owner, SIGKILL);
+    tracker_wait_exited(&tracker);
+    kill_owner(owner);
 }
 
-static void what_a_killed_supervisor_leaves_is_killed_by_its_holder(void **state)
+static void owner_kills_orphans_of_killed_supervisor(void **state)
 {
     (void)state;
     struct supervisor *other = start("exec sleep 100", UINT64_MAX);
-    wait_begin(other);
-    struct life life = life_new();
-    struct supervisor *s = start(family(&life), UINT64_MAX);
-    pid_t program = wait_begin(s);
-    life_began(&life);
+    wait_started(other);
+    struct tracker tracker = tracker_new();
+    struct supervisor *s = start(process_tree_script(&tracker), UINT64_MAX);
+    pid_t program = wait_started(s);
+    tracker_wait_started(&tracker);
     kill(parent_of(program), SIGKILL);
-    assert_int_equal(WTERMSIG(wait_end(s).status), SIGKILL);
-    assert_true(life_ended(&life) < SECOND_US);
+    assert_int_equal(WTERMSIG(wait_exited(s).status), SIGKILL);
+    assert_true(tracker_wait_exited(&tracker) < SECOND_US);
     supervisor_free(s);
-    struct supervisor_event news;
-    assert_false(supervisor_read(other, &news)); /* it goes on */
+    struct supervisor_event event;
+    assert_false(supervisor_read(other, &event)); /* The other program keeps running. */
     supervisor_free(other);
 }
 
-static void the_program_dies_with_its_supervisor_while_the_holder_is_stopped(void **state)
+static void program_dies_with_supervisor_while_owner_is_stopped(void **state)
 {
     (void)state;
-    struct life life = life_new();
+    struct tracker tracker = tracker_new();
     char script[64];
-    snprintf(script, sizeof script, "echo 1 >&%d; exec sleep 100", life.fds[1]);
-    pid_t holder = start_holder(&life, script, UINT64_MAX, SIGSTOP);
-    pid_t second = child_of(holder), supervisor = child_of(second);
+    snprintf(script, sizeof script, "echo 1 >&%d; exec sleep 100", tracker.fds[1]);
+    pid_t owner = start_owner(&tracker, script, UINT64_MAX, SIGSTOP);
+    pid_t second = child_of(owner), supervisor = child_of(second);
     char inherited[64], target[64];
-    snprintf(inherited, sizeof inherited, "/proc/%d/fd/%d", (int)second, life.fds[1]);
-    while (readlink(inherited, target, sizeof target) > 0) { /* it closes that in a moment */
+    snprintf(inherited, sizeof inherited, "/proc/%d/fd/%d", (int)second, tracker.fds[1]);
+    /* Wait until the descriptor is closed. */
+    while (readlink(inherited, target, sizeof target) > 0) {
         usleep(1000);
     }
-    kill(second, SIGSTOP); /* nobody else is left to end it */
+    kill(second, SIGSTOP); /* Now only the kernel can kill the program. */
     kill(supervisor, SIGKILL);
-    life_ended(&life);
+    tracker_wait_exited(&tracker);
     kill(second, SIGCONT);
-    end_holder(holder);
+    kill_owner(owner);
 }
 
-static void who_gives_it_up_ends_it(void **state)
+static void releasing_supervisor_kills_program(void **state)
 {
     (void)state;
-    struct life life = life_new();
-    struct supervisor *s = start(family(&life), UINT64_MAX);
-    life_began(&life);
+    struct tracker tracker = tracker_new();
+    struct supervisor *s = start(process_tree_script(&tracker), UINT64_MAX);
+    tracker_wait_started(&tracker);
     supervisor_kill(s);
-    assert_int_equal(WTERMSIG(wait_end(s).status), SIGKILL);
-    life_ended(&life);
+    assert_int_equal(WTERMSIG(wait_exited(s).status), SIGKILL);
+    tracker_wait_exited(&tracker);
     supervisor_free(s);
 }
 
-/* The first one leaves a process, whose id it writes into a file. */
-static void a_service_begins_again_beside_what_it_has_left(void **state)
+/* The first run leaves an orphan and writes its PID to a file. */
+static void service_restarts_while_orphans_remain(void **state)
 {
     (void)state;
     char path[] = "/tmp/mk-again-XXXXXX", script[300], text[32] = "";
@@ -497,13 +501,13 @@ static void a_service_begins_again_beside_what_it_has_left(void **state)
                                          .lock_fd = -1};
     struct supervisor *s = NULL;
     assert_int_equal(supervisor_start(&all, &spec, &s, NULL), ERR_OK);
-    pid_t first = wait_begin(s);
-    assert_int_not_equal(wait_begin(s), first);
+    pid_t first = wait_started(s);
+    assert_int_not_equal(wait_started(s), first);
     assert_true(read(fd, text, sizeof text - 1) > 0);
     pid_t left = (pid_t)strtol(text, NULL, 10);
     assert_int_equal(kill(left, 0), 0);
-    supervisor_signal(s, SIGTERM); /* ends both: it was asked to */
-    struct supervisor_event end = wait_end(s);
+    supervisor_signal(s, SIGTERM); /* Terminates both processes. */
+    struct supervisor_event end = wait_exited(s);
     assert_int_equal(WTERMSIG(end.status), SIGTERM);
     assert_int_equal(kill(left, 0), -1);
     supervisor_free(s);
@@ -514,26 +518,26 @@ static void a_service_begins_again_beside_what_it_has_left(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(the_code_of_the_program_is_passed_on),
-        cmocka_unit_test(the_environment_is_ours_with_what_was_added),
-        cmocka_unit_test(a_program_that_is_not_there_is_told),
-        cmocka_unit_test(nothing_begins_after_the_deadline),
-        cmocka_unit_test(at_the_deadline_all_of_it_is_killed),
-        cmocka_unit_test(the_deadline_counts_time_asleep),
-        cmocka_unit_test(a_deadline_can_be_moved_both_ways),
-        cmocka_unit_test(signals_are_passed_on),
-        cmocka_unit_test(what_a_program_leaves_behind_is_asked_to_stop),
-        cmocka_unit_test(what_does_not_stop_is_killed),
-        cmocka_unit_test(who_forks_all_the_time_does_not_get_away),
-        cmocka_unit_test(a_stopped_holder_does_not_prolong_it),
-        cmocka_unit_test(nobody_in_its_group_is_hung_up_when_a_stopped_holder_loses_its_program),
-        cmocka_unit_test(it_dies_with_its_holder),
-        cmocka_unit_test(a_stopped_supervisor_goes_on_at_the_deadline),
-        cmocka_unit_test(a_stopped_supervisor_goes_on_when_its_holder_dies),
-        cmocka_unit_test(what_a_killed_supervisor_leaves_is_killed_by_its_holder),
-        cmocka_unit_test(the_program_dies_with_its_supervisor_while_the_holder_is_stopped),
-        cmocka_unit_test(who_gives_it_up_ends_it),
-        cmocka_unit_test(a_service_begins_again_beside_what_it_has_left),
+        cmocka_unit_test(exit_code_is_reported),
+        cmocka_unit_test(environment_is_inherited_and_extended),
+        cmocka_unit_test(missing_program_is_reported),
+        cmocka_unit_test(program_is_not_started_after_deadline),
+        cmocka_unit_test(deadline_kills_all_descendants),
+        cmocka_unit_test(deadline_includes_suspend_time),
+        cmocka_unit_test(deadline_can_be_moved_both_ways),
+        cmocka_unit_test(signals_are_forwarded),
+        cmocka_unit_test(orphans_receive_sigterm),
+        cmocka_unit_test(orphans_ignoring_sigterm_are_killed),
+        cmocka_unit_test(continuously_forking_program_cannot_escape),
+        cmocka_unit_test(stopped_owner_does_not_extend_deadline),
+        cmocka_unit_test(stopped_owners_group_receives_no_sighup),
+        cmocka_unit_test(program_is_killed_when_owner_exits),
+        cmocka_unit_test(stopped_supervisor_resumes_at_deadline),
+        cmocka_unit_test(stopped_supervisor_resumes_when_owner_exits),
+        cmocka_unit_test(owner_kills_orphans_of_killed_supervisor),
+        cmocka_unit_test(program_dies_with_supervisor_while_owner_is_stopped),
+        cmocka_unit_test(releasing_supervisor_kills_program),
+        cmocka_unit_test(service_restarts_while_orphans_remain),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

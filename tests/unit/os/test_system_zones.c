@@ -1,4 +1,5 @@
-/* "local" is what the C library's clocks show: by TZ, a file or a rule, and UTC without either. */
+/* Tests that the "local" time zone matches the C library when TZ names a file, contains a rule or
+ * is unset. */
 #include "../net/check.h"
 
 #include <time.h>
@@ -6,7 +7,7 @@
 #include "calendar/time_zone.h"
 #include "os/system_zones.h"
 
-/* Seconds east of UTC at this moment, as "local" has it. */
+/* Returns the offset of the "local" zone at the given time, in seconds east of UTC. */
 static int32_t local_offset(int64_t at_s)
 {
     static uint8_t file[TIME_ZONE_FILE_MAX];
@@ -21,7 +22,7 @@ static int32_t local_offset(int64_t at_s)
     return time_zone_span((const void *)zone, at_s).offset_s;
 }
 
-static void it_is_what_the_c_library_shows(void **state)
+static void local_zone_matches_libc(void **state)
 {
     (void)state;
     static const char *const values[] = {NULL,
@@ -65,7 +66,7 @@ static void it_is_what_the_c_library_shows(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(it_is_what_the_c_library_shows),
+        cmocka_unit_test(local_zone_matches_libc),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,4 +1,4 @@
-/* Memory use follows the contents, whatever was deleted before. */
+/* Tests that memory use stays proportional to the live data after deletions. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>

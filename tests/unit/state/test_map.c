@@ -1,4 +1,4 @@
-/* One promise of state.h at a time. */
+/* Tests each guarantee documented in state.h. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -29,7 +29,7 @@ static void assert_value(const struct state *s, struct bytes key, struct bytes e
     assert_true(bytes_equal(value, expected));
 }
 
-static void an_empty_state_has_nothing(void **ctx)
+static void new_state_is_empty(void **ctx)
 {
     (void)ctx;
     struct state *s = state_new();
@@ -77,7 +77,7 @@ static void keys_and_values_may_be_empty_and_binary(void **ctx)
     state_free(s);
 }
 
-static void what_is_too_large_is_rejected_and_changes_nothing(void **ctx)
+static void oversized_write_is_rejected_without_effect(void **ctx)
 {
     (void)ctx;
     struct state *s = state_new();
@@ -119,14 +119,15 @@ static void arguments_may_be_borrowed_from_the_state(void **ctx)
     state_free(s);
 }
 
-/* 8 random bytes a key would never share a prefix, and counters would always: these do both. */
-static struct bytes numbered(char *buffer, unsigned i)
+/* Returns a key with a sequential prefix and a pseudorandom suffix, to cover shared and distinct
+ * prefixes. */
+static struct bytes numbered_key(char *buffer, unsigned i)
 {
     int size = snprintf(buffer, 32, "item/%05u/%02x", i, (i * 2654435761u) >> 24);
     return bytes_of(buffer, (size_t)size);
 }
 
-static void equal_contents_have_equal_hashes_whatever_the_history(void **ctx)
+static void hash_is_independent_of_write_order(void **ctx)
 {
     (void)ctx;
     enum { COUNT = 5000 };
@@ -134,28 +135,28 @@ static void equal_contents_have_equal_hashes_whatever_the_history(void **ctx)
     struct state *up = state_new();
     struct state *down = state_new();
     for (unsigned i = 0; i < COUNT; i++) {
-        state_set(up, numbered(k, i), text("final"));
-        state_set(down, numbered(k, COUNT - 1 - i), text("draft"));
-        state_set(down, numbered(k, COUNT + i), text("more"));
+        state_set(up, numbered_key(k, i), text("final"));
+        state_set(down, numbered_key(k, COUNT - 1 - i), text("draft"));
+        state_set(down, numbered_key(k, COUNT + i), text("more"));
     }
     assert_false(state_hash_equal(state_hash(up), state_hash(down)));
     for (unsigned i = 0; i < COUNT; i++) {
-        state_delete(down, numbered(k, COUNT + (i * 7) % COUNT));
-        state_set(down, numbered(k, (i * 3) % COUNT), text("final"));
+        state_delete(down, numbered_key(k, COUNT + (i * 7) % COUNT));
+        state_set(down, numbered_key(k, (i * 3) % COUNT), text("final"));
     }
     assert_true(state_hash_equal(state_hash(up), state_hash(down)));
     assert_int_equal(state_bytes(up), state_bytes(down));
     state_check(up);
     state_check(down);
     for (unsigned i = 0; i < COUNT; i++) {
-        assert_true(state_delete(up, numbered(k, i)));
+        assert_true(state_delete(up, numbered_key(k, i)));
     }
     assert_true(state_hash_equal(state_hash(up), (struct state_hash){0}));
     state_free(up);
     state_free(down);
 }
 
-static void the_hash_knows_where_the_key_ends(void **ctx)
+static void hash_includes_key_boundary(void **ctx)
 {
     (void)ctx;
     struct state *a = state_new();
@@ -167,8 +168,8 @@ static void the_hash_knows_where_the_key_ends(void **ctx)
     state_free(b);
 }
 
-/* The hash is compared between nodes and kept in files: it must not change by accident. */
-static void the_hash_is_the_same_in_every_build(void **ctx)
+/* The hash is compared between nodes and stored in files, so it must be stable. */
+static void hash_is_stable_across_builds(void **ctx)
 {
     (void)ctx;
     struct state *s = state_new();
@@ -180,18 +181,18 @@ static void the_hash_is_the_same_in_every_build(void **ctx)
     state_free(s);
 }
 
-static void a_loop_may_delete_what_it_passes(void **ctx)
+static void keys_can_be_deleted_during_iteration(void **ctx)
 {
     (void)ctx;
     char k[32];
     struct state *s = state_new();
     for (unsigned i = 0; i < 3000; i++) {
-        state_set(s, numbered(k, i), text("v"));
+        state_set(s, numbered_key(k, i), text("v"));
     }
     unsigned i = 0;
     struct state_cursor c;
     for (bool on = state_seek(&c, s, text("")); on; on = state_next(&c)) {
-        assert_true(bytes_equal(c.key, numbered(k, i)));
+        assert_true(bytes_equal(c.key, numbered_key(k, i)));
         if (i % 3 != 0) {
             assert_true(state_delete(s, c.key));
         }
@@ -203,7 +204,7 @@ static void a_loop_may_delete_what_it_passes(void **ctx)
     state_free(s);
 }
 
-static void a_cursor_goes_on_after_its_key_when_everything_around_it_changed(void **ctx)
+static void cursor_survives_surrounding_changes(void **ctx)
 {
     (void)ctx;
     struct state *s = state_new();
@@ -223,7 +224,7 @@ static void a_cursor_goes_on_after_its_key_when_everything_around_it_changed(voi
     state_free(s);
 }
 
-static void a_cursor_goes_on_after_a_rollback(void **ctx)
+static void cursor_survives_rollback(void **ctx)
 {
     (void)ctx;
     struct state *s = state_new();
@@ -246,7 +247,7 @@ static void ranges_are_deleted_in_steps(void **ctx)
     char k[32];
     struct state *s = state_new();
     for (unsigned i = 0; i < 1000; i++) {
-        state_set(s, numbered(k, i), text("v"));
+        state_set(s, numbered_key(k, i), text("v"));
     }
     set(s, "item", "stays");
     set(s, "itez", "goes last");
@@ -267,32 +268,32 @@ static void ranges_are_deleted_in_steps(void **ctx)
     state_free(s);
 }
 
-static void a_rolled_back_transaction_leaves_no_trace(void **ctx)
+static void rollback_undoes_all_changes(void **ctx)
 {
     (void)ctx;
     char k[32];
     struct state *s = state_new();
     for (unsigned i = 0; i < 500; i++) {
-        state_set(s, numbered(k, i), text("v"));
+        state_set(s, numbered_key(k, i), text("v"));
     }
     struct state_hash before = state_hash(s);
     state_begin(s);
     assert_true(state_in_transaction(s));
     for (unsigned i = 250; i < 2000; i++) {
-        state_set(s, numbered(k, i), text("first"));
-        state_set(s, numbered(k, i), text("second"));
-        state_delete(s, numbered(k, i - 200));
+        state_set(s, numbered_key(k, i), text("first"));
+        state_set(s, numbered_key(k, i), text("second"));
+        state_delete(s, numbered_key(k, i - 200));
     }
     state_rollback(s);
     assert_false(state_in_transaction(s));
     assert_true(state_hash_equal(state_hash(s), before));
     assert_int_equal(state_count(s), 500);
-    assert_value(s, numbered(k, 499), text("v"));
+    assert_value(s, numbered_key(k, 499), text("v"));
     state_check(s);
     state_free(s);
 }
 
-static void a_state_can_be_freed_in_the_middle_of_anything(void **ctx)
+static void state_can_be_freed_during_any_operation(void **ctx)
 {
     (void)ctx;
     struct state *s = state_new();
@@ -309,7 +310,7 @@ static void a_state_can_be_freed_in_the_middle_of_anything(void **ctx)
     state_free(s);
 }
 
-static void a_restore_replaces_everything(void **ctx)
+static void restore_replaces_everything(void **ctx)
 {
     (void)ctx;
     char k[32];
@@ -317,7 +318,7 @@ static void a_restore_replaces_everything(void **ctx)
     struct state *s = state_new();
     set(s, "old", "1");
     for (unsigned i = 0; i < 10000; i++) {
-        state_set(from, numbered(k, (i * 7) % 10000), text("v"));
+        state_set(from, numbered_key(k, (i * 7) % 10000), text("v"));
     }
     struct state_cursor c;
     state_restore_begin(s);
@@ -334,7 +335,7 @@ static void a_restore_replaces_everything(void **ctx)
     state_free(s);
 }
 
-static void a_restore_rejects_what_is_out_of_order_or_not_what_was_promised(void **ctx)
+static void restore_rejects_unordered_or_mismatched_data(void **ctx)
 {
     (void)ctx;
     struct state *s = state_new();
@@ -360,51 +361,51 @@ static void a_restore_rejects_what_is_out_of_order_or_not_what_was_promised(void
     state_free(s);
 }
 
-static void a_snapshot_stays_as_it_was(void **ctx)
+static void snapshot_is_immutable(void **ctx)
 {
     (void)ctx;
     char k[32];
     struct state *s = state_new();
     for (unsigned i = 0; i < 5000; i++) {
-        state_set(s, numbered(k, i), text("then"));
+        state_set(s, numbered_key(k, i), text("then"));
     }
     struct state_hash then = state_hash(s);
     struct state_snapshot *snapshot = state_snapshot_take(s);
     for (unsigned i = 0; i < 5000; i++) {
-        state_set(s, numbered(k, i * 2), text("now"));
-        state_delete(s, numbered(k, i * 2 + 1));
+        state_set(s, numbered_key(k, i * 2), text("now"));
+        state_delete(s, numbered_key(k, i * 2 + 1));
     }
     struct bytes value;
     unsigned i = 0;
     struct state_cursor c;
     for (bool on = state_seek_snapshot(&c, snapshot, text("")); on; on = state_next(&c)) {
-        assert_true(bytes_equal(c.key, numbered(k, i++)));
+        assert_true(bytes_equal(c.key, numbered_key(k, i++)));
         assert_true(bytes_equal(c.value, text("then")));
     }
     assert_int_equal(i, 5000);
     assert_int_equal(state_snapshot_count(snapshot), 5000);
     assert_true(state_hash_equal(state_snapshot_hash(snapshot), then));
-    assert_true(state_snapshot_get(snapshot, numbered(k, 1), &value));
-    assert_false(state_snapshot_get(snapshot, numbered(k, 5000), &value));
-    assert_false(state_get(s, numbered(k, 1), &value));
+    assert_true(state_snapshot_get(snapshot, numbered_key(k, 1), &value));
+    assert_false(state_snapshot_get(snapshot, numbered_key(k, 5000), &value));
+    assert_false(state_get(s, numbered_key(k, 1), &value));
     state_check(s);
     state_snapshot_release(s, snapshot);
     state_check(s);
     state_free(s);
 }
 
-static void what_only_a_snapshot_held_is_freed_in_small_steps(void **ctx)
+static void released_snapshot_is_freed_incrementally(void **ctx)
 {
     (void)ctx;
     char k[32];
     struct state *s = state_new();
     for (unsigned i = 0; i < 2000; i++) {
-        state_set(s, numbered(k, i), text("then"));
+        state_set(s, numbered_key(k, i), text("then"));
     }
     uint64_t alone = state_memory_bytes(s);
     struct state_snapshot *snapshot = state_snapshot_take(s);
     for (unsigned i = 0; i < 2000; i++) {
-        state_set(s, numbered(k, i), text("late"));
+        state_set(s, numbered_key(k, i), text("late"));
     }
     uint64_t both = state_memory_bytes(s);
     state_snapshot_release(s, snapshot);
@@ -423,14 +424,14 @@ static void what_only_a_snapshot_held_is_freed_in_small_steps(void **ctx)
     state_free(s);
 }
 
-/* Without state_reclaim ever being called. */
+/* This test never calls state_reclaim(). */
 static void writes_alone_keep_the_memory_bounded(void **ctx)
 {
     (void)ctx;
     char k[32];
     struct state *s = state_new();
     for (unsigned i = 0; i < 1000; i++) {
-        state_set(s, numbered(k, i), text("v0000000"));
+        state_set(s, numbered_key(k, i), text("v0000000"));
     }
     uint64_t alone = state_memory_bytes(s);
     for (unsigned round = 0; round < 200; round++) {
@@ -438,7 +439,7 @@ static void writes_alone_keep_the_memory_bounded(void **ctx)
         for (unsigned i = 0; i < 100; i++) {
             char v[16];
             snprintf(v, sizeof v, "v%07u", round);
-            set(s, (const char *)numbered(k, (i * 37) % 1000).data, v);
+            set(s, (const char *)numbered_key(k, (i * 37) % 1000).data, v);
         }
         state_snapshot_release(s, snapshot);
     }
@@ -447,7 +448,7 @@ static void writes_alone_keep_the_memory_bounded(void **ctx)
     state_free(s);
 }
 
-static void who_has_read_a_key_is_told_that_it_may_have_changed(void **context)
+static void write_invalidates_tracked_read(void **context)
 {
     (void)context;
     struct state *s = state_new();
@@ -460,7 +461,7 @@ static void who_has_read_a_key_is_told_that_it_may_have_changed(void **context)
     state_track_reads(s, &other);
     state_get(s, text("a"), &value);
     state_track_reads(s, NULL);
-    state_get(s, text("b"), &value); /* not noted */
+    state_get(s, text("b"), &value); /* This read is not tracked. */
     state_watch(s, &seen);
     state_watch(s, &other);
     set(s, "b", "1");
@@ -474,7 +475,7 @@ static void who_has_read_a_key_is_told_that_it_may_have_changed(void **context)
 
     struct state_cursor c;
     state_track_reads(s, &all);
-    state_seek(&c, s, text("")); /* a range: any write may be within */
+    state_seek(&c, s, text("")); /* A range read depends on every write. */
     state_track_reads(s, NULL);
     state_watch(s, &all);
     assert_null(state_next_woken(s));
@@ -488,7 +489,7 @@ static void who_has_read_a_key_is_told_that_it_may_have_changed(void **context)
     state_free(s);
 }
 
-static void no_write_to_another_key_wakes_anybody(void **context)
+static void unrelated_write_does_not_invalidate_read(void **context)
 {
     (void)context;
     enum { READERS = 2000 };
@@ -518,25 +519,25 @@ static void no_write_to_another_key_wakes_anybody(void **context)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(an_empty_state_has_nothing),
+        cmocka_unit_test(new_state_is_empty),
         cmocka_unit_test(keys_and_values_may_be_empty_and_binary),
-        cmocka_unit_test(what_is_too_large_is_rejected_and_changes_nothing),
+        cmocka_unit_test(oversized_write_is_rejected_without_effect),
         cmocka_unit_test(arguments_may_be_borrowed_from_the_state),
-        cmocka_unit_test(equal_contents_have_equal_hashes_whatever_the_history),
-        cmocka_unit_test(the_hash_knows_where_the_key_ends),
-        cmocka_unit_test(the_hash_is_the_same_in_every_build),
-        cmocka_unit_test(a_loop_may_delete_what_it_passes),
-        cmocka_unit_test(a_cursor_goes_on_after_its_key_when_everything_around_it_changed),
-        cmocka_unit_test(a_cursor_goes_on_after_a_rollback),
+        cmocka_unit_test(hash_is_independent_of_write_order),
+        cmocka_unit_test(hash_includes_key_boundary),
+        cmocka_unit_test(hash_is_stable_across_builds),
+        cmocka_unit_test(keys_can_be_deleted_during_iteration),
+        cmocka_unit_test(cursor_survives_surrounding_changes),
+        cmocka_unit_test(cursor_survives_rollback),
         cmocka_unit_test(ranges_are_deleted_in_steps),
-        cmocka_unit_test(a_rolled_back_transaction_leaves_no_trace),
-        cmocka_unit_test(a_state_can_be_freed_in_the_middle_of_anything),
-        cmocka_unit_test(a_restore_replaces_everything),
-        cmocka_unit_test(a_restore_rejects_what_is_out_of_order_or_not_what_was_promised),
-        cmocka_unit_test(who_has_read_a_key_is_told_that_it_may_have_changed),
-        cmocka_unit_test(no_write_to_another_key_wakes_anybody),
-        cmocka_unit_test(a_snapshot_stays_as_it_was),
-        cmocka_unit_test(what_only_a_snapshot_held_is_freed_in_small_steps),
+        cmocka_unit_test(rollback_undoes_all_changes),
+        cmocka_unit_test(state_can_be_freed_during_any_operation),
+        cmocka_unit_test(restore_replaces_everything),
+        cmocka_unit_test(restore_rejects_unordered_or_mismatched_data),
+        cmocka_unit_test(write_invalidates_tracked_read),
+        cmocka_unit_test(unrelated_write_does_not_invalidate_read),
+        cmocka_unit_test(snapshot_is_immutable),
+        cmocka_unit_test(released_snapshot_is_freed_incrementally),
         cmocka_unit_test(writes_alone_keep_the_memory_bounded),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

@@ -12,7 +12,7 @@
 
 enum { CHUNKS = 3000, HEAD = sizeof(struct object) };
 
-static uint32_t any_size(struct rng *r)
+static uint32_t random_size(struct rng *r)
 {
     static const uint32_t top[] = {64, 300, 2048, POOL_OBJECT_BYTES_MAX, 100000};
     return (uint32_t)rng_range(r, HEAD, top[rng_range(r, 0, 5)] + 1);
@@ -31,7 +31,7 @@ static void assert_filled(const struct object *o, uint8_t with)
     }
 }
 
-static void chunks_of_all_sizes_keep_out_of_each_other(void **ctx)
+static void allocations_do_not_overlap(void **ctx)
 {
     (void)ctx;
     static struct object *chunks[CHUNKS];
@@ -46,7 +46,7 @@ static void chunks_of_all_sizes_keep_out_of_each_other(void **ctx)
             pool_free(&p, chunks[i]);
             chunks[i] = NULL;
         } else if (step < 30000) {
-            uint32_t size = any_size(&rng);
+            uint32_t size = random_size(&rng);
             chunks[i] = pool_alloc(&p, size);
             assert_int_equal(chunks[i]->size_bytes, size);
             assert_int_equal((uintptr_t)chunks[i] % 8, 0);
@@ -65,7 +65,7 @@ static void chunks_of_all_sizes_keep_out_of_each_other(void **ctx)
     pool_close(&p);
 }
 
-static void every_size_has_a_place(void **ctx)
+static void every_size_can_be_allocated(void **ctx)
 {
     (void)ctx;
     struct pool p;
@@ -82,8 +82,9 @@ static void every_size_has_a_place(void **ctx)
     pool_close(&p);
 }
 
-/* Not by the free that empties it: that one may be one of thousands in a slice. */
-static void empty_slabs_go_back_one_at_a_time(void **ctx)
+/* Freeing an object must not release its slab, because one time slice can free thousands of
+ * objects. */
+static void empty_slabs_are_released_incrementally(void **ctx)
 {
     (void)ctx;
     static struct object *chunks[CHUNKS];
@@ -109,7 +110,7 @@ static void empty_slabs_go_back_one_at_a_time(void **ctx)
     pool_close(&p);
 }
 
-static void empty_slabs_are_used_again(void **ctx)
+static void empty_slabs_are_reused(void **ctx)
 {
     (void)ctx;
     static struct object *chunks[CHUNKS];
@@ -124,7 +125,7 @@ static void empty_slabs_are_used_again(void **ctx)
             pool_free(&p, chunks[i]);
         }
     }
-    /* What has not been used is the small slabs that a class begins with. */
+    /* Only the small initial slabs of each size class remain unused. */
     size_t left = 0;
     while (pool_has_empty(&p)) {
         left += pool_trim(&p);
@@ -140,10 +141,10 @@ static void empty_slabs_are_used_again(void **ctx)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(chunks_of_all_sizes_keep_out_of_each_other),
-        cmocka_unit_test(every_size_has_a_place),
-        cmocka_unit_test(empty_slabs_go_back_one_at_a_time),
-        cmocka_unit_test(empty_slabs_are_used_again),
+        cmocka_unit_test(allocations_do_not_overlap),
+        cmocka_unit_test(every_size_can_be_allocated),
+        cmocka_unit_test(empty_slabs_are_released_incrementally),
+        cmocka_unit_test(empty_slabs_are_reused),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,5 +1,5 @@
-/* Random histories against a model too plain to be wrong: a table of all keys that may occur, in
- * order, with the number of the value that each has (0: none). */
+/* Compares random operation sequences with a reference model: a sorted array of all possible keys,
+ * each with a value number (0 if absent). */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -30,9 +30,9 @@ struct run {
     struct universe universe;
     struct state *state;
     struct model model;
-    struct model before; /* the open transaction */
+    struct model before; /* Model at the start of the open transaction. */
     uint32_t last_value;
-    double set_share; /* of writes; the others delete */
+    double set_share; /* Fraction of writes that are sets rather than deletes. */
     size_t snapshot_count;
     struct {
         struct state_snapshot *snapshot;
@@ -42,7 +42,7 @@ struct run {
 
 /* --- Keys and values --- */
 
-/* Shapes that find out what a tree with shared prefixes and eight-byte heads may get wrong. */
+/* Key shapes that stress prefix compression and the eight-byte key heads. */
 enum shape { SHAPE_NUMBERED, SHAPE_ZEROS, SHAPE_RANDOM, SHAPE_DEEP, SHAPE_LONG, SHAPE_COUNT };
 
 static size_t make_key(struct rng *r, enum shape shape, uint8_t *key)
@@ -64,7 +64,7 @@ static size_t make_key(struct rng *r, enum shape shape, uint8_t *key)
             key[i] = (uint8_t)rng_next(r);
         }
         return size;
-    case SHAPE_DEEP: /* the difference is far behind, at more than one place */
+    case SHAPE_DEEP: /* Keys differ at several late offsets. */
         memset(key, 'p', 40);
         key[rng_range(r, 0, 40)] = 'q';
         return 40 + (size_t)snprintf((char *)key + 40, 64, "%u", (unsigned)rng_range(r, 0, 900));
@@ -124,7 +124,7 @@ static struct model model_copy(const struct run *run, const struct model *m)
     return (struct model){.values = memcpy(alloc_bytes(size), m->values, size)};
 }
 
-/* --- Comparing --- */
+/* ---- Comparison with the model --------------------------------------------------------------- */
 
 static void assert_entry(const struct run *run, const struct model *m, const struct state_cursor *c,
                          size_t i)
@@ -134,7 +134,8 @@ static void assert_entry(const struct run *run, const struct model *m, const str
     assert_true(bytes_equal(c->value, value_numbered(m->values[i], buffer)));
 }
 
-/* The cursor, which is `on` an entry or not, goes over the model's keys from i; at most limit. */
+/* Asserts that the cursor yields up to `limit` of the model's keys, starting at i. `on` is true if
+ * the cursor is positioned on an entry. */
 static void assert_walk(const struct run *run, const struct model *m, struct state_cursor *c,
                         bool on, size_t i, size_t limit)
 {
@@ -149,7 +150,7 @@ static void assert_walk(const struct run *run, const struct model *m, struct sta
     assert_true(limit == 0 || !on);
 }
 
-static void assert_snapshots_hold(const struct run *run)
+static void assert_snapshots_match(const struct run *run)
 {
     struct state_cursor c;
     for (size_t i = 0; i < run->snapshot_count; i++) {
@@ -163,13 +164,13 @@ static void assert_all(const struct run *run)
     struct state_cursor c;
     bool on = state_seek(&c, run->state, bytes_of(NULL, 0));
     assert_walk(run, &run->model, &c, on, 0, SIZE_MAX);
-    assert_snapshots_hold(run);
+    assert_snapshots_match(run);
     state_check(run->state);
 }
 
 /* --- Steps --- */
 
-static size_t any_key(struct run *run)
+static size_t random_key(struct run *run)
 {
     return rng_range(&run->rng, 0, run->universe.count);
 }
@@ -177,7 +178,7 @@ static size_t any_key(struct run *run)
 static void step_write(struct run *run)
 {
     uint8_t buffer[VALUE_SIZES];
-    size_t i = any_key(run);
+    size_t i = random_key(run);
     struct bytes key = run->universe.keys[i];
     if (rng_chance(&run->rng, run->set_share)) {
         uint32_t number = ++run->last_value;
@@ -193,7 +194,7 @@ static void step_get(struct run *run)
 {
     uint8_t buffer[VALUE_SIZES];
     struct bytes value;
-    size_t i = any_key(run);
+    size_t i = random_key(run);
     uint32_t number = run->model.values[i];
     assert_int_equal(state_get(run->state, run->universe.keys[i], &value), number != 0);
     if (number != 0) {
@@ -204,16 +205,16 @@ static void step_get(struct run *run)
 static void step_iterate(struct run *run)
 {
     struct state_cursor c;
-    size_t from = any_key(run);
+    size_t from = random_key(run);
     bool on = state_seek(&c, run->state, run->universe.keys[from]);
     assert_walk(run, &run->model, &c, on, from, 100);
 }
 
-/* Write between the steps of a cursor. */
+/* Interleaves writes with cursor steps. */
 static void step_iterate_and_write(struct run *run)
 {
     struct state_cursor c;
-    size_t i = any_key(run);
+    size_t i = random_key(run);
     bool on = state_seek(&c, run->state, run->universe.keys[i]);
     for (unsigned limit = 20; limit > 0; limit--) {
         while (i < run->universe.count && run->model.values[i] == 0) {
@@ -231,7 +232,7 @@ static void step_iterate_and_write(struct run *run)
 
 static void step_delete_range(struct run *run)
 {
-    size_t lo = any_key(run);
+    size_t lo = random_key(run);
     size_t hi = lo + rng_range(&run->rng, 0, 40);
     hi = hi < run->universe.count ? hi : run->universe.count - 1;
     size_t limit = rng_range(&run->rng, 0, 30);
@@ -240,7 +241,7 @@ static void step_delete_range(struct run *run)
         expected += run->model.values[i] != 0;
         run->model.values[i] = 0;
     }
-    /* The lowest key may be empty, and an empty bound is none. */
+    /* The lowest key may be empty, and an empty upper bound means unbounded. */
     if (hi > 0) {
         struct state_range range = {.lo = run->universe.keys[lo], .hi = run->universe.keys[hi]};
         assert_int_equal(state_delete_range(run->state, range, limit), expected);
@@ -264,7 +265,7 @@ static void step_transaction(struct run *run)
     }
 }
 
-static void step_take(struct run *run)
+static void step_snapshot(struct run *run)
 {
     if (!state_in_transaction(run->state) && run->snapshot_count < SNAPSHOTS_MAX) {
         size_t i = run->snapshot_count++;
@@ -285,7 +286,7 @@ static void step_release(struct run *run)
     }
 }
 
-/* Replace everything by a snapshot, as a follower does. */
+/* Replaces the state with a snapshot, as a follower does. */
 static void step_restore(struct run *run)
 {
     if (state_in_transaction(run->state) || run->snapshot_count == 0) {
@@ -324,7 +325,7 @@ static void step(struct run *run)
     } else if (dice < 935) {
         step_transaction(run);
     } else if (dice < 950) {
-        step_take(run);
+        step_snapshot(run);
     } else if (dice < 965) {
         step_release(run);
     } else if (dice < 966) {
@@ -332,7 +333,7 @@ static void step(struct run *run)
     } else if (dice < 990) {
         state_reclaim(run->state, rng_range(&run->rng, 0, 50));
     } else if (dice < 991) {
-        assert_snapshots_hold(run);
+        assert_snapshots_match(run);
     }
 }
 
@@ -347,7 +348,7 @@ static void run_one(uint64_t seed, enum shape shape, size_t keys, unsigned steps
     for (unsigned i = 1; i <= steps; i++) {
         step(&run);
         if (i % phase_steps == 0) {
-            run.set_share = 1 - run.set_share; /* the tree shrinks, or grows again */
+            run.set_share = 1 - run.set_share; /* Alternate between growing and shrinking. */
         }
         if (i % 1000 == 0) {
             assert_all(&run);
@@ -368,7 +369,7 @@ static void run_one(uint64_t seed, enum shape shape, size_t keys, unsigned steps
     universe_free(&run.universe);
 }
 
-static void small_states_are_what_the_model_says(void **ctx)
+static void small_states_match_model(void **ctx)
 {
     (void)ctx;
     for (uint64_t seed = 1; seed <= 40; seed++) {
@@ -378,8 +379,8 @@ static void small_states_are_what_the_model_says(void **ctx)
     }
 }
 
-/* Enough for a tree of three levels. */
-static void large_states_are_what_the_model_says(void **ctx)
+/* Uses enough keys for a three-level tree. */
+static void large_states_match_model(void **ctx)
 {
     (void)ctx;
     for (uint64_t seed = 100; seed < 105; seed++) {
@@ -393,8 +394,8 @@ static void large_states_are_what_the_model_says(void **ctx)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(small_states_are_what_the_model_says),
-        cmocka_unit_test(large_states_are_what_the_model_says),
+        cmocka_unit_test(small_states_match_model),
+        cmocka_unit_test(large_states_match_model),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,5 +1,4 @@
-/* A snapshot is read by another thread while the owner writes. Most of what this shows, it shows
- * under ThreadSanitizer. */
+/* Reads snapshots on a second thread while the owner writes. Most useful under ThreadSanitizer. */
 #include <pthread.h>
 #include <setjmp.h>
 #include <stdarg.h>
@@ -20,11 +19,11 @@ enum { KEYS = 3000, ROUNDS = 40, IN_FLIGHT_MAX = 3 };
 struct reader {
     struct queue to_read;
     struct queue done;
-    unsigned different; /* the reader's own until it is joined */
+    unsigned mismatches; /* Owned by the reader thread until it is joined. */
 };
 
-/* Build the same contents from what the cursor shows, as another node would. */
-static bool reads_as_taken(const struct state_snapshot *snapshot)
+/* Rebuilds the state from a snapshot cursor and returns true if the copy matches. */
+static bool is_snapshot_intact(const struct state_snapshot *snapshot)
 {
     struct state *copy = state_new();
     struct state_cursor c;
@@ -43,14 +42,14 @@ static void *read_snapshots(void *arg)
     struct reader *r = arg;
     struct state_snapshot *snapshot;
     while ((snapshot = queue_wait(&r->to_read)) != NULL) {
-        r->different += !reads_as_taken(snapshot);
+        r->mismatches += !is_snapshot_intact(snapshot);
         queue_push(&r->done, snapshot);
     }
     queue_shutdown(&r->done);
     return NULL;
 }
 
-static void write_some(struct state *s, struct rng *rng)
+static void write_random_keys(struct state *s, struct rng *rng)
 {
     for (unsigned i = 0; i < 500; i++) {
         char key[32];
@@ -71,7 +70,7 @@ static void write_some(struct state *s, struct rng *rng)
     }
 }
 
-static void snapshots_are_read_by_another_thread_while_the_owner_writes(void **ctx)
+static void snapshots_can_be_read_during_writes(void **ctx)
 {
     (void)ctx;
     struct rng rng;
@@ -85,10 +84,10 @@ static void snapshots_are_read_by_another_thread_while_the_owner_writes(void **c
     assert_int_equal(pthread_create(&thread, NULL, read_snapshots, &reader), 0);
 
     for (unsigned round = 0; round < ROUNDS; round++) {
-        write_some(s, &rng);
+        write_random_keys(s, &rng);
         assert_true(queue_push(&reader.to_read, state_snapshot_take(s)));
         in_flight++;
-        write_some(s, &rng);
+        write_random_keys(s, &rng);
         struct state_snapshot *back = queue_pop(&reader.done);
         if (back == NULL && in_flight == IN_FLIGHT_MAX) {
             back = queue_wait(&reader.done);
@@ -105,7 +104,7 @@ static void snapshots_are_read_by_another_thread_while_the_owner_writes(void **c
         state_snapshot_release(s, back);
     }
     pthread_join(thread, NULL);
-    assert_int_equal(reader.different, 0);
+    assert_int_equal(reader.mismatches, 0);
     state_check(s);
     state_free(s);
     queue_close(&reader.to_read);
@@ -115,7 +114,7 @@ static void snapshots_are_read_by_another_thread_while_the_owner_writes(void **c
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(snapshots_are_read_by_another_thread_while_the_owner_writes),
+        cmocka_unit_test(snapshots_can_be_read_during_writes),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

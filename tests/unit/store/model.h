@@ -1,5 +1,5 @@
-/* What a store must hold, as a model: the state, and what was written since and may or may not be
- * found after a crash, record by record in order. */
+/* Reference model of the store: the durable state and an ordered list of unacknowledged records.
+ * Any prefix of that list may survive a crash. */
 #ifndef MK_TESTS_STORE_MODEL_H
 #define MK_TESTS_STORE_MODEL_H
 
@@ -7,24 +7,24 @@
 
 struct atom {
     enum { ATOM_HARD_STATE, ATOM_TRUNCATE, ATOM_ENTRY, ATOM_BASE, ATOM_RESTART } kind;
-    uint64_t seq;         /* of its write; for a base or restart, of the write before */
+    uint64_t seq;         /* Write sequence number; the previous write's for a base or restart. */
     uint64_t index, term; /* hard state: vote, term */
 };
 
 struct model_state {
     uint64_t term, vote;
     struct store_pos base;
-    uint64_t *terms; /* of entry i + 1; also of those compacted */
+    uint64_t *terms; /* terms[i] is the term of entry i + 1, even if compacted. */
     size_t count, capacity;
 };
 
 struct model {
-    struct model_state durable; /* reported */
-    struct model_state now;     /* with all atoms applied */
-    struct atom *atoms;         /* not reported */
+    struct model_state durable; /* State acknowledged as durable. */
+    struct model_state now;     /* State with all atoms applied. */
+    struct atom *atoms;         /* Unacknowledged records. */
     size_t atoms_count;
     uint64_t seq;
-    uint64_t commit; /* never truncated */
+    uint64_t commit; /* Entries up to this index are never truncated. */
 };
 
 static inline void state_push(struct model_state *s, uint64_t term)
@@ -107,7 +107,7 @@ static inline void model_add(struct model *m, struct atom a)
     state_apply(&m->now, a);
 }
 
-/* The store reported seq. */
+/* Records that the store acknowledged all writes up to seq. */
 static inline void model_durable(struct model *m, uint64_t seq)
 {
     size_t count = 0;
@@ -121,19 +121,20 @@ static inline void model_durable(struct model *m, uint64_t seq)
     }
 }
 
-/* The store was opened again: it must hold what was durable and a prefix of the rest. */
+/* Asserts that a reopened store contains the durable state and a prefix of the unacknowledged
+ * records. */
 static inline void model_check(struct model *m, const struct rig *r)
 {
     size_t taken = 0;
     while (!state_matches(&m->durable, r)) {
         if (taken == m->atoms_count) {
-            fail_msg(
-                "recovered last %llu/%llu base %llu term %llu vote %llu: not among what may be "
-                "there (%zu records in doubt)",
-                (unsigned long long)r->recovered.last.index,
-                (unsigned long long)r->recovered.last.term,
-                (unsigned long long)r->recovered.base.index, (unsigned long long)r->recovered.term,
-                (unsigned long long)r->recovered.vote, m->atoms_count);
+            fail_msg("recovered last %llu/%llu base %llu term %llu vote %llu: not allowed by the "
+                     "model (%zu records in doubt)",
+                     (unsigned long long)r->recovered.last.index,
+                     (unsigned long long)r->recovered.last.term,
+                     (unsigned long long)r->recovered.base.index,
+                     (unsigned long long)r->recovered.term, (unsigned long long)r->recovered.vote,
+                     m->atoms_count);
         }
         state_apply(&m->durable, m->atoms[taken++]);
     }
@@ -143,10 +144,10 @@ static inline void model_check(struct model *m, const struct rig *r)
     state_copy(&m->now, &m->durable);
 }
 
-/* ---- a random load -------------------------------------------------------------------------- */
+/* ---- Random workload ------------------------------------------------------------------------- */
 
-/* The last index that is durable and that nothing under way truncates. */
-static inline uint64_t model_safe(const struct model *m)
+/* Returns the last durable index that no pending write truncates. */
+static inline uint64_t model_stable_index(const struct model *m)
 {
     uint64_t safe = m->durable.count;
     for (size_t i = 0; i < m->atoms_count; i++) {
@@ -202,7 +203,7 @@ static inline void model_compact(struct model *m, struct rig *r, struct rng *rng
 
 static inline void model_step(struct model *m, struct rig *r, struct rng *rng)
 {
-    uint64_t safe = model_safe(m);
+    uint64_t safe = model_stable_index(m);
     if (safe > m->commit) {
         m->commit = rng_range(rng, m->commit, safe + 1);
     }

@@ -1,6 +1,5 @@
-/* A store on a bench: on the simulated disk or in a directory of the real one, with an executor
- * that runs a job when the test says so, and what the store reported. Header only: each test
- * program is one file. */
+/* Fixture that runs a store on a simulated or real disk and records its callbacks. The test
+ * controls when each executor job runs. */
 #ifndef MK_TESTS_STORE_RIG_H
 #define MK_TESTS_STORE_RIG_H
 
@@ -25,13 +24,13 @@
 #include "store/store.h"
 
 struct rig {
-    struct sim_fs *sim; /* or */
+    struct sim_fs *sim; /* NULL on the real file system. */
     struct posix_fs *posix;
     char dir[64];
     const struct fs_port *fs;
 
     struct executor_port disk;
-    struct executor_job *first, **end; /* submitted */
+    struct executor_job *first, **end; /* Queue of submitted jobs. */
 
     struct entropy_port entropy;
     struct rng rng;
@@ -39,13 +38,13 @@ struct rig {
     struct store_options options;
     struct store *store;
     struct store_recovered recovered;
-    struct store_entry *entries; /* recovered; entries[i] is of index base + 1 + i */
+    struct store_entry *entries; /* Recovered entries, starting at index base + 1. */
     size_t entries_count;
 
-    struct state *restored;         /* from the snapshot that was recovered; NULL: none was */
-    struct store_snapshot snapshot; /* which that was; about is not copied */
+    struct state *restored;         /* State from the recovered snapshot, or NULL. */
+    struct store_snapshot snapshot; /* Recovered snapshot; its metadata is not copied. */
     char about[64];
-    enum err pair_err; /* what the callback answers */
+    enum err pair_err; /* Return value of rig_pair(). */
 
     uint64_t durable_seq;
     struct store_pos durable_last;
@@ -98,7 +97,7 @@ static inline void rig_failed(void *ctx, enum err err, const struct errmsg *errm
     r->errmsg = *errmsg;
 }
 
-/* ---- snapshots, for stores that have them --------------------------------------------------- */
+/* ---- Snapshot callbacks ---------------------------------------------------------------------- */
 
 static inline enum err rig_snapshot(void *ctx, const struct store_snapshot *snapshot,
                                     struct errmsg *errmsg)
@@ -136,7 +135,7 @@ static inline void rig_with_snapshots(struct rig *r)
     r->options.snapshot_end = rig_snapshot_end;
 }
 
-static inline void rig_forget_restored(struct rig *r)
+static inline void rig_free_restored(struct rig *r)
 {
     if (r->restored != NULL) {
         if (r->pair_err != ERR_OK) {
@@ -178,7 +177,7 @@ static inline void rig_init(struct rig *r, uint64_t seed, bool real)
                                         .failed = rig_failed};
 }
 
-static inline void rig_forget(struct rig *r)
+static inline void rig_free_entries(struct rig *r)
 {
     for (size_t i = 0; i < r->entries_count; i++) {
         slice_close(&r->entries[i].body);
@@ -190,8 +189,8 @@ static inline void rig_forget(struct rig *r)
 
 static inline enum err rig_open(struct rig *r)
 {
-    rig_forget(r);
-    rig_forget_restored(r);
+    rig_free_entries(r);
+    rig_free_restored(r);
     r->recovered.base = (struct store_pos){0};
     r->durable_seq = 0;
     r->durable_last = (struct store_pos){0};
@@ -213,7 +212,7 @@ static inline void rig_must_open(struct rig *r)
     }
 }
 
-/* Runs the oldest job. False: there is none. */
+/* Runs the oldest job. Returns false if the queue is empty. */
 static inline bool rig_step(struct rig *r)
 {
     struct executor_job *job = r->first;
@@ -241,7 +240,7 @@ static inline void rig_run(struct rig *r)
     }
 }
 
-/* The process is gone. */
+/* Discards the store and its queued jobs, as a process exit would. */
 static inline void rig_drop(struct rig *r)
 {
     r->first = NULL;
@@ -263,8 +262,8 @@ static inline void rig_crash(struct rig *r, bool host)
 static inline void rig_close(struct rig *r)
 {
     rig_drop(r);
-    rig_forget(r);
-    rig_forget_restored(r);
+    rig_free_entries(r);
+    rig_free_restored(r);
     sim_fs_free(r->sim);
     if (r->posix != NULL) {
         posix_fs_close(r->posix);
@@ -274,7 +273,7 @@ static inline void rig_close(struct rig *r)
     }
 }
 
-/* A body that says whose it is, of the given size (at least 16). */
+/* Returns an entry body of at least 16 bytes that encodes its index and term. */
 static inline struct slice rig_body(uint64_t index, uint64_t term, size_t size)
 {
     struct blob *b = blob_new(size < 16 ? 16 : size);
@@ -321,7 +320,7 @@ static inline void rig_vote(struct rig *r, uint64_t seq, uint64_t term, uint64_t
                               .write_seq = seq, .hard_state = true, .term = term, .vote = vote});
 }
 
-/* All recovered entries are as rig_write() made them. */
+/* Asserts that all recovered entries have the bodies that rig_write() generated. */
 static inline void rig_check_bodies(const struct rig *r)
 {
     for (size_t i = 0; i < r->entries_count; i++) {

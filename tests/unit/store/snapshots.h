@@ -1,10 +1,10 @@
-/* States to save, and doing to the end what the store does in steps. */
+/* Helpers that build test states and run incremental snapshot operations to completion. */
 #ifndef MK_TESTS_STORE_SNAPSHOTS_H
 #define MK_TESTS_STORE_SNAPSHOTS_H
 
 #include "rig.h"
 
-/* The pairs that a state holds after so many entries: some keys, some of them replaced. */
+/* Writes the key-value pairs for the entries between `from` and `to`. Some keys are overwritten. */
 static inline void state_fill(struct state *s, uint64_t from, uint64_t to, size_t value_bytes)
 {
     uint8_t *value = alloc_bytes(value_bytes + 1);
@@ -32,7 +32,7 @@ static inline void saving_done(struct store_save *save)
     s->done++;
 }
 
-/* Begins to save the state as of index. */
+/* Starts saving a snapshot of the state at position `last`. */
 static inline void saving_begin(struct saving *s, struct rig *r, struct state *state,
                                 struct store_pos last)
 {
@@ -64,7 +64,7 @@ static inline enum err rig_save(struct rig *r, struct state *state, struct store
     return s.save.err;
 }
 
-/* A whole file. */
+/* Reads an entire file. */
 static inline struct slice rig_read_file(const struct rig *r, const char *name)
 {
     struct fs_file *file;
@@ -95,7 +95,7 @@ static inline void count_done(struct store_receive *chunk)
     (*done)++;
 }
 
-/* Receives [at, upto) of it in chunks. The first error ends it. */
+/* Receives bytes [at, upto) of the file in chunks. Stops at the first error. */
 static inline enum err rig_receive_part(struct rig *r, struct store_pos last, struct bytes file,
                                         size_t at, size_t upto, size_t chunk_bytes)
 {
@@ -127,15 +127,15 @@ static inline enum err rig_receive(struct rig *r, struct store_pos last, struct 
     return rig_receive_part(r, last, file, 0, file.size, chunk_bytes);
 }
 
-static inline void nothing_done(struct store_load *load)
+static inline void on_load_done(struct store_load *load)
 {
     (void)load;
 }
 
-/* Loads all of it into a new state, with its hash checked. NULL: it failed. */
+/* Loads a snapshot into a new state and verifies its hash. Returns NULL on failure. */
 static inline struct state *rig_load(struct rig *r, bool incoming)
 {
-    struct store_load load = {.incoming = incoming, .done = nothing_done};
+    struct store_load load = {.incoming = incoming, .done = on_load_done};
     const struct state_hash hash =
         incoming ? store_incoming(r->store)->hash : store_snapshot(r->store)->hash;
     struct state *state = state_new();

@@ -1,9 +1,9 @@
-/* Crashes and failing disks: whatever was reported durable is there afterwards, and what else is
- * there was written, in order. */
+/* Tests crashes and disk errors. Recovery must find every acknowledged write, followed by a prefix
+ * of the unacknowledged writes. */
 #include "model.h"
 
-/* The load of one run. It ends early when the store fails. */
-static void load(struct rig *r, struct model *m, struct rng *rng, unsigned steps)
+/* Runs a random workload. Stops early if the store fails. */
+static void run_workload(struct rig *r, struct model *m, struct rng *rng, unsigned steps)
 {
     for (unsigned i = 0; i < steps && r->failures == 0; i++) {
         model_step(m, r, rng);
@@ -31,21 +31,21 @@ static void reopen(struct rig *r, struct model *m)
 
 enum { STEPS = 60 };
 
-static void begin(struct rig *r, struct model *m, struct rng *rng, uint64_t seed)
+static void start_run(struct rig *r, struct model *m, struct rng *rng, uint64_t seed)
 {
     rig_init(r, seed, false);
     *m = (struct model){0};
     rng_seed(rng, seed + 1000);
 }
 
-static uint64_t operations_of_script(uint64_t seed)
+static uint64_t count_workload_operations(uint64_t seed)
 {
     struct rig r;
     struct model m;
     struct rng rng;
-    begin(&r, &m, &rng, seed);
+    start_run(&r, &m, &rng, seed);
     rig_must_open(&r);
-    load(&r, &m, &rng, STEPS);
+    run_workload(&r, &m, &rng, STEPS);
     finish(&r, &m);
     assert_int_equal(r.failures, 0);
     assert_int_equal(r.durable_seq, m.seq);
@@ -57,17 +57,17 @@ static uint64_t operations_of_script(uint64_t seed)
     return operations;
 }
 
-/* The disk stops at operation n; then the process or the machine crashes. */
+/* Stops the disk at operation n, then crashes the process or the host. */
 static void stop_at(uint64_t seed, uint64_t n, bool host)
 {
     struct rig r;
     struct model m;
     struct rng rng;
-    begin(&r, &m, &rng, seed);
+    start_run(&r, &m, &rng, seed);
     sim_fs_stop_after(r.sim, n);
     enum err err = rig_open(&r);
     if (err == ERR_OK) {
-        load(&r, &m, &rng, STEPS);
+        run_workload(&r, &m, &rng, STEPS);
         finish(&r, &m);
         assert_int_equal(r.failures, 1);
         assert_int_equal(r.failure, ERR_IO);
@@ -77,7 +77,7 @@ static void stop_at(uint64_t seed, uint64_t n, bool host)
     }
     rig_crash(&r, host);
     reopen(&r, &m);
-    load(&r, &m, &rng, 5);
+    run_workload(&r, &m, &rng, 5);
     finish(&r, &m);
     assert_int_equal(r.failures, 0);
     rig_crash(&r, true);
@@ -87,11 +87,11 @@ static void stop_at(uint64_t seed, uint64_t n, bool host)
     model_close(&m);
 }
 
-static void a_crash_at_any_operation_loses_nothing_durable(void **state)
+static void crash_at_any_operation_loses_nothing_durable(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= 2; seed++) {
-        uint64_t operations = operations_of_script(seed);
+        uint64_t operations = count_workload_operations(seed);
         assert_true(operations > 150);
         for (uint64_t n = 0; n < operations; n++) {
             stop_at(seed, n, false);
@@ -100,20 +100,20 @@ static void a_crash_at_any_operation_loses_nothing_durable(void **state)
     }
 }
 
-/* Operation n fails once. The store stops acknowledging, or the operation did not matter; the next
- * process finds all that was reported, and what that one reports survives the machine. */
-static void a_failure_of_any_operation_loses_nothing_durable(void **state)
+/* Operation n fails once. The store must stop acknowledging writes unless the failure is harmless.
+ * The next process must recover all acknowledged writes, and they must survive a power loss. */
+static void io_error_at_any_operation_loses_nothing_durable(void **state)
 {
     (void)state;
-    uint64_t operations = operations_of_script(3);
+    uint64_t operations = count_workload_operations(3);
     for (uint64_t n = 1; n <= operations; n++) {
         struct rig r;
         struct model m;
         struct rng rng;
-        begin(&r, &m, &rng, 3);
+        start_run(&r, &m, &rng, 3);
         sim_fs_fail(r.sim, SIM_FS_ANY & ~(unsigned)SIM_FS_READ, n, ERR_IO);
         if (rig_open(&r) == ERR_OK) {
-            load(&r, &m, &rng, STEPS);
+            run_workload(&r, &m, &rng, STEPS);
             finish(&r, &m);
             assert_in_range(r.failures, 0, 1);
             if (r.failures > 0) {
@@ -126,10 +126,10 @@ static void a_failure_of_any_operation_loses_nothing_durable(void **state)
         rig_crash(&r, false);
         sim_fs_heal(r.sim);
         reopen(&r, &m);
-        /* What was found is relied upon now: it must not be only in the system's cache. */
+        /* Recovered data must be on disk and not only in the page cache. */
         rig_crash(&r, true);
         reopen(&r, &m);
-        load(&r, &m, &rng, 3);
+        run_workload(&r, &m, &rng, 3);
         finish(&r, &m);
         rig_crash(&r, true);
         reopen(&r, &m);
@@ -138,16 +138,16 @@ static void a_failure_of_any_operation_loses_nothing_durable(void **state)
     }
 }
 
-/* Want of space at any site that may want it is no failure: it goes on when there is some. */
-static void no_space_at_any_operation_is_survived(void **state)
+/* ENOSPC is never fatal. The store resumes when space becomes available. */
+static void store_survives_enospc_at_any_operation(void **state)
 {
     (void)state;
-    uint64_t operations = operations_of_script(4);
+    uint64_t operations = count_workload_operations(4);
     for (uint64_t n = 1; n <= operations; n++) {
         struct rig r;
         struct model m;
         struct rng rng;
-        begin(&r, &m, &rng, 4);
+        start_run(&r, &m, &rng, 4);
         sim_fs_fail(r.sim, SIM_FS_WRITE | SIM_FS_ALLOCATE | SIM_FS_NAMES, n, ERR_NO_SPACE);
         enum err err = rig_open(&r);
         if (err != ERR_OK) {
@@ -155,7 +155,7 @@ static void no_space_at_any_operation_is_survived(void **state)
             assert_true(r.errmsg.text[0] != 0);
             rig_must_open(&r);
         }
-        load(&r, &m, &rng, STEPS);
+        run_workload(&r, &m, &rng, STEPS);
         finish(&r, &m);
         store_poll(r.store);
         finish(&r, &m);
@@ -170,7 +170,7 @@ static void no_space_at_any_operation_is_survived(void **state)
     }
 }
 
-static void a_full_disk_takes_term_and_vote_and_recovers_by_itself(void **state)
+static void full_disk_persists_vote_and_recovers_automatically(void **state)
 {
     (void)state;
     struct rig r;
@@ -182,7 +182,7 @@ static void a_full_disk_takes_term_and_vote_and_recovers_by_itself(void **state)
     while (store_accepts_entries(r.store)) {
         rig_write(&r, ++seq, index++, 1, 1, 1000);
         rig_run(&r);
-        assert_int_equal(r.durable_seq, seq); /* what was accepted found room */
+        assert_int_equal(r.durable_seq, seq); /* All accepted writes became durable. */
         assert_true(index < 100);
     }
     for (uint64_t term = 2; term < 100; term++) {
@@ -194,11 +194,11 @@ static void a_full_disk_takes_term_and_vote_and_recovers_by_itself(void **state)
     }
     assert_false(store_accepts_entries(r.store));
     rig_crash(&r, true);
-    rig_must_open(&r); /* starts on a full disk */
+    rig_must_open(&r); /* Opening succeeds on a full disk. */
     assert_int_equal(r.recovered.term, 99);
     assert_int_equal(r.recovered.last.index, index - 1);
     assert_false(store_accepts_entries(r.store));
-    /* More than there is room for: waits, and is not lost. */
+    /* Writes that exceed the free space are delayed but not lost. */
     seq = 0;
     for (int i = 0; i < 30; i++) {
         rig_write(&r, ++seq, index++, 1, 99, 1000);
@@ -218,8 +218,8 @@ static void a_full_disk_takes_term_and_vote_and_recovers_by_itself(void **state)
     rig_close(&r);
 }
 
-/* A crash somewhere inside the oldest job, or between jobs. */
-static void crash_somewhere(struct rig *r, struct rng *rng)
+/* Crashes at a random point during the oldest job or between jobs. */
+static void crash_at_random_point(struct rig *r, struct rng *rng)
 {
     bool host = rng_chance(rng, 0.6);
     if (r->first != NULL && rng_chance(rng, 0.7)) {
@@ -229,19 +229,19 @@ static void crash_somewhere(struct rig *r, struct rng *rng)
     rig_crash(r, host);
 }
 
-static void one_seed(uint64_t seed)
+static void run_seed(uint64_t seed)
 {
     struct rig r;
     struct model m;
     struct rng rng;
-    begin(&r, &m, &rng, seed);
+    start_run(&r, &m, &rng, seed);
     r.options.segment_bytes = rng_range(&rng, 2, 9) * 4096;
     while (rig_open(&r) != ERR_OK) {
         fail_msg("seed %llu: %s", (unsigned long long)seed, r.errmsg.text);
     }
     for (int life = 0; life < 8; life++) {
-        load(&r, &m, &rng, (unsigned)rng_range(&rng, 0, 40));
-        crash_somewhere(&r, &rng);
+        run_workload(&r, &m, &rng, (unsigned)rng_range(&rng, 0, 40));
+        crash_at_random_point(&r, &rng);
         for (uint64_t i = rng_range(&rng, 0, 4); i > 1; i--) { /* crashes while recovering */
             sim_fs_stop_after(r.sim, rng_range(&rng, 0, 8));
             enum err err = rig_open(&r);
@@ -254,7 +254,7 @@ static void one_seed(uint64_t seed)
     model_close(&m);
 }
 
-static void random_lives_lose_nothing_durable(void **state)
+static void random_crashes_lose_nothing_durable(void **state)
 {
     (void)state;
     const char *only = getenv("SEED");
@@ -262,26 +262,26 @@ static void random_lives_lose_nothing_durable(void **state)
     uint64_t seeds = count != NULL ? strtoull(count, NULL, 10) : 300;
     for (uint64_t seed = 1; seed <= seeds; seed++) {
         if (only == NULL || seed == strtoull(only, NULL, 10)) {
-            one_seed(seed);
+            run_seed(seed);
         }
     }
 }
 
-static void two_runs_of_a_seed_are_the_same(void **state)
+static void runs_are_deterministic(void **state)
 {
     (void)state;
-    assert_int_equal(operations_of_script(7), operations_of_script(7));
+    assert_int_equal(count_workload_operations(7), count_workload_operations(7));
 }
 
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_crash_at_any_operation_loses_nothing_durable),
-        cmocka_unit_test(a_failure_of_any_operation_loses_nothing_durable),
-        cmocka_unit_test(no_space_at_any_operation_is_survived),
-        cmocka_unit_test(a_full_disk_takes_term_and_vote_and_recovers_by_itself),
-        cmocka_unit_test(random_lives_lose_nothing_durable),
-        cmocka_unit_test(two_runs_of_a_seed_are_the_same),
+        cmocka_unit_test(crash_at_any_operation_loses_nothing_durable),
+        cmocka_unit_test(io_error_at_any_operation_loses_nothing_durable),
+        cmocka_unit_test(store_survives_enospc_at_any_operation),
+        cmocka_unit_test(full_disk_persists_vote_and_recovers_automatically),
+        cmocka_unit_test(random_crashes_lose_nothing_durable),
+        cmocka_unit_test(runs_are_deterministic),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,5 +1,5 @@
-/* The real executor under a real store: jobs run in order on their own thread, and their ends come
- * back to the thread that asked. */
+/* Tests the real executor. Jobs run in order on the disk thread, and completions run on the
+ * submitting thread. */
 #include <pthread.h>
 #include <sys/eventfd.h>
 
@@ -25,46 +25,46 @@ static void start(struct loop *l)
     assert_int_equal(disk_thread_start(on_wake, l, &l->disk), ERR_OK);
 }
 
-static void turn(struct loop *l)
+static void process_completions(struct loop *l)
 {
     eventfd_t count;
     assert_int_equal(eventfd_read(l->wake, &count), 0);
     disk_thread_drain(l->disk);
 }
 
-struct numbered {
+struct numbered_job {
     struct executor_job job;
     pthread_t ran_on;
     unsigned *next;
     unsigned ran_as, done_as;
 };
 
-static void number_run(struct executor_job *job)
+static void run_job(struct executor_job *job)
 {
-    ((struct numbered *)job)->ran_on = pthread_self();
+    ((struct numbered_job *)job)->ran_on = pthread_self();
 }
 
-static void number_done(struct executor_job *job)
+static void on_job_done(struct executor_job *job)
 {
-    struct numbered *n = (struct numbered *)job;
+    struct numbered_job *n = (struct numbered_job *)job;
     n->done_as = ++*n->next;
 }
 
-static void jobs_run_elsewhere_and_are_done_here_in_order(void **state)
+static void jobs_run_on_disk_thread_and_complete_in_order(void **state)
 {
     (void)state;
     enum { JOBS = 1000 };
     struct loop l;
     unsigned next = 0;
-    struct numbered *jobs = alloc_zeroed(JOBS, sizeof *jobs);
+    struct numbered_job *jobs = alloc_zeroed(JOBS, sizeof *jobs);
     start(&l);
     for (int i = 0; i < JOBS; i++) {
-        jobs[i].job = (struct executor_job){.run = number_run, .done = number_done};
+        jobs[i].job = (struct executor_job){.run = run_job, .done = on_job_done};
         jobs[i].next = &next;
         executor_submit(disk_thread_port(l.disk), &jobs[i].job);
     }
     while (next < JOBS) {
-        turn(&l);
+        process_completions(&l);
     }
     for (unsigned i = 0; i < JOBS; i++) {
         assert_int_equal(jobs[i].done_as, i + 1);
@@ -75,7 +75,7 @@ static void jobs_run_elsewhere_and_are_done_here_in_order(void **state)
     free(jobs);
 }
 
-static void stopping_ends_what_was_begun(void **state)
+static void stop_finishes_submitted_jobs(void **state)
 {
     (void)state;
     struct loop l;
@@ -106,7 +106,7 @@ static void read_done(struct store_read *read)
     *(bool *)read->ctx = true;
 }
 
-static void reads_and_writes_go_side_by_side(void **state)
+static void reads_and_writes_can_be_interleaved(void **state)
 {
     (void)state;
     struct loop l;
@@ -125,7 +125,7 @@ static void reads_and_writes_go_side_by_side(void **state)
             store_compact(r.store, (struct store_pos){.index = i / 4, .term = 1});
         }
         while (!done) {
-            turn(&l);
+            process_completions(&l);
         }
         assert_int_equal(read.err, ERR_OK);
         for (uint32_t e = 0; e < read.count; e++) {
@@ -142,9 +142,9 @@ static void reads_and_writes_go_side_by_side(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(jobs_run_elsewhere_and_are_done_here_in_order),
-        cmocka_unit_test(stopping_ends_what_was_begun),
-        cmocka_unit_test(reads_and_writes_go_side_by_side),
+        cmocka_unit_test(jobs_run_on_disk_thread_and_complete_in_order),
+        cmocka_unit_test(stop_finishes_submitted_jobs),
+        cmocka_unit_test(reads_and_writes_can_be_interleaved),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,5 +1,5 @@
-/* The file system port: what both implementations must do, and what the simulated one does to those
- * who rely on more than it promises. */
+/* Tests the file system port's contract on both implementations, and the simulated disk's fault
+ * model. */
 #include "rig.h"
 
 struct disk {
@@ -7,7 +7,7 @@ struct disk {
     const struct fs_port *fs;
 };
 
-static int on_sim(void **state)
+static int set_up_sim(void **state)
 {
     struct disk *d = NEW(struct disk);
     rig_init(&d->rig, 1, false);
@@ -16,7 +16,7 @@ static int on_sim(void **state)
     return 0;
 }
 
-static int on_posix(void **state)
+static int set_up_posix(void **state)
 {
     struct disk *d = NEW(struct disk);
     rig_init(&d->rig, 1, true);
@@ -25,7 +25,7 @@ static int on_posix(void **state)
     return 0;
 }
 
-static int end(void **state)
+static int tear_down(void **state)
 {
     struct disk *d = *state;
     rig_close(&d->rig);
@@ -65,7 +65,7 @@ static bool exists(const struct disk *d, const char *name)
     return err == ERR_OK;
 }
 
-/* ---- both ----------------------------------------------------------------------------------- */
+/* ---- Both implementations -------------------------------------------------------------------- */
 
 static void bytes_are_read_as_written(void **state)
 {
@@ -95,7 +95,7 @@ static void bytes_are_read_as_written(void **state)
     d->fs->v->close(file);
 }
 
-static void an_allocated_file_reads_as_zeroes_and_keeps_what_it_had(void **state)
+static void allocation_zero_fills_and_preserves_data(void **state)
 {
     const struct disk *d = *state;
     struct fs_file *file = open_file(d, "a", FS_WRITE | FS_CREATE);
@@ -121,7 +121,7 @@ static void an_allocated_file_reads_as_zeroes_and_keeps_what_it_had(void **state
     d->fs->v->close(file);
 }
 
-static void names_are_created_renamed_removed_and_listed(void **state)
+static void files_are_created_renamed_removed_and_listed(void **state)
 {
     const struct disk *d = *state;
     const struct fs_port *fs = d->fs;
@@ -155,7 +155,7 @@ static void add_name(void *arg, const char *name)
     buffer_add_format(all, "%s ", name);
 }
 
-static void a_listing_has_the_files_in_order(void **state)
+static void listing_is_sorted(void **state)
 {
     const struct disk *d = *state;
     const struct fs_port *fs = d->fs;
@@ -173,7 +173,7 @@ static void a_listing_has_the_files_in_order(void **state)
     buffer_close(&all);
 }
 
-static void a_lock_is_exclusive_until_close(void **state)
+static void lock_is_exclusive_until_close(void **state)
 {
     const struct disk *d = *state;
     struct fs_file *a = open_file(d, "lock", FS_WRITE | FS_CREATE);
@@ -186,11 +186,11 @@ static void a_lock_is_exclusive_until_close(void **state)
     d->fs->v->close(b);
 }
 
-/* ---- the simulated one ---------------------------------------------------------------------- */
+/* ---- Simulated disk -------------------------------------------------------------------------- */
 
 enum { TRIES = 200 };
 
-static struct disk fresh(uint64_t seed)
+static struct disk new_sim_disk(uint64_t seed)
 {
     struct disk d = {0};
     rig_init(&d.rig, seed, false);
@@ -198,11 +198,11 @@ static struct disk fresh(uint64_t seed)
     return d;
 }
 
-static void synced_bytes_and_names_survive_everything(void **state)
+static void synced_data_and_names_survive_crashes(void **state)
 {
     (void)state;
     for (uint64_t seed = 0; seed < TRIES; seed++) {
-        struct disk d = fresh(seed);
+        struct disk d = new_sim_disk(seed);
         const struct fs_port *fs = d.fs;
         fs->v->make_dir(fs->ctx, "dir");
         struct fs_file *file = open_file(&d, "dir/a", FS_WRITE | FS_CREATE);
@@ -213,7 +213,7 @@ static void synced_bytes_and_names_survive_everything(void **state)
         put(&d, file, 3, "NOT");
         fs->v->rename(fs->ctx, "dir/a", "dir/b");
         sim_fs_crash_host(d.rig.sim);
-        assert_int_equal(put(&d, file, 0, "late"), ERR_IO); /* its process is gone */
+        assert_int_equal(put(&d, file, 0, "late"), ERR_IO); /* The handle predates the crash. */
         fs->v->close(file);
         bool renamed = exists(&d, "dir/b");
         assert_true(renamed != exists(&d, "dir/a"));
@@ -229,7 +229,7 @@ static void unsynced_writes_are_kept_dropped_or_torn(void **state)
     (void)state;
     unsigned kept = 0, dropped = 0, torn = 0;
     for (uint64_t seed = 0; seed < TRIES; seed++) {
-        struct disk d = fresh(seed);
+        struct disk d = new_sim_disk(seed);
         struct fs_file *file = open_file(&d, "a", FS_WRITE | FS_CREATE);
         uint8_t block[2048], found[2048];
         memset(block, 'x', sizeof block);
@@ -259,10 +259,10 @@ static void unsynced_writes_are_kept_dropped_or_torn(void **state)
     assert_true(torn > TRIES / 10);
 }
 
-static void a_crash_of_the_process_keeps_what_was_written_and_frees_locks(void **state)
+static void process_crash_keeps_writes_and_releases_locks(void **state)
 {
     (void)state;
-    struct disk d = fresh(1);
+    struct disk d = new_sim_disk(1);
     struct fs_file *file = open_file(&d, "a", FS_WRITE | FS_CREATE);
     put(&d, file, 0, "written");
     assert_int_equal(d.fs->v->lock(file), ERR_OK);
@@ -276,12 +276,12 @@ static void a_crash_of_the_process_keeps_what_was_written_and_frees_locks(void *
     rig_close(&d.rig);
 }
 
-static void what_a_failed_sync_lost_stays_lost_unless_written_again(void **state)
+static void failed_sync_loses_data_unless_rewritten(void **state)
 {
     (void)state;
     unsigned lost = 0;
     for (uint64_t seed = 0; seed < TRIES; seed++) {
-        struct disk d = fresh(seed);
+        struct disk d = new_sim_disk(seed);
         struct fs_file *file = open_file(&d, "a", FS_WRITE | FS_CREATE);
         d.fs->v->allocate(file, 100);
         d.fs->v->sync(file);
@@ -290,7 +290,7 @@ static void what_a_failed_sync_lost_stays_lost_unless_written_again(void **state
         sim_fs_fail(d.rig.sim, SIM_FS_SYNC, 1, ERR_IO);
         assert_int_equal(d.fs->v->sync(file), ERR_IO);
         assert_int_equal(d.fs->v->sync(file), ERR_OK);
-        expect(&d, file, 0, "aaaabbbb"); /* it looks fine */
+        expect(&d, file, 0, "aaaabbbb"); /* The page cache hides the loss. */
         put(&d, file, 2, "aabb");        /* the middle is written again */
         assert_int_equal(d.fs->v->sync(file), ERR_OK);
         sim_fs_crash_host(d.rig.sim);
@@ -307,12 +307,12 @@ static void what_a_failed_sync_lost_stays_lost_unless_written_again(void **state
     assert_in_range(lost, TRIES / 10, TRIES * 9 / 10);
 }
 
-static void a_crash_inside_a_job_leaves_a_prefix_of_it(void **state)
+static void crash_during_job_keeps_prefix_of_operations(void **state)
 {
     (void)state;
     unsigned seen[5] = {0};
     for (uint64_t seed = 0; seed < TRIES; seed++) {
-        struct disk d = fresh(seed);
+        struct disk d = new_sim_disk(seed);
         struct fs_file *file = open_file(&d, "a", FS_WRITE | FS_CREATE);
         d.fs->v->sync_dir(d.fs->ctx, ".");
         bool host = seed % 2 == 0;
@@ -335,7 +335,7 @@ static void a_crash_inside_a_job_leaves_a_prefix_of_it(void **state)
         uint64_t size;
         d.fs->v->size(file, &size);
         assert_in_range(size, 0, 2);
-        assert_true(!renamed || size == 2); /* in order */
+        assert_true(!renamed || size == 2); /* The write precedes the rename. */
         if (size > 0) {
             expect(&d, file, 0, size == 2 ? "AB" : "A");
         }
@@ -349,10 +349,10 @@ static void a_crash_inside_a_job_leaves_a_prefix_of_it(void **state)
     }
 }
 
-static void a_full_disk_says_so_and_a_stopped_one_does_nothing(void **state)
+static void full_and_stopped_disks_reject_writes(void **state)
 {
     (void)state;
-    struct disk d = fresh(1);
+    struct disk d = new_sim_disk(1);
     struct fs_file *file = open_file(&d, "a", FS_WRITE | FS_CREATE);
     d.fs->v->allocate(file, 5000);
     sim_fs_set_capacity(d.rig.sim, 6000);
@@ -374,26 +374,26 @@ static void a_full_disk_says_so_and_a_stopped_one_does_nothing(void **state)
     rig_close(&d.rig);
 }
 
-#define BOTH(test)                                 \
-    {"sim: " #test, test, on_sim, end, NULL},      \
-    {                                              \
-        "posix: " #test, test, on_posix, end, NULL \
+#define BOTH(test)                                           \
+    {"sim: " #test, test, set_up_sim, tear_down, NULL},      \
+    {                                                        \
+        "posix: " #test, test, set_up_posix, tear_down, NULL \
     }
 
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         BOTH(bytes_are_read_as_written),
-        BOTH(an_allocated_file_reads_as_zeroes_and_keeps_what_it_had),
-        BOTH(names_are_created_renamed_removed_and_listed),
-        BOTH(a_listing_has_the_files_in_order),
-        BOTH(a_lock_is_exclusive_until_close),
-        cmocka_unit_test(synced_bytes_and_names_survive_everything),
+        BOTH(allocation_zero_fills_and_preserves_data),
+        BOTH(files_are_created_renamed_removed_and_listed),
+        BOTH(listing_is_sorted),
+        BOTH(lock_is_exclusive_until_close),
+        cmocka_unit_test(synced_data_and_names_survive_crashes),
         cmocka_unit_test(unsynced_writes_are_kept_dropped_or_torn),
-        cmocka_unit_test(a_crash_of_the_process_keeps_what_was_written_and_frees_locks),
-        cmocka_unit_test(what_a_failed_sync_lost_stays_lost_unless_written_again),
-        cmocka_unit_test(a_crash_inside_a_job_leaves_a_prefix_of_it),
-        cmocka_unit_test(a_full_disk_says_so_and_a_stopped_one_does_nothing),
+        cmocka_unit_test(process_crash_keeps_writes_and_releases_locks),
+        cmocka_unit_test(failed_sync_loses_data_unless_rewritten),
+        cmocka_unit_test(crash_during_job_keeps_prefix_of_operations),
+        cmocka_unit_test(full_and_stopped_disks_reject_writes),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

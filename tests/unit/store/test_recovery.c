@@ -1,4 +1,4 @@
-/* What is found on the disk: torn ends are cut, damage is refused, and the two are told apart. */
+/* Tests that recovery truncates a torn tail, rejects corruption and distinguishes the two. */
 #include "rig.h"
 #include "store/segment.h"
 
@@ -8,7 +8,7 @@
 
 static uint64_t end_of_first;
 
-/* The bytes of a segment, to be put into another disk. */
+/* Reads a segment file, for copying to another disk. */
 static struct buffer read_file(struct rig *r, const char *name)
 {
     struct fs_file *file;
@@ -40,8 +40,8 @@ static void patch(struct rig *r, const char *name, uint64_t at, struct bytes con
     r->fs->v->close(file);
 }
 
-/* Where the records of a segment end: with zeroes from there on. */
-static uint64_t used(struct rig *r, const char *name)
+/* Returns the offset at which a segment's records end and its zero fill begins. */
+static uint64_t used_bytes(struct rig *r, const char *name)
 {
     struct buffer content = read_file(r, name);
     while (content.size > 0 && content.data[content.size - 1] == 0) {
@@ -52,8 +52,9 @@ static uint64_t used(struct rig *r, const char *name)
     return end;
 }
 
-/* Four batches: a vote, 3 entries, 1 entry, and a last one of 4. *last_batch: where that begins. */
-static void small_log(struct rig *r, uint64_t *last_batch)
+/* Writes four batches: a vote, then 3, 1 and 4 entries. Stores the last batch's offset in
+ * *last_batch. */
+static void write_small_log(struct rig *r, uint64_t *last_batch)
 {
     rig_init(r, 9, false);
     rig_must_open(r);
@@ -64,10 +65,10 @@ static void small_log(struct rig *r, uint64_t *last_batch)
     rig_run(r);
     rig_write(r, 3, 4, 1, 2, 60);
     rig_run(r);
-    *last_batch = used(r, FIRST);
+    *last_batch = used_bytes(r, FIRST);
     rig_write(r, 4, 5, 4, 2, 90);
     rig_run(r);
-    end_of_first = used(r, FIRST);
+    end_of_first = used_bytes(r, FIRST);
     rig_drop(r);
 }
 
@@ -76,7 +77,7 @@ static void every_prefix_of_the_last_batch_recovers(void **state)
     (void)state;
     struct rig r;
     uint64_t last_batch;
-    small_log(&r, &last_batch);
+    write_small_log(&r, &last_batch);
     struct buffer whole = read_file(&r, FIRST);
     uint64_t before = 4;
     for (uint64_t end = last_batch; end <= end_of_first; end++) {
@@ -86,7 +87,8 @@ static void every_prefix_of_the_last_batch_recovers(void **state)
         write_file(&r, FIRST, buffer_bytes(&cut));
         buffer_close(&cut);
         rig_must_open(&r);
-        assert_in_range(r.recovered.last.index, before, 8); /* never less than with a byte fewer */
+        /* A longer prefix never recovers less. */
+        assert_in_range(r.recovered.last.index, before, 8);
         before = r.recovered.last.index;
         rig_check_bodies(&r);
         assert_int_equal(r.recovered.term, 2);
@@ -103,14 +105,14 @@ static void every_prefix_of_the_last_batch_recovers(void **state)
     rig_close(&r);
 }
 
-/* Any part of the last batch may be what reached the disk. Then the log goes on, shorter than
- * before, and what is left of the torn batch behind it must not come back. */
-static void the_rest_of_a_torn_batch_never_comes_back(void **state)
+/* Any part of the last batch may have reached the disk. After a shorter batch overwrites it, the
+ * remainder must not reappear as valid records. */
+static void torn_batch_remainder_never_reappears(void **state)
 {
     (void)state;
     struct rig r;
     uint64_t last_batch;
-    small_log(&r, &last_batch);
+    write_small_log(&r, &last_batch);
     struct buffer whole = read_file(&r, FIRST);
     for (uint64_t hole = last_batch; hole < end_of_first; hole += 8) {
         const uint8_t zeroes[8] = {0};
@@ -133,12 +135,12 @@ static void the_rest_of_a_torn_batch_never_comes_back(void **state)
     rig_close(&r);
 }
 
-static void a_flipped_bit_is_noticed_or_in_the_last_batch(void **state)
+static void bit_flip_is_detected_outside_last_batch(void **state)
 {
     (void)state;
     struct rig r;
     uint64_t last_batch, rejected = 0;
-    small_log(&r, &last_batch);
+    write_small_log(&r, &last_batch);
     struct buffer whole = read_file(&r, FIRST);
     for (uint64_t at = 0; at < end_of_first; at++) {
         write_file(&r, FIRST, buffer_bytes(&whole));
@@ -157,15 +159,15 @@ static void a_flipped_bit_is_noticed_or_in_the_last_batch(void **state)
         }
         rig_drop(&r);
     }
-    /* The header's fields and all records but the last batch; padding matters to nobody. */
+    /* Detection covers the header fields and all records before the last batch, but not padding. */
     assert_true(rejected > last_batch - SEGMENT_HEADER_BYTES + 100 - 40);
     buffer_close(&whole);
     rig_close(&r);
 }
 
-/* ---- files ---------------------------------------------------------------------------------- */
+/* ---- Segment files --------------------------------------------------------------------------- */
 
-static void three_segments(struct rig *r)
+static void write_three_segments(struct rig *r)
 {
     rig_init(r, 11, false);
     rig_must_open(r);
@@ -179,56 +181,56 @@ static void three_segments(struct rig *r)
     rig_drop(r);
 }
 
-static void rejected(struct rig *r, const char *named, const char *said)
+static void assert_open_fails(struct rig *r, const char *file_name, const char *reason)
 {
     uint64_t operations = sim_fs_operations(r->sim);
     assert_int_equal(rig_open(r), ERR_CORRUPT);
-    if (strstr(r->errmsg.text, named) == NULL || strstr(r->errmsg.text, said) == NULL) {
-        fail_msg("\"%s\" does not name %s and say %s", r->errmsg.text, named, said);
+    if (strstr(r->errmsg.text, file_name) == NULL || strstr(r->errmsg.text, reason) == NULL) {
+        fail_msg("\"%s\" does not contain both %s and %s", r->errmsg.text, file_name, reason);
     }
-    assert_int_equal(sim_fs_operations(r->sim), operations); /* nothing was changed */
+    assert_int_equal(sim_fs_operations(r->sim), operations); /* The disk was not modified. */
     rig_close(r);
 }
 
-static void damage_in_a_segment_before_the_last_is_rejected(void **state)
+static void corruption_in_earlier_segment_is_rejected(void **state)
 {
     (void)state;
     struct rig r;
-    three_segments(&r);
-    uint64_t end = used(&r, FIRST);
+    write_three_segments(&r);
+    uint64_t end = used_bytes(&r, FIRST);
     sim_fs_flip(r.sim, FIRST, end - 9, 4);
-    rejected(&r, FIRST, "damaged at byte");
+    assert_open_fails(&r, FIRST, "corrupt at byte");
 }
 
-static void a_missing_segment_is_rejected(void **state)
+static void missing_segment_is_rejected(void **state)
 {
     (void)state;
     struct rig r;
-    three_segments(&r);
+    write_three_segments(&r);
     r.fs->v->remove(r.fs->ctx, SECOND);
-    rejected(&r, SECOND, "missing");
-    three_segments(&r);
+    assert_open_fails(&r, SECOND, "missing");
+    write_three_segments(&r);
     r.fs->v->remove(r.fs->ctx, FIRST);
-    rejected(&r, "sim/n1/wal", "begins with entry");
+    assert_open_fails(&r, "sim/n1/wal", "begins with entry");
 }
 
-static void a_copied_segment_is_rejected(void **state)
+static void copied_segment_is_rejected(void **state)
 {
     (void)state;
     struct rig r;
-    three_segments(&r);
+    write_three_segments(&r);
     struct buffer content = read_file(&r, THIRD);
     write_file(&r, "wal/0000000000000004.log", buffer_bytes(&content));
     buffer_close(&content);
-    rejected(&r, "wal/0000000000000004.log", "not the segment that its name says");
+    assert_open_fails(&r, "wal/0000000000000004.log", "do not match its name");
 }
 
-static void a_segment_of_another_directory_is_rejected(void **state)
+static void segment_from_another_directory_is_rejected(void **state)
 {
     (void)state;
     struct rig r, other;
-    three_segments(&r);
-    three_segments(&other);
+    write_three_segments(&r);
+    write_three_segments(&other);
     rig_close(&other);
     rig_init(&other, 12, false);
     rig_must_open(&other);
@@ -236,10 +238,10 @@ static void a_segment_of_another_directory_is_rejected(void **state)
     write_file(&r, FIRST, buffer_bytes(&content));
     buffer_close(&content);
     rig_close(&other);
-    rejected(&r, FIRST, "another data directory");
+    assert_open_fails(&r, FIRST, "another data directory");
 }
 
-static void an_older_version_of_a_segment_is_rejected(void **state)
+static void outdated_segment_is_rejected(void **state)
 {
     (void)state;
     struct rig r;
@@ -255,42 +257,43 @@ static void an_older_version_of_a_segment_is_rejected(void **state)
     rig_drop(&r);
     write_file(&r, FIRST, buffer_bytes(&content));
     buffer_close(&content);
-    rejected(&r, FIRST, "damaged at byte");
+    assert_open_fails(&r, FIRST, "corrupt at byte");
 }
 
 static void files_that_are_not_segments_are_rejected(void **state)
 {
     (void)state;
     struct rig r;
-    three_segments(&r);
+    write_three_segments(&r);
     write_file(&r, "wal/0000000000000004.log", (struct bytes){0});
-    rejected(&r, "wal/0000000000000004.log", "cut short");
+    assert_open_fails(&r, "wal/0000000000000004.log", "is truncated");
 
     uint8_t garbage[20000];
     for (size_t i = 0; i < sizeof garbage; i++) {
         garbage[i] = (uint8_t)(i * 31 + i / 256);
     }
-    three_segments(&r);
+    write_three_segments(&r);
     write_file(&r, "wal/0000000000000004.log", bytes_of(garbage, sizeof garbage));
-    rejected(&r, "wal/0000000000000004.log", "damaged at its beginning");
+    assert_open_fails(&r, "wal/0000000000000004.log", "corrupt header");
 
-    three_segments(&r);
+    write_three_segments(&r);
     r.fs->v->rename(r.fs->ctx, THIRD, "wal/0000000000000003.log.bak");
-    rejected(&r, "0000000000000003.log.bak", "does not belong there");
+    assert_open_fails(&r, "0000000000000003.log.bak", "unexpected file");
 
-    three_segments(&r);
+    write_three_segments(&r);
     r.fs->v->remove(r.fs->ctx, FIRST);
     r.fs->v->remove(r.fs->ctx, SECOND);
     r.fs->v->remove(r.fs->ctx, THIRD);
-    rejected(&r, "sim/n1/wal", "no log");
+    assert_open_fails(&r, "sim/n1/wal", "contains no segments");
 }
 
-/* A flipped bit in the version alone is damage; another version has a header of its own. */
-static void a_log_of_another_version_is_told_from_a_corrupt_one(void **state)
+/* A flipped bit in the version field is corruption. A different format version has a valid
+ * header. */
+static void version_mismatch_is_distinguished_from_corruption(void **state)
 {
     (void)state;
     struct rig r;
-    three_segments(&r);
+    write_three_segments(&r);
     sim_fs_flip(r.sim, FIRST, 7, 2);
     assert_int_equal(rig_open(&r), ERR_CORRUPT);
     sim_fs_flip(r.sim, FIRST, 30, 1);
@@ -299,11 +302,11 @@ static void a_log_of_another_version_is_told_from_a_corrupt_one(void **state)
     rig_close(&r);
 }
 
-static void a_directory_that_lost_its_identity_is_rejected(void **state)
+static void missing_identity_is_rejected(void **state)
 {
     (void)state;
     struct rig r;
-    three_segments(&r);
+    write_three_segments(&r);
     r.fs->v->remove(r.fs->ctx, "identity");
     enum err err = rig_open(&r);
     assert_int_equal(err, ERR_CORRUPT);
@@ -311,11 +314,11 @@ static void a_directory_that_lost_its_identity_is_rejected(void **state)
     rig_close(&r);
 }
 
-static void an_edited_identity_is_rejected(void **state)
+static void edited_identity_is_rejected(void **state)
 {
     (void)state;
     struct rig r;
-    three_segments(&r);
+    write_three_segments(&r);
     struct buffer whole = read_file(&r, "identity");
     for (uint64_t at = 0; at < whole.size; at++) {
         write_file(&r, "identity", buffer_bytes(&whole));
@@ -331,9 +334,9 @@ static void an_edited_identity_is_rejected(void **state)
     rig_close(&r);
 }
 
-/* A client that could guess what a record looks like gains nothing by sending one: it lacks the
- * salt, and a search for later batches does not look at bodies again and again. */
-static void bodies_that_look_like_records_are_only_bodies(void **state)
+/* A client cannot forge a record inside an entry body, because it does not know the salt. Such
+ * bodies also must not make the search for later batches quadratic. */
+static void forged_records_in_bodies_are_ignored(void **state)
 {
     (void)state;
     struct rig r;
@@ -349,20 +352,20 @@ static void bodies_that_look_like_records_are_only_bodies(void **state)
     slice_close(&e.body);
     rig_run(&r);
     rig_drop(&r);
-    uint64_t end = used(&r, FIRST);
+    uint64_t end = used_bytes(&r, FIRST);
     sim_fs_flip(r.sim, FIRST, end - sizeof fake - 1, 1); /* tears the only batch */
     rig_must_open(&r);
     assert_int_equal(r.recovered.last.index, 0);
     rig_close(&r);
 }
 
-static void each_segment_has_a_salt_and_no_record_reads_under_another(void **state)
+static void records_are_bound_to_segment_salt(void **state)
 {
     (void)state;
     struct rig r;
     struct segment_header first, second;
     struct record record;
-    three_segments(&r);
+    write_three_segments(&r);
     struct buffer a = read_file(&r, FIRST), b = read_file(&r, SECOND);
     assert_int_equal(segment_header_decode(a.data, &first), ERR_OK);
     assert_int_equal(segment_header_decode(b.data, &second), ERR_OK);
@@ -375,10 +378,10 @@ static void each_segment_has_a_salt_and_no_record_reads_under_another(void **sta
     rig_close(&r);
 }
 
-/* Swarm seed 305432, then of another small file. After a failed sync of the file that is to replace
- * the old one, the system may show its bytes and call them clean. The next process must not build on
- * them: written over in place, the size of one and the bytes of the other were left. */
-static void an_identity_survives_a_sync_that_failed_before(void **state)
+/* Regression test for swarm seed 305432. After a failed sync, the kernel may treat a temporary
+ * file's unwritten pages as clean. Overwriting that file in place left the size of one version with
+ * the contents of the other. */
+static void identity_survives_earlier_failed_sync(void **state)
 {
     (void)state;
     const struct bytes long_one = bytes_of_string("n1, n2, n3, n4 and n5"),
@@ -412,20 +415,20 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(every_prefix_of_the_last_batch_recovers),
-        cmocka_unit_test(the_rest_of_a_torn_batch_never_comes_back),
-        cmocka_unit_test(a_flipped_bit_is_noticed_or_in_the_last_batch),
-        cmocka_unit_test(damage_in_a_segment_before_the_last_is_rejected),
-        cmocka_unit_test(a_missing_segment_is_rejected),
-        cmocka_unit_test(a_copied_segment_is_rejected),
-        cmocka_unit_test(a_segment_of_another_directory_is_rejected),
-        cmocka_unit_test(an_older_version_of_a_segment_is_rejected),
+        cmocka_unit_test(torn_batch_remainder_never_reappears),
+        cmocka_unit_test(bit_flip_is_detected_outside_last_batch),
+        cmocka_unit_test(corruption_in_earlier_segment_is_rejected),
+        cmocka_unit_test(missing_segment_is_rejected),
+        cmocka_unit_test(copied_segment_is_rejected),
+        cmocka_unit_test(segment_from_another_directory_is_rejected),
+        cmocka_unit_test(outdated_segment_is_rejected),
         cmocka_unit_test(files_that_are_not_segments_are_rejected),
-        cmocka_unit_test(a_log_of_another_version_is_told_from_a_corrupt_one),
-        cmocka_unit_test(a_directory_that_lost_its_identity_is_rejected),
-        cmocka_unit_test(an_edited_identity_is_rejected),
-        cmocka_unit_test(an_identity_survives_a_sync_that_failed_before),
-        cmocka_unit_test(each_segment_has_a_salt_and_no_record_reads_under_another),
-        cmocka_unit_test(bodies_that_look_like_records_are_only_bodies),
+        cmocka_unit_test(version_mismatch_is_distinguished_from_corruption),
+        cmocka_unit_test(missing_identity_is_rejected),
+        cmocka_unit_test(edited_identity_is_rejected),
+        cmocka_unit_test(identity_survives_earlier_failed_sync),
+        cmocka_unit_test(records_are_bound_to_segment_salt),
+        cmocka_unit_test(forged_records_in_bodies_are_ignored),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,11 +1,11 @@
-/* Snapshots on a disk that behaves: saving, sending, receiving, installing, and what a start finds.
- */
+/* Tests saving, sending, receiving, installing and recovering snapshots without injected I/O
+ * errors. */
 #include "snapshots.h"
 #include "store/snapshot/reader.h"
 #include "store/snapshot/writer.h"
 
-/* A store in term 2 with so many entries, all durable. */
-static void begin(struct rig *r, uint64_t seed, uint64_t entries)
+/* Opens a store in term 2 with the given number of durable entries. */
+static void open_store(struct rig *r, uint64_t seed, uint64_t entries)
 {
     rig_init(r, seed, false);
     rig_with_snapshots(r);
@@ -17,21 +17,21 @@ static void begin(struct rig *r, uint64_t seed, uint64_t entries)
     rig_run(r);
 }
 
-static struct state *some_state(uint64_t keys, size_t value_bytes)
+static struct state *make_state(uint64_t keys, size_t value_bytes)
 {
     struct state *s = state_new();
     state_fill(s, 0, keys, value_bytes);
     return s;
 }
 
-static void a_saved_state_is_found_at_the_next_start(void **unused)
+static void saved_state_is_recovered(void **unused)
 {
     (void)unused;
     struct rig r;
-    begin(&r, 1, 20);
+    open_store(&r, 1, 20);
     assert_int_equal(store_snapshot(r.store)->last.index, 0);
     assert_null(store_pin(r.store));
-    struct state *state = some_state(5000, 300);
+    struct state *state = make_state(5000, 300);
     assert_int_equal(rig_save(&r, state, (struct store_pos){.index = 10, .term = 2}), ERR_OK);
     const struct store_snapshot *known = store_snapshot(r.store);
     assert_true(pos_is(known->last, 10, 2));
@@ -55,12 +55,12 @@ static void a_saved_state_is_found_at_the_next_start(void **unused)
     state_free(state);
 }
 
-static void entries_kept_before_the_snapshot_are_delivered_too(void **unused)
+static void retained_entries_before_snapshot_are_recovered(void **unused)
 {
     (void)unused;
     struct rig r;
-    begin(&r, 2, 20);
-    struct state *state = some_state(10, 10);
+    open_store(&r, 2, 20);
+    struct state *state = make_state(10, 10);
     assert_int_equal(rig_save(&r, state, (struct store_pos){.index = 15, .term = 2}), ERR_OK);
     store_compact(r.store, (struct store_pos){.index = 5, .term = 2});
     rig_run(&r);
@@ -74,22 +74,22 @@ static void entries_kept_before_the_snapshot_are_delivered_too(void **unused)
     state_free(state);
 }
 
-static struct slice saved_file(uint64_t seed, struct state *state)
+static struct slice make_snapshot_file(uint64_t seed, struct state *state)
 {
     struct rig r;
-    begin(&r, seed, 20);
+    open_store(&r, seed, 20);
     assert_int_equal(rig_save(&r, state, (struct store_pos){.index = 10, .term = 2}), ERR_OK);
     struct slice file = rig_read_file(&r, "snapshot/000000000000000a-0000000000000002.snap");
     rig_close(&r);
     return file;
 }
 
-static void equal_states_give_equal_bytes(void **unused)
+static void equal_states_produce_identical_files(void **unused)
 {
     (void)unused;
-    struct state *one = some_state(3000, 100);
+    struct state *one = make_state(3000, 100);
     struct state *other = state_new();
-    state_fill(other, 1500, 3200, 99); /* another history */
+    state_fill(other, 1500, 3200, 99); /* Use a different write history. */
     state_fill(other, 0, 1500, 50);
     state_fill(other, 0, 3000, 100);
     for (uint64_t i = 3000; i < 3200; i++) {
@@ -97,7 +97,7 @@ static void equal_states_give_equal_bytes(void **unused)
         snprintf(key, sizeof key, "key-%06llu", (unsigned long long)(i * 7919 % 1000003));
         assert_true(state_delete(other, bytes_of(key, strlen(key))));
     }
-    struct slice a = saved_file(3, one), b = saved_file(4, other);
+    struct slice a = make_snapshot_file(3, one), b = make_snapshot_file(4, other);
     assert_true(bytes_equal(slice_bytes(a), slice_bytes(b)));
     slice_close(&a);
     slice_close(&b);
@@ -105,14 +105,14 @@ static void equal_states_give_equal_bytes(void **unused)
     state_free(other);
 }
 
-static void states_of_any_shape_survive(void **unused)
+static void states_of_any_shape_round_trip(void **unused)
 {
     (void)unused;
     static const size_t value_bytes[] = {0, 1, 262143, 262144, 300000, STATE_VALUE_BYTES_MAX};
     for (size_t i = 0; i < sizeof value_bytes / sizeof value_bytes[0]; i++) {
         struct rig r;
-        begin(&r, 5, 3);
-        struct state *state = some_state(i == 0 ? 0 : 3, value_bytes[i]);
+        open_store(&r, 5, 3);
+        struct state *state = make_state(i == 0 ? 0 : 3, value_bytes[i]);
         uint8_t long_key[STATE_KEY_BYTES_MAX] = {0};
         if (i > 0) {
             state_set(state, (struct bytes){0}, (struct bytes){0});
@@ -131,12 +131,12 @@ static void states_of_any_shape_survive(void **unused)
     }
 }
 
-static void the_one_before_goes_unless_it_is_held(void **unused)
+static void previous_snapshot_is_deleted_unless_pinned(void **unused)
 {
     (void)unused;
     struct rig r;
-    begin(&r, 6, 30);
-    struct state *state = some_state(10, 10);
+    open_store(&r, 6, 30);
+    struct state *state = make_state(10, 10);
     assert_int_equal(rig_save(&r, state, (struct store_pos){.index = 10, .term = 2}), ERR_OK);
     assert_int_equal(rig_save(&r, state, (struct store_pos){.index = 20, .term = 2}), ERR_OK);
     assert_false(rig_has_file(&r, "snapshot/000000000000000a-0000000000000002.snap"));
@@ -158,7 +158,7 @@ static void the_one_before_goes_unless_it_is_held(void **unused)
     state_free(state);
 }
 
-/* ---- from one node to another --------------------------------------------------------------- */
+/* ---- Transfer between nodes ------------------------------------------------------------------ */
 
 static void chunk_done(struct store_read_chunk *chunk)
 {
@@ -166,8 +166,8 @@ static void chunk_done(struct store_read_chunk *chunk)
     *done = true;
 }
 
-/* The file of the snapshot in place, read piece by piece while another takes its place. */
-static struct slice sent_file(struct rig *r, struct state *state, size_t chunk_bytes)
+/* Reads the current snapshot in chunks while a newer snapshot replaces it. */
+static struct slice read_pinned_snapshot(struct rig *r, struct state *state, size_t chunk_bytes)
 {
     const struct store_snapshot *held = store_pin(r->store);
     struct buffer all = {0};
@@ -202,18 +202,18 @@ static struct slice sent_file(struct rig *r, struct state *state, size_t chunk_b
 
 static const struct store_pos at_10 = {.index = 10, .term = 2};
 
-static void what_is_sent_is_received_loaded_and_installed(void **unused)
+static void transferred_snapshot_is_loaded_and_installed(void **unused)
 {
     (void)unused;
     struct rig leader, follower;
-    begin(&leader, 7, 20);
-    begin(&follower, 8, 4);
+    open_store(&leader, 7, 20);
+    open_store(&follower, 8, 4);
     rig_write(&follower, 6, 5, 2, 2, 6000); /* into another segment */
     rig_run(&follower);
-    struct state *state = some_state(4000, 200);
+    struct state *state = make_state(4000, 200);
     struct state_hash hash = state_hash(state);
     assert_int_equal(rig_save(&leader, state, at_10), ERR_OK);
-    struct slice file = sent_file(&leader, state, 100000);
+    struct slice file = read_pinned_snapshot(&leader, state, 100000);
     assert_int_equal(rig_receive(&follower, at_10, slice_bytes(file), 30000), ERR_OK);
     const struct store_snapshot *incoming = store_incoming(follower.store);
     assert_true(pos_is(incoming->last, 10, 2));
@@ -246,11 +246,11 @@ static void what_is_sent_is_received_loaded_and_installed(void **unused)
     state_free(state);
 }
 
-static void installing_drops_a_longer_log_that_went_another_way(void **unused)
+static void install_discards_longer_conflicting_log(void **unused)
 {
     (void)unused;
-    struct state *state = some_state(10, 10);
-    struct slice file = saved_file(9, state);
+    struct state *state = make_state(10, 10);
+    struct slice file = make_snapshot_file(9, state);
     struct rig r;
     rig_init(&r, 10, false);
     rig_with_snapshots(&r);
@@ -261,7 +261,7 @@ static void installing_drops_a_longer_log_that_went_another_way(void **unused)
     assert_int_equal(rig_receive(&r, at_10, slice_bytes(file), 1 << 20), ERR_OK);
     struct store_install install = {.done = install_done, .ctx = &(unsigned){0}};
     store_install(r.store, &install);
-    rig_write(&r, 4, 11, 20, 5, 400); /* queued behind it */
+    rig_write(&r, 4, 11, 20, 5, 400); /* Queued after the install. */
     rig_run(&r);
     assert_int_equal(install.err, ERR_OK);
     assert_int_equal(r.durable_seq, 4);
@@ -279,20 +279,20 @@ static void installing_drops_a_longer_log_that_went_another_way(void **unused)
     state_free(state);
 }
 
-static void what_does_not_continue_is_rejected(void **unused)
+static void invalid_transfers_are_rejected(void **unused)
 {
     (void)unused;
-    struct state *state = some_state(100, 100);
-    struct slice file = saved_file(11, state);
+    struct state *state = make_state(100, 100);
+    struct slice file = make_snapshot_file(11, state);
     struct rig r;
-    begin(&r, 12, 1);
+    open_store(&r, 12, 1);
     unsigned done = 0;
     struct slice head = slice_of(file.owner, 0, 100), tail = slice_of(file.owner, 100, 100);
     struct store_receive chunk = {
         .last = at_10, .offset_bytes = 100, .bytes = tail, .done = count_done, .ctx = &done};
     store_receive(r.store, &chunk);
     rig_run(&r);
-    assert_int_equal(chunk.err, ERR_INVALID); /* nothing before it */
+    assert_int_equal(chunk.err, ERR_INVALID); /* The preceding chunks are missing. */
     chunk = (struct store_receive){.last = at_10, .bytes = head, .done = count_done, .ctx = &done};
     store_receive(r.store, &chunk);
     rig_run(&r);
@@ -304,25 +304,25 @@ static void what_does_not_continue_is_rejected(void **unused)
                                    .ctx = &done};
     store_receive(r.store, &chunk);
     rig_run(&r);
-    assert_int_equal(chunk.err, ERR_INVALID); /* of another snapshot */
+    assert_int_equal(chunk.err, ERR_INVALID); /* The chunk belongs to another snapshot. */
     assert_int_equal(done, 3);
-    /* Whole, but not the one that was announced. */
+    /* Complete file that does not match the announced position. */
     const struct store_pos other = {.index = 10, .term = 1};
     assert_int_equal(rig_receive(&r, other, slice_bytes(file), 1 << 20), ERR_CORRUPT);
     assert_null(store_incoming(r.store));
-    /* Cut short. */
+    /* Truncated file. */
     assert_int_equal(rig_receive(&r, at_10, bytes_of(file.data, file.size - 1), 1 << 20),
                      ERR_CORRUPT);
-    /* A byte too much. */
+    /* File with a trailing byte. */
     struct buffer longer = {0};
     buffer_add_bytes(&longer, slice_bytes(file));
     buffer_add_u8(&longer, 0);
     assert_int_equal(rig_receive(&r, at_10, buffer_bytes(&longer), 1 << 20), ERR_CORRUPT);
     buffer_close(&longer);
     assert_false(rig_has_file(&r, "snapshot/incoming"));
-    /* And after all that the right one. */
+    /* A valid transfer still succeeds afterward. */
     assert_int_equal(rig_receive(&r, at_10, slice_bytes(file), 1000), ERR_OK);
-    /* What waits to be installed is not written over; once dropped it is. */
+    /* A snapshot that awaits installation cannot be overwritten until it is dropped. */
     assert_int_equal(rig_receive(&r, at_10, slice_bytes(file), 1000), ERR_BUSY);
     store_drop_incoming(r.store);
     assert_int_equal(rig_receive(&r, at_10, slice_bytes(file), 1000), ERR_OK);
@@ -333,11 +333,11 @@ static void what_does_not_continue_is_rejected(void **unused)
     state_free(state);
 }
 
-static void a_snapshot_of_another_cluster_is_rejected(void **unused)
+static void snapshot_from_another_cluster_is_rejected(void **unused)
 {
     (void)unused;
-    struct state *state = some_state(100, 100);
-    struct slice file = saved_file(13, state);
+    struct state *state = make_state(100, 100);
+    struct slice file = make_snapshot_file(13, state);
     struct rig r;
     rig_init(&r, 14, false);
     rig_with_snapshots(&r);
@@ -350,15 +350,15 @@ static void a_snapshot_of_another_cluster_is_rejected(void **unused)
     state_free(state);
 }
 
-/* ---- damage --------------------------------------------------------------------------------- */
+/* ---- Corruption ------------------------------------------------------------------------------ */
 
-static void every_flipped_byte_is_noticed(void **unused)
+static void every_flipped_byte_is_detected(void **unused)
 {
     (void)unused;
-    struct state *state = some_state(60, 20);
-    struct slice file = saved_file(15, state);
+    struct state *state = make_state(60, 20);
+    struct slice file = make_snapshot_file(15, state);
     struct rig r;
-    begin(&r, 16, 1);
+    open_store(&r, 16, 1);
     uint8_t *copy = alloc_bytes(file.size);
     for (size_t i = 0; i < file.size; i++) {
         memcpy(copy, file.data, file.size);
@@ -374,8 +374,8 @@ static void every_flipped_byte_is_noticed(void **unused)
     state_free(state);
 }
 
-/* Whoever wrote it was wrong about its state: no checksum tells. */
-static void a_file_that_does_not_hold_what_its_hash_says_is_no_backup(void **unused)
+/* Block checksums cannot detect a writer that recorded the wrong state hash. */
+static void backup_with_wrong_hash_is_rejected(void **unused)
 {
     (void)unused;
     for (int wrong = 0; wrong < 2; wrong++) {
@@ -385,8 +385,8 @@ static void a_file_that_does_not_hold_what_its_hash_says_is_no_backup(void **unu
         struct snapshot_writer writer;
         const struct store_pos last = {.index = 7, .term = 2};
         bool whole = false;
-        begin(&r, 1, 10);
-        struct state *state = some_state(50, 100);
+        open_store(&r, 1, 10);
+        struct state *state = make_state(50, 100);
         struct state_snapshot *root = state_snapshot_take(state);
         snapshot_writer_init(&writer, r.fs, 99, last, (struct bytes){0}, root);
         writer.header.hash.lo += (uint64_t)wrong;
@@ -408,12 +408,12 @@ static void a_file_that_does_not_hold_what_its_hash_says_is_no_backup(void **unu
     }
 }
 
-static void damage_is_rejected_where_the_log_does_not_hold_the_rest(void **unused)
+static void corrupt_snapshot_is_fatal_if_log_is_compacted(void **unused)
 {
     (void)unused;
     struct rig r;
-    begin(&r, 17, 20);
-    struct state *state = some_state(60, 20);
+    open_store(&r, 17, 20);
+    struct state *state = make_state(60, 20);
     assert_int_equal(rig_save(&r, state, at_10), ERR_OK);
     store_compact(r.store, (struct store_pos){.index = 1, .term = 2});
     rig_run(&r);
@@ -428,12 +428,12 @@ static void damage_is_rejected_where_the_log_does_not_hold_the_rest(void **unuse
     state_free(state);
 }
 
-static void damage_is_set_aside_where_the_log_holds_everything(void **unused)
+static void corrupt_snapshot_is_set_aside_if_log_is_complete(void **unused)
 {
     (void)unused;
     struct rig r;
-    begin(&r, 18, 20);
-    struct state *state = some_state(60, 20);
+    open_store(&r, 18, 20);
+    struct state *state = make_state(60, 20);
     assert_int_equal(rig_save(&r, state, at_10), ERR_OK);
     rig_drop(&r);
     assert_true(sim_fs_flip(r.sim, "snapshot/000000000000000a-0000000000000002.snap", 500, 0x10));
@@ -449,12 +449,12 @@ static void damage_is_set_aside_where_the_log_holds_everything(void **unused)
     state_free(state);
 }
 
-static void a_missing_snapshot_is_rejected(void **unused)
+static void missing_snapshot_is_rejected(void **unused)
 {
     (void)unused;
     struct rig r;
-    begin(&r, 19, 20);
-    struct state *state = some_state(60, 20);
+    open_store(&r, 19, 20);
+    struct state *state = make_state(60, 20);
     assert_int_equal(rig_save(&r, state, at_10), ERR_OK);
     store_compact(r.store, at_10);
     rig_run(&r);
@@ -468,12 +468,12 @@ static void a_missing_snapshot_is_rejected(void **unused)
     state_free(state);
 }
 
-static void a_directory_without_identity_that_has_a_snapshot_is_rejected(void **unused)
+static void snapshot_without_identity_is_rejected(void **unused)
 {
     (void)unused;
     struct rig r;
-    begin(&r, 20, 20);
-    struct state *state = some_state(60, 20);
+    open_store(&r, 20, 20);
+    struct state *state = make_state(60, 20);
     assert_int_equal(rig_save(&r, state, at_10), ERR_OK);
     rig_drop(&r);
     assert_int_equal(r.fs->v->remove(r.fs->ctx, "identity"), ERR_OK);
@@ -484,18 +484,18 @@ static void a_directory_without_identity_that_has_a_snapshot_is_rejected(void **
     state_free(state);
 }
 
-static void a_pair_that_the_node_cannot_take_ends_the_start(void **unused)
+static void restore_callback_error_aborts_open(void **unused)
 {
     (void)unused;
     struct rig r;
-    begin(&r, 21, 20);
-    struct state *state = some_state(60, 20);
+    open_store(&r, 21, 20);
+    struct state *state = make_state(60, 20);
     assert_int_equal(rig_save(&r, state, at_10), ERR_OK);
     rig_drop(&r);
     r.pair_err = ERR_TOO_LARGE;
     assert_int_equal(rig_open(&r), ERR_TOO_LARGE);
     assert_true(r.errmsg.text[0] != 0);
-    rig_forget_restored(&r);
+    rig_free_restored(&r);
     r.pair_err = ERR_OK;
     rig_must_open(&r);
     rig_close(&r);
@@ -505,22 +505,22 @@ static void a_pair_that_the_node_cannot_take_ends_the_start(void **unused)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_saved_state_is_found_at_the_next_start),
-        cmocka_unit_test(entries_kept_before_the_snapshot_are_delivered_too),
-        cmocka_unit_test(equal_states_give_equal_bytes),
-        cmocka_unit_test(states_of_any_shape_survive),
-        cmocka_unit_test(the_one_before_goes_unless_it_is_held),
-        cmocka_unit_test(what_is_sent_is_received_loaded_and_installed),
-        cmocka_unit_test(installing_drops_a_longer_log_that_went_another_way),
-        cmocka_unit_test(what_does_not_continue_is_rejected),
-        cmocka_unit_test(a_snapshot_of_another_cluster_is_rejected),
-        cmocka_unit_test(every_flipped_byte_is_noticed),
-        cmocka_unit_test(a_file_that_does_not_hold_what_its_hash_says_is_no_backup),
-        cmocka_unit_test(damage_is_rejected_where_the_log_does_not_hold_the_rest),
-        cmocka_unit_test(damage_is_set_aside_where_the_log_holds_everything),
-        cmocka_unit_test(a_missing_snapshot_is_rejected),
-        cmocka_unit_test(a_directory_without_identity_that_has_a_snapshot_is_rejected),
-        cmocka_unit_test(a_pair_that_the_node_cannot_take_ends_the_start),
+        cmocka_unit_test(saved_state_is_recovered),
+        cmocka_unit_test(retained_entries_before_snapshot_are_recovered),
+        cmocka_unit_test(equal_states_produce_identical_files),
+        cmocka_unit_test(states_of_any_shape_round_trip),
+        cmocka_unit_test(previous_snapshot_is_deleted_unless_pinned),
+        cmocka_unit_test(transferred_snapshot_is_loaded_and_installed),
+        cmocka_unit_test(install_discards_longer_conflicting_log),
+        cmocka_unit_test(invalid_transfers_are_rejected),
+        cmocka_unit_test(snapshot_from_another_cluster_is_rejected),
+        cmocka_unit_test(every_flipped_byte_is_detected),
+        cmocka_unit_test(backup_with_wrong_hash_is_rejected),
+        cmocka_unit_test(corrupt_snapshot_is_fatal_if_log_is_compacted),
+        cmocka_unit_test(corrupt_snapshot_is_set_aside_if_log_is_complete),
+        cmocka_unit_test(missing_snapshot_is_rejected),
+        cmocka_unit_test(snapshot_without_identity_is_rejected),
+        cmocka_unit_test(restore_callback_error_aborts_open),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

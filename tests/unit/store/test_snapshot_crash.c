@@ -1,11 +1,10 @@
-/* Crashes and failing disks while snapshots are saved, received and installed and the log is cut
- * below them: whatever was reported is there afterwards, and a start finds the old or the new,
- * never neither. */
+/* Tests crashes and disk errors during snapshot save, transfer, installation and log compaction.
+ * Recovery must find all acknowledged data and either the old or the new snapshot. */
 #include "model.h"
 #include "snapshots.h"
 #include "store/snapshot/writer.h"
 
-/* The state after index entries: the same wherever it is made. */
+/* Builds the deterministic state after `index` entries. */
 static struct state *state_at(uint64_t index)
 {
     struct state *s = state_new();
@@ -16,7 +15,7 @@ static struct state *state_at(uint64_t index)
     return s;
 }
 
-/* The file that any node would write for it. */
+/* Builds the snapshot file for a log position. */
 static struct slice file_at(struct store_pos last)
 {
     struct state *state = state_at(last.index);
@@ -39,40 +38,40 @@ static struct slice file_at(struct store_pos last)
     return file;
 }
 
-/* ---- a node that takes and gets snapshots --------------------------------------------------- */
+/* ---- Snapshot workload ----------------------------------------------------------------------- */
 
-struct life {
+struct fixture {
     struct rig r;
     struct model m;
     struct rng rng;
-    struct store_pos acked; /* the snapshot reported to be in place */
-    struct store_pos doubt; /* one whose saving the disk did not survive */
+    struct store_pos acked;    /* Last acknowledged snapshot. */
+    struct store_pos in_doubt; /* Snapshot whose save failed with an unknown outcome. */
 
     struct saving saving;
-    struct state *state; /* being saved */
+    struct state *state; /* State being saved. */
 
-    struct slice file; /* coming in */
+    struct slice file; /* Snapshot being received. */
     struct store_receive chunk;
     struct store_install install;
     bool receiving, installing;
-    uint64_t saves, installs, chunks_rejected; /* that came to their end */
+    uint64_t saves, installs, chunks_rejected; /* Counts of finished operations. */
 };
 
-static void life_saved(struct store_save *save)
+static void on_saved(struct store_save *save)
 {
     struct saving *saving = save->ctx;
-    struct life *l = (struct life *)((char *)saving - offsetof(struct life, saving));
+    struct fixture *l = (struct fixture *)((char *)saving - offsetof(struct fixture, saving));
     saving->done++;
     if (save->err == ERR_OK) {
         assert_true(save->last.index > l->acked.index);
         l->acked = save->last;
         l->saves++;
     } else if (save->err == ERR_IO) {
-        l->doubt = save->last;
+        l->in_doubt = save->last;
     }
 }
 
-static void end_save(struct life *l)
+static void end_save(struct fixture *l)
 {
     if (l->state != NULL) {
         saving_end(&l->saving);
@@ -81,12 +80,12 @@ static void end_save(struct life *l)
     }
 }
 
-static void start_save(struct life *l)
+static void start_save(struct fixture *l)
 {
     struct model *m = &l->m;
     uint64_t lo = l->acked.index + 1;
     if (rng_chance(&l->rng, 0.3) && m->now.count > m->commit) {
-        m->commit = m->now.count; /* applied before it is durable here */
+        m->commit = m->now.count; /* Entries can be applied before they are durable locally. */
     }
     if (l->state != NULL || m->commit < lo || l->installing) {
         return;
@@ -98,15 +97,15 @@ static void start_save(struct life *l)
         .last = {.index = index, .term = m->now.terms[index - 1]},
         .meta = bytes_of("x", 1),
         .root = l->saving.root,
-        .done = life_saved,
+        .done = on_saved,
         .ctx = &l->saving,
     };
     store_save(l->r.store, &l->saving.save);
 }
 
-static void life_installed(struct store_install *install)
+static void on_installed(struct store_install *install)
 {
-    struct life *l = install->ctx;
+    struct fixture *l = install->ctx;
     l->installing = false;
     if (install->err != ERR_OK) {
         return;
@@ -125,32 +124,32 @@ static void life_installed(struct store_install *install)
     l->installs++;
 }
 
-static void end_receive(struct life *l)
+static void end_receive(struct fixture *l)
 {
     slice_close(&l->chunk.bytes);
     slice_close(&l->file);
     l->receiving = false;
 }
 
-static void install(struct life *l)
+static void install(struct fixture *l)
 {
     const struct store_pos last = store_incoming(l->r.store)->last;
     if (last.index <= l->m.commit) {
-        store_drop_incoming(l->r.store); /* the log came first */
+        store_drop_incoming(l->r.store); /* The log has already caught up. */
         return;
     }
     l->installing = true;
     l->m.commit = last.index;
     model_add(&l->m, (struct atom){.kind = ATOM_RESTART, .index = last.index, .term = last.term});
-    l->install = (struct store_install){.done = life_installed, .ctx = l};
+    l->install = (struct store_install){.done = on_installed, .ctx = l};
     store_install(l->r.store, &l->install);
 }
 
-static void send_chunk(struct life *l, uint64_t offset);
+static void send_chunk(struct fixture *l, uint64_t offset);
 
-static void life_received(struct store_receive *chunk)
+static void on_received(struct store_receive *chunk)
 {
-    struct life *l = chunk->ctx;
+    struct fixture *l = chunk->ctx;
     uint64_t next = chunk->offset_bytes + chunk->bytes.size;
     slice_close(&chunk->bytes);
     if (chunk->err != ERR_OK || chunk->end) {
@@ -165,7 +164,7 @@ static void life_received(struct store_receive *chunk)
     }
 }
 
-static void send_chunk(struct life *l, uint64_t offset)
+static void send_chunk(struct fixture *l, uint64_t offset)
 {
     enum { CHUNK = 20000 };
     size_t left = l->file.size - offset;
@@ -176,7 +175,7 @@ static void send_chunk(struct life *l, uint64_t offset)
     store_receive(l->r.store, &l->chunk);
 }
 
-static void start_receive(struct life *l)
+static void start_receive(struct fixture *l)
 {
     if (l->receiving || l->installing || l->m.now.term == 0) {
         return;
@@ -185,12 +184,12 @@ static void start_receive(struct life *l)
     const struct store_pos last = {.index = index,
                                    .term = rng_range(&l->rng, 1, l->m.now.term + 1)};
     l->file = file_at(last);
-    l->chunk = (struct store_receive){.last = last, .done = life_received, .ctx = l};
+    l->chunk = (struct store_receive){.last = last, .done = on_received, .ctx = l};
     l->receiving = true;
     send_chunk(l, 0);
 }
 
-static void compact(struct life *l)
+static void compact(struct fixture *l)
 {
     struct model *m = &l->m;
     if (l->acked.index <= m->now.base.index || l->installing) {
@@ -202,7 +201,7 @@ static void compact(struct life *l)
     store_compact(l->r.store, (struct store_pos){.index = a.index, .term = a.term});
 }
 
-static void note(struct life *l)
+static void update_model(struct fixture *l)
 {
     model_durable(&l->m, l->r.durable_seq);
     if (l->state != NULL && l->saving.done > 0) {
@@ -210,10 +209,10 @@ static void note(struct life *l)
     }
 }
 
-static void step(struct life *l)
+static void step(struct fixture *l)
 {
     struct model *m = &l->m;
-    uint64_t safe = model_safe(m);
+    uint64_t safe = model_stable_index(m);
     if (safe > m->commit) {
         m->commit = rng_range(&l->rng, m->commit, safe + 1);
     }
@@ -241,13 +240,13 @@ static void step(struct life *l)
     }
 }
 
-static void load(struct life *l, unsigned steps)
+static void run_workload(struct fixture *l, unsigned steps)
 {
     for (unsigned i = 0; i < steps && l->r.failures == 0; i++) {
         step(l);
         for (uint64_t jobs = rng_range(&l->rng, 0, 9); jobs > 0; jobs--) {
             rig_step(&l->r);
-            note(l);
+            update_model(l);
         }
         if (rng_chance(&l->rng, 0.1)) {
             store_poll(l->r.store);
@@ -255,42 +254,42 @@ static void load(struct life *l, unsigned steps)
     }
 }
 
-static void finish(struct life *l)
+static void finish(struct fixture *l)
 {
     while (rig_step(&l->r)) {
-        note(l);
+        update_model(l);
     }
 }
 
-static void begin(struct life *l, uint64_t seed)
+static void fixture_init(struct fixture *l, uint64_t seed)
 {
-    *l = (struct life){0};
+    *l = (struct fixture){0};
     rig_init(&l->r, seed, false);
     rig_with_snapshots(&l->r);
     rng_seed(&l->rng, seed + 1000);
 }
 
-static void end(struct life *l)
+static void fixture_close(struct fixture *l)
 {
-    rig_drop(&l->r); /* before what its jobs point to */
+    rig_drop(&l->r); /* Drop the jobs before freeing their data. */
     end_save(l);
     end_receive(l);
     rig_close(&l->r);
     model_close(&l->m);
 }
 
-static void crash(struct life *l, bool host)
+static void crash(struct fixture *l, bool host)
 {
     rig_crash(&l->r, host);
     end_receive(l);
     l->installing = false;
 }
 
-/* ---- what a start must find ----------------------------------------------------------------- */
+/* ---- Recovery checks ------------------------------------------------------------------------- */
 
-static bool may_be_in_place(const struct life *l, struct store_pos found)
+static bool is_expected_snapshot(const struct fixture *l, struct store_pos found)
 {
-    if (pos_is(l->acked, found.index, found.term) || pos_is(l->doubt, found.index, found.term)) {
+    if (pos_is(l->acked, found.index, found.term) || pos_is(l->in_doubt, found.index, found.term)) {
         return true;
     }
     if (l->state != NULL && pos_is(l->saving.save.last, found.index, found.term)) {
@@ -305,11 +304,11 @@ static bool may_be_in_place(const struct life *l, struct store_pos found)
     return false;
 }
 
-static void reopen(struct life *l)
+static void reopen(struct fixture *l)
 {
     rig_must_open(&l->r);
     const struct store_recovered *found = &l->r.recovered;
-    assert_true(may_be_in_place(l, found->snapshot));
+    assert_true(is_expected_snapshot(l, found->snapshot));
     assert_true(found->snapshot.index >= l->acked.index);
     assert_true(found->snapshot.index >= found->base.index);
     assert_true(found->snapshot.index <= found->last.index);
@@ -322,8 +321,8 @@ static void reopen(struct life *l)
         state_free(expected);
     }
     l->acked = found->snapshot;
-    l->doubt = (struct store_pos){0};
-    /* What was applied is never truncated; a commit that nobody was told of may be forgotten. */
+    l->in_doubt = (struct store_pos){0};
+    /* Applied entries are never truncated, but an unreported commit index may be lost. */
     l->m.commit = l->m.commit < l->m.now.count ? l->m.commit : l->m.now.count;
     l->m.commit = l->m.commit > l->acked.index ? l->m.commit : l->acked.index;
     end_save(l);
@@ -331,12 +330,12 @@ static void reopen(struct life *l)
 
 enum { STEPS = 50 };
 
-static uint64_t operations_of_script(uint64_t seed)
+static uint64_t count_workload_operations(uint64_t seed)
 {
-    struct life l;
-    begin(&l, seed);
+    struct fixture l;
+    fixture_init(&l, seed);
     rig_must_open(&l.r);
-    load(&l, STEPS);
+    run_workload(&l, STEPS);
     finish(&l);
     assert_int_equal(l.r.failures, 0);
     assert_true(store_idle(l.r.store));
@@ -345,42 +344,42 @@ static uint64_t operations_of_script(uint64_t seed)
     uint64_t operations = sim_fs_operations(l.r.sim);
     rig_drop(&l.r);
     reopen(&l);
-    end(&l);
+    fixture_close(&l);
     return operations;
 }
 
 static void stop_at(uint64_t seed, uint64_t n, bool host)
 {
-    struct life l;
-    begin(&l, seed);
+    struct fixture l;
+    fixture_init(&l, seed);
     sim_fs_stop_after(l.r.sim, n);
     enum err err = rig_open(&l.r);
     if (err == ERR_OK) {
-        load(&l, STEPS);
+        run_workload(&l, STEPS);
         finish(&l);
     } else {
         assert_int_equal(err, ERR_IO);
     }
     crash(&l, host);
-    /* And again while it recovers. */
+    /* Crash again during recovery. */
     sim_fs_stop_after(l.r.sim, n % 7);
     err = rig_open(&l.r);
     assert_true(err == ERR_OK || err == ERR_IO);
     rig_crash(&l.r, host);
     reopen(&l);
-    load(&l, 8);
+    run_workload(&l, 8);
     finish(&l);
     assert_int_equal(l.r.failures, 0);
     crash(&l, true);
     reopen(&l);
-    end(&l);
+    fixture_close(&l);
 }
 
-static void a_crash_at_any_operation_leaves_the_old_or_the_new(void **unused)
+static void crash_at_any_operation_leaves_old_or_new_snapshot(void **unused)
 {
     (void)unused;
     for (uint64_t seed = 1; seed <= 2; seed++) {
-        uint64_t operations = operations_of_script(seed);
+        uint64_t operations = count_workload_operations(seed);
         assert_true(operations > 150);
         for (uint64_t n = 0; n < operations; n++) {
             stop_at(seed, n, false);
@@ -389,19 +388,19 @@ static void a_crash_at_any_operation_leaves_the_old_or_the_new(void **unused)
     }
 }
 
-static void a_failure_of_any_operation_loses_nothing_reported(void **unused)
+static void io_error_at_any_operation_loses_nothing_acknowledged(void **unused)
 {
     (void)unused;
-    uint64_t operations = operations_of_script(3);
+    uint64_t operations = count_workload_operations(3);
     for (uint64_t n = 1; n <= operations; n++) {
-        struct life l;
-        begin(&l, 3);
+        struct fixture l;
+        fixture_init(&l, 3);
         sim_fs_fail(l.r.sim, SIM_FS_ANY & ~(unsigned)SIM_FS_READ, n, ERR_IO);
         if (rig_open(&l.r) == ERR_OK) {
-            load(&l, STEPS);
+            run_workload(&l, STEPS);
             finish(&l);
             assert_in_range(l.r.failures, 0, 1);
-            assert_false(store_saving(l.r.store)); /* done() was called in any case */
+            assert_false(store_saving(l.r.store)); /* done() is called even on failure. */
             assert_false(l.installing || l.receiving);
         }
         crash(&l, false);
@@ -409,21 +408,21 @@ static void a_failure_of_any_operation_loses_nothing_reported(void **unused)
         reopen(&l);
         crash(&l, true);
         reopen(&l);
-        load(&l, 5);
+        run_workload(&l, 5);
         finish(&l);
         crash(&l, true);
         reopen(&l);
-        end(&l);
+        fixture_close(&l);
     }
 }
 
-static void no_space_at_any_operation_is_survived(void **unused)
+static void store_survives_enospc_at_any_operation(void **unused)
 {
     (void)unused;
-    uint64_t operations = operations_of_script(4);
+    uint64_t operations = count_workload_operations(4);
     for (uint64_t n = 1; n <= operations; n++) {
-        struct life l;
-        begin(&l, 4);
+        struct fixture l;
+        fixture_init(&l, 4);
         sim_fs_fail(l.r.sim, SIM_FS_WRITE | SIM_FS_ALLOCATE | SIM_FS_NAMES, n, ERR_NO_SPACE);
         enum err err = rig_open(&l.r);
         if (err != ERR_OK) {
@@ -431,7 +430,7 @@ static void no_space_at_any_operation_is_survived(void **unused)
             assert_true(l.r.errmsg.text[0] != 0);
             rig_must_open(&l.r);
         }
-        load(&l, STEPS);
+        run_workload(&l, STEPS);
         finish(&l);
         store_poll(l.r.store);
         finish(&l);
@@ -442,12 +441,12 @@ static void no_space_at_any_operation_is_survived(void **unused)
         sim_fs_heal(l.r.sim);
         crash(&l, true);
         reopen(&l);
-        end(&l);
+        fixture_close(&l);
     }
 }
 
-/* A crash somewhere inside the oldest job, or between jobs. */
-static void crash_somewhere(struct life *l)
+/* Crashes at a random point during the oldest job or between jobs. */
+static void crash_at_random_point(struct fixture *l)
 {
     bool host = rng_chance(&l->rng, 0.6);
     if (l->r.first != NULL && rng_chance(&l->rng, 0.7)) {
@@ -457,15 +456,15 @@ static void crash_somewhere(struct life *l)
     crash(l, host);
 }
 
-static void one_seed(uint64_t seed)
+static void run_seed(uint64_t seed)
 {
-    struct life l;
-    begin(&l, seed);
+    struct fixture l;
+    fixture_init(&l, seed);
     l.r.options.segment_bytes = rng_range(&l.rng, 2, 9) * 4096;
     rig_must_open(&l.r);
     for (int lives = 0; lives < 8; lives++) {
-        load(&l, (unsigned)rng_range(&l.rng, 0, 40));
-        crash_somewhere(&l);
+        run_workload(&l, (unsigned)rng_range(&l.rng, 0, 40));
+        crash_at_random_point(&l);
         for (uint64_t i = rng_range(&l.rng, 0, 4); i > 1; i--) { /* crashes while recovering */
             sim_fs_stop_after(l.r.sim, rng_range(&l.rng, 0, 12));
             enum err err = rig_open(&l.r);
@@ -474,10 +473,10 @@ static void one_seed(uint64_t seed)
         }
         reopen(&l);
     }
-    end(&l);
+    fixture_close(&l);
 }
 
-static void random_lives_lose_nothing_reported(void **unused)
+static void random_crashes_lose_nothing_acknowledged(void **unused)
 {
     (void)unused;
     const char *only = getenv("SEED");
@@ -485,7 +484,7 @@ static void random_lives_lose_nothing_reported(void **unused)
     uint64_t seeds = count != NULL ? strtoull(count, NULL, 10) : 200;
     for (uint64_t seed = 1; seed <= seeds; seed++) {
         if (only == NULL || seed == strtoull(only, NULL, 10)) {
-            one_seed(seed);
+            run_seed(seed);
         }
     }
 }
@@ -493,10 +492,10 @@ static void random_lives_lose_nothing_reported(void **unused)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_crash_at_any_operation_leaves_the_old_or_the_new),
-        cmocka_unit_test(a_failure_of_any_operation_loses_nothing_reported),
-        cmocka_unit_test(no_space_at_any_operation_is_survived),
-        cmocka_unit_test(random_lives_lose_nothing_reported),
+        cmocka_unit_test(crash_at_any_operation_leaves_old_or_new_snapshot),
+        cmocka_unit_test(io_error_at_any_operation_loses_nothing_acknowledged),
+        cmocka_unit_test(store_survives_enospc_at_any_operation),
+        cmocka_unit_test(random_crashes_lose_nothing_acknowledged),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

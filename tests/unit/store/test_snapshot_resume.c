@@ -1,12 +1,12 @@
-/* What had come in of a snapshot before a restart: kept as far as it is sound, and the transfer
- * goes on there. */
+/* Tests that a restart keeps the valid prefix of a partially received snapshot and resumes the
+ * transfer there. */
 #include "snapshots.h"
 
 static const struct store_pos at_90 = {.index = 90, .term = 2};
 #define INCOMING "snapshot/incoming"
 enum { ENTRIES = 10, CHUNK = 50000 };
 
-static void begin(struct rig *r, uint64_t seed)
+static void open_store(struct rig *r, uint64_t seed)
 {
     rig_init(r, seed, false);
     rig_with_snapshots(r);
@@ -18,15 +18,15 @@ static void begin(struct rig *r, uint64_t seed)
     rig_run(r);
 }
 
-static struct state *some_state(void)
+static struct state *make_state(void)
 {
     struct state *s = state_new();
-    state_fill(s, 0, 800, 2000); /* blocks of 256 KiB: seven of them */
+    state_fill(s, 0, 800, 2000); /* Seven blocks of 256 KiB. */
     return s;
 }
 
-/* The file that another node saved of it. */
-static struct slice saved_file(struct state *state)
+/* Saves the state on another store and returns the snapshot file. */
+static struct slice make_snapshot_file(struct state *state)
 {
     struct rig r;
     rig_init(&r, 77, false);
@@ -43,7 +43,7 @@ static struct slice saved_file(struct state *state)
     return file;
 }
 
-/* The rest comes in, and is installed: also after the machine has lost power once more. */
+/* Completes the transfer, installs the snapshot and checks that it survives a power loss. */
 static void finish(struct rig *r, struct slice file, struct state_hash hash)
 {
     uint64_t from = pos_is(r->recovered.incoming, 90, 2) ? r->recovered.incoming_bytes : 0;
@@ -60,19 +60,19 @@ static void finish(struct rig *r, struct slice file, struct state_hash hash)
     assert_true(pos_is(r->recovered.incoming, 0, 0));
 }
 
-static void a_transfer_goes_on_after_a_restart_at_any_chunk(void **unused)
+static void transfer_resumes_after_restart_at_any_chunk(void **unused)
 {
     (void)unused;
-    struct state *state = some_state();
-    struct slice file = saved_file(state);
+    struct state *state = make_state();
+    struct slice file = make_snapshot_file(state);
     for (size_t upto = CHUNK; upto < file.size; upto += CHUNK) {
         struct rig r;
-        begin(&r, upto);
+        open_store(&r, upto);
         assert_int_equal(rig_receive_part(&r, at_90, slice_bytes(file), 0, upto, CHUNK), ERR_OK);
         rig_crash(&r, false);
         rig_must_open(&r);
         assert_true(pos_is(r.recovered.incoming, 90, 2));
-        /* All but the block that was cut. */
+        /* Only the incomplete block is discarded. */
         assert_in_range(r.recovered.incoming_bytes + (300 << 10), upto, upto + (300 << 10));
         finish(&r, file, state_hash(state));
         rig_close(&r);
@@ -81,17 +81,17 @@ static void a_transfer_goes_on_after_a_restart_at_any_chunk(void **unused)
     state_free(state);
 }
 
-static void a_transfer_goes_on_after_power_was_lost_at_any_chunk(void **unused)
+static void transfer_resumes_after_power_loss_at_any_chunk(void **unused)
 {
     (void)unused;
-    struct state *state = some_state();
-    struct slice file = saved_file(state);
+    struct state *state = make_state();
+    struct slice file = make_snapshot_file(state);
     uint64_t kept = 0;
     for (size_t upto = CHUNK; upto < file.size; upto += CHUNK) {
         struct rig r;
-        begin(&r, upto);
+        open_store(&r, upto);
         assert_int_equal(rig_receive_part(&r, at_90, slice_bytes(file), 0, upto, CHUNK), ERR_OK);
-        rig_crash(&r, true); /* its name, too, may be gone: nobody has synced the directory */
+        rig_crash(&r, true); /* The file may vanish, because the directory was not synced. */
         rig_must_open(&r);
         kept += r.recovered.incoming_bytes;
         finish(&r, file, state_hash(state));
@@ -102,15 +102,15 @@ static void a_transfer_goes_on_after_power_was_lost_at_any_chunk(void **unused)
     state_free(state);
 }
 
-static void what_is_corrupt_comes_in_again(void **unused)
+static void corrupt_blocks_are_received_again(void **unused)
 {
     (void)unused;
-    struct state *state = some_state();
-    struct slice file = saved_file(state);
+    struct state *state = make_state();
+    struct slice file = make_snapshot_file(state);
     size_t upto = file.size * 2 / 3;
     for (size_t at = 0; at < upto; at += at < 300 ? 3 : 9973) {
         struct rig r;
-        begin(&r, 5);
+        open_store(&r, 5);
         assert_int_equal(rig_receive_part(&r, at_90, slice_bytes(file), 0, upto, CHUNK), ERR_OK);
         rig_drop(&r);
         assert_true(sim_fs_flip(r.sim, INCOMING, at, 0x10));
@@ -123,13 +123,13 @@ static void what_is_corrupt_comes_in_again(void **unused)
     state_free(state);
 }
 
-static void one_that_was_whole_comes_to_its_end_again(void **unused)
+static void complete_transfer_resumes_at_footer(void **unused)
 {
     (void)unused;
-    struct state *state = some_state();
-    struct slice file = saved_file(state);
+    struct state *state = make_state();
+    struct slice file = make_snapshot_file(state);
     struct rig r;
-    begin(&r, 6);
+    open_store(&r, 6);
     assert_int_equal(rig_receive(&r, at_90, slice_bytes(file), CHUNK), ERR_OK);
     rig_crash(&r, false);
     rig_must_open(&r);
@@ -142,16 +142,16 @@ static void one_that_was_whole_comes_to_its_end_again(void **unused)
     state_free(state);
 }
 
-/* A sync fails, and the process dies before it can remove the file. What the sync should have
- * written can be read all the same, but would not be there after the next loss of power. */
-static void what_a_failed_sync_left_is_not_trusted(void **unused)
+/* A sync fails, and the process crashes before it can remove the file. The unsynced data is still
+ * readable but would not survive a power loss. */
+static void data_from_failed_sync_is_not_trusted(void **unused)
 {
     (void)unused;
-    struct state *state = some_state();
-    struct slice file = saved_file(state);
+    struct state *state = make_state();
+    struct slice file = make_snapshot_file(state);
     struct rig r;
-    begin(&r, 7);
-    size_t before = CHUNK * 20; /* the next chunk fills a mebibyte, and is synced */
+    open_store(&r, 7);
+    size_t before = CHUNK * 20; /* The next chunk reaches 1 MiB and triggers a sync. */
     assert_int_equal(rig_receive_part(&r, at_90, slice_bytes(file), 0, before, CHUNK), ERR_OK);
     sim_fs_fail(r.sim, SIM_FS_SYNC, 1, ERR_IO);
     sim_fs_stop_after(r.sim, 2); /* the write and the sync */
@@ -168,13 +168,13 @@ static void what_a_failed_sync_left_is_not_trusted(void **unused)
     state_free(state);
 }
 
-static void what_the_log_holds_by_now_is_not_kept(void **unused)
+static void partial_snapshot_covered_by_log_is_deleted(void **unused)
 {
     (void)unused;
-    struct state *state = some_state();
-    struct slice file = saved_file(state);
+    struct state *state = make_state();
+    struct slice file = make_snapshot_file(state);
     struct rig r;
-    begin(&r, 8);
+    open_store(&r, 8);
     assert_int_equal(rig_receive_part(&r, at_90, slice_bytes(file), 0, file.size / 2, CHUNK),
                      ERR_OK);
     for (uint64_t i = ENTRIES + 1; i <= at_90.index; i += 10) {
@@ -191,14 +191,14 @@ static void what_the_log_holds_by_now_is_not_kept(void **unused)
     state_free(state);
 }
 
-/* The log caught up by itself: the transfer never ends, and its file would take up the disk. */
-static void what_a_save_has_overtaken_goes_at_once(void **unused)
+/* When the log catches up, the transfer is abandoned and its file would waste disk space. */
+static void newer_save_deletes_partial_snapshot(void **unused)
 {
     (void)unused;
-    struct state *state = some_state();
-    struct slice file = saved_file(state);
+    struct state *state = make_state();
+    struct slice file = make_snapshot_file(state);
     struct rig r;
-    begin(&r, 10);
+    open_store(&r, 10);
     assert_int_equal(rig_receive_part(&r, at_90, slice_bytes(file), 0, file.size / 2, CHUNK),
                      ERR_OK);
     for (uint64_t i = ENTRIES + 1; i <= at_90.index + 10; i += 10) {
@@ -207,10 +207,11 @@ static void what_a_save_has_overtaken_goes_at_once(void **unused)
     rig_run(&r);
     const struct store_pos before = {.index = 89, .term = 2};
     assert_int_equal(rig_save(&r, state, before), ERR_OK);
-    assert_true(rig_has_file(&r, INCOMING)); /* newer than what was saved: it may be wanted */
+    /* Kept, because it is newer than the saved snapshot. */
+    assert_true(rig_has_file(&r, INCOMING));
     assert_int_equal(rig_save(&r, state, at_90), ERR_OK);
     assert_false(rig_has_file(&r, INCOMING));
-    /* A later one comes in as ever, also while one is saved that is older, and is kept. */
+    /* A later transfer is unaffected by a concurrent save of an older snapshot. */
     const struct store_pos later = {.index = 300, .term = 2};
     assert_int_equal(rig_receive_part(&r, later, slice_bytes(file), 0, CHUNK, CHUNK), ERR_OK);
     const struct store_pos last = {.index = 100, .term = 2};
@@ -222,14 +223,14 @@ static void what_a_save_has_overtaken_goes_at_once(void **unused)
     state_free(state);
 }
 
-/* Whole, it is the node that decides: it may be loading it. */
-static void what_came_in_whole_survives_a_save(void **unused)
+/* Only the node may drop a complete snapshot, because it may be loading the file. */
+static void complete_incoming_snapshot_survives_save(void **unused)
 {
     (void)unused;
-    struct state *state = some_state();
-    struct slice file = saved_file(state);
+    struct state *state = make_state();
+    struct slice file = make_snapshot_file(state);
     struct rig r;
-    begin(&r, 11);
+    open_store(&r, 11);
     assert_int_equal(rig_receive(&r, at_90, slice_bytes(file), CHUNK), ERR_OK);
     for (uint64_t i = ENTRIES + 1; i <= at_90.index; i += 10) {
         rig_write(&r, i + 1, i, 10, 2, 100);
@@ -244,13 +245,13 @@ static void what_came_in_whole_survives_a_save(void **unused)
     state_free(state);
 }
 
-static void another_one_may_come_in_instead(void **unused)
+static void different_snapshot_can_replace_partial_transfer(void **unused)
 {
     (void)unused;
-    struct state *state = some_state();
-    struct slice file = saved_file(state);
+    struct state *state = make_state();
+    struct slice file = make_snapshot_file(state);
     struct rig r;
-    begin(&r, 9);
+    open_store(&r, 9);
     const struct store_pos other = {.index = 80, .term = 2};
     assert_int_equal(rig_receive_part(&r, other, slice_bytes(file), 0, CHUNK, CHUNK), ERR_OK);
     assert_int_equal(rig_receive_part(&r, at_90, slice_bytes(file), 0, file.size / 2, CHUNK),
@@ -258,7 +259,7 @@ static void another_one_may_come_in_instead(void **unused)
     rig_crash(&r, false);
     rig_must_open(&r);
     assert_true(pos_is(r.recovered.incoming, 90, 2));
-    /* What continues it must be of the same. */
+    /* A resumed transfer must be for the same snapshot. */
     assert_int_equal(rig_receive_part(&r, other, slice_bytes(file), r.recovered.incoming_bytes,
                                       r.recovered.incoming_bytes + 1, CHUNK),
                      ERR_INVALID);
@@ -272,15 +273,15 @@ static void another_one_may_come_in_instead(void **unused)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_transfer_goes_on_after_a_restart_at_any_chunk),
-        cmocka_unit_test(a_transfer_goes_on_after_power_was_lost_at_any_chunk),
-        cmocka_unit_test(what_is_corrupt_comes_in_again),
-        cmocka_unit_test(one_that_was_whole_comes_to_its_end_again),
-        cmocka_unit_test(what_a_failed_sync_left_is_not_trusted),
-        cmocka_unit_test(what_the_log_holds_by_now_is_not_kept),
-        cmocka_unit_test(what_a_save_has_overtaken_goes_at_once),
-        cmocka_unit_test(what_came_in_whole_survives_a_save),
-        cmocka_unit_test(another_one_may_come_in_instead),
+        cmocka_unit_test(transfer_resumes_after_restart_at_any_chunk),
+        cmocka_unit_test(transfer_resumes_after_power_loss_at_any_chunk),
+        cmocka_unit_test(corrupt_blocks_are_received_again),
+        cmocka_unit_test(complete_transfer_resumes_at_footer),
+        cmocka_unit_test(data_from_failed_sync_is_not_trusted),
+        cmocka_unit_test(partial_snapshot_covered_by_log_is_deleted),
+        cmocka_unit_test(newer_save_deletes_partial_snapshot),
+        cmocka_unit_test(complete_incoming_snapshot_survives_save),
+        cmocka_unit_test(different_snapshot_can_replace_partial_transfer),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

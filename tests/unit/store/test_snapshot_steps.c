@@ -1,10 +1,10 @@
-/* Snapshots among other work: how long a write waits for them, what they need of memory and space,
- * how they end early, and that they keep the log short. */
+/* Tests how incremental snapshots affect write latency, memory, disk space and log size, and how
+ * they are canceled. */
 #include <malloc.h>
 
 #include "snapshots.h"
 
-static void begin(struct rig *r, uint64_t seed, uint64_t entries, bool real)
+static void open_store(struct rig *r, uint64_t seed, uint64_t entries, bool real)
 {
     rig_init(r, seed, real);
     rig_with_snapshots(r);
@@ -32,20 +32,20 @@ static uint64_t file_bytes(const struct rig *r, const char *name)
     return size;
 }
 
-static void a_write_waits_for_one_short_job_of_a_save_at_most(void **unused)
+static void write_waits_for_at_most_one_save_job(void **unused)
 {
     (void)unused;
     enum { JOB_BYTES_MAX = 256 << 10, UNSYNCED_BYTES_MAX = 5 << 18 };
     struct rig r;
-    begin(&r, 1, 10, false);
+    open_store(&r, 1, 10, false);
     struct state *state = state_new();
     state_fill(state, 0, 100000, 80);
     struct saving saving;
     saving_begin(&saving, &r, state, at_10);
     uint64_t seq = r.durable_seq, index = 11, bytes = 0, syncs = sim_fs_syncs(r.sim), writes = 0;
     while (saving.done == 0) {
-        /* Whatever the save is at: what is queued now is durable after that one job and its own. An
-         * upkeep job of the log may be under way besides. */
+        /* At any stage of the save, a write waits for at most one snapshot job, its own job and one
+         * log maintenance job. */
         rig_write(&r, ++seq, index++, 1, 2, 100);
         unsigned jobs = 0;
         while (r.durable_seq < seq) {
@@ -70,12 +70,12 @@ static void a_write_waits_for_one_short_job_of_a_save_at_most(void **unused)
     state_free(state);
 }
 
-static void a_large_state_is_saved_and_loaded_in_little_memory(void **unused)
+static void save_and_load_use_bounded_memory(void **unused)
 {
     (void)unused;
     enum { EXTRA_BYTES_MAX = 4 << 20 };
     struct rig r;
-    begin(&r, 2, 10, true);
+    open_store(&r, 2, 10, true);
     struct state *state = state_new();
     state_fill(state, 0, 100000, 200);
     struct saving saving;
@@ -100,11 +100,11 @@ static void a_large_state_is_saved_and_loaded_in_little_memory(void **unused)
     state_free(state);
 }
 
-static void a_save_without_space_leaves_the_old_one_and_can_be_tried_again(void **unused)
+static void save_on_full_disk_keeps_old_snapshot_and_is_retryable(void **unused)
 {
     (void)unused;
     struct rig r;
-    begin(&r, 3, 20, false);
+    open_store(&r, 3, 20, false);
     struct state *state = state_new();
     state_fill(state, 0, 3000, 200);
     assert_int_equal(rig_save(&r, state, at_10), ERR_OK);
@@ -128,12 +128,12 @@ static void a_save_without_space_leaves_the_old_one_and_can_be_tried_again(void 
     state_free(state);
 }
 
-static void a_snapshot_that_does_not_fit_is_dropped_as_it_comes_in(void **unused)
+static void incoming_snapshot_is_dropped_when_disk_is_full(void **unused)
 {
     (void)unused;
     struct rig r, other;
-    begin(&r, 4, 10, false);
-    begin(&other, 5, 1, false);
+    open_store(&r, 4, 10, false);
+    open_store(&other, 5, 1, false);
     struct state *state = state_new();
     state_fill(state, 0, 3000, 200);
     assert_int_equal(rig_save(&r, state, at_10), ERR_OK);
@@ -152,16 +152,17 @@ static void a_snapshot_that_does_not_fit_is_dropped_as_it_comes_in(void **unused
     state_free(state);
 }
 
-/* A snapshot that is in place is never beyond what the log holds for good, so a log that is found
- * to end before it was cut short by an install and by nothing else. */
-static void a_snapshot_waits_for_its_last_entry_to_be_in_the_log(void **unused)
+/* A saved snapshot is never ahead of the durable log. Recovery relies on this: a log that ends
+ * before the snapshot can only result from an install. */
+static void snapshot_waits_until_last_entry_is_durable(void **unused)
 {
     (void)unused;
     struct rig r;
-    begin(&r, 6, 5, false);
+    open_store(&r, 6, 5, false);
     struct state *state = state_new();
     state_fill(state, 0, 10, 10);
-    sim_fs_set_capacity(r.sim, sim_fs_used_bytes(r.sim) + 4096); /* no segment, but a snapshot */
+    /* Fits a snapshot but not a segment. */
+    sim_fs_set_capacity(r.sim, sim_fs_used_bytes(r.sim) + 4096);
     uint64_t seq = r.durable_seq, index = 6;
     while (store_accepts_entries(r.store) || r.durable_seq == seq) {
         rig_write(&r, ++seq, index++, 1, 2, 1000);
@@ -179,11 +180,11 @@ static void a_snapshot_waits_for_its_last_entry_to_be_in_the_log(void **unused)
     state_free(state);
 }
 
-static void a_stop_ends_a_save_at_its_next_step(void **unused)
+static void stop_cancels_save_at_next_step(void **unused)
 {
     (void)unused;
     struct rig r;
-    begin(&r, 7, 10, false);
+    open_store(&r, 7, 10, false);
     struct state *state = state_new();
     state_fill(state, 0, 20000, 200);
     struct saving saving;
@@ -207,12 +208,12 @@ static void a_stop_ends_a_save_at_its_next_step(void **unused)
     state_free(state);
 }
 
-static void a_stop_ends_a_verification_at_its_next_step(void **unused)
+static void stop_cancels_verification_at_next_step(void **unused)
 {
     (void)unused;
     struct rig r, other;
-    begin(&r, 12, 10, false);
-    begin(&other, 13, 1, false);
+    open_store(&r, 12, 10, false);
+    open_store(&other, 13, 1, false);
     struct state *state = state_new();
     state_fill(state, 0, 20000, 200);
     assert_int_equal(rig_save(&r, state, at_10), ERR_OK);
@@ -239,19 +240,19 @@ static void a_stop_ends_a_verification_at_its_next_step(void **unused)
     state_free(state);
 }
 
-static void a_save_that_an_install_overtook_gives_way(void **unused)
+static void install_supersedes_running_save(void **unused)
 {
     (void)unused;
     struct rig r, other;
-    begin(&other, 8, 10, false);
-    begin(&r, 9, 5, false);
+    open_store(&other, 8, 10, false);
+    open_store(&r, 9, 5, false);
     struct state *state = state_new();
     state_fill(state, 0, 5000, 200);
     assert_int_equal(rig_save(&other, state, at_10), ERR_OK);
     struct slice file = rig_read_file(&other, NAME_AT_10);
     for (unsigned steps = 0; steps < 30; steps++) {
         rig_close(&r);
-        begin(&r, 9, 5, false);
+        open_store(&r, 9, 5, false);
         assert_int_equal(rig_receive(&r, at_10, slice_bytes(file), 1 << 20), ERR_OK);
         struct saving saving;
         saving_begin(&saving, &r, state, (struct store_pos){.index = 5, .term = 2});
@@ -276,11 +277,11 @@ static void a_save_that_an_install_overtook_gives_way(void **unused)
     state_free(state);
 }
 
-static void what_was_left_over_is_cleared_away_at_the_start(void **unused)
+static void leftover_files_are_removed_on_open(void **unused)
 {
     (void)unused;
     struct rig r;
-    begin(&r, 10, 10, false);
+    open_store(&r, 10, 10, false);
     struct state *state = state_new();
     state_fill(state, 0, 5000, 200);
     struct saving saving;
@@ -306,11 +307,11 @@ static void what_was_left_over_is_cleared_away_at_the_start(void **unused)
     state_free(state);
 }
 
-static void a_snapshot_every_ten_entries_keeps_the_log_short(void **unused)
+static void frequent_snapshots_bound_log_size(void **unused)
 {
     (void)unused;
     struct rig r;
-    begin(&r, 11, 0, false);
+    open_store(&r, 11, 0, false);
     struct state *state = state_new();
     struct store_status status;
     uint64_t used = 0, seq = r.durable_seq;
@@ -341,16 +342,16 @@ static void a_snapshot_every_ten_entries_keeps_the_log_short(void **unused)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_write_waits_for_one_short_job_of_a_save_at_most),
-        cmocka_unit_test(a_large_state_is_saved_and_loaded_in_little_memory),
-        cmocka_unit_test(a_save_without_space_leaves_the_old_one_and_can_be_tried_again),
-        cmocka_unit_test(a_snapshot_that_does_not_fit_is_dropped_as_it_comes_in),
-        cmocka_unit_test(a_snapshot_waits_for_its_last_entry_to_be_in_the_log),
-        cmocka_unit_test(a_stop_ends_a_save_at_its_next_step),
-        cmocka_unit_test(a_stop_ends_a_verification_at_its_next_step),
-        cmocka_unit_test(a_save_that_an_install_overtook_gives_way),
-        cmocka_unit_test(what_was_left_over_is_cleared_away_at_the_start),
-        cmocka_unit_test(a_snapshot_every_ten_entries_keeps_the_log_short),
+        cmocka_unit_test(write_waits_for_at_most_one_save_job),
+        cmocka_unit_test(save_and_load_use_bounded_memory),
+        cmocka_unit_test(save_on_full_disk_keeps_old_snapshot_and_is_retryable),
+        cmocka_unit_test(incoming_snapshot_is_dropped_when_disk_is_full),
+        cmocka_unit_test(snapshot_waits_until_last_entry_is_durable),
+        cmocka_unit_test(stop_cancels_save_at_next_step),
+        cmocka_unit_test(stop_cancels_verification_at_next_step),
+        cmocka_unit_test(install_supersedes_running_save),
+        cmocka_unit_test(leftover_files_are_removed_on_open),
+        cmocka_unit_test(frequent_snapshots_bound_log_size),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,7 +1,7 @@
-/* What the store promises, on the simulated disk and on a real one. */
+/* Tests the store's contract on both the simulated and the real file system. */
 #include "rig.h"
 
-static int on_sim(void **state)
+static int set_up_sim(void **state)
 {
     struct rig *r = NEW(struct rig);
     rig_init(r, 1, false);
@@ -9,7 +9,7 @@ static int on_sim(void **state)
     return 0;
 }
 
-static int on_posix(void **state)
+static int set_up_posix(void **state)
 {
     struct rig *r = NEW(struct rig);
     rig_init(r, 1, true);
@@ -17,7 +17,7 @@ static int on_posix(void **state)
     return 0;
 }
 
-static int end(void **state)
+static int tear_down(void **state)
 {
     rig_close(*state);
     free(*state);
@@ -31,7 +31,7 @@ static void reopen(struct rig *r)
     rig_must_open(r);
 }
 
-static void a_new_directory_is_fresh_once(void **state)
+static void directory_is_fresh_only_on_first_open(void **state)
 {
     struct rig *r = *state;
     rig_must_open(r);
@@ -44,13 +44,13 @@ static void a_new_directory_is_fresh_once(void **state)
     assert_memory_equal(uuid, store_identity(r->store)->uuid, sizeof uuid);
 }
 
-static void what_was_written_is_there_after_a_restart(void **state)
+static void writes_survive_restart(void **state)
 {
     struct rig *r = *state;
     rig_must_open(r);
     rig_vote(r, 1, 3, 2);
     rig_write(r, 2, 1, 10, 3, 100);
-    rig_write(r, 3, 11, 5, 3, 9000); /* larger than what is copied, and than a page */
+    rig_write(r, 3, 11, 5, 3, 9000); /* Exceeds the copy threshold and the page size. */
     rig_run(r);
     assert_int_equal(r->durable_seq, 3);
     assert_int_equal(r->durable_last.index, 15);
@@ -68,7 +68,7 @@ static void what_was_written_is_there_after_a_restart(void **state)
     rig_check_bodies(r);
 }
 
-static void writes_wait_for_the_sync_under_way_and_go_out_together(void **state)
+static void writes_during_sync_are_batched(void **state)
 {
     struct rig *r = *state;
     rig_must_open(r);
@@ -77,7 +77,7 @@ static void writes_wait_for_the_sync_under_way_and_go_out_together(void **state)
     for (uint64_t i = 2; i <= 20; i++) {
         rig_write(r, i, i, 1, 1, 50);
     }
-    assert_int_equal(r->reports, 0); /* never from inside store_write */
+    assert_int_equal(r->reports, 0); /* store_write() never calls back synchronously. */
     assert_true(rig_step(r));
     assert_int_equal(r->durable_seq, 1);
     assert_true(rig_step(r));
@@ -91,7 +91,7 @@ static void writes_wait_for_the_sync_under_way_and_go_out_together(void **state)
     assert_true(store_idle(r->store));
 }
 
-static void what_gathers_is_written_when_that_is_over(void **state)
+static void gathered_writes_are_flushed_when_gathering_ends(void **state)
 {
     struct rig *r = *state;
     rig_must_open(r);
@@ -106,7 +106,7 @@ static void what_gathers_is_written_when_that_is_over(void **state)
     assert_int_equal(r->reports, 1);
 }
 
-static void a_report_without_entries_has_no_position(void **state)
+static void report_without_entries_has_no_position(void **state)
 {
     struct rig *r = *state;
     rig_must_open(r);
@@ -117,7 +117,7 @@ static void a_report_without_entries_has_no_position(void **state)
     assert_int_equal(r->durable_last.index, 0);
 }
 
-static void truncated_entries_stay_away(void **state)
+static void truncation_survives_restart(void **state)
 {
     struct rig *r = *state;
     rig_must_open(r);
@@ -145,7 +145,7 @@ static void truncated_entries_stay_away(void **state)
     assert_int_equal(r->recovered.last.term, 1);
 }
 
-static void the_log_goes_on_over_many_segments(void **state)
+static void log_spans_many_segments(void **state)
 {
     struct rig *r = *state;
     rig_must_open(r);
@@ -162,7 +162,8 @@ static void the_log_goes_on_over_many_segments(void **state)
     rig_check_bodies(r);
 }
 
-/* As told by a store that has just found it on the disk, and put its mark there if it had room. */
+/* Compares the log size with that of a reopened store, which appends a marker record if there is
+ * space. */
 static void check_log_bytes(struct rig *r)
 {
     enum { MARK_BYTES = 48 };
@@ -174,7 +175,7 @@ static void check_log_bytes(struct rig *r)
     assert_in_range(found.log_bytes, told.log_bytes, told.log_bytes + MARK_BYTES);
 }
 
-static void how_long_the_log_is_does_not_depend_on_how_it_came_about(void **state)
+static void log_size_is_consistent_across_restarts(void **state)
 {
     struct rig *r = *state;
     rig_must_open(r);
@@ -196,7 +197,7 @@ static void how_long_the_log_is_does_not_depend_on_how_it_came_about(void **stat
     check_log_bytes(r);
 }
 
-static void an_entry_larger_than_a_segment_gets_a_segment_of_its_own(void **state)
+static void oversized_entry_gets_its_own_segment(void **state)
 {
     struct rig *r = *state;
     rig_must_open(r);
@@ -210,7 +211,7 @@ static void an_entry_larger_than_a_segment_gets_a_segment_of_its_own(void **stat
     rig_check_bodies(r);
 }
 
-/* ---- reading -------------------------------------------------------------------------------- */
+/* ---- Reading --------------------------------------------------------------------------------- */
 
 static void count_done(struct store_read *read)
 {
@@ -232,7 +233,7 @@ static struct store_read read_now(struct rig *r, uint64_t lo, uint64_t hi, size_
     return read;
 }
 
-static void entries_are_read_again_in_chunks(void **state)
+static void entries_are_read_in_chunks(void **state)
 {
     struct rig *r = *state;
     rig_must_open(r);
@@ -252,7 +253,7 @@ static void entries_are_read_again_in_chunks(void **state)
     struct store_read read = read_now(r, 7, 9, 1 << 20);
     assert_int_equal(read.count, 2);
     store_read_close(&read);
-    read = read_now(r, 7, 20, 1); /* at least one */
+    read = read_now(r, 7, 20, 1); /* A read returns at least one entry. */
     assert_int_equal(read.count, 1);
     store_read_close(&read);
     read = read_now(r, 201, 300, 1000);
@@ -261,7 +262,7 @@ static void entries_are_read_again_in_chunks(void **state)
     store_read_close(&read);
 }
 
-static void a_read_gives_the_log_as_it_stood_when_it_ran(void **state)
+static void read_sees_log_at_execution_time(void **state)
 {
     struct rig *r = *state;
     int done = 0;
@@ -283,9 +284,9 @@ static void a_read_gives_the_log_as_it_stood_when_it_ran(void **state)
     store_read_close(&after);
 }
 
-/* ---- compaction ----------------------------------------------------------------------------- */
+/* ---- Compaction ------------------------------------------------------------------------------ */
 
-static void compacted_segments_are_recycled_and_stale_records_do_not_read_as_new(void **state)
+static void recycled_segments_expose_no_stale_records(void **state)
 {
     struct rig *r = *state;
     rig_must_open(r);
@@ -315,7 +316,7 @@ static void compacted_segments_are_recycled_and_stale_records_do_not_read_as_new
     store_read_close(&read);
 }
 
-static void compaction_of_everything_and_truncation_to_the_base_recover(void **state)
+static void full_compaction_and_truncation_to_base_are_recoverable(void **state)
 {
     struct rig *r = *state;
     rig_must_open(r);
@@ -339,9 +340,9 @@ static void compaction_of_everything_and_truncation_to_the_base_recover(void **s
     rig_check_bodies(r);
 }
 
-/* ---- identity ------------------------------------------------------------------------------- */
+/* ---- Identity -------------------------------------------------------------------------------- */
 
-static void a_directory_of_another_cluster_or_node_is_rejected(void **state)
+static void directory_of_another_cluster_or_node_is_rejected(void **state)
 {
     struct rig *r = *state;
     rig_must_open(r);
@@ -356,11 +357,11 @@ static void a_directory_of_another_cluster_or_node_is_rejected(void **state)
     assert_int_equal(rig_open(r), ERR_WRONG_NODE);
     assert_non_null(strstr(r->errmsg.text, "\"n1\""));
     assert_non_null(strstr(r->errmsg.text, "\"n2\""));
-    r->options.node_name = NULL; /* whosever it is */
+    r->options.node_name = NULL; /* Accept any node name. */
     rig_must_open(r);
 }
 
-static void a_directory_keeps_the_ids_that_it_was_made_with(void **state)
+static void directory_keeps_original_ids(void **state)
 {
     struct rig *r = *state;
     r->options.node_id = 7;
@@ -382,7 +383,7 @@ static void a_directory_keeps_the_ids_that_it_was_made_with(void **state)
     assert_true(bytes_equal(buffer_bytes(&store_identity(r->store)->bootstrap), bootstrap));
 }
 
-static void a_directory_in_use_is_rejected(void **state)
+static void directory_in_use_is_rejected(void **state)
 {
     struct rig *r = *state;
     rig_must_open(r);
@@ -396,31 +397,31 @@ static void a_directory_in_use_is_rejected(void **state)
     rig_must_open(r);
 }
 
-#define BOTH(test)                                 \
-    {"sim: " #test, test, on_sim, end, NULL},      \
-    {                                              \
-        "posix: " #test, test, on_posix, end, NULL \
+#define BOTH(test)                                           \
+    {"sim: " #test, test, set_up_sim, tear_down, NULL},      \
+    {                                                        \
+        "posix: " #test, test, set_up_posix, tear_down, NULL \
     }
 
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        BOTH(a_new_directory_is_fresh_once),
-        BOTH(what_was_written_is_there_after_a_restart),
-        BOTH(writes_wait_for_the_sync_under_way_and_go_out_together),
-        BOTH(what_gathers_is_written_when_that_is_over),
-        BOTH(a_report_without_entries_has_no_position),
-        BOTH(truncated_entries_stay_away),
-        BOTH(the_log_goes_on_over_many_segments),
-        BOTH(how_long_the_log_is_does_not_depend_on_how_it_came_about),
-        BOTH(an_entry_larger_than_a_segment_gets_a_segment_of_its_own),
-        BOTH(entries_are_read_again_in_chunks),
-        BOTH(a_read_gives_the_log_as_it_stood_when_it_ran),
-        BOTH(compacted_segments_are_recycled_and_stale_records_do_not_read_as_new),
-        BOTH(compaction_of_everything_and_truncation_to_the_base_recover),
-        BOTH(a_directory_of_another_cluster_or_node_is_rejected),
-        BOTH(a_directory_in_use_is_rejected),
-        BOTH(a_directory_keeps_the_ids_that_it_was_made_with),
+        BOTH(directory_is_fresh_only_on_first_open),
+        BOTH(writes_survive_restart),
+        BOTH(writes_during_sync_are_batched),
+        BOTH(gathered_writes_are_flushed_when_gathering_ends),
+        BOTH(report_without_entries_has_no_position),
+        BOTH(truncation_survives_restart),
+        BOTH(log_spans_many_segments),
+        BOTH(log_size_is_consistent_across_restarts),
+        BOTH(oversized_entry_gets_its_own_segment),
+        BOTH(entries_are_read_in_chunks),
+        BOTH(read_sees_log_at_execution_time),
+        BOTH(recycled_segments_expose_no_stale_records),
+        BOTH(full_compaction_and_truncation_to_base_are_recoverable),
+        BOTH(directory_of_another_cluster_or_node_is_rejected),
+        BOTH(directory_in_use_is_rejected),
+        BOTH(directory_keeps_original_ids),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,4 +1,4 @@
-/* What the tests of wire/ share. */
+/* Helpers for the wire format tests. */
 #ifndef MK_TESTS_WIRE_CHECK_H
 #define MK_TESTS_WIRE_CHECK_H
 
@@ -24,7 +24,7 @@
         }                                                                      \
     } while (0)
 
-/* A copy of exactly size_bytes on the heap, so that a sanitizer sees any read beyond it. */
+/* Returns a heap copy of exactly size_bytes, so that a sanitizer detects any overread. */
 static inline uint8_t *exact_copy(const void *data, size_t size_bytes)
 {
     uint8_t *copy = malloc(size_bytes == 0 ? 1 : size_bytes);
@@ -36,8 +36,8 @@ static inline uint8_t *exact_copy(const void *data, size_t size_bytes)
 
 typedef enum err decode_fn(struct bytes input);
 
-/* Cut at every byte, and followed by one byte too many, valid input is refused. */
-static inline void assert_whole_only(struct bytes valid, decode_fn *decode)
+/* Asserts that valid input is rejected if it is truncated at any offset or has a trailing byte. */
+static inline void assert_exact_length_required(struct bytes valid, decode_fn *decode)
 {
     assert_int_equal(decode(valid), ERR_OK);
     for (size_t size = 0; size < valid.size; size++) {
@@ -53,9 +53,9 @@ static inline void assert_whole_only(struct bytes valid, decode_fn *decode)
     free(longer);
 }
 
-/* Whatever one byte is changed to, decode() answers, within the bounds of the input. Of the 256
- * values, all type codes and the edges of the ranges between them. */
-static inline void assert_survives_any_byte(struct bytes valid, decode_fn *decode)
+/* Checks that decode() stays within bounds when any one byte is mutated. The mutations cover all
+ * type codes and range boundaries. */
+static inline void assert_survives_mutation(struct bytes valid, decode_fn *decode)
 {
     for (size_t i = 0; i < valid.size; i++) {
         uint8_t *copy = exact_copy(valid.data, valid.size);

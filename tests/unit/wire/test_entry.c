@@ -1,4 +1,4 @@
-/* Log entries and memberships. */
+/* Tests for the encoding of log entries and memberships. */
 #include "check.h"
 
 #include "wire/entry.h"
@@ -24,7 +24,7 @@ static enum err decode_entry(struct bytes input)
     return entry_decode(input, &out);
 }
 
-static void an_entry_comes_back_as_it_was(void **state)
+static void entry_round_trips(void **state)
 {
     (void)state;
     for (unsigned kind = 0; kind < ENTRY_KIND_COUNT; kind++) {
@@ -47,7 +47,7 @@ static void an_entry_comes_back_as_it_was(void **state)
     }
 }
 
-static void an_entry_without_session_is_small(void **state)
+static void entry_without_session_is_small(void **state)
 {
     (void)state;
     struct entry noop = {.kind = ENTRY_NOOP};
@@ -60,18 +60,18 @@ static void an_entry_without_session_is_small(void **state)
     buffer_close(&b);
 }
 
-static void only_a_whole_entry_is_one(void **state)
+static void truncated_entry_is_rejected(void **state)
 {
     (void)state;
     struct entry e = sample();
     struct buffer b = {0};
     entry_encode(&e, &b);
-    assert_whole_only(buffer_bytes(&b), decode_entry);
-    assert_survives_any_byte(buffer_bytes(&b), decode_entry);
+    assert_exact_length_required(buffer_bytes(&b), decode_entry);
+    assert_survives_mutation(buffer_bytes(&b), decode_entry);
     buffer_close(&b);
 }
 
-static void each_kind_has_a_name_of_its_own(void **state)
+static void entry_kind_names_are_unique(void **state)
 {
     (void)state;
     for (unsigned a = 0; a <= ENTRY_KIND_COUNT; a++) {
@@ -84,7 +84,7 @@ static void each_kind_has_a_name_of_its_own(void **state)
     assert_string_equal(entry_kind_name(ENTRY_KIND_COUNT), "unknown");
 }
 
-static void the_kind_of_other_bytes_is_none(void **state)
+static void invalid_bytes_have_no_entry_kind(void **state)
 {
     (void)state;
     assert_int_equal(entry_peek_kind(bytes_of("", 0)), ENTRY_KIND_COUNT);
@@ -93,7 +93,7 @@ static void the_kind_of_other_bytes_is_none(void **state)
     assert_int_equal(entry_peek_kind(bytes_of("\x98\x08", 2)), ENTRY_KIND_COUNT);
 }
 
-static void a_machine_name_or_session_of_another_size_is_rejected(void **state)
+static void invalid_machine_name_or_session_size_is_rejected(void **state)
 {
     (void)state;
     char name[ENTRY_MACHINE_NAME_MAX + 2] = {0};
@@ -125,9 +125,9 @@ static void a_machine_name_or_session_of_another_size_is_rejected(void **state)
     buffer_close(&b);
 }
 
-/* ---- memberships ---- */
+/* ---- Memberships ----------------------------------------------------------------------------- */
 
-static struct membership three(void)
+static struct membership three_members(void)
 {
     struct membership m = {.count = 3};
     for (uint32_t i = 0; i < m.count; i++) {
@@ -156,10 +156,10 @@ static enum err decode_membership(struct bytes input)
     return membership_decode(input, &out);
 }
 
-static void a_membership_comes_back_as_it_was(void **state)
+static void membership_round_trips(void **state)
 {
     (void)state;
-    struct membership m = three();
+    struct membership m = three_members();
     struct buffer b = {0};
     membership_encode(&m, &b);
     struct membership back;
@@ -190,48 +190,48 @@ static void a_membership_comes_back_as_it_was(void **state)
     assert_false(members.at[2].voter);
     assert_ptr_equal(membership_find(&back, 3), &back.at[2]);
     assert_null(membership_find_name(&back, "n4"));
-    assert_whole_only(buffer_bytes(&b), decode_membership);
-    assert_survives_any_byte(buffer_bytes(&b), decode_membership);
+    assert_exact_length_required(buffer_bytes(&b), decode_membership);
+    assert_survives_mutation(buffer_bytes(&b), decode_membership);
     buffer_close(&b);
 }
 
-static void a_member_twice_or_without_name_is_rejected(void **state)
+static void duplicate_or_unnamed_member_is_rejected(void **state)
 {
     (void)state;
     struct buffer b = {0};
-    struct membership m = three();
+    struct membership m = three_members();
     m.at[2].id = m.at[0].id;
     membership_encode(&m, &b);
     assert_int_equal(decode_membership(buffer_bytes(&b)), ERR_INVALID);
-    m = three();
+    m = three_members();
     strcpy(m.at[2].name, "n1");
     buffer_clear(&b);
     membership_encode(&m, &b);
     assert_int_equal(decode_membership(buffer_bytes(&b)), ERR_INVALID);
-    m = three();
+    m = three_members();
     m.at[1].name[0] = 0;
     buffer_clear(&b);
     membership_encode(&m, &b);
     assert_int_equal(decode_membership(buffer_bytes(&b)), ERR_INVALID);
-    m = three();
+    m = three_members();
     m.at[1].id = 0;
     buffer_clear(&b);
     membership_encode(&m, &b);
     assert_int_equal(decode_membership(buffer_bytes(&b)), ERR_INVALID);
-    m = three();
-    m.removed[1].id = m.at[0].id; /* removed, and a member */
+    m = three_members();
+    m.removed[1].id = m.at[0].id; /* Both removed and a member. */
     buffer_clear(&b);
     membership_encode(&m, &b);
     assert_int_equal(decode_membership(buffer_bytes(&b)), ERR_INVALID);
-    m = three();
-    strcpy(m.invited[0].name, "n1"); /* invited, and a member */
+    m = three_members();
+    strcpy(m.invited[0].name, "n1"); /* Both invited and a member. */
     buffer_clear(&b);
     membership_encode(&m, &b);
     assert_int_equal(decode_membership(buffer_bytes(&b)), ERR_INVALID);
     buffer_close(&b);
 }
 
-static void of_too_many_that_were_removed_the_oldest_is_forgotten(void **state)
+static void oldest_removed_member_is_evicted(void **state)
 {
     (void)state;
     struct membership m = {0};
@@ -277,7 +277,7 @@ static void too_many_members_and_other_versions_are_rejected(void **state)
     buffer_close(&b);
 }
 
-static void a_time_that_cannot_be_is_rejected(void **state)
+static void out_of_range_time_is_rejected(void **state)
 {
     (void)state;
     const int64_t times[] = {-1, INT64_MIN, ENTRY_TIME_MS_MAX + 1, INT64_MAX};
@@ -297,16 +297,16 @@ static void a_time_that_cannot_be_is_rejected(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_time_that_cannot_be_is_rejected),
-        cmocka_unit_test(an_entry_comes_back_as_it_was),
-        cmocka_unit_test(an_entry_without_session_is_small),
-        cmocka_unit_test(only_a_whole_entry_is_one),
-        cmocka_unit_test(each_kind_has_a_name_of_its_own),
-        cmocka_unit_test(the_kind_of_other_bytes_is_none),
-        cmocka_unit_test(a_machine_name_or_session_of_another_size_is_rejected),
-        cmocka_unit_test(a_membership_comes_back_as_it_was),
-        cmocka_unit_test(a_member_twice_or_without_name_is_rejected),
-        cmocka_unit_test(of_too_many_that_were_removed_the_oldest_is_forgotten),
+        cmocka_unit_test(out_of_range_time_is_rejected),
+        cmocka_unit_test(entry_round_trips),
+        cmocka_unit_test(entry_without_session_is_small),
+        cmocka_unit_test(truncated_entry_is_rejected),
+        cmocka_unit_test(entry_kind_names_are_unique),
+        cmocka_unit_test(invalid_bytes_have_no_entry_kind),
+        cmocka_unit_test(invalid_machine_name_or_session_size_is_rejected),
+        cmocka_unit_test(membership_round_trips),
+        cmocka_unit_test(duplicate_or_unnamed_member_is_rejected),
+        cmocka_unit_test(oldest_removed_member_is_evicted),
         cmocka_unit_test(too_many_members_and_other_versions_are_rejected),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

@@ -1,4 +1,4 @@
-/* What both ends of a connection between nodes say first. */
+/* Tests for the encoding of peer handshakes and exit proofs. */
 #include "check.h"
 
 #include "wire/exit_proof.h"
@@ -41,7 +41,7 @@ static void assert_same(const struct handshake *a, const struct handshake *b)
     assert_true(a->last.term == b->last.term);
 }
 
-static void a_hello_comes_back_as_it_was(void **state)
+static void hello_round_trips(void **state)
 {
     (void)state;
     struct handshake h = sample(), back;
@@ -49,11 +49,11 @@ static void a_hello_comes_back_as_it_was(void **state)
     handshake_encode(&h, &b);
     assert_int_equal(handshake_decode(buffer_bytes(&b), &back), ERR_OK);
     assert_same(&back, &h);
-    assert_whole_only(buffer_bytes(&b), decode_hello);
+    assert_exact_length_required(buffer_bytes(&b), decode_hello);
     buffer_close(&b);
 }
 
-static void an_reply_comes_back_as_it_was(void **state)
+static void reply_round_trips(void **state)
 {
     (void)state;
     struct handshake_reply a = {.verdict = ERR_WRONG_CLUSTER,
@@ -66,11 +66,11 @@ static void an_reply_comes_back_as_it_was(void **state)
     assert_int_equal(back.verdict, ERR_WRONG_CLUSTER);
     assert_string_equal(back.message, a.message);
     assert_same(&back.self, &a.self);
-    assert_whole_only(buffer_bytes(&b), decode_reply);
+    assert_exact_length_required(buffer_bytes(&b), decode_reply);
     buffer_close(&b);
 }
 
-static void the_largest_fits_the_frame_of_a_handshake(void **state)
+static void largest_handshake_fits_in_frame(void **state)
 {
     (void)state;
     struct handshake_reply a = {.verdict = ERR_OUTCOME_UNKNOWN, .self = sample()};
@@ -84,7 +84,7 @@ static void the_largest_fits_the_frame_of_a_handshake(void **state)
     buffer_close(&b);
 }
 
-static void another_version_is_named_as_such_whatever_follows_it(void **state)
+static void version_mismatch_is_reported_regardless_of_payload(void **state)
 {
     (void)state;
     struct buffer b = {0};
@@ -104,16 +104,16 @@ static void other_protocols_are_rejected(void **state)
     struct handshake h = sample();
     struct buffer b = {0};
     handshake_encode(&h, &b);
-    b.data[2] = 'M'; /* not our word */
+    b.data[2] = 'M'; /* Wrong magic. */
     assert_int_equal(decode_hello(buffer_bytes(&b)), ERR_INVALID);
     buffer_clear(&b);
-    h.node_id = 0; /* nobody */
+    h.node_id = 0; /* Invalid node ID. */
     handshake_encode(&h, &b);
     assert_int_equal(decode_hello(buffer_bytes(&b)), ERR_INVALID);
     buffer_close(&b);
 }
 
-static void an_unknown_verdict_is_a_rejection(void **state)
+static void unknown_verdict_is_a_rejection(void **state)
 {
     (void)state;
     struct handshake_reply a = {.verdict = ERR_OK, .self = sample()};
@@ -128,7 +128,7 @@ static void an_unknown_verdict_is_a_rejection(void **state)
     buffer_close(&b);
 }
 
-static void a_death_certificate_comes_back_as_it_was(void **state)
+static void exit_proof_round_trips(void **state)
 {
     (void)state;
     struct exit_proof d = {.id = 0xfeedfacecafebeef}, back;
@@ -146,13 +146,13 @@ static void a_death_certificate_comes_back_as_it_was(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_hello_comes_back_as_it_was),
-        cmocka_unit_test(an_reply_comes_back_as_it_was),
-        cmocka_unit_test(the_largest_fits_the_frame_of_a_handshake),
-        cmocka_unit_test(another_version_is_named_as_such_whatever_follows_it),
+        cmocka_unit_test(hello_round_trips),
+        cmocka_unit_test(reply_round_trips),
+        cmocka_unit_test(largest_handshake_fits_in_frame),
+        cmocka_unit_test(version_mismatch_is_reported_regardless_of_payload),
         cmocka_unit_test(other_protocols_are_rejected),
-        cmocka_unit_test(an_unknown_verdict_is_a_rejection),
-        cmocka_unit_test(a_death_certificate_comes_back_as_it_was),
+        cmocka_unit_test(unknown_verdict_is_a_rejection),
+        cmocka_unit_test(exit_proof_round_trips),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,4 +1,4 @@
-/* Requests are taken apart in one way only, however their bytes arrive. */
+/* Tests that HTTP request framing is unambiguous and independent of fragmentation. */
 #include "check.h"
 
 #include "wire/http_framing.h"
@@ -8,9 +8,9 @@
 #define GET    "GET / HTTP/1.1\r\n" HOST
 #define DELETE "DELETE /k HTTP/1.1\r\n" HOST
 
-/* What is wrong, when it all comes in pieces of so many bytes; bad: how many are of the wrong line
- * and behind it; request: the same, of its request. */
-static const char *take(const char *text, size_t chunk, size_t *bad, size_t *request)
+/* Feeds the text in chunks and returns the error, or NULL. *bad and *request receive the byte
+ * counts from the start of the invalid line and of its request. */
+static const char *feed_in_chunks(const char *text, size_t chunk, size_t *bad, size_t *request)
 {
     struct http_framing f = {0};
     const char *wrong = NULL;
@@ -25,7 +25,7 @@ static const char *take(const char *text, size_t chunk, size_t *bad, size_t *req
         }
     }
     if (wrong == NULL) {
-        assert_int_equal(f.state, FRAMING_REQUEST_LINE); /* it has been understood to its end */
+        assert_int_equal(f.state, FRAMING_REQUEST_LINE); /* All input was parsed. */
         assert_int_equal(f.line_bytes, 0);
     }
     return wrong;
@@ -35,9 +35,9 @@ static void expect(const char *text, const char *words, const char *rejected)
 {
     for (size_t chunk = 1; chunk <= strlen(text); chunk++) {
         size_t bad, request;
-        const char *wrong = take(text, chunk, &bad, &request);
+        const char *wrong = feed_in_chunks(text, chunk, &bad, &request);
         if ((wrong == NULL) != (words == NULL) || (words != NULL && strstr(wrong, words) == NULL)) {
-            fail_msg("\"%s\" in pieces of %zu: %s, not %s", text, chunk, wrong, words);
+            fail_msg("\"%s\" in chunks of %zu: got %s, expected %s", text, chunk, wrong, words);
         }
         if (words != NULL) {
             assert_string_equal(text + strlen(text) - bad, rejected);
@@ -47,7 +47,7 @@ static void expect(const char *text, const char *words, const char *rejected)
     }
 }
 
-static void requests_are_taken_one_after_the_other(void **ctx)
+static void pipelined_requests_are_delimited(void **ctx)
 {
     (void)ctx;
     static const char *const sound[] = {
@@ -69,7 +69,7 @@ static void requests_are_taken_one_after_the_other(void **ctx)
     }
 }
 
-static void what_has_two_readings_is_rejected_from_its_line_on(void **ctx)
+static void ambiguous_request_is_rejected_at_invalid_line(void **ctx)
 {
     (void)ctx;
     static const struct {
@@ -78,15 +78,15 @@ static void what_has_two_readings_is_rejected_from_its_line_on(void **ctx)
         {PUT "Content-Length: 1\r\n", "Content-Length: 37\r\n\r\nx",
          "more than one Content-Length"},
         {PUT "Content-Length: 1\r\n", "Content-Length: 1\r\n\r\nx", "more than one Content-Length"},
-        {PUT, "Content-Length: 1, 1\r\n\r\nx", "no number"},
-        {PUT, "Content-Length: +1\r\n\r\nx", "no number"},
-        {PUT, "Content-Length: -1\r\n\r\nx", "no number"},
-        {PUT, "Content-Length: 0x1\r\n\r\nx", "no number"},
-        {PUT, "Content-Length: \r\n\r\nx", "no number"},
-        {PUT, "Content-Length:\t1\r\n\r\nx", "no number"},
-        {PUT, "Content-Length: 99999999999999999999\r\n\r\nx", "no number"},
-        {PUT, "Content-Length :1\r\n\r\nx", "header's name"},
-        {PUT, "Transfer-Encoding : chunked\r\n\r\n0\r\n\r\n", "header's name"},
+        {PUT, "Content-Length: 1, 1\r\n\r\nx", "invalid Content-Length"},
+        {PUT, "Content-Length: +1\r\n\r\nx", "invalid Content-Length"},
+        {PUT, "Content-Length: -1\r\n\r\nx", "invalid Content-Length"},
+        {PUT, "Content-Length: 0x1\r\n\r\nx", "invalid Content-Length"},
+        {PUT, "Content-Length: \r\n\r\nx", "invalid Content-Length"},
+        {PUT, "Content-Length:\t1\r\n\r\nx", "invalid Content-Length"},
+        {PUT, "Content-Length: 99999999999999999999\r\n\r\nx", "invalid Content-Length"},
+        {PUT, "Content-Length :1\r\n\r\nx", "invalid header name"},
+        {PUT, "Transfer-Encoding : chunked\r\n\r\n0\r\n\r\n", "invalid header name"},
         {PUT, "Transfer-Encoding: gzip, chunked\r\n\r\n", "Transfer-Encoding other"},
         {PUT, "Transfer-Encoding: chunked, gzip\r\n\r\n", "Transfer-Encoding other"},
         {PUT, "Transfer-Encoding:\tchunked\r\n\r\n", "Transfer-Encoding other"},
@@ -101,14 +101,15 @@ static void what_has_two_readings_is_rejected_from_its_line_on(void **ctx)
         {PUT "Content-Length: 5\r\nTransfer-Encoding: chunked\r\n", "\r\n0\r\n\r\n",
          "and Transfer"},
         {"PUT /k HTTP/1.0\r\nTransfer-Encoding: chunked\r\n", "\r\n0\r\n\r\n", "in HTTP/1.0"},
-        {DELETE "Content-Length: 5\r\n", "\r\nGET /", "a method that has none"},
-        {DELETE "Transfer-Encoding: chunked\r\n", "\r\n0\r\n\r\n", "a method that has none"},
-        {GET, " folded\r\n\r\n", "header's name"},
-        {GET "X: a\r\n", "\tfolded: b\r\n\r\n", "header's name"},
+        {DELETE "Content-Length: 5\r\n", "\r\nGET /", "a method that does not allow one"},
+        {DELETE "Transfer-Encoding: chunked\r\n", "\r\n0\r\n\r\n",
+         "a method that does not allow one"},
+        {GET, " folded\r\n\r\n", "invalid header name"},
+        {GET "X: a\r\n", "\tfolded: b\r\n\r\n", "invalid header name"},
         {GET, "X\r\n\r\n", "without a colon"},
-        {GET, ": x\r\n\r\n", "header's name"},
-        {GET, "X\xff: x\r\n\r\n", "header's name"},
-        {GET, "X(: x\r\n\r\n", "header's name"},
+        {GET, ": x\r\n\r\n", "invalid header name"},
+        {GET, "X\xff: x\r\n\r\n", "invalid header name"},
+        {GET, "X(: x\r\n\r\n", "invalid header name"},
         {GET, "X: a\rContent-Length: 5\r\n\r\n", "a CR within"},
         {GET, "X: a\nContent-Length: 5\r\n\r\n", "without CR"},
         {GET, "X: a\r\r\n\r\n", "a CR within"},
@@ -123,19 +124,20 @@ static void what_has_two_readings_is_rejected_from_its_line_on(void **ctx)
         {"", "GET /\r\n", "request line"},
         {"", "GET /HTTP/1.1\r\n", "request line"},
         {"", "GET / xHTTP/1.1\r\n", "request line"},
-        {"", "GET\t/ HTTP/1.1\r\n", "a method"},
-        {"", " GET / HTTP/1.1\r\n", "a method"},
-        {"", "\x94", "a method"},
-        {PUT "Transfer-Encoding: chunked\r\n\r\n", "5;x=y\r\n", "size of a chunk"},
-        {PUT "Transfer-Encoding: chunked\r\n\r\n", "0x5\r\n", "size of a chunk"},
-        {PUT "Transfer-Encoding: chunked\r\n\r\n", " 5\r\n", "size of a chunk"},
-        {PUT "Transfer-Encoding: chunked\r\n\r\n", "-1\r\n", "size of a chunk"},
-        {PUT "Transfer-Encoding: chunked\r\n\r\n", "\r\n", "size of a chunk"},
-        {PUT "Transfer-Encoding: chunked\r\n\r\n", "ffffffffffffffff\r\n", "size of a chunk"},
+        {"", "GET\t/ HTTP/1.1\r\n", "invalid method"},
+        {"", " GET / HTTP/1.1\r\n", "invalid method"},
+        {"", "\x94", "invalid method"},
+        {PUT "Transfer-Encoding: chunked\r\n\r\n", "5;x=y\r\n", "invalid chunk size"},
+        {PUT "Transfer-Encoding: chunked\r\n\r\n", "0x5\r\n", "invalid chunk size"},
+        {PUT "Transfer-Encoding: chunked\r\n\r\n", " 5\r\n", "invalid chunk size"},
+        {PUT "Transfer-Encoding: chunked\r\n\r\n", "-1\r\n", "invalid chunk size"},
+        {PUT "Transfer-Encoding: chunked\r\n\r\n", "\r\n", "invalid chunk size"},
+        {PUT "Transfer-Encoding: chunked\r\n\r\n", "ffffffffffffffff\r\n", "invalid chunk size"},
         {PUT "Transfer-Encoding: chunked\r\n\r\n", "5\n", "without CR"},
-        {PUT "Transfer-Encoding: chunked\r\n\r\n1\r\na", "b\r\n0\r\n", "longer than it says"},
+        {PUT "Transfer-Encoding: chunked\r\n\r\n1\r\na", "b\r\n0\r\n",
+         "longer than its declared size"},
         {PUT "Transfer-Encoding: chunked\r\n\r\n0\r\n", "Host: b\r\n\r\n", "a trailer"},
-        {GET "\r\n" PUT "Content-Length: 2\r\n\r\nab", "b: GET / HTTP/1.1\r\n", "a method"},
+        {GET "\r\n" PUT "Content-Length: 2\r\n\r\nab", "b: GET / HTTP/1.1\r\n", "invalid method"},
     };
     for (size_t i = 0; i < sizeof cases / sizeof *cases; i++) {
         struct buffer text = {0};
@@ -148,8 +150,8 @@ static void what_has_two_readings_is_rejected_from_its_line_on(void **ctx)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(requests_are_taken_one_after_the_other),
-        cmocka_unit_test(what_has_two_readings_is_rejected_from_its_line_on),
+        cmocka_unit_test(pipelined_requests_are_delimited),
+        cmocka_unit_test(ambiguous_request_is_rejected_at_invalid_line),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,4 +1,4 @@
-/* Raft messages between peers. */
+/* Tests for the encoding of Raft messages. */
 #include "check.h"
 
 #include "base/rng.h"
@@ -12,8 +12,8 @@ static struct buffer bodies[ENTRIES];
 static struct wire_entry entries[ENTRIES];
 static uint8_t chunk[CHUNK_BYTES];
 
-/* Entry 2 and 4 are configurations. */
-static int build(void **state)
+/* Entries 2 and 4 are configurations. */
+static int set_up(void **state)
 {
     (void)state;
     struct membership m = {.count = 1, .at[0] = {.id = 7, .name = "n7", .voter = true}};
@@ -32,7 +32,7 @@ static int build(void **state)
     return 0;
 }
 
-static int drop(void **state)
+static int tear_down(void **state)
 {
     (void)state;
     for (unsigned i = 0; i < ENTRIES; i++) {
@@ -41,47 +41,47 @@ static int drop(void **state)
     return 0;
 }
 
-static uint64_t any(struct rng *rng)
+static uint64_t random_u64(struct rng *rng)
 {
     return rng_next(rng) >> rng_range(rng, 0, 64);
 }
 
-static struct raft_pos any_pos(struct rng *rng)
+static struct raft_pos random_pos(struct rng *rng)
 {
-    return (struct raft_pos){.index = any(rng), .term = any(rng)};
+    return (struct raft_pos){.index = random_u64(rng), .term = random_u64(rng)};
 }
 
-static struct raft_message any_message(struct rng *rng, enum raft_message_type type)
+static struct raft_message random_message(struct rng *rng, enum raft_message_type type)
 {
     struct raft_message m = {.type = type,
-                             .from = any(rng),
-                             .to = any(rng),
-                             .term = any(rng),
-                             .cluster_time_us = any(rng)};
+                             .from = random_u64(rng),
+                             .to = random_u64(rng),
+                             .term = random_u64(rng),
+                             .cluster_time_us = random_u64(rng)};
     switch (type) {
     case RAFT_MESSAGE_APPEND:
-        m.append = (struct raft_append){.prev = any_pos(rng),
-                                        .commit_index = any(rng),
+        m.append = (struct raft_append){.prev = random_pos(rng),
+                                        .commit_index = random_u64(rng),
                                         .count = (uint32_t)rng_range(rng, 0, ENTRIES + 1),
-                                        .lease_us = any(rng),
-                                        .round = any(rng),
-                                        .sent_us = any(rng)};
+                                        .lease_us = random_u64(rng),
+                                        .round = random_u64(rng),
+                                        .sent_us = random_u64(rng)};
         break;
     case RAFT_MESSAGE_APPEND_REPLY:
         m.append_reply = (struct raft_append_reply){.rejected = rng_chance(rng, 0.5),
-                                                    .match = any(rng),
-                                                    .hint_term = any(rng),
-                                                    .prev_index = any(rng),
-                                                    .round = any(rng),
-                                                    .sent_us = any(rng)};
+                                                    .match = random_u64(rng),
+                                                    .hint_term = random_u64(rng),
+                                                    .prev_index = random_u64(rng),
+                                                    .round = random_u64(rng),
+                                                    .sent_us = random_u64(rng)};
         break;
     case RAFT_MESSAGE_VOTE:
-        m.vote = (struct raft_vote){.last = any_pos(rng),
+        m.vote = (struct raft_vote){.last = random_pos(rng),
                                     .prevote = rng_chance(rng, 0.5),
                                     .transfer = rng_chance(rng, 0.5),
-                                    .transfer_from = any(rng)};
+                                    .transfer_from = random_u64(rng)};
         if (rng_chance(rng, 0.5)) {
-            m.vote.exit_proof.node_id = 1 + any(rng) / 2;
+            m.vote.exit_proof.node_id = 1 + random_u64(rng) / 2;
             memset(m.vote.exit_proof.secret, 0x11, 16);
             memset(m.vote.exit_proof.incarnation.hash, 0x22, 32);
         }
@@ -91,25 +91,25 @@ static struct raft_message any_message(struct rng *rng, enum raft_message_type t
         m.vote_reply.prevote = rng_chance(rng, 0.5);
         break;
     case RAFT_MESSAGE_TIMEOUT_NOW:
-        m.timeout_now.last = any_pos(rng);
+        m.timeout_now.last = random_pos(rng);
         break;
     case RAFT_MESSAGE_INSTALL_SNAPSHOT:
         m.install_snapshot =
-            (struct raft_install_snapshot){.last = any_pos(rng),
-                                           .offset_bytes = any(rng),
+            (struct raft_install_snapshot){.last = random_pos(rng),
+                                           .offset_bytes = random_u64(rng),
                                            .size_bytes = (uint32_t)rng_range(rng, 0, CHUNK_BYTES),
                                            .done = rng_chance(rng, 0.5),
-                                           .lease_us = any(rng),
-                                           .round = any(rng),
-                                           .sent_us = any(rng)};
+                                           .lease_us = random_u64(rng),
+                                           .round = random_u64(rng),
+                                           .sent_us = random_u64(rng)};
         break;
     case RAFT_MESSAGE_INSTALL_SNAPSHOT_REPLY:
         m.install_snapshot_reply =
-            (struct raft_install_snapshot_reply){.last = any_pos(rng),
-                                                 .offset_bytes = any(rng),
+            (struct raft_install_snapshot_reply){.last = random_pos(rng),
+                                                 .offset_bytes = random_u64(rng),
                                                  .installed = rng_chance(rng, 0.5),
-                                                 .round = any(rng),
-                                                 .sent_us = any(rng)};
+                                                 .round = random_u64(rng),
+                                                 .sent_us = random_u64(rng)};
         break;
     case RAFT_MESSAGE_COUNT:
         break;
@@ -131,28 +131,30 @@ static enum err decode(struct bytes input)
     enum err e = raft_message_decode(frame, &d);
     slice_close(&frame);
     if (e != ERR_OK) {
-        assert_null(d.frame.owner); /* nothing is held after an error */
+        assert_null(d.frame.owner); /* No reference is retained after an error. */
         assert_int_equal(d.configs_count, 0);
     }
     raft_decoded_close(&d);
     return e;
 }
 
-static void every_message_comes_back_as_it_was(void **state)
+static void every_message_round_trips(void **state)
 {
     (void)state;
     struct rng rng;
     rng_seed(&rng, 7);
     struct raft_decoded d = {0};
     for (unsigned i = 0; i < 7000; i++) {
-        struct raft_message m = any_message(&rng, (enum raft_message_type)(i % RAFT_MESSAGE_COUNT));
+        struct raft_message m =
+            random_message(&rng, (enum raft_message_type)(i % RAFT_MESSAGE_COUNT));
         struct buffer b = {0};
         encode(&m, &b);
         assert_int_equal(peer_frame_classify(buffer_bytes(&b)), PEER_FRAME_RAFT);
         struct slice frame = slice_copy(buffer_bytes(&b));
         assert_int_equal(raft_message_decode(frame, &d), ERR_OK);
         slice_close(&frame);
-        /* Encoded again it is the same, so no field was lost; the entries are compared below. */
+        /* Identical re-encoding shows that no field was lost. The next test compares the
+         * entries. */
         struct buffer again = {0};
         encode(&d.message, &again);
         assert_bytes(buffer_bytes(&again), buffer_bytes(&b));
@@ -166,7 +168,7 @@ static void every_message_comes_back_as_it_was(void **state)
     raft_decoded_close(&d);
 }
 
-static void an_append_brings_bodies_metas_and_configurations(void **state)
+static void append_carries_bodies_metadata_and_configurations(void **state)
 {
     (void)state;
     struct raft_message m = {.type = RAFT_MESSAGE_APPEND, .from = 1, .to = 2, .term = 9};
@@ -188,7 +190,7 @@ static void an_append_brings_bodies_metas_and_configurations(void **state)
 
     /* A body outlives the message and the frame, and is not a copy. */
     struct slice body = raft_decoded_body(&d, 3);
-    assert_int_equal(frame.owner->references, 3); /* the test's, the message's, the body's */
+    assert_int_equal(frame.owner->references, 3); /* Held by the test, the message and the body. */
     assert_true(body.data > frame.data && body.data < frame.data + frame.size);
     raft_decoded_close(&d);
     slice_close(&frame);
@@ -197,25 +199,25 @@ static void an_append_brings_bodies_metas_and_configurations(void **state)
     buffer_close(&b);
 }
 
-static void only_a_whole_message_is_one(void **state)
+static void truncated_message_is_rejected(void **state)
 {
     (void)state;
     struct rng rng;
     rng_seed(&rng, 11);
     for (unsigned type = 0; type < RAFT_MESSAGE_COUNT; type++) {
-        struct raft_message m = any_message(&rng, (enum raft_message_type)type);
+        struct raft_message m = random_message(&rng, (enum raft_message_type)type);
         if (m.type == RAFT_MESSAGE_APPEND) {
             m.append.count = ENTRIES;
         }
         struct buffer b = {0};
         encode(&m, &b);
-        assert_whole_only(buffer_bytes(&b), decode);
-        assert_survives_any_byte(buffer_bytes(&b), decode);
+        assert_exact_length_required(buffer_bytes(&b), decode);
+        assert_survives_mutation(buffer_bytes(&b), decode);
         buffer_close(&b);
     }
 }
 
-static void the_overhead_is_an_upper_bound(void **state)
+static void overhead_is_an_upper_bound(void **state)
 {
     (void)state;
     struct raft_message m = {.type = RAFT_MESSAGE_VOTE,
@@ -232,7 +234,7 @@ static void the_overhead_is_an_upper_bound(void **state)
     buffer_close(&b);
 }
 
-/* ["an append", ..., entries] up to its entries. */
+/* Writes the fields of an append message that precede the entries. */
 static void write_append_head(struct buffer *b)
 {
     write_array(b, 12);
@@ -242,12 +244,12 @@ static void write_append_head(struct buffer *b)
     }
 }
 
-static void hostile_appends_are_rejected_without_taking_memory(void **state)
+static void hostile_appends_are_rejected_without_allocation(void **state)
 {
     (void)state;
     struct buffer b = {0};
     write_append_head(&b);
-    write_array(&b, UINT32_MAX); /* entries that do not follow */
+    write_array(&b, UINT32_MAX); /* The declared entries are missing. */
     assert_int_equal(decode(buffer_bytes(&b)), ERR_TRUNCATED);
 
     buffer_clear(&b);
@@ -258,14 +260,14 @@ static void hostile_appends_are_rejected_without_taking_memory(void **state)
 
     buffer_clear(&b);
     write_append_head(&b);
-    write_array(&b, 2); /* a body that is no entry */
+    write_array(&b, 2); /* The body is not a valid entry. */
     write_u64(&b, 1);
     write_bin(&b, bytes_of_string("not an entry"));
     assert_int_equal(decode(buffer_bytes(&b)), ERR_INVALID);
 
     buffer_clear(&b);
     write_append_head(&b);
-    write_array(&b, 2 * (RAFT_WIRE_ENTRIES_MAX + 1)); /* more than any message may have */
+    write_array(&b, 2 * (RAFT_WIRE_ENTRIES_MAX + 1)); /* Too many entries. */
     for (unsigned i = 0; i < 2 * (RAFT_WIRE_ENTRIES_MAX + 1); i++) {
         write_u64(&b, 1);
     }
@@ -276,7 +278,7 @@ static void hostile_appends_are_rejected_without_taking_memory(void **state)
     entry_encode(&e, &body);
     buffer_clear(&b);
     write_append_head(&b);
-    write_array(&b, 2); /* a configuration that is none */
+    write_array(&b, 2); /* Invalid configuration. */
     write_u64(&b, 1);
     write_bin(&b, buffer_bytes(&body));
     assert_int_equal(decode(buffer_bytes(&b)), ERR_INVALID);
@@ -284,8 +286,8 @@ static void hostile_appends_are_rejected_without_taking_memory(void **state)
     buffer_close(&b);
 }
 
-/* It would be ours too, and what the state remembers would expire. */
-static void an_entry_later_than_its_sender_knows_is_rejected(void **state)
+/* The receiver would adopt the entry's cluster time, which would expire replicated state early. */
+static void entry_ahead_of_sender_clock_is_rejected(void **state)
 {
     (void)state;
     const struct entry e = {.kind = ENTRY_NOOP, .cluster_time_ms = 5};
@@ -304,7 +306,7 @@ static void an_entry_later_than_its_sender_knows_is_rejected(void **state)
     buffer_close(&body);
 }
 
-static void frames_between_peers_are_told_apart(void **state)
+static void peer_frame_types_are_distinguished(void **state)
 {
     (void)state;
     assert_int_equal(peer_frame_classify(bytes_of("\x94\x00", 2)), PEER_FRAME_RPC);
@@ -318,13 +320,13 @@ static void frames_between_peers_are_told_apart(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(every_message_comes_back_as_it_was),
-        cmocka_unit_test(an_append_brings_bodies_metas_and_configurations),
-        cmocka_unit_test(only_a_whole_message_is_one),
-        cmocka_unit_test(the_overhead_is_an_upper_bound),
-        cmocka_unit_test(hostile_appends_are_rejected_without_taking_memory),
-        cmocka_unit_test(an_entry_later_than_its_sender_knows_is_rejected),
-        cmocka_unit_test(frames_between_peers_are_told_apart),
+        cmocka_unit_test(every_message_round_trips),
+        cmocka_unit_test(append_carries_bodies_metadata_and_configurations),
+        cmocka_unit_test(truncated_message_is_rejected),
+        cmocka_unit_test(overhead_is_an_upper_bound),
+        cmocka_unit_test(hostile_appends_are_rejected_without_allocation),
+        cmocka_unit_test(entry_ahead_of_sender_clock_is_rejected),
+        cmocka_unit_test(peer_frame_types_are_distinguished),
     };
-    return cmocka_run_group_tests(tests, build, drop);
+    return cmocka_run_group_tests(tests, set_up, tear_down);
 }

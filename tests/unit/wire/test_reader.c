@@ -1,4 +1,5 @@
-/* The reader and the writer, against each other, against msgpack-c and against hostile input. */
+/* Tests the MessagePack reader and writer with round trips, hostile input and comparison with
+ * msgpack-c. */
 #include "check.h"
 
 #include <msgpack.h>
@@ -12,7 +13,7 @@ static const uint64_t edges[] = {
     65535, 65536, 2147483647, 2147483648u, 4294967295, 4294967296, INT64_MAX, UINT64_MAX};
 enum { EDGES = sizeof edges / sizeof edges[0] };
 
-static void numbers_come_back_as_they_were(void **state)
+static void numbers_round_trip(void **state)
 {
     (void)state;
     struct buffer b = {0};
@@ -35,7 +36,7 @@ static void numbers_come_back_as_they_were(void **state)
     buffer_close(&b);
 }
 
-static void strings_of_every_header_size_come_back(void **state)
+static void strings_of_every_header_size_round_trip(void **state)
 {
     (void)state;
     static const size_t sizes[] = {0, 1, 31, 32, 255, 256, 65535, 65536};
@@ -55,7 +56,7 @@ static void strings_of_every_header_size_come_back(void **state)
     free(data);
 }
 
-/* A random value as msgpack-c packs it, which uses every form there is. */
+/* Packs a random value with msgpack-c, covering every format. */
 static void pack_random(msgpack_packer *pk, struct rng *rng, int depth)
 {
     static const char text[300] = "x";
@@ -111,7 +112,7 @@ static enum err skip_all(struct bytes input)
     return reader_end(&r);
 }
 
-static void a_skip_ends_where_msgpack_c_ends(void **state)
+static void skip_length_matches_msgpack_c(void **state)
 {
     (void)state;
     struct rng rng;
@@ -125,13 +126,13 @@ static void a_skip_ends_where_msgpack_c_ends(void **state)
         struct bytes whole = bytes_of(packed.data, packed.size);
         assert_int_equal(skip_all(whole), ERR_OK);
         if (packed.size < 2000) {
-            assert_whole_only(whole, skip_all);
+            assert_exact_length_required(whole, skip_all);
         }
         msgpack_sbuffer_destroy(&packed);
     }
 }
 
-static void random_bytes_are_judged_as_msgpack_c_judges_them(void **state)
+static void validation_of_random_bytes_matches_msgpack_c(void **state)
 {
     (void)state;
     struct rng rng;
@@ -143,7 +144,8 @@ static void random_bytes_are_judged_as_msgpack_c_judges_them(void **state)
             do {
                 noise[at] = (uint8_t)(rng_chance(&rng, 0.5) ? rng_range(&rng, 0x80, 0xe0)
                                                             : rng_range(&rng, 0, 8));
-                /* Not array 32 and map 32: msgpack-c takes memory on their word, up to 64 GiB. */
+                /* Exclude array 32 and map 32, for which msgpack-c allocates the declared size, up
+                 * to 64 GiB. */
             } while (noise[at] == 0xdd || noise[at] == 0xdf);
         }
         msgpack_zone zone;
@@ -181,7 +183,7 @@ static void nesting_beyond_the_limit_is_rejected(void **state)
     buffer_close(&b);
 }
 
-static void a_declared_count_is_never_more_than_the_bytes_left(void **state)
+static void declared_count_is_bounded_by_remaining_input(void **state)
 {
     (void)state;
     static const uint8_t array[] = {0xdd, 0xff, 0xff, 0xff, 0xff, 0xc0};
@@ -201,7 +203,7 @@ static void a_declared_count_is_never_more_than_the_bytes_left(void **state)
     assert_int_equal(r.err, ERR_TOO_LARGE);
 }
 
-static void the_first_error_stays_and_nothing_is_read_after_it(void **state)
+static void first_error_is_sticky(void **state)
 {
     (void)state;
     struct buffer b = {0};
@@ -237,7 +239,7 @@ static void numbers_out_of_range_are_rejected(void **state)
     buffer_close(&b);
 }
 
-static void a_small_number_in_a_long_form_is_that_number(void **state)
+static void nonminimal_integer_encoding_is_accepted(void **state)
 {
     (void)state;
     static const uint8_t five[] = {0xd3, 0, 0, 0, 0, 0, 0, 0, 5, 0xcf, 0, 0, 0, 0, 0, 0, 0, 5};
@@ -247,7 +249,7 @@ static void a_small_number_in_a_long_form_is_that_number(void **state)
     assert_int_equal(reader_end(&r), ERR_OK);
 }
 
-static void text_with_a_zero_byte_or_too_long_is_rejected(void **state)
+static void text_with_nul_or_excess_length_is_rejected(void **state)
 {
     (void)state;
     char out[4];
@@ -273,16 +275,16 @@ static void text_with_a_zero_byte_or_too_long_is_rejected(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(numbers_come_back_as_they_were),
-        cmocka_unit_test(strings_of_every_header_size_come_back),
-        cmocka_unit_test(a_skip_ends_where_msgpack_c_ends),
-        cmocka_unit_test(random_bytes_are_judged_as_msgpack_c_judges_them),
+        cmocka_unit_test(numbers_round_trip),
+        cmocka_unit_test(strings_of_every_header_size_round_trip),
+        cmocka_unit_test(skip_length_matches_msgpack_c),
+        cmocka_unit_test(validation_of_random_bytes_matches_msgpack_c),
         cmocka_unit_test(nesting_beyond_the_limit_is_rejected),
-        cmocka_unit_test(a_declared_count_is_never_more_than_the_bytes_left),
-        cmocka_unit_test(the_first_error_stays_and_nothing_is_read_after_it),
+        cmocka_unit_test(declared_count_is_bounded_by_remaining_input),
+        cmocka_unit_test(first_error_is_sticky),
         cmocka_unit_test(numbers_out_of_range_are_rejected),
-        cmocka_unit_test(a_small_number_in_a_long_form_is_that_number),
-        cmocka_unit_test(text_with_a_zero_byte_or_too_long_is_rejected),
+        cmocka_unit_test(nonminimal_integer_encoding_is_accepted),
+        cmocka_unit_test(text_with_nul_or_excess_length_is_rejected),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

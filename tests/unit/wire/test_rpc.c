@@ -1,4 +1,4 @@
-/* MessagePack-RPC: where a message ends, and what it says. */
+/* Tests for MessagePack-RPC framing and decoding. */
 #include "check.h"
 
 #include "wire/rpc.h"
@@ -31,7 +31,7 @@ static struct bytes sample_params(struct buffer *b)
     return buffer_bytes(b);
 }
 
-static void messages_come_back_as_they_were(void **state)
+static void messages_round_trip(void **state)
 {
     (void)state;
     struct buffer p = {0}, b = {0};
@@ -44,15 +44,15 @@ static void messages_come_back_as_they_were(void **state)
     assert_true(m.msgid == 4294967295u);
     assert_bytes(m.method, bytes_of_string("kv.put"));
     assert_bytes(m.params, params);
-    assert_whole_only(buffer_bytes(&b), decode);
-    assert_survives_any_byte(buffer_bytes(&b), decode);
+    assert_exact_length_required(buffer_bytes(&b), decode);
+    assert_survives_mutation(buffer_bytes(&b), decode);
 
     buffer_clear(&b);
     rpc_write_notify(&b, bytes_of_string("event"), params);
     assert_int_equal(rpc_decode(buffer_bytes(&b), &m), ERR_OK);
     assert_int_equal(m.type, RPC_NOTIFY);
     assert_bytes(m.params, params);
-    assert_whole_only(buffer_bytes(&b), decode);
+    assert_exact_length_required(buffer_bytes(&b), decode);
 
     buffer_clear(&b);
     rpc_write_result(&b, 5, params);
@@ -61,12 +61,12 @@ static void messages_come_back_as_they_were(void **state)
     assert_int_equal(m.msgid, 5);
     assert_true(rpc_is_nil(m.error));
     assert_bytes(m.result, params);
-    assert_whole_only(buffer_bytes(&b), decode);
+    assert_exact_length_required(buffer_bytes(&b), decode);
     buffer_close(&b);
     buffer_close(&p);
 }
 
-static void an_error_comes_back_as_it_was(void **state)
+static void error_round_trips(void **state)
 {
     (void)state;
     struct buffer b = {0};
@@ -89,7 +89,7 @@ static void an_error_comes_back_as_it_was(void **state)
     buffer_close(&b);
 }
 
-static void an_error_of_another_kind_of_server_is_read(void **state)
+static void third_party_error_format_is_decoded(void **state)
 {
     (void)state;
     struct buffer b = {0};
@@ -108,7 +108,7 @@ static void an_error_of_another_kind_of_server_is_read(void **state)
     buffer_close(&b);
 }
 
-static void a_scan_finds_each_end_at_any_chopping(void **state)
+static void scan_finds_boundaries_at_any_fragmentation(void **state)
 {
     (void)state;
     struct buffer p = {0}, b = {0};
@@ -119,7 +119,7 @@ static void a_scan_finds_each_end_at_any_chopping(void **state)
     ends[1] = b.size;
     rpc_write_result(&b, 1, bytes_of("\xa3xyz", 4)); /* ends in a string */
     ends[2] = b.size;
-    write_u64(&b, 0); /* what follows does not matter */
+    write_u64(&b, 0); /* Trailing data is ignored. */
     for (size_t chop = 1; chop <= b.size; chop++) {
         struct rpc_scan s = {0};
         size_t start = 0, found = 0, size = 0;
@@ -141,7 +141,7 @@ static void a_scan_finds_each_end_at_any_chopping(void **state)
     buffer_close(&p);
 }
 
-static void a_long_message_that_trickles_in_is_not_scanned_again_and_again(void **state)
+static void incremental_scan_is_linear(void **state)
 {
     (void)state;
     struct buffer b = {0};
@@ -153,7 +153,7 @@ static void a_long_message_that_trickles_in_is_not_scanned_again_and_again(void 
     for (int i = 0; i < 200000; i++) {
         write_u64(&b, 1);
     }
-    /* One byte at a time: 200,000 calls. Rescanning would be 2e10 steps, beyond any test's time. */
+    /* Feed 200,000 bytes one at a time. Rescanning would take 2e10 steps and time out. */
     struct rpc_scan s = {0};
     size_t size = 0;
     for (size_t have = 0; have < b.size; have++) {
@@ -165,7 +165,7 @@ static void a_long_message_that_trickles_in_is_not_scanned_again_and_again(void 
     buffer_close(&b);
 }
 
-static void what_is_not_rpc_is_told_from_its_first_byte(void **state)
+static void non_rpc_input_is_rejected_at_first_byte(void **state)
 {
     (void)state;
     size_t size;
@@ -178,7 +178,7 @@ static void what_is_not_rpc_is_told_from_its_first_byte(void **state)
     assert_int_equal(scan(bytes_of("", 0), MAX_BYTES, DEPTH, &size), ERR_TRUNCATED);
 }
 
-static void a_message_that_must_become_too_large_is_rejected_at_once(void **state)
+static void oversized_message_is_rejected_early(void **state)
 {
     (void)state;
     size_t size;
@@ -199,7 +199,7 @@ static void a_message_that_must_become_too_large_is_rejected_at_once(void **stat
                      ERR_TOO_LARGE);
 }
 
-static void the_largest_message_allowed_passes(void **state)
+static void maximum_size_message_is_accepted(void **state)
 {
     (void)state;
     struct buffer b = {0};
@@ -241,8 +241,8 @@ static void malformed_messages_are_rejected(void **state)
         size_t size;
     } bad[] = {
         {"\x94\x03\x01\xa1m\x90", 6},                  /* unknown type */
-        {"\x93\x00\x01\xa1m", 5},                      /* a request of three */
-        {"\x94\x02\xa1m\x90\xc0", 6},                  /* a notification of four */
+        {"\x93\x00\x01\xa1m", 5},                      /* three-element request */
+        {"\x94\x02\xa1m\x90\xc0", 6},                  /* four-element notification */
         {"\x94\x00\xff\xa1m\x90", 6},                  /* negative msgid */
         {"\x94\x00\x01\x05\x90", 5},                   /* the method is a number */
         {"\x94\x00\x01\xa1m\x80", 6},                  /* params are a map */
@@ -257,14 +257,14 @@ static void malformed_messages_are_rejected(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(messages_come_back_as_they_were),
-        cmocka_unit_test(an_error_comes_back_as_it_was),
-        cmocka_unit_test(an_error_of_another_kind_of_server_is_read),
-        cmocka_unit_test(a_scan_finds_each_end_at_any_chopping),
-        cmocka_unit_test(a_long_message_that_trickles_in_is_not_scanned_again_and_again),
-        cmocka_unit_test(what_is_not_rpc_is_told_from_its_first_byte),
-        cmocka_unit_test(a_message_that_must_become_too_large_is_rejected_at_once),
-        cmocka_unit_test(the_largest_message_allowed_passes),
+        cmocka_unit_test(messages_round_trip),
+        cmocka_unit_test(error_round_trips),
+        cmocka_unit_test(third_party_error_format_is_decoded),
+        cmocka_unit_test(scan_finds_boundaries_at_any_fragmentation),
+        cmocka_unit_test(incremental_scan_is_linear),
+        cmocka_unit_test(non_rpc_input_is_rejected_at_first_byte),
+        cmocka_unit_test(oversized_message_is_rejected_early),
+        cmocka_unit_test(maximum_size_message_is_accepted),
         cmocka_unit_test(nesting_beyond_the_limit_is_rejected),
         cmocka_unit_test(malformed_messages_are_rejected),
     };

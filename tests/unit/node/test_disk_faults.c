@@ -1,5 +1,5 @@
-/* What people see of a disk that is full, and of one that fails. That nothing is acknowledged which
- * is not on the disk is what sim/safety/durable.c checks throughout. */
+/* Tests client-visible behavior when a disk is full or fails. The simulator continuously checks
+ * that only durable entries are acknowledged. */
 #include "rig.h"
 
 #include "node/node_internal.h"
@@ -7,7 +7,7 @@
 
 static const char set[] = "[\"kv\",\"set\",{\"key\":\"k\",\"value\":1},{\"timeout_ms\":2000}]";
 static const char get[] = "[\"kv\",\"get\",{\"key\":\"k\"},{\"timeout_ms\":2000}]";
-static const char get_here[] = "[\"kv\",\"get\",{\"key\":\"k\"},{\"read\":\"local\"}]";
+static const char get_local[] = "[\"kv\",\"get\",{\"key\":\"k\"},{\"read\":\"local\"}]";
 static const char get_by_lease[] = "[\"kv\",\"get\",{\"key\":\"k\"},{\"read\":\"lease\"}]";
 
 static struct cluster *start(uint32_t *leader)
@@ -20,7 +20,7 @@ static struct cluster *start(uint32_t *leader)
     return c;
 }
 
-static void hurt(struct cluster *c, uint32_t host, enum sim_disk_kind kind)
+static void inject_disk_fault(struct cluster *c, uint32_t host, enum sim_disk_kind kind)
 {
     const struct sim_disk_fault fault = {.kind = kind};
     assert_int_equal(sim_disk_fault(cluster_host(c, host), &fault, NULL), ERR_OK);
@@ -31,7 +31,7 @@ static struct node *node_of(struct cluster *c, uint32_t host)
     return sim_process_node(cluster_host(c, host));
 }
 
-/* Room is allocated ahead: commands find some until the next segment is needed. */
+/* Segments are preallocated, so writes succeed until a new segment is needed. */
 static void write_until_full(struct cluster *c, uint32_t host)
 {
     for (int i = 0; i < 1000 && !node_disk_is_full(node_of(c, host)); i++) {
@@ -40,11 +40,11 @@ static void write_until_full(struct cluster *c, uint32_t host)
     assert_true(node_disk_is_full(node_of(c, host)));
 }
 
-/* Whoever leads is full in the end, and knows that the others are. */
+/* Writes until the leader's disk is full and the followers have reported full disks. */
 static void write_until_all_are_full(struct cluster *c)
 {
     for (uint32_t i = 0; i < 3; i++) {
-        hurt(c, i, SIM_DISK_FULL);
+        inject_disk_fault(c, i, SIM_DISK_FULL);
     }
     bool all_full = false;
     for (int i = 0; i < 1000 && !all_full; i++) {
@@ -60,7 +60,7 @@ static void write_until_all_are_full(struct cluster *c)
     assert_true(cluster_run(c, SECOND));
 }
 
-static void where_all_disks_are_full_commands_are_rejected_and_nothing_else(void **ctx)
+static void full_cluster_rejects_only_commands(void **ctx)
 {
     (void)ctx;
     uint32_t leader;
@@ -74,17 +74,17 @@ static void where_all_disks_are_full_commands_are_rejected_and_nothing_else(void
         struct reply a = rig_call(c, i, "propose", set);
         assert_rejected(a, ERR_NO_SPACE);
         assert_string_equal(a.message, DISK_FULL_MESSAGE);
-        assert_int_equal(rig_call(c, i, "query", get_here).err, ERR_OK);
+        assert_int_equal(rig_call(c, i, "query", get_local).err, ERR_OK);
     }
     assert_int_equal(rig_call(c, leader, "query", get).err, ERR_OK);
     assert_int_equal(rig_call(c, leader, "query", get_by_lease).err, ERR_OK);
     assert_true(cluster_run(c, 60 * SECOND));
-    assert_int_equal(cluster_leader(c), leader); /* its heartbeats need no disk */
-    assert_int_equal(cluster_term(c), term);     /* there is nobody to hand over to */
+    assert_int_equal(cluster_leader(c), leader); /* Heartbeats do not use the disk. */
+    assert_int_equal(cluster_term(c), term);     /* No follower is a valid transfer target. */
     for (uint32_t i = 0; i < 3; i++) {
-        hurt(c, i, SIM_DISK_OK);
+        inject_disk_fault(c, i, SIM_DISK_OK);
     }
-    assert_true(cluster_run(c, 2 * SECOND)); /* it looks once a second */
+    assert_true(cluster_run(c, 2 * SECOND)); /* Free space is checked once per second. */
     for (uint32_t i = 0; i < 3; i++) {
         assert_int_equal(rig_call(c, i, "propose", set).err, ERR_OK);
         assert_int_equal(rig_call(c, i, "query", get).err, ERR_OK);
@@ -93,13 +93,13 @@ static void where_all_disks_are_full_commands_are_rejected_and_nothing_else(void
     rig_end(c);
 }
 
-static void a_leader_with_a_full_disk_hands_over_to_a_node_that_has_room(void **ctx)
+static void leader_with_full_disk_transfers_leadership(void **ctx)
 {
     (void)ctx;
     uint32_t leader;
     struct cluster *c = start(&leader);
     raft_term term = cluster_term(c);
-    hurt(c, leader, SIM_DISK_FULL);
+    inject_disk_fault(c, leader, SIM_DISK_FULL);
     write_until_full(c, leader);
     assert_true(cluster_run(c, SECOND));
     uint32_t next = cluster_leader(c);
@@ -108,7 +108,7 @@ static void a_leader_with_a_full_disk_hands_over_to_a_node_that_has_room(void **
     for (uint32_t i = 0; i < 3; i++) {
         assert_rejected(rig_call(c, i, "propose", set), i == leader ? ERR_NO_SPACE : ERR_OK);
     }
-    hurt(c, next, SIM_DISK_FULL); /* the one that is left could not commit anything */
+    inject_disk_fault(c, next, SIM_DISK_FULL); /* The one healthy node is not a quorum. */
     write_until_full(c, next);
     assert_true(cluster_run(c, 60 * SECOND));
     assert_int_equal(cluster_leader(c), next);
@@ -116,12 +116,12 @@ static void a_leader_with_a_full_disk_hands_over_to_a_node_that_has_room(void **
     for (uint32_t i = 0; i < 3; i++) {
         assert_rejected(rig_call(c, i, "propose", set), ERR_NO_SPACE);
     }
-    hurt(c, leader, SIM_DISK_OK);
+    inject_disk_fault(c, leader, SIM_DISK_OK);
     assert_true(cluster_run(c, 6 * SECOND));
     assert_int_not_equal(cluster_leader(c), next);
     assert_int_equal(cluster_term(c), term + 2);
     assert_int_equal(rig_call(c, leader, "propose", set).err, ERR_OK);
-    hurt(c, next, SIM_DISK_OK);
+    inject_disk_fault(c, next, SIM_DISK_OK);
     assert_true(cluster_await_convergence(c, 5 * SECOND));
     for (uint32_t i = 0; i < 3; i++) {
         assert_int_equal(rig_call(c, i, "propose", set).err, ERR_OK);
@@ -129,17 +129,17 @@ static void a_leader_with_a_full_disk_hands_over_to_a_node_that_has_room(void **
     rig_end(c);
 }
 
-/* As when a snapshot lets go of a segment. */
-static void a_disk_that_is_full_for_a_moment_moves_no_leadership(void **ctx)
+/* Space can become available quickly, for example when a snapshot frees a segment. */
+static void briefly_full_disk_causes_no_transfer(void **ctx)
 {
     (void)ctx;
     uint32_t leader;
     struct cluster *c = start(&leader);
     raft_term term = cluster_term(c);
     for (int i = 0; i < 5; i++) {
-        hurt(c, leader, SIM_DISK_FULL);
+        inject_disk_fault(c, leader, SIM_DISK_FULL);
         write_until_full(c, leader);
-        hurt(c, leader, SIM_DISK_OK);
+        inject_disk_fault(c, leader, SIM_DISK_OK);
         assert_true(cluster_run(c, 400 * MS));
         assert_false(node_disk_is_full(node_of(c, leader)));
         assert_int_equal(rig_call(c, leader, "propose", set).err, ERR_OK);
@@ -149,8 +149,8 @@ static void a_disk_that_is_full_for_a_moment_moves_no_leadership(void **ctx)
     rig_end(c);
 }
 
-/* A peer that says nothing of its disk, and does not take over either. */
-static void one_that_does_not_take_over_is_asked_ever_more_rarely(void **ctx)
+/* The transfer target neither reports a full disk nor takes over. */
+static void failed_transfers_back_off(void **ctx)
 {
     (void)ctx;
     uint32_t leader;
@@ -165,55 +165,55 @@ static void one_that_does_not_take_over_is_asked_ever_more_rarely(void **ctx)
             sim_net_drop(cluster_net(c), leader, i, &drop);
         }
     }
-    hurt(c, leader, SIM_DISK_FULL);
+    inject_disk_fault(c, leader, SIM_DISK_FULL);
     write_until_full(c, leader);
-    assert_true(cluster_run(c, 120 * SECOND)); /* at 0.5, 10.5, 30.5 and 70.5 s */
+    assert_true(cluster_run(c, 120 * SECOND)); /* Attempts at 0.5, 10.5, 30.5 and 70.5 s. */
     assert_in_range(cluster_term(c), term + 2, term + 4);
     rig_end(c);
 }
 
-static uint64_t us_for(struct cluster *c, uint32_t host, const char *method, const char *params,
-                       struct reply *a)
+static uint64_t timed_call_us(struct cluster *c, uint32_t host, const char *method,
+                              const char *params, struct reply *a)
 {
     uint64_t began_us = world_now_us(cluster_world(c));
     *a = rig_call(c, host, method, params);
     return world_now_us(cluster_world(c)) - began_us;
 }
 
-static void a_node_with_a_full_disk_rejects_at_the_door_what_it_could_not_reply(void **ctx)
+static void node_with_full_disk_rejects_requests_early(void **ctx)
 {
     (void)ctx;
     uint32_t leader;
     struct cluster *c = start(&leader);
     uint32_t full = (leader + 1) % 3;
     struct reply waits, a;
-    hurt(c, full, SIM_DISK_FULL);
+    inject_disk_fault(c, full, SIM_DISK_FULL);
     write_until_full(c, full);
     assert_true(cluster_run(c, SECOND));
 
-    assert_int_equal(rig_call(c, full, "query", get_here).err, ERR_OK);
-    rig_ask(c, full, "query",
-            "[\"kv\",\"get\",{\"key\":\"k\"},{\"read\":\"local\",\"index\":99999}]", &waits);
+    assert_int_equal(rig_call(c, full, "query", get_local).err, ERR_OK);
+    rig_send(c, full, "query",
+             "[\"kv\",\"get\",{\"key\":\"k\"},{\"read\":\"local\",\"index\":99999}]", &waits);
     rig_await(c, &waits, 50 * MS);
     assert_rejected(waits, ERR_NO_SPACE);
     static const char other[] =
         "[\"kv\",\"set\",{\"key\":\"other\",\"value\":2},{\"timeout_ms\":2000}]";
     for (int i = 0; i < 3; i++) {
-        assert_true(us_for(c, full, "propose", other, &a) < 10 * MS);
+        assert_true(timed_call_us(c, full, "propose", other, &a) < 10 * MS);
         assert_rejected(a, ERR_NO_SPACE);
         assert_string_equal(a.message, DISK_FULL_MESSAGE);
         assert_int_equal(rig_call(c, leader, "propose", set).err, ERR_OK);
-        assert_true(us_for(c, full, "query", get, &a) < 50 * MS);
+        assert_true(timed_call_us(c, full, "query", get, &a) < 50 * MS);
         assert_rejected(a, ERR_NO_SPACE);
         assert_string_equal(a.message, DISK_FULL_MESSAGE);
-        assert_true(us_for(c, full, "barrier", "[2000]", &a) < 50 * MS);
+        assert_true(timed_call_us(c, full, "barrier", "[2000]", &a) < 50 * MS);
         assert_rejected(a, ERR_NO_SPACE);
         assert_int_equal(rig_call(c, full, "read_index", "[2000]").err, ERR_OK);
-        assert_int_equal(rig_call(c, full, "query", get_here).err, ERR_OK);
+        assert_int_equal(rig_call(c, full, "query", get_local).err, ERR_OK);
     }
     a = rig_call(c, leader, "query", "[\"kv\",\"get\",{\"key\":\"other\"}]");
-    assert_no_value(a); /* nothing happened */
-    hurt(c, full, SIM_DISK_OK);
+    assert_no_value(a); /* The command had no effect. */
+    inject_disk_fault(c, full, SIM_DISK_OK);
     assert_true(cluster_run(c, 2 * SECOND));
     assert_int_equal(rig_call(c, full, "propose", other).err, ERR_OK);
     assert_int_equal(rig_call(c, full, "query", get).err, ERR_OK);
@@ -225,89 +225,89 @@ static uint64_t requests_sent(struct cluster *c, uint32_t from, uint32_t to)
     return sim_net_sent(cluster_net(c), from, to, SIM_FRAME_RPC).frames;
 }
 
-static void a_rejection_goes_to_the_node_that_forwarded_and_to_no_other(void **ctx)
+static void rejection_is_sent_only_to_forwarding_node(void **ctx)
 {
     (void)ctx;
     uint32_t leader;
     struct cluster *c = start(&leader);
     uint32_t asked = (leader + 1) % 3, other = (leader + 2) % 3;
-    hurt(c, leader, SIM_DISK_FULL);
+    inject_disk_fault(c, leader, SIM_DISK_FULL);
     write_until_full(c, leader);
     uint64_t to_asked = requests_sent(c, leader, asked), to_other = requests_sent(c, leader, other);
     for (uint64_t i = 1; i <= 10; i++) {
         struct reply a = rig_call(c, asked, "propose", set); /* before leadership moves */
         assert_rejected(a, ERR_NO_SPACE);
-        assert_non_null(strstr(a.message, "the disk of the leader is full"));
+        assert_non_null(strstr(a.message, "the disk is full on the leader"));
         assert_int_equal(requests_sent(c, leader, asked), to_asked + i);
     }
     assert_int_equal(requests_sent(c, leader, other), to_other);
     rig_end(c);
 }
 
-static void a_full_disk_of_one_follower_holds_up_nobody(void **ctx)
+static void full_follower_disk_does_not_block_commits(void **ctx)
 {
     (void)ctx;
     uint32_t leader;
     struct cluster *c = start(&leader);
     uint32_t full = (leader + 1) % 3;
-    hurt(c, full, SIM_DISK_FULL);
+    inject_disk_fault(c, full, SIM_DISK_FULL);
     for (int i = 0; i < 200; i++) {
         assert_int_equal(rig_call(c, leader, "propose", set).err, ERR_OK);
     }
     const struct raft *behind = node_raft(sim_process_node(cluster_host(c, full)));
     assert_true(raft_last_index(behind) + 50 <
                 raft_commit_index(node_raft(sim_process_node(cluster_host(c, leader)))));
-    assert_int_equal(raft_leader(behind), leader + 1); /* it hears the heartbeats */
-    hurt(c, full, SIM_DISK_OK);
+    assert_int_equal(raft_leader(behind), leader + 1); /* Heartbeats are still processed. */
+    inject_disk_fault(c, full, SIM_DISK_OK);
     assert_true(cluster_await_convergence(c, 5 * SECOND));
     rig_end(c);
 }
 
-static void fail_disk_of(uint32_t nth)
+static void check_disk_failure(uint32_t nth)
 {
     uint32_t leader;
     struct cluster *c = start(&leader);
     uint32_t host = (leader + nth) % 3;
-    hurt(c, host, SIM_DISK_FSYNC_FAIL);
+    inject_disk_fault(c, host, SIM_DISK_FSYNC_FAIL);
     enum { CALLS = 8 };
     struct reply writes[CALLS], reads[CALLS];
     for (int i = 0; i < CALLS; i++) {
-        rig_ask(c, host, "propose", set, &writes[i]);
-        rig_ask(c, host, "query", get, &reads[i]);
+        rig_send(c, host, "propose", set, &writes[i]);
+        rig_send(c, host, "query", get, &reads[i]);
     }
     for (int i = 0; i < 1000 && sim_process_running(cluster_host(c, host)); i++) {
         assert_true(cluster_run(c, MS));
     }
     struct buffer timeline = {0};
     cluster_timeline(c, 10000, &timeline);
-    assert_non_null(strstr(buffer_text(&timeline), "gave up"));
+    assert_non_null(strstr(buffer_text(&timeline), "fatal node error"));
     buffer_close(&timeline);
     assert_true(cluster_run(c, 5 * SECOND));
     for (int i = 0; i < CALLS; i++) {
-        assert_int_equal(writes[i].count, 1); /* one answer each, and a true one */
+        assert_int_equal(writes[i].count, 1); /* Each write gets exactly one reply. */
         assert_true(writes[i].err == ERR_OK || writes[i].err == ERR_OUTCOME_UNKNOWN);
         assert_int_equal(reads[i].count, 1);
         assert_true(reads[i].err == ERR_OK || reads[i].err == ERR_SHUTDOWN);
     }
-    assert_true(sim_process_down(cluster_host(c, host))); /* and not started again by itself */
+    assert_true(sim_process_down(cluster_host(c, host))); /* There is no automatic restart. */
     uint32_t next = cluster_leader(c);
     assert_true(next != CLUSTER_NO_HOST && next != host);
     assert_int_equal(rig_call(c, next, "propose", set).err, ERR_OK);
-    cluster_boot_all(c); /* on a disk that works again */
+    cluster_boot_all(c); /* Restart with a working disk. */
     assert_true(cluster_await_convergence(c, 5 * SECOND));
     rig_end(c);
 }
 
-static void a_node_whose_disk_failed_replies_what_waits_and_ends(void **ctx)
+static void disk_failure_completes_pending_calls_and_exits(void **ctx)
 {
     (void)ctx;
-    fail_disk_of(0);
-    fail_disk_of(1);
+    check_disk_failure(0);
+    check_disk_failure(1);
 }
 
-/* After the failure and before the process has ended: nothing more is promised, and who asks is
- * told that there is nobody here to ask. */
-static void between_failure_and_end_a_node_takes_nothing_on(void **ctx)
+/* Between a disk failure and process exit, the node must make no promises and reject all
+ * requests. */
+static void failed_node_accepts_no_new_work(void **ctx)
 {
     (void)ctx;
     uint32_t leader;
@@ -317,8 +317,8 @@ static void between_failure_and_end_a_node_takes_nothing_on(void **ctx)
     node_on_disk_failed(n, ERR_IO, &errmsg);
     assert_int_equal(raft_role(node_raft(n)) == RAFT_LEADER, false);
     struct reply write, read;
-    rig_ask(c, leader, "propose", set, &write);
-    rig_ask(c, leader, "query", get, &read);
+    rig_send(c, leader, "propose", set, &write);
+    rig_send(c, leader, "query", get, &read);
     node_round_end(n);
     assert_rejected(write, ERR_SHUTDOWN);
     assert_rejected(read, ERR_SHUTDOWN);
@@ -330,15 +330,15 @@ static void between_failure_and_end_a_node_takes_nothing_on(void **ctx)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(where_all_disks_are_full_commands_are_rejected_and_nothing_else),
-        cmocka_unit_test(a_leader_with_a_full_disk_hands_over_to_a_node_that_has_room),
-        cmocka_unit_test(a_disk_that_is_full_for_a_moment_moves_no_leadership),
-        cmocka_unit_test(one_that_does_not_take_over_is_asked_ever_more_rarely),
-        cmocka_unit_test(a_node_with_a_full_disk_rejects_at_the_door_what_it_could_not_reply),
-        cmocka_unit_test(a_rejection_goes_to_the_node_that_forwarded_and_to_no_other),
-        cmocka_unit_test(a_full_disk_of_one_follower_holds_up_nobody),
-        cmocka_unit_test(a_node_whose_disk_failed_replies_what_waits_and_ends),
-        cmocka_unit_test(between_failure_and_end_a_node_takes_nothing_on),
+        cmocka_unit_test(full_cluster_rejects_only_commands),
+        cmocka_unit_test(leader_with_full_disk_transfers_leadership),
+        cmocka_unit_test(briefly_full_disk_causes_no_transfer),
+        cmocka_unit_test(failed_transfers_back_off),
+        cmocka_unit_test(node_with_full_disk_rejects_requests_early),
+        cmocka_unit_test(rejection_is_sent_only_to_forwarding_node),
+        cmocka_unit_test(full_follower_disk_does_not_block_commits),
+        cmocka_unit_test(disk_failure_completes_pending_calls_and_exits),
+        cmocka_unit_test(failed_node_accepts_no_new_work),
     };
-    return cmocka_run_group_tests_name("node/disk_trouble", tests, NULL, NULL);
+    return cmocka_run_group_tests_name("node/disk_faults", tests, NULL, NULL);
 }

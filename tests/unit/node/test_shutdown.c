@@ -1,11 +1,11 @@
-/* Planned stops that have to wait. */
+/* Tests that a blocked graceful shutdown waits without spinning. */
 #include "rig.h"
 
-/* Steps of the world in a second of waiting: heartbeats, polls, elections that come to nothing. A
- * node that wants another round at once, forever, takes more of them without time going on. */
-enum { STEPS_A_SECOND = 3000 };
+/* Upper bound on simulation steps per second for heartbeats, polls and failed elections. A spinning
+ * node exceeds it, because it runs rounds without time advancing. */
+enum { STEPS_PER_SECOND = 3000 };
 
-/* The stop lasts as long as was allowed for it, within these many seconds, and no node spins. */
+/* Asserts that the node exits within at_most_us and that no node spins meanwhile. */
 static void await_stop(struct cluster *c, uint32_t host, uint64_t at_most_us)
 {
     struct world *w = cluster_world(c);
@@ -14,12 +14,12 @@ static void await_stop(struct cluster *c, uint32_t host, uint64_t at_most_us)
     while (!sim_process_down(cluster_host(c, host)) && world_now_us(w) - began_us < at_most_us) {
         assert_true(world_step(w, UINT64_MAX));
         steps++;
-        assert_true(steps < STEPS_A_SECOND * ((world_now_us(w) - began_us) / SECOND + 1));
+        assert_true(steps < STEPS_PER_SECOND * ((world_now_us(w) - began_us) / SECOND + 1));
     }
     assert_true(sim_process_down(cluster_host(c, host)));
 }
 
-static void a_stop_waits_without_spinning_for_successors_that_do_not_reply(void **ctx)
+static void shutdown_does_not_spin_on_unresponsive_followers(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(3);
@@ -34,9 +34,9 @@ static void a_stop_waits_without_spinning_for_successors_that_do_not_reply(void 
     rig_end(c);
 }
 
-/* Somebody asked for a transfer, and did not wait for its end, which comes after 150 ms: until then
- * the stop's own is refused, again and again. */
-static void a_stop_waits_without_spinning_for_a_transfer_under_way(void **ctx)
+/* A client abandons a transfer that runs for 150 ms. The shutdown's own transfer attempts are
+ * rejected until then. */
+static void shutdown_does_not_spin_on_pending_transfer(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(3);
@@ -45,7 +45,7 @@ static void a_stop_waits_without_spinning_for_a_transfer_under_way(void **ctx)
     char params[32];
     snprintf(params, sizeof params, "[\"n%u\",10]", target + 1);
     struct reply transfer;
-    rig_ask(c, leader, "transfer", params, &transfer);
+    rig_send(c, leader, "transfer", params, &transfer);
     rig_await(c, &transfer, 20 * MS);
     assert_rejected(transfer, ERR_TIMEOUT);
     sim_process_stop(cluster_host(c, leader));
@@ -56,8 +56,8 @@ static void a_stop_waits_without_spinning_for_a_transfer_under_way(void **ctx)
     rig_end(c);
 }
 
-/* What waits cannot be committed, and the one successor there is is reached but cannot help. */
-static void a_stop_waits_without_spinning_for_a_command_that_gets_nowhere(void **ctx)
+/* The pending command cannot commit, because the only connected peer is paused. */
+static void shutdown_does_not_spin_on_uncommittable_command(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(3);
@@ -65,8 +65,8 @@ static void a_stop_waits_without_spinning_for_a_command_that_gets_nowhere(void *
     sim_process_terminate(cluster_host(c, leader), SIM_END_GUARDIAN);
     sim_process_pause(cluster_host(c, (leader + 2) % 3));
     struct reply a;
-    rig_ask(c, follower, "propose",
-            "[\"kv\",\"set\",{\"key\":\"k\",\"value\":1},{\"timeout_ms\":60000}]", &a);
+    rig_send(c, follower, "propose",
+             "[\"kv\",\"set\",{\"key\":\"k\",\"value\":1},{\"timeout_ms\":60000}]", &a);
     sim_process_stop(cluster_host(c, follower));
     await_stop(c, follower, 20 * SECOND);
     assert_int_equal(a.count, 1);
@@ -79,9 +79,9 @@ static void a_stop_waits_without_spinning_for_a_command_that_gets_nowhere(void *
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_stop_waits_without_spinning_for_successors_that_do_not_reply),
-        cmocka_unit_test(a_stop_waits_without_spinning_for_a_transfer_under_way),
-        cmocka_unit_test(a_stop_waits_without_spinning_for_a_command_that_gets_nowhere),
+        cmocka_unit_test(shutdown_does_not_spin_on_unresponsive_followers),
+        cmocka_unit_test(shutdown_does_not_spin_on_pending_transfer),
+        cmocka_unit_test(shutdown_does_not_spin_on_uncommittable_command),
     };
-    return cmocka_run_group_tests_name("node/stop", tests, NULL, NULL);
+    return cmocka_run_group_tests_name("node/shutdown", tests, NULL, NULL);
 }

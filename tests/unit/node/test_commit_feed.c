@@ -1,13 +1,13 @@
-/* The feed of committed entries to commit hooks: as fast as they take them, none left out, whatever
- * is still in memory. That a hook is told each index once, in order, without holes, and that its
- * queue is bounded, is what sim/safety/scripts.c checks throughout. */
+/* Tests flow control and disk reads in the feed of committed entries to commit hooks. The simulator
+ * continuously checks that hooks receive each index once and in order, and that their queue is
+ * bounded. */
 #include "rig.h"
 
 #include "node/node_internal.h"
 
 enum { COMMANDS = 300, COMMITS_MAX = 4 };
 
-/* A hook that takes its time: 200 commits a second. */
+/* Slow hook that handles 200 commits per second. */
 static const struct script_app slow_hook = {
     .name = "slow",
     .path = "slow.lua",
@@ -20,7 +20,7 @@ static struct node *node_of(struct cluster *c, uint32_t host)
     return sim_process_node(cluster_host(c, host));
 }
 
-/* One node that keeps next to nothing of its log in memory and has run far ahead of its hook. */
+/* Starts a single node with a tiny log cache and commits far ahead of the hook. */
 static struct cluster *start_ahead_of_the_hook(void)
 {
     struct cluster_options o = cluster_defaults(3);
@@ -33,17 +33,17 @@ static struct cluster *start_ahead_of_the_hook(void)
     struct cluster *c = rig_start_with(&o);
     static struct reply a[COMMANDS];
     for (int i = 0; i < COMMANDS; i++) {
-        rig_ask(c, 0, "propose", "[\"kv\",\"set\",{\"key\":\"k\",\"value\":1}]", &a[i]);
+        rig_send(c, 0, "propose", "[\"kv\",\"set\",{\"key\":\"k\",\"value\":1}]", &a[i]);
         assert_true(cluster_run(c, MS / 2));
     }
     rig_await(c, &a[COMMANDS - 1], SECOND);
     for (int i = 0; i < 100 && node_of(c, 0)->commit_feed.active; i++) {
-        assert_true(cluster_run(c, MS)); /* the queue has just been asked to be filled */
+        assert_true(cluster_run(c, MS)); /* Let the pending queue refill finish. */
     }
     return c;
 }
 
-static uint64_t told(const struct cluster *c)
+static uint64_t count_delivered(const struct cluster *c)
 {
     const struct events *e = cluster_events(c);
     uint64_t count = 0;
@@ -54,22 +54,21 @@ static uint64_t told(const struct cluster *c)
     return count;
 }
 
-static void a_slow_hook_holds_the_feed_back_and_misses_nothing(void **ctx)
+static void slow_hook_throttles_feed_without_loss(void **ctx)
 {
     (void)ctx;
     struct cluster *c = start_ahead_of_the_hook();
     const struct node *n = node_of(c, 0);
-    assert_false(n->commit_feed.active); /* the queue is full: the node waits to be asked */
+    assert_false(n->commit_feed.active); /* The queue is full, so the feed is paused. */
     assert_in_range(n->commit_feed.next, 1, COMMANDS / 2);
-    assert_null(
-        log_cache_at(&n->log, n->commit_feed.next)); /* from here on it is only on the disk */
+    assert_null(log_cache_at(&n->log, n->commit_feed.next)); /* The next entry is only on disk. */
     assert_true(cluster_run(c, COMMANDS * 8 * MS));
     assert_int_equal(n->commit_feed.next, n->apply.last_applied + 1);
-    assert_true(told(c) >= COMMANDS);
+    assert_true(count_delivered(c) >= COMMANDS);
     rig_end(c);
 }
 
-static void a_read_that_failed_is_tried_again_and_nothing_is_missed(void **ctx)
+static void failed_read_is_retried_without_loss(void **ctx)
 {
     (void)ctx;
     struct cluster *c = start_ahead_of_the_hook();
@@ -78,24 +77,24 @@ static void a_read_that_failed_is_tried_again_and_nothing_is_missed(void **ctx)
         sim_fs_fail(sim_process_disk(cluster_host(c, 0)), SIM_FS_READ, 1, ERR_IO);
         assert_true(cluster_run(c, 100 * MS));
         assert_true(n->commit_feed.failing);
-        uint64_t before = told(c);
-        assert_true(cluster_run(c, 500 * MS)); /* no hurry: a bad disk is not hammered on */
-        assert_int_equal(told(c), before);
+        uint64_t before = count_delivered(c);
+        assert_true(cluster_run(c, 500 * MS)); /* Retries are delayed. */
+        assert_int_equal(count_delivered(c), before);
         assert_true(cluster_run(c, 500 * MS));
         assert_false(n->commit_feed.failing);
-        assert_true(told(c) > before);
+        assert_true(count_delivered(c) > before);
     }
     assert_true(cluster_run(c, COMMANDS * 8 * MS));
     assert_int_equal(n->commit_feed.next, n->apply.last_applied + 1);
-    assert_true(told(c) >= COMMANDS);
-    /* The node is none the worse for it. */
+    assert_true(count_delivered(c) >= COMMANDS);
+    /* The node still accepts commands. */
     assert_int_equal(rig_call(c, 0, "propose", "[\"kv\",\"set\",{\"key\":\"k\",\"value\":2}]").err,
                      ERR_OK);
     rig_end(c);
 }
 
-/* Or the driver would be woken over and over by a time that has passed. */
-static void a_retry_that_nobody_waits_for_wakes_nobody(void **ctx)
+/* A stale deadline would make the event loop spin. */
+static void unneeded_retry_sets_no_deadline(void **ctx)
 {
     (void)ctx;
     struct cluster *c = start_ahead_of_the_hook();
@@ -112,9 +111,9 @@ static void a_retry_that_nobody_waits_for_wakes_nobody(void **ctx)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_slow_hook_holds_the_feed_back_and_misses_nothing),
-        cmocka_unit_test(a_read_that_failed_is_tried_again_and_nothing_is_missed),
-        cmocka_unit_test(a_retry_that_nobody_waits_for_wakes_nobody),
+        cmocka_unit_test(slow_hook_throttles_feed_without_loss),
+        cmocka_unit_test(failed_read_is_retried_without_loss),
+        cmocka_unit_test(unneeded_retry_sets_no_deadline),
     };
-    return cmocka_run_group_tests_name("node/feed", tests, NULL, NULL);
+    return cmocka_run_group_tests_name("node/commit_feed", tests, NULL, NULL);
 }

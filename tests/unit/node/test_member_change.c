@@ -1,4 +1,4 @@
-/* What people ask of the membership. */
+/* Tests for validating and applying membership changes. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -15,7 +15,7 @@ enum { NOW_MS = 1000, LATER_MS = 2000 };
 
 static struct errmsg errmsg;
 
-static struct membership one(void)
+static struct membership single_member(void)
 {
     return (struct membership){.count = 1,
                                .at = {{.id = 1, .name = "n1", .address = "a:1", .voter = true}}};
@@ -44,23 +44,23 @@ static enum err join(struct membership *m, uint8_t token, raft_id id)
     return join_at(m, token, id, NOW_MS);
 }
 
-static enum err ask(struct membership *m, enum member_change_kind kind, const char *name)
+static enum err apply_change(struct membership *m, enum member_change_kind kind, const char *name)
 {
     struct member_change w = {.kind = kind, .token = {9}, .expires_ms = LATER_MS};
     snprintf(w.name, sizeof w.name, "%s", name);
     return member_change_apply(m, &w, NOW_MS, &errmsg);
 }
 
-static void a_token_lets_so_many_in_and_each_once(void **state)
+static void token_use_count_is_enforced(void **state)
 {
     (void)state;
-    struct membership m = one();
+    struct membership m = single_member();
     assert_int_equal(invite(&m, 5, 2), ERR_OK);
     assert_int_equal(invite(&m, 5, 2), ERR_EXISTS); /* a retry */
     assert_int_equal(join(&m, 6, 2), ERR_DENIED);
-    assert_int_equal(join(&m, 0, 2), ERR_DENIED); /* the token of no invitation */
+    assert_int_equal(join(&m, 0, 2), ERR_DENIED); /* Unknown token. */
     assert_int_equal(join(&m, 5, 2), ERR_OK);
-    assert_int_equal(join(&m, 5, 2), ERR_EXISTS); /* a retry costs nothing */
+    assert_int_equal(join(&m, 5, 2), ERR_EXISTS); /* A retry does not consume a use. */
     assert_int_equal(m.invited[0].uses, 1);
     assert_int_equal(join(&m, 5, 3), ERR_OK);
     assert_int_equal(m.invited_count, 0);
@@ -73,25 +73,25 @@ static void a_token_lets_so_many_in_and_each_once(void **state)
     assert_int_equal(m.at[2].key[0], 7);
 }
 
-static void a_token_ends_by_time_and_by_being_revoked(void **state)
+static void token_expires_and_can_be_revoked(void **state)
 {
     (void)state;
-    struct membership m = one();
+    struct membership m = single_member();
     assert_int_equal(invite(&m, 5, 9), ERR_OK);
     assert_int_equal(join_at(&m, 5, 2, LATER_MS), ERR_DENIED);
     assert_int_equal(join_at(&m, 5, 2, LATER_MS - 1), ERR_OK);
-    assert_int_equal(ask(&m, MEMBER_CHANGE_REMOVE, "others"), ERR_OK);
+    assert_int_equal(apply_change(&m, MEMBER_CHANGE_REMOVE, "others"), ERR_OK);
     assert_int_equal(join(&m, 5, 3), ERR_DENIED);
 }
 
-static void a_removed_directory_stays_out_whatever_it_shows(void **state)
+static void removed_member_id_cannot_rejoin(void **state)
 {
     (void)state;
-    struct membership m = one();
+    struct membership m = single_member();
     assert_int_equal(invite(&m, 5, 9), ERR_OK);
     assert_int_equal(join(&m, 5, 2), ERR_OK);
-    assert_int_equal(ask(&m, MEMBER_CHANGE_REMOVE, "n2"), ERR_OK);
-    assert_int_equal(ask(&m, MEMBER_CHANGE_REMOVE, "n2"), ERR_EXISTS); /* a retry */
+    assert_int_equal(apply_change(&m, MEMBER_CHANGE_REMOVE, "n2"), ERR_OK);
+    assert_int_equal(apply_change(&m, MEMBER_CHANGE_REMOVE, "n2"), ERR_EXISTS); /* a retry */
     assert_int_equal(invite(&m, 6, 9), ERR_OK);
     assert_int_equal(join(&m, 6, 2), ERR_NOT_FOUND);
     const struct member_change old_key = {
@@ -102,24 +102,24 @@ static void a_removed_directory_stays_out_whatever_it_shows(void **state)
 static void removal_revokes_the_invitation(void **state)
 {
     (void)state;
-    struct membership m = one();
+    struct membership m = single_member();
     assert_int_equal(invite(&m, 5, 9), ERR_OK);
     assert_int_equal(join(&m, 5, 2), ERR_OK);
     assert_int_equal(join(&m, 5, 3), ERR_OK);
-    assert_int_equal(ask(&m, MEMBER_CHANGE_REMOVE, "n2"), ERR_OK);
+    assert_int_equal(apply_change(&m, MEMBER_CHANGE_REMOVE, "n2"), ERR_OK);
     assert_int_equal(join(&m, 5, 4), ERR_DENIED);
     assert_int_equal(join(&m, 5, 3), ERR_DENIED);
 }
 
-static void a_member_id_does_not_replace_the_token(void **state)
+static void member_id_does_not_replace_the_token(void **state)
 {
     (void)state;
-    struct membership m = one();
+    struct membership m = single_member();
     assert_int_equal(invite(&m, 5, 1), ERR_OK);
     assert_int_equal(join(&m, 5, 2), ERR_OK);
     assert_int_equal(join(&m, 6, 2), ERR_DENIED);
     assert_int_equal(join(&m, 5, 2), ERR_EXISTS);
-    assert_int_equal(ask(&m, MEMBER_CHANGE_PROMOTE, "n2"), ERR_OK);
+    assert_int_equal(apply_change(&m, MEMBER_CHANGE_PROMOTE, "n2"), ERR_OK);
     assert_int_equal(join(&m, 5, 2), ERR_DENIED);
     assert_int_equal(invite(&m, 6, 1), ERR_OK);
     assert_int_equal(join(&m, 6, 1), ERR_CONFLICT); /* n1 has another key. */
@@ -128,52 +128,53 @@ static void a_member_id_does_not_replace_the_token(void **state)
     assert_int_equal(m.invited_count, 0);
 }
 
-static void another_directory_takes_the_place_of_a_member(void **state)
+static void member_can_be_replaced(void **state)
 {
     (void)state;
-    struct membership m = one();
+    struct membership m = single_member();
     assert_int_equal(invite(&m, 5, 9), ERR_OK);
     assert_int_equal(join(&m, 5, 2), ERR_OK);
     m.at[1].voter = true;
-    assert_int_equal(ask(&m, MEMBER_CHANGE_REPLACE, "n2"), ERR_OK);
-    assert_int_equal(ask(&m, MEMBER_CHANGE_REPLACE, "n2"), ERR_EXISTS);
+    assert_int_equal(apply_change(&m, MEMBER_CHANGE_REPLACE, "n2"), ERR_OK);
+    assert_int_equal(apply_change(&m, MEMBER_CHANGE_REPLACE, "n2"), ERR_EXISTS);
     assert_int_equal(m.count, 1);
-    assert_int_equal(join(&m, 9, 3), ERR_OK); /* it had a key: the new one needs the token */
+    assert_int_equal(join(&m, 9, 3), ERR_OK); /* Replacing a member with a key needs the token. */
     assert_string_equal(m.at[1].name, "n2");
     assert_true(m.at[1].will_vote);
     memset(m.at[1].key, 0, sizeof m.at[1].key);
-    assert_int_equal(ask(&m, MEMBER_CHANGE_REPLACE, "n2"), ERR_OK);
+    assert_int_equal(apply_change(&m, MEMBER_CHANGE_REPLACE, "n2"), ERR_OK);
     const struct membership_invitation *invited = membership_find_invitation(&m, "n2");
     assert_non_null(invited);
-    assert_false(membership_has_token(invited)); /* whoever answers there */
+    assert_false(membership_has_token(invited)); /* Any node at that address is accepted. */
     assert_string_equal(invited->address, "a:3");
-    assert_int_equal(ask(&m, MEMBER_CHANGE_REPLACE, "n1"), ERR_INVALID); /* the only voter */
-    assert_int_equal(ask(&m, MEMBER_CHANGE_REPLACE, "n7"), ERR_NOT_FOUND);
+    assert_int_equal(apply_change(&m, MEMBER_CHANGE_REPLACE, "n1"),
+                     ERR_INVALID); /* the only voter */
+    assert_int_equal(apply_change(&m, MEMBER_CHANGE_REPLACE, "n7"), ERR_NOT_FOUND);
 }
 
-static void a_place_can_have_another_token(void **state)
+static void replacement_token_can_be_reissued(void **state)
 {
     (void)state;
-    struct membership m = one();
+    struct membership m = single_member();
     assert_int_equal(invite(&m, 5, 9), ERR_OK);
     assert_int_equal(join(&m, 5, 2), ERR_OK);
-    assert_int_equal(ask(&m, MEMBER_CHANGE_REPLACE, "n2"), ERR_OK);
+    assert_int_equal(apply_change(&m, MEMBER_CHANGE_REPLACE, "n2"), ERR_OK);
     struct member_change w = {
         .kind = MEMBER_CHANGE_REPLACE, .name = "n2", .token = {8}, .expires_ms = 2 * LATER_MS};
     assert_int_equal(member_change_apply(&m, &w, LATER_MS, &errmsg),
-                     ERR_OK); /* that of before was lost */
+                     ERR_OK); /* Replaces a lost token. */
     assert_int_equal(join(&m, 9, 3), ERR_DENIED);
     assert_int_equal(join_at(&m, 8, 3, LATER_MS), ERR_OK);
     assert_string_equal(m.at[1].name, "n2");
     assert_int_equal(invite(&m, 6, 1), ERR_OK);
-    assert_int_equal(ask(&m, MEMBER_CHANGE_REPLACE, "others"),
-                     ERR_NOT_FOUND); /* a token has no place */
+    assert_int_equal(apply_change(&m, MEMBER_CHANGE_REPLACE, "others"),
+                     ERR_NOT_FOUND); /* An open invitation cannot be replaced. */
 }
 
-static void two_are_never_at_one_address_nor_under_one_name(void **state)
+static void addresses_and_names_are_unique(void **state)
 {
     (void)state;
-    struct membership m = one();
+    struct membership m = single_member();
     assert_int_equal(invite(&m, 5, 9), ERR_OK);
     struct member_change w = {.kind = MEMBER_CHANGE_JOIN, .token = {5}, .id = 2, .address = "a:1"};
     assert_int_equal(member_change_apply(&m, &w, NOW_MS, &errmsg), ERR_CONFLICT);
@@ -184,11 +185,12 @@ static void two_are_never_at_one_address_nor_under_one_name(void **state)
     assert_int_equal(m.count, 1);
 }
 
-/* An entry with a member and an invitation of one name cannot be read: its leader would abort. */
-static void the_name_of_an_invitation_is_taken(void **state)
+/* A membership in which a member and an invitation share a name cannot be decoded and would abort
+ * the leader. */
+static void invitation_reserves_its_name(void **state)
 {
     (void)state;
-    struct membership m = one();
+    struct membership m = single_member();
     assert_int_equal(invite(&m, 5, 2), ERR_OK);
     struct member_change w = {.kind = MEMBER_CHANGE_ADD, .name = "n4", .address = "a:4"};
     assert_int_equal(member_change_apply(&m, &w, NOW_MS, &errmsg), ERR_OK);
@@ -196,18 +198,18 @@ static void the_name_of_an_invitation_is_taken(void **state)
         .kind = MEMBER_CHANGE_JOIN, .name = "n4", .token = {5}, .id = 2, .address = "a:2"};
     assert_int_equal(member_change_apply(&m, &w, NOW_MS, &errmsg), ERR_CONFLICT);
     assert_non_null(strstr(errmsg.text, "members remove n4"));
-    strcpy(w.name, "others"); /* its own, which is good for another node */
+    strcpy(w.name, "others"); /* The name of the invitation, which has uses left. */
     assert_int_equal(member_change_apply(&m, &w, NOW_MS, &errmsg), ERR_CONFLICT);
     assert_int_equal(m.count, 1);
 }
 
-/* A configuration that cannot be decoded would abort the leader, and each that follows it. */
-static void the_outcome_of_any_member_change_can_be_decoded(void **state)
+/* An undecodable configuration would abort the current leader and every later leader. */
+static void every_change_yields_decodable_membership(void **state)
 {
     (void)state;
     static const char *const names[] = {"n1", "n2", "n3", "others", ""};
     static const char *const addresses[] = {"a:1", "a:2", "a:3"};
-    struct membership m = one();
+    struct membership m = single_member();
     srand(1);
     for (int i = 0; i < 100000; i++) {
         struct member_change w = {.kind =
@@ -227,30 +229,31 @@ static void the_outcome_of_any_member_change_can_be_decoded(void **state)
         membership_encode(&after, &encoded);
         assert_int_equal(membership_decode(buffer_bytes(&encoded), &decoded), ERR_OK);
         buffer_close(&encoded);
-        m = i % 1000 == 0 ? one() : after; /* ids that were removed never come back */
+        m = i % 1000 == 0 ? single_member()
+                          : after; /* Reset, because removed IDs cannot be reused. */
     }
 }
 
-/* Its node would refuse to start under it. */
-static void a_name_that_no_node_may_have_is_rejected(void **state)
+/* A node with such a name would refuse to start. */
+static void invalid_node_name_is_rejected(void **state)
 {
     (void)state;
-    struct membership m = one();
+    struct membership m = single_member();
     assert_int_equal(invite(&m, 5, 9), ERR_OK);
     struct member_change w = {
         .kind = MEMBER_CHANGE_JOIN, .name = "node one", .token = {5}, .id = 2, .address = "a:2"};
     assert_int_equal(member_change_apply(&m, &w, NOW_MS, &errmsg), ERR_INVALID);
-    assert_non_null(strstr(errmsg.text, "a name has 1 to 63 letters"));
-    w.token[0] = 6; /* a stranger: refused as such, at once */
+    assert_non_null(strstr(errmsg.text, "a name must consist of 1 to 63 letters"));
+    w.token[0] = 6; /* The token is checked before the name. */
     assert_int_equal(member_change_apply(&m, &w, NOW_MS, &errmsg), ERR_DENIED);
-    assert_int_equal(ask(&m, MEMBER_CHANGE_ADD, "n\"2"), ERR_INVALID);
+    assert_int_equal(apply_change(&m, MEMBER_CHANGE_ADD, "n\"2"), ERR_INVALID);
     assert_int_equal(m.count, 1);
 }
 
-static void there_is_an_end_to_members_and_invitations(void **state)
+static void members_and_invitations_are_limited(void **state)
 {
     (void)state;
-    struct membership m = one();
+    struct membership m = single_member();
     assert_int_equal(invite(&m, 5, UINT32_MAX), ERR_OK);
     for (raft_id id = 2; id < RAFT_MEMBERS_MAX; id++) {
         assert_int_equal(join(&m, 5, id), ERR_OK);
@@ -262,10 +265,10 @@ static void there_is_an_end_to_members_and_invitations(void **state)
     buffer_close(&encoded);
 }
 
-static void tokens_whose_time_is_over_take_no_room(void **state)
+static void expired_invitations_do_not_count_toward_limit(void **state)
 {
     (void)state;
-    struct membership m = one();
+    struct membership m = single_member();
     struct member_change w = {.kind = MEMBER_CHANGE_INVITE, .uses = 1, .expires_ms = LATER_MS};
     for (uint8_t i = 1; i < RAFT_MEMBERS_MAX; i++) {
         w.token[0] = i;
@@ -282,19 +285,19 @@ static void tokens_whose_time_is_over_take_no_room(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_token_lets_so_many_in_and_each_once),
-        cmocka_unit_test(a_token_ends_by_time_and_by_being_revoked),
-        cmocka_unit_test(a_removed_directory_stays_out_whatever_it_shows),
-        cmocka_unit_test(another_directory_takes_the_place_of_a_member),
-        cmocka_unit_test(a_place_can_have_another_token),
-        cmocka_unit_test(two_are_never_at_one_address_nor_under_one_name),
+        cmocka_unit_test(token_use_count_is_enforced),
+        cmocka_unit_test(token_expires_and_can_be_revoked),
+        cmocka_unit_test(removed_member_id_cannot_rejoin),
+        cmocka_unit_test(member_can_be_replaced),
+        cmocka_unit_test(replacement_token_can_be_reissued),
+        cmocka_unit_test(addresses_and_names_are_unique),
         cmocka_unit_test(removal_revokes_the_invitation),
-        cmocka_unit_test(a_member_id_does_not_replace_the_token),
-        cmocka_unit_test(the_name_of_an_invitation_is_taken),
-        cmocka_unit_test(the_outcome_of_any_member_change_can_be_decoded),
-        cmocka_unit_test(a_name_that_no_node_may_have_is_rejected),
-        cmocka_unit_test(there_is_an_end_to_members_and_invitations),
-        cmocka_unit_test(tokens_whose_time_is_over_take_no_room),
+        cmocka_unit_test(member_id_does_not_replace_the_token),
+        cmocka_unit_test(invitation_reserves_its_name),
+        cmocka_unit_test(every_change_yields_decodable_membership),
+        cmocka_unit_test(invalid_node_name_is_rejected),
+        cmocka_unit_test(members_and_invitations_are_limited),
+        cmocka_unit_test(expired_invitations_do_not_count_toward_limit),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,10 +1,10 @@
-/* Machines drawn at random do the same on nodes with different pasts.
+/* Checks that randomly generated state machines behave identically on all nodes.
  *
- *     test_machine_drawn [FIRST_SEED [SEEDS]]
+ *     test_machine_random [FIRST_SEED [SEEDS]]
  *
- * Each seed gives a source (machine_drawing.lua), which three nodes are given, and commands. One
- * node has nothing else to do. The second had other machines before, answers queries in between and
- * collects garbage when it likes. The third restarts all the time, or comes from a snapshot. */
+ * Each seed generates a source (machine_generator.lua) and commands for three nodes. The first node
+ * only applies the commands. The second also runs other state machines, queries and garbage
+ * collection. The third repeatedly restarts or loads a snapshot. */
 #include <time.h>
 
 #include "base/rng.h"
@@ -16,10 +16,10 @@ enum { SEEDS = 25, COMMANDS = 12, INSTRUCTIONS_MAX = 300000, COMMAND_MS_MAX = 30
 static uint64_t first_seed = 1;
 static uint64_t seeds = SEEDS;
 
-static const char *draw(struct host *h, uint64_t seed)
+static const char *generate_source(struct host *h, uint64_t seed)
 {
     static struct buffer source;
-    if (luaL_loadfile(h->L, "tests/unit/machine/machine_drawing.lua") != LUA_OK) {
+    if (luaL_loadfile(h->L, "tests/unit/machine/machine_generator.lua") != LUA_OK) {
         fail_msg("%s", lua_tostring(h->L, -1));
     }
     lua_pushinteger(h->L, (lua_Integer)seed);
@@ -32,7 +32,7 @@ static const char *draw(struct host *h, uint64_t seed)
     return buffer_text(&source);
 }
 
-/* The process ends, and another one goes on with the state. */
+/* Simulates a process restart that preserves the replicated state. */
 static void restart(struct host *h)
 {
     machines_free(h->machines);
@@ -44,7 +44,7 @@ static void restart(struct host *h)
     }
 }
 
-static void have_a_past(struct host *h)
+static void run_unrelated_work(struct host *h)
 {
     install_kv(h);
     install_ok(h, "local t = {} for i = 1, 999 do t['k' .. i] = { i } end "
@@ -57,14 +57,14 @@ static void have_a_past(struct host *h)
     assert_int_equal(machines_reload(h->machines, &h->errmsg), ERR_OK);
 }
 
-static uint64_t processor_ms(void)
+static uint64_t cpu_time_ms(void)
 {
     struct timespec t;
     clock_gettime(CLOCK_THREAD_CPUTIME_ID, &t);
     return (uint64_t)t.tv_sec * 1000 + (uint64_t)t.tv_nsec / 1000000;
 }
 
-struct outcome_of {
+struct node_outcome {
     enum err err;
     struct errmsg errmsg;
     struct buffer result;
@@ -72,10 +72,10 @@ struct outcome_of {
 };
 
 static void compare(uint64_t seed, const char *what, struct host *h, enum err e,
-                    struct outcome_of *first, bool is_first)
+                    struct node_outcome *first, bool is_first)
 {
     if (e == ERR_IO) {
-        fail_msg("seed %llu, %s: a node stops: %s", (unsigned long long)seed, what, h->errmsg.text);
+        fail_msg("seed %llu, %s: node failed: %s", (unsigned long long)seed, what, h->errmsg.text);
     }
     if (is_first) {
         first->err = e;
@@ -88,22 +88,22 @@ static void compare(uint64_t seed, const char *what, struct host *h, enum err e,
     if (e != first->err || strcmp(h->errmsg.text, first->errmsg.text) != 0 ||
         !bytes_equal(buffer_bytes(&h->result), buffer_bytes(&first->result)) ||
         !state_hash_equal(state_hash(h->state), first->hash)) {
-        fail_msg("seed %llu, %s: nodes differ: %s (%s), %s (%s)", (unsigned long long)seed, what,
+        fail_msg("seed %llu, %s: nodes diverged: %s (%s), %s (%s)", (unsigned long long)seed, what,
                  err_name(first->err), first->errmsg.text, err_name(e), h->errmsg.text);
     }
 }
 
-static void play(uint64_t seed)
+static void run_seed(uint64_t seed)
 {
     struct host *nodes[3];
-    struct outcome_of first = {0};
+    struct node_outcome first = {0};
     struct rng rng;
     rng_seed(&rng, seed);
     for (size_t i = 0; i < 3; i++) {
         nodes[i] = host_new_limited(INSTRUCTIONS_MAX, 0);
     }
-    have_a_past(nodes[1]);
-    const char *source = draw(nodes[0], seed);
+    run_unrelated_work(nodes[1]);
+    const char *source = generate_source(nodes[0], seed);
     for (size_t i = 0; i < 3; i++) {
         nodes[i]->index = 1000;
         buffer_clear(&nodes[i]->result);
@@ -129,9 +129,9 @@ static void play(uint64_t seed)
             if (i == 2 && c % 3 == 1) {
                 restart(nodes[i]);
             }
-            uint64_t began = processor_ms();
+            uint64_t began = cpu_time_ms();
             enum err e = apply(nodes[i], "drawn", name, given);
-            if (processor_ms() - began > COMMAND_MS_MAX) {
+            if (cpu_time_ms() - began > COMMAND_MS_MAX) {
                 fail_msg("seed %llu: %s takes too long", (unsigned long long)seed, name);
             }
             compare(seed, name, nodes[i], e, &first, i == 0);
@@ -145,11 +145,11 @@ static void play(uint64_t seed)
     }
 }
 
-static void drawn_machines_do_the_same_on_all_nodes(void **ctx)
+static void random_machines_are_deterministic(void **ctx)
 {
     (void)ctx;
     for (uint64_t seed = first_seed; seed < first_seed + seeds; seed++) {
-        play(seed);
+        run_seed(seed);
     }
 }
 
@@ -158,7 +158,7 @@ int main(int argc, char **argv)
     first_seed = argc > 1 ? strtoull(argv[1], NULL, 10) : first_seed;
     seeds = argc > 2 ? strtoull(argv[2], NULL, 10) : argc > 1 ? 1 : seeds;
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(drawn_machines_do_the_same_on_all_nodes),
+        cmocka_unit_test(random_machines_are_deterministic),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,14 +1,14 @@
-/* What outlives the process in the page shared with its guardian. */
+/* Tests the state that survives a restart in the page shared with the guardian. */
 #include "rig.h"
 
 #include "node/node_internal.h"
 
-static void a_promise_is_read_back_as_it_was_written(void **ctx)
+static void promise_round_trips(void **ctx)
 {
     (void)ctx;
     static struct guardian_page page;
     struct raft_promise read;
-    assert_true(guardian_page_read_promise(&page, &read)); /* none is known to be none */
+    assert_true(guardian_page_read_promise(&page, &read)); /* An empty promise is valid. */
     assert_int_equal(read.leader, 0);
     struct raft_promise written = {.leader = 3, .term = 9, .until_us = 77};
     written.incarnation.hash[31] = 5;
@@ -17,13 +17,13 @@ static void a_promise_is_read_back_as_it_was_written(void **ctx)
     assert_memory_equal(&read, &written, sizeof read);
 }
 
-static void a_promise_torn_in_writing_is_unknown_until_the_next(void **ctx)
+static void torn_promise_is_unknown_until_rewritten(void **ctx)
 {
     (void)ctx;
     static struct guardian_page page;
     guardian_page_write_promise(&page,
                                 &(struct raft_promise){.leader = 3, .term = 9, .until_us = 77});
-    atomic_fetch_add(&page.promise_seq, 1); /* killed in the middle */
+    atomic_fetch_add(&page.promise_seq, 1); /* Simulate a crash during the write. */
     struct raft_promise read;
     assert_false(guardian_page_read_promise(&page, &read));
     guardian_page_write_promise(&page,
@@ -32,9 +32,9 @@ static void a_promise_torn_in_writing_is_unknown_until_the_next(void **ctx)
     assert_int_equal(read.leader, 4);
 }
 
-/* ---- a node that was killed while it wrote ---- */
+/* ---- Node startup after a torn write --------------------------------------------------------- */
 
-struct host { /* hand-made ports around one simulated disk */
+struct host { /* Stub ports and one simulated disk. */
     struct world *world;
     struct sim_clock clock;
     struct sim_fs *fs;
@@ -42,7 +42,7 @@ struct host { /* hand-made ports around one simulated disk */
     struct guardian_page page;
 };
 
-static void fill(void *ctx, void *out, size_t size_bytes)
+static void fill_entropy(void *ctx, void *out, size_t size_bytes)
 {
     (void)ctx;
     memset(out, 7, size_bytes);
@@ -66,7 +66,7 @@ static struct node *open_node(struct host *h, const struct entropy_port *entropy
     return n;
 }
 
-static void a_node_with_a_torn_promise_is_quiet_for_the_longest_lease(void **ctx)
+static void torn_promise_forces_maximum_quiet_period(void **ctx)
 {
     (void)ctx;
     static struct host h;
@@ -76,10 +76,10 @@ static void a_node_with_a_torn_promise_is_quiet_for_the_longest_lease(void **ctx
     h.fs = sim_fs_new(1, "n1");
     const struct sim_disk_rule rule = {.job = {.min_us = 1, .max_us = 2}};
     sim_executor_init(&h.executor, h.world, h.fs, &rule);
-    const struct entropy_port entropy = {.fill = fill};
+    const struct entropy_port entropy = {.fill = fill_entropy};
     node_free(open_node(&h, &entropy));
     sim_fs_crash_process(h.fs);
-    assert_int_equal(h.page.quiet_until_us, 0); /* it knows that it has promised nothing */
+    assert_int_equal(h.page.quiet_until_us, 0); /* The page shows that no promise was made. */
     atomic_fetch_add(&h.page.promise_seq, 1);
     uint64_t lease_us = cluster_defaults(1).raft.lease_us;
     node_free(open_node(&h, &entropy));
@@ -91,9 +91,9 @@ static void a_node_with_a_torn_promise_is_quiet_for_the_longest_lease(void **ctx
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_promise_is_read_back_as_it_was_written),
-        cmocka_unit_test(a_promise_torn_in_writing_is_unknown_until_the_next),
-        cmocka_unit_test(a_node_with_a_torn_promise_is_quiet_for_the_longest_lease),
+        cmocka_unit_test(promise_round_trips),
+        cmocka_unit_test(torn_promise_is_unknown_until_rewritten),
+        cmocka_unit_test(torn_promise_forces_maximum_quiet_period),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,9 +1,9 @@
-/* Answers that come late: to a question of a process that is no more, and from a log that has gone. */
+/* Tests replies that arrive after a process restart or after a snapshot has replaced the log. */
 #include "rig.h"
 
 static const char get_x[] = "[\"kv\",\"get\",{\"key\":\"x\"},{\"timeout_ms\":9000}]";
 
-/* Waits until the host runs a process that has applied that much. */
+/* Waits until the node on `host` has applied `index`. */
 static void await_applied(struct cluster *c, uint32_t host, raft_index index)
 {
     for (int i = 0; i < 200; i++) {
@@ -16,15 +16,14 @@ static void await_applied(struct cluster *c, uint32_t host, raft_index index)
     fail_msg("n%u has not applied %u", host + 1, (unsigned)index);
 }
 
-/* A follower asks its leader which index a read must see. The answer is on its way for 140 ms; by
- * then the follower is another process, which waits for the answer to a question of its own, and x
- * has changed. Found by the swarm: the late answer was taken for the new one, and the read was
- * stale. */
-static void an_reply_to_a_predecessor_replies_nothing(void **ctx)
+/* A ReadIndex reply is delayed by 140 ms. Meanwhile the follower restarts, x changes, and the
+ * follower sends a new ReadIndex request. Regression test from the swarm: the old reply was matched
+ * to the new request, which caused a stale read. */
+static void reply_to_previous_incarnation_is_ignored(void **ctx)
 {
     (void)ctx;
     struct cluster_options o = cluster_defaults(3);
-    o.datagrams = true; /* frames may outlive the process that they were meant for */
+    o.datagrams = true; /* Frames can be delivered to a restarted process. */
     struct cluster *c = rig_start_with(&o);
     uint32_t leader = cluster_leader(c);
     uint32_t follower = (leader + 1) % 3;
@@ -37,8 +36,8 @@ static void an_reply_to_a_predecessor_replies_nothing(void **ctx)
 
     path->latency = (struct sim_span){.min_us = 140 * MS, .max_us = 140 * MS + 1};
     struct reply to_predecessor;
-    rig_ask(c, follower, "query", get_x, &to_predecessor);
-    assert_true(cluster_run(c, 8 * MS)); /* asked, and answered */
+    rig_send(c, follower, "query", get_x, &to_predecessor);
+    assert_true(cluster_run(c, 8 * MS)); /* The reply is now in flight. */
     *path = sound;
     sim_process_terminate(cluster_host(c, follower), SIM_END_CRASH);
     await_applied(c, follower, first);
@@ -47,7 +46,7 @@ static void an_reply_to_a_predecessor_replies_nothing(void **ctx)
     assert_int_equal(
         rig_call(c, leader, "propose", "[\"kv\",\"set\",{\"key\":\"x\",\"value\":2}]").err, ERR_OK);
     struct reply to_successor;
-    rig_ask(c, follower, "query", get_x, &to_successor);
+    rig_send(c, follower, "query", get_x, &to_successor);
     assert_true(cluster_run(c, 100 * MS));
     assert_int_equal(to_successor.count, 0);
     *path = sound;
@@ -56,26 +55,26 @@ static void an_reply_to_a_predecessor_replies_nothing(void **ctx)
     rig_end(c);
 }
 
-static void lose_acknowledgements(struct cluster *c, uint32_t from, uint32_t to)
+static void drop_acknowledgments(struct cluster *c, uint32_t from, uint32_t to)
 {
     const struct sim_net_drop all = {
         .types = 1u << RAFT_MESSAGE_APPEND_REPLY, .probability = 1, .count = UINT64_MAX};
     sim_net_drop(cluster_net(c), from, to, &all);
 }
 
-/* The leader proposes a change and is cut off. The others commit it, and give the old leader a
- * snapshot, in which that entry cannot be seen. */
-static void a_change_behind_a_snapshot_is_not_called_undone(void **ctx)
+/* The leader proposes a membership change and is partitioned. The other nodes commit the change,
+ * and the old leader receives a snapshot instead of the entry. */
+static void change_covered_by_snapshot_is_not_reported_as_failed(void **ctx)
 {
     (void)ctx;
     struct cluster_options o = cluster_defaults(7);
     o.snapshot.keep_entries = 0;
     struct cluster *c = rig_start_with(&o);
     uint32_t leader = cluster_leader(c);
-    lose_acknowledgements(c, (leader + 1) % 3, leader);
-    lose_acknowledgements(c, (leader + 2) % 3, leader);
+    drop_acknowledgments(c, (leader + 1) % 3, leader);
+    drop_acknowledgments(c, (leader + 2) % 3, leader);
     struct reply a;
-    rig_ask(c, leader, "members_add", "[\"n9\",\"n9:1\",60000]", &a);
+    rig_send(c, leader, "members_add", "[\"n9\",\"n9:1\",60000]", &a);
     assert_true(cluster_run(c, 20 * MS));
     cluster_isolate(c, leader);
     assert_true(cluster_run(c, 5 * SECOND));
@@ -92,8 +91,8 @@ static void a_change_behind_a_snapshot_is_not_called_undone(void **ctx)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(an_reply_to_a_predecessor_replies_nothing),
-        cmocka_unit_test(a_change_behind_a_snapshot_is_not_called_undone),
+        cmocka_unit_test(reply_to_previous_incarnation_is_ignored),
+        cmocka_unit_test(change_covered_by_snapshot_is_not_reported_as_failed),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,4 +1,4 @@
-/* Which requests are those of other web pages. */
+/* Tests for cross-origin request detection and Host header validation. */
 #include "check.h"
 
 #include "wire/http_origin.h"
@@ -8,49 +8,49 @@ static struct bytes text(const char *value)
     return value != NULL ? bytes_of(value, strlen(value)) : (struct bytes){0};
 }
 
-static bool is_foreign(const char *fetch_site, const char *origin)
+static bool is_cross_origin(const char *fetch_site, const char *origin)
 {
     return http_is_cross_origin(&(struct http_origin_headers){
         .fetch_site = text(fetch_site), .origin = text(origin), .host = text("127.0.0.1:7129")});
 }
 
-static void whoever_is_no_browser_is_let_in(void **state)
+static void non_browser_client_is_allowed(void **state)
 {
     (void)state;
-    assert_false(is_foreign(NULL, NULL));
+    assert_false(is_cross_origin(NULL, NULL));
 }
 
-static void a_page_of_another_host_or_port_is_foreign(void **state)
+static void different_host_or_port_is_cross_origin(void **state)
 {
     (void)state;
-    assert_false(is_foreign(NULL, "http://127.0.0.1:7129"));
-    assert_true(is_foreign(NULL, "http://127.0.0.1:8000"));
-    assert_true(is_foreign(NULL, "http://evil.example"));
-    assert_true(is_foreign(NULL, "http://127.0.0.1:71290"));
-    assert_true(is_foreign(NULL, "null"));
-    assert_true(is_foreign(NULL, ""));
-    assert_true(is_foreign(NULL, "://"));
+    assert_false(is_cross_origin(NULL, "http://127.0.0.1:7129"));
+    assert_true(is_cross_origin(NULL, "http://127.0.0.1:8000"));
+    assert_true(is_cross_origin(NULL, "http://evil.example"));
+    assert_true(is_cross_origin(NULL, "http://127.0.0.1:71290"));
+    assert_true(is_cross_origin(NULL, "null"));
+    assert_true(is_cross_origin(NULL, ""));
+    assert_true(is_cross_origin(NULL, "://"));
 }
 
-static void an_origin_without_a_host_to_compare_with_is_foreign(void **state)
+static void origin_without_host_header_is_cross_origin(void **state)
 {
     (void)state;
     assert_true(http_is_cross_origin(&(struct http_origin_headers){.origin = text("http://a")}));
 }
 
-static void what_the_browser_says_of_the_site_counts_more(void **state)
+static void sec_fetch_site_takes_precedence(void **state)
 {
     (void)state;
-    assert_true(is_foreign("cross-site", NULL)); /* an image in somebody's page */
-    assert_true(is_foreign("same-site", NULL));  /* another port of this machine */
-    assert_true(is_foreign("", NULL));
-    assert_true(is_foreign("cross-site", "http://127.0.0.1:7129"));
-    assert_false(is_foreign("none", NULL)); /* typed by hand */
-    assert_false(is_foreign("same-origin", NULL));
-    assert_false(is_foreign("same-origin", "https://behind.a.proxy"));
+    assert_true(is_cross_origin("cross-site", NULL)); /* An image embedded in another site. */
+    assert_true(is_cross_origin("same-site", NULL));  /* Another port on the same host. */
+    assert_true(is_cross_origin("", NULL));
+    assert_true(is_cross_origin("cross-site", "http://127.0.0.1:7129"));
+    assert_false(is_cross_origin("none", NULL)); /* A URL entered by the user. */
+    assert_false(is_cross_origin("same-origin", NULL));
+    assert_false(is_cross_origin("same-origin", "https://behind.a.proxy"));
 }
 
-static void a_host_is_an_address_or_one_of_the_names_of_this_node(void **state)
+static void host_must_be_ip_address_or_known_name(void **state)
 {
     (void)state;
     static const char names[] = "web1 moon.example.com";
@@ -79,7 +79,7 @@ static void a_host_is_an_address_or_one_of_the_names_of_this_node(void **state)
     for (size_t i = 0; i < sizeof known / sizeof *known; i++) {
         assert_true(http_host_is_known(text(known[i]), names));
     }
-    assert_true(http_host_is_known((struct bytes){0}, "")); /* no browser */
+    assert_true(http_host_is_known((struct bytes){0}, "")); /* Not a browser. */
     for (size_t i = 0; i < sizeof unknown / sizeof *unknown; i++) {
         assert_false(http_host_is_known(text(unknown[i]), names));
     }
@@ -88,11 +88,11 @@ static void a_host_is_an_address_or_one_of_the_names_of_this_node(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(whoever_is_no_browser_is_let_in),
-        cmocka_unit_test(a_page_of_another_host_or_port_is_foreign),
-        cmocka_unit_test(an_origin_without_a_host_to_compare_with_is_foreign),
-        cmocka_unit_test(what_the_browser_says_of_the_site_counts_more),
-        cmocka_unit_test(a_host_is_an_address_or_one_of_the_names_of_this_node),
+        cmocka_unit_test(non_browser_client_is_allowed),
+        cmocka_unit_test(different_host_or_port_is_cross_origin),
+        cmocka_unit_test(origin_without_host_header_is_cross_origin),
+        cmocka_unit_test(sec_fetch_site_takes_precedence),
+        cmocka_unit_test(host_must_be_ip_address_or_known_name),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

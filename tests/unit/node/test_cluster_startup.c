@@ -1,4 +1,4 @@
-/* The first moments of a cluster: no leader yet, no machine, and clients that are there already. */
+/* Tests requests that reach a new cluster before it has a leader or a state machine. */
 #include "rig.h"
 
 enum { SEEDS = 20 };
@@ -15,14 +15,14 @@ static struct cluster *boot(uint64_t seed)
         cluster_isolate(c, host);
     }
     cluster_boot_all(c);
-    assert_true(cluster_run(c, 20 * MS)); /* all processes are up; nobody leads yet */
+    assert_true(cluster_run(c, 20 * MS)); /* All nodes are running, but none is the leader yet. */
     assert_int_equal(cluster_leader(c), CLUSTER_NO_HOST);
     cluster_heal(c);
     return c;
 }
 
-/* Nobody is there to be waited for: the election timeouts have no part in it. */
-static void a_new_cluster_has_a_leader_at_once(void **ctx)
+/* A new cluster has no previous leader, so it need not wait for an election timeout. */
+static void new_cluster_elects_leader_immediately(void **ctx)
 {
     (void)ctx;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -36,17 +36,17 @@ static void a_new_cluster_has_a_leader_at_once(void **ctx)
     }
 }
 
-/* What was asked before there was a leader, at the node that comes to lead and at the others. */
-static void reads_and_commands_that_wait_for_the_first_leader_find_the_machine(void **ctx)
+/* Sends requests to every node before the first election. */
+static void requests_before_election_wait_for_machine(void **ctx)
 {
     (void)ctx;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
         struct cluster *c = boot(seed);
         struct reply reads[3], by_lease[3], writes[3];
         for (uint32_t i = 0; i < 3; i++) {
-            rig_ask(c, i, "query", get, &reads[i]);
-            rig_ask(c, i, "query", get_by_lease, &by_lease[i]);
-            rig_ask(c, i, "propose", set, &writes[i]);
+            rig_send(c, i, "query", get, &reads[i]);
+            rig_send(c, i, "query", get_by_lease, &by_lease[i]);
+            rig_send(c, i, "propose", set, &writes[i]);
         }
         for (uint32_t i = 0; i < 3; i++) {
             rig_await(c, &reads[i], 5 * SECOND);
@@ -60,8 +60,9 @@ static void reads_and_commands_that_wait_for_the_first_leader_find_the_machine(v
     }
 }
 
-/* The same as soon as somebody leads: its no-op is committed before the machine is. */
-static void reads_find_the_machine_from_the_first_leaders_first_moment_on(void **ctx)
+/* The leader's no-op entry commits before the state machine is installed. Reads must not run in
+ * between. */
+static void reads_after_election_wait_for_machine(void **ctx)
 {
     (void)ctx;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -72,7 +73,7 @@ static void reads_find_the_machine_from_the_first_leaders_first_moment_on(void *
         static struct reply a[3 * 40];
         for (int i = 0; i < 40; i++) {
             for (uint32_t host = 0; host < 3; host++) {
-                rig_ask(c, host, "query", i % 2 == 0 ? get : get_by_lease, &a[3 * i + (int)host]);
+                rig_send(c, host, "query", i % 2 == 0 ? get : get_by_lease, &a[3 * i + (int)host]);
             }
             assert_true(cluster_run(c, 250));
         }
@@ -84,8 +85,8 @@ static void reads_find_the_machine_from_the_first_leaders_first_moment_on(void *
     }
 }
 
-/* They wait for the shipped machine even if it cannot be installed, but not longer than that. */
-static void a_machine_that_does_not_install_holds_up_nothing(void **ctx)
+/* Requests wait for the built-in state machine only until its installation fails. */
+static void failed_install_does_not_block_requests(void **ctx)
 {
     (void)ctx;
     static const char source[] = "return { name='kv', version=1, init=function(st) error('no') end,"
@@ -96,14 +97,14 @@ static void a_machine_that_does_not_install_holds_up_nothing(void **ctx)
     struct cluster *c = rig_start_with(&o);
     struct reply a = rig_call(c, cluster_leader(c), "query", get);
     assert_rejected(a, ERR_NOT_FOUND);
-    assert_non_null(strstr(a.message, "no machine is named"));
+    assert_non_null(strstr(a.message, "unknown state machine"));
     struct reply barrier = rig_call(c, cluster_leader(c), "barrier", "[]");
     assert_int_equal(barrier.err, ERR_OK);
     rig_end(c);
 }
 
-/* A test's own commands may come between the election and the end of its round. */
-static void a_submitted_command_goes_behind_the_machine_too(void **ctx)
+/* A test can submit a command between the election and the end of that round. */
+static void submitted_command_is_ordered_after_install(void **ctx)
 {
     (void)ctx;
     struct cluster *c = boot(3);
@@ -113,7 +114,7 @@ static void a_submitted_command_goes_behind_the_machine_too(void **ctx)
     struct node *n = sim_process_node(cluster_host(c, cluster_leader(c)));
     struct raft_pos at;
     assert_int_equal(node_submit(n, bytes_of_string("first"), &at), ERR_OK);
-    assert_int_equal(at.index, 3); /* the term's first entry, the machine, the command */
+    assert_int_equal(at.index, 3); /* After the no-op and the installation entry. */
     sim_process_after_event(cluster_host(c, cluster_leader(c)));
     assert_true(cluster_run(c, SECOND));
     rig_end(c);
@@ -122,11 +123,11 @@ static void a_submitted_command_goes_behind_the_machine_too(void **ctx)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_new_cluster_has_a_leader_at_once),
-        cmocka_unit_test(reads_and_commands_that_wait_for_the_first_leader_find_the_machine),
-        cmocka_unit_test(reads_find_the_machine_from_the_first_leaders_first_moment_on),
-        cmocka_unit_test(a_submitted_command_goes_behind_the_machine_too),
-        cmocka_unit_test(a_machine_that_does_not_install_holds_up_nothing),
+        cmocka_unit_test(new_cluster_elects_leader_immediately),
+        cmocka_unit_test(requests_before_election_wait_for_machine),
+        cmocka_unit_test(reads_after_election_wait_for_machine),
+        cmocka_unit_test(submitted_command_is_ordered_after_install),
+        cmocka_unit_test(failed_install_does_not_block_requests),
     };
-    return cmocka_run_group_tests_name("node/first_moments", tests, NULL, NULL);
+    return cmocka_run_group_tests_name("node/cluster_startup", tests, NULL, NULL);
 }

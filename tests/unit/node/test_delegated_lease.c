@@ -1,11 +1,11 @@
-/* Leadership that works outside of the node: nobody else leads before what a holder was told is
- * over. */
+/* Tests leases that the leader delegates to external processes. No other node may become leader
+ * before a delegated lease expires. */
 #include <inttypes.h>
 #include <stdlib.h>
 
 #include "rig.h"
 
-static uint64_t field(const struct reply *a, const char *name)
+static uint64_t reply_field(const struct reply *a, const char *name)
 {
     char key[32];
     snprintf(key, sizeof key, "\"%s\":", name);
@@ -15,17 +15,18 @@ static uint64_t field(const struct reply *a, const char *name)
     return strncmp(at, "true", 4) == 0 ? 1 : strtoull(at, NULL, 10);
 }
 
-/* Until when its holder may work: true time, counted from before it asked. */
-static uint64_t ask_until(struct cluster *c, uint32_t host, const char *params, struct reply *a)
+/* Requests a lease and returns its expiry in simulation time, measured from the start of the
+ * request. */
+static uint64_t request_lease(struct cluster *c, uint32_t host, const char *params, struct reply *a)
 {
     uint64_t asked_us = world_now_us(cluster_world(c));
     *a = rig_call(c, host, "lead", params);
     assert_int_equal(a->err, ERR_OK);
-    return field(a, "is_leader") != 0 ? asked_us + field(a, "duration_us") : 0;
+    return reply_field(a, "is_leader") != 0 ? asked_us + reply_field(a, "duration_us") : 0;
 }
 
-/* When somebody leads in another term. */
-static uint64_t await_other(struct cluster *c, uint32_t old)
+/* Waits for a leader in a new term and returns the time. */
+static uint64_t await_new_leader(struct cluster *c, uint32_t old)
 {
     uint64_t end_us = world_now_us(cluster_world(c)) + 5 * SECOND;
     while (cluster_leader(c) == old || cluster_leader(c) == CLUSTER_NO_HOST) {
@@ -34,23 +35,23 @@ static uint64_t await_other(struct cluster *c, uint32_t old)
     return world_now_us(cluster_world(c));
 }
 
-static void only_the_leader_lends(void **ctx)
+static void only_leader_delegates_leases(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(3);
     uint32_t leader = cluster_leader(c);
     struct reply a;
-    assert_true(ask_until(c, leader, "[1]", &a) > world_now_us(cluster_world(c)));
-    assert_true(field(&a, "token") > 0);
-    assert_int_equal(field(&a, "transferring"), 0);
-    assert_int_equal(ask_until(c, (leader + 1) % 3, "[1]", &a), 0);
-    assert_int_equal(field(&a, "token"), 0);
+    assert_true(request_lease(c, leader, "[1]", &a) > world_now_us(cluster_world(c)));
+    assert_true(reply_field(&a, "token") > 0);
+    assert_int_equal(reply_field(&a, "transferring"), 0);
+    assert_int_equal(request_lease(c, (leader + 1) % 3, "[1]", &a), 0);
+    assert_int_equal(reply_field(&a, "token"), 0);
     assert_rejected(rig_call(c, leader, "lead", "[]"), ERR_INVALID);
     assert_rejected(rig_call(c, leader, "lead", "[0]"), ERR_INVALID);
     rig_end(c);
 }
 
-static void more_holders_than_there_is_room_for_are_rejected(void **ctx)
+static void lease_holders_are_limited(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(1);
@@ -70,90 +71,91 @@ static void more_holders_than_there_is_room_for_are_rejected(void **ctx)
     rig_end(c);
 }
 
-static void a_death_is_not_certified_before_what_was_lent_is_over(void **ctx)
+static void exit_proof_waits_for_delegated_leases(void **ctx)
 {
     (void)ctx;
     for (int round = 0; round < 2; round++) {
         struct cluster *c = rig_start(3);
         uint32_t leader = cluster_leader(c);
         struct reply a;
-        uint64_t until_us = ask_until(c, leader, "[1]", &a);
+        uint64_t until_us = request_lease(c, leader, "[1]", &a);
         if (round == 1) {
-            ask_until(c, leader, "[1,\"done\"]", &a);
+            request_lease(c, leader, "[1,\"done\"]", &a);
         }
         sim_process_terminate(cluster_host(c, leader), SIM_END_CRASH);
-        uint64_t other_us = await_other(c, leader);
+        uint64_t other_us = await_new_leader(c, leader);
         if (round == 0) {
             assert_true(other_us > until_us);
         } else {
             assert_true(other_us <
-                        until_us); /* otherwise the first half of this test says nothing */
+                        until_us); /* Otherwise the first half of this test is vacuous. */
         }
         rig_end(c);
     }
 }
 
-static void a_hand_over_waits_for_its_holders(void **ctx)
+static void transfer_waits_for_lease_holders(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(3);
     struct world *w = cluster_world(c);
     uint32_t leader = cluster_leader(c);
     struct reply a, transfer;
-    uint64_t until_us = ask_until(c, leader, "[1]", &a);
-    rig_ask(c, leader, "transfer", "[null,5000]", &transfer);
-    for (int i = 0; i < 40; i++) { /* it stops, and asks meanwhile: a second and more */
-        until_us = ask_until(c, leader, "[1]", &a);
+    uint64_t until_us = request_lease(c, leader, "[1]", &a);
+    rig_send(c, leader, "transfer", "[null,5000]", &transfer);
+    for (int i = 0; i < 40; i++) { /* The holder keeps renewing while it shuts down. */
+        until_us = request_lease(c, leader, "[1]", &a);
         assert_true(until_us > world_now_us(w));
-        assert_int_equal(field(&a, "transferring"), 1);
-        assert_int_equal(ask_until(c, leader, "[2]", &a), 0); /* nobody else begins */
+        assert_int_equal(reply_field(&a, "transferring"), 1);
+        assert_int_equal(request_lease(c, leader, "[2]", &a), 0); /* New holders are refused. */
         assert_true(cluster_run(c, 30 * MS));
         assert_int_equal(cluster_leader(c), leader);
     }
-    ask_until(c, leader, "[1,\"done\"]", &a);
+    request_lease(c, leader, "[1,\"done\"]", &a);
     rig_await(c, &transfer, SECOND);
     assert_int_equal(transfer.err, ERR_OK);
-    assert_true(await_other(c, leader) < until_us);
+    assert_true(await_new_leader(c, leader) < until_us);
     rig_end(c);
 }
 
-static void a_hand_over_does_not_wait_for_one_that_is_gone(void **ctx)
+static void transfer_does_not_wait_for_departed_holder(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(3);
     uint32_t leader = cluster_leader(c);
     struct reply a, transfer;
-    uint64_t until_us = ask_until(c, leader, "[1]", &a);
-    rig_ask(c, leader, "transfer", "[null,5000]", &transfer);
+    uint64_t until_us = request_lease(c, leader, "[1]", &a);
+    rig_send(c, leader, "transfer", "[null,5000]", &transfer);
     rig_await(c, &transfer, SECOND);
     assert_int_equal(transfer.err, ERR_OK);
-    uint64_t other_us = await_other(c, leader);
+    uint64_t other_us = await_new_leader(c, leader);
     assert_true(other_us > until_us);
     assert_true(other_us < until_us + 200 * MS);
     rig_end(c);
 }
 
-static void a_hand_over_that_fails_leaves_the_holders_at_work(void **ctx)
+static void failed_transfer_keeps_delegated_leases(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(3);
     uint32_t leader = cluster_leader(c);
     struct reply a, transfer;
-    ask_until(c, leader, "[1]", &a);
-    rig_ask(c, leader, "transfer", "[null,100]", &transfer);
-    while (transfer.count == 0) { /* it does not stop */
-        assert_true(ask_until(c, leader, "[1]", &a) > 0);
+    request_lease(c, leader, "[1]", &a);
+    rig_send(c, leader, "transfer", "[null,100]", &transfer);
+    while (transfer.count == 0) { /* The holder never releases its lease. */
+        assert_true(request_lease(c, leader, "[1]", &a) > 0);
         assert_true(cluster_run(c, 20 * MS));
     }
     assert_int_equal(transfer.err, ERR_TIMEOUT);
-    assert_true(ask_until(c, leader, "[1]", &a) > 0);
-    assert_int_equal(field(&a, "transferring"), 0);
+    assert_true(request_lease(c, leader, "[1]", &a) > 0);
+    assert_int_equal(reply_field(&a, "transferring"), 0);
     assert_int_equal(cluster_leader(c), leader);
     rig_end(c);
 }
 
-/* What load balancers are told (/leader): another may lead before this one has stepped down. */
-static void a_leader_whose_lease_has_lapsed_is_none(void **ctx)
+/* The /leader endpoint depends on this, because a new leader can be elected before the old leader
+ * steps down. */
+static void leader_with_expired_lease_is_not_reported_as_leader(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(3);
@@ -177,13 +179,13 @@ static void a_leader_whose_lease_has_lapsed_is_none(void **ctx)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_leader_whose_lease_has_lapsed_is_none),
-        cmocka_unit_test(only_the_leader_lends),
-        cmocka_unit_test(more_holders_than_there_is_room_for_are_rejected),
-        cmocka_unit_test(a_death_is_not_certified_before_what_was_lent_is_over),
-        cmocka_unit_test(a_hand_over_waits_for_its_holders),
-        cmocka_unit_test(a_hand_over_does_not_wait_for_one_that_is_gone),
-        cmocka_unit_test(a_hand_over_that_fails_leaves_the_holders_at_work),
+        cmocka_unit_test(leader_with_expired_lease_is_not_reported_as_leader),
+        cmocka_unit_test(only_leader_delegates_leases),
+        cmocka_unit_test(lease_holders_are_limited),
+        cmocka_unit_test(exit_proof_waits_for_delegated_leases),
+        cmocka_unit_test(transfer_waits_for_lease_holders),
+        cmocka_unit_test(transfer_does_not_wait_for_departed_holder),
+        cmocka_unit_test(failed_transfer_keeps_delegated_leases),
     };
-    return cmocka_run_group_tests_name("node/lending", tests, NULL, NULL);
+    return cmocka_run_group_tests_name("node/delegated_lease", tests, NULL, NULL);
 }

@@ -1,4 +1,4 @@
-/* What waits: for a caller that takes no answers, for a leader that does not get on. */
+/* Tests requests that are blocked by client backpressure or by a leader that cannot commit. */
 #include "rig.h"
 
 struct caller {
@@ -35,7 +35,7 @@ static void get(struct cluster *c, uint32_t host, const char *level, struct call
     buffer_close(&encoded);
 }
 
-static void a_read_waits_for_who_takes_no_replies_and_holds_up_no_other(void **ctx)
+static void backpressure_blocks_only_that_callers_reads(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(3);
@@ -60,7 +60,7 @@ static void a_read_waits_for_who_takes_no_replies_and_holds_up_no_other(void **c
         assert_int_equal(callers[i].reply.count, i != 2);
         assert_int_equal(callers[i].reply.err, ERR_OK);
     }
-    /* Nor does it hold up a planned stop. */
+    /* The blocked read does not delay a graceful shutdown. */
     sim_process_stop(cluster_host(c, leader));
     assert_true(cluster_run(c, 400 * MS));
     assert_true(sim_process_down(cluster_host(c, leader)));
@@ -69,8 +69,8 @@ static void a_read_waits_for_who_takes_no_replies_and_holds_up_no_other(void **c
     rig_end(c);
 }
 
-/* The caller takes answers again in the very moment in which the read's time is looked at. */
-static void a_read_that_was_held_is_not_late_when_its_turn_comes(void **ctx)
+/* The caller becomes writable at the same moment that the read's deadline is checked. */
+static void deferred_read_does_not_time_out_on_resume(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(1);
@@ -88,18 +88,18 @@ static void a_read_that_was_held_is_not_late_when_its_turn_comes(void **ctx)
     rig_end(c);
 }
 
-static void ask_after(struct cluster *c, uint32_t host, const char *level, raft_index index,
-                      unsigned timeout_ms, struct reply *a)
+static void query_at_index(struct cluster *c, uint32_t host, const char *level, raft_index index,
+                           unsigned timeout_ms, struct reply *a)
 {
     char params[160];
     snprintf(params, sizeof params,
              "[\"kv\",\"get\",{\"key\":\"k\"},"
              "{\"read\":\"%s\",\"index\":%llu,\"timeout_ms\":%u}]",
              level, (unsigned long long)index, timeout_ms);
-    rig_ask(c, host, "query", params, a);
+    rig_send(c, host, "query", params, a);
 }
 
-static void a_query_waits_for_the_entry_that_it_must_see(void **ctx)
+static void query_waits_for_minimum_index(void **ctx)
 {
     (void)ctx;
     const char *set = "[\"kv\",\"set\",{\"key\":\"k\",\"value\":1}]";
@@ -108,10 +108,10 @@ static void a_query_waits_for_the_entry_that_it_must_see(void **ctx)
     struct reply news[9], late, there;
     raft_index next = raft_last_index(node_raft(node_of(c, cluster_leader(c)))) + 1;
     for (uint32_t i = 0; i < 9; i++) {
-        ask_after(c, i % 3, levels[i / 3], next, 60000, &news[i]);
+        query_at_index(c, i % 3, levels[i / 3], next, 60000, &news[i]);
     }
-    ask_after(c, 0, "local", next + 100, 5000, &late);
-    ask_after(c, 1, "local", next - 1, 60000, &there);
+    query_at_index(c, 0, "local", next + 100, 5000, &late);
+    query_at_index(c, 1, "local", next - 1, 60000, &there);
     assert_true(cluster_run(c, 2 * SECOND));
     assert_no_value(there);
     for (uint32_t i = 0; i < 9; i++) {
@@ -129,13 +129,13 @@ static void a_query_waits_for_the_entry_that_it_must_see(void **ctx)
     rig_end(c);
 }
 
-static void who_waits_for_what_comes_next_holds_up_no_planned_stop(void **ctx)
+static void long_poll_does_not_delay_shutdown(void **ctx)
 {
     (void)ctx;
     struct cluster *c = rig_start(3);
     uint32_t host = (cluster_leader(c) + 1) % 3;
     struct reply a;
-    ask_after(c, host, "local", INT64_MAX, 60000, &a);
+    query_at_index(c, host, "local", INT64_MAX, 60000, &a);
     assert_true(cluster_run(c, 100 * MS));
     sim_process_stop(cluster_host(c, host));
     assert_true(cluster_run(c, 400 * MS));
@@ -144,9 +144,9 @@ static void who_waits_for_what_comes_next_holds_up_no_planned_stop(void **ctx)
     rig_end(c);
 }
 
-/* No commit is possible: the third is dead, the disk of the one that was asked stands still. What
- * it gave to the leader is not lost, which it cannot know. */
-static void what_may_be_lost_is_sent_again_ever_more_rarely(void **ctx)
+/* Nothing can commit, because one follower is down and the forwarding follower's disk is stalled.
+ * The forwarding follower cannot tell whether the leader received its command. */
+static void forwarding_retries_back_off(void **ctx)
 {
     (void)ctx;
     const char *set = "[\"kv\",\"set\",{\"key\":\"k\",\"value\":1},{\"timeout_ms\":30000}]";
@@ -157,7 +157,7 @@ static void what_may_be_lost_is_sent_again_ever_more_rarely(void **ctx)
     sim_executor_stall(sim_process_executor(cluster_host(c, asked)), 20 * SECOND);
     raft_index before = raft_last_index(node_raft(node_of(c, leader)));
     struct reply a;
-    rig_ask(c, asked, "propose", set, &a);
+    rig_send(c, asked, "propose", set, &a);
     assert_true(cluster_run(c, 20 * SECOND));
     raft_index grown = raft_last_index(node_raft(node_of(c, leader))) - before;
     assert_in_range(grown, 3, 8);
@@ -171,11 +171,11 @@ static void what_may_be_lost_is_sent_again_ever_more_rarely(void **ctx)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_read_waits_for_who_takes_no_replies_and_holds_up_no_other),
-        cmocka_unit_test(a_read_that_was_held_is_not_late_when_its_turn_comes),
-        cmocka_unit_test(a_query_waits_for_the_entry_that_it_must_see),
-        cmocka_unit_test(who_waits_for_what_comes_next_holds_up_no_planned_stop),
-        cmocka_unit_test(what_may_be_lost_is_sent_again_ever_more_rarely),
+        cmocka_unit_test(backpressure_blocks_only_that_callers_reads),
+        cmocka_unit_test(deferred_read_does_not_time_out_on_resume),
+        cmocka_unit_test(query_waits_for_minimum_index),
+        cmocka_unit_test(long_poll_does_not_delay_shutdown),
+        cmocka_unit_test(forwarding_retries_back_off),
     };
-    return cmocka_run_group_tests_name("node/waiting", tests, NULL, NULL);
+    return cmocka_run_group_tests_name("node/blocked_requests", tests, NULL, NULL);
 }

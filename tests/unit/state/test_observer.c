@@ -1,4 +1,4 @@
-/* Who follows a state is told of what stays, and of nothing else. */
+/* Tests that a state observer is notified of committed changes only. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -20,7 +20,7 @@ static void set(struct state *s, const char *key, const char *value)
     assert_int_equal(state_set(s, bytes_of_string(key), bytes_of_string(value)), ERR_OK);
 }
 
-static void each_write_that_is_for_good_is_told_once(void **state)
+static void committed_write_is_reported_once(void **state)
 {
     (void)state;
     struct state *s = state_new();
@@ -48,7 +48,7 @@ static void each_write_that_is_for_good_is_told_once(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(each_write_that_is_for_good_is_told_once),
+        cmocka_unit_test(committed_write_is_reported_once),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

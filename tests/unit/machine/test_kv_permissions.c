@@ -1,5 +1,5 @@
-/* What a user may ask of kv, and what kv then does: of drawn commands, well formed and not, none that
- * auth/kv.c lets through touches or shows what the user has no right to. */
+/* Randomized test of kv authorization. No command that auth/kv.c allows, even a malformed one, may
+ * modify or reveal a key outside the user's permissions. */
 #include "machine_fixture.h"
 
 #include "auth/permissions.h"
@@ -8,23 +8,24 @@
 
 enum { COMMANDS = 100000 };
 
-static const char *const ours[] = {"a/1", "a/2", "lock/a/1"};
-/* The first of them no right to write is enough for. */
-static const char *const theirs[] = {"tasks/1", "lock/b/1", "a", "a0", "b/1", "t", "~"};
-enum { GUARDED = 2, THEIRS = sizeof theirs / sizeof *theirs };
+static const char *const allowed_keys[] = {"a/1", "a/2", "lock/a/1"};
+/* The first GUARDED keys require more than write permission. */
+static const char *const forbidden_keys[] = {"tasks/1", "lock/b/1", "a", "a0", "b/1", "t", "~"};
+enum { GUARDED = 2, FORBIDDEN = sizeof forbidden_keys / sizeof *forbidden_keys };
 
-static uint32_t draw(struct rng *rng, uint32_t count)
+static uint32_t random_below(struct rng *rng, uint32_t count)
 {
     return (uint32_t)rng_range(rng, 0, count);
 }
 
-static void draw_key(struct rng *rng, struct buffer *out)
+static void generate_key(struct rng *rng, struct buffer *out)
 {
     static const char *const all[] = {"a/1",   "a/2",      "a/",      "a/",     "a0",
                                       "a",     "b/1",      "b/",      "",       "lock",
                                       "lock/", "lock/a/1", "lock/a/", "tasks/", "t"};
-    const char *key = all[draw(rng, 4) > 0 ? draw(rng, 5) : draw(rng, sizeof all / sizeof *all)];
-    switch (draw(rng, 30)) {
+    const char *key = all[random_below(rng, 4) > 0 ? random_below(rng, 5)
+                                                   : random_below(rng, sizeof all / sizeof *all)];
+    switch (random_below(rng, 30)) {
     case 0:
         write_nil(out);
         return;
@@ -39,14 +40,14 @@ static void draw_key(struct rng *rng, struct buffer *out)
     }
 }
 
-static void draw_map(struct rng *rng, const char *op, uint32_t depth, struct buffer *out);
+static void generate_map(struct rng *rng, const char *op, uint32_t depth, struct buffer *out);
 
-static void draw_list(struct rng *rng, bool compares, uint32_t depth, struct buffer *out)
+static void generate_list(struct rng *rng, bool compares, uint32_t depth, struct buffer *out)
 {
     static const char *const ops[] = {"set",    "delete",       "get", "list",
                                       "create", "delete_range", "txn"};
-    uint32_t count = draw(rng, 3);
-    if (draw(rng, 30) == 0) { /* Lua takes this for a list, too */
+    uint32_t count = random_below(rng, 3);
+    if (random_below(rng, 30) == 0) { /* Lua also treats this map as a list. */
         write_map(out, 1);
         write_u64(out, 1);
         count = 1;
@@ -54,34 +55,35 @@ static void draw_list(struct rng *rng, bool compares, uint32_t depth, struct buf
         write_array(out, count);
     }
     for (uint32_t i = 0; i < count; i++) {
-        draw_map(rng, compares ? "=" : ops[draw(rng, depth > 2 ? 6 : 7)], depth + 1, out);
+        generate_map(rng, compares ? "=" : ops[random_below(rng, depth > 2 ? 6 : 7)], depth + 1,
+                     out);
     }
 }
 
-static void draw_field(struct rng *rng, const char *name, uint32_t depth, struct buffer *out)
+static void generate_field(struct rng *rng, const char *name, uint32_t depth, struct buffer *out)
 {
     write_text(out, name);
     if (strcmp(name, "ops") == 0 || strcmp(name, "otherwise") == 0 ||
         strcmp(name, "compare") == 0) {
-        draw_list(rng, strcmp(name, "compare") == 0, depth, out);
+        generate_list(rng, strcmp(name, "compare") == 0, depth, out);
     } else if (strcmp(name, "fence") == 0) {
         write_map(out, 2);
-        write_text_field(out, "name", draw(rng, 2) == 0 ? "a" : "b");
-        write_u64_field(out, "token", 1 + draw(rng, 3));
+        write_text_field(out, "name", random_below(rng, 2) == 0 ? "a" : "b");
+        write_u64_field(out, "token", 1 + random_below(rng, 3));
     } else if (strcmp(name, "version") == 0 || strcmp(name, "limit") == 0) {
-        write_u64(out, draw(rng, 3));
+        write_u64(out, random_below(rng, 3));
     } else if (strcmp(name, "previous") == 0) {
         write_bool(out, true);
     } else {
-        draw_key(rng, out);
+        generate_key(rng, out);
     }
 }
 
-/* Mostly what the operation takes; anything may be there twice. */
-static void draw_map(struct rng *rng, const char *op, uint32_t depth, struct buffer *out)
+/* Generates mostly valid arguments for the operation. Any field may be duplicated. */
+static void generate_map(struct rng *rng, const char *op, uint32_t depth, struct buffer *out)
 {
     static const struct {
-        const char *name, *of; /* operations */
+        const char *name, *of; /* Field name and the operations that accept it. */
     } fields[] = {
         {"key", "set delete get ="},
         {"prefix", "create list delete_range ="},
@@ -102,28 +104,28 @@ static void draw_map(struct rng *rng, const char *op, uint32_t depth, struct buf
     for (size_t i = 0; i < sizeof fields / sizeof *fields; i++) {
         bool fits = strstr(fields[i].of, op) != NULL;
         for (int twice = 0; twice < 2; twice++) {
-            if (draw(rng, 100) < (twice > 0 ? 1u : fits ? 60u : 1u)) {
+            if (random_below(rng, 100) < (twice > 0 ? 1u : fits ? 60u : 1u)) {
                 chosen[count++] = fields[i].name;
             }
         }
     }
     write_map(out, count + (depth > 0));
     for (uint32_t i = 0; i < count; i++) {
-        draw_field(rng, chosen[i], depth, out);
+        generate_field(rng, chosen[i], depth, out);
     }
     if (depth > 0) {
         write_text_field(out, "op", op);
     }
 }
 
-/* What the user has no right to, as text. */
-static void show_theirs(struct host *h, size_t count, struct buffer *out)
+/* Formats the contents of the forbidden keys. */
+static void dump_forbidden_keys(struct host *h, size_t count, struct buffer *out)
 {
     buffer_clear(out);
     for (size_t i = 0; i < count; i++) {
         struct buffer args = {0};
         write_map(&args, 1);
-        write_text_field(&args, "key", theirs[i]);
+        write_text_field(&args, "key", forbidden_keys[i]);
         const struct machine_query q = {.machine = bytes_of_string("kv"),
                                         .name = bytes_of_string("get"),
                                         .args = buffer_bytes(&args)};
@@ -162,8 +164,9 @@ static void fill(struct host *h, const char *const *keys, size_t count, const ch
     }
 }
 
-/* count: so many of theirs are out of bounds; sees: but may be read. */
-static void try_all(const char *const *given, size_t count, bool sees)
+/* Runs random commands that must not modify the first `count` forbidden keys. If can_read is set,
+ * the user may read those keys. */
+static void run_random_commands(const char *const *given, size_t count, bool can_read)
 {
     static const char *const names[] = {"set", "delete", "create", "delete_range", "txn", "txn"};
     struct host *h = host_new();
@@ -176,16 +179,16 @@ static void try_all(const char *const *given, size_t count, bool sees)
     write_text(&permissions, given[1]);
     const struct user user = {.name = bytes_of_string("deploy"),
                               .permissions = buffer_bytes(&permissions)};
-    fill(h, theirs, THEIRS, "secret");
-    show_theirs(h, count, &before);
+    fill(h, forbidden_keys, FORBIDDEN, "secret");
+    dump_forbidden_keys(h, count, &before);
     rng_seed(&rng, 1);
     for (uint32_t i = 0; i < COMMANDS; i++) {
-        const char *name = names[draw(&rng, sizeof names / sizeof *names)];
+        const char *name = names[random_below(&rng, sizeof names / sizeof *names)];
         if (i % 100 == 0) {
-            fill(h, ours, sizeof ours / sizeof *ours, "ours");
+            fill(h, allowed_keys, sizeof allowed_keys / sizeof *allowed_keys, "ours");
         }
         buffer_clear(&args);
-        draw_map(&rng, name, 0, &args);
+        generate_map(&rng, name, 0, &args);
         struct errmsg errmsg;
         const struct machine_request q = {.machine = bytes_of_string("kv"),
                                           .name = bytes_of_string(name),
@@ -195,8 +198,8 @@ static void try_all(const char *const *given, size_t count, bool sees)
             continue;
         }
         done += run(h, name, buffer_bytes(&args)) == ERR_OK;
-        bool shows = !sees && memmem(h->result.data, h->result.size, "secret", 6) != NULL;
-        show_theirs(h, count, &after);
+        bool shows = !can_read && memmem(h->result.data, h->result.size, "secret", 6) != NULL;
+        dump_forbidden_keys(h, count, &after);
         if (shows || !bytes_equal(buffer_bytes(&before), buffer_bytes(&after))) {
             fail_msg("%s %s", name, show(h, buffer_bytes(&args)));
         }
@@ -209,22 +212,22 @@ static void try_all(const char *const *given, size_t count, bool sees)
     host_free(h);
 }
 
-static void what_is_let_through_touches_and_shows_nothing_else(void **state)
+static void authorized_commands_access_only_permitted_keys(void **state)
 {
     (void)state;
-    try_all((const char *const[]){"write a/", "lock a"}, THEIRS, false);
+    run_random_commands((const char *const[]){"write a/", "lock a"}, FORBIDDEN, false);
 }
 
-static void who_may_write_all_keys_takes_no_lock_and_runs_no_programs(void **state)
+static void write_permission_excludes_locks_and_tasks(void **state)
 {
     (void)state;
-    try_all((const char *const[]){"write", "read"}, GUARDED, true);
+    run_random_commands((const char *const[]){"write", "read"}, GUARDED, true);
 }
 
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(what_is_let_through_touches_and_shows_nothing_else),
-        cmocka_unit_test(who_may_write_all_keys_takes_no_lock_and_runs_no_programs)};
+        cmocka_unit_test(authorized_commands_access_only_permitted_keys),
+        cmocka_unit_test(write_permission_excludes_locks_and_tasks)};
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

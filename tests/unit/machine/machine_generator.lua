@@ -1,6 +1,6 @@
 -- luacheck: no max line length
--- Draws a state machine from a seed: legal Lua, and odd. What it keeps in st are results and messages of whatever
--- it did, so that anything that differs between nodes shows in the state. Returns the source.
+-- Returns the source of a random state machine, generated from a seed. The state machine stores
+-- every result and error message in st, so any nondeterminism changes the state.
 local seed = ...
 math.randomseed(seed)
 local random = math.random

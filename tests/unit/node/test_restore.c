@@ -1,5 +1,5 @@
-/* A new cluster of one, from a survivor and from a backup: with all that was there, far enough ahead,
- * and whatever the step at which the machine fails. */
+/* Tests creating a single-node cluster from a surviving member or a backup. The result must keep
+ * all data, advance the term and index far enough, and tolerate a crash at any step. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -23,10 +23,10 @@
 
 enum { MEMBERS = 3, SURVIVOR = 3, COMMANDS = 20, TERM = 4, SEGMENT_BYTES = 256 << 10 };
 #define CLUSTER    UINT64_C(77)
-#define WRITTEN_MS INT64_C(1600000000000) /* the last entry of the old cluster */
+#define WRITTEN_MS INT64_C(1600000000000) /* Time of the old cluster's last entry. */
 #define USER       "ann"
 
-struct bench {
+struct fixture {
     struct sim_fs *disk;
     struct rng rng;
     struct entropy_port entropy;
@@ -35,7 +35,7 @@ struct bench {
     struct restore_env r;
 };
 
-static void fill(void *ctx, void *out, size_t size)
+static void fill_entropy(void *ctx, void *out, size_t size)
 {
     struct rng *rng = ctx;
     for (size_t i = 0; i < size; i++) {
@@ -51,26 +51,26 @@ static uint64_t now_us(void *ctx)
 
 static int64_t wall_ms(void *ctx)
 {
-    return ((const struct bench *)ctx)->wall_ms;
+    return ((const struct fixture *)ctx)->wall_ms;
 }
 
-static void begin(struct bench *b, uint64_t seed)
+static void fixture_init(struct fixture *b, uint64_t seed)
 {
-    *b = (struct bench){.disk = sim_fs_new(seed, "data")};
+    *b = (struct fixture){.disk = sim_fs_new(seed, "data")};
     rng_seed(&b->rng, seed);
-    b->entropy = (struct entropy_port){.ctx = &b->rng, .fill = fill};
+    b->entropy = (struct entropy_port){.ctx = &b->rng, .fill = fill_entropy};
     b->clock = (struct clock_port){.ctx = b, .now_us = now_us, .wall_ms = wall_ms};
     b->wall_ms = WRITTEN_MS;
     b->r = (struct restore_env){
         .fs = sim_fs_port(b->disk), .entropy = &b->entropy, .clock = &b->clock};
 }
 
-static void end(struct bench *b)
+static void fixture_close(struct fixture *b)
 {
     sim_fs_free(b->disk);
 }
 
-/* ---- what a node has left ------------------------------------------------------------------- */
+/* ---- Data directory setup -------------------------------------------------------------------- */
 
 static void on_durable(void *ctx, uint64_t write_seq, struct store_pos last)
 {
@@ -85,23 +85,23 @@ static void on_failed(void *ctx, enum err err, const struct errmsg *errmsg)
     fail_msg("%s", errmsg->text);
 }
 
-static void take_machine(struct entry *e, const char *file)
+static void make_machine_entry(struct entry *e, const char *file)
 {
     e->kind = ENTRY_MACHINE;
     e->payload = embed_find(file);
     assert_non_null(e->payload.data);
 }
 
-static struct slice body_of(uint32_t i)
+static struct slice make_entry_body(uint32_t i)
 {
     struct buffer body = {0}, payload = {0};
     struct entry e = {
         .kind = ENTRY_NOOP, .cluster_time_ms = i, .wall_ms = WRITTEN_MS - COMMANDS + i};
     char text[40] = "";
     if (i == 2) {
-        take_machine(&e, "moonkeeper/machines/kv.sm.lua");
+        make_machine_entry(&e, "moonkeeper/machines/kv.sm.lua");
     } else if (i == 3) {
-        take_machine(&e, "moonkeeper/machines/users.sm.lua");
+        make_machine_entry(&e, "moonkeeper/machines/users.sm.lua");
     } else if (i == 4) {
         e.kind = ENTRY_COMMAND;
         e.machine = bytes_of_string(AUTH_USERS_MACHINE);
@@ -130,9 +130,9 @@ static struct slice body_of(uint32_t i)
     return slice;
 }
 
-/* The store of n3, whose cluster begins with it and those from `first` on. */
-static struct store *found(struct bench *b, uint32_t first, struct inline_disk *disk,
-                           struct store_pos *last)
+/* Creates the store of n3 in a cluster whose initial members are numbered from `first`. */
+static struct store *bootstrap_store(struct fixture *b, uint32_t first, struct inline_disk *disk,
+                                     struct store_pos *last)
 {
     struct store *store;
     struct store_recovered recovered;
@@ -164,15 +164,16 @@ static struct store *found(struct bench *b, uint32_t first, struct inline_disk *
     return store;
 }
 
-/* Of three members, the third, which has voted in a later term than its log is of. */
-static void leave_survivor(struct bench *b)
+/* Creates the data directory of the third of three members. Its current term is later than its last
+ * log entry. */
+static void create_survivor(struct fixture *b)
 {
     struct inline_disk disk;
     struct store_pos last = {0};
-    struct store *store = found(b, 1, &disk, &last);
+    struct store *store = bootstrap_store(b, 1, &disk, &last);
     struct store_entry entries[COMMANDS];
     for (uint32_t i = 0; i < COMMANDS; i++) {
-        entries[i] = (struct store_entry){.term = TERM, .body = body_of(i + 1)};
+        entries[i] = (struct store_entry){.term = TERM, .body = make_entry_body(i + 1)};
     }
     store_write(store, &(struct store_write){.write_seq = 1,
                                              .hard_state = true,
@@ -189,7 +190,7 @@ static void leave_survivor(struct bench *b)
     store_close(store);
 }
 
-/* ---- what starts there ---------------------------------------------------------------------- */
+/* ---- Node startup ---------------------------------------------------------------------------- */
 
 struct started {
     enum err err;
@@ -203,7 +204,7 @@ struct started {
     struct membership members;
 };
 
-static struct started start_node(struct bench *b)
+static struct started start_node(struct fixture *b)
 {
     struct started s = {0};
     struct inline_disk disk;
@@ -241,7 +242,7 @@ static struct started start_node(struct bench *b)
     return s;
 }
 
-static void assert_revived(const struct started *s, uint64_t times)
+static void assert_restored(const struct started *s, uint64_t times)
 {
     assert_string_equal(s->errmsg.text, "");
     assert_int_equal(s->err, ERR_OK);
@@ -256,14 +257,14 @@ static void assert_revived(const struct started *s, uint64_t times)
     assert_true(s->keys >= COMMANDS - 2);
 }
 
-static enum err recover(struct bench *b, struct errmsg *errmsg)
+static enum err recover(struct fixture *b, struct errmsg *errmsg)
 {
     struct survivor found;
     enum err err = restore_inspect(&b->r, &found, errmsg);
     return err == ERR_OK ? restore_from_survivor(&b->r, &found, errmsg) : err;
 }
 
-static void must_recover(struct bench *b)
+static void must_recover(struct fixture *b)
 {
     struct errmsg errmsg = {""};
     enum err err = recover(b, &errmsg);
@@ -271,7 +272,7 @@ static void must_recover(struct bench *b)
     assert_int_equal(err, ERR_OK);
 }
 
-static void crash(struct bench *b, bool host)
+static void crash(struct fixture *b, bool host)
 {
     if (host) {
         sim_fs_crash_host(b->disk);
@@ -280,17 +281,17 @@ static void crash(struct bench *b, bool host)
     }
 }
 
-/* ---- a survivor ----------------------------------------------------------------------------- */
+/* ---- Recovery from a surviving member -------------------------------------------------------- */
 
-static void a_survivor_says_what_it_has(void **unused)
+static void survivor_reports_its_contents(void **unused)
 {
     (void)unused;
-    struct bench b;
+    struct fixture b;
     struct survivor found;
     struct errmsg errmsg = {""};
-    begin(&b, 1);
+    fixture_init(&b, 1);
     assert_int_equal(restore_inspect(&b.r, &found, &errmsg), ERR_NOT_FOUND);
-    leave_survivor(&b);
+    create_survivor(&b);
     assert_int_equal(restore_inspect(&b.r, &found, &errmsg), ERR_OK);
     assert_string_equal(found.cluster, "demo");
     assert_string_equal(found.name, "n3");
@@ -298,82 +299,83 @@ static void a_survivor_says_what_it_has(void **unused)
     assert_int_equal(found.last.term, TERM);
     assert_int_equal(found.wall_ms, WRITTEN_MS);
     assert_int_equal(found.members.count, MEMBERS);
-    end(&b);
+    fixture_close(&b);
 }
 
-static void a_survivor_goes_on_alone_with_all_that_its_log_holds(void **unused)
+static void recovery_keeps_entire_log(void **unused)
 {
     (void)unused;
-    struct bench b;
-    begin(&b, 1);
-    leave_survivor(&b);
+    struct fixture b;
+    fixture_init(&b, 1);
+    create_survivor(&b);
     struct started before = start_node(&b);
     assert_int_equal(before.cluster_id, CLUSTER);
     must_recover(&b);
     struct started once = start_node(&b);
-    assert_revived(&once, 1);
+    assert_restored(&once, 1);
     assert_string_equal(once.members.at[0].address, "10.0.0.3:7118");
     assert_int_equal(once.members.at[0].key[2], 3);
     must_recover(&b); /* from a snapshot this time */
     struct started twice = start_node(&b);
-    assert_revived(&twice, 2);
+    assert_restored(&twice, 2);
     assert_true(twice.cluster_id != once.cluster_id);
     assert_true(state_hash_equal(twice.hash, once.hash));
-    end(&b);
+    fixture_close(&b);
 }
 
-/* As after a second thought: the log of the old cluster is still there then. */
-static void a_second_recovery_before_the_first_start_loses_nothing(void **unused)
+/* The old cluster's log still exists when recovery is repeated before the first start. */
+static void repeated_recovery_loses_nothing(void **unused)
 {
     (void)unused;
-    struct bench b;
+    struct fixture b;
     struct survivor found;
     struct errmsg errmsg = {""};
-    begin(&b, 1);
-    leave_survivor(&b);
+    fixture_init(&b, 1);
+    create_survivor(&b);
     must_recover(&b);
     assert_int_equal(restore_inspect(&b.r, &found, &errmsg), ERR_OK);
     assert_int_equal(found.last.index, COMMANDS + RESTORE_INDEX_GAP);
     assert_int_equal(found.members.count, 1);
     must_recover(&b);
     struct started s = start_node(&b);
-    assert_revived(&s, 2);
+    assert_restored(&s, 2);
     assert_string_equal(s.members.at[0].address, "10.0.0.3:7118");
     assert_int_equal(s.members.at[0].key[2], 3);
-    end(&b);
+    fixture_close(&b);
 }
 
-static uint64_t operations_of_recovery(struct state_hash *hash)
+static uint64_t count_recovery_operations(struct state_hash *hash)
 {
-    struct bench b;
-    begin(&b, 1);
-    leave_survivor(&b);
+    struct fixture b;
+    fixture_init(&b, 1);
+    create_survivor(&b);
     uint64_t before = sim_fs_operations(b.disk);
     must_recover(&b);
     uint64_t operations = sim_fs_operations(b.disk) - before;
     *hash = start_node(&b).hash;
-    end(&b);
+    fixture_close(&b);
     return operations;
 }
 
-static void recovery_that_fails_at_any_step_is_finished_by_the_next(void **unused)
+static void interrupted_recovery_can_be_retried(void **unused)
 {
     (void)unused;
     struct state_hash hash;
-    uint64_t operations = operations_of_recovery(&hash);
+    uint64_t operations = count_recovery_operations(&hash);
     unsigned rejected = 0;
     assert_true(operations > 20);
     for (uint64_t n = 0; n < operations; n++) {
-        struct bench b;
+        struct fixture b;
         struct errmsg errmsg = {""};
-        begin(&b, n + 1);
-        leave_survivor(&b);
+        fixture_init(&b, n + 1);
+        create_survivor(&b);
         sim_fs_stop_after(b.disk, n);
         assert_int_equal(recover(&b, &errmsg), ERR_IO);
         assert_true(errmsg.text[0] != 0);
         crash(&b, n % 2 != 0);
 
-        /* All of the old, all of the new, or no node. */
+        /* The node must start with the complete old state, the complete new state, or not at
+         * all. */
         struct started between = start_node(&b);
         uint64_t times = 1;
         if (between.err != ERR_OK) {
@@ -383,35 +385,35 @@ static void recovery_that_fails_at_any_step_is_finished_by_the_next(void **unuse
         } else if (between.cluster_id == CLUSTER) {
             assert_int_equal(between.last.index, COMMANDS);
         } else {
-            assert_revived(&between, 1);
+            assert_restored(&between, 1);
             times = 2;
         }
         must_recover(&b);
         struct started after = start_node(&b);
-        assert_revived(&after, times);
+        assert_restored(&after, times);
         assert_true(state_hash_equal(after.hash, hash));
-        end(&b);
+        fixture_close(&b);
     }
     assert_true(rejected > 0);
 }
 
-/* ---- a backup ------------------------------------------------------------------------------- */
+/* ---- Restore from a backup ------------------------------------------------------------------- */
 
-static void take_name(void *arg, const char *name)
+static void store_snapshot_name(void *arg, const char *name)
 {
     snprintf(arg, 128, "snapshot/%s", name);
 }
 
-/* What a recovery leaves is as good a file as any. *name: its name there. */
-static void make_backup(struct bench *b, char name[128])
+/* Runs a recovery and uses its snapshot as a backup. Stores the file name in `name`. */
+static void make_backup(struct fixture *b, char name[128])
 {
-    begin(b, 1);
-    leave_survivor(b);
+    fixture_init(b, 1);
+    create_survivor(b);
     must_recover(b);
-    assert_int_equal(b->r.fs->v->list(b->r.fs->ctx, "snapshot", take_name, name), ERR_OK);
+    assert_int_equal(b->r.fs->v->list(b->r.fs->ctx, "snapshot", store_snapshot_name, name), ERR_OK);
 }
 
-static enum err restore(struct bench *b, const struct bench *from, const char *name,
+static enum err restore(struct fixture *b, const struct fixture *from, const char *name,
                         struct errmsg *errmsg)
 {
     const struct restore_member self = {.cluster = "demo", .name = "n3", .address = "10.0.0.9:1"};
@@ -426,101 +428,103 @@ static enum err restore(struct bench *b, const struct bench *from, const char *n
     return err;
 }
 
-static void a_backup_becomes_a_cluster_in_a_new_directory_only(void **unused)
+static void restore_requires_new_directory(void **unused)
 {
     (void)unused;
-    struct bench from, b;
+    struct fixture from, b;
     char name[128];
     struct errmsg errmsg = {""};
     make_backup(&from, name);
     struct state_hash hash = start_node(&from).hash;
-    begin(&b, 2);
+    fixture_init(&b, 2);
     assert_int_equal(restore(&b, &from, name, &errmsg), ERR_OK);
     struct started s = start_node(&b);
-    assert_revived(&s, 2);
+    assert_restored(&s, 2);
     assert_string_equal(s.members.at[0].address, "10.0.0.9:1");
     assert_true(state_hash_equal(s.hash, hash));
 
-    /* Once more is nothing new; another backup is refused. */
+    /* Restoring the same backup again is a no-op. A different backup is rejected. */
     assert_int_equal(restore(&b, &from, name, &errmsg), ERR_OK);
     assert_int_equal(start_node(&b).cluster_id, s.cluster_id);
     must_recover(&from);
-    assert_int_equal(from.r.fs->v->list(from.r.fs->ctx, "snapshot", take_name, name), ERR_OK);
+    assert_int_equal(from.r.fs->v->list(from.r.fs->ctx, "snapshot", store_snapshot_name, name),
+                     ERR_OK);
     assert_int_equal(restore(&b, &from, name, &errmsg), ERR_EXISTS);
     assert_int_equal(start_node(&b).cluster_id, s.cluster_id);
-    end(&b);
-    end(&from);
+    fixture_close(&b);
+    fixture_close(&from);
 }
 
-/* They may be there one after the other, and the resources that tokens protect outlive them. */
-static void clusters_of_the_same_state_give_out_nothing_twice(void **unused)
+/* Resources protected by fencing tokens outlive the clusters that are restored from one backup. */
+static void restored_clusters_never_reuse_tokens(void **unused)
 {
     (void)unused;
     enum { LIVED_MS = 1000, ENTRIES = 1000000 };
-    struct bench from, b;
+    struct fixture from, b;
     char name[128];
     struct errmsg errmsg = {""};
     raft_index first[2];
     make_backup(&from, name);
     for (int i = 0; i < 2; i++) {
-        begin(&b, 2);
+        fixture_init(&b, 2);
         b.wall_ms += (i + 1) * LIVED_MS;
         assert_int_equal(restore(&b, &from, name, &errmsg), ERR_OK);
         first[i] = start_node(&b).last.index;
-        end(&b);
+        fixture_close(&b);
     }
     assert_true(first[1] > first[0] + ENTRIES);
-    end(&from);
+    fixture_close(&from);
     for (int i = 0; i < 2; i++) {
-        begin(&b, 1);
-        leave_survivor(&b);
+        fixture_init(&b, 1);
+        create_survivor(&b);
         b.wall_ms += (i + 1) * LIVED_MS;
         must_recover(&b);
         first[i] = start_node(&b).last.index;
-        end(&b);
+        fixture_close(&b);
     }
     assert_true(first[1] > first[0] + ENTRIES);
 }
 
-static void a_restoration_that_fails_at_any_step_is_finished_by_the_next(void **unused)
+static void interrupted_restore_can_be_retried(void **unused)
 {
     (void)unused;
-    struct bench from, b;
+    struct fixture from, b;
     char name[128];
     struct errmsg errmsg = {""};
     make_backup(&from, name);
-    begin(&b, 1);
+    fixture_init(&b, 1);
     assert_int_equal(restore(&b, &from, name, &errmsg), ERR_OK);
     uint64_t operations = sim_fs_operations(b.disk);
-    end(&b);
+    fixture_close(&b);
     assert_true(operations > 20);
     for (uint64_t n = 0; n < operations; n++) {
-        begin(&b, n + 1);
+        fixture_init(&b, n + 1);
         sim_fs_stop_after(b.disk, n);
         assert_int_equal(restore(&b, &from, name, &errmsg), ERR_IO);
         crash(&b, n % 2 != 0);
-        if (n % 3 == 0) { /* somebody starts it */
+        if (n % 3 == 0) { /* Try to start the node before the retry. */
             struct started between = start_node(&b);
             assert_true(between.err == ERR_OK || between.err == ERR_WRONG_CLUSTER);
             if (between.err == ERR_OK && between.cluster_id != 0) {
-                assert_revived(&between, 2);
+                assert_restored(&between, 2);
             }
         }
         errmsg = (struct errmsg){""};
         assert_int_equal(restore(&b, &from, name, &errmsg), ERR_OK);
         assert_string_equal(errmsg.text, "");
         struct started after = start_node(&b);
-        assert_revived(&after, 2);
-        end(&b);
+        assert_restored(&after, 2);
+        fixture_close(&b);
     }
-    end(&from);
+    fixture_close(&from);
 }
 
-/* `init` has made a cluster of this node alone there: an empty one must not begin instead. */
-static void no_node_starts_where_a_restoration_was_cut_short(void **unused)
+/* The directory was initialized as a single-node cluster, which must not start with an empty
+ * state. */
+static void node_does_not_start_after_interrupted_restore(void **unused)
 {
     (void)unused;
-    struct bench from, b;
+    struct fixture from, b;
     char name[128];
     struct errmsg errmsg = {""};
     bool whole = false;
@@ -528,8 +532,8 @@ static void no_node_starts_where_a_restoration_was_cut_short(void **unused)
     struct inline_disk disk;
     make_backup(&from, name);
     for (uint64_t n = 0; !whole; n += 3) {
-        begin(&b, n + 1);
-        store_close(found(&b, SURVIVOR, &disk, NULL));
+        fixture_init(&b, n + 1);
+        store_close(bootstrap_store(&b, SURVIVOR, &disk, NULL));
         sim_fs_stop_after(b.disk, n);
         whole = restore(&b, &from, name, &errmsg) == ERR_OK;
         crash(&b, n % 2 != 0);
@@ -539,31 +543,31 @@ static void no_node_starts_where_a_restoration_was_cut_short(void **unused)
             assert_non_null(strstr(between.errmsg.text, "moonkeeper restore"));
             rejected++;
         } else if (between.cluster_id == CLUSTER) {
-            assert_int_equal(between.term, 0); /* nothing was done yet */
+            assert_int_equal(between.term, 0); /* The restore had not written anything yet. */
         } else {
-            assert_revived(&between, 2);
+            assert_restored(&between, 2);
         }
         errmsg = (struct errmsg){""};
         assert_int_equal(restore(&b, &from, name, &errmsg), ERR_OK);
         struct started after = start_node(&b);
-        assert_revived(&after, 2);
-        end(&b);
+        assert_restored(&after, 2);
+        fixture_close(&b);
     }
     assert_true(rejected > 10);
-    end(&from);
+    fixture_close(&from);
 }
 
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_survivor_says_what_it_has),
-        cmocka_unit_test(a_survivor_goes_on_alone_with_all_that_its_log_holds),
-        cmocka_unit_test(a_second_recovery_before_the_first_start_loses_nothing),
-        cmocka_unit_test(recovery_that_fails_at_any_step_is_finished_by_the_next),
-        cmocka_unit_test(a_backup_becomes_a_cluster_in_a_new_directory_only),
-        cmocka_unit_test(clusters_of_the_same_state_give_out_nothing_twice),
-        cmocka_unit_test(a_restoration_that_fails_at_any_step_is_finished_by_the_next),
-        cmocka_unit_test(no_node_starts_where_a_restoration_was_cut_short),
+        cmocka_unit_test(survivor_reports_its_contents),
+        cmocka_unit_test(recovery_keeps_entire_log),
+        cmocka_unit_test(repeated_recovery_loses_nothing),
+        cmocka_unit_test(interrupted_recovery_can_be_retried),
+        cmocka_unit_test(restore_requires_new_directory),
+        cmocka_unit_test(restored_clusters_never_reuse_tokens),
+        cmocka_unit_test(interrupted_restore_can_be_retried),
+        cmocka_unit_test(node_does_not_start_after_interrupted_restore),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

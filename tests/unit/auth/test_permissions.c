@@ -1,0 +1,121 @@
+/* Tests for permission strings, denial messages and tokens. See unit/machine/test_kv_permissions.c
+ * for kv authorization. */
+#include <setjmp.h>
+#include <stdarg.h>
+#include <stddef.h>
+#include <stdint.h>
+#include <stdio.h>
+#include <string.h>
+
+#include <cmocka.h>
+
+#include "auth/permissions.h"
+#include "auth/token.h"
+#include "wire/writer.h"
+
+static bool has_permission(const char *given, const char *word, const char *argument)
+{
+    struct buffer permissions = {0};
+    write_array(&permissions, 1);
+    write_text(&permissions, given);
+    const struct user user = {.permissions = buffer_bytes(&permissions)};
+    bool found = user_has_permission(&user, word, bytes_of_string(argument));
+    buffer_close(&permissions);
+    return found;
+}
+
+static void permission_matches_by_prefix(void **state)
+{
+    (void)state;
+    assert_true(has_permission("write a/", "write", "a/b") &&
+                has_permission("write a/", "read", "a/b"));
+    assert_false(has_permission("write a/", "write", "a") ||
+                 has_permission("read a/", "write", "a/b"));
+    assert_true(has_permission("lock a", "lock", "a") && has_permission("lock a", "lock", "a/b"));
+    assert_false(has_permission("lock a", "lock", "ab") || has_permission("write", "lock", "a"));
+    assert_true(has_permission("command m", "query", "m") &&
+                has_permission("command", "command", "m"));
+    assert_false(has_permission("command m", "command", "m2") ||
+                 has_permission("query m", "command", "m"));
+    assert_false(has_permission("command", "query", AUTH_USERS_MACHINE));
+    assert_true(has_permission("admin", "query", AUTH_USERS_MACHINE) &&
+                has_permission("admin", "programs", ""));
+    assert_false(has_permission("of another version", "observe", ""));
+}
+
+static const char *denial_message(const struct user *user, const char *word, const char *argument)
+{
+    static struct errmsg errmsg;
+    assert_int_equal(user_require(user, word, bytes_of_string(argument), &errmsg), ERR_DENIED);
+    return errmsg.text;
+}
+
+static void denial_names_required_permission(void **state)
+{
+    (void)state;
+    struct buffer permissions = {0};
+    write_array(&permissions, 1);
+    write_text(&permissions, "observe");
+    const struct user user = {.permissions = buffer_bytes(&permissions)};
+    assert_non_null(strstr(denial_message(&user, "write", "a/b"), "\"write a/b\""));
+    assert_non_null(strstr(denial_message(&user, "write", "lock/a/b/0001"), "\"lock a/b\""));
+    assert_non_null(strstr(denial_message(&user, "write", "tasks/task/"), "\"programs\""));
+    assert_non_null(strstr(denial_message(&user, "query", AUTH_USERS_MACHINE), "\"admin\""));
+    assert_non_null(strstr(denial_message(&user_unauthenticated, "observe", ""), "token"));
+    assert_non_null(strstr(denial_message(&user_anonymous, "programs", ""), "\"programs\""));
+    buffer_close(&permissions);
+}
+
+static void invalid_permission_is_reported(void **state)
+{
+    (void)state;
+    struct errmsg errmsg;
+    assert_int_equal(permission_validate("write a/", &errmsg), ERR_OK);
+    assert_int_equal(permission_validate("wirte a/", &errmsg), ERR_INVALID);
+    assert_non_null(strstr(errmsg.text, "did you mean write"));
+    assert_int_equal(permission_validate("admin a/", &errmsg), ERR_INVALID);
+}
+
+static struct bytes token_from_header(const char *header, struct buffer *out)
+{
+    buffer_clear(out);
+    return token_from_authorization(header, out) ? buffer_bytes(out) : (struct bytes){0};
+}
+
+static void token_is_identified_by_its_secret(void **state)
+{
+    (void)state;
+    const uint8_t random[TOKEN_RANDOM_BYTES] = {1, 2, 3, [31] = 255};
+    char secret[TOKEN_SECRET_MAX], text[200];
+    uint8_t a[TOKEN_HASH_BYTES], b[TOKEN_HASH_BYTES];
+    struct buffer out = {0};
+    token_make(random, secret);
+    assert_int_equal(strlen(secret), 46);
+    snprintf(text, sizeof text, "%s@h:1,i:2#abc", secret);
+    token_hash(bytes_of_string(secret), a);
+    token_hash(bytes_of_string(text), b);
+    assert_true(token_hash_equal(a, b));
+    b[31] ^= 1;
+    assert_false(token_hash_equal(a, b));
+    assert_true(bytes_is(token_nodes(bytes_of_string(text)), "h:1,i:2"));
+    assert_true(bytes_is(token_keys(bytes_of_string(text)), "abc"));
+    assert_int_equal(token_nodes(bytes_of_string(secret)).size, 0);
+    assert_true(bytes_is(token_from_header("bearer  abc", &out), "abc"));
+    assert_true(bytes_is(token_from_header("Basic bWU6YTpi", &out), "a:b"));
+    assert_int_equal(
+        token_from_header("Basic bWU", &out).size + token_from_header("Basic !", &out).size, 0);
+    assert_int_equal(token_from_header("", &out).size + token_from_header("Digest abc", &out).size,
+                     0);
+    buffer_close(&out);
+}
+
+int main(void)
+{
+    const struct CMUnitTest tests[] = {
+        cmocka_unit_test(permission_matches_by_prefix),
+        cmocka_unit_test(denial_names_required_permission),
+        cmocka_unit_test(invalid_permission_is_reported),
+        cmocka_unit_test(token_is_identified_by_its_secret),
+    };
+    return cmocka_run_group_tests(tests, NULL, NULL);
+}
