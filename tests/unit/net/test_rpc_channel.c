@@ -135,7 +135,7 @@ static void timeout_does_not_affect_other_calls(void **state)
     (void)state;
     open_tcp();
     send_request("keep", 10000);
-    run_until(loop, replies == 1);
+    run_until(loop, replies == 1 && pending_call != NULL);
     assert_int_equal(last.err, ERR_TIMEOUT);
     rpc_reply(pending_call, (struct bytes){0}); /* The late reply is ignored. */
     pending_call = NULL;
