@@ -31,11 +31,11 @@ static void quoted_word_round_trips_through_shell(void **state)
         shell_word_add(&command, words[i]);
         FILE *shell = popen(buffer_text(&command), "r"); /* NOLINT(cert-env33-c) */
         assert_non_null(shell);
-        char said[64] = "", expected[64];
-        said[fread(said, 1, sizeof said - 1, shell)] = 0;
+        char output[64] = "", expected[64];
+        output[fread(output, 1, sizeof output - 1, shell)] = 0;
         assert_int_equal(pclose(shell), 0);
         snprintf(expected, sizeof expected, "%s|", words[i]);
-        assert_string_equal(said, expected);
+        assert_string_equal(output, expected);
         buffer_close(&command);
     }
 }

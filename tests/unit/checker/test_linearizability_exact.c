@@ -77,8 +77,8 @@ static bool has_order(struct orders *s, struct text state)
     for (uint32_t i = 0; i < s->h->count && !is_complete; i++) {
         const struct made_operation *o = &s->h->operations[i];
         struct text next = state;
-        bool is_unheard_read = o->function == HISTORY_READ && !has_returned(s, i);
-        if (s->placed[i] || o->invoked >= s->events || is_unheard_read || must_wait(s, i) ||
+        bool is_pending_read = o->function == HISTORY_READ && !has_returned(s, i);
+        if (s->placed[i] || o->invoked >= s->events || is_pending_read || must_wait(s, i) ||
             !apply_operation(s, o, &next)) {
             continue;
         }

@@ -24,7 +24,7 @@ enum { ENTRY = 4711 };
 struct shared {
     char data_dir[64];
     _Atomic int starts;
-    struct guardian_crashes deaths[8]; /* Crash record seen at each node start. */
+    struct guardian_crashes crash_records[8]; /* Crash record seen at each node start. */
 };
 
 static struct shared *shared;
@@ -64,7 +64,7 @@ static int node(void *ctx, const struct guardian_host *host)
 {
     (void)ctx;
     int start = shared->starts++;
-    shared->deaths[start] = host->page->crashes;
+    shared->crash_records[start] = host->page->crashes;
     if (start - first == times) {
         return EXIT_SUCCESS;
     }
@@ -123,16 +123,16 @@ static void sleep_and_kill_self(void)
 
 static void assert_counted(int start, uint32_t count)
 {
-    assert_int_equal(shared->deaths[start].times, count);
-    assert_int_equal(shared->deaths[start].entry, count > 0 ? ENTRY : 0);
+    assert_int_equal(shared->crash_records[start].times, count);
+    assert_int_equal(shared->crash_records[start].entry, count > 0 ? ENTRY : 0);
 }
 
 static void crashes_exits_and_oom_kills_are_counted(void **state)
 {
     (void)state;
-    void (*const ways[])(void) = {abort, exit_process, simulate_oom_kill};
+    void (*const failure_modes[])(void) = {abort, exit_process, simulate_oom_kill};
     for (int i = 0; i < 3; i++) {
-        run(ways[i], 1);
+        run(failure_modes[i], 1);
         assert_counted(2 * i + 1, (uint32_t)i + 1);
     }
 }

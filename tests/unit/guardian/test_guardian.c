@@ -32,7 +32,7 @@ struct shared {
     _Atomic int starts;
     _Atomic int node;
     _Atomic int child, grandchild;
-    _Atomic int heir;
+    _Atomic int holder_pid;
     uint8_t incarnations[8][16];
     bool new_guardian[8];
 };
@@ -154,13 +154,13 @@ static void start_descendants(void)
     const struct supervisor_spec spec = {
         .argv = argv, .environment = none, .deadline_us = UINT64_MAX, .lock_fd = -1};
     struct supervisor *s;
-    struct supervisor_event news;
+    struct supervisor_event event;
     if (supervisor_start(&all, &spec, &s, NULL) != ERR_OK ||
         read(fds[0], text, sizeof text - 1) <= 0 || sscanf(text, "%d", &grandchild) != 1 ||
-        !supervisor_read(s, &news)) {
+        !supervisor_read(s, &event)) {
         _exit(99);
     }
-    shared->child = news.pid;
+    shared->child = event.pid;
     shared->grandchild = grandchild;
 }
 
@@ -249,16 +249,16 @@ static int check_core_limits(void *ctx, const struct guardian_host *host)
                                          .detached = true,
                                          .lock_fd = -1};
     struct supervisor *s;
-    struct supervisor_event news = {.kind = SUPERVISOR_STARTED};
+    struct supervisor_event event = {.kind = SUPERVISOR_STARTED};
     if (getrlimit(RLIMIT_CORE, &own) != 0 || own.rlim_cur > 1 ||
         supervisor_start(&all, &spec, &s, NULL) != ERR_OK) {
         return 2;
     }
-    while (news.kind != SUPERVISOR_EXITED) {
-        supervisor_read(s, &news);
+    while (event.kind != SUPERVISOR_EXITED) {
+        supervisor_read(s, &event);
     }
     supervisor_free(s);
-    return WEXITSTATUS(news.status);
+    return WEXITSTATUS(event.status);
 }
 
 static int wait_for_sigterm(void *ctx, const struct guardian_host *host)
@@ -292,12 +292,12 @@ static int crash_with_large_heap(void *ctx, const struct guardian_host *host)
     (void)ctx;
     if (atomic_load(&shared->starts) == 0) {
         memset(malloc(LARGE_BYTES), 1, LARGE_BYTES);
-        shared->heir = host->page->memory_holder;
+        shared->holder_pid = host->page->memory_holder;
         record_start(host);
         wait_forever();
     }
     record_start(host);
-    return is_dead(shared->heir) ? 0 : 1;
+    return is_dead(shared->holder_pid) ? 0 : 1;
 }
 
 /* ---- Tests ----------------------------------------------------------------------------------- */
@@ -389,7 +389,7 @@ static void exit_is_detected_before_memory_is_freed(void **state)
     kill(guardian, SIGSTOP);
     kill(shared->node, SIGKILL);
     EVENTUALLY(process_state(shared->node) == 'Z');
-    assert_true(resident_bytes(shared->heir) >= LARGE_BYTES);
+    assert_true(resident_bytes(shared->holder_pid) >= LARGE_BYTES);
     kill(guardian, SIGCONT);
     assert_int_equal(wait_for_exit(guardian), 0);
     assert_int_equal(shared->starts, 2);
@@ -404,8 +404,8 @@ static void killing_memory_holder_kills_node(void **state)
 #endif
     pid_t guardian = run(crash_with_large_heap);
     EVENTUALLY(shared->starts == 1);
-    assert_int_not_equal(shared->heir, 0);
-    kill(shared->heir, SIGKILL);
+    assert_int_not_equal(shared->holder_pid, 0);
+    kill(shared->holder_pid, SIGKILL);
     assert_int_equal(wait_for_exit(guardian), 0);
     assert_int_equal(shared->starts, 2);
 }

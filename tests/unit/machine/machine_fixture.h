@@ -1,7 +1,7 @@
 /* Fixture that runs state machines on a standalone state. Arguments are given as Lua expressions,
  * and results are formatted as text. */
-#ifndef TESTS_UNIT_SCRIPT_MACHINE_FIXTURE_H
-#define TESTS_UNIT_SCRIPT_MACHINE_FIXTURE_H
+#ifndef MK_TESTS_MACHINE_FIXTURE_H
+#define MK_TESTS_MACHINE_FIXTURE_H
 
 #include <setjmp.h>
 #include <stdarg.h>

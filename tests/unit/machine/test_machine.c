@@ -773,7 +773,7 @@ static void nondeterministic_features_are_unavailable(void **ctx)
     assert_rejected(h, "m", "format", "nil", ERR_REJECTED, "address");
     assert_rejected(h, "m", "format_zero", "nil", ERR_REJECTED, "address");
     assert_rejected(h, "m", "format_table", "nil", ERR_REJECTED, "to a string deterministically");
-    assert_rejected(h, "m", "pairs", "nil", ERR_REJECTED, "not a table");
+    assert_rejected(h, "m", "pairs", "nil", ERR_REJECTED, "keys, got table");
     assert_applies(h, "m", "missing", "nil", "{}");
 }
 

@@ -401,7 +401,7 @@ static void dialer_verifies_peer_identity(void **state)
     dial(1, 2, port_of(3)); /* n3 listens at n2's address. */
     run_until(loop, nodes[1].log.lines > 0);
     assert_non_null(strstr(nodes[1].log.last, "wrong_node"));
-    assert_non_null(strstr(nodes[1].log.last, "n3 answers at"));
+    assert_non_null(strstr(nodes[1].log.last, "found n3 at"));
     assert_int_equal(nodes[1].rejections, 0); /* Rejecting a peer does not call on_rejected. */
     assert_int_equal(nodes[1].ups, 0);
 }
@@ -859,9 +859,9 @@ static void exit_proof_reaches_peers(void **state)
     open_node(1);
     struct exit_notices *d = new_guardian(1);
     guardian_round(d);
-    for (unsigned deaths = 1; deaths <= 2; deaths++) {
+    for (unsigned exit_proofs = 1; exit_proofs <= 2; exit_proofs++) {
         exit_notices_send(d, &dead, now_us(), TIMEOUT_US);
-        run_until(loop, (guardian_round(d), nodes[1].certificates == deaths));
+        run_until(loop, (guardian_round(d), nodes[1].certificates == exit_proofs));
         assert_int_equal(exit_notices_pending(d), 0);
     }
     assert_int_equal(nodes[1].dead, 2);

@@ -429,9 +429,9 @@ static void global_output_limit_blocks_only_stalled_clients(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){.output_bytes_total = 3 << 20});
-    struct client deaf[8];
+    struct client stalled[8];
     for (int i = 0; i < 8; i++) {
-        deaf[i] = open_stalled_client(20);
+        stalled[i] = open_stalled_client(20);
     }
     /* Reply round-robin until every client is blocked. The total must stay close to the global
      * limit. */
@@ -472,7 +472,7 @@ static void global_output_limit_blocks_only_stalled_clients(void **state)
     }
     pending_count = left;
     for (int i = 0; i < 8; i++) {
-        close_client(&deaf[i]);
+        close_client(&stalled[i]);
     }
     run_until(loop, rpc_server_connections(server) == 0);
 }
@@ -482,16 +482,16 @@ static void stalled_clients_are_dropped_to_bound_total_output(void **state)
 {
     (void)state;
     open_server((struct rpc_server_options){.output_bytes_total = 3 << 20});
-    enum { DEAF = 40 };
-    struct client deaf[DEAF];
+    enum { STALLED = 40 };
+    struct client stalled[STALLED];
     uint32_t replied = 0;
     struct buffer reply = {0};
     static uint8_t zeroes[6 << 20];
     write_bin(&reply, bytes_of(zeroes, sizeof zeroes));
-    for (unsigned i = 0; i < DEAF; i++) {
-        deaf[i] = open_stalled_client(1);
+    for (unsigned i = 0; i < STALLED; i++) {
+        stalled[i] = open_stalled_client(1);
     }
-    for (unsigned i = 0; i < DEAF; i++) {
+    for (unsigned i = 0; i < STALLED; i++) {
         if (rpc_call_can_reply(pending_calls[i])) {
             rpc_reply(pending_calls[i], buffer_bytes(&reply));
             replied++;
@@ -502,14 +502,14 @@ static void stalled_clients_are_dropped_to_bound_total_output(void **state)
     pending_count = 0;
     buffer_close(&reply);
     assert_int_equal(replied, 2);
-    run_until(loop, rpc_server_connections(server) == DEAF - replied);
+    run_until(loop, rpc_server_connections(server) == STALLED - replied);
     struct client good = open_client();
     request(&good, 1, "big");
     run_until(loop, try_receive(&good));
     assert_true(rpc_is_nil(good.last.error));
     close_client(&good);
-    for (unsigned i = 0; i < DEAF; i++) {
-        close_client(&deaf[i]);
+    for (unsigned i = 0; i < STALLED; i++) {
+        close_client(&stalled[i]);
     }
     run_until(loop, rpc_server_connections(server) == 0);
 }
@@ -806,16 +806,16 @@ static void busy_clients_are_served_in_time_slices(void **state)
     (void)state;
     open_server((struct rpc_server_options){0});
     enum { CLIENTS = 20, REQUESTS = 2000 };
-    struct client crowd[CLIENTS];
+    struct client busy_clients[CLIENTS];
     struct buffer b = {0};
     for (uint32_t i = 0; i < REQUESTS; i++) {
         rpc_write_request(&b, i, bytes_of_string("echo"), (struct bytes){0});
     }
     for (unsigned i = 0; i < CLIENTS; i++) {
-        crowd[i] = open_client();
+        busy_clients[i] = open_client();
     }
     for (unsigned i = 0; i < CLIENTS; i++) {
-        send_raw(crowd[i].fd, b.data, b.size);
+        send_raw(busy_clients[i].fd, b.data, b.size);
     }
     /* All clients are readable. A round must serve only some of them, so that peer traffic is not
      * starved. */
@@ -824,7 +824,7 @@ static void busy_clients_are_served_in_time_slices(void **state)
     assert_true(requests < CLIENTS * REQUESTS);
     run_until(loop, requests == CLIENTS * REQUESTS);
     for (unsigned i = 0; i < CLIENTS; i++) {
-        close_client(&crowd[i]);
+        close_client(&busy_clients[i]);
     }
     buffer_close(&b);
 }

@@ -130,11 +130,11 @@ static void tls_and_plaintext_mismatch_is_reported(void **state)
     open_server((struct rpc_server_options){.tls = tls});
     assert_int_equal(call_echo(NULL, 1, &errmsg), ERR_UNREACHABLE);
     assert_non_null(strstr(errmsg.text, "requires TLS"));
-    assert_non_null(strstr(test_log.last, "peer does not use TLS"));
+    assert_non_null(strstr(test_log.last, "client did not use TLS"));
     close_server();
     open_server((struct rpc_server_options){0});
     assert_int_equal(call_echo(&trusted, 1, &errmsg), ERR_UNREACHABLE);
-    assert_non_null(strstr(errmsg.text, "peer does not use TLS"));
+    assert_non_null(strstr(errmsg.text, "client did not use TLS"));
     close_server();
 }
 
@@ -151,17 +151,17 @@ static int send_partial_hello(void)
 static void stalled_handshakes_do_not_block_clients(void **state)
 {
     (void)state;
-    enum { MAX = 10, STRANGERS = 50 };
-    int fds[STRANGERS];
+    enum { MAX = 10, STALLED_CLIENTS = 50 };
+    int fds[STALLED_CLIENTS];
     struct errmsg errmsg = {""};
     open_server((struct rpc_server_options){.tls = tls, .connections_max = MAX});
-    for (int i = 0; i < STRANGERS; i++) {
+    for (int i = 0; i < STALLED_CLIENTS; i++) {
         fds[i] = send_partial_hello();
     }
-    run_until(loop, is_closed(fds[STRANGERS - MAX - 1], NULL));
+    run_until(loop, is_closed(fds[STALLED_CLIENTS - MAX - 1], NULL));
     assert_int_equal(rpc_server_connections(server), MAX);
     assert_int_equal(call_echo(&trusted, 1, &errmsg), ERR_OK);
-    for (int i = 0; i < STRANGERS; i++) {
+    for (int i = 0; i < STALLED_CLIENTS; i++) {
         close(fds[i]);
     }
     close_server();

@@ -105,23 +105,23 @@ static void query_waits_for_minimum_index(void **ctx)
     const char *set = "[\"kv\",\"set\",{\"key\":\"k\",\"value\":1}]";
     static const char *const levels[] = {"local", "linearizable", "lease"};
     struct cluster *c = rig_start(3);
-    struct reply news[9], late, there;
+    struct reply long_poll[9], late, there;
     raft_index next = raft_last_index(node_raft(node_of(c, cluster_leader(c)))) + 1;
     for (uint32_t i = 0; i < 9; i++) {
-        query_at_index(c, i % 3, levels[i / 3], next, 60000, &news[i]);
+        query_at_index(c, i % 3, levels[i / 3], next, 60000, &long_poll[i]);
     }
     query_at_index(c, 0, "local", next + 100, 5000, &late);
     query_at_index(c, 1, "local", next - 1, 60000, &there);
     assert_true(cluster_run(c, 2 * SECOND));
     assert_no_value(there);
     for (uint32_t i = 0; i < 9; i++) {
-        assert_int_equal(news[i].count, 0);
+        assert_int_equal(long_poll[i].count, 0);
     }
     assert_int_equal(rig_call(c, 0, "propose", set).err, ERR_OK);
     assert_true(cluster_run(c, 200 * MS));
     for (uint32_t i = 0; i < 9; i++) {
-        assert_int_equal(news[i].count, 1);
-        assert_non_null(strstr(news[i].result, "\"value\":1"));
+        assert_int_equal(long_poll[i].count, 1);
+        assert_non_null(strstr(long_poll[i].result, "\"value\":1"));
     }
     assert_int_equal(late.count, 0);
     assert_true(cluster_run(c, 5 * SECOND));

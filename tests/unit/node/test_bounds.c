@@ -243,30 +243,30 @@ static void request_changes(struct cluster *c, struct reply *a)
 static void disconnected_callers_release_capacity(void **ctx)
 {
     (void)ctx;
-    enum { PLACES = 65536 };
-    struct reply *a = alloc_zeroed(PLACES + 2, sizeof *a);
+    enum { SLOTS = 65536 };
+    struct reply *a = alloc_zeroed(SLOTS + 2, sizeof *a);
     struct cluster *c = rig_start(1);
     struct reply set = rig_call(c, 0, "propose", "[\"kv\",\"set\",{\"key\":\"a\",\"value\":1}]");
     assert_non_null(strstr(set.result, "\"version\":4"));
     disconnected = false;
-    for (int i = 0; i <= PLACES; i++) {
+    for (int i = 0; i <= SLOTS; i++) {
         request_changes(c, &a[i]);
     }
     sim_process_after_event(cluster_host(c, 0));
     assert_true(cluster_run(c, 2 * SECOND));
     assert_int_equal(a[0].count, 0);
-    assert_int_equal(a[PLACES].err, ERR_BUSY);
+    assert_int_equal(a[SLOTS].err, ERR_BUSY);
     disconnected = true;
     node_review_reads(node_of(c, 0));
     sim_process_after_event(cluster_host(c, 0));
     assert_true(cluster_run(c, SECOND));
     disconnected = false;
-    request_changes(c, &a[PLACES + 1]);
+    request_changes(c, &a[SLOTS + 1]);
     assert_int_equal(a[0].count, 1);
-    assert_int_equal(a[PLACES - 1].count, 1);
+    assert_int_equal(a[SLOTS - 1].count, 1);
     sim_process_after_event(cluster_host(c, 0));
     assert_true(cluster_run(c, SECOND));
-    assert_int_equal(a[PLACES + 1].count, 0);
+    assert_int_equal(a[SLOTS + 1].count, 0);
     rig_end(c);
     free(a);
 }

@@ -327,7 +327,7 @@ static void stop_with_one_successor(uint32_t nth)
 {
     uint32_t leader;
     struct cluster *c = start_with_counter(3, &leader);
-    uint32_t willing = nth == 0 ? next_host(leader) : next_host(next_host(leader));
+    uint32_t successor = nth == 0 ? next_host(leader) : next_host(next_host(leader));
     sim_process_stop(cluster_host(c, leader));
     for (uint32_t i = 0; i < 3; i++) { /* The leader may prefer either follower. */
         if (i != leader) {
@@ -335,14 +335,14 @@ static void stop_with_one_successor(uint32_t nth)
         }
     }
     assert_true(cluster_run(c, 10 * MS));
-    sim_process_resume(cluster_host(c, willing));
+    sim_process_resume(cluster_host(c, successor));
     uint64_t end_us = world_now_us(cluster_world(c)) + 2 * SECOND;
     while (!sim_process_down(cluster_host(c, leader)) && world_now_us(cluster_world(c)) < end_us) {
         assert_true(cluster_run(c, MS));
     }
     assert_true(sim_process_down(cluster_host(c, leader)));
-    assert_int_equal(cluster_leader(c), willing);
-    sim_process_resume(cluster_host(c, 3 - leader - willing));
+    assert_int_equal(cluster_leader(c), successor);
+    sim_process_resume(cluster_host(c, 3 - leader - successor));
     rig_end(c);
 }
 

@@ -56,16 +56,16 @@ static void lease_holders_are_limited(void **ctx)
     (void)ctx;
     struct cluster *c = rig_start(1);
     char params[16];
-    int lent = 0;
+    int delegated = 0;
     enum err err = ERR_OK;
     for (int i = 1; i <= 100 && err == ERR_OK; i++) {
         snprintf(params, sizeof params, "[%d]", i);
         struct reply a = rig_call(c, 0, "lead", params);
         err = a.err;
-        lent += err == ERR_OK;
+        delegated += err == ERR_OK;
     }
     assert_int_equal(err, ERR_BUSY);
-    assert_int_equal(lent, 64);
+    assert_int_equal(delegated, 64);
     assert_int_equal(rig_call(c, 0, "lead", "[7,\"done\"]").err, ERR_OK);
     assert_int_equal(rig_call(c, 0, "lead", "[100]").err, ERR_OK);
     rig_end(c);

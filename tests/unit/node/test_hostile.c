@@ -11,7 +11,7 @@ static void method_parameters_are_validated(void **ctx)
     const struct {
         const char *method, *params;
         enum err err;
-        const char *says;
+        const char *expected;
     } cases[] = {
         {"no_such", "[]", ERR_NOT_FOUND, "unknown method"},
         {"propose", "{}", ERR_INVALID, "must be an array"},
@@ -44,17 +44,17 @@ static void method_parameters_are_validated(void **ctx)
         {"read_index", "[\"soon\"]", ERR_INVALID, "takes"},
         {"barrier", "[100,\"local\"]", ERR_INVALID, "takes"},
         {"transfer", "[7]", ERR_INVALID, "transfer takes"},
-        {"transfer", "[\"n9\"]", ERR_NOT_FOUND, "not a member"},
+        {"transfer", "[\"n9\"]", ERR_NOT_FOUND, "unknown member"},
         {"transfer", "[]", ERR_NOT_FOUND, "no such voter"},
     };
     for (size_t i = 0; i < sizeof cases / sizeof cases[0]; i++) {
         struct reply a = rig_call(c, 0, cases[i].method, cases[i].params);
-        if (a.err != cases[i].err || strstr(a.message, cases[i].says) == NULL) {
+        if (a.err != cases[i].err || strstr(a.message, cases[i].expected) == NULL) {
             print_error("%s %s: %s, %s\n", cases[i].method, cases[i].params, err_name(a.err),
                         a.message);
         }
         assert_int_equal(a.err, cases[i].err);
-        assert_non_null(strstr(a.message, cases[i].says));
+        assert_non_null(strstr(a.message, cases[i].expected));
         assert_true(a.message[0] != 0);
     }
     rig_end(c);

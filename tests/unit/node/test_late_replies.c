@@ -28,7 +28,7 @@ static void reply_to_previous_incarnation_is_ignored(void **ctx)
     uint32_t leader = cluster_leader(c);
     uint32_t follower = (leader + 1) % 3;
     struct sim_net_rule *path = sim_net_rule(cluster_net(c), leader, follower);
-    const struct sim_net_rule sound = *path;
+    const struct sim_net_rule healthy = *path;
     assert_int_equal(
         rig_call(c, leader, "propose", "[\"kv\",\"set\",{\"key\":\"x\",\"value\":1}]").err, ERR_OK);
     assert_true(cluster_run(c, 200 * MS));
@@ -38,7 +38,7 @@ static void reply_to_previous_incarnation_is_ignored(void **ctx)
     struct reply to_predecessor;
     rig_send(c, follower, "query", get_x, &to_predecessor);
     assert_true(cluster_run(c, 8 * MS)); /* The reply is now in flight. */
-    *path = sound;
+    *path = healthy;
     sim_process_terminate(cluster_host(c, follower), SIM_END_CRASH);
     await_applied(c, follower, first);
 
@@ -49,7 +49,7 @@ static void reply_to_previous_incarnation_is_ignored(void **ctx)
     rig_send(c, follower, "query", get_x, &to_successor);
     assert_true(cluster_run(c, 100 * MS));
     assert_int_equal(to_successor.count, 0);
-    *path = sound;
+    *path = healthy;
     rig_await(c, &to_successor, 5 * SECOND);
     assert_non_null(strstr(to_successor.result, "\"value\":2"));
     rig_end(c);

@@ -34,7 +34,7 @@ static struct {
     enum err err[CALLS];
     struct slice result[CALLS];
     long orphans[ORPHANS];
-    unsigned strays_count;
+    unsigned orphans_count;
     unsigned alive_at_release;
 } seen = {.lock = PTHREAD_MUTEX_INITIALIZER, .changed = PTHREAD_COND_INITIALIZER};
 
@@ -59,7 +59,7 @@ static void on_reply(void *ctx, uint64_t call, enum err err, const char *message
     (void)ctx, (void)message;
     pthread_mutex_lock(&seen.lock);
     if (call == RELEASE) {
-        for (unsigned i = 0; i < seen.strays_count; i++) {
+        for (unsigned i = 0; i < seen.orphans_count; i++) {
             seen.alive_at_release += is_running(seen.orphans[i]);
         }
     }
@@ -106,8 +106,8 @@ static void read_orphan_pids(const struct process_port *port)
     }
     char *at = (char *)(uintptr_t)buffer_text(&text);
     pthread_mutex_lock(&seen.lock);
-    for (seen.strays_count = 0; seen.strays_count < ORPHANS; seen.strays_count++) {
-        seen.orphans[seen.strays_count] = strtol(at, &at, 10);
+    for (seen.orphans_count = 0; seen.orphans_count < ORPHANS; seen.orphans_count++) {
+        seen.orphans[seen.orphans_count] = strtol(at, &at, 10);
     }
     pthread_mutex_unlock(&seen.lock);
     buffer_close(&text);
@@ -189,8 +189,8 @@ static void startup_waits_for_orphans_of_previous_node(void **state)
         await(READ);
         struct reader reader = reader_of(slice_bytes(seen.result[READ]));
         struct bytes data = read_bin(&reader, PROCESS_UNREAD_MAX);
-        ssize_t told = write(fds[1], data.data, data.size);
-        (void)told;
+        ssize_t observed = write(fds[1], data.data, data.size);
+        (void)observed;
         for (;;) {
             pause();
         }

@@ -24,9 +24,10 @@ static void committed_write_is_reported_once(void **state)
 {
     (void)state;
     struct state *s = state_new();
-    struct buffer told = {0};
-    state_set_listener(s, &(struct state_listener){
-                              .prefix = bytes_of_string("k"), .changed = on_change, .ctx = &told});
+    struct buffer changes = {0};
+    state_set_listener(s, &(struct state_listener){.prefix = bytes_of_string("k"),
+                                                   .changed = on_change,
+                                                   .ctx = &changes});
     set(s, "k1", "a");
     set(s, "k1", "a"); /* changes nothing */
     set(s, "other", "a");
@@ -36,12 +37,12 @@ static void committed_write_is_reported_once(void **state)
     state_begin(s);
     set(s, "k1", "b");
     set(s, "k2", "c");
-    assert_string_equal(buffer_text(&told), "k1 >a;");
+    assert_string_equal(buffer_text(&changes), "k1 >a;");
     state_commit(s);
     state_delete(s, bytes_of_string("k1"));
     state_delete(s, bytes_of_string("k1"));
-    assert_string_equal(buffer_text(&told), "k1 >a;k1 a>b;k2 >c;k1 b>;");
-    buffer_close(&told);
+    assert_string_equal(buffer_text(&changes), "k1 >a;k1 a>b;k2 >c;k1 b>;");
+    buffer_close(&changes);
     state_free(s);
 }
 

@@ -167,12 +167,12 @@ static void log_spans_many_segments(void **state)
 static void check_log_bytes(struct rig *r)
 {
     enum { MARK_BYTES = 48 };
-    struct store_status told, found;
+    struct store_status reported, found;
     rig_run(r);
-    store_status(r->store, &told);
+    store_status(r->store, &reported);
     reopen(r);
     store_status(r->store, &found);
-    assert_in_range(found.log_bytes, told.log_bytes, told.log_bytes + MARK_BYTES);
+    assert_in_range(found.log_bytes, reported.log_bytes, reported.log_bytes + MARK_BYTES);
 }
 
 static void log_size_is_consistent_across_restarts(void **state)

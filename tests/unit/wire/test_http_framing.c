@@ -50,7 +50,7 @@ static void expect(const char *text, const char *words, const char *rejected)
 static void pipelined_requests_are_delimited(void **ctx)
 {
     (void)ctx;
-    static const char *const sound[] = {
+    static const char *const valid[] = {
         GET "\r\n",
         GET "\r\n" GET "Accept: */*\r\n\r\n",
         PUT "Content-Length: 3\r\n\r\na\r\n" GET "\r\n",
@@ -64,8 +64,8 @@ static void pipelined_requests_are_delimited(void **ctx)
         GET "Content-Length: 5\r\n\r\nGET /" GET "\r\n",
         GET "X: \t \"\xff\"\r\nEmpty:\r\n\r\n",
     };
-    for (size_t i = 0; i < sizeof sound / sizeof *sound; i++) {
-        expect(sound[i], NULL, NULL);
+    for (size_t i = 0; i < sizeof valid / sizeof *valid; i++) {
+        expect(valid[i], NULL, NULL);
     }
 }
 
