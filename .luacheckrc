@@ -1,4 +1,4 @@
 std = "lua54"
 max_line_length = 110
--- A replicated machine has no require: mk (mk.range, mk.array, mk.null, ...) is in its environment.
+-- State machines cannot call require; the sandbox provides mk as a global.
 files["**/*.sm.lua"] = { read_globals = { "mk" } }

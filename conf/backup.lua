@@ -1,8 +1,10 @@
--- backup in a cluster on this machine:  moonkeeper dev -c conf/backup.lua
--- Each minute a file more in /tmp:       moonkeeper backup --verify /tmp/...
+-- Example configuration for bundled:backup. Writes a backup to /tmp every minute.
 --
--- The settings are explained in scripts/README.md. dev has ids, addresses and directories of its own; on
--- machines of your own, keep `apps` the same on all nodes.
+--   moonkeeper dev -c conf/backup.lua
+--   moonkeeper backup --verify /tmp/FILE
+--
+-- See scripts/README.md for the settings. `dev` overrides the IDs, addresses and directories. In
+-- production, use the same `apps` on every node.
 return {
   cluster = "demo",
   id = "n1",

@@ -1,8 +1,10 @@
--- cron in a cluster on this machine:  moonkeeper dev -c conf/cron.lua
--- Then, in another terminal:          moonkeeper cron list
+-- Example configuration for bundled:cron. Run these commands in separate terminals:
 --
--- The settings of a job are explained in scripts/README.md. dev has ids, addresses and directories of its
--- own; on machines of your own, keep `apps` the same on all nodes.
+--   moonkeeper dev -c conf/cron.lua
+--   moonkeeper cron list
+--
+-- See scripts/README.md for the settings. `dev` overrides the IDs, addresses and directories. In
+-- production, use the same `apps` on every node.
 return {
   cluster = "demo",
   id = "n1",

@@ -1,9 +1,11 @@
--- etcd in a cluster on this machine:  moonkeeper dev -c conf/etcd.lua
--- Then, in another terminal:          curl 127.0.0.1:7119/v3/kv/put -d '{"key":"Zm9v","value":"YmFy"}'
---                                     moonkeeper kv get foo
+-- Example configuration for bundled:etcd. Start the cluster, then use a second terminal:
 --
--- What differs from etcd is in scripts/README.md. dev has ids, addresses and directories of its own; on
--- machines of your own, keep `apps` the same on all nodes.
+--   moonkeeper dev -c conf/etcd.lua
+--   curl 127.0.0.1:7119/v3/kv/put -d '{"key":"Zm9v","value":"YmFy"}'
+--   moonkeeper kv get foo
+--
+-- See scripts/README.md for the differences from etcd. `dev` overrides the IDs, addresses and
+-- directories. In production, use the same `apps` on every node.
 return {
   cluster = "demo",
   id = "n1",

@@ -1,10 +1,12 @@
--- notify in a cluster on this machine:  moonkeeper dev -c conf/notify.lua
--- What is told is added to the file notify.jsonl. In another terminal, make something happen:
---                                       moonkeeper transfer
---                                       moonkeeper kv list notify/
+-- Example configuration for bundled:notify. Appends notifications to notify.jsonl. Start the
+-- cluster, then trigger an event from a second terminal:
 --
--- The settings are explained in scripts/README.md. dev has ids, addresses and directories of its own; on
--- machines of your own, keep `apps` the same on all nodes.
+--   moonkeeper dev -c conf/notify.lua
+--   moonkeeper transfer
+--   moonkeeper kv list notify/
+--
+-- See scripts/README.md for the settings. `dev` overrides the IDs, addresses and directories. In
+-- production, use the same `apps` on every node.
 return {
   cluster = "demo",
   id = "n1",
@@ -18,7 +20,7 @@ return {
         -- url = "https://chat.example/hooks/cluster",
         argv = { "sh", "-c", "cat >> notify.jsonl; echo >> notify.jsonl" },
         events = { "leader_elected", "quorum_lost", "quorum_regained", "member_added", "member_removed" },
-        most = 10,
+        rate_limit = 10,
         window_ms = 60 * 1000,
       },
     },

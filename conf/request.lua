@@ -1,9 +1,11 @@
--- request in a cluster on this machine:  moonkeeper dev -c conf/request.lua
--- Then, in another terminal:             curl -X POST -d hello 'http://127.0.0.1:7129/req?age=1'
---                                        moonkeeper kv list request/
+-- Example configuration for bundled:request. Start the cluster, then use a second terminal:
 --
--- The settings are explained in scripts/README.md. dev has ids, addresses and directories of its own; on
--- machines of your own, keep `apps` the same on all nodes.
+--   moonkeeper dev -c conf/request.lua
+--   curl -X POST -d hello 'http://127.0.0.1:7129/req?age=1'
+--   moonkeeper kv list request/
+--
+-- See scripts/README.md for the settings. `dev` overrides the IDs, addresses and directories. In
+-- production, use the same `apps` on every node.
 return {
   cluster = "demo",
   id = "n1",

@@ -1,10 +1,12 @@
--- tasks in a cluster on this machine:  moonkeeper dev -c conf/tasks.lua
--- Then, in another terminal:           moonkeeper tasks submit greet
---                                      moonkeeper tasks submit --label gpu --exclusive -- sleep 5
---                                      moonkeeper tasks list
+-- Example configuration for bundled:tasks. Start the cluster, then use a second terminal:
 --
--- The settings are explained in scripts/README.md. dev has ids, addresses and directories of its own; on
--- machines of your own, keep `apps` the same on all nodes.
+--   moonkeeper dev -c conf/tasks.lua
+--   moonkeeper tasks submit greet
+--   moonkeeper tasks submit --label gpu --exclusive -- sleep 5
+--   moonkeeper tasks list
+--
+-- See scripts/README.md for the settings. `dev` overrides the IDs, addresses and directories. In
+-- production, use the same `apps` on every node.
 return {
   cluster = "demo",
   id = "n1",
@@ -15,11 +17,11 @@ return {
     {
       script = "bundled:tasks",
       config = {
-        slots = 2, -- of each node
+        slots = 2, -- per node
         nodes = { n2 = { labels = { "gpu" } }, n3 = { slots = 4 } },
         kinds = {
           greet = { argv = { "echo", "hello from task {id}" } },
-          nap = { argv = { "sleep", "20" }, movable = true, retries = 2 }, -- also when its node dies
+          nap = { argv = { "sleep", "20" }, movable = true, retries = 2 }, -- rescheduled if its node fails
           third_time = { argv = { "sh", "-c", "[ $TASK_ATTEMPT -ge 3 ]" }, retries = 3 },
         },
       },

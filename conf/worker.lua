@@ -1,8 +1,11 @@
--- worker in a cluster on this machine:  moonkeeper dev -c conf/worker.lua
--- Then, in another terminal:            moonkeeper transfer; moonkeeper kv list worker/
+-- Example configuration for bundled:worker. Start the cluster, then use a second terminal:
 --
--- The settings of a worker are explained in scripts/README.md. dev has ids, addresses and directories of
--- its own; on machines of your own, keep `apps` the same on all nodes.
+--   moonkeeper dev -c conf/worker.lua
+--   moonkeeper transfer
+--   moonkeeper kv list worker/
+--
+-- See scripts/README.md for the settings. `dev` overrides the IDs, addresses and directories. In
+-- production, use the same `apps` on every node.
 return {
   cluster = "demo",
   id = "n1",

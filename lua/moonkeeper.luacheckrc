@@ -1,9 +1,9 @@
--- What application scripts find in their globals, for luacheck:
+-- luacheck configuration that lists the globals available to application scripts:
 --
 --     luacheck --config lua/moonkeeper.luacheckrc my.lua
 --
--- It warns of os.exit, io.open and the like, which a node does not have. A test holds it against one.
--- Also under Lua 5.1, which luacheck may run on: its patterns have no %g.
+-- It reports unavailable functions such as os.exit and io.open. A test compares it with a node.
+-- luacheck may run on Lua 5.1, so patterns in this file must not use %g.
 local function fields(names)
   local set = {}
   for name in names:gmatch "%S+" do set[name] = {} end

@@ -1,27 +1,28 @@
--- backup: the state of the cluster in a file, at set times. Settings and promises are in scripts/README.md.
+-- backup: scheduled backups of the cluster state. See scripts/README.md for settings and
+-- guarantees.
 --
--- The leader runs `moonkeeper backup`, which verifies the file before it has its name, and then the program
--- that is to take it elsewhere. When the last one was made stands in kv, so that the next leader makes up for
--- one that was due while nobody led.
+-- The leader runs `moonkeeper backup`, which verifies the file before renaming it into place, and
+-- then the optional upload command. The time of the last backup is stored in kv so that a new
+-- leader can catch up on a missed backup.
 local mk = require "moonkeeper"
 
-local LOOK_MS = 60000 -- clocks on the wall may be set: look at them this often
-local AGAIN_MS, AGAIN_MAX_MS = 60000, 3600000 -- after a failure; doubled with each
+local POLL_MS = 60000 -- polling interval, to detect wall clock changes
+local RETRY_MS, RETRY_MAX_MS = 60000, 3600000 -- bounds of the exponential backoff
 
-local function is_schedule(spec)
+local function check_schedule(spec)
   local _, err = mk.cron.parse(spec)
   return err and err.message
 end
 
-local function is_zone(tz)
+local function check_zone(tz)
   local _, err = mk.cron.parse("@daily", { tz = tz })
   return err and err.message
 end
 
 local settings = mk.config.declare {
   directory = { type = "string", required = true, min = 1 },
-  schedule = { type = "string", default = "@daily", check = is_schedule },
-  tz = { type = "string", default = "UTC", check = is_zone },
+  schedule = { type = "string", default = "@daily", check = check_schedule },
+  tz = { type = "string", default = "UTC", check = check_zone },
   keep = { type = "integer", min = 1, default = 7 },
   argv = { type = "table", min = 1, items = { type = "string" } },
   timeout_ms = { type = "integer", min = 1000, default = 3600000 },
@@ -30,84 +31,86 @@ local settings = mk.config.declare {
 
 local KEY = settings.prefix .. "/last"
 local schedule = mk.cron.parse(settings.schedule, { tz = settings.tz })
-local made = mk.metrics.counter("backup_made_total", nil, { help = "Backups that were made." })
-local failed = mk.metrics.counter("backup_failed_total", nil, { help = "Backups that failed." })
-local last_seconds = mk.metrics.gauge("backup_last_seconds", nil,
-  { help = "When the leader's last backup was made, since 1970." })
+local completed = mk.metrics.counter("backup_completed_total", nil,
+  { help = "Number of successful backups." })
+local failed = mk.metrics.counter("backup_failed_total", nil, { help = "Number of failed backups." })
+local last_seconds = mk.metrics.gauge("backup_last_success_timestamp_seconds", nil,
+  { help = "Unix time of the last successful backup." })
 
--- What it has written to stdout; or nil, and why it failed.
-local function run(argv, what)
+-- Runs a command and returns its stdout, or nil and an error message.
+local function run(argv, label)
   local result, err = mk.exec.run(argv, { timeout_ms = settings.timeout_ms })
-  if not result then return nil, ("%s: %s"):format(what, err) end
-  if result.timed_out then return nil, what .. " took too long" end
+  if not result then return nil, ("%s: %s"):format(label, err) end
+  if result.timed_out then return nil, label .. " timed out" end
   if result.code ~= 0 then
-    local said = result.stderr:gsub("%s+$", "")
-    return nil, ("%s failed (%s): %s"):format(what, result.code or result.signal, said)
+    local stderr = result.stderr:gsub("%s+$", "")
+    return nil, ("%s failed (%s): %s"):format(label, result.code or result.signal, stderr)
   end
   return result.stdout
 end
 
--- Returns the path of the file; or nil, and why there is none, or it is only here.
-local function make()
-  local file, why = run({ "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" backup -o simple --keep "$1" "$0"',
+-- Creates and uploads a backup. Returns the file path, or nil and an error message.
+local function create_backup()
+  local file, reason = run({ "sh", "-c", 'exec "$MOONKEEPER_PROGRAM" backup -o simple --keep "$1" "$0"',
     settings.directory, tostring(settings.keep) }, "moonkeeper backup")
-  if not file then return nil, why end
+  if not file then return nil, reason end
   file = file:gsub("%s+$", "")
   if settings.argv then
     local argv = { "sh", "-c", 'exec "$@" < "$0"', file }
-    for _, word in ipairs(settings.argv) do
-      argv[#argv + 1] = word:gsub("{name}", function() return file:match "[^/]*$" end)
+    for _, arg in ipairs(settings.argv) do
+      argv[#argv + 1] = arg:gsub("{name}", function() return file:match "[^/]*$" end)
     end
-    local taken
-    taken, why = run(argv, settings.argv[1])
-    if not taken then return nil, why end
+    local uploaded
+    uploaded, reason = run(argv, settings.argv[1])
+    if not uploaded then return nil, reason end
   end
   return file
 end
 
--- What is known of the last. None is missed from the first look on, nor after a leader whose clock was ahead.
-local function look_up(lead, now_ms)
+-- Loads the last backup record. Restarts the schedule from now if there is no record or if its
+-- timestamp is in the future.
+local function load_last(lead, now_ms)
   local last, err = mk.kv.get(KEY)
   if last == nil and err then error(err) end
   last = last or {}
-  if not last.at_ms or last.at_ms > now_ms + LOOK_MS then
+  if not last.at_ms or last.at_ms > now_ms + POLL_MS then
     last.at_ms = now_ms
     assert(mk.kv.set(KEY, last, { fence = lead.token, reserve = true }))
   end
   return last
 end
 
--- Work that is killed with the leadership says nothing any more.
+-- Leader work can be killed without cleanup, so the alert is cleared here.
 mk.on("role_change", function(ev)
   if ev.to ~= "leader" then mk.alert "backup" end
 end, { name = "backup" })
 
 mk.while_leader("backup", function(lead)
   if settings.prefix ~= "backup" then assert(mk.kv.protect(settings.prefix .. "/")) end
-  local again_ms = AGAIN_MS
+  local retry_ms = RETRY_MS
   while true do
     local now_ms = mk.time.wall_ms()
-    local last = look_up(lead, now_ms)
+    local last = load_last(lead, now_ms)
     local due_ms = schedule:next(last.at_ms) or math.huge
     if last.file then last_seconds:set(last.at_ms // 1000) end
     if now_ms < due_ms then
-      mk.task.sleep(math.min(due_ms - now_ms, LOOK_MS))
+      mk.task.sleep(math.min(due_ms - now_ms, POLL_MS))
     else
-      local file, why = make()
+      local file, reason = create_backup()
       if file then
         assert(mk.kv.set(KEY, { at_ms = now_ms, file = file, node = mk.info().id },
           { fence = lead.token, reserve = true }))
-        made:add()
+        completed:add()
         mk.alert "backup"
-        mk.log.info("backup: made", { file = file })
-        again_ms = AGAIN_MS
+        mk.log.info("backup: completed", { file = file })
+        retry_ms = RETRY_MS
       else
         failed:add()
         local since = os.date("!%Y-%m-%dT%H:%M:%SZ", last.at_ms // 1000)
-        mk.alert("backup", ("no backup since %s: %s"):format(since, why))
-        mk.log.error("backup: failed", { why = why, again_ms = again_ms })
-        mk.task.sleep(again_ms)
-        again_ms = math.min(2 * again_ms, AGAIN_MAX_MS)
+        mk.alert("backup", ("no backup since %s: %s"):format(since, reason))
+        mk.log.error("backup: failed", { reason = reason, retry_in_ms = retry_ms })
+        mk.task.sleep(retry_ms)
+        retry_ms = math.min(2 * retry_ms, RETRY_MAX_MS)
       end
     end
   end

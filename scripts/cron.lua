@@ -1,27 +1,29 @@
--- cron: programs at set times, each time once in the whole cluster. Settings, keys and promises are in
--- scripts/README.md; lua/TUTORIAL.md builds a smaller one step by step.
+-- cron: runs each scheduled job once per slot across the cluster. See scripts/README.md for
+-- settings, keys and guarantees, and lua/TUTORIAL.md for a simplified implementation.
 --
--- A slot is a job and a time at which it is due. The leader considers slots in their order; what becomes of
--- each stands in the log before anything is done about it:
+-- A slot is one scheduled time of a job. The leader processes slots in order and commits each state
+-- change before acting on it:
 --
---   queued -> running -> ok, failed, timeout, killed, interrupted     (or queued again: a retry)
---   skipped   the one before was still running
---   missed    nobody led at its time, and the job's policy says to leave it at that
+--   queued -> running -> ok, failed, timeout, killed, interrupted (or queued for a retry)
+--   skipped   the previous run was still in progress
+--   missed    there was no leader at the scheduled time, and the policy does not catch up
 --
--- A leader holds nothing of its own but the program that it runs: everything else it reads from the log.
+-- All state except the running process is replicated, so any new leader can take over.
 --
--- Here are the settings, and all jobs together. cron/job.lua is one of them, cron/plan.lua decides what
--- becomes of its slots, cron/records.lua is what the log has of it, cron/run.lua its program. cron/spans.lua
--- keeps the times that are through.
+--   cron.job       scheduling loop for one job
+--   cron.plan      overlap and catch-up policies
+--   cron.records   replicated job state and run history
+--   cron.run       process execution
+--   cron.spans     sets of time intervals
 local mk = require "moonkeeper"
 local job = require "cron.job"
 
-local function is_schedule(spec)
+local function check_schedule(spec)
   local _, err = mk.cron.parse(spec)
   return err and err.message
 end
 
-local function is_zone(tz)
+local function check_zone(tz)
   local _, err = mk.cron.parse("@daily", { tz = tz })
   return err and err.message
 end
@@ -31,8 +33,8 @@ local settings = mk.config.declare {
   stop_ms = { type = "integer", min = 0, default = 5000 },
   jobs = { type = "table", required = true, unique = "name", items = { type = "table", fields = {
     name = { type = "string", required = true, format = "name" },
-    schedule = { type = "string", required = true, check = is_schedule },
-    tz = { type = "string", default = "UTC", check = is_zone },
+    schedule = { type = "string", required = true, check = check_schedule },
+    tz = { type = "string", default = "UTC", check = check_zone },
     argv = { type = "table", required = true, min = 1, items = { type = "string" } },
     env = { type = "table", values = { type = "string" }, format = "environment" },
     cwd = { type = "string" },
@@ -46,37 +48,37 @@ local settings = mk.config.declare {
   } } },
 }
 
--- What stands in such keys may be of another version, or of a person: the others run all the same.
-local function retire_others(lead, jobs)
+-- Retires jobs that are no longer configured. A malformed record must not block the other jobs.
+local function retire_removed_jobs(lead, jobs)
   for _, item in ipairs(assert(mk.kv.list(settings.prefix .. "/jobs/"))) do
     local options, name = item.value, item.key:match "[^/]*$"
-    local good, err = pcall(function()
+    local ok, err = pcall(function()
       if jobs[name] or options.removed then return end
       options.name, options.retries, options.retry_ms = name, 0, 0
       job.new(lead, settings, options):retire()
     end)
-    if not good then
+    if not ok then
       lead:check()
       mk.task.checkpoint()
-      mk.log.warn("cron: this key is no job's", { key = item.key, err = tostring(err) })
+      mk.log.warn("cron: ignoring invalid job record", { key = item.key, err = tostring(err) })
     end
   end
 end
 
--- Requests are keys: cron/requests/JOB/NUMBER.
-local function take_requests(lead, jobs)
+-- Dispatches manual run requests, which are stored as cron/requests/JOB/NUMBER.
+local function watch_requests(lead, jobs)
   for ev in mk.kv.watch(settings.prefix .. "/requests/", { initial = true }) do
     local name = ev.key and ev.key:match "([^/]*)/[^/]*$"
-    local wanted = jobs[name]
-    if ev.type == "set" and wanted then
-      wanted:request(ev.key, ev.version)
+    local target = jobs[name]
+    if ev.type == "set" and target then
+      target:request(ev.key, ev.version)
     elseif ev.type == "set" then
-      mk.log.warn("cron: asked to run a job that is not there", { job = name })
+      mk.log.warn("cron: run requested for unknown job", { job = name })
       mk.kv.delete(ev.key, { fence = lead.token })
-    elseif ev.type == "delete" and wanted then
-      wanted:forget(ev.key)
+    elseif ev.type == "delete" and target then
+      target:remove_request(ev.key)
     elseif ev.type == "gap" then
-      for _, other in pairs(jobs) do other:forget_all() end
+      for _, other in pairs(jobs) do other:clear_requests() end
     end
   end
 end
@@ -85,11 +87,11 @@ mk.while_leader("cron", function(lead)
   if settings.prefix ~= "cron" then assert(mk.kv.protect(settings.prefix .. "/")) end
   local jobs = {}
   for _, options in ipairs(settings.jobs) do jobs[options.name] = job.new(lead, settings, options) end
-  retire_others(lead, jobs)
-  mk.log.info("cron: the jobs are run from here", { jobs = #settings.jobs, token = lead.token })
+  retire_removed_jobs(lead, jobs)
+  mk.log.info("cron: scheduler started", { jobs = #settings.jobs, token = lead.token })
   for _, options in ipairs(settings.jobs) do
-    local one = jobs[options.name]
-    lead:spawn(one.keep, one)
+    local instance = jobs[options.name]
+    lead:spawn(instance.run_loop, instance)
   end
-  take_requests(lead, jobs)
+  watch_requests(lead, jobs)
 end, { grace_ms = settings.stop_ms + 1000 })

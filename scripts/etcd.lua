@@ -1,11 +1,11 @@
--- etcd: answers etcd's clients, over the JSON gateway of its API v3. What they write is what mk.kv has, and
--- the other way round. What differs from etcd is in scripts/README.md.
+-- etcd: serves the etcd v3 JSON gateway API on the same keys as mk.kv. See scripts/README.md for
+-- the differences from etcd.
 --
---   etcd.messages  requests and answers as JSON: numbers as text, bytes as base64; errors
---   etcd.range     reading: sorted, filtered, counted
---   etcd.txn       put, delete and transactions, as commands of kv
---   etcd.lease     leases
---   etcd.watch     changes, as they happen
+--   etcd.messages   JSON encoding and error mapping
+--   etcd.range      range reads with sorting, filtering and counting
+--   etcd.txn        put, delete and transactions
+--   etcd.lease      leases
+--   etcd.watch      watch streams
 local mk = require "moonkeeper"
 
 mk.config.declare {}
@@ -16,10 +16,10 @@ local range = require "etcd.range"
 local txn = require "etcd.txn"
 local watch = require "etcd.watch"
 
-local VERSION = "3.4.0" -- whose API this is: clients look which paths and fields there are
+local VERSION = "3.4.0" -- Clients select paths and fields based on this version.
 
--- The program of `moonkeeper run` must see only the address that it already uses. The same goes for
--- an unauthenticated client: Patroni lists the members before it authenticates.
+-- Programs under `moonkeeper run` and unauthenticated clients see only the address that they
+-- already use. Patroni lists the members before it authenticates.
 local function list_members(_, req)
   local members = {}
   local is_run = req.headers["moonkeeper-run"] ~= nil
@@ -45,28 +45,28 @@ local function status()
     raftIndex = messages.int(now.last_index), raftAppliedIndex = messages.int(now.last_applied) }
 end
 
--- The password is the token of a user of ours, and so is what the client shows from then on.
+-- The password is a moonkeeper token, which also serves as the etcd auth token.
 local function authenticate(request)
   local name, err = mk.http.user_of(request.password or "")
-  if err and err.code ~= "denied" then messages.refuse(err) end
+  if err and err.code ~= "denied" then messages.raise(err) end
   if not name or name ~= request.name then
     messages.fail(3, "etcdserver: authentication failed, invalid user ID or password")
   end
   return { header = messages.header(), token = request.password }
 end
 
--- The fields of the request, and the function that answers it.
+-- Request schema and handler for each endpoint.
 local calls = {
-  ["kv/range"] = { range.request, range.answer },
+  ["kv/range"] = { range.request, range.handle },
   ["kv/put"] = { txn.put_request, txn.put },
   ["kv/deleterange"] = { txn.delete_request, txn.delete },
-  ["kv/txn"] = { txn.request, txn.answer },
+  ["kv/txn"] = { txn.request, txn.handle },
   ["kv/compaction"] = { { revision = "int" }, range.compact },
-  watch = { watch.request, watch.answer },
+  watch = { watch.request, watch.handle },
   ["lease/grant"] = { lease.grant_request, lease.grant },
   ["lease/revoke"] = { lease.request, lease.revoke },
-  ["lease/keepalive"] = { lease.request, lease.keep, is_stream = true },
-  ["lease/timetolive"] = { lease.request, lease.show },
+  ["lease/keepalive"] = { lease.request, lease.keep_alive, is_stream = true },
+  ["lease/timetolive"] = { lease.request, lease.time_to_live },
   ["lease/leases"] = { {}, lease.list },
   ["cluster/member/list"] = { {}, list_members },
   ["maintenance/status"] = { {}, status },
@@ -76,25 +76,25 @@ for _, name in ipairs { "lease/revoke", "lease/timetolive", "lease/leases" } do
   calls["kv/" .. name] = calls[name]
 end
 
-local function answer(req)
+local function dispatch(req)
   local call = calls[req.params.call]
   if not call then return { status = 404, body = "Not Found\n" } end
   if not req.authenticated and call[2] ~= authenticate then -- the body is not parsed
     if call[2] == list_members then return messages.json(200, list_members(nil, req)) end
     return messages.unauthenticated()
   end
-  return (call.is_stream and messages.answer_each or messages.answer)(req, call[1], call[2])
+  return (call.is_stream and messages.handle_stream or messages.handle)(req, call[1], call[2])
 end
 
 for _, prefix in ipairs { "/v3", "/v3beta", "/v3alpha" } do
-  mk.http.route("POST", prefix .. "/*call", answer, { right = "public", as_user = true })
+  mk.http.route("POST", prefix .. "/*call", dispatch, { permission = "public", as_user = true })
 end
 
 mk.http.route("GET", "/version", function()
   return messages.json(200, { etcdserver = VERSION, etcdcluster = VERSION })
-end, { right = "public" })
+end, { permission = "public" })
 
 mk.http.route("GET", "/health", function()
   local is_healthy = mk.raft.read_index(1000) ~= nil
   return messages.json(is_healthy and 200 or 503, { health = tostring(is_healthy) })
-end, { right = "public" })
+end, { permission = "public" })

@@ -1,31 +1,31 @@
--- request: HTTP requests to any node are stored by all of them. POST (or GET) /req?age=1 is answered with 200
--- once a majority has it on disk: from then on no failure of fewer nodes than that loses it. Settings, keys
--- and promises are in scripts/README.md.
+-- request: replicates HTTP requests received by any node. A request such as POST /req?age=1 gets
+-- status 200 once it is durable on a majority. See scripts/README.md for settings, keys and
+-- guarantees.
 local mk = require "moonkeeper"
 
 local settings = mk.config.declare {
   prefix = { type = "string", min = 1, default = "request" },
   path = { type = "string", default = "/req", check = function(path)
-    if path:sub(1, 1) ~= "/" then return "it must begin with a slash" end
+    if path:sub(1, 1) ~= "/" then return "must begin with a slash" end
   end },
   methods = { type = "table", min = 1, default = { "GET", "POST" },
     items = { type = "string", one_of = { "GET", "POST", "PUT", "PATCH" } } },
   timeout_ms = { type = "integer", min = 1, default = 2000 },
   keep = { type = "integer", min = 1 },
-  right = { type = "string" },
+  permission = { type = "string" },
 }
 
 local STORED = settings.prefix .. "/stored/"
 local NAMED = settings.prefix .. "/named/"
-local BATCH = 100 -- keys that one command deletes
+local BATCH = 100 -- keys deleted per command
 
-local function answer(status, value)
+local function json_response(status, value)
   return { status = status, headers = { ["content-type"] = "application/json" },
     body = mk.json.encode(value) .. "\n" }
 end
 
-local function refusal(status, code, message)
-  return answer(status, { error = { code = code, message = message } })
+local function error_response(status, code, message)
+  return json_response(status, { error = { code = code, message = message } })
 end
 
 local function is_same(a, b)
@@ -38,58 +38,60 @@ local function is_same(a, b)
   return a.method == b.method and a.body == b.body
 end
 
--- Who sends an idempotency-key may ask again: the second time the key is there, and nothing is stored twice.
+-- Stores a request under its idempotency key. An identical retry succeeds without a second write.
 local function store_named(key, value)
   local until_ms = mk.time.now_ms() + settings.timeout_ms
   local done, err = mk.kv.set(key, value, { if_version = 0, timeout_ms = settings.timeout_ms })
   if done then return { key = key } end
   if err.code ~= "conflict" then return nil, err end
-  local there, why = mk.kv.get(key, { timeout_ms = math.max(1, until_ms - mk.time.now_ms()) })
-  if type(there) == "table" and is_same(there, value) then return { key = key } end
-  return nil, type(why) == "table" and why or err
+  local existing, get_err = mk.kv.get(key, { timeout_ms = math.max(1, until_ms - mk.time.now_ms()) })
+  if type(existing) == "table" and is_same(existing, value) then return { key = key } end
+  return nil, type(get_err) == "table" and get_err or err
 end
 
--- One command, which a follower forwards to the leader by itself.
+-- Stores a request with one command. Followers forward it to the leader automatically.
 local function store(req, name)
   local value = { method = req.method, query = req.query, body = req.body, node = mk.info().id }
   if name then return store_named(NAMED .. name, value) end
   return mk.kv.create(STORED, value, { timeout_ms = settings.timeout_ms })
 end
 
-local function take(req)
-  if req.method == "HEAD" then return refusal(405, "invalid", "HEAD stores nothing: use GET or POST") end
+local function handle_request(req)
+  if req.method == "HEAD" then
+    return error_response(405, "invalid", "HEAD is not supported; use GET or POST")
+  end
   local name = req.headers["idempotency-key"]
   if name and (#name > 255 or not name:find "^[!-~]+$") then
-    return refusal(400, "invalid", "an idempotency-key has 1 to 255 signs of ASCII, and no space")
+    return error_response(400, "invalid", "idempotency-key must be 1 to 255 ASCII characters without spaces")
   end
   local stored, err = store(req, name)
-  if stored then return answer(200, { ok = true, key = stored.key }) end
+  if stored then return json_response(200, { ok = true, key = stored.key }) end
   if err.code == "outcome_unknown" or err.code == "timeout" then
-    return refusal(504, "outcome_unknown",
-      "there was no answer in time: it may be stored or not; ask again with the same idempotency-key")
+    return error_response(504, "outcome_unknown",
+      "timed out; the request may have been stored. Retry with the same idempotency-key")
   elseif err.code == "not_leader" then
-    return refusal(503, err.code, "there is no leader: fewer than a majority of the nodes are in touch")
+    return error_response(503, err.code, "no leader: a majority of the nodes is unreachable")
   elseif err.code == "conflict" then
-    return refusal(409, err.code, "another request was stored under this idempotency-key")
+    return error_response(409, err.code, "another request was stored under this idempotency-key")
   elseif err.code == "quota_exceeded" then
-    return refusal(507, err.code, err.message)
+    return error_response(507, err.code, err.message)
   elseif err.code == "rejected" or err.code == "too_large" then
-    return refusal(err.code == "rejected" and 422 or 413, err.code, err.message)
+    return error_response(err.code == "rejected" and 422 or 413, err.code, err.message)
   end
-  return refusal(503, err.code, err.message)
+  return error_response(503, err.code, err.message)
 end
 
 for _, method in ipairs(settings.methods) do
-  mk.http.route(method, settings.path, take, {
+  mk.http.route(method, settings.path, handle_request, {
     timeout_ms = settings.timeout_ms + 1000,
-    right = settings.right,
-    cross_origin = false, -- each stores something, GET too
+    permission = settings.permission,
+    cross_origin = false, -- Even GET requests modify state.
   })
 end
 
--- Where `keep` says how many: the leader drops the oldest. A page at a time, for bodies may be large; what
--- fails is tried again the next time.
-local function to_drop()
+-- Returns delete operations for all stored requests, oldest first, and the number that exceed
+-- `keep`. Reads in pages because bodies can be large. After a failure, the next pass retries.
+local function plan_trim()
   local ops, after = {}, nil
   repeat
     local page = mk.raft.query("kv", "list", { prefix = STORED, after = after, limit = 1000 })
@@ -103,7 +105,7 @@ end
 if settings.keep then
   mk.while_leader("request", function(lead)
     while true do
-      local ops, count = to_drop()
+      local ops, count = plan_trim()
       for i = 1, count, BATCH do
         mk.kv.txn(table.move(ops, i, math.min(i + BATCH - 1, count), 1, {}), { fence = lead.token })
       end

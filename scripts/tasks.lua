@@ -1,16 +1,20 @@
--- tasks: work for whichever node has room for it. Settings, keys and promises are in scripts/README.md.
+-- tasks: a task queue that distributes work to nodes with free slots. See scripts/README.md for
+-- settings, keys and guarantees.
 --
--- A task is one key, tasks/task/ID, which holds all there is to know about it:
+-- The entire state of a task is stored in the key tasks/task/ID:
 --
---   queued -> assigned -> running -> done, failed, canceled     (or queued again: moved, retried)
+--   queued -> assigned -> running -> done, failed, canceled (or queued after a move or retry)
 --
--- The controller, on the leader, assigns (tasks/controller.lua does what tasks/plan.lua decides). The runner,
--- on every node, runs what is assigned to its node (tasks/runner.lua; tasks/attempt.lua is one attempt, which
--- has a number and one node). Both go by the log, tasks/record.lua, and by the settings, tasks/kinds.lua.
+-- This file declares the settings, advertises the node's capacity, and watches the keys.
 --
--- Here are the settings, what this node offers, and the watch that tells both what the log has.
+--   tasks.controller   assigns tasks; runs on the leader
+--   tasks.plan         scheduling policy
+--   tasks.runner       runs the tasks assigned to this node
+--   tasks.attempt      executes one attempt
+--   tasks.record       validates, caches and writes task records
+--   tasks.kinds        task kinds and node labels
 local mk = require "moonkeeper"
-local control = require "tasks.controller"
+local run_controller = require "tasks.controller"
 local kinds = require "tasks.kinds"
 local record = require "tasks.record"
 local runner = require "tasks.runner"
@@ -18,8 +22,8 @@ local tables = require "tasks.tables"
 
 local settings = mk.config.declare {
   prefix = { type = "string", min = 1, default = "tasks", check = function(prefix)
-    -- Whoever writes there runs programs: nodes know such keys by their beginning.
-    if prefix:sub(1, 5) ~= "tasks" then return 'it must begin with "tasks"' end
+    -- Writing these keys runs programs, and nodes protect them based on this prefix.
+    if prefix:sub(1, 5) ~= "tasks" then return 'must begin with "tasks"' end
   end },
   slots = { type = "integer", min = 1, default = 4 },
   nodes = { type = "table", default = {}, values = { type = "table", fields = {
@@ -37,54 +41,54 @@ local settings = mk.config.declare {
 }
 kinds.load(settings)
 
-local AGAIN_MS = 500 -- after a command that failed
+local RETRY_MS = 500
 local me = mk.info().id
 local task_prefix, node_prefix = settings.prefix .. "/task/", settings.prefix .. "/node/"
 
--- What this node knows of the cluster.
-local known = {
-  book = record.book(task_prefix),
+-- This node's view of the cluster.
+local view = {
+  store = record.new_store(task_prefix),
   offers = {},     -- by node: { slots, labels, kinds }
-  away_since = {}, -- by node: when it was told to be offline
+  offline_since = {}, -- by node: time at which it was reported offline
   changed = mk.task.event(),
 }
-local own = runner.new(settings, known.book)
+local local_runner = runner.new(settings, view.store)
 
 mk.while_leader("tasks", function(lead)
   mk.raft.barrier()
   lead:on("member_removed", function(ev)
     mk.kv.delete(node_prefix .. ev.id, { fence = lead.token })
   end)
-  mk.log.info("tasks: the tasks are given out from here", { token = lead.token })
-  control(lead, settings, known)
+  mk.log.info("tasks: controller started", { token = lead.token })
+  run_controller(lead, settings, view)
 end)
 
--- What the controller tells is told by the one that leads.
+-- Only the leader shows the controller's alert.
 mk.on("role_change", function(ev)
   if ev.to ~= "leader" then mk.alert("lost", nil) end
 end)
 
 mk.on("node_offline", function(ev)
-  known.away_since[ev.id] = mk.time.now_ms()
-  known.changed:set()
+  view.offline_since[ev.id] = mk.time.now_ms()
+  view.changed:set()
 end, { replay = true })
 
 mk.on("node_online", function(ev)
-  known.away_since[ev.id] = nil
-  known.changed:set()
+  view.offline_since[ev.id] = nil
+  view.changed:set()
 end, { replay = true })
 
--- A planned stop.
+-- On graceful shutdown, stop accepting tasks and requeue the running ones.
 mk.on("shutdown", function()
-  own:close()
-  if known.offers[me] then
-    mk.kv.set(node_prefix .. me, tables.with(known.offers[me], { slots = 0 }),
+  local_runner:close()
+  if view.offers[me] then
+    mk.kv.set(node_prefix .. me, tables.with(view.offers[me], { slots = 0 }),
       { timeout_ms = 1000, reserve = true })
   end
-  own:give_all_back()
+  local_runner:requeue_all()
 end, { timeout_ms = settings.stop_ms + 2000 })
 
--- Say what this node has to offer, until it stops.
+-- Publishes this node's slots, labels and kinds, retrying until shutdown.
 local function announce()
   local node = settings.nodes[me] or {}
   local offer = {
@@ -92,43 +96,43 @@ local function announce()
     labels = mk.array(node.labels or {}),
     kinds = mk.array(tables.sorted_keys(settings.kinds)),
   }
-  local there = known.offers[me]
-  if there and mk.json.encode(there) == mk.json.encode(offer) then return end
-  while not own.stopping and not mk.kv.set(node_prefix .. me, offer, { reserve = true }) do
-    mk.task.sleep(AGAIN_MS)
+  local current = view.offers[me]
+  if current and mk.json.encode(current) == mk.json.encode(offer) then return end
+  while not local_runner.stopping and not mk.kv.set(node_prefix .. me, offer, { reserve = true }) do
+    mk.task.sleep(RETRY_MS)
   end
 end
 
--- Again when the log has another offer: the last one of the process before, or a person's.
-local offer_heard = mk.task.event()
+-- Republishes the offer if it is overwritten by a late write of the previous process or by hand.
+local offer_changed = mk.task.event()
 
-local function keep_announced()
+local function announce_loop()
   while true do
-    offer_heard:clear()
+    offer_changed:clear()
     announce()
-    offer_heard:wait()
+    offer_changed:wait()
   end
 end
 
-local function take(ev)
+local function apply_event(ev)
   local prefix, id = ev.key:match "^(.*/)([^/]*)$"
   if prefix == node_prefix then
-    known.offers[id] = ev.type == "set" and record.is_offer(ev.value) and ev.value or nil
-    if id == me then offer_heard:set() end
+    view.offers[id] = ev.type == "set" and record.is_offer(ev.value) and ev.value or nil
+    if id == me then offer_changed:set() end
   elseif prefix ~= task_prefix then
     return
   elseif ev.type == "set" then
-    known.book:learn(id, ev.value, ev.version)
+    view.store:cache(id, ev.value, ev.version)
   else
-    known.book:forget(id, ev.index)
+    view.store:evict(id, ev.index)
   end
-  if known.book.by_id[id] then own:look_after(id) end
-  known.changed:set()
+  if view.store.by_id[id] then local_runner:on_change(id) end
+  view.changed:set()
 end
 
-local function forget_all()
-  known.book:forget_all()
-  known.offers = {}
+local function reset_view()
+  view.store:clear()
+  view.offers = {}
 end
 
 local announcer
@@ -136,12 +140,12 @@ local announcer
 local function follow()
   for ev in mk.kv.watch(settings.prefix .. "/", { initial = true }) do
     if ev.type == "synced" then
-      if not announcer then announcer = mk.task.spawn(keep_announced) end
-      offer_heard:set()
+      if not announcer then announcer = mk.task.spawn(announce_loop) end
+      offer_changed:set()
     elseif ev.type == "gap" then
-      forget_all()
+      reset_view()
     else
-      take(ev)
+      apply_event(ev)
     end
   end
 end
@@ -150,8 +154,8 @@ mk.task.spawn(function()
   while true do
     local closed, err = pcall(follow)
     if closed then return end
-    mk.task.sleep(AGAIN_MS) -- raises if this task was canceled
+    mk.task.sleep(RETRY_MS) -- raises if this task was canceled
     mk.log.error("tasks: restarting a failed watch", { err = tostring(err) })
-    forget_all()
+    reset_view()
   end
 end)

@@ -1,4 +1,4 @@
-# One per host: name, addresses and passwords are yours.
+# Adjust the name, addresses and passwords for each host.
 scope: main
 name: pg1
 
@@ -6,13 +6,13 @@ restapi:
   listen: 0.0.0.0:8008
   connect_address: 10.0.0.1:8008
 
-# As in patroni.service: moonkeeper run listens there.
+# Must match the --http address of `moonkeeper run` in patroni.service.
 etcd3:
   host: 127.0.0.1:2379
   username: patroni
   password: mk_...
 
-# Patroni knows a pipe as a watchdog only by the driver "testing".
+# Only the "testing" driver of Patroni accepts a pipe as the watchdog device.
 watchdog:
   mode: required
   driver: testing
@@ -38,7 +38,7 @@ postgresql:
   connect_address: 10.0.0.1:5432
   data_dir: /var/lib/postgresql/patroni
   bin_dir: /usr/lib/postgresql/17/bin
-  # samenet: the networks that this host is in, and itself, which Patroni needs.
+  # samenet matches directly connected subnets, including this host, which Patroni requires.
   pg_hba:
     - local all all peer
     - host all all samenet scram-sha-256

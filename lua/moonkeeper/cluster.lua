@@ -1,4 +1,4 @@
--- mk.cluster: the members, and what their scripts say to each other.
+-- mk.cluster: membership changes and messaging between nodes.
 local core = require "moonkeeper.core"
 
 local cluster = {
@@ -6,34 +6,34 @@ local cluster = {
   handle = core.handle,
 }
 
-local function change(method)
+local function membership_method(method)
   return function(id, ...)
-    if type(id) ~= "string" then error("a member's id is a string, got " .. type(id), 2) end
+    if type(id) ~= "string" then error("member ID must be a string, got " .. type(id), 2) end
     local members, err = core.request(method, id, ...)
     if not members then return nil, err end
     return true
   end
 end
 
--- Add a member, which does not vote yet; it is started with the same configuration as the others.
-local add = change "members_add"
+-- Adds a learner. Start the new node with the same configuration as the other members.
+local add = membership_method "members_add"
 function cluster.add(id, addr)
-  if type(addr) ~= "string" then error("add(id, addr): the address of its peer listener", 2) end
+  if type(addr) ~= "string" then error("add(id, addr): addr must be a peer address", 2) end
   return add(id, addr)
 end
 
-cluster.promote = change "members_promote"
-cluster.remove = change "members_remove"
+cluster.promote = membership_method "members_promote"
+cluster.remove = membership_method "members_remove"
 
--- Ask the handler of a topic on another node, or on this one: what it returned.
+-- Calls the handler for a topic on the given node and returns its result.
 function cluster.call(id, topic, payload, ms)
   if ms ~= nil and (type(ms) ~= "number" or ms < 0) then
-    error("a time in ms expected, got " .. tostring(ms), 2)
+    error("expected a duration in ms, got " .. tostring(ms), 2)
   end
   return core.cluster_call(id, topic, payload, ms and math.floor(ms))
 end
 
--- Tell the `message` hooks of another node, or of this one. True: it is on its way, and may be lost there.
+-- Sends a message to the `message` hooks of a node. Delivery is not guaranteed.
 function cluster.send(id, topic, payload) return core.cluster_send(id, topic, payload) end
 
 return cluster

@@ -1,8 +1,8 @@
--- mk.config: the application's own part of the node's configuration.
+-- mk.config: access to application settings and schema validation.
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
 
-local MISTAKES_MAX = 10 -- that are told at once
+local ERRORS_MAX = 10 -- errors reported per validation
 
 local config = {}
 
@@ -17,12 +17,12 @@ local function lookup(path)
   return value
 end
 
--- config.get("webhook.url", default)
+-- Returns the setting at a dotted path such as "webhook.url", or the default.
 function config.get(path, default)
-  if type(path) ~= "string" then error("get(path, default): path is a string", 2) end
+  if type(path) ~= "string" then error("get(path, default): path must be a string", 2) end
   local value = lookup(path)
   if value ~= nil and value ~= core.null then return value end
-  if default == nil then core.lacking() end
+  if default == nil then core.mark_setting_missing() end
   return default
 end
 
@@ -43,155 +43,158 @@ end
 
 local checks = {}
 
--- Is it, for this part of the rule? Each complains itself.
+-- Each check validates one rule attribute and raises an error on a violation.
 function checks.type(path, value, rule)
   local actual = type_of(value)
   if actual ~= rule.type and not (rule.type == "number" and actual == "integer") then
-    fail(path, "must be %s, it is %s", rule.items and "a list" or rule.type, actual)
+    fail(path, "must be %s, got %s", rule.items and "a list" or rule.type, actual)
   end
 end
 
-local counted = { table = "element", string = "byte" }
+local length_units = { table = "element", string = "byte" }
 
--- Of a number; of a list, how many elements it has; of a string, how many bytes.
+-- Bounds apply to the value of a number and to the length of a list or string.
 function checks.bounds(path, value, rule)
-  local unit = counted[type(value)]
+  local unit = length_units[type(value)]
   local size = unit and #value or value
-  local function complain(how, bound)
+  local function report(relation, bound)
     if value == "" then fail(path, "must not be empty") end
-    if not unit then fail(path, "must be %s %s, it is %s", how, bound, size) end
-    fail(path, "must have %s %s %s%s, it has %s", how, bound, unit, bound ~= 1 and "s" or "", size)
+    if not unit then fail(path, "must be %s %s, got %s", relation, bound, size) end
+    fail(path, "must have %s %s %s%s, got %s", relation, bound, unit, bound ~= 1 and "s" or "", size)
   end
-  if rule.min and size < rule.min then complain("at least", rule.min) end
-  if rule.max and size > rule.max then complain("at most", rule.max) end
+  if rule.min and size < rule.min then report("at least", rule.min) end
+  if rule.max and size > rule.max then report("at most", rule.max) end
 end
 
 function checks.one_of(path, value, rule)
   for _, allowed in ipairs(rule.one_of) do
     if allowed == value then return end
   end
-  fail(path, "must be one of %s, it is %s", table.concat(rule.one_of, ", "), tostring(value))
+  fail(path, "must be one of %s, got %s", table.concat(rule.one_of, ", "), tostring(value))
 end
 
--- What many configurations have: a type, and a sentence if a value of it is none of these.
+-- Predefined formats: the required type and a validator that returns an error message.
 local formats = {
   name = { "string", function(value)
-    return not value:find "^[%w_.-]+$" and "a name has letters, digits, '_', '-' and '.'"
+    return not value:find "^[%w_.-]+$" and "name must contain only letters, digits, '_', '-' and '.'"
   end },
   environment = { "table", function(variables)
     for _, name in ipairs(sorted_keys(variables)) do
-      if name == "" or name:find "[=\0]" then return ("'%s' is no name of a variable"):format(name) end
+      if name == "" or name:find "[=\0]" then return ("invalid variable name '%s'"):format(name) end
     end
   end },
 }
 
-local function complain(path, complaint)
-  if complaint then error(("config: %s: %s"):format(path, tostring(complaint)), 0) end
+local function report(path, problem)
+  if problem then error(("config: %s: %s"):format(path, tostring(problem)), 0) end
 end
 
-local function check(path, value, rule, mistakes)
-  local before = #mistakes
+local function check(path, value, rule, errors)
+  local before = #errors
   checks.type(path, value, rule)
   if rule.items then checks.list(path, value) end
   if rule.min or rule.max then checks.bounds(path, value, rule) end
   if rule.one_of then checks.one_of(path, value, rule) end
-  if rule.fields then checks.fields(path .. ".", value, rule.fields, mistakes) end
-  if rule.items then checks.items(path, value, rule.items, mistakes) end
-  if rule.values then checks.values(path, value, rule.values, mistakes) end
-  if #mistakes > before then return end -- what follows counts on all of the above
+  if rule.fields then checks.fields(path .. ".", value, rule.fields, errors) end
+  if rule.items then checks.items(path, value, rule.items, errors) end
+  if rule.values then checks.values(path, value, rule.values, errors) end
+  if #errors > before then return end -- The remaining checks assume a valid structure.
   if rule.unique then checks.unique(path, value, rule.unique) end
-  if rule.format then complain(path, formats[rule.format][2](value)) end
-  if rule.check then complain(path, rule.check(value, path)) end
+  if rule.format then report(path, formats[rule.format][2](value)) end
+  if rule.check then report(path, rule.check(value, path)) end
 end
 
--- check(), whose mistake stops nobody: what is beside it is looked at, too.
-local function try(path, value, rule, mistakes)
-  local good, mistake = pcall(check, path, value, rule, mistakes)
-  if not good then mistakes[#mistakes + 1] = tostring(mistake) end
+-- Records a failure instead of raising it, so that sibling values are also validated.
+local function collect_errors(path, value, rule, errors)
+  local ok, problem = pcall(check, path, value, rule, errors)
+  if not ok then errors[#errors + 1] = tostring(problem) end
 end
 
-function checks.fields(prefix, values, schema, mistakes)
-  local known, meant = sorted_keys(schema), {}
+function checks.fields(prefix, values, schema, errors)
+  local known, suggested = sorted_keys(schema), {}
   for _, key in ipairs(sorted_keys(values)) do
     if not schema[key] then
       local hint = names.nearest(key, known)
-      if hint then meant[hint] = true end
-      mistakes[#mistakes + 1] = ("config: there is no key '%s%s', %s"):format(
+      if hint then suggested[hint] = true end
+      errors[#errors + 1] = ("config: unknown key '%s%s'; %s"):format(
         prefix, key, names.suggest(hint, known))
     end
   end
   for _, key in ipairs(known) do
     local rule, value = schema[key], values[key]
     if value ~= nil and value ~= core.null then
-      try(prefix .. key, value, rule, mistakes)
+      collect_errors(prefix .. key, value, rule, errors)
     elseif not rule.required then
       values[key] = rule.default
-    elseif not meant[key] then
-      mistakes[#mistakes + 1] = ("config: %s%s is missing"):format(prefix, key)
+    elseif not suggested[key] then
+      errors[#errors + 1] = ("config: %s%s is missing"):format(prefix, key)
     end
   end
 end
 
--- 1, 2, 3 ... and no other keys.
+-- Checks that the keys are consecutive integers starting at 1.
 function checks.list(path, list)
   for key in pairs(list) do
     if math.type(key) ~= "integer" or key < 1 or key > #list then
-      fail(path, "must be a list, it has the key '%s'", tostring(key))
+      fail(path, "must be a list, but has the key '%s'", tostring(key))
     end
   end
 end
 
-function checks.items(path, list, rule, mistakes)
-  for i, value in ipairs(list) do try(("%s[%d]"):format(path, i), value, rule, mistakes) end
+function checks.items(path, list, rule, errors)
+  for i, value in ipairs(list) do collect_errors(("%s[%d]"):format(path, i), value, rule, errors) end
 end
 
--- No two elements are the same, or have the same under this key.
+-- Checks that the elements, or their values for the given key, are distinct.
 function checks.unique(path, list, key)
   local first = {}
   local function at(i) return ("%s[%d]%s"):format(path, i, key ~= true and "." .. key or "") end
   for i, element in ipairs(list) do
     local value = element
     if key ~= true then value = element[key] end
-    if first[value] then fail(at(i), "must be unique, %s is '%s' too", at(first[value]), tostring(value)) end
+    if first[value] then
+      fail(at(i), "must be unique, but %s is also '%s'", at(first[value]), tostring(value))
+    end
     if value ~= nil then first[value] = i end
   end
 end
 
--- A map: names that the schema does not know, each with a value of this kind.
-function checks.values(path, map, rule, mistakes)
+-- Checks every value of a map with arbitrary string keys.
+function checks.values(path, map, rule, errors)
   for _, key in ipairs(sorted_keys(map)) do
-    if map[key] == nil then fail(path, "must have names as keys, it has %s", key) end
-    try(path .. "." .. key, map[key], rule, mistakes)
+    if map[key] == nil then fail(path, "must have string keys, got %s", key) end
+    collect_errors(path .. "." .. key, map[key], rule, errors)
   end
 end
 
 -- Schemas -----------------------------------------------------------------------------------------
 
 local types = { string = true, number = true, integer = true, boolean = true, table = true }
-local parts = { "check", "default", "fields", "format", "items", "max", "min", "one_of", "required", "type",
-  "unique", "values" }
+local attributes = { "check", "default", "fields", "format", "items", "max", "min", "one_of", "required",
+  "type", "unique", "values" }
 local has_bounds = { number = true, integer = true, string = true }
 local check_schema
 
--- A misspelt part of a rule would be a rule that is not held.
-local function check_parts(path, rule)
-  for _, part in ipairs(sorted_keys(rule)) do
-    if not names.is_one_of(part, parts) then
-      local hint = names.nearest(part, parts)
-      error(("declare: the rule of %s has no '%s', %s"):format(path, part, names.suggest(hint, parts)), 0)
+-- Rejects unknown attributes, because a misspelled constraint would not be enforced.
+local function check_attributes(path, rule)
+  for _, attribute in ipairs(sorted_keys(rule)) do
+    if not names.is_one_of(attribute, attributes) then
+      local hint = names.nearest(attribute, attributes)
+      error(("declare: %s has unknown attribute '%s'; %s"):format(path, attribute,
+        names.suggest(hint, attributes)), 0)
     end
   end
   if (rule.min or rule.max) and not (has_bounds[rule.type] or rule.items) then
-    error(("declare: %s has min or max, which are for numbers, strings and lists"):format(path), 0)
+    error(("declare: %s: min and max apply only to numbers, strings and lists"):format(path), 0)
   end
   local format = formats[rule.format]
   if rule.format and (not format or format[1] ~= rule.type) then
-    error(("declare: %s has the format '%s', which is %s"):format(path, tostring(rule.format), format
-      and "for a " .. format[1] or "none of " .. table.concat(sorted_keys(formats), ", ")), 0)
+    error(("declare: %s: format '%s' is %s"):format(path, tostring(rule.format), format
+      and "only valid for a " .. format[1] or "not one of " .. table.concat(sorted_keys(formats), ", ")), 0)
   end
   local key, fields = rule.unique, rule.items and rule.items.fields
   if key and not (rule.items and key == true) and not (fields and fields[key]) then
-    error(("declare: %s has unique, which is true, or a field of its items"):format(path), 0)
+    error(("declare: %s: unique must be true or a field name of the list items"):format(path), 0)
   end
 end
 
@@ -199,7 +202,7 @@ local function check_rule(path, rule)
   if type(rule) ~= "table" or not types[rule.type] then
     error(("declare: %s needs a type (string, number, integer, boolean, table)"):format(path), 0)
   end
-  check_parts(path, rule)
+  check_attributes(path, rule)
   if rule.fields then check_schema(path .. ".", rule.fields) end
   if rule.items then check_rule(path .. "[]", rule.items) end
   if rule.values then check_rule(path .. ".*", rule.values) end
@@ -209,25 +212,17 @@ function check_schema(prefix, schema)
   for _, key in ipairs(sorted_keys(schema)) do check_rule(prefix .. key, schema[key]) end
 end
 
--- Hold the configuration against a schema, and fill in its defaults: the configuration. Its mistakes are
--- raised, a line for each, with the path of the value. A rule has a type, and:
---   required, default   when there is no value
---   min, max            of a number; of a list, how many elements; of a string, how many bytes
---   one_of = {...}      the values that it may have
---   fields = {...}      a table with these keys, each with a rule of its own
---   items = rule        a list; unique = "key": no two elements have the same there (true: are the same)
---   values = rule       a map from names of any kind
---   format = "name", "environment"   of a string; of a map whose names are variables of a program
---   check = function(value, path)   a sentence if something else is wrong with it
+-- Validates the configuration, fills in defaults and returns it. Raises an error with one line per
+-- invalid setting. See mk.ConfigRule in meta/moonkeeper.lua for the rule attributes.
 function config.declare(schema)
-  local good, mistake = pcall(check_schema, "", schema)
-  if not good then error(mistake, 2) end
-  local values, mistakes = core.config(), {}
-  checks.fields("", values, schema, mistakes)
-  core.declared(#mistakes == 0)
-  local beyond = #mistakes - MISTAKES_MAX
-  if beyond > 0 then mistakes[MISTAKES_MAX + 1] = ("config: and %d more"):format(beyond) end
-  if #mistakes > 0 then error(table.concat(mistakes, "\n", 1, math.min(#mistakes, MISTAKES_MAX + 1)), 0) end
+  local ok, problem = pcall(check_schema, "", schema)
+  if not ok then error(problem, 2) end
+  local values, errors = core.config(), {}
+  checks.fields("", values, schema, errors)
+  core.mark_config_validated(#errors == 0)
+  local omitted = #errors - ERRORS_MAX
+  if omitted > 0 then errors[ERRORS_MAX + 1] = ("config: and %d more"):format(omitted) end
+  if #errors > 0 then error(table.concat(errors, "\n", 1, math.min(#errors, ERRORS_MAX + 1)), 0) end
   return values
 end
 

@@ -1,18 +1,17 @@
--- mk.cron: when is a cron expression due? Expressions and what happens when clocks are changed are
--- described in lua/REFERENCE.md.
+-- mk.cron: cron expressions. See lua/REFERENCE.md for the syntax and daylight saving time rules.
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
 
 local cron = {}
 
--- A schedule, or nil and an error that names the field which is wrong. opts.tz: a time zone of the tz
--- database; "UTC", which all nodes agree on, where nothing else is said.
+-- Returns a schedule, or nil and an error that identifies the invalid field. The time zone defaults
+-- to UTC so that all nodes compute the same times.
 function cron.parse(spec, opts)
   names.check_options(opts, { tz = "string" }, 2)
   return core.schedule(spec, opts and opts.tz or "UTC")
 end
 
--- The first time after after_ms (now) that spec is due, in ms since 1970.
+-- Returns the next scheduled time after after_ms (default: now), in Unix milliseconds.
 function cron.next(spec, after_ms, opts)
   local schedule, err = cron.parse(spec, opts)
   if not schedule then return nil, err end

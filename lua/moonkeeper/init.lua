@@ -1,5 +1,5 @@
--- require "moonkeeper": what scripts see of their node. Described in lua/REFERENCE.md, declared in
--- lua/moonkeeper/meta/moonkeeper.lua.
+-- The public scripting API, returned by require "moonkeeper". It is documented in lua/REFERENCE.md
+-- and declared in lua/moonkeeper/meta/moonkeeper.lua.
 local core = require "moonkeeper.core"
 local cluster = require "moonkeeper.cluster"
 local config = require "moonkeeper.config"
@@ -52,8 +52,8 @@ for _, level in ipairs { "debug", "info", "warn", "error" } do
   mk.log[level] = function(message, fields) core.log(level, message, fields) end
 end
 
--- Stop the node as SIGTERM would: leadership is handed over, shutdown hooks run.
-function mk.shutdown() core.tell("shutdown") end
+-- Shuts down the node gracefully, like SIGTERM.
+function mk.shutdown() core.notify("shutdown") end
 
 for name, part in pairs(mk) do
   if type(part) == "table" and name ~= "saved" and not getmetatable(part) then
@@ -67,8 +67,8 @@ return setmetatable(mk, {
   __index = function(_, name)
     if planned[name] then
       error("mk." .. name .. " is not part of moonkeeper " .. core.info().version .. " yet", 2)
-    elseif name ~= "saved" then -- which is nil in a first generation
-      names.absent(mk, "mk", name, 2)
+    elseif name ~= "saved" then -- mk.saved is nil until the first reload.
+      names.raise_unknown(mk, "mk", name, 2)
     end
   end,
 })

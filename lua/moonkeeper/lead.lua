@@ -1,4 +1,4 @@
--- The methods of `lead`, the object a while_leader's function is given: those of its scope.
+-- Methods of the `lead` object that mk.while_leader passes to its callback.
 local core = require "moonkeeper.core"
 local timer = require "moonkeeper.timer"
 

@@ -1,7 +1,7 @@
--- mk.lock: one holder in the whole cluster, in the order of asking.
+-- mk.lock: cluster-wide FIFO locks.
 --
--- Who wants lock NAME creates the key lock/NAME/<index> under a lease of its own; the lowest key holds
--- it, and its index is the fencing token. A waiter watches the one before it.
+-- Each contender creates a ticket, lock/NAME/<index>, attached to its own lease. The lowest ticket
+-- holds the lock, and its index is the fencing token. Each waiter watches its predecessor.
 local core = require "moonkeeper.core"
 local lock_leases = require "moonkeeper.lock_leases"
 local lease = require "moonkeeper.lease"
@@ -10,10 +10,10 @@ local raft = require "moonkeeper.raft"
 local task = require "moonkeeper.task"
 
 local TTL_MS = 10000
--- Each time that a lease is kept is an entry of the log. So only those near the front keep it as often as a
--- holder does; one further behind that dies is out of the queue after a minute.
-local NEAR, QUEUE_TTL_MS = 20, 60000
-local NEWS_MS = 30000 -- then it is asked anew who is before us
+-- Every renewal costs a log entry, so only waiters near the front of the queue use the requested
+-- TTL. The others use QUEUE_TTL_MS.
+local FRONT_SIZE, QUEUE_TTL_MS = 20, 60000
+local RECHECK_MS = 30000 -- maximum interval between predecessor lookups
 
 local lock = {}
 
@@ -21,32 +21,31 @@ local Lock = {}
 Lock.__index = Lock
 Lock.__name = "lock"
 
--- Whether it is held for sure: never true again once it was false.
+-- Returns true if the lock is guaranteed to be held. A lost lock never becomes valid again.
 function Lock:valid() return self.lease:valid() end
 
 function Lock:remaining_ms() return self.lease:remaining_ms() end
 
--- Give it back: the next one has it.
 function Lock:release() return self.lease:revoke() end
 
 function Lock:__close() self.lease:__close() end
 
-local known = { ttl_ms = "number", timeout_ms = "number" }
+local option_types = { ttl_ms = "number", timeout_ms = "number" }
 
-local function check(name, opts, level)
-  if type(name) ~= "string" or name == "" then error("a lock's name is a string", level + 1) end
-  names.check_options(opts, known, level + 1)
+local function check_args(name, opts, level)
+  if type(name) ~= "string" or name == "" then error("lock name must be a non-empty string", level + 1) end
+  names.check_options(opts, option_types, level + 1)
   if opts.ttl_ms and math.type(opts.ttl_ms) ~= "integer" then
-    error("ttl_ms is a time in ms, an integer", level + 1)
+    error("ttl_ms must be an integer", level + 1)
   end
 end
 
--- The keys of those that ask for this lock; of a lock "a/b" those of "a" look alike up to their length.
+-- Tickets of the lock "a/b" share the prefix of the lock "a", but have a different length.
 local function is_ticket(key, prefix) return #key == #prefix + 16 end
 
--- One page of what is under the prefix: the last ticket before ours, and where the next page begins; nil:
--- ours was reached. nil and why not, if it cannot be seen now.
-local function list(held, prefix, limit, after)
+-- Scans one page. Returns the last ticket before ours (or false) and the cursor for the next page,
+-- which is nil once our ticket is reached. Returns nil and an error if the query fails.
+local function scan_page(held, prefix, limit, after)
   local page, err = raft.query("kv", "list", { prefix = prefix, after = after, limit = limit },
     { read = "local", index = held.token })
   if not page then return nil, err end
@@ -58,122 +57,122 @@ local function list(held, prefix, limit, after)
   return last, page.next ~= core.null and page.next or nil
 end
 
--- The ticket before ours; false: it is our turn, for the list was read from its front to our own ticket. And
--- whether NEAR are before ours, or more: tickets are in the order of their indexes, so that one right before
--- ours can be found without reading all of them. Where there is none, any before ours will do.
--- old: one that was found earlier, and is still there.
-local function look(held, prefix, old)
+-- Returns a preceding ticket, or false if ours is first, and whether at least FRONT_SIZE keys
+-- precede ours. Tickets are ordered by index, so the immediate predecessor can usually be found
+-- without a full scan. Otherwise any earlier ticket is sufficient. `old` is a previous result that
+-- is known to still exist.
+local function find_predecessor(held, prefix, old)
   local before, after
   repeat
-    before, after = list(held, prefix, NEAR, after)
+    before, after = scan_page(held, prefix, FRONT_SIZE, after)
     if before == nil then return nil, after end
   until before or not after
   if not after then return before, false end
   if old then return old, true end
   for _, step in ipairs { 64, 512 } do
-    local closer = list(held, prefix, step, ("%s%016x"):format(prefix, math.max(0, held.token - step)))
+    local closer = scan_page(held, prefix, step, ("%s%016x"):format(prefix, math.max(0, held.token - step)))
     if closer then return closer, true end
   end
   return before, true
 end
 
--- Wait until no ticket before ours is left. True, or nil and why not. Only the one before ours is watched:
--- however many wait, one of them is woken.
+-- Waits until our ticket is first. Returns true, or nil and an error. Watching only the predecessor
+-- avoids waking every waiter on each release.
 local function wait_turn(held, prefix, ttl_ms, until_ms)
   local old
   while held:valid() do
-    local before, is_far = look(held, prefix, old)
+    local before, is_far = find_predecessor(held, prefix, old)
     if before == false then
-      held.lease:change(ttl_ms)
+      held.lease:set_ttl(ttl_ms)
       return true
     end
     local left = until_ms and math.max(0, until_ms - core.now_ms())
     if left == 0 then
-      if before == nil then return nil, is_far end -- who holds it could not be seen
-      return nil, core.error("timeout", "the lock " .. held.name .. " was not free in time")
+      if before == nil then return nil, is_far end -- The second result is the query error.
+      return nil, core.error("timeout", "timed out waiting for lock " .. held.name)
     end
     local _, err
     if before then
-      held.lease:change(is_far and math.max(ttl_ms, QUEUE_TTL_MS) or ttl_ms, is_far)
+      held.lease:set_ttl(is_far and math.max(ttl_ms, QUEUE_TTL_MS) or ttl_ms, is_far)
       _, err = raft.query("kv", "get", { key = before.key }, {
         read = "local", index = held.token, changed_from = before.version,
-        timeout_ms = math.max(1, math.min(left or NEWS_MS, held:remaining_ms(), NEWS_MS)),
+        timeout_ms = math.max(1, math.min(left or RECHECK_MS, held:remaining_ms(), RECHECK_MS)),
       })
     end
     old = err and err.code == "timeout" and before or nil
-    if not before or err and not old then task.sleep(100) end -- a node that is still starting
+    if not before or err and not old then task.sleep(100) end -- The node may still be starting.
   end
-  return nil, core.error("fenced", "the lease of the lock ran out while waiting for it")
+  return nil, core.error("fenced", "lease expired while waiting for the lock")
 end
 
--- Closes a lock, unless it has been passed on by then: an attempt that is canceled or fails must not
--- leave its ticket, for others wait behind it.
+-- Releases the lock unless ownership was transferred. A failed or canceled attempt must remove its
+-- ticket, which would otherwise block the queue.
 local Attempt = {
   __close = function(attempt)
-    if not attempt.passed_on then attempt.lock:__close() end
+    if not attempt.transferred then attempt.lock:__close() end
   end,
 }
 
--- Wait for a lock and hold it, until it is released, the task ends, or the node loses touch with the
--- cluster for longer than ttl_ms. timeout_ms: how long to wait; without it, for ever.
+-- Acquires a lock, waiting up to timeout_ms (default: no limit). The lock is held until it is
+-- released, the task finishes, or the node is disconnected for longer than ttl_ms.
 function lock.acquire(name, opts)
   opts = opts or {}
-  check(name, opts, 2)
+  check_args(name, opts, 2)
   local until_ms = opts.timeout_ms and core.now_ms() + opts.timeout_ms
   local prefix = "lock/" .. name .. "/"
   local function limits() return { timeout_ms = until_ms and math.max(0, until_ms - core.now_ms()) } end
-  local its, err = lease.grant(opts.ttl_ms or TTL_MS, limits())
-  if not its then return nil, err end
-  local held = setmetatable({ name = name, lease = its }, Lock)
+  local ticket_lease, err = lease.grant(opts.ttl_ms or TTL_MS, limits())
+  if not ticket_lease then return nil, err end
+  local held = setmetatable({ name = name, lease = ticket_lease }, Lock)
   local attempt <close> = setmetatable({ lock = held }, Attempt)
   local ticket
   ticket, err = raft.propose("kv", "create", {
-    prefix = prefix, value = core.info().id, lease = its.id,
+    prefix = prefix, value = core.info().id, lease = ticket_lease.id,
   }, limits())
   if ticket then
     held.key, held.token = ticket.key, ticket.index
-    local won, why = wait_turn(held, prefix, its.ttl_ms, until_ms)
-    if won then
-      attempt.passed_on = true
+    local acquired, wait_err = wait_turn(held, prefix, ticket_lease.ttl_ms, until_ms)
+    if acquired then
+      attempt.transferred = true
       return held
     end
-    err = why
+    err = wait_err
   end
   return nil, err
 end
 
--- Run fn(lock) while holding it: what fn returns; nil and an error when there was no lock to have, or it was
--- lost, in which case fn has been canceled. However fn ends, the lock is given back when the tasks that it
--- spawned have ended, and the processes that it and they ran.
+-- Runs fn(lock) under the lock and returns its results. Returns nil and an error if the lock cannot
+-- be acquired or is lost; losing it cancels fn. The lock is released only after all tasks and
+-- processes started by fn have finished.
 function lock.with(name, opts, fn)
   if fn == nil then opts, fn = {}, opts end
-  check(name, opts or {}, 2)
-  if type(fn) ~= "function" then error("with(name, opts, fn): fn is a function, not a " .. type(fn), 2) end
+  check_args(name, opts or {}, 2)
+  if type(fn) ~= "function" then error("with(name, opts, fn): fn must be a function, got " .. type(fn), 2) end
   local held, err = lock.acquire(name, opts)
   if not held then return nil, err end
   local attempt <close> = setmetatable({ lock = held }, Attempt)
-  local lost, ended = false, false -- whichever comes first
+  local lost, finished = false, false
   local work = core.spawn(function()
-    attempt.passed_on = true
-    held.lease:adopt(core.nearest(lock_leases))
+    attempt.transferred = true
+    held.lease:adopt(core.lookup_inherited(lock_leases))
     lock_leases[core.current()] = held.lease
     task.defer(function()
-      core.cancel_children("the lock is given back")
-      core.join_children() -- what they have started ends with them
+      core.cancel_children("lock released")
+      core.join_children() -- This also stops their processes.
       held:__close()
     end)
     local results = table.pack(pcall(fn, held))
-    ended = true
+    finished = true
     if not results[1] then error(results[2], 0) end
     return table.unpack(results, 2, results.n)
   end)
   local guard = core.spawn(function()
     held.lease:wait_end()
-    lost = not ended
-    work:cancel("the lock is lost")
+    lost = not finished
+    work:cancel("lock lost")
   end)
   local results = table.pack(work:join())
-  guard:cancel("the work is done")
+  guard:cancel("work finished")
   if core.failed(work) then
     if lost then return nil, core.error("fenced", "the lock " .. name .. " was lost") end
     error(results[2], 0)

@@ -1,2 +1,2 @@
--- By task: the lease of the lock that it, and all below it, work under.
+-- Maps a task to the lease of the lock that covers the task and its descendants.
 return setmetatable({}, { __mode = "k" })

@@ -1,7 +1,7 @@
--- Names that somebody has mistyped: what was meant?
+-- Validation of option and field names, with spelling suggestions.
 local names = {}
 
--- How many letters must change to make b of a.
+-- Returns the Levenshtein distance between two strings.
 local function distance(a, b)
   local row = {}
   for j = 0, #b do row[j] = j end
@@ -18,7 +18,7 @@ local function distance(a, b)
   return row[#b]
 end
 
--- The one of a list that is meant, or nil. "timeout" is "timeout_ms": a unit is easily left out.
+-- Returns the closest known name, or nil. A missing suffix such as "_ms" counts as one edit.
 function names.nearest(name, known)
   local best, best_distance
   for _, candidate in ipairs(known) do
@@ -28,10 +28,10 @@ function names.nearest(name, known)
   if best and best_distance <= math.max(1, #name // 3) then return best end
 end
 
--- What was meant; all that there are, where nothing is near.
+-- Formats a suggestion, or lists the valid names if there is no close match.
 function names.suggest(hint, known)
   if hint then return ("did you mean '%s'?"):format(hint) end
-  return (#known == 1 and "there is " or "there are ") .. table.concat(known, ", ")
+  return (#known == 1 and "expected " or "expected one of ") .. table.concat(known, ", ")
 end
 
 function names.is_one_of(word, words)
@@ -41,12 +41,12 @@ function names.is_one_of(word, words)
   return false
 end
 
--- What is wrong with the options of a call, or nil; known: each with its type, a list of the words that it
--- may be, or true for any. A misspelt option would be ignored, and nobody would know.
-function names.wrong_option(o, known)
-  if o == nil then return nil end
-  if type(o) ~= "table" then return "options are a table, not a " .. type(o) end
-  for name, value in pairs(o) do
+-- Returns an error message if the options are invalid, or nil. `known` maps each option to a type
+-- name, a list of allowed strings, or true to accept any value.
+function names.option_error(opts, known)
+  if opts == nil then return nil end
+  if type(opts) ~= "table" then return "options must be a table, got " .. type(opts) end
+  for name, value in pairs(opts) do
     local expected = known[name]
     local words = type(expected) == "table" and expected
     if words then expected = "string" end
@@ -55,35 +55,35 @@ function names.wrong_option(o, known)
       for other in pairs(known) do all[#all + 1] = other end
       table.sort(all)
       local hint = names.suggest(names.nearest(tostring(name), all), all)
-      return ("there is no option '%s'; %s"):format(tostring(name), hint)
+      return ("unknown option '%s'; %s"):format(tostring(name), hint)
     elseif expected ~= true and type(value) ~= expected then
-      return ("%s is a %s, not a %s"):format(name, expected, type(value))
+      return ("%s must be a %s, got %s"):format(name, expected, type(value))
     elseif words and not names.is_one_of(value, words) then
       local hint = names.suggest(names.nearest(value, words), words)
-      return ("there is no %s = '%s'; %s"):format(name, value, hint)
+      return ("invalid %s = '%s'; %s"):format(name, value, hint)
     end
   end
 end
 
--- The same raises, and points at whoever is `level` levels up, as error() counts.
-function names.check_options(o, known, level)
-  local wrong = names.wrong_option(o, known)
-  if wrong then error(wrong, level + 1) end
+-- Raises an error if the options are invalid. `level` has the same meaning as in error().
+function names.check_options(opts, known, level)
+  local err = names.option_error(opts, known)
+  if err then error(err, level + 1) end
 end
 
--- There is no t[name]; t is called `where`. Raises, and names what was meant.
-function names.absent(t, where, name, level)
+-- Raises an error with a suggestion for the unknown field t[name]. `where` is the name of t.
+function names.raise_unknown(t, where, name, level)
   local all = {}
   for other in pairs(t) do all[#all + 1] = other end
   table.sort(all)
   local hint = names.nearest(tostring(name), all)
   hint = names.suggest(hint and where .. "." .. hint, all)
-  error(("there is no %s.%s; %s"):format(where, tostring(name), hint), level + 1)
+  error(("unknown field %s.%s; %s"):format(where, tostring(name), hint), level + 1)
 end
 
--- What is not there is an error where it is asked for, not where nil is called.
+-- Makes reading an unknown field of t an error.
 function names.strict(t, where)
-  return setmetatable(t, { __index = function(_, name) names.absent(t, where, name, 2) end })
+  return setmetatable(t, { __index = function(_, name) names.raise_unknown(t, where, name, 2) end })
 end
 
 return names

@@ -1,7 +1,7 @@
--- The options that proposals and questions take, whichever module they come through.
+-- Option types shared by all functions that propose commands or run queries.
 return {
-  proposing = { timeout_ms = "number", forward = "boolean", batchable = "boolean",
+  propose = { timeout_ms = "number", forward = "boolean", batchable = "boolean",
     fence = "number", id = "string" },
-  reading = { timeout_ms = "number", index = "number", changed_from = "number",
+  query = { timeout_ms = "number", index = "number", changed_from = "number",
     read = { "linearizable", "lease", "local" } },
 }

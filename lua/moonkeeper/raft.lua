@@ -1,4 +1,4 @@
--- mk.raft: the node's part in the cluster.
+-- mk.raft: proposals, queries and leadership control.
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
 local options = require "moonkeeper.options"
@@ -11,25 +11,25 @@ local raft = {
 
 local function check_ms(ms)
   if ms ~= nil and (type(ms) ~= "number" or ms < 0) then
-    error("a time in ms expected, got " .. tostring(ms), 3)
+    error("expected a duration in ms, got " .. tostring(ms), 3)
   end
   return ms and math.floor(ms)
 end
 
--- What a command goes through: proposed here or forwarded to the leader, committed, applied.
+-- Proposes a command, forwarding it to the leader if necessary, and waits until it is applied.
 function raft.propose(sm, cmd, args, opts)
   if type(sm) ~= "string" or type(cmd) ~= "string" then
-    error("propose(sm, cmd, args, opts): sm and cmd are names", 2)
+    error("propose(sm, cmd, args, opts): sm and cmd must be strings", 2)
   end
-  names.check_options(opts, options.proposing, 2)
+  names.check_options(opts, options.propose, 2)
   return core.request("propose", sm, cmd, args, opts or {})
 end
 
 function raft.query(sm, name, args, opts)
   if type(sm) ~= "string" or type(name) ~= "string" then
-    error("query(sm, name, args, opts): sm and name are names", 2)
+    error("query(sm, name, args, opts): sm and name must be strings", 2)
   end
-  names.check_options(opts, options.reading, 2)
+  names.check_options(opts, options.query, 2)
   return core.request("query", sm, name, args, opts or {})
 end
 
@@ -39,7 +39,7 @@ function raft.read_index(ms) return core.request("read_index", check_ms(ms)) end
 
 function raft.transfer_leadership(id, ms) return core.request("transfer", id, check_ms(ms)) end
 
--- True, or nil and why not.
+-- Returns true, or nil and an error.
 function raft.step_down()
   local _, err = core.request("step_down")
   if err then return nil, err end
@@ -48,7 +48,7 @@ end
 
 function raft.snapshot(ms) return core.request("snapshot", check_ms(ms)) end
 
--- Wait until some node leads: its id, or nil and a timeout.
+-- Waits for a leader and returns its ID, or nil and a timeout error.
 function raft.wait_leader(ms)
   check_ms(ms)
   local until_ms = ms and core.now_ms() + ms

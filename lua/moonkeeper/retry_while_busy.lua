@@ -1,5 +1,5 @@
--- What looks after something that goes on gives up for no other reason than its end: while too many requests
--- of the node are unanswered it asks again.
+-- Retries a call while the node has too many pending requests. Background tasks use this function
+-- so that temporary overload does not terminate them.
 local core = require "moonkeeper.core"
 
 local BUSY_MS = 50

@@ -141,7 +141,7 @@ local function readers_of(formats, level)
 end
 
 local function read(f, list)
-  core.advance()
+  core.reset_budget()
   local results = {}
   for i, reader in ipairs(list) do
     results[i] = reader.read(f, reader.count)

@@ -1,4 +1,4 @@
--- mk.sm: replicated state machines of one's own, from a file beside the script.
+-- mk.sm: user-defined replicated state machines.
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
 local options = require "moonkeeper.options"
@@ -11,26 +11,26 @@ Machine.__index = Machine
 Machine.__name = "machine"
 
 function Machine:propose(cmd, args, opts)
-  if type(cmd) ~= "string" then error("propose(cmd, args, opts): cmd is a name", 2) end
-  names.check_options(opts, options.proposing, 2)
+  if type(cmd) ~= "string" then error("propose(cmd, args, opts): cmd must be a string", 2) end
+  names.check_options(opts, options.propose, 2)
   return raft.propose(self.name, cmd, args, opts)
 end
 
 function Machine:query(name, args, opts)
-  if type(name) ~= "string" then error("query(name, args, opts): name is a name", 2) end
-  names.check_options(opts, options.reading, 2)
+  if type(name) ~= "string" then error("query(name, args, opts): name must be a string", 2) end
+  names.check_options(opts, options.query, 2)
   return raft.query(self.name, name, args, opts)
 end
 
--- Have the cluster run the machine in this file: all nodes, from one entry of the log on. What it runs
--- already is not loaded again, so that every node's script may ask.
+-- Installs a state machine on all nodes through the log. Loading is idempotent, so every node's
+-- script can call this function.
 function sm.load(file, opts)
-  if type(file) ~= "string" then error("load(file, opts): file is a path", 2) end
+  if type(file) ~= "string" then error("load(file, opts): file must be a string", 2) end
   names.check_options(opts, { timeout_ms = "number" }, 2)
-  local source, err = core.read_beside(file)
+  local source, err = core.read_relative_file(file)
   if not source then return nil, err end
-  local loaded, refused = core.request("load", source, opts or {})
-  if not loaded then return nil, refused end
+  local loaded, load_err = core.request("load", source, opts or {})
+  if not loaded then return nil, load_err end
   return setmetatable({ name = loaded.name, version = loaded.version }, Machine)
 end
 

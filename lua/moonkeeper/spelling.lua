@@ -1,7 +1,7 @@
--- What a script asks of `mk` that is not there, found before the line is run: for `moonkeeper lint`.
+-- Static detection of unknown `mk` fields, used by `moonkeeper lint`.
 
--- Where the comment or the string at `at` is over; nil if there is none.
-local function skip(text, at)
+-- Returns the position after the comment or string that starts at `at`, or nil if none does.
+local function skip_literal(text, at)
   local level = text:match("^%-%-%[(=*)%[", at) or text:match("^%[(=*)%[", at)
   if level then
     local _, last = text:find("]" .. level .. "]", at, true)
@@ -16,13 +16,13 @@ local function skip(text, at)
   return at + 1
 end
 
--- The text without them; lines stay where they are.
-local function code_of(text)
+-- Replaces comments and strings with spaces, preserving line numbers.
+local function strip_literals(text)
   local out, at = {}, 1
   while true do
     local from = text:find("[%-%[\"']", at)
     if not from then break end
-    local past = skip(text, from)
+    local past = skip_literal(text, from)
     out[#out + 1] = text:sub(at, from - 1)
     out[#out + 1] = past and text:sub(from, past - 1):gsub("[^\n]", " ") or text:sub(from, from)
     at = past or from + 1
@@ -31,27 +31,27 @@ local function code_of(text)
   return table.concat(out)
 end
 
--- mk.a.b: what the module itself says when it is asked, or nil.
-local function complaint(first, second)
+-- Returns the error raised by accessing mk[first][second], or nil.
+local function access_error(first, second)
   local mk = require "moonkeeper"
-  local fine, why = pcall(function()
+  local ok, err = pcall(function()
     local part = mk[first]
     if second and type(part) == "table" and first ~= "saved" then return part[second] end
   end)
-  return not fine and tostring(why):gsub("^[^ ]*:%d+: ", "") or nil
+  return not ok and tostring(err):gsub("^[^ ]*:%d+: ", "") or nil
 end
 
--- "LINE: what is wrong" of the first one, or nil.
+-- Returns "LINE: message" for the first unknown field, or nil.
 return function(text)
   local name = text:match("local%s+([%a_][%w_]*)%s*=%s*require%s*%(?%s*[\"']moonkeeper[\"']")
   if not name then return nil end
-  local code = code_of(text)
+  local code = strip_literals(text)
   local access = "%f[%w_]()" .. name .. "%s*%.%s*([%a_][%w_]*)%s*(%.?)%s*([%a_]?[%w_]*)"
   for at, first, dot, second in code:gmatch(access) do
     local before = code:sub(1, at - 1)
     if not before:find("[.:]%s*$") then
-      local why = complaint(first, dot == "." and second ~= "" and second or nil)
-      if why then return select(2, before:gsub("\n", "")) + 1 .. ": " .. why end
+      local err = access_error(first, dot == "." and second ~= "" and second or nil)
+      if err then return select(2, before:gsub("\n", "")) + 1 .. ": " .. err end
     end
   end
 end

@@ -1,4 +1,4 @@
--- mk.task: tasks and what they wait for.
+-- mk.task: structured concurrency, events and channels.
 local core = require "moonkeeper.core"
 
 local task = {
@@ -8,45 +8,45 @@ local task = {
   defer = core.defer,
 }
 
--- Sleep until a time of mk.time.wall_ms().
+-- Sleeps until the given wall-clock time.
 function task.sleep_until(wall_ms)
-  if type(wall_ms) ~= "number" then error("a time in ms is a number, not a " .. type(wall_ms), 2) end
+  if type(wall_ms) ~= "number" then error("duration in ms must be a number, got " .. type(wall_ms), 2) end
   core.sleep(math.max(0, wall_ms - core.wall_ms()))
 end
 
--- Pass on what a task was joined with: its results, or its error.
-local function results_of(child, ...)
+-- Returns the results of a joined task, or propagates its error.
+local function unwrap_results(child, ...)
   if core.failed(child) then error((select(2, ...)), 0) end
   return ...
 end
 
--- Run fn with everything that it spawns; return when all of it has ended. The first error ends the
--- rest and is raised here.
+-- Runs fn and waits for all tasks that it spawned. The first error cancels the remaining tasks and
+-- is propagated.
 function task.scope(fn, ...)
   local child = core.spawn_scope(function(...)
-    core.defer(function() -- what other deferred functions have spawned
-      core.cancel_children("the scope is over")
+    core.defer(function() -- Other deferred functions may have spawned tasks.
+      core.cancel_children("scope finished")
       local child_error = core.join_children()
       if child_error ~= nil then error(child_error, 0) end
     end)
     local results = table.pack(pcall(fn, ...))
-    if not results[1] then core.cancel_children("the scope has failed") end
+    if not results[1] then core.cancel_children("scope failed") end
     local child_error = core.join_children()
     if child_error ~= nil then error(child_error, 0) end
     if not results[1] then error(results[2], 0) end
     return table.unpack(results, 2, results.n)
   end, ...)
-  return results_of(child, child:join())
+  return unwrap_results(child, child:join())
 end
 
-local Run = { __close = function(run) run.is_over = true end }
+local Run = { __close = function(run) run.finished = true end }
 
--- Run fn for at most ms: its results, or nil and a timeout. An error in fn is raised here. All that it has
--- spawned ends with it, and has ended when this returns: what takes too long has its time to unwind, no more.
--- What fn has returned counts, even when programs that it left behind had to be killed.
+-- Runs fn for at most ms. Returns its results, or nil and a timeout error, and propagates its
+-- errors. Child tasks are canceled and get a limited time to unwind before this function returns.
+-- The results of fn are returned even if leftover processes had to be killed.
 function task.with_timeout(ms, fn, ...)
-  if type(ms) ~= "number" then error("a time in ms is a number, not a " .. type(ms), 2) end
-  core.until_ms(ms) -- raises before fn begins, if it is no time
+  if type(ms) ~= "number" then error("duration in ms must be a number, got " .. type(ms), 2) end
+  core.until_ms(ms) -- Validates ms before fn starts.
   local run = setmetatable({}, Run)
   local child = core.spawn(function(...)
     core.defer(function()
@@ -58,23 +58,23 @@ function task.with_timeout(ms, fn, ...)
     return table.unpack(run.results, 1, run.results.n)
   end, ...)
   child:join(ms)
-  if run.is_over or child:done() then
+  if run.finished or child:done() then
     local results = table.pack(child:join())
     if run.results and core.was_killed(child) then
-      core.log("warn", "what a function left behind had to be killed", { reason = tostring(results[2]) })
+      core.log("warn", "killed leftover tasks or processes", { reason = tostring(results[2]) })
       return table.unpack(run.results, 1, run.results.n)
     end
-    return results_of(child, table.unpack(results, 1, results.n))
+    return unwrap_results(child, table.unpack(results, 1, results.n))
   end
   child:cancel("with_timeout")
-  core.wait_task(child) -- what goes wrong as it unwinds is reported, for nobody is told
-  return nil, core.error("timeout", "it took longer than " .. ms .. " ms")
+  core.wait_task(child) -- Unlike join, this lets errors during unwinding be logged.
+  return nil, core.error("timeout", "timed out after " .. ms .. " ms")
 end
 
--- fn(item, index) for every item of list, at most limit at a time: the results, in the order of the
--- list. The first error ends the rest and is raised here.
+-- Calls fn(item, index) for each item, at most `limit` at a time, and returns the results in order.
+-- The first error cancels the remaining calls and is propagated.
 function task.map(list, limit, fn)
-  if type(limit) ~= "number" or limit < 1 then error("map(list, limit, fn): limit is 1 or more", 2) end
+  if type(limit) ~= "number" or limit < 1 then error("map(list, limit, fn): limit must be at least 1", 2) end
   local results, next_index, count = {}, 1, #list
   local function worker()
     while next_index <= count do
@@ -89,55 +89,55 @@ function task.map(list, limit, fn)
   return results
 end
 
--- ---- waiting for each other ----------------------------------------------------------------------
+-- ---- synchronization ----------------------------------------------------------------------------
 
--- Whoever waits leaves {task, ticket} in a ring. A ticket names one wait, so that a waker cannot disturb
--- a later one of the same task. A task can lose the processor anywhere in here, so what several of them
--- change is changed by core.undivided().
+-- Waiters are {task, ticket} entries in a circular list. A ticket identifies one wait, so a late
+-- wakeup cannot affect the task's next wait. Tasks can be preempted anywhere, so shared state is
+-- modified only through core.call_atomic().
 local function new_ring()
   local ring = {}
-  ring.before, ring.after = ring, ring
+  ring.prev, ring.next = ring, ring
   return ring
 end
 
 local function unlink(waiter)
-  if not waiter.after then return end
-  waiter.before.after = waiter.after
-  waiter.after.before = waiter.before
-  waiter.after = nil
+  if not waiter.next then return end
+  waiter.prev.next = waiter.next
+  waiter.next.prev = waiter.prev
+  waiter.next = nil
 end
 
 local function link(ring, waiter, must_wait, subject)
   if not must_wait(subject) then return false end
-  waiter.before, waiter.after = ring.before, ring
-  ring.before.after = waiter
-  ring.before = waiter
+  waiter.prev, waiter.next = ring.prev, ring
+  ring.prev.next = waiter
+  ring.prev = waiter
   return true
 end
 
--- True when it was woken, or need not wait any more; false when ms are over.
+-- Returns true if the task was woken or did not need to wait, and false on timeout.
 local function wait_in(ring, ms, must_wait, subject)
-  core.until_ms(ms) -- raises if it is no time
+  core.until_ms(ms) -- Validates ms.
   local waiter = { task = core.current(), ticket = core.ticket() }
-  if not core.undivided(link, ring, waiter, must_wait, subject) then return true end
+  if not core.call_atomic(link, ring, waiter, must_wait, subject) then return true end
   local reason = core.park(ms)
   if reason ~= "woken" then
-    core.undivided(unlink, waiter)
+    core.call_atomic(unlink, waiter)
     core.check()
   end
   return reason == "woken"
 end
 
 local function wake_first(ring)
-  while ring.after ~= ring do
-    local waiter = ring.after
+  while ring.next ~= ring do
+    local waiter = ring.next
     unlink(waiter)
     if core.wake(waiter.task, waiter.ticket) then return true end
   end
   return false
 end
 
-local function wake_one(ring) return core.undivided(wake_first, ring) end
+local function wake_one(ring) return core.call_atomic(wake_first, ring) end
 
 local Event = {}
 Event.__index = Event
@@ -152,7 +152,7 @@ function Event:clear() self.is_set = false end
 
 local function is_unset(event) return not event.is_set end
 
--- True once it is set, false when ms are over.
+-- Returns true once the event is set, or false on timeout.
 function Event:wait(ms)
   core.check()
   return self.is_set or wait_in(self.waiters, ms, is_unset, self)
@@ -167,8 +167,7 @@ Channel.__name = "channel"
 local function is_full(channel) return channel.count >= channel.capacity end
 local function is_empty(channel) return channel.count == 0 end
 
--- False if it is full.
-local function put(channel, value)
+local function try_push(channel, value)
   if is_full(channel) then return false end
   channel.last = channel.last + 1
   channel.items[channel.last] = value
@@ -176,8 +175,7 @@ local function put(channel, value)
   return true
 end
 
--- nil if it is empty.
-local function take(channel)
+local function try_pop(channel)
   if is_empty(channel) then return nil end
   local value = channel.items[channel.first]
   channel.items[channel.first] = nil
@@ -186,24 +184,24 @@ local function take(channel)
   return value
 end
 
--- Waits while it is full.
+-- Waits while the channel is full.
 function Channel:send(value)
-  if value == nil then error("nil cannot be sent", 2) end
-  core.advance()
-  while not core.undivided(put, self, value) do wait_in(self.senders, nil, is_full, self) end
+  if value == nil then error("cannot send nil", 2) end
+  core.reset_budget()
+  while not core.call_atomic(try_push, self, value) do wait_in(self.senders, nil, is_full, self) end
   wake_one(self.receivers)
 end
 
--- The oldest value; nil and a timeout when ms are over.
+-- Returns the oldest value, or nil and a timeout error after ms.
 function Channel:recv(ms)
   local until_ms = core.until_ms(ms)
-  core.advance()
-  local value = core.undivided(take, self)
+  core.reset_budget()
+  local value = core.call_atomic(try_pop, self)
   while value == nil do
     local left = until_ms and math.max(0, until_ms - core.now_ms())
     local woken = wait_in(self.receivers, left, is_empty, self)
-    value = core.undivided(take, self)
-    if value == nil and not woken then return nil, core.error("timeout", "nothing was sent in time") end
+    value = core.call_atomic(try_pop, self)
+    if value == nil and not woken then return nil, core.error("timeout", "timed out waiting for a value") end
   end
   wake_one(self.senders)
   return value

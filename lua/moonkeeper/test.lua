@@ -1,5 +1,5 @@
--- require "moonkeeper.test": tests of clusters and scripts, run by `moonkeeper test FILE`. Described in
--- tests/README.md, declared in lua/moonkeeper/meta/test.lua.
+-- The API for cluster and script tests, which `moonkeeper test FILE` runs. It is documented in
+-- tests/README.md and declared in lua/moonkeeper/meta/test.lua.
 local Cluster = require "moonkeeper.test.cluster"
 local cases = require "moonkeeper.test.cases"
 local expect = require "moonkeeper.test.expect"
@@ -14,11 +14,11 @@ for _, name in ipairs { "eq", "ne", "gt", "ge", "lt", "le", "ok", "err", "match"
   t[name] = expect[name]
 end
 
--- A cluster of which nothing runs yet. `local c <close> = t.cluster { n = 3 }` stops and checks it at
--- the end of its block.
+-- Creates a cluster without starting it. Declare it with <close> to stop and check it at the end of
+-- the block.
 function t.cluster(options)
   local mode = cases.mode()
-  if not mode then error("t.cluster: only inside of t.it(name, function(mode) ... end)", 2) end
+  if not mode then error("t.cluster must be called inside t.it(name, function(mode) ... end)", 2) end
   return Cluster.new(options, mode)
 end
 

@@ -1,5 +1,5 @@
--- mk.timer: a timer is a task of the scope it is made in (the application, a while_leader, a
--- task.scope), so it outlives the function that makes it, not the scope.
+-- mk.timer: a timer is a task owned by the enclosing scope (the application, while_leader or
+-- task.scope). It outlives the function that created it and stops with the scope.
 local core = require "moonkeeper.core"
 
 local timer = {}
@@ -8,17 +8,17 @@ local Timer = {}
 Timer.__index = Timer
 Timer.__name = "timer"
 
-function Timer:cancel() self.task:cancel("the timer was canceled") end
+function Timer:cancel() self.task:cancel("timer canceled") end
 
--- Each call is a task of its own, so that an error or a kill ends the call and not the timer.
+-- Each call runs in its own task, so that a failure does not stop the timer.
 local function call(fn)
   core.wait_task(core.spawn_named("timer", fn))
 end
 
--- Call fn every ms. Calls never overlap: what a long one has missed is left out.
+-- Calls fn periodically. Calls never overlap, and ticks missed during a slow call are skipped.
 function timer.every(ms, fn)
   if type(ms) ~= "number" or ms <= 0 then
-    error("every(ms, fn): ms is a number above 0, not " .. tostring(ms), 2)
+    error("every(ms, fn): ms must be a positive number, got " .. tostring(ms), 2)
   end
   if type(fn) ~= "function" then error("every(ms, fn): fn must be a function", 2) end
   return setmetatable({
@@ -35,10 +35,10 @@ function timer.every(ms, fn)
   }, Timer)
 end
 
--- Call fn once, after ms.
+-- Calls fn once after ms milliseconds.
 function timer.after(ms, fn)
   if type(ms) ~= "number" or ms < 0 then
-    error("after(ms, fn): ms is a number, 0 or more, not " .. tostring(ms), 2)
+    error("after(ms, fn): ms must be a non-negative number, got " .. tostring(ms), 2)
   end
   if type(fn) ~= "function" then error("after(ms, fn): fn must be a function", 2) end
   return setmetatable({

@@ -9,7 +9,7 @@
 -- reader is too slow), the watch emits a "gap" and lists the keys again. All changes of one log entry become
 -- readable together.
 --
--- Tasks can be preempted anywhere in this module, so shared state is changed inside core.undivided().
+-- Tasks can be preempted anywhere in this module, so shared state is changed inside core.call_atomic().
 local core = require "moonkeeper.core"
 local names = require "moonkeeper.names"
 local raft = require "moonkeeper.raft"
@@ -23,41 +23,41 @@ local Watch = {}
 Watch.__index = Watch
 Watch.__name = "watch"
 
--- ---- all watches ---------------------------------------------------------------------------------
+-- ---- registry -----------------------------------------------------------------------------------
 
 local all = {}
 local by_prefix, by_owner = {}, {}
-local lengths = {} -- of their prefixes: how many have this one
+local lengths = {} -- number of watches per prefix length
 local follower -- nil while there is no watch
 
-local queued = 0 -- bytes in all queues
+local queued_bytes = 0 -- bytes in all queues
 
 local function new_queue() return { first = 1, last = 0, bytes = 0 } end
 
 local function drop_queue(watch)
-  queued = queued - watch.queue.bytes
+  queued_bytes = queued_bytes - watch.queue.bytes
   watch.queue = new_queue()
 end
 
--- A bag is an array in any order, where each item knows its place.
-local function put(bag, item)
+-- A bag is an unordered array. Each item stores its position for constant-time removal.
+local function bag_add(bag, item)
   item[bag] = #bag + 1
   bag[#bag + 1] = item
 end
 
-local function take(bag, item)
-  local place, last = item[bag], bag[#bag]
-  bag[place], last[bag] = last, place
+local function bag_remove(bag, item)
+  local position, last = item[bag], bag[#bag]
+  bag[position], last[bag] = last, position
   bag[#bag], item[bag] = nil, nil
 end
 
-local function put_under(bags, key, item)
+local function index_add(bags, key, item)
   bags[key] = bags[key] or {}
-  put(bags[key], item)
+  bag_add(bags[key], item)
 end
 
-local function take_under(bags, key, item)
-  take(bags[key], item)
+local function index_remove(bags, key, item)
+  bag_remove(bags[key], item)
   if #bags[key] == 0 then bags[key] = nil end
 end
 
@@ -67,81 +67,81 @@ local function remove(watch)
   if watch.closed then return end
   watch.closed = true
   drop_queue(watch)
-  take(all, watch)
-  take_under(by_prefix, watch.prefix, watch)
-  if watch.owner then take_under(by_owner, watch.owner, watch) end
+  bag_remove(all, watch)
+  index_remove(by_prefix, watch.prefix, watch)
+  if watch.owner then index_remove(by_owner, watch.owner, watch) end
   local length = #watch.prefix
   lengths[length] = lengths[length] > 1 and lengths[length] - 1 or nil
 end
 
--- ---- telling them --------------------------------------------------------------------------------
+-- ---- queues -------------------------------------------------------------------------------------
 
--- From here on it takes a list to know what there is. index: of the last entry that is known.
-local function lose(watch, index)
+-- Discards pending events and forces a new listing. `index` is the last known log entry.
+local function mark_gap(watch, index)
   if watch.lost then return end
   watch.gap_index = math.max(watch.gap_index, index)
   drop_queue(watch)
-  watch.listed, watch.past, watch.earlier = nil, nil, nil
+  watch.listed, watch.history_index, watch.history = nil, nil, nil
   watch.lost = true
   watch.ready:set()
 end
 
-local function lose_all(index)
-  for _, watch in ipairs(core.undivided(copy_bag, all)) do core.undivided(lose, watch, index) end
+local function mark_gap_all(index)
+  for _, watch in ipairs(core.call_atomic(copy_bag, all)) do core.call_atomic(mark_gap, watch, index) end
 end
 
--- Makes room in the shared budget. A watch within its fair share displaces the largest queue.
-local function make_room(watch, bytes, index)
-  while queued + bytes > QUEUES_BYTES_MAX and not watch.lost do
+-- Frees space in the shared budget. A watch within its fair share displaces the largest queue.
+local function reserve_bytes(watch, bytes, index)
+  while queued_bytes + bytes > QUEUES_BYTES_MAX and not watch.lost do
     local victim = watch
     if watch.queue.bytes + bytes <= QUEUES_BYTES_MAX // #all then
       for _, other in ipairs(all) do
         if other.queue.bytes > victim.queue.bytes then victim = other end
       end
     end
-    lose(victim, index)
+    mark_gap(victim, index)
   end
 end
 
 -- change: { index, encoded }, shared between watches.
-local function give(watch, change)
+local function enqueue(watch, change)
   if watch.closed or watch.failure or change.index < watch.from then return end
   local queue, bytes = watch.queue, #change.encoded
-  if queue.last - queue.first >= watch.room then lose(watch, change.index) end
-  make_room(watch, bytes, change.index)
+  if queue.last - queue.first >= watch.capacity then mark_gap(watch, change.index) end
+  reserve_bytes(watch, bytes, change.index)
   if watch.lost then return end
   queue[queue.last + 1] = change
   queue.last = queue.last + 1
-  queue.bytes, queued = queue.bytes + bytes, queued + bytes
+  queue.bytes, queued_bytes = queue.bytes + bytes, queued_bytes + bytes
 end
 
 -- ---- the follower --------------------------------------------------------------------------------
 
-local telling -- the entry whose changes are on their way into the queues
+local dispatch_index -- index of the entry whose changes are being queued
 
-local function tell(change, watches, told)
+local function dispatch(change, watches, pending)
   for _, watch in ipairs(watches) do
-    core.advance()
-    core.undivided(give, watch, change)
-    told[#told + 1] = watch
+    core.reset_budget()
+    core.call_atomic(enqueue, watch, change)
+    pending[#pending + 1] = watch
   end
 end
 
-local function tell_all(batch)
-  local told = {}
+local function dispatch_batch(batch)
+  local pending = {}
   repeat
     local index = batch:next()
-    core.advance()
-    if index ~= telling then
-      telling = index
-      for i = 1, #told do
-        core.advance()
-        told[i].ready:set()
-        told[i] = nil
+    core.reset_budget()
+    if index ~= dispatch_index then
+      dispatch_index = index
+      for i = 1, #pending do
+        core.reset_budget()
+        pending[i].ready:set()
+        pending[i] = nil
       end
     end
     local watches = index and batch:match(by_prefix, lengths)
-    if watches then tell({ index = index, encoded = batch:encoded() }, watches, told) end
+    if watches then dispatch({ index = index, encoded = batch:encoded() }, watches, pending) end
   until not index
 end
 
@@ -149,16 +149,16 @@ local FOLLOWER_FAILED = core.error("canceled", "cannot follow changes: the scrip
 
 -- Fails all watches unless the follower ended normally. Allocates no objects, because the usual cause is
 -- the memory limit. The next new watch starts another follower.
-local function abandon(self)
+local function fail_all(self)
   if follower ~= self then return end
-  follower, telling = nil, nil
+  follower, dispatch_index = nil, nil
   for i = 1, #all do
     all[i].failure = FOLLOWER_FAILED
     all[i].ready:set()
   end
 end
 
-local Follower = { __close = function(self) core.undivided(abandon, self) end }
+local Follower = { __close = function(self) core.call_atomic(fail_all, self) end }
 
 local function retire_if_idle()
   if #all == 0 then follower = nil end
@@ -167,14 +167,14 @@ end
 
 local function follow(self)
   local _ <close> = self
-  while not core.undivided(retire_if_idle) do
+  while not core.call_atomic(retire_if_idle) do
     local from = self.next_index
     local batch <close>, next_index, compacted = core.changes("", from, WAIT_MS)
     if batch then
       self.next_index = next_index -- watches added from now on start after this batch
-      if compacted then lose_all(from - 1) end
-      tell_all(batch)
-    else -- the node is stopping, or has too much to do
+      if compacted then mark_gap_all(from - 1) end
+      dispatch_batch(batch)
+    else -- The node is shutting down or overloaded.
       task.sleep(100)
     end
   end
@@ -189,33 +189,33 @@ end
 local function add(watch, from)
   follower = follower or start_follower()
   watch.from = math.max(from or core.next_index(), follower.next_index)
-  watch.past = from and from < watch.from and from or nil
-  watch.gap_index = (watch.past or watch.from) - 1
-  watch.owner = core.follow_end()
-  put(all, watch)
-  put_under(by_prefix, watch.prefix, watch)
-  if watch.owner then put_under(by_owner, watch.owner, watch) end
+  watch.history_index = from and from < watch.from and from or nil
+  watch.gap_index = (watch.history_index or watch.from) - 1
+  watch.owner = core.watch_exit()
+  bag_add(all, watch)
+  index_add(by_prefix, watch.prefix, watch)
+  if watch.owner then index_add(by_owner, watch.owner, watch) end
   lengths[#watch.prefix] = (lengths[#watch.prefix] or 0) + 1
 end
 
--- What a task watches goes with it. This task runs from when the script has begun to work: while another
--- generation of it still does, there is nothing to follow.
-local keeper
-local keeps = task.event()
+-- The reaper closes the watches of finished tasks. It first runs when this generation of the script
+-- becomes active, so watches also wait for it during a reload.
+local reaper
+local reaper_started = task.event()
 
-local function keep()
-  keeps:set()
+local function reap()
+  reaper_started:set()
   while true do
-    local owner = core.next_end()
+    local owner = core.next_exit()
     while by_owner[owner] do
-      core.advance()
+      core.reset_budget()
       by_owner[owner][1]:close()
     end
   end
 end
 
-local function start_keeper()
-  if not keeper or keeper:done() then keeper = core.spawn_shared(keep) end
+local function start_reaper()
+  if not reaper or reaper:done() then reaper = core.spawn_shared(reap) end
 end
 
 -- ---- reading -------------------------------------------------------------------------------------
@@ -223,7 +223,7 @@ end
 local PERMANENT = { denied = true, invalid = true, rejected = true, too_large = true }
 
 -- Fails the watch if repeating the request cannot help.
-local function note_error(watch, err)
+local function fail_if_permanent(watch, err)
   if PERMANENT[err.code] then watch.failure = err end
 end
 
@@ -240,27 +240,29 @@ local function decode(watch, queued_change)
   return event
 end
 
--- The next page of all that there is; it is told before what has come meanwhile. False: try again.
+-- Reads the next page of the listing, which precedes queued changes. Returns false to request a
+-- retry.
 function Watch:read_page()
   local pages = self.pages or {}
   local after = pages[1] and pages[#pages].upto
   local page, err = raft.query("kv", "list", { prefix = self.prefix, after = after, limit = 1000 },
     { read = "local" })
-  if not page then note_error(self, err) end
+  if not page then fail_if_permanent(self, err) end
   if not page or self.lost then return false end
   pages[#pages + 1] = { index = page.index, upto = page.next }
-  self.room = self.room + #page.items -- a list of any length is no reason to begin anew
+  self.capacity = self.capacity + #page.items -- A long listing must not cause a queue overflow.
   self.pages, self.listed = pages, { items = page.items, first = 1, is_last = not page.next }
   return true
 end
 
--- What changed before the follower came to it; it is told before what has come meanwhile. False: try again.
-function Watch:read_past()
-  local batch <close>, next_or_err, compacted = core.changes(self.prefix, self.past, 0)
-  if not batch then note_error(self, next_or_err) end
+-- Reads changes that predate the follower and precede queued changes. Returns false to request a
+-- retry.
+function Watch:read_history()
+  local batch <close>, next_or_err, compacted = core.changes(self.prefix, self.history_index, 0)
+  if not batch then fail_if_permanent(self, next_or_err) end
   if not batch or self.lost then return false end
   if compacted then
-    core.undivided(lose, self, self.past - 1)
+    core.call_atomic(mark_gap, self, self.history_index - 1)
     return false
   end
   local events = {}
@@ -268,33 +270,33 @@ function Watch:read_past()
     if index >= self.from then break end
     events[#events + 1] = { index = index, encoded = batch:encoded() }
   end
-  self.past = next_or_err < self.from and next_or_err or nil
-  self.earlier = events[1] and { first = 1, events = events }
+  self.history_index = next_or_err < self.from and next_or_err or nil
+  self.history = events[1] and { first = 1, events = events }
   return true
 end
 
-local function wants_page(watch)
+local function needs_page(watch)
   local listed = watch.listed
   return watch.must_list or listed and not listed.is_last and listed.first > #listed.items
 end
 
--- Have at hand what is to be told before the queue. False: try again; nil: there was nothing to do.
+-- Fetches listing or history events. Returns false to request a retry, or nil if none are needed.
 function Watch:read_ahead()
-  if wants_page(self) then
+  if needs_page(self) then
     local done = self:read_page()
     if done then self.must_list = false end
     return done
-  elseif self.past and not self.earlier then
-    return self:read_past()
+  elseif self.history_index and not self.history then
+    return self:read_history()
   end
 end
 
--- A list of several pages knows of later entries in its later pages.
+-- Returns true if the listing already reflects the event. Each page was read at its own index.
 function Watch:is_listed(event)
   local pages = self.pages
   if not pages then return false end
   if event.index > pages[#pages].index then
-    self.pages = nil -- so are all that follow
+    self.pages = nil -- All later events are also newer than the listing.
     return false
   end
   for i = 1, #pages do
@@ -304,11 +306,11 @@ end
 
 -- Returns the next event of the listing, or the next encoded change and true, or nil.
 local function pop(watch)
-  local listed, earlier, queue = watch.listed, watch.earlier, watch.queue
-  if earlier then
-    local event = earlier.events[earlier.first]
-    earlier.first = earlier.first + 1
-    if not earlier.events[earlier.first] then watch.earlier = nil end
+  local listed, history, queue = watch.listed, watch.history, watch.queue
+  if history then
+    local event = history.events[history.first]
+    history.first = history.first + 1
+    if not history.events[history.first] then watch.history = nil end
     return event, true
   elseif listed then
     local item = listed.items[listed.first]
@@ -319,10 +321,10 @@ local function pop(watch)
     listed.items[listed.first] = false
     listed.first = listed.first + 1
     return { type = "set", key = item.key, value = item.value, version = item.version, index = item.version }
-  elseif queue.first <= queue.last and queue[queue.first].index ~= telling then
+  elseif queue.first <= queue.last and queue[queue.first].index ~= dispatch_index then
     local change = queue[queue.first]
     queue[queue.first] = nil
-    queue.bytes, queued = queue.bytes - #change.encoded, queued - #change.encoded
+    queue.bytes, queued_bytes = queue.bytes - #change.encoded, queued_bytes - #change.encoded
     queue.first = queue.first + 1
     return change, true
   end
@@ -331,28 +333,28 @@ end
 -- Waits for the next event. Returns nil if the watch is closed, and nil, err after ms or if it has failed.
 function Watch:next(ms)
   local until_ms = core.until_ms(ms)
-  core.advance()
+  core.reset_budget()
   while not self.closed do
     self.ready:clear()
     if self.failure then
       self:close()
       break
     elseif self.lost then
-      self.pages, self.listed, self.must_list, self.room = nil, nil, true, QUEUE_MAX
+      self.pages, self.listed, self.must_list, self.capacity = nil, nil, true, QUEUE_MAX
       self.lost = false
       return { type = "gap", index = self.gap_index }
     end
     local is_read = self:read_ahead()
-    if is_read == false and not self.lost and not self.failure then -- a node that is still starting
+    if is_read == false and not self.lost and not self.failure then -- The node is starting.
       if until_ms and core.now_ms() >= until_ms then
         return nil, core.error("timeout", "the state of this node cannot be read yet")
       end
       task.sleep(100)
     elseif is_read == nil then
-      local event, is_change = core.undivided(pop, self)
+      local event, is_change = core.call_atomic(pop, self)
       if not event then
         if not self.ready:wait(until_ms and math.max(0, until_ms - core.now_ms())) and until_ms then
-          return nil, core.error("timeout", "nothing changed in time")
+          return nil, core.error("timeout", "timed out waiting for a change")
         end
       elseif not is_change then
         return event
@@ -374,37 +376,37 @@ function Watch:__call(ms)
 end
 
 function Watch:close()
-  core.undivided(remove, self)
+  core.call_atomic(remove, self)
   self.ready:set()
 end
 
 Watch.__close = Watch.close
 
-local function check(prefix, opts)
-  if type(prefix) ~= "string" then error("a prefix is a string, got " .. type(prefix), 3) end
+local function check_args(prefix, opts)
+  if type(prefix) ~= "string" then error("prefix must be a string, got " .. type(prefix), 3) end
   names.check_options(opts, { initial = "boolean", from = true }, 3)
   local from = opts.from
   if from ~= nil and (math.type(from) ~= "integer" or from < 1) then
-    error("from is a revision: an index of the log", 3)
+    error("from must be a log index (a positive integer)", 3)
   end
 end
 
 local function watch(prefix, opts)
   opts = opts or {}
-  check(prefix, opts)
-  core.ticket() -- raises where nothing can wait, even if it need not
-  if core.asks_as_user() then -- the follower may see everything
-    local seen <close>, err = core.changes(prefix, core.next_index(), 0)
-    if not seen then return nil, err end
+  check_args(prefix, opts)
+  core.ticket() -- Raises an error if the caller cannot yield.
+  if core.runs_as_user() then -- The shared follower bypasses permission checks.
+    local probe <close>, err = core.changes(prefix, core.next_index(), 0)
+    if not probe then return nil, err end
   end
-  core.undivided(start_keeper)
-  keeps:wait()
-  core.advance()
+  core.call_atomic(start_reaper)
+  reaper_started:wait()
+  core.reset_budget()
   local self = setmetatable({
-    prefix = prefix, queue = new_queue(), room = QUEUE_MAX, failure = false,
+    prefix = prefix, queue = new_queue(), capacity = QUEUE_MAX, failure = false,
     ready = task.event(), must_list = opts.initial and true or false,
   }, Watch)
-  core.undivided(add, self, opts.from)
+  core.call_atomic(add, self, opts.from)
   return self, nil, nil, self
 end
 

@@ -1,29 +1,29 @@
--- A job on the leader: what is due or requested is put into its records, and then done.
+-- The leader's scheduling loop for one job. Runs are recorded before they are started.
 local mk = require "moonkeeper"
 local plan = require "cron.plan"
 local records = require "cron.records"
 local run = require "cron.run"
 local spans = require "cron.spans"
 
-local LOOK_MS = 10000 -- clocks on the wall may be set: look at them this often
-local AGAIN_MS = 1000 -- after a command that failed
+local POLL_MS = 10000 -- polling interval, to detect wall clock changes
+local RETRY_MS = 1000
 local DAY_MS = 24 * 3600 * 1000
-local DOUBT_MS = 60000 -- a clock that has leapt ahead by a day may be put right again
-local BATCH = 50 -- slots that one command decides on
+local CLOCK_SETTLE_MS = 60000 -- delay before trusting a forward clock jump of more than a day
+local BATCH = 50 -- slots recorded per command
 
 local Job = {}
 Job.__index = Job
 
 local job = {}
 
--- Of settings: prefix and stop_ms. Of options: those of one of settings.jobs.
+-- Creates a job. `options` is an element of settings.jobs.
 function job.new(lead, settings, options)
   return setmetatable({
     lead = lead, options = options, stop_ms = settings.stop_ms,
     records = records.new(lead, settings.prefix, options),
-    schedule = mk.cron.parse(options.schedule, { tz = options.tz }), -- nil: that of a job that is gone
-    requests = {}, -- { key, version }, as they came
-    wake = mk.task.event(), -- there is something to do before the next slot
+    schedule = mk.cron.parse(options.schedule, { tz = options.tz }), -- may be nil for a removed job
+    requests = {}, -- { key, version } in arrival order
+    wake = mk.task.event(), -- set when work arrives before the next slot
   }, Job)
 end
 
@@ -32,61 +32,61 @@ function Job:request(key, version)
   self.wake:set()
 end
 
--- Done here, or told by the log: whichever comes first.
-function Job:forget(key)
+-- Removes a request that was handled locally or whose key was deleted.
+function Job:remove_request(key)
   for i, request in ipairs(self.requests) do
     if request.key == key then return table.remove(self.requests, i) end
   end
 end
 
-function Job:forget_all() self.requests = {} end
+function Job:clear_requests() self.requests = {} end
 
--- Put into the log what becomes of the slots that have become due.
+-- Records a decision for each slot that has become due.
 function Job:decide(now_ms)
-  local log, o = self.records, self.options
-  local slots = plan.due(self.schedule, log.state.considered_ms, now_ms)
+  local store, o = self.records, self.options
+  local slots = plan.due(self.schedule, store.state.considered_ms, now_ms)
   if #slots == 0 then return end
-  local decided, beyond, kills = plan.decide(o, slots, {
-    ms = now_ms, considered_ms = log.state.considered_ms,
-    is_running = self.running ~= nil, queued = #log:find "queued",
-    is_known = function(slot_ms) return log:is_known(slot_ms) end,
+  local decided, omitted, must_kill = plan.decide(o, slots, {
+    ms = now_ms, considered_ms = store.state.considered_ms,
+    is_running = self.running ~= nil, queued = #store:find "queued",
+    is_known = function(slot_ms) return store:is_known(slot_ms) end,
   })
-  if beyond > 0 then
-    mk.log.warn("cron: missed, too many to keep a record of each", { job = o.name, slots = beyond })
-    log.state.counts.missed = (log.state.counts.missed or 0) + beyond
+  if omitted > 0 then
+    mk.log.warn("cron: missed slots exceed the history limit", { job = o.name, slots = omitted })
+    store.state.counts.missed = (store.state.counts.missed or 0) + omitted
   end
-  if kills then self.running:kill() end
+  if must_kill then self.running:kill() end
   for first = 1, math.max(#decided, 1), BATCH do
     local last, changed = math.min(first + BATCH - 1, #decided), {}
     for i = first, last do
       local slot = decided[i]
-      changed[#changed + 1] = log:add(slot.slot_ms, slot.state)
-      if slot.state ~= "missed" then spans.add(log.state.through, slot.after_ms, slot.slot_ms) end
+      changed[#changed + 1] = store:add(slot.slot_ms, slot.state)
+      if slot.state ~= "missed" then spans.add(store.state.processed, slot.after_ms, slot.slot_ms) end
     end
-    log.state.considered_ms = last < #decided and decided[last].slot_ms or slots[#slots]
-    log:commit(changed)
+    store.state.considered_ms = last < #decided and decided[last].slot_ms or slots[#slots]
+    store:commit(changed)
   end
 end
 
--- Somebody asked for a run besides: moonkeeper cron run
-function Job:answer(now_ms)
+-- Handles manual requests from `moonkeeper cron run`.
+function Job:handle_requests(now_ms)
   while self.requests[1] do
-    local request, log = self.requests[1], self.records
-    local state, kills = plan.on_time(self.options, self.running ~= nil, #log:find "queued")
-    if kills then self.running:kill() end
-    log:commit({ log:add(now_ms, state, request) }, request)
-    self:forget(request.key)
+    local request, store = self.requests[1], self.records
+    local state, must_kill = plan.on_time(self.options, self.running ~= nil, #store:find "queued")
+    if must_kill then self.running:kill() end
+    store:commit({ store:add(now_ms, state, request) }, request)
+    self:remove_request(request.key)
   end
 end
 
--- The first that may run now.
+-- Starts the first queued run whose retry delay has elapsed.
 function Job:start(now_ms)
   for _, record in ipairs(self.records:find "queued") do
     local value = record.value
     if (record.due_ms or 0) <= mk.time.now_ms() then
       local attempt = value.attempt + 1
       record.value = { slot = value.slot, slot_ms = value.slot_ms, retry_after = value.retry_after,
-        returned = value.returned,
+        refunded = value.refunded,
         state = "running", attempt = attempt, node = mk.info().id, started_ms = now_ms }
       self.records:commit { record }
       self.running = run.start({ lead = self.lead, key = record.key, options = self.options,
@@ -99,7 +99,7 @@ end
 function Job:finish()
   for _, record in ipairs(self.records:find "running") do
     if record.key == self.running.key then
-      self.records:ended(record, self.running.state, self.running.how)
+      self.records:complete(record, self.running.state, self.running.details)
       self.records:commit { record }
     end
   end
@@ -111,77 +111,77 @@ function Job:load()
   self.is_loaded = true
 end
 
--- Has the clock on the wall leapt ahead, and not for long yet?
-function Job:doubts(now_ms)
+-- Returns true if the wall clock recently jumped forward by more than a day.
+function Job:is_clock_suspect(now_ms)
   local steady_ms = mk.time.now_ms()
-  local leap_ms = now_ms - steady_ms - (self.offset_ms or now_ms - steady_ms)
+  local jump_ms = now_ms - steady_ms - (self.offset_ms or now_ms - steady_ms)
   self.offset_ms = now_ms - steady_ms
-  if leap_ms > DAY_MS then
-    mk.log.warn("cron: the clock has leapt ahead by more than a day; it is believed in a minute",
-      { job = self.options.name, days = leap_ms // DAY_MS })
-    self.doubts_until_ms = steady_ms + DOUBT_MS
-  elseif leap_ms < -DAY_MS then
-    self.doubts_until_ms = nil
+  if jump_ms > DAY_MS then
+    mk.log.warn("cron: clock jumped forward by more than a day; pausing for one minute",
+      { job = self.options.name, days = jump_ms // DAY_MS })
+    self.suspect_until_ms = steady_ms + CLOCK_SETTLE_MS
+  elseif jump_ms < -DAY_MS then
+    self.suspect_until_ms = nil
   end
-  return self.doubts_until_ms and steady_ms < self.doubts_until_ms
+  return self.suspect_until_ms and steady_ms < self.suspect_until_ms
 end
 
--- All that there is to do now. Returns how long to wait then.
+-- Performs all pending work and returns the delay until the next step.
 function Job:step()
   if not self.is_loaded then self:load() end
   if self.running and self.running.state then self:finish() end
   local now_ms = mk.time.wall_ms()
-  if self:doubts(now_ms) then return LOOK_MS end
-  if now_ms < self.records.state.considered_ms then self.records:go_back(now_ms) end
+  if self:is_clock_suspect(now_ms) then return POLL_MS end
+  if now_ms < self.records.state.considered_ms then self.records:rewind(now_ms) end
   self:decide(now_ms)
-  self:answer(now_ms)
-  now_ms = mk.time.wall_ms() -- what was written took its time
+  self:handle_requests(now_ms)
+  now_ms = mk.time.wall_ms() -- Time has passed during the writes.
   if not self.running then self:start(now_ms) end
   local next_ms = self.schedule:next(self.records.state.considered_ms)
-  local soonest = LOOK_MS
+  local soonest = POLL_MS
   for _, record in ipairs(self.records:find "queued") do
     if not self.running then soonest = math.min(soonest, (record.due_ms or 0) - mk.time.now_ms()) end
   end
-  return math.max(0, math.min(soonest, next_ms and next_ms - now_ms or LOOK_MS))
+  return math.max(0, math.min(soonest, next_ms and next_ms - now_ms or POLL_MS))
 end
 
--- The leadership is handed over: what runs is stopped. Where it was lost, the attempt counts: the same
--- node may lead on.
-function Job:give_back()
+-- Refunds the running attempt on a graceful leadership transfer. After a lost lease, the attempt
+-- counts, because the same node may remain leader.
+function Job:refund_attempt()
   if self.lead:is_lost() then return end
   local record = self.running and not self.running.state and self.records:find("running")[1]
   if record and self.options.retries > 0 then
-    self.records:ended(record, "interrupted", nil, true)
+    self.records:complete(record, "interrupted", nil, true)
     self.records:commit { record }
   end
 end
 
--- Do it, for as long as this node leads.
-function Job:keep()
-  mk.task.defer(function() self:give_back() end)
+-- Runs the job until the leadership ends.
+function Job:run_loop()
+  mk.task.defer(function() self:refund_attempt() end)
   while true do
     self.wake:clear()
-    local good, wait_ms = pcall(self.step, self)
-    if not good then
+    local ok, wait_ms = pcall(self.step, self)
+    if not ok then
       self.lead:check()
-      mk.task.checkpoint() -- raises when it was this task that was ended
-      mk.log.warn("cron: trying again", { job = self.options.name, err = tostring(wait_ms) })
-      self.is_loaded, wait_ms = false, AGAIN_MS
+      mk.task.checkpoint() -- Raises an error if this task was canceled.
+      mk.log.warn("cron: retrying after error", { job = self.options.name, err = tostring(wait_ms) })
+      self.is_loaded, wait_ms = false, RETRY_MS
     end
     self.wake:wait(wait_ms)
   end
 end
 
--- The configuration does not have it any more: it runs no more, its history stays.
+-- Marks the job as removed and skips its queued runs. The history is retained.
 function Job:retire()
   self:load()
-  local log = self.records
-  local queue = log:find "queued"
-  log.state.removed = true
+  local store = self.records
+  local queue = store:find "queued"
+  store.state.removed = true
   for i = 1, math.max(#queue, 1), BATCH do
     local changed = table.move(queue, i, i + BATCH - 1, 1, {})
-    for _, record in ipairs(changed) do log:ended(record, "skipped") end
-    log:commit(changed)
+    for _, record in ipairs(changed) do store:complete(record, "skipped") end
+    store:commit(changed)
   end
 end
 

@@ -1,14 +1,13 @@
--- What is due, and what becomes of it. Nothing here reads a clock or a key, or does anything: all that counts
--- is given.
+-- Scheduling policy. These functions do not read clocks or keys and have no side effects.
 local mk = require "moonkeeper"
 
-local OLDEST_MS = 366 * 24 * 3600 * 1000 -- what was due before that is not looked for
+local CATCH_UP_MAX_MS = 366 * 24 * 3600 * 1000 -- maximum catch-up period
 
 local plan = {}
 
--- The slots after one time up to another, oldest first.
+-- Returns the slots in (after_ms, now_ms], oldest first.
 function plan.due(schedule, after_ms, now_ms)
-  local slots, at = {}, math.max(after_ms, now_ms - OLDEST_MS)
+  local slots, at = {}, math.max(after_ms, now_ms - CATCH_UP_MAX_MS)
   while true do
     at = schedule:next(at)
     if not at or at > now_ms then return slots end
@@ -17,41 +16,43 @@ function plan.due(schedule, after_ms, now_ms)
   end
 end
 
--- A slot that is due now: "queued" or "skipped"; and true if what runs is to be killed for it.
+-- Returns "queued" or "skipped" for an on-time slot, and whether to kill the current run.
 function plan.on_time(options, is_running, queued)
   local overlap = options.overlap
   if not is_running and queued == 0 then return "queued" end
-  local has_room = overlap ~= "skip" and queued < options.history
-  return has_room and "queued" or "skipped", is_running and overlap == "kill"
+  local can_queue = overlap ~= "skip" and queued < options.history
+  return can_queue and "queued" or "skipped", is_running and overlap == "kill"
 end
 
--- A slot that was due long ago: one run, of the last one, makes up for all that were missed.
-local function too_late(options, is_last)
+-- Returns the state of a late slot. With run_once, only the latest missed slot runs.
+local function late_state(options, is_last)
   local missed = options.missed
   return (missed == "run_all" or missed == "run_once" and is_last) and "queued" or "missed"
 end
 
--- What becomes of all that have become due: a list of { slot_ms, after_ms, state }, oldest first (no slot is
--- between the two times); how many before them are too many to keep a record of each; and whether what runs
--- is to be killed. now is { ms, considered_ms, is_running, queued = how many, is_known = function(slot_ms) }.
+-- Decides the state of each due slot. `now` is { ms, considered_ms, is_running, queued = count,
+-- is_known = function(slot_ms) }. Returns:
+--   1. A list of { slot_ms, after_ms, state }, oldest first. No slot lies between the two times.
+--   2. The number of older slots omitted because of the history limit.
+--   3. Whether to kill the current run.
 function plan.decide(options, slots, now)
-  local decided, beyond, kills = {}, math.max(0, #slots - options.history), false
+  local decided, omitted, must_kill = {}, math.max(0, #slots - options.history), false
   local state
-  for i = beyond + 1, #slots do
+  for i = omitted + 1, #slots do
     local slot_ms = slots[i]
     if not now.is_known(slot_ms) then
       if now.ms - slot_ms > options.window_ms then
-        state = too_late(options, i == #slots)
-      elseif state ~= "queued" then -- else all run in turn, from there on
-        local kills_now
-        state, kills_now = plan.on_time(options, now.is_running, now.queued)
-        kills = kills or kills_now
+        state = late_state(options, i == #slots)
+      elseif state ~= "queued" then -- Once a slot is queued, later slots queue behind it.
+        local kill
+        state, kill = plan.on_time(options, now.is_running, now.queued)
+        must_kill = must_kill or kill
       end
       local after_ms = slots[i - 1] or now.considered_ms
       decided[#decided + 1] = { slot_ms = slot_ms, after_ms = after_ms, state = state }
     end
   end
-  return decided, beyond, kills
+  return decided, omitted, must_kill
 end
 
 return plan

@@ -1,9 +1,9 @@
--- What the log has of a job: its own key, and a record of each slot that was decided on.
+-- Replicated state of a job: the job key and one record per slot.
 local mk = require "moonkeeper"
 local spans = require "cron.spans"
 
-local MOST_DELETED = 50 -- by one command
-local LEAP_MS = 60000 -- the log tells of a clock that has gone back by more
+local DELETE_MAX = 50 -- records deleted per command
+local JUMP_WARN_MS = 60000 -- Larger backward clock jumps are logged.
 
 local Records = {}
 Records.__index = Records
@@ -15,29 +15,31 @@ function records.new(lead, prefix, options)
     lead = lead, options = options,
     key = prefix .. "/jobs/" .. options.name,
     runs_prefix = prefix .. "/runs/" .. options.name .. "/",
-    -- Once loaded: state and version of the job's key; all (oldest first), known (by key), and open: what is
-    -- queued or running. A record that waits for its retry has due_ms, by this node's own clock.
+    -- load() adds `state` and `version` of the job key, and the records: `all` (oldest first),
+    -- `known` (by key) and `open` (queued or running). A record's due_ms is its retry time on the
+    -- local monotonic clock.
   }, Records)
 end
 
-local function text_of(ms) return os.date("!%Y-%m-%dT%H:%M:%SZ", ms // 1000) end
+local function format_time(ms) return os.date("!%Y-%m-%dT%H:%M:%SZ", ms // 1000) end
 
--- Write the job and these records in one command, and delete others. It is refused if this node leads no
--- longer, or if the job was written by anybody else. Returns once it is known to be done: what gets no answer
--- is asked for again.
-function Records:commit(changed, request, void)
+-- Atomically writes the job key and the changed records, and deletes obsolete records. Retries
+-- while the outcome is unknown. Raises an error on loss of leadership or a conflicting write.
+function Records:commit(changed, request, obsolete)
   local running = self:find("running")[1]
   self.state.running = running and { slot = running.value.slot, node = running.value.node }
   self.state.queued = #self:find "queued"
-  self.state.write = math.random(0) -- tells this write from all others
+  self.state.write = math.random(0) -- Identifies this write if its reply is lost.
   local ops = { { op = "set", key = self.key, value = self.state, if_version = self.version } }
-  local is_void = {}
-  for _, record in ipairs(void or self:take_oldest()) do
-    is_void[record.key] = true
+  local is_obsolete = {}
+  for _, record in ipairs(obsolete or self:trim_history()) do
+    is_obsolete[record.key] = true
     ops[#ops + 1] = { op = "delete", key = record.key }
   end
   for _, record in ipairs(changed) do
-    if not is_void[record.key] then ops[#ops + 1] = { op = "set", key = record.key, value = record.value } end
+    if not is_obsolete[record.key] then
+      ops[#ops + 1] = { op = "set", key = record.key, value = record.value }
+    end
   end
   if request then ops[#ops + 1] = { op = "delete", key = request.key, if_version = request.version } end
   repeat
@@ -56,10 +58,10 @@ function Records:commit(changed, request, void)
   until version
 end
 
--- Those that are over, beyond what the history holds.
-function Records:take_oldest()
+-- Removes and returns the finished records that exceed the history limit.
+function Records:trim_history()
   local taken, i = {}, 1
-  while #self.all > self.options.history and i <= #self.all and #taken < MOST_DELETED do
+  while #self.all > self.options.history and i <= #self.all and #taken < DELETE_MAX do
     if self.all[i].value.ended_ms then
       taken[#taken + 1] = table.remove(self.all, i)
       self.known[taken[#taken].key] = nil
@@ -78,8 +80,8 @@ local function is_record(value)
     and math.type(value.not_before_ms or 0) == "integer"
 end
 
--- Read the log: at the beginning, and when it is not as we thought. What ran under an earlier leader was
--- stopped before this one began; running_key is what runs here.
+-- Loads the replicated state at startup and after errors. Running records other than running_key
+-- are marked as interrupted, because their processes stopped before this leadership began.
 function Records:load(running_key)
   local state, version = mk.kv.get(self.key)
   if not state and version then error(version, 0) end
@@ -91,17 +93,17 @@ function Records:load(running_key)
     if is_record(item.value) then
       self.all[#self.all + 1] = item
     else
-      mk.log.warn("cron: this key is no run's", { key = item.key })
+      mk.log.warn("cron: ignoring invalid run record", { key = item.key })
     end
   end
-  local is_other = self.state.schedule ~= o.schedule or self.state.tz ~= o.tz or self.state.removed
-  if is_other or math.type(self.state.considered_ms) ~= "integer" then
-    self.state.considered_ms = now_ms -- nothing is due from before it was so
+  local is_changed = self.state.schedule ~= o.schedule or self.state.tz ~= o.tz or self.state.removed
+  if is_changed or math.type(self.state.considered_ms) ~= "integer" then
+    self.state.considered_ms = now_ms -- A new schedule does not apply retroactively.
   end
   for _, name in ipairs { "name", "schedule", "tz", "argv", "overlap", "missed", "window_ms", "history" } do
     self.state[name] = o[name]
   end
-  self.state.removed, self.state.through = nil, spans.read(self.state.through)
+  self.state.removed, self.state.processed = nil, spans.read(self.state.processed)
   self.open, self.known = {}, {}
   for _, record in ipairs(self.all) do
     local value = record.value
@@ -113,7 +115,7 @@ function Records:load(running_key)
   local interrupted = {}
   for _, record in ipairs(self:find "running") do
     if record.key ~= running_key then
-      self:ended(record, "interrupted")
+      self:complete(record, "interrupted")
       interrupted[#interrupted + 1] = record
     end
   end
@@ -128,57 +130,59 @@ function Records:find(state)
   return found
 end
 
--- Whatever clocks show, a slot that was started or skipped does not come again. Its record may be gone by
--- then, so the job's key has the spans of time that are through. A slot that was missed is in none of them.
+-- Returns true if the slot was already handled. A started or skipped slot must not repeat after a
+-- clock change, even if its record was trimmed, so the job key also stores the processed intervals.
+-- They exclude missed slots.
 function Records:is_known(slot_ms)
-  return self.known[self.runs_prefix .. text_of(slot_ms)] or spans.has(self.state.through, slot_ms)
+  return self.known[self.runs_prefix .. format_time(slot_ms)] or spans.has(self.state.processed, slot_ms)
 end
 
--- The clock was ahead, or is behind now: slots are decided on from now on again.
-function Records:go_back(now_ms)
-  local state, void = self.state, {}
-  if state.considered_ms - now_ms > LEAP_MS then
-    mk.log.warn("cron: the clock was ahead, or is behind now; going on from what it shows",
-      { job = self.options.name, clock = text_of(now_ms), before = text_of(state.considered_ms) })
+-- Resumes scheduling from now_ms after the clock has moved backward.
+function Records:rewind(now_ms)
+  local state, obsolete = self.state, {}
+  if state.considered_ms - now_ms > JUMP_WARN_MS then
+    mk.log.warn("cron: clock moved backward; resuming from the current time",
+      { job = self.options.name, clock = format_time(now_ms), before = format_time(state.considered_ms) })
   end
-  -- What a clock that was wrong went over is still to come.
+  -- Slots that were missed because the clock was ahead are in the future again.
   for i = #self.all, 1, -1 do
     local record = self.all[i]
     local slot_ms = record.value.slot_ms
-    local is_to_come = slot_ms > now_ms and not spans.has(state.through, slot_ms)
-    if record.value.state == "missed" and is_to_come then
-      void[#void + 1] = table.remove(self.all, i)
+    local is_future = slot_ms > now_ms and not spans.has(state.processed, slot_ms)
+    if record.value.state == "missed" and is_future then
+      obsolete[#obsolete + 1] = table.remove(self.all, i)
       self.known[record.key] = nil
     end
   end
-  for i = 1, #void, MOST_DELETED do
-    self:commit({}, nil, table.move(void, i, i + MOST_DELETED - 1, 1, {}))
+  for i = 1, #obsolete, DELETE_MAX do
+    self:commit({}, nil, table.move(obsolete, i, i + DELETE_MAX - 1, 1, {}))
   end
   state.considered_ms = now_ms
   self:commit {}
 end
 
--- The record of a slot, or of a run that was requested besides.
+-- Adds a record for a slot or a manual request.
 function Records:add(slot_ms, state, request)
-  local id = text_of(slot_ms) .. (request and "+" .. request.key:match("[^/]*$"):gsub("[^%w.-]", "_") or "")
+  local id = format_time(slot_ms)
+    .. (request and "+" .. request.key:match("[^/]*$"):gsub("[^%w.-]", "_") or "")
   local record = { key = self.runs_prefix .. id,
     value = { slot = id, slot_ms = slot_ms, state = "queued", attempt = 0 } }
   self.all[#self.all + 1], self.open[#self.open + 1], self.known[record.key] = record, record, true
-  if state ~= "queued" then self:ended(record, state) end
+  if state ~= "queued" then self:complete(record, state) end
   return record
 end
 
--- A record has come to its end, or is to be tried again. is_planned: by a hand-over, which gives the attempt
--- back; but what has no retries must not be started twice.
-function Records:ended(record, state, how, is_planned)
+-- Finishes a run or queues it for a retry. is_planned indicates a leadership transfer, which
+-- refunds the attempt. A job without retries is never started twice.
+function Records:complete(record, state, details, is_planned)
   local value, now_ms = record.value, mk.time.wall_ms()
-  for name, detail in pairs(how or {}) do value[name] = detail end
+  for name, detail in pairs(details or {}) do value[name] = detail end
   mk.log[state == "ok" and "info" or "warn"]("cron: " .. state, { job = self.options.name, slot = value.slot,
     attempt = value.attempt, code = value.code, signal = value.signal, err = value.err })
   local may_retry = state == "failed" or state == "timeout" or state == "interrupted"
   local retries = self.options.retries
-  if is_planned and retries > 0 then value.returned = (math.tointeger(value.returned) or 0) + 1 end
-  if may_retry and retries > 0 and value.attempt <= retries + (math.tointeger(value.returned) or 0) then
+  if is_planned and retries > 0 then value.refunded = (math.tointeger(value.refunded) or 0) + 1 end
+  if may_retry and retries > 0 and value.attempt <= retries + (math.tointeger(value.refunded) or 0) then
     value.state, value.retry_after = "queued", state
     value.not_before_ms = mk.time.cluster_time_ms() + self.options.retry_ms
     record.due_ms = mk.time.now_ms() + self.options.retry_ms

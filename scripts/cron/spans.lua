@@ -1,8 +1,8 @@
--- Spans of time: a list of { from_ms, to_ms }, from_ms excluded and to_ms included, in order and apart from
--- each other. What was added once stays: a list that grows too long gets fewer gaps.
+-- Sorted lists of disjoint intervals (from_ms, to_ms]. Coverage never shrinks: when a list exceeds
+-- its size limit, neighboring intervals are merged.
 local mk = require "moonkeeper"
 
-local MOST = 50
+local SPANS_MAX = 50
 
 local spans = {}
 
@@ -13,12 +13,12 @@ function spans.has(list, ms)
   return false
 end
 
--- The two with the least between them become one.
-local function join_closest(list)
-  local closest, least_ms = nil, math.huge
+-- Merges the two intervals with the smallest gap.
+local function merge_closest(list)
+  local closest, min_gap_ms = nil, math.huge
   for i = 1, #list - 1 do
-    local between_ms = list[i + 1].from_ms - list[i].to_ms
-    if between_ms < least_ms then closest, least_ms = i, between_ms end
+    local gap_ms = list[i + 1].from_ms - list[i].to_ms
+    if gap_ms < min_gap_ms then closest, min_gap_ms = i, gap_ms end
   end
   list[closest].to_ms = table.remove(list, closest + 1).to_ms
 end
@@ -31,10 +31,10 @@ function spans.add(list, from_ms, to_ms)
     from_ms, to_ms = math.min(from_ms, other.from_ms), math.max(to_ms, other.to_ms)
   end
   table.insert(list, at, { from_ms = from_ms, to_ms = to_ms })
-  if #list > MOST then join_closest(list) end
+  if #list > SPANS_MAX then merge_closest(list) end
 end
 
--- A list as it was stored. Anybody may write there: what is no span is left out.
+-- Parses a stored list. Invalid entries are ignored because the key can be edited by hand.
 function spans.read(stored)
   local list = mk.array {}
   for _, span in ipairs(type(stored) == "table" and stored or {}) do

@@ -1,10 +1,10 @@
--- Leases: those of kv, with times in seconds.
+-- The etcd lease API, mapped to kv leases. TTLs are in seconds.
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
 
 local lease = {}
 
-local TTL_MIN, TTL_MAX = 2, 9000000000 -- as etcd has them
+local TTL_MIN, TTL_MAX = 2, 9000000000 -- same limits as etcd
 
 lease.grant_request = { TTL = "int", ID = "int" }
 lease.request = { ID = "int", keys = "bool" }
@@ -12,27 +12,27 @@ lease.request = { ID = "int", keys = "bool" }
 function lease.grant(request, req)
   local ttl = math.max(request.TTL or 0, TTL_MIN)
   if ttl > TTL_MAX then messages.fail(11, "etcdserver: too large lease TTL") end
-  local done = messages.propose("lease_grant", {
+  local result = messages.propose("lease_grant", {
     ttl_ms = ttl * 1000, id = request.ID ~= 0 and request.ID or nil,
-    group = req.headers["moonkeeper-run"], -- which `moonkeeper run` ends when its program is gone
+    group = req.headers["moonkeeper-run"], -- `moonkeeper run` revokes the group when its program exits.
   })
-  return { header = messages.header(done.index), ID = messages.int(done.id), TTL = messages.int(ttl) }
+  return { header = messages.header(result.index), ID = messages.int(result.id), TTL = messages.int(ttl) }
 end
 
 function lease.revoke(request)
-  local done = (request.ID or 0) ~= 0 and messages.propose("lease_revoke", { id = request.ID })
-  if not done or not done.revoked then messages.fail(5, "etcdserver: requested lease not found") end
-  return { header = messages.header(done.index) }
+  local result = (request.ID or 0) ~= 0 and messages.propose("lease_revoke", { id = request.ID })
+  if not result or not result.revoked then messages.fail(5, "etcdserver: requested lease not found") end
+  return { header = messages.header(result.index) }
 end
 
--- The first answer of what is a stream in etcd. Of a lease that has ended there is no TTL.
-function lease.keep(request)
-  local done = (request.ID or 0) ~= 0 and messages.propose("lease_keep", { id = request.ID }) or {}
-  return { result = { header = messages.header(done.index), ID = messages.int(request.ID),
-    TTL = messages.int((done.ttl_ms or 0) // 1000) } }
+-- Handles one keepalive request. The response omits TTL if the lease has expired.
+function lease.keep_alive(request)
+  local result = (request.ID or 0) ~= 0 and messages.propose("lease_keep", { id = request.ID }) or {}
+  return { result = { header = messages.header(result.index), ID = messages.int(request.ID),
+    TTL = messages.int((result.ttl_ms or 0) // 1000) } }
 end
 
-function lease.show(request)
+function lease.time_to_live(request)
   if (request.ID or 0) == 0 then return { header = messages.header(), TTL = "-1" } end
   local found = messages.query("lease", { id = request.ID, keys = request.keys })
   local keys = {}

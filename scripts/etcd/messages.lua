@@ -1,18 +1,18 @@
--- Requests and answers of etcd's gateway: JSON as Protocol Buffers have it. What is 0, false or empty is left
--- out.
+-- Requests and responses in the Protocol Buffers JSON mapping. Zero, false and empty fields are
+-- omitted.
 local mk = require "moonkeeper"
 
 local messages = {}
 
 -- ---- errors --------------------------------------------------------------------------------------
 
--- The HTTP status of each code of gRPC.
+-- HTTP status for each gRPC code.
 local STATUS = { [3] = 400, [5] = 404, [7] = 403, [8] = 429, [9] = 412, [11] = 400, [14] = 503 }
 
--- Clients compare the texts.
+-- Raises a gRPC error. Clients match on the message text.
 function messages.fail(code, message) error({ grpc_code = code, message = message }, 0) end
 
-local REFUSALS = {
+local ERRORS_BY_CODE = {
   not_leader = { 14, "etcdserver: no leader" },
   timeout = { 14, "etcdserver: request timed out" },
   outcome_unknown = { 14, "etcdserver: request timed out" },
@@ -25,40 +25,40 @@ local REFUSALS = {
   exists = { 9, "etcdserver: lease already exists" },
   denied = { 7, "etcdserver: permission denied" },
 }
--- Some have one code and differ in what kv says about them.
-local TEXTS = {
-  { "^the lease has ended", 5, "etcdserver: requested lease not found" },
-  { "^there is no key whose", 3, "etcdserver: key not found" },
-  { "^a transaction changes a key once", 3, "etcdserver: duplicate key given in txn request" },
-  { "^a transaction has %d+ operations at most", 3, "etcdserver: too many operations in txn request" },
+-- These kv errors share a code and are distinguished by their message.
+local ERRORS_BY_MESSAGE = {
+  { "^lease not found", 5, "etcdserver: requested lease not found" },
+  { "^cannot keep the", 3, "etcdserver: key not found" },
+  { "^cannot modify key", 3, "etcdserver: duplicate key given in txn request" },
+  { "^a transaction can have at most %d+ operations", 3, "etcdserver: too many operations in txn request" },
 }
 
--- An error of ours as etcd says it.
-function messages.refuse(err)
-  local refusal = REFUSALS[err.code]
-  if refusal then messages.fail(refusal[1], refusal[2]) end
-  for _, text in ipairs(TEXTS) do
+-- Raises the etcd equivalent of a moonkeeper error.
+function messages.raise(err)
+  local mapped = ERRORS_BY_CODE[err.code]
+  if mapped then messages.fail(mapped[1], mapped[2]) end
+  for _, text in ipairs(ERRORS_BY_MESSAGE) do
     if err.message:find(text[1]) then messages.fail(text[2], text[3]) end
   end
   messages.fail(3, err.message)
 end
 
-local function ask(how, name, args, opts)
-  local done, err = how("kv", name, args, opts)
-  if not done then messages.refuse(err) end
+local function call_kv(method, name, args, opts)
+  local done, err = method("kv", name, args, opts)
+  if not done then messages.raise(err) end
   return done
 end
 
-function messages.propose(command, args) return ask(mk.raft.propose, command, args) end
+function messages.propose(command, args) return call_kv(mk.raft.propose, command, args) end
 
-function messages.query(name, args, opts) return ask(mk.raft.query, name, args, opts) end
+function messages.query(name, args, opts) return call_kv(mk.raft.query, name, args, opts) end
 
 -- ---- requests ------------------------------------------------------------------------------------
 
 local read = {}
 
 function read.text(value)
-  if type(value) ~= "string" then messages.fail(3, "a text was expected, not a " .. type(value)) end
+  if type(value) ~= "string" then messages.fail(3, "expected a string, got " .. type(value)) end
   return value
 end
 
@@ -71,19 +71,20 @@ end
 function read.int(value)
   local number = type(value) == "string" and value:find "^%-?%d+$" and tonumber(value) or value
   number = type(number) == "number" and math.tointeger(number)
-  return number or messages.fail(3, "an integer was expected")
+  return number or messages.fail(3, "expected an integer")
 end
 
 function read.bool(value)
-  if type(value) ~= "boolean" then messages.fail(3, "true or false was expected") end
+  if type(value) ~= "boolean" then messages.fail(3, "expected a boolean") end
   return value
 end
 
 local function camel_case(name) return (name:gsub("_(%l)", string.upper)) end
 
--- fields: the kind of each by its name: "bytes", "int", ...; { "A", "B" }: names for 0, 1, ...; a function.
+-- Decodes a message. `fields` maps each name to a type ("bytes", "int", ...), a list of enum names
+-- numbered from 0, or a decoder function.
 function messages.read(fields, from)
-  if type(from) ~= "table" then messages.fail(3, "an object was expected") end
+  if type(from) ~= "table" then messages.fail(3, "expected an object") end
   local request = {}
   for name, kind in pairs(fields) do
     local value = from[name]
@@ -108,20 +109,20 @@ end
 
 function messages.list_of(fields)
   return function(values)
-    if type(values) ~= "table" then messages.fail(3, "a list was expected") end
+    if type(values) ~= "table" then messages.fail(3, "expected a list") end
     local list = {}
     for i, value in ipairs(values) do list[i] = messages.read(fields, value) end
     return list
   end
 end
 
--- ---- answers -------------------------------------------------------------------------------------
+-- ---- responses ----------------------------------------------------------------------------------
 
 function messages.int(number) return number and number ~= 0 and ("%d"):format(number) or nil end
 
 function messages.bytes(bytes) return bytes ~= "" and mk.base64.encode(bytes) or nil end
 
--- A number for a name (FNV-1a): the same on all nodes.
+-- Derives a stable numeric ID from a name with FNV-1a.
 function messages.id_of(name)
   local hash = 0xcbf29ce484222325
   for i = 1, #name do hash = (hash ~ name:byte(i)) * 0x100000001b3 end
@@ -135,12 +136,12 @@ function messages.header(index)
     raft_term = messages.int(mk.raft.status().term) }
 end
 
-local RECORDS = 500 -- so many take some milliseconds, of the hundred that a task has between two waits
+local CHUNK_SIZE = 500 -- keeps each step well within the CPU time budget
 local records = 0
 
--- A record of kv. Whatever is no string there is JSON to etcd's clients. Waits now and then.
+-- Converts a kv record to an etcd KeyValue, encoding non-string values as JSON. May yield.
 function messages.record(item, key)
-  records = (records + 1) % RECORDS
+  records = (records + 1) % CHUNK_SIZE
   if records == 0 then mk.task.checkpoint() end
   local value = item.value
   if value ~= nil and type(value) ~= "string" then value = mk.json.encode(value) end
@@ -149,21 +150,21 @@ function messages.record(item, key)
     version = messages.int(item.changes), lease = messages.int(item.lease) }
 end
 
--- An answer with many records is encoded piece by piece, for the same reason.
+-- Encodes a large response in chunks to stay within the CPU time budget.
 local function encode(result)
   local name = result.kvs and "kvs" or "prev_kvs"
-  local list, pieces = result[name], {}
-  if not list or #list <= RECORDS then return mk.json.encode(result) end
-  for i = 1, #list, RECORDS do
-    local piece = table.move(list, i, math.min(i + RECORDS - 1, #list), 1, {})
-    pieces[#pieces + 1] = mk.json.encode(piece):sub(2, -2)
+  local list, chunks = result[name], {}
+  if not list or #list <= CHUNK_SIZE then return mk.json.encode(result) end
+  for i = 1, #list, CHUNK_SIZE do
+    local chunk = table.move(list, i, math.min(i + CHUNK_SIZE - 1, #list), 1, {})
+    chunks[#chunks + 1] = mk.json.encode(chunk):sub(2, -2)
     mk.task.checkpoint()
   end
   result[name] = nil
-  return ('%s,"%s":[%s]}'):format(mk.json.encode(result):sub(1, -2), name, table.concat(pieces, ","))
+  return ('%s,"%s":[%s]}'):format(mk.json.encode(result):sub(1, -2), name, table.concat(chunks, ","))
 end
 
--- value may be the text itself, or a function that sends it.
+-- Builds a response from a table, encoded JSON, or a streaming function.
 function messages.json(status, value)
   local headers = { ["content-type"] = "application/json" }
   local body = type(value) == "table" and encode(value) or value
@@ -177,8 +178,8 @@ end
 -- Returns the response that makes etcd clients authenticate and retry.
 function messages.unauthenticated() return failure(3, "etcdserver: user name is empty") end
 
--- Answer a request of that kind by fn(request, req).
-function messages.answer(req, fields, fn)
+-- Decodes a request, calls fn(request, req), and encodes its result or error.
+function messages.handle(req, fields, fn)
   local done, result = pcall(function()
     local from, err = {}, nil
     if req.body ~= "" then from, err = mk.json.decode(req.body) end
@@ -191,22 +192,22 @@ function messages.answer(req, fields, fn)
   return failure(result.grpc_code, result.message)
 end
 
--- The same where etcd takes a stream of requests: flat objects, one after the other. So are the answers.
-function messages.answer_each(req, fields, fn)
-  local requests, answers = {}, {}
+-- Handles a streaming endpoint, whose requests and responses are sequences of flat JSON objects.
+function messages.handle_stream(req, fields, fn)
+  local requests, replies = {}, {}
   local position = 1
   while true do -- an unanchored search would take quadratic time on unbalanced input
     local request, after = req.body:match("^%s*(%b{})()", position)
     if not request then break end
     requests[#requests + 1], position = request, after
   end
-  if #requests < 2 or req.body:find("%S", position) then return messages.answer(req, fields, fn) end
+  if #requests < 2 or req.body:find("%S", position) then return messages.handle(req, fields, fn) end
   for i, request in ipairs(requests) do
-    local one = messages.answer({ body = request, user = req.user, headers = req.headers }, fields, fn)
-    if one.status ~= 200 then return one end
-    answers[i] = one.body
+    local response = messages.handle({ body = request, user = req.user, headers = req.headers }, fields, fn)
+    if response.status ~= 200 then return response end
+    replies[i] = response.body
   end
-  return messages.json(200, table.concat(answers, "\n"))
+  return messages.json(200, table.concat(replies, "\n"))
 end
 
 return messages

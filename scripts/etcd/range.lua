@@ -1,11 +1,10 @@
--- Reading keys, as etcd's RangeRequest asks for them. kv has them in the order of keys; the rest is done
--- here.
+-- The etcd Range API. kv returns records in key order; filtering and sorting happen here.
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
 
 local range = {}
 
-local PAGE = 1000 -- what kv lists at once
+local PAGE = 1000 -- maximum page size of kv
 
 range.request = {
   key = "bytes", range_end = "bytes", limit = "int", revision = "int",
@@ -23,14 +22,14 @@ end
 
 function range.is_single(request) return (request.range_end or "") == "" end
 
--- The arguments of kv for a range: key <= k < range_end, which is "\0" for no end.
+-- Adds the range [key, range_end) to kv arguments. A range_end of "\0" means unbounded.
 function range.bounds(request, args)
   args.from = request.key
   if request.range_end ~= "\0" then args.to = request.range_end end
   return args
 end
 
--- Is there a condition that kv does not know? Then all keys are needed.
+-- Returns true if the request needs local sorting or filtering, which requires the whole range.
 local function is_filtered(request)
   for _, name in ipairs { "sort_order", "min_mod_revision", "max_mod_revision", "min_create_revision",
     "max_create_revision" } do
@@ -39,14 +38,14 @@ local function is_filtered(request)
   return false
 end
 
--- The operations of kv that find it: the keys, and their count where not all are fetched.
+-- Returns the kv operations for a request: a read, plus a count if the read is limited.
 function range.operations(request)
   if range.is_single(request) then return { { op = "get", key = request.key } } end
   if request.count_only then return { range.bounds(request, { op = "list", count_only = true }) } end
   local keys_only = request.keys_only and request.sort_target ~= 4 or nil -- 4: by value
   local list = range.bounds(request, { op = "list", keys_only = keys_only })
   if (request.limit or 0) <= 0 or is_filtered(request) then return { list } end
-  list.limit = request.limit + 1 -- to see whether there are more
+  list.limit = request.limit + 1 -- The extra key determines the `more` flag.
   return { list, range.bounds(request, { op = "list", count_only = true }) }
 end
 
@@ -67,19 +66,19 @@ end
 local function sort(request, items)
   local target, order = request.sort_target or 0, request.sort_order or 0
   if order == 0 and target == 0 then return end
-  local field, places = SORTED_BY[target] or "key", {}
+  local field, positions = SORTED_BY[target] or "key", {}
   for i, item in ipairs(items) do
-    places[item] = i
+    positions[item] = i
     if field == "value" and type(item.value) ~= "string" then item.value = mk.json.encode(item.value) end
   end
   table.sort(items, function(a, b)
-    if a[field] == b[field] then return places[a] < places[b] end
+    if a[field] == b[field] then return positions[a] < positions[b] end
     if order == 2 then a, b = b, a end
     return a[field] < b[field]
   end)
 end
 
--- What operations() has found, as etcd's RangeResponse without the header.
+-- Builds a RangeResponse, without its header, from the results of operations().
 function range.response(request, found, counted)
   if request.count_only then return { count = messages.int(found.count or found.version and 1) } end
   local items = found.items or (found.version and { found }) or {}
@@ -97,29 +96,30 @@ function range.response(request, found, counted)
   return { kvs = kvs[1] and kvs, count = messages.int(count), more = more or nil }
 end
 
--- All pages of an operation, as one, with the index of the first: whoever watches from there misses nothing.
+-- Reads and merges all pages. Returns the index of the first page, so that a watch starting there
+-- misses no changes.
 local function read_all(op, opts)
-  local name, limit, whole = op.op, op.limit, nil
+  local name, limit, merged = op.op, op.limit, nil
   op.op = nil
   repeat
     if name == "list" and not op.count_only then
-      op.limit = math.min(PAGE, limit and limit - (whole and #whole.items or 0) or PAGE)
+      op.limit = math.min(PAGE, limit and limit - (merged and #merged.items or 0) or PAGE)
     end
     local page = messages.query(name, op, opts)
-    if not whole then
-      whole = page
+    if not merged then
+      merged = page
     elseif page.items then
-      table.move(page.items, 1, #page.items, #whole.items + 1, whole.items)
+      table.move(page.items, 1, #page.items, #merged.items + 1, merged.items)
     else
-      whole.count = whole.count + page.count
+      merged.count = merged.count + page.count
     end
     op.after = page.next ~= mk.null and page.next or nil
-  until not op.after or (limit and #whole.items >= limit)
-  whole.next = nil
-  return whole
+  until not op.after or (limit and #merged.items >= limit)
+  merged.next = nil
+  return merged
 end
 
--- Only the present is kept.
+-- Only the current revision can be read.
 function range.check_revision(revision, index)
   if (revision or 0) > index then
     messages.fail(11, "etcdserver: mvcc: required revision is a future revision")
@@ -128,9 +128,9 @@ function range.check_revision(revision, index)
   end
 end
 
--- What a program of `moonkeeper run` reads is never old: Patroni 3.0 asks for what its node has, and takes
--- the lead back by that from whoever got it while the node was cut off.
-function range.answer(request, req)
+-- Reads under `moonkeeper run` are always linearizable. Patroni 3.0 requests serializable reads,
+-- and stale data after a partition would make it take the leader key back from the new primary.
+function range.handle(request, req)
   range.check_key(request)
   local is_local = request.serializable and not req.headers["moonkeeper-run"]
   local opts, found = is_local and { read = "local" } or nil, {}
@@ -141,10 +141,10 @@ function range.answer(request, req)
   return response
 end
 
--- There is nothing to be compacted.
+-- Compaction is a no-op because old revisions are not stored.
 function range.compact(request)
   local index, err = mk.raft.read_index(5000)
-  if not index then messages.refuse(err) end
+  if not index then messages.raise(err) end
   if (request.revision or 0) > index then range.check_revision(request.revision, index) end
   return { header = messages.header(index) }
 end

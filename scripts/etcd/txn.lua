@@ -1,4 +1,4 @@
--- Writing keys: put, delete and transactions as commands of kv.
+-- The etcd Put, DeleteRange and Txn APIs, mapped to kv commands.
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
 local range = require "etcd.range"
@@ -6,7 +6,7 @@ local range = require "etcd.range"
 local txn = {}
 
 local OPERATIONS_MAX = 128
-local DELETE_MAX = 1000 -- keys that one command deletes
+local DELETE_MAX = 1000 -- keys deleted per command
 
 txn.put_request = { key = "bytes", value = "bytes", lease = "int", prev_kv = "bool", ignore_value = "bool",
   ignore_lease = "bool" }
@@ -16,7 +16,7 @@ local comparison = { result = { "EQUAL", "GREATER", "LESS", "NOT_EQUAL" },
   target = { "VERSION", "CREATE", "MOD", "VALUE", "LEASE" }, key = "bytes", range_end = "bytes",
   version = "int", create_revision = "int", mod_revision = "int", value = "bytes", lease = "int" }
 local RELATIONS = { [0] = "=", ">", "<", "!=" }
--- By target: the field here, and that of kv.
+-- The etcd and kv field names for each comparison target.
 local FIELDS = { [0] = { "version", "changes" }, { "create_revision", "created" },
   { "mod_revision", "version" }, { "value", "value" }, { "lease", "lease" } }
 
@@ -30,14 +30,14 @@ end
 
 txn.request = { compare = messages.list_of(comparison), success = read_operations, failure = read_operations }
 
-local function one(fields)
+local function reader_for(fields)
   return function(from) return messages.read(fields, from) end
 end
 
-txn.operation = { request_range = one(range.request), request_put = one(txn.put_request),
-  request_delete_range = one(txn.delete_request), request_txn = one(txn.request) }
+txn.operation = { request_range = reader_for(range.request), request_put = reader_for(txn.put_request),
+  request_delete_range = reader_for(txn.delete_request), request_txn = reader_for(txn.request) }
 
--- ---- what etcd refuses before it looks at any key ------------------------------------------------
+-- ---- request validation -------------------------------------------------------------------------
 
 local function check_put(request)
   range.check_key(request)
@@ -48,17 +48,17 @@ local function check_put(request)
   end
 end
 
-local function check_txn(request, room)
+local function check_txn(request, ops_left)
   local compare, success, failure = request.compare or {}, request.success or {}, request.failure or {}
   local count = math.max(#compare, #success, #failure)
-  if count > room then messages.fail(3, "etcdserver: too many operations in txn request") end
+  if count > ops_left then messages.fail(3, "etcdserver: too many operations in txn request") end
   for _, item in ipairs(compare) do range.check_key(item) end
   for _, ops in ipairs { success, failure } do
     for _, op in ipairs(ops) do
       if op.request_put then
         check_put(op.request_put)
       elseif op.request_txn then
-        check_txn(op.request_txn, room - count)
+        check_txn(op.request_txn, ops_left - count)
       elseif op.request_range or op.request_delete_range then
         range.check_key(op.request_range or op.request_delete_range)
       else
@@ -80,8 +80,8 @@ local function is_deleted(deletes, key)
   return false
 end
 
--- No key may be put twice, nor put and deleted; but it may be in both branches of a nested transaction.
--- Returns the keys that are put, and the deletions.
+-- Rejects a key that is put twice, or both put and deleted, except in opposite branches of a nested
+-- transaction. Returns the set of put keys and the list of deletions.
 local function check_duplicates(ops)
   local puts, deletes = {}, {}
   local function add(key, exclusive)
@@ -108,7 +108,7 @@ local function check_duplicates(ops)
   return puts, deletes
 end
 
--- ---- operations of kv, and what they answer ------------------------------------------------------
+-- ---- conversion to and from kv operations -------------------------------------------------------
 
 local function put_operation(request)
   return { op = "set", key = request.key, value = not request.ignore_value and (request.value or "") or nil,
@@ -116,8 +116,8 @@ local function put_operation(request)
     keep_value = request.ignore_value, keep_lease = request.ignore_lease }
 end
 
-local function put_response(request, done)
-  local previous = done.previous
+local function put_response(request, result)
+  local previous = result.previous
   return { prev_kv = previous and previous ~= mk.null and messages.record(previous, request.key) or nil }
 end
 
@@ -126,8 +126,8 @@ local function delete_operation(request)
   return range.bounds(request, { op = "delete_range", previous = request.prev_kv })
 end
 
-local function delete_response(request, done)
-  local previous, deleted = done.previous, done.deleted
+local function delete_response(request, result)
+  local previous, deleted = result.previous, result.deleted
   if type(deleted) == "boolean" then
     deleted = deleted and { request.key } or {}
     previous = previous and previous ~= mk.null and { previous } or {}
@@ -139,13 +139,13 @@ end
 
 local transaction, transaction_response
 
--- By the name of a request: its operations of kv, and its response from their results.
+-- For each request type, the functions that build its kv operations and its response.
 local KINDS = {
   put = { function(request) return { put_operation(request) } end, put_response },
   delete_range = { function(request) return { delete_operation(request) } end, delete_response },
   range = { range.operations, range.response },
   txn = { function(request) return { transaction(request) } end,
-    function(request, done) return transaction_response(request, done) end },
+    function(request, result) return transaction_response(request, result) end },
 }
 
 local function kind_of(op)
@@ -158,12 +158,12 @@ local function operations(requests)
   local ops = mk.array {}
   for _, op in ipairs(requests or {}) do
     local _, request, kind = kind_of(op)
-    for _, one_of_kv in ipairs(kind[1](request)) do ops[#ops + 1] = one_of_kv end
+    for _, kv_op in ipairs(kind[1](request)) do ops[#ops + 1] = kv_op end
   end
   return ops
 end
 
-local function compared(item)
+local function convert_comparison(item)
   local field = FIELDS[item.target or 0] or FIELDS[0]
   local missing = field[1] == "value" and "" or 0
   local to = { op = RELATIONS[item.result or 0], [field[2]] = item[field[1]] or missing }
@@ -174,22 +174,22 @@ end
 
 function transaction(request)
   local compare = mk.array {}
-  for i, item in ipairs(request.compare or {}) do compare[i] = compared(item) end
+  for i, item in ipairs(request.compare or {}) do compare[i] = convert_comparison(item) end
   return { op = "txn", compare = compare, ops = operations(request.success),
     otherwise = operations(request.failure) }
 end
 
-function transaction_response(request, done)
+function transaction_response(request, result)
   local responses, at = {}, 1
-  for i, op in ipairs(done.succeeded and request.success or not done.succeeded and request.failure or {}) do
-    local name, asked, kind = kind_of(op)
-    local count = name == "range" and #range.operations(asked) or 1
-    local response = kind[2](asked, table.unpack(done.results, at, at + count - 1))
-    response.header = { revision = messages.int(done.index) }
+  for i, op in ipairs(request[result.succeeded and "success" or "failure"] or {}) do
+    local name, op_request, kind = kind_of(op)
+    local count = name == "range" and #range.operations(op_request) or 1
+    local response = kind[2](op_request, table.unpack(result.results, at, at + count - 1))
+    response.header = { revision = messages.int(result.index) }
     responses[i] = { ["response_" .. name] = response }
     at = at + count
   end
-  return { succeeded = done.succeeded or nil, responses = responses[1] and responses }
+  return { succeeded = result.succeeded or nil, responses = responses[1] and responses }
 end
 
 -- ---- requests ------------------------------------------------------------------------------------
@@ -202,47 +202,47 @@ end
 
 function txn.put(request)
   check_put(request)
-  local done = propose(put_operation(request))
-  local response = put_response(request, done)
-  response.header = messages.header(done.index)
+  local result = propose(put_operation(request))
+  local response = put_response(request, result)
+  response.header = messages.header(result.index)
   return response
 end
 
--- So many keys that they do not fit into one command are deleted by several.
+-- Deletes a large range with multiple commands.
 function txn.delete(request)
   range.check_key(request)
-  local done
+  local result
   local count, prev_kvs = 0, {}
   repeat
     local op = delete_operation(request)
     if op.op == "delete_range" then op.limit = DELETE_MAX end
-    done = propose(op)
-    local some = delete_response(request, done)
-    count = count + (some.deleted or 0)
-    for _, kv in ipairs(some.prev_kvs or {}) do prev_kvs[#prev_kvs + 1] = kv end
-  until not done.more
-  return { header = messages.header(done.index), deleted = messages.int(count),
+    result = propose(op)
+    local batch = delete_response(request, result)
+    count = count + (batch.deleted or 0)
+    for _, kv in ipairs(batch.prev_kvs or {}) do prev_kvs[#prev_kvs + 1] = kv end
+  until not result.more
+  return { header = messages.header(result.index), deleted = messages.int(count),
     prev_kvs = prev_kvs[1] and prev_kvs }
 end
 
-local function only_reads(request)
+local function is_read_only(request)
   for _, ops in ipairs { request.success or {}, request.failure or {} } do
     for _, op in ipairs(ops) do
-      if not (op.request_range or op.request_txn and only_reads(op.request_txn)) then return false end
+      if not (op.request_range or op.request_txn and is_read_only(op.request_txn)) then return false end
     end
   end
   return true
 end
 
-function txn.answer(request)
+function txn.handle(request)
   check_txn(request, OPERATIONS_MAX)
   check_duplicates(request.success)
   check_duplicates(request.failure)
   local op = transaction(request)
   op.op = nil
-  local done = (only_reads(request) and messages.query or messages.propose)("txn", op)
-  local response = transaction_response(request, done)
-  response.header = messages.header(done.index)
+  local result = (is_read_only(request) and messages.query or messages.propose)("txn", op)
+  local response = transaction_response(request, result)
+  response.header = messages.header(result.index)
   return response
 end
 

@@ -1,4 +1,4 @@
--- Watches, as etcd's WatchRequest asks for them: an answer without an end, each message a line of JSON.
+-- The etcd Watch API: a streaming response with one JSON message per line.
 local messages = require "etcd.messages"
 local mk = require "moonkeeper"
 local range = require "etcd.range"
@@ -8,20 +8,20 @@ local watch = {}
 local kinds = { kind = { "NOPUT", "NODELETE" } }
 
 local function read_filters(values)
-  if type(values) ~= "table" then messages.fail(3, "a list was expected") end
-  local unwanted = {}
+  if type(values) ~= "table" then messages.fail(3, "expected a list") end
+  local excluded = {}
   for _, value in ipairs(values) do
     local kind = messages.read(kinds, { kind = value }).kind
-    unwanted[kind == 0 and "set" or "delete"] = true
+    excluded[kind == 0 and "set" or "delete"] = true
   end
-  return unwanted
+  return excluded
 end
 
 local create = { key = "bytes", range_end = "bytes", start_revision = "int", prev_kv = "bool",
   watch_id = "int", filters = read_filters }
 watch.request = { create_request = function(from) return messages.read(create, from) end }
 
--- What all keys of the range begin with, as the rights of users have it.
+-- Returns the common prefix of a range, computed in the same way as for permission checks.
 local function prefix_of(request)
   local first, last, size = request.key, request.range_end, 0
   if range.is_single(request) then return first end
@@ -31,7 +31,7 @@ local function prefix_of(request)
   return first:sub(1, is_next and size + 1 or size) -- "a/" and "a0"
 end
 
-local function is_wanted(request, event)
+local function matches(request, event)
   if request.filters and request.filters[event.type] then return false end
   if range.is_single(request) then return event.key == request.key end
   return event.key >= request.key and (request.range_end == "\0" or event.key < request.range_end)
@@ -45,34 +45,34 @@ local function event_of(event, prev_kv)
     prev_kv = prev_kv and event.previous and messages.record(event.previous, event.key) or nil }
 end
 
--- Returns what sends the answer. Who may not read the range is refused before.
-function watch.answer(request)
-  request = request.create_request or messages.fail(3, "a create_request was expected")
-  if (request.key or "") == "" then request.key = "\0" end -- as etcd has it
+-- Checks read permission for the range and returns the function that streams the response.
+function watch.handle(request)
+  request = request.create_request or messages.fail(3, "expected a create_request")
+  if (request.key or "") == "" then request.key = "\0" end -- same as etcd
   local prefix = prefix_of(request)
-  local any = { prefix = prefix, keys_only = true, limit = 1 }
-  local now = messages.query("list", any, { read = "local" }).index
+  local probe = { prefix = prefix, keys_only = true, limit = 1 }
+  local now = messages.query("list", probe, { read = "local" }).index
   local from = (request.start_revision or 0) > 0 and request.start_revision or now + 1
   return function(send)
-    local function say(index, result)
+    local function send_result(index, result)
       result.header, result.watch_id = messages.header(index), messages.int(request.watch_id)
       send(mk.json.encode { result = result } .. "\n")
     end
     local changes <close> = mk.kv.watch(prefix, { from = from })
-    say(now, { created = true })
+    send_result(now, { created = true })
     local event, err = changes:next()
     while event and event.type ~= "gap" do
       local index, events = event.index, {}
-      repeat -- all that one entry has changed is there at once
-        if is_wanted(request, event) then events[#events + 1] = event_of(event, request.prev_kv) end
+      repeat -- All changes of one log entry are available together.
+        if matches(request, event) then events[#events + 1] = event_of(event, request.prev_kv) end
         event = changes:next(0)
       until not event or event.type == "gap" or event.index ~= index
-      if events[1] then say(index, { events = events }) end
+      if events[1] then send_result(index, { events = events }) end
       if not event then event, err = changes:next() end
     end
-    if err then return say(now, { canceled = true, cancel_reason = tostring(err) }) end
-    local known = mk.raft.status().last_applied -- clients read then, and watch from the revision of that
-    say(known, { canceled = true, compact_revision = messages.int(known + 1) })
+    if err then return send_result(now, { canceled = true, cancel_reason = tostring(err) }) end
+    local applied = mk.raft.status().last_applied -- Clients reread the range and start a new watch.
+    send_result(applied, { canceled = true, compact_revision = messages.int(applied + 1) })
   end
 end
 

@@ -1,4 +1,4 @@
--- The events that can be told: what each is called in the log, and what is said of it.
+-- Supported event types, with their IDs and descriptions.
 local mk = require "moonkeeper"
 
 local me = mk.info().id
@@ -8,35 +8,35 @@ local events = {}
 events.kinds = { "leader_elected", "term_change", "quorum_lost", "quorum_regained", "member_added",
   "member_promoted", "member_removed" }
 
-local function of_term(ev) return ev.term end
-local function of_entry(ev) return ev.index end
-local function of_this_node(ev) return ("%d-%s-%d"):format(ev.term, me, ev.time_ms) end
+local function term_id(ev) return ev.term end
+local function index_id(ev) return ev.index end
+local function local_id(ev) return ("%d-%s-%d"):format(ev.term, me, ev.time_ms) end
 
--- The same on all nodes that hear of it.
-local ids = { leader_elected = of_term, term_change = of_term, quorum_lost = of_this_node,
-  quorum_regained = of_this_node, member_added = of_entry, member_promoted = of_entry,
-  member_removed = of_entry }
+-- Every node that observes an event derives the same ID.
+local ids = { leader_elected = term_id, term_change = term_id, quorum_lost = local_id,
+  quorum_regained = local_id, member_added = index_id, member_promoted = index_id,
+  member_removed = index_id }
 
 local texts = {
-  leader_elected = function(ev) return ("%s leads in term %d"):format(ev.leader_id, ev.term) end,
-  term_change = function(ev) return ("term %d has begun, after %d"):format(ev.term, ev.old_term) end,
+  leader_elected = function(ev) return ("%s elected leader in term %d"):format(ev.leader_id, ev.term) end,
+  term_change = function(ev) return ("term changed to %d from %d"):format(ev.term, ev.old_term) end,
   quorum_lost = function(ev)
-    return ("%s reaches %d of the %d nodes that are a majority"):format(me, ev.reachable, ev.needed)
+    return ("%s lost quorum: %d of %d required nodes reachable"):format(me, ev.reachable, ev.needed)
   end,
-  quorum_regained = function() return ("%s is in touch with a majority again"):format(me) end,
+  quorum_regained = function() return ("%s regained quorum"):format(me) end,
   member_added = function(ev) return ("%s was added"):format(ev.id) end,
-  member_promoted = function(ev) return ("%s votes now"):format(ev.id) end,
+  member_promoted = function(ev) return ("%s was promoted to voter"):format(ev.id) end,
   member_removed = function(ev) return ("%s was removed"):format(ev.id) end,
 }
 
 local FIELDS = { "leader_id", "old_term", "reachable", "needed", "id", "index" }
 
--- Of an event of mk.on: what is put into the log of it.
+-- Converts a hook event into an outbox record.
 function events.describe(ev)
-  local about = {}
-  for _, name in ipairs(FIELDS) do about[name] = ev[name] end
+  local details = {}
+  for _, name in ipairs(FIELDS) do details[name] = ev[name] end
   return { id = ev.name .. "-" .. ids[ev.name](ev), event = ev.name, text = texts[ev.name](ev),
-    term = ev.term, about = about, heard_by = me, heard_ms = mk.time.wall_ms(), state = "pending" }
+    term = ev.term, details = details, observed_by = me, observed_ms = mk.time.wall_ms(), state = "pending" }
 end
 
 return events

@@ -1,26 +1,27 @@
--- Who is told: a webhook or a program.
+-- Delivery of an event to a webhook or a program.
 local mk = require "moonkeeper"
 
 local receiver = {}
 
--- For mk.config.declare: what is wrong with them, if something is.
+-- Validators for mk.config.declare. Each returns an error message for an invalid value.
 function receiver.check_url(url)
   local is_url = url:find "^[Hh][Tt][Tt][Pp][Ss]?://[%w%[]"
-  return not is_url and "it must begin with http:// or https://, and a host"
+  return not is_url and "must begin with http:// or https:// followed by a host"
 end
 
 function receiver.check_headers(headers)
   for name, value in pairs(headers) do
-    if not name:find "^[%w!#$%%&'*+.^_`|~-]+$" then return ("%s is no name of a header"):format(name) end
-    if value:find "[%c\127]" then return ("the value of %s has a control character"):format(name) end
+    if not name:find "^[%w!#$%%&'*+.^_`|~-]+$" then return ("invalid header name %s"):format(name) end
+    if value:find "[%c\127]" then return ("the value of %s contains a control character"):format(name) end
   end
 end
 
--- One attempt, by settings with url or argv: was it accepted? If not, why, and how long the receiver asks to
--- be left alone, if it does.
+-- Attempts one delivery. Returns whether it was accepted, the failure reason, and any Retry-After
+-- delay.
 function receiver.send(settings, event, token)
   local body = mk.json.encode { id = event.id, event = event.event, text = event.text, term = event.term,
-    time_ms = event.heard_ms, about = event.about, events = event.events, count = event.count, token = token }
+    time_ms = event.observed_ms, details = event.details, events = event.events, count = event.count,
+    token = token }
   if settings.url then
     local headers = { ["content-type"] = "application/json", ["idempotency-key"] = event.id }
     for name, value in pairs(settings.headers or {}) do headers[name] = value end

@@ -1,23 +1,23 @@
--- One attempt at a task: its handler or its program, to the end, and what becomes of the task then.
+-- Executes one attempt of a task and computes the resulting state change.
 local mk = require "moonkeeper"
 local kinds = require "tasks.kinds"
 local plan = require "tasks.plan"
 
-local RESULT_MAX, OUTPUT_MAX = 65536, 4096 -- bytes that are kept
+local RESULT_MAX, OUTPUT_MAX = 65536, 4096 -- bytes
 
--- Its result, or why there is none; and whether it went well.
-local function call(fn, timeout_ms, id, value)
-  -- Without a limit, too: when it returns, all that the handler has spawned has ended.
+-- Calls a Lua handler. Returns its result or error, and whether it succeeded.
+local function call_handler(fn, timeout_ms, id, value)
+  -- Even without a limit, with_timeout ensures that the handler's child tasks have finished.
   local result, err = mk.task.with_timeout(timeout_ms or math.huge, fn, value.args,
     { id = id, attempt = value.attempt })
   if result ~= nil and #mk.msgpack.encode(result) > RESULT_MAX then
-    result, err = nil, ("its result has more than %d bytes"):format(RESULT_MAX)
+    result, err = nil, ("result exceeds %d bytes"):format(RESULT_MAX)
   end
   return { result = result, error = err and tostring(err) or mk.null }, not err
 end
 
--- How it ended and its output; and whether it went well.
-local function execute(template, timeout_ms, stop_ms, id, value)
+-- Runs a program. Returns its exit status and output, and whether it succeeded.
+local function run_program(template, timeout_ms, stop_ms, id, value)
   local argv = {}
   for i, text in ipairs(template) do argv[i] = text:gsub("{id}", id) end
   local r, err = mk.exec.run(argv, {
@@ -29,21 +29,21 @@ local function execute(template, timeout_ms, stop_ms, id, value)
   })
   if not r then return { error = tostring(err) }, false end
   return { code = r.code, signal = r.signal, output = r.stdout .. r.stderr,
-    error = r.timed_out and "it took longer than timeout_ms" or mk.null }, r.code == 0 and not r.timed_out
+    error = r.timed_out and "timeout_ms exceeded" or mk.null }, r.code == 0 and not r.timed_out
 end
 
-local function carry_out(settings, id, value)
+local function dispatch(settings, id, value)
   local kind, timeout_ms = settings.kinds[value.kind] or {}, kinds.option(settings, value, "timeout_ms")
-  if kind.fn then return call(kind.fn, timeout_ms, id, value) end
-  return execute(value.argv or kind.argv, timeout_ms, settings.stop_ms, id, value)
+  if kind.fn then return call_handler(kind.fn, timeout_ms, id, value) end
+  return run_program(value.argv or kind.argv, timeout_ms, settings.stop_ms, id, value)
 end
 
 -- Returns the changes to the task.
 local function run(settings, id, value)
-  local good, outcome, well = pcall(carry_out, settings, id, value)
-  mk.task.checkpoint() -- raises if it was canceled
-  if not good then outcome, well = { error = tostring(outcome) }, false end
-  return plan.after(settings, value, outcome, well)
+  local ok, outcome, succeeded = pcall(dispatch, settings, id, value)
+  mk.task.checkpoint() -- Raises an error if this task was canceled.
+  if not ok then outcome, succeeded = { error = tostring(outcome) }, false end
+  return plan.after_attempt(settings, value, outcome, succeeded)
 end
 
 return { run = run }

@@ -1,9 +1,9 @@
--- Kinds of tasks, as the settings have them, and labels of nodes.
+-- Configured task kinds and node labels.
 local tables = require "tasks.tables"
 
 local kinds = {}
 
--- What a kind may have, for mk.config.declare; a task may have all but handler itself.
+-- Schema of a task kind. A task can override every field except `handler`.
 kinds.rule = { type = "table", fields = {
   argv = { type = "table", min = 1, items = { type = "string" } },
   handler = { type = "string" },
@@ -14,19 +14,19 @@ kinds.rule = { type = "table", fields = {
   timeout_ms = { type = "integer", min = 1 },
 } }
 
--- What a task says of itself, or else its kind of all such.
+-- Returns an option of a task, falling back to its kind.
 function kinds.option(settings, value, name)
   if value[name] ~= nil then return value[name] end
   local kind = settings.kinds[value.kind]
   return kind and kind[name]
 end
 
--- How long to wait after so many failures.
-function kinds.pause_ms(settings, failures)
+-- Returns the exponential backoff for the given number of failures.
+function kinds.backoff_ms(settings, failures)
   return settings.retry_ms << math.max(0, math.min(failures - 1, 10))
 end
 
--- All labels of nodes that have some, as a set.
+-- Returns the set of all node labels.
 function kinds.labels_of(nodes)
   local labels = {}
   for _, node in pairs(nodes) do
@@ -35,35 +35,36 @@ function kinds.labels_of(nodes)
   return labels
 end
 
--- Why no node will ever run something with this label; nil if one may.
-local function label_mistake(label, labels)
+-- Returns an error message if no node has the label.
+local function check_label(label, labels)
   if not label or labels[label] then return nil end
   local known = tables.sorted_keys(labels)
   return ("no node has the label '%s'; %s"):format(label,
-    #known > 0 and "there are " .. table.concat(known, ", ") or "no node has any")
+    #known > 0 and "available: " .. table.concat(known, ", ") or "no labels are configured")
 end
 
--- What is wrong with what a task wants; nil: nothing.
-function kinds.mistake(settings, value, labels)
+-- Returns an error message if the task can never be scheduled.
+function kinds.validate(settings, value, labels)
   if value.kind and not settings.kinds[value.kind] then
     local known = tables.sorted_keys(settings.kinds)
-    return ("there is no kind '%s'; there %s"):format(value.kind,
-      #known > 0 and "are " .. table.concat(known, ", ") or "is none in the settings")
+    return ("unknown kind '%s'; %s"):format(value.kind,
+      #known > 0 and "available: " .. table.concat(known, ", ") or "no kinds are configured")
   end
-  if not value.kind and not value.argv then return "it has neither a kind nor argv" end
-  return label_mistake(kinds.option(settings, value, "label"), labels)
+  if not value.kind and not value.argv then return "task has neither a kind nor argv" end
+  return check_label(kinds.option(settings, value, "label"), labels)
 end
 
--- A handler is a function of a module in handlers_dir: "thumbnails.make".
+-- Resolves a name such as "thumbnails.make" to a function of a module in handlers_dir.
 local function find_handler(text)
   local module, name = text:match "^(.+)%.([%a_][%w_]*)$"
   local found, loaded = pcall(require, module or text)
   local fn = found and type(loaded) == "table" and loaded[name]
   if fn then return fn end
-  return nil, ("there is no function %s: %s"):format(text, found and "not in its module" or tostring(loaded))
+  return nil, ("cannot load handler %s: %s"):format(text, found and "no such function" or tostring(loaded))
 end
 
--- Find the handlers: that of a kind becomes its fn. Raises what is wrong with the kinds in the settings.
+-- Validates the configured kinds and resolves each handler into kind.fn. Raises an error on
+-- failure.
 function kinds.load(settings)
   if settings.handlers_dir then package.path = settings.handlers_dir .. "/?.lua;" .. package.path end
   local labels = kinds.labels_of(settings.nodes)
@@ -72,11 +73,11 @@ function kinds.load(settings)
     if (kind.argv == nil) == (kind.handler == nil) then
       error(path .. " must have either argv or handler", 0)
     end
-    local mistake = label_mistake(kind.label, labels)
-    if mistake then error(path .. ".label: " .. mistake, 0) end
+    local err = check_label(kind.label, labels)
+    if err then error(path .. ".label: " .. err, 0) end
     if kind.handler then
-      kind.fn, mistake = find_handler(kind.handler)
-      if mistake then error(path .. ".handler: " .. mistake, 0) end
+      kind.fn, err = find_handler(kind.handler)
+      if err then error(path .. ".handler: " .. err, 0) end
     end
   end
 end

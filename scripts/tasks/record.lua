@@ -1,4 +1,4 @@
--- What the log has: tasks, and what nodes offer. Anybody may write there, so nothing is relied on unseen.
+-- Replicated task records and node offers. Clients write these keys, so all values are validated.
 local mk = require "moonkeeper"
 local tables = require "tasks.tables"
 
@@ -16,7 +16,7 @@ local fields = {
   exclusive = "boolean", movable = "boolean", cancel = "boolean",
 }
 
-local function is_list_of_texts(value)
+local function is_string_list(value)
   if type(value) ~= "table" then return false end
   for _, text in ipairs(value) do
     if type(text) ~= "string" then return false end
@@ -24,17 +24,17 @@ local function is_list_of_texts(value)
   return true
 end
 
--- Why this is no task; nil: it is one.
-local function flaw_of(value)
-  if type(value) ~= "table" then return "it is no table" end
+-- Returns an error message if the value is not a valid task.
+local function validate(value)
+  if type(value) ~= "table" then return "record must be a table" end
   for name, kind in pairs(fields) do
     local field = value[name]
     if field ~= nil and (math.type(field) or type(field)) ~= kind then
       return name .. " must be of type " .. kind
     end
   end
-  if value.argv ~= nil and not (is_list_of_texts(value.argv) and value.argv[1]) then
-    return "argv must be a list of texts"
+  if value.argv ~= nil and not (is_string_list(value.argv) and value.argv[1]) then
+    return "argv must be a list of strings"
   end
 end
 
@@ -46,48 +46,48 @@ end
 
 -- { slots, labels, kinds }
 function record.is_offer(value)
-  return type(value) == "table" and math.type(value.slots) == "integer" and is_list_of_texts(value.labels)
-    and is_list_of_texts(value.kinds)
+  return type(value) == "table" and math.type(value.slots) == "integer" and is_string_list(value.labels)
+    and is_string_list(value.kinds)
 end
 
-local given_up = mk.metrics.counter("tasks_failed_total", nil, { help = "Tasks that are tried no more." })
+local failed_total = mk.metrics.counter("tasks_failed_total", nil, { help = "Permanently failed tasks." })
 
--- The tasks under a prefix, as this node knows them. by_id has { key, value, version, flaw }.
-local Book = {}
-Book.__index = Book
+-- Local cache of the tasks under a prefix. by_id maps IDs to { key, value, version, invalid }.
+local Store = {}
+Store.__index = Store
 
-function record.book(prefix) return setmetatable({ prefix = prefix, by_id = {} }, Book) end
+function record.new_store(prefix) return setmetatable({ prefix = prefix, by_id = {} }, Store) end
 
--- What the log has now, as a watch tells or a write of ours brought about: whichever is newer.
-function Book:learn(id, value, version)
+-- Caches a value from a watch, read or write, unless a newer version is already cached.
+function Store:cache(id, value, version)
   local task = self.by_id[id]
   if not task or task.version < version then
     self.by_id[id] = { key = self.prefix .. id, value = as_table(value), version = version,
-      flaw = flaw_of(value) }
+      invalid = validate(value) }
   end
 end
 
--- It was deleted, by the entry at this index.
-function Book:forget(id, index)
+-- Evicts a task that was deleted at the given log index.
+function Store:evict(id, index)
   local task = self.by_id[id]
   if task and task.version < index then self.by_id[id] = nil end
 end
 
-function Book:forget_all() self.by_id = {} end
+function Store:clear() self.by_id = {} end
 
--- The task as the log has it: value, version; nil, and why not unless it is gone.
-function Book:fetch(id)
+-- Reads a task and returns its value and version, nil if it does not exist, or nil and an error.
+function Store:fetch(id)
   local value, version = mk.kv.get(self.prefix .. id)
   if value == nil then return nil, version end
-  self:learn(id, value, version)
+  self:cache(id, value, version)
   return as_table(value), version
 end
 
--- What is left of a task that no command can carry any more.
-local function remains(value)
+-- Marks an oversized task as failed and removes its large fields.
+local function fail_oversized(value)
   return tables.with(value, {
     state = "failed", ended_ms = mk.time.wall_ms(),
-    error = "all there is to know about it is more than a command may carry; this is what is left",
+    error = "task record exceeds the command size limit; its arguments and output were dropped",
     args = mk.null, argv = mk.null, result = mk.null, output = mk.null,
   })
 end
@@ -101,14 +101,14 @@ local function fit_for_reserve(value)
     error = "cannot store the result and output: the state quota is exhausted" })
 end
 
--- Write what a task is to be, if nobody else has written meanwhile. Returns what was written: a task that
--- has become too large has failed.
-function Book:write(id, value, version, fence)
+-- Writes a task if its version is unchanged, and returns the stored value. An oversized task is
+-- stored as failed.
+function Store:write(id, value, version, fence)
   local options = { if_version = version, fence = fence }
   local done, err = mk.kv.set(self.prefix .. id, value, options)
   if err and err.code == "too_large" then
-    mk.log.warn("tasks: a task has become too large", { id = id })
-    value = remains(value)
+    mk.log.warn("tasks: task record too large", { id = id })
+    value = fail_oversized(value)
     done, err = mk.kv.set(self.prefix .. id, value, options)
   end
   if err and err.code == "quota_exceeded" then
@@ -116,17 +116,17 @@ function Book:write(id, value, version, fence)
     done, err = mk.kv.set(self.prefix .. id, value, options)
   end
   if not done then return nil, err end
-  self:learn(id, value, done.version)
+  self:cache(id, value, done.version)
   if value.state == "failed" then
-    given_up:add()
-    mk.log.error("tasks: a task has failed", { id = id, attempt = value.attempt, err = value.error,
+    failed_total:add()
+    mk.log.error("tasks: task failed", { id = id, attempt = value.attempt, err = value.error,
       code = value.code, signal = value.signal })
   end
   return value
 end
 
--- Take it away, likewise.
-function Book:delete(id, fence)
+-- Deletes a task if its version is unchanged.
+function Store:delete(id, fence)
   local task = self.by_id[id]
   assert(mk.kv.delete(task.key, { if_version = task.version, fence = fence }))
   self.by_id[id] = nil

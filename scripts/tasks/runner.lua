@@ -1,16 +1,16 @@
--- The runner, on every node: runs what is assigned to its node. It writes only for an attempt that is still
--- the present one.
+-- The runner executes the tasks assigned to this node. It updates a task only while its attempt is
+-- still the current one.
 local mk = require "moonkeeper"
 local attempt = require "tasks.attempt"
 local kinds = require "tasks.kinds"
 local plan = require "tasks.plan"
 local tables = require "tasks.tables"
 
-local AGAIN_MS = 500 -- after a command that failed
+local RETRY_MS = 500
 local me = mk.info().id
 
--- Stands in the tasks that run here: what another process of this node had, and did not give back when it was
--- stopped, has died with it. A script that is loaded anew is the same process.
+-- Process identifier stored in running tasks and preserved across reloads. A running task with a
+-- different identifier was interrupted by a restart of this node.
 local process = mk.saved or ("%x-%x"):format(mk.time.wall_ms(), math.random(1 << 31))
 mk.on_reload(function() return process end)
 
@@ -19,51 +19,52 @@ Runner.__index = Runner
 
 local runner = {}
 
--- Of the tasks in a book.
-function runner.new(settings, book)
+function runner.new(settings, store)
   return setmetatable({
-    settings = settings, book = book,
-    running = {}, -- by id: { number, job, over } of the attempt that is under way
+    settings = settings, store = store,
+    running = {}, -- current attempt by task ID: { number, job, finished }
     stopping = false,
   }, Runner)
 end
 
-local function is_mine(value, number)
+local function is_assigned_here(value, number)
   return value and value.node == me and value.attempt == number
     and (value.state == "assigned" or value.state == "running")
 end
 
--- Change a task that this node has, in this attempt: the new value; nil if it has it no more, or stops.
+-- Updates a task for the given attempt. Returns the new value, or nil if the attempt is no longer
+-- assigned to this node or the node is shutting down.
 function Runner:update(id, number, changes)
   while true do
-    local value, version = self.book:fetch(id)
+    local value, version = self.store:fetch(id)
     local err = not value and version
-    local written = value and value.attempt == number and value.state == changes.state -- before
-    if written then -- unless a process before this one has begun it
+    local written = value and value.attempt == number and value.state == changes.state
+    if written then -- An earlier write succeeded, possibly from a previous process.
       return (not changes.process or value.process == process) and value or nil
     end
-    if not err and not is_mine(value, number) then return nil end
+    if not err and not is_assigned_here(value, number) then return nil end
     if value then
-      local new, why = self.book:write(id, tables.with(value, changes), version)
+      local new, reason = self.store:write(id, tables.with(value, changes), version)
       if new then return new end
-      err = why
+      err = reason
     end
     if err.code == "shutdown" then return nil end
-    if err.code ~= "conflict" then mk.task.sleep(AGAIN_MS) end
+    if err.code ~= "conflict" then mk.task.sleep(RETRY_MS) end
   end
 end
 
--- An attempt that was not to come to its end: it does not count.
-function Runner:give_back(id, number) self:update(id, number, { state = "queued", node = mk.null }) end
+-- Requeues a task without counting a failure.
+function Runner:requeue(id, number) self:update(id, number, { state = "queued", node = mk.null }) end
 
--- One that did not come to its end: it counts, if it had begun.
-function Runner:lose(id, number, why)
-  local task = self.book.by_id[id]
-  if not task or task.value.state ~= "running" then return self:give_back(id, number) end
-  self:update(id, number, plan.after(self.settings, task.value, { error = why, lost = true }, false))
+-- Records an interrupted attempt. It counts as a failure only if it had started.
+function Runner:record_loss(id, number, reason)
+  local task = self.store.by_id[id]
+  if not task or task.value.state ~= "running" then return self:requeue(id, number) end
+  self:update(id, number,
+    plan.after_attempt(self.settings, task.value, { error = reason, lost = true }, false))
 end
 
--- The file in which a node that is stopped says so: without a majority it cannot give anything back.
+-- Returns the path of the clean shutdown marker, needed because requeuing fails without a quorum.
 function Runner:stopped_file() return self.settings.prefix:gsub("[^%w_-]", "_") .. "/stopped" end
 
 function Runner:run_once(id, number)
@@ -79,75 +80,75 @@ function Runner:run(id, number, exclusive)
   local _, err = mk.lock.with(lock, { ttl_ms = self.settings.lock_ms }, function()
     self:run_once(id, number)
   end)
-  if err then self:lose(id, number, tostring(err)) end
+  if err then self:record_loss(id, number, tostring(err)) end
 end
 
--- What is to be done on this node now; nil: nothing.
-function Runner:present_work(id)
-  local task = self.book.by_id[id]
-  if self.stopping or not task or task.flaw then return nil end
-  return is_mine(task.value, task.value.attempt) and task.value or nil
+-- Returns the task if this node should work on it, or nil.
+function Runner:assigned_task(id)
+  local task = self.store.by_id[id]
+  if self.stopping or not task or task.invalid then return nil end
+  return is_assigned_here(task.value, task.value.attempt) and task.value or nil
 end
 
--- The attempts on this node, one after the other, for as long as there are some.
-function Runner:attend(id)
-  local value = self:present_work(id)
+-- Runs successive attempts of a task while it is assigned to this node.
+function Runner:run_attempts(id)
+  local value = self:assigned_task(id)
   while value do
-    local at_work = { number = value.attempt, over = mk.task.event() }
-    self.running[id] = at_work
-    -- It is over when all that it has begun has ended, and its lock is given back.
-    local good, err = pcall(mk.task.scope, function()
-      at_work.job = mk.task.spawn(function()
-        if value.cancel or at_work.canceled or self.stopping then return end
+    local active = { number = value.attempt, finished = mk.task.event() }
+    self.running[id] = active
+    -- The scope waits until all child tasks have finished and the lock is released.
+    local ok, err = pcall(mk.task.scope, function()
+      active.job = mk.task.spawn(function()
+        if value.cancel or active.canceled or self.stopping then return end
         if value.state == "assigned" then
           return self:run(id, value.attempt, kinds.option(self.settings, value, "exclusive"))
         end
-        local its = value.process
-        if its and (its == process or its == mk.fs.read(self:stopped_file())) then
-          return self:give_back(id, value.attempt)
+        local owner = value.process
+        if owner and (owner == process or owner == mk.fs.read(self:stopped_file())) then
+          return self:requeue(id, value.attempt)
         end
-        self:lose(id, value.attempt, me .. " died while it ran")
+        self:record_loss(id, value.attempt, me .. " crashed while running the task")
       end)
     end)
-    at_work.over:set()
-    if not good and not at_work.canceled and not self.stopping then
-      mk.task.checkpoint() -- raises if it was this task that was canceled
-      mk.log.warn("tasks: trying again", { id = id, err = tostring(err) })
-      mk.task.sleep(AGAIN_MS)
+    active.finished:set()
+    if not ok and not active.canceled and not self.stopping then
+      mk.task.checkpoint() -- Raises an error if the runner itself was canceled.
+      mk.log.warn("tasks: retrying after error", { id = id, err = tostring(err) })
+      mk.task.sleep(RETRY_MS)
     end
-    local now = self.book:fetch(id)
-    if now and now.cancel then
+    local current = self.store:fetch(id)
+    if current and current.cancel then
       self:update(id, value.attempt, { state = "canceled", ended_ms = mk.time.wall_ms() })
     end
-    value = self:present_work(id)
+    value = self:assigned_task(id)
   end
   self.running[id] = nil
 end
 
--- A task was heard of, or has changed.
-function Runner:look_after(id)
-  local value, at_work = self.book.by_id[id].value, self.running[id]
-  if not at_work and self:present_work(id) then
+-- Starts or cancels the local attempt after a task record changes.
+function Runner:on_change(id)
+  local value, active = self.store.by_id[id].value, self.running[id]
+  if not active and self:assigned_task(id) then
     self.running[id] = {}
-    mk.task.spawn(self.attend, self, id)
-  elseif at_work and at_work.number and (value.cancel or not is_mine(value, at_work.number)) then
-    at_work.canceled = true
-    if at_work.job then at_work.job:cancel("the task was canceled, or moved to another node") end
+    mk.task.spawn(self.run_attempts, self, id)
+  elseif active and active.number and (value.cancel or not is_assigned_here(value, active.number)) then
+    active.canceled = true
+    if active.job then active.job:cancel("task canceled or moved to another node") end
   end
 end
 
--- The node stops: no more is begun.
+-- Prevents new attempts from starting.
 function Runner:close() self.stopping = true end
 
--- What runs is stopped, and somebody else's from now on.
-function Runner:give_all_back()
+-- Stops and requeues all running tasks.
+function Runner:requeue_all()
   if next(self.running) then mk.fs.write(self:stopped_file(), process) end
   mk.task.map(tables.sorted_keys(self.running), 16, function(id)
-    local at_work = self.running[id]
-    if not at_work.number then return end
-    if at_work.job then at_work.job:cancel("the node stops") end
-    at_work.over:wait()
-    self:give_back(id, at_work.number)
+    local active = self.running[id]
+    if not active.number then return end
+    if active.job then active.job:cancel("node is shutting down") end
+    active.finished:wait()
+    self:requeue(id, active.number)
   end)
 end
 

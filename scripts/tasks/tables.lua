@@ -1,4 +1,4 @@
--- What tables of Lua lack.
+-- Table utilities.
 local mk = require "moonkeeper"
 
 local tables = {}
@@ -10,14 +10,14 @@ function tables.sorted_keys(map)
   return keys
 end
 
-function tables.has(list, wanted)
+function tables.has(list, expected)
   for _, element in ipairs(list) do
-    if element == wanted then return true end
+    if element == expected then return true end
   end
   return false
 end
 
--- A copy with these changes; mk.null takes a field away.
+-- Returns a copy with the changes applied. mk.null removes a field.
 function tables.with(value, changes)
   local new = {}
   for name, old in pairs(value) do new[name] = old end

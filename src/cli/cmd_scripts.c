@@ -1,4 +1,4 @@
-/* Subcommands implemented in Lua, in scripts/NAME/verbs.lua. */
+/* Subcommands implemented in Lua, in scripts/NAME/commands.lua. */
 #include "cli/lua_command.h"
 
 int cmd_tasks(struct cli *cli, int argc, char **argv)

@@ -440,7 +440,7 @@ static int load_subcommand(lua_State *L)
     lua_pushcfunction(L, search_bundled);
     lua_rawseti(L, -2, 2);
     lua_getglobal(L, "require");
-    lua_pushfstring(L, "%s.verbs", lua_tostring(L, 1));
+    lua_pushfstring(L, "%s.commands", lua_tostring(L, 1));
     lua_call(L, 1, 1);
     return 1;
 }

@@ -1,5 +1,5 @@
 /* Subcommands implemented in Lua. Each lives next to its bundled script (e.g.
- * scripts/tasks/verbs.lua), which keeps the key layout private to the script.
+ * scripts/tasks/commands.lua), which keeps the key layout private to the script.
  *
  * The module returns synopsis, about and a list of actions. Each action has name, full, arguments,
  * summary, synopsis, about, flags (a list of { name, VALUE or false, help, letter? }), min and max

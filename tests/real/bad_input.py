@@ -138,7 +138,7 @@ class Start(unittest.TestCase):
     def test_check_validates_script_settings(self):
         jobs = '{ jobs = { { name = "a", scedule = "@daily", argv = {} } } }'
         config = self.config(apps='{ { script = "bundled:cron", config = %s } }' % jobs)
-        self.assert_fails(USAGE, "application cron: config: there is no key 'jobs[1].scedule',"
+        self.assert_fails(USAGE, "application cron: config: unknown key 'jobs[1].scedule';"
                      " did you mean 'schedule'?\n", "jobs[1].argv must have at least 1 element",
                      config=config, flags=["--check"])
 
@@ -291,10 +291,10 @@ class Offline(unittest.TestCase):
             short = "a.lua: ok, partially checked without settings (use -c FILE)\n  "
             needs_settings = "mk.config.declare { url = { type = 'string', required = true } } mk.no_such()"
             lint(OK, needs_settings.replace("mk.no_such()", "error 'not so far'"), short + "config: url is missing\n")
-            lint(ERROR, needs_settings, "a.lua:2: there is no mk.no_such")
+            lint(ERROR, needs_settings, "a.lua:2: unknown field mk.no_such")
             # Code that the main chunk does not execute.
             lint(ERROR, "-- mk.a\nprint 'mk.b' --[[ mk.c\n]]\nmk.on('commit', function() mk.kv.lst() end)",
-                 "a.lua:5: there is no mk.kv.lst; did you mean 'mk.kv.list'?")
+                 "a.lua:5: unknown field mk.kv.lst; did you mean 'mk.kv.list'?")
             lint(OK, "x = { mk = {} } print(x.mk.d, mk.saved and mk.saved.e)", "a.lua: ok\n")
             lint(OK, "assert(mk.config.get 'url')", short)
             lint(OK, "error('config: one of url and argv is needed', 0)", short)
@@ -307,10 +307,10 @@ class Offline(unittest.TestCase):
                     f.write('return { cluster = "c", id = "n1", members = { { id = "n1", peer = "127.0.0.1:1" } },'
                             f' apps = {{ {{ script = "{directory}/a.lua", config = {settings} }} }} }}')
             configure("{ url = 'x' }")
-            lint(ERROR, needs_settings, "application a: ", "a.lua:2: there is no mk.no_such", flags=["-c", config])
+            lint(ERROR, needs_settings, "application a: ", "a.lua:2: unknown field mk.no_such", flags=["-c", config])
             lint(OK, needs_settings.replace("mk.no_such()", ""), "node.lua: ok\n", flags=["-c", config])
             configure("{ ulr = 'x' }")
-            lint(USAGE, needs_settings, "config: there is no key 'ulr'", "config: url is missing", flags=["-c", config])
+            lint(USAGE, needs_settings, "config: unknown key 'ulr'", "config: url is missing", flags=["-c", config])
         self.assert_fails(USAGE, "lint", messages=["lint -c FILE"])
 
     def test_lint_accepts_configuration_without_node_identity(self):
@@ -454,7 +454,7 @@ class Online(unittest.TestCase):
         for change in (("put", "fenced", "x"), ("del", "fenced")):
             self.call(OK, "kv", *change, "--fence", f"a:b:{newer}")
             done = self.call(CONFLICT, "kv", *change, "--fence", f"a:b:{older}")
-            self.assertIn("is not the newest", done.stderr)
+            self.assertIn("stale token", done.stderr)
             self.call(OK, "kv", *change, "--fence", f"another:{older}")
         self.call(OK, "lock", "a:b", "--", BINARY, "kv", "put", "from-within", "x")  # Inherits the endpoints.
         leads = token(("lead",))

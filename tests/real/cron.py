@@ -92,7 +92,7 @@ class Cron(unittest.TestCase):
         for subcommand in ("run", "history"):
             done = self.cron(node, subcommand, "nighly")
             self.assertEqual(done.returncode, 1)
-            self.assertIn('there is no job "nighly"; did you mean "nightly"?', done.stderr)
+            self.assertIn('unknown job "nighly"; did you mean "nightly"?', done.stderr)
         done = self.cron(node, "simulate", "--from", "2026-06-01", "--to", "2028-06-01")
         self.assertRegex(done.stdout, r"2027-01-01 00:00 \+01:00 +Europe/Berlin +nightly")
         self.assertRegex(done.stdout, r"2028-01-01 00:00 \+01:00 +Europe/Berlin +nightly")
@@ -128,10 +128,10 @@ class Cron(unittest.TestCase):
         self.assertEqual(self.cron(node, "run", "nightly").returncode, 0)
         names = [value.get("name") for value in json.loads(self.cron(node, "list", "-o", "json").stdout)]
         self.assertEqual(names, [None, "nightly"])
-        self.assertNotIn("was not started", done.stderr)
+        self.assertNotIn("is overdue", done.stderr)
         moonkeeper("kv", "put", "cron/jobs/orphan", lost.replace("Lost/Island", "UTC"), "--json", "-e",
                    f"127.0.0.1:{node.client}")
-        self.assertIn("orphan was not started at its time", self.cron(node, "list").stderr)
+        self.assertIn("orphan is overdue", self.cron(node, "list").stderr)
 
     def test_a_configuration_is_simulated_without_a_cluster(self):
         root = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..")
@@ -147,7 +147,7 @@ class Cron(unittest.TestCase):
 
     def test_invalid_settings_are_logged_once_and_not_fatal(self):
         node = self.start(lambda out: ["{ name = 'a', schedul = '@daily', argv = { 'true' } }"], n=1)
-        message = "config: there is no key 'jobs[1].schedul', did you mean 'schedule'?"
+        message = "config: unknown key 'jobs[1].schedul'; did you mean 'schedule'?"
         wait_until(lambda: f'application "cron" failed: {message}' in
                    moonkeeper("status", "-e", f"127.0.0.1:{node.client}").stdout, 10, "the error in the status")
         with self.assertRaises(urllib.error.HTTPError) as caught:

@@ -25,8 +25,8 @@ local function who(req)
   return { body = (req.user or "nobody") .. " " .. (req.headers.authorization and "visible" or "hidden") }
 end
 mk.http.route("GET", "/r/closed", who)
-mk.http.route("GET", "/r/public", who, { right = "public" })
-mk.http.route("GET", "/r/observe", who, { right = "observe" })
+mk.http.route("GET", "/r/public", who, { permission = "public" })
+mk.http.route("GET", "/r/observe", who, { permission = "observe" })
 mk.http.route("GET", "/r/program", function()
   return { body = mk.exec.run({ "sh", "-c", '"$MOONKEEPER_PROGRAM" users list -o simple' }).stdout }
 end)
@@ -36,7 +36,7 @@ mk.http.route("GET", "/r/as_user", function()
     return err and err.code or "read"
   end
   return { body = read() .. " " .. mk.task.spawn(read):join() }
-end, { right = "public", as_user = true })
+end, { permission = "public", as_user = true })
 local writes = mk.task.channel()
 local function write()
   local _, err = mk.kv.set("a/deferred", 1)
@@ -47,18 +47,18 @@ mk.http.route("GET", "/r/deferred", function()
   mk.on("test.write", write, { once = true })
   assert(not pcall(mk.http.route, "GET", "/r/new", write) and not pcall(mk.cluster.handle, "new", write))
   return { body = writes:recv() }
-end, { right = "public", as_user = true })
+end, { permission = "public", as_user = true })
 mk.http.route("GET", "/r/emit", function()
   mk.emit "test.write"
   return { body = writes:recv() }
-end, { right = "public" })
+end, { permission = "public" })
 mk.http.route("GET", "/r/watch", function()
   return { body = function(send)
     local changes = mk.kv.watch "a/"
     send "begun\\n"
     for change in changes do send(change.key) end
   end }
-end, { right = "public" })
+end, { permission = "public" })
 mk.http.route("GET", "/r/watch_as_user", function(req)
   local changes, err = mk.kv.watch("a/", { from = tonumber(req.query.from) })
   if not changes then return { body = err.code } end
@@ -66,13 +66,13 @@ mk.http.route("GET", "/r/watch_as_user", function(req)
     send "begun\\n"
     for change in changes do send(change.key) end
   end }
-end, { right = "public", as_user = true })
+end, { permission = "public", as_user = true })
 mk.http.route("GET", "/r/slow", function()
   return { body = function(send) for _ = 1, 15 do send "x" mk.task.sleep(100) end end }
-end, { right = "public" })
+end, { permission = "public" })
 mk.http.route("GET", "/r/long", function()
   return { body = function(send) for _ = 1, 100 do send "x" mk.task.sleep(100) end end }
-end, { right = "observe" })
+end, { permission = "observe" })
 """
 OPEN_PATHS = "/healthz", "/livez", "/readyz", "/leader", "/follower"  # for load balancers
 JOBS = """return { name = "jobs", version = 1, init = function(st) st.n = 0 end,

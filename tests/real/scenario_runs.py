@@ -100,7 +100,7 @@ class Runs(unittest.TestCase):
 
     def test_timeout_scale_multiplies_timeouts(self):
         output = self.run_test("c:run_until(function() return false end, 150)", 1, "--timeout-scale", "3")
-        self.assertIn("not within 450 ms", output)
+        self.assertIn("timed out after 450 ms", output)
         self.assertRegex(output, "to reproduce: .* --real --timeout-scale 3\n")
 
     def test_control_socket_is_private(self):

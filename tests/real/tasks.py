@@ -58,15 +58,15 @@ class Tasks(unittest.TestCase):
 
     def test_unknown_kind_or_label_is_rejected(self):
         self.start()
-        for args, message in ((("nop",), 'there is no kind "nop"; did you mean "nap"?'),
-                           (("--label", "disk", "nap"), 'no node has the label "disk"; there are gpu')):
+        for args, message in ((("nop",), 'unknown kind "nop"; did you mean "nap"?'),
+                           (("--label", "disk", "nap"), 'no node has the label "disk"; available: gpu')):
             done = self.tasks("submit", *args)
             self.assertEqual(done.returncode, 1)
             self.assertIn(message, done.stderr)
 
     def test_list_shows_the_failure_reason(self):
         self.start()
-        for command, message in (("exit 3", "exit code 3"), ("kill -9 $$", "ended by signal KILL")):
+        for command, message in (("exit 3", "exit code 3"), ("kill -9 $$", "terminated by signal KILL")):
             task = self.submit("--", "sh", "-c", command)
             wait_until(lambda: self.state(task) == "failed", 10, "the task to finish")
             self.assertRegex(self.tasks("list").stdout, f"{task} +failed +n1 +1 .* {message}\n")
@@ -84,7 +84,7 @@ class Tasks(unittest.TestCase):
         for attempt in (1, 2):
             wait_until(lambda: self.show(task).get("state") == "failed", 20, "the task to fail")
             self.assertEqual(self.show(task)["attempt"], attempt)
-            self.assertIn("n1 died while it ran", self.tasks("list").stdout)
+            self.assertIn("n1 crashed while running the task", self.tasks("list").stdout)
             write_pid()
             if attempt == 1:
                 done = self.tasks("retry", task)

@@ -53,9 +53,9 @@ t.describe("a request", function()
     t.eq(#node:eval(REQUEST, "http://big.example/", { max_body = 1000 }).body, 1000)
     t.match(select(2, node:eval(REQUEST, "hook.example", {})), "^invalid: .* must start with http://")
     for message, o in pairs {
-      ["the value of a has a line break"] = { headers = { a = "b\r\nc: d" } },
+      ["the value of a contains a line break"] = { headers = { a = "b\r\nc: d" } },
       ["header name must be an ASCII token"] = { headers = { ["a:"] = "b" } },
-      ["there is no option 'methd'"] = { methd = "GET" },
+      ["unknown option 'methd'"] = { methd = "GET" },
       ["invalid option 'FETCH'"] = { method = "FETCH" },
     } do
       local r, err = node:eval(REQUEST, HOOK, o)

@@ -83,7 +83,7 @@ t.describe("locks", function()
       return { err.code, tostring(late), mine and mk.time.now_ms() - since_ms or -1 }
     ]]))
     t.eq(gave_up, "timeout")
-    t.eq(late, "timeout: the lock job was not free in time")
+    t.eq(late, "timeout: timed out waiting for lock job")
     t.ge(others_ms, 0, "the next waiter acquires the lock")
     t.le(others_ms, 1000)
   end, { seeds = 5, modes = { "sim" } })

@@ -75,7 +75,7 @@ class Files(Runner):
 
     def test_unknown_test_option(self):
         path = self.file(HEAD + 't.it("a", function() end, { seed = 3 })\n')
-        self.assert_usage_error(f"{path}:2: t.it: unknown option seed; there are modes, seeds and timeout_ms",
+        self.assert_usage_error(f"{path}:2: t.it: unknown option seed; expected modes, seeds or timeout_ms",
                      path)
 
     def test_directory_expands_to_sorted_files(self):
@@ -160,32 +160,32 @@ class Failures(Runner):
 
     def test_unknown_node(self):
         self.assert_fails("t.cluster { n = 3 }:node(4)",
-                    "test.lua:3: there is no node 4; they are numbered 1 to 3")
+                    "test.lua:3: unknown node 4; expected 1 to 3")
 
     def test_invalid_action_arguments_report_line_and_hint(self):
         invalid_calls = [
             ('c:delay(1, 2, 10, 20, { typ = "vote" })', "'typ'; did you mean 'type'?"),
             ('c:delay(1, 2, 10, 20, { type = "vot" })', "message 'vot'; did you mean 'vote'?"),
-            ('c:rpcs { type = "zzzzzzz" }', "there are vote, append, snapshot, install_snapshot, timeout_now, "),
-            ("c:delay(1, 2)", "min_ms is a time in ms, from 0 on, not nil"),
-            ("c:drop(1, 2)", "p is a probability, 0 to 1, not nil"),
-            ("c:drop(1, 2, 1, { cuont = 1 })", "there is no option 'cuont'"),
-            ("c:cut(1, 1)", "from n1 to n1 there is no link"),
+            ('c:rpcs { type = "zzzzzzz" }', "expected one of vote, append, snapshot, install_snapshot, timeout_now, "),
+            ("c:delay(1, 2)", "min_ms must be a non-negative duration in ms, got nil"),
+            ("c:drop(1, 2)", "p must be a probability between 0 and 1, got nil"),
+            ("c:drop(1, 2, 1, { cuont = 1 })", "unknown option 'cuont'"),
+            ("c:cut(1, 1)", "cannot link n1 to n1"),
             ("c:leader { amog = { 1 } }", "'amog'; did you mean 'among'?"),
             ("c:wait_leader(100, { amnog = { 1 } })", "'amnog'; there is among"),
-            ("c:wait_leader(100, { among = { 4 } })", "there is no node 4"),
+            ("c:wait_leader(100, { among = { 4 } })", "unknown node 4"),
             ('c:propose("kv", "get", {}, { timeot_ms = 1 })', "did you mean 'timeout_ms'?"),
-            ('c:node(1):query("kv", "get", {}, { raed = 1 })', "there is no option 'raed'"),
+            ('c:node(1):query("kv", "get", {}, { raed = 1 })', "unknown option 'raed'"),
             ('c:submit("x", { nod = 1 })', "did you mean 'node'?"),
             ("c:add(1, { votr = false })", "did you mean 'voter'?"),
             ("c:crash(1, { hst = true })", "did you mean 'host'?"),
             ('c:events { name = "leader_electd" }', "did you mean 'leader_elected'?"),
-            ("c:events { name = 'leader_elected', node = 4 }", "there is no node 4"),
-            ("c:run_for(-5)", "ms is a time in ms, from 0 on, not -5"),
-            ("c:partition({1}, 2)", "a group is a list of nodes, as {1, 2}, not 2"),
-            ("c:partition({1, 2})", "a group is a list of nodes"),
+            ("c:events { name = 'leader_elected', node = 4 }", "unknown node 4"),
+            ("c:run_for(-5)", "ms must be a non-negative duration in ms, got -5"),
+            ("c:partition({1}, 2)", "expected a list of nodes such as {1, 2}, got 2"),
+            ("c:partition({1, 2})", "expected a list of nodes"),
             ('t.cluster { mode = "reel" }', "'reel'; did you mean 'real'?"),
-            ('t.cluster { mode = "real" }', "mode is 'real', and the test runs in 'sim'"),
+            ('t.cluster { mode = "real" }', "mode is 'real', but the test runs in 'sim'"),
         ]
         text = HEAD + "local c\n" + "".join(
             f't.it("it", function() c = t.cluster {{}}\n  {call}\nend)\n' for call, _ in invalid_calls)

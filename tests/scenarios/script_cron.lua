@@ -287,7 +287,7 @@ t.it("cron does not count attempts ended by a transfer, and reruns only jobs wit
   end
   c:run_for(10 * MINUTE)
   local run = cron.runs(c, "again")[1]
-  t.eq({ run.state, run.attempt, run.returned }, { "ok", 4, 3 })
+  t.eq({ run.state, run.attempt, run.refunded }, { "ok", 4, 3 })
   t.eq({ cron.runs(c, "once")[1].state, #c:programs "job" }, { "interrupted", 1 })
 end, { modes = SIM, seeds = 3, timeout_ms = DAY })
 
@@ -458,7 +458,7 @@ t.describe("cron and clocks", function()
       c:set_wall(nil, cron.time "2024-01-01 00:00" + i * 7 * MINUTE)
       c:run_for(3 * MINUTE)
     end
-    t.eq(#cron.state(c, "a").through, 50)
+    t.eq(#cron.state(c, "a").processed, 50)
     c:run_for(8 * HOUR)
     cron.check_starts(c, 0)
   end, { modes = SIM, timeout_ms = DAY })
@@ -553,22 +553,22 @@ t.describe("cron configuration", function()
     local good = { name = "a", schedule = "@daily", argv = { "x" } }
     t.eq(failure(mode, { good }), false)
     t.match(failure(mode, { good, { name = "b", schedul = "@daily", argv = { "x" } } }),
-      "config: there is no key 'jobs%[2%]%.schedul', did you mean 'schedule'%?")
+      "config: unknown key 'jobs%[2%]%.schedul'; did you mean 'schedule'%?")
     t.match(failure(mode, { { name = "a", schedule = "0 0 31 2 *", argv = { "x" } } }), "config: jobs%[1%]%."
       .. "schedule: cron expression '0 0 31 2 %*': day of month: '31' never occurs in month '2'")
     t.match(failure(mode, { { name = "a", schedule = "@daily" } }), "config: jobs%[1%]%.argv is missing")
     t.match(failure(mode, { { name = "a", schedule = "@daily", argv = {} } }),
       "config: jobs%[1%]%.argv must have at least 1")
     t.match(failure(mode, { { name = "a", schedule = "@daily", argv = { "x" }, overlap = "skp" } }),
-      "config: jobs%[1%]%.overlap must be one of skip, queue, kill, it is skp")
+      "config: jobs%[1%]%.overlap must be one of skip, queue, kill, got skp")
     t.match(failure(mode, { { name = "a", schedule = "@daily", argv = { "x" }, tz = "Europe/Berln" } }),
       "config: jobs%[1%]%.tz: ")
     t.match(failure(mode, { { name = "a", schedule = "@daily", argv = { "x" }, env = { ["A=B"] = "x" } } }),
-      "config: jobs%[1%]%.env: 'A=B' is no name of a variable")
+      "config: jobs%[1%]%.env: invalid variable name 'A=B'")
     t.match(failure(mode, { good, good }),
-      "config: jobs%[2%]%.name must be unique, jobs%[1%]%.name is 'a' too")
+      "config: jobs%[2%]%.name must be unique, but jobs%[1%]%.name is also 'a'")
     t.match(failure(mode, { { name = "a b", schedule = "@daily", argv = { "x" } } }),
-      "config: jobs%[1%]%.name: a name has letters")
+      "config: jobs%[1%]%.name: name must contain only letters")
   end, { modes = SIM, timeout_ms = DAY })
 
   t.it("malformed records of removed jobs do not block other jobs", function(mode)

@@ -29,8 +29,8 @@ t.describe("an election", function()
     for round = 1, 3 do
       local leader = c:wait_leader(10000)
       local notice = wait_for(c, "leader_elected-" .. leader:term())
-      t.eq(notice.about.leader_id, tostring(leader))
-      t.eq(notice.text, ("%s leads in term %d"):format(leader, leader:term()))
+      t.eq(notice.details.leader_id, tostring(leader))
+      t.eq(notice.text, ("%s elected leader in term %d"):format(leader, leader:term()))
       c:crash(leader.id)
       c:wait_leader(10000)
       if round < 3 then c:restart(leader.id) end
@@ -135,7 +135,7 @@ t.describe("a leader that loses its quorum", function()
     local notice = notices.received(c)[1]
     t.eq(notice.event, "quorum_lost")
     t.eq(notice.node, survivor)
-    t.eq(notice.about, { reachable = 1, needed = 2 })
+    t.eq(notice.details, { reachable = 1, needed = 2 })
     c:restart(other)
     c:run_until(function() return #notices.received(c) >= 2 end, 10000, "quorum_regained is sent")
     t.eq(notices.received(c)[2].event, "quorum_regained")
@@ -200,7 +200,7 @@ end)
 t.describe("a burst of events", function()
   t.it("is rate limited, and the excess is summarized", function()
     local c <close> = notices.cluster("sim",
-      config { most = 3, window_ms = 40000, events = { "leader_elected" } })
+      config { rate_limit = 3, window_ms = 40000, events = { "leader_elected" } })
     c:http_server(notices.URL)
     c:start()
     local elections = {}
@@ -279,7 +279,7 @@ end)
 t.describe("a new leader whose clock is behind", function()
   t.it("waits at most one rate limit window", function()
     local c <close> = notices.cluster("sim",
-      config { most = 1, window_ms = 5000, events = { "leader_elected" } })
+      config { rate_limit = 1, window_ms = 5000, events = { "leader_elected" } })
     c:http_server(notices.URL)
     c:set_wall(nil, 1700000000000)
     c:start()
@@ -346,11 +346,11 @@ end)
 t.describe("invalid settings", function()
   t.it("produce a specific error and leave the node running", function()
     for message, settings in pairs {
-      ["either url %(a webhook%) or argv"] = { url = "http://a/", argv = { "b" } },
+      ["exactly one of url %(a webhook%) and argv"] = { url = "http://a/", argv = { "b" } },
       ["did you mean 'retry_ms'"] = { url = "http://a/", retry_m = 1 },
-      ["config: url: it must begin with http:// or https://, and a host"] = { url = "chat.example/hook" },
-      ["config: headers: a b is no name of a header"] = { url = "http://a/", headers = { ["a b"] = "c" } },
-      ["config: keep must be at least as much as most"] = { url = "http://a/", keep = 9 },
+      ["config: url: must begin with http:// or https:// followed by a host"] = { url = "chat.example/hook" },
+      ["config: headers: invalid header name a b"] = { url = "http://a/", headers = { ["a b"] = "c" } },
+      ["config: keep must be at least rate_limit"] = { url = "http://a/", keep = 9 },
       ["config: events%[1%] must be one of"] = { url = "http://a/", events = { "leader" } },
     } do
       local c <close> = t.cluster { n = 1,

@@ -54,9 +54,9 @@ t.describe("tasks", function()
       t.eq(c:programs("works")[before + 1].node, 2)
     end
     local value = tasks.wait(c, tasks.submit(c, { argv = { "works" }, label = "gppu" }), "failed")
-    t.match(value.error, "no node has the label 'gppu'; there are gpu")
+    t.match(value.error, "no node has the label 'gppu'; available: gpu")
     value = tasks.wait(c, tasks.submit(c, { kind = "paint" }), "failed")
-    t.match(value.error, "there is no kind 'paint'; there are flaky, greet, hasty, repeated, stubborn, sum")
+    t.match(value.error, "unknown kind 'paint'; available: flaky, greet, hasty, repeated, stubborn, sum")
   end, { seeds = 3, modes = { "sim" } })
 
   t.it("with malformed records fail without blocking other tasks", function(mode)
@@ -66,7 +66,7 @@ t.describe("tasks", function()
       { 5, "no table" }, { "text", "no table" }, { { state = "queued" }, "neither a kind nor argv" },
       { { state = "queued", attempt = "x", argv = { "works" } }, "attempt must be of type integer" },
       { { state = "assigned", node = "n2", attempt = 1, argv = { "works", 5 } },
-        "argv must be a list of texts" },
+        "argv must be a list of strings" },
       { { state = "running", node = 5, attempt = 1.5, argv = { "works" }, retries = "many" },
         "must be of type" },
     }
@@ -98,7 +98,7 @@ t.describe("tasks", function()
     t.eq({ value.attempt, value.failures }, { 3, 3 })
     t.eq(#c:programs("fails"), 3)
     local timed_out = tasks.wait(c, tasks.submit(c, { argv = { "hangs" }, timeout_ms = 500 }), "failed")
-    t.match(timed_out.error, "longer than timeout_ms")
+    t.match(timed_out.error, "timeout_ms exceeded")
   end, { seeds = 3, modes = { "sim" } })
 
   t.it("are retried only after the failed handler's processes have exited", function(mode)
@@ -202,7 +202,7 @@ t.describe("tasks", function()
           return tasks.get(c, id).state == "failed"
         end, 60000, "the task fails")
         t.eq(#c:programs("hangs") - before, 1 + retries)
-        t.match(tasks.get(c, id).error, "while it ran")
+        t.match(tasks.get(c, id).error, "while running the task")
       end
     end
   end, { seeds = 3, modes = { "sim" }, timeout_ms = 600000 })
@@ -230,7 +230,7 @@ t.describe("tasks", function()
     local by_args = tasks.submit(c, { argv = { "works" }, args = ("x"):rep((1 << 20) - 160) })
     for _, id in ipairs { by_result, by_args } do
       local value = tasks.wait(c, id, "failed")
-      t.match(value.error, "more than a command may carry")
+      t.match(value.error, "exceeds the command size limit")
       t.eq(value.args, nil)
     end
   end, { seeds = 2, modes = { "sim" } })
@@ -283,10 +283,10 @@ t.describe("invalid settings", function()
     end
     local nodes = { n1 = { labels = { "gpu" } } }
     t.match(error_of { kinds = { a = { argv = { "x" }, label = "gpuu" } }, nodes = nodes },
-      "config: kinds.a.label: no node has the label 'gpuu'; there are gpu")
+      "config: kinds.a.label: no node has the label 'gpuu'; available: gpu")
     t.match(error_of { kinds = { a = {} } }, "config: kinds.a must have either argv or handler")
     t.match(error_of { kinds = { a = { handler = "nothing.there" } } },
-      "config: kinds.a.handler: there is no function nothing.there")
-    t.match(error_of { slot = 3 }, "there is no key 'slot', did you mean 'slots'")
+      "config: kinds.a.handler: cannot load handler nothing.there")
+    t.match(error_of { slot = 3 }, "unknown key 'slot'; did you mean 'slots'")
   end, { modes = { "sim" } })
 end)

@@ -86,7 +86,7 @@ t.describe("worker", function()
     t.ok(c:transfer(bad))
     local run = singleton.wait_for(c, "web", bad)
     t.eq(kv(c, "worker/given_up/n" .. bad).worker, "web")
-    t.eq(kv(c, "worker/given_up/n" .. bad).why, "it exited with 127")
+    t.eq(kv(c, "worker/given_up/n" .. bad).reason, "exited with code 127")
     local mark = c:now_ms()
     c:run_for(60000)
     t.eq(#c:events { name = "leader_ready", since_ms = mark }, 0)
@@ -102,7 +102,7 @@ t.describe("worker", function()
     t.eq(run.node, 2)
     for _, key in ipairs { "worker/given_up/n1", "worker/given_up/n3" } do
       local record = kv(c, key)
-      if record then t.match(record.why, "cannot run web") end
+      if record then t.match(record.reason, "cannot run web") end
     end
   end, { seeds = 10 })
 
@@ -163,7 +163,7 @@ t.describe("worker", function()
     t.eq(c:wait_leader():metrics()['moonkeeper_script_worker_given_up{app="worker"}'], 1)
     c:run_until(function()
       local alert = c:wait_leader():status().apps[1].alerts[1]
-      return alert and alert:find "the worker poison is given up"
+      return alert and alert:find "worker poison is suspended"
     end, 2000, "a status alert")
     c:transfer()
     t.eq(poison(c, "poison", 20000), 0, "the next leader does not start the worker")
@@ -256,14 +256,14 @@ t.describe("worker", function()
     end
     local function failure_of(...) return failure { workers = { ... } } end
     t.match(failure {}, "workers is missing")
-    t.match(failure_of { name = "a", argvs = { "a" } }, "workers%[1%]%.argvs', did you mean 'argv'")
+    t.match(failure_of { name = "a", argvs = { "a" } }, "workers%[1%]%.argvs'; did you mean 'argv'")
     t.match(failure_of { name = "a" }, "workers%[1%]%.argv is missing")
     t.match(failure_of { name = "a", argv = {} }, "workers%[1%]%.argv must have at least 1")
-    t.match(failure_of { name = "a/b", argv = { "a" } }, "a name has letters")
+    t.match(failure_of { name = "a/b", argv = { "a" } }, "name must contain only letters")
     t.match(failure_of { name = "a", argv = { "a" }, stop_signal = "FOO" }, "stop_signal must be one of TERM")
-    t.match(failure_of { name = "a", argv = { "a" }, env = { ["A=B"] = "" } }, "env: 'A=B' is no name")
+    t.match(failure_of { name = "a", argv = { "a" }, env = { ["A=B"] = "" } }, "env: invalid variable name 'A=B'")
     t.match(failure_of({ name = "a", argv = { "a" } }, { name = "a", argv = { "b" } }),
-      "config: workers%[2%]%.name must be unique, workers%[1%]%.name is 'a' too")
+      "config: workers%[2%]%.name must be unique, but workers%[1%]%.name is also 'a'")
   end)
 end)
 

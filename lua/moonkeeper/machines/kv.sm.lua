@@ -1,41 +1,41 @@
--- The replicated key-value store behind mk.kv: a state machine like any other.
+-- The replicated key-value store behind mk.kv, implemented as an ordinary state machine.
 --
---   st.keys[key]           the record { value, version, created, changes, lease }
---   st.leases[id]          { ttl_ms, deadline, keys = how many, owner = user name, account, member }
---   st.groups[member]      id: the leases of one group stand together
---   st.deadlines[text]     id: the leases in the order in which they end
---   st.attached[text]      one row per leased key: true if the lease owner attached it, else false
---   st.accounts[user]      { id, leases = count } while the user has leases; false after the user's removal
---   st.owned[text]         id: the leases ordered by account
---   st.revoked[account]    true while a removed user still has leases; the table is nil when empty
---   st.protected           list of prefixes that require the "programs" permission; nil when empty
---   st.fences[name]        the newest token shown
+--   st.keys[key]          record { value, version, created, changes, lease }
+--   st.leases[id]         { ttl_ms, deadline, keys = count, owner = user name, account, member }
+--   st.groups[member]     lease IDs ordered by group
+--   st.deadlines[text]    lease IDs ordered by deadline
+--   st.attached[text]     one row per leased key: true if the lease owner attached it, else false
+--   st.accounts[user]     { id, leases = count } while the user has leases; false after removal
+--   st.owned[text]        lease IDs ordered by account
+--   st.revoked[account]   true while a removed user still has leases; the table is nil when empty
+--   st.protected          list of prefixes that require the "programs" permission; nil when empty
+--   st.fences[name]       highest fencing token seen
 --
--- The version of a key is the index of the log entry that changed it last, created that of the one that
--- made it, changes how many there were since. So a version never comes back, not even when a key is
--- deleted and set again, and it tells where in the order of all changes this one stands. Of a key that is
--- not there, all three are 0, and so is the lease of one that has none.
+-- `version` is the log index of a key's last write, `created` is the index of its creation, and
+-- `changes` counts its writes. Versions are globally ordered and never reused, even after a key is
+-- deleted and recreated. Comparisons treat these fields of a missing key, and a missing lease, as
+-- 0.
 --
--- An answer bears an index: that of the command's own entry, and of a query that of the last entry which
--- it knows of.
+-- Replies include `index`: the command's log index or, for a query, the last applied index.
 --
--- Leases end by elapsed time, which stands still while there is no leader: a lease outlives an election
--- by what it had left.
+-- Leases expire in cluster time, which pauses while there is no leader, so an election does not
+-- consume their remaining TTL.
 --
--- src/machine/kv.c does the common commands of exactly this source in C; this file says what is
--- right. Once it was in a release it does not change any more, not even in a comment: a new version does.
+-- This file is the reference implementation. src/machine/kv.c provides a fast path that applies
+-- only to this exact source text. After a release, any edit, even to a comment, requires a new
+-- state machine version.
 
 local error, type = error, type
 local math_type, format, only = math.type, string.format, mk.only
 
 local KEY_BYTES_MAX = 1024
 local LIST_DEFAULT, LIST_MAX, LIST_BYTES_MAX = 100, 1000, 1 << 20
-local COUNT_MAX = 10000 -- keys that one query counts
-local DELETE_MAX = 1000 -- keys that one command deletes
-local TXN_MAX = 128     -- operations, those of nested transactions too
+local COUNT_MAX = 10000 -- keys counted per query
+local DELETE_MAX = 1000 -- keys deleted per command
+local TXN_MAX = 128     -- operations, including those in nested transactions
 local TTL_MIN_MS, TTL_MAX_MS = 100, 9000000000000 -- 285 years
 local LEASE_KEYS_MAX = 1024
-local ENDED_MAX = 128 -- leases that end with one command
+local LEASE_BATCH_MAX = 128 -- leases deleted per command
 local NAME_BYTES_MAX = 256
 local USER_LEASES_MAX = 4096 -- per user; administrators and scripts have no limit
 local RESERVE_LEASES_MAX = 1024 -- leases that an administrator can obtain from the quota reserve
@@ -45,7 +45,7 @@ local TICKET_SCAN_MAX = 32 -- keys examined to find the holder of a lock
 -- represent the range exactly.
 local SPARE_IDS, SPARE_IDS_COUNT = 3 << 51, 1 << 44
 
--- The fields of a record.
+-- Record field positions.
 local VALUE <const>, VERSION <const>, CREATED <const>, CHANGES <const>, LEASE <const> = 1, 2, 3, 4, 5
 local FIELDS = { value = VALUE, version = VERSION, created = CREATED, changes = CHANGES, lease = LEASE }
 
@@ -64,26 +64,26 @@ local function check_key(key)
 end
 
 local function check_version(record, args)
-  local wanted = args.if_version
-  if wanted == nil then
+  local expected = args.if_version
+  if expected == nil then
     return
   end
-  if math_type(wanted) ~= "integer" or wanted < 0 then
-    reject("if_version must be an integer, 0 for a key that is not there")
+  if math_type(expected) ~= "integer" or expected < 0 then
+    reject("if_version must be a non-negative integer (0 for a missing key)")
   end
   local version = record and record[VERSION] or 0
-  if version ~= wanted then
+  if version ~= expected then
     error({
       code = "conflict",
-      message = format("the key has version %d, not %d", version, wanted),
+      message = format("the key has version %d, not %d", version, expected),
       key = args.key,
       version = version,
     })
   end
 end
 
--- An argument that is true, false or missing.
-local function flag(args, name)
+-- Returns an optional boolean argument.
+local function get_flag(args, name)
   local value = args[name]
   if value ~= nil and type(value) ~= "boolean" then
     reject(name .. " must be true or false")
@@ -93,7 +93,7 @@ end
 
 -- Handles the argument `reserve`, which nodes accept only from administrators and scripts.
 local function select_quota(args, meta)
-  if flag(args, "reserve") then
+  if get_flag(args, "reserve") then
     meta.quota("reserve")
   end
 end
@@ -118,17 +118,17 @@ local function attached_key(id, key)
   return format("%016x", id) .. key
 end
 
--- What the names of all members of a group begin with: no other group's do.
+-- Returns the row prefix of a group. Encoding the length keeps prefixes from overlapping.
 local function group_prefix(group)
   if type(group) ~= "string" or #group == 0 or #group > NAME_BYTES_MAX then
-    reject(format("a group's name is a string of 1 to %d bytes", NAME_BYTES_MAX))
+    reject(format("group name must be a string of 1 to %d bytes", NAME_BYTES_MAX))
   end
   return format("%04x", #group) .. group
 end
 
 local function check_lease_id(id)
   if math_type(id) ~= "integer" or id == 0 then
-    reject("a lease is named by its id, an integer but 0")
+    reject("lease ID must be a nonzero integer")
   end
 end
 
@@ -181,8 +181,8 @@ local function refund_account(st, id, lease)
   st.owned[owned_key(lease.account, id)] = nil
 end
 
--- Ends a lease and deletes its keys. Appends the keys that the caller may see to `deleted`.
-local function end_lease(st, id, lease, meta, deleted)
+-- Deletes a lease and its keys. Appends the keys that the caller may see to `deleted`.
+local function delete_lease(st, id, lease, meta, deleted)
   local prefix, keys, rows = format("%016x", id), st.keys, {}
   local sees_all, sees_own = not meta.user, can_access(st, lease, meta)
   for row, by_owner in mk.range(st.attached, prefix) do
@@ -207,39 +207,39 @@ local function end_lease(st, id, lease, meta, deleted)
   st.leases[id] = nil
 end
 
--- Leases end, from the first of these rows on and as long as ends(row, lease): as many as fit one command,
--- the others with the next. Returns how many, and whether others are left.
-local function end_some(st, rows, first, ends, meta, deleted)
-  local keys, ended, more = 0, {}, false
+-- Deletes one batch of leases, starting at row `first` and continuing while matches(row, lease) is
+-- true. Returns the number deleted and whether more remain.
+local function delete_leases(st, rows, first, matches, meta, deleted)
+  local keys, batch, more = 0, {}, false
   for row, id in mk.range(rows, first) do
     local lease = st.leases[id]
-    if not ends(row, lease) then
+    if not matches(row, lease) then
       break
     end
-    more = #ended == ENDED_MAX or (keys > 0 and keys + lease.keys > LEASE_KEYS_MAX)
+    more = #batch == LEASE_BATCH_MAX or (keys > 0 and keys + lease.keys > LEASE_KEYS_MAX)
     if more then
       break
     end
     keys = keys + lease.keys
-    ended[#ended + 1] = id
+    batch[#batch + 1] = id
   end
-  for i = 1, #ended do
-    end_lease(st, ended[i], st.leases[ended[i]], meta, deleted)
+  for i = 1, #batch do
+    delete_lease(st, batch[i], st.leases[batch[i]], meta, deleted)
   end
-  return #ended, more
+  return #batch, more
 end
 
--- Those whose time is over.
-local function end_due(st, meta, deleted)
-  return end_some(st, st.deadlines, "", function(_, lease)
+-- Deletes one batch of expired leases.
+local function expire_leases(st, meta, deleted)
+  return delete_leases(st, st.deadlines, "", function(_, lease)
     return lease.deadline <= meta.cluster_time_ms
   end, meta, deleted)
 end
 
--- Ends one batch of the leases of removed users.
-local function end_revoked(st, meta, deleted)
+-- Deletes one batch of the leases of removed users.
+local function delete_revoked(st, meta, deleted)
   local account_id = first_row(st.revoked, 0)
-  local _, more = end_some(st, st.owned, owned_key(account_id, 0), function(_, lease)
+  local _, more = delete_leases(st, st.owned, owned_key(account_id, 0), function(_, lease)
     return lease.account == account_id
   end, meta, deleted)
   if not more then
@@ -256,18 +256,18 @@ local function check_owner(st, lease, meta)
   end
 end
 
--- Attach a key to a lease that goes on.
+-- Attaches a key to an existing lease.
 local function attach(st, id, key, meta)
   check_lease_id(id)
   local lease = st.leases[id]
   if not lease then
-    error({ code = "not_found", message = "the lease has ended, or there never was one", lease = id })
+    error({ code = "not_found", message = "lease not found or expired", lease = id })
   end
   local row = attached_key(id, key)
   if st.attached[row] == nil then
     check_owner(st, lease, meta)
     if lease.keys >= LEASE_KEYS_MAX then
-      reject(format("a lease holds %d keys at most", LEASE_KEYS_MAX))
+      reject(format("cannot attach more than %d keys to a lease", LEASE_KEYS_MAX))
     end
     st.attached[row] = lease.owner == meta.user
     lease.keys = lease.keys + 1
@@ -275,7 +275,7 @@ local function attach(st, id, key, meta)
   return id
 end
 
--- A key that goes, or that another or no lease has from now on, is not counted any more.
+-- Detaches a key from its lease, if it has one.
 local function detach(st, record, key)
   local id = record[LEASE]
   if id then
@@ -305,9 +305,9 @@ local function lease_grant(st, args, meta)
     end
   end
   local deleted = mk.array({})
-  end_due(st, meta, deleted)
+  expire_leases(st, meta, deleted)
   if id ~= nil and st.leases[id] then
-    error({ code = "exists", message = format("there is a lease %d already", id), lease = id })
+    error({ code = "exists", message = format("lease %d already exists", id), lease = id })
   end
   id = id or (st.leases[meta.index] and SPARE_IDS + meta.index) or meta.index
   local owner = meta.user or meta.admin or ""
@@ -324,8 +324,8 @@ local function lease_grant(st, args, meta)
   return { id = id, ttl_ms = ttl_ms, index = meta.index, deleted = deleted }
 end
 
--- { id =, ttl_ms = }: it has its whole time again, or a new one: ttl_ms of the answer. ended = true: it is
--- over, and its keys are gone.
+-- { id =, ttl_ms = }: renews a lease, optionally with a new TTL. The reply has ended = true if the
+-- lease no longer exists.
 local function lease_keep(st, args, meta)
   only(args, "id ttl_ms")
   meta.quota("exempt") -- The new deadline can take a few more bytes to encode.
@@ -335,7 +335,7 @@ local function lease_keep(st, args, meta)
     check_ttl(ttl_ms)
   end
   local deleted = mk.array({})
-  end_due(st, meta, deleted)
+  expire_leases(st, meta, deleted)
   local lease = st.leases[id]
   check_owner(st, lease, meta)
   if lease then
@@ -349,14 +349,14 @@ end
 
 local function revoke_group(st, group, meta)
   local prefix, deleted = group_prefix(group), mk.array({})
-  local count, more = end_some(st, st.groups, prefix, function(row)
+  local count, more = delete_leases(st, st.groups, prefix, function(row)
     return row:sub(1, #prefix) == prefix
   end, meta, deleted)
   return { ended = not more, revoked = count > 0, index = meta.index, deleted = deleted }
 end
 
--- { id = } or { group = }: end it now. revoked = false: there was none. ended = false: a group has more
--- leases than one command ends; repeat it.
+-- { id = } or { group = }: revokes a lease or a group of leases. The reply has revoked = false if
+-- no lease matched, and ended = false if the command must be repeated to finish a large group.
 local function lease_revoke(st, args, meta)
   only(args, "id group")
   if args.group ~= nil and args.id == nil then
@@ -365,11 +365,11 @@ local function lease_revoke(st, args, meta)
   local id = args.id
   check_lease_id(id)
   local deleted = mk.array({})
-  end_due(st, meta, deleted)
+  expire_leases(st, meta, deleted)
   local lease = st.leases[id]
   check_owner(st, lease, meta)
   if lease then
-    end_lease(st, id, lease, meta, deleted)
+    delete_lease(st, id, lease, meta, deleted)
   end
   return { ended = true, revoked = lease ~= nil, index = meta.index, deleted = deleted }
 end
@@ -385,7 +385,7 @@ local function user_removed(st, args, meta)
       st.revoked = {}
     end
     st.revoked[account_id] = true
-    end_revoked(st, meta, {})
+    delete_revoked(st, meta, {})
   end
 end
 
@@ -397,11 +397,11 @@ local function user_added(st, args)
   end
 end
 
--- Proposed by the leader when wake() says so.
-local function wake_up(st, _, meta)
+-- Deletes expired and revoked leases. The leader proposes this command when wake() is due.
+local function on_wake(st, _, meta)
   local deleted = mk.array({})
-  if end_due(st, meta, deleted) == 0 and st.revoked then
-    end_revoked(st, meta, deleted)
+  if expire_leases(st, meta, deleted) == 0 and st.revoked then
+    delete_revoked(st, meta, deleted)
   end
   return { index = meta.index, deleted = deleted }
 end
@@ -414,9 +414,9 @@ local function wake(st, meta)
   return id and st.leases[id].deadline - meta.cluster_time_ms
 end
 
--- { id =, keys = true }: `count` keys are attached; which ones, if asked. Of a lease that has ended there is
--- only the index.
-local function lease_show(st, args, meta)
+-- { id =, keys = true }: returns a lease and its key count, plus the keys if requested. For an
+-- unknown lease, the reply contains only `index`.
+local function get_lease(st, args, meta)
   only(args, "id keys")
   local id = args.id
   check_lease_id(id)
@@ -426,7 +426,7 @@ local function lease_show(st, args, meta)
   end
   check_owner(st, lease, meta)
   local left, keys = lease.deadline - meta.cluster_time_ms, nil
-  if flag(args, "keys") then
+  if get_flag(args, "keys") then
     keys = mk.array({})
     local first = attached_key(id, "")
     for row, by_owner in mk.range(st.attached, first) do
@@ -444,8 +444,8 @@ local function lease_show(st, args, meta)
   }
 end
 
--- { limit =, after = }: the ids of all leases, in order. `next` as in list.
-local function leases(st, args, meta)
+-- { limit =, after = }: returns lease IDs in ascending order, paginated like `list`.
+local function list_leases(st, args, meta)
   only(args, "limit after")
   local limit, after = check_limit(args.limit, LIST_MAX, LIST_MAX), args.after
   if after ~= nil then
@@ -485,16 +485,16 @@ local function check_fence(st, fence, meta)
   only(fence, "name token")
   local name, token = fence.name, fence.token
   if type(name) ~= "string" or #name == 0 or #name > NAME_BYTES_MAX then
-    reject(format("a fence's name is a string of 1 to %d bytes", NAME_BYTES_MAX))
+    reject(format("fence name must be a string of 1 to %d bytes", NAME_BYTES_MAX))
   end
   if math_type(token) ~= "integer" or token < 1 then
-    reject("a fence's token is a positive integer")
+    reject("fencing token must be a positive integer")
   end
   local newest = st.fences[name]
   if newest and newest > token then
     error({
       code = "fenced",
-      message = format("the token %d of %s is not the newest: %d is", token, name, newest),
+      message = format("stale token %d for fence %s: the current token is %d", token, name, newest),
       token = newest,
     })
   end
@@ -506,7 +506,7 @@ local function check_fence(st, fence, meta)
   end
 end
 
--- { name =, token = }: from now on, older tokens under this name are refused.
+-- { name =, token = }: raises a fence, so that writes with older tokens are rejected.
 local function fence(st, args, meta)
   check_fence(st, args, meta)
   return { index = meta.index }
@@ -514,8 +514,8 @@ end
 
 -- ---- keys ----------------------------------------------------------------------------------------
 
--- A record as answers show it, with the key where one cannot know it. Its tables are copied: what follows may
--- change them.
+-- Converts a record to its reply format. The value is copied because later operations may modify
+-- it.
 local function item_of(record, key)
   return {
     key = key, value = mk.copy(record[VALUE]), version = record[VERSION], created = record[CREATED],
@@ -527,12 +527,12 @@ local function item_or_null(record)
   return record and item_of(record) or mk.null
 end
 
--- One index, one change: who follows a key could not tell two apart. changed: the keys that this transaction
--- has changed; nil: it is a command by itself.
-local function change_once(changed, key)
+-- Rejects a second write to a key in one transaction, because watchers could not distinguish two
+-- changes with the same index. `changed` is the set of written keys, or nil outside a transaction.
+local function mark_changed(changed, key)
   if changed then
     if changed[key] then
-      reject(format("a transaction changes a key once, but '%s' twice", key))
+      reject(format("cannot modify key '%s' twice in one transaction", key))
     end
     changed[key] = true
   end
@@ -541,12 +541,12 @@ end
 local function put(st, key, old, args, meta, changed)
   local value, lease, index = args.value, args.lease, meta.index
   if value == nil then
-    reject("value is missing; to remove a key, delete it")
+    reject("value is missing; use delete to remove a key")
   end
   if args.fence ~= nil then
     check_fence(st, args.fence, meta)
   end
-  change_once(changed, key)
+  mark_changed(changed, key)
   if old and old[LEASE] ~= lease then
     detach(st, old, key)
   end
@@ -560,42 +560,42 @@ local function put(st, key, old, args, meta, changed)
   end
 end
 
--- keep_value, keep_lease: what the key has stays.
-local function keep(old, args, field, name)
-  if flag(args, "keep_" .. name) then
+-- Implements keep_value and keep_lease by copying the existing field into args.
+local function keep_field(old, args, field, name)
+  if get_flag(args, "keep_" .. name) then
     if args[name] ~= nil then
-      reject(format("give %s or keep_%s, not both", name, name))
+      reject(format("%s and keep_%s are mutually exclusive", name, name))
     end
     if not old then
-      local message = format("there is no key whose %s could be kept", name)
+      local message = format("cannot keep the %s: key not found", name)
       error({ code = "not_found", message = message, key = args.key })
     end
     args[name] = old[field]
   end
 end
 
--- { key =, value =, if_version =, lease =, fence =, keep_value =, keep_lease =, previous = }: previous = true
--- asks for what there was before. With keep_value the answer has the value.
+-- { key =, value =, ... }: sets a key. The reply includes the old record if `previous` is true, and
+-- the value if `keep_value` is true.
 local function set(st, args, meta, changed)
   only(args, "key value if_version lease fence keep_value keep_lease previous reserve")
   select_quota(args, meta)
   local key = args.key
   check_key(key)
   local old, index = st.keys[key], meta.index
-  local answer = { version = index, index = index }
+  local reply = { version = index, index = index }
   check_version(old, args)
-  if args.previous ~= nil and flag(args, "previous") then
-    answer.previous = item_or_null(old)
+  if args.previous ~= nil and get_flag(args, "previous") then
+    reply.previous = item_or_null(old)
   end
   if args.keep_value ~= nil then
-    keep(old, args, VALUE, "value")
-    answer.value = mk.copy(args.value)
+    keep_field(old, args, VALUE, "value")
+    reply.value = mk.copy(args.value)
   end
   if args.keep_lease ~= nil then
-    keep(old, args, LEASE, "lease")
+    keep_field(old, args, LEASE, "lease")
   end
   put(st, key, old, args, meta, changed)
-  return answer
+  return reply
 end
 
 -- Administrators and scripts can take locks at the quota: one small ticket per lease uses the reserve.
@@ -604,8 +604,8 @@ local function is_reserve_ticket(st, args, meta)
     and st.leases[args.lease].keys == 1 and type(args.value) == "string" and #args.value <= NAME_BYTES_MAX
 end
 
--- { prefix =, value =, lease =, fence = }: a new key after all others under the prefix, which ends in the
--- index of this entry as 16 hexadecimal digits. What queues are made of.
+-- { prefix =, value =, lease =, fence = }: creates a sequential key, for example for a queue. The
+-- key is the prefix followed by the log index as 16 hexadecimal digits.
 local function create(st, args, meta, changed)
   only(args, "prefix value lease fence")
   if type(args.prefix) ~= "string" then
@@ -614,7 +614,7 @@ local function create(st, args, meta, changed)
   local key, index = args.prefix .. format("%016x", meta.index), meta.index
   check_key(key)
   if st.keys[key] then
-    reject(format("there is a key '%s' already; a transaction creates one key under a prefix", key))
+    reject(format("key '%s' already exists; a transaction can create only one key per prefix", key))
   end
   put(st, key, nil, args, meta, changed)
   if not changed and is_reserve_ticket(st, args, meta) then
@@ -624,12 +624,12 @@ local function create(st, args, meta, changed)
 end
 
 local function remove(st, key, record, changed)
-  change_once(changed, key)
+  mark_changed(changed, key)
   detach(st, record, key)
   st.keys[key] = nil
 end
 
--- { key =, if_version =, fence =, previous = }
+-- { key =, if_version =, fence =, previous = }: deletes a key if it exists.
 local function delete(st, args, meta, changed)
   only(args, "key if_version fence previous")
   local key = args.key
@@ -639,30 +639,31 @@ local function delete(st, args, meta, changed)
   end
   local old = st.keys[key]
   check_version(old, args)
-  local answer = { deleted = old ~= nil, index = meta.index }
-  if args.previous ~= nil and flag(args, "previous") then
-    answer.previous = item_or_null(old)
+  local reply = { deleted = old ~= nil, index = meta.index }
+  if args.previous ~= nil and get_flag(args, "previous") then
+    reply.previous = item_or_null(old)
   end
   if old then
     remove(st, key, old, changed)
   end
-  return answer
+  return reply
 end
 
+-- { key = }: returns the record of a key. For a missing key, the reply contains only `index`.
 local function get(st, args, meta)
   only(args, "key")
   local key = args.key
   check_key(key)
   local record = st.keys[key]
-  local answer = record and item_of(record) or {}
-  answer.index = meta.index
-  return answer
+  local reply = record and item_of(record) or {}
+  reply.index = meta.index
+  return reply
 end
 
 -- ---- ranges --------------------------------------------------------------------------------------
 
--- The first string after all that begin with the prefix; nil: there is none.
-local function end_of(prefix)
+-- Returns the exclusive upper bound of the keys with this prefix, or nil if they are unbounded.
+local function prefix_end(prefix)
   local size = #prefix
   while size > 0 and prefix:byte(size) == 255 do
     size = size - 1
@@ -672,9 +673,9 @@ local function end_of(prefix)
   end
 end
 
--- { prefix = } or { from =, to = }, the keys with from <= key < to, either of which may be missing; after
--- the key `after`. The bounds as mk.range wants them.
-local function range_of(args)
+-- Returns mk.range bounds for a prefix or for the half-open range [from, to), starting after the
+-- key `after`. All arguments are optional.
+local function parse_range(args)
   local from, to, prefix, after = args.from, args.to, args.prefix, args.after
   for _, name in ipairs({ "from", "to", "prefix", "after" }) do
     if args[name] ~= nil and type(args[name]) ~= "string" then
@@ -683,23 +684,23 @@ local function range_of(args)
   end
   if prefix then
     if from or to then
-      reject("a range has a prefix, or from and to, not both")
+      reject("prefix cannot be combined with from or to")
     end
-    from, to = prefix, end_of(prefix)
+    from, to = prefix, prefix_end(prefix)
   end
   from = from or ""
   if after and after >= from then
-    from = after .. "\0" -- the first string after it
+    from = after .. "\0" -- immediate successor
   end
   return from, to
 end
 
 local function count(st, args, meta)
-  if args.limit ~= nil or flag(args, "keys_only") then
-    reject("count_only takes neither limit nor keys_only")
+  if args.limit ~= nil or get_flag(args, "keys_only") then
+    reject("count_only cannot be combined with limit or keys_only")
   end
   local counted, last = 0, nil
-  for key in mk.range(st.keys, range_of(args)) do
+  for key in mk.range(st.keys, parse_range(args)) do
     if counted == COUNT_MAX then
       return { count = counted, next = last, index = meta.index }
     end
@@ -708,16 +709,16 @@ local function count(st, args, meta)
   return { count = counted, index = meta.index }
 end
 
--- { prefix = or from =, to =, after =, limit =, keys_only =, count_only = }: in order of keys. `next` is
--- there when there is more, because of the limit or because the values are large: pass it as `after`.
+-- { prefix = or from =, to =, ... }: lists a range in key order. If the page reaches the key or
+-- size limit, the reply includes `next`. Pass it as `after` to continue.
 local function list(st, args, meta)
   only(args, "prefix from to after limit keys_only count_only")
-  if flag(args, "count_only") then
+  if get_flag(args, "count_only") then
     return count(st, args, meta)
   end
-  local limit, keys_only = check_limit(args.limit, LIST_DEFAULT, LIST_MAX), flag(args, "keys_only")
+  local limit, keys_only = check_limit(args.limit, LIST_DEFAULT, LIST_MAX), get_flag(args, "keys_only")
   local items, listed, bytes = mk.array({}), 0, 0
-  for key, record in mk.range(st.keys, range_of(args)) do
+  for key, record in mk.range(st.keys, parse_range(args)) do
     bytes = bytes + #key + (keys_only and 0 or mk.size(record))
     if listed == limit or (listed > 0 and bytes > LIST_BYTES_MAX) then
       return { items = items, next = items[listed].key, index = meta.index }
@@ -731,20 +732,20 @@ local function list(st, args, meta)
   return { items = items, index = meta.index }
 end
 
--- { prefix = or from =, to =, limit =, fence =, previous = }: `deleted` has the keys. Without a limit it is
--- all of them or, when they are too many for one command, none; with one, `more` tells that some are left.
+-- { prefix = or from =, to =, ... }: deletes a range and returns its keys in `deleted`. With
+-- `limit`, `more` indicates that keys remain. Without it, an oversized range is rejected.
 local function delete_range(st, args, meta, changed)
   only(args, "prefix from to limit fence previous")
   if args.prefix == nil and args.from == nil and args.to == nil then
-    reject("which keys? Give a prefix, or from and to; prefix = \"\" is all")
+    reject("a prefix or from and to are required; use prefix = \"\" for all keys")
   end
   local limit = check_limit(args.limit, DELETE_MAX, DELETE_MAX)
   if args.fence ~= nil then
     check_fence(st, args.fence, meta)
   end
   local deleted, found, more = mk.array({}), 0, false
-  local previous = flag(args, "previous") and mk.array({}) or nil
-  for key, record in mk.range(st.keys, range_of(args)) do
+  local previous = get_flag(args, "previous") and mk.array({}) or nil
+  for key, record in mk.range(st.keys, parse_range(args)) do
     if found == limit then
       more = true
       break
@@ -756,7 +757,7 @@ local function delete_range(st, args, meta, changed)
     end
   end
   if more and args.limit == nil then
-    local message = format("there are more than %d keys; give a limit, and repeat it for more", DELETE_MAX)
+    local message = format("cannot delete more than %d keys; set a limit and repeat the command", DELETE_MAX)
     error({ code = "too_large", message = message })
   end
   for i = 1, found do
@@ -767,12 +768,12 @@ end
 
 -- ---- transactions --------------------------------------------------------------------------------
 
-local function same(a, b)
+local function deep_equal(a, b)
   if type(a) ~= "table" or type(b) ~= "table" then
     return a == b
   end
   for key, value in pairs(a) do
-    if b[key] == nil or not same(value, b[key]) then
+    if b[key] == nil or not deep_equal(value, b[key]) then
       return false
     end
   end
@@ -784,74 +785,74 @@ local function same(a, b)
   return true
 end
 
--- Numbers and strings have an order, each among themselves.
-local function is_before(a, b)
+-- Only two numbers or two strings can be ordered.
+local function is_less(a, b)
   return type(a) == type(b) and (type(a) == "number" or type(a) == "string") and a < b
 end
 
 local RELATIONS = {
-  ["="] = same,
+  ["="] = deep_equal,
   ["!="] = function(a, b)
-    return not same(a, b)
+    return not deep_equal(a, b)
   end,
-  ["<"] = is_before,
+  ["<"] = is_less,
   [">"] = function(a, b)
-    return is_before(b, a)
+    return is_less(b, a)
   end,
 }
 
--- What a comparison asks: the field and what it is compared with.
+-- Validates a comparison and returns its field position and operand.
 local function read_comparison(comparison)
   if type(comparison) ~= "table" then
     reject("compare must be a list like { { key = \"a\", version = 3 } }")
   end
   only(comparison, "op key prefix from to value version created changes lease")
   if comparison.op ~= nil and not RELATIONS[comparison.op] then
-    reject("op of a comparison must be =, !=, < or >")
+    reject("comparison op must be =, !=, < or >")
   end
-  local field, wanted
-  for name, place in pairs(FIELDS) do
+  local field, expected
+  for name, position in pairs(FIELDS) do
     if comparison[name] ~= nil then
-      if field or (place ~= VALUE and math_type(comparison[name]) ~= "integer") then
-        reject("a comparison has a value, or an integer as version, created, changes or lease; one of them")
+      if field or (position ~= VALUE and math_type(comparison[name]) ~= "integer") then
+        reject("a comparison takes exactly one of value or an integer version, created, changes or lease")
       end
-      field, wanted = place, comparison[name]
+      field, expected = position, comparison[name]
     end
   end
   if not field then
     reject("a comparison needs a value, version, created, changes or lease")
   end
-  return field, wanted
+  return field, expected
 end
 
--- A key that is not there has no value: no comparison with one holds. Its other fields are 0.
-local function holds(record, field, relation, wanted)
+-- For a missing key, every value comparison fails and the other fields are 0.
+local function compare_record(record, field, relation, expected)
   if not record then
-    return field ~= VALUE and relation(0, wanted)
+    return field ~= VALUE and relation(0, expected)
   end
-  return relation(record[field] or field == LEASE and 0, wanted)
+  return relation(record[field] or field == LEASE and 0, expected)
 end
 
--- { key =, version = 3 }, { op = ">", key =, changes = 7 }, { prefix = "jobs/", lease = 0 }: of a range it
--- must hold for each key; if there is none, for a key that is not there.
+-- Evaluates a comparison such as { op = ">", key = "a", changes = 7 }. A range comparison must be
+-- true for every key. An empty range is treated as one missing key.
 local function compare(st, comparison)
-  local field, wanted = read_comparison(comparison)
+  local field, expected = read_comparison(comparison)
   local relation = RELATIONS[comparison.op or "="]
   if comparison.key ~= nil then
     if comparison.prefix ~= nil or comparison.from ~= nil or comparison.to ~= nil then
-      reject("a comparison has a key or a range, not both")
+      reject("a comparison takes either a key or a range, not both")
     end
     check_key(comparison.key)
-    return holds(st.keys[comparison.key], field, relation, wanted)
+    return compare_record(st.keys[comparison.key], field, relation, expected)
   end
   local is_empty = true
-  for _, record in mk.range(st.keys, range_of(comparison)) do
+  for _, record in mk.range(st.keys, parse_range(comparison)) do
     is_empty = false
-    if not holds(record, field, relation, wanted) then
+    if not compare_record(record, field, relation, expected) then
       return false
     end
   end
-  return not is_empty or holds(nil, field, relation, wanted)
+  return not is_empty or compare_record(nil, field, relation, expected)
 end
 
 local function check_list(value, name)
@@ -861,15 +862,15 @@ local function check_list(value, name)
   return value or {}
 end
 
-local ALL = {
+local ALL_OPS = {
   run = { set = set, create = create, delete = delete, delete_range = delete_range, get = get, list = list },
   names = "set, create, delete, delete_range, get, list or txn",
 }
-local READING = { run = { get = get, list = list }, names = "get, list or txn: a query changes nothing" }
+local READ_OPS = { run = { get = get, list = list }, names = "get, list or txn (queries are read-only)" }
 
--- Look at all comparisons before anything changes, those of nested transactions too. What is left to do:
--- { succeeded =, ops = }, a nested one in place of its operation.
-local function choose(st, args, room)
+-- Evaluates all comparisons, including nested ones, before any write. Returns the plan { succeeded
+-- =, ops = }, in which each nested transaction is replaced by its own plan.
+local function plan_txn(st, args, limits)
   only(args, "compare ops otherwise")
   local failed
   local comparisons = check_list(args.compare, "compare")
@@ -879,60 +880,59 @@ local function choose(st, args, room)
     end
   end
   if failed and args.otherwise == nil then
-    error({ code = "conflict", message = "a comparison does not hold", key = failed.key })
+    error({ code = "conflict", message = "comparison failed", key = failed.key })
   end
   local ops = check_list(args.ops, "ops")
   if failed then
     ops = check_list(args.otherwise, "otherwise")
   end
-  room.left = room.left - #ops
-  if room.left < 0 then
-    reject(format("a transaction has %d operations at most", TXN_MAX))
+  limits.left = limits.left - #ops
+  if limits.left < 0 then
+    reject(format("a transaction can have at most %d operations", TXN_MAX))
   end
-  local chosen = {}
+  local plan = {}
   for i = 1, #ops do
     local op = ops[i]
     local name = type(op) == "table" and op.op
-    if type(name) ~= "string" or not (room.allowed.run[name] or name == "txn") then
-      reject(format("operation %d must have op = %s", i, room.allowed.names))
+    if type(name) ~= "string" or not (limits.allowed.run[name] or name == "txn") then
+      reject(format("operation %d must have op = %s", i, limits.allowed.names))
     end
-    op.op = nil -- the rest is the operation's arguments
-    chosen[i] = name == "txn" and choose(st, op, room) or { run = room.allowed.run[name], args = op }
+    op.op = nil -- The remaining fields are the operation's arguments.
+    plan[i] = name == "txn" and plan_txn(st, op, limits) or { run = limits.allowed.run[name], args = op }
   end
-  return { succeeded = not failed, ops = chosen }
+  return { succeeded = not failed, ops = plan }
 end
 
-local function run(st, chosen, meta, changed)
+local function run_plan(st, plan, meta, changed)
   local results = mk.array({})
-  for i = 1, #chosen.ops do
-    local op = chosen.ops[i]
-    results[i] = op.run and op.run(st, op.args, meta, changed) or run(st, op, meta, changed)
+  for i = 1, #plan.ops do
+    local op = plan.ops[i]
+    results[i] = op.run and op.run(st, op.args, meta, changed) or run_plan(st, op, meta, changed)
   end
-  return { succeeded = chosen.succeeded, results = results, index = meta.index }
+  return { succeeded = plan.succeeded, results = results, index = meta.index }
 end
 
 local function transact(st, args, meta, allowed)
   if type(args) == "table" and args.ops == nil and args.compare == nil then
     reject("ops must be a list of operations")
   end
-  return run(st, choose(st, args, { left = TXN_MAX, allowed = allowed }), meta, {})
+  return run_plan(st, plan_txn(st, args, { left = TXN_MAX, allowed = allowed }), meta, {})
 end
 
--- { ops = { { op = "set", key =, value = }, ... }, compare = { { key =, version = 3 }, ... }, otherwise = }:
--- all of ops if all comparisons hold, else all of otherwise, which are operations too; without that it is
--- refused. When one of them is refused, none is done. Later ones see what earlier ones did; the results are
--- in the same order.
+-- Runs `ops` atomically if all comparisons in `compare` succeed. If one fails, runs `otherwise` or,
+-- without it, fails with `conflict`. Operations see the effects of earlier ones, and an error rolls
+-- back all of them. Results are returned in operation order.
 local function txn(st, args, meta)
   if type(args) == "table" and args.reserve ~= nil then
     select_quota(args, meta)
     args.reserve = nil
   end
-  return transact(st, args, meta, ALL)
+  return transact(st, args, meta, ALL_OPS)
 end
 
--- As the command txn, for operations that only read.
+-- Runs a read-only transaction.
 local function txn_read(st, args, meta)
-  return transact(st, args, meta, READING)
+  return transact(st, args, meta, READ_OPS)
 end
 
 -- { prefix =, remove = }: requires the permission "programs" for writes under a prefix that ends in "/".
@@ -943,7 +943,7 @@ local function protect(st, args, meta)
   if args.prefix:sub(-1) ~= "/" then
     reject("cannot protect the prefix: it must end in '/'")
   end
-  local prefixes = flag(args, "remove") and {} or { args.prefix }
+  local prefixes = get_flag(args, "remove") and {} or { args.prefix }
   for _, prefix in ipairs(st.protected or {}) do
     if prefix ~= args.prefix then
       prefixes[#prefixes + 1] = prefix
@@ -979,8 +979,8 @@ return {
     protect = protect,
     user_added = user_added,
     user_removed = user_removed,
-    wake = wake_up,
+    wake = on_wake,
   },
-  query = { get = get, list = list, txn = txn_read, lease = lease_show, leases = leases },
+  query = { get = get, list = list, txn = txn_read, lease = get_lease, leases = list_leases },
   wake = wake,
 }

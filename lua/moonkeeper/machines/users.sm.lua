@@ -3,13 +3,13 @@
 --   st.users[name]        { token, permissions, added_ms }
 --   st.count              number of users
 --   st.old_tokens[name]   { token, deadline }: a rotated token during its grace period
---   st.deadlines[key]     user names, ordered by the deadline of their old token (elapsed time)
+--   st.deadlines[key]     user names, ordered by the deadline of their old token (cluster time)
 --
 -- A token is stored as { hash, login_key }: its SHA-256 and its public key (src/net/rpc/login.h).
 -- Neither is sufficient to authenticate. Permissions are defined in src/auth/permissions.h; unknown
 -- ones grant nothing.
 --
--- Once it was in a release it does not change any more, not even in a comment: a new version does.
+-- After a release, any edit to this file, even to a comment, requires a new state machine version.
 
 local error, type = error, type
 local format, only = string.format, mk.only
@@ -17,7 +17,7 @@ local format, only = string.format, mk.only
 local USERS_MAX, PAGE = 1000, 100
 local NAME_BYTES_MAX, HASH_BYTES, KEY_BYTES = 64, 32, 32
 local GRACE_MS_MAX = 366 * 24 * 3600 * 1000
-local RIGHTS_MAX, RIGHTS_BYTES_MAX = 64, 4096 -- of one user
+local PERMISSIONS_MAX, PERMISSIONS_BYTES_MAX = 64, 4096 -- per user
 
 local function reject(message)
   error({ code = "rejected", message = message })
@@ -25,23 +25,23 @@ end
 
 local function check_name(name)
   if type(name) ~= "string" or #name > NAME_BYTES_MAX or not name:find("^[%w_.-]+$") then
-    reject(format("a name has 1 to %d letters, digits, '_', '.' and '-'", NAME_BYTES_MAX))
+    reject(format("user name must consist of 1 to %d letters, digits, '_', '.' and '-'", NAME_BYTES_MAX))
   end
 end
 
-local function check_rights(permissions)
+local function check_permissions(permissions)
   local bytes = 0
-  if type(permissions) ~= "table" or #permissions > RIGHTS_MAX then
-    reject(format("permissions are a list of at most %d texts", RIGHTS_MAX))
+  if type(permissions) ~= "table" or #permissions > PERMISSIONS_MAX then
+    reject(format("permissions must be a list of at most %d strings", PERMISSIONS_MAX))
   end
   for i = 1, #permissions do
     if type(permissions[i]) ~= "string" then
-      reject("a right is a text")
+      reject("each permission must be a string")
     end
     bytes = bytes + #permissions[i]
   end
-  if bytes > RIGHTS_BYTES_MAX then
-    reject(format("the permissions of one user have at most %d bytes", RIGHTS_BYTES_MAX))
+  if bytes > PERMISSIONS_BYTES_MAX then
+    reject(format("a user's permissions must not exceed %d bytes", PERMISSIONS_BYTES_MAX))
   end
 end
 
@@ -59,7 +59,7 @@ end
 
 local function require_user(st, name)
   check_name(name)
-  return st.users[name] or error({ code = "not_found", message = format("there is no user %s", name) })
+  return st.users[name] or error({ code = "not_found", message = format("no such user: %s", name) })
 end
 
 local function deadline_key(deadline, name)
@@ -79,13 +79,13 @@ local function add(st, args, meta)
   only(args, "name hash login_key permissions")
   local name = args.name
   check_name(name)
-  check_rights(args.permissions)
+  check_permissions(args.permissions)
   local token = read_token(args)
   if st.users[name] then
-    error({ code = "exists", message = format("there is a user %s already", name) })
+    error({ code = "exists", message = format("user %s already exists", name) })
   end
   if st.count >= USERS_MAX then
-    reject(format("there are %d users, and no room for more", USERS_MAX))
+    reject(format("cannot add more than %d users", USERS_MAX))
   end
   st.users[name] = { token, args.permissions, meta.wall_ms }
   st.count = st.count + 1
@@ -144,8 +144,8 @@ local function expire(st, _, meta)
   return { name = name }
 end
 
--- { after =, hashes = }: a page of users in the order of their names. `next` is there when there are more:
--- pass it as `after`. hashes = true: with those of their tokens, for nodes.
+-- { after =, hashes = }: returns a page of users in name order. If the reply includes `next`, pass
+-- it as `after` to continue. Nodes set hashes = true to include the token hashes.
 local function list(st, args)
   only(args, "after hashes")
   local users, count, after = mk.array({}), 0, args.after

@@ -1,9 +1,10 @@
 ---@meta moonkeeper
--- What `require "moonkeeper"` returns, for the Lua language server. Never loaded by a node; a test
--- holds it against what a node registers.
+-- Type declarations of `require "moonkeeper"` for the Lua language server and lua/REFERENCE.md.
+-- Nodes never load this file. A test compares it with the registered API.
 --
--- Times are in ms. Functions marked @async wait: they may be called in tasks only, which every hook,
--- timer and main chunk is. Expected failures return nil and an error; misuse and cancellation raise.
+-- Times are in milliseconds. Functions marked @async can yield and must be called from a task.
+-- Hooks, timers and the main chunk all run in tasks. Operational failures return nil and an error.
+-- Invalid arguments and cancellation raise errors.
 
 ---@class mk
 local mk = {}
@@ -15,113 +16,114 @@ local mk = {}
 -- Events ------------------------------------------------------------------------------------------
 
 ---@class mk.Event
----@field name string
----@field seq integer strictly ascending on one node; of a commit, its index
----@field time_ms integer since 1970
----@field term integer
+---@field name string Event name.
+---@field seq integer Sequence number, strictly increasing on each node. For a commit, the log index.
+---@field time_ms integer Unix time in milliseconds.
+---@field term integer Current Raft term.
 
 ---@class mk.CommitEvent: mk.Event
----@field index integer
----@field entry_term integer
----@field kind "command"|"config"|"noop"|"machine"|"session"
----@field sm string? the machine it is for
----@field cmd string?
----@field args any
+---@field index integer Log index of the entry.
+---@field entry_term integer Term of the entry.
+---@field kind "command"|"config"|"noop"|"machine"|"session" Entry type.
+---@field sm string? Target state machine.
+---@field cmd string? Command name.
+---@field args any Command arguments.
 ---@field user string? name of the user who proposed the command, if a token was used
----@field size integer
----@field id string the same on every node and after every restart
----@field result any while it is in the recent ring
+---@field size integer Size in bytes.
+---@field id string Identifier that is stable across nodes and restarts.
+---@field result any Command result, available only for recent entries.
 
 ---@class mk.HookOptions
----@field name string? a hook of the same event and name takes the place of the former
----@field from_index integer? commit only: begin there instead of with the next one
----@field priority integer? higher is called first; 0
----@field once boolean?
----@field replay boolean? state events: deliver the present state at once
----@field timeout_ms number? a call is canceled after this; 30000
+---@field name string? Hook name. Replaces an existing hook with the same event and name.
+---@field from_index integer? First log index to deliver to a commit hook. Default: the next commit.
+---@field priority integer? Hooks with a higher priority run first. Default: 0.
+---@field once boolean? Remove the hook after its first call.
+---@field replay boolean? For state events, deliver the current state immediately.
+---@field timeout_ms number? Time limit per call. Default: 30000.
 
 ---@class mk.HookStats
----@field event string
----@field name string
----@field state "on"|"tripped"|"off"
----@field calls integer
----@field errors integer
----@field dropped integer events for which there was no room
----@field lag integer what waits: events, or commits
----@field p99_us integer of the last 256 calls
+---@field event string Event name.
+---@field name string Hook name.
+---@field state "on"|"tripped"|"off" A hook is tripped after repeated failures.
+---@field calls integer Number of calls.
+---@field errors integer Number of failed calls.
+---@field dropped integer Number of events dropped because the queue was full.
+---@field lag integer Number of pending events or commits.
+---@field p99_us integer 99th percentile duration of the last 256 calls, in microseconds.
 
 ---@class mk.Hook
 local Hook = {}
--- Remove the hook: it is not called any more.
+-- Unregisters the hook.
 function Hook:remove() end
--- Call it again, after it was disabled or has failed too often.
+-- Re-enables a disabled or tripped hook.
 ---@return mk.Hook
 function Hook:enable() end
--- Do not call it until it is enabled. Its events wait.
+-- Suspends the hook. Events are queued until it is enabled again.
 ---@return mk.Hook
 function Hook:disable() end
--- How often it was called, how often it failed, what waits.
+-- Returns call, error and queue statistics.
 ---@return mk.HookStats
 function Hook:stats() end
 
 ---@alias mk.EventName "leader_elected"|"leader_ready"|"leader_lost"|"term_change"|"role_change"|"step_down"|"election_started"|"quorum_lost"|"quorum_regained"|"commit"|"gap"|"member_added"|"member_removed"|"member_promoted"|"node_online"|"node_offline"|"snapshot"|"message"|"config_change"|"reload"|"shutdown"|"error"|string
 
--- Call fn for every event of this name.
----@param event mk.EventName an event of your own has a "." in its name
+-- Registers fn as a hook for an event.
+---@param event mk.EventName names of custom events must contain a dot
 ---@param fn async fun(ev: table)
 ---@param opts mk.HookOptions?
 ---@return mk.Hook
 function mk.on(event, fn, opts) end
 
--- The hooks of this application, all or those of one event, in the order of their calls.
+-- Returns the application's hooks in call order, optionally filtered by event.
 ---@param event string?
----@return mk.Hook[] hooks in the order of their calls
+---@return mk.Hook[] hooks
 function mk.hooks(event) end
 
--- Call the hooks of all applications of this node for an event of your own. They find payload in ev.payload.
----@param event string with a "." in it
+-- Delivers a custom event to all applications on this node. Hooks receive the payload as
+-- `ev.payload`.
+---@param event string must contain a dot
 ---@param payload any
 function mk.emit(event, payload) end
 
--- Work that only the leader does ------------------------------------------------------------------
+-- Leader-only work --------------------------------------------------------------------------------
 
 ---@class mk.Lead
----@field term integer
----@field token integer fencing token, strictly ascending from one leadership to the next
+---@field term integer Term of this leadership.
+---@field token integer Fencing token, which increases with each new leadership.
 local Lead = {}
--- Does this leadership still hold?
+-- Returns true while this leadership is valid.
 ---@return boolean
 function Lead:valid() end
--- Was the leadership lost, not handed over? The lease has ended, or another node leads.
+-- Returns true if the lease expired or another node took over, as opposed to a graceful transfer.
 ---@return boolean lost
 function Lead:is_lost() end
--- How long until the work is ended, unless the lease is renewed.
+-- Returns the time until the work is terminated if the lease is not renewed.
 ---@return integer ms
 function Lead:remaining_ms() end
--- Raises if the leadership is gone.
+-- Raises an error if this leadership is no longer valid.
 function Lead:check() end
--- A task that ends with the leadership.
+-- Starts a task that is canceled when the leadership ends.
 ---@param fn async fun(...)
 ---@return mk.Task task
 function Lead:spawn(fn, ...) end
--- A hook that is removed with the leadership.
+-- Registers a hook that is removed when the leadership ends.
 ---@param event mk.EventName
 ---@param fn async fun(ev: table)
 ---@param opts mk.HookOptions?
 ---@return mk.Hook hook
 function Lead:on(event, fn, opts) end
--- A timer that ends with the leadership.
+-- Starts a periodic timer that is canceled when the leadership ends.
 ---@param ms number
 ---@param fn async fun()
 ---@return mk.Timer timer
 function Lead:every(ms, fn) end
 
 ---@class mk.LeadOptions
----@field grace_ms number? a planned hand-over waits this long for it to end; 2000
----@field settle_ms number? begin this long after leader_ready; 0
----@field on_error "retry"|"step_down"|"stop"|nil retry, after 1 s, 2 s, ... 60 s
+---@field grace_ms number? Time that a leadership transfer waits for the work to stop. Default: 2000.
+---@field settle_ms number? Start delay after `leader_ready`. Default: 0.
+---@field on_error "retry"|"step_down"|"stop"|nil Action when fn fails. Default: "retry", with backoff from 1 s to 60 s.
 
--- Run fn on the leader and nowhere else.
+-- Runs fn whenever this node becomes leader, and cancels it when the leadership ends.
 ---@param name string
 ---@param fn async fun(lead: mk.Lead)
 ---@param opts mk.LeadOptions?
@@ -132,100 +134,100 @@ function mk.while_leader(name, fn, opts) end
 
 ---@class mk.Task
 local Task = {}
--- Wait for its end. Returns what it has returned, or nil and what it has raised; nil and a timeout if it has not
--- ended after ms.
+-- Waits for the task to finish and returns its results. Returns nil and an error if the task failed
+-- or is still running after ms.
 ---@async
 ---@param ms number?
 function Task:join(ms) end
--- Cancel it: it raises an error with the code "canceled" where it waits, and at every later wait.
+-- Cancels the task. Its current wait and all later waits raise an error with the code "canceled".
 ---@param reason string?
 function Task:cancel(reason) end
--- Has it ended?
+-- Returns true if the task has finished.
 ---@return boolean
 function Task:done() end
 
 ---@class mk.TaskEvent
 local TaskEvent = {}
--- Wake all who wait, and let everybody pass from now on.
+-- Sets the event and wakes all waiters. Later waits return immediately.
 function TaskEvent:set() end
--- Have them wait again.
+-- Resets the event, so that later waits block.
 function TaskEvent:clear() end
--- Wait until it is set. False when it was not after ms.
+-- Waits until the event is set. Returns false on timeout.
 ---@async
 ---@param ms number?
----@return boolean set false: the time is over
+---@return boolean set
 function TaskEvent:wait(ms) end
 
 ---@class mk.Channel
 local Channel = {}
--- Put a value into the channel. Waits while it is full.
+-- Appends a value, waiting while the channel is full.
 ---@async
 function Channel:send(value) end
--- Take the oldest value. Waits for one; nil and a timeout after ms.
+-- Removes and returns the oldest value, waiting up to ms while the channel is empty.
 ---@async
 ---@param ms number?
 ---@return any value, mk.Error? err
 function Channel:recv(ms) end
 
 mk.task = {}
--- Run fn in a task of its own, a child of the present one. A task ends when its children have ended; when it fails
--- or is canceled, they are canceled. Children of the main chunk belong to the application.
+-- Runs fn in a child of the current task. A task finishes only after its children do, and cancels
+-- them if it fails or is canceled. Tasks spawned by the main chunk belong to the application.
 ---@param fn async fun(...)
 ---@return mk.Task
 function mk.task.spawn(fn, ...) end
--- Wait for ms.
+-- Suspends the current task for ms milliseconds.
 ---@async
 ---@param ms number
 function mk.task.sleep(ms) end
--- Wait until the clock on the wall shows this time.
+-- Suspends the current task until the given Unix time in milliseconds.
 ---@async
 ---@param wall_ms number
 function mk.task.sleep_until(wall_ms) end
--- Let other tasks run, and begin a new budget of processor time.
+-- Yields to other tasks and resets the CPU time budget.
 ---@async
 function mk.task.checkpoint() end
--- Call fn when the present task ends. The last one that was deferred is called first.
+-- Registers fn to run when the current task finishes. Deferred functions run in reverse order.
 ---@param fn async fun()
 function mk.task.defer(fn) end
--- Run fn and wait until all tasks that it has spawned have ended. Returns what fn returns. The first error cancels
--- the rest and is raised.
+-- Runs fn, waits for all tasks that it spawned, and returns its results. The first error cancels
+-- the remaining tasks and is propagated.
 ---@async
 ---@param fn async fun(...)
 function mk.task.scope(fn, ...) end
--- Run fn. Returns what it returns; nil and a timeout if it takes longer than ms: then it is canceled. In both
--- cases it returns when fn, its tasks and their programs have ended.
+-- Runs fn and returns its results. After ms, cancels fn and returns nil and a `timeout` error. In
+-- both cases, all tasks and processes started by fn have finished when the call returns.
 ---@async
 ---@param ms number
 ---@param fn async fun(...)
 function mk.task.with_timeout(ms, fn, ...) end
--- Call fn(item, index) for each item of a list, so many at a time. Returns the list of results.
+-- Calls fn(item, index) concurrently for the items of a list and returns the results in order.
 ---@async
 ---@generic T, R
 ---@param list T[]
----@param limit integer at a time
+---@param limit integer maximum number of concurrent calls
 ---@param fn async fun(item: T, index: integer): R
 ---@return R[] results
 function mk.task.map(list, limit, fn) end
--- Something that tasks can wait for.
+-- Creates an event for synchronizing tasks.
 ---@return mk.TaskEvent
 function mk.task.event() end
--- A queue between tasks.
----@param capacity integer? 1
+-- Creates a bounded FIFO queue for passing values between tasks.
+---@param capacity integer? defaults to 1
 ---@return mk.Channel
 function mk.task.channel(capacity) end
 
 ---@class mk.Timer
 local Timer = {}
--- Call it no more.
+-- Stops the timer.
 function Timer:cancel() end
 
 mk.timer = {}
--- Call fn every ms. Calls never overlap.
+-- Calls fn every ms milliseconds. Calls never overlap.
 ---@param ms number
 ---@param fn async fun()
 ---@return mk.Timer
 function mk.timer.every(ms, fn) end
--- Call fn once, after ms.
+-- Calls fn once after ms milliseconds.
 ---@param ms number
 ---@param fn async fun()
 ---@return mk.Timer
@@ -233,22 +235,22 @@ function mk.timer.after(ms, fn) end
 
 ---@class mk.Schedule
 local Schedule = {}
--- The first time after after_ms, or after now, at which it is due.
+-- Returns the next scheduled time after after_ms (default: now).
 ---@param after_ms integer?
 ---@return integer? wall_ms, mk.Error? err
 function Schedule:next(after_ms) end
 
 ---@class mk.CronOptions
----@field tz string? a time zone of the tz database, or "local", the node's; "UTC"
+---@field tz string? IANA time zone name, or "local" for the node's time zone. Default: "UTC".
 
 -- Five fields (minute hour day-of-month month day-of-week), or @hourly, @daily, @weekly, @monthly, @yearly.
 mk.cron = {}
--- Read a cron expression.
+-- Parses a cron expression. On failure, the error identifies the invalid field.
 ---@param spec string
 ---@param opts mk.CronOptions?
----@return mk.Schedule? schedule, mk.Error? err which field is wrong
+---@return mk.Schedule? schedule, mk.Error? err
 function mk.cron.parse(spec, opts) end
--- The first time after after_ms, or after now, at which spec is due.
+-- Returns the next time after after_ms (default: now) that matches a cron expression.
 ---@param spec string
 ---@param after_ms integer?
 ---@param opts mk.CronOptions?
@@ -256,71 +258,71 @@ function mk.cron.parse(spec, opts) end
 function mk.cron.next(spec, after_ms, opts) end
 
 mk.time = {}
--- A clock that never jumps, for measuring.
+-- Returns monotonic time, for measuring intervals.
 ---@return integer ms
 function mk.time.now_ms() end
--- The clock on the wall: milliseconds since 1970.
+-- Returns wall-clock time in milliseconds since the Unix epoch.
 ---@return integer ms
 function mk.time.wall_ms() end
--- The cluster's own clock, the same on all nodes: for how long there has been a leader.
+-- Returns cluster time, a replicated clock that advances only while there is a leader.
 ---@return integer ms
 function mk.time.cluster_time_ms() end
 
 -- Raft --------------------------------------------------------------------------------------------
 
 ---@class mk.Peer
----@field id string
----@field addr string?
----@field voter boolean
----@field online boolean
----@field match integer? on the leader: what of its log this member has for sure
----@field rtt_us integer? on the leader
+---@field id string Node ID.
+---@field addr string? Peer address.
+---@field voter boolean False for a learner.
+---@field online boolean Whether the leader reports the member as online.
+---@field match integer? Highest index known to be replicated to the member (leader only).
+---@field rtt_us integer? Round-trip time in microseconds (leader only).
 
 ---@class mk.Status
----@field role "follower"|"pre_candidate"|"candidate"|"leader"|"learner"
----@field term integer
----@field leader_id string?
----@field leader_addr string?
----@field leader_ready boolean
----@field commit_index integer
----@field last_applied integer
----@field last_index integer
----@field quorum integer
----@field peers mk.Peer[] the members, this node too
+---@field role "follower"|"pre_candidate"|"candidate"|"leader"|"learner" Raft role of this node.
+---@field term integer Current Raft term.
+---@field leader_id string? ID of the leader, if known.
+---@field leader_addr string? Address of the leader, if known.
+---@field leader_ready boolean Whether the leader is ready to start leader-only work.
+---@field commit_index integer Highest committed log index.
+---@field last_applied integer Highest applied log index.
+---@field last_index integer Index of the last entry in the local log.
+---@field quorum integer Number of voters that form a majority.
+---@field peers mk.Peer[] All members, including this node.
 
 ---@class mk.ProposeOptions
----@field timeout_ms number?
----@field forward boolean? a follower forwards it; true
----@field fence integer? refused unless this token is the newest
----@field id string? a key of yours: the same one takes effect once within an hour, and among the newest 100,000
+---@field timeout_ms number? Time limit for the request.
+---@field forward boolean? Whether a follower forwards the command to the leader. Default: true.
+---@field fence integer? Leadership token. The command is rejected if the token is stale.
+---@field id string? Idempotency key. The cluster remembers the latest 100,000 keys for up to an hour.
 
 ---@class mk.QueryOptions
----@field read "linearizable"|"lease"|"local"|nil linearizable
----@field timeout_ms number?
+---@field read "linearizable"|"lease"|"local"|nil Consistency level. Default: "linearizable".
+---@field timeout_ms number? Time limit for the request.
 
 mk.raft = {}
--- What this node knows now.
+-- Returns this node's current view of the cluster.
 ---@return mk.Status
 function mk.raft.status() end
--- Does this node lead, may it act, and does its lease hold?
+-- Returns true if this node is the leader, is ready, and holds a valid lease.
 ---@return boolean
 function mk.raft.is_leader() end
--- Wait until there is a leader.
+-- Waits until a leader is known and returns its ID.
 ---@async
 ---@param ms number?
 ---@return string? id, mk.Error? err
 function mk.raft.wait_leader(ms) end
--- The index that a linearizable read must see.
+-- Returns the log index that a linearizable read must observe.
 ---@async
 ---@param ms number?
 ---@return integer? index, mk.Error? err
 function mk.raft.read_index(ms) end
--- Wait until everything that was committed before is applied on this node.
+-- Waits until this node has applied all entries committed before the call.
 ---@async
 ---@param ms number?
 ---@return integer? index, mk.Error? err
 function mk.raft.barrier(ms) end
--- Have a state machine carry out a command. Returns what the command returns.
+-- Replicates a state machine command and returns its result.
 ---@async
 ---@param sm string
 ---@param cmd string
@@ -328,7 +330,7 @@ function mk.raft.barrier(ms) end
 ---@param opts mk.ProposeOptions?
 ---@return any result, mk.Error? err
 function mk.raft.propose(sm, cmd, args, opts) end
--- Ask a state machine.
+-- Runs a read-only query on a state machine.
 ---@async
 ---@param sm string
 ---@param name string
@@ -336,17 +338,17 @@ function mk.raft.propose(sm, cmd, args, opts) end
 ---@param opts mk.QueryOptions?
 ---@return any result, mk.Error? err
 function mk.raft.query(sm, name, args, opts) end
--- Hand leadership over, to a node or to the best one. Returns who leads then.
+-- Transfers leadership and returns the ID of the new leader.
 ---@async
----@param id string? the best one
+---@param id string? defaults to the most up-to-date voter
 ---@param ms number?
----@return string? id of the new leader, mk.Error? err
+---@return string? id, mk.Error? err
 function mk.raft.transfer_leadership(id, ms) end
--- Lead no more. Only the leader can (not_leader).
+-- Gives up leadership. Fails with `not_leader` on other nodes.
 ---@async
 ---@return true?, mk.Error? err
 function mk.raft.step_down() end
--- Have this node save a snapshot of all that it has applied.
+-- Saves a snapshot of this node's applied state.
 ---@async
 ---@param ms number?
 ---@return {index: integer, term: integer, bytes: integer}? snapshot, mk.Error? err
@@ -355,90 +357,91 @@ function mk.raft.snapshot(ms) end
 -- Keys and values ---------------------------------------------------------------------------------
 
 ---@class mk.KvRecord
----@field value any
----@field version integer the index of the entry that changed it last
----@field created integer that of the one that made it
----@field changes integer how many there were since, the first included
----@field lease integer? the id of the lease that it ends with
+---@field value any Stored value.
+---@field version integer Log index of the last write.
+---@field created integer Log index at which the key was created.
+---@field changes integer Number of writes, including the creation.
+---@field lease integer? ID of the attached lease.
 
 ---@class mk.KvItem: mk.KvRecord
----@field key string
+---@field key string Full key.
 
 ---@class mk.KvListOptions: mk.QueryOptions
----@field keys_only boolean? without the values
+---@field keys_only boolean? Omit the values.
 
 ---@class mk.KvDeleteOptions: mk.ProposeOptions
----@field if_version integer? the version that it must have; 0: it must not exist
----@field fence (integer|{name: string, token: integer})? of a leadership; or of mk.kv.fence and of locks
----@field previous boolean? the answer has what there was before, as previous; of a range a list
+---@field if_version integer? Required current version. Use 0 to require that the key does not exist.
+---@field fence (integer|{name: string, token: integer})? Leadership token, or the name and token of a lock or fence.
+---@field previous boolean? Return the old record in `previous`.
 
 ---@class mk.KvSetOptions: mk.KvDeleteOptions
----@field lease (mk.Lease|integer)? the key goes when this lease ends
----@field keep_lease boolean? the key keeps the lease that it has
+---@field lease (mk.Lease|integer)? Lease to attach. The key is deleted when the lease expires or is revoked.
+---@field keep_lease boolean? Retain the key's current lease.
 ---@field reserve boolean? allow the write to use the quota reserve; for small bookkeeping records
 
 ---@class mk.KvCreateOptions: mk.ProposeOptions
----@field lease (mk.Lease|integer)? the key goes when this lease ends
----@field fence (integer|{name: string, token: integer})? of a leadership; or of mk.kv.fence and of locks
+---@field lease (mk.Lease|integer)? Lease to attach. The key is deleted when the lease expires or is revoked.
+---@field fence (integer|{name: string, token: integer})? Leadership token, or the name and token of a lock or fence.
 
 ---@class mk.KvDeleteRangeOptions: mk.ProposeOptions
----@field fence (integer|{name: string, token: integer})? of a leadership; or of mk.kv.fence and of locks
----@field limit integer? at most so many; the answer's more tells whether some are left
----@field previous boolean? the answer has what there was before, as previous
+---@field fence (integer|{name: string, token: integer})? Leadership token, or the name and token of a lock or fence.
+---@field limit integer? Maximum number of keys to delete. The result sets `more` if keys remain.
+---@field previous boolean? Return the deleted records in `previous`.
 
--- One of value, version, created, changes and lease is compared. Of a key that is not there, no comparison of
--- the value holds, and the others are 0.
+-- Compares exactly one of `value`, `version`, `created`, `changes` and `lease`. For a missing key,
+-- value comparisons fail and the other fields are 0. A range comparison must be true for every key,
+-- and an empty range is treated as one missing key.
 ---@class mk.KvComparison
----@field op "="|"!="|"<"|">"|nil "=" unless it says otherwise
----@field key string? or prefix, or from and to: it must hold for each of these keys; if there is none, for a key that is not there
----@field prefix string?
----@field from string? the first key
----@field to string? the first key that does not belong to them
----@field value any
----@field version integer?
----@field created integer?
----@field changes integer?
----@field lease integer?
+---@field op "="|"!="|"<"|">"|nil Operator. Default: "=".
+---@field key string? Key to compare.
+---@field prefix string? Key prefix, as an alternative to `key`.
+---@field from string? Inclusive start of a key range.
+---@field to string? Exclusive end of a key range.
+---@field value any Operand for the value.
+---@field version integer? Operand for the version.
+---@field created integer? Operand for the creation index.
+---@field changes integer? Operand for the write count.
+---@field lease integer? Operand for the lease ID.
 
 ---@class mk.KvTxnOptions: mk.ProposeOptions
 ---@field reserve boolean? allow the write to use the quota reserve; for small bookkeeping records
----@field compare mk.KvComparison[]? all of them must hold, looked at before anything changes
----@field otherwise table[]? what is done if one does not; without it, that is a conflict
+---@field compare mk.KvComparison[]? Conditions that must all be true. They are evaluated before any write.
+---@field otherwise table[]? Operations to run if a comparison fails. Default: fail with `conflict`.
 
--- A prefix; or the keys with from <= key < to, either of which may be missing.
+-- A key prefix, or the half-open range [from, to). Both bounds are optional.
 ---@alias mk.KvRange string|{from: string?, to: string?}
 
 ---@class mk.KvEvent
----@field type "set"|"delete"|"synced"|"gap"
----@field key string? of set and delete
----@field value any of set
----@field version integer? of set
----@field created integer? of set: the version that the key began with
----@field changes integer? of set: how many there were since
----@field lease integer? of set
----@field previous mk.KvRecord? what there was before
----@field index integer of the entry that changed it; all up to here is known ("synced"); unknown from here ("gap")
+---@field type "set"|"delete"|"synced"|"gap" Event type.
+---@field key string? Affected key ("set" and "delete").
+---@field value any New value ("set").
+---@field version integer? New version ("set").
+---@field created integer? Log index at which the key was created ("set").
+---@field changes integer? Number of writes to the key ("set").
+---@field lease integer? ID of the attached lease ("set").
+---@field previous mk.KvRecord? Record before the change.
+---@field index integer Log index of the change. For "synced", the last index covered; for "gap", the first missed.
 
--- An iterator of events; also an object to be closed (local w <close> = ...).
+-- An event iterator that can be used as a to-be-closed variable (local w <close> = ...).
 ---@class mk.Watch
 ---@operator call: mk.KvEvent?
 local Watch = {}
--- Wait for the next change. Returns nil if the watch is closed, and nil and an error after ms (timeout) or if the
--- watch has failed, for example on a change that needs more than a quarter of the script's memory (too_large).
--- A failed watch is closed. A for loop over the watch raises the failure.
+-- Waits for the next event. Returns nil if the watch is closed, or nil and an error on timeout or
+-- failure. For example, a change that needs more than a quarter of the script's memory fails with
+-- `too_large`. A failure closes the watch and, in a `for` loop, is raised as an error.
 ---@async
 ---@param ms number?
 ---@return mk.KvEvent? event, mk.Error? err
 function Watch:next(ms) end
--- End the watch.
+-- Closes the watch.
 function Watch:close() end
 
 ---@class mk.WatchOptions
----@field initial boolean? begin with a "set" for each key that there is, then "synced"
----@field from integer? begin with what the entry of this index changed: that of the last event seen, or of a read, plus 1. What is forgotten is told as a "gap"
+---@field initial boolean? Start with a "set" event for each existing key, followed by "synced".
+---@field from integer? First log index to deliver, usually the last index seen plus 1. Compacted history causes a "gap".
 
 mk.kv = {}
--- The value of a key, its version, and its whole record. nil if there is no such key.
+-- Returns the value, version and full record of a key, or nil if the key does not exist.
 ---@async
 ---@param key string
 ---@param opts mk.QueryOptions?
@@ -446,48 +449,48 @@ mk.kv = {}
 ---@return integer|mk.Error|nil version
 ---@return mk.KvRecord? record
 function mk.kv.get(key, opts) end
--- Set a key.
+-- Creates or updates a key.
 ---@async
 ---@param key string
 ---@param value any
 ---@param opts mk.KvSetOptions?
 ---@return {version: integer, index: integer, previous: mk.KvRecord?}? set, mk.Error? err
 function mk.kv.set(key, value, opts) end
--- Delete a key. It is no error if there is none.
+-- Deletes a key. A missing key is not an error.
 ---@async
 ---@param key string
 ---@param opts mk.KvDeleteOptions?
 ---@return {deleted: boolean, index: integer, previous: mk.KvRecord?}? deleted, mk.Error? err
 function mk.kv.delete(key, opts) end
--- Delete all keys of a range, up to 1,000 at once. If there are more, and opts has no limit, nothing is deleted
--- (too_large).
+-- Deletes up to 1,000 keys atomically. Without `opts.limit`, a larger range fails with `too_large`
+-- and no keys are deleted.
 ---@async
 ---@param keys mk.KvRange
 ---@param opts mk.KvDeleteRangeOptions?
 ---@return {deleted: string[], more: boolean, index: integer, previous: mk.KvItem[]?}? deleted, mk.Error? err
 function mk.kv.delete_range(keys, opts) end
--- The keys of a range in order, with their values. Up to 1,000 keys and 1 MiB are one linearizable read; of more,
--- each page of so much is one.
+-- Returns the records of a range in key order. Each page of 1,000 keys or 1 MiB is a separate
+-- linearizable read.
 ---@async
 ---@param keys mk.KvRange
 ---@param opts mk.KvListOptions?
 ---@return mk.KvItem[]? items, mk.Error? err
 function mk.kv.list(keys, opts) end
--- How many keys a range has. Up to 10,000 are one linearizable read.
+-- Returns the number of keys in a range. Each page of 10,000 keys is a separate linearizable read.
 ---@async
 ---@param keys mk.KvRange
 ---@param opts mk.QueryOptions?
 ---@return integer? count, mk.Error? err
 function mk.kv.count(keys, opts) end
--- Set a new key: the prefix, and the index of its log entry as 16 hexadecimal digits. So the keys are in the order
--- in which they were created.
+-- Creates a sequential key: the prefix followed by the log index as 16 hexadecimal digits. Such
+-- keys sort in creation order.
 ---@async
 ---@param prefix string
 ---@param value any
 ---@param opts mk.KvCreateOptions?
 ---@return {key: string, version: integer, index: integer}? created, mk.Error? err
 function mk.kv.create(prefix, value, opts) end
--- From now on, refuse whoever shows an older token under this name (fenced).
+-- Raises the named fence. Later writes with an older token fail with `fenced`.
 ---@async
 ---@param name string
 ---@param token integer
@@ -495,21 +498,22 @@ function mk.kv.create(prefix, value, opts) end
 ---@return boolean? done, mk.Error? err
 function mk.kv.fence(name, token, opts) end
 
--- Require the permission `programs` for writes under a prefix that ends in "/". Existing keys are kept.
+-- Requires the `programs` permission for writes under a prefix that ends in "/". Existing keys are
+-- kept.
 ---@async
 ---@param prefix string
 ---@param opts mk.ProposeOptions?
 ---@return boolean? done, mk.Error? err
 function mk.kv.protect(prefix, opts) end
--- Follow the changes of all keys with a prefix.
+-- Watches all keys with a prefix. In an `as_user` route, the call can fail with `denied`.
 ---@async
 ---@param prefix string
 ---@param opts mk.WatchOptions?
----@return mk.Watch watch, mk.Error? err denied: only to routes that ask as_user
+---@return mk.Watch watch, mk.Error? err
 function mk.kv.watch(prefix, opts) end
--- Do all of a list of operations or none. Each has op = "set", "create", "delete", "delete_range", "get", "list"
--- or "txn", and the arguments of that call. A transaction changes a key once at most. Returns the results in the
--- same order, and whether the comparisons did hold.
+-- Runs a list of operations atomically. Each has an `op` field ("set", "create", "delete",
+-- "delete_range", "get", "list" or "txn") and the arguments of that operation. A transaction can
+-- modify each key only once. Returns the results in order and whether the comparisons succeeded.
 ---@async
 ---@param ops table[]
 ---@param opts mk.KvTxnOptions?
@@ -518,35 +522,36 @@ function mk.kv.txn(ops, opts) end
 
 -- Leases and locks --------------------------------------------------------------------------------
 
--- Kept by the task that was granted it, while it runs. local l <close> = ... ends it with its block.
+-- A lease is renewed while the task that created it runs. Declare it with `<close>` to revoke it at
+-- the end of the block.
 ---@class mk.Lease
----@field id integer
----@field ttl_ms integer
+---@field id integer Lease ID.
+---@field ttl_ms integer Time to live.
 local Lease = {}
--- Does it hold for sure? Once this is false it stays false.
+-- Returns true if the lease is guaranteed to be valid. An invalid lease never becomes valid again.
 ---@return boolean
 function Lease:valid() end
--- For how long it holds, unless it is renewed.
+-- Returns the time for which the lease stays valid without renewal.
 ---@return integer
 function Lease:remaining_ms() end
--- Wait until it does not hold any more. False when it still does after ms.
+-- Waits until the lease becomes invalid. Returns false on timeout.
 ---@async
 ---@param ms number?
 ---@return boolean
 function Lease:wait_end(ms) end
--- End it now. Its keys are deleted.
+-- Revokes the lease and deletes its keys.
 ---@async
 ---@return boolean? done, mk.Error? err
 function Lease:revoke() end
 
 mk.lease = {}
--- A lease that the present task keeps alive as long as it runs.
+-- Creates a lease that is renewed for as long as the current task runs.
 ---@async
----@param ttl_ms integer 100 at least
+---@param ttl_ms integer at least 100
 ---@param opts mk.ProposeOptions?
 ---@return mk.Lease? lease, mk.Error? err
 function mk.lease.grant(ttl_ms, opts) end
--- What the cluster knows of a lease. nil if it has ended.
+-- Returns the replicated state of a lease, or nil if it does not exist.
 ---@async
 ---@param id integer
 ---@param opts mk.QueryOptions?
@@ -554,33 +559,33 @@ function mk.lease.grant(ttl_ms, opts) end
 function mk.lease.get(id, opts) end
 
 ---@class mk.Lock
----@field name string
----@field token integer fencing token: greater than that of all holders before
+---@field name string Lock name.
+---@field token integer Fencing token, greater than that of every previous holder.
 local Lock = {}
--- Is it held for sure? Once this is false it stays false.
+-- Returns true if the lock is guaranteed to be held. A lost lock never becomes valid again.
 ---@return boolean
 function Lock:valid() end
--- For how long it is held for sure, unless its lease is renewed.
+-- Returns the time for which the lock stays valid without renewal.
 ---@return integer
 function Lock:remaining_ms() end
--- Give it back.
+-- Releases the lock.
 ---@async
 ---@return boolean? done, mk.Error? err
 function Lock:release() end
 
 ---@class mk.LockOptions
----@field ttl_ms integer? how long a holder that is out of touch keeps the others waiting; 10000
----@field timeout_ms number? how long to wait for it; for ever
+---@field ttl_ms integer? Time after which an unreachable holder loses the lock. Default: 10000.
+---@field timeout_ms number? Maximum time to wait for the lock. Default: no limit.
 
 mk.lock = {}
--- Wait for a lock and hold it.
+-- Acquires a lock, waiting until it is available.
 ---@async
 ---@param name string
 ---@param opts mk.LockOptions?
 ---@return mk.Lock? lock, mk.Error? err
 function mk.lock.acquire(name, opts) end
--- Run fn while holding a lock. Returns what fn returns. If the lock is lost, fn is canceled, and the result is
--- nil and an error (fenced).
+-- Runs fn while holding a lock and returns its results. If the lock is lost, cancels fn and returns
+-- nil and a `fenced` error.
 ---@async
 ---@param name string
 ---@param opts mk.LockOptions?
@@ -591,65 +596,65 @@ function mk.lock.with(name, opts, fn) end
 -- Programs ----------------------------------------------------------------------------------------
 
 ---@class mk.ExecOptions
----@field env table<string, string>? added to the node's environment
----@field cwd string?
----@field stdout "capture"|"log"|"drop"|nil run: capture; spawn: log
----@field stderr "capture"|"log"|"drop"|nil run: capture; spawn: log, and not capture
----@field stop_signal string? how it is asked to stop: "TERM"
----@field stop_ms number? it is killed so long after it was asked; 5000
+---@field env table<string, string>? Variables added to the node's environment.
+---@field cwd string? Working directory.
+---@field stdout "capture"|"log"|"drop"|nil Default: "capture" for `run`, "log" for `spawn`.
+---@field stderr "capture"|"log"|"drop"|nil Same as `stdout`, except that `spawn` does not support "capture".
+---@field stop_signal string? Signal for a graceful stop. Default: "TERM".
+---@field stop_ms number? Grace period between the stop signal and SIGKILL. Default: 5000.
 
 ---@class mk.RunOptions: mk.ExecOptions
----@field stdin string? what it is given to read
----@field timeout_ms number? it is stopped after this
----@field max_output integer? bytes that are kept of each stream; 1 MiB
+---@field stdin string? Data for standard input.
+---@field timeout_ms number? Time after which the process is stopped. Default: no limit.
+---@field max_output integer? Maximum bytes captured per stream. Default: 1 MiB.
 
 ---@class mk.SpawnOptions: mk.ExecOptions
----@field stdin boolean? it can be written to
+---@field stdin boolean? Open a pipe to standard input for `process:write`.
 
 ---@class mk.RunResult
----@field code integer? its exit code
----@field signal string? "KILL": what killed it
----@field stdout string?
----@field stderr string?
----@field timed_out boolean
----@field truncated boolean it wrote more than max_output
+---@field code integer? Exit code.
+---@field signal string? Terminating signal, such as "KILL".
+---@field stdout string? Captured standard output.
+---@field stderr string? Captured standard error.
+---@field timed_out boolean Whether the process exceeded `timeout_ms`.
+---@field truncated boolean Whether the output exceeded `max_output`.
 
 ---@class mk.Process
----@field pid integer
+---@field pid integer Process ID.
 local Process = {}
--- Wait until it, and all that it has started, has ended. nil and a timeout after ms.
+-- Waits up to ms for the process and all its descendants to exit.
 ---@async
 ---@param ms number?
----@return {code: integer?, signal: string?}? ended, mk.Error? err
+---@return {code: integer?, signal: string?}? status, mk.Error? err
 function Process:wait(ms) end
--- Send a signal to it and its process group. "KILL", the default, goes to all that it has started.
+-- Sends a signal to the process group. The default, "KILL", is sent to all descendants.
 ---@param signal string?
 function Process:kill(signal) end
--- Ask it to stop, and kill it if it does not.
+-- Sends the stop signal, then SIGKILL after `stop_ms`, and waits for the process to exit.
 ---@async
----@return {code: integer?, signal: string?}? ended, mk.Error? err
+---@return {code: integer?, signal: string?}? status, mk.Error? err
 function Process:stop() end
--- Write to its stdin. Waits until all is written.
+-- Writes to standard input and waits until all data is written.
 ---@async
 ---@param data string
 ---@return true? written, mk.Error? err
 function Process:write(data) end
--- Close its stdin.
+-- Closes standard input.
 function Process:close_stdin() end
--- The next line of its stdout, which must be captured. nil at the end; nil and a timeout after ms.
+-- Waits up to ms for the next line of captured standard output. Returns nil at EOF.
 ---@async
 ---@param ms number?
 ---@return string? line, mk.Error? err
 function Process:read_line(ms) end
 
 mk.exec = {}
--- Run a program to its end. nil and the reason if it cannot be started.
+-- Runs a program to completion. Returns nil and an error if it cannot be started.
 ---@async
 ---@param argv string[]
 ---@param opts mk.RunOptions?
 ---@return mk.RunResult? result, mk.Error? err
 function mk.exec.run(argv, opts) end
--- Start a program. It ends with the task that has started it.
+-- Starts a program. The process is stopped when the calling task finishes.
 ---@async
 ---@param argv string[]
 ---@param opts mk.SpawnOptions?
@@ -659,77 +664,78 @@ function mk.exec.spawn(argv, opts) end
 -- HTTP --------------------------------------------------------------------------------------------
 
 ---@class mk.HttpOptions
----@field headers table<string, string|number|(string|number)[]>? names in any case; a list: the header comes several times
----@field body string?
----@field timeout_ms number? from the call to the end of the answer; 10000
----@field max_body integer? of the answer, in bytes; beyond it: too_large; 1 MiB
+---@field headers table<string, string|number|(string|number)[]>? Request headers. A list value repeats the header.
+---@field body string? Request body.
+---@field timeout_ms number? Time limit for the entire request. Default: 10000.
+---@field max_body integer? Maximum response body size in bytes. Default: 1 MiB.
 
 ---@class mk.HttpRequestOptions: mk.HttpOptions
----@field url string http or https, ASCII
----@field method "GET"|"HEAD"|"POST"|"PUT"|"DELETE"|"OPTIONS"|"PATCH"|nil "GET"
+---@field url string HTTP or HTTPS URL, in ASCII.
+---@field method "GET"|"HEAD"|"POST"|"PUT"|"DELETE"|"OPTIONS"|"PATCH"|nil Default: "GET".
 
 ---@class mk.HttpResponse
----@field status integer
----@field headers table<string, string> names in lower case
----@field body string
----@field retry_after_ms integer? how long the server asks to be left alone (Retry-After)
+---@field status integer HTTP status code.
+---@field headers table<string, string> Headers, with lowercase names.
+---@field body string Response body.
+---@field retry_after_ms integer? Delay requested by the Retry-After header.
 
 mk.http = {}
--- Make a request. nil and the reason if there is no answer: unreachable, timeout, too_large, invalid (the URL), io
--- or busy.
+-- Sends an HTTP request and returns the response, regardless of its status. Errors: `unreachable`,
+-- `timeout`, `too_large`, `invalid` (malformed URL), `io`, `busy`.
 ---@async
----@param o mk.HttpRequestOptions
+---@param opts mk.HttpRequestOptions
 ---@return mk.HttpResponse? response, mk.Error? err
-function mk.http.request(o) end
--- The same, by GET.
----@async
----@param url string
----@param o mk.HttpOptions?
----@return mk.HttpResponse? response, mk.Error? err
-function mk.http.get(url, o) end
--- The same, by POST.
+function mk.http.request(opts) end
+-- Sends a GET request.
 ---@async
 ---@param url string
----@param o mk.HttpOptions?
+---@param opts mk.HttpOptions?
 ---@return mk.HttpResponse? response, mk.Error? err
-function mk.http.post(url, o) end
+function mk.http.get(url, opts) end
+-- Sends a POST request.
+---@async
+---@param url string
+---@param opts mk.HttpOptions?
+---@return mk.HttpResponse? response, mk.Error? err
+function mk.http.post(url, opts) end
 
 ---@class mk.HttpRequest
----@field method string
----@field path string percent-decoded
----@field params table<string, string> what ":name" and "*name" of the route stand for
----@field query table<string, string> of what comes several times, the first
----@field headers table<string, string> names in lower case
----@field body string
----@field remote string who asks: "192.0.2.1:43210"
----@field user string? whose token was shown
+---@field method string Request method.
+---@field path string Percent-decoded path.
+---@field params table<string, string> Values of the route's `:name` and `*name` parameters.
+---@field query table<string, string> Query parameters. The first occurrence of a name wins.
+---@field headers table<string, string> Headers, with lowercase names.
+---@field body string Request body.
+---@field remote string Client address, such as "192.0.2.1:43210".
+---@field user string? Name of the authenticated user.
 ---@field authenticated boolean false if the node requires tokens and the request has no valid one
----@field scheme "http"|"https" by which it came
+---@field scheme "http"|"https" Protocol of the connection.
 
----@class mk.RouteAnswer
----@field status integer? 200
----@field headers table<string, string|number|(string|number)[]>?
----@field body string|(async fun(send: async fun(piece: string): true?, mk.Error?))|nil a function sends the body piece by piece, each at once, and its return ends it. send waits while the reader is slow. When the reader has gone, the task is canceled
+---@class mk.RouteResponse
+---@field status integer? HTTP status code. Default: 200.
+---@field headers table<string, string|number|(string|number)[]>? Response headers.
+---@field body string|(async fun(send: async fun(chunk: string): true?, mk.Error?))|nil Body, or a function that streams it. `send` waits for slow clients, and a disconnect cancels the task.
 
 ---@class mk.RouteOptions
----@field timeout_ms number? then whoever asks gets 504; 30000. It counts until a body that is a function begins
----@field cross_origin boolean? requests that a browser makes for other web pages. true: let all in; false: none; nil: GET and HEAD
----@field right string? what who asks needs where the node asks for tokens: "observe", "write a/", ... (moonkeeper help permissions); "public": nothing; nil: "route PATH"
+---@field timeout_ms number? Time limit until the response starts; exceeding it returns 504. Default: 30000.
+---@field cross_origin boolean? Allow (true) or reject (false) cross-origin browser requests. Default: allow GET and HEAD.
+---@field permission string? Required permission, such as "observe" or "write a/", or "public" for none. Default: "route PATH".
 ---@field as_user boolean? check requests to the node against the caller's permissions. Tasks, timers and hooks created by the function inherit them; it cannot register routes or message handlers
 
 ---@class mk.Route
 local Route = {}
--- Answer no more.
+-- Unregisters the route.
 function Route:remove() end
--- Answer requests to the HTTP port of this node. In the path ":name" stands for one segment and "*name" at the end
--- for all that follows. The same method and path again replaces the function.
+-- Registers a handler on this node's HTTP port. In the path, `:name` matches one segment and a
+-- final `*name` matches the remainder. Registering the same method and path again replaces the
+-- handler.
 ---@param method "GET"|"HEAD"|"POST"|"PUT"|"DELETE"|"OPTIONS"|"PATCH"|"*"
 ---@param path string
----@param fn async fun(request: mk.HttpRequest): mk.RouteAnswer
----@param o mk.RouteOptions?
+---@param fn async fun(request: mk.HttpRequest): mk.RouteResponse
+---@param opts mk.RouteOptions?
 ---@return mk.Route
-function mk.http.route(method, path, fn, o) end
--- Whose token is it? For routes that take tokens in a way of their own.
+function mk.http.route(method, path, fn, opts) end
+-- Returns the user name for a token. Intended for routes with a custom authentication scheme.
 ---@async
 ---@param token string
 ---@return string? name, mk.Error? err
@@ -739,44 +745,44 @@ function mk.http.user_of(token) end
 
 mk.cluster = {}
 ---@class mk.Member
----@field id string
----@field addr string of its peer listener
----@field http string? of its HTTP listener, where this node has heard of it
----@field voter boolean
----@field online boolean as the leader told all nodes
----@field is_leader boolean
----@field is_self boolean
+---@field id string Node ID.
+---@field addr string Peer address.
+---@field http string? HTTP address, if known.
+---@field voter boolean False for a learner.
+---@field online boolean Whether the leader reports the member as online.
+---@field is_leader boolean Whether the member is the leader.
+---@field is_self boolean Whether the member is this node.
 
--- The members, as the leader has told this node.
+-- Returns the cluster members known to this node.
 ---@return mk.Member[]
 function mk.cluster.members() end
--- Add a member. It does not vote until it is promoted.
+-- Adds a member as a non-voting learner.
 ---@async
 ---@param id string
 ---@param addr string
 ---@return true? ok, mk.Error? err
 function mk.cluster.add(id, addr) end
--- Let a member vote, once it has caught up.
+-- Promotes a learner to voter once it has caught up.
 ---@async
 ---@param id string
 ---@return true? ok, mk.Error? err
 function mk.cluster.promote(id) end
--- Remove a member.
+-- Removes a member.
 ---@async
 ---@param id string
 ---@return true? ok, mk.Error? err
 function mk.cluster.remove(id) end
--- Ask the handler of a topic on a node, which may be this one. Returns what it returns. Errors: unreachable,
--- timeout (it may have run all the same), not_found (no such member, no handler), rejected (the handler raised, or
--- returned nil and a reason), busy, too_large (256 KiB).
+-- Calls the handler for a topic on any node, including this one, and returns its result. Errors:
+-- `unreachable`, `timeout` (the handler may have run), `not_found` (unknown member or topic),
+-- `rejected` (the handler raised or returned an error), `busy`, `too_large` (over 256 KiB).
 ---@async
 ---@param id string
 ---@param topic string
 ---@param payload any?
----@param ms integer? 5000
+---@param ms integer? timeout, 5000 by default
 ---@return any value, mk.Error? err
 function mk.cluster.call(id, topic, payload, ms) end
--- Tell the message hooks of a node. It may get lost.
+-- Sends a message to the `message` hooks of a node. Delivery is not guaranteed.
 ---@async
 ---@param id string
 ---@param topic string
@@ -785,9 +791,9 @@ function mk.cluster.call(id, topic, payload, ms) end
 function mk.cluster.send(id, topic, payload) end
 ---@class mk.Handler
 local Handler = {}
--- Answer no more.
+-- Unregisters the handler.
 function Handler:remove() end
--- Answer the calls of a topic. One application of a node can have a topic.
+-- Registers the handler for a topic. On each node, a topic belongs to one application.
 ---@param topic string
 ---@param fn async fun(payload: any, from: string): any
 ---@return mk.Handler
@@ -795,19 +801,19 @@ function mk.cluster.handle(topic, fn) end
 
 -- State machines ----------------------------------------------------------------------------------
 
--- A replicated state machine, by its name.
+-- Handle to a replicated state machine.
 ---@class mk.Machine
----@field name string
----@field version integer
+---@field name string State machine name.
+---@field version integer Loaded version.
 local Machine = {}
--- Have it carry out a command. opts as for mk.raft.propose.
+-- Calls `mk.raft.propose` for this state machine.
 ---@async
 ---@param cmd string
 ---@param args any
 ---@param opts mk.ProposeOptions?
 ---@return any result, mk.Error? err
 function Machine:propose(cmd, args, opts) end
--- Ask it. opts as for mk.raft.query.
+-- Calls `mk.raft.query` for this state machine.
 ---@async
 ---@param name string
 ---@param args any
@@ -816,37 +822,38 @@ function Machine:propose(cmd, args, opts) end
 function Machine:query(name, args, opts) end
 
 mk.sm = {}
--- Have all nodes run the state machine in this file. A relative path is beside the script. If all nodes run it
--- already, nothing happens.
+-- Installs the state machine in a file on all nodes, unless it is already installed. A relative
+-- path is resolved against the script's directory.
 ---@async
 ---@param file string
 ---@param opts {timeout_ms: number?}?
----@return mk.Machine? machine, mk.Error? err not_found, rejected (the file, or its version), not_leader, timeout
+---@return mk.Machine? machine, mk.Error? err not_found, rejected (invalid source or version), not_leader, timeout
 function mk.sm.load(file, opts) end
 
 -- Configuration -----------------------------------------------------------------------------------
 
 ---@class mk.ConfigRule
----@field type "string"|"number"|"integer"|"boolean"|"table"
----@field required boolean?
----@field default any
----@field min number? of a list: how many elements; of a string: how many bytes
----@field max number?
----@field one_of any[]?
----@field fields table<string, mk.ConfigRule>? of a table
----@field items mk.ConfigRule? of each element: it is a list
----@field values mk.ConfigRule? of each value: it is a map with names of any kind
----@field unique (string|true)? of a list: no two elements have the same under this key; true: are the same
----@field format ("name"|"environment")? letters, digits, _, - and . in a string; a map whose names are variables
----@field check (fun(value: any, path: string): string?)? what is wrong with it otherwise
+---@field type "string"|"number"|"integer"|"boolean"|"table" Required type.
+---@field required boolean? Whether the setting must be present.
+---@field default any Value used when the setting is absent.
+---@field min number? Minimum value of a number, or minimum length of a list or string.
+---@field max number? Maximum value or length.
+---@field one_of any[]? Allowed values.
+---@field fields table<string, mk.ConfigRule>? Rules for a table with fixed keys.
+---@field items mk.ConfigRule? Rule for each element of a list.
+---@field values mk.ConfigRule? Rule for each value of a map with arbitrary string keys.
+---@field unique (string|true)? Field that must be unique among list elements, or true to compare whole elements.
+---@field format ("name"|"environment")? A string of letters, digits, `_`, `-` and `.`, or a map of environment variables.
+---@field check (fun(value: any, path: string): string?)? Custom validator that returns an error message or nil.
 
 mk.config = {}
--- A value of the application's configuration.
----@param path string like "webhook.url"
+-- Returns an application setting, or the default if it is not set.
+---@param path string dotted path, such as "webhook.url"
 ---@param default any
 ---@return any
 function mk.config.get(path, default) end
--- Check the application's configuration against rules, and fill in defaults. Raises what is wrong.
+-- Validates the application's configuration, fills in defaults and returns it. Raises an error that
+-- lists the invalid settings.
 ---@param schema table<string, mk.ConfigRule>
 ---@return table
 function mk.config.declare(schema) end
@@ -854,152 +861,153 @@ function mk.config.declare(schema) end
 -- Files -------------------------------------------------------------------------------------------
 
 mk.fs = {}
--- Read a whole file.
+-- Reads an entire file.
 ---@async
----@param path string without "." and ".."
+---@param path string must not contain "." or ".." components
 ---@return string? data, mk.Error? err not_found, too_large, io
 function mk.fs.read(path) end
--- Replace a file, or make it. Folders of a relative path are made too.
+-- Creates or replaces a file. For a relative path, also creates missing directories.
 ---@async
 ---@param path string
 ---@param data string
----@return true? done, mk.Error? err not_found (the folder), no_space, too_large, io
+---@return true? done, mk.Error? err not_found (missing directory), no_space, too_large, io
 function mk.fs.write(path, data) end
 
--- Log and metrics ---------------------------------------------------------------------------------
+-- Logging and metrics -----------------------------------------------------------------------------
 
--- Lines in the node's log, under the application's name.
+-- Writes to the node's log. Messages are tagged with the application name.
 mk.log = {}
--- Write a line to the log of the node.
+-- Logs a message at debug level.
 ---@param message any
----@param fields table<string, any>? 16 at most
+---@param fields table<string, any>? at most 16
 function mk.log.debug(message, fields) end
--- The same, with another level.
+-- Logs a message at info level.
 ---@param message any
 ---@param fields table<string, any>?
 function mk.log.info(message, fields) end
--- The same, with another level.
+-- Logs a message at warning level.
 ---@param message any
 ---@param fields table<string, any>?
 function mk.log.warn(message, fields) end
--- The same, with another level.
+-- Logs a message at error level.
 ---@param message any
 ---@param fields table<string, any>?
 function mk.log.error(message, fields) end
 
--- Figures for the page of /metrics: moonkeeper_script_NAME{app="...", ...}. The same name and labels are the same
--- series, also after a reload.
+-- Metrics are exported at /metrics as moonkeeper_script_NAME{app="...", ...}. A series is
+-- identified by its name and labels, and survives reloads.
 ---@class mk.Counter
 local Counter = {}
--- Add n, or 1.
+-- Increments the counter by n (default: 1).
 ---@param n number?
 function Counter:add(n) end
 
 ---@class mk.Gauge
 local Gauge = {}
--- Set it.
+-- Sets the gauge to n.
 ---@param n number
 function Gauge:set(n) end
--- Add n, which may be negative.
+-- Adds n, which may be negative.
 ---@param n number
 function Gauge:add(n) end
 
 ---@class mk.Histogram
 local Histogram = {}
--- Count a value.
+-- Records an observation.
 ---@param n number
 function Histogram:observe(n) end
 
 mk.metrics = {}
--- A number that only grows. The same name and labels are the same counter.
----@param name string letters, digits and _; a counter's ends in _total
----@param labels table<string, string|number|boolean>? 8 at most
+-- Returns the counter with this name and labels, creating it if necessary.
+---@param name string letters, digits and underscores, ending in `_total`
+---@param labels table<string, string|number|boolean>? at most 8
 ---@param opts {help: string?}?
 ---@return mk.Counter
 function mk.metrics.counter(name, labels, opts) end
--- A number that goes up and down.
+-- Returns the gauge with this name and labels, creating it if necessary.
 ---@param name string
 ---@param labels table<string, string|number|boolean>?
 ---@param opts {help: string?}?
 ---@return mk.Gauge
 function mk.metrics.gauge(name, labels, opts) end
--- How values are spread, durations for example.
----@param name string of durations, it ends in _seconds
+-- Returns the histogram with this name and labels, creating it if necessary.
+---@param name string should end in `_seconds` for durations
 ---@param labels table<string, string|number|boolean>?
----@param opts {help: string?, buckets: number[]?}? buckets: upper bounds, ascending; 0.005 to 10
+---@param opts {help: string?, buckets: number[]?}? `buckets` lists ascending upper bounds (default: 0.005 to 10)
 ---@return mk.Histogram
 function mk.metrics.histogram(name, labels, opts) end
 
--- Show a sentence in the status of this node, until another one of this name, or nil, takes its place.
+-- Sets or replaces a named alert in the node's status. Pass nil as the text to clear it.
 ---@param name string
 ---@param text string?
 function mk.alert(name, text) end
 
--- Loading scripts anew ----------------------------------------------------------------------------
+-- Reloading scripts -------------------------------------------------------------------------------
 
--- Call fn when the script is loaded anew. What it returns, plain data, is mk.saved in the new generation.
+-- Registers fn to run when the script is reloaded. Its result must be serializable and becomes
+-- `mk.saved` in the new generation.
 ---@param fn (async fun(): any)?
 function mk.on_reload(fn) end
--- What the generation before has left; nil in the first one, and when that had no mk.on_reload.
+-- Result of the previous generation's mk.on_reload callback, or nil.
 ---@type any
 mk.saved = nil
 
--- The node itself ---------------------------------------------------------------------------------
+-- Node information and shutdown -------------------------------------------------------------------
 
 ---@class mk.Info
----@field id string
----@field addr string
----@field version string
----@field cluster string
----@field uptime_ms integer
----@field app string
----@field generation integer
----@field simulated boolean
+---@field id string Node ID.
+---@field addr string Peer address.
+---@field version string Version of moonkeeper.
+---@field cluster string Cluster name.
+---@field uptime_ms integer Time since the node started.
+---@field app string Application name.
+---@field generation integer Script generation, which increases with each reload.
+---@field simulated boolean Whether the node runs in the simulator.
 
--- What this node is.
+-- Returns information about this node and application.
 ---@return mk.Info
 function mk.info() end
 
--- Stop this node, as SIGTERM would.
+-- Shuts down this node gracefully, like SIGTERM.
 function mk.shutdown() end
 
--- Data --------------------------------------------------------------------------------------------
+-- Data encoding -----------------------------------------------------------------------------------
 
 mk.json = {}
--- A value as JSON. indent: spaces for each level, for people.
+-- Encodes a value as JSON. `opts.indent` enables pretty-printing with that many spaces per level.
 ---@param value any
 ---@param opts {indent: integer}?
 ---@return string
 function mk.json.encode(value, opts) end
--- JSON as a value.
+-- Decodes JSON text.
 ---@param text string
 ---@return any value, mk.Error? err
 function mk.json.decode(text) end
 
 mk.msgpack = {}
--- A value as MessagePack.
+-- Encodes a value as MessagePack.
 ---@param value any
 ---@return string
 function mk.msgpack.encode(value) end
--- MessagePack as a value.
+-- Decodes a MessagePack value.
 ---@param bytes string
 ---@return any value, mk.Error? err
 function mk.msgpack.decode(bytes) end
 
 mk.base64 = {}
--- Bytes as base64.
+-- Encodes bytes as base64.
 ---@param bytes string
 ---@return string
 function mk.base64.encode(bytes) end
--- Base64 as bytes.
+-- Decodes base64 text.
 ---@param text string
 ---@return string? bytes, mk.Error? err
 function mk.base64.decode(text) end
 
--- What JSON's null and MessagePack's nil are inside tables.
+-- Represents JSON null and MessagePack nil inside tables.
 mk.null = {}
 
--- Mark a table as a list, so that it is one even when it is empty.
+-- Marks a table so that it is encoded as an array even when it is empty.
 ---@param t table?
 ---@return table
 function mk.array(t) end

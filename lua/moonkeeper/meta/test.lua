@@ -1,8 +1,9 @@
 ---@meta moonkeeper.test
--- What `require "moonkeeper.test"` returns, for the Lua language server: tests of clusters and scripts, run
--- by `moonkeeper test FILE`. Described in tests/README.md.
+-- Type declarations of `require "moonkeeper.test"`, the API for cluster and script tests. Run tests
+-- with `moonkeeper test FILE`; see tests/README.md.
 --
--- Times are in ms. Nodes are numbered from 1. Functions marked @async wait: in simulation no real time passes.
+-- Times are in milliseconds, and nodes are numbered from 1. Functions marked @async can yield. In
+-- simulation, waiting advances virtual time only.
 
 ---@class t
 local t = {}
@@ -13,11 +14,11 @@ local t = {}
 -- Tests -------------------------------------------------------------------------------------------
 
 ---@class t.CaseOptions
----@field modes t.Mode[]? where it can run; both
----@field seeds integer? in simulation, runs with the seeds 1 to this; 1
----@field timeout_ms integer? of the test's own time; 60000
+---@field modes t.Mode[]? Supported modes. Default: both.
+---@field seeds integer? Number of seeds to simulate, starting at 1. Default: 1.
+---@field timeout_ms integer? Time limit, in virtual time when simulated. Default: 60000.
 
----A group of tests; may be nested.
+---Defines a group of tests. Groups can be nested.
 ---@param name string
 ---@param fn fun()
 function t.describe(name, fn) end
@@ -27,13 +28,13 @@ function t.describe(name, fn) end
 ---@param opts t.CaseOptions?
 function t.it(name, fn, opts) end
 
----In a test: skip it in the other mode. Outside: all tests that follow in this group, or file.
+---Restricts the current test to one mode. Outside a test, restricts the rest of the group or file.
 ---@param mode t.Mode
 function t.requires(mode) end
 
--- Expectations ------------------------------------------------------------------------------------
+-- Assertions --------------------------------------------------------------------------------------
 
----Equal, tables by their contents.
+---Asserts deep equality.
 ---@param actual any
 ---@param expected any
 ---@param message string?
@@ -58,12 +59,12 @@ function t.lt(actual, bound, message) end
 ---@param bound number|string
 ---@param message string?
 function t.le(actual, bound, message) end
----Neither nil nor false, nor mk.null. Returns what it was given.
+---Asserts that the value is not nil, false or mk.null, and returns its arguments.
 ---@param value any
----@param err any what is said otherwise
+---@param err any Failure message.
 ---@return any
 function t.ok(value, err, ...) end
----An expected failure: t.err("not_leader", c:propose(...)).
+---Asserts that a call failed with the given code: t.err("not_leader", c:propose(...)).
 ---@param code string
 ---@param value any
 ---@param err mk.Error?
@@ -78,39 +79,39 @@ function t.fail(message) end
 -- Clusters ----------------------------------------------------------------------------------------
 
 ---@class t.Script
----@field script string its file, or "bundled:NAME"
----@field name string? of the application; the file's name without .lua
----@field config table? its mk.config; otherwise the cluster's config
----@field lua_path string? where require looks beside the script's folder: "lib/?.lua;lib/?/init.lua"
+---@field script string File name or "bundled:NAME".
+---@field name string? Application name. Default: the file name without .lua.
+---@field config table? Application settings. Default: the cluster's `config`.
+---@field lua_path string? Additional module search path, such as "lib/?.lua;lib/?/init.lua".
 
 ---@class t.ClusterOptions
----@field n integer? nodes; 3
----@field spares integer? further hosts, which c:add() makes members; 0
----@field mode t.Mode? the mode of the test
----@field seed integer? the seed of the test
----@field election_ms integer[]? { 150, 170 }
----@field heartbeat_ms integer? 50
----@field latency_ms number[]? one way; { 1, 3 }
----@field loss number? probability per frame; 0
----@field duplicate number? 0
----@field reorder number? 0
----@field reorder_ms number[]? how much later a reordered frame comes; { 5, 50 }
----@field prevote boolean? true
----@field check_quorum boolean? true
----@field fast_failover boolean? true
+---@field n integer? Number of nodes. Default: 3.
+---@field spares integer? Number of extra hosts available to c:add(). Default: 0.
+---@field mode t.Mode? Default: the test's mode.
+---@field seed integer? Default: the test's seed.
+---@field election_ms integer[]? Default: { 150, 170 }.
+---@field heartbeat_ms integer? Default: 50.
+---@field latency_ms number[]? One-way latency range. Default: { 1, 3 }.
+---@field loss number? Probability per frame. Default: 0.
+---@field duplicate number? Probability per frame. Default: 0.
+---@field reorder number? Probability per frame. Default: 0.
+---@field reorder_ms number[]? Extra delay of a reordered frame. Default: { 5, 50 }.
+---@field prevote boolean? Default: true.
+---@field check_quorum boolean? Default: true.
+---@field fast_failover boolean? Default: true.
 ---@field snapshot { entries: integer?, bytes: integer?, keep_entries: integer?, hold_bytes: integer? }?
----@field limits table<string, integer>? as in a configuration, but for clients
----@field scripts (string|t.Script)[]? of every node
----@field config table? what mk.config is to them
----@field logs table<integer, integer[]>? by node, the terms of the entries that it finds on its disk
+---@field limits table<string, integer>? Same as in the node configuration, except for `clients`.
+---@field scripts (string|t.Script)[]? Scripts to run on every node.
+---@field config table? Default application settings.
+---@field logs table<integer, integer[]>? Initial log of each node, as a list of entry terms.
 
 ---@class t.Cluster
----@field n integer members at first
----@field hosts integer the same and the spares
+---@field n integer Initial number of members.
+---@field hosts integer Number of initial members plus spares.
 ---@field mode t.Mode
 local Cluster = {}
 
----A cluster of which nothing runs yet. `local c <close> = t.cluster {}` stops and checks it.
+---Creates a cluster without starting it. Declare it with <close> to stop and check it on exit.
 ---@async
 ---@param options t.ClusterOptions?
 ---@return t.Cluster
@@ -122,7 +123,8 @@ function Cluster:node(id) end
 ---@return t.Node[]
 function Cluster:nodes() end
 
----All that do not run: raises when one does not start. With an id that one, which may be expected not to.
+---Starts all stopped nodes and raises an error on failure. With an ID, starts only that node and
+---returns any error.
 ---@async
 ---@param id integer?
 ---@return true?, mk.Error?
@@ -131,13 +133,13 @@ function Cluster:start(id) end
 ---@param id integer
 ---@return true?, mk.Error?
 function Cluster:restart(id) end
----As planned: leadership is handed over.
+---Stops a node gracefully, with a leadership transfer.
 ---@async
 ---@param id integer
 function Cluster:stop(id) end
 ---@async
 ---@param id integer
----@param how { host: boolean?, auto_restart: boolean? }? host: the machine, with what was not synced
+---@param how { host: boolean?, auto_restart: boolean? }? `host` crashes the host and loses unsynced data.
 function Cluster:crash(id, how) end
 ---@async
 ---@param id integer
@@ -145,17 +147,17 @@ function Cluster:pause(id) end
 ---@async
 ---@param id integer
 function Cluster:resume(id) end
----A new, empty disk. Raises if the node or its guardian runs.
+---Erases a node's disk. Raises an error if the node or its guardian is running.
 ---@async
 ---@param id integer
 function Cluster:wipe(id) end
----Load its scripts anew, as SIGHUP does; later starts have them, too. Without opts, the same files again.
+---Reloads a node's scripts, like SIGHUP. Changes in opts persist across restarts.
 ---@async
 ---@param id integer
 ---@param opts { scripts: (string|table)[]?, config: table? }?
 ---@return { app: string, generation: integer, outcome: "reloaded"|"started"|"stopped"|"failed", error: string? }[]?, mk.Error?
 function Cluster:reload(id, opts) end
----Stop it for good, and check it.
+---Stops the cluster permanently and checks its invariants.
 ---@async
 function Cluster:close() end
 
@@ -170,93 +172,92 @@ function Cluster:mend(from, to) end
 ---@async
 ---@param id integer
 function Cluster:isolate(id) end
----Ends isolate().
+---Reverses isolate().
 ---@async
 ---@param id integer
 function Cluster:connect(id) end
 ---@param id integer
 ---@return boolean
 function Cluster:is_isolated(id) end
----The nodes of one group hear each other, and nobody else of another group. Who is in two hears both.
+---Blocks traffic between groups. A node listed in two groups can communicate with both.
 ---@async
 ---@param ... integer[] groups
 function Cluster:partition(...) end
----All links as they were at first.
+---Restores all links to their initial state.
 ---@async
 function Cluster:heal() end
----Frames take so long, one way, in place of the cluster's latency. probability: of each frame; the others take the
----latency of the cluster. 0 ends the rule. A later rule takes its types from the earlier ones.
+---Overrides the one-way latency of a link. Each frame is affected with the given probability, and 0
+---removes the rule. For each message type, the latest rule applies.
 ---@async
----@param from integer? nil: all
----@param to integer? nil: all
+---@param from integer? Default: all nodes.
+---@param to integer? Default: all nodes.
 ---@param min_ms number
 ---@param max_ms number?
 ---@param opts { type: t.Message?, probability: number? }?
 function Cluster:delay(from, to, min_ms, max_ms, opts) end
 ---@async
----@param from integer? nil: all
----@param to integer? nil: all
----@param p number probability per frame; 0 ends the rule
+---@param from integer? Default: all nodes.
+---@param to integer? Default: all nodes.
+---@param p number Probability per frame; 0 removes the rule.
 ---@param opts { type: t.Message?, count: integer? }?
 function Cluster:drop(from, to, p, opts) end
----Simulation only.
+---Skews a node's clock. Simulation only.
 ---@async
 ---@param id integer
 ---@param offset_ms integer?
----@param ppm integer? 200000: runs a fifth too fast
+---@param ppm integer? Rate error; 200000 makes the clock run 20% fast.
 function Cluster:skew(id, offset_ms, ppm) end
----The clock on the wall is set, as by a person or by NTP. Simulation only.
+---Steps the wall clock, as an administrator or NTP would. Simulation only.
 ---@async
----@param id integer? nil: of all nodes
----@param wall_ms integer since 1970
+---@param id integer? Default: all nodes.
+---@param wall_ms integer Unix time.
 function Cluster:set_wall(id, wall_ms) end
----Simulation only.
+---Injects a disk fault. Simulation only.
 ---@async
 ---@param id integer
 ---@param kind "ok"|"slow"|"stall"|"fsync_fail"|"write_fail"|"read_fail"|"torn"|"lost_names"|"full"|"flip"
----@param opts { ms: number?, bytes: integer?, file: string?, offset: integer?, of: "log"|"scripts"|nil }? of: which disk, that of the log or that of scripts' files (mk.fs); "ok" is for both
+---@param opts { ms: number?, bytes: integer?, file: string?, offset: integer?, of: "log"|"scripts"|nil }? `of` selects the log disk or the mk.fs disk; "ok" resets both.
 function Cluster:disk(id, kind, opts) end
 
 ---@class t.ProgramOptions
----@field run_ms number|number[]|nil how long it runs, or { least, most }; for ever
----@field code integer? its exit code then; 0
----@field stdout string? what it writes as it begins
+---@field run_ms number|number[]|nil Run time or { min, max }. Default: unlimited.
+---@field code integer? Exit code. Default: 0.
+---@field stdout string? Output written at startup.
 ---@field stderr string?
----@field stop_ms number? it exits with 0 so long after it was asked to stop; else it dies of that at once
----@field ignores_stop boolean? only SIGKILL ends it
----@field node integer? only there, in place of what all have under this name
+---@field stop_ms number? Delay between the stop signal and a clean exit. By default, the signal is fatal.
+---@field ignores_stop boolean? Ignore all signals except SIGKILL.
+---@field node integer? Override the program on this node only.
 
 ---@class t.Run
 ---@field node integer
 ---@field name string
----@field arguments string with spaces in between
+---@field arguments string Space-separated arguments.
 ---@field pid integer
----@field token integer? of the leadership that it worked for
+---@field token integer? Fencing token of the owning leadership.
 ---@field started_ms number
----@field ended_ms number? it runs
+---@field ended_ms number? Exit time, or nil while the process is running.
 ---@field code integer?
 ---@field signal string?
 
----What mk.exec runs under this name, from now on (simulation).
+---Defines a simulated program for mk.exec.
 ---@async
 ---@param name string
 ---@param opts t.ProgramOptions?
 function Cluster:program(name, opts) end
----The runs of programs, as the world has counted them, in the order of their beginnings (simulation).
+---Returns the simulated program runs in start order.
 ---@async
 ---@param name string?
 ---@return t.Run[]
 function Cluster:programs(name) end
----What answers the HTTP requests of scripts to this URL and to all that begin with it, from now on; the longest such
----counts. On real processes too: requests of nodes come to the test, whatever their URL (http only). The servers
----are outside of the cluster: cuts between nodes do not concern them.
+---Defines a mock HTTP server for a URL prefix. The longest matching prefix wins. In real mode, all
+---plain HTTP requests from scripts are routed to the test. Partitions do not affect mock servers.
 ---@param url string
 ---@param opts {status: integer|integer[]|nil, body: string?, headers: table<string, string>?, latency_ms: number|[number, number]|nil, failure_rate: number?, down: boolean?, blocked_nodes: integer[]?}?
----status: a list is used one after another, the last one for all later requests; failure_rate: the probability that a request
----fails, in a way that is drawn: refused, broken off before or after it was received, never answered, 503
+---A `status` list is used in order, and its last element repeats. `failure_rate` is the probability
+---of a random failure: a refused connection, a reset before or after the request, a hang, or a 503.
 function Cluster:http_server(url, opts) end
----The requests that servers received, in the order in which they came. status: of the answer that was sent; delivered:
----it arrived, at somebody who still waited for it.
+---Returns the requests received by mock servers in arrival order. `status` is the response status,
+---and `delivered` is true if the response reached a client that was still waiting.
 ---@param url string?
 ---@return {at_ms: number, node: integer, method: string, url: string, headers: table<string, string>, body: string, status: integer?, delivered: boolean}[]
 function Cluster:http_requests(url) end
@@ -266,8 +267,8 @@ function Cluster:now_ms() end
 ---@async
 ---@param ms number
 function Cluster:run_for(ms) end
----Until pred returns something: that. Fails the test otherwise. pred is called every millisecond of simulated time (20 ms
----of real time), and less often after a while: once in a thousandth of the time that it has been waited for.
+---Runs until pred returns a true value and returns that value. Fails the test on timeout. The
+---polling interval is 1 ms (20 ms in real mode) or 0.1% of the elapsed wait, whichever is longer.
 ---@async
 ---@generic T
 ---@param pred fun(): T?
@@ -275,13 +276,13 @@ function Cluster:run_for(ms) end
 ---@param message string?
 ---@return T
 function Cluster:run_until(pred, timeout_ms, message) end
----A leader whose no-op is committed. Fails the test if there is none in time.
+---Waits for a leader that has committed its no-op entry. Fails the test on timeout.
 ---@async
----@param timeout_ms number? 5000
+---@param timeout_ms number? Default: 5000.
 ---@param opts { among: integer[]? }?
 ---@return t.Node
 function Cluster:wait_leader(timeout_ms, opts) end
----Who leads in the highest term.
+---Returns the leader with the highest term.
 ---@async
 ---@param opts { among: integer[]? }?
 ---@return t.Node?
@@ -301,22 +302,22 @@ function Cluster:propose(sm, cmd, args, opts) end
 ---@param opts table?
 ---@return any, mk.Error?
 function Cluster:query(sm, name, args, opts) end
----An opaque command into the log of the leader.
+---Appends an opaque test entry to the leader's log.
 ---@async
 ---@param bytes string
 ---@param opts { node: integer?, timeout_ms: number? }?
 ---@return integer? index, integer|mk.Error term
 function Cluster:submit(bytes, opts) end
----How many nodes have applied the entry; what was submitted.
+---Returns the number of nodes that have applied an entry, and the entry's payload.
 ---@async
 ---@param index integer
 ---@return integer, string?
 function Cluster:committed(index) end
 
----Starts the spare, adds it as a learner, and has it vote once it has caught up.
+---Starts a spare, adds it as a learner, and promotes it once it has caught up.
 ---@async
 ---@param id integer
----@param opts { timeout_ms: number?, voter: boolean? }? 5000 for each change; voter = false: it stays a learner
+---@param opts { timeout_ms: number?, voter: boolean? }? Default timeout: 5000 per change. voter = false skips promotion.
 ---@return table[]? members, mk.Error?
 function Cluster:add(id, opts) end
 ---@async
@@ -325,7 +326,7 @@ function Cluster:add(id, opts) end
 ---@return table[]? members, mk.Error?
 function Cluster:remove(id, opts) end
 ---@async
----@param id integer? nil: whoever is best prepared
+---@param id integer? Default: the most up-to-date voter.
 ---@param opts { timeout_ms: number? }?
 ---@return any, mk.Error?
 function Cluster:transfer(id, opts) end
@@ -341,7 +342,7 @@ function Cluster:rpcs(filter) end
 ---@async
 ---@param rule "election_safety"|"log_matching"|"leader_completeness"|"state_machine_safety"|"durability"|"linearizable"|nil
 function Cluster:check(rule) end
----Every step from now on into a file.
+---Writes a trace of all subsequent steps to a file.
 ---@async
 ---@param path string
 function Cluster:trace(path) end
@@ -351,7 +352,7 @@ function Cluster:trace(path) end
 ---@field cluster t.Cluster
 local Node = {}
 
----What the five below say, all of one moment: {role, term, commit_index, last_applied, last_index}.
+---Returns a consistent view of {role, term, commit_index, last_applied, last_index}.
 ---@async
 ---@return table?, mk.Error?
 function Node:state() end
@@ -376,7 +377,7 @@ function Node:leader() end
 ---@async
 ---@return boolean
 function Node:alive() end
----What `moonkeeper status -o json` shows.
+---Returns the same data as `moonkeeper status -o json`.
 ---@async
 ---@return table?, mk.Error?
 function Node:status() end
@@ -387,7 +388,7 @@ function Node:log(index) end
 ---@async
 ---@return { term: integer, voted_for: integer? }?, mk.Error?
 function Node:vote() end
----Its election timeout passes now.
+---Triggers the node's election timeout immediately.
 ---@async
 function Node:campaign() end
 ---@async
@@ -408,27 +409,28 @@ function Node:propose(sm, cmd, args, opts) end
 ---@param opts table?
 ---@return any, mk.Error?
 function Node:query(sm, name, args, opts) end
----What its scripts add to the page of /metrics: { ['moonkeeper_script_jobs_total{app="app"}'] = 3 }.
+---Returns script metrics, such as { ['moonkeeper_script_jobs_total{app="app"}'] = 3 }.
 ---@async
 ---@return table<string, number>?, mk.Error?
 function Node:metrics() end
----c:reload() of this node.
+---Calls c:reload() for this node.
 ---@async
 ---@param opts { scripts: (string|table)[]?, config: table? }?
 ---@return { app: string, generation: integer, outcome: string, error: string? }[]?, mk.Error?
 function Node:reload(opts) end
----Run Lua on the node, with mk: its results, nil as nil, an error as one.
+---Runs Lua source on the node with `mk` in scope and returns its results, including nils and
+---errors.
 ---@async
 ---@param source string
 ---@param ... any
 ---@return any ...
 function Node:eval(source, ...) end
----Ask the node over HTTP: an answer, whatever its status. In simulation there are the routes of its scripts alone.
+---Sends an HTTP request to the node and returns the response. Simulation serves only script routes.
 ---@async
 ---@param method string
----@param path string path and query, as they go over the wire
+---@param path string URL-encoded path and query.
 ---@param body string?
----@param opts {headers: table<string, string>?, timeout_ms: number?}? timeout_ms: 10000
+---@param opts {headers: table<string, string>?, timeout_ms: number?}? Default timeout: 10000.
 ---@return {status: integer, headers: table<string, string>, body: string}?, mk.Error?
 function Node:http(method, path, body, opts) end
 

@@ -1,4 +1,4 @@
--- The tests of a file: collected while it is loaded, one of them then run.
+-- Registers test cases while a file loads, and runs the selected case.
 local expect = require "moonkeeper.test.expect"
 
 local MODES = { "sim", "real" }
@@ -6,20 +6,20 @@ local TIMEOUT_MS = 60000
 
 local cases = { list = {} }
 
-local groups = {}  -- names of the describe blocks around
-local required = {} -- by depth of groups: the mode that t.requires named there
-local running      -- the mode of the test that runs
+local groups = {}  -- names of the enclosing describe blocks
+local required = {} -- mode set by t.requires, indexed by nesting depth
+local running      -- mode of the current test
 
--- The mode of the test that runs, or nil.
+-- Returns the mode of the current test, or nil outside a test.
 function cases.mode() return running end
 
--- A test that cannot run here. Raised by t.requires, caught by cases.run.
+-- Error object that skips a test. Raised by t.requires and caught by cases.run.
 local Skip = { __name = "skipped test", __tostring = function(skip) return skip.message end }
 
 local function checked_modes(modes)
   for _, mode in ipairs(modes) do
     if mode ~= "sim" and mode ~= "real" then
-      error(("t.it: a mode is \"sim\" or \"real\", not %s"):format(tostring(mode)), 3)
+      error(("t.it: mode must be \"sim\" or \"real\", got %s"):format(tostring(mode)), 3)
     end
   end
   return modes
@@ -28,17 +28,17 @@ end
 local function check_options(opts)
   for key, value in pairs(opts) do
     if key ~= "modes" and key ~= "seeds" and key ~= "timeout_ms" then
-      error(("t.it: unknown option %s; there are modes, seeds and timeout_ms"):format(tostring(key)), 3)
+      error(("t.it: unknown option %s; expected modes, seeds or timeout_ms"):format(tostring(key)), 3)
     elseif key ~= "modes" and (math.type(value) ~= "integer" or value < 1) then
-      error(("t.it: %s is a whole number from 1 on"):format(key), 3)
+      error(("t.it: %s must be a positive integer"):format(key), 3)
     end
   end
 end
 
--- A group of tests; may be nested.
+-- Defines a group of tests. Groups can be nested.
 function cases.describe(name, fn)
   if type(name) ~= "string" or type(fn) ~= "function" then
-    error("t.describe(name, fn): a name and a function", 2)
+    error("t.describe(name, fn): expected a name and a function", 2)
   end
   groups[#groups + 1] = name
   fn()
@@ -48,11 +48,11 @@ end
 
 function cases.it(name, fn, opts)
   if type(name) ~= "string" or type(fn) ~= "function" then
-    error("t.it(name, fn, opts): a name and a function", 2)
+    error("t.it(name, fn, opts): expected a name and a function", 2)
   elseif running then
-    error("t.it: not inside of another test", 2)
+    error("t.it: tests cannot be nested", 2)
   elseif not cases.collecting then
-    error("tests are run by `moonkeeper test FILE`", 2)
+    error("run tests with `moonkeeper test FILE`", 2)
   end
   opts = opts or {}
   check_options(opts)
@@ -63,7 +63,7 @@ function cases.it(name, fn, opts)
   groups[#groups + 1] = name
   cases.list[#cases.list + 1] = {
     name = table.concat(groups, " > "),
-    line = tonumber((expect.place() or ""):match ":(%d+)$"),
+    line = tonumber((expect.location() or ""):match ":(%d+)$"),
     modes = modes,
     seeds = opts.seeds or 1,
     timeout_ms = opts.timeout_ms or TIMEOUT_MS,
@@ -72,7 +72,7 @@ function cases.it(name, fn, opts)
   groups[#groups] = nil
 end
 
--- In a test: skip it unless it runs in this mode. Outside: all that follow in this group, or file.
+-- Restricts the current test to one mode. Outside a test, restricts the rest of the group or file.
 function cases.requires(mode)
   checked_modes { mode }
   if not running then
@@ -82,7 +82,7 @@ function cases.requires(mode)
   end
 end
 
--- What `run` in main.lua tells the driver: how the test ended.
+-- Runs a test case and returns the report for the driver.
 function cases.run(case, mode, seed)
   running = mode
   math.randomseed(seed)
@@ -93,9 +93,9 @@ function cases.run(case, mode, seed)
   end, mode)
   if ok then return { outcome = "passed" } end
   if getmetatable(err) == Skip then return { outcome = "skipped", message = err.message } end
-  local told = expect.describe(err, trace)
-  told.outcome = "failed"
-  return told
+  local report = expect.describe(err, trace)
+  report.outcome = "failed"
+  return report
 end
 
 return cases

@@ -1,5 +1,5 @@
--- t.cluster: a cluster, simulated or of real processes, and its nodes. Thin: what is done is done by
--- the driver (src/scenario), which is asked with core.request.
+-- t.cluster: a simulated or real cluster and its nodes. The methods are thin wrappers around
+-- requests to the test driver (src/scenario). See meta/test.lua for their options.
 local core = require "moonkeeper.core"
 local check = require "moonkeeper.test.check"
 local expect = require "moonkeeper.test.expect"
@@ -11,26 +11,26 @@ local HTTP_TIMEOUT_MS = 10000
 local Cluster, Node = { __name = "cluster" }, { __name = "node" }
 Cluster.__index, Node.__index = Cluster, Node
 
-local misuse = expect.misuse
+local usage_error = expect.usage_error
 
--- Misuse raises; what may be expected to fail returns nil and the error.
-local function ask(...)
+-- Calls the driver. Raises usage errors and returns all other errors.
+local function try(...)
   local result, err = core.request(...)
-  if err and err.code == "invalid" then misuse(err.message) end
+  if err and err.code == "invalid" then usage_error(err.message) end
   return result, err
 end
 
--- What must not fail: what a test does to its cluster.
+-- Calls the driver and fails the test on any error.
 local function must(...)
   local result, err = core.request(...)
   if err then expect.raise(tostring(err)) end
   return result
 end
 
--- Nothing of what is waited for comes without time going on. Who has waited for long looks less often, by a
--- thousandth of that time: a condition may be awaited for a simulated week.
-local function pause(c, started_ms)
-  core.sleep(math.max(c.poll_ms, (core.now_ms() - started_ms) // 1000))
+-- Sleeps between polls. The interval grows to 0.1% of the elapsed wait, so that waiting for a
+-- simulated week stays cheap.
+local function poll_delay(c, start_ms)
+  core.sleep(math.max(c.poll_ms, (core.now_ms() - start_ms) // 1000))
 end
 
 -- Cluster -----------------------------------------------------------------------------------------
@@ -38,14 +38,14 @@ end
 function Cluster.new(options, mode)
   if type(options) == "table" then check.mode(options.mode, mode) end
   local opened, err = core.request("cluster_open", options or {})
-  if not opened then misuse(err.message) end
+  if not opened then usage_error(err.message) end
   local c = setmetatable({
     number = opened.number,
     n = opened.nodes,
     hosts = opened.nodes + opened.spares,
     mode = mode,
     poll_ms = mode == "sim" and 1 or 20,
-    timeout_scale = core.config().timeout_scale, -- how many times as long a wait may take (--timeout-scale)
+    timeout_scale = core.config().timeout_scale, -- multiplier from --timeout-scale
     members = {},
     isolated = {},
     cuts = {},
@@ -57,23 +57,23 @@ end
 function Cluster:node(id)
   local node = self.members[id]
   if not node then
-    misuse(("there is no node %s; they are numbered 1 to %d"):format(tostring(id), self.hosts))
+    usage_error(("unknown node %s; expected 1 to %d"):format(tostring(id), self.hosts))
   end
   return node
 end
 
 function Cluster:nodes() return table.move(self.members, 1, self.hosts, 1, {}) end
 
--- All that do not run, or one. Returns when they do. That a cluster starts is no question: a test need not
--- look at what is returned. One node may be expected not to.
-function Cluster:start(id) return (id and ask or must)("cluster_start", self.number, id) end
+-- Starts all stopped nodes and fails the test on error. With an ID, starts only that node and
+-- returns any error.
+function Cluster:start(id) return (id and try or must)("cluster_start", self.number, id) end
 
-function Cluster:restart(id) return ask("cluster_start", self.number, self:node(id).id) end
+function Cluster:restart(id) return try("cluster_start", self.number, self:node(id).id) end
 
 function Cluster:stop(id) must("cluster_stop", self.number, self:node(id).id) end
 
-function Cluster:crash(id, how)
-  must("cluster_crash", self.number, self:node(id).id, check.options("crash", how) or {})
+function Cluster:crash(id, opts)
+  must("cluster_crash", self.number, self:node(id).id, check.options("crash", opts) or {})
 end
 
 function Cluster:pause(id) must("cluster_pause", self.number, self:node(id).id, true) end
@@ -82,12 +82,11 @@ function Cluster:resume(id) must("cluster_pause", self.number, self:node(id).id,
 
 function Cluster:wipe(id) must("cluster_wipe", self.number, self:node(id).id) end
 
--- Have a node load its scripts anew, as SIGHUP does. opts: scripts, config (as of t.cluster; without opts the
--- same files again), which it also has at later starts. Returns { app, generation, outcome, error } for each
--- application: what became of it; or nil and an error.
+-- Reloads a node's scripts, like SIGHUP. Returns { app, generation, outcome, error } for each
+-- application, or nil and an error.
 function Cluster:reload(id, opts)
-  local answer, err = ask("cluster_reload", self.number, self:node(id).id, check.options("reload", opts))
-  return answer and answer.apps, err
+  local reply, err = try("cluster_reload", self.number, self:node(id).id, check.options("reload", opts))
+  return reply and reply.apps, err
 end
 
 local function close(c)
@@ -95,8 +94,7 @@ local function close(c)
   if err then expect.raise(err.message) end
 end
 
--- Stop it for good, and check that nothing was violated. A cluster that is forgotten is closed, and
--- checked, when its test ends.
+-- Stops the cluster and checks its invariants. Open clusters are closed when the test ends.
 function Cluster:close()
   if not self.closed then
     self.closed = true
@@ -104,7 +102,7 @@ function Cluster:close()
   end
 end
 
--- Of `local c <close> = t.cluster{}`. After an error there is nothing to check: the test has failed.
+-- Skips the invariant checks if the test has already failed.
 function Cluster:__close(err)
   if self.closed then return end
   self.closed = true
@@ -125,10 +123,9 @@ local function update_link(c, from, to)
   must("cluster_cut", c.number, from, to, is_cut(c, from, to))
 end
 
--- The two ends of a link.
 local function check_link(c, from, to)
   if c:node(from) == c:node(to) then
-    misuse(("from n%d to n%d there is no link: they are the same node"):format(from, to))
+    usage_error(("cannot link n%d to n%d: they are the same node"):format(from, to))
   end
 end
 
@@ -148,24 +145,23 @@ local function set_isolated(c, id, isolated)
   end
 end
 
--- One way.
 function Cluster:cut(from, to) set_cut(self, from, to, true) end
 
 function Cluster:mend(from, to) set_cut(self, from, to, nil) end
 
--- From all others, until connect() or heal().
+-- Disconnects a node from all others until connect() or heal().
 function Cluster:isolate(id) set_isolated(self, id, true) end
 
 function Cluster:connect(id) set_isolated(self, id, nil) end
 
 function Cluster:is_isolated(id) return self.isolated[self:node(id).id] or false end
 
--- One group alone would cut nothing.
+-- A partition requires at least two groups.
 local function check_groups(c, ...)
   local groups = { ... }
   for i = 1, math.max(2, select("#", ...)) do
     if type(groups[i]) ~= "table" then
-      misuse(("partition(group, group, ...): a group is a list of nodes, as {1, 2}, not %s"):format(
+      usage_error(("partition(group, group, ...): expected a list of nodes such as {1, 2}, got %s"):format(
         tostring(groups[i])))
     end
     for _, id in ipairs(groups[i]) do c:node(id) end
@@ -173,7 +169,7 @@ local function check_groups(c, ...)
   return groups
 end
 
--- The nodes of one group hear each other, and nobody else of another group. Who is in two hears both.
+-- Blocks traffic between groups. A node listed in two groups can communicate with both.
 function Cluster:partition(...)
   local together, all = {}, {}
   local groups = check_groups(self, ...)
@@ -190,13 +186,13 @@ function Cluster:partition(...)
   end
 end
 
--- All links as they were at first: no cuts, delays or drops.
+-- Removes all cuts, delays and drop rules.
 function Cluster:heal()
   self.isolated, self.cuts = {}, {}
   must("cluster_heal", self.number)
 end
 
--- nil for from or to: all.
+-- Calls fn for each matching link. A nil endpoint matches every node.
 local function each_link(c, from, to, fn)
   if from and to then check_link(c, from, to) end
   if from then c:node(from) end
@@ -208,7 +204,6 @@ local function each_link(c, from, to, fn)
   end
 end
 
--- opts: type (of message), probability (per frame; others take the time they took before)
 function Cluster:delay(from, to, min_ms, max_ms, opts)
   opts = check.options("delay", opts) or {}
   check.ms("delay(from, to, min_ms, max_ms, opts)", "min_ms", min_ms)
@@ -219,7 +214,6 @@ function Cluster:delay(from, to, min_ms, max_ms, opts)
   end)
 end
 
--- opts: type, count (so many, then no more)
 function Cluster:drop(from, to, p, opts)
   opts = check.options("drop", opts) or {}
   check.probability("drop(from, to, p, opts)", "p", p)
@@ -232,7 +226,7 @@ function Cluster:skew(id, offset_ms, ppm)
   must("cluster_skew", self.number, self:node(id).id, offset_ms or 0, ppm or 0)
 end
 
--- The clock on the wall is set, as by a person or by NTP; of one node, or of all.
+-- Steps the wall clock of one node, or of all nodes if id is nil.
 function Cluster:set_wall(id, wall_ms)
   for _, node in ipairs(id and { self:node(id) } or self:nodes()) do
     must("cluster_set_wall", self.number, node.id, wall_ms)
@@ -243,35 +237,31 @@ function Cluster:disk(id, kind, opts)
   must("cluster_disk", self.number, self:node(id).id, kind, check.options("disk", opts) or {})
 end
 
--- What mk.exec runs under this name, from now on (simulation). opts: run_ms (a number or { least, most }; for
--- ever), code, stdout, stderr, stop_ms (it exits so long after it was asked to stop), ignores_stop, node
--- (only there; before what all have)
+-- Defines a simulated program for mk.exec.
 function Cluster:program(name, opts)
-  ask("cluster_program", self.number, name, check.options("program", opts) or {})
+  try("cluster_program", self.number, name, check.options("program", opts) or {})
 end
 
--- The runs of programs, of one name or all, in the order of their beginnings (simulation).
+-- Returns the simulated program runs in start order, optionally filtered by name.
 function Cluster:programs(name)
   local runs = {}
-  for _, run in ipairs(ask("cluster_programs", self.number)) do
+  for _, run in ipairs(try("cluster_programs", self.number)) do
     if not name or run.name == name then runs[#runs + 1] = run end
   end
   return runs
 end
 
--- What answers the HTTP requests of scripts to this URL, and to all that begin with it, from now on. opts:
--- status (200; a list: one after another, the last one for all later ones), body, headers, latency_ms (a
--- number or { least, most }), fails (probability; in what way is drawn), down, refuses (a list of nodes)
+-- Defines a mock HTTP server for a URL prefix.
 function Cluster:http_server(url, opts)
   local given = {}
   for name, value in pairs(check.options("http_server", opts) or {}) do given[name] = value end
   if type(given.status) == "table" then given.status = core.array(given.status) end
   given.blocked_nodes = given.blocked_nodes and core.array(given.blocked_nodes)
-  ask("cluster_http_server", self.number, url, given)
+  try("cluster_http_server", self.number, url, given)
 end
 
--- A list of names and values as a table; names in lower case.
-local function fields_of(list)
+-- Converts a list of alternating names and values into a table with lowercase names.
+local function index_headers(list)
   local headers = {}
   for i = 1, #list, 2 do
     local name = list[i]:lower()
@@ -280,13 +270,12 @@ local function fields_of(list)
   return headers
 end
 
--- The requests that were received, of one URL or all: { at_ms, node, method, url, headers, body, status,
--- answered }. status is nil where no answer was sent; answered: it arrived.
+-- Returns the requests received by mock servers, optionally filtered by URL.
 function Cluster:http_requests(url)
   local requests = {}
-  for _, request in ipairs(ask("cluster_http_requests", self.number)) do
+  for _, request in ipairs(try("cluster_http_requests", self.number)) do
     if not url or request.url == url then
-      request.headers = fields_of(request.headers)
+      request.headers = index_headers(request.headers)
       requests[#requests + 1] = request
     end
   end
@@ -299,30 +288,29 @@ function Cluster:now_ms() return core.now_ms() end -- luacheck: ignore self
 
 function Cluster:run_for(ms) core.sleep(check.ms("run_for(ms)", "ms", ms)) end -- luacheck: ignore self
 
--- Until pred returns something: that. pred may ask whatever a test may.
+-- Polls until pred returns a true value and returns that value. pred can use the whole test API.
 function Cluster:run_until(pred, timeout_ms, message)
   check.ms("run_until(pred, timeout_ms, message)", "timeout_ms", timeout_ms)
   timeout_ms = timeout_ms * self.timeout_scale
-  local started_ms = core.now_ms()
-  local end_ms = started_ms + timeout_ms
+  local start_ms = core.now_ms()
+  local end_ms = start_ms + timeout_ms
   repeat
     local value = pred()
     if value then return value end
-    pause(self, started_ms)
+    poll_delay(self, start_ms)
   until core.now_ms() > end_ms
-  expect.raise(("not within %d ms"):format(timeout_ms), message)
+  expect.raise(("timed out after %d ms"):format(timeout_ms), message)
 end
 
--- opts.among, or nil.
-local function check_among(c, verb, opts)
-  local among = opts and check.options(verb, opts).among
+local function check_among(c, method, opts)
+  local among = opts and check.options(method, opts).among
   for _, id in ipairs(among or {}) do c:node(id) end
   return among
 end
 
--- The node that leads in the highest term, if any does. opts.among: only these ids are asked.
+-- Returns the leader with the highest term, or nil. opts.among restricts the candidates.
 function Cluster:leader(opts)
-  local found = ask("cluster_leader", self.number, check_among(self, "leader", opts), false)
+  local found = try("cluster_leader", self.number, check_among(self, "leader", opts), false)
   return found and self.members[found] or nil
 end
 
@@ -336,25 +324,25 @@ local function describe(c)
   return table.concat(lines, "\n")
 end
 
--- Until some node leads, and a no-op of its own is committed.
+-- Waits for a leader that has committed its no-op entry.
 function Cluster:wait_leader(timeout_ms, opts)
   timeout_ms = check.ms("wait_leader(timeout_ms, opts)", "timeout_ms", timeout_ms or LEADER_TIMEOUT_MS)
   timeout_ms = timeout_ms * self.timeout_scale
   local among = check_among(self, "wait_leader", opts)
-  local started_ms = core.now_ms()
-  local end_ms = started_ms + timeout_ms
+  local start_ms = core.now_ms()
+  local end_ms = start_ms + timeout_ms
   repeat
-    local found = ask("cluster_leader", self.number, among, true)
+    local found = try("cluster_leader", self.number, among, true)
     if found then return self.members[found] end
-    pause(self, started_ms)
+    poll_delay(self, start_ms)
   until core.now_ms() > end_ms
   expect.raise(("no leader within %d ms\n%s"):format(timeout_ms, describe(self)))
 end
 
 -- Commands ----------------------------------------------------------------------------------------
 
--- Whom a client would ask: the leader, or whoever runs.
-local function spokesman(c)
+-- Returns the leader or, if there is none, any running node.
+local function pick_node(c)
   local leader = c:leader()
   if leader then return leader end
   for _, node in ipairs(c.members) do
@@ -362,32 +350,32 @@ local function spokesman(c)
   end
 end
 
-local function nobody(timeout_ms)
+local function fail_no_node(timeout_ms)
   core.sleep(timeout_ms)
-  return nil, core.error("not_leader", "no node runs")
+  return nil, core.error("not_leader", "no node is running")
 end
 
 function Cluster:propose(sm, cmd, args, opts)
   check.options("propose", opts)
-  local node = spokesman(self)
-  if not node then return nobody(opts and opts.timeout_ms or PROPOSE_TIMEOUT_MS) end
+  local node = pick_node(self)
+  if not node then return fail_no_node(opts and opts.timeout_ms or PROPOSE_TIMEOUT_MS) end
   return node:propose(sm, cmd, args, opts)
 end
 
 function Cluster:query(sm, name, args, opts)
   check.options("query", opts)
-  local node = spokesman(self)
-  if not node then return nobody(opts and opts.timeout_ms or PROPOSE_TIMEOUT_MS) end
+  local node = pick_node(self)
+  if not node then return fail_no_node(opts and opts.timeout_ms or PROPOSE_TIMEOUT_MS) end
   return node:query(sm, name, args, opts)
 end
 
--- Into the log of the leader, or of opts.node if that leads: its index and term, at once, whether or
--- not it will be committed.
+-- Appends an entry on the leader (or opts.node) and returns its index and term without waiting for
+-- the commit.
 function Cluster:submit(bytes, opts)
   check.options("submit", opts)
   if opts and opts.node then return self:node(opts.node):submit(bytes) end
-  local started_ms = core.now_ms()
-  local end_ms = started_ms + (opts and opts.timeout_ms or PROPOSE_TIMEOUT_MS)
+  local start_ms = core.now_ms()
+  local end_ms = start_ms + (opts and opts.timeout_ms or PROPOSE_TIMEOUT_MS)
   local index, err
   repeat
     local leader = self:leader()
@@ -395,12 +383,12 @@ function Cluster:submit(bytes, opts)
       index, err = leader:submit(bytes)
       if index then return index, err end
     end
-    pause(self, started_ms)
+    poll_delay(self, start_ms)
   until core.now_ms() > end_ms
   return nil, err or core.error("not_leader", "there is no leader")
 end
 
--- How many running nodes have applied the entry at index; the bytes, if it was submitted.
+-- Returns the number of running nodes that have applied an entry, and its submitted payload.
 function Cluster:committed(index)
   local count, bytes = 0, nil
   for _, node in ipairs(self.members) do
@@ -415,18 +403,17 @@ end
 
 -- Members -----------------------------------------------------------------------------------------
 
--- Asks the leader: the members then, or nil and why not.
+-- Sends a membership change to the leader. Returns the new member list, or nil and an error.
 local function change_members(c, method, opts, ...)
   local timeout_ms = opts and opts.timeout_ms or PROPOSE_TIMEOUT_MS
   local leader = c:leader()
   if not leader then return nil, core.error("not_leader", "there is no leader") end
   local params = core.array { ... }
   params[#params + 1] = timeout_ms
-  return ask("node_call", c.number, leader.id, method, params)
+  return try("node_call", c.number, leader.id, method, params)
 end
 
--- Starts the spare if it does not run, adds it as a learner, and has it vote once it has caught up.
--- opts: timeout_ms (of each of the two changes), voter (false: it stays a learner)
+-- Starts a spare if necessary, adds it as a learner, and promotes it unless opts.voter is false.
 function Cluster:add(id, opts)
   check.options("add", opts)
   local node = self:node(id)
@@ -446,18 +433,17 @@ function Cluster:remove(id, opts)
   return change_members(self, "members_remove", check.options("remove", opts), tostring(self:node(id)))
 end
 
--- Leadership goes to this node, or to whoever is best prepared.
+-- Transfers leadership to the given node or, by default, to the most up-to-date voter.
 function Cluster:transfer(id, opts)
   check.options("transfer", opts)
   local leader = self:leader()
   if not leader then return nil, core.error("not_leader", "there is no leader") end
-  return ask("node_call", self.number, leader.id, "transfer",
+  return try("node_call", self.number, leader.id, "transfer",
     { id and "n" .. self:node(id).id or core.null, opts and opts.timeout_ms or PROPOSE_TIMEOUT_MS })
 end
 
--- Looking -----------------------------------------------------------------------------------------
+-- Inspection --------------------------------------------------------------------------------------
 
--- In order of time. filter: name, node, since_ms
 function Cluster:events(filter)
   filter = check.options("events", filter) or {}
   check.event("events", filter.name)
@@ -465,7 +451,7 @@ function Cluster:events(filter)
   return must("cluster_events", self.number, filter)
 end
 
--- Requests sent, and their bytes. filter: node, type ("append", "vote", "snapshot", "timeout_now")
+-- Returns the number and total size of the requests sent.
 function Cluster:rpcs(filter)
   filter = check.options("rpcs", filter) or {}
   if filter.node then self:node(filter.node) end
@@ -473,62 +459,60 @@ function Cluster:rpcs(filter)
   return sum.count, sum.bytes
 end
 
--- Raises if something is violated.
+-- Fails the test if an invariant is violated.
 function Cluster:check(rule)
-  local _, err = ask("cluster_check", self.number, rule)
+  local _, err = try("cluster_check", self.number, rule)
   if err then expect.raise(err.message) end
 end
 
--- Every step from now on goes into a file.
 function Cluster:trace(path) must("cluster_trace", self.number, path) end
 
 -- Node --------------------------------------------------------------------------------------------
 
 function Node:__tostring() return "n" .. self.id end
 
--- A list has no holes: nil travels as null.
+-- Sends a control request. Nil arguments are encoded as null because arrays cannot have holes.
 local function control(node, method, ...)
   local params = core.array { ... }
   for i = 1, select("#", ...) do
     if params[i] == nil then params[i] = core.null end
   end
-  return ask("node_control", node.cluster.number, node.id, method, params)
+  return try("node_control", node.cluster.number, node.id, method, params)
 end
 
--- All at one moment, which two questions need not be.
+-- Returns all fields from one instant, unlike separate calls to the getters below.
 function Node:state() return control(self, "state") end
 
-local function state(field)
+local function state_getter(field)
   return function(node)
-    local now, err = node:state()
-    if not now then return nil, err end
-    return now[field]
+    local current, err = node:state()
+    if not current then return nil, err end
+    return current[field]
   end
 end
 
-Node.role = state "role"
-Node.term = state "term"
-Node.commit_index = state "commit_index"
-Node.last_applied = state "last_applied"
-Node.last_index = state "last_index"
+Node.role = state_getter "role"
+Node.term = state_getter "term"
+Node.commit_index = state_getter "commit_index"
+Node.last_applied = state_getter "last_applied"
+Node.last_index = state_getter "last_index"
 
-function Node:alive() return ask("node_alive", self.cluster.number, self.id) end
+function Node:alive() return try("node_alive", self.cluster.number, self.id) end
 
 function Node:leader()
-  local now, err = control(self, "state")
-  return now and now.leader and self.cluster.members[now.leader] or nil, err
+  local current, err = control(self, "state")
+  return current and current.leader and self.cluster.members[current.leader] or nil, err
 end
 
--- { term, kind, bytes } of an entry, nil if there is none.
+-- Returns { term, kind, bytes } for a log entry, or nil if it does not exist.
 function Node:log(index)
   local entry, err = control(self, "log", index)
   return entry ~= core.null and entry or nil, err
 end
 
--- { term, voted_for }
 function Node:vote() return control(self, "vote") end
 
--- What its scripts add to the page of /metrics: { ['moonkeeper_script_jobs_total{app="app"}'] = 3 }.
+-- Returns the values of script metrics, keyed by series.
 function Node:metrics()
   local lines, err = control(self, "metrics")
   if not lines then return nil, err end
@@ -547,7 +531,7 @@ end
 
 function Node:reload(opts) return self.cluster:reload(self.id, opts) end
 
--- What the source returns is what this returns: nil as nil, and an error that it was given as one.
+-- Runs Lua source on the node and restores nils and error objects in its results.
 function Node:eval(source, ...)
   local results, err = control(self, "eval", source, ...)
   if not results then return nil, err end
@@ -555,18 +539,16 @@ function Node:eval(source, ...)
   for i = 1, count do
     if results[i] == core.null then results[i] = nil end
   end
-  local why = results[2]
-  if results[1] == nil and type(why) == "table" and why.code and why.message then
-    results[2] = core.error(why.code, why.message)
+  local failure = results[2]
+  if results[1] == nil and type(failure) == "table" and failure.code and failure.message then
+    results[2] = core.error(failure.code, failure.message)
   end
   return table.unpack(results, 1, count)
 end
 
--- What `moonkeeper status` shows.
-function Node:status() return ask("node_call", self.cluster.number, self.id, "status", core.array {}) end
+function Node:status() return try("node_call", self.cluster.number, self.id, "status", core.array {}) end
 
--- Ask the node over HTTP: { status, headers, body }, whatever the status is. In simulation there are the
--- routes of its scripts alone. opts: headers, timeout_ms (10000)
+-- Sends an HTTP request to the node and returns { status, headers, body }.
 function Node:http(method, path, body, opts)
   check.options("http", opts)
   local fields = core.array {}
@@ -574,20 +556,20 @@ function Node:http(method, path, body, opts)
     fields[#fields + 1] = name
     fields[#fields + 1] = tostring(value)
   end
-  local answer, err = ask("node_http", self.cluster.number, self.id, method, path, body or "", fields,
+  local reply, err = try("node_http", self.cluster.number, self.id, method, path, body or "", fields,
     opts and opts.timeout_ms or HTTP_TIMEOUT_MS)
-  if not answer then return nil, err end
-  return { status = answer[1], headers = fields_of(answer[2]), body = answer[3] }
+  if not reply then return nil, err end
+  return { status = reply[1], headers = index_headers(reply[2]), body = reply[3] }
 end
 
 local function call(node, method, name, command, args, opts)
   if type(name) ~= "string" or type(command) ~= "string" then
-    misuse(("%s(machine, name, args, opts): machine and name are text"):format(method))
+    usage_error(("%s(machine, name, args, opts): machine and name must be strings"):format(method))
   end
   opts = check.options(method, opts) or {}
   local given = { timeout_ms = PROPOSE_TIMEOUT_MS }
   for key, value in pairs(opts) do given[key] = value end
-  return ask("node_call", node.cluster.number, node.id, method,
+  return try("node_call", node.cluster.number, node.id, method,
     { name, command, args == nil and core.null or args, given })
 end
 

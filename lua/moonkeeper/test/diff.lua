@@ -1,9 +1,9 @@
--- Comparing values deeply, and showing what differs.
+-- Deep comparison of values, with readable descriptions of the differences.
 local core = require "moonkeeper.core"
 
 local diff = {}
 
-local SHOWN_MAX = 200 -- characters of one value
+local SHOWN_MAX = 200 -- characters per value
 local DIFFERENCES_MAX = 8
 
 local function key_text(key)
@@ -38,7 +38,7 @@ local function show_table(t, depth)
   return #parts == 0 and "{}" or "{ " .. table.concat(parts, ", ") .. " }"
 end
 
--- A value as one would write it in Lua.
+-- Formats a value in Lua syntax.
 function diff.show(value, depth)
   if type(value) == "string" then
     local text = ("%q"):format(value):gsub("\\\n", "\\n")
@@ -67,11 +67,11 @@ local function walk(found, path, actual, expected, seen)
   if seen[actual] == expected then return end
   seen[actual] = expected
   for _, key in ipairs(sorted_keys(expected)) do
-    local below = path .. key_text(key)
+    local child_path = path .. key_text(key)
     if actual[key] == nil then
-      add(found, below, "nothing", diff.show(expected[key]))
+      add(found, child_path, "nothing", diff.show(expected[key]))
     else
-      walk(found, below, actual[key], expected[key], seen)
+      walk(found, child_path, actual[key], expected[key], seen)
     end
   end
   for _, key in ipairs(sorted_keys(actual)) do
@@ -81,7 +81,7 @@ local function walk(found, path, actual, expected, seen)
   end
 end
 
--- The line in which two texts of several lines begin to differ.
+-- Describes the first differing line of two multiline strings.
 local function compare_lines(actual, expected)
   local number, a_lines, e_lines = 1, actual .. "\n", expected .. "\n"
   local a_next, e_next = a_lines:gmatch "(.-)\n", e_lines:gmatch "(.-)\n"
@@ -93,7 +93,7 @@ local function compare_lines(actual, expected)
     a and diff.show(a) or "(nothing)", e and diff.show(e) or "(nothing)")
 end
 
--- nil if they are equal; else what differs, for people.
+-- Returns a description of the differences, or nil if the values are equal.
 function diff.compare(actual, expected)
   if type(actual) == "table" and type(expected) == "table" then
     local found = { count = 0 }

@@ -1,10 +1,10 @@
--- What a test expects, and what it is told when that is not so.
+-- Test assertions and failure reports.
 local core = require "moonkeeper.core"
 local diff = require "moonkeeper.test.diff"
 
 local expect = {}
 
--- An expectation that failed: message, and where in the test file.
+-- A failed assertion, with its message and source location.
 local Failure = {
   __name = "test failure",
   __tostring = function(failure)
@@ -12,8 +12,8 @@ local Failure = {
   end,
 }
 
--- "file.lua:12" of the innermost function on the stack that is not one of ours.
-function expect.place()
+-- Returns "FILE:LINE" for the innermost stack frame outside the moonkeeper library.
+function expect.location()
   for level = 3, 100 do
     local _, text = pcall(error, "", level)
     local where = text:match "^(.+:%d+): $"
@@ -21,21 +21,21 @@ function expect.place()
   end
 end
 
--- A mistake in the test itself, told with its line there.
-function expect.misuse(message)
-  local where = expect.place()
+-- Raises an error for incorrect use of the test API, attributed to the calling test.
+function expect.usage_error(message)
+  local where = expect.location()
   error(where and where .. ": " .. message or message, 0)
 end
 
 function expect.failure(message)
-  return setmetatable({ code = "assertion", message = message, where = expect.place() }, Failure)
+  return setmetatable({ code = "assertion", message = message, where = expect.location() }, Failure)
 end
 
 function expect.is_failure(err) return getmetatable(err) == Failure end
 
--- Raise it. message: what a user of t said about this expectation, or nil.
-local function fail(what, message)
-  error(expect.failure(message and message .. ": " .. what or what), 0)
+-- Raises an assertion failure, prefixed with the caller's optional message.
+local function fail(detail, message)
+  error(expect.failure(message and message .. ": " .. detail or detail), 0)
 end
 expect.raise = fail
 
@@ -50,21 +50,20 @@ end
 
 function expect.ne(actual, unexpected, message)
   if not diff.compare(actual, unexpected) then
-    fail("it is " .. show(actual) .. ", which it must not be", message)
+    fail("expected a value other than " .. show(actual), message)
   end
 end
 
--- True unless the two can be ordered.
 local function incomparable(a, b)
   return type(a) ~= type(b) or (type(a) ~= "number" and type(a) ~= "string")
 end
 
-local function ordering(words, holds)
+local function ordering(relation, predicate)
   return function(actual, bound, message)
     if incomparable(actual, bound) then
       fail(("%s cannot be compared with %s"):format(show(actual), show(bound)), message)
-    elseif not holds(actual, bound) then
-      fail(("%s is not %s %s"):format(show(actual), words, show(bound)), message)
+    elseif not predicate(actual, bound) then
+      fail(("%s is not %s %s"):format(show(actual), relation, show(bound)), message)
     end
   end
 end
@@ -74,19 +73,19 @@ expect.ge = ordering("at least", function(a, b) return a >= b end)
 expect.lt = ordering("less than", function(a, b) return a < b end)
 expect.le = ordering("at most", function(a, b) return a <= b end)
 
--- Neither nil nor false, nor the null that stands for nil in data. What a function returned is passed on:
--- local v = t.ok(c:propose(...)).
+-- Asserts that the value is not nil, false or mk.null, and returns its arguments:
+-- local v = t.ok(c:propose(...))
 function expect.ok(value, err, ...)
   if not value or value == core.null then
-    fail(err == nil and "it is " .. show(value) or tostring(err))
+    fail(err == nil and "expected a true value, got " .. show(value) or tostring(err))
   end
   return value, err, ...
 end
 
--- An expected failure: t.err("not_leader", c:propose(...)).
+-- Asserts that a call failed with the given code: t.err("not_leader", c:propose(...)).
 function expect.err(code, value, err)
   if value ~= nil then
-    fail(("expected the error %s, and it succeeded: %s"):format(code, show(value)))
+    fail(("expected the error %s, but the call succeeded: %s"):format(code, show(value)))
   end
   local actual = type(err) == "table" and err.code or err
   if actual ~= code then
@@ -100,18 +99,18 @@ function expect.match(text, pattern, message)
   end
 end
 
--- What went wrong, of whatever was raised, as the driver wants it.
+-- Converts any error value into a report for the driver.
 function expect.describe(err, trace)
-  local told = { trace = trace }
+  local report = { trace = trace }
   if expect.is_failure(err) then
-    told.message, told.where = err.message, err.where
+    report.message, report.where = err.message, err.where
   else
     local killed = type(err) == "table" and err.code == "canceled"
     local text = killed and err.message or tostring(err)
-    told.where, told.message = text:match "^([^\n]-%.lua:%d+): (.*)$"
-    told.message = told.message or text
+    report.where, report.message = text:match "^([^\n]-%.lua:%d+): (.*)$"
+    report.message = report.message or text
   end
-  return told
+  return report
 end
 
 expect.error = core.error

@@ -1,5 +1,5 @@
--- What `moonkeeper test` runs: loads a test file, tells the driver which tests there are, and runs the
--- one that the driver names.
+-- Entry point of `moonkeeper test`. Loads a test file, reports its cases to the driver, and runs
+-- the case that the driver selects.
 local core = require "moonkeeper.core"
 local cases = require "moonkeeper.test.cases"
 local expect = require "moonkeeper.test.expect"
@@ -7,8 +7,8 @@ local expect = require "moonkeeper.test.expect"
 local setup = core.config()
 
 local function load_file()
-  local chunk, why = load(setup.text, "@" .. setup.path, "t")
-  if not chunk then error(why, 0) end
+  local chunk, load_err = load(setup.text, "@" .. setup.path, "t")
+  if not chunk then error(load_err, 0) end
   cases.collecting = true
   chunk()
   cases.collecting = false
@@ -20,32 +20,33 @@ local function load_file()
   return list
 end
 
--- Run fn in a task of its own: a loop without end kills only that. Its results, or nil and the error.
-local function apart(fn, ...)
+-- Runs fn in a separate task, so that an infinite loop kills only that task. Returns its results,
+-- or nil and the error.
+local function run_isolated(fn, ...)
   local task = core.spawn(fn, ...)
   return task:join()
 end
 
--- The test and everything that it started: whatever a task of it raises fails the test.
+-- Runs a test in a scope. An error in any of its tasks fails the test.
 local function run_case(case)
-  local told
+  local report
   local child = core.spawn_scope(function()
-    told = cases.run(case, setup.mode, setup.seed)
-    core.cancel_children("the test has ended")
+    report = cases.run(case, setup.mode, setup.seed)
+    core.cancel_children("test finished")
     local err = core.join_children()
     if err ~= nil then error(err, 0) end
   end)
   local _, err = child:join()
-  if core.failed(child) and not (told and told.outcome == "failed" and told.where) then
-    told = expect.describe(err)
-    told.outcome = "failed"
+  if core.failed(child) and not (report and report.outcome == "failed" and report.where) then
+    report = expect.describe(err)
+    report.outcome = "failed"
   end
-  return told
+  return report
 end
 
-local list, why = apart(load_file)
+local list, load_err = run_isolated(load_file)
 if not list then
-  core.request("scenario_unloadable", expect.describe(why))
+  core.request("scenario_unloadable", expect.describe(load_err))
 else
   local number = core.request("scenario_loaded", list)
   if number ~= nil then core.request("scenario_ended", run_case(cases.list[number])) end

@@ -457,7 +457,7 @@ void api_exec_add(lua_State *L)
         {"process_close_input", core_process_close_input},
         {"process_close_output", core_process_close_output},
         {"process_signal", core_process_signal},
-        {"process_hold", core_process_hold},
+        {"process_set_deadline", core_process_hold},
         {"signal_name", core_signal_name},
         {"signal_number", core_signal_number},
         {NULL, NULL},

@@ -345,7 +345,7 @@ void api_hook_add(lua_State *L)
         {"next_index", core_next_index},
         {"hooks", core_hooks},
         {"emit", core_emit},
-        {"wrong_event", core_event_name_error},
+        {"event_name_error", core_event_name_error},
         {NULL, NULL},
     };
     luaL_setfuncs(L, functions, 0);

@@ -449,8 +449,8 @@ void api_node_add(lua_State *L)
 {
     static const luaL_Reg functions[] = {
         {"request", core_request},
-        {"asks_as_user", core_runs_as_user},
-        {"tell", core_notify},
+        {"runs_as_user", core_runs_as_user},
+        {"notify", core_notify},
         {"status", core_status},
         {"is_leader", core_is_leader},
         {"info", core_info},
@@ -458,8 +458,8 @@ void api_node_add(lua_State *L)
         {"wall_ms", core_wall_ms},
         {"cluster_time_ms", core_cluster_time_ms},
         {"config", core_config},
-        {"declared", core_mark_config_validated},
-        {"lacking", core_mark_setting_missing},
+        {"mark_config_validated", core_mark_config_validated},
+        {"mark_setting_missing", core_mark_setting_missing},
         {"alert", core_alert},
         {"on_reload", core_on_reload},
         {"on_end", core_on_end},

@@ -186,7 +186,7 @@ static int push_text(lua_State *L, enum err e, struct buffer *text, struct buffe
     return e == ERR_OK ? 1 : report_fail(L, e, lua_tostring(L, -1));
 }
 
-/* read_beside(path) -> contents | nil, err. Relative paths start at the script's directory. Blocks
+/* read_relative_file(path) -> contents | nil, err. Relative paths start at the script's directory. Blocks
  * the script thread, like require. */
 static int read_relative_file(lua_State *L)
 {
@@ -222,5 +222,5 @@ static int read_relative_file(lua_State *L)
 void api_modules_add(lua_State *L)
 {
     lua_pushcfunction(L, read_relative_file);
-    lua_setfield(L, -2, "read_beside");
+    lua_setfield(L, -2, "read_relative_file");
 }

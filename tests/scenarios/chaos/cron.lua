@@ -8,14 +8,14 @@ local cron = require "lib.cron"
 -- Checks that the run records cover consecutive slots and match the processes that were started.
 -- Returns the number of records.
 local function check_runs(c, name, runs, retries, policy)
-  local starts, returned = {}, {} -- returned: attempts refunded after a transfer
-  for _, run in ipairs(runs) do returned[run.slot] = run.returned end
+  local starts, refunded = {}, {} -- refunded: attempts refunded after a transfer
+  for _, run in ipairs(runs) do refunded[run.slot] = run.refunded end
   for _, run in ipairs(c:programs(name)) do
     local slot, attempt = run.arguments:match "(%S+) (%S+)"
     local id = slot .. " " .. attempt
     if starts[id] then t.fail(name .. ": " .. id .. " was started twice") end
     starts[id], starts[slot] = true, (starts[slot] or 0) + 1
-    t.le(starts[slot], retries + 1 + (returned[slot] or 0), name .. ": starts of " .. slot)
+    t.le(starts[slot], retries + 1 + (refunded[slot] or 0), name .. ": starts of " .. slot)
   end
   for i, run in ipairs(runs) do
     if i > 1 then t.eq(run.slot_ms - runs[i - 1].slot_ms, cron.MINUTE, name .. ": no slot is missing") end

@@ -103,7 +103,7 @@ function notices.check(c, late_ms)
       count = count + 1
       t.ok(accepted[id], id .. " is recorded as accepted, but the receiver never accepted it")
     else
-      t.eq(value.state, "summed", id)
+      t.eq(value.state, "summarized", id)
     end
   end
   return count

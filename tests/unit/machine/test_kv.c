@@ -131,25 +131,25 @@ static void bad_arguments_are_rejected_with_a_reason(void **ctx)
         {"set", "{key='', value=1}", "1 to 1024 bytes, not 0"},
         {"set", "{key=('k'):rep(1025), value=1}", "1 to 1024 bytes, not 1025"},
         {"set", "{key='k'}", "value is missing"},
-        {"set", "{key='k', value=1, if_version='x'}", "if_version must be an integer"},
-        {"set", "{key='k', value=1, if_version=-1}", "if_version must be an integer"},
+        {"set", "{key='k', value=1, if_version='x'}", "if_version must be a non-negative integer"},
+        {"set", "{key='k', value=1, if_version=-1}", "if_version must be a non-negative integer"},
         {"set", "nil", "arguments must be a table, got nil"},
         {"delete", "{}", "key must be a string"},
         {"txn", "{}", "ops must be a list"},
         {"txn", "{ops={{op='drop'}}}", "operation 1 must have op"},
         {"txn", "{ops=1}", "ops must be a list"},
         {"txn", "{ops={{op='set', key='k', value=1}, {op='set', key='k', value=2}}}",
-         "changes a key once, but 'k' twice"},
+         "cannot modify key 'k' twice"},
         {"txn", "{ops={{op='set', key='k', value=1}, {op='delete', key='k'}}}", "but 'k' twice"},
         {"txn", "{compare={{key='k'}}}", "a comparison needs a value, version,"},
-        {"txn", "{compare={{key='k', version=1, changes=1}}}", "one of them"},
-        {"txn", "{compare={{key='k', version='1'}}}", "an integer as version"},
+        {"txn", "{compare={{key='k', version=1, changes=1}}}", "exactly one of"},
+        {"txn", "{compare={{key='k', version='1'}}}", "an integer version"},
         {"txn", "{compare={{op='~', key='k', version=1}}}", "must be =, !=, < or >"},
         {"txn", "{compare={{key='k', prefix='k', version=1}}}", "a key or a range, not both"},
         {"set", "{key='k', value=1, previous=0}", "previous must be true or false"},
         {"set", "{key='k', value=1, keep_value=true}", "give value or keep_value, not both"},
         {"delete_range", "{}", "which keys?"},
-        {"delete_range", "{prefix='a', to='b'}", "not both"},
+        {"delete_range", "{prefix='a', to='b'}", "cannot be combined"},
         {"delete_range", "{prefix=1}", "prefix must be a string, not a number"},
     };
     for (size_t i = 0; i < sizeof bad / sizeof *bad; i++) {
@@ -182,7 +182,8 @@ static void key_metadata_tracks_modifications(void **ctx)
 static void set_can_preserve_value_or_lease(void **ctx)
 {
     struct host *h = *ctx;
-    assert_rejected(h, "kv", "set", "{key='a', keep_value=true}", ERR_NOT_FOUND, "could be kept");
+    assert_rejected(h, "kv", "set", "{key='a', keep_value=true}", ERR_NOT_FOUND,
+                    "cannot keep the value");
     assert_int_equal(apply(h, "kv", "lease_grant", "{ttl_ms=60000, id=-7}"), ERR_OK);
     assert_int_equal(apply(h, "kv", "set", "{key='a', value={1,{2}}, lease=-7}"), ERR_OK);
     assert_applies(h, "kv", "set", "{key='a', keep_value=true}",
@@ -286,7 +287,7 @@ static void transaction_runs_exactly_one_branch(void **ctx)
                    "succeeded=false}");
     assert_rejected(h, "kv", "txn",
                     "{compare={{key='a', version=0}}, ops={{op='set', key='a', value=1}}}",
-                    ERR_CONFLICT, "a comparison does not hold");
+                    ERR_CONFLICT, "comparison failed");
     /* All comparisons use the state from before the transaction. */
     assert_applies(h, "kv", "txn",
                    "{ops={{op='delete', key='a'}, {op='txn', compare={{key='a', version=2}}, "
@@ -297,7 +298,7 @@ static void transaction_runs_exactly_one_branch(void **ctx)
     snprintf(arguments, sizeof arguments,
              "(function() local t = {} for i = 1, 64 do t[i] = {op='get', key='a'} end "
              "return {ops={{op='txn', ops=t}, {op='txn', ops=t}}} end)()");
-    assert_rejected(h, "kv", "txn", arguments, ERR_REJECTED, "128 operations at most");
+    assert_rejected(h, "kv", "txn", arguments, ERR_REJECTED, "at most 128 operations");
 }
 
 static void set_keys(struct host *h)
@@ -365,7 +366,7 @@ static void range_is_deleted_whole_or_in_batches(void **ctx)
         assert_int_equal(apply(h, "kv", "set", arguments), ERR_OK);
     }
     assert_rejected(h, "kv", "delete_range", "{prefix='many/'}", ERR_TOO_LARGE,
-                    "more than 1000 keys; give a limit");
+                    "more than 1000 keys; set a limit");
     assert_int_equal(apply(h, "kv", "delete_range", "{prefix='many/', limit=1000}"), ERR_OK);
     assert_replies(h, "kv", "list", "{count_only=true}", "{count=3,index=1013}");
 }

@@ -166,7 +166,7 @@ static void keys_per_lease_are_limited(void **ctx)
         assert_int_equal(apply(h, "kv", "set", arguments), ERR_OK);
     }
     assert_rejected(h, "kv", "set", "{key='more', value=1, lease=2}", ERR_REJECTED,
-                    "a lease holds 1024 keys at most");
+                    "cannot attach more than 1024 keys");
     assert_int_equal(apply(h, "kv", "set", "{key='k7', value=2, lease=2}"), ERR_OK);
     assert_int_equal(apply(h, "kv", "lease_revoke", "{id=2}"), ERR_OK);
     assert_int_equal(query(h, "kv", "list", "{}"), ERR_OK);
@@ -185,15 +185,15 @@ static void fence_accepts_only_newest_token(void **ctx)
     assert_applies(h, "kv", "set", "{key='a', value=2, fence={name='disk', token=12}}",
                    "{index=24,version=24}");
     assert_rejected(h, "kv", "set", "{key='a', value=3, fence={name='disk', token=10}}", ERR_FENCED,
-                    "the token 10 of disk is not the newest: 12 is");
+                    "stale token 10 for fence disk: the current token is 12");
     assert_rejected(h, "kv", "delete", "{key='a', fence={name='disk', token=11}}", ERR_FENCED,
-                    "not the newest");
-    assert_rejected(h, "kv", "fence", "{name='disk', token=11}", ERR_FENCED, "not the newest");
+                    "stale token");
+    assert_rejected(h, "kv", "fence", "{name='disk', token=11}", ERR_FENCED, "stale token");
     assert_applies(h, "kv", "fence", "{name='other', token=1}", "{index=28}");
     assert_rejected(h, "kv", "txn",
                     "{ops={{op='set', key='b', value=1}, {op='delete', key='a', "
                     "fence={name='disk', token=1}}}}",
-                    ERR_FENCED, "not the newest");
+                    ERR_FENCED, "stale token");
     assert_rejected(h, "kv", "fence", "{name='', token=1}", ERR_REJECTED, "1 to 256 bytes");
     assert_rejected(h, "kv", "fence", "{name='x', token=0}", ERR_REJECTED, "positive integer");
 }
@@ -215,10 +215,10 @@ static void created_keys_are_in_log_order(void **ctx)
     assert_rejected(
         h, "kv", "txn",
         "{ops={{op='create', prefix='x', value=1}, {op='create', prefix='x', value=2}}}",
-        ERR_REJECTED, "already; a transaction creates one key under a prefix");
+        ERR_REJECTED, "already exists; a transaction can create only one key per prefix");
     assert_applies(h, "kv", "set", "{key='q/0000000000000008', value=1}", "{index=7,version=7}");
     assert_rejected(h, "kv", "create", "{prefix='q/', value=1}", ERR_REJECTED,
-                    "there is a key 'q/0000000000000008' already");
+                    "key 'q/0000000000000008' already exists");
 }
 
 static void bad_leases_are_rejected_with_a_reason(void **ctx)
@@ -227,13 +227,14 @@ static void bad_leases_are_rejected_with_a_reason(void **ctx)
     assert_rejected(h, "kv", "lease_grant", "{ttl_ms=99}", ERR_REJECTED,
                     "from 100 to 9000000000000");
     assert_rejected(h, "kv", "lease_grant", "{}", ERR_REJECTED, "ttl_ms must be an integer");
-    assert_rejected(h, "kv", "lease_keep", "{id='x'}", ERR_REJECTED, "named by its id");
+    assert_rejected(h, "kv", "lease_keep", "{id='x'}", ERR_REJECTED, "lease ID must be");
     assert_rejected(h, "kv", "set", "{key='a', value=1, lease='x'}", ERR_REJECTED,
-                    "named by its id");
+                    "lease ID must be");
     assert_applies(h, "kv", "lease_revoke", "{id=77}",
                    "{deleted=[],ended=true,index=6,revoked=false}");
     assert_replies(h, "kv", "lease", "{id=77}", "{index=6}");
-    assert_rejected(h, "kv", "lease_grant", "{ttl_ms=100, id=0}", ERR_REJECTED, "an integer but 0");
+    assert_rejected(h, "kv", "lease_grant", "{ttl_ms=100, id=0}", ERR_REJECTED,
+                    "a nonzero integer");
 }
 
 /* A client-chosen ID can collide with the index of a future entry. */
@@ -243,7 +244,7 @@ static void client_can_choose_lease_id(void **ctx)
     assert_applies(h, "kv", "lease_grant", "{ttl_ms=60000, id=4}",
                    "{deleted=[],id=4,index=2,ttl_ms=60000}");
     assert_rejected(h, "kv", "lease_grant", "{ttl_ms=60000, id=4}", ERR_EXISTS,
-                    "there is a lease 4 already");
+                    "lease 4 already exists");
     assert_applies(h, "kv", "lease_grant", "{ttl_ms=60000}",
                    "{deleted=[],id=6755399441055748,index=4,ttl_ms=60000}");
     assert_applies(h, "kv", "lease_grant", "{ttl_ms=60000}",

@@ -58,7 +58,7 @@ static void what_declare_rejects_is_a_mistake_of_the_settings(void **state)
     struct script_check_result c;
     assert_int_equal(check(DECLARE, bytes_of("\x82\xa3urn\xa1u\xa3url\xa0", 12), &c), ERR_INVALID);
     assert_true(c.declared && c.config_invalid && !c.blocked);
-    assert_error(&c, "config: there is no key 'urn', did you mean 'url'?\n"
+    assert_error(&c, "config: unknown key 'urn'; did you mean 'url'?\n"
                      "config: url must not be empty");
     buffer_close(&c.error);
     assert_int_equal(check(DECLARE, bytes_of("\x81\xa3url\xa1u", 7), &c), ERR_OK);

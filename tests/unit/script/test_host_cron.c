@@ -74,7 +74,7 @@ static void what_is_wrong_is_said(void **state)
     assert_said(&f, "invalid: invalid time zone name '../../etc/passwd'");
     assert_said(&f, "not_found: schedule has no occurrence before the year 10000");
     assert_said(&f, "in the years 0 to 9999");
-    assert_said(&f, "there is no option 'zone'; there is tz");
+    assert_said(&f, "unknown option 'zone'; expected tz");
     fixture_close(&f);
 }
 

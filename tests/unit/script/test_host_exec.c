@@ -83,11 +83,11 @@ static void what_cannot_be_run_is_an_error(void **state)
            "not_found: cannot run no-such-program: No such file or directory (not found in PATH)",
            "io: cannot run /etc/passwd: Permission denied",
            "not_found: cannot run true: cannot enter /no/such/place", "argv is empty",
-           "there is no option 'sdtout'", "unknown signal 'SIGTERM'", "without NUL bytes",
+           "unknown option 'sdtout'", "unknown signal 'SIGTERM'", "without NUL bytes",
            "t.lua:12: argv is empty", "t.lua:13: argv must be a string without NUL bytes",
            "t.lua:14: env name must not be empty or contain '='", "t.lua:15: unknown signal 'FOO'",
-           "t.lua:16: there is no stdout = 'capure'; did you mean 'capture'?",
-           "t.lua:17: stdin of mk.exec.spawn is true or false; process:write gives it text",
+           "t.lua:16: invalid stdout = 'capure'; did you mean 'capture'?",
+           "t.lua:17: stdin of mk.exec.spawn must be a boolean; use process:write",
            "t.lua:19: unknown signal 'BAR'", "t.lua:20: write(data): data must be a string",
            "t.lua:21: a time in ms is a number, not a string");
 }

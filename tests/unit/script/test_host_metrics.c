@@ -129,7 +129,7 @@ static void what_the_format_does_not_have_is_rejected(void **state)
     assert_said(&f, "invalid label 'a b'");
     assert_said(&f, "label value must be a string, number or boolean");
     assert_said(&f, "label must not contain NUL bytes");
-    assert_said(&f, "there is no option 'helpp'");
+    assert_said(&f, "unknown option 'helpp'");
     assert_said(&f, "option buckets must be a list of ascending numbers");
     assert_said(&f, "metric 'taken' is already registered as a gauge by application 'first'");
     assert_said(&f, "metric 'mine' is already registered as a gauge by application 'app'");

@@ -118,9 +118,9 @@ static void usage_error_raises_and_too_much_is_rejected(void **state)
             "for i = 1, 2 do task.spawn(function() mk.raft.barrier() end) end task.sleep(1)\n"
             "local r, e = mk.raft.barrier() log('third ' .. e.code)");
     run_for(&f, 2);
-    assert_said(&f, "sm and cmd are names");
+    assert_said(&f, "sm and cmd must be strings");
     assert_said(&f, "function");
-    assert_said(&f, "a key is a string");
+    assert_said(&f, "key must be a string");
     assert_said(&f, "big too_large");
     assert_said(&f, "third busy");
     fixture_close(&f);
@@ -196,23 +196,23 @@ static void a_mistake_is_named_at_the_line_of_the_script(void **state)
                 "try(function() task.sleep_until 'noon' end)\n"
                 "log('saved ' .. tostring(mk.saved))");
     assert_said(&f, "t.lua:3: cannot encode a function");
-    assert_said(&f, "t.lua:4: there is no option 'fenc'; did you mean 'fence'?");
-    assert_said(&f, "t.lua:5: read is a string, not a number");
-    assert_said(&f, "t.lua:6: there is no option 'red'; did you mean 'read'?");
-    assert_said(&f, "t.lua:7: a program is a list, { ");
-    assert_said(&f, "t.lua:8: a method is ");
-    assert_said(&f, "t.lua:9: there is no mk.whileleader; did you mean 'mk.while_leader'?");
-    assert_said(&f, "t.lua:10: there is no mk.kv.put; there are count, create, delete, "
+    assert_said(&f, "t.lua:4: unknown option 'fenc'; did you mean 'fence'?");
+    assert_said(&f, "t.lua:5: read must be a string, got number");
+    assert_said(&f, "t.lua:6: unknown option 'red'; did you mean 'read'?");
+    assert_said(&f, "t.lua:7: argv must be a list such as { ");
+    assert_said(&f, "t.lua:8: method must be ");
+    assert_said(&f, "t.lua:9: unknown field mk.whileleader; did you mean 'mk.while_leader'?");
+    assert_said(&f, "t.lua:10: unknown field mk.kv.put; expected one of count, create, delete, "
                     "delete_range, fence, get, list, protect, set, txn, watch");
-    assert_said(&f, "t.lua:11: every(ms, fn): ms is a number above 0, not 5s");
-    assert_said(&f, "t.lua:12: with(name, opts, fn): fn is a function, not a table");
-    assert_said(&f, "t.lua:13: there is no read = 'locl'; did you mean 'local'?");
-    assert_said(&f, "t.lua:14: there is no read = 'bogus'; there are linearizable, lease, local");
-    assert_said(&f, "t.lua:15: there is no option 'timeout'; did you mean 'timeout_ms'?");
-    assert_said(&f, "t.lua:16: there is no option 'timeout'; did you mean 'timeout_ms'?");
-    assert_said(&f, "t.lua:17: there is no option 'timeout'; did you mean 'timeout_ms'?");
-    assert_said(&f, "t.lua:18: there is no option 'red'; did you mean 'read'?");
-    assert_said(&f, "t.lua:19: ttl_ms is a time in ms, an integer");
+    assert_said(&f, "t.lua:11: every(ms, fn): ms must be a positive number, got 5s");
+    assert_said(&f, "t.lua:12: with(name, opts, fn): fn must be a function, got table");
+    assert_said(&f, "t.lua:13: invalid read = 'locl'; did you mean 'local'?");
+    assert_said(&f, "t.lua:14: invalid read = 'bogus'; expected one of linearizable, lease, local");
+    assert_said(&f, "t.lua:15: unknown option 'timeout'; did you mean 'timeout_ms'?");
+    assert_said(&f, "t.lua:16: unknown option 'timeout'; did you mean 'timeout_ms'?");
+    assert_said(&f, "t.lua:17: unknown option 'timeout'; did you mean 'timeout_ms'?");
+    assert_said(&f, "t.lua:18: unknown option 'red'; did you mean 'read'?");
+    assert_said(&f, "t.lua:19: ttl_ms must be an integer");
     assert_said(&f, "t.lua:20: next(after_ms): after_ms must be an integer Unix time in ms");
     assert_said(&f, "t.lua:21: cron expression must be a string");
     assert_said(&f, "t.lua:22: a time in ms is a number, not a string");
@@ -363,8 +363,8 @@ static void the_configuration_is_read_and_declared(void **state)
     assert_int_equal(script_host_load(f.host, &app, NULL), ERR_OK);
     settle(&f);
     assert_said(&f, "unild");
-    assert_said(&f, "config: there is no key 'web', did you mean 'webb'?");
-    assert_said(&f, "config: web must be string, it is table");
+    assert_said(&f, "config: unknown key 'web'; did you mean 'webb'?");
+    assert_said(&f, "config: web must be string, got table");
     assert_said(&f, "config: web.port is missing");
     assert_said(&f, "port 80");
     fixture_close(&f);
@@ -404,14 +404,14 @@ static void all_mistakes_are_told_at_once(void **state)
         "  port = { type = 'integer' } }";
     declared(schema,
              "{ jobs = { { name = 'a', argv = { 1, 'b' } }, { nam = 'b' } }, prt = 1, port = 'x' }",
-             "config: there is no key 'prt', did you mean 'port'?\n"
-             "config: jobs[1].argv[1] must be string, it is integer\n"
+             "config: unknown key 'prt'; did you mean 'port'?\n"
+             "config: jobs[1].argv[1] must be string, got integer\n"
              "config: jobs[1].name: aa\n"
-             "config: there is no key 'jobs[2].nam', did you mean 'name'?\n"
-             "config: port must be integer, it is string");
+             "config: unknown key 'jobs[2].nam'; did you mean 'name'?\n"
+             "config: port must be integer, got string");
     declared("{ a = { type = 'table', items = { type = 'string' } } }",
              "{ a = { 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12 } }",
-             "config: a[10] must be string, it is integer\nconfig: and 2 more");
+             "config: a[10] must be string, got integer\nconfig: and 2 more");
 }
 
 static void a_mistake_in_a_list_or_a_map_is_named_with_its_path(void **state)
@@ -426,38 +426,38 @@ static void a_mistake_in_a_list_or_a_map_is_named_with_its_path(void **state)
         "      env = { type = 'table', values = { type = 'string' } } } } } }";
     declared(schema, "{ jobs = { { name = 'a', argv = { 'b' }, env = { c = 'd' } } } }", "fine");
     declared(schema, "{ jobs = { { name = 'a' }, { nam = 'b' } } }",
-             "config: there is no key 'jobs[2].nam', did you mean 'name'?");
+             "config: unknown key 'jobs[2].nam'; did you mean 'name'?");
     declared(schema, "{ jobs = { { name = 'a', banana = 1 } } }",
-             "config: there is no key 'jobs[1].banana', there are argv, env, name");
+             "config: unknown key 'jobs[1].banana'; expected one of argv, env, name");
     declared(schema, "{ jobs = { { argv = { 'b' } } } }", "config: jobs[1].name is missing");
     declared(schema, "{ jobs = { { name = 'a', argv = { 'b', 3 } } } }",
-             "config: jobs[1].argv[2] must be string, it is integer");
+             "config: jobs[1].argv[2] must be string, got integer");
     declared(schema, "{ jobs = { { name = 'a', argv = {} } } }",
-             "config: jobs[1].argv must have at least 1 element, it has 0");
+             "config: jobs[1].argv must have at least 1 element, got 0");
     declared(schema, "{ jobs = { { name = 'a', argv = { x = 'b' } } } }",
-             "config: jobs[1].argv must be a list, it has the key 'x'");
+             "config: jobs[1].argv must be a list, but has the key 'x'");
     declared(schema, "{ jobs = { { name = 'a' }, x = { name = 'b' } } }",
-             "config: jobs must be a list, it has the key 'x'");
-    declared(schema, "{ jobs = 'a' }", "config: jobs must be a list, it is string");
+             "config: jobs must be a list, but has the key 'x'");
+    declared(schema, "{ jobs = 'a' }", "config: jobs must be a list, got string");
     declared(schema, "{ jobs = { { name = 'a', env = { c = 1 } } } }",
-             "config: jobs[1].env.c must be string, it is integer");
+             "config: jobs[1].env.c must be string, got integer");
     declared(schema, "{ jobs = { { name = 'a', env = { 'c' } } } }",
-             "config: jobs[1].env must have names as keys, it has 1");
+             "config: jobs[1].env must have string keys, got 1");
     declared(schema, "{ jobs = { { name = 'x' } } }", "config: jobs[1]: x is taken");
     declared("{ a = { type = 'string', min = 1, max = 3 } }", "{ a = '' }",
              "config: a must not be empty");
     declared("{ a = { type = 'string', min = 1, max = 3 } }", "{ a = 'four' }",
-             "config: a must have at most 3 bytes, it has 4");
+             "config: a must have at most 3 bytes, got 4");
     declared("{ a = { type = 'table', items = { type = 'strong' } } }", "{ a = { 1 } }",
              "declare: a[] needs a type");
     declared("{ a = { type = 'table', items = { type = 'string', requird = true } } }", "{}",
-             "declare: the rule of a[] has no 'requird', did you mean 'required'?");
+             "declare: a[] has unknown attribute 'requird'; did you mean 'required'?");
     declared("{ a = { type = 'boolean', min = 1 } }", "{ a = true }",
-             "declare: a has min or max, which are for numbers, strings and lists");
+             "declare: a: min and max apply only to numbers, strings and lists");
     declared("{ a = { type = 'table', max = 2, items = { type = 'integer' } } }",
-             "{ a = { 1, 2, 3 } }", "config: a must have at most 2 elements, it has 3");
+             "{ a = { 1, 2, 3 } }", "config: a must have at most 2 elements, got 3");
     declared("{ a = { type = 'number', max = 2 } }", "{ a = 2.5 }",
-             "config: a must be at most 2, it is 2.5");
+             "config: a must be at most 2, got 2.5");
 }
 
 static void names_and_environments_are_of_their_format(void **state)
@@ -465,17 +465,18 @@ static void names_and_environments_are_of_their_format(void **state)
     (void)state;
     const char *name = "{ a = { type = 'string', format = 'name' } }";
     declared(name, "{ a = 'back-up_2.x' }", "fine");
-    declared(name, "{ a = 'a/b' }", "config: a: a name has letters, digits, '_', '-' and '.'");
-    declared(name, "{ a = '' }", "config: a: a name has letters");
+    declared(name, "{ a = 'a/b' }",
+             "config: a: name must contain only letters, digits, '_', '-' and '.'");
+    declared(name, "{ a = '' }", "config: a: name must contain only letters");
     const char *env = "{ a = { type = 'table', values = { type = 'string' }, "
                       "format = 'environment' } }";
     declared(env, "{ a = { PATH = '/bin' } }", "fine");
-    declared(env, "{ a = { ['B=C'] = 'd' } }", "config: a: 'B=C' is no name of a variable");
-    declared(env, "{ a = { [''] = 'd' } }", "config: a: '' is no name of a variable");
+    declared(env, "{ a = { ['B=C'] = 'd' } }", "config: a: invalid variable name 'B=C'");
+    declared(env, "{ a = { [''] = 'd' } }", "config: a: invalid variable name ''");
     declared("{ a = { type = 'string', format = 'nam' } }", "{}",
-             "declare: a has the format 'nam', which is none of environment, name");
+             "declare: a: format 'nam' is not one of environment, name");
     declared("{ a = { type = 'string', format = 'environment' } }", "{}",
-             "declare: a has the format 'environment', which is for a table");
+             "declare: a: format 'environment' is only valid for a table");
 }
 
 static void what_is_unique_is_so_or_names_its_twin(void **state)
@@ -485,14 +486,14 @@ static void what_is_unique_is_so_or_names_its_twin(void **state)
                         "fields = { name = { type = 'string' } } } } }";
     declared(named, "{ jobs = { { name = 'a' }, { name = 'b' }, {}, {} } }", "fine");
     declared(named, "{ jobs = { { name = 'b' }, { name = 'a' }, { name = 'a' } } }",
-             "config: jobs[3].name must be unique, jobs[2].name is 'a' too");
+             "config: jobs[3].name must be unique, but jobs[2].name is also 'a'");
     declared("{ a = { type = 'table', unique = true, items = { type = 'integer' } } }",
              "{ a = { 3, 4, 3 } }", "config: a[3] must be unique, a[1] is '3' too");
     declared("{ a = { type = 'table', unique = 'nam', items = { type = 'table', "
              "fields = { name = { type = 'string' } } } } }",
-             "{}", "declare: a has unique, which is true, or a field of its items");
-    declared("{ a = { type = 'table', unique = true } }", "{}", "declare: a has unique, which");
-    declared("{ a = { type = 'string', unique = 'b' } }", "{}", "declare: a has unique, which");
+             "{}", "declare: a: unique must be true or a field name of the list items");
+    declared("{ a = { type = 'table', unique = true } }", "{}", "declare: a: unique must be");
+    declared("{ a = { type = 'string', unique = 'b' } }", "{}", "declare: a: unique must be");
 }
 
 /* ---- commits --------------------------------------------------------------------------------- */

@@ -221,10 +221,10 @@ static void with_timeout_returns_when_all_in_it_has_ended(void **state)
            "limited(function() task.spawn(slow, 200, 'left') task.sleep(9) return 'done' end)\n"
            "limited(function() task.spawn(slow, 200, 'other') task.sleep(9) error('no', 0) end)\n"
            "limited(function() pcall(task.sleep, 99) error('instead', 0) end)",
-           3000, "itself at 1150", "child at 1350", "it took longer than 50 ms at 1350",
-           "left at 1559", "done at 1559", "other at 1768", "no at 1768",
+           3000, "itself at 1150", "child at 1350", "timed out after 50 ms at 1350", "left at 1559",
+           "done at 1559", "other at 1768", "no at 1768",
            "err=instead traceback=\"stack traceback:\\n\\t[C]: in function 'error'\\n\\ttest.lua:",
-           "it took longer than 50 ms at 1818");
+           "timed out after 50 ms at 1818");
 }
 
 static void with_timeout_waits_no_longer_than_unwinding_may_take(void **state)
@@ -238,9 +238,8 @@ static void with_timeout_waits_no_longer_than_unwinding_may_take(void **state)
                 "  task.with_timeout(1e6, slow, 300, 'called')\n"
                 "end)\n"
                 "task.sleep(1) t:cancel()",
-           20000, "it took longer than 50 ms at 6050", "killed: did not exit in time",
-           "done at 11059", "canceled: killed: exceeded the CPU time limit", "its caller at 11",
-           "called at 11");
+           20000, "timed out after 50 ms at 6050", "killed: did not exit in time", "done at 11059",
+           "canceled: killed: exceeded the CPU time limit", "its caller at 11", "called at 11");
 }
 
 static void map_keeps_the_order_and_the_limit(void **state)

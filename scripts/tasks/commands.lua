@@ -1,5 +1,5 @@
--- moonkeeper tasks: what is given to the script tasks. A task is a key, and so is what each node offers
--- (scripts/README.md): these verbs read and write them. They run in the process of the command line.
+-- The `moonkeeper tasks` subcommands. They run in the client process and communicate with the
+-- bundled script through its keys (see scripts/README.md).
 local cli = require "cli"
 local mk = require "moonkeeper"
 local kinds = require "tasks.kinds"
@@ -7,16 +7,16 @@ local tables = require "tasks.tables"
 
 local ID_DIGITS, ATTEMPTS = 16, 20
 local STATES = { "queued", "assigned", "running", "done", "failed", "canceled" }
-local PREFIX = { "prefix", "KEY", "of the script's keys (tasks)" }
+local PREFIX = { "prefix", "KEY", "key prefix of the script (default: tasks)" }
 
 local function prefix_of(flags) return flags.prefix or "tasks" end
 
--- As people are shown it, and may type it: "2a" for tasks/task/000000000000002a.
+-- Returns the display ID: "2a" for tasks/task/000000000000002a.
 local function short_id(key) return (key:match("[^/]*$"):gsub("^0+(.)", "%1")) end
 
 local function key_of(id, flags)
   if not id:match "^[0-9a-f]+$" or #id > ID_DIGITS then
-    cli.misuse(('"%s" is no id of a task; moonkeeper tasks list shows them'):format(id))
+    cli.misuse(('invalid task ID "%s"; see moonkeeper tasks list'):format(id))
   end
   return prefix_of(flags) .. "/task/" .. ("0"):rep(ID_DIGITS - #id) .. id
 end
@@ -24,15 +24,15 @@ end
 local function fetch(id, flags)
   local task = cli.query("kv", "get", { key = key_of(id, flags) })
   if not task.version then
-    cli.fail("not_found", "there is no task " .. id, "moonkeeper tasks list")
+    cli.fail("not_found", "no such task: " .. id, "moonkeeper tasks list")
   end
   return task
 end
 
 -- ---- submit --------------------------------------------------------------------------------------
 
--- Does some node have this in its list? Else that is reported.
-local function check_offer(offers, field, what, name)
+-- Fails with a suggestion unless some node offers the given kind or label.
+local function check_offer(offers, field, message, name)
   local known = {}
   for _, item in ipairs(offers) do
     for _, offered in ipairs(type(item.value) == "table" and item.value[field] or {}) do
@@ -42,25 +42,24 @@ local function check_offer(offers, field, what, name)
   if known[name] then return end
   local names = tables.sorted_keys(known)
   local nearest = cli.nearest(name, names)
-  cli.fail("not_found", ('%s "%s"; %s'):format(what, name,
+  cli.fail("not_found", ('%s "%s"; %s'):format(message, name,
     nearest and ('did you mean "%s"?'):format(nearest)
-    or names[1] and "there are " .. table.concat(names, ", ") or "there are none"))
+    or names[1] and "available: " .. table.concat(names, ", ") or "none are configured"))
 end
 
 local function check_offers(task, flags)
   local offers = cli.list(prefix_of(flags) .. "/node/")
   if not offers[1] then
-    cli.fail("not_found", "no node runs the script tasks",
-      'an application { script = "bundled:tasks" } in the configuration of the nodes; '
-      .. "moonkeeper dev -c conf/tasks.lua shows it")
+    cli.fail("not_found", "no node is running the tasks script",
+      'add { script = "bundled:tasks" } to apps, or try: moonkeeper dev -c conf/tasks.lua')
   end
-  if task.kind then check_offer(offers, "kinds", "there is no kind", task.kind) end
+  if task.kind then check_offer(offers, "kinds", "unknown kind", task.kind) end
   if task.label then check_offer(offers, "labels", "no node has the label", task.label) end
 end
 
 local function submit(args, flags, is_command)
   if not is_command and #args > 1 then
-    cli.misuse(("one KIND, or a program after --: tasks submit -- %s ..."):format(args[1]))
+    cli.misuse(("expected one KIND, or a command after --: tasks submit -- %s ..."):format(args[1]))
   end
   local task = {
     state = "queued", attempt = 0, label = flags.label, exclusive = flags.exclusive, movable = flags.movable,
@@ -68,16 +67,16 @@ local function submit(args, flags, is_command)
   }
   if flags.retries then
     task.retries = flags.retries:match "^%d+$" and #flags.retries < 10 and math.tointeger(flags.retries)
-      or cli.misuse(('--retries is "%s"; it must be a whole number'):format(flags.retries))
+      or cli.misuse(('--retries must be a non-negative integer, got "%s"'):format(flags.retries))
   end
   local limit = flags["run-timeout"]
   if limit then
     task.timeout_ms = cli.duration(limit)
-      or cli.misuse(('--run-timeout is "%s"; it must be a time: 500ms, 30s, 5m'):format(limit))
+      or cli.misuse(('--run-timeout must be a duration such as 30s or 5m, got "%s"'):format(limit))
   end
   if flags.args then
-    local value, why = cli.json(flags.args)
-    if why then cli.misuse("--args: " .. why) end
+    local value, err = cli.json(flags.args)
+    if err then cli.misuse("--args: " .. err) end
     task.args = value
   end
   check_offers(task, flags)
@@ -87,11 +86,11 @@ end
 
 -- ---- list ----------------------------------------------------------------------------------------
 
--- What went wrong; of a program that says nothing else, how it ended.
+-- Returns the task's error message, falling back to its exit status.
 local function describe_error(task)
   if type(task.error) == "string" then return task.error end
   if task.state == "done" then return "" end
-  if type(task.signal) == "string" then return "ended by signal " .. task.signal end
+  if type(task.signal) == "string" then return "terminated by signal " .. task.signal end
   return math.type(task.code) == "integer" and task.code ~= 0 and "exit code " .. task.code or ""
 end
 
@@ -108,7 +107,7 @@ local function text(value) return type(value) == "string" and value or "" end
 local function list_tasks(_, flags)
   if flags.state and not tables.has(STATES, flags.state) then
     local nearest = cli.nearest(flags.state, STATES)
-    cli.misuse(('--state is "%s"; it must be queued, assigned, running, done, failed or canceled%s'):format(
+    cli.misuse(('invalid --state "%s": use queued, assigned, running, done, failed or canceled%s'):format(
       flags.state, nearest and "; did you mean " .. nearest .. "?" or ""))
   end
   local tasks, rows = mk.array {}, {}
@@ -127,7 +126,7 @@ local function list_tasks(_, flags)
   elseif cli.output == "simple" then
     for _, task in ipairs(tasks) do print(task.id) end
   else
-    cli.table("ID|STATE|NODE|>ATTEMPT|WHAT|ERROR", rows)
+    cli.table("ID|STATE|NODE|>ATTEMPT|COMMAND|ERROR", rows)
   end
 end
 
@@ -135,95 +134,92 @@ end
 
 local function show(args, flags) cli.print(fetch(args[1], flags).value) end
 
--- A task goes from state to state while it is looked at: again, then. Returns the state it was in.
-local function change(id, flags, refused, new_value)
+-- Updates a task with compare-and-swap, retrying on conflicts. Returns its previous state.
+local function update_task(id, flags, invalid_states, new_value)
   for _ = 1, ATTEMPTS do
     local task = fetch(id, flags)
     local state = task.value.state
-    if refused[state] then cli.fail("conflict", ("the task %s is %s already"):format(id, state)) end
+    if invalid_states[state] then cli.fail("conflict", ("task %s is already %s"):format(id, state)) end
     local args = { key = key_of(id, flags), value = new_value(task.value), if_version = task.version }
     if cli.try("kv", "set", args) then return state end
   end
-  cli.fail("conflict", "the task " .. id .. " changes all the time")
+  cli.fail("conflict", "cannot update task " .. id .. ": too many concurrent changes")
 end
 
-local function say(words)
+local function report(words)
   if cli.output == "table" then print(words) end
 end
 
 local function cancel(args, flags)
-  local state = change(args[1], flags, { done = true, failed = true }, function(task)
+  local state = update_task(args[1], flags, { done = true, failed = true }, function(task)
     task.cancel = true
     return task
   end)
-  say((state == "assigned" or state == "running") and "it is being stopped" or "canceled")
+  report((state == "assigned" or state == "running") and "stopping" or "canceled")
 end
 
--- The record as it was submitted: what attempts have left is gone, but for their number.
+-- Returns the task as originally submitted, keeping only the attempt counter from earlier runs.
 local function as_submitted(task)
-  local anew = { state = "queued" }
+  local fresh = { state = "queued" }
   local function keep(name)
-    if task[name] ~= mk.null then anew[name] = task[name] end
+    if task[name] ~= mk.null then fresh[name] = task[name] end
   end
   for name in pairs(kinds.rule.fields) do keep(name) end
   keep "kind"
   keep "args"
   keep "attempt"
-  return anew
+  return fresh
 end
 
 local function retry(args, flags)
-  change(args[1], flags, { queued = true, assigned = true, running = true }, as_submitted)
-  say "queued"
+  update_task(args[1], flags, { queued = true, assigned = true, running = true }, as_submitted)
+  report "queued"
 end
 
 return {
   synopsis = "tasks submit|list|show|cancel|retry ...",
-  about = "Tasks of the bundled script tasks, which the leader gives to the nodes.",
+  about = "Manage the task queue of the bundled tasks script.",
   {
     name = "submit", full = "tasks submit", arguments = "KIND", min = 1, max = 4096, run = submit,
-    summary = "have a task run, of a kind or of any program",
+    summary = "submit a task",
     synopsis = "tasks submit KIND | tasks submit -- COMMAND [ARG...]",
-    about = "Have a task run on one of the nodes: one of a KIND that the settings have, or any program. "
-      .. "Prints its id.",
+    about = "Submit a task of a configured KIND, or an arbitrary command, and print its ID.",
     flags = {
-      { "label", "LABEL", "only on nodes that have it" },
-      { "exclusive", false, "never twice at once, whatever happens" },
-      { "movable", false, "may be stopped and started elsewhere to spread the load" },
-      { "retries", "N", "try again so often when it fails, or its node dies" },
-      { "run-timeout", "TIME", "stop it when it takes longer" },
-      { "args", "JSON", "for a handler; TASK_ARGS of a program" },
+      { "label", "LABEL", "run only on nodes with this label" },
+      { "exclusive", false, "hold a lock so that attempts never overlap" },
+      { "movable", false, "allow restarting the task on another node to balance load" },
+      { "retries", "N", "number of retries after a task or node failure" },
+      { "run-timeout", "TIME", "time limit per attempt" },
+      { "args", "JSON", "arguments for the handler, or TASK_ARGS for a program" },
       PREFIX,
     },
   },
   {
     name = "list", full = "tasks list", arguments = "", run = list_tasks,
-    summary = "those that wait, run, or are over",
+    summary = "list tasks",
     synopsis = "tasks list",
-    about = "The tasks that wait, run, or are over, oldest first. With -o json: a list of all that is "
-      .. "known of each.",
-    flags = { { "state", "STATE", "only those" }, PREFIX },
+    about = "List queued, running and finished tasks, oldest first. Use -o json for the full records.",
+    flags = { { "state", "STATE", "list only tasks in this state" }, PREFIX },
   },
   {
     name = "show", full = "tasks show", arguments = "ID", min = 1, run = show,
-    summary = "all that is known of one",
+    summary = "show the details of a task",
     synopsis = "tasks show ID",
-    about = "All that there is to know about a task: its state, attempts, output, result.",
+    about = "Show the state, attempts, output and result of a task.",
     flags = { PREFIX },
   },
   {
     name = "cancel", full = "tasks cancel", arguments = "ID", min = 1, run = cancel,
-    summary = "stop it, or keep it from running",
+    summary = "cancel a queued or running task",
     synopsis = "tasks cancel ID",
-    about = "Stop a task, or keep it from running. Exits with 6 when it is over already.",
+    about = "Cancel a queued or running task. Exits with status 6 if the task has already finished.",
     flags = { PREFIX },
   },
   {
     name = "retry", full = "tasks retry", arguments = "ID", min = 1, run = retry,
-    summary = "try one again that is over",
+    summary = "requeue a finished task",
     synopsis = "tasks retry ID",
-    about = "Have a task tried again that is over, with all its retries. Exits with 6 when it is not "
-      .. "over yet.",
+    about = "Requeue a finished task and reset its retries. Exits with status 6 if it has not finished.",
     flags = { PREFIX },
   },
 }

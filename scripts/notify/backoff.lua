@@ -1,0 +1,84 @@
+-- Replicated retry state, which lets a new leader continue the backoff of its predecessor. Each
+-- attempt is recorded before it starts, so that it counts even if it crashes the leader.
+local mk = require "moonkeeper"
+
+local RETRY_MS = 100
+local LOST_MAX = 5 -- leader failures after which an event is abandoned
+
+local Backoff = {}
+Backoff.__index = Backoff
+
+local backoff = {}
+
+local function clamp(value, min, max)
+  return math.type(value) == "integer" and math.max(min, math.min(value, max)) or min
+end
+
+-- Loads the retry state at the start of a leadership.
+function backoff.new(lead, settings, key, process)
+  local self = setmetatable({ lead = lead, settings = settings, key = key, process = process,
+    pause_ms = settings.retry_ms, -- delay after the next failure
+    until_ms = 0, -- earliest next attempt, in cluster time
+    id = nil, lost = 0, -- current event and its number of leader failures
+    is_trying = false }, Backoff)
+  local record = self:fetch()
+  if type(record) ~= "table" then return self end
+  self.pause_ms = clamp(record.pause_ms, settings.retry_ms, settings.retry_max_ms)
+  self.id, self.lost = record.id, clamp(record.lost, 0, LOST_MAX)
+  local was_lost = record.state == "trying" and record.process ~= process
+  if was_lost then
+    self.lost, self.pause_ms = self.lost + 1, math.min(self.pause_ms * 2, settings.retry_max_ms)
+  end
+  if was_lost or record.state == "waiting" then
+    self.until_ms = clamp(record.until_ms, 0, mk.time.cluster_time_ms() + settings.give_up_ms)
+  end
+  return self
+end
+
+function Backoff:fetch()
+  while true do
+    local record, err = mk.kv.get(self.key)
+    if record ~= nil or type(err) ~= "table" then return record end
+    self.lead:check()
+    mk.task.sleep(RETRY_MS)
+  end
+end
+
+function Backoff:write(state, wait_ms)
+  local record = { state = state, id = self.id, lost = self.lost, pause_ms = self.pause_ms,
+    until_ms = mk.time.cluster_time_ms() + wait_ms, process = self.process }
+  while not mk.kv.set(self.key, record, { fence = self.lead.token, reserve = true, timeout_ms = 2000 }) do
+    self.lead:check()
+    mk.task.sleep(RETRY_MS)
+  end
+end
+
+-- Records the start of an attempt. Returns false if the event has caused too many leader failures.
+function Backoff:begin(id)
+  if self.id ~= id then self.id, self.lost = id, 0 end
+  if self.lost >= LOST_MAX then return false end
+  self:write("trying", self.pause_ms)
+  self.is_trying = true
+  return true
+end
+
+-- Resets the backoff after an event is finished. The outbox deletes the replicated key.
+function Backoff:reset()
+  self.is_trying, self.pause_ms, self.id, self.lost = false, self.settings.retry_ms, nil, 0
+end
+
+-- Records a failure and returns the retry delay. after_ms is the receiver's Retry-After value.
+function Backoff:failed(after_ms)
+  self.is_trying, self.lost = false, 0
+  local wait_ms = math.max(self.pause_ms, math.min(after_ms or 0, self.settings.give_up_ms))
+  self.pause_ms = math.min(self.pause_ms * 2, self.settings.retry_max_ms)
+  self:write("waiting", wait_ms)
+  return wait_ms
+end
+
+-- Refunds an attempt that was interrupted by the end of the leadership.
+function Backoff:close()
+  if self.is_trying then self:write("stopped", 0) end
+end
+
+return backoff

@@ -1,0 +1,64 @@
+-- Records the events that this node observes in the replicated outbox.
+local mk = require "moonkeeper"
+local events = require "notify.events"
+local receiver = require "notify.receiver"
+
+local collector = {}
+
+-- Retries until the event is recorded. Followers wait briefly because the leader usually records it
+-- first. Events below the watermark are skipped, since a restarted node replays membership events.
+local function record(settings, keys, event)
+  if not mk.raft.is_leader() then mk.task.sleep(math.random(20, 60)) end
+  while not mk.kv.get(keys.events .. event.id, { read = "local" }) do
+    local trimmed, err = mk.kv.get(keys.trimmed)
+    local number = event.details.index or event.term
+    if trimmed and number <= (event.details.index and trimmed.index or trimmed.term) then return end
+    if trimmed or not err then
+      local _, reason = mk.kv.set(keys.events .. event.id, event, { if_version = 0, reserve = true })
+      if not reason or reason.code == "conflict" then return end
+    end
+    mk.task.sleep(settings.retry_ms)
+  end
+end
+
+-- Delivers quorum_lost directly, because it cannot be committed without a quorum. Retries until the
+-- receiver accepts it (returns true) or a leader can take over (returns false).
+local function deliver_directly(settings, event)
+  local pause_ms = settings.retry_ms
+  while true do
+    local accepted, reason, after_ms = receiver.send(settings, event, 0)
+    if accepted then return true end
+    local wait_ms = math.max(pause_ms, after_ms or 0)
+    mk.log.warn("notify: delivery failed", { id = event.id, reason = reason, retry_in_ms = wait_ms })
+    mk.task.sleep(wait_ms)
+    if (mk.raft.status().leader_id or "") ~= "" then return false end
+    pause_ms = math.min(pause_ms * 2, settings.retry_max_ms)
+  end
+end
+
+-- Starts recording the configured event types. `keys` contains events (a prefix) and trimmed.
+function collector.start(settings, keys)
+  local queue, urgent = mk.task.channel(1000), mk.task.channel(10)
+  for _, name in ipairs(settings.events) do
+    local replay = name == "leader_elected" or name == "term_change" or nil
+    -- The regular queue can be blocked waiting for a quorum.
+    local channel = name == "quorum_lost" and urgent or queue
+    mk.on(name, function(ev) channel:send(events.describe(ev)) end, { name = "notify", replay = replay })
+  end
+  mk.task.spawn(function()
+    local sent_ms = -settings.window_ms
+    while true do
+      local event = urgent:recv()
+      local is_due = mk.time.now_ms() - sent_ms >= settings.window_ms -- at most once per window
+      if is_due and deliver_directly(settings, event) then
+        sent_ms, event.state, event.finished_ms = mk.time.now_ms(), "accepted", mk.time.wall_ms()
+      end
+      queue:send(event)
+    end
+  end)
+  mk.task.spawn(function()
+    while true do record(settings, keys, queue:recv()) end
+  end)
+end
+
+return collector

@@ -1,0 +1,39 @@
+-- Repeated leader failures may be caused by any worker that was starting at the time. Suspect
+-- workers are therefore started one at a time, so that only the faulty one is suspended.
+local mk = require "moonkeeper"
+
+local SUSPECT_LOSSES = 2
+local WAIT_MAX_MS = 60000 -- keeps a failing worker from blocking the others indefinitely
+
+local probation = { trying = {}, waiting = {}, changed = mk.task.event() }
+
+-- Returns true if this worker can start now. Workers with fewer losses go first.
+local function is_next(name, losses)
+  if next(probation.trying) then return false end
+  for other, other_losses in pairs(probation.waiting) do
+    if other_losses < losses or other_losses == losses and other < name then return false end
+  end
+  return true
+end
+
+-- Waits until the worker can start. It stays on probation until probation.finish(name) is called.
+function probation.begin(name, losses)
+  local until_ms = mk.time.now_ms() + WAIT_MAX_MS
+  mk.task.defer(function() probation.finish(name) end)
+  if losses >= SUSPECT_LOSSES then
+    probation.waiting[name] = losses
+    while not is_next(name, losses) and mk.time.now_ms() < until_ms do
+      probation.changed:clear()
+      probation.changed:wait(until_ms - mk.time.now_ms())
+    end
+    probation.waiting[name] = nil
+  end
+  probation.trying[name] = true
+end
+
+function probation.finish(name)
+  probation.trying[name], probation.waiting[name] = nil, nil
+  probation.changed:set()
+end
+
+return probation
