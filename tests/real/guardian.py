@@ -132,7 +132,7 @@ class ForcedShutdown(unittest.TestCase):
                 wait_until(lambda: has_logged("held up"), 10, "the hook")
                 node.process.terminate()
                 node.process.wait(10)
-                self.assertTrue(has_logged("second SIGTERM received; stopping immediately"))
+                self.assertTrue(has_logged("second stop signal received; stopping immediately"))
 
 
 class Systemd(unittest.TestCase):

@@ -26,7 +26,7 @@ mk.log.info("all asked")
 
 CONFIG = """
 return { cluster = "https", id = "n1", members = { { id = "n1", peer = "127.0.0.1:%d" } },
-  client = "127.0.0.1:%d", http = false, data_dir = "%s/data",
+  client = "127.0.0.1:%d", http = false, data_dir = "%s",
   apps = { { name = "ask", script = "%s/ask.lua", config = { urls = { %s } } } } }
 """
 
@@ -101,7 +101,9 @@ class Https(unittest.TestCase):
         with open(os.path.join(self.directory, "ask.lua"), "w") as f:
             f.write(SCRIPT)
         with open(config, "w") as f:
-            f.write(CONFIG % (reserve_port(), reserve_port(), self.directory, self.directory,
+            # A node that reuses its data directory with a new peer port would be quarantined.
+            data_dir = tempfile.mkdtemp(dir=self.directory)
+            f.write(CONFIG % (reserve_port(), reserve_port(), data_dir, self.directory,
                               ", ".join(f'"{url}"' for url in urls)))
         log = os.path.join(self.directory, "log")
         with open(log, "wb") as f:
