@@ -119,9 +119,16 @@ static bool victim_knows_leader(struct cluster *c, void *arg)
  * Waits for the new link and returns the bytes sent meanwhile, which depend only on that delay. */
 static uint64_t wait_for_reconnect(struct large *x)
 {
+    uint64_t start_us = world_now_us(cluster_world(x->c));
     uint64_t before = chunk_bytes_sent(x);
     assert_true(until(x->c, victim_knows_leader, x, 20 * SECOND));
-    return chunk_bytes_sent(x) - before;
+    const struct node *n = sim_process_node(cluster_host(x->c, x->victim));
+    uint64_t timeouts =
+        (world_now_us(cluster_world(x->c)) - start_us) / raft_stall_timeout_us(&n->options.raft);
+    uint64_t sent = chunk_bytes_sent(x) - before;
+    /* One window of four chunks, then one chunk per timeout. */
+    assert_in_range(sent / CHUNK_BYTES, 0, 4 + timeouts);
+    return sent;
 }
 
 static void restart_at_each_chunk(enum sim_end how, uint64_t wasted_bytes_max)
