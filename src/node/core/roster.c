@@ -26,6 +26,14 @@ const struct membership *roster_members(const struct node *n)
     return raft_pos_before(committed, n->roster.received.pos) ? &n->roster.received.members : NULL;
 }
 
+/* Returns true if the log may list members whose removal the roster no longer records. */
+static bool log_may_predate_removals(const struct node *n)
+{
+    const struct roster *received = &n->roster.received;
+    return received->members.removed_count == MEMBERSHIP_REMOVED_MAX &&
+           raft_pos_before(node_last_pos(n), received->pos);
+}
+
 bool roster_was_removed(const struct node *n, raft_id id)
 {
     return membership_was_removed(settled_members(n), id) ||
@@ -38,7 +46,8 @@ static const struct membership_member *find_trusted(const struct node *n, raft_i
 {
     const struct membership *sources[] = {roster_members(n), members_current(n),
                                           outgoing_members(n)};
-    for (size_t s = 0; s < sizeof sources / sizeof sources[0]; s++) {
+    size_t sources_count = log_may_predate_removals(n) ? 1 : sizeof sources / sizeof sources[0];
+    for (size_t s = 0; s < sources_count; s++) {
         for (uint32_t i = 0; sources[s] != NULL && i < sources[s]->count; i++) {
             const struct membership_member *m = &sources[s]->at[i];
             if ((id == 0 || m->id == id) && (key == NULL || membership_has_key(m, key)) &&
