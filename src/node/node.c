@@ -203,6 +203,7 @@ bool node_receive(struct node *n, raft_id peer, const uint8_t incarnation[32], s
     if (n->cluster_id == 0) {
         return true; /* Intended for a previous data directory. */
     }
+    quarantine_record_contact(n);
     switch (peer_frame_classify(slice_bytes(frame))) {
     case PEER_FRAME_RAFT:
         return quarantine_isolates(n) || receive_raft(n, peer, incarnation, frame);
@@ -255,6 +256,9 @@ void node_link_down(struct node *n, raft_id peer)
 
 void node_on_rejected(struct node *n, enum err verdict)
 {
+    if (verdict == ERR_CONFLICT) {
+        quarantine_record_duplicate(n);
+    }
     if (verdict == ERR_CORRUPT) {
         n->rollback.rejected = true;
         quarantine_review(n);

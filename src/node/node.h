@@ -177,7 +177,7 @@ enum err node_decode_join_data(struct bytes encoded, struct store_identity *out)
  * call. */
 const char *node_wait_reason(struct node *n);
 /* Handles a rejected handshake. NOT_FOUND means that this node was permanently removed, and is
- * fatal. */
+ * fatal. CORRUPT (a rolled-back log) and CONFLICT (a duplicate process) quarantine the node. */
 void node_on_rejected(struct node *n, enum err verdict);
 /* Handles an exit proof sent by a peer's guardian. */
 void node_on_exit_proof(struct node *n, raft_id peer, const uint8_t secret[16]);

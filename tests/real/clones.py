@@ -1,10 +1,13 @@
 #!/usr/bin/env python3
 """Moved, cloned and rolled-back nodes."""
+import contextlib
 import os
 import pathlib
 import shutil
 import signal
+import socket
 import sys
+import threading
 import unittest
 
 sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
@@ -23,6 +26,27 @@ def running_apps(node):
 def copy_directory(source, target):
     shutil.rmtree(target, ignore_errors=True)
     shutil.copytree(source, target, ignore=shutil.ignore_patterns("*.sock"))
+
+
+@contextlib.contextmanager
+def forward(source, target):
+    """Forwards TCP connections, like a DNS name that now resolves to the target."""
+    def copy(reader, writer):
+        with writer, contextlib.suppress(OSError):
+            while data := reader.recv(65536):
+                writer.sendall(data)
+            writer.shutdown(socket.SHUT_RDWR)
+
+    def accept():
+        with contextlib.suppress(OSError):
+            while True:
+                ends = listener.accept()[0], socket.create_connection(target)
+                for direction in ends, ends[::-1]:
+                    threading.Thread(target=copy, args=direction, daemon=True).start()
+
+    with socket.create_server(source) as listener:
+        threading.Thread(target=accept, daemon=True).start()
+        yield
 
 
 class ClusterTest(unittest.TestCase):
@@ -123,6 +147,26 @@ class Addresses(ClusterTest):
         self.assertNotIn(address, self.run_ok(self.leader, "members"))
         self.assertEqual(clone.status()["leader"], "")
         self.run_ok(node, "kv", "put", "key", "unaffected")
+
+    def test_clone_with_the_registered_address_is_quarantined_until_it_owns_it(self):
+        node = self.followers[0]
+        clone = Node(self.cluster, "clone", *free_ports(3))
+        node.stop()
+        copy_directory(node.data, clone.data)
+        node.start()
+        self.cluster.wait_settled()
+        pathlib.Path(clone.config).write_text(
+            f'return {{ host = "127.0.0.1", peer = "127.0.0.2:{node.peer}", client = "{clone.address()}",'
+            f' http = "127.0.0.1:{clone.http}", data_dir = "{clone.data}", apps = {{ {self.apps} }} }}')
+        self.cluster.nodes.append(clone)
+        clone.start()
+        self.await_quarantine(clone, "duplicate", "another process")
+        self.assertIsNone(quarantine(node))
+        node.stop()
+        with forward(("127.0.0.1", node.peer), ("127.0.0.2", node.peer)):
+            # A new leader accepts the clone even if its log is outdated.
+            self.run_ok(self.leader, "transfer", self.followers[1].name)
+            wait_until(lambda: not quarantine(clone) and running_apps(clone), 20, "scripts to run")
 
 
 class Rollback(ClusterTest):

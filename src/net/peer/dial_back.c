@@ -40,12 +40,12 @@ enum err dial_back_judge(const struct link_in *i, enum err verdict, struct errms
     char source[ADDRESS_TEXT_MAX];
     d->report_until_us = links_now_us(i->links) + REPORT_US;
     err_format(
-        &d->report, ERR_WRONG_NODE,
+        &d->report, ERR_CONFLICT,
         "a second process claims to be %s, from %s, while the member answers at %s. It uses a "
         "copy of the data directory; stop it",
         o->name, socket_address_text(&i->source, source), o->address);
     *errmsg = d->report;
-    return ERR_WRONG_NODE;
+    return ERR_CONFLICT;
 }
 
 void dial_back_connected(struct link_out *o, const struct raft_incarnation *incarnation)

@@ -136,7 +136,7 @@ void link_in_admit(struct link_in *i);
 /* ---- duplicate detection (dial_back.c) ---- */
 
 bool dial_back_is_required(const struct link_in *i);
-/* Amends the verdict of links_check_peer() on a hello. Returns WRONG_NODE for a proven duplicate. */
+/* Amends the verdict of links_check_peer() on a hello. Returns CONFLICT for a proven duplicate. */
 enum err dial_back_judge(const struct link_in *i, enum err verdict, struct errmsg *errmsg);
 /* Records the process that completed the outbound handshake, and admits its held connection. */
 void dial_back_connected(struct link_out *o, const struct raft_incarnation *incarnation);

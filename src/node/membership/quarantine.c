@@ -8,12 +8,16 @@
 #include "store/small_file.h"
 #include "wire/writer.h"
 
-enum { SAVE_RETRY_US = 1000000 };
+enum {
+    SAVE_RETRY_US = 1000000,
+    DUPLICATE_US = 2000000, /* A peer repeats its rejection about once per second. */
+};
 
 /* Contains the member ID and the commit index. `recover` assigns a new ID, which voids the file. */
 static const char conflict_file[] = "conflict";
 
 static const char *const reason_names[] = {[QUARANTINE_ROLLED_BACK] = "rolled_back",
+                                           [QUARANTINE_DUPLICATE] = "duplicate",
                                            [QUARANTINE_ADDRESS_MISMATCH] = "address_mismatch",
                                            [QUARANTINE_LOG_CONFLICT] = "log_conflict"};
 
@@ -86,6 +90,23 @@ uint64_t quarantine_deadline(const struct node *n)
     return n->quarantine.save_due_us;
 }
 
+/* ---- duplicates ----------------------------------------------------------------------------- */
+
+void quarantine_record_duplicate(struct node *n)
+{
+    n->quarantine.duplicate_until_us = node_now(n) + DUPLICATE_US;
+    quarantine_review(n);
+}
+
+void quarantine_record_contact(struct node *n)
+{
+    struct quarantine *q = &n->quarantine;
+    if (q->duplicate_until_us != 0 && node_now(n) >= q->duplicate_until_us) {
+        q->duplicate_until_us = 0;
+        quarantine_review(n);
+    }
+}
+
 /* ---- state changes -------------------------------------------------------------------------- */
 
 static bool has_address_mismatch(const struct node *n)
@@ -124,6 +145,14 @@ static enum quarantine_reason diagnose(const struct node *n, bool rolled_back,
             "host). If it is a clone, stop it; otherwise correct its configuration",
             members_address(n, n->id), n->peer_address, n->name, n->peer_address);
         return QUARANTINE_ADDRESS_MISMATCH;
+    }
+    if (n->quarantine.duplicate_until_us != 0) {
+        err_format(message, ERR_STUCK,
+                   "another process answers as %s at its registered address, so this node is a "
+                   "clone. Stop it. To move the member here, stop the other process and change the "
+                   "DNS record or run moonkeeper members update",
+                   n->name);
+        return QUARANTINE_DUPLICATE;
     }
     if (rolled_back) {
         err_format(
@@ -190,7 +219,9 @@ void quarantine_review(struct node *n)
 
 bool quarantine_isolates(const struct node *n)
 {
-    return n->quarantine.conflict_index != 0 || n->quarantine.reason == QUARANTINE_ADDRESS_MISMATCH;
+    const struct quarantine *q = &n->quarantine;
+    return q->conflict_index != 0 || q->reason == QUARANTINE_DUPLICATE ||
+           q->reason == QUARANTINE_ADDRESS_MISMATCH;
 }
 
 const char *node_quarantine(const struct node *n)

@@ -11,6 +11,9 @@ enum quarantine_reason {
     /* The node lost acknowledged entries (rollback.h). It receives the log, and votes only for
      * candidates that have those entries. Ends when it has caught up. */
     QUARANTINE_ROLLED_BACK,
+    /* A peer reaches another process at this node's address. Ends when the rejections have stopped
+     * and a peer reaches this process, for example after a DNS change. */
+    QUARANTINE_DUPLICATE,
     /* The advertised address is not the registered one. Ends with `members update`. */
     QUARANTINE_ADDRESS_MISMATCH,
     /* A leader contradicted a committed entry. Permanent: the file "conflict" records it, because
@@ -20,10 +23,11 @@ enum quarantine_reason {
 
 struct quarantine {
     enum quarantine_reason reason;
-    struct errmsg message;      /* Cause and remedy. */
-    struct raft_pos vote_floor; /* Value last given to the Raft core. */
-    raft_index conflict_index;  /* Commit index when the conflict was found; 0: no conflict. */
-    uint64_t save_due_us;       /* When to write the file "conflict"; UINT64_MAX: not due. */
+    struct errmsg message;       /* Cause and remedy. */
+    struct raft_pos vote_floor;  /* Value last given to the Raft core. */
+    raft_index conflict_index;   /* Commit index when the conflict was found; 0: no conflict. */
+    uint64_t save_due_us;        /* When to write the file "conflict"; UINT64_MAX: not due. */
+    uint64_t duplicate_until_us; /* Earliest end of QUARANTINE_DUPLICATE; 0: not a duplicate. */
     struct executor_job save_job;
     enum err save_result;
 };
@@ -34,6 +38,10 @@ enum err quarantine_open(struct node *n, struct errmsg *errmsg);
 void quarantine_review(struct node *n);
 /* Handles RAFT_NOTE_LOG_CONFLICT. */
 void quarantine_record_conflict(struct node *n);
+/* Handles a peer's rejection of this process as a duplicate. */
+void quarantine_record_duplicate(struct node *n);
+/* Handles the arrival of a frame, which shows that the registered address leads to this process. */
+void quarantine_record_contact(struct node *n);
 /* Returns true if the node must ignore Raft messages and accept no data from its peers. */
 bool quarantine_isolates(const struct node *n);
 void quarantine_tick(struct node *n, uint64_t now_us);

@@ -441,7 +441,7 @@ static void clone_is_ignored_and_does_not_displace_member(void **state)
     dial(3, 1, port_of(1));
     run_until(loop, nodes[3].ups == 1);
     send_bytes(3, 1, "clone", 5);
-    run_until(loop, nodes[3].rejected == ERR_WRONG_NODE);
+    run_until(loop, nodes[3].rejected == ERR_CONFLICT);
     assert_non_null(nodes[1].transport.duplicate(nodes[1].transport.ctx, 2));
     send_bytes(2, 1, "member", 6);
     run_until(loop, nodes[1].frames > 0);
