@@ -87,9 +87,9 @@ def forgeries(victim, sender):
     cluster = cluster or 7
     claim = [cluster, "test", sender, "n2", 0, bytes(32), FORGED_TERM, 1000]
     raft = [sender, target, FORGED_TERM, 0]
-    members = [3, [[sender, "intruder", "127.0.0.1:1", 2, b"", b""]], [], []]
+    members = [3, [[sender, "intruder", "127.0.0.1:1", 0, 2, b"", b""]], [], []]
     roster = [FORGED_TERM, 1000, members]
-    notifications = "about append refused disk_full disk_room online state_differs message".split()
+    notifications = "about acknowledged append refused disk_full disk_room online state_differs message".split()
     return {
         "hello": PREAMBLE + claim,
         "join data": [cluster, members, roster],
@@ -269,6 +269,22 @@ class PeerAuthentication(unittest.TestCase):
         self.cli(n3, *refresh, n3.config)
         self.start(n3)
         self.assert_has_data(n3)
+
+    def test_the_bootstrap_secret_cannot_claim_a_token_invitation(self):
+        n1, n2, n3 = self.create(3, first=1)
+        self.start(n1)
+        self.invite(n1)
+        invitation = re.search(r"invited-\w+", self.cli(n1, "members"))[0]
+        # The node at the address of the expected n2 knows the secret and uses the invitation's name.
+        config = Path(n2.config)
+        config.write_text(config.read_text().replace('"n2"', f'"{invitation}"'))
+        self.start(n2, n3)
+        before = n2.status(TIMEOUT)["wait_reason"]
+        self.cli(n1, "members", "add", "n2", f"127.0.0.1:{n2.peer}")
+        wait_until(lambda: n2.status(TIMEOUT)["wait_reason"] != before, TIMEOUT, "n1 to contact the impostor")
+        self.cli(n1, "members", "add", "n3", f"127.0.0.1:{n3.peer}")
+        wait_until(lambda: n3.status(TIMEOUT)["leader"], TIMEOUT, "n3 to be admitted")
+        self.assertEqual([m["id"] for m in n1.status(TIMEOUT)["members"] if m.get("key")], ["n1", "n3"])
 
     def test_a_replacement_token_does_not_trust_the_replaced_member(self):
         n1, n2 = self.create(2, first=1)
