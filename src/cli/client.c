@@ -49,19 +49,12 @@ static enum err write_login(struct rpc_client *client, const char *token, struct
 {
     const struct tls_stream *session = rpc_client_stream(client)->tls;
     struct bytes secret = token_secret(bytes_of_string(token));
-    struct login_proof proof;
     if (session == NULL) {
         write_array(params, 1);
         write_str(params, secret);
         return ERR_OK;
     }
-    enum err e = login_prove(session, secret, &proof, errmsg);
-    if (e == ERR_OK) {
-        write_array(params, 2);
-        write_bin(params, bytes_of(proof.key, sizeof proof.key));
-        write_bin(params, bytes_of(proof.signature, sizeof proof.signature));
-    }
-    return e;
+    return login_write_proof(session, secret, params, errmsg);
 }
 
 /* Reports a rejected login as BUSY for a short time if the token file worked earlier. After a
@@ -95,7 +88,7 @@ static enum err log_in(struct rpc_client *client, const char *token, uint64_t ti
 }
 
 enum err client_open(const struct cli *cli, const char *endpoint, uint64_t timeout_us,
-                     struct rpc_client **out, struct errmsg *errmsg)
+                     int cancel_fd, struct rpc_client **out, struct errmsg *errmsg)
 {
     struct address address;
     bool is_local = endpoint[0] == '/';
@@ -104,7 +97,9 @@ enum err client_open(const struct cli *cli, const char *endpoint, uint64_t timeo
     if (e == ERR_OK && cli != NULL && !is_local) {
         keys = credentials_keys(cli, &address);
     }
-    e = e != ERR_OK ? e : rpc_client_open(&address, keys, timeout_us, out, errmsg);
+    e = e != ERR_OK
+            ? e
+            : rpc_client_open_cancelable(&address, keys, timeout_us, cancel_fd, out, errmsg);
     if (e == ERR_OK && cli != NULL && cli->token != NULL) {
         e = log_in(*out, cli->token, timeout_us, errmsg);
         if (e != ERR_OK) {
@@ -121,7 +116,8 @@ enum err client_call(const struct cli *cli, const char *endpoint, const char *me
 {
     struct rpc_client *client = NULL;
     struct rpc_outcome outcome = {0};
-    enum err e = client_open(cli, endpoint, min_u64(timeout_us, CONNECT_MAX_US), &client, errmsg);
+    enum err e =
+        client_open(cli, endpoint, min_u64(timeout_us, CONNECT_MAX_US), -1, &client, errmsg);
     if (e != ERR_OK) {
         return e;
     }

@@ -14,9 +14,9 @@ struct rpc_client;
 /* Parses HOST:PORT or a Unix socket path. Errors: INVALID. */
 enum err client_parse_endpoint(const char *endpoint, struct address *out, struct errmsg *errmsg);
 /* Connects and authenticates to one node. If cli is NULL, uses neither TLS nor a token. Errors:
- * UNREACHABLE, or the node's error if it rejects the token. */
+ * UNREACHABLE, CANCELED if cancel_fd (-1: none) is readable, or the node's login error. */
 enum err client_open(const struct cli *cli, const char *endpoint, uint64_t timeout_us,
-                     struct rpc_client **out, struct errmsg *errmsg);
+                     int cancel_fd, struct rpc_client **out, struct errmsg *errmsg);
 /* Sends a request to one node and appends the encoded result to out. Errors: as client_open() and
  * rpc_client_call(), with the node's message in errmsg. */
 enum err client_call(const struct cli *cli, const char *endpoint, const char *method,

@@ -7,6 +7,7 @@
 #include "base/alloc.h"
 #include "cli/cli.h"
 #include "cli/initial_config.h"
+#include "daemon/invitation.h"
 #include "daemon/provision.h"
 #include "os/system_entropy.h"
 
@@ -14,8 +15,8 @@ enum { DEFAULT_HOSTS = 2, HOURS = 24 };
 static const char invitation[] = "init";
 
 /* Creates the join token included in the initial membership. */
-static void create_invitation(uint32_t hosts, char secret[TOKEN_SECRET_MAX],
-                              struct membership_invitation *out)
+static enum err create_invitation(uint32_t hosts, char secret[TOKEN_SECRET_MAX],
+                                  struct membership_invitation *out, struct errmsg *errmsg)
 {
     uint8_t random[TOKEN_RANDOM_BYTES];
     entropy_fill(system_entropy(), random, sizeof random);
@@ -23,7 +24,7 @@ static void create_invitation(uint32_t hosts, char secret[TOKEN_SECRET_MAX],
     *out = (struct membership_invitation){
         .will_vote = true, .uses = hosts, .expires_ms = HOURS * 3600 * 1000};
     memcpy(out->name, invitation, sizeof invitation);
-    token_hash(bytes_of_string(secret), out->token);
+    return invitation_hash(bytes_of_string(secret), out->token, errmsg);
 }
 
 static void print_next_steps(const struct initial_config *f, const struct config *c,
@@ -95,8 +96,8 @@ int cmd_init(struct cli *cli, int argc, char **argv)
     struct membership_invitation others;
     char secret[TOKEN_SECRET_MAX];
     struct buffer key = {0};
-    create_invitation((uint32_t)hosts_count, secret, &others);
-    enum err e = initial_config_write(&f, &config, &errmsg);
+    enum err e = create_invitation((uint32_t)hosts_count, secret, &others, &errmsg);
+    e = e != ERR_OK ? e : initial_config_write(&f, &config, &errmsg);
     if (e == ERR_OK) {
         config.id = alloc_string(name);
         config.cluster = alloc_string(cluster);

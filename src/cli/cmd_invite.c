@@ -49,7 +49,7 @@ int cmd_invite(struct cli *cli, int argc, char **argv)
     uint8_t hash[TOKEN_HASH_BYTES];
     char name[32];
     struct buffer token = {0}, params = {0}, result = {0};
-    exit_code = token_text_make(cli, &token, hash);
+    exit_code = token_text_make_invitation(cli, &token, hash);
     if (exit_code == EXIT_OK) {
         format_invitation_name(hash, name);
         write_array(&params, 5);

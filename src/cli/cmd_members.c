@@ -92,7 +92,7 @@ static int replace_member(struct cli *cli, const char *name)
 {
     uint8_t hash[TOKEN_HASH_BYTES];
     struct buffer token = {0}, params = {0}, members = {0};
-    int exit_code = token_text_make(cli, &token, hash);
+    int exit_code = token_text_make_invitation(cli, &token, hash);
     if (exit_code == EXIT_OK) {
         write_array(&params, 4);
         write_text(&params, name);

@@ -52,6 +52,7 @@ struct run {
     struct member_check member_check;
     struct watchdog watchdog;
     uint64_t refresh_at_us;
+    bool no_target; /* the proxy has no member to forward requests to */
     bool contacted; /* a node has replied, so leases may exist */
     char name[24];
     char http[ADDRESS_TEXT_MAX];
@@ -152,6 +153,20 @@ static void poll_watchdog(struct run *r)
 
 /* ---- the cluster ---------------------------------------------------------------------------- */
 
+static void warn_no_target(struct bytes confirmed)
+{
+    if (view_count(confirmed) == 0) {
+        fputs(
+            "moonkeeper: cannot forward requests: two nodes that the token lists must confirm the "
+            "members. Start them, or run moonkeeper users refresh if members were removed\n",
+            stderr);
+    } else {
+        fputs("moonkeeper: no node has an HTTP address that other hosts reach; set "
+              "http in their configuration, as in http = \"10.0.0.1:7119\"\n",
+              stderr);
+    }
+}
+
 static enum err refresh_members(struct run *r, uint64_t time_us, struct errmsg *errmsg)
 {
     struct buffer members = {0};
@@ -159,13 +174,13 @@ static enum err refresh_members(struct run *r, uint64_t time_us, struct errmsg *
     enum err e = retry_call(r->hold.retry, "members", bytes_of(NULL, 0), now_us + time_us, &members,
                             NULL, errmsg);
     if (e == ERR_OK) {
-        struct bytes confirmed =
-            member_check_filter(&r->member_check, r->hold.cli, buffer_bytes(&members));
-        if (!run_proxy_set_members(r->proxy, confirmed) && !r->contacted && supervise_can_log()) {
-            fprintf(stderr, "moonkeeper: no node has an HTTP address that other hosts reach; set "
-                            "http in their configuration, as in http = \"10.0.0.1:7119\"\n"
-                            "moonkeeper: if a member was removed, run moonkeeper users refresh\n");
+        struct bytes confirmed = member_check_filter(
+            &r->member_check, r->hold.cli, buffer_bytes(&members), retry_cancel_fd(r->hold.retry));
+        bool no_target = !run_proxy_set_members(r->proxy, confirmed);
+        if (no_target && !r->no_target && supervise_can_log()) {
+            warn_no_target(confirmed);
         }
+        r->no_target = no_target;
         r->contacted = true;
     }
     r->refresh_at_us = now_us + REFRESH_US;

@@ -137,7 +137,7 @@ static int issue_token(const struct cli *cli, struct buffer *token, struct buffe
 {
     uint8_t hash[TOKEN_HASH_BYTES], key[LOGIN_KEY_BYTES];
     struct errmsg errmsg = {""};
-    int exit_code = token_text_make(cli, token, hash);
+    int exit_code = token_text_make(cli, token);
     if (exit_code != EXIT_OK) {
         return exit_code;
     }
@@ -145,6 +145,7 @@ static int issue_token(const struct cli *cli, struct buffer *token, struct buffe
     if (e != ERR_OK) {
         return cli_fail(cli, e, errmsg.text, NULL);
     }
+    token_hash(buffer_bytes(token), hash);
     write_text(args, "hash");
     write_bin(args, bytes_of(hash, sizeof hash));
     write_text(args, "login_key");

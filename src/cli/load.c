@@ -263,7 +263,8 @@ static void next_endpoint(const char *all, const char **at, char out[ADDRESS_TEX
 static enum err open_connection(const struct run *run, const char **endpoint, struct connection *c)
 {
     next_endpoint(run->options->endpoints, endpoint, c->address);
-    enum err e = client_open(run->options->cli, c->address, CONNECT_US, &c->client, run->errmsg);
+    enum err e =
+        client_open(run->options->cli, c->address, CONNECT_US, -1, &c->client, run->errmsg);
     if (e == ERR_OK) {
         c->stream = rpc_client_stream(c->client);
     }

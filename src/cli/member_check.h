@@ -1,25 +1,39 @@
-/* Cross-checks one node's member list against the other endpoints.
+/* Decides which members may receive the bearer token that the proxy of `moonkeeper run` forwards.
  *
- * The proxy of `moonkeeper run` forwards its program's bearer token to the members. A removed member
- * whose key is still pinned could obtain that token by listing itself, so a member is accepted only
- * if every reachable endpoint lists its key. Without pinned keys there is nothing to check. */
+ * A removed member whose key is still pinned could obtain that token by listing itself. The check
+ * therefore collects the member lists of witnesses: nodes with a pinned or confirmed key. A member is
+ * confirmed while more than half of the responding witnesses list it. Its first confirmation takes
+ * two witnesses, unless only one key is trusted. Without pinned keys there is nothing to check. */
 #ifndef MK_CLI_MEMBER_CHECK_H
 #define MK_CLI_MEMBER_CHECK_H
 
 #include "base/bytes.h"
 #include "cli/cli.h"
+#include "net/tls/key.h"
+#include "raft/raft.h"
 
-/* Zero-initialize before use. */
-struct member_check {
-    struct buffer claimed;   /* Member list that was checked last. */
-    struct buffer confirmed; /* Subset of it that no endpoint contradicted. */
-    uint64_t expires_us;
+enum { MEMBER_CHECK_WITNESSES_MAX = 2 * RAFT_MEMBERS_MAX };
+
+struct member_witness {
+    char key[TLS_HASH_TEXT_MAX];
+    struct buffer members;
 };
 
-/* Returns the confirmed subset of members, a result of the `members` method. The subset is valid
- * until the next call. Queries the endpoints if the list has changed or the last check has expired. */
+/* Zero-initialize before use. A round queries every endpoint once and can span several calls. */
+struct member_check {
+    struct buffer claimed;   /* Member list that started the latest round. */
+    struct buffer confirmed; /* Encoded like a result of the `members` method. */
+    struct buffer pending;   /* Endpoints left in this round, each followed by a comma. */
+    struct member_witness witnesses[MEMBER_CHECK_WITNESSES_MAX];
+    uint32_t witnesses_count;
+    uint64_t next_round_us;
+};
+
+/* Returns the confirmed members, valid until the next call. members is one node's unverified list.
+ * Starts a round periodically and when that list changes. Returns as soon as cancel_fd is readable,
+ * and otherwise after one unresponsive endpoint, provided that a member is confirmed. */
 struct bytes member_check_filter(struct member_check *check, const struct cli *cli,
-                                 struct bytes members);
+                                 struct bytes members, int cancel_fd);
 void member_check_close(struct member_check *check);
 
 #endif

@@ -39,6 +39,11 @@ struct retry *retry_new(const struct cli *cli, int cancel_fd)
     return s;
 }
 
+int retry_cancel_fd(const struct retry *s)
+{
+    return s->cancel_fd;
+}
+
 void retry_disable_cancel(struct retry *s)
 {
     s->cancel_fd = -1;
@@ -103,7 +108,7 @@ static enum err connect_endpoint(struct retry *s, uint64_t deadline_us, struct e
     const char *at = current_endpoint(s);
     snprintf(text, sizeof text, "%.*s", (int)strcspn(at, ","), at);
     enum err e =
-        client_open(s->cli, text, clamp_timeout(deadline_us, CONNECT_US), &s->client, errmsg);
+        client_open(s->cli, text, clamp_timeout(deadline_us, CONNECT_US), -1, &s->client, errmsg);
     if (e == ERR_OK) {
         rpc_client_set_cancel_fd(s->client, s->cancel_fd);
     }

@@ -19,6 +19,8 @@ enum { RETRY_ATTEMPT_US = 2000000 };
 /* Creates a client. Waits are canceled when the borrowed cancel_fd becomes readable. --endpoints
  * must already be validated. */
 struct retry *retry_new(const struct cli *cli, int cancel_fd);
+/* Returns the borrowed cancel_fd, or -1. */
+int retry_cancel_fd(const struct retry *s);
 /* Makes subsequent waits ignore cancel_fd. */
 void retry_disable_cancel(struct retry *s);
 /* Accepts NULL. */

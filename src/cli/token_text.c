@@ -3,6 +3,7 @@
 #include <string.h>
 
 #include "cli/client.h"
+#include "daemon/invitation.h"
 #include "os/system_entropy.h"
 #include "wire/view.h"
 
@@ -35,15 +36,26 @@ static int add_nodes(const struct cli *cli, struct buffer *token)
     return exit_code;
 }
 
-int token_text_make(const struct cli *cli, struct buffer *out, uint8_t hash[TOKEN_HASH_BYTES])
+int token_text_make(const struct cli *cli, struct buffer *out)
 {
     uint8_t random[TOKEN_RANDOM_BYTES];
     char secret[TOKEN_SECRET_MAX];
     entropy_fill(system_entropy(), random, sizeof random);
     token_make(random, secret);
-    token_hash(bytes_of_string(secret), hash);
     buffer_add_format(out, "%s", secret);
     return add_nodes(cli, out);
+}
+
+int token_text_make_invitation(const struct cli *cli, struct buffer *out,
+                               uint8_t hash[TOKEN_HASH_BYTES])
+{
+    struct errmsg errmsg = {""};
+    int exit_code = token_text_make(cli, out);
+    if (exit_code != EXIT_OK) {
+        return exit_code;
+    }
+    enum err e = invitation_hash(buffer_bytes(out), hash, &errmsg);
+    return e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
 }
 
 int token_text_refresh(const struct cli *cli, struct buffer *out)

@@ -6,9 +6,11 @@
 #include "base/bytes.h"
 #include "cli/cli.h"
 
-/* Appends a new token to out and stores the hash to register with the cluster. Returns the exit
- * code. */
-int token_text_make(const struct cli *cli, struct buffer *out, uint8_t hash[TOKEN_HASH_BYTES]);
+/* Writes a new token to the empty buffer out. Returns the exit code. */
+int token_text_make(const struct cli *cli, struct buffer *out);
+/* Like token_text_make(), and stores the invitation hash to register with the cluster. */
+int token_text_make_invitation(const struct cli *cli, struct buffer *out,
+                               uint8_t hash[TOKEN_HASH_BYTES]);
 
 /* Appends the caller's secret, if any, followed by the current node list. */
 int token_text_refresh(const struct cli *cli, struct buffer *out);

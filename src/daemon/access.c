@@ -19,19 +19,14 @@ void daemon_access_log_failure(struct daemon_access *a, const char *client)
     }
 }
 
-static enum err check_signature(struct daemon_access *a, struct rpc_call *call,
-                                struct reader *params, struct user *out, struct errmsg *errmsg)
+static enum err check_signature(struct daemon_access *a, struct rpc_call *call, struct bytes params,
+                                struct user *out, struct errmsg *errmsg)
 {
     struct login_proof proof;
-    struct bytes key = read_bin(params, sizeof proof.key);
-    struct bytes signature = read_bin(params, sizeof proof.signature);
-    if (reader_end(params) != ERR_OK || key.size != sizeof proof.key ||
-        signature.size != sizeof proof.signature) {
+    if (!login_read_proof(params, &proof)) {
         return err_format(errmsg, ERR_INVALID, "cannot log in: malformed public key or signature");
     }
-    memcpy(proof.key, key.data, key.size);
-    memcpy(proof.signature, signature.data, signature.size);
-    enum err e = node_find_login_key(a->node, key, out, errmsg);
+    enum err e = node_find_login_key(a->node, bytes_of(proof.key, sizeof proof.key), out, errmsg);
     if (e == ERR_OK && !rpc_call_verify_login(call, &proof)) {
         return err_format(errmsg, ERR_DENIED,
                           "cannot log in: the signature is not valid for this TLS session");
@@ -45,7 +40,7 @@ static enum err check_credentials(struct daemon_access *a, struct rpc_call *call
     uint8_t hash[TOKEN_HASH_BYTES];
     struct reader r = reader_of(params);
     if (read_array(&r) == 2) {
-        return check_signature(a, call, &r, out, errmsg);
+        return check_signature(a, call, params, out, errmsg);
     }
     struct bytes token = read_str_or_bin(&r, SIZE_MAX);
     if (reader_end(&r) != ERR_OK) {

@@ -2,6 +2,7 @@
 
 #include <string.h>
 
+#include "daemon/invitation.h"
 #include "wire/writer.h"
 
 const struct node_method daemon_methods[] = {
@@ -86,6 +87,11 @@ void daemon_clients_on_request(void *ctx, struct rpc_call *call, struct bytes me
     if (e == ERR_OK && reloads) {
         e = user_require(&user, "admin", (struct bytes){0}, &errmsg);
     }
+    struct buffer join_params = {0};
+    if (e == ERR_OK && bytes_is(method, "members_join")) {
+        e = invitation_authenticate(call, params, &join_params, &errmsg);
+        params = buffer_bytes(&join_params);
+    }
     if (e != ERR_OK) {
         reject(call, e, errmsg.text);
     } else if (reloads) {
@@ -100,6 +106,7 @@ void daemon_clients_on_request(void *ctx, struct rpc_call *call, struct bytes me
         rpc_call_on_disconnect(call, on_disconnect, c->access->node);
         node_call_from(c->access->node, method, params, &caller);
     }
+    buffer_close(&join_params);
 }
 
 void daemon_clients_on_drain(void *ctx)

@@ -9,6 +9,8 @@
 #include "daemon/keys.h"
 #include "guardian/notify.h"
 #include "net/rpc/client.h"
+#include "net/rpc/login.h"
+#include "net/stream.h"
 #include "node/node.h"
 #include "os/disk_thread.h"
 #include "os/loop.h"
@@ -246,10 +248,16 @@ struct join_request {
     bool refresh;
 };
 
-static void write_params(const struct join_request *j, struct buffer *out)
+/* session is NULL without TLS. See invitation.h. */
+static enum err write_params(const struct join_request *j, const struct tls_stream *session,
+                             struct buffer *out, struct errmsg *errmsg)
 {
     write_array(out, 6);
-    write_str(out, j->token);
+    if (session == NULL) {
+        write_str(out, j->token);
+    } else if (login_write_proof(session, token_secret(j->token), out, errmsg) != ERR_OK) {
+        return ERR_IO;
+    }
     write_u64(out, j->node_id);
     if (j->refresh) {
         write_nil(out);
@@ -267,6 +275,7 @@ static void write_params(const struct join_request *j, struct buffer *out)
         write_nil(out);
     }
     write_u64(out, REQUEST_TIMEOUT_US / 1000);
+    return ERR_OK;
 }
 
 static enum err request_join(const struct join_request *j, const struct address *address,
@@ -280,9 +289,10 @@ static enum err request_join(const struct join_request *j, const struct address 
     if (e != ERR_OK) {
         return e;
     }
-    write_params(j, &params);
-    e = rpc_client_call(client, "members_join", buffer_bytes(&params), 2 * REQUEST_TIMEOUT_US,
-                        &outcome, errmsg);
+    e = write_params(j, rpc_client_stream(client)->tls, &params, errmsg);
+    e = e != ERR_OK ? e
+                    : rpc_client_call(client, "members_join", buffer_bytes(&params),
+                                      2 * REQUEST_TIMEOUT_US, &outcome, errmsg);
     if (e == ERR_OK) {
         buffer_add_bytes(result, outcome.result);
     }

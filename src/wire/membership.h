@@ -4,8 +4,8 @@
  *     [3, [member, ...], [invitation, ...], [removed, ...]]       3 is the version of the format
  *     member      [id, name, address, address version, vote, key, token]
  *                     vote: 0 learner, 1 learner awaiting promotion, 2 voter
- *                     key, token: SHA-256 of its public key and of its join token, or empty
- *     invitation  [name, address, will_vote, token, uses, end]   token: SHA-256 of the secret, or empty;
+ *                     key, token: SHA-256 of its public key and of its invitation ID, or empty
+ *     invitation  [name, address, will_vote, token, uses, end]   token: SHA-256 of its ID, or empty;
  *                                                   end: elapsed time of the cluster, in ms
  *     removed     [id, hash of the name, key fingerprint]
  *
@@ -36,7 +36,7 @@ struct membership_member {
     bool voter;
     bool will_vote;                  /* Learner to be promoted automatically. */
     uint8_t key[MEMBER_KEY_BYTES];   /* all zero: none */
-    uint8_t token[MEMBER_KEY_BYTES]; /* Hash of the join token it used. All zero: none. */
+    uint8_t token[MEMBER_KEY_BYTES]; /* Hash of the invitation ID it used. All zero: none. */
 };
 
 /* Admits a new node that presents the token or, if there is no token, responds at the address with

@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """Token rotation, session-bound login and audit records."""
 import os
+import select
 import socket
 import ssl
 import subprocess
@@ -131,30 +132,73 @@ class Impostor:
 class RemovedMember(TokenTest):
     nodes = 3
 
-    def test_receives_no_reusable_secret(self):
-        token = self.cli("users", "add", "boss", "--admin")
-        secret = token.split("@")[0]
-        removed = next(x for x in self.cluster.nodes if x is not self.node)
+    def setUp(self):
+        """Issues a token and an invitation, then removes a member, which claims to be one still."""
+        super().setUp()
         owner = Client(self.node.address())
         self.addCleanup(owner.close)
         wait_until(lambda: all(m.get("http") for m in owner.call("members")), 20, "all HTTP addresses to be known")
-        members = sorted(owner.call("members"), key=lambda m: m["id"] != removed.name)
-        self.cli("members", "remove", removed.name)
+        self.token = self.cli("users", "add", "boss", "--admin")
+        self.secret = self.token.split("@")[0]
+        self.invitation = self.cli("invite").split()[2]
+        self.removed = next(x for x in self.cluster.nodes if x is not self.node)
+        self.members = sorted(owner.call("members"), key=lambda m: m["id"] != self.removed.name)
+        self.cli("members", "remove", self.removed.name)
+        self.removed.process.wait(20)
+        self.http = Impostor(self.removed, lambda _: b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+        self.rpc = Impostor(self.removed, self.reply_to_rpc)
+        self.members[0]["http"] = self.http.address
 
-        def reply_to_rpc(data):
-            _, msgid, method, _ = unpack_first(data)[0]
-            return pack([1, msgid, None, members if method == "members" else {"ended": True}])
+    def reply_to_rpc(self, data):
+        _, msgid, method, _ = unpack_first(data)[0]
+        return pack([1, msgid, None, self.members if method == "members" else {"ended": True}])
 
-        http = Impostor(removed, lambda _: b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
-        rpc = Impostor(removed, reply_to_rpc)
-        members[0]["http"] = http.address
-        status = self.cli("run", "-e", f"{rpc.address},127.0.0.1:{self.node.client}", "--", "curl", "-sS",
-                          "-H", f"Authorization: Bearer {secret}", "http://{http}/status", token=token)
-        self.assertNotIn(secret.encode(), b"".join(rpc.received + http.received))
-        self.assertIn("commit_index", status)
-        _, _, method, credentials = unpack_first(rpc.received[0])[0]
+    def run_curl(self, *endpoints):
+        done = moonkeeper("run", "-e", ",".join(endpoints), "--", "curl", "-sS", "-H",
+                          f"Authorization: Bearer {self.secret}", "http://{http}/status",
+                          env={"MOONKEEPER_TOKEN": self.token})
+        self.assertNotIn(self.secret.encode(), b"".join(self.rpc.received + self.http.received))
+        return done
+
+    def test_receives_no_reusable_secret(self):
+        self.assertIn("commit_index", self.run_curl(self.rpc.address, f"127.0.0.1:{self.node.client}").stdout)
+        _, _, method, credentials = unpack_first(self.rpc.received[0])[0]
         self.assertEqual(method, "login")
         self.assertFalse(self.can_log_in(*credentials))
+
+    def test_cannot_confirm_its_own_membership(self):
+        del self.members[1:]
+        second_address = Impostor(self.removed, self.reply_to_rpc).address
+        self.assertIn("users refresh", self.run_curl(self.rpc.address, second_address).stderr)
+
+    def test_cannot_steal_an_older_invitation(self):
+        secret, keys = self.invitation.split("@")[0], self.invitation.split("#")[1]
+        data = os.path.join(self.cluster.directory, "joiner")
+        self.cli("join", f"{secret}@{self.rpc.address}#{keys}", "-c", data + ".lua", "--data-dir", data)
+        moonkeeper("start", "-c", data + ".lua")
+        self.assertNotIn(secret.encode(), b"".join(self.rpc.received))
+        _, _, method, (proof, *_) = unpack_first(self.rpc.received[0])[0]
+        self.assertEqual(method, "members_join")
+        client = Client(f"127.0.0.1:{self.node.client}", tls=True)
+        self.addCleanup(client.close)
+        joiner = 77, "127.0.0.1:1", b"k" * 32
+        for stolen in proof, proof[0], proof[0].hex():
+            self.assertRaisesRegex(RpcError, "denied", client.call, "members_join", stolen, *joiner)
+        self.assertEqual(client.call("members_join", secret, *joiner)["cluster"], "test")
+
+
+class UnresponsiveEndpoints(TokenTest):
+    def test_run_ends_without_trying_the_remaining_endpoints(self):
+        self.write_token(self.cli("users", "add", "app", "--write", "a/"))
+        silent = [socket.create_server(("127.0.0.1", 0)) for _ in range(8)]
+        for listener in silent:
+            self.addCleanup(listener.close)
+        ports = [self.node.client] + [listener.getsockname()[1] for listener in silent]
+        run = self.start("run", "-e", ",".join(f"127.0.0.1:{port}" for port in ports), "--", "cat")
+        self.assertTrue(select.select([silent[1]], [], [], 20)[0])
+        run.communicate(timeout=20)
+        self.assertEqual(run.returncode, 0)
+        self.assertFalse(select.select([silent[-1]], [], [], 0)[0])
 
 
 if __name__ == "__main__":

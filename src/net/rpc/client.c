@@ -135,9 +135,17 @@ static enum err connect_to_host(struct rpc_client *c, const struct address *host
 enum err rpc_client_open(const struct address *address, struct rpc_client_keys keys,
                          uint64_t timeout_us, struct rpc_client **out, struct errmsg *errmsg)
 {
+    return rpc_client_open_cancelable(address, keys, timeout_us, -1, out, errmsg);
+}
+
+enum err rpc_client_open_cancelable(const struct address *address, struct rpc_client_keys keys,
+                                    uint64_t timeout_us, int cancel_fd, struct rpc_client **out,
+                                    struct errmsg *errmsg)
+{
     struct rpc_client *c = NEW(struct rpc_client);
     c->clock = loop_clock();
-    c->stream.fd = c->cancel_fd = -1;
+    c->stream.fd = -1;
+    c->cancel_fd = cancel_fd;
     address_text(address, c->address);
     uint64_t deadline_us = deadline_after(c, timeout_us);
     enum err e = connect_to_host(c, address, deadline_us, errmsg);

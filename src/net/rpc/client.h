@@ -20,6 +20,10 @@ struct rpc_client_keys {
 /* Connects to a node. Errors: UNREACHABLE (also for an untrusted key), TIMEOUT. */
 enum err rpc_client_open(const struct address *address, struct rpc_client_keys keys,
                          uint64_t timeout_us, struct rpc_client **out, struct errmsg *errmsg);
+/* Like rpc_client_open(), but applies rpc_client_set_cancel_fd() before connecting. */
+enum err rpc_client_open_cancelable(const struct address *address, struct rpc_client_keys keys,
+                                    uint64_t timeout_us, int cancel_fd, struct rpc_client **out,
+                                    struct errmsg *errmsg);
 /* Makes blocking calls return CANCELED when fd is readable; -1 disables this. A canceled request
  * may still execute, and the client must then be closed. */
 void rpc_client_set_cancel_fd(struct rpc_client *c, int fd);

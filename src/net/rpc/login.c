@@ -7,6 +7,8 @@
 #include <openssl/hmac.h>
 
 #include "net/tls/internal.h"
+#include "wire/reader.h"
+#include "wire/writer.h"
 
 /* Returns the key pair of a token, which the caller frees, or NULL on failure. */
 static EVP_PKEY *derive_key(struct bytes secret, uint8_t public_key[LOGIN_KEY_BYTES])
@@ -37,8 +39,8 @@ enum err login_public_key(struct bytes secret, uint8_t out[LOGIN_KEY_BYTES], str
     return ERR_OK;
 }
 
-enum err login_prove(const struct tls_stream *session, struct bytes secret, struct login_proof *out,
-                     struct errmsg *errmsg)
+static enum err sign_session(const struct tls_stream *session, struct bytes secret,
+                             struct login_proof *out, struct errmsg *errmsg)
 {
     uint8_t binding[TLS_HASH_BYTES];
     size_t size = sizeof out->signature;
@@ -51,6 +53,28 @@ enum err login_prove(const struct tls_stream *session, struct bytes secret, stru
     EVP_PKEY_free(key);
     return ok ? ERR_OK
               : err_format(errmsg, ERR_IO, "cannot sign the login request: %s", tls_pop_error());
+}
+
+enum err login_write_proof(const struct tls_stream *session, struct bytes secret,
+                           struct buffer *out, struct errmsg *errmsg)
+{
+    struct login_proof proof;
+    enum err e = sign_session(session, secret, &proof, errmsg);
+    if (e == ERR_OK) {
+        write_array(out, 2);
+        write_bin(out, bytes_of(proof.key, sizeof proof.key));
+        write_bin(out, bytes_of(proof.signature, sizeof proof.signature));
+    }
+    return e;
+}
+
+bool login_read_proof(struct bytes encoded, struct login_proof *out)
+{
+    struct reader r = reader_of(encoded);
+    read_array_of(&r, 2);
+    read_fixed_bin(&r, out->key, sizeof out->key);
+    read_fixed_bin(&r, out->signature, sizeof out->signature);
+    return reader_end(&r) == ERR_OK;
 }
 
 bool login_verify(const struct tls_stream *session, const struct login_proof *proof)

@@ -24,9 +24,11 @@ struct login_proof {
 
 /* Derives the public key from the secret part of a token. Errors: IO. */
 enum err login_public_key(struct bytes secret, uint8_t out[LOGIN_KEY_BYTES], struct errmsg *errmsg);
-/* Creates the proof for an established session. Errors: IO. */
-enum err login_prove(const struct tls_stream *session, struct bytes secret, struct login_proof *out,
-                     struct errmsg *errmsg);
+/* Appends [public key, signature] for an established session. Errors: IO. */
+enum err login_write_proof(const struct tls_stream *session, struct bytes secret,
+                           struct buffer *out, struct errmsg *errmsg);
+/* Decodes [public key, signature]. Returns false if it is malformed. */
+bool login_read_proof(struct bytes encoded, struct login_proof *out);
 /* Returns true if the holder of proof->key created the proof for this session. */
 bool login_verify(const struct tls_stream *session, const struct login_proof *proof);
 

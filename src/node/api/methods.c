@@ -499,11 +499,11 @@ static void call_members_invite(const struct call *c, struct params *p)
     change_members(c, p, &change);
 }
 
-/* The invitation token authenticates this request. */
+/* The first parameter is an invitation ID that was already authenticated (daemon/invitation.h). */
 static void call_members_join(const struct call *c, struct params *p)
 {
     struct member_change change = {.kind = MEMBER_CHANGE_JOIN};
-    struct bytes token = params_text(p, TOKEN_TEXT_MAX);
+    struct bytes invitation_id = params_text(p, TOKEN_TEXT_MAX);
     change.id = params_next(p) ? read_u64(&p->r) : 0;
     if (params_next(p)) {
         read_text(&p->r, change.address, sizeof change.address);
@@ -516,7 +516,7 @@ static void call_members_join(const struct call *c, struct params *p)
     } else if (name.size > 0) {
         memcpy(change.name, name.data, name.size);
     }
-    token_hash(token, change.token);
+    token_hash(invitation_id, change.token);
     change_members(c, p, &change);
 }
 
@@ -650,13 +650,14 @@ const struct node_method node_methods[] = {
      "promote a member to voter once it has caught up", call_members_promote, METHOD_LEADER_ONLY},
     {"members_remove", "admin", "id, [timeout_ms]", "the members", "remove a member",
      call_members_remove, METHOD_LEADER_ONLY},
-    {"members_replace", "admin", "id, token hash, [minutes], [timeout_ms]", "the members",
+    {"members_replace", "admin", "id, invitation hash, [minutes], [timeout_ms]", "the members",
      "replace a failed member with a node that has a new data directory", call_members_replace,
      METHOD_LEADER_ONLY},
-    {"members_invite", "admin", "name, token hash, [uses], [minutes], [timeout_ms]", "the members",
-     "create an invitation that lets nodes join with a token", call_members_invite,
+    {"members_invite", "admin", "name, invitation hash, [uses], [minutes], [timeout_ms]",
+     "the members", "create an invitation that lets nodes join with a token", call_members_invite,
      METHOD_LEADER_ONLY},
-    {"members_join", NULL, "token, id, [peer address], [hash of the key], [name], [timeout_ms]",
+    {"members_join", NULL,
+     "token or [public key, signature], id, [peer address], [key hash], [name], [timeout_ms]",
      "{cluster, name, founding}",
      "Join the cluster, or without an address, refresh a member's list of peers", call_members_join,
      METHOD_LEADER_ONLY},
