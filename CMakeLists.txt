@@ -123,7 +123,7 @@ install(DIRECTORY lua/moonkeeper/meta/ DESTINATION ${CMAKE_INSTALL_DATADIR}/moon
 install(FILES conf/node.lua DESTINATION ${CMAKE_INSTALL_DOCDIR}/conf)
 foreach(page README.md CHANGELOG.md ARCHITECTURE.md lua/TUTORIAL.md lua/RECIPES.md lua/REFERENCE.md conf/README.md
              conf/REFERENCE.md conf/patroni/README.md conf/patroni/patroni.yml conf/patroni/patroni.service
-             scripts/README.md tests/README.md)
+             scripts/README.md tests/README.md SECURITY.md)
     get_filename_component(folder ${page} DIRECTORY) # for the links between them
     install(FILES ${page} DESTINATION ${CMAKE_INSTALL_DOCDIR}/${folder})
 endforeach()
