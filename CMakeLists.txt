@@ -10,19 +10,19 @@ if(NOT CMAKE_BUILD_TYPE)
 endif()
 
 set(MK_SANITIZE "" CACHE STRING "sanitizers to build with, e.g. address,undefined or thread or memory")
-set(MK_TIMEOUT_FACTOR 1 CACHE STRING "how much slower than usual tests may be")
+set(MK_TIMEOUT_FACTOR 1 CACHE STRING "multiplier for test timeouts")
 option(MK_FUZZ "build the libFuzzer targets (clang only)" OFF)
 option(MK_TESTS "build tests and benchmarks" OFF)
-# For us, who build the tests first of all, not for who builds with something newer or with flags of their own.
-option(MK_STRICT "warnings of the compilers that we know are errors" ${MK_TESTS})
+# Warnings are errors only in test builds, so that newer compilers do not break users' builds.
+option(MK_STRICT "treat warnings as errors with the tested compiler versions" ${MK_TESTS})
 
-# The program that people use is optimised as a whole: the simulator takes a fifth to a third less time for it, a node some
-# 6 %. That is most of a minute of work at each link, so builds with tests go without, but for the benchmarks'.
+# Link-time optimization speeds up a node by about 6% and the simulator by 20% to 33%. It adds
+# almost a minute to each link, so test builds omit it.
 if(NOT DEFINED CMAKE_INTERPROCEDURAL_OPTIMIZATION AND CMAKE_BUILD_TYPE STREQUAL "Release" AND NOT MK_TESTS)
     include(CheckIPOSupported)
     check_ipo_supported(RESULT CMAKE_INTERPROCEDURAL_OPTIMIZATION OUTPUT ignored LANGUAGES C)
     if(CMAKE_INTERPROCEDURAL_OPTIMIZATION AND CMAKE_C_COMPILER_ID STREQUAL "GNU")
-        add_link_options(-flto=auto) # on all processors
+        add_link_options(-flto=auto) # Use all CPUs.
     endif()
 endif()
 
@@ -35,7 +35,7 @@ if(CMAKE_BUILD_TYPE STREQUAL "Release")
     add_compile_options(-O2 -g1)
 endif()
 if(MK_SANITIZE)
-    # Half the time to build of -O2 -g, and no slower to run; lines of stack traces need no more than -g1.
+    # -O1 -g1 halves the build time and still provides line numbers in stack traces.
     add_compile_options(-fsanitize=${MK_SANITIZE} -fno-sanitize-recover=all -O1 -g1)
     add_link_options(-fsanitize=${MK_SANITIZE})
 endif()
@@ -48,8 +48,7 @@ include_directories(${CMAKE_SOURCE_DIR}/src)
 find_package(Threads REQUIRED)
 find_package(PkgConfig REQUIRED)
 pkg_check_modules(LUA REQUIRED IMPORTED_TARGET lua5.4)
-# Linked in where its package has it as an archive: state machines run 6 to 8 % faster when calls do not go through a
-# table (bench_machine).
+# Link Lua statically if possible: state machines run 6% to 8% faster without PLT calls.
 find_library(LUA_ARCHIVE NAMES liblua5.4.a liblua.a)
 if(LUA_ARCHIVE)
     set_target_properties(PkgConfig::LUA PROPERTIES INTERFACE_LINK_LIBRARIES "${LUA_ARCHIVE};m;${CMAKE_DL_LIBS}")
@@ -60,15 +59,15 @@ pkg_check_modules(OPENSSL REQUIRED IMPORTED_TARGET openssl>=3.0 libevent_openssl
 pkg_check_modules(CURL REQUIRED libcurl>=7.87)
 pkg_check_modules(XXHASH REQUIRED IMPORTED_TARGET libxxhash)
 pkg_check_modules(JANSSON REQUIRED IMPORTED_TARGET jansson)
-# Version 6 has another name, and a path of its headers that is no path: CMake looks for itself. All that we use of it
-# is inline; tests link the library.
+# msgpack-c 6 renamed its package and reports an invalid include path, so search for the files
+# directly. The server uses only inline functions; the tests also link the library.
 pkg_search_module(MSGPACK REQUIRED msgpack-c msgpack)
 find_path(MSGPACK_HEADERS msgpack/pack.h HINTS ${MSGPACK_INCLUDE_DIRS} REQUIRED)
 find_library(MSGPACK_LIBRARY NAMES ${MSGPACK_LIBRARIES} HINTS ${MSGPACK_LIBRARY_DIRS} REQUIRED)
 pkg_check_modules(MD REQUIRED IMPORTED_TARGET libmd)
 
-# One static library per folder of src/. The order is the layering: a folder may include only
-# folders above it (tests/lint/layers.sh enforces the same for the #include lines).
+# Each directory of src/ is a static library. A library may depend only on libraries declared before
+# it; tests/lint/layers.sh enforces the same order for includes.
 function(mk_library name)
     file(GLOB_RECURSE sources CONFIGURE_DEPENDS ${CMAKE_SOURCE_DIR}/src/${name}/*.c)
     if(NOT sources)
@@ -106,7 +105,7 @@ mk_library(guardian mk_net mk_wire mk_port mk_base PkgConfig::EVENT PkgConfig::M
 mk_library(daemon mk_guardian mk_node mk_net mk_script)
 mk_embed(mk_daemon embedded_pages ${CMAKE_SOURCE_DIR}/src/daemon status_page.html)
 
-# The command line: all but main() is a library like the others, for tests.
+# The CLI is a library, except for main(), so that tests can link it.
 file(GLOB_RECURSE cli_sources CONFIGURE_DEPENDS src/cli/*.c)
 list(FILTER cli_sources EXCLUDE REGEX "/main\\.c$")
 add_library(mk_cli STATIC ${cli_sources})
@@ -116,16 +115,16 @@ add_executable(moonkeeper src/cli/main.c)
 target_link_libraries(moonkeeper PRIVATE mk_cli)
 set_target_properties(moonkeeper PROPERTIES RUNTIME_OUTPUT_DIRECTORY ${CMAKE_BINARY_DIR})
 
-# ---- installing: the program, what it says of itself as a manual page and for shells, the unit for systemd --------
+# ---- Installation --------------------------------------------------------------------------------
 include(GNUInstallDirs)
 install(TARGETS moonkeeper)
-install(DIRECTORY lua/moonkeeper/meta/ DESTINATION ${CMAKE_INSTALL_DATADIR}/moonkeeper/meta) # for editors
+install(DIRECTORY lua/moonkeeper/meta/ DESTINATION ${CMAKE_INSTALL_DATADIR}/moonkeeper/meta) # Editor annotations.
 install(FILES conf/node.lua DESTINATION ${CMAKE_INSTALL_DOCDIR}/conf)
 foreach(page README.md CHANGELOG.md ARCHITECTURE.md lua/TUTORIAL.md lua/RECIPES.md lua/REFERENCE.md conf/README.md
              conf/REFERENCE.md conf/patroni/README.md conf/patroni/patroni.yml conf/patroni/patroni.service
              scripts/README.md tests/README.md SECURITY.md)
-    get_filename_component(folder ${page} DIRECTORY) # for the links between them
-    install(FILES ${page} DESTINATION ${CMAKE_INSTALL_DOCDIR}/${folder})
+    get_filename_component(directory ${page} DIRECTORY) # Preserve relative links.
+    install(FILES ${page} DESTINATION ${CMAKE_INSTALL_DOCDIR}/${directory})
 endforeach()
 configure_file(conf/systemd/moonkeeper.service.in moonkeeper.service @ONLY)
 install(FILES ${CMAKE_BINARY_DIR}/moonkeeper.service DESTINATION lib/systemd/system)

@@ -58,8 +58,8 @@ struct machine_request {
     struct bytes args; /* MessagePack */
     bool is_query;
 };
-/* Of kv, each key, range and fence is looked at, also in nested transactions. What is not
- * understood is refused. Errors: DENIED, TOO_LARGE. */
+/* Checks that the user may make a request. For kv, this covers every key, range and fence,
+ * including nested transactions. Unrecognized requests are denied. Errors: DENIED, TOO_LARGE. */
 enum err user_authorize(const struct user *u, const struct machine_request *q,
                         struct errmsg *errmsg);
 

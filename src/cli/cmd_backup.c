@@ -388,15 +388,15 @@ int cmd_backup(struct cli *cli, int argc, char **argv)
     const struct usage usage = {
         .synopsis = "backup FILE|DIRECTORY|-",
         .description =
-            "Save the state of the cluster in FILE: all that was written before the backup\n"
-            "began, as of one moment, with what scripts keep and who is a member. FILE has\n"
-            "its name when all of it is there, verified and on the disk; an older one stays\n"
-            "until then. In a DIRECTORY, each backup has a name with its time.\n\n"
+            "Save a consistent snapshot of the cluster state, including script data and\n"
+            "membership, to FILE. The snapshot contains every write that completed before\n"
+            "the backup started. An existing FILE is replaced only after the new backup has\n"
+            "been verified and synced. In a DIRECTORY, the file name includes a timestamp.\n\n"
             "With -, the backup is verified in TMPDIR and then written to standard output.\n"
             "A device, pipe or symbolic link is never replaced.\n\n"
-            "The cluster goes on meanwhile. Any node can be asked; with several --endpoints,\n"
-            "another one when the first is gone.\n\n"
-            "Whoever can read FILE can read all that is in the cluster: its mode is 0600.",
+            "The cluster remains available during the backup. With several --endpoints, the\n"
+            "command fails over to the next node.\n\n"
+            "The backup is not encrypted, so FILE is created with mode 0600.",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
         .arguments_min = 1,

@@ -35,7 +35,8 @@ static void print_next_steps(const struct initial_config *f, const struct config
            "Data directory: %s\n\n",
            c->id, c->cluster, f->path, f->data_dir);
     initial_config_print_start_hint(f);
-    printf("On the other hosts, then the same:\n\n    moonkeeper join %s@%s%s%s\n\n"
+    printf("On each additional host, run this command and then start the node:\n\n"
+           "    moonkeeper join %s@%s%s%s\n\n"
            "The token admits %u host%s within %d hours. Use moonkeeper invite to add more.\n",
            secret, c->client, *key != 0 ? "#" : "", key, hosts, hosts == 1 ? "" : "s", HOURS);
 }

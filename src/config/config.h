@@ -93,7 +93,7 @@ struct config {
     bool open_metrics; /* /metrics needs no token */
     bool core_dumps;   /* Core dumps delay failover. */
     char *log_level;
-    char *log_format; /* NULL: console on a terminal, else logfmt */
+    char *log_format; /* If NULL, the format is console on a terminal and logfmt otherwise. */
     struct config_limits limits;
     struct config_snapshot snapshot;
     struct config_app *apps;

@@ -21,7 +21,7 @@ struct daemon_http_options {
     const struct address *listen;
     struct tls_server *tls;    /* NULL: no TLS */
     uint32_t body_bytes_max;   /* request body limit */
-    uint32_t public_bytes_max; /* of a request without a token */
+    uint32_t public_bytes_max; /* Maximum body size of an unauthenticated request. */
     uint32_t connections_max;
     const struct rpc_server *clients; /* for /metrics */
     const char *names;                /* additional host names, space-separated; may be NULL */

@@ -142,15 +142,13 @@ static enum err check_new(const char *path, struct errmsg *errmsg)
                           "directory if the data is not needed",
                           path);
     }
-    return used
-               ? err_format(
-                     errmsg, ERR_EXISTS,
-                     "%s has the data of a node already: start that (moonkeeper start; "
-                     "moonkeeper invite then prints a token for others); if nobody needs it, "
-                     "remove the directory, or choose another with "
-                     "--data-dir. To update an outdated member list, use moonkeeper join --refresh",
-                     path)
-               : ERR_OK;
+    return used ? err_format(errmsg, ERR_EXISTS,
+                             "%s already contains a node's data. Run moonkeeper start to use it, "
+                             "and moonkeeper invite to create a join token. Otherwise remove the "
+                             "directory or specify --data-dir. To update an outdated member list, "
+                             "use moonkeeper join --refresh",
+                             path)
+                : ERR_OK;
 }
 
 /* ---- a new cluster -------------------------------------------------------------------------- */

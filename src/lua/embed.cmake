@@ -1,8 +1,8 @@
 # Turns files into a C table of struct embedded_file (lua/embed.h).
 #
-# Included by the top CMakeLists.txt it offers mk_embed() and adds lua/**/*.lua (the LuaLS stubs of
-# lua/moonkeeper/meta left out) to mk_lua, scripts/*.lua and their modules (scripts/*/*.lua) to mk_script; run as
-# a script (cmake -P, with ROOT, OUT, SYMBOL and FILES) it generates a table.
+# When included, this file defines mk_embed() and embeds the Lua modules (except the editor
+# annotations) in mk_lua and the bundled scripts in mk_script. When run with cmake -P and the
+# variables ROOT, OUT, SYMBOL and FILES, it generates one table.
 if(CMAKE_SCRIPT_MODE_FILE)
     set(arrays "")
     set(rows "")
@@ -20,7 +20,8 @@ if(CMAKE_SCRIPT_MODE_FILE)
     return()
 endif()
 
-# mk_embed(TARGET SYMBOL ROOT FILE...): the files, named as below ROOT, become the table SYMBOL.
+# mk_embed(TARGET SYMBOL ROOT FILE...) embeds the files in the table SYMBOL, with names relative to
+# ROOT.
 set(mk_embed_script ${CMAKE_CURRENT_LIST_FILE})
 function(mk_embed target symbol root)
     set(source ${CMAKE_BINARY_DIR}/generated/${symbol}.c)

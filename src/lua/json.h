@@ -1,10 +1,9 @@
-/* JSON text <-> MessagePack. Together with value.h that is JSON <-> Lua; the HTTP interface needs
- * no Lua for it.
+/* Converts between JSON text and MessagePack without a Lua state.
  *
- * Integers in the range of int64_t are exact; larger ones are decoded as floats. A float remains a
- * float (1.0 is written as 1.0) and survives a round trip. null maps to nil. The decoder requires
- * UTF-8 (RFC 8259), replaces an unpaired surrogate escape with U+FFFD, and rejects duplicate keys
- * and keys that contain a zero byte. */
+ * Integers in the range of int64_t are exact; larger integers are decoded as floats. Floats keep
+ * their type and value through a round trip (1.0 is written as 1.0). null maps to nil. The decoder
+ * requires UTF-8 (RFC 8259), replaces an unpaired surrogate escape with U+FFFD, and rejects
+ * duplicate keys and keys that contain a zero byte. */
 #ifndef MK_LUA_JSON_H
 #define MK_LUA_JSON_H
 

@@ -116,14 +116,12 @@ struct machine_command {
     const struct machine_quota *quota; /* NULL: unlimited */
 };
 
-/* Apply a committed command. result is appended to: the MessagePack of what the command returned
- * (nil if nothing). When the command is refused, result receives the MessagePack of the error value
- * if that was a table, else nil, and why the message.
- * Errors: ERR_NOT_FOUND: no such machine or command. ERR_INVALID: malformed payload.
- * ERR_REJECTED: error() or the instruction limit. ERR_CONFLICT, ERR_FENCED, ERR_NOT_FOUND,
- * ERR_TOO_LARGE, ERR_BUSY, ERR_EXPIRED, ERR_EXISTS, ERR_DENIED: as error{code="conflict"} etc. asks.
- * ERR_QUOTA_EXCEEDED: the command would grow the state beyond its quota.
- * ERR_IO: see above. */
+/* Applies a committed command and appends its MessagePack-encoded return value to result. If the
+ * command fails, result receives the error value if that is a table, or nil otherwise.
+ *
+ * Errors: NOT_FOUND (unknown state machine or command), INVALID (malformed payload), REJECTED (Lua
+ * error or instruction limit), QUOTA_EXCEEDED, IO (see above). A command can also raise CONFLICT,
+ * FENCED, NOT_FOUND, TOO_LARGE, BUSY, EXPIRED, EXISTS or DENIED with error{code = ...}. */
 enum err machines_apply(struct machines *m, const struct machine_command *command,
                         struct buffer *result, struct errmsg *errmsg);
 

@@ -477,7 +477,7 @@ void sim_net_set_peers(struct sim_net *net, uint32_t host, uint32_t peers)
         }
         l->wanted = wanted;
         if (wanted) {
-            /* Frames of an earlier process must not come after those of this one. */
+            /* Frames from a previous incarnation must be delivered first. */
             drop_queue(net, l);
             l->generation++;
             l->connecting = false;

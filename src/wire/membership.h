@@ -1,15 +1,15 @@
-/* Who is in the cluster, who may come, and who has left: the payload of an ENTRY_CONFIG, and part of
- * every snapshot.
+/* Cluster membership: members, open invitations and removed members. The encoded form is the
+ * payload of an ENTRY_CONFIG and is part of every snapshot.
  *
- *     [3, [member, ...], [invitation, ...], [removed, ...]]       3 is the version of the format
+ *     [format version, [member, ...], [invitation, ...], [removed, ...]]
  *     member      [id, name, address, address version, vote, key, token]
  *                     vote: 0 learner, 1 learner awaiting promotion, 2 voter
- *                     key, token: SHA-256 of its public key and of its invitation ID, or empty
- *     invitation  [name, address, will_vote, token, uses, end]   token: SHA-256 of its ID, or empty;
- *                                                   end: elapsed time of the cluster, in ms
- *     removed     [id, hash of the name, key fingerprint]
+ *                     key, token: SHA-256 of the public key and of the invitation ID, or empty
+ *     invitation  [name, address, will_vote, token, uses, expiration]
+ *                     token: SHA-256 of its ID, or empty; expiration: cluster time in ms
+ *     removed     [id, name hash, key fingerprint]
  *
- * An id is a data directory's: it is random, and a removed one never comes back. */
+ * A member ID is random and identifies one data directory. IDs are never reused. */
 #ifndef MK_WIRE_MEMBERSHIP_H
 #define MK_WIRE_MEMBERSHIP_H
 

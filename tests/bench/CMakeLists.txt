@@ -1,4 +1,4 @@
-# One program per *.c, linked with everything. None is a test: they measure.
+# Each C file is a benchmark program. Benchmarks are not part of the test suite.
 file(GLOB programs CONFIGURE_DEPENDS *.c)
 file(GLOB lib CONFIGURE_DEPENDS lib/*.c)
 add_library(mk_bench STATIC EXCLUDE_FROM_ALL ${lib})

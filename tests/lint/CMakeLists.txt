@@ -1,4 +1,4 @@
-# What is generated from declarations is up to date: ./do reference
+# Fails if the generated references are outdated. Run ./do reference to update them.
 add_test(NAME lint/reference COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/reference.py $<TARGET_FILE:moonkeeper> --check)
 add_test(NAME lint/summary COMMAND python3 ${CMAKE_CURRENT_SOURCE_DIR}/summary.py)
 add_test(NAME lint/node_layers COMMAND_EXPAND_LISTS

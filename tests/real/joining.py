@@ -199,7 +199,7 @@ class Joining(unittest.TestCase):
         first, token = self.bootstrap()
         for done in (first.set_up("init"), first.set_up("join", token)):
             self.assertEqual(done.returncode, ERROR, done.stdout)
-            self.assertIn("has the data of a node already", done.stderr)
+            self.assertIn("already contains a node", done.stderr)
             self.assertIn("moonkeeper invite", done.stderr)  # Explains how to get a new token.
         done = self.host().set_up("join", "mk_nonsense")
         self.assertEqual(done.returncode, ERROR)

@@ -1,5 +1,5 @@
-# Traces of the Raft core: text scripts with their complete expected output. After a change that is
-# meant to change them: build/tests/traces/raft_traces --rewrite tests/traces/*.trace, and read the diff.
+# Golden traces of the Raft core. After an intentional change, run build/tests/traces/raft_traces
+# --rewrite tests/traces/*.trace and review the diff.
 add_executable(raft_traces traces.c cluster.c command.c)
 target_link_libraries(raft_traces PRIVATE mk_raft mk_base)
 

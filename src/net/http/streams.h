@@ -1,19 +1,17 @@
-/* Limits for all connections of the HTTP server together. evhttp limits only the size of a single
- * request: not the number of connections, nor the time that a request takes to arrive.
+/* Enforces server-wide limits on HTTP connections. evhttp itself limits only the size of each
+ * request.
  *
- *     too many connections      close the one that is idle or incomplete for longest; if all are
- *                               being served, accept no more
- *     too much received         close those with incomplete requests, the oldest first
- *     too much unsent           close those that do not read, the longest stalled first
- *     a request takes too long  close its connection
+ *     connection limit  close the oldest idle or incomplete connection, or stop accepting
+ *     input limit       close connections with incomplete requests, oldest first
+ *     output limit      close stalled connections, longest stall first
+ *     request timeout   close the connection
  *
  * With an authenticator, a connection is charged to the user of its latest request. Without a valid
- * token, a client gets public_bytes_max and AUTHENTICATION_TIMEOUT_US for each request.
+ * token, a client gets public_bytes_max and AUTHENTICATION_TIMEOUT_US for each request. Request
+ * framing is validated (wire/http_framing.h) before evhttp parses it.
  *
- * Also, requests are checked for correct framing (wire/http_framing.h) before evhttp sees them.
- *
- * A connection belongs to evhttp. It is closed here by shutting down its socket: evhttp notices
- * that, and frees it. */
+ * evhttp owns the connections. This module closes a connection by shutting down its socket, which
+ * causes evhttp to free it. */
 #ifndef MK_NET_HTTP_STREAMS_H
 #define MK_NET_HTTP_STREAMS_H
 

@@ -333,7 +333,7 @@ static bool on_frame(void *ctx, struct slice frame)
     case LINK_IN_JOINING:
         handle_bootstrap(i, slice_bytes(frame));
         break;
-    case LINK_IN_VERIFYING: /* The peer did not wait for the answer to its hello. */
+    case LINK_IN_VERIFYING: /* The peer sent data before the handshake completed. */
         link_in_close(i);
         break;
     case LINK_IN_UP:

@@ -12,7 +12,8 @@
 
 enum {
     BUFFER_KEEP_BYTES = 64 * 1024,
-    UNAUTHENTICATED_BYTES_MAX = 8 * 1024, /* of one request, and of unsent responses */
+    /* Applies to each request and to the total of unsent responses. */
+    UNAUTHENTICATED_BYTES_MAX = 8 * 1024,
     UNAUTHENTICATED_CALLS_MAX = 16,
     REQUESTS_PER_CLOCK_CHECK = 16,
 };

@@ -370,7 +370,7 @@ void tls_stream_shutdown(struct tls_stream *s)
 
 /* ---- key updates ---------------------------------------------------------------------------- */
 
-static int key_updates_index; /* of the counter in each connection's ex_data */
+static int key_updates_index; /* Index of the counter in each connection's ex_data. */
 
 static void allocate_key_updates_index(void)
 {

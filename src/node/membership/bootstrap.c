@@ -255,9 +255,9 @@ const char *bootstrap_wait_reason(struct node *n)
                           buffer_text(&missing));
     } else if (f->initial.count > 0) {
         buffer_add_format(&n->scratch,
-                          "this data directory is new; it waits for the other first members to "
-                          "found the cluster, or to be added: moonkeeper members add %s %s. "
-                          "If it replaces a lost directory, run moonkeeper members replace %s",
+                          "this data directory is new; waiting for the other initial members to "
+                          "bootstrap the cluster, or for: moonkeeper members add %s %s. If it "
+                          "replaces a lost directory, run moonkeeper members replace %s",
                           n->name, n->peer_address, n->name);
     } else {
         buffer_add_format(&n->scratch,

@@ -1,11 +1,12 @@
-/* How a node with a new data directory gets into a cluster. Private to this folder.
+/* Cluster bootstrap and admission of a node with a new data directory. Private to src/node.
  *
- * A new directory has a member id of its own and no cluster. The node waits until
+ * A new data directory has a random member ID and no cluster ID. The node joins a cluster in one of
+ * two ways:
  *
- *   - the first members that its configuration names are all there, each with a new directory. The
- *     one whose name comes first asks the others, founds the cluster, and tells them. It needs all
- *     of them, never a majority: new disks must not outvote one that has data;
- *   - or a member of a cluster dials it that has its id in the membership.
+ *   - All configured initial members are running with new directories. The member whose name sorts
+ *     first collects their IDs and creates the cluster. A majority is not sufficient, because empty
+ *     nodes could then outvote a node that has data.
+ *   - A member of an existing cluster connects after this node's ID was added to the membership.
  *
  * The node then persists the cluster ID, the initial members and a roster (roster.h). The initial
  * members apply until the log replaces them. The list in the configuration is not used again. */

@@ -1,7 +1,6 @@
-/* Changes of the membership that the leader makes by itself. Private to this folder.
- *   - an invited node that has come becomes a member
- *   - a learner that is meant to vote becomes a voter when it has caught up
- *   - an address set by `members update --offline` is written to the log */
+/* Automatic membership changes. The leader adds an invited node when it connects, promotes a
+ * prospective voter when it has caught up, and commits addresses that were set with `members update
+ * --offline`. Private to src/node. */
 #ifndef MK_NODE_MEMBERSHIP_RECONCILE_H
 #define MK_NODE_MEMBERSHIP_RECONCILE_H
 

@@ -1,18 +1,10 @@
-/* Linearizable reads. The leader says which index a read must see (ReadIndex, thesis §6.4); the
- * node that was asked serves it from its own state once that is applied, so followers read too.
+/* Linearizable reads (ReadIndex, thesis §6.4). The leader determines the index that a read must
+ * observe. The node that received the read serves it after applying that index, so followers can
+ * serve reads.
  *
- * Reads that arrive together are one batch, which moves as a whole from queue to queue:
- *
- *     fresh    to be asked for: its next round asks the core, or the leader elsewhere
- *     asked    the question is under way
- *     indexed  it waits until its index is applied here; in order of index. Whoever waits for what
- *              comes next asks for the index after the last one it has seen
- *     starting a local one, without an index: it waits until this process has caught up
- *     ready    it can be served
- *     (a lane) the ready reads of one user; lanes take turns, so a backlog delays only its owner
- *     held     whoever asked has answers enough to take (node_caller.takes)
- *     same     the answer is the one that is known already: it waits until something that the query
- *              has looked at is written. Meanwhile it costs next to nothing */
+ * Reads that arrive in the same round form a batch that moves through the queues of struct reads
+ * (reads.h). Ready reads are served round-robin by user, so a backlog delays only its owner. A
+ * blocking query whose result is unchanged runs again only when a key that it read is written. */
 #include <stdio.h>
 #include <stdlib.h>
 

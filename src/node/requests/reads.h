@@ -42,8 +42,13 @@ struct pending_read {
 };
 
 struct reads {
-    /* See reads.c for the stages. */
-    struct read_queue fresh, requested, indexed, starting, ready, held, unchanged;
+    struct read_queue fresh;     /* The read index has not been requested yet. */
+    struct read_queue requested; /* Waiting for the read index. */
+    struct read_queue indexed;   /* Waiting for the index to be applied; sorted by index. */
+    struct read_queue starting;  /* Local reads waiting for this process to catch up. */
+    struct read_queue ready;     /* Ready to be served. */
+    struct read_queue held;      /* Delayed by backpressure from the client. */
+    struct read_queue unchanged; /* Blocking queries waiting for a write. */
     struct wheel deadlines;
     uint32_t count;
     uint64_t query_bytes;

@@ -1,21 +1,20 @@
-/* Deduplication of commands: a command that arrives in the log twice takes effect once.
+/* Command deduplication: a command that appears in the log twice is applied once (thesis §6.3).
  *
- * A session belongs to one process that proposes. It is opened by an entry of its own, and numbers
- * its commands; the replicated state keeps which numbers were applied (thesis §6.3). The proposer
- * learns a result by applying the entry itself, so results are not kept.
+ * Each proposing process opens a session with a log entry and assigns sequence numbers to its
+ * commands. The replicated state records the applied numbers. Results are not stored because the
+ * proposer obtains them by applying the entry.
  *
- * A key is a name that a user gave to one command ("id" of a proposal). The user may repeat the
- * command through another node, so the outcome is kept, as long as a session is; beyond a limit the
- * oldest are dropped. A command that is so old that its key may have been dropped is refused.
+ * An idempotency key is the "id" option of a proposal. A client may retry through another node, so
+ * the outcome is stored for the session TTL, up to a limit beyond which the oldest outcomes are
+ * evicted. A command is rejected if its key could already have been evicted.
  *
- * Everything is kept in struct state, under the system prefix: it is part of the hash and of
- * snapshots, and the same on all nodes. Time is the elapsed time in the entries, which never goes
- * back, so records expire at the same index on all nodes. Commands of an unknown session (never
- * opened, or expired) are refused.
+ * The records are stored under the system prefix of struct state, so they are included in hashes
+ * and snapshots. Expiration uses the cluster time of the entries and therefore occurs at the same
+ * index on all nodes. Commands from an unknown or expired session are rejected.
  *
- *     00 's' session               last_ms, low, [from, to) ...; these numbers are done
+ *     00 's' session               last_ms, low, applied ranges [from, to) ...
  *     00 'k' key                   cluster_time_ms, error, message, result
- *     00 'e' 's'|'k' expiry_ms id  nothing; in order of expiry
+ *     00 'e' 's'|'k' expiry_ms id  expiration index (empty value)
  *     00 'n'                       number of keys
  *     00 'b'                       total size of the large 'k' records, in bytes */
 #ifndef MK_NODE_REQUESTS_SESSIONS_H
