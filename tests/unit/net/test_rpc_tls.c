@@ -134,7 +134,7 @@ static void tls_and_plaintext_mismatch_is_reported(void **state)
     close_server();
     open_server((struct rpc_server_options){0});
     assert_int_equal(call_echo(&trusted, 1, &errmsg), ERR_UNREACHABLE);
-    assert_non_null(strstr(errmsg.text, "client did not use TLS"));
+    assert_non_null(strstr(errmsg.text, "peer does not use TLS"));
     close_server();
 }
 

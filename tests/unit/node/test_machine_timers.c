@@ -97,5 +97,5 @@ int main(void)
         cmocka_unit_test(failing_wake_is_retried_with_backoff),
         cmocka_unit_test(always_due_machine_is_rate_limited),
     };
-    return cmocka_run_group_tests_name("node/wakes", tests, NULL, NULL);
+    return cmocka_run_group_tests_name("node/machine_timers", tests, NULL, NULL);
 }
