@@ -17,7 +17,7 @@ function singleton.check(c, name)
   local runs = c:programs(name)
   local first, second = singleton.overlap(runs)
   if first then
-    t.fail(("%s (token %s) began on n%d at %.3f ms, while that of n%d (token %s) ran until %s"):format(name,
+    t.fail(("%s (token %s) started on n%d at %.3f ms, while n%d (token %s) ran until %s"):format(name,
       second.token or "none", second.node, second.started_ms, first.node, first.token or "none",
       first.ended_ms and ("%.3f ms"):format(first.ended_ms) or "now"))
   end

@@ -12,7 +12,7 @@
 
 #include <cmocka.h>
 
-#include "../sim/sound.h"
+#include "../sim/assert_safe.h"
 #include "lua/json.h"
 #include "sim/cluster.h"
 
@@ -58,7 +58,7 @@ static inline struct cluster *rig_start(uint32_t nodes)
 
 static inline void rig_end(struct cluster *c)
 {
-    assert_sound(c);
+    assert_safe(c);
     cluster_free(c);
 }
 

@@ -42,7 +42,7 @@ static void divergence_is_reported_everywhere_and_repaired_by_resync(void **ctx)
     for (uint32_t victim = 0; victim < 3; victim++) { /* Includes the leader. */
         corrupt_state(c, victim);
         cluster_run(c, 25 * SECOND);
-        assert_sound(c);
+        assert_safe(c);
         for (uint32_t i = 0; i < 3; i++) {
             const struct hash_check *a = &node_of(c, i)->hash_check;
             assert_int_equal(a->diverged_index, node_last_applied(node_of(c, i)));

@@ -1,5 +1,6 @@
-/* Whatever a peer says: no assertion fails, nothing committed is lost, terms and commits never go
- * back. (That lies can break agreement is another matter: Raft trusts its members.) */
+/* Feeds arbitrary peer messages to the core. No assertion may fail, no committed entry may be lost,
+ * and the term and commit index may not decrease. Agreement is not checked, because Raft does not
+ * tolerate Byzantine members. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -29,8 +30,8 @@ struct subject {
     struct raft_pos committed;
 };
 
-/* Small numbers mostly, absurd ones now and then. */
-static uint64_t number(struct subject *s, uint64_t limit)
+/* Returns a number below limit, or occasionally an arbitrary 64-bit value. */
+static uint64_t random_number(struct subject *s, uint64_t limit)
 {
     if (rng_chance(&s->rng, 0.01)) {
         return rng_next(&s->rng);
@@ -38,17 +39,17 @@ static uint64_t number(struct subject *s, uint64_t limit)
     return rng_range(&s->rng, 0, limit);
 }
 
-static struct raft_pos position(struct subject *s)
+static struct raft_pos random_position(struct subject *s)
 {
-    raft_index index = number(s, raft_last_index(s->core) + 3);
+    raft_index index = random_number(s, raft_last_index(s->core) + 3);
     raft_term term = raft_term_at(s->core, index);
     if (term == 0 || rng_chance(&s->rng, 0.2)) {
-        term = number(s, raft_current_term(s->core) + 2);
+        term = random_number(s, raft_current_term(s->core) + 2);
     }
     return (struct raft_pos){.index = index, .term = term};
 }
 
-static struct raft_members members(struct subject *s)
+static struct raft_members random_members(struct subject *s)
 {
     struct raft_members m = {.count = (uint32_t)rng_range(&s->rng, 0, 5)};
     if (rng_chance(&s->rng, 0.05)) {
@@ -68,57 +69,59 @@ static void fill_entries(struct subject *s, struct raft_message *m, struct raft_
     m->append.entries = rng_chance(&s->rng, 0.98) ? entries : NULL;
     for (uint32_t i = 0; i < m->append.count; i++) {
         term += rng_chance(&s->rng, 0.2);
-        entries[i] = (struct raft_entry){.term = rng_chance(&s->rng, 0.95) ? term : number(s, 9),
-                                         .size_bytes = (uint32_t)number(s, 50),
-                                         .is_config = rng_chance(&s->rng, 0.1)};
+        entries[i] =
+            (struct raft_entry){.term = rng_chance(&s->rng, 0.95) ? term : random_number(s, 9),
+                                .size_bytes = (uint32_t)random_number(s, 50),
+                                .is_config = rng_chance(&s->rng, 0.1)};
     }
 }
 
-static void fill(struct subject *s, struct raft_message *m, struct raft_entry *entries)
+static void fill_message(struct subject *s, struct raft_message *m, struct raft_entry *entries)
 {
     switch (m->type) {
     case RAFT_MESSAGE_APPEND:
-        m->append = (struct raft_append){.prev = position(s),
-                                         .commit_index = number(s, 20),
-                                         .lease_us = number(s, 200000),
-                                         .round = number(s, 20),
-                                         .sent_us = number(s, s->now_us)};
+        m->append = (struct raft_append){.prev = random_position(s),
+                                         .commit_index = random_number(s, 20),
+                                         .lease_us = random_number(s, 200000),
+                                         .round = random_number(s, 20),
+                                         .sent_us = random_number(s, s->now_us)};
         fill_entries(s, m, entries);
         break;
     case RAFT_MESSAGE_APPEND_REPLY: {
-        struct raft_pos agree = position(s);
+        struct raft_pos agree = random_position(s);
         m->append_reply = (struct raft_append_reply){.rejected = rng_chance(&s->rng, 0.5),
                                                      .match = agree.index,
                                                      .hint_term = agree.term,
-                                                     .prev_index = number(s, 20),
-                                                     .round = number(s, 20),
-                                                     .sent_us = number(s, s->now_us)};
+                                                     .prev_index = random_number(s, 20),
+                                                     .round = random_number(s, 20),
+                                                     .sent_us = random_number(s, s->now_us)};
         break;
     }
     case RAFT_MESSAGE_VOTE:
-        m->vote = (struct raft_vote){.last = position(s),
+        m->vote = (struct raft_vote){.last = random_position(s),
                                      .prevote = rng_chance(&s->rng, 0.5),
                                      .transfer = rng_chance(&s->rng, 0.2),
-                                     .transfer_from = number(s, 6),
-                                     .exit_proof = {.node_id = number(s, 6)}};
+                                     .transfer_from = random_number(s, 6),
+                                     .exit_proof = {.node_id = random_number(s, 6)}};
         break;
     case RAFT_MESSAGE_VOTE_REPLY:
         m->vote_reply = (struct raft_vote_reply){.granted = rng_chance(&s->rng, 0.7),
                                                  .prevote = rng_chance(&s->rng, 0.5)};
         break;
     case RAFT_MESSAGE_TIMEOUT_NOW:
-        m->timeout_now.last = position(s);
+        m->timeout_now.last = random_position(s);
         break;
     case RAFT_MESSAGE_INSTALL_SNAPSHOT:
-        m->install_snapshot = (struct raft_install_snapshot){.last = position(s),
-                                                             .offset_bytes = number(s, 3) * 10,
-                                                             .size_bytes = 10,
-                                                             .done = rng_chance(&s->rng, 0.3)};
+        m->install_snapshot =
+            (struct raft_install_snapshot){.last = random_position(s),
+                                           .offset_bytes = random_number(s, 3) * 10,
+                                           .size_bytes = 10,
+                                           .done = rng_chance(&s->rng, 0.3)};
         break;
     case RAFT_MESSAGE_INSTALL_SNAPSHOT_REPLY:
         m->install_snapshot_reply =
-            (struct raft_install_snapshot_reply){.last = position(s),
-                                                 .offset_bytes = number(s, 30),
+            (struct raft_install_snapshot_reply){.last = random_position(s),
+                                                 .offset_bytes = random_number(s, 30),
                                                  .installed = rng_chance(&s->rng, 0.5)};
         break;
     case RAFT_MESSAGE_COUNT:
@@ -166,15 +169,15 @@ static void receive(struct subject *s)
         .type = (enum raft_message_type)rng_range(&s->rng, 0, RAFT_MESSAGE_COUNT),
         .from = rng_range(&s->rng, rng_chance(&s->rng, 0.02) ? 0 : 2, 6),
         .to = rng_chance(&s->rng, 0.99) ? 1 : 2,
-        .term = raft_current_term(s->core) + number(s, 2),
+        .term = raft_current_term(s->core) + random_number(s, 2),
     };
-    fill(s, &m, entries);
+    fill_message(s, &m, entries);
     struct raft_event event = {.type = RAFT_EVENT_RECEIVE};
     event.receive.message = &m;
     event.receive.configs = configs;
     event.receive.configs_count = (uint32_t)rng_range(&s->rng, 0, ENTRIES_MAX + 1);
     for (uint32_t i = 0; i < ENTRIES_MAX; i++) {
-        configs[i] = members(s);
+        configs[i] = random_members(s);
     }
     step(s, &event);
 }
@@ -215,10 +218,10 @@ static void finish_chunk(struct subject *s)
     }
 }
 
-static void ask(struct subject *s)
+static void submit_random_request(struct subject *s)
 {
     static const uint32_t sizes[] = {10, 20, 30};
-    struct raft_members change = members(s);
+    struct raft_members change = random_members(s);
     struct raft_event event = {.type = RAFT_EVENT_PROPOSE};
     switch (rng_range(&s->rng, 0, 5)) {
     case 0:
@@ -236,7 +239,7 @@ static void ask(struct subject *s)
         break;
     case 3:
         event.type = RAFT_EVENT_TRANSFER;
-        event.transfer.target = number(s, 6);
+        event.transfer.target = random_number(s, 6);
         break;
     default:
         event.type = RAFT_EVENT_CAMPAIGN;
@@ -245,7 +248,7 @@ static void ask(struct subject *s)
     step(s, &event);
 }
 
-static void no_message_breaks_the_core(void **state)
+static void arbitrary_messages_preserve_invariants(void **state)
 {
     (void)state;
     static struct subject s;
@@ -282,7 +285,7 @@ static void no_message_breaks_the_core(void **state)
                 finish_chunk(&s);
             }
             if (rng_chance(&s.rng, 0.1)) {
-                ask(&s);
+                submit_random_request(&s);
             }
             struct raft_event timeout = {.type = RAFT_EVENT_TIMEOUT};
             step(&s, &timeout);
@@ -293,6 +296,6 @@ static void no_message_breaks_the_core(void **state)
 
 int main(void)
 {
-    const struct CMUnitTest tests[] = {cmocka_unit_test(no_message_breaks_the_core)};
+    const struct CMUnitTest tests[] = {cmocka_unit_test(arbitrary_messages_preserve_invariants)};
     return cmocka_run_group_tests_name("raft/hostile", tests, NULL, NULL);
 }

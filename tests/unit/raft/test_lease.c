@@ -1,4 +1,4 @@
-/* Leases: what a majority of promises is worth, and to whom. */
+/* Tests how the leader derives its lease from a majority of promises. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -9,7 +9,7 @@
 
 enum { START_US = 1000000, LEASE_US = 100000 };
 
-static struct raft *make(uint32_t voters, uint32_t learners, uint32_t drift_permille)
+static struct raft *new_core(uint32_t voters, uint32_t learners, uint32_t drift_permille)
 {
     struct raft_options options = {.self = 1,
                                    .election_min_us = 150000,
@@ -58,7 +58,7 @@ static void receive(struct raft *r, struct raft_message m, uint64_t now_us)
 
 static struct raft *make_leader(uint32_t voters, uint32_t learners, uint32_t drift_permille)
 {
-    struct raft *r = make(voters, learners, drift_permille);
+    struct raft *r = new_core(voters, learners, drift_permille);
     struct raft_event campaign = {.type = RAFT_EVENT_CAMPAIGN, .now_us = START_US};
     struct raft_effects e;
     raft_step(r, &campaign, &e);
@@ -72,8 +72,8 @@ static struct raft *make_leader(uint32_t voters, uint32_t learners, uint32_t dri
     return r;
 }
 
-/* It acknowledges what was sent at sent_us. */
-static void echo(struct raft *r, raft_id from, uint64_t sent_us, uint64_t now_us)
+/* Delivers an acknowledgment of the append sent at sent_us. */
+static void acknowledge(struct raft *r, raft_id from, uint64_t sent_us, uint64_t now_us)
 {
     receive(r,
             (struct raft_message){
@@ -81,54 +81,54 @@ static void echo(struct raft *r, raft_id from, uint64_t sent_us, uint64_t now_us
             now_us);
 }
 
-static void it_counts_from_sending_to_a_majority(void **state)
+static void lease_starts_at_send_time_acknowledged_by_majority(void **state)
 {
     (void)state;
     struct raft *r = make_leader(5, 0, 0);
     assert_false(raft_has_lease(r, START_US));
-    echo(r, 2, START_US, START_US + 20000);
+    acknowledge(r, 2, START_US, START_US + 20000);
     assert_false(raft_has_lease(r, START_US + 20000));
-    echo(r, 3, START_US + 10000, START_US + 30000);
-    /* 1 itself, 3 and 2: the third largest is what 2 acknowledged. */
+    acknowledge(r, 3, START_US + 10000, START_US + 30000);
+    /* The majority is nodes 1, 3 and 2, and node 2 has the oldest timestamp. */
     assert_true(raft_has_lease(r, START_US + LEASE_US - 1));
     assert_false(raft_has_lease(r, START_US + LEASE_US));
-    echo(r, 4, START_US + 25000, START_US + 30000);
+    acknowledge(r, 4, START_US + 25000, START_US + 30000);
     assert_true(raft_has_lease(r, START_US + 10000 + LEASE_US - 1));
     assert_false(raft_has_lease(r, START_US + 10000 + LEASE_US));
     raft_free(r);
 }
 
-static void clocks_may_differ_by_twice_the_drift(void **state)
+static void lease_is_shortened_by_twice_the_drift(void **state)
 {
     (void)state;
     struct raft *r = make_leader(3, 0, 100);
-    echo(r, 2, START_US, START_US + 1000);
+    acknowledge(r, 2, START_US, START_US + 1000);
     assert_true(raft_has_lease(r, START_US + LEASE_US * 8 / 10 - 1));
     assert_false(raft_has_lease(r, START_US + LEASE_US * 8 / 10));
     raft_free(r);
 }
 
-static void learners_and_strangers_do_not_count(void **state)
+static void learners_and_nonmembers_do_not_count(void **state)
 {
     (void)state;
     struct raft *r = make_leader(3, 2, 0);
-    echo(r, 4, START_US, START_US + 1000);
-    echo(r, 5, START_US, START_US + 1000);
-    echo(r, 9, START_US, START_US + 1000);
+    acknowledge(r, 4, START_US, START_US + 1000);
+    acknowledge(r, 5, START_US, START_US + 1000);
+    acknowledge(r, 9, START_US, START_US + 1000);
     assert_false(raft_has_lease(r, START_US + 1000));
     raft_free(r);
 }
 
-static void the_future_was_not_sent(void **state)
+static void future_timestamp_is_ignored(void **state)
 {
     (void)state;
     struct raft *r = make_leader(3, 0, 0);
-    echo(r, 2, START_US + 500000, START_US + 1000);
+    acknowledge(r, 2, START_US + 500000, START_US + 1000);
     assert_false(raft_has_lease(r, START_US + 1000));
     raft_free(r);
 }
 
-static void one_voter_needs_no_promise_but_its_own(void **state)
+static void single_voter_holds_lease(void **state)
 {
     (void)state;
     struct raft *r = make_leader(1, 0, 0);
@@ -136,7 +136,7 @@ static void one_voter_needs_no_promise_but_its_own(void **state)
     raft_free(r);
 }
 
-static void it_ends_with_leadership_and_with_a_transfer(void **state)
+static void transfer_revokes_lease_for_rest_of_term(void **state)
 {
     (void)state;
     struct raft *r = make_leader(3, 0, 0);
@@ -152,9 +152,9 @@ static void it_ends_with_leadership_and_with_a_transfer(void **state)
     raft_step(r, &transfer, &e);
     assert_int_equal(e.result, ERR_OK);
     assert_false(raft_has_lease(r, START_US));
-    /* It stays given up, whatever is acknowledged, until the next term. */
-    echo(r, 2, START_US + 149999, START_US + 149999);
-    echo(r, 3, START_US + 149999, START_US + 149999);
+    /* Later acknowledgments do not restore the lease in this term. */
+    acknowledge(r, 2, START_US + 149999, START_US + 149999);
+    acknowledge(r, 3, START_US + 149999, START_US + 149999);
     assert_int_equal(raft_role(r), RAFT_LEADER);
     assert_false(raft_has_lease(r, START_US + 149999));
     raft_term term = raft_current_term(r);
@@ -168,12 +168,12 @@ static void it_ends_with_leadership_and_with_a_transfer(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(it_counts_from_sending_to_a_majority),
-        cmocka_unit_test(clocks_may_differ_by_twice_the_drift),
-        cmocka_unit_test(learners_and_strangers_do_not_count),
-        cmocka_unit_test(the_future_was_not_sent),
-        cmocka_unit_test(one_voter_needs_no_promise_but_its_own),
-        cmocka_unit_test(it_ends_with_leadership_and_with_a_transfer),
+        cmocka_unit_test(lease_starts_at_send_time_acknowledged_by_majority),
+        cmocka_unit_test(lease_is_shortened_by_twice_the_drift),
+        cmocka_unit_test(learners_and_nonmembers_do_not_count),
+        cmocka_unit_test(future_timestamp_is_ignored),
+        cmocka_unit_test(single_voter_holds_lease),
+        cmocka_unit_test(transfer_revokes_lease_for_rest_of_term),
     };
     return cmocka_run_group_tests_name("raft/lease", tests, NULL, NULL);
 }

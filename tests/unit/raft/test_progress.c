@@ -1,4 +1,4 @@
-/* What a leader sends, and what moves it. */
+/* Tests the leader's per-follower replication progress and flow control. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -18,7 +18,7 @@ static void fill(struct trail *t, int count, uint32_t size_bytes)
     }
 }
 
-static void a_probe_is_one_append_at_a_time(void **state)
+static void probe_mode_allows_one_append_in_flight(void **state)
 {
     (void)state;
     struct trail t;
@@ -33,7 +33,7 @@ static void a_probe_is_one_append_at_a_time(void **state)
     trail_close(&t);
 }
 
-static void a_window_bounds_what_is_in_flight(void **state)
+static void window_limits_entries_in_flight(void **state)
 {
     (void)state;
     struct trail t;
@@ -54,7 +54,7 @@ static void a_window_bounds_what_is_in_flight(void **state)
     trail_close(&t);
 }
 
-static void a_window_counts_bytes_too(void **state)
+static void window_limits_bytes_in_flight(void **state)
 {
     (void)state;
     struct trail t;
@@ -66,14 +66,14 @@ static void a_window_counts_bytes_too(void **state)
     assert_int_equal(p.next, 2);
     progress_sent(&p, progress_sendable(&p, &t, &limits));
     assert_int_equal(p.next, 3);
-    /* 90 of 100 bytes are used: an entry always gets through, then it is full. */
+    /* With 90 of 100 bytes used, one more entry is sent and then the window is full. */
     progress_sent(&p, progress_sendable(&p, &t, &limits));
     assert_int_equal(p.next, 4);
     assert_int_equal(progress_sendable(&p, &t, &limits), p.next);
     trail_close(&t);
 }
 
-static void only_the_first_rejection_of_a_window_counts(void **state)
+static void only_first_rejection_of_window_counts(void **state)
 {
     (void)state;
     struct progress p;
@@ -87,12 +87,12 @@ static void only_the_first_rejection_of_a_window_counts(void **state)
     assert_int_equal(p.mode, RAFT_PROBE);
     progress_sent(&p, 9);
     assert_false(progress_rejected(&p, second, 201));
-    /* But that of the probe itself does. */
+    /* A rejection of the probe is processed. */
     struct progress_rejection probe = {.prev_index = 8, .sent_us = 200, .match_hint = 3};
     assert_true(progress_rejected(&p, probe, 300));
 }
 
-static void late_replies_change_nothing(void **state)
+static void stale_replies_are_ignored(void **state)
 {
     (void)state;
     struct progress p;
@@ -111,7 +111,7 @@ static void late_replies_change_nothing(void **state)
     assert_int_equal(p.next, before.next);
 }
 
-static void next_never_falls_to_match(void **state)
+static void next_stays_above_match(void **state)
 {
     (void)state;
     struct progress p;
@@ -122,14 +122,14 @@ static void next_never_falls_to_match(void **state)
         progress_rejected(&p, (struct progress_rejection){.prev_index = 9, .match_hint = 0}, 1));
     assert_int_equal(p.next, 6);
     assert_int_equal(p.match, 5);
-    /* A hint that is no step back is taken as one. */
+    /* A rejection moves next back by at least one, regardless of the hint. */
     progress_sent(&p, 10);
     assert_true(progress_rejected(
         &p, (struct progress_rejection){.prev_index = 9, .match_hint = 99, .sent_us = 2}, 3));
     assert_int_equal(p.next, 9);
 }
 
-static void an_acknowledgment_overtakes_the_probe(void **state)
+static void late_acknowledgment_ends_probe_mode(void **state)
 {
     (void)state;
     struct progress p;
@@ -138,13 +138,13 @@ static void an_acknowledgment_overtakes_the_probe(void **state)
     p.next = 9;
     assert_true(
         progress_rejected(&p, (struct progress_rejection){.prev_index = 8, .match_hint = 4}, 1));
-    /* What was sent before next moved back arrived after all. */
+    /* An append sent before the rejection is acknowledged late. */
     assert_true(progress_accepted(&p, 8, 20));
     assert_int_equal(p.mode, RAFT_REPLICATE);
     assert_int_equal(p.next, 9);
 }
 
-static void a_snapshot_stops_appends_until_it_is_installed(void **state)
+static void snapshot_stops_appends_until_it_is_installed(void **state)
 {
     (void)state;
     struct trail t;
@@ -164,14 +164,14 @@ static void a_snapshot_stops_appends_until_it_is_installed(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_probe_is_one_append_at_a_time),
-        cmocka_unit_test(a_window_bounds_what_is_in_flight),
-        cmocka_unit_test(a_window_counts_bytes_too),
-        cmocka_unit_test(only_the_first_rejection_of_a_window_counts),
-        cmocka_unit_test(late_replies_change_nothing),
-        cmocka_unit_test(next_never_falls_to_match),
-        cmocka_unit_test(an_acknowledgment_overtakes_the_probe),
-        cmocka_unit_test(a_snapshot_stops_appends_until_it_is_installed),
+        cmocka_unit_test(probe_mode_allows_one_append_in_flight),
+        cmocka_unit_test(window_limits_entries_in_flight),
+        cmocka_unit_test(window_limits_bytes_in_flight),
+        cmocka_unit_test(only_first_rejection_of_window_counts),
+        cmocka_unit_test(stale_replies_are_ignored),
+        cmocka_unit_test(next_stays_above_match),
+        cmocka_unit_test(late_acknowledgment_ends_probe_mode),
+        cmocka_unit_test(snapshot_stops_appends_until_it_is_installed),
     };
     return cmocka_run_group_tests_name("raft/progress", tests, NULL, NULL);
 }

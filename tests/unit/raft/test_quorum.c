@@ -1,4 +1,4 @@
-/* Majorities, odd and even. */
+/* Tests quorum computation for odd and even numbers of voters. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -18,7 +18,7 @@ static uint64_t reached(const uint64_t *values, uint32_t count)
     return quorum_reached(&q);
 }
 
-static void a_majority_is_more_than_half(void **state)
+static void majority_is_more_than_half(void **state)
 {
     (void)state;
     assert_int_equal(reached(NULL, 0), 0);
@@ -29,7 +29,7 @@ static void a_majority_is_more_than_half(void **state)
     assert_int_equal(reached((uint64_t[]){1, 5, 2, 4, 3}, 5), 3);
 }
 
-static void it_is_the_largest_value_that_a_majority_reached(void **state)
+static void result_is_largest_value_reached_by_majority(void **state)
 {
     (void)state;
     struct rng rng;
@@ -40,12 +40,12 @@ static void it_is_the_largest_value_that_a_majority_reached(void **state)
         for (uint32_t i = 0; i < count; i++) {
             values[i] = rng_range(&rng, 0, 10);
         }
-        uint64_t reply = reached(values, count);
+        uint64_t result = reached(values, count);
         uint32_t at_least = 0;
         uint32_t beyond = 0;
         for (uint32_t i = 0; i < count; i++) {
-            at_least += values[i] >= reply;
-            beyond += values[i] > reply;
+            at_least += values[i] >= result;
+            beyond += values[i] > result;
         }
         assert_true(at_least > count / 2);
         assert_false(beyond > count / 2);
@@ -55,8 +55,8 @@ static void it_is_the_largest_value_that_a_majority_reached(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_majority_is_more_than_half),
-        cmocka_unit_test(it_is_the_largest_value_that_a_majority_reached),
+        cmocka_unit_test(majority_is_more_than_half),
+        cmocka_unit_test(result_is_largest_value_reached_by_majority),
     };
     return cmocka_run_group_tests_name("raft/quorum", tests, NULL, NULL);
 }

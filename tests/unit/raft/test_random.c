@@ -1,4 +1,5 @@
-/* Random runs of the core against Raft's promises (Figure 3 of the paper, and rule 2). */
+/* Checks random runs of the core against the safety properties in Figure 3 of the Raft paper and
+ * the persist-before-send rule. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -16,7 +17,7 @@
 #define CHUNK_BYTES    UINT64_C(100)
 #define SNAPSHOT_BYTES UINT64_C(300)
 
-static struct world *running; /* whose seed a failing check names */
+static struct world *running; /* current world, for failure messages */
 
 #define CHECK(condition)                                                                     \
     do {                                                                                     \
@@ -27,7 +28,7 @@ static struct world *running; /* whose seed a failing check names */
         }                                                                                    \
     } while (0)
 
-/* ---- items --------------------------------------------------------------------------------- */
+/* ---- Log items ------------------------------------------------------------------------------- */
 
 static void items_set(struct items *a, uint64_t index, struct item item)
 {
@@ -48,7 +49,7 @@ static const struct item *items_get(const struct items *a, uint64_t index)
     return &a->at[index - 1];
 }
 
-static void items_cut(struct items *a, uint64_t from)
+static void items_truncate(struct items *a, uint64_t from)
 {
     if (a->count >= from) {
         a->count = from - 1;
@@ -63,7 +64,7 @@ static void items_copy(struct items *to, const struct items *from, uint64_t coun
     }
 }
 
-/* The members in effect at index. */
+/* Returns the membership in effect at index. */
 static struct raft_members members_at(const struct world *w, const struct items *log,
                                       raft_index index)
 {
@@ -75,7 +76,7 @@ static struct raft_members members_at(const struct world *w, const struct items 
     return w->initial;
 }
 
-/* ---- time, processes ----------------------------------------------------------------------- */
+/* ---- Clocks and processes -------------------------------------------------------------------- */
 
 static uint64_t local_us(const struct world *w, const struct world_node *n)
 {
@@ -90,7 +91,7 @@ static struct raft_incarnation incarnation_of(raft_id id, uint64_t life)
     return in;
 }
 
-static void note_hash(struct world *w, uint64_t value)
+static void mix_hash(struct world *w, uint64_t value)
 {
     w->hash = (w->hash ^ value) * UINT64_C(0x100000001b3);
 }
@@ -132,14 +133,14 @@ static void stop_node(struct world_node *n)
     memset(n->streams, 0, sizeof n->streams);
 }
 
-/* ---- what must hold ------------------------------------------------------------------------ */
+/* ---- Invariants ------------------------------------------------------------------------------ */
 
 static bool disk_holds(const struct world_node *n, raft_index index, uint64_t id)
 {
     return index <= n->disk.log.count && items_get(&n->disk.log, index)->id == id;
 }
 
-/* Rule 2: nothing is said before it is durable. */
+/* Checks that the state a message depends on is durable before it is sent. */
 static void check_sent(const struct world_node *n, const struct raft_message *m)
 {
     switch (m->type) {
@@ -169,7 +170,7 @@ static void check_sent(const struct world_node *n, const struct raft_message *m)
     }
 }
 
-/* What a leader commits is durable on a majority of its voters. */
+/* Checks that a committed entry is durable on a majority of the leader's voters. */
 static void check_majority(const struct world *w, const struct world_node *n, raft_index index)
 {
     struct raft_status status;
@@ -185,7 +186,7 @@ static void check_majority(const struct world *w, const struct world_node *n, ra
     CHECK(holders > voters / 2);
 }
 
-/* State Machine Safety; Leader Completeness is checked when a leader arises. */
+/* Checks State Machine Safety. check_new_leader() checks Leader Completeness. */
 static void check_commit(struct world *w, struct world_node *n, raft_index commit_index)
 {
     CHECK(commit_index >= n->commit_index);
@@ -198,7 +199,7 @@ static void check_commit(struct world *w, struct world_node *n, raft_index commi
             struct item committed = *item;
             committed.committed_in = raft_current_term(n->core);
             items_set(&w->committed, i, committed);
-            note_hash(w, item->id);
+            mix_hash(w, item->id);
         }
         CHECK(items_get(&w->committed, i)->id == item->id);
     }
@@ -220,14 +221,14 @@ static void check_new_leader(struct world *w, const struct world_node *n)
     for (raft_index i = 1; i <= w->committed.count; i++) {
         const struct item *committed = items_get(&w->committed, i);
         if (committed->committed_in >= term) {
-            break; /* its votes came late: it is the leader of the past, and will soon know */
+            break; /* Delayed votes elected this leader for a term that is already obsolete. */
         }
         CHECK(n->log.count >= i);
         CHECK(items_get(&n->log, i)->id == committed->id);
     }
 }
 
-/* A leader's match is what the follower really has on disk. */
+/* Checks that each match index refers to an entry that is durable on the follower. */
 static void check_matches(const struct world *w, const struct world_node *n)
 {
     struct raft_status status;
@@ -253,7 +254,7 @@ static void check_leases(const struct world *w)
     CHECK(held <= 1);
 }
 
-/* ---- network ------------------------------------------------------------------------------- */
+/* ---- Network --------------------------------------------------------------------------------- */
 
 static void add_packet(struct world *w, struct packet packet)
 {
@@ -265,7 +266,7 @@ static void add_packet(struct world *w, struct packet packet)
     w->packets[w->packets_count++] = packet;
 }
 
-static uint64_t draw_delay_us(struct world *w)
+static uint64_t random_delay_us(struct world *w)
 {
     uint64_t delay_us = rng_range(&w->rng, 100, 3000);
     return rng_chance(&w->rng, w->faults.slow) ? delay_us * rng_range(&w->rng, 2, 100) : delay_us;
@@ -275,7 +276,7 @@ static void post(struct world *w, const struct world_node *n, const struct raft_
 {
     check_sent(n, m);
     CHECK(m->from == n->id);
-    note_hash(w, m->term * 31 + m->to * 7 + (uint64_t)m->type);
+    mix_hash(w, m->term * 31 + m->to * 7 + (uint64_t)m->type);
     uint32_t copies = 1;
     if (w->cut[m->from][m->to] || rng_chance(&w->rng, w->faults.loss)) {
         copies = 0;
@@ -284,7 +285,7 @@ static void post(struct world *w, const struct world_node *n, const struct raft_
     }
     for (uint32_t c = 0; c < copies; c++) {
         struct packet packet = {
-            .message = *m, .due_us = w->now_us + draw_delay_us(w), .sender_life = n->life};
+            .message = *m, .due_us = w->now_us + random_delay_us(w), .sender_life = n->life};
         if (m->type == RAFT_MESSAGE_APPEND && m->append.count > 0) {
             uint32_t count = m->append.count;
             packet.entries = alloc_zeroed(count, sizeof *packet.entries);
@@ -310,7 +311,7 @@ static void free_packet(struct packet *p)
     free(p->configs);
 }
 
-/* ---- disk ---------------------------------------------------------------------------------- */
+/* ---- Disk ------------------------------------------------------------------------------------ */
 
 static void add_work(struct world *w, struct world_node *n, struct disk_work work)
 {
@@ -327,7 +328,7 @@ static void add_work(struct world *w, struct world_node *n, struct disk_work wor
     n->work[n->work_count++] = work;
 }
 
-static void ask_write(struct world *w, struct world_node *n, const struct raft_effects *e)
+static void queue_write(struct world *w, struct world_node *n, const struct raft_effects *e)
 {
     struct disk_work work = {
         .kind = WORK_WRITE,
@@ -357,22 +358,23 @@ static void write_disk(struct world_node *n, const struct disk_work *work)
         n->disk.vote = work->vote;
     }
     if (work->truncate_from != 0) {
-        items_cut(&n->disk.log, work->truncate_from);
+        items_truncate(&n->disk.log, work->truncate_from);
     }
     for (raft_index i = work->lo; i < work->hi; i++) {
         items_set(&n->disk.log, i, work->items[i - work->lo]);
     }
 }
 
-/* ---- one step ------------------------------------------------------------------------------ */
+/* ---- Stepping the core ----------------------------------------------------------------------- */
 
-/* The node's log follows what the core asked to write: from the event, or a no-op. */
-static void follow_log(struct world *w, struct world_node *n, const struct raft_event *event,
+/* Applies the core's write to the node's in-memory log. Entries come from the event or are
+ * no-ops. */
+static void update_log(struct world *w, struct world_node *n, const struct raft_event *event,
                        const struct packet *packet, const struct raft_effects *e)
 {
     if (e->persist.truncate_from != 0) {
         CHECK(e->persist.truncate_from > n->commit_index);
-        items_cut(&n->log, e->persist.truncate_from);
+        items_truncate(&n->log, e->persist.truncate_from);
     }
     for (raft_index i = e->persist.lo; i < e->persist.hi; i++) {
         CHECK(i == n->log.count + 1);
@@ -403,7 +405,7 @@ static void check_read(struct world *w, const struct raft_read_result *result)
             return;
         }
     }
-    CHECK(false); /* answered twice, or never asked */
+    CHECK(false); /* duplicate or unsolicited read result */
 }
 
 static struct raft_effects step(struct world *w, struct world_node *n, struct raft_event *event,
@@ -425,8 +427,8 @@ static void send_chunk(struct world *w, struct world_node *n, raft_id to)
     }
 }
 
-static void follow_snapshots(struct world *w, struct world_node *n, const struct raft_event *event,
-                             const struct raft_effects *e)
+static void handle_snapshot_effects(struct world *w, struct world_node *n,
+                                    const struct raft_event *event, const struct raft_effects *e)
 {
     if (e->snapshot_needed_by != 0) {
         CHECK(n->disk.snapshot.index > 0);
@@ -470,9 +472,9 @@ static struct raft_effects step(struct world *w, struct world_node *n, struct ra
     }
     raft_check(n->core);
     w->steps++;
-    follow_log(w, n, event, packet, &e);
+    update_log(w, n, event, packet, &e);
     if (e.persist.write_seq != 0) {
-        ask_write(w, n, &e);
+        queue_write(w, n, &e);
     }
     if (e.promise != NULL) {
         n->promise = *e.promise;
@@ -488,7 +490,7 @@ static struct raft_effects step(struct world *w, struct world_node *n, struct ra
     for (uint32_t i = 0; i < e.reads_count; i++) {
         check_read(w, &e.reads[i]);
     }
-    follow_snapshots(w, n, event, &e);
+    handle_snapshot_effects(w, n, event, &e);
     if (raft_role(n->core) == RAFT_LEADER) {
         check_matches(w, n);
     }
@@ -496,7 +498,7 @@ static struct raft_effects step(struct world *w, struct world_node *n, struct ra
     return e;
 }
 
-/* ---- the world's events -------------------------------------------------------------------- */
+/* ---- Event scheduling ------------------------------------------------------------------------ */
 
 static void deliver(struct world *w, struct packet packet)
 {
@@ -564,7 +566,7 @@ static void finish_work(struct world *w, struct world_node *n)
     free(work.items);
 }
 
-/* The world's time at which the node's clock shows its deadline. */
+/* Converts the node's deadline to world time. */
 static uint64_t deadline_us(const struct world_node *n)
 {
     uint64_t due_us = raft_deadline(n->core);
@@ -574,7 +576,7 @@ static uint64_t deadline_us(const struct world_node *n)
     return (due_us * 1000 + n->clock_permille - 1) / n->clock_permille;
 }
 
-/* Take the earliest event up to limit_us; false if there is none. */
+/* Processes the earliest event before limit_us. Returns false if there is none. */
 static bool advance(struct world *w, uint64_t limit_us)
 {
     uint64_t best_us = limit_us;
@@ -620,14 +622,14 @@ static bool advance(struct world *w, uint64_t limit_us)
     return true;
 }
 
-/* ---- acts: clients and faults -------------------------------------------------------------- */
+/* ---- Client actions and faults --------------------------------------------------------------- */
 
 static struct world_node *random_node(struct world *w)
 {
     return &w->nodes[rng_range(&w->rng, 1, w->nodes_count + 1)];
 }
 
-static struct world_node *some_leader(struct world *w)
+static struct world_node *find_leader(struct world *w)
 {
     struct world_node *best = NULL;
     for (raft_id id = 1; id <= w->nodes_count; id++) {
@@ -654,7 +656,7 @@ static enum err propose(struct world *w, struct world_node *n, const struct raft
     return step(w, n, &event, NULL).result;
 }
 
-static void read_somewhere(struct world *w, struct world_node *n)
+static void submit_read(struct world *w, struct world_node *n)
 {
     if (w->reads_count == w->reads_capacity) {
         w->reads_capacity = w->reads_capacity == 0 ? 64 : w->reads_capacity * 2;
@@ -709,7 +711,7 @@ static void compact(struct world *w, struct world_node *n)
     (void)step(w, n, &event, NULL);
 }
 
-static void send_certificates(struct world *w, raft_id dead, uint64_t life)
+static void send_exit_proofs(struct world *w, raft_id dead, uint64_t life)
 {
     struct raft_event event = {
         .type = RAFT_EVENT_EXIT_PROOF,
@@ -727,23 +729,23 @@ static void crash_or_start(struct world *w, struct world_node *n)
     if (n->up) {
         stop_node(n);
         if (rng_chance(&w->rng, 0.5)) {
-            send_certificates(w, n->id, n->life);
+            send_exit_proofs(w, n->id, n->life);
         }
         return;
     }
-    if (rng_chance(&w->rng, 0.3)) { /* the guardian died too: its page is gone */
+    if (rng_chance(&w->rng, 0.3)) { /* The guardian crashed too, so the promise is lost. */
         memset(&n->promise, 0, sizeof n->promise);
         start_node(w, n, local_us(w, n) + w->options.lease_us);
     } else {
         start_node(w, n, 0);
     }
     if (n->life > 2 && rng_chance(&w->rng, 0.2)) {
-        send_certificates(w, n->id, n->life - 1); /* replayed after the restart */
+        send_exit_proofs(w, n->id, n->life - 1); /* replayed after the restart */
     }
 }
 
-/* A world in which nothing works for long finds little. */
-static void mend(struct world *w)
+/* Clears partitions and restarts nodes, because long outages exercise little code. */
+static void heal(struct world *w)
 {
     memset(w->cut, 0, sizeof w->cut);
     for (raft_id id = 1; id <= w->nodes_count; id++) {
@@ -773,7 +775,7 @@ static void isolate(struct world *w, raft_id id, bool cut)
     }
 }
 
-static void cut_somewhere(struct world *w, const struct world_node *leader)
+static void inject_partitions(struct world *w, const struct world_node *leader)
 {
     if (rng_chance(&w->rng, w->faults.cut)) {
         raft_id a = random_node(w)->id;
@@ -794,17 +796,17 @@ static void cut_somewhere(struct world *w, const struct world_node *leader)
     }
 }
 
-static void act(struct world *w)
+static void run_random_actions(struct world *w)
 {
-    /* Now and then someone who only thinks that it leads. */
+    /* Occasionally select a stale leader. */
     struct world_node *any = random_node(w);
     bool leads = any->up && raft_role(any->core) == RAFT_LEADER;
-    struct world_node *leader = leads ? any : some_leader(w);
+    struct world_node *leader = leads ? any : find_leader(w);
     if (leader != NULL && rng_chance(&w->rng, 0.8)) {
         (void)propose(w, leader, NULL);
     }
     if (any->up && rng_chance(&w->rng, 0.5)) {
-        read_somewhere(w, any);
+        submit_read(w, any);
     }
     if (leader != NULL && rng_chance(&w->rng, w->faults.transfer)) {
         struct raft_event event = {.type = RAFT_EVENT_TRANSFER};
@@ -821,9 +823,9 @@ static void act(struct world *w)
         struct raft_event event = {.type = RAFT_EVENT_CAMPAIGN};
         (void)step(w, any, &event, NULL);
     }
-    cut_somewhere(w, leader);
+    inject_partitions(w, leader);
     if (rng_chance(&w->rng, 0.03)) {
-        mend(w);
+        heal(w);
     }
     if (rng_chance(&w->rng, w->faults.crash)) {
         crash_or_start(w, leader != NULL && rng_chance(&w->rng, 0.3) ? leader : random_node(w));
@@ -838,12 +840,12 @@ void world_chaos(struct world *w, uint64_t duration_us)
         uint64_t next_us = w->now_us + rng_range(&w->rng, 1000, 30000);
         while (advance(w, next_us)) {
         }
-        act(w);
+        run_random_actions(w);
     }
 }
 
-/* Everyone who is a member holds the same log, all of it committed. */
-static bool agreed(const struct world *w, const struct world_node *leader)
+/* Returns true if every member has committed the leader's entire log. */
+static bool has_converged(const struct world *w, const struct world_node *leader)
 {
     struct raft_status status;
     raft_status(leader->core, &status);
@@ -875,22 +877,22 @@ bool world_settle(struct world *w, uint64_t limit_us)
         while (advance(w, next_us)) {
         }
         resend_chunks(w);
-        struct world_node *leader = some_leader(w);
+        struct world_node *leader = find_leader(w);
         if (leader == NULL) {
             continue;
         }
         if (w->now_us > end_us - limit_us / 2 && !proposed) {
             proposed = propose(w, leader, NULL) == ERR_OK;
-        } else if (proposed && agreed(w, leader)) {
+        } else if (proposed && has_converged(w, leader)) {
             return true;
         }
     }
     return false;
 }
 
-/* ---- start and end ------------------------------------------------------------------------- */
+/* ---- Setup and teardown ---------------------------------------------------------------------- */
 
-static struct raft_options draw_options(struct world *w)
+static struct raft_options random_options(struct world *w)
 {
     uint64_t min_us = rng_range(&w->rng, 50000, 300000);
     return (struct raft_options){
@@ -912,7 +914,7 @@ static struct raft_options draw_options(struct world *w)
     };
 }
 
-static struct world_faults draw_faults(struct world *w)
+static struct world_faults random_faults(struct world *w)
 {
     bool calm = rng_chance(&w->rng, 0.2);
     struct rng *rng = &w->rng;
@@ -941,8 +943,8 @@ struct world *world_new(uint64_t seed)
     rng_seed(&w->rng, seed);
     w->now_us = 1000000;
     w->next_id = 1;
-    w->options = draw_options(w);
-    w->faults = draw_faults(w);
+    w->options = random_options(w);
+    w->faults = random_faults(w);
     uint32_t members = (uint32_t)rng_range(&w->rng, 1, WORLD_NODES_MAX + 1);
     w->nodes_count = members;
     if (w->faults.change > 0 && members < WORLD_NODES_MAX) {
@@ -980,7 +982,7 @@ void world_free(struct world *w)
     free(w);
 }
 
-/* ---- tests --------------------------------------------------------------------------------- */
+/* ---- Tests ----------------------------------------------------------------------------------- */
 
 static uint64_t env_number(const char *name, uint64_t otherwise)
 {
@@ -988,7 +990,7 @@ static uint64_t env_number(const char *name, uint64_t otherwise)
     return text == NULL ? otherwise : strtoull(text, NULL, 10);
 }
 
-static void any_seed_is_safe_and_settles(void **state)
+static void random_runs_are_safe_and_converge(void **state)
 {
     (void)state;
     uint64_t first = env_number("RAFT_SEED", 1);
@@ -1014,7 +1016,7 @@ static void any_seed_is_safe_and_settles(void **state)
     assert_true(committed > count * 10);
 }
 
-static void a_seed_is_the_whole_run(void **state)
+static void same_seed_gives_same_run(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= 5; seed++) {
@@ -1032,8 +1034,8 @@ static void a_seed_is_the_whole_run(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(any_seed_is_safe_and_settles),
-        cmocka_unit_test(a_seed_is_the_whole_run),
+        cmocka_unit_test(random_runs_are_safe_and_converge),
+        cmocka_unit_test(same_seed_gives_same_run),
     };
     return cmocka_run_group_tests_name("raft/random", tests, NULL, NULL);
 }

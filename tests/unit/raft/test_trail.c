@@ -1,4 +1,4 @@
-/* The trail against a plain array, and its corners. */
+/* Tests the trail against an array model, plus edge cases. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -26,7 +26,7 @@ static void append(struct trail *t, struct model *m, raft_term term, uint32_t si
     m->sizes[m->last] = size_bytes;
 }
 
-static raft_index model_agree(const struct model *m, raft_index limit, raft_term term)
+static raft_index model_find_match(const struct model *m, raft_index limit, raft_term term)
 {
     raft_index i = limit < m->last ? limit : m->last;
     while (i > m->base && m->terms[i] > term) {
@@ -44,7 +44,7 @@ static void compare(const struct trail *t, const struct model *m, struct rng *rn
     bool known = index >= m->base && index <= m->last;
     assert_int_equal(trail_term(t, index), known ? m->terms[index] : 0);
     raft_term term = rng_range(rng, 0, m->terms[m->last] + 2);
-    assert_int_equal(trail_find_match(t, index, term), model_agree(m, index, term));
+    assert_int_equal(trail_find_match(t, index, term), model_find_match(m, index, term));
     assert_int_equal(trail_has(t, (struct raft_pos){.index = index, .term = term}),
                      known && m->terms[index] == term);
     if (m->last == m->base) {
@@ -63,7 +63,7 @@ static void compare(const struct trail *t, const struct model *m, struct rng *rn
     assert_int_equal(trail_fit(t, lo, hi, limit), fits);
 }
 
-static void it_is_an_array_cut_at_both_ends(void **state)
+static void trail_matches_array_model(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= 50; seed++) {
@@ -92,7 +92,7 @@ static void it_is_an_array_cut_at_both_ends(void **state)
     }
 }
 
-static void a_snapshot_replaces_it(void **state)
+static void snapshot_resets_trail(void **state)
 {
     (void)state;
     struct trail t;
@@ -111,7 +111,7 @@ static void a_snapshot_replaces_it(void **state)
     trail_close(&t);
 }
 
-static void an_entry_larger_than_the_limit_fits_alone(void **state)
+static void entry_larger_than_limit_fits_alone(void **state)
 {
     (void)state;
     struct trail t;
@@ -127,9 +127,9 @@ static void an_entry_larger_than_the_limit_fits_alone(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(it_is_an_array_cut_at_both_ends),
-        cmocka_unit_test(a_snapshot_replaces_it),
-        cmocka_unit_test(an_entry_larger_than_the_limit_fits_alone),
+        cmocka_unit_test(trail_matches_array_model),
+        cmocka_unit_test(snapshot_resets_trail),
+        cmocka_unit_test(entry_larger_than_limit_fits_alone),
     };
     return cmocka_run_group_tests_name("raft/trail", tests, NULL, NULL);
 }

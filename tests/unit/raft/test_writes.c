@@ -1,4 +1,4 @@
-/* Writes in flight, cut by later ones. */
+/* Tests the queue of pending log writes. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -7,7 +7,7 @@
 
 #include "raft/writes.h"
 
-static void they_are_numbered_and_complete_in_order(void **state)
+static void writes_complete_in_sequence(void **state)
 {
     (void)state;
     struct writes w;
@@ -30,7 +30,7 @@ static void they_are_numbered_and_complete_in_order(void **state)
     writes_close(&w);
 }
 
-static void a_cut_clamps_what_is_in_flight(void **state)
+static void truncation_clamps_pending_writes(void **state)
 {
     (void)state;
     struct writes w;
@@ -41,7 +41,7 @@ static void a_cut_clamps_what_is_in_flight(void **state)
     writes_truncate(&w, 3);
     struct write first = writes_pop(&w);
     assert_int_equal(first.hi, 3);
-    assert_int_equal(first.last.index, 3); /* what will be reported is as it was asked for */
+    assert_int_equal(first.last.index, 3); /* The reported position is not clamped. */
     assert_int_equal(writes_pop(&w).hi, 0);
     assert_int_equal(writes_pop(&w).hi, 3);
     writes_close(&w);
@@ -50,8 +50,8 @@ static void a_cut_clamps_what_is_in_flight(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(they_are_numbered_and_complete_in_order),
-        cmocka_unit_test(a_cut_clamps_what_is_in_flight),
+        cmocka_unit_test(writes_complete_in_sequence),
+        cmocka_unit_test(truncation_clamps_pending_writes),
     };
     return cmocka_run_group_tests_name("raft/writes", tests, NULL, NULL);
 }

@@ -1,8 +1,8 @@
-/* A small world for the Raft core alone: cores, a network that loses, repeats, delays and reorders,
- * disks that lose what was not yet reported durable, clocks that drift. After every step it checks
- * what Raft promises. One seed is the whole run.
+/* A small deterministic simulator for the Raft core. The network drops, duplicates, delays and
+ * reorders messages, disks lose unsynced writes, and clocks drift. Raft's safety properties are
+ * checked after every step.
  *
- * It is quick and knows nothing of the node; the simulator of src/sim does the rest. */
+ * src/sim simulates complete nodes. */
 #ifndef MK_TESTS_RAFT_WORLD_H
 #define MK_TESTS_RAFT_WORLD_H
 
@@ -14,15 +14,15 @@
 
 enum { WORLD_NODES_MAX = 7, WORLD_TERMS_MAX = 4096 };
 
-/* An entry with an identity, to tell apart entries of equal index and term. */
+/* A log entry with a unique ID, which distinguishes entries with the same index and term. */
 struct item {
     struct raft_entry entry;
     uint64_t id;
-    raft_term committed_in;      /* among the committed: by the leader of this term */
-    struct raft_members members; /* of a config entry */
+    raft_term committed_in;      /* term in which the entry was committed */
+    struct raft_members members; /* configuration entries only */
 };
 
-/* Items [1, count]; what a snapshot holds is kept too, for comparison. */
+/* Log items [1, count]. Compacted items are retained for comparison. */
 struct items {
     struct item *at;
     uint64_t count;
@@ -37,7 +37,7 @@ struct disk {
     struct raft_members snapshot_members;
 };
 
-/* Work of a node's disk, done in order. */
+/* A disk job. Jobs complete in order. */
 struct disk_work {
     enum { WORK_WRITE, WORK_CHUNK, WORK_INSTALL } kind;
     uint64_t due_us;
@@ -48,7 +48,7 @@ struct disk_work {
     raft_index truncate_from;
     raft_index lo, hi;
     struct item *items;
-    struct raft_pos last; /* of the write, or of the snapshot */
+    struct raft_pos last; /* last entry of the write or snapshot */
     uint64_t offset_bytes;
     struct raft_members members;
 };
@@ -63,7 +63,7 @@ struct world_node {
     bool up;
     bool member_ever;
     struct raft *core;
-    uint64_t life; /* its incarnation */
+    uint64_t life; /* incarnation number */
     uint64_t clock_permille;
     struct items log;
     struct disk disk;
@@ -92,25 +92,25 @@ struct read_check {
     raft_index at_least;
 };
 
-/* How hard the world is; probabilities per message or per act. */
+/* Fault probabilities, per message or per round of actions. */
 struct world_faults {
     double loss;
     double duplicate;
-    double slow;    /* a message takes up to 20 times as long */
-    double cut;     /* of a directed link, per act */
-    double isolate; /* a node is cut off, or comes back */
-    double swap;    /* the leader is cut off and all others come back */
+    double slow;    /* Delay a message by a factor of up to 100. */
+    double cut;     /* Toggle a directed link. */
+    double isolate; /* Isolate or reconnect a node. */
+    double swap;    /* Isolate the leader and reconnect all other nodes. */
     double crash;
-    double stall;    /* a disk stands still for a while */
-    double campaign; /* a node times out for no reason */
+    double stall;    /* Stall a disk. */
+    double campaign; /* Start a spurious election. */
     double transfer;
-    double change; /* of the membership */
+    double change; /* Change the membership. */
     double compact;
 };
 
 struct world {
     uint64_t seed;
-    bool trace; /* every step to stderr */
+    bool trace; /* Print every step to stderr. */
     struct rng rng;
     uint64_t now_us;
     uint32_t nodes_count;
@@ -129,21 +129,21 @@ struct world {
     uint32_t reads_count;
     uint32_t reads_capacity;
 
-    /* What all nodes must agree on. */
+    /* Global history, against which each node is checked. */
     struct items committed;
     raft_id leader_of[WORLD_TERMS_MAX];
-    uint64_t hash; /* of everything that happened */
+    uint64_t hash; /* hash of all messages and commits */
     uint64_t steps;
     uint64_t elections;
     uint64_t installs;
 };
 
-/* A fresh cluster of nodes_count; with spare nodes outside the membership. */
+/* Creates a cluster whose size, options and fault rates are derived from the seed. */
 struct world *world_new(uint64_t seed);
 void world_free(struct world *w);
-/* Anything goes for so long. */
+/* Runs random client actions and faults for duration_us. */
 void world_chaos(struct world *w, uint64_t duration_us);
-/* All is repaired; false if the cluster does not agree on a fresh entry within limit_us. */
+/* Clears all faults. Returns false unless all members commit a new entry within limit_us. */
 bool world_settle(struct world *w, uint64_t limit_us);
 
 #endif

@@ -1,4 +1,4 @@
-/* Comparing the logs that nodes left: what c:check() finds on real processes. */
+/* Tests the comparison of on-disk logs that c:check() performs on real processes. */
 #include "../net/check.h"
 
 #include <ftw.h>
@@ -33,10 +33,10 @@ static void logs_that_match_have_no_mismatch(void **state)
     assert_int_equal(disk_log_mismatch(&a, &other_end), 0);
     assert_int_equal(disk_log_mismatch(&compacted, &a), 0);
     assert_true(disk_log_differ(&a, &other_end, 3));
-    assert_false(disk_log_differ(&a, &shorter, 2)); /* it is not there */
+    assert_false(disk_log_differ(&a, &shorter, 2)); /* A missing entry is not a difference. */
 }
 
-static void a_difference_below_a_common_term_is_a_mismatch(void **state)
+static void difference_below_common_term_is_mismatch(void **state)
 {
     (void)state;
     const struct disk_log a = LOG(1, {1, 10}, {1, 11}, {2, 12});
@@ -48,7 +48,7 @@ static void a_difference_below_a_common_term_is_a_mismatch(void **state)
     assert_int_equal(disk_log_mismatch(&a, &last), 3);
 }
 
-/* ---- from a directory ------------------------------------------------------------------------ */
+/* ---- Reading a data directory ---------------------------------------------------------------- */
 
 static int remove_one(const char *path, const struct stat *st, int type, struct FTW *walk)
 {
@@ -116,7 +116,7 @@ static void write_log(const char *directory, const char *node)
     }
 }
 
-static void a_log_is_read_from_the_directory_of_its_node_only(void **state)
+static void log_read_verifies_node_name(void **state)
 {
     (void)state;
     char directory[] = "/tmp/moonkeeper-XXXXXX";
@@ -140,8 +140,8 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(logs_that_match_have_no_mismatch),
-        cmocka_unit_test(a_difference_below_a_common_term_is_a_mismatch),
-        cmocka_unit_test(a_log_is_read_from_the_directory_of_its_node_only),
+        cmocka_unit_test(difference_below_common_term_is_mismatch),
+        cmocka_unit_test(log_read_verifies_node_name),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,5 +1,4 @@
-/* What is left out of the linearizability check: keys that may have changed by what is not checked.
- */
+/* The linearizability check must exclude keys that unmodeled operations may have changed. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -13,7 +12,7 @@
 #include "scenario/test_history.h"
 #include "wire/writer.h"
 
-/* One call after the other; arguments and result are JSON. */
+/* Records a completed call. The arguments and the result are JSON. */
 static void call(struct test_history *h, const char *method, const char *name, const char *args,
                  const char *result)
 {
@@ -32,21 +31,21 @@ static void call(struct test_history *h, const char *method, const char *name, c
     buffer_close(&answer);
 }
 
-/* Set a/1, do something else, and find it gone. */
-static bool is_explained_after(const char *name, const char *args)
+/* Checks a history that sets a/1, runs the given command and then finds a/1 missing. */
+static bool is_valid_after(const char *name, const char *args)
 {
     struct test_history *h = test_history_new();
-    struct buffer words = {0};
+    struct buffer report = {0};
     call(h, "propose", "set", "{\"key\":\"a/1\",\"value\":1}", "{}");
     call(h, "propose", name, args, "{}");
     call(h, "query", "get", "{\"key\":\"a/1\"}", "{\"index\":9}");
-    bool explained = test_history_check(h, &words);
-    buffer_close(&words);
+    bool explained = test_history_check(h, &report);
+    buffer_close(&report);
     test_history_free(h);
     return explained;
 }
 
-static void keys_that_went_otherwise_are_left_out(void **ctx)
+static void keys_changed_by_unmodeled_commands_are_excluded(void **ctx)
 {
     (void)ctx;
     static const struct {
@@ -68,7 +67,7 @@ static void keys_that_went_otherwise_are_left_out(void **ctx)
          true},
     };
     for (size_t i = 0; i < sizeof cases / sizeof *cases; i++) {
-        if (is_explained_after(cases[i].name, cases[i].args) != cases[i].explained) {
+        if (is_valid_after(cases[i].name, cases[i].args) != cases[i].explained) {
             fail_msg("%s %s", cases[i].name, cases[i].args);
         }
     }
@@ -76,6 +75,7 @@ static void keys_that_went_otherwise_are_left_out(void **ctx)
 
 int main(void)
 {
-    const struct CMUnitTest tests[] = {cmocka_unit_test(keys_that_went_otherwise_are_left_out)};
+    const struct CMUnitTest tests[] = {
+        cmocka_unit_test(keys_changed_by_unmodeled_commands_are_excluded)};
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

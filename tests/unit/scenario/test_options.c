@@ -1,4 +1,4 @@
-/* t.cluster{...}: defaults, and one clear sentence for each mistake. */
+/* Tests the defaults and error messages of t.cluster options. */
 #include "../net/check.h"
 
 #include "scenario/options.h"
@@ -17,7 +17,7 @@ static enum err read_one(const char *key, const struct buffer *value, struct tar
     return err;
 }
 
-static void rejects(const char *key, struct buffer *value, const char *expected)
+static void assert_rejected(const char *key, struct buffer *value, const char *expected)
 {
     struct target_options o;
     struct errmsg errmsg = {""};
@@ -27,7 +27,7 @@ static void rejects(const char *key, struct buffer *value, const char *expected)
     buffer_close(value);
 }
 
-static void what_is_not_said_has_its_default(void **state)
+static void omitted_options_have_defaults(void **state)
 {
     (void)state;
     struct buffer none = {0};
@@ -48,7 +48,7 @@ static void what_is_not_said_has_its_default(void **state)
     buffer_close(&none);
 }
 
-static void one_number_stands_for_both_ends_of_a_span(void **state)
+static void single_number_sets_both_range_bounds(void **state)
 {
     (void)state;
     struct buffer value = {0};
@@ -62,60 +62,63 @@ static void one_number_stands_for_both_ends_of_a_span(void **state)
     buffer_close(&value);
 }
 
-static void an_unknown_option_is_rejected_with_the_nearest_name(void **state)
+static void unknown_option_is_rejected_with_nearest_name(void **state)
 {
     (void)state;
     struct buffer value = {0};
     write_u64(&value, 3);
-    rejects("latancy_ms", &value,
-            "t.cluster: unknown option \"latancy_ms\"; did you mean \"latency_ms\"?");
+    assert_rejected("latancy_ms", &value,
+                    "t.cluster: unknown option \"latancy_ms\"; did you mean \"latency_ms\"?");
     write_u64(&value, 3);
-    rejects("zzz", &value, "t.cluster: unknown option \"zzz\"");
+    assert_rejected("zzz", &value, "t.cluster: unknown option \"zzz\"");
 }
 
-static void a_wrong_value_is_rejected_with_what_it_ought_to_be(void **state)
+static void invalid_values_have_specific_errors(void **state)
 {
     (void)state;
     struct buffer value = {0};
     write_text(&value, "three");
-    rejects("n", &value, "t.cluster: n must be a node count between 0 and 16");
+    assert_rejected("n", &value, "t.cluster: n must be a node count between 0 and 16");
     write_u64(&value, 0);
-    rejects("n", &value, "t.cluster: n plus spares must be between 1 and 16");
+    assert_rejected("n", &value, "t.cluster: n plus spares must be between 1 and 16");
     write_u64(&value, 17);
-    rejects("n", &value, "t.cluster: n must be a node count between 0 and 16");
+    assert_rejected("n", &value, "t.cluster: n must be a node count between 0 and 16");
     write_f64(&value, 1.5);
-    rejects("loss", &value, "t.cluster: loss must be a probability between 0 and 1");
+    assert_rejected("loss", &value, "t.cluster: loss must be a probability between 0 and 1");
     write_u64(&value, 1);
-    rejects("prevote", &value, "t.cluster: prevote must be true or false, not a number");
+    assert_rejected("prevote", &value, "t.cluster: prevote must be true or false, not a number");
     write_u64(&value, 200);
-    rejects("heartbeat_ms", &value,
-            "t.cluster: heartbeat_ms is 200, which must be below the minimum of election_ms (150); "
-            "one third is recommended");
+    assert_rejected(
+        "heartbeat_ms", &value,
+        "t.cluster: heartbeat_ms is 200, which must be below the minimum of election_ms (150); "
+        "one third is recommended");
     write_array(&value, 2);
     write_u64(&value, 300);
     write_u64(&value, 150);
-    rejects("election_ms", &value,
-            "t.cluster: election_ms is {300, 150}; the first (minimum) must be below the second "
-            "(maximum)");
+    assert_rejected(
+        "election_ms", &value,
+        "t.cluster: election_ms is {300, 150}; the first (minimum) must be below the second "
+        "(maximum)");
     write_text(&value, "fast");
-    rejects("config", &value, "t.cluster: config must be a table (passed to scripts as mk.config)");
+    assert_rejected("config", &value,
+                    "t.cluster: config must be a table (passed to scripts as mk.config)");
     write_array(&value, 1);
     write_map(&value, 2);
     write_text(&value, "script");
     write_text(&value, "a.lua");
     write_text(&value, "lua_path");
     write_text(&value, "?.lua;lib");
-    rejects(
+    assert_rejected(
         "scripts", &value,
         "t.cluster: scripts must be a list whose lua_path templates each contain \"?\", such as "
         "\"lib/?.lua;lib/?/init.lua\"");
     write_map(&value, 1);
     write_text(&value, "entires");
     write_u64(&value, 1);
-    rejects("snapshot", &value, "t.cluster: unknown option \"snapshot.entires\"");
+    assert_rejected("snapshot", &value, "t.cluster: unknown option \"snapshot.entires\"");
 }
 
-static void settings_of_a_configuration_are_options(void **state)
+static void node_settings_are_accepted_as_options(void **state)
 {
     (void)state;
     struct buffer value = {0};
@@ -129,12 +132,12 @@ static void settings_of_a_configuration_are_options(void **state)
     assert_string_equal(buffer_text(&o.settings), "limits = {proposal_bytes = 4096, }, ");
     target_options_close(&o);
     buffer_clear(&value);
-    /* Those that say who and where a node is are the target's. */
+    /* The test target controls the identity and location of each node. */
     write_text(&value, "/tmp");
-    rejects("data_dir", &value, "t.cluster: unknown option \"data_dir\"");
+    assert_rejected("data_dir", &value, "t.cluster: unknown option \"data_dir\"");
 }
 
-static void logs_are_terms_that_never_fall(void **state)
+static void preset_logs_are_validated(void **state)
 {
     (void)state;
     struct buffer value = {0};
@@ -142,16 +145,17 @@ static void logs_are_terms_that_never_fall(void **state)
     write_array(&value, 2);
     write_u64(&value, 2);
     write_u64(&value, 1);
-    rejects("logs", &value,
-            "t.cluster: logs must be a list of positive, non-decreasing terms for each node");
+    assert_rejected(
+        "logs", &value,
+        "t.cluster: logs must be a list of positive, non-decreasing terms for each node");
     write_map(&value, 1);
     write_u64(&value, 4);
     write_array(&value, 1);
     write_u64(&value, 1);
-    rejects("logs", &value, "t.cluster: logs: node 4 does not exist");
+    assert_rejected("logs", &value, "t.cluster: logs: node 4 does not exist");
 }
 
-static void a_script_is_named_after_its_file(void **state)
+static void script_is_named_after_its_file(void **state)
 {
     (void)state;
     struct buffer value = {0};
@@ -173,7 +177,7 @@ static void a_script_is_named_after_its_file(void **state)
     buffer_close(&value);
 }
 
-static void any_bytes_are_taken_or_rejected(void **state)
+static void truncated_input_is_rejected(void **state)
 {
     (void)state;
     struct buffer map = {0};
@@ -199,14 +203,14 @@ static void any_bytes_are_taken_or_rejected(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(what_is_not_said_has_its_default),
-        cmocka_unit_test(one_number_stands_for_both_ends_of_a_span),
-        cmocka_unit_test(an_unknown_option_is_rejected_with_the_nearest_name),
-        cmocka_unit_test(a_wrong_value_is_rejected_with_what_it_ought_to_be),
-        cmocka_unit_test(settings_of_a_configuration_are_options),
-        cmocka_unit_test(logs_are_terms_that_never_fall),
-        cmocka_unit_test(a_script_is_named_after_its_file),
-        cmocka_unit_test(any_bytes_are_taken_or_rejected),
+        cmocka_unit_test(omitted_options_have_defaults),
+        cmocka_unit_test(single_number_sets_both_range_bounds),
+        cmocka_unit_test(unknown_option_is_rejected_with_nearest_name),
+        cmocka_unit_test(invalid_values_have_specific_errors),
+        cmocka_unit_test(node_settings_are_accepted_as_options),
+        cmocka_unit_test(preset_logs_are_validated),
+        cmocka_unit_test(script_is_named_after_its_file),
+        cmocka_unit_test(truncated_input_is_rejected),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,4 +1,5 @@
-/* A proxy between two ends that the test plays itself: real sockets, driven by one loop. */
+/* Tests the fault injection proxy. The test drives both endpoints over real sockets in one event
+ * loop. */
 #include "../net/check.h"
 
 #include "net/listener.h"
@@ -11,8 +12,8 @@
 
 enum { FRAMES_MAX = 4096 };
 
-/* What came in at one end. */
-struct heard {
+/* Frames received at one endpoint. */
+struct received {
     struct frame_reader reader;
     struct slice frames[FRAMES_MAX];
     unsigned count;
@@ -22,9 +23,9 @@ struct heard {
 static struct loop *loop;
 static struct listener *listener;
 static struct proxy *proxy;
-static int dialer, target; /* the two ends; -1: none */
+static int dialer, target; /* endpoint sockets, or -1 */
 static unsigned accepts;
-static struct heard forth, back; /* what the target heard; what the dialler heard */
+static struct received forth, back; /* received by the target and by the dialer */
 static uint8_t scratch[FRAME_SCRATCH_BYTES];
 
 static void on_accept(void *ctx, int fd, const struct socket_address *from)
@@ -34,36 +35,36 @@ static void on_accept(void *ctx, int fd, const struct socket_address *from)
     target = fd;
 }
 
-static bool take(void *ctx, struct slice frame)
+static bool on_frame(void *ctx, struct slice frame)
 {
-    struct heard *h = ctx;
+    struct received *h = ctx;
     assert_true(h->count < FRAMES_MAX);
     h->frames[h->count++] = slice_ref(frame);
     return true;
 }
 
-static void listen_at(struct heard *h, int fd)
+static void read_frames(struct received *h, int fd)
 {
     if (fd >= 0 && !h->closed) {
-        h->closed = frame_reader_read(&h->reader, fd, scratch, 1 << 26, take, h) != ERR_OK;
+        h->closed = frame_reader_read(&h->reader, fd, scratch, 1 << 26, on_frame, h) != ERR_OK;
     }
 }
 
-/* Rounds of the loop, listening at both ends, until the condition holds. */
+/* Runs the loop and reads from both endpoints until the condition holds. */
 #define eventually(condition) \
-    run_until(loop, (listen_at(&forth, target), listen_at(&back, dialer), (condition)))
+    run_until(loop, (read_frames(&forth, target), read_frames(&back, dialer), (condition)))
 
-static void for_a_while(void)
+static void run_briefly(void)
 {
     uint64_t end_us = now_us() + 60000;
     while (now_us() < end_us) {
         loop_round(loop, end_us - now_us());
-        listen_at(&forth, target);
-        listen_at(&back, dialer);
+        read_frames(&forth, target);
+        read_frames(&back, dialer);
     }
 }
 
-static void say(int fd, struct bytes frame)
+static void send_frame(int fd, struct bytes frame)
 {
     uint8_t head[4] = {(uint8_t)(frame.size >> 24), (uint8_t)(frame.size >> 16),
                        (uint8_t)(frame.size >> 8), (uint8_t)frame.size};
@@ -73,25 +74,25 @@ static void say(int fd, struct bytes frame)
     }
 }
 
-static void say_hello(void)
+static void send_handshake(void)
 {
     const struct handshake hello = {.cluster = "test", .node_id = 1, .node = "n1"};
     struct buffer frame = {0};
     handshake_encode(&hello, &frame);
-    say(dialer, buffer_bytes(&frame));
+    send_frame(dialer, buffer_bytes(&frame));
     buffer_close(&frame);
 }
 
-static void say_message(enum raft_message_type type, uint64_t term)
+static void send_message(enum raft_message_type type, uint64_t term)
 {
     const struct raft_message m = {.type = type, .from = 1, .to = 2, .term = term};
     struct buffer frame = {0};
     raft_message_encode(&m, NULL, (struct bytes){0}, &frame);
-    say(dialer, buffer_bytes(&frame));
+    send_frame(dialer, buffer_bytes(&frame));
     buffer_close(&frame);
 }
 
-/* The term of the message that came as frame number i. */
+/* Returns the term of the i-th frame received by the target. */
 static uint64_t term_of(unsigned i)
 {
     struct raft_decoded d = {0};
@@ -118,18 +119,18 @@ static void open_with(const struct link_quality *quality)
     assert_int_equal(e, ERR_OK);
 }
 
-/* A node has dialled and greeted. */
+/* Opens the proxy, connects and sends the handshake. */
 static void connect_node(const struct link_quality *quality)
 {
     open_with(quality);
     dial();
-    say_hello();
+    send_handshake();
     eventually(forth.count == 1);
 }
 
 static const struct link_quality plain = {0};
 
-static int begin(void **state)
+static int setup(void **state)
 {
     (void)state;
     loop = loop_new();
@@ -138,16 +139,16 @@ static int begin(void **state)
     return 0;
 }
 
-static void forget(struct heard *h)
+static void clear_received(struct received *h)
 {
     for (unsigned i = 0; i < h->count; i++) {
         slice_close(&h->frames[i]);
     }
     frame_reader_close(&h->reader);
-    *h = (struct heard){0};
+    *h = (struct received){0};
 }
 
-static int end(void **state)
+static int teardown(void **state)
 {
     (void)state;
     proxy_close(proxy);
@@ -160,22 +161,22 @@ static int end(void **state)
     if (target >= 0) {
         close(target);
     }
-    forget(&forth);
-    forget(&back);
+    clear_received(&forth);
+    clear_received(&back);
     loop_free(loop);
     return 0;
 }
 
-/* ---- passing on ----------------------------------------------------------------------------- */
+/* ---- Forwarding ------------------------------------------------------------------------------ */
 
 static void frames_pass_whole_and_in_order(void **state)
 {
     (void)state;
     connect_node(&plain);
     for (uint64_t term = 1; term <= 500; term++) {
-        say_message(RAFT_MESSAGE_APPEND_REPLY, term);
+        send_message(RAFT_MESSAGE_APPEND_REPLY, term);
     }
-    say(target, bytes_of("welcome", 7));
+    send_frame(target, bytes_of("welcome", 7));
     eventually(forth.count == 501 && back.count == 1);
     for (unsigned i = 1; i <= 500; i++) {
         assert_int_equal(term_of(i), i);
@@ -183,7 +184,7 @@ static void frames_pass_whole_and_in_order(void **state)
     assert_true(bytes_equal(slice_bytes(back.frames[0]), bytes_of("welcome", 7)));
 }
 
-static void a_large_frame_that_comes_in_chunks_passes(void **state)
+static void fragmented_frame_is_forwarded(void **state)
 {
     (void)state;
     connect_node(&plain);
@@ -201,12 +202,12 @@ static void a_large_frame_that_comes_in_chunks_passes(void **state)
     assert_true(bytes_equal(slice_bytes(forth.frames[1]), bytes_of(frame + 4, SIZE)));
 }
 
-static void who_closes_is_heard_at_the_other_end_after_what_was_said(void **state)
+static void close_is_forwarded_after_pending_frames(void **state)
 {
     (void)state;
     struct link_quality slow = {.latency_min_us = 20000, .latency_max_us = 20000};
     connect_node(&slow);
-    say_message(RAFT_MESSAGE_VOTE, 7);
+    send_message(RAFT_MESSAGE_VOTE, 7);
     close(dialer);
     dialer = -1;
     eventually(forth.closed);
@@ -214,7 +215,7 @@ static void who_closes_is_heard_at_the_other_end_after_what_was_said(void **stat
     assert_int_equal(proxy_connections(proxy), 0);
 }
 
-static void a_target_that_is_not_there_ends_the_connection(void **state)
+static void unreachable_target_closes_connection(void **state)
 {
     (void)state;
     open_with(&plain);
@@ -225,7 +226,7 @@ static void a_target_that_is_not_there_ends_the_connection(void **state)
     assert_int_equal(proxy_connections(proxy), 0);
 }
 
-static void a_target_that_does_not_listen_stops_the_dialer(void **state)
+static void stalled_target_applies_backpressure(void **state)
 {
     (void)state;
     connect_node(&plain);
@@ -233,7 +234,7 @@ static void a_target_that_does_not_listen_stops_the_dialer(void **state)
     frame[1] = (sizeof frame - 4) >> 16, frame[2] = 255, frame[3] = 252;
     size_t sent = 0;
     unsigned idle = 0;
-    while (idle < 20) { /* nothing moves any more */
+    while (idle < 20) { /* until the socket stays full */
         ssize_t n = send(dialer, frame + sent % sizeof frame, sizeof frame - sent % sizeof frame,
                          MSG_NOSIGNAL);
         sent += n > 0 ? (size_t)n : 0;
@@ -242,27 +243,27 @@ static void a_target_that_does_not_listen_stops_the_dialer(void **state)
         assert_true(sent < (size_t)64 << 20);
     }
     assert_true(sent > (size_t)16 << 20);
-    size_t heard = 0; /* and goes on when it listens */
+    size_t received = 0; /* Forwarding resumes when the target reads. */
     uint64_t end_us = now_us() + TIMEOUT_US;
-    while (heard < sent / sizeof frame && now_us() < end_us) {
+    while (received < sent / sizeof frame && now_us() < end_us) {
         loop_round(loop, 5000);
-        listen_at(&forth, target);
-        heard = forth.count - 1;
+        read_frames(&forth, target);
+        received = forth.count - 1;
     }
-    assert_int_equal(heard, sent / sizeof frame);
+    assert_int_equal(received, sent / sizeof frame);
 }
 
-/* ---- cuts ----------------------------------------------------------------------------------- */
+/* ---- Cuts ------------------------------------------------------------------------------------ */
 
-static void a_cut_holds_everything_and_closes_nothing(void **state)
+static void cut_buffers_frames_without_closing(void **state)
 {
     (void)state;
     connect_node(&plain);
     proxy_cut(proxy, true, true);
-    say_message(RAFT_MESSAGE_VOTE, 5);
-    say(dialer, (struct bytes){0});
-    say(target, (struct bytes){0});
-    for_a_while();
+    send_message(RAFT_MESSAGE_VOTE, 5);
+    send_frame(dialer, (struct bytes){0});
+    send_frame(target, (struct bytes){0});
+    run_briefly();
     assert_int_equal(forth.count, 1);
     assert_int_equal(back.count, 0);
     assert_false(forth.closed || back.closed);
@@ -272,51 +273,51 @@ static void a_cut_holds_everything_and_closes_nothing(void **state)
     assert_int_equal(forth.frames[2].size, 0);
 }
 
-static void a_cut_of_one_direction_lets_the_other_pass(void **state)
+static void cut_of_one_direction_lets_other_pass(void **state)
 {
     (void)state;
     connect_node(&plain);
     proxy_cut(proxy, false, true);
-    say_message(RAFT_MESSAGE_VOTE, 5);
-    say(target, (struct bytes){0});
+    send_message(RAFT_MESSAGE_VOTE, 5);
+    send_frame(target, (struct bytes){0});
     eventually(forth.count == 2);
-    for_a_while();
+    run_briefly();
     assert_int_equal(back.count, 0);
     proxy_cut(proxy, true, false);
-    say_message(RAFT_MESSAGE_VOTE, 6);
+    send_message(RAFT_MESSAGE_VOTE, 6);
     eventually(back.count == 1);
-    for_a_while();
+    run_briefly();
     assert_int_equal(forth.count, 2);
 }
 
-static void who_closes_beyond_a_cut_is_heard_when_it_is_mended(void **state)
+static void close_is_delayed_until_cut_heals(void **state)
 {
     (void)state;
     connect_node(&plain);
     proxy_cut(proxy, true, true);
     close(target);
     target = -1;
-    for_a_while();
+    run_briefly();
     assert_false(back.closed);
     proxy_cut(proxy, false, false);
     eventually(back.closed);
     assert_int_equal(proxy_connections(proxy), 0);
 }
 
-static void who_dials_across_a_cut_is_connected_when_it_is_mended(void **state)
+static void connect_is_delayed_until_cut_heals(void **state)
 {
     (void)state;
     open_with(&plain);
     proxy_cut(proxy, true, false);
     dial();
-    say_hello();
-    for_a_while();
+    send_handshake();
+    run_briefly();
     assert_int_equal(accepts, 0);
     proxy_cut(proxy, false, false);
     eventually(forth.count == 1);
 }
 
-static void who_gives_up_dialing_across_a_cut_leaves_nothing(void **state)
+static void abandoned_connect_leaks_no_connection(void **state)
 {
     (void)state;
     open_with(&plain);
@@ -328,7 +329,7 @@ static void who_gives_up_dialing_across_a_cut_leaves_nothing(void **state)
     assert_int_equal(accepts, 0);
 }
 
-static void a_reset_closes_both_ends_even_across_a_cut(void **state)
+static void reset_closes_both_ends_even_across_cut(void **state)
 {
     (void)state;
     connect_node(&plain);
@@ -337,16 +338,16 @@ static void a_reset_closes_both_ends_even_across_a_cut(void **state)
     eventually(forth.closed && back.closed);
 }
 
-/* ---- rules ---------------------------------------------------------------------------------- */
+/* ---- Rules ----------------------------------------------------------------------------------- */
 
-static void a_drop_takes_its_types_and_no_more_than_its_count(void **state)
+static void drop_rule_honors_type_and_count(void **state)
 {
     (void)state;
     connect_node(&plain);
     proxy_drop(proxy, &(struct target_drop){.types = TARGET_VOTE, .probability = 1, .count = 2});
     for (uint64_t term = 1; term <= 4; term++) {
-        say_message(RAFT_MESSAGE_VOTE, term);
-        say_message(RAFT_MESSAGE_VOTE_REPLY, term);
+        send_message(RAFT_MESSAGE_VOTE, term);
+        send_message(RAFT_MESSAGE_VOTE_REPLY, term);
     }
     eventually(forth.count == 7);
     const uint64_t terms[] = {1, 2, 3, 3, 4, 4};
@@ -355,21 +356,21 @@ static void a_drop_takes_its_types_and_no_more_than_its_count(void **state)
     }
 }
 
-static void pings_and_certificates_are_no_messages(void **state)
+static void drop_rule_ignores_pings_and_exit_proofs(void **state)
 {
     (void)state;
     open_with(&plain);
     dial();
     proxy_drop(proxy, &(struct target_drop){.types = TARGET_MESSAGES, .probability = 1});
-    uint8_t death[EXIT_PROOF_BYTES];
-    exit_proof_encode(&(struct exit_proof){.id = 1}, death);
-    say(dialer, bytes_of(death, sizeof death));
-    say(dialer, (struct bytes){0});
+    uint8_t proof[EXIT_PROOF_BYTES];
+    exit_proof_encode(&(struct exit_proof){.id = 1}, proof);
+    send_frame(dialer, bytes_of(proof, sizeof proof));
+    send_frame(dialer, (struct bytes){0});
     eventually(forth.count == 2);
     assert_int_equal(proxy_rpcs(proxy, TARGET_MESSAGES).count, 0);
 }
 
-static void a_delay_keeps_the_order(void **state)
+static void delay_keeps_order(void **state)
 {
     (void)state;
     connect_node(&plain);
@@ -378,7 +379,7 @@ static void a_delay_keeps_the_order(void **state)
                     .types = TARGET_MESSAGES, .probability = 1, .min_us = 20000, .max_us = 60000});
     uint64_t start_us = now_us();
     for (uint64_t term = 1; term <= 50; term++) {
-        say_message(RAFT_MESSAGE_APPEND_REPLY, term);
+        send_message(RAFT_MESSAGE_APPEND_REPLY, term);
     }
     eventually(forth.count == 51);
     assert_true(now_us() - start_us >= 20000);
@@ -387,57 +388,57 @@ static void a_delay_keeps_the_order(void **state)
     }
 }
 
-static void what_some_frames_are_delayed_by_lets_others_overtake(void **state)
+static void selective_delay_reorders_frames(void **state)
 {
     (void)state;
     connect_node(&plain);
     proxy_delay(
         proxy, &(struct target_delay){
                    .types = TARGET_VOTE_REPLY, .probability = 1, .min_us = 50000, .max_us = 50000});
-    say_message(RAFT_MESSAGE_VOTE_REPLY, 1);
-    say_message(RAFT_MESSAGE_VOTE, 2);
+    send_message(RAFT_MESSAGE_VOTE_REPLY, 1);
+    send_message(RAFT_MESSAGE_VOTE, 2);
     eventually(forth.count == 3);
     assert_int_equal(term_of(1), 2);
     assert_int_equal(term_of(2), 1);
 }
 
-static void healing_ends_the_rules(void **state)
+static void heal_clears_rules(void **state)
 {
     (void)state;
     connect_node(&plain);
     proxy_drop(proxy, &(struct target_drop){.types = TARGET_MESSAGES, .probability = 1});
-    say_message(RAFT_MESSAGE_VOTE, 1);
+    send_message(RAFT_MESSAGE_VOTE, 1);
     eventually(proxy_rpcs(proxy, TARGET_VOTE).count == 1);
     proxy_heal(proxy);
-    say_message(RAFT_MESSAGE_VOTE, 2);
+    send_message(RAFT_MESSAGE_VOTE, 2);
     eventually(forth.count == 2);
     assert_int_equal(term_of(1), 2);
 }
 
-static void frames_are_lost_and_doubled_as_often_as_the_link_says(void **state)
+static void loss_and_duplication_match_link_rates(void **state)
 {
     (void)state;
     struct link_quality bad = {.loss = 0.5, .duplicate = 0.5};
     connect_node(&bad);
     for (uint64_t term = 1; term <= 1000; term++) {
-        say_message(RAFT_MESSAGE_VOTE, term);
+        send_message(RAFT_MESSAGE_VOTE, term);
     }
     eventually(proxy_rpcs(proxy, TARGET_VOTE).count == 1000);
-    for_a_while();
-    assert_in_range(forth.count, 650, 850); /* 1000 x 0.5 x 1.5, and four deviations */
+    run_briefly();
+    assert_in_range(forth.count, 650, 850); /* 1000 * 0.5 * 1.5, within four standard deviations */
 }
 
-static void messages_are_counted_by_type_also_the_lost_ones(void **state)
+static void message_counts_include_dropped_frames(void **state)
 {
     (void)state;
     connect_node(&plain);
     proxy_drop(proxy, &(struct target_drop){.types = TARGET_VOTE, .probability = 1});
-    say_message(RAFT_MESSAGE_VOTE, 1);
-    say_message(RAFT_MESSAGE_TIMEOUT_NOW, 1);
-    say_message(RAFT_MESSAGE_APPEND_REPLY, 1);
+    send_message(RAFT_MESSAGE_VOTE, 1);
+    send_message(RAFT_MESSAGE_TIMEOUT_NOW, 1);
+    send_message(RAFT_MESSAGE_APPEND_REPLY, 1);
     struct buffer request = {0};
     rpc_write_request(&request, 1, bytes_of_string("propose"), (struct bytes){0});
-    say(dialer, buffer_bytes(&request));
+    send_frame(dialer, buffer_bytes(&request));
     eventually(forth.count == 4);
     assert_int_equal(proxy_rpcs(proxy, TARGET_VOTE).count, 1);
     assert_int_equal(proxy_rpcs(proxy, TARGET_REQUESTS).count, 2);
@@ -447,49 +448,49 @@ static void messages_are_counted_by_type_also_the_lost_ones(void **state)
     buffer_close(&request);
 }
 
-static void a_new_rule_replaces_an_old_one_for_its_types(void **state)
+static void new_rule_replaces_old_one_for_its_types(void **state)
 {
     (void)state;
     struct link_rules r;
-    struct link_delivery travels[LINK_COPIES_MAX];
+    struct link_delivery deliveries[LINK_COPIES_MAX];
     link_rules_init(&r, &plain, 1);
     link_rules_drop(&r, &(struct target_drop){.types = TARGET_MESSAGES, .probability = 1});
     link_rules_drop(&r, &(struct target_drop){.types = TARGET_VOTE});
-    assert_int_equal(link_rules_decide(&r, TARGET_VOTE, travels), 1);
-    assert_int_equal(link_rules_decide(&r, TARGET_APPEND, travels), 0);
+    assert_int_equal(link_rules_decide(&r, TARGET_VOTE, deliveries), 1);
+    assert_int_equal(link_rules_decide(&r, TARGET_APPEND, deliveries), 0);
     for (unsigned i = 0; i < 8; i++) {
         link_rules_delay(&r, &(struct target_delay){
                                  .types = 1u << i, .probability = 1, .min_us = i, .max_us = i});
     }
     assert_int_equal(r.delays_count, 8);
     link_rules_drop(&r, &(struct target_drop){.types = TARGET_MESSAGES});
-    assert_int_equal(link_rules_decide(&r, TARGET_APPEND, travels), 1);
-    assert_int_equal(travels[0].delay_us, 1);
+    assert_int_equal(link_rules_decide(&r, TARGET_APPEND, deliveries), 1);
+    assert_int_equal(deliveries[0].delay_us, 1);
 }
 
 int main(void)
 {
-#define TEST(name) cmocka_unit_test_setup_teardown(name, begin, end)
+#define TEST(name) cmocka_unit_test_setup_teardown(name, setup, teardown)
     const struct CMUnitTest tests[] = {
         TEST(frames_pass_whole_and_in_order),
-        TEST(a_large_frame_that_comes_in_chunks_passes),
-        TEST(who_closes_is_heard_at_the_other_end_after_what_was_said),
-        TEST(a_target_that_is_not_there_ends_the_connection),
-        TEST(a_target_that_does_not_listen_stops_the_dialer),
-        TEST(a_cut_holds_everything_and_closes_nothing),
-        TEST(a_cut_of_one_direction_lets_the_other_pass),
-        TEST(who_closes_beyond_a_cut_is_heard_when_it_is_mended),
-        TEST(who_dials_across_a_cut_is_connected_when_it_is_mended),
-        TEST(who_gives_up_dialing_across_a_cut_leaves_nothing),
-        TEST(a_reset_closes_both_ends_even_across_a_cut),
-        TEST(a_drop_takes_its_types_and_no_more_than_its_count),
-        TEST(pings_and_certificates_are_no_messages),
-        TEST(a_delay_keeps_the_order),
-        TEST(what_some_frames_are_delayed_by_lets_others_overtake),
-        TEST(healing_ends_the_rules),
-        TEST(frames_are_lost_and_doubled_as_often_as_the_link_says),
-        TEST(messages_are_counted_by_type_also_the_lost_ones),
-        cmocka_unit_test(a_new_rule_replaces_an_old_one_for_its_types),
+        TEST(fragmented_frame_is_forwarded),
+        TEST(close_is_forwarded_after_pending_frames),
+        TEST(unreachable_target_closes_connection),
+        TEST(stalled_target_applies_backpressure),
+        TEST(cut_buffers_frames_without_closing),
+        TEST(cut_of_one_direction_lets_other_pass),
+        TEST(close_is_delayed_until_cut_heals),
+        TEST(connect_is_delayed_until_cut_heals),
+        TEST(abandoned_connect_leaks_no_connection),
+        TEST(reset_closes_both_ends_even_across_cut),
+        TEST(drop_rule_honors_type_and_count),
+        TEST(drop_rule_ignores_pings_and_exit_proofs),
+        TEST(delay_keeps_order),
+        TEST(selective_delay_reorders_frames),
+        TEST(heal_clears_rules),
+        TEST(loss_and_duplication_match_link_rates),
+        TEST(message_counts_include_dropped_frames),
+        cmocka_unit_test(new_rule_replaces_old_one_for_its_types),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

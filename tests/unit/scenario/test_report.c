@@ -1,4 +1,4 @@
-/* What machines are shown of a suite: TAP and JUnit, to the letter. */
+/* Tests the exact output of TAP, JUnit and text reports. */
 #include "../net/check.h"
 
 #include "scenario/report.h"
@@ -10,8 +10,7 @@ static void set(struct buffer *b, const char *text)
     buffer_add_format(b, "%s", text);
 }
 
-/* One file with a test that passed, one that failed with some of its seeds, one that was skipped.
- */
+/* A suite with one passed, one partly failed and one skipped test. */
 struct fixture {
     struct scenario_case cases[3];
     struct scenario_file file;
@@ -61,7 +60,7 @@ static void fixture_close(struct fixture *f)
     }
 }
 
-static void tap_is_version_14_with_a_yaml_block_for_each_failure(void **state)
+static void tap_is_version_14_with_yaml_block_for_each_failure(void **state)
 {
     (void)state;
     struct fixture f;
@@ -136,7 +135,7 @@ static void junit_counts_and_escapes(void **state)
     fixture_close(&f);
 }
 
-static void people_see_what_failed_and_how_to_run_it_again(void **state)
+static void text_report_shows_failure_and_rerun_command(void **state)
 {
     (void)state;
     struct fixture f;
@@ -182,7 +181,7 @@ static void people_see_what_failed_and_how_to_run_it_again(void **state)
     fixture_close(&f);
 }
 
-static void a_real_run_is_run_again_without_a_seed(void **state)
+static void real_mode_rerun_command_has_no_seed(void **state)
 {
     (void)state;
     struct fixture f;
@@ -198,10 +197,10 @@ static void a_real_run_is_run_again_without_a_seed(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(tap_is_version_14_with_a_yaml_block_for_each_failure),
+        cmocka_unit_test(tap_is_version_14_with_yaml_block_for_each_failure),
         cmocka_unit_test(junit_counts_and_escapes),
-        cmocka_unit_test(people_see_what_failed_and_how_to_run_it_again),
-        cmocka_unit_test(a_real_run_is_run_again_without_a_seed),
+        cmocka_unit_test(text_report_shows_failure_and_rerun_command),
+        cmocka_unit_test(real_mode_rerun_command_has_no_seed),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,11 +1,11 @@
-/* The node's half of commit hooks: a log that is fed as the host asks for it. */
+/* A fake node that feeds committed entries to the script host on request. */
 #ifndef MK_TESTS_COMMIT_FEEDER_H
 #define MK_TESTS_COMMIT_FEEDER_H
 
 #include "host_fixture.h"
 #include "wire/entry.h"
 
-/* A node with a log of `count` committed commands, feeding as it is asked to. */
+/* State of a feed over a log of `count` committed commands. */
 struct feeder {
     uint64_t count;
     uint64_t next; /* 0: not feeding */

@@ -1,4 +1,4 @@
-/* A disk that is empty, and takes everything. */
+/* A files port on which reads return ERR_NOT_FOUND and writes are discarded. */
 #ifndef MK_TESTS_FAKE_FILES_H
 #define MK_TESTS_FAKE_FILES_H
 
@@ -15,7 +15,6 @@ static inline void fake_files_write(void *ctx, uint64_t call, const char *path, 
     script_host_reply(((struct fixture *)ctx)->host, call, ERR_OK, NULL, (struct slice){0});
 }
 
-/* A port of the fixture. */
 static inline struct files_port fake_files(struct fixture *f)
 {
     return (struct files_port){.ctx = f, .read = fake_files_read, .write = fake_files_write};

@@ -1,4 +1,4 @@
-/* A world in which no HTTP server is there. */
+/* An HTTP port on which every request fails with ERR_UNREACHABLE. */
 #ifndef MK_TESTS_FAKE_HTTP_H
 #define MK_TESTS_FAKE_HTTP_H
 
@@ -15,7 +15,6 @@ static inline void fake_http_cancel(void *ctx, uint64_t call)
     (void)ctx, (void)call;
 }
 
-/* A port of the fixture. */
 static inline struct http_port fake_http(struct fixture *f)
 {
     return (struct http_port){.ctx = f, .request = fake_http_request, .cancel = fake_http_cancel};

@@ -1,4 +1,4 @@
-/* Programs of which every one starts, writes nothing, and has ended well. */
+/* A process port on which every process starts, writes no output and exits with 0. */
 #ifndef MK_TESTS_FAKE_PROCESSES_H
 #define MK_TESTS_FAKE_PROCESSES_H
 
@@ -29,7 +29,7 @@ static inline void fake_signal(void *ctx, uint64_t process, int number)
 {
     (void)ctx, (void)process, (void)number;
 }
-static inline void fake_one(void *ctx, uint64_t process)
+static inline void fake_close(void *ctx, uint64_t process)
 {
     (void)ctx, (void)process;
 }
@@ -49,7 +49,6 @@ static inline void fake_lease(void *ctx, uint64_t token, uint64_t until_us)
     (void)ctx, (void)token, (void)until_us;
 }
 
-/* A port of the fixture. */
 static inline struct process_port fake_processes(struct fixture *f)
 {
     return (struct process_port){.ctx = f,
@@ -57,8 +56,8 @@ static inline struct process_port fake_processes(struct fixture *f)
                                  .read = fake_read,
                                  .write = fake_write,
                                  .wait = fake_wait,
-                                 .close_input = fake_one,
-                                 .close_output = fake_one,
+                                 .close_input = fake_close,
+                                 .close_output = fake_close,
                                  .signal = fake_signal,
                                  .release = fake_release,
                                  .hold = fake_hold,

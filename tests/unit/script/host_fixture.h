@@ -1,5 +1,5 @@
-/* A script host on a clock that stands still until it is moved, with a node that answers as the
- * test tells it to. What scripts report they put into a list with check(...) = mk.log.info. */
+/* A script host with a manual clock and a fake node. Scripts report results through mk.log.info,
+ * and tests assert on the captured log. */
 #ifndef MK_TESTS_HOST_FIXTURE_H
 #define MK_TESTS_HOST_FIXTURE_H
 
@@ -20,7 +20,7 @@
 #include "wire/reader.h"
 #include "wire/writer.h"
 
-/* Is this a build for ThreadSanitizer? */
+/* UNDER_TSAN is 1 in ThreadSanitizer builds. */
 #if defined(__SANITIZE_THREAD__)
 #define UNDER_TSAN 1
 #elif defined(__has_feature)
@@ -42,10 +42,10 @@ struct fixture {
     uint64_t now_us;
     struct script_host *host;
     struct script_view view;
-    struct buffer said; /* all log lines since the last said() */
+    struct buffer logged; /* log output since the last clear_log() */
     struct script_request *requests[REQUESTS_MAX];
     size_t requests_count;
-    /* Called for each request instead of keeping it, when set. */
+    /* Optional request handler. If NULL, requests are queued. */
     void (*reply)(struct fixture *f, struct script_request *request);
     uint64_t wakes;
     void *ctx;
@@ -70,7 +70,7 @@ static inline void fixture_fill(void *ctx, void *out, size_t size_bytes)
 static inline void fixture_write(void *sink, const char *line, size_t size_bytes)
 {
     struct fixture *f = sink;
-    buffer_add(&f->said, line, size_bytes);
+    buffer_add(&f->logged, line, size_bytes);
 }
 static inline void fixture_request(void *ctx, struct script_request *request)
 {
@@ -130,7 +130,7 @@ static inline void fixture_close(struct fixture *f)
     for (size_t i = 0; i < f->requests_count; i++) {
         script_request_free(f->requests[i]);
     }
-    buffer_close(&f->said);
+    buffer_close(&f->logged);
 }
 
 static inline void load_named(struct fixture *f, const char *name, const char *source)
@@ -143,7 +143,7 @@ static inline void load_named(struct fixture *f, const char *name, const char *s
     }
 }
 
-/* Run what is due now. The clock moves by what the scripts use, and no further. */
+/* Runs all work that is due. The clock advances only by the scripts' CPU time. */
 static inline void settle(struct fixture *f)
 {
     for (int i = 0; i < 100000; i++) {
@@ -154,10 +154,10 @@ static inline void settle(struct fixture *f)
             return;
         }
     }
-    fail_msg("the host does not come to rest");
+    fail_msg("the host did not become idle");
 }
 
-/* Let this much time pass, waking the host at its deadlines. */
+/* Advances the clock by ms, running the host at each deadline. */
 static inline void run_for(struct fixture *f, uint64_t ms)
 {
     uint64_t end_us = f->now_us + ms * 1000;
@@ -180,29 +180,28 @@ static inline void load(struct fixture *f, const char *source)
     settle(f);
 }
 
-/* Was this in what was logged? */
-static inline bool said(struct fixture *f, const char *text)
+static inline bool was_logged(struct fixture *f, const char *text)
 {
-    return strstr(buffer_text(&f->said), text) != NULL;
+    return strstr(buffer_text(&f->logged), text) != NULL;
 }
-static inline void forget(struct fixture *f)
+static inline void clear_log(struct fixture *f)
 {
-    buffer_clear(&f->said);
+    buffer_clear(&f->logged);
 }
-#define assert_said(f, text)                                                         \
-    do {                                                                             \
-        if (!said((f), (text))) {                                                    \
-            fail_msg("'%s' was not said, but: %s", (text), buffer_text(&(f)->said)); \
-        }                                                                            \
+#define assert_logged(f, text)                                                        \
+    do {                                                                              \
+        if (!was_logged((f), (text))) {                                               \
+            fail_msg("'%s' not found in log: %s", (text), buffer_text(&(f)->logged)); \
+        }                                                                             \
     } while (0)
-#define assert_silent(f, text)                                              \
-    do {                                                                    \
-        if (said((f), (text))) {                                            \
-            fail_msg("'%s' was said: %s", (text), buffer_text(&(f)->said)); \
-        }                                                                   \
+#define assert_not_logged(f, text)                                                     \
+    do {                                                                               \
+        if (was_logged((f), (text))) {                                                 \
+            fail_msg("unexpected '%s' in log: %s", (text), buffer_text(&(f)->logged)); \
+        }                                                                              \
     } while (0)
 
-/* ---- the node's side ------------------------------------------------------------------------- */
+/* ---- Fake node ------------------------------------------------------------------------------- */
 
 static inline void set_view(struct fixture *f)
 {
@@ -230,7 +229,7 @@ static inline void follow(struct fixture *f, uint64_t term, const char *leader)
     set_view(f);
 }
 
-/* An event with one integer field. */
+/* Posts an event with one integer field. */
 static inline void post(struct fixture *f, const char *name, const char *key, uint64_t value)
 {
     struct script_event *event = script_event_new(name);
@@ -245,11 +244,11 @@ static inline void post(struct fixture *f, const char *name, const char *key, ui
     script_host_post(f->host, event);
 }
 
-/* The oldest request, taken; the caller frees it. */
+/* Dequeues the oldest request. The caller frees it. */
 static inline struct script_request *next_request(struct fixture *f)
 {
     if (f->requests_count == 0) {
-        fail_msg("no request was sent; said: %s", buffer_text(&f->said));
+        fail_msg("no request was sent; log: %s", buffer_text(&f->logged));
     }
     struct script_request *request = f->requests[0];
     f->requests_count--;

@@ -1,4 +1,4 @@
-/* script_check_app(): what an application says of its configuration, without a node. */
+/* Tests script_check_app(), which validates an application's configuration without a node. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -12,7 +12,7 @@
 static uint64_t now_us(void *ctx)
 {
     (void)ctx;
-    fail_msg("no time passes");
+    fail_msg("unexpected read of the monotonic clock");
     return 0;
 }
 
@@ -47,12 +47,12 @@ static enum err check(const char *source, struct bytes config, struct script_che
 
 #define DECLARE "mk.config.declare { url = { type = 'string', min = 1 } }\n"
 
-static void assert_error(struct script_check_result *checked, const char *says)
+static void assert_error(struct script_check_result *checked, const char *expected)
 {
-    assert_string_equal(buffer_text(&checked->error), says);
+    assert_string_equal(buffer_text(&checked->error), expected);
 }
 
-static void what_declare_rejects_is_a_mistake_of_the_settings(void **state)
+static void declare_failure_is_a_config_error(void **state)
 {
     (void)state;
     struct script_check_result c;
@@ -66,7 +66,7 @@ static void what_declare_rejects_is_a_mistake_of_the_settings(void **state)
     buffer_close(&c.error);
 }
 
-static void what_is_wrong_after_it_is_a_mistake_of_the_script(void **state)
+static void other_failures_are_script_errors(void **state)
 {
     (void)state;
     struct script_check_result c;
@@ -83,7 +83,7 @@ static void what_is_wrong_after_it_is_a_mistake_of_the_script(void **state)
     buffer_close(&c.error);
 }
 
-static void what_is_raised_for_want_of_settings_is_told_apart(void **state)
+static void missing_settings_are_reported_as_incomplete(void **state)
 {
     (void)state;
     static const struct {
@@ -108,8 +108,8 @@ static void what_is_raised_for_want_of_settings_is_told_apart(void **state)
     }
 }
 
-/* Each would fail if it were answered: that it waits is all that comes of it. */
-static void what_reaches_outside_waits_for_ever(void **state)
+/* Each script would raise an error if its call returned. */
+static void external_calls_block_forever(void **state)
 {
     (void)state;
     static const char *const waits[] = {
@@ -138,7 +138,7 @@ static void what_reaches_outside_waits_for_ever(void **state)
     }
 }
 
-static void nothing_that_the_main_chunk_leaves_behind_is_run(void **state)
+static void hooks_timers_and_tasks_are_not_run(void **state)
 {
     (void)state;
     struct script_check_result c;
@@ -160,11 +160,11 @@ static void nothing_that_the_main_chunk_leaves_behind_is_run(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(what_declare_rejects_is_a_mistake_of_the_settings),
-        cmocka_unit_test(what_is_wrong_after_it_is_a_mistake_of_the_script),
-        cmocka_unit_test(what_is_raised_for_want_of_settings_is_told_apart),
-        cmocka_unit_test(what_reaches_outside_waits_for_ever),
-        cmocka_unit_test(nothing_that_the_main_chunk_leaves_behind_is_run),
+        cmocka_unit_test(declare_failure_is_a_config_error),
+        cmocka_unit_test(other_failures_are_script_errors),
+        cmocka_unit_test(missing_settings_are_reported_as_incomplete),
+        cmocka_unit_test(external_calls_block_forever),
+        cmocka_unit_test(hooks_timers_and_tasks_are_not_run),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

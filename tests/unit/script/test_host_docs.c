@@ -1,15 +1,15 @@
-/* What is written for users is true: the examples of the tutorial and the reference run, and the
- * declarations are of what there is. Runs in the root of the source tree. */
+/* Checks that the examples in the tutorial and the reference run, and that the editor stubs match
+ * the API. Must run from the root of the source tree. */
 #include "fake_files.h"
 #include "fake_http.h"
 #include "fake_processes.h"
 #include "os/system_zones.h"
 
-static char *read_whole(const char *path)
+static char *read_file(const char *path)
 {
     FILE *file = fopen(path, "r");
     if (file == NULL) {
-        fail_msg("%s cannot be read", path);
+        fail_msg("cannot read %s", path);
     }
     struct buffer text = {0};
     size_t got;
@@ -24,8 +24,8 @@ static char *read_whole(const char *path)
     return copy;
 }
 
-/* A node that says yes. */
-static void agree(struct fixture *f, struct script_request *request)
+/* Replies to every request with a plausible successful result. */
+static void reply_ok(struct fixture *f, struct script_request *request)
 {
     struct buffer result = {0};
     if (strcmp(request->method, "query") == 0) {
@@ -49,15 +49,14 @@ static void agree(struct fixture *f, struct script_request *request)
     buffer_close(&result);
 }
 
-/* Every port there is. */
 struct ports {
     struct process_port processes;
     struct http_port http;
     struct files_port files;
 };
 
-/* On a leader. */
-static void open_with_all(struct fixture *f, struct ports *ports)
+/* Opens a host on a leader, with all ports available. */
+static void open_with_ports(struct fixture *f, struct ports *ports)
 {
     fixture_init(f);
     ports->processes = fake_processes(f);
@@ -69,7 +68,7 @@ static void open_with_all(struct fixture *f, struct ports *ports)
     options.http = &ports->http;
     options.files = &ports->files;
     f->host = script_host_new(&options);
-    f->reply = agree;
+    f->reply = reply_ok;
     lead(f, 3, 17, 0);
 }
 
@@ -77,7 +76,7 @@ static void run_example(const char *source, int number)
 {
     struct fixture f;
     struct ports ports;
-    open_with_all(&f, &ports);
+    open_with_ports(&f, &ports);
     char name[32];
     snprintf(name, sizeof name, "example %d", number);
     struct script_app app = {.name = "app", .path = name, .source = source};
@@ -88,14 +87,14 @@ static void run_example(const char *source, int number)
     run_for(&f, 100);
     post(&f, "leader_elected", "term", 3);
     run_for(&f, 3000);
-    assert_silent(&f, "script error");
+    assert_not_logged(&f, "script error");
     fixture_close(&f);
 }
 
-/* All but tests of clusters and parts of configurations. Returns how many. */
+/* Runs the Lua examples that require "moonkeeper". Returns their count. */
 static int run_examples_of(const char *path)
 {
-    char *page = read_whole(path);
+    char *page = read_file(path);
     int count = 0;
     char *at = page;
     while ((at = strstr(at, "```lua\n")) != NULL) {
@@ -112,19 +111,19 @@ static int run_examples_of(const char *path)
     return count;
 }
 
-static void the_examples_of_the_guide_run(void **state)
+static void documentation_examples_run(void **state)
 {
     (void)state;
     assert_true(run_examples_of("lua/TUTORIAL.md") >= 4);
     assert_true(run_examples_of("lua/REFERENCE.md") >= 10);
 }
 
-static void the_stubs_declare_what_there_is(void **state)
+static void stubs_match_api(void **state)
 {
     (void)state;
-    char *stubs = read_whole("lua/moonkeeper/meta/moonkeeper.lua");
-    char *luacheckrc = read_whole("lua/moonkeeper.luacheckrc");
-    char *test = read_whole("tests/unit/script/test_stubs.lua");
+    char *stubs = read_file("lua/moonkeeper/meta/moonkeeper.lua");
+    char *luacheckrc = read_file("lua/moonkeeper.luacheckrc");
+    char *test = read_file("tests/unit/script/test_stubs.lua");
     struct buffer config = {0};
     write_map(&config, 2);
     write_text(&config, "stubs");
@@ -133,7 +132,7 @@ static void the_stubs_declare_what_there_is(void **state)
     write_text(&config, luacheckrc);
     struct fixture f;
     struct ports ports;
-    open_with_all(&f, &ports);
+    open_with_ports(&f, &ports);
     struct script_app app = {
         .name = "app", .path = "test_stubs.lua", .source = test, .config = buffer_bytes(&config)};
     struct errmsg errmsg = {0};
@@ -141,9 +140,9 @@ static void the_stubs_declare_what_there_is(void **state)
         fail_msg("%s", errmsg.text);
     }
     run_for(&f, 100);
-    assert_silent(&f, "NO");
-    assert_silent(&f, "script error");
-    assert_said(&f, "all is compared");
+    assert_not_logged(&f, "NO");
+    assert_not_logged(&f, "script error");
+    assert_logged(&f, "comparison complete");
     buffer_close(&config);
     free(stubs);
     free(luacheckrc);
@@ -154,8 +153,8 @@ static void the_stubs_declare_what_there_is(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(the_examples_of_the_guide_run),
-        cmocka_unit_test(the_stubs_declare_what_there_is),
+        cmocka_unit_test(documentation_examples_run),
+        cmocka_unit_test(stubs_match_api),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

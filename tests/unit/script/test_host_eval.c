@@ -1,4 +1,5 @@
-/* Lua evaluated inside an application: it may wait, it answers once, and it cannot outstay. */
+/* Tests script_host_eval(). Evaluated code may block, completes exactly once and is subject to the
+ * CPU time limit. */
 #include "host_fixture.h"
 
 struct reply {
@@ -18,14 +19,14 @@ static void on_reply(void *ctx, enum err err, const char *message, struct bytes 
     buffer_add_bytes(&a->results, results);
 }
 
-static void ask(struct fixture *f, struct reply *a, const char *app, const char *source)
+static void eval(struct fixture *f, struct reply *a, const char *app, const char *source)
 {
     script_host_eval(
         f->host, &(struct script_eval){
                      .app = app, .source = bytes_of_string(source), .done = on_reply, .ctx = a});
 }
 
-static uint64_t only_number(const struct reply *a)
+static uint64_t single_result(const struct reply *a)
 {
     assert_int_equal(a->err, ERR_OK);
     struct reader r = reader_of(buffer_bytes(&a->results));
@@ -35,23 +36,23 @@ static uint64_t only_number(const struct reply *a)
     return number;
 }
 
-static void an_expression_or_a_chunk_replies_its_results(void **state)
+static void eval_returns_results_of_expression_or_chunk(void **state)
 {
     (void)state;
     struct fixture f;
     struct reply a = {0};
     fixture_open(&f);
-    ask(&f, &a, NULL, "1 + 1");
+    eval(&f, &a, NULL, "1 + 1");
     assert_int_equal(a.calls, 0);
     settle(&f);
-    assert_int_equal(only_number(&a), 2);
-    ask(&f, &a, NULL, "x = 5 return x + 1");
+    assert_int_equal(single_result(&a), 2);
+    eval(&f, &a, NULL, "x = 5 return x + 1");
     settle(&f);
-    assert_int_equal(only_number(&a), 6);
-    ask(&f, &a, NULL, "x"); /* the same state again */
+    assert_int_equal(single_result(&a), 6);
+    eval(&f, &a, NULL, "x"); /* Globals persist between evaluations. */
     settle(&f);
-    assert_int_equal(only_number(&a), 5);
-    ask(&f, &a, NULL, "x = nil");
+    assert_int_equal(single_result(&a), 5);
+    eval(&f, &a, NULL, "x = nil");
     settle(&f);
     assert_int_equal(a.err, ERR_OK);
     assert_int_equal(a.results.size, 1); /* an empty array */
@@ -60,7 +61,7 @@ static void an_expression_or_a_chunk_replies_its_results(void **state)
     fixture_close(&f);
 }
 
-static void it_takes_arguments_and_shares_the_globals_of_an_application(void **state)
+static void eval_takes_arguments_and_shares_app_globals(void **state)
 {
     (void)state;
     struct fixture f;
@@ -79,14 +80,14 @@ static void it_takes_arguments_and_shares_the_globals_of_an_application(void **s
                                                    .ctx = &a});
     buffer_close(&args);
     settle(&f);
-    assert_int_equal(only_number(&a), 42);
+    assert_int_equal(single_result(&a), 42);
     script_host_eval(f.host, &(struct script_eval){.source = bytes_of_string("select('#', ...)"),
                                                    .args = bytes_of("\x90", 1), /* [] */
                                                    .done = on_reply,
                                                    .ctx = &a});
     settle(&f);
-    assert_int_equal(only_number(&a), 0);
-    ask(&f, &a, "nobody", "1");
+    assert_int_equal(single_result(&a), 0);
+    eval(&f, &a, "nobody", "1");
     settle(&f);
     assert_int_equal(a.err, ERR_NOT_FOUND);
     assert_non_null(strstr(a.message, "unknown application 'nobody'"));
@@ -94,13 +95,13 @@ static void it_takes_arguments_and_shares_the_globals_of_an_application(void **s
     fixture_close(&f);
 }
 
-static void it_may_wait_and_ask_the_node(void **state)
+static void eval_can_block_on_requests(void **state)
 {
     (void)state;
     struct fixture f;
     struct reply a = {0};
     fixture_open(&f);
-    ask(&f, &a, NULL, "mk.task.sleep(100) return (mk.raft.propose('m', 'c', {}))");
+    eval(&f, &a, NULL, "mk.task.sleep(100) return (mk.raft.propose('m', 'c', {}))");
     settle(&f);
     assert_int_equal(f.requests_count, 0);
     run_for(&f, 100);
@@ -109,63 +110,63 @@ static void it_may_wait_and_ask_the_node(void **state)
     reply_u64(&f, request->id, 9);
     script_request_free(request);
     settle(&f);
-    assert_int_equal(only_number(&a), 9);
+    assert_int_equal(single_result(&a), 9);
     buffer_close(&a.results);
     fixture_close(&f);
 }
 
-static void an_error_is_the_reply_and_nobody_elses_business(void **state)
+static void eval_errors_are_returned_but_not_logged(void **state)
 {
     (void)state;
     struct fixture f;
     struct reply a = {0};
     fixture_open(&f);
-    ask(&f, &a, NULL, "error('oh no')");
+    eval(&f, &a, NULL, "error('oh no')");
     settle(&f);
     assert_int_equal(a.err, ERR_REJECTED);
     assert_string_equal(a.message, "eval:1: oh no");
-    ask(&f, &a, NULL, "x = = 1");
+    eval(&f, &a, NULL, "x = = 1");
     settle(&f);
     assert_int_equal(a.err, ERR_INVALID);
     assert_non_null(strstr(a.message, "eval:1: unexpected symbol"));
-    ask(&f, &a, NULL, "return print");
+    eval(&f, &a, NULL, "return print");
     settle(&f);
     assert_int_equal(a.err, ERR_INVALID);
-    ask(&f, &a, NULL, "while true do end");
+    eval(&f, &a, NULL, "while true do end");
     run_for(&f, 500);
     assert_int_equal(a.err, ERR_CANCELED);
     assert_non_null(strstr(a.message, "exceeded the CPU time limit"));
-    assert_silent(&f, "script error");
+    assert_not_logged(&f, "script error");
     assert_int_equal(a.calls, 4);
     buffer_close(&a.results);
     fixture_close(&f);
 }
 
-static void what_it_starts_goes_on_after_it(void **state)
+static void timer_outlives_eval(void **state)
 {
     (void)state;
     struct fixture f;
     struct reply a = {0};
     fixture_open(&f);
-    ask(&f, &a, NULL, "mk.timer.after(50, function() mk.log.info('later') end)");
+    eval(&f, &a, NULL, "mk.timer.after(50, function() mk.log.info('later') end)");
     settle(&f);
     assert_int_equal(a.calls, 1);
     run_for(&f, 60);
-    assert_said(&f, "later");
+    assert_logged(&f, "later");
     buffer_close(&a.results);
     fixture_close(&f);
 }
 
-static void the_end_of_the_host_is_an_reply_too(void **state)
+static void pending_evals_fail_on_shutdown(void **state)
 {
     (void)state;
     struct fixture f;
     struct reply waits = {0};
     struct reply unseen = {0};
     fixture_open(&f);
-    ask(&f, &waits, NULL, "mk.task.sleep(1000)");
+    eval(&f, &waits, NULL, "mk.task.sleep(1000)");
     settle(&f);
-    ask(&f, &unseen, NULL, "1");
+    eval(&f, &unseen, NULL, "1");
     fixture_close(&f);
     assert_int_equal(waits.calls, 1);
     assert_int_equal(waits.err, ERR_SHUTDOWN);
@@ -173,7 +174,7 @@ static void the_end_of_the_host_is_an_reply_too(void **state)
     assert_int_equal(unseen.err, ERR_SHUTDOWN);
 }
 
-static void a_killed_host_runs_nothing(void **state)
+static void killed_host_runs_no_close_handlers(void **state)
 {
     (void)state;
     struct fixture f;
@@ -184,20 +185,20 @@ static void a_killed_host_runs_nothing(void **state)
          "mk.task.sleep(1000)");
     script_host_kill(f.host);
     f.host = NULL;
-    assert_silent(&f, "closed");
+    assert_not_logged(&f, "closed");
     fixture_close(&f);
 }
 
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(an_expression_or_a_chunk_replies_its_results),
-        cmocka_unit_test(it_takes_arguments_and_shares_the_globals_of_an_application),
-        cmocka_unit_test(it_may_wait_and_ask_the_node),
-        cmocka_unit_test(an_error_is_the_reply_and_nobody_elses_business),
-        cmocka_unit_test(what_it_starts_goes_on_after_it),
-        cmocka_unit_test(the_end_of_the_host_is_an_reply_too),
-        cmocka_unit_test(a_killed_host_runs_nothing),
+        cmocka_unit_test(eval_returns_results_of_expression_or_chunk),
+        cmocka_unit_test(eval_takes_arguments_and_shares_app_globals),
+        cmocka_unit_test(eval_can_block_on_requests),
+        cmocka_unit_test(eval_errors_are_returned_but_not_logged),
+        cmocka_unit_test(timer_outlives_eval),
+        cmocka_unit_test(pending_evals_fail_on_shutdown),
+        cmocka_unit_test(killed_host_runs_no_close_handlers),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

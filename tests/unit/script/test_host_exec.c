@@ -1,5 +1,5 @@
-/* mk.exec with real programs: what they write, how they end, and that nothing of theirs outlives
- * the task that started them. */
+/* Tests mk.exec with real processes: input, output, exit status and cleanup when the owning task
+ * exits. */
 #include <errno.h>
 #include <signal.h>
 #include <unistd.h>
@@ -11,30 +11,30 @@
     "local run, spawn = mk.exec.run, mk.exec.spawn\n" \
     "local function say(...) mk.log.info(table.concat({ ... }, ' ')) end\n"
 
-/* Run the script until it says "done"; what it said is in rig->said. */
-static void play(struct rig *rig, const char *body)
+/* Runs the script to completion. Its log output is in rig->logged. */
+static void run_script(struct rig *rig, const char *body)
 {
     struct buffer source = {0};
     buffer_add_format(&source, HEAD "%s\nsay('done')\n", body);
     memset(rig, 0, sizeof *rig);
     rig_open_processes(rig);
     rig_open(rig, buffer_text(&source));
-    wait_said(rig, "done");
+    wait_logged(rig, "done");
     buffer_close(&source);
 }
 
-static void expect(const char *body, const char *const *said)
+static void expect(const char *body, const char *const *logged)
 {
     struct rig rig;
-    play(&rig, body);
-    for (; *said != NULL; said++) {
-        wait_said(&rig, *said);
+    run_script(&rig, body);
+    for (; *logged != NULL; logged++) {
+        wait_logged(&rig, *logged);
     }
     rig_close(&rig);
 }
 #define EXPECT(body, ...) expect((body), (const char *const[]){__VA_ARGS__, NULL})
 
-static void what_a_program_writes_and_how_it_ends_is_returned(void **state)
+static void run_returns_output_and_exit_status(void **state)
 {
     (void)state;
     EXPECT("local r = assert(run({ 'sh', '-c', 'echo out; echo err >&2; exit 3' }))\n"
@@ -46,7 +46,7 @@ static void what_a_program_writes_and_how_it_ends_is_returned(void **state)
            "code 3 out. err. 1", "signal USR1 nil false", "argv no|shell $HOME|;|*|");
 }
 
-static void stdin_environment_and_directory_are_given(void **state)
+static void run_passes_stdin_env_and_cwd(void **state)
 {
     (void)state;
     EXPECT(
@@ -58,7 +58,7 @@ static void stdin_environment_and_directory_are_given(void **state)
         "tr HELLO true 0", "env blue n1 0 /usr");
 }
 
-static void what_cannot_be_run_is_an_error(void **state)
+static void invalid_commands_are_rejected(void **state)
 {
     (void)state;
     EXPECT("say(tostring(select(2, run({ 'no-such-program' }))))\n"
@@ -92,7 +92,7 @@ static void what_cannot_be_run_is_an_error(void **state)
            "t.lua:21: a time in ms is a number, not a string");
 }
 
-static void after_its_timeout_a_program_is_asked_to_stop_then_killed(void **state)
+static void timeout_sends_term_then_kill(void **state)
 {
     (void)state;
     EXPECT("local r = run({ 'sh', '-c', 'trap \"echo bye; exit 7\" TERM; while :; do sleep 0.01; "
@@ -105,7 +105,7 @@ static void after_its_timeout_a_program_is_asked_to_stop_then_killed(void **stat
            "polite 7 bye true", "stubborn KILL true");
 }
 
-static void lines_are_read_as_they_come(void **state)
+static void read_line_streams_output(void **state)
 {
     (void)state;
     EXPECT("local p = spawn({ 'sh', '-c', 'while read x; do echo got $x; done; printf last' },\n"
@@ -128,15 +128,15 @@ static void output_is_logged_line_by_line(void **state)
            "program=sh");
 }
 
-static void nothing_of_a_line_is_lost_whatever_bytes_it_has(void **state)
+static void logged_output_handles_arbitrary_bytes(void **state)
 {
     (void)state;
-    EXPECT("local long = 'a' .. ('€'):rep(2731) .. 'tail'\n" /* 8,192 bytes end within one */
+    EXPECT("local long = 'a' .. ('€'):rep(2731) .. 'tail'\n" /* Byte 8,192 is inside a character. */
            "spawn({ 'printf', 'x\\\\0y\\\\ncaf\\\\351\\\\n%s', long }):wait()",
            "msg=\"x\\u0000y\"", "msg=\"caf\\ufffd\"", "€\" ", "msg=\"€tail\"");
 }
 
-static void who_writes_much_waits_until_it_is_read(void **state)
+static void captured_output_applies_backpressure(void **state)
 {
     (void)state;
     EXPECT(
@@ -149,23 +149,23 @@ static void who_writes_much_waits_until_it_is_read(void **state)
         "lines 200000 1600000");
 }
 
-static void os_execute_tells_how_the_command_ended(void **state)
+static void os_execute_returns_exit_status(void **state)
 {
     (void)state;
     EXPECT("local function tell(...) local r = table.pack(...)\n"
            "  for i = 1, r.n do r[i] = tostring(r[i]) end say('got', table.unpack(r)) end\n"
            "tell(os.execute())\n"
-           "tell(os.execute('echo said by the command; exit 0'))\n"
+           "tell(os.execute('echo logged by the command; exit 0'))\n"
            "tell(os.execute('exit 7'))\n"
            "tell(os.execute('kill -USR1 $$'))\n"
            "tell(pcall(os.execute, {}))\n"
            "tell(pcall(coroutine.wrap(function() return os.execute('exit 5') end)))",
-           "got true\"", "said by the command", "got true exit 0\"", "got nil exit 7\"",
+           "got true\"", "logged by the command", "got true exit 0\"", "got nil exit 7\"",
            "got nil signal 10\"", "bad argument #1 to 'os.execute' (string expected, got table)",
            "got true nil exit 5\"");
 }
 
-static void what_io_popen_opens_is_read_as_a_file(void **state)
+static void popen_supports_file_reads(void **state)
 {
     (void)state;
     EXPECT(
@@ -195,7 +195,7 @@ static void what_io_popen_opens_is_read_as_a_file(void **state)
         "each a b;c d;\"", "sum 2001000 exit 4\"", "sizes 131073 268927 1\"");
 }
 
-static void what_io_popen_opens_is_written_as_a_file(void **state)
+static void popen_supports_file_writes(void **state)
 {
     (void)state;
     EXPECT("local f = assert(io.popen('tr a-z A-Z; exit 9', 'w'))\n"
@@ -216,7 +216,7 @@ static void what_io_popen_opens_is_written_as_a_file(void **state)
            "msg=\"1048581\"", "unread io: the process has closed its stdin");
 }
 
-static void a_command_that_writes_on_after_close_ends_of_that(void **state)
+static void popen_close_causes_sigpipe(void **state)
 {
     (void)state;
     EXPECT("local f = io.popen('exec yes')\n"
@@ -227,7 +227,7 @@ static void a_command_that_writes_on_after_close_ends_of_that(void **state)
            "first 121 10 121", "closed signal 13\"", "left");
 }
 
-static void usage_error_of_a_shell_is_told_at_its_line(void **state)
+static void shell_usage_errors_report_script_line(void **state)
 {
     (void)state;
     EXPECT("local function try(...) say(select(2, pcall(...))) end\n"
@@ -253,19 +253,19 @@ static void usage_error_of_a_shell_is_told_at_its_line(void **state)
            "t.lua:15: io.popen, like mk.exec.spawn, cannot block across a C-call boundary");
 }
 
-/* The pid after this word in what was said. */
+/* Waits for `word` in the log and returns the PID that follows it. */
 static pid_t pid_after(struct rig *rig, const char *word)
 {
-    wait_said(rig, word);
+    wait_logged(rig, word);
     pthread_mutex_lock(&rig->lock);
-    const char *at = strstr(buffer_text(&rig->said), word) + strlen(word);
+    const char *at = strstr(buffer_text(&rig->logged), word) + strlen(word);
     pid_t pid = (pid_t)strtol(at, NULL, 10);
     pthread_mutex_unlock(&rig->lock);
     assert_true(pid > 1);
     return pid;
 }
 
-/* A zombie that somebody else is to reap does not. */
+/* Returns true if the process exists and is not a zombie. */
 static bool is_running(pid_t pid)
 {
     char path[64], state = 'Z';
@@ -280,21 +280,22 @@ static bool is_running(pid_t pid)
     return state != 'Z';
 }
 
-static void wait_gone(pid_t pid)
+static void wait_for_exit(pid_t pid)
 {
     for (int i = 0; i < 6000 && is_running(pid); i++) {
         usleep(10000);
     }
     if (is_running(pid)) {
-        fail_msg("process %d does not end", (int)pid);
+        fail_msg("process %d did not exit", (int)pid);
     }
 }
 
-static void a_process_ends_with_its_task(void **state)
+static void process_is_stopped_with_its_task(void **state)
 {
     (void)state;
     struct rig rig;
-    play(&rig, "local t = mk.task.spawn(function()\n"
+    run_script(&rig,
+               "local t = mk.task.spawn(function()\n"
                "  local p = spawn({ 'sh', '-c', 'trap \"echo stops; exit\" TERM; sleep 100 & echo "
                "child $!;"
                " while :; do sleep 0.01; done' })\n"
@@ -305,25 +306,25 @@ static void a_process_ends_with_its_task(void **state)
                "t:cancel()\n"
                "t:join()\n"
                "say('joined')\n");
-    wait_said(&rig, "stops");
-    wait_gone(pid_after(&rig, "parent "));
-    wait_gone(pid_after(&rig, "child "));
+    wait_logged(&rig, "stops");
+    wait_for_exit(pid_after(&rig, "parent "));
+    wait_for_exit(pid_after(&rig, "child "));
     rig_close(&rig);
 }
 
-static void a_killed_task_leaves_nothing(void **state)
+static void killed_task_leaks_no_process(void **state)
 {
     (void)state;
     struct rig rig;
-    play(&rig, "mk.task.spawn(function()\n"
-               "  say('pid ' .. spawn({ 'sleep', '100' }).pid)\n"
-               "  while true do local t = {} end\n"
-               "end)\n");
-    wait_gone(pid_after(&rig, "pid "));
+    run_script(&rig, "mk.task.spawn(function()\n"
+                     "  say('pid ' .. spawn({ 'sleep', '100' }).pid)\n"
+                     "  while true do local t = {} end\n"
+                     "end)\n");
+    wait_for_exit(pid_after(&rig, "pid "));
     rig_close(&rig);
 }
 
-static void a_command_of_a_shell_ends_with_its_task(void **state)
+static void shell_command_is_stopped_with_its_task(void **state)
 {
     (void)state;
     struct rig rig = {0};
@@ -348,33 +349,33 @@ static void a_command_of_a_shell_ends_with_its_task(void **state)
              "one:cancel() two:cancel()\n");
     pid_t one = pid_after(&rig, "executes "), two = pid_after(&rig, "reads ");
     assert_true(is_running(one) && is_running(two));
-    wait_gone(pid_after(&rig, "takes "));
+    wait_for_exit(pid_after(&rig, "takes "));
     script_host_set_view(rig.host, &(struct script_view){.role = SCRIPT_LEADER,
                                                          .term = 7,
                                                          .leader_ready = true,
                                                          .token = 41,
                                                          .lease_until_us = UINT64_MAX});
-    wait_gone(one);
-    wait_gone(two);
+    wait_for_exit(one);
+    wait_for_exit(two);
     rig_close(&rig);
 }
 
-static void the_host_leaves_nothing(void **state)
+static void host_shutdown_leaks_no_process(void **state)
 {
     (void)state;
     struct rig rig;
-    play(&rig, "say('pid ' .. spawn({ 'sleep', '100' }).pid)\n");
+    run_script(&rig, "say('pid ' .. spawn({ 'sleep', '100' }).pid)\n");
     pid_t pid = pid_after(&rig, "pid ");
-    assert_int_equal(kill(pid, 0), 0); /* what the main chunk starts is the application's */
+    assert_int_equal(kill(pid, 0), 0); /* The process belongs to the application. */
     rig_close(&rig);
     assert_int_equal(kill(pid, 0), -1);
     assert_int_equal(errno, ESRCH);
 }
 
-/* ---- leader-only ----------------------------------------------------------------------------- */
+/* ---- Leader-only processes ------------------------------------------------------------------- */
 
-/* Renewed, and then not, without the help of the scripts' thread. */
-static void leader_only_processes_end_with_the_lease(void **state)
+/* Lease renewal and expiry take effect without the script thread. */
+static void leader_processes_are_killed_at_lease_expiry(void **state)
 {
     (void)state;
     enum { LEASE_US = 500000, MARGIN_US = 10000 };
@@ -394,34 +395,34 @@ static void leader_only_processes_end_with_the_lease(void **state)
                                .token = 41,
                                .lease_until_us = now_us + 60000000};
     script_host_set_view(rig.host, &view);
-    wait_said(&rig, "fence 41 7");
+    wait_logged(&rig, "fence 41 7");
     pid_t pid = pid_after(&rig, "pid ");
     view.lease_until_us = clock_now_us(&rig.clock) + LEASE_US;
     script_host_set_view(rig.host, &view);
     view.lease_until_us += LEASE_US;
     script_host_set_view(rig.host, &view);
-    wait_gone(pid);
+    wait_for_exit(pid);
     assert_true(clock_now_us(&rig.clock) >= view.lease_until_us - MARGIN_US);
     rig_close(&rig);
 }
 
-/* Starts a sleep, and tells of it once that has left the group. */
+/* Starts a daemon and prints its PID once it has left the process group. */
 #define DAEMON                     \
     "setsid sleep 100 >&- 2>&- & " \
     "until grep -q \") . [0-9]* $! $! \" /proc/$!/stat; do sleep 0.01; done; echo $!"
 
-/* What has left its process group, too. */
-static void all_that_a_program_has_started_ends_with_it(void **state)
+/* This includes descendants that have left the process group. */
+static void descendants_are_killed_with_process(void **state)
 {
     (void)state;
     struct rig rig;
-    play(&rig, "local argv = { 'sh', '-c', '" DAEMON "' }\n"
-               "say('ended ' .. run(argv).stdout:match '%d+')\n"
-               "argv[3] = argv[3] .. '; exec sleep 100'\n"
-               "local p = spawn(argv, { stdout = 'capture' })\n"
-               "local pid = p:read_line()\n"
-               "p:stop()\n"
-               "say('stopped ' .. pid)\n");
+    run_script(&rig, "local argv = { 'sh', '-c', '" DAEMON "' }\n"
+                     "say('ended ' .. run(argv).stdout:match '%d+')\n"
+                     "argv[3] = argv[3] .. '; exec sleep 100'\n"
+                     "local p = spawn(argv, { stdout = 'capture' })\n"
+                     "local pid = p:read_line()\n"
+                     "p:stop()\n"
+                     "say('stopped ' .. pid)\n");
     assert_false(is_running(pid_after(&rig, "ended ")));
     assert_false(is_running(pid_after(&rig, "stopped ")));
     rig_close(&rig);
@@ -430,25 +431,25 @@ static void all_that_a_program_has_started_ends_with_it(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(what_a_program_writes_and_how_it_ends_is_returned),
-        cmocka_unit_test(stdin_environment_and_directory_are_given),
-        cmocka_unit_test(what_cannot_be_run_is_an_error),
-        cmocka_unit_test(after_its_timeout_a_program_is_asked_to_stop_then_killed),
-        cmocka_unit_test(lines_are_read_as_they_come),
+        cmocka_unit_test(run_returns_output_and_exit_status),
+        cmocka_unit_test(run_passes_stdin_env_and_cwd),
+        cmocka_unit_test(invalid_commands_are_rejected),
+        cmocka_unit_test(timeout_sends_term_then_kill),
+        cmocka_unit_test(read_line_streams_output),
         cmocka_unit_test(output_is_logged_line_by_line),
-        cmocka_unit_test(nothing_of_a_line_is_lost_whatever_bytes_it_has),
-        cmocka_unit_test(who_writes_much_waits_until_it_is_read),
-        cmocka_unit_test(os_execute_tells_how_the_command_ended),
-        cmocka_unit_test(what_io_popen_opens_is_read_as_a_file),
-        cmocka_unit_test(what_io_popen_opens_is_written_as_a_file),
-        cmocka_unit_test(a_command_that_writes_on_after_close_ends_of_that),
-        cmocka_unit_test(usage_error_of_a_shell_is_told_at_its_line),
-        cmocka_unit_test(a_process_ends_with_its_task),
-        cmocka_unit_test(a_killed_task_leaves_nothing),
-        cmocka_unit_test(a_command_of_a_shell_ends_with_its_task),
-        cmocka_unit_test(the_host_leaves_nothing),
-        cmocka_unit_test(leader_only_processes_end_with_the_lease),
-        cmocka_unit_test(all_that_a_program_has_started_ends_with_it),
+        cmocka_unit_test(logged_output_handles_arbitrary_bytes),
+        cmocka_unit_test(captured_output_applies_backpressure),
+        cmocka_unit_test(os_execute_returns_exit_status),
+        cmocka_unit_test(popen_supports_file_reads),
+        cmocka_unit_test(popen_supports_file_writes),
+        cmocka_unit_test(popen_close_causes_sigpipe),
+        cmocka_unit_test(shell_usage_errors_report_script_line),
+        cmocka_unit_test(process_is_stopped_with_its_task),
+        cmocka_unit_test(killed_task_leaks_no_process),
+        cmocka_unit_test(shell_command_is_stopped_with_its_task),
+        cmocka_unit_test(host_shutdown_leaks_no_process),
+        cmocka_unit_test(leader_processes_are_killed_at_lease_expiry),
+        cmocka_unit_test(descendants_are_killed_with_process),
     };
     signal(SIGPIPE, SIG_IGN);
     return cmocka_run_group_tests(tests, NULL, NULL);

@@ -3,7 +3,7 @@
 
 #define MK "local mk = require 'moonkeeper' local log = mk.log.info\n"
 
-static void a_hook_gets_the_event(void **state)
+static void hook_receives_event_fields(void **state)
 {
     (void)state;
     struct fixture f;
@@ -15,7 +15,7 @@ static void a_hook_gets_the_event(void **state)
     f.view.term = 7;
     post(&f, "leader_ready", "index", 12);
     settle(&f);
-    assert_said(&f, "index=12 ms=1700000001000 name=leader_ready seq=1 term=7");
+    assert_logged(&f, "index=12 ms=1700000001000 name=leader_ready seq=1 term=7");
     fixture_close(&f);
 }
 
@@ -32,11 +32,11 @@ static void hooks_start_by_priority_then_by_registration(void **state)
                 "mk.on('leader_ready', function() mk.task.sleep(1) log(table.concat(order)) end)");
     post(&f, "leader_ready", "index", 1);
     run_for(&f, 5);
-    assert_said(&f, "abcde");
+    assert_logged(&f, "abcde");
     fixture_close(&f);
 }
 
-static void the_same_name_replaces(void **state)
+static void hook_replaces_hook_with_same_name(void **state)
 {
     (void)state;
     struct fixture f;
@@ -48,15 +48,15 @@ static void the_same_name_replaces(void **state)
                 "log('hooks ' .. #mk.hooks() .. ' ' .. old:stats().state)");
     post(&f, "leader_ready", "index", 1);
     settle(&f);
-    assert_said(&f, "hooks 3 off");
-    assert_silent(&f, "old app");
-    assert_said(&f, "new");
-    assert_said(&f, "unnamed 1");
-    assert_said(&f, "unnamed 2");
+    assert_logged(&f, "hooks 3 off");
+    assert_not_logged(&f, "old app");
+    assert_logged(&f, "new");
+    assert_logged(&f, "unnamed 1");
+    assert_logged(&f, "unnamed 2");
     fixture_close(&f);
 }
 
-static void a_once_hook_is_called_once(void **state)
+static void once_hook_is_called_once(void **state)
 {
     (void)state;
     struct fixture f;
@@ -65,12 +65,12 @@ static void a_once_hook_is_called_once(void **state)
     post(&f, "leader_ready", "index", 1);
     post(&f, "leader_ready", "index", 2);
     settle(&f);
-    assert_said(&f, "once 1");
-    assert_silent(&f, "once 2");
+    assert_logged(&f, "once 1");
+    assert_not_logged(&f, "once 2");
     fixture_close(&f);
 }
 
-static void a_state_event_is_replayed(void **state)
+static void state_event_is_replayed(void **state)
 {
     (void)state;
     struct fixture f;
@@ -85,15 +85,15 @@ static void a_state_event_is_replayed(void **state)
            "mk.on('term_change', function(ev) log('later ' .. ev.old_term) end)\n"
            "log(tostring(select(2, pcall(mk.on, 'commit', print, {replay = true}))))");
     settle(&f);
-    assert_said(&f, "now 4");
-    assert_silent(&f, "now 3");
-    assert_silent(&f, "later");
-    assert_said(&f, "only state events can be replayed");
+    assert_logged(&f, "now 4");
+    assert_not_logged(&f, "now 3");
+    assert_not_logged(&f, "later");
+    assert_logged(&f, "only state events can be replayed");
     fixture_close(&f);
 }
 
-/* The opposite of what was true before is not told as well. */
-static void of_opposite_states_the_present_one_is_replayed(void **state)
+/* An event is not replayed after the opposite event has superseded it. */
+static void only_current_state_is_replayed(void **state)
 {
     (void)state;
     struct fixture f;
@@ -105,31 +105,31 @@ static void of_opposite_states_the_present_one_is_replayed(void **state)
                MK "mk.on('leader_ready', function(ev) log('ready ' .. ev.n) end,\n"
                   "  {replay = true})");
     settle(&f);
-    assert_said(&f, "ready 7");
+    assert_logged(&f, "ready 7");
     post(&f, "step_down", "n", 8);
     settle(&f);
-    forget(&f);
+    clear_log(&f);
     load_named(&f, "follower",
                MK "mk.on('leader_ready', function(ev) log('ready') end,\n"
                   "  {replay = true})");
     settle(&f);
-    assert_silent(&f, "ready");
+    assert_not_logged(&f, "ready");
     const char *const names[] = {"leader_elected", "leader_lost", "leader_elected"};
     for (size_t i = 0; i < 3; i++) {
         post(&f, names[i], "n", i);
         settle(&f);
         char app[16];
         snprintf(app, sizeof app, "app%d", (int)i);
-        forget(&f);
+        clear_log(&f);
         load_named(&f, app,
                    MK "for _, name in ipairs{'leader_elected', 'leader_lost'} do\n"
                       "  mk.on(name, function(ev) log('now ' .. name .. ' ' .. ev.n) end,\n"
                       "    {replay = true})\n"
                       "end");
         settle(&f);
-        assert_int_equal(said(&f, "now leader_elected 0"), i == 0);
-        assert_int_equal(said(&f, "now leader_lost 1"), i == 1);
-        assert_int_equal(said(&f, "now leader_elected 2"), i == 2);
+        assert_int_equal(was_logged(&f, "now leader_elected 0"), i == 0);
+        assert_int_equal(was_logged(&f, "now leader_lost 1"), i == 1);
+        assert_int_equal(was_logged(&f, "now leader_elected 2"), i == 2);
     }
     fixture_close(&f);
 }
@@ -150,16 +150,16 @@ static void calls_of_one_hook_are_serial_and_in_order(void **state)
         post(&f, "leader_ready", "index", i);
     }
     settle(&f);
-    assert_said(&f, "quick 3"); /* a slow hook holds up nobody else */
-    assert_silent(&f, "call");
+    assert_logged(&f, "quick 3"); /* A slow hook does not delay other hooks. */
+    assert_not_logged(&f, "call");
     run_for(&f, 100);
-    const char *text = buffer_text(&f.said);
+    const char *text = buffer_text(&f.logged);
     assert_true(strstr(text, "call 1") < strstr(text, "call 2"));
     assert_true(strstr(text, "call 2") < strstr(text, "call 3"));
     fixture_close(&f);
 }
 
-static void a_hook_that_throws_leaves_the_others_alone(void **state)
+static void hook_error_does_not_affect_other_hooks(void **state)
 {
     (void)state;
     struct fixture f;
@@ -175,16 +175,16 @@ static void a_hook_that_throws_leaves_the_others_alone(void **state)
         "mk.on('leader_ready', function() error({code = 'conflict', message = 'an object'}) end)");
     post(&f, "leader_ready", "index", 1);
     settle(&f);
-    assert_said(&f, "fine");
-    assert_said(&f, "err=\"test.lua:6: broken\" traceback=\"stack traceback:");
-    assert_said(&f,
-                "count=1 from=app message=\"test.lua:6: broken\" where=\"hook leader_ready/bad\"");
-    assert_said(&f, "test.lua:6: in function");
-    assert_said(&f, "conflict: an object");
+    assert_logged(&f, "fine");
+    assert_logged(&f, "err=\"test.lua:6: broken\" traceback=\"stack traceback:");
+    assert_logged(
+        &f, "count=1 from=app message=\"test.lua:6: broken\" where=\"hook leader_ready/bad\"");
+    assert_logged(&f, "test.lua:6: in function");
+    assert_logged(&f, "conflict: an object");
     fixture_close(&f);
 }
 
-static void an_error_hook_that_throws_does_not_loop(void **state)
+static void error_hook_that_throws_does_not_loop(void **state)
 {
     (void)state;
     struct fixture f;
@@ -193,14 +193,14 @@ static void an_error_hook_that_throws_does_not_loop(void **state)
                 "mk.on('leader_ready', function() error('first') end)");
     post(&f, "leader_ready", "index", 1);
     settle(&f);
-    assert_said(&f, "in the error hook");
+    assert_logged(&f, "in the error hook");
     struct script_stats stats;
     script_host_stats(f.host, &stats);
     assert_int_equal(stats.hook_errors, 2);
     fixture_close(&f);
 }
 
-static void ten_failures_in_a_row_trip_a_hook_for_a_minute(void **state)
+static void ten_consecutive_failures_pause_hook(void **state)
 {
     (void)state;
     struct fixture f;
@@ -214,36 +214,36 @@ static void ten_failures_in_a_row_trip_a_hook_for_a_minute(void **state)
             "mk.on('my.heal', function() bad = false end)\n"
             "mk.on('my.go', function() mk.emit('my.event') end)\n"
             "mk.on('my.ten', function() for i = 1, 10 do mk.emit('my.event') end end)\n");
-    load_named(
-        &f, "drive",
-        MK "mk.task.spawn(function()\n"
-           "  mk.emit('my.ten') mk.task.sleep(1000) mk.emit('my.report')\n"
-           "  mk.emit('my.go') mk.task.sleep(58000) mk.emit('my.report')\n"
-           "  mk.task.sleep(2000) mk.emit('my.report')\n"
-           "  mk.emit('my.ten') mk.task.sleep(61000) mk.emit('my.report')\n" /* now two minutes */
-           "  mk.task.sleep(60000) mk.emit('my.heal') mk.emit('my.go') mk.task.sleep(1)\n"
-           "  mk.emit('my.report')\n"
-           "end)");
+    load_named(&f, "drive",
+               MK "mk.task.spawn(function()\n"
+                  "  mk.emit('my.ten') mk.task.sleep(1000) mk.emit('my.report')\n"
+                  "  mk.emit('my.go') mk.task.sleep(58000) mk.emit('my.report')\n"
+                  "  mk.task.sleep(2000) mk.emit('my.report')\n"
+                  /* The pause has doubled. */
+                  "  mk.emit('my.ten') mk.task.sleep(61000) mk.emit('my.report')\n"
+                  "  mk.task.sleep(60000) mk.emit('my.heal') mk.emit('my.go') mk.task.sleep(1)\n"
+                  "  mk.emit('my.report')\n"
+                  "end)");
     run_for(&f, 500);
-    assert_said(&f, "hook paused after repeated failures");
+    assert_logged(&f, "hook paused after repeated failures");
     run_for(&f, 1000);
-    assert_said(&f, "state tripped calls 10 errors 10");
-    forget(&f);
+    assert_logged(&f, "state tripped calls 10 errors 10");
+    clear_log(&f);
     run_for(&f, 58000);
-    assert_said(&f, "state tripped calls 10"); /* what happens meanwhile is missed */
-    forget(&f);
+    assert_logged(&f, "state tripped calls 10"); /* Events are dropped while the hook is paused. */
+    clear_log(&f);
     run_for(&f, 2000);
-    assert_said(&f, "state on calls 10");
-    forget(&f);
+    assert_logged(&f, "state on calls 10");
+    clear_log(&f);
     run_for(&f, 61000);
-    assert_said(&f, "state tripped calls 20 errors 20");
-    forget(&f);
+    assert_logged(&f, "state tripped calls 20 errors 20");
+    clear_log(&f);
     run_for(&f, 60100);
-    assert_said(&f, "state on calls 21 errors 20");
+    assert_logged(&f, "state on calls 21 errors 20");
     fixture_close(&f);
 }
 
-static void a_hook_that_takes_too_long_is_canceled(void **state)
+static void hook_is_canceled_at_timeout(void **state)
 {
     (void)state;
     struct fixture f;
@@ -258,15 +258,15 @@ static void a_hook_that_takes_too_long_is_canceled(void **state)
             "mk.on('error', function(ev) log('error: ' .. ev.where .. ': ' .. ev.message) end)");
     post(&f, "leader_ready", "index", 1);
     run_for(&f, 40);
-    assert_silent(&f, "woken");
+    assert_not_logged(&f, "woken");
     run_for(&f, 20);
-    assert_said(&f, "woken timeout: hook exceeded timeout_ms");
-    assert_said(&f, "error: hook leader_ready/slow: hook exceeded timeout_ms");
-    assert_silent(&f, "went on");
+    assert_logged(&f, "woken timeout: hook exceeded timeout_ms");
+    assert_logged(&f, "error: hook leader_ready/slow: hook exceeded timeout_ms");
+    assert_not_logged(&f, "went on");
     fixture_close(&f);
 }
 
-static void a_call_says_so_when_its_tasks_are_cut(void **state)
+static void child_task_timeout_is_reported(void **state)
 {
     (void)state;
     struct fixture f;
@@ -279,17 +279,17 @@ static void a_call_says_so_when_its_tasks_are_cut(void **state)
             "mk.on('error', function(ev) log('error: ' .. ev.where .. ': ' .. ev.message) end)\n"
             "mk.emit('my.go') mk.emit('my.go')");
     run_for(&f, 60);
-    assert_said(&f, "timeout");
-    assert_said(&f, "error: hook my.go/slow: child tasks exceeded the hook's "
-                    "timeout_ms");
-    forget(&f);
+    assert_logged(&f, "timeout");
+    assert_logged(&f, "error: hook my.go/slow: child tasks exceeded the hook's "
+                      "timeout_ms");
+    clear_log(&f);
     run_for(&f, 60);
-    assert_said(&f, "error: hook my.go/slow"); /* the next call comes after it */
+    assert_logged(&f, "error: hook my.go/slow"); /* The queued call runs next. */
     fixture_close(&f);
 }
 
-/* As one that has the cluster load a machine first, which takes a leader. */
-static void a_main_chunk_that_waits_misses_no_event(void **state)
+/* A main chunk can block during an election, for example to load a state machine. */
+static void blocked_main_chunk_misses_no_event(void **state)
 {
     (void)state;
     struct fixture f;
@@ -313,18 +313,18 @@ static void a_main_chunk_that_waits_misses_no_event(void **state)
     post(&f, "term_change", "old_term", 3);
     post(&f, "term_change", "old_term", 4);
     run_for(&f, 100);
-    assert_said(&f, "ready 2");
-    assert_said(&f, "term 3");
-    assert_said(&f, "term 4");
-    assert_said(&f, "now 4");
-    assert_silent(&f, "now 3");
-    assert_silent(&f, "ready 1");
-    assert_silent(&f, "my own");
-    assert_silent(&f, "later");
+    assert_logged(&f, "ready 2");
+    assert_logged(&f, "term 3");
+    assert_logged(&f, "term 4");
+    assert_logged(&f, "now 4");
+    assert_not_logged(&f, "now 3");
+    assert_not_logged(&f, "ready 1");
+    assert_not_logged(&f, "my own");
+    assert_not_logged(&f, "later");
     fixture_close(&f);
 }
 
-static void a_full_queue_keeps_the_latest_state_and_counts_the_rest(void **state)
+static void full_queue_keeps_latest_state_and_counts_drops(void **state)
 {
     (void)state;
     struct fixture f;
@@ -342,16 +342,16 @@ static void a_full_queue_keeps_the_latest_state_and_counts_the_rest(void **state
         settle(&f);
     }
     run_for(&f, 50);
-    assert_said(&f, "term 10"); /* the latest, whatever was left out */
-    assert_said(&f, "ready 5");
-    assert_silent(&f, "ready 6");
+    assert_logged(&f, "term 10"); /* The latest state event is always delivered. */
+    assert_logged(&f, "ready 5");
+    assert_not_logged(&f, "ready 6");
     struct script_stats stats;
     script_host_stats(f.host, &stats);
     assert_int_equal(stats.events_dropped, 5);
     fixture_close(&f);
 }
 
-static void a_full_inbox_keeps_the_latest_state_and_counts_the_rest(void **state)
+static void full_inbox_keeps_latest_state_and_counts_drops(void **state)
 {
     (void)state;
     struct fixture f;
@@ -366,16 +366,16 @@ static void a_full_inbox_keeps_the_latest_state_and_counts_the_rest(void **state
         post(&f, "term_change", "old_term", i);
     }
     settle(&f);
-    assert_said(&f, "term 10");
-    assert_said(&f, "ready 2");
-    assert_silent(&f, "ready 3");
+    assert_logged(&f, "term 10");
+    assert_logged(&f, "ready 2");
+    assert_not_logged(&f, "ready 3");
     struct script_stats stats;
     script_host_stats(f.host, &stats);
     assert_int_equal(stats.events_dropped, 8);
     fixture_close(&f);
 }
 
-static void a_hook_can_be_disabled_and_removed(void **state)
+static void hook_can_be_disabled_and_removed(void **state)
 {
     (void)state;
     struct fixture f;
@@ -390,16 +390,16 @@ static void a_hook_can_be_disabled_and_removed(void **state)
                 "  log(h:stats().state .. h:stats().calls .. ' of ' .. #mk.hooks())\n"
                 "end)");
     run_for(&f, 10);
-    assert_said(&f, "got 1");
-    assert_silent(&f, "got 2");
-    assert_said(&f, "got 3");
-    assert_silent(&f, "got 4");
-    assert_silent(&f, "got 5");
-    assert_said(&f, "off2 of 0");
+    assert_logged(&f, "got 1");
+    assert_not_logged(&f, "got 2");
+    assert_logged(&f, "got 3");
+    assert_not_logged(&f, "got 4");
+    assert_not_logged(&f, "got 5");
+    assert_logged(&f, "off2 of 0");
     fixture_close(&f);
 }
 
-static void a_misspelt_event_or_option_is_an_error(void **state)
+static void unknown_event_or_option_is_rejected(void **state)
 {
     (void)state;
     struct fixture f;
@@ -411,15 +411,15 @@ static void a_misspelt_event_or_option_is_an_error(void **state)
                 "try(mk.on, 'leader_elected', print, {timeout_ms = 'x'})\n"
                 "try(mk.emit, 'leader_elected', 1)\n"
                 "try(mk.emit, 'my.event', print)\n");
-    assert_said(&f, "unknown event 'leader_elect'; did you mean 'leader_elected'?");
-    assert_said(&f, "unknown option 'nam'; did you mean 'name'?");
-    assert_said(&f, "function expected");
-    assert_said(&f, "option timeout_ms must be a duration in ms");
-    assert_said(&f, "(custom event names must contain a '.'");
+    assert_logged(&f, "unknown event 'leader_elect'; did you mean 'leader_elected'?");
+    assert_logged(&f, "unknown option 'nam'; did you mean 'name'?");
+    assert_logged(&f, "function expected");
+    assert_logged(&f, "option timeout_ms must be a duration in ms");
+    assert_logged(&f, "(custom event names must contain a '.'");
     fixture_close(&f);
 }
 
-static void a_script_that_does_not_compile_is_rejected(void **state)
+static void script_that_does_not_compile_is_rejected(void **state)
 {
     (void)state;
     struct fixture f;
@@ -441,7 +441,7 @@ static void a_script_that_does_not_compile_is_rejected(void **state)
     fixture_close(&f);
 }
 
-static void a_bundled_script_is_loaded_by_name(void **state)
+static void bundled_script_is_loaded_by_name(void **state)
 {
     (void)state;
     struct fixture f;
@@ -450,7 +450,7 @@ static void a_bundled_script_is_loaded_by_name(void **state)
     struct script_app app = {.name = "demo", .path = "bundled:demo"};
     assert_int_equal(script_host_load(f.host, &app, &errmsg), ERR_OK);
     run_for(&f, 10);
-    assert_silent(&f, "script error");
+    assert_not_logged(&f, "script error");
     app = (struct script_app){.name = "b", .path = "bundled:dem"};
     assert_int_equal(script_host_load(f.host, &app, &errmsg), ERR_NOT_FOUND);
     assert_non_null(strstr(errmsg.text, "did you mean \"bundled:demo\"? Available: "));
@@ -459,7 +459,7 @@ static void a_bundled_script_is_loaded_by_name(void **state)
     fixture_close(&f);
 }
 
-static void the_modules_of_a_bundled_script_are_its_own(void **state)
+static void bundled_script_modules_are_private(void **state)
 {
     (void)state;
     struct fixture f;
@@ -474,16 +474,16 @@ static void the_modules_of_a_bundled_script_are_its_own(void **state)
     };
     assert_int_equal(script_host_load(f.host, &app, &errmsg), ERR_OK);
     run_for(&f, 10);
-    assert_said(&f, "function");
-    assert_said(&f, "bundled:cron/plan:"); /* where errors are */
-    assert_said(&f, "no module 'cron.pla' in bundled:cron");
+    assert_logged(&f, "function");
+    assert_logged(&f, "bundled:cron/plan:"); /* the chunk name in error messages */
+    assert_logged(&f, "no module 'cron.pla' in bundled:cron");
     app = (struct script_app){.name = "other",
                               .path = "bundled:demo",
                               .source =
                                   MK "log('other: ' .. select(2, pcall(require, 'cron.plan')))"};
     assert_int_equal(script_host_load(f.host, &app, &errmsg), ERR_OK);
     run_for(&f, 10);
-    assert_said(&f, "other: module 'cron.plan' not found");
+    assert_logged(&f, "other: module 'cron.plan' not found");
     assert_int_equal(script_check("bundled:cron", &errmsg), ERR_OK);
     assert_int_equal(script_check("bundled:cron/plan", &errmsg), ERR_NOT_FOUND);
     assert_null(strstr(errmsg.text, ", cron/"));
@@ -499,10 +499,10 @@ static void shutdown_hooks_run_within_their_deadline(void **state)
                 "  mk.task.sleep(100) log('saved') end)");
     script_host_shutdown_begin(f.host, f.now_us + 500000);
     settle(&f);
-    assert_said(&f, "left 500");
+    assert_logged(&f, "left 500");
     assert_false(script_host_shutdown_finished(f.host));
     run_for(&f, 101);
-    assert_said(&f, "saved");
+    assert_logged(&f, "saved");
     assert_true(script_host_shutdown_finished(f.host));
     fixture_close(&f);
 
@@ -516,7 +516,7 @@ static void shutdown_hooks_run_within_their_deadline(void **state)
     fixture_close(&f);
 }
 
-static void shutdown_without_hooks_is_finished_at_once(void **state)
+static void shutdown_without_hooks_finishes_immediately(void **state)
 {
     (void)state;
     struct fixture f;
@@ -527,7 +527,7 @@ static void shutdown_without_hooks_is_finished_at_once(void **state)
     fixture_close(&f);
 }
 
-static void hooks_are_listed_with_their_figures(void **state)
+static void hook_list_includes_latency_statistics(void **state)
 {
     (void)state;
     struct fixture f;
@@ -565,7 +565,7 @@ static void hooks_are_listed_with_their_figures(void **state)
     fixture_close(&f);
 }
 
-static uint32_t listed(struct fixture *f)
+static uint32_t count_listed_hooks(struct fixture *f)
 {
     struct slice hooks = script_host_hooks(f->host);
     struct reader r = reader_of(slice_bytes(hooks));
@@ -574,21 +574,21 @@ static uint32_t listed(struct fixture *f)
     return count;
 }
 
-static void the_list_is_made_anew_before_the_host_falls_silent(void **state)
+static void hook_list_is_refreshed_before_host_idles(void **state)
 {
     (void)state;
     struct fixture f;
     fixture_open(&f);
     load(&f, MK "mk.task.sleep(20) mk.on('leader_ready', function() end)");
     run_for(&f, 10);
-    assert_int_equal(listed(&f), 0);
-    run_for(&f, 300); /* only when it wants to be: nothing happens after the first 20 ms */
-    assert_int_equal(listed(&f), 1);
+    assert_int_equal(count_listed_hooks(&f), 0);
+    run_for(&f, 300); /* No script runs after the first 20 ms. */
+    assert_int_equal(count_listed_hooks(&f), 1);
     assert_true(script_host_run(f.host) == UINT64_MAX);
     fixture_close(&f);
 }
 
-/* The state of the only application; error is "" without one. */
+/* Asserts the state of the only application, and its error text unless error_part is NULL. */
 static void assert_app(struct fixture *f, const char *expected, const char *error_part)
 {
     struct slice apps = script_host_apps(f->host);
@@ -610,15 +610,15 @@ static void assert_app(struct fixture *f, const char *expected, const char *erro
     slice_close(&apps);
 }
 
-static void an_application_says_how_its_main_chunk_fared(void **state)
+static void app_state_reflects_main_chunk_result(void **state)
 {
     (void)state;
     struct fixture f;
     fixture_open(&f);
     load_named(&f, "app", MK "mk.task.sleep(600) error('too late')");
-    assert_app(&f, "starting", NULL); /* seen from the beginning: a node with it is not ready yet */
+    assert_app(&f, "starting", NULL); /* The node is not ready in this state. */
     run_for(&f, 10);
-    assert_app(&f, "running", NULL); /* it waits: so it is loaded */
+    assert_app(&f, "running", NULL); /* A blocked main chunk counts as loaded. */
     run_for(&f, 900);
     assert_app(&f, "failed", "too late");
     fixture_close(&f);
@@ -637,31 +637,31 @@ static void an_application_says_how_its_main_chunk_fared(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_hook_gets_the_event),
+        cmocka_unit_test(hook_receives_event_fields),
         cmocka_unit_test(hooks_start_by_priority_then_by_registration),
-        cmocka_unit_test(the_same_name_replaces),
-        cmocka_unit_test(a_once_hook_is_called_once),
-        cmocka_unit_test(a_state_event_is_replayed),
-        cmocka_unit_test(of_opposite_states_the_present_one_is_replayed),
+        cmocka_unit_test(hook_replaces_hook_with_same_name),
+        cmocka_unit_test(once_hook_is_called_once),
+        cmocka_unit_test(state_event_is_replayed),
+        cmocka_unit_test(only_current_state_is_replayed),
         cmocka_unit_test(calls_of_one_hook_are_serial_and_in_order),
-        cmocka_unit_test(a_hook_that_throws_leaves_the_others_alone),
-        cmocka_unit_test(an_error_hook_that_throws_does_not_loop),
-        cmocka_unit_test(ten_failures_in_a_row_trip_a_hook_for_a_minute),
-        cmocka_unit_test(a_hook_that_takes_too_long_is_canceled),
-        cmocka_unit_test(a_call_says_so_when_its_tasks_are_cut),
-        cmocka_unit_test(a_main_chunk_that_waits_misses_no_event),
-        cmocka_unit_test(a_full_queue_keeps_the_latest_state_and_counts_the_rest),
-        cmocka_unit_test(a_full_inbox_keeps_the_latest_state_and_counts_the_rest),
-        cmocka_unit_test(a_hook_can_be_disabled_and_removed),
-        cmocka_unit_test(a_misspelt_event_or_option_is_an_error),
-        cmocka_unit_test(a_script_that_does_not_compile_is_rejected),
-        cmocka_unit_test(a_bundled_script_is_loaded_by_name),
-        cmocka_unit_test(the_modules_of_a_bundled_script_are_its_own),
+        cmocka_unit_test(hook_error_does_not_affect_other_hooks),
+        cmocka_unit_test(error_hook_that_throws_does_not_loop),
+        cmocka_unit_test(ten_consecutive_failures_pause_hook),
+        cmocka_unit_test(hook_is_canceled_at_timeout),
+        cmocka_unit_test(child_task_timeout_is_reported),
+        cmocka_unit_test(blocked_main_chunk_misses_no_event),
+        cmocka_unit_test(full_queue_keeps_latest_state_and_counts_drops),
+        cmocka_unit_test(full_inbox_keeps_latest_state_and_counts_drops),
+        cmocka_unit_test(hook_can_be_disabled_and_removed),
+        cmocka_unit_test(unknown_event_or_option_is_rejected),
+        cmocka_unit_test(script_that_does_not_compile_is_rejected),
+        cmocka_unit_test(bundled_script_is_loaded_by_name),
+        cmocka_unit_test(bundled_script_modules_are_private),
         cmocka_unit_test(shutdown_hooks_run_within_their_deadline),
-        cmocka_unit_test(shutdown_without_hooks_is_finished_at_once),
-        cmocka_unit_test(hooks_are_listed_with_their_figures),
-        cmocka_unit_test(the_list_is_made_anew_before_the_host_falls_silent),
-        cmocka_unit_test(an_application_says_how_its_main_chunk_fared),
+        cmocka_unit_test(shutdown_without_hooks_finishes_immediately),
+        cmocka_unit_test(hook_list_includes_latency_statistics),
+        cmocka_unit_test(hook_list_is_refreshed_before_host_idles),
+        cmocka_unit_test(app_state_reflects_main_chunk_result),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,9 +1,9 @@
-/* Scripts that do not give the processor back, or ask for more than they may have. The other hooks
- * of the same application still run, and the host goes on. */
+/* Tests the CPU and memory limits of scripts. Exceeding a limit must not affect other hooks or the
+ * host. */
 #include "host_fixture.h"
 
-/* Little memory is full soon. */
-static void open_small(struct fixture *f)
+/* Uses a low memory limit so that tests reach it quickly. */
+static void open_with_memory_limit(struct fixture *f)
 {
     fixture_init(f);
     struct script_options options = fixture_options(f);
@@ -11,12 +11,12 @@ static void open_small(struct fixture *f)
     f->host = script_host_new(&options);
 }
 
-/* Load a hook on my.spin that does `body`, beside one on my.ok; emit both; expect that the first is
- * killed and the second called. */
+/* Runs `body` in a hook. Checks that the hook is aborted, `error` is logged, and other hooks still
+ * run. */
 static void expect_killed(const char *body, const char *error)
 {
     struct fixture f;
-    open_small(&f);
+    open_with_memory_limit(&f);
     struct buffer source = {0};
     buffer_add_format(&source,
                       "local mk = require 'moonkeeper'\n"
@@ -27,37 +27,37 @@ static void expect_killed(const char *body, const char *error)
                       body);
     load_named(&f, "app", buffer_text(&source));
     run_for(&f, 400);
-    assert_said(&f, "the other hook");
-    assert_silent(&f, "it came back");
-    assert_said(&f, error);
+    assert_logged(&f, "the other hook");
+    assert_not_logged(&f, "it came back");
+    assert_logged(&f, error);
     struct script_stats stats;
     script_host_stats(f.host, &stats);
     assert_int_equal(stats.tasks, 0);
     assert_int_equal(stats.hook_errors, 1);
     load_named(&f, "second", "require 'moonkeeper'.emit('my.ok')");
     run_for(&f, 10);
-    assert_said(&f, "alive");
+    assert_logged(&f, "alive");
     buffer_close(&source);
     fixture_close(&f);
 }
 
 #define KILLED "exceeded the CPU time limit of 100 ms"
 
-static void a_loop_is_killed(void **state)
+static void infinite_loop_is_killed(void **state)
 {
     (void)state;
     expect_killed("while true do end", KILLED);
 }
 
-static void a_kill_names_the_line_that_ran(void **state)
+static void kill_reports_current_line(void **state)
 {
     (void)state;
     expect_killed("local x\nwhile true do\nx = 1\nend", KILLED " (at ");
     expect_killed("coroutine.wrap(function() while true do end end)()", " (at ");
 }
 
-/* No instruction is run in there, and a length may be anything. */
-static void what_cannot_be_interrupted_is_bounded(void **state)
+/* These C functions execute no Lua instructions, and __len can return any length. */
+static void uninterruptible_calls_are_bounded(void **state)
 {
     (void)state;
     static const char *const calls[] = {"table.move({}, 1, 1 << 62, 2)",
@@ -79,20 +79,20 @@ static void what_cannot_be_interrupted_is_bounded(void **state)
         "0 2 0 2");
 }
 
-static void a_kill_passes_pcall(void **state)
+static void pcall_cannot_catch_kill(void **state)
 {
     (void)state;
     expect_killed("pcall(function() while true do end end) ", KILLED);
     expect_killed("while true do pcall(function() while true do end end) end", KILLED);
     expect_killed("pcall(pcall, pcall, function() while true do end end)", KILLED);
-    /* A task that is pcall: no instruction follows that could raise again. */
+    /* When pcall is the task function, no later instruction can raise the error again. */
     expect_killed("local spin = function() while true do end end\n"
                   "local _, err = mk.task.spawn(pcall, table.sort, {3, 1, 2}, spin):join()\n"
                   "error(tostring(err), 0)",
                   KILLED);
 }
 
-static void a_kill_passes_xpcall_and_its_handler(void **state)
+static void xpcall_cannot_catch_kill(void **state)
 {
     (void)state;
     expect_killed("xpcall(function() while true do end end, function() return 1 end)", KILLED);
@@ -104,7 +104,7 @@ static void a_kill_passes_xpcall_and_its_handler(void **state)
                   KILLED);
 }
 
-static void a_kill_passes_a_sort_comparator(void **state)
+static void kill_interrupts_sort_comparator(void **state)
 {
     (void)state;
     expect_killed("table.sort({3, 1, 2}, function() while true do end end)", KILLED);
@@ -118,7 +118,7 @@ static void a_kill_passes_a_sort_comparator(void **state)
                   KILLED);
 }
 
-static void a_kill_passes_coroutines(void **state)
+static void kill_interrupts_coroutines(void **state)
 {
     (void)state;
     expect_killed("coroutine.wrap(function() while true do end end)()", KILLED);
@@ -138,7 +138,7 @@ static void a_kill_passes_coroutines(void **state)
                   KILLED);
 }
 
-static void a_kill_passes_metamethods(void **state)
+static void kill_interrupts_metamethods(void **state)
 {
     (void)state;
     expect_killed("local t = setmetatable({}, {__index = function() while true do end end})\n"
@@ -151,7 +151,7 @@ static void a_kill_passes_metamethods(void **state)
                   KILLED);
 }
 
-static void a_kill_passes_close_variables(void **state)
+static void kill_interrupts_close_handlers(void **state)
 {
     (void)state;
     expect_killed("do local x <close> = setmetatable({}, {__close = function()\n"
@@ -172,7 +172,7 @@ static void a_kill_passes_close_variables(void **state)
         KILLED);
 }
 
-static void a_killed_task_closes_its_variables(void **state)
+static void killed_task_closes_its_variables(void **state)
 {
     (void)state;
     expect_killed("local x <close> = setmetatable({}, {__close = function()\n"
@@ -188,7 +188,7 @@ static void a_killed_task_closes_its_variables(void **state)
                   "outer closed app=app hook=");
 }
 
-static void a_close_handler_of_a_killed_task_cannot_wait(void **state)
+static void close_handler_of_killed_task_cannot_wait(void **state)
 {
     (void)state;
     expect_killed("local x <close> = setmetatable({}, {__close = function()\n"
@@ -202,10 +202,10 @@ static void a_close_handler_of_a_killed_task_cannot_wait(void **state)
                   "attempt to yield while closing");
 }
 
-/* ---- memory ---------------------------------------------------------------------------------- */
+/* ---- Memory ---------------------------------------------------------------------------------- */
 
-/* ThreadSanitizer has nothing to find in what one thread does alone, and takes minutes for millions
- * of allocations and jumps. */
+/* These tests are single-threaded, and their millions of allocations take minutes under
+ * ThreadSanitizer. */
 static void skip_under_tsan(void)
 {
     if (UNDER_TSAN) {
@@ -214,7 +214,7 @@ static void skip_under_tsan(void)
     }
 }
 
-static void too_much_memory_is_an_error(void **state)
+static void memory_limit_is_enforced(void **state)
 {
     (void)state;
     skip_under_tsan();
@@ -224,12 +224,12 @@ static void too_much_memory_is_an_error(void **state)
     expect_killed("table.concat({('x'):rep(40000000), ('y'):rep(40000000)})", "not enough memory");
 }
 
-static void memory_comes_back(void **state)
+static void host_recovers_from_out_of_memory(void **state)
 {
     (void)state;
     skip_under_tsan();
     struct fixture f;
-    open_small(&f);
+    open_with_memory_limit(&f);
     load(&f, "local mk = require 'moonkeeper'\n"
              "mk.on('my.bomb', function() local t = {} for i = 1, 1e9 do t[i] = {i} end end)\n"
              "for i = 1, 5 do mk.emit('my.bomb') end");
@@ -239,11 +239,11 @@ static void memory_comes_back(void **state)
     assert_int_equal(stats.hook_errors, 5);
     load_named(&f, "b", "require 'moonkeeper'.log.info('still here')");
     run_for(&f, 1);
-    assert_said(&f, "still here");
+    assert_logged(&f, "still here");
     fixture_close(&f);
 }
 
-static void deep_recursion_is_an_error(void **state)
+static void deep_recursion_raises_error(void **state)
 {
     (void)state;
     skip_under_tsan();
@@ -256,7 +256,7 @@ static void deep_recursion_is_an_error(void **state)
                   "overflow");
 }
 
-static void a_hostile_pattern_is_an_error(void **state)
+static void pathological_pattern_raises_error(void **state)
 {
     (void)state;
     skip_under_tsan();
@@ -274,8 +274,8 @@ static void a_hostile_pattern_is_an_error(void **state)
                   "300000 replaced, 300000 words");
 }
 
-/* Beyond some length another matcher does the work. */
-static void a_pattern_means_the_same_at_any_length(void **state)
+/* Long subjects use a different matcher. */
+static void pattern_semantics_are_independent_of_length(void **state)
 {
     (void)state;
     expect_killed("for _, n in ipairs { 10, 2000 } do\n"
@@ -288,7 +288,7 @@ static void a_pattern_means_the_same_at_any_length(void **state)
                   "all the same");
 }
 
-static void load_is_subject_to_the_budget(void **state)
+static void load_is_subject_to_budget(void **state)
 {
     (void)state;
     expect_killed("load(('a = 1 '):rep(100000))", KILLED);
@@ -309,24 +309,24 @@ static void load_accepts_strings_and_readers(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_loop_is_killed),
-        cmocka_unit_test(load_is_subject_to_the_budget),
+        cmocka_unit_test(infinite_loop_is_killed),
+        cmocka_unit_test(load_is_subject_to_budget),
         cmocka_unit_test(load_accepts_strings_and_readers),
-        cmocka_unit_test(a_kill_names_the_line_that_ran),
-        cmocka_unit_test(what_cannot_be_interrupted_is_bounded),
-        cmocka_unit_test(a_kill_passes_pcall),
-        cmocka_unit_test(a_kill_passes_xpcall_and_its_handler),
-        cmocka_unit_test(a_kill_passes_a_sort_comparator),
-        cmocka_unit_test(a_kill_passes_coroutines),
-        cmocka_unit_test(a_kill_passes_metamethods),
-        cmocka_unit_test(a_kill_passes_close_variables),
-        cmocka_unit_test(a_killed_task_closes_its_variables),
-        cmocka_unit_test(a_close_handler_of_a_killed_task_cannot_wait),
-        cmocka_unit_test(too_much_memory_is_an_error),
-        cmocka_unit_test(memory_comes_back),
-        cmocka_unit_test(deep_recursion_is_an_error),
-        cmocka_unit_test(a_hostile_pattern_is_an_error),
-        cmocka_unit_test(a_pattern_means_the_same_at_any_length),
+        cmocka_unit_test(kill_reports_current_line),
+        cmocka_unit_test(uninterruptible_calls_are_bounded),
+        cmocka_unit_test(pcall_cannot_catch_kill),
+        cmocka_unit_test(xpcall_cannot_catch_kill),
+        cmocka_unit_test(kill_interrupts_sort_comparator),
+        cmocka_unit_test(kill_interrupts_coroutines),
+        cmocka_unit_test(kill_interrupts_metamethods),
+        cmocka_unit_test(kill_interrupts_close_handlers),
+        cmocka_unit_test(killed_task_closes_its_variables),
+        cmocka_unit_test(close_handler_of_killed_task_cannot_wait),
+        cmocka_unit_test(memory_limit_is_enforced),
+        cmocka_unit_test(host_recovers_from_out_of_memory),
+        cmocka_unit_test(deep_recursion_raises_error),
+        cmocka_unit_test(pathological_pattern_raises_error),
+        cmocka_unit_test(pattern_semantics_are_independent_of_length),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -3,7 +3,7 @@
 
 #define MK "local mk = require 'moonkeeper' local log, task = mk.log.info, mk.task\n"
 
-/* A while_leader that says when it begins, ticks and is canceled. */
+/* A while_leader function that logs its start and its cancellation. */
 #define WORKER                                                                                    \
     MK "hook = mk.while_leader('w', function(lead)\n"                                             \
        "  log('begin ' .. lead.term .. '/' .. lead.token)\n"                                      \
@@ -12,35 +12,35 @@
        "  log('canceled ' .. err.code .. ': ' .. err.message .. ' ' .. tostring(lead:valid()))\n" \
        "end)\n"
 
-static void work_begins_with_leadership_and_ends_with_it(void **state)
+static void work_starts_and_stops_with_leadership(void **state)
 {
     (void)state;
     struct fixture f;
     fixture_open(&f);
     load(&f, WORKER);
-    assert_silent(&f, "begin");
+    assert_not_logged(&f, "begin");
     f.view.role = SCRIPT_LEADER; /* elected, but its no-op is not applied yet */
     f.view.term = 3;
     set_view(&f);
     settle(&f);
-    assert_silent(&f, "begin");
+    assert_not_logged(&f, "begin");
     lead(&f, 3, 17, 0);
     settle(&f);
-    assert_said(&f, "begin 3/17");
+    assert_logged(&f, "begin 3/17");
     assert_true(script_host_has_leader_work(f.host));
     run_for(&f, 500);
     follow(&f, 4, "n2");
     settle(&f);
-    assert_said(&f, "canceled not_leader: this node is no longer the leader false");
-    assert_said(&f, "deferred");
+    assert_logged(&f, "canceled not_leader: this node is no longer the leader false");
+    assert_logged(&f, "deferred");
     assert_false(script_host_has_leader_work(f.host));
     lead(&f, 5, 30, 0);
     settle(&f);
-    assert_said(&f, "begin 5/30");
+    assert_logged(&f, "begin 5/30");
     fixture_close(&f);
 }
 
-static void one_leadership_after_another_is_two_runs(void **state)
+static void new_term_starts_new_run(void **state)
 {
     (void)state;
     struct fixture f;
@@ -48,14 +48,14 @@ static void one_leadership_after_another_is_two_runs(void **state)
     load(&f, WORKER);
     lead(&f, 3, 17, 0);
     settle(&f);
-    lead(&f, 5, 40, 0); /* the view in between was never seen */
+    lead(&f, 5, 40, 0); /* The host never saw the intermediate follower view. */
     settle(&f);
-    assert_said(&f, "canceled not_leader");
-    assert_said(&f, "begin 5/40");
+    assert_logged(&f, "canceled not_leader");
+    assert_logged(&f, "begin 5/40");
     fixture_close(&f);
 }
 
-static void a_run_that_returns_is_done_for_this_leadership(void **state)
+static void completed_run_is_not_repeated_in_same_term(void **state)
 {
     (void)state;
     struct fixture f;
@@ -63,18 +63,18 @@ static void a_run_that_returns_is_done_for_this_leadership(void **state)
     load(&f, MK "mk.while_leader('w', function(lead) log('run ' .. lead.token) end)");
     lead(&f, 3, 17, 0);
     run_for(&f, 5000);
-    assert_said(&f, "run 17");
-    forget(&f);
+    assert_logged(&f, "run 17");
+    clear_log(&f);
     lead(&f, 3, 17, 0);
     run_for(&f, 5000);
-    assert_silent(&f, "run");
+    assert_not_logged(&f, "run");
     lead(&f, 4, 20, 0);
     run_for(&f, 10);
-    assert_said(&f, "run 20");
+    assert_logged(&f, "run 20");
     fixture_close(&f);
 }
 
-static void what_a_run_has_begun_goes_on_when_it_returns(void **state)
+static void timers_and_hooks_outlive_run_function(void **state)
 {
     (void)state;
     struct fixture f;
@@ -87,24 +87,24 @@ static void what_a_run_has_begun_goes_on_when_it_returns(void **state)
             "mk.timer.every(15, function() mk.emit('my.event') end)");
     lead(&f, 3, 17, 0);
     run_for(&f, 50);
-    forget(&f);
+    clear_log(&f);
     run_for(&f, 50);
-    assert_said(&f, "tick");
-    assert_said(&f, "heard");
+    assert_logged(&f, "tick");
+    assert_logged(&f, "heard");
     follow(&f, 4, "n2");
     settle(&f);
-    forget(&f);
+    clear_log(&f);
     run_for(&f, 50);
-    assert_silent(&f, "tick");
-    assert_silent(&f, "heard");
+    assert_not_logged(&f, "tick");
+    assert_not_logged(&f, "heard");
     lead(&f, 5, 21, 0);
     run_for(&f, 50);
-    assert_said(&f, "tick");
-    assert_said(&f, "heard");
+    assert_logged(&f, "tick");
+    assert_logged(&f, "heard");
     fixture_close(&f);
 }
 
-static void a_lease_that_is_not_renewed_ends_the_work_before_it_ends(void **state)
+static void work_is_canceled_before_lease_expires(void **state)
 {
     (void)state;
     struct fixture f;
@@ -116,20 +116,20 @@ static void a_lease_that_is_not_renewed_ends_the_work_before_it_ends(void **stat
         run_for(&f, 50);
         lead(&f, 3, 17, 100);
     }
-    assert_silent(&f, "canceled");
-    run_for(&f, 79); /* the margin is 10 ms: notice is given 20 ms before the end */
-    assert_silent(&f, "canceled");
+    assert_not_logged(&f, "canceled");
+    run_for(&f, 79); /* With a 10 ms margin, cancellation comes 20 ms before expiry. */
+    assert_not_logged(&f, "canceled");
     run_for(&f, 2);
-    assert_said(&f, "canceled not_leader: the lease was not renewed true");
+    assert_logged(&f, "canceled not_leader: the lease was not renewed true");
     assert_false(script_host_has_leader_work(f.host));
-    lead(&f, 3, 17, 100); /* it is renewed after all */
+    lead(&f, 3, 17, 100); /* a late renewal */
     run_for(&f, 20);
-    const char *second = strstr(strstr(buffer_text(&f.said), "canceled"), "begin 3/17");
+    const char *second = strstr(strstr(buffer_text(&f.logged), "canceled"), "begin 3/17");
     assert_non_null(second);
     fixture_close(&f);
 }
 
-static void work_that_does_not_listen_is_killed_before_the_lease_ends(void **state)
+static void unresponsive_work_is_killed_before_lease_expires(void **state)
 {
     (void)state;
     struct fixture f;
@@ -144,20 +144,20 @@ static void work_that_does_not_listen_is_killed_before_the_lease_ends(void **sta
                 "end)");
     lead(&f, 3, 17, 90); /* until 1090 */
     run_for(&f, 200);
-    assert_said(&f, " closed at 1080");
-    assert_said(&f, "child closed at 1080");
+    assert_logged(&f, " closed at 1080");
+    assert_logged(&f, "child closed at 1080");
     assert_false(script_host_has_leader_work(f.host));
     fixture_close(&f);
 }
 
-/* The process is stopped for longer than the lease while the request is sent. */
-static void stop_for_a_while(struct fixture *f, struct script_request *request)
+/* Simulates a process pause longer than the lease. */
+static void pause_process(struct fixture *f, struct script_request *request)
 {
     (void)request;
     f->now_us += 200000;
 }
 
-static void after_a_stop_no_slice_begins_without_a_lease(void **state)
+static void no_slice_starts_after_pause_expires_lease(void **state)
 {
     (void)state;
     struct fixture f;
@@ -173,23 +173,23 @@ static void after_a_stop_no_slice_begins_without_a_lease(void **state)
                 "end)");
     lead(&f, 3, 17, 100);
     run_for(&f, 49);
-    f.reply = stop_for_a_while;
-    run_for(&f, 2); /* both are ready, in one round; the first one's slice lasts 200 ms */
-    assert_said(&f, "closed");
-    assert_silent(&f, "worked on");
-    assert_silent(&f, "asked");
+    f.reply = pause_process;
+    run_for(&f, 2); /* Both tasks become ready in one round, and the first slice takes 200 ms. */
+    assert_logged(&f, "closed");
+    assert_not_logged(&f, "worked on");
+    assert_not_logged(&f, "asked");
     assert_false(script_host_has_leader_work(f.host));
     fixture_close(&f);
 }
 
-static void stop_for_a_while_and_renew(struct fixture *f, struct script_request *request)
+static void pause_process_and_renew(struct fixture *f, struct script_request *request)
 {
-    stop_for_a_while(f, request);
+    pause_process(f, request);
     f->view.lease_until_us = f->now_us + 100000;
     set_view(f);
 }
 
-static void a_lease_that_was_renewed_meanwhile_is_found(void **state)
+static void renewal_during_pause_keeps_work_running(void **state)
 {
     (void)state;
     struct fixture f;
@@ -202,13 +202,13 @@ static void a_lease_that_was_renewed_meanwhile_is_found(void **state)
                 "end)");
     lead(&f, 3, 17, 100);
     run_for(&f, 49);
-    f.reply = stop_for_a_while_and_renew;
+    f.reply = pause_process_and_renew;
     run_for(&f, 2);
-    assert_said(&f, "worked on");
+    assert_logged(&f, "worked on");
     fixture_close(&f);
 }
 
-static void losing_leadership_leaves_what_the_lease_has_left(void **state)
+static void cleanup_is_limited_to_remaining_lease(void **state)
 {
     (void)state;
     struct fixture f;
@@ -225,17 +225,17 @@ static void losing_leadership_leaves_what_the_lease_has_left(void **state)
     f.view.lease_until_us = lease_until_us;
     set_view(&f);
     run_for(&f, 49);
-    assert_said(&f, "half cleaned up app=app hook=while_leader/w term=3\n");
+    assert_logged(&f, "half cleaned up app=app hook=while_leader/w term=3\n");
     run_for(&f, 2);
     assert_false(script_host_has_leader_work(f.host));
     run_for(&f, 100);
-    assert_silent(&f, " cleaned up app=app hook=while_leader/w term=3\n22:13:21.055");
-    assert_said(&f, "killed");
+    assert_not_logged(&f, " cleaned up app=app hook=while_leader/w term=3\n22:13:21.055");
+    assert_logged(&f, "killed");
     fixture_close(&f);
 }
 
-/* It had no time to end by itself: whoever reads the log at night need not look for a fault. */
-static void work_that_ends_with_a_lost_lease_is_no_error(void **state)
+/* The task had no time to exit, so killing it does not indicate a script bug. */
+static void kill_at_lease_loss_is_not_an_error(void **state)
 {
     (void)state;
     struct fixture f;
@@ -249,11 +249,11 @@ static void work_that_ends_with_a_lost_lease_is_no_error(void **state)
     set_view(&f);
     run_for(&f, 100);
     assert_false(script_host_has_leader_work(f.host));
-    assert_silent(&f, "script error");
+    assert_not_logged(&f, "script error");
     fixture_close(&f);
 }
 
-static void a_planned_hand_over_waits_for_the_grace(void **state)
+static void transfer_waits_for_grace_period(void **state)
 {
     (void)state;
     struct fixture f;
@@ -268,13 +268,13 @@ static void a_planned_hand_over_waits_for_the_grace(void **state)
     run_for(&f, 790);
     assert_true(script_host_has_leader_work(f.host));
     assert_int_equal(f.requests_count, 0);
-    assert_said(&f, "not_leader: leadership transfer in progress");
+    assert_logged(&f, "not_leader: leadership transfer in progress");
     run_for(&f, 20);
-    assert_said(&f, "cleaned up");
+    assert_logged(&f, "cleaned up");
     struct script_request *request = next_request(&f);
     assert_string_equal(request->method, "leader_idle");
     script_request_free(request);
-    /* Nothing begins again until the hand-over is given up. */
+    /* Work does not restart until the transfer is aborted. */
     lead(&f, 3, 17, 0);
     run_for(&f, 100);
     assert_false(script_host_has_leader_work(f.host));
@@ -284,7 +284,7 @@ static void a_planned_hand_over_waits_for_the_grace(void **state)
     fixture_close(&f);
 }
 
-/* ---- with a program that does not stop ------------------------------------------------------- */
+/* ---- Processes that ignore the stop signal --------------------------------------------------- */
 
 static uint64_t release_call;
 
@@ -292,18 +292,18 @@ static void never_wait(void *ctx, uint64_t call, uint64_t process)
 {
     (void)ctx, (void)call, (void)process;
 }
-static void keep_release(void *ctx, uint64_t call, uint64_t process)
+static void record_release(void *ctx, uint64_t call, uint64_t process)
 {
     (void)ctx, (void)process;
     release_call = call != 0 ? call : release_call;
 }
 
-static void open_with_stubborn(struct fixture *f, struct process_port *port, const char *source)
+static void open_with_hung_process(struct fixture *f, struct process_port *port, const char *source)
 {
     fixture_init(f);
     *port = fake_processes(f);
     port->wait = never_wait;
-    port->release = keep_release;
+    port->release = record_release;
     release_call = 0;
     struct script_options options = fixture_options(f);
     options.processes = port;
@@ -311,18 +311,18 @@ static void open_with_stubborn(struct fixture *f, struct process_port *port, con
     load(f, source);
 }
 
-#define STUBBORN                                        \
+#define HUNG_WORKER                                     \
     MK "mk.while_leader('w', function(lead)\n"          \
        "  log('begins')\n"                              \
        "  assert(mk.exec.spawn { 'program' }):wait()\n" \
        "end, {grace_ms = 100})\n"
 
-static void a_hand_over_waits_for_programs_that_are_killed(void **state)
+static void transfer_waits_for_killed_processes(void **state)
 {
     (void)state;
     struct fixture f;
     struct process_port port;
-    open_with_stubborn(&f, &port, STUBBORN);
+    open_with_hung_process(&f, &port, HUNG_WORKER);
     lead(&f, 3, 17, 0);
     run_for(&f, 10);
     script_host_end_leader_work(f.host);
@@ -341,52 +341,52 @@ static void a_hand_over_waits_for_programs_that_are_killed(void **state)
     fixture_close(&f);
 }
 
-static void no_run_begins_before_the_programs_of_the_last_one_are_gone(void **state)
+static void next_run_waits_for_previous_processes(void **state)
 {
     (void)state;
     struct fixture f;
     struct process_port port;
-    open_with_stubborn(&f, &port, STUBBORN);
+    open_with_hung_process(&f, &port, HUNG_WORKER);
     lead(&f, 3, 17, 0);
     run_for(&f, 10);
     follow(&f, 4, "n2");
     run_for(&f, 200);
     assert_int_not_equal(release_call, 0);
-    forget(&f);
+    clear_log(&f);
     lead(&f, 5, 21, 0);
     run_for(&f, 1000);
-    assert_silent(&f, "begins");
+    assert_not_logged(&f, "begins");
     script_host_reply(f.host, release_call, ERR_OK, NULL, (struct slice){0});
     settle(&f);
-    assert_said(&f, "begins");
+    assert_logged(&f, "begins");
     fixture_close(&f);
 }
 
-/* Under a leadership too, as long as that lasts. */
-static void with_timeout_waits_for_programs_that_are_killed(void **state)
+/* This also applies to leader-only work while the leadership lasts. */
+static void with_timeout_waits_for_killed_processes(void **state)
 {
     (void)state;
     struct fixture f;
     struct process_port port;
-    open_with_stubborn(&f, &port,
-                       MK "mk.while_leader('w', function(lead)\n"
-                          "  local _, err = task.with_timeout(50, function()\n"
-                          "    task.spawn(function() mk.exec.spawn { 'program' }:wait() end)\n"
-                          "    task.sleep(1e6)\n"
-                          "  end)\n"
-                          "  log('returns ' .. err.code)\n"
-                          "end)");
+    open_with_hung_process(&f, &port,
+                           MK "mk.while_leader('w', function(lead)\n"
+                              "  local _, err = task.with_timeout(50, function()\n"
+                              "    task.spawn(function() mk.exec.spawn { 'program' }:wait() end)\n"
+                              "    task.sleep(1e6)\n"
+                              "  end)\n"
+                              "  log('returns ' .. err.code)\n"
+                              "end)");
     lead(&f, 3, 17, 0);
     run_for(&f, 6000);
     assert_int_not_equal(release_call, 0);
-    assert_silent(&f, "returns");
+    assert_not_logged(&f, "returns");
     script_host_reply(f.host, release_call, ERR_OK, NULL, (struct slice){0});
     settle(&f);
-    assert_said(&f, "returns timeout");
+    assert_logged(&f, "returns timeout");
     fixture_close(&f);
 }
 
-/* What outlives its function works for this run, with its token. */
+/* A child task with slow cleanup, which outlives its parent function but uses the same token. */
 #define SLOW_CHILD                                                         \
     "mk.task.spawn(function()\n"                                           \
     "  task.defer(function() task.sleep(3000) log('child is over') end)\n" \
@@ -394,7 +394,7 @@ static void with_timeout_waits_for_programs_that_are_killed(void **state)
     "end)\n"                                                               \
     "task.sleep(1)\n"
 
-static void no_run_begins_before_all_that_the_last_one_started_is_over(void **state)
+static void next_run_waits_for_previous_tasks(void **state)
 {
     (void)state;
     struct fixture f;
@@ -402,18 +402,18 @@ static void no_run_begins_before_all_that_the_last_one_started_is_over(void **st
     load(&f, MK "mk.while_leader('w', function() log('begins')\n" SLOW_CHILD "error('oh') end)");
     lead(&f, 3, 17, 0);
     run_for(&f, 100);
-    assert_said(&f, "begins");
-    forget(&f);
+    assert_logged(&f, "begins");
+    clear_log(&f);
     run_for(&f, 2800);
-    assert_silent(&f, "begins");
+    assert_not_logged(&f, "begins");
     run_for(&f, 200);
-    assert_said(&f, "child is over");
-    assert_said(&f, "begins");
+    assert_logged(&f, "child is over");
+    assert_logged(&f, "begins");
     fixture_close(&f);
 }
 
-/* Registered again, at once or when it was removed; a third time before the second has begun. */
-static void one_of_the_same_name_begins_when_the_last_one_is_over(void **state)
+/* Covers replacing the hook once, replacing it twice, and registering it again after removal. */
+static void replacement_hook_waits_for_previous_run(void **state)
 {
     (void)state;
     static const char *const ways[] = {
@@ -437,19 +437,19 @@ static void one_of_the_same_name_begins_when_the_last_one_is_over(void **state)
         load(&f, buffer_text(&source));
         lead(&f, 3, 17, 0);
         run_for(&f, 3000);
-        assert_said(&f, "first begins");
-        assert_silent(&f, "child is over");
-        assert_silent(&f, "second begins");
-        assert_silent(&f, "third begins");
+        assert_logged(&f, "first begins");
+        assert_not_logged(&f, "child is over");
+        assert_not_logged(&f, "second begins");
+        assert_not_logged(&f, "third begins");
         run_for(&f, 200);
-        assert_said(&f, "child is over");
-        assert_said(&f, i == 0 ? "second begins" : "third begins");
+        assert_logged(&f, "child is over");
+        assert_logged(&f, i == 0 ? "second begins" : "third begins");
         buffer_close(&source);
         fixture_close(&f);
     }
 }
 
-static void a_removed_one_is_there_until_its_last_task_is_over(void **state)
+static void removed_hook_lives_until_its_tasks_exit(void **state)
 {
     (void)state;
     struct fixture f;
@@ -461,20 +461,20 @@ static void a_removed_one_is_there_until_its_last_task_is_over(void **state)
     lead(&f, 3, 17, 0);
     run_for(&f, 500);
     assert_true(script_host_has_leader_work(f.host));
-    follow(&f, 4, "n2"); /* looks at all that works for a leadership */
+    follow(&f, 4, "n2"); /* This traverses all leader-only tasks. */
     run_for(&f, 4000);
-    assert_said(&f, "child is over");
+    assert_logged(&f, "child is over");
     assert_false(script_host_has_leader_work(f.host));
     fixture_close(&f);
 }
 
-/* The device that holds it may never let it go. */
-static void a_program_that_is_held_does_not_hold_up_its_task_for_ever(void **state)
+/* A process in uninterruptible I/O may never exit. */
+static void wait_for_unkillable_process_is_bounded(void **state)
 {
     (void)state;
     struct fixture f;
     struct process_port port;
-    open_with_stubborn(&f, &port, STUBBORN);
+    open_with_hung_process(&f, &port, HUNG_WORKER);
     lead(&f, 3, 17, 0);
     run_for(&f, 10);
     script_host_end_leader_work(f.host);
@@ -482,17 +482,17 @@ static void a_program_that_is_held_does_not_hold_up_its_task_for_ever(void **sta
     assert_true(script_host_has_leader_work(f.host));
     run_for(&f, 2000);
     assert_false(script_host_has_leader_work(f.host));
-    script_host_reply(f.host, release_call, ERR_OK, NULL, (struct slice){0}); /* at last */
+    script_host_reply(f.host, release_call, ERR_OK, NULL, (struct slice){0}); /* a late exit */
     settle(&f);
     fixture_close(&f);
 }
 
-static void a_host_that_ends_does_not_wait_for_programs(void **state)
+static void host_shutdown_does_not_wait_for_processes(void **state)
 {
     (void)state;
     struct fixture f;
     struct process_port port;
-    open_with_stubborn(&f, &port, STUBBORN);
+    open_with_hung_process(&f, &port, HUNG_WORKER);
     lead(&f, 3, 17, 0);
     run_for(&f, 10);
     script_host_end_leader_work(f.host);
@@ -501,7 +501,7 @@ static void a_host_that_ends_does_not_wait_for_programs(void **state)
     fixture_close(&f);
 }
 
-static void a_hand_over_without_work_is_idle_at_once(void **state)
+static void transfer_without_work_proceeds_immediately(void **state)
 {
     (void)state;
     struct fixture f;
@@ -517,7 +517,7 @@ static void a_hand_over_without_work_is_idle_at_once(void **state)
     fixture_close(&f);
 }
 
-static void what_the_lead_spawned_ends_with_it(void **state)
+static void lead_tasks_timers_and_hooks_stop_on_step_down(void **state)
 {
     (void)state;
     struct fixture f;
@@ -532,21 +532,21 @@ static void what_the_lead_spawned_ends_with_it(void **state)
                 "mk.timer.every(15, function() mk.emit('my.event') end)");
     lead(&f, 3, 17, 0);
     run_for(&f, 40);
-    assert_said(&f, "tick");
-    assert_said(&f, "tock");
-    assert_said(&f, "heard");
+    assert_logged(&f, "tick");
+    assert_logged(&f, "tock");
+    assert_logged(&f, "heard");
     follow(&f, 4, "n2");
     settle(&f);
-    forget(&f);
+    clear_log(&f);
     run_for(&f, 200);
-    assert_silent(&f, "tick");
-    assert_silent(&f, "tock");
-    assert_silent(&f, "heard");
-    assert_silent(&f, "spawned");
+    assert_not_logged(&f, "tick");
+    assert_not_logged(&f, "tock");
+    assert_not_logged(&f, "heard");
+    assert_not_logged(&f, "spawned");
     fixture_close(&f);
 }
 
-static void settling_delays_the_start(void **state)
+static void settle_ms_delays_start(void **state)
 {
     (void)state;
     struct fixture f;
@@ -554,17 +554,17 @@ static void settling_delays_the_start(void **state)
     load(&f, MK "mk.while_leader('w', function() log('begin') end, {settle_ms = 100})");
     lead(&f, 3, 17, 0);
     run_for(&f, 99);
-    assert_silent(&f, "begin");
+    assert_not_logged(&f, "begin");
     follow(&f, 4, "n2");
     run_for(&f, 50);
-    assert_silent(&f, "begin");
+    assert_not_logged(&f, "begin");
     lead(&f, 5, 30, 0);
     run_for(&f, 101);
-    assert_said(&f, "begin");
+    assert_logged(&f, "begin");
     fixture_close(&f);
 }
 
-static void an_error_is_retried_with_back_off(void **state)
+static void failed_run_is_retried_with_backoff(void **state)
 {
     (void)state;
     struct fixture f;
@@ -573,17 +573,17 @@ static void an_error_is_retried_with_back_off(void **state)
                 "mk.while_leader('w', function() n = n + 1 log('try ' .. n) error('no') end)");
     lead(&f, 3, 17, 0);
     run_for(&f, 999);
-    assert_silent(&f, "try 2");
+    assert_not_logged(&f, "try 2");
     run_for(&f, 2);
-    assert_said(&f, "try 2");
+    assert_logged(&f, "try 2");
     run_for(&f, 1998);
-    assert_silent(&f, "try 3");
+    assert_not_logged(&f, "try 3");
     run_for(&f, 2);
-    assert_said(&f, "try 3");
+    assert_logged(&f, "try 3");
     fixture_close(&f);
 }
 
-static void an_error_can_mean_stepping_down_or_stopping(void **state)
+static void on_error_can_step_down_or_stop(void **state)
 {
     (void)state;
     struct fixture f;
@@ -599,16 +599,16 @@ static void an_error_can_mean_stepping_down_or_stopping(void **state)
     struct script_request *request = next_request(&f);
     assert_string_equal(request->method, "step_down");
     script_request_free(request);
-    forget(&f);
+    clear_log(&f);
     run_for(&f, 4990);
-    assert_silent(&f, "b runs");
+    assert_not_logged(&f, "b runs");
     run_for(&f, 20);
-    assert_said(&f, "state off");
-    assert_said(&f, "b runs");
+    assert_logged(&f, "state off");
+    assert_logged(&f, "b runs");
     fixture_close(&f);
 }
 
-static void the_lead_object_knows_its_lease(void **state)
+static void lead_object_reports_lease_state(void **state)
 {
     (void)state;
     struct fixture f;
@@ -626,14 +626,14 @@ static void the_lead_object_knows_its_lease(void **state)
                 "mk.timer.after(500, function() mk.emit('my.later') end)");
     lead(&f, 3, 17, 100);
     run_for(&f, 1);
-    assert_said(&f, "left 90truetrue");
+    assert_logged(&f, "left 90truetrue");
     run_for(&f, 600);
-    assert_said(&f, "later 0false");
-    assert_said(&f, "not_leader: the lease was not renewed");
+    assert_logged(&f, "later 0false");
+    assert_logged(&f, "not_leader: the lease was not renewed");
     fixture_close(&f);
 }
 
-static void removing_a_while_leader_ends_its_work(void **state)
+static void removing_while_leader_cancels_its_work(void **state)
 {
     (void)state;
     struct fixture f;
@@ -641,7 +641,7 @@ static void removing_a_while_leader_ends_its_work(void **state)
     load(&f, WORKER "mk.timer.after(50, function() hook:remove() end)");
     lead(&f, 3, 17, 0);
     run_for(&f, 60);
-    assert_said(&f, "canceled not_leader: while_leader was removed");
+    assert_logged(&f, "canceled not_leader: while_leader was removed");
     assert_false(script_host_has_leader_work(f.host));
     fixture_close(&f);
 }
@@ -649,32 +649,32 @@ static void removing_a_while_leader_ends_its_work(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(work_begins_with_leadership_and_ends_with_it),
-        cmocka_unit_test(one_leadership_after_another_is_two_runs),
-        cmocka_unit_test(a_run_that_returns_is_done_for_this_leadership),
-        cmocka_unit_test(what_a_run_has_begun_goes_on_when_it_returns),
-        cmocka_unit_test(a_lease_that_is_not_renewed_ends_the_work_before_it_ends),
-        cmocka_unit_test(work_that_does_not_listen_is_killed_before_the_lease_ends),
-        cmocka_unit_test(after_a_stop_no_slice_begins_without_a_lease),
-        cmocka_unit_test(a_lease_that_was_renewed_meanwhile_is_found),
-        cmocka_unit_test(losing_leadership_leaves_what_the_lease_has_left),
-        cmocka_unit_test(work_that_ends_with_a_lost_lease_is_no_error),
-        cmocka_unit_test(a_planned_hand_over_waits_for_the_grace),
-        cmocka_unit_test(a_hand_over_waits_for_programs_that_are_killed),
-        cmocka_unit_test(no_run_begins_before_the_programs_of_the_last_one_are_gone),
-        cmocka_unit_test(with_timeout_waits_for_programs_that_are_killed),
-        cmocka_unit_test(no_run_begins_before_all_that_the_last_one_started_is_over),
-        cmocka_unit_test(one_of_the_same_name_begins_when_the_last_one_is_over),
-        cmocka_unit_test(a_removed_one_is_there_until_its_last_task_is_over),
-        cmocka_unit_test(a_program_that_is_held_does_not_hold_up_its_task_for_ever),
-        cmocka_unit_test(a_host_that_ends_does_not_wait_for_programs),
-        cmocka_unit_test(a_hand_over_without_work_is_idle_at_once),
-        cmocka_unit_test(what_the_lead_spawned_ends_with_it),
-        cmocka_unit_test(settling_delays_the_start),
-        cmocka_unit_test(an_error_is_retried_with_back_off),
-        cmocka_unit_test(an_error_can_mean_stepping_down_or_stopping),
-        cmocka_unit_test(the_lead_object_knows_its_lease),
-        cmocka_unit_test(removing_a_while_leader_ends_its_work),
+        cmocka_unit_test(work_starts_and_stops_with_leadership),
+        cmocka_unit_test(new_term_starts_new_run),
+        cmocka_unit_test(completed_run_is_not_repeated_in_same_term),
+        cmocka_unit_test(timers_and_hooks_outlive_run_function),
+        cmocka_unit_test(work_is_canceled_before_lease_expires),
+        cmocka_unit_test(unresponsive_work_is_killed_before_lease_expires),
+        cmocka_unit_test(no_slice_starts_after_pause_expires_lease),
+        cmocka_unit_test(renewal_during_pause_keeps_work_running),
+        cmocka_unit_test(cleanup_is_limited_to_remaining_lease),
+        cmocka_unit_test(kill_at_lease_loss_is_not_an_error),
+        cmocka_unit_test(transfer_waits_for_grace_period),
+        cmocka_unit_test(transfer_waits_for_killed_processes),
+        cmocka_unit_test(next_run_waits_for_previous_processes),
+        cmocka_unit_test(with_timeout_waits_for_killed_processes),
+        cmocka_unit_test(next_run_waits_for_previous_tasks),
+        cmocka_unit_test(replacement_hook_waits_for_previous_run),
+        cmocka_unit_test(removed_hook_lives_until_its_tasks_exit),
+        cmocka_unit_test(wait_for_unkillable_process_is_bounded),
+        cmocka_unit_test(host_shutdown_does_not_wait_for_processes),
+        cmocka_unit_test(transfer_without_work_proceeds_immediately),
+        cmocka_unit_test(lead_tasks_timers_and_hooks_stop_on_step_down),
+        cmocka_unit_test(settle_ms_delays_start),
+        cmocka_unit_test(failed_run_is_retried_with_backoff),
+        cmocka_unit_test(on_error_can_step_down_or_stop),
+        cmocka_unit_test(lead_object_reports_lease_state),
+        cmocka_unit_test(removing_while_leader_cancels_its_work),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

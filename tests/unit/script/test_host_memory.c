@@ -1,5 +1,5 @@
-/* Every allocation of a state fails once: no crash, no leak (under AddressSanitizer), and the host
- * goes on with its other applications. */
+/* Fails each allocation of a Lua state in turn. The host must not crash or leak (checked under
+ * AddressSanitizer), and other applications must keep running. */
 #include "host_fixture.h"
 
 static const char *const script =
@@ -41,8 +41,8 @@ static void reply(struct fixture *f, struct script_request *request)
     }
 }
 
-/* Run the script with its n-th allocation refused. False: it has fewer. */
-static bool run_refusing(uint64_t n)
+/* Runs the script with its n-th allocation failing. Returns false if it made fewer allocations. */
+static bool run_with_failed_allocation(uint64_t n)
 {
     struct fixture f;
     fixture_init(&f);
@@ -67,7 +67,7 @@ static bool run_refusing(uint64_t n)
         f.host->fail_after = 0;
         load_named(&f, "other", "require 'moonkeeper'.log.info('the other runs')");
         run_for(&f, 1);
-        assert_said(&f, "the other runs");
+        assert_logged(&f, "the other runs");
     }
     fixture_close(&f);
     return rejected;
@@ -77,15 +77,15 @@ static void every_allocation_may_fail(void **state)
 {
     (void)state;
     uint64_t n = 1;
-    while (run_refusing(n)) {
+    while (run_with_failed_allocation(n)) {
         n++;
     }
-    printf("%llu allocations were refused, one at a time\n", (unsigned long long)n - 1);
+    printf("injected %llu allocation failures\n", (unsigned long long)n - 1);
     assert_true(n > 1000);
 }
 
-/* An allocation that fails has Lua collect all at once, while every script waits. */
-static void garbage_is_collected_before_it_reaches_the_limit(void **state)
+/* Reaching the limit triggers an emergency collection, which blocks all scripts. */
+static void garbage_is_collected_before_it_reaches_limit(void **state)
 {
     (void)state;
     struct fixture f;
@@ -105,7 +105,7 @@ static void garbage_is_collected_before_it_reaches_the_limit(void **state)
              "end\n"
              "mk.log.info(most < 7500 and 'in time' or 'late: ' .. most)");
     run_for(&f, 10000);
-    assert_said(&f, "in time");
+    assert_logged(&f, "in time");
     fixture_close(&f);
 }
 
@@ -113,7 +113,7 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(every_allocation_may_fail),
-        cmocka_unit_test(garbage_is_collected_before_it_reaches_the_limit),
+        cmocka_unit_test(garbage_is_collected_before_it_reaches_limit),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,15 +1,15 @@
-/* Figures of scripts: as the page of /metrics has them, kept across reloads, bounded. */
+/* Tests script metrics: exposition format, persistence across reloads and series limits. */
 #include "host_fixture.h"
 
 #define MK "local mk = require 'moonkeeper' local log, metrics = mk.log.info, mk.metrics\n"
 
-static void nothing(void *ctx, enum err err, const char *message, struct bytes results)
+static void ignore_reply(void *ctx, enum err err, const char *message, struct bytes results)
 {
     (void)ctx, (void)err, (void)message, (void)results;
 }
 
-/* The page, once what was done has been published. The caller frees it. */
-static char *page_of(struct fixture *f)
+/* Waits for the metrics to be published and returns their text. The caller frees it. */
+static char *scrape(struct fixture *f)
 {
     run_for(f, 300);
     struct slice lines = script_host_metrics(f->host);
@@ -23,7 +23,7 @@ static char *page_of(struct fixture *f)
 
 #define assert_page(f, expected)                \
     do {                                        \
-        char *page_ = page_of(f);               \
+        char *page_ = scrape(f);                \
         assert_string_equal(page_, (expected)); \
         free(page_);                            \
     } while (0)
@@ -31,12 +31,12 @@ static char *page_of(struct fixture *f)
 static void reload(struct fixture *f, const char *name, const char *source)
 {
     const struct script_app app = {.name = name, .path = "test.lua", .source = source};
-    script_host_reload(f->host,
-                       &(struct script_reload){.apps = &app, .apps_count = 1, .done = nothing});
+    script_host_reload(
+        f->host, &(struct script_reload){.apps = &app, .apps_count = 1, .done = ignore_reply});
     run_for(f, 10);
 }
 
-static void figures_stand_on_the_page_in_order(void **state)
+static void metrics_are_exported_in_sorted_order(void **state)
 {
     (void)state;
     struct fixture f;
@@ -69,7 +69,7 @@ static void figures_stand_on_the_page_in_order(void **state)
     fixture_close(&f);
 }
 
-static void the_same_name_and_labels_are_the_same_series(void **state)
+static void name_and_labels_identify_series(void **state)
 {
     (void)state;
     struct fixture f;
@@ -83,7 +83,7 @@ static void the_same_name_and_labels_are_the_same_series(void **state)
     fixture_close(&f);
 }
 
-static void figures_outlive_a_reload_and_end_with_their_application(void **state)
+static void metrics_survive_reload_until_app_is_removed(void **state)
 {
     (void)state;
     struct fixture f;
@@ -104,7 +104,7 @@ static void figures_outlive_a_reload_and_end_with_their_application(void **state
     fixture_close(&f);
 }
 
-static void what_the_format_does_not_have_is_rejected(void **state)
+static void invalid_metrics_are_rejected(void **state)
 {
     (void)state;
     struct fixture f;
@@ -122,23 +122,23 @@ static void what_the_format_does_not_have_is_rejected(void **state)
             "metrics.gauge 'mine' try(metrics.counter, 'mine')\n"
             "local c = metrics.counter 'x' try(c.add, c, -1) try(c.add, metrics.gauge 'z')\n"
             "log(tostring(c.set))");
-    assert_said(&f, "invalid metric name 'jobs-total'");
-    assert_said(&f, "invalid metric name ''");
-    assert_said(&f, "invalid metric name 'x_count': the suffix is reserved for histograms");
-    assert_said(&f, "invalid label 'app'");
-    assert_said(&f, "invalid label 'a b'");
-    assert_said(&f, "label value must be a string, number or boolean");
-    assert_said(&f, "label must not contain NUL bytes");
-    assert_said(&f, "unknown option 'helpp'");
-    assert_said(&f, "option buckets must be a list of ascending numbers");
-    assert_said(&f, "metric 'taken' is already registered as a gauge by application 'first'");
-    assert_said(&f, "metric 'mine' is already registered as a gauge by application 'app'");
-    assert_said(&f, "counter increment must not be negative");
-    assert_said(&f, "moonkeeper.counter expected");
+    assert_logged(&f, "invalid metric name 'jobs-total'");
+    assert_logged(&f, "invalid metric name ''");
+    assert_logged(&f, "invalid metric name 'x_count': the suffix is reserved for histograms");
+    assert_logged(&f, "invalid label 'app'");
+    assert_logged(&f, "invalid label 'a b'");
+    assert_logged(&f, "label value must be a string, number or boolean");
+    assert_logged(&f, "label must not contain NUL bytes");
+    assert_logged(&f, "unknown option 'helpp'");
+    assert_logged(&f, "option buckets must be a list of ascending numbers");
+    assert_logged(&f, "metric 'taken' is already registered as a gauge by application 'first'");
+    assert_logged(&f, "metric 'mine' is already registered as a gauge by application 'app'");
+    assert_logged(&f, "counter increment must not be negative");
+    assert_logged(&f, "moonkeeper.counter expected");
     fixture_close(&f);
 }
 
-static void a_label_that_is_new_each_time_does_not_fill_the_memory(void **state)
+static void series_count_is_bounded_per_app(void **state)
 {
     (void)state;
     struct fixture f;
@@ -146,7 +146,7 @@ static void a_label_that_is_new_each_time_does_not_fill_the_memory(void **state)
     load(&f, MK "for i = 1, 3000 do metrics.counter('x_total', {id = i}):add() end\n"
                 "metrics.gauge('late'):set(1) log('goes on')");
     load_named(&f, "other", MK "metrics.gauge('fine'):set(1)");
-    char *page = page_of(&f);
+    char *page = scrape(&f);
     size_t lines = 0;
     for (const char *at = page; (at = strstr(at, "x_total{")) != NULL; at++) {
         lines++;
@@ -154,8 +154,8 @@ static void a_label_that_is_new_each_time_does_not_fill_the_memory(void **state)
     assert_int_equal(lines, 1000);
     assert_null(strstr(page, "late"));
     assert_non_null(strstr(page, "fine"));
-    assert_said(&f, "too many metrics");
-    assert_said(&f, "goes on");
+    assert_logged(&f, "too many metrics");
+    assert_logged(&f, "goes on");
     free(page);
     fixture_close(&f);
 }
@@ -163,11 +163,11 @@ static void a_label_that_is_new_each_time_does_not_fill_the_memory(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(figures_stand_on_the_page_in_order),
-        cmocka_unit_test(the_same_name_and_labels_are_the_same_series),
-        cmocka_unit_test(figures_outlive_a_reload_and_end_with_their_application),
-        cmocka_unit_test(what_the_format_does_not_have_is_rejected),
-        cmocka_unit_test(a_label_that_is_new_each_time_does_not_fill_the_memory),
+        cmocka_unit_test(metrics_are_exported_in_sorted_order),
+        cmocka_unit_test(name_and_labels_identify_series),
+        cmocka_unit_test(metrics_survive_reload_until_app_is_removed),
+        cmocka_unit_test(invalid_metrics_are_rejected),
+        cmocka_unit_test(series_count_is_bounded_per_app),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,4 +1,5 @@
-/* Between the host and its node: requests and answers, the feed of commits, status. */
+/* Tests the interface between the script host and its node: requests, status, configuration and the
+ * commit feed. */
 #include "commit_feeder.h"
 #include "fake_processes.h"
 #include "host_fixture.h"
@@ -31,20 +32,20 @@ static void propose_waits_for_its_reply(void **state)
                                    "a\x81\xaatimeout_ms\x05",
                   28);
     reply_u64(&f, request->id, 99);
-    reply_u64(&f, request->id, 100); /* a second answer finds nobody */
+    reply_u64(&f, request->id, 100); /* A duplicate reply is ignored. */
     script_request_free(request);
     settle(&f);
-    assert_said(&f, "got 99");
+    assert_logged(&f, "got 99");
     request = next_request(&f);
     expect_params(request, "propose", (const uint8_t *)"\x94\xa2kv\xa3set\xc0\x80", 10);
     script_host_reply(f.host, request->id, ERR_NOT_LEADER, NULL, (struct slice){0});
     script_request_free(request);
     settle(&f);
-    assert_said(&f, "nil not_leader this node is not the leader / not_leader: this node is not");
+    assert_logged(&f, "nil not_leader this node is not the leader / not_leader: this node is not");
     fixture_close(&f);
 }
 
-static void a_canceled_request_forgets_its_reply(void **state)
+static void reply_to_canceled_request_is_ignored(void **state)
 {
     (void)state;
     struct fixture f;
@@ -54,19 +55,19 @@ static void a_canceled_request_forgets_its_reply(void **state)
                 "log('next ' .. mk.raft.barrier(7))");
     struct script_request *first = next_request(&f);
     run_for(&f, 10);
-    assert_said(&f, "joined canceled");
+    assert_logged(&f, "joined canceled");
     struct script_request *second = next_request(&f);
     reply_u64(&f, first->id, 1);
     reply_u64(&f, second->id, 2);
     settle(&f);
-    assert_said(&f, "next 2");
-    assert_silent(&f, "NO");
+    assert_logged(&f, "next 2");
+    assert_not_logged(&f, "NO");
     script_request_free(first);
     script_request_free(second);
     fixture_close(&f);
 }
 
-static void the_other_requests_have_their_methods(void **state)
+static void api_calls_map_to_rpc_methods(void **state)
 {
     (void)state;
     static const struct {
@@ -102,7 +103,7 @@ static void the_other_requests_have_their_methods(void **state)
     }
 }
 
-static void usage_error_raises_and_too_much_is_rejected(void **state)
+static void invalid_and_excess_requests_are_rejected(void **state)
 {
     (void)state;
     struct fixture f;
@@ -118,15 +119,15 @@ static void usage_error_raises_and_too_much_is_rejected(void **state)
             "for i = 1, 2 do task.spawn(function() mk.raft.barrier() end) end task.sleep(1)\n"
             "local r, e = mk.raft.barrier() log('third ' .. e.code)");
     run_for(&f, 2);
-    assert_said(&f, "sm and cmd must be strings");
-    assert_said(&f, "function");
-    assert_said(&f, "key must be a string");
-    assert_said(&f, "big too_large");
-    assert_said(&f, "third busy");
+    assert_logged(&f, "sm and cmd must be strings");
+    assert_logged(&f, "function");
+    assert_logged(&f, "key must be a string");
+    assert_logged(&f, "big too_large");
+    assert_logged(&f, "third busy");
     fixture_close(&f);
 }
 
-static void one_line(void *ctx, uint64_t call, uint64_t process, struct process_read what)
+static void read_one_line(void *ctx, uint64_t call, uint64_t process, struct process_read what)
 {
     if (what.offset > 0) {
         fake_read(ctx, call, process, what);
@@ -139,13 +140,13 @@ static void one_line(void *ctx, uint64_t call, uint64_t process, struct process_
     buffer_close(&line);
 }
 
-static void a_program_is_looked_after_though_too_many_requests_are_outstanding(void **state)
+static void process_io_resumes_after_request_limit(void **state)
 {
     (void)state;
     struct fixture f;
     fixture_init(&f);
     struct process_port port = fake_processes(&f);
-    port.read = one_line;
+    port.read = read_one_line;
     struct script_options options = fixture_options(&f);
     options.limits.requests_max = 1;
     options.processes = &port;
@@ -154,18 +155,18 @@ static void a_program_is_looked_after_though_too_many_requests_are_outstanding(v
                 "task.spawn(function() log('ended with ' .. p:wait().code) end)\n"
                 "mk.raft.barrier()");
     run_for(&f, 1000);
-    assert_silent(&f, "its line");
-    assert_silent(&f, "ended with");
+    assert_not_logged(&f, "its line");
+    assert_not_logged(&f, "ended with");
     struct script_request *request = next_request(&f);
     reply_u64(&f, request->id, 1);
     script_request_free(request);
     run_for(&f, 1000);
-    assert_said(&f, "its line");
-    assert_said(&f, "ended with 0");
+    assert_logged(&f, "its line");
+    assert_logged(&f, "ended with 0");
     fixture_close(&f);
 }
 
-static void a_mistake_is_named_at_the_line_of_the_script(void **state)
+static void usage_errors_report_script_line(void **state)
 {
     (void)state;
     struct fixture f;
@@ -195,35 +196,36 @@ static void a_mistake_is_named_at_the_line_of_the_script(void **state)
                 "try(function() task.with_timeout('5s', print) end)\n"
                 "try(function() task.sleep_until 'noon' end)\n"
                 "log('saved ' .. tostring(mk.saved))");
-    assert_said(&f, "t.lua:3: cannot encode a function");
-    assert_said(&f, "t.lua:4: unknown option 'fenc'; did you mean 'fence'?");
-    assert_said(&f, "t.lua:5: read must be a string, got number");
-    assert_said(&f, "t.lua:6: unknown option 'red'; did you mean 'read'?");
-    assert_said(&f, "t.lua:7: argv must be a list such as { ");
-    assert_said(&f, "t.lua:8: method must be ");
-    assert_said(&f, "t.lua:9: unknown field mk.whileleader; did you mean 'mk.while_leader'?");
-    assert_said(&f, "t.lua:10: unknown field mk.kv.put; expected one of count, create, delete, "
-                    "delete_range, fence, get, list, protect, set, txn, watch");
-    assert_said(&f, "t.lua:11: every(ms, fn): ms must be a positive number, got 5s");
-    assert_said(&f, "t.lua:12: with(name, opts, fn): fn must be a function, got table");
-    assert_said(&f, "t.lua:13: invalid read = 'locl'; did you mean 'local'?");
-    assert_said(&f, "t.lua:14: invalid read = 'bogus'; expected one of linearizable, lease, local");
-    assert_said(&f, "t.lua:15: unknown option 'timeout'; did you mean 'timeout_ms'?");
-    assert_said(&f, "t.lua:16: unknown option 'timeout'; did you mean 'timeout_ms'?");
-    assert_said(&f, "t.lua:17: unknown option 'timeout'; did you mean 'timeout_ms'?");
-    assert_said(&f, "t.lua:18: unknown option 'red'; did you mean 'read'?");
-    assert_said(&f, "t.lua:19: ttl_ms must be an integer");
-    assert_said(&f, "t.lua:20: next(after_ms): after_ms must be an integer Unix time in ms");
-    assert_said(&f, "t.lua:21: cron expression must be a string");
-    assert_said(&f, "t.lua:22: a time in ms is a number, not a string");
-    assert_said(&f, "t.lua:23: a time in ms is a number, not a string");
-    assert_said(&f, "t.lua:24: a time in ms is a number, not a string");
-    assert_said(&f, "t.lua:25: a time in ms is a number, not a string");
-    assert_said(&f, "saved nil");
+    assert_logged(&f, "t.lua:3: cannot encode a function");
+    assert_logged(&f, "t.lua:4: unknown option 'fenc'; did you mean 'fence'?");
+    assert_logged(&f, "t.lua:5: read must be a string, got number");
+    assert_logged(&f, "t.lua:6: unknown option 'red'; did you mean 'read'?");
+    assert_logged(&f, "t.lua:7: argv must be a list such as { ");
+    assert_logged(&f, "t.lua:8: method must be ");
+    assert_logged(&f, "t.lua:9: unknown field mk.whileleader; did you mean 'mk.while_leader'?");
+    assert_logged(&f, "t.lua:10: unknown field mk.kv.put; expected one of count, create, delete, "
+                      "delete_range, fence, get, list, protect, set, txn, watch");
+    assert_logged(&f, "t.lua:11: every(ms, fn): ms must be a positive number, got 5s");
+    assert_logged(&f, "t.lua:12: with(name, opts, fn): fn must be a function, got table");
+    assert_logged(&f, "t.lua:13: invalid read = 'locl'; did you mean 'local'?");
+    assert_logged(&f,
+                  "t.lua:14: invalid read = 'bogus'; expected one of linearizable, lease, local");
+    assert_logged(&f, "t.lua:15: unknown option 'timeout'; did you mean 'timeout_ms'?");
+    assert_logged(&f, "t.lua:16: unknown option 'timeout'; did you mean 'timeout_ms'?");
+    assert_logged(&f, "t.lua:17: unknown option 'timeout'; did you mean 'timeout_ms'?");
+    assert_logged(&f, "t.lua:18: unknown option 'red'; did you mean 'read'?");
+    assert_logged(&f, "t.lua:19: ttl_ms must be an integer");
+    assert_logged(&f, "t.lua:20: next(after_ms): after_ms must be an integer Unix time in ms");
+    assert_logged(&f, "t.lua:21: cron expression must be a string");
+    assert_logged(&f, "t.lua:22: a time in ms is a number, not a string");
+    assert_logged(&f, "t.lua:23: a time in ms is a number, not a string");
+    assert_logged(&f, "t.lua:24: a time in ms is a number, not a string");
+    assert_logged(&f, "t.lua:25: a time in ms is a number, not a string");
+    assert_logged(&f, "saved nil");
     fixture_close(&f);
 }
 
-static void a_line_of_a_script_has_each_name_once(void **state)
+static void log_field_names_are_unique(void **state)
 {
     (void)state;
     struct fixture f;
@@ -232,19 +234,19 @@ static void a_line_of_a_script_has_each_name_once(void **state)
     f.log.node = "n1";
     load(&f, MK "log('hello', {ts = 0, level = 'y', msg = 'z', node = 'n7', app = 'b', at = 'n3',\n"
                 "  level_ = 'x', nodes = 3, ['a\":1,\"level'] = 2})");
-    assert_said(&f, "\"level\":\"info\",\"msg\":\"hello\",\"node\":\"n1\","
-                    "\"a\\\":1,\\\"level\":2,\"app_\":\"b\",\"at\":\"n3\",\"level_\":\"y\","
-                    "\"level__\":\"x\",\"msg_\":\"z\",\"node_\":\"n7\",\"nodes\":3,\"ts_\":0,"
-                    "\"app\":\"app\"}\n");
-    forget(&f);
+    assert_logged(&f, "\"level\":\"info\",\"msg\":\"hello\",\"node\":\"n1\","
+                      "\"a\\\":1,\\\"level\":2,\"app_\":\"b\",\"at\":\"n3\",\"level_\":\"y\","
+                      "\"level__\":\"x\",\"msg_\":\"z\",\"node_\":\"n7\",\"nodes\":3,\"ts_\":0,"
+                      "\"app\":\"app\"}\n");
+    clear_log(&f);
     f.log.format = LOG_LOGFMT;
     load_named(&f, "b", MK "log('hello', {level = 'y', app = 'c'})");
     settle(&f);
-    assert_said(&f, "msg=\"hello\" node=n1 app_=c level_=y app=b\n");
+    assert_logged(&f, "msg=\"hello\" node=n1 app_=c level_=y app=b\n");
     fixture_close(&f);
 }
 
-static void a_line_from_inside_a_hook_names_it_its_term_and_index(void **state)
+static void hook_log_lines_include_hook_term_and_index(void **state)
 {
     (void)state;
     struct fixture f;
@@ -266,7 +268,7 @@ static void a_line_from_inside_a_hook_names_it_its_term_and_index(void **state)
             "  task.sleep(50)\n"
             "end)\n"
             "mk.timer.after(20, function() log('by itself', { term = 1, index = 2 }) end)");
-    forget(&f);
+    clear_log(&f);
     lead(&f, 7, 12, 1000);
     settle(&f);
     post(&f, "leader_ready", "index", 12);
@@ -274,24 +276,24 @@ static void a_line_from_inside_a_hook_names_it_its_term_and_index(void **state)
     post(&f, "leader_ready", "index", 13);
     post(&f, "member_added", "voter", 1);
     run_for(&f, 30);
-    assert_said(&f, " work app=app hook=while_leader/w term=7\n");
-    assert_said(&f, " of the work app=app hook=leader_ready/i term=7 index=12\n");
-    assert_said(&f, " in it token=3 app=app hook=leader_ready/h term=7 index=12\n");
-    assert_said(&f, " same hook=leader_ready/h index=12 term=7 x=1 app=app\n");
-    assert_said(&f, " other hook_=1 index_=two term_=3.5 app=app hook=leader_ready/h term=7 "
-                    "index=12\n");
-    assert_said(&f, " printed app=app hook=leader_ready/h term=7 index=12\n");
-    assert_said(&f, " below app=app hook=leader_ready/h term=7 index=12\n");
-    assert_said(
+    assert_logged(&f, " work app=app hook=while_leader/w term=7\n");
+    assert_logged(&f, " of the work app=app hook=leader_ready/i term=7 index=12\n");
+    assert_logged(&f, " in it token=3 app=app hook=leader_ready/h term=7 index=12\n");
+    assert_logged(&f, " same hook=leader_ready/h index=12 term=7 x=1 app=app\n");
+    assert_logged(&f, " other hook_=1 index_=two term_=3.5 app=app hook=leader_ready/h term=7 "
+                      "index=12\n");
+    assert_logged(&f, " printed app=app hook=leader_ready/h term=7 index=12\n");
+    assert_logged(&f, " below app=app hook=leader_ready/h term=7 index=12\n");
+    assert_logged(
         &f, "script error app=app hook=member_added/m term=7 where=\"hook member_added/m\" err=x ");
-    assert_said(&f, " within app=app hook=leader_ready/h term=7 index=12\n");
-    assert_said(&f, " in it token=3 app=app hook=leader_ready/h term=7 index=13\n");
-    assert_said(&f, " no index app=app hook=member_added/m term=7\n");
-    assert_said(&f, " by itself index_=2 term_=1 app=app\n");
+    assert_logged(&f, " within app=app hook=leader_ready/h term=7 index=12\n");
+    assert_logged(&f, " in it token=3 app=app hook=leader_ready/h term=7 index=13\n");
+    assert_logged(&f, " no index app=app hook=member_added/m term=7\n");
+    assert_logged(&f, " by itself index_=2 term_=1 app=app\n");
     fixture_close(&f);
 }
 
-static void status_shows_the_latest_view(void **state)
+static void status_shows_latest_view(void **state)
 {
     (void)state;
     struct fixture f;
@@ -306,14 +308,14 @@ static void status_shows_the_latest_view(void **state)
                 "log(tostring(mk.raft.is_leader())) task.sleep(60) log('lapsed ' .. "
                 "tostring(mk.raft.is_leader()))");
     run_for(&f, 70);
-    assert_said(&f, "leader3n1 n25");
-    assert_said(&f, "wait n1");
-    assert_said(&f, "n1apptesttrue1");
-    assert_said(&f, "lapsed false");
+    assert_logged(&f, "leader3n1 n25");
+    assert_logged(&f, "wait n1");
+    assert_logged(&f, "n1apptesttrue1");
+    assert_logged(&f, "lapsed false");
     fixture_close(&f);
 }
 
-static void wait_leader_waits_for_the_election(void **state)
+static void wait_leader_waits_for_election(void **state)
 {
     (void)state;
     struct fixture f;
@@ -326,7 +328,7 @@ static void wait_leader_waits_for_the_election(void **state)
     follow(&f, 2, "n3");
     post(&f, "leader_elected", "term", 2);
     run_for(&f, 1);
-    assert_said(&f, "leader n3 of 0");
+    assert_logged(&f, "leader n3 of 0");
     fixture_close(&f);
 
     fixture_open(&f);
@@ -335,13 +337,13 @@ static void wait_leader_waits_for_the_election(void **state)
             "local t = task.spawn(function() mk.raft.wait_leader() log('NO') end) task.sleep(1)\n"
             "log('hooks ' .. #mk.hooks()) t:cancel() task.sleep(1) log('left ' .. #mk.hooks())");
     run_for(&f, 150);
-    assert_said(&f, "nil timeout");
-    assert_said(&f, "hooks 1");
-    assert_said(&f, "left 0");
+    assert_logged(&f, "nil timeout");
+    assert_logged(&f, "hooks 1");
+    assert_logged(&f, "left 0");
     fixture_close(&f);
 }
 
-static void the_configuration_is_read_and_declared(void **state)
+static void configuration_is_read_and_declared(void **state)
 {
     (void)state;
     struct fixture f;
@@ -362,16 +364,17 @@ static void the_configuration_is_read_and_declared(void **state)
     };
     assert_int_equal(script_host_load(f.host, &app, NULL), ERR_OK);
     settle(&f);
-    assert_said(&f, "unild");
-    assert_said(&f, "config: unknown key 'web'; did you mean 'webb'?");
-    assert_said(&f, "config: web must be string, got table");
-    assert_said(&f, "config: web.port is missing");
-    assert_said(&f, "port 80");
+    assert_logged(&f, "unild");
+    assert_logged(&f, "config: unknown key 'web'; did you mean 'webb'?");
+    assert_logged(&f, "config: web must be string, got table");
+    assert_logged(&f, "config: web.port is missing");
+    assert_logged(&f, "port 80");
     fixture_close(&f);
 }
 
-/* What declare says of a configuration that is a piece of Lua itself; "fine" if it takes it. */
-static void declared(const char *schema, const char *config, const char *says)
+/* Validates a configuration against a schema, both given as Lua source. `expected` is part of the
+ * error message, or "fine" for success. */
+static void assert_declare(const char *schema, const char *config, const char *expected)
 {
     struct fixture f;
     fixture_open(&f);
@@ -387,12 +390,12 @@ static void declared(const char *schema, const char *config, const char *says)
         fail_msg("%s", errmsg.text);
     }
     settle(&f);
-    assert_said(&f, says);
+    assert_logged(&f, expected);
     fixture_close(&f);
     buffer_close(&source);
 }
 
-static void all_mistakes_are_told_at_once(void **state)
+static void config_errors_are_reported_together(void **state)
 {
     (void)state;
     static const char schema[] =
@@ -402,19 +405,20 @@ static void all_mistakes_are_told_at_once(void **state)
         "},\n"
         "      argv = { type = 'table', items = { type = 'string' } } } } },\n"
         "  port = { type = 'integer' } }";
-    declared(schema,
-             "{ jobs = { { name = 'a', argv = { 1, 'b' } }, { nam = 'b' } }, prt = 1, port = 'x' }",
-             "config: unknown key 'prt'; did you mean 'port'?\n"
-             "config: jobs[1].argv[1] must be string, got integer\n"
-             "config: jobs[1].name: aa\n"
-             "config: unknown key 'jobs[2].nam'; did you mean 'name'?\n"
-             "config: port must be integer, got string");
-    declared("{ a = { type = 'table', items = { type = 'string' } } }",
-             "{ a = { 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12 } }",
-             "config: a[10] must be string, got integer\nconfig: and 2 more");
+    assert_declare(
+        schema,
+        "{ jobs = { { name = 'a', argv = { 1, 'b' } }, { nam = 'b' } }, prt = 1, port = 'x' }",
+        "config: unknown key 'prt'; did you mean 'port'?\n"
+        "config: jobs[1].argv[1] must be string, got integer\n"
+        "config: jobs[1].name: aa\n"
+        "config: unknown key 'jobs[2].nam'; did you mean 'name'?\n"
+        "config: port must be integer, got string");
+    assert_declare("{ a = { type = 'table', items = { type = 'string' } } }",
+                   "{ a = { 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12 } }",
+                   "config: a[10] must be string, got integer\nconfig: and 2 more");
 }
 
-static void a_mistake_in_a_list_or_a_map_is_named_with_its_path(void **state)
+static void nested_config_errors_include_path(void **state)
 {
     (void)state;
     static const char schema[] =
@@ -424,81 +428,82 @@ static void a_mistake_in_a_list_or_a_map_is_named_with_its_path(void **state)
         "      name = { type = 'string', required = true },\n"
         "      argv = { type = 'table', min = 1, items = { type = 'string' } },\n"
         "      env = { type = 'table', values = { type = 'string' } } } } } }";
-    declared(schema, "{ jobs = { { name = 'a', argv = { 'b' }, env = { c = 'd' } } } }", "fine");
-    declared(schema, "{ jobs = { { name = 'a' }, { nam = 'b' } } }",
-             "config: unknown key 'jobs[2].nam'; did you mean 'name'?");
-    declared(schema, "{ jobs = { { name = 'a', banana = 1 } } }",
-             "config: unknown key 'jobs[1].banana'; expected one of argv, env, name");
-    declared(schema, "{ jobs = { { argv = { 'b' } } } }", "config: jobs[1].name is missing");
-    declared(schema, "{ jobs = { { name = 'a', argv = { 'b', 3 } } } }",
-             "config: jobs[1].argv[2] must be string, got integer");
-    declared(schema, "{ jobs = { { name = 'a', argv = {} } } }",
-             "config: jobs[1].argv must have at least 1 element, got 0");
-    declared(schema, "{ jobs = { { name = 'a', argv = { x = 'b' } } } }",
-             "config: jobs[1].argv must be a list, but has the key 'x'");
-    declared(schema, "{ jobs = { { name = 'a' }, x = { name = 'b' } } }",
-             "config: jobs must be a list, but has the key 'x'");
-    declared(schema, "{ jobs = 'a' }", "config: jobs must be a list, got string");
-    declared(schema, "{ jobs = { { name = 'a', env = { c = 1 } } } }",
-             "config: jobs[1].env.c must be string, got integer");
-    declared(schema, "{ jobs = { { name = 'a', env = { 'c' } } } }",
-             "config: jobs[1].env must have string keys, got 1");
-    declared(schema, "{ jobs = { { name = 'x' } } }", "config: jobs[1]: x is taken");
-    declared("{ a = { type = 'string', min = 1, max = 3 } }", "{ a = '' }",
-             "config: a must not be empty");
-    declared("{ a = { type = 'string', min = 1, max = 3 } }", "{ a = 'four' }",
-             "config: a must have at most 3 bytes, got 4");
-    declared("{ a = { type = 'table', items = { type = 'strong' } } }", "{ a = { 1 } }",
-             "declare: a[] needs a type");
-    declared("{ a = { type = 'table', items = { type = 'string', requird = true } } }", "{}",
-             "declare: a[] has unknown attribute 'requird'; did you mean 'required'?");
-    declared("{ a = { type = 'boolean', min = 1 } }", "{ a = true }",
-             "declare: a: min and max apply only to numbers, strings and lists");
-    declared("{ a = { type = 'table', max = 2, items = { type = 'integer' } } }",
-             "{ a = { 1, 2, 3 } }", "config: a must have at most 2 elements, got 3");
-    declared("{ a = { type = 'number', max = 2 } }", "{ a = 2.5 }",
-             "config: a must be at most 2, got 2.5");
+    assert_declare(schema, "{ jobs = { { name = 'a', argv = { 'b' }, env = { c = 'd' } } } }",
+                   "fine");
+    assert_declare(schema, "{ jobs = { { name = 'a' }, { nam = 'b' } } }",
+                   "config: unknown key 'jobs[2].nam'; did you mean 'name'?");
+    assert_declare(schema, "{ jobs = { { name = 'a', banana = 1 } } }",
+                   "config: unknown key 'jobs[1].banana'; expected one of argv, env, name");
+    assert_declare(schema, "{ jobs = { { argv = { 'b' } } } }", "config: jobs[1].name is missing");
+    assert_declare(schema, "{ jobs = { { name = 'a', argv = { 'b', 3 } } } }",
+                   "config: jobs[1].argv[2] must be string, got integer");
+    assert_declare(schema, "{ jobs = { { name = 'a', argv = {} } } }",
+                   "config: jobs[1].argv must have at least 1 element, got 0");
+    assert_declare(schema, "{ jobs = { { name = 'a', argv = { x = 'b' } } } }",
+                   "config: jobs[1].argv must be a list, but has the key 'x'");
+    assert_declare(schema, "{ jobs = { { name = 'a' }, x = { name = 'b' } } }",
+                   "config: jobs must be a list, but has the key 'x'");
+    assert_declare(schema, "{ jobs = 'a' }", "config: jobs must be a list, got string");
+    assert_declare(schema, "{ jobs = { { name = 'a', env = { c = 1 } } } }",
+                   "config: jobs[1].env.c must be string, got integer");
+    assert_declare(schema, "{ jobs = { { name = 'a', env = { 'c' } } } }",
+                   "config: jobs[1].env must have string keys, got 1");
+    assert_declare(schema, "{ jobs = { { name = 'x' } } }", "config: jobs[1]: x is taken");
+    assert_declare("{ a = { type = 'string', min = 1, max = 3 } }", "{ a = '' }",
+                   "config: a must not be empty");
+    assert_declare("{ a = { type = 'string', min = 1, max = 3 } }", "{ a = 'four' }",
+                   "config: a must have at most 3 bytes, got 4");
+    assert_declare("{ a = { type = 'table', items = { type = 'strong' } } }", "{ a = { 1 } }",
+                   "declare: a[] needs a type");
+    assert_declare("{ a = { type = 'table', items = { type = 'string', requird = true } } }", "{}",
+                   "declare: a[] has unknown attribute 'requird'; did you mean 'required'?");
+    assert_declare("{ a = { type = 'boolean', min = 1 } }", "{ a = true }",
+                   "declare: a: min and max apply only to numbers, strings and lists");
+    assert_declare("{ a = { type = 'table', max = 2, items = { type = 'integer' } } }",
+                   "{ a = { 1, 2, 3 } }", "config: a must have at most 2 elements, got 3");
+    assert_declare("{ a = { type = 'number', max = 2 } }", "{ a = 2.5 }",
+                   "config: a must be at most 2, got 2.5");
 }
 
-static void names_and_environments_are_of_their_format(void **state)
+static void name_and_environment_formats_are_validated(void **state)
 {
     (void)state;
     const char *name = "{ a = { type = 'string', format = 'name' } }";
-    declared(name, "{ a = 'back-up_2.x' }", "fine");
-    declared(name, "{ a = 'a/b' }",
-             "config: a: name must contain only letters, digits, '_', '-' and '.'");
-    declared(name, "{ a = '' }", "config: a: name must contain only letters");
+    assert_declare(name, "{ a = 'back-up_2.x' }", "fine");
+    assert_declare(name, "{ a = 'a/b' }",
+                   "config: a: name must contain only letters, digits, '_', '-' and '.'");
+    assert_declare(name, "{ a = '' }", "config: a: name must contain only letters");
     const char *env = "{ a = { type = 'table', values = { type = 'string' }, "
                       "format = 'environment' } }";
-    declared(env, "{ a = { PATH = '/bin' } }", "fine");
-    declared(env, "{ a = { ['B=C'] = 'd' } }", "config: a: invalid variable name 'B=C'");
-    declared(env, "{ a = { [''] = 'd' } }", "config: a: invalid variable name ''");
-    declared("{ a = { type = 'string', format = 'nam' } }", "{}",
-             "declare: a: format 'nam' is not one of environment, name");
-    declared("{ a = { type = 'string', format = 'environment' } }", "{}",
-             "declare: a: format 'environment' is only valid for a table");
+    assert_declare(env, "{ a = { PATH = '/bin' } }", "fine");
+    assert_declare(env, "{ a = { ['B=C'] = 'd' } }", "config: a: invalid variable name 'B=C'");
+    assert_declare(env, "{ a = { [''] = 'd' } }", "config: a: invalid variable name ''");
+    assert_declare("{ a = { type = 'string', format = 'nam' } }", "{}",
+                   "declare: a: format 'nam' is not one of environment, name");
+    assert_declare("{ a = { type = 'string', format = 'environment' } }", "{}",
+                   "declare: a: format 'environment' is only valid for a table");
 }
 
-static void what_is_unique_is_so_or_names_its_twin(void **state)
+static void unique_rule_reports_duplicate(void **state)
 {
     (void)state;
     const char *named = "{ jobs = { type = 'table', unique = 'name', items = { type = 'table', "
                         "fields = { name = { type = 'string' } } } } }";
-    declared(named, "{ jobs = { { name = 'a' }, { name = 'b' }, {}, {} } }", "fine");
-    declared(named, "{ jobs = { { name = 'b' }, { name = 'a' }, { name = 'a' } } }",
-             "config: jobs[3].name must be unique, but jobs[2].name is also 'a'");
-    declared("{ a = { type = 'table', unique = true, items = { type = 'integer' } } }",
-             "{ a = { 3, 4, 3 } }", "config: a[3] must be unique, a[1] is '3' too");
-    declared("{ a = { type = 'table', unique = 'nam', items = { type = 'table', "
-             "fields = { name = { type = 'string' } } } } }",
-             "{}", "declare: a: unique must be true or a field name of the list items");
-    declared("{ a = { type = 'table', unique = true } }", "{}", "declare: a: unique must be");
-    declared("{ a = { type = 'string', unique = 'b' } }", "{}", "declare: a: unique must be");
+    assert_declare(named, "{ jobs = { { name = 'a' }, { name = 'b' }, {}, {} } }", "fine");
+    assert_declare(named, "{ jobs = { { name = 'b' }, { name = 'a' }, { name = 'a' } } }",
+                   "config: jobs[3].name must be unique, but jobs[2].name is also 'a'");
+    assert_declare("{ a = { type = 'table', unique = true, items = { type = 'integer' } } }",
+                   "{ a = { 3, 4, 3 } }", "config: a[3] must be unique, but a[1] is also '3'");
+    assert_declare("{ a = { type = 'table', unique = 'nam', items = { type = 'table', "
+                   "fields = { name = { type = 'string' } } } } }",
+                   "{}", "declare: a: unique must be true or a field name of the list items");
+    assert_declare("{ a = { type = 'table', unique = true } }", "{}", "declare: a: unique must be");
+    assert_declare("{ a = { type = 'string', unique = 'b' } }", "{}", "declare: a: unique must be");
 }
 
-/* ---- commits --------------------------------------------------------------------------------- */
+/* ---- Commits --------------------------------------------------------------------------------- */
 
-static void a_commit_is_described(void **state)
+static void commit_event_includes_entry_fields(void **state)
 {
     (void)state;
     struct fixture f;
@@ -509,14 +514,14 @@ static void a_commit_is_described(void **state)
     assert_true(script_host_wants_commits(f.host));
     feed_some(&f, 1);
     settle(&f);
-    assert_said(&f, "commit args=10 cluster_time_ms=1 cmd=add entry_term=2 id=2-1 index=1 "
-                    "kind=command name=commit "
-                    "seq=1 size=");
-    assert_said(&f, "sm=m term=0 time_ms=0 wall_ms=0");
+    assert_logged(&f, "commit args=10 cluster_time_ms=1 cmd=add entry_term=2 id=2-1 index=1 "
+                      "kind=command name=commit "
+                      "seq=1 size=");
+    assert_logged(&f, "sm=m term=0 time_ms=0 wall_ms=0");
     fixture_close(&f);
 }
 
-static void no_commit_is_lost_or_doubled_however_slow_the_hooks_are(void **state)
+static void slow_hooks_receive_each_commit_once(void **state)
 {
     (void)state;
     struct fixture f;
@@ -533,16 +538,16 @@ static void no_commit_is_lost_or_doubled_however_slow_the_hooks_are(void **state
                 "    if ev.index == 100000 then log('hook ' .. h .. ' has all') end\n"
                 "  end)\n"
                 "end");
-    for (int i = 0; i < 100000 && !said(&f, "hook 3 has all"); i++) {
+    for (int i = 0; i < 100000 && !was_logged(&f, "hook 3 has all"); i++) {
         feed_some(&f, 1000);
         run_for(&f, 1);
     }
     run_for(&f, 100);
-    assert_silent(&f, "NO");
-    assert_said(&f, "hook 1 has all");
-    assert_said(&f, "hook 2 has all");
-    assert_said(&f, "hook 3 has all");
-    assert_int_equal(node.fed, 100000); /* nothing was fed again */
+    assert_not_logged(&f, "NO");
+    assert_logged(&f, "hook 1 has all");
+    assert_logged(&f, "hook 2 has all");
+    assert_logged(&f, "hook 3 has all");
+    assert_int_equal(node.fed, 100000); /* No entry was fed twice. */
     assert_true(node.resumes > 100);
     struct script_stats stats;
     script_host_stats(f.host, &stats);
@@ -550,7 +555,7 @@ static void no_commit_is_lost_or_doubled_however_slow_the_hooks_are(void **state
     fixture_close(&f);
 }
 
-static void a_tripped_commit_hook_catches_up_and_holds_nobody_up(void **state)
+static void paused_commit_hook_catches_up_independently(void **state)
 {
     (void)state;
     struct fixture f;
@@ -573,20 +578,20 @@ static void a_tripped_commit_hook_catches_up_and_holds_nobody_up(void **state)
         feed_some(&f, 100);
         run_for(&f, 1);
     }
-    assert_said(&f, "hook paused after repeated failures");
-    assert_said(&f, "good has all at");
-    assert_silent(&f, "bad has all");
+    assert_logged(&f, "hook paused after repeated failures");
+    assert_logged(&f, "good has all at");
+    assert_not_logged(&f, "bad has all");
     for (int i = 0; i < 2000; i++) {
         feed_some(&f, 100);
         run_for(&f, 50);
     }
-    assert_said(&f, "bad has all");
-    assert_silent(&f, "NO");
+    assert_logged(&f, "bad has all");
+    assert_not_logged(&f, "NO");
     assert_int_equal(node.rewinds, 1);
     fixture_close(&f);
 }
 
-static void a_late_hook_hears_what_comes_from_then_on(void **state)
+static void late_hook_receives_only_later_commits(void **state)
 {
     (void)state;
     struct fixture f;
@@ -602,14 +607,14 @@ static void a_late_hook_hears_what_comes_from_then_on(void **state)
     run_for(&f, 20);
     feed_some(&f, 20);
     run_for(&f, 5);
-    assert_silent(&f, "late 20 ");
-    assert_said(&f, "late 21");
-    assert_said(&f, "late 40");
+    assert_not_logged(&f, "late 20 ");
+    assert_logged(&f, "late 21");
+    assert_logged(&f, "late 40");
     run_for(&f, 10);
     assert_false(script_host_wants_commits(f.host));
-    feed_some(&f, 10); /* still under way: accepted by nobody */
+    feed_some(&f, 10); /* Entries still in flight are dropped. */
     run_for(&f, 10);
-    assert_silent(&f, "late 41");
+    assert_not_logged(&f, "late 41");
     fixture_close(&f);
 }
 
@@ -620,7 +625,7 @@ static void open_with_applied(struct fixture *f, struct feeder *node, uint64_t l
     set_view(f);
 }
 
-static void a_hook_without_an_index_begins_with_the_next_commit(void **state)
+static void hook_without_index_begins_with_next_commit(void **state)
 {
     (void)state;
     struct fixture f;
@@ -630,14 +635,14 @@ static void a_hook_without_an_index_begins_with_the_next_commit(void **state)
     assert_int_equal(node.next, 21);
     feed_some(&f, 100);
     settle(&f);
-    assert_silent(&f, "first 20");
-    assert_said(&f, "first 21");
-    assert_said(&f, "first 22");
+    assert_not_logged(&f, "first 20");
+    assert_logged(&f, "first 21");
+    assert_logged(&f, "first 22");
     fixture_close(&f);
 }
 
-/* Whoever registers first: each begins where it should, and is told everything from there on. */
-static void an_index_holds_whoever_else_listens(void **state)
+/* Each hook starts at its own index, regardless of the registration order. */
+static void from_index_is_independent_of_other_hooks(void **state)
 {
     (void)state;
     static const char *const scripts[] = {
@@ -664,14 +669,14 @@ static void an_index_holds_whoever_else_listens(void **state)
             for (int h = 0; h < 3; h++) {
                 char line[32];
                 snprintf(line, sizeof line, "%s %d;", names[h], index);
-                assert_int_equal(said(&f, line), index >= from[h]);
+                assert_int_equal(was_logged(&f, line), index >= from[h]);
             }
         }
         fixture_close(&f);
     }
 }
 
-/* The node's answer to the first request comes with a newer view, in the middle of a run. */
+/* Advances the applied index while the host is running. */
 static void apply_more(struct fixture *f, struct script_request *request)
 {
     on_request(f, request);
@@ -681,7 +686,7 @@ static void apply_more(struct fixture *f, struct script_request *request)
     }
 }
 
-static void an_index_is_kept_to_however_much_was_applied_meanwhile(void **state)
+static void from_index_is_honored_while_entries_are_applied(void **state)
 {
     (void)state;
     struct fixture f;
@@ -695,12 +700,12 @@ static void an_index_is_kept_to_however_much_was_applied_meanwhile(void **state)
             "  log('from ' .. from)\n"
             "  mk.on('commit', function(ev) log('told ' .. ev.index) end, {from_index = from})\n"
             "end)");
-    assert_said(&f, "from 10");
+    assert_logged(&f, "from 10");
     assert_int_equal(node.next, 10);
     fixture_close(&f);
 }
 
-static void a_bad_entry_is_described_as_unknown(void **state)
+static void malformed_entry_has_kind_unknown(void **state)
 {
     (void)state;
     struct fixture f;
@@ -712,25 +717,25 @@ static void a_bad_entry_is_described_as_unknown(void **state)
     assert_true(script_host_commit(f.host, &commit));
     slice_close(&commit.entry);
     settle(&f);
-    assert_said(&f, "commit 5 unknown");
+    assert_logged(&f, "commit 5 unknown");
     fixture_close(&f);
 }
 
-static void a_commit_of_another_feed_is_ignored(void **state)
+static void commit_from_stale_feed_is_ignored(void **state)
 {
     (void)state;
     struct fixture f;
     struct feeder node = {0};
     open_with_feeder(&f, &node, 0);
     load(&f, MK "mk.on('commit', function(ev) log('commit ' .. ev.index) end)");
-    uint64_t asked_for = node.feed;
-    node.feed = asked_for - 1; /* of before the last request, still under way */
+    uint64_t current_feed = node.feed;
+    node.feed = current_feed - 1; /* an entry in flight from the previous feed */
     assert_true(feed_one(&f, 8));
-    node.feed = asked_for;
+    node.feed = current_feed;
     assert_true(feed_one(&f, 5));
     settle(&f);
-    assert_said(&f, "commit 5");
-    assert_silent(&f, "commit 8");
+    assert_logged(&f, "commit 5");
+    assert_not_logged(&f, "commit 8");
     fixture_close(&f);
 }
 
@@ -738,29 +743,29 @@ int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(propose_waits_for_its_reply),
-        cmocka_unit_test(a_canceled_request_forgets_its_reply),
-        cmocka_unit_test(the_other_requests_have_their_methods),
-        cmocka_unit_test(usage_error_raises_and_too_much_is_rejected),
-        cmocka_unit_test(a_program_is_looked_after_though_too_many_requests_are_outstanding),
-        cmocka_unit_test(a_mistake_is_named_at_the_line_of_the_script),
-        cmocka_unit_test(a_line_of_a_script_has_each_name_once),
-        cmocka_unit_test(a_line_from_inside_a_hook_names_it_its_term_and_index),
-        cmocka_unit_test(status_shows_the_latest_view),
-        cmocka_unit_test(wait_leader_waits_for_the_election),
-        cmocka_unit_test(the_configuration_is_read_and_declared),
-        cmocka_unit_test(all_mistakes_are_told_at_once),
-        cmocka_unit_test(names_and_environments_are_of_their_format),
-        cmocka_unit_test(what_is_unique_is_so_or_names_its_twin),
-        cmocka_unit_test(a_mistake_in_a_list_or_a_map_is_named_with_its_path),
-        cmocka_unit_test(a_commit_is_described),
-        cmocka_unit_test(no_commit_is_lost_or_doubled_however_slow_the_hooks_are),
-        cmocka_unit_test(a_tripped_commit_hook_catches_up_and_holds_nobody_up),
-        cmocka_unit_test(a_late_hook_hears_what_comes_from_then_on),
-        cmocka_unit_test(a_hook_without_an_index_begins_with_the_next_commit),
-        cmocka_unit_test(an_index_holds_whoever_else_listens),
-        cmocka_unit_test(an_index_is_kept_to_however_much_was_applied_meanwhile),
-        cmocka_unit_test(a_bad_entry_is_described_as_unknown),
-        cmocka_unit_test(a_commit_of_another_feed_is_ignored),
+        cmocka_unit_test(reply_to_canceled_request_is_ignored),
+        cmocka_unit_test(api_calls_map_to_rpc_methods),
+        cmocka_unit_test(invalid_and_excess_requests_are_rejected),
+        cmocka_unit_test(process_io_resumes_after_request_limit),
+        cmocka_unit_test(usage_errors_report_script_line),
+        cmocka_unit_test(log_field_names_are_unique),
+        cmocka_unit_test(hook_log_lines_include_hook_term_and_index),
+        cmocka_unit_test(status_shows_latest_view),
+        cmocka_unit_test(wait_leader_waits_for_election),
+        cmocka_unit_test(configuration_is_read_and_declared),
+        cmocka_unit_test(config_errors_are_reported_together),
+        cmocka_unit_test(name_and_environment_formats_are_validated),
+        cmocka_unit_test(unique_rule_reports_duplicate),
+        cmocka_unit_test(nested_config_errors_include_path),
+        cmocka_unit_test(commit_event_includes_entry_fields),
+        cmocka_unit_test(slow_hooks_receive_each_commit_once),
+        cmocka_unit_test(paused_commit_hook_catches_up_independently),
+        cmocka_unit_test(late_hook_receives_only_later_commits),
+        cmocka_unit_test(hook_without_index_begins_with_next_commit),
+        cmocka_unit_test(from_index_is_independent_of_other_hooks),
+        cmocka_unit_test(from_index_is_honored_while_entries_are_applied),
+        cmocka_unit_test(malformed_entry_has_kind_unknown),
+        cmocka_unit_test(commit_from_stale_feed_is_ignored),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

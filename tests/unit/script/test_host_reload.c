@@ -3,13 +3,13 @@
 
 #define MK "local mk = require 'moonkeeper' local log, task = mk.log.info, mk.task\n"
 
-/* What the last reload was answered with, in words: "app reloaded 2;" */
+/* Result of the last reload, formatted like "app reloaded 2;". */
 struct replies {
     struct buffer text;
     enum err err;
     int count;
     const struct script_host *host;
-    struct slice apps; /* as script_host_apps() had them at that moment */
+    struct slice apps; /* script_host_apps() at the time of the reply */
 };
 
 static void on_done(void *ctx, enum err err, const char *message, struct bytes results)
@@ -60,7 +60,7 @@ static void reload_apps(struct fixture *f, struct replies *a, const struct scrip
                                     .apps = apps, .apps_count = count, .done = on_done, .ctx = a});
 }
 
-/* The one application anew, and whatever it does without waiting. */
+/* Reloads the only application and runs the host until it is idle. */
 static void reload_with(struct fixture *f, struct replies *a, const char *source)
 {
     const struct script_app app = {.name = "app", .path = "test.lua", .source = source};
@@ -68,12 +68,12 @@ static void reload_with(struct fixture *f, struct replies *a, const char *source
     settle(f);
 }
 
-#define assert_reply(a, words)                                 \
-    do {                                                       \
-        assert_string_equal(buffer_text(&(a)->text), (words)); \
+#define assert_reply(a, expected)                                 \
+    do {                                                          \
+        assert_string_equal(buffer_text(&(a)->text), (expected)); \
     } while (0)
 
-static void a_new_generation_takes_over(void **state)
+static void new_generation_takes_over(void **state)
 {
     (void)state;
     struct fixture f;
@@ -82,7 +82,7 @@ static void a_new_generation_takes_over(void **state)
     load(&f, MK "mk.on('leader_ready', function() log('old') end)\n"
                 "mk.timer.every(10, function() log('old tick') end)\n"
                 "log('generation ' .. mk.info().generation)");
-    assert_said(&f, "generation 1");
+    assert_logged(&f, "generation 1");
     reload_with(&f, &a,
                 MK
                 "mk.on('leader_ready', function() log('new') end)\n"
@@ -90,20 +90,19 @@ static void a_new_generation_takes_over(void **state)
                 "mk.timer.every(10, function() log('new tick') end)\n"
                 "log('generation ' .. mk.info().generation)");
     assert_reply(&a, "app reloaded 2;");
-    assert_said(&f, "generation 2");
-    assert_said(&f, "told a=app g=2");
-    forget(&f);
+    assert_logged(&f, "generation 2");
+    assert_logged(&f, "told a=app g=2");
+    clear_log(&f);
     post(&f, "leader_ready", "index", 1);
     run_for(&f, 15);
-    assert_said(&f, "new app");
-    assert_said(&f, "new tick");
-    assert_silent(&f, "old");
+    assert_logged(&f, "new app");
+    assert_logged(&f, "new tick");
+    assert_not_logged(&f, "old");
     replies_close(&a);
     fixture_close(&f);
 }
 
-/* Who asks what runs, once the reload is answered, hears of the new generation. */
-static void what_is_told_of_applications_is_true_when_a_reload_is_replied(void **state)
+static void app_list_is_current_when_reload_completes(void **state)
 {
     (void)state;
     struct fixture f;
@@ -120,8 +119,8 @@ static void what_is_told_of_applications_is_true_when_a_reload_is_replied(void *
     fixture_close(&f);
 }
 
-/* Each fails in its own way; the old one hears what came meanwhile, and goes on. */
-static void a_generation_that_fails_leaves_the_old_one_running(void **state)
+/* For each kind of failure, the old generation must receive the events posted during the reload. */
+static void failed_reload_keeps_old_generation(void **state)
 {
     (void)state;
     static const struct {
@@ -144,20 +143,20 @@ static void a_generation_that_fails_leaves_the_old_one_running(void **state)
         post(&f, "leader_ready", "index", 7);
         run_for(&f, 500);
         assert_reply(&a, "app failed 1;");
-        assert_said(&f, broken[i].error);
-        assert_said(&f, "generation 1 is still running");
-        assert_said(&f, "error event reload");
-        assert_said(&f, "old 7");
-        assert_silent(&f, "new");
+        assert_logged(&f, broken[i].error);
+        assert_logged(&f, "generation 1 is still running");
+        assert_logged(&f, "error event reload");
+        assert_logged(&f, "old 7");
+        assert_not_logged(&f, "new");
         struct slice apps = script_host_apps(f.host);
         assert_non_null(
             memmem(slice_bytes(apps).data, apps.size, broken[i].error, strlen(broken[i].error)));
         slice_close(&apps);
         reload_with(&f, &a, MK "mk.on('leader_ready', function(ev) log('new') end)\n");
-        assert_reply(&a, "app reloaded 2;"); /* it does not count */
+        assert_reply(&a, "app reloaded 2;"); /* A failed load uses no generation number. */
         post(&f, "leader_ready", "index", 8);
         run_for(&f, 300);
-        assert_said(&f, "new");
+        assert_logged(&f, "new");
         apps = script_host_apps(f.host);
         assert_null(
             memmem(slice_bytes(apps).data, apps.size, broken[i].error, strlen(broken[i].error)));
@@ -167,7 +166,7 @@ static void a_generation_that_fails_leaves_the_old_one_running(void **state)
     }
 }
 
-static void nothing_of_the_new_begins_before_all_of_the_old_has_ended(void **state)
+static void new_tasks_start_after_old_tasks_exit(void **state)
 {
     (void)state;
     struct fixture f;
@@ -181,21 +180,21 @@ static void nothing_of_the_new_begins_before_all_of_the_old_has_ended(void **sta
                    "mk.timer.after(1, function() log('new timer') end)\n"
                    "mk.on('x.y', function() log('new hook') end)\n"
                    "mk.emit('x.y')");
-    assert_said(&f, "main");
+    assert_logged(&f, "main");
     run_for(&f, 299);
-    assert_silent(&f, "new");
+    assert_not_logged(&f, "new");
     assert_int_equal(a.count, 0);
     run_for(&f, 10);
     assert_reply(&a, "app reloaded 2;");
-    const char *text = buffer_text(&f.said);
+    const char *text = buffer_text(&f.logged);
     assert_non_null(strstr(text, "new task"));
     assert_true(strstr(text, "old task ended") < strstr(text, "new task"));
-    assert_said(&f, "new timer");
+    assert_logged(&f, "new timer");
     replies_close(&a);
     fixture_close(&f);
 }
 
-static void a_main_chunk_may_wait_for_what_it_spawns(void **state)
+static void main_chunk_can_join_its_tasks(void **state)
 {
     (void)state;
     struct fixture f;
@@ -209,14 +208,14 @@ static void a_main_chunk_may_wait_for_what_it_spawns(void **state)
                    "log('mapped ' .. task.map({1, 2}, 2, function(x) return x end)[2])");
     run_for(&f, 20);
     assert_reply(&a, "app reloaded 2;");
-    assert_said(&f, "joined 4");
-    assert_said(&f, "scoped");
-    assert_said(&f, "mapped 2");
+    assert_logged(&f, "joined 4");
+    assert_logged(&f, "scoped");
+    assert_logged(&f, "mapped 2");
     replies_close(&a);
     fixture_close(&f);
 }
 
-static void a_main_chunk_that_never_ends_takes_over_in_time(void **state)
+static void endless_main_chunk_takes_over_after_timeout(void **state)
 {
     (void)state;
     struct fixture f;
@@ -230,10 +229,10 @@ static void a_main_chunk_that_never_ends_takes_over_in_time(void **state)
     assert_int_equal(a.count, 0);
     run_for(&f, 200);
     assert_reply(&a, "app reloaded 2;");
-    forget(&f);
+    clear_log(&f);
     run_for(&f, 200);
-    assert_said(&f, "loop 2");
-    assert_silent(&f, "loop 1");
+    assert_logged(&f, "loop 2");
+    assert_not_logged(&f, "loop 1");
     replies_close(&a);
     fixture_close(&f);
 }
@@ -254,25 +253,25 @@ static void while_leader_of_two_generations_never_overlap(void **state)
     load(&f, LEADER("old"));
     lead(&f, 3, 17, 0);
     settle(&f);
-    assert_said(&f, "old begins 17");
+    assert_logged(&f, "old begins 17");
     reload_with(&f, &a, LEADER("new"));
     run_for(&f, 399);
-    assert_silent(&f, "old ends");
-    assert_silent(&f, "new begins");
+    assert_not_logged(&f, "old ends");
+    assert_not_logged(&f, "new begins");
     run_for(&f, 2);
-    const char *text = buffer_text(&f.said);
+    const char *text = buffer_text(&f.logged);
     assert_non_null(strstr(text, "new begins 17"));
     assert_true(strstr(text, "old ends") < strstr(text, "new begins"));
-    forget(&f);
-    lead(&f, 4, 30, 0); /* another leadership */
+    clear_log(&f);
+    lead(&f, 4, 30, 0); /* a new term */
     run_for(&f, 1100);
-    assert_said(&f, "new begins 30");
-    assert_silent(&f, "old");
+    assert_logged(&f, "new begins 30");
+    assert_not_logged(&f, "old");
     replies_close(&a);
     fixture_close(&f);
 }
 
-static void leadership_gained_while_hands_change_begins_once(void **state)
+static void election_during_reload_causes_no_overlap(void **state)
 {
     (void)state;
     struct fixture f;
@@ -280,19 +279,19 @@ static void leadership_gained_while_hands_change_begins_once(void **state)
     fixture_open(&f);
     load(&f, LEADER("old"));
     reload_with(&f, &a, LEADER("new") "task.sleep(50)");
-    lead(&f, 3, 17, 0); /* the main chunk is under way: the old one works on */
+    lead(&f, 3, 17, 0); /* The old generation stays active while the new main chunk runs. */
     run_for(&f, 10);
-    assert_said(&f, "old begins 17");
-    assert_silent(&f, "new begins");
+    assert_logged(&f, "old begins 17");
+    assert_not_logged(&f, "new begins");
     run_for(&f, 450);
-    const char *text = buffer_text(&f.said);
+    const char *text = buffer_text(&f.logged);
     assert_non_null(strstr(text, "new begins 17"));
     assert_true(strstr(text, "old ends") < strstr(text, "new begins"));
     replies_close(&a);
     fixture_close(&f);
 }
 
-/* Hooks that say in which order commits reach them. */
+/* A hook that logs each commit index. */
 #define AUDIT(options, wait)                     \
     MK "mk.on('commit', function(ev)\n"          \
        "  " wait " log('commit ' .. ev.index)\n" \
@@ -300,20 +299,20 @@ static void leadership_gained_while_hands_change_begins_once(void **state)
 
 static void assert_each_commit_once(struct fixture *f, uint64_t count)
 {
-    const char *text = buffer_text(&f->said);
+    const char *text = buffer_text(&f->logged);
     for (uint64_t i = 1; i <= count; i++) {
         char line[32];
         snprintf(line, sizeof line, "commit %d app", (int)i);
         text = strstr(text, line);
         if (text == NULL) {
-            fail_msg("no %s, or not in order: %s", line, buffer_text(&f->said));
+            fail_msg("no %s, or not in order: %s", line, buffer_text(&f->logged));
         }
         text += strlen(line);
         assert_null(strstr(text, line));
     }
 }
 
-static void each_commit_is_told_once_to_one_of_the_two(void **state)
+static void each_commit_reaches_exactly_one_generation(void **state)
 {
     (void)state;
     static const char *const options[] = {AUDIT("{name = 'audit'}", "task.sleep(3)"),
@@ -342,7 +341,7 @@ static void each_commit_is_told_once_to_one_of_the_two(void **state)
     }
 }
 
-static void a_commit_hook_that_names_an_index_begins_there(void **state)
+static void from_index_replays_log_after_reload(void **state)
 {
     (void)state;
     struct fixture f;
@@ -354,16 +353,16 @@ static void a_commit_hook_that_names_an_index_begins_there(void **state)
     load(&f, AUDIT("{name = 'audit', from_index = 1}", ""));
     feed_some(&f, 20);
     settle(&f);
-    forget(&f);
+    clear_log(&f);
     reload_with(&f, &a, AUDIT("{name = 'audit', from_index = 1}", ""));
     feed_some(&f, 20);
     settle(&f);
-    assert_each_commit_once(&f, 20); /* again: it has no state yet */
+    assert_each_commit_once(&f, 20); /* The log is replayed to the new generation. */
     replies_close(&a);
     fixture_close(&f);
 }
 
-static void nothing_is_told_again_when_nothing_was_told_yet(void **state)
+static void idle_commit_hook_gets_no_replay_on_reload(void **state)
 {
     (void)state;
     struct fixture f;
@@ -378,17 +377,17 @@ static void nothing_is_told_again_when_nothing_was_told_yet(void **state)
         feed_some(&f, 100);
         settle(&f);
     }
-    assert_silent(&f, "commit ");
+    assert_not_logged(&f, "commit ");
     assert_int_equal(node.resumes, 1);
     node.count = 21;
     feed_some(&f, 100);
     settle(&f);
-    assert_said(&f, "commit 21 app");
+    assert_logged(&f, "commit 21 app");
     replies_close(&a);
     fixture_close(&f);
 }
 
-static void events_that_come_meanwhile_wait_for_the_hook_of_the_same_name(void **state)
+static void queued_events_pass_to_hook_with_same_name(void **state)
 {
     (void)state;
     struct fixture f;
@@ -404,17 +403,17 @@ static void events_that_come_meanwhile_wait_for_the_hook_of_the_same_name(void *
     post(&f, "leader_ready", "index", 2);
     post(&f, "leader_ready", "index", 3);
     run_for(&f, 50);
-    assert_silent(&f, "new");
-    assert_silent(&f, "old 2");
+    assert_not_logged(&f, "new");
+    assert_not_logged(&f, "old 2");
     run_for(&f, 60);
-    assert_said(&f, "new 2");
-    assert_said(&f, "new 3");
-    assert_silent(&f, "new 1");
+    assert_logged(&f, "new 2");
+    assert_logged(&f, "new 3");
+    assert_not_logged(&f, "new 1");
     replies_close(&a);
     fixture_close(&f);
 }
 
-static void what_is_saved_is_there_when_the_main_chunk_runs(void **state)
+static void saved_state_is_available_to_main_chunk(void **state)
 {
     (void)state;
     struct fixture f;
@@ -429,18 +428,18 @@ static void what_is_saved_is_there_when_the_main_chunk_runs(void **state)
     const char *next = MK "log('seen ' .. mk.saved.seen .. ' ' .. mk.saved.id)\n"
                           "mk.on_reload(function() error('cannot') end)";
     reload_with(&f, &a, next);
-    run_for(&f, 60); /* the call that was under way comes to its end first */
-    assert_said(&f, "seen 1 9007199254740993");
+    run_for(&f, 60); /* The active hook call finishes first. */
+    assert_logged(&f, "seen 1 9007199254740993");
     assert_reply(&a, "app reloaded 2;");
     reload_with(&f, &a, "");
     assert_reply(&a, "app failed 2;");
-    assert_said(&f,
-                "mk.on_reload callback failed: test.lua:3: cannot; generation 2 is still running");
+    assert_logged(
+        &f, "mk.on_reload callback failed: test.lua:3: cannot; generation 2 is still running");
     replies_close(&a);
     fixture_close(&f);
 }
 
-static void what_cannot_be_saved_or_takes_too_long_fails_the_reload(void **state)
+static void invalid_or_slow_on_reload_fails_reload(void **state)
 {
     (void)state;
     struct fixture f;
@@ -449,19 +448,19 @@ static void what_cannot_be_saved_or_takes_too_long_fails_the_reload(void **state
     load(&f, MK "mk.on_reload(function() return print end)");
     reload_with(&f, &a, "");
     assert_reply(&a, "app failed 1;");
-    assert_said(&f, "cannot serialize the mk.on_reload result:");
+    assert_logged(&f, "cannot serialize the mk.on_reload result:");
     fixture_close(&f);
     fixture_open(&f);
     load(&f, MK "mk.on_reload(function() task.sleep(100000) end)");
     reload_with(&f, &a, "");
     run_for(&f, 2100);
     assert_reply(&a, "app failed 1;");
-    assert_said(&f, "mk.on_reload callback was aborted: timed out after 2 s");
+    assert_logged(&f, "mk.on_reload callback was aborted: timed out after 2 s");
     replies_close(&a);
     fixture_close(&f);
 }
 
-static void apps_come_and_go_with_the_list(void **state)
+static void reload_adds_and_removes_apps(void **state)
 {
     (void)state;
     struct fixture f;
@@ -479,10 +478,10 @@ static void apps_come_and_go_with_the_list(void **state)
     };
     reload_apps(&f, &a, apps, 3);
     run_for(&f, 10);
-    assert_reply(&a, "b reloaded 2;c started 1;d failed 0;a ended 0;");
-    assert_said(&f, "d.lua:1: d");
-    assert_said(&f, "B2");
-    assert_silent(&f, "A app");
+    assert_reply(&a, "b reloaded 2;c started 1;d failed 0;a stopped 0;");
+    assert_logged(&f, "d.lua:1: d");
+    assert_logged(&f, "B2");
+    assert_not_logged(&f, "A app");
     struct script_stats stats;
     script_host_stats(f.host, &stats);
     assert_int_equal(stats.apps, 3);
@@ -490,12 +489,12 @@ static void apps_come_and_go_with_the_list(void **state)
     fixture_close(&f);
 }
 
-static bool is_told(const struct replies *a, const char *text)
+static bool app_list_contains(const struct replies *a, const char *text)
 {
     return memmem(slice_bytes(a->apps).data, a->apps.size, text, strlen(text)) != NULL;
 }
 
-static void a_new_one_that_fails_is_shown_until_it_is_mended_or_taken_out(void **state)
+static void failed_app_is_listed_until_fixed_or_removed(void **state)
 {
     (void)state;
     struct fixture f;
@@ -504,27 +503,27 @@ static void a_new_one_that_fails_is_shown_until_it_is_mended_or_taken_out(void *
     settle(&f);
     reload_with(&f, &a, "error('first')");
     assert_reply(&a, "app failed 0;");
-    assert_true(is_told(&a, "failed") && is_told(&a, "test.lua:1: first"));
+    assert_true(app_list_contains(&a, "failed") && app_list_contains(&a, "test.lua:1: first"));
     reload_with(&f, &a, "x = = 1");
     assert_reply(&a, "app failed 0;");
-    assert_true(is_told(&a, "failed") && is_told(&a, "unexpected symbol"));
-    assert_false(is_told(&a, "first"));
+    assert_true(app_list_contains(&a, "failed") && app_list_contains(&a, "unexpected symbol"));
+    assert_false(app_list_contains(&a, "first"));
     reload_with(&f, &a, "");
     assert_reply(&a, "app reloaded 2;");
-    assert_true(is_told(&a, "running") && !is_told(&a, "failed"));
+    assert_true(app_list_contains(&a, "running") && !app_list_contains(&a, "failed"));
     reload_apps(&f, &a, NULL, 0);
     settle(&f);
     reload_with(&f, &a, "error('again')");
-    assert_true(is_told(&a, "again"));
+    assert_true(app_list_contains(&a, "again"));
     reload_apps(&f, &a, NULL, 0);
     settle(&f);
-    assert_reply(&a, "app ended 0;");
-    assert_false(is_told(&a, "app"));
+    assert_reply(&a, "app stopped 0;");
+    assert_false(app_list_contains(&a, "app"));
     replies_close(&a);
     fixture_close(&f);
 }
 
-static void one_that_failed_at_the_start_is_told_with_the_last_reason(void **state)
+static void failed_app_reports_latest_error(void **state)
 {
     (void)state;
     struct fixture f;
@@ -533,8 +532,8 @@ static void one_that_failed_at_the_start_is_told_with_the_last_reason(void **sta
     load(&f, "error('first')");
     reload_with(&f, &a, "error('second')");
     assert_reply(&a, "app failed 0;");
-    assert_true(is_told(&a, "second") && !is_told(&a, "first"));
-    assert_silent(&f, "goes on");
+    assert_true(app_list_contains(&a, "second") && !app_list_contains(&a, "first"));
+    assert_not_logged(&f, "is still running");
     replies_close(&a);
     fixture_close(&f);
 }
@@ -552,8 +551,9 @@ static void get(struct fixture *f, const char *path, struct buffer *replies)
     settle(f);
 }
 
-/* One under way is answered by the old one, those that come meanwhile by the new one. */
-static void no_request_is_lost_while_hands_change(void **state)
+/* The old generation completes active requests. Requests that arrive during the reload go to the
+ * new generation. */
+static void no_http_request_is_lost_during_reload(void **state)
 {
     (void)state;
     struct fixture f;
@@ -596,7 +596,7 @@ static void no_request_is_lost_while_hands_change(void **state)
        "end)\n"                                                     \
        "mk.http.route('GET', '/slow', function() task.sleep(100000) end)\n"
 
-static void calls_that_do_not_end_hold_a_reload_up_for_two_seconds(void **state)
+static void active_calls_delay_reload_at_most_two_seconds(void **state)
 {
     (void)state;
     struct fixture f;
@@ -609,21 +609,21 @@ static void calls_that_do_not_end_hold_a_reload_up_for_two_seconds(void **state)
     settle(&f);
     reload_with(&f, &a, "local mk = require 'moonkeeper' mk.log.info('anew')");
     run_for(&f, 1990);
-    assert_silent(&f, "anew");
+    assert_not_logged(&f, "anew");
     run_for(&f, 10);
-    assert_said(&f, "anew");
+    assert_logged(&f, "anew");
     assert_int_equal(a.count, 0);
-    run_for(&f, 400); /* to clean up */
+    run_for(&f, 400); /* time for cleanup */
     assert_reply(&a, "app reloaded 2;");
-    assert_said(&f, "left");
-    assert_silent(&f, "finished");
+    assert_logged(&f, "left");
+    assert_not_logged(&f, "finished");
     assert_true(got.size > 0);
     buffer_close(&got);
     replies_close(&a);
     fixture_close(&f);
 }
 
-static void calls_of_a_generation_that_goes_on_are_left_alone(void **state)
+static void failed_reload_does_not_cancel_active_calls(void **state)
 {
     (void)state;
     struct fixture f;
@@ -636,12 +636,12 @@ static void calls_of_a_generation_that_goes_on_are_left_alone(void **state)
     run_for(&f, 2000);
     assert_reply(&a, "app failed 1;");
     run_for(&f, 1400);
-    assert_said(&f, "finished");
+    assert_logged(&f, "finished");
     replies_close(&a);
     fixture_close(&f);
 }
 
-static void a_second_reload_is_rejected_while_one_is_under_way(void **state)
+static void concurrent_reload_is_rejected(void **state)
 {
     (void)state;
     struct fixture f;
@@ -659,7 +659,7 @@ static void a_second_reload_is_rejected_while_one_is_under_way(void **state)
     fixture_close(&f);
 }
 
-static void a_shutdown_gives_it_up_and_the_old_one_is_told(void **state)
+static void shutdown_aborts_reload_and_runs_old_hooks(void **state)
 {
     (void)state;
     struct fixture f;
@@ -669,7 +669,7 @@ static void a_shutdown_gives_it_up_and_the_old_one_is_told(void **state)
     reload_with(&f, &a, MK "mk.on('shutdown', function() log('new leaves') end) task.sleep(1000)");
     script_host_shutdown_begin(f.host, f.now_us + 500000);
     run_for(&f, 10);
-    assert_said(&f, "old leaves");
+    assert_logged(&f, "old leaves");
     assert_reply(&a, "app failed 1;");
     assert_true(script_host_shutdown_finished(f.host));
     reload_with(&f, &a, "");
@@ -678,8 +678,8 @@ static void a_shutdown_gives_it_up_and_the_old_one_is_told(void **state)
     fixture_close(&f);
 }
 
-/* Wherever it is cut off, nothing is left over (run under a sanitizer). */
-static void a_host_can_end_at_any_time(void **state)
+/* Frees the host at each stage of a reload. Sanitizer builds detect any leak. */
+static void host_can_be_freed_during_reload(void **state)
 {
     (void)state;
     for (uint64_t ms = 0; ms < 80; ms += 3) {
@@ -706,29 +706,29 @@ static void a_host_can_end_at_any_time(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_new_generation_takes_over),
-        cmocka_unit_test(what_is_told_of_applications_is_true_when_a_reload_is_replied),
-        cmocka_unit_test(a_generation_that_fails_leaves_the_old_one_running),
-        cmocka_unit_test(nothing_of_the_new_begins_before_all_of_the_old_has_ended),
-        cmocka_unit_test(a_main_chunk_may_wait_for_what_it_spawns),
-        cmocka_unit_test(a_main_chunk_that_never_ends_takes_over_in_time),
+        cmocka_unit_test(new_generation_takes_over),
+        cmocka_unit_test(app_list_is_current_when_reload_completes),
+        cmocka_unit_test(failed_reload_keeps_old_generation),
+        cmocka_unit_test(new_tasks_start_after_old_tasks_exit),
+        cmocka_unit_test(main_chunk_can_join_its_tasks),
+        cmocka_unit_test(endless_main_chunk_takes_over_after_timeout),
         cmocka_unit_test(while_leader_of_two_generations_never_overlap),
-        cmocka_unit_test(leadership_gained_while_hands_change_begins_once),
-        cmocka_unit_test(each_commit_is_told_once_to_one_of_the_two),
-        cmocka_unit_test(a_commit_hook_that_names_an_index_begins_there),
-        cmocka_unit_test(nothing_is_told_again_when_nothing_was_told_yet),
-        cmocka_unit_test(events_that_come_meanwhile_wait_for_the_hook_of_the_same_name),
-        cmocka_unit_test(what_is_saved_is_there_when_the_main_chunk_runs),
-        cmocka_unit_test(what_cannot_be_saved_or_takes_too_long_fails_the_reload),
-        cmocka_unit_test(apps_come_and_go_with_the_list),
-        cmocka_unit_test(a_new_one_that_fails_is_shown_until_it_is_mended_or_taken_out),
-        cmocka_unit_test(one_that_failed_at_the_start_is_told_with_the_last_reason),
-        cmocka_unit_test(no_request_is_lost_while_hands_change),
-        cmocka_unit_test(calls_that_do_not_end_hold_a_reload_up_for_two_seconds),
-        cmocka_unit_test(calls_of_a_generation_that_goes_on_are_left_alone),
-        cmocka_unit_test(a_second_reload_is_rejected_while_one_is_under_way),
-        cmocka_unit_test(a_shutdown_gives_it_up_and_the_old_one_is_told),
-        cmocka_unit_test(a_host_can_end_at_any_time),
+        cmocka_unit_test(election_during_reload_causes_no_overlap),
+        cmocka_unit_test(each_commit_reaches_exactly_one_generation),
+        cmocka_unit_test(from_index_replays_log_after_reload),
+        cmocka_unit_test(idle_commit_hook_gets_no_replay_on_reload),
+        cmocka_unit_test(queued_events_pass_to_hook_with_same_name),
+        cmocka_unit_test(saved_state_is_available_to_main_chunk),
+        cmocka_unit_test(invalid_or_slow_on_reload_fails_reload),
+        cmocka_unit_test(reload_adds_and_removes_apps),
+        cmocka_unit_test(failed_app_is_listed_until_fixed_or_removed),
+        cmocka_unit_test(failed_app_reports_latest_error),
+        cmocka_unit_test(no_http_request_is_lost_during_reload),
+        cmocka_unit_test(active_calls_delay_reload_at_most_two_seconds),
+        cmocka_unit_test(failed_reload_does_not_cancel_active_calls),
+        cmocka_unit_test(concurrent_reload_is_rejected),
+        cmocka_unit_test(shutdown_aborts_reload_and_runs_old_hooks),
+        cmocka_unit_test(host_can_be_freed_during_reload),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,4 +1,4 @@
-/* Answers of scripts in pieces: how much is under way at a time, and who is told of what. */
+/* Tests streaming HTTP responses: flow control, disconnection and shutdown. */
 #include "script/serve.h"
 
 #include "host_fixture.h"
@@ -7,27 +7,27 @@
     "local mk = require 'moonkeeper' local log, task = mk.log.info, mk.task\n" \
     "mk.http.route('GET', '/a', function() return { body = function(send)\n"
 
-struct reader_of_chunks {
+struct stream_reader {
     uint32_t chunks;
-    size_t bytes; /* of the body */
+    size_t bytes; /* body bytes received */
     bool done, is_whole;
 };
 
 static void on_chunk(void *ctx, struct bytes chunk)
 {
-    struct reader_of_chunks *r = ctx;
+    struct stream_reader *r = ctx;
     r->bytes += r->chunks++ > 0 ? chunk.size : 0;
 }
 
 static void on_done(void *ctx, struct bytes reply)
 {
-    struct reader_of_chunks *r = ctx;
+    struct stream_reader *r = ctx;
     assert_false(r->done);
     r->done = true;
     r->is_whole = reply.size == 0;
 }
 
-static uint64_t ask(struct fixture *f, struct reader_of_chunks *reader)
+static uint64_t open_stream(struct fixture *f, struct stream_reader *reader)
 {
     const struct script_http_request request = {.method = "GET",
                                                 .path = "/a",
@@ -42,16 +42,16 @@ static uint64_t ask(struct fixture *f, struct reader_of_chunks *reader)
     return number;
 }
 
-static void who_sends_waits_until_it_was_taken(void **state)
+static void send_blocks_when_window_is_full(void **state)
 {
     (void)state;
     struct fixture f;
-    struct reader_of_chunks r = {0};
+    struct stream_reader r = {0};
     fixture_open(&f);
     load(&f, MK "for i = 1, 100 do send(('x'):rep(1024)) end end } end)");
-    uint64_t number = ask(&f, &r);
+    uint64_t number = open_stream(&f, &r);
     assert_int_equal(r.bytes, STREAM_WINDOW_BYTES);
-    run_for(&f, 100000); /* no timeout_ms ends it */
+    run_for(&f, 100000); /* timeout_ms does not apply to a stream. */
     assert_int_equal(r.bytes, STREAM_WINDOW_BYTES);
     script_host_http_ack(f.host, number, 2048);
     settle(&f);
@@ -62,44 +62,44 @@ static void who_sends_waits_until_it_was_taken(void **state)
     }
     assert_true(r.is_whole);
     assert_int_equal(r.bytes, 100 * 1024);
-    script_host_http_ack(f.host, number, 1024); /* it may come late */
+    script_host_http_ack(f.host, number, 1024); /* A late acknowledgment is ignored. */
     settle(&f);
     fixture_close(&f);
 }
 
-/* Also those of its tasks that wait to send. */
-static void a_reader_that_leaves_cancels_the_task(void **state)
+/* Child tasks that are blocked in send are canceled too. */
+static void disconnect_cancels_task(void **state)
 {
     (void)state;
     struct fixture f;
-    struct reader_of_chunks r = {0};
+    struct stream_reader r = {0};
     fixture_open(&f);
     load(&f, MK "task.spawn(function()\n"
                 "  task.defer(function() log('child ' .. select(2, send 'x').code) end)\n"
                 "  while true do send(('x'):rep(1024)) end end)\n"
                 "task.defer(function() log 'deferred' end)\n"
                 "while true do send(('x'):rep(1024)) end end } end)");
-    uint64_t number = ask(&f, &r);
-    assert_silent(&f, "deferred");
+    uint64_t number = open_stream(&f, &r);
+    assert_not_logged(&f, "deferred");
     script_host_http_disconnect(f.host, number);
     settle(&f);
-    assert_said(&f, "deferred");
-    assert_said(&f, "child unreachable");
-    assert_silent(&f, "error");
+    assert_logged(&f, "deferred");
+    assert_logged(&f, "child unreachable");
+    assert_not_logged(&f, "error");
     assert_true(r.done && !r.is_whole);
     script_host_http_disconnect(f.host, number);
     settle(&f);
     fixture_close(&f);
 }
 
-static void a_host_that_ends_says_that_the_rest_is_missing(void **state)
+static void shutdown_marks_response_incomplete(void **state)
 {
     (void)state;
     struct fixture f;
-    struct reader_of_chunks r = {0};
+    struct stream_reader r = {0};
     fixture_open(&f);
     load(&f, MK "while true do send(('x'):rep(1024)) end end } end)");
-    uint64_t number = ask(&f, &r);
+    uint64_t number = open_stream(&f, &r);
     script_host_http_ack(f.host, number, 1024);
     fixture_close(&f);
     assert_true(r.done && !r.is_whole);
@@ -108,9 +108,9 @@ static void a_host_that_ends_says_that_the_rest_is_missing(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(who_sends_waits_until_it_was_taken),
-        cmocka_unit_test(a_reader_that_leaves_cancels_the_task),
-        cmocka_unit_test(a_host_that_ends_says_that_the_rest_is_missing),
+        cmocka_unit_test(send_blocks_when_window_is_full),
+        cmocka_unit_test(disconnect_cancels_task),
+        cmocka_unit_test(shutdown_marks_response_incomplete),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -2,7 +2,7 @@
 
 #define MK "local mk = require 'moonkeeper' local log, task = mk.log.info, mk.task\n"
 
-/* Load, let ms pass, and expect every line of `expected` (NULL-terminated) to have been said. */
+/* Runs the script for ms and checks that each string in `expected` (NULL-terminated) was logged. */
 static void expect(const char *source, uint64_t ms, const char *const *expected)
 {
     struct fixture f;
@@ -12,21 +12,21 @@ static void expect(const char *source, uint64_t ms, const char *const *expected)
     load_named(&f, "app", buffer_text(&text));
     run_for(&f, ms);
     for (; *expected != NULL; expected++) {
-        assert_said(&f, *expected);
+        assert_logged(&f, *expected);
     }
-    assert_silent(&f, "NO");
+    assert_not_logged(&f, "NO");
     buffer_close(&text);
     fixture_close(&f);
 }
 #define EXPECT(source, ms, ...) expect(source, ms, (const char *const[]){__VA_ARGS__, NULL})
 
-static void the_main_chunk_is_a_task(void **state)
+static void main_chunk_runs_as_task(void **state)
 {
     (void)state;
     EXPECT("log('begin') task.sleep(10) log('end ' .. mk.time.now_ms())", 10, "begin", "end 1010");
 }
 
-static void tasks_return_and_raise_to_who_joins(void **state)
+static void join_returns_results_or_error(void **state)
 {
     (void)state;
     EXPECT("local t = task.spawn(function(a, b) task.sleep(5) return a + b, nil, 'x' end, 1, 2)\n"
@@ -41,7 +41,7 @@ static void tasks_return_and_raise_to_who_joins(void **state)
            50, "results 3", "3nilx", "err nil test.lua:5: oops", "kind table", "nil timeout");
 }
 
-static void an_error_that_nobody_joins_is_reported(void **state)
+static void unjoined_error_is_reported(void **state)
 {
     (void)state;
     EXPECT("mk.on('error', function(ev) log('told ' .. ev.where .. ' ' .. ev.message) end)\n"
@@ -64,7 +64,7 @@ static void children_are_canceled_with_their_parent(void **state)
            100, "child canceled", "grandchild canceled");
 }
 
-static void what_a_function_has_spawned_goes_on_when_it_returns(void **state)
+static void child_tasks_outlive_parent_function(void **state)
 {
     (void)state;
     EXPECT("local function begin(who)\n"
@@ -84,7 +84,7 @@ static void what_a_function_has_spawned_goes_on_when_it_returns(void **state)
            "task tidies up at 1030", "task result at 1030");
 }
 
-static void tasks_of_the_main_chunk_outlive_it(void **state)
+static void tasks_of_main_chunk_outlive_it(void **state)
 {
     (void)state;
     EXPECT("task.spawn(function() task.sleep(50) log('still here') end)", 60, "still here");
@@ -103,7 +103,7 @@ static void cancellation_raises_at_every_later_wait(void **state)
            10, "1 false canceled enough", "2 false canceled enough", "3 false canceled enough");
 }
 
-static void a_canceled_task_that_goes_on_is_killed(void **state)
+static void task_that_ignores_cancellation_is_killed(void **state)
 {
     (void)state;
     EXPECT("local t = task.spawn(function()\n"
@@ -114,7 +114,7 @@ static void a_canceled_task_that_goes_on_is_killed(void **state)
            6000, "ended killed: exceeded the CPU time limit");
 }
 
-static void deferred_functions_run_last_first_and_may_wait(void **state)
+static void deferred_functions_run_in_reverse_and_can_block(void **state)
 {
     (void)state;
     EXPECT("local t = task.spawn(function()\n"
@@ -131,7 +131,7 @@ static void deferred_functions_run_last_first_and_may_wait(void **state)
            "deferred functions timed out");
 }
 
-static void an_error_in_a_deferred_function_is_logged_when_the_task_had_one(void **state)
+static void deferred_error_in_failed_task_is_logged(void **state)
 {
     (void)state;
     EXPECT("local t = task.spawn(function()\n"
@@ -142,7 +142,7 @@ static void an_error_in_a_deferred_function_is_logged_when_the_task_had_one(void
            10, "script error", "test.lua:3: not tidied up", "then canceled");
 }
 
-static void a_deferred_function_that_passes_on_the_cancellation_logs_nothing(void **state)
+static void reraised_cancellation_is_not_logged(void **state)
 {
     (void)state;
     struct fixture f;
@@ -155,12 +155,12 @@ static void a_deferred_function_that_passes_on_the_cancellation_logs_nothing(voi
                 "end)\n"
                 "task.sleep(1) t:cancel() t:join() log('over')");
     run_for(&f, 10);
-    assert_said(&f, "over");
-    assert_silent(&f, "script error");
+    assert_logged(&f, "over");
+    assert_not_logged(&f, "script error");
     fixture_close(&f);
 }
 
-static void a_scope_ends_with_its_last_task(void **state)
+static void scope_waits_for_all_tasks(void **state)
 {
     (void)state;
     EXPECT("local n = 0\n"
@@ -184,7 +184,7 @@ static void a_scope_ends_with_its_last_task(void **state)
            "the scope itself at 1035");
 }
 
-static void a_task_is_told_in_words(void **state)
+static void tostring_shows_task_state(void **state)
 {
     (void)state;
     EXPECT("local t = task.spawn(function() task.sleep(10) end)\n"
@@ -193,7 +193,7 @@ static void a_task_is_told_in_words(void **state)
            500, "(waiting)", "(ended)");
 }
 
-static void with_timeout_ends_what_takes_too_long(void **state)
+static void with_timeout_cancels_slow_function(void **state)
 {
     (void)state;
     EXPECT("log(task.with_timeout(50, function(a) task.sleep(10) return a end, 'in time'))\n"
@@ -213,7 +213,7 @@ static void with_timeout_ends_what_takes_too_long(void **state)
     "  log(tostring(err or value) .. ' at ' .. mk.time.now_ms())\n"                         \
     "end\n"
 
-static void with_timeout_returns_when_all_in_it_has_ended(void **state)
+static void with_timeout_waits_for_cleanup(void **state)
 {
     (void)state;
     EXPECT(SLOW
@@ -227,7 +227,7 @@ static void with_timeout_returns_when_all_in_it_has_ended(void **state)
            "timed out after 50 ms at 1818");
 }
 
-static void with_timeout_waits_no_longer_than_unwinding_may_take(void **state)
+static void with_timeout_bounds_cleanup_time(void **state)
 {
     (void)state;
     EXPECT(SLOW "limited(function() slow(1e6, 'NO') end)\n"
@@ -242,7 +242,7 @@ static void with_timeout_waits_no_longer_than_unwinding_may_take(void **state)
            "canceled: killed: exceeded the CPU time limit", "its caller at 11", "called at 11");
 }
 
-static void map_keeps_the_order_and_the_limit(void **state)
+static void map_preserves_order_and_limits_concurrency(void **state)
 {
     (void)state;
     EXPECT(
@@ -255,7 +255,7 @@ static void map_keeps_the_order_and_the_limit(void **state)
         100, "51 12 43 24 35 most 2", "bad item");
 }
 
-static void events_and_channels_wake_who_waits(void **state)
+static void events_and_channels_wake_waiters(void **state)
 {
     (void)state;
     EXPECT("local e = task.event()\n"
@@ -273,8 +273,9 @@ static void events_and_channels_wake_who_waits(void **state)
            "nil timeout");
 }
 
-/* It may lose the processor between any two instructions: after 1,000 here, wherever that is. */
-static void no_wake_up_is_lost_on_the_way_to_the_wait(void **state)
+/* Tasks are preempted every 1,000 instructions here. The loop moves that point through the wait
+ * functions. */
+static void preemption_loses_no_wakeup(void **state)
 {
     (void)state;
     struct fixture f;
@@ -298,11 +299,11 @@ static void no_wake_up_is_lost_on_the_way_to_the_wait(void **state)
                 "end\n"
                 "log('lost ' .. lost)");
     run_for(&f, 10000);
-    assert_said(&f, "lost 0");
+    assert_logged(&f, "lost 0");
     fixture_close(&f);
 }
 
-static void a_canceled_waiter_does_not_take_a_wake_up(void **state)
+static void canceled_waiter_consumes_no_wakeup(void **state)
 {
     (void)state;
     EXPECT("local c = task.channel(1)\n"
@@ -329,7 +330,7 @@ static void timers_fire_do_not_overlap_and_survive_errors(void **state)
            "tick 4 at 1140", "tick 5 at 1170", "canceled at 17", "still 17", "where=timer");
 }
 
-static void a_timer_made_in_a_hook_outlives_the_call(void **state)
+static void timer_made_in_hook_outlives_call(void **state)
 {
     (void)state;
     EXPECT("mk.on('my.go', function() mk.timer.after(20, function() log('later') end) end)\n"
@@ -360,7 +361,7 @@ static void coroutines_may_wait(void **state)
         "true dead", "attempt to yield from outside a coroutine");
 }
 
-static void a_script_cannot_resume_a_task(void **state)
+static void script_cannot_resume_task(void **state)
 {
     (void)state;
     EXPECT("local self = coroutine.running()\n"
@@ -382,7 +383,7 @@ static void a_script_cannot_resume_a_task(void **state)
            "4 cannot close a normal coroutine", "slept", "inner true");
 }
 
-static void waiting_across_a_c_call_is_an_error(void **state)
+static void blocking_across_c_call_raises_error(void **state)
 {
     (void)state;
     EXPECT(
@@ -395,7 +396,7 @@ static void waiting_across_a_c_call_is_an_error(void **state)
         "3 test.lua:5: cannot block");
 }
 
-static void long_work_shares_the_processor(void **state)
+static void long_computation_is_preempted(void **state)
 {
     (void)state;
     EXPECT("local n = 0\n"
@@ -406,7 +407,7 @@ static void long_work_shares_the_processor(void **state)
            200, "short 1 at 1006", "short 5 at 1022", "long done at 1038");
 }
 
-static void a_checkpoint_begins_a_new_budget(void **state)
+static void checkpoint_resets_cpu_budget(void **state)
 {
     (void)state;
     EXPECT(
@@ -415,8 +416,8 @@ static void a_checkpoint_begins_a_new_budget(void **state)
         1000, "through");
 }
 
-/* It waits when there is nothing more; that there was much is no reason to kill it. */
-static void a_loop_over_what_is_there_is_not_killed(void **state)
+/* Channel operations reset the CPU budget even when they do not block. */
+static void draining_full_channel_is_not_killed(void **state)
 {
     (void)state;
     EXPECT("local function work() local n = 0 for i = 1, 200000 do n = n + i end end\n"
@@ -429,7 +430,7 @@ static void a_loop_over_what_is_there_is_not_killed(void **state)
            2000, "sent", "received", "killed: exceeded the CPU time limit");
 }
 
-static void the_sandbox_keeps_its_promises(void **state)
+static void sandbox_restricts_standard_library(void **state)
 {
     (void)state;
     EXPECT(
@@ -466,7 +467,8 @@ static void iteration_is_ordered_in_simulation(void **state)
         10, "-1 1 3 2.5 a b c", "next -1 1 3 2.5 a b c", "empty nil", "own pairs");
 }
 
-/* Tables of strings, random numbers, timers, tasks that compete, coroutines: what could differ. */
+/* Exercises possible sources of nondeterminism: string keys, random numbers, timers and competing
+ * tasks. */
 static const char *const busy =
     MK "local names = {}\n"
        "for i = 1, 40 do names['name' .. math.random(1 << 30)] = i end\n"
@@ -500,9 +502,9 @@ static void equal_seeds_give_equal_runs(void **state)
         load_named(&f[i], "app", busy);
         run_for(&f[i], 1000);
     }
-    assert_true(f[0].said.size > 10000);
-    assert_string_equal(buffer_text(&f[0].said), buffer_text(&f[1].said));
-    assert_string_not_equal(buffer_text(&f[0].said), buffer_text(&f[2].said));
+    assert_true(f[0].logged.size > 10000);
+    assert_string_equal(buffer_text(&f[0].logged), buffer_text(&f[1].logged));
+    assert_string_not_equal(buffer_text(&f[0].logged), buffer_text(&f[2].logged));
     for (int i = 0; i < 3; i++) {
         fixture_close(&f[i]);
     }
@@ -511,35 +513,35 @@ static void equal_seeds_give_equal_runs(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(the_main_chunk_is_a_task),
-        cmocka_unit_test(tasks_return_and_raise_to_who_joins),
-        cmocka_unit_test(an_error_that_nobody_joins_is_reported),
+        cmocka_unit_test(main_chunk_runs_as_task),
+        cmocka_unit_test(join_returns_results_or_error),
+        cmocka_unit_test(unjoined_error_is_reported),
         cmocka_unit_test(children_are_canceled_with_their_parent),
-        cmocka_unit_test(what_a_function_has_spawned_goes_on_when_it_returns),
-        cmocka_unit_test(tasks_of_the_main_chunk_outlive_it),
+        cmocka_unit_test(child_tasks_outlive_parent_function),
+        cmocka_unit_test(tasks_of_main_chunk_outlive_it),
         cmocka_unit_test(cancellation_raises_at_every_later_wait),
-        cmocka_unit_test(a_canceled_task_that_goes_on_is_killed),
-        cmocka_unit_test(deferred_functions_run_last_first_and_may_wait),
-        cmocka_unit_test(an_error_in_a_deferred_function_is_logged_when_the_task_had_one),
-        cmocka_unit_test(a_deferred_function_that_passes_on_the_cancellation_logs_nothing),
-        cmocka_unit_test(a_scope_ends_with_its_last_task),
-        cmocka_unit_test(a_task_is_told_in_words),
-        cmocka_unit_test(with_timeout_ends_what_takes_too_long),
-        cmocka_unit_test(with_timeout_returns_when_all_in_it_has_ended),
-        cmocka_unit_test(with_timeout_waits_no_longer_than_unwinding_may_take),
-        cmocka_unit_test(map_keeps_the_order_and_the_limit),
-        cmocka_unit_test(events_and_channels_wake_who_waits),
-        cmocka_unit_test(no_wake_up_is_lost_on_the_way_to_the_wait),
-        cmocka_unit_test(a_canceled_waiter_does_not_take_a_wake_up),
+        cmocka_unit_test(task_that_ignores_cancellation_is_killed),
+        cmocka_unit_test(deferred_functions_run_in_reverse_and_can_block),
+        cmocka_unit_test(deferred_error_in_failed_task_is_logged),
+        cmocka_unit_test(reraised_cancellation_is_not_logged),
+        cmocka_unit_test(scope_waits_for_all_tasks),
+        cmocka_unit_test(tostring_shows_task_state),
+        cmocka_unit_test(with_timeout_cancels_slow_function),
+        cmocka_unit_test(with_timeout_waits_for_cleanup),
+        cmocka_unit_test(with_timeout_bounds_cleanup_time),
+        cmocka_unit_test(map_preserves_order_and_limits_concurrency),
+        cmocka_unit_test(events_and_channels_wake_waiters),
+        cmocka_unit_test(preemption_loses_no_wakeup),
+        cmocka_unit_test(canceled_waiter_consumes_no_wakeup),
         cmocka_unit_test(timers_fire_do_not_overlap_and_survive_errors),
-        cmocka_unit_test(a_timer_made_in_a_hook_outlives_the_call),
+        cmocka_unit_test(timer_made_in_hook_outlives_call),
         cmocka_unit_test(coroutines_may_wait),
-        cmocka_unit_test(a_script_cannot_resume_a_task),
-        cmocka_unit_test(waiting_across_a_c_call_is_an_error),
-        cmocka_unit_test(long_work_shares_the_processor),
-        cmocka_unit_test(a_checkpoint_begins_a_new_budget),
-        cmocka_unit_test(a_loop_over_what_is_there_is_not_killed),
-        cmocka_unit_test(the_sandbox_keeps_its_promises),
+        cmocka_unit_test(script_cannot_resume_task),
+        cmocka_unit_test(blocking_across_c_call_raises_error),
+        cmocka_unit_test(long_computation_is_preempted),
+        cmocka_unit_test(checkpoint_resets_cpu_budget),
+        cmocka_unit_test(draining_full_channel_is_not_killed),
+        cmocka_unit_test(sandbox_restricts_standard_library),
         cmocka_unit_test(iteration_is_ordered_in_simulation),
         cmocka_unit_test(equal_seeds_give_equal_runs),
     };

@@ -1,10 +1,11 @@
-/* The host on a thread of its own, with the real timer: what the node's thread sees of scripts that
- * misbehave is nothing. */
+/* Tests the script host on its own thread with the real preemption timer. A misbehaving script must
+ * not affect the node's thread. */
 #include <stdatomic.h>
 
 #include "thread_rig.h"
 
-/* ThreadSanitizer puts signals off until the next call into libc: there a loop must make one. */
+/* ThreadSanitizer defers signals until the next libc call, so the loop must allocate in that
+ * build. */
 #define SPIN (UNDER_TSAN ? "while true do local t = {} end" : "while true do end")
 
 static void post_event(struct rig *rig, const char *name)
@@ -24,16 +25,16 @@ static void expect_killed(const char *body)
                       "mk.log.info('loaded')\n",
                       SPIN, body);
     rig_open(&rig, buffer_text(&source));
-    wait_said(&rig, "loaded");
+    wait_logged(&rig, "loaded");
     post_event(&rig, "leader_ready");
-    wait_said(&rig, "killed: exceeded the CPU time limit of 100 ms");
-    wait_said(&rig, "the other hook");
-    assert_null(strstr(buffer_text(&rig.said), "it came back"));
+    wait_logged(&rig, "killed: exceeded the CPU time limit of 100 ms");
+    wait_logged(&rig, "the other hook");
+    assert_null(strstr(buffer_text(&rig.logged), "it came back"));
     rig_close(&rig);
     buffer_close(&source);
 }
 
-static void what_spins_is_killed(void **state)
+static void busy_loop_is_killed(void **state)
 {
     (void)state;
     expect_killed("spin()");
@@ -48,7 +49,7 @@ static void what_spins_is_killed(void **state)
     expect_killed("local function f() pcall(f) f() end f()");
 }
 
-static void others_get_their_turn_while_one_computes(void **state)
+static void other_tasks_run_during_busy_loop(void **state)
 {
     (void)state;
     struct rig rig = {0};
@@ -60,17 +61,17 @@ static void others_get_their_turn_while_one_computes(void **state)
                       "  for i = 1, 5 do mk.task.sleep(1) mk.log.info('turn ' .. i) end end)\n",
                       SPIN);
     rig_open(&rig, buffer_text(&source));
-    wait_said(&rig, "turn 5");
+    wait_logged(&rig, "turn 5");
     pthread_mutex_lock(&rig.lock);
-    assert_null(strstr(buffer_text(&rig.said), "killed"));
+    assert_null(strstr(buffer_text(&rig.logged), "killed"));
     pthread_mutex_unlock(&rig.lock);
-    wait_said(&rig, "killed");
+    wait_logged(&rig, "killed");
     buffer_close(&source);
     rig_close(&rig);
 }
 
-/* A C function cannot be interrupted. It must hold up nobody but the scripts. */
-static void a_long_c_call_does_not_hold_up_the_node(void **state)
+/* A C function cannot be preempted, but it must delay only other scripts. */
+static void long_c_call_does_not_block_node(void **state)
 {
     (void)state;
     struct rig rig = {0};
@@ -82,9 +83,9 @@ static void a_long_c_call_does_not_hold_up_the_node(void **state)
                    "  mk.log.info('is back')\n"
                    "end)\n"
                    "mk.log.info('loaded')\n");
-    wait_said(&rig, "loaded");
+    wait_logged(&rig, "loaded");
     post_event(&rig, "leader_ready");
-    wait_said(&rig, "begins");
+    wait_logged(&rig, "begins");
     struct script_view view = {.role = SCRIPT_LEADER, .term = 1};
     uint64_t longest_us = 0;
     for (int i = 0; i < 2000; i++) {
@@ -117,16 +118,16 @@ static void requests_and_replies_cross_threads(void **state)
         script_request_free(request);
         buffer_close(&result);
     }
-    wait_said(&rig, "sum 800");
+    wait_logged(&rig, "sum 800");
     rig_close(&rig);
 }
 
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(what_spins_is_killed),
-        cmocka_unit_test(others_get_their_turn_while_one_computes),
-        cmocka_unit_test(a_long_c_call_does_not_hold_up_the_node),
+        cmocka_unit_test(busy_loop_is_killed),
+        cmocka_unit_test(other_tasks_run_during_busy_loop),
+        cmocka_unit_test(long_c_call_does_not_block_node),
         cmocka_unit_test(requests_and_replies_cross_threads),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

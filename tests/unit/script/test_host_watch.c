@@ -1,15 +1,15 @@
-/* What watches cost: counted in instructions, by which the simulated clock moves. */
+/* Tests the cost of watches, measured with a simulated clock that advances per Lua instruction. */
 #include "host_fixture.h"
 
 #define MK "local mk = require 'moonkeeper' local log, task = mk.log.info, mk.task\n"
 
-/* A node where each entry has changed one key. */
+/* A fake node on which each entry changes one key. */
 struct kv_node {
-    uint64_t last;     /* entry */
-    uint64_t of_seven; /* the one that has changed "key/7"; the others "other" */
-    uint64_t first;    /* that is not forgotten */
-    uint64_t request;  /* that waits; 0: none */
-    uint64_t from;     /* what it asks for */
+    uint64_t last;        /* index of the last entry */
+    uint64_t match_index; /* index of the entry that changes "key/7" instead of "other" */
+    uint64_t first;       /* first index that is not compacted */
+    uint64_t request;     /* ID of the pending request, or 0 */
+    uint64_t from;        /* start index of the pending request */
 };
 
 static void write_change(struct buffer *out, const struct kv_node *node, uint64_t index)
@@ -17,7 +17,7 @@ static void write_change(struct buffer *out, const struct kv_node *node, uint64_
     write_map(out, 3);
     write_u64_field(out, "index", index);
     write_text(out, "key");
-    write_text(out, index == node->of_seven ? "key/7" : "other");
+    write_text(out, index == node->match_index ? "key/7" : "other");
     write_text(out, "after");
     write_map(out, 1);
     write_u64_field(out, "value", index);
@@ -70,12 +70,11 @@ static void open_with(struct fixture *f, struct kv_node *node)
     f->host = script_host_new(&options);
 }
 
-/* How long the scripts of a node with so many watches are busy with 1,000 changes, of which one
- * concerns one of them. */
+/* Returns the CPU time needed to dispatch 1,000 changes, only one of which matches a watch. */
 static uint64_t busy_us(int watches)
 {
     struct fixture f;
-    struct kv_node node = {.of_seven = 501};
+    struct kv_node node = {.match_index = 501};
     open_with(&f, &node);
     char source[512];
     snprintf(source, sizeof source,
@@ -89,13 +88,13 @@ static uint64_t busy_us(int watches)
     node.last = 1000;
     reply_changes(&f);
     settle(&f);
-    assert_said(&f, "key/7 is 501");
+    assert_logged(&f, "key/7 is 501");
     uint64_t busy = f.now_us - began_us;
     fixture_close(&f);
     return busy;
 }
 
-static void a_change_costs_nothing_to_those_whom_it_does_not_concern(void **state)
+static void dispatch_cost_is_independent_of_unrelated_watches(void **state)
 {
     (void)state;
     uint64_t few_us = busy_us(10);
@@ -103,7 +102,7 @@ static void a_change_costs_nothing_to_those_whom_it_does_not_concern(void **stat
     assert_in_range(busy_us(10000), 0, 2 * few_us);
 }
 
-static void who_comes_too_late_is_told_so(void **state)
+static void watch_from_compacted_index_gets_gap(void **state)
 {
     (void)state;
     struct fixture f;
@@ -120,7 +119,7 @@ static void who_comes_too_late_is_told_so(void **state)
     node.first = 4;
     reply_changes(&f);
     settle(&f);
-    assert_said(&f, "1: gap 0");
+    assert_logged(&f, "1: gap 0");
     node.last = 9;
     reply_changes(&f);
     settle(&f);
@@ -130,8 +129,8 @@ static void who_comes_too_late_is_told_so(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_change_costs_nothing_to_those_whom_it_does_not_concern),
-        cmocka_unit_test(who_comes_too_late_is_told_so),
+        cmocka_unit_test(dispatch_cost_is_independent_of_unrelated_watches),
+        cmocka_unit_test(watch_from_compacted_index_gets_gap),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

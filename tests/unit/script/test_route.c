@@ -1,4 +1,4 @@
-/* Patterns of paths. */
+/* Tests route patterns. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -9,7 +9,8 @@
 
 #include "script/route.h"
 
-/* What the parts are, "name=value;name=value;"; NULL: no match. */
+/* Returns the captured parameters as "name=value;name=value;", or NULL if the path does not
+ * match. */
 static const char *match(const char *pattern, const char *path)
 {
     static struct buffer text;
@@ -26,7 +27,7 @@ static const char *match(const char *pattern, const char *path)
     return count < 0 ? NULL : buffer_text(&text);
 }
 
-static void a_pattern_matches_whole_paths(void **state)
+static void pattern_matches_whole_paths(void **state)
 {
     (void)state;
     assert_string_equal(match("/a/b", "/a/b"), "");
@@ -39,7 +40,7 @@ static void a_pattern_matches_whole_paths(void **state)
     assert_string_equal(match("/a/", "/a/"), "");
 }
 
-static void names_stand_for_segments(void **state)
+static void parameters_capture_segments(void **state)
 {
     (void)state;
     assert_string_equal(match("/a/:id/:what", "/a/1/log"), "id=1;what=log;");
@@ -52,7 +53,7 @@ static void names_stand_for_segments(void **state)
     assert_string_equal(match("/*all", "/"), "all=;");
 }
 
-static void the_more_that_is_given_the_more_it_counts(void **state)
+static void specific_patterns_take_precedence(void **state)
 {
     (void)state;
     assert_true(route_compare("/a/b", "/a/:x") < 0);
@@ -63,7 +64,7 @@ static void the_more_that_is_given_the_more_it_counts(void **state)
     assert_int_not_equal(route_compare("/a", "/a/"), 0);
 }
 
-static void what_is_no_pattern_is_rejected(void **state)
+static void malformed_patterns_are_rejected(void **state)
 {
     (void)state;
     static char many[ROUTE_BYTES_MAX + 2];
@@ -80,12 +81,12 @@ static void what_is_no_pattern_is_rejected(void **state)
     assert_int_equal(route_check(many, NULL), ERR_INVALID);
 }
 
-static void the_paths_of_the_node_are_its_own(void **state)
+static void built_in_paths_are_reserved(void **state)
 {
     (void)state;
-    static const char *const own[] = {"/", "/status", "/kv", "/kv/a", "/kv/:key", "/events"};
-    for (size_t i = 0; i < sizeof own / sizeof own[0]; i++) {
-        assert_int_equal(route_check(own[i], NULL), ERR_EXISTS);
+    static const char *const reserved[] = {"/", "/status", "/kv", "/kv/a", "/kv/:key", "/events"};
+    for (size_t i = 0; i < sizeof reserved / sizeof reserved[0]; i++) {
+        assert_int_equal(route_check(reserved[i], NULL), ERR_EXISTS);
     }
     assert_int_equal(route_check("/status/mine", NULL), ERR_OK);
     assert_int_equal(route_check("/kvs", NULL), ERR_OK);
@@ -94,11 +95,11 @@ static void the_paths_of_the_node_are_its_own(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_pattern_matches_whole_paths),
-        cmocka_unit_test(names_stand_for_segments),
-        cmocka_unit_test(the_more_that_is_given_the_more_it_counts),
-        cmocka_unit_test(what_is_no_pattern_is_rejected),
-        cmocka_unit_test(the_paths_of_the_node_are_its_own),
+        cmocka_unit_test(pattern_matches_whole_paths),
+        cmocka_unit_test(parameters_capture_segments),
+        cmocka_unit_test(specific_patterns_take_precedence),
+        cmocka_unit_test(malformed_patterns_are_rejected),
+        cmocka_unit_test(built_in_paths_are_reserved),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

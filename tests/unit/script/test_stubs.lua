@@ -1,8 +1,8 @@
--- Holds what is declared for editors and luacheck against a node: every function is on both sides, every
--- method and global too. Run by test_host_docs.c, which gives it the files as its configuration.
+-- Compares the functions, methods and globals declared for editors and luacheck with the real API.
+-- test_host_docs.c runs this script and passes the declaration files as its configuration.
 local mk = require "moonkeeper"
 
--- The stubs' own objects are locals: give them names to be found by.
+-- The stub classes are locals, so export them for lookup.
 local source = mk.config.get("stubs"):gsub("\nlocal (%u%w*) = {}",
   "\nmk['class %1'] = {} local %1 = mk['class %1']")
 local stubs = assert(load(source, "=stubs", "t", {}))()
@@ -20,32 +20,32 @@ end
 
 local function compare(what, declared, real)
   for name in pairs(declared) do
-    if not real[name] then mk.log.error("NO: declared, not there: " .. what .. name) end
+    if not real[name] then mk.log.error("NO: declared but missing: " .. what .. name) end
   end
   for name in pairs(real) do
-    if not declared[name] then mk.log.error("NO: there, not declared: " .. what .. name) end
+    if not declared[name] then mk.log.error("NO: not declared: " .. what .. name) end
   end
 end
 
 compare("mk.", names("", stubs, {}), names("", mk, {}))
 
--- Objects: that they have the declared methods and, where Lua can list them, no others.
+-- Checks that an object has all declared methods and, if its metatable is visible, no others.
 local function compare_methods(class, object)
   for name in pairs(stubs["class " .. class]) do
     if type(object[name]) ~= "function" then
-      mk.log.error("NO: declared, not there: " .. class .. ":" .. name)
+      mk.log.error("NO: declared but missing: " .. class .. ":" .. name)
     end
   end
   local meta = getmetatable(object)
   for name in pairs(type(meta) == "table" and meta or {}) do
     if not name:match "^__" and not stubs["class " .. class][name] then
-      mk.log.error("NO: there, not declared: " .. class .. ":" .. name)
+      mk.log.error("NO: not declared: " .. class .. ":" .. name)
     end
   end
 end
 
--- The globals, and the fields of the libraries. What only raises an error is not declared.
-local refusals = {
+-- Compare globals and library fields. Disabled functions are not declared.
+local disabled = {
   ["io.lines"] = true, ["io.open"] = true, ["io.read"] = true, ["io.write"] = true, ["os.exit"] = true,
 }
 local std = { stds = {} }
@@ -63,7 +63,7 @@ for name, value in pairs(_G) do
     real[name] = true
   else
     for field in pairs(value) do
-      if not refusals[name .. "." .. field] then real[name .. "." .. field] = true end
+      if not disabled[name .. "." .. field] then real[name .. "." .. field] = true end
     end
   end
 end
@@ -82,5 +82,5 @@ compare_methods("Route", mk.http.route("GET", "/x", print))
 mk.task.spawn(function() compare_methods("Process", assert(mk.exec.spawn { "true" })) end)
 mk.while_leader("x", function(lead)
   compare_methods("Lead", lead)
-  mk.log.info("all is compared")
+  mk.log.info("comparison complete")
 end)

@@ -1,5 +1,4 @@
-/* A script host on a thread of its own, with the real timer, and with real processes where a test
- * asks for them. */
+/* A script host on its own thread, with the real preemption timer and optionally real processes. */
 #ifndef MK_TESTS_THREAD_RIG_H
 #define MK_TESTS_THREAD_RIG_H
 
@@ -20,11 +19,11 @@ struct rig {
     struct log log;
     struct script_timer *timer;
     struct worker *worker;
-    struct worker *_Atomic woken; /* the same, once it may be woken */
+    struct worker *_Atomic woken; /* `worker`, published once it can be woken */
     struct script_host *host;
     pthread_mutex_t lock;
     pthread_cond_t changed;
-    struct buffer said; /* under lock */
+    struct buffer logged; /* protected by `lock` */
     struct queue requests;
     struct processes *processes; /* NULL: scripts cannot run programs */
 };
@@ -33,7 +32,7 @@ static inline void rig_write(void *sink, const char *line, size_t size_bytes)
 {
     struct rig *rig = sink;
     pthread_mutex_lock(&rig->lock);
-    buffer_add(&rig->said, line, size_bytes);
+    buffer_add(&rig->logged, line, size_bytes);
     pthread_cond_broadcast(&rig->changed);
     pthread_mutex_unlock(&rig->lock);
 }
@@ -64,7 +63,7 @@ static inline void rig_reply(void *ctx, uint64_t call, enum err err, const char 
     script_host_reply(((struct rig *)ctx)->host, call, err, message, result_take);
 }
 
-/* Before rig_open(). */
+/* Enables child processes. Must be called before rig_open(). */
 static inline void rig_open_processes(struct rig *rig)
 {
     memset(rig, 0, sizeof *rig);
@@ -108,14 +107,14 @@ static inline void rig_open(struct rig *rig, const char *source)
     struct worker_job job = {.ctx = rig, .run = rig_run};
     assert_int_equal(worker_start(&job, &rig->clock, "scripts", &rig->worker, &errmsg), ERR_OK);
     atomic_store(&rig->woken, rig->worker);
-    worker_wake(rig->worker); /* for what came before */
+    worker_wake(rig->worker); /* Covers wakeups missed before the store. */
 }
 
 static inline void rig_close(struct rig *rig)
 {
     processes_stop(rig->processes);
     worker_stop(rig->worker);
-    script_host_free(rig->host); /* gives its processes up */
+    script_host_free(rig->host); /* This releases the host's processes. */
     processes_close(rig->processes);
     script_timer_free(rig->timer);
     struct script_request *request;
@@ -123,21 +122,21 @@ static inline void rig_close(struct rig *rig)
         script_request_free(request);
     }
     queue_close(&rig->requests);
-    buffer_close(&rig->said);
+    buffer_close(&rig->logged);
     pthread_cond_destroy(&rig->changed);
     pthread_mutex_destroy(&rig->lock);
 }
 
-/* Wait until the scripts have said this. */
-static inline void wait_said(struct rig *rig, const char *text)
+/* Waits up to 20 s for the text to appear in the log. */
+static inline void wait_logged(struct rig *rig, const char *text)
 {
     struct timespec limit;
     clock_gettime(CLOCK_REALTIME, &limit);
     limit.tv_sec += 20;
     pthread_mutex_lock(&rig->lock);
-    while (strstr(buffer_text(&rig->said), text) == NULL) {
+    while (strstr(buffer_text(&rig->logged), text) == NULL) {
         if (pthread_cond_timedwait(&rig->changed, &rig->lock, &limit) != 0) {
-            fail_msg("'%s' was not said in time, but: %s", text, buffer_text(&rig->said));
+            fail_msg("timed out waiting for '%s' in log: %s", text, buffer_text(&rig->logged));
         }
     }
     pthread_mutex_unlock(&rig->lock);

@@ -1,6 +1,5 @@
-/* Scenarios of snapshots on a simulated cluster: a node that was away is sent one. All invariants
- * (sim/safety/safety.h) are checked throughout; among them, that a state restored is the one that
- * replaying gives. Header only: each test program is one file. */
+/* Helpers for snapshot tests on a simulated cluster. The invariants in sim/safety/safety.h are checked
+ * throughout, including that a restored state equals the replayed state. */
 #ifndef MK_TESTS_SIM_SNAPSHOTS_H
 #define MK_TESTS_SIM_SNAPSHOTS_H
 
@@ -17,9 +16,12 @@
 #include "sim/cluster.h"
 #include "wire/writer.h"
 
+#include "assert_safe.h"
+
 enum { MS = 1000, SECOND = 1000 * MS };
 
-/* A snapshot every twenty entries, nothing kept before it, dozens of chunks each. */
+/* Returns options with a snapshot every 20 entries, no trailing log and dozens of chunks per
+ * snapshot. */
 static inline struct cluster_options options(uint64_t seed)
 {
     struct cluster_options o = cluster_defaults(seed);
@@ -37,31 +39,20 @@ static inline struct cluster *start(const struct cluster_options *o)
     assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NO_HOST);
     sim_clients_start(cluster_clients(c));
     assert_true(cluster_await_progress(c, 5 * SECOND));
-    assert_true(cluster_run(c, 300 * MS)); /* and all connections are up */
+    assert_true(cluster_run(c, 300 * MS)); /* Let all nodes connect. */
     return c;
 }
 
-static inline void assert_sound(struct cluster *c)
+static inline void check_and_free(struct cluster *c)
 {
-    struct buffer text = {0};
-    cluster_report(c, &text);
-    if (text.size > 0) {
-        fprintf(stderr, "%s", buffer_text(&text));
-    }
-    assert_int_equal(text.size, 0);
-    buffer_close(&text);
-}
-
-static inline void end(struct cluster *c)
-{
-    assert_sound(c);
+    assert_safe(c);
     cluster_heal(c);
     sim_net_reset(cluster_net(c));
     cluster_boot_all(c);
     bool progress = cluster_await_progress(c, 20 * SECOND);
     sim_clients_stop(cluster_clients(c));
     bool agreement = progress && cluster_await_convergence(c, 20 * SECOND);
-    assert_sound(c);
+    assert_safe(c);
     assert_true(progress);
     assert_true(agreement);
     cluster_free(c);
@@ -77,8 +68,8 @@ static inline uint64_t installs(struct cluster *c)
     return safety_stats(cluster_safety(c))->installs;
 }
 
-/* That this host was told of. */
-static inline uint64_t events_of(struct cluster *c, uint32_t host, const char *name)
+/* Counts the events with this name on a host. */
+static inline uint64_t count_events(struct cluster *c, uint32_t host, const char *name)
 {
     const struct events *e = cluster_events(c);
     uint64_t count = 0;
@@ -93,7 +84,6 @@ static inline uint64_t jobs(struct cluster *c, uint32_t host)
     return sim_process_executor(cluster_host(c, host))->started;
 }
 
-/* Somebody who follows; the other one is what is left. */
 static inline uint32_t follower_of(uint32_t leader)
 {
     return (leader + 1) % 3;
@@ -112,9 +102,9 @@ static inline void commit_more(struct cluster *c, raft_index entries)
     }
 }
 
-/* A follower is down while so much happens that it needs a snapshot, and starts again. It is about
- * to be sent one. */
-static inline uint32_t come_back_late(struct cluster *c)
+/* Stops a follower until it needs a snapshot, then restarts it. Returns its host before the
+ * transfer starts. */
+static inline uint32_t restart_lagging_follower(struct cluster *c)
 {
     uint32_t victim = follower_of(cluster_leader(c));
     sim_process_terminate(cluster_host(c, victim), SIM_END_KILLED);
@@ -126,8 +116,8 @@ static inline uint32_t come_back_late(struct cluster *c)
     return victim;
 }
 
-/* A follower is down, lacks so much that it needs a snapshot, and nobody writes any more. */
-static inline uint32_t leave_behind(struct cluster *c)
+/* Stops a follower until it needs a snapshot, then stops the clients. Returns its host. */
+static inline uint32_t stop_lagging_follower(struct cluster *c)
 {
     uint32_t victim = follower_of(cluster_leader(c));
     sim_process_terminate(cluster_host(c, victim), SIM_END_KILLED);
@@ -137,23 +127,23 @@ static inline uint32_t leave_behind(struct cluster *c)
     return victim;
 }
 
-/* As come_back_late(), but its process lives. */
-static inline uint32_t reconnect_late(struct cluster *c)
+/* Like restart_lagging_follower(), but uses a partition instead of a restart. */
+static inline uint32_t reconnect_lagging_follower(struct cluster *c)
 {
     uint32_t victim = follower_of(cluster_leader(c));
     cluster_isolate(c, victim);
-    assert_true(cluster_run(c, 4 * SECOND)); /* what was on its way is lost */
+    assert_true(cluster_run(c, 4 * SECOND)); /* The links break and drop queued frames. */
     commit_more(c, 60);
     sim_net_heal(cluster_net(c));
     return victim;
 }
 
-/* Lets the world go on until that is true. False: it never was. */
-static inline bool until(struct cluster *c, bool (*is_so)(struct cluster *c, void *arg), void *arg,
-                         uint64_t at_most_us)
+/* Runs the simulation until the predicate holds. Returns false on timeout. */
+static inline bool run_until(struct cluster *c, bool (*predicate)(struct cluster *c, void *arg),
+                             void *arg, uint64_t timeout_us)
 {
-    uint64_t until_us = world_now_us(cluster_world(c)) + at_most_us;
-    while (!is_so(c, arg)) {
+    uint64_t until_us = world_now_us(cluster_world(c)) + timeout_us;
+    while (!predicate(c, arg)) {
         if (!world_step(cluster_world(c), until_us)) {
             return false;
         }
@@ -161,44 +151,44 @@ static inline bool until(struct cluster *c, bool (*is_so)(struct cluster *c, voi
     return true;
 }
 
-static inline bool more_are_installed(struct cluster *c, void *before)
+static inline bool has_new_install(struct cluster *c, void *before)
 {
     return installs(c) > *(uint64_t *)before;
 }
 
-/* ---- commands of the test's own ------------------------------------------------------------- */
+/* ---- Direct requests ------------------------------------------------------------------------- */
 
 struct reply {
-    bool came;
+    bool received;
     enum err err;
 };
 
-static inline void take_reply(void *ctx, const struct node_reply *reply)
+static inline void on_reply(void *ctx, const struct node_reply *reply)
 {
     struct reply *a = ctx;
-    a->came = true;
+    a->received = true;
     a->err = reply->err;
 }
 
-static inline bool has_come(struct cluster *c, void *arg)
+static inline bool has_reply(struct cluster *c, void *arg)
 {
     (void)c;
-    return ((struct reply *)arg)->came;
+    return ((struct reply *)arg)->received;
 }
 
-/* Until it is answered. */
+/* Calls a method and waits for the reply. Frees params. */
 static inline enum err call(struct cluster *c, uint32_t host, const char *method,
                             struct buffer *params)
 {
     struct reply a = {.err = ERR_OK};
     assert_true(sim_process_call(cluster_host(c, host), bytes_of_string(method),
-                                 buffer_bytes(params), take_reply, &a));
-    assert_true(until(c, has_come, &a, 20 * SECOND));
+                                 buffer_bytes(params), on_reply, &a));
+    assert_true(run_until(c, has_reply, &a, 20 * SECOND));
     buffer_close(params);
     return a.err;
 }
 
-/* Sets a key; id: of the command, 16 bytes, so that it is applied once however often it comes. */
+/* Sets a key. `id` is an optional 16-byte idempotency key. */
 static inline enum err set(struct cluster *c, uint32_t host, const char *key, struct bytes value,
                            const char *id)
 {
@@ -221,7 +211,7 @@ static inline enum err set(struct cluster *c, uint32_t host, const char *key, st
     return call(c, host, "propose", &b);
 }
 
-/* Takes one now, of all that this host has applied. */
+/* Takes a snapshot of the host's applied state. */
 static inline void take_snapshot(struct cluster *c, uint32_t host)
 {
     struct buffer b = {0};

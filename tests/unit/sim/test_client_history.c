@@ -1,5 +1,5 @@
-/* What the simulated clients saw is held against two judges: the order of the log, and the
- * linearizability checker, which knows nothing of logs. Each must notice a stale read by itself. */
+/* Client results are verified by a log order check and by an independent linearizability checker.
+ * Each must detect a stale read on its own. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -12,8 +12,8 @@
 
 enum { MS = 1000, SECOND = 1000 * MS };
 
-/* Registers that change often, read from nodes that are 50 to 100 ms behind. */
-static struct cluster_options hurried(uint64_t seed)
+/* Returns options with frequent writes to few registers, so that local reads are often stale. */
+static struct cluster_options contended_options(uint64_t seed)
 {
     struct cluster_options o = cluster_defaults(seed);
     o.clients.clients = 6;
@@ -38,10 +38,10 @@ static const char *rule_violated(const struct cluster *c)
     return v != NULL ? v->rule : "none";
 }
 
-static void honest_replies_pass_both_judges(void **state)
+static void correct_history_passes_both_checks(void **state)
 {
     (void)state;
-    struct cluster_options o = hurried(1);
+    struct cluster_options o = contended_options(1);
     struct cluster *c = run(&o);
     assert_true(sim_clients_stats(cluster_clients(c))->gets_done > 50);
     assert_true(cluster_check_history(c));
@@ -49,20 +49,20 @@ static void honest_replies_pass_both_judges(void **state)
     cluster_free(c);
 }
 
-static void the_log_as_witness_shows_a_stale_read(void **state)
+static void log_order_check_detects_stale_read(void **state)
 {
     (void)state;
-    struct cluster_options o = hurried(1);
+    struct cluster_options o = contended_options(1);
     o.clients.local_gets = 0.2;
     struct cluster *c = run(&o);
     assert_string_equal(rule_violated(c), "linearizable");
     cluster_free(c);
 }
 
-static void a_stale_read_is_noticed_without_a_witness(void **state)
+static void linearizability_checker_detects_stale_read(void **state)
 {
     (void)state;
-    struct cluster_options o = hurried(1);
+    struct cluster_options o = contended_options(1);
     o.clients.local_gets = 0.2;
     o.clients.skip_order_check = true;
     struct cluster *c = run(&o);
@@ -75,9 +75,9 @@ static void a_stale_read_is_noticed_without_a_witness(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(honest_replies_pass_both_judges),
-        cmocka_unit_test(the_log_as_witness_shows_a_stale_read),
-        cmocka_unit_test(a_stale_read_is_noticed_without_a_witness),
+        cmocka_unit_test(correct_history_passes_both_checks),
+        cmocka_unit_test(log_order_check_detects_stale_read),
+        cmocka_unit_test(linearizability_checker_detects_stale_read),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,5 +1,4 @@
-/* Faults of a host's disk by name: each does what its name says, and ends with "ok". All invariants
- * hold meanwhile. */
+/* Tests each simulated disk fault and the recovery from it, with all invariants checked. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -9,9 +8,9 @@
 
 #include <cmocka.h>
 
+#include "assert_safe.h"
 #include "sim/cluster.h"
 #include "sim/fs/disk.h"
-#include "sound.h"
 
 enum { SEEDS = 5, MS = 1000, SECOND = 1000 * MS, READ_US = 5 * MS };
 
@@ -31,7 +30,7 @@ static struct cluster *start(uint64_t seed)
     return start_with(&o);
 }
 
-static void hurt(struct cluster *c, uint32_t host, const struct sim_disk_fault *fault)
+static void inject_fault(struct cluster *c, uint32_t host, const struct sim_disk_fault *fault)
 {
     struct errmsg errmsg = {{0}};
     enum err e = sim_disk_fault(cluster_host(c, host), fault, &errmsg);
@@ -40,23 +39,24 @@ static void hurt(struct cluster *c, uint32_t host, const struct sim_disk_fault *
     }
 }
 
-/* All is well again, within this. */
-static void end(struct cluster *c)
+/* Clears all disk faults, checks that the cluster converges, and frees it. */
+static void check_and_free(struct cluster *c)
 {
     for (uint32_t i = 0; i < cluster_nodes(c); i++) {
-        hurt(c, i, &(struct sim_disk_fault){.kind = SIM_DISK_OK});
+        inject_fault(c, i, &(struct sim_disk_fault){.kind = SIM_DISK_OK});
     }
     cluster_boot_all(c);
     bool progress = cluster_await_progress(c, 10 * SECOND);
     sim_clients_stop(cluster_clients(c));
     bool agreement = progress && cluster_await_convergence(c, 10 * SECOND);
-    assert_sound(c);
+    assert_safe(c);
     assert_true(agreement);
     cluster_free(c);
 }
 
-/* On average: of a single second, a client can spend most on waiting for a node that is down. */
-static uint64_t sets_in_a_second(struct cluster *c)
+/* Averages over several seconds, because a client can spend most of a second waiting for a stopped
+ * node. */
+static uint64_t measure_write_rate(struct cluster *c)
 {
     enum { SECONDS = 4 };
     uint64_t before = sim_clients_stats(cluster_clients(c))->sets_done;
@@ -64,75 +64,75 @@ static uint64_t sets_in_a_second(struct cluster *c)
     return (sim_clients_stats(cluster_clients(c))->sets_done - before) / SECONDS;
 }
 
-static void a_slow_disk_of_a_follower_slows_nobody_and_the_leaders_is_left_out(void **state)
+static void slow_disks_reduce_throughput_only_on_majority(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
         struct cluster *c = start(seed);
-        uint64_t well = sets_in_a_second(c);
+        uint64_t baseline = measure_write_rate(c);
         raft_term term = cluster_term(c);
         uint32_t leader = cluster_leader(c);
         const struct sim_disk_fault slow = {.kind = SIM_DISK_SLOW, .slower_us = 50 * MS};
-        hurt(c, (leader + 1) % 3, &slow);
-        assert_true(sets_in_a_second(c) > well / 2);
-        hurt(c, leader, &slow);
-        hurt(c, (leader + 2) % 3, &slow);
-        assert_in_range(sets_in_a_second(c), 5, well * 3 / 4);
+        inject_fault(c, (leader + 1) % 3, &slow);
+        assert_true(measure_write_rate(c) > baseline / 2);
+        inject_fault(c, leader, &slow);
+        inject_fault(c, (leader + 2) % 3, &slow);
+        assert_in_range(measure_write_rate(c), 5, baseline * 3 / 4);
         assert_int_equal(cluster_term(c), term);
-        end(c);
+        check_and_free(c);
     }
 }
 
-static void after_a_failed_sync_the_node_gives_up_and_the_others_go_on(void **state)
+static void failed_sync_stops_only_affected_node(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
         struct cluster *c = start(seed);
         uint32_t leader = cluster_leader(c);
-        hurt(c, leader, &(struct sim_disk_fault){.kind = SIM_DISK_FSYNC_FAIL});
+        inject_fault(c, leader, &(struct sim_disk_fault){.kind = SIM_DISK_FSYNC_FAIL});
         assert_true(cluster_run(c, 2 * SECOND));
         assert_true(sim_process_down(cluster_host(c, leader)));
         assert_true(cluster_leader(c) != leader);
         assert_true(cluster_await_progress(c, SECOND));
-        end(c);
+        check_and_free(c);
     }
 }
 
-static void a_torn_write_ends_the_host_and_its_log_opens_again(void **state)
+static void log_recovers_from_torn_write(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= 4 * SEEDS; seed++) {
         struct cluster *c = start(seed);
         uint32_t host = (uint32_t)(seed % 3);
-        hurt(c, host, &(struct sim_disk_fault){.kind = SIM_DISK_TORN});
+        inject_fault(c, host, &(struct sim_disk_fault){.kind = SIM_DISK_TORN});
         assert_true(cluster_run(c, SECOND));
         assert_true(sim_process_down(cluster_host(c, host)));
-        assert_sound(c);
-        end(c);
+        assert_safe(c);
+        check_and_free(c);
     }
 }
 
-static void names_that_were_not_synced_are_lost_and_missed_by_nobody(void **state)
+static void losing_unsynced_directory_entries_is_safe(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
         struct cluster_options o = cluster_defaults(seed);
-        o.segment_bytes = 4096; /* new files all the time */
+        o.segment_bytes = 4096; /* Create segments frequently. */
         struct cluster *c = cluster_new(&o);
         cluster_boot_all(c);
         sim_clients_start(cluster_clients(c));
         for (uint32_t i = 0; i < 10; i++) {
             assert_true(cluster_run(c, SECOND / 2));
             uint32_t host = i % 3;
-            hurt(c, host, &(struct sim_disk_fault){.kind = SIM_DISK_LOST_NAMES});
+            inject_fault(c, host, &(struct sim_disk_fault){.kind = SIM_DISK_LOST_NAMES});
             sim_process_terminate(cluster_host(c, host), SIM_END_HOST);
             cluster_boot_all(c);
         }
-        end(c);
+        check_and_free(c);
     }
 }
 
-static void a_full_disk_rejects_commands_and_recovers_by_itself(void **state)
+static void full_disk_rejects_commands_and_recovers_by_itself(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -140,18 +140,18 @@ static void a_full_disk_rejects_commands_and_recovers_by_itself(void **state)
         o.segment_bytes = 4096;
         struct cluster *c = start_with(&o);
         for (uint32_t i = 0; i < 3; i++) {
-            hurt(c, i, &(struct sim_disk_fault){.kind = SIM_DISK_FULL});
+            inject_fault(c, i, &(struct sim_disk_fault){.kind = SIM_DISK_FULL});
         }
         assert_true(cluster_run(c, 20 * SECOND));
-        assert_true(sets_in_a_second(c) < 5);
+        assert_true(measure_write_rate(c) < 5);
         for (uint32_t i = 0; i < 3; i++) {
             assert_true(sim_process_running(cluster_host(c, i)));
         }
-        end(c);
+        check_and_free(c);
     }
 }
 
-static void a_flipped_bit_in_the_log_is_found_at_the_start(void **state)
+static void log_corruption_is_detected_at_startup(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -159,12 +159,12 @@ static void a_flipped_bit_in_the_log_is_found_at_the_start(void **state)
         assert_true(cluster_run(c, SECOND));
         uint32_t host = (cluster_leader(c) + 1) % 3;
         sim_process_terminate(cluster_host(c, host), SIM_END_HOST);
-        hurt(c, host, &(struct sim_disk_fault){.kind = SIM_DISK_FLIP, .file = "log"});
+        inject_fault(c, host, &(struct sim_disk_fault){.kind = SIM_DISK_FLIP, .file = "log"});
         cluster_boot_all(c);
         assert_true(cluster_run(c, SECOND));
-        assert_true(sim_process_down(cluster_host(c, host))); /* it refuses */
-        assert_sound(c);
-        assert_true(sets_in_a_second(c) > 5);
+        assert_true(sim_process_down(cluster_host(c, host))); /* Startup fails. */
+        assert_safe(c);
+        assert_true(measure_write_rate(c) > 5);
         struct errmsg errmsg = {{0}};
         const struct sim_disk_fault nowhere = {.kind = SIM_DISK_FLIP, .file = "wal/none.log"};
         assert_int_equal(sim_disk_fault(cluster_host(c, host), &nowhere, &errmsg), ERR_NOT_FOUND);
@@ -179,8 +179,8 @@ static uint64_t log_bytes(struct cluster *c, uint32_t host, char name[SIM_DISK_N
     return sim_fs_written_bytes(fs, name);
 }
 
-/* Damages at least one whole entry of those that the leader appends from now on. */
-static void damage_what_follows(struct cluster *c, uint32_t leader)
+/* Corrupts at least one of the next entries that the leader appends. */
+static void corrupt_next_entries(struct cluster *c, uint32_t leader)
 {
     enum { SKIP_BYTES = 2048, RANGE_BYTES = 512 };
     char name[SIM_DISK_NAME_BYTES], now[SIM_DISK_NAME_BYTES];
@@ -194,37 +194,36 @@ static void damage_what_follows(struct cluster *c, uint32_t leader)
     }
 }
 
-/* Or it would lead for ever, and what it cannot read would never get to who lacks it. */
-static void a_leader_that_finds_its_log_corrupt_makes_way(void **state)
+/* Otherwise the lagging follower would never receive the unreadable entries. */
+static void leader_with_corrupt_log_exits(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
         struct cluster_options o = cluster_defaults(seed);
-        o.cache_bytes_max = 1; /* what followers lack is read from the disk */
+        o.cache_bytes_max = 1; /* Force replication to read from disk. */
         struct cluster *c = start_with(&o);
         uint32_t leader = cluster_leader(c), behind = (leader + 1) % 3, other = (leader + 2) % 3;
         cluster_isolate(c, behind);
-        assert_true(
-            cluster_run(c, 5 * SECOND)); /* its links break: what was sent on them is lost */
-        damage_what_follows(c, leader);
+        assert_true(cluster_run(c, 5 * SECOND)); /* The links break and drop queued frames. */
+        corrupt_next_entries(c, leader);
         assert_int_equal(cluster_leader(c), leader);
-        /* Without the other one, all that is new waits for the one that is behind. */
+        /* With the other follower down, commits depend on the lagging follower. */
         sim_process_terminate(cluster_host(c, other), SIM_END_HOST);
         cluster_heal(c);
         assert_true(cluster_run(c, SECOND));
         assert_true(sim_process_down(cluster_host(c, leader)));
         cluster_boot_all(c);
         assert_true(cluster_run(c, SECOND));
-        assert_true(sim_process_down(cluster_host(c, leader))); /* it refuses */
-        assert_true(sets_in_a_second(c) > 5);
+        assert_true(sim_process_down(cluster_host(c, leader))); /* Startup fails. */
+        assert_true(measure_write_rate(c) > 5);
         sim_clients_stop(cluster_clients(c));
         assert_true(cluster_await_convergence(c, 10 * SECOND));
-        assert_sound(c);
+        assert_safe(c);
         cluster_free(c);
     }
 }
 
-static void a_leader_whose_disk_cannot_be_read_makes_way(void **state)
+static void leader_with_read_errors_exits(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -237,24 +236,23 @@ static void a_leader_whose_disk_cannot_be_read_makes_way(void **state)
         assert_int_equal(cluster_leader(c), leader);
         sim_process_terminate(cluster_host(c, other), SIM_END_HOST);
         cluster_heal(c);
-        hurt(c, leader, &(struct sim_disk_fault){.kind = SIM_DISK_READ_FAIL});
+        inject_fault(c, leader, &(struct sim_disk_fault){.kind = SIM_DISK_READ_FAIL});
         assert_true(cluster_run(c, SECOND));
         assert_true(sim_process_down(cluster_host(c, leader)));
         sim_process_boot(cluster_host(c, other));
-        assert_true(sets_in_a_second(c) > 5);
-        end(c);
+        assert_true(measure_write_rate(c) > 5);
+        check_and_free(c);
     }
 }
 
-/* Its heartbeats leave at once, its appends wait for the disk. Were the first to claim what the
- * others have not brought yet, the follower would refuse them, and each refusal would have the
- * leader read and send the same entries again. */
-static void what_waits_to_be_read_is_not_asked_for_again(void **state)
+/* Heartbeats are sent immediately, while appends wait for disk reads. If a heartbeat referred to
+ * entries not yet sent, the follower would reject it and the leader would read them again. */
+static void pending_log_reads_are_not_repeated(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
         struct cluster_options o = cluster_defaults(seed);
-        o.cache_bytes_max = 1; /* what followers lack is read from the disk */
+        o.cache_bytes_max = 1; /* Force replication to read from disk. */
         o.raft.append_entries_max = 1;
         o.raft.heartbeat_us = 10 * MS;
         o.clients.clients = 5;
@@ -272,12 +270,12 @@ static void what_waits_to_be_read_is_not_asked_for_again(void **state)
         cluster_heal(c);
         assert_int_equal(cluster_leader(c), leader);
         assert_true(cluster_await_convergence(c, entries * READ_US * 13 / 10));
-        assert_sound(c);
+        assert_safe(c);
         cluster_free(c);
     }
 }
 
-static void faults_have_names(void **state)
+static void faults_are_found_by_name(void **state)
 {
     (void)state;
     assert_int_equal(sim_disk_kind_by_name("ok"), SIM_DISK_OK);
@@ -288,16 +286,16 @@ static void faults_have_names(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_slow_disk_of_a_follower_slows_nobody_and_the_leaders_is_left_out),
-        cmocka_unit_test(after_a_failed_sync_the_node_gives_up_and_the_others_go_on),
-        cmocka_unit_test(a_torn_write_ends_the_host_and_its_log_opens_again),
-        cmocka_unit_test(names_that_were_not_synced_are_lost_and_missed_by_nobody),
-        cmocka_unit_test(a_full_disk_rejects_commands_and_recovers_by_itself),
-        cmocka_unit_test(a_flipped_bit_in_the_log_is_found_at_the_start),
-        cmocka_unit_test(a_leader_that_finds_its_log_corrupt_makes_way),
-        cmocka_unit_test(a_leader_whose_disk_cannot_be_read_makes_way),
-        cmocka_unit_test(what_waits_to_be_read_is_not_asked_for_again),
-        cmocka_unit_test(faults_have_names),
+        cmocka_unit_test(slow_disks_reduce_throughput_only_on_majority),
+        cmocka_unit_test(failed_sync_stops_only_affected_node),
+        cmocka_unit_test(log_recovers_from_torn_write),
+        cmocka_unit_test(losing_unsynced_directory_entries_is_safe),
+        cmocka_unit_test(full_disk_rejects_commands_and_recovers_by_itself),
+        cmocka_unit_test(log_corruption_is_detected_at_startup),
+        cmocka_unit_test(leader_with_corrupt_log_exits),
+        cmocka_unit_test(leader_with_read_errors_exits),
+        cmocka_unit_test(pending_log_reads_are_not_repeated),
+        cmocka_unit_test(faults_are_found_by_name),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,4 +1,4 @@
-/* What nodes tell their hooks is recorded, in order, though no script is there to hear it. */
+/* Tests the simulator's event log, which records hook events even without scripts. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -12,8 +12,8 @@
 
 enum { MS = 1000, SECOND = 1000 * MS };
 
-/* The number of the first event from `from` on with this name, of that host; events_end() if there
- * is none. */
+/* Returns the position of the host's first event with this name at or after `from`, or
+ * events_end(). */
 static uint64_t find(const struct events *e, uint64_t from, uint32_t host, const char *name)
 {
     uint64_t i = from;
@@ -24,7 +24,7 @@ static uint64_t find(const struct events *e, uint64_t from, uint32_t host, const
     return i;
 }
 
-static void a_failover_is_told_in_the_order_in_which_it_happens(void **state)
+static void failover_events_are_ordered(void **state)
 {
     (void)state;
     struct cluster_options o = cluster_defaults(3);
@@ -56,8 +56,8 @@ static void a_failover_is_told_in_the_order_in_which_it_happens(void **state)
     cluster_free(c);
 }
 
-/* The leader cannot: it is one of those that died. */
-static void the_survivor_of_a_majority_tells_that_the_quorum_is_lost(void **state)
+/* The leader is among the crashed nodes, so a follower must report the loss. */
+static void surviving_follower_reports_quorum_loss(void **state)
 {
     (void)state;
     struct cluster_options o = cluster_defaults(3);
@@ -85,7 +85,7 @@ static void the_survivor_of_a_majority_tells_that_the_quorum_is_lost(void **stat
     cluster_free(c);
 }
 
-static void only_the_newest_are_kept_and_keep_their_numbers(void **state)
+static void old_events_are_dropped_without_renumbering(void **state)
 {
     (void)state;
     struct world *w = world_new(1);
@@ -111,7 +111,7 @@ static void only_the_newest_are_kept_and_keep_their_numbers(void **state)
     world_free(w);
 }
 
-static void events_are_part_of_the_trace(void **state)
+static void events_are_part_of_trace(void **state)
 {
     (void)state;
     uint64_t hashes[2];
@@ -129,10 +129,10 @@ static void events_are_part_of_the_trace(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_failover_is_told_in_the_order_in_which_it_happens),
-        cmocka_unit_test(the_survivor_of_a_majority_tells_that_the_quorum_is_lost),
-        cmocka_unit_test(only_the_newest_are_kept_and_keep_their_numbers),
-        cmocka_unit_test(events_are_part_of_the_trace),
+        cmocka_unit_test(failover_events_are_ordered),
+        cmocka_unit_test(surviving_follower_reports_quorum_loss),
+        cmocka_unit_test(old_events_are_dropped_without_renumbering),
+        cmocka_unit_test(events_are_part_of_trace),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

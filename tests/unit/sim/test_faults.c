@@ -1,5 +1,5 @@
-/* Faults seen in the field, each as a scenario on a simulated cluster, over several seeds. All
- * invariants (sim/safety/safety.h) are checked throughout. ET is the shortest election timeout. */
+/* Common production faults on a simulated cluster, with the invariants in sim/safety/safety.h checked
+ * throughout. ET is the minimum election timeout. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -8,8 +8,8 @@
 
 #include <cmocka.h>
 
+#include "assert_safe.h"
 #include "sim/cluster.h"
-#include "sound.h"
 
 enum { SEEDS = 5, MS = 1000, SECOND = 1000 * MS, ET = 150 * MS };
 
@@ -20,7 +20,7 @@ static struct cluster *start_with(const struct cluster_options *o)
     assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NO_HOST);
     sim_clients_start(cluster_clients(c));
     assert_true(cluster_await_progress(c, 5 * SECOND));
-    assert_true(cluster_run(c, SECOND)); /* and all connections are up */
+    assert_true(cluster_run(c, SECOND)); /* Let all nodes connect. */
     return c;
 }
 
@@ -31,15 +31,15 @@ static struct cluster *start(uint64_t seed, uint32_t nodes)
     return start_with(&o);
 }
 
-static void end(struct cluster *c)
+static void check_and_free(struct cluster *c)
 {
-    assert_sound(c);
+    assert_safe(c);
     cluster_heal(c);
     cluster_boot_all(c);
     bool progress = cluster_await_progress(c, 10 * SECOND);
     sim_clients_stop(cluster_clients(c));
     bool agreement = progress && cluster_await_convergence(c, 10 * SECOND);
-    assert_sound(c);
+    assert_safe(c);
     assert_true(progress);
     assert_true(agreement);
     cluster_free(c);
@@ -50,7 +50,7 @@ static uint32_t other_than(uint32_t host, uint32_t nodes)
     return (host + 1) % nodes;
 }
 
-/* ---- durability ----------------------------------------------------------------------------- */
+/* ---- Durability ------------------------------------------------------------------------------ */
 
 struct crash_on_promise {
     struct cluster *cluster;
@@ -65,7 +65,7 @@ static void crash_host(void *ctx, uint64_t host)
     x->armed = true;
 }
 
-static void promised(void *ctx, uint32_t host)
+static void on_promise(void *ctx, uint32_t host)
 {
     struct crash_on_promise *x = ctx;
     if (x->armed) {
@@ -75,14 +75,14 @@ static void promised(void *ctx, uint32_t host)
     }
 }
 
-/* Whoever grants a vote or acknowledges an entry loses power at once, again and again. */
-static void votes_and_acknowledgements_survive_a_host_crash(void **state)
+/* Repeatedly cuts power to a host just after it grants a vote or acknowledges an entry. */
+static void votes_and_acknowledgments_survive_host_crash(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
         struct crash_on_promise x = {0};
         struct cluster_options o = cluster_defaults(seed);
-        o.promised = promised;
+        o.promised = on_promise;
         o.promised_ctx = &x;
         x.cluster = cluster_new(&o);
         cluster_boot_all(x.cluster);
@@ -94,11 +94,11 @@ static void votes_and_acknowledgements_survive_a_host_crash(void **state)
         }
         x.armed = false;
         x.crashes = UINT64_MAX;
-        end(x.cluster);
+        check_and_free(x.cluster);
     }
 }
 
-static void unsynced_writes_lost_on_all_nodes_at_once(void **state)
+static void cluster_survives_simultaneous_power_loss(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -110,12 +110,11 @@ static void unsynced_writes_lost_on_all_nodes_at_once(void **state)
             cluster_boot_all(c);
             assert_true(cluster_await_progress(c, 10 * SECOND));
         }
-        end(c);
+        check_and_free(c);
     }
 }
 
-/* After one failed sync a node ends itself; the others go on; what it acknowledged is there. */
-static void a_failed_sync_ends_the_node_and_no_promise(void **state)
+static void failed_sync_loses_no_acknowledged_entry(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -125,14 +124,14 @@ static void a_failed_sync_ends_the_node_and_no_promise(void **state)
         assert_true(cluster_await_progress(c, 5 * SECOND));
         assert_true(cluster_run(c, SECOND));
         assert_true(sim_process_down(cluster_host(c, leader)));
-        end(c);
+        check_and_free(c);
     }
 }
 
-/* ---- paths ---------------------------------------------------------------------------------- */
+/* ---- Network faults -------------------------------------------------------------------------- */
 
-/* The leader hears all and nobody hears it: it steps down, another takes over. */
-static void a_leader_whose_word_does_not_get_out_is_replaced(void **state)
+/* The leader can receive but not send, so it must step down. */
+static void leader_that_cannot_send_is_replaced(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -148,12 +147,12 @@ static void a_leader_whose_word_does_not_get_out_is_replaced(void **state)
         assert_true(cluster_leader(c) != CLUSTER_NO_HOST);
         assert_int_equal(
             raft_role(node_raft(sim_process_node(cluster_host(c, leader)))) == RAFT_LEADER, false);
-        end(c);
+        check_and_free(c);
     }
 }
 
-/* Two cannot see each other, the third sees both: settled within 5 ET, terms grow by 2 at most. */
-static void a_node_that_sees_both_sides_of_a_cut_settles_it(void **state)
+/* One link is cut. Leadership must stabilize within 5 ET and two terms. */
+static void leadership_is_stable_in_partial_partition(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= 4 * SEEDS; seed++) {
@@ -168,12 +167,12 @@ static void a_node_that_sees_both_sides_of_a_cut_settles_it(void **state)
         assert_in_range(settled, term, term + 2);
         assert_true(cluster_run(c, 20 * ET));
         assert_in_range(cluster_term(c), settled, term + 2);
-        end(c);
+        check_and_free(c);
     }
 }
 
-/* With pre-vote, a node that comes back brings no higher term, however long it was away. */
-static void a_node_cut_off_for_long_disturbs_nobody(void **state)
+/* Pre-vote keeps an isolated node from increasing its term. */
+static void rejoining_node_does_not_disrupt_leader(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -187,12 +186,12 @@ static void a_node_cut_off_for_long_disturbs_nobody(void **state)
         assert_true(cluster_run(c, 20 * ET));
         assert_int_equal(cluster_term(c), term);
         assert_int_equal(cluster_leader(c), leader);
-        end(c);
+        check_and_free(c);
     }
 }
 
-/* Without pre-vote it comes back with a term far ahead: the cluster takes it and goes on. */
-static void a_node_that_rejoins_with_a_term_far_ahead_is_absorbed(void **state)
+/* Without pre-vote, the node returns with a much higher term, which the cluster adopts. */
+static void cluster_adopts_high_term_of_rejoining_node(void **state)
 {
     (void)state;
     struct cluster_options o = cluster_defaults(11);
@@ -210,12 +209,12 @@ static void a_node_that_rejoins_with_a_term_far_ahead_is_absorbed(void **state)
     }
     sim_net_heal(cluster_net(c));
     assert_true(cluster_await_progress(c, 10 * SECOND));
-    end(c);
+    check_and_free(c);
 }
 
-/* ---- processes and disks that stand still --------------------------------------------------- */
+/* ---- Paused processes and stalled disks ------------------------------------------------------ */
 
-static void a_leader_paused_for_3_s_is_replaced_and_serves_no_stale_read(void **state)
+static void paused_leader_is_replaced_without_stale_reads(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -229,11 +228,11 @@ static void a_leader_paused_for_3_s_is_replaced_and_serves_no_stale_read(void **
         sim_process_resume(cluster_host(c, leader));
         assert_true(cluster_run(c, SECOND));
         assert_true(sim_clients_stats(cluster_clients(c))->gets_done > gets);
-        end(c);
+        check_and_free(c);
     }
 }
 
-static void a_leader_whose_disk_hangs_for_5_s_gives_way(void **state)
+static void leader_with_stalled_disk_is_replaced(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -244,11 +243,11 @@ static void a_leader_whose_disk_hangs_for_5_s_gives_way(void **state)
         uint32_t successor = cluster_leader(c);
         assert_true(successor != leader && successor != CLUSTER_NO_HOST);
         assert_true(cluster_run(c, 5 * SECOND));
-        end(c);
+        check_and_free(c);
     }
 }
 
-static void a_node_restarted_200_times_every_50_ms_does_no_harm(void **state)
+static void crash_looping_follower_does_not_block_writes(void **state)
 {
     (void)state;
     struct cluster *c = start(3, 3);
@@ -259,13 +258,13 @@ static void a_node_restarted_200_times_every_50_ms_does_no_harm(void **state)
         assert_true(cluster_run(c, 50 * MS));
     }
     assert_true(sim_clients_stats(cluster_clients(c))->sets_done > sets + 100);
-    end(c);
+    check_and_free(c);
 }
 
-/* ---- promises, leases, certificates --------------------------------------------------------- */
+/* ---- Promises, leases and exit proofs -------------------------------------------------------- */
 
-/* The leader's process dies: its guardian says so, and a successor stands long before a timeout. */
-static void a_dead_process_is_replaced_without_waiting_for_a_timeout(void **state)
+/* The guardian sends an exit proof, which triggers an immediate election. */
+static void crashed_leader_is_replaced_before_election_timeout(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= 4 * SEEDS; seed++) {
@@ -275,12 +274,12 @@ static void a_dead_process_is_replaced_without_waiting_for_a_timeout(void **stat
         assert_true(cluster_run(c, 40 * MS));
         uint32_t successor = cluster_leader(c);
         assert_true(successor != CLUSTER_NO_HOST && successor != leader);
-        end(c);
+        check_and_free(c);
     }
 }
 
-/* A replayed certificate is of a process long dead: it voids no promise to the next one. */
-static void a_replayed_certificate_unseats_nobody(void **state)
+/* An exit proof for an earlier incarnation must not void promises made to the current one. */
+static void replayed_exit_proof_is_ignored(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -288,7 +287,7 @@ static void a_replayed_certificate_unseats_nobody(void **state)
         uint32_t host = cluster_leader(c);
         sim_process_terminate(cluster_host(c, host), SIM_END_CRASH);
         assert_true(cluster_run(c, 2 * SECOND));
-        /* Back in office by a transfer of leadership, in a new process. */
+        /* Transfer leadership back to the restarted node. */
         for (int i = 0; i < 50 && cluster_leader(c) != host; i++) {
             cluster_transfer(c, cluster_leader(c), CLUSTER_NO_HOST);
             assert_true(cluster_run(c, 2 * ET));
@@ -304,22 +303,21 @@ static void a_replayed_certificate_unseats_nobody(void **state)
             assert_int_equal(cluster_term(c), term);
             assert_int_equal(cluster_leader(c), host);
         }
-        end(c);
+        check_and_free(c);
     }
 }
 
-/* A node has been cut off from the leader for so long that it is free to campaign. The follower
- * that both see restarts within its promise to the leader and is asked by the other for its vote:
- * it keeps its word, so the lease stays with one. `how` says what the restart has lost; then the
- * node is restarted again that many times. */
+/* Restarts a follower during its promise to the leader while a candidate requests its vote. The
+ * follower must keep the promise, or two leases would overlap. `how` selects the state lost in the
+ * restart, and `again` is the number of additional crashes. */
 static void restart_within_a_promise(enum sim_end how, int again)
 {
     int tried = 0;
     for (uint64_t seed = 1; seed <= 6 * SEEDS; seed++) {
         struct cluster_options o = cluster_defaults(seed);
-        o.datagrams = true; /* the question is there before a connection would be */
+        o.datagrams = true; /* Deliver vote requests without waiting for a connection. */
         struct cluster *c = start_with(&o);
-        /* Or the candidate would be refused for what it missed, whatever became of the promise. */
+        /* Keep the candidate's log current so that only the promise can deny it the vote. */
         sim_clients_stop(cluster_clients(c));
         assert_true(cluster_run(c, SECOND));
         uint32_t leader = cluster_leader(c);
@@ -330,7 +328,7 @@ static void restart_within_a_promise(enum sim_end how, int again)
         assert_true(cluster_run(c, 4 * ET));
         sim_clients_start(cluster_clients(c));
         if (cluster_leader(c) != leader) {
-            end(c); /* the bridge has changed sides */
+            check_and_free(c); /* Leadership has already moved. */
             continue;
         }
         cluster_isolate(c, leader);
@@ -346,31 +344,31 @@ static void restart_within_a_promise(enum sim_end how, int again)
             }
         }
         tried++;
-        end(c);
+        check_and_free(c);
     }
     assert_true(tried > 2 * SEEDS);
 }
 
-static void a_follower_restarted_within_a_promise_keeps_it(void **state)
+static void promise_survives_follower_restart(void **state)
 {
     (void)state;
     restart_within_a_promise(SIM_END_CRASH, 0);
 }
 
-static void a_follower_under_a_new_guardian_grants_nothing_at_first(void **state)
+static void follower_under_new_guardian_delays_voting(void **state)
 {
     (void)state;
     restart_within_a_promise(SIM_END_GUARDIAN, 0);
 }
 
-/* The silence of a new guardian is a promise too: it outlives a crash of the node within it. */
-static void a_crash_within_the_silence_of_a_new_guardian_does_not_end_it(void **state)
+/* The no-vote period under a new guardian must survive a node crash, like any promise. */
+static void voting_delay_survives_node_crash(void **state)
 {
     (void)state;
     restart_within_a_promise(SIM_END_GUARDIAN, 2);
 }
 
-static void a_planned_stop_hands_over_without_a_timeout(void **state)
+static void graceful_shutdown_transfers_leadership(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -383,13 +381,13 @@ static void a_planned_stop_hands_over_without_a_timeout(void **state)
         assert_int_equal(cluster_term(c), term + 1);
         assert_true(cluster_run(c, SECOND));
         assert_true(sim_process_down(cluster_host(c, leader)));
-        end(c);
+        check_and_free(c);
     }
 }
 
-/* The target stands still and the transfer is aborted: commands that came meanwhile go on at once,
- * under the same leader in a term that has a lease. */
-static void an_aborted_transfer_holds_up_no_command(void **state)
+/* The transfer to a paused node is aborted. Queued commands must then proceed under the same
+ * leader, in a new term with a lease. */
+static void commands_resume_after_aborted_transfer(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -410,13 +408,13 @@ static void an_aborted_transfer_holds_up_no_command(void **state)
         assert_int_equal(cluster_leader(c), leader);
         assert_int_equal(cluster_term(c), term + 1);
         assert_true(sim_clients_stats(cluster_clients(c))->sets_done > sets);
-        end(c);
+        check_and_free(c);
     }
 }
 
-/* ---- the simulation itself ------------------------------------------------------------------ */
+/* ---- Determinism ----------------------------------------------------------------------------- */
 
-static void the_same_seed_is_the_same_run(void **state)
+static void same_seed_gives_same_trace(void **state)
 {
     (void)state;
     uint64_t hashes[3];
@@ -433,24 +431,24 @@ static void the_same_seed_is_the_same_run(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(votes_and_acknowledgements_survive_a_host_crash),
-        cmocka_unit_test(unsynced_writes_lost_on_all_nodes_at_once),
-        cmocka_unit_test(a_failed_sync_ends_the_node_and_no_promise),
-        cmocka_unit_test(a_leader_whose_word_does_not_get_out_is_replaced),
-        cmocka_unit_test(a_node_that_sees_both_sides_of_a_cut_settles_it),
-        cmocka_unit_test(a_node_cut_off_for_long_disturbs_nobody),
-        cmocka_unit_test(a_node_that_rejoins_with_a_term_far_ahead_is_absorbed),
-        cmocka_unit_test(a_leader_paused_for_3_s_is_replaced_and_serves_no_stale_read),
-        cmocka_unit_test(a_leader_whose_disk_hangs_for_5_s_gives_way),
-        cmocka_unit_test(a_node_restarted_200_times_every_50_ms_does_no_harm),
-        cmocka_unit_test(a_dead_process_is_replaced_without_waiting_for_a_timeout),
-        cmocka_unit_test(a_replayed_certificate_unseats_nobody),
-        cmocka_unit_test(a_follower_restarted_within_a_promise_keeps_it),
-        cmocka_unit_test(a_follower_under_a_new_guardian_grants_nothing_at_first),
-        cmocka_unit_test(a_crash_within_the_silence_of_a_new_guardian_does_not_end_it),
-        cmocka_unit_test(a_planned_stop_hands_over_without_a_timeout),
-        cmocka_unit_test(an_aborted_transfer_holds_up_no_command),
-        cmocka_unit_test(the_same_seed_is_the_same_run),
+        cmocka_unit_test(votes_and_acknowledgments_survive_host_crash),
+        cmocka_unit_test(cluster_survives_simultaneous_power_loss),
+        cmocka_unit_test(failed_sync_loses_no_acknowledged_entry),
+        cmocka_unit_test(leader_that_cannot_send_is_replaced),
+        cmocka_unit_test(leadership_is_stable_in_partial_partition),
+        cmocka_unit_test(rejoining_node_does_not_disrupt_leader),
+        cmocka_unit_test(cluster_adopts_high_term_of_rejoining_node),
+        cmocka_unit_test(paused_leader_is_replaced_without_stale_reads),
+        cmocka_unit_test(leader_with_stalled_disk_is_replaced),
+        cmocka_unit_test(crash_looping_follower_does_not_block_writes),
+        cmocka_unit_test(crashed_leader_is_replaced_before_election_timeout),
+        cmocka_unit_test(replayed_exit_proof_is_ignored),
+        cmocka_unit_test(promise_survives_follower_restart),
+        cmocka_unit_test(follower_under_new_guardian_delays_voting),
+        cmocka_unit_test(voting_delay_survives_node_crash),
+        cmocka_unit_test(graceful_shutdown_transfers_leadership),
+        cmocka_unit_test(commands_resume_after_aborted_transfer),
+        cmocka_unit_test(same_seed_gives_same_trace),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,5 +1,5 @@
-/* Members come and go on a simulated cluster, under all invariants (sim/safety/safety.h): one at a time,
- * by way of a learner (thesis §4), and whoever has left, or has lost its disk, is refused. */
+/* Membership changes on a simulated cluster, with all invariants checked. Nodes join one at a time
+ * as learners (Raft thesis §4). Removed and wiped nodes are rejected. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -9,8 +9,8 @@
 
 #include <cmocka.h>
 
+#include "assert_safe.h"
 #include "sim/cluster.h"
-#include "sound.h"
 
 enum { SEEDS = 5, MS = 1000, SECOND = 1000 * MS, ET = 150 * MS, N4 = 3, N5 = 4 };
 
@@ -21,7 +21,7 @@ static struct cluster *start_with(const struct cluster_options *o)
     assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NO_HOST);
     sim_clients_start(cluster_clients(c));
     assert_true(cluster_await_progress(c, 5 * SECOND));
-    assert_true(cluster_run(c, SECOND)); /* and all connections are up */
+    assert_true(cluster_run(c, SECOND)); /* Let all nodes connect. */
     return c;
 }
 
@@ -34,13 +34,13 @@ static struct cluster *start(uint64_t seed, uint32_t nodes, uint32_t spares)
     return start_with(&o);
 }
 
-static void end(struct cluster *c)
+static void check_and_free(struct cluster *c)
 {
     cluster_heal(c);
     bool progress = cluster_await_progress(c, 10 * SECOND);
     sim_clients_stop(cluster_clients(c));
     bool agreement = progress && cluster_await_convergence(c, 10 * SECOND);
-    assert_sound(c);
+    assert_safe(c);
     assert_true(progress);
     assert_true(agreement);
     cluster_free(c);
@@ -59,7 +59,7 @@ static const struct node *node_of(struct cluster *c, uint32_t host)
     return sim_process_node(cluster_host(c, host));
 }
 
-/* Who votes, by the configuration of that host: "1 2 4". */
+/* Returns the voters in the host's configuration, such as "1 2 4". */
 static const char *voters(struct cluster *c, uint32_t host)
 {
     static char text[64];
@@ -78,9 +78,9 @@ static const char *voters(struct cluster *c, uint32_t host)
     return text;
 }
 
-/* ---- the plain way -------------------------------------------------------------------------- */
+/* ---- Adding members -------------------------------------------------------------------------- */
 
-static void a_new_server_learns_votes_and_leads(void **state)
+static void new_node_becomes_learner_voter_and_leader(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -95,11 +95,11 @@ static void a_new_server_learns_votes_and_leads(void **state)
         cluster_transfer(c, cluster_leader(c), N4);
         assert_true(cluster_run(c, SECOND));
         assert_int_equal(cluster_leader(c), N4);
-        end(c);
+        check_and_free(c);
     }
 }
 
-static void one_that_is_added_twice_is_added_once(void **state)
+static void add_and_promote_are_idempotent(void **state)
 {
     (void)state;
     struct cluster *c = start(1, 3, 1);
@@ -110,20 +110,20 @@ static void one_that_is_added_twice_is_added_once(void **state)
     assert_int_equal(node_members(node_of(c, cluster_leader(c)))->count, 4);
     assert_int_equal(change(c, CLUSTER_PROMOTE, N4), ERR_OK);
     assert_int_equal(change(c, CLUSTER_PROMOTE, N4), ERR_OK);
-    end(c);
+    check_and_free(c);
 }
 
-static void what_cannot_be_changed_is_rejected(void **state)
+static void invalid_changes_are_rejected(void **state)
 {
     (void)state;
     struct cluster *c = start(1, 1, 1);
     assert_int_equal(change(c, CLUSTER_PROMOTE, 1), ERR_NOT_FOUND);
     assert_int_equal(change(c, CLUSTER_REMOVE, 1), ERR_NOT_FOUND);
     assert_int_equal(change(c, CLUSTER_REMOVE, 0), ERR_INVALID); /* the only voter */
-    end(c);
+    check_and_free(c);
 }
 
-static void a_cluster_of_one_grows_to_five(void **state)
+static void cluster_of_one_grows_to_five(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -132,18 +132,18 @@ static void a_cluster_of_one_grows_to_five(void **state)
             assert_int_equal(change(c, CLUSTER_ADD, host), ERR_OK);
             assert_int_equal(change(c, CLUSTER_PROMOTE, host), ERR_OK);
         }
-        /* Two of five may go. */
+        /* Five voters tolerate two failures. */
         sim_process_terminate(cluster_host(c, cluster_leader(c)), SIM_END_HOST);
         assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NO_HOST);
         sim_process_terminate(cluster_host(c, cluster_leader(c)), SIM_END_HOST);
         assert_true(cluster_await_progress(c, 10 * SECOND));
         assert_string_equal(voters(c, cluster_leader(c)), "1 2 3 4 5");
         cluster_boot_all(c);
-        end(c);
+        check_and_free(c);
     }
 }
 
-static void any_member_takes_the_order(void **state)
+static void follower_forwards_change(void **state)
 {
     (void)state;
     struct cluster *c = start(2, 3, 1);
@@ -152,12 +152,12 @@ static void any_member_takes_the_order(void **state)
     assert_int_equal(cluster_change(c, follower, add), ERR_OK);
     assert_true(cluster_run(c, SECOND));
     assert_true(cluster_is_member(c, N4));
-    end(c);
+    check_and_free(c);
 }
 
-/* ---- leaving -------------------------------------------------------------------------------- */
+/* ---- Removing members ------------------------------------------------------------------------ */
 
-static void a_leader_that_removes_itself_gives_way(void **state)
+static void leader_steps_down_after_removing_itself(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -168,21 +168,21 @@ static void a_leader_that_removes_itself_gives_way(void **state)
         assert_true(cluster_leader(c) != leader);
         assert_true(cluster_leader(c) != CLUSTER_NO_HOST);
         assert_false(cluster_is_member(c, leader));
-        end(c);
+        check_and_free(c);
     }
 }
 
-/* Only the one that leaves has the entry that says so, and all start anew: it leads once more, for
- * who lacks the entry cannot. The other one knows nothing to be committed but the first
- * configuration, which this leader was not in, and answers it all the same. */
-static void one_that_leaves_is_replied_after_a_restart_of_all(void **state)
+/* Only the departing leader has its removal entry when both nodes restart, so it must be elected
+ * again. The other node must reply to it, although the only configuration it knows to be committed
+ * does not include that leader. */
+static void leader_removal_completes_after_full_restart(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
         struct cluster_options o = cluster_defaults(seed);
         o.nodes = 1;
         o.spares = 1;
-        o.raft.check_quorum = false; /* without an answer it would lead for ever */
+        o.raft.check_quorum = false; /* Without replies, the departing node would stay leader. */
         struct cluster *c = start_with(&o);
         assert_int_equal(change(c, CLUSTER_ADD, 1), ERR_OK);
         assert_int_equal(change(c, CLUSTER_PROMOTE, 1), ERR_OK);
@@ -201,12 +201,12 @@ static void one_that_leaves_is_replied_after_a_restart_of_all(void **state)
         assert_true(cluster_run(c, 5 * SECOND));
         assert_false(cluster_is_member(c, 1));
         assert_int_equal(cluster_leader(c), 0);
-        end(c);
+        check_and_free(c);
     }
 }
 
-/* It ends by itself, with the reason, and again when it is started; it disturbs nobody. */
-static void a_removed_server_is_rejected_when_it_returns(void **state)
+/* The removed node exits, also after a restart, and causes no election. */
+static void removed_server_is_rejected_when_it_returns(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -224,11 +224,11 @@ static void a_removed_server_is_rejected_when_it_returns(void **state)
         assert_true(sim_process_down(cluster_host(c, removed)));
         assert_int_equal(cluster_leader(c), leader);
         assert_int_equal(cluster_term(c), term);
-        end(c);
+        check_and_free(c);
     }
 }
 
-/* Under its old name and address, with another disk. */
+/* Restarts the host with an empty disk but the same name and address. */
 static void replace_disk(struct cluster *c, uint32_t host)
 {
     assert_true(sim_process_down(cluster_host(c, host)));
@@ -236,7 +236,7 @@ static void replace_disk(struct cluster *c, uint32_t host)
     sim_process_boot(cluster_host(c, host));
 }
 
-static void a_removed_server_comes_back_with_a_new_disk(void **state)
+static void removed_node_can_rejoin_with_new_disk(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -245,20 +245,20 @@ static void a_removed_server_comes_back_with_a_new_disk(void **state)
         assert_int_equal(change(c, CLUSTER_REMOVE, removed), ERR_OK);
         assert_true(cluster_run(c, 5 * SECOND));
         assert_int_equal(change(c, CLUSTER_ADD, removed), ERR_OK);
-        sim_process_boot(cluster_host(c, removed)); /* the old one is refused for ever */
+        sim_process_boot(cluster_host(c, removed)); /* The old identity stays rejected. */
         assert_true(cluster_run(c, 5 * SECOND));
         replace_disk(c, removed);
         assert_int_equal(change(c, CLUSTER_PROMOTE, removed), ERR_OK);
         assert_true(cluster_await_progress(c, 5 * SECOND));
         assert_int_equal(node_members(node_of(c, removed))->count, 3);
         assert_true(cluster_member(c, removed)->voter);
-        end(c);
+        check_and_free(c);
     }
 }
 
-/* A member whose disk was replaced has forgotten votes and entries: it is another one, and waits
- * until somebody says that it takes the old one's place. */
-static void a_new_disk_is_another_member(void **state)
+/* A wiped node has lost its votes and entries. It gets a new identity and waits for an operator to
+ * replace the old member. */
+static void wiped_node_has_new_identity(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -275,13 +275,13 @@ static void a_new_disk_is_another_member(void **state)
         assert_int_equal(change(c, CLUSTER_ADD, wiped), ERR_OK);
         assert_int_equal(change(c, CLUSTER_PROMOTE, wiped), ERR_OK);
         assert_null(node_wait_reason(sim_process_node(cluster_host(c, wiped))));
-        end(c);
+        check_and_free(c);
     }
 }
 
-/* ---- founding ------------------------------------------------------------------------------- */
+/* ---- Bootstrap ------------------------------------------------------------------------------- */
 
-static void a_cluster_is_founded_when_all_first_members_are_there(void **state)
+static void bootstrap_waits_for_all_initial_members(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -300,12 +300,12 @@ static void a_cluster_is_founded_when_all_first_members_are_there(void **state)
         assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NO_HOST);
         sim_clients_start(cluster_clients(c));
         assert_string_equal(voters(c, 2), "1 2 3");
-        end(c);
+        check_and_free(c);
     }
 }
 
-/* The founder has written down that there is a cluster, and dies before anybody has heard of it. */
-static void a_bootstrap_outlives_any_crash(void **state)
+/* Includes a crash after the initial configuration is durable but before it is replicated. */
+static void bootstrap_survives_crashes(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= 10 * SEEDS; seed++) {
@@ -321,11 +321,11 @@ static void a_bootstrap_outlives_any_crash(void **state)
         }
         assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NO_HOST);
         sim_clients_start(cluster_clients(c));
-        end(c);
+        check_and_free(c);
     }
 }
 
-static void new_disks_do_not_outvote_the_one_that_has_the_data(void **state)
+static void wiped_majority_cannot_elect_leader(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -347,9 +347,9 @@ static void new_disks_do_not_outvote_the_one_that_has_the_data(void **state)
     }
 }
 
-/* ---- while not all can hear of it ----------------------------------------------------------- */
+/* ---- Changes during partitions --------------------------------------------------------------- */
 
-static void a_change_that_no_majority_hears_of_is_undone(void **state)
+static void uncommitted_change_is_rolled_back(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -359,17 +359,17 @@ static void a_change_that_no_majority_hears_of_is_undone(void **state)
         const struct cluster_change add = {.kind = CLUSTER_ADD, .host = N4, .timeout_us = 100 * MS};
         assert_true(cluster_change(c, leader, add) != ERR_OK);
         assert_true(cluster_run(c, 2 * SECOND));
-        assert_false(cluster_is_member(c, N4)); /* as the others' leader has it */
+        assert_false(cluster_is_member(c, N4)); /* according to the new leader */
         sim_net_heal(cluster_net(c));
         assert_true(cluster_await_progress(c, 5 * SECOND));
         assert_int_equal(node_members(node_of(c, leader))->count, 3);
-        end(c);
+        check_and_free(c);
     }
 }
 
-/* Servers are added and removed while one old member is cut off: when it returns, it does not know
- * the leader, which was added meanwhile, nor does the removed one's word count. */
-static void a_member_that_missed_all_changes_finds_its_way_back(void **state)
+/* All other members are replaced while one member is isolated. On its return, it must follow a
+ * leader that is missing from its configuration. */
+static void member_that_missed_all_changes_catches_up(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -392,7 +392,7 @@ static void a_member_that_missed_all_changes_finds_its_way_back(void **state)
         sim_net_heal(cluster_net(c));
         assert_true(cluster_run(c, 5 * SECOND));
         assert_string_equal(voters(c, away), voters(c, N4));
-        end(c);
+        check_and_free(c);
     }
 }
 
@@ -404,7 +404,7 @@ static struct cluster *start_with_keys(uint64_t seed)
     return start_with(&o);
 }
 
-static void have_it_lead(struct cluster *c, uint32_t host)
+static void make_leader(struct cluster *c, uint32_t host)
 {
     for (int i = 0; i < 10 && cluster_leader(c) != host; i++) {
         cluster_transfer(c, cluster_await_leader(c, 5 * SECOND), host);
@@ -413,47 +413,47 @@ static void have_it_lead(struct cluster *c, uint32_t host)
     assert_int_equal(cluster_leader(c), host);
 }
 
-static void cut_off(struct cluster *c, uint32_t host, uint32_t other)
+static void cut_link(struct cluster *c, uint32_t host, uint32_t other)
 {
     sim_net_cut(cluster_net(c), host, other, true);
     sim_net_cut(cluster_net(c), other, host, true);
 }
 
-/* With keys somebody must be left whom it knows: that one tells it of the others, when they reach
- * each other again, or at once if they still do. */
-static void a_member_that_was_away_learns_new_keys(void **state)
+/* With authentication, at least one known peer must remain. That peer announces the new members'
+ * keys as soon as it is reachable. */
+static void partitioned_member_learns_new_keys(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
         struct cluster *c = start_with_keys(seed);
         uint32_t leader = cluster_leader(c), away = (leader + 1) % 3, known = (leader + 2) % 3;
-        cut_off(c, away, leader);
-        cut_off(c, away, N4);
-        cut_off(c, away, N5);
+        cut_link(c, away, leader);
+        cut_link(c, away, N4);
+        cut_link(c, away, N5);
         if (seed % 2 == 0) {
-            cut_off(c, away, known);
+            cut_link(c, away, known);
         }
         assert_int_equal(change(c, CLUSTER_ADD, N4), ERR_OK);
         assert_int_equal(change(c, CLUSTER_PROMOTE, N4), ERR_OK);
         assert_int_equal(change(c, CLUSTER_ADD, N5), ERR_OK);
         assert_int_equal(change(c, CLUSTER_PROMOTE, N5), ERR_OK);
-        have_it_lead(c, N4);
+        make_leader(c, N4);
         assert_int_equal(change(c, CLUSTER_REMOVE, leader), ERR_OK);
         sim_net_heal(cluster_net(c));
         assert_true(cluster_run(c, 5 * SECOND));
         assert_string_equal(voters(c, away), voters(c, N4));
-        end(c);
+        check_and_free(c);
     }
 }
 
-/* What it is told first names the first members, of whom none is left. */
-static void a_joiner_knows_the_keys_of_those_who_let_it_in(void **state)
+/* The first configuration in the log lists only members that have since been removed. */
+static void joiner_trusts_current_member_keys(void **state)
 {
     (void)state;
     struct cluster *c = start_with_keys(1);
     assert_int_equal(change(c, CLUSTER_ADD, N4), ERR_OK);
     assert_int_equal(change(c, CLUSTER_PROMOTE, N4), ERR_OK);
-    have_it_lead(c, N4);
+    make_leader(c, N4);
     for (uint32_t i = 0; i < 3; i++) {
         assert_int_equal(change(c, CLUSTER_REMOVE, i), ERR_OK);
     }
@@ -462,10 +462,10 @@ static void a_joiner_knows_the_keys_of_those_who_let_it_in(void **state)
     replace_disk(c, N5);
     assert_int_equal(change(c, CLUSTER_ADD, N5), ERR_OK);
     assert_int_equal(change(c, CLUSTER_PROMOTE, N5), ERR_OK);
-    end(c);
+    check_and_free(c);
 }
 
-static void a_learner_that_lags_is_promoted_when_it_has_caught_up(void **state)
+static void learner_that_lags_is_promoted_when_it_has_caught_up(void **state)
 {
     (void)state;
     struct cluster_options o = cluster_defaults(4);
@@ -480,30 +480,30 @@ static void a_learner_that_lags_is_promoted_when_it_has_caught_up(void **state)
     assert_int_equal(cluster_change(c, cluster_leader(c), promote), ERR_TIMEOUT);
     sim_net_heal(cluster_net(c));
     assert_int_equal(change(c, CLUSTER_PROMOTE, N4), ERR_OK);
-    end(c);
+    check_and_free(c);
 }
 
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_new_server_learns_votes_and_leads),
-        cmocka_unit_test(one_that_is_added_twice_is_added_once),
-        cmocka_unit_test(what_cannot_be_changed_is_rejected),
-        cmocka_unit_test(a_cluster_of_one_grows_to_five),
-        cmocka_unit_test(any_member_takes_the_order),
-        cmocka_unit_test(a_leader_that_removes_itself_gives_way),
-        cmocka_unit_test(one_that_leaves_is_replied_after_a_restart_of_all),
-        cmocka_unit_test(a_removed_server_is_rejected_when_it_returns),
-        cmocka_unit_test(a_removed_server_comes_back_with_a_new_disk),
-        cmocka_unit_test(a_new_disk_is_another_member),
-        cmocka_unit_test(a_cluster_is_founded_when_all_first_members_are_there),
-        cmocka_unit_test(a_bootstrap_outlives_any_crash),
-        cmocka_unit_test(new_disks_do_not_outvote_the_one_that_has_the_data),
-        cmocka_unit_test(a_change_that_no_majority_hears_of_is_undone),
-        cmocka_unit_test(a_member_that_missed_all_changes_finds_its_way_back),
-        cmocka_unit_test(a_member_that_was_away_learns_new_keys),
-        cmocka_unit_test(a_joiner_knows_the_keys_of_those_who_let_it_in),
-        cmocka_unit_test(a_learner_that_lags_is_promoted_when_it_has_caught_up),
+        cmocka_unit_test(new_node_becomes_learner_voter_and_leader),
+        cmocka_unit_test(add_and_promote_are_idempotent),
+        cmocka_unit_test(invalid_changes_are_rejected),
+        cmocka_unit_test(cluster_of_one_grows_to_five),
+        cmocka_unit_test(follower_forwards_change),
+        cmocka_unit_test(leader_steps_down_after_removing_itself),
+        cmocka_unit_test(leader_removal_completes_after_full_restart),
+        cmocka_unit_test(removed_server_is_rejected_when_it_returns),
+        cmocka_unit_test(removed_node_can_rejoin_with_new_disk),
+        cmocka_unit_test(wiped_node_has_new_identity),
+        cmocka_unit_test(bootstrap_waits_for_all_initial_members),
+        cmocka_unit_test(bootstrap_survives_crashes),
+        cmocka_unit_test(wiped_majority_cannot_elect_leader),
+        cmocka_unit_test(uncommitted_change_is_rolled_back),
+        cmocka_unit_test(member_that_missed_all_changes_catches_up),
+        cmocka_unit_test(partitioned_member_learns_new_keys),
+        cmocka_unit_test(joiner_trusts_current_member_keys),
+        cmocka_unit_test(learner_that_lags_is_promoted_when_it_has_caught_up),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,4 +1,4 @@
-/* What the simulated network promises its hosts, and what it does not. */
+/* Tests the delivery guarantees and fault injection of the simulated network. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -13,9 +13,9 @@
 enum { HOSTS = 3, FRAMES = 500, SECOND = 1000000 };
 
 struct host {
-    uint32_t received[FRAMES * 3]; /* numbers in the frames, as they came */
+    uint32_t received[FRAMES * 3]; /* frame numbers in arrival order */
     uint32_t received_count;
-    uint32_t ups, downs, certificates;
+    uint32_t ups, downs, exit_proofs;
 };
 
 struct fixture {
@@ -46,11 +46,11 @@ static void on_down(void *ctx, uint32_t to)
     ((struct host *)ctx)->downs++;
 }
 
-static bool on_certificate(void *ctx, uint32_t dead, const uint8_t revealed[SIM_INCARNATION_BYTES])
+static bool on_exit_proof(void *ctx, uint32_t dead, const uint8_t revealed[SIM_INCARNATION_BYTES])
 {
     (void)dead;
     (void)revealed;
-    ((struct host *)ctx)->certificates++;
+    ((struct host *)ctx)->exit_proofs++;
     return true;
 }
 
@@ -78,7 +78,7 @@ static void open_fixture(struct fixture *f, bool datagrams, struct sim_net_rule 
                                                    .frame = on_frame,
                                                    .up = on_up,
                                                    .down = on_down,
-                                                   .exit_proof = on_certificate});
+                                                   .exit_proof = on_exit_proof});
         start_process(f, i);
     }
     world_run_until(f->w, SECOND);
@@ -104,7 +104,7 @@ static void send_number(struct fixture *f, uint32_t from, uint32_t to, uint32_t 
 
 static const struct sim_net_rule jittery = {.latency = {.min_us = 100, .max_us = 50000}};
 
-static void a_connection_keeps_the_order_across_a_short_cut(void **state)
+static void connection_keeps_order_across_short_cut(void **state)
 {
     (void)state;
     struct fixture f;
@@ -128,7 +128,7 @@ static void a_connection_keeps_the_order_across_a_short_cut(void **state)
     close_fixture(&f);
 }
 
-static void a_long_cut_breaks_the_connection_and_the_sender_hears_of_it(void **state)
+static void long_cut_breaks_connection_and_notifies_sender(void **state)
 {
     (void)state;
     struct fixture f;
@@ -149,7 +149,7 @@ static void a_long_cut_breaks_the_connection_and_the_sender_hears_of_it(void **s
     close_fixture(&f);
 }
 
-static void one_way_cuts_are_one_way(void **state)
+static void cut_affects_one_direction(void **state)
 {
     (void)state;
     struct fixture f;
@@ -163,7 +163,7 @@ static void one_way_cuts_are_one_way(void **state)
     close_fixture(&f);
 }
 
-static void a_new_process_gets_no_frame_of_an_old_connection(void **state)
+static void new_process_gets_no_frame_of_old_connection(void **state)
 {
     (void)state;
     struct fixture f;
@@ -178,7 +178,7 @@ static void a_new_process_gets_no_frame_of_an_old_connection(void **state)
     close_fixture(&f);
 }
 
-static void datagrams_are_lost_doubled_and_overtaken(void **state)
+static void datagrams_are_lost_duplicated_and_reordered(void **state)
 {
     (void)state;
     struct fixture f;
@@ -210,7 +210,7 @@ static void datagrams_are_lost_doubled_and_overtaken(void **state)
     close_fixture(&f);
 }
 
-static void a_certificate_waits_for_a_cut_to_heal(void **state)
+static void exit_proof_is_delivered_after_cut_heals(void **state)
 {
     (void)state;
     struct fixture f;
@@ -220,15 +220,15 @@ static void a_certificate_waits_for_a_cut_to_heal(void **state)
     sim_net_send_exit_proof(f.net, 0, 1, revealed, 5 * SECOND);
     sim_net_send_exit_proof(f.net, 0, 2, revealed, 5 * SECOND);
     run(&f, SECOND);
-    assert_int_equal(f.hosts[1].certificates, 0);
-    assert_int_equal(f.hosts[2].certificates, 1);
+    assert_int_equal(f.hosts[1].exit_proofs, 0);
+    assert_int_equal(f.hosts[2].exit_proofs, 1);
     sim_net_heal(f.net);
     run(&f, SECOND);
-    assert_int_equal(f.hosts[1].certificates, 1);
+    assert_int_equal(f.hosts[1].exit_proofs, 1);
     close_fixture(&f);
 }
 
-/* A frame with the head of a Raft message; fixture's hosts read no further. */
+/* Sends a frame that contains only a Raft message header. */
 static void send_message(struct fixture *f, uint32_t from, uint32_t to, enum raft_message_type type)
 {
     const uint8_t head[4] = {0x9b, (uint8_t)(RAFT_WIRE_TYPE_BASE + type)};
@@ -237,7 +237,7 @@ static void send_message(struct fixture *f, uint32_t from, uint32_t to, enum raf
     slice_close(&frame);
 }
 
-static void a_drop_takes_its_type_on_its_path_and_so_many(void **state)
+static void drop_rule_honors_type_link_and_count(void **state)
 {
     (void)state;
     struct fixture f;
@@ -263,7 +263,7 @@ static void a_drop_takes_its_type_on_its_path_and_so_many(void **state)
     close_fixture(&f);
 }
 
-static void of_replies_alone_half_are_lost_until_all_is_healed(void **state)
+static void probabilistic_drop_applies_until_healed(void **state)
 {
     (void)state;
     struct fixture f;
@@ -286,7 +286,7 @@ static void of_replies_alone_half_are_lost_until_all_is_healed(void **state)
     close_fixture(&f);
 }
 
-static void kinds_of_frames_have_names(void **state)
+static void frame_types_are_found_by_name(void **state)
 {
     (void)state;
     for (enum sim_frame type = SIM_FRAME_RAFT; type < SIM_FRAME_COUNT; type++) {
@@ -301,15 +301,15 @@ static void kinds_of_frames_have_names(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_connection_keeps_the_order_across_a_short_cut),
-        cmocka_unit_test(a_long_cut_breaks_the_connection_and_the_sender_hears_of_it),
-        cmocka_unit_test(one_way_cuts_are_one_way),
-        cmocka_unit_test(a_new_process_gets_no_frame_of_an_old_connection),
-        cmocka_unit_test(datagrams_are_lost_doubled_and_overtaken),
-        cmocka_unit_test(a_certificate_waits_for_a_cut_to_heal),
-        cmocka_unit_test(a_drop_takes_its_type_on_its_path_and_so_many),
-        cmocka_unit_test(of_replies_alone_half_are_lost_until_all_is_healed),
-        cmocka_unit_test(kinds_of_frames_have_names),
+        cmocka_unit_test(connection_keeps_order_across_short_cut),
+        cmocka_unit_test(long_cut_breaks_connection_and_notifies_sender),
+        cmocka_unit_test(cut_affects_one_direction),
+        cmocka_unit_test(new_process_gets_no_frame_of_old_connection),
+        cmocka_unit_test(datagrams_are_lost_duplicated_and_reordered),
+        cmocka_unit_test(exit_proof_is_delivered_after_cut_heals),
+        cmocka_unit_test(drop_rule_honors_type_link_and_count),
+        cmocka_unit_test(probabilistic_drop_applies_until_healed),
+        cmocka_unit_test(frame_types_are_found_by_name),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

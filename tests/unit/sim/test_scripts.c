@@ -1,5 +1,4 @@
-/* Users' scripts inside simulated processes: on the host's clock, as deaf as the process is dead,
- * as busy as they are, and the same in every run of a seed. */
+/* Tests scripts in simulated processes: host clocks, crashes, pauses, CPU time and determinism. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -12,9 +11,9 @@
 
 #include <cmocka.h>
 
+#include "assert_safe.h"
 #include "sim/cluster.h"
 #include "sim/sim_programs.h"
-#include "sound.h"
 #include "wire/reader.h"
 
 enum { MS = 1000, SECOND = 1000 * MS };
@@ -38,7 +37,8 @@ static struct cluster *start_source(uint64_t seed, const char *source)
     return start(&o, &app, 1);
 }
 
-/* Events of this name, of one host or of all (CLUSTER_NO_HOST), from the number on. */
+/* Counts events with this name from position `from`, on one host or on all hosts
+ * (CLUSTER_NO_HOST). */
 static uint64_t count_events(const struct cluster *c, uint64_t from, uint32_t host,
                              const char *name)
 {
@@ -51,7 +51,8 @@ static uint64_t count_events(const struct cluster *c, uint64_t from, uint32_t ho
     return count;
 }
 
-/* The integer in a field of the payload of the last event of this name: of mk.emit. */
+/* Returns an integer payload field of the host's last mk.emit event with this name, or
+ * UINT64_MAX. */
 static uint64_t last_field(const struct cluster *c, uint32_t host, const char *name,
                            const char *field)
 {
@@ -76,7 +77,7 @@ static uint64_t last_field(const struct cluster *c, uint32_t host, const char *n
     return UINT64_MAX;
 }
 
-/* ---- the whole way --------------------------------------------------------------------------- */
+/* ---- Script lifecycle ------------------------------------------------------------------------ */
 
 static const char worker[] =
     "local mk = require 'moonkeeper'\n"
@@ -106,12 +107,12 @@ static void leader_only_work_moves_with_leadership(void **state)
     assert_true(cluster_run(c, 2 * SECOND));
     uint32_t next = cluster_leader(c);
     assert_int_equal(count_events(c, mark, next, "work.began"), 1);
-    assert_sound(c);
+    assert_safe(c);
     assert_true(safety_stats(cluster_safety(c))->leader_slices > 50);
     cluster_free(c);
 }
 
-static void a_crash_runs_nothing_and_a_planned_stop_runs_shutdown_hooks(void **state)
+static void shutdown_hooks_run_only_on_graceful_shutdown(void **state)
 {
     (void)state;
     struct cluster *c = start_source(
@@ -136,7 +137,7 @@ static void a_crash_runs_nothing_and_a_planned_stop_runs_shutdown_hooks(void **s
     cluster_free(c);
 }
 
-static void a_script_begins_anew_with_each_process_and_rests_with_a_paused_one(void **state)
+static void script_pauses_and_restarts_with_its_process(void **state)
 {
     (void)state;
     struct cluster *c = start_source(
@@ -161,7 +162,7 @@ static void a_script_begins_anew_with_each_process_and_rests_with_a_paused_one(v
     cluster_free(c);
 }
 
-static void scripts_see_the_clock_of_their_host(void **state)
+static void scripts_see_clock_of_their_host(void **state)
 {
     (void)state;
     struct cluster_options o = cluster_defaults(3);
@@ -186,7 +187,7 @@ static void scripts_see_the_clock_of_their_host(void **state)
     cluster_free(c);
 }
 
-static void a_script_that_spins_delays_scripts_and_nothing_else(void **state)
+static void busy_script_does_not_disturb_raft(void **state)
 {
     (void)state;
     struct cluster *c =
@@ -205,11 +206,11 @@ static void a_script_that_spins_delays_scripts_and_nothing_else(void **state)
         assert_in_range(count_events(c, mark, host, "my.tick"), 150, 200);
     }
     assert_int_equal(cluster_term(c), term);
-    assert_sound(c);
+    assert_safe(c);
     cluster_free(c);
 }
 
-static void what_scripts_run_log_and_throw_is_on_the_timeline(void **state)
+static void timeline_shows_script_activity(void **state)
 {
     (void)state;
     struct cluster *c = start_source(
@@ -223,14 +224,14 @@ static void what_scripts_run_log_and_throw_is_on_the_timeline(void **state)
     safety_fail(cluster_safety(c), 0, "test", "show the timeline");
     struct buffer text = {0};
     cluster_report(c, &text);
-    assert_non_null(strstr(buffer_text(&text), "script: runs greet me"));
+    assert_non_null(strstr(buffer_text(&text), "script: exec greet me"));
     assert_non_null(strstr(buffer_text(&text), "script: warn  look here"));
     assert_non_null(strstr(buffer_text(&text), "app.lua:3: oh no"));
     buffer_close(&text);
     cluster_free(c);
 }
 
-static void a_script_that_does_not_load_is_reported(void **state)
+static void script_that_does_not_load_is_reported(void **state)
 {
     (void)state;
     struct cluster_options o = cluster_defaults(1);
@@ -246,7 +247,7 @@ static void a_script_that_does_not_load_is_reported(void **state)
     cluster_free(c);
 }
 
-/* ---- evaluation ------------------------------------------------------------------------------ */
+/* ---- Evaluation ------------------------------------------------------------------------------ */
 
 struct reply {
     uint32_t calls;
@@ -264,19 +265,19 @@ static void on_reply(void *ctx, enum err err, const char *message, struct bytes 
     buffer_add_bytes(&a->results, results);
 }
 
-static void lua_is_evaluated_inside_a_node(void **state)
+static void lua_is_evaluated_inside_node(void **state)
 {
     (void)state;
     struct cluster_options o = cluster_defaults(4);
     o.evals = true;
     struct cluster *c = start(&o, NULL, 0);
     struct reply a = {0};
-    const struct script_eval ask = {
+    const struct script_eval eval = {
         .source = bytes_of_string("mk.task.sleep(50) return mk.raft.status().role, mk.info().id"),
         .done = on_reply,
         .ctx = &a};
     uint32_t leader = cluster_leader(c);
-    assert_true(sim_process_eval(cluster_host(c, leader), &ask));
+    assert_true(sim_process_eval(cluster_host(c, leader), &eval));
     assert_true(cluster_run(c, 40 * MS));
     assert_int_equal(a.calls, 0);
     assert_true(cluster_run(c, 40 * MS));
@@ -289,19 +290,20 @@ static void lua_is_evaluated_inside_a_node(void **state)
     assert_int_equal(reader_end(&r), ERR_OK);
     buffer_clear(&a.results);
 
-    assert_true(sim_process_eval(cluster_host(c, leader), &ask));
+    assert_true(sim_process_eval(cluster_host(c, leader), &eval));
     sim_process_terminate(cluster_host(c, leader), SIM_END_CRASH);
     assert_int_equal(a.calls, 2);
     assert_int_equal(a.err, ERR_SHUTDOWN);
-    assert_false(sim_process_eval(cluster_host(c, leader), &ask));
+    assert_false(sim_process_eval(cluster_host(c, leader), &eval));
     buffer_close(&a.results);
     cluster_free(c);
 }
 
-/* ---- determinism ----------------------------------------------------------------------------- */
+/* ---- Determinism ----------------------------------------------------------------------------- */
 
-/* Whatever differs between processes: string hashes, addresses, the order in tables. */
-static const char fickle[] =
+/* Exercises behavior that could differ between processes: string hashes, addresses and table
+ * order. */
+static const char determinism_probe[] =
     "local mk = require 'moonkeeper'\n"
     "local t = {}\n"
     "for i = 1, 100 do t['key' .. math.random(1000000)] = i t[i * 7] = 'x' end\n"
@@ -316,9 +318,9 @@ static const char fickle[] =
     "  while true do mk.kv.set('k', 'v' .. math.random(0)) mk.task.sleep(15) end\n"
     "end)\n";
 
-static uint64_t hash_of_a_run(uint64_t seed)
+static uint64_t run_and_hash(uint64_t seed)
 {
-    struct cluster *c = start_source(seed, fickle);
+    struct cluster *c = start_source(seed, determinism_probe);
     sim_clients_start(cluster_clients(c));
     cluster_run(c, SECOND);
     sim_process_terminate(cluster_host(c, cluster_leader(c)), SIM_END_CRASH);
@@ -328,7 +330,7 @@ static uint64_t hash_of_a_run(uint64_t seed)
     return hash;
 }
 
-/* In a process of its own, with other addresses: argv[0] is run again. */
+/* argv[0], which is executed again to get a different address space layout. */
 static const char *program;
 
 static uint64_t hash_in_another_process(uint64_t seed)
@@ -358,16 +360,17 @@ static uint64_t hash_in_another_process(uint64_t seed)
     return strtoull(text, NULL, 16);
 }
 
-static void the_same_seed_is_the_same_run_in_every_process(void **state)
+static void same_seed_gives_same_trace_across_processes(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= 5; seed++) {
-        uint64_t here = hash_of_a_run(seed);
+        uint64_t here = run_and_hash(seed);
         for (int i = 0; i < 2; i++) {
             uint64_t there = hash_in_another_process(seed);
             if (here != there) {
-                fail_msg("seed %llu: %016llx here, %016llx there", (unsigned long long)seed,
-                         (unsigned long long)here, (unsigned long long)there);
+                fail_msg("seed %llu: hash %016llx in the parent, %016llx in the child",
+                         (unsigned long long)seed, (unsigned long long)here,
+                         (unsigned long long)there);
             }
         }
     }
@@ -376,20 +379,20 @@ static void the_same_seed_is_the_same_run_in_every_process(void **state)
 int main(int argc, char **argv)
 {
     if (argc == 3 && strcmp(argv[1], "--hash") == 0) {
-        printf("%016llx\n", (unsigned long long)hash_of_a_run(strtoull(argv[2], NULL, 10)));
+        printf("%016llx\n", (unsigned long long)run_and_hash(strtoull(argv[2], NULL, 10)));
         return 0;
     }
     program = argv[0];
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(leader_only_work_moves_with_leadership),
-        cmocka_unit_test(a_crash_runs_nothing_and_a_planned_stop_runs_shutdown_hooks),
-        cmocka_unit_test(a_script_begins_anew_with_each_process_and_rests_with_a_paused_one),
-        cmocka_unit_test(scripts_see_the_clock_of_their_host),
-        cmocka_unit_test(a_script_that_spins_delays_scripts_and_nothing_else),
-        cmocka_unit_test(what_scripts_run_log_and_throw_is_on_the_timeline),
-        cmocka_unit_test(a_script_that_does_not_load_is_reported),
-        cmocka_unit_test(lua_is_evaluated_inside_a_node),
-        cmocka_unit_test(the_same_seed_is_the_same_run_in_every_process),
+        cmocka_unit_test(shutdown_hooks_run_only_on_graceful_shutdown),
+        cmocka_unit_test(script_pauses_and_restarts_with_its_process),
+        cmocka_unit_test(scripts_see_clock_of_their_host),
+        cmocka_unit_test(busy_script_does_not_disturb_raft),
+        cmocka_unit_test(timeline_shows_script_activity),
+        cmocka_unit_test(script_that_does_not_load_is_reported),
+        cmocka_unit_test(lua_is_evaluated_inside_node),
+        cmocka_unit_test(same_seed_gives_same_trace_across_processes),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

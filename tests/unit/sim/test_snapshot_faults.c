@@ -1,19 +1,19 @@
-/* Snapshots under faults of hosts and disks, at every step of taking and of installing one. */
+/* Injects host and disk faults at every step of saving and installing a snapshot. */
 #include "snapshots.h"
 
-/* MK_STRIDE=4: every fourth of the steps at which something fails, for sanitizers; what a step does
- * to the data is seen without them. It is not to be divided by 3: seeds take turns. */
+/* Returns MK_STRIDE, which lets slow sanitizer builds test only every n-th step. It must not be a
+ * multiple of 3, because the seed is the step modulo 3. */
 static uint64_t stride(void)
 {
     const char *text = getenv("MK_STRIDE");
     return text != NULL ? strtoull(text, NULL, 10) : 1;
 }
 
-/* ---- crashes -------------------------------------------------------------------------------- */
+/* ---- Crashes --------------------------------------------------------------------------------- */
 
-/* Lets the world go on until the host has begun so many jobs of its disk. False: it has installed a
- * snapshot before that. */
-static bool until_job(struct cluster *c, uint32_t host, uint64_t job)
+/* Runs until the host has started `job` disk jobs. Returns false if a snapshot is installed
+ * first. */
+static bool run_until_job(struct cluster *c, uint32_t host, uint64_t job)
 {
     uint64_t installed = installs(c);
     uint64_t until_us = world_now_us(cluster_world(c)) + 20 * SECOND;
@@ -23,38 +23,38 @@ static bool until_job(struct cluster *c, uint32_t host, uint64_t job)
     return installs(c) == installed;
 }
 
-/* At each job that the disk of a follower has to do from the first chunk to the new log. */
+/* Crashes a follower at each disk job from the first chunk to the log reset. */
 static void crash_at_each_job_of_an_install(enum sim_end how)
 {
     uint64_t at = 1;
     for (bool during = true; during; at += stride()) {
         struct cluster_options o = options(at % 3 + 1);
         struct cluster *c = start(&o);
-        uint32_t victim = come_back_late(c);
-        during = until_job(c, victim, jobs(c, victim) + at);
+        uint32_t victim = restart_lagging_follower(c);
+        during = run_until_job(c, victim, jobs(c, victim) + at);
         if (during) {
             sim_process_terminate(cluster_host(c, victim), how);
             cluster_boot_all(c);
             assert_true(cluster_run(c, 100 * MS));
         }
-        end(c);
+        check_and_free(c);
     }
     assert_true(at > 12);
 }
 
-static void power_lost_at_any_step_of_an_install_loses_nothing(void **state)
+static void install_survives_power_loss_at_any_step(void **state)
 {
     (void)state;
     crash_at_each_job_of_an_install(SIM_END_HOST);
 }
 
-static void a_crash_at_any_step_of_an_install_loses_nothing(void **state)
+static void install_survives_crash_at_any_step(void **state)
 {
     (void)state;
     crash_at_each_job_of_an_install(SIM_END_CRASH);
 }
 
-/* The leader takes a snapshot about every fifty jobs of its disk, and cuts its log behind it. */
+/* The leader saves a snapshot and compacts its log about every 50 disk jobs. */
 static void crash_at_each_job_of_a_save(enum sim_end how)
 {
     for (uint64_t at = how == SIM_END_HOST ? 1 : 2; at <= 60; at += 4 * stride()) {
@@ -62,8 +62,8 @@ static void crash_at_each_job_of_a_save(enum sim_end how)
         struct cluster *c = start(&o);
         uint32_t leader = cluster_leader(c);
         uint64_t until_us = world_now_us(cluster_world(c)) + 20 * SECOND;
-        uint64_t taken = events_of(c, leader, "snapshot");
-        while (events_of(c, leader, "snapshot") == taken) {
+        uint64_t taken = count_events(c, leader, "snapshot");
+        while (count_events(c, leader, "snapshot") == taken) {
             assert_true(world_step(cluster_world(c), until_us));
         }
         uint64_t job = jobs(c, leader) + at;
@@ -72,23 +72,23 @@ static void crash_at_each_job_of_a_save(enum sim_end how)
         }
         sim_process_terminate(cluster_host(c, leader), how);
         cluster_boot_all(c);
-        end(c);
+        check_and_free(c);
     }
 }
 
-static void power_lost_at_any_step_of_a_save_loses_nothing(void **state)
+static void save_survives_power_loss_at_any_step(void **state)
 {
     (void)state;
     crash_at_each_job_of_a_save(SIM_END_HOST);
 }
 
-static void a_crash_at_any_step_of_a_save_loses_nothing(void **state)
+static void save_survives_crash_at_any_step(void **state)
 {
     (void)state;
     crash_at_each_job_of_a_save(SIM_END_CRASH);
 }
 
-/* ---- disks that refuse ---------------------------------------------------------------------- */
+/* ---- Disk errors ----------------------------------------------------------------------------- */
 
 static const unsigned changes =
     SIM_FS_WRITE | SIM_FS_SYNC | SIM_FS_ALLOCATE | SIM_FS_NAMES | SIM_FS_SYNC_DIR;
@@ -98,30 +98,30 @@ struct trial {
     uint64_t installed;
 };
 
-static bool is_decided(struct cluster *c, void *arg)
+static bool has_installed_or_exited(struct cluster *c, void *arg)
 {
     const struct trial *x = arg;
     return installs(c) > x->installed || sim_process_down(cluster_host(c, x->victim));
 }
 
-/* The nth operation of the disk of a follower fails, from the first chunk on. False: it had
- * installed the snapshot before that. */
+/* Fails a follower's nth disk operation during an installation. Returns false when no later
+ * operation needs testing. */
 static bool fail_in_install(uint64_t nth, unsigned kinds, enum err err)
 {
     struct cluster_options o = options(nth % 3 + 1);
     struct cluster *c = start(&o);
-    uint32_t victim = come_back_late(c);
+    uint32_t victim = restart_lagging_follower(c);
     sim_fs_fail(sim_process_disk(cluster_host(c, victim)), kinds, nth, err);
     struct trial x = {.victim = victim, .installed = installs(c)};
-    assert_true(until(c, is_decided, &x, 20 * SECOND));
+    assert_true(run_until(c, has_installed_or_exited, &x, 20 * SECOND));
     bool failed = sim_process_down(cluster_host(c, victim));
-    assert_true(err == ERR_IO || !failed); /* what is full now may have room later */
-    end(c);
+    assert_true(err == ERR_IO || !failed); /* A full disk is not fatal. */
+    check_and_free(c);
     return err == ERR_IO ? failed : nth < 60;
 }
 
-/* A node whose disk fails ends, and holds nothing that it has not: at each operation. */
-static void a_disk_that_fails_at_any_step_of_an_install_loses_nothing(void **state)
+/* The node must exit on an I/O error without acknowledging data that it has not stored. */
+static void install_survives_io_error_at_any_step(void **state)
 {
     (void)state;
     uint64_t nth = 1;
@@ -131,7 +131,7 @@ static void a_disk_that_fails_at_any_step_of_an_install_loses_nothing(void **sta
     assert_true(nth > 20);
 }
 
-static void no_space_at_any_step_of_an_install_is_survived(void **state)
+static void install_survives_enospc_at_any_step(void **state)
 {
     (void)state;
     const unsigned kinds = SIM_FS_WRITE | SIM_FS_ALLOCATE | SIM_FS_NAMES;
@@ -139,7 +139,7 @@ static void no_space_at_any_step_of_an_install_is_survived(void **state)
     }
 }
 
-/* True: the leader ended. */
+/* Fails the leader's nth disk operation. Returns true if the leader exited. */
 static bool fail_in_save(uint64_t nth, unsigned kinds, enum err err)
 {
     struct cluster_options o = options(nth % 3 + 1);
@@ -149,12 +149,12 @@ static bool fail_in_save(uint64_t nth, unsigned kinds, enum err err)
     assert_true(cluster_run(c, SECOND));
     bool ended = sim_process_down(cluster_host(c, leader));
     assert_true(err == ERR_IO || !ended);
-    end(c);
+    check_and_free(c);
     return ended;
 }
 
-/* Only the removal of a snapshot that is not needed any more may fail and be tried again. */
-static void a_disk_that_fails_at_any_step_of_a_save_loses_nothing(void **state)
+/* The only nonfatal I/O error is a failure to delete an obsolete snapshot. */
+static void save_survives_io_error_at_any_step(void **state)
 {
     (void)state;
     int ended = 0;
@@ -164,7 +164,7 @@ static void a_disk_that_fails_at_any_step_of_a_save_loses_nothing(void **state)
     assert_in_range(ended, 18, 20);
 }
 
-static void no_space_at_any_step_of_a_save_is_survived(void **state)
+static void save_survives_enospc_at_any_step(void **state)
 {
     (void)state;
     for (uint64_t nth = 1; nth <= 60; nth += 4 * stride()) {
@@ -172,14 +172,13 @@ static void no_space_at_any_step_of_a_save_is_survived(void **state)
     }
 }
 
-/* A disk that stays full: the follower waits for room, and has all of it when there is some. */
-static void a_snapshot_waits_for_room_on_a_full_disk(void **state)
+static void install_waits_for_free_space(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= 5; seed++) {
         struct cluster_options o = options(seed);
         struct cluster *c = start(&o);
-        uint32_t victim = come_back_late(c);
+        uint32_t victim = restart_lagging_follower(c);
         struct sim_fs *disk = sim_process_disk(cluster_host(c, victim));
         sim_fs_set_capacity(disk, sim_fs_used_bytes(disk) + 700 * seed);
         uint64_t installed = installs(c);
@@ -187,19 +186,19 @@ static void a_snapshot_waits_for_room_on_a_full_disk(void **state)
         assert_int_equal(installs(c), installed);
         assert_false(sim_process_down(cluster_host(c, victim)));
         sim_fs_set_capacity(disk, UINT64_MAX);
-        assert_true(cluster_run(c, 11 * SECOND)); /* it is asked again every ten seconds at least */
+        assert_true(cluster_run(c, 11 * SECOND)); /* The retry interval is at most 10 s. */
         assert_true(installs(c) > installed);
-        end(c);
+        check_and_free(c);
     }
 }
 
-/* ---- disks that lie ------------------------------------------------------------------------- */
+/* ---- Corruption ------------------------------------------------------------------------------ */
 
 struct newest {
     char name[64];
 };
 
-static void take_name(void *arg, const char *name)
+static void on_dir_entry(void *arg, const char *name)
 {
     struct newest *newest = arg;
     size_t length = strlen(name);
@@ -212,12 +211,12 @@ static const char *snapshot_of(struct cluster *c, uint32_t host, struct newest *
 {
     const struct fs_port *fs = sim_fs_port(sim_process_disk(cluster_host(c, host)));
     newest->name[0] = 0;
-    assert_int_equal(fs->v->list(fs->ctx, "snapshot", take_name, newest), ERR_OK);
+    assert_int_equal(fs->v->list(fs->ctx, "snapshot", on_dir_entry, newest), ERR_OK);
     assert_true(newest->name[0] != 0);
     return newest->name;
 }
 
-static void note_rejection(void *ctx, uint32_t host, enum err err, const char *errmsg)
+static void on_rejection(void *ctx, uint32_t host, enum err err, const char *errmsg)
 {
     uint32_t *rejected = ctx;
     (void)host;
@@ -225,15 +224,15 @@ static void note_rejection(void *ctx, uint32_t host, enum err err, const char *e
     *rejected += err == ERR_CORRUPT;
 }
 
-/* A bit of the snapshot in place of a node is not what it was, and the log before it is gone. The
- * node does not start with less than it had: without it there is no majority, so nobody leads. */
-static void a_node_with_a_flipped_bit_in_its_snapshot_never_wins(void **state)
+/* The snapshot is corrupt and the log before it is compacted. The node must fail to start instead
+ * of running with missing data, even if that leaves no majority. */
+static void node_with_corrupt_snapshot_does_not_start(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= 12; seed += stride()) {
         uint32_t rejected = 0;
         struct cluster_options o = options(seed);
-        o.rejected = note_rejection;
+        o.rejected = on_rejection;
         o.observer_ctx = &rejected;
         struct cluster *c = start(&o);
         sim_clients_stop(cluster_clients(c));
@@ -255,20 +254,19 @@ static void a_node_with_a_flipped_bit_in_its_snapshot_never_wins(void **state)
         assert_int_equal(cluster_leader(c), CLUSTER_NO_HOST);
         sim_process_restart(cluster_host(c, (victim + 2) % 3));
         sim_clients_start(cluster_clients(c));
-        end(c);
+        check_and_free(c);
     }
 }
 
-/* The leader's own copy is damaged while it leads: who is sent that does not take it, and gets the
- * next one. */
-static void a_corrupt_snapshot_is_not_installed(void **state)
+/* The follower rejects the leader's corrupt snapshot and receives the next one. */
+static void corrupt_snapshot_is_not_installed(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= 12; seed += stride()) {
         struct cluster_options o = options(seed);
         struct cluster *c = start(&o);
         uint32_t leader = cluster_leader(c);
-        uint32_t victim = come_back_late(c);
+        uint32_t victim = restart_lagging_follower(c);
         struct sim_fs *disk = sim_process_disk(cluster_host(c, leader));
         struct newest newest;
         const char *name = snapshot_of(c, leader, &newest);
@@ -277,13 +275,13 @@ static void a_corrupt_snapshot_is_not_installed(void **state)
         uint64_t installed = installs(c);
         assert_true(cluster_run(c, 12 * SECOND));
         assert_true(installs(c) > installed || applied(c, victim) > 0);
-        end(c);
+        check_and_free(c);
     }
 }
 
-/* The same, and then nobody writes any more: no policy asks for the next one. In many chunks, or
- * all of it in one. */
-static void a_corrupt_snapshot_that_nobody_takes_is_replaced(void **state)
+/* No further writes trigger a new snapshot, so the rejection must do so. Covers transfers with one
+ * chunk and with many. */
+static void idle_leader_replaces_corrupt_snapshot(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= 12; seed += stride()) {
@@ -291,7 +289,7 @@ static void a_corrupt_snapshot_that_nobody_takes_is_replaced(void **state)
         o.snapshot.chunk_bytes = seed % 2 == 0 ? 1 << 20 : o.snapshot.chunk_bytes;
         struct cluster *c = start(&o);
         uint32_t leader = cluster_leader(c);
-        uint32_t victim = leave_behind(c);
+        uint32_t victim = stop_lagging_follower(c);
         take_snapshot(c, leader);
         assert_int_equal(set(c, leader, "k", bytes_of("v", 1), NULL), ERR_OK);
         struct sim_fs *disk = sim_process_disk(cluster_host(c, leader));
@@ -302,48 +300,47 @@ static void a_corrupt_snapshot_that_nobody_takes_is_replaced(void **state)
         sim_process_restart(cluster_host(c, victim));
         assert_true(cluster_await_convergence(c, 20 * SECOND));
         sim_clients_start(cluster_clients(c));
-        end(c);
+        check_and_free(c);
     }
 }
 
-/* The leader cannot read its snapshot once: the follower has it soon all the same. */
-static void a_failed_read_delays_no_install_for_long(void **state)
+static void failed_snapshot_read_is_retried_promptly(void **state)
 {
     (void)state;
     for (uint64_t nth = 1; nth <= 12; nth += stride()) {
         struct cluster_options o = options(nth);
         struct cluster *c = start(&o);
         uint32_t leader = cluster_leader(c);
-        uint32_t victim = leave_behind(c);
+        uint32_t victim = stop_lagging_follower(c);
         struct sim_fs *disk = sim_process_disk(cluster_host(c, leader));
         uint64_t failed = sim_fs_fault_stats(disk).failed;
         sim_fs_fail(disk, SIM_FS_READ, nth, ERR_IO);
         sim_process_restart(cluster_host(c, victim));
         uint64_t installed = installs(c);
-        assert_true(until(c, more_are_installed, &installed, 3 * SECOND));
+        assert_true(run_until(c, has_new_install, &installed, 3 * SECOND));
         assert_int_equal(sim_fs_fault_stats(disk).failed, failed + 1);
         assert_int_equal(cluster_leader(c), leader);
         sim_clients_start(cluster_clients(c));
-        end(c);
+        check_and_free(c);
     }
 }
 
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(power_lost_at_any_step_of_an_install_loses_nothing),
-        cmocka_unit_test(a_crash_at_any_step_of_an_install_loses_nothing),
-        cmocka_unit_test(power_lost_at_any_step_of_a_save_loses_nothing),
-        cmocka_unit_test(a_crash_at_any_step_of_a_save_loses_nothing),
-        cmocka_unit_test(a_disk_that_fails_at_any_step_of_an_install_loses_nothing),
-        cmocka_unit_test(no_space_at_any_step_of_an_install_is_survived),
-        cmocka_unit_test(a_disk_that_fails_at_any_step_of_a_save_loses_nothing),
-        cmocka_unit_test(no_space_at_any_step_of_a_save_is_survived),
-        cmocka_unit_test(a_snapshot_waits_for_room_on_a_full_disk),
-        cmocka_unit_test(a_node_with_a_flipped_bit_in_its_snapshot_never_wins),
-        cmocka_unit_test(a_failed_read_delays_no_install_for_long),
-        cmocka_unit_test(a_corrupt_snapshot_is_not_installed),
-        cmocka_unit_test(a_corrupt_snapshot_that_nobody_takes_is_replaced),
+        cmocka_unit_test(install_survives_power_loss_at_any_step),
+        cmocka_unit_test(install_survives_crash_at_any_step),
+        cmocka_unit_test(save_survives_power_loss_at_any_step),
+        cmocka_unit_test(save_survives_crash_at_any_step),
+        cmocka_unit_test(install_survives_io_error_at_any_step),
+        cmocka_unit_test(install_survives_enospc_at_any_step),
+        cmocka_unit_test(save_survives_io_error_at_any_step),
+        cmocka_unit_test(save_survives_enospc_at_any_step),
+        cmocka_unit_test(install_waits_for_free_space),
+        cmocka_unit_test(node_with_corrupt_snapshot_does_not_start),
+        cmocka_unit_test(failed_snapshot_read_is_retried_promptly),
+        cmocka_unit_test(corrupt_snapshot_is_not_installed),
+        cmocka_unit_test(idle_leader_replaces_corrupt_snapshot),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

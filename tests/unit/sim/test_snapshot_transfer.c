@@ -1,27 +1,27 @@
-/* Snapshots on their way from a leader to a follower: interrupted, overtaken, repeated, late. */
+/* Tests snapshot transfers that are interrupted, superseded, duplicated or delayed. */
 #include "snapshots.h"
 
 #include "node/node_internal.h"
 
-/* ---- large ones ----------------------------------------------------------------------------- */
+/* ---- Large snapshots ------------------------------------------------------------------------- */
 
 enum {
     VALUES = 8,
     VALUE_BYTES = 150000,
     CHUNK_BYTES = 64 << 10,
-    /* In flight, asking where to go on, the last one again, and the block of 256 KiB that was cut.
-     */
+    /* Allowance for chunks in flight, the offset probe, a repeated last chunk and one partial 256
+     * KiB block. */
     WASTED_BYTES = 8 * CHUNK_BYTES + (256 << 10),
 };
 
 struct large {
     struct cluster *c;
-    uint32_t leader, other, victim; /* the victim is down, the others have the same snapshot */
-    uint64_t chunks;                /* that it will take */
-    raft_index index;               /* everybody's in the end */
+    uint32_t leader, other, victim; /* The victim is down; the others have the same snapshot. */
+    uint64_t chunks;                /* number of chunks in the snapshot */
+    raft_index index;               /* last index in the snapshot */
 };
 
-static struct large large(uint64_t seed)
+static struct large setup_large(uint64_t seed)
 {
     struct cluster_options o = options(seed);
     o.snapshot = (struct node_snapshot_options){.chunk_bytes = CHUNK_BYTES};
@@ -47,7 +47,7 @@ static struct large large(uint64_t seed)
     assert_int_equal(applied(x.c, x.other), x.index);
     take_snapshot(x.c, x.leader);
     take_snapshot(x.c, x.other);
-    assert_true(cluster_run(x.c, SECOND)); /* and the logs are cut */
+    assert_true(cluster_run(x.c, SECOND)); /* Let the logs be compacted. */
     x.chunks = (uint64_t)VALUES * VALUE_BYTES / CHUNK_BYTES;
     return x;
 }
@@ -72,21 +72,21 @@ static bool have_been_sent(struct cluster *c, void *arg)
     return chunk_bytes_sent(sent->x) >= sent->bytes;
 }
 
-/* The victim has been sent that many chunks. */
-static void until_chunk(struct large *x, uint64_t chunk)
+/* Runs until `chunk` chunks have been sent to the victim. */
+static void run_until_chunk(struct large *x, uint64_t chunk)
 {
     struct sent sent = {.x = x, .bytes = chunk * CHUNK_BYTES};
-    assert_true(until(x->c, have_been_sent, &sent, 10 * SECOND));
+    assert_true(run_until(x->c, have_been_sent, &sent, 10 * SECOND));
 }
 
-static bool has_it_all(struct cluster *c, void *arg)
+static bool has_caught_up(struct cluster *c, void *arg)
 {
     struct large *x = arg;
     return sim_process_node(cluster_host(c, x->victim)) != NULL &&
            applied(c, x->victim) >= x->index;
 }
 
-/* What the last entry of the snapshot has changed. */
+/* Checks that the kv history of the snapshot's last entry was transferred. */
 static void assert_same_changes(struct large *x)
 {
     const uint32_t hosts[] = {x->other, x->victim};
@@ -101,11 +101,11 @@ static void assert_same_changes(struct large *x)
     buffer_close(&replies[1]);
 }
 
-static void end_large(struct large *x)
+static void finish_large(struct large *x)
 {
-    assert_true(until(x->c, has_it_all, x, 20 * SECOND));
+    assert_true(run_until(x->c, has_caught_up, x, 20 * SECOND));
     sim_clients_start(cluster_clients(x->c));
-    end(x->c);
+    check_and_free(x->c);
 }
 
 static bool victim_knows_leader(struct cluster *c, void *arg)
@@ -121,7 +121,7 @@ static uint64_t wait_for_reconnect(struct large *x)
 {
     uint64_t start_us = world_now_us(cluster_world(x->c));
     uint64_t before = chunk_bytes_sent(x);
-    assert_true(until(x->c, victim_knows_leader, x, 20 * SECOND));
+    assert_true(run_until(x->c, victim_knows_leader, x, 20 * SECOND));
     const struct node *n = sim_process_node(cluster_host(x->c, x->victim));
     uint64_t timeouts =
         (world_now_us(cluster_world(x->c)) - start_us) / raft_stall_timeout_us(&n->options.raft);
@@ -134,73 +134,72 @@ static uint64_t wait_for_reconnect(struct large *x)
 static void restart_at_each_chunk(enum sim_end how, uint64_t wasted_bytes_max)
 {
     for (uint64_t chunk = 1; chunk <= 18; chunk++) {
-        struct large x = large(chunk);
+        struct large x = setup_large(chunk);
         sim_process_restart(cluster_host(x.c, x.victim));
-        until_chunk(&x, chunk);
-        assert_false(has_it_all(x.c, &x));
+        run_until_chunk(&x, chunk);
+        assert_false(has_caught_up(x.c, &x));
         sim_process_terminate(cluster_host(x.c, x.victim), how);
         cluster_boot_all(x.c);
         uint64_t undelivered = how == SIM_END_HOST ? wait_for_reconnect(&x) : 0;
-        assert_true(until(x.c, has_it_all, &x, 20 * SECOND));
+        assert_true(run_until(x.c, has_caught_up, &x, 20 * SECOND));
         assert_in_range(chunk_bytes_sent(&x) - undelivered, 0,
                         (x.chunks + 1) * CHUNK_BYTES + wasted_bytes_max);
-        end_large(&x);
+        finish_large(&x);
     }
 }
 
-static void a_follower_that_restarts_at_any_chunk_goes_on_from_there(void **state)
+static void transfer_resumes_after_crash_at_any_chunk(void **state)
 {
     (void)state;
     restart_at_each_chunk(SIM_END_CRASH, WASTED_BYTES);
 }
 
-/* What was not synced, a mebibyte at most, may be lost. */
-static void a_follower_that_loses_power_at_any_chunk_still_gets_it_all(void **state)
+/* Up to 1 MiB of unsynced data may be lost. */
+static void transfer_resumes_after_power_loss_at_any_chunk(void **state)
 {
     (void)state;
     restart_at_each_chunk(SIM_END_HOST, 4 * CHUNK_BYTES + (1 << 20));
 }
 
-/* The next leader has the same snapshot: what came in of it counts. */
-static void a_transfer_goes_on_from_another_leader(void **state)
+/* The new leader has the same snapshot, so the received chunks are reused. */
+static void transfer_resumes_under_new_leader(void **state)
 {
     (void)state;
     for (uint64_t chunk = 2; chunk <= 18; chunk += 4) {
-        struct large x = large(chunk);
+        struct large x = setup_large(chunk);
         sim_process_restart(cluster_host(x.c, x.victim));
-        until_chunk(&x, chunk);
+        run_until_chunk(&x, chunk);
         sim_process_terminate(cluster_host(x.c, x.leader), SIM_END_KILLED);
-        assert_true(until(x.c, has_it_all, &x, 20 * SECOND));
+        assert_true(run_until(x.c, has_caught_up, &x, 20 * SECOND));
         assert_int_equal(cluster_leader(x.c), x.other);
         assert_in_range(chunk_bytes_sent(&x), 0, (x.chunks + 1) * CHUNK_BYTES + WASTED_BYTES);
         assert_same_changes(&x);
-        end_large(&x);
+        finish_large(&x);
     }
 }
 
-/* The next leader has another one, which replaces what came in. */
-static void a_transfer_begins_anew_where_the_next_leader_has_another_snapshot(void **state)
+static void transfer_restarts_if_new_leader_has_different_snapshot(void **state)
 {
     (void)state;
     for (uint64_t chunk = 2; chunk <= 18; chunk += 4) {
-        struct large x = large(chunk);
+        struct large x = setup_large(chunk);
         assert_int_equal(set(x.c, x.leader, "more", bytes_of("x", 1), NULL), ERR_OK);
         assert_true(cluster_run(x.c, SECOND));
         take_snapshot(x.c, x.other);
         sim_process_restart(cluster_host(x.c, x.victim));
-        until_chunk(&x, chunk);
+        run_until_chunk(&x, chunk);
         sim_process_terminate(cluster_host(x.c, x.leader), SIM_END_KILLED);
-        assert_true(until(x.c, has_it_all, &x, 20 * SECOND));
-        end_large(&x);
+        assert_true(run_until(x.c, has_caught_up, &x, 20 * SECOND));
+        finish_large(&x);
     }
 }
 
-/* Several chunks are on their way at once: a long path is not walked once per chunk. */
-static void a_long_path_is_filled(void **state)
+/* The transfer must take less than one round trip per chunk. */
+static void chunks_are_pipelined(void **state)
 {
     (void)state;
     enum { ONE_WAY = 40 * MS };
-    struct large x = large(5);
+    struct large x = setup_large(5);
     for (uint32_t i = 0; i < 3; i++) {
         for (uint32_t k = 0; k < 3; k++) {
             if (i != k && (i == x.victim || k == x.victim)) {
@@ -209,18 +208,18 @@ static void a_long_path_is_filled(void **state)
         }
     }
     sim_process_restart(cluster_host(x.c, x.victim));
-    until_chunk(&x, 1);
+    run_until_chunk(&x, 1);
     uint64_t began_us = world_now_us(cluster_world(x.c));
-    assert_true(until(x.c, has_it_all, &x, 20 * SECOND));
+    assert_true(run_until(x.c, has_caught_up, &x, 20 * SECOND));
     assert_true(world_now_us(cluster_world(x.c)) - began_us < x.chunks * 2 * ONE_WAY * 2 / 3);
-    end_large(&x);
+    finish_large(&x);
 }
 
-/* ---- under load ----------------------------------------------------------------------------- */
+/* ---- Transfers under load -------------------------------------------------------------------- */
 
-/* The log is cut again and again while a snapshot is on a slow way: what is sent is kept until it
- * has arrived, or the follower is sent the newer one. */
-static void a_newer_snapshot_taken_meanwhile_does_no_harm(void **state)
+/* The log is compacted repeatedly during a slow transfer. The leader must either retain the
+ * snapshot being sent or send the newer one. */
+static void transfer_survives_newer_snapshot(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= 4; seed++) {
@@ -228,20 +227,20 @@ static void a_newer_snapshot_taken_meanwhile_does_no_harm(void **state)
         o.snapshot.chunk_bytes = 300;
         struct cluster *c = start(&o);
         uint32_t leader = cluster_leader(c);
-        uint32_t victim = reconnect_late(c);
+        uint32_t victim = reconnect_lagging_follower(c);
         sim_net_delay(cluster_net(c), leader, victim, (struct sim_span){50 * MS, 51 * MS});
         uint64_t installed = installs(c);
-        uint64_t taken = events_of(c, leader, "snapshot");
-        assert_true(until(c, more_are_installed, &installed, 20 * SECOND));
-        assert_true(events_of(c, leader, "snapshot") > taken + 1);
+        uint64_t taken = count_events(c, leader, "snapshot");
+        assert_true(run_until(c, has_new_install, &installed, 20 * SECOND));
+        assert_true(count_events(c, leader, "snapshot") > taken + 1);
         assert_true(cluster_run(c, SECOND));
-        end(c);
+        check_and_free(c);
     }
 }
 
-/* Answers that are late make the leader read a part again, and the answer that all is installed may
- * come while it does. The log was cut beyond that meanwhile: the newer one follows. */
-static void one_installed_while_a_part_is_read_again_is_followed_by_the_newer_one(void **state)
+/* Late replies make the leader reread a chunk, and the final acknowledgment can arrive during that
+ * read. If the log has since been compacted, the newer snapshot must follow. */
+static void install_during_chunk_reread_triggers_next_transfer(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= 12; seed++) {
@@ -250,80 +249,79 @@ static void one_installed_while_a_part_is_read_again_is_followed_by_the_newer_on
         o.snapshot.entries = 3;
         struct cluster *c = start(&o);
         uint32_t leader = cluster_leader(c);
-        uint32_t victim = reconnect_late(c);
+        uint32_t victim = reconnect_lagging_follower(c);
         const struct sim_span late = {.min_us = 100 * MS, .max_us = (100 + 30 * seed) * MS};
         sim_net_delay(cluster_net(c), leader, victim, late);
         sim_net_delay(cluster_net(c), victim, leader, late);
         struct sim_disk_rule *disk = &sim_process_executor(cluster_host(c, leader))->rule;
-        const struct sim_span sound = disk->job;
+        const struct sim_span normal = disk->job;
         disk->job = (struct sim_span){.min_us = 5 * MS, .max_us = 40 * MS};
         uint64_t installed = installs(c);
-        assert_true(until(c, more_are_installed, &installed, 20 * SECOND));
+        assert_true(run_until(c, has_new_install, &installed, 20 * SECOND));
         assert_true(cluster_run(c, SECOND));
-        disk->job = sound;
-        end(c);
+        disk->job = normal;
+        check_and_free(c);
     }
 }
 
-struct cut_short {
+struct chunk_goal {
     uint32_t leader, victim;
     uint64_t frames;
 };
 
 static bool chunks_were_sent(struct cluster *c, void *arg)
 {
-    const struct cut_short *x = arg;
+    const struct chunk_goal *x = arg;
     const enum sim_frame type = (enum sim_frame)RAFT_MESSAGE_INSTALL_SNAPSHOT;
     return sim_net_sent(cluster_net(c), x->leader, x->victim, type).frames >= x->frames;
 }
 
-static void a_leader_that_changes_in_the_middle_does_no_harm(void **state)
+static void transfer_survives_leader_change(void **state)
 {
     (void)state;
     for (uint64_t after = 1; after <= 16; after++) {
         struct cluster_options o = options(after);
         o.snapshot.chunk_bytes = 200;
         struct cluster *c = start(&o);
-        uint32_t victim = come_back_late(c);
-        struct cut_short x = {.leader = cluster_leader(c), .victim = victim, .frames = after};
-        assert_true(until(c, chunks_were_sent, &x, 5 * SECOND));
+        uint32_t victim = restart_lagging_follower(c);
+        struct chunk_goal x = {.leader = cluster_leader(c), .victim = victim, .frames = after};
+        assert_true(run_until(c, chunks_were_sent, &x, 5 * SECOND));
         if (after % 2 == 0) {
             cluster_transfer(c, cluster_leader(c), third(cluster_leader(c), victim));
         } else {
             sim_process_terminate(cluster_host(c, cluster_leader(c)), SIM_END_CRASH);
         }
         assert_true(cluster_run(c, SECOND));
-        end(c);
+        check_and_free(c);
     }
 }
 
-/* Appends, chunks and answers that come twice and late: after the snapshot that made them void. */
-static void what_comes_twice_and_late_changes_nothing(void **state)
+/* Appends, chunks and replies are duplicated and arrive after the snapshot that superseded them. */
+static void stale_and_duplicate_messages_are_ignored(void **state)
 {
     (void)state;
     uint64_t installed = 0;
     for (uint64_t seed = 1; seed <= 6; seed++) {
         struct cluster_options o = options(seed);
-        o.snapshot.hold_bytes = 64
-                                << 10; /* or the log is always cut before a snapshot has arrived */
+        o.snapshot.hold_bytes = 64 << 10; /* Retain enough log for a transfer to finish. */
         o.datagrams = true;
         o.net.duplicate = 0.3;
         o.net.slow = 0.3;
         o.net.slow_extra = (struct sim_span){.min_us = 0, .max_us = 400 * MS};
         struct cluster *c = start(&o);
         for (int round = 0; round < 4; round++) {
-            come_back_late(c);
+            restart_lagging_follower(c);
             assert_true(cluster_run(c, SECOND));
         }
         installed += installs(c);
-        end(c);
+        check_and_free(c);
     }
     assert_true(installed >= 12);
 }
 
-/* At indexes drawn by lot, on networks good and bad: each state restored is compared with that of
- * the nodes which came there entry by entry. */
-static void a_twin_restored_at_any_index_is_the_same(void **state)
+/* The safety checker compares each restored state with the state of nodes that applied every
+ * entry. */
+static void restored_state_equals_replayed_state(void **state)
 {
     (void)state;
     uint64_t restored = 0;
@@ -340,16 +338,15 @@ static void a_twin_restored_at_any_index_is_the_same(void **state)
             assert_true(cluster_run(c, SECOND));
         }
         restored += installs(c) + safety_stats(cluster_safety(c))->restarts;
-        end(c);
+        check_and_free(c);
     }
     assert_true(restored > 48);
 }
 
-/* ---- what comes with it --------------------------------------------------------------------- */
+/* ---- Snapshot contents ----------------------------------------------------------------------- */
 
-/* Which commands were applied is part of the state: one that comes again, to a leader that was sent
- * a snapshot instead of the entries, is not applied again. */
-static void sessions_come_with_a_snapshot(void **state)
+/* A leader that was restored from a snapshot must still deduplicate earlier commands. */
+static void snapshot_includes_sessions(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= 5; seed++) {
@@ -361,23 +358,23 @@ static void sessions_come_with_a_snapshot(void **state)
         assert_true(cluster_run(c, SECOND));
         uint32_t victim = follower_of(leader);
         cluster_isolate(c, victim);
-        assert_true(cluster_run(c, 4 * SECOND)); /* and what was on its way is lost */
+        assert_true(cluster_run(c, 4 * SECOND)); /* The links break and drop queued frames. */
         assert_int_equal(set(c, leader, "k", bytes_of("first", 5), "the first of all"), ERR_OK);
         assert_int_equal(set(c, leader, "k", bytes_of("second", 6), "and then another"), ERR_OK);
         take_snapshot(c, leader);
         assert_true(cluster_run(c, 100 * MS));
         sim_net_heal(cluster_net(c));
-        assert_true(until(c, more_are_installed, &(uint64_t){0}, 5 * SECOND));
+        assert_true(run_until(c, has_new_install, &(uint64_t){0}, 5 * SECOND));
         for (int i = 0; i < 50 && cluster_leader(c) != victim; i++) {
             cluster_transfer(c, cluster_leader(c), victim);
             assert_true(cluster_run(c, 500 * MS));
         }
         assert_int_equal(cluster_leader(c), victim);
-        /* The checker sees that it takes no effect, here or anywhere. */
+        /* The safety checker verifies that the duplicate has no effect on any node. */
         assert_int_equal(set(c, victim, "k", bytes_of("first", 5), "the first of all"), ERR_OK);
         assert_true(cluster_run(c, SECOND));
         sim_clients_start(cluster_clients(c));
-        end(c);
+        check_and_free(c);
     }
 }
 
@@ -386,8 +383,8 @@ static uint32_t members_of(struct cluster *c, uint32_t host)
     return node_members(sim_process_node(cluster_host(c, host)))->count;
 }
 
-/* One was added while the follower was away: it hears of that by the snapshot, and keeps it. */
-static void members_come_with_a_snapshot(void **state)
+/* The follower learns of a new member from the snapshot and persists the change. */
+static void snapshot_includes_membership(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= 4; seed++) {
@@ -397,7 +394,7 @@ static void members_come_with_a_snapshot(void **state)
         uint32_t leader = cluster_leader(c);
         uint32_t victim = follower_of(leader);
         cluster_isolate(c, victim);
-        assert_true(cluster_run(c, 4 * SECOND)); /* what was on its way is lost */
+        assert_true(cluster_run(c, 4 * SECOND)); /* The links break and drop queued frames. */
         const struct cluster_change add = {
             .kind = CLUSTER_ADD, .host = 3, .timeout_us = 5 * SECOND};
         assert_int_equal(cluster_change(c, cluster_leader(c), add), ERR_OK);
@@ -405,13 +402,13 @@ static void members_come_with_a_snapshot(void **state)
         assert_int_equal(members_of(c, victim), 3);
         uint64_t installed = installs(c);
         sim_net_heal(cluster_net(c));
-        assert_true(until(c, more_are_installed, &installed, 20 * SECOND));
+        assert_true(run_until(c, has_new_install, &installed, 20 * SECOND));
         assert_int_equal(members_of(c, victim), 4);
         sim_process_terminate(cluster_host(c, victim), SIM_END_HOST);
         cluster_boot_all(c);
         assert_true(cluster_run(c, SECOND));
         assert_int_equal(members_of(c, victim), 4);
-        end(c);
+        check_and_free(c);
     }
 }
 
@@ -419,8 +416,9 @@ static const char listener[] = "local mk = require 'moonkeeper'\n"
                                "mk.on('commit', function(ev) end, {name = 'all'})\n"
                                "mk.on('gap', function(ev) mk.emit('my.gap', {to = ev.to}) end)\n";
 
-/* The checker holds it against the law: each entry once, in order, without holes but those told. */
-static void hooks_are_told_of_what_they_missed(void **state)
+/* The safety checker verifies that hooks receive each entry once and in order, except for reported
+ * gaps. */
+static void install_emits_gap_event(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= 5; seed++) {
@@ -429,35 +427,35 @@ static void hooks_are_told_of_what_they_missed(void **state)
         o.scripts = &app;
         o.scripts_count = 1;
         struct cluster *c = start(&o);
-        uint32_t victim = reconnect_late(c);
+        uint32_t victim = reconnect_lagging_follower(c);
         uint64_t installed = installs(c);
-        assert_true(until(c, more_are_installed, &installed, 20 * SECOND));
+        assert_true(run_until(c, has_new_install, &installed, 20 * SECOND));
         sim_clients_stop(cluster_clients(c));
         assert_true(cluster_run(c, SECOND));
-        assert_true(events_of(c, victim, "gap") > 0);
-        assert_int_equal(events_of(c, victim, "my.gap"), events_of(c, victim, "gap"));
+        assert_true(count_events(c, victim, "gap") > 0);
+        assert_int_equal(count_events(c, victim, "my.gap"), count_events(c, victim, "gap"));
         assert_true(safety_stats(cluster_safety(c))->commits_delivered > 0);
         sim_clients_start(cluster_clients(c));
-        end(c);
+        check_and_free(c);
     }
 }
 
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_follower_that_restarts_at_any_chunk_goes_on_from_there),
-        cmocka_unit_test(a_follower_that_loses_power_at_any_chunk_still_gets_it_all),
-        cmocka_unit_test(a_transfer_goes_on_from_another_leader),
-        cmocka_unit_test(a_transfer_begins_anew_where_the_next_leader_has_another_snapshot),
-        cmocka_unit_test(a_long_path_is_filled),
-        cmocka_unit_test(a_newer_snapshot_taken_meanwhile_does_no_harm),
-        cmocka_unit_test(one_installed_while_a_part_is_read_again_is_followed_by_the_newer_one),
-        cmocka_unit_test(a_leader_that_changes_in_the_middle_does_no_harm),
-        cmocka_unit_test(what_comes_twice_and_late_changes_nothing),
-        cmocka_unit_test(a_twin_restored_at_any_index_is_the_same),
-        cmocka_unit_test(sessions_come_with_a_snapshot),
-        cmocka_unit_test(members_come_with_a_snapshot),
-        cmocka_unit_test(hooks_are_told_of_what_they_missed),
+        cmocka_unit_test(transfer_resumes_after_crash_at_any_chunk),
+        cmocka_unit_test(transfer_resumes_after_power_loss_at_any_chunk),
+        cmocka_unit_test(transfer_resumes_under_new_leader),
+        cmocka_unit_test(transfer_restarts_if_new_leader_has_different_snapshot),
+        cmocka_unit_test(chunks_are_pipelined),
+        cmocka_unit_test(transfer_survives_newer_snapshot),
+        cmocka_unit_test(install_during_chunk_reread_triggers_next_transfer),
+        cmocka_unit_test(transfer_survives_leader_change),
+        cmocka_unit_test(stale_and_duplicate_messages_are_ignored),
+        cmocka_unit_test(restored_state_equals_replayed_state),
+        cmocka_unit_test(snapshot_includes_sessions),
+        cmocka_unit_test(snapshot_includes_membership),
+        cmocka_unit_test(install_emits_gap_event),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

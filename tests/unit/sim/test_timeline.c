@@ -1,4 +1,4 @@
-/* What is shown of a run that failed. */
+/* Tests the timeline that is printed for a failed run. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -11,16 +11,16 @@
 
 enum { SECOND = 1000000, LINES = 50 };
 
-static uint64_t lines_told;
+static uint64_t live_lines;
 
 static void count_line(void *ctx, const char *line)
 {
     (void)ctx;
     (void)line;
-    lines_told++;
+    live_lines++;
 }
 
-static void heartbeats_leave_what_went_wrong_in_sight(void **ctx)
+static void idle_heartbeats_are_collapsed(void **ctx)
 {
     (void)ctx;
     struct cluster_options o = cluster_defaults(1);
@@ -30,7 +30,7 @@ static void heartbeats_leave_what_went_wrong_in_sight(void **ctx)
     assert_true(cluster_await_leader(c, 5 * SECOND) != CLUSTER_NO_HOST);
     assert_true(cluster_run(c, SECOND));
     cluster_note(c, 0, "something went wrong");
-    lines_told = 0;
+    live_lines = 0;
     assert_true(cluster_run(c, 10 * SECOND));
 
     struct buffer text = {0};
@@ -39,7 +39,7 @@ static void heartbeats_leave_what_went_wrong_in_sight(void **ctx)
     assert_non_null(note);
     assert_non_null(strstr(note, " idle heartbeat steps\n"));
     assert_null(strstr(note, "count=0")); /* an append without entries */
-    assert_true(lines_told > 500);        /* whoever follows the run sees each */
+    assert_true(live_lines > 500);        /* Live output is not collapsed. */
     buffer_close(&text);
     cluster_free(c);
 }
@@ -47,7 +47,7 @@ static void heartbeats_leave_what_went_wrong_in_sight(void **ctx)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(heartbeats_leave_what_went_wrong_in_sight),
+        cmocka_unit_test(idle_heartbeats_are_collapsed),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,5 +1,4 @@
-/* The world makes calls in order of time, then of scheduling, and leaves the same trace each time.
- */
+/* Tests the simulator's scheduler, trace hash, clocks and pair map. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -20,21 +19,21 @@ struct seen {
     uint64_t times_us[CALLS];
 };
 
-static void see(void *ctx, uint64_t arg)
+static void record_call(void *ctx, uint64_t arg)
 {
     struct seen *s = ctx;
     s->args[s->count] = arg;
     s->times_us[s->count++] = world_now_us(s->w);
 }
 
-static void calls_come_in_order_of_time_then_of_scheduling(void **state)
+static void calls_run_in_time_then_fifo_order(void **state)
 {
     (void)state;
     struct seen s = {.w = world_new(7)};
     struct rng rng;
     rng_seed(&rng, 7);
     for (uint64_t i = 0; i < CALLS; i++) {
-        world_at(s.w, rng_range(&rng, 0, 100), see, &s, i);
+        world_at(s.w, rng_range(&rng, 0, 100), record_call, &s, i);
     }
     assert_true(world_run_until(s.w, 1000));
     assert_int_equal(s.count, CALLS);
@@ -48,35 +47,35 @@ static void calls_come_in_order_of_time_then_of_scheduling(void **state)
     world_free(s.w);
 }
 
-static void a_call_for_the_past_is_made_now(void **state)
+static void overdue_call_runs_immediately(void **state)
 {
     (void)state;
     struct seen s = {.w = world_new(1)};
     world_run_until(s.w, 50);
-    world_at(s.w, 10, see, &s, 0);
+    world_at(s.w, 10, record_call, &s, 0);
     world_run_until(s.w, 60);
     assert_int_equal(s.times_us[0], 50);
     world_free(s.w);
 }
 
-static void a_stopped_world_makes_no_call(void **state)
+static void stopped_world_makes_no_call(void **state)
 {
     (void)state;
     struct seen s = {.w = world_new(1)};
-    world_after(s.w, 1, see, &s, 0);
+    world_after(s.w, 1, record_call, &s, 0);
     world_stop(s.w);
     assert_false(world_run_until(s.w, 100));
     assert_int_equal(s.count, 0);
     world_free(s.w);
 }
 
-static void the_trace_hash_tells_runs_apart(void **state)
+static void trace_hash_distinguishes_runs(void **state)
 {
     (void)state;
     uint64_t hashes[3];
     for (uint64_t i = 0; i < 3; i++) {
         struct seen s = {.w = world_new(1)};
-        world_after(s.w, i == 2 ? 6 : 5, see, &s, 0);
+        world_after(s.w, i == 2 ? 6 : 5, record_call, &s, 0);
         world_run_until(s.w, 10);
         hashes[i] = world_trace_hash(s.w);
         world_free(s.w);
@@ -85,7 +84,7 @@ static void the_trace_hash_tells_runs_apart(void **state)
     assert_true(hashes[0] != hashes[2]);
 }
 
-static void a_clock_runs_at_its_rate_and_leaps_ahead_only(void **state)
+static void clock_follows_rate_jumps_and_reboots(void **state)
 {
     (void)state;
     struct world *w = world_new(1);
@@ -106,8 +105,8 @@ static void a_clock_runs_at_its_rate_and_leaps_ahead_only(void **state)
     world_free(w);
 }
 
-/* A timer set for the time that a clock will show fires when it shows it, not earlier. */
-static void true_time_is_when_the_clock_shows_it(void **state)
+/* A timer for a local deadline must not fire before the local clock reaches it. */
+static void local_deadline_converts_to_world_time(void **state)
 {
     (void)state;
     struct rng rng;
@@ -126,7 +125,7 @@ static void true_time_is_when_the_clock_shows_it(void **state)
     }
 }
 
-static void a_map_keeps_the_first_value_of_each_key(void **state)
+static void map_keeps_first_value_of_each_key(void **state)
 {
     (void)state;
     struct pair_map m = {0};
@@ -144,13 +143,13 @@ static void a_map_keeps_the_first_value_of_each_key(void **state)
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(calls_come_in_order_of_time_then_of_scheduling),
-        cmocka_unit_test(a_call_for_the_past_is_made_now),
-        cmocka_unit_test(a_stopped_world_makes_no_call),
-        cmocka_unit_test(the_trace_hash_tells_runs_apart),
-        cmocka_unit_test(a_clock_runs_at_its_rate_and_leaps_ahead_only),
-        cmocka_unit_test(true_time_is_when_the_clock_shows_it),
-        cmocka_unit_test(a_map_keeps_the_first_value_of_each_key),
+        cmocka_unit_test(calls_run_in_time_then_fifo_order),
+        cmocka_unit_test(overdue_call_runs_immediately),
+        cmocka_unit_test(stopped_world_makes_no_call),
+        cmocka_unit_test(trace_hash_distinguishes_runs),
+        cmocka_unit_test(clock_follows_rate_jumps_and_reboots),
+        cmocka_unit_test(local_deadline_converts_to_world_time),
+        cmocka_unit_test(map_keeps_first_value_of_each_key),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

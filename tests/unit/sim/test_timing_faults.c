@@ -1,5 +1,5 @@
-/* More faults seen in the field, on simulated clusters: what is slow, late and out of step.
- * test_faults.c has the others; tests/README.md says which test holds which fault. */
+/* Timing faults on a simulated cluster: slow nodes, delayed messages and clock skew. See
+ * test_faults.c for other faults. */
 #include <setjmp.h>
 #include <stdarg.h>
 #include <stddef.h>
@@ -8,9 +8,9 @@
 
 #include <cmocka.h>
 
+#include "assert_safe.h"
 #include "sim/cluster.h"
 #include "sim/fs/disk.h"
-#include "sound.h"
 
 enum { SEEDS = 3, MS = 1000, SECOND = 1000 * MS };
 
@@ -24,7 +24,7 @@ static struct cluster *start_with(const struct cluster_options *o)
     return c;
 }
 
-static void end(struct cluster *c)
+static void check_and_free(struct cluster *c)
 {
     cluster_heal(c);
     sim_net_reset(cluster_net(c));
@@ -32,18 +32,18 @@ static void end(struct cluster *c)
     bool progress = cluster_await_progress(c, 20 * SECOND);
     sim_clients_stop(cluster_clients(c));
     bool agreement = progress && cluster_await_convergence(c, 20 * SECOND);
-    assert_sound(c);
+    assert_safe(c);
     assert_true(progress);
     assert_true(agreement);
     assert_true(cluster_check_history(c));
     cluster_free(c);
 }
 
-/* ---- what is slow ---------------------------------------------------------------------------- */
+/* ---- Slow nodes ------------------------------------------------------------------------------ */
 
-/* Its disk and all its paths: the leader goes on at its pace, and its memory does not grow with
- * what the follower lacks ("memory is bounded" in sim/safety/safety.h, after each event). */
-static void a_follower_100_times_slower_costs_the_leader_no_memory(void **state)
+/* A follower's disk and links are 100 times slower. The leader must keep its throughput, and the
+ * memory bound in sim/safety/safety.h must hold after every event. */
+static void slow_follower_does_not_grow_leader_memory(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -68,15 +68,14 @@ static void a_follower_100_times_slower_costs_the_leader_no_memory(void **state)
         assert_true(sim_clients_stats(cluster_clients(c))->sets_done > before + 1000);
         assert_int_equal(cluster_leader(c), leader);
         sim_process_executor(cluster_host(c, slow))->rule = o.disk;
-        end(c);
+        check_and_free(c);
     }
 }
 
-/* ---- what is late ---------------------------------------------------------------------------- */
+/* ---- Delayed messages ------------------------------------------------------------------------ */
 
-/* Appends take so long that a snapshot has taken the place of what they say when they arrive, twice
- * and in any order. */
-static void appends_later_than_a_snapshot_change_nothing(void **state)
+/* Duplicated and reordered appends arrive after a snapshot has replaced their entries. */
+static void appends_superseded_by_snapshot_are_ignored(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -95,16 +94,15 @@ static void appends_later_than_a_snapshot_change_nothing(void **state)
         }
         assert_true(cluster_run(c, 10 * SECOND));
         assert_true(safety_stats(cluster_safety(c))->installs > 0);
-        end(c);
+        check_and_free(c);
     }
 }
 
-/* Whichever chunk of a snapshot has come in when a follower loses power, it gets there in the end.
- */
+/* State for cutting power to a follower after a given number of snapshot chunks. */
 struct chunks {
     struct cluster *cluster;
     uint32_t host;
-    uint32_t left; /* chunks to let pass */
+    uint32_t left; /* chunks until the power loss */
 };
 
 static void on_crash(void *ctx, uint64_t host)
@@ -121,7 +119,7 @@ static void on_chunk(void *ctx, uint32_t host)
     }
 }
 
-static void a_follower_may_restart_at_each_chunk_of_a_snapshot(void **state)
+static void follower_may_restart_at_each_chunk_of_snapshot(void **state)
 {
     (void)state;
     for (uint32_t chunk = 1; chunk <= 24; chunk++) {
@@ -137,16 +135,16 @@ static void a_follower_may_restart_at_each_chunk_of_a_snapshot(void **state)
         k = (struct chunks){.cluster = c, .host = away, .left = chunk};
         sim_net_heal(cluster_net(c));
         assert_true(cluster_run(c, 3 * SECOND));
-        assert_true(k.left == 0); /* each of these steps is one that there is */
-        end(c);
+        assert_true(k.left == 0); /* The power loss was triggered. */
+        check_and_free(c);
     }
 }
 
-/* ---- what is out of step --------------------------------------------------------------------- */
+/* ---- Clock skew ------------------------------------------------------------------------------ */
 
-/* Clocks at 0.8 and 1.2 of the true rate, and leaps of ten seconds: beyond what leases bear, so
- * only the log, and what clients read through it, must be right. */
-static void clocks_out_of_step_harm_no_log(void **state)
+/* Clock rates of 0.8 and 1.2 and jumps of 10 s exceed what leases tolerate, so only the log and
+ * linearizable reads are checked. */
+static void clock_skew_does_not_affect_log_safety(void **state)
 {
     (void)state;
     for (uint64_t seed = 1; seed <= SEEDS; seed++) {
@@ -165,17 +163,17 @@ static void clocks_out_of_step_harm_no_log(void **state)
             sim_process_clock_changed(p);
             assert_true(cluster_await_progress(c, 10 * SECOND));
         }
-        end(c);
+        check_and_free(c);
     }
 }
 
 int main(void)
 {
     const struct CMUnitTest tests[] = {
-        cmocka_unit_test(a_follower_100_times_slower_costs_the_leader_no_memory),
-        cmocka_unit_test(appends_later_than_a_snapshot_change_nothing),
-        cmocka_unit_test(a_follower_may_restart_at_each_chunk_of_a_snapshot),
-        cmocka_unit_test(clocks_out_of_step_harm_no_log),
+        cmocka_unit_test(slow_follower_does_not_grow_leader_memory),
+        cmocka_unit_test(appends_superseded_by_snapshot_are_ignored),
+        cmocka_unit_test(follower_may_restart_at_each_chunk_of_snapshot),
+        cmocka_unit_test(clock_skew_does_not_affect_log_safety),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }
