@@ -1,6 +1,6 @@
 -- The `moonkeeper cron` subcommands. They run in the client process and communicate with the
 -- bundled script through its keys (see scripts/README.md).
-local cli = require "cli"
+local cli = require "moonkeeper.cli"
 local mk = require "moonkeeper"
 
 local DAY_MS, LIMIT, OVERDUE_MS = 24 * 3600 * 1000, 1000, 60 * 1000
@@ -43,7 +43,7 @@ local function fetch_jobs(flags)
   for i, item in ipairs(items) do
     local job, err = read_job(item.key:sub(#prefix + 1), type(item.value) == "table" and item.value or {})
     if err then
-      cli.fail("invalid", ("job %s: %s; its times are shown in UTC"):format(job.name, err), nil, true)
+      cli.print_error("invalid", ("job %s: %s; its times are shown in UTC"):format(job.name, err))
       job.is_unparsed, job.schedule = true, cli.schedule("@yearly", "UTC")
     end
     jobs[i] = job
@@ -189,7 +189,7 @@ end
 local function simulate(args, flags)
   local limit = flags.limit and math.tointeger(tonumber(flags.limit)) or LIMIT
   if flags.limit and not flags.limit:match "^%d+$" then
-    cli.misuse(('--limit must be a non-negative integer, got "%s"'):format(flags.limit))
+    cli.usage_error(('--limit must be a non-negative integer, got "%s"'):format(flags.limit))
   end
   local jobs = flags.config and load_jobs(flags.config) or fetch_jobs(flags)
   if args[1] then jobs = { find(jobs, args[1]) } end
@@ -213,28 +213,25 @@ return {
   synopsis = "cron list|history|run|simulate ...",
   about = "Manage the jobs of the bundled cron script.",
   {
-    name = "list", full = "cron list", arguments = "", run = list_jobs,
+    name = "list", run = list_jobs,
     summary = "list jobs with their state, next slot and last result",
-    synopsis = "cron list",
     about = "List jobs with their state, next slot and last result. Times are in each job's time zone.",
     flags = { PREFIX },
   },
   {
-    name = "history", full = "cron history", arguments = "JOB", min = 1, run = history,
+    name = "history", arguments = "JOB", min = 1, run = history,
     summary = "show the recent runs of a job",
-    synopsis = "cron history JOB",
     about = "Show the recent runs of a job, oldest first. The job's `history` setting limits their number.",
     flags = { PREFIX },
   },
   {
-    name = "run", full = "cron run", arguments = "JOB", min = 1, run = run,
+    name = "run", arguments = "JOB", min = 1, run = run,
     summary = "run a job immediately",
-    synopsis = "cron run JOB",
     about = "Run a job once, outside its schedule. If it is already running, its `overlap` setting applies.",
     flags = { PREFIX },
   },
   {
-    name = "simulate", full = "cron simulate", arguments = "[JOB]", max = 1, run = simulate,
+    name = "simulate", arguments = "[JOB]", max = 1, run = simulate,
     summary = "preview the schedule for a time range",
     synopsis = "cron simulate [JOB] [--from TIME] [--to TIME] [-c FILE]",
     about = "List the slots of one or all jobs in a time range without running them. Times are in each "

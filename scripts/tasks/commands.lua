@@ -1,6 +1,6 @@
 -- The `moonkeeper tasks` subcommands. They run in the client process and communicate with the
 -- bundled script through its keys (see scripts/README.md).
-local cli = require "cli"
+local cli = require "moonkeeper.cli"
 local mk = require "moonkeeper"
 local kinds = require "tasks.kinds"
 local tables = require "tasks.tables"
@@ -16,7 +16,7 @@ local function short_id(key) return (key:match("[^/]*$"):gsub("^0+(.)", "%1")) e
 
 local function key_of(id, flags)
   if not id:match "^[0-9a-f]+$" or #id > ID_DIGITS then
-    cli.misuse(('invalid task ID "%s"; see moonkeeper tasks list'):format(id))
+    cli.usage_error(('invalid task ID "%s"; see moonkeeper tasks list'):format(id))
   end
   return prefix_of(flags) .. "/task/" .. ("0"):rep(ID_DIGITS - #id) .. id
 end
@@ -59,7 +59,7 @@ end
 
 local function submit(args, flags, is_command)
   if not is_command and #args > 1 then
-    cli.misuse(("expected one KIND, or a command after --: tasks submit -- %s ..."):format(args[1]))
+    cli.usage_error(("expected one KIND, or a command after --: tasks submit -- %s ..."):format(args[1]))
   end
   local task = {
     state = "queued", attempt = 0, label = flags.label, exclusive = flags.exclusive, movable = flags.movable,
@@ -67,16 +67,16 @@ local function submit(args, flags, is_command)
   }
   if flags.retries then
     task.retries = flags.retries:match "^%d+$" and #flags.retries < 10 and math.tointeger(flags.retries)
-      or cli.misuse(('--retries must be a non-negative integer, got "%s"'):format(flags.retries))
+      or cli.usage_error(('--retries must be a non-negative integer, got "%s"'):format(flags.retries))
   end
   local limit = flags["run-timeout"]
   if limit then
     task.timeout_ms = cli.duration(limit)
-      or cli.misuse(('--run-timeout must be a duration such as 30s or 5m, got "%s"'):format(limit))
+      or cli.usage_error(('--run-timeout must be a duration such as 30s or 5m, got "%s"'):format(limit))
   end
   if flags.args then
     local value, err = cli.json(flags.args)
-    if err then cli.misuse("--args: " .. err) end
+    if err then cli.usage_error("--args: " .. err) end
     task.args = value
   end
   check_offers(task, flags)
@@ -107,8 +107,8 @@ local function text(value) return type(value) == "string" and value or "" end
 local function list_tasks(_, flags)
   if flags.state and not tables.has(STATES, flags.state) then
     local nearest = cli.nearest(flags.state, STATES)
-    cli.misuse(('invalid --state "%s": use queued, assigned, running, done, failed or canceled%s'):format(
-      flags.state, nearest and "; did you mean " .. nearest .. "?" or ""))
+    cli.usage_error(('invalid --state "%s": use queued, assigned, running, done, failed or canceled%s')
+      :format(flags.state, nearest and "; did you mean " .. nearest .. "?" or ""))
   end
   local tasks, rows = mk.array {}, {}
   for _, item in ipairs(cli.list(prefix_of(flags) .. "/task/")) do
@@ -180,7 +180,7 @@ return {
   synopsis = "tasks submit|list|show|cancel|retry ...",
   about = "Manage the task queue of the bundled tasks script.",
   {
-    name = "submit", full = "tasks submit", arguments = "KIND", min = 1, max = 4096, run = submit,
+    name = "submit", arguments = "KIND", min = 1, max = 4096, run = submit,
     summary = "submit a task",
     synopsis = "tasks submit KIND | tasks submit -- COMMAND [ARG...]",
     about = "Submit a task of a configured KIND, or an arbitrary command, and print its ID.",
@@ -195,30 +195,26 @@ return {
     },
   },
   {
-    name = "list", full = "tasks list", arguments = "", run = list_tasks,
+    name = "list", run = list_tasks,
     summary = "list tasks",
-    synopsis = "tasks list",
     about = "List queued, running and finished tasks, oldest first. Use -o json for the full records.",
     flags = { { "state", "STATE", "list only tasks in this state" }, PREFIX },
   },
   {
-    name = "show", full = "tasks show", arguments = "ID", min = 1, run = show,
+    name = "show", arguments = "ID", min = 1, run = show,
     summary = "show the details of a task",
-    synopsis = "tasks show ID",
     about = "Show the state, attempts, output and result of a task.",
     flags = { PREFIX },
   },
   {
-    name = "cancel", full = "tasks cancel", arguments = "ID", min = 1, run = cancel,
+    name = "cancel", arguments = "ID", min = 1, run = cancel,
     summary = "cancel a queued or running task",
-    synopsis = "tasks cancel ID",
     about = "Cancel a queued or running task. Exits with status 6 if the task has already finished.",
     flags = { PREFIX },
   },
   {
-    name = "retry", full = "tasks retry", arguments = "ID", min = 1, run = retry,
+    name = "retry", arguments = "ID", min = 1, run = retry,
     summary = "requeue a finished task",
-    synopsis = "tasks retry ID",
     about = "Requeue a finished task and reset its retries. Exits with status 6 if it has not finished.",
     flags = { PREFIX },
   },

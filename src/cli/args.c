@@ -150,6 +150,26 @@ static const struct flag *find_short_flag(const struct parser *p, char letter)
     return NULL;
 }
 
+static int set_flag(const struct parser *p, const struct flag *f, const char *value)
+{
+    if (f->value_name == NULL && value != NULL) {
+        return cli_usage_error(p->cli, "--%s takes no value", f->name);
+    }
+    if (f->value_name != NULL && value == NULL) {
+        return cli_usage_error(p->cli, "--%s requires a value: %s", f->name, f->value_name);
+    }
+    if (f->present != NULL) {
+        *f->present = true;
+    }
+    if (value != NULL) {
+        *f->value = value;
+    }
+    if (p->usage->on_flag != NULL && f < p->flags + p->usage->flags_count) {
+        p->usage->on_flag(p->usage->on_flag_ctx, f->name, value);
+    }
+    return EXIT_OK;
+}
+
 /* Parses the flag at argv[*at] and advances *at past its value. */
 static int parse_flag(const struct parser *p, int argc, char **argv, int *at)
 {
@@ -171,20 +191,10 @@ static int parse_flag(const struct parser *p, int argc, char **argv, int *at)
         }
         value = text[2] != 0 ? text + 2 : NULL;
     }
-    if (f->present != NULL) {
-        *f->present = true;
-    }
-    if (f->value_name == NULL) {
-        return value == NULL ? EXIT_OK : cli_usage_error(p->cli, "--%s takes no value", f->name);
-    }
-    if (value == NULL && *at + 1 < argc) {
+    if (f->value_name != NULL && value == NULL && *at + 1 < argc) {
         value = argv[++*at];
     }
-    if (value == NULL) {
-        return cli_usage_error(p->cli, "--%s requires a value: %s", f->name, f->value_name);
-    }
-    *f->value = value;
-    return EXIT_OK;
+    return set_flag(p, f, value);
 }
 
 static int set_trusted_keys(struct cli *cli, const char *keys)
@@ -279,29 +289,29 @@ const char *cli_hoist_subcommand(int argc, char **argv)
     return NULL;
 }
 
-int cli_run_action(struct cli *cli, int argc, char **argv, const struct usage *usage)
+int cli_select_action(struct cli *cli, int argc, char **argv, const struct usage *usage,
+                      int *exit_code)
 {
-    enum { ACTIONS_MAX = 16 };
-    const char *names[ACTIONS_MAX], *word = cli_hoist_subcommand(argc, argv);
-    ASSERT(usage->actions_count <= ACTIONS_MAX);
+    const char *names[CLI_ACTIONS_MAX], *word = cli_hoist_subcommand(argc, argv);
+    ASSERT(usage->actions_count <= CLI_ACTIONS_MAX);
     for (size_t i = 0; i < usage->actions_count; i++) {
         const struct cli_action *action = &usage->actions[i];
         names[i] = action->name;
         if (word != NULL && strcmp(word, action->name) == 0) {
             cli->subcommand = action->full;
-            return action->run(cli, argc - 1, argv + 1);
+            return (int)i;
         }
     }
-    int exit_code;
-    if (cli_parse(cli, argc, argv, usage, &exit_code) < 0) {
-        return exit_code;
+    if (cli_parse(cli, argc, argv, usage, exit_code) < 0) {
+        return -1;
     }
     const char *nearest = nearest_name(argv[0], names, usage->actions_count);
-    return nearest != NULL
-               ? cli_usage_error(cli, "unknown %s subcommand \"%s\"; did you mean %s %s?",
-                                 cli->subcommand, argv[0], cli->subcommand, nearest)
-               : cli_usage_error(cli, "unknown %s subcommand \"%s\"; usage: moonkeeper %s",
-                                 cli->subcommand, argv[0], usage->synopsis);
+    *exit_code = nearest != NULL
+                     ? cli_usage_error(cli, "unknown %s subcommand \"%s\"; did you mean %s %s?",
+                                       cli->subcommand, argv[0], cli->subcommand, nearest)
+                     : cli_usage_error(cli, "unknown %s subcommand \"%s\"; usage: moonkeeper %s",
+                                       cli->subcommand, argv[0], usage->synopsis);
+    return -1;
 }
 
 int cli_read_argument(const struct cli *cli, const char *argument, struct buffer *out)

@@ -42,11 +42,12 @@ struct flag {
     bool *present;      /* set if the flag is given; may be NULL */
 };
 
+enum { CLI_ACTIONS_MAX = 16 };
+
 /* A second-level subcommand, such as "put" in "kv put". */
 struct cli_action {
     const char *name;
-    const char *full; /* "kv put", for messages */
-    int (*run)(struct cli *cli, int argc, char **argv);
+    const char *full;      /* "kv put", for messages */
     const char *arguments; /* "KEY VALUE" */
     const char *summary;
 };
@@ -60,6 +61,10 @@ struct usage {
     size_t actions_count;
     int arguments_min, arguments_max;
     int before_min; /* minimum number of arguments before "--" */
+    /* Optional callback for repeatable flags. Receives every occurrence of the subcommand's own flags
+     * on the command line; value is NULL for a flag that takes none. */
+    void (*on_flag)(void *ctx, const char *name, const char *value);
+    void *on_flag_ctx;
 };
 
 /* Parses and removes the flags in argv, where argv[0] is the subcommand. Flags may appear anywhere
@@ -83,9 +88,10 @@ int cli_read_argument(const struct cli *cli, const char *argument, struct buffer
  * -o json get a`. Returns NULL if there is none or a non-global flag precedes it. */
 const char *cli_hoist_subcommand(int argc, char **argv);
 
-/* Dispatches to the action named in argv. Reports an unknown action as a usage error and suggests
- * the closest match. */
-int cli_run_action(struct cli *cli, int argc, char **argv, const struct usage *usage);
+/* Moves the action name to argv[1], updates cli->subcommand and returns the index of the action.
+ * Returns -1 after --help or a reported usage error; the caller then exits with *exit_code. */
+int cli_select_action(struct cli *cli, int argc, char **argv, const struct usage *usage,
+                      int *exit_code);
 
 /* ---- error reporting ------------------------------------------------------------------------- */
 
@@ -104,14 +110,13 @@ int cli_unknown_subcommand(struct cli *cli, const char *word);
 
 typedef int cli_subcommand_fn(struct cli *cli, int argc, char **argv);
 
-cli_subcommand_fn cmd_init, cmd_join, cmd_invite;
-cli_subcommand_fn cmd_start, cmd_dev, cmd_demo, cmd_status, cmd_kv, cmd_propose, cmd_query;
-cli_subcommand_fn cmd_lock, cmd_lead, cmd_run, cmd_tasks, cmd_users, cmd_backup, cmd_restore,
-    cmd_recover, cmd_certificates;
-cli_subcommand_fn cmd_members, cmd_transfer, cmd_snapshot, cmd_machines, cmd_cron, cmd_quota,
-    cmd_hooks, cmd_reload, cmd_log;
-cli_subcommand_fn cmd_bench, cmd_lint, cmd_test, cmd_check_history, cmd_completion, cmd_version,
-    cmd_help;
+cli_subcommand_fn cmd_start, cmd_init, cmd_join, cmd_backup, cmd_restore, cmd_recover, cmd_log,
+    cmd_certificates;
+cli_subcommand_fn cmd_lock, cmd_lead, cmd_run;
+cli_subcommand_fn cmd_dev, cmd_demo, cmd_bench, cmd_lint, cmd_test, cmd_check_history;
+cli_subcommand_fn cmd_version, cmd_help;
+/* Runs the Lua subcommand named by cli->subcommand. */
+cli_subcommand_fn cmd_lua;
 
 struct cli_subcommand {
     const char *name;

@@ -343,31 +343,6 @@ void client_make_id(char id[CLIENT_ID_BYTES])
              entropy_u64(system_entropy()));
 }
 
-void client_write_command_options(const struct cli *cli, uint32_t more, const char *id,
-                                  struct buffer *params)
-{
-    char made[CLIENT_ID_BYTES];
-    client_make_id(made);
-    client_write_options(cli, 1 + more, params);
-    write_text_field(params, "id", id != NULL ? id : made);
-}
-
-void client_write_options(const struct cli *cli, uint32_t more, struct buffer *params)
-{
-    write_map(params, 1 + more);
-    write_text(params, "timeout_ms");
-    write_u64(params, cli->timeout_ms);
-}
-
-void client_write_method_options(const struct cli *cli, const char *method, struct buffer *params)
-{
-    if (strcmp(method, "propose") == 0) {
-        client_write_command_options(cli, 0, NULL, params);
-    } else {
-        client_write_options(cli, 0, params);
-    }
-}
-
 int client_print(const struct cli *cli, struct bytes value)
 {
     struct reader r = reader_of(value);

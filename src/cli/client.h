@@ -51,19 +51,9 @@ int client_each_member(const struct cli *cli,
                        int (*callback)(void *ctx, const struct cli *cli, const char *id),
                        void *ctx);
 
-/* Writes an options map containing timeout_ms. The caller appends `more` additional pairs. */
-void client_write_options(const struct cli *cli, uint32_t more, struct buffer *params);
-
 enum { CLIENT_ID_BYTES = 33 };
 /* Generates a request ID, which the cluster uses to deduplicate retried commands. */
 void client_make_id(char id[CLIENT_ID_BYTES]);
-/* Writes the options for "propose", including a request ID that makes retries safe. Generates an ID
- * if id is NULL. */
-void client_write_command_options(const struct cli *cli, uint32_t more, const char *id,
-                                  struct buffer *params);
-
-/* Writes command or query options, depending on the method. */
-void client_write_method_options(const struct cli *cli, const char *method, struct buffer *params);
 
 /* Prints a result in the format selected by --output. */
 int client_print(const struct cli *cli, struct bytes value);

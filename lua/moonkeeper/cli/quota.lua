@@ -1,5 +1,5 @@
 -- moonkeeper quota: shows and changes the replicated state quota (src/node/requests/quota.h).
-local cli = require "cli"
+local cli = require "moonkeeper.cli"
 
 local UNITS = {
   [""] = 1, B = 1, KB = 1e3, MB = 1e6, GB = 1e9, TB = 1e12,
@@ -25,11 +25,13 @@ local function print_quota(quota)
   end
 end
 
-local function show() print_quota(cli.status().state.quota) end
+local function show() print_quota(cli.call("status").state.quota) end
 
 local function set(args)
   local bytes = parse_size(args[1])
-  if not bytes then cli.misuse(("invalid size %q: use a value such as 256MiB or 2GiB"):format(args[1])) end
+  if not bytes then
+    cli.usage_error(("invalid size %q: use a value such as 256MiB or 2GiB"):format(args[1]))
+  end
   cli.propose("mk.quota", "set", { bytes = bytes })
   show()
 end
@@ -38,15 +40,13 @@ return {
   synopsis = "quota show|set ...",
   about = "Show or change the limit on the total size of all state machines.",
   {
-    name = "show", full = "quota show", arguments = "", run = show,
+    name = "show", run = show,
     summary = "show the quota and its usage",
-    synopsis = "quota show",
     about = "Show the state quota, its usage and the warnings of the contacted node.",
   },
   {
-    name = "set", full = "quota set", arguments = "SIZE", min = 1, run = set,
+    name = "set", arguments = "SIZE", min = 1, run = set,
     summary = "change the quota",
-    synopsis = "quota set SIZE",
     about = "Set the state quota of the cluster, for example to 256MiB. Each node needs three times the "
       .. "quota plus 280 MiB of memory. Lowering the quota never deletes data.",
   },

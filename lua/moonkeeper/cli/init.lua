@@ -1,0 +1,129 @@
+-- Library for subcommands written in Lua. It runs in the command-line process, not in a node, and extends
+-- the C primitives of moonkeeper.cli.core. See src/cli/README.md for how to define a subcommand.
+--
+-- Maps and arrays in RPC results are read-only views (src/cli/bindings/bindings.h).
+local core = require "moonkeeper.cli.core"
+local mk = require "moonkeeper"
+
+local PAGE_KEYS = 1000
+local COLORS = { warn = "\27[33m", bad = "\27[31m" }
+
+local cli = setmetatable({}, { __index = core })
+
+cli.READ_FLAG = { "read", "LEVEL", "linearizable (default), lease or local" }
+
+-- ---- output and errors ---------------------------------------------------------------------------
+
+-- Prints a formatted line to stdout.
+function cli.printf(format, ...) io.write(format:format(...), "\n") end
+
+-- Prints a formatted line to stdout in the style "warn" or "bad".
+function cli.alert(style, format, ...)
+  cli.printf(cli.color and COLORS[style] .. format .. "\27[0m" or format, ...)
+end
+
+-- Prints a line to stderr.
+function cli.note(message)
+  io.stdout:flush()
+  io.stderr:write(message, "\n")
+end
+
+-- Prints a list in the --output format. to_row(item) returns the table cells of an item. The simple format
+-- consists of the first column.
+function cli.print_list(items, columns, to_row)
+  if cli.output == "json" then return cli.print(items) end
+  local rows = {}
+  for i, item in ipairs(items) do rows[i] = to_row(item) end
+  if cli.output == "table" then return cli.table(columns, rows) end
+  for _, row in ipairs(rows) do io.write(row[1], "\n") end
+end
+
+-- Returns "1 host" or "2 hosts".
+function cli.plural(count, noun) return ("%d %s%s"):format(count, noun, count == 1 and "" or "s") end
+
+-- Reports an error and exits with the corresponding exit code. The hint is optional.
+function cli.fail(code, message, hint) cli.exit(cli.print_error(code, message, hint)) end
+
+-- Exits with a usage error for the value of a flag.
+function cli.invalid_flag(flags, name, expected)
+  cli.usage_error(('invalid --%s "%s": must be %s'):format(name, flags[name], expected))
+end
+
+-- Returns the value of an unsigned integer flag, or nil if the flag is absent.
+function cli.integer_flag(flags, name, expected)
+  return flags[name]
+    and (cli.integer(flags[name]) or cli.invalid_flag(flags, name, expected or "a non-negative integer"))
+end
+
+-- ---- requests ------------------------------------------------------------------------------------
+
+-- Returns the result of a request, or reports its error and exits.
+function cli.check(result, err)
+  if err then cli.exit(cli.report(err)) end
+  return result
+end
+
+-- Calls an RPC method and returns its result. Exits on failure.
+function cli.call(method, ...) return cli.check(cli.request(method, ...)) end
+
+-- Sends a "query" or "propose" request to a state machine. Returns the result, or nil and an error.
+-- Every proposal carries a request ID, which makes retries safe.
+function cli.request_machine(method, machine, name, args, options)
+  options = options or {}
+  options.timeout_ms = cli.timeout_ms()
+  if method == "propose" then options.id = options.id or cli.request_id() end
+  return cli.request(method, machine, name, args, options)
+end
+
+-- Like request_machine, but exits on failure.
+function cli.call_machine(...) return cli.check(cli.request_machine(...)) end
+
+-- Parses the optional ARGS operand of propose and query.
+function cli.machine_args(argument)
+  if not argument then return nil end
+  local args, message = cli.json(cli.read_argument(argument))
+  if message then cli.usage_error(([[ARGS: %s; for example '{"key":"a"}']]):format(message)) end
+  return args
+end
+
+-- ---- requests that return ordinary tables instead of views ---------------------------------------
+
+function cli.query(machine, name, args) return cli.decode(cli.call_machine("query", machine, name, args)) end
+
+function cli.propose(machine, name, args)
+  return cli.decode(cli.call_machine("propose", machine, name, args))
+end
+
+-- Proposes a command. Returns false on a conflict and exits on any other error.
+function cli.try(machine, name, args)
+  local _, err = cli.request_machine("propose", machine, name, args)
+  if err and err.code == "conflict" then return false end
+  return cli.check(true, err)
+end
+
+-- Returns all kv records whose keys start with the prefix.
+function cli.list(prefix)
+  local items, after = mk.array {}, nil
+  repeat
+    local page = cli.query("kv", "list", { prefix = prefix, limit = PAGE_KEYS, after = after })
+    table.move(page.items, 1, #page.items, #items + 1, items)
+    after = page.next
+  until not after
+  return items
+end
+
+-- ---- definitions ---------------------------------------------------------------------------------
+
+-- Returns the definition of a subcommand, with the defaults of its actions filled in.
+function cli.load_command(name)
+  local is_built_in = cli.embedded_file(("moonkeeper/cli/%s.lua"):format(name))
+  local command = require(is_built_in and "moonkeeper.cli." .. name or name .. ".commands")
+  for _, action in ipairs(command) do
+    action.full = name .. " " .. action.name
+    action.synopsis = action.synopsis or table.concat({ action.full, action.arguments }, " ")
+    action.arguments = action.arguments or ""
+  end
+  return command
+end
+
+return cli

@@ -1,0 +1,203 @@
+-- moonkeeper kv: client for the built-in key-value store.
+local cli = require "moonkeeper.cli"
+local mk = require "moonkeeper"
+
+local KEY_BYTES_MAX = 1024 -- enforced by the state machine
+local CELL_BYTES_MAX = 256
+local DELETE_BATCH_KEYS = 1000
+local FENCE_FLAG = {
+  "fence", "LOCK:TOKEN", "fail if a newer holder of LOCK has written; omit LOCK: for a token from lead",
+}
+
+local function query(name, args, flags)
+  return cli.call_machine("query", "kv", name, args, { read = flags.read })
+end
+
+local function get(args, flags)
+  local record = query("get", { key = args[1] }, flags)
+  if not record.version then cli.fail("not_found", ('key "%s" not found'):format(args[1])) end
+  if cli.output == "json" then return cli.print(record) end
+  local value = record.value
+  if type(value) ~= "string" then return cli.print(value) end
+  io.write(value, cli.is_terminal and cli.output == "table" and "\n" or "")
+end
+
+-- ---- put, del ------------------------------------------------------------------------------------
+
+-- Returns the arguments and options of a command that changes a key. A lock fence is an argument, and a
+-- leadership fence is an option.
+local function prepare_change(key, flags)
+  if not flags.fence then return { key = key } end
+  local token, lock = cli.parse_fence(flags.fence)
+  if lock then return { key = key, fence = { name = lock, token = token } } end
+  return { key = key }, { fence = token }
+end
+
+local function propose_change(name, change, options)
+  local result = cli.call_machine("propose", "kv", name, change, options)
+  if cli.output == "json" then
+    cli.print(result)
+  elseif cli.output == "table" then
+    cli.printf(result.version and "ok (version %d)" or "ok", result.version)
+  end
+end
+
+local function read_value(argument, is_json)
+  local text = cli.read_argument(argument)
+  if not is_json then return text end
+  local value, message = cli.json(text)
+  if message then cli.usage_error("VALUE: " .. message) end
+  return value == nil and mk.null or value
+end
+
+local function put(args, flags)
+  local change, options = prepare_change(args[1], flags)
+  change.if_version = cli.integer_flag(flags, "if-version")
+  change.value = read_value(args[2], flags.json)
+  propose_change("set", change, options)
+end
+
+-- Deletes in batches. If a batch fails, the count of the earlier batches is still printed.
+local function delete_prefix(prefix)
+  local args, deleted = { prefix = prefix, limit = DELETE_BATCH_KEYS }, 0
+  local batch, err
+  repeat
+    batch, err = cli.request_machine("propose", "kv", "delete_range", args)
+    if batch then deleted = deleted + #batch.deleted end
+  until err or not batch.more
+  if deleted > 0 or not err then
+    cli.printf(cli.output == "json" and '{"deleted":%d}' or "%d deleted", deleted)
+  end
+  cli.check(batch, err)
+end
+
+local function delete(args, flags)
+  local change, options = prepare_change(args[1], flags)
+  if not flags.prefix then return propose_change("delete", change, options) end
+  if flags.fence then cli.usage_error "--prefix is not atomic and cannot be combined with --fence" end
+  delete_prefix(args[1])
+end
+
+-- ---- list ----------------------------------------------------------------------------------------
+
+-- Formats anything other than text as JSON, and shortens the result at a character boundary.
+local function to_cell(value)
+  local is_text = type(value) == "string" and value ~= "" and utf8.len(value) and not value:find "\0"
+  local text = is_text and value or cli.to_json(value)
+  if #text <= CELL_BYTES_MAX then return text end
+  return text:sub(1, utf8.offset(text, 0, CELL_BYTES_MAX + 1) - 1)
+end
+
+-- Calls visit for each page of a listing. A listing with a limit has a single page.
+local function each_page(request, flags, visit)
+  repeat
+    local page = query("list", request, flags)
+    visit(page)
+    request.after = page.next
+  until request.limit or not request.after
+end
+
+local function print_count(request, flags)
+  if request.limit then cli.usage_error "--count cannot be combined with --limit" end
+  local count = 0
+  request.count_only = true
+  each_page(request, flags, function(page) count = count + page.count end)
+  cli.printf(cli.output == "json" and '{"count":%d}' or "%d", count)
+end
+
+local function print_keys(request, flags)
+  request.keys_only = true
+  each_page(request, flags, function(page)
+    for _, item in ipairs(page.items) do io.write(item.key, "\n") end
+  end)
+end
+
+local function print_records(request, flags)
+  local rows = {}
+  each_page(request, flags, function(page)
+    for _, item in ipairs(page.items) do
+      rows[#rows + 1] = { to_cell(item.key), item.version, to_cell(item.value) }
+    end
+  end)
+  cli.table("KEY|>VERSION|VALUE", rows)
+end
+
+local function list(args, flags)
+  local after = flags.after ~= "" and flags.after or nil
+  local request = { prefix = args[1] or "", limit = cli.integer_flag(flags, "limit"), after = after }
+  if after and #after > KEY_BYTES_MAX then cli.usage_error "--after exceeds the maximum key length" end
+  if flags.count then
+    print_count(request, flags)
+  elseif cli.output == "json" then
+    cli.print(query("list", request, flags))
+  elseif cli.output == "simple" then
+    print_keys(request, flags)
+  else
+    print_records(request, flags)
+  end
+end
+
+-- ---- watch ---------------------------------------------------------------------------------------
+
+local function watch(args, flags)
+  local from = cli.integer_flag(flags, "from", "a log index") or cli.call("barrier", cli.timeout_ms()) + 1
+  if from == 0 then cli.invalid_flag(flags, "from", "a log index") end
+  while true do
+    local reply = cli.call("changes", args[1] or "", from, cli.timeout_ms() // 2 + 1)
+    if (reply.compacted or 0) > 0 then
+      cli.fail("not_found",
+        ("changes before revision %d have been compacted; read the keys again"):format(reply.compacted))
+    end
+    for _, change in ipairs(reply.changes) do io.write(cli.to_json(change), "\n") end
+    io.stdout:flush()
+    from = reply.next
+  end
+end
+
+return {
+  synopsis = "kv get|put|del|list|watch ...",
+  about = "Access the built-in key-value store.",
+  {
+    name = "get", arguments = "KEY", min = 1, run = get,
+    summary = "print a value",
+    about = "Print the value of KEY. Text and binary values are printed verbatim, others as JSON. Exits with "
+      .. "1 if the key does not exist.",
+    flags = { cli.READ_FLAG },
+  },
+  {
+    name = "put", arguments = "KEY VALUE", min = 2, run = put,
+    summary = "write a value, optionally checking its version",
+    about = "Set KEY to VALUE. If VALUE is -, read it from stdin. Exits with 6 if the --if-version or "
+      .. "--fence check fails.",
+    flags = {
+      FENCE_FLAG,
+      { "if-version", "N", "require this current version; 0 requires that KEY does not exist" },
+      { "json", false, "parse VALUE as JSON" },
+    },
+  },
+  {
+    name = "del", arguments = "KEY", min = 1, run = delete,
+    summary = "delete a key",
+    about = "Delete KEY. A missing key is not an error. Exits with 6 if the --fence check fails.",
+    flags = { FENCE_FLAG, { "prefix", false, "delete all keys that start with KEY" } },
+  },
+  {
+    name = "list", arguments = "[PREFIX]", max = 1, run = list,
+    summary = "list keys and values in order",
+    about = "List keys that start with PREFIX, in order, with their values. With -o json, print one page; "
+      .. 'pass its "next" field to --after to get the following page.',
+    flags = {
+      { "limit", "N", "maximum number of keys" },
+      { "after", "KEY", "begin after this key" },
+      { "count", false, "print only the number of keys" },
+      cli.READ_FLAG,
+    },
+  },
+  {
+    name = "watch", arguments = "[PREFIX]", max = 1, run = watch,
+    summary = "stream changes",
+    about = "Stream changes to keys that start with PREFIX. Each change is a JSON line with the old record, "
+      .. "the new record and the log index. To resume without gaps, pass the last index plus 1 to --from.",
+    flags = { { "from", "REVISION", "log index to start from" } },
+  },
+}

@@ -1,0 +1,128 @@
+-- moonkeeper members: lists and changes cluster membership.
+local cli = require "moonkeeper.cli"
+local token = require "moonkeeper.cli.token"
+
+local MINUTE_MS = 60000
+
+local function vote_cell(member)
+  local invited = member.invited
+  if not invited then return member.voter and "yes" or "learner" end
+  if invited.hosts == 0 then return { "invited", "warn" } end
+  local hosts = cli.plural(invited.hosts, "host")
+  return { ("token for %s, %d minutes"):format(hosts, invited.left_ms // MINUTE_MS), "warn" }
+end
+
+local function print_members(members)
+  cli.print_list(members, "ID|PEER ADDRESS|CLIENT ADDRESS|VOTES", function(member)
+    return {
+      member.id,
+      member.peer ~= "" and member.peer or { "-", "dim" },
+      member.client ~= "" and member.client or { member.invited and "-" or "unknown", "dim" },
+      vote_cell(member),
+    }
+  end)
+end
+
+local function list() print_members(cli.call "members") end
+
+local function set_address(action, id, address)
+  local message = cli.address_error(address)
+  if message then cli.usage_error(("members %s: %s"):format(action, message)) end
+  print_members(cli.call("members_" .. action, id, address, cli.timeout_ms()))
+end
+
+local function add(id, address) set_address("add", id, address) end
+
+local function update(id, address, flags)
+  if flags.offline then cli.exit(cli.update_member_offline(id, address, flags["data-dir"], flags.config)) end
+  set_address("update", id, address)
+end
+
+local function promote(id) print_members(cli.call("members_promote", id, cli.timeout_ms())) end
+
+local function count_voters(members)
+  local count = 0
+  for _, member in ipairs(members) do
+    if member.voter then count = count + 1 end
+  end
+  return count
+end
+
+local function remove(id)
+  local members, err = cli.request("members_remove", id, cli.timeout_ms())
+  if err then
+    local exit_code = cli.report(err)
+    if exit_code == cli.EXIT_OUTCOME_UNKNOWN then
+      cli.note(("  If the request went to %s itself, it may have been removed and exited before replying. "
+        .. "Check the member list on another node."):format(id))
+    end
+    cli.exit(exit_code)
+  end
+  print_members(members)
+  if count_voters(members) == 2 then
+    cli.note("Only two voters remain, so the cluster cannot tolerate a failure. To add a third: "
+      .. "moonkeeper invite")
+  end
+end
+
+local function needs_token(members, id)
+  for _, member in ipairs(members) do
+    if member.id == id then return member.invited and member.invited.hosts > 0 end
+  end
+end
+
+local function replace(id)
+  local secret, hash = cli.new_join_secret()
+  local members = cli.call("members_replace", id, cli.binary(hash), nil, cli.timeout_ms())
+  local next_step = "To replace it, start a node with the same name and address and an empty data directory."
+  if needs_token(members, id) then
+    -- The token lists the members after the change, so the new node does not trust the replaced one.
+    cli.printf("moonkeeper join %s", token.format(secret, members))
+    next_step = "Within 24 hours, run this command on the replacement host and start its node."
+  end
+  cli.note(("The old %s has been permanently removed. %s"):format(id, next_step))
+  cli.note("User tokens still work with the other nodes. To add the new node to a token: "
+    .. "moonkeeper users refresh")
+end
+
+local ACTIONS = {
+  list = { run = list, count = 0, arguments = "no arguments" },
+  add = { run = add, count = 2, arguments = "ID ADDRESS: the new node's name and peer address" },
+  update = { run = update, count = 2, arguments = "ID ADDRESS: the member's name and its new peer address" },
+  promote = { run = promote, count = 1, arguments = "ID" },
+  remove = { run = remove, count = 1, arguments = "ID" },
+  replace = { run = replace, count = 1, arguments = "ID" },
+}
+
+local function run(args, flags)
+  local name = table.remove(args, 1) or "list"
+  local action = ACTIONS[name]
+  if not action then
+    cli.usage_error(('unknown members subcommand "%s"; expected list, add, update, promote, remove or '
+      .. "replace"):format(name))
+  end
+  if #args ~= action.count then cli.usage_error(("members %s takes %s"):format(name, action.arguments)) end
+  if flags.offline and name ~= "update" then cli.usage_error "--offline applies only to members update" end
+  action.run(args[1], args[2], flags)
+end
+
+return {
+  synopsis = "members [list|add|update|promote|remove|replace] [ID] [ADDR]", max = 3, run = run,
+  about = [[
+List the members known to the contacted node, or make one membership change and
+print the members once it is committed.
+
+  add      Admit ID as a non-voting learner when it starts at ADDR with an empty
+           data directory. If the nodes have keys, use moonkeeper invite.
+  update   Change the peer address of ID to ADDR. Without a quorum, stop
+           the nodes and run it with --offline on every host.
+  promote  Make the learner ID a voter once it has caught up.
+  remove   Remove ID permanently and reject its connections.
+  replace  Replace ID after the loss of its host or disk, keeping its voting
+           status. Prints the instructions for the new host.]],
+  flags = {
+    { "offline", false, "update the data directory of a stopped node" },
+    { "data-dir", "DIR", "data directory for --offline" },
+    { "config", "FILE", "configuration file for --offline", "c" },
+  },
+}

@@ -1,0 +1,48 @@
+-- moonkeeper reload: reloads a node's scripts.
+local cli = require "moonkeeper.cli"
+
+local TIMEOUT_MIN_MS = 30000 -- Reloading a slow script can take several seconds.
+
+local function is_running(app) return (app.generation or 0) > 0 end
+
+local function print_outcomes(id, reply)
+  if #reply.apps == 0 then
+    cli.printf("%s runs no scripts; its configuration file lists none under apps.", id)
+  else
+    cli.print_list(reply.apps, "NODE|APP|OUTCOME|>GENERATION", function(app)
+      local style = app.outcome == "failed" and "bad" or "good"
+      return { id, app.app, { app.outcome, style }, is_running(app) and app.generation or "-" }
+    end)
+  end
+  if #reply.restart > 0 then
+    cli.printf("Changed settings that require a restart: %s", table.concat(reply.restart, ", "))
+  end
+end
+
+local function describe_failure(app)
+  if not is_running(app) then return ('application "%s" is not running: %s'):format(app.app, app.error) end
+  return ('application "%s": %s; generation %d is still running'):format(app.app, app.error, app.generation)
+end
+
+local function reload_node(id)
+  local reply, exit_code = cli.call "reload", nil
+  if cli.output == "table" then print_outcomes(id, reply) else cli.print(reply) end
+  for _, app in ipairs(reply.apps) do
+    if app.outcome == "failed" then exit_code = cli.print_error("invalid", describe_failure(app)) end
+  end
+  if exit_code then cli.exit(exit_code) end
+end
+
+local function run(_, flags)
+  cli.set_timeout_ms(math.max(cli.timeout_ms(), TIMEOUT_MIN_MS))
+  if flags.all then cli.exit(cli.each_member(reload_node)) end
+  reload_node(cli.call("status").id)
+end
+
+return {
+  synopsis = "reload [--all]", run = run,
+  about = "Reread the contacted node's configuration file and reload its scripts, like SIGHUP. If a script "
+    .. "fails to load, the old version keeps running and the exit code is 1. Waits up to --timeout for work "
+    .. "in progress. See lua/REFERENCE.md for the state that is preserved across a reload.",
+  flags = { { "all", false, "reload every node, one at a time", "a" } },
+}

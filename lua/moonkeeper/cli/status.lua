@@ -1,0 +1,195 @@
+-- moonkeeper status: queries every member and prints one table. Lag, round-trip time and lease come from
+-- the leader.
+local apps = require "moonkeeper.cli.apps"
+local cli = require "moonkeeper.cli"
+local mk = require "moonkeeper"
+
+local MEMBER_TIMEOUT_MS, CLOCK_SKEW_MAX_MS, LAG_WARNING_ENTRIES = 1000, 10000, 1000
+local ROLE_STYLES = { leader = "good", follower = "plain", learner = "plain" }
+local NONE = { "-", "dim" }
+
+-- ---- collection ----------------------------------------------------------------------------------
+
+-- Returns the status of a member, or nil if it is unreachable. A local client goes through the local node,
+-- the only one that can authenticate it.
+local function fetch_status(member)
+  if member.client == "" then return nil end
+  local timeout_ms, socket = math.min(cli.timeout_ms(), MEMBER_TIMEOUT_MS), cli.local_socket()
+  if socket then return cli.request_node(socket, timeout_ms, "status", member.id) end
+  return cli.request_node(member.client, timeout_ms, "status")
+end
+
+local function new_node(member, status)
+  return {
+    id = member.id, client = member.client, voter = member.voter, status = status,
+    clock_offset_ms = status and status.wall_ms - cli.now_ms(),
+  }
+end
+
+-- Returns a table with these fields:
+--   contacted  status of the first node that replied
+--   nodes      all members, sorted by ID
+--   statuses   statuses of the reachable members
+--   leader     status of the self-reported leader with the highest term, or nil
+local function collect()
+  local contacted, nodes, statuses, leader = cli.call "status", {}, {}, nil
+  cli.trust_members(contacted)
+  for i, member in ipairs(contacted.members) do
+    nodes[i] = new_node(member, member.id == contacted.id and contacted or fetch_status(member))
+  end
+  nodes[1] = nodes[1] or new_node(contacted, contacted) -- The node has not joined a cluster yet.
+  table.sort(nodes, function(a, b) return a.id < b.id end)
+  for _, node in ipairs(nodes) do
+    local status = node.status
+    statuses[#statuses + 1] = status
+    if status and status.role == "leader" and (not leader or status.term > leader.term) then
+      leader = status
+    end
+  end
+  return { contacted = contacted, nodes = nodes, statuses = statuses, leader = leader }
+end
+
+local function find_peer(status, id)
+  for _, peer in ipairs(status.peers) do
+    if peer.id == id then return peer end
+  end
+end
+
+-- ---- warnings ------------------------------------------------------------------------------------
+
+-- Warns if too few voters have disk space to commit a command.
+local function print_writes_blocked(nodes)
+  local voters, full = 0, 0
+  for _, node in ipairs(nodes) do
+    if node.voter then voters = voters + 1 end
+    if node.voter and node.status and node.status.disk.full then full = full + 1 end
+  end
+  if full > 0 and voters - full <= voters // 2 then
+    cli.alert("bad", "writes are blocked: the disks of %d of %d voters are full", full, voters)
+  end
+end
+
+-- Warns about wall clocks far from the median. Skew affects only timestamps and cron schedules.
+local function print_clock_skew(nodes)
+  local offsets_ms = {}
+  for _, node in ipairs(nodes) do offsets_ms[#offsets_ms + 1] = node.clock_offset_ms end
+  table.sort(offsets_ms)
+  local median_ms = offsets_ms[#offsets_ms // 2 + 1]
+  for _, node in ipairs(nodes) do
+    local skew_ms = node.status and node.clock_offset_ms - median_ms or 0
+    if math.abs(skew_ms) > CLOCK_SKEW_MAX_MS then
+      cli.alert("warn", "%s: clock is %d s %s the other nodes; synchronize it (timedatectl), because cron "
+        .. "schedules use the leader's time", node.id, math.abs(skew_ms) // 1000,
+        skew_ms > 0 and "ahead of" or "behind")
+    end
+  end
+end
+
+local function print_node_problems(status)
+  local id, quota = status.id, status.state.quota
+  if status.wait_reason then cli.alert("warn", "%s has not joined a cluster: %s", id, status.wait_reason) end
+  if status.disk.full then
+    cli.alert("bad", "%s: disk is full; the node rejects commands and avoids leadership until space is freed",
+      id)
+  end
+  if status.quarantine then cli.alert("bad", "%s is quarantined: %s", id, status.quarantine.message) end
+  for _, peer in ipairs(status.peers) do
+    if peer.duplicate then cli.alert("warn", "%s rejected a clone: %s", id, peer.duplicate) end
+  end
+  for _, warning in ipairs(quota and quota.warnings or {}) do cli.alert("warn", "%s: %s", id, warning) end
+  if status.stuck then cli.alert("bad", "%s is stuck: %s", id, status.stuck.message) end
+end
+
+local function print_problems(cluster)
+  if cluster.contacted.diverged then cli.alert("bad", "%s", cluster.contacted.diverged.message) end
+  print_writes_blocked(cluster.nodes)
+  print_clock_skew(cluster.nodes)
+  for _, node in ipairs(cluster.nodes) do
+    local peer = find_peer(cluster.leader or cluster.contacted, node.id)
+    if peer and peer.error then cli.alert("bad", "%s is unhealthy: %s", node.id, peer.error) end
+    if node.status then print_node_problems(node.status) end
+  end
+  apps.print_problems(cluster.statuses)
+end
+
+local function print_unreachable_hints(cluster)
+  local quorum = cluster.contacted.quorum
+  if #cluster.statuses < quorum then
+    cli.printf("  try: starting nodes until %d are reachable, and moonkeeper status on another host in case "
+      .. "this one is partitioned. Only if a majority is permanently lost: moonkeeper recover", quorum)
+  end
+  for _, node in ipairs(cluster.nodes) do
+    if cluster.leader and not node.status then
+      cli.printf("  try: starting %s and checking its log. If its host or disk is permanently lost: "
+        .. "moonkeeper members replace %s", node.id, node.id)
+    end
+  end
+end
+
+-- ---- output formats ------------------------------------------------------------------------------
+
+local function format_uptime(ms)
+  local seconds = ms // 1000
+  if seconds < 60 then return ("%.1f s"):format(ms / 1000) end
+  if seconds < 3600 then return ("%d m %02d s"):format(seconds // 60, seconds % 60) end
+  return ("%d h %02d m"):format(seconds // 3600, seconds // 60 % 60)
+end
+
+local function to_row(node, leader)
+  local status = node.status
+  if not status then
+    local role = node.client ~= "" and "unreachable" or "unknown"
+    return { node.id, { role, "bad" }, NONE, NONE, NONE, NONE, NONE, NONE, node.client }
+  end
+  local peer = leader and find_peer(leader, node.id) or {}
+  return {
+    node.id, { status.role, ROLE_STYLES[status.role] or "warn" }, status.term, status.commit_index,
+    peer.lag and { peer.lag, peer.lag > LAG_WARNING_ENTRIES and "warn" or "plain" } or NONE,
+    peer.rtt_us and ("%.2f ms"):format(peer.rtt_us / 1000) or NONE,
+    status == leader and status.lease_remaining_ms .. " ms" or NONE,
+    format_uptime(status.uptime_ms), node.client,
+  }
+end
+
+local printers = {}
+
+function printers.table(cluster)
+  local contacted, rows = cluster.contacted, {}
+  for i, node in ipairs(cluster.nodes) do rows[i] = to_row(node, cluster.leader) end
+  cli.table("NODE|ROLE|>TERM|>COMMIT|>LAG|>ROUND TRIP|>LEASE|>UP|CLIENT ADDRESS", rows)
+  cli.printf("\ncluster %s: %d of %d nodes reachable, quorum is %d%s", contacted.cluster, #cluster.statuses,
+    #cluster.nodes, contacted.quorum, cluster.leader and "" or "; there is no leader")
+  print_problems(cluster)
+  if not contacted.wait_reason then print_unreachable_hints(cluster) end
+end
+
+function printers.json(cluster)
+  local nodes = {}
+  for i, node in ipairs(cluster.nodes) do
+    nodes[i] = node.status or { id = node.id, client = node.client, role = mk.null }
+  end
+  local leader = cluster.leader and cluster.leader.id or mk.null
+  cli.print { cluster = cluster.contacted.cluster, leader = leader, nodes = nodes }
+end
+
+function printers.simple(cluster)
+  for _, node in ipairs(cluster.nodes) do
+    cli.printf("%s %s", node.id, node.status and node.status.role or "unreachable")
+  end
+end
+
+local function run()
+  local cluster = collect()
+  printers[cli.output](cluster)
+  if not cluster.leader then cli.exit(cli.EXIT_NO_LEADER) end
+  for _, node in ipairs(cluster.nodes) do
+    if not node.status or node.status.health_error then cli.exit(cli.EXIT_ERROR) end
+  end
+end
+
+return {
+  synopsis = "status", run = run,
+  about = "Show the role, term, commit index, lag, round-trip time and lease of every node, followed by any "
+    .. "problems. Exits with 3 if there is no leader, and with 1 if a member is unreachable, waiting to "
+    .. "join, quarantined, stuck or out of disk space.",
+}

@@ -1,0 +1,21 @@
+-- Builds token strings: SECRET@HOST:PORT,...#KEY,... (src/auth/token.h).
+local token = {}
+
+local function join_field(members, field)
+  local values = {}
+  for _, member in ipairs(members) do
+    if member[field] ~= "" then values[#values + 1] = member[field] end
+  end
+  return values[1] and table.concat(values, ",")
+end
+
+-- Returns the comma-separated client addresses and key hashes of the members. An empty list yields nil.
+function token.nodes(members) return join_field(members, "client"), join_field(members, "key") end
+
+-- Returns the token for a secret and a result of the `members` method.
+function token.format(secret, members)
+  local addresses, keys = token.nodes(members)
+  return secret .. (addresses and "@" .. addresses or "") .. (keys and "#" .. keys or "")
+end
+
+return token

@@ -1,0 +1,138 @@
+-- moonkeeper users: manages users and permissions. They are stored in the mk.users state machine, which
+-- the first `users add` installs.
+local cli = require "moonkeeper.cli"
+local mk = require "moonkeeper"
+local token = require "moonkeeper.cli.token"
+
+local MACHINE, PERMISSIONS_MAX = "mk.users", 64
+
+-- Returns a new token and adds its two verifiers to the command arguments.
+local function issue_token(args)
+  local secret, hash, login_key = cli.new_user_secret()
+  args.hash, args.login_key = hash, login_key
+  return token.format(secret, cli.call "members")
+end
+
+local function print_token(name, text)
+  if cli.output == "json" then return cli.print { name = name, token = text } end
+  print(text)
+  if cli.output == "table" then
+    cli.note(("The token for %s is shown only once and is not stored. Save it in a file for --token-file\n"
+      .. "or in MOONKEEPER_TOKEN; command-line arguments are visible to other users."):format(name))
+  end
+end
+
+local function permission_flags()
+  local flags = {}
+  for i, permission in ipairs(cli.permissions()) do
+    flags[i] = { permission.name, permission.argument ~= "" and permission.argument, permission.help }
+  end
+  return flags
+end
+
+local function add(args, flags)
+  local user = { name = args[1], permissions = {} }
+  for i, flag in ipairs(flags) do
+    user.permissions[i] = (flag.value or "") == "" and flag.name or flag.name .. " " .. flag.value
+  end
+  if #user.permissions == 0 then
+    cli.usage_error(("no permissions given for %s; see moonkeeper users add --help"):format(user.name))
+  elseif #user.permissions > PERMISSIONS_MAX then
+    cli.usage_error(("a user can have at most %d permissions"):format(PERMISSIONS_MAX))
+  end
+  local text = issue_token(user)
+  cli.call("load", cli.embedded_file "moonkeeper/machines/users.sm.lua", { timeout_ms = cli.timeout_ms() })
+  local result, err = cli.request_machine("propose", MACHINE, "add", user)
+  if err and err.code == "exists" then
+    cli.fail(err.code, err.message,
+      "moonkeeper users rotate NAME for a new token, or moonkeeper users remove NAME")
+  end
+  cli.check(result, err)
+  print_token(user.name, text)
+end
+
+local function rotate(args, flags)
+  local grace = flags.grace or "1h"
+  local rotation = { name = args[1], grace_ms = cli.duration(grace) }
+  if not rotation.grace_ms then
+    cli.usage_error(('cannot parse --grace "%s": use a time such as 0, 30s or 10m'):format(grace))
+  end
+  local text = issue_token(rotation)
+  cli.propose(MACHINE, "rotate", rotation)
+  print_token(rotation.name, text)
+  if cli.output == "table" and rotation.grace_ms > 0 then
+    cli.note(("The old token stays valid for %s."):format(grace))
+  end
+end
+
+local function remove(args) cli.propose(MACHINE, "remove", { name = args[1] }) end
+
+local function refresh()
+  local members, secret = cli.call "members", cli.own_secret()
+  if secret then return print(token.format(secret, members)) end
+  local addresses, keys = token.nodes(members)
+  cli.printf("moonkeeper users refresh --endpoints %s%s --token-file token > token.new", addresses or "",
+    keys and " --keys " .. keys or "")
+end
+
+local function fetch_users()
+  local users, after = mk.array {}, nil
+  repeat
+    local page, err = cli.request_machine("query", MACHINE, "list", { after = after })
+    if err and err.code == "not_found" then break end -- Without the state machine there are no users.
+    for _, user in ipairs(cli.check(page, err).users) do users[#users + 1] = user end
+    after = page.next
+  until not after
+  return users
+end
+
+local function list()
+  cli.print_list(fetch_users(), "USER|SINCE|PERMISSIONS", function(user)
+    return { user.name, os.date("%Y-%m-%d", user.added_ms // 1000), table.concat(user.permissions, ", ") }
+  end)
+end
+
+return {
+  synopsis = "users add|list|refresh|remove|rotate ...",
+  about = "Manage remote users and their permissions. On a node's host, root and the node's own user need no "
+    .. "token, which allows recovery when tokens are lost.",
+  {
+    name = "add", arguments = "NAME [--write PREFIX] ...", min = 1, run = add,
+    summary = "add a user and print their token",
+    synopsis = "users add NAME [--write PREFIX] [--lock NAME] ...",
+    about = [[
+Add a user and print their token, which authenticates remote CLI and HTTP clients (Authorization: Bearer).
+Permission flags may be repeated, and the value "" matches everything.
+
+    moonkeeper users add deploy --write deploy/ --lock deploy > token
+    moonkeeper kv put deploy/version 12 --token-file token]],
+    flags = permission_flags(),
+  },
+  {
+    name = "list", run = list,
+    summary = "list users and their permissions",
+    about = "List all users and their permissions.",
+  },
+  {
+    name = "refresh", run = refresh,
+    summary = "update the node list in your token",
+    about = "Print your token with an updated node list. A token works as long as one of its listed nodes "
+      .. "remains, and the old token stays valid. If none remain, run this command as root on a node's host, "
+      .. "then use the command that it prints.",
+  },
+  {
+    name = "remove", arguments = "NAME", min = 1, run = remove,
+    summary = "delete a user and revoke their token",
+    about = "Delete the user NAME and revoke their token.",
+  },
+  {
+    name = "rotate", arguments = "NAME [--grace TIME]", min = 1, run = rotate,
+    summary = "issue a new token",
+    about = [[
+Issue and print a new token for NAME. The user keeps its permissions, locks and leases. Running commands
+pick up the new token from their --token-file. Use --grace 0 if the old token has leaked.
+
+    moonkeeper users rotate deploy > token.new && mv token.new token]],
+    flags = { { "grace", "TIME", "how long the old token stays valid (default: 1h)" } },
+  },
+}

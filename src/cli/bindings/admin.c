@@ -1,0 +1,141 @@
+/* Token secrets, permissions and local files. */
+#include "auth/permissions.h"
+#include "auth/token.h"
+#include "cli/bindings/bindings.h"
+#include "cli/members_offline.h"
+#include "cli/read_file.h"
+#include "config/config.h"
+#include "daemon/invitation.h"
+#include "lua/embed.h"
+#include "lua/value.h"
+#include "machine/machine.h"
+#include "net/rpc/login.h"
+#include "os/system_entropy.h"
+
+/* Pushes a string, or nil if the data pointer is NULL. */
+static void push_bytes(lua_State *L, struct bytes bytes)
+{
+    if (bytes.data != NULL) {
+        lua_pushlstring(L, (const char *)bytes.data, bytes.size);
+    } else {
+        lua_pushnil(L);
+    }
+}
+
+/* Pushes a random token secret and returns it. */
+static struct bytes push_new_secret(lua_State *L)
+{
+    uint8_t random[TOKEN_RANDOM_BYTES];
+    char secret[TOKEN_SECRET_MAX];
+    entropy_fill(system_entropy(), random, sizeof random);
+    token_make(random, secret);
+    return bytes_of_string(lua_pushstring(L, secret));
+}
+
+/* new_user_secret() -> secret, hash, public login key. Exits on failure. */
+static int core_new_user_secret(lua_State *L)
+{
+    uint8_t hash[TOKEN_HASH_BYTES], key[LOGIN_KEY_BYTES];
+    struct errmsg errmsg = {""};
+    struct bytes secret = push_new_secret(L);
+    token_hash(secret, hash);
+    bindings_check(L, login_public_key(secret, key, &errmsg), &errmsg);
+    push_bytes(L, bytes_of(hash, sizeof hash));
+    push_bytes(L, bytes_of(key, sizeof key));
+    return 3;
+}
+
+/* new_join_secret() -> secret, invitation hash. Exits on failure. */
+static int core_new_join_secret(lua_State *L)
+{
+    uint8_t hash[TOKEN_HASH_BYTES];
+    struct errmsg errmsg = {""};
+    bindings_check(L, invitation_hash(push_new_secret(L), hash, &errmsg), &errmsg);
+    push_bytes(L, bytes_of(hash, sizeof hash));
+    return 2;
+}
+
+/* own_secret() -> the secret of the caller's token | nil */
+static int core_own_secret(lua_State *L)
+{
+    const char *token = bindings_cli(L)->token;
+    push_bytes(L, token != NULL ? token_secret(bytes_of_string(token)) : (struct bytes){0});
+    return 1;
+}
+
+/* permissions() -> array of { name, argument, help } */
+static int core_permissions(lua_State *L)
+{
+    lua_newtable(L);
+    for (int i = 0; permission_table[i].name != NULL; i++) {
+        lua_newtable(L);
+        bindings_set_text(L, "name", permission_table[i].name);
+        bindings_set_text(L, "argument", permission_table[i].argument);
+        bindings_set_text(L, "help", permission_table[i].help);
+        lua_rawseti(L, -2, i + 1);
+    }
+    return 1;
+}
+
+/* embedded_file(path) -> contents | nil. The path is relative to lua/. */
+static int core_embedded_file(lua_State *L)
+{
+    push_bytes(L, embed_find(luaL_checkstring(L, 1)));
+    return 1;
+}
+
+/* read_machine(path) -> source, name, version. Exits unless the file is a valid state machine. */
+static int core_read_machine(lua_State *L)
+{
+    const char *path = luaL_checkstring(L, 1);
+    struct buffer *source = value_buffer_push(L);
+    struct machine_info info = {0};
+    struct errmsg errmsg = {""}, reason = {""};
+    enum err e = read_file(path, MACHINE_SOURCE_BYTES_MAX, source, &errmsg);
+    if (e == ERR_OK && (e = machines_check(buffer_bytes(source), &info, &reason)) != ERR_OK) {
+        err_format(&errmsg, e, "%s: %s", path, reason.text);
+    }
+    bindings_check(L, e, &errmsg);
+    push_bytes(L, buffer_bytes(source));
+    lua_pushstring(L, info.name);
+    bindings_push_u64(L, info.version);
+    return 3;
+}
+
+/* applications(path) -> settings of each application in a configuration file */
+static int core_applications(lua_State *L)
+{
+    struct config config;
+    struct errmsg errmsg = {""};
+    bindings_check(L, config_load(luaL_checkstring(L, 1), &config, &errmsg), &errmsg);
+    lua_newtable(L);
+    for (uint32_t i = 0; i < config.apps_count; i++) {
+        bindings_push_decoded(L, buffer_bytes(&config.apps[i].config));
+        lua_rawseti(L, -2, (lua_Integer)i + 1);
+    }
+    config_close(&config);
+    return 1;
+}
+
+/* update_member_offline(id, address, data_dir?, config_path?) -> exit code */
+static int core_update_member_offline(lua_State *L)
+{
+    const struct offline_update update = {.name = luaL_checkstring(L, 1),
+                                          .address = luaL_checkstring(L, 2),
+                                          .data_dir = luaL_optstring(L, 3, NULL),
+                                          .config_path = luaL_optstring(L, 4, NULL)};
+    lua_pushinteger(L, members_update_offline(bindings_cli(L), &update));
+    return 1;
+}
+
+const luaL_Reg bindings_admin_functions[] = {
+    {"applications", core_applications},
+    {"embedded_file", core_embedded_file},
+    {"new_join_secret", core_new_join_secret},
+    {"new_user_secret", core_new_user_secret},
+    {"own_secret", core_own_secret},
+    {"permissions", core_permissions},
+    {"read_machine", core_read_machine},
+    {"update_member_offline", core_update_member_offline},
+    {NULL, NULL},
+};

@@ -1,0 +1,151 @@
+/* RPC requests. A failed request returns nil and { method, code, message }. */
+#include "cli/bindings/bindings.h"
+#include "cli/client.h"
+#include "cli/credentials.h"
+#include "lua/value.h"
+#include "wire/writer.h"
+
+/* Encodes the stack from index first to the top as an array. [-0, +1, e] */
+static struct bytes push_params(lua_State *L, int first)
+{
+    int last = lua_gettop(L);
+    struct buffer *params = value_buffer_push(L);
+    write_array(params, (uint32_t)(last - first + 1));
+    for (int i = first; i <= last; i++) {
+        bindings_write(L, i, params);
+    }
+    return buffer_bytes(params);
+}
+
+/* Closes result early, because the garbage collector does not know its size. */
+static int push_result(lua_State *L, struct buffer *result)
+{
+    bindings_push(L, buffer_bytes(result));
+    buffer_close(result);
+    return 1;
+}
+
+static int push_error(lua_State *L, const char *method, enum err e, const struct errmsg *errmsg)
+{
+    lua_pushnil(L);
+    lua_createtable(L, 0, 3);
+    bindings_set_text(L, "method", method);
+    bindings_set_text(L, "code", err_name(e));
+    bindings_set_text(L, "message", errmsg->text);
+    return 2;
+}
+
+/* request(method, ...) -> result | nil, error. Retries and fails over like client_try(). */
+static int core_request(lua_State *L)
+{
+    const char *method = luaL_checkstring(L, 1);
+    int exit_code = client_check_endpoints(bindings_cli(L));
+    if (exit_code != EXIT_OK) {
+        return bindings_exit(L, exit_code);
+    }
+    struct errmsg errmsg = {""};
+    struct bytes params = push_params(L, 2);
+    struct buffer *result = value_buffer_push(L);
+    enum err e = client_try(bindings_cli(L), method, params, result, &errmsg);
+    return e == ERR_OK ? push_result(L, result) : push_error(L, method, e, &errmsg);
+}
+
+/* request_node(endpoint, timeout_ms, method, ...) -> result | nil, error. Makes one attempt. */
+static int core_request_node(lua_State *L)
+{
+    const char *endpoint = luaL_checkstring(L, 1), *method = luaL_checkstring(L, 3);
+    uint64_t timeout_us = (uint64_t)luaL_checkinteger(L, 2) * 1000;
+    struct errmsg errmsg = {""};
+    struct bytes params = push_params(L, 4);
+    struct buffer *result = value_buffer_push(L);
+    enum err e =
+        client_call(bindings_cli(L), endpoint, method, params, timeout_us, result, &errmsg);
+    return e == ERR_OK ? push_result(L, result) : push_error(L, method, e, &errmsg);
+}
+
+/* report(error) -> exit code. Prints the error of a request, with a hint. */
+static int core_report(lua_State *L)
+{
+    lua_settop(L, 1);
+    lua_getfield(L, 1, "method");
+    lua_getfield(L, 1, "code");
+    lua_getfield(L, 1, "message");
+    struct errmsg errmsg;
+    enum err e = err_from_name(luaL_checkstring(L, 3));
+    luaL_argcheck(L, e != ERR_COUNT, 1, "unknown error code");
+    err_format(&errmsg, e, "%s", luaL_checkstring(L, 4));
+    lua_pushinteger(L, client_report_error(bindings_cli(L), luaL_checkstring(L, 2), e, &errmsg));
+    return 1;
+}
+
+static int visit_member(void *ctx, const struct cli *cli, const char *id)
+{
+    lua_State *L = ctx;
+    struct cli *outer = bindings_cli(L), member = *cli;
+    lua_pushvalue(L, 1);
+    lua_pushstring(L, id);
+    bindings_set_cli(L, &member);
+    int exit_code = bindings_call(L, 1);
+    bindings_set_cli(L, outer);
+    return exit_code;
+}
+
+/* each_member(visit) -> first nonzero exit code, or 0. Calls visit(id) for every member, with
+ * requests directed to that member. An exit ends only the current call. */
+static int core_each_member(lua_State *L)
+{
+    luaL_checktype(L, 1, LUA_TFUNCTION);
+    lua_pushinteger(L, client_each_member(bindings_cli(L), visit_member, L));
+    return 1;
+}
+
+/* trust_members(status): see client_trust_members(). */
+static int core_trust_members(lua_State *L)
+{
+    client_trust_members(bindings_cli(L), buffer_bytes(bindings_encode(L, 1)));
+    return 0;
+}
+
+/* local_socket() -> path of the Unix socket in use | nil */
+static int core_local_socket(lua_State *L)
+{
+    const struct cli *cli = bindings_cli(L);
+    lua_pushstring(L, credentials_is_local(cli) ? credentials_endpoints(cli) : NULL);
+    return 1;
+}
+
+/* request_id() -> a new random request ID */
+static int core_request_id(lua_State *L)
+{
+    char id[CLIENT_ID_BYTES];
+    client_make_id(id);
+    lua_pushstring(L, id);
+    return 1;
+}
+
+/* timeout_ms() -> the request timeout */
+static int core_timeout_ms(lua_State *L)
+{
+    lua_pushinteger(L, (lua_Integer)bindings_cli(L)->timeout_ms);
+    return 1;
+}
+
+/* set_timeout_ms(ms): overrides --timeout. */
+static int core_set_timeout_ms(lua_State *L)
+{
+    bindings_cli(L)->timeout_ms = (uint64_t)luaL_checkinteger(L, 1);
+    return 0;
+}
+
+const luaL_Reg bindings_rpc_functions[] = {
+    {"each_member", core_each_member},
+    {"local_socket", core_local_socket},
+    {"report", core_report},
+    {"request", core_request},
+    {"request_id", core_request_id},
+    {"request_node", core_request_node},
+    {"set_timeout_ms", core_set_timeout_ms},
+    {"timeout_ms", core_timeout_ms},
+    {"trust_members", core_trust_members},
+    {NULL, NULL},
+};
