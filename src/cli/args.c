@@ -64,14 +64,22 @@ const char *cli_getenv(const char *key)
     return value != NULL && *value != 0 ? value : NULL;
 }
 
+/* Returns true if the flag's variable is one that moonkeeper exports to child processes with another
+ * meaning: MOONKEEPER_FENCE lacks the lock name, and MOONKEEPER_HTTP is an address already in use. */
+static bool ignores_environment(const struct cli *cli, const struct flag *f)
+{
+    return strcmp(f->name, "fence") == 0 ||
+           (strcmp(f->name, "http") == 0 && strcmp(cli->subcommand, "run") == 0);
+}
+
+/* Runs before the flags are parsed, so a variable overrides a default and a flag overrides both. */
 static void read_environment(struct parser *p)
 {
     for (size_t i = 0; i < p->flags_count; i++) {
         const struct flag *f = &p->flags[i];
-        /* MOONKEEPER_FENCE is set by lock and lead and lacks the lock name, so it is not a default
-         * for --fence. */
-        const char *value = strcmp(f->name, "fence") != 0 ? cli_getenv(f->name) : NULL;
-        if (f->help != NULL && f->value != NULL && value != NULL && *f->value == NULL) {
+        const char *value = cli_getenv(f->name);
+        if (f->help != NULL && f->value != NULL && value != NULL &&
+            !ignores_environment(p->cli, f)) {
             *f->value = value;
         }
     }
@@ -339,6 +347,7 @@ int cli_parse(struct cli *cli, int argc, char **argv, const struct usage *usage,
     struct parser p = {.cli = cli, .usage = usage};
     add_flags(&p, usage->flags, usage->flags_count);
     add_common_flags(&p);
+    read_environment(&p);
     int count = 0;
     *exit_code = EXIT_OK;
     for (int i = 1; i < argc && *exit_code == EXIT_OK; i++) {
@@ -360,7 +369,6 @@ int cli_parse(struct cli *cli, int argc, char **argv, const struct usage *usage,
         help_usage(usage, p.flags + own, p.flags_count - own);
         return -1;
     }
-    read_environment(&p);
     if (*exit_code == EXIT_OK) {
         *exit_code = apply_common_flags(&p);
     }

@@ -33,7 +33,7 @@ struct parsed {
 static void parse(struct parsed *p, const char *line)
 {
     *p = (struct parsed){.cli = {.subcommand = "pick", .timeout_ms = 5000}};
-    limit = NULL;
+    limit = "100"; /* a default, which the environment must override */
     json = false;
     int argc = 0;
     snprintf(p->text, sizeof p->text, "%s", line);
