@@ -170,18 +170,13 @@ static void append_app_errors(const struct script_host *scripts, struct buffer *
 /* Appends the reason the node is not ready, if any. */
 static void append_unready_reason(const struct daemon_http *h, struct buffer *out)
 {
-    if (node_wait_reason(h->node) != NULL) {
-        buffer_add_format(out, "%s\n", node_wait_reason(h->node));
-    } else if (node_quarantine(h->node) != NULL) {
-        buffer_add_format(out, "%s\n", node_quarantine(h->node));
+    const char *error = node_health_error(h->node);
+    if (error != NULL) {
+        buffer_add_format(out, "%s\n", error);
     } else if (raft_leader(node_raft(h->node)) == 0) {
         buffer_add_format(out, "no leader is known\n");
-    } else if (node_stuck_reason(h->node) != NULL) {
-        buffer_add_format(out, "%s\n", node_stuck_reason(h->node));
     } else if (!node_has_caught_up(h->node)) {
         buffer_add_format(out, "node is catching up after startup\n");
-    } else if (node_disk_is_full(h->node)) {
-        buffer_add_format(out, "the disk is full\n");
     } else if (h->scripts != NULL) {
         append_app_errors(h->scripts, out);
     }

@@ -303,6 +303,9 @@ const char *node_stuck_reason(const struct node *n);
 /* Returns why this node is quarantined (quarantine.h) and the remedy, or NULL if it is not. The
  * driver must not run scripts on a quarantined node. Valid until the next event. */
 const char *node_quarantine(const struct node *n);
+/* Returns why this node is unhealthy (not joined, quarantined, stuck or out of disk space), or NULL.
+ * Both /readyz and `moonkeeper status` use this definition. Valid until the next event. */
+const char *node_health_error(struct node *n);
 /* Describes which nodes have diverged, or returns NULL if all states match. */
 const char *node_divergence(const struct node *n);
 /* Returns the leader's HTTP address, or NULL if unknown. */

@@ -82,7 +82,8 @@ def test_skip_when_all_nodes_are_stuck(binary):
             raise AssertionError("a stuck node reports that it is ready")
         except urllib.error.HTTPError as e:
             assert e.code == 503 and str(entry["index"]) in e.read().decode()
-        assert f"{leader.name} is stuck" in command(c, "status", "-o", "table").stdout
+        report = command(c, "status", "-o", "table")
+        assert report.returncode != 0 and f"{leader.name} is stuck" in report.stdout, report
 
         invalid = command(c, "log", "skip", str(entry["index"] - 1))
         assert invalid.returncode != 0 and "is already applied" in invalid.stderr, invalid

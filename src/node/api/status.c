@@ -114,6 +114,25 @@ static void put_wait_reason(struct node *n, struct buffer *out)
     }
 }
 
+const char *node_health_error(struct node *n)
+{
+    const char *error = node_wait_reason(n);
+    error = error != NULL ? error : node_quarantine(n);
+    error = error != NULL ? error : node_stuck_reason(n);
+    return error == NULL && node_disk_is_full(n) ? "the disk is full" : error;
+}
+
+static void put_health_error(struct node *n, struct buffer *out)
+{
+    const char *error = node_health_error(n);
+    write_text(out, "health_error");
+    if (error != NULL) {
+        write_text(out, error);
+    } else {
+        write_nil(out);
+    }
+}
+
 /* Writes the stuck status, or nil. */
 static void put_stuck(const struct node *n, struct buffer *out)
 {
@@ -236,7 +255,7 @@ void node_status(struct node *n, struct buffer *out)
     const struct raft_status *s = &n->status;
     uint64_t lease_us = s->lease_until_us > now ? s->lease_until_us - now : 0;
 
-    write_map(out, 29);
+    write_map(out, 30);
     write_text_field(out, "id", n->name);
     const char *address = members_address(n, n->id);
     write_text_field(out, "addr",
@@ -263,6 +282,7 @@ void node_status(struct node *n, struct buffer *out)
     put_state(n, out);
     write_u64_field(out, "cluster_version", n->cluster_version.current);
     put_wait_reason(n, out);
+    put_health_error(n, out);
     put_stuck(n, out);
     write_text(out, "quarantine");
     quarantine_write_status(n, out);
