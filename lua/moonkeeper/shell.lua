@@ -1,5 +1,5 @@
--- os.execute and io.popen, which libraries for plain Lua call: a shell, run as mk.exec runs any program.
--- src/script/sandbox/shell.c puts them in their places, and looks at the arguments.
+-- Implements os.execute and io.popen on top of mk.exec, for libraries written for standard Lua.
+-- src/script/sandbox/shell.c installs both functions and validates their arguments.
 local core = require "moonkeeper.core"
 local exec = require "moonkeeper.exec"
 local retry_while_busy = require "moonkeeper.retry_while_busy"
@@ -9,10 +9,10 @@ local NUMERAL_MAX = 200
 
 local shell = {}
 
-local function start(command, o) return exec.spawn({ "sh", "-c", command }, o) end
+local function start(command, options) return exec.spawn({ "sh", "-c", command }, options) end
 
--- How it ended, as Lua tells it, once all that it wrote is logged.
-local function result_of(process)
+-- Waits until the process has exited and its output is logged. Returns the same values as os.execute.
+local function wait_for_exit(process)
   local status, err = process:wait()
   if not status then return nil, err end
   for _, logged in pairs(process.logged) do logged:wait() end
@@ -21,10 +21,10 @@ local function result_of(process)
 end
 
 function shell.execute(command)
-  if not command then return true end -- there is a shell
+  if not command then return true end -- A shell is available.
   local process, err = start(command)
   if not process then return nil, err end
-  return result_of(process)
+  return wait_for_exit(process)
 end
 
 -- Files ---------------------------------------------------------------------------------------------
@@ -40,79 +40,81 @@ end
 local function check(f, mode)
   if not f.process then error("attempt to use a closed file", 3) end
   if mode and f.mode ~= mode then
-    error(("io.popen was given '%s': %s"):format(f.mode, mode == "r" and "this file is not read" or
-      "this file is not written"), 3)
+    error(("cannot %s: the pipe was opened in mode '%s'"):format(mode == "r" and "read" or "write", f.mode),
+      3)
   end
 end
 
--- Is there more to read? What there is stands in f.text from f.from on.
+-- Refills the buffer if necessary. Returns false at end of file. Unread data starts at f.buffer[f.position].
 local function has_more(f)
-  while f.from > #f.text and not f.at_end do
+  while f.position > #f.buffer and not f.at_eof do
     local data, err = retry_while_busy(core.process_read, f.process.handle, "stdout", f.offset)
     if err then error(err, 0) end
-    f.at_end = not data
-    f.text, f.from, f.offset = data or "", 1, f.offset + #(data or "")
+    f.at_eof = not data
+    f.buffer, f.position, f.offset = data or "", 1, f.offset + #(data or "")
   end
-  return f.from <= #f.text
+  return f.position <= #f.buffer
 end
 
--- Take what there is as far as f.text[last]; by default all of it.
-local function take(f, last)
-  local piece = f.text:sub(f.from, last)
-  f.from = f.from + #piece
-  return piece
+-- Consumes the buffered data through index last, or all of it by default.
+local function consume(f, last)
+  local chunk = f.buffer:sub(f.position, last)
+  f.position = f.position + #chunk
+  return chunk
 end
 
 local function read_all(f)
-  local pieces = {}
-  while has_more(f) do pieces[#pieces + 1] = take(f) end
-  return table.concat(pieces)
+  local chunks = {}
+  while has_more(f) do chunks[#chunks + 1] = consume(f) end
+  return table.concat(chunks)
 end
 
 local function read_count(f, count)
   if not has_more(f) then return nil end
-  local pieces = {}
+  local chunks = {}
   while count > 0 and has_more(f) do
-    local piece = take(f, f.from + count - 1)
-    pieces[#pieces + 1], count = piece, count - #piece
+    local chunk = consume(f, f.position + count - 1)
+    chunks[#chunks + 1], count = chunk, count - #chunk
   end
-  return table.concat(pieces)
+  return table.concat(chunks)
 end
 
-local function read_line(f, ending)
+local function read_line(f, keep_newline)
   if not has_more(f) then return nil end
-  local pieces = {}
+  local chunks = {}
   local stop
   repeat
-    stop = f.text:find("\n", f.from, true)
-    pieces[#pieces + 1] = take(f, stop)
+    stop = f.buffer:find("\n", f.position, true)
+    chunks[#chunks + 1] = consume(f, stop)
   until stop or not has_more(f)
-  local line = table.concat(pieces)
-  return stop and not ending and line:sub(1, -2) or line
+  local line = table.concat(chunks)
+  return stop and not keep_newline and line:sub(1, -2) or line
 end
 
--- The longest beginning that can be one of a numeral is taken, whether it is one or not: as Lua's files do.
+-- Like standard Lua files, consumes the longest possible prefix of a numeral even if it is invalid.
 local function read_number(f)
   local text = ""
-  local function next_is(set)
-    if not has_more(f) or #text >= NUMERAL_MAX or not f.text:find("^" .. set, f.from) then return false end
-    text = text .. take(f, f.from)
+  local function accept(set)
+    if not has_more(f) or #text >= NUMERAL_MAX or not f.buffer:find("^" .. set, f.position) then
+      return false
+    end
+    text = text .. consume(f, f.position)
     return true
   end
   local function digits(set)
     local count = 0
-    while next_is(set) do count = count + 1 end
+    while accept(set) do count = count + 1 end
     return count
   end
-  while has_more(f) and f.text:find("^%s", f.from) do f.from = f.from + 1 end
-  next_is "[-+]"
-  local zero = next_is "0"
-  local hex = zero and next_is "[xX]"
+  while has_more(f) and f.buffer:find("^%s", f.position) do f.position = f.position + 1 end
+  accept "[-+]"
+  local zero = accept "0"
+  local hex = zero and accept "[xX]"
   local digit = hex and "%x" or "%d"
   local count = (zero and not hex and 1 or 0) + digits(digit)
-  if next_is "%." then count = count + digits(digit) end
-  if count > 0 and next_is(hex and "[pP]" or "[eE]") then
-    next_is "[-+]"
+  if accept "%." then count = count + digits(digit) end
+  if count > 0 and accept(hex and "[pP]" or "[eE]") then
+    accept "[-+]"
     digits "%d"
   end
   return tonumber(text)
@@ -125,8 +127,8 @@ local readers = {
   n = read_number,
 }
 
--- A function of the file for each format, and what else it is given; misuse is told `level` levels up.
-local function readers_of(formats, level)
+-- Returns { read, count } for each format. An invalid format raises an error at the given stack level.
+local function parse_formats(formats, level)
   if formats.n == 0 then formats = { "l", n = 1 } end
   local list = {}
   for i = 1, formats.n do
@@ -152,12 +154,12 @@ end
 
 function File:read(...)
   check(self, "r")
-  return read(self, readers_of(table.pack(...), 2))
+  return read(self, parse_formats(table.pack(...), 2))
 end
 
 function File:lines(...)
   check(self, "r")
-  local list = readers_of(table.pack(...), 2)
+  local list = parse_formats(table.pack(...), 2)
   return function()
     check(self, "r")
     return read(self, list)
@@ -166,13 +168,13 @@ end
 
 function File:write(...)
   check(self, "w")
-  local pieces = table.pack(...)
-  for i = 1, pieces.n do
-    if type(pieces[i]) ~= "string" and type(pieces[i]) ~= "number" then
-      error(("bad argument #%d to 'write' (string expected, got %s)"):format(i, type(pieces[i])), 2)
+  local chunks = table.pack(...)
+  for i = 1, chunks.n do
+    if type(chunks[i]) ~= "string" and type(chunks[i]) ~= "number" then
+      error(("bad argument #%d to 'write' (string expected, got %s)"):format(i, type(chunks[i])), 2)
     end
   end
-  local text = table.concat(pieces)
+  local text = table.concat(chunks)
   for from = 1, #text, WRITE_MAX do
     local part = text:sub(from, from + WRITE_MAX - 1)
     local _, err = retry_while_busy(core.process_write, self.process.handle, part)
@@ -181,12 +183,12 @@ function File:write(...)
   return self
 end
 
-function File:flush() -- what is written is on its way at once
+function File:flush() -- Writes are unbuffered.
   check(self)
   return self
 end
 
--- It reads, or is read, no more: wait for its end.
+-- Closes the pipe and returns the process, which the caller must wait for.
 local function close(f)
   local process = f.process
   f.process = nil
@@ -200,7 +202,7 @@ end
 
 function File:close()
   check(self)
-  return result_of(close(self))
+  return wait_for_exit(close(self))
 end
 
 function File:__close()
@@ -212,7 +214,7 @@ function shell.popen(command, mode)
   if not process then return nil, err end
   return setmetatable({
     process = process, command = command, mode = mode,
-    text = "", from = 1, offset = 0, at_end = false,
+    buffer = "", position = 1, offset = 0, at_eof = false,
   }, File)
 end
 

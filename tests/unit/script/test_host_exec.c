@@ -244,8 +244,8 @@ static void shell_usage_errors_report_script_line(void **state)
            "local m = setmetatable({}, { __tostring = function() return io.popen('true') end })\n"
            "try(function() tostring(m) end)",
            "t.lua:6: bad argument #2 to 'popen' (invalid mode)",
-           "t.lua:7: io.popen was given 'r': this file is not written",
-           "t.lua:8: io.popen was given 'w': this file is not read",
+           "t.lua:7: cannot write: the pipe was opened in mode 'r'",
+           "t.lua:8: cannot read: the pipe was opened in mode 'w'",
            "t.lua:9: bad argument #2 to 'read' (invalid format)",
            "t.lua:10: bad argument #1 to 'write' (string expected, got table)",
            "t.lua:12: attempt to use a closed file", "t.lua:13: attempt to use a closed file",
