@@ -9,7 +9,7 @@
 #include "base/assert.h"
 #include "base/nearest.h"
 #include "cli/cli.h"
-#include "cli/credentials.h"
+#include "cli/client/credentials.h"
 #include "cli/help.h"
 #include "cli/read_file.h"
 

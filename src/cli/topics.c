@@ -7,7 +7,7 @@
 #include "base/bytes.h"
 #include "base/err.h"
 #include "cli/cli.h"
-#include "cli/client.h"
+#include "cli/client/client.h"
 #include "cli/help.h"
 #include "config/schema.h"
 #include "daemon/clients.h"

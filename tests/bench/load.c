@@ -8,7 +8,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "cli/load.h"
+#include "cli/dev/load.h"
 
 static const char *value_of(int argc, char **argv, const char *flag, const char *fallback)
 {

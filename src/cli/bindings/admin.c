@@ -1,8 +1,8 @@
 /* Token secrets, permissions and local files. */
 #include "auth/permissions.h"
 #include "auth/token.h"
+#include "cli/admin/members_offline.h"
 #include "cli/bindings/bindings.h"
-#include "cli/members_offline.h"
 #include "cli/read_file.h"
 #include "config/config.h"
 #include "daemon/invitation.h"

@@ -1,7 +1,7 @@
 /* RPC requests. A failed request returns nil and { method, code, message }. */
 #include "cli/bindings/bindings.h"
-#include "cli/client.h"
-#include "cli/credentials.h"
+#include "cli/client/client.h"
+#include "cli/client/credentials.h"
 #include "lua/value.h"
 #include "wire/writer.h"
 

@@ -3,7 +3,7 @@
 
 #include "base/nearest.h"
 #include "cli/bindings/bindings.h"
-#include "cli/client.h"
+#include "cli/client/client.h"
 #include "cli/table.h"
 #include "lua/value.h"
 #include "wire/fence.h"

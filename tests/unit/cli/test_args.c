@@ -1,7 +1,7 @@
 /* Tests for command-line parsing, environment variables and usage errors. */
 #include "check.h"
 
-#include "cli/client.h"
+#include "cli/client/client.h"
 
 static const char *limit;
 static bool json;

@@ -1,0 +1,418 @@
+/* moonkeeper backup: saves the cluster state to a file, verifying it before the final rename. */
+#include <errno.h>
+#include <inttypes.h>
+#include <limits.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+#include "backup/backup.h"
+#include "base/alloc.h"
+#include "cli/admin/paths.h"
+#include "cli/cli.h"
+#include "cli/client/client.h"
+#include "cli/client/fetch_snapshot.h"
+#include "cli/utc.h"
+#include "os/posix_fs.h"
+#include "wire/view.h"
+#include "wire/writer.h"
+
+#define SUFFIX ".backup"
+
+/* ---- writing --------------------------------------------------------------------------------- */
+
+struct destination {
+    struct paths_split final;          /* empty name: generated from the backup's metadata */
+    char temp_name[PATHS_NAME_BYTES];  /* temporary file name */
+    char cluster[MEMBER_NAME_MAX + 1]; /* prefix for generated names */
+};
+
+static void generate_name(struct destination *destination, const struct backup_info *found)
+{
+    char time[UTC_TEXT_BYTES];
+    snprintf(destination->final.name, sizeof destination->final.name, "%s-%s-%" PRIu64 SUFFIX,
+             destination->cluster, utc_format(found->wall_ms, "%Y%m%dT%H%M%SZ", time),
+             found->last.index);
+}
+
+/* Creates and locks the temporary file. Replaces a stale file, but fails if another backup holds
+ * the lock. */
+static enum err create_temp_file(const struct fs_port *fs, const char *name, struct fs_file **out,
+                                 struct errmsg *errmsg)
+{
+    struct fs_file *old;
+    enum err err = fs->v->open(fs->ctx, name, FS_WRITE, &old);
+    if (err == ERR_OK) {
+        err = fs->v->lock(old);
+        err = err == ERR_OK ? fs->v->remove(fs->ctx, name) : err;
+        fs->v->close(old);
+    }
+    if (err == ERR_OK || err == ERR_NOT_FOUND) {
+        err = fs->v->open(fs->ctx, name, FS_WRITE | FS_CREATE | FS_EXCLUSIVE, out);
+    }
+    if (err == ERR_OK && (err = fs->v->lock(*out)) != ERR_OK) {
+        fs->v->close(*out);
+    }
+    if (err != ERR_OK) {
+        err_format(errmsg, err, "cannot write %s/%s: %s", fs->v->path(fs->ctx), name,
+                   err == ERR_LOCKED ? "another backup is in progress" : err_message(err));
+    }
+    return err;
+}
+
+/* Syncs and verifies the file, then renames it into place. */
+static enum err commit_file(const struct fs_port *fs, struct fs_file *file,
+                            struct destination *destination, struct backup_info *found,
+                            struct errmsg *errmsg)
+{
+    enum err err = fs->v->sync(file);
+    if (err == ERR_OK) {
+        err = backup_check(fs, destination->temp_name, found, errmsg);
+        if (err != ERR_OK) {
+            return err;
+        }
+        if (destination->final.name[0] == 0) {
+            generate_name(destination, found);
+        }
+        err = fs->v->rename(fs->ctx, destination->temp_name, destination->final.name);
+    }
+    if (err == ERR_OK) {
+        err = fs->v->sync_dir(fs->ctx, ".");
+    }
+    if (err != ERR_OK) {
+        err_format(errmsg, err, "cannot write %s/%s: %s", fs->v->path(fs->ctx),
+                   destination->final.name, err_message(err));
+    }
+    return err;
+}
+
+/* Checks that name is absent or a regular file. rename(2) would replace a device, pipe or symbolic
+ * link instead of writing to it. Errors: INVALID. */
+static enum err check_replaceable(const struct destination *destination, const char *name,
+                                  struct errmsg *errmsg)
+{
+    char path[sizeof destination->final.directory + PATHS_NAME_BYTES];
+    struct stat status;
+    snprintf(path, sizeof path, "%s/%s", destination->final.directory, name);
+    if (*name == 0 || lstat(path, &status) != 0 || S_ISREG(status.st_mode)) {
+        return ERR_OK;
+    }
+    return err_format(
+        errmsg, ERR_INVALID,
+        "cannot replace %s: not a regular file. Use \"moonkeeper backup -\" to write to "
+        "standard output",
+        name);
+}
+
+static enum err write_backup(const struct cli *cli, bool local, const struct fs_port *fs,
+                             struct destination *destination, struct backup_info *found,
+                             struct errmsg *errmsg)
+{
+    struct fs_file *file = NULL;
+    enum err err = check_replaceable(destination, destination->final.name, errmsg);
+    err = err != ERR_OK ? err : check_replaceable(destination, destination->temp_name, errmsg);
+    err = err != ERR_OK ? err : create_temp_file(fs, destination->temp_name, &file, errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
+    err = fetch_snapshot(cli, local, fs, file, errmsg);
+    if (err == ERR_OK) {
+        err = commit_file(fs, file, destination, found, errmsg);
+    }
+    if (err != ERR_OK) {
+        fs->v->remove(fs->ctx, destination->temp_name);
+    }
+    fs->v->close(file);
+    return err;
+}
+
+/* ---- standard output ------------------------------------------------------------------------ */
+
+static enum err copy_to_stdout(const struct fs_port *fs, struct fs_file *file,
+                               struct errmsg *errmsg)
+{
+    uint8_t block[64 << 10];
+    size_t size = sizeof block;
+    for (uint64_t offset = 0; size > 0; offset += size) {
+        enum err err = fs->v->read(file, offset, block, sizeof block, &size);
+        if (err != ERR_OK) {
+            return err_format(errmsg, err, "cannot read the temporary file: %s", err_message(err));
+        }
+        if (fwrite(block, 1, size, stdout) != size || fflush(stdout) != 0) {
+            return err_format(errmsg, ERR_IO, "cannot write to standard output: %s",
+                              strerror(errno));
+        }
+    }
+    return ERR_OK;
+}
+
+/* Downloads and verifies a backup. The caller closes *out, an unlinked file, unless it is NULL. */
+static enum err fetch_unlinked(const struct cli *cli, bool local, const struct fs_port *fs,
+                               struct fs_file **out, struct errmsg *errmsg)
+{
+    static const char name[] = "state" SUFFIX;
+    struct backup_info found = {0};
+    enum err err = create_temp_file(fs, name, out, errmsg);
+    if (err != ERR_OK) {
+        *out = NULL;
+        return err;
+    }
+    err = fetch_snapshot(cli, local, fs, *out, errmsg);
+    err = err != ERR_OK ? err : backup_check(fs, name, &found, errmsg);
+    fs->v->remove(fs->ctx, name);
+    return err;
+}
+
+/* A download can restart or fail verification, so it is staged in a temporary file. */
+static enum err save_to_stdout(const struct cli *cli, bool local, struct errmsg *errmsg)
+{
+    const char *parent = getenv("TMPDIR");
+    char directory[PATH_MAX];
+    struct posix_fs *fs;
+    struct fs_file *file = NULL;
+    parent = parent != NULL && *parent != 0 ? parent : "/tmp";
+    snprintf(directory, sizeof directory, "%s/moonkeeper-backup-XXXXXX", parent);
+    if (mkdtemp(directory) == NULL) {
+        return err_format(errmsg, ERR_IO, "cannot create a directory in %s: %s. Set TMPDIR", parent,
+                          strerror(errno));
+    }
+    enum err err = posix_fs_open_existing(directory, &fs, errmsg);
+    if (err != ERR_OK) {
+        rmdir(directory);
+        return err;
+    }
+    const struct fs_port *port = posix_fs_port(fs);
+    err = fetch_unlinked(cli, local, port, &file, errmsg);
+    rmdir(directory); /* before the first write, which may raise SIGPIPE */
+    err = err != ERR_OK ? err : copy_to_stdout(port, file, errmsg);
+    if (file != NULL) {
+        port->v->close(file);
+    }
+    posix_fs_close(fs);
+    return err;
+}
+
+/* ---- retention ------------------------------------------------------------------------------- */
+
+struct backup_entry {
+    uint64_t index;
+    char name[PATHS_NAME_BYTES];
+};
+
+struct listing {
+    const struct fs_port *fs;
+    uint64_t cluster_id;
+    struct backup_entry *at;
+    size_t count;
+};
+
+static void on_dir_entry(void *arg, const char *name)
+{
+    struct listing *l = arg;
+    struct backup_info found;
+    size_t size = strlen(name);
+    if (size < sizeof SUFFIX || size >= PATHS_NAME_BYTES ||
+        strcmp(name + size - strlen(SUFFIX), SUFFIX) != 0 ||
+        backup_read_header(l->fs, name, &found, NULL) != ERR_OK ||
+        found.cluster_id != l->cluster_id) {
+        return;
+    }
+    l->at = alloc_resize(l->at, l->count + 1, sizeof *l->at);
+    l->at[l->count].index = found.last.index;
+    memcpy(l->at[l->count++].name, name, size + 1);
+}
+
+static int compare_newest_first(const void *a, const void *b)
+{
+    uint64_t left = ((const struct backup_entry *)a)->index,
+             right = ((const struct backup_entry *)b)->index;
+    return (left < right) - (left > right);
+}
+
+/* Removes all but the newest `keep` backups of this cluster. */
+static enum err prune_backups(const struct fs_port *fs, uint64_t cluster_id, uint64_t keep,
+                              struct errmsg *errmsg)
+{
+    struct listing l = {.fs = fs, .cluster_id = cluster_id};
+    enum err err = fs->v->list(fs->ctx, ".", on_dir_entry, &l);
+    if (l.count > 0) {
+        qsort(l.at, l.count, sizeof *l.at, compare_newest_first);
+    }
+    for (size_t i = keep; err == ERR_OK && i < l.count; i++) {
+        err = fs->v->remove(fs->ctx, l.at[i].name);
+    }
+    free(l.at);
+    return err == ERR_OK
+               ? ERR_OK
+               : err_format(errmsg, err, "backup saved, but cannot remove older backups: %s",
+                            err_message(err));
+}
+
+/* ---- subcommand ------------------------------------------------------------------------------ */
+
+static int print_summary(const struct cli *cli, const char *path, const struct backup_info *found)
+{
+    char time[UTC_TEXT_BYTES];
+    utc_text(found->wall_ms, time);
+    if (cli->output == OUTPUT_SIMPLE) {
+        printf("%s\n", path);
+        return EXIT_OK;
+    }
+    if (cli->output == OUTPUT_TABLE) {
+        printf("%s: state as of %s, up to entry %" PRIu64 " (term %" PRIu64 "); %" PRIu64
+               " keys, %" PRIu64 " bytes, verified\n",
+               path, time, found->last.index, found->last.term, found->pairs, found->bytes);
+        return EXIT_OK;
+    }
+    struct buffer out = {0};
+    char cluster[17];
+    snprintf(cluster, sizeof cluster, "%016" PRIx64, found->cluster_id);
+    write_map(&out, 8);
+    write_text_field(&out, "file", path);
+    write_text_field(&out, "cluster", cluster);
+    write_u64_field(&out, "index", found->last.index);
+    write_u64_field(&out, "term", found->last.term);
+    write_text_field(&out, "time", time);
+    write_u64_field(&out, "keys", found->pairs);
+    write_u64_field(&out, "bytes", found->bytes);
+    write_text(&out, "members");
+    write_array(&out, found->members.count);
+    for (uint32_t i = 0; i < found->members.count; i++) {
+        write_text(&out, found->members.at[i].name);
+    }
+    int exit_code = client_print(cli, buffer_bytes(&out));
+    buffer_close(&out);
+    return exit_code;
+}
+
+static int save_and_prune(const struct cli *cli, bool local, struct destination *destination,
+                          uint64_t keep)
+{
+    struct posix_fs *fs;
+    struct backup_info found = {0};
+    struct errmsg errmsg = {""};
+    enum err err = posix_fs_open_existing(destination->final.directory, &fs, &errmsg);
+    if (err != ERR_OK) {
+        return cli_fail(cli, err, errmsg.text, NULL);
+    }
+    err = write_backup(cli, local, posix_fs_port(fs), destination, &found, &errmsg);
+    if (err == ERR_OK && keep > 0) {
+        err = prune_backups(posix_fs_port(fs), found.cluster_id, keep, &errmsg);
+    }
+    posix_fs_close(fs);
+    if (err != ERR_OK) {
+        return cli_fail(cli, err, errmsg.text,
+                        err == ERR_NOT_LEADER
+                            ? "--local to save this node's state, which may lack the latest writes"
+                            : NULL);
+    }
+    char path[sizeof destination->final.directory + PATHS_NAME_BYTES];
+    size_t size = strlen(destination->final.directory);
+    snprintf(path, sizeof path, "%s%s%s", destination->final.directory,
+             destination->final.directory[size - 1] == '/' ? "" : "/", destination->final.name);
+    return print_summary(cli, strncmp(path, "./", 2) == 0 ? path + 2 : path, &found);
+}
+
+static int save_to_path(struct cli *cli, const char *path, bool local, uint64_t keep)
+{
+    struct destination destination = {0};
+    if (!paths_split(path, &destination.final)) {
+        return cli_usage_error(cli, "invalid file or directory name \"%s\"", path);
+    }
+    if (keep > 0 && destination.final.name[0] != 0) {
+        return cli_usage_error(cli, "cannot use --keep: \"%s\" is not a directory", path);
+    }
+    if (destination.final.name[0] == 0) {
+        struct buffer status = {0};
+        int exit_code = client_request(cli, "status", (struct bytes){0}, &status);
+        view_text(buffer_bytes(&status), "cluster", destination.cluster,
+                  sizeof destination.cluster);
+        buffer_close(&status);
+        if (exit_code != EXIT_OK) {
+            return exit_code;
+        }
+    }
+    const char *name =
+        destination.final.name[0] != 0 ? destination.final.name : destination.cluster;
+    snprintf(destination.temp_name, sizeof destination.temp_name, "%.*s.new", PATHS_NAME_BYTES - 5,
+             name);
+    return save_and_prune(cli, local, &destination, keep);
+}
+
+static int save(struct cli *cli, const char *destination, bool local, uint64_t keep)
+{
+    struct errmsg errmsg = {""};
+    if (strcmp(destination, "-") != 0) {
+        return save_to_path(cli, destination, local, keep);
+    }
+    if (keep > 0) {
+        return cli_usage_error(cli,
+                               "cannot use --keep with standard output: it requires a directory");
+    }
+    if (isatty(STDOUT_FILENO)) {
+        return cli_usage_error(cli,
+                               "cannot write a backup to a terminal: redirect standard output");
+    }
+    enum err err = save_to_stdout(cli, local, &errmsg);
+    return err == ERR_OK ? EXIT_OK : cli_fail(cli, err, errmsg.text, NULL);
+}
+
+static int verify(struct cli *cli, const char *path)
+{
+    struct paths_split destination;
+    struct posix_fs *fs;
+    struct backup_info found = {0};
+    struct errmsg errmsg = {""};
+    if (!paths_split(path, &destination) || destination.name[0] == 0) {
+        return cli_usage_error(cli, "invalid file name \"%s\"", path);
+    }
+    enum err err = posix_fs_open_existing(destination.directory, &fs, &errmsg);
+    if (err == ERR_OK) {
+        err = backup_check(posix_fs_port(fs), destination.name, &found, &errmsg);
+        posix_fs_close(fs);
+    }
+    return err == ERR_OK ? print_summary(cli, path, &found) : cli_fail(cli, err, errmsg.text, NULL);
+}
+
+int cmd_backup(struct cli *cli, int argc, char **argv)
+{
+    const char *keep_text = NULL;
+    bool verify_only = false, local = false;
+    const struct flag flags[] = {
+        {"keep", 0, "N", "keep only the N newest backups in DIRECTORY", &keep_text, NULL},
+        {"verify", 0, NULL, "verify an existing FILE and print a summary", NULL, &verify_only},
+        {"local", 0, NULL, "save the node's local state; works without a leader", NULL, &local},
+    };
+    const struct usage usage = {
+        .synopsis = "backup FILE|DIRECTORY|-",
+        .description =
+            "Save a consistent snapshot of the cluster state, including script data and\n"
+            "membership, to FILE. The snapshot contains every write that completed before\n"
+            "the backup started. An existing FILE is replaced only after the new backup has\n"
+            "been verified and synced. In a DIRECTORY, the file name includes a timestamp.\n\n"
+            "With -, the backup is verified in TMPDIR and then written to standard output.\n"
+            "A device, pipe or symbolic link is never replaced.\n\n"
+            "The cluster remains available during the backup. With several --endpoints, the\n"
+            "command fails over to the next node.\n\n"
+            "The backup is not encrypted, so FILE is created with mode 0600.",
+        .flags = flags,
+        .flags_count = sizeof flags / sizeof flags[0],
+        .arguments_min = 1,
+        .arguments_max = 1,
+    };
+    int exit_code;
+    uint64_t keep = 0;
+    if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
+        return exit_code;
+    }
+    if (keep_text != NULL && (!cli_parse_number(keep_text, UINT32_MAX, &keep) || keep == 0)) {
+        return cli_usage_error(cli, "invalid --keep \"%s\": must be a positive integer", keep_text);
+    }
+    if (verify_only) {
+        return verify(cli, argv[0]);
+    }
+    exit_code = client_check_endpoints(cli);
+    return exit_code == EXIT_OK ? save(cli, argv[0], local, keep) : exit_code;
+}

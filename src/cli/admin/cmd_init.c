@@ -1,0 +1,115 @@
+/* moonkeeper init: writes the files for the first node of a new cluster, without starting it. */
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "auth/token.h"
+#include "base/alloc.h"
+#include "cli/admin/initial_config.h"
+#include "cli/cli.h"
+#include "daemon/invitation.h"
+#include "daemon/provision.h"
+#include "os/system_entropy.h"
+
+enum { DEFAULT_HOSTS = 2, HOURS = 24 };
+static const char invitation[] = "init";
+
+/* Creates the join token included in the initial membership. */
+static enum err create_invitation(uint32_t hosts, char secret[TOKEN_SECRET_MAX],
+                                  struct membership_invitation *out, struct errmsg *errmsg)
+{
+    uint8_t random[TOKEN_RANDOM_BYTES];
+    entropy_fill(system_entropy(), random, sizeof random);
+    token_make(random, secret);
+    *out = (struct membership_invitation){
+        .will_vote = true, .uses = hosts, .expires_ms = HOURS * 3600 * 1000};
+    memcpy(out->name, invitation, sizeof invitation);
+    return invitation_hash(bytes_of_string(secret), out->token, errmsg);
+}
+
+static void print_next_steps(const struct initial_config *f, const struct config *c,
+                             const char *secret, const char *key, uint32_t hosts)
+{
+    printf("%s is the first node of the new cluster \"%s\".\n"
+           "Configuration:  %s\n"
+           "Data directory: %s\n\n",
+           c->id, c->cluster, f->path, f->data_dir);
+    initial_config_print_start_hint(f);
+    printf("On each additional host, run this command and then start the node:\n\n"
+           "    moonkeeper join %s@%s%s%s\n\n"
+           "The token admits %u host%s within %d hours. Use moonkeeper invite to add more.\n",
+           secret, c->client, *key != 0 ? "#" : "", key, hosts, hosts == 1 ? "" : "s", HOURS);
+}
+
+int cmd_init(struct cli *cli, int argc, char **argv)
+{
+    struct initial_config f = {.port = INITIAL_PORT};
+    const char *name = INITIAL_NODE, *cluster = INITIAL_CLUSTER, *port = NULL, *hosts = NULL;
+    const struct flag flags[] = {
+        {"address", 'a', "IP", "address at which other hosts reach this host", &f.address, NULL},
+        {"name", 0, "NAME", "node name (default: " INITIAL_NODE ")", &name, NULL},
+        {"cluster", 0, "NAME", "cluster name (default: " INITIAL_CLUSTER ")", &cluster, NULL},
+        {"port", 0, "PORT", "client port; peers and HTTP use the next two (default: 7117)", &port,
+         NULL},
+        {"hosts", 0, "N", "Number of hosts that may join with the token. Default: 2", &hosts, NULL},
+        {"config", 'c', "FILE", "configuration file to write (default: /etc/moonkeeper/node.lua)",
+         &f.path, NULL},
+        {"data-dir", 0, "DIR", "data directory (default: /var/lib/moonkeeper)", &f.data_dir, NULL},
+        {"insecure", 0, NULL, "disable TLS and authentication (trusted networks only)", NULL,
+         &f.insecure},
+    };
+    const struct usage usage = {
+        .synopsis = "init --address IP",
+        .description =
+            "Create the configuration and data directory for the first node of a new cluster,\n"
+            "and print the next steps. Does not start the node.",
+        .flags = flags,
+        .flags_count = sizeof flags / sizeof flags[0],
+    };
+    int exit_code;
+    uint64_t number = INITIAL_PORT, hosts_count = DEFAULT_HOSTS;
+    if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
+        return exit_code;
+    }
+    if (f.address == NULL) {
+        return cli_usage_error(cli, "--address IP is required: the address at which other hosts "
+                                    "reach this host (127.0.0.1 for a standalone node)");
+    }
+    if (port != NULL && (!cli_parse_number(port, INITIAL_PORT_MAX, &number) || number == 0)) {
+        return cli_usage_error(cli, "invalid --port \"%s\"", port);
+    }
+    if (hosts != NULL &&
+        (!cli_parse_number(hosts, RAFT_MEMBERS_MAX - 1, &hosts_count) || hosts_count == 0)) {
+        return cli_usage_error(cli, "--hosts must be a number from 1 to %d", RAFT_MEMBERS_MAX - 1);
+    }
+    if (strcmp(name, invitation) == 0) {
+        return cli_usage_error(cli, "--name: %s is reserved for the initial join token", name);
+    }
+    struct errmsg errmsg = {""};
+    if (membership_check_name(name, &errmsg) != ERR_OK) {
+        return cli_usage_error(cli, "invalid --name \"%s\": %s", name, errmsg.text);
+    }
+    if (membership_check_name(cluster, &errmsg) != ERR_OK) {
+        return cli_usage_error(cli, "invalid --cluster \"%s\": %s", cluster, errmsg.text);
+    }
+    f.port = (uint16_t)number;
+    struct config config = {0};
+    struct membership_invitation others;
+    char secret[TOKEN_SECRET_MAX];
+    struct buffer key = {0};
+    enum err e = create_invitation((uint32_t)hosts_count, secret, &others, &errmsg);
+    e = e != ERR_OK ? e : initial_config_write(&f, &config, &errmsg);
+    if (e == ERR_OK) {
+        config.id = alloc_string(name);
+        config.cluster = alloc_string(cluster);
+        e = config_check(&config, &errmsg);
+    }
+    e = e != ERR_OK ? e : provision_cluster(&config, &others, &key, &errmsg);
+    if (e == ERR_OK) {
+        print_next_steps(&f, &config, secret, buffer_text(&key), others.uses);
+    }
+    exit_code = e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
+    buffer_close(&key);
+    config_close(&config);
+    return exit_code;
+}

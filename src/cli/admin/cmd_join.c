@@ -1,0 +1,165 @@
+/* moonkeeper join: writes the files for joining an existing cluster. The node presents the token
+ * when it first starts. */
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/socket.h>
+#include <unistd.h>
+
+#include "auth/token.h"
+#include "cli/admin/initial_config.h"
+#include "cli/admin/node_config.h"
+#include "cli/admin/paths.h"
+#include "cli/cli.h"
+#include "daemon/provision.h"
+#include "net/address.h"
+#include "wire/membership.h"
+
+/* Finds the local address that the kernel would use to reach a destination. Sends no packets. */
+static bool find_source_address(const struct socket_address *to, struct socket_address *from)
+{
+    int fd = socket(to->storage.ss_family, SOCK_DGRAM | SOCK_CLOEXEC, 0);
+    if (fd < 0) {
+        return false;
+    }
+    from->size = sizeof from->storage;
+    bool found = connect(fd, (const struct sockaddr *)&to->storage, to->size) == 0 &&
+                 getsockname(fd, (struct sockaddr *)&from->storage, &from->size) == 0;
+    close(fd);
+    return found;
+}
+
+/* Finds the local address used to reach the first node listed in the token. */
+static enum err find_local_address(const char *token, char out[ADDRESS_TEXT_MAX],
+                                   struct errmsg *errmsg)
+{
+    struct bytes nodes = token_nodes(bytes_of_string(token));
+    char text[ADDRESS_TEXT_MAX];
+    struct address other, own;
+    struct address_list to;
+    struct socket_address from;
+    const uint8_t *comma = nodes.size > 0 ? memchr(nodes.data, ',', nodes.size) : NULL;
+    snprintf(text, sizeof text, "%.*s",
+             (int)(comma != NULL ? (size_t)(comma - nodes.data) : nodes.size),
+             (const char *)nodes.data);
+    enum err e = address_parse(text, INITIAL_PORT, &other, errmsg);
+    e = e != ERR_OK ? e : address_resolve(&other, &to, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    bool found = false;
+    for (uint32_t i = 0; i < to.count && !found; i++) {
+        found = find_source_address(&to.at[i], &from);
+    }
+    if (!found) {
+        return err_format(errmsg, ERR_UNREACHABLE,
+                          "no route to %s; specify this host's address with --address IP", text);
+    }
+    char whole[ADDRESS_TEXT_MAX];
+    enum err known = address_parse(socket_address_text(&from, whole), 0, &own, errmsg);
+    snprintf(out, ADDRESS_TEXT_MAX, "%s", own.host);
+    return known;
+}
+
+static enum err prepare_new_node(struct initial_config f, const char *token, const char *name,
+                                 struct errmsg *errmsg)
+{
+    struct config config = {0};
+    char own[ADDRESS_TEXT_MAX];
+    enum err e = name != NULL ? membership_check_name(name, errmsg) : ERR_OK;
+    if (e == ERR_OK && f.address == NULL) {
+        e = find_local_address(token, own, errmsg);
+        f.address = own;
+    }
+    e = e != ERR_OK ? e : initial_config_write(&f, &config, errmsg);
+    e = e != ERR_OK ? e : provision_prepare_join(f.data_dir, token, name, errmsg);
+    if (e == ERR_OK) {
+        printf("This host will join the cluster when its node first starts.\n"
+               "Configuration:  %s\n"
+               "Data directory: %s\n\n",
+               f.path, f.data_dir);
+        initial_config_print_start_hint(&f);
+    }
+    config_close(&config);
+    return e;
+}
+
+static enum err refresh_member(const struct initial_config *f, const char *token,
+                               struct errmsg *errmsg)
+{
+    struct config config = {0};
+    enum err e = node_config_load(f->path, f->data_dir, &config, errmsg);
+    e = e != ERR_OK ? e : paths_become_owner(config.data_dir, errmsg);
+    e = e != ERR_OK ? e : first_refresh(&config, token, errmsg);
+    if (e == ERR_OK) {
+        printf("Updated the member list of %s. Start the node.\n", config.id);
+    }
+    config_close(&config);
+    return e;
+}
+
+int cmd_join(struct cli *cli, int argc, char **argv)
+{
+    struct initial_config f = {.port = INITIAL_PORT};
+    const char *name = NULL, *port = NULL;
+    bool refresh = false;
+    const struct flag flags[] = {
+        {"address", 'a', "IP", "address at which other hosts reach this host (default: detected)",
+         &f.address, NULL},
+        {"name", 0, "NAME", "node name (default: assigned by the cluster, e.g. n2)", &name, NULL},
+        {"port", 0, "PORT", "client port; peers and HTTP use the next two (default: 7117)", &port,
+         NULL},
+        {"config", 'c', "FILE", "configuration file to write (default: /etc/moonkeeper/node.lua)",
+         &f.path, NULL},
+        {"data-dir", 0, "DIR", "data directory (default: /var/lib/moonkeeper)", &f.data_dir, NULL},
+        {"insecure", 0, NULL, "disable TLS and authentication; must match the cluster", NULL,
+         &f.insecure},
+        {"refresh", 0, NULL, "Update the member list of a stopped member, keeping its data", NULL,
+         &refresh},
+    };
+    const struct usage usage = {
+        .synopsis = "join TOKEN",
+        .description =
+            "Create the configuration and data directory for joining a cluster, using a token\n"
+            "from moonkeeper invite. Does not start the node. The node joins when it first\n"
+            "starts and becomes a voter once it has caught up.\n\n"
+            "Pass \"-\" to read TOKEN from stdin, since arguments are visible to other users.",
+        .flags = flags,
+        .flags_count = sizeof flags / sizeof flags[0],
+        .arguments_min = 1,
+        .arguments_max = 1,
+    };
+    int exit_code;
+    uint64_t number = INITIAL_PORT;
+    if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
+        return exit_code;
+    }
+    if (port != NULL && (!cli_parse_number(port, INITIAL_PORT_MAX, &number) || number == 0)) {
+        return cli_usage_error(cli, "invalid --port \"%s\"", port);
+    }
+    if (refresh && (f.address != NULL || name != NULL || port != NULL || f.insecure)) {
+        return cli_usage_error(cli, "--refresh can be combined only with --config and --data-dir");
+    }
+    f.port = (uint16_t)number;
+    struct buffer token = {0};
+    struct errmsg errmsg = {""};
+    if ((exit_code = cli_read_argument(cli, argv[0], &token)) != EXIT_OK) {
+        return exit_code;
+    }
+    while (token.size > 0 && strchr(" \n\r\t", token.data[token.size - 1]) != NULL) {
+        token.size--;
+    }
+    enum err e =
+        token_nodes(buffer_bytes(&token)).size > 0
+            ? ERR_OK
+            : err_format(
+                  &errmsg, ERR_INVALID,
+                  "invalid join token: no node addresses; create a token with moonkeeper invite");
+    if (e == ERR_OK) {
+        e = refresh ? refresh_member(&f, buffer_text(&token), &errmsg)
+                    : prepare_new_node(f, buffer_text(&token), name, &errmsg);
+    }
+    exit_code = e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
+    buffer_close(&token);
+    return exit_code;
+}

@@ -1,0 +1,497 @@
+/* moonkeeper log: inspects and verifies a data directory. Access is read-only and takes no lock, so
+ * the node may be running. */
+#include <errno.h>
+#include <fcntl.h>
+#include <inttypes.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/stat.h>
+#include <sys/sysmacros.h>
+
+#include "cli/cli.h"
+#include "cli/client/client.h"
+#include "cli/table.h"
+#include "cli/utc.h"
+#include "os/posix_fs.h"
+#include "store/inspect.h"
+#include "wire/entry.h"
+#include "wire/view.h"
+#include "wire/writer.h"
+
+struct range {
+    uint64_t from, to;
+};
+
+struct log_report {
+    struct cli *cli;
+    struct inspection *inspection;
+    const struct inspected *found;
+    long pid; /* node using the directory, or 0 */
+    struct range range;
+    bool verify;
+
+    uint32_t snapshots_count;
+    uint32_t corrupt_count;  /* counts both the log and snapshots */
+    struct buffer snapshots; /* MessagePack maps */
+    struct buffer entries;   /* MessagePack maps */
+    uint64_t entries_count;
+    struct table *table;
+    char first_corruption[sizeof((struct errmsg *)0)->text];
+};
+
+/* ---- lock detection -------------------------------------------------------------------------- */
+
+/* Returns the PID holding the directory lock, or 0. Reads /proc/locks because taking the lock even
+ * briefly could prevent a node from starting. Format: "1: FLOCK ADVISORY WRITE 1234 08:01:5678 0
+ * EOF". */
+static long find_lock_holder(const char *directory)
+{
+    char path[4096], line[256];
+    struct stat lock;
+    long found = 0;
+    int size = snprintf(path, sizeof path, "%s/lock", directory);
+    FILE *locks;
+    if (size < 0 || (size_t)size >= sizeof path || stat(path, &lock) != 0 ||
+        (locks = fopen("/proc/locks", "re")) == NULL) {
+        return 0;
+    }
+    while (found == 0 && fgets(line, sizeof line, locks) != NULL) {
+        long pid;
+        unsigned device_major, device_minor;
+        unsigned long long inode;
+        if (sscanf(line, "%*d: FLOCK %*s WRITE %ld %x:%x:%llu", &pid, &device_major, &device_minor,
+                   &inode) == 4 &&
+            inode == lock.st_ino && device_major == major(lock.st_dev) &&
+            device_minor == minor(lock.st_dev)) {
+            found = pid;
+        }
+    }
+    fclose(locks);
+    return found;
+}
+
+/* ---- helpers --------------------------------------------------------------------------------- */
+
+static void record_corruption(struct log_report *s, const char *errmsg)
+{
+    if (s->corrupt_count++ == 0) {
+        snprintf(s->first_corruption, sizeof s->first_corruption, "%s", errmsg);
+    }
+}
+
+static const char *verdict(const struct log_report *s)
+{
+    return s->corrupt_count > 0 ? "corrupt" : s->found->torn ? "torn" : "valid";
+}
+
+static const char *kind_label(enum entry_kind kind)
+{
+    return kind == ENTRY_KIND_COUNT ? "unreadable" : entry_kind_name(kind);
+}
+
+static void put_text_or_nil(struct buffer *out, const char *key, const char *value)
+{
+    write_text(out, key);
+    if (value != NULL) {
+        write_text(out, value);
+    } else {
+        write_nil(out);
+    }
+}
+
+/* ---- snapshots ------------------------------------------------------------------------------ */
+
+static void on_snapshot(void *ctx, const struct inspected_snapshot *snapshot)
+{
+    struct log_report *s = ctx;
+    bool corrupt = snapshot->corruption != ERR_OK;
+    s->snapshots_count++;
+    if (corrupt) {
+        record_corruption(s, snapshot->errmsg.text);
+    }
+    struct buffer *out = &s->snapshots;
+    write_map(out, 6);
+    write_text_field(out, "file", snapshot->file);
+    write_u64_field(out, "index", snapshot->info.last.index);
+    write_u64_field(out, "term", snapshot->info.last.term);
+    write_u64_field(out, "bytes", snapshot->info.bytes);
+    write_u64_field(out, "pairs", snapshot->info.pairs);
+    put_text_or_nil(out, "corruption", corrupt ? snapshot->errmsg.text : NULL);
+    if (s->cli->output == OUTPUT_TABLE && corrupt) {
+        printf("snapshot  %s: corrupt\n", snapshot->file);
+    } else if (s->cli->output == OUTPUT_TABLE) {
+        printf("snapshot  %s: up to entry %" PRIu64 " of term %" PRIu64 ", %" PRIu64
+               " keys, %" PRIu64 " bytes%s\n",
+               snapshot->file, snapshot->info.last.index, snapshot->info.last.term,
+               snapshot->info.pairs, snapshot->info.bytes, s->verify ? ", verified" : "");
+    }
+}
+
+/* ---- entries -------------------------------------------------------------------------------- */
+
+/* A command summary such as "set color" and its user. Empty for other entry kinds. */
+struct entry_summary {
+    char text[160], user[80];
+};
+
+static void summarize_entry(const struct entry *e, struct entry_summary *out)
+{
+    struct entry_origin origin = {0};
+    char name[40], key[100];
+    *out = (struct entry_summary){"", ""};
+    if (e->kind != ENTRY_COMMAND) {
+        return;
+    }
+    struct bytes command = entry_command(e->payload, &origin), args = view_at(command, 1);
+    view_as_text(view_at(command, 0), name, sizeof name);
+    struct bytes first = view_at(view_get(args, "ops"), 0); /* first operation of a transaction */
+    if (*view_text(first.size > 0 ? first : args, "key", key, sizeof key) == 0) {
+        view_text(args, "name", key, sizeof key);
+    }
+    snprintf(out->text, sizeof out->text, "%s%s%s", name, key[0] != 0 ? " " : "", key);
+    snprintf(out->user, sizeof out->user, "%.*s", (int)origin.user.size,
+             (const char *)origin.user.data);
+}
+
+static void on_entry(void *ctx, const struct inspected_entry *given)
+{
+    struct log_report *s = ctx;
+    struct entry e = {.kind = ENTRY_KIND_COUNT};
+    char machine[ENTRY_MACHINE_NAME_MAX + 1] = "";
+    if (entry_decode(given->body, &e) != ERR_OK) {
+        e = (struct entry){.kind = ENTRY_KIND_COUNT};
+    }
+    snprintf(machine, sizeof machine, "%.*s", (int)e.machine.size, (const char *)e.machine.data);
+    struct entry_summary summary;
+    summarize_entry(&e, &summary);
+    s->entries_count++;
+    if (s->cli->output == OUTPUT_JSON) {
+        struct buffer *out = &s->entries;
+        write_map(out, 11);
+        write_u64_field(out, "index", given->index);
+        write_u64_field(out, "term", given->term);
+        write_text_field(out, "kind", kind_label(e.kind));
+        put_text_or_nil(out, "machine", machine[0] != 0 ? machine : NULL);
+        put_text_or_nil(out, "command", summary.text[0] != 0 ? summary.text : NULL);
+        put_text_or_nil(out, "user", summary.user[0] != 0 ? summary.user : NULL);
+        write_u64_field(out, "bytes", given->body.size);
+        write_u64_field(out, "cluster_time_ms", (uint64_t)e.cluster_time_ms);
+        write_u64_field(out, "wall_ms", (uint64_t)e.wall_ms);
+        write_text_field(out, "file", given->file);
+        write_u64_field(out, "offset", given->offset);
+        return;
+    }
+    char time_text[UTC_TEXT_BYTES];
+    utc_text(e.wall_ms, time_text);
+    table_cell(s->table, TABLE_PLAIN, "%" PRIu64, given->index);
+    table_cell(s->table, TABLE_PLAIN, "%" PRIu64, given->term);
+    table_cell(s->table, e.kind == ENTRY_KIND_COUNT ? TABLE_BAD : TABLE_PLAIN, "%s",
+               kind_label(e.kind));
+    table_cell(s->table, TABLE_PLAIN, "%s", e.wall_ms > 0 ? time_text : "-");
+    table_cell(s->table, TABLE_PLAIN, "%s", machine);
+    table_cell(s->table, TABLE_PLAIN, "%s", summary.text);
+    table_cell(s->table, TABLE_PLAIN, "%s", summary.user);
+    table_cell(s->table, TABLE_PLAIN, "%zu", given->body.size);
+    table_cell(s->table, TABLE_DIM, "%s", given->file);
+    table_cell(s->table, TABLE_DIM, "%" PRIu64, given->offset);
+}
+
+static enum err list_entries(struct log_report *s, struct errmsg *errmsg)
+{
+    s->table =
+        table_new(">INDEX|>TERM|KIND|TIME|MACHINE|COMMAND|USER|>BYTES|FILE|>OFFSET", s->cli->color);
+    enum err err =
+        inspect_entries(s->inspection, s->range.from, s->range.to + 1, on_entry, s, errmsg);
+    if (s->cli->output == OUTPUT_TABLE && s->entries_count > 0) {
+        printf("\n");
+        table_print(s->table, stdout);
+    }
+    table_free(s->table);
+    return err;
+}
+
+/* ---- printing ------------------------------------------------------------------------------- */
+
+static void print_segments(const struct log_report *s)
+{
+    struct table *t = table_new("SEGMENT|>FIRST|>LAST|>ENTRIES|>BYTES USED|>OF", s->cli->color);
+    for (size_t i = 0; i < s->found->segments_count; i++) {
+        struct inspected_segment segment;
+        inspect_segment(s->inspection, i, &segment);
+        table_cell(t, TABLE_PLAIN, "%s", segment.file);
+        if (segment.count > 0) {
+            table_cell(t, TABLE_PLAIN, "%" PRIu64, segment.first_index);
+            table_cell(t, TABLE_PLAIN, "%" PRIu64, segment.first_index + segment.count - 1);
+        } else {
+            table_cell(t, TABLE_DIM, "-");
+            table_cell(t, TABLE_DIM, "-");
+        }
+        table_cell(t, TABLE_PLAIN, "%" PRIu64, segment.count);
+        table_cell(t, TABLE_PLAIN, "%" PRIu64, segment.end_bytes);
+        table_cell(t, TABLE_PLAIN, "%" PRIu64, segment.file_bytes);
+    }
+    printf("\n");
+    table_print(t, stdout);
+    table_free(t);
+}
+
+static void print_header(const struct log_report *s)
+{
+    const struct inspected *f = s->found;
+    char uuid[UUID_TEXT_BYTES];
+    uuid_format(f->identity.uuid, uuid);
+    printf("node      %s of cluster %s, storage %s\n", f->identity.node_name,
+           f->identity.cluster_name, uuid);
+    if (s->pid > 0) {
+        printf("in use    by process %ld; files may change while being read\n", s->pid);
+    }
+    printf("term      %" PRIu64 ", ", f->term);
+    if (f->vote == 0) {
+        printf("no vote cast\n");
+    } else if (f->vote == f->identity.node_id) {
+        printf("voted for itself\n");
+    } else {
+        printf("voted for the node with id %016" PRIx64 "\n", f->vote);
+    }
+    if (f->first <= f->last.index) {
+        printf("log       entries %" PRIu64 " to %" PRIu64 "\n", f->first, f->last.index);
+    } else {
+        printf("log       no entries after %" PRIu64 "\n", f->last.index);
+    }
+}
+
+static void print_verdict(const struct log_report *s)
+{
+    const struct inspected *f = s->found;
+    if (f->torn) {
+        printf("torn      the last write, at byte %" PRIu64 " of %s: %s\n", f->torn_offset,
+               f->torn_file,
+               s->pid > 0 ? "the write may still be in progress"
+                          : "it was never acknowledged and will be truncated at the next start");
+    }
+    if (s->corrupt_count == 0) {
+        printf("valid     %s\n", s->verify
+                                     ? "all log and snapshot checksums verified"
+                                     : "log verified; use --verify to also check the snapshots");
+    }
+}
+
+static void write_segments(const struct log_report *s, struct buffer *out)
+{
+    write_text(out, "segments");
+    write_array(out, (uint32_t)s->found->segments_count);
+    for (size_t i = 0; i < s->found->segments_count; i++) {
+        struct inspected_segment segment;
+        inspect_segment(s->inspection, i, &segment);
+        write_map(out, 5);
+        write_text_field(out, "file", segment.file);
+        write_u64_field(out, "first_index", segment.first_index);
+        write_u64_field(out, "entries", segment.count);
+        write_u64_field(out, "used_bytes", segment.end_bytes);
+        write_u64_field(out, "file_bytes", segment.file_bytes);
+    }
+}
+
+static void write_position(struct buffer *out, const char *key, struct store_pos at)
+{
+    write_text(out, key);
+    write_map(out, 2);
+    write_u64_field(out, "index", at.index);
+    write_u64_field(out, "term", at.term);
+}
+
+static void write_torn(const struct inspected *f, struct buffer *out)
+{
+    write_text(out, "torn");
+    if (f->torn) {
+        write_map(out, 2);
+        write_text_field(out, "file", f->torn_file);
+        write_u64_field(out, "offset", f->torn_offset);
+    } else {
+        write_nil(out);
+    }
+}
+
+static int print_json(const struct log_report *s)
+{
+    const struct inspected *f = s->found;
+    struct buffer out = {0};
+    char uuid[UUID_TEXT_BYTES], vote[17];
+    uuid_format(f->identity.uuid, uuid);
+    snprintf(vote, sizeof vote, "%016" PRIx64, f->vote);
+    write_map(&out, s->verify ? 13 : 14);
+    write_text_field(&out, "verdict", verdict(s));
+    write_text_field(&out, "cluster", f->identity.cluster_name);
+    write_text_field(&out, "node", f->identity.node_name);
+    write_text_field(&out, "storage", uuid);
+    write_text(&out, "process");
+    if (s->pid > 0) {
+        write_u64(&out, (uint64_t)s->pid);
+    } else {
+        write_nil(&out);
+    }
+    write_u64_field(&out, "term", f->term);
+    put_text_or_nil(&out, "vote", f->vote != 0 ? vote : NULL);
+    write_position(&out, "base", f->base);
+    write_position(&out, "last", f->last);
+    write_torn(f, &out);
+    put_text_or_nil(&out, "corruption", s->corrupt_count > 0 ? s->first_corruption : NULL);
+    write_segments(s, &out);
+    write_text(&out, "snapshots");
+    write_array(&out, s->snapshots_count);
+    buffer_add_bytes(&out, buffer_bytes(&s->snapshots));
+    if (!s->verify) {
+        write_text(&out, "entries");
+        write_array(&out, (uint32_t)s->entries_count);
+        buffer_add_bytes(&out, buffer_bytes(&s->entries));
+    }
+    int exit_code = client_print(s->cli, buffer_bytes(&out));
+    buffer_close(&out);
+    return exit_code;
+}
+
+/* ---- subcommand ------------------------------------------------------------------------------ */
+
+static int print_report(struct log_report *s)
+{
+    struct errmsg errmsg = {""};
+    bool table = s->cli->output == OUTPUT_TABLE;
+    if (table) {
+        print_header(s);
+    }
+    enum err err = inspect_snapshots(s->inspection, s->verify, on_snapshot, s, &errmsg);
+    if (table) {
+        print_verdict(s);
+        print_segments(s);
+    }
+    if (err == ERR_OK && !s->verify && s->cli->output != OUTPUT_SIMPLE) {
+        err = list_entries(s, &errmsg);
+    }
+    int exit_code = EXIT_OK;
+    if (err != ERR_OK) {
+        return cli_fail(s->cli, err, errmsg.text, NULL);
+    }
+    if (s->cli->output == OUTPUT_JSON) {
+        exit_code = print_json(s);
+    } else if (s->cli->output == OUTPUT_SIMPLE) {
+        printf("%s\n", verdict(s));
+    }
+    return s->corrupt_count > 0 ? cli_fail(s->cli, ERR_CORRUPT, s->first_corruption, NULL)
+                                : exit_code;
+}
+
+static int inspect(struct cli *cli, const char *directory, struct range range, bool verify)
+{
+    struct posix_fs *fs;
+    struct errmsg errmsg = {""};
+    enum err err = posix_fs_open_existing(directory, &fs, &errmsg);
+    if (err != ERR_OK) {
+        return cli_fail(cli, err, errmsg.text, "the data_dir of the node's configuration");
+    }
+    struct log_report s = {.cli = cli, .range = range, .verify = verify};
+    s.pid = find_lock_holder(directory);
+    err = inspect_open(posix_fs_port(fs), s.pid > 0, &s.inspection, &errmsg);
+    int exit_code;
+    if (err == ERR_OK) {
+        s.found = inspect_summary(s.inspection);
+        if (s.found->corruption != ERR_OK) {
+            record_corruption(&s, s.found->errmsg.text);
+        }
+        exit_code = print_report(&s);
+    } else {
+        exit_code =
+            cli_fail(cli, err, errmsg.text,
+                     err == ERR_NOT_FOUND ? "the data_dir of the node's configuration; under "
+                                            "moonkeeper dev, DIR/n1"
+                                          : NULL);
+    }
+    buffer_close(&s.snapshots);
+    buffer_close(&s.entries);
+    inspect_close(s.inspection);
+    posix_fs_close(fs);
+    return exit_code;
+}
+
+static bool parse_index(const char *text, uint64_t *out)
+{
+    char *end;
+    errno = 0;
+    *out = strtoull(text, &end, 10);
+    return text[0] >= '0' && text[0] <= '9' && *end == 0 && errno == 0 && *out < UINT64_MAX;
+}
+
+/* Implements `log skip INDEX`, which acts on the running cluster. */
+static int skip_entry(struct cli *cli, const char *text, bool force)
+{
+    uint64_t index;
+    if (!parse_index(text, &index) || index == 0) {
+        return cli_usage_error(cli, "log skip: invalid log index \"%s\"", text);
+    }
+    struct buffer params = {0}, result = {0};
+    write_array(&params, 3);
+    write_u64(&params, index);
+    write_bool(&params, force);
+    write_u64(&params, cli->timeout_ms);
+    int exit_code = client_request(cli, "log_skip", buffer_bytes(&params), &result);
+    if (exit_code == EXIT_OK && cli->output == OUTPUT_TABLE) {
+        printf("entry %" PRIu64 " is skipped on all nodes\n", index);
+    } else if (exit_code == EXIT_OK && cli->output == OUTPUT_SIMPLE) {
+        printf("%" PRIu64 "\n", index);
+    } else if (exit_code == EXIT_OK) {
+        exit_code = client_print(cli, buffer_bytes(&result));
+    }
+    buffer_close(&params);
+    buffer_close(&result);
+    return exit_code;
+}
+
+int cmd_log(struct cli *cli, int argc, char **argv)
+{
+    const char *from = NULL, *to = NULL;
+    bool verify = false, force = false;
+    const struct flag flags[] = {
+        {"from", 0, "INDEX", "first entry to list", &from, NULL},
+        {"to", 0, "INDEX", "last entry to list", &to, NULL},
+        {"verify", 0, NULL, "also verify snapshots; do not list entries", NULL, &verify},
+        {"force", 0, NULL, "skip even if a member's progress cannot be checked", NULL, &force},
+    };
+    const struct usage usage = {
+        .synopsis = "log DIR | log skip INDEX",
+        .description =
+            "Show the term, vote, log segments, entries and snapshots in a data directory.\n"
+            "All log checksums are verified; --verify also checks the snapshots. A torn final\n"
+            "write is normal after a crash. Corruption is reported with its file and offset.\n\n"
+            "The command is read-only and takes no lock, so the node may be running.\n\n"
+            "To list writes made at 02:13 UTC (USER is empty for administrators and scripts):\n"
+            "    moonkeeper log /var/lib/moonkeeper | grep T02:13\n\n"
+            "Exit code: 0 valid or torn, 1 corrupt or unreadable.\n\n"
+            "log skip INDEX makes all nodes reject an entry that none of them can apply and\n"
+            "continue with the next. moonkeeper status shows the index.",
+        .flags = flags,
+        .flags_count = sizeof flags / sizeof flags[0],
+        .arguments_min = 1,
+        .arguments_max = 2,
+    };
+    int exit_code;
+    int count = cli_parse(cli, argc, argv, &usage, &exit_code);
+    if (count < 0) {
+        return exit_code;
+    }
+    bool skips = strcmp(argv[0], "skip") == 0;
+    if (count == 2 && skips) {
+        return skip_entry(cli, argv[1], force);
+    }
+    if (count == 2 || skips || force) {
+        return cli_usage_error(cli, "usage: log DIR, or log skip INDEX [--force]%s",
+                               skips ? "; for a directory with that name, use ./skip" : "");
+    }
+    struct range range = {.from = 0, .to = UINT64_MAX - 1};
+    if (from != NULL && !parse_index(from, &range.from)) {
+        return cli_usage_error(cli, "invalid --from \"%s\": must be a log index", from);
+    }
+    if (to != NULL && !parse_index(to, &range.to)) {
+        return cli_usage_error(cli, "invalid --to \"%s\": must be a log index", to);
+    }
+    return inspect(cli, argv[0], range, verify);
+}

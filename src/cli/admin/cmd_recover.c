@@ -1,0 +1,145 @@
+/* moonkeeper recover: turns a surviving node into a single-node cluster after permanent quorum
+ * loss. */
+#include <inttypes.h>
+#include <stdio.h>
+#include <string.h>
+#include <unistd.h>
+
+#include "backup/restore.h"
+#include "cli/admin/node_config.h"
+#include "cli/admin/paths.h"
+#include "cli/cli.h"
+#include "cli/client/client.h"
+#include "cli/utc.h"
+#include "os/loop.h"
+#include "os/posix_fs.h"
+#include "os/system_entropy.h"
+#include "wire/writer.h"
+
+static void print_survivor(const struct survivor *s)
+{
+    char time[UTC_TEXT_BYTES];
+    printf("node        %s of cluster \"%s\"\nmembers     ", s->name, s->cluster);
+    for (uint32_t i = 0; i < s->members.count; i++) {
+        const struct membership_member *m = &s->members.at[i];
+        printf("%s%s%s", i > 0 ? ", " : "", m->name, m->voter ? "" : " (learner)");
+    }
+    printf("\n"
+           "last term   %" PRIu64 "\n"
+           "last entry  %" PRIu64 ", written %s\n\n",
+           s->last.term, s->last.index, utc_text(s->wall_ms, time));
+    puts("Use this only if a majority of voters is permanently lost. If several nodes\n"
+         "survive, choose the one with the highest last term, then the highest last entry.\n"
+         "Writes stored only on the lost nodes will be missing, even if acknowledged.\n"
+         "All other nodes will be rejected and must rejoin with new data directories.");
+}
+
+static int print_json(const struct cli *cli, const struct survivor *s)
+{
+    struct buffer out = {0};
+    write_map(&out, 5);
+    write_text_field(&out, "cluster", s->cluster);
+    write_text_field(&out, "node", s->name);
+    write_u64_field(&out, "last_term", s->last.term);
+    write_u64_field(&out, "last_index", s->last.index);
+    write_u64_field(&out, "time_ms", (uint64_t)s->wall_ms);
+    int exit_code = client_print(cli, buffer_bytes(&out));
+    buffer_close(&out);
+    return exit_code;
+}
+
+/* Prompts the user to confirm by typing the node name. */
+static bool confirm_recovery(const struct survivor *s)
+{
+    char reply[MEMBER_NAME_MAX + 2];
+    printf("\n"
+           "Turn %s into a new single-node cluster? Type its name to confirm: ",
+           s->name);
+    fflush(stdout);
+    if (fgets(reply, sizeof reply, stdin) == NULL) {
+        return false;
+    }
+    reply[strcspn(reply, "\n")] = 0;
+    return strcmp(reply, s->name) == 0;
+}
+
+static int recover(struct cli *cli, const char *directory, bool yes)
+{
+    struct posix_fs *fs;
+    struct survivor found;
+    struct errmsg errmsg = {""};
+    struct clock_port clock = loop_clock();
+    enum err err = paths_become_owner(directory, &errmsg);
+    err = err == ERR_OK ? posix_fs_open_existing(directory, &fs, &errmsg) : err;
+    if (err != ERR_OK) {
+        return cli_fail(cli, err, errmsg.text, "the data_dir of the node's configuration");
+    }
+    const struct restore_env r = {
+        .fs = posix_fs_port(fs), .entropy = system_entropy(), .clock = &clock};
+    err = restore_inspect(&r, &found, &errmsg);
+    if (err == ERR_OK && cli->output == OUTPUT_JSON) {
+        print_json(cli, &found);
+    } else if (err == ERR_OK) {
+        print_survivor(&found);
+    }
+    bool confirmed =
+        err == ERR_OK &&
+        (yes || (cli->output == OUTPUT_TABLE && isatty(STDIN_FILENO) && confirm_recovery(&found)));
+    if (confirmed) {
+        err = restore_from_survivor(&r, &found, &errmsg);
+    }
+    posix_fs_close(fs);
+    if (err != ERR_OK) {
+        return cli_fail(cli, err, errmsg.text, NULL);
+    }
+    if (!confirmed) {
+        return cli_fail(cli, ERR_CANCELED, "nothing was changed",
+                        "--yes to proceed without confirmation");
+    }
+    if (cli->output == OUTPUT_TABLE) {
+        printf("\n"
+               "done; next, start this node and add the others with new data directories: "
+               "moonkeeper invite --hosts %" PRIu32 "\n",
+               found.members.count > 1 ? found.members.count - 1 : 1);
+    }
+    return EXIT_OK;
+}
+
+int cmd_recover(struct cli *cli, int argc, char **argv)
+{
+    const char *path = NULL;
+    bool yes = false;
+    const struct flag flags[] = {
+        {"config", 'c', "FILE", "configuration file (default: " PATHS_CONFIG ")", &path, NULL},
+        {"yes", 0, NULL, "do not prompt for confirmation", NULL, &yes},
+    };
+    const struct usage usage = {
+        .synopsis = "recover [DIR]",
+        .description =
+            "Create a single-node cluster from a surviving node's data directory DIR (default:\n"
+            "from its configuration) after permanently losing a majority of voters. The node\n"
+            "must be stopped. Prints the last term and log index, for comparison with other\n"
+            "survivors, and asks for confirmation. Exits with 1 if not confirmed.\n\n"
+            "Members of the old cluster are rejected. Fencing tokens and key versions issued\n"
+            "by the old cluster are never reused.\n\n"
+            "If the command is interrupted, run it again.",
+        .flags = flags,
+        .flags_count = sizeof flags / sizeof flags[0],
+        .arguments_max = 1,
+    };
+    int exit_code;
+    int count = cli_parse(cli, argc, argv, &usage, &exit_code);
+    if (count < 0) {
+        return exit_code;
+    }
+    if (count == 1) {
+        return recover(cli, argv[0], yes);
+    }
+    struct config config = {0};
+    struct errmsg errmsg = {""};
+    enum err err = node_config_load(path, NULL, &config, &errmsg);
+    exit_code = err == ERR_OK ? recover(cli, config.data_dir, yes)
+                              : cli_fail(cli, err, errmsg.text, "specifying the data directory");
+    config_close(&config);
+    return exit_code;
+}

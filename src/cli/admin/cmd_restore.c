@@ -1,0 +1,143 @@
+/* moonkeeper restore: creates a single-node cluster from a backup. */
+#include <inttypes.h>
+#include <stdio.h>
+#include <string.h>
+
+#include "backup/backup.h"
+#include "backup/restore.h"
+#include "cli/admin/node_config.h"
+#include "cli/admin/paths.h"
+#include "cli/cli.h"
+#include "cli/utc.h"
+#include "daemon/addresses.h"
+#include "daemon/keys.h"
+#include "net/tls/key.h"
+#include "os/loop.h"
+#include "os/posix_fs.h"
+#include "os/system_entropy.h"
+
+static enum err write_restored_state(const struct fs_port *fs, const struct config *config,
+                                     struct snapshot_reader *backup, struct buffer *users,
+                                     struct errmsg *errmsg)
+{
+    struct addresses addresses;
+    struct daemon_keys keys = {0};
+    struct clock_port clock = loop_clock();
+    const struct restore_env r = {.fs = fs,
+                                  .entropy = system_entropy(),
+                                  .clock = &clock,
+                                  .segment_bytes = config->limits.segment_bytes};
+    enum err err = addresses_from_config(config, &addresses, errmsg);
+    if (err == ERR_OK) { /* Peers identify the node by its key. */
+        err = daemon_keys_open(
+            &(struct daemon_keys_options){.config = config, .addresses = &addresses, .fs = fs},
+            &keys, errmsg);
+    }
+    if (err == ERR_OK) {
+        const struct restore_member self = {.cluster = config->cluster,
+                                            .name = config->id,
+                                            .address = config->address,
+                                            .key = addresses.peer_has_tls ? tls_key_hash(keys.key)
+                                                                          : NULL};
+        err = restore_from_backup(&r, &self, backup, users, errmsg);
+    }
+    daemon_keys_close(&keys);
+    return err;
+}
+
+static enum err restore_to_data_dir(const struct config *config, struct snapshot_reader *backup,
+                                    struct buffer *users, struct errmsg *errmsg)
+{
+    struct posix_fs *fs = NULL;
+    enum err err = node_config_prepare_data_dir(config, errmsg);
+    err = err == ERR_OK ? posix_fs_open(config->data_dir, &fs, errmsg) : err;
+    err = err == ERR_OK ? write_restored_state(posix_fs_port(fs), config, backup, users, errmsg)
+                        : err;
+    posix_fs_close(fs);
+    return err;
+}
+
+/* Opens the backup before dropping privileges, because it may be readable only by root. */
+static enum err restore_file(const char *path, const struct config *config,
+                             struct backup_info *found, struct buffer *users, struct errmsg *errmsg)
+{
+    struct paths_split place;
+    struct posix_fs *fs;
+    struct snapshot_reader backup = {0};
+    if (!paths_split(path, &place) || place.name[0] == 0) {
+        return err_format(errmsg, ERR_INVALID, "invalid file name \"%s\"", path);
+    }
+    enum err err = posix_fs_open_existing(place.directory, &fs, errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
+    err = backup_read_header(posix_fs_port(fs), place.name, found, errmsg);
+    if (err == ERR_OK) {
+        err = snapshot_reader_open(&backup, posix_fs_port(fs), place.name, SNAPSHOT_ANY_CLUSTER,
+                                   errmsg);
+    }
+    err = err == ERR_OK ? restore_to_data_dir(config, &backup, users, errmsg) : err;
+    snapshot_reader_close(&backup);
+    posix_fs_close(fs);
+    return err;
+}
+
+int cmd_restore(struct cli *cli, int argc, char **argv)
+{
+    const char *path = NULL, *data_dir = NULL;
+    const struct flag flags[] = {
+        {"config", 'c', "FILE", "configuration file (default: " PATHS_CONFIG ")", &path, NULL},
+        {"data-dir", 0, "DIR", "data directory", &data_dir, NULL},
+    };
+    const struct usage usage = {
+        .synopsis = "restore FILE",
+        .description =
+            "Create a single-node cluster from FILE, written by moonkeeper backup. The data\n"
+            "directory must be new. Afterward, start the node and add other nodes with new\n"
+            "data directories.\n\n"
+            "Members of the old cluster are rejected. Fencing tokens and key versions issued\n"
+            "by the old cluster are never reused.\n\n"
+            "If the command is interrupted, run it again.",
+        .flags = flags,
+        .flags_count = sizeof flags / sizeof flags[0],
+        .arguments_min = 1,
+        .arguments_max = 1,
+    };
+    int exit_code;
+    if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
+        return exit_code;
+    }
+    struct config config = {0};
+    struct backup_info found = {0};
+    struct buffer users = {0};
+    struct errmsg errmsg = {""};
+    enum err err = node_config_load(path, data_dir, &config, &errmsg);
+    const char *hint =
+        err == ERR_NOT_FOUND ? "moonkeeper init to create the configuration, then retry" : NULL;
+    exit_code = err == ERR_INVALID ? EXIT_USAGE : EXIT_ERROR;
+    if (err == ERR_OK) {
+        err = restore_file(argv[0], &config, &found, &users, &errmsg);
+        exit_code = cli_exit_code(err);
+    }
+    if (err != ERR_OK) {
+        cli_fail(cli, err, errmsg.text, hint);
+    } else if (cli->output == OUTPUT_TABLE) {
+        char time[UTC_TEXT_BYTES];
+        printf("%s: restored the state as of %s, up to entry %" PRIu64
+               "; %s is the only member of a new cluster \"%s\"\n",
+               config.data_dir, utc_text(found.wall_ms, time), found.last.index, config.id,
+               config.cluster);
+        if (users.size > 0) {
+            printf("users whose tokens are valid again: %s; to revoke a token: moonkeeper users "
+                   "remove NAME\n",
+                   buffer_text(&users));
+            puts("these tokens do not list the new nodes; after all nodes have joined, run "
+                 "moonkeeper users refresh for update instructions");
+        }
+        puts("next, start this node and add the others with new data directories: moonkeeper "
+             "invite");
+    }
+    buffer_close(&users);
+    config_close(&config);
+    return exit_code;
+}

@@ -1,0 +1,315 @@
+/* moonkeeper start: run a node, under its guardian. */
+#include <malloc.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/eventfd.h>
+#include <sys/random.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+#include "cli/admin/node_config.h"
+#include "cli/admin/paths.h"
+#include "cli/cli.h"
+#include "cli/dev/check_apps.h"
+#include "config/config.h"
+#include "daemon/addresses.h"
+#include "daemon/daemon.h"
+#include "daemon/provision.h"
+#include "guardian/guardian.h"
+#include "guardian/page.h"
+#include "os/log_writer.h"
+#include "os/loop.h"
+#include "script/script.h"
+
+struct start {
+    struct cli *cli;
+    const char *config_path, *overlay_path;
+    const char *id, *peer, *host, *client, *http, *data_dir;
+    bool insecure, no_guardian, run_check;
+    bool is_installed; /* using the default configuration path */
+    bool joining;      /* has a join token but has not joined yet */
+    const char *dial, *http_override;
+    struct daemon_test test;
+    struct config config;
+    struct clock_port clock;
+    struct log log;
+};
+
+/* ---- configuration: flag > environment > file > default -------------------------------------- */
+
+static enum err apply_flags(struct start *s, struct errmsg *errmsg)
+{
+    const struct {
+        const char *key, *value;
+    } flags[] = {
+        {"id", s->id},
+        {"peer", s->peer},
+        {"host", s->host},
+        {"client", s->client},
+        {"http", s->http},
+        {"data_dir", s->data_dir},
+        {"log_level", s->cli->log_level},
+        {"log_format", s->cli->log_format},
+        {"insecure", s->insecure ? "true" : NULL},
+    };
+    enum err e = ERR_OK;
+    for (size_t i = 0; i < sizeof flags / sizeof flags[0] && e == ERR_OK; i++) {
+        if (flags[i].value != NULL) {
+            e = config_set(&s->config, flags[i].key, flags[i].value, errmsg);
+        }
+    }
+    return e;
+}
+
+static enum err read_config(struct start *s, struct errmsg *errmsg)
+{
+    struct addresses addresses;
+    bool part = s->overlay_path != NULL;
+    enum err e = (part ? config_load_partial : config_load)(s->config_path, &s->config, errmsg);
+    if (e == ERR_OK && part) {
+        e = config_overlay(s->overlay_path, &s->config, errmsg);
+    }
+    e = e != ERR_OK ? e : node_config_apply_env(&s->config, errmsg);
+    e = e != ERR_OK ? e : apply_flags(s, errmsg);
+    if (e == ERR_OK && s->is_installed && s->config.data_dir == NULL) {
+        e = config_set(&s->config, "data_dir", PATHS_DATA, errmsg);
+    }
+    e = e != ERR_OK ? e : node_config_load_names(&s->config, &s->joining, errmsg);
+    e = e != ERR_OK ? e : config_check(&s->config, errmsg);
+    return e != ERR_OK ? e : addresses_from_config(&s->config, &addresses, errmsg);
+}
+
+/* Rereads the configuration for a reload. Runs on the event loop, so it rejects pipes and other
+ * files that could block. */
+static enum err reread_config(void *ctx, struct config *out, struct errmsg *errmsg)
+{
+    struct start *s = ctx;
+    struct stat file;
+    if (stat(s->config_path, &file) == 0 && !S_ISREG(file.st_mode)) {
+        return err_format(errmsg, ERR_INVALID, "cannot reload %s: not a regular file",
+                          s->config_path);
+    }
+    struct start again = *s;
+    again.config = (struct config){0};
+    enum err e = read_config(&again, errmsg);
+    *out = again.config;
+    return e;
+}
+
+static void open_log(struct start *s)
+{
+    s->clock = loop_clock();
+    s->log = (struct log){
+        .wall_ms = s->clock.wall_ms,
+        .clock = s->clock.ctx,
+        .node = s->config.id,
+    };
+    log_level_parse(s->config.log_level, &s->log.level);
+    if (s->config.log_format != NULL) {
+        log_format_parse(s->config.log_format, &s->log.format);
+    } else {
+        s->log.format = isatty(STDERR_FILENO) ? LOG_CONSOLE : LOG_LOGFMT;
+    }
+    if (s->log.format == LOG_CONSOLE && s->cli->color_err) {
+        s->log.format = LOG_CONSOLE_COLOR;
+    }
+    log_writer_start(&s->log, STDERR_FILENO);
+}
+
+/* ---- running -------------------------------------------------------------------------------- */
+
+/* Rereads the application list so that a restarted node runs the currently configured scripts.
+ * Other settings keep the guardian's values. */
+static void refresh_apps(struct start *s)
+{
+    struct config fresh = {0};
+    struct errmsg errmsg = {""};
+    if (reread_config(s, &fresh, &errmsg) == ERR_OK) {
+        struct config_app *apps = s->config.apps;
+        uint32_t count = s->config.apps_count;
+        s->config.apps = fresh.apps;
+        s->config.apps_count = fresh.apps_count;
+        fresh.apps = apps;
+        fresh.apps_count = count;
+    } else {
+        log_warn(&s->log, "cannot reread the configuration file; keeping the previous scripts",
+                 log_text("err", errmsg.text));
+    }
+    config_close(&fresh);
+}
+
+static int run_node(void *ctx, const struct guardian_host *host)
+{
+    struct start *s = ctx;
+    /* The guardian's writer thread does not survive fork(). */
+    log_writer_start(&s->log, STDERR_FILENO);
+    refresh_apps(s);
+    const struct daemon_source source = {.ctx = s, .read = reread_config};
+    int status = daemon_run(&s->config, &source, &s->test, &s->log, host);
+    log_writer_finish(&s->log);
+    return status;
+}
+
+/* Runs the node without a guardian, for debuggers and sanitizers. Peers then detect a crash only by
+ * timeout. */
+static int run_unguarded(struct start *s)
+{
+    struct guardian_host host = {.wake_fd = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC)};
+    struct errmsg errmsg = {""};
+    uint8_t incarnation[16];
+    if (host.wake_fd < 0 || page_map(&host.page, &errmsg) != ERR_OK ||
+        getrandom(incarnation, sizeof incarnation, 0) != sizeof incarnation) {
+        return cli_fail(s->cli, ERR_IO, errmsg.text, NULL);
+    }
+    page_prepare(host.page, incarnation);
+    int status = run_node(s, &host);
+    page_unmap(host.page);
+    close(host.wake_fd);
+    return status;
+}
+
+static int run_guarded(struct start *s)
+{
+    const struct guardian_options options = {
+        .core_dumps = s->config.core_dumps,
+        .log = &s->log,
+        .data_dir = s->config.data_dir,
+        .dial = &s->test.dial,
+        .node = run_node,
+        .ctx = s,
+    };
+    malloc_trim(0); /* Release the memory used to parse the configuration. */
+    int status = guardian_run(&options);
+    log_writer_finish(&s->log);
+    return status;
+}
+
+static enum err check_scripts(const struct start *s, struct errmsg *errmsg)
+{
+    enum err e = ERR_OK;
+    for (uint32_t i = 0; i < s->config.apps_count && e == ERR_OK; i++) {
+        e = script_check(s->config.apps[i].script, errmsg);
+    }
+    return e;
+}
+
+static int run_check(const struct start *s)
+{
+    struct buffer notes = {0};
+    int exit_code = check_apps(s->cli, s->config_path, &s->config, &notes);
+    if (exit_code == EXIT_OK) {
+        printf("%s: ok (node %s of cluster %s)\n"
+               "%s",
+               s->config_path, s->config.id, s->config.cluster, buffer_text(&notes));
+    }
+    buffer_close(&notes);
+    return exit_code;
+}
+
+/* Joins the cluster on first start, then rereads the configuration to get the assigned name. */
+static enum err join_cluster(struct start *s, struct errmsg *errmsg)
+{
+    enum err e = provision_join(&s->config, &s->log, errmsg);
+    if (e == ERR_OK) {
+        config_close(&s->config);
+        e = read_config(s, errmsg);
+        s->log.node = s->config.id;
+    }
+    return e;
+}
+
+static int start(struct start *s)
+{
+    struct errmsg errmsg = {""};
+    enum err e = read_config(s, &errmsg);
+    if (e != ERR_OK) {
+        cli_fail(s->cli, e, errmsg.text,
+                 e == ERR_CORRUPT ? NULL
+                                  : "moonkeeper start --check after fixing it; see conf/node.lua "
+                                    "for an annotated example");
+        return e == ERR_INVALID ? EXIT_USAGE : EXIT_ERROR;
+    }
+    if (s->run_check) {
+        return run_check(s);
+    }
+    if (node_config_prepare_data_dir(&s->config, &errmsg) != ERR_OK) {
+        return cli_fail(s->cli, ERR_IO, errmsg.text, "a different --data-dir");
+    }
+    open_log(s);
+    /* Script errors are fatal here, where an operator can fix them. After a restart by the
+     * guardian, the node skips broken scripts instead. */
+    if ((s->joining && join_cluster(s, &errmsg) != ERR_OK) || check_scripts(s, &errmsg) != ERR_OK) {
+        log_error(&s->log, "cannot start", log_text("err", errmsg.text));
+        log_writer_finish(&s->log);
+        return EXIT_ERROR;
+    }
+    return s->no_guardian ? run_unguarded(s) : run_guarded(s);
+}
+
+int cmd_start(struct cli *cli, int argc, char **argv)
+{
+    struct start s = {.cli = cli};
+    const struct flag flags[] = {
+        {"config", 'c', "FILE", "configuration file (default: " PATHS_CONFIG ")", &s.config_path,
+         NULL},
+        {"id", 0, "ID", "node name", &s.id, NULL},
+        {"peer", 0, "HOST:PORT", "listen address for peers", &s.peer, NULL},
+        {"host", 0, "HOST", "advertised host, if different from the listen address", &s.host, NULL},
+        {"client", 0, "HOST:PORT", "listen address for clients", &s.client, NULL},
+        {"http", 0, "HOST:PORT", "listen address for HTTP, or off", &s.http, NULL},
+        {"data-dir", 0, "DIR", "data directory", &s.data_dir, NULL},
+        {"insecure", 0, NULL, "allow remote connections without TLS or authentication", NULL,
+         &s.insecure},
+        {"check", 0, NULL, "validate the configuration and script settings, then exit", NULL,
+         &s.run_check},
+        {"no-guardian", 0, NULL, "run without the guardian process, for debugging", NULL,
+         &s.no_guardian},
+        /* Used by moonkeeper dev to override --config. */
+        {"overlay", 0, "FILE", NULL, &s.overlay_path, NULL},
+        /* Used by scenario tests on real processes. */
+        {"test-control", 0, NULL, NULL, NULL, &s.test.control},
+        {"test-dial", 0, "ID=HOST:PORT,...", NULL, &s.dial, NULL},
+        {"test-http", 0, "HOST:PORT", NULL, &s.http_override, NULL},
+        {"test-poison", 0, "TEXT", NULL, &s.test.poison, NULL},
+    };
+    const struct usage usage = {
+        .synopsis = "start [-c FILE] [flags]",
+        .description =
+            "Run a node and its guardian in the foreground. On SIGTERM, the node transfers\n"
+            "leadership and exits. See conf/node.lua for an annotated configuration.\n"
+            "Without -c, the data directory defaults to " PATHS_DATA " and paths\n"
+            "are relative to " PATHS_DIR ".\n"
+            "When started as root, the node runs as the owner of the data directory.\n\n"
+            "Exit codes: 0 graceful shutdown; 1 error, such as a script that fails to load or\n"
+            "rejection by the cluster; 2 invalid usage or configuration; 8 disk failure (check\n"
+            "the disk before restarting).",
+        .flags = flags,
+        .flags_count = sizeof flags / sizeof flags[0],
+    };
+    int exit_code;
+    if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
+        return exit_code;
+    }
+    if (s.config_path == NULL && access(PATHS_CONFIG, F_OK) != 0) {
+        return cli_usage_error(
+            cli, "cannot find the configuration file " PATHS_CONFIG
+                 "; specify one with -c FILE (example: conf/node.lua), or try moonkeeper dev");
+    }
+    s.is_installed = s.config_path == NULL;
+    if (s.is_installed && chdir(PATHS_DIR) != 0) {
+        return cli_fail(cli, ERR_IO, "cannot read " PATHS_DIR, "running as root");
+    }
+    s.config_path = s.is_installed ? PATHS_CONFIG : s.config_path;
+    struct errmsg errmsg = {""};
+    if (s.dial != NULL && dial_map_parse(s.dial, &s.test.dial, &errmsg) != ERR_OK) {
+        return cli_usage_error(cli, "--test-dial: %s", errmsg.text);
+    }
+    s.test.has_http = s.http_override != NULL;
+    if (s.test.has_http && address_parse(s.http_override, 0, &s.test.http, &errmsg) != ERR_OK) {
+        return cli_usage_error(cli, "--test-http: %s", errmsg.text);
+    }
+    int status = start(&s);
+    config_close(&s.config);
+    return status;
+}

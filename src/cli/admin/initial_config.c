@@ -1,0 +1,125 @@
+#include "cli/admin/initial_config.h"
+
+#include <errno.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+#include "base/alloc.h"
+#include "cli/admin/node_config.h"
+#include "cli/admin/paths.h"
+
+static void format_config(const struct initial_config *f, struct buffer *out)
+{
+    const char *open = strchr(f->address, ':') != NULL ? "[" : "", *close = *open != 0 ? "]" : "";
+    buffer_add_format(
+        out, "-- moonkeeper configuration. The node and cluster names are in the data directory.\n"
+             "-- All settings: moonkeeper help config\n"
+             "return {\n");
+    static const char *const listeners[] = {"client", "peer", "http"};
+    for (unsigned i = 0; i < 3; i++) {
+        buffer_add_format(out, "  %s = \"%s%s%s:%u\",\n", listeners[i], open, f->address, close,
+                          f->port + i);
+    }
+    buffer_add_format(out, "  data_dir = \"%s\",\n", f->data_dir);
+    if (f->insecure) {
+        buffer_add_format(out, "  insecure = true,\n");
+    }
+    buffer_add_format(out, "  apps = {\n"
+                           "    -- { script = \"/etc/moonkeeper/hello.lua\" },\n"
+                           "  },\n"
+                           "}\n");
+}
+
+/* Writes the file atomically. Accepts an identical existing file, left by an interrupted
+ * attempt. */
+static enum err write_file(const char *path, struct bytes text, struct errmsg *errmsg)
+{
+    struct buffer existing = {0};
+    FILE *file = fopen(path, "re");
+    if (file != NULL) {
+        existing.size = fread(buffer_reserve(&existing, text.size + 1), 1, text.size + 1, file);
+        fclose(file);
+        bool same = bytes_equal(buffer_bytes(&existing), text);
+        buffer_close(&existing);
+        return same ? ERR_OK
+                    : err_format(errmsg, ERR_EXISTS,
+                                 "configuration file %s already exists; remove it or choose "
+                                 "another file with -c",
+                                 path);
+    }
+    struct buffer new_path = {0};
+    buffer_add_format(&new_path, "%s.new", path);
+    file = fopen(buffer_text(&new_path), "we");
+    bool written = file != NULL && fwrite(text.data, 1, text.size, file) == text.size &&
+                   fflush(file) == 0 && fsync(fileno(file)) == 0;
+    written =
+        file != NULL && fclose(file) == 0 && written && rename(buffer_text(&new_path), path) == 0;
+    buffer_close(&new_path);
+    return written ? ERR_OK
+                   : err_format(errmsg, err_from_errno(errno), "cannot write %s: %s", path,
+                                strerror(errno));
+}
+
+static bool strings_equal(const char *a, const char *b)
+{
+    return a != NULL && b != NULL && strcmp(a, b) == 0;
+}
+
+/* Keeps an edited configuration if its addresses, data directory and security mode match. */
+static bool reuse_existing_config(const char *path, struct config *c)
+{
+    struct config existing = {0};
+    bool same = config_load(path, &existing, NULL) == ERR_OK &&
+                strings_equal(existing.peer, c->peer) &&
+                strings_equal(existing.client, c->client) &&
+                strings_equal(existing.data_dir, c->data_dir) && existing.insecure == c->insecure;
+    if (same) {
+        config_close(c);
+        *c = existing;
+    } else {
+        config_close(&existing);
+    }
+    return same;
+}
+
+static enum err make_parent_dir(const char *path, struct errmsg *errmsg)
+{
+    char *dir = alloc_string(path);
+    char *slash = strrchr(dir, '/');
+    enum err e = ERR_OK;
+    if (slash != NULL && slash != dir) {
+        *slash = 0;
+        struct stat info;
+        e = stat(dir, &info) == 0 ? ERR_OK : paths_make_directory(dir, NULL, errmsg);
+    }
+    free(dir);
+    return e;
+}
+
+enum err initial_config_write(struct initial_config *f, struct config *out, struct errmsg *errmsg)
+{
+    f->path = f->path != NULL ? f->path : PATHS_CONFIG;
+    f->data_dir = f->data_dir != NULL ? f->data_dir : PATHS_DATA;
+    struct buffer text = {0};
+    format_config(f, &text);
+    enum err e = config_load_text(f->path, buffer_bytes(&text), out, errmsg);
+    e = e != ERR_OK ? e : make_parent_dir(f->path, errmsg);
+    e = e != ERR_OK ? e : write_file(f->path, buffer_bytes(&text), errmsg);
+    e = e == ERR_EXISTS && reuse_existing_config(f->path, out) ? ERR_OK : e;
+    buffer_close(&text);
+    return e != ERR_OK ? e : node_config_prepare_data_dir(out, errmsg);
+}
+
+void initial_config_print_start_hint(const struct initial_config *f)
+{
+    if (strcmp(f->path, PATHS_CONFIG) != 0) {
+        printf("Start it:    moonkeeper start -c %s\n", f->path);
+    } else if (access("/run/systemd/system", F_OK) == 0) {
+        printf("Start it:    systemctl enable --now moonkeeper\n");
+    } else {
+        printf("Start it:    moonkeeper start\n");
+    }
+}

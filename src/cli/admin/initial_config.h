@@ -1,0 +1,28 @@
+/* Creates the configuration file and data directory for `moonkeeper init` and `join`. */
+#ifndef MK_CLI_ADMIN_INITIAL_CONFIG_H
+#define MK_CLI_ADMIN_INITIAL_CONFIG_H
+
+#include "base/err.h"
+#include "config/config.h"
+
+struct initial_config {
+    const char *path;     /* configuration file; NULL: PATHS_CONFIG */
+    const char *data_dir; /* NULL: PATHS_DATA */
+    const char *address;  /* listen and advertised address, e.g. "10.0.0.1" */
+    uint16_t port;        /* client port; peers and HTTP use the next two */
+    bool insecure;
+};
+
+#define INITIAL_CLUSTER "moonkeeper"
+#define INITIAL_NODE    "n1"
+enum { INITIAL_PORT = 7117, INITIAL_PORT_MAX = 65533 };
+
+/* Applies defaults, writes the file, creates the data directory and switches to its owner. out
+ * receives the configuration without the node and cluster names; the caller closes it. Errors:
+ * EXISTS if a conflicting file exists; IO, INVALID. */
+enum err initial_config_write(struct initial_config *f, struct config *out, struct errmsg *errmsg);
+
+/* Prints the command that starts the node. */
+void initial_config_print_start_hint(const struct initial_config *f);
+
+#endif

@@ -1,0 +1,66 @@
+#include "cli/admin/node_config.h"
+
+#include <string.h>
+#include <unistd.h>
+
+#include "base/alloc.h"
+#include "cli/admin/initial_config.h"
+#include "cli/admin/paths.h"
+#include "cli/cli.h"
+#include "daemon/provision.h"
+
+enum err node_config_apply_env(struct config *c, struct errmsg *errmsg)
+{
+    char name[CONFIG_FLAG_MAX];
+    for (unsigned i = 0; config_flag(i, name); i++) {
+        const char *value = cli_getenv(name);
+        struct errmsg reason = {""};
+        if (value != NULL && config_set(c, name, value, &reason) != ERR_OK) {
+            return err_format(errmsg, ERR_INVALID, "in the environment: %s", reason.text);
+        }
+    }
+    return ERR_OK;
+}
+
+static void set_default_name(char **name, const char *text)
+{
+    if (*name == NULL && *text != 0) {
+        *name = alloc_string(text);
+    }
+}
+
+enum err node_config_load_names(struct config *c, bool *joining, struct errmsg *errmsg)
+{
+    struct provision_names names = {.joining = false};
+    enum err e = c->data_dir == NULL ? ERR_OK : provision_read_names(c->data_dir, &names, errmsg);
+    *joining = names.joining;
+    set_default_name(&c->cluster, names.joining ? "new" : names.cluster);
+    set_default_name(&c->id, names.joining ? "new" : names.node);
+    return e;
+}
+
+enum err node_config_load(const char *path, const char *data_dir, struct config *out,
+                          struct errmsg *errmsg)
+{
+    enum err err = config_load(path != NULL ? path : PATHS_CONFIG, out, errmsg);
+    err = err == ERR_OK ? node_config_apply_env(out, errmsg) : err;
+    if (err == ERR_OK && data_dir != NULL) {
+        err = config_set(out, "data_dir", data_dir, errmsg);
+    }
+    if (err == ERR_OK && path == NULL && out->data_dir == NULL) {
+        err = config_set(out, "data_dir", PATHS_DATA, errmsg);
+    }
+    bool joining;
+    err = err == ERR_OK ? node_config_load_names(out, &joining, errmsg) : err;
+    set_default_name(&out->cluster, INITIAL_CLUSTER);
+    set_default_name(&out->id, INITIAL_NODE);
+    return err == ERR_OK ? config_check(out, errmsg) : err;
+}
+
+enum err node_config_prepare_data_dir(const struct config *c, struct errmsg *errmsg)
+{
+    bool is_installed = strcmp(c->path, PATHS_CONFIG) == 0;
+    const struct passwd *owner = geteuid() == 0 && is_installed ? getpwnam(PATHS_USER) : NULL;
+    enum err err = paths_make_directory(c->data_dir, owner, errmsg);
+    return err == ERR_OK ? paths_become_owner(c->data_dir, errmsg) : err;
+}

@@ -1,0 +1,91 @@
+#include "cli/admin/paths.h"
+
+#include <errno.h>
+#include <ftw.h>
+#include <grp.h>
+#include <limits.h>
+#include <pwd.h>
+#include <stdbool.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/prctl.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+bool paths_split(const char *path, struct paths_split *out)
+{
+    struct stat status;
+    *out = (struct paths_split){0};
+    if (*path == 0 || strlen(path) >= sizeof out->directory) {
+        return false;
+    }
+    if (stat(path, &status) == 0 && S_ISDIR(status.st_mode)) {
+        snprintf(out->directory, sizeof out->directory, "%s", path);
+        return true;
+    }
+    const char *slash = strrchr(path, '/');
+    const char *name = slash != NULL ? slash + 1 : path;
+    if (*name == 0 || strlen(name) >= sizeof out->name) {
+        return false;
+    }
+    snprintf(out->directory, sizeof out->directory, "%.*s", slash != NULL ? (int)(name - path) : 1,
+             slash != NULL ? path : ".");
+    snprintf(out->name, sizeof out->name, "%s", name);
+    return true;
+}
+
+enum err paths_make_directory(const char *path, const struct passwd *owner, struct errmsg *errmsg)
+{
+    char part[PATH_MAX];
+    if (strlen(path) >= sizeof part) {
+        return err_format(errmsg, ERR_INVALID, "the path %s is too long", path);
+    }
+    for (size_t i = 1; i <= strlen(path); i++) {
+        if (path[i] != '/' && path[i] != 0) {
+            continue;
+        }
+        snprintf(part, sizeof part, "%.*s", (int)i, path);
+        bool made = mkdir(part, 0700) == 0;
+        if (made ? owner != NULL && lchown(part, owner->pw_uid, owner->pw_gid) != 0
+                 : errno != EEXIST) {
+            return err_format(errmsg, err_from_errno(errno), "cannot create the directory %s: %s",
+                              part, strerror(errno));
+        }
+    }
+    return ERR_OK;
+}
+
+enum err paths_become_owner(const char *directory, struct errmsg *errmsg)
+{
+    struct stat info;
+    if (geteuid() != 0 || stat(directory, &info) != 0 || info.st_uid == 0) {
+        return ERR_OK;
+    }
+    const struct passwd *user = getpwuid(info.st_uid);
+    gid_t group = user != NULL ? user->pw_gid : info.st_gid;
+    if ((user != NULL ? initgroups(user->pw_name, group) : setgroups(1, &group)) != 0 ||
+        setgid(group) != 0 || setuid(info.st_uid) != 0) {
+        return err_format(errmsg, ERR_INVALID, "cannot switch to user %u, the owner of %s: %s",
+                          (unsigned)info.st_uid, directory, strerror(errno));
+    }
+    prctl(PR_SET_DUMPABLE, 1, 0, 0, 0); /* setuid() clears the dumpable flag. */
+    if (user != NULL) {
+        setenv("HOME", user->pw_dir, 1);
+    }
+    return ERR_OK;
+}
+
+static int remove_one(const char *path, const struct stat *info, int type, struct FTW *at)
+{
+    (void)info;
+    (void)type;
+    (void)at;
+    (void)remove(path);
+    return 0;
+}
+
+void paths_remove_tree(const char *path)
+{
+    nftw(path, remove_one, 8, FTW_DEPTH | FTW_PHYS);
+}

@@ -1,0 +1,370 @@
+#include "cli/client/client.h"
+
+#include <inttypes.h>
+#include <stdio.h>
+#include <string.h>
+#include <unistd.h>
+
+#include "auth/token.h"
+#include "base/min.h"
+#include "cli/client/credentials.h"
+#include "cli/client/retry.h"
+#include "lua/json.h"
+#include "net/address.h"
+#include "net/rpc/client.h"
+#include "net/rpc/login.h"
+#include "net/stream.h"
+#include "os/loop.h"
+#include "os/system_entropy.h"
+#include "wire/membership.h"
+#include "wire/view.h"
+#include "wire/writer.h"
+
+enum {
+    DEFAULT_PORT = 7117,
+    CONNECT_MAX_US = 2000000,
+    RETRY_DELAY_US = 50000,
+    ROTATION_WAIT_US = 2000000,
+    REPLY_GRACE_US = 500000, /* extra time for the node's own timeout reply to arrive */
+};
+
+enum err client_parse_endpoint(const char *endpoint, struct address *out, struct errmsg *errmsg)
+{
+    return endpoint[0] == '/' ? address_from_path(endpoint, out, errmsg)
+                              : address_parse(endpoint, DEFAULT_PORT, out, errmsg);
+}
+
+static enum err copy_error_message(enum err e, const struct rpc_outcome *outcome,
+                                   struct errmsg *errmsg)
+{
+    struct bytes message = outcome->error.message;
+    return message.size > 0
+               ? err_format(errmsg, e, "%.*s", (int)message.size, (const char *)message.data)
+               : e;
+}
+
+/* Over TLS the token itself is never sent, whatever the server replies. */
+static enum err write_login(struct rpc_client *client, const char *token, struct buffer *params,
+                            struct errmsg *errmsg)
+{
+    const struct tls_stream *session = rpc_client_stream(client)->tls;
+    struct bytes secret = token_secret(bytes_of_string(token));
+    if (session == NULL) {
+        write_array(params, 1);
+        write_str(params, secret);
+        return ERR_OK;
+    }
+    return login_write_proof(session, secret, params, errmsg);
+}
+
+/* Reports a rejected login as BUSY for a short time if the token file worked earlier. After a
+ * rotation, the file may be about to be replaced, or this node may not have the new token yet. */
+static enum err tolerate_rotation(enum err e)
+{
+    static bool has_logged_in;
+    static uint64_t deadline_us; /* 0: no login was rejected since the last success */
+    if (e == ERR_OK) {
+        has_logged_in = true;
+        deadline_us = 0;
+    }
+    if (e != ERR_DENIED || !has_logged_in || !credentials_has_token_file()) {
+        return e;
+    }
+    deadline_us = deadline_us != 0 ? deadline_us : retry_now_us() + ROTATION_WAIT_US;
+    return retry_now_us() < deadline_us ? ERR_BUSY : e;
+}
+
+static enum err log_in(struct rpc_client *client, const char *token, uint64_t timeout_us,
+                       struct errmsg *errmsg)
+{
+    struct buffer params = {0};
+    struct rpc_outcome outcome = {0};
+    enum err e = write_login(client, token, &params, errmsg);
+    if (e == ERR_OK) {
+        e = rpc_client_call(client, "login", buffer_bytes(&params), timeout_us, &outcome, errmsg);
+    }
+    buffer_close(&params);
+    return tolerate_rotation(e != ERR_OK ? copy_error_message(e, &outcome, errmsg) : ERR_OK);
+}
+
+enum err client_open(const struct cli *cli, const char *endpoint, uint64_t timeout_us,
+                     int cancel_fd, struct rpc_client **out, struct errmsg *errmsg)
+{
+    struct address address;
+    bool is_local = endpoint[0] == '/';
+    enum err e = client_parse_endpoint(endpoint, &address, errmsg);
+    struct rpc_client_keys keys = {0};
+    if (e == ERR_OK && cli != NULL && !is_local) {
+        keys = credentials_keys(cli, &address);
+    }
+    e = e != ERR_OK
+            ? e
+            : rpc_client_open_cancelable(&address, keys, timeout_us, cancel_fd, out, errmsg);
+    if (e == ERR_OK && cli != NULL && cli->token != NULL) {
+        e = log_in(*out, cli->token, timeout_us, errmsg);
+        if (e != ERR_OK) {
+            rpc_client_close(*out);
+            *out = NULL;
+        }
+    }
+    return e == ERR_TIMEOUT ? ERR_UNREACHABLE : e;
+}
+
+enum err client_call(const struct cli *cli, const char *endpoint, const char *method,
+                     struct bytes params, uint64_t timeout_us, struct buffer *out,
+                     struct errmsg *errmsg)
+{
+    struct rpc_client *client = NULL;
+    struct rpc_outcome outcome = {0};
+    enum err e =
+        client_open(cli, endpoint, min_u64(timeout_us, CONNECT_MAX_US), -1, &client, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    e = rpc_client_call(client, method, params, timeout_us + REPLY_GRACE_US, &outcome, errmsg);
+    if (e == ERR_OK) {
+        buffer_add_bytes(out, outcome.result);
+    } else {
+        copy_error_message(e, &outcome, errmsg);
+    }
+    rpc_client_close(client);
+    return e;
+}
+
+/* ---- endpoint failover ----------------------------------------------------------------------- */
+
+static const char *hint_for_error(const struct cli *cli, enum err e, const char *method)
+{
+    bool changes = strcmp(method, "propose") == 0;
+    switch (e) {
+    case ERR_NOT_LEADER:
+        return "moonkeeper status; electing a leader requires a majority of nodes to be up and "
+               "connected";
+    case ERR_TIMEOUT:
+    case ERR_OUTCOME_UNKNOWN:
+        if (strcmp(method, "status") == 0) {
+            return "another node with --endpoints HOST:PORT. This node is hung, overloaded or has "
+                   "crashed; check its log and restart it if the problem persists";
+        }
+        return changes
+                   ? "reading the value before retrying: the command may have taken effect"
+                   : "moonkeeper status, and check that the endpoint is a node's client address";
+    case ERR_UNREACHABLE:
+        return cli->node != NULL
+                   ? "again after starting the node; see moonkeeper status"
+                   : "another node with --endpoints HOST:PORT, or start one: moonkeeper dev";
+    case ERR_INVALID:
+        return strcmp(method, "reload") == 0 ? "again after fixing the file. The node keeps "
+                                               "running, but cannot restart until the file is valid"
+                                             : NULL;
+    case ERR_NO_SPACE:
+        return "moonkeeper status to find the full disk, then free some space or use another node "
+               "with --endpoints HOST:PORT";
+    case ERR_STUCK:
+        return "moonkeeper status, for the cause; or another node with --endpoints "
+               "HOST:PORT";
+    case ERR_DENIED:
+        return "a token with the required permission (MOONKEEPER_TOKEN or --token-file), or run as "
+               "root on a node's host";
+    default:
+        return NULL;
+    }
+}
+
+bool client_next_endpoint(const char **rest, char address[ADDRESS_TEXT_MAX])
+{
+    size_t size = strcspn(*rest, ",");
+    snprintf(address, ADDRESS_TEXT_MAX, "%.*s", (int)size, *rest);
+    *rest += size + ((*rest)[size] == ',');
+    return size > 0;
+}
+
+int client_check_endpoints(const struct cli *cli)
+{
+    const char *rest = credentials_endpoints(cli);
+    do {
+        char address[ADDRESS_TEXT_MAX];
+        struct address parsed;
+        struct errmsg errmsg = {""};
+        if (!client_next_endpoint(&rest, address)) {
+            return cli_usage_error(
+                cli, "invalid --endpoints \"%s\": must be a comma-separated list of HOST:PORT",
+                cli->endpoints);
+        }
+        if (client_parse_endpoint(address, &parsed, &errmsg) != ERR_OK) {
+            return cli_usage_error(cli, "--endpoints: %s", errmsg.text);
+        }
+    } while (*rest != 0);
+    return EXIT_OK;
+}
+
+/* Proposals are idempotent because they carry a request ID. */
+static bool is_idempotent(const char *method)
+{
+    return strcmp(method, "propose") == 0 || strcmp(method, "query") == 0 ||
+           strcmp(method, "status") == 0 || strcmp(method, "members") == 0;
+}
+
+/* Returns true if the request can safely be sent to the next endpoint. Errors that may affect the
+ * whole cluster (no leader, full disk, stuck) fail over only until the deadline, and never for
+ * "snapshot", which targets a specific node. */
+static bool can_fail_over(enum err e, const char *method, uint64_t deadline_us)
+{
+    bool is_unavailable =
+        e == ERR_NOT_LEADER || e == ERR_NO_SPACE || e == ERR_BUSY || e == ERR_STUCK;
+    bool is_gone = e == ERR_UNREACHABLE || e == ERR_SHUTDOWN ||
+                   (e == ERR_OUTCOME_UNKNOWN && is_idempotent(method));
+    return is_gone ||
+           (is_unavailable && strcmp(method, "snapshot") != 0 && retry_now_us() < deadline_us);
+}
+
+/* Tries the endpoints in order. Sets *lost to OUTCOME_UNKNOWN if a node failed before replying, or
+ * SHUTDOWN if a node was shutting down. */
+static enum err try_endpoints(const struct cli *cli, const char *method, struct bytes params,
+                              uint64_t deadline_us, struct buffer *out, enum err *lost,
+                              struct errmsg *errmsg)
+{
+    credentials_reload_token();
+    const char *rest = credentials_endpoints(cli);
+    struct errmsg last_errmsg = {""};
+    enum err e = ERR_UNREACHABLE, last = ERR_UNREACHABLE;
+    unsigned tried = 0;
+    char address[ADDRESS_TEXT_MAX];
+    while (can_fail_over(last, method, deadline_us) && *rest != 0 &&
+           client_next_endpoint(&rest, address)) {
+        last = client_call(cli, address, method, params, cli->timeout_ms * 1000, out, &last_errmsg);
+        if (last == ERR_OUTCOME_UNKNOWN || (last == ERR_SHUTDOWN && *lost == ERR_OK)) {
+            *lost = last;
+        }
+        if (tried++ == 0 || last != ERR_UNREACHABLE) {
+            e = last;
+            *errmsg = last_errmsg;
+        }
+    }
+    return e;
+}
+
+/* Retries after ERR_BUSY, which has no side effects, and after a lost reply, because a crashed node
+ * usually restarts quickly. */
+enum err client_try(const struct cli *cli, const char *method, struct bytes params,
+                    struct buffer *out, struct errmsg *errmsg)
+{
+    uint64_t deadline_us = retry_now_us() + cli->timeout_ms * 1000;
+    enum err lost = ERR_OK;
+    enum err e = try_endpoints(cli, method, params, deadline_us, out, &lost, errmsg);
+    if (e == ERR_DENIED &&
+        credentials_has_token_file()) { /* the token may have been rotated meanwhile */
+        e = try_endpoints(cli, method, params, deadline_us, out, &lost, errmsg);
+    }
+    while ((e == ERR_BUSY || (lost != ERR_OK && is_idempotent(method) && retry_is_transient(e))) &&
+           retry_now_us() + RETRY_DELAY_US < deadline_us) {
+        usleep(RETRY_DELAY_US);
+        e = try_endpoints(cli, method, params, deadline_us, out, &lost, errmsg);
+    }
+    return lost != ERR_OK && retry_is_transient(e) ? lost : e;
+}
+
+int client_report_error(const struct cli *cli, const char *method, enum err e,
+                        const struct errmsg *errmsg)
+{
+    const char *access_hint = e == ERR_UNREACHABLE ? credentials_hint(cli) : NULL;
+    return e == ERR_OK
+               ? EXIT_OK
+               : cli_fail(cli, e, errmsg->text,
+                          access_hint != NULL ? access_hint : hint_for_error(cli, e, method));
+}
+
+int client_request(const struct cli *cli, const char *method, struct bytes params,
+                   struct buffer *out)
+{
+    struct errmsg errmsg = {""};
+    int exit_code = client_check_endpoints(cli);
+    if (exit_code != EXIT_OK) {
+        return exit_code;
+    }
+    return client_report_error(cli, method, client_try(cli, method, params, out, &errmsg), &errmsg);
+}
+
+void client_add_keys(struct bytes status, struct tls_hashes *out)
+{
+    struct bytes members = view_get(status, "members");
+    for (uint32_t i = 0; i < view_count(members); i++) {
+        char key[TLS_HASH_TEXT_MAX];
+        if (*view_text(view_at(members, i), "key", key, sizeof key) != 0) {
+            (void)tls_hashes_add(out, key, NULL);
+        }
+    }
+}
+
+void client_trust_members(struct cli *cli, struct bytes status)
+{
+    static struct tls_hashes all; /* lives until process exit */
+    struct tls_hashes found = {{0}};
+    if (cli->trusted == NULL && !credentials_is_local(cli)) {
+        return;
+    }
+    if (cli->trusted != NULL) {
+        buffer_add_bytes(&found.all, buffer_bytes(&cli->trusted->all));
+    }
+    client_add_keys(status, &found);
+    tls_hashes_close(&all);
+    all = found;
+    cli->trusted = &all;
+}
+
+int client_each_member(const struct cli *cli,
+                       int (*callback)(void *ctx, const struct cli *cli, const char *id), void *ctx)
+{
+    struct buffer status = {0};
+    int exit_code = client_request(cli, "status", bytes_of(NULL, 0), &status);
+    struct bytes members = view_get(buffer_bytes(&status), "members");
+    char contacted_id[64];
+    view_text(buffer_bytes(&status), "id", contacted_id, sizeof contacted_id);
+    for (uint32_t i = 0; i < view_count(members); i++) {
+        char id[MEMBER_NAME_MAX + 1], address[MEMBER_ADDRESS_MAX + 1];
+        struct cli member_cli = *cli;
+        client_trust_members(&member_cli, buffer_bytes(&status));
+        member_cli.endpoints = view_text(view_at(members, i), "client", address, sizeof address);
+        member_cli.node = view_text(view_at(members, i), "id", id, sizeof id);
+        if (credentials_is_local(cli) && strcmp(id, contacted_id) == 0) {
+            member_cli.endpoints = credentials_endpoints(cli);
+        }
+        int code = address[0] != 0 ? callback(ctx, &member_cli, id)
+                                   : cli_fail(&member_cli, ERR_UNREACHABLE,
+                                              "client address not known yet", "starting the node");
+        exit_code = exit_code != EXIT_OK ? exit_code : code;
+    }
+    buffer_close(&status);
+    return exit_code;
+}
+
+void client_make_id(char id[CLIENT_ID_BYTES])
+{
+    snprintf(id, CLIENT_ID_BYTES, "%016" PRIx64 "%016" PRIx64, entropy_u64(system_entropy()),
+             entropy_u64(system_entropy()));
+}
+
+int client_print(const struct cli *cli, struct bytes value)
+{
+    struct reader r = reader_of(value);
+    enum wire_type type = reader_peek(&r);
+    if (cli->output != OUTPUT_JSON && (type == WIRE_STR || type == WIRE_BIN)) {
+        struct bytes text = read_str_or_bin(&r, value.size);
+        fwrite(text.data, 1, text.size, stdout);
+        fputc('\n', stdout);
+        return EXIT_OK;
+    }
+    if (cli->output == OUTPUT_SIMPLE && view_is_nil(value)) {
+        return EXIT_OK;
+    }
+    struct buffer text = {0};
+    static const uint8_t nil = 0xc0;
+    const struct json_style style = {.indent = cli->output != OUTPUT_SIMPLE ? 2 : 0,
+                                     .lenient = true};
+    enum err e = json_from_msgpack(value.size > 0 ? value : bytes_of(&nil, 1), &style, &text, NULL);
+    if (e == ERR_OK) {
+        puts(buffer_text(&text));
+    }
+    buffer_close(&text);
+    return e == ERR_OK ? EXIT_OK : cli_fail(cli, e, "malformed reply from node", NULL);
+}

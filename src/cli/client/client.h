@@ -1,0 +1,61 @@
+/* RPC client for subcommands, with endpoint failover and error reporting. */
+#ifndef MK_CLI_CLIENT_CLIENT_H
+#define MK_CLI_CLIENT_CLIENT_H
+
+#include "base/bytes.h"
+#include "base/err.h"
+#include "cli/cli.h"
+#include "net/address.h"
+
+#define CLIENT_DEFAULT_ENDPOINT "127.0.0.1:7117"
+
+struct rpc_client;
+
+/* Parses HOST:PORT or a Unix socket path. Errors: INVALID. */
+enum err client_parse_endpoint(const char *endpoint, struct address *out, struct errmsg *errmsg);
+/* Connects and authenticates to one node. If cli is NULL, uses neither TLS nor a token. Errors:
+ * UNREACHABLE, CANCELED if cancel_fd (-1: none) is readable, or the node's login error. */
+enum err client_open(const struct cli *cli, const char *endpoint, uint64_t timeout_us,
+                     int cancel_fd, struct rpc_client **out, struct errmsg *errmsg);
+/* Sends a request to one node and appends the encoded result to out. Errors: as client_open() and
+ * rpc_client_call(), with the node's message in errmsg. */
+enum err client_call(const struct cli *cli, const char *endpoint, const char *method,
+                     struct bytes params, uint64_t timeout_us, struct buffer *out,
+                     struct errmsg *errmsg);
+
+/* Removes the first endpoint from the comma-separated list *rest. Returns false if it is empty. */
+bool client_next_endpoint(const char **rest, char address[ADDRESS_TEXT_MAX]);
+/* Validates --endpoints and reports any error. Returns the exit code. */
+int client_check_endpoints(const struct cli *cli);
+/* Sends a request to the first reachable endpoint and reports failures on stderr. Returns the exit
+ * code. */
+int client_request(const struct cli *cli, const char *method, struct bytes params,
+                   struct buffer *out);
+
+/* Like client_request(), but returns the error without reporting it. */
+enum err client_try(const struct cli *cli, const char *method, struct bytes params,
+                    struct buffer *out, struct errmsg *errmsg);
+/* Reports an error from client_try(). Returns the exit code. */
+int client_report_error(const struct cli *cli, const char *method, enum err e,
+                        const struct errmsg *errmsg);
+
+/* Adds the keys of all members listed in a status reply. */
+void client_add_keys(struct bytes status, struct tls_hashes *out);
+/* Extends trust to the members listed by a trusted node, which may have joined after the keys were
+ * configured. */
+void client_trust_members(struct cli *cli, struct bytes status);
+
+/* Invokes the callback for each member, passing its ID and a cli with that member as the only
+ * endpoint. Returns the first exit code other than EXIT_OK. */
+int client_each_member(const struct cli *cli,
+                       int (*callback)(void *ctx, const struct cli *cli, const char *id),
+                       void *ctx);
+
+enum { CLIENT_ID_BYTES = 33 };
+/* Generates a request ID, which the cluster uses to deduplicate retried commands. */
+void client_make_id(char id[CLIENT_ID_BYTES]);
+
+/* Prints a result in the format selected by --output. */
+int client_print(const struct cli *cli, struct bytes value);
+
+#endif

@@ -1,0 +1,277 @@
+#include "cli/client/credentials.h"
+
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/socket.h>
+#include <sys/stat.h>
+#include <sys/un.h>
+#include <unistd.h>
+
+#include "auth/token.h"
+#include "base/alloc.h"
+#include "cli/admin/paths.h"
+#include "cli/client/client.h"
+#include "cli/read_file.h"
+#include "config/config.h"
+#include "daemon/addresses.h"
+#include "net/address.h"
+#include "wire/view.h"
+
+enum { TOKEN_BYTES_MAX = 64 << 10, STATUS_MAX_US = 2000000 };
+
+static char *copy_string(struct bytes from)
+{
+    struct buffer text = {0};
+    buffer_add_bytes(&text, from);
+    char *copy = alloc_string(buffer_text(&text));
+    buffer_close(&text);
+    return copy;
+}
+
+/* The token of this process. Every struct cli points into it, so a reload updates it in place. */
+static struct {
+    char text[TOKEN_BYTES_MAX + 1];
+    char *nodes;
+    struct tls_hashes keys;
+    char *file; /* NULL unless the token came from a regular file */
+} token;
+
+/* Replaces the token, or leaves it unchanged on error. Errors: INVALID. */
+static enum err set_token(struct bytes text, struct errmsg *errmsg)
+{
+    struct tls_hashes keys = {{0}};
+    while (text.size > 0 && strchr(" \n\r\t", text.data[text.size - 1]) != NULL) {
+        text.size--;
+    }
+    if (text.size == 0 || text.size > TOKEN_BYTES_MAX) {
+        return err_format(errmsg, ERR_INVALID, "it is %s", text.size == 0 ? "empty" : "too long");
+    }
+    char *list = copy_string(token_keys(text));
+    enum err e = *list != 0 ? tls_hashes_add(&keys, list, errmsg) : ERR_OK;
+    free(list);
+    if (e == ERR_OK && keys.all.size == 0 && token.keys.all.size > 0) {
+        /* A partially written file must not turn off TLS. */
+        e = err_format(errmsg, ERR_INVALID, "it has no node keys");
+    }
+    if (e != ERR_OK) {
+        tls_hashes_close(&keys);
+        return e;
+    }
+    memcpy(token.text, text.data, text.size);
+    token.text[text.size] = 0;
+    free(token.nodes);
+    token.nodes = copy_string(token_nodes(text));
+    tls_hashes_close(&token.keys);
+    token.keys = keys;
+    return ERR_OK;
+}
+
+static enum err load_token(const char *file, struct errmsg *errmsg)
+{
+    struct buffer text = {0};
+    enum err e = read_file(file, TOKEN_BYTES_MAX, &text, errmsg);
+    e = e != ERR_OK ? e : set_token(buffer_bytes(&text), errmsg);
+    buffer_close(&text);
+    return e;
+}
+
+int credentials_read_token(struct cli *cli, const char *file)
+{
+    const char *text = cli_getenv("token");
+    struct errmsg errmsg = {""};
+    struct stat status;
+    if (token.text[0] == 0 && (file != NULL || text != NULL)) {
+        enum err e =
+            file != NULL ? load_token(file, &errmsg) : set_token(bytes_of_string(text), &errmsg);
+        if (e == ERR_INVALID) {
+            return cli_usage_error(cli, "cannot use the token in %s: %s",
+                                   file != NULL ? file : "MOONKEEPER_TOKEN", errmsg.text);
+        }
+        if (e != ERR_OK) {
+            return cli_fail(cli, e, errmsg.text, NULL);
+        }
+        if (file != NULL && stat(file, &status) == 0 && S_ISREG(status.st_mode)) {
+            token.file = alloc_string(file);
+        }
+    }
+    if (token.text[0] != 0) {
+        cli->token = token.text;
+    }
+    if (cli->trusted == NULL && token.keys.all.size > 0) {
+        cli->trusted = &token.keys;
+    }
+    return EXIT_OK;
+}
+
+bool credentials_has_token_file(void)
+{
+    return token.file != NULL;
+}
+
+void credentials_reload_token(void)
+{
+    if (token.file != NULL) {
+        (void)load_token(token.file, NULL);
+    }
+}
+
+/* ---- local node ------------------------------------------------------------------------------ */
+
+static bool is_listening(const struct address *a)
+{
+    struct socket_address where;
+    int fd = socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0);
+    bool connected = fd >= 0 && address_resolve_numeric(a, &where) == ERR_OK &&
+                     connect(fd, (const struct sockaddr *)&where.storage, where.size) == 0;
+    if (fd >= 0) {
+        close(fd);
+    }
+    return connected;
+}
+
+/* Returns the socket path under MOONKEEPER_DATA_DIR or the system-wide data directory, or "" if it
+ * is missing or inaccessible. */
+static const char *find_socket(void)
+{
+    static char path[ADDRESS_TEXT_MAX];
+    static bool initialized;
+    if (initialized) {
+        return path;
+    }
+    initialized = true;
+    struct config config = {0};
+    struct address address;
+    const char *data_dir = cli_getenv("data-dir");
+    if (data_dir == NULL && access(PATHS_CONFIG, R_OK) == 0 &&
+        config_load_partial(PATHS_CONFIG, &config, NULL) == ERR_OK) {
+        data_dir = config.data_dir;
+    }
+    data_dir = data_dir != NULL ? data_dir : PATHS_DATA;
+    if (daemon_local_address(data_dir, &address, NULL) == ERR_OK && is_listening(&address)) {
+        address_text(&address, path);
+    }
+    config_close(&config);
+    return path;
+}
+
+const char *credentials_endpoints(const struct cli *cli)
+{
+    if (cli->endpoints != NULL) {
+        return cli->endpoints;
+    }
+    if (cli->token != NULL) {
+        return *token.nodes != 0 ? token.nodes : CLIENT_DEFAULT_ENDPOINT;
+    }
+    return *find_socket() != 0 ? find_socket() : CLIENT_DEFAULT_ENDPOINT;
+}
+
+/* ---- members known to the local node --------------------------------------------------------- */
+
+static struct {
+    bool initialized;
+    struct buffer status; /* empty if the local node is inaccessible */
+    struct tls_hashes members;
+    struct tls_key *key; /* NULL if the node has no key */
+} local_node;            /* lives until process exit */
+
+static void read_node_key(const char *socket_path)
+{
+    enum { KEY_BYTES_MAX = 64 << 10 };
+    char path[ADDRESS_TEXT_MAX + sizeof "key.pem"];
+    struct buffer pem = {0};
+    snprintf(path, sizeof path, "%.*skey.pem", (int)(strrchr(socket_path, '/') + 1 - socket_path),
+             socket_path);
+    if (read_file(path, KEY_BYTES_MAX, &pem, NULL) == ERR_OK) {
+        (void)tls_key_open(buffer_bytes(&pem), "", &local_node.key, NULL);
+        explicit_bzero(pem.data, pem.size);
+    }
+    buffer_close(&pem);
+}
+
+static void load_local_node(void)
+{
+    const struct cli anonymous = {0};
+    struct errmsg errmsg = {""};
+    if (local_node.initialized || *find_socket() == 0) {
+        return;
+    }
+    local_node.initialized = true;
+    if (client_call(&anonymous, find_socket(), "status", (struct bytes){0}, STATUS_MAX_US,
+                    &local_node.status, &errmsg) != ERR_OK) {
+        return;
+    }
+    client_add_keys(buffer_bytes(&local_node.status), &local_node.members);
+    if (local_node.members.all.size > 0) {
+        read_node_key(find_socket());
+    }
+}
+
+static bool have_common_address(const struct address_list *a, const struct address_list *b)
+{
+    for (uint32_t i = 0; i < a->count; i++) {
+        for (uint32_t j = 0; j < b->count; j++) {
+            if (bytes_equal(bytes_of(&a->at[i].storage, a->at[i].size),
+                            bytes_of(&b->at[j].storage, b->at[j].size))) {
+                return true;
+            }
+        }
+    }
+    return false;
+}
+
+/* Returns true if the address belongs to a member that uses TLS. */
+static bool is_member(const struct address *to)
+{
+    struct bytes status = buffer_bytes(&local_node.status), members = view_get(status, "members");
+    struct address_list wanted, there;
+    char text[ADDRESS_TEXT_MAX];
+    bool found = false;
+    if (local_node.members.all.size == 0 || address_resolve(to, &wanted, NULL) != ERR_OK) {
+        return false;
+    }
+    for (uint32_t i = 0; i < view_count(members) && !found; i++) {
+        struct address a;
+        view_text(view_at(members, i), "client", text, sizeof text);
+        found = address_parse(text, 0, &a, NULL) == ERR_OK &&
+                address_resolve(&a, &there, NULL) == ERR_OK && have_common_address(&wanted, &there);
+    }
+    return found;
+}
+
+struct rpc_client_keys credentials_keys(const struct cli *cli, const struct address *to)
+{
+    struct rpc_client_keys keys = {.trusted = cli->trusted};
+    if (cli->token != NULL || (keys.trusted == NULL && address_is_loopback(to))) {
+        return keys; /* A loopback address does not identify a member. */
+    }
+    load_local_node();
+    if (keys.trusted == NULL && is_member(to)) {
+        keys.trusted = &local_node.members;
+    }
+    keys.own = local_node.key;
+    return keys;
+}
+
+bool credentials_is_local(const struct cli *cli)
+{
+    return credentials_endpoints(cli)[0] == '/';
+}
+
+const char *credentials_hint(const struct cli *cli)
+{
+    if (cli->endpoints != NULL || credentials_is_local(cli)) {
+        return NULL;
+    }
+    if (cli->token != NULL) {
+        return "another node with --endpoints HOST:PORT; if the token's nodes were replaced, run "
+               "moonkeeper users refresh as root on a node's host";
+    }
+    if (geteuid() != 0 && access(PATHS_DATA, F_OK) == 0) {
+        return "sudo; users other than root and the node's own user need a token "
+               "(MOONKEEPER_TOKEN)";
+    }
+    return access(PATHS_CONFIG, F_OK) == 0 ? "systemctl start moonkeeper; the local node is not "
+                                             "running (see journalctl -u moonkeeper)"
+                                           : NULL;
+}

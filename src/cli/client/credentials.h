@@ -1,0 +1,31 @@
+/* Client credentials and default endpoints. A token includes the node addresses and keys. Without a
+ * token, root and the node's user connect through the local Unix socket and authenticate to other
+ * members with the local node's key. */
+#ifndef MK_CLI_CLIENT_CREDENTIALS_H
+#define MK_CLI_CLIENT_CREDENTIALS_H
+
+#include "cli/cli.h"
+#include "net/address.h"
+#include "net/rpc/client.h"
+
+/* Loads cli->token from --token-file or MOONKEEPER_TOKEN, and sets cli->trusted unless --keys was
+ * given. Reports errors and returns the exit code. */
+int credentials_read_token(struct cli *cli, const char *file);
+/* Returns true if the token came from a file that can be reread, as opposed to a pipe. */
+bool credentials_has_token_file(void);
+/* Rereads the token file. Keeps the current token if the file is missing or invalid. Invalidates
+ * an endpoint list that credentials_endpoints() took from the token. */
+void credentials_reload_token(void);
+/* Returns the first available of: --endpoints, the token's nodes, the local socket, the `moonkeeper
+ * dev` default. */
+const char *credentials_endpoints(const struct cli *cli);
+/* Returns the TLS keys for a connection. Trusts --keys or the token's keys if given. Otherwise, a
+ * user of the local socket trusts the members' keys and presents the local node's key. */
+struct rpc_client_keys credentials_keys(const struct cli *cli, const struct address *to);
+/* Returns a hint for when no node is reachable, or NULL. */
+const char *credentials_hint(const struct cli *cli);
+/* Returns true if the endpoint is the Unix socket. Requests for other nodes must then go through
+ * the local node. */
+bool credentials_is_local(const struct cli *cli);
+
+#endif

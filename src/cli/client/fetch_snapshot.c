@@ -1,0 +1,149 @@
+#include "cli/client/fetch_snapshot.h"
+
+#include <stdio.h>
+
+#include "cli/client/retry.h"
+#include "store/store.h"
+#include "wire/reader.h"
+#include "wire/view.h"
+#include "wire/writer.h"
+
+enum {
+    WAIT_MS = 1000,              /* server-side timeout per request */
+    SAVE_MAX_US = 600 * 1000000, /* total time allowed for saving */
+    PAUSE_US = 100000,
+};
+
+struct fetch {
+    const struct cli *cli;
+    struct retry *retry;
+    const struct fs_port *fs;
+    struct fs_file *file;
+    bool local;
+    uint64_t save_deadline_us;
+    uint64_t retry_until_us; /* deadline for retrying transient save errors */
+    uint64_t min;            /* index the snapshot must include; 0 if unknown */
+    struct store_pos last;   /* position of the snapshot being read; index 0 if none */
+    uint64_t at_bytes;
+    bool end;
+};
+
+static enum err call(struct fetch *f, const char *method, struct buffer *params,
+                     struct buffer *result, struct errmsg *errmsg)
+{
+    uint64_t deadline_us = retry_now_us() + f->cli->timeout_ms * 1000;
+    enum err err =
+        retry_call(f->retry, method, buffer_bytes(params), deadline_us, result, NULL, errmsg);
+    buffer_close(params);
+    return err;
+}
+
+/* Finds an index that covers all writes acknowledged before the backup started. */
+static enum err fetch_barrier_index(struct fetch *f, struct errmsg *errmsg)
+{
+    struct buffer params = {0}, result = {0};
+    write_array(&params, 1);
+    write_u64(&params, f->cli->timeout_ms < 2 * WAIT_MS ? f->cli->timeout_ms / 2 : WAIT_MS);
+    enum err err = call(f, "barrier", &params, &result, errmsg);
+    f->min = view_as_u64(buffer_bytes(&result));
+    buffer_close(&result);
+    return err;
+}
+
+/* Requests a snapshot and waits briefly. Returns ERR_OK if the caller should continue polling. */
+static enum err request_snapshot(struct fetch *f, struct errmsg *errmsg)
+{
+    struct buffer params = {0}, result = {0};
+    write_array(&params, 1);
+    write_u64(&params, WAIT_MS);
+    enum err err = retry_wait(f->retry, "snapshot", buffer_bytes(&params), 3 * WAIT_MS * 1000,
+                              &result, errmsg);
+    if (err == ERR_OK && f->local) {
+        f->min = view_u64(buffer_bytes(&result), "index");
+    }
+    buffer_close(&params);
+    buffer_close(&result);
+    if (err == ERR_TIMEOUT) {
+        return retry_now_us() < f->save_deadline_us ? ERR_OK : err;
+    }
+    if (retry_is_transient(err) && retry_now_us() < f->retry_until_us) {
+        retry_sleep(f->retry, retry_now_us() + PAUSE_US);
+        return ERR_OK;
+    }
+    return err;
+}
+
+static enum err restart_download(struct fetch *f, struct errmsg *errmsg)
+{
+    fprintf(stderr, "moonkeeper backup: snapshot no longer available; restarting the download\n");
+    f->last = (struct store_pos){0};
+    f->at_bytes = 0;
+    enum err err = f->fs->v->truncate(f->file, 0);
+    return err == ERR_OK ? ERR_OK : err_format(errmsg, err, "%s", err_message(err));
+}
+
+static enum err write_chunk(struct fetch *f, struct bytes reply, struct errmsg *errmsg)
+{
+    struct reader r = reader_of(reply);
+    read_array_of(&r, 4);
+    f->last.index = read_u64(&r);
+    f->last.term = read_u64(&r);
+    f->end = read_bool(&r);
+    struct bytes chunk = read_bin(&r, SIZE_MAX);
+    if (reader_end(&r) != ERR_OK) {
+        return err_format(errmsg, ERR_INVALID, "malformed reply from node");
+    }
+    enum err err = f->fs->v->write(f->file, f->at_bytes, &chunk, 1);
+    if (err != ERR_OK) {
+        return err_format(errmsg, err, "cannot write to %s: %s", f->fs->v->path(f->fs->ctx),
+                          err_message(err));
+    }
+    f->at_bytes += chunk.size;
+    return ERR_OK;
+}
+
+static enum err read_chunk(struct fetch *f, struct errmsg *errmsg)
+{
+    struct buffer params = {0}, result = {0};
+    write_array(&params, 4);
+    write_u64(&params, f->min);
+    write_u64(&params, f->last.index);
+    write_u64(&params, f->last.term);
+    write_u64(&params, f->at_bytes);
+    enum err err = call(f, "snapshot_read", &params, &result, errmsg);
+    if (err == ERR_OK) {
+        err = write_chunk(f, buffer_bytes(&result), errmsg);
+    } else if (err == ERR_NOT_FOUND && f->last.index != 0) {
+        err = restart_download(f, errmsg);
+    } else if (err == ERR_NOT_FOUND && retry_now_us() < f->save_deadline_us) {
+        /* This node lags behind the previous endpoint. */
+        retry_sleep(f->retry, retry_now_us() + PAUSE_US);
+        err = ERR_OK;
+    }
+    buffer_close(&result);
+    return err;
+}
+
+static enum err fetch(struct fetch *f, struct errmsg *errmsg)
+{
+    enum err err = f->local ? ERR_OK : fetch_barrier_index(f, errmsg);
+    f->retry_until_us = retry_now_us() + f->cli->timeout_ms * 1000;
+    f->save_deadline_us = retry_now_us() + SAVE_MAX_US;
+    while (err == ERR_OK && !f->end) {
+        err = f->last.index == 0 ? request_snapshot(f, errmsg) : ERR_OK;
+        if (err == ERR_OK && f->min != 0) {
+            err = read_chunk(f, errmsg);
+        }
+    }
+    return err;
+}
+
+enum err fetch_snapshot(const struct cli *cli, bool local, const struct fs_port *fs,
+                        struct fs_file *file, struct errmsg *errmsg)
+{
+    struct fetch f = {
+        .cli = cli, .retry = retry_new(cli, -1), .fs = fs, .file = file, .local = local};
+    enum err err = fetch(&f, errmsg);
+    retry_free(f.retry);
+    return err;
+}

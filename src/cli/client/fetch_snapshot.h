@@ -1,0 +1,18 @@
+/* Downloads a snapshot for a backup.
+ *
+ * A node saves a snapshot covering all committed entries, and the client reads it in chunks. If
+ * that node fails, the download resumes on a node with an identical snapshot, or restarts. */
+#ifndef MK_CLI_CLIENT_FETCH_SNAPSHOT_H
+#define MK_CLI_CLIENT_FETCH_SNAPSHOT_H
+
+#include <stdbool.h>
+
+#include "cli/cli.h"
+#include "port/fs.h"
+
+/* Downloads a snapshot into an empty file, which the caller must verify. With local, uses the
+ * node's current state and needs no leader. Errors: those of retry_call(); IO, NO_SPACE. */
+enum err fetch_snapshot(const struct cli *cli, bool local, const struct fs_port *fs,
+                        struct fs_file *file, struct errmsg *errmsg);
+
+#endif

@@ -1,0 +1,201 @@
+#include "cli/dev/check_apps.h"
+
+#include <string.h>
+
+#include "base/alloc.h"
+#include "cli/read_file.h"
+#include "node/options.h"
+#include "os/loop.h"
+#include "os/system_entropy.h"
+#include "os/system_zones.h"
+#include "script/script.h"
+#include "wire/writer.h"
+
+enum { FILE_BYTES_MAX = 16 << 20 };
+
+static void report_error(const struct cli *cli, enum err e, const char *path, const char *app,
+                         struct bytes line)
+{
+    struct buffer text = {0};
+    buffer_add_format(&text, "%s: application %s: %.*s", path, app, (int)line.size,
+                      (const char *)line.data);
+    cli_fail(cli, e, buffer_text(&text), NULL);
+    buffer_close(&text);
+}
+
+/* Reports each line as a separate error. */
+static void report_errors(const struct cli *cli, enum err e, const char *path, const char *app,
+                          const char *lines)
+{
+    while (lines != NULL) {
+        const char *end = strchr(lines, '\n');
+        size_t size = end != NULL ? (size_t)(end - lines) : strlen(lines);
+        report_error(cli, e, path, app, bytes_of(lines, size));
+        lines = end != NULL ? end + 1 : NULL;
+    }
+}
+
+static void add_unchecked_note(const struct config_app *app,
+                               const struct script_check_result *checked, struct buffer *notes)
+{
+    if (checked->declared) {
+        return;
+    }
+    if (checked->blocked) {
+        buffer_add_format(
+            notes,
+            "  %s: checked up to its first wait%s; settings declared later are not checked\n",
+            app->name, checked->location);
+    } else if (buffer_bytes(&app->config).size > 0) {
+        buffer_add_format(
+            notes, "  %s: settings not checked: the script does not call mk.config.declare\n",
+            app->name);
+    }
+}
+
+static enum err dry_run(const struct script_app *app, const struct script_node *node,
+                        const struct script_limits *limits, struct script_check_result *out)
+{
+    const struct clock_port clock = loop_clock();
+    const struct script_check check_app = {
+        .app = *app,
+        .node = *node,
+        .limits = *limits,
+        .clock = &clock,
+        .entropy = system_entropy(),
+        .zones = system_zones(),
+    };
+    return script_check_app(&check_app, out);
+}
+
+/* Scans the whole file for unknown mk.* names, which would otherwise only fail at run time. */
+static enum err check_names(const struct script_app *app, const struct script_node *node,
+                            const struct script_limits *limits, struct script_check_result *out)
+{
+    static const char source[] = "local text = require('moonkeeper').config.get('text')\n"
+                                 "local wrong = require('moonkeeper.spelling')(text)\n"
+                                 "if wrong then error(wrong, 0) end\n";
+    if (strncmp(app->path, "bundled:", strlen("bundled:")) == 0) {
+        return ERR_OK;
+    }
+    struct buffer text = {0}, config = {0};
+    struct errmsg errmsg = {""};
+    enum err e = read_file(app->path, FILE_BYTES_MAX, &text, &errmsg);
+    if (e == ERR_OK) {
+        write_map(&config, 1);
+        write_text(&config, "text");
+        write_str(&config, buffer_bytes(&text));
+        const struct script_app checker = {.name = app->name,
+                                           .path = app->path,
+                                           .source = source,
+                                           .config = buffer_bytes(&config)};
+        struct script_check_result found;
+        e = dry_run(&checker, node, limits, &found);
+        if (e != ERR_OK) {
+            buffer_add_format(&out->error, "%s:%s", app->path, buffer_text(&found.error));
+        }
+        buffer_close(&found.error);
+    }
+    buffer_close(&text);
+    buffer_close(&config);
+    return e;
+}
+
+static enum err check_app(const struct script_app *app, const struct script_node *node,
+                          const struct script_limits *limits, struct script_check_result *out)
+{
+    enum err e = dry_run(app, node, limits, out);
+    return e == ERR_OK ? check_names(app, node, limits, out) : e;
+}
+
+int check_apps(const struct cli *cli, const char *path, const struct config *config,
+               struct buffer *notes)
+{
+    const struct script_node node = {.id = config->id,
+                                     .addr = config->address,
+                                     .version = MK_VERSION,
+                                     .cluster = config->cluster};
+    const struct script_limits limits = config_script_limits(config);
+    int exit_code = EXIT_OK;
+    for (uint32_t i = 0; i < config->apps_count; i++) {
+        const struct config_app *app = &config->apps[i];
+        const struct script_app spec = {.name = app->name,
+                                        .path = app->script,
+                                        .config = buffer_bytes(&app->config),
+                                        .lua_path_extra = app->lua_path};
+        struct script_check_result checked;
+        enum err e = check_app(&spec, &node, &limits, &checked);
+        if (e == ERR_OK) {
+            add_unchecked_note(app, &checked, notes);
+        } else {
+            report_errors(cli, e, path, app->name, buffer_text(&checked.error));
+            int code = checked.config_invalid ? EXIT_USAGE : EXIT_ERROR;
+            exit_code = exit_code != EXIT_OK ? exit_code : code;
+        }
+        buffer_close(&checked.error);
+    }
+    return exit_code;
+}
+
+/* Settings that `dev` overrides. */
+static const char dev_overrides[] =
+    "return { cluster = 'dev', id = 'n1', client = '127.0.0.1:7117',\n"
+    "  members = { { id = 'n1', peer = '127.0.0.1:7118' } } }";
+
+/* Fills in placeholders for settings that normally come from flags or the data directory. */
+static enum err fill_placeholders(struct config *c, struct errmsg *errmsg)
+{
+    enum err e = ERR_OK;
+    if (c->cluster == NULL) {
+        c->cluster = alloc_string("lint");
+    }
+    if (c->id == NULL) {
+        e = config_set(c, "id", c->members_count > 0 ? c->members[0].id : "n1", errmsg);
+    }
+    if (e == ERR_OK && c->peer == NULL && c->members_count == 0) {
+        e = config_set(c, "peer", "127.0.0.1:7118", errmsg);
+    }
+    return e != ERR_OK ? e : config_set(c, "data_dir", ".", errmsg);
+}
+
+int check_config(const struct cli *cli, const char *path, bool for_dev, struct buffer *notes)
+{
+    struct config config;
+    struct errmsg errmsg = {""};
+    enum err e = (for_dev ? config_load_partial : config_load)(path, &config, &errmsg);
+    if (e == ERR_OK && for_dev) {
+        e = config_overlay_text(path, bytes_of_string(dev_overrides), &config, &errmsg);
+    }
+    e = e != ERR_OK ? e : fill_placeholders(&config, &errmsg);
+    e = e != ERR_OK ? e : config_check(&config, &errmsg);
+    int exit_code =
+        e == ERR_OK ? check_apps(cli, path, &config, notes) : cli_fail(cli, e, errmsg.text, NULL);
+    config_close(&config);
+    return e == ERR_INVALID ? EXIT_USAGE : exit_code;
+}
+
+enum err check_script(const char *path, struct buffer *notes, struct errmsg *errmsg)
+{
+    enum err e = script_check(path, errmsg);
+    if (e != ERR_OK) {
+        return e;
+    }
+    char name[SCRIPT_NAME_MAX];
+    script_default_name(path, name);
+    const struct script_app app = {.name = name, .path = path};
+    const struct script_node node = {.id = "n1", .addr = "", .version = MK_VERSION, .cluster = ""};
+    struct script_check_result checked;
+    e = check_app(&app, &node, &(struct script_limits){0}, &checked);
+    if (e != ERR_OK && checked.config_incomplete) {
+        buffer_add_format(notes, "%s", buffer_text(&checked.error));
+        buffer_clear(&checked.error);
+        e = check_names(&app, &node, &(struct script_limits){0}, &checked);
+    }
+    if (e != ERR_OK) {
+        const char *text = buffer_text(&checked.error);
+        bool named = strncmp(text, path, strlen(path)) == 0;
+        err_format(errmsg, e, "%s%s%s", named ? "" : path, named ? "" : ": ", text);
+    }
+    buffer_close(&checked.error);
+    return e;
+}

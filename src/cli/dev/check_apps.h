@@ -1,0 +1,23 @@
+/* Validates scripts and their settings without side effects. See script_check_app(). */
+#ifndef MK_CLI_DEV_CHECK_APPS_H
+#define MK_CLI_DEV_CHECK_APPS_H
+
+#include "base/bytes.h"
+#include "cli/cli.h"
+#include "config/config.h"
+
+/* Reports all errors in the applications configured in path. Appends a line to notes for each
+ * application whose settings could not be checked. Returns EXIT_USAGE for invalid settings and
+ * EXIT_ERROR for script errors. */
+int check_apps(const struct cli *cli, const char *path, const struct config *config,
+               struct buffer *notes);
+
+/* Loads and validates a configuration file, then calls check_apps(). cluster, id, peer and data_dir
+ * are optional. With for_dev, cluster, id and members are ignored. */
+int check_config(const struct cli *cli, const char *path, bool for_dev, struct buffer *notes);
+
+/* Checks a script without settings. Errors caused by missing settings are only appended to notes.
+ * Errors: as script_check(); INVALID if the script raised any other error. */
+enum err check_script(const char *path, struct buffer *notes, struct errmsg *errmsg);
+
+#endif

@@ -1,0 +1,437 @@
+/* moonkeeper demo: a narrated three-node cluster on loopback that times an election, a leader crash
+ * and a host failure. */
+#include <inttypes.h>
+#include <stdarg.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/wait.h>
+#include <unistd.h>
+
+#include "cli/cli.h"
+#include "cli/client/client.h"
+#include "cli/dev/local_cluster.h"
+#include "cli/dev/log_line.h"
+#include "cli/interrupt.h"
+#include "daemon/addresses.h"
+#include "os/loop.h"
+#include "wire/view.h"
+
+enum {
+    NODES = 3,
+    STEP_TIMEOUT_US = 15000000,
+    REQUEST_TIMEOUT_US = 300000,
+    PUMP_MS = 2,
+    PAUSE_MS = 700, /* time to read the output */
+    ROUND_MS = 4000,
+    PORTS_STEP = 100,
+    PORT_MAX = 65000,
+};
+
+static char default_script[] = "bundled:demo";
+
+struct demo {
+    struct cli *cli;
+    struct local_cluster *cluster;
+    struct clock_port clock;
+    bool stopping;
+    bool exit_expected[LOCAL_NODES_MAX]; /* the demo killed this node's guardian */
+    const char *failed;                  /* first failure, or NULL */
+    bool completed;                      /* both kinds of failover were shown */
+    uint64_t writes;
+};
+
+/* ---- output ---------------------------------------------------------------------------------- */
+
+static const char *color_code(const struct demo *d, const char *color)
+{
+    return d->cli->color ? color : "";
+}
+
+static void print_heading(const struct demo *d, const char *format, ...)
+    __attribute__((format(printf, 2, 3)));
+
+static void print_heading(const struct demo *d, const char *format, ...)
+{
+    va_list args;
+    va_start(args, format);
+    printf("\n%s== ", color_code(d, "\033[1m"));
+    vprintf(format, args);
+    printf("%s\n", color_code(d, "\033[0m"));
+    va_end(args);
+    fflush(stdout);
+}
+
+static void print_result(const struct demo *d, const char *format, ...)
+    __attribute__((format(printf, 2, 3)));
+
+static void print_result(const struct demo *d, const char *format, ...)
+{
+    va_list args;
+    va_start(args, format);
+    printf("%s   -> ", color_code(d, "\033[1;32m"));
+    vprintf(format, args);
+    printf("%s\n", color_code(d, "\033[0m"));
+    va_end(args);
+    fflush(stdout);
+}
+
+/* Selects script output, election and lifecycle events, warnings and errors. */
+static bool should_show_line(const struct log_line *line)
+{
+    static const char *const messages[] = {
+        "pre-vote started", "election started",
+        "granted its vote", "became leader",
+        "leader elected",   "leader lost",
+        "stepped down",     "stopping",
+        "stopped",          "ready",
+        "term changed",
+    };
+    if (log_line_text(line, "app")[0] != 0) {
+        return true; /* script output */
+    }
+    for (size_t i = 0; i < sizeof messages / sizeof messages[0]; i++) {
+        if (strcmp(log_line_text(line, "msg"), messages[i]) == 0) {
+            return true;
+        }
+    }
+    const char *level = log_line_text(line, "level");
+    return strcmp(level, "warn") == 0 || strcmp(level, "error") == 0;
+}
+
+static void on_line(void *ctx, unsigned node, const char *text)
+{
+    struct demo *d = ctx;
+    const char *id = local_cluster_id(d->cluster, node);
+    const char *color = d->cli->color ? local_cluster_color(node) : NULL;
+    static const char *const omitted[] = {"app",      "hook",         "client",  "peer", "http",
+                                          "data_dir", "votes_needed", "attempt", NULL};
+    struct log_line *line = log_line_parse(text);
+    if (line == NULL) {
+        printf("   %s %s\n", id, text);
+    } else if (should_show_line(line)) {
+        fputs("   ", stdout);
+        log_line_print(line, id, color, omitted, stdout);
+    }
+    log_line_free(line);
+}
+
+static void fail(struct demo *d, const char *step)
+{
+    if (d->failed == NULL) {
+        d->failed = step;
+    }
+}
+
+static void on_node_exit(void *ctx, unsigned node, int exit_status)
+{
+    struct demo *d = ctx;
+    (void)exit_status;
+    if (!d->stopping && !d->exit_expected[node]) {
+        fail(d, "a node exited unexpectedly");
+    }
+}
+
+/* ---- polling --------------------------------------------------------------------------------- */
+
+static uint64_t now_us(const struct demo *d)
+{
+    return clock_now_us(&d->clock);
+}
+
+static bool should_stop(const struct demo *d)
+{
+    return d->failed != NULL || interrupt_count() > 0;
+}
+
+static void pause_ms(struct demo *d, uint64_t ms)
+{
+    uint64_t until_us = now_us(d) + ms * 1000;
+    while (!should_stop(d) && now_us(d) < until_us) {
+        local_cluster_pump(d->cluster, PUMP_MS * 10);
+        fflush(stdout);
+    }
+}
+
+/* Fetches a node's role, or "" if the node does not respond. */
+static void fetch_role(const struct demo *d, unsigned node, char out[32])
+{
+    struct buffer status = {0};
+    struct errmsg errmsg;
+    out[0] = 0;
+    if (client_call(NULL, local_cluster_client(d->cluster, node), "status", bytes_of(NULL, 0),
+                    REQUEST_TIMEOUT_US, &status, &errmsg) == ERR_OK) {
+        view_text(buffer_bytes(&status), "role", out, 32);
+    }
+    buffer_close(&status);
+}
+
+/* Waits for a leader other than `excluded`. Returns NODES on timeout. */
+static unsigned wait_for_leader(struct demo *d, unsigned excluded)
+{
+    uint64_t until_us = now_us(d) + STEP_TIMEOUT_US;
+    while (!should_stop(d) && now_us(d) < until_us) {
+        for (unsigned i = 0; i < NODES; i++) {
+            char role[32];
+            if (i != excluded && local_cluster_is_running(d->cluster, i)) {
+                fetch_role(d, i, role);
+                if (strcmp(role, "leader") == 0) {
+                    return i;
+                }
+            }
+        }
+        local_cluster_pump(d->cluster, PUMP_MS);
+    }
+    fail(d, "no leader was elected");
+    return NODES;
+}
+
+static void wait_for_role(struct demo *d, unsigned node, const char *wanted, const char *step)
+{
+    uint64_t until_us = now_us(d) + STEP_TIMEOUT_US;
+    char role[32] = "";
+    while (!should_stop(d) && strcmp(role, wanted) != 0) {
+        if (now_us(d) > until_us) {
+            fail(d, step);
+        }
+        local_cluster_pump(d->cluster, PUMP_MS);
+        fetch_role(d, node, role);
+    }
+}
+
+/* Writes one value via a node, waiting for an election if necessary. */
+static bool write_via_node(struct demo *d, unsigned node)
+{
+    bool done = local_cluster_write(d->cluster, node, "demo/last", d->writes, STEP_TIMEOUT_US);
+    d->writes += done;
+    return done;
+}
+
+/* ---- example commands ------------------------------------------------------------------------ */
+
+/* Prints and runs "moonkeeper ARGS..." with inherited output. */
+static void run_command(struct demo *d, const char *const *args, const char *step)
+{
+    const char *argv[12] = {"moonkeeper"};
+    int count = 1;
+    printf("%s   $ moonkeeper", color_code(d, "\033[1m"));
+    for (; args[count - 1] != NULL && count < 8; count++) {
+        argv[count] = args[count - 1];
+        printf(" %s", argv[count]);
+    }
+    printf("%s\n", color_code(d, "\033[0m"));
+    fflush(stdout);
+    argv[count++] = "-e";
+    argv[count++] = local_cluster_client(d->cluster, 0);
+    pid_t child = fork();
+    if (child == 0) {
+        execv("/proc/self/exe", (char *const *)argv); /* execv() does not modify argv. */
+        _exit(EXIT_ERROR);
+    }
+    int status = -1;
+    waitpid(child, &status, 0);
+    if (!WIFEXITED(status) || WEXITSTATUS(status) != EXIT_OK) {
+        fail(d, step);
+    }
+}
+
+#define COMMAND(d, step, ...) run_command(d, (const char *const[]){__VA_ARGS__, NULL}, step)
+
+/* ---- demo steps ------------------------------------------------------------------------------ */
+
+static unsigned show_election(struct demo *d)
+{
+    struct errmsg errmsg = {""};
+    uint64_t started_us = now_us(d);
+    print_heading(d, "starting three nodes");
+    for (unsigned i = 0; i < NODES; i++) {
+        if (local_cluster_start(d->cluster, i, &errmsg) != ERR_OK) {
+            fail(d, "cannot start a node");
+        }
+    }
+    unsigned leader = wait_for_leader(d, NODES);
+    if (leader < NODES && write_via_node(d, leader)) {
+        uint64_t took_us = now_us(d) - started_us;
+        pause_ms(d, PAUSE_MS / 2);
+        print_result(d, "%s is the leader; the first write committed %.0f ms after startup",
+                     local_cluster_id(d->cluster, leader), (double)took_us / 1e3);
+    } else {
+        fail(d, "no command was committed");
+    }
+    pause_ms(d, PAUSE_MS);
+    return leader;
+}
+
+static void show_commands(struct demo *d)
+{
+    print_heading(d, "commands: accepted by any node, replicated to a majority");
+    COMMAND(d, "kv put failed", "kv", "put", "greeting", "hello");
+    COMMAND(d, "kv get failed", "kv", "get", "greeting");
+    if (!isatty(STDOUT_FILENO)) {
+        printf("\n"); /* The value has no trailing newline. */
+    }
+    COMMAND(d, "status command failed", "status");
+    pause_ms(d, PAUSE_MS);
+}
+
+/* Kills the leader, optionally with its guardian, and times the failover. Returns the new
+ * leader. */
+static unsigned kill_leader(struct demo *d, unsigned leader, bool whole_host)
+{
+    const char *id = local_cluster_id(d->cluster, leader);
+    unsigned survivor = (leader + 1) % NODES;
+    if (whole_host) {
+        print_heading(d, "kill -9 %s and its guardian, simulating a power failure", id);
+    } else {
+        print_heading(d, "kill -9 %s, the leader; its guardian keeps running", id);
+    }
+    d->exit_expected[leader] = whole_host;
+    uint64_t killed_us = now_us(d);
+    local_cluster_kill(d->cluster, leader, whole_host);
+    bool written = write_via_node(d, survivor);
+    uint64_t written_us = now_us(d);
+    unsigned next = wait_for_leader(d, NODES);
+    if (!written || next == NODES) {
+        fail(d, "no write succeeded after the leader was killed");
+        return NODES;
+    }
+    pause_ms(d, PAUSE_MS / 2);
+    if (should_stop(d)) {
+        return next;
+    }
+    print_result(d, "%s is the leader; the next write committed %.1f ms after the kill",
+                 local_cluster_id(d->cluster, next), (double)(written_us - killed_us) / 1e3);
+    return next;
+}
+
+static void restart_node(struct demo *d, unsigned node, bool whole_host)
+{
+    struct errmsg errmsg = {""};
+    const char *id = local_cluster_id(d->cluster, node);
+    uint64_t started_us = now_us(d);
+    if (whole_host) {
+        print_heading(d, "restarting %s", id);
+        while (!should_stop(d) && local_cluster_is_running(d->cluster, node)) {
+            local_cluster_pump(d->cluster, PUMP_MS);
+        }
+        d->exit_expected[node] = false;
+        if (local_cluster_start(d->cluster, node, &errmsg) != ERR_OK) {
+            fail(d, "cannot restart the old leader");
+        }
+    }
+    wait_for_role(d, node, "follower", "the old leader did not rejoin as a follower");
+    if (!should_stop(d) && whole_host) {
+        uint64_t took_us = now_us(d) - started_us;
+        pause_ms(d, PAUSE_MS / 2);
+        print_result(d, "%s is back as a follower after %.0f ms", id, (double)took_us / 1e3);
+    } else if (!should_stop(d)) {
+        print_result(d, "%s is back as a follower, restarted by its guardian", id);
+    }
+    pause_ms(d, PAUSE_MS);
+}
+
+static void show_failover(struct demo *d, unsigned *leader, bool whole_host)
+{
+    unsigned old = *leader;
+    unsigned next = kill_leader(d, old, whole_host);
+    if (!should_stop(d) && next != old) {
+        restart_node(d, old, whole_host);
+    }
+    *leader = next;
+}
+
+static void run_demo(struct demo *d, uint64_t until_us)
+{
+    unsigned leader = show_election(d);
+    if (!should_stop(d)) {
+        show_commands(d);
+    }
+    for (unsigned round = 0; !should_stop(d) && (round < 2 || now_us(d) < until_us); round++) {
+        show_failover(d, &leader, round % 2 == 1);
+        d->completed |= round >= 1 && !should_stop(d);
+        if (round >= 1 && !should_stop(d)) {
+            COMMAND(d, "status command failed", "status");
+            uint64_t left_ms = until_us > now_us(d) ? (until_us - now_us(d)) / 1000 : 0;
+            pause_ms(d, left_ms < ROUND_MS ? left_ms : ROUND_MS);
+        }
+    }
+    print_heading(d, "stopping all nodes");
+    d->stopping = true;
+    local_cluster_stop(d->cluster);
+    uint64_t deadline_us = now_us(d) + STEP_TIMEOUT_US;
+    while (local_cluster_running(d->cluster) > 0 && now_us(d) < deadline_us) {
+        local_cluster_pump(d->cluster, PUMP_MS * 10);
+    }
+    if (local_cluster_running(d->cluster) > 0) {
+        fail(d, "the nodes did not stop");
+    }
+}
+
+int cmd_demo(struct cli *cli, int argc, char **argv)
+{
+    const char *duration = NULL, *port = NULL;
+    const struct flag flags[] = {
+        {"port", 'p', "PORT",
+         "first client port, +10 per node (default: 7117 or the next free range)", &port, NULL},
+        {"for", 0, "TIME", "keep killing leaders for this long, e.g. 1m (default: two kills)",
+         &duration, NULL},
+    };
+    const struct usage usage = {
+        .synopsis = "demo [--for TIME] [SCRIPT.lua]",
+        .description =
+            "Demonstrate an election, commands, a leader crash and a host failure on a local\n"
+            "three-node cluster. Exits with 1 if any step fails.",
+        .flags = flags,
+        .flags_count = sizeof flags / sizeof flags[0],
+        .arguments_max = 1,
+    };
+    int exit_code;
+    unsigned base_port = DEFAULT_CLIENT_PORT;
+    uint64_t duration_ms = 0;
+    int count = cli_parse(cli, argc, argv, &usage, &exit_code);
+    if (count < 0) {
+        return exit_code;
+    }
+    if (duration != NULL && !cli_parse_duration(duration, &duration_ms)) {
+        return cli_usage_error(cli, "invalid --for \"%s\": must be a duration such as 10s",
+                               duration);
+    }
+    if (port != NULL && !local_cluster_parse_port(port, &base_port)) {
+        return cli_usage_error(cli, "invalid --port \"%s\": must be between 1024 and 65400", port);
+    }
+    while (port == NULL && base_port < PORT_MAX &&
+           !local_cluster_ports_are_free(base_port, NODES)) {
+        base_port += PORTS_STEP; /* Skip ports used by another cluster. */
+    }
+    char *script = count == 1 ? argv[0] : default_script;
+    struct demo d = {.cli = cli, .clock = loop_clock()};
+    const struct local_options options = {
+        .nodes = NODES,
+        .base_port = (uint16_t)base_port,
+        .scripts = &script,
+        .scripts_count = 1,
+        .log_level = "info",
+        .on_line = on_line,
+        .on_exit = on_node_exit,
+        .ctx = &d,
+    };
+    struct errmsg errmsg = {""};
+    uint64_t until_us = clock_now_us(&d.clock) + duration_ms * 1000;
+    interrupt_watch();
+    if (local_cluster_open(&options, &d.cluster, &errmsg) != ERR_OK) {
+        return cli_fail(cli, ERR_IO, errmsg.text, NULL);
+    }
+    run_demo(&d, until_us);
+    local_cluster_close(d.cluster);
+    if (d.failed != NULL) {
+        return cli_fail(cli, ERR_IO, d.failed, "moonkeeper dev to investigate manually");
+    }
+    if (!d.completed) {
+        printf("\n"
+               "Interrupted; the remaining steps were skipped.\n");
+        return EXIT_ERROR;
+    }
+    printf("\n"
+           "Demo completed successfully. Next: moonkeeper dev my_script.lua\n");
+    return EXIT_OK;
+}

@@ -1,0 +1,239 @@
+/* moonkeeper dev: runs a local cluster in one terminal for script development. */
+#include <stdio.h>
+#include <string.h>
+
+#include "cli/cli.h"
+#include "cli/client/retry.h"
+#include "cli/dev/check_apps.h"
+#include "cli/dev/local_cluster.h"
+#include "cli/dev/log_line.h"
+#include "cli/interrupt.h"
+#include "config/config.h"
+#include "daemon/addresses.h"
+#include "os/loop.h"
+#include "script/script.h"
+
+/* The restart delay is long enough to observe how the other nodes react. */
+enum { PUMP_MS = 200, SCRIPTS_MAX = 16, RESTART_DELAY_US = 2000000 };
+
+struct dev {
+    struct cli *cli;
+    struct local_cluster *cluster;
+    bool raw; /* pass log lines through unchanged (--log-format json) */
+    bool stopping;
+    int exit_code;
+    uint64_t restart_at_us[LOCAL_NODES_MAX]; /* scheduled restart time; 0 if running */
+};
+
+static void on_line(void *ctx, unsigned node, const char *text)
+{
+    struct dev *d = ctx;
+    if (d->raw) {
+        puts(text);
+        return;
+    }
+    const char *id = local_cluster_id(d->cluster, node);
+    const char *color = d->cli->color ? local_cluster_color(node) : NULL;
+    struct log_line *line = log_line_parse(text);
+    if (line != NULL) {
+        log_line_print(line, id, color, NULL, stdout);
+    } else {
+        printf("%s%s%s %s\n", color != NULL ? color : "", id, color != NULL ? "\033[0m" : "", text);
+    }
+    log_line_free(line);
+}
+
+static void on_node_exit(void *ctx, unsigned node, int exit_status)
+{
+    struct dev *d = ctx;
+    if (d->stopping) {
+        return;
+    }
+    const char *id = local_cluster_id(d->cluster, node);
+    if (exit_status > 0) {
+        char errmsg[128];
+        snprintf(errmsg, sizeof errmsg, "%s exited with status %d; see its log above", id,
+                 exit_status);
+        d->exit_code = cli_fail(d->cli, ERR_IO, errmsg, NULL);
+        return;
+    }
+    fflush(stdout);
+    fprintf(stderr, "moonkeeper dev: %s was %s; restarting in %d s\n", id,
+            exit_status == 0 ? "stopped" : "killed along with its guardian",
+            RESTART_DELAY_US / 1000000);
+    d->restart_at_us[node] = retry_now_us() + RESTART_DELAY_US;
+}
+
+/* Handles console input: "kill" kills the leader and "kill n2" kills the named node. */
+static void on_input(void *ctx, const char *text)
+{
+    struct dev *d = ctx;
+    char id[16] = "";
+    unsigned followers, node = local_cluster_size(d->cluster);
+    bool is_kill = strncmp(text, "kill", 4) == 0 && (text[4] == 0 || text[4] == ' ');
+    if (is_kill) {
+        sscanf(text + 4, " %15s", id);
+        node = id[0] == 0 ? local_cluster_leader(d->cluster, &followers)
+                          : local_cluster_find(d->cluster, id);
+    }
+    if (node < local_cluster_size(d->cluster) && local_cluster_is_running(d->cluster, node)) {
+        fprintf(stderr, "moonkeeper dev: SIGKILL to %s\n", local_cluster_id(d->cluster, node));
+        local_cluster_kill(d->cluster, node, false);
+    } else if (is_kill) {
+        fprintf(stderr, "moonkeeper dev: %s is running\n",
+                id[0] != 0 ? "no such node" : "no leader");
+    } else if (text[0] != 0) {
+        fprintf(stderr, "moonkeeper dev: type kill, or kill n2\n");
+    }
+}
+
+static void start_node(struct dev *d, unsigned node)
+{
+    struct errmsg errmsg = {""};
+    d->restart_at_us[node] = 0;
+    if (local_cluster_start(d->cluster, node, &errmsg) != ERR_OK) {
+        d->exit_code = cli_fail(d->cli, ERR_IO, errmsg.text, NULL);
+    }
+}
+
+static void restart_due_nodes(struct dev *d)
+{
+    for (unsigned i = 0; i < local_cluster_size(d->cluster); i++) {
+        if (d->restart_at_us[i] != 0 && retry_now_us() >= d->restart_at_us[i]) {
+            start_node(d, i);
+        }
+    }
+}
+
+static void print_banner(const struct dev *d, bool keep)
+{
+    const struct local_cluster *c = d->cluster;
+    unsigned size = local_cluster_size(c);
+    const char *program = d->cli->program;
+    printf("moonkeeper dev: %u node%s, data in %s%s\n", size, size == 1 ? "" : "s",
+           local_cluster_data_dir(c),
+           keep ? ""
+                : "\n"
+                  "(deleted on exit; use --data-dir to keep it)");
+    for (unsigned i = 0; i < size; i++) {
+        printf("  %s  client %s  http://%s\n", local_cluster_id(c, i), local_cluster_client(c, i),
+               local_cluster_http(c, i));
+    }
+    const char *client = local_cluster_client(c, 0);
+    char flag[ADDRESS_TEXT_MAX + 8] = "";
+    if (strcmp(client, "127.0.0.1:7117") != 0) {
+        snprintf(flag, sizeof flag, " -e %s", client);
+    }
+    printf(
+        "\n"
+        "In another terminal:\n"
+        "  %s status%s\n"
+        "  %s kv put greeting hello%s\n"
+        "  %s kv get greeting%s\n"
+        "and in a browser: http://%s\n"
+        "Type \"kill\" to kill the leader or \"kill n2\" to kill n2. Ctrl-C stops all nodes.\n\n",
+        program, flag, program, flag, program, flag, local_cluster_http(c, 0));
+    fflush(stdout);
+}
+
+static void run(struct dev *d)
+{
+    for (unsigned i = 0; i < local_cluster_size(d->cluster); i++) {
+        start_node(d, i);
+    }
+    while (d->exit_code == EXIT_OK && interrupt_count() == 0) {
+        local_cluster_pump(d->cluster, PUMP_MS);
+        fflush(stdout);
+        restart_due_nodes(d);
+    }
+    d->stopping = true;
+    local_cluster_stop(d->cluster);
+    while (local_cluster_running(d->cluster) > 0 && interrupt_count() < 2) {
+        local_cluster_pump(d->cluster, PUMP_MS);
+        fflush(stdout);
+    }
+}
+
+/* Validates the configuration file, ignoring its data_dir. */
+static int check_settings(const struct cli *cli, const char *path)
+{
+    struct buffer notes = {0};
+    int exit_code = check_config(cli, path, true, &notes);
+    buffer_close(&notes);
+    return exit_code;
+}
+
+static int check_files(const struct cli *cli, const struct local_options *o)
+{
+    int exit_code = o->config != NULL ? check_settings(cli, o->config) : EXIT_OK;
+    for (unsigned i = 0; i < o->scripts_count && exit_code == EXIT_OK; i++) {
+        struct errmsg errmsg = {""};
+        enum err e = script_check(o->scripts[i], &errmsg);
+        exit_code = e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
+    }
+    return exit_code;
+}
+
+int cmd_dev(struct cli *cli, int argc, char **argv)
+{
+    const char *nodes = NULL, *port = NULL, *data_dir = NULL, *config = NULL;
+    const struct flag flags[] = {
+        {"config", 'c', "FILE", "configuration file; IDs, addresses and data_dir are ignored",
+         &config, NULL},
+        {"nodes", 'n', "N", "number of nodes (default: 3)", &nodes, NULL},
+        {"port", 'p', "PORT", "first client port, +10 per node (default: 7117)", &port, NULL},
+        {"data-dir", 0, "DIR", "persistent data directory (default: temporary)", &data_dir, NULL},
+    };
+    const struct usage usage = {
+        .synopsis = "dev [--nodes N] [-c FILE] [SCRIPT.lua|bundled:NAME ...]",
+        .description =
+            "Run a local cluster in the foreground, with the given scripts on every node.",
+        .flags = flags,
+        .flags_count = sizeof flags / sizeof flags[0],
+        .arguments_max = SCRIPTS_MAX,
+    };
+    int exit_code;
+    int count = cli_parse(cli, argc, argv, &usage, &exit_code);
+    if (count < 0) {
+        return exit_code;
+    }
+    unsigned nodes_count = 3, base_port = DEFAULT_CLIENT_PORT;
+    if (nodes != NULL && !local_cluster_parse_nodes(nodes, &nodes_count)) {
+        return cli_usage_error(cli, "invalid --nodes \"%s\": must be between 1 and %d", nodes,
+                               LOCAL_NODES_MAX);
+    }
+    if (port != NULL && !local_cluster_parse_port(port, &base_port)) {
+        return cli_usage_error(cli, "invalid --port \"%s\": must be between 1024 and 65400", port);
+    }
+    struct dev d = {.cli = cli,
+                    .raw = cli->log_format != NULL && strcmp(cli->log_format, "json") == 0};
+    const struct local_options options = {
+        .nodes = nodes_count,
+        .base_port = (uint16_t)base_port,
+        .data_dir = data_dir,
+        .config = config,
+        .scripts = argv,
+        .scripts_count = (unsigned)count,
+        .log_level = cli->log_level,
+        .on_line = on_line,
+        .on_exit = on_node_exit,
+        .on_input = on_input,
+        .ctx = &d,
+    };
+    exit_code = check_files(cli, &options);
+    if (exit_code != EXIT_OK) {
+        return exit_code;
+    }
+    interrupt_watch();
+    struct errmsg errmsg = {""};
+    enum err e = local_cluster_open(&options, &d.cluster, &errmsg);
+    if (e != ERR_OK) {
+        return cli_fail(cli, e, errmsg.text, "a different --data-dir");
+    }
+    if (!d.raw) {
+        print_banner(&d, data_dir != NULL);
+    }
+    run(&d);
+    local_cluster_close(d.cluster);
+    return d.exit_code;
+}

@@ -1,0 +1,106 @@
+/* moonkeeper lint: validates scripts, state machines and configuration files. */
+#include <stdio.h>
+#include <string.h>
+
+#include "cli/cli.h"
+#include "cli/dev/check_apps.h"
+#include "cli/read_file.h"
+#include "machine/machine.h"
+#include "script/script.h"
+
+enum { FILES_MAX = 256 };
+
+static bool ends_with(const char *text, const char *end)
+{
+    size_t size = strlen(text), end_size = strlen(end);
+    return size >= end_size && strcmp(text + size - end_size, end) == 0;
+}
+
+static enum err check_machine(const char *path, struct errmsg *errmsg)
+{
+    struct buffer source = {0};
+    struct machine_info info;
+    struct errmsg reason = {""};
+    enum err e = read_file(path, MACHINE_SOURCE_BYTES_MAX, &source, errmsg);
+    if (e == ERR_OK) {
+        e = machines_lint(buffer_bytes(&source), &info, &reason);
+        if (e != ERR_OK) {
+            err_format(errmsg, e, "%s: %s", path, reason.text);
+        }
+    }
+    buffer_close(&source);
+    return e;
+}
+
+static void print_notes(const char *notes)
+{
+    while (*notes != 0) {
+        size_t size = strcspn(notes, "\n");
+        printf("  %.*s\n", (int)size, notes);
+        notes += size + (notes[size] == '\n');
+    }
+}
+
+static int lint_file(const struct cli *cli, const char *path)
+{
+    struct buffer notes = {0};
+    struct errmsg errmsg = {""};
+    enum err e = ends_with(path, ".sm.lua") ? check_machine(path, &errmsg)
+                                            : check_script(path, &notes, &errmsg);
+    int exit_code = e == ERR_OK ? EXIT_OK : cli_fail(cli, e, errmsg.text, NULL);
+    if (e == ERR_OK && cli->output == OUTPUT_TABLE) {
+        printf("%s: ok%s\n", path,
+               notes.size > 0 ? ", partially checked without settings (use -c FILE)" : "");
+        print_notes(buffer_text(&notes));
+    }
+    buffer_close(&notes);
+    return exit_code;
+}
+
+static int lint_config(const struct cli *cli, const char *path)
+{
+    struct buffer notes = {0};
+    int exit_code = check_config(cli, path, false, &notes);
+    if (exit_code == EXIT_OK && cli->output == OUTPUT_TABLE) {
+        printf("%s: ok\n"
+               "%s",
+               path, buffer_text(&notes));
+    }
+    buffer_close(&notes);
+    return exit_code;
+}
+
+int cmd_lint(struct cli *cli, int argc, char **argv)
+{
+    const char *config = NULL;
+    const struct flag flags[] = {
+        {"config", 'c', "FILE",
+         "check a node configuration, including its scripts and their settings", &config, NULL},
+    };
+    const struct usage usage = {
+        .synopsis = "lint FILE.lua|bundled:NAME ... | -c FILE",
+        .description =
+            "Check scripts and replicated state machines (*.sm.lua) as a node does when loading\n"
+            "them. Each main chunk runs up to its first wait, without side effects. Without -c,\n"
+            "scripts have no settings or lua_path; resulting errors are reported as notes.\n\n"
+            "Exit code: 0 success, 1 script error, 2 invalid setting or usage.\n\n"
+            "To find misspelled variables:\n"
+            "luacheck --config lua/moonkeeper.luacheckrc FILE.lua",
+        .flags = flags,
+        .flags_count = sizeof flags / sizeof flags[0],
+        .arguments_max = FILES_MAX,
+    };
+    int exit_code = EXIT_OK;
+    int count = cli_parse(cli, argc, argv, &usage, &exit_code);
+    if (count == 0 && config == NULL) {
+        return cli_usage_error(cli, "usage: lint FILE.lua ..., or lint -c FILE");
+    }
+    if (count >= 0 && config != NULL) {
+        exit_code = lint_config(cli, config);
+    }
+    for (int i = 0; i < count; i++) {
+        int code = lint_file(cli, argv[i]);
+        exit_code = exit_code != EXIT_OK ? exit_code : code;
+    }
+    return exit_code;
+}

@@ -1,0 +1,297 @@
+/* moonkeeper test: tests written in Lua, against simulated clusters or real processes. */
+#include <errno.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include "cli/cli.h"
+#include "cli/dev/test_swarm.h"
+#include "scenario/jobs.h"
+#include "scenario/report.h"
+#include "scenario/suite.h"
+
+enum { TIMEOUT_SCALE_MAX = 100 };
+
+enum format { FORMAT_TEXT, FORMAT_TAP, FORMAT_JUNIT };
+
+struct test {
+    struct cli *cli;
+    const char *seed_text, *seeds_text, *jobs_text, *timeout_scale_text, *format_name;
+    bool list;
+    bool swarm, twice, knobs; /* twice and knobs require swarm */
+    uint64_t seed;
+    enum format format;
+    struct suite_options options;
+    struct report_style style;
+};
+
+/* ---- arguments ------------------------------------------------------------------------------- */
+
+static bool parse_number(const char *text, uint64_t max, uint64_t *out)
+{
+    char *end;
+    errno = 0;
+    unsigned long long value = strtoull(text, &end, 10);
+    *out = value;
+    return text[0] >= '0' && text[0] <= '9' && *end == 0 && errno == 0 && value <= max;
+}
+
+static bool parse_flags(struct test *t, int *exit_code)
+{
+    uint64_t jobs = 0, timeout_scale = 0;
+    *exit_code = EXIT_USAGE;
+    if (t->seed_text != NULL) {
+        if (!parse_number(t->seed_text, INT64_MAX, &t->seed)) {
+            cli_usage_error(t->cli, "invalid --seed \"%s\": must be a non-negative integer",
+                            t->seed_text);
+            return false;
+        }
+        t->options.seed = &t->seed;
+    }
+    if (t->seeds_text != NULL &&
+        (!parse_number(t->seeds_text, 1000000000, &t->options.seeds) || t->options.seeds == 0)) {
+        cli_usage_error(t->cli, "invalid --seeds \"%s\": must be a positive integer",
+                        t->seeds_text);
+        return false;
+    }
+    if (t->jobs_text != NULL && (!parse_number(t->jobs_text, JOBS_MAX, &jobs) || jobs == 0)) {
+        cli_usage_error(t->cli, "invalid --jobs \"%s\": must be between 1 and %d", t->jobs_text,
+                        JOBS_MAX);
+        return false;
+    }
+    t->options.jobs = (uint32_t)jobs;
+    if (t->timeout_scale_text != NULL &&
+        (!parse_number(t->timeout_scale_text, TIMEOUT_SCALE_MAX, &timeout_scale) ||
+         timeout_scale == 0)) {
+        cli_usage_error(t->cli, "invalid --timeout-scale \"%s\": must be between 1 and %d",
+                        t->timeout_scale_text, TIMEOUT_SCALE_MAX);
+        return false;
+    }
+    if (timeout_scale > 0 && !t->options.real) {
+        cli_usage_error(t->cli, "--timeout-scale requires --real");
+        return false;
+    }
+    t->options.timeout_scale = (uint32_t)timeout_scale;
+    if (t->format_name != NULL) {
+        t->format = strcmp(t->format_name, "tap") == 0     ? FORMAT_TAP
+                    : strcmp(t->format_name, "junit") == 0 ? FORMAT_JUNIT
+                                                           : FORMAT_TEXT;
+        if (t->format == FORMAT_TEXT) {
+            cli_usage_error(t->cli, "invalid --format \"%s\": must be tap or junit",
+                            t->format_name);
+            return false;
+        }
+    }
+    return true;
+}
+
+/* ---- running --------------------------------------------------------------------------------- */
+
+static void print(struct buffer *text)
+{
+    fwrite(text->data, 1, text->size, stdout);
+    fflush(stdout);
+    buffer_clear(text);
+}
+
+static void on_case(void *ctx, const struct suite *s, const struct suite_case *c)
+{
+    const struct test *t = ctx;
+    struct buffer text = {0};
+    if (t->format == FORMAT_TEXT) {
+        report_case(s, c, &t->style, &text);
+    } else if (t->format == FORMAT_TAP) {
+        report_tap_case(s, c, &t->style, &text);
+    }
+    print(&text);
+    buffer_close(&text);
+}
+
+static void list(const struct suite *s)
+{
+    for (uint32_t i = 0; i < s->cases_count; i++) {
+        const struct scenario_case *c = suite_case_definition(&s->cases[i]);
+        printf("%s:%u: %s (%s%s%s)\n", s->cases[i].file->path, c->line, c->name,
+               c->sim ? "sim" : "", c->sim && c->real ? ", " : "", c->real ? "real" : "");
+    }
+}
+
+static bool any_failed(const struct suite *s)
+{
+    for (uint32_t i = 0; i < s->cases_count; i++) {
+        if (s->cases[i].failed > 0) {
+            return true;
+        }
+    }
+    return false;
+}
+
+static bool all_skipped(const struct suite *s)
+{
+    for (uint32_t i = 0; i < s->cases_count; i++) {
+        if (s->cases[i].skipped == 0) {
+            return false;
+        }
+    }
+    return true;
+}
+
+/* Truncates the trace file, which the worker processes append to. */
+static int begin_trace(const struct test *t)
+{
+    FILE *file = fopen(t->options.trace, "w");
+    if (file == NULL) {
+        struct errmsg errmsg;
+        enum err err =
+            err_format(&errmsg, err_from_errno(errno), "%s: %s", t->options.trace, strerror(errno));
+        return cli_fail(t->cli, err, errmsg.text, NULL);
+    }
+    fclose(file);
+    return EXIT_OK;
+}
+
+static int run(struct test *t, struct suite *s)
+{
+    struct buffer text = {0};
+    struct errmsg errmsg = {""};
+    if (t->options.trace != NULL && begin_trace(t) != EXIT_OK) {
+        return EXIT_USAGE;
+    }
+    if (t->format == FORMAT_TAP) {
+        report_tap_plan(s, &text);
+        print(&text);
+    }
+    enum err err = suite_run(s, &t->options, on_case, t, &errmsg);
+    if (err != ERR_OK) {
+        return cli_fail(t->cli, err, errmsg.text, NULL);
+    }
+    if (t->format == FORMAT_TEXT) {
+        report_summary(s, &t->style, &text);
+    } else if (t->format == FORMAT_JUNIT) {
+        report_junit(s, &t->style, &text);
+    }
+    print(&text);
+    buffer_close(&text);
+    if (any_failed(s)) {
+        return EXIT_ERROR;
+    }
+    return all_skipped(s)
+               ? cli_usage_error(t->cli, "all tests were skipped: they require %s --real",
+                                 t->options.real ? "a run without" : "a run with")
+               : EXIT_OK;
+}
+
+static int load_and_run(struct test *t, int count, char **paths)
+{
+    struct suite s = {0};
+    struct errmsg errmsg = {""};
+    int exit_code = EXIT_OK;
+    for (int i = 0; i < count && exit_code == EXIT_OK; i++) {
+        enum err err = suite_add(&s, paths[i], &errmsg);
+        if (err != ERR_OK) {
+            cli_fail(t->cli, err, errmsg.text, NULL);
+            exit_code = EXIT_USAGE;
+        }
+    }
+    if (exit_code == EXIT_OK) {
+        suite_select(&s, &t->options);
+        if (s.cases_count == 0) {
+            exit_code =
+                t->options.filter != NULL
+                    ? cli_usage_error(t->cli, "no test has \"%s\" in its name", t->options.filter)
+                    : cli_usage_error(t->cli, "no tests found in %s", paths[0]);
+        } else if (t->list) {
+            list(&s);
+        } else {
+            exit_code = run(t, &s);
+        }
+    }
+    suite_close(&s);
+    return exit_code;
+}
+
+/* ---- the swarm ------------------------------------------------------------------------------- */
+
+static int run_swarm(struct test *t, int count)
+{
+    const struct suite_options *o = &t->options;
+    if (count > 0) {
+        return cli_usage_error(t->cli, "--swarm takes no test files");
+    }
+    if (o->real || o->filter != NULL || t->list || t->format_name != NULL) {
+        return cli_usage_error(t->cli,
+                               "--real, --filter, --list and --format are for test files; --swarm "
+                               "accepts --seeds, --seed, --jobs, --trace, --twice and --knobs");
+    }
+    if (o->trace != NULL && begin_trace(t) != EXIT_OK) {
+        return EXIT_USAGE;
+    }
+    uint64_t seeds = o->seed != NULL ? 1 : TEST_SWARM_SEEDS;
+    return test_swarm(t->cli,
+                      &(struct swarm_suite_options){
+                          .first_seed = o->seed != NULL ? *o->seed : 1,
+                          .seeds = o->seeds > 0 ? o->seeds : seeds,
+                          .jobs = o->jobs,
+                          .twice = t->twice,
+                          .trace = o->trace,
+                      },
+                      t->knobs);
+}
+
+int cmd_test(struct cli *cli, int argc, char **argv)
+{
+    struct test t = {.cli = cli};
+    const struct flag flags[] = {
+        {"seed", 's', "N", "run with this seed only", &t.seed_text, NULL},
+        {"seeds", 0, "N", "multiply each test's seed count by N", &t.seeds_text, NULL},
+        {"real", 'r', NULL, "use real processes instead of simulation", NULL, &t.options.real},
+        {"filter", 'f', "TEXT", "run only tests whose name contains TEXT", &t.options.filter, NULL},
+        {"trace", 0, "FILE", "write every step to a file, and print trace hashes", &t.options.trace,
+         NULL},
+        {"jobs", 'j', "N", "number of parallel processes (default: one per CPU)", &t.jobs_text,
+         NULL},
+        {"timeout-scale", 0, "N", "with --real, multiply timeouts by N for slow hosts",
+         &t.timeout_scale_text, NULL},
+        {"format", 0, "FORMAT", "machine-readable output: tap or junit", &t.format_name, NULL},
+        {"swarm", 0, NULL, "run randomized fault injection instead of test files", NULL, &t.swarm},
+        {"twice", 0, NULL, "swarm: run each seed twice, and compare the traces", NULL, &t.twice},
+        {"knobs", 0, NULL, "swarm: print the generated parameters", NULL, &t.knobs},
+        {"list", 'l', NULL, "list tests without running them", NULL, &t.list},
+    };
+    const struct usage usage = {
+        .synopsis = "test FILE|DIR... | --swarm  [--seed N] [--seeds N] [--real]",
+        .description =
+            "Run cluster and script tests written in Lua (see tests/README.md). Simulated runs "
+            "are\n"
+            "deterministic. A failure prints the seed, the last events and a command to reproduce "
+            "it.\n\n"
+            "With --swarm, each seed generates a cluster, a workload and faults. Invariants are\n"
+            "checked after every event, and the client history must be linearizable.\n\n"
+            "Exit code: 0 all passed, 1 failures, 2 load error, usage error or all tests skipped.",
+        .flags = flags,
+        .flags_count = sizeof flags / sizeof flags[0],
+        .arguments_min = 0,
+        .arguments_max = 1000,
+    };
+    int exit_code;
+    int count = cli_parse(cli, argc, argv, &usage, &exit_code);
+    if (count < 0 || !parse_flags(&t, &exit_code)) {
+        return exit_code;
+    }
+    t.options.tmp_dir = getenv("TMPDIR");
+    t.style = (struct report_style){.color = cli->color,
+                                    .real = t.options.real,
+                                    .timeout_scale = t.options.timeout_scale,
+                                    .hashes = t.options.trace != NULL,
+                                    .program = cli->program};
+    if (t.swarm) {
+        return run_swarm(&t, count);
+    }
+    if (count == 0) {
+        return cli_usage_error(cli, "test requires a file, a directory or --swarm");
+    }
+    if (t.twice || t.knobs) {
+        return cli_usage_error(cli, "--twice and --knobs require --swarm");
+    }
+    return load_and_run(&t, count, argv);
+}

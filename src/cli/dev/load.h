@@ -1,0 +1,36 @@
+/* Closed-loop load generator for `bench` and tests/bench/load.c. A single thread pipelines
+ * MessagePack-RPC requests over many connections. */
+#ifndef MK_CLI_DEV_LOAD_H
+#define MK_CLI_DEV_LOAD_H
+
+#include <stdbool.h>
+#include <stdint.h>
+
+#include "base/err.h"
+
+struct load_options {
+    const char *endpoints; /* "host:port,...", assigned round-robin */
+    const struct cli *cli; /* as for client_open() */
+    uint32_t connections;
+    uint32_t depth; /* in-flight requests per connection */
+    uint64_t duration_us;
+    uint64_t requests; /* request limit, with sequential keys; 0: unlimited */
+    uint32_t value_bytes;
+    uint32_t keys;    /* number of distinct keys */
+    bool lease_reads; /* kv get with lease reads; otherwise kv set */
+};
+
+struct load_result {
+    uint64_t done; /* successful requests */
+    uint64_t errors;
+    char first_error[256];
+    double seconds;
+    double mean_us;
+    uint32_t p50_us, p90_us, p99_us, max_us;
+};
+
+/* Blocks for the duration. Errors: INVALID, UNREACHABLE (no connection, or one was lost). */
+enum err load_run(const struct load_options *options, struct load_result *out,
+                  struct errmsg *errmsg);
+
+#endif

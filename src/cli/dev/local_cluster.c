@@ -1,0 +1,554 @@
+#include "cli/dev/local_cluster.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <limits.h>
+#include <poll.h>
+#include <signal.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/prctl.h>
+#include <sys/wait.h>
+#include <unistd.h>
+
+#include "base/alloc.h"
+#include "base/assert.h"
+#include "base/bytes.h"
+#include "cli/admin/paths.h"
+#include "cli/client/client.h"
+#include "os/loop.h"
+#include "os/process/child.h"
+#include "wire/view.h"
+#include "wire/writer.h"
+
+enum {
+    REQUEST_TIMEOUT_US = 200000,
+    STOP_PUMP_MS = 10, /* short enough to stop the leader before it notices quorum loss */
+    REAP_TRIES = 2000, /* 1 ms polls while reaping killed processes */
+};
+
+struct local_node {
+    char id[16];
+    char client[ADDRESS_TEXT_MAX], peer[ADDRESS_TEXT_MAX], http[ADDRESS_TEXT_MAX];
+    char *config_path;
+    struct local_cluster *cluster;
+    struct child *guardian; /* NULL if not running */
+    bool has_exited;        /* exit not yet reported */
+    int status;
+};
+
+/* A buffered output line. Each batch is sorted by timestamp because the nodes write to separate
+ * pipes. */
+struct output_line {
+    unsigned node;
+    char *text;
+};
+
+struct local_cluster {
+    struct local_options options;
+    struct loop *loop;
+    char program[PATH_MAX];
+    struct output_line *lines;
+    size_t lines_count, lines_capacity;
+    char data_dir[PATH_MAX - 64];
+    bool temporary;
+    bool stopping;
+    bool output_lost; /* stdout has no reader */
+    char input[256];  /* partial stdin line */
+    size_t input_size;
+    unsigned last; /* leader to stop last; the node count if none */
+    struct local_node nodes[LOCAL_NODES_MAX];
+};
+
+/* ---- flags ---------------------------------------------------------------------------------- */
+
+static bool parse_number(const char *text, unsigned min, unsigned max, unsigned *out)
+{
+    uint64_t value = 0;
+    bool good = cli_parse_number(text, max, &value) && value >= min;
+    *out = (unsigned)value;
+    return good;
+}
+
+bool local_cluster_parse_nodes(const char *text, unsigned *out)
+{
+    return parse_number(text, 1, LOCAL_NODES_MAX, out);
+}
+
+bool local_cluster_parse_port(const char *text, unsigned *out)
+{
+    return parse_number(text, 1024, 65400, out);
+}
+
+/* ---- configurations ------------------------------------------------------------------------- */
+
+static void add_quoted(struct buffer *out, const char *text)
+{
+    buffer_add_u8(out, '"');
+    for (; *text != 0; text++) {
+        if (*text == '"' || *text == '\\' || *text == '\n') {
+            buffer_add_u8(out, '\\');
+        }
+        buffer_add_u8(out, (uint8_t)*text);
+    }
+    buffer_add_u8(out, '"');
+}
+
+static void add_config(const struct local_cluster *c, const struct local_node *n,
+                       struct buffer *out)
+{
+    const struct local_options *o = &c->options;
+    buffer_add_format(out,
+                      "-- Written by moonkeeper dev.\nreturn {\n  cluster = \"dev\", id = \"%s\","
+                      "\n  members = {\n",
+                      n->id);
+    for (unsigned i = 0; i < o->nodes; i++) {
+        buffer_add_format(out, "    { id = \"%s\", peer = \"%s\", client = \"%s\" },\n",
+                          c->nodes[i].id, c->nodes[i].peer, c->nodes[i].client);
+    }
+    buffer_add_format(out, "  },\n  client = \"%s\", http = \"%s\",\n  data_dir = ", n->client,
+                      n->http);
+    char data[PATH_MAX];
+    snprintf(data, sizeof data, "%s/%s", c->data_dir, n->id);
+    add_quoted(out, data);
+    buffer_add_format(out, ",\n  log = { format = \"json\"");
+    if (o->log_level != NULL) {
+        buffer_add_format(out, ", level = \"%s\"", o->log_level);
+    }
+    buffer_add_format(out, " },\n%s  apps = {\n", o->config == NULL ? "  stop_ms = 2000,\n" : "");
+    for (unsigned i = 0; i < o->scripts_count; i++) {
+        buffer_add_format(out, "    { script = ");
+        add_quoted(out, o->scripts[i]);
+        buffer_add_format(out, " },\n");
+    }
+    buffer_add_format(out, "  },\n}\n");
+}
+
+static enum err write_config(const struct local_cluster *c, const struct local_node *n,
+                             struct errmsg *errmsg)
+{
+    struct buffer text = {0};
+    add_config(c, n, &text);
+    FILE *file = fopen(n->config_path, "we");
+    bool written = file != NULL && fwrite(text.data, 1, text.size, file) == text.size;
+    if (file != NULL && fclose(file) != 0) {
+        written = false;
+    }
+    buffer_close(&text);
+    return written
+               ? ERR_OK
+               : err_format(errmsg, ERR_IO, "cannot write %s: %s", n->config_path, strerror(errno));
+}
+
+static enum err make_data_dir(struct local_cluster *c, struct errmsg *errmsg)
+{
+    const char *given = c->options.data_dir;
+    if (given != NULL) {
+        snprintf(c->data_dir, sizeof c->data_dir, "%s", given);
+        return paths_make_directory(given, NULL, errmsg);
+    }
+    const char *base = getenv("TMPDIR");
+    snprintf(c->data_dir, sizeof c->data_dir, "%s/moonkeeper-dev-XXXXXX",
+             base != NULL && *base != 0 ? base : "/tmp");
+    c->temporary = mkdtemp(c->data_dir) != NULL;
+    return c->temporary ? ERR_OK
+                        : err_format(errmsg, ERR_IO, "cannot create temporary directory %s: %s",
+                                     c->data_dir, strerror(errno));
+}
+
+static bool port_is_free(unsigned port)
+{
+    struct address a = {.host = "127.0.0.1", .port = (uint16_t)port}, bound;
+    struct errmsg errmsg;
+    int fd;
+    bool is_free = address_listen(&a, &fd, &bound, &errmsg) == ERR_OK;
+    if (is_free) {
+        close(fd);
+    }
+    return is_free;
+}
+
+bool local_cluster_ports_are_free(unsigned base_port, unsigned nodes)
+{
+    bool are_free = true;
+    for (unsigned i = 0; i < nodes && are_free; i++) {
+        unsigned port = base_port + i * LOCAL_PORTS_PER_NODE; /* clients, peers, HTTP */
+        are_free = port_is_free(port) && port_is_free(port + 1) && port_is_free(port + 2);
+    }
+    return are_free;
+}
+
+enum err local_cluster_open(const struct local_options *options, struct local_cluster **out,
+                            struct errmsg *errmsg)
+{
+    ASSERT(options->nodes >= 1 && options->nodes <= LOCAL_NODES_MAX);
+    struct local_cluster *c = NEW(struct local_cluster);
+    c->options = *options;
+    c->loop = loop_new();
+    ssize_t size = readlink("/proc/self/exe", c->program, sizeof c->program - 1);
+    ASSERT(size > 0);
+    /* Become a subreaper to be able to wait for nodes whose guardian was killed. */
+    prctl(PR_SET_CHILD_SUBREAPER, 1);
+    enum err e = make_data_dir(c, errmsg);
+    for (unsigned i = 0; i < options->nodes; i++) {
+        struct local_node *n = &c->nodes[i];
+        unsigned port = options->base_port + i * LOCAL_PORTS_PER_NODE;
+        n->cluster = c;
+        snprintf(n->id, sizeof n->id, "n%u", i + 1);
+        snprintf(n->client, sizeof n->client, "127.0.0.1:%u", port);
+        snprintf(n->peer, sizeof n->peer, "127.0.0.1:%u", port + 1);
+        snprintf(n->http, sizeof n->http, "127.0.0.1:%u", port + 2);
+        struct buffer path = {0};
+        buffer_add_format(&path, "%s/%s.lua", c->data_dir, n->id);
+        n->config_path = alloc_string(buffer_text(&path));
+        buffer_close(&path);
+    }
+    for (unsigned i = 0; i < options->nodes && e == ERR_OK; i++) {
+        e = write_config(c, &c->nodes[i], errmsg);
+    }
+    if (e != ERR_OK) {
+        local_cluster_close(c);
+        return e;
+    }
+    *out = c;
+    return ERR_OK;
+}
+
+/* Reaps all children. A node briefly outlives its guardian and may still write to its data
+ * directory. */
+static void reap_children(void)
+{
+    pid_t pid = 0;
+    for (unsigned tries = 0; tries < REAP_TRIES && pid >= 0; tries++) {
+        pid = waitpid(-1, NULL, WNOHANG);
+        if (pid == 0) {
+            usleep(1000);
+        }
+    }
+}
+
+void local_cluster_close(struct local_cluster *c)
+{
+    if (c == NULL) {
+        return;
+    }
+    for (unsigned i = 0; i < c->options.nodes; i++) {
+        child_free(c->nodes[i].guardian);
+        free(c->nodes[i].config_path);
+    }
+    reap_children();
+    if (c->temporary) {
+        paths_remove_tree(c->data_dir);
+    }
+    free(c->lines);
+    loop_free(c->loop);
+    free(c);
+}
+
+/* ---- processes ------------------------------------------------------------------------------ */
+
+static void on_line(void *ctx, const char *text)
+{
+    struct local_node *n = ctx;
+    struct local_cluster *c = n->cluster;
+    if (c->lines_count == c->lines_capacity) {
+        c->lines_capacity = c->lines_capacity * 2 + 64;
+        c->lines = alloc_resize(c->lines, c->lines_capacity, sizeof *c->lines);
+    }
+    c->lines[c->lines_count++] =
+        (struct output_line){.node = (unsigned)(n - c->nodes), .text = alloc_string(text)};
+}
+
+static void on_child_exit(void *ctx, int status)
+{
+    struct local_node *n = ctx;
+    n->has_exited = true;
+    n->status = status;
+}
+
+enum err local_cluster_start(struct local_cluster *c, unsigned node, struct errmsg *errmsg)
+{
+    ASSERT(node < c->options.nodes);
+    struct local_node *n = &c->nodes[node];
+    ASSERT(n->guardian == NULL);
+    const char *base = c->options.config;
+    const char *const argv[] = {c->program,
+                                "start",
+                                "-c",
+                                base != NULL ? base : n->config_path,
+                                base != NULL ? "--overlay" : NULL,
+                                n->config_path,
+                                NULL};
+    const struct child_options options = {
+        .argv = argv, .ctx = n, .on_line = on_line, .on_exit = on_child_exit};
+    return child_start(c->loop, &options, &n->guardian, errmsg);
+}
+
+void local_cluster_kill(struct local_cluster *c, unsigned node, bool guardian)
+{
+    struct local_node *n = &c->nodes[node];
+    if (n->guardian == NULL) {
+        return;
+    }
+    pid_t child = process_first_child(child_pid(n->guardian));
+    if (guardian) {
+        kill(child_pid(n->guardian), SIGKILL);
+    }
+    if (child > 1) {
+        kill(child, SIGKILL);
+    }
+}
+
+unsigned local_cluster_leader(const struct local_cluster *c, unsigned *followers)
+{
+    unsigned leader = c->options.nodes;
+    uint64_t highest = 0;
+    *followers = 0;
+    for (unsigned i = 0; i < c->options.nodes; i++) {
+        struct buffer status = {0};
+        struct errmsg errmsg;
+        char role[32];
+        if (c->nodes[i].guardian != NULL &&
+            client_call(NULL, c->nodes[i].client, "status", bytes_of(NULL, 0), REQUEST_TIMEOUT_US,
+                        &status, &errmsg) == ERR_OK) {
+            struct bytes s = buffer_bytes(&status);
+            uint64_t term = view_u64(s, "term");
+            view_text(s, "role", role, sizeof role);
+            if (strcmp(role, "leader") == 0 && term > highest) {
+                leader = i;
+                highest = term;
+            }
+            *followers += strcmp(role, "follower") == 0 && !view_is_nil(view_get(s, "leader"));
+        }
+        buffer_close(&status);
+    }
+    return leader;
+}
+
+bool local_cluster_write(const struct local_cluster *c, unsigned node, const char *key,
+                         uint64_t value, uint64_t timeout_us)
+{
+    struct buffer params = {0}, result = {0};
+    struct errmsg errmsg;
+    write_array(&params, 4);
+    write_text(&params, "kv");
+    write_text(&params, "set");
+    write_map(&params, 2);
+    write_text(&params, "key");
+    write_text(&params, key);
+    write_text(&params, "value");
+    write_u64(&params, value);
+    write_map(&params, 1);
+    write_text(&params, "timeout_ms");
+    write_u64(&params, timeout_us / 1000);
+    bool done = client_call(NULL, c->nodes[node].client, "propose", buffer_bytes(&params),
+                            timeout_us, &result, &errmsg) == ERR_OK;
+    buffer_close(&params);
+    buffer_close(&result);
+    return done;
+}
+
+static void send_sigterm(const struct local_node *n)
+{
+    if (n->guardian != NULL) {
+        kill(child_pid(n->guardian), SIGTERM);
+    }
+}
+
+void local_cluster_stop(struct local_cluster *c)
+{
+    unsigned followers;
+    c->stopping = true;
+    c->last = local_cluster_leader(c, &followers);
+    for (unsigned i = 0; i < c->options.nodes; i++) {
+        if (i != c->last) {
+            send_sigterm(&c->nodes[i]);
+        }
+    }
+}
+
+/* Stops the leader once all other nodes have exited. */
+static void maybe_stop_leader(struct local_cluster *c)
+{
+    if (c->stopping && c->last < c->options.nodes &&
+        local_cluster_running(c) == local_cluster_is_running(c, c->last)) {
+        send_sigterm(&c->nodes[c->last]);
+        c->last = c->options.nodes;
+    }
+}
+
+/* ---- output --------------------------------------------------------------------------------- */
+
+/* Returns true if both lines have timestamps and a is later than b. */
+static bool is_later(const struct output_line *a, const struct output_line *b)
+{
+    static const char start[] = "{\"ts\":\"";
+    enum { START = sizeof start - 1, STAMP = 24 };
+    return strncmp(a->text, start, START) == 0 && strncmp(b->text, start, START) == 0 &&
+           strncmp(a->text + START, b->text + START, STAMP) > 0;
+}
+
+/* Sorts and dispatches the buffered lines. Insertion sort is stable and suits nearly sorted
+ * input. */
+static void flush_lines(struct local_cluster *c)
+{
+    for (size_t i = 1; i < c->lines_count; i++) {
+        struct output_line moving = c->lines[i];
+        size_t at = i;
+        for (; at > 0 && is_later(&c->lines[at - 1], &moving); at--) {
+            c->lines[at] = c->lines[at - 1];
+        }
+        c->lines[at] = moving;
+    }
+    for (size_t i = 0; i < c->lines_count; i++) {
+        c->options.on_line(c->options.ctx, c->lines[i].node, c->lines[i].text);
+        free(c->lines[i].text);
+    }
+    c->lines_count = 0;
+}
+
+static void report_exits(struct local_cluster *c)
+{
+    for (unsigned i = 0; i < c->options.nodes; i++) {
+        struct local_node *n = &c->nodes[i];
+        if (n->has_exited) {
+            int status = n->status;
+            child_free(n->guardian);
+            n->guardian = NULL;
+            n->has_exited = false;
+            c->options.on_exit(c->options.ctx, i, WIFEXITED(status) ? WEXITSTATUS(status) : -1);
+        }
+    }
+}
+
+static bool is_guardian(const struct local_cluster *c, pid_t pid)
+{
+    bool is = false;
+    for (unsigned i = 0; i < c->options.nodes; i++) {
+        is = is || (c->nodes[i].guardian != NULL && child_pid(c->nodes[i].guardian) == pid);
+    }
+    return is;
+}
+
+/* Reaps nodes whose guardian was killed. */
+static void reap_orphans(const struct local_cluster *c)
+{
+    siginfo_t dead = {.si_pid = 0};
+    while (waitid(P_ALL, 0, &dead, WEXITED | WNOHANG | WNOWAIT) == 0 && dead.si_pid != 0 &&
+           !is_guardian(c, dead.si_pid)) {
+        waitpid(dead.si_pid, NULL, 0);
+        dead.si_pid = 0;
+    }
+}
+
+static bool is_ready(int fd, short events)
+{
+    struct pollfd p = {.fd = fd, .events = events};
+    return poll(&p, 1, 0) > 0 && (p.revents & (events | POLLERR)) != 0;
+}
+
+/* Reads stdin and dispatches each complete line. */
+static void read_input(struct local_cluster *c)
+{
+    ssize_t got = read(STDIN_FILENO, c->input + c->input_size, sizeof c->input - 1 - c->input_size);
+    if (got <= 0) {
+        c->options.on_input = NULL; /* EOF or error */
+        return;
+    }
+    c->input[c->input_size + (size_t)got] = 0;
+    char *line = c->input, *end;
+    while ((end = strchr(line, '\n')) != NULL) {
+        *end = 0;
+        c->options.on_input(c->options.ctx, line);
+        line = end + 1;
+    }
+    c->input_size = strlen(line);
+    memmove(c->input, line, c->input_size);
+    if (c->input_size == sizeof c->input - 1) { /* Discard overlong lines. */
+        c->input_size = 0;
+    }
+}
+
+/* A background read from the terminal would raise SIGTTIN. */
+static bool can_read_input(const struct local_cluster *c)
+{
+    return c->options.on_input != NULL &&
+           (!isatty(STDIN_FILENO) || tcgetpgrp(STDIN_FILENO) == getpgrp());
+}
+
+void local_cluster_pump(struct local_cluster *c, int max_ms)
+{
+    if (c->stopping && max_ms > STOP_PUMP_MS) {
+        max_ms = STOP_PUMP_MS;
+    }
+    loop_round(c->loop, (uint64_t)max_ms * 1000);
+    flush_lines(c);
+    report_exits(c);
+    reap_orphans(c);
+    if (!c->output_lost && is_ready(STDOUT_FILENO, 0)) {
+        c->output_lost = true;
+        raise(SIGPIPE); /* Do not wait for the next write to raise it. */
+    }
+    if (can_read_input(c) && is_ready(STDIN_FILENO, POLLIN)) {
+        read_input(c);
+    }
+    maybe_stop_leader(c);
+}
+
+/* ---- accessors ------------------------------------------------------------------------------- */
+
+unsigned local_cluster_size(const struct local_cluster *c)
+{
+    return c->options.nodes;
+}
+
+unsigned local_cluster_running(const struct local_cluster *c)
+{
+    unsigned running = 0;
+    for (unsigned i = 0; i < c->options.nodes; i++) {
+        running += c->nodes[i].guardian != NULL;
+    }
+    return running;
+}
+
+bool local_cluster_is_running(const struct local_cluster *c, unsigned node)
+{
+    return c->nodes[node].guardian != NULL;
+}
+
+const char *local_cluster_id(const struct local_cluster *c, unsigned node)
+{
+    return c->nodes[node].id;
+}
+
+unsigned local_cluster_find(const struct local_cluster *c, const char *id)
+{
+    unsigned i = 0;
+    while (i < c->options.nodes && strcmp(c->nodes[i].id, id) != 0) {
+        i++;
+    }
+    return i;
+}
+
+const char *local_cluster_client(const struct local_cluster *c, unsigned node)
+{
+    return c->nodes[node].client;
+}
+
+const char *local_cluster_http(const struct local_cluster *c, unsigned node)
+{
+    return c->nodes[node].http;
+}
+
+const char *local_cluster_data_dir(const struct local_cluster *c)
+{
+    return c->data_dir;
+}
+
+const char *local_cluster_color(unsigned node)
+{
+    static const char *const colors[] = {"\033[36m", "\033[35m", "\033[33m", "\033[32m", "\033[34m",
+                                         "\033[31m", "\033[96m", "\033[95m", "\033[93m"};
+    return colors[node % (sizeof colors / sizeof colors[0])];
+}

@@ -1,0 +1,78 @@
+/* A local cluster of guardian and node processes, used by `dev` and `demo`. */
+#ifndef MK_CLI_DEV_LOCAL_CLUSTER_H
+#define MK_CLI_DEV_LOCAL_CLUSTER_H
+
+#include <stdbool.h>
+#include <stdint.h>
+#include <sys/types.h>
+
+#include "base/err.h"
+#include "net/address.h"
+
+enum { LOCAL_NODES_MAX = 9, LOCAL_PORTS_PER_NODE = 10 };
+
+struct local_cluster;
+
+struct local_options {
+    unsigned nodes;
+    uint16_t base_port;   /* first client port, +10 per node */
+    const char *data_dir; /* NULL: use a temporary directory */
+    const char *config;   /* base configuration file, or NULL */
+    char *const *scripts; /* application scripts */
+    unsigned scripts_count;
+    const char *log_level; /* NULL: from config, or "info" */
+    /* Called for each line of node output, without the newline. */
+    void (*on_line)(void *ctx, unsigned node, const char *text);
+    /* Called when a guardian exits. exit_status is -1 if it was killed. */
+    void (*on_exit)(void *ctx, unsigned node, int exit_status);
+    /* Called for each line of stdin. If NULL, stdin is not read. */
+    void (*on_input)(void *ctx, const char *text);
+    void *ctx;
+};
+
+/* Parse flag values. Return false if invalid or out of range. */
+bool local_cluster_parse_nodes(const char *text, unsigned *out);
+bool local_cluster_parse_port(const char *text, unsigned *out);
+
+/* Returns true if all ports needed by the nodes are available. */
+bool local_cluster_ports_are_free(unsigned base_port, unsigned nodes);
+
+/* Writes the configuration files without starting nodes. Errors: INVALID, IO. */
+enum err local_cluster_open(const struct local_options *options, struct local_cluster **out,
+                            struct errmsg *errmsg);
+/* Kills and reaps any remaining processes. Accepts NULL. */
+void local_cluster_close(struct local_cluster *c);
+
+enum err local_cluster_start(struct local_cluster *c, unsigned node, struct errmsg *errmsg);
+/* Sends SIGKILL to a node. With guardian, kills the guardian first to simulate a host failure. */
+void local_cluster_kill(struct local_cluster *c, unsigned node, bool guardian);
+/* Starts a shutdown, which local_cluster_pump() completes. The leader stops last so that it does
+ * not transfer leadership to a stopping node. */
+void local_cluster_stop(struct local_cluster *c);
+/* Dispatches node output and exits for up to max_ms, returning early on an event or signal. Raises
+ * SIGPIPE if stdout has no reader. */
+void local_cluster_pump(struct local_cluster *c, int max_ms);
+
+unsigned local_cluster_size(const struct local_cluster *c);
+/* Returns the number of running guardians. */
+unsigned local_cluster_running(const struct local_cluster *c);
+bool local_cluster_is_running(const struct local_cluster *c, unsigned node);
+/* Returns the leader with the highest term, or the cluster size if there is none. Stores the
+ * follower count in *followers. */
+unsigned local_cluster_leader(const struct local_cluster *c, unsigned *followers);
+/* Sets a key via a node, waiting for a leader if necessary. Returns false if not acknowledged in
+ * time. */
+bool local_cluster_write(const struct local_cluster *c, unsigned node, const char *key,
+                         uint64_t value, uint64_t timeout_us);
+/* "n1" */
+const char *local_cluster_id(const struct local_cluster *c, unsigned node);
+/* Returns the index of the node with this ID, or the cluster size if not found. */
+unsigned local_cluster_find(const struct local_cluster *c, const char *id);
+/* Returns the client address, e.g. "127.0.0.1:7117". */
+const char *local_cluster_client(const struct local_cluster *c, unsigned node);
+const char *local_cluster_http(const struct local_cluster *c, unsigned node);
+const char *local_cluster_data_dir(const struct local_cluster *c);
+/* Returns the ANSI color for a node's name. */
+const char *local_cluster_color(unsigned node);
+
+#endif

@@ -1,0 +1,485 @@
+/* moonkeeper lock: runs a command under a distributed lock, compatible with mk.lock. Each contender
+ * creates a leased ticket key, lock/NAME/<index>. The lowest index holds the lock and serves as the
+ * fencing token. */
+#include <inttypes.h>
+#include <stdio.h>
+#include <string.h>
+#include <unistd.h>
+
+#include "base/min.h"
+#include "cli/cli.h"
+#include "cli/client/client.h"
+#include "cli/exec/supervise.h"
+#include "os/system_entropy.h"
+#include "wire/reader.h"
+#include "wire/view.h"
+#include "wire/writer.h"
+
+enum {
+    TTL_MS = 10000,
+    STOP_MS = 5000,
+    NAME_MAX_BYTES = 200,
+    KEY_MAX_BYTES = NAME_MAX_BYTES + 32,
+    INDEX_DIGITS = 16,
+    REPLY_GRACE_US = 200000, /* transit time allowed for a reply */
+    REPLY_US = 1000000,      /* minimum request timeout, regardless of --wait */
+    WATCH_US = 5000000,      /* long-poll timeout */
+    /* Each renewal costs a log entry, so only this many waiters at the front renew as often as the
+     * holder. The rest use QUEUE_TTL_US. */
+    NEAR = 20,
+    QUEUE_TTL_US = 60000000,
+    WATCH_FAR_US = 60000000,
+    RETRY_DELAY_US = 100000,
+    RELEASE_US = 2000000,
+};
+
+struct lock {
+    struct supervision hold;
+    const char *name;
+    uint64_t ttl_us;
+    uint64_t wait_until_us;
+    uint64_t lease;                  /* 0: none */
+    uint64_t lease_us;               /* current TTL: ttl_us, or longer while queued */
+    char prefix[NAME_MAX_BYTES + 8]; /* "lock/NAME/" */
+    char ticket[KEY_MAX_BYTES];      /* our key; "": none yet */
+    char predecessor[KEY_MAX_BYTES]; /* preceding ticket; "" if first in the queue */
+    uint64_t predecessor_version;
+    bool is_far;     /* at least NEAR tickets are ahead */
+    char holder[64]; /* last known lock holder */
+};
+
+/* ---- kv requests ----------------------------------------------------------------------------- */
+
+struct kv_request {
+    const char *method; /* "propose" or "query" */
+    const char *name;
+    struct buffer args;    /* an encoded map */
+    const char *id;        /* request ID for deduplication, or NULL */
+    bool batchable;        /* may be delayed for batching */
+    uint64_t index;        /* if nonzero, read locally once this index is applied */
+    uint64_t changed_from; /* if nonzero, block until the version differs */
+};
+
+static void write_options(struct buffer *params, const struct kv_request *q, uint64_t timeout_us)
+{
+    write_map(params,
+              1u + q->batchable + (q->id != NULL) + 2u * (q->index != 0) + (q->changed_from != 0));
+    write_text(params, "timeout_ms");
+    write_u64(params, timeout_us / 1000);
+    if (q->batchable) {
+        write_text(params, "batchable");
+        write_bool(params, true);
+    }
+    if (q->id != NULL) {
+        write_text(params, "id");
+        write_text(params, q->id);
+    }
+    if (q->index != 0) {
+        write_text(params, "read");
+        write_text(params, "local");
+        write_text(params, "index");
+        write_u64(params, q->index);
+    }
+    if (q->changed_from != 0) {
+        write_text(params, "changed_from");
+        write_u64(params, q->changed_from);
+    }
+}
+
+static void write_request(struct buffer *params, struct kv_request *q, uint64_t timeout_us)
+{
+    write_array(params, 4);
+    write_text(params, "kv");
+    write_text(params, q->name);
+    buffer_add_bytes(params, buffer_bytes(&q->args));
+    write_options(params, q, timeout_us);
+    buffer_close(&q->args);
+}
+
+static enum err call_kv(struct lock *l, struct kv_request *q, uint64_t deadline_us,
+                        struct buffer *out, uint64_t *sent_us, struct errmsg *errmsg)
+{
+    uint64_t now_us = retry_now_us();
+    uint64_t left_us = deadline_us > now_us ? deadline_us - now_us : 0;
+    struct buffer params = {0};
+    uint64_t attempt_us = min_u64(left_us, RETRY_ATTEMPT_US);
+    write_request(&params, q, attempt_us - min_u64(attempt_us / 4, REPLY_GRACE_US));
+    enum err e = retry_call(l->hold.retry, q->method, buffer_bytes(&params), deadline_us, out,
+                            sent_us, errmsg);
+    buffer_close(&params);
+    return e;
+}
+
+/* Returns the deadline after which the cluster is considered unreachable. */
+static uint64_t request_deadline_us(const struct lock *l)
+{
+    uint64_t now_us = retry_now_us();
+    uint64_t timeout_us = now_us + l->hold.cli->timeout_ms * 1000;
+    uint64_t wait_us = l->wait_until_us < now_us + REPLY_US ? now_us + REPLY_US : l->wait_until_us;
+    return min_u64(timeout_us, wait_us);
+}
+
+/* Updates the expiry and renewal times. Uses 90% of the TTL to tolerate up to 10% clock drift. */
+static void update_deadlines(struct lock *l, uint64_t sent_us)
+{
+    l->hold.until_us = sent_us + l->lease_us - l->lease_us / 10;
+    l->hold.next_us = sent_us + l->lease_us / 3;
+    if (l->lease_us > l->ttl_us) { /* Jitter spreads out the waiters' renewals. */
+        l->hold.next_us += entropy_u64(system_entropy()) % (l->lease_us / 3);
+    }
+}
+
+static enum err grant_lease(struct lock *l, struct errmsg *errmsg)
+{
+    struct kv_request q = {.method = "propose", .name = "lease_grant"};
+    struct buffer result = {0};
+    uint64_t sent_us = 0;
+    l->lease_us = l->ttl_us;
+    write_map(&q.args, 1);
+    write_text(&q.args, "ttl_ms");
+    write_u64(&q.args, l->ttl_us / 1000);
+    enum err e = call_kv(l, &q, request_deadline_us(l), &result, &sent_us, errmsg);
+    if (e == ERR_OK) {
+        l->lease = view_u64(buffer_bytes(&result), "id");
+        update_deadlines(l, sent_us);
+    }
+    buffer_close(&result);
+    return e;
+}
+
+static void renew(struct supervision *h)
+{
+    struct lock *l = (struct lock *)h;
+    struct kv_request q = {
+        .method = "propose", .name = "lease_keep", .batchable = l->lease_us > l->ttl_us};
+    struct buffer result = {0};
+    struct errmsg errmsg = {""};
+    uint64_t sent_us = 0;
+    write_map(&q.args, 2);
+    write_text(&q.args, "id");
+    write_u64(&q.args, l->lease);
+    write_text(&q.args, "ttl_ms");
+    write_u64(&q.args, l->lease_us / 1000);
+    uint64_t deadline_us = min_u64(h->until_us, retry_now_us() + l->ttl_us / 3);
+    enum err e = call_kv(l, &q, deadline_us, &result, &sent_us, &errmsg);
+    if (e == ERR_OK && view_bool(buffer_bytes(&result), "ended")) {
+        h->state = SUPERVISE_LOST;
+    } else if (e == ERR_OK) {
+        update_deadlines(l, sent_us);
+    } else if (e != ERR_CANCELED) {
+        h->next_us = retry_now_us() + l->ttl_us / 30; /* Retry soon. */
+    }
+    buffer_close(&result);
+}
+
+/* Changes the lease TTL. A shorter TTL applies locally right away, because the change may commit
+ * even if the reply is lost. */
+static void set_lease_ttl(struct lock *l, uint64_t lease_us)
+{
+    if (l->lease_us != lease_us) {
+        l->lease_us = lease_us;
+        l->hold.until_us =
+            min_u64(l->hold.until_us, retry_now_us() + l->lease_us - l->lease_us / 10);
+        renew(&l->hold);
+    }
+}
+
+/* ---- waiting in the queue -------------------------------------------------------------------- */
+
+static enum err create_ticket(struct lock *l, struct errmsg *errmsg)
+{
+    char id[CLIENT_ID_BYTES], host[200] = "?", owner[256];
+    client_make_id(id);
+    gethostname(host, sizeof host - 1);
+    snprintf(owner, sizeof owner, "%s, process %d", host, (int)getpid());
+    struct kv_request q = {.method = "propose", .name = "create", .id = id};
+    struct buffer result = {0};
+    write_map(&q.args, 3);
+    write_text(&q.args, "prefix");
+    write_text(&q.args, l->prefix);
+    write_text(&q.args, "value");
+    write_text(&q.args, owner);
+    write_text(&q.args, "lease");
+    write_u64(&q.args, l->lease);
+    enum err e =
+        call_kv(l, &q, min_u64(l->hold.until_us, request_deadline_us(l)), &result, NULL, errmsg);
+    if (e == ERR_OK) {
+        view_text(buffer_bytes(&result), "key", l->ticket, sizeof l->ticket);
+        l->hold.token = view_u64(buffer_bytes(&result), "index");
+    }
+    buffer_close(&result);
+    return e;
+}
+
+/* Checks the key length, because tickets of lock "a/b" share the prefix of lock "a". */
+static bool is_ticket(const struct lock *l, const char *key)
+{
+    return strlen(key) == strlen(l->prefix) + INDEX_DIGITS;
+}
+
+/* Scans a page for the last ticket before ours. Sets after to the next cursor, or "" once our
+ * ticket is reached. */
+static void scan_page(struct lock *l, struct bytes page, char after[KEY_MAX_BYTES])
+{
+    struct bytes items = view_get(page, "items");
+    char key[KEY_MAX_BYTES] = "";
+    for (uint32_t i = 0; i < view_count(items); i++) {
+        struct bytes item = view_at(items, i);
+        view_text(item, "key", key, sizeof key);
+        if (strcmp(key, l->ticket) >= 0) {
+            after[0] = 0;
+            return;
+        }
+        if (is_ticket(l, key)) {
+            if (l->predecessor[0] == 0) {
+                view_text(item, "value", l->holder, sizeof l->holder);
+            }
+            memcpy(l->predecessor, key, sizeof key);
+            l->predecessor_version = view_u64(item, "version");
+        }
+    }
+    view_text(page, "next", after, KEY_MAX_BYTES);
+}
+
+/* Runs a local read on any node that has applied our ticket. Stale reads are safe because earlier
+ * tickets can only disappear. */
+static enum err query_local(struct lock *l, struct kv_request *q, uint64_t wait_us,
+                            struct buffer *result, struct errmsg *errmsg)
+{
+    struct buffer params = {0};
+    q->index = l->hold.token;
+    write_request(&params, q, wait_us);
+    enum err e = retry_wait(l->hold.retry, "query", buffer_bytes(&params), wait_us + REPLY_GRACE_US,
+                            result, errmsg);
+    buffer_close(&params);
+    return e;
+}
+
+static enum err list_tickets(struct lock *l, uint64_t limit, char after[KEY_MAX_BYTES],
+                             struct errmsg *errmsg)
+{
+    struct kv_request q = {.name = "list"};
+    struct buffer result = {0};
+    write_map(&q.args, 3);
+    write_text(&q.args, "prefix");
+    write_text(&q.args, l->prefix);
+    write_text(&q.args, "limit");
+    write_u64(&q.args, limit);
+    write_text(&q.args, "after");
+    write_text(&q.args, after);
+    enum err e = query_local(l, &q, REPLY_US, &result, errmsg);
+    if (e == ERR_OK) {
+        scan_page(l, buffer_bytes(&result), after);
+    }
+    buffer_close(&result);
+    return e;
+}
+
+/* Searches the indexes just below our ticket to avoid reading the whole queue. If that range is
+ * empty, any earlier ticket is safe to wait on. */
+static enum err find_nearer_predecessor(struct lock *l, struct errmsg *errmsg)
+{
+    enum err e = ERR_OK;
+    uint64_t known = l->predecessor_version;
+    for (uint64_t step = 64; e == ERR_OK && step <= 512 && l->predecessor_version == known;
+         step *= 8) {
+        char after[KEY_MAX_BYTES];
+        uint64_t token = l->hold.token;
+        snprintf(after, sizeof after, "%s%016" PRIx64, l->prefix, token > step ? token - step : 0);
+        e = list_tickets(l, step, after, errmsg);
+    }
+    return e;
+}
+
+/* Finds a preceding ticket. Concludes that none exists only after scanning from the head of the
+ * queue to our ticket. */
+static enum err find_predecessor(struct lock *l, struct errmsg *errmsg)
+{
+    char after[KEY_MAX_BYTES] = "", known[KEY_MAX_BYTES];
+    uint64_t known_version = l->predecessor_version;
+    enum err e;
+    memcpy(known, l->predecessor, sizeof known);
+    l->predecessor[0] = 0;
+    do {
+        e = list_tickets(l, NEAR, after, errmsg);
+    } while (e == ERR_OK && after[0] != 0 && l->predecessor[0] == 0);
+    l->is_far = after[0] != 0;
+    if (l->is_far && known[0] != 0) { /* The previous predecessor is not known to be deleted. */
+        memcpy(l->predecessor, known, sizeof known);
+        l->predecessor_version = known_version;
+        return e;
+    }
+    return e == ERR_OK && l->is_far ? find_nearer_predecessor(l, errmsg) : e;
+}
+
+static uint64_t watch_timeout_us(const struct lock *l)
+{
+    uint64_t now_us = retry_now_us();
+    uint64_t until_us = now_us + (l->is_far ? WATCH_FAR_US : WATCH_US);
+    until_us = min_u64(until_us, min_u64(l->wait_until_us, l->hold.next_us));
+    return until_us > now_us ? until_us - now_us : 0;
+}
+
+/* Waits for the preceding ticket to be deleted, so each release wakes only one waiter. Errors:
+ * TIMEOUT if a renewal is due or --wait has expired. */
+static enum err wait_for_predecessor(struct lock *l, struct errmsg *errmsg)
+{
+    enum err e = ERR_TIMEOUT;
+    for (uint64_t us = watch_timeout_us(l); e == ERR_TIMEOUT && us > 0; us = watch_timeout_us(l)) {
+        struct kv_request q = {.name = "get", .changed_from = l->predecessor_version};
+        struct buffer result = {0};
+        write_map(&q.args, 1);
+        write_text(&q.args, "key");
+        write_text(&q.args, l->predecessor);
+        e = query_local(l, &q, us, &result, errmsg);
+        buffer_close(&result);
+    }
+    return e;
+}
+
+static enum err check_deadlines(struct lock *l, struct errmsg *errmsg)
+{
+    struct supervision *h = &l->hold;
+    if (retry_now_us() >= l->wait_until_us) {
+        return err_format(errmsg, ERR_CONFLICT, "the lock %s is held by %s", l->name,
+                          l->holder[0] != 0 ? l->holder : "another client");
+    }
+    if (retry_now_us() >= h->next_us) {
+        renew(h);
+    }
+    if (h->state == SUPERVISE_LOST || retry_now_us() >= h->until_us) {
+        return err_format(errmsg, ERR_FENCED,
+                          "lease expired while waiting for the lock: cluster unreachable");
+    }
+    return ERR_OK;
+}
+
+static bool check_acquired(struct lock *l)
+{
+    set_lease_ttl(l, l->is_far && l->ttl_us < QUEUE_TTL_US ? QUEUE_TTL_US : l->ttl_us);
+    return l->predecessor[0] == 0 && l->hold.state == SUPERVISE_HELD &&
+           retry_now_us() < l->hold.until_us;
+}
+
+static enum err wait_for_lock(struct lock *l, struct errmsg *errmsg)
+{
+    for (;;) {
+        enum err e = find_predecessor(l, errmsg);
+        if (e == ERR_OK) {
+            if (check_acquired(l)) {
+                return ERR_OK;
+            }
+            e = wait_for_predecessor(l, errmsg);
+            l->predecessor[0] = e == ERR_TIMEOUT ? l->predecessor[0] : 0;
+        }
+        if (e != ERR_OK && !retry_is_transient(e)) {
+            return e;
+        }
+        if (e != ERR_OK && e != ERR_TIMEOUT &&
+            !retry_sleep(l->hold.retry, retry_now_us() + RETRY_DELAY_US)) {
+            return err_format(errmsg, ERR_CANCELED, "canceled");
+        }
+        e = check_deadlines(l, errmsg);
+        if (e != ERR_OK) {
+            return e;
+        }
+    }
+}
+
+static enum err acquire(struct supervision *h, struct errmsg *errmsg)
+{
+    struct lock *l = (struct lock *)h;
+    enum err e = grant_lease(l, errmsg);
+    if (e == ERR_OK) {
+        e = create_ticket(l, errmsg);
+    }
+    if (e == ERR_OK) {
+        e = wait_for_lock(l, errmsg);
+    }
+    if (e == ERR_OK) {
+        supervise_setenv(h, "MOONKEEPER_LOCK", l->name);
+        supervise_setenv_u64(h, "MOONKEEPER_FENCE", h->token);
+    }
+    return e;
+}
+
+static void release(struct supervision *h)
+{
+    struct lock *l = (struct lock *)h;
+    if (l->lease == 0) {
+        return;
+    }
+    struct kv_request q = {.method = "propose", .name = "lease_revoke"};
+    struct buffer result = {0};
+    struct errmsg errmsg = {""};
+    write_map(&q.args, 1);
+    write_text(&q.args, "id");
+    write_u64(&q.args, l->lease);
+    /* If the request fails, the lease simply expires. */
+    call_kv(l, &q, retry_now_us() + RELEASE_US, &result, NULL, &errmsg);
+    buffer_close(&result);
+}
+
+/* ---- subcommand ------------------------------------------------------------------------------ */
+
+int cmd_lock(struct cli *cli, int argc, char **argv)
+{
+    const char *ttl = NULL, *wait = NULL, *stop = NULL;
+    const struct flag flags[] = {
+        {"ttl", 0, "TIME", "time until an unresponsive holder loses the lock (default: 10s)", &ttl,
+         NULL},
+        {"wait", 0, "TIME", "maximum wait for the lock; 0: do not wait (default: unlimited)", &wait,
+         NULL},
+        {"stop", 0, "TIME",
+         "delay between SIGTERM and SIGKILL, on lock loss or for leftover processes (default: 5s)",
+         &stop, NULL},
+    };
+    const struct usage usage = {
+        .synopsis = "lock NAME [-- COMMAND ...]",
+        .description =
+            "Acquire the lock NAME and run COMMAND with the fencing token in MOONKEEPER_FENCE.\n"
+            "Exits with the status of COMMAND (128 + signal if killed), 6 if --wait expires, or\n"
+            "7 if the lock is lost. In that case COMMAND and all its descendants are terminated\n"
+            "before another client can acquire the lock.\n\n"
+            "Without COMMAND, print the token and hold the lock until EOF on stdin. If stdin is\n"
+            "/dev/null or closed, as in a background job, hold it until a signal arrives or the\n"
+            "parent exits.",
+        .flags = flags,
+        .flags_count = sizeof flags / sizeof flags[0],
+        .arguments_min = 1,
+        .arguments_max = 4096,
+        .before_min = 1,
+    };
+    int exit_code;
+    int count = cli_parse(cli, argc, argv, &usage, &exit_code);
+    if (count < 0) {
+        return exit_code;
+    }
+    struct lock l = {.name = argv[0], .ttl_us = TTL_MS * UINT64_C(1000)};
+    char loss[NAME_MAX_BYTES + 16];
+    uint64_t wait_us = UINT64_MAX;
+    l.hold = (struct supervision){.cli = cli,
+                                  .loss_message = loss,
+                                  .wake_fd = -1,
+                                  .stop_us = STOP_MS * UINT64_C(1000),
+                                  .acquire = acquire,
+                                  .renew = renew,
+                                  .release = release};
+    if ((exit_code = supervise_parse_duration(cli, "ttl", ttl, &l.ttl_us)) != EXIT_OK ||
+        (exit_code = supervise_parse_duration(cli, "wait", wait, &wait_us)) != EXIT_OK ||
+        (exit_code = supervise_parse_duration(cli, "stop", stop, &l.hold.stop_us)) != EXIT_OK ||
+        (exit_code = client_check_endpoints(cli)) != EXIT_OK) {
+        return exit_code;
+    }
+    if (argv[0][0] == 0 || strlen(argv[0]) > NAME_MAX_BYTES) {
+        return cli_usage_error(cli, "lock name must be 1 to %d bytes long", NAME_MAX_BYTES);
+    }
+    if (l.ttl_us < 1000000 || l.ttl_us > UINT64_C(86400000000)) {
+        return cli_usage_error(cli, "--ttl must be between 1s and 24h");
+    }
+    uint64_t now_us = retry_now_us();
+    l.wait_until_us = wait_us > UINT64_MAX - now_us ? UINT64_MAX : now_us + wait_us;
+    snprintf(loss, sizeof loss, "lost the lock %s", l.name);
+    snprintf(l.prefix, sizeof l.prefix, "lock/%s/", l.name);
+    return supervise_run(&l.hold, count > 1 ? argv + 1 : NULL);
+}

@@ -1,0 +1,412 @@
+/* moonkeeper run: runs a service and revokes its leases when it exits. The service reaches the
+ * cluster through a private proxy (run_proxy.h) that tags each request with the run ID. Its leases
+ * form a group, which is revoked once all its processes have exited. */
+#include <errno.h>
+#include <fcntl.h>
+#include <inttypes.h>
+#include <poll.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+#include "base/alloc.h"
+#include "cli/cli.h"
+#include "cli/client/client.h"
+#include "cli/exec/member_check.h"
+#include "cli/exec/run_proxy.h"
+#include "cli/exec/supervise.h"
+#include "cli/read_file.h"
+#include "os/system_entropy.h"
+#include "wire/view.h"
+#include "wire/writer.h"
+
+enum {
+    STOP_MS = 5000,
+    REFRESH_US = 1000000,        /* member list refresh interval */
+    REFRESH_TIMEOUT_US = 500000, /* refresh timeout; the watchdog is not serviced meanwhile */
+    TICK_US = 1000000,           /* maximum age of a watchdog ping when it is read */
+    CLOSED_US = 20000,           /* poll interval while awaiting a magic close */
+    RELEASE_US = 10000000,
+    COMMAND_BYTES_MAX = 4 << 20,
+};
+
+/* Emulates the kernel watchdog protocol on a FIFO. Any byte resets the timer, and closing after "V"
+ * disarms it. FIFOs have no watchdog ioctls, so "Ctimeout=30\n" sets the timeout in seconds. */
+struct watchdog {
+    const char *path; /* NULL: none */
+    bool created;     /* created by this process; removed on exit */
+    int fd;           /* -1: none */
+    int writer;       /* write end kept open to prevent EOF, or -1 */
+    uint64_t timeout_us;
+    uint64_t polled_us; /* time of the previous poll */
+    bool expect_close;  /* last byte was V, so closing disarms the watchdog */
+    char command[32];   /* "Ctime..." */
+    size_t command_size;
+};
+
+struct run {
+    struct supervision hold;
+    struct run_proxy *proxy;
+    struct member_check member_check;
+    struct watchdog watchdog;
+    uint64_t refresh_at_us;
+    bool no_target; /* the proxy has no member to forward requests to */
+    bool contacted; /* a node has replied, so leases may exist */
+    char name[24];
+    char http[ADDRESS_TEXT_MAX];
+};
+
+/* ---- the watchdog --------------------------------------------------------------------------- */
+
+static int open_watchdog(const struct cli *cli, struct watchdog *w)
+{
+    char errmsg[400];
+    struct stat file;
+    if (w->path == NULL) {
+        return EXIT_OK;
+    }
+    w->created = mkfifo(w->path, 0600) == 0;
+    if (!w->created && errno != EEXIST) {
+        snprintf(errmsg, sizeof errmsg, "cannot create FIFO %s: %s", w->path, strerror(errno));
+        return cli_fail(cli, ERR_IO, errmsg, NULL);
+    }
+    /* Check the file type first: opening a real watchdog device would arm it and reboot the
+     * host. */
+    bool is_pipe = stat(w->path, &file) == 0 && S_ISFIFO(file.st_mode);
+    w->fd = is_pipe ? open(w->path, O_RDONLY | O_NONBLOCK | O_CLOEXEC) : -1;
+    w->writer = w->fd >= 0 ? open(w->path, O_WRONLY | O_NONBLOCK | O_CLOEXEC) : -1;
+    if (w->writer < 0) {
+        snprintf(errmsg, sizeof errmsg, "cannot use %s as a watchdog: %s", w->path,
+                 is_pipe ? strerror(errno) : "file exists and is not a FIFO");
+        return cli_fail(cli, ERR_IO, errmsg, "--watchdog with a path that does not exist yet");
+    }
+    return EXIT_OK;
+}
+
+static void handle_watchdog_command(struct watchdog *w)
+{
+    uint64_t seconds;
+    w->command[w->command_size] = 0;
+    w->command_size = 0;
+    const char *number = strchr(w->command, '=');
+    if (strncmp(w->command, "Ctimeout=", 9) == 0 && cli_parse_number(number + 1, 65535, &seconds) &&
+        seconds > 0) {
+        w->timeout_us = seconds * 1000000;
+    } else if (supervise_can_log()) {
+        fprintf(stderr, "moonkeeper: unknown watchdog command \"%s\"\n", w->command);
+    }
+}
+
+/* Processes one input byte. Returns true if the watchdog is armed. */
+static bool handle_watchdog_byte(struct watchdog *w, char byte, bool armed)
+{
+    if (w->command_size > 0 || byte == 'C') {
+        if (byte == '\n' || w->command_size == sizeof w->command - 1) {
+            handle_watchdog_command(w);
+        } else {
+            w->command[w->command_size++] = byte;
+        }
+        return true;
+    }
+    w->expect_close = byte == 'V' || (w->expect_close && byte == '\n');
+    return byte != '\n' || armed;
+}
+
+/* Returns true if no other process has the FIFO open for writing. */
+static bool is_closed(struct watchdog *w)
+{
+    char path[64];
+    struct pollfd p = {.fd = w->fd, .events = POLLIN};
+    close(w->writer);
+    bool closed = poll(&p, 1, 0) > 0 && p.revents == POLLHUP;
+    /* The original path may have been replaced. */
+    snprintf(path, sizeof path, "/proc/self/fd/%d", w->fd);
+    w->writer = open(path, O_WRONLY | O_NONBLOCK | O_CLOEXEC);
+    return closed;
+}
+
+/* Reads pings and dates them to the previous poll, because this process may have been suspended
+ * since. */
+static void poll_watchdog(struct run *r)
+{
+    struct watchdog *w = &r->watchdog;
+    uint64_t now_us = retry_now_us();
+    bool armed = r->hold.until_us != UINT64_MAX, was_fed = false;
+    char text[256];
+    for (ssize_t got; w->fd >= 0 && (got = read(w->fd, text, sizeof text)) > 0;) {
+        for (ssize_t i = 0; i < got; i++) {
+            armed = handle_watchdog_byte(w, text[i], armed);
+        }
+        was_fed = true;
+    }
+    if (was_fed) {
+        r->hold.until_us = armed ? w->polled_us + w->timeout_us : UINT64_MAX;
+    }
+    if (w->expect_close && is_closed(w)) {
+        w->expect_close = false;
+        r->hold.until_us = UINT64_MAX;
+    }
+    w->polled_us = now_us;
+}
+
+/* ---- the cluster ---------------------------------------------------------------------------- */
+
+static void warn_no_target(struct bytes confirmed)
+{
+    if (view_count(confirmed) == 0) {
+        fputs(
+            "moonkeeper: cannot forward requests: two nodes that the token lists must confirm the "
+            "members. Start them, or run moonkeeper users refresh if members were removed\n",
+            stderr);
+    } else {
+        fputs("moonkeeper: no node has an HTTP address that other hosts reach; set "
+              "http in their configuration, as in http = \"10.0.0.1:7119\"\n",
+              stderr);
+    }
+}
+
+static enum err refresh_members(struct run *r, uint64_t time_us, struct errmsg *errmsg)
+{
+    struct buffer members = {0};
+    uint64_t now_us = retry_now_us();
+    enum err e = retry_call(r->hold.retry, "members", bytes_of(NULL, 0), now_us + time_us, &members,
+                            NULL, errmsg);
+    if (e == ERR_OK) {
+        struct bytes confirmed = member_check_filter(
+            &r->member_check, r->hold.cli, buffer_bytes(&members), retry_cancel_fd(r->hold.retry));
+        bool no_target = !run_proxy_set_members(r->proxy, confirmed);
+        if (no_target && !r->no_target && supervise_can_log()) {
+            warn_no_target(confirmed);
+        }
+        r->no_target = no_target;
+        r->contacted = true;
+    }
+    r->refresh_at_us = now_us + REFRESH_US;
+    buffer_close(&members);
+    return e;
+}
+
+static void renew(struct supervision *h)
+{
+    struct run *r = (struct run *)h;
+    struct errmsg errmsg = {""};
+    poll_watchdog(r);
+    if (retry_now_us() >= r->refresh_at_us) {
+        refresh_members(r, REFRESH_TIMEOUT_US, &errmsg);
+    }
+    h->next_us = retry_now_us() + (r->watchdog.expect_close ? CLOSED_US : TICK_US);
+}
+
+/* Succeeds even if the cluster is unreachable; the service is expected to retry. */
+static enum err acquire(struct supervision *h, struct errmsg *errmsg)
+{
+    struct run *r = (struct run *)h;
+    enum err e = refresh_members(r, REFRESH_TIMEOUT_US, errmsg);
+    if (e != ERR_OK && !retry_is_transient(e)) {
+        return e;
+    }
+    if (e != ERR_OK && supervise_can_log()) {
+        fprintf(stderr, "moonkeeper: no node is reachable yet (%s); starting the command anyway\n",
+                errmsg->text);
+    }
+    h->until_us = UINT64_MAX;
+    r->watchdog.polled_us = retry_now_us();
+    supervise_setenv(h, "MOONKEEPER_HTTP", r->http);
+    if (r->watchdog.path != NULL) {
+        supervise_setenv(h, "MOONKEEPER_WATCHDOG", r->watchdog.path);
+    }
+    return ERR_OK;
+}
+
+/* ---- lease revocation ------------------------------------------------------------------------ */
+
+/* Revokes one batch of leases. Sets *ended when none remain. */
+static enum err revoke_lease_batch(struct run *r, uint64_t deadline_us, bool *ended,
+                                   struct errmsg *errmsg)
+{
+    struct buffer params = {0}, result = {0};
+    write_array(&params, 3);
+    write_text(&params, "kv");
+    write_text(&params, "lease_revoke");
+    write_map(&params, 1);
+    write_text_field(&params, "group", r->name);
+    enum err e = retry_call(r->hold.retry, "propose", buffer_bytes(&params), deadline_us, &result,
+                            NULL, errmsg);
+    *ended = view_bool(buffer_bytes(&result), "ended");
+    buffer_close(&params);
+    buffer_close(&result);
+    return e;
+}
+
+static void revoke_leases(struct run *r)
+{
+    struct errmsg errmsg = {""};
+    uint64_t deadline_us = retry_now_us() + RELEASE_US;
+    bool ended;
+    enum err e;
+    do {
+        e = revoke_lease_batch(r, deadline_us, &ended, &errmsg);
+    } while (e == ERR_OK && !ended);
+    if (e != ERR_OK && supervise_can_log()) {
+        fprintf(stderr,
+                "moonkeeper: cannot revoke the command's leases, leaving them to expire: %s\n",
+                errmsg.text);
+    }
+}
+
+static void release(struct supervision *h)
+{
+    struct run *r = (struct run *)h;
+    run_proxy_stop(r->proxy);
+    r->proxy = NULL;
+    if (r->contacted) {
+        revoke_leases(r);
+    }
+}
+
+/* ---- cleanup after being killed -------------------------------------------------------------- */
+
+/* If this process is killed, its supervisor re-executes it with this variable set to the run ID, to
+ * revoke the leases. The service does not inherit the variable. */
+#define CLEANUP_ENV "MOONKEEPER_RUN_IS_OVER"
+
+/* Returns the original command line, or NULL if unavailable. */
+static const char *const *read_cmdline(void)
+{
+    static struct buffer text; /* Both statics live until process exit. */
+    static const char **list;
+    size_t count = 0;
+    if (read_file("/proc/self/cmdline", COMMAND_BYTES_MAX, &text, NULL) != ERR_OK) {
+        return NULL;
+    }
+    const char *end = (const char *)text.data + text.size;
+    list = alloc_zeroed(text.size + 1, sizeof *list);
+    for (const char *at = (const char *)text.data; at < end; at += strlen(at) + 1) {
+        list[count++] = at;
+    }
+    return list;
+}
+
+static int run_cleanup(struct run *r, const char *name)
+{
+    snprintf(r->name, sizeof r->name, "%s", name);
+    r->hold.retry = retry_new(r->hold.cli, -1);
+    revoke_leases(r);
+    retry_free(r->hold.retry);
+    return EXIT_OK;
+}
+
+/* ---- subcommand ------------------------------------------------------------------------------ */
+
+/* Returns an allocated copy of argument with a placeholder such as "{http}" expanded. */
+static char *expand_placeholder(const char *argument, const char *name, const char *value)
+{
+    struct buffer out = {0};
+    for (const char *at; (at = strstr(argument, name)) != NULL; argument = at + strlen(name)) {
+        buffer_add(&out, argument, (size_t)(at - argument));
+        buffer_add_bytes(&out, bytes_of_string(value));
+    }
+    buffer_add(&out, argument, strlen(argument) + 1);
+    return (char *)out.data;
+}
+
+/* Expands placeholders in argv. The new strings live until process exit. */
+static int expand_arguments(const struct run *r, char **argv)
+{
+    for (int i = 0; argv[i] != NULL; i++) {
+        if (r->watchdog.path == NULL && strstr(argv[i], "{watchdog}") != NULL) {
+            return cli_usage_error(r->hold.cli, "{watchdog} requires --watchdog");
+        }
+        char *filled = expand_placeholder(argv[i], "{http}", r->http);
+        argv[i] = r->watchdog.path != NULL
+                      ? expand_placeholder(filled, "{watchdog}", r->watchdog.path)
+                      : filled;
+    }
+    return EXIT_OK;
+}
+
+static int prepare_run(struct run *r, const char *http, char **argv)
+{
+    const struct cli *cli = r->hold.cli;
+    struct errmsg errmsg = {""};
+    struct address address;
+    snprintf(r->name, sizeof r->name, "%016" PRIx64, entropy_u64(system_entropy()));
+    if (address_parse(http, 0, &address, &errmsg) != ERR_OK) {
+        return cli_usage_error(cli, "--http: %s", errmsg.text);
+    }
+    if (!address_is_loopback(&address)) {
+        return cli_usage_error(
+            cli, "invalid --http \"%s\": must be a loopback address such as 127.0.0.1:2379", http);
+    }
+    enum err e = run_proxy_start(&address, r->name, &r->proxy, &errmsg);
+    if (e != ERR_OK) {
+        return cli_fail(cli, e, errmsg.text, NULL);
+    }
+    address_text(&address, r->http);
+    setenv(CLEANUP_ENV, r->name, true);
+    r->hold.cleanup_argv = read_cmdline();
+    int exit_code = expand_arguments(r, argv);
+    return exit_code == EXIT_OK ? open_watchdog(cli, &r->watchdog) : exit_code;
+}
+
+int cmd_run(struct cli *cli, int argc, char **argv)
+{
+    const char *http = "127.0.0.1:0", *stop = NULL;
+    struct run r = {.watchdog = {.fd = -1, .writer = -1, .timeout_us = 60000000}};
+    const struct flag flags[] = {
+        {"http", 0, "ADDRESS", "HTTP proxy address for COMMAND (default: a free port on 127.0.0.1)",
+         &http, NULL},
+        {"watchdog", 0, "PATH", "FIFO that emulates a kernel watchdog device for COMMAND",
+         &r.watchdog.path, NULL},
+        {"stop", 0, "TIME", "grace period for remaining child processes (default: 5s)", &stop,
+         NULL},
+    };
+    const struct usage usage = {
+        .synopsis = "run -- COMMAND ...",
+        .description =
+            "Run a service that uses the etcd API (apps: bundled:etcd), such as Patroni. The\n"
+            "service gets a private cluster address, available as {http} in its arguments and\n"
+            "as MOONKEEPER_HTTP. Leases granted through that address are revoked as soon as all\n"
+            "of its processes have exited. Exits with the status of COMMAND.\n\n"
+            "If COMMAND exits on its own and leaves child processes running, it is restarted.\n\n"
+            "The first write to the --watchdog FIFO arms a 60 s timer, and each byte resets it.\n"
+            "If it expires, all processes are killed and the exit code is 7. The line\n"
+            "\"Ctimeout=N\" sets the timeout in seconds. As with a kernel watchdog, writing V\n"
+            "just before closing disarms it.",
+        .flags = flags,
+        .flags_count = sizeof flags / sizeof flags[0],
+        .arguments_min = 1,
+        .arguments_max = 4096,
+    };
+    int exit_code;
+    if (cli_parse(cli, argc, argv, &usage, &exit_code) < 0) {
+        return exit_code;
+    }
+    r.hold = (struct supervision){.cli = cli,
+                                  .loss_message = "watchdog timeout",
+                                  .stop_us = STOP_MS * UINT64_C(1000),
+                                  .is_service = true,
+                                  .acquire = acquire,
+                                  .renew = renew,
+                                  .release = release};
+    if ((exit_code = supervise_parse_duration(cli, "stop", stop, &r.hold.stop_us)) == EXIT_OK &&
+        (exit_code = client_check_endpoints(cli)) == EXIT_OK && getenv(CLEANUP_ENV) != NULL) {
+        return run_cleanup(&r, getenv(CLEANUP_ENV));
+    }
+    if (exit_code == EXIT_OK && (exit_code = prepare_run(&r, http, argv)) == EXIT_OK) {
+        r.hold.wake_fd = r.watchdog.fd;
+        exit_code = supervise_run(&r.hold, argv);
+    }
+    run_proxy_stop(r.proxy);
+    member_check_close(&r.member_check);
+    if (r.watchdog.fd >= 0) {
+        close(r.watchdog.fd);
+        close(r.watchdog.writer);
+    }
+    if (r.watchdog.created) {
+        unlink(r.watchdog.path);
+    }
+    return exit_code;
+}

@@ -1,0 +1,229 @@
+#include "cli/exec/member_check.h"
+
+#include <string.h>
+
+#include "cli/client/client.h"
+#include "cli/client/credentials.h"
+#include "cli/client/retry.h"
+#include "net/rpc/client.h"
+#include "net/stream.h"
+#include "wire/reader.h"
+#include "wire/view.h"
+#include "wire/writer.h"
+
+enum { QUERY_TIMEOUT_US = 500000, ROUND_INTERVAL_US = 10000000 };
+
+/* Returns an empty key for an invitation. */
+static struct bytes key_of(struct bytes member)
+{
+    struct reader r = reader_of(view_get(member, "key"));
+    return read_str(&r, SIZE_MAX);
+}
+
+/* Bounds the work that a hostile list can cause. */
+static uint32_t count_members(struct bytes members)
+{
+    return view_count(members) <= RAFT_MEMBERS_MAX ? view_count(members) : 0;
+}
+
+/* Returns the member with this key, or empty bytes. */
+static struct bytes find_member(const struct buffer *members, struct bytes key)
+{
+    for (uint32_t i = 0; i < view_count(buffer_bytes(members)) && key.size > 0; i++) {
+        struct bytes member = view_at(buffer_bytes(members), i);
+        if (bytes_equal(key_of(member), key)) {
+            return member;
+        }
+    }
+    return (struct bytes){0};
+}
+
+static bool has_confirmed(const struct member_check *check)
+{
+    return view_count(buffer_bytes(&check->confirmed)) > 0;
+}
+
+/* ---- counting witnesses --------------------------------------------------------------------- */
+
+static bool is_confirmed(const struct member_check *check, struct bytes key, uint32_t required)
+{
+    uint32_t votes = 0;
+    for (uint32_t i = 0; i < check->witnesses_count; i++) {
+        votes += find_member(&check->witnesses[i].members, key).size > 0;
+    }
+    return 2 * votes > check->witnesses_count &&
+           (votes >= required || find_member(&check->confirmed, key).size > 0);
+}
+
+/* Chooses the record of a member. Its own is preferred, because others may not know its address. */
+static struct bytes choose_record(const struct member_check *check, struct bytes key)
+{
+    struct bytes chosen = {0};
+    for (uint32_t i = 0; i < check->witnesses_count; i++) {
+        char http[ADDRESS_TEXT_MAX];
+        struct bytes record = find_member(&check->witnesses[i].members, key);
+        if (record.size > 0 && (bytes_is(key, check->witnesses[i].key) ||
+                                *view_text(chosen, "http", http, sizeof http) == 0)) {
+            chosen = record;
+        }
+    }
+    return chosen;
+}
+
+static void update_confirmed(struct member_check *check, uint32_t required)
+{
+    struct buffer records = {0};
+    uint32_t count = 0;
+    for (uint32_t w = 0; w < check->witnesses_count; w++) {
+        struct bytes members = buffer_bytes(&check->witnesses[w].members);
+        for (uint32_t i = 0; i < view_count(members); i++) {
+            struct bytes record = view_at(members, i), key = key_of(record);
+            if (choose_record(check, key).data == record.data &&
+                is_confirmed(check, key, required)) {
+                write_raw(&records, record);
+                count++;
+            }
+        }
+    }
+    buffer_clear(&check->confirmed);
+    write_array(&check->confirmed, count);
+    buffer_add_bytes(&check->confirmed, buffer_bytes(&records));
+    buffer_close(&records);
+}
+
+/* ---- querying witnesses --------------------------------------------------------------------- */
+
+/* Counts each key once, however many addresses it answers at. */
+static void add_witness(struct member_check *check, const struct tls_stream *session,
+                        struct bytes members)
+{
+    uint8_t hash[TLS_HASH_BYTES];
+    if (session == NULL || !tls_stream_key(session, hash) || count_members(members) == 0 ||
+        check->witnesses_count == MEMBER_CHECK_WITNESSES_MAX) {
+        return;
+    }
+    struct member_witness *witness = &check->witnesses[check->witnesses_count];
+    tls_hash_text(hash, witness->key);
+    for (uint32_t i = 0; i < check->witnesses_count; i++) {
+        if (strcmp(check->witnesses[i].key, witness->key) == 0) {
+            return;
+        }
+    }
+    buffer_clear(&witness->members);
+    buffer_add_bytes(&witness->members, members);
+    check->witnesses_count++;
+}
+
+static enum err query_next_endpoint(struct member_check *check, const struct cli *cli,
+                                    int cancel_fd)
+{
+    char endpoint[ADDRESS_TEXT_MAX];
+    const char *list = buffer_text(&check->pending), *rest = list;
+    client_next_endpoint(&rest, endpoint);
+    buffer_consume(&check->pending, (size_t)(rest - list));
+
+    struct rpc_client *client = NULL;
+    struct rpc_outcome outcome;
+    struct errmsg errmsg = {""};
+    enum err e = client_open(cli, endpoint, QUERY_TIMEOUT_US, cancel_fd, &client, &errmsg);
+    if (e == ERR_OK) {
+        e = rpc_client_call(client, "members", (struct bytes){0}, QUERY_TIMEOUT_US, &outcome,
+                            &errmsg);
+    }
+    if (e == ERR_OK) {
+        add_witness(check, rpc_client_stream(client)->tls, outcome.result);
+    }
+    rpc_client_close(client);
+    return e;
+}
+
+/* Rejects socket paths, because a login without TLS reveals the token. */
+static void add_endpoint(struct member_check *check, const char *endpoint)
+{
+    char listed[ADDRESS_TEXT_MAX];
+    for (const char *rest = buffer_text(&check->pending); client_next_endpoint(&rest, listed);) {
+        if (strcmp(listed, endpoint) == 0) {
+            return;
+        }
+    }
+    if (*endpoint != 0 && strpbrk(endpoint, "/,") == NULL) {
+        buffer_add_format(&check->pending, "%s,", endpoint);
+    }
+}
+
+/* Returns true if the list has changed. Ignores invitations, whose remaining time always does. */
+static bool update_claimed(struct member_check *check, struct bytes members)
+{
+    struct buffer claimed = {0};
+    for (uint32_t i = 0; i < count_members(members); i++) {
+        if (key_of(view_at(members, i)).size > 0) {
+            write_raw(&claimed, view_at(members, i));
+        }
+    }
+    bool changed = !bytes_equal(buffer_bytes(&claimed), buffer_bytes(&check->claimed));
+    buffer_close(&check->claimed);
+    check->claimed = claimed;
+    return changed;
+}
+
+static void start_round(struct member_check *check, const struct cli *cli, struct bytes members)
+{
+    char endpoint[ADDRESS_TEXT_MAX];
+    for (const char *rest = credentials_endpoints(cli); client_next_endpoint(&rest, endpoint);) {
+        add_endpoint(check, endpoint);
+    }
+    for (uint32_t i = 0; i < count_members(members); i++) {
+        add_endpoint(check, view_text(view_at(members, i), "client", endpoint, sizeof endpoint));
+    }
+    check->witnesses_count = 0;
+    check->next_round_us = retry_now_us() + ROUND_INTERVAL_US;
+}
+
+static void continue_round(struct member_check *check, const struct cli *cli, int cancel_fd)
+{
+    struct tls_hashes keys = {{0}};
+    struct cli witness_cli = *cli;
+    witness_cli.trusted = &keys;
+    buffer_add_bytes(&keys.all, buffer_bytes(&cli->trusted->all));
+    struct bytes confirmed = buffer_bytes(&check->confirmed);
+    for (uint32_t i = 0; i < view_count(confirmed); i++) {
+        char key[TLS_HASH_TEXT_MAX];
+        (void)tls_hashes_add(&keys, view_text(view_at(confirmed, i), "key", key, sizeof key), NULL);
+    }
+    uint32_t required =
+        cli->trusted->all.size > TLS_HASH_BYTES || view_count(confirmed) > 1 ? 2 : 1;
+    uint64_t yield_us = retry_now_us() + QUERY_TIMEOUT_US;
+    bool yield = false;
+    while (check->pending.size > 0 && !yield) {
+        enum err e = query_next_endpoint(check, &witness_cli, cancel_fd);
+        if (check->witnesses_count > 0 && (check->pending.size == 0 || !has_confirmed(check))) {
+            update_confirmed(check, required);
+        }
+        yield = e == ERR_CANCELED || (has_confirmed(check) && retry_now_us() >= yield_us);
+    }
+    tls_hashes_close(&keys);
+}
+
+struct bytes member_check_filter(struct member_check *check, const struct cli *cli,
+                                 struct bytes members, int cancel_fd)
+{
+    if (cli->trusted == NULL) {
+        return members;
+    }
+    if (check->pending.size == 0 && (update_claimed(check, members) || !has_confirmed(check) ||
+                                     retry_now_us() >= check->next_round_us)) {
+        start_round(check, cli, members);
+    }
+    continue_round(check, cli, cancel_fd);
+    return buffer_bytes(&check->confirmed);
+}
+
+void member_check_close(struct member_check *check)
+{
+    buffer_close(&check->claimed);
+    buffer_close(&check->confirmed);
+    buffer_close(&check->pending);
+    for (uint32_t i = 0; i < MEMBER_CHECK_WITNESSES_MAX; i++) {
+        buffer_close(&check->witnesses[i].members);
+    }
+}

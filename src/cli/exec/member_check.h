@@ -1,0 +1,39 @@
+/* Decides which members may receive the bearer token that the proxy of `moonkeeper run` forwards.
+ *
+ * A removed member whose key is still pinned could obtain that token by listing itself. The check
+ * therefore collects the member lists of witnesses: nodes with a pinned or confirmed key. A member is
+ * confirmed while more than half of the responding witnesses list it. Its first confirmation takes
+ * two witnesses, unless only one key is trusted. Without pinned keys there is nothing to check. */
+#ifndef MK_CLI_EXEC_MEMBER_CHECK_H
+#define MK_CLI_EXEC_MEMBER_CHECK_H
+
+#include "base/bytes.h"
+#include "cli/cli.h"
+#include "net/tls/key.h"
+#include "raft/raft.h"
+
+enum { MEMBER_CHECK_WITNESSES_MAX = 2 * RAFT_MEMBERS_MAX };
+
+struct member_witness {
+    char key[TLS_HASH_TEXT_MAX];
+    struct buffer members;
+};
+
+/* Zero-initialize before use. A round queries every endpoint once and can span several calls. */
+struct member_check {
+    struct buffer claimed;   /* Member list that started the latest round. */
+    struct buffer confirmed; /* Encoded like a result of the `members` method. */
+    struct buffer pending;   /* Endpoints left in this round, each followed by a comma. */
+    struct member_witness witnesses[MEMBER_CHECK_WITNESSES_MAX];
+    uint32_t witnesses_count;
+    uint64_t next_round_us;
+};
+
+/* Returns the confirmed members, valid until the next call. members is one node's unverified list.
+ * Starts a round periodically and when that list changes. Returns as soon as cancel_fd is readable,
+ * and otherwise after one unresponsive endpoint, provided that a member is confirmed. */
+struct bytes member_check_filter(struct member_check *check, const struct cli *cli,
+                                 struct bytes members, int cancel_fd);
+void member_check_close(struct member_check *check);
+
+#endif

@@ -1,0 +1,425 @@
+#include "cli/exec/supervise.h"
+
+#include <errno.h>
+#include <inttypes.h>
+#include <poll.h>
+#include <signal.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/epoll.h>
+#include <sys/eventfd.h>
+#include <sys/pidfd.h>
+#include <sys/stat.h>
+#include <sys/wait.h>
+#include <unistd.h>
+
+#include "base/assert.h"
+#include "base/min.h"
+#include "os/process/supervisor.h"
+
+enum { GRACEFUL_STOP_MIN_US = 500000, ORPHAN_POLL_MS = 100 };
+enum { SIGNALED = 128, CODE_NOT_FOUND = 127, CODE_NOT_EXECUTABLE = 126 }; /* shell conventions */
+
+/* ---- signals -------------------------------------------------------------------------------- */
+
+/* The handler forwards signals directly, so blocking calls do not delay them. Terminal signals
+ * already reach a child in the same process group. */
+static struct supervisor *supervised;
+static volatile sig_atomic_t is_detached; /* the child receives no terminal signals */
+static volatile sig_atomic_t exit_signal; /* signal that requested termination */
+static int signal_fd = -1;                /* eventfd, readable after a termination signal */
+
+static const int forwarded_signals[] = {SIGINT, SIGTERM, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2};
+
+static void on_signal(int number, siginfo_t *info, void *context)
+{
+    (void)context;
+    int saved = errno;
+    if (supervised != NULL) {
+        if (info->si_code != SI_KERNEL || is_detached) {
+            supervisor_signal(supervised, number);
+        }
+    } else if (number != SIGUSR1 && number != SIGUSR2) {
+        uint64_t one = 1;
+        exit_signal = number;
+        ssize_t written = write(signal_fd, &one, sizeof one);
+        (void)written; /* On failure the eventfd is already readable. */
+    }
+    errno = saved;
+}
+
+static void install_signal_handlers(void)
+{
+    struct sigaction action = {.sa_sigaction = on_signal, .sa_flags = SA_SIGINFO | SA_RESTART};
+    for (size_t i = 0; i < sizeof forwarded_signals / sizeof forwarded_signals[0]; i++) {
+        struct sigaction before;
+        if (sigaction(forwarded_signals[i], NULL, &before) == 0 && before.sa_handler != SIG_IGN) {
+            sigaction(forwarded_signals[i], &action, NULL);
+        }
+    }
+}
+
+static void watch_fd(int epoll_fd, int fd)
+{
+    struct epoll_event event = {.events = EPOLLIN};
+    /* EPERM means a regular file, which is always readable. */
+    epoll_ctl(epoll_fd, EPOLL_CTL_ADD, fd, &event);
+}
+
+/* ---- messages ------------------------------------------------------------------------------- */
+
+bool supervise_can_log(void)
+{
+    struct pollfd p = {.fd = STDERR_FILENO, .events = POLLOUT};
+    return poll(&p, 1, 0) > 0 && p.revents == POLLOUT;
+}
+
+static void fail(const struct supervision *h, enum err e, const char *errmsg)
+{
+    if (supervise_can_log()) {
+        cli_fail(h->cli, e, errmsg, NULL);
+    }
+}
+
+/* ---- flags ---------------------------------------------------------------------------------- */
+
+int supervise_parse_duration(const struct cli *cli, const char *flag, const char *text,
+                             uint64_t *out_us)
+{
+    uint64_t ms;
+    if (text == NULL) {
+        return EXIT_OK;
+    }
+    if (!cli_parse_duration(text, &ms)) {
+        return cli_usage_error(
+            cli, "invalid --%s \"%s\": must be a duration such as 500ms, 10s or 1m", flag, text);
+    }
+    *out_us = ms * 1000;
+    return EXIT_OK;
+}
+
+/* ---- environment ---------------------------------------------------------------------------- */
+
+void supervise_setenv(struct supervision *h, const char *name, const char *value)
+{
+    enum { MAX = sizeof h->environment / sizeof h->environment[0] };
+    ASSERT(h->environment_count < MAX);
+    snprintf(h->environment[h->environment_count++], sizeof h->environment[0], "%s=%s", name,
+             value);
+}
+
+void supervise_setenv_u64(struct supervision *h, const char *name, uint64_t value)
+{
+    char text[24];
+    snprintf(text, sizeof text, "%" PRIu64, value);
+    supervise_setenv(h, name, text);
+}
+
+/* ---- running a command ----------------------------------------------------------------------- */
+
+struct run {
+    struct supervision *hold;
+    struct supervisor *supervisor;
+    struct supervisor_event end; /* FAILED or ENDED */
+    uint64_t stop_at_us;         /* time to send SIGTERM unless the lease is renewed */
+    uint64_t stop_by_us;         /* time to send SIGKILL once stopping */
+    bool stopping;
+};
+
+/* Reserves the last part of the lease for graceful shutdown. Leadership leases are too short for
+ * this. */
+static void schedule_stop(struct run *r)
+{
+    const struct supervision *h = r->hold;
+    uint64_t now_us = retry_now_us();
+    uint64_t held_us = h->until_us > now_us ? h->until_us - now_us : 0;
+    r->stop_at_us = h->until_us;
+    if (held_us >= GRACEFUL_STOP_MIN_US && !h->is_service) {
+        r->stop_at_us -= min_u64(h->stop_us, held_us / 3);
+    }
+}
+
+static void renew(struct run *r)
+{
+    uint64_t before_us = r->hold->until_us;
+    r->hold->renew(r->hold);
+    if (r->hold->until_us != before_us) {
+        schedule_stop(r);
+    }
+}
+
+static void stop(struct run *r)
+{
+    r->stopping = true;
+    r->stop_by_us = retry_now_us() + r->hold->stop_us;
+    supervisor_signal(r->supervisor, SIGTERM);
+}
+
+/* Forwards a signal that arrived before the child started. */
+static void forward_early_signal(struct run *r)
+{
+    uint64_t count;
+    if (exit_signal != 0 && read(signal_fd, &count, sizeof count) > 0) {
+        supervisor_signal(r->supervisor, exit_signal);
+    }
+}
+
+/* Returns true once the child and all its descendants have exited. */
+static bool has_exited(struct run *r)
+{
+    while (supervisor_read(r->supervisor, &r->end)) {
+        if (r->end.pid != 0 && r->end.kind != SUPERVISOR_STARTED && supervise_can_log()) {
+            fprintf(
+                stderr, "moonkeeper: descendant process %d (%s) %s\n", (int)r->end.pid, r->end.name,
+                r->end.errnum == EPERM ? "cannot be killed by this user; waiting for it to exit"
+                                       : "is still running after SIGKILL; waiting for it to exit");
+        }
+        if (r->end.kind == SUPERVISOR_FAILED || r->end.kind == SUPERVISOR_EXITED) {
+            return true;
+        }
+    }
+    return false;
+}
+
+static bool is_wake_fd_ready(const struct supervision *h)
+{
+    struct pollfd p = {.fd = h->wake_fd, .events = POLLIN};
+    return poll(&p, 1, 0) > 0;
+}
+
+static void monitor_child(struct run *r)
+{
+    struct supervision *h = r->hold;
+    schedule_stop(r);
+    while (!has_exited(r)) {
+        bool renewing = h->state == SUPERVISE_ENDING || !r->stopping;
+        forward_early_signal(r);
+        if (renewing && (retry_now_us() >= h->next_us || is_wake_fd_ready(h))) {
+            renew(r);
+        }
+        if (!r->stopping && (h->state != SUPERVISE_HELD || retry_now_us() >= r->stop_at_us)) {
+            stop(r);
+        }
+        supervisor_set_deadline(r->supervisor, min_u64(h->until_us, r->stop_by_us));
+        retry_sleep(h->retry, !renewing     ? UINT64_MAX
+                              : r->stopping ? h->next_us
+                                            : min_u64(h->next_us, r->stop_at_us));
+    }
+}
+
+/* Keeps renewing while unkillable orphans of a killed supervisor remain, since they may still rely
+ * on the lease. */
+static void wait_for_orphans(struct run *r, const struct supervisors *all, int epoll_fd)
+{
+    struct supervision *h = r->hold;
+    epoll_ctl(epoll_fd, EPOLL_CTL_DEL, supervisor_fd(r->supervisor), NULL);
+    while (supervisor_kill_orphans(all)) {
+        if (!r->stopping && retry_now_us() >= h->next_us) {
+            h->renew(h);
+        }
+        poll(NULL, 0, ORPHAN_POLL_MS);
+    }
+}
+
+static int exit_code_of(const struct run *r, const char *program)
+{
+    const struct supervision *h = r->hold;
+    const struct supervisor_event *end = &r->end;
+    if (r->stopping || end->expired || end->errnum == ETIME) {
+        char lost[400];
+        snprintf(lost, sizeof lost, "%s; %s was terminated", h->loss_message, program);
+        fail(h, ERR_FENCED, lost);
+        return EXIT_LOST;
+    }
+    if (end->kind == SUPERVISOR_FAILED) {
+        struct errmsg errmsg = {""};
+        supervisor_failure(end, program, NULL, &errmsg);
+        fail(h, ERR_NOT_FOUND, errmsg.text);
+        return end->errnum == ENOENT ? CODE_NOT_FOUND : CODE_NOT_EXECUTABLE;
+    }
+    return WIFSIGNALED(end->status) ? SIGNALED + WTERMSIG(end->status) : WEXITSTATUS(end->status);
+}
+
+static const char *const connection_vars[] = {
+    "MOONKEEPER_ENDPOINTS=", "MOONKEEPER_KEYS=", "MOONKEEPER_TOKEN=", "MOONKEEPER_TOKEN_FILE=",
+    "MOONKEEPER_DATA_DIR="};
+enum { CONNECTION_VARS_COUNT = sizeof connection_vars / sizeof *connection_vars };
+
+static bool is_connection_var(const char *variable)
+{
+    size_t i = 0;
+    while (i < CONNECTION_VARS_COUNT &&
+           strncmp(variable, connection_vars[i], strlen(connection_vars[i])) != 0) {
+        i++;
+    }
+    return i < CONNECTION_VARS_COUNT;
+}
+
+static enum err run_once(struct run *r, char *const *argv, int epoll_fd, struct errmsg *errmsg)
+{
+    struct supervision *h = r->hold;
+    enum { MAX = sizeof h->environment / sizeof h->environment[0] };
+    const char *environment[CONNECTION_VARS_COUNT + MAX + 1] = {NULL};
+    unsigned count = 0;
+    /* Pass on the connection settings for nested moonkeeper commands. Services use the proxy
+     * instead. */
+    for (size_t i = 0; environ[i] != NULL && !h->is_service && count < CONNECTION_VARS_COUNT; i++) {
+        if (is_connection_var(environ[i])) {
+            environment[count++] = environ[i];
+        }
+    }
+    for (unsigned i = 0; i < h->environment_count; i++) {
+        environment[count++] = h->environment[i];
+    }
+    const struct supervisor_spec spec = {.argv = (const char *const *)argv,
+                                         .environment = environment,
+                                         .deadline_us = h->until_us,
+                                         .stop_us = h->stop_us,
+                                         .stop_signal = SIGTERM,
+                                         .detached = h->is_service,
+                                         .restart = h->is_service,
+                                         .cleanup_argv = h->cleanup_argv,
+                                         .lock_fd = -1};
+    static struct supervisors all = LIST_HEAD_INITIALIZER(all);
+    supervisor_free(h->ended);
+    h->ended = NULL;
+    enum err e = supervisor_start(&all, &spec, &supervised, errmsg);
+    if (e == ERR_OK) {
+        r->supervisor = supervised;
+        watch_fd(epoll_fd, supervisor_fd(r->supervisor));
+        monitor_child(r);
+        if (r->end.pid != 0) {
+            wait_for_orphans(r, &all, epoll_fd);
+        }
+        supervised = NULL;
+        h->ended = r->supervisor;
+    }
+    return e;
+}
+
+static int run_program(struct supervision *h, char *const *argv, int epoll_fd)
+{
+    struct run r;
+    struct errmsg errmsg = {""};
+    do { /* Retry if startup missed the initial deadline but the lease is still valid. */
+        r = (struct run){.hold = h, .stop_by_us = UINT64_MAX};
+        enum err e = run_once(&r, argv, epoll_fd, &errmsg);
+        if (e != ERR_OK) {
+            return cli_fail(h->cli, e, errmsg.text, NULL);
+        }
+    } while (r.end.errnum == ETIME && !r.stopping && retry_now_us() < h->until_us);
+    return exit_code_of(&r, argv[0]);
+}
+
+/* ---- holding without a command --------------------------------------------------------------- */
+
+static void print_token(const struct supervision *h)
+{
+    printf(h->cli->output == OUTPUT_JSON ? "{\"token\": %" PRIu64 "}\n" : "%" PRIu64 "\n",
+           h->token);
+    fflush(stdout);
+}
+
+/* Descriptor that bounds the lease's lifetime: stdin, the parent's pidfd, or -1 for signals
+ * only. */
+struct lifetime {
+    int fd;
+    bool is_stdin;
+};
+
+/* Discards pending input and checks for EOF. In a background job, terminal reads fail without
+ * consuming input because SIGTTIN is ignored. */
+static bool is_stdin_at_eof(void)
+{
+    struct pollfd p = {.fd = STDIN_FILENO, .events = POLLIN};
+    char text[4096];
+    ssize_t got = 1;
+    while (got > 0 && poll(&p, 1, 0) > 0) {
+        got = read(STDIN_FILENO, text, sizeof text);
+    }
+    return got == 0;
+}
+
+/* Chooses stdin unless it is already at EOF, as in background jobs, services and cron. Must run
+ * before waiting for the lock, since the caller may close stdin during the wait to cancel. */
+static struct lifetime open_lifetime_fd(void)
+{
+    signal(SIGTTIN, SIG_IGN);
+    struct stat file;
+    bool use_stdin =
+        fstat(STDIN_FILENO, &file) == 0 && !S_ISREG(file.st_mode) && !is_stdin_at_eof();
+    return use_stdin ? (struct lifetime){.fd = STDIN_FILENO, .is_stdin = true}
+                     : (struct lifetime){.fd = pidfd_open(getppid(), 0)};
+}
+
+static bool is_lifetime_over(const struct lifetime *l)
+{
+    struct pollfd p = {.fd = l->fd, .events = POLLIN};
+    return l->is_stdin ? is_stdin_at_eof() : l->fd >= 0 && poll(&p, 1, 0) > 0;
+}
+
+/* Uses edge triggering so that input left for other readers does not cause a busy loop. */
+static void watch_lifetime_fd(int epoll_fd, const struct lifetime *l)
+{
+    struct epoll_event event = {.events = EPOLLIN | EPOLLET};
+    epoll_ctl(epoll_fd, EPOLL_CTL_ADD, l->fd, &event);
+}
+
+static int hold_without_command(struct supervision *h, const struct lifetime *lifetime,
+                                int epoll_fd)
+{
+    print_token(h);
+    watch_lifetime_fd(epoll_fd, lifetime);
+    while (exit_signal == 0 && !is_lifetime_over(lifetime)) {
+        if (retry_now_us() >= h->next_us) {
+            h->renew(h);
+        }
+        if (h->state != SUPERVISE_HELD || retry_now_us() >= h->until_us) {
+            fail(h, ERR_FENCED, h->loss_message);
+            return EXIT_LOST;
+        }
+        retry_sleep(h->retry, min_u64(h->next_us, h->until_us));
+    }
+    return EXIT_OK;
+}
+
+/* ---- entry point ----------------------------------------------------------------------------- */
+
+static int acquire_and_run(struct supervision *h, char *const *argv, int epoll_fd)
+{
+    struct errmsg errmsg = {""};
+    struct lifetime lifetime = argv == NULL ? open_lifetime_fd() : (struct lifetime){.fd = -1};
+    enum err e = h->acquire(h, &errmsg);
+    int exit_code;
+    if (exit_signal != 0) {
+        exit_code = SIGNALED + exit_signal;
+    } else if (e != ERR_OK) {
+        exit_code = cli_fail(h->cli, e, errmsg.text, NULL);
+    } else {
+        exit_code = argv != NULL ? run_program(h, argv, epoll_fd)
+                                 : hold_without_command(h, &lifetime, epoll_fd);
+    }
+    retry_disable_cancel(h->retry);
+    h->release(h);
+    supervisor_free(h->ended);
+    return exit_code;
+}
+
+int supervise_run(struct supervision *h, char *const *argv)
+{
+    int epoll_fd = epoll_create1(EPOLL_CLOEXEC);
+    signal_fd = eventfd(0, EFD_CLOEXEC | EFD_NONBLOCK);
+    if (epoll_fd < 0 || signal_fd < 0) {
+        return cli_fail(h->cli, ERR_IO, strerror(errno), NULL);
+    }
+    watch_fd(epoll_fd, signal_fd);
+    watch_fd(epoll_fd, h->wake_fd);
+    is_detached = h->is_service;
+    install_signal_handlers();
+    h->retry = retry_new(h->cli, epoll_fd);
+    int exit_code = acquire_and_run(h, argv, epoll_fd);
+    retry_free(h->retry);
+    close(epoll_fd);
+    return exit_code;
+}

@@ -1,0 +1,74 @@
+/* Runs a command only while a lease is valid. The lease is a lock (`moonkeeper lock`), leadership
+ * (`lead`) or a watchdog timer (`run`).
+ *
+ * Renewals extend the deadline. The supervisor (os/process/supervisor.h) kills the command at the deadline
+ * even if this process fails; time permitting, the command gets SIGTERM first. Signals are
+ * forwarded to the command. */
+#ifndef MK_CLI_EXEC_SUPERVISE_H
+#define MK_CLI_EXEC_SUPERVISE_H
+
+#include <stdbool.h>
+#include <stdint.h>
+
+#include "cli/cli.h"
+#include "cli/client/retry.h"
+
+struct supervisor;
+
+enum supervise_state {
+    SUPERVISE_HELD,
+    SUPERVISE_ENDING, /* still valid but about to be released; stop the command */
+    SUPERVISE_LOST,
+};
+
+/* Times are µs of CLOCK_BOOTTIME. */
+struct supervision {
+    const struct cli *cli;
+    const char *loss_message; /* message such as "lost the lock backup" */
+    uint64_t stop_us;         /* delay between SIGTERM and SIGKILL */
+    /* Service mode: the command runs in its own process group, is restarted if it leaves children
+     * behind (os/process/supervisor.h), and gets no SIGTERM before the deadline. */
+    bool is_service;
+    int wake_fd; /* triggers a renewal when readable; -1: none */
+    /* Cleanup command that the supervisor runs after the child exits if this process was killed.
+     * May be NULL. */
+    const char *const *cleanup_argv;
+    void *ctx;
+    /* Blocks until the lease is acquired and sets the child's environment. The caller reports
+     * errors. */
+    enum err (*acquire)(struct supervision *h, struct errmsg *errmsg);
+    /* Renews the lease. Returns early if canceled. */
+    void (*renew)(struct supervision *h);
+    /* Releases the lease, even if only partially acquired. Called after all children have
+     * exited. */
+    void (*release)(struct supervision *h);
+
+    struct retry *retry;
+    struct supervisor *ended; /* finished supervisor, kept until release; may be NULL */
+    /* Set by acquire and renew. */
+    enum supervise_state state;
+    uint64_t token;
+    uint64_t until_us; /* guaranteed validity of the lease */
+    uint64_t next_us;  /* next renewal time */
+    char environment[4][300];
+    unsigned environment_count;
+};
+
+/* Acquires the lease, runs argv and releases the lease. If argv is NULL, holds the lease until a
+ * signal or EOF on stdin; if stdin is closed or already at EOF, until the parent exits. Returns the
+ * command's exit status, 128 + signal, EXIT_LOST, or an error exit code. */
+int supervise_run(struct supervision *h, char *const *argv);
+
+/* Parses a duration flag into microseconds; does nothing if text is NULL. Reports invalid input and
+ * returns EXIT_USAGE. */
+int supervise_parse_duration(const struct cli *cli, const char *flag, const char *text,
+                             uint64_t *out_us);
+
+/* Returns true if writing to stderr will neither block renewals nor raise SIGPIPE. */
+bool supervise_can_log(void);
+
+/* Adds a variable to the child's environment. Called from acquire. */
+void supervise_setenv(struct supervision *h, const char *name, const char *value);
+void supervise_setenv_u64(struct supervision *h, const char *name, uint64_t value);
+
+#endif
