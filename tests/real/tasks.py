@@ -92,7 +92,7 @@ class Tasks(unittest.TestCase):
         nap = self.submit("nap")
         done = self.tasks("retry", nap)
         self.assertEqual(done.returncode, 6)
-        self.assertRegex(done.stderr, f"the task {nap} is (queued|assigned|running) already")
+        self.assertRegex(done.stderr, f"task {nap} is already (queued|assigned|running)")
 
     def show(self, task):
         done = self.tasks("show", task, "-o", "json")
