@@ -1,22 +1,29 @@
 #!/usr/bin/env python3
-"""Fills the generated parts of the references: reference.py BINARY [--check]
+"""Regenerates the API references: reference.py BINARY [--check]
 
-They stand between "<!-- KIND: NAME -->" and "<!-- end -->". KIND "functions": what a section of
-lua/moonkeeper/meta/moonkeeper.lua declares. KIND "topic": what `moonkeeper help NAME` lists. KIND "metrics": those of a
-source file. KIND "commands": those of a shipped state machine. With --check nothing is written; it fails if something would change."""
+Generated text is enclosed in "<!-- KIND: NAME -->" and "<!-- end -->". KIND selects the source:
+
+    functions   a section of lua/moonkeeper/meta/moonkeeper.lua
+    topic       the output of `moonkeeper help NAME`
+    metrics     the metrics declared in a C file
+    commands    the commands and queries of a built-in state machine
+
+With --check, fails if a page is out of date instead of rewriting it."""
 import json
 import os
 import re
 import subprocess
 import sys
+import textwrap
 
+WIDTH = 100
 ROOT = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..")
 PAGES = [os.path.join("lua", "REFERENCE.md"), os.path.join("conf", "REFERENCE.md")]
 DECLARATIONS = os.path.join(ROOT, "lua", "moonkeeper", "meta", "moonkeeper.lua")
 
 
 def take_type(text):
-    """A type as the language server writes it, and what follows: `fun(a: string): integer? words`."""
+    """Splits an annotation into its leading type and the remaining text."""
     depth, quoted = 0, False
     for i, c in enumerate(text):
         quoted ^= c == '"'
@@ -28,7 +35,7 @@ def take_type(text):
 
 
 def sentence(words):
-    """One line for a table or a list."""
+    """Joins comment lines into a capitalized sentence."""
     text = " ".join(words).strip()
     is_name = re.match(r"\w+:", text)
     return (text if is_name else text[:1].upper() + text[1:]) + ("" if not text or text[-1] in ".:?" else ".")
@@ -38,16 +45,25 @@ def code(text):
     return f"`{text}`"
 
 
-def cell(text):
-    return text.replace("|", "\\|")
+def wrap(text, indent=""):
+    """Wraps text without splitting code spans or starting a line with Markdown block syntax."""
+    text = re.sub(r"`[^`]*`| (?=[-+*>#] |\d+[.)] )", lambda m: m[0].replace(" ", "\0"), text)
+    return textwrap.fill(text, WIDTH, subsequent_indent=indent, break_long_words=False,
+                         break_on_hyphens=False).replace("\0", " ")
+
+
+def item(name, detail, description):
+    """Formats a list item. Unlike table rows, list items can be wrapped."""
+    text = f"- {code(name)}" + (f" ({detail})" if detail else "")
+    return wrap(text + (f": {sentence([description])}" if description else ""), "  ")
 
 
 class Declaration:
-    """The comment above a declaration, taken apart."""
+    """The parsed comment and annotations of a Lua declaration."""
 
     def __init__(self, lines):
         self.words, self.params, self.returns, self.fields = [], {}, [], []
-        self.name, self.waits = None, False
+        self.name, self.is_async = None, False
         for line in lines:
             annotation = re.match(r"---@(\w+)\s*(.*)", line)
             if not annotation:
@@ -55,7 +71,7 @@ class Declaration:
                 continue
             kind, rest = annotation.groups()
             if kind == "async":
-                self.waits = True
+                self.is_async = True
             elif kind == "class" or kind == "alias":
                 self.name = rest.split(":")[0].split()[0]
                 self.parent = rest.split(": ")[1] if ": " in rest else None
@@ -69,7 +85,7 @@ class Declaration:
                 self.returns.append(rest)
 
     def function(self, signature):
-        """A line of a list."""
+        """Formats a function as a list item."""
         name, arguments = re.match(r"function ([\w.:]+)\((.*)\) end", signature).groups()
         if ":" in name:
             owner, method = name.split(":")
@@ -77,14 +93,15 @@ class Declaration:
         given = [a + "?" * self.params.get(a, ("", ""))[0].endswith("?") for a in arguments.split(", ") if a]
         returned = ", ".join(self.returned(r) for r in self.returns)
         text = f"- **`{name}({', '.join(given)})`**" + (f" → {code(returned)}" if returned else "")
-        text += " *waits*" if self.waits else ""
+        text += " *async*" if self.is_async else ""
         notes = [f"`{p}`: {words}" for p, (_, words) in self.params.items() if words]
         meaning = [sentence(self.words)] if self.words else []
-        return " ".join([text + "<br>" if meaning or notes else text, *meaning, *map(lambda n: sentence([n]), notes)])
+        description = " ".join(meaning + [sentence([note]) for note in notes])
+        return f"{text}<br>\n{wrap('  ' + description, '  ')}" if description else text
 
     @staticmethod
     def returned(rest):
-        """The names of what a function returns, or the types where there are none: `T? name, mk.Error? err`."""
+        """Returns the names in a @return annotation, or the types of unnamed values."""
         names = []
         while rest:
             type_, rest = take_type(rest)
@@ -94,15 +111,16 @@ class Declaration:
             rest = after.strip() if comma and " " not in name.strip() else ""
         return ", ".join(names)
 
-    def table(self):
-        rows = [f"| {code(n)} | {code(cell(t))} | {cell(sentence([w])) if w else ''} |" for n, t, w in self.fields]
-        of = f", and all of `{self.parent}`" if self.parent else ""
-        about = ". " + sentence(self.words) if self.words else ""
-        return "\n".join([f"**`{self.name}`**{of}{about}", "", "| field | type | |", "|---|---|---|", *rows])
+    def field_list(self):
+        """Formats a class and its fields."""
+        rows = [item(name, code(type_), words) for name, type_, words in self.fields]
+        parent = f" (extends `{self.parent}`)" if self.parent else ""
+        description = ". " + sentence(self.words) if self.words else ""
+        return "\n".join([wrap(f"**`{self.name}`**{parent}{description}"), "", *rows])
 
 
 def sections():
-    """What each section of the declarations has: its functions, and its classes with fields."""
+    """Returns the formatted functions and classes of each section, keyed by title."""
     found, comment, functions, classes = {}, [], [], []
     with open(DECLARATIONS) as f:
         for line in f.read().splitlines():
@@ -117,47 +135,43 @@ def sections():
                 if line.startswith("function "):
                     functions.append(declaration.function(line))
                 if declaration.fields:
-                    classes.append(declaration.table())
+                    classes.append(declaration.field_list())
                 comment = []
     return found
 
 
 def topic(binary, name):
     rows = json.loads(subprocess.run([binary, "help", name, "-o", "json"], check=True, stdout=subprocess.PIPE).stdout)
-    detailed = any(detail for _, detail, _ in rows)
-    lines = ["| | | |", "|---|---|---|"] if detailed else ["| | |", "|---|---|"]
-    for name, detail, meaning in rows:
-        middle = [cell(detail)] if detailed else []
-        lines.append("| " + " | ".join([code(name), *middle, cell(sentence([meaning]))]) + " |")
-    return "\n".join(lines)
+    return "\n".join(item(*row) for row in rows)
 
 
 def metrics(path):
-    """gauge(m, "name", "help", ...), counter(...), metrics_family(m, "name", KIND, "help"), per_hook(...)"""
+    """Extracts metrics from calls such as gauge(m, "name", "help", ...)."""
     with open(os.path.join(ROOT, path)) as f:
         source = re.sub(r'"\s+"', "", f.read())
-    lines = ["| | |", "|---|---|"]
+    lines = []
     for name, words in re.findall(r'\(m, (?:hooks, |apps, )?"(\w+)",[^"(]*"([^"]+)"', source):
-        lines.append(f"| {code('moonkeeper_' + name)} | {cell(sentence([words]))} |")
+        lines.append(item("moonkeeper_" + name, "", words))
     return "\n".join(lines)
 
 
 def commands(name):
-    """What a shipped machine takes: its tables apply and query, and the comment above each function."""
+    """Documents a state machine's apply and query tables from the comments on their functions."""
     with open(os.path.join(ROOT, "lua", "moonkeeper", "machines", name + ".sm.lua")) as f:
         source = f.read()
-    lines = ["| | | |", "|---|---|---|"]
+    lines = []
     for kind, names in re.findall(r"^  (apply|query) = \{(.*?)\},$", source, re.DOTALL | re.MULTILINE):
         for command, function in re.findall(r"(\w+) = (\w+)", names):
             about = re.search(rf"((?:^--[^\n]*\n)*)^local function {function}\(.*?^end", source, re.DOTALL | re.MULTILINE)
             words = " ".join(re.sub("^-- ?", "", line) for line in about[1].splitlines())
             if command == "wake":
-                continue  # the leader's
+                continue  # Only the leader proposes this command.
             arguments = re.search(r'only\(args, "([^"]*)"', about[0])
             given = re.match(r"\{.*? \}:? ?", words) if arguments else None
-            meaning = sentence([words[given.end() if given else 0:]]) if words else ""
-            lines.append(f"| `{command}`{' (query)' * (kind == 'query')} | "
-                         f"{', '.join(map(code, arguments[1].split())) if arguments else ''} | {cell(meaning)} |")
+            detail = ", ".join(map(code, arguments[1].split())) if arguments else ""
+            if kind == "query":
+                detail = f"query; {detail}" if detail else "query"
+            lines.append(item(command, detail, words[given.end() if given else 0:]))
     return "\n".join(lines)
 
 
@@ -191,9 +205,9 @@ def main():
             with open(os.path.join(ROOT, page), "w") as f:
                 f.write(after)
     if missing := declared.keys() - used:
-        sys.exit(f"there is no place for {', '.join(sorted(missing))}")
+        sys.exit(f"no marker in the references for {', '.join(sorted(missing))}")
     if stale and "--check" in sys.argv:
-        sys.exit(f"{', '.join(stale)}: not what the declarations say; run ./do reference")
+        sys.exit(f"{', '.join(stale)}: out of date; run ./do reference")
 
 
 if __name__ == "__main__":

@@ -193,7 +193,7 @@ t.describe("membership changes", function()
     notices.check(c, 50)
     local texts = {}
     for i, notice in ipairs(notices.received(c)) do texts[i] = notice.text end
-    t.eq(texts, { "n4 was added", "n4 votes now", "n4 was removed" })
+    t.eq(texts, { "n4 was added", "n4 was promoted to voter", "n4 was removed" })
   end, { modes = { "sim", "real" }, seeds = 5 })
 end)
 

@@ -741,7 +741,7 @@ function mk.http.route(method, path, fn, opts) end
 ---@return string? name, mk.Error? err
 function mk.http.user_of(token) end
 
--- Other nodes -------------------------------------------------------------------------------------
+-- Membership and messaging ------------------------------------------------------------------------
 
 mk.cluster = {}
 ---@class mk.Member

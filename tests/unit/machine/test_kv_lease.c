@@ -57,7 +57,7 @@ static void lease_expiry_deletes_attached_keys(void **ctx)
     assert_value(h, "b", "2", 4);
     assert_int_equal(wake_in_ms(h), -1);
     assert_applies(h, "kv", "lease_keep", "{id=2}", "{deleted=[],ended=true,index=9}");
-    assert_rejected(h, "kv", "set", "{key='a', value=1, lease=2}", ERR_NOT_FOUND, "has ended");
+    assert_rejected(h, "kv", "set", "{key='a', value=1, lease=2}", ERR_NOT_FOUND, "expired");
 }
 
 static void leases_ignore_leader_and_wall_clock_changes(void **ctx)
