@@ -351,7 +351,7 @@ class Starting(unittest.TestCase):
             file.write("""
                 local mk = require "moonkeeper"
                 local sum = 0
-                for i = 1, 5000000 do sum = sum + i end -- some milliseconds of work
+                for i = 1, 1000000 do sum = sum + i end -- Several milliseconds, well within the CPU limit.
                 mk.http.route("GET", "/late", function() return { body = "here" } end)""")
         cluster.set_apps(f'{{ script = "{script}" }}')
         with cluster:

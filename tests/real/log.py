@@ -91,7 +91,7 @@ class Log(unittest.TestCase):
         table = self.log().stdout
         for text in ("n1 of cluster", "wal/0000000000000001.log", "snapshot/", "command", "set k", "valid"):
             self.assertIn(text, table)
-        self.assertEqual(self.log("-o", "simple").stdout, "sound\n")
+        self.assertEqual(self.log("-o", "simple").stdout, "valid\n")
 
     def test_a_range_of_entries(self):
         last = self.json()[1]["last"]["index"]
