@@ -9,7 +9,7 @@ static const char source[] =
     "local unit = mk.config.get('unit_ms')\n"
     "local spins = mk.config.get('spins')\n"
     "local function unique() return string.format('s%x-%x', math.random(0), math.random(0)) end\n"
-    "local left = 40 -- a run must come to rest in the end\n"
+    "local left = 40 -- bounded so that the cluster converges\n"
     "local function set(key)\n"
     "  left = left - 1\n"
     "  if left >= 0 then mk.kv.set(key, unique(), { timeout_ms = 4 * unit }) end\n"

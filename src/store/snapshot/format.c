@@ -201,7 +201,7 @@ void snapshot_temp_name(struct store_pos last, char out[SNAPSHOT_NAME_BYTES])
 
 void snapshot_corrupt_name(struct store_pos last, char out[SNAPSHOT_NAME_BYTES])
 {
-    format_name(last, ".damaged", out);
+    format_name(last, ".corrupt", out);
 }
 
 enum snapshot_name_kind snapshot_name_parse(const char *name, struct store_pos *last)

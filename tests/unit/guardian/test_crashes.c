@@ -33,7 +33,7 @@ static int set_up(void **state)
 {
     (void)state;
     shared = mmap(NULL, sizeof *shared, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
-    strcpy(shared->data_dir, "/tmp/mk-deaths-XXXXXX");
+    strcpy(shared->data_dir, "/tmp/mk-crash-XXXXXX");
     return shared == MAP_FAILED || mkdtemp(shared->data_dir) == NULL;
 }
 

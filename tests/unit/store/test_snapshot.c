@@ -440,7 +440,7 @@ static void corrupt_snapshot_is_set_aside_if_log_is_complete(void **unused)
     rig_must_open(&r);
     assert_null(r.restored);
     assert_int_equal(r.entries_count, 20);
-    assert_true(rig_has_file(&r, "snapshot/000000000000000a-0000000000000002.damaged"));
+    assert_true(rig_has_file(&r, "snapshot/000000000000000a-0000000000000002.corrupt"));
     assert_int_equal(rig_save(&r, state, at_10), ERR_OK);
     rig_drop(&r);
     rig_must_open(&r);
