@@ -1,24 +1,22 @@
-/* How long a cluster is without a leader: Figure 16 of the Raft paper (thesis §9.3), measured on
- * our core.
+/* Measures leader failover time, reproducing Figure 16 of the Raft paper (thesis §9.3).
  *
  *     bench_elections [--json] [--trials N] [--seed N] [--svg FILE] [--nodes N]
  *                     [--whole-logs N] [--message-us MIN MAX]
  *
- * Five nodes, or as many as asked for. The leader sends heartbeats to all at one moment and is
- * crashed after a time uniform in [0, heartbeat interval), the interval being half the minimum
- * timeout. Half of the survivors have shorter logs, so they cannot win: those with the greater ids.
- * Measured: from the crash until one of them leads.
+ * The leader broadcasts a heartbeat and crashes at a uniformly random point in the heartbeat
+ * interval, which is half the minimum election timeout. A trial measures the time from the crash
+ * until a new leader is elected. By default there are five nodes, and the half of the survivors
+ * with the higher IDs have shorter logs and cannot win.
  *
- * The model, the same for all rows: a message takes 1.5 to 5.5 ms, or as asked for, uniform, one
- * way, the receiver's disk write included. That is the broadcast time of 15 ms that the paper
- * states for its cluster.
+ * One-way latency includes the receiver's disk write and defaults to a uniform 1.5 to 5.5 ms, which
+ * corresponds to the paper's broadcast time of 15 ms.
  *
- * Three tables:
- *     paper    the algorithm as published: no pre-vote, no leases, no certificates
- *     host     ours, the leader's machine dies: pre-vote and leases, and nobody tells of the death
- *     process  ours, the leader's process dies: its guardian's certificates take one message
+ * Modes:
+ *     paper    the published algorithm, without pre-vote, leases or exit proofs
+ *     host     host failure, with pre-vote and leases
+ *     process  process crash; the guardian's exit proofs arrive after one message delay
  *
- * Simulated time: the figures do not depend on the machine, and one seed gives the same ones. */
+ * Time is simulated, so the results are deterministic for a given seed. */
 #include <inttypes.h>
 #include <stdbool.h>
 #include <stdio.h>
@@ -33,11 +31,11 @@
 
 enum {
     SURVIVORS_MAX = RAFT_MEMBERS_MAX - 1,
-    IN_FLIGHT_MAX = 4096, /* of one trial */
+    IN_FLIGHT_MAX = 4096, /* per trial */
     GIVE_UP_US = 60 * 1000 * 1000,
 };
 
-/* Figure 16; 0: not given (more than 10 s without a leader), or not in it: a node's default. */
+/* Timeout ranges with the results from Figure 16. Zero means that no value was published. */
 static const struct row {
     uint64_t min_ms, max_ms;
     uint64_t published_median_ms, published_mean_ms;
@@ -53,25 +51,25 @@ static const struct mode {
     const char *title;
     bool ours, certificates;
 } modes[] = {
-    {"paper", "as published: no pre-vote, no leases, no certificates", false, false},
-    {"host", "ours, the leader's machine dies", true, false},
-    {"process", "ours, the leader's process dies", true, true},
+    {"paper", "as published: no pre-vote, leases or exit proofs", false, false},
+    {"host", "moonkeeper: leader host failure", true, false},
+    {"process", "moonkeeper: leader process crash", true, true},
 };
 enum { MODES = sizeof modes / sizeof *modes };
 
-/* What all trials have in common. */
+/* Parameters shared by all trials. */
 struct model {
-    uint32_t nodes;      /* the last is the leader; its last two heartbeats are on their way */
-    uint32_t whole_logs; /* the first so many have all that the leader had */
+    uint32_t nodes;      /* cluster size; the highest ID is the leader */
+    uint32_t whole_logs; /* number of survivors with a complete log */
     uint64_t message_min_us, message_max_us;
 };
 
-/* Something on its way to a node. */
+/* A message or exit proof in flight. */
 struct flight {
     uint64_t at_us;
     uint64_t sequence;
     bool certificate;
-    struct raft_message message; /* to: in any case */
+    struct raft_message message; /* `to` is also set for exit proofs */
 };
 
 struct trial {
@@ -81,7 +79,7 @@ struct trial {
     struct rng rng;
     uint64_t now_us;
     uint64_t sequence;
-    struct raft *cores[SURVIVORS_MAX]; /* of the nodes 1, 2, ... */
+    struct raft *cores[SURVIVORS_MAX]; /* indexed by node ID - 1 */
     struct flight flights[IN_FLIGHT_MAX];
     uint32_t flights_count;
     struct raft_effects effects;
@@ -112,7 +110,7 @@ static struct flight *launch(struct trial *t, uint64_t from_us, raft_id to)
     return f;
 }
 
-/* The next to arrive, in order of (time, sequence); NULL if there is none. */
+/* Returns the earliest delivery by (time, sequence), or NULL. */
 static const struct flight *next_flight(const struct trial *t)
 {
     const struct flight *next = NULL;
@@ -164,7 +162,7 @@ static struct raft_options options_of(const struct trial *t, raft_id self, uint6
     };
 }
 
-/* Those with the greater ids may lack the last entry that the dead leader had. */
+/* Creates a survivor. Nodes with an ID above whole_logs lack the leader's last entry. */
 static struct raft *new_core(const struct trial *t, raft_id self, uint64_t seed)
 {
     struct raft_options options = options_of(t, self, seed);
@@ -179,7 +177,7 @@ static struct raft *new_core(const struct trial *t, raft_id self, uint64_t seed)
     return core;
 }
 
-/* Steps core, sends what it says, and lets its writes be durable at once. */
+/* Steps the core, sends its messages and completes its writes immediately. */
 static void step(struct trial *t, struct raft *core, struct raft_event event)
 {
     struct raft_effects *fx = &t->effects;
@@ -235,7 +233,7 @@ static bool somebody_leads(const struct trial *t)
     return false;
 }
 
-/* Whatever comes next: the earliest timeout or arrival. */
+/* Processes the next timeout or delivery. */
 static void advance(struct trial *t)
 {
     struct raft *core = NULL;
@@ -259,7 +257,7 @@ static void advance(struct trial *t)
     }
 }
 
-/* Time without a leader, in µs. */
+/* Returns the failover time in microseconds. */
 static uint64_t run_trial(struct trial *t, const struct row *row, const struct mode *mode,
                           uint64_t seed)
 {
@@ -269,7 +267,7 @@ static uint64_t run_trial(struct trial *t, const struct row *row, const struct m
     uint64_t crashed_us = interval_us + rng_range(&t->rng, 0, interval_us);
     for (raft_id id = 1; id <= survivors(t); id++) {
         t->cores[id - 1] = new_core(t, id, rng_next(&t->rng));
-        heartbeat(t, 0, id); /* they follow the leader by the time of */
+        heartbeat(t, 0, id); /* Establish the leader before its final heartbeat. */
         heartbeat(t, interval_us, id);
         if (mode->certificates) {
             launch(t, crashed_us, id)->certificate = true;

@@ -1,13 +1,11 @@
-/* The least that one replicated write can take on this machine: three bare processes that only
- * send, write, fdatasync and acknowledge, and one client that has one request on its way.
+/* Measures the lower bound on replicated write latency on this host, as a baseline for moonkeeper's
+ * overhead (see README.md).
  *
  *     bench_floor [--dir DIR] [--seconds S] [--value-bytes N]
  *
- * The leader sends the value to two followers, writes and syncs it itself, and answers when one of
- * them has synced it too: a majority has it, as with Raft. There is no log, no term, nothing to
- * apply, and every socket blocks. Prints one JSON line: latency in microseconds.
- *
- * A node cannot be quicker than this; how much slower it is, is what it costs (README.md). */
+ * A client sends one request at a time over blocking sockets. The leader forwards the value to two
+ * followers, writes and syncs it, and replies once one follower has also synced it. There is no
+ * consensus logic or state machine. Prints latencies in microseconds as one JSON line. */
 #include <arpa/inet.h>
 #include <fcntl.h>
 #include <netinet/tcp.h>
@@ -34,14 +32,14 @@ static void must(bool good, const char *what)
     }
 }
 
-/* ---- a log: written in order, synced each time, begun again at its end ---------------------- */
+/* ---- circular log file ----------------------------------------------------------------------- */
 
 struct log_file {
     int fd;
     off_t at;
 };
 
-/* Full of zeroes from the start, like a segment of a node's log: no write makes it longer. */
+/* Creates a zero-filled file, like a WAL segment, so that writes never extend it. */
 static struct log_file log_open(const char *dir, int number)
 {
     char path[4096];
@@ -67,7 +65,7 @@ static void log_write(struct log_file *log, const uint8_t *entry, size_t size)
 
 /* ---- connections ---------------------------------------------------------------------------- */
 
-/* Both ends of a TCP connection on loopback. */
+/* Creates a connected pair of loopback TCP sockets. */
 static void connect_pair(int ends[2])
 {
     int listener = socket(AF_INET, SOCK_STREAM, 0);
@@ -96,7 +94,7 @@ static void take(int fd, void *data, size_t size)
     must(recv(fd, data, size, MSG_WAITALL) == (ssize_t)size, "receive");
 }
 
-/* ---- the three processes: they end with their parent, the client ---------------------------- */
+/* ---- server processes ------------------------------------------------------------------------ */
 
 static _Noreturn void follow(int leader, struct log_file log, size_t size)
 {
@@ -104,11 +102,11 @@ static _Noreturn void follow(int leader, struct log_file log, size_t size)
     for (;;) {
         take(leader, entry, size);
         log_write(&log, entry, size);
-        put(leader, entry, sizeof(uint32_t)); /* its number */
+        put(leader, entry, sizeof(uint32_t)); /* Echo the sequence number. */
     }
 }
 
-/* Until one of them has this entry; late answers to earlier ones are passed over. */
+/* Waits for any follower to acknowledge entry `number`, skipping older acknowledgments. */
 static void await_one(const int followers[FOLLOWERS], uint32_t number)
 {
     for (;;) {
@@ -146,7 +144,7 @@ static _Noreturn void lead(int client, const int followers[FOLLOWERS], struct lo
     }
 }
 
-/* The client's end of the connection to the leader. */
+/* Forks the servers, which exit with this process. Returns a socket connected to the leader. */
 static int start(const char *dir, size_t size)
 {
     int links[FOLLOWERS][2], client[2], followers[FOLLOWERS];
@@ -171,7 +169,7 @@ static int start(const char *dir, size_t size)
     return client[0];
 }
 
-/* ---- the client ----------------------------------------------------------------------------- */
+/* ---- client ---------------------------------------------------------------------------------- */
 
 static uint64_t now_ns(void)
 {
@@ -197,7 +195,7 @@ static void measure(int leader, size_t size, double seconds)
         memcpy(entry, &count, sizeof count);
         put(leader, entry, size);
         take(leader, &replied, sizeof replied);
-        must(replied == count, "answer");
+        must(replied == count, "reply");
         uint64_t now = now_ns();
         samples_ns[count++] = (uint32_t)(now - last);
         last = now;
@@ -223,11 +221,11 @@ int main(int argc, char **argv)
         } else if (strcmp(argv[i], "--value-bytes") == 0) {
             value_bytes = strtoul(argv[i + 1], NULL, 10);
         } else {
-            fprintf(stderr, "bench_floor: there is no option %s\n", argv[i]);
+            fprintf(stderr, "bench_floor: unknown option %s\n", argv[i]);
             return 2;
         }
     }
-    size_t size = value_bytes + HEAD_BYTES; /* what an entry has around its value */
+    size_t size = value_bytes + HEAD_BYTES; /* includes per-entry overhead */
     measure(start(dir, size), size, seconds);
     return 0;
 }

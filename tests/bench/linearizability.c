@@ -1,14 +1,15 @@
-/* What it takes to check client histories for linearizability.
+/* Benchmarks the linearizability checker.
  *
  *     bench_linearizability [--json]
  *
- * kv                50 clients, 10 keys, get, put and append, some unknown: 7,500 events
- * kv_illegal        the same with one get that returns what was there at first
- * kv_one_key        50 clients that append to one key
- * register          50 clients on one register, each value written once
- * register_illegal  the same with one read that returns what was there at first
- * register_few      20 clients on one register, five values, compare-and-set
- * long              50 clients, 100 keys, 200,000 events */
+ * Workloads:
+ *   kv                50 clients, 10 keys, 7,500 events; get, put and append
+ *   kv_illegal        kv with one stale read
+ *   kv_one_key        50 clients appending to one key
+ *   register          50 clients, one register, unique values
+ *   register_illegal  register with one stale read
+ *   register_few      20 clients, one register, five values, compare-and-set
+ *   long              50 clients, 100 keys, 200,000 events */
 #include <time.h>
 
 #include "../lib/generated_history.h"
@@ -93,7 +94,7 @@ static double now(void)
     return (double)t.tv_sec + (double)t.tv_nsec / 1e9;
 }
 
-/* Let a read late in the history return what was there at first. */
+/* Makes a read near the end of the history return the initial value. */
 static void spoil(struct made_history *h)
 {
     uint32_t i = h->count * 9 / 10;

@@ -1,9 +1,8 @@
-/* The load generator of `moonkeeper bench`, for scripts:
+/* Scriptable front end to the load generator of `moonkeeper bench`.
  *
- *     bench_load --endpoint 127.0.0.1:7117 --connections 16 --depth 64 --seconds 5 --value-bytes
- * 256
+ *     bench_load [--endpoint ADDR] [--connections N] [--depth N] [--seconds S] [--value-bytes N]
  *
- * Prints one JSON line: ops_per_s, errors, and latency percentiles in microseconds. */
+ * Prints throughput, errors and latency percentiles in microseconds as one JSON line. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>

@@ -1,11 +1,10 @@
-/* What a command costs on the consensus loop, from its MessagePack to its MessagePack result,
- * through Lua, st and the state: the shipped kv machine, one entry at a time.
+/* Measures the cost of a kv command, including decoding, Lua execution and result encoding.
  *
  *     bench_machine [--keys N] [--value BYTES] [--json]
  *
- * Run from the source folder (it reads lua/moonkeeper/machines/kv.sm.lua). Commands are timed in
- * batches, their MessagePack being built beforehand; the median batch tells what a command costs
- * even when the machine is busy with other things. */
+ * Run it from the repository root, because it reads lua/moonkeeper/machines/kv.sm.lua. Pre-encoded
+ * commands are timed in batches, and the median is reported to reduce noise from other
+ * processes. */
 #include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -65,7 +64,7 @@ static void build_set(struct bench *b, struct buffer *out, uint32_t number, bool
     write_str(out, bytes_of(b->value, b->value_bytes));
     if (conditional) {
         write_text(out, "if_version");
-        write_u64(out, 0); /* a conflict: the path that raises and rolls back */
+        write_u64(out, 0); /* Force a conflict and a rollback. */
     }
 }
 
@@ -104,10 +103,10 @@ static enum err query(struct bench *b, const struct buffer *payload, struct errm
 }
 
 enum operation { SET_NEW, SET, CONFLICT, GET, DELETE, OPERATIONS };
-static const char *const names[OPERATIONS] = {"set, a new key", "set", "set, refused", "get",
+static const char *const names[OPERATIONS] = {"set, new key", "set", "set, conflict", "get",
                                               "delete"};
 
-/* Mean of a batch whose first command is number first of the operation. */
+/* Runs the batch starting at command number `first`. Returns the mean time in nanoseconds. */
 static double time_batch(struct bench *b, enum operation operation, uint32_t first)
 {
     bool by_number = operation == SET_NEW || operation == DELETE;
@@ -167,7 +166,7 @@ static void install_kv(struct bench *b)
     struct buffer source = {0};
     FILE *f = fopen("lua/moonkeeper/machines/kv.sm.lua", "rb");
     if (f == NULL) {
-        snprintf(errmsg.text, sizeof errmsg.text, "no kv.sm.lua: run this from the source folder");
+        snprintf(errmsg.text, sizeof errmsg.text, "kv.sm.lua not found; run from the repository root");
         fail("open", &errmsg);
     }
     source.size = fread(buffer_reserve(&source, 1 << 16), 1, 1 << 16, f);

@@ -1,15 +1,14 @@
-/* What a step of the Raft core costs, without node, disk or network.
+/* Benchmarks raft_step() without disk or network I/O.
  *
  *     bench_raft_step [--json]
  *
- * Steps of one kind are taken in batches, so that looking at the clock costs nothing.
- *
- * follower append    one append of one entry
- * follower persisted the report that it is durable, and the acknowledgement
- * leader propose     one entry, appends to two followers
- * leader persisted   the leader's own write
- * leader reply       an acknowledgement; every second one commits
- * heartbeat          received and answered */
+ * Steps are timed in batches to amortize the cost of reading the clock:
+ *   follower_append     receive one entry
+ *   follower_persisted  complete the write and acknowledge it
+ *   leader_propose      append one entry and send it to two followers
+ *   leader_persisted    complete the leader's write
+ *   leader_reply        receive an acknowledgment; every second one commits an entry
+ *   heartbeat           receive a heartbeat and reply */
 #include <stdbool.h>
 #include <stdio.h>
 #include <string.h>
@@ -31,7 +30,7 @@ struct bench {
     } writes[BATCH];
 };
 
-/* Seconds spent in all rounds. */
+/* Total time over all rounds, in seconds. */
 struct figures {
     double follower_append;
     double follower_persisted;
@@ -101,7 +100,7 @@ static void open_core(struct bench *b)
     *b = (struct bench){.now_us = boot.now_us, .core = raft_new(&options, &boot)};
 }
 
-/* The log is cut now and then, as snapshots would. */
+/* Compacts the log periodically to simulate snapshots. */
 static void compact(struct bench *b, int round)
 {
     raft_index index = raft_commit_index(b->core);
@@ -243,7 +242,7 @@ int main(int argc, char **argv)
             printf("%s\"%s_ns\":%.1f%s", i == 0 ? "{" : ",", rows[i].name, ns,
                    i + 1 == count ? "}\n" : "");
         } else {
-            printf("%-20s %6.1f ns a step\n", rows[i].name, ns);
+            printf("%-20s %6.1f ns/step\n", rows[i].name, ns);
         }
     }
     return 0;

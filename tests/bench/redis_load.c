@@ -1,10 +1,9 @@
-/* A load on Redis that can be set beside bench_load: pipelined SETs, and after each batch of them a
- * WAIT until a replica has it too.
+/* Redis load generator for comparison with bench_load. Sends batches of pipelined SET commands,
+ * each followed by a WAIT for one replica.
  *
- *     bench_redis_load --port 6379 [--connections 32] [--depth 256] [--seconds 5] [--value-bytes
- * 256]
+ *     bench_redis_load [--port N] [--connections N] [--depth N] [--seconds S] [--value-bytes N]
  *
- * Prints one JSON line: ops_per_s, of SETs that were waited for. */
+ * Prints the rate of replicated SET commands as one JSON line. */
 #include <arpa/inet.h>
 #include <netinet/tcp.h>
 #include <poll.h>
@@ -27,12 +26,12 @@ struct load {
     uint32_t connections, depth, value_bytes;
     double seconds;
     struct rng rng;
-    struct buffer batch; /* the requests of one connection */
+    struct buffer batch; /* request buffer, reused for each batch */
 };
 
 struct connection {
     int fd;
-    uint32_t replies; /* still to come */
+    uint32_t replies; /* outstanding replies */
 };
 
 static _Noreturn void give_up(const char *what)
@@ -74,20 +73,20 @@ static void send_batch(struct load *l, struct connection *c)
     for (size_t sent = 0; sent < l->batch.size;) {
         ssize_t n = send(c->fd, l->batch.data + sent, l->batch.size - sent, MSG_NOSIGNAL);
         if (n <= 0) {
-            give_up("the connection broke");
+            give_up("connection lost");
         }
         sent += (size_t)n;
     }
     c->replies = l->depth + 1;
 }
 
-/* Each is a line: +OK, or the number of replicas. */
+/* Counts received replies. Each reply is one line: +OK or a replica count. */
 static void take_replies(struct connection *c)
 {
     char text[65536];
     ssize_t n = recv(c->fd, text, sizeof text, 0);
     if (n <= 0 || memchr(text, '-', (size_t)n) != NULL) {
-        give_up(n <= 0 ? "the connection broke" : "Redis answered with an error");
+        give_up(n <= 0 ? "connection lost" : "Redis returned an error");
     }
     for (ssize_t i = 0; i < n; i++) {
         c->replies -= text[i] == '\n';
@@ -140,7 +139,7 @@ int main(int argc, char **argv)
         } else if (strcmp(argv[i], "--seconds") == 0) {
             l.seconds = value;
         } else {
-            give_up("no such option");
+            give_up("unknown option");
         }
     }
     rng_seed(&l.rng, 1);

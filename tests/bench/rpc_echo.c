@@ -1,5 +1,5 @@
-/* What the RPC server costs without a node behind it: an echo server on its thread, one client that
- * pipelines on another. Reports requests per second and the server thread's CPU time per request.
+/* Benchmarks the RPC server with a trivial handler and a pipelining client on another thread.
+ * Reports requests per second and server CPU time per request.
  *
  *     bench_rpc_echo [SECONDS [PIPELINED [CONNECTIONS]]] */
 #include <pthread.h>
@@ -48,7 +48,7 @@ static void must(enum err e, const struct errmsg *errmsg)
     }
 }
 
-/* Send a batch on every connection, then take all answers. */
+/* Sends a batch on every connection, then reads all replies. */
 static void round_trip(struct rpc_client **clients, int connections, int pipelined,
                        struct bytes params)
 {

@@ -1,18 +1,17 @@
-/* How much simulated time a second of one core buys: what decides how many bugs the swarm finds.
+/* Measures simulator throughput in simulated node-seconds per CPU second.
  *
  *     bench_simulator [--json] [--seconds S] [--runs N]
  *     bench_simulator --only idle|busy|hooked [--seconds S] [--runs N]
  *     bench_simulator [--json] --week
  *
- * Three nodes, heartbeats every 50 ms, all invariants checked, one small script on each node. Once
- * idle, once busy with 100 commands a second from simulated clients, and once with a commit hook on
- * each node besides, for which Lua is entered with every command. A node-second is one node for one
- * simulated second. Each is run for S simulated seconds (600 idle, else 60) and for ten times as
- * many, the best of N runs counts (3): flatness is what the longer run costs, divided by ten times
- * what the shorter does, 1.0 where the cost of a second does not depend on how many came before.
+ * Three nodes run a small script with 50 ms heartbeats and all invariant checks. The workloads are
+ * idle, busy (100 commands per second) and hooked (busy, plus a commit hook on each node). Each
+ * runs for S and for 10 * S simulated seconds; S defaults to 600 for idle and 60 otherwise. The
+ * best of N runs (default 3) is reported. Flatness is the ratio of the long run's cost per
+ * simulated second to the short run's, so 1.0 means linear scaling.
  *
- * --week runs the idle cluster for a simulated week: how long that takes, and by how much the
- * process grows after the first day. */
+ * --week simulates an idle week and reports the CPU time and the heap growth after the first
+ * day. */
 #include <malloc.h>
 #include <math.h>
 #include <stdbool.h>
@@ -53,8 +52,8 @@ struct arguments {
 struct figures {
     double node_s_per_s;
     double flatness;
-    double commands_per_s; /* simulated */
-    double calls_per_s;    /* of the world, simulated */
+    double commands_per_s; /* per simulated second */
+    double calls_per_s;    /* simulator callbacks per simulated second */
 };
 
 static double processor_s(void)
@@ -76,7 +75,7 @@ static struct cluster *start(enum kind kind)
     o.nodes = NODES;
     o.scripts = &apps[kind];
     o.scripts_count = 1;
-    /* One command every 10 ms: four clients, each waiting most of 40 ms. */
+    /* Four clients with a 40 ms cycle produce 100 commands per second. */
     o.clients = (struct sim_clients_options){
         .clients = 4,
         .registers = 16,
@@ -95,7 +94,7 @@ static struct cluster *start(enum kind kind)
     return c;
 }
 
-/* Processor time of that many simulated seconds. */
+/* Simulates `seconds` and returns the CPU time used, in seconds. */
 static double measure(enum kind kind, uint32_t seconds, struct figures *f)
 {
     struct cluster *c = start(kind);
@@ -110,7 +109,7 @@ static double measure(enum kind kind, uint32_t seconds, struct figures *f)
     return took_s;
 }
 
-/* The best of some runs: what disturbs only adds. */
+/* Returns the best of several runs, because interference can only increase the time. */
 static struct figures figures_of(enum kind kind, const struct arguments *arguments)
 {
     struct figures f = {0};
@@ -129,7 +128,7 @@ static struct figures figures_of(enum kind kind, const struct arguments *argumen
     return f;
 }
 
-/* ---- what is printed ------------------------------------------------------------------------ */
+/* ---- output ---------------------------------------------------------------------------------- */
 
 static void print_json(const struct figures f[KINDS])
 {
@@ -171,7 +170,7 @@ static void compare_lengths(const struct arguments *arguments)
     }
 }
 
-/* ---- a week --------------------------------------------------------------------------------- */
+/* ---- week-long run --------------------------------------------------------------------------- */
 
 static double allocated_kib(void)
 {
@@ -191,8 +190,7 @@ static void run_a_week(bool json)
     cluster_free(c);
     printf(json ? "{\"week_s\": %.1f, \"first_day_s\": %.1f, \"first_day_kib\": %.0f, "
                   "\"grown_kib\": %.0f}\n"
-                : "a simulated week: %.1f s, its first day %.1f s; %.0f KiB allocated after that "
-                  "day, %+.0f KiB since\n",
+                : "simulated week: %.1f s (first day: %.1f s); heap after first day: %.0f KiB, growth: %+.0f KiB\n",
            week_s, first_day_s, first_day_kib, grown_kib);
 }
 

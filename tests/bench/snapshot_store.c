@@ -1,9 +1,8 @@
-/* What a large snapshot does to the log beside it: the time from a write of the log to its being
- * durable while nothing else is done, and while a state is saved, received and verified.
+/* Measures WAL write latency on an idle store and while a large snapshot is saved or received.
  *
  *     bench_snapshot_store [--dir DIR] [--megabytes N] [--json]
  *
- * One write after the other, each a batch and so a sync of the log. */
+ * Writes are sequential, so each requires its own sync. */
 #include <errno.h>
 #include <stdbool.h>
 #include <stdint.h>
@@ -29,13 +28,13 @@ struct bench {
     struct disk_thread *disk;
     int wake; /* eventfd */
     uint64_t seq, durable, index;
-    bool over; /* what the writes go on beside has ended */
+    bool over; /* the snapshot operation has finished */
     struct store_receive chunk;
     const struct store_snapshot *held;
     struct store_read_chunk piece;
 };
 
-/* Of the times of the writes, in microseconds. */
+/* Write latency statistics. */
 struct figures {
     const char *name;
     double seconds;
@@ -66,7 +65,7 @@ static void must_ok(enum err err, const struct errmsg *errmsg)
     }
 }
 
-/* ---- the store ------------------------------------------------------------------------------ */
+/* ---- store ----------------------------------------------------------------------------------- */
 
 static void on_wake(void *ctx)
 {
@@ -153,7 +152,7 @@ static void open_store(struct bench *b, struct posix_fs *fs)
     must_ok(store_open(&options, &b->store, &recovered, &errmsg), &errmsg);
 }
 
-/* ---- measuring ------------------------------------------------------------------------------ */
+/* ---- measurement ----------------------------------------------------------------------------- */
 
 static int compare(const void *a, const void *b)
 {
@@ -161,7 +160,7 @@ static int compare(const void *a, const void *b)
     return x < y ? -1 : x > y;
 }
 
-/* Writes until it is over, or so many. */
+/* Times `writes` writes or, if `writes` is 0, all writes until the snapshot operation finishes. */
 static struct figures measure(struct bench *b, const char *name, uint64_t writes)
 {
     double *times = NULL;
@@ -197,7 +196,7 @@ static void print(const struct bench *b, const struct figures *f, bool first)
     }
 }
 
-/* ---- what goes on beside -------------------------------------------------------------------- */
+/* ---- background snapshot operations ---------------------------------------------------------- */
 
 static void saved(struct store_save *save)
 {

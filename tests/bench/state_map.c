@@ -1,12 +1,9 @@
-/* What the operations of src/state cost, and the longest that any single one of them took: the
- * consensus loop waits for each.
+/* Measures the mean and worst-case latency of src/state operations, which block the consensus loop.
  *
  *     bench_state_map [--keys N] [--passes N] [--json]
  *
- * Every operation is timed by itself. The whole is run several times with the same seed, so that
- * the i-th operation does the same work each time, and the fastest of its times counts: what
- * interrupted one of them (another process, the hypervisor) says nothing about the state. Means are
- * less what the timing takes. */
+ * Operations are timed individually. All passes use the same seed, and each operation's minimum
+ * time is kept to filter out preemption. Means exclude the timing overhead. */
 #include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -29,16 +26,16 @@ enum {
 struct row {
     char name[48];
     uint64_t keys;
-    uint32_t *fastest_ns; /* of each operation, over the passes */
+    uint32_t *fastest_ns; /* per-operation minimum over all passes */
     size_t count;
     size_t capacity;
-    size_t at; /* in this pass */
+    size_t at; /* next sample index in the current pass */
 };
 
 struct bench {
     struct row rows[ROWS_MAX];
     size_t row_count;
-    double overhead_ns; /* of timing one operation */
+    double overhead_ns; /* timing overhead per sample */
     struct rng rng;
     struct state *state;
     uint64_t keys;
@@ -54,7 +51,7 @@ static uint64_t now_ns(void)
     return (uint64_t)t.tv_sec * 1000000000u + (uint64_t)t.tv_nsec;
 }
 
-/* Rows come in the same order in each pass. */
+/* Returns the next result row. Every pass must request rows in the same order. */
 static struct row *next_row(struct bench *b, const char *name)
 {
     if (b->row_count == ROWS_MAX) {
@@ -90,7 +87,7 @@ static void add_sample(struct row *r, uint64_t start_ns)
         add_sample((row), start_ns_);  \
     } while (0)
 
-/* What timing itself takes, at best: part of every sample. */
+/* Returns the timing overhead included in each sample, in nanoseconds. */
 static double measure_overhead(void)
 {
     enum { TIMES = 100000 };
@@ -132,7 +129,7 @@ static struct bytes random_key(struct bench *b, struct key *k)
     return key_numbered(k, 2 * rng_range(&b->rng, 0, b->keys));
 }
 
-/* Even numbers exist, odd ones do not. */
+/* Returns an absent key. Only even-numbered keys are stored. */
 static struct bytes missing_key(struct bench *b, struct key *k)
 {
     return key_numbered(k, 2 * rng_range(&b->rng, 0, b->keys) + 1);
@@ -152,11 +149,10 @@ static void shuffle(struct bench *b)
     }
 }
 
-/* --- What is measured --- */
+/* ---- Workloads ------------------------------------------------------------------------------- */
 
-/* What this machine adds to anything. A longest time that is near one of these says nothing about
- * the state: on virtual machines the first use of a page alone can take a third of a millisecond.
- */
+/* Measures the host's noise floor. On a virtual machine, a single page fault can take 0.3 ms and
+ * dominate the worst-case latency. */
 static void noise(struct bench *b)
 {
     enum { PAGES = 20000, PAGE_BYTES = 4096 };
@@ -164,7 +160,7 @@ static void noise(struct bench *b)
     for (uint64_t i = 0; i < b->keys; i++) {
         TIMED(none, (void)0);
     }
-    struct row *touch = next_row(b, "(first use of a page)");
+    struct row *touch = next_row(b, "(page fault)");
     volatile char *pages = alloc_bytes((size_t)PAGES * PAGE_BYTES);
     for (size_t i = 0; i < PAGES; i++) {
         TIMED(touch, pages[i * PAGE_BYTES] = 1);
@@ -197,7 +193,7 @@ static void empty(struct bench *b)
 static void get(struct bench *b, uint64_t operations)
 {
     struct row *hit = next_row(b, "get");
-    struct row *miss = next_row(b, "get, not there");
+    struct row *miss = next_row(b, "get, missing key");
     for (uint64_t i = 0; i < operations; i++) {
         struct key k;
         struct bytes value;
@@ -262,7 +258,7 @@ static void seek(struct bench *b, uint64_t operations)
     }
 }
 
-/* The writes after a snapshot copy what they touch; what it held is freed in slices. */
+/* Measures copy-on-write after a snapshot and incremental reclamation after its release. */
 static void snapshots(struct bench *b, uint64_t operations)
 {
     struct row *take = next_row(b, "snapshot take");
@@ -315,7 +311,7 @@ static void values_of_1_mib(struct bench *b)
     free(data);
 }
 
-/* Memory of this process that is in use, in bytes. 0 if the system does not tell. */
+/* Returns the resident set size in bytes, or 0 if it is unavailable. */
 static double resident(void)
 {
     unsigned long pages = 0;
@@ -327,7 +323,8 @@ static double resident(void)
     return (double)pages * 4096;
 }
 
-/* Bytes for each entry, all included but, in the first of several passes, the samples too. */
+/* Fills a new state and returns the bytes used per entry. In the first pass this includes the
+ * sample array. */
 static double fill_and_weigh(struct bench *b, const char *name, bool in_order)
 {
     double before = resident();
@@ -341,7 +338,7 @@ static void run_small(struct bench *b)
     b->keys = SMALL_KEYS;
     shuffle(b);
     b->state = state_new();
-    fill(b, "set (insert), any order", false);
+    fill(b, "set (insert), random order", false);
     get(b, SMALL_OPERATIONS);
     replace(b, next_row(b, "set (replace)"), SMALL_OPERATIONS);
     transactions(b, SMALL_OPERATIONS);
@@ -364,7 +361,7 @@ static struct weights run_large(struct bench *b, uint64_t keys)
     noise(b);
     w.in_order = fill_and_weigh(b, "set (insert), in order", true);
     state_free(b->state);
-    w.any_order = fill_and_weigh(b, "set (insert), any order", false);
+    w.any_order = fill_and_weigh(b, "set (insert), random order", false);
     get(b, keys);
     replace(b, next_row(b, "set (replace)"), keys);
     transactions(b, keys);
@@ -373,7 +370,7 @@ static struct weights run_large(struct bench *b, uint64_t keys)
     snapshots(b, keys / 5);
     values_of_1_mib(b);
     empty(b);
-    fill(b, "set (insert), any order, memory in use before", false);
+    fill(b, "set (insert), random order, reused memory", false);
     restore(b);
     state_free(b->state);
     return w;
@@ -398,7 +395,7 @@ static struct summary summary_of(const struct bench *b, const struct row *r)
     return all;
 }
 
-/* Of operations on small values. */
+/* Returns the worst-case latency, excluding the large-value and noise rows. */
 static uint32_t longest_ns(const struct bench *b)
 {
     uint32_t longest = 0;

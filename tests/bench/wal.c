@@ -1,10 +1,9 @@
-/* How close the log comes to the disk: batches of entries through store, disk thread and file,
- * beside a bare loop that writes as many bytes to an old file and syncs them.
+/* Compares WAL throughput with a plain write and fdatasync loop on a preallocated file.
  *
  *     bench_wal [--dir DIR] [--seconds N] [--json]
  *
- * One write after the other, so that a batch is what one call to store_write() brought; the last
- * line keeps many writes waiting, as many clients would, and lets the store make the batches. */
+ * Writes are sequential, so each store_write() call forms one batch. The last row instead queues
+ * many writes to measure group commit. */
 #include <errno.h>
 #include <fcntl.h>
 #include <stdbool.h>
@@ -112,7 +111,7 @@ static void write_entries(struct bench *b, const struct store_entry *entries, ui
                     .write_seq = ++b->seq, .lo = b->index + 1, .count = count, .entries = entries});
     b->index += count;
     if (b->index / COMPACT_EVERY != (b->index - count) / COMPACT_EVERY) {
-        /* As after a snapshot: what is older than the last ones is not needed any more. */
+        /* Discard old entries to simulate a snapshot. */
         uint64_t upto = b->index / COMPACT_EVERY * COMPACT_EVERY - COMPACT_EVERY;
         if (upto > 0) {
             store_compact(b->store, (struct store_pos){.index = upto, .term = 1});
@@ -120,7 +119,7 @@ static void write_entries(struct bench *b, const struct store_entry *entries, ui
     }
 }
 
-/* ahead: how many writes may wait for the disk. */
+/* Measures writes of `count` entries, with at most `ahead` writes outstanding. */
 static struct figures run_store(struct bench *b, uint32_t count, uint64_t ahead)
 {
     struct store_entry *entries = alloc_zeroed(count, sizeof *entries);
@@ -154,7 +153,7 @@ static struct figures run_store(struct bench *b, uint32_t count, uint64_t ahead)
                             .entries_per_s = (double)(b->index - index) / (end - start)};
 }
 
-/* The floor: as many bytes, to a file that was written before. */
+/* Returns the baseline syncs per second for writes of this size to a preallocated file. */
 static double run_floor(const struct bench *b, size_t bytes)
 {
     enum { FILE_BYTES = 8 << 20 };
@@ -207,7 +206,7 @@ static void parse(struct bench *b, int argc, char **argv, char **parent)
 static void report_batches(struct bench *b, uint32_t count)
 {
     size_t bytes = count * (size_t)record_bytes(ENTRY_BYTES);
-    /* The floor before and after: the speed of a disk drifts. */
+    /* Disk speed drifts, so measure the baseline both before and after. */
     double floor = run_floor(b, bytes);
     struct figures f = run_store(b, count, 1);
     floor = (floor + run_floor(b, bytes)) / 2;

@@ -1,4 +1,4 @@
-/* What the codecs cost: entries, appends, votes, requests. Prints one line each. */
+/* Benchmarks the codecs for log entries, Raft messages and RPC messages. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -91,7 +91,7 @@ static void encode_result(struct subject *s)
     s->sink += s->out.size;
 }
 
-/* The best of several runs: what it costs when nothing is in the way. */
+/* Prints the best time of several runs. */
 static void measure(const char *name, struct subject *s, void (*run)(struct subject *), int repeat)
 {
     double best = 1e18;
@@ -155,9 +155,9 @@ int main(void)
     prepare(&s);
     measure("entry of 256 bytes, encode", &s, encode_entry, 200000);
     measure("entry of 256 bytes, decode", &s, decode_entry, 200000);
-    measure("append of 100 such entries, encode", &s, encode_append, 5000);
-    measure("append of 100 such entries, memcpy", &s, copy_append, 5000);
-    measure("append of 100 such entries, decode and check", &s, decode_append, 5000);
+    measure("append of 100 entries, encode", &s, encode_append, 5000);
+    measure("append of 100 entries, memcpy", &s, copy_append, 5000);
+    measure("append of 100 entries, decode and check", &s, decode_append, 5000);
     measure("append reply, encode", &s, encode_reply, 200000);
     measure("append reply, decode", &s, decode_reply, 200000);
     measure("request of 256 bytes, scan and decode", &s, decode_request, 200000);

@@ -1,4 +1,4 @@
-/* Any text as a cron expression: what is accepted is due at times that ascend. */
+/* Fuzzes the cron parser. A valid expression must yield strictly increasing times. */
 #include <stddef.h>
 #include <stdint.h>
 #include <string.h>

@@ -1,4 +1,4 @@
-/* Log entries and memberships: what decodes must encode to something that decodes to the same. */
+/* Fuzzes the log entry and membership decoders. Accepted input must round-trip. */
 #include <stdint.h>
 #include <string.h>
 

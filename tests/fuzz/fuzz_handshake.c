@@ -1,4 +1,4 @@
-/* What a stranger may say first, and what we accept as an answer. */
+/* Fuzzes the decoders for handshake messages, join data and exit proofs. */
 #include <stdint.h>
 #include <string.h>
 

@@ -1,5 +1,5 @@
-/* Histories as text, and the checker on them: whatever is read is given an answer within the
- * limits, by both models; and a prefix that is called the shortest illegal one is illegal. */
+/* Fuzzes the history parser and the linearizability checker with both models. A reported violation
+ * must have an explanation and identify the operation that ends the illegal prefix. */
 #include <stdint.h>
 
 #include "base/assert.h"

@@ -1,4 +1,4 @@
-/* Requests are taken apart in the same way, however their bytes arrive. */
+/* Fuzzes HTTP request framing. The result must not depend on how the input is split. */
 #include <stddef.h>
 #include <stdint.h>
 

@@ -1,4 +1,4 @@
-/* Any bytes as JSON: what is accepted comes back as text that means the same. */
+/* Fuzzes the JSON parser. Accepted input must round-trip through MessagePack. */
 #include <stddef.h>
 #include <stdint.h>
 

@@ -1,5 +1,5 @@
-/* Any text as the source of a machine: loading it ends, with a verdict, and cannot crash; and two
- * Lua states (with different seeds for their string hashes) come to the same one. */
+/* Fuzzes state machine loading. Loading must terminate and give the same result in two Lua states
+ * with different string hash seeds. */
 #include <stddef.h>
 #include <stdint.h>
 #include <string.h>

@@ -1,5 +1,6 @@
-/* The bounded matcher beside Lua's own: a pattern (the first byte is its length) and a text. find,
- * match, gmatch and gsub must give the same, errors and their words included. */
+/* Compares the bounded pattern matcher with Lua's string library. The input is a length byte, a
+ * pattern and a subject. Results and error messages of find, match, gmatch and gsub must be
+ * equal. */
 #include <lauxlib.h>
 #include <lualib.h>
 #include <stddef.h>
@@ -12,7 +13,7 @@
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
-enum { STEPS_MAX = 20000 }; /* Lua's own has no limit: it gets what the other one could do */
+enum { STEPS_MAX = 20000 }; /* Inputs that exceed this limit are skipped. */
 
 static struct meter meter;
 
@@ -56,7 +57,7 @@ static int gsub(lua_State *L)
     return string_pattern_gsub(L, &budget);
 }
 
-/* All that they give, as one text. */
+/* Calls each pattern function and serializes the results into one string. */
 static const char probe[] =
     "local lib, p, s = ...\n"
     "local out = {}\n"
@@ -86,7 +87,7 @@ static lua_State *open_state(void)
     return L;
 }
 
-/* Push what the library gives. */
+/* Runs the probe against `library` and pushes the result. */
 static void push_results(lua_State *L, const char *library, const uint8_t *data, size_t size)
 {
     size_t pattern_size = size > 0 ? data[0] : 0;
@@ -117,7 +118,10 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     }
     push_results(L, "string", data, size);
     if (!lua_rawequal(L, 1, 2)) {
-        fprintf(stderr, "bounded:\n%s\nLua's own:\n%s\n", lua_tostring(L, 1), lua_tostring(L, 2));
+        fprintf(stderr, "bounded:\n"
+"%s\n"
+"standard:\n"
+"%s\n", lua_tostring(L, 1), lua_tostring(L, 2));
         abort();
     }
     return 0;

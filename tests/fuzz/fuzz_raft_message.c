@@ -1,5 +1,5 @@
-/* Raft messages: whatever decodes has its entries within the frame and encodes to the same message.
- */
+/* Fuzzes the Raft message decoder. Entries must lie within the frame, and accepted messages must
+ * round-trip. */
 #include <stdint.h>
 #include <stdlib.h>
 

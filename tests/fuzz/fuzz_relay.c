@@ -1,5 +1,5 @@
-/* What a peer sends, whole: node_receive() with arbitrary bytes. The node is a follower of two
- * others on a simulated disk; it may drop what it hears, and nothing else may happen to it. */
+/* Fuzzes node_receive() on a follower of a three-node cluster with a simulated disk. The node may
+ * drop frames but must not crash. */
 #include <stdlib.h>
 #include <string.h>
 
@@ -52,7 +52,7 @@ static struct node *open_node(const struct node_ports *ports)
     return n;
 }
 
-/* A node is opened for every so many inputs: that takes far longer than the frames do. */
+/* The node is reused because opening it is much slower than processing an input. */
 enum { INPUTS_PER_NODE = 256 };
 
 static struct rig {
@@ -112,7 +112,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
         rig.inputs = 1;
         rig_open();
     }
-    /* Frames follow each other: two bytes of length, then as many bytes. */
+    /* Each frame is preceded by a 16-bit big-endian length. */
     static const uint8_t incarnation[32] = {1};
     while (size >= 2) {
         size_t length = (size_t)data[0] << 8 | data[1];

@@ -1,5 +1,6 @@
-/* What somebody unknown sends: an Authorization header, or, behind the name of a command and a zero
- * byte, the arguments of kv. Who has no right gets none, and who has all is not looked at. */
+/* Fuzzes Authorization header parsing and kv permission checks. The input is a string (used as both
+ * header and command name), a NUL byte and the arguments. An unauthenticated client must always be
+ * denied and the owner always allowed. */
 #include <stddef.h>
 #include <stdint.h>
 #include <string.h>

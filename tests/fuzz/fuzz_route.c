@@ -1,5 +1,5 @@
-/* A pattern and a path, with a zero byte in between: what is accepted matches itself or nothing,
- * within its bounds, and compares with itself as the same. */
+/* Fuzzes route matching with a pattern and a path separated by a NUL byte. Captures must lie within
+ * the path, and a valid pattern must compare equal to itself. */
 #include <stddef.h>
 #include <stdint.h>
 #include <string.h>

@@ -1,6 +1,5 @@
-/* MessagePack-RPC: a stream of messages, scanned at once and byte by byte with the same outcome;
- * what the scan finds whole either decodes or is refused. The first byte of the input chooses
- * limits. */
+/* Fuzzes the MessagePack-RPC scanner and decoder. Incremental and one-shot scans must agree, and
+ * accepted messages must round-trip. The first input byte selects the size and depth limits. */
 #include <stdint.h>
 
 #include "base/assert.h"
@@ -35,7 +34,6 @@ static void check_message(struct bytes message)
     buffer_close(&b);
 }
 
-/* The outcome of a scan whose input grows byte by byte. */
 static enum err scan_slowly(struct bytes input, size_t max_bytes, uint32_t max_depth, size_t *size)
 {
     struct rpc_scan s = {0};

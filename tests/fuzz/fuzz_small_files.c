@@ -1,7 +1,5 @@
-/* The file that says whose a data directory is. The first byte says whether the rest is its text,
- * under a checksum that is right, or the whole file.
- *
- * Holds: it is understood, or refused in a sentence; what was understood is written the same. */
+/* Fuzzes the identity file parser. If the first byte is odd, the remaining input is given a valid
+ * checksum. The file must either round-trip or be rejected with an error message. */
 #include <stdint.h>
 
 #include "base/assert.h"

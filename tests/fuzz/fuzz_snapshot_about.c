@@ -1,6 +1,4 @@
-/* What a snapshot says besides the state: it comes from another node's disk.
- *
- * Holds: it is understood or refused; what was understood is written, and read again, the same. */
+/* Fuzzes the snapshot metadata decoder. Accepted input must round-trip. */
 #include <stdint.h>
 
 #include "base/assert.h"

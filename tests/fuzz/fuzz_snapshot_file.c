@@ -1,8 +1,8 @@
-/* A snapshot file that someone else made up. The input is the file itself, or (first byte odd) a
- * script for one whose checksums are sound and whose contents are anything.
+/* Fuzzes the snapshot reader. The input is a raw file or, if the first byte is odd, a script that
+ * generates a file with valid checksums and arbitrary contents.
  *
- * Holds: it is read to its end, or refused in a sentence; what was read are so many pairs as it
- * says, in order, of sizes that a state takes. */
+ * The reader must either fail with an error message or return the declared number of pairs, sorted
+ * and within the size limits. */
 #include <stdint.h>
 #include <string.h>
 #include <xxhash.h>
@@ -40,7 +40,7 @@ static struct bytes take(struct script *s, size_t size)
     return b;
 }
 
-/* What would be right, or something near it, or anything. */
+/* Usually returns `valid`, and occasionally a nearby or very large value. */
 static uint64_t near(struct script *s, uint64_t right)
 {
     uint8_t choice = next(s);
@@ -50,7 +50,7 @@ static uint64_t near(struct script *s, uint64_t right)
     return choice == 255 ? UINT64_MAX - next(s) : right + choice % 8 - 4;
 }
 
-/* A pair with any sizes in front of any bytes, or one that is as it should be. */
+/* Appends a key-value pair, occasionally with incorrect length fields. */
 static void add_pair(struct script *s, struct buffer *block, uint8_t kind, uint64_t *content)
 {
     struct bytes key = take(s, kind % 16), value = take(s, next(s) % 16);

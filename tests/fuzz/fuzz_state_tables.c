@@ -1,8 +1,6 @@
-/* Any bytes as a series of changes to tables of st: they behave as plain tables do, and end in the
- * same state when another node makes them, which was restarted in between.
- *
- * The machine reads the bytes itself: where to go, what to put there. Beside st it keeps a plain
- * table that it changes alike, and compares the two at the end of each half. */
+/* Fuzzes replicated state tables. A state machine interprets the input as assignments, applies them
+ * to both `st` and a plain Lua table, and compares the results. A second replica, reloaded halfway
+ * through the input, must reach the same state hash. */
 #include <stddef.h>
 #include <stdint.h>
 #include <string.h>

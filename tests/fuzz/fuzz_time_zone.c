@@ -1,5 +1,5 @@
-/* Any bytes as a file of the tz database: what is accepted has spans that lie end to end, and every
- * expression is due in it at times that ascend. */
+/* Fuzzes the TZif parser. An accepted zone must have contiguous spans and yield strictly increasing
+ * cron times. */
 #include <stddef.h>
 #include <stdint.h>
 #include <stdlib.h>

@@ -1,5 +1,5 @@
-/* What a port reads by TLS before it knows who is there: nothing is let in without a handshake, and
- * a stream that has failed stays so. */
+/* Fuzzes the server side of the TLS handshake. Unauthenticated input must never produce application
+ * data, and a stream failure must be permanent. */
 #include <errno.h>
 #include <stddef.h>
 #include <stdint.h>
@@ -26,7 +26,7 @@ static struct tls *server(void)
     return tls;
 }
 
-/* False: the stream has failed. */
+/* Sends data to the stream. Returns false if the stream has failed. */
 static bool give(struct stream *s, int other, struct bytes data)
 {
     uint8_t got[64];
@@ -41,7 +41,7 @@ static bool give(struct stream *s, int other, struct bytes data)
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
     int fds[2];
-    size = size < 65536 ? size : 65536; /* what the socket takes */
+    size = size < 65536 ? size : 65536; /* must fit in the socket buffer */
     ASSERT(socketpair(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK, 0, fds) == 0);
     struct stream s = {.fd = fds[0],
                        .tls = tls_stream_new(server(), fds[0], TLS_ROLE_SERVER_MUTUAL)};

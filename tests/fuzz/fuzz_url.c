@@ -1,5 +1,4 @@
-/* Any text as a URL: what is accepted is accepted again as it is written, and fits on a request
- * line. */
+/* Fuzzes the URL parser. An accepted URL must round-trip and be safe to use in a request line. */
 #include <stddef.h>
 #include <stdint.h>
 #include <string.h>

@@ -1,5 +1,5 @@
-/* Any bytes as MessagePack for Lua: decoding must not crash or take memory without bound, and what
- * it accepts must encode to a form that stays the same from then on. */
+/* Fuzzes MessagePack-to-Lua conversion. Decoding must use bounded memory, and accepted values must
+ * have a stable canonical encoding. */
 #include <lauxlib.h>
 #include <stddef.h>
 #include <stdint.h>
@@ -25,7 +25,7 @@ static void check(lua_State *L, struct bytes input)
     struct buffer text = {0};
     if (value_encode(L, -1, SIZE_MAX, &once, NULL) == ERR_OK) {
         lua_settop(L, 0);
-        /* The way around Lua gives the same. */
+        /* value_copy() must produce the same encoding without using Lua. */
         struct reader r = reader_of(input);
         uint32_t depth;
         ASSERT(value_copy(&r, VALUE_DEPTH_MAX, &text, &depth));
@@ -34,7 +34,7 @@ static void check(lua_State *L, struct bytes input)
         ASSERT(value_decode(L, buffer_bytes(&once), &limits, NULL) == ERR_OK);
         ASSERT(value_encode(L, -1, SIZE_MAX, &twice, NULL) == ERR_OK);
         ASSERT(bytes_equal(buffer_bytes(&once), buffer_bytes(&twice)));
-        /* Most of what JSON can say reads back; not a zero byte in a key (json.h). */
+        /* Parsing may fail here because keys cannot contain NUL bytes (see json.h). */
         if (json_from_msgpack(buffer_bytes(&once), NULL, &text, NULL) == ERR_OK) {
             json_to_msgpack(buffer_bytes(&text), &twice, NULL);
         }

@@ -1,8 +1,7 @@
-/* Recovery of a log whose records someone else made up. The input is a script: each step writes one
- * record with sound checksums but any number, kind, index and term, or raw bytes, or flips a bit.
+/* Fuzzes WAL recovery. Each step of the input script either flips a bit or writes a record with a
+ * valid checksum and an arbitrary batch number, kind, index and term.
  *
- * Holds: the store opens, or says in a sentence why not; what it opened it opens again, the same;
- * and it can be written to. */
+ * Recovery must either fail with an error message or be idempotent and leave the store writable. */
 #include <stdint.h>
 #include <string.h>
 
@@ -75,7 +74,7 @@ static void on_failed(void *ctx, enum err err, const struct errmsg *errmsg)
 {
     (void)ctx;
     (void)errmsg;
-    ASSERT(err == ERR_OK); /* this disk does not fail */
+    ASSERT(err == ERR_OK); /* No disk faults are injected. */
 }
 
 static enum err open_store(struct bench *b, struct store **store, struct store_recovered *recovered)
@@ -131,7 +130,7 @@ static uint64_t salt_of_segment(struct bench *b)
     return header.salt;
 }
 
-/* What would be right, or something near it, or anything. */
+/* Usually returns `valid`, and occasionally a nearby or very large value. */
 static uint64_t near(struct script *s, uint64_t right)
 {
     uint8_t choice = next(s);

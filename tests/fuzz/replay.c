@@ -1,6 +1,5 @@
-/* Stands in for libFuzzer where there is none: gives the fuzz target every file of the corpus,
- * whole, cut short, and with single bytes changed. Every file must be readable and there must be
- * some. */
+/* Corpus driver for builds without libFuzzer. Runs the target on each file, its prefixes and
+ * single-byte mutations. Fails if the corpus is empty or a file is unreadable. */
 #include <dirent.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -11,7 +10,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
 enum { INPUT_MAX = 1 << 20, VARIED_MAX = 1024 };
 
-/* On the heap and of exactly this size, so that a sanitizer sees reads beyond it. */
+/* Runs the target on an exact-size heap copy so that sanitizers detect out-of-bounds reads. */
 static void give(const uint8_t *data, size_t size)
 {
     uint8_t *copy = malloc(size == 0 ? 1 : size);

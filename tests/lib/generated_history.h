@@ -1,9 +1,8 @@
-/* Histories made by clients of one atomic store that really run at the same time: each operation
- * takes effect at one moment between its invocation and its return, so the history is linearizable.
- * Some fail and have no effect; of some the outcome is unknown, and they take effect later or
- * never.
+/* Generates linearizable histories by simulating concurrent clients of an atomic store. A
+ * successful operation takes effect between its invocation and its return. A failed operation has
+ * no effect, and an operation with an unknown outcome takes effect later or never.
  *
- * Held as arrays, so that a test can put a wrong answer in before it makes a struct history. */
+ * Operations are stored in an array so that tests can alter results before running the checker. */
 #ifndef MK_TESTS_GENERATED_HISTORY_H
 #define MK_TESTS_GENERATED_HISTORY_H
 
@@ -21,8 +20,8 @@ struct made_operation {
     uint32_t key;
     enum history_function function;
     enum history_outcome outcome;
-    char *value, *expected;     /* NULL: nil */
-    uint32_t invoked, returned; /* events; UINT32_MAX: never heard of */
+    char *value, *expected;     /* NULL represents nil */
+    uint32_t invoked, returned; /* event indexes; UINT32_MAX if it never returned */
 };
 
 struct made_history {
@@ -34,11 +33,11 @@ struct made_history {
 struct made_options {
     uint64_t seed;
     uint32_t clients, operations, keys;
-    uint32_t values; /* different ones that are written; 0: each is written once */
-    /* Shares of operations. What is left are writes. */
+    uint32_t values; /* number of distinct values; 0 makes every value unique */
+    /* Operation mix, as fractions. The remainder are writes. */
     double reads, compares, appends;
     double failed, unknown;
-    double late; /* chance, at each event, that something unknown takes effect after all */
+    double late; /* per-step probability that an operation with an unknown outcome takes effect */
 };
 
 enum made_phase { MADE_IDLE, MADE_INVOKED, MADE_DONE };
@@ -47,9 +46,9 @@ struct maker {
     const struct made_options *options;
     struct made_history *h;
     struct rng rng;
-    struct buffer *keys; /* what each key holds */
+    struct buffer *keys; /* current value of each key */
     bool *is_set;
-    uint32_t *current; /* by client: its operation */
+    uint32_t *current; /* current operation of each client */
     enum made_phase *phase;
     uint32_t *late; /* unknown operations that may still take effect */
     uint32_t late_count;
@@ -89,7 +88,7 @@ static inline void made_invoke(struct maker *m, uint32_t client)
     m->phase[client] = MADE_INVOKED;
 }
 
-/* Takes effect now. False if it is a compare-and-set that does not find what it expects. */
+/* Applies an operation. Returns false on a compare-and-set mismatch. */
 static inline bool made_apply(struct maker *m, struct made_operation *o)
 {
     struct buffer *key = &m->keys[o->key];
@@ -179,7 +178,7 @@ static inline void made_free(struct made_history *h)
     *h = (struct made_history){0};
 }
 
-/* A write and another one that came after it, both before this read began. */
+/* Returns true if write `old` was definitely overwritten before `read` was invoked. */
 static inline bool made_is_stale_for(const struct made_history *h, uint32_t old, uint32_t read)
 {
     const struct made_operation *w = &h->operations[old], *r = &h->operations[read];
@@ -196,8 +195,8 @@ static inline bool made_is_stale_for(const struct made_history *h, uint32_t old,
     return false;
 }
 
-/* Let one read of the second half return a value that had been overwritten. Where each value is
- * written once, no order explains it. Returns its number. */
+/* Makes a read in the second half return an overwritten value, which violates linearizability if
+ * values are unique. Returns the index of the read. */
 static inline uint32_t made_stale(struct made_history *h)
 {
     for (uint32_t read = h->count / 2; read < h->count; read++) {
@@ -219,11 +218,11 @@ static inline struct bytes made_bytes(const char *text)
     return text == NULL ? bytes_of(NULL, 0) : bytes_of_string(text);
 }
 
-/* The first events of it, as the checker takes them; places are numbers of events. */
+/* Converts the first `events` events to the checker's format. The caller frees the result. */
 static inline struct kv_history *made_prefix(const struct made_history *h, uint32_t events)
 {
     struct kv_history *out = history_new("event");
-    /* Operations are by invocation, and so get the same numbers. */
+    /* Both formats number operations in invocation order. */
     uint32_t *returns = alloc_zeroed((size_t)h->events + 1, sizeof *returns);
     uint32_t *invokes = alloc_zeroed((size_t)h->events + 1, sizeof *invokes);
     for (uint32_t i = 0; i < h->count; i++) {

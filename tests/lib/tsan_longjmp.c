@@ -1,8 +1,6 @@
-/* Linked into every program of a ThreadSanitizer build. Debian's liblua is hardened: its errors
- * leave by
- * __longjmp_chk, which ThreadSanitizer does not intercept. Without this, its shadow stack keeps a
- * frame for each function that an error has left, grows with every error, and in the end overflows.
- */
+/* Linked into every executable of a ThreadSanitizer build. Debian's hardened liblua raises errors
+ * with __longjmp_chk, which ThreadSanitizer does not intercept. Without this wrapper, each Lua
+ * error leaks shadow stack frames until the shadow stack overflows. */
 #include <setjmp.h>
 
 _Noreturn void __longjmp_chk(jmp_buf environment, int value);

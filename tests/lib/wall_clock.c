@@ -1,5 +1,5 @@
-/* Preloaded into a process: its clock on the wall is wrong by WALL_CLOCK_S seconds, and no other clock is. (Debian's libfaketime
- * also moves timers that go by other clocks.) */
+/* LD_PRELOAD library that offsets only the wall clock, by WALL_CLOCK_S seconds. Debian's
+ * libfaketime is unsuitable because it also shifts timers based on other clocks. */
 #include <stdlib.h>
 #include <sys/syscall.h>
 #include <sys/time.h>

@@ -88,7 +88,7 @@ static struct log_item *copy_items(struct log_items *log, raft_index lo, raft_in
     return items;
 }
 
-/* ---- carrying out effects ------------------------------------------------------------------ */
+/* ---- applying effects ------------------------------------------------------------------------ */
 
 static void follow_log(struct cluster *c, struct node *n, const struct raft_event *event,
                        const struct log_item *items, const struct raft_effects *e)
@@ -146,7 +146,7 @@ static void post(struct cluster *c, struct node *n, const struct raft_message *m
     }
 }
 
-/* One line for the event, one for each thing that came of it. */
+/* Prints one line for the event and one line per effect. */
 static void tell(struct cluster *c, raft_id id, const struct raft_event *event,
                  const struct raft_effects *e)
 {
@@ -195,7 +195,7 @@ void cluster_step(struct cluster *c, raft_id id, struct raft_event *event,
     n->commit_index = e.commit_index;
 }
 
-/* ---- what a trace moves -------------------------------------------------------------------- */
+/* ---- message delivery and write completion --------------------------------------------------- */
 
 static struct flying take(struct cluster *c, raft_id from, raft_id to)
 {

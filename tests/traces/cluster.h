@@ -1,4 +1,4 @@
-/* A handful of cores whose messages, writes and clock are moved by hand: what a trace drives. */
+/* A cluster of Raft cores whose message delivery, disk writes and clock are driven by a trace. */
 #ifndef MK_TESTS_TRACES_CLUSTER_H
 #define MK_TESTS_TRACES_CLUSTER_H
 
@@ -12,7 +12,7 @@ enum { CLUSTER_NODES_MAX = 9, CLUSTER_LOG_MAX = 1024, CLUSTER_QUEUE_MAX = 256 };
 
 struct log_item {
     struct raft_entry entry;
-    struct raft_members members; /* of a config entry */
+    struct raft_members members; /* configuration entries only */
 };
 
 /* Entries [1, last]. */
@@ -38,18 +38,18 @@ struct flying {
     uint64_t sender_life;
 };
 
-/* Messages from one node to another, in order. */
+/* FIFO queue of messages from one node to another. */
 struct link {
     struct flying at[CLUSTER_QUEUE_MAX];
     uint32_t count;
 };
 
 struct node {
-    struct raft *core; /* NULL: down */
+    struct raft *core; /* NULL while the node is down */
     uint64_t life;
     raft_index commit_index;
     struct log_items log;
-    /* What survives a crash. */
+    /* State that survives a crash. */
     raft_term disk_term;
     raft_id disk_vote;
     struct log_items disk;
@@ -65,26 +65,26 @@ struct cluster {
     struct raft_members initial;
     uint64_t now_us;
     uint32_t nodes_count;
-    struct node nodes[CLUSTER_NODES_MAX + 1]; /* by id, from 1 */
-    bool cut[CLUSTER_NODES_MAX + 1];          /* what it sends, and what is sent to it, is lost */
+    struct node nodes[CLUSTER_NODES_MAX + 1]; /* indexed by node ID, starting at 1 */
+    bool cut[CLUSTER_NODES_MAX + 1];          /* disconnected in both directions */
     struct link links[CLUSTER_NODES_MAX + 1][CLUSTER_NODES_MAX + 1];
-    bool quiet; /* steps are taken, not told */
+    bool quiet; /* suppress output */
     struct buffer *out;
 };
 
 void cluster_close(struct cluster *c);
 void cluster_start(struct cluster *c, raft_id id, uint64_t quiet_until_us);
 void cluster_crash(struct cluster *c, raft_id id);
-/* One step of a node that is up; told on c->out unless quiet. items: the entries of a received
- * append. */
+/* Passes an event to a running node and prints the effects to c->out unless c->quiet is set.
+ * `items` holds the entries of a received append. */
 void cluster_step(struct cluster *c, raft_id id, struct raft_event *event,
                   const struct log_item *items);
-/* Deliver the oldest message of a link; to a node that is down it is lost. There is one. */
+/* Delivers the oldest message on a nonempty link. Drops the message if the receiver is down. */
 void cluster_deliver(struct cluster *c, raft_id from, raft_id to);
 void cluster_drop(struct cluster *c, raft_id from, raft_id to);
-/* Complete the oldest count writes of a node, in one report. */
+/* Completes the node's oldest `count` writes in a single event. */
 void cluster_persist(struct cluster *c, raft_id id, uint32_t count);
-/* Deliver and persist until nothing is left to do; no time passes. */
+/* Delivers messages and completes writes until none remain, without advancing the clock. */
 void cluster_settle(struct cluster *c);
 
 struct raft_incarnation cluster_incarnation(raft_id id, uint64_t life);

@@ -9,7 +9,7 @@
 
 enum { WORDS_MAX = 32, ENTRIES_MAX = 256 };
 
-/* A line cut into words: the first is the verb, then come numbers, flags and key=value pairs. */
+/* A tokenized line: the command name followed by numbers, flags and key=value pairs. */
 struct words {
     char text[512];
     uint32_t count;
@@ -59,7 +59,7 @@ static bool switched_on(const struct words *w, const char *key)
     return value == NULL || strcmp(value, "off") != 0;
 }
 
-/* "3@2": index 3, term 2. */
+/* Parses an option of the form INDEX@TERM. */
 static struct raft_pos pos_of(const struct words *w, const char *key)
 {
     struct raft_pos pos = {0};
@@ -72,13 +72,13 @@ static struct raft_pos pos_of(const struct words *w, const char *key)
     return pos;
 }
 
-/* The word at position as a number; 0 if there is none. */
+/* Returns the numeric operand at `position`, or 0 if it is missing. */
 static uint64_t operand(const struct words *w, uint32_t position)
 {
     return position < w->count ? strtoull(w->at[position], NULL, 10) : 0;
 }
 
-/* "1,2,3l": two voters and a learner. */
+/* Parses a member list such as "1,2,3l", where the suffix l marks a learner. */
 static struct raft_members parse_members(const char *text)
 {
     struct raft_members m = {0};
@@ -93,7 +93,7 @@ static struct raft_members parse_members(const char *text)
     return m;
 }
 
-/* "1,1,2": three entries of these terms. */
+/* Parses a list of terms such as "1,1,2" into log entries and returns their count. */
 static uint32_t parse_terms(const char *text, struct log_item *items)
 {
     uint32_t count = 0;
@@ -105,7 +105,7 @@ static uint32_t parse_terms(const char *text, struct log_item *items)
     return count;
 }
 
-/* ---- setting up ---------------------------------------------------------------------------- */
+/* ---- setup ----------------------------------------------------------------------------------- */
 
 static void set_options(struct raft_options *o, const struct words *w)
 {
@@ -151,7 +151,7 @@ static void run_cluster(struct cluster *c, const struct words *w)
     }
 }
 
-/* disk ID [term=] [vote=] [log=1,1,2]: what it finds when it starts again */
+/* disk ID [term=] [vote=] [log=1,1,2]: restarts the node with this persistent state. */
 static void run_disk(struct cluster *c, const struct words *w)
 {
     raft_id id = operand(w, 1);
@@ -169,13 +169,13 @@ static void run_disk(struct cluster *c, const struct words *w)
 static void run_start(struct cluster *c, const struct words *w)
 {
     raft_id id = operand(w, 1);
-    if (flag_of(w, "forgetful")) { /* the guardian died too: its page of promises is gone */
+    if (flag_of(w, "forgetful")) { /* Simulate the loss of the guardian page. */
         memset(&c->nodes[id].promise, 0, sizeof c->nodes[id].promise);
     }
     cluster_start(c, id, number_of(w, "quiet_until", 0));
 }
 
-/* ---- moving time, messages and writes ------------------------------------------------------ */
+/* ---- time, network and disk ------------------------------------------------------------------ */
 
 static void run_persist(struct cluster *c, const struct words *w)
 {
@@ -202,14 +202,14 @@ static struct link_name link_of(const struct words *w)
     return name;
 }
 
-/* deliver|drop FROM->TO [COUNT]; without COUNT all that is there now */
+/* deliver|drop FROM->TO [COUNT]: COUNT defaults to all queued messages. */
 static void run_link(struct cluster *c, const struct words *w)
 {
     struct link_name name = link_of(w);
     uint32_t there = c->links[name.from][name.to].count;
     uint64_t count = operand(w, 2) == 0 ? there : operand(w, 2);
     if (there == 0) {
-        buffer_add_format(c->out, "    nothing there\n");
+        buffer_add_format(c->out, "    no queued messages\n");
     }
     for (uint64_t i = 0; i < count && i < there; i++) {
         if (strcmp(w->at[0], "deliver") == 0) {
@@ -220,7 +220,7 @@ static void run_link(struct cluster *c, const struct words *w)
     }
 }
 
-/* duplicate|delay FROM->TO: the oldest message comes twice, or after the next one */
+/* duplicate|delay FROM->TO: duplicates the oldest message or moves it to the end of the queue. */
 static void run_reorder(struct cluster *c, const struct words *w)
 {
     struct link_name name = link_of(w);
@@ -239,7 +239,7 @@ static void run_reorder(struct cluster *c, const struct words *w)
     }
 }
 
-/* timeout ID: at its deadline, or now if that has passed */
+/* timeout ID [early]: fires the timer, first advancing the clock to its deadline unless `early`. */
 static void run_timeout(struct cluster *c, const struct words *w)
 {
     raft_id id = operand(w, 1);
@@ -255,7 +255,7 @@ static void run_timeout(struct cluster *c, const struct words *w)
     cluster_step(c, id, &event, NULL);
 }
 
-/* ---- asking a node for something ----------------------------------------------------------- */
+/* ---- requests -------------------------------------------------------------------------------- */
 
 static void run_propose(struct cluster *c, const struct words *w)
 {
@@ -322,7 +322,7 @@ static void run_step_down(struct cluster *c, const struct words *w)
 
 /* ---- snapshots ----------------------------------------------------------------------------- */
 
-/* compact ID INDEX: its node took a snapshot up to there */
+/* compact ID INDEX: reports a local snapshot that ends at INDEX. */
 static void run_compact(struct cluster *c, const struct words *w)
 {
     struct node *n = &c->nodes[operand(w, 1)];
@@ -336,7 +336,7 @@ static void run_compact(struct cluster *c, const struct words *w)
     cluster_step(c, operand(w, 1), &event, NULL);
 }
 
-/* chunk ID to=3 last=3@1 offset=0 size=100 [done]: its node has read a chunk for a peer */
+/* chunk ID to=3 last=3@1 offset=0 size=100 [done]: sends a snapshot chunk. */
 static void run_chunk(struct cluster *c, const struct words *w)
 {
     struct raft_event event = {.type = RAFT_EVENT_SNAPSHOT_SEND};
@@ -348,7 +348,7 @@ static void run_chunk(struct cluster *c, const struct words *w)
     cluster_step(c, operand(w, 1), &event, NULL);
 }
 
-/* stored ID last=3@1 offset=100 [failed]: a chunk is durable, or lost */
+/* stored ID last=3@1 offset=100 [failed]: reports the result of storing a chunk. */
 static void run_stored(struct cluster *c, const struct words *w)
 {
     struct raft_event event = {.type = RAFT_EVENT_SNAPSHOT_CHUNK_STORED};
@@ -358,7 +358,7 @@ static void run_stored(struct cluster *c, const struct words *w)
     cluster_step(c, operand(w, 1), &event, NULL);
 }
 
-/* installed ID last=3@1 [failed]: state and log were replaced */
+/* installed ID last=3@1 [failed]: reports the result of installing a snapshot. */
 static void run_installed(struct cluster *c, const struct words *w)
 {
     struct node *n = &c->nodes[operand(w, 1)];
@@ -375,7 +375,7 @@ static void run_installed(struct cluster *c, const struct words *w)
     cluster_step(c, operand(w, 1), &event, NULL);
 }
 
-/* ---- a message made by hand ---------------------------------------------------------------- */
+/* ---- message injection ----------------------------------------------------------------------- */
 
 static enum raft_message_type message_type(const char *name)
 {
@@ -441,7 +441,7 @@ static void fill_snapshot_reply(struct raft_message *m, const struct words *w)
     m->install_snapshot_reply.installed = flag_of(w, "installed");
 }
 
-/* receive ID TYPE from= term= ...: as if it came from a peer */
+/* receive ID TYPE from= term= ...: injects a message from a peer. */
 static void run_receive(struct cluster *c, const struct words *w)
 {
     raft_id id = operand(w, 1);
@@ -479,7 +479,7 @@ static void run_receive(struct cluster *c, const struct words *w)
         fill_snapshot_reply(&m, w);
         break;
     case RAFT_MESSAGE_COUNT:
-        buffer_add_format(c->out, "    no such message\n");
+        buffer_add_format(c->out, "    unknown message type\n");
         return;
     }
     struct raft_event event = {.type = RAFT_EVENT_RECEIVE};
@@ -489,7 +489,7 @@ static void run_receive(struct cluster *c, const struct words *w)
     cluster_step(c, id, &event, append && m.append.count > 0 ? items : NULL);
 }
 
-/* ---- looking ------------------------------------------------------------------------------- */
+/* ---- output ---------------------------------------------------------------------------------- */
 
 static void show_peer(struct cluster *c, const struct raft_peer_status *p)
 {
@@ -499,7 +499,6 @@ static void show_peer(struct cluster *c, const struct raft_peer_status *p)
                       p->id, p->voter ? "" : "l", p->match, p->next, modes[p->mode]);
 }
 
-/* status ID [...]; all nodes without ID */
 static void show_status(struct cluster *c, raft_id id)
 {
     const struct node *n = &c->nodes[id];
@@ -539,7 +538,6 @@ static void run_status(struct cluster *c, const struct words *w)
     }
 }
 
-/* elapsed: as each node knows it */
 static void run_elapsed(struct cluster *c, const struct words *w)
 {
     (void)w;
@@ -568,7 +566,7 @@ static void run_messages(struct cluster *c, const struct words *w)
     }
 }
 
-/* ---- the table ----------------------------------------------------------------------------- */
+/* ---- command table --------------------------------------------------------------------------- */
 
 static void run_at(struct cluster *c, const struct words *w)
 {
@@ -592,7 +590,7 @@ static void run_settle(struct cluster *c, const struct words *w)
     cluster_settle(c);
 }
 
-/* elect ID: it campaigns and everything is settled, untold */
+/* elect ID: runs an election to completion without output. */
 static void run_elect(struct cluster *c, const struct words *w)
 {
     bool before = c->quiet;
@@ -603,7 +601,7 @@ static void run_elect(struct cluster *c, const struct words *w)
     c->quiet = before;
 }
 
-/* beat ID COUNT: so many heartbeats, each settled, untold */
+/* beat ID COUNT: runs COUNT heartbeat rounds without output. */
 static void run_beat(struct cluster *c, const struct words *w)
 {
     raft_id id = operand(w, 1);
@@ -681,5 +679,5 @@ void command_run(struct cluster *c, const char *line)
             return;
         }
     }
-    buffer_add_format(c->out, "    no such command\n");
+    buffer_add_format(c->out, "    unknown command\n");
 }

@@ -1,10 +1,10 @@
-/* The commands of a trace. One line each; README.md lists them. */
+/* Interpreter for the trace commands listed in README.md. */
 #ifndef MK_TESTS_TRACES_COMMAND_H
 #define MK_TESTS_TRACES_COMMAND_H
 
 #include "cluster.h"
 
-/* Carry out one line. What it leads to, or what is wrong with it, goes to c->out. */
+/* Executes one command and appends its output or error message to c->out. */
 void command_run(struct cluster *c, const char *line);
 
 #endif

@@ -1,7 +1,7 @@
-/* Runs a trace: a text of commands, each followed by everything that comes of it.
+/* Runs trace files, which consist of commands and their expected output.
  *
- *     raft_traces FILE              compare; on a difference name the first line, exit 1
- *     raft_traces --rewrite FILE... write down what comes of it now */
+ *     raft_traces FILE               print the first difference, if any, and exit with status 1
+ *     raft_traces --rewrite FILE...  update the expected output */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -36,7 +36,8 @@ static bool write_file(const char *path, const struct buffer *from)
     return fclose(f) == 0 && ok;
 }
 
-/* Commands start with "> ", what comes of them is indented; all else is kept as it is. */
+/* Executes the lines that start with "> " and regenerates their indented output. Copies all other
+ * lines unchanged. */
 static void replay(const char *text, struct buffer *out)
 {
     struct cluster *c = NEW(struct cluster);
