@@ -49,7 +49,7 @@ enum { ROWS = sizeof rows / sizeof *rows, COMPARED_FROM = 4 };
 static const struct mode {
     const char *name;
     const char *title;
-    bool ours, certificates;
+    bool extensions, exit_proofs;
 } modes[] = {
     {"paper", "as published: no pre-vote, leases or exit proofs", false, false},
     {"host", "moonkeeper: leader host failure", true, false},
@@ -65,10 +65,10 @@ struct model {
 };
 
 /* A message or exit proof in flight. */
-struct flight {
+struct delivery {
     uint64_t at_us;
     uint64_t sequence;
-    bool certificate;
+    bool is_exit_proof;
     struct raft_message message; /* `to` is also set for exit proofs */
 };
 
@@ -80,8 +80,8 @@ struct trial {
     uint64_t now_us;
     uint64_t sequence;
     struct raft *cores[SURVIVORS_MAX]; /* indexed by node ID - 1 */
-    struct flight flights[IN_FLIGHT_MAX];
-    uint32_t flights_count;
+    struct delivery deliveries[IN_FLIGHT_MAX];
+    uint32_t deliveries_count;
     struct raft_effects effects;
 };
 
@@ -89,33 +89,33 @@ static const struct raft_incarnation dead_process = {.hash = {1}};
 
 /* ---- messages ------------------------------------------------------------------------------ */
 
-static raft_id leader_of(const struct trial *t)
+static raft_id leader_id(const struct trial *t)
 {
     return t->model->nodes;
 }
 
-static uint32_t survivors(const struct trial *t)
+static uint32_t survivor_count(const struct trial *t)
 {
     return t->model->nodes - 1;
 }
 
-static struct flight *launch(struct trial *t, uint64_t from_us, raft_id to)
+static struct delivery *schedule_delivery(struct trial *t, uint64_t from_us, raft_id to)
 {
-    ASSERT(t->flights_count < IN_FLIGHT_MAX);
-    struct flight *f = &t->flights[t->flights_count++];
-    uint64_t takes_us = rng_range(&t->rng, t->model->message_min_us, t->model->message_max_us);
-    *f = (struct flight){.at_us = from_us + takes_us,
-                         .sequence = t->sequence++,
-                         .message = {.to = to, .from = leader_of(t)}};
+    ASSERT(t->deliveries_count < IN_FLIGHT_MAX);
+    struct delivery *f = &t->deliveries[t->deliveries_count++];
+    uint64_t latency_us = rng_range(&t->rng, t->model->message_min_us, t->model->message_max_us);
+    *f = (struct delivery){.at_us = from_us + latency_us,
+                           .sequence = t->sequence++,
+                           .message = {.to = to, .from = leader_id(t)}};
     return f;
 }
 
 /* Returns the earliest delivery by (time, sequence), or NULL. */
-static const struct flight *next_flight(const struct trial *t)
+static const struct delivery *next_delivery(const struct trial *t)
 {
-    const struct flight *next = NULL;
-    for (uint32_t i = 0; i < t->flights_count; i++) {
-        const struct flight *f = &t->flights[i];
+    const struct delivery *next = NULL;
+    for (uint32_t i = 0; i < t->deliveries_count; i++) {
+        const struct delivery *f = &t->deliveries[i];
         if (next == NULL || f->at_us < next->at_us ||
             (f->at_us == next->at_us && f->sequence < next->sequence)) {
             next = f;
@@ -124,23 +124,23 @@ static const struct flight *next_flight(const struct trial *t)
     return next;
 }
 
-static void heartbeat(struct trial *t, uint64_t sent_us, raft_id to)
+static void send_heartbeat(struct trial *t, uint64_t sent_us, raft_id to)
 {
-    struct raft_message *m = &launch(t, sent_us, to)->message;
+    struct raft_message *m = &schedule_delivery(t, sent_us, to)->message;
     m->type = RAFT_MESSAGE_APPEND;
     m->term = 1;
     m->append.prev = (struct raft_pos){.index = 1, .term = 1};
     m->append.commit_index = 1;
-    m->append.lease_us = t->mode->ours ? t->row->min_ms * 1000 : 0;
+    m->append.lease_us = t->mode->extensions ? t->row->min_ms * 1000 : 0;
     m->append.round = 1;
     m->append.sent_us = sent_us;
 }
 
 /* ---- nodes --------------------------------------------------------------------------------- */
 
-static struct raft_options options_of(const struct trial *t, raft_id self, uint64_t seed)
+static struct raft_options make_options(const struct trial *t, raft_id self, uint64_t seed)
 {
-    bool ours = t->mode->ours;
+    bool extensions = t->mode->extensions;
     uint64_t min_us = t->row->min_ms * 1000;
     return (struct raft_options){
         .self = self,
@@ -148,7 +148,7 @@ static struct raft_options options_of(const struct trial *t, raft_id self, uint6
         .election_min_us = min_us,
         .election_max_us = t->row->max_ms * 1000,
         .heartbeat_us = min_us / 2,
-        .lease_us = ours ? min_us : 0,
+        .lease_us = extensions ? min_us : 0,
         .drift_permille = 100,
         .window_entries = 64,
         .window_bytes = 1 << 20,
@@ -156,16 +156,16 @@ static struct raft_options options_of(const struct trial *t, raft_id self, uint6
         .append_bytes_max = 1 << 20,
         .uncommitted_bytes_max = 1 << 20,
         .transfer_timeout_us = min_us,
-        .prevote = ours,
-        .check_quorum = ours,
-        .fast_failover = ours,
+        .prevote = extensions,
+        .check_quorum = extensions,
+        .fast_failover = extensions,
     };
 }
 
 /* Creates a survivor. Nodes with an ID above whole_logs lack the leader's last entry. */
 static struct raft *new_core(const struct trial *t, raft_id self, uint64_t seed)
 {
-    struct raft_options options = options_of(t, self, seed);
+    struct raft_options options = make_options(t, self, seed);
     struct raft_boot boot = {.term = 1, .members = {.count = t->model->nodes}};
     for (uint32_t i = 0; i < t->model->nodes; i++) {
         boot.members.at[i] = (struct raft_member){.id = i + 1, .voter = true};
@@ -185,8 +185,8 @@ static void step(struct trial *t, struct raft *core, struct raft_event event)
     raft_step(core, &event, fx);
     while (true) {
         for (uint32_t i = 0; i < fx->messages_count; i++) {
-            if (fx->messages[i].to != leader_of(t)) {
-                launch(t, t->now_us, fx->messages[i].to)->message = fx->messages[i];
+            if (fx->messages[i].to != leader_id(t)) {
+                schedule_delivery(t, t->now_us, fx->messages[i].to)->message = fx->messages[i];
             }
         }
         if (fx->persist.write_seq == 0) {
@@ -204,18 +204,18 @@ static void step(struct trial *t, struct raft *core, struct raft_event event)
     }
 }
 
-static void arrive(struct trial *t, struct flight f)
+static void deliver(struct trial *t, struct delivery f)
 {
     struct raft *core = t->cores[f.message.to - 1];
-    if (f.certificate) {
+    if (f.is_exit_proof) {
         step(t, core,
              (struct raft_event){
                  .type = RAFT_EVENT_EXIT_PROOF,
-                 .exit_proof = {.node_id = leader_of(t), .incarnation = dead_process}});
+                 .exit_proof = {.node_id = leader_id(t), .incarnation = dead_process}});
         return;
     }
     struct raft_event event = {.type = RAFT_EVENT_RECEIVE, .receive = {.message = &f.message}};
-    if (f.message.from == leader_of(t)) {
+    if (f.message.from == leader_id(t)) {
         event.receive.sender = dead_process;
     }
     step(t, core, event);
@@ -223,9 +223,9 @@ static void arrive(struct trial *t, struct flight f)
 
 /* ---- trials -------------------------------------------------------------------------------- */
 
-static bool somebody_leads(const struct trial *t)
+static bool has_leader(const struct trial *t)
 {
-    for (uint32_t i = 0; i < survivors(t); i++) {
+    for (uint32_t i = 0; i < survivor_count(t); i++) {
         if (raft_role(t->cores[i]) == RAFT_LEADER) {
             return true;
         }
@@ -238,18 +238,18 @@ static void advance(struct trial *t)
 {
     struct raft *core = NULL;
     uint64_t at_us = UINT64_MAX;
-    for (uint32_t i = 0; i < survivors(t); i++) {
+    for (uint32_t i = 0; i < survivor_count(t); i++) {
         if (raft_deadline(t->cores[i]) < at_us) {
             at_us = raft_deadline(t->cores[i]);
             core = t->cores[i];
         }
     }
-    const struct flight *next = next_flight(t);
+    const struct delivery *next = next_delivery(t);
     if (next != NULL && next->at_us <= at_us) {
-        struct flight f = *next;
-        t->flights[next - t->flights] = t->flights[--t->flights_count];
+        struct delivery f = *next;
+        t->deliveries[next - t->deliveries] = t->deliveries[--t->deliveries_count];
         t->now_us = f.at_us;
-        arrive(t, f);
+        deliver(t, f);
     } else {
         ASSERT(core != NULL);
         t->now_us = at_us > t->now_us ? at_us : t->now_us;
@@ -265,24 +265,24 @@ static uint64_t run_trial(struct trial *t, const struct row *row, const struct m
     rng_seed(&t->rng, seed);
     uint64_t interval_us = row->min_ms * 1000 / 2;
     uint64_t crashed_us = interval_us + rng_range(&t->rng, 0, interval_us);
-    for (raft_id id = 1; id <= survivors(t); id++) {
+    for (raft_id id = 1; id <= survivor_count(t); id++) {
         t->cores[id - 1] = new_core(t, id, rng_next(&t->rng));
-        heartbeat(t, 0, id); /* Establish the leader before its final heartbeat. */
-        heartbeat(t, interval_us, id);
-        if (mode->certificates) {
-            launch(t, crashed_us, id)->certificate = true;
+        send_heartbeat(t, 0, id); /* Establish the leader before its final heartbeat. */
+        send_heartbeat(t, interval_us, id);
+        if (mode->exit_proofs) {
+            schedule_delivery(t, crashed_us, id)->is_exit_proof = true;
         }
     }
-    while (!somebody_leads(t) && t->now_us < GIVE_UP_US) {
+    while (!has_leader(t) && t->now_us < GIVE_UP_US) {
         advance(t);
     }
-    for (uint32_t i = 0; i < survivors(t); i++) {
+    for (uint32_t i = 0; i < survivor_count(t); i++) {
         raft_free(t->cores[i]);
     }
     return t->now_us - crashed_us;
 }
 
-static int by_size(const void *a, const void *b)
+static int compare_samples(const void *a, const void *b)
 {
     uint64_t x = *(const uint64_t *)a, y = *(const uint64_t *)b;
     return x < y ? -1 : x > y;
@@ -298,7 +298,7 @@ static void run_row(struct trial *t, const struct row *row, const struct mode *m
         out->times_us[i] = run_trial(t, row, mode, seed * 1000003 + i);
         sum_us += out->times_us[i];
     }
-    qsort(out->times_us, trials, sizeof *out->times_us, by_size);
+    qsort(out->times_us, trials, sizeof *out->times_us, compare_samples);
     out->median_ms = (double)out->times_us[trials / 2] / 1000;
     out->mean_ms = (double)sum_us / trials / 1000;
     snprintf(out->label, sizeof out->label, "%" PRIu64 "-%" PRIu64 " ms", row->min_ms, row->max_ms);
@@ -316,16 +316,16 @@ static void print_table(const struct mode *mode, const struct election_curve *cu
 {
     printf("\n%s\n", mode->title);
     printf("  %-12s %10s %10s %10s %10s", "timeout", "median", "mean", "99 %", "max");
-    printf(mode->ours ? "\n" : " %12s %10s %9s\n", "published", "mean", "median");
+    printf(mode->extensions ? "\n" : " %12s %10s %9s\n", "published", "mean", "median");
     for (int i = 0; i < ROWS; i++) {
         const struct row *row = &rows[i];
         const struct election_curve *c = &curves[i];
         printf("  %-12s %10.1f %10.1f %10.1f %10.1f", c->label, c->median_ms, c->mean_ms,
                (double)c->times_us[c->count * 99 / 100] / 1000,
                (double)c->times_us[c->count - 1] / 1000);
-        if (!mode->ours && row->published_median_ms == 0) {
+        if (!mode->extensions && row->published_median_ms == 0) {
             printf(" %12s", row->min_ms == row->max_ms ? ">10000" : "-");
-        } else if (!mode->ours) {
+        } else if (!mode->extensions) {
             printf(" %12" PRIu64 " %10" PRIu64 " %+8.1f%%", row->published_median_ms,
                    row->published_mean_ms, deviation(row, c));
         }

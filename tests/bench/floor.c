@@ -24,7 +24,7 @@
 
 enum { FOLLOWERS = 2, LOG_BYTES = 16 << 20, SAMPLES_MAX = 1 << 22, HEAD_BYTES = 64 };
 
-static void must(bool good, const char *what)
+static void require(bool good, const char *what)
 {
     if (!good) {
         perror(what);
@@ -45,10 +45,10 @@ static struct log_file log_open(const char *dir, int number)
     char path[4096];
     snprintf(path, sizeof path, "%s/floor-%d-%d", dir, (int)getpid(), number);
     struct log_file log = {.fd = open(path, O_RDWR | O_CREAT | O_EXCL | O_CLOEXEC, 0600)};
-    must(log.fd >= 0, path);
+    require(log.fd >= 0, path);
     unlink(path);
     uint8_t *zeroes = alloc_zeroed(LOG_BYTES, 1);
-    must(pwrite(log.fd, zeroes, LOG_BYTES, 0) == LOG_BYTES && fsync(log.fd) == 0, path);
+    require(pwrite(log.fd, zeroes, LOG_BYTES, 0) == LOG_BYTES && fsync(log.fd) == 0, path);
     free(zeroes);
     return log;
 }
@@ -58,8 +58,8 @@ static void log_write(struct log_file *log, const uint8_t *entry, size_t size)
     if (log->at + (off_t)size > LOG_BYTES) {
         log->at = 0;
     }
-    must(pwrite(log->fd, entry, size, log->at) == (ssize_t)size, "write");
-    must(fdatasync(log->fd) == 0, "fdatasync");
+    require(pwrite(log->fd, entry, size, log->at) == (ssize_t)size, "write");
+    require(fdatasync(log->fd) == 0, "fdatasync");
     log->at += (off_t)size;
 }
 
@@ -71,55 +71,55 @@ static void connect_pair(int ends[2])
     int listener = socket(AF_INET, SOCK_STREAM, 0);
     struct sockaddr_in to = {.sin_family = AF_INET, .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
     socklen_t size = sizeof to;
-    must(bind(listener, (struct sockaddr *)&to, sizeof to) == 0 && listen(listener, 1) == 0 &&
-             getsockname(listener, (struct sockaddr *)&to, &size) == 0,
-         "listen");
+    require(bind(listener, (struct sockaddr *)&to, sizeof to) == 0 && listen(listener, 1) == 0 &&
+                getsockname(listener, (struct sockaddr *)&to, &size) == 0,
+            "listen");
     ends[0] = socket(AF_INET, SOCK_STREAM, 0);
-    must(connect(ends[0], (struct sockaddr *)&to, sizeof to) == 0, "connect");
+    require(connect(ends[0], (struct sockaddr *)&to, sizeof to) == 0, "connect");
     ends[1] = accept(listener, NULL, NULL);
-    must(ends[1] >= 0, "accept");
+    require(ends[1] >= 0, "accept");
     for (int i = 0; i < 2; i++) {
         setsockopt(ends[i], IPPROTO_TCP, TCP_NODELAY, &(int){1}, sizeof(int));
     }
     close(listener);
 }
 
-static void put(int fd, const void *data, size_t size)
+static void send_all(int fd, const void *data, size_t size)
 {
-    must(send(fd, data, size, MSG_NOSIGNAL) == (ssize_t)size, "send");
+    require(send(fd, data, size, MSG_NOSIGNAL) == (ssize_t)size, "send");
 }
 
-static void take(int fd, void *data, size_t size)
+static void receive_all(int fd, void *data, size_t size)
 {
-    must(recv(fd, data, size, MSG_WAITALL) == (ssize_t)size, "receive");
+    require(recv(fd, data, size, MSG_WAITALL) == (ssize_t)size, "receive");
 }
 
 /* ---- server processes ------------------------------------------------------------------------ */
 
-static _Noreturn void follow(int leader, struct log_file log, size_t size)
+static _Noreturn void run_follower(int leader, struct log_file log, size_t size)
 {
     uint8_t *entry = alloc_zeroed(size, 1);
     for (;;) {
-        take(leader, entry, size);
+        receive_all(leader, entry, size);
         log_write(&log, entry, size);
-        put(leader, entry, sizeof(uint32_t)); /* Echo the sequence number. */
+        send_all(leader, entry, sizeof(uint32_t)); /* Echo the sequence number. */
     }
 }
 
 /* Waits for any follower to acknowledge entry `number`, skipping older acknowledgments. */
-static void await_one(const int followers[FOLLOWERS], uint32_t number)
+static void wait_for_ack(const int followers[FOLLOWERS], uint32_t number)
 {
     for (;;) {
         struct pollfd wait[FOLLOWERS];
         for (int i = 0; i < FOLLOWERS; i++) {
             wait[i] = (struct pollfd){.fd = followers[i], .events = POLLIN};
         }
-        must(poll(wait, FOLLOWERS, -1) > 0, "poll");
+        require(poll(wait, FOLLOWERS, -1) > 0, "poll");
         for (int i = 0; i < FOLLOWERS; i++) {
-            uint32_t has;
+            uint32_t acked;
             if (wait[i].revents != 0) {
-                take(followers[i], &has, sizeof has);
-                if (has == number) {
+                receive_all(followers[i], &acked, sizeof acked);
+                if (acked == number) {
                     return;
                 }
             }
@@ -127,25 +127,25 @@ static void await_one(const int followers[FOLLOWERS], uint32_t number)
     }
 }
 
-static _Noreturn void lead(int client, const int followers[FOLLOWERS], struct log_file log,
-                           size_t size)
+static _Noreturn void run_leader(int client, const int followers[FOLLOWERS], struct log_file log,
+                                 size_t size)
 {
     uint8_t *entry = alloc_zeroed(size, 1);
     for (;;) {
-        take(client, entry, size);
+        receive_all(client, entry, size);
         for (int i = 0; i < FOLLOWERS; i++) {
-            put(followers[i], entry, size);
+            send_all(followers[i], entry, size);
         }
         log_write(&log, entry, size);
         uint32_t number;
         memcpy(&number, entry, sizeof number);
-        await_one(followers, number);
-        put(client, &number, sizeof number);
+        wait_for_ack(followers, number);
+        send_all(client, &number, sizeof number);
     }
 }
 
 /* Forks the servers, which exit with this process. Returns a socket connected to the leader. */
-static int start(const char *dir, size_t size)
+static int start_servers(const char *dir, size_t size)
 {
     int links[FOLLOWERS][2], client[2], followers[FOLLOWERS];
     for (int i = 0; i < FOLLOWERS; i++) {
@@ -156,13 +156,13 @@ static int start(const char *dir, size_t size)
     for (int i = 0; i <= FOLLOWERS; i++) {
         struct log_file log = log_open(dir, i);
         pid_t pid = fork();
-        must(pid >= 0, "fork");
+        require(pid >= 0, "fork");
         if (pid == 0) {
             prctl(PR_SET_PDEATHSIG, SIGKILL);
             if (i < FOLLOWERS) {
-                follow(links[i][1], log, size);
+                run_follower(links[i][1], log, size);
             }
-            lead(client[1], followers, log, size);
+            run_leader(client[1], followers, log, size);
         }
         close(log.fd);
     }
@@ -178,7 +178,7 @@ static uint64_t now_ns(void)
     return (uint64_t)t.tv_sec * 1000000000u + (uint64_t)t.tv_nsec;
 }
 
-static int by_size(const void *a, const void *b)
+static int compare_samples(const void *a, const void *b)
 {
     uint32_t x = *(const uint32_t *)a, y = *(const uint32_t *)b;
     return x < y ? -1 : x > y;
@@ -189,19 +189,19 @@ static void measure(int leader, size_t size, double seconds)
     uint8_t *entry = alloc_zeroed(size, 1);
     uint32_t *samples_ns = alloc_zeroed(SAMPLES_MAX, sizeof *samples_ns);
     uint32_t count = 0;
-    uint64_t began = now_ns(), end = began + (uint64_t)(seconds * 1e9), last = began;
+    uint64_t started = now_ns(), end = started + (uint64_t)(seconds * 1e9), last = started;
     while (last < end && count < SAMPLES_MAX) {
         uint32_t replied;
         memcpy(entry, &count, sizeof count);
-        put(leader, entry, size);
-        take(leader, &replied, sizeof replied);
-        must(replied == count, "reply");
+        send_all(leader, entry, size);
+        receive_all(leader, &replied, sizeof replied);
+        require(replied == count, "reply");
         uint64_t now = now_ns();
         samples_ns[count++] = (uint32_t)(now - last);
         last = now;
     }
-    double mean_us = (double)(last - began) / 1e3 / count;
-    qsort(samples_ns, count, sizeof *samples_ns, by_size);
+    double mean_us = (double)(last - started) / 1e3 / count;
+    qsort(samples_ns, count, sizeof *samples_ns, compare_samples);
     printf("{\"writes\":%u,\"mean_us\":%.1f,\"p50_us\":%.1f,\"p99_us\":%.1f}\n", count, mean_us,
            samples_ns[count / 2] / 1e3, samples_ns[(uint64_t)count * 99 / 100] / 1e3);
     free(samples_ns);
@@ -226,6 +226,6 @@ int main(int argc, char **argv)
         }
     }
     size_t size = value_bytes + HEAD_BYTES; /* includes per-entry overhead */
-    measure(start(dir, size), size, seconds);
+    measure(start_servers(dir, size), size, seconds);
     return 0;
 }

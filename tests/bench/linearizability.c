@@ -18,11 +18,11 @@
 struct row {
     const char *name;
     const struct lin_model *model;
-    const struct made_options *options;
-    bool spoil;
+    const struct generator_options *options;
+    bool stale_read;
 };
 
-static const struct made_options kv = {
+static const struct generator_options kv = {
     .clients = 50,
     .operations = 3750,
     .keys = 10,
@@ -33,7 +33,7 @@ static const struct made_options kv = {
     .late = 0.01,
 };
 
-static const struct made_options kv_one_key = {
+static const struct generator_options kv_one_key = {
     .clients = 50,
     .operations = 3750,
     .keys = 1,
@@ -44,7 +44,7 @@ static const struct made_options kv_one_key = {
     .late = 0.01,
 };
 
-static const struct made_options written_once = {
+static const struct generator_options written_once = {
     .clients = 50,
     .operations = 3750,
     .keys = 1,
@@ -54,7 +54,7 @@ static const struct made_options written_once = {
     .late = 0.01,
 };
 
-static const struct made_options few_values = {
+static const struct generator_options few_values = {
     .clients = 20,
     .operations = 3750,
     .keys = 1,
@@ -66,7 +66,7 @@ static const struct made_options few_values = {
     .late = 0.01,
 };
 
-static const struct made_options many_keys = {
+static const struct generator_options many_keys = {
     .clients = 50,
     .operations = 100000,
     .keys = 100,
@@ -95,7 +95,7 @@ static double now(void)
 }
 
 /* Makes a read near the end of the history return the initial value. */
-static void spoil(struct made_history *h)
+static void inject_stale_read(struct generated_history *h)
 {
     uint32_t i = h->count * 9 / 10;
     while (h->operations[i].function != HISTORY_READ || h->operations[i].outcome != HISTORY_OK ||
@@ -108,15 +108,15 @@ static void spoil(struct made_history *h)
 
 static void run(const struct row *row, bool json, bool first)
 {
-    static const char *const replies[] = {
+    static const char *const verdicts[] = {
         [LIN_LEGAL] = "legal", [LIN_ILLEGAL] = "illegal", [LIN_GAVE_UP] = "gave up"};
-    struct made_options options = *row->options;
+    struct generator_options options = *row->options;
     options.seed = 1;
-    struct made_history made = made_history(&options);
-    if (row->spoil) {
-        spoil(&made);
+    struct generated_history generated = generate_history(&options);
+    if (row->stale_read) {
+        inject_stale_read(&generated);
     }
-    struct kv_history *h = made_whole(&made);
+    struct kv_history *h = convert_history(&generated);
     struct lin_verdict v;
     double start = now();
     enum err e = linearizable_check(h, row->model, NULL, &v);
@@ -125,14 +125,14 @@ static void run(const struct row *row, bool json, bool first)
     if (json) {
         printf("%s\"%s_ms\":%.1f", first ? "{" : ",", row->name, seconds * 1e3);
     } else {
-        printf("%-18s %8u events  %-8s %10.1f ms  %11llu steps\n", row->name, made.events,
-               replies[v.result], seconds * 1e3, (unsigned long long)v.steps);
+        printf("%-18s %8u events  %-8s %10.1f ms  %11llu steps\n", row->name, generated.events,
+               verdicts[v.result], seconds * 1e3, (unsigned long long)v.steps);
     }
     fflush(stdout);
-    ASSERT(v.result == (row->spoil ? LIN_ILLEGAL : LIN_LEGAL));
+    ASSERT(v.result == (row->stale_read ? LIN_ILLEGAL : LIN_LEGAL));
     lin_verdict_close(&v);
     history_free(h);
-    made_free(&made);
+    generated_history_free(&generated);
 }
 
 int main(int argc, char **argv)

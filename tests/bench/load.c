@@ -9,7 +9,7 @@
 
 #include "cli/dev/load.h"
 
-static const char *value_of(int argc, char **argv, const char *flag, const char *fallback)
+static const char *get_option(int argc, char **argv, const char *flag, const char *fallback)
 {
     for (int i = 1; i + 1 < argc; i++) {
         if (strcmp(argv[i], flag) == 0) {
@@ -19,22 +19,22 @@ static const char *value_of(int argc, char **argv, const char *flag, const char 
     return fallback;
 }
 
-static uint32_t number_of(int argc, char **argv, const char *flag, const char *fallback)
+static uint32_t get_number(int argc, char **argv, const char *flag, const char *fallback)
 {
-    return (uint32_t)strtoul(value_of(argc, argv, flag, fallback), NULL, 10);
+    return (uint32_t)strtoul(get_option(argc, argv, flag, fallback), NULL, 10);
 }
 
 int main(int argc, char **argv)
 {
     const struct load_options options = {
-        .endpoints = value_of(argc, argv, "--endpoint", "127.0.0.1:7117"),
-        .connections = number_of(argc, argv, "--connections", "16"),
-        .depth = number_of(argc, argv, "--depth", "64"),
-        .duration_us = (uint64_t)(strtod(value_of(argc, argv, "--seconds", "5"), NULL) * 1e6),
-        .value_bytes = number_of(argc, argv, "--value-bytes", "256"),
-        .keys = number_of(argc, argv, "--keys", "10000"),
-        .requests = number_of(argc, argv, "--requests", "0"),
-        .lease_reads = strcmp(value_of(argc, argv, "--read", "no"), "lease") == 0,
+        .endpoints = get_option(argc, argv, "--endpoint", "127.0.0.1:7117"),
+        .connections = get_number(argc, argv, "--connections", "16"),
+        .depth = get_number(argc, argv, "--depth", "64"),
+        .duration_us = (uint64_t)(strtod(get_option(argc, argv, "--seconds", "5"), NULL) * 1e6),
+        .value_bytes = get_number(argc, argv, "--value-bytes", "256"),
+        .keys = get_number(argc, argv, "--keys", "10000"),
+        .requests = get_number(argc, argv, "--requests", "0"),
+        .lease_reads = strcmp(get_option(argc, argv, "--read", "no"), "lease") == 0,
     };
     struct load_result r;
     struct errmsg errmsg = {""};

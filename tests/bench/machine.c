@@ -166,7 +166,8 @@ static void install_kv(struct bench *b)
     struct buffer source = {0};
     FILE *f = fopen("lua/moonkeeper/machines/kv.sm.lua", "rb");
     if (f == NULL) {
-        snprintf(errmsg.text, sizeof errmsg.text, "kv.sm.lua not found; run from the repository root");
+        snprintf(errmsg.text, sizeof errmsg.text,
+                 "kv.sm.lua not found; run from the repository root");
         fail("open", &errmsg);
     }
     source.size = fread(buffer_reserve(&source, 1 << 16), 1, 1 << 16, f);

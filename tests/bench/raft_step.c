@@ -31,7 +31,7 @@ struct bench {
 };
 
 /* Total time over all rounds, in seconds. */
-struct figures {
+struct results {
     double follower_append;
     double follower_persisted;
     double heartbeat;
@@ -123,7 +123,7 @@ static void append(struct bench *b, struct raft_message *m, uint32_t count)
     receive(b, m);
 }
 
-static void run_follower(struct figures *f)
+static void run_follower(struct results *f)
 {
     struct bench b;
     open_core(&b);
@@ -177,7 +177,7 @@ static void acknowledge(struct bench *b, struct raft_message *m, raft_id from, r
     receive(b, m);
 }
 
-static void run_leader(struct figures *f)
+static void run_leader(struct results *f)
 {
     struct bench b;
     open_core(&b);
@@ -221,7 +221,7 @@ static void run_leader(struct figures *f)
 int main(int argc, char **argv)
 {
     bool json = argc > 1 && strcmp(argv[1], "--json") == 0;
-    struct figures f = {0};
+    struct results f = {0};
     run_follower(&f);
     run_leader(&f);
     const struct {

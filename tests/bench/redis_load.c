@@ -34,7 +34,7 @@ struct connection {
     uint32_t replies; /* outstanding replies */
 };
 
-static _Noreturn void give_up(const char *what)
+static _Noreturn void fatal(const char *what)
 {
     fprintf(stderr, "bench_redis_load: %s\n", what);
     exit(1);
@@ -53,7 +53,7 @@ static int dial(uint16_t port)
         .sin_family = AF_INET, .sin_port = htons(port), .sin_addr.s_addr = htonl(INADDR_LOOPBACK)};
     int fd = socket(AF_INET, SOCK_STREAM, 0);
     if (connect(fd, (struct sockaddr *)&to, sizeof to) != 0) {
-        give_up("cannot connect");
+        fatal("cannot connect");
     }
     setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &(int){1}, sizeof(int));
     return fd;
@@ -73,7 +73,7 @@ static void send_batch(struct load *l, struct connection *c)
     for (size_t sent = 0; sent < l->batch.size;) {
         ssize_t n = send(c->fd, l->batch.data + sent, l->batch.size - sent, MSG_NOSIGNAL);
         if (n <= 0) {
-            give_up("connection lost");
+            fatal("connection lost");
         }
         sent += (size_t)n;
     }
@@ -81,12 +81,12 @@ static void send_batch(struct load *l, struct connection *c)
 }
 
 /* Counts received replies. Each reply is one line: +OK or a replica count. */
-static void take_replies(struct connection *c)
+static void read_replies(struct connection *c)
 {
     char text[65536];
     ssize_t n = recv(c->fd, text, sizeof text, 0);
     if (n <= 0 || memchr(text, '-', (size_t)n) != NULL) {
-        give_up(n <= 0 ? "connection lost" : "Redis returned an error");
+        fatal(n <= 0 ? "connection lost" : "Redis returned an error");
     }
     for (ssize_t i = 0; i < n; i++) {
         c->replies -= text[i] == '\n';
@@ -98,18 +98,18 @@ static void run(struct load *l)
     struct connection *connections = alloc_zeroed(l->connections, sizeof *connections);
     struct pollfd *wait = alloc_zeroed(l->connections, sizeof *wait);
     uint64_t done = 0;
-    double began = now_s();
+    double started = now_s();
     for (uint32_t i = 0; i < l->connections; i++) {
         connections[i].fd = dial(l->port);
         wait[i] = (struct pollfd){.fd = connections[i].fd, .events = POLLIN};
         send_batch(l, &connections[i]);
     }
-    while (now_s() - began < l->seconds) {
+    while (now_s() - started < l->seconds) {
         poll(wait, l->connections, 100);
         for (uint32_t i = 0; i < l->connections; i++) {
             struct connection *c = &connections[i];
             if (wait[i].revents != 0) {
-                take_replies(c);
+                read_replies(c);
             }
             if (c->replies == 0) {
                 done += l->depth;
@@ -117,7 +117,7 @@ static void run(struct load *l)
             }
         }
     }
-    printf("{\"ops_per_s\":%.0f}\n", (double)done / (now_s() - began));
+    printf("{\"ops_per_s\":%.0f}\n", (double)done / (now_s() - started));
     free(wait);
     free(connections);
 }
@@ -139,7 +139,7 @@ int main(int argc, char **argv)
         } else if (strcmp(argv[i], "--seconds") == 0) {
             l.seconds = value;
         } else {
-            give_up("unknown option");
+            fatal("unknown option");
         }
     }
     rng_seed(&l.rng, 1);

@@ -20,12 +20,12 @@ static void on_request(void *ctx, struct rpc_call *call, struct bytes method, st
     rpc_reply(call, bytes_of("\xcd\x12\x34", 3));
 }
 
-struct serving {
+struct server_thread {
     struct loop *loop;
     double cpu_seconds;
 };
 
-static double seconds_on(clockid_t clock)
+static double clock_seconds(clockid_t clock)
 {
     struct timespec t;
     clock_gettime(clock, &t);
@@ -34,13 +34,13 @@ static double seconds_on(clockid_t clock)
 
 static void *serve(void *arg)
 {
-    struct serving *s = arg;
+    struct server_thread *s = arg;
     loop_run(s->loop);
-    s->cpu_seconds = seconds_on(CLOCK_THREAD_CPUTIME_ID);
+    s->cpu_seconds = clock_seconds(CLOCK_THREAD_CPUTIME_ID);
     return NULL;
 }
 
-static void must(enum err e, const struct errmsg *errmsg)
+static void require(enum err e, const struct errmsg *errmsg)
 {
     if (e != ERR_OK) {
         fprintf(stderr, "rpc_echo: %s: %s\n", err_name(e), errmsg->text);
@@ -58,11 +58,11 @@ static void round_trip(struct rpc_client **clients, int connections, int pipelin
         for (int i = 0; i < pipelined; i++) {
             rpc_client_queue(clients[c], "propose", params);
         }
-        must(rpc_client_flush(clients[c], TIMEOUT_US, &errmsg), &errmsg);
+        require(rpc_client_flush(clients[c], TIMEOUT_US, &errmsg), &errmsg);
     }
     for (int c = 0; c < connections; c++) {
         for (int i = 0; i < pipelined; i++) {
-            must(rpc_client_receive(clients[c], TIMEOUT_US, &m, &errmsg), &errmsg);
+            require(rpc_client_receive(clients[c], TIMEOUT_US, &m, &errmsg), &errmsg);
         }
     }
 }
@@ -72,30 +72,30 @@ int main(int argc, char **argv)
     double seconds = argc > 1 ? strtod(argv[1], NULL) : 3;
     int pipelined = argc > 2 ? atoi(argv[2]) : 100;
     int connections = argc > 3 ? atoi(argv[3]) : 1;
-    struct serving s = {.loop = loop_new()};
+    struct server_thread s = {.loop = loop_new()};
     const struct rpc_server_options options = {.listen = {.host = "127.0.0.1"}};
     const struct rpc_server_callbacks callbacks = {.on_request = on_request};
     struct rpc_server *server;
     struct errmsg errmsg = {0};
-    must(rpc_server_open(s.loop, &options, &callbacks, NULL, &server, &errmsg), &errmsg);
+    require(rpc_server_open(s.loop, &options, &callbacks, NULL, &server, &errmsg), &errmsg);
     pthread_t thread;
     pthread_create(&thread, NULL, serve, &s);
 
     struct rpc_client **clients = alloc_zeroed((size_t)connections, sizeof(struct rpc_client *));
     for (int c = 0; c < connections; c++) {
-        must(rpc_client_open(rpc_server_address(server), (struct rpc_client_keys){0}, TIMEOUT_US,
-                             &clients[c], &errmsg),
-             &errmsg);
+        require(rpc_client_open(rpc_server_address(server), (struct rpc_client_keys){0}, TIMEOUT_US,
+                                &clients[c], &errmsg),
+                &errmsg);
     }
     static const uint8_t value[VALUE_BYTES];
     struct buffer params = {0};
     buffer_add(&params, "\x91\xc5\x01\x00", 4);
     buffer_add(&params, value, sizeof value);
 
-    double start = seconds_on(CLOCK_MONOTONIC), took;
+    double start = clock_seconds(CLOCK_MONOTONIC), took;
     do {
         round_trip(clients, connections, pipelined, buffer_bytes(&params));
-        took = seconds_on(CLOCK_MONOTONIC) - start;
+        took = clock_seconds(CLOCK_MONOTONIC) - start;
     } while (took < seconds);
 
     loop_stop(s.loop);

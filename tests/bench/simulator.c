@@ -49,24 +49,24 @@ struct arguments {
     uint32_t seconds, runs;
 };
 
-struct figures {
+struct results {
     double node_s_per_s;
     double flatness;
     double commands_per_s; /* per simulated second */
     double calls_per_s;    /* simulator callbacks per simulated second */
 };
 
-static double processor_s(void)
+static double cpu_time_s(void)
 {
     struct timespec t;
     clock_gettime(CLOCK_PROCESS_CPUTIME_ID, &t);
     return (double)t.tv_sec + (double)t.tv_nsec / 1e9;
 }
 
-static void run_on(struct cluster *c, uint64_t duration_us)
+static void run_for(struct cluster *c, uint64_t duration_us)
 {
-    bool sound = cluster_run(c, duration_us);
-    ASSERT(sound);
+    bool ok = cluster_run(c, duration_us);
+    ASSERT(ok);
 }
 
 static struct cluster *start(enum kind kind)
@@ -90,19 +90,19 @@ static struct cluster *start(enum kind kind)
     if (kind != IDLE) {
         sim_clients_start(cluster_clients(c));
     }
-    run_on(c, WARM_UP_US);
+    run_for(c, WARM_UP_US);
     return c;
 }
 
 /* Simulates `seconds` and returns the CPU time used, in seconds. */
-static double measure(enum kind kind, uint32_t seconds, struct figures *f)
+static double measure(enum kind kind, uint32_t seconds, struct results *f)
 {
     struct cluster *c = start(kind);
     uint64_t calls = world_calls(cluster_world(c));
     uint64_t sets = sim_clients_stats(cluster_clients(c))->sets_done;
-    double began_s = processor_s();
-    run_on(c, (uint64_t)seconds * SECOND);
-    double took_s = processor_s() - began_s;
+    double started_s = cpu_time_s();
+    run_for(c, (uint64_t)seconds * SECOND);
+    double took_s = cpu_time_s() - started_s;
     f->commands_per_s = (double)(sim_clients_stats(cluster_clients(c))->sets_done - sets) / seconds;
     f->calls_per_s = (double)(world_calls(cluster_world(c)) - calls) / seconds;
     cluster_free(c);
@@ -110,9 +110,9 @@ static double measure(enum kind kind, uint32_t seconds, struct figures *f)
 }
 
 /* Returns the best of several runs, because interference can only increase the time. */
-static struct figures figures_of(enum kind kind, const struct arguments *arguments)
+static struct results measure_best(enum kind kind, const struct arguments *arguments)
 {
-    struct figures f = {0};
+    struct results f = {0};
     uint32_t seconds = arguments->seconds;
     if (seconds == 0) {
         seconds = kind == IDLE ? IDLE_SECONDS : BUSY_SECONDS;
@@ -130,7 +130,7 @@ static struct figures figures_of(enum kind kind, const struct arguments *argumen
 
 /* ---- output ---------------------------------------------------------------------------------- */
 
-static void print_json(const struct figures f[KINDS])
+static void print_json(const struct results f[KINDS])
 {
     double worst = 1;
     printf("{");
@@ -144,22 +144,22 @@ static void print_json(const struct figures f[KINDS])
     printf("\"flatness\": %.2f, \"commands_per_s\": %.1f}\n", worst, f[BUSY].commands_per_s);
 }
 
-static void print_row(const char *name, const struct figures *f)
+static void print_row(const char *name, const struct results *f)
 {
     printf("%-8s %24.0f %12.1f %10.0f %10.2f\n", name, f->node_s_per_s, f->commands_per_s,
            f->calls_per_s, f->flatness);
 }
 
-static void compare_lengths(const struct arguments *arguments)
+static void run_workloads(const struct arguments *arguments)
 {
-    struct figures f[KINDS] = {0};
+    struct results f[KINDS] = {0};
     if (!arguments->json) {
         printf("%-8s %24s %12s %10s %10s\n", "3 nodes", "node-seconds per second", "commands/s",
                "calls/s", "flatness");
     }
     for (int kind = 0; kind < KINDS; kind++) {
         if (arguments->only == NULL || strcmp(arguments->only, names[kind]) == 0) {
-            f[kind] = figures_of((enum kind)kind, arguments);
+            f[kind] = measure_best((enum kind)kind, arguments);
             if (!arguments->json) {
                 print_row(names[kind], &f[kind]);
             }
@@ -177,20 +177,21 @@ static double allocated_kib(void)
     return (double)mallinfo2().uordblks / 1024;
 }
 
-static void run_a_week(bool json)
+static void run_week(bool json)
 {
     struct cluster *c = start(IDLE);
-    double began_s = processor_s();
-    run_on(c, (uint64_t)DAY_SECONDS * SECOND);
-    double first_day_s = processor_s() - began_s;
+    double started_s = cpu_time_s();
+    run_for(c, (uint64_t)DAY_SECONDS * SECOND);
+    double first_day_s = cpu_time_s() - started_s;
     double first_day_kib = allocated_kib();
-    run_on(c, (uint64_t)(WEEK_DAYS - 1) * DAY_SECONDS * SECOND);
-    double week_s = processor_s() - began_s;
+    run_for(c, (uint64_t)(WEEK_DAYS - 1) * DAY_SECONDS * SECOND);
+    double week_s = cpu_time_s() - started_s;
     double grown_kib = allocated_kib() - first_day_kib;
     cluster_free(c);
     printf(json ? "{\"week_s\": %.1f, \"first_day_s\": %.1f, \"first_day_kib\": %.0f, "
                   "\"grown_kib\": %.0f}\n"
-                : "simulated week: %.1f s (first day: %.1f s); heap after first day: %.0f KiB, growth: %+.0f KiB\n",
+                : "simulated week: %.1f s (first day: %.1f s); heap after first day: %.0f KiB, "
+                  "growth: %+.0f KiB\n",
            week_s, first_day_s, first_day_kib, grown_kib);
 }
 
@@ -240,9 +241,9 @@ int main(int argc, char **argv)
         return 2;
     }
     if (arguments.week) {
-        run_a_week(arguments.json);
+        run_week(arguments.json);
     } else {
-        compare_lengths(&arguments);
+        run_workloads(&arguments);
     }
     return 0;
 }

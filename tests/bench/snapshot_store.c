@@ -28,14 +28,14 @@ struct bench {
     struct disk_thread *disk;
     int wake; /* eventfd */
     uint64_t seq, durable, index;
-    bool over; /* the snapshot operation has finished */
+    bool finished; /* the snapshot operation has finished */
     struct store_receive chunk;
     const struct store_snapshot *held;
-    struct store_read_chunk piece;
+    struct store_read_chunk read;
 };
 
 /* Write latency statistics. */
-struct figures {
+struct results {
     const char *name;
     double seconds;
     uint64_t writes;
@@ -49,7 +49,7 @@ static double now_us(void)
     return (double)t.tv_sec * 1e6 + (double)t.tv_nsec / 1e3;
 }
 
-static void must(bool ok, const char *what)
+static void require(bool ok, const char *what)
 {
     if (!ok) {
         fprintf(stderr, "bench_snapshot_store: %s: %s\n", what, strerror(errno));
@@ -57,7 +57,7 @@ static void must(bool ok, const char *what)
     }
 }
 
-static void must_ok(enum err err, const struct errmsg *errmsg)
+static void require_ok(enum err err, const struct errmsg *errmsg)
 {
     if (err != ERR_OK) {
         fprintf(stderr, "bench_snapshot_store: %s: %s\n", err_name(err), errmsg->text);
@@ -70,7 +70,7 @@ static void must_ok(enum err err, const struct errmsg *errmsg)
 static void on_wake(void *ctx)
 {
     const struct bench *b = ctx;
-    must(eventfd_write(b->wake, 1) == 0, "eventfd");
+    require(eventfd_write(b->wake, 1) == 0, "eventfd");
 }
 
 static void on_durable(void *ctx, uint64_t seq, struct store_pos last)
@@ -83,7 +83,7 @@ static void on_durable(void *ctx, uint64_t seq, struct store_pos last)
 static void on_failed(void *ctx, enum err err, const struct errmsg *errmsg)
 {
     (void)ctx;
-    must_ok(err, errmsg);
+    require_ok(err, errmsg);
 }
 
 static enum err on_snapshot(void *ctx, const struct store_snapshot *snapshot, struct errmsg *errmsg)
@@ -112,7 +112,7 @@ static enum err on_snapshot_end(void *ctx, struct errmsg *errmsg)
 static void drain(struct bench *b)
 {
     eventfd_t count;
-    must(eventfd_read(b->wake, &count) == 0, "eventfd");
+    require(eventfd_read(b->wake, &count) == 0, "eventfd");
     disk_thread_drain(b->disk);
 }
 
@@ -149,7 +149,7 @@ static void open_store(struct bench *b, struct posix_fs *fs)
                                     .failed = on_failed};
     struct store_recovered recovered;
     struct errmsg errmsg;
-    must_ok(store_open(&options, &b->store, &recovered, &errmsg), &errmsg);
+    require_ok(store_open(&options, &b->store, &recovered, &errmsg), &errmsg);
 }
 
 /* ---- measurement ----------------------------------------------------------------------------- */
@@ -161,18 +161,18 @@ static int compare(const void *a, const void *b)
 }
 
 /* Times `writes` writes or, if `writes` is 0, all writes until the snapshot operation finishes. */
-static struct figures measure(struct bench *b, const char *name, uint64_t writes)
+static struct results measure(struct bench *b, const char *name, uint64_t writes)
 {
     double *times = NULL;
     size_t count = 0;
     double start = now_us();
-    while (writes > 0 ? count < writes : !b->over) {
+    while (writes > 0 ? count < writes : !b->finished) {
         double before = now_us();
         write_one(b);
         times = alloc_resize(times, count + 1, sizeof *times);
         times[count++] = now_us() - before;
     }
-    struct figures f = {.name = name, .seconds = (now_us() - start) / 1e6, .writes = count};
+    struct results f = {.name = name, .seconds = (now_us() - start) / 1e6, .writes = count};
     qsort(times, count, sizeof *times, compare);
     if (count > 0) {
         f.median_us = times[count / 2];
@@ -183,7 +183,7 @@ static struct figures measure(struct bench *b, const char *name, uint64_t writes
     return f;
 }
 
-static void print(const struct bench *b, const struct figures *f, bool first)
+static void print(const struct bench *b, const struct results *f, bool first)
 {
     if (b->json) {
         printf("%s\"%s\": {\"seconds\": %.2f, \"writes\": %llu, \"median_us\": %.0f, "
@@ -198,45 +198,45 @@ static void print(const struct bench *b, const struct figures *f, bool first)
 
 /* ---- background snapshot operations ---------------------------------------------------------- */
 
-static void saved(struct store_save *save)
+static void on_saved(struct store_save *save)
 {
     struct bench *b = save->ctx;
-    must_ok(save->err, &save->errmsg);
-    b->over = true;
+    require_ok(save->err, &save->errmsg);
+    b->finished = true;
 }
 
 static void next_chunk(struct bench *b);
 
-static void received(struct store_receive *chunk)
+static void on_received(struct store_receive *chunk)
 {
     struct bench *b = chunk->ctx;
-    must_ok(chunk->err, &chunk->errmsg);
-    slice_close(&b->piece.bytes);
+    require_ok(chunk->err, &chunk->errmsg);
+    slice_close(&b->read.bytes);
     if (chunk->end) {
-        b->over = true;
+        b->finished = true;
     } else {
         next_chunk(b);
     }
 }
 
-static void chunk_read(struct store_read_chunk *chunk)
+static void on_chunk_read(struct store_read_chunk *chunk)
 {
     struct bench *b = chunk->ctx;
-    must_ok(chunk->err, &chunk->errmsg);
+    require_ok(chunk->err, &chunk->errmsg);
     b->chunk = (struct store_receive){.last = b->held->last,
                                       .offset_bytes = chunk->offset_bytes,
                                       .bytes = chunk->bytes,
                                       .end = chunk->end,
-                                      .done = received,
+                                      .done = on_received,
                                       .ctx = b};
     store_receive(b->store, &b->chunk);
 }
 
 static void next_chunk(struct bench *b)
 {
-    b->piece.offset_bytes = b->chunk.offset_bytes + b->chunk.bytes.size;
-    b->piece.bytes = (struct slice){0};
-    store_read_chunk(b->store, &b->piece);
+    b->read.offset_bytes = b->chunk.offset_bytes + b->chunk.bytes.size;
+    b->read.bytes = (struct slice){0};
+    store_read_chunk(b->store, &b->read);
 }
 
 static struct state *make_state(uint64_t megabytes)
@@ -249,8 +249,8 @@ static struct state *make_state(uint64_t megabytes)
     for (uint64_t i = 0; i < megabytes * 1000; i++) {
         key.at = i * 0x9e3779b97f4a7c15u;
         memset(value, (int)i, sizeof value);
-        must(state_set(s, bytes_of(&key, sizeof key), bytes_of(value, sizeof value)) == ERR_OK,
-             "state");
+        require(state_set(s, bytes_of(&key, sizeof key), bytes_of(value, sizeof value)) == ERR_OK,
+                "state");
     }
     return s;
 }
@@ -258,20 +258,20 @@ static struct state *make_state(uint64_t megabytes)
 static void run(struct bench *b)
 {
     struct state *state = make_state(b->megabytes);
-    struct figures quiet = measure(b, "quiet", QUIET_WRITES);
+    struct results quiet = measure(b, "quiet", QUIET_WRITES);
     struct state_snapshot *root = state_snapshot_take(state);
     struct store_save save = {
-        .last = {.index = b->index, .term = 1}, .root = root, .done = saved, .ctx = b};
+        .last = {.index = b->index, .term = 1}, .root = root, .done = on_saved, .ctx = b};
     store_save(b->store, &save);
-    struct figures saving = measure(b, "save", 0);
+    struct results saving = measure(b, "save", 0);
     state_snapshot_release(state, root);
-    b->over = false;
+    b->finished = false;
     b->held = store_pin(b->store);
-    b->piece = (struct store_read_chunk){
-        .held = b->held, .bytes_max = CHUNK_BYTES, .done = chunk_read, .ctx = b};
+    b->read = (struct store_read_chunk){
+        .held = b->held, .bytes_max = CHUNK_BYTES, .done = on_chunk_read, .ctx = b};
     b->chunk = (struct store_receive){0};
     next_chunk(b);
-    struct figures receiving = measure(b, "receive", 0);
+    struct results receiving = measure(b, "receive", 0);
     store_drop_incoming(b->store);
     store_unpin(b->store, b->held);
     if (b->json) {
@@ -293,7 +293,7 @@ static void remove_directory(const char *dir)
 {
     char command[600];
     snprintf(command, sizeof command, "rm -r '%s'", dir);
-    must(system(command) == 0, "removing the directory");
+    require(system(command) == 0, "removing the directory");
 }
 
 static void parse(struct bench *b, int argc, char **argv, char **parent)
@@ -319,12 +319,12 @@ int main(int argc, char **argv)
     char dir[512];
     parse(&b, argc, argv, &parent);
     snprintf(dir, sizeof dir, "%s/bench-snapshot-XXXXXX", parent);
-    must(mkdtemp(dir) != NULL, dir);
+    require(mkdtemp(dir) != NULL, dir);
     b.wake = eventfd(0, EFD_CLOEXEC);
-    must(b.wake >= 0, "eventfd");
-    must(disk_thread_start(on_wake, &b, &b.disk) == ERR_OK, "disk thread");
+    require(b.wake >= 0, "eventfd");
+    require(disk_thread_start(on_wake, &b, &b.disk) == ERR_OK, "disk thread");
     struct posix_fs *fs;
-    must(posix_fs_open(dir, &fs, NULL) == ERR_OK, dir);
+    require(posix_fs_open(dir, &fs, NULL) == ERR_OK, dir);
     open_store(&b, fs);
     run(&b);
     disk_thread_stop(b.disk);

@@ -110,7 +110,7 @@ struct key {
     char text[24];
 };
 
-static struct bytes key_numbered(struct key *k, uint64_t number)
+static struct bytes make_key(struct key *k, uint64_t number)
 {
     int size = snprintf(k->text, sizeof k->text, "users/%014llu", (unsigned long long)number);
     return bytes_of(k->text, (size_t)size);
@@ -126,13 +126,13 @@ static struct bytes random_value(struct bench *b, uint64_t *buffer)
 
 static struct bytes random_key(struct bench *b, struct key *k)
 {
-    return key_numbered(k, 2 * rng_range(&b->rng, 0, b->keys));
+    return make_key(k, 2 * rng_range(&b->rng, 0, b->keys));
 }
 
 /* Returns an absent key. Only even-numbered keys are stored. */
 static struct bytes missing_key(struct bench *b, struct key *k)
 {
-    return key_numbered(k, 2 * rng_range(&b->rng, 0, b->keys) + 1);
+    return make_key(k, 2 * rng_range(&b->rng, 0, b->keys) + 1);
 }
 
 static void shuffle(struct bench *b)
@@ -153,7 +153,7 @@ static void shuffle(struct bench *b)
 
 /* Measures the host's noise floor. On a virtual machine, a single page fault can take 0.3 ms and
  * dominate the worst-case latency. */
-static void noise(struct bench *b)
+static void measure_noise(struct bench *b)
 {
     enum { PAGES = 20000, PAGE_BYTES = 4096 };
     struct row *none = next_row(b, "(nothing)");
@@ -174,23 +174,23 @@ static void fill(struct bench *b, const char *name, bool in_order)
     for (uint64_t i = 0; i < b->keys; i++) {
         struct key k;
         uint64_t v[3];
-        struct bytes key = key_numbered(&k, 2 * (in_order ? i : b->order[i]));
+        struct bytes key = make_key(&k, 2 * (in_order ? i : b->order[i]));
         struct bytes value = random_value(b, v);
         TIMED(r, state_set(b->state, key, value));
     }
 }
 
-static void empty(struct bench *b)
+static void delete_all(struct bench *b)
 {
     struct row *r = next_row(b, "delete");
     for (uint64_t i = 0; i < b->keys; i++) {
         struct key k;
-        struct bytes key = key_numbered(&k, 2 * b->order[i]);
+        struct bytes key = make_key(&k, 2 * b->order[i]);
         TIMED(r, state_delete(b->state, key));
     }
 }
 
-static void get(struct bench *b, uint64_t operations)
+static void measure_get(struct bench *b, uint64_t operations)
 {
     struct row *hit = next_row(b, "get");
     struct row *miss = next_row(b, "get, missing key");
@@ -215,7 +215,7 @@ static void replace(struct bench *b, struct row *r, uint64_t operations)
     }
 }
 
-static void transactions(struct bench *b, uint64_t operations)
+static void measure_transactions(struct bench *b, uint64_t operations)
 {
     struct row *begin = next_row(b, "begin");
     struct row *commit = next_row(b, "commit of 2 sets, 1 delete");
@@ -259,7 +259,7 @@ static void seek(struct bench *b, uint64_t operations)
 }
 
 /* Measures copy-on-write after a snapshot and incremental reclamation after its release. */
-static void snapshots(struct bench *b, uint64_t operations)
+static void measure_snapshots(struct bench *b, uint64_t operations)
 {
     struct row *take = next_row(b, "snapshot take");
     struct row *set = next_row(b, "set (replace) under a snapshot");
@@ -286,7 +286,7 @@ static void restore(struct bench *b)
     for (uint64_t i = 0; i < b->keys; i++) {
         struct key k;
         uint64_t v[3];
-        struct bytes key = key_numbered(&k, 2 * i);
+        struct bytes key = make_key(&k, 2 * i);
         struct bytes value = random_value(b, v);
         TIMED(add, state_restore_add(b->state, key, value));
     }
@@ -297,7 +297,7 @@ static void restore(struct bench *b)
     }
 }
 
-static void values_of_1_mib(struct bench *b)
+static void measure_large_values(struct bench *b)
 {
     enum { SIZE = 1024 * 1024 };
     char *data = alloc_zeroed(1, SIZE);
@@ -312,7 +312,7 @@ static void values_of_1_mib(struct bench *b)
 }
 
 /* Returns the resident set size in bytes, or 0 if it is unavailable. */
-static double resident(void)
+static double resident_bytes(void)
 {
     unsigned long pages = 0;
     FILE *f = fopen("/proc/self/statm", "r");
@@ -325,12 +325,12 @@ static double resident(void)
 
 /* Fills a new state and returns the bytes used per entry. In the first pass this includes the
  * sample array. */
-static double fill_and_weigh(struct bench *b, const char *name, bool in_order)
+static double measure_entry_size(struct bench *b, const char *name, bool in_order)
 {
-    double before = resident();
+    double before = resident_bytes();
     b->state = state_new();
     fill(b, name, in_order);
-    return (resident() - before) / (double)b->keys;
+    return (resident_bytes() - before) / (double)b->keys;
 }
 
 static void run_small(struct bench *b)
@@ -339,37 +339,37 @@ static void run_small(struct bench *b)
     shuffle(b);
     b->state = state_new();
     fill(b, "set (insert), random order", false);
-    get(b, SMALL_OPERATIONS);
+    measure_get(b, SMALL_OPERATIONS);
     replace(b, next_row(b, "set (replace)"), SMALL_OPERATIONS);
-    transactions(b, SMALL_OPERATIONS);
+    measure_transactions(b, SMALL_OPERATIONS);
     seek(b, SMALL_OPERATIONS);
-    snapshots(b, 200);
-    empty(b);
+    measure_snapshots(b, 200);
+    delete_all(b);
     state_free(b->state);
 }
 
-struct weights {
+struct entry_sizes {
     double any_order;
     double in_order;
 };
 
-static struct weights run_large(struct bench *b, uint64_t keys)
+static struct entry_sizes run_large(struct bench *b, uint64_t keys)
 {
-    struct weights w;
+    struct entry_sizes w;
     b->keys = keys;
     shuffle(b);
-    noise(b);
-    w.in_order = fill_and_weigh(b, "set (insert), in order", true);
+    measure_noise(b);
+    w.in_order = measure_entry_size(b, "set (insert), in order", true);
     state_free(b->state);
-    w.any_order = fill_and_weigh(b, "set (insert), random order", false);
-    get(b, keys);
+    w.any_order = measure_entry_size(b, "set (insert), random order", false);
+    measure_get(b, keys);
     replace(b, next_row(b, "set (replace)"), keys);
-    transactions(b, keys);
+    measure_transactions(b, keys);
     seek(b, keys);
     iterate(b);
-    snapshots(b, keys / 5);
-    values_of_1_mib(b);
-    empty(b);
+    measure_snapshots(b, keys / 5);
+    measure_large_values(b);
+    delete_all(b);
     fill(b, "set (insert), random order, reused memory", false);
     restore(b);
     state_free(b->state);
@@ -383,7 +383,7 @@ struct summary {
     uint32_t longest_ns;
 };
 
-static struct summary summary_of(const struct bench *b, const struct row *r)
+static struct summary summarize(const struct bench *b, const struct row *r)
 {
     struct summary all = {0};
     for (size_t i = 0; i < r->count; i++) {
@@ -401,19 +401,19 @@ static uint32_t longest_ns(const struct bench *b)
     uint32_t longest = 0;
     for (size_t i = 0; i < b->row_count; i++) {
         const struct row *r = &b->rows[i];
-        uint32_t of_row = summary_of(b, r).longest_ns;
+        uint32_t row_max = summarize(b, r).longest_ns;
         bool counts = strstr(r->name, "MiB") == NULL && r->name[0] != '(';
-        longest = counts && of_row > longest ? of_row : longest;
+        longest = counts && row_max > longest ? row_max : longest;
     }
     return longest;
 }
 
-static void print_table(const struct bench *b, struct weights w)
+static void print_table(const struct bench *b, struct entry_sizes w)
 {
     printf("%-46s %9s %9s %9s %11s\n", "operation", "keys", "times", "mean ns", "longest us");
     for (size_t i = 0; i < b->row_count; i++) {
         const struct row *r = &b->rows[i];
-        struct summary all = summary_of(b, r);
+        struct summary all = summarize(b, r);
         printf("%-46s %9llu %9zu %9.0f %11.1f\n", r->name, (unsigned long long)r->keys, r->count,
                all.mean_ns, all.longest_ns / 1000.0);
     }
@@ -422,12 +422,12 @@ static void print_table(const struct bench *b, struct weights w)
            w.any_order, w.in_order);
 }
 
-static void print_json(const struct bench *b, struct weights w)
+static void print_json(const struct bench *b, struct entry_sizes w)
 {
     printf("{\"operations\":[");
     for (size_t i = 0; i < b->row_count; i++) {
         const struct row *r = &b->rows[i];
-        struct summary all = summary_of(b, r);
+        struct summary all = summarize(b, r);
         printf("%s{\"name\":\"%s\",\"keys\":%llu,\"times\":%zu,\"mean_ns\":%.1f,"
                "\"longest_ns\":%u}",
                i > 0 ? "," : "", r->name, (unsigned long long)r->keys, r->count, all.mean_ns,
@@ -458,7 +458,7 @@ int main(int argc, char **argv)
         return 2;
     }
     static struct bench b;
-    struct weights w = {0};
+    struct entry_sizes w = {0};
     b.overhead_ns = measure_overhead();
     for (uint64_t pass = 0; pass < passes; pass++) {
         rng_seed(&b.rng, 1);

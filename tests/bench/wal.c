@@ -36,7 +36,7 @@ struct bench {
     uint64_t index;
 };
 
-struct figures {
+struct results {
     double batches_per_s;
     double entries_per_s;
 };
@@ -48,7 +48,7 @@ static double now(void)
     return (double)t.tv_sec + (double)t.tv_nsec / 1e9;
 }
 
-static void must(bool ok, const char *what)
+static void require(bool ok, const char *what)
 {
     if (!ok) {
         fprintf(stderr, "bench_wal: %s: %s\n", what, strerror(errno));
@@ -59,7 +59,7 @@ static void must(bool ok, const char *what)
 static void on_wake(void *ctx)
 {
     const struct bench *b = ctx;
-    must(eventfd_write(b->wake, 1) == 0, "eventfd");
+    require(eventfd_write(b->wake, 1) == 0, "eventfd");
 }
 
 static void on_durable(void *ctx, uint64_t seq, struct store_pos last)
@@ -80,7 +80,7 @@ static void wait_for(struct bench *b, uint64_t seq)
 {
     while (b->durable < seq) {
         eventfd_t count;
-        must(eventfd_read(b->wake, &count) == 0, "eventfd");
+        require(eventfd_read(b->wake, &count) == 0, "eventfd");
         disk_thread_drain(b->disk);
     }
 }
@@ -120,7 +120,7 @@ static void write_entries(struct bench *b, const struct store_entry *entries, ui
 }
 
 /* Measures writes of `count` entries, with at most `ahead` writes outstanding. */
-static struct figures run_store(struct bench *b, uint32_t count, uint64_t ahead)
+static struct results run_store(struct bench *b, uint32_t count, uint64_t ahead)
 {
     struct store_entry *entries = alloc_zeroed(count, sizeof *entries);
     struct blob *block = blob_new((size_t)count * ENTRY_BYTES);
@@ -148,7 +148,7 @@ static struct figures run_store(struct bench *b, uint32_t count, uint64_t ahead)
     }
     blob_unref(block);
     free(entries);
-    return (struct figures){.batches_per_s =
+    return (struct results){.batches_per_s =
                                 (double)(after.batches - before.batches) / (end - start),
                             .entries_per_s = (double)(b->index - index) / (end - start)};
 }
@@ -160,16 +160,16 @@ static double run_floor(const struct bench *b, size_t bytes)
     char path[512];
     snprintf(path, sizeof path, "%s/floor", b->dir);
     int fd = open(path, O_RDWR | O_CREAT | O_TRUNC, 0600);
-    must(fd >= 0, path);
+    require(fd >= 0, path);
     uint8_t *block = alloc_zeroed(1, FILE_BYTES);
-    must(write(fd, block, FILE_BYTES) == FILE_BYTES && fsync(fd) == 0, "write");
+    require(write(fd, block, FILE_BYTES) == FILE_BYTES && fsync(fd) == 0, "write");
     memset(block, 'y', bytes);
     uint64_t syncs = 0;
     off_t at = 0;
     double start = now(), end = start;
     while (end - start < b->seconds) {
         at = at + (off_t)bytes > FILE_BYTES ? 0 : at;
-        must(pwrite(fd, block, bytes, at) == (ssize_t)bytes && fdatasync(fd) == 0, "sync");
+        require(pwrite(fd, block, bytes, at) == (ssize_t)bytes && fdatasync(fd) == 0, "sync");
         at += (off_t)bytes;
         syncs++;
         end = now();
@@ -184,7 +184,7 @@ static void remove_directory(const char *dir)
 {
     char command[600];
     snprintf(command, sizeof command, "rm -r '%s'", dir);
-    must(system(command) == 0, "removing the directory");
+    require(system(command) == 0, "removing the directory");
 }
 
 static void parse(struct bench *b, int argc, char **argv, char **parent)
@@ -208,7 +208,7 @@ static void report_batches(struct bench *b, uint32_t count)
     size_t bytes = count * (size_t)record_bytes(ENTRY_BYTES);
     /* Disk speed drifts, so measure the baseline both before and after. */
     double floor = run_floor(b, bytes);
-    struct figures f = run_store(b, count, 1);
+    struct results f = run_store(b, count, 1);
     floor = (floor + run_floor(b, bytes)) / 2;
     if (b->json) {
         printf("\"batch_%u\": {\"floor_syncs_per_s\": %.0f, \"batches_per_s\": %.0f, "
@@ -222,7 +222,7 @@ static void report_batches(struct bench *b, uint32_t count)
 
 static void report_queue(struct bench *b)
 {
-    struct figures f = run_store(b, 1, QUEUE_WRITES);
+    struct results f = run_store(b, 1, QUEUE_WRITES);
     if (b->json) {
         printf("\"queue_%d\": {\"batches_per_s\": %.0f, \"entries_per_s\": %.0f}", QUEUE_WRITES,
                f.batches_per_s, f.entries_per_s);
@@ -254,13 +254,13 @@ int main(int argc, char **argv)
     char dir[512];
     parse(&b, argc, argv, &parent);
     snprintf(dir, sizeof dir, "%s/bench-wal-XXXXXX", parent);
-    must(mkdtemp(dir) != NULL, dir);
+    require(mkdtemp(dir) != NULL, dir);
     b.dir = dir;
     b.wake = eventfd(0, EFD_CLOEXEC);
-    must(b.wake >= 0, "eventfd");
-    must(disk_thread_start(on_wake, &b, &b.disk) == ERR_OK, "disk thread");
+    require(b.wake >= 0, "eventfd");
+    require(disk_thread_start(on_wake, &b, &b.disk) == ERR_OK, "disk thread");
     struct posix_fs *fs;
-    must(posix_fs_open(dir, &fs, NULL) == ERR_OK, dir);
+    require(posix_fs_open(dir, &fs, NULL) == ERR_OK, dir);
     open_store(&b, fs);
     report(&b);
     disk_thread_stop(b.disk);

@@ -17,7 +17,7 @@ static double now_ns(void)
     return (double)t.tv_sec * 1e9 + (double)t.tv_nsec;
 }
 
-struct subject {
+struct fixture {
     struct entry entry;
     struct buffer body;
     struct wire_entry entries[ENTRIES];
@@ -31,51 +31,51 @@ struct subject {
     uint64_t sink;
 };
 
-static void encode_entry(struct subject *s)
+static void encode_entry(struct fixture *s)
 {
     buffer_clear(&s->out);
     entry_encode(&s->entry, &s->out);
     s->sink += s->out.size;
 }
 
-static void decode_entry(struct subject *s)
+static void decode_entry(struct fixture *s)
 {
     struct entry e;
     s->sink += (uint64_t)entry_decode(buffer_bytes(&s->body), &e) + e.seq;
 }
 
-static void encode_append(struct subject *s)
+static void encode_append(struct fixture *s)
 {
     buffer_clear(&s->out);
     raft_message_encode(&s->append, s->entries, (struct bytes){0}, &s->out);
     s->sink += s->out.size;
 }
 
-static void copy_append(struct subject *s)
+static void copy_append(struct fixture *s)
 {
     buffer_clear(&s->out);
     buffer_add(&s->out, s->append_frame.data, s->append_frame.size);
     s->sink += s->out.data[s->out.size - 1];
 }
 
-static void decode_append(struct subject *s)
+static void decode_append(struct fixture *s)
 {
     s->sink += (uint64_t)raft_message_decode(s->append_frame, &s->decoded);
 }
 
-static void encode_reply(struct subject *s)
+static void encode_reply(struct fixture *s)
 {
     buffer_clear(&s->out);
     raft_message_encode(&s->reply, NULL, (struct bytes){0}, &s->out);
     s->sink += s->out.size;
 }
 
-static void decode_reply(struct subject *s)
+static void decode_reply(struct fixture *s)
 {
     s->sink += (uint64_t)raft_message_decode(s->reply_frame, &s->decoded);
 }
 
-static void decode_request(struct subject *s)
+static void decode_request(struct fixture *s)
 {
     struct rpc_scan scan = {0};
     struct rpc_message m;
@@ -84,7 +84,7 @@ static void decode_request(struct subject *s)
     s->sink += (uint64_t)rpc_decode(bytes_of(s->request.data, size), &m) + m.msgid;
 }
 
-static void encode_result(struct subject *s)
+static void encode_result(struct fixture *s)
 {
     buffer_clear(&s->out);
     rpc_write_result(&s->out, 123456, bytes_of("\xcd\x12\x34", 3));
@@ -92,7 +92,7 @@ static void encode_result(struct subject *s)
 }
 
 /* Prints the best time of several runs. */
-static void measure(const char *name, struct subject *s, void (*run)(struct subject *), int repeat)
+static void measure(const char *name, struct fixture *s, void (*run)(struct fixture *), int repeat)
 {
     double best = 1e18;
     for (int round = 0; round < 7; round++) {
@@ -106,7 +106,7 @@ static void measure(const char *name, struct subject *s, void (*run)(struct subj
     printf("%-44s %9.1f ns\n", name, best);
 }
 
-static struct slice frame_of(const struct raft_message *m, const struct wire_entry *entries)
+static struct slice encode_frame(const struct raft_message *m, const struct wire_entry *entries)
 {
     struct buffer b = {0};
     raft_message_encode(m, entries, (struct bytes){0}, &b);
@@ -115,7 +115,7 @@ static struct slice frame_of(const struct raft_message *m, const struct wire_ent
     return frame;
 }
 
-static void prepare(struct subject *s)
+static void prepare(struct fixture *s)
 {
     static uint8_t payload[PAYLOAD_BYTES];
     s->entry = (struct entry){.kind = ENTRY_COMMAND,
@@ -140,8 +140,8 @@ static void prepare(struct subject *s)
     s->reply = (struct raft_message){
         .type = RAFT_MESSAGE_APPEND_REPLY, .from = UINT64_MAX / 3, .to = UINT64_MAX / 5, .term = 7};
     s->reply.append_reply.match = 123456;
-    s->append_frame = frame_of(&s->append, s->entries);
-    s->reply_frame = frame_of(&s->reply, NULL);
+    s->append_frame = encode_frame(&s->append, s->entries);
+    s->reply_frame = encode_frame(&s->reply, NULL);
     struct buffer params = {0};
     buffer_add(&params, "\x92\xa5hello\xc5\x01\x00", 10);
     buffer_add(&params, payload, sizeof payload);
@@ -151,7 +151,7 @@ static void prepare(struct subject *s)
 
 int main(void)
 {
-    static struct subject s;
+    static struct fixture s;
     prepare(&s);
     measure("entry of 256 bytes, encode", &s, encode_entry, 200000);
     measure("entry of 256 bytes, decode", &s, decode_entry, 200000);

@@ -10,37 +10,37 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
 static void check_entry(struct bytes input)
 {
-    struct entry e, back;
+    struct entry e, decoded;
     if (entry_decode(input, &e) != ERR_OK) {
         return;
     }
     struct buffer b = {0};
     entry_encode(&e, &b);
-    ASSERT(entry_decode(buffer_bytes(&b), &back) == ERR_OK);
+    ASSERT(entry_decode(buffer_bytes(&b), &decoded) == ERR_OK);
     ASSERT(entry_peek_kind(buffer_bytes(&b)) == e.kind);
-    ASSERT(bytes_equal(e.machine, back.machine));
-    ASSERT(bytes_equal(e.payload, back.payload));
-    ASSERT(memcmp(e.session, back.session, sizeof e.session) == 0);
-    ASSERT(e.seq == back.seq);
-    ASSERT(e.cluster_time_ms == back.cluster_time_ms);
-    ASSERT(e.wall_ms == back.wall_ms);
+    ASSERT(bytes_equal(e.machine, decoded.machine));
+    ASSERT(bytes_equal(e.payload, decoded.payload));
+    ASSERT(memcmp(e.session, decoded.session, sizeof e.session) == 0);
+    ASSERT(e.seq == decoded.seq);
+    ASSERT(e.cluster_time_ms == decoded.cluster_time_ms);
+    ASSERT(e.wall_ms == decoded.wall_ms);
     buffer_close(&b);
 }
 
 static void check_membership(struct bytes input)
 {
-    struct membership m, back;
+    struct membership m, decoded;
     if (membership_decode(input, &m) != ERR_OK) {
         return;
     }
     ASSERT(m.count <= RAFT_MEMBERS_MAX);
     struct buffer b = {0};
     membership_encode(&m, &b);
-    ASSERT(membership_decode(buffer_bytes(&b), &back) == ERR_OK);
-    ASSERT(back.count == m.count);
+    ASSERT(membership_decode(buffer_bytes(&b), &decoded) == ERR_OK);
+    ASSERT(decoded.count == m.count);
     for (uint32_t i = 0; i < m.count; i++) {
-        ASSERT(membership_find(&back, m.at[i].id) == &back.at[i]);
-        ASSERT(membership_find_name(&back, m.at[i].name) == &back.at[i]);
+        ASSERT(membership_find(&decoded, m.at[i].id) == &decoded.at[i]);
+        ASSERT(membership_find_name(&decoded, m.at[i].name) == &decoded.at[i]);
     }
     buffer_close(&b);
 }

@@ -20,39 +20,39 @@ static void check_same(const struct handshake *a, const struct handshake *b)
 
 static void check_hello(struct bytes input)
 {
-    struct handshake h, back;
+    struct handshake h, decoded;
     if (handshake_decode(input, &h) == ERR_OK) {
         ASSERT(h.node_id != 0);
         struct buffer b = {0};
         handshake_encode(&h, &b);
         ASSERT(b.size <= HANDSHAKE_BYTES_MAX);
-        ASSERT(handshake_decode(buffer_bytes(&b), &back) == ERR_OK);
-        check_same(&h, &back);
+        ASSERT(handshake_decode(buffer_bytes(&b), &decoded) == ERR_OK);
+        check_same(&h, &decoded);
         buffer_close(&b);
     }
 }
 
 static void check_reply(struct bytes input)
 {
-    struct handshake_reply a, back;
+    struct handshake_reply a, decoded;
     if (handshake_reply_decode(input, &a) == ERR_OK) {
         struct buffer b = {0};
         handshake_reply_encode(&a, &b);
         ASSERT(b.size <= HANDSHAKE_BYTES_MAX);
-        ASSERT(handshake_reply_decode(buffer_bytes(&b), &back) == ERR_OK);
-        ASSERT(a.verdict == back.verdict);
-        ASSERT(strcmp(a.message, back.message) == 0);
-        check_same(&a.self, &back.self);
+        ASSERT(handshake_reply_decode(buffer_bytes(&b), &decoded) == ERR_OK);
+        ASSERT(a.verdict == decoded.verdict);
+        ASSERT(strcmp(a.message, decoded.message) == 0);
+        check_same(&a.self, &decoded.self);
         buffer_close(&b);
     }
 }
 
-static void check_death(struct bytes input)
+static void check_exit_proof(struct bytes input)
 {
-    struct exit_proof death;
-    if (exit_proof_decode(input, &death)) {
+    struct exit_proof proof;
+    if (exit_proof_decode(input, &proof)) {
         uint8_t again[EXIT_PROOF_BYTES];
-        exit_proof_encode(&death, again);
+        exit_proof_encode(&proof, again);
         ASSERT(bytes_equal(bytes_of(again, sizeof again), input));
     }
 }
@@ -84,7 +84,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
     check_join_data(bytes_of(data, size));
     check_proof(bytes_of(data, size));
-    check_death(bytes_of(data, size));
+    check_exit_proof(bytes_of(data, size));
     check_hello(bytes_of(data, size));
     check_reply(bytes_of(data, size));
     return 0;

@@ -11,14 +11,14 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
     struct http_framing whole = {0}, chunks = {0};
     size_t line = 0, request = 0, chunk_line = 0, chunk_request = 0, at = 0;
-    const char *wrong = http_framing_feed(&whole, bytes_of(data, size), &line, &request);
-    const char *chunk_wrong = NULL;
-    for (; at < size && chunk_wrong == NULL; at++) {
-        chunk_wrong =
+    const char *error = http_framing_feed(&whole, bytes_of(data, size), &line, &request);
+    const char *chunk_error = NULL;
+    for (; at < size && chunk_error == NULL; at++) {
+        chunk_error =
             http_framing_feed(&chunks, bytes_of(data + at, 1), &chunk_line, &chunk_request);
     }
-    ASSERT(wrong == chunk_wrong);
-    if (wrong != NULL) {
+    ASSERT(error == chunk_error);
+    if (error != NULL) {
         ASSERT(line == chunk_line + size - at && request == chunk_request + size - at);
         ASSERT(line <= request && request <= size);
     } else {

@@ -17,7 +17,7 @@ enum { STEPS_MAX = 20000 }; /* Inputs that exceed this limit are skipped. */
 
 static struct meter meter;
 
-static struct meter *meter_of(lua_State *L)
+static struct meter *get_meter(lua_State *L)
 {
     (void)L;
     return &meter;
@@ -35,7 +35,7 @@ static size_t string_bytes_max(lua_State *L)
 }
 
 static const struct string_budget budget = {
-    .meter = meter_of, .exhausted = exhausted, .string_bytes_max = string_bytes_max};
+    .meter = get_meter, .exhausted = exhausted, .string_bytes_max = string_bytes_max};
 
 static int find(lua_State *L)
 {
@@ -118,10 +118,12 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     }
     push_results(L, "string", data, size);
     if (!lua_rawequal(L, 1, 2)) {
-        fprintf(stderr, "bounded:\n"
-"%s\n"
-"standard:\n"
-"%s\n", lua_tostring(L, 1), lua_tostring(L, 2));
+        fprintf(stderr,
+                "bounded:\n"
+                "%s\n"
+                "standard:\n"
+                "%s\n",
+                lua_tostring(L, 1), lua_tostring(L, 2));
         abort();
     }
     return 0;

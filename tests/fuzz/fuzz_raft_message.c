@@ -35,17 +35,17 @@ static void check(const struct raft_decoded *d)
     struct buffer encoded = {0};
     raft_message_encode(m, entries, d->chunk, &encoded);
     struct slice frame = slice_copy(buffer_bytes(&encoded));
-    struct raft_decoded back = {0};
-    ASSERT(raft_message_decode(frame, &back) == ERR_OK);
-    ASSERT(back.message.type == m->type);
-    ASSERT(back.message.term == m->term);
-    ASSERT(back.configs_count == configs);
+    struct raft_decoded decoded = {0};
+    ASSERT(raft_message_decode(frame, &decoded) == ERR_OK);
+    ASSERT(decoded.message.type == m->type);
+    ASSERT(decoded.message.term == m->term);
+    ASSERT(decoded.configs_count == configs);
     struct buffer again = {0};
-    raft_message_encode(&back.message, entries, back.chunk, &again);
+    raft_message_encode(&decoded.message, entries, decoded.chunk, &again);
     ASSERT(bytes_equal(buffer_bytes(&again), buffer_bytes(&encoded)));
     buffer_close(&again);
     buffer_close(&encoded);
-    raft_decoded_close(&back);
+    raft_decoded_close(&decoded);
     slice_close(&frame);
     free(entries);
 }

@@ -9,7 +9,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
 static void check_message(struct bytes message)
 {
-    struct rpc_message m, back;
+    struct rpc_message m, decoded;
     if (rpc_decode(message, &m) != ERR_OK) {
         return;
     }
@@ -26,15 +26,16 @@ static void check_message(struct bytes message)
             rpc_write_result(&b, m.msgid, m.result);
         }
     }
-    ASSERT(rpc_decode(buffer_bytes(&b), &back) == ERR_OK);
-    ASSERT(back.type == m.type);
-    ASSERT(back.msgid == m.msgid);
-    ASSERT(bytes_equal(back.method, m.method));
-    ASSERT(bytes_equal(back.params, m.params));
+    ASSERT(rpc_decode(buffer_bytes(&b), &decoded) == ERR_OK);
+    ASSERT(decoded.type == m.type);
+    ASSERT(decoded.msgid == m.msgid);
+    ASSERT(bytes_equal(decoded.method, m.method));
+    ASSERT(bytes_equal(decoded.params, m.params));
     buffer_close(&b);
 }
 
-static enum err scan_slowly(struct bytes input, size_t max_bytes, uint32_t max_depth, size_t *size)
+static enum err scan_bytewise(struct bytes input, size_t max_bytes, uint32_t max_depth,
+                              size_t *size)
 {
     struct rpc_scan s = {0};
     enum err e = ERR_TRUNCATED;
@@ -54,13 +55,13 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     struct bytes rest = bytes_of(data + 1, size - 1);
     struct rpc_scan s = {0};
     for (;;) {
-        size_t found = 0, slowly = 0;
+        size_t found = 0, bytewise = 0;
         enum err e = rpc_scan(&s, rest, max_bytes, max_depth, &found);
-        ASSERT(e == scan_slowly(rest, max_bytes, max_depth, &slowly));
+        ASSERT(e == scan_bytewise(rest, max_bytes, max_depth, &bytewise));
         if (e != ERR_OK) {
             break;
         }
-        ASSERT(found == slowly);
+        ASSERT(found == bytewise);
         ASSERT(found > 0);
         ASSERT(found <= rest.size);
         ASSERT(found <= max_bytes);

@@ -22,7 +22,7 @@ struct script {
     size_t left;
 };
 
-static uint8_t next(struct script *s)
+static uint8_t next_byte(struct script *s)
 {
     if (s->left == 0) {
         return 0;
@@ -31,7 +31,7 @@ static uint8_t next(struct script *s)
     return *s->at++;
 }
 
-static struct bytes take(struct script *s, size_t size)
+static struct bytes next_bytes(struct script *s, size_t size)
 {
     size = size < s->left ? size : s->left;
     struct bytes b = bytes_of(s->at, size);
@@ -41,24 +41,24 @@ static struct bytes take(struct script *s, size_t size)
 }
 
 /* Usually returns `valid`, and occasionally a nearby or very large value. */
-static uint64_t near(struct script *s, uint64_t right)
+static uint64_t perturb(struct script *s, uint64_t valid)
 {
-    uint8_t choice = next(s);
+    uint8_t choice = next_byte(s);
     if (choice < 224) {
-        return right;
+        return valid;
     }
-    return choice == 255 ? UINT64_MAX - next(s) : right + choice % 8 - 4;
+    return choice == 255 ? UINT64_MAX - next_byte(s) : valid + choice % 8 - 4;
 }
 
 /* Appends a key-value pair, occasionally with incorrect length fields. */
 static void add_pair(struct script *s, struct buffer *block, uint8_t kind, uint64_t *content)
 {
-    struct bytes key = take(s, kind % 16), value = take(s, next(s) % 16);
+    struct bytes key = next_bytes(s, kind % 16), value = next_bytes(s, next_byte(s) % 16);
     if (kind < 200) {
         snapshot_block_add(block, key, value);
     } else {
         uint8_t header[SNAPSHOT_PAIR_HEADER_BYTES];
-        put_u32(put_u32(header, (uint32_t)near(s, key.size)), (uint32_t)near(s, value.size));
+        put_u32(put_u32(header, (uint32_t)perturb(s, key.size)), (uint32_t)perturb(s, value.size));
         buffer_add(block, header, sizeof header);
         buffer_add_bytes(block, key);
         buffer_add_bytes(block, value);
@@ -66,23 +66,23 @@ static void add_pair(struct script *s, struct buffer *block, uint8_t kind, uint6
     *content += key.size + value.size;
 }
 
-struct made_up {
+struct generated_blocks {
     struct buffer blocks;
     uint64_t pairs;
     uint64_t content_bytes;
 };
 
-static void make_blocks(struct script *s, struct made_up *out)
+static void make_blocks(struct script *s, struct generated_blocks *out)
 {
     struct buffer block = {0};
     while (s->left > 0) {
         uint32_t pairs = 0;
         snapshot_block_begin(&block);
         do {
-            add_pair(s, &block, next(s), &out->content_bytes);
+            add_pair(s, &block, next_byte(s), &out->content_bytes);
             pairs++;
-        } while (s->left > 0 && next(s) % 4 != 0);
-        snapshot_block_finish(&block, (uint32_t)near(s, pairs));
+        } while (s->left > 0 && next_byte(s) % 4 != 0);
+        snapshot_block_finish(&block, (uint32_t)perturb(s, pairs));
         buffer_add_bytes(&out->blocks, buffer_bytes(&block));
         out->pairs += pairs;
     }
@@ -91,21 +91,21 @@ static void make_blocks(struct script *s, struct made_up *out)
 
 static void make_file(struct script *s, struct buffer *file)
 {
-    struct made_up content = {0};
-    struct snapshot_header header = {.cluster_id = near(s, CLUSTER),
-                                     .last = {.index = near(s, 5), .term = near(s, 3)}};
+    struct generated_blocks content = {0};
+    struct snapshot_header header = {.cluster_id = perturb(s, CLUSTER),
+                                     .last = {.index = perturb(s, 5), .term = perturb(s, 3)}};
     uint8_t encoded[SNAPSHOT_HEADER_BYTES], footer[SNAPSHOT_FOOTER_BYTES];
-    struct bytes twist = take(s, 6);
-    struct script of_numbers = {.at = twist.data, .left = twist.size};
-    struct bytes about = take(s, next(s) % 32);
+    struct bytes perturbations = next_bytes(s, 6);
+    struct script count_script = {.at = perturbations.data, .left = perturbations.size};
+    struct bytes meta = next_bytes(s, next_byte(s) % 32);
     make_blocks(s, &content);
-    header.pairs = near(&of_numbers, content.pairs);
-    header.content_bytes = near(&of_numbers, content.content_bytes);
-    snapshot_header_encode(&header, about, encoded);
+    header.pairs = perturb(&count_script, content.pairs);
+    header.content_bytes = perturb(&count_script, content.content_bytes);
+    snapshot_header_encode(&header, meta, encoded);
     buffer_add(file, encoded, sizeof encoded);
-    buffer_add_bytes(file, about);
+    buffer_add_bytes(file, meta);
     buffer_add_bytes(file, buffer_bytes(&content.blocks));
-    snapshot_footer_encode(near(&of_numbers, file->size + sizeof footer), footer);
+    snapshot_footer_encode(perturb(&count_script, file->size + sizeof footer), footer);
     buffer_add(file, footer, sizeof footer - 8);
     snapshot_footer_seal(XXH3_64bits(file->data, file->size), footer);
     buffer_add(file, footer, 8);

@@ -9,7 +9,7 @@
 
 enum { STEPS = 8 };
 
-static void walk(const struct time_zone *zone, int64_t at_s)
+static void check_spans(const struct time_zone *zone, int64_t at_s)
 {
     for (int i = 0; i < STEPS; i++) {
         struct time_zone_span span = time_zone_span(zone, at_s);
@@ -22,7 +22,7 @@ static void walk(const struct time_zone *zone, int64_t at_s)
     }
 }
 
-static void ascend(const struct time_zone *zone, const char *text, int64_t at_ms)
+static void check_cron_increases(const struct time_zone *zone, const char *text, int64_t at_ms)
 {
     struct cron cron;
     ASSERT(cron_parse(text, &cron, NULL) == ERR_OK);
@@ -44,9 +44,9 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     if (time_zone_read("fuzz", file, zone, NULL) == ERR_OK) {
         static const int64_t moments_s[] = {-5000000000, 0, 1711846800, 4000000000, 200000000000};
         for (size_t i = 0; i < sizeof moments_s / sizeof moments_s[0]; i++) {
-            walk(zone, moments_s[i]);
-            ascend(zone, "30 2 * * *", moments_s[i] * 1000);
-            ascend(zone, "*/20 * 31 3 *", moments_s[i] * 1000);
+            check_spans(zone, moments_s[i]);
+            check_cron_increases(zone, "30 2 * * *", moments_s[i] * 1000);
+            check_cron_increases(zone, "*/20 * 31 3 *", moments_s[i] * 1000);
         }
     }
     free(zone);

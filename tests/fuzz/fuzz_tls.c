@@ -27,7 +27,7 @@ static struct tls *server(void)
 }
 
 /* Sends data to the stream. Returns false if the stream has failed. */
-static bool give(struct stream *s, int other, struct bytes data)
+static bool feed_input(struct stream *s, int other, struct bytes data)
 {
     uint8_t got[64];
     ASSERT(data.size == 0 || send(other, data.data, data.size, MSG_NOSIGNAL) > 0);
@@ -45,8 +45,8 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
     ASSERT(socketpair(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK, 0, fds) == 0);
     struct stream s = {.fd = fds[0],
                        .tls = tls_stream_new(server(), fds[0], TLS_ROLE_SERVER_MUTUAL)};
-    bool good = give(&s, fds[1], bytes_of(data, size / 2));
-    bool still_good = give(&s, fds[1], bytes_of(data + size / 2, size - size / 2));
+    bool good = feed_input(&s, fds[1], bytes_of(data, size / 2));
+    bool still_good = feed_input(&s, fds[1], bytes_of(data + size / 2, size - size / 2));
     ASSERT(good || !still_good);
     stream_close(&s);
     close(fds[1]);

@@ -22,7 +22,7 @@ struct script {
     size_t left;
 };
 
-static uint8_t next(struct script *s)
+static uint8_t next_byte(struct script *s)
 {
     if (s->left == 0) {
         return 0;
@@ -31,7 +31,7 @@ static uint8_t next(struct script *s)
     return *s->at++;
 }
 
-struct bench {
+struct fixture {
     struct sim_fs *disk;
     struct executor_port executor;
     struct executor_job *first, **end;
@@ -42,13 +42,13 @@ struct bench {
 
 static void submit(void *ctx, struct executor_job *job)
 {
-    struct bench *b = ctx;
+    struct fixture *b = ctx;
     job->next = NULL;
     *b->end = job;
     b->end = &job->next;
 }
 
-static void fill(void *ctx, void *out, size_t size)
+static void fill_entropy(void *ctx, void *out, size_t size)
 {
     (void)ctx;
     memset(out, 0x5a, size);
@@ -56,7 +56,7 @@ static void fill(void *ctx, void *out, size_t size)
 
 static void on_entry(void *ctx, uint64_t index, uint64_t term, struct slice body)
 {
-    struct bench *b = ctx;
+    struct fixture *b = ctx;
     (void)index;
     (void)term;
     (void)body;
@@ -65,7 +65,7 @@ static void on_entry(void *ctx, uint64_t index, uint64_t term, struct slice body
 
 static void on_durable(void *ctx, uint64_t seq, struct store_pos last)
 {
-    struct bench *b = ctx;
+    struct fixture *b = ctx;
     (void)last;
     b->durable = seq;
 }
@@ -77,7 +77,8 @@ static void on_failed(void *ctx, enum err err, const struct errmsg *errmsg)
     ASSERT(err == ERR_OK); /* No disk faults are injected. */
 }
 
-static enum err open_store(struct bench *b, struct store **store, struct store_recovered *recovered)
+static enum err open_store(struct fixture *b, struct store **store,
+                           struct store_recovered *recovered)
 {
     struct errmsg errmsg = {{0}};
     b->entries = 0;
@@ -101,7 +102,7 @@ static enum err open_store(struct bench *b, struct store **store, struct store_r
     return err;
 }
 
-static void write_at(struct bench *b, uint64_t at, const void *bytes, size_t size)
+static void write_at(struct fixture *b, uint64_t at, const void *bytes, size_t size)
 {
     const struct fs_port *fs = sim_fs_port(b->disk);
     struct bytes chunk = bytes_of(bytes, size);
@@ -113,7 +114,7 @@ static void write_at(struct bench *b, uint64_t at, const void *bytes, size_t siz
     fs->v->close(file);
 }
 
-static uint64_t salt_of_segment(struct bench *b)
+static uint64_t read_segment_salt(struct fixture *b)
 {
     const struct fs_port *fs = sim_fs_port(b->disk);
     uint8_t page[SEGMENT_HEADER_BYTES];
@@ -131,32 +132,33 @@ static uint64_t salt_of_segment(struct bench *b)
 }
 
 /* Usually returns `valid`, and occasionally a nearby or very large value. */
-static uint64_t near(struct script *s, uint64_t right)
+static uint64_t perturb(struct script *s, uint64_t valid)
 {
-    uint8_t choice = next(s);
+    uint8_t choice = next_byte(s);
     if (choice < 192) {
-        return right;
+        return valid;
     }
-    return choice == 255 ? UINT64_MAX - next(s) : right + choice % 8 - 4;
+    return choice == 255 ? UINT64_MAX - next_byte(s) : valid + choice % 8 - 4;
 }
 
-static void write_script(struct bench *b, struct script *s)
+static void write_script(struct fixture *b, struct script *s)
 {
-    const uint64_t salt = salt_of_segment(b);
+    const uint64_t salt = read_segment_salt(b);
     uint64_t at = SEGMENT_HEADER_BYTES, batch = 1, index = 1, term = 1;
     for (int i = 0; s->left > 0 && i < STEPS_MAX; i++) {
-        uint8_t kind = next(s);
+        uint8_t kind = next_byte(s);
         uint8_t body[255] = {0};
         if (kind == 255) {
-            sim_fs_flip(b->disk, SEGMENT, SEGMENT_HEADER_BYTES + next(s) * 64u + next(s), next(s));
+            sim_fs_flip(b->disk, SEGMENT, SEGMENT_HEADER_BYTES + next_byte(s) * 64u + next_byte(s),
+                        next_byte(s));
             continue;
         }
         struct record r = {.kind = (enum record_kind)(kind % RECORD_KIND_END),
                            .ends_batch = (kind & 0x40) != 0,
-                           .batch = (kind & 0x80) != 0 ? near(s, batch) : batch,
-                           .index = near(s, index),
-                           .term = near(s, term),
-                           .body_bytes = next(s)};
+                           .batch = (kind & 0x80) != 0 ? perturb(s, batch) : batch,
+                           .index = perturb(s, index),
+                           .term = perturb(s, term),
+                           .body_bytes = next_byte(s)};
         memset(body, i, sizeof body);
         uint8_t header[RECORD_HEADER_BYTES];
         record_encode(salt, &r, bytes_of(body, r.body_bytes), header);
@@ -169,7 +171,7 @@ static void write_script(struct bench *b, struct script *s)
     }
 }
 
-static void run_all(struct bench *b)
+static void run_all(struct fixture *b)
 {
     while (b->first != NULL) {
         struct executor_job *job = b->first;
@@ -184,9 +186,9 @@ static void run_all(struct bench *b)
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
-    struct bench b = {.disk = sim_fs_new(1, "fuzz")};
+    struct fixture b = {.disk = sim_fs_new(1, "fuzz")};
     b.executor = (struct executor_port){.ctx = &b, .submit = submit};
-    b.entropy = (struct entropy_port){.fill = fill};
+    b.entropy = (struct entropy_port){.fill = fill_entropy};
     struct store *store = NULL;
     struct store_recovered first, second;
     enum err err = open_store(&b, &store, &first);

@@ -8,10 +8,10 @@
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
-enum { INPUT_MAX = 1 << 20, VARIED_MAX = 1024 };
+enum { INPUT_MAX = 1 << 20, MUTATED_BYTES_MAX = 1024 };
 
 /* Runs the target on an exact-size heap copy so that sanitizers detect out-of-bounds reads. */
-static void give(const uint8_t *data, size_t size)
+static void feed_input(const uint8_t *data, size_t size)
 {
     uint8_t *copy = malloc(size == 0 ? 1 : size);
     if (size > 0) {
@@ -21,14 +21,14 @@ static void give(const uint8_t *data, size_t size)
     free(copy);
 }
 
-static void vary(uint8_t *data, size_t size)
+static void run_mutations(uint8_t *data, size_t size)
 {
     static const uint8_t changes[] = {0x01, 0x80, 0xff};
-    for (size_t i = 0; i < size && i < VARIED_MAX; i++) {
-        give(data, i);
+    for (size_t i = 0; i < size && i < MUTATED_BYTES_MAX; i++) {
+        feed_input(data, i);
         for (size_t c = 0; c < sizeof changes; c++) {
             data[i] ^= changes[c];
-            give(data, size);
+            feed_input(data, size);
             data[i] ^= changes[c];
         }
     }
@@ -44,8 +44,8 @@ static int replay(const char *path)
     }
     size_t size = fread(data, 1, sizeof data, file);
     fclose(file);
-    give(data, size);
-    vary(data, size);
+    feed_input(data, size);
+    run_mutations(data, size);
     return 0;
 }
 

@@ -15,7 +15,7 @@
 #include "base/rng.h"
 #include "checker/history.h"
 
-struct made_operation {
+struct generated_operation {
     uint32_t client;
     uint32_t key;
     enum history_function function;
@@ -24,13 +24,13 @@ struct made_operation {
     uint32_t invoked, returned; /* event indexes; UINT32_MAX if it never returned */
 };
 
-struct made_history {
-    struct made_operation *operations;
+struct generated_history {
+    struct generated_operation *operations;
     uint32_t count;
     uint32_t events;
 };
 
-struct made_options {
+struct generator_options {
     uint64_t seed;
     uint32_t clients, operations, keys;
     uint32_t values; /* number of distinct values; 0 makes every value unique */
@@ -40,21 +40,21 @@ struct made_options {
     double late; /* per-step probability that an operation with an unknown outcome takes effect */
 };
 
-enum made_phase { MADE_IDLE, MADE_INVOKED, MADE_DONE };
+enum generator_phase { GENERATOR_IDLE, GENERATOR_INVOKED, GENERATOR_DONE };
 
-struct maker {
-    const struct made_options *options;
-    struct made_history *h;
+struct generator {
+    const struct generator_options *options;
+    struct generated_history *h;
     struct rng rng;
     struct buffer *keys; /* current value of each key */
     bool *is_set;
     uint32_t *current; /* current operation of each client */
-    enum made_phase *phase;
+    enum generator_phase *phase;
     uint32_t *late; /* unknown operations that may still take effect */
     uint32_t late_count;
 };
 
-static inline char *made_value(struct maker *m)
+static inline char *generate_value(struct generator *m)
 {
     char text[32];
     uint64_t number =
@@ -63,12 +63,12 @@ static inline char *made_value(struct maker *m)
     return alloc_string(text);
 }
 
-static inline void made_invoke(struct maker *m, uint32_t client)
+static inline void generator_invoke(struct generator *m, uint32_t client)
 {
-    const struct made_options *p = m->options;
-    struct made_operation *o = &m->h->operations[m->h->count];
+    const struct generator_options *p = m->options;
+    struct generated_operation *o = &m->h->operations[m->h->count];
     double kind = rng_unit(&m->rng);
-    *o = (struct made_operation){
+    *o = (struct generated_operation){
         .client = client,
         .key = (uint32_t)rng_range(&m->rng, 0, p->keys),
         .function = kind < p->reads                              ? HISTORY_READ
@@ -79,17 +79,17 @@ static inline void made_invoke(struct maker *m, uint32_t client)
         .returned = UINT32_MAX,
     };
     if (o->function != HISTORY_READ) {
-        o->value = made_value(m);
+        o->value = generate_value(m);
     }
     if (o->function == HISTORY_CAS) {
         o->expected = m->is_set[o->key] ? alloc_string(buffer_text(&m->keys[o->key])) : NULL;
     }
     m->current[client] = m->h->count++;
-    m->phase[client] = MADE_INVOKED;
+    m->phase[client] = GENERATOR_INVOKED;
 }
 
 /* Applies an operation. Returns false on a compare-and-set mismatch. */
-static inline bool made_apply(struct maker *m, struct made_operation *o)
+static inline bool generator_apply(struct generator *m, struct generated_operation *o)
 {
     struct buffer *key = &m->keys[o->key];
     if (o->function == HISTORY_READ) {
@@ -112,48 +112,49 @@ static inline bool made_apply(struct maker *m, struct made_operation *o)
     return true;
 }
 
-static inline void made_go_on(struct maker *m, uint32_t client)
+static inline void generator_advance(struct generator *m, uint32_t client)
 {
-    struct made_operation *o = &m->h->operations[m->current[client]];
-    if (m->phase[client] == MADE_DONE) {
+    struct generated_operation *o = &m->h->operations[m->current[client]];
+    if (m->phase[client] == GENERATOR_DONE) {
         o->returned = m->h->events++;
-        m->phase[client] = MADE_IDLE;
+        m->phase[client] = GENERATOR_IDLE;
     } else if (rng_chance(&m->rng, m->options->unknown)) {
         m->late[m->late_count++] = m->current[client];
-        m->phase[client] = MADE_IDLE;
-    } else if (rng_chance(&m->rng, m->options->failed) || !made_apply(m, o)) {
+        m->phase[client] = GENERATOR_IDLE;
+    } else if (rng_chance(&m->rng, m->options->failed) || !generator_apply(m, o)) {
         o->outcome = HISTORY_FAILED;
-        m->phase[client] = MADE_DONE;
+        m->phase[client] = GENERATOR_DONE;
     } else {
         o->outcome = HISTORY_OK;
-        m->phase[client] = MADE_DONE;
+        m->phase[client] = GENERATOR_DONE;
     }
 }
 
-static inline struct made_history made_history(const struct made_options *options)
+static inline struct generated_history generate_history(const struct generator_options *options)
 {
-    struct made_history h = {.operations = alloc_zeroed(options->operations, sizeof *h.operations)};
-    struct maker m = {.options = options,
-                      .h = &h,
-                      .keys = alloc_zeroed(options->keys, sizeof *m.keys),
-                      .is_set = alloc_zeroed(options->keys, sizeof *m.is_set),
-                      .current = alloc_zeroed(options->clients, sizeof *m.current),
-                      .phase = alloc_zeroed(options->clients, sizeof *m.phase),
-                      .late = alloc_zeroed(options->operations, sizeof *m.late)};
+    struct generated_history h = {.operations =
+                                      alloc_zeroed(options->operations, sizeof *h.operations)};
+    struct generator m = {.options = options,
+                          .h = &h,
+                          .keys = alloc_zeroed(options->keys, sizeof *m.keys),
+                          .is_set = alloc_zeroed(options->keys, sizeof *m.is_set),
+                          .current = alloc_zeroed(options->clients, sizeof *m.current),
+                          .phase = alloc_zeroed(options->clients, sizeof *m.phase),
+                          .late = alloc_zeroed(options->operations, sizeof *m.late)};
     rng_seed(&m.rng, options->seed);
     while (h.count < options->operations) {
         uint32_t client = (uint32_t)rng_range(&m.rng, 0, options->clients);
-        if (m.phase[client] == MADE_IDLE) {
-            made_invoke(&m, client);
+        if (m.phase[client] == GENERATOR_IDLE) {
+            generator_invoke(&m, client);
         } else {
-            made_go_on(&m, client);
+            generator_advance(&m, client);
         }
         if (m.late_count > 0 && rng_chance(&m.rng, options->late)) {
             uint32_t i = (uint32_t)rng_range(&m.rng, 0, m.late_count);
-            struct made_operation *o = &h.operations[m.late[i]];
+            struct generated_operation *o = &h.operations[m.late[i]];
             m.late[i] = m.late[--m.late_count];
             if (o->function != HISTORY_READ) {
-                made_apply(&m, o);
+                generator_apply(&m, o);
             }
         }
     }
@@ -168,25 +169,26 @@ static inline struct made_history made_history(const struct made_options *option
     return h;
 }
 
-static inline void made_free(struct made_history *h)
+static inline void generated_history_free(struct generated_history *h)
 {
     for (uint32_t i = 0; i < h->count; i++) {
         free(h->operations[i].value);
         free(h->operations[i].expected);
     }
     free(h->operations);
-    *h = (struct made_history){0};
+    *h = (struct generated_history){0};
 }
 
 /* Returns true if write `old` was definitely overwritten before `read` was invoked. */
-static inline bool made_is_stale_for(const struct made_history *h, uint32_t old, uint32_t read)
+static inline bool is_overwritten_before(const struct generated_history *h, uint32_t old,
+                                         uint32_t read)
 {
-    const struct made_operation *w = &h->operations[old], *r = &h->operations[read];
+    const struct generated_operation *w = &h->operations[old], *r = &h->operations[read];
     if (w->function != HISTORY_WRITE || w->outcome != HISTORY_OK || w->key != r->key) {
         return false;
     }
     for (uint32_t i = old + 1; i < read; i++) {
-        const struct made_operation *o = &h->operations[i];
+        const struct generated_operation *o = &h->operations[i];
         if (o->function == HISTORY_WRITE && o->outcome == HISTORY_OK && o->key == r->key &&
             o->invoked > w->returned && o->returned < r->invoked) {
             return true;
@@ -197,13 +199,13 @@ static inline bool made_is_stale_for(const struct made_history *h, uint32_t old,
 
 /* Makes a read in the second half return an overwritten value, which violates linearizability if
  * values are unique. Returns the index of the read. */
-static inline uint32_t made_stale(struct made_history *h)
+static inline uint32_t make_read_stale(struct generated_history *h)
 {
     for (uint32_t read = h->count / 2; read < h->count; read++) {
-        struct made_operation *r = &h->operations[read];
+        struct generated_operation *r = &h->operations[read];
         for (uint32_t old = read;
              r->function == HISTORY_READ && r->outcome == HISTORY_OK && old-- > 0;) {
-            if (made_is_stale_for(h, old, read)) {
+            if (is_overwritten_before(h, old, read)) {
                 free(r->value);
                 r->value = alloc_string(h->operations[old].value);
                 return read;
@@ -213,13 +215,14 @@ static inline uint32_t made_stale(struct made_history *h)
     assert_failed("a read can be made stale", __FILE__, __LINE__);
 }
 
-static inline struct bytes made_bytes(const char *text)
+static inline struct bytes nullable_bytes(const char *text)
 {
     return text == NULL ? bytes_of(NULL, 0) : bytes_of_string(text);
 }
 
 /* Converts the first `events` events to the checker's format. The caller frees the result. */
-static inline struct kv_history *made_prefix(const struct made_history *h, uint32_t events)
+static inline struct kv_history *convert_history_prefix(const struct generated_history *h,
+                                                        uint32_t events)
 {
     struct kv_history *out = history_new("event");
     /* Both formats number operations in invocation order. */
@@ -234,22 +237,22 @@ static inline struct kv_history *made_prefix(const struct made_history *h, uint3
     for (uint32_t event = 0; event < events; event++) {
         ASSERT((invokes[event] == 0) != (returns[event] == 0));
         uint32_t number = invokes[event] != 0 ? invokes[event] - 1 : returns[event] - 1;
-        const struct made_operation *o = &h->operations[number];
+        const struct generated_operation *o = &h->operations[number];
         char key[16];
         snprintf(key, sizeof key, "k%u", o->key);
         if (invokes[event] != 0) {
             const struct history_call call = {.client = o->client,
                                               .function = o->function,
                                               .key = bytes_of_string(key),
-                                              .value = made_bytes(o->value),
-                                              .expected = made_bytes(o->expected),
+                                              .value = nullable_bytes(o->value),
+                                              .expected = nullable_bytes(o->expected),
                                               .position = event};
-            uint32_t made;
-            enum err e = history_invoke(out, &call, &made);
+            uint32_t generated;
+            enum err e = history_invoke(out, &call, &generated);
             ASSERT(e == ERR_OK);
-            ASSERT(made == number);
+            ASSERT(generated == number);
         } else {
-            enum err e = history_return(out, number, o->outcome, made_bytes(o->value), event);
+            enum err e = history_return(out, number, o->outcome, nullable_bytes(o->value), event);
             ASSERT(e == ERR_OK);
         }
     }
@@ -258,9 +261,9 @@ static inline struct kv_history *made_prefix(const struct made_history *h, uint3
     return out;
 }
 
-static inline struct kv_history *made_whole(const struct made_history *h)
+static inline struct kv_history *convert_history(const struct generated_history *h)
 {
-    return made_prefix(h, h->events);
+    return convert_history_prefix(h, h->events);
 }
 
 #endif

@@ -9,10 +9,10 @@
 int clock_gettime(clockid_t clock, struct timespec *now)
 {
     int result = (int)syscall(SYS_clock_gettime, clock, now);
-    const char *wrong = getenv("WALL_CLOCK_S");
-    if (result == 0 && wrong != NULL &&
+    const char *offset = getenv("WALL_CLOCK_S");
+    if (result == 0 && offset != NULL &&
         (clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE)) {
-        now->tv_sec += atol(wrong);
+        now->tv_sec += atol(offset);
     }
     return result;
 }

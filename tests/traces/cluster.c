@@ -16,7 +16,7 @@ static struct log_item *item_at(struct log_items *log, raft_index index)
     return &log->at[index - 1];
 }
 
-static void free_flying(struct flying *f)
+static void free_message(struct queued_message *f)
 {
     free(f->items);
 }
@@ -90,7 +90,7 @@ static struct log_item *copy_items(struct log_items *log, raft_index lo, raft_in
 
 /* ---- applying effects ------------------------------------------------------------------------ */
 
-static void follow_log(struct cluster *c, struct node *n, const struct raft_event *event,
+static void update_log(struct cluster *c, struct node *n, const struct raft_event *event,
                        const struct log_item *items, const struct raft_effects *e)
 {
     (void)c;
@@ -111,7 +111,7 @@ static void follow_log(struct cluster *c, struct node *n, const struct raft_even
     }
 }
 
-static void ask_write(struct node *n, const struct raft_effects *e)
+static void queue_write(struct node *n, const struct raft_effects *e)
 {
     ASSERT(n->writes_count < CLUSTER_QUEUE_MAX);
     struct disk_write *w = &n->writes[n->writes_count++];
@@ -131,15 +131,15 @@ static void ask_write(struct node *n, const struct raft_effects *e)
     }
 }
 
-static void post(struct cluster *c, struct node *n, const struct raft_message *m)
+static void queue_message(struct cluster *c, struct node *n, const struct raft_message *m)
 {
     if (m->to > c->nodes_count || c->cut[m->from] || c->cut[m->to]) {
         return;
     }
     struct link *link = &c->links[m->from][m->to];
     ASSERT(link->count < CLUSTER_QUEUE_MAX);
-    struct flying *f = &link->at[link->count++];
-    *f = (struct flying){.message = *m, .sender_life = n->life};
+    struct queued_message *f = &link->at[link->count++];
+    *f = (struct queued_message){.message = *m, .sender_life = n->life};
     if (m->type == RAFT_MESSAGE_APPEND && m->append.count > 0) {
         raft_index lo = m->append.prev.index + 1;
         f->items = copy_items(&n->log, lo, lo + m->append.count);
@@ -147,8 +147,8 @@ static void post(struct cluster *c, struct node *n, const struct raft_message *m
 }
 
 /* Prints one line for the event and one line per effect. */
-static void tell(struct cluster *c, raft_id id, const struct raft_event *event,
-                 const struct raft_effects *e)
+static void print_step(struct cluster *c, raft_id id, const struct raft_event *event,
+                       const struct raft_effects *e)
 {
     if (c->quiet) {
         return;
@@ -181,27 +181,27 @@ void cluster_step(struct cluster *c, raft_id id, struct raft_event *event,
     event->now_us = c->now_us;
     raft_step(n->core, event, &e);
     raft_check(n->core);
-    tell(c, id, event, &e);
-    follow_log(c, n, event, items, &e);
+    print_step(c, id, event, &e);
+    update_log(c, n, event, items, &e);
     if (e.persist.write_seq != 0) {
-        ask_write(n, &e);
+        queue_write(n, &e);
     }
     if (e.promise != NULL) {
         n->promise = *e.promise;
     }
     for (uint32_t i = 0; i < e.messages_count; i++) {
-        post(c, n, &e.messages[i]);
+        queue_message(c, n, &e.messages[i]);
     }
     n->commit_index = e.commit_index;
 }
 
 /* ---- message delivery and write completion --------------------------------------------------- */
 
-static struct flying take(struct cluster *c, raft_id from, raft_id to)
+static struct queued_message dequeue_message(struct cluster *c, raft_id from, raft_id to)
 {
     struct link *link = &c->links[from][to];
     ASSERT(link->count > 0);
-    struct flying f = link->at[0];
+    struct queued_message f = link->at[0];
     link->count--;
     memmove(link->at, link->at + 1, link->count * sizeof link->at[0]);
     return f;
@@ -209,13 +209,13 @@ static struct flying take(struct cluster *c, raft_id from, raft_id to)
 
 void cluster_drop(struct cluster *c, raft_id from, raft_id to)
 {
-    struct flying f = take(c, from, to);
-    free_flying(&f);
+    struct queued_message f = dequeue_message(c, from, to);
+    free_message(&f);
 }
 
 void cluster_deliver(struct cluster *c, raft_id from, raft_id to)
 {
-    struct flying f = take(c, from, to);
+    struct queued_message f = dequeue_message(c, from, to);
     if (c->nodes[to].core != NULL) {
         struct raft_entry entries[CLUSTER_LOG_MAX];
         struct raft_members configs[16];
@@ -236,7 +236,7 @@ void cluster_deliver(struct cluster *c, raft_id from, raft_id to)
         }
         cluster_step(c, to, &event, f.items);
     }
-    free_flying(&f);
+    free_message(&f);
 }
 
 static void write_disk(struct node *n, const struct disk_write *w)

@@ -32,7 +32,7 @@ struct disk_write {
     struct raft_pos last;
 };
 
-struct flying {
+struct queued_message {
     struct raft_message message;
     struct log_item *items;
     uint64_t sender_life;
@@ -40,7 +40,7 @@ struct flying {
 
 /* FIFO queue of messages from one node to another. */
 struct link {
-    struct flying at[CLUSTER_QUEUE_MAX];
+    struct queued_message at[CLUSTER_QUEUE_MAX];
     uint32_t count;
 };
 

@@ -16,7 +16,7 @@ struct words {
     const char *at[WORDS_MAX];
 };
 
-static void split(struct words *w, const char *line)
+static void split_words(struct words *w, const char *line)
 {
     (void)snprintf(w->text, sizeof w->text, "%s", line);
     w->count = 0;
@@ -26,7 +26,7 @@ static void split(struct words *w, const char *line)
     }
 }
 
-static const char *value_of(const struct words *w, const char *key)
+static const char *get_option(const struct words *w, const char *key)
 {
     size_t length = strlen(key);
     for (uint32_t i = 1; i < w->count; i++) {
@@ -37,13 +37,13 @@ static const char *value_of(const struct words *w, const char *key)
     return NULL;
 }
 
-static uint64_t number_of(const struct words *w, const char *key, uint64_t otherwise)
+static uint64_t get_number(const struct words *w, const char *key, uint64_t fallback)
 {
-    const char *value = value_of(w, key);
-    return value == NULL ? otherwise : strtoull(value, NULL, 10);
+    const char *value = get_option(w, key);
+    return value == NULL ? fallback : strtoull(value, NULL, 10);
 }
 
-static bool flag_of(const struct words *w, const char *flag)
+static bool has_flag(const struct words *w, const char *flag)
 {
     for (uint32_t i = 1; i < w->count; i++) {
         if (strcmp(w->at[i], flag) == 0) {
@@ -53,17 +53,17 @@ static bool flag_of(const struct words *w, const char *flag)
     return false;
 }
 
-static bool switched_on(const struct words *w, const char *key)
+static bool is_enabled(const struct words *w, const char *key)
 {
-    const char *value = value_of(w, key);
+    const char *value = get_option(w, key);
     return value == NULL || strcmp(value, "off") != 0;
 }
 
 /* Parses an option of the form INDEX@TERM. */
-static struct raft_pos pos_of(const struct words *w, const char *key)
+static struct raft_pos get_position(const struct words *w, const char *key)
 {
     struct raft_pos pos = {0};
-    const char *value = value_of(w, key);
+    const char *value = get_option(w, key);
     if (value != NULL) {
         char *end;
         pos.index = strtoull(value, &end, 10);
@@ -110,21 +110,21 @@ static uint32_t parse_terms(const char *text, struct log_item *items)
 static void set_options(struct raft_options *o, const struct words *w)
 {
     *o = (struct raft_options){
-        .election_min_us = number_of(w, "election", 150000),
-        .election_max_us = 2 * number_of(w, "election", 150000),
-        .heartbeat_us = number_of(w, "heartbeat", 50000),
-        .lease_us = number_of(w, "lease", 150000),
+        .election_min_us = get_number(w, "election", 150000),
+        .election_max_us = 2 * get_number(w, "election", 150000),
+        .heartbeat_us = get_number(w, "heartbeat", 50000),
+        .lease_us = get_number(w, "lease", 150000),
         .drift_permille = 100,
-        .window_entries = (uint32_t)number_of(w, "window", 64),
-        .window_bytes = (uint32_t)number_of(w, "window_bytes", 10000),
-        .append_entries_max = (uint32_t)number_of(w, "batch", 16),
-        .append_bytes_max = (uint32_t)number_of(w, "batch_bytes", 4000),
-        .uncommitted_bytes_max = (uint32_t)number_of(w, "uncommitted", 100000),
-        .transfer_timeout_us = number_of(w, "election", 150000),
-        .commit_delay_us = number_of(w, "commit_delay", 0),
-        .prevote = switched_on(w, "prevote"),
-        .check_quorum = switched_on(w, "check_quorum"),
-        .fast_failover = switched_on(w, "fast_failover"),
+        .window_entries = (uint32_t)get_number(w, "window", 64),
+        .window_bytes = (uint32_t)get_number(w, "window_bytes", 10000),
+        .append_entries_max = (uint32_t)get_number(w, "batch", 16),
+        .append_bytes_max = (uint32_t)get_number(w, "batch_bytes", 4000),
+        .uncommitted_bytes_max = (uint32_t)get_number(w, "uncommitted", 100000),
+        .transfer_timeout_us = get_number(w, "election", 150000),
+        .commit_delay_us = get_number(w, "commit_delay", 0),
+        .prevote = is_enabled(w, "prevote"),
+        .check_quorum = is_enabled(w, "check_quorum"),
+        .fast_failover = is_enabled(w, "fast_failover"),
     };
 }
 
@@ -139,7 +139,7 @@ static void run_cluster(struct cluster *c, const struct words *w)
     set_options(&c->options, w);
     c->nodes_count = (uint32_t)operand(w, 1);
     ASSERT(c->nodes_count <= CLUSTER_NODES_MAX);
-    const char *members = value_of(w, "members");
+    const char *members = get_option(w, "members");
     for (raft_id id = 1; members == NULL && id <= c->nodes_count; id++) {
         c->initial.at[c->initial.count++] = (struct raft_member){.id = id, .voter = true};
     }
@@ -157,22 +157,22 @@ static void run_disk(struct cluster *c, const struct words *w)
     raft_id id = operand(w, 1);
     struct node *n = &c->nodes[id];
     struct log_item items[ENTRIES_MAX];
-    uint32_t count = parse_terms(value_of(w, "log"), items);
+    uint32_t count = parse_terms(get_option(w, "log"), items);
     cluster_crash(c, id);
     n->disk.last = count;
     memcpy(n->disk.at, items, count * sizeof items[0]);
-    n->disk_term = number_of(w, "term", count > 0 ? items[count - 1].entry.term : 0);
-    n->disk_vote = number_of(w, "vote", 0);
+    n->disk_term = get_number(w, "term", count > 0 ? items[count - 1].entry.term : 0);
+    n->disk_vote = get_number(w, "vote", 0);
     cluster_start(c, id, 0);
 }
 
 static void run_start(struct cluster *c, const struct words *w)
 {
     raft_id id = operand(w, 1);
-    if (flag_of(w, "forgetful")) { /* Simulate the loss of the guardian page. */
+    if (has_flag(w, "lose_promise")) { /* Simulate the loss of the guardian page. */
         memset(&c->nodes[id].promise, 0, sizeof c->nodes[id].promise);
     }
-    cluster_start(c, id, number_of(w, "quiet_until", 0));
+    cluster_start(c, id, get_number(w, "quiet_until", 0));
 }
 
 /* ---- time, network and disk ------------------------------------------------------------------ */
@@ -193,7 +193,7 @@ struct link_name {
     raft_id to;
 };
 
-static struct link_name link_of(const struct words *w)
+static struct link_name parse_link(const struct words *w)
 {
     struct link_name name = {0};
     char *end;
@@ -205,13 +205,13 @@ static struct link_name link_of(const struct words *w)
 /* deliver|drop FROM->TO [COUNT]: COUNT defaults to all queued messages. */
 static void run_link(struct cluster *c, const struct words *w)
 {
-    struct link_name name = link_of(w);
-    uint32_t there = c->links[name.from][name.to].count;
-    uint64_t count = operand(w, 2) == 0 ? there : operand(w, 2);
-    if (there == 0) {
+    struct link_name name = parse_link(w);
+    uint32_t queued = c->links[name.from][name.to].count;
+    uint64_t count = operand(w, 2) == 0 ? queued : operand(w, 2);
+    if (queued == 0) {
         buffer_add_format(c->out, "    no queued messages\n");
     }
-    for (uint64_t i = 0; i < count && i < there; i++) {
+    for (uint64_t i = 0; i < count && i < queued; i++) {
         if (strcmp(w->at[0], "deliver") == 0) {
             cluster_deliver(c, name.from, name.to);
         } else {
@@ -223,7 +223,7 @@ static void run_link(struct cluster *c, const struct words *w)
 /* duplicate|delay FROM->TO: duplicates the oldest message or moves it to the end of the queue. */
 static void run_reorder(struct cluster *c, const struct words *w)
 {
-    struct link_name name = link_of(w);
+    struct link_name name = parse_link(w);
     struct link *link = &c->links[name.from][name.to];
     ASSERT(link->count > 0);
     ASSERT(link->at[0].items == NULL || strcmp(w->at[0], "delay") == 0);
@@ -233,7 +233,7 @@ static void run_reorder(struct cluster *c, const struct words *w)
         link->count++;
     } else {
         ASSERT(link->count > 1);
-        struct flying first = link->at[0];
+        struct queued_message first = link->at[0];
         memmove(link->at, link->at + 1, (link->count - 1) * sizeof link->at[0]);
         link->at[link->count - 1] = first;
     }
@@ -248,7 +248,7 @@ static void run_timeout(struct cluster *c, const struct words *w)
         buffer_add_format(c->out, "    no deadline\n");
         return;
     }
-    if (due_us > c->now_us && !flag_of(w, "early")) {
+    if (due_us > c->now_us && !has_flag(w, "early")) {
         c->now_us = due_us;
     }
     struct raft_event event = {.type = RAFT_EVENT_TIMEOUT};
@@ -262,10 +262,10 @@ static void run_propose(struct cluster *c, const struct words *w)
     uint32_t sizes[ENTRIES_MAX];
     uint32_t count = (uint32_t)(operand(w, 2) == 0 ? 1 : operand(w, 2));
     for (uint32_t i = 0; i < count && i < ENTRIES_MAX; i++) {
-        sizes[i] = (uint32_t)number_of(w, "size", 10);
+        sizes[i] = (uint32_t)get_number(w, "size", 10);
     }
     struct raft_event event = {.type = RAFT_EVENT_PROPOSE};
-    raft_id awaited_by = number_of(w, "awaited_by", 0);
+    raft_id awaited_by = get_number(w, "awaited_by", 0);
     event.propose.sizes_bytes = sizes;
     event.propose.count = count;
     event.propose.awaited_by = &awaited_by;
@@ -290,7 +290,7 @@ static void run_simple(struct cluster *c, const struct words *w)
     if (strcmp(w->at[0], "read") == 0) {
         event.type = RAFT_EVENT_READ;
         event.read.token = operand(w, 2);
-        event.read.allow_lease = flag_of(w, "lease");
+        event.read.allow_lease = has_flag(w, "lease");
     } else if (strcmp(w->at[0], "transfer") == 0) {
         event.type = RAFT_EVENT_TRANSFER;
         event.transfer.target = operand(w, 2);
@@ -299,13 +299,13 @@ static void run_simple(struct cluster *c, const struct words *w)
         event.peer_unreachable.id = operand(w, 2);
     } else if (strcmp(w->at[0], "vote_floor") == 0) {
         event.type = RAFT_EVENT_VOTE_FLOOR;
-        event.vote_floor = pos_of(w, "floor");
+        event.vote_floor = get_position(w, "floor");
     } else if (strcmp(w->at[0], "reachable") == 0) {
         event.type = RAFT_EVENT_PEER_REACHABLE;
         event.peer_reachable.id = operand(w, 2);
     } else if (strcmp(w->at[0], "exit_proof") == 0) {
         raft_id dead = operand(w, 2);
-        uint64_t life = number_of(w, "life", c->nodes[dead].life);
+        uint64_t life = get_number(w, "life", c->nodes[dead].life);
         event.type = RAFT_EVENT_EXIT_PROOF;
         event.exit_proof.node_id = dead;
         event.exit_proof.incarnation = cluster_incarnation(dead, life);
@@ -316,7 +316,7 @@ static void run_simple(struct cluster *c, const struct words *w)
 static void run_step_down(struct cluster *c, const struct words *w)
 {
     struct raft_event event = {.type = RAFT_EVENT_STEP_DOWN};
-    event.step_down.reason = flag_of(w, "disk") ? RAFT_STEP_DOWN_DISK : RAFT_STEP_DOWN_REQUESTED;
+    event.step_down.reason = has_flag(w, "disk") ? RAFT_STEP_DOWN_DISK : RAFT_STEP_DOWN_REQUESTED;
     cluster_step(c, operand(w, 1), &event, NULL);
 }
 
@@ -340,11 +340,11 @@ static void run_compact(struct cluster *c, const struct words *w)
 static void run_chunk(struct cluster *c, const struct words *w)
 {
     struct raft_event event = {.type = RAFT_EVENT_SNAPSHOT_SEND};
-    event.snapshot_send.to = number_of(w, "to", 0);
-    event.snapshot_send.last = pos_of(w, "last");
-    event.snapshot_send.offset_bytes = number_of(w, "offset", 0);
-    event.snapshot_send.size_bytes = (uint32_t)number_of(w, "size", 0);
-    event.snapshot_send.done = flag_of(w, "done");
+    event.snapshot_send.to = get_number(w, "to", 0);
+    event.snapshot_send.last = get_position(w, "last");
+    event.snapshot_send.offset_bytes = get_number(w, "offset", 0);
+    event.snapshot_send.size_bytes = (uint32_t)get_number(w, "size", 0);
+    event.snapshot_send.done = has_flag(w, "done");
     cluster_step(c, operand(w, 1), &event, NULL);
 }
 
@@ -352,9 +352,9 @@ static void run_chunk(struct cluster *c, const struct words *w)
 static void run_stored(struct cluster *c, const struct words *w)
 {
     struct raft_event event = {.type = RAFT_EVENT_SNAPSHOT_CHUNK_STORED};
-    event.chunk_stored.last = pos_of(w, "last");
-    event.chunk_stored.offset_bytes = number_of(w, "offset", 0);
-    event.chunk_stored.failed = flag_of(w, "failed");
+    event.chunk_stored.last = get_position(w, "last");
+    event.chunk_stored.offset_bytes = get_number(w, "offset", 0);
+    event.chunk_stored.failed = has_flag(w, "failed");
     cluster_step(c, operand(w, 1), &event, NULL);
 }
 
@@ -363,9 +363,9 @@ static void run_installed(struct cluster *c, const struct words *w)
 {
     struct node *n = &c->nodes[operand(w, 1)];
     struct raft_event event = {.type = RAFT_EVENT_SNAPSHOT_INSTALLED};
-    event.snapshot_installed.last = pos_of(w, "last");
+    event.snapshot_installed.last = get_position(w, "last");
     event.snapshot_installed.members = &c->initial;
-    event.snapshot_installed.ok = !flag_of(w, "failed");
+    event.snapshot_installed.ok = !has_flag(w, "failed");
     if (event.snapshot_installed.ok) {
         n->snapshot = event.snapshot_installed.last;
         n->snapshot_members = c->initial;
@@ -390,12 +390,12 @@ static enum raft_message_type message_type(const char *name)
 static void fill_append(struct raft_message *m, const struct words *w, struct log_item *items,
                         struct raft_entry *entries)
 {
-    m->append.count = parse_terms(value_of(w, "terms"), items);
-    m->append.prev = pos_of(w, "prev");
-    m->append.commit_index = number_of(w, "commit", 0);
-    m->append.lease_us = number_of(w, "lease", 0);
-    m->append.round = number_of(w, "round", 0);
-    m->append.sent_us = number_of(w, "sent", 0);
+    m->append.count = parse_terms(get_option(w, "terms"), items);
+    m->append.prev = get_position(w, "prev");
+    m->append.commit_index = get_number(w, "commit", 0);
+    m->append.lease_us = get_number(w, "lease", 0);
+    m->append.round = get_number(w, "round", 0);
+    m->append.sent_us = get_number(w, "sent", 0);
     for (uint32_t i = 0; i < m->append.count; i++) {
         entries[i] = items[i].entry;
     }
@@ -404,41 +404,41 @@ static void fill_append(struct raft_message *m, const struct words *w, struct lo
 
 static void fill_append_reply(struct raft_message *m, const struct words *w)
 {
-    struct raft_pos agree = pos_of(w, "agree");
-    m->append_reply.rejected = flag_of(w, "rejected");
-    m->append_reply.match = m->append_reply.rejected ? agree.index : number_of(w, "match", 0);
+    struct raft_pos agree = get_position(w, "agree");
+    m->append_reply.rejected = has_flag(w, "rejected");
+    m->append_reply.match = m->append_reply.rejected ? agree.index : get_number(w, "match", 0);
     m->append_reply.hint_term = agree.term;
-    m->append_reply.prev_index = number_of(w, "prev", 0);
-    m->append_reply.round = number_of(w, "round", 0);
-    m->append_reply.sent_us = number_of(w, "sent", 0);
+    m->append_reply.prev_index = get_number(w, "prev", 0);
+    m->append_reply.round = get_number(w, "round", 0);
+    m->append_reply.sent_us = get_number(w, "sent", 0);
 }
 
 static void fill_vote(struct cluster *c, struct raft_message *m, const struct words *w)
 {
-    m->vote.last = pos_of(w, "last");
-    m->vote.prevote = flag_of(w, "prevote");
-    m->vote.transfer_from = number_of(w, "transfer_from", 0);
+    m->vote.last = get_position(w, "last");
+    m->vote.prevote = has_flag(w, "prevote");
+    m->vote.transfer_from = get_number(w, "transfer_from", 0);
     m->vote.transfer = m->vote.transfer_from != 0;
-    m->vote.exit_proof.node_id = number_of(w, "exit_proof", 0);
+    m->vote.exit_proof.node_id = get_number(w, "exit_proof", 0);
     if (m->vote.exit_proof.node_id != 0) {
-        uint64_t life = number_of(w, "life", c->nodes[m->vote.exit_proof.node_id].life);
+        uint64_t life = get_number(w, "life", c->nodes[m->vote.exit_proof.node_id].life);
         m->vote.exit_proof.incarnation = cluster_incarnation(m->vote.exit_proof.node_id, life);
     }
 }
 
 static void fill_snapshot(struct raft_message *m, const struct words *w)
 {
-    m->install_snapshot.last = pos_of(w, "last");
-    m->install_snapshot.offset_bytes = number_of(w, "offset", 0);
-    m->install_snapshot.size_bytes = (uint32_t)number_of(w, "size", 0);
-    m->install_snapshot.done = flag_of(w, "done");
+    m->install_snapshot.last = get_position(w, "last");
+    m->install_snapshot.offset_bytes = get_number(w, "offset", 0);
+    m->install_snapshot.size_bytes = (uint32_t)get_number(w, "size", 0);
+    m->install_snapshot.done = has_flag(w, "done");
 }
 
 static void fill_snapshot_reply(struct raft_message *m, const struct words *w)
 {
-    m->install_snapshot_reply.last = pos_of(w, "last");
-    m->install_snapshot_reply.offset_bytes = number_of(w, "offset", 0);
-    m->install_snapshot_reply.installed = flag_of(w, "installed");
+    m->install_snapshot_reply.last = get_position(w, "last");
+    m->install_snapshot_reply.offset_bytes = get_number(w, "offset", 0);
+    m->install_snapshot_reply.installed = has_flag(w, "installed");
 }
 
 /* receive ID TYPE from= term= ...: injects a message from a peer. */
@@ -449,10 +449,10 @@ static void run_receive(struct cluster *c, const struct words *w)
     struct raft_entry entries[ENTRIES_MAX];
     struct raft_message m = {
         .type = w->count > 2 ? message_type(w->at[2]) : RAFT_MESSAGE_COUNT,
-        .from = number_of(w, "from", 0),
+        .from = get_number(w, "from", 0),
         .to = id,
-        .term = number_of(w, "term", 0),
-        .cluster_time_us = number_of(w, "elapsed", 0),
+        .term = get_number(w, "term", 0),
+        .cluster_time_us = get_number(w, "cluster_time", 0),
     };
     bool append = m.type == RAFT_MESSAGE_APPEND;
     switch (m.type) {
@@ -466,11 +466,11 @@ static void run_receive(struct cluster *c, const struct words *w)
         fill_vote(c, &m, w);
         break;
     case RAFT_MESSAGE_VOTE_REPLY:
-        m.vote_reply.granted = flag_of(w, "granted");
-        m.vote_reply.prevote = flag_of(w, "prevote");
+        m.vote_reply.granted = has_flag(w, "granted");
+        m.vote_reply.prevote = has_flag(w, "prevote");
         break;
     case RAFT_MESSAGE_TIMEOUT_NOW:
-        m.timeout_now.last = pos_of(w, "last");
+        m.timeout_now.last = get_position(w, "last");
         break;
     case RAFT_MESSAGE_INSTALL_SNAPSHOT:
         fill_snapshot(&m, w);
@@ -485,7 +485,7 @@ static void run_receive(struct cluster *c, const struct words *w)
     struct raft_event event = {.type = RAFT_EVENT_RECEIVE};
     event.receive.message = &m;
     uint64_t life = m.from <= c->nodes_count ? c->nodes[m.from].life : 1;
-    event.receive.sender = cluster_incarnation(m.from, number_of(w, "sender_life", life));
+    event.receive.sender = cluster_incarnation(m.from, get_number(w, "sender_life", life));
     cluster_step(c, id, &event, append && m.append.count > 0 ? items : NULL);
 }
 
@@ -538,7 +538,7 @@ static void run_status(struct cluster *c, const struct words *w)
     }
 }
 
-static void run_elapsed(struct cluster *c, const struct words *w)
+static void run_cluster_time(struct cluster *c, const struct words *w)
 {
     (void)w;
     buffer_add_format(c->out, "   ");
@@ -627,7 +627,7 @@ static void run_join(struct cluster *c, const struct words *w)
 }
 
 static const struct {
-    const char *subcommand;
+    const char *name;
     void (*run)(struct cluster *c, const struct words *w);
 } commands[] = {
     {"at", run_at},
@@ -643,7 +643,7 @@ static const struct {
     {"disk", run_disk},
     {"drop", run_link},
     {"duplicate", run_reorder},
-    {"elapsed", run_elapsed},
+    {"cluster_time", run_cluster_time},
     {"elect", run_elect},
     {"installed", run_installed},
     {"join", run_join},
@@ -672,9 +672,9 @@ void command_run(struct cluster *c, const char *line)
     struct words w;
     static const char quietly[] = "quietly ";
     c->quiet = strncmp(line, quietly, strlen(quietly)) == 0;
-    split(&w, c->quiet ? line + strlen(quietly) : line);
+    split_words(&w, c->quiet ? line + strlen(quietly) : line);
     for (size_t i = 0; w.count > 0 && i < sizeof commands / sizeof commands[0]; i++) {
-        if (strcmp(commands[i].subcommand, w.at[0]) == 0) {
+        if (strcmp(commands[i].name, w.at[0]) == 0) {
             commands[i].run(c, &w);
             return;
         }

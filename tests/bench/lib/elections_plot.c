@@ -5,7 +5,7 @@
 #include <stdio.h>
 #include <string.h>
 
-/* One panel below the other; in pixels. */
+/* Layout in pixels. Panels are stacked vertically. */
 enum { WIDTH = 900, PANEL = 380, LEFT = 60, RIGHT = 150, TOP = 50, BOTTOM = 50 };
 static const double axis_min_ms = 1, axis_max_ms = 20000;
 
@@ -14,15 +14,15 @@ static const char *const colors[] = {
     "#aa3377", "#777777", "#004488", "#bb5566", "#117733",
 };
 
-static double x_of(double ms)
+static double scale_x(double ms)
 {
-    double share = log(fmax(ms, axis_min_ms) / axis_min_ms) / log(axis_max_ms / axis_min_ms);
-    return LEFT + fmin(share, 1) * (WIDTH - LEFT - RIGHT);
+    double fraction = log(fmax(ms, axis_min_ms) / axis_min_ms) / log(axis_max_ms / axis_min_ms);
+    return LEFT + fmin(fraction, 1) * (WIDTH - LEFT - RIGHT);
 }
 
-static double y_of(double share, int panel)
+static double scale_y(double fraction, int panel)
 {
-    return panel * PANEL + TOP + (1 - share) * (PANEL - TOP - BOTTOM);
+    return panel * PANEL + TOP + (1 - fraction) * (PANEL - TOP - BOTTOM);
 }
 
 static void draw_axes(FILE *out, const struct election_panel *p, int panel)
@@ -31,14 +31,14 @@ static void draw_axes(FILE *out, const struct election_panel *p, int panel)
     fprintf(out, "<text x='%d' y='%d' class='title'>%s</text>\n", LEFT, panel * PANEL + 30,
             p->title);
     for (size_t i = 0; i < sizeof ticks_ms / sizeof *ticks_ms; i++) {
-        double x = x_of(ticks_ms[i]);
+        double x = scale_x(ticks_ms[i]);
         fprintf(out, "<line x1='%.1f' x2='%.1f' y1='%.1f' y2='%.1f' class='grid'/>\n", x, x,
-                y_of(0, panel), y_of(1, panel));
+                scale_y(0, panel), scale_y(1, panel));
         fprintf(out, "<text x='%.1f' y='%.1f' text-anchor='middle'>%g ms</text>\n", x,
-                y_of(0, panel) + 18, ticks_ms[i]);
+                scale_y(0, panel) + 18, ticks_ms[i]);
     }
     for (int percent = 0; percent <= 100; percent += 25) {
-        double y = y_of(percent / 100.0, panel);
+        double y = scale_y(percent / 100.0, panel);
         fprintf(out, "<line x1='%d' x2='%d' y1='%.1f' y2='%.1f' class='grid'/>\n", LEFT,
                 WIDTH - RIGHT, y, y);
         fprintf(out, "<text x='%d' y='%.1f' text-anchor='end'>%d %%</text>\n", LEFT - 8, y + 4,
@@ -53,15 +53,16 @@ static void draw_curve(FILE *out, const struct election_curve *c, int panel, int
     fprintf(out, "<polyline class='curve' stroke='%s' points='", color);
     for (uint32_t i = 0; i <= POINTS; i++) {
         uint32_t at = (uint32_t)((uint64_t)(c->count - 1) * i / POINTS);
-        double share = (double)(at + 1) / c->count;
-        fprintf(out, "%.1f,%.1f ", x_of((double)c->times_us[at] / 1000), y_of(share, panel));
+        double fraction = (double)(at + 1) / c->count;
+        fprintf(out, "%.1f,%.1f ", scale_x((double)c->times_us[at] / 1000),
+                scale_y(fraction, panel));
     }
     fprintf(out, "'/>\n");
     if (c->published_median_ms > 0) {
         fprintf(out, "<circle cx='%.1f' cy='%.1f' r='4' fill='%s'/>\n",
-                x_of(c->published_median_ms), y_of(0.5, panel), color);
+                scale_x(c->published_median_ms), scale_y(0.5, panel), color);
     }
-    double y = y_of(1, panel) + 14 + which * 18;
+    double y = scale_y(1, panel) + 14 + which * 18;
     fprintf(out, "<line x1='%d' x2='%d' y1='%.1f' y2='%.1f' class='curve' stroke='%s'/>\n",
             WIDTH - RIGHT + 14, WIDTH - RIGHT + 34, y, y, color);
     fprintf(out, "<text x='%d' y='%.1f'>%s</text>\n", WIDTH - RIGHT + 40, y + 4, c->label);
@@ -88,8 +89,9 @@ bool elections_plot(const char *path, const struct election_panel *panels, int p
         }
     }
     fprintf(out,
-            "<text x='%d' y='%d'>Time without a leader; share of the trials. Dots: medians that "
-            "the Raft paper publishes (Figure 16).</text>\n</svg>\n",
+            "<text x='%d' y='%d'>Cumulative distribution of failover time. Dots mark the medians "
+            "from Figure 16 of the Raft paper.</text>\n"
+            "</svg>\n",
             LEFT, panels_count * PANEL + 8);
     if (fclose(out) != 0) {
         fprintf(stderr, "cannot write %s: %s\n", path, strerror(errno));

@@ -1,18 +1,18 @@
-/* Draws the distributions of bench_elections as an SVG: cumulative share of the trials over the
- * time without a leader, on a logarithmic axis, as Figure 16 of the Raft paper does. */
+/* Plots the cumulative distribution of failover times as an SVG with a logarithmic time axis, like
+ * Figure 16 of the Raft paper. */
 #ifndef MK_BENCH_ELECTIONS_PLOT_H
 #define MK_BENCH_ELECTIONS_PLOT_H
 
 #include <stdbool.h>
 #include <stdint.h>
 
-/* The trials of one row. */
+/* Results for one election timeout range. */
 struct election_curve {
     char label[32];
     uint64_t *times_us; /* ascending */
     uint32_t count;
     double median_ms, mean_ms;
-    double published_median_ms; /* 0: none */
+    double published_median_ms; /* 0 if not published */
 };
 
 struct election_panel {
@@ -21,7 +21,7 @@ struct election_panel {
     int count;
 };
 
-/* False, with a message on stderr, if the file cannot be written. */
+/* Writes the plot to `path`. On failure, prints an error to stderr and returns false. */
 bool elections_plot(const char *path, const struct election_panel *panels, int panels_count);
 
 #endif

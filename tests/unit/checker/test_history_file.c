@@ -85,7 +85,7 @@ static void add_value(struct buffer *text, const char *value, bool quoted)
     buffer_add_format(text, "%s%s%s", quote, value == NULL ? "nil" : value, quote);
 }
 
-static void add_line(struct buffer *text, const struct made_operation *o, const char *type,
+static void add_line(struct buffer *text, const struct generated_operation *o, const char *type,
                      enum history_format format)
 {
     static const char *const functions[] = {[HISTORY_READ] = "read",
@@ -109,12 +109,12 @@ static void add_line(struct buffer *text, const struct made_operation *o, const 
 }
 
 /* Formats a history. An unknown outcome is recorded before the client's next invocation. */
-static struct buffer format_history(const struct made_history *h, enum history_format format)
+static struct buffer format_history(const struct generated_history *h, enum history_format format)
 {
     static const char *const types[] = {[HISTORY_OK] = "ok", [HISTORY_FAILED] = "fail"};
     struct buffer text = {0};
-    const struct made_operation **at = alloc_zeroed(h->events, sizeof *at);
-    const struct made_operation *open[CLIENTS] = {NULL};
+    const struct generated_operation **at = alloc_zeroed(h->events, sizeof *at);
+    const struct generated_operation *open[CLIENTS] = {NULL};
     for (uint32_t i = 0; i < h->count; i++) {
         at[h->operations[i].invoked] = &h->operations[i];
         if (h->operations[i].returned != UINT32_MAX) {
@@ -122,7 +122,7 @@ static struct buffer format_history(const struct made_history *h, enum history_f
         }
     }
     for (uint32_t event = 0; event < h->events; event++) {
-        const struct made_operation *o = at[event], **current = &open[o->client];
+        const struct generated_operation *o = at[event], **current = &open[o->client];
         if (event == o->returned) {
             add_line(&text, o, types[o->outcome], format);
             *current = NULL;
@@ -144,7 +144,7 @@ static bool is_value(const struct kv_history *h, uint32_t number, const char *va
                          : bytes_equal(history_value(h, number), bytes_of_string(value));
 }
 
-static void assert_parsed_history_matches(const struct made_history *made,
+static void assert_parsed_history_matches(const struct generated_history *generated,
                                           const struct buffer *text)
 {
     struct kv_history *h;
@@ -152,9 +152,9 @@ static void assert_parsed_history_matches(const struct made_history *made,
     assert_int_equal(history_parse(buffer_bytes(text), &h, &format, NULL), ERR_OK);
     uint32_t count;
     const struct history_operation *read = history_operations(h, &count);
-    assert_int_equal(count, made->count);
+    assert_int_equal(count, generated->count);
     for (uint32_t i = 0; i < count; i++) {
-        const struct made_operation *o = &made->operations[i];
+        const struct generated_operation *o = &generated->operations[i];
         enum history_outcome outcome = o->returned == UINT32_MAX ? HISTORY_UNKNOWN : o->outcome;
         bool has_value = o->function != HISTORY_READ || outcome == HISTORY_OK;
         assert_int_equal(read[i].client, o->client);
@@ -166,49 +166,49 @@ static void assert_parsed_history_matches(const struct made_history *made,
     history_free(h);
 }
 
-static void check_round_trip(struct made_options options, enum history_format format)
+static void check_round_trip(struct generator_options options, enum history_format format)
 {
     for (options.seed = 1; options.seed <= SEEDS; options.seed++) {
-        struct made_history h = made_history(&options);
+        struct generated_history h = generate_history(&options);
         for (int stale = 0; stale < 2; stale++) {
             if (stale) {
-                made_stale(&h);
+                make_read_stale(&h);
             }
             struct buffer text = format_history(&h, format);
             assert_parsed_history_matches(&h, &text);
             check_text(stale ? "with a stale read" : "unmodified", &text, !stale);
             buffer_close(&text);
         }
-        made_free(&h);
+        generated_history_free(&h);
     }
 }
 
 static void register_history_round_trips_as_jepsen_log(void **state)
 {
     (void)state;
-    check_round_trip((struct made_options){.clients = CLIENTS,
-                                           .operations = 500,
-                                           .keys = 1,
-                                           .reads = 0.5,
-                                           .compares = 0.2,
-                                           .failed = 0.05,
-                                           .unknown = 0.05,
-                                           .late = 0.05},
+    check_round_trip((struct generator_options){.clients = CLIENTS,
+                                                .operations = 500,
+                                                .keys = 1,
+                                                .reads = 0.5,
+                                                .compares = 0.2,
+                                                .failed = 0.05,
+                                                .unknown = 0.05,
+                                                .late = 0.05},
                      HISTORY_JEPSEN_LOG);
 }
 
 static void kv_history_round_trips_as_edn(void **state)
 {
     (void)state;
-    check_round_trip((struct made_options){.clients = CLIENTS,
-                                           .operations = 1000,
-                                           .keys = 4,
-                                           .reads = 0.5,
-                                           .compares = 0.1,
-                                           .appends = 0.2,
-                                           .failed = 0.05,
-                                           .unknown = 0.05,
-                                           .late = 0.05},
+    check_round_trip((struct generator_options){.clients = CLIENTS,
+                                                .operations = 1000,
+                                                .keys = 4,
+                                                .reads = 0.5,
+                                                .compares = 0.1,
+                                                .appends = 0.2,
+                                                .failed = 0.05,
+                                                .unknown = 0.05,
+                                                .late = 0.05},
                      HISTORY_EDN_MAPS);
 }
 

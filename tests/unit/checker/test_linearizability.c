@@ -239,12 +239,12 @@ static void operation_returns_once(void **state)
 /* Search steps are a host-independent measure of time. This many take well under a second. */
 enum { QUICK_STEPS = 5000000, SEEDS = 5 };
 
-static enum lin_result check_generated_history(const struct made_history *made,
+static enum lin_result check_generated_history(const struct generated_history *generated,
                                                const struct lin_model *m, uint64_t steps_max,
                                                uint32_t *operation)
 {
     const struct lin_limits limits = {.steps_max = steps_max};
-    struct kv_history *h = made_whole(made);
+    struct kv_history *h = convert_history(generated);
     struct lin_verdict v;
     assert_int_equal(linearizable_check(h, m, &limits, &v), ERR_OK);
     enum lin_result reply = v.result;
@@ -254,45 +254,46 @@ static enum lin_result check_generated_history(const struct made_history *made,
     return reply;
 }
 
-static void check_stale_read_is_detected(struct made_options options, const struct lin_model *m)
+static void check_stale_read_is_detected(struct generator_options options,
+                                         const struct lin_model *m)
 {
     for (options.seed = 1; options.seed <= SEEDS; options.seed++) {
-        struct made_history h = made_history(&options);
+        struct generated_history h = generate_history(&options);
         uint32_t operation;
         assert_int_equal(check_generated_history(&h, m, QUICK_STEPS, &operation), LIN_LEGAL);
-        uint32_t stale = made_stale(&h);
+        uint32_t stale = make_read_stale(&h);
         assert_int_equal(check_generated_history(&h, m, 4 * QUICK_STEPS, &operation), LIN_ILLEGAL);
         /* The history before the stale read is unmodified. */
         assert_true(h.operations[operation].returned >= h.operations[stale].invoked);
-        made_free(&h);
+        generated_history_free(&h);
     }
 }
 
 static void stale_register_read_is_found_among_fifty_clients(void **state)
 {
     (void)state;
-    check_stale_read_is_detected((struct made_options){.clients = 50,
-                                                       .operations = 3750,
-                                                       .keys = 1,
-                                                       .reads = 0.5,
-                                                       .compares = 0.1,
-                                                       .failed = 0.05,
-                                                       .unknown = 0.05,
-                                                       .late = 0.02},
+    check_stale_read_is_detected((struct generator_options){.clients = 50,
+                                                            .operations = 3750,
+                                                            .keys = 1,
+                                                            .reads = 0.5,
+                                                            .compares = 0.1,
+                                                            .failed = 0.05,
+                                                            .unknown = 0.05,
+                                                            .late = 0.02},
                                  &lin_register);
 }
 
 static void stale_kv_read_is_found_among_fifty_clients(void **state)
 {
     (void)state;
-    check_stale_read_is_detected((struct made_options){.clients = 50,
-                                                       .operations = 3750,
-                                                       .keys = 10,
-                                                       .reads = 0.5,
-                                                       .appends = 0.3,
-                                                       .failed = 0.05,
-                                                       .unknown = 0.05,
-                                                       .late = 0.02},
+    check_stale_read_is_detected((struct generator_options){.clients = 50,
+                                                            .operations = 3750,
+                                                            .keys = 10,
+                                                            .reads = 0.5,
+                                                            .appends = 0.3,
+                                                            .failed = 0.05,
+                                                            .unknown = 0.05,
+                                                            .late = 0.02},
                                  &lin_kv);
 }
 
@@ -300,36 +301,36 @@ static void stale_kv_read_is_found_among_fifty_clients(void **state)
 static void checker_scales_to_thousands_of_unknown_operations(void **state)
 {
     (void)state;
-    const struct made_options options = {.seed = 1,
-                                         .clients = 10,
-                                         .operations = 10000,
-                                         .keys = 1,
-                                         .reads = 0.4,
-                                         .unknown = 0.4,
-                                         .late = 0.05};
-    struct made_history h = made_history(&options);
+    const struct generator_options options = {.seed = 1,
+                                              .clients = 10,
+                                              .operations = 10000,
+                                              .keys = 1,
+                                              .reads = 0.4,
+                                              .unknown = 0.4,
+                                              .late = 0.05};
+    struct generated_history h = generate_history(&options);
     uint32_t operation;
     assert_int_equal(check_generated_history(&h, &lin_register, QUICK_STEPS, &operation),
                      LIN_LEGAL);
-    made_stale(&h);
+    make_read_stale(&h);
     assert_int_equal(check_generated_history(&h, &lin_register, 8 * QUICK_STEPS, &operation),
                      LIN_ILLEGAL);
-    made_free(&h);
+    generated_history_free(&h);
 }
 
 static void search_stops_at_step_limit(void **state)
 {
     (void)state;
-    const struct made_options options = {.seed = 1,
-                                         .clients = 50,
-                                         .operations = 3750,
-                                         .keys = 1,
-                                         .values = 50,
-                                         .reads = 0.4,
-                                         .unknown = 0.2,
-                                         .late = 0.01};
-    struct made_history made = made_history(&options);
-    struct kv_history *h = made_whole(&made);
+    const struct generator_options options = {.seed = 1,
+                                              .clients = 50,
+                                              .operations = 3750,
+                                              .keys = 1,
+                                              .values = 50,
+                                              .reads = 0.4,
+                                              .unknown = 0.2,
+                                              .late = 0.01};
+    struct generated_history generated = generate_history(&options);
+    struct kv_history *h = convert_history(&generated);
     const struct lin_limits few_steps = {.steps_max = 100000};
     const struct lin_limits little_memory = {.memory_max_bytes = 1 << 20};
     const struct lin_limits *limits[] = {&few_steps, &little_memory};
@@ -341,7 +342,7 @@ static void search_stops_at_step_limit(void **state)
         lin_verdict_close(&v);
     }
     history_free(h);
-    made_free(&made);
+    generated_history_free(&generated);
 }
 
 int main(void)

@@ -15,7 +15,7 @@ enum { OPERATIONS = 8, HISTORIES = 10000, TEXT_MAX = 128 };
 /* ---- Brute-force checker --------------------------------------------------------------------- */
 
 struct orders {
-    const struct made_history *h;
+    const struct generated_history *h;
     uint32_t events;
     uint32_t key;
     bool nil_is_empty;
@@ -41,7 +41,7 @@ static bool is_text(const struct orders *s, const struct text *state, const char
 }
 
 /* Applies an operation to the state. Returns false if the operation is illegal. */
-static bool apply_operation(const struct orders *s, const struct made_operation *o,
+static bool apply_operation(const struct orders *s, const struct generated_operation *o,
                             struct text *state)
 {
     char before[TEXT_MAX];
@@ -75,7 +75,7 @@ static bool has_order(struct orders *s, struct text state)
         is_complete &= s->placed[i] || !has_returned(s, i);
     }
     for (uint32_t i = 0; i < s->h->count && !is_complete; i++) {
-        const struct made_operation *o = &s->h->operations[i];
+        const struct generated_operation *o = &s->h->operations[i];
         struct text next = state;
         bool is_pending_read = o->function == HISTORY_READ && !has_returned(s, i);
         if (s->placed[i] || o->invoked >= s->events || is_pending_read || must_wait(s, i) ||
@@ -89,12 +89,12 @@ static bool has_order(struct orders *s, struct text state)
     return is_complete;
 }
 
-static bool is_legal(const struct made_history *h, uint32_t events, uint32_t keys, bool kv)
+static bool is_legal(const struct generated_history *h, uint32_t events, uint32_t keys, bool kv)
 {
     for (uint32_t key = 0; key < keys; key++) {
         struct orders s = {.h = h, .events = events, .key = key, .nil_is_empty = kv};
         for (uint32_t i = 0; i < h->count; i++) {
-            const struct made_operation *o = &h->operations[i];
+            const struct generated_operation *o = &h->operations[i];
             s.placed[i] =
                 (kv && o->key != key) || (has_returned(&s, i) && o->outcome == HISTORY_FAILED);
         }
@@ -108,10 +108,10 @@ static bool is_legal(const struct made_history *h, uint32_t events, uint32_t key
 /* ---- Mutated histories ----------------------------------------------------------------------- */
 
 /* Replaces the result of a read with a written value or nil. */
-static void mutate_history(struct made_history *h, struct rng *rng)
+static void mutate_history(struct generated_history *h, struct rng *rng)
 {
-    struct made_operation *o = &h->operations[rng_range(rng, 0, h->count)];
-    const struct made_operation *other = &h->operations[rng_range(rng, 0, h->count)];
+    struct generated_operation *o = &h->operations[rng_range(rng, 0, h->count)];
+    const struct generated_operation *other = &h->operations[rng_range(rng, 0, h->count)];
     if (o->returned == UINT32_MAX) {
         return;
     }
@@ -129,7 +129,7 @@ struct tally {
     uint32_t legal, illegal, ending_in_failure;
 };
 
-static void compare(const struct made_history *h, uint32_t keys, const struct lin_model *m,
+static void compare(const struct generated_history *h, uint32_t keys, const struct lin_model *m,
                     struct tally *tally)
 {
     bool kv = m == &lin_kv;
@@ -137,7 +137,7 @@ static void compare(const struct made_history *h, uint32_t keys, const struct li
     while (shortest <= h->events && is_legal(h, shortest, keys, kv)) {
         shortest++;
     }
-    struct kv_history *whole = made_whole(h);
+    struct kv_history *whole = convert_history(h);
     struct lin_verdict v;
     assert_int_equal(linearizable_check(whole, m, NULL, &v), ERR_OK);
     if (shortest > h->events) {
@@ -156,19 +156,19 @@ static void compare(const struct made_history *h, uint32_t keys, const struct li
     history_free(whole);
 }
 
-static void compare_many(struct made_options options, const struct lin_model *m)
+static void compare_many(struct generator_options options, const struct lin_model *m)
 {
     struct rng rng;
     struct tally tally = {0};
     rng_seed(&rng, 1);
     for (uint64_t seed = 1; seed <= HISTORIES; seed++) {
         options.seed = seed;
-        struct made_history h = made_history(&options);
+        struct generated_history h = generate_history(&options);
         for (uint64_t wrong = rng_range(&rng, 0, 4); wrong > 0; wrong--) {
             mutate_history(&h, &rng);
         }
         compare(&h, options.keys, m, &tally);
-        made_free(&h);
+        generated_history_free(&h);
     }
     /* The comparison is meaningful only if each verdict occurs often enough. */
     assert_true(tally.legal > HISTORIES / 10);
@@ -179,61 +179,61 @@ static void compare_many(struct made_options options, const struct lin_model *m)
 static void verdicts_match_for_register_with_few_values(void **state)
 {
     (void)state;
-    compare_many((struct made_options){.clients = 4,
-                                       .operations = OPERATIONS,
-                                       .keys = 1,
-                                       .values = 3,
-                                       .reads = 0.4,
-                                       .compares = 0.25,
-                                       .failed = 0.1,
-                                       .unknown = 0.2,
-                                       .late = 0.2},
+    compare_many((struct generator_options){.clients = 4,
+                                            .operations = OPERATIONS,
+                                            .keys = 1,
+                                            .values = 3,
+                                            .reads = 0.4,
+                                            .compares = 0.25,
+                                            .failed = 0.1,
+                                            .unknown = 0.2,
+                                            .late = 0.2},
                  &lin_register);
 }
 
 static void verdicts_match_for_unique_writes(void **state)
 {
     (void)state;
-    compare_many((struct made_options){.clients = 5,
-                                       .operations = OPERATIONS,
-                                       .keys = 1,
-                                       .reads = 0.5,
-                                       .compares = 0.1,
-                                       .failed = 0.1,
-                                       .unknown = 0.2,
-                                       .late = 0.2},
+    compare_many((struct generator_options){.clients = 5,
+                                            .operations = OPERATIONS,
+                                            .keys = 1,
+                                            .reads = 0.5,
+                                            .compares = 0.1,
+                                            .failed = 0.1,
+                                            .unknown = 0.2,
+                                            .late = 0.2},
                  &lin_register);
 }
 
 static void verdicts_match_for_appends(void **state)
 {
     (void)state;
-    compare_many((struct made_options){.clients = 4,
-                                       .operations = OPERATIONS,
-                                       .keys = 1,
-                                       .values = 2,
-                                       .reads = 0.4,
-                                       .appends = 0.4,
-                                       .compares = 0.05,
-                                       .failed = 0.1,
-                                       .unknown = 0.2,
-                                       .late = 0.2},
+    compare_many((struct generator_options){.clients = 4,
+                                            .operations = OPERATIONS,
+                                            .keys = 1,
+                                            .values = 2,
+                                            .reads = 0.4,
+                                            .appends = 0.4,
+                                            .compares = 0.05,
+                                            .failed = 0.1,
+                                            .unknown = 0.2,
+                                            .late = 0.2},
                  &lin_kv);
 }
 
 static void verdicts_match_for_multiple_keys(void **state)
 {
     (void)state;
-    compare_many((struct made_options){.clients = 3,
-                                       .operations = OPERATIONS,
-                                       .keys = 2,
-                                       .values = 2,
-                                       .reads = 0.4,
-                                       .appends = 0.2,
-                                       .compares = 0.1,
-                                       .failed = 0.1,
-                                       .unknown = 0.1,
-                                       .late = 0.2},
+    compare_many((struct generator_options){.clients = 3,
+                                            .operations = OPERATIONS,
+                                            .keys = 2,
+                                            .values = 2,
+                                            .reads = 0.4,
+                                            .appends = 0.2,
+                                            .compares = 0.1,
+                                            .failed = 0.1,
+                                            .unknown = 0.1,
+                                            .late = 0.2},
                  &lin_kv);
 }
 

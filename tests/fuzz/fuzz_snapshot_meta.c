@@ -9,10 +9,10 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
-    struct snapshot_meta about, again;
+    struct snapshot_meta meta, again;
     struct buffer first = {0}, second = {0};
-    if (snapshot_meta_decode(bytes_of(data, size), &about) == ERR_OK) {
-        snapshot_meta_encode(&about, &first);
+    if (snapshot_meta_decode(bytes_of(data, size), &meta) == ERR_OK) {
+        snapshot_meta_encode(&meta, &first);
         enum err err = snapshot_meta_decode(buffer_bytes(&first), &again);
         ASSERT(err == ERR_OK);
         snapshot_meta_encode(&again, &second);

@@ -12,7 +12,7 @@
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
 /* ["write a/", "lock a"] */
-static const char some[] = "\x92\xa8write a/\xa6lock a";
+static const char permissions[] = "\x92\xa8write a/\xa6lock a";
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
@@ -29,7 +29,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
                                       .name = word,
                                       .args = end != NULL ? bytes_of(end + 1, size - word.size - 1)
                                                           : bytes_of("", 0)};
-    const struct user user = {.permissions = bytes_of(some, sizeof some - 1)};
+    const struct user user = {.permissions = bytes_of(permissions, sizeof permissions - 1)};
     struct errmsg errmsg = {""};
     ASSERT(user_authorize(&user_unauthenticated, &q, &errmsg) == ERR_DENIED);
     ASSERT(user_authorize(&user_owner, &q, &errmsg) == ERR_OK);

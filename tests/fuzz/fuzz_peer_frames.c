@@ -7,7 +7,7 @@
 #include "node/node.h"
 #include "sim/cluster.h"
 
-static void fill(void *ctx, void *out, size_t size_bytes)
+static void fill_entropy(void *ctx, void *out, size_t size_bytes)
 {
     (void)ctx;
     memset(out, 7, size_bytes);
@@ -27,7 +27,7 @@ static void drop_peers(void *ctx, const struct transport_peer *peers, uint32_t p
     (void)peers_count;
 }
 
-static void job_finished(void *ctx, struct executor_job *job, uint64_t ordinal, bool synced)
+static void on_job_finished(void *ctx, struct executor_job *job, uint64_t ordinal, bool synced)
 {
     (void)ctx;
     (void)ordinal;
@@ -55,7 +55,7 @@ static struct node *open_node(const struct node_ports *ports)
 /* The node is reused because opening it is much slower than processing an input. */
 enum { INPUTS_PER_NODE = 256 };
 
-static struct rig {
+static struct fixture {
     struct world *world;
     struct sim_clock clock;
     struct sim_fs *fs;
@@ -65,52 +65,52 @@ static struct rig {
     struct guardian_page page;
     struct node *node;
     int inputs;
-} rig;
+} fixture;
 
-static void rig_close(void)
+static void fixture_close(void)
 {
-    if (rig.node != NULL) {
-        sim_executor_reset(&rig.executor);
-        sim_fs_crash_process(rig.fs);
-        node_free(rig.node);
-        sim_fs_free(rig.fs);
-        world_free(rig.world);
+    if (fixture.node != NULL) {
+        sim_executor_reset(&fixture.executor);
+        sim_fs_crash_process(fixture.fs);
+        node_free(fixture.node);
+        sim_fs_free(fixture.fs);
+        world_free(fixture.world);
     }
-    rig = (struct rig){0};
+    fixture = (struct fixture){0};
 }
 
-static void rig_open(void)
+static void fixture_open(void)
 {
-    rig.world = world_new(1);
+    fixture.world = world_new(1);
     const struct sim_clock_setup setup = {.boot_us = 1000000000, .wall_ms = 1700000000000};
-    sim_clock_init(&rig.clock, rig.world, &setup);
-    rig.fs = sim_fs_new(1, "n1");
+    sim_clock_init(&fixture.clock, fixture.world, &setup);
+    fixture.fs = sim_fs_new(1, "n1");
     const struct sim_disk_rule rule = {.job = {.min_us = 1, .max_us = 2}};
-    sim_executor_init(&rig.executor, rig.world, rig.fs, &rule);
-    rig.executor.finished = job_finished;
-    rig.entropy = (struct entropy_port){.fill = fill};
-    rig.transport = (struct transport_port){.send = drop_frame, .set_peers = drop_peers};
-    const struct node_ports ports = {.clock = sim_clock_port(&rig.clock),
-                                     .entropy = &rig.entropy,
-                                     .fs = sim_fs_port(rig.fs),
-                                     .disk = &rig.executor.port,
-                                     .transport = &rig.transport,
-                                     .page = &rig.page};
-    rig.node = open_node(&ports);
-    node_link_up(rig.node, 2);
+    sim_executor_init(&fixture.executor, fixture.world, fixture.fs, &rule);
+    fixture.executor.finished = on_job_finished;
+    fixture.entropy = (struct entropy_port){.fill = fill_entropy};
+    fixture.transport = (struct transport_port){.send = drop_frame, .set_peers = drop_peers};
+    const struct node_ports ports = {.clock = sim_clock_port(&fixture.clock),
+                                     .entropy = &fixture.entropy,
+                                     .fs = sim_fs_port(fixture.fs),
+                                     .disk = &fixture.executor.port,
+                                     .transport = &fixture.transport,
+                                     .page = &fixture.page};
+    fixture.node = open_node(&ports);
+    node_link_up(fixture.node, 2);
 }
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
-    if (rig.inputs++ % INPUTS_PER_NODE == 0) {
+    if (fixture.inputs++ % INPUTS_PER_NODE == 0) {
         static bool closes_at_exit;
         if (!closes_at_exit) {
-            closes_at_exit = atexit(rig_close) == 0;
+            closes_at_exit = atexit(fixture_close) == 0;
         }
-        rig_close();
-        rig.inputs = 1;
-        rig_open();
+        fixture_close();
+        fixture.inputs = 1;
+        fixture_open();
     }
     /* Each frame is preceded by a 16-bit big-endian length. */
     static const uint8_t incarnation[32] = {1};
@@ -120,12 +120,12 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
         size -= 2;
         length = length < size ? length : size;
         struct slice frame = slice_copy(bytes_of(data, length));
-        node_receive(rig.node, 2, incarnation, frame);
+        node_receive(fixture.node, 2, incarnation, frame);
         slice_close(&frame);
-        node_round_end(rig.node);
-        world_run_until(rig.world, world_now_us(rig.world) + 1000);
-        if (node_deadline(rig.node) <= sim_clock_now_us(&rig.clock)) {
-            node_tick(rig.node);
+        node_round_end(fixture.node);
+        world_run_until(fixture.world, world_now_us(fixture.world) + 1000);
+        if (node_deadline(fixture.node) <= sim_clock_now_us(&fixture.clock)) {
+            node_tick(fixture.node);
         }
         data += length;
         size -= length;
