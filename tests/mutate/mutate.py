@@ -18,7 +18,7 @@ import time
 
 ROOT = os.path.realpath(os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", ".."))
 README = os.path.join(ROOT, "tests", "mutate", "README.md")
-TABLE_HEADING = "## The table"
+TABLE_HEADING = "## Rules"
 COPIED = ["CMakeLists.txt", "conf", "src", "tests", "lua", "scripts"]
 TIMEOUT_S = 300
 
@@ -105,7 +105,7 @@ def with_table(rules):
     assert found, f"README.md has no heading {TABLE_HEADING}"
     lines = [head, TABLE_HEADING]
     for file in sorted({r.file for r in rules}):
-        lines += ["", f"### {file}", "", "| rule | what it says | caught by |", "|---|---|---|"]
+        lines += ["", f"### {file}", "", "| Rule | Description | Detected by |", "|---|---|---|"]
         for rule in rules:
             if rule.file == file:
                 case = f": {rule.case}" if rule.case else ""
