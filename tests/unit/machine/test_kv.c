@@ -140,7 +140,7 @@ static void bad_arguments_are_rejected_with_a_reason(void **ctx)
         {"txn", "{ops=1}", "ops must be a list"},
         {"txn", "{ops={{op='set', key='k', value=1}, {op='set', key='k', value=2}}}",
          "cannot modify key 'k' twice"},
-        {"txn", "{ops={{op='set', key='k', value=1}, {op='delete', key='k'}}}", "but 'k' twice"},
+        {"txn", "{ops={{op='set', key='k', value=1}, {op='delete', key='k'}}}", "key 'k' twice"},
         {"txn", "{compare={{key='k'}}}", "a comparison needs a value, version,"},
         {"txn", "{compare={{key='k', version=1, changes=1}}}", "exactly one of"},
         {"txn", "{compare={{key='k', version='1'}}}", "an integer version"},

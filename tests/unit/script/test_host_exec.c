@@ -89,7 +89,7 @@ static void invalid_commands_are_rejected(void **state)
            "t.lua:16: invalid stdout = 'capure'; did you mean 'capture'?",
            "t.lua:17: stdin of mk.exec.spawn must be a boolean; use process:write",
            "t.lua:19: unknown signal 'BAR'", "t.lua:20: write(data): data must be a string",
-           "t.lua:21: a time in ms is a number, not a string");
+           "t.lua:21: duration in ms must be a number, got string");
 }
 
 static void timeout_sends_term_then_kill(void **state)

@@ -217,10 +217,10 @@ static void usage_errors_report_script_line(void **state)
     assert_logged(&f, "t.lua:19: ttl_ms must be an integer");
     assert_logged(&f, "t.lua:20: next(after_ms): after_ms must be an integer Unix time in ms");
     assert_logged(&f, "t.lua:21: cron expression must be a string");
-    assert_logged(&f, "t.lua:22: a time in ms is a number, not a string");
-    assert_logged(&f, "t.lua:23: a time in ms is a number, not a string");
-    assert_logged(&f, "t.lua:24: a time in ms is a number, not a string");
-    assert_logged(&f, "t.lua:25: a time in ms is a number, not a string");
+    assert_logged(&f, "t.lua:22: duration in ms must be a number, got string");
+    assert_logged(&f, "t.lua:23: duration in ms must be a number, got string");
+    assert_logged(&f, "t.lua:24: duration in ms must be a number, got string");
+    assert_logged(&f, "t.lua:25: duration in ms must be a number, got string");
     assert_logged(&f, "saved nil");
     fixture_close(&f);
 }
