@@ -13,7 +13,7 @@ struct value {
     size_t size;
 };
 
-struct kv_history {
+struct history {
     const char *position_label;
     struct history_operation *operations;
     struct history_event *events;
@@ -35,7 +35,7 @@ static void *grow(void *array, uint32_t count, uint32_t *capacity, size_t size_b
     return alloc_resize(array, *capacity, size_bytes);
 }
 
-static void add_value(struct kv_history *h, struct bytes v)
+static void add_value(struct history *h, struct bytes v)
 {
     h->values = grow(h->values, h->values_count, &h->values_capacity, sizeof *h->values);
     h->values[h->values_count++] = (struct value){.offset = h->bytes.size, .size = v.size};
@@ -44,15 +44,15 @@ static void add_value(struct kv_history *h, struct bytes v)
     }
 }
 
-struct kv_history *history_new(const char *position_label)
+struct history *history_new(const char *position_label)
 {
-    struct kv_history *h = NEW(struct kv_history);
+    struct history *h = NEW(struct history);
     h->position_label = position_label;
     add_value(h, bytes_of(NULL, 0));
     return h;
 }
 
-void history_free(struct kv_history *h)
+void history_free(struct history *h)
 {
     if (h == NULL) {
         return;
@@ -65,7 +65,7 @@ void history_free(struct kv_history *h)
     free(h);
 }
 
-struct bytes history_value(const struct kv_history *h, uint32_t number)
+struct bytes history_value(const struct history *h, uint32_t number)
 {
     ASSERT(number < h->values_count);
     if (number == HISTORY_NIL) {
@@ -76,7 +76,7 @@ struct bytes history_value(const struct kv_history *h, uint32_t number)
     return v->size == 0 ? bytes_of("", 0) : bytes_of(h->bytes.data + v->offset, v->size);
 }
 
-static enum err intern_value(struct kv_history *h, struct bytes v, uint32_t *number)
+static enum err intern_value(struct history *h, struct bytes v, uint32_t *number)
 {
     *number = HISTORY_NIL;
     if (v.data == NULL) {
@@ -102,14 +102,14 @@ static enum err intern_value(struct kv_history *h, struct bytes v, uint32_t *num
     return ERR_OK;
 }
 
-static void add_event(struct kv_history *h, uint32_t operation, uint64_t position)
+static void add_event(struct history *h, uint32_t operation, uint64_t position)
 {
     h->events = grow(h->events, h->events_count, &h->events_capacity, sizeof *h->events);
     h->events[h->events_count++] =
         (struct history_event){.operation = operation, .position = position};
 }
 
-enum err history_invoke(struct kv_history *h, const struct history_call *call, uint32_t *operation)
+enum err history_invoke(struct history *h, const struct history_call *call, uint32_t *operation)
 {
     struct history_operation o = {
         .client = call->client,
@@ -138,7 +138,7 @@ enum err history_invoke(struct kv_history *h, const struct history_call *call, u
     return ERR_OK;
 }
 
-enum err history_return(struct kv_history *h, uint32_t operation, enum history_outcome outcome,
+enum err history_return(struct history *h, uint32_t operation, enum history_outcome outcome,
                         struct bytes value, uint64_t position)
 {
     ASSERT(operation < h->operations_count);
@@ -159,19 +159,19 @@ enum err history_return(struct kv_history *h, uint32_t operation, enum history_o
     return ERR_OK;
 }
 
-const struct history_operation *history_operations(const struct kv_history *h, uint32_t *count)
+const struct history_operation *history_operations(const struct history *h, uint32_t *count)
 {
     *count = h->operations_count;
     return h->operations;
 }
 
-const struct history_event *history_events(const struct kv_history *h, uint32_t *count)
+const struct history_event *history_events(const struct history *h, uint32_t *count)
 {
     *count = h->events_count;
     return h->events;
 }
 
-const char *history_position_label(const struct kv_history *h)
+const char *history_position_label(const struct history *h)
 {
     return h->position_label;
 }

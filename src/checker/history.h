@@ -42,13 +42,13 @@ struct history_event {
     uint64_t position; /* line number or timestamp, used in explanations */
 };
 
-struct kv_history;
+struct history;
 
 /* Creates a history. The label, such as "line", describes event positions and must outlive the
  * history. */
-struct kv_history *history_new(const char *position_label);
+struct history *history_new(const char *position_label);
 /* Accepts NULL. */
-void history_free(struct kv_history *h);
+void history_free(struct history *h);
 
 struct history_call {
     uint64_t client;
@@ -61,19 +61,19 @@ struct history_call {
 
 /* Records an invocation and stores its zero-based index in *operation. Errors: ERR_TOO_LARGE beyond
  * HISTORY_OPERATIONS_MAX or HISTORY_VALUES_MAX_BYTES. */
-enum err history_invoke(struct kv_history *h, const struct history_call *call, uint32_t *operation);
+enum err history_invoke(struct history *h, const struct history_call *call, uint32_t *operation);
 
 /* Records a return. value is used only for successful reads. Errors: ERR_INVALID if the operation
  * already returned, ERR_TOO_LARGE. */
-enum err history_return(struct kv_history *h, uint32_t operation, enum history_outcome outcome,
+enum err history_return(struct history *h, uint32_t operation, enum history_outcome outcome,
                         struct bytes value, uint64_t position);
 
 /* Returns the operations in invocation order. Valid until the next invocation. */
-const struct history_operation *history_operations(const struct kv_history *h, uint32_t *count);
+const struct history_operation *history_operations(const struct history *h, uint32_t *count);
 /* Returns the events in time order. Valid until the next event. */
-const struct history_event *history_events(const struct kv_history *h, uint32_t *count);
+const struct history_event *history_events(const struct history *h, uint32_t *count);
 /* Returns a borrowed view of an interned key or value. */
-struct bytes history_value(const struct kv_history *h, uint32_t number);
-const char *history_position_label(const struct kv_history *h);
+struct bytes history_value(const struct history *h, uint32_t number);
+const char *history_position_label(const struct history *h);
 
 #endif

@@ -20,7 +20,7 @@ struct event {
 };
 
 struct parser {
-    struct kv_history *history;
+    struct history *history;
     struct buffer scratch; /* unescaped strings of the current line */
     struct pair_map open;  /* process -> pending operation + 1, or 0 */
     uint64_t line;
@@ -350,7 +350,7 @@ static enum err parse_line(struct parser *p, bool *has_format, enum history_form
     return event.type == EVENT_INVOKE ? add_invocation(p, &event) : add_return(p, &event);
 }
 
-enum err history_parse(struct bytes text, struct kv_history **out, enum history_format *format,
+enum err history_parse(struct bytes text, struct history **out, enum history_format *format,
                        struct errmsg *errmsg)
 {
     struct parser p = {.history = history_new("line"), .errmsg = errmsg};

@@ -17,7 +17,7 @@ enum history_format { HISTORY_JEPSEN_LOG, HISTORY_EDN_MAPS };
 
 /* Parses text, using one-based line numbers as event positions. On success the caller owns *out,
  * and *format is the detected format. Errors: ERR_INVALID, ERR_TOO_LARGE. */
-enum err history_parse(struct bytes text, struct kv_history **out, enum history_format *format,
+enum err history_parse(struct bytes text, struct history **out, enum history_format *format,
                        struct errmsg *errmsg);
 
 #endif

@@ -12,7 +12,7 @@ static const struct lin_limits default_limits = {
 };
 
 struct check {
-    const struct kv_history *history;
+    const struct history *history;
     const struct history_operation *operations;
     const struct lin_model *model;
     struct lin_budget budget;
@@ -213,7 +213,7 @@ static enum err reject_unknown_functions(const struct check *c, uint32_t count)
     return ERR_OK;
 }
 
-enum err linearizable_check(const struct kv_history *h, const struct lin_model *m,
+enum err linearizable_check(const struct history *h, const struct lin_model *m,
                             const struct lin_limits *limits, struct lin_verdict *verdict)
 {
     uint32_t count;

@@ -49,7 +49,7 @@ struct lin_verdict {
 
 /* Checks a history. limits may be NULL. The caller must always close the verdict. Errors:
  * ERR_INVALID if the model does not support an operation (see explanation). */
-enum err linearizable_check(const struct kv_history *h, const struct lin_model *m,
+enum err linearizable_check(const struct history *h, const struct lin_model *m,
                             const struct lin_limits *limits, struct lin_verdict *verdict);
 /* Accepts a zeroed object. */
 void lin_verdict_close(struct lin_verdict *v);

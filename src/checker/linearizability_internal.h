@@ -39,7 +39,7 @@ struct lin_model {
     const char *name;
     bool by_key; /* keys are independent */
     bool (*supports)(enum history_function function);
-    void *(*prepare)(const struct kv_history *h, struct lin_operation *operations, uint32_t count);
+    void *(*prepare)(const struct history *h, struct lin_operation *operations, uint32_t count);
     void (*close)(void *part);
     lin_state (*initial)(const void *part);
     /* Applies an operation. Returns false if it is illegal in that state. */
@@ -85,7 +85,7 @@ enum lin_memo_result lin_memo_visit(struct lin_memo *m, const struct lin_configu
 
 /* A subset of a history's operations, truncated at an event. */
 struct lin_partition {
-    const struct kv_history *history;
+    const struct history *history;
     const struct lin_model *model;
     const uint32_t *operations; /* by invocation */
     uint32_t operations_count;

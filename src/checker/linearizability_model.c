@@ -16,7 +16,7 @@
 #define NOTHING UINT32_MAX
 
 struct register_part {
-    const struct kv_history *history;
+    const struct history *history;
     const struct lin_operation *operations;
     uint32_t count;
     bool nil_is_empty;
@@ -302,8 +302,8 @@ static void make_lists(struct register_part *p)
     free(sorted);
 }
 
-static void *prepare(const struct kv_history *h, bool nil_is_empty,
-                     struct lin_operation *operations, uint32_t count)
+static void *prepare(const struct history *h, bool nil_is_empty, struct lin_operation *operations,
+                     uint32_t count)
 {
     struct register_part *p = NEW(struct register_part);
     *p = (struct register_part){
@@ -323,14 +323,13 @@ static void *prepare(const struct kv_history *h, bool nil_is_empty,
     return p;
 }
 
-static void *prepare_register(const struct kv_history *h, struct lin_operation *operations,
+static void *prepare_register(const struct history *h, struct lin_operation *operations,
                               uint32_t count)
 {
     return prepare(h, false, operations, count);
 }
 
-static void *prepare_kv(const struct kv_history *h, struct lin_operation *operations,
-                        uint32_t count)
+static void *prepare_kv(const struct history *h, struct lin_operation *operations, uint32_t count)
 {
     return prepare(h, true, operations, count);
 }

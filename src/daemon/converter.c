@@ -88,7 +88,7 @@ void converter_run(struct converter *c, const struct conversion *conversion)
     }
 }
 
-bool converter_has_room(const struct converter *c, share_id user)
+bool converter_has_capacity(const struct converter *c, share_id user)
 {
     size_t bytes = 0;
     const struct job *j;

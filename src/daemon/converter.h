@@ -28,6 +28,6 @@ void converter_free(struct converter *c);
 void converter_run(struct converter *c, const struct conversion *conversion);
 /* For node_caller.takes: returns false while the user has too much input queued. The converter
  * calls node_drained() when that may have changed. */
-bool converter_has_room(const struct converter *c, share_id user);
+bool converter_has_capacity(const struct converter *c, share_id user);
 
 #endif

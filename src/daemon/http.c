@@ -101,7 +101,7 @@ void daemon_http_value(struct http_call *call, struct bytes value)
 bool daemon_http_takes_reply(void *ctx)
 {
     const struct daemon_http *h = http_context(ctx);
-    return converter_has_room(h->converter, http_user(ctx));
+    return converter_has_capacity(h->converter, http_user(ctx));
 }
 
 static bool is_closing(void *ctx)

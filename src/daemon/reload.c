@@ -115,11 +115,11 @@ static void find_changes(struct daemon_reload *r, const struct config *fresh, st
 }
 
 static void submit(struct daemon_reload *r, const struct config *config,
-                   struct reload_request *asked_take)
+                   struct reload_request *request_take)
 {
     r->pending++;
-    mailbox_register(r->replies, &asked_take->item);
-    daemon_scripts_reload(r->options.scripts, config, on_done, asked_take);
+    mailbox_register(r->replies, &request_take->item);
+    daemon_scripts_reload(r->options.scripts, config, on_done, request_take);
 }
 
 void daemon_reload_suspend(struct daemon_reload *r, bool suspended)

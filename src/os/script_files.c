@@ -64,8 +64,8 @@ static bool resolve_path(const struct script_files *f, const char *path, char ou
 static enum err read_all(int descriptor, size_t size, struct buffer *out)
 {
     while (out->size < size) {
-        uint8_t *room = buffer_reserve(out, size - out->size);
-        ssize_t n = read(descriptor, room, size - out->size);
+        uint8_t *tail = buffer_reserve(out, size - out->size);
+        ssize_t n = read(descriptor, tail, size - out->size);
         if (n < 0 && errno == EINTR) {
             continue;
         }

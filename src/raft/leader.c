@@ -305,8 +305,8 @@ static void emit_quorum_note(struct raft *r, enum raft_note_type type)
  * Returns false if the node stepped down. */
 static bool check_quorum(struct raft *r)
 {
-    uint64_t heard_us = raft_majority(r, r->now_us, offsetof(struct peer, last_contact_us));
-    uint64_t deadline_us = heard_us + raft_stall_timeout_us(&r->options);
+    uint64_t contact_us = raft_majority(r, r->now_us, offsetof(struct peer, last_contact_us));
+    uint64_t deadline_us = contact_us + raft_stall_timeout_us(&r->options);
     if (r->now_us < deadline_us) {
         r->lead.quorum_due_us = deadline_us;
         if (r->lead.quorum_lost) {

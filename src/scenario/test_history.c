@@ -315,7 +315,7 @@ static struct bytes optional_bytes(struct slice value, bool has_value)
     return has_value ? slice_bytes(value) : (struct bytes){0};
 }
 
-static enum err replay_event(struct kv_history *history, const struct test_history *h,
+static enum err replay_event(struct history *history, const struct test_history *h,
                              const struct call_event *m, uint32_t *numbers)
 {
     const struct call *call = &h->calls[m->call];
@@ -336,7 +336,7 @@ static enum err replay_event(struct kv_history *history, const struct test_histo
         &numbers[m->call]);
 }
 
-static bool run_checker(const struct kv_history *history, struct buffer *explanation)
+static bool run_checker(const struct history *history, struct buffer *explanation)
 {
     struct lin_verdict verdict;
     enum err err = linearizable_check(history, &lin_kv, NULL, &verdict);
@@ -358,7 +358,7 @@ bool test_history_check(const struct test_history *h, struct buffer *explanation
     if (h->calls_count == 0) {
         return true;
     }
-    struct kv_history *history = history_new("µs");
+    struct history *history = history_new("µs");
     uint32_t *numbers = alloc_zeroed(h->calls_count, sizeof *numbers);
     enum err err = ERR_OK;
     for (size_t i = 0; i < h->events_count && err == ERR_OK; i++) {

@@ -139,7 +139,7 @@ struct script_host {
     struct served_list served;         /* HTTP requests in progress */
     struct served *streams;            /* streaming responses, hashed by ID */
     struct served_items deferred_http; /* HTTP requests deferred during a reload */
-    struct commit_feed feed;
+    struct feed feed;
     uint64_t event_seq; /* sequence number of the last delivered event */
     struct queued_event *state_events[STATES_COUNT];    /* latest event per category, for replay */
     struct queued_event *node_states[SCRIPT_PEERS_MAX]; /* latest event per node, for replay */

@@ -59,7 +59,7 @@ enum { SCRIPT_NAME_MAX = 64 };
  * leader_idle [] reports that all leader-only tasks have finished; see
  * script_host_end_leader_work().
  *
- * message_answer [call, err_name(), message, result] replies to script_host_call().
+ * message_reply [call, err_name(), message, result] replies to script_host_call().
  *
  * commit_resume [from_index, feed] replaces any earlier feed and requests commits starting at
  * from_index (>= 1), tagged with this feed ID. from_index may already have been sent or may not be
@@ -253,7 +253,7 @@ void script_host_reply(struct script_host *host, uint64_t id, enum err err, cons
 
 /* An incoming mk.cluster.call from a remote or local script. */
 struct script_call {
-    uint64_t id; /* assigned by the node; echoed in "message_answer" */
+    uint64_t id; /* assigned by the node; echoed in "message_reply" */
     char from[SCRIPT_NAME_MAX];
     char topic[SCRIPT_TOPIC_MAX];
     struct slice payload; /* MessagePack */
@@ -322,7 +322,7 @@ struct script_view {
     /* Leader lease expiry on the local clock, adjusted for drift. Zero or in the past if there is
      * no lease. */
     uint64_t lease_until_us;
-    uint64_t cluster_time_us;    /* last known cluster time (raft/README.md) */
+    uint64_t cluster_time_us;    /* last known cluster time; see raft/README.md */
     uint64_t cluster_time_at_us; /* local time of that sample; extrapolated during the lease */
     uint32_t peers_count;
     struct script_peer peers[SCRIPT_PEERS_MAX];

@@ -55,7 +55,7 @@ struct sim_clients {
     struct client *clients;
     uint64_t attempts;
     raft_index newest[REGISTERS_MAX]; /* newest version seen by completed operations */
-    struct kv_history *history;
+    struct history *history;
     struct buffer params;
     struct sim_clients_stats stats;
 };
@@ -358,7 +358,7 @@ const struct sim_clients_stats *sim_clients_stats(const struct sim_clients *c)
     return &c->stats;
 }
 
-const struct kv_history *sim_clients_history(const struct sim_clients *c)
+const struct history *sim_clients_history(const struct sim_clients *c)
 {
     return c->history;
 }

@@ -49,6 +49,6 @@ struct sim_clients_stats {
 };
 const struct sim_clients_stats *sim_clients_stats(const struct sim_clients *c);
 /* Returns the borrowed operation history, timestamped in microseconds of simulation time. */
-const struct kv_history *sim_clients_history(const struct sim_clients *c);
+const struct history *sim_clients_history(const struct sim_clients *c);
 
 #endif

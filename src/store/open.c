@@ -140,7 +140,7 @@ static enum err reserve_space(struct store *s, struct errmsg *errmsg)
         }
     }
     struct wal_summary wal;
-    store_summarise(&s->wal, &wal);
+    store_summarize(&s->wal, &wal);
     store_apply_summary(s, &wal);
     return err;
 }

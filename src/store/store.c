@@ -97,7 +97,7 @@ void store_set_full(struct store *s, bool full, const char *reason)
     }
 }
 
-void store_summarise(struct wal *w, struct wal_summary *out)
+void store_summarize(struct wal *w, struct wal_summary *out)
 {
     *out = (struct wal_summary){.segments = w->segments_count,
                                 .spares = w->spares_count,
@@ -174,7 +174,7 @@ static void batch_run(struct executor_job *job)
         b->outcome.err = wal_append(w, b->list.writes + b->next, b->list.count - b->next, &b->done,
                                     &b->bytes, &b->outcome.errmsg);
     }
-    store_summarise(w, &b->outcome.wal);
+    store_summarize(w, &b->outcome.wal);
 }
 
 /* Returns the last completed write that has a sequence number, or NULL. */
@@ -307,7 +307,7 @@ static void maintenance_run(struct executor_job *job)
     struct wal *w = &u->store->wal;
     bool more;
     u->outcome.err = wal_maintenance(w, &more, &u->outcome.errmsg);
-    store_summarise(w, &u->outcome.wal);
+    store_summarize(w, &u->outcome.wal);
 }
 
 static void maintenance_done(struct executor_job *job)

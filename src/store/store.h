@@ -200,7 +200,7 @@ void store_compact(struct store *s, struct store_pos upto);
 /* ---- identity ------------------------------------------------------------------------------- */
 
 const struct store_identity *store_identity(const struct store *s);
-/* Assigns a directory without a cluster to one. Copies the cluster ID, founding, roster and any
+/* Assigns a directory without a cluster to one. Copies the cluster ID, initial members, roster and any
  * nonempty names from joined. Blocks until they are durable. Errors: ERR_IO, ERR_NO_SPACE. */
 enum err store_join(struct store *s, const struct store_identity *joined, struct errmsg *errmsg);
 

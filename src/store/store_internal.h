@@ -166,7 +166,7 @@ void store_close_jobs(struct store *s);
 /* Reports a fatal disk error, at most once. */
 void store_fail(struct store *s, enum err err, const struct errmsg *errmsg);
 void store_set_full(struct store *s, bool full, const char *reason);
-void store_summarise(struct wal *w, struct wal_summary *out);
+void store_summarize(struct wal *w, struct wal_summary *out);
 void store_apply_summary(struct store *s, const struct wal_summary *wal);
 void store_start_maintenance(struct store *s);
 

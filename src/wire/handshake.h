@@ -2,15 +2,15 @@
  *
  *     proof   ["moonkeeper", version, "proof", HMAC]
  *     hello   ["moonkeeper", version, <self>]
- *     answer  ["moonkeeper", version, verdict, sentence, <self>]
+ *     reply   ["moonkeeper", version, verdict, message, <self>]
  *     <self>   cluster_id, cluster, node_id, node, founders, incarnation, last term, last index
  *
  * Proofs are exchanged only over TLS, when the dialer has a bootstrap secret. The dialer then sends
- * a hello. The verdict in the answer is "ok" or an error name; the sentence explains an error. In a
+ * a hello. The verdict in the reply is "ok" or an error name; the message explains an error. In a
  * rejection <self> is empty, except that a peer of the same cluster receives node_id.
  *
- * A node without a cluster (cluster_id 0) answers "no_cluster" and identifies itself. If it is a
- * member, the dialer sends the join data (node/membership/bootstrap.h) and receives a second answer. */
+ * A node without a cluster (cluster_id 0) replies "no_cluster" and identifies itself. If it is a
+ * member, the dialer sends the join data (node/membership/bootstrap.h) and receives a second reply. */
 #ifndef MK_WIRE_HANDSHAKE_H
 #define MK_WIRE_HANDSHAKE_H
 

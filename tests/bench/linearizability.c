@@ -116,7 +116,7 @@ static void run(const struct row *row, bool json, bool first)
     if (row->stale_read) {
         inject_stale_read(&generated);
     }
-    struct kv_history *h = convert_history(&generated);
+    struct history *h = convert_history(&generated);
     struct lin_verdict v;
     double start = now();
     enum err e = linearizable_check(h, row->model, NULL, &v);

@@ -8,7 +8,7 @@
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size);
 
-static void check(const struct kv_history *h, const struct lin_model *m)
+static void check(const struct history *h, const struct lin_model *m)
 {
     const struct lin_limits limits = {.steps_max = 20000, .memory_max_bytes = 1 << 22};
     struct lin_verdict v;
@@ -26,7 +26,7 @@ static void check(const struct kv_history *h, const struct lin_model *m)
 
 int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
-    struct kv_history *h;
+    struct history *h;
     enum history_format format;
     struct errmsg errmsg;
     if (history_parse(bytes_of(data, size), &h, &format, &errmsg) == ERR_OK) {

@@ -221,10 +221,10 @@ static inline struct bytes nullable_bytes(const char *text)
 }
 
 /* Converts the first `events` events to the checker's format. The caller frees the result. */
-static inline struct kv_history *convert_history_prefix(const struct generated_history *h,
-                                                        uint32_t events)
+static inline struct history *convert_history_prefix(const struct generated_history *h,
+                                                     uint32_t events)
 {
-    struct kv_history *out = history_new("event");
+    struct history *out = history_new("event");
     /* Both formats number operations in invocation order. */
     uint32_t *returns = alloc_zeroed((size_t)h->events + 1, sizeof *returns);
     uint32_t *invokes = alloc_zeroed((size_t)h->events + 1, sizeof *invokes);
@@ -261,7 +261,7 @@ static inline struct kv_history *convert_history_prefix(const struct generated_h
     return out;
 }
 
-static inline struct kv_history *convert_history(const struct generated_history *h)
+static inline struct history *convert_history(const struct generated_history *h)
 {
     return convert_history_prefix(h, h->events);
 }

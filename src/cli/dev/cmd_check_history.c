@@ -10,7 +10,7 @@
 
 enum { FILE_MAX_BYTES = 256 << 20 };
 
-static enum err load_history(const char *path, struct kv_history **history,
+static enum err load_history(const char *path, struct history **history,
                              enum history_format *format, struct errmsg *errmsg)
 {
     struct buffer text = {0};
@@ -29,7 +29,7 @@ static enum err load_history(const char *path, struct kv_history **history,
 static const char *const verdict_names[] = {
     [LIN_LEGAL] = "legal", [LIN_ILLEGAL] = "illegal", [LIN_GAVE_UP] = "gave up"};
 
-static void print_json(const struct kv_history *history, const struct lin_model *model,
+static void print_json(const struct history *history, const struct lin_model *model,
                        struct lin_verdict *v)
 {
     struct buffer out = {0};
@@ -53,7 +53,7 @@ static void print_json(const struct kv_history *history, const struct lin_model 
     buffer_close(&out);
 }
 
-static void print_verdict(const struct cli *cli, const struct kv_history *history,
+static void print_verdict(const struct cli *cli, const struct history *history,
                           const struct lin_model *model, struct lin_verdict *v)
 {
     if (cli->output == OUTPUT_JSON) {
@@ -74,7 +74,7 @@ static int fail(const struct cli *cli, enum err e, const char *errmsg)
     return EXIT_USAGE;
 }
 
-static int check(const struct cli *cli, const struct kv_history *history,
+static int check(const struct cli *cli, const struct history *history,
                  const struct lin_model *model, const char *path)
 {
     static const int exit_codes[] = {
@@ -126,7 +126,7 @@ int cmd_check_history(struct cli *cli, int argc, char **argv)
     if (model_name != NULL && model == NULL) {
         return cli_usage_error(cli, "invalid --model \"%s\": must be register or kv", model_name);
     }
-    struct kv_history *history;
+    struct history *history;
     enum history_format format;
     struct errmsg errmsg = {0};
     enum err e = load_history(argv[0], &history, &format, &errmsg);

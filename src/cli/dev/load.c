@@ -206,7 +206,7 @@ static double mean(const struct run *run)
     return run->samples_count > 0 ? sum / (double)run->samples_count : 0;
 }
 
-static void summarise(struct run *run)
+static void summarize(struct run *run)
 {
     struct load_result *r = run->result;
     qsort(run->samples_us, run->samples_count, sizeof *run->samples_us, compare_samples);
@@ -290,7 +290,7 @@ enum err load_run(const struct load_options *options, struct load_result *out,
         e = open_connection(&run, &endpoint, &connections[i]);
     }
     e = e != ERR_OK ? e : run_event_loop(&run, connections);
-    summarise(&run);
+    summarize(&run);
     for (uint32_t i = 0; i < options->connections; i++) {
         rpc_client_close(connections[i].client);
         buffer_close(&connections[i].in);

@@ -127,7 +127,7 @@ static void send_reply(struct link_in *i, const struct handshake_reply *a)
     write_queue(i);
 }
 
-/* Answers a hello. A node of another cluster receives no details; they are in this node's log. */
+/* Replies to a hello. A node of another cluster receives no details; they are in this node's log. */
 static void send_handshake_reply(struct link_in *i, enum err verdict, const struct errmsg *errmsg)
 {
     ASSERT(is_authenticated(i));

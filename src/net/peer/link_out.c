@@ -435,7 +435,7 @@ static void handle_pong(struct link_out *o)
     o->ping_us = 0;
 }
 
-/* Handles the answer of an authenticated peer. Returns false if the connection was closed. */
+/* Handles the reply of an authenticated peer. Returns false if the connection was closed. */
 static bool take_reply(struct link_out *o, struct bytes frame)
 {
     struct errmsg errmsg = {0};

@@ -39,7 +39,7 @@ enum link_out_state {
     LINK_CONNECTING,     /* TCP */
     LINK_TLS,            /* TLS */
     LINK_AUTHENTICATING, /* Proof sent; waiting for the peer's proof. */
-    LINK_HANDSHAKE,      /* Peer authenticated and hello sent; waiting for the answer. */
+    LINK_HANDSHAKE,      /* Peer authenticated and hello sent; waiting for the reply. */
     LINK_UP,
 };
 
@@ -140,7 +140,7 @@ bool dial_back_is_required(const struct link_in *i);
 enum err dial_back_judge(const struct link_in *i, enum err verdict, struct errmsg *errmsg);
 /* Records the process that completed the outbound handshake, and admits its held connection. */
 void dial_back_connected(struct link_out *o, const struct raft_incarnation *incarnation);
-/* Closes the connections that were already held when the answered ping was sent. */
+/* Closes the connections that were already held when the replyed ping was sent. */
 void dial_back_ping_replied(struct link_out *o);
 /* Describes a recently rejected duplicate, or returns NULL. Borrowed until the next event. */
 const char *dial_back_report(const struct link_out *o);

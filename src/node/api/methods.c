@@ -658,7 +658,7 @@ const struct node_method node_methods[] = {
      METHOD_LEADER_ONLY},
     {"members_join", NULL,
      "token or [public key, signature], id, [peer address], [key hash], [name], [timeout_ms]",
-     "{cluster, name, founding}",
+     "{cluster, name, bootstrap}",
      "Join the cluster, or without an address, refresh a member's list of peers", call_members_join,
      METHOD_LEADER_ONLY},
     {"machines", "observe", "", "[{name, version, hash}, ...]", "list the installed state machines",

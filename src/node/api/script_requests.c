@@ -104,7 +104,7 @@ void node_script_request(struct node *n, struct script_request *request_take)
             n->ports.want_shutdown(n->ports.ctx);
         }
         script_host_reply(n->scripts, request->id, ERR_OK, NULL, (struct slice){0});
-    } else if (strcmp(request->method, "message_answer") == 0) {
+    } else if (strcmp(request->method, "message_reply") == 0) {
         script_messages_reply(n, slice_bytes(request->params));
     } else if (strcmp(request->method, "user_of") == 0) {
         find_user(n, request);

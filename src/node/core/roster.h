@@ -1,4 +1,4 @@
-/* Decides which peers this node trusts. Private to this folder.
+/* Decides which peers this node trusts. Private to this directory.
  *
  * The log alone is not enough. A new or lagging node must accept a leader that its log does not list
  * yet (thesis §4.1), and must reject removed members that its log still lists. It therefore also

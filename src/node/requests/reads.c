@@ -258,7 +258,7 @@ void reads_add(struct node *n, const struct read_request *q)
 
 /* ---- Obtaining the read index ---------------------------------------------------------------- */
 
-/* Moves all fresh batches of a level to asked. They share one ReadIndex request, whose token is
+/* Moves all fresh batches of a level to requested. They share one ReadIndex request, whose token is
  * returned; 0 if there are none. */
 static uint64_t start_request(struct reads *r, enum read_level level)
 {

@@ -47,7 +47,7 @@ static int core_request(lua_State *L)
                                 : report_usage_error(L, errmsg.text);
 }
 
-/* asks_as_user() -> true if the task's requests are checked against a user's permissions */
+/* runs_as_user() -> true if the task's requests are checked against a user's permissions */
 static int core_runs_as_user(lua_State *L)
 {
     const struct task *task = thread_app(L)->host->current;
@@ -55,7 +55,7 @@ static int core_runs_as_user(lua_State *L)
     return 1;
 }
 
-/* tell(method): sends a request without waiting for the reply */
+/* notify(method): sends a request without waiting for the reply */
 static int core_notify(lua_State *L)
 {
     const char *method = luaL_checkstring(L, 1);

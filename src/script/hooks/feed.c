@@ -8,20 +8,20 @@
 #include "script/tasks/request.h"
 #include "wire/writer.h"
 
-void feed_init(struct commit_feed *feed, uint32_t commits_max)
+void feed_init(struct feed *feed, uint32_t commits_max)
 {
-    *feed = (struct commit_feed){.capacity = 16};
+    *feed = (struct feed){.capacity = 16};
     while (feed->capacity < commits_max) {
         feed->capacity *= 2;
     }
 }
 
-static struct commit_item **ring_slot(struct commit_feed *feed, uint64_t position)
+static struct commit_item **ring_slot(struct feed *feed, uint64_t position)
 {
     return &feed->ring[position & (feed->capacity - 1)];
 }
 
-void feed_close(struct commit_feed *feed)
+void feed_close(struct feed *feed)
 {
     for (; feed->lo < feed->hi; feed->lo++) {
         commit_item_free(*ring_slot(feed, feed->lo));
@@ -49,7 +49,7 @@ static void request_commits(struct script_host *host, uint64_t from_index, bool 
 
 static void drop_window(struct script_host *host)
 {
-    struct commit_feed *feed = &host->feed;
+    struct feed *feed = &host->feed;
     uint32_t count = (uint32_t)(feed->hi - feed->lo);
     size_t bytes = 0;
     for (; feed->lo < feed->hi; feed->lo++) {
@@ -84,7 +84,7 @@ static void rewind_feed(struct script_host *host)
 /* Positions the cursor at next_index, rewinding the feed if necessary. */
 static void seek_cursor(struct script_host *host, struct hook *hook)
 {
-    struct commit_feed *feed = &host->feed;
+    struct feed *feed = &host->feed;
     hook->cursor.position = feed->lo;
     uint64_t first =
         feed->lo < feed->hi ? (*ring_slot(feed, feed->lo))->index : feed->last_index + 1;
@@ -106,7 +106,7 @@ uint64_t feed_next_index(struct script_host *host)
 
 void feed_subscribe(struct script_host *host, struct hook *hook, uint64_t from_index)
 {
-    struct commit_feed *feed = &host->feed;
+    struct feed *feed = &host->feed;
     uint64_t next = feed_next_index(host);
     if (from_index == 0) {
         from_index = next;
@@ -136,7 +136,7 @@ void feed_unsubscribe(struct script_host *host, struct hook *leaving)
             return;
         }
     }
-    struct commit_feed *feed = &host->feed;
+    struct feed *feed = &host->feed;
     atomic_store_explicit(&feed->wanted, false, memory_order_relaxed);
     feed->running = false;
     drop_window(host);
@@ -159,7 +159,7 @@ void feed_unpark(struct script_host *host, struct hook *hook)
 
 void feed_append_take(struct script_host *host, struct commit_items *items)
 {
-    struct commit_feed *feed = &host->feed;
+    struct feed *feed = &host->feed;
     struct commit_item *item;
     bool any = !STAILQ_EMPTY(items);
     while ((item = STAILQ_FIRST(items)) != NULL) {
@@ -181,7 +181,7 @@ void feed_append_take(struct script_host *host, struct commit_items *items)
 
 bool feed_peek(struct script_host *host, struct hook *hook, const struct commit_item **out)
 {
-    struct commit_feed *feed = &host->feed;
+    struct feed *feed = &host->feed;
     struct feed_cursor *cursor = &hook->cursor;
     for (; cursor->position < feed->hi; cursor->position++) {
         struct commit_item *item = *ring_slot(feed, cursor->position);
@@ -201,7 +201,7 @@ void feed_advance(struct hook *hook, const struct commit_item *item)
 
 void feed_release(struct script_host *host)
 {
-    struct commit_feed *feed = &host->feed;
+    struct feed *feed = &host->feed;
     if (!feed->running) {
         return;
     }

@@ -24,7 +24,7 @@ struct feed_cursor {
     uint64_t id;         /* subscription ID reported to the observer */
 };
 
-struct commit_feed {
+struct feed {
     struct commit_item **ring;
     uint64_t capacity; /* power of two */
     uint64_t lo;       /* positions [lo, hi) are in the window */
@@ -34,8 +34,8 @@ struct commit_feed {
     atomic_bool wanted;
 };
 
-void feed_init(struct commit_feed *feed, uint32_t commits_max);
-void feed_close(struct commit_feed *feed);
+void feed_init(struct feed *feed, uint32_t commits_max);
+void feed_close(struct feed *feed);
 
 /* Subscribes a commit hook at from_index, or after the last applied entry if from_index is 0. */
 void feed_subscribe(struct script_host *host, struct hook *hook, uint64_t from_index);

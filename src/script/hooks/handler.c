@@ -163,7 +163,7 @@ static void send_reply(struct call *call, enum err err, const char *message, str
         write_nil(&params);
     }
     call_free(call);
-    request_send(host, "message_answer", &params);
+    request_send(host, "message_reply", &params);
 }
 
 struct completion {

@@ -35,11 +35,11 @@ static int read_chunk(lua_State *L)
         data = lua_tolstring(L, text, &size);
         offset = 0;
     }
-    size_t piece = size - offset < LOAD_CHUNK_BYTES ? size - offset : LOAD_CHUNK_BYTES;
-    preempt_check_budget(L, piece * LOAD_INSTRUCTIONS_PER_BYTE);
-    lua_pushinteger(L, (lua_Integer)(offset + piece));
+    size_t length = size - offset < LOAD_CHUNK_BYTES ? size - offset : LOAD_CHUNK_BYTES;
+    preempt_check_budget(L, length * LOAD_INSTRUCTIONS_PER_BYTE);
+    lua_pushinteger(L, (lua_Integer)(offset + length));
     lua_replace(L, at);
-    lua_pushlstring(L, data + offset, piece);
+    lua_pushlstring(L, data + offset, length);
     return 1;
 }
 

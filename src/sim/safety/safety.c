@@ -325,9 +325,9 @@ static void check_lease(struct safety *s, uint32_t host)
 static void check_progress(struct safety *s, uint32_t leader)
 {
     struct host_model *h = &s->hosts[leader];
-    uint64_t heard_from = h->updated_peers;
+    uint64_t updated_peers = h->updated_peers;
     h->updated_peers = 0;
-    if (h->role != RAFT_LEADER || heard_from == 0) {
+    if (h->role != RAFT_LEADER || updated_peers == 0) {
         return;
     }
     const struct raft *core = node_raft(h->node);
@@ -340,7 +340,7 @@ static void check_progress(struct safety *s, uint32_t leader)
         for (uint32_t i = 0; i < s->options.hosts; i++) {
             const struct host_model *follower = &s->hosts[i];
             if (i == leader || s->options.ids[i] != peer.id || follower->term != h->term ||
-                (heard_from >> i & 1) == 0) {
+                (updated_peers >> i & 1) == 0) {
                 continue;
             }
             if (peer.match > follower->durable_index ||

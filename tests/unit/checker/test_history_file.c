@@ -36,7 +36,7 @@ static struct buffer read_file(const char *name)
 
 static struct lin_verdict run_checker(struct bytes text)
 {
-    struct kv_history *h;
+    struct history *h;
     enum history_format format;
     struct errmsg errmsg;
     struct lin_verdict v;
@@ -138,7 +138,7 @@ static struct buffer format_history(const struct generated_history *h, enum hist
     return text;
 }
 
-static bool is_value(const struct kv_history *h, uint32_t number, const char *value)
+static bool is_value(const struct history *h, uint32_t number, const char *value)
 {
     return value == NULL ? number == HISTORY_NIL
                          : bytes_equal(history_value(h, number), bytes_of_string(value));
@@ -147,7 +147,7 @@ static bool is_value(const struct kv_history *h, uint32_t number, const char *va
 static void assert_parsed_history_matches(const struct generated_history *generated,
                                           const struct buffer *text)
 {
-    struct kv_history *h;
+    struct history *h;
     enum history_format format;
     assert_int_equal(history_parse(buffer_bytes(text), &h, &format, NULL), ERR_OK);
     uint32_t count;
@@ -250,7 +250,7 @@ static void reference_histories_have_expected_verdicts(void **state)
 
 static void expect_rejected(const char *text, const char *reason)
 {
-    struct kv_history *h;
+    struct history *h;
     enum history_format format;
     struct errmsg errmsg;
     assert_int_equal(history_parse(bytes_of_string(text), &h, &format, &errmsg), ERR_INVALID);
@@ -296,7 +296,7 @@ static void edn_map_allows_reordered_and_extra_fields(void **state)
                        "{:process :nemesis, :type :info, :f :start, :value \"x\"}\n"
                        "\n"
                        "{:process 12, :type :ok, :f :put, :key 7, :value \"a\\\"b\"}";
-    struct kv_history *h;
+    struct history *h;
     enum history_format format;
     assert_int_equal(history_parse(bytes_of_string(text), &h, &format, NULL), ERR_OK);
     assert_int_equal(format, HISTORY_EDN_MAPS);

@@ -16,7 +16,7 @@
 
 static struct lin_verdict run_checker(const char *text)
 {
-    struct kv_history *h = NULL;
+    struct history *h = NULL;
     enum history_format format;
     struct errmsg errmsg;
     struct lin_verdict v;
@@ -191,7 +191,7 @@ static void keys_are_independent(void **state)
 static void empty_value_equals_nil_only_in_kv_model(void **state)
 {
     (void)state;
-    struct kv_history *h = history_new("event");
+    struct history *h = history_new("event");
     struct history_call call = {.function = HISTORY_READ};
     uint32_t operation;
     assert_int_equal(history_invoke(h, &call, &operation), ERR_OK);
@@ -209,7 +209,7 @@ static void empty_value_equals_nil_only_in_kv_model(void **state)
 static void model_rejects_unsupported_operations(void **state)
 {
     (void)state;
-    struct kv_history *h = history_new("event");
+    struct history *h = history_new("event");
     struct history_call call = {
         .function = HISTORY_APPEND, .value = bytes_of("a", 1), .position = 9};
     uint32_t operation;
@@ -225,7 +225,7 @@ static void model_rejects_unsupported_operations(void **state)
 static void operation_returns_once(void **state)
 {
     (void)state;
-    struct kv_history *h = history_new("event");
+    struct history *h = history_new("event");
     struct history_call call = {.function = HISTORY_READ};
     uint32_t operation;
     assert_int_equal(history_invoke(h, &call, &operation), ERR_OK);
@@ -244,7 +244,7 @@ static enum lin_result check_generated_history(const struct generated_history *g
                                                uint32_t *operation)
 {
     const struct lin_limits limits = {.steps_max = steps_max};
-    struct kv_history *h = convert_history(generated);
+    struct history *h = convert_history(generated);
     struct lin_verdict v;
     assert_int_equal(linearizable_check(h, m, &limits, &v), ERR_OK);
     enum lin_result reply = v.result;
@@ -330,7 +330,7 @@ static void search_stops_at_step_limit(void **state)
                                               .unknown = 0.2,
                                               .late = 0.01};
     struct generated_history generated = generate_history(&options);
-    struct kv_history *h = convert_history(&generated);
+    struct history *h = convert_history(&generated);
     const struct lin_limits few_steps = {.steps_max = 100000};
     const struct lin_limits little_memory = {.memory_max_bytes = 1 << 20};
     const struct lin_limits *limits[] = {&few_steps, &little_memory};

@@ -137,7 +137,7 @@ static void compare(const struct generated_history *h, uint32_t keys, const stru
     while (shortest <= h->events && is_legal(h, shortest, keys, kv)) {
         shortest++;
     }
-    struct kv_history *whole = convert_history(h);
+    struct history *whole = convert_history(h);
     struct lin_verdict v;
     assert_int_equal(linearizable_check(whole, m, NULL, &v), ERR_OK);
     if (shortest > h->events) {
