@@ -63,7 +63,8 @@ t.describe("tasks", function()
     local c <close> = tasks.cluster(mode)
     tasks.start(c)
     local malformed = {
-      { 5, "must be a table" }, { "text", "must be a table" }, { { state = "queued" }, "neither a kind nor argv" },
+      { 5, "must be a table" }, { "text", "must be a table" },
+      { { state = "queued" }, "neither a kind nor argv" },
       { { state = "queued", attempt = "x", argv = { "works" } }, "attempt must be of type integer" },
       { { state = "assigned", node = "n2", attempt = 1, argv = { "works", 5 } },
         "argv must be a list of strings" },

@@ -111,6 +111,7 @@ t.describe("watches", function()
   t.it("a backlog larger than the memory limit becomes a gap and a full listing", function(mode)
     local c <close> = t.cluster { n = 1, mode = mode }
     c:start()
+    t.ok(c:wait_leader():propose("mk.quota", "set", { bytes = 256 << 20 }))
     local seen = t.ok(c:wait_leader():eval([[
       local seen = { set = 0 }
       local changes <close> = mk.kv.watch("w/")

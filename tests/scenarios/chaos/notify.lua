@@ -7,7 +7,7 @@ local notices = require "lib.notices"
 local function cluster_in_chaos(mode, faults)
   local c = notices.cluster(mode,
     { retry_ms = 100, retry_max_ms = 1000, timeout_ms = 300, rate_limit = 20, window_ms = 10000 })
-  c:http_server(notices.URL, { fails = 0.2, latency_ms = { 1, 50 } })
+  c:http_server(notices.URL, { failure_rate = 0.2, latency_ms = { 1, 50 } })
   c:start()
   chaos.run(c, { seconds = 60, faults = faults })
   c:run_for(2000)
