@@ -247,8 +247,11 @@ class Offline(unittest.TestCase):
         self.assert_fails(USAGE, "status", "--timeout", "soon", messages=["500ms"])
         self.assert_fails(USAGE, "status", "-o", "xml", messages=["table, json or simple"])
         self.assert_fails(USAGE, "propose", "kv", "set", "{", messages=["ARGS: JSON, line 1, column 1"])
-        self.assert_fails(USAGE, "start", messages=["-c FILE"])
         self.assert_fails(USAGE)
+
+    @unittest.skipIf(os.path.exists("/etc/moonkeeper/node.lua"), "would start the node installed on this host")
+    def test_start_requires_a_configuration(self):
+        self.assert_fails(USAGE, "start", messages=["-c FILE"])
 
     def test_unreachable_node(self):
         port = free_ports(1)[0]

@@ -142,7 +142,7 @@ class Failures(Runner):
     def test_only_the_seeds_that_failed_are_named(self):
         output = self.assert_fails("t.ne(math.random(4), 1)", "failed with",
                              options="{ seeds = 40 }")
-        first = re.search(r"failed with (\d+) of 40 seeds: .*; this is seed (\d+)", output)
+        first = re.search(r"failed with (\d+) of 40 seeds: .*; showing seed (\d+)", output)
         self.assertGreater(int(first.group(1)), 0)
         self.assertLess(int(first.group(1)), 40)
         path = os.path.join(self.directory, "test.lua")
@@ -165,14 +165,14 @@ class Failures(Runner):
     def test_invalid_action_arguments_report_line_and_hint(self):
         invalid_calls = [
             ('c:delay(1, 2, 10, 20, { typ = "vote" })', "'typ'; did you mean 'type'?"),
-            ('c:delay(1, 2, 10, 20, { type = "vot" })', "message 'vot'; did you mean 'vote'?"),
+            ('c:delay(1, 2, 10, 20, { type = "vot" })', "message type 'vot'; did you mean 'vote'?"),
             ('c:rpcs { type = "zzzzzzz" }', "expected one of vote, append, snapshot, install_snapshot, timeout_now, "),
             ("c:delay(1, 2)", "min_ms must be a non-negative duration in ms, got nil"),
             ("c:drop(1, 2)", "p must be a probability between 0 and 1, got nil"),
             ("c:drop(1, 2, 1, { cuont = 1 })", "unknown option 'cuont'"),
             ("c:cut(1, 1)", "cannot link n1 to n1"),
             ("c:leader { amog = { 1 } }", "'amog'; did you mean 'among'?"),
-            ("c:wait_leader(100, { amnog = { 1 } })", "'amnog'; there is among"),
+            ("c:wait_leader(100, { amnog = { 1 } })", "'amnog'; expected among"),
             ("c:wait_leader(100, { among = { 4 } })", "unknown node 4"),
             ('c:propose("kv", "get", {}, { timeot_ms = 1 })', "did you mean 'timeout_ms'?"),
             ('c:node(1):query("kv", "get", {}, { raed = 1 })', "unknown option 'raed'"),
