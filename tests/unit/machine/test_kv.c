@@ -147,7 +147,7 @@ static void bad_arguments_are_rejected_with_a_reason(void **ctx)
         {"txn", "{compare={{op='~', key='k', version=1}}}", "must be =, !=, < or >"},
         {"txn", "{compare={{key='k', prefix='k', version=1}}}", "a key or a range, not both"},
         {"set", "{key='k', value=1, previous=0}", "previous must be true or false"},
-        {"set", "{key='k', value=1, keep_value=true}", "give value or keep_value, not both"},
+        {"set", "{key='k', value=1, keep_value=true}", "mutually exclusive"},
         {"delete_range", "{}", "from and to are required"},
         {"delete_range", "{prefix='a', to='b'}", "cannot be combined"},
         {"delete_range", "{prefix=1}", "prefix must be a string, not a number"},
