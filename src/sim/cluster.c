@@ -324,14 +324,9 @@ bool cluster_await_progress(struct cluster *c, uint64_t timeout_us)
     uint64_t until_us = world_now_us(c->world) + timeout_us;
     const struct sim_clients_stats *stats = sim_clients_stats(c->clients);
     uint64_t sets = stats->sets_done;
-    /* The target is fixed once, because followers always trail the commit index under load. */
-    raft_index target = 0;
-    while (target == 0 || !all_applied(c, target)) {
+    while (stats->sets_done == sets || !all_applied(c, safety_committed(c->safety))) {
         if (world_now_us(c->world) >= until_us || !cluster_run(c, POLL_INTERVAL_US)) {
             return false;
-        }
-        if (target == 0 && stats->sets_done > sets) {
-            target = safety_committed(c->safety);
         }
     }
     return true;

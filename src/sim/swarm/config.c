@@ -22,7 +22,7 @@ static void randomize_raft(struct rng *rng, struct raft_options *raft)
     raft->append_entries_max = (uint32_t)PICK(rng, 1, 16, 256);
     raft->append_bytes_max = (uint32_t)PICK(rng, 1000, 256 << 10);
     /* must fit the kv source */
-    raft->uncommitted_bytes_max = (uint32_t)PICK(rng, 32 << 10, 4 << 20);
+    raft->uncommitted_bytes_max = (uint32_t)PICK(rng, 48 << 10, 4 << 20);
     raft->prevote = rng_chance(rng, 0.75);
     raft->check_quorum = rng_chance(rng, 0.75);
     raft->fast_failover = rng_chance(rng, 0.75);
