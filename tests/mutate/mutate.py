@@ -75,6 +75,15 @@ def parse(text, file, rules):
             sys.exit(f"{file}:{number}: unknown keyword \"{word}\"")
 
 
+def names_existing_case(rule):
+    """Returns false if the rule refers to a unit test case that is not defined."""
+    path = os.path.join(ROOT, "tests", rule.test + ".c")
+    if not rule.case or not os.path.exists(path):
+        return True
+    with open(path) as source:
+        return rule.case in source.read()
+
+
 def check(rules):
     """Checks that each rule is complete and that its edits match the source exactly once."""
     error_count = 0
@@ -90,6 +99,9 @@ def check(rules):
                 error_count += 1
         if not rule.edits or not rule.test or not rule.says:
             print(f"{rule.name}: a rule needs 'says', 'file' and 'caught by' lines")
+            error_count += 1
+        if not names_existing_case(rule):
+            print(f"{rule.name}: {rule.test} has no case {rule.case}")
             error_count += 1
         if rule.test.startswith("unit/") and not os.path.exists(os.path.join(ROOT, "tests", rule.test + ".c")):
             print(f"{rule.name}: test {rule.test} does not exist")
