@@ -117,7 +117,9 @@ class Limits(unittest.TestCase):
 
     def test_the_number_of_values_in_a_request_is_limited(self):
         args = {"key": "app/x", "value": [0] * 150000}
-        self.assert_fails("too_large", self.connect(self.token).call, "query", "kv", "get", args)
+        client = self.connect(self.token)
+        self.assert_fails("too_large", client.call, "query", "kv", "get", args)
+        client.call("query", "kv", "get", {"key": "app/x"})
         body = json.dumps({"machine": "kv", "query": "get", "args": args})
         self.assertEqual(request(self.node, "POST", "/query", body, self.token)[0], 413)
 

@@ -131,9 +131,7 @@ static void reject_connection(struct rpc_connection *c, enum err e, struct bytes
     rpc_connection_close(c);
 }
 
-/* Sends an error for an oversized or malformed request with a readable ID. Further input is
- * discarded until EOF or the request timeout, because closing immediately could discard the
- * error. */
+/* Sends an error for an oversized or malformed request. Returns false if its ID is unreadable. */
 static bool reject_request(struct rpc_connection *c, enum err e, struct bytes input)
 {
     uint32_t msgid;
@@ -161,7 +159,6 @@ static bool reject_request(struct rpc_connection *c, enum err e, struct bytes in
     const struct rpc_error error = {.code = bytes_of_string(err_name(e)),
                                     .message = bytes_of_string(text)};
     rpc_write_error(&c->out, msgid, &error);
-    c->discarding = true;
     rpc_connection_mark_dirty(c);
     return true;
 }
@@ -226,7 +223,7 @@ static enum err scan_request(struct rpc_connection *c, struct bytes input, size_
     size_t bytes_max = c->class == RPC_CLASS_UNAUTHENTICATED ? UNAUTHENTICATED_BYTES_MAX
                                                              : c->server->options.frame_bytes_max;
     enum err e = rpc_scan(&c->scan, input, bytes_max, READER_DEPTH_MAX, size);
-    return c->scan.values > RPC_VALUES_MAX ? ERR_TOO_LARGE : e;
+    return e == ERR_OK && c->scan.values > RPC_VALUES_MAX ? ERR_TOO_LARGE : e;
 }
 
 /* Dispatches the complete messages in input. Returns the number of bytes consumed. */
@@ -257,8 +254,14 @@ static size_t parse(struct rpc_connection *c, struct bytes input)
         if (e == ERR_OK && m.type == RPC_RESPONSE) { /* The server never sends requests. */
             e = ERR_INVALID;
         }
+        if (e == ERR_TOO_LARGE && size > 0 && reject_request(c, e, rest)) {
+            used += size; /* The request is complete, so the connection remains usable. */
+            continue;
+        }
         if (e != ERR_OK) {
-            if (!reject_request(c, e, rest)) {
+            /* Closing immediately could lose the error. Discard input until EOF or the timeout. */
+            c->discarding = reject_request(c, e, rest);
+            if (!c->discarding) {
                 reject_connection(c, e, rest);
             }
             break;
