@@ -6,6 +6,7 @@
 
 #include "base/assert.h"
 #include "base/json_text.h"
+#include "lua/collisions.h"
 #include "wire/writer.h"
 
 /* Registry key (by address) of the metatable that marks arrays. */
@@ -201,6 +202,9 @@ void value_key_write(struct buffer *out, const struct value_key *key)
  * replicated command is rejected. */
 enum { COST_TABLE = 64, COST_ELEMENT = 16, COST_PAIR = 40, COST_STRING = 32 };
 
+/* Key comparisons caused by hash collisions. The limit for one value takes about 10 ms. */
+enum { COLLISIONS_MAX = 1000000, COLLISIONS_PER_UNIT = 2 };
+
 struct decoder {
     lua_State *L;
     struct reader *r;
@@ -209,6 +213,8 @@ struct decoder {
     uint32_t depth_max;
     size_t packed_bytes_min;
     struct buffer *packing;
+    struct meter *meter;
+    uint64_t collisions;
 };
 
 static bool charge(struct decoder *d, size_t count, size_t each_bytes)
@@ -248,12 +254,30 @@ static bool read_elements(struct decoder *d, uint32_t depth)
     return read_elements_into(d, count, depth);
 }
 
+static bool charge_collisions(struct decoder *d, struct reader pairs, uint32_t count)
+{
+    uint64_t collisions = collisions_estimate(pairs, count);
+    d->collisions += collisions;
+    if (d->collisions > COLLISIONS_MAX ||
+        (d->meter != NULL && !meter_spend(d->meter, collisions / COLLISIONS_PER_UNIT))) {
+        reader_fail(d->r, ERR_TOO_LARGE);
+        return false;
+    }
+    return true;
+}
+
 /* Reads pairs into the table on top of the stack. */
 static bool read_pairs_into(struct decoder *d, uint32_t count, uint32_t depth)
 {
+    const struct reader pairs = *d->r;
+    uint32_t numeric_keys = 0;
     for (uint32_t i = 0; i < count; i++) {
         struct value_key key;
         if (!value_key_read(d->r, &key)) {
+            return false;
+        }
+        if (key.kind != VALUE_KEY_STRING && ++numeric_keys == COLLISIONS_KEYS_MIN &&
+            !charge_collisions(d, pairs, count)) {
             return false;
         }
         value_key_push(d->L, &key);
@@ -369,6 +393,7 @@ static struct decoder make_decoder(lua_State *L, struct reader *r,
         .depth_max = limits->depth_max != 0 ? limits->depth_max : READER_DEPTH_MAX,
         .packed_bytes_min = limits->packed_bytes_min,
         .packing = limits->packing,
+        .meter = limits->meter,
     };
 }
 
@@ -423,7 +448,9 @@ enum err value_decode(lua_State *L, struct bytes input, const struct value_limit
         return err_format(errmsg, e, "truncated MessagePack value");
     }
     if (e == ERR_TOO_LARGE) {
-        return err_format(errmsg, e, "the MessagePack value needs too much memory");
+        return err_format(
+            errmsg, e,
+            "the MessagePack value needs too much memory or has too many colliding numeric keys");
     }
     if (e != ERR_OK) {
         return err_format(errmsg, e,

@@ -107,6 +107,7 @@ struct value_limits {
      * packing. */
     size_t packed_bytes_min;
     struct buffer *packing;
+    struct meter *meter; /* charged for colliding keys (collisions.h); may be NULL */
 };
 
 /* Decodes and pushes a value. Raises only memory errors. [-0, +1 on success, m] Errors: TRUNCATED,

@@ -62,8 +62,16 @@ static bool is_sequence(const struct canonical_pair *pairs, uint32_t count)
            last->kind == VALUE_KEY_INTEGER && last->integer == (int64_t)count;
 }
 
-/* Rewrites the map at start in sorted order, or as an array if its keys are 1..n. */
-static void canonicalize_map(struct buffer *out, size_t start, size_t pairs_start, uint32_t count)
+/* The largest value of a map, identified by the number of its pair. */
+struct largest_value {
+    uint32_t pair;
+    size_t size;
+};
+
+/* Rewrites the map at start in sorted order, or as an array if its keys are 1..n. The largest value
+ * is not parsed again, which nested maps would otherwise repeat at every level. */
+static void canonicalize_map(struct buffer *out, size_t start, size_t pairs_start, uint32_t count,
+                             struct largest_value largest)
 {
     struct buffer copy = {0};
     buffer_add(&copy, out->data + pairs_start, out->size - pairs_start);
@@ -73,7 +81,12 @@ static void canonicalize_map(struct buffer *out, size_t start, size_t pairs_star
         const uint8_t *at = r.at;
         bool is_key = value_key_read(&r, &pairs[i].key);
         ASSERT(is_key); /* copy_pairs() has validated the key. */
-        pairs[i].value = read_raw(&r);
+        if (i == largest.pair) {
+            pairs[i].value = bytes_of(r.at, largest.size);
+            r.at += largest.size;
+        } else {
+            pairs[i].value = read_raw(&r);
+        }
         pairs[i].whole = bytes_of(at, (size_t)(r.at - at));
     }
     count = sort_pairs(pairs, count);
@@ -98,6 +111,7 @@ static bool copy_pairs(struct canonical *c, uint32_t depth)
     write_map(c->out, count);
     size_t pairs_start = c->out->size;
     struct value_key last;
+    struct largest_value largest = {0};
     bool in_order = true;
     bool sequence = count > 0;
     for (uint32_t i = 0; i < count; i++) {
@@ -106,15 +120,19 @@ static bool copy_pairs(struct canonical *c, uint32_t depth)
             return false;
         }
         value_key_write(c->out, &key);
+        size_t value_start = c->out->size;
         if (!copy_value(c, depth)) {
             return false;
+        }
+        if (c->out->size - value_start > largest.size) {
+            largest = (struct largest_value){.pair = i, .size = c->out->size - value_start};
         }
         in_order = in_order && (i == 0 || value_key_compare(&last, &key) < 0);
         sequence = sequence && key.kind == VALUE_KEY_INTEGER && key.integer == (int64_t)i + 1;
         last = key;
     }
     if (c->r->err == ERR_OK && (!in_order || sequence)) {
-        canonicalize_map(c->out, start, pairs_start, count);
+        canonicalize_map(c->out, start, pairs_start, count, largest);
     }
     return c->r->err == ERR_OK;
 }

@@ -55,7 +55,9 @@ static enum err push_arguments(lua_State *L, struct invocation *in)
     size_t memory_bytes = 0;
     enum err e = value_read(L, &in->arguments, &limits, &memory_bytes);
     if (e == ERR_TOO_LARGE) {
-        return err_format(in->errmsg, e, "arguments exceed the memory limit");
+        return err_format(
+            in->errmsg, e,
+            "arguments exceed the memory limit or have too many colliding numeric keys");
     }
     if (e != ERR_OK || reader_end(&in->arguments) != ERR_OK) {
         return err_format(in->errmsg, ERR_INVALID, "the arguments are malformed");

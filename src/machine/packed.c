@@ -28,7 +28,7 @@ void machine_unpack(lua_State *L, int index)
     enum err e = value_unpack(L, index, &limits, &memory_bytes);
     machine_charge(L, memory_bytes / MEMORY_BYTES_PER_UNIT);
     if (e != ERR_OK) {
-        luaL_error(L, "arguments exceed the memory limit");
+        luaL_error(L, "arguments exceed the memory limit or have too many colliding numeric keys");
     }
     lua_pop(L, 1);
 }

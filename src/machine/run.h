@@ -43,8 +43,10 @@ struct machine_run {
 /* Returns the decoding limits for command arguments. The memory estimate is deterministic. */
 static inline struct value_limits machine_argument_limits(struct machine_run *run)
 {
-    return (struct value_limits){
-        .memory_bytes_max = 32 * 1024 * 1024, .packed_bytes_min = 256, .packing = &run->packing};
+    return (struct value_limits){.memory_bytes_max = 32 * 1024 * 1024,
+                                 .packed_bytes_min = 256,
+                                 .packing = &run->packing,
+                                 .meter = &run->meter};
 }
 
 static inline struct machine_run *machine_current_run(lua_State *L)

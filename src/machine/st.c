@@ -152,7 +152,11 @@ static void push_table(lua_State *L, struct proxy *parent, const struct value_ke
         cached->place.expanded_epoch = kind == ST_EXPANDED ? st->tree.epoch + 1 : 0;
         return;
     }
+    /* The cache differs between nodes, so a miss must cost no more than a hit. */
+    const struct meter saved = *st->tree.meter;
+    meter_fill(st->tree.meter, UINT64_MAX);
     push_child(L, parent, key, kind);
+    *st->tree.meter = saved;
     cache_child(L, st, key_index);
 }
 
@@ -498,6 +502,7 @@ void st_set_writable(struct st *st, bool writable)
 
 void st_end_command(lua_State *L, struct st *st, bool changed)
 {
+    st_tree_end_command(&st->tree);
     if (changed) {
         st->tree.epoch++;
     }

@@ -343,7 +343,10 @@ static int mk_copy(lua_State *L)
     }
     enum err e = value_read(L, &r, &limits, &memory_bytes);
     buffer_close(packed);
-    return e == ERR_OK ? 1 : luaL_error(L, "copy exceeds the memory limit");
+    return e == ERR_OK
+               ? 1
+               : luaL_error(L,
+                            "copy exceeds the memory limit or has too many colliding numeric keys");
 }
 
 /* array(t?) */

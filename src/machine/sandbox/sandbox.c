@@ -64,9 +64,21 @@ static void add_library(lua_State *L, int environment, const char *name, void (*
     lua_setfield(L, environment, name);
 }
 
+/* Both kinds of buffer create their metatable on first use. That allocation would be charged to the
+ * first command after a restart, and so on one node only. [-0, +0, m] */
+static void create_buffer_metatables(lua_State *L)
+{
+    luaL_Buffer text;
+    luaL_buffinitsize(L, &text, sizeof text); /* too large for the inline storage */
+    luaL_pushresult(&text);
+    value_buffer_push(L);
+    lua_pop(L, 2);
+}
+
 void machine_sandbox_open(lua_State *L)
 {
     value_open(L);
+    create_buffer_metatables(L);
     machine_packed_open(L);
     st_open(L);
     machine_base_push(L);

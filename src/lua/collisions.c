@@ -1,0 +1,60 @@
+#include "lua/collisions.h"
+
+#include <math.h>
+#include <stdlib.h>
+
+#include "base/alloc.h"
+#include "lua/value.h"
+
+enum { EXPECTED_COMPARISONS_PER_KEY = 16 }; /* summed over all sizes of a growing table */
+
+/* Returns the hash that Lua 5.4.4 and later compute for a numeric key. */
+static uint64_t hash_number(const struct value_key *key)
+{
+    if (key->kind == VALUE_KEY_INTEGER) {
+        return (uint64_t)key->integer;
+    }
+    if (isinf(key->number)) {
+        return 0;
+    }
+    int exponent;
+    int64_t mantissa = (int64_t)(frexp(key->number, &exponent) * 0x1p31);
+    uint32_t sum = (uint32_t)exponent + (uint32_t)mantissa;
+    return sum <= INT32_MAX ? sum : ~sum;
+}
+
+/* Returns an upper bound on the comparisons to fill a table of size slots with any of the keys. */
+static uint64_t estimate_at_size(const uint64_t *hashes, uint32_t count, uint64_t size)
+{
+    uint32_t *chain_lengths = alloc_zeroed(size, sizeof *chain_lengths);
+    uint64_t for_all_keys = 0, longest = 0;
+    for (uint32_t i = 0; i < count; i++) {
+        uint64_t length = chain_lengths[hashes[i] % (size - 1)]++;
+        for_all_keys += length;
+        longest = length > longest ? length : longest;
+    }
+    free(chain_lengths);
+    uint64_t until_full = size * (longest < size ? longest : size) / 2;
+    return for_all_keys < until_full ? for_all_keys : until_full;
+}
+
+uint64_t collisions_estimate(struct reader pairs, uint32_t count)
+{
+    uint64_t *hashes = alloc_resize(NULL, count, sizeof *hashes);
+    uint32_t numeric = 0;
+    struct value_key key;
+    for (uint32_t i = 0; i < count && value_key_read(&pairs, &key); i++) {
+        if (key.kind != VALUE_KEY_STRING) {
+            hashes[numeric++] = hash_number(&key);
+        }
+        read_skip(&pairs);
+    }
+    /* A table can pass through every power of two, and different keys collide at each. */
+    uint64_t total = 0;
+    for (uint64_t size = COLLISIONS_KEYS_MIN; size / 2 < count; size *= 2) {
+        total += estimate_at_size(hashes, numeric, size);
+    }
+    free(hashes);
+    uint64_t expected = (uint64_t)numeric * EXPECTED_COMPARISONS_PER_KEY;
+    return total > expected ? total - expected : 0;
+}

@@ -1,0 +1,82 @@
+/* The cost of a command must not depend on node-local caches, and must cover hostile arguments. */
+#include "machine_fixture.h"
+
+static uint64_t cost_of_run(struct host *h)
+{
+    if (apply(h, "m", "run", "nil") != ERR_OK) {
+        fail_msg("%s", h->errmsg.text);
+    }
+    return machines_last_cost(h->machines);
+}
+
+/* A restarted node has cold caches. If it counted differently, it could reject a command near the
+ * instruction limit that the other nodes apply. */
+static void cost_is_independent_of_earlier_commands(void **ctx)
+{
+    (void)ctx;
+    static const char *const expressions[] = {
+        "st.small[1]",
+        "st.large[2]",
+        "mk.size({})",
+        "('x'):rep(5000)",
+        "('a b'):gsub('%a', '%0%0')",
+        "('%5d %q'):format(1, 'x')",
+        "table.concat({('x'):rep(5000), 2})",
+        "table.sort({2, 1})",
+        "pcall(error, {})",
+        "pcall(mk.copy, {error})",
+        "pairs({a = 1}) and 1",
+    };
+    int differences = 0;
+    for (size_t i = 0; i < sizeof expressions / sizeof *expressions; i++) {
+        char fields[512];
+        snprintf(fields, sizeof fields,
+                 "init = function(st) st.small = {1}; local t = {};"
+                 "  for i = 1, 5000 do t[i] = i end; st.large = t end,"
+                 "apply = { run = function(st) return %s end }",
+                 expressions[i]);
+        struct host *h = host_new();
+        install_m(h, fields);
+        uint64_t cold = cost_of_run(h), warm = cost_of_run(h);
+        if (cold != warm) {
+            print_error("%s costs %d, then %d\n", expressions[i], (int)cold, (int)warm);
+            differences++;
+        }
+        host_free(h);
+    }
+    assert_int_equal(differences, 0);
+}
+
+/* Passes a map with the given key expression as the arguments, or nested in them. */
+static enum err apply_map(struct host *h, const char *key, bool nested)
+{
+    char arguments[256];
+    snprintf(arguments, sizeof arguments,
+             "(function() local t = {} for i = 1, 4000 do t[%s] = 1 end return %s end)()", key,
+             nested ? "{map = t}" : "t");
+    return apply(h, "m", "run", arguments);
+}
+
+static void maps_with_colliding_keys_are_rejected(void **ctx)
+{
+    (void)ctx;
+    struct host *h = host_new();
+    install_m(h, "apply = { run = function(_, args) return (args.map or args)[1] end }");
+    for (int nested = 0; nested <= 1; nested++) {
+        assert_int_equal(apply_map(h, "i * 60000", nested), ERR_OK);
+        assert_int_equal(apply_map(h, "i / 7", nested), ERR_OK);
+        assert_int_not_equal(apply_map(h, "i * 4095", nested), ERR_OK);
+        assert_int_not_equal(apply_map(h, "1 + i * 2^-50", nested), ERR_OK);
+        assert_int_not_equal(apply_map(h, "i < 1960 and i or i * 2047", nested), ERR_OK);
+    }
+    host_free(h);
+}
+
+int main(void)
+{
+    const struct CMUnitTest tests[] = {
+        cmocka_unit_test(cost_is_independent_of_earlier_commands),
+        cmocka_unit_test(maps_with_colliding_keys_are_rejected),
+    };
+    return cmocka_run_group_tests(tests, NULL, NULL);
+}
