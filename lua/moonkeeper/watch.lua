@@ -18,6 +18,7 @@ local task = require "moonkeeper.task"
 local QUEUE_MAX = 4096
 local QUEUES_BYTES_MAX = 16 << 20 -- encoded changes in all queues
 local WAIT_MS = 60000
+local REAUTHORIZE_MS = 1000 -- how often an idle watch of a user looks for changed users
 
 local Watch = {}
 Watch.__index = Watch
@@ -275,14 +276,36 @@ function Watch:read_history()
   return true
 end
 
+-- Checks that the task's user may read the prefix, because the shared follower bypasses permissions.
+-- Returns the generation of the user table that was checked, or nil, err.
+local function authorize(prefix)
+  local generation = core.users_generation()
+  local probe <close>, err = core.changes(prefix, core.next_index(), 0)
+  if not probe then return nil, err end
+  return generation
+end
+
+local function needs_authorization(watch)
+  return watch.generation and watch.generation ~= core.users_generation()
+end
+
+-- Returns false to request a retry.
+function Watch:reauthorize()
+  local generation, err = authorize(self.prefix)
+  if generation then self.generation = generation else fail_if_permanent(self, err) end
+  return generation ~= nil
+end
+
 local function needs_page(watch)
   local listed = watch.listed
   return watch.must_list or listed and not listed.is_last and listed.first > #listed.items
 end
 
--- Fetches listing or history events. Returns false to request a retry, or nil if none are needed.
+-- Makes a request that must precede the next event. Returns false to retry, or nil if none is needed.
 function Watch:read_ahead()
-  if needs_page(self) then
+  if needs_authorization(self) then
+    return self:reauthorize()
+  elseif needs_page(self) then
     local done = self:read_page()
     if done then self.must_list = false end
     return done
@@ -306,6 +329,7 @@ end
 
 -- Returns the next event of the listing, or the next encoded change and true, or nil.
 local function pop(watch)
+  if needs_authorization(watch) then return nil end
   local listed, history, queue = watch.listed, watch.history, watch.queue
   if history then
     local event = history.events[history.first]
@@ -328,6 +352,13 @@ local function pop(watch)
     queue.first = queue.first + 1
     return change, true
   end
+end
+
+-- Waits until the watch may have work to do. Returns false if until_ms passes first.
+local function wait_ready(watch, until_ms)
+  local ms = until_ms and math.max(0, until_ms - core.now_ms())
+  local polls = watch.generation and (not ms or ms > REAUTHORIZE_MS)
+  return needs_authorization(watch) or watch.ready:wait(polls and REAUTHORIZE_MS or ms) or polls or not ms
 end
 
 -- Waits for the next event. Returns nil if the watch is closed, and nil, err after ms or if it has failed.
@@ -353,7 +384,7 @@ function Watch:next(ms)
     elseif is_read == nil then
       local event, is_change = core.call_atomic(pop, self)
       if not event then
-        if not self.ready:wait(until_ms and math.max(0, until_ms - core.now_ms())) and until_ms then
+        if not wait_ready(self, until_ms) then
           return nil, core.error("timeout", "timed out waiting for a change")
         end
       elseif not is_change then
@@ -395,15 +426,14 @@ local function watch(prefix, opts)
   opts = opts or {}
   check_args(prefix, opts)
   core.ticket() -- Raises an error if the caller cannot yield.
-  if core.runs_as_user() then -- The shared follower bypasses permission checks.
-    local probe <close>, err = core.changes(prefix, core.next_index(), 0)
-    if not probe then return nil, err end
-  end
+  local generation, err
+  if core.runs_as_user() then generation, err = authorize(prefix) end
+  if err then return nil, err end
   core.call_atomic(start_reaper)
   reaper_started:wait()
   core.reset_budget()
   local self = setmetatable({
-    prefix = prefix, queue = new_queue(), capacity = QUEUE_MAX, failure = false,
+    prefix = prefix, queue = new_queue(), capacity = QUEUE_MAX, failure = false, generation = generation,
     ready = task.event(), must_list = opts.initial and true or false,
   }, Watch)
   core.call_atomic(add, self, opts.from)

@@ -57,6 +57,10 @@ function collector.start(settings, keys)
     end
   end)
   mk.task.spawn(function()
+    -- A prefix can be protected only while it is empty, so this must precede the first event.
+    while settings.prefix ~= "notify" and not mk.kv.protect(settings.prefix .. "/") do
+      mk.task.sleep(settings.retry_ms)
+    end
     while true do record(settings, keys, queue:recv()) end
   end)
 end

@@ -24,6 +24,7 @@ struct user {
     struct bytes name;        /* Empty for anonymous users. */
     struct bytes permissions; /* MessagePack array of strings. */
     struct bytes token;       /* Token hash or member key hash; may be empty. */
+    uint64_t added_ms;        /* Distinguishes successive users with the same name. */
     bool is_owner;            /* The node's owner bypasses all checks. */
     /* Key prefixes that require "programs" in addition to the built-in ones. A MessagePack array of
      * strings, or empty. */

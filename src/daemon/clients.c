@@ -95,6 +95,7 @@ void daemon_clients_on_request(void *ctx, struct rpc_call *call, struct bytes me
     if (e != ERR_OK) {
         reject(call, e, errmsg.text);
     } else if (reloads) {
+        node_log_admin_request(c->access->node, "reload", bytes_of_string(""), &user);
         daemon_reload_start(c->reload, call);
     } else {
         const struct node_caller caller = {.reply = on_reply,

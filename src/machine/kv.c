@@ -16,6 +16,7 @@
 enum {
     KEY_BYTES_MAX = 1024,
     CREATED_BYTES = 16, /* length of a generated key suffix */
+    RECORD_FIELDS = 5,
     OPERATIONS_MAX = 128,
     /* Larger values fall back to Lua, which meters their cost. */
     TEXT_BYTES_MAX = 256 * 1024,
@@ -154,18 +155,23 @@ static struct bytes record_path(struct kv_context *t, struct bytes key)
     return buffer_bytes(path);
 }
 
-/* Returns false if the record is malformed. */
+/* Returns false if the record is malformed. Must take constant time, because one request can visit
+ * a thousand large records and this work is not metered. */
 static bool read_record(struct bytes kept, struct record *out)
 {
     struct reader r = reader_of(kept);
-    uint32_t count = reader_peek(&r) == WIRE_ARRAY ? read_array(&r) : 0;
-    out->value = read_raw(&r);
+    read_array_of(&r, RECORD_FIELDS);
     out->version = read_u64(&r);
     out->created = read_u64(&r);
     out->changes = read_u64(&r);
-    out->has_lease = count == 5;
-    out->lease = out->has_lease ? read_i64(&r) : 0;
-    return count >= 4 && reader_end(&r) == ERR_OK;
+    out->has_lease = reader_peek(&r) != WIRE_BOOL;
+    if (out->has_lease) {
+        out->lease = read_i64(&r);
+    } else {
+        read_bool(&r);
+    }
+    out->value = bytes_of(r.at, reader_left(&r));
+    return r.err == ERR_OK;
 }
 
 static bool find_record(const struct kv_context *t, struct bytes path, struct record *out)
@@ -210,14 +216,15 @@ static bool put(struct kv_context *t, struct bytes path, const struct record *ol
 {
     struct buffer *record = &t->kv->record;
     buffer_clear(record);
-    write_array(record, 4);
-    if (!write_value(value, record)) {
-        return false;
-    }
+    write_array(record, RECORD_FIELDS);
     uint64_t index = t->call->index;
     write_u64(record, index);
     write_u64(record, old->version != 0 ? old->created : index);
     write_u64(record, old->changes + 1);
+    write_bool(record, false); /* no lease */
+    if (!write_value(value, record)) {
+        return false;
+    }
     uint64_t growth_bytes_max = path.size + record->size + STATE_ENTRY_OVERHEAD_BYTES;
     if (state_charged_bytes(t->call->state) + growth_bytes_max > t->call->limit_bytes) {
         return false;

@@ -228,6 +228,9 @@ enum err node_find_login_key(struct node *n, struct bytes key, struct user *out,
 /* Returns a counter that changes whenever users may have changed. Use it to invalidate cached
  * node_find_user() results. */
 uint64_t node_users_generation(const struct node *n);
+/* Logs which user called an administrative method. member is the affected member or empty. */
+void node_log_admin_request(struct node *n, const char *method, struct bytes member,
+                            const struct user *user);
 /* Returns true if the key hash belongs to a member. */
 bool node_has_member_key(const struct node *n, const uint8_t key[32]);
 /* Invokes a method from methods.h. method and params (a MessagePack array) are borrowed. Unknown

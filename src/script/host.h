@@ -168,6 +168,7 @@ struct script_host {
     bool shutting_down;
     struct deadline shutdown_deadline;
     atomic_bool shutdown_finished;
+    _Atomic uint64_t users_generation; /* incremented by script_host_users_changed() */
 
     uint64_t fail_after; /* tests only: memory.fail_after for the next app */
     bool freeing;

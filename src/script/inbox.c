@@ -442,6 +442,11 @@ static void raise_flag(struct script_host *host, unsigned flag, unsigned clear)
     unlock_and_wake(box);
 }
 
+void script_host_users_changed(struct script_host *host)
+{
+    atomic_fetch_add(&host->users_generation, 1);
+}
+
 void script_host_end_leader_work(struct script_host *host)
 {
     pthread_mutex_lock(&host->inbox.lock);

@@ -69,7 +69,7 @@ struct script_request {
     uint64_t id;
     char method[48];
     struct slice params;    /* MessagePack array */
-    struct slice principal; /* [user name, permissions]; empty if unrestricted */
+    struct slice principal; /* [user name, added_ms, permissions]; empty if unrestricted */
 };
 /* Accepts NULL. [any thread] */
 void script_request_free(struct script_request *request);
@@ -274,6 +274,9 @@ struct script_commit {
     bool repeated;       /* duplicate command that was not reapplied */
     struct slice result; /* MessagePack */
 };
+
+/* Makes watches that run as a user recheck their permissions. [any thread] */
+void script_host_users_changed(struct script_host *host);
 
 /* Returns true if a commit hook is registered. Otherwise the node need not send commits. [any
  * thread] */

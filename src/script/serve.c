@@ -165,6 +165,7 @@ struct served *serve_request_new(struct script_host *host,
     s->body = slice_copy(request->body);
     const struct user *user = request->user != NULL ? request->user : &user_owner;
     s->user = slice_copy(user->name);
+    s->user_added_ms = user->added_ms;
     s->permissions = slice_copy(user->permissions);
     s->has_tls = request->has_tls;
     s->chunk = request->chunk;
@@ -430,12 +431,13 @@ static void set_params(lua_State *L, const struct served *s)
     lua_setfield(L, -2, "params");
 }
 
-/* Encodes [name, permissions]. */
+/* Encodes [name, added_ms, permissions]. */
 static struct slice encode_principal(const struct served *s)
 {
     struct buffer out = {0};
-    write_array(&out, 2);
+    write_array(&out, 3);
     write_str(&out, slice_bytes(s->user));
+    write_u64(&out, s->user_added_ms);
     if (s->permissions.size > 0) {
         write_raw(&out, slice_bytes(s->permissions));
     } else {

@@ -39,6 +39,7 @@ struct served {
     char *method, *path, *query, *remote;
     struct slice fields, body;
     struct slice user, permissions; /* caller's identity */
+    uint64_t user_added_ms;
     bool has_tls;
     void (*chunk)(void *ctx, struct bytes chunk);
     void (*done)(void *ctx, struct bytes reply);

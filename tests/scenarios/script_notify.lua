@@ -425,3 +425,12 @@ t.describe("a command that crashes the leader", function()
     for i = 1, 4 do t.ge(runs[i + 1].started_ms - runs[i].started_ms, (500 << i - 1) - 10) end
   end, { modes = { "sim" }, seeds = 5, timeout_ms = 300000 })
 end)
+
+t.describe("a custom prefix", function()
+  t.it("is protected before the first event is stored", function(mode)
+    local c <close> = notices.cluster(mode, config { events = { "leader_elected" }, prefix = "alerts" })
+    c:http_server(notices.URL, {})
+    c:start()
+    wait_for(c, "leader_elected-" .. c:wait_leader(10000):term())
+  end, { seeds = 10 })
+end)

@@ -1,8 +1,8 @@
 -- The replicated key-value store behind mk.kv, implemented as an ordinary state machine.
 --
---   st.keys[key]          record { value, version, created, changes, lease }
+--   st.keys[key]          record { version, created, changes, lease or false, value }
 --   st.leases[id]         { ttl_ms, deadline, keys = count, owner = user name, account, member }
---   st.groups[member]     lease IDs ordered by group
+--   st.groups[member]     lease IDs ordered by group, then by account
 --   st.deadlines[text]    lease IDs ordered by deadline
 --   st.attached[text]     one row per leased key: true if the lease owner attached it, else false
 --   st.accounts[user]     { id, leases = count } while the user has leases; false after removal
@@ -45,8 +45,8 @@ local TICKET_SCAN_MAX = 32 -- keys examined to find the holder of a lock
 -- represent the range exactly.
 local SPARE_IDS, SPARE_IDS_COUNT = 3 << 51, 1 << 44
 
--- Record field positions.
-local VALUE <const>, VERSION <const>, CREATED <const>, CHANGES <const>, LEASE <const> = 1, 2, 3, 4, 5
+-- Record field positions. The value comes last so that kv.c never has to parse it.
+local VERSION <const>, CREATED <const>, CHANGES <const>, LEASE <const>, VALUE <const> = 1, 2, 3, 4, 5
 local FIELDS = { value = VALUE, version = VERSION, created = CREATED, changes = CHANGES, lease = LEASE }
 
 local function reject(message)
@@ -292,8 +292,8 @@ local function check_ttl(ttl_ms)
 end
 
 -- { ttl_ms =, id =, group = }: creates a lease that expires unless it is renewed within ttl_ms. The default
--- ID is the index of this entry or, if that is taken, an ID from a reserved range. Anyone who knows the name
--- of a group can revoke its leases; no response contains that name.
+-- ID is the index of this entry or, if that is taken, an ID from a reserved range. The leases of a group can
+-- be revoked together. Users other than administrators revoke only their own.
 local function lease_grant(st, args, meta)
   only(args, "ttl_ms id group")
   local ttl_ms, id, member = args.ttl_ms, args.id, args.group ~= nil and group_prefix(args.group) or nil
@@ -314,7 +314,7 @@ local function lease_grant(st, args, meta)
   local account = charge_account(st, owner, id, meta)
   local deadline = meta.cluster_time_ms + ttl_ms
   if member then
-    member = member .. format("%016x", id)
+    member = member .. owned_key(account, id)
     st.groups[member] = id
   end
   st.leases[id] = {
@@ -349,6 +349,10 @@ end
 
 local function revoke_group(st, group, meta)
   local prefix, deleted = group_prefix(group), mk.array({})
+  if meta.user then
+    local account = st.accounts[meta.user]
+    prefix = prefix .. format("%016x", account and account.id or 0) -- No account has the ID 0.
+  end
   local count, more = delete_leases(st, st.groups, prefix, function(row)
     return row:sub(1, #prefix) == prefix
   end, meta, deleted)
@@ -519,7 +523,7 @@ end
 local function item_of(record, key)
   return {
     key = key, value = mk.copy(record[VALUE]), version = record[VERSION], created = record[CREATED],
-    changes = record[CHANGES], lease = record[LEASE],
+    changes = record[CHANGES], lease = record[LEASE] or nil,
   }
 end
 
@@ -554,9 +558,9 @@ local function put(st, key, old, args, meta, changed)
     attach(st, lease, key, meta)
   end
   if old then
-    st.keys[key] = { value, index, old[CREATED], old[CHANGES] + 1, lease }
+    st.keys[key] = { index, old[CREATED], old[CHANGES] + 1, lease or false, value }
   else
-    st.keys[key] = { value, index, index, 1, lease }
+    st.keys[key] = { index, index, 1, lease or false, value }
   end
 end
 
@@ -593,6 +597,7 @@ local function set(st, args, meta, changed)
   end
   if args.keep_lease ~= nil then
     keep_field(old, args, LEASE, "lease")
+    args.lease = args.lease or nil
   end
   put(st, key, old, args, meta, changed)
   return reply
@@ -726,7 +731,7 @@ local function list(st, args, meta)
     listed = listed + 1
     items[listed] = keys_only and {
       key = key, version = record[VERSION], created = record[CREATED], changes = record[CHANGES],
-      lease = record[LEASE],
+      lease = record[LEASE] or nil,
     } or item_of(record, key)
   end
   return { items = items, index = meta.index }
@@ -935,10 +940,21 @@ local function txn_read(st, args, meta)
   return transact(st, args, meta, READ_OPS)
 end
 
--- { prefix =, remove = }: requires the permission "programs" for writes under a prefix that ends in "/".
--- remove = true lifts the requirement. Only administrators and scripts can use this command.
+local function check_unused(st, prefix)
+  local key = first_row(st.keys, prefix)
+  if key and key:sub(1, #prefix) == prefix then
+    local message = "cannot protect %s: it already has keys, which any writer could have created. "
+      .. "Delete them, or review them and run: "
+      .. [[moonkeeper propose kv protect '{"prefix": "%s", "adopt": true}']]
+    error({ code = "exists", message = format(message, prefix, prefix) })
+  end
+end
+
+-- { prefix =, adopt =, remove = }: requires the permission "programs" for writes under a prefix that ends in
+-- "/". Fails if the prefix is unprotected and has keys, unless adopt = true. remove = true lifts the
+-- requirement. Only administrators and scripts can use this command.
 local function protect(st, args, meta)
-  only(args, "prefix remove")
+  only(args, "prefix adopt remove")
   check_key(args.prefix)
   if args.prefix:sub(-1) ~= "/" then
     reject("cannot protect the prefix: it must end in '/'")
@@ -948,6 +964,9 @@ local function protect(st, args, meta)
     if prefix ~= args.prefix then
       prefixes[#prefixes + 1] = prefix
     end
+  end
+  if not get_flag(args, "adopt") and #prefixes > #(st.protected or {}) then
+    check_unused(st, args.prefix)
   end
   if #prefixes > PROTECTED_MAX then
     reject(format("cannot protect more than %d prefixes. Remove an unused one", PROTECTED_MAX))

@@ -498,8 +498,8 @@ function mk.kv.create(prefix, value, opts) end
 ---@return boolean? done, mk.Error? err
 function mk.kv.fence(name, token, opts) end
 
--- Requires the `programs` permission for writes under a prefix that ends in "/". Existing keys are
--- kept.
+-- Requires the `programs` permission for writes under a prefix that ends in "/". Fails with
+-- `exists` if the prefix is not yet protected and has keys.
 ---@async
 ---@param prefix string
 ---@param opts mk.ProposeOptions?

@@ -503,7 +503,7 @@ enum err rpc_server_open(struct loop *loop, const struct rpc_server_options *opt
     set_default(&s->options.frame_bytes_max, 4u << 20);
     set_default(&s->options.in_flight_max, 4096);
     set_default(&s->options.output_bytes_max, 1u << 20);
-    set_default(&s->options.output_bytes_total, 64u << 20);
+    set_default(&s->options.output_bytes_total, 32u << 20);
     set_default(&s->options.connections_max, 1024);
     set_default(&s->options.input_bytes_total, 32u << 20);
     if (s->options.input_bytes_total / 4 < s->options.frame_bytes_max) {

@@ -30,7 +30,7 @@ struct rpc_server_options {
     uint32_t frame_bytes_max;  /* [4 MiB] a larger request fails and closes the connection */
     uint32_t in_flight_max;    /* [4096] pending requests per connection before reading pauses */
     uint32_t output_bytes_max; /* [1 MiB] unsent bytes per connection before reading pauses */
-    /* [64 MiB] above this, clients with unsent replies are paused; at 4 times this, stalled clients
+    /* [32 MiB] above this, clients with unsent replies are paused; at 4 times this, stalled clients
      * are closed */
     uint32_t output_bytes_total;
     /* [32 MiB, at least 4 messages] partial requests; above this, the longest-idle senders are

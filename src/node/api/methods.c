@@ -740,8 +740,7 @@ static void log_admin_request(const struct call *c, struct params p)
     }
     bool names_member = strncmp(m->name, "members_", strlen("members_")) == 0;
     struct bytes member = names_member ? params_text(&p, MEMBER_NAME_MAX) : bytes_of_string("");
-    log_info(c->n->ports.log, "administrative request", log_text("method", m->name),
-             log_raw("member", member), users_log_actor(c->caller->user->name));
+    node_log_admin_request(c->n, m->name, member, c->caller->user);
 }
 
 void node_call_from(struct node *n, struct bytes method, struct bytes params,

@@ -58,10 +58,14 @@ static enum err authorize(struct node *n, const struct script_request *request, 
                           struct errmsg *errmsg)
 {
     struct reader r = reader_of(slice_bytes(request->principal));
-    read_array_of(&r, 2);
+    read_array_of(&r, 3);
     *out = (struct user){.name = read_str_or_bin(&r, SIZE_MAX)};
+    uint64_t added_ms = read_u64(&r);
     out->permissions = read_raw(&r);
     enum err e = out->name.size > 0 ? users_find_by_name(n, out->name, out, errmsg) : ERR_OK;
+    if (e == ERR_OK && out->added_ms != added_ms) {
+        e = err_format(errmsg, ERR_DENIED, "the user has been removed");
+    }
     if (e == ERR_OK && strcmp(request->method, "shutdown") == 0) {
         e = user_require(out, "admin", (struct bytes){0}, errmsg);
     }

@@ -130,11 +130,15 @@ static enum err run_command(struct node *n, struct raft_pos pos, const struct en
     if (bytes_is(e->machine, PERMISSIONS_QUOTA_MACHINE)) {
         return quota_apply(n, command.payload, errmsg);
     }
+    enum err err = users_check_protected(n, &command, errmsg);
+    if (err != ERR_OK) {
+        return err;
+    }
     /* User administration must work at the quota. That machine bounds its own size. */
     bool changes_users = bytes_is(e->machine, AUTH_USERS_MACHINE);
     command.quota = changes_users ? NULL : &n->quota.limits;
     struct state_hash before = state_hash(n->state);
-    enum err err = machines_apply(n->machines, &command, &n->apply.result, errmsg);
+    err = machines_apply(n->machines, &command, &n->apply.result, errmsg);
     hash_check_update(n, e->machine, before);
     users_machine_changed(n, e->machine);
     if (err == ERR_OK) {

@@ -32,6 +32,9 @@ void users_machine_changed(struct node *n, struct bytes machine)
         n->users.is_current = false;
         n->users.generation++;
         node_review_reads(n);
+        if (n->scripts != NULL) {
+            script_host_users_changed(n->scripts);
+        }
     }
 }
 
@@ -64,9 +67,17 @@ static struct bytes decode_string(struct bytes encoded)
     return read_str_or_bin(&r, SIZE_MAX);
 }
 
-struct log_field users_log_actor(struct bytes name)
+/* An empty name stands for a member's host or a script. */
+static struct log_field actor_field(struct bytes name)
 {
     return name.size > 0 ? log_raw("by", name) : log_text("by", "(host)");
+}
+
+void node_log_admin_request(struct node *n, const char *method, struct bytes member,
+                            const struct user *user)
+{
+    log_info(n->ports.log, "administrative request", log_text("method", method),
+             log_raw("member", member), actor_field(user->name));
 }
 
 void users_log_change(struct node *n, const struct machine_command *command, struct bytes actor)
@@ -80,7 +91,7 @@ void users_log_change(struct node *n, const struct machine_command *command, str
         log_info(
             n->ports.log, "user changed",
             log_raw("change", bytes_is(change, "wake") ? bytes_of_string("grace_ended") : change),
-            log_raw("user", name), users_log_actor(actor), log_u64("index", command->at.index));
+            log_raw("user", name), actor_field(actor), log_u64("index", command->at.index));
     }
 }
 
@@ -103,6 +114,7 @@ static void index_page(struct users *u, struct bytes page)
     for (uint32_t i = 0; i < count; i++) {
         struct bytes row = read_raw(&r);
         const struct user user = {.name = decode_string(view_get(row, "name")),
+                                  .added_ms = view_u64(row, "added_ms"),
                                   .permissions = view_get(row, "permissions")};
         add_token(u, user, view_get(row, "token"));
         add_token(u, user, view_get(row, "old_token"));
@@ -232,4 +244,22 @@ enum err users_reauthorize(struct node *n, struct bytes id, const struct machine
         }
     }
     return e != ERR_OK ? e : err_format(errmsg, ERR_DENIED, "the user has been removed");
+}
+
+enum err users_check_protected(struct node *n, const struct machine_command *command,
+                               struct errmsg *errmsg)
+{
+    if (command->user.size == 0 || !bytes_is(command->machine, "kv") ||
+        machines_protected_prefixes(n->machines).size == 0) {
+        return ERR_OK;
+    }
+    const struct machine_request request = {.machine = command->machine,
+                                            .name = decode_string(view_at(command->payload, 0)),
+                                            .args = view_at(command->payload, 1)};
+    enum err e = users_reauthorize(n, command->user, &request, errmsg);
+    if (e == ERR_OK || e == ERR_IO) {
+        return e;
+    }
+    return err_format(errmsg, ERR_DENIED,
+                      "cannot apply the command: the user no longer has the permission");
 }

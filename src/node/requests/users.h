@@ -5,7 +5,6 @@
 
 #include "auth/permissions.h"
 #include "base/bytes.h"
-#include "base/log.h"
 
 struct node;
 struct known_user;
@@ -27,11 +26,13 @@ enum err users_authorize(struct node *n, const struct user *user, const struct m
  * Errors: DENIED. */
 enum err users_reauthorize(struct node *n, struct bytes id, const struct machine_request *q,
                            struct errmsg *errmsg);
+/* Rechecks a user's committed kv command if any custom prefix is protected, because the protection
+ * may have begun while the command was in flight. The result is replicated, so a change to the kv
+ * permission rules needs a new cluster version. Errors: DENIED; IO, as for machines_apply(). */
+enum err users_check_protected(struct node *n, const struct machine_command *command,
+                               struct errmsg *errmsg);
 /* Invalidates the cache if machine is mk.users, or is empty to indicate all state machines. */
 void users_machine_changed(struct node *n, struct bytes machine);
-/* Returns the log field that names the user responsible for a change. An empty name stands for a
- * member's host or a script. */
-struct log_field users_log_actor(struct bytes name);
 /* Logs a successfully applied command if it belongs to the users state machine. */
 void users_log_change(struct node *n, const struct machine_command *command, struct bytes actor);
 /* Finds a user by name. out is valid until the user table changes.

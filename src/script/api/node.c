@@ -55,6 +55,13 @@ static int core_runs_as_user(lua_State *L)
     return 1;
 }
 
+/* users_generation() -> a counter that changes whenever users may have changed */
+static int core_users_generation(lua_State *L)
+{
+    lua_pushinteger(L, (lua_Integer)atomic_load(&thread_app(L)->host->users_generation));
+    return 1;
+}
+
 /* notify(method): sends a request without waiting for the reply */
 static int core_notify(lua_State *L)
 {
@@ -451,6 +458,7 @@ void api_node_add(lua_State *L)
         {"request", core_request},
         {"runs_as_user", core_runs_as_user},
         {"notify", core_notify},
+        {"users_generation", core_users_generation},
         {"status", core_status},
         {"is_leader", core_is_leader},
         {"info", core_info},

@@ -56,7 +56,7 @@ struct task {
     char where[TASK_WHERE_MAX]; /* label for messages, e.g. "hook leader_elected/webhook" */
 
     struct hook *lead; /* owning while_leader hook, or NULL */
-    /* Effective user as [name, permissions]; empty if unrestricted. */
+    /* Effective user as [name, added_ms, permissions]; empty if unrestricted. */
     struct slice principal;
     share_id user; /* for scheduling: the client whose HTTP request it serves */
     struct task *parent;

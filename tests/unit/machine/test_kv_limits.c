@@ -129,7 +129,7 @@ static void lease_responses_hide_the_keys_of_others(void **ctx)
     assert_applies(h, "kv", "lease_grant", "{id=3, ttl_ms=100}",
                    "{deleted=[],id=3,index=6,ttl_ms=100}");
     assert_applies(h, "kv", "lease_revoke", "{group='g'}",
-                   "{deleted=[],ended=true,index=7,revoked=true}");
+                   "{deleted=[],ended=true,index=7,revoked=false}");
     run(h, "set", "{key='b/1', value=1, lease=3}");
     set_user(h, "");
     run(h, "set", "{key='secret', value=1, lease=3}");
@@ -139,6 +139,32 @@ static void lease_responses_hide_the_keys_of_others(void **ctx)
     assert_applies(h, "kv", "lease_revoke", "{id=3}",
                    "{deleted=[\"b/1\"],ended=true,index=10,revoked=true}");
     assert_value(h, "secret", NULL, 0);
+}
+
+static void user_revokes_only_its_own_leases_of_a_group(void **ctx)
+{
+    struct host *h = *ctx;
+    const char *const users[] = {"a", "", "b"};
+    for (int i = 0; i < 3; i++) {
+        set_user(h, users[i]);
+        run(h, "lease_grant", "{id=%d, ttl_ms=9000, group='g'}", i + 1);
+    }
+    run(h, "lease_revoke", "{group='g'}");
+    run(h, "lease_revoke", "{group='g'}"); /* The user now has no leases. */
+    set_user(h, "");
+    assert_replies(h, "kv", "leases", "{}", "{ids=[1,2],index=6}");
+    run(h, "lease_revoke", "{group='g'}");
+    assert_replies(h, "kv", "leases", "{}", "{ids=[],index=7}");
+}
+
+static void existing_keys_are_protected_only_on_request(void **ctx)
+{
+    struct host *h = *ctx;
+    run(h, "set", "{key='jobs/planted', value=1}");
+    run(h, "protect", "{prefix='job/'}");
+    assert_rejected(h, "kv", "protect", "{prefix='jobs/'}", ERR_EXISTS, "already has keys");
+    run(h, "protect", "{prefix='jobs/', adopt=true}");
+    run(h, "protect", "{prefix='jobs/'}");
 }
 
 static void fence_accepts_only_issued_tokens(void **ctx)
@@ -164,6 +190,8 @@ int main(void)
         TEST(removed_user_loses_all_leases),
         TEST(largest_leases_can_expire),
         TEST(lease_responses_hide_the_keys_of_others),
+        TEST(user_revokes_only_its_own_leases_of_a_group),
+        TEST(existing_keys_are_protected_only_on_request),
         TEST(fence_accepts_only_issued_tokens),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);

@@ -1,6 +1,8 @@
 /* The cost of a command must not depend on node-local caches, and must cover hostile arguments. */
 #include "machine_fixture.h"
 
+#include "machine/kv.h"
+
 static uint64_t cost_of_run(struct host *h)
 {
     if (apply(h, "m", "run", "nil") != ERR_OK) {
@@ -72,11 +74,22 @@ static void maps_with_colliding_keys_are_rejected(void **ctx)
     host_free(h);
 }
 
+/* The fast path is not metered, so it must not parse values. This one is invalid MessagePack. */
+static void the_kv_fast_path_treats_values_as_opaque(void **ctx)
+{
+    (void)ctx;
+    struct buffer out = {0};
+    machine_kv_write_record(bytes_of_string("\x95\x07\x07\x01\xc2\xc1"), &out);
+    assert_non_null(strstr(buffer_text(&out), "value\xc1"));
+    buffer_close(&out);
+}
+
 int main(void)
 {
     const struct CMUnitTest tests[] = {
         cmocka_unit_test(cost_is_independent_of_earlier_commands),
         cmocka_unit_test(maps_with_colliding_keys_are_rejected),
+        cmocka_unit_test(the_kv_fast_path_treats_values_as_opaque),
     };
     return cmocka_run_group_tests(tests, NULL, NULL);
 }

@@ -1,0 +1,168 @@
+#!/usr/bin/env python3
+"""Per-user shares of commands and HTTP resources, and permissions that change during a request."""
+import http.client
+import os
+import resource
+import select
+import sys
+import tempfile
+import unittest
+
+sys.path.insert(0, os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "lib"))
+from cluster import Cluster, wait_until  # noqa: E402
+from command import BINARY, failure, main  # noqa: E402
+from msgpack_rpc import Client, RpcError  # noqa: E402
+from secured import TIMEOUT, bearer, users  # noqa: E402
+
+PENDING, HTTP_CONNECTIONS, ROUTE_REQUESTS = 16, 2048, 512
+SCRIPT = """
+local mk = require "moonkeeper"
+local reports, resume = mk.task.channel(), mk.task.event()
+local function route(path, fn)
+  mk.http.route("GET", path, function() return { body = fn() or "" } end, { as_user = true })
+end
+route("/r/block", function() resume:wait() end)
+route("/r/resume", function() resume:set() end)
+route("/r/report", function() return reports:recv() end)
+route("/r/watch", function()
+  mk.timer.after(0, function()
+    local watch = mk.kv.watch "a/"
+    reports:send "watching"
+    repeat
+      local event, err = watch:next()
+      reports:send(event and event.key or err.code)
+    until err
+  end)
+end)
+route("/r/write_later", function()
+  mk.timer.after(0, function()
+    resume:wait()
+    local _, err = mk.kv.set("a/late", 1)
+    reports:send(err and err.code or "written")
+  end)
+end)
+"""
+
+
+def outcome(client, request):
+    try:
+        client.wait(request)
+        return "ok"
+    except RpcError as error:
+        return error.code
+
+
+class UserIsolation(unittest.TestCase):
+    def start(self, n=1):
+        script = self.enterContext(tempfile.NamedTemporaryFile("w", suffix=".lua"))
+        script.write(SCRIPT)
+        script.flush()
+        self.cluster = Cluster(BINARY, n=n, apps=f'{{ name = "app", script = "{script.name}" }}',
+                               extra=f"tokens = true, limits = {{ pending = {PENDING} }},")
+        self.cluster.__enter__()
+        self.node = self.cluster.wait_leader()
+        self.admin = users(self.node, "add", "boss", "--admin")
+        self.user, self.other = self.add_user("user"), self.add_user("other")
+        wait_until(lambda: self.get("/readyz", self.admin)[0] == 200, TIMEOUT, "the script to start")
+
+    def tearDown(self):
+        self.cluster.__exit__(*failure(self))
+
+    def add_user(self, name):
+        return users(self.node, "add", name, "--write", "a/", "--route", "/r/")
+
+    def login(self, token):
+        client = Client(f"127.0.0.1:{self.node.client}")
+        self.addCleanup(client.close)
+        client.call("login", token)
+        return client
+
+    def send(self, path, token):
+        connection = http.client.HTTPConnection("127.0.0.1", self.node.http, timeout=TIMEOUT)
+        self.addCleanup(connection.close)
+        connection.request("GET", path, headers=bearer(token))
+        return connection
+
+    def get(self, path, token):
+        """Returns the status and body. The connection stays open."""
+        response = self.send(path, token).getresponse()
+        return response.status, response.read().decode()
+
+    def report(self):
+        return self.get("/r/report", self.admin)[1]
+
+    def stop_followers(self):
+        """Keeps all further commands pending. Returns the stopped nodes."""
+        followers = [node for node in self.cluster.nodes if node is not self.node]
+        for node in followers:
+            node.kill()
+        return followers
+
+    def propose(self, client, command, **args):
+        """Returns a request ID once the node has authorized the command."""
+        request = client.send("propose", "kv", command, args, {"timeout_ms": TIMEOUT * 1000})
+        client.call("members")
+        return request
+
+    def test_a_user_gets_half_of_the_pending_commands(self):
+        self.start(n=3)
+        clients = [self.login(self.user)] * (PENDING // 2 + 1) + [self.login(self.other), self.login(self.admin)]
+        followers = self.stop_followers()
+        requests = [self.propose(client, "set", key="a/1", value=1) for client in clients]
+        followers[0].start()
+        self.assertEqual(list(map(outcome, clients, requests)), ["ok"] * (PENDING // 2) + ["busy", "ok", "ok"])
+
+    def test_a_user_gets_half_of_the_http_connections(self):
+        self.start()
+        tokens = [self.user] * (HTTP_CONNECTIONS // 2 + 1) + [self.other, self.admin]
+        statuses = [self.get("/kv/a/missing", token)[0] for token in tokens]
+        self.assertEqual((set(statuses[:-3]), statuses[-3:]), ({404}, [503, 404, 404]))
+
+    def test_a_user_gets_half_of_the_requests_to_scripts(self):
+        self.start()
+        blocked = [self.send("/r/block", self.user) for _ in range(ROUTE_REQUESTS // 2 + 1)]
+        select.select([connection.sock for connection in blocked], [], [], TIMEOUT)  # The rejection.
+        self.assertEqual(self.get("/r/resume", self.other)[0], 200)
+        statuses = sorted(connection.getresponse().status for connection in blocked)
+        self.assertEqual(statuses[-2:], [200, 503])
+        self.assertEqual(self.get("/r/block", self.user)[0], 200)
+
+    def test_a_write_in_flight_cannot_enter_a_protected_prefix(self):
+        self.start(n=3)
+        clients = self.login(self.admin), self.login(self.user)
+        followers = self.stop_followers()
+        requests = (self.propose(clients[0], "protect", prefix="a/jobs/"),
+                    self.propose(clients[1], "set", key="a/jobs/planted", value=1))
+        followers[0].start()
+        self.assertEqual(list(map(outcome, clients, requests)), ["ok", "denied"])
+
+    def test_a_watch_survives_a_rotation_but_not_the_removal_of_its_user(self):
+        self.start()
+        admin = self.login(self.admin)
+        self.get("/r/watch", self.user)
+        self.assertEqual(self.report(), "watching")
+        for change, expected in ("rotate", "a/1"), ("remove", "denied"):
+            users(self.node, change, "user")
+            admin.call("propose", "kv", "set", {"key": "a/1", "value": 1})
+            self.assertEqual(self.report(), expected)
+
+    def test_removing_a_user_ends_its_idle_watches(self):
+        self.start()
+        self.get("/r/watch", self.user)
+        self.assertEqual(self.report(), "watching")
+        users(self.node, "remove", "user")
+        self.assertEqual(self.report(), "denied")
+
+    def test_a_task_does_not_pass_to_a_new_user_with_the_same_name(self):
+        self.start()
+        self.get("/r/write_later", self.user)
+        users(self.node, "remove", "user")
+        self.add_user("user")
+        self.get("/r/resume", self.admin)
+        self.assertEqual(self.report(), "denied")
+
+
+if __name__ == "__main__":
+    descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, descriptors))
+    main()
