@@ -22,7 +22,7 @@ SOURCE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "..", "..")
 NOBODY = 65534
 
 # The oldest commit whose disk and wire formats are compatible with the current binary.
-OLDEST = "28c8a3b"
+OLDEST = "032cdd3"
 
 
 def older_binary():
