@@ -1,9 +1,12 @@
 #!/usr/bin/env python3
 """Tests TLS: key pinning, curl compatibility, certificate renewal, bootstrap and handshake
 floods."""
+import contextlib
 import http.client
 import os
+import pathlib
 import re
+import select
 import shutil
 import socket
 import ssl
@@ -21,6 +24,7 @@ from command import BINARY, failure, main, moonkeeper  # noqa: E402
 from msgpack_rpc import Client, RpcError  # noqa: E402
 
 SECRET = "0123456789abcdef"
+CLIENT_HELLO = (pathlib.Path(__file__).parent / "../fuzz/corpus/tls/hello").read_bytes()
 TLS = f'secret = "{SECRET}", tls = {{ loopback = true }},'
 UNREACHABLE = 4
 
@@ -139,14 +143,12 @@ class Tls(unittest.TestCase):
     def test_handshake_flood_causes_no_election(self):
         """Each ClientHello costs the node at least a millisecond and the attacker almost
         nothing."""
-        with open(os.path.join(os.path.dirname(os.path.abspath(__file__)), "../fuzz/corpus/tls/hello"), "rb") as f:
-            hello = f.read()
         leader = self.cluster.wait_settled()
         before = leader.status()["term"]
         for port in leader.http, leader.peer:
             connections = [socket.create_connection(("127.0.0.1", port)) for _ in range(300)]
             for s in connections:
-                s.sendall(hello)
+                s.sendall(CLIENT_HELLO)
             for s in connections:
                 s.settimeout(20)
                 try:
@@ -155,6 +157,18 @@ class Tls(unittest.TestCase):
                     pass
                 s.close()
         self.assertEqual(wait_until(leader.status, 20, "the node to respond")["term"], before)
+
+    def test_clients_are_served_while_peer_handshakes_are_queued(self):
+        def client_overtakes_handshakes():
+            with contextlib.ExitStack() as stack:
+                connections = [stack.enter_context(socket.create_connection(("127.0.0.1", self.node.peer)))
+                               for _ in range(200)]
+                for _ in range(20):  # Each request takes a loop round, which also accepts connections.
+                    self.node.status()
+                for s in connections:
+                    s.sendall(CLIENT_HELLO)
+                return self.node.status() and len(select.select(connections, [], [], 0)[0]) < 100
+        wait_until(client_overtakes_handshakes, 10, "a reply before half of the handshakes")
 
     def test_https_response_is_not_delayed_by_nagle(self):
         """Nagle's algorithm would delay the second TLS record by 40 ms."""

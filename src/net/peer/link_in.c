@@ -364,27 +364,14 @@ static bool detect_tls(struct link_in *i)
     return true;
 }
 
-static void on_readable(evutil_socket_t fd, short what, void *ctx)
+static void receive_frames(struct link_in *i)
 {
-    (void)fd, (void)what;
-    struct link_in *i = ctx;
     i->received_us = links_now_us(i->links);
-    if (i->state == LINK_IN_ACCEPTED && !detect_tls(i)) {
-        return;
-    }
-    bool throttled = !is_authenticated(i) && i->stream.tls != NULL;
-    if (throttled && i->received_us < i->links->next_handshake_us) {
-        return; /* Throttled; retry in the next round. */
-    }
     size_t limit = i->state == LINK_IN_JOINING ? HANDSHAKE_BOOTSTRAP_BYTES_MAX
                    : i->state == LINK_IN_UP    ? i->links->options.frame_bytes_max
                                                : HANDSHAKE_BYTES_MAX;
     enum err e =
         frame_reader_receive(&i->reader, &i->stream, i->links->scratch, limit, on_frame, i);
-    if (throttled) {
-        uint64_t now_us = links_now_us(i->links);
-        i->links->next_handshake_us = now_us + (now_us - i->received_us);
-    }
     if (e == ERR_TOO_LARGE) {
         struct bytes head = bytes_of(i->reader.head, sizeof i->reader.head);
         bool unauthenticated = i->state != LINK_IN_UP; /* probably another protocol */
@@ -406,6 +393,63 @@ static void on_readable(evutil_socket_t fd, short what, void *ctx)
     links_rearm_read(&i->stream, i->readable);
     if (stream_wants_write(&i->stream)) {
         event_add(i->writable, NULL);
+    }
+}
+
+/* Returns the oldest connection with pending handshake input. A host other than the last one served
+ * takes precedence, so that a flood from one host cannot delay a member. */
+static struct link_in *next_handshake(struct links *l)
+{
+    struct link_in *i, *oldest = NULL;
+    TAILQ_FOREACH (i, &l->inbound, entry) {
+        if (!i->handshake_pending) {
+            continue;
+        }
+        if (!bytes_equal(host_of(&i->source), host_of(&l->last_handshake_source))) {
+            return i;
+        }
+        oldest = oldest != NULL ? oldest : i;
+    }
+    return oldest;
+}
+
+void link_in_run_handshakes(void *ctx)
+{
+    enum { SLICE_US = 2000 };
+    struct links *l = ctx;
+    struct link_in *i;
+    while (l->handshake_used_us < SLICE_US && (i = next_handshake(l)) != NULL) {
+        uint64_t start_us = links_now_us(l);
+        l->last_handshake_source = i->source;
+        i->handshake_pending = false;
+        event_add(i->readable, NULL);
+        receive_frames(i);
+        l->handshake_used_us += links_now_us(l) - start_us;
+    }
+    l->handshakes_paused = l->handshake_used_us >= SLICE_US;
+    if (l->handshakes_paused) {
+        l->handshake_used_us = 0;
+        event_base_update_cache_time(loop_base(l->loop));
+        loop_timer_set(l->handshake_timer, SLICE_US);
+    }
+}
+
+static void on_readable(evutil_socket_t fd, short what, void *ctx)
+{
+    (void)fd, (void)what;
+    struct link_in *i = ctx;
+    if (i->state == LINK_IN_ACCEPTED && !detect_tls(i)) {
+        return;
+    }
+    if (is_authenticated(i) || i->stream.tls == NULL) {
+        receive_frames(i);
+        return;
+    }
+    /* Stop polling the socket while it waits: a ready peer event would starve all client events. */
+    event_del(i->readable);
+    i->handshake_pending = true;
+    if (!i->links->handshakes_paused) {
+        link_in_run_handshakes(i->links);
     }
 }
 
