@@ -526,6 +526,9 @@ static void on_request(void *ctx, struct http_call *call, const struct http_requ
         }
     } else if (daemon_http_kv(h, call, request)) {
         return; /* The kv handler owns the call. */
+    } else if (node_quarantine(h->node) != NULL) {
+        /* Scripts are unloaded. Clients fail over after 503, but not after 404. */
+        http_fail(call, 503, ERR_STUCK, "this node is unavailable; try another node");
     } else if (h->routes != NULL) {
         daemon_routes_submit(h->routes, call, request, &h->user, strcmp(h->scheme, "https") == 0);
     } else if (daemon_http_authorize(h, call, "any")) {

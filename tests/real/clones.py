@@ -72,6 +72,7 @@ class ClusterTest(unittest.TestCase):
         wait_until(lambda: quarantine(node) == reason, 20, reason)
         wait_until(lambda: not running_apps(node), 20, "scripts to stop")
         self.assertEqual(node.http_request("GET", "/readyz")[0], 503)
+        self.assertEqual(node.http_request("POST", "/v3/kv/range")[0], 503)
         self.assertIn(remedy, moonkeeper("-e", node.address(), "kv", "get", "key").stderr)
 
     def await_service(self):
