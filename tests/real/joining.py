@@ -125,6 +125,14 @@ class Joining(unittest.TestCase):
             self.assertIn("a name must consist of 1 to 63 letters", done.stderr)
             self.assertEqual(sorted(os.listdir(host.directory)), before)
 
+    def test_init_with_an_invalid_address_creates_no_files(self):
+        host = self.host()
+        before = sorted(os.listdir(host.directory))
+        done = host.cli("init", "--address=--help", "-c", os.path.join(host.directory, "new.lua"),
+                        "--data-dir", os.path.join(host.directory, "new"))
+        self.assertIn("invalid --address", done.stderr)
+        self.assertEqual(sorted(os.listdir(host.directory)), before)
+
     def test_the_order_of_starts_does_not_matter(self):
         first = self.host()
         token = re.search(r"moonkeeper join (\S+)", first.set_up("init").stdout).group(1)

@@ -1,5 +1,6 @@
 #include "cli/admin/initial_config.h"
 
+#include <ctype.h>
 #include <errno.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -99,8 +100,22 @@ static enum err make_parent_dir(const char *path, struct errmsg *errmsg)
     return e;
 }
 
+static bool is_host(const char *text)
+{
+    bool valid = *text != 0 && *text != '-';
+    for (; valid && *text != 0; text++) {
+        valid = isalnum((unsigned char)*text) || strchr(".:-_%", *text) != NULL;
+    }
+    return valid;
+}
+
 enum err initial_config_write(struct initial_config *f, struct config *out, struct errmsg *errmsg)
 {
+    if (!is_host(f->address)) {
+        return err_format(errmsg, ERR_INVALID,
+                          "invalid --address \"%s\": must be an IP address or a host name",
+                          f->address);
+    }
     f->path = f->path != NULL ? f->path : PATHS_CONFIG;
     f->data_dir = f->data_dir != NULL ? f->data_dir : PATHS_DATA;
     struct buffer text = {0};
