@@ -161,7 +161,11 @@ local function encode(result)
     mk.task.checkpoint()
   end
   result[name] = nil
-  return ('%s,"%s":[%s]}'):format(mk.json.encode(result):sub(1, -2), name, table.concat(chunks, ","))
+  chunks[1] = ('%s,"%s":[%s'):format(mk.json.encode(result):sub(1, -2), name, chunks[1])
+  chunks[#chunks] = chunks[#chunks] .. "]}"
+  local body = table.concat(chunks, ",")
+  mk.task.checkpoint()
+  return body
 end
 
 -- Builds a response from a table, encoded JSON, or a streaming function.
