@@ -36,7 +36,10 @@ static void push_view(lua_State *L, struct bytes value)
 {
     static const luaL_Reg methods[] = {
         {"__index", index_view}, {"__len", count_view}, {NULL, NULL}};
-    memcpy(lua_newuserdatauv(L, value.size, 0), value.data, value.size);
+    void *copy = lua_newuserdatauv(L, value.size, 0);
+    if (value.size > 0) {
+        memcpy(copy, value.data, value.size);
+    }
     if (luaL_newmetatable(L, VIEW_TYPE)) {
         luaL_setfuncs(L, methods, 0);
     }

@@ -47,6 +47,7 @@ struct http_client {
 
 /* ---- Responses ------------------------------------------------------------------------------- */
 
+/* NOLINTNEXTLINE(readability-non-const-parameter): libcurl defines the signature. */
 static size_t on_header(char *data, size_t size, size_t count, void *ctx)
 {
     (void)data;
