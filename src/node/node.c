@@ -490,8 +490,3 @@ enum err node_submit(struct node *n, struct bytes command, struct raft_pos *at)
     check_leader_change(n); /* Install the built-in state machine before the first command. */
     return test_entry_append(n, command, at);
 }
-
-const char *node_wait_reason(struct node *n)
-{
-    return bootstrap_wait_reason(n);
-}

@@ -256,7 +256,7 @@ enum err node_open(const struct node_options *options, const struct node_ports *
     bootstrap_init(n, &options->members);
     if (n->cluster_id == 0) {
         log_info(n->ports.log, "waiting to join a cluster",
-                 log_text("reason", bootstrap_wait_reason(n)));
+                 log_text("reason", node_wait_reason(n)));
     }
     if (recovery.count == 0) {
         log_cache_reset(&n->log, recovered.base.index + 1);

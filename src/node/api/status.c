@@ -105,7 +105,7 @@ static void put_state(struct node *n, struct buffer *out)
 /* Writes the reason for waiting to join a cluster, or nil. */
 static void put_wait_reason(struct node *n, struct buffer *out)
 {
-    const char *reason = bootstrap_wait_reason(n);
+    const char *reason = node_wait_reason(n);
     write_text(out, "wait_reason");
     if (reason != NULL) {
         write_text(out, reason);

@@ -231,7 +231,7 @@ static void list_missing(const struct bootstrap *f, struct buffer *out)
     }
 }
 
-const char *bootstrap_wait_reason(struct node *n)
+const char *node_wait_reason(struct node *n)
 {
     const struct bootstrap *f = &n->bootstrap;
     if (n->cluster_id != 0) {

@@ -29,9 +29,6 @@ struct bootstrap {
 uint64_t bootstrap_try_immediate(const struct node *n, const struct membership *initial,
                                  struct buffer *out);
 void bootstrap_init(struct node *n, const struct membership *initial);
-/* Explains why this node has not joined a cluster, or returns NULL if it has. The string is in the
- * scratch buffer. */
-const char *bootstrap_wait_reason(struct node *n);
 /* Writes the reply to a join request, including the bootstrap data for node_join(). */
 void bootstrap_write_reply(const struct node *n, raft_id joiner, struct buffer *out);
 /* Records a connection attempt received before this node has joined a cluster. */
