@@ -11,6 +11,7 @@ Usage: ./do COMMAND
   demo [--for 1m]       Build, then demonstrate an election, writes and a failover
   test [OPTION] [REGEX] Build and run the tests, or only the tests whose names match
       --quick           Run only the unit tests, Raft traces and fuzz corpora
+      --long            Run the long simulations and the rolling upgrade test
       --interop         Run the interoperability tests; installs etcd, Patroni and PostgreSQL
       --preset NAME     Use another CMake preset, such as asan or clang
   coverage [...]        Like test, and write a line coverage report to build-coverage/report/
@@ -40,7 +41,7 @@ log() {
 build_packages="gcc libc6-dev cmake ninja-build pkgconf|pkg-config liblua5.4-dev libevent-dev
     libmsgpack-c-dev|libmsgpack-dev libxxhash-dev libjansson-dev libmd-dev uthash-dev libssl-dev
     libcurl4-openssl-dev"
-test_packages="git iproute2 libcmocka-dev procps python3 python3-pynvim openssl tzdata"
+test_packages="curl git iproute2 libcmocka-dev procps python3 python3-pynvim openssl tzdata"
 interop_packages="etcd-server patroni postgresql python3-etcd python3-etcd3gw"
 lint_packages="clang clang-format clang-tidy lua-check shellcheck git"
 package_packages="debhelper dpkg-dev fakeroot"
@@ -128,7 +129,7 @@ do_demo() {
 }
 
 do_test() {
-    preset=release dir=build pattern=. label_option=--label-exclude
+    preset=release dir=build pattern=. label_option=--label-exclude labels='interop|long'
     while [ $# -gt 0 ]; do
         case $1 in
         --preset)
@@ -137,7 +138,7 @@ do_test() {
             shift
             ;;
         --quick) pattern='^(unit|traces|fuzz)/' ;;
-        --interop) label_option=--label-regex ;;
+        --interop | --long) label_option=--label-regex labels=${1#--} ;;
         -*)
             log "./do $subcommand: unknown option \"$1\"; see ./do help"
             exit 2
@@ -147,10 +148,10 @@ do_test() {
         shift
     done
     # shellcheck disable=SC2086
-    [ "$label_option" = --label-exclude ] || install_servers $interop_packages
+    [ "$labels" != interop ] || install_servers $interop_packages
     build_tests "$preset" "$dir"
     # Tests on real processes are mostly idle, so run more tests than there are CPUs.
-    tests/run.py "$dir" --parallel "$(($(jobs) + 1))" "$label_option" interop -R "$pattern"
+    tests/run.py "$dir" --parallel "$(($(jobs) + 2))" "$label_option" "$labels" -R "$pattern"
 }
 
 do_coverage() {

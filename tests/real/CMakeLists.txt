@@ -1,23 +1,20 @@
 # Each Python file is one test on real processes and receives the path of the binary. Most are
-# mainly idle and can overlap with unit tests. Tests that measure latency run alone.
+# mainly idle and can run in parallel. Tests that measure latency run alone.
 set(timing_sensitive attack clients http_clients graceful_shutdown scripts)
-# These tests wait for seconds at a time, so one of them may overlap with another real test.
-set(mostly_idle etcd hosts)
 file(GLOB real_tests CONFIGURE_DEPENDS *.py)
 foreach(source ${real_tests})
     get_filename_component(name ${source} NAME_WE)
     add_test(NAME real/${name} COMMAND python3 ${source} $<TARGET_FILE:moonkeeper>)
     # A high COST starts these tests first, which maximizes the overlap.
-    set_tests_properties(real/${name} PROPERTIES TIMEOUT 600 RESOURCE_LOCK real COST 100 LABELS real
+    set_tests_properties(real/${name} PROPERTIES TIMEOUT 600 COST 100 LABELS real
                                                  SKIP_RETURN_CODE 77)
-    if(name IN_LIST mostly_idle)
-        set_tests_properties(real/${name} PROPERTIES RESOURCE_LOCK mostly_idle COST 200)
-    endif()
     if(name IN_LIST timing_sensitive)
         set_tests_properties(real/${name} PROPERTIES RUN_SERIAL TRUE)
     endif()
 endforeach()
 
+# This test builds an older commit.
+set_property(TEST real/upgrade APPEND PROPERTY LABELS long)
 # A short soak exercises every workload. Run soak.py directly for the full ten minutes.
 set_property(TEST real/soak PROPERTY ENVIRONMENT MK_SOAK_SECONDS=15)
 # Each kill takes three times as long under a sanitizer.

@@ -1,8 +1,7 @@
 math(EXPR swarm_timeout "900 * ${MK_TIMEOUT_FACTOR}")
-# Each seed runs twice in separate processes and must produce the same trace. COST starts the test
-# early so that it overlaps with the mostly idle tests on real processes.
+# Each seed runs twice in separate processes and must produce the same trace.
 add_test(NAME swarm/200_seeds COMMAND moonkeeper test --swarm --seeds 200 --twice --jobs 1)
-set_tests_properties(swarm/200_seeds PROPERTIES TIMEOUT ${swarm_timeout} COST 50)
+set_tests_properties(swarm/200_seeds PROPERTIES TIMEOUT ${swarm_timeout} COST 50 LABELS long)
 add_test(NAME swarm/same_seed_same_trace
          COMMAND ${CMAKE_CURRENT_SOURCE_DIR}/same_trace.sh $<TARGET_FILE:moonkeeper>)
 set_tests_properties(swarm/same_seed_same_trace PROPERTIES TIMEOUT ${swarm_timeout} PROCESSORS 2)
