@@ -56,8 +56,8 @@ struct check {
 
 static enum err deny(const struct check *c, const char *reason)
 {
-    return err_format(c->errmsg, ERR_DENIED, "%s; such requests require the \"admin\" permission",
-                      reason);
+    return err_format(c->errmsg, ERR_DENIED,
+                      "%s; as written, this request requires the \"admin\" permission", reason);
 }
 
 /* Errors: DENIED (an unknown or duplicate argument), TOO_LARGE (WORK_MAX is exceeded). */
@@ -88,7 +88,7 @@ static enum err read_arguments(const struct check *c, struct bytes encoded, stru
         }
         a->at[field] = bytes_of(value, (size_t)(r.at - value));
     }
-    return type == WIRE_MAP ? ERR_OK : deny(c, "the arguments are not a map");
+    return type == WIRE_MAP ? ERR_OK : deny(c, "the arguments must be a map");
 }
 
 /* As in Lua, nil counts as absent. */
@@ -107,7 +107,7 @@ static enum err read_string(const struct check *c, struct bytes encoded, struct 
         return ERR_OK;
     }
     *out = read_str_or_bin(&r, SIZE_MAX);
-    return r.err == ERR_OK ? ERR_OK : deny(c, "a key is not a string");
+    return r.err == ERR_OK ? ERR_OK : deny(c, "keys must be strings");
 }
 
 /* Returns the common prefix of all strings in [from, to). */
@@ -169,7 +169,7 @@ static enum err check_all(const struct check *c, struct bytes list,
         return ERR_OK;
     }
     if (reader_peek(&r) != WIRE_ARRAY) {
-        return deny(c, "a transaction clause is not a list");
+        return deny(c, "transaction clauses must be lists");
     }
     uint32_t count = read_array(&r);
     enum err e = ERR_OK;

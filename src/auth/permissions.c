@@ -16,7 +16,8 @@ const struct permission_info permission_table[] = {
      "read and write the keys that control bundled scripts: tasks*, cron/, worker/, notify/, "
      "backup/ and their custom prefixes"},
     {"read", "PREFIX", "read kv keys with this prefix; \"\" matches all keys"},
-    {"write", "PREFIX", "read and write them; keys of bundled scripts and locks are read-only"},
+    {"write", "PREFIX",
+     "read and write kv keys with this prefix; keys of bundled scripts and locks are read-only"},
     {"lock", "NAME", "acquire the locks NAME and NAME/..., and raise their fences"},
     {"command", "MACHINE", "run commands and queries on a state machine other than kv"},
     {"query", "MACHINE", "run queries on a state machine other than kv"},

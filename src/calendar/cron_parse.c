@@ -77,8 +77,8 @@ static enum err parse_number(struct parse *p, unsigned *out)
     const char *begin = p->at;
     unsigned value = parse_digits(p);
     if (value < p->field->min || value > p->field->max) {
-        return fail(p, "%.*s is not in %u-%u", (int)(p->at - begin), begin, p->field->min,
-                    p->field->max);
+        return fail(p, "%.*s is outside the range %u-%u", (int)(p->at - begin), begin,
+                    p->field->min, p->field->max);
     }
     *out = value;
     return ERR_OK;
@@ -129,7 +129,7 @@ static enum err parse_step(struct parse *p, unsigned *out)
     const char *begin = p->at;
     unsigned value = parse_digits(p);
     if (value == 0 || value > p->field->max) {
-        return fail(p, "the step '%.*s' is not in 1-%u", (int)strcspn(begin, ","), begin,
+        return fail(p, "the step '%.*s' is outside the range 1-%u", (int)strcspn(begin, ","), begin,
                     p->field->max);
     }
     *out = value;

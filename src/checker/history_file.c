@@ -290,7 +290,7 @@ static enum err add_invocation(struct parser *p, const struct event *event)
     struct pair_key process = {.a = event->process};
     uint64_t *open = pair_map_get(&p->open, process);
     if (open != NULL && *open != 0) {
-        return malformed(p, "the process has not returned from its last operation");
+        return malformed(p, "the previous operation of this process has not returned");
     }
     uint32_t operation;
     enum err e = history_invoke(p->history, &call, &operation);

@@ -10,7 +10,7 @@ static void print_overview(void)
     puts("moonkeeper: a coordination node that you script in Lua.\n\n"
          "Usage: moonkeeper COMMAND [flags]\n");
     for (size_t i = 0; i < cli_subcommands_count; i++) {
-        printf("  %-34s %s\n", cli_subcommands[i].synopsis, cli_subcommands[i].summary);
+        printf("  %-36s %s\n", cli_subcommands[i].synopsis, cli_subcommands[i].summary);
     }
     puts("\n"
          "Global flags:  -e HOST:PORT,...  -o table|json|simple  --timeout TIME\n"

@@ -21,7 +21,7 @@ const struct cli_subcommand cli_subcommands[] = {
     {"propose", "propose MACHINE COMMAND [ARGS]", "send a command to a state machine", cmd_lua},
     {"query", "query MACHINE NAME [ARGS]", "query a state machine", cmd_lua},
     {"members", "members [list|add|replace|...]", "list or change cluster members", cmd_lua},
-    {"users", "users add|list|refresh|remove ...", "manage users and permissions", cmd_lua},
+    {"users", "users add|list|refresh|remove|rotate", "manage users and permissions", cmd_lua},
     {"lead", "lead [-- COMMAND]", "run a command while a node is the leader", cmd_lead},
     {"lock", "lock NAME [-- COMMAND]", "run a command under a distributed lock", cmd_lock},
     {"run", "run -- COMMAND", "run a service; revoke its leases on exit", cmd_run},

@@ -241,10 +241,12 @@ static enum err check_identity(const struct config *c, struct errmsg *errmsg)
     const char *missing = c->cluster == NULL ? "cluster" : c->id == NULL ? "id" : NULL;
     return missing == NULL
                ? ERR_OK
-               : err_format(errmsg, ERR_INVALID,
-                            "%s: %s is missing and the data directory is not initialized; run "
-                            "moonkeeper init to create a cluster or moonkeeper join to join one",
-                            c->path, missing);
+               : err_format(
+                     errmsg, ERR_INVALID,
+                     "%s: %s is missing and the data directory is not initialized; run moonkeeper "
+                     "init to create a cluster or moonkeeper join to join one. If this node has "
+                     "lost its data, first run moonkeeper members replace on another member",
+                     c->path, missing);
 }
 
 enum err config_check_times(const struct config *c, struct errmsg *errmsg)

@@ -88,7 +88,7 @@ static const struct setting limits_settings[] = {
         "maximum number of client connections; reduced if the open file limit (ulimit -n) is low",
         .def = "1024", .min = 1, .max = 1 << 16),
     SETTING("public_body_bytes", INTEGER, limits.public_body_bytes,
-            "maximum HTTP request body size without a token, where tokens are required",
+            "maximum body size of an unauthenticated HTTP request when authentication is required",
             .def = "8192", .min = 1024, .max = 1 << 20),
     SETTING("script_memory_bytes", INTEGER, limits.script_memory_bytes,
             "memory limit per application in bytes", .def = "67108864", .min = 1 << 20,

@@ -213,7 +213,8 @@ static void on_subscriber_disconnect(void *ctx, struct rpc_call *call)
 static void subscribe_events(struct daemon_control *c, struct rpc_call *call)
 {
     if (c->events != NULL || rpc_call_is_notification(call)) {
-        rpc_fail(call, ERR_BUSY, "events already have a subscriber", NULL, (struct bytes){0});
+        rpc_fail(call, ERR_BUSY, "another client is already subscribed to events", NULL,
+                 (struct bytes){0});
         return;
     }
     c->events = call;

@@ -213,7 +213,7 @@ static void script_metrics(struct metrics *m, const struct script_host *scripts)
                      "tasks_killed");
     write_app_metric(m, apps, "script_errors_total", METRICS_COUNTER, "Script errors.", "errors");
     write_app_metric(m, apps, "lua_memory_bytes", METRICS_GAUGE,
-                     "Memory of an application's Lua state.", "memory_bytes");
+                     "Memory used by an application's Lua state.", "memory_bytes");
     write_app_metric(m, apps, "app_generation", METRICS_GAUGE,
                      "Application generation; starts at 1 and increases with each reload.",
                      "generation");

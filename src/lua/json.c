@@ -200,7 +200,8 @@ static json_t *parse_normalized(struct bytes text, json_error_t *error)
 enum err json_to_msgpack(struct bytes text, struct buffer *out, struct errmsg *errmsg)
 {
     if (text.size > JSON_BYTES_MAX) {
-        return err_format(errmsg, ERR_TOO_LARGE, "JSON of %zu bytes: the limit is %d", text.size,
+        return err_format(errmsg, ERR_TOO_LARGE,
+                          "JSON text is too large (%zu bytes): the limit is %d", text.size,
                           (int)JSON_BYTES_MAX);
     }
     enum err e = check_containers(text, errmsg);

@@ -455,7 +455,7 @@ enum err value_decode(lua_State *L, struct bytes input, const struct value_limit
     if (e != ERR_OK) {
         return err_format(errmsg, e,
                           "unsupported MessagePack value (an extension, an integer above 2^63-1, a "
-                          "key that is not a number or string, or nested too deep)");
+                          "key that is not a number or string, or a value nested too deeply)");
     }
     return ERR_OK;
 }

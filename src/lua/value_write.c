@@ -210,7 +210,7 @@ static enum err write_packed(struct value_writer *w)
     const uint8_t *packed = lua_touserdata(w->L, -1);
     struct bytes bytes = bytes_of(packed + 1, lua_rawlen(w->L, -1) - 1);
     if (w->depth + packed[0] > VALUE_DEPTH_MAX) {
-        return reject(w, "a table is nested too deep, or contains itself");
+        return reject(w, "a table is nested too deeply or contains itself");
     }
     enum err e = check_size(w, bytes.size);
     if (e == ERR_OK) {
@@ -226,7 +226,7 @@ static enum err write_table(struct value_writer *w, int table)
 {
     lua_State *L = w->L;
     if (w->depth == VALUE_DEPTH_MAX) {
-        return reject(w, "a table is nested too deep, or contains itself");
+        return reject(w, "a table is nested too deeply or contains itself");
     }
     if (!lua_checkstack(L, 8)) {
         return err_format(w->errmsg, ERR_TOO_LARGE, "nested tables are too large");

@@ -428,7 +428,7 @@ static void write_alerts(struct buffer *out, const struct app *app)
     write_array(out, count);
     if (raised) {
         char text[sizeof app->last_error + 64];
-        snprintf(text, sizeof text, "%s (%" PRIu64 " errors total)", app->last_error, app->errors);
+        snprintf(text, sizeof text, "%s (total errors: %" PRIu64 ")", app->last_error, app->errors);
         write_text(out, text);
     }
     for (size_t i = 0; i < SCRIPT_ALERTS; i++) {

@@ -52,8 +52,8 @@ static enum err init_directory(struct store *s, struct store_recovered *recovere
     }
     if (err == ERR_OK && used) {
         err = err_format(errmsg, ERR_CORRUPT,
-                         "%s/identity is missing, but there is a log or a snapshot: restore it, "
-                         "or " STORE_REPLACE,
+                         "%s/identity is missing, but there is a log or a snapshot: restore the "
+                         "identity file, or " STORE_REPLACE,
                          fs->v->path(fs->ctx));
     }
     if (err == ERR_OK) {

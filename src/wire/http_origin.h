@@ -22,6 +22,6 @@ bool http_is_cross_origin(const struct http_origin_headers *headers);
 bool http_host_is_known(struct bytes host, const char *names);
 
 /* Challenge for 401 responses. Browser users enter a token as the password. */
-#define HTTP_CHALLENGE "Basic realm=\"moonkeeper: a token as password\""
+#define HTTP_CHALLENGE "Basic realm=\"moonkeeper: enter a token as the password\""
 
 #endif

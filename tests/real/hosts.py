@@ -94,7 +94,7 @@ class ThreeHosts(unittest.TestCase):
     def test_loopback_http_address_is_not_advertised(self):
         leader = self.start(f'{ELECTION} http = "127.0.0.1:7119",')
         self.assertEqual({member["http"] for member in leader.status()["members"]}, {""})
-        self.assertIn("no node has an HTTP address that other hosts reach", leader.moonkeeper("run", "--", "true").stderr)
+        self.assertIn("no node has an HTTP address that other hosts can reach", leader.moonkeeper("run", "--", "true").stderr)
 
     def test_proxied_watch_closes_when_its_host_is_unreachable(self):
         self.start(f'{ELECTION} apps = {{ {{ script = "bundled:etcd" }} }},')

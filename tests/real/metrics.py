@@ -232,7 +232,7 @@ class FailedScripts(unittest.TestCase):
         node = self.start("local mk = require 'moonkeeper'\nmk.while_leader('w', function() error 'every time' end)\n")
         wait_until(lambda: "every time" in self.cli(node, "status").stdout, 10, "the error")
         self.assertRegex(self.cli(node, "status").stdout,
-                         r'n1: application "app": while_leader w: \S*app.lua:2: every time \(\d+ errors? total\)')
+                         r'n1: application "app": while_leader w: \S*app.lua:2: every time \(total errors: \d+\)')
         self.assertRegex(self.cli(node, "hooks").stdout, r"(?m)^n1 +app +while_leader +w +on +\d+ +\d+ +\d+ +- +0$")
 
     def test_failure_after_a_yield_is_reported(self):

@@ -246,7 +246,7 @@ class Bootstrap(unittest.TestCase):
         with open(misconfigured.config, "w") as f:
             f.write(text.replace(SECRET, "fedcba9876543210"))
         with cluster:
-            wait_until(lambda: "did not prove the bootstrap secret" in log_of(cluster.nodes[0]), 20, "the log message")
+            wait_until(lambda: "did not prove that it knows the bootstrap secret" in log_of(cluster.nodes[0]), 20, "the log message")
             self.assertIsNone(cluster.leader())
             self.assertNotIn(SECRET, "".join(map(log_of, cluster.nodes)))
             misconfigured.stop()

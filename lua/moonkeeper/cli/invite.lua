@@ -14,8 +14,9 @@ local function run(_, flags)
   local name = ("invited-%02x%02x%02x"):format(hash:byte(1, 3))
   cli.call("members_invite", name, cli.binary(hash), hosts, minutes, cli.timeout_ms())
   cli.printf("moonkeeper join %s", text)
-  cli.note(("Run this on the new host, then start its node. The token is valid for %s and %d minutes; to "
-    .. "revoke it: moonkeeper members remove %s"):format(cli.plural(hosts, "host"), minutes, name))
+  cli.note(("Run this command on the new host, then start its node. The token is valid for %s and expires "
+    .. "in %d minutes. To revoke it: moonkeeper members remove %s")
+    :format(cli.plural(hosts, "host"), minutes, name))
 end
 
 return {

@@ -161,24 +161,24 @@ return {
     name = "get", arguments = "KEY", min = 1, run = get,
     summary = "print a value",
     about = "Print the value of KEY. Text and binary values are printed verbatim, others as JSON. Exits with "
-      .. "1 if the key does not exist.",
+      .. "status 1 if the key does not exist.",
     flags = { cli.READ_FLAG },
   },
   {
     name = "put", arguments = "KEY VALUE", min = 2, run = put,
     summary = "write a value, optionally checking its version",
-    about = "Set KEY to VALUE. If VALUE is -, read it from stdin. Exits with 6 if the --if-version or "
+    about = "Set KEY to VALUE. If VALUE is -, read it from stdin. Exits with status 6 if the --if-version or "
       .. "--fence check fails.",
     flags = {
       FENCE_FLAG,
-      { "if-version", "N", "require this current version; 0 requires that KEY does not exist" },
+      { "if-version", "N", "write only if KEY has this version; 0 means KEY must not exist" },
       { "json", false, "parse VALUE as JSON" },
     },
   },
   {
     name = "del", arguments = "KEY", min = 1, run = delete,
     summary = "delete a key",
-    about = "Delete KEY. A missing key is not an error. Exits with 6 if the --fence check fails.",
+    about = "Delete KEY. A missing key is not an error. Exits with status 6 if the --fence check fails.",
     flags = { FENCE_FLAG, { "prefix", false, "delete all keys that start with KEY" } },
   },
   {

@@ -42,7 +42,7 @@ return {
   {
     name = "show", run = show,
     summary = "show the quota and its usage",
-    about = "Show the state quota, its usage and the warnings of the contacted node.",
+    about = "Show the state quota, its usage and any warnings from the contacted node.",
   },
   {
     name = "set", arguments = "SIZE", min = 1, run = set,

@@ -115,12 +115,14 @@ end
 local function print_unreachable_hints(cluster)
   local quorum = cluster.contacted.quorum
   if #cluster.statuses < quorum then
-    cli.printf("  try: starting nodes until %d are reachable, and moonkeeper status on another host in case "
-      .. "this one is partitioned. Only if a majority is permanently lost: moonkeeper recover", quorum)
+    cli.printf("  try: starting nodes until %d are reachable, and running moonkeeper status on another host "
+      .. "in case this one is partitioned. Only if a majority is permanently lost: moonkeeper recover",
+      quorum)
   end
   for _, node in ipairs(cluster.nodes) do
     if cluster.leader and not node.status then
-      cli.printf("  try: starting %s and checking its log. If its host or disk is permanently lost: "
+      cli.printf("  try: starting %s and checking its log. If its host has a new address, use "
+        .. "moonkeeper members update. If its host or disk is permanently lost: "
         .. "moonkeeper members replace %s", node.id, node.id)
     end
   end
@@ -190,6 +192,6 @@ end
 return {
   synopsis = "status", run = run,
   about = "Show the role, term, commit index, lag, round-trip time and lease of every node, followed by any "
-    .. "problems. Exits with 3 if there is no leader, and with 1 if a member is unreachable, waiting to "
-    .. "join, quarantined, stuck or out of disk space.",
+    .. "problems. Exits with status 3 if there is no leader, or with status 1 if a member is unreachable, "
+    .. "waiting to join, quarantined, stuck or out of disk space.",
 }

@@ -114,7 +114,7 @@ int cmd_join(struct cli *cli, int argc, char **argv)
         {"data-dir", 0, "DIR", "data directory (default: /var/lib/moonkeeper)", &f.data_dir, NULL},
         {"insecure", 0, NULL, "disable TLS and authentication; must match the cluster", NULL,
          &f.insecure},
-        {"refresh", 0, NULL, "Update the member list of a stopped member, keeping its data", NULL,
+        {"refresh", 0, NULL, "update the member list of a stopped member, keeping its data", NULL,
          &refresh},
     };
     const struct usage usage = {

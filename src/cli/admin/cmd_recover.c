@@ -119,7 +119,7 @@ int cmd_recover(struct cli *cli, int argc, char **argv)
             "Create a single-node cluster from a surviving node's data directory DIR (default:\n"
             "from its configuration) after permanently losing a majority of voters. The node\n"
             "must be stopped. Prints the last term and log index, for comparison with other\n"
-            "survivors, and asks for confirmation. Exits with 1 if not confirmed.\n\n"
+            "survivors, and asks for confirmation. Exits with status 1 if not confirmed.\n\n"
             "Members of the old cluster are rejected. Fencing tokens and key versions issued\n"
             "by the old cluster are never reused.\n\n"
             "If the command is interrupted, run it again.",

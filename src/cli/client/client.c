@@ -161,8 +161,7 @@ static const char *hint_for_error(const struct cli *cli, enum err e, const char 
         return "moonkeeper status to find the full disk, then free some space or use another node "
                "with --endpoints HOST:PORT";
     case ERR_STUCK:
-        return "moonkeeper status, for the cause; or another node with --endpoints "
-               "HOST:PORT";
+        return "moonkeeper status to find the cause, or another node with --endpoints HOST:PORT";
     case ERR_DENIED:
         return "a token with the required permission (MOONKEEPER_TOKEN or --token-file), or run as "
                "root on a node's host";

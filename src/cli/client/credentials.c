@@ -52,7 +52,7 @@ static enum err set_token(struct bytes text, struct errmsg *errmsg)
     free(list);
     if (e == ERR_OK && keys.all.size == 0 && token.keys.all.size > 0) {
         /* A partially written file must not turn off TLS. */
-        e = err_format(errmsg, ERR_INVALID, "it has no node keys");
+        e = err_format(errmsg, ERR_INVALID, "the token contains no node keys");
     }
     if (e != ERR_OK) {
         tls_hashes_close(&keys);

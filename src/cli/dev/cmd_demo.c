@@ -380,7 +380,7 @@ int cmd_demo(struct cli *cli, int argc, char **argv)
         .synopsis = "demo [--for TIME] [SCRIPT.lua]",
         .description =
             "Demonstrate an election, commands, a leader crash and a host failure on a local\n"
-            "three-node cluster. Exits with 1 if any step fails.",
+            "three-node cluster. Exits with status 1 if any step fails.",
         .flags = flags,
         .flags_count = sizeof flags / sizeof flags[0],
         .arguments_max = 1,

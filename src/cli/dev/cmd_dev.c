@@ -77,7 +77,8 @@ static void on_input(void *ctx, const char *text)
                           : local_cluster_find(d->cluster, id);
     }
     if (node < local_cluster_size(d->cluster) && local_cluster_is_running(d->cluster, node)) {
-        fprintf(stderr, "moonkeeper dev: SIGKILL to %s\n", local_cluster_id(d->cluster, node));
+        fprintf(stderr, "moonkeeper dev: sending SIGKILL to %s\n",
+                local_cluster_id(d->cluster, node));
         local_cluster_kill(d->cluster, node, false);
     } else if (is_kill) {
         fprintf(stderr, "moonkeeper dev: %s is running\n",

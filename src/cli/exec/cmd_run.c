@@ -156,13 +156,13 @@ static void poll_watchdog(struct run *r)
 static void warn_no_target(struct bytes confirmed)
 {
     if (view_count(confirmed) == 0) {
-        fputs(
-            "moonkeeper: cannot forward requests: two nodes that the token lists must confirm the "
-            "members. Start them, or run moonkeeper users refresh if members were removed\n",
-            stderr);
+        fputs("moonkeeper: cannot forward requests: two of the nodes listed in the token must "
+              "confirm the member list. Start them, or run moonkeeper users refresh if members "
+              "were removed\n",
+              stderr);
     } else {
-        fputs("moonkeeper: no node has an HTTP address that other hosts reach; set "
-              "http in their configuration, as in http = \"10.0.0.1:7119\"\n",
+        fputs("moonkeeper: no node has an HTTP address that other hosts can reach; set http in "
+              "each node's configuration, as in http = \"10.0.0.1:7119\"\n",
               stderr);
     }
 }

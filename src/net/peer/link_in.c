@@ -470,8 +470,8 @@ static void on_timer(void *ctx)
     }
     if (i->state == LINK_IN_VERIFYING) {
         log_warning(i, "cannot verify peer", ERR_UNREACHABLE,
-                    "dialing its registered address does not reach this process. If the member has "
-                    "moved, run moonkeeper members update");
+                    "the connecting process is not reachable at the member's registered address. "
+                    "If the member has moved, run moonkeeper members update");
     } else if (i->state != LINK_IN_UP) {
         log_warning(i, "connection closed: no handshake", ERR_TIMEOUT, "timed out");
     }

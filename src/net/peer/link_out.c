@@ -316,8 +316,8 @@ static void authenticate(struct link_out *o)
         finish_authentication(o);
     } else if (o->peer == 0) {
         reject(o, ERR_DENIED,
-               "cannot authenticate the new node. Join it with an empty data directory and a token "
-               "(moonkeeper invite)");
+               "cannot authenticate the new node. It must join with an empty data directory and a "
+               "token (moonkeeper invite)");
     } else {
         reject(o, ERR_DENIED,
                "the process at this address does not have the member's key. If the member lost its "
@@ -474,9 +474,9 @@ static bool take_proof(struct link_out *o, struct bytes frame)
         finish_authentication(o);
     } else {
         reject(o, ERR_DENIED,
-               "the peer did not prove the bootstrap secret. Configure the same secret on both "
-               "nodes. If the cluster already exists, use moonkeeper invite or moonkeeper members "
-               "replace");
+               "the peer did not prove that it knows the bootstrap secret. Configure the same "
+               "secret on both nodes. If the cluster already exists, use moonkeeper invite or "
+               "moonkeeper members replace");
     }
     return o->state == LINK_HANDSHAKE;
 }

@@ -153,7 +153,7 @@ static bool reject_request(struct rpc_connection *c, enum err e, struct bytes in
                  c->server->options.frame_bytes_max);
     } else {
         snprintf(text, sizeof text,
-                 "the request is not [0, msgid, method, params], or nests deeper than %d levels",
+                 "requests must be [0, msgid, method, params], nested at most %d levels deep",
                  READER_DEPTH_MAX);
     }
     const struct rpc_error error = {.code = bytes_of_string(err_name(e)),

@@ -143,8 +143,9 @@ struct options params_options(struct params *p, const struct option_names *known
         }
         parse_option(p, &o, key);
         if (p->r.err != ERR_OK && o.error == NULL) {
-            o.error = "an option has the wrong type: timeout_ms, fence, index and changed_from are "
-                      "integers, forward and batchable are booleans, read is a string";
+            o.error =
+                "an option has the wrong type: timeout_ms, fence, index and changed_from must be "
+                "integers, forward and batchable must be booleans, and read must be a string";
         }
     }
     return o;

@@ -52,7 +52,7 @@ void node_reply(struct node *n, node_reply_fn reply, void *ctx, const struct nod
     struct node_reply full = *r;
     char text[160];
     if (full.err == ERR_NOT_LEADER && full.message == NULL) {
-        full.message = "no leader is known to this node";
+        full.message = "no leader is known";
         if (n->leader != 0 && n->leader != n->id) {
             snprintf(text, sizeof text, "this node, %s, is not the leader; %s is", n->name,
                      members_name(n, n->leader));

@@ -254,11 +254,12 @@ const char *node_wait_reason(struct node *n)
                           "running with new directories; waiting for %s",
                           buffer_text(&missing));
     } else if (f->initial.count > 0) {
-        buffer_add_format(&n->scratch,
-                          "this data directory is new; waiting for the other initial members to "
-                          "bootstrap the cluster, or for: moonkeeper members add %s %s. If it "
-                          "replaces a lost directory, run moonkeeper members replace %s",
-                          n->name, n->peer_address, n->name);
+        buffer_add_format(
+            &n->scratch,
+            "this data directory is new; waiting for the other initial members to bootstrap the "
+            "cluster. To join an existing cluster, run moonkeeper members add %s %s. If this "
+            "directory replaces a lost one, run moonkeeper members replace %s",
+            n->name, n->peer_address, n->name);
     } else {
         buffer_add_format(&n->scratch,
                           "the data directory is new; to add this node to a cluster, run on any "

@@ -155,11 +155,10 @@ static enum quarantine_reason diagnose(const struct node *n, bool rolled_back,
         return QUARANTINE_DUPLICATE;
     }
     if (rolled_back) {
-        err_format(
-            message, ERR_STUCK,
-            "this node has lost entries that it acknowledged: its data directory is an older "
-            "copy. It catches up after the next election; start all members, or run moonkeeper "
-            "transfer if there is a leader");
+        err_format(message, ERR_STUCK,
+                   "this node has lost entries that it acknowledged: its data directory is an "
+                   "older copy. The node will catch up after the next election; start all members, "
+                   "or run moonkeeper transfer if there is a leader");
         return QUARANTINE_ROLLED_BACK;
     }
     return QUARANTINE_NONE;

@@ -47,8 +47,9 @@ enum err quota_apply(struct node *n, struct bytes payload, struct errmsg *errmsg
 {
     uint64_t limit_bytes = parse_limit(payload);
     if (limit_bytes < QUOTA_MIN_BYTES || limit_bytes > QUOTA_MAX_BYTES) {
-        return err_format(errmsg, ERR_INVALID,
-                          "cannot set the quota: expected set {bytes} with 64 KiB to 1 TiB");
+        return err_format(
+            errmsg, ERR_INVALID,
+            "cannot set the quota: expected set {bytes} with a size from 64 KiB to 1 TiB");
     }
     /* The reserve must remain available when the quota is lowered below the current usage. */
     uint64_t used_bytes = state_charged_bytes(n->state);

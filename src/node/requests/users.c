@@ -261,5 +261,5 @@ enum err users_check_protected(struct node *n, const struct machine_command *com
         return e;
     }
     return err_format(errmsg, ERR_DENIED,
-                      "cannot apply the command: the user no longer has the permission");
+                      "cannot apply the command: the user no longer has the required permission");
 }

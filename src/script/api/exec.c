@@ -81,7 +81,7 @@ static struct strings push_argv(lua_State *L)
 {
     luaL_checktype(L, 1, LUA_TTABLE);
     lua_Integer count = luaL_len(L, 1);
-    check_usage(L, count >= 1, "argv is empty: { \"program\", \"argument\", ... }");
+    check_usage(L, count >= 1, "argv is empty; expected { \"program\", \"argument\", ... }");
     check_usage(L, count <= ARGUMENTS_MAX, "argv: too many arguments");
     struct strings s = strings_new(L, count);
     for (lua_Integer i = 1; i <= count; i++) {

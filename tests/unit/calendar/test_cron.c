@@ -150,17 +150,17 @@ static void expect_error(const char *spec, const char *message)
 static void errors_report_field_and_cause(void **state)
 {
     (void)state;
-    expect_error("60 * * * *", "'60 * * * *': minute: 60 is not in 0-59");
-    expect_error("* 24 * * *", "hour: 24 is not in 0-23");
-    expect_error("* * 0 * *", "day of month: 0 is not in 1-31");
-    expect_error("* * * 13 *", "month: 13 is not in 1-12");
-    expect_error("* * * * 8", "day of week: 8 is not in 0-7");
-    expect_error("99999999999999999999 * * * *", "99999999999999999999 is not in 0-59");
+    expect_error("60 * * * *", "'60 * * * *': minute: 60 is outside the range 0-59");
+    expect_error("* 24 * * *", "hour: 24 is outside the range 0-23");
+    expect_error("* * 0 * *", "day of month: 0 is outside the range 1-31");
+    expect_error("* * * 13 *", "month: 13 is outside the range 1-12");
+    expect_error("* * * * 8", "day of week: 8 is outside the range 0-7");
+    expect_error("99999999999999999999 * * * *", "99999999999999999999 is outside the range 0-59");
     expect_error("* * * juni *", "month: unknown name 'juni'; valid names are jan, feb, ...");
     expect_error("mon * * * *", "minute: 'mon' is not a number");
     expect_error("10-5 * * * *", "minute: the range 10-5 goes backwards");
     expect_error("5/15 * * * *", "minute: a step needs a range: 5-59/15, or */15");
-    expect_error("*/0 * * * *", "minute: the step '0' is not in 1-59");
+    expect_error("*/0 * * * *", "minute: the step '0' is outside the range 1-59");
     expect_error("*/99 * * * *", "minute: the step '99'");
     expect_error("*/ * * * *", "minute: the step '' is not");
     expect_error("1,,2 * * * *", "minute: a value is missing");

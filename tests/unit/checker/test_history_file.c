@@ -275,7 +275,7 @@ static void syntax_error_reports_line_number(void **state)
     expect_rejected("jepsen.util - 1 :invoke :cas 1",
                     "line 1: [expected value] is required for :cas and invalid otherwise");
     expect_rejected("jepsen.util - 1 :invoke :write 1\njepsen.util - 1 :invoke :write 1",
-                    "line 2: the process has not returned from its last operation");
+                    "line 2: the previous operation of this process has not returned");
     expect_rejected("jepsen.util - 1 :ok :write 1", "line 1: return without a matching invocation");
     expect_rejected("jepsen.util - 1 :invoke :write 1\njepsen.util - 1 :ok :read 1",
                     "line 2: return does not match the invoked function");

@@ -217,9 +217,11 @@ static void type_error_names_expected_type(void **state)
 static void missing_key_is_reported(void **state)
 {
     (void)state;
-    assert_error_equals("return {id='a'}",
-                        "node.lua: cluster is missing and the data directory is not initialized; "
-                        "run moonkeeper init to create a cluster or moonkeeper join to join one");
+    assert_error_equals(
+        "return {id='a'}",
+        "node.lua: cluster is missing and the data directory is not initialized; "
+        "run moonkeeper init to create a cluster or moonkeeper join to join one. "
+        "If this node has lost its data, first run moonkeeper members replace on another member");
     assert_error_equals("return {cluster='c', id='a', members={{id='a'}}}",
                         "node.lua: members[1].peer is missing");
     assert_error_contains("return {cluster='c', id='a', members={{id='a', peer='x:1'}}}",
