@@ -29,8 +29,8 @@ struct cron {
     bool either_day;   /* match days OR weekdays instead of AND */
 };
 
-/* Parses an expression. Errors: INVALID, also for an expression that can never match, such as "0 0
- * 30 2 *". */
+/* Parses an expression. Errors: INVALID if the expression is malformed or can never match, such as
+ * "0 0 30 2 *". */
 enum err cron_parse(const char *text, struct cron *out, struct errmsg *errmsg);
 
 /* Supported range: years 0 to 9999. */

@@ -10,7 +10,7 @@ enum {
     OFFSET_MAX_S = 26 * 3600,
 };
 
-/* The six counts of a header (RFC 8536, §3.1), in their order. */
+/* The six counts in a header (RFC 8536, §3.1), in file order. */
 struct counts {
     uint32_t ut_marks, standard_marks, leaps, changes, types, name_bytes;
 };

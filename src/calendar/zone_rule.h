@@ -10,7 +10,7 @@
 
 enum zone_day_kind {
     ZONE_DAY_MONTH, /* "Mm.w.d": weekday d of week w (5: the last) of month m */
-    ZONE_DAY_JULIAN /* "Jn": day n of the year, 1..365, 29 February never counted */,
+    ZONE_DAY_JULIAN /* "Jn": day n of the year, 1..365, not counting February 29 */,
     ZONE_DAY_YEAR, /* "n": day of the year, 0..365 */
 };
 

@@ -59,8 +59,8 @@ struct history_call {
     uint64_t position;
 };
 
-/* Records an invocation and stores its zero-based index in *operation. Errors: ERR_TOO_LARGE beyond
- * HISTORY_OPERATIONS_MAX or HISTORY_VALUES_MAX_BYTES. */
+/* Records an invocation and stores its zero-based index in *operation. Errors: ERR_TOO_LARGE if the
+ * history would exceed HISTORY_OPERATIONS_MAX or HISTORY_VALUES_MAX_BYTES. */
 enum err history_invoke(struct history *h, const struct history_call *call, uint32_t *operation);
 
 /* Records a return. value is used only for successful reads. Errors: ERR_INVALID if the operation

@@ -39,8 +39,8 @@ struct lin_verdict {
     enum lin_result result;
     uint64_t steps;
     /* For LIN_ILLEGAL: the length of the shortest illegal prefix and the operation whose return
-     * ends it. That is a read, a compare-and-set, or a failed operation whose effect was observed.
-     * is_shortest is false if the limits prevented minimization. */
+     * ends that prefix. The operation is a read, a compare-and-set, or a failed operation whose
+     * effect was observed. is_shortest is false if the limits prevented minimization. */
     uint32_t operation;
     uint32_t events;
     bool is_shortest;

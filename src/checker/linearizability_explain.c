@@ -94,7 +94,7 @@ static void format_operation(const struct explanation *x, const struct history_o
 
 /* ---- finding writers ------------------------------------------------------------------------- */
 
-/* Returns the value that the suspect read or expected. */
+/* Returns the value that the suspect operation read or expected. */
 static uint32_t required_value(const struct explanation *x)
 {
     return x->suspect->function == HISTORY_CAS ? x->suspect->expected : x->suspect->value;
@@ -105,14 +105,14 @@ static const struct history_operation *operation_at(const struct explanation *x,
     return &x->operations[x->part->operations[i]];
 }
 
-/* Returns true if o may have set the value before the suspect returned. */
+/* Returns true if o may have set the value before the suspect operation returned. */
 static bool is_possible_writer(const struct explanation *x, const struct history_operation *o)
 {
     return (o->function == HISTORY_WRITE || o->function == HISTORY_CAS) &&
            operation_tense(x, o) != DID_NOT && o->invoked < x->suspect->returned && o != x->suspect;
 }
 
-/* Returns a write that definitely occurred between o and the suspect, or NULL. */
+/* Returns a write that definitely occurred between o and the suspect operation, or NULL. */
 static const struct history_operation *find_overwriter(const struct explanation *x,
                                                        const struct history_operation *o)
 {
@@ -227,7 +227,7 @@ static void explain_possible_values(const struct explanation *x)
 
 /* ---- appends --------------------------------------------------------------------------------- */
 
-/* Computes the value produced by an order. */
+/* Computes the value that results from applying the operations in the given order. */
 static void replay(const struct explanation *x, const struct lin_outcome *order,
                    struct buffer *value)
 {
@@ -248,7 +248,8 @@ static bool contains(struct bytes whole, struct bytes part)
            (whole.size > 0 && memmem(whole.data, whole.size, part.data, part.size) != NULL);
 }
 
-/* Reports a missing append that completed before the suspect and cannot have been overwritten. */
+/* Reports a missing append that completed before the suspect operation and cannot have been
+ * overwritten. */
 static void explain_lost_append(const struct explanation *x)
 {
     struct bytes read = history_value(x->part->history, required_value(x));

@@ -9,9 +9,9 @@
 /* A model-defined state ID. */
 typedef uint64_t lin_state;
 
-/* The weakest state: an operation that is legal in it is legal in every state, with an equal or
- * stronger result. All states that no operation can distinguish from it are merged into it to
- * reduce the search space. */
+/* The weakest state. An operation that is legal in LIN_DEAD is legal in every state, with an equal
+ * or stronger result. To reduce the search space, LIN_DEAD also represents every state that no
+ * operation can distinguish from it. */
 #define LIN_DEAD     UINT64_MAX
 #define LIN_NO_STATE (UINT64_MAX - 1)
 
@@ -49,7 +49,8 @@ struct lin_model {
     /* Returns LIN_DEAD if no remaining operation can observe the state, otherwise the state
      * itself. */
     lin_state (*normalize)(const void *part, lin_state state);
-    /* Returns true if the transition from left to state makes a required operation impossible. */
+    /* Returns true if the transition from `left` to `state` makes a required operation
+     * impossible. */
     bool (*is_dead_end)(const void *part, lin_state left, lin_state state);
     /* Returns true if no remaining operation could observe this placed operation, here or at any
      * later position. */
@@ -90,7 +91,8 @@ struct lin_partition {
     const uint32_t *operations; /* by invocation */
     uint32_t operations_count;
     uint32_t events; /* prefix length */
-    /* Treat operation probe as a read of probe_value. UINT32_MAX disables this. */
+    /* The operation with index `probe` is treated as a read of probe_value. Set probe to UINT32_MAX
+     * to disable this. */
     uint32_t probe, probe_value;
 };
 
@@ -101,8 +103,8 @@ struct lin_budget {
 
 struct lin_outcome {
     enum lin_result result;
-    /* For LIN_ILLEGAL: a return that no order gets past. Shorter prefixes are legal; the prefix
-     * ending here is illegal unless the violation depends on later events. */
+    /* For LIN_ILLEGAL: the return event beyond which the search could not advance. Shorter prefixes
+     * are legal; the prefix ending here is illegal unless the violation depends on later events. */
     uint32_t frontier;
     /* For LIN_LEGAL: operation indexes in linearized order. Release with free(). */
     uint32_t *order;
@@ -115,7 +117,8 @@ void lin_search(const struct lin_partition *part, struct lin_budget *budget,
 /* Explains why a successful read or compare-and-set ends the shortest illegal prefix. */
 void lin_explain(const struct lin_partition *part, uint32_t operation, struct lin_budget *budget,
                  struct buffer *text);
-/* Describes a failed operation, before the partition is explained without it. */
+/* Describes a failed operation. The caller then removes the operation and explains the rest of the
+ * partition. */
 void lin_explain_failure(const struct lin_partition *part, uint32_t operation, struct buffer *text);
 
 #endif

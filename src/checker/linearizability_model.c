@@ -27,8 +27,8 @@ struct register_part {
 
     /* The remaining fields track unplaced operations. */
     uint32_t *reader_counts; /* number of known readers per observed value */
-    /* The first three have one list per observed value. With appends, the first two have a single
-     * list each. */
+    /* The first three fields below have one list per observed value. If the partition contains
+     * appends, the first two have a single list each. */
     struct lin_list known_readers; /* known readers, by return */
     struct lin_list writers;       /* writers of observable values, by invocation */
     struct lin_list readers;       /* all readers, by invocation */
@@ -90,7 +90,7 @@ static int compare_joined(struct bytes v, struct bytes prefix, struct bytes rest
     return order != 0 ? order : bytes_compare(tail, rest);
 }
 
-/* Returns the state for prefix + rest, searching the observed values from lo. */
+/* Returns the state for prefix + rest, searching the observed values starting at index lo. */
 static lin_state state_of_joined(const struct register_part *p, uint32_t lo, struct bytes prefix,
                                  struct bytes rest)
 {
@@ -442,8 +442,9 @@ static bool is_unreachable(const struct register_part *p, uint32_t observed)
     return first_invoked(p, &p->writers, head) > first_returned(p, &p->known_readers, head);
 }
 
-/* Without appends, a value is dead if it has no readers or is overwritten before any can run. It
- * stays live if such a reader depends on it, so that is_dead_end() can prune. */
+/* In a partition without appends, a value is dead if it has no readers or is overwritten before any
+ * reader can run. However, a value that must be read before it can be written again stays live, so
+ * that is_dead_end() can prune the search. */
 static lin_state normalize(const void *part, lin_state state)
 {
     const struct register_part *p = part;

@@ -46,8 +46,9 @@ struct search {
     uint64_t *placed_unknown; /* bits, by unknown operation, from 0 */
 
     lin_state state;
-    /* State before the last operation if that was unknown and is still unobserved; otherwise
-     * LIN_NO_STATE. The next operation must behave differently in this state. */
+    /* If the last operation placed has an unknown outcome and has not been observed yet, this is
+     * the state before that operation; otherwise it is LIN_NO_STATE. The next operation must behave
+     * differently in this state than in the current one. */
     lin_state pre_unknown;
 
     uint32_t *order;
@@ -315,7 +316,8 @@ static bool try_operation(struct search *s, uint32_t operation)
     return true;
 }
 
-/* Places the first viable candidate following `after` (NONE: from the start). */
+/* Places the first viable candidate following `after`. If `after` is NONE, starts with the first
+ * candidate. */
 static bool descend(struct search *s, uint32_t after)
 {
     uint32_t limit = deadline(s), n = s->count;

@@ -23,7 +23,8 @@ static uint64_t hash_number(const struct value_key *key)
     return sum <= INT32_MAX ? sum : ~sum;
 }
 
-/* Returns an upper bound on the comparisons to fill a table of size slots with any of the keys. */
+/* Returns an upper bound on the number of comparisons needed to fill a table that has `size` slots
+ * with any subset of the keys. */
 static uint64_t estimate_at_size(const uint64_t *hashes, uint32_t count, uint64_t size)
 {
     uint32_t *chain_lengths = alloc_zeroed(size, sizeof *chain_lengths);
@@ -49,7 +50,8 @@ uint64_t collisions_estimate(struct reader pairs, uint32_t count)
         }
         read_skip(&pairs);
     }
-    /* A table can pass through every power of two, and different keys collide at each. */
+    /* A growing table can pass through every power-of-two size, and different keys collide at each
+     * size. */
     uint64_t total = 0;
     for (uint64_t size = COLLISIONS_KEYS_MIN; size / 2 < count; size *= 2) {
         total += estimate_at_size(hashes, numeric, size);

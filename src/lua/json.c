@@ -182,7 +182,7 @@ static json_t *parse(struct bytes text, json_error_t *error)
                       JSON_DECODE_ANY | JSON_REJECT_DUPLICATES | JSON_ALLOW_NUL, error);
 }
 
-/* Few documents need normalization, so it is attempted only after a failure. */
+/* Few documents need normalization, so it is attempted only after parsing has failed. */
 static json_t *parse_normalized(struct bytes text, json_error_t *error)
 {
     json_t *json = parse(text, error);

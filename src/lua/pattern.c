@@ -267,7 +267,7 @@ static bool byte_matches(const struct matcher *m, const struct pattern_item *ite
 
 static const uint8_t *match_items(struct matcher *m, size_t i, const uint8_t *at);
 
-/* Increments the depth, failing at the same limit as Lua. */
+/* Increments the depth, failing at the same limit as Lua's matcher. */
 static bool descend(struct matcher *m)
 {
     if (m->depth == DEPTH_MAX) {

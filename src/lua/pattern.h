@@ -61,8 +61,8 @@ struct pattern_match {
     struct pattern_capture captures[PATTERN_CAPTURES_MAX];
 };
 
-/* Finds the first match at or after from. Returns false on no match, on error, or if the meter is
- * exhausted. */
+/* Finds the first match at or after `from`. Returns false if there is no match, an error occurs, or
+ * the meter is exhausted. */
 bool pattern_search(const struct pattern *p, struct bytes subject, const uint8_t *from,
                     struct meter *meter, struct pattern_match *out);
 

@@ -202,7 +202,8 @@ void value_key_write(struct buffer *out, const struct value_key *key)
  * replicated command is rejected. */
 enum { COST_TABLE = 64, COST_ELEMENT = 16, COST_PAIR = 40, COST_STRING = 32 };
 
-/* Key comparisons caused by hash collisions. The limit for one value takes about 10 ms. */
+/* Key comparisons caused by hash collisions. A value that reaches the limit takes about 10 ms to
+ * decode. */
 enum { COLLISIONS_MAX = 1000000, COLLISIONS_PER_UNIT = 2 };
 
 struct decoder {
@@ -250,7 +251,7 @@ static bool read_elements(struct decoder *d, uint32_t depth)
         return false;
     }
     lua_createtable(d->L, (int)count, 0);
-    value_mark_array(d->L, -1); /* Keep it an array even if it is emptied. */
+    value_mark_array(d->L, -1); /* The table must remain an array even if it is emptied. */
     return read_elements_into(d, count, depth);
 }
 
@@ -299,8 +300,8 @@ static bool read_pairs(struct decoder *d, uint32_t depth)
     return read_pairs_into(d, count, depth);
 }
 
-/* Pushes the next table in packed form. Returns false on error, or without consuming input if the
- * table is too small. */
+/* Pushes the next table in packed form. Returns false on error. Also returns false, without
+ * consuming input, if the table is too small to pack. */
 static bool read_packed(struct decoder *d, uint32_t depth)
 {
     struct reader ahead = *d->r;

@@ -30,11 +30,13 @@ enum {
     VALUE_BYTES_MAX = 8 * 1024 * 1024,
 };
 
-/* If a table's metatable holds a table under this raw key, that table is encoded instead. */
+/* If a table's metatable holds another table under this raw key, the other table is encoded in
+ * place of the original. */
 extern const char value_contents_key;
 
-/* Key that marks a packed (lazily decoded) table. The registry holds its metatable under this key,
- * and the table holds a userdata with its MessagePack, which encoding copies verbatim. */
+/* Key that marks a packed (lazily decoded) table. In the registry, this key maps to the metatable
+ * for packed tables. In a packed table, it maps to a userdata containing the table's MessagePack
+ * encoding, which the encoder copies verbatim. */
 extern const char value_packed_key;
 
 /* Initializes the module. Call once per lua_State before any other function. [-0, +0, m] */
@@ -89,9 +91,9 @@ struct value_writer {
     char where[160]; /* path of the rejected value, e.g. ".user.tags[3]" */
 };
 
-/* Appends the value at index, limited to bytes_max. Never raises and preserves the stack; out is
- * unchanged on failure. Errors: INVALID, with the path in errmsg; TOO_LARGE; IO if the Lua stack
- * cannot grow. */
+/* Appends the value at index, writing at most bytes_max bytes. Preserves the stack and never raises
+ * an error; out is unchanged on failure. Errors: INVALID, with the path in errmsg; TOO_LARGE; IO if
+ * the Lua stack cannot grow. */
 enum err value_encode(lua_State *L, int index, size_t bytes_max, struct buffer *out,
                       struct errmsg *errmsg);
 /* Like value_encode(), but the caller must truncate out on failure. Also returns TIMEOUT if the
@@ -103,8 +105,8 @@ enum err value_write(struct value_writer *w, int index);
 struct value_limits {
     size_t memory_bytes_max; /* deterministic estimate of Lua memory; 0: no limit */
     uint32_t depth_max;      /* 0: READER_DEPTH_MAX */
-    /* Nested tables of at least this size stay packed, using packing as scratch space. 0 disables
-     * packing. */
+    /* Nested tables of at least this size stay packed; 0 disables this. The `packing` buffer is
+     * used as scratch space. */
     size_t packed_bytes_min;
     struct buffer *packing;
     struct meter *meter; /* charged for colliding keys (collisions.h); may be NULL */

@@ -62,14 +62,15 @@ static bool is_sequence(const struct canonical_pair *pairs, uint32_t count)
            last->kind == VALUE_KEY_INTEGER && last->integer == (int64_t)count;
 }
 
-/* The largest value of a map, identified by the number of its pair. */
+/* The largest value in a map, identified by the index of its key-value pair. */
 struct largest_value {
     uint32_t pair;
     size_t size;
 };
 
-/* Rewrites the map at start in sorted order, or as an array if its keys are 1..n. The largest value
- * is not parsed again, which nested maps would otherwise repeat at every level. */
+/* Rewrites the map at start in sorted order, or as an array if its keys are 1..n. Avoids parsing
+ * the largest value again, because otherwise a nested map would be parsed once for every enclosing
+ * level. */
 static void canonicalize_map(struct buffer *out, size_t start, size_t pairs_start, uint32_t count,
                              struct largest_value largest)
 {

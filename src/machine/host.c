@@ -91,8 +91,8 @@ static void *allocate(void *ctx, void *old, size_t old_size, size_t new_size)
     return block;
 }
 
-/* Forces a collection when a large heap doubles, so that garbage does not consume the memory
- * limit. */
+/* Forces a collection when a large heap doubles in size, so that garbage does not push the heap
+ * over the memory limit. */
 void machine_collect(struct machines *m)
 {
     if (m->memory.used_bytes > m->collect_at_bytes) {

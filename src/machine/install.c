@@ -161,8 +161,8 @@ static const struct machine *find_source(const struct machines *m, struct bytes 
     return found;
 }
 
-/* Installs machine, replacing before unless that is NULL. Takes ownership of machine even on
- * failure. */
+/* Installs machine. If `before` is not NULL, it is the version to replace. Takes ownership of
+ * machine even on failure. */
 static enum err replace_take(struct machines *m, struct machine *machine, struct machine *before,
                              struct bytes source, struct errmsg *errmsg)
 {

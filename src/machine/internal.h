@@ -53,8 +53,9 @@ struct machines {
 };
 
 /* A protected call into Lua. All Lua allocation must happen inside body, which may raise errors.
- * Errors: the return value of body, or the code of the raised error (machine.h). A table error
- * value is written to result unless that is NULL. ERR_IO indicates a local failure. */
+ * Errors: the return value of body, or the code of the raised error (machine.h). If the error value
+ * is a table and result is not NULL, the table is written to result. ERR_IO indicates a local
+ * failure. */
 struct machine_call {
     enum err (*body)(lua_State *L, void *ctx);
     void *ctx;

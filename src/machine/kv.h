@@ -2,7 +2,7 @@
  *
  * lua/moonkeeper/machines/kv.sm.lua is the reference implementation. The fast path handles only
  * simple successful cases. For anything else (unknown arguments, leases, failed conditions), it
- * leaves the state unchanged and falls back to Lua, which owns all limits and error messages.
+ * leaves the state unchanged and falls back to Lua, which defines all limits and error messages.
  * test_machine_kv checks that both produce identical results and states.
  *
  * The fast path is used only if the installed source exactly matches the embedded source. */

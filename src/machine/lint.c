@@ -179,8 +179,8 @@ static bool occurs_at(const struct lint *lint, const struct word *word, size_t a
            (end == lint->source.size || !is_name_byte(data[end]));
 }
 
-/* Locates a use of the word in code. Renaming it must change the bytecode (ruling out comments),
- * and inserting a space must not (ruling out strings). */
+/* Finds a place where the word is used as code. At such a place, renaming the word changes the
+ * bytecode (ruling out comments), but inserting a space does not (ruling out strings). */
 static bool find_use(lua_State *L, const struct lint *lint, struct word *word)
 {
     if (test_shadowing(L, lint, word, 1) != CODE_CHANGED) {

@@ -25,7 +25,7 @@ struct invocation {
     const char *kind; /* "command" or "query" */
     struct bytes name;
     struct reader arguments;
-    uint64_t instructions_max; /* 0: the replicated limit plus taken_in */
+    uint64_t instructions_max; /* 0: the replicated limit plus argument_units */
     uint64_t argument_units;   /* extra budget for the arguments */
     struct buffer *result;
     struct errmsg *errmsg;

@@ -41,11 +41,13 @@ struct state;
 #define MACHINES_CLUSTER_VERSION 1
 uint32_t machines_cluster_version(const struct state *state);
 
-/* A name is a lower-case letter, then lower-case letters, digits, '_', '-' or '.'. */
+/* A name must start with a lowercase letter and may contain only lowercase letters, digits, '_',
+ * '-' and '.'. */
 #define MACHINE_NAME_BYTES_MAX   63
 #define MACHINE_SOURCE_BYTES_MAX (512 * 1024)
 
-/* Limits that must be the same on all nodes: they decide whether a command is rejected. */
+/* These limits must be the same on all nodes, because they determine whether a command is
+ * rejected. */
 #define MACHINES_INSTRUCTIONS_MAX_DEFAULT 1000000
 
 struct machines_options {
@@ -71,7 +73,7 @@ struct machine_info {
     uint64_t hash; /* XXH3 of the source; not cryptographic */
 };
 
-/* Validates source without accessing the state, before it is proposed. Errors: ERR_INVALID (errmsg
+/* Validates source before it is proposed. Does not access the state. Errors: ERR_INVALID (errmsg
  * has the reason and line), ERR_TOO_LARGE. */
 enum err machines_check(struct bytes source, struct machine_info *out, struct errmsg *errmsg);
 
@@ -87,10 +89,10 @@ struct machine_position {
     int64_t wall_ms;
 };
 
-/* Applies a committed ENTRY_MACHINE. A new state machine runs init(st), and a higher version runs
- * migrate(st, from) if defined. Identical source or a lower version is a successful no-op. The
- * source is stored in the state, so snapshots include it. info, if not NULL, receives the name and
- * version.
+/* Applies a committed ENTRY_MACHINE. Installing a new state machine calls init(st), and upgrading
+ * to a higher version calls migrate(st, from) if it is defined. Installing identical source or a
+ * lower version succeeds but has no effect. The source is stored in the state, so snapshots include
+ * it. info, if not NULL, receives the name and version.
  * Errors: ERR_CONFLICT (same version, different source), ERR_INVALID (load failure), ERR_REJECTED
  * (init or migrate failed), ERR_IO (see above). */
 enum err machines_install(struct machines *m, const struct machine_position *at,
@@ -131,7 +133,8 @@ struct machine_query {
     struct bytes args;          /* MessagePack; empty: none */
     struct machine_position at; /* last applied entry, exposed as meta */
     struct bytes user;          /* see struct machine_command */
-    /* A kv transaction gets a lower instruction limit, regardless of the size of its arguments. */
+    /* If set, a kv transaction gets a lower instruction limit, regardless of the size of its
+     * arguments. */
     bool is_untrusted;
 };
 

@@ -16,7 +16,7 @@
 
 enum {
     MACHINE_STRING_BYTES_MAX = 8 * 1024 * 1024,
-    MACHINE_VALUES_MAX = 8000, /* maximum results of a library function */
+    MACHINE_VALUES_MAX = 8000, /* maximum number of results from a library function */
 };
 
 /* The limit that applies to the running command, selected with meta.quota(). */
@@ -25,7 +25,8 @@ enum quota_class { QUOTA_NORMAL, QUOTA_RESERVE, QUOTA_EXEMPT };
 struct machine_run {
     struct machines *machines;
     struct meter meter;
-    /* An allocation failed after its retry. This is fatal regardless of the command's result. */
+    /* Set if an allocation and its retry both failed. This is fatal regardless of the command's
+     * result. */
     bool out_of_memory;
     /* Cost of a caught error. Lua scans the function's bytecode to name the offending variable. */
     uint64_t error_units;

@@ -233,7 +233,7 @@ static int proxy_equal(lua_State *L)
 
 /* ---- writing ------------------------------------------------------------------------------- */
 
-/* Consumes one value and returns its number of table levels. */
+/* Consumes one value and returns its nesting depth. */
 static uint32_t read_depth(struct reader *r)
 {
     enum wire_type type = reader_peek(r);

@@ -36,7 +36,7 @@ struct st *st_new(struct state *state, struct meter *meter, struct bytes prefix)
 void st_free(struct st *st);
 /* Registers st with the lua_State. Call once. [-0, +0, m] */
 void st_attach(lua_State *L, struct st *st);
-/* Unregisters st. Safe after a failed or missing st_attach(). [-0, +0, -] */
+/* Unregisters st. Safe to call even if st_attach() failed or was never called. [-0, +0, -] */
 void st_detach(lua_State *L, struct st *st);
 
 /* Pushes the root proxy. [-0, +1, -] */
@@ -49,13 +49,14 @@ void st_end_command(lua_State *L, struct st *st, bool changed);
 
 /* Returns true if the value at index is a proxy. */
 bool st_is_proxy(lua_State *L, int index);
-/* For struct value_writer: encodes proxies. */
+/* Callback for struct value_writer that encodes a proxy. */
 enum err st_write(struct value_writer *w, int index, void *ctx);
 /* Returns the length of the proxy at index. [-0, +0, e] */
 lua_Integer st_length(lua_State *L, int index);
-/* lua_CFunction, pairs(proxy): [-1, +3, e] */
+/* Implements pairs(proxy). [-1, +3, e] */
 int st_pairs(lua_State *L);
-/* lua_CFunction, range(proxy, from, to?): the pairs with from <= key < to. [-n, +3, e] */
+/* Implements range(proxy, from, to?), which iterates over the elements with from <= key < to. [-n,
+ * +3, e] */
 int st_range(lua_State *L);
 
 /* Raises the instruction limit error. */

@@ -52,7 +52,7 @@ void st_path_add(struct buffer *path, const struct value_key *key)
     case VALUE_KEY_FLOAT: {
         uint64_t bits;
         memcpy(&bits, &key->number, sizeof bits);
-        /* Negative floats sort backwards by their bits. */
+        /* The bit patterns of negative floats sort in reverse numeric order. */
         add_number(path, TAG_FLOAT, (bits & SIGN_BIT) != 0 ? ~bits : bits | SIGN_BIT);
         return;
     }

@@ -299,7 +299,8 @@ static enum err set_expanded(struct st_tree *t, struct bytes table, const struct
     return ERR_OK;
 }
 
-/* Appends a copy of an inline table with key set to value in the nested table at rest. */
+/* Appends a modified copy of an inline table. In the copy, key is set to value in the nested table
+ * at the relative path `rest`. */
 static enum err rewrite(struct bytes table, struct bytes rest, const struct value_key *key,
                         struct bytes value, struct buffer *out)
 {

@@ -30,8 +30,9 @@ enum { ST_INLINE_BYTES_MAX = 4096 };
 
 struct st_tree {
     struct state *state; /* borrowed */
-    /* Borrowed. Charged for entry accesses and inline table scans. Functions that cannot return an
-     * error leave it exhausted. */
+    /* Borrowed. Charged for entry accesses and inline table scans. If the budget runs out in a
+     * function that cannot return an error, the meter is left exhausted for the caller to
+     * detect. */
     struct meter *meter;
     /* Incremented whenever an expanded table may have been removed, invalidating cached table
      * kinds. */
@@ -80,9 +81,9 @@ struct st_node st_tree_get(struct st_tree *t, struct st_table_ref *table,
 enum err st_tree_set(struct st_tree *t, struct st_table_ref *table, const struct value_key *key,
                      struct bytes value);
 
-/* st_tree_next() finds the first key after from.key (or equal to it, if inclusive). A NULL key
- * starts at the beginning. Returns false at the end, or with ST_NO_TABLE if the table does not
- * exist. *key is valid until the next call. */
+/* st_tree_next() finds the first key after from.key (or equal to it, if inclusive). If the key is
+ * NULL, the search starts at the beginning. Returns false at the end of the table. If the table
+ * does not exist, returns false and reports ST_NO_TABLE. *key is valid until the next call. */
 struct st_lower_bound {
     const struct value_key *key;
     bool inclusive;

@@ -38,8 +38,8 @@ static inline const struct disk_entry *disk_log_at(const struct disk_log *l, uin
 }
 /* Returns true if both logs contain index and the entries differ. */
 bool disk_log_differ(const struct disk_log *a, const struct disk_log *b, uint64_t index);
-/* Checks Log Matching (§5.3). Returns the first differing index at or below an index with equal
- * terms, or 0. */
+/* Checks Log Matching (§5.3): if two logs have the same term at an index, they must be identical up
+ * to that index. Returns the first index that violates this rule, or 0. */
 uint64_t disk_log_mismatch(const struct disk_log *a, const struct disk_log *b);
 
 #endif

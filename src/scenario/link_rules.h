@@ -28,7 +28,8 @@ struct link_rules {
 };
 
 void link_rules_init(struct link_rules *r, const struct link_quality *quality, uint64_t seed);
-/* Adds a rule, overriding earlier rules for the same types. Probability 0 only removes them. */
+/* Adds a rule, overriding earlier rules for the same types. A probability of 0 removes the earlier
+ * rules without adding a new one. */
 void link_rules_drop(struct link_rules *r, const struct target_drop *rule);
 void link_rules_delay(struct link_rules *r, const struct target_delay *rule);
 /* Removes all rules, restoring the baseline behavior. */

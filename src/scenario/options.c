@@ -72,7 +72,8 @@ static void parse_probability(struct parser *g, void *out)
     *(double *)out = value;
 }
 
-/* Parses {min, max} or a single number in ms into two uint64_t values in microseconds. */
+/* Parses {min, max} or a single number, given in milliseconds, and stores the range as two uint64_t
+ * values in microseconds. */
 static void parse_duration_range(struct parser *g, void *out)
 {
     static const char expected[] = "{ min, max } in ms";

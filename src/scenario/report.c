@@ -322,7 +322,7 @@ void report_tap_plan(const struct suite *s, struct buffer *out)
     buffer_add_format(out, "TAP version 14\n1..%u\n", s->cases_count);
 }
 
-/* Appends a YAML literal block with explicit indentation, because the text may start with spaces.
+/* Appends a YAML literal block. The indentation is explicit because the text may start with spaces.
  * Consumes text. */
 static void add_yaml(struct buffer *out, const char *key, struct buffer *text)
 {

@@ -152,8 +152,8 @@ static void compare_hashes(uint64_t seed, uint64_t first, uint64_t second, struc
     }
 }
 
-/* Returns true if this run decides the seed's outcome, or false if the other run is pending or was
- * already reported. */
+/* Returns true if this run decides the seed's outcome. Returns false if the other run is pending or
+ * was already reported. */
 static bool resolve_seed(struct runner *r, uint64_t seed, const struct swarm_result *result,
                          struct buffer *report)
 {

@@ -171,17 +171,18 @@ struct target_vtable {
     bool (*alive)(const struct target *t, uint32_t node);
     bool (*paused)(const struct target *t, uint32_t node);
 
-    /* Reloads a node's scripts. A non-NULL scripts argument replaces the set, also for later
-     * starts, and is borrowed until replaced or closed. Replies like the "reload" method
-     * (daemon/reload.h). Errors: UNREACHABLE (not running; the scripts apply at the next start),
-     * BUSY. */
+    /* Reloads a node's scripts. If scripts is not NULL, it replaces the node's scripts for this
+     * reload and for later starts, and must remain valid until it is replaced or the target is
+     * closed. The reply is the same as for the "reload" method (daemon/reload.h). Errors:
+     * UNREACHABLE (the node is not running; the scripts take effect at the next start), BUSY. */
     void (*reload)(struct target *t, uint32_t node, const struct target_options *scripts,
                    node_reply_fn reply, void *ctx);
 
     /* Cuts or restores a link. As with TCP retransmission, data is held until the link is restored
      * or the connection breaks. */
     void (*cut)(struct target *t, struct target_link link, bool cut);
-    /* Add a rule, overriding earlier rules for the same types. Probability 0 only removes them. */
+    /* Add a rule, overriding earlier rules for the same types. A probability of 0 removes the
+     * earlier rules without adding a new one. */
     void (*delay)(struct target *t, struct target_link link, const struct target_delay *rule);
     void (*drop)(struct target *t, struct target_link link, const struct target_drop *rule);
     /* Removes all cuts and rules. */
@@ -220,10 +221,10 @@ struct target_vtable {
     /* Counts frames of these types sent by a node (0 for all), including lost frames. */
     struct target_rpcs (*rpcs)(const struct target *t, uint32_t node, unsigned types);
 
-    /* Checks the safety invariants and replies OK or ERR_REJECTED. The driver checks
+    /* Checks the safety invariants and replies with OK or ERR_REJECTED. The driver checks
      * linearizability separately. rule is NULL or a target_rules entry, but both backends always
-     * check every rule. The simulation replies immediately. Real nodes are stopped, compared and,
-     * unless last is set, restarted. */
+     * check every rule. The simulation replies immediately. The real backend stops the nodes,
+     * compares their logs, and then restarts the nodes unless `last` is set. */
     void (*check)(struct target *t, const char *rule, bool last, node_reply_fn reply, void *ctx);
 
     /* Returns any asynchronous failure, such as an invariant violation or unexpected exit, or
@@ -273,8 +274,8 @@ struct stage_vtable {
     /* Advances time up to until_us. Returns early after a reply or target failure, and may also
      * return spuriously. */
     void (*run)(struct stage *s, uint64_t until_us);
-    /* Creates a cluster with all nodes stopped. Borrows options until close. Errors: INVALID,
-     * IO. */
+    /* Creates a cluster with all nodes stopped. options must remain valid until the target is
+     * closed. Errors: INVALID, IO. */
     enum err (*open)(struct stage *s, const struct target_options *options, struct target **out,
                      struct errmsg *errmsg);
 };

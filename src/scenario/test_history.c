@@ -18,7 +18,7 @@ struct excluded {
     uint8_t key[];
 };
 
-/* Keys with from <= key < to. An empty upper bound is unlimited. */
+/* Keys with from <= key < to. If `to` is empty, there is no upper bound. */
 struct excluded_range {
     struct slice from, to;
     bool is_prefix; /* treat from as a prefix */
@@ -121,8 +121,8 @@ static struct bytes field(struct bytes map, const char *name)
     return r.err == ERR_OK ? found : (struct bytes){0};
 }
 
-/* Formats a value for reports: strings quoted, integers in decimal, other types as encoded.
- * Distinct values remain distinct. */
+/* Formats a value for reports. Strings are quoted, integers are written in decimal, and other types
+ * keep their encoding. Distinct values remain distinct. */
 static struct slice format_value(struct bytes raw)
 {
     struct reader r = reader_of(raw);

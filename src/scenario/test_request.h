@@ -33,8 +33,8 @@ void test_request_reply_nil(struct test_request *a);
 void test_request_reply_buffer(struct test_request *a, struct buffer *out);
 void test_request_fail(struct test_request *a, enum err err, const char *format, ...)
     __attribute__((format(printf, 3, 4)));
-/* Fails the request with the node name as a prefix. A NULL or empty message selects the default for
- * err. */
+/* Fails the request, prefixing the message with the node name. A NULL or empty message selects the
+ * default for err. */
 void test_request_fail_node(struct test_request *a, uint32_t node, enum err err,
                             const char *message);
 /* Forwards a node's reply to the test. ctx is the request. */
@@ -48,11 +48,11 @@ void test_request_next_text(struct test_request *a, char *out, size_t capacity);
 /* Reads a node number. If it is invalid, returns 0 and sets an error in a->params. */
 uint32_t test_request_next_node(struct test_request *a);
 /* Reads an option map. The callback parses each value and returns false for an unknown key. On
- * error, fails the request with the option list `known` and returns false. */
+ * error, fails the request with a message that lists the `known` options, and returns false. */
 typedef bool test_option_fn(struct reader *r, struct bytes key, void *ctx);
 bool test_request_next_fields(struct test_request *a, test_option_fn *parse, void *ctx,
                               const char *known);
-/* Reads possibly fractional milliseconds and returns microseconds. */
+/* Reads a duration in milliseconds, which may be fractional, and returns it in microseconds. */
 uint64_t read_ms_as_us(struct reader *r);
 
 #endif

@@ -21,7 +21,7 @@ struct write_log {
     uint64_t term; /* current term, >= the last entry's term; no vote is recorded */
 };
 
-/* Writes the log synchronously. Errors: IO, NO_SPACE, and those of store_open(). */
+/* Writes the log synchronously. Errors: IO, NO_SPACE, or any error from store_open(). */
 enum err write_log(const struct write_log *w, struct errmsg *errmsg);
 
 #endif

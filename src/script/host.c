@@ -285,8 +285,8 @@ static void move_to_back(struct task_list *queue, share_id user)
     TAILQ_CONCAT(queue, &moved, run_link);
 }
 
-/* Runs users' tasks for a bounded time, so that their number does not delay other tasks. The user
- * whose task exhausts that time waits behind all other users. */
+/* Runs users' tasks for a limited time, so that a large number of them cannot delay other tasks. If
+ * the time runs out, the user whose task ran last moves to the back of the queue. */
 static void run_users_round(struct script_host *host)
 {
     enum { USERS_ROUND_US = 2000, USERS_ROUND_TASKS = 256 };
@@ -565,7 +565,8 @@ static uint64_t next_run(struct script_host *host)
     if (host->busy_until_us > now_us) {
         return host->busy_until_us;
     }
-    /* Advance simulated time, or tasks that keep waking each other would freeze the clock. */
+    /* Advance simulated time. Otherwise, tasks that keep waking each other would freeze the
+     * clock. */
     return is_simulated_time(host) ? now_us + RESUME_DELAY_US : now_us;
 }
 

@@ -62,7 +62,7 @@ enum app_state {
     APP_FAILED,
 };
 
-/* A reload replaces one generation of an application by the next: see reload.h. */
+/* A reload replaces one generation of an application with the next; see reload.h. */
 enum app_phase {
     APP_LIVE,
     APP_PAUSED,   /* old generation; only while_leader hooks may start */
@@ -155,8 +155,8 @@ struct script_host {
     enum yield_kind yield;
     _Atomic(lua_State *) running;
     atomic_bool tick;
-    /* Start of the time slice, in monotonic and CPU time. CPU time is read lazily on the first
-     * tick, because it costs a system call and most slices finish earlier. */
+    /* Start of the time slice, in monotonic and CPU time. CPU time is not read until the first
+     * tick, because reading it requires a system call and most slices finish before then. */
     _Atomic uint64_t slice_at_us;
     _Atomic uint64_t slice_cpu_us;
     uint64_t slice_instructions; /* used when there is no preemption port */
@@ -204,8 +204,8 @@ void host_load_failed(struct script_host *host, const struct script_app *spec, c
                       const char *traceback);
 
 /* Calls fn in protected mode in the app's main state, with arg as a light userdata at index 1.
- * Results are discarded. On error (usually out of memory), logs it and returns false. Must not be
- * called from inside Lua. */
+ * Results are discarded. If fn fails (usually for lack of memory), logs the error and returns
+ * false. Must not be called from inside Lua. */
 bool app_protect(struct app *app, lua_CFunction fn, void *arg);
 
 #endif

@@ -17,8 +17,9 @@
 #include "script/tasks/task.h"
 #include "wire/writer.h"
 
-/* Phase timeouts. A save timeout fails the reload; the others advance to the next phase. A main
- * chunk still running after MAIN_US is considered successful. */
+/* Phase timeouts. If the save phase times out, the reload fails. If any other phase times out, the
+ * reload advances to the next phase. A main chunk still running after MAIN_US is considered
+ * successful. */
 enum { DRAIN_US = 2000000, SAVE_US = 2000000, MAIN_US = 5000000 };
 /* Grace period for processes started by the main chunk. */
 enum { STOP_US = 10000000 };
@@ -607,8 +608,9 @@ static bool includes_app(const struct reload *r, const char *name)
     return false;
 }
 
-/* Returns true for a running bundled script with the same configuration. Its code cannot have
- * changed, and reloading it would needlessly interrupt work such as a backup job. */
+/* Returns true for a running bundled script whose configuration is unchanged. The code of such a
+ * script cannot have changed either, so a reload would needlessly interrupt work such as a backup
+ * job. */
 static bool is_unchanged(const struct handover *h, const struct script_app *spec)
 {
     const struct app *old = h->old;

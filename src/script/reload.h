@@ -10,7 +10,7 @@
  *   stop: Cancel the old tasks; while_leader scopes get their grace period.
  *   activate: Atomically move queued events to the new hooks of the same name.
  *
- * If any phase through main fails, the old generation resumes and receives the queued events. A
+ * If any phase before stop fails, the old generation resumes and receives the queued events. A
  * newly added app that fails is listed as failed. See reload.c for the phase timeouts.
  *
  * A bundled script is not reloaded if its configuration is unchanged. */

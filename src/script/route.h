@@ -27,7 +27,7 @@ struct route_param {
 int route_match(const char *pattern, const char *path, struct route_param *parts);
 
 /* Compares patterns by specificity from left to right: literal, then ":name", then "*name". Returns
- * <0 if a wins, >0 if b wins, or 0 if they are equivalent. */
+ * <0 if a is more specific, >0 if b is more specific, or 0 if they are equivalent. */
 int route_compare(const char *a, const char *b);
 
 #endif

@@ -119,7 +119,8 @@ struct script_options {
     const struct http_port *http;         /* NULL disables mk.http requests */
     const struct files_port *files;       /* NULL disables mk.fs */
     const struct log *log;
-    /* Ordered pairs, seeded math.random, virtual os.time and os.clock, no C modules. */
+    /* Enables ordered pairs(), a seeded math.random, and virtual os.time and os.clock. Disables C
+     * modules. */
     bool simulated;
     struct script_node node; /* copied */
     /* Optional NULL-terminated list of "NAME=value" strings for all child processes. */
@@ -186,8 +187,8 @@ void script_host_reload(struct script_host *host, const struct script_reload *re
 
 /* Checks a script's syntax without a host. Errors: see script_host_load(). */
 enum err script_check(const char *path, struct errmsg *errmsg);
-/* Checks whether an app accepts its configuration by running its main chunk, without a node, until
- * it first blocks. There are no side effects: cluster, process, HTTP and file requests are ignored,
+/* Checks whether an app accepts its configuration. The main chunk runs without a node until it
+ * first blocks. There are no side effects: cluster, process, HTTP and file requests are ignored,
  * logs are dropped, and hooks, tasks and timers never run. */
 struct script_check {
     struct script_app app;
@@ -206,7 +207,7 @@ struct script_check_result {
     char location[128];  /* blocking location, e.g. " (at worker.lua:7)" */
     struct buffer error; /* error text; the caller must always close it */
 };
-/* Errors: those of script_host_load(), or INVALID if the main chunk raised an error. */
+/* Errors: same as script_host_load(), plus INVALID if the main chunk raised an error. */
 enum err script_check_app(const struct script_check *check, struct script_check_result *out);
 /* Derives the default app name: "worker" from "scripts/worker.lua", "cron" from "bundled:cron".
  * Invalid characters become '_'. */
@@ -243,7 +244,8 @@ void script_event_free(struct script_event *event);
 
 /* Queues an event and takes ownership of it. If the queue is full, a state event (leader_elected,
  * leader_lost, term_change, role_change, node_online, node_offline) replaces its queued
- * predecessor. Other events are dropped and counted, "message" events first. [any thread] */
+ * predecessor. Other events are dropped and counted; "message" events are the first to be dropped.
+ * [any thread] */
 void script_host_post(struct script_host *host, struct script_event *event_take);
 
 /* Replies to a request and takes ownership of result (MessagePack; empty means nil). A NULL message
@@ -275,7 +277,7 @@ struct script_commit {
     struct slice result; /* MessagePack */
 };
 
-/* Makes watches that run as a user recheck their permissions. [any thread] */
+/* Triggers a new permission check for every watch that runs on behalf of a user. [any thread] */
 void script_host_users_changed(struct script_host *host);
 
 /* Returns true if a commit hook is registered. Otherwise the node need not send commits. [any
@@ -283,8 +285,9 @@ void script_host_users_changed(struct script_host *host);
 bool script_host_wants_commits(const struct script_host *host);
 
 /* Queues a commit, acquiring references to its data. Returns false if the queue is full; the node
- * must then pause until the next "commit_resume". Commits from a stale feed are ignored and return
- * true. Indexes must be consecutive within a feed, except after a gap event. [any thread] */
+ * must then pause until the next "commit_resume". If the commit is from a stale feed, ignores it
+ * and returns true. Indexes must be consecutive within a feed, except after a gap event. [any
+ * thread] */
 bool script_host_commit(struct script_host *host, const struct script_commit *commit);
 
 enum { SCRIPT_PEERS_MAX = 32, SCRIPT_ADDRESS_MAX = 128 };
@@ -338,9 +341,9 @@ void script_host_set_view(struct script_host *host, const struct script_view *vi
 
 /* ---- leader-only work, shutdown ------------------------------------------------------------ */
 
-/* Cancels all while_leader tasks, with their grace period, before a leadership transfer. The host
- * sends "leader_idle" once none remain. No new tasks start until the term changes or
- * script_host_resume_leader_work() reports an aborted transfer. [any thread] */
+/* Cancels all while_leader tasks before a leadership transfer, giving each its grace period to
+ * finish. The host sends "leader_idle" once none remain. No new tasks start until the term changes
+ * or script_host_resume_leader_work() reports an aborted transfer. [any thread] */
 void script_host_end_leader_work(struct script_host *host);
 void script_host_resume_leader_work(struct script_host *host);
 /* [any thread] */

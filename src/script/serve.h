@@ -28,7 +28,7 @@ struct route {
 
 /* Maximum number of running and queued requests per host. */
 enum { SERVED_MAX = 2048 };
-/* A streaming handler blocks while this many bytes are unacknowledged. */
+/* A streaming handler blocks while at least this many bytes are unacknowledged. */
 enum { STREAM_WINDOW_BYTES = 32 << 10 };
 
 struct served {

@@ -481,8 +481,9 @@ enum err cluster_change(struct cluster *c, uint32_t through, struct cluster_chan
     return outcome;
 }
 
-/* Returns true if no other original disk remains. With all disks empty, the initial members would
- * bootstrap a second cluster, so an operator must remove the bootstrap list. */
+/* Returns true if host is the last initial member that still has its original disk. With all disks
+ * empty, the initial members would bootstrap a second cluster, so an operator must remove the
+ * bootstrap list. */
 static bool is_last_original_disk(const struct cluster *c, uint32_t host)
 {
     for (uint32_t i = 0; i < c->options.nodes; i++) {

@@ -92,8 +92,8 @@ struct sim_process *cluster_host(struct cluster *c, uint32_t host);
 uint32_t cluster_nodes(const struct cluster *c); /* hosts, spares included */
 /* Returns the initial membership. */
 const struct membership *cluster_members(const struct cluster *c);
-/* Returns the leader's membership record for the host's current disk, or NULL if it is not a member
- * or there is no leader. */
+/* Returns the leader's membership record for the host's current disk, or NULL if the host is not a
+ * member or there is no leader. */
 const struct membership_member *cluster_member(const struct cluster *c, uint32_t host);
 bool cluster_is_member(const struct cluster *c, uint32_t host);
 
@@ -132,7 +132,8 @@ struct cluster_change {
     uint32_t host;
     uint64_t timeout_us;
 };
-/* Requests a membership change via host `through` and runs until it replies. */
+/* Requests a membership change via host `through` and runs the simulation until that host
+ * replies. */
 enum err cluster_change(struct cluster *c, uint32_t through, struct cluster_change change);
 /* Like cluster_change(), but does not wait for the reply. */
 void cluster_request_change(struct cluster *c, uint32_t through, struct cluster_change change);

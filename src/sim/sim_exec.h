@@ -1,6 +1,6 @@
-/* Simulated process port (port/process.h), running the mock programs of sim_programs.h. Child
- * processes keep running while the node is paused. They are killed when their lease expires, or
- * when the node exits, before peers are notified. */
+/* Simulated process port (port/process.h), which runs the mock programs of sim_programs.h. Child
+ * processes keep running while the node is paused. They are killed when their lease expires or the
+ * node exits. In the latter case, they are killed before peers are notified of the exit. */
 #ifndef MK_SIM_SIM_EXEC_H
 #define MK_SIM_SIM_EXEC_H
 

@@ -76,7 +76,7 @@ void sim_net_attach(struct sim_net *net, uint32_t host, const struct sim_net_cal
 void sim_net_process_up(struct sim_net *net, uint32_t host, const uint8_t hash[SIM_HASH_BYTES]);
 /* Gives the host a new member identity and discards in-flight datagrams of the old identity. */
 void sim_net_new_disk(struct sim_net *net, uint32_t host);
-/* Unregisters a process. If silent, the host crashed and its connections are not reset. */
+/* Unregisters a process. Set `silent` for a host crash, which does not reset connections. */
 void sim_net_process_down(struct sim_net *net, uint32_t host, bool silent);
 /* Maintains connections to the hosts in the peers bitmask. */
 void sim_net_set_peers(struct sim_net *net, uint32_t host, uint32_t peers);
@@ -112,8 +112,8 @@ struct sim_net_drop {
     double probability; /* per matching frame */
     uint64_t count;     /* maximum drops; UINT64_MAX for unlimited */
 };
-/* Adds a drop rule, overriding earlier rules for the same types. Probability 0 only removes
- * them. */
+/* Adds a drop rule, overriding earlier rules for the same types. A probability of 0 removes the
+ * earlier rules without adding a new one. */
 void sim_net_drop(struct sim_net *net, uint32_t from, uint32_t to, const struct sim_net_drop *drop);
 
 /* Rule that overrides the latency of some frames. This reorders datagrams and causes head-of-line

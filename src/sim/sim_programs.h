@@ -18,8 +18,8 @@ struct sim_program {
     bool forever;                /* runs until signaled */
     int code;                    /* exit code on normal completion */
     struct bytes output, errors; /* written at startup */
-    /* Reaction to a catchable signal: terminate immediately, exit with 0 after stop_us, or ignore
-     * it. */
+    /* Reaction to a catchable signal: terminate immediately, exit with status 0 after stop_us, or
+     * ignore the signal. */
     enum sim_stopping { SIM_STOP_TERMINATES, SIM_STOP_EXITS, SIM_STOP_IGNORES } stopping;
     uint64_t stop_us;
 };

@@ -36,8 +36,8 @@ void world_after(struct world *w, uint64_t delay_us, world_fn fn, void *ctx, uin
 bool world_step(struct world *w, uint64_t until_us);
 /* Returns the time of the next callback, or UINT64_MAX. */
 uint64_t world_next_us(const struct world *w);
-/* Runs all callbacks due by time_us and advances the clock to it. Returns false if the simulation
- * stopped. */
+/* Runs all callbacks due by time_us and advances the clock to that time. Returns false if the
+ * simulation stopped. */
 bool world_run_until(struct world *w, uint64_t time_us);
 /* Stops the simulation after a failure. */
 void world_stop(struct world *w);

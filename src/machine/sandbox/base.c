@@ -337,7 +337,8 @@ static int mk_copy(lua_State *L)
     struct reader r = reader_of(buffer_bytes(packed));
     size_t memory_bytes = 0;
     machine_charge_bytes(L, packed->size);
-    if (packed->size > LARGE_BYTES) { /* many small values cost far more than their bytes suggest */
+    /* many small values cost far more than their total size suggests */
+    if (packed->size > LARGE_BYTES) {
         struct reader values = r;
         machine_charge(L, UNITS_PER_VALUE * read_skip(&values));
     }

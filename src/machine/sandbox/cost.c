@@ -39,8 +39,8 @@ static bool has_value(lua_State *L, const lua_Debug *ar, int number)
     return true;
 }
 
-/* Estimates the number of values from number onward in the direction of step. Overestimates by at
- * most 2x. */
+/* Estimates the number of values, starting at slot `number` and moving in the direction given by
+ * `step`. Overestimates by at most a factor of two. */
 static uint64_t count_values(lua_State *L, const lua_Debug *ar, int number, int step)
 {
     uint64_t count = 0;

@@ -9,8 +9,9 @@
 
 #include "base/err.h"
 
-/* Shallowly freezes the table at index. Its contents move to a backing table (value_contents_key),
- * so every assignment triggers __newindex, which raises message. [-0, +0, m] */
+/* Freezes the table at index, but not its nested tables. The contents move to a backing table
+ * (value_contents_key), so every assignment triggers __newindex, which raises an error with the
+ * given message. [-0, +0, m] */
 void machine_freeze_table(lua_State *L, int index, const char *message);
 
 /* Recursively freezes the value at index, including keys, elements and upvalues. Sets

@@ -25,8 +25,8 @@ struct machine_memory {
     size_t empty_count;
 };
 
-/* Like realloc; size 0 frees. Returns NULL if over the limit or out of memory. Shrinking never
- * fails. */
+/* Like realloc(); a size of 0 frees the block. Returns NULL if the limit would be exceeded or the
+ * system is out of memory. Shrinking never fails. */
 void *machine_memory_resize(struct machine_memory *m, void *old, size_t old_bytes,
                             size_t new_bytes);
 /* Frees cached pages. All blocks must already be freed. */

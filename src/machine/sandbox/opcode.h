@@ -33,10 +33,10 @@ enum opcode {
     OPCODE_EQK = 60,
     OPCODE_CALL = 68, /* A B C: B = 0 passes all values up to top; C = 0 keeps all results */
     OPCODE_TAILCALL = 69,
-    OPCODE_RETURN = 70, /* A B: B 0: up to the top */
+    OPCODE_RETURN = 70, /* A B: B = 0 returns all values up to top */
     OPCODE_FORPREP = 74,
-    OPCODE_SETLIST = 78, /* A B: B 0: up to the top */
-    OPCODE_VARARG = 80,  /* A C: C 0: all */
+    OPCODE_SETLIST = 78, /* A B: B = 0 stores all values up to top */
+    OPCODE_VARARG = 80,  /* A C: C = 0 copies all variable arguments */
 };
 
 static inline enum opcode opcode_of(uint32_t instruction)

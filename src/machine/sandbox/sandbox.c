@@ -64,8 +64,9 @@ static void add_library(lua_State *L, int environment, const char *name, void (*
     lua_setfield(L, environment, name);
 }
 
-/* Both kinds of buffer create their metatable on first use. That allocation would be charged to the
- * first command after a restart, and so on one node only. [-0, +0, m] */
+/* Both kinds of buffer normally create their metatable on first use. That allocation would be
+ * charged to the first command after a restart, making the command cost more on the restarted node
+ * than on the others. [-0, +0, m] */
 static void create_buffer_metatables(lua_State *L)
 {
     luaL_Buffer text;

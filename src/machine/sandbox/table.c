@@ -165,7 +165,7 @@ static int table_unpack(lua_State *L)
  * whereas Lua's quicksort picks pivots using the clock. */
 struct sort_state {
     lua_State *L;
-    int less; /* comparison function, 0: the operator < */
+    int less; /* comparison function, or 0 to use the < operator */
     int from; /* tables */
     int to;
     lua_Integer count;

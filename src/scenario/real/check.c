@@ -105,8 +105,9 @@ static void compare_logs(struct real_check *c, const struct disk_log *logs, uint
     }
 }
 
-/* Checks that a node's committed entries are on a majority of the voters it knows. This holds
- * across membership changes, because a change is replicated together with all earlier entries. */
+/* Checks that a node's committed entries are stored on a majority of the voters in that node's
+ * configuration. This holds across membership changes, because a change is replicated together with
+ * all earlier entries. */
 static void check_durability(struct real_check *c, const struct disk_log *logs, uint32_t owner)
 {
     const bool *votes = c->statuses[owner].votes;

@@ -14,7 +14,7 @@ enum {
     POLL_INTERVAL_US = 2000,
     START_TIMEOUT_US = 30000000,
     CHILDLESS_POLLS_MAX = 250, /* at least 500 ms, longer than the initial restart backoff */
-    EXIT_GRACE_US = 300000,    /* time for the guardian to follow a clean node exit */
+    EXIT_GRACE_US = 300000,    /* time for the guardian to exit after a clean node exit */
 };
 
 static void on_timer(void *ctx);

@@ -35,7 +35,7 @@ void proxy_drop(struct proxy *p, const struct target_drop *rule);
 void proxy_delay(struct proxy *p, const struct target_delay *rule);
 /* Removes drop and delay rules, but not cuts. */
 void proxy_heal(struct proxy *p);
-/* Closes all connections, as after an endpoint's power cycle. */
+/* Closes all connections, as if one of the endpoints had been power-cycled. */
 void proxy_reset(struct proxy *p);
 
 /* Returns totals for received messages of these types (enum target_message), including dropped

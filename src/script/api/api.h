@@ -69,7 +69,7 @@ void api_lead_push(lua_State *L, uint64_t term, uint64_t token);
  * starting a process or sending a request. Stack: [-0, +0]. */
 void api_lead_require(lua_State *L, const struct task *task);
 
-/* Raises an error if the optional table at index has a key missing from the NULL-terminated
+/* Raises an error if the optional table at index has a key that is not in the NULL-terminated
  * list. */
 void api_check_options(lua_State *L, int index, const char *const *known);
 

@@ -37,7 +37,8 @@ static int batch_next(lua_State *L)
     return 1;
 }
 
-/* Appends the array on top to the array at index, creating it if that is nil. Stack: [-0, +0]. */
+/* Appends the array on top of the stack to the array at index. If the value at index is nil,
+ * creates the destination array first. Stack: [-0, +0]. */
 static void append_all(lua_State *L, int index)
 {
     if (lua_isnil(L, index)) {
@@ -51,9 +52,9 @@ static void append_all(lua_State *L, int index)
     }
 }
 
-/* Batch:match(by_prefix, lengths) -> array of the watches that the current key matches, or nil.
- * by_prefix maps prefixes to arrays of watches; the keys of lengths are the lengths of these
- * prefixes. Stack: [-0, +1]. */
+/* Batch:match(by_prefix, lengths) -> array of the watches that match the current key, or nil.
+ * by_prefix maps prefixes to arrays of watches, and `lengths` is the set of prefix lengths in use.
+ * Stack: [-0, +1]. */
 static int batch_match(lua_State *L)
 {
     enum { BY_PREFIX = 2, LENGTHS, FOUND };

@@ -125,7 +125,7 @@ static void push_event_name_error(lua_State *L, const char *event)
                     event, suggestion);
 }
 
-/* wrong_event(name) -> error message, or nil if the name is valid */
+/* event_name_error(name) -> error message, or nil if the name is valid */
 static int core_event_name_error(lua_State *L)
 {
     push_event_name_error(L, luaL_checkstring(L, 1));

@@ -202,7 +202,8 @@ static int core_config(lua_State *L)
     return 1;
 }
 
-/* declared(valid): records the result of validating the configuration against a schema */
+/* mark_config_validated(valid): records the result of validating the configuration against a
+ * schema */
 static int core_mark_config_validated(lua_State *L)
 {
     struct app *app = thread_app(L);
@@ -211,7 +212,7 @@ static int core_mark_config_validated(lua_State *L)
     return 0;
 }
 
-/* lacking(): records that the script accessed a missing setting */
+/* mark_setting_missing(): records that the script accessed a missing setting */
 static int core_mark_setting_missing(lua_State *L)
 {
     thread_app(L)->missing_settings = true;
@@ -259,7 +260,7 @@ bool api_push_on_reload(lua_State *L)
     return lua_rawgetp(L, LUA_REGISTRYINDEX, &on_reload_key) == LUA_TFUNCTION;
 }
 
-/* on_end(fn): called as a task when this generation ends */
+/* on_end(fn): registers fn to run as a task when this generation ends */
 static int core_on_end(lua_State *L)
 {
     luaL_checktype(L, 1, LUA_TFUNCTION);

@@ -108,15 +108,15 @@ static int spawn_lasting(lua_State *L, const struct task *creator)
     return 1;
 }
 
-/* spawn_lasting(fn, ...) -> Task. Spawns a parentless task that is canceled last when the app
+/* spawn_daemon(fn, ...) -> Task. Spawns a parentless task that is canceled last when the app
  * stops. */
 static int core_spawn_daemon(lua_State *L)
 {
     return spawn_lasting(L, thread_app(L)->host->current);
 }
 
-/* spawn_shared(fn, ...) -> Task, like spawn_lasting but always with the script's permissions. For
- * library tasks that serve several users. */
+/* spawn_shared(fn, ...) -> Task. Like spawn_daemon, but the task always runs with the script's
+ * permissions. Intended for library tasks that serve several users. */
 static int core_spawn_shared(lua_State *L)
 {
     return spawn_lasting(L, NULL);
@@ -145,7 +145,8 @@ static int core_current(lua_State *L)
     return 1;
 }
 
-/* nearest(t) -> t[task] for the current task or its closest ancestor with an entry, or nil */
+/* lookup_inherited(t) -> t[task] for the current task or its closest ancestor with an entry, or
+ * nil */
 static int core_lookup_inherited(lua_State *L)
 {
     luaL_checktype(L, 1, LUA_TTABLE);
@@ -249,7 +250,8 @@ static int core_park(lua_State *L)
     return task_wait(L, until_us, on_unparked, 0);
 }
 
-/* wake(task, ticket) -> true if the task was in that wait or about to enter it */
+/* wake(task, ticket) -> true if the task was in, or about to enter, the wait identified by
+ * ticket */
 static int core_wake(lua_State *L)
 {
     struct task *task = check_task(L, 1);
@@ -272,7 +274,7 @@ static int core_check(lua_State *L)
     return 0;
 }
 
-/* advance(): like check(), but also resets the CPU budget. Queue consumers call this so that
+/* reset_budget(): like check(), but also resets the CPU budget. Queue consumers call this so that
  * draining a backlog is not mistaken for a busy loop. */
 static int core_reset_budget(lua_State *L)
 {
@@ -284,8 +286,8 @@ static int core_reset_budget(lua_State *L)
     return 0;
 }
 
-/* undivided(fn, ...) -> results of fn. Calls fn with preemption disabled. Intended for short
- * critical sections; fn cannot block. */
+/* call_atomic(fn, ...) -> results of fn. Calls fn with preemption disabled. Intended for short
+ * critical sections; fn must not block. */
 static int core_call_atomic(lua_State *L)
 {
     struct task *task = thread_app(L)->host->current;
@@ -298,8 +300,8 @@ static int core_call_atomic(lua_State *L)
 
 /* task exit notifications */
 
-/* follow_end() -> current task, after registering it with wait_next_exit(). Returns nil in a main chunk
- * or eval, whose resources live as long as the app. */
+/* watch_exit() -> current task. Registers the task to be reported by next_exit(). Returns nil in a
+ * main chunk or eval, whose resources live as long as the app. */
 static int core_watch_exit(lua_State *L)
 {
     struct task *task = get_spawn_parent(L);
@@ -337,8 +339,8 @@ static int wait_next_exit(lua_State *L, int status, lua_KContext ctx)
     return 1;
 }
 
-/* wait_next_exit() -> next registered task that was canceled or finished. Blocks until there is such a
- * task. Only one task per app may call this. */
+/* next_exit() -> next registered task that has finished or been canceled. Blocks until there is
+ * such a task. Only one task per app may call this. */
 static int core_next_exit(lua_State *L)
 {
     return wait_next_exit(L, LUA_OK, 0);
@@ -479,8 +481,8 @@ static int on_children_finished(lua_State *L, int status, lua_KContext ctx)
     return 1;
 }
 
-/* join_children() -> first child error, or nil. Cancellation does not interrupt the wait, because
- * it propagates to the children. */
+/* join_children() -> first child error, or nil. Cancellation propagates to the children instead of
+ * interrupting the wait. */
 static int core_join_children(lua_State *L)
 {
     struct task *task = thread_app(L)->host->current;
@@ -506,8 +508,8 @@ static int core_cancel_children(lua_State *L)
     return 0;
 }
 
-/* defer(fn): runs fn when the current task exits, unless it is killed. Deferred functions run in
- * LIFO order. */
+/* defer(fn): runs fn when the current task exits, unless the task is killed. Deferred functions run
+ * in LIFO order. */
 static int core_defer(lua_State *L)
 {
     luaL_checktype(L, 1, LUA_TFUNCTION);

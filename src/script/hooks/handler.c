@@ -173,7 +173,7 @@ struct completion {
     enum err err;
 };
 
-/* Records the error at index, using its message field if it is an error object. */
+/* Records the error at index. For an error object, uses the message field. */
 static void record_error(lua_State *L, int index, struct completion *e)
 {
     enum err code = report_code(L, index);

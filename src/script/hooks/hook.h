@@ -100,8 +100,8 @@ bool hook_push(lua_State *L, const struct hook *hook);
 
 /* Schedules hook_dispatch() on the host's loop. Calls are never started from inside Lua. */
 void hook_wake(struct hook *hook);
-/* Activates a hook after a reload. It inherits the queued events of old, the previous generation's
- * hook of the same name (may be NULL). The app must no longer be staged. */
+/* Activates a hook after a reload. The hook inherits the events queued for `old`, which is the
+ * previous generation's hook of the same name, or NULL. The app must no longer be staged. */
 void hook_activate(struct hook *hook, struct hook *old);
 /* Returns the host's hook list, or the app's private list while it is staged. */
 struct hook_list *app_hook_list(struct app *app);

@@ -127,7 +127,7 @@ static void set_searchers(lua_State *L, bool c_modules)
         lua_rawgeti(L, -2, i);
         lua_rawseti(L, -2, i + 2);
     }
-    /* require reads the field of its upvalue, which is the package table itself. */
+    /* require looks up this field in its upvalue, which is the package table itself. */
     lua_setfield(L, -3, "searchers");
     lua_pop(L, 1);
 }
@@ -186,8 +186,8 @@ static int push_text(lua_State *L, enum err e, struct buffer *text, struct buffe
     return e == ERR_OK ? 1 : report_fail(L, e, lua_tostring(L, -1));
 }
 
-/* read_relative_file(path) -> contents | nil, err. Relative paths start at the script's directory. Blocks
- * the script thread, like require. */
+/* read_relative_file(path) -> contents | nil, err. Relative paths are resolved against the script's
+ * directory. Blocks the script thread, like require. */
 static int read_relative_file(lua_State *L)
 {
     const char *path = luaL_checkstring(L, 1);

@@ -29,16 +29,16 @@ void preempt_enter(struct task *task, lua_State *L);
 /* Returns the CPU time used since the task last blocked. */
 uint64_t preempt_used_us(const struct task *task);
 
-/* Kills the running task, by raising an error, if it has exceeded its budget. For long C functions.
- * instructions is the cost charged in simulation. Stack: [-0, +0]. */
+/* Raises an error that kills the running task if the task has exceeded its budget. Intended for
+ * long-running C functions. `instructions` is the cost charged in simulation. Stack: [-0, +0]. */
 void preempt_check_budget(lua_State *L, uint64_t instructions);
 
 /* Charges a fixed instruction cost for a caught error, because stack unwinding takes time but
  * executes no instructions. */
 void preempt_charge_error(struct task *task);
 
-/* Closes the <close> variables of a suspended or dead coroutine, allowing one fifth of the CPU
- * budget. */
+/* Closes the <close> variables of a suspended or dead coroutine. The handlers may use one fifth of
+ * the CPU budget. */
 void preempt_close_thread(struct task *task, lua_State *L);
 
 #endif

@@ -50,7 +50,7 @@ static void wrap_chunk(lua_State *L)
     if (lua_isstring(L, 1)) {
         lua_pushvalue(L, 1);
         if (lua_isnil(L, 2)) {
-            lua_copy(L, 1, 2); /* a string is its own default name */
+            lua_copy(L, 1, 2); /* the chunk name defaults to the source text */
         }
     } else {
         luaL_checktype(L, 1, LUA_TFUNCTION);

@@ -53,7 +53,7 @@ static void on_exhausted(lua_State *L)
     luaL_error(L, "pattern match exceeded the step limit");
 }
 
-/* The result is built outside the state's memory, and then copied into it. */
+/* The result is built outside the Lua heap and then copied into a Lua string. */
 static size_t string_bytes_max(lua_State *L)
 {
     const struct memory *memory = &thread_app(L)->memory;

@@ -73,7 +73,7 @@ const char *lead_loss_reason(struct script_host *host, uint64_t token);
 uint64_t lead_remaining_us(struct script_host *host, uint64_t token);
 
 /* Checks the lease before each time slice of a leader-only task, because the process may have been
- * suspended (SIGSTOP). If the lease has expired even in the latest view, stops the tasks
+ * suspended (SIGSTOP). If the latest view confirms that the lease has expired, stops the tasks
  * immediately. */
 void lead_check_lease(struct script_host *host);
 

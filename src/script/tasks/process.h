@@ -24,8 +24,8 @@ struct process {
 };
 LIST_HEAD(process_list, process);
 
-/* Maximum wait for a killed process. It may stay in uninterruptible I/O longer, but cannot run any
- * more code. */
+/* Maximum time to wait for a killed process to exit. The process may stay in uninterruptible I/O
+ * for longer, but it cannot run any more code. */
 enum { PROCESS_KILL_TIMEOUT_US = 30000000 };
 
 /* Registers a process and returns its ID. If owner is NULL, the app owns the process. */

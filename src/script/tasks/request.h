@@ -9,9 +9,9 @@ void request_send(struct script_host *host, const char *method, struct buffer *p
 /* Returns a nonzero ID for an internal request that no task waits for. */
 uint64_t request_internal_id(struct script_host *host);
 
-/* Sends a request and blocks the current task until the result or nil, err is available. Consumes
- * params. Call task_require_waitable() first, with nothing that can raise in between. Use only as
- * `return request_wait(...)`. */
+/* Sends a request and blocks the current task until the reply arrives. The Lua caller receives the
+ * result, or nil and an error. Consumes params. Call task_require_waitable() first, and do not call
+ * anything that can raise an error in between. Use only as `return request_wait(...)`. */
 int request_wait(lua_State *L, const char *method, struct buffer *params);
 /* Like request_wait(), but continues in k, which finds the undecoded reply in the task. */
 int request_wait_then(lua_State *L, const char *method, struct buffer *params, lua_KFunction k);

@@ -157,7 +157,8 @@ static int main_done(lua_State *L, int status, lua_KContext ctx)
         if (task->raising) {
             return lua_error(L);
         }
-        /* A deferred function's error replaces success, not an earlier error: see on_error(). */
+        /* An error in a deferred function replaces a successful result, but not an earlier error;
+         * see on_error(). */
         if (task->failed) {
             lua_pop(L, 1);
         } else {
@@ -485,8 +486,8 @@ static bool has_lost_lease(const struct task *task)
     return task->lead != NULL && !lead_is_valid(task->app->host, task->lead->lead.token);
 }
 
-/* If the task is only waiting for overdue children, kills them instead so that its deferred
- * functions can clean up. This is not allowed once the lease is invalid. */
+/* If the task is only waiting for overdue children, kills the children instead of the task, so that
+ * the task's deferred functions can clean up. This is not allowed once the lease is invalid. */
 static bool kill_overdue_children(struct task *task)
 {
     if (!(task->shielded || task->has_returned) || !task->awaits_children || task->overdue ||

@@ -58,7 +58,7 @@ struct task {
     struct hook *lead; /* owning while_leader hook, or NULL */
     /* Effective user as [name, added_ms, permissions]; empty if unrestricted. */
     struct slice principal;
-    share_id user; /* for scheduling: the client whose HTTP request it serves */
+    share_id user; /* client whose HTTP request is served; for scheduling */
     struct task *parent;
     struct task_list children;
     bool is_scope;         /* owns timers created by descendants */
@@ -132,9 +132,10 @@ struct task_spec {
     share_id user; /* see struct task */
     enum task_kind kind;
     struct task *parent;
-    const struct task *creator; /* Task whose permissions are inherited; NULL: the script's. */
-    struct hook *lead;          /* used only if parent is NULL */
-    const char *where;          /* copied; may be truncated */
+    /* Task to inherit permissions from, or NULL to use the script's permissions. */
+    const struct task *creator;
+    struct hook *lead; /* used only if parent is NULL */
+    const char *where; /* copied; may be truncated */
     void (*on_finish)(struct task *task);
     void *owner;
     bool is_daemon; /* see struct task */
@@ -149,8 +150,8 @@ bool task_push(lua_State *L, const struct task *task);
  * arguments), +1 (task)]. Raises: out of memory, too many tasks. */
 struct task *task_spawn(lua_State *L, const struct task_spec *spec, int arguments);
 
-/* Raises `denied` if the running task has a user's permissions. action completes "cannot ...".
- * Stack: [-0, +0]. */
+/* Raises `denied` if the current task runs with a user's permissions. `action` is the text that
+ * follows "cannot" in the error message. Stack: [-0, +0]. */
 void task_require_script_permissions(lua_State *L, const char *action);
 
 /* Returns false if L cannot yield, for example inside a sort comparator or require. Stack: [-0,
@@ -172,8 +173,9 @@ void task_enqueue_waiter(struct task *self, struct task_list *list);
 /* Raises an error if the current task was canceled. Stack: [-0, +0]. */
 void task_check_canceled(lua_State *L);
 
-/* Cancels a task and its descendants: current and future waits raise code. Tasks still running at
- * end_us are killed. Repeated calls keep the first code and reason and the earliest deadline. */
+/* Cancels a task and its descendants. Their current and future waits raise an error with the given
+ * code. Tasks still running at end_us are killed. Repeated calls keep the first code and reason and
+ * the earliest deadline. */
 void task_cancel(struct task *task, enum err code, const char *reason, uint64_t end_us);
 /* Default grace period for a canceled task. */
 enum { TASK_UNWIND_US = 5000000 };
@@ -204,8 +206,8 @@ struct task_list *task_ready_queue(const struct task *task);
 /* Clears the task's timer, wait queue entry and pending request. */
 void task_clear_wait(struct task *task);
 
-/* Called when a process or child task exits. Finishes a TASK_ENDING task once it has no processes
- * and, if it was killed, no children. */
+/* Called when a process or child task exits. Finishes a TASK_ENDING task once all its processes
+ * have exited. A killed task must also have no remaining children. */
 void task_try_finish(struct task *task);
 /* Finishes a TASK_ENDING task without waiting for its processes or children. */
 void task_force_finish(struct task *task);

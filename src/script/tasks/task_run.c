@@ -254,7 +254,8 @@ static void finalize_task(struct task *task)
 }
 
 /* Kills the task's remaining processes and returns true if nothing is left to wait for. A killed
- * task also waits for its children, so that joining it covers the whole subtree. */
+ * task also waits for its children, so that a join does not return until all descendants have
+ * finished. */
 static bool release_dependents(struct task *task)
 {
     bool waits = task->outcome == TASK_WAS_KILLED && !TAILQ_EMPTY(&task->children);

@@ -30,7 +30,7 @@ struct sim_fs *sim_fs_new(uint64_t seed, const char *path);
 /* Frees the disk and all open file handles. Accepts NULL. */
 void sim_fs_free(struct sim_fs *fs);
 
-/* Lives as long as fs. */
+/* The returned port is valid until fs is freed. */
 const struct fs_port *sim_fs_port(struct sim_fs *fs);
 
 /* Bracket a disk job. Call begin before run(), and end when done() is due. */
@@ -57,10 +57,11 @@ enum sim_fs_kind {
 /* Fails the nth upcoming operation of these kinds (1 = next) with err. A failed write may be
  * partially applied. Overrides any earlier call. */
 void sim_fs_fail(struct sim_fs *fs, unsigned kinds, uint64_t nth, enum err err);
-/* Every read fails with ERR_IO from now on. */
+/* Makes all subsequent reads fail with ERR_IO. */
 void sim_fs_fail_reads(struct sim_fs *fs);
-/* Fails the disk after this many more mutating operations. All later operations return ERR_IO until
- * a crash; the first, if a write, may be partially applied. */
+/* Makes the disk fail after the given number of additional mutating operations. All later
+ * operations return ERR_IO until a crash. If the first operation to fail is a write, it may be
+ * partially applied. */
 void sim_fs_stop_after(struct sim_fs *fs, uint64_t operations);
 /* Limits the total size of all files. UINT64_MAX means unlimited. */
 void sim_fs_set_capacity(struct sim_fs *fs, uint64_t capacity_bytes);

@@ -93,8 +93,8 @@ extern const struct fs_vtable sim_fs_vtable;
 
 /* ---- faults --------------------------------------------------------------------------------- */
 
-/* Counts an operation and applies injected faults. On failure, returns false and sets *err, and
- * *partly if the operation takes partial effect. */
+/* Counts an operation and applies injected faults. On failure, sets *err and returns false. Also
+ * sets *partly if the failed operation takes partial effect. */
 bool sim_fs_begin_operation(struct sim_fs *fs, enum sim_fs_kind kind, enum err *err, bool *partly);
 
 /* ---- file contents --------------------------------------------------------------------------- */

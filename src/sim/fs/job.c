@@ -3,7 +3,7 @@
 #include "base/assert.h"
 #include "sim/fs/internal.h"
 
-/* Makes all changes durable that were synced by operations <= upto. */
+/* Makes a change durable if it was synced by an operation numbered `upto` or lower. */
 static void commit_synced(struct sim_fs *fs, uint64_t upto)
 {
     struct change *c, *next;

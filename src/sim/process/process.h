@@ -163,15 +163,15 @@ bool sim_process_reload(struct sim_process *p,
                                      struct bytes results),
                         void *ctx);
 
-/* script_host_metrics(); empty without scripts. */
+/* Wraps script_host_metrics(). Returns an empty slice if there are no scripts. */
 struct slice sim_process_metrics(const struct sim_process *p);
 
-/* NULL if there is no process. */
+/* Returns NULL if no process is running. */
 struct node *sim_process_node(const struct sim_process *p);
 bool sim_process_running(const struct sim_process *p); /* true even while paused */
 bool sim_process_paused(const struct sim_process *p);
-/* Returns true if the node exited because it was removed from the cluster. Its disk can never
- * rejoin. */
+/* Returns true if the node exited because it was removed from the cluster. The node can never
+ * rejoin with the same disk. */
 bool sim_process_removed(const struct sim_process *p);
 /* Returns true if no process is running or starting, so sim_process_boot() may be called. */
 bool sim_process_down(const struct sim_process *p);

@@ -43,7 +43,7 @@ struct host_model {
     raft_index commit_index;
     raft_index last_applied;
     int64_t applied_cluster_time_ms;
-    raft_term leader_since; /* elected in this term and not yet checked for completeness */
+    raft_term leader_since; /* term of an election that still needs a completeness check */
     uint64_t updated_peers; /* bitmask of followers whose progress may have changed */
 
     /* log.c: hashes[i] is the hash of log entries [1, i]. */
@@ -103,7 +103,7 @@ struct safety {
 
 uint64_t safety_hash(uint64_t a, uint64_t b);
 
-/* time.c: after each step. */
+/* time.c: checks cluster time after each step. */
 void safety_time_check(struct safety *s, uint32_t host);
 
 /* log.c */

@@ -50,8 +50,8 @@ struct safety_options {
     bool leader_work; /* also check exclusivity of leader-only tasks */
     struct script_limits script_limits;
     struct safety_limits limits;
-    /* Optional callback after a host sends a vote or acknowledgment, a good time to inject a fault.
-     * The fault must be scheduled rather than injected from the callback. */
+    /* Optional callback that runs after a host sends a vote or acknowledgment, which is a good time
+     * to inject a fault. The callback must schedule the fault rather than inject it directly. */
     void (*promised)(void *ctx, uint32_t host);
     void *ctx;
     /* Similar callback for each step of taking, sending or installing a snapshot. */

@@ -81,7 +81,7 @@ static void randomize_workload(struct rng *rng, uint64_t unit_us,
 }
 
 /* Favors frequent snapshots and short log retention, so that brief outages require a snapshot
- * transfer, and small chunks, so that faults can interrupt it. */
+ * transfer. Also favors small chunks, so that faults can interrupt the transfer. */
 static void randomize_snapshots(struct rng *rng, struct node_snapshot_options *snapshot)
 {
     snapshot->entries = PICK(rng, 0, 5, 10, 30, 30, 100, 300);
@@ -121,8 +121,8 @@ struct swarm_config swarm_config(struct rng *rng, uint64_t seed)
         d.plan.enabled[i] = rng_chance(rng, density);
     }
     randomize_clocks(rng, &d);
-    /* A corrupt node never recovers, so bit flips could cost the quorum if combined with membership
-     * changes. */
+    /* A corrupt node never recovers, so combining bit flips with membership changes could cause a
+     * loss of quorum. */
     if (d.plan.enabled[FAULT_MEMBERS] && rng_chance(rng, 0.5)) {
         d.plan.enabled[FAULT_MEMBERS] = false;
     }

@@ -93,7 +93,7 @@ bool fault_members(struct faults *f, uint32_t host)
     change.kind = pick_change(f, change.host);
     struct sim_process *subject = cluster_host(f->cluster, change.host);
     if (change.kind == CLUSTER_ADD && sim_process_removed(subject) && sim_process_down(subject)) {
-        cluster_wipe(f->cluster, change.host); /* a removed member's disk cannot rejoin */
+        cluster_wipe(f->cluster, change.host); /* a removed member needs a new disk to rejoin */
         sim_process_boot(subject);
     }
     cluster_note(f->cluster, change.host, "requested: %s", names[change.kind]);

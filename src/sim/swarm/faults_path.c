@@ -107,10 +107,10 @@ static void on_partition_follower(void *ctx, uint64_t arg)
     faults_schedule(f, f->plan.unit_us * 15, on_paths_heal, 0);
 }
 
-/* Tests that promises survive restarts. One follower is partitioned from the leader until its
- * promise expires. The leader is then isolated during its lease, and all other nodes restart during
- * their promises. Clients are stopped, because a stale log would make the candidate lose regardless
- * of promises. */
+/* Tests that promises survive restarts. One follower is partitioned from the leader until the
+ * follower's promise expires. The leader is then isolated while it holds the lease, and all other
+ * nodes restart while their promises are in effect. Clients are stopped, because a stale log would
+ * make the candidate lose regardless of promises. */
 bool fault_restart_during_promise(struct faults *f, uint32_t host)
 {
     if (cluster_nodes(f->cluster) < 3) {
