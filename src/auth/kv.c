@@ -44,8 +44,8 @@ struct arguments {
     struct bytes at[FIELDS_KNOWN]; /* Encoded values; empty if absent. */
 };
 
-/* Bounds the time of one check. A value costs one unit each time it is scanned, which happens twice
- * for every transaction that encloses it. */
+/* Limits the time spent on one check. A value costs one unit each time it is scanned, and it is
+ * scanned twice for every transaction that encloses it. */
 enum { WORK_MAX = 600000, WORK_PER_MAP = 200 };
 
 struct check {

@@ -33,7 +33,8 @@ struct user {
 
 /* Owner of the node or its host. */
 extern const struct user user_owner;
-/* Anonymous user when tokens are not required. Lacks admin, backup and programs. */
+/* Anonymous user when tokens are not required. Has all permissions except "admin", "backup" and
+ * "programs". */
 extern const struct user user_anonymous;
 /* Unauthenticated user when tokens are required. Has no permissions. */
 extern const struct user user_unauthenticated;

@@ -23,7 +23,8 @@ enum {
 /* user is NULL for scripts and peers. */
 share_id share_id_of(const struct user *user);
 
-/* Initialize by setting capacity. A pool must outlive its claims and owns no memory without any. */
+/* Initialize a pool by setting capacity. A pool must outlive its claims. It holds no memory while
+ * it has no claims. */
 struct share_pool {
     uint64_t capacity; /* in any unit */
     uint64_t used;
@@ -39,7 +40,7 @@ struct share_claim {
 /* Fills the empty claim *out. Returns false and leaves it empty if the user is at its limit. */
 bool share_acquire(struct share_pool *pool, share_id user, uint64_t amount,
                    struct share_claim *out);
-/* Empties the claim. Accepts an empty one. */
+/* Releases the claim. Does nothing if the claim is empty. */
 void share_release(struct share_claim *claim);
 
 /* Message for ERR_BUSY. resources is a string literal. */

@@ -38,8 +38,8 @@ static enum err open_inspection(const struct restore_env *r, struct inspection *
                                                  : err_format(errmsg, err, "%s", reason.text);
 }
 
-/* Removes snapshots from other clusters. Takes the lock, because a running node may have just
- * joined one. */
+/* Removes snapshots that belong to other clusters. Takes the directory lock, because a running node
+ * may have just joined one of those clusters. */
 static enum err remove_stale_snapshots(const struct restore_env *r, struct errmsg *errmsg)
 {
     const struct fs_port *fs = r->fs;
@@ -334,7 +334,8 @@ static enum err list_users(struct state *state, struct buffer *names, struct err
         err = err == ERR_OK ? list_page(machines, after, names, &reason) : err;
     } while (err == ERR_OK && *after != 0);
     machines_free(machines);
-    if (err == ERR_NOT_FOUND) { /* The state machine is installed with the first user. */
+    /* The state machine is not installed until the first user is added. */
+    if (err == ERR_NOT_FOUND) {
         return ERR_OK;
     }
     return reason.text[0] != 0 ? err_format(errmsg, err, "%s", reason.text) : err;
@@ -352,7 +353,7 @@ static enum err install_state(const struct restore_env *r, const struct restore_
     if (err != ERR_OK) {
         return err_format(errmsg, err, "%s/%s: %s", reader->path, reader->name, err_message(err));
     }
-    v.meta.last_changes = (struct bytes){0}; /* The last index changes. */
+    v.meta.last_changes = (struct bytes){0}; /* These changes refer to the old last index. */
     err = raise_term(r, self, v.last.term, &term_update, errmsg);
     if (err == ERR_OK) {
         struct state_snapshot *root = state_snapshot_take(state);

@@ -90,7 +90,7 @@ struct config {
     bool fast_failover;
     bool insecure;     /* listen beyond loopback without TLS and tokens */
     bool tokens;       /* Require tokens on loopback addresses too. */
-    bool open_metrics; /* /metrics needs no token */
+    bool open_metrics; /* Serve metrics without requiring a token. */
     bool core_dumps;   /* Core dumps delay failover. */
     char *log_level;
     char *log_format; /* If NULL, the format is console on a terminal and logfmt otherwise. */

@@ -227,7 +227,8 @@ void node_link_up(struct node *n, raft_id peer)
     struct raft_event event = {
         .type = RAFT_EVENT_PEER_REACHABLE, .now_us = node_now(n), .peer_reachable = {.id = peer}};
     node_turn(n, &event);
-    roster_send(n, peer); /* First, because the peer may not know this node yet. */
+    /* Send the roster first, because the peer may not know about this node yet. */
+    roster_send(n, peer);
     peer_methods_send_node_info(n, peer);
     rollback_send_evidence(n, peer);
     proposals_link_up(n, peer);

@@ -58,10 +58,11 @@ struct node_observer {
     void *ctx;
     /* Called after each core step, before its effects are executed. */
     void (*stepped)(void *ctx, const struct raft_event *event, const struct raft_effects *effects);
-    /* Called before an entry is applied. Returning false stops applying, to simulate a crash. */
+    /* Called before an entry is applied. If the callback returns false, the node stops applying
+     * entries, which simulates a crash. */
     bool (*applying)(void *ctx, struct raft_pos pos, const struct entry *entry);
-    /* Called after an entry is applied. duplicate means that session deduplication suppressed
-     * it. */
+    /* Called after an entry is applied. duplicate is true if session deduplication suppressed the
+     * command. */
     void (*applied)(void *ctx, struct raft_pos pos, const struct entry *entry, enum err outcome,
                     bool duplicate);
     /* Called for every hook event except commits, even if no script is loaded. fields is a
@@ -101,7 +102,8 @@ struct node_options {
     uint64_t cache_bytes_max;    /* log bodies kept in memory for followers; 0: 16 MiB */
     uint64_t memory_bytes;       /* memory available to the process, for warnings; 0: unknown */
     uint64_t session_ttl_ms;     /* Tests only; must match on all nodes. Default: one hour. */
-    struct node_snapshot_options snapshot; /* If zeroed, snapshots are manual and retain no log. */
+    /* If zeroed, snapshots are taken only on request and no log entries are retained. */
+    struct node_snapshot_options snapshot;
     uint32_t
         max_cluster_version; /* Tests only: highest supported cluster version; 0 for the default. */
     const char *kv_source;   /* Source of the built-in kv state machine, or NULL. */
@@ -152,8 +154,8 @@ struct node_peer {
 };
 /* Returns this node's identity. The pointers are borrowed. */
 struct node_peer node_identity(const struct node *n);
-/* Authenticates the hash of a TLS key as that of the given member (0: any member).
- * Errors: NOT_FOUND (the removal of the key's owner is committed), DENIED. */
+/* Checks that a TLS key hash belongs to the given member, or to any member if the ID is 0. Errors:
+ * NOT_FOUND (the key belongs to a member whose removal is committed), DENIED. */
 enum err node_check_key(const struct node *n, raft_id member, const uint8_t key[32]);
 /* Checks whether a peer may connect. Errors:
  *   NO_CLUSTER     this node has not joined a cluster
@@ -170,7 +172,7 @@ bool node_on_new_peer(struct node *n, const struct node_peer *peer, struct buffe
  * INVALID, WRONG_CLUSTER, IO, NO_SPACE. */
 enum err node_join(struct node *n, struct bytes bootstrap, struct errmsg *errmsg);
 struct store_identity;
-/* Copies encoded join data into an identity, which the caller closes. Errors: as
+/* Copies encoded join data into an identity, which the caller must close. Errors: same as
  * join_data_decode(). */
 enum err node_decode_join_data(struct bytes encoded, struct store_identity *out);
 /* Explains why this node has not joined a cluster, or returns NULL if it has. Valid until the next
@@ -197,14 +199,14 @@ typedef void (*node_reply_fn)(void *ctx, const struct node_reply *reply);
 struct node_caller {
     node_reply_fn reply;
     void *ctx;
-    /* Returns true if the caller can accept a large reply. Queries are deferred until it does, even
-     * past their timeout. Optional. */
+    /* Returns true if the caller can accept a large reply. Until then, the caller's queries are
+     * deferred, even past their timeout. Optional. */
     bool (*can_receive)(void *ctx);
     /* Returns true if the caller has disconnected, in which case its queries are skipped.
      * Optional. */
     bool (*is_disconnected)(void *ctx);
-    /* Returns true if the client has sent EOF. It may still be reading, so only reads that wait for
-     * a future write are canceled. NULL: never. */
+    /* Returns true if the client has sent EOF. The client may still be reading replies, so only
+     * reads that wait for a future write are canceled. Optional. */
     bool (*is_closing)(void *ctx);
     /* Authenticated user, borrowed for the call. NULL for scripts and peers, which are
      * unrestricted. */
@@ -214,15 +216,15 @@ void node_call_from(struct node *n, struct bytes method, struct bytes params,
                     const struct node_caller *caller);
 /* Notifies the node that a caller's can_receive() may now return true. */
 void node_drained(struct node *n);
-/* Schedules cancellation of the reads of disconnected callers and removed users. Call it when
- * is_gone() or is_closing() may have become true. */
+/* Schedules a check that cancels reads whose caller has disconnected or whose user has been
+ * removed. Call this function when is_disconnected() or is_closing() may have become true. */
 void node_review_reads(struct node *n);
 /* Looks up a user by token hash. out is valid until the next call. Errors: DENIED (unknown token),
  * BUSY (still catching up); see also machines_query(). */
 enum err node_find_user(struct node *n, const uint8_t token_hash[32], struct user *out,
                         struct errmsg *errmsg);
-/* Like node_find_user(), but by the token's public login key (net/rpc/login.h). The caller must verify
- * that the client holds the private key. */
+/* Like node_find_user(), but looks up the user by the token's public login key (net/rpc/login.h).
+ * The caller must verify that the client holds the private key. */
 enum err node_find_login_key(struct node *n, struct bytes key, struct user *out,
                              struct errmsg *errmsg);
 /* Returns a counter that changes whenever users may have changed. Use it to invalidate cached
@@ -283,7 +285,7 @@ struct raft_pos node_last_pos(const struct node *n); /* Last log entry. */
 const struct membership *node_members(const struct node *n);
 /* Returns true once the node has applied all entries that were committed when it started. */
 bool node_has_caught_up(const struct node *n);
-/* Returns the cluster time known to this node. */
+/* Returns this node's view of the cluster time. */
 uint64_t node_cluster_time_us(const struct node *n);
 /* Gets the term and borrowed body of a cached entry. Returns false on a cache miss. */
 bool node_log_entry(const struct node *n, raft_index index, raft_term *term, struct bytes *body);
@@ -295,7 +297,7 @@ struct node_load {
     uint64_t pending, pending_bytes;     /* Commands awaiting a reply. */
     uint64_t forwarded, forwarded_bytes; /* Forwarded commands awaiting the next batch. */
     uint64_t reads, reads_bytes;
-    uint64_t held_appends; /* Per-peer maximum of appends waiting for disk reads. */
+    uint64_t held_appends; /* Largest number of appends waiting for disk reads for any one peer. */
     uint64_t cache_bytes;  /* Log cache size. */
 };
 struct node_load node_load(const struct node *n);
@@ -303,11 +305,13 @@ struct node_load node_load(const struct node *n);
 bool node_disk_is_full(const struct node *n);
 /* Explains why this node cannot apply the log, or returns NULL if it is not stuck. */
 const char *node_stuck_reason(const struct node *n);
-/* Returns why this node is quarantined (quarantine.h) and the remedy, or NULL if it is not. The
- * driver must not run scripts on a quarantined node. Valid until the next event. */
+/* Returns a message that explains why this node is quarantined (quarantine.h) and how to recover,
+ * or NULL if the node is not quarantined. The message is valid until the next event. The driver
+ * must not run scripts on a quarantined node. */
 const char *node_quarantine(const struct node *n);
-/* Returns why this node is unhealthy (not joined, quarantined, stuck or out of disk space), or NULL.
- * Both /readyz and `moonkeeper status` use this definition. Valid until the next event. */
+/* Returns the reason why this node is unhealthy (not joined, quarantined, stuck or out of disk
+ * space), or NULL if it is healthy. Both /readyz and `moonkeeper status` use this definition. The
+ * string is valid until the next event. */
 const char *node_health_error(struct node *n);
 /* Describes which nodes have diverged, or returns NULL if all states match. */
 const char *node_divergence(const struct node *n);

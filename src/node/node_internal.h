@@ -127,8 +127,8 @@ struct node {
     struct node_counters counters;
 };
 
-/* Steps the Raft core and executes its effects. This is the only function that a layer may call
- * in a higher layer. Not reentrant. */
+/* Steps the Raft core and executes its effects. This is the only higher-layer function that lower
+ * layers may call. Not reentrant. */
 void node_turn(struct node *n, const struct raft_event *event);
 /* Store callback for a completed write. ctx is the node. */
 void node_on_durable(void *ctx, uint64_t write_seq, struct store_pos last);

@@ -2,8 +2,8 @@
 
 enum { MS = 1000 };
 
-/* Widens the timeout range when pre-vote is disabled, because only randomization then prevents
- * repeated split votes. */
+/* Widens the timeout range when pre-vote is disabled, because randomization is then the only
+ * protection against repeated split votes. */
 static uint64_t election_max_us(const struct config *c)
 {
     uint64_t max_ms = c->election_max_ms;

@@ -7,7 +7,8 @@
 
 struct clock_port {
     void *ctx;
-    /* Returns monotonic microseconds, including time suspended (CLOCK_BOOTTIME). Thread-safe. */
+    /* Returns monotonic time in microseconds, including time during which the system was suspended
+     * (CLOCK_BOOTTIME). Thread-safe. */
     uint64_t (*now_us)(void *ctx);
     /* Returns Unix time in milliseconds, which may jump. Thread-safe. */
     int64_t (*wall_ms)(void *ctx);

@@ -46,7 +46,8 @@ struct fs_vtable {
     enum err (*lock)(struct fs_file *file);
     enum err (*rename)(void *ctx, const char *from, const char *to);
     enum err (*remove)(void *ctx, const char *name);
-    enum err (*make_dir)(void *ctx, const char *name); /* ERR_OK if it exists */
+    /* Succeeds if the directory already exists. */
+    enum err (*make_dir)(void *ctx, const char *name);
     enum err (*sync_dir)(void *ctx, const char *name); /* "." is the data directory. */
     /* Calls each(arg, name) for every entry in dir, in ascending order. */
     enum err (*list)(void *ctx, const char *dir, void (*each)(void *arg, const char *name),

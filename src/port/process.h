@@ -8,8 +8,8 @@
  * A process is finished only when all of its descendants have exited, even those that changed
  * process group or session. Descendants that outlive it receive stop_signal and are killed after
  * stop_us. The whole process tree is killed when the process is released, the port closes, the node
- * exits, or the associated leader lease or lock expires. The last three cases work even if the node
- * is unresponsive.
+ * exits, or the associated leader lease or lock expires. In the last three cases, it is killed even
+ * if the node is unresponsive.
  *
  * All functions may be called from the script thread, and lease() from any thread. None invokes the
  * callback directly. */

@@ -30,8 +30,8 @@ struct transport_port {
     /* Reports the cause and duration of a link failure. Returns false if the link is up.
      * Optional. */
     bool (*error)(void *ctx, uint64_t peer, struct transport_error *out);
-    /* Describes a second process that claims to be peer, or returns NULL. The text is borrowed
-     * until the next event. May be NULL. */
+    /* Describes a second process that claims to be peer, or returns NULL if there is none. The
+     * string is valid until the next event. Optional. */
     const char *(*duplicate)(void *ctx, uint64_t peer);
 };
 

@@ -253,8 +253,8 @@ static bool is_log_up_to_date(const struct raft *r, struct raft_pos candidate)
            (candidate.term == local.term && candidate.index >= local.index);
 }
 
-/* Returns true if the promised leader released its lease in favor of this candidate (thesis
- * §4.2.3). */
+/* Returns true if the leader that holds this node's promise has released its lease in favor of this
+ * candidate (thesis §4.2.3). */
 static bool is_authorized_transfer(const struct raft *r, const struct raft_message *m)
 {
     const struct raft_vote *v = &m->vote;

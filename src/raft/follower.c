@@ -73,7 +73,8 @@ bool follower_accept_leader(struct raft *r, const struct raft_event *event, uint
 
 static bool contradicts_committed(const struct raft *r, struct raft_pos pos)
 {
-    /* Where the entries cannot be compared, rely on terms never decreasing along a log. */
+    /* If the entries cannot be compared directly, use the fact that terms never decrease within a
+     * log. */
     if (pos.index > r->commit_index) {
         return pos.term < trail_term(&r->trail, r->commit_index);
     }

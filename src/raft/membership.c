@@ -1,5 +1,5 @@
 /* Single-server membership changes (thesis §4). A configuration takes effect when it is appended,
- * so its predecessor is kept until it commits. */
+ * so the previous configuration is kept until the new one commits. */
 #include "raft/raft_internal.h"
 
 #include "base/alloc.h"

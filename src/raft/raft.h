@@ -30,7 +30,7 @@
 
 typedef uint64_t raft_id;    /* 0 means no node. */
 typedef uint64_t raft_index; /* The first entry has index 1. */
-typedef uint64_t raft_term;  /* 0 is before the first election */
+typedef uint64_t raft_term;  /* The term is 0 before the first election. */
 
 /* Log position. The index and term uniquely identify an entry (Log Matching, §5.3). */
 struct raft_pos {
@@ -114,7 +114,7 @@ static inline uint64_t raft_stall_timeout_us(const struct raft_options *o)
 }
 
 /* Promise not to grant a vote or pre-vote to any node but the leader before until_us. The node
- * preserves it across restarts and passes it to raft_new(). */
+ * preserves the promise across restarts and passes it to raft_new(). */
 struct raft_promise {
     raft_id leader; /* 0: none */
     raft_term term;
@@ -131,8 +131,8 @@ struct raft_boot {
     /* Initial or snapshot membership; see also raft_restore_committed(). */
     struct raft_members members;
     struct raft_promise promise; /* survives a restart of the node under the same guardian */
-    /* No votes or pre-votes before this time, because a new guardian does not know earlier
-     * promises. 0 for a new data directory. */
+    /* No votes or pre-votes are granted before this time, because a new guardian has no record of
+     * earlier promises. 0 for a new data directory. */
     uint64_t quiet_until_us;
     uint64_t cluster_time_us; /* Highest cluster time on disk. */
     /* Partially received snapshot to resume at incoming_bytes, or {0,0}. */
@@ -145,7 +145,7 @@ struct raft;
 struct raft *raft_new(const struct raft_options *options, const struct raft_boot *boot);
 void raft_free(struct raft *r);
 /* Appends an entry recovered from disk. Must be called before the first step. members must be
- * non-NULL exactly for configuration entries. */
+ * non-NULL for configuration entries and NULL for all other entries. */
 void raft_restore(struct raft *r, struct raft_entry entry, const struct raft_members *members);
 /* Marks the log as committed up to index, for a snapshot that overlaps the retained log. Call it
  * after the last raft_restore() and before the first step. */
@@ -354,8 +354,8 @@ struct raft_event {
         struct {
             raft_id id;
         } peer_unreachable, peer_reachable;
-        /* This node supports no candidate, including itself, whose log ends before this position.
-         * {0} removes the restriction; RAFT_POS_MAX disables voting and campaigning. */
+        /* This node does not vote for any candidate, including itself, whose log ends before this
+         * position. {0} removes the restriction; RAFT_POS_MAX disables voting and campaigning. */
         struct raft_pos vote_floor;
     };
 };
@@ -376,7 +376,7 @@ struct raft_note {
     enum raft_note_type {
         RAFT_NOTE_TERM_CHANGE, /* emitted once the new term is durable */
         RAFT_NOTE_ROLE_CHANGE,
-        RAFT_NOTE_LEADER_ELECTED, /* The leader became known; it may be this node. */
+        RAFT_NOTE_LEADER_ELECTED, /* A leader was identified, possibly this node. */
         RAFT_NOTE_LEADER_LOST,
         RAFT_NOTE_STEP_DOWN,
         RAFT_NOTE_ELECTION_STARTED, /* pre-vote rounds included */
@@ -384,7 +384,8 @@ struct raft_note {
         RAFT_NOTE_QUORUM_REGAINED,
         RAFT_NOTE_TRANSFER_ABORTED,
         RAFT_NOTE_PROMISE_VOIDED, /* Caused by an exit proof or a transfer. */
-        RAFT_NOTE_LOG_CONFLICT,   /* The leader contradicted a committed entry and was ignored. */
+        /* The leader's log conflicts with a committed entry; its message was ignored. */
+        RAFT_NOTE_LOG_CONFLICT,
     } type;
     raft_term term;
     union {
@@ -509,8 +510,8 @@ enum raft_role raft_role(const struct raft *r);
 raft_term raft_current_term(const struct raft *r);
 raft_id raft_leader(const struct raft *r);
 /* Checks that a message's term, cluster time, lease and snapshot index are within realistic bounds.
- * An extreme value would be permanent and could exhaust the range. raft_step() drops implausible
- * messages. */
+ * Accepting an extreme value could not be undone and could exhaust the range of valid values.
+ * raft_step() drops implausible messages. */
 bool raft_message_plausible(const struct raft *r, const struct raft_message *m);
 raft_index raft_last_index(const struct raft *r);
 raft_index raft_commit_index(const struct raft *r);

@@ -171,7 +171,7 @@ void election_schedule_staggered(struct raft *r);
 void election_peer_reachable(struct raft *r);
 /* Schedules a campaign in wait_us, or later if a promise requires it. */
 void election_schedule(struct raft *r, uint64_t wait_us);
-/* Returns true if the vote floor forbids this node to campaign. */
+/* Returns true if the vote floor prevents this node from campaigning. */
 bool election_below_floor(const struct raft *r);
 void election_set_floor(struct raft *r, struct raft_pos floor);
 /* Handles expiration of the election timer. */
@@ -197,7 +197,7 @@ void lease_on_exit_proof(struct raft *r, const struct raft_exit_proof *c);
 bool lease_sender_has_exited(const struct raft *r, const struct raft_incarnation *sender);
 /* Returns the lease expiration, assuming worst-case clock drift. */
 uint64_t lease_until(const struct raft *r);
-/* Converts the remaining lease into a promise to this node when it steps down. */
+/* When this node steps down, converts the remainder of its lease into a promise to itself. */
 void lease_convert_to_promise(struct raft *r);
 
 /* ---- follower.c: AppendEntries, receiving (§5.3) ------------------------------------------- */
@@ -205,8 +205,9 @@ void lease_convert_to_promise(struct raft *r);
 /* Accepts the sender as leader and renews the promise. Returns false if the message must be
  * ignored. */
 bool follower_accept_leader(struct raft *r, const struct raft_event *event, uint64_t lease_us);
-/* Returns true, and emits RAFT_NOTE_LOG_CONFLICT, if a leader's log that contains pos cannot also
- * contain this node's committed entries. That violates Leader Completeness (§5.4.3). */
+/* Returns true and emits RAFT_NOTE_LOG_CONFLICT if pos, a position in the leader's log, is
+ * inconsistent with this node's committed entries. Such a conflict violates Leader Completeness
+ * (§5.4.3). */
 bool follower_detect_conflict(struct raft *r, struct raft_pos pos);
 /* Records the latest round and send time to echo in replies. */
 void follower_record_round(struct raft *r, uint64_t round, uint64_t sent_us);

@@ -101,9 +101,9 @@ static void reply_stored(struct raft *r)
                                                        .offset_bytes = r->installing.stored_bytes});
 }
 
-/* Accepts the next chunk in sequence. For an out-of-order chunk, replies with the expected offset
- * unless a pending write will do so. Drops the chunk if the disk backlog is full; the leader
- * retransmits it. */
+/* Accepts the next chunk in sequence. For an out-of-order chunk, replies with the expected offset,
+ * unless a reply will be sent when a pending write completes. Drops the chunk if the disk backlog
+ * is full; the leader retransmits it. */
 static void accept_chunk(struct raft *r, const struct raft_install_snapshot *s)
 {
     if (!is_receiving(r, s->last)) {

@@ -1,8 +1,8 @@
 /* The trail records the term and size of every log entry.
  *
  * Terms are run-length encoded. Sizes are stored as prefix sums in a ring buffer, so the size of
- * any range takes constant time. Conflicts truncate the tail (§5.3) and snapshots compact the head
- * (§7).
+ * any range can be computed in constant time. Conflicts truncate the tail (§5.3) and snapshots
+ * compact the head (§7).
  *
  * The trail covers (base.index, last], where base is the snapshot's last entry or {0, 0}. Owned by
  * struct raft. */

@@ -1,7 +1,8 @@
 /* Leadership transfer: thesis §3.10. */
 #include "raft/raft_internal.h"
 
-/* Returns the voter with the highest match index. Ties go to the most recent contact. */
+/* Returns the voter with the highest match index. In a tie, prefers the voter that was heard from
+ * most recently. */
 static raft_id pick_transfer_target(const struct raft *r)
 {
     const struct peer *best = NULL;

@@ -30,7 +30,7 @@ void writes_init(struct writes *w);
 void writes_close(struct writes *w);
 /* Enqueues a write and returns its newly assigned sequence number. */
 uint64_t writes_push(struct writes *w, struct write write);
-/* Excludes entries >= from from all pending writes. */
+/* Removes the entries at or after index `from` from all pending writes. */
 void writes_truncate(struct writes *w, raft_index from);
 /* Returns the oldest write, or NULL. */
 const struct write *writes_oldest(const struct writes *w);

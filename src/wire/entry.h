@@ -53,7 +53,7 @@ struct entry_origin {
     struct bytes user; /* Name of the proposing user; empty if no token was used. */
     bool is_admin;     /* State machines see the name as meta.admin instead of meta.user. */
 };
-/* Encode the payload of an ENTRY_COMMAND: [cmd, args], [fence, [cmd, args]] or
+/* These encode the payload of an ENTRY_COMMAND: [cmd, args], [fence, [cmd, args]] or
  * [fence, [cmd, args], user, is_admin]. The caller writes [cmd, args] between the two calls. */
 void entry_begin_command(const struct entry_origin *origin, struct buffer *out);
 void entry_end_command(const struct entry_origin *origin, struct buffer *out);

@@ -42,9 +42,9 @@ struct http_framing {
     bool in_authorization; /* the current line is that header */
 };
 
-/* Validates more input. Returns NULL or an error message, after which the parser must not be used.
- * On error, the offending line and request start *line_bytes and *request_bytes before the end of
- * in, possibly in earlier input. */
+/* Validates more input. Returns NULL on success. On error, returns a message, and the parser must
+ * not be used again. The offending line then starts *line_bytes before the end of `in`, and its
+ * request starts *request_bytes before the end. Either position may lie in earlier input. */
 const char *http_framing_feed(struct http_framing *f, struct bytes in, size_t *line_bytes,
                               size_t *request_bytes);
 

@@ -36,14 +36,14 @@ struct membership_member {
     bool voter;
     bool will_vote;                  /* Learner to be promoted automatically. */
     uint8_t key[MEMBER_KEY_BYTES];   /* all zero: none */
-    uint8_t token[MEMBER_KEY_BYTES]; /* Hash of the invitation ID it used. All zero: none. */
+    uint8_t token[MEMBER_KEY_BYTES]; /* Hash of the invitation ID that the member used, or zeros. */
 };
 
-/* Admits a new node that presents the token or, if there is no token, responds at the address with
- * this name. */
+/* An invitation admits a new node that presents the token. If there is no token, it admits the node
+ * that responds at the given address and has the given name. */
 struct membership_invitation {
     char name[MEMBER_NAME_MAX + 1];       /* Node or invitation name. */
-    char address[MEMBER_ADDRESS_MAX + 1]; /* "" with a token */
+    char address[MEMBER_ADDRESS_MAX + 1]; /* Empty if the invitation has a token. */
     bool will_vote;
     uint8_t token[MEMBER_KEY_BYTES]; /* all zero: none */
     uint32_t uses;                   /* Remaining uses. */
@@ -71,14 +71,14 @@ void membership_encode(const struct membership *m, struct buffer *out);
  * TOO_LARGE (name or address), VERSION. */
 enum err membership_decode(struct bytes payload, struct membership *out);
 
-/* The members as of a log position, encoded as [term, index, membership]. It lists no invitations,
- * and only committed removals. See node/core/roster.h. */
+/* The members as of a log position, encoded as [term, index, membership]. A roster omits
+ * invitations and includes only committed removals. See node/core/roster.h. */
 struct roster {
     struct raft_pos pos;
     struct membership members;
 };
 void roster_encode(const struct roster *roster, struct buffer *out);
-/* Errors: as membership_decode(). */
+/* Errors: same as membership_decode(). */
 enum err roster_decode(struct bytes encoded, struct roster *out);
 
 /* The data that a joining node persists, encoded as [cluster ID, initial members, roster]. */
@@ -87,7 +87,7 @@ struct join_data {
     struct bytes initial_members, roster; /* Encoded; borrowed. */
 };
 void join_data_encode(const struct join_data *data, struct buffer *out);
-/* Validates all parts. The result points into encoded. Errors: as membership_decode(). */
+/* Validates all parts. The result points into encoded. Errors: same as membership_decode(). */
 enum err join_data_decode(struct bytes encoded, struct join_data *out);
 
 /* Validates a node name. Errors: INVALID. */
@@ -113,7 +113,7 @@ bool membership_name_was_removed(const struct membership *m, const char *name);
  * removed list, evicting the oldest entry if necessary. */
 void membership_remove(struct membership *m, const struct membership_member *member);
 void membership_withdraw(struct membership *m, const struct membership_invitation *invitation);
-/* Adds a removal record unless it is present, and drops the member if it is listed. */
+/* Adds a removal record if none exists, and removes the member from the member list if present. */
 void membership_record_removal(struct membership *m, struct membership_removed removed);
 
 #endif

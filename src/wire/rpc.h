@@ -5,7 +5,7 @@
  *     [2, method, params]           notification
  *
  * Messages follow each other on the stream without framing. msgid is a 32-bit number, params an
- * array. An error is a map, see struct rpc_error. */
+ * array. An error is a map; see struct rpc_error. */
 #ifndef MK_WIRE_RPC_H
 #define MK_WIRE_RPC_H
 
@@ -18,7 +18,7 @@
 
 enum { RPC_METHOD_MAX = 128 };
 /* Maximum number of values in a client's request, including nested values and map keys. The cost of
- * validating a request depends on this number, not on its size. */
+ * validating a request depends on the number of values rather than the size in bytes. */
 enum { RPC_VALUES_MAX = 150000 };
 
 /* State of an incremental message scan. Initialize it to zero. */
@@ -42,10 +42,10 @@ enum rpc_type { RPC_REQUEST = 0, RPC_RESPONSE = 1, RPC_NOTIFY = 2 };
 struct rpc_message {
     enum rpc_type type;
     uint32_t msgid;
-    struct bytes method; /* text; request, notify */
-    struct bytes params; /* an encoded array; request, notify */
-    struct bytes error;  /* encoded value, nil on success; response */
-    struct bytes result; /* an encoded value; response */
+    struct bytes method; /* Method name (requests and notifications). */
+    struct bytes params; /* Encoded array (requests and notifications). */
+    struct bytes error;  /* Encoded value, or nil on success (responses). */
+    struct bytes result; /* Encoded value (responses). */
 };
 
 /* Errors: TRUNCATED, INVALID, TOO_LARGE (the method's name). */

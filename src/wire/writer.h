@@ -15,7 +15,7 @@ void write_bool(struct buffer *b, bool value);
 void write_u64(struct buffer *b, uint64_t value);
 void write_i64(struct buffer *b, int64_t value);
 void write_f64(struct buffer *b, double value);
-/* text.size < 4 GiB. */
+/* text.size must be less than 4 GiB. */
 void write_str(struct buffer *b, struct bytes text);
 void write_text(struct buffer *b, const char *text);
 void write_bin(struct buffer *b, struct bytes data);

@@ -117,8 +117,8 @@ static void call_hooks(const struct call *c, struct params *p)
     slice_close(&hooks);
 }
 
-/* A read-only user can only propose a transaction that changes nothing. It runs as a linearizable
- * read, so that such a user cannot fill the log or delay the commands of others. */
+/* Read-only users can only propose transactions that change nothing. Such a transaction runs as a
+ * linearizable read, so that these users cannot fill the log or delay other users' commands. */
 static void propose_as_read(const struct call *c, const struct machine_request *q,
                             const struct options *o)
 {

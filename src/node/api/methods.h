@@ -20,8 +20,8 @@ enum {
 
 struct node_method {
     const char *name;
-    /* Required permission, or "any". The handler may check more. NULL if the method does its own
-     * authentication. */
+    /* Required permission, or "any". The handler may perform additional checks. NULL if the method
+     * does its own authentication. */
     const char *permission;
     const char *params; /* Parameter synopsis; [bracketed] parameters may be omitted or nil. */
     const char *reply;

@@ -52,8 +52,9 @@ static void find_user(struct node *n, const struct script_request *request)
     buffer_close(&name);
 }
 
-/* Finds the user whose permissions apply to a request. A named user is looked up every time, because
- * a timer can outlive it. Errors: DENIED, those of users_find_by_name(). */
+/* Finds the user whose permissions apply to a request. A named user is looked up on every request,
+ * because a timer can fire after its user has been removed. Errors: DENIED; see also
+ * users_find_by_name(). */
 static enum err authorize(struct node *n, const struct script_request *request, struct user *out,
                           struct errmsg *errmsg)
 {

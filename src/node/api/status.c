@@ -102,7 +102,7 @@ static void put_state(struct node *n, struct buffer *out)
     quota_write_status(n, out);
 }
 
-/* Writes the reason for waiting to join a cluster, or nil. */
+/* Writes the reason why this node has not joined a cluster, or nil. */
 static void put_wait_reason(struct node *n, struct buffer *out)
 {
     const char *reason = node_wait_reason(n);

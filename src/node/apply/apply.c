@@ -75,8 +75,9 @@ static struct machine_position machine_at(struct raft_pos pos, const struct entr
                                      .wall_ms = e->wall_ms};
 }
 
-/* Notifies kv of a successful "add" or "remove" command of the users machine, as part of the same
- * log entry, so that a removed user's leases are revoked. Errors: IO, as for machines_apply(). */
+/* Notifies kv after an "add" or "remove" command succeeds in the users state machine, so that a
+ * removed user's leases are revoked as part of the same log entry. Errors: IO (see
+ * machines_apply()). */
 static enum err update_user_leases(struct node *n, const struct machine_command *applied,
                                    struct errmsg *errmsg)
 {
@@ -99,7 +100,8 @@ static enum err update_user_leases(struct node *n, const struct machine_command 
     hash_check_update(n, command.machine, before);
     buffer_close(&payload);
     buffer_close(&result);
-    if (e == ERR_IO) { /* The entry is half applied, so only a restart can retry it. */
+    /* The entry has been partially applied, so it can be retried only after a restart. */
+    if (e == ERR_IO) {
         apply_stop(n, e, cause.text);
         return err_format(errmsg, e, "%s", cause.text);
     }
@@ -134,7 +136,8 @@ static enum err run_command(struct node *n, struct raft_pos pos, const struct en
     if (err != ERR_OK) {
         return err;
     }
-    /* User administration must work at the quota. That machine bounds its own size. */
+    /* User administration must work even when the quota is reached. The users state machine limits
+     * its own size. */
     bool changes_users = bytes_is(e->machine, AUTH_USERS_MACHINE);
     command.quota = changes_users ? NULL : &n->quota.limits;
     struct state_hash before = state_hash(n->state);
@@ -182,7 +185,8 @@ static enum session_verdict apply_command(struct node *n, struct raft_pos pos,
                                           struct errmsg *errmsg)
 {
     bool rejected = skip_lookup(n, pos.index) == SKIP_COMMITTED;
-    /* The stored outcome for its idempotency key may have caused the crash. */
+    /* Do not look up a skipped command's idempotency key, because the stored outcome may have
+     * caused the crash. */
     if (rejected && e->seq == 0) {
         outcome->err = err_format(errmsg, ERR_REJECTED, SKIPPED_MESSAGE);
         outcome->message = bytes_of_string(errmsg->text);

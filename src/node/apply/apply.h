@@ -27,7 +27,7 @@ struct apply {
     int64_t cluster_time_ms;  /* Timestamps of the last applied entry. */
     int64_t wall_ms;
     bool reading; /* waiting for entries from disk */
-    bool failed;  /* Applying has stopped after a fatal error. */
+    bool failed;  /* No more entries are applied because of a fatal error. */
     struct store_read read;
     struct buffer result; /* scratch */
     /* Ring of RECENT_RESULTS slots; allocated only for commit hooks. */

@@ -354,8 +354,8 @@ static void on_reply(void *ctx, const struct node_reply *reply)
     }
 }
 
-/* Chooses the index to compare: last_applied when idle, or the second most recent checkpoint under
- * load, when followers lag. */
+/* Chooses the index to compare. This is last_applied if the cluster is idle. Under load, followers
+ * lag behind, so the second most recent checkpoint is used. */
 static raft_index choose_index(struct node *n)
 {
     struct hash_check *a = &n->hash_check;

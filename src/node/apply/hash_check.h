@@ -58,7 +58,7 @@ struct hash_check {
     char text[512]; /* Human-readable description. */
 };
 
-/* Updates a state machine's sum, given the state hash before its command. */
+/* Updates a state machine's sum after a command, given the state hash from before the command. */
 void hash_check_update(struct node *n, struct bytes machine, struct state_hash before);
 void hash_check_on_applied(struct node *n, raft_index index);
 /* These rebuild the sums while a snapshot is restored. */

@@ -27,11 +27,12 @@ struct wake_throttle {
 struct machine_timers {
     struct wake *list;
     size_t count, capacity;
-    raft_term term;                  /* Term of the last poll. */
-    raft_index polled_index;         /* last_applied at the last poll. */
-    uint64_t earliest_us;            /* UINT64_MAX: none */
-    uint64_t record_us;              /* Next time to persist cluster time, or UINT64_MAX. */
-    struct wake_throttle *throttles; /* One per state machine woken during this leadership. */
+    raft_term term;          /* Term of the last poll. */
+    raft_index polled_index; /* last_applied at the last poll. */
+    uint64_t earliest_us;    /* UINT64_MAX: none */
+    uint64_t record_us;      /* Next time to persist cluster time, or UINT64_MAX. */
+    /* One per state machine woken since this node became leader. */
+    struct wake_throttle *throttles;
     size_t throttles_count;
     struct log_limit rejected;
 };

@@ -150,8 +150,8 @@ void resync_cancel(struct node *n)
     stop_resync(n, BACKOFF_US);
 }
 
-/* Installs the snapshot once its last entry is committed locally. Discards it if it includes the
- * effects of a skipped entry. */
+/* Installs the snapshot once its last entry is committed locally. A snapshot that includes the
+ * effects of a skipped entry is discarded instead. */
 void resync_round(struct node *n)
 {
     struct resync *a = &n->resync;

@@ -137,8 +137,8 @@ static void finish_request(struct node *n, enum err err, const char *message)
     buffer_close(&result);
 }
 
-/* Rejects the skip if a member has applied the entry, because the others can resync from it. An
- * unreachable member may also have applied the entry. */
+/* Rejects the skip request if a member has applied the entry, because the other nodes can resync
+ * from that member. An unreachable member may also have applied the entry. */
 static enum err check_members(struct node *n, const struct skip_request *q, struct errmsg *errmsg)
 {
     const struct membership *members = members_current(n);
@@ -166,8 +166,8 @@ static enum err check_members(struct node *n, const struct skip_request *q, stru
     return ERR_OK;
 }
 
-/* Requires the leader to be stuck at the entry, which guarantees that at least one node has not
- * applied it when the marker commits. */
+/* Requires the leader to be stuck at the entry. This guarantees that at least one node has not
+ * applied the entry when the marker commits. */
 static enum err check_request(struct node *n, const struct skip_request *q, struct errmsg *errmsg)
 {
     raft_index stuck_at = n->stuck.at;

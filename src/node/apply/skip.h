@@ -58,8 +58,8 @@ void skip_close(struct node *n);
 enum skip_verdict skip_lookup(const struct node *n, raft_index index);
 /* Records in the state that an entry was skipped. */
 void skip_record(struct node *n, raft_index index);
-/* Checks a marker before it is applied. Returns the target's index if this node wrongly applied it,
- * otherwise 0. */
+/* Checks a skip marker before it is applied. Returns the index of the entry to skip if this node
+ * has already applied that entry, otherwise 0. */
 raft_index skip_find_missed(const struct node *n, raft_index at, const struct entry *e);
 
 /* Skips an entry on all nodes. Replies with {index, at} once this node has skipped it. */

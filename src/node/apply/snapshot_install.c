@@ -123,8 +123,8 @@ static void finish_install(struct node *n)
     node_request_round(n);
 }
 
-/* Replaces only the state. Applying resumes from the existing log after the snapshot's last
- * entry. */
+/* Replaces only the state. The node then resumes applying its existing log, starting after the
+ * snapshot's last entry. */
 static void finish_resync(struct node *n)
 {
     struct snapshot_install *in = &n->snapshot_install;

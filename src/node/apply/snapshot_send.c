@@ -89,7 +89,7 @@ static void on_read_done(struct store_read_chunk *chunk)
     if (chunk->offset_bytes == s->next_bytes && !s->backing_off) {
         send_chunk(n, s);
     } else {
-        slice_close(&chunk->bytes); /* The stream moved during the read. */
+        slice_close(&chunk->bytes); /* The stream position changed during the read. */
     }
     fill_window(n, s);
 }
@@ -236,7 +236,7 @@ void snapshot_send_on_message(struct node *n, const struct raft_message *m)
         return;
     }
     if (reply->offset_bytes >= s->held->bytes) {
-        return; /* Invalid: the final chunk is acknowledged only by installed. */
+        return; /* Invalid: a reply to the final chunk must have the installed flag set. */
     }
     if (reply->offset_bytes > s->stored_bytes) {
         advance_stream(n, s, reply->offset_bytes);

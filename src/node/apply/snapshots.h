@@ -95,7 +95,7 @@ struct snapshot_stream {
     bool backing_off;                  /* Backing off until due_us. */
     uint32_t restarts;                 /* Times the peer discarded the transfer. */
     uint64_t start_us;                 /* For logging. */
-    uint64_t moved_us; /* Time stored_bytes was set; older replies cannot rewind it. */
+    uint64_t moved_us; /* Time when stored_bytes was set. Older replies cannot rewind the stream. */
     uint64_t due_us;   /* Retransmission deadline. */
 
     struct store_read_chunk chunk; /* Chunk being read from disk. */
@@ -138,7 +138,7 @@ struct snapshot_install {
     struct store_install install;
     struct state_hash hash; /* Expected state hash. */
     struct snapshot_meta meta;
-    struct raft_pos receiving; /* Snapshot of the most recent chunk. */
+    struct raft_pos receiving; /* Snapshot that the most recent chunk belongs to. */
     struct raft_pos last;
     uint64_t bytes;
     uint64_t start_us; /* Time of the first chunk received. */

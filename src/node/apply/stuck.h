@@ -3,7 +3,7 @@
  *
  * A stuck node stops applying entries but still votes, replicates and can lead. It rejects client
  * requests that it cannot serve. If a peer has applied the entry, the node resyncs from that peer
- * (resync.h) and transfers leadership to it. */
+ * (resync.h). A stuck leader also transfers leadership to that peer. */
 #ifndef MK_NODE_APPLY_STUCK_H
 #define MK_NODE_APPLY_STUCK_H
 

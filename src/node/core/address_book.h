@@ -29,15 +29,16 @@ const char *address_book_resolve(const struct address_book *book,
                                  const struct membership_member *member);
 /* Copies superseding records into members. Returns true if members changed. */
 bool address_book_apply(const struct address_book *book, struct membership *members);
-/* Stores the addresses in source that supersede those of members. Returns true if there were any. */
+/* Stores each address in source that supersedes the corresponding address in members. Returns true
+ * if any address was stored. */
 bool address_book_merge(struct address_book *book, const struct membership *members,
                         const struct membership *source);
 
-/* Reads the file "addresses"; a missing file is an empty book. Blocks. Errors: CORRUPT, IO. */
+/* Reads the file "addresses". A missing file is treated as empty. Blocks. Errors: CORRUPT, IO. */
 enum err address_book_load(const struct fs_port *fs, struct address_book *out,
                            struct errmsg *errmsg);
-/* Changes one address in the file. members comes from restore_inspect(), and the caller holds the data
- * directory lock. Blocks. Errors: NOT_FOUND, CONFLICT, INVALID, IO, NO_SPACE. */
+/* Changes one address in the file. members comes from restore_inspect(). The caller must hold the
+ * data directory lock. Blocks. Errors: NOT_FOUND, CONFLICT, INVALID, IO, NO_SPACE. */
 enum err address_book_update_file(const struct fs_port *fs, const struct membership *members,
                                   const char *name, const char *address, struct errmsg *errmsg);
 

@@ -18,7 +18,7 @@ struct node;
 struct catch_up {
     bool done;
     raft_term term;   /* Term of the most recent leader. */
-    raft_index index; /* Highest commit index in the first append from any leader. */
+    raft_index index; /* Highest commit index that any leader reported in its first append. */
 };
 
 /* Must be called for each received message, after the core has processed it. */

@@ -30,8 +30,8 @@ void log_cache_close(struct log_cache *c);
 raft_index log_cache_last(const struct log_cache *c);
 /* Appends an entry, taking ownership of body. */
 void log_cache_add_take(struct log_cache *c, raft_term term, struct slice body);
-/* Evicts entries before last, which is durable, until the cache fits its limit. Entries that are
- * not yet durable are never evicted. */
+/* Evicts entries that precede last until the cache is within its size limit. last is a durable
+ * position, so entries that are not yet durable are never evicted. */
 void log_cache_trim(struct log_cache *c, struct raft_pos last);
 /* Removes entries >= index. */
 void log_cache_truncate(struct log_cache *c, raft_index index);

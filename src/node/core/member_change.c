@@ -42,8 +42,8 @@ static const char *find_member_by_address(const struct membership *m, const char
     return NULL;
 }
 
-/* Invites the node at an address. It becomes a member when it responds with a new data directory.
- * Errors: EXISTS, CONFLICT, TOO_LARGE, INVALID. */
+/* Invites the node at the given address. The node becomes a member once it responds, provided that
+ * its data directory is new. Errors: EXISTS, CONFLICT, TOO_LARGE, INVALID. */
 static enum err invite_by_address(struct membership *m, const struct member_change *change,
                                   struct errmsg *errmsg)
 {
@@ -92,8 +92,8 @@ static uint32_t count_voters(const struct membership *m)
     return voters;
 }
 
-/* Withdraws the invitation with this token hash, and ends the retries of members that used it.
- * token may point into m. */
+/* Withdraws the invitation with this token hash. Members that joined with the token can no longer
+ * use it to retry the join request. token may point into m. */
 static void revoke_token(struct membership *m, const uint8_t token[MEMBER_KEY_BYTES])
 {
     uint8_t revoked[MEMBER_KEY_BYTES];
@@ -266,8 +266,9 @@ static enum err add_member(struct membership *m, struct membership_invitation *i
     return ERR_OK;
 }
 
-/* An existing member uses an invitation to fetch the current roster. Only one token is recorded per
- * member, so its previous token is revoked now instead of at its removal. */
+/* Handles an existing member that uses an invitation to fetch the current roster. Only one token is
+ * recorded per member, so the previous token is revoked now rather than when the member is
+ * removed. */
 static enum err refresh_member(struct membership *m, struct membership_invitation *invited,
                                struct membership_member *member, struct errmsg *errmsg)
 {

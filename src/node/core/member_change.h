@@ -10,13 +10,15 @@ struct member_change {
     enum member_change_kind {
         MEMBER_CHANGE_ADD,     /* name, address: admit the node at that address as a learner. */
         MEMBER_CHANGE_PROMOTE, /* name: make a learner a voter. */
-        MEMBER_CHANGE_UPDATE,  /* name, address: changes the peer address of a member */
+        MEMBER_CHANGE_UPDATE,  /* name, address: change the peer address of a member. */
         MEMBER_CHANGE_REMOVE,  /* name: remove a member or an invitation. */
         /* name, token, expires_ms: replace a member. The new node is identified by the token if the
          * member has a key, otherwise by its address. */
         MEMBER_CHANGE_REPLACE,
         MEMBER_CHANGE_INVITE, /* name, token, uses, expires_ms: invite future voters. */
-        MEMBER_CHANGE_JOIN, /* token, id, key, address ("": refresh only), name ("": the next free one) */
+        /* token, id, key, address, name: join with an invitation. An empty address only refreshes
+         * the roster. An empty name selects the next unused name. */
+        MEMBER_CHANGE_JOIN,
     } kind;
     char name[MEMBER_NAME_MAX + 1];
     char address[MEMBER_ADDRESS_MAX + 1]; /* Peer address. */

@@ -37,7 +37,8 @@ void peer_rpc_init(struct node *n);
 void peer_rpc_close(struct node *n);
 /* Returns true if too many requests are pending to forward another client request. */
 bool peer_rpc_is_full(const struct node *n);
-/* The limit for ordinary users; the other half is reserved for administrators. */
+/* Returns true if the limit for ordinary users has been reached. The other half of the capacity is
+ * reserved for administrators. */
 bool peer_rpc_is_half_full(const struct node *n);
 /* Calls a method on a peer. Fails with TIMEOUT or UNREACHABLE if no response arrives. */
 void peer_rpc_request(struct node *n, raft_id to, const char *method, struct bytes params,

@@ -90,7 +90,8 @@ static bool peer_set_contains(const struct peer_set *r, raft_id id)
 static void peer_set_add(const struct node *n, struct peer_set *r, raft_id id, const char *name,
                          const char *address)
 {
-    /* A member with this node's address is the member that it replaced. */
+    /* Skip any other member that has this node's address, because this node has replaced that
+     * member. */
     bool is_own = id == n->id || (address[0] != 0 && strcmp(address, n->peer_address) == 0);
     if (!is_own && r->count < PEER_LINKS_MAX && (id == 0 || !peer_set_contains(r, id))) {
         r->peers[r->count++] = (struct transport_peer){.id = id, .name = name, .address = address};
@@ -248,15 +249,15 @@ static bool send_append_from_cache(struct node *n, const struct raft_message *m)
 
 static void drain_held_appends(struct node *n, struct peer_link *o);
 
-/* Returns true if this node is still leader in the message's term, so its log has not been
- * truncated. */
+/* Returns true if this node is still the leader in the message's term, which guarantees that the
+ * log has not been truncated. */
 static bool is_still_leader(const struct node *n, const struct held_append *held)
 {
     return node_is_leader(n) && raft_current_term(n->raft) == held->message.term;
 }
 
-/* Sends the entries read from disk if they are still valid. A read stops at a segment boundary, so
- * this returns true if held has entries left to read. */
+/* Sends the entries read from disk if they are still valid. Returns true if held has entries left
+ * to read, which can happen because a read stops at a segment boundary. */
 static bool send_held(struct node *n, struct peer_link *o, struct held_append *held)
 {
     struct raft_message *m = &held->message;
@@ -373,8 +374,8 @@ static void hold_append(struct node *n, struct peer_link *o, const struct raft_m
     drain_held_appends(n, o);
 }
 
-/* Heartbeats overtake queued appends, so prev is moved back before them. Otherwise the follower
- * would reject the heartbeat and trigger a retransmission. */
+/* A heartbeat overtakes any queued appends, so its prev is set to the position that precedes them.
+ * Otherwise the follower would reject the heartbeat and trigger a retransmission. */
 static void send_heartbeat(struct node *n, const struct raft_message *m)
 {
     struct raft_message heartbeat = *m;

@@ -23,15 +23,16 @@ struct held_append {
 struct peer_link {
     raft_id id;
     bool up;
-    uint8_t incarnation[32];   /* Incarnation of the last message's sender, or zeros. */
-    uint64_t full_since_us;    /* Time when the peer's disk became full. */
-    uint64_t full_until_us;    /* Expiration of the disk-full report. */
-    raft_index applied;        /* Peer's last applied index; see stuck_peer_applied(). */
-    uint64_t applied_until_us; /* Expiration of that value. */
-    uint32_t max_version;      /* Highest supported cluster version. */
+    uint8_t incarnation[32]; /* Incarnation of the process that sent the last message, or zeros. */
+    uint64_t full_since_us;  /* Time when the peer's disk became full. */
+    uint64_t full_until_us;  /* Expiration of the disk-full report. */
+    raft_index applied;      /* Peer's last applied index; see stuck_peer_applied(). */
+    uint64_t applied_until_us;                   /* Expiration of that value. */
+    uint32_t max_version;                        /* Highest supported cluster version. */
     char client_address[MEMBER_ADDRESS_MAX + 1]; /* Empty until advertised. */
     char http_address[MEMBER_ADDRESS_MAX + 1];   /* Empty if unknown or disabled. */
-    struct raft_pos acknowledged; /* Last committed entry that it acknowledged: rollback.h. */
+    /* Last committed entry that the peer acknowledged; see rollback.h. */
+    struct raft_pos acknowledged;
     STAILQ_HEAD(, held_append) held;
     uint32_t held_count;
     bool reading;
@@ -45,9 +46,9 @@ enum { PEER_LINKS_MAX = 2 * RAFT_MEMBERS_MAX };
 struct peers {
     uint32_t links_count;
     struct peer_link *links[PEER_LINKS_MAX];
-    struct wire_entry *entries; /* scratch, for a message */
+    struct wire_entry *entries; /* Scratch array for building a message. */
     size_t entries_capacity;
-    struct store_entry *writes; /* scratch, for a write */
+    struct store_entry *writes; /* Scratch array for building a write. */
     size_t writes_capacity;
     /* Most recently encoded append, which can usually be reused for the next follower. */
     struct raft_message last;

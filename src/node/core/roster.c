@@ -2,8 +2,9 @@
 
 #include "node/node_internal.h"
 
-/* Returns the newest configuration in the log that must be committed, even if it has not been
- * applied: a leader appends a configuration only after committing the previous one. */
+/* Returns the newest configuration in the log that is known to be committed, even if it has not
+ * been applied. This relies on a leader appending a configuration only after committing the
+ * previous one. */
 static const struct membership *settled_members(const struct node *n)
 {
     return &n->members.stack[n->members.count > 1 ? n->members.count - 2 : 0].members;

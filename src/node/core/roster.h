@@ -26,7 +26,7 @@ const struct membership_member *roster_find(const struct node *n, raft_id id);
 /* Returns true if the removal of this member is known to be committed. */
 bool roster_was_removed(const struct node *n, raft_id id);
 
-/* Appends the encoding of the newest roster that this node knows. */
+/* Appends the encoding of this node's newest roster. */
 void roster_write(const struct node *n, struct buffer *out);
 void roster_send(struct node *n, raft_id peer);
 void roster_broadcast(struct node *n);

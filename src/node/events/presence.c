@@ -138,7 +138,7 @@ void presence_link_up(struct node *n, raft_id peer)
 
 /* ---- Failure detection ----------------------------------------------------------------------- */
 
-/* Returns the contact time required before the member is marked online again. */
+/* Returns how long the member must stay in contact before it is marked online again. */
 static uint64_t next_hold_us(const struct node *n, const struct presence_member *m, uint64_t now_us)
 {
     uint64_t min_us = raft_stall_timeout_us(&n->options.raft);

@@ -197,8 +197,9 @@ static bool has_invalid_join_token(const struct node *n, const struct member_cha
     return !known;
 }
 
-/* Only a leader with a lease knows every invitation. A follower forwards the request while few others
- * are pending, so that unauthenticated clients cannot fill the relay queue. */
+/* Only a leader that holds a lease is certain to know about every invitation. A follower forwards
+ * the request only if few other requests are pending, so that unauthenticated clients cannot fill
+ * the relay queue. */
 static void handle_unknown_token(struct node *n, const struct change_request *q,
                                  const struct errmsg *errmsg)
 {

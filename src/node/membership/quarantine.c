@@ -13,7 +13,8 @@ enum {
     DUPLICATE_US = 2000000, /* A peer repeats its rejection about once per second. */
 };
 
-/* Contains the member ID and the commit index. `recover` assigns a new ID, which voids the file. */
+/* This file contains the member ID and the commit index. `recover` assigns a new ID, which
+ * invalidates the file. */
 static const char conflict_file[] = "conflict";
 
 static const char *const reason_names[] = {[QUARANTINE_ROLLED_BACK] = "rolled_back",
@@ -118,7 +119,8 @@ static bool has_address_mismatch(const struct node *n)
     if (!n->started || n->quarantine.reason == QUARANTINE_ADDRESS_MISMATCH) {
         return true;
     }
-    /* A running node may be needed to commit the update of its own address. */
+    /* The cluster may need this running node in order to commit the change to the node's
+     * address. */
     const struct membership_member *committed = membership_find(members_committed(n), n->id);
     return committed != NULL && strcmp(committed->address, registered) == 0;
 }

@@ -8,26 +8,31 @@
 
 enum quarantine_reason {
     QUARANTINE_NONE,
-    /* The node lost acknowledged entries (rollback.h). It receives the log, and votes only for
-     * candidates that have those entries. Ends when it has caught up. */
+    /* The node lost acknowledged entries (rollback.h). It continues to receive the log, but votes
+     * only for candidates that have those entries. The quarantine ends when the node has caught
+     * up. */
     QUARANTINE_ROLLED_BACK,
-    /* A peer reaches another process at this node's address. Ends when the rejections have stopped
-     * and a peer reaches this process, for example after a DNS change. */
+    /* A peer found another process at this node's address. The quarantine ends when the rejections
+     * have stopped and a peer reaches this process, for example after a DNS change. */
     QUARANTINE_DUPLICATE,
-    /* The advertised address is not the registered one. Ends with `members update`. */
+    /* The advertised address differs from the registered address. Running `members update` ends the
+     * quarantine. */
     QUARANTINE_ADDRESS_MISMATCH,
-    /* A leader contradicted a committed entry. Permanent: the file "conflict" records it, because
-     * a restarted node no longer knows its commit index and would let the leader truncate. */
+    /* A leader's log conflicts with a committed entry. This quarantine is permanent. It is recorded
+     * in the file "conflict", because a restarted node no longer knows its commit index and would
+     * allow the leader to truncate the log. */
     QUARANTINE_LOG_CONFLICT,
 };
 
 struct quarantine {
     enum quarantine_reason reason;
-    struct errmsg message;       /* Cause and remedy. */
-    struct raft_pos vote_floor;  /* Value last given to the Raft core. */
-    raft_index conflict_index;   /* Commit index when the conflict was found; 0: no conflict. */
-    uint64_t save_due_us;        /* When to write the file "conflict"; UINT64_MAX: not due. */
-    uint64_t duplicate_until_us; /* Earliest end of QUARANTINE_DUPLICATE; 0: not a duplicate. */
+    struct errmsg message;      /* Cause and remedy. */
+    struct raft_pos vote_floor; /* Value last given to the Raft core. */
+    /* Commit index when the conflict was found, or 0 if there is none. */
+    raft_index conflict_index;
+    uint64_t save_due_us; /* Time to write the file "conflict", or UINT64_MAX if no write is due. */
+    /* Earliest end of QUARANTINE_DUPLICATE, or 0 if not a duplicate. */
+    uint64_t duplicate_until_us;
     struct executor_job save_job;
     enum err save_result;
 };

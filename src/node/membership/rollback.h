@@ -6,14 +6,14 @@
  *
  *     notify acknowledged [index, term]
  *
- * A node that lacks this entry is quarantined until it has received it again (quarantine.h). */
+ * A node that lacks this entry is quarantined until it receives the entry again (quarantine.h). */
 #ifndef MK_NODE_MEMBERSHIP_ROLLBACK_H
 #define MK_NODE_MEMBERSHIP_ROLLBACK_H
 
 #include "node/node.h"
 
 struct rollback {
-    struct raft_pos lost; /* Last entry that this node acknowledged and lost; {0}: none known. */
+    struct raft_pos lost; /* Last entry that this node acknowledged and then lost, or {0}. */
     bool rejected;        /* A leader rejected this node's log without naming an entry. */
 };
 
@@ -21,8 +21,8 @@ struct rollback {
 void rollback_record_progress(struct node *n);
 void rollback_send_evidence(struct node *n, raft_id peer);
 void rollback_receive_evidence(struct node *n, raft_id from, struct bytes params);
-/* Discards evidence that no longer applies. Returns the vote floor (raft.h) that the remaining
- * evidence requires, or {0} if there is none. */
+/* Clears the rollback reports that no longer apply. Returns the vote floor (raft.h) to enforce for
+ * the remaining reports, or {0} if there are none. */
 struct raft_pos rollback_review(struct node *n);
 
 #endif

@@ -8,7 +8,8 @@
 void members_applied(struct node *n, raft_index index);
 /* Handles all configuration entries up to index after a resync. */
 void members_apply_through(struct node *n, raft_index index);
-/* Broadcasts when the log enters a new term, which can undo an uncommitted membership change. */
+/* Broadcasts the roster when the log receives an entry from a new term, because a new leader can
+ * undo an uncommitted membership change. */
 void roster_round(struct node *n);
 /* Adopts an encoded roster if it is newer than both the log and the current roster. */
 void roster_receive(struct node *n, raft_id from, struct bytes encoded);

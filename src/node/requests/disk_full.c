@@ -36,8 +36,8 @@ raft_index disk_full_last_index(struct node *n)
 
 /* ---- Peer status ----------------------------------------------------------------------------- */
 
-/* If full disks prevent a quorum, returns the time when the first of those reports expires.
- * Otherwise returns 0. */
+/* If so many voters report a full disk that no quorum has space, returns the time when the first of
+ * those reports expires. Otherwise returns 0. */
 static uint64_t quorum_full_until_us(struct node *n)
 {
     uint64_t now_us = node_now(n), until_us = UINT64_MAX;

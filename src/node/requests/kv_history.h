@@ -39,9 +39,10 @@ void kv_history_write_last(const struct node *n, struct buffer *out);
 void kv_history_load_last(struct node *n, struct bytes last_changes);
 
 /* kv_history_read() appends {changes = [{index, key, after, before}, ...], next} for keys with the
- * prefix, starting at index from. next is the index to resume at. before and after are omitted
- * where the key does not exist. If the range has been evicted, it appends {compacted} with the
- * first available index. It returns false and appends nothing if there are no changes yet. */
+ * prefix, starting at index `from`. next is the index at which to resume. before or after is
+ * omitted if the key did not exist at that point. If the range has been evicted, the function
+ * appends {compacted} with the first available index. If there are no changes yet, it returns false
+ * and appends nothing. */
 struct kv_history_query {
     raft_index from;
     struct bytes prefix;

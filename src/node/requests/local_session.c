@@ -1,5 +1,6 @@
-/* Manages the session used for this process's proposals (sessions.h). The session is created for
- * the first command, opened by a preceding entry, and replaced after a long idle period. */
+/* Manages the session used for this process's proposals (sessions.h). The session is created when
+ * the first command is proposed, and is opened by a log entry that precedes that command. It is
+ * replaced after a long idle period. */
 #include <string.h>
 
 #include "node/node_internal.h"

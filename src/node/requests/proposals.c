@@ -89,8 +89,9 @@ static void reject_proposal(struct node *n, const struct proposal *q, enum err e
     reject_with_message(n, q, err, err == ERR_STUCK ? n->stuck.text : NULL);
 }
 
-/* Long commands are rejected before they enter the log, where they would delay all others. Those
- * of ordinary users are limited by charge() instead, so that they cannot block an administrator. */
+/* When too much work is pending, long-running commands are rejected before they enter the log,
+ * where they would delay all other commands. Commands from ordinary users are limited by charge()
+ * instead, so that they cannot block an administrator. */
 static bool exceeds_cost_limit(const struct node *n, uint64_t instructions)
 {
     const struct proposals *p = &n->proposals;
@@ -98,7 +99,8 @@ static bool exceeds_cost_limit(const struct node *n, uint64_t instructions)
            p->instructions - p->instructions_pool.used > PENDING_INSTRUCTIONS_MAX;
 }
 
-/* Charges the command to its user. The minimum weight makes one pool limit both count and size. */
+/* Charges the command to its user. Each command has a minimum weight, so a single pool limits both
+ * the number of commands and their total size. */
 static bool charge(struct node *n, const struct proposal *q, struct pending *x)
 {
     struct proposals *p = &n->proposals;
@@ -319,8 +321,9 @@ void proposals_applied(struct node *n, const struct entry *e, enum session_verdi
         if (p->open) {
             local_session_replace(n);
         } else {
-            /* The command overtook the opening entry. That entry and a copy of the command may
-             * still be applied, so switching sessions could execute it twice. */
+            /* The command overtook the entry that opens its session. That entry and a copy of the
+             * command may still be applied, so switching sessions could execute the command
+             * twice. */
             requeue_sent(n);
         }
         return;
@@ -380,9 +383,9 @@ void proposals_leader_changed(struct node *n)
     }
 }
 
-/* Resolves a sent command that a snapshot may cover. If its session or key has expired, the outcome
- * is unknown and retrying could execute it twice. lost indicates that the local session has
- * expired. */
+/* Resolves a sent command that a snapshot may cover. If the command's session or key has expired,
+ * the outcome is unknown and a retry could execute the command twice. lost is true if the local
+ * session has expired. */
 static void resolve_pending(struct node *n, struct pending *x, bool lost)
 {
     struct entry e = {.kind = x->kind,

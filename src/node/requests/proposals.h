@@ -15,7 +15,7 @@
 
 /* Locally submitted command awaiting its result. */
 struct pending {
-    TAILQ_ENTRY(pending) link; /* in queued or in sent */
+    TAILQ_ENTRY(pending) link; /* Link in the queued or sent list. */
     /* Other calls with the same idempotency key. Only the first call is on a list. */
     struct pending *next_same_key, *previous_same_key;
     enum entry_kind kind;
@@ -78,8 +78,8 @@ struct proposals {
     uint32_t count;                      /* Number of pending calls. */
     uint64_t bytes;                      /* Total content size. */
     uint64_t instructions;               /* Total estimated cost. */
-    struct share_pool bytes_pool;        /* commands of users, weighted by size */
-    struct share_pool instructions_pool; /* long commands of users */
+    struct share_pool bytes_pool;        /* Users' commands, weighted by size. */
+    struct share_pool instructions_pool; /* Users' long-running commands. */
     STAILQ_HEAD(, forwarded) forwarded;
     uint32_t forwarded_count;
     uint64_t forwarded_bytes;
@@ -96,7 +96,7 @@ struct proposal {
     enum entry_kind kind;
     struct bytes machine;
     struct bytes payload;
-    const struct user *user; /* whose limits apply; NULL: none */
+    const struct user *user; /* User whose limits apply, or NULL. */
     const uint8_t *key;      /* Idempotency key of ENTRY_SESSION_BYTES, or NULL. */
     uint64_t timeout_us;
     bool forward;
@@ -120,8 +120,8 @@ void proposals_rejected(struct node *n, const uint8_t *session, uint64_t seq, en
 void proposals_applied(struct node *n, const struct entry *e, enum session_verdict verdict,
                        const struct outcome *outcome);
 void proposals_leader_changed(struct node *n);
-/* Returns true while the first leader is still installing the kv state machine. Reads must wait for
- * it. */
+/* Returns true while the first leader is still installing the kv state machine. Reads must wait
+ * until the installation is complete. */
 bool proposals_is_installing_kv(const struct node *n);
 /* Resolves pending commands that may be covered by a newly installed snapshot. */
 void proposals_on_snapshot_installed(struct node *n);
@@ -145,9 +145,9 @@ void pending_expire(struct node *n, struct pending *x, enum err err);
 /* local_session.c */
 /* Creates a session if none exists or the current one may have expired. */
 void local_session_ensure(struct node *n);
-/* Requeues all pending commands under a new session after the old one was rejected or expired. None
- * of them can have been applied; proposals_on_snapshot_installed() has already failed the uncertain
- * ones. */
+/* Requeues all pending commands under a new session after the old session has been rejected or has
+ * expired. None of these commands can have been applied, because proposals_on_snapshot_installed()
+ * has already failed those with an unknown outcome. */
 void local_session_replace(struct node *n);
 /* Returns true if the opening entry must precede the next command. */
 bool local_session_needs_opening(const struct node *n);
@@ -170,7 +170,7 @@ enum err batch_propose_config(struct node *n, const struct membership *members,
 /* Proposes a timestamp-only entry, which also serves as a commit barrier. */
 enum err batch_propose_time(struct node *n, struct raft_pos *at);
 
-/* Appends a test entry on the leader, after all queued proposals. Errors: as for node_submit(). */
+/* Appends a test entry on the leader, after all queued proposals. Errors: same as node_submit(). */
 enum err test_entry_append(struct node *n, struct bytes command, struct raft_pos *at);
 
 #endif

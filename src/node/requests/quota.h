@@ -1,4 +1,4 @@
-/* The replicated limit on the data of all state machines. Private to this directory.
+/* Replicated limit on the total data size of all state machines. Private to this directory.
  *
  * This module stores the limit and reports on it; machines_apply() enforces it. Session records
  * have a fixed budget of their own (sessions.h). If they shared the quota, recording the outcome
@@ -13,7 +13,7 @@
 
 struct node;
 
-/* These values decide the outcome of commands, so they must be the same on all nodes. */
+/* These values affect the outcome of commands, so they must be the same on all nodes. */
 enum {
     QUOTA_DEFAULT_BYTES = 64 << 20,
     QUOTA_MIN_BYTES = 64 << 10,
@@ -30,7 +30,8 @@ struct quota {
 
 /* Reads the quota from the state. Call it whenever the state has been created or replaced. */
 void quota_load(struct node *n);
-/* Applies a command for PERMISSIONS_QUOTA_MACHINE. The only one is ["set", {bytes}]. Errors: INVALID. */
+/* Applies a command for PERMISSIONS_QUOTA_MACHINE. The only supported command is ["set", {bytes}].
+ * Errors: INVALID. */
 enum err quota_apply(struct node *n, struct bytes payload, struct errmsg *errmsg);
 /* Logs the warnings that have become active since the last call. */
 void quota_log_warnings(struct node *n);

@@ -22,7 +22,8 @@ enum {
     SLICE_US = 1000,
     PAUSE_US_MAX = 100000,
     QUERY_BYTES_MAX = 64 << 20, /* Total for all pending reads. */
-    FUTURE_READS_MAX = 1024,    /* shared by users; bounds the cost of keeping indexed sorted */
+    /* Shared by all users. Limits the cost of sorting the indexed queue. */
+    FUTURE_READS_MAX = 1024,
 };
 
 struct read_batch {
@@ -200,7 +201,8 @@ static enum err check_admission(struct node *n, const struct read_request *q)
     return has_capacity(n, q) ? ERR_OK : ERR_BUSY;
 }
 
-/* Charges the read to its user. The minimum weight makes one pool limit both count and size. */
+/* Charges the read to its user. Each read has a minimum weight, so a single pool limits both the
+ * number of reads and their total size. */
 static bool charge(struct node *n, const struct read_request *q, struct pending_read *x)
 {
     struct reads *r = &n->reads;
@@ -258,8 +260,9 @@ void reads_add(struct node *n, const struct read_request *q)
 
 /* ---- Obtaining the read index ---------------------------------------------------------------- */
 
-/* Moves all fresh batches of a level to requested. They share one ReadIndex request, whose token is
- * returned; 0 if there are none. */
+/* Moves all batches of the given level from the fresh queue to the requested queue. The batches
+ * share one ReadIndex request. Returns the token of that request, or 0 if there are no such
+ * batches. */
 static uint64_t start_request(struct reads *r, enum read_level level)
 {
     uint64_t token = 0;
@@ -332,7 +335,8 @@ static void on_leader_reply(void *ctx, const struct node_reply *reply)
     free(ctx);
     struct node *n = q.n;
     if (n->reads.request_token == q.token) {
-        n->reads.request_token = 0; /* A different token belongs to a request to a newer leader. */
+        /* If the token differs, a request to a newer leader is outstanding. */
+        n->reads.request_token = 0;
     }
     struct reader r = reader_of(reply->result);
     raft_index index = reply->err == ERR_OK ? read_u64(&r) : 0;
@@ -552,7 +556,8 @@ static void serve_read(struct node *n, struct pending_read *x)
     buffer_close(&index);
 }
 
-/* Moves a servable read to another queue and keeps its index, which is the result of a barrier. */
+/* Moves a read that is ready to be served to another queue. The read index is preserved, because a
+ * barrier returns it as its result. */
 static void defer(struct pending_read *x, struct read_queue *to)
 {
     struct read_batch *b = TAILQ_LAST(to, read_queue);
@@ -647,8 +652,9 @@ static bool lanes_are_due(const struct reads *r)
     return !TAILQ_EMPTY(&r->lanes) && r->lanes_resume_us == 0;
 }
 
-/* For one time slice, serves one read from each lane in turn. If a read overruns the slice by far,
- * the lanes pause for as long, which leaves half of the loop's time to everything else. */
+/* For one time slice, serves one read from each lane in turn. If a read greatly overruns the slice,
+ * the lanes pause for the duration of the overrun. This leaves half of the event loop's time for
+ * other work. */
 static void serve_lanes(struct node *n)
 {
     struct reads *r = &n->reads;
@@ -670,7 +676,7 @@ static void serve_lanes(struct node *n)
     }
 }
 
-/* Cancels the read if its caller has disconnected or lost the permission. */
+/* Cancels the read if its caller has disconnected or no longer has the required permission. */
 static void review(struct node *n, struct pending_read *x)
 {
     bool awaits_write =
@@ -758,8 +764,8 @@ void reads_tick(struct node *n, uint64_t now_us)
     while ((t = wheel_pop_expired(&r->deadlines, now_us)) != NULL) {
         struct pending_read *x = read_from_timer(t);
         if (x->was_held) {
-            /* A read delayed by backpressure does not time out. It is served or dropped with the
-             * connection. */
+            /* A read delayed by backpressure does not time out. It remains pending until it is
+             * served or the connection closes. */
             wheel_set(&r->deadlines, t, now_us + HELD_US);
             continue;
         }

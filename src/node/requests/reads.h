@@ -30,9 +30,10 @@ struct pending_read {
     struct slice query; /* [machine, name, args, user, credential] */
     struct wheel_timer deadline;
     struct state_read_set *read_set; /* Keys read by a blocking query, or NULL. */
-    uint64_t version; /* Result version to wait past; for READ_CHANGES, the start index. */
-    bool long_poll;   /* READ_CHANGES: block until a change exists. */
-    bool was_held;    /* Was delayed by the caller's backpressure. */
+    /* Result version that the caller already has; for READ_CHANGES, the start index. */
+    uint64_t version;
+    bool long_poll; /* READ_CHANGES: block until a change exists. */
+    bool was_held;  /* Was delayed by the caller's backpressure. */
     struct node_caller caller;
     raft_index min_index; /* read_request.index */
     share_id user;
@@ -60,7 +61,7 @@ struct reads {
     TAILQ_HEAD(, read_lane) lanes;  /* users with servable reads, in round-robin order */
     TAILQ_HEAD(, pending_read) all; /* least recently reviewed first */
     uint64_t lanes_resume_us;       /* lanes are paused until this time; 0: not paused */
-    uint32_t unreviewed;            /* number of reads at the front of all that need a review */
+    uint32_t unreviewed; /* Number of reads at the front of `all` that need to be reviewed. */
 };
 
 struct read_request {

@@ -30,11 +30,13 @@
 
 /* These limits affect command outcomes and must be identical on all nodes. */
 enum {
-    SESSIONS_RANGES_MAX = 128,        /* Gaps per session before the oldest is closed. */
+    /* Maximum gaps per session. Beyond this, the oldest gap is closed. */
+    SESSIONS_RANGES_MAX = 128,
     SESSIONS_KEYS_MAX = 100000,       /* Stored idempotency keys. */
     SESSIONS_RESULT_BYTES_MAX = 4096, /* Larger results are not stored. */
-    /* Outcome records above the first size share a budget of the second size. When it is exhausted,
-     * only the error code is kept. Together with SESSIONS_KEYS_MAX this bounds memory use. */
+    /* Outcome records larger than SESSIONS_SMALL_RECORD_BYTES share a budget of
+     * SESSIONS_LARGE_RECORDS_BYTES_MAX. When the budget is exhausted, only the error code is kept.
+     * Together with SESSIONS_KEYS_MAX, these limits bound memory use. */
     SESSIONS_SMALL_RECORD_BYTES = 128,
     SESSIONS_LARGE_RECORDS_BYTES_MAX = 8 << 20,
     SESSIONS_EXPIRE_PER_ENTRY = 4,

@@ -207,8 +207,9 @@ static bool poll_transfer(struct node *n)
         return true;
     }
     if (!node_is_leader(n)) {
-        /* Wait for the next leader so that pending commands can reach it. After a failed transfer,
-         * that may be this node. Do not wait after quorum loss, as when all nodes stop together. */
+        /* Wait for the next leader so that pending commands can be sent to it. After a failed
+         * transfer, the next leader may be this node. Do not wait if the quorum has been lost, for
+         * example because all nodes are stopping at once. */
         enum raft_step_down_reason reason = n->hook_events.last_reason;
         bool transferring = n->transfer.active || reason == RAFT_STEP_DOWN_TRANSFER;
         return n->leader != 0 || !transferring || reason == RAFT_STEP_DOWN_QUORUM_LOST;

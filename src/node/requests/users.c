@@ -12,7 +12,7 @@
 
 enum { PAGES_MAX = 64 };
 
-/* One valid token. A user has two during the grace period of a rotation. */
+/* One valid token. A user has two valid tokens during the grace period after a token rotation. */
 struct known_user {
     uint8_t hash[TOKEN_HASH_BYTES];
     struct bytes login_key; /* Public key (net/rpc/login.h); empty for a bearer-only token. */
@@ -136,7 +136,8 @@ static enum err reload_users(struct node *n, struct errmsg *errmsg)
         after = e == ERR_OK ? decode_string(view_get(page, "next")) : (struct bytes){0};
         starts[++pages] = u->pages.size;
     } while (after.size > 0 && pages < PAGES_MAX);
-    if (e == ERR_NOT_FOUND) { /* The state machine is installed with the first user. */
+    /* The state machine is not installed until the first user is added. */
+    if (e == ERR_NOT_FOUND) {
         u->is_current = true;
         return ERR_OK;
     }
@@ -215,7 +216,7 @@ enum err users_find_by_name(struct node *n, struct bytes name, struct user *out,
                             struct errmsg *errmsg)
 {
     enum err e = find_user(n, has_name, name, out, errmsg);
-    out->token = (struct bytes){0}; /* the identity must outlast a token rotation */
+    out->token = (struct bytes){0}; /* The identity must remain valid after a token rotation. */
     return e;
 }
 

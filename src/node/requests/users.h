@@ -26,17 +26,18 @@ enum err users_authorize(struct node *n, const struct user *user, const struct m
  * Errors: DENIED. */
 enum err users_reauthorize(struct node *n, struct bytes id, const struct machine_request *q,
                            struct errmsg *errmsg);
-/* Rechecks a user's committed kv command if any custom prefix is protected, because the protection
- * may have begun while the command was in flight. The result is replicated, so a change to the kv
- * permission rules needs a new cluster version. Errors: DENIED; IO, as for machines_apply(). */
+/* Rechecks a user's committed kv command if any custom prefix is protected, because the prefix may
+ * have become protected while the command was in flight. The result is replicated, so a change to
+ * the kv permission rules requires a new cluster version. Errors: DENIED, IO (see
+ * machines_apply()). */
 enum err users_check_protected(struct node *n, const struct machine_command *command,
                                struct errmsg *errmsg);
 /* Invalidates the cache if machine is mk.users, or is empty to indicate all state machines. */
 void users_machine_changed(struct node *n, struct bytes machine);
 /* Logs a successfully applied command if it belongs to the users state machine. */
 void users_log_change(struct node *n, const struct machine_command *command, struct bytes actor);
-/* Finds a user by name. out is valid until the user table changes.
- * Errors: as node_find_user(). */
+/* Finds a user by name. out is valid until the user table changes. Errors: same as
+ * node_find_user(). */
 enum err users_find_by_name(struct node *n, struct bytes name, struct user *out,
                             struct errmsg *errmsg);
 
